@@ -19,15 +19,15 @@ import (
 
 const writers = 64
 
+// adminDial connects a writer to a member.
+type adminDial func(*cluster.Member) (adminv1.AdminClient, func(), error)
+
+var asController, asCommand adminDial = (*cluster.Member).ControllerConn, (*cluster.Member).AdminConn
+
 // load creates entries until there are n more, or for d if that is not zero, through the members given. numbers keeps
 // entries apart.
-func (s *stage) load(ctx context.Context, members []int, n int, d time.Duration,
+func (s *stage) load(ctx context.Context, dial adminDial, members []int, n int, d time.Duration,
 	numbers *atomic.Int64) (rate float64, err error) {
-	return s.loadBy(ctx, (*cluster.Member).ControllerConn, members, n, d, numbers)
-}
-
-func (s *stage) loadBy(ctx context.Context, dial func(*cluster.Member) (adminv1.AdminClient, func(), error),
-	members []int, n int, d time.Duration, numbers *atomic.Int64) (rate float64, err error) {
 	var conns []adminv1.AdminClient
 	for i := range 9 {
 		c, stop, err := dial(s.c.Members[members[i%len(members)]])
@@ -81,16 +81,12 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 	for _, way := range []struct {
 		name, text string
 		members    []int
-		lone       bool
+		dial       adminDial
 	}{
-		{"RaftCommitsLeader", "%.0f/s by the leader", []int{leader}, false},
-		{"RaftCommitsAllMembers", "%.0f/s by all three", []int{0, 1, 2}, false},
-		{"RaftCommitsLoneCalls", "%.0f/s there with a gRPC call for each", []int{0, 1, 2}, true},
+		{"RaftCommitsLeader", "%.0f/s by the leader", []int{leader}, asController},
+		{"RaftCommitsAllMembers", "%.0f/s by all three", []int{0, 1, 2}, asController},
+		{"RaftCommitsLoneCalls", "%.0f/s there with a gRPC call for each", []int{0, 1, 2}, asCommand},
 	} {
-		dial := (*cluster.Member).ControllerConn
-		if way.lone {
-			dial = (*cluster.Member).AdminConn
-		}
 		var rates []float64
 		meter := startMeter()
 		for range b.n(3, 1) {
@@ -99,7 +95,7 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 				return err
 			}
 			d := 2 * time.Second
-			rate, err := s.loadBy(ctx, dial, way.members, 0, d, &numbers)
+			rate, err := s.load(ctx, way.dial, way.members, 0, d, &numbers)
 			if err != nil {
 				return fmt.Errorf("%s: %w", way.name, err)
 			}
@@ -177,7 +173,7 @@ func (b *bench) flat(ctx context.Context, s *stage) error {
 	sizes := []int{1000, 10000, 100000}[:b.n(3, 2)]
 	r := b.result("flat")
 	for _, size := range sizes {
-		rate, err := s.load(ctx, []int{leader}, size-int(numbers.Load()), 0, &numbers)
+		rate, err := s.load(ctx, asController, []int{leader}, size-int(numbers.Load()), 0, &numbers)
 		if err != nil {
 			return fmt.Errorf("loading %d entries: %w", size, err)
 		}

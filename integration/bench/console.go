@@ -24,7 +24,7 @@ func (b *bench) console(ctx context.Context, s *stage) error {
 	if err := s.leaveAgents(ctx, b.n(fleetAgents, 200)); err != nil {
 		return err
 	}
-	if _, err := s.load(ctx, []int{leader}, b.n(100_000, 10_000), 0, new(atomic.Int64)); err != nil {
+	if _, err := s.load(ctx, asController, []int{leader}, b.n(100_000, 10_000), 0, new(atomic.Int64)); err != nil {
 		return err
 	}
 	if err := s.settle(ctx); err != nil {
