@@ -226,10 +226,23 @@ func (r *faultRun) ack(m string) {
 
 const writeTime = 3 * time.Second
 
-// keepWriting creates entries through one member and deletes every fourth again.
+// keepWriting creates entries through one member, by calls and on kept streams in turn, and deletes every fourth again.
 func (r *faultRun) keepWriting(m *cluster.Member) {
-	c := r.admins[m.Name]
+	kept, stop, err := m.ControllerConn()
+	if err != nil {
+		r.fail("%v", err)
+		return
+	}
+	defer stop()
+	ways := [...]adminv1.AdminClient{r.admins[m.Name], kept}
+	var acked [len(ways)]int
+	defer func() {
+		if acked[0] >= 5 && acked[1] == 0 {
+			r.fail("%s acknowledged %d calls, and nothing on a kept stream", m.Name, acked[0])
+		}
+	}()
 	for n := 0; pause(r.ctx, 15*time.Millisecond); n++ {
+		c := ways[n%len(ways)]
 		e := &adminv1.Entry{
 			SpiffeId:  fmt.Sprintf("spiffe://%s/run-%d/%s/%d", trustDomain, r.n, m.Name, n),
 			Selectors: []string{fmt.Sprint("unix:uid:", 1000000+n), "agent:kind:join_token"},
@@ -240,6 +253,7 @@ func (r *faultRun) keepWriting(m *cluster.Member) {
 		switch {
 		case err == nil:
 			r.ledger.Made(e.SpiffeId, made.Id)
+			acked[n%len(ways)]++
 			r.ack(m.Name)
 		case notDone(err):
 			r.ledger.Refused(e.SpiffeId, err.Error())
