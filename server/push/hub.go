@@ -35,6 +35,7 @@ type hub struct {
 	// federating are the streams that get the bundle of a trust domain, see watch.federates
 	federating map[string]map[*Session]struct{}
 	line       line
+	flood      flood
 	pods       int   // how many sessions are of pods without an agent
 	ended      error // set: no new session
 }
@@ -142,6 +143,7 @@ func (h *hub) removeLocked(s *Session) {
 		h.dropWatch(w)
 	}
 	s.place.stepOut()
+	delete(h.flood.waiting, s)
 	delete(h.sessions, s)
 	if s.proven != nil {
 		h.pods--
@@ -326,8 +328,10 @@ func (h *hub) compare(w *watch) urgency {
 		switch x := &w.held[i]; {
 		case x.revision == e.Revision:
 			x.digest = h.digest(e)
-		case x.digest == 0 || x.digest == h.digest(e):
+		case x.digest == 0:
 			how = max(how, routine)
+		case x.digest == h.digest(e):
+			how = max(how, minor)
 		default:
 			how = pressing
 		}
@@ -404,6 +408,9 @@ func (h *hub) Apply(changes []identity.Change) {
 		case c.KubeCluster != "":
 			h.collectWatches([]identity.Selector{identity.Selector("k8s:cluster:" + c.KubeCluster)}, concerned)
 		case c.OldEntry != nil || c.NewEntry != nil:
+			if c.OldEntry != nil && c.NewEntry != nil {
+				h.countEdit()
+			}
 			if c.OldEntry != nil {
 				for w := range h.holders[c.OldEntry.ID].all() {
 					concerned[w] = struct{}{}

@@ -27,6 +27,7 @@ type urgency int
 
 const (
 	upToDate  urgency = iota
+	minor             // its entries give the same names and rights as before
 	routine           // it keeps all that it has, as far as the hub knows
 	pressing          // it has no identity yet, or an entry now gives other names or rights
 	withdrawn         // an entry that it holds no longer matches
@@ -59,12 +60,14 @@ type place struct {
 	told              int
 }
 
-// digest is equal for entries whose SVIDs say the same, and never 0. A collision would only delay a notification.
+// digest is equal for entries that give the same names and rights, and never 0. A collision would only delay a notification.
 func (h *hub) digest(e *identity.Entry) uint64 {
 	var d maphash.Hash
 	d.SetSeed(h.seed)
-	maphash.WriteComparable(&d, e.ExpiresAt.UnixNano())
-	for _, list := range [][]string{{e.SPIFFEID, e.CommonName}, e.DNSNames, e.IPAddresses, e.FederatesWith} {
+	maphash.WriteComparable(&d, [...]int64{e.ExpiresAt.UnixNano(), e.PowerSince.UnixNano()})
+	maphash.WriteComparable(&d, [...]bool{e.Admin, e.Downstream})
+	single := []string{e.SPIFFEID, e.CommonName, string(e.AdminRole), e.KeepDefault}
+	for _, list := range [][]string{single, e.DNSNames, e.IPAddresses, e.FederatesWith} {
 		for _, s := range list {
 			d.WriteString(s)
 			d.WriteByte(0)
@@ -94,7 +97,9 @@ func (h *hub) announce(w *watch, how urgency) {
 		*set = map[*watch]struct{}{}
 	}
 	(*set)[w] = struct{}{}
-	h.lineUp(w.session)
+	if how != minor || !h.flood.gather(w.session) {
+		h.lineUp(w.session)
+	}
 }
 
 func (p *place) remove(w *watch) {

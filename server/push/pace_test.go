@@ -119,16 +119,26 @@ func TestLossOfAnEntryDoesNotWait(t *testing.T) {
 	})
 }
 
-func TestChangeOfNamesOrRightsGoesFirst(t *testing.T) {
-	for name, change := range map[string]func(*identity.Entry){
+func namesAndRights() map[string]func(*identity.Entry) {
+	return map[string]func(*identity.Entry){
 		"ID":          func(e *identity.Entry) { e.SPIFFEID = "other" },
 		"DNS names":   func(e *identity.Entry) { e.DNSNames = []string{"other"} },
 		"addresses":   func(e *identity.Entry) { e.IPAddresses = []string{"192.0.2.1"} },
 		"common name": func(e *identity.Entry) { e.CommonName = "other" },
 		"partners":    func(e *identity.Entry) { e.FederatesWith = []string{"other"} },
 		"end":         func(e *identity.Entry) { e.ExpiresAt = time.Now().Add(time.Hour) },
-		"lifetime":    shorter,
-	} {
+		"admin":       func(e *identity.Entry) { e.Admin = true },
+		"role":        func(e *identity.Entry) { e.AdminRole = "other" },
+		"power since": func(e *identity.Entry) { e.PowerSince = time.Now() },
+		"downstream":  func(e *identity.Entry) { e.Downstream = true },
+		"default ID":  func(e *identity.Entry) { e.KeepDefault = identity.DefaultFirst },
+	}
+}
+
+func TestChangeOfNamesOrRightsGoesFirst(t *testing.T) {
+	changes := namesAndRights()
+	changes["lifetime"] = shorter
+	for name, change := range changes {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newCrowd(t, 100, 20)
@@ -136,7 +146,7 @@ func TestChangeOfNamesOrRightsGoesFirst(t *testing.T) {
 				told, _ := c.read()
 				c.change("one", change)
 				c.answer(told)
-				if first := len(c.lone.takeMail().changed) == 1; first != (name != "lifetime") {
+				if first := c.loneIsTold(); first != (name != "lifetime") {
 					t.Errorf("told before the others: %v", first)
 				}
 			})
