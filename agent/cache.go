@@ -277,7 +277,7 @@ func (c *cache) rename(w *workload, key string) {
 		return
 	}
 	delete(c.byKey, w.key)
-	c.save(w.key)
+	c.unfile(w)
 	w.key = key
 	c.byKey[key] = w
 }
@@ -381,10 +381,7 @@ func (c *cache) changed(handles []uint64, revision uint64, now time.Time) {
 		if w.changedAt.IsZero() {
 			w.changedAt = now
 		}
-		if c.persist { // its callers keep their SVIDs
-			c.uses.changed[w], c.unsaved.uses = struct{}{}, true
-		}
-		c.save(w.key) // a restart must not restore the old SVIDs either
+		c.unfile(w) // a restart must not restore the old SVIDs either
 		c.schedule(w, now)
 	}
 }

@@ -67,8 +67,17 @@ func TestIdentityFollowsThePodsToken(t *testing.T) {
 	c.grant("web-2", web())
 	cfg := c.config()
 	cfg.StateDir = memoryDir(t)
-	a := run(t, cfg)
-	var replaced atomic.Bool
+	made := must(New(cfg))
+	file := func(token string) string { return made.state.svid(cacheKey("key of web", []byte(token))) }
+	var replaced, takenOver atomic.Bool
+	write := made.state.write
+	made.state.write = func(path string, data []byte, perm os.FileMode) error {
+		if _, err := os.Stat(file("web")); err == nil && path == made.state.uses() && len(must(parseUses(data))) > 0 {
+			takenOver.Store(true)
+		}
+		return write(path, data, perm)
+	}
+	a := start(t, made)
 	pod := func(ctx context.Context) (*attestor.Workload, error) {
 		if replaced.Load() {
 			return callerLike("web", "web-2")(ctx)
@@ -77,6 +86,7 @@ func TestIdentityFollowsThePodsToken(t *testing.T) {
 	}
 	w := watchUpdates(t, a.Agent, pod)
 	w.next()
+	eventually(t, "it has a file", func() bool { return len(workloadFiles(t, a.state)) == 1 })
 	replaced.Store(true)
 	a.cache.mu.Lock()
 	a.cache.schedule(a.cache.byKey[cacheKey("key of web", []byte("web"))], time.Now())
@@ -89,10 +99,12 @@ func TestIdentityFollowsThePodsToken(t *testing.T) {
 	if n := asked(c, "web-2"); n != 1 {
 		t.Errorf("the new token does not find what it was renewed with: asked %d times", n)
 	}
-	file := func(token string) string { return a.state.svid(cacheKey("key of web", []byte(token))) }
 	eventually(t, "the files follow", func() bool {
 		_, oldGone := os.Stat(file("web"))
 		_, newThere := os.Stat(file("web-2"))
 		return os.IsNotExist(oldGone) && newThere == nil
 	})
+	if !takenOver.Load() {
+		t.Error("a kill between the old file and the new would leave no trace of the SVID")
+	}
 }

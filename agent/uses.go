@@ -26,7 +26,7 @@ type uses struct {
 	held     map[string]int       // SVIDs in the cache: replaced when they are renewed
 	detached map[string]time.Time // the latest expiry among SVIDs whose callers receive no updates
 	ending   map[string]identity.Ending
-	changed  map[*workload]struct{} // that have no file because their entries changed
+	changed  map[*workload]struct{} // that have no file because their entries or their key changed
 	since    time.Time              // SVIDs handed out before this are unknown; zero: all are known
 	dirty    bool
 	timer    bool // a pending timer will set dirty
@@ -151,6 +151,13 @@ func (c *cache) detachedUses(now time.Time) map[string]time.Time {
 		addUses(out, w.svids)
 	}
 	return out
+}
+
+// unfile has a workload's file removed while its callers keep their SVIDs. The file of uses takes over first.
+func (c *cache) unfile(w *workload) {
+	if c.save(w.key); c.persist {
+		c.uses.changed[w], c.unsaved.uses = struct{}{}, true
+	}
 }
 
 // forgetChanged ends the uses of changed workloads that are gone or have a file again, and reports whether there were
