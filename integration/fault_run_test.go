@@ -38,6 +38,7 @@ type faultRun struct {
 	gap       time.Duration // longest time without one
 	issued    map[string]int
 	wrote     map[string]int // acknowledged, by the member that was asked
+	kept      map[string]int // those of them that a controller's client made
 	failures  []string
 	authority []string
 	jwts      int
@@ -56,7 +57,7 @@ func runFault(t *testing.T, f *faultWorld, name string, fault func(t *testing.T,
 		f.runs++
 		r := &faultRun{
 			faultWorld: f, t: t, n: f.runs, history: history.NewRecorder(), ledger: history.NewLedger(),
-			issued: map[string]int{}, wrote: map[string]int{},
+			issued: map[string]int{}, wrote: map[string]int{}, kept: map[string]int{},
 		}
 		r.registry.prefix = fmt.Sprintf("run-%d", r.n)
 		ctx, stop := context.WithCancel(f.ctx)
@@ -226,21 +227,9 @@ func (r *faultRun) ack(m string) {
 
 const writeTime = 3 * time.Second
 
-// keepWriting creates entries through one member, by calls and on kept streams in turn, and deletes every fourth again.
+// keepWriting creates entries through one member, by calls and on kept streams in turn, and deletes every fifth again.
 func (r *faultRun) keepWriting(m *cluster.Member) {
-	kept, stop, err := m.ControllerConn()
-	if err != nil {
-		r.fail("%v", err)
-		return
-	}
-	defer stop()
-	ways := [...]adminv1.AdminClient{r.admins[m.Name], kept}
-	var acked [len(ways)]int
-	defer func() {
-		if acked[0] >= 5 && acked[1] == 0 {
-			r.fail("%s acknowledged %d calls, and nothing on a kept stream", m.Name, acked[0])
-		}
-	}()
+	ways := [...]adminv1.AdminClient{r.admins[m.Name], r.controllers[m.Name]}
 	for n := 0; pause(r.ctx, 15*time.Millisecond); n++ {
 		c := ways[n%len(ways)]
 		e := &adminv1.Entry{
@@ -253,7 +242,9 @@ func (r *faultRun) keepWriting(m *cluster.Member) {
 		switch {
 		case err == nil:
 			r.ledger.Made(e.SpiffeId, made.Id)
-			acked[n%len(ways)]++
+			r.mu.Lock()
+			r.kept[m.Name] += n % len(ways)
+			r.mu.Unlock()
 			r.ack(m.Name)
 		case notDone(err):
 			r.ledger.Refused(e.SpiffeId, err.Error())
@@ -262,7 +253,7 @@ func (r *faultRun) keepWriting(m *cluster.Member) {
 			r.ledger.Unsure(e.SpiffeId)
 			continue
 		}
-		if n%4 != 0 {
+		if n%5 != 0 {
 			continue
 		}
 		ctx, cancel = context.WithTimeout(context.WithoutCancel(r.ctx), writeTime)
@@ -282,11 +273,11 @@ func (r *faultRun) keepWriting(m *cluster.Member) {
 func (r *faultRun) progress(when string) {
 	r.t.Helper()
 	r.mu.Lock()
-	jwts, issued, wrote := r.jwts, clone(r.issued), clone(r.wrote)
+	jwts, issued, wrote, kept := r.jwts, clone(r.issued), clone(r.wrote), clone(r.kept)
 	r.mu.Unlock()
 	deadline := time.Now().Add(60 * time.Second)
 	for {
-		err := r.moved(jwts, issued, wrote)
+		err := r.moved(jwts, issued, wrote, kept)
 		if err == nil {
 			return
 		}
@@ -296,7 +287,7 @@ func (r *faultRun) progress(when string) {
 	}
 }
 
-func (r *faultRun) moved(jwts int, issued, wrote map[string]int) error {
+func (r *faultRun) moved(jwts int, issued, wrote, kept map[string]int) error {
 	isUp := func(s *stand) bool { s.mu.Lock(); defer s.mu.Unlock(); return s.life != nil }
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -310,6 +301,9 @@ func (r *faultRun) moved(jwts int, issued, wrote map[string]int) error {
 		if r.issued[m.Name]-issued[m.Name] < 5 || r.wrote[m.Name]-wrote[m.Name] < 5 {
 			return fmt.Errorf("%s: %d issued, %d written",
 				m.Name, r.issued[m.Name]-issued[m.Name], r.wrote[m.Name]-wrote[m.Name])
+		}
+		if n := r.kept[m.Name] - kept[m.Name]; n < 2 { // the first after a pause is a call
+			return fmt.Errorf("%s: %d written on kept streams", m.Name, n)
 		}
 	}
 	return nil

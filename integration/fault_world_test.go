@@ -25,6 +25,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/keptcall"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/history"
@@ -43,9 +44,11 @@ type faultWorld struct {
 	stands  map[string]*stand
 	agentUp *stand
 	serials *history.Serials
-	runs    int
-	stuck   bool // the cluster did not recover from a fault
-	gaps    *gaps
+
+	controllers map[string]adminv1.AdminClient // write entries on kept streams
+	runs        int
+	stuck       bool // the cluster did not recover from a fault
+	gaps        *gaps
 }
 
 // nets numbers the bridges of this process.
@@ -87,7 +90,7 @@ func newFaultWorld(t *testing.T, limit time.Duration, serverYAML string,
 			},
 		},
 		admins: map[string]adminv1.AdminClient{}, stands: map[string]*stand{}, agentUp: newStand("the agent"),
-		serials: history.NewSerials(),
+		serials: history.NewSerials(), controllers: map[string]adminv1.AdminClient{},
 	}
 	t.Cleanup(func() { soundLogs(t, dir) })
 	t.Cleanup(func() {
@@ -104,7 +107,7 @@ func newFaultWorld(t *testing.T, limit time.Duration, serverYAML string,
 		if err != nil {
 			t.Fatal(err)
 		}
-		f.admins[m.Name] = adminOf(t, m)
+		f.admins[m.Name], f.controllers[m.Name] = adminOf(t, m), keptcall.Admin(adminConn(t, m))
 		f.stands[m.Name] = newStand(m.Name)
 	}
 	for _, m := range f.Members {
@@ -134,12 +137,17 @@ func newFaultWorld(t *testing.T, limit time.Duration, serverYAML string,
 // adminOf returns a connection for a member's whole lifetime. It reconnects soon after the member is back.
 func adminOf(t *testing.T, m *cluster.Member) adminv1.AdminClient {
 	t.Helper()
+	return adminv1.NewAdminClient(adminConn(t, m))
+}
+
+func adminConn(t *testing.T, m *cluster.Member) *grpc.ClientConn {
+	t.Helper()
 	conn, err := grpc.NewClient("unix:"+m.Socket, grpc.WithTransportCredentials(insecure.NewCredentials()), soonAgain())
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { conn.Close() })
-	return adminv1.NewAdminClient(conn)
+	return conn
 }
 
 func soonAgain() grpc.DialOption {
