@@ -22,8 +22,6 @@ const writers = 64
 // adminDial connects a writer to a member.
 type adminDial func(*cluster.Member) (adminv1.AdminClient, func(), error)
 
-var asController, asCommand adminDial = (*cluster.Member).ControllerConn, (*cluster.Member).AdminConn
-
 // load creates entries until there are n more, or for d if that is not zero, through the members given. numbers keeps
 // entries apart.
 func (s *stage) load(ctx context.Context, dial adminDial, members []int, n int, d time.Duration,
@@ -77,15 +75,15 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 	// Otherwise the kernel writes the programs just built during a sample.
 	syscall.Sync()
 	var numbers atomic.Int64
-	r := b.result("commits")
+	r, kept, calls := b.result("commits"), (*cluster.Member).ControllerConn, (*cluster.Member).AdminConn
 	for _, way := range []struct {
 		name, text string
 		members    []int
 		dial       adminDial
 	}{
-		{"RaftCommitsLeader", "%.0f/s by the leader", []int{leader}, asController},
-		{"RaftCommitsAllMembers", "%.0f/s by all three", []int{0, 1, 2}, asController},
-		{"RaftCommitsLoneCalls", "%.0f/s there with a gRPC call for each", []int{0, 1, 2}, asCommand},
+		{"RaftCommitsLeader", "%.0f/s by the leader", []int{leader}, kept},
+		{"RaftCommitsAllMembers", "%.0f/s by all three", []int{0, 1, 2}, kept},
+		{"RaftCommitsLoneCalls", "%.0f/s there with a gRPC call for each", []int{0, 1, 2}, calls},
 	} {
 		var rates []float64
 		meter := startMeter()
@@ -173,7 +171,8 @@ func (b *bench) flat(ctx context.Context, s *stage) error {
 	sizes := []int{1000, 10000, 100000}[:b.n(3, 2)]
 	r := b.result("flat")
 	for _, size := range sizes {
-		rate, err := s.load(ctx, asController, []int{leader}, size-int(numbers.Load()), 0, &numbers)
+		rate, err := s.load(ctx, (*cluster.Member).ControllerConn, []int{leader}, size-int(numbers.Load()), 0,
+			&numbers)
 		if err != nil {
 			return fmt.Errorf("loading %d entries: %w", size, err)
 		}

@@ -13,6 +13,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"countersign.io/countersign/integration/cluster"
 )
 
 // console measures pages as a browser gets them. Loading the entries also fills the leader's audit log.
@@ -24,7 +26,8 @@ func (b *bench) console(ctx context.Context, s *stage) error {
 	if err := s.leaveAgents(ctx, b.n(fleetAgents, 200)); err != nil {
 		return err
 	}
-	if _, err := s.load(ctx, asController, []int{leader}, b.n(100_000, 10_000), 0, new(atomic.Int64)); err != nil {
+	n := b.n(100_000, 10_000)
+	if _, err := s.load(ctx, (*cluster.Member).ControllerConn, []int{leader}, n, 0, new(atomic.Int64)); err != nil {
 		return err
 	}
 	if err := s.settle(ctx); err != nil {
