@@ -8,6 +8,7 @@ import (
 	"crypto"
 	"encoding/binary"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -114,6 +115,12 @@ const (
 func (e *Entry) Expired(now time.Time) bool {
 	return !e.ExpiresAt.IsZero() && !now.Before(e.ExpiresAt)
 }
+
+// DefaultEntryID is the entry ID of the identity that a kube cluster's pods have without any entry.
+func DefaultEntryID(cluster string) string { return "default:" + cluster }
+
+// IsDefault reports whether the entry stands for that identity. Its revision is then the kube cluster's.
+func (e *Entry) IsDefault() bool { return strings.HasPrefix(e.ID, DefaultEntryID("")) }
 
 // DefaultKubeID is the template of the identity that a pod has without any entry.
 const DefaultKubeID = "/ns/{k8s:ns}/sa/{k8s:sa}"

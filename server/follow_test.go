@@ -11,7 +11,6 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/servertest"
 )
@@ -45,7 +44,7 @@ func (w *world) defaultRef(t *testing.T) (id string, revision uint64) {
 	if !ok {
 		t.Fatal("not registered")
 	}
-	return issuance.DefaultEntryID(cluster), k.Revision
+	return identity.DefaultEntryID(cluster), k.Revision
 }
 
 func TestFollow(t *testing.T) {

@@ -146,9 +146,6 @@ func (s *Service) expandEntry(e *identity.Entry, sel []identity.Selector) (grant
 
 // A kube cluster's pods get its default identity if no entry matches them, or if a matching entry keeps the default.
 
-// DefaultEntryID is the entry ID of the identity that a kube cluster's pods have without any entry.
-func DefaultEntryID(cluster string) string { return "default:" + cluster }
-
 // withDefault adds the default entry to a workload's entries where it applies. The default goes first if any entry asks
 // for that, because peers that rely on the default ID do not know about the other entries.
 func (s *Service) withDefault(cluster string, entries []*identity.Entry) []*identity.Entry {
@@ -182,7 +179,8 @@ func (s *Service) defaultEntry(cluster string) *identity.Entry {
 		return &d.entry
 	}
 	d := &parsedDefault{cluster: cluster, path: k.DefaultID, entry: identity.Entry{
-		ID: DefaultEntryID(cluster), SPIFFEID: s.cfg.TrustDomain.IDString() + k.DefaultID, Revision: k.Revision,
+		ID: identity.DefaultEntryID(cluster), Revision: k.Revision,
+		SPIFFEID: s.cfg.TrustDomain.IDString() + k.DefaultID,
 	}}
 	d.template, d.err = identity.ParseTemplate(d.entry.SPIFFEID)
 	s.lastDefault.Store(d)

@@ -77,6 +77,14 @@ func TestEndlessFloodStallsNoChange(t *testing.T) {
 func TestFloodDelaysNoNameOrRight(t *testing.T) {
 	changes := map[string]func(*crowd){
 		"deletion": func(c *crowd) { c.remove("one") },
+		"kube cluster of a default ID": func(c *crowd) {
+			c.entries["one"].ID = identity.DefaultEntryID("main")
+			e := c.entries["one"]
+			if err := c.h.setWatch(c.lone, 0, e.Selectors, []held{{id: e.ID, revision: e.Revision}}); err != nil {
+				c.t.Fatal(err)
+			}
+			c.change("one", func(*identity.Entry) {})
+		},
 		"another entry matches too": func(c *crowd) {
 			second := &identity.Entry{ID: "second", Selectors: c.entries["one"].Selectors}
 			c.h.matching = func([]identity.Selector) ([]*identity.Entry, bool) {
@@ -102,4 +110,22 @@ func TestFloodDelaysNoNameOrRight(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestGatheredChangesHoldUpNoOther(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCrowd(t, 200, 20)
+		c.edit(floodEdits, time.Second)
+		c.change("all", shorter)
+		c.edit(0, floodPeriod)
+		told, _ := c.read()
+		e := c.entries["one"]
+		// It has missed an edit while it was away, which may have been of its name.
+		if err := c.h.setWatch(c.lone, 0, e.Selectors, []held{{id: e.ID, revision: e.Revision + 1}}); err != nil {
+			t.Fatal(err)
+		}
+		if c.answer(told); !c.loneIsTold() || c.h.line.len() == 0 {
+			t.Errorf("it is not told before the %d streams that are left", c.h.line.len())
+		}
+	})
 }

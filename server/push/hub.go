@@ -142,7 +142,7 @@ func (h *hub) removeLocked(s *Session) {
 	for _, w := range s.watches {
 		h.dropWatch(w)
 	}
-	s.place.stepOut()
+	h.line.remove(&s.place)
 	delete(h.flood.waiting, s)
 	delete(h.sessions, s)
 	if s.proven != nil {
@@ -328,12 +328,12 @@ func (h *hub) compare(w *watch) urgency {
 		switch x := &w.held[i]; {
 		case x.revision == e.Revision:
 			x.digest = h.digest(e)
-		case x.digest == 0:
-			how = max(how, routine)
-		case x.digest == h.digest(e):
-			how = max(how, minor)
-		default:
+		case x.digest != 0 && x.digest != h.digest(e):
 			how = pressing
+		case x.digest == 0, e.IsDefault(): // its kube cluster has changed, and may refuse the workload's token now
+			how = max(how, routine)
+		default:
+			how = max(how, minor)
 		}
 		if !e.ExpiresAt.IsZero() {
 			h.scheduleExpiry(e)

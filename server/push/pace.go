@@ -3,6 +3,7 @@ package push
 import (
 	"container/list"
 	"hash/maphash"
+	"slices"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -27,46 +28,52 @@ type urgency int
 
 const (
 	upToDate  urgency = iota
-	minor             // its entries give the same names and rights as before
+	minor             // its entries give the same names and rights as before, such as with another lifetime
 	routine           // it keeps all that it has, as far as the hub knows
 	pressing          // it has no identity yet, or an entry now gives other names or rights
 	withdrawn         // an entry that it holds no longer matches
 )
 
 // line holds the streams with workloads to be told. Any agent or sidecar can claim pressing workloads without end, so
-// each list is in order of arrival, and the two lists alternate. hub.mu guards it.
+// there is a list for each urgency, in order of arrival, and the lists take turns. hub.mu guards it.
 type line struct {
-	pressing, routine list.List // of *Session
-	pressingWent      bool      // the last turn was of that list
-	told              int
+	lists [pressing + 1]list.List // of *Session
+	went  urgency                 // the list that had the last turn
+	told  int
 }
 
-func (l *line) len() int { return l.pressing.Len() + l.routine.Len() }
+func (l *line) len() int {
+	return l.lists[minor].Len() + l.lists[routine].Len() + l.lists[pressing].Len()
+}
 
 // next returns the stream whose turn has come. The line must not be empty.
 func (l *line) next() *Session {
-	from := &l.routine
-	if l.pressingWent = from.Len() == 0 || l.pressing.Len() > 0 && !l.pressingWent; l.pressingWent {
-		from = &l.pressing
+	for {
+		if l.went--; l.went < minor {
+			l.went = pressing
+		}
+		if first := l.lists[l.went].Front(); first != nil {
+			return first.Value.(*Session)
+		}
 	}
-	return from.Front().Value.(*Session)
 }
 
 // place is a stream's part in the line. hub.mu guards it.
 type place struct {
-	in                *list.List // nil: it is not in line
-	element           *list.Element
-	pressing, routine map[*watch]struct{}
-	told              int
+	in      urgency // upToDate: it is not in line
+	element *list.Element
+	untold  [pressing + 1]map[*watch]struct{}
+	told    int
 }
 
-// digest is equal for entries that give the same names and rights, and never 0. A collision would only delay a notification.
+// digest is equal for entries that give the same names and rights, and never 0. A collision would only delay a
+// notification. A hint counts as a name, because programs choose their identity by it.
 func (h *hub) digest(e *identity.Entry) uint64 {
 	var d maphash.Hash
 	d.SetSeed(h.seed)
 	maphash.WriteComparable(&d, [...]int64{e.ExpiresAt.UnixNano(), e.PowerSince.UnixNano()})
 	maphash.WriteComparable(&d, [...]bool{e.Admin, e.Downstream})
-	single := []string{e.SPIFFEID, e.CommonName, string(e.AdminRole), e.KeepDefault}
+	single := []string{e.SPIFFEID, e.CommonName, e.Hint, string(e.AdminRole), e.KeepDefault}
 	for _, list := range [][]string{single, e.DNSNames, e.IPAddresses, e.FederatesWith} {
 		for _, s := range list {
 			d.WriteString(s)
@@ -89,45 +96,37 @@ func (h *hub) announce(w *watch, how urgency) {
 		return
 	}
 	p.remove(w)
-	set := &p.routine
-	if how == pressing {
-		set = &p.pressing
+	if p.untold[how] == nil {
+		p.untold[how] = map[*watch]struct{}{}
 	}
-	if *set == nil {
-		*set = map[*watch]struct{}{}
-	}
-	(*set)[w] = struct{}{}
+	p.untold[how][w] = struct{}{}
 	if how != minor || !h.flood.gather(w.session) {
 		h.lineUp(w.session)
 	}
 }
 
 func (p *place) remove(w *watch) {
-	delete(p.pressing, w)
-	delete(p.routine, w)
+	for _, set := range p.untold {
+		delete(set, w)
+	}
 }
 
 // lineUp puts a stream in line if it has workloads to be told and room for them.
 func (h *hub) lineUp(s *Session) {
 	p := &s.place
-	if len(p.pressing)+len(p.routine) == 0 || p.told >= maxToldOfOne {
-		return
-	}
-	to := &h.line.routine
-	if len(p.pressing) > 0 || p.in == &h.line.pressing {
-		to = &h.line.pressing
-	}
-	if p.in != to {
-		p.stepOut()
-		p.in, p.element = to, to.PushBack(s)
+	for to := pressing; to > p.in && p.told < maxToldOfOne; to-- {
+		if len(p.untold[to]) > 0 {
+			h.line.remove(p)
+			p.in, p.element = to, h.line.lists[to].PushBack(s)
+		}
 	}
 }
 
-// stepOut takes the stream out of the line.
-func (p *place) stepOut() {
-	if p.in != nil {
-		p.in.Remove(p.element)
-		p.in, p.element = nil, nil
+// remove takes a stream out of the line.
+func (l *line) remove(p *place) {
+	if p.in != upToDate {
+		l.lists[p.in].Remove(p.element)
+		p.in, p.element = upToDate, nil
 	}
 }
 
@@ -136,9 +135,9 @@ func (p *place) stepOut() {
 func (h *hub) tellNext() {
 	for h.line.told < maxTold && h.line.len() > 0 {
 		s := h.line.next()
-		s.place.stepOut()
+		h.line.remove(&s.place)
 		var handles []uint64
-		for _, set := range []map[*watch]struct{}{s.place.pressing, s.place.routine} {
+		for _, set := range slices.Backward(s.place.untold[:]) {
 			for w := range set {
 				if s.place.told >= maxToldOfOne {
 					break

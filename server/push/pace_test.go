@@ -127,6 +127,7 @@ func namesAndRights() map[string]func(*identity.Entry) {
 		"common name": func(e *identity.Entry) { e.CommonName = "other" },
 		"partners":    func(e *identity.Entry) { e.FederatesWith = []string{"other"} },
 		"end":         func(e *identity.Entry) { e.ExpiresAt = time.Now().Add(time.Hour) },
+		"hint":        func(e *identity.Entry) { e.Hint = "other" },
 		"admin":       func(e *identity.Entry) { e.Admin = true },
 		"role":        func(e *identity.Entry) { e.AdminRole = "other" },
 		"power since": func(e *identity.Entry) { e.PowerSince = time.Now() },
