@@ -32,6 +32,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/singleflight"
 
+	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/agent/relay"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
@@ -192,7 +193,7 @@ func New(cfg Config) (*Agent, error) {
 	if a.jwts, err = lru.New[jwtKey, jwtAnswer](maxJWTs); err != nil {
 		return nil, fmt.Errorf("configuring the agent: %w", err)
 	}
-	a.slot = time.Now().Add(-spread(time.Hour))
+	a.slot = time.Now().Add(-pace.Spread(time.Hour))
 	mesh := relay.Config{Log: cfg.Log}
 	if cfg.StateDir != "" {
 		mesh.Dir = filepath.Join(cfg.StateDir, "mesh")

@@ -240,7 +240,7 @@ func (c *cache) finishFlight(w *workload, f *flight, key string, res *issued, no
 		c.replace(w, res.svids)
 		w.selectors, w.update, w.late = res.selectors, nil, nil
 		w.changedAt, w.minRevision = time.Time{}, 0
-		earliest, within := aroundHalfLife(now, w.expires())
+		earliest, within := pace.AroundHalfLife(now, w.expires())
 		w.renewAt = c.diary.Book(now, earliest, within)
 		if slices.ContainsFunc(w.svids, func(s identity.X509SVID) bool { return c.uses.ending[s.Authority].Tainted }) {
 			w.renewAt = now.Add(lagging) // the member that answered does not know yet

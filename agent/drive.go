@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
 )
@@ -206,7 +207,7 @@ func (a *Agent) connectBeside(ctx context.Context, s *session, patience time.Dur
 // untilRenewal returns how long serve waits before it checks the connection again.
 func (a *Agent) untilRenewal() time.Duration {
 	if a.cfg.Pod != nil {
-		return podMove - spread(podMove/4)
+		return podMove - pace.Spread(podMove/4)
 	}
 	return min(checkClockEvery, a.own.Load().renewAt.Sub(wall()))
 }

@@ -14,6 +14,7 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/agent/pace"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
@@ -298,7 +299,7 @@ func (a *Agent) registerKeySoon(now time.Time) {
 		return
 	}
 	sooner := *o
-	if at := now.Add(spread(min(keySoon, o.notAfter.Sub(now)/10))); at.Before(o.renewAt) {
+	if at := now.Add(pace.Spread(min(keySoon, o.notAfter.Sub(now)/10))); at.Before(o.renewAt) {
 		sooner.renewAt = at
 		if a.own.CompareAndSwap(o, &sooner) {
 			a.ownSooner.Notify()

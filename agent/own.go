@@ -7,7 +7,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"sync/atomic"
 	"time"
 
@@ -55,22 +54,8 @@ func newOwnSVID(t *trust, id string, chain [][]byte, key keyPair, reattestable b
 
 // halfLife returns the renewal time: halfway between now and notAfter, with 10 % jitter.
 func halfLife(now, notAfter time.Time) time.Time {
-	earliest, within := aroundHalfLife(now, notAfter)
-	return earliest.Add(spread(within))
-}
-
-// aroundHalfLife returns the period for the renewal.
-func aroundHalfLife(now, notAfter time.Time) (earliest time.Time, within time.Duration) {
-	half := notAfter.Sub(now) / 2
-	return now.Add(half - half/10), half / 5
-}
-
-// spread is a random part of d.
-func spread(d time.Duration) time.Duration {
-	if d <= 0 {
-		return 0
-	}
-	return rand.N(d)
+	earliest, within := pace.AroundHalfLife(now, notAfter)
+	return earliest.Add(pace.Spread(within))
 }
 
 // live reports whether the agent can show an SVID now.
@@ -300,7 +285,7 @@ func (a *Agent) replaceDistrusted(t *trust) {
 		{Chain: o.chain, Authority: o.authority, NotBefore: o.tls.Leaf.NotBefore, NotAfter: o.notAfter},
 	}); up {
 		sooner := *o
-		if at := now.Add(spread(within)); at.Before(o.renewAt) {
+		if at := now.Add(pace.Spread(within)); at.Before(o.renewAt) {
 			sooner.renewAt = at
 			if a.own.CompareAndSwap(o, &sooner) {
 				a.ownSooner.Notify()

@@ -19,6 +19,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 )
@@ -248,11 +249,11 @@ func pairOf(private []byte) (keyPair, error) {
 // tenth of the lifetime, so that a restart causes no burst.
 func renewRestored(notBefore, notAfter, now time.Time) time.Time {
 	life := notAfter.Sub(notBefore)
-	at := notBefore.Add(life/2 - life/20 + spread(life/10))
+	at := notBefore.Add(life/2 - life/20 + pace.Spread(life/10))
 	if at.After(now) {
 		return at
 	}
-	return now.Add(spread(min(life/10, notAfter.Sub(now)/2)))
+	return now.Add(pace.Spread(min(life/10, notAfter.Sub(now)/2)))
 }
 
 // savedWorkload is what the state dir holds of one workload.
