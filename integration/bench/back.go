@@ -101,12 +101,13 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	return nil
 }
 
-// yieldToAgents puts a member five steps of nice behind this process. Real agents have processors of their own. As one
+// yieldToAgents puts a member ten steps of nice behind this process. Real agents have processors of their own. As one
 // process beside three members they would get a quarter of the machine, and the run would measure their starvation.
+// Five steps give them half, which they need all of: 5,000 agents then wait seconds whenever a goroutine wakes.
 func yieldToAgents(m *cluster.Member) error {
 	own, err := syscall.Getpriority(syscall.PRIO_PROCESS, 0) // the system call returns 20 minus nice
 	if err == nil {
-		err = syscall.Setpriority(syscall.PRIO_PGRP, m.PID(), 20-own+5)
+		err = syscall.Setpriority(syscall.PRIO_PGRP, m.PID(), 20-own+10)
 	}
 	if err != nil {
 		return fmt.Errorf("lowering the priority of %s: %w", m.Name, err)
