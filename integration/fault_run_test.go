@@ -38,7 +38,6 @@ type faultRun struct {
 	gap       time.Duration // longest time without one
 	issued    map[string]int
 	wrote     map[string]int // acknowledged, by the member that was asked
-	kept      map[string]int // those of them that a controller's client made
 	failures  []string
 	authority []string
 	jwts      int
@@ -57,7 +56,7 @@ func runFault(t *testing.T, f *faultWorld, name string, fault func(t *testing.T,
 		f.runs++
 		r := &faultRun{
 			faultWorld: f, t: t, n: f.runs, history: history.NewRecorder(), ledger: history.NewLedger(),
-			issued: map[string]int{}, wrote: map[string]int{}, kept: map[string]int{},
+			issued: map[string]int{}, wrote: map[string]int{},
 		}
 		r.registry.prefix = fmt.Sprintf("run-%d", r.n)
 		ctx, stop := context.WithCancel(f.ctx)
@@ -242,9 +241,6 @@ func (r *faultRun) keepWriting(m *cluster.Member) {
 		switch {
 		case err == nil:
 			r.ledger.Made(e.SpiffeId, made.Id)
-			r.mu.Lock()
-			r.kept[m.Name] += n % len(ways)
-			r.mu.Unlock()
 			r.ack(m.Name)
 		case notDone(err):
 			r.ledger.Refused(e.SpiffeId, err.Error())
@@ -273,8 +269,11 @@ func (r *faultRun) keepWriting(m *cluster.Member) {
 func (r *faultRun) progress(when string) {
 	r.t.Helper()
 	r.mu.Lock()
-	jwts, issued, wrote, kept := r.jwts, clone(r.issued), clone(r.wrote), clone(r.kept)
+	jwts, issued, wrote, kept := r.jwts, clone(r.issued), clone(r.wrote), map[string]int64{}
 	r.mu.Unlock()
+	for name, c := range r.controllers {
+		kept[name] = c.answers.Load()
+	}
 	deadline := time.Now().Add(60 * time.Second)
 	for {
 		err := r.moved(jwts, issued, wrote, kept)
@@ -287,7 +286,7 @@ func (r *faultRun) progress(when string) {
 	}
 }
 
-func (r *faultRun) moved(jwts int, issued, wrote, kept map[string]int) error {
+func (r *faultRun) moved(jwts int, issued, wrote map[string]int, kept map[string]int64) error {
 	isUp := func(s *stand) bool { s.mu.Lock(); defer s.mu.Unlock(); return s.life != nil }
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -302,8 +301,8 @@ func (r *faultRun) moved(jwts int, issued, wrote, kept map[string]int) error {
 			return fmt.Errorf("%s: %d issued, %d written",
 				m.Name, r.issued[m.Name]-issued[m.Name], r.wrote[m.Name]-wrote[m.Name])
 		}
-		if n := r.kept[m.Name] - kept[m.Name]; n < 2 { // the first after a pause is a call
-			return fmt.Errorf("%s: %d written on kept streams", m.Name, n)
+		if r.controllers[m.Name].answers.Load() == kept[m.Name] {
+			return fmt.Errorf("%s: no answer on a kept stream", m.Name)
 		}
 	}
 	return nil

@@ -25,7 +25,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/api/keptcall"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/history"
@@ -45,7 +44,7 @@ type faultWorld struct {
 	agentUp *stand
 	serials *history.Serials
 
-	controllers map[string]adminv1.AdminClient // write entries on kept streams
+	controllers map[string]*keptWriter
 	runs        int
 	stuck       bool // the cluster did not recover from a fault
 	gaps        *gaps
@@ -90,7 +89,7 @@ func newFaultWorld(t *testing.T, limit time.Duration, serverYAML string,
 			},
 		},
 		admins: map[string]adminv1.AdminClient{}, stands: map[string]*stand{}, agentUp: newStand("the agent"),
-		serials: history.NewSerials(), controllers: map[string]adminv1.AdminClient{},
+		serials: history.NewSerials(), controllers: map[string]*keptWriter{},
 	}
 	t.Cleanup(func() { soundLogs(t, dir) })
 	t.Cleanup(func() {
@@ -107,7 +106,7 @@ func newFaultWorld(t *testing.T, limit time.Duration, serverYAML string,
 		if err != nil {
 			t.Fatal(err)
 		}
-		f.admins[m.Name], f.controllers[m.Name] = adminOf(t, m), keptcall.Admin(adminConn(t, m))
+		f.admins[m.Name], f.controllers[m.Name] = adminOf(t, m), newKeptWriter(t, m)
 		f.stands[m.Name] = newStand(m.Name)
 	}
 	for _, m := range f.Members {
@@ -140,9 +139,10 @@ func adminOf(t *testing.T, m *cluster.Member) adminv1.AdminClient {
 	return adminv1.NewAdminClient(adminConn(t, m))
 }
 
-func adminConn(t *testing.T, m *cluster.Member) *grpc.ClientConn {
+func adminConn(t *testing.T, m *cluster.Member, opts ...grpc.DialOption) *grpc.ClientConn {
 	t.Helper()
-	conn, err := grpc.NewClient("unix:"+m.Socket, grpc.WithTransportCredentials(insecure.NewCredentials()), soonAgain())
+	opts = append(opts, grpc.WithTransportCredentials(insecure.NewCredentials()), soonAgain())
+	conn, err := grpc.NewClient("unix:"+m.Socket, opts...)
 	if err != nil {
 		t.Fatal(err)
 	}
