@@ -4,7 +4,7 @@ import "time"
 
 // A controller that edits thousands of entries does not go node by node. If each edit were told at once, it would cost
 // a message, a request and an audit write of its own, and that work would slow down the edits. So minor changes gather
-// during such a flood, and each agent then asks for one batch.
+// during such a flood, and each agent then asks for few batches.
 
 const (
 	// floodEdits within one floodPeriod begin a flood. It ends with the first period that has fewer.

@@ -186,7 +186,7 @@ func TestAgentsThatDoNotAnswerStallNoChange(t *testing.T) {
 
 func TestEndlessClaimsStallNoChange(t *testing.T) {
 	for name, change := range map[string]func(*identity.Entry){
-		"routine": shorter, "pressing": func(e *identity.Entry) { e.SPIFFEID = "other" },
+		"minor": shorter, "pressing": func(e *identity.Entry) { e.SPIFFEID = "other" },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -215,5 +215,17 @@ func TestEndlessClaimsStallNoChange(t *testing.T) {
 				c.h.EndAll(errReplaced, true)
 			})
 		})
+	}
+}
+
+func TestFullListsTakeTurns(t *testing.T) {
+	var l line
+	for _, how := range []urgency{minor, routine, pressing} {
+		l.lists[how].PushBack(&Session{place: place{in: how}})
+	}
+	for i, want := range []urgency{pressing, routine, minor, pressing, routine, minor} {
+		if got := l.next().place.in; got != want {
+			t.Errorf("turn %d went to list %d, want %d", i, got, want)
+		}
 	}
 }
