@@ -107,4 +107,7 @@ func TestIdentityFollowsThePodsToken(t *testing.T) {
 	if !takenOver.Load() {
 		t.Error("a kill between the old file and the new would leave no trace of the SVID")
 	}
+	eventually(t, "the file of uses forgets it", func() bool {
+		return len(must(parseUses(must(os.ReadFile(a.state.uses()))))) == 0
+	})
 }
