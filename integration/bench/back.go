@@ -101,13 +101,16 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	return nil
 }
 
-// yieldToAgents puts a member ten steps of nice behind this process. Real agents have processors of their own. As one
+// niceSteps is also named by the method in report.go and in docs/SCALE.md.
+const niceSteps = 10
+
+// yieldToAgents puts a member niceSteps behind this process. Real agents have processors of their own. As one
 // process beside three members they would get a quarter of the machine, and the run would measure their starvation.
 // Five steps give them half, which they need all of: 5,000 agents then wait seconds whenever a goroutine wakes.
 func yieldToAgents(m *cluster.Member) error {
 	own, err := syscall.Getpriority(syscall.PRIO_PROCESS, 0) // the system call returns 20 minus nice
 	if err == nil {
-		err = syscall.Setpriority(syscall.PRIO_PGRP, m.PID(), 20-own+10)
+		err = syscall.Setpriority(syscall.PRIO_PGRP, m.PID(), 20-own+niceSteps)
 	}
 	if err != nil {
 		return fmt.Errorf("lowering the priority of %s: %w", m.Name, err)

@@ -157,7 +157,7 @@ const methods = `
 - Fleet: 5,000 agents (package agent in one process), each with its own attestation, mTLS connection, Sync stream and two
   workloads, renewing 30 times as often as with the default lifetimes.
 - Fleet back: all members of that fleet are killed until every SVID has ended, two minutes, and started again; every agent attests anew. How long
-  each workload waits counts from before the members' start. The members return with the default lifetimes, and at nice 5 so that
+  each workload waits counts from before the members' start. The members return with the default lifetimes, and at nice 10 so that
   the one process of all agents does not starve.
 - Installing on Kubernetes: from before the chart is rendered and applied (by countersign install kube) until a pod that is created
   right after it has its SVID. Three members on one real node, which has the images already; a storage class provisions the volumes at once.
