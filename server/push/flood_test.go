@@ -20,6 +20,12 @@ func (c *crowd) edit(perPeriod int, d time.Duration) {
 	}
 }
 
+func (c *crowd) floodState() (waiting int, counting bool) {
+	c.h.mu.Lock()
+	defer c.h.mu.Unlock()
+	return len(c.h.flood.waiting), c.h.flood.counting
+}
+
 func (c *crowd) loneIsTold() bool { return len(c.lone.takeMail().changed) == 1 }
 
 func TestMinorChangesGatherUntilAFloodEnds(t *testing.T) {
@@ -31,14 +37,15 @@ func TestMinorChangesGatherUntilAFloodEnds(t *testing.T) {
 		if _, n := c.read(); n != 0 {
 			t.Errorf("%d workloads were told during the flood", n)
 		}
-		if c.h.RemoveSession(c.sessions[0]); len(c.h.flood.waiting) != 2 {
-			t.Errorf("%d streams wait, and two are open", len(c.h.flood.waiting))
+		c.h.RemoveSession(c.sessions[0])
+		if n, _ := c.floodState(); n != 2 {
+			t.Errorf("%d streams wait, and two are open", n)
 		}
 		c.edit(0, floodPeriod)
 		if _, n := c.read(); n != 2*20 {
 			t.Errorf("%d workloads were told after the flood", n)
 		}
-		if c.h.flood.counting {
+		if _, counting := c.floodState(); counting {
 			t.Error("the timer goes on")
 		}
 		if c.change("one", shorter); !c.loneIsTold() {
