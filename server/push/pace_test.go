@@ -186,11 +186,14 @@ func TestAgentsThatDoNotAnswerStallNoChange(t *testing.T) {
 
 func TestEndlessClaimsStallNoChange(t *testing.T) {
 	for name, change := range map[string]func(*identity.Entry){
-		"minor": shorter, "pressing": func(e *identity.Entry) { e.SPIFFEID = "other" },
+		"minor": shorter, "routine": shorter, "pressing": func(e *identity.Entry) { e.SPIFFEID = "other" },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c, handle := newCrowd(t, 2*MaxSessions, 0), uint64(0)
+				if name == "routine" { // the hub has not seen what the workload holds
+					c.lone.watches[0].held[0].digest = 0
+				}
 				claim := func() { // workloads that have no identity yet, and never come back
 					for _, s := range c.sessions {
 						for range 2 * maxToldOfOne {
