@@ -112,7 +112,28 @@ func lastObject(b []byte) ([]byte, bool) {
 		return nil, false
 	}
 	b = b[:len(b)-1]
-	return b, json.Valid(b)
+	return b, flat(b) || json.Valid(b)
+}
+
+// flat reports whether b is an object of plain texts, lists of them, and numbers, as an entry is.
+func flat(b []byte) bool {
+	r := reader{b: b}
+	r.need("{")
+	for more := true; more && !r.failed; more = r.next(",") {
+		r.quoted()
+		switch r.need(":"); {
+		case r.next("["):
+			for more := true; more; more = r.next(",") {
+				r.quoted()
+			}
+			r.need("]")
+		case bytes.HasPrefix(r.b, []byte(`"`)):
+			r.quoted()
+		default:
+			r.number("")
+		}
+	}
+	return !r.failed && string(r.b) == "}"
 }
 
 // plain reports whether encoding/json writes and reads the text as it is.

@@ -42,6 +42,10 @@ var samples = map[string]bool{
 	`{` + short + `,"dns_names":[]}`: false, `{` + short + `,"dns_names":["a",]}`: false,
 	`{` + short + `,"created_at":"noon"}`: false, `{` + short + `,"expires_at":"2026-01-02T03:04:05Z"}`: false,
 	`{"type":"t","data":{},"data":{}}`: false, `{"type":"t","data":{"a":}}`: false, `{"data":{},"code":{}}`: false,
+	`{"data":{` + full + `}}`: true, `{"data":{"a":0,"b":[]}}`: true,
+	`{"data":{"a":01}}`: false, `{"data":{"a":1,}}`: false, `{"data":{"a":["b",]}}`: false,
+	`{"data":{"a":["b"}}`: false,
+	`{"data":{"a":"b\"}}`: false, `{"data":{"a""b"}}`: false, `{"data":{"a":1},"code":{"a":1}}`: false,
 }
 
 // agree fails if a short cut and encoding/json differ on raw, or on what it decodes to. It reports whether one read it.
