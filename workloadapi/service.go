@@ -17,6 +17,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/stack"
 )
 
@@ -184,8 +185,8 @@ func (s *Server) asStreams(d grpc.ServiceDesc) *grpc.ServiceDesc {
 		s.brief["/"+d.ServiceName+"/"+m.MethodName] = true
 		d.Streams = append(d.Streams, grpc.StreamDesc{
 			StreamName: m.MethodName, ServerStreams: true, Handler: func(srv any, stream grpc.ServerStream) error {
-				ctx := withLazyTimeout(stream.Context(), s.callTimeout)
-				defer ctx.stop()
+				ctx := retry.WithLazyTimeout(stream.Context(), s.callTimeout)
+				defer ctx.Stop()
 				resp, err := m.Handler(srv, ctx, stream.RecvMsg, nil)
 				if err != nil {
 					return err
@@ -214,8 +215,8 @@ func (s *Server) intercept(srv any, stream grpc.ServerStream, info *grpc.StreamS
 	stream, span := s.beginSpan(stream, info.FullMethod)
 	err = handler(srv, stream)
 	span.End(err)
-	if err == nil {
-		return nil
+	if err == nil || err == context.Canceled && stream.Context().Err() != nil { // how most streams end: nobody listens
+		return err
 	}
 	var fromSource sourceError
 	asked := errors.As(err, &fromSource)

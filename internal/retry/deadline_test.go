@@ -1,4 +1,4 @@
-package workloadapi
+package retry
 
 import (
 	"context"
@@ -10,20 +10,20 @@ import (
 func TestLazyDeadlineEndsLikeATimeout(t *testing.T) {
 	type key struct{}
 	for what, c := range map[string]struct {
-		end  func(ctx *lazyDeadline, cancelParent func())
+		end  func(ctx *LazyDeadline, cancelParent func())
 		want error
 	}{
-		"not yet":  {func(*lazyDeadline, func()) { time.Sleep(time.Minute - 1) }, nil},
-		"too late": {func(*lazyDeadline, func()) { time.Sleep(time.Minute) }, context.DeadlineExceeded},
-		"stopped":  {func(ctx *lazyDeadline, _ func()) { ctx.stop() }, context.Canceled},
-		"parent":   {func(_ *lazyDeadline, cancel func()) { cancel() }, context.Canceled},
+		"not yet":  {func(*LazyDeadline, func()) { time.Sleep(time.Minute - 1) }, nil},
+		"too late": {func(*LazyDeadline, func()) { time.Sleep(time.Minute) }, context.DeadlineExceeded},
+		"stopped":  {func(ctx *LazyDeadline, _ func()) { ctx.Stop() }, context.Canceled},
+		"parent":   {func(_ *LazyDeadline, cancel func()) { cancel() }, context.Canceled},
 	} {
 		for _, waitsBefore := range []bool{false, true} {
 			synctest.Test(t, func(t *testing.T) {
 				parent, cancel := context.WithCancel(context.WithValue(t.Context(), key{}, 7))
 				defer cancel()
-				ctx, due := withLazyTimeout(parent, time.Minute), time.Now().Add(time.Minute)
-				defer ctx.stop()
+				ctx, due := WithLazyTimeout(parent, time.Minute), time.Now().Add(time.Minute)
+				defer ctx.Stop()
 				if ctx.Value(key{}) != 7 || ctx.timed != nil {
 					t.Errorf("%s: the value is lost, or has cost a timer", what)
 				}
