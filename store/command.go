@@ -116,6 +116,11 @@ func marshal(v any) ([]byte, error) {
 			return raw, nil
 		}
 	}
+	if d, ok := v.(*updateEntryData); ok {
+		if raw, ok := plainjson.Update(&d.Entry, d.IfRevision); ok {
+			return raw, nil
+		}
+	}
 	return json.Marshal(v)
 }
 
@@ -124,6 +129,12 @@ func marshal(v any) ([]byte, error) {
 func decodeStrict(raw []byte, v any) error {
 	if created, e := asEntry(v); e != nil && plainjson.ParseEntry(raw, created, e) {
 		return nil
+	}
+	if d, ok := v.(*updateEntryData); ok {
+		if e, ifRevision, ok := plainjson.ParseUpdate(raw); ok {
+			*d = updateEntryData{Entry: e, IfRevision: ifRevision}
+			return nil
+		}
 	}
 	d := json.NewDecoder(bytes.NewReader(raw))
 	d.DisallowUnknownFields()

@@ -83,7 +83,7 @@ func (w *Writer) UpdateEntry(ctx context.Context, now time.Time, e identity.Entr
 	if err := w.checkEntry(old, &e); err != nil {
 		return identity.Entry{}, err
 	}
-	return propose[identity.Entry](ctx, w, updateEntry, now, updateEntryData{Entry: e, IfRevision: ifRevision})
+	return propose[identity.Entry](ctx, w, updateEntry, now, &updateEntryData{Entry: e, IfRevision: ifRevision})
 }
 
 // DeleteEntry removes an entry, or returns ErrNotFound.

@@ -49,26 +49,8 @@ func Entry(created *uint64, e *identity.Entry) ([]byte, bool) {
 // ParseEntry decodes what Entry wrote into an empty entry. It changes nothing if it reports false.
 func ParseEntry(raw []byte, created *uint64, into *identity.Entry) bool {
 	r := reader{b: raw}
-	var e identity.Entry
-	var index uint64
-	r.need("{")
-	if created != nil {
-		index = r.number(`"created":`)
-		r.need(",")
-		r.failed = r.failed || index == 0
-	}
-	r.need(`"id":`)
-	e.ID = string(r.quoted())
-	e.Selectors = readList[identity.Selector](&r, `,"selectors":[`)
-	e.SPIFFEID = r.text(`,"spiffe_id":`)
-	e.X509TTL = time.Duration(r.number(`,"x509_ttl":`))
-	e.JWTTTL = time.Duration(r.number(`,"jwt_ttl":`))
-	e.DNSNames = readList[string](&r, `,"dns_names":[`)
-	e.Hint = r.text(`,"hint":`)
-	e.CreatedAt = r.time(`,"created_at":`)
-	e.ManagedBy = r.text(`,"managed_by":`)
-	e.Revision = r.number(`,"revision":`)
-	if r.failed || string(r.b) != "}" {
+	index, e := r.entry(created != nil)
+	if !r.done() {
 		return false
 	}
 	if *into = e; created != nil {
@@ -77,7 +59,47 @@ func ParseEntry(raw []byte, created *uint64, into *identity.Entry) bool {
 	return true
 }
 
-// Command encodes the envelope of a command after prefix. data must come from json.Marshal or Entry.
+func (r *reader) entry(withIndex bool) (index uint64, e identity.Entry) {
+	r.need("{")
+	if withIndex {
+		index = r.number(`"created":`)
+		r.need(",")
+		r.failed = r.failed || index == 0
+	}
+	r.need(`"id":`)
+	e.ID = string(r.quoted())
+	e.Selectors = readList[identity.Selector](r, `,"selectors":[`)
+	e.SPIFFEID = r.text(`,"spiffe_id":`)
+	e.X509TTL = time.Duration(r.number(`,"x509_ttl":`))
+	e.JWTTTL = time.Duration(r.number(`,"jwt_ttl":`))
+	e.DNSNames = readList[string](r, `,"dns_names":[`)
+	e.Hint = r.text(`,"hint":`)
+	e.CreatedAt = r.time(`,"created_at":`)
+	e.ManagedBy = r.text(`,"managed_by":`)
+	e.Revision = r.number(`,"revision":`)
+	r.need("}")
+	return index, e
+}
+
+// Update encodes the data of the command that replaces an entry.
+func Update(e *identity.Entry, ifRevision uint64) ([]byte, bool) {
+	entry, ok := Entry(nil, e)
+	w := writer{b: append(append(make([]byte, 0, 48+len(entry)), `{"entry":`...), entry...)}
+	w.number(`,"if_revision":`, ifRevision)
+	return append(w.b, '}'), ok
+}
+
+// ParseUpdate decodes what Update wrote.
+func ParseUpdate(raw []byte) (e identity.Entry, ifRevision uint64, ok bool) {
+	r := reader{b: raw}
+	r.need(`{"entry":`)
+	_, e = r.entry(false)
+	ifRevision = r.number(`,"if_revision":`)
+	r.need("}")
+	return e, ifRevision, r.done()
+}
+
+// Command encodes the envelope of a command after prefix. data must come from json.Marshal, Entry or Update.
 func Command(prefix byte, typ string, now time.Time, data []byte) ([]byte, bool) {
 	w := writer{b: append(make([]byte, 0, 96+len(data)), prefix)}
 	w.text(`{"type":`, typ)
@@ -112,28 +134,9 @@ func lastObject(b []byte) ([]byte, bool) {
 		return nil, false
 	}
 	b = b[:len(b)-1]
-	return b, flat(b) || json.Valid(b)
-}
-
-// flat reports whether b is an object of plain texts, lists of them, and numbers, as an entry is.
-func flat(b []byte) bool {
 	r := reader{b: b}
-	r.need("{")
-	for more := true; more && !r.failed; more = r.next(",") {
-		r.quoted()
-		switch r.need(":"); {
-		case r.next("["):
-			for more := true; more; more = r.next(",") {
-				r.quoted()
-			}
-			r.need("]")
-		case bytes.HasPrefix(r.b, []byte(`"`)):
-			r.quoted()
-		default:
-			r.number("")
-		}
-	}
-	return !r.failed && string(r.b) == "}"
+	r.skipValue()
+	return b, r.done() || json.Valid(b)
 }
 
 // plain reports whether encoding/json writes and reads the text as it is.
@@ -196,6 +199,31 @@ func (r *reader) next(s string) bool {
 }
 
 func (r *reader) need(s string) { r.failed = !r.next(s) || r.failed }
+
+// done reports whether all was read without a fault.
+func (r *reader) done() bool { return !r.failed && len(r.b) == 0 }
+
+// skipValue takes a plain text, a number, or an object or list of values that is not empty.
+func (r *reader) skipValue() {
+	switch {
+	case r.next("{"):
+		for more := true; more && !r.failed; more = r.next(",") {
+			r.quoted()
+			r.need(":")
+			r.skipValue()
+		}
+		r.need("}")
+	case r.next("["):
+		for more := true; more && !r.failed; more = r.next(",") {
+			r.skipValue()
+		}
+		r.need("]")
+	case bytes.HasPrefix(r.b, []byte(`"`)):
+		r.quoted()
+	default:
+		r.number("")
+	}
+}
 
 func (r *reader) quoted() []byte {
 	r.need(`"`)

@@ -15,6 +15,11 @@ type record struct {
 	identity.Entry
 }
 
+type update struct {
+	Entry      identity.Entry `json:"entry"`
+	IfRevision uint64         `json:"if_revision,omitempty"`
+}
+
 type command struct {
 	Type string          `json:"type"`
 	Time time.Time       `json:"time,omitzero"`
@@ -42,6 +47,10 @@ var samples = map[string]bool{
 	`{` + short + `,"dns_names":[]}`: false, `{` + short + `,"dns_names":["a",]}`: false,
 	`{` + short + `,"created_at":"noon"}`: false, `{` + short + `,"expires_at":"2026-01-02T03:04:05Z"}`: false,
 	`{"type":"t","data":{},"data":{}}`: false, `{"type":"t","data":{"a":}}`: false, `{"data":{},"code":{}}`: false,
+	`{"entry":{` + short + `}}`: true, `{"entry":{` + full + `},"if_revision":9}`: true,
+	`{"entry":{` + short + `},"if_revision":-9}`: false, `{"entry":{` + short + `},"new":1}`: false,
+	`{"entry":{` + short + `,"admin":true},"if_revision":9}`: false, `{"entry":{` + short + `}`: false,
+	`{"type":"t","data":{"entry":{` + full + `},"if_revision":9}}`: true, `{"data":{"a":{"b":1}}`: false,
 	`{"data":{` + full + `}}`: true, `{"data":{"a":0,"b":[]}}`: true,
 	`{"data":{"a":01}}`: false, `{"data":{"a":1,}}`: false, `{"data":{"a":["b",]}}`: false,
 	`{"data":{"a":["b"}}`: false,
@@ -71,6 +80,13 @@ func agree(t *testing.T, raw []byte) (read bool) {
 	if r := new(record); ParseEntry(raw, &r.Created, &r.Entry) {
 		same(r, new(record))
 	}
+	if e, ifRevision, ok := ParseUpdate(raw); ok {
+		same(&update{e, ifRevision}, new(update))
+	}
+	if u := new(update); json.Unmarshal(raw, u) == nil {
+		got, ok := Update(&u.Entry, u.IfRevision)
+		writes(u, got, ok)
+	}
 	if typ, now, data, ok := ParseCommand(raw); ok {
 		same(&command{typ, now, data}, new(command))
 		got, ok := Command(' ', typ, now, []byte("{}"))
@@ -98,6 +114,9 @@ func TestShortCuts(t *testing.T) {
 	ParseEntry([]byte(`{`+full+`}`), nil, &e)
 	if _, ok := Entry(nil, &e); !ok {
 		t.Error("an ordinary entry is not written")
+	}
+	if _, ok := Update(&e, 9); !ok {
+		t.Error("an ordinary update is not written")
 	}
 	e.CreatedAt = e.CreatedAt.AddDate(9000, 0, 0)
 	if got, ok := Entry(nil, &e); ok {
