@@ -132,7 +132,7 @@ func decodeStrict(raw []byte, v any) error {
 	}
 	if d, ok := v.(*updateEntryData); ok {
 		if e, ifRevision, ok := plainjson.ParseUpdate(raw); ok {
-			*d = updateEntryData{Entry: e, IfRevision: ifRevision}
+			*d = updateEntryData{e, ifRevision} // without keys: a field that the short cuts lack must not compile
 			return nil
 		}
 	}

@@ -116,7 +116,7 @@ func TestBelowLevel2(t *testing.T) {
 	must[identity.Entry](t)(w.CreateEntry(ctx, now, entryFor("d", "/d", "k8s:ns:d")))
 	before := snapshotOf(t, s)
 	for typ, data := range map[string]any{
-		createEntry: downstreamEntry("e", "/e"), updateEntry: updateEntryData{Entry: downstreamEntry("d", "/d")},
+		createEntry: downstreamEntry("e", "/e"), updateEntry: &updateEntryData{Entry: downstreamEntry("d", "/d")},
 		createAuthority:  below,
 		admitAgent:       admitAgentData{Hash: hashOf("t"), Agent: agent("a")},
 		putSealTerm:      putSealTermData{Number: 1, KeyID: hashOf("k")[:16]},

@@ -99,7 +99,7 @@ func (l *randomLog) level1() {
 	case 0, 1, 2:
 		l.add(createEntry, l.entry())
 	case 3, 4:
-		l.add(updateEntry, updateEntryData{Entry: l.entry(), IfRevision: uint64(l.rnd.IntN(2)) * l.index / 2})
+		l.add(updateEntry, &updateEntryData{Entry: l.entry(), IfRevision: uint64(l.rnd.IntN(2)) * l.index / 2})
 	case 5:
 		l.add(deleteEntry, keyData{l.id("e")})
 	case 6:
