@@ -16,6 +16,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/intention"
 )
 
@@ -54,8 +55,8 @@ func (b *bench) decide(context.Context, *stage) error {
 	set, request := intention.NewSet(rules), intention.NewRequest("GET", "/orders/7", "service", nil)
 	for i, kind := range []string{"connection", "request"} {
 		var samples []float64
-		meter := startMeter()
-		defer meter.signature()
+		meter := gauge.Signing()
+		defer meter.Signature()
 		for range 51 {
 			begin := time.Now()
 			for _, q := range queries {
@@ -68,7 +69,7 @@ func (b *bench) decide(context.Context, *stage) error {
 		took := spreadOf(samples).p50
 		b.sample("IntentionDecide/"+kind, n, took, "us/op")
 		b.result("intention-decide").add(check{got: took, bar: 1, moonshot: 0.25}, "a %s %.2f us (%s)", kind, took,
-			sigs(took, meter.signature()))
+			sigs(took, meter.Signature()))
 	}
 	return nil
 }
@@ -157,9 +158,9 @@ func (r *rig) linkedMemory() error {
 		}
 		defer c.Close()
 	}
-	in, inErr := memoryOf(p.in.PID())
-	out, outErr := memoryOf(p.out.PID())
-	r.result("proxy-memory").note("100 connections, run from the linker's own output: %.1f MiB", max(in.rss, out.rss))
+	in, inErr := gauge.MemoryOf(p.in.PID())
+	out, outErr := gauge.MemoryOf(p.out.PID())
+	r.result("proxy-memory").note("100 connections, run from the linker's own output: %.1f MiB", max(in.RSS, out.RSS))
 	return errors.Join(inErr, outErr)
 }
 
@@ -196,23 +197,23 @@ func (r *rig) growingMemory() error {
 			g.Go(func() (err error) { conns[i], err = dialEcho(p.address, 1); return err })
 		}
 		err := g.Wait()
-		in, inErr := memoryOf(p.in.PID())
-		out, outErr := memoryOf(p.out.PID())
+		in, inErr := gauge.MemoryOf(p.in.PID())
+		out, outErr := gauge.MemoryOf(p.out.PID())
 		if err := errors.Join(err, inErr, outErr); err != nil {
 			return err
 		}
-		rss := max(in.rss, out.rss)
+		rss := max(in.RSS, out.RSS)
 		each := (rss - before) * 1024 / float64(n-open)
 		r.sample(fmt.Sprint("ProxyMemory/", n), n, rss, "MiB")
 		if step == 0 {
 			res.add(check{got: rss, bar: 20, moonshot: 15}, "%.1f MiB (%.1f its own, the rest the shared binary)", rss,
-				max(in.anon, out.anon))
+				max(in.Anon, out.Anon))
 		} else {
 			res.add(check{got: each, bar: 1.2 * slope}, "%.0f MiB (%.0f KiB for each further one)", rss, each)
 			slope = each
 		}
 		res.note("%d connections: inbound %.1f MiB, outbound %.1f; without the program's file %.1f and %.1f",
-			n, in.rss, out.rss, in.anon, out.anon)
+			n, in.RSS, out.RSS, in.Anon, out.Anon)
 		before, open = rss, n
 	}
 	return nil

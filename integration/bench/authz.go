@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	envoyv1 "countersign.io/countersign/api/envoy/v1"
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/workloadapi/envoy"
 )
 
@@ -66,10 +67,10 @@ func (r *rig) authz(ctx context.Context) error {
 func (r *rig) authzSamples(ctx context.Context, atOnce int, one func(context.Context, int) error) error {
 	const n = 5000
 	var samples, rates []float64
-	meter := startMeter()
-	defer meter.signature()
+	meter := gauge.Signing()
+	defer meter.Signature()
 	for range r.n(9, 5) {
-		before, err := cpu(r.agent.PID())
+		before, err := gauge.CPU(r.agent.PID())
 		if err != nil {
 			return err
 		}
@@ -77,7 +78,7 @@ func (r *rig) authzSamples(ctx context.Context, atOnce int, one func(context.Con
 		if err := each(ctx, 0, n, atOnce, one); err != nil {
 			return err
 		}
-		after, err := cpu(r.agent.PID())
+		after, err := gauge.CPU(r.agent.PID())
 		if err != nil {
 			return err
 		}
@@ -86,7 +87,7 @@ func (r *rig) authzSamples(ctx context.Context, atOnce int, one func(context.Con
 	took, res := spreadOf(samples).p50, r.result("authz")
 	r.sample(fmt.Sprint("Authz/", atOnce), n, took, "us/op")
 	res.add(check{got: took, bar: 100, moonshot: 50}, "%d at once %.0f us (%s)", atOnce, took,
-		sigs(took, meter.signature()))
+		sigs(took, meter.Signature()))
 	res.note("%d at once: at least %.0f a second", atOnce, slices.Min(rates))
 	return nil
 }

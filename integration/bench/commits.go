@@ -6,14 +6,13 @@ import (
 	"os"
 	"path/filepath"
 	"runtime/debug"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/integration/cluster"
 )
 
@@ -86,9 +85,9 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 		{"RaftCommitsLoneCalls", "%.0f/s there with a gRPC call for each", []int{0, 1, 2}, calls},
 	} {
 		var rates []float64
-		meter := startMeter()
+		meter := gauge.Signing()
 		for range b.n(3, 1) {
-			before, err := cpu(s.memberPIDs()...)
+			before, err := gauge.CPU(s.memberPIDs()...)
 			if err != nil {
 				return err
 			}
@@ -97,7 +96,7 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 			if err != nil {
 				return fmt.Errorf("%s: %w", way.name, err)
 			}
-			after, err := cpu(s.memberPIDs()...)
+			after, err := gauge.CPU(s.memberPIDs()...)
 			if err != nil {
 				return err
 			}
@@ -108,7 +107,7 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 		rate := spreadOf(rates)
 		r.add(check{got: rate.p50, bar: 3000, moonshot: 6000, floor: true}, way.text, rate.p50)
 		r.note(way.text+" at the slowest of %d, %.0f at the fastest; a P-256 signature took %.0f us", rate.min,
-			len(rates), rate.max, meter.signature())
+			len(rates), rate.max, meter.Signature())
 	}
 	syncs, err := fsyncs(s.c.Dir)
 	if err != nil {
@@ -137,117 +136,4 @@ func fsyncs(dir string) (float64, error) {
 		n++
 	}
 	return float64(n) / time.Since(begin).Seconds(), nil
-}
-
-// flat measures the same operations with ever more entries that do not concern them.
-func (b *bench) flat(ctx context.Context, s *stage) error {
-	leader, err := s.leader(ctx)
-	if err != nil {
-		return err
-	}
-	if _, err := s.create(ctx, leader, "/flat/web", "k8s:ns:shop", "k8s:sa:web"); err != nil {
-		return err
-	}
-	tokens, err := s.pods(knownPods)
-	if err != nil {
-		return err
-	}
-	load, err := newIssueLoad(tokens)
-	if err != nil {
-		return err
-	}
-	conns, stop, err := s.callers(ctx, leader, callers)
-	if err != nil {
-		return err
-	}
-	defer stop()
-	w, stop, err := s.openStream(ctx, "/flat/stream")
-	if err != nil {
-		return err
-	}
-	defer stop()
-	var numbers atomic.Int64
-	var costs, ratios, pushes []float64
-	sizes := []int{1000, 10000, 100000}[:b.n(3, 2)]
-	r := b.result("flat")
-	for _, size := range sizes {
-		rate, err := s.load(ctx, (*cluster.Member).ControllerConn, []int{leader}, size-int(numbers.Load()), 0,
-			&numbers)
-		if err != nil {
-			return fmt.Errorf("loading %d entries: %w", size, err)
-		}
-		if err := s.settle(ctx); err != nil {
-			return err
-		}
-		cost, ratio, push, err := s.atSize(ctx, leader, conns, load, w)
-		if err != nil {
-			return fmt.Errorf("with %d entries: %w", size, err)
-		}
-		m, err := memoryOf(s.c.Members[leader].PID())
-		if err != nil {
-			return err
-		}
-		b.sample(fmt.Sprintf("Entries%d", size), 1, cost, "cpu-us/svid", ratio, "signatures/svid", push, "push-p50-ms",
-			rate, "loaded/s", m.rss, "leader-rss-MiB")
-		r.note("%d entries: member CPU per SVID %.0f us, as much as %.1f signatures, entry -> stream p50 %.1f ms, "+
-			"the leader's memory %.0f MiB; loaded at %.0f/s", size, cost, ratio, push, m.rss, rate)
-		costs, ratios, pushes = append(costs, cost), append(ratios, ratio), append(pushes, push)
-	}
-	// Minutes lie between the sizes, in which the machine may have become slower: so the growth is that in signatures.
-	r.add(check{got: growth(ratios), bar: 0.20, moonshot: 0.05}, "CPU %s us, in signatures %s (%+.0f %%)",
-		list(costs), list(ratios), 100*growth(ratios))
-	r.add(check{got: growth(pushes), bar: 0.20, moonshot: 0.05}, "push %s ms (%+.0f %%)",
-		list(pushes), 100*growth(pushes))
-	return nil
-}
-
-// atSize is what an SVID costs the member, and how long a change takes to a stream.
-func (s *stage) atSize(ctx context.Context, member int, conns []workloadv1.WorkloadClient, load *issueLoad,
-	w *watcher) (cost, ratio, push float64, err error) {
-	// One long sample follows a short one that warms up. A large heap is collected every few seconds, and the median of
-	// short samples would count that either fully or not at all.
-	var x work
-	for _, seconds := range []int{1, s.n(12, 2)} {
-		x, err = perOp(ctx, s.c.Members[member].PID(), time.Duration(seconds)*time.Second, conns, batch, load.batch)
-		if err != nil {
-			return 0, 0, 0, err
-		}
-	}
-	created, _, err := s.pushes(ctx, w, s.n(400, 30))
-	return x.cost, x.ratio(), spreadOf(created.stream).p50, err
-}
-
-// settle waits until the members have done what a load left behind, such as snapshots.
-func (s *stage) settle(ctx context.Context) error {
-	for range 60 {
-		before, err := cpu(s.memberPIDs()...)
-		if err != nil {
-			return err
-		}
-		pause(ctx, 500*time.Millisecond)
-		after, err := cpu(s.memberPIDs()...)
-		if err != nil {
-			return err
-		}
-		if after-before <= 50*time.Millisecond {
-			return nil
-		}
-	}
-	return nil
-}
-
-// growth is by how much the worst figure exceeds the first.
-func growth(values []float64) float64 {
-	if len(values) == 0 || values[0] == 0 {
-		return 0
-	}
-	return max(0, spreadOf(values).max/values[0]-1)
-}
-
-func list(values []float64) string {
-	var out []string
-	for _, v := range values {
-		out = append(out, fmt.Sprintf("%.3g", v))
-	}
-	return strings.Join(out, " / ")
 }

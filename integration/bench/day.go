@@ -12,6 +12,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/integration/cluster"
 )
 
@@ -143,9 +144,9 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 	limit := 2*time.Minute + time.Duration(d.out.workloads)*2*time.Millisecond + d.out.ttl
 	limited, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("not done after %v", limit))
 	defer cancel()
-	meter, begin, dials := startMeter(), time.Now(), d.f.dials.Load()
+	meter, begin, dials := gauge.Signing(), time.Now(), d.f.dials.Load()
 	err = run(limited, s)
-	s.took, s.signature, s.dials = time.Since(begin), meter.signature(), d.f.dials.Load()-dials
+	s.took, s.signature, s.dials = time.Since(begin), meter.Signature(), d.f.dials.Load()-dials
 	after, tallyErr := d.tally(ctx)
 	s.tally = tally{
 		after.members - before.members, after.own - before.own, after.machine - before.machine,
@@ -171,7 +172,7 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 // tally reads what it can, and fails if a member has ended by itself.
 func (d *day) tally(ctx context.Context) (t tally, err error) {
 	t = d.gone
-	t.own, err = cpu(os.Getpid())
+	t.own, err = gauge.CPU(os.Getpid())
 	t.machine = machineCPU()
 	for _, m := range d.c.Members {
 		err = errors.Join(err, t.add(ctx, m))
@@ -180,7 +181,7 @@ func (d *day) tally(ctx context.Context) (t tally, err error) {
 }
 
 func (t *tally) add(ctx context.Context, m *cluster.Member) error {
-	used, cpuErr := cpu(m.PID())
+	used, cpuErr := gauge.CPU(m.PID())
 	signed, err := metric(ctx, m, `countersign_issued_total{kind="x509"}`)
 	term, termErr := metric(ctx, m, "countersign_raft_term")
 	t.signed, t.members, t.term = t.signed+signed, t.members+used, max(t.term, term)
@@ -209,14 +210,14 @@ func metric(ctx context.Context, m *cluster.Member, series string) (float64, err
 // readMemory raises the day's peaks to those of the processes that run now.
 func (d *day) readMemory() error {
 	for _, pid := range d.memberPIDs() {
-		m, err := memoryOf(pid)
+		m, err := gauge.MemoryOf(pid)
 		if err != nil {
 			return err
 		}
-		d.out.peakMemory = max(d.out.peakMemory, m.peak)
+		d.out.peakMemory = max(d.out.peakMemory, m.Peak)
 	}
-	own, err := memoryOf(os.Getpid())
-	d.out.ownMemory = max(d.out.ownMemory, own.rss)
+	own, err := gauge.MemoryOf(os.Getpid())
+	d.out.ownMemory = max(d.out.ownMemory, own.RSS)
 	return err
 }
 
@@ -253,5 +254,5 @@ func machineCPU() time.Duration {
 	data, _ := os.ReadFile("/proc/stat")
 	var user, nice, system, idle, wait, irq, soft time.Duration
 	_, _ = fmt.Sscanf(string(data), "cpu %d %d %d %d %d %d %d", &user, &nice, &system, &idle, &wait, &irq, &soft)
-	return (user + nice + system + irq + soft) * time.Second / userHz
+	return (user + nice + system + irq + soft) * time.Second / gauge.UserHz
 }

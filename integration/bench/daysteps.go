@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/integration/cluster"
 )
 
@@ -100,11 +101,11 @@ func (d *day) rest(ctx context.Context, _ *step) error {
 	const keepAlive = 10 * time.Second // each agent sends one; those of a few agents are too little to wait for
 	pause(ctx, min(2*time.Second+time.Duration(d.out.agents)*20*time.Millisecond, keepAlive))
 	for _, pid := range d.memberPIDs() {
-		m, err := memoryOf(pid)
+		m, err := gauge.MemoryOf(pid)
 		if err != nil {
 			return err
 		}
-		d.out.restMemory = max(d.out.restMemory, m.rss)
+		d.out.restMemory = max(d.out.restMemory, m.RSS)
 	}
 	return d.readMemory()
 }

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/bench/caller"
+	"countersign.io/countersign/integration/bench/gauge"
 )
 
 const (
@@ -68,22 +69,22 @@ func (b *bench) fleet(ctx context.Context, s *stage) error {
 	ramp := time.Since(begin)
 	b.say("%d workloads on %d agents are live after %.0f s", f.live.Load(), agents, ramp.Seconds())
 	pids := s.memberPIDs()
-	before, err := cpu(pids...)
+	before, err := gauge.CPU(pids...)
 	if err != nil {
 		return err
 	}
-	own, err := cpu(os.Getpid())
+	own, err := gauge.CPU(os.Getpid())
 	if err != nil {
 		return err
 	}
-	from, updates, meter := time.Now(), f.updates.Load(), startMeter()
+	from, updates, meter := time.Now(), f.updates.Load(), gauge.Signing()
 	pause(ctx, time.Duration(b.n(66, 10))*time.Second) // over every renewal once: half-life and its jitter
-	window, signature := time.Since(from), meter.signature()
-	after, err := cpu(pids...)
+	window, signature := time.Since(from), meter.Signature()
+	after, err := gauge.CPU(pids...)
 	if err != nil {
 		return err
 	}
-	ownAfter, err := cpu(os.Getpid())
+	ownAfter, err := gauge.CPU(os.Getpid())
 	if err != nil {
 		return err
 	}
@@ -91,12 +92,12 @@ func (b *bench) fleet(ctx context.Context, s *stage) error {
 	r := b.result("fleet")
 	var total float64
 	for _, m := range s.c.Members {
-		x, err := memoryOf(m.PID())
+		x, err := gauge.MemoryOf(m.PID())
 		if err != nil {
 			return err
 		}
-		total += x.rss
-		r.note("%s: %.0f MiB, peak %.0f MiB", m.Name, x.rss, x.peak)
+		total += x.RSS
+		r.note("%s: %.0f MiB, peak %.0f MiB", m.Name, x.RSS, x.Peak)
 	}
 	renewals := f.updates.Load() - updates
 	b.sample("Fleet", int(f.live.Load()), cores, "members-cpu-cores", agentCores, "agents-cpu-cores", total,

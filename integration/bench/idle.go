@@ -13,6 +13,7 @@ import (
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"sigs.k8s.io/controller-runtime/pkg/client"
 
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/integration/cluster"
 )
 
@@ -71,11 +72,11 @@ func (s *stage) idleWithResources(ctx context.Context, k *kubeAPI, program strin
 	for i := range seconds {
 		pause(ctx, time.Second)
 		for _, m := range c.Members {
-			x, err := memoryOf(m.PID())
+			x, err := gauge.MemoryOf(m.PID())
 			if err != nil {
 				return rss, own, err
 			}
-			resident[i], anonymous[i] = max(resident[i], x.rss), max(anonymous[i], x.anon)
+			resident[i], anonymous[i] = max(resident[i], x.RSS), max(anonymous[i], x.Anon)
 		}
 	}
 	return spreadOf(resident), spreadOf(anonymous), ctx.Err()

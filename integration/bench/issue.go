@@ -9,6 +9,7 @@ import (
 	"time"
 
 	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/integration/cluster"
 )
 
@@ -104,11 +105,11 @@ type work struct {
 // perOp lets every connection call f, which does ops operations, for a while.
 func perOp[T any](ctx context.Context, pid int, d time.Duration, conns []T, ops int,
 	f func(context.Context, T) error) (w work, err error) {
-	before, err := cpu(pid)
+	before, err := gauge.CPU(pid)
 	if err != nil {
 		return w, err
 	}
-	m := startMeter()
+	m := gauge.Signing()
 	start := time.Now()
 	var done atomic.Int64
 	var first atomic.Pointer[error]
@@ -128,11 +129,11 @@ func perOp[T any](ctx context.Context, pid int, d time.Duration, conns []T, ops 
 	}
 	wg.Wait()
 	took := time.Since(start)
-	w.signature = m.signature()
+	w.signature = m.Signature()
 	if p := first.Load(); p != nil {
 		return w, *p
 	}
-	after, err := cpu(pid)
+	after, err := gauge.CPU(pid)
 	if err != nil {
 		return w, err
 	}
@@ -259,9 +260,9 @@ func (r *issueRig) newToken(ctx context.Context) error {
 		var w [2]work
 		var verification [2]float64
 		for i, ask := range []func(context.Context, workloadv1.WorkloadClient) error{r.known.batch, fresh.freshBatch} {
-			m := startMeterOf(verifyOnce)
+			m := gauge.Verifying()
 			w[i], err = perOp(ctx, r.pid, issueSample, r.conns, batch, ask)
-			if verification[i] = m.signature(); err != nil {
+			if verification[i] = m.Signature(); err != nil {
 				return err
 			}
 			if verification[i] == 0 || w[i].signature == 0 {

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	corev1 "k8s.io/api/core/v1"
 
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/integration/node"
 	"countersign.io/countersign/mesh"
 )
@@ -139,18 +140,18 @@ func (r *meshRig) podMemory(ctx context.Context) error {
 		if err := errors.Join(err, aloneErr); err != nil {
 			return err
 		}
-		r.sample("MeshMemory/"+app, 1, proxy.rss, "MiB", proxy.anon, "own-MiB")
+		r.sample("MeshMemory/"+app, 1, proxy.RSS, "MiB", proxy.Anon, "own-MiB")
 		r.result(meshMemoryKey).add(check{}, "%s: +%.1f MiB, of which %.1f are the pod's own (without the mesh %.1f)",
-			app, proxy.rss, proxy.anon, alone.rss)
+			app, proxy.RSS, proxy.Anon, alone.RSS)
 	}
 	return nil
 }
 
 // usage returns the memory and CPU time of the one process of a container.
-func (r *meshRig) usage(ctx context.Context, ns, selector, container string) (memory, time.Duration, error) {
+func (r *meshRig) usage(ctx context.Context, ns, selector, container string) (gauge.Memory, time.Duration, error) {
 	pods, err := r.node.WaitReady(ctx, ns, selector, 1)
 	if err != nil {
-		return memory{}, 0, err
+		return gauge.Memory{}, 0, err
 	}
 	files, _ := filepath.Glob("/proc/[0-9]*/cgroup")
 	for _, c := range append(pods[0].Status.InitContainerStatuses, pods[0].Status.ContainerStatuses...) {
@@ -158,18 +159,18 @@ func (r *meshRig) usage(ctx context.Context, ns, selector, container string) (me
 			groups, _ := os.ReadFile(file)
 			if c.Name == container && strings.Contains(string(groups), filepath.Base(c.ContainerID)) {
 				pid, _ := strconv.Atoi(filepath.Base(filepath.Dir(file)))
-				m, err := memoryOf(pid)
-				used, cpuErr := cpu(pid)
+				m, err := gauge.MemoryOf(pid)
+				used, cpuErr := gauge.CPU(pid)
 				return m, used, errors.Join(err, cpuErr)
 			}
 		}
 	}
-	return memory{}, 0, fmt.Errorf("container %s of pod %s has no process", container, pods[0].Name)
+	return gauge.Memory{}, 0, fmt.Errorf("container %s of pod %s has no process", container, pods[0].Name)
 }
 
 // directory fills the cluster, has the client dial every Service, and then makes connections.
 func (r *meshRig) directory(ctx context.Context) error {
-	member := func() (memory, time.Duration, error) {
+	member := func() (gauge.Memory, time.Duration, error) {
 		return r.usage(ctx, "countersign", "app.kubernetes.io/name=countersign", "countersign")
 	}
 	empty, _, err := member()
@@ -194,8 +195,8 @@ func (r *meshRig) directory(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	meter := startMeter()
-	defer meter.signature()
+	meter := gauge.Signing()
+	defer meter.Signature()
 	if _, err := r.ask(ctx, "strict", "fresh", connections, r.servers["strict"]); err != nil {
 		return err
 	}
@@ -204,11 +205,11 @@ func (r *meshRig) directory(ctx context.Context) error {
 		return err
 	}
 	res, each := r.result(meshDirectoryKey), us(after-before)/float64(connections)
-	r.sample("MeshDirectory", 10*services, full.anon-empty.anon, "MiB", each, "us/connection")
-	res.add(check{}, "the member has %.0f MiB, %.0f before", full.rss, empty.rss)
-	res.add(check{got: later.rss, bar: 1.05 * full.rss},
+	r.sample("MeshDirectory", 10*services, full.Anon-empty.Anon, "MiB", each, "us/connection")
+	res.add(check{}, "the member has %.0f MiB, %.0f before", full.RSS, empty.RSS)
+	res.add(check{got: later.RSS, bar: 1.05 * full.RSS},
 		"after %d connections %.0f MiB, and %.0f us (%s) of its CPU for each, its idle work included",
-		connections, later.rss, each, sigs(each, meter.signature()))
+		connections, later.RSS, each, sigs(each, meter.Signature()))
 	return nil
 }
 

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/integration/cluster"
 )
 
@@ -49,12 +50,12 @@ func (b *bench) agentStart(ctx context.Context, s *stage) error {
 		}
 		took = append(took, seconds)
 		b.sample("AgentStart5000", identities, seconds, "s")
-		if m.rss > 0 {
-			b.sample("AgentMemory5000Identities", identities, m.rss, "rss-MiB", m.anon, "anon-MiB", m.peak, "peak-MiB")
+		if m.RSS > 0 {
+			b.sample("AgentMemory5000Identities", identities, m.RSS, "rss-MiB", m.Anon, "anon-MiB", m.Peak, "peak-MiB")
 			r := b.result("agent-memory")
-			r.add(check{got: m.rss, bar: 60, moonshot: 40}, "5,000: %.0f MiB with as many callers", m.rss)
+			r.add(check{got: m.RSS, bar: 60, moonshot: 40}, "5,000: %.0f MiB with as many callers", m.RSS)
 			r.note("5,000 identities with a stream each, 10 s after the last was had: "+
-				"%.1f MiB, of which %.1f are its own; peak %.1f MiB", m.rss, m.anon, m.peak)
+				"%.1f MiB, of which %.1f are its own; peak %.1f MiB", m.RSS, m.Anon, m.Peak)
 		}
 	}
 	if b.only.MatchString("agent-memory") {
@@ -62,8 +63,8 @@ func (b *bench) agentStart(ctx context.Context, s *stage) error {
 		if err != nil {
 			return err
 		}
-		b.result("agent-memory").add(check{got: m.rss, bar: 60, moonshot: 40},
-			"%.0f MiB with callers that fetch once and leave", m.rss)
+		b.result("agent-memory").add(check{got: m.RSS, bar: 60, moonshot: 40},
+			"%.0f MiB with callers that fetch once and leave", m.RSS)
 	}
 	if b.only.MatchString("agent-start") {
 		t, r := spreadOf(took), b.result("agent-start")
@@ -95,7 +96,7 @@ func (s *stage) podTokens() (string, error) {
 // startNode runs the program node once, with tokens that no member has seen. With rest, it looks at its
 // memory a while later.
 func (s *stage) startNode(ctx context.Context, round int,
-	rest bool, args ...string) (seconds float64, m memory, err error) {
+	rest bool, args ...string) (seconds float64, m gauge.Memory, err error) {
 	tokens, err := s.podTokens()
 	if err != nil {
 		return 0, m, err
@@ -107,7 +108,7 @@ func (s *stage) startNode(ctx context.Context, round int,
 	defer done()
 	if rest {
 		pause(ctx, 10*time.Second)
-		m, err = memoryOf(p.PID())
+		m, err = gauge.MemoryOf(p.PID())
 	}
 	return seconds, m, err
 }
@@ -167,14 +168,14 @@ func (b *bench) memberMemory(ctx context.Context, s *stage) error {
 	pause(ctx, time.Duration(b.n(140, 4))*time.Second)
 	var all []float64
 	for _, m := range s.c.Members {
-		x, err := memoryOf(m.PID())
+		x, err := gauge.MemoryOf(m.PID())
 		if err != nil {
 			return err
 		}
-		b.sample("MemberMemoryIdle", 1, x.rss, "rss-MiB", x.anon, "anon-MiB", x.peak, "peak-MiB")
+		b.sample("MemberMemoryIdle", 1, x.RSS, "rss-MiB", x.Anon, "anon-MiB", x.Peak, "peak-MiB")
 		b.result("member-memory").note("%s: %.1f MiB, of which %.1f are its own and the rest mapped files",
-			m.Name, x.rss, x.anon)
-		all = append(all, x.rss)
+			m.Name, x.RSS, x.Anon)
+		all = append(all, x.RSS)
 	}
 	largest := spreadOf(all).max
 	b.result("member-memory").add(check{got: largest, bar: 60, moonshot: 40}, "%.0f MiB (the largest of three)",

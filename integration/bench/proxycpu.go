@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -12,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+
+	"countersign.io/countersign/integration/bench/gauge"
 )
 
 // contest is one load that goes through our pair of proxies and through HAProxy's in turn.
@@ -20,37 +23,60 @@ type contest struct {
 	program          string
 	between          func(inbound string) (string, error)
 	clients, each    int // each client does this many operations in a sample
-	load             func(address string, operations int) error
-	unit             string
-	scale            float64 // from microseconds per operation to the unit
-	bar, moonshot    float64 // as multiples of HAProxy's figure
-	ghostunnel       float64 // quoted, in the unit; the bar holds against it too
+	// load is a client that connects anew in each turn. Where kept is set instead, it uses one connection throughout.
+	load          func(address string, operations int) error
+	kept          func(c net.Conn, operations int) error
+	turns         int // the parts of a sample, between which the other product has its turn
+	unit          string
+	scale         float64 // from microseconds per operation to the unit
+	bar, moonshot float64 // as multiples of HAProxy's figure
+	ghostunnel    float64 // quoted, in the unit; the bar holds against it too
+}
+
+// contestant is one product's pair of proxies with its clients.
+type contestant struct {
+	pair
+	clients []func(operations int) error
 }
 
 func (r *rig) compete(ctx context.Context, c contest) error {
-	var pairs [2]pair
+	var two [2]contestant
 	for i, start := range []product{r.countersign, r.haproxy} {
 		p, err := r.startPair(start, c.program, c.between)
 		if err != nil {
 			return err
 		}
 		defer p.stop()
-		if err := c.load(p.address, c.each/10+1); err != nil {
-			return fmt.Errorf("warming up %s: %w", p.in.Name, err)
+		two[i].pair = p
+		for range c.clients {
+			client := func(n int) error { return c.load(p.address, n) }
+			if c.kept != nil {
+				conn, err := dialProxy(p.address)
+				if err != nil {
+					return err
+				}
+				defer conn.Close()
+				client = func(n int) error {
+					return errors.Join(conn.SetDeadline(time.Now().Add(time.Minute)), c.kept(conn, n))
+				}
+			}
+			two[i].clients = append(two[i].clients, client)
 		}
-		pairs[i] = p
+		if err := two[i].turn(ctx, c.each/10+1); err != nil {
+			return fmt.Errorf("warming up: %w", err)
+		}
 	}
 	var both, inbound [2][]float64
-	meter := startMeter()
-	defer meter.signature()
+	meter := gauge.Signing()
+	defer meter.Signature()
 	for range r.n(5, 3) {
-		for i, p := range pairs {
-			in, out, err := c.sample(ctx, p)
-			if err != nil {
-				return fmt.Errorf("through %s: %w", p.in.Name, err)
-			}
-			both[i], inbound[i] = append(both[i], in+out), append(inbound[i], in)
-			r.sample(c.name+"/"+p.in.Name, c.clients*c.each, in+out, "cpu-"+c.unit+"/op")
+		in, out, err := c.sample(ctx, two)
+		if err != nil {
+			return err
+		}
+		for i, p := range two {
+			both[i], inbound[i] = append(both[i], in[i]+out[i]), append(inbound[i], in[i])
+			r.sample(c.name+"/"+p.in.Name, c.clients*c.each, in[i]+out[i], "cpu-"+c.unit+"/op")
 		}
 	}
 	ours, theirs := spreadOf(both[0]), spreadOf(both[1])
@@ -61,30 +87,51 @@ func (r *rig) compete(ctx context.Context, c contest) error {
 	res := r.result(c.key)
 	res.add(check{got: ours.p50 / best, bar: c.bar, moonshot: c.moonshot},
 		"%s: %.3g %s (%s), HAProxy %.3g %s (%.2f times)", c.label, ours.p50, c.unit,
-		sigs(ours.p50*map[string]float64{"us": 1, "ms": 1e3, "s": 1e6}[c.unit], meter.signature()),
+		sigs(ours.p50*map[string]float64{"us": 1, "ms": 1e3, "s": 1e6}[c.unit], meter.Signature()),
 		theirs.p50, c.unit, ours.p50/theirs.p50)
 	res.note("%s: samples from %.3g to %.3g %s, HAProxy %.3g to %.3g; the inbound end alone %.3g, HAProxy %.3g",
 		c.label, ours.min, ours.max, c.unit, theirs.min, theirs.max, spreadOf(inbound[0]).p50, spreadOf(inbound[1]).p50)
 	return nil
 }
 
-// sample returns each end's CPU time per operation, in the contest's unit.
-func (c contest) sample(ctx context.Context, p pair) (in, out float64, err error) {
-	inBefore, outBefore, err := p.cpu()
-	if err != nil {
-		return 0, 0, err
+// sample returns, for each product, each end's CPU time per operation in the contest's unit. What a proxy does during
+// the other's turns counts too.
+func (c contest) sample(ctx context.Context, two [2]contestant) (in, out [2]float64, err error) {
+	turns := max(c.turns, 1)
+	each := c.each / turns
+	add := func(sign float64) error {
+		per := sign * c.scale / float64(c.clients*each*turns)
+		for i, p := range two {
+			inbound, outbound, err := p.cpu()
+			if err != nil {
+				return err
+			}
+			in[i], out[i] = in[i]+us(inbound)*per, out[i]+us(outbound)*per
+		}
+		return nil
 	}
+	if err := add(-1); err != nil {
+		return in, out, err
+	}
+	for turn := range 2 * turns {
+		if err := two[turn%2].turn(ctx, each); err != nil {
+			return in, out, err
+		}
+	}
+	err = add(1)
+	return in, out, err
+}
+
+func (p contestant) turn(ctx context.Context, operations int) error {
 	var g errgroup.Group
 	g.Go(ctx.Err)
-	for range c.clients {
-		g.Go(func() error { return c.load(p.address, c.each) })
+	for _, client := range p.clients {
+		g.Go(func() error { return client(operations) })
 	}
 	if err := g.Wait(); err != nil {
-		return 0, 0, err
+		return fmt.Errorf("through %s: %w", p.in.Name, err)
 	}
-	inAfter, outAfter, err := p.cpu()
-	per := c.scale / float64(c.clients*c.each)
-	return us(inAfter-inBefore) * per, us(outAfter-outBefore) * per, err
+	return nil
 }
 
 func (r *rig) connections(ctx context.Context) error {
@@ -176,14 +223,14 @@ func (r *rig) bulk(ctx context.Context) error {
 
 func (r *rig) roundTrip(ctx context.Context) error {
 	return r.aloneAndBusy(ctx, contest{
-		key: "proxy-round-trip", name: "ProxyRoundTrip", program: r.echo, load: roundTrips,
+		key: "proxy-round-trip", name: "ProxyRoundTrip", program: r.echo, kept: echoes,
 		bar: 1, moonshot: 0.7, ghostunnel: 150,
 	})
 }
 
 func (r *rig) request(ctx context.Context) error {
 	return r.aloneAndBusy(ctx, contest{
-		key: "proxy-http", name: "ProxyHTTP", program: r.web, load: getOrders, bar: 2, moonshot: 1.2,
+		key: "proxy-http", name: "ProxyHTTP", program: r.web, kept: getOrders, bar: 2, moonshot: 1.2,
 	})
 }
 
@@ -192,7 +239,8 @@ func (r *rig) aloneAndBusy(ctx context.Context, base contest) error {
 	for _, clients := range []int{1, 16} {
 		c := base
 		c.name, c.label = fmt.Sprint(c.name, "/", clients), fmt.Sprint(clients, " at a time")
-		c.clients, c.each, c.unit, c.scale = clients, r.n(3000, 1000)/min(clients, 8), "us", 1
+		c.clients, c.each, c.unit, c.scale = clients, r.n(4000, 800)/min(clients, 4), "us", 1
+		c.turns = r.n(20, 4)
 		if err := r.compete(ctx, c); err != nil {
 			return err
 		}
@@ -214,17 +262,21 @@ func dialEcho(address string, n int) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := echoes(c, n); err != nil {
+		c.Close()
+		return nil, err
+	}
+	return c, nil
+}
+
+func echoes(c net.Conn, n int) (err error) {
 	message := make([]byte, 100)
-	for range n {
+	for ; n > 0 && err == nil; n-- {
 		if _, err = c.Write(message); err == nil {
 			_, err = io.ReadFull(c, message)
 		}
-		if err != nil {
-			c.Close()
-			return nil, err
-		}
 	}
-	return c, nil
+	return err
 }
 
 func roundTrips(address string, n int) error {
@@ -235,12 +287,7 @@ func roundTrips(address string, n int) error {
 	return c.Close()
 }
 
-func getOrders(address string, n int) error {
-	c, err := dialProxy(address)
-	if err != nil {
-		return err
-	}
-	defer c.Close()
+func getOrders(c net.Conn, n int) error {
 	in := bufio.NewReader(c)
 	for i := range n {
 		fmt.Fprintf(c, "GET /orders/%d HTTP/1.1\r\nHost: service\r\nUser-Agent: bench\r\nAccept: */*\r\n\r\n", i)

@@ -19,6 +19,8 @@ import (
 	"runtime"
 	"strings"
 	"time"
+
+	"countersign.io/countersign/integration/bench/gauge"
 )
 
 // machine is where and when the figures were taken, and what the same machine needs for the cryptography alone.
@@ -49,7 +51,7 @@ func describe(ctx context.Context, started time.Time) machine {
 	if out, err := exec.CommandContext(ctx, "git", "describe", "--tags", "--always", "--dirty").Output(); err == nil {
 		m.commit = strings.TrimSpace(string(out))
 	}
-	if steal, total := stolen(); total > 0 {
+	if steal, total := gauge.Stolen(); total > 0 {
 		m.steal = 100 * steal / total
 	}
 	m.sign, m.verify, m.create = primitives()
@@ -172,15 +174,18 @@ const methods = `
 - WorkloadIdentities: 10,000 of them on a real API server, whose etcd does not sync, are there before the controller starts, which has a
   process and an SVID of its own. Until all say Ready; then 30 are changed and 30 deleted, one after the other, each until a member,
   in turn, has its entry so. In detail: the controller at rest, its restart, and as many resources again while it runs.
-- Flatness: the rows "batch 50" and "entry created" again with 1,000, 10,000 and 100,000 entries of other workloads. CPU is one sample of 12 s.
-- Proxy, CPU: a client, an outbound proxy, an inbound proxy and a program. Samples alternate between two countersign-agent processes and
+- Flatness: the rows "batch 50" and "entry created" again in three clusters, with 1,000, 10,000 and 100,000 entries of other workloads.
+  They run side by side and take turns: 24 of half a second for the leader's CPU, which is added up with its time between the turns,
+  and 40 of 12 new entries, with the agent at the leader. Background work of one cluster delays all three, so the
+  push shows growth on a change's own way only.
+- Proxy, CPU: a client, an outbound proxy, an inbound proxy and a program. The load alternates between two countersign-agent processes and
   two of the installed HAProxy, with one thread each, the same SVIDs, mutual TLS 1.3 and AES-128-GCM. HAProxy has its default buffers of
   16 KiB, checks the chain but no name, and records nothing. The agent's and members' CPU for our records is not counted. ghostunnel's
   figures are quoted from an earlier run on another machine, where HAProxy took 3.5-4.3 ms, 3.3-4.1 s and 84-108 us.
 - Proxy, new connection: one round trip on each. A relay ends TLS between the two proxies, allows or prevents resumption for both products,
   and checks that they use X25519. In a full handshake our proxy finds the peer's chain in its cache; it still verifies the peer's signature.
-- Proxy, round trip and request: 100 bytes each way, or an HTTP/1.1 GET with an answer of 100 bytes, on open connections. In both
-  products only the inbound end parses HTTP.
+- Proxy, round trip and request: 100 bytes each way, or an HTTP/1.1 GET with an answer of 100 bytes, on connections that were opened
+  before. Within a sample the products take 20 turns each. In both only the inbound end parses HTTP.
 - Proxy memory: the larger end, right after each connection has carried one round trip. HTTP is not parsed. The program is
   a copy, written in pieces of 32 KiB as an installer does: the kernel maps more of a file that the linker has just written.
 - Deny: from before the operator's call, at each member in turn, until the client behind the outbound proxy reads the reset.

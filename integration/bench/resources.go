@@ -20,6 +20,7 @@ import (
 	"sigs.k8s.io/controller-runtime/pkg/client"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/integration/cluster"
 )
 
@@ -193,7 +194,7 @@ func (c *crowd) ready(ctx context.Context, before, more int) (at time.Time, err 
 // spent is the CPU time of the API server, the controller and the members.
 func (c *crowd) spent() (out [3]time.Duration, err error) {
 	for i, pids := range [][]int{{c.k.proc.PID()}, {c.proc.PID()}, c.memberPIDs()} {
-		if out[i], err = cpu(pids...); err != nil {
+		if out[i], err = gauge.CPU(pids...); err != nil {
 			return out, err
 		}
 	}
@@ -215,9 +216,9 @@ func (c *crowd) first(ctx context.Context, r *result, n int) error {
 	if err != nil {
 		return err
 	}
-	m := startMeter()
+	m := gauge.Signing()
 	at, err := c.ready(ctx, 0, n)
-	sig := m.signature()
+	sig := m.Signature()
 	if err != nil {
 		return err
 	}
@@ -330,15 +331,15 @@ func (c *crowd) rest(ctx context.Context, r *result, n int) error {
 			others += count - before[what]
 		}
 	}
-	mem, err := memoryOf(c.proc.PID())
+	mem, err := gauge.MemoryOf(c.proc.PID())
 	if err != nil {
 		return err
 	}
-	c.sample("ResourcesAtRest", n, float64(lease+others)/took, "requests/s", mem.rss, "MiB")
+	c.sample("ResourcesAtRest", n, float64(lease+others)/took, "requests/s", mem.RSS, "MiB")
 	r.note("at rest, for %.0f s: %.2f requests a second to the API server for the controller's Lease, "+
 		"%d others in all, and "+
 		"%d audit records at the members; the controller has %.0f MiB, of which %.0f are its own; peak %.0f MiB",
-		took, float64(lease)/took, others, recordsAfter-records, mem.rss, mem.anon, mem.peak)
+		took, float64(lease)/took, others, recordsAfter-records, mem.RSS, mem.Anon, mem.Peak)
 	return nil
 }
 

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc"
 
 	envoyv1 "countersign.io/countersign/api/envoy/v1"
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/workloadapi/envoy"
 )
 
@@ -146,7 +147,7 @@ func (b *bench) sdsMemory(ctx context.Context, s *stage) error {
 	if err = errors.Join(err, os.Chmod(b.dir, 0o711), os.Chmod(filepath.Dir(a.Socket), 0o711)); err != nil {
 		return err
 	}
-	before, err := memoryOf(a.PID())
+	before, err := gauge.MemoryOf(a.PID())
 	if err != nil {
 		return err
 	}
@@ -174,14 +175,14 @@ func (b *bench) sdsMemory(ctx context.Context, s *stage) error {
 		}
 	}
 	pause(ctx, time.Duration(b.n(10, 3))*time.Second)
-	m, err := memoryOf(a.PID())
+	m, err := gauge.MemoryOf(a.PID())
 	if err != nil {
 		return err
 	}
-	b.sample("AgentMemory1000SDSStreams", sdsUsers*sdsStreams, m.rss, "rss-MiB", m.anon, "anon-MiB", m.peak, "peak-MiB")
+	b.sample("AgentMemory1000SDSStreams", sdsUsers*sdsStreams, m.RSS, "rss-MiB", m.Anon, "anon-MiB", m.Peak, "peak-MiB")
 	r := b.result("sds-memory")
-	r.add(check{got: m.rss}, "%.0f MiB", m.rss)
-	r.note("%.1f MiB before the streams; peak %.1f MiB", before.rss, m.peak)
+	r.add(check{got: m.RSS}, "%.0f MiB", m.RSS)
+	r.note("%.1f MiB before the streams; peak %.1f MiB", before.RSS, m.Peak)
 	return nil
 }
 

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/api/keptcall"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/integration/bench/gauge"
 )
 
 const (
@@ -177,19 +178,19 @@ func (b *bench) secretCrowd(ctx context.Context, s *stage) error {
 		}
 	}
 	pid := s.c.Members[0].PID()
-	before, err := cpu(pid)
+	before, err := gauge.CPU(pid)
 	if err != nil {
 		return err
 	}
-	start, meter := time.Now(), startMeter()
-	defer meter.signature()
+	start, meter := time.Now(), gauge.Signing()
+	defer meter.Signature()
 	if err := each(ctx, 0, len(tokens), 16*callers, func(ctx context.Context, i int) error {
 		return readSecret(ctx, conns[i%callers], &workloadv1.Evidence{Token: tokens[i]}, benchSecret)
 	}); err != nil {
 		return err
 	}
-	took, signature := time.Since(start), meter.signature()
-	after, err := cpu(pid)
+	took, signature := time.Since(start), meter.Signature()
+	after, err := gauge.CPU(pid)
 	if err != nil {
 		return err
 	}
@@ -246,10 +247,10 @@ func (b *bench) secretsMany(ctx context.Context, s *stage) error {
 		if err != nil {
 			return err
 		}
-		more := mem.anon - empty.anon
+		more := mem.Anon - empty.Anon
 		b.sample(fmt.Sprint("Secrets/", size), 1, took.Seconds(), "start-s", more, "more-MiB", list, "list-ms")
 		many.add(check{got: took.Seconds(), bar: 5}, "%d: start %.1f s", size, took.Seconds())
-		many.add(check{got: more, bar: 100}, "%+.0f MiB (%+.0f with mapped files)", more, mem.rss-empty.rss)
+		many.add(check{got: more, bar: 100}, "%+.0f MiB (%+.0f with mapped files)", more, mem.RSS-empty.RSS)
 		many.add(check{got: list, bar: 50}, "list %.1f ms", list)
 		if err := b.readSecrets(ctx, s, member, have); err != nil {
 			return err
@@ -261,20 +262,20 @@ func (b *bench) secretsMany(ctx context.Context, s *stage) error {
 }
 
 // restarted restarts a member, and returns how long it took to be ready and its memory then.
-func (s *stage) restarted(ctx context.Context, member int) (time.Duration, memory, error) {
+func (s *stage) restarted(ctx context.Context, member int) (time.Duration, gauge.Memory, error) {
 	m := s.c.Members[member]
 	m.Stop()
 	start := time.Now()
 	if err := s.c.RestartMember(ctx, m); err != nil {
-		return 0, memory{}, err
+		return 0, gauge.Memory{}, err
 	}
 	took := time.Since(start)
 	admin, stop, err := m.AdminConn() // the old connection would wait out its backoff
 	if err != nil {
-		return 0, memory{}, err
+		return 0, gauge.Memory{}, err
 	}
 	s.admins[member], s.undo = admin, append(s.undo, stop)
-	mem, err := memoryOf(m.PID())
+	mem, err := gauge.MemoryOf(m.PID())
 	return took, mem, err
 }
 

@@ -11,6 +11,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
+
+	"countersign.io/countersign/integration/bench/gauge"
 )
 
 // workloadAPI is a connection to an agent's socket, as any client makes one.
@@ -188,15 +190,15 @@ func (b *bench) cached(ctx context.Context, s *stage) error {
 	if b.only.MatchString("agent-memory") {
 		// Before it has served thousands of calls: an agent of a small node at rest.
 		pause(ctx, time.Duration(b.n(8, 3))*time.Second)
-		m, err := memoryOf(s.agent.PID())
+		m, err := gauge.MemoryOf(s.agent.PID())
 		if err != nil {
 			return err
 		}
-		b.sample("AgentMemory1Identity", 1, m.rss, "rss-MiB", m.anon, "anon-MiB", m.peak, "peak-MiB")
+		b.sample("AgentMemory1Identity", 1, m.RSS, "rss-MiB", m.Anon, "anon-MiB", m.Peak, "peak-MiB")
 		r := b.result("agent-memory")
-		r.add(check{got: m.rss, bar: 30, moonshot: 20}, "1: %.0f MiB", m.rss)
+		r.add(check{got: m.RSS, bar: 30, moonshot: 20}, "1: %.0f MiB", m.RSS)
 		r.note("1 identity: %.1f MiB, of which %.1f are its own and the rest mapped files; peak %.1f MiB",
-			m.rss, m.anon, m.peak)
+			m.RSS, m.Anon, m.Peak)
 	}
 	conn, client, err := workloadAPI(s.agent.Endpoint())
 	if err != nil {

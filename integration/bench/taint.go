@@ -8,6 +8,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/integration/bench/gauge"
 )
 
 // taint measures what it takes until nothing is under a compromised authority any more: 5,000 callers of one agent hold
@@ -37,12 +38,12 @@ func (b *bench) taint(ctx context.Context, s *stage) error {
 			req.Compromised = a.Id
 		}
 	}
-	before, err := cpu(p.PID())
+	before, err := gauge.CPU(p.PID())
 	if err != nil {
 		return err
 	}
-	began, meter := time.Now(), startMeter()
-	defer meter.signature()
+	began, meter := time.Now(), gauge.Signing()
+	defer meter.Signature()
 	if _, err := conn.Rotate(ctx, req); err != nil {
 		return fmt.Errorf("beginning: %w", err)
 	}
@@ -69,7 +70,7 @@ func (b *bench) taint(ctx context.Context, s *stage) error {
 	if svids < identities/2 { // it is looked at once a second, and the first are replaced by then
 		return fmt.Errorf("only %d SVIDs were ever seen under the old authority", svids)
 	}
-	after, err := cpu(p.PID())
+	after, err := gauge.CPU(p.PID())
 	if err != nil {
 		return err
 	}
@@ -81,6 +82,6 @@ func (b *bench) taint(ctx context.Context, s *stage) error {
 		"then %d SVIDs are replaced and the old one is revoked in %.1f s, %.0f a second; "+
 		"the agent took %.1f s of CPU for it (%s for each), its callers included",
 		signs.Seconds(), identities, (most - signs).Seconds(), identities/(most-signs).Seconds(),
-		(after - before).Seconds(), sigs(us(after-before)/identities, meter.signature()))
+		(after - before).Seconds(), sigs(us(after-before)/identities, meter.Signature()))
 	return nil
 }

@@ -1,0 +1,207 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/integration/bench/gauge"
+	"countersign.io/countersign/integration/cluster"
+)
+
+// sized is a cluster with a number of entries that do not concern its callers, and what has been measured there.
+type sized struct {
+	*stage
+	entries, pid int
+	loaded       float64 // entries a second
+	conns        []workloadv1.WorkloadClient
+	known        *issueLoad
+	stream       *watcher
+
+	svids                 int
+	cpuBefore, cpuAfter   time.Duration
+	busy                  gauge.Memory
+	signatures, latencies []float64
+}
+
+// flat measures the same operations in clusters with ever more entries. The clusters take short turns, because a
+// machine's speed changes within seconds by more than the bar allows.
+func (b *bench) flat(ctx context.Context, s *stage) error {
+	var all []*sized
+	for i, entries := range []int{1000, 10000, 100000}[:b.n(3, 2)] {
+		z := &sized{stage: s, entries: entries}
+		if i > 0 {
+			b.stages++
+			var err error
+			if z.stage, err = newStage(ctx, b, ""); err != nil {
+				return err
+			}
+			defer z.close()
+		}
+		stop, err := z.fill(ctx)
+		if err != nil {
+			return z.failed(err)
+		}
+		defer stop()
+		all = append(all, z)
+	}
+	for _, step := range []struct {
+		turns int
+		take  func(*sized, context.Context) error
+	}{{1, (*sized).warmUp}, {b.n(24, 4), (*sized).issueTurn}, {b.n(40, 3), (*sized).pushTurn}} {
+		for range step.turns {
+			for _, z := range all {
+				if err := step.take(z, ctx); err != nil {
+					return z.failed(err)
+				}
+			}
+		}
+	}
+	b.reportFlat(all)
+	return nil
+}
+
+func (z *sized) failed(err error) error {
+	z.logs()
+	return fmt.Errorf("with %d entries: %w", z.entries, err)
+}
+
+// fill creates the entries and connects the callers, whom stop ends.
+func (z *sized) fill(ctx context.Context) (stop func(), err error) {
+	leader, err := z.leader(ctx)
+	if err != nil {
+		return nil, err
+	}
+	z.pid = z.c.Members[leader].PID()
+	if _, err := z.create(ctx, leader, "/flat/web", "k8s:ns:shop", "k8s:sa:web"); err != nil {
+		return nil, err
+	}
+	tokens, err := z.pods(knownPods)
+	if err != nil {
+		return nil, err
+	}
+	if z.known, err = newIssueLoad(tokens); err != nil {
+		return nil, err
+	}
+	z.loaded, err = z.load(ctx, (*cluster.Member).ControllerConn, []int{leader}, z.entries, 0, new(atomic.Int64))
+	if err != nil {
+		return nil, err
+	}
+	if err := z.settle(ctx); err != nil {
+		return nil, err
+	}
+	var hangUp, endStream func()
+	if z.conns, hangUp, err = z.callers(ctx, leader, callers); err != nil {
+		return nil, err
+	}
+	if z.stream, endStream, err = z.streamAt(ctx, leader); err != nil {
+		hangUp()
+		return nil, err
+	}
+	return func() { endStream(); hangUp() }, nil
+}
+
+// streamAt opens the stream at an agent that is connected to the member. An agent picks one by chance, and the way by a
+// follower is longer.
+func (z *sized) streamAt(ctx context.Context, member int) (*watcher, func(), error) {
+	for try := range 50 {
+		w, stop, err := z.openStream(ctx, fmt.Sprint("/flat/stream/", try))
+		if err != nil {
+			return nil, nil, err
+		}
+		status, err := z.admins[member].Status(ctx, &adminv1.Empty{})
+		if status.GetAgentsConnected() > 0 {
+			return w, stop, nil
+		}
+		stop()
+		z.agent.Stop()
+		if err := errors.Join(err, z.c.RestartAgent(ctx, z.agent)); err != nil {
+			return nil, nil, err
+		}
+	}
+	return nil, nil, errors.New("the agent has not picked the leader in 50 starts")
+}
+
+func (z *sized) warmUp(ctx context.Context) error {
+	_, err := perOp(ctx, z.pid, time.Second, z.conns, batch, z.known.batch)
+	if err == nil {
+		z.cpuBefore, err = gauge.CPU(z.pid)
+	}
+	return err
+}
+
+// issueTurn counts the leader's CPU since the warm-up, so a garbage collection that outlasts a turn is paid for too.
+func (z *sized) issueTurn(ctx context.Context) error {
+	w, err := perOp(ctx, z.pid, 500*time.Millisecond, z.conns, batch, z.known.batch)
+	if err != nil {
+		return err
+	}
+	z.svids, z.signatures = z.svids+w.n, append(z.signatures, w.signature)
+	if z.cpuAfter, err = gauge.CPU(z.pid); err == nil {
+		z.busy, err = gauge.MemoryOf(z.pid)
+	}
+	return err
+}
+
+func (z *sized) pushTurn(ctx context.Context) error {
+	created, _, err := z.pushes(ctx, z.stream, 12)
+	z.latencies = append(z.latencies, created.stream...)
+	return err
+}
+
+func (b *bench) reportFlat(all []*sized) {
+	r := b.result("flat")
+	var costs, pushes []float64
+	for _, z := range all {
+		cost, push := us(z.cpuAfter-z.cpuBefore)/float64(z.svids), spreadOf(z.latencies).p50
+		ratio := work{cost: cost, signature: spreadOf(z.signatures).p50}.ratio()
+		b.sample(fmt.Sprintf("Entries%d", z.entries), 1, cost, "cpu-us/svid", ratio, "signatures/svid",
+			push, "push-p50-ms", z.loaded, "loaded/s", z.busy.RSS, "leader-rss-MiB")
+		r.note("%d entries: member CPU per SVID %.0f us, as much as %.1f signatures, entry -> stream p50 %.1f ms, "+
+			"the leader's memory %.0f MiB; loaded at %.0f/s", z.entries, cost, ratio, push, z.busy.RSS, z.loaded)
+		costs, pushes = append(costs, cost), append(pushes, push)
+	}
+	r.add(check{got: growth(costs), bar: 0.20, moonshot: 0.05}, "CPU %s us (%+.0f %%)", list(costs), 100*growth(costs))
+	r.add(check{got: growth(pushes), bar: 0.20, moonshot: 0.05}, "push %s ms (%+.0f %%)",
+		list(pushes), 100*growth(pushes))
+}
+
+// settle waits until the members are idle. A snapshot that a load has made due may still follow.
+func (s *stage) settle(ctx context.Context) error {
+	for range 60 {
+		before, err := gauge.CPU(s.memberPIDs()...)
+		if err != nil {
+			return err
+		}
+		pause(ctx, 500*time.Millisecond)
+		after, err := gauge.CPU(s.memberPIDs()...)
+		if err != nil {
+			return err
+		}
+		if after-before <= 50*time.Millisecond {
+			return nil
+		}
+	}
+	return nil
+}
+
+// growth is by how much the worst figure exceeds the first.
+func growth(values []float64) float64 {
+	if len(values) == 0 || values[0] == 0 {
+		return 0
+	}
+	return max(0, spreadOf(values).max/values[0]-1)
+}
+
+func list(values []float64) string {
+	var out []string
+	for _, v := range values {
+		out = append(out, fmt.Sprintf("%.3g", v))
+	}
+	return strings.Join(out, " / ")
+}

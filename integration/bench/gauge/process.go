@@ -1,0 +1,92 @@
+// Package gauge reads what processes use of a machine, and how fast the machine is meanwhile.
+package gauge
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// UserHz is how many units of CPU time Linux reports per second, on every architecture (sysconf(_SC_CLK_TCK)).
+const UserHz = 100
+
+// CPU is the CPU time that the processes have used, user and system, all threads, as the kernel accounts for it.
+func CPU(pids ...int) (time.Duration, error) {
+	var ticks int64
+	for _, pid := range pids {
+		data, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+		if err != nil {
+			return 0, fmt.Errorf("reading CPU time: %w", err)
+		}
+		// Behind the name, which may hold anything, comes field 3; utime and stime are 14 and 15.
+		f := strings.Fields(string(data[bytes.LastIndexByte(data, ')')+1:]))
+		if len(f) < 13 {
+			return 0, fmt.Errorf("reading CPU time: /proc/%d/stat has %d fields", pid, len(f))
+		}
+		for _, s := range f[11:13] {
+			n, err := strconv.ParseInt(s, 10, 64)
+			if err != nil {
+				return 0, fmt.Errorf("reading CPU time: %w", err)
+			}
+			ticks += n
+		}
+	}
+	return time.Duration(ticks) * time.Second / UserHz, nil
+}
+
+// Memory is what a process has in RAM, in MiB: all of it, and the part that is its own and not of a file.
+type Memory struct{ RSS, Anon, Peak float64 }
+
+// MemoryOf reads the memory of a process.
+func MemoryOf(pid int) (Memory, error) {
+	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	if err != nil {
+		return Memory{}, fmt.Errorf("reading memory: %w", err)
+	}
+	var m Memory
+	for line := range strings.SplitSeq(string(data), "\n") {
+		f := strings.Fields(line)
+		if len(f) != 3 {
+			continue
+		}
+		kib, err := strconv.ParseFloat(f[1], 64)
+		if err != nil {
+			continue
+		}
+		switch f[0] {
+		case "VmRSS:":
+			m.RSS = kib / 1024
+		case "RssAnon:":
+			m.Anon = kib / 1024
+		case "VmHWM:":
+			m.Peak = kib / 1024
+		}
+	}
+	if m.RSS == 0 {
+		return m, fmt.Errorf("reading memory: /proc/%d/status has no VmRSS", pid)
+	}
+	return m, nil
+}
+
+// Stolen is the share of the machine's CPU time since boot that it waited for its host, and all CPU time.
+func Stolen() (steal, total float64) {
+	data, err := os.ReadFile("/proc/stat")
+	if err != nil {
+		return 0, 0
+	}
+	line, _, _ := strings.Cut(string(data), "\n")
+	for i, s := range strings.Fields(line) {
+		n, err := strconv.ParseFloat(s, 64)
+		if err != nil || i > 8 { // guest time is part of user time
+			continue
+		}
+		total += n
+		if i == 8 {
+			steal = n
+		}
+	}
+	return steal, total
+}
