@@ -27,6 +27,7 @@ import (
 	"syscall"
 	"time"
 
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/integration/cluster"
 )
 
@@ -43,6 +44,7 @@ type bench struct {
 	quick          bool
 	only           *regexp.Regexp
 	started        time.Time
+	steal, total   float64 // the machine's CPU time at the start
 	stdout, stderr io.Writer
 
 	rows    []*row
@@ -65,6 +67,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		return exit(stderr, playEnvoys(ctx, stdout, args[1], args[2]))
 	}
 	b := &bench{stdout: stdout, stderr: stderr, started: time.Now(), rows: table(), results: map[string]*result{}}
+	b.steal, b.total = gauge.Stolen()
 	if len(args) > 0 && args[0] == "scale" {
 		return b.scale(ctx, args[1:])
 	}
@@ -91,7 +94,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	if err != nil {
 		return exit(stderr, err)
 	}
-	m := describe(ctx, b.started)
+	m := b.describe(ctx)
 	b.print(stdout, m)
 	if (*only == "" || *update) && !b.quick && !failed {
 		if err := b.write(filepath.Join(b.root, "docs", "BENCHMARKS.md"), m); err != nil {

@@ -35,9 +35,9 @@ type machine struct {
 	sign, verify, create           time.Duration
 }
 
-func describe(ctx context.Context, started time.Time) machine {
+func (b *bench) describe(ctx context.Context) machine {
 	m := machine{
-		date: started.UTC(), took: time.Since(started).Round(time.Second), cores: runtime.NumCPU(),
+		date: b.started.UTC(), took: time.Since(b.started).Round(time.Second), cores: runtime.NumCPU(),
 		goVersion: runtime.Version(),
 	}
 	m.cpu = field("/proc/cpuinfo", "model name")
@@ -51,8 +51,8 @@ func describe(ctx context.Context, started time.Time) machine {
 	if out, err := exec.CommandContext(ctx, "git", "describe", "--tags", "--always", "--dirty").Output(); err == nil {
 		m.commit = strings.TrimSpace(string(out))
 	}
-	if steal, total := gauge.Stolen(); total > 0 {
-		m.steal = 100 * steal / total
+	if steal, total := gauge.Stolen(); total > b.total {
+		m.steal = 100 * (steal - b.steal) / (total - b.total)
 	}
 	m.sign, m.verify, m.create = primitives()
 	return m
@@ -104,7 +104,7 @@ func (b *bench) print(w io.Writer, m machine) { fmt.Fprintf(w, "\n%s", b.page(m)
 
 func (m machine) String() string {
 	return fmt.Sprintf("%s, %d cores, %s RAM, Linux %s, %s, %s, commit %s; run of %s, load average at its end %s, "+
-		"%.1f %% of CPU time stolen by the host since boot",
+		"%.1f %% of CPU time stolen by the host meanwhile",
 		m.cpu, m.cores, m.memory, m.kernel, m.goVersion, m.date.Format("2006-01-02 15:04 MST"), m.commit,
 		m.took, m.load, m.steal)
 }

@@ -67,7 +67,7 @@ func (b *bench) scale(ctx context.Context, args []string) int {
 		return exit(b.stderr, ctx.Err())
 	}
 	var page bytes.Buffer
-	scaleReport(&page, days, describe(ctx, b.started))
+	scaleReport(&page, days, b.describe(ctx))
 	fmt.Fprintf(b.stdout, "\n%s", &page)
 	if days[0].err == nil && (*update || *list == defaultSizes) { // the page names a larger size that failed
 		err = replaceGenerated(filepath.Join(b.root, "docs", "SCALE.md"), page.String())

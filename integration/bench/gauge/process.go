@@ -71,7 +71,7 @@ func MemoryOf(pid int) (Memory, error) {
 	return m, nil
 }
 
-// Stolen is the share of the machine's CPU time since boot that it waited for its host, and all CPU time.
+// Stolen is how long the machine has waited for its host since boot, and all its CPU time, in ticks.
 func Stolen() (steal, total float64) {
 	data, err := os.ReadFile("/proc/stat")
 	if err != nil {
