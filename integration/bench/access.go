@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os"
 	"path/filepath"
 	"syscall"
 	"time"
@@ -175,9 +176,14 @@ func (r *rig) growingMemory() error {
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil {
 		return err
 	}
-	res, most := r.result("proxy-memory"), int(min(10_000, files.Max/2-50))
+	inUse, err := os.ReadDir("/proc/self/fd")
+	if err != nil {
+		return err
+	}
+	// Both ends of each connection are in this process.
+	res, most := r.result("proxy-memory"), min(10_000, (int(files.Cur)-len(inUse))/2-25)
 	if most < 2000 {
-		return fmt.Errorf("a process may open only %d files: raise ulimit -Hn to 20100", files.Max)
+		return fmt.Errorf("a process may open only %d files: raise ulimit -Hn to 21000", files.Max)
 	} else if most < 10_000 {
 		res.note("%d connections, because a process may open only %d files here", most, files.Max)
 	}
