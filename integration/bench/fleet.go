@@ -146,24 +146,30 @@ func newFleet(ctx context.Context, s *stage, agents, each int) (*fleet, error) {
 	return f, nil
 }
 
-// start brings the agents up, some at a time, and returns when every workload is live.
+// start brings the agents up, some at a time, and returns when every workload is live. A slow machine may take as long
+// as it needs; only a start that stands still fails.
 func (f *fleet) start(ctx context.Context, wg *sync.WaitGroup) error {
 	slots := make(chan struct{}, 48)
-	deadline := time.After(90 * time.Second)
 	failed := make(chan error, 1)
+	takeSlot := func() error {
+		select {
+		case slots <- struct{}{}:
+			return nil
+		case err := <-failed:
+			return err
+		case <-time.After(time.Minute):
+			return fmt.Errorf("%d workloads are live, and no further agent got ready in a minute", f.live.Load())
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
 	for i := range f.agents {
 		tokens, err := f.tokens(i)
 		if err != nil {
 			return err
 		}
-		select {
-		case slots <- struct{}{}:
-		case err := <-failed:
+		if err := takeSlot(); err != nil {
 			return err
-		case <-deadline:
-			return fmt.Errorf("only %d workloads were live after 90 s", f.live.Load())
-		case <-ctx.Done():
-			return ctx.Err()
 		}
 		wg.Go(func() {
 			if err := f.run(ctx, i, tokens, func() { <-slots }); err != nil {
@@ -175,12 +181,8 @@ func (f *fleet) start(ctx context.Context, wg *sync.WaitGroup) error {
 		})
 	}
 	for range cap(slots) { // the last are live too
-		select {
-		case slots <- struct{}{}:
-		case err := <-failed:
+		if err := takeSlot(); err != nil {
 			return err
-		case <-deadline:
-			return fmt.Errorf("only %d workloads were live after 90 s", f.live.Load())
 		}
 	}
 	return nil
