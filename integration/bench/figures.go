@@ -21,6 +21,7 @@ func spreadOf(samples []float64) spread {
 func ms(d time.Duration) float64 { return float64(d) / float64(time.Millisecond) }
 func us(d time.Duration) float64 { return float64(d) / float64(time.Microsecond) }
 
+// sigs shows a CPU time as a number of signatures. Both are in microseconds.
 func sigs(cost, signature float64) string {
 	if signature == 0 {
 		return "? sig"

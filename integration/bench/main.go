@@ -44,7 +44,7 @@ type bench struct {
 	quick          bool
 	only           *regexp.Regexp
 	started        time.Time
-	steal, total   float64 // the machine's CPU time at the start
+	host           gauge.Host // at the start
 	stdout, stderr io.Writer
 
 	rows    []*row
@@ -67,7 +67,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		return exit(stderr, playEnvoys(ctx, stdout, args[1], args[2]))
 	}
 	b := &bench{stdout: stdout, stderr: stderr, started: time.Now(), rows: table(), results: map[string]*result{}}
-	b.steal, b.total = gauge.Stolen()
+	b.host = gauge.ReadHost()
 	if len(args) > 0 && args[0] == "scale" {
 		return b.scale(ctx, args[1:])
 	}
@@ -221,16 +221,28 @@ func (b *bench) stage(ctx context.Context, yaml string, groups []group) (failed 
 	defer s.close()
 	for _, g := range wanted {
 		b.say("measuring %s", strings.Join(g.keys, ", "))
+		host := gauge.ReadHost()
 		if err := g.run(ctx, s); err != nil {
 			b.fail([]group{g}, err)
 			s.logs()
 			failed = true
 		}
+		b.noteStolen(g.keys, host.Stolen())
 		if ctx.Err() != nil {
 			return true
 		}
 	}
 	return failed
+}
+
+// noteStolen tells of a busy host, which costs whatever waits and wakes far more than it costs a signature. The
+// verdict stays as measured.
+func (b *bench) noteStolen(keys []string, percent float64) {
+	for _, k := range keys {
+		if percent >= 5 && b.only.MatchString(k) {
+			b.result(k).note("the host took %.0f %% of the machine's CPU time meanwhile", percent)
+		}
+	}
 }
 
 func (b *bench) fail(groups []group, err error) {

@@ -19,8 +19,6 @@ import (
 	"runtime"
 	"strings"
 	"time"
-
-	"countersign.io/countersign/integration/bench/gauge"
 )
 
 // machine is where and when the figures were taken, and what the same machine needs for the cryptography alone.
@@ -51,9 +49,7 @@ func (b *bench) describe(ctx context.Context) machine {
 	if out, err := exec.CommandContext(ctx, "git", "describe", "--tags", "--always", "--dirty").Output(); err == nil {
 		m.commit = strings.TrimSpace(string(out))
 	}
-	if steal, total := gauge.Stolen(); total > b.total {
-		m.steal = 100 * (steal - b.steal) / (total - b.total)
-	}
+	m.steal = b.host.Stolen()
 	m.sign, m.verify, m.create = primitives()
 	return m
 }

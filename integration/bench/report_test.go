@@ -50,6 +50,17 @@ func TestRunsReplaceTheirOwnRows(t *testing.T) {
 	wantText(t, page, false, "`authz`: seen by aaa")
 }
 
+func TestABusyHostIsToldAndExcusesNothing(t *testing.T) {
+	b := &bench{rows: table(), results: map[string]*result{}, only: regexp.MustCompile("")}
+	for key, percent := range map[string]float64{"jwt": 24, "authz": 1} {
+		b.result(key).add(check{got: 9, bar: 5}, "9")
+		b.noteStolen([]string{key}, percent)
+	}
+	page := b.page(machine{}).render(b.rows)
+	wantText(t, page, true, "`jwt`: the host took 24 %", "(`jwt`): SHORT")
+	wantText(t, page, false, "`authz`: the host")
+}
+
 func TestThePageOfTheDocsLosesNothing(t *testing.T) {
 	text, err := os.ReadFile("../../docs/BENCHMARKS.md")
 	if err != nil {

@@ -85,5 +85,3 @@ func (m *Meter) Signature() float64 {
 	})
 	return m.median
 }
-
-// sigs shows a CPU time as a number of signatures. Both are in microseconds.

@@ -71,22 +71,28 @@ func MemoryOf(pid int) (Memory, error) {
 	return m, nil
 }
 
-// Stolen is how long the machine has waited for its host since boot, and all its CPU time, in ticks.
-func Stolen() (steal, total float64) {
-	data, err := os.ReadFile("/proc/stat")
-	if err != nil {
-		return 0, 0
-	}
+// Host is how long the machine has waited for its host since boot, and all its CPU time, in ticks.
+type Host struct{ steal, total float64 }
+
+// ReadHost reads the counters, which are zero where the kernel does not tell them.
+func ReadHost() (h Host) {
+	data, _ := os.ReadFile("/proc/stat")
 	line, _, _ := strings.Cut(string(data), "\n")
 	for i, s := range strings.Fields(line) {
 		n, err := strconv.ParseFloat(s, 64)
 		if err != nil || i > 8 { // guest time is part of user time
 			continue
 		}
-		total += n
+		h.total += n
 		if i == 8 {
-			steal = n
+			h.steal = n
 		}
 	}
-	return steal, total
+	return h
+}
+
+// Stolen is the percentage of the machine's CPU time that the host has taken since h was read.
+func (h Host) Stolen() float64 {
+	now := ReadHost()
+	return 100 * (now.steal - h.steal) / max(now.total-h.total, 1)
 }
