@@ -62,8 +62,26 @@ func (b *bench) flat(ctx context.Context, s *stage) error {
 			}
 		}
 	}
+	for _, z := range all {
+		if err := z.unmoved(ctx); err != nil {
+			return z.failed(err)
+		}
+	}
 	b.reportFlat(all)
 	return nil
+}
+
+// unmoved fails if the measured member has lost the lead or the agent: a longer way in one cluster could hide growth.
+func (z *sized) unmoved(ctx context.Context) error {
+	leader, err := z.leader(ctx)
+	if err != nil {
+		return err
+	}
+	status, err := z.admins[leader].Status(ctx, &adminv1.Empty{})
+	if err == nil && (z.c.Members[leader].PID() != z.pid || status.GetAgentsConnected() == 0) {
+		return errors.New("the lead or the agent has moved to another member; measure again")
+	}
+	return err
 }
 
 func (z *sized) failed(err error) error {

@@ -109,7 +109,7 @@ func (b *bench) fleet(ctx context.Context, s *stage) error {
 	r.add(check{got: float64(f.lost.Load() + f.expired.Load()), bar: 0.5}, "%d identities lost",
 		f.lost.Load()+f.expired.Load())
 	if want := f.live.Load() * 9 / 10; !b.quick && renewals < want {
-		r.err = fmt.Errorf(
+		return fmt.Errorf(
 			"only %d of %d renewals came in %.0f s: the machine was too busy for the agents (%.1f cores)",
 			renewals, f.live.Load(), window.Seconds(), agentCores)
 	}

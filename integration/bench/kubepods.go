@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/integration/node"
 )
 
@@ -32,7 +33,9 @@ func (b *bench) onKubernetes(ctx context.Context, services bool, measure func(co
 		return false
 	}
 	b.say("starting Kubernetes, measuring %s", strings.Join(keys, ", "))
-	if err := b.withNode(ctx, kube, services, measure); err != nil {
+	host := gauge.ReadHost()
+	err := b.withNode(ctx, kube, services, measure)
+	if b.noteStolen(keys, host.Stolen()); err != nil {
 		b.fail([]group{{keys: keys}}, err)
 		return true
 	}

@@ -28,7 +28,7 @@ type machine struct {
 	memory                         string
 	date                           time.Time
 	took                           time.Duration
-	load                           string // before the run... see describe
+	load                           string // at the run's end
 	steal                          float64
 	sign, verify, create           time.Duration
 }
@@ -173,7 +173,7 @@ const methods = `
 - Flatness: the rows "batch 50" and "entry created" again in three clusters, with 1,000, 10,000 and 100,000 entries of other workloads.
   They run side by side and take turns: 24 of half a second for the leader's CPU, which is added up with its time between the turns,
   and 40 of 12 new entries, with the agent at the leader. Background work of one cluster delays all three, so the
-  push shows growth on a change's own way only.
+  push shows growth on a change's own way only. The snapshot that loading makes due falls into the turns in some runs.
 - Proxy, CPU: a client, an outbound proxy, an inbound proxy and a program. The load alternates between two countersign-agent processes and
   two of the installed HAProxy, with one thread each, the same SVIDs, mutual TLS 1.3 and AES-128-GCM. HAProxy has its default buffers of
   16 KiB, checks the chain but no name, and records nothing. The agent's and members' CPU for our records is not counted. ghostunnel's
