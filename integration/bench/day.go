@@ -154,7 +154,7 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 	}
 	d.out.elections += int(s.term)
 	if s.signature == 0 { // the step was over before the meter's first sample
-		sign, _, _ := primitives()
+		sign, _, _ := gauge.Primitives()
 		s.signature = us(sign)
 	}
 	d.say("%-6s %5.1f s; CPU: members %.1f s, load %.1f s, machine %.1f s; %.0f SVIDs; %d dials; %.0f elections; "+

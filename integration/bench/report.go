@@ -2,23 +2,18 @@ package main
 
 import (
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/sha256"
-	"crypto/x509"
-	"crypto/x509/pkix"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
-	"math/big"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"runtime"
 	"strings"
 	"time"
+
+	"countersign.io/countersign/integration/bench/gauge"
 )
 
 // machine is where and when the figures were taken, and what the same machine needs for the cryptography alone.
@@ -50,7 +45,7 @@ func (b *bench) describe(ctx context.Context) machine {
 		m.commit = strings.TrimSpace(string(out))
 	}
 	m.steal = b.host.Stolen()
-	m.sign, m.verify, m.create = primitives()
+	m.sign, m.verify, m.create = gauge.Primitives()
 	return m
 }
 
@@ -65,35 +60,6 @@ func field(file, name string) string {
 		}
 	}
 	return ""
-}
-
-// primitives are a P-256 signature, its verification, and x509.CreateCertificate of a leaf, each the median of many.
-func primitives() (sign, verify, create time.Duration) {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		return 0, 0, 0
-	}
-	sum := sha256.Sum256([]byte("countersign"))
-	sig, err := ecdsa.SignASN1(rand.Reader, key, sum[:])
-	if err != nil {
-		return 0, 0, 0
-	}
-	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "bench"}, NotBefore: time.Now(),
-		NotAfter: time.Now().Add(time.Hour), KeyUsage: x509.KeyUsageDigitalSignature,
-	}
-	median := func(f func()) time.Duration {
-		var samples []float64
-		for range 400 {
-			t := time.Now()
-			f()
-			samples = append(samples, float64(time.Since(t)))
-		}
-		return time.Duration(spreadOf(samples).p50)
-	}
-	return median(func() { _, _ = ecdsa.SignASN1(rand.Reader, key, sum[:]) }),
-		median(func() { ecdsa.VerifyASN1(&key.PublicKey, sum[:], sig) }),
-		median(func() { _, _ = x509.CreateCertificate(rand.Reader, tmpl, tmpl, &key.PublicKey, key) })
 }
 
 func (b *bench) print(w io.Writer, m machine) { fmt.Fprintf(w, "\n%s", b.page(m).render(b.rows)) }
