@@ -173,7 +173,7 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 func (d *day) tally(ctx context.Context) (t tally, err error) {
 	t = d.gone
 	t.own, err = gauge.CPU(os.Getpid())
-	t.machine = machineCPU()
+	t.machine = gauge.ReadHost().Busy()
 	for _, m := range d.c.Members {
 		err = errors.Join(err, t.add(ctx, m))
 	}
@@ -247,12 +247,4 @@ func (d *day) await(ctx context.Context, what string, n int, done func(i int) bo
 		d.say("waiting for %d of %d %s; %d dials so far", left, n, what, d.f.dials.Load())
 		said = time.Now()
 	}
-}
-
-// machineCPU is the CPU time of all processes since boot; 0 if it cannot be read.
-func machineCPU() time.Duration {
-	data, _ := os.ReadFile("/proc/stat")
-	var user, nice, system, idle, wait, irq, soft time.Duration
-	_, _ = fmt.Sscanf(string(data), "cpu %d %d %d %d %d %d %d", &user, &nice, &system, &idle, &wait, &irq, &soft)
-	return (user + nice + system + irq + soft) * time.Second / gauge.UserHz
 }

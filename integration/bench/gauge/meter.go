@@ -31,6 +31,16 @@ func Verifying() *Meter { return start(verifyOnce) }
 func signOnce(key *ecdsa.PrivateKey, sum, _ []byte)     { _, _ = ecdsa.SignASN1(rand.Reader, key, sum) }
 func verifyOnce(key *ecdsa.PrivateKey, sum, sig []byte) { ecdsa.VerifyASN1(&key.PublicKey, sum, sig) }
 
+// signed makes a key, a digest and the key's signature of it.
+func signed() (key *ecdsa.PrivateKey, sum, sig []byte, err error) {
+	if key, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader); err != nil {
+		return nil, nil, nil, err
+	}
+	digest := sha256.Sum256(nil)
+	sig, err = ecdsa.SignASN1(rand.Reader, key, digest[:])
+	return key, digest[:], sig, err
+}
+
 // start measures op. sig is the key's signature of sum.
 func start(op func(key *ecdsa.PrivateKey, sum, sig []byte)) *Meter {
 	m := &Meter{stop: make(chan struct{}), samples: make(chan []float64, 1)}
@@ -39,12 +49,7 @@ func start(op func(key *ecdsa.PrivateKey, sum, sig []byte)) *Meter {
 		defer runtime.UnlockOSThread()
 		var samples []float64
 		defer func() { m.samples <- samples }()
-		key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-		if err != nil {
-			return
-		}
-		sum := sha256.Sum256(nil)
-		sig, err := ecdsa.SignASN1(rand.Reader, key, sum[:])
+		key, sum, sig, err := signed()
 		if err != nil {
 			return
 		}
@@ -62,7 +67,7 @@ func start(op func(key *ecdsa.PrivateKey, sum, sig []byte)) *Meter {
 				return
 			}
 			for range rounds {
-				op(key, sum[:], sig)
+				op(key, sum, sig)
 			}
 			if unix.ClockGettime(unix.CLOCK_THREAD_CPUTIME_ID, &after) != nil {
 				return

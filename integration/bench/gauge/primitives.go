@@ -1,10 +1,7 @@
 package gauge
 
 import (
-	"crypto/ecdsa"
-	"crypto/elliptic"
 	"crypto/rand"
-	"crypto/sha256"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"math/big"
@@ -14,12 +11,7 @@ import (
 
 // Primitives are a P-256 signature, its verification, and x509.CreateCertificate of a leaf, each the median of many.
 func Primitives() (sign, verify, create time.Duration) {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		return 0, 0, 0
-	}
-	sum := sha256.Sum256([]byte("countersign"))
-	sig, err := ecdsa.SignASN1(rand.Reader, key, sum[:])
+	key, sum, sig, err := signed()
 	if err != nil {
 		return 0, 0, 0
 	}
@@ -37,7 +29,7 @@ func Primitives() (sign, verify, create time.Duration) {
 		slices.Sort(samples)
 		return samples[len(samples)/2]
 	}
-	return median(func() { _, _ = ecdsa.SignASN1(rand.Reader, key, sum[:]) }),
-		median(func() { ecdsa.VerifyASN1(&key.PublicKey, sum[:], sig) }),
+	return median(func() { signOnce(key, sum, sig) }),
+		median(func() { verifyOnce(key, sum, sig) }),
 		median(func() { _, _ = x509.CreateCertificate(rand.Reader, tmpl, tmpl, &key.PublicKey, key) })
 }

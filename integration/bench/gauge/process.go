@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// UserHz is how many units of CPU time Linux reports per second, on every architecture (sysconf(_SC_CLK_TCK)).
-const UserHz = 100
+// userHz is how many units of CPU time Linux reports per second, on every architecture (sysconf(_SC_CLK_TCK)).
+const userHz = 100
 
 // CPU is the CPU time that the processes have used, user and system, all threads, as the kernel accounts for it.
 func CPU(pids ...int) (time.Duration, error) {
@@ -34,7 +34,7 @@ func CPU(pids ...int) (time.Duration, error) {
 			ticks += n
 		}
 	}
-	return time.Duration(ticks) * time.Second / UserHz, nil
+	return time.Duration(ticks) * time.Second / userHz, nil
 }
 
 // Memory is what a process has in RAM, in MiB: all of it, and the part that is its own and not of a file.
@@ -71,28 +71,24 @@ func MemoryOf(pid int) (Memory, error) {
 	return m, nil
 }
 
-// Host is how long the machine has waited for its host since boot, and all its CPU time, in ticks.
-type Host struct{ steal, total float64 }
+// Host is the machine's CPU time since boot, in ticks: at work, waiting for its host, and all of it.
+type Host struct{ busy, steal, total int64 }
 
 // ReadHost reads the counters, which are zero where the kernel does not tell them.
-func ReadHost() (h Host) {
+func ReadHost() Host {
 	data, _ := os.ReadFile("/proc/stat")
-	line, _, _ := strings.Cut(string(data), "\n")
-	for i, s := range strings.Fields(line) {
-		n, err := strconv.ParseFloat(s, 64)
-		if err != nil || i > 8 { // guest time is part of user time
-			continue
-		}
-		h.total += n
-		if i == 8 {
-			h.steal = n
-		}
-	}
-	return h
+	var user, nice, system, idle, wait, irq, soft, steal int64 // guest time is part of user time
+	_, _ = fmt.Sscanf(string(data), "cpu %d %d %d %d %d %d %d %d",
+		&user, &nice, &system, &idle, &wait, &irq, &soft, &steal)
+	busy := user + nice + system + irq + soft
+	return Host{busy, steal, busy + idle + wait + steal}
 }
+
+// Busy is the CPU time of all that has run on the machine.
+func (h Host) Busy() time.Duration { return time.Duration(h.busy) * time.Second / userHz }
 
 // Stolen is the percentage of the machine's CPU time that the host has taken since h was read.
 func (h Host) Stolen() float64 {
 	now := ReadHost()
-	return 100 * (now.steal - h.steal) / max(now.total-h.total, 1)
+	return 100 * float64(now.steal-h.steal) / float64(max(now.total-h.total, 1))
 }
