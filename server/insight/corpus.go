@@ -3,6 +3,7 @@ package insight
 import (
 	"bytes"
 	"iter"
+	"strings"
 	"sync"
 
 	"countersign.io/countersign/identity"
@@ -33,16 +34,15 @@ type entryChange struct {
 // entryText belongs to the search that runs.
 type entryText struct {
 	text     []byte
+	names    strings.Builder // of each row its SPIFFE ID and its ID as they are written
 	rows     []row
 	outdated map[string]int // by entry ID: its rows before this one do not count
 	garbage  int            // changes since it was made
 }
 
-// row is one entry. Its text begins with the SPIFFE ID, where that of the row before ends.
-type row struct {
-	id, spiffeID string
-	idEnd, end   int
-}
+// row is one entry. Its text and its names begin with the SPIFFE ID, where those of the row before end. It does not
+// point to the entry, because ranking the hits would then miss the processor's cache for each of them.
+type row struct{ spiffeIDLen, textEnd, namesEnd int }
 
 func (c *corpus) apply(change *identity.Change) {
 	c.mu.Lock()
@@ -86,13 +86,14 @@ func (c *corpus) current(all iter.Seq[*identity.Entry]) *entryText {
 func (t *entryText) add(e *identity.Entry) {
 	start := len(t.text)
 	t.text = append(t.text, e.SPIFFEID...)
-	idEnd := len(t.text)
 	t.text = appendFields(t.text, e.ID, e.Hint, e.ManagedBy, e.CommonName)
 	t.text = appendFields(t.text, e.IPAddresses...)
 	t.text = appendFields(appendFields(t.text, e.DNSNames...), e.Selectors...)
 	// A SPIFFE ID is ASCII, so it keeps its length.
 	t.text = append(t.text[:start], bytes.ToLower(t.text[start:])...)
-	t.rows = append(t.rows, row{e.ID, e.SPIFFEID, idEnd, len(t.text)})
+	t.names.WriteString(e.SPIFFEID)
+	t.names.WriteString(e.ID)
+	t.rows = append(t.rows, row{len(e.SPIFFEID), len(t.text), t.names.Len()})
 }
 
 func appendFields[T ~string](text []byte, fields ...T) []byte {
@@ -103,27 +104,33 @@ func appendFields[T ~string](text []byte, fields ...T) []byte {
 }
 
 // search calls found for each entry that has all words. named says that its SPIFFE ID has them, and is no template.
-func (c *corpus) search(all iter.Seq[*identity.Entry], q *query, found func(r *row, named bool)) {
+func (c *corpus) search(all iter.Seq[*identity.Entry], q *query, found func(id, spiffeID string, named bool)) {
 	c.searching.Lock()
 	defer c.searching.Unlock()
 	var words [][]byte
 	for _, w := range q.words {
 		words = append(words, []byte(w))
 	}
-	hasAll := func(text []byte) bool {
-		for _, w := range words {
-			if !bytes.Contains(text, w) {
-				return false
+	t, before := c.current(all), row{}
+	for i, r := range t.rows {
+		if end, ok := endOfWords(t.text[before.textEnd:r.textEnd], words); ok {
+			names := t.names.String()[before.namesEnd:r.namesEnd]
+			if spiffeID, id := names[:r.spiffeIDLen], names[r.spiffeIDLen:]; t.outdated[id] <= i {
+				found(id, spiffeID, end <= len(spiffeID) && strings.IndexByte(spiffeID, '{') < 0)
 			}
 		}
-		return true
+		before = r
 	}
-	t, start := c.current(all), 0
-	for i := range t.rows {
-		r := &t.rows[i]
-		if id := t.text[start:r.idEnd]; hasAll(t.text[start:r.end]) && t.outdated[r.id] <= i {
-			found(r, hasAll(id) && bytes.IndexByte(id, '{') < 0)
+}
+
+// endOfWords returns the length of the shortest beginning of text that has all words.
+func endOfWords(text []byte, words [][]byte) (end int, ok bool) {
+	for _, w := range words {
+		at := bytes.Index(text, w)
+		if at < 0 {
+			return 0, false
 		}
-		start = r.end
+		end = max(end, at+len(w))
 	}
+	return end, true
 }

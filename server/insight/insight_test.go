@@ -364,7 +364,7 @@ func TestCorpusFollowsChanges(t *testing.T) {
 		t.Helper()
 		got := ""
 		c.search(func(yield func(*identity.Entry) bool) { scans++; slices.Values(entries)(yield) },
-			&query{words: []string{word}}, func(r *row, _ bool) { got += r.id })
+			&query{words: []string{word}}, func(id, _ string, _ bool) { got += id })
 		if got != want || scans != wantScans {
 			t.Errorf("%s: %q after %d scans, want %q after %d", word, got, scans, want, wantScans)
 		}
@@ -378,4 +378,31 @@ func TestCorpusFollowsChanges(t *testing.T) {
 	want("moved", "", 1)
 	c.apply(&identity.Change{Reset: true})
 	want("/w7/", "e7", 2)
+}
+
+func TestCorpusTellsWhereTheWordsAre(t *testing.T) {
+	entries := []*identity.Entry{ // in lower case the first hint has more bytes, and the second fewer
+		{ID: "A", SPIFFEID: "/other", Hint: "\u023a"},
+		{ID: "Bb", SPIFFEID: "/Shop/DB", Hint: "\u212a", Selectors: []identity.Selector{"k8s:ns:shop"}},
+		{ID: "C", SPIFFEID: "/jobs/{k8s:sa}"},
+	}
+	for text, want := range map[string]string{
+		"shop":     "Bb /Shop/DB true",
+		"/shop/db": "Bb /Shop/DB true",
+		"db shop":  "Bb /Shop/DB true",
+		"ns: db":   "Bb /Shop/DB false",
+		"db ns:":   "Bb /Shop/DB false",
+		"bb":       "Bb /Shop/DB false",
+		"dbbb":     "",
+		"db other": "",
+		"\u2c65":   "A /other false",
+		"jobs":     "C /jobs/{k8s:sa} false",
+	} {
+		got := ""
+		new(corpus).search(slices.Values(entries), &query{words: strings.Fields(text)},
+			func(id, spiffeID string, named bool) { got += fmt.Sprint(id, " ", spiffeID, " ", named) })
+		if got != want {
+			t.Errorf("%q: %q, want %q", text, got, want)
+		}
+	}
 }

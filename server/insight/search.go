@@ -50,11 +50,11 @@ func (s *Service) Search(ctx context.Context, req *adminv1.SearchRequest) (*admi
 }
 
 func (s *Service) searchEntries(q *query, ids, entries *group) {
-	s.corpus.search(s.cfg.State.AllEntries(), q, func(r *row, named bool) {
+	s.corpus.search(s.cfg.State.AllEntries(), q, func(id, spiffeID string, named bool) {
 		if named {
-			ids.add(r.spiffeID, func() string { return "by entry " + r.id })
+			ids.add(spiffeID, func() string { return "by entry " + id })
 		}
-		entries.add(r.id, func() string { return "gives " + r.spiffeID })
+		entries.add(id, func() string { return "gives " + spiffeID })
 	})
 }
 
