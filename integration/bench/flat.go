@@ -62,11 +62,6 @@ func (b *bench) flat(ctx context.Context, s *stage) error {
 			}
 		}
 	}
-	for _, z := range all {
-		if err := z.unmoved(ctx); err != nil {
-			return z.failed(err)
-		}
-	}
 	b.reportFlat(all)
 	return nil
 }
@@ -168,8 +163,11 @@ func (z *sized) issueTurn(ctx context.Context) error {
 
 func (z *sized) pushTurn(ctx context.Context) error {
 	created, _, err := z.pushes(ctx, z.stream, 12)
+	if err != nil {
+		return err
+	}
 	z.latencies = append(z.latencies, created.stream...)
-	return err
+	return z.unmoved(ctx)
 }
 
 func (b *bench) reportFlat(all []*sized) {

@@ -103,6 +103,9 @@ func (b *bench) fleet(ctx context.Context, s *stage) error {
 	b.sample("Fleet", int(f.live.Load()), cores, "members-cpu-cores", agentCores, "agents-cpu-cores", total,
 		"members-rss-MiB", float64(renewals)/window.Seconds(), "renewals/s", ramp.Seconds(), "start-s",
 		float64(f.lost.Load()), "lost")
+	if !b.quick { // every renewal was due, and those that are late would have cost too
+		cores *= max(1, float64(f.live.Load())/float64(max(renewals, 1)))
+	}
 	r.add(check{got: cores, bar: 1}, "%d workloads on %d agents, renewing %d times as often as by default: "+
 		"all members together %.0f %% of one core (%s for each renewal), %.0f MiB", f.live.Load(), agents, fleetSpeed,
 		100*cores, sigs(us(after-before)/float64(max(renewals, 1)), signature), total)

@@ -119,10 +119,13 @@ func (b *bench) measureKubePods(ctx context.Context, n *node.Node) error {
 		{"KubePodsNoWait", "where it need not be there at the start", node.Burst{Attributes: `{wait: "false"}`}},
 	} {
 		c.burst.Namespace, c.burst.Count, c.burst.Image = "burst", count, app
-		began := time.Now()
+		began, host := time.Now(), gauge.ReadHost()
 		took, err := n.Burst(ctx, c.burst)
 		if err != nil {
 			return err
+		}
+		if stolen := host.Stolen(); stolen >= busyHost { // in one burst alone, it would shift the difference
+			r.note("%s: the host took %.0f %% of the machine's CPU time", c.what, stolen)
 		}
 		var ran, asked []float64
 		refused := 0

@@ -235,11 +235,14 @@ func (b *bench) stage(ctx context.Context, yaml string, groups []group) (failed 
 	return failed
 }
 
+// busyHost is the percentage of stolen CPU time from which a row mentions it.
+const busyHost = 5
+
 // noteStolen tells of a busy host, which costs whatever waits and wakes far more than it costs a signature. The
 // verdict stays as measured.
 func (b *bench) noteStolen(keys []string, percent float64) {
 	for _, k := range keys {
-		if percent >= 5 && b.only.MatchString(k) {
+		if percent >= busyHost && b.only.MatchString(k) {
 			b.result(k).note("the host took %.0f %% of the machine's CPU time meanwhile", percent)
 		}
 	}
