@@ -228,8 +228,11 @@ func recordLine(r *audit.Record) string {
 		return fmt.Sprintf("%s  %s  reported by %s",
 			strings.TrimSpace(b.String()), trafficLine(&t), clean(cmp.Or(r.Who.ID, r.Who.Kind)))
 	}
-	who := r.Who.Kind
-	for _, x := range []string{r.Who.Role, r.Who.ID, r.Who.UID, r.Who.Address} {
+	who, uid := r.Who.Kind, ""
+	if r.Who.UID != "" {
+		uid = "uid " + r.Who.UID
+	}
+	for _, x := range []string{r.Who.Role, r.Who.ID, uid, r.Who.Address} {
 		if x != "" {
 			who += " " + x
 		}

@@ -24,6 +24,13 @@ func TestRecordLine(t *testing.T) {
 	}
 }
 
+func TestRecordLineLabelsUID(t *testing.T) {
+	r := &audit.Record{Event: audit.Event{Who: audit.Who{Kind: "operator", UID: "0"}}}
+	if line := recordLine(r); !strings.HasSuffix(line, "  operator uid 0") {
+		t.Errorf("%q", line)
+	}
+}
+
 func TestAuditFilterTimes(t *testing.T) {
 	now := time.Date(2027, 1, 31, 12, 0, 0, 0, time.UTC)
 	q, err := (&auditFilter{since: "2h", until: "2027-01-31T11:30:00Z"}).query(now)
