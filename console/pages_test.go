@@ -274,7 +274,8 @@ func TestPagesNameRealCommands(t *testing.T) {
 		t.Fatalf("%d commands became %d: %v", len(lines), len(calls), err)
 	}
 	sections := strings.Split(string(manual), "\n### ")
-	common := sections[slices.IndexFunc(sections, func(s string) bool { return strings.HasPrefix(s, "Flags that") })]
+	shared := sections[slices.IndexFunc(sections, func(s string) bool { return strings.HasPrefix(s, "Flags that") })]
+	common, optional, _ := strings.Cut(shared, "if its usage line names them")
 	for i, call := range calls {
 		args, section := strings.Split(call, "\x00"), ""
 		for n := 1; n <= len(args) && section == ""; n++ {
@@ -296,8 +297,12 @@ func TestPagesNameRealCommands(t *testing.T) {
 				names++
 				continue
 			}
-			row := regexp.MustCompile("(?m)^\\| `(?:-., )?" + regexp.QuoteMeta(flag) + "(?:, --[a-z-]+)?( [^`]+)?`").
-				FindStringSubmatch(section + common)
+			known := section + common
+			if strings.Contains(section, "["+flag) {
+				known += optional
+			}
+			row := regexp.MustCompile("(?m)^- (?:`[^`]+`, )*`(?:-., )?" + regexp.QuoteMeta(flag) +
+				"(?:, --[a-z-]+)?( [^`]+)?`").FindStringSubmatch(known)
 			if row == nil {
 				t.Errorf("%s: there is no flag %q", lines[i], flag)
 			} else if row[1] != "" && !hasValue {

@@ -242,8 +242,9 @@ func unknownWord(manual, line string) string {
 	program, _, _ := strings.Cut(command, " ")
 	_, shared, _ := strings.Cut(manual, "\n## "+program+"\n")
 	shared, _, _ = strings.Cut(shared, "\n### "+program+" ")
+	shared, _, _ = strings.Cut(shared, "if its usage line names them")
 	for _, flag := range regexp.MustCompile(`--[a-z0-9-]+`).FindAllString(line, -1) {
-		if !regexp.MustCompile("(?m)^\\| `(-., )?" + flag + "[ `]").MatchString(section + shared) {
+		if !regexp.MustCompile("(?m)(^- (`[^`]+`, )*`|\\[)(-., )?" + flag + "[] `]").MatchString(section + shared) {
 			return flag
 		}
 	}
@@ -262,7 +263,9 @@ func TestRunbooksNameRealCommands(t *testing.T) {
 			t.Errorf("%s: there is no %s", line[1], word)
 		}
 	}
-	for _, line := range []string{"countersign cluster mend", "countersign check --mend", "countersign"} {
+	for _, line := range []string{
+		"countersign cluster mend", "countersign check --mend", "countersign agent list --dry-run", "countersign",
+	} {
 		if unknownWord(manual, line) == "" {
 			t.Errorf("%s passes", line)
 		}

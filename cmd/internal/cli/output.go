@@ -57,18 +57,21 @@ type Code struct {
 // ExitCodes lists all exit codes, for docs/CLI.md.
 func ExitCodes() []Code {
 	return []Code{
-		{ExitOK, "done; of `cluster status` and `check`: all is well"},
+		{ExitOK, "The command succeeded."},
 		{
 			ExitFailure,
-			"it failed, and the message says why; of `cluster status` and `check`: " +
-				"somebody should look after something; of `audit verify`: a record was altered",
+			"The command failed, and its message says why. `cluster status` and `check` also exit with 1 " +
+				"if they find a problem, and `audit verify` if a record was altered.",
 		},
-		{ExitUsage, "the command line, a file or a value is wrong: nothing was done"},
-		{ExitNotFound, "what was named is not there"},
-		{ExitDenied, "not authenticated, or not permitted"},
-		{ExitUnavailable, "nobody answers, or cannot decide now: try again, or another member"},
-		{ExitCallDenied, "of `intention check` and `secret policy check`: the rules deny the call"},
-		{ExitDiffers, "of `diff`: `apply` would change something"},
+		{ExitUsage, "The command line, a file or a value is invalid. Nothing was changed."},
+		{ExitNotFound, "Something that you named, such as an entry or a secret, does not exist."},
+		{ExitDenied, "The caller is not authenticated, or lacks the permission."},
+		{
+			ExitUnavailable,
+			"The member or agent is unreachable, or cannot serve the request now. Try again, or try another member.",
+		},
+		{ExitCallDenied, "`intention check` or `secret policy check` found that the rules deny the request."},
+		{ExitDiffers, "`diff` found that `apply` would change something."},
 	}
 }
 

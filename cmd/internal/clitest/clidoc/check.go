@@ -89,7 +89,7 @@ func CheckWhole(t *testing.T, root *cobra.Command, least int, printNothing ...st
 	}
 	for _, c := range leaves {
 		path := c.CommandPath()
-		if c.Short == "" || c.Example == "" || c.Args == nil || c.RunE == nil {
+		if c.Short == "" || example(c) == "" || c.Args == nil || c.RunE == nil {
 			t.Errorf("%s: Short %q, Example %q, Args %t, RunE %t",
 				path, c.Short, c.Example, c.Args != nil, c.RunE != nil)
 		}

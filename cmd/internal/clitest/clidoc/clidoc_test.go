@@ -29,16 +29,77 @@ func tree() *cobra.Command {
 }
 
 func TestMarkdown(t *testing.T) {
-	got := Markdown(tree())
-	for _, want := range []string{
-		"## tool\n", "### tool group b\n\n    tool group b NAME", "Does b.", "| `-o, --own` | only here |",
-		"    tool group b x\n    tool group b y\n", `| what \| all have (default x) |`,
-	} {
-		if !strings.Contains(got, want) {
-			t.Errorf("%q is not in\n%s", want, got)
-		}
+	root := tree()
+	leaves := Leaves(root)
+	for _, c := range leaves {
+		c.Flags().Bool("dry-run", false, "change nothing")
 	}
-	if strings.Count(got, "--shared") != 1 || strings.Contains(got, "secret") {
+	for _, c := range leaves[1:3] {
+		c.Flags().Int("size", 3, "how large")
+		c.Flags().String("colour", "", "which colour")
+	}
+	leaves[0].Long = "Does a. It signs X.509. It\nends. More follows.\n\nAnd more."
+	leaves[2].Long = "Does c. It has two steps:\n\nThe first, and the second."
+	leaves[2].Example = "  prepare # for tool group c\n  tool group c \\\n    x\n  tool group c y"
+	leaves[3].Use = "d -- COMMAND"
+	leaves[3].Flags().Int("size", 4, "how large")
+	leaves[3].Flags().String("colour", "", "which colour")
+	const want = `## tool
+
+A tool.
+
+### Flags that many commands share
+
+- '--shared string': what | all have (default x)
+
+A command has these flags if its usage line names them:
+
+- '--dry-run': change nothing
+
+### tool group a
+
+    tool group a NAME [--dry-run]
+
+Does a. It signs X.509. It
+ends.
+
+    tool group a x
+
+### tool group b
+
+    tool group b NAME [--dry-run]
+
+Does b.
+
+    tool group b x
+
+- '--colour string': which colour
+- '-o, --own': only here
+- '--size int': how large (default 3)
+
+### tool group c
+
+    tool group c NAME [--dry-run]
+
+Does c.
+
+    tool group c \
+      x
+
+- '--colour string', '--size int': as for [group b](#tool-group-b)
+
+### tool group d
+
+    tool group d [--dry-run] -- COMMAND
+
+Does d.
+
+    tool group d x
+
+- '--colour string': which colour
+- '--size int': how large (default 4)
+`
+	if got := Markdown(root); got != strings.ReplaceAll(want, "'", "`") {
 		t.Errorf("got\n%s", got)
 	}
 }
