@@ -36,7 +36,15 @@ func (s *watchSet) add(w *watch) {
 func (s *watchSet) remove(w *watch) {
 	if s.one == w {
 		s.one = nil
-	} else if delete(s.more, w); len(s.more) == 0 {
+	} else {
+		delete(s.more, w)
+	}
+	if s.one == nil && len(s.more) == 1 { // as after an agent has reconnected, when it had two streams for a moment
+		for s.one = range s.more {
+			delete(s.more, s.one)
+		}
+	}
+	if len(s.more) == 0 {
 		s.more = nil
 	}
 }

@@ -24,5 +24,8 @@ func TestWatchSetIsASet(t *testing.T) {
 		if !maps.Equal(got, want) || set.len() != len(want) || set.has(&all[0]) != want[&all[0]] {
 			t.Fatalf("step %d: it has %v, %d in all: want %v", i, got, set.len(), want)
 		}
+		if set.len() <= 1 && set.more != nil {
+			t.Fatalf("step %d: it keeps a map for %d workloads", i, set.len())
+		}
 	}
 }
