@@ -128,8 +128,8 @@ func (a *Agent) dropAll(err error) {
 	}
 }
 
-// serve uses the session until it ends, and returns the member's address. After each renewal of its own SVID the agent
-// reconnects to any member, so that no connection outlives its SVID and agents rebalance.
+// serve uses the session until it ends, and returns the member's address. When the agent has renewed its own SVID, it
+// connects to any member again, unless its member has extended the connection to the end of the new SVID.
 func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 	if err := a.adopt(s); err != nil {
 		return s.Addr, err
@@ -138,6 +138,7 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 	a.cache.ReplaceDistrusted(a.bundles.Load(), clock.Now())
 	timer := time.NewTimer(a.untilRenewal())
 	defer timer.Stop()
+	covered := s.ConnectedAs // the SVID with which the connection ends
 	for moves := 0; ; {
 		select {
 		case <-ctx.Done():
@@ -156,16 +157,22 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 		looks := false // looking for a member that does not lag; stay if there is none
 
 		// the same certificate; only RenewAt may differ
-		if o := a.own.Load(); a.cfg.Pod == nil && s.ConnectedAs.TLS == o.TLS {
+		if o := a.own.Load(); a.cfg.Pod == nil && covered.TLS == o.TLS {
 			now := clock.Now()
 			due := !now.Before(o.RenewAt) || clock.InFuture(o.TLS.Leaf.NotBefore, now)
 			if looks = !due; looks && !s.Lags() {
 				timer.Reset(a.untilRenewal())
 				continue
 			}
+			var kept bool
 			var err error
 			if due {
-				err = a.renewOwn(ctx, s)
+				kept, err = a.renewOwn(ctx, s)
+			}
+			if kept {
+				covered = a.own.Load()
+				timer.Reset(a.untilRenewal())
+				continue
 			}
 			// Once a day, members ask a cloud instance for its token instead.
 			if a.cfg.needsKey() && errors.Is(err, identity.ErrPrecondition) {
@@ -202,7 +209,7 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 		if err != nil {
 			return next.Addr, err
 		}
-		s = next
+		s, covered = next, next.ConnectedAs
 		timer.Reset(a.untilRenewal())
 	}
 }

@@ -257,7 +257,7 @@ func TestOwnRenewalEndsWithItsSession(t *testing.T) {
 		defer s.Close()
 		time.AfterFunc(time.Second, func() { s.StopSync() })
 		begun := time.Now()
-		if err := a.renewOwn(t.Context(), s); err == nil || time.Since(begun) != time.Second {
+		if _, err := a.renewOwn(t.Context(), s); err == nil || time.Since(begun) != time.Second {
 			t.Errorf("got %v after %v", err, time.Since(begun))
 		}
 	})

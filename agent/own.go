@@ -229,29 +229,36 @@ func (a *Agent) renewOwnBy(o *trust.AgentSVID, at time.Time) {
 	}
 }
 
-// renewOwn gets a new SVID for the agent's own ID over the session.
-func (a *Agent) renewOwn(ctx context.Context, s *link.Session) error {
+// renewOwn gets a new SVID for the agent's own ID over the session. kept says that the session may go on
+// under the new SVID.
+func (a *Agent) renewOwn(ctx context.Context, s *link.Session) (kept bool, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, link.CallTimeout+a.link.BackgroundSlack())
 	defer cancel()
 	defer context.AfterFunc(s.Stream.Context(), cancel)() // a failover must not wait for this call
 	key, err := KeyP256.makePair()
 	if err != nil {
-		return err
+		return false, err
 	}
 	asked := clock.Now()
 	answer, err := nodev1.NewNodeClient(s.Conn).Renew(ctx,
 		&nodev1.RenewRequest{PublicKey: key.Public, LastingKey: a.keyFile.PublicKey()})
 	if err != nil {
-		return fmt.Errorf("renewing the agent's SVID: %w", api.FromStatus(err))
+		return false, fmt.Errorf("renewing the agent's SVID: %w", api.FromStatus(err))
 	}
 	old := a.own.Load()
 	if answer.SpiffeId != old.ID.String() {
-		return fmt.Errorf("renewing the agent's SVID: %w: it is for %q, not for %s",
+		return false, fmt.Errorf("renewing the agent's SVID: %w: it is for %q, not for %s",
 			fault.ErrBadResponse, answer.SpiffeId, old.ID)
 	}
 	if err := a.installOwn(answer, key, a.trustDomain(), false); err != nil {
-		return err
+		return false, err
 	}
-	a.skew.Observe(a.own.Load().TLS.Leaf.NotBefore, asked, clock.Now())
-	return nil
+	o := a.own.Load()
+	a.skew.Observe(o.TLS.Leaf.NotBefore, asked, clock.Now())
+	if answer.Agents > 0 {
+		a.link.SetFleetSize(answer.Agents)
+	}
+	// A member that signs under an authority that is being given up is behind, or has a stolen key.
+	_, ending := a.bundles.Load().Ending[o.Authority]
+	return answer.KeepsConnection && !ending && s.WorthKeeping(), nil
 }

@@ -122,6 +122,7 @@ func (s *Server) makeServices() (err error) {
 	s.admission = admission.New(admission.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Ledger: s.ledger, Ready: s.Ready,
+		AgentCount: c.State.AgentCount, KeepsAgents: s.keepsAgents,
 		Verifiers: s.nodeVerifiers(), X509PopRoots: c.X509PopRoots, X509PopKubeCluster: c.X509PopKubeCluster,
 		ReadBarrier: cluster.ReadBarrier,
 	})

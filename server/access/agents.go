@@ -66,11 +66,11 @@ func (e *evictions) after(id string, t time.Time) bool {
 // banned nor evicted, and its service account still allowed.
 func (s *Service) LiveAgent(c rpc.Caller) (*identity.Agent, error) {
 	now := s.cfg.Now()
-	if !now.Before(c.Expires) {
+	if until := c.ServedUntil(); !now.Before(until) {
 		// This member's clock may be ahead. ErrWrongTime tells the agent that another member may answer.
 		return nil, fmt.Errorf(
 			"%w: %w: the SVID that this connection was made with expired at %s: renew it and connect anew",
-			identity.RefusedSVIDExpired, identity.ErrWrongTime, c.Expires.UTC().Format(time.RFC3339))
+			identity.RefusedSVIDExpired, identity.ErrWrongTime, until.UTC().Format(time.RFC3339))
 	}
 	if err := s.CheckIssued(c); err != nil {
 		return nil, err

@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// Config is what a Service needs. Only Verifiers and the x509pop settings are optional.
+// Config is what a Service needs. AgentCount, KeepsAgents, Verifiers and the x509pop settings are optional.
 type Config struct {
 	peers.Self
 	State  State
@@ -26,6 +26,10 @@ type Config struct {
 	Ledger Ledger
 	// Ready must return an error while this member may not issue.
 	Ready func() error
+	// AgentCount returns how many agents the cluster has; nil: agents are not told.
+	AgentCount func() int
+	// KeepsAgents reports whether an agent that renews its SVID here may keep its connection; nil: none may.
+	KeepsAgents func() bool
 	// Verifiers turn on kinds of attestation. Join tokens and Kubernetes tokens need none.
 	Verifiers []node.Verifier
 	// X509PopRoots, if not nil, is short for a node.X509PopVerifier among the Verifiers.

@@ -155,7 +155,7 @@ func instanceTakenError(id string) error {
 		identity.ErrDenied, id, id)
 }
 
-// Renew signs a new SVID for the calling agent.
+// Renew signs a new SVID for the calling agent, and extends its connection if the agent should stay here.
 func (s *Service) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.AgentSVID, error) {
 	if err := s.cfg.Ready(); err != nil {
 		return nil, err
@@ -178,6 +178,9 @@ func (s *Service) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.
 		return nil, err
 	}
 	svid.Reattestable, svid.KeyOnRecord, svid.KeyRefused = !node.KeepsKey(who.Agent.Kind), onRecord, refused
+	if s.cfg.AgentCount != nil { // agents space their retries by it
+		svid.Agents = uint32(s.cfg.AgentCount())
+	}
 	return svid, nil
 }
 
@@ -206,6 +209,8 @@ func (s *Service) agentSVID(ctx context.Context, action audit.Action, a *identit
 	}
 	return &nodev1.AgentSVID{
 		SpiffeId: id.String(), Chain: svid.Chain, Bundle: api.BundleToWire(s.cfg.State.Bundle()),
+		KeepsConnection: action == audit.RenewAgent && s.cfg.KeepsAgents != nil && s.cfg.KeepsAgents() &&
+			rpc.CallOf(ctx).Extend(prepared.Authority(), prepared.NotAfter()),
 	}, nil
 }
 

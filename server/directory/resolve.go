@@ -3,7 +3,6 @@ package directory
 import (
 	"context"
 	"fmt"
-	"time"
 
 	"google.golang.org/grpc"
 
@@ -32,8 +31,8 @@ func (s *Service) Resolve(stream grpc.BidiStreamingServer[meshv1.ResolveRequest,
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
 	defer s.countStream(who.Agent.ID, &end)()
-	expired := time.NewTimer(who.Expires.Sub(s.cfg.Now()))
-	defer expired.Stop()
+	expiry := rpc.NewExpiry(s.cfg.Now, who.ServedUntil)
+	defer expiry.Stop()
 
 	// Serve has its own goroutine, so that a stuck agent cannot keep the stream open. It ends when the handler returns.
 	served := make(chan error, 1)
@@ -57,9 +56,11 @@ func (s *Service) Resolve(stream grpc.BidiStreamingServer[meshv1.ResolveRequest,
 			return context.Cause(l.ctx)
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-expired.C:
-			return fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a "+
-				"renewed one", identity.ErrUnauthenticated)
+		case <-expiry.C:
+			if expiry.Reached() {
+				return fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a "+
+					"renewed one", identity.ErrUnauthenticated)
+			}
 		}
 	}
 }

@@ -92,6 +92,7 @@ func (s *Service) Follow(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nod
 	s.catchUp(stream.Context(), hello)
 	s.cfg.Log.Debug("a pod without an agent follows",
 		"pod", sess.agentID, "version", hello.Version, "address", who.Addr)
-	return s.serveStream(stream, sess, followTime,
+	end := s.cfg.Now().Add(followTime)
+	return s.serveStream(stream, sess, func() time.Time { return end },
 		fmt.Errorf("%w: show the pod's token again", identity.ErrUnavailable))
 }

@@ -117,7 +117,8 @@ func (r *rig) connect(name string) *peer {
 	go func() {
 		defer cancel()
 		defer r.RemoveSession(sess)
-		r.serveStream(p, sess, 1000*time.Hour, nil)
+		end := r.cfg.Now().Add(1000 * time.Hour)
+		r.serveStream(p, sess, func() time.Time { return end }, nil)
 	}()
 	if got := p.next().GetState().GetHolder(); got != name {
 		r.t.Fatalf("the member calls the agent %q", got)

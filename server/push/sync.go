@@ -68,32 +68,44 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev
 	s.cfg.Log.Info("agent connected", "agent", who.Agent.ID, "version", hello.Version, "address", who.Addr)
 	defer s.cfg.Log.Info("agent disconnected", "agent", who.Agent.ID, "address", who.Addr)
 
-	return s.serveStream(stream, sess, who.Expires.Sub(s.cfg.Now()),
-		fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a renewed one",
-			identity.ErrUnauthenticated))
+	return s.serveStream(stream, sess, who.ServedUntil, errExpired)
 }
 
-// serveStream receives and sends until either fails or the session ends. After lasts it returns over. Each direction
-// has its own goroutine, so that a silent or stuck agent cannot keep the stream open. Both end when the handler
-// returns.
+var errExpired = fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a "+
+	"renewed one", identity.ErrUnauthenticated)
+
+// serveStream receives and sends until either fails or the session ends. At until it returns over. Each direction
+// runs in another goroutine, so that a silent or stuck agent cannot keep the stream open. Both end when the handler
+// returns. The sender exists only while there is mail, because thousands of streams are idle.
 func (s *Service) serveStream(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse], sess *Session,
-	lasts time.Duration, over error) error {
+	until func() time.Time, over error) error {
 	c := &channel{BidiStreamingServer: stream, service: s, session: sess, turn: make(chan struct{}, 1)}
 	defer c.close()
-	failed := make(chan error, 2)
-	go func() { failed <- s.receiveLoop(c, sess) }()
-	go func() { failed <- s.sendLoop(c, sess) }()
-	expired := time.NewTimer(lasts)
-	defer expired.Stop()
-	select {
-	case err := <-failed:
-		return err
-	case <-sess.done:
-		return sess.endError()
-	case <-expired.C:
-		return over
-	case <-stream.Context().Done():
-		return stream.Context().Err()
+	received, sent := make(chan error, 1), make(chan error, 1)
+	go func() { received <- s.receiveLoop(c, sess) }()
+	expiry := rpc.NewExpiry(s.cfg.Now, until)
+	defer expiry.Stop()
+	for wake := sess.wake; ; {
+		select {
+		case <-wake:
+			wake = nil // until this sender is done
+			go func() { sent <- s.sendMail(c, sess) }()
+		case err := <-sent:
+			if err != nil {
+				return err
+			}
+			wake = sess.wake
+		case err := <-received:
+			return err
+		case <-sess.done:
+			return sess.endError()
+		case <-expiry.C:
+			if expiry.Reached() {
+				return over
+			}
+		case <-stream.Context().Done():
+			return stream.Context().Err()
+		}
 	}
 }
 
@@ -214,56 +226,47 @@ func (s *Service) revokedAuthorities() (ids []string) {
 	return ids
 }
 
-// sendLoop sends the pending notifications with the state at the time of sending.
-func (s *Service) sendLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse],
-	sess *Session) error {
-	for {
-		select {
-		case <-sess.wake:
-		case <-sess.done:
-			return sess.endError()
-		case <-stream.Context().Done():
-			return stream.Context().Err()
+// sendMail sends the pending notifications with the state at the time of sending.
+func (s *Service) sendMail(stream *channel, sess *Session) error {
+	m := sess.takeMail()
+	// Read the revision before the data, so that it may be too low but never too high.
+	revision := s.cfg.State.Revision()
+	if m.bundles || m.members {
+		state := &nodev1.State{Holder: sess.agentID, TakesRereads: true}
+		var with []string
+		if m.bundles {
+			state.Bundles = &nodev1.State_Bundles{Own: api.BundleToWire(s.cfg.State.Bundle())}
+			state.Bundles.Revoked = s.revokedAuthorities()
+			state.Bundles.Own.CompromisedKeys = s.cfg.Compromised.Learn(s.cfg.State.Authorities())
+			state.Bundles.FederatesWith = s.hub.federatedWith(sess)
+			state.Bundles.Federated, with = s.cfg.Partners.FederatedToWire(state.Bundles.FederatesWith)
 		}
-		m := sess.takeMail()
-		// Read the revision before the data, so that it may be too low but never too high.
-		revision := s.cfg.State.Revision()
-		if m.bundles || m.members {
-			state := &nodev1.State{Holder: sess.agentID, TakesRereads: true}
-			var with []string
-			if m.bundles {
-				state.Bundles = &nodev1.State_Bundles{Own: api.BundleToWire(s.cfg.State.Bundle())}
-				state.Bundles.Revoked = s.revokedAuthorities()
-				state.Bundles.Own.CompromisedKeys = s.cfg.Compromised.Learn(s.cfg.State.Authorities())
-				state.Bundles.FederatesWith = s.hub.federatedWith(sess)
-				state.Bundles.Federated, with = s.cfg.Partners.FederatedToWire(state.Bundles.FederatesWith)
-			}
-			if m.members {
-				state.Members = &nodev1.State_Members{
-					Addresses: s.Addresses(), Agents: uint32(s.cfg.State.AgentCount()),
-				}
-			}
-			if err := stream.Send(&nodev1.SyncResponse{
-				Revision: revision, Message: &nodev1.SyncResponse_State{State: state},
-			}); err != nil {
-				return err
-			}
-			if m.bundles {
-				sess.markSent(with)
+		if m.members {
+			state.Members = &nodev1.State_Members{
+				Addresses: s.Addresses(), Agents: uint32(s.cfg.State.AgentCount()),
 			}
 		}
-		// Send ended workloads first, so that the agent does not request them again.
-		for chunk := range slices.Chunk(handles(m.ended), maxHandles) {
-			if err := stream.Send(changedMessage(revision, nil, chunk)); err != nil {
-				return err
-			}
+		if err := stream.Send(&nodev1.SyncResponse{
+			Revision: revision, Message: &nodev1.SyncResponse_State{State: state},
+		}); err != nil {
+			return err
 		}
-		for chunk := range slices.Chunk(handles(m.changed), maxHandles) {
-			if err := stream.Send(changedMessage(revision, chunk, nil)); err != nil {
-				return err
-			}
+		if m.bundles {
+			sess.markSent(with)
 		}
 	}
+	// Send ended workloads first, so that the agent does not request them again.
+	for chunk := range slices.Chunk(handles(m.ended), maxHandles) {
+		if err := stream.Send(changedMessage(revision, nil, chunk)); err != nil {
+			return err
+		}
+	}
+	for chunk := range slices.Chunk(handles(m.changed), maxHandles) {
+		if err := stream.Send(changedMessage(revision, chunk, nil)); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func changedMessage(revision uint64, handles, ended []uint64) *nodev1.SyncResponse {

@@ -54,15 +54,15 @@ type Caller struct {
 	ID      spiffeid.ID          // of its SVID
 	Chain   *[]*x509.Certificate // the certificates that it presented, its SVID first; nil: none
 	Issued  time.Time            // NotBefore of its SVID
-	Expires time.Time            // NotAfter of its SVID
+	Expires time.Time            // NotAfter of its SVID; see also ServedUntil
 	Addr    netip.Addr           // of its TLS connection
 	Proven  func()               // exempts a stranger's connection from the Listener's limits; nil for others
 
-	serial  string // of its SVID's certificate, in hex
-	address string // of its TLS connection, with the port
-	above   *above // of Chain
-	uid     uint32 // on the Unix socket
-	request string // the ID of the current call, for the log; empty outside a call
+	serial  string  // of its SVID's certificate, in hex
+	address string  // of its TLS connection, with the port
+	shared  *shared // nil without Chain
+	uid     uint32  // on the Unix socket
+	request string  // the ID of the current call, for the log; empty outside a call
 }
 
 // Name describes the caller in messages for people.
@@ -112,7 +112,7 @@ func tlsCaller(certs []*x509.Certificate, addr netip.Addr) (Caller, error) {
 	if err != nil {
 		return Caller{}, err
 	}
-	c.Chain, c.above = &certs, new(above)
+	c.Chain, c.shared = &certs, new(shared)
 	c.serial = certs[0].SerialNumber.Text(16)
 	c.ID, c.Issued, c.Expires = id, certs[0].NotBefore, certs[0].NotAfter
 	switch identity.RoleOf(id) {
@@ -126,8 +126,12 @@ func tlsCaller(certs []*x509.Certificate, addr netip.Addr) (Caller, error) {
 	return c, nil
 }
 
-// above caches the ID of the authority above a connection's certificate, because finding it verifies signatures.
-type above struct{ authority atomic.Pointer[string] }
+// shared is what all calls of a connection know together.
+type shared struct {
+	authority  atomic.Pointer[string]    // the ID of the one above Chain; finding it verifies signatures
+	extended   atomic.Pointer[time.Time] // see Extend
+	extensions atomic.Int64
+}
 
 // IssuedUnder reports whether a member's issuer signed the caller's certificate, below one of the authorities that is
 // still valid. The bundle cannot tell: it holds an upstream's roots, under which other CAs and revoked authorities
@@ -141,8 +145,8 @@ func (c Caller) IssuedUnder(authorities []identity.Authority, now time.Time) boo
 		return false
 	}
 	var known *string
-	if c.above != nil {
-		known = c.above.authority.Load()
+	if c.shared != nil {
+		known = c.shared.authority.Load()
 	}
 	if known == nil && leaf.CheckSignatureFrom(issuer) != nil {
 		return false
@@ -158,9 +162,9 @@ func (c Caller) IssuedUnder(authorities []identity.Authority, now time.Time) boo
 		if err != nil || issuer.CheckSignatureFrom(cert) != nil {
 			return false
 		}
-		if c.above != nil {
+		if c.shared != nil {
 			id := a.ID // &a.ID would put every authority of every call on the heap
-			c.above.authority.Store(&id)
+			c.shared.authority.Store(&id)
 		}
 		return true
 	})

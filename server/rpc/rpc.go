@@ -118,7 +118,7 @@ func New(cfg Config) (*Server, error) {
 	s.requestPrefix = rand.Text()[:10] + "-"
 	window := []grpc.ServerOption{grpc.StaticStreamWindowSize(api.Window), grpc.StaticConnWindowSize(api.Window)}
 	s.Socket = s.newGRPC(localPeer{operator: cfg.Operator}, maxAgentMessage, 256, keepalive.ServerParameters{},
-		window...)
+		append(window, grpc.ReadBufferSize(4<<10))...)
 	s.Agents = s.newGRPC(handshaken{}, maxAgentMessage, 256, keepalive.ServerParameters{
 		Time: 30 * time.Second, Timeout: 10 * time.Second,
 	}, window...)
@@ -141,21 +141,20 @@ func New(cfg Config) (*Server, error) {
 
 func (s *Server) newGRPC(creds credentials.TransportCredentials, maxMessage int, maxStreams uint32,
 	ka keepalive.ServerParameters, more ...grpc.ServerOption) GRPC {
-	return GRPC{grpc.NewServer(append(more,
+	return GRPC{grpc.NewServer(append([]grpc.ServerOption{
+		grpc.ReadBufferSize(0), // TLS has a buffer already, and a second one for each agent would add up
 		grpc.Creds(creds),
 		grpc.MaxRecvMsgSize(maxMessage),
 		grpc.MaxConcurrentStreams(maxStreams),
-		grpc.MaxHeaderListSize(16<<10),
+		grpc.MaxHeaderListSize(16 << 10),
 		grpc.ConnectionTimeout(firstFrame),
 		grpc.KeepaliveParams(ka),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
 			MinTime: 5 * time.Second, PermitWithoutStream: true,
 		}),
-		// A connection is one agent, idle nearly always.
-		grpc.ReadBufferSize(4<<10),
 		grpc.UnaryInterceptor(s.unary),
 		grpc.StreamInterceptor(s.stream),
-	)...)}
+	}, more...)...)}
 }
 
 // GRPC is the gRPC server of one class of connection.

@@ -7,7 +7,6 @@ import (
 	"io"
 	"slices"
 	"sync"
-	"time"
 
 	"google.golang.org/grpc"
 
@@ -64,11 +63,17 @@ func (s *Service) Changes(stream changesStream) error {
 	// Recv and Send block until this handler returns, so they must not keep it from returning.
 	go func() { end(s.receive(ctx, stream, w)) }()
 	go func() { end(s.announce(ctx, stream, w)) }()
-	select {
-	case <-time.After(w.caller.Expires.Sub(s.cfg.Now())):
-		return fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew",
-			identity.ErrUnavailable)
-	case <-ctx.Done():
+	expiry := rpc.NewExpiry(s.cfg.Now, w.caller.ServedUntil)
+	defer expiry.Stop()
+	for ctx.Err() == nil {
+		select {
+		case <-expiry.C:
+			if expiry.Reached() {
+				return fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew",
+					identity.ErrUnavailable)
+			}
+		case <-ctx.Done():
+		}
 	}
 	if err := context.Cause(ctx); !errors.Is(err, io.EOF) {
 		return err

@@ -108,7 +108,7 @@ func (l *Link) CallSticky(ctx context.Context, c StickyCall) error {
 			continue
 		}
 		tries++
-		conn, dialErr := l.dialAs(addr, s.ConnectedAs, AttemptTimeout+l.Slack(), nil)
+		conn, dialErr := l.dialAs(addr, l.cfg.Own(), AttemptTimeout+l.Slack(), nil)
 		if dialErr != nil {
 			continue
 		}
@@ -184,6 +184,9 @@ func (l *Link) askAt(ctx context.Context, addr string,
 	return ask(ctx, s)
 }
 
+// elsewhereFor is how long Share uses other members before it tries the session's again, which may last for hours.
+const elsewhereFor = 15 * time.Minute
+
 // Share calls use with each session's connection until ctx ends. If use returns while the session lasts, it gets a
 // connection to each other member in turn. While there is no member, away gets the reason.
 func (l *Link) Share(ctx context.Context, away func(error), use func(context.Context, grpc.ClientConnInterface)) {
@@ -214,17 +217,25 @@ func (s *Session) lend(ctx context.Context, use func(context.Context, grpc.Clien
 		}
 	}()
 	// The agent stays where it is: a member that fails this stream may serve identities well.
-	l := s.link
 	for ctx.Err() == nil {
 		use(ctx, s.Conn)
-		for _, addr := range l.Addresses() {
-			if addr == s.Addr || ctx.Err() != nil {
-				continue
-			}
-			if conn, err := l.dialAs(addr, s.ConnectedAs, AttemptTimeout+l.Slack(), nil); err == nil {
-				use(ctx, conn)
-				conn.Close()
-			}
+		s.lendOthers(ctx, use)
+	}
+}
+
+// lendOthers calls use with a connection to each other member in turn, for at most elsewhereFor.
+func (s *Session) lendOthers(ctx context.Context, use func(context.Context, grpc.ClientConnInterface)) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer time.AfterFunc(elsewhereFor, cancel).Stop() // not a deadline: to use, it looks like the end of a session
+	l := s.link
+	for _, addr := range l.Addresses() {
+		if addr == s.Addr || ctx.Err() != nil {
+			continue
+		}
+		if conn, err := l.dialAs(addr, l.cfg.Own(), AttemptTimeout+l.Slack(), nil); err == nil {
+			use(ctx, conn)
+			conn.Close()
 		}
 	}
 }

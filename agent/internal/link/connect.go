@@ -144,12 +144,12 @@ func (l *Link) Reconnect(ctx context.Context, s *Session, timeout time.Duration,
 func (l *Link) open(ctx context.Context, addr string, timeout time.Duration, reached *atomic.Bool) (*Session, error) {
 	ctx, stop := context.WithTimeout(ctx, timeout)
 	defer stop()
-	own, begun := l.cfg.Own(), time.Now()
+	own, begun, patient := l.cfg.Own(), time.Now(), l.Slack() > 0
 	conn, err := l.dialAs(addr, own, timeout, reached)
 	if err != nil {
 		return nil, err
 	}
-	s := &Session{Addr: addr, Conn: conn, ConnectedAs: own, link: l, done: make(chan struct{})}
+	s := &Session{Addr: addr, Conn: conn, ConnectedAs: own, patient: patient, link: l, done: make(chan struct{})}
 	// The stream outlives the attempt, but not an attempt that fails.
 	var sctx context.Context
 	sctx, s.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
@@ -202,7 +202,8 @@ func (l *Link) Dial(addr string, tlsConfig *tls.Config, timeout time.Duration,
 		grpc.WithDisableServiceConfig(),
 		grpc.WithIdleTimeout(0),
 		l.cfg.Tracer.Calls(api.RequestIDKey),
-		grpc.WithReadBufferSize(4<<10), // TLS buffers whole records already
+		grpc.WithReadBufferSize(4<<10),  // TLS buffers whole records already
+		grpc.WithWriteBufferSize(4<<10), // a member keeps a buffer of the largest TLS record for each connection
 		grpc.WithStaticStreamWindowSize(api.Window), grpc.WithStaticConnWindowSize(api.Window),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: grpcbackoff.DefaultConfig, MinConnectTimeout: timeout}),
 		// Without the slack, an overload would disconnect the agents that are back already, and so grow.

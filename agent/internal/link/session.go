@@ -39,6 +39,7 @@ type Session struct {
 	once sync.Once
 	wg   sync.WaitGroup // the stream's goroutines
 
+	patient bool        // it was made during an overload, so its keep-alive has a longer timeout
 	lags    atomic.Bool // the member knows less than the agent
 	calls   int         // owned by Link.mu
 	retired bool        // owned by Link.mu
@@ -97,6 +98,9 @@ func (s *Session) Done() <-chan struct{} { return s.done }
 
 // Lags reports whether the member is at an older revision than the agent has seen.
 func (s *Session) Lags() bool { return s.lags.Load() }
+
+// WorthKeeping reports whether the session is as good as a new one would be.
+func (s *Session) WorthKeeping() bool { return !s.patient && !s.Lags() }
 
 // end records the first reason and stops the stream. It does not wait.
 func (s *Session) end(err error) {

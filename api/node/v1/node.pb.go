@@ -243,15 +243,19 @@ func (x *RenewRequest) GetLastingKey() []byte {
 }
 
 type AgentSVID struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	SpiffeId      string                 `protobuf:"bytes,1,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
-	Chain         [][]byte               `protobuf:"bytes,2,rep,name=chain,proto3" json:"chain,omitempty"` // DER, leaf first
-	Bundle        *v1.Bundle             `protobuf:"bytes,3,opt,name=bundle,proto3" json:"bundle,omitempty"`
-	Reattestable  bool                   `protobuf:"varint,4,opt,name=reattestable,proto3" json:"reattestable,omitempty"`                    // the same evidence kind works again after a restart
-	KeyOnRecord   bool                   `protobuf:"varint,5,opt,name=key_on_record,json=keyOnRecord,proto3" json:"key_on_record,omitempty"` // the agent's lasting key, as it told it in this request, lets it in again
-	KeyRefused    string                 `protobuf:"bytes,6,opt,name=key_refused,json=keyRefused,proto3" json:"key_refused,omitempty"`       // why it never will, and what to do; empty with key_on_record false: tell it again with the next request
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	SpiffeId     string                 `protobuf:"bytes,1,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
+	Chain        [][]byte               `protobuf:"bytes,2,rep,name=chain,proto3" json:"chain,omitempty"` // DER, leaf first
+	Bundle       *v1.Bundle             `protobuf:"bytes,3,opt,name=bundle,proto3" json:"bundle,omitempty"`
+	Reattestable bool                   `protobuf:"varint,4,opt,name=reattestable,proto3" json:"reattestable,omitempty"`                    // the same evidence kind works again after a restart
+	KeyOnRecord  bool                   `protobuf:"varint,5,opt,name=key_on_record,json=keyOnRecord,proto3" json:"key_on_record,omitempty"` // the agent's lasting key, as it told it in this request, lets it in again
+	KeyRefused   string                 `protobuf:"bytes,6,opt,name=key_refused,json=keyRefused,proto3" json:"key_refused,omitempty"`       // why it never will, and what to do; empty with key_on_record false: tell it again with the next request
+	// Only from Renew. The member now serves the call's connection until the new SVID ends. If false, the connection ends
+	// with the SVID that it had before, and the agent must make a new one.
+	KeepsConnection bool   `protobuf:"varint,7,opt,name=keeps_connection,json=keepsConnection,proto3" json:"keeps_connection,omitempty"`
+	Agents          uint32 `protobuf:"varint,8,opt,name=agents,proto3" json:"agents,omitempty"` // only from Renew: how many agents the cluster has, as in State.Members
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *AgentSVID) Reset() {
@@ -324,6 +328,20 @@ func (x *AgentSVID) GetKeyRefused() string {
 		return x.KeyRefused
 	}
 	return ""
+}
+
+func (x *AgentSVID) GetKeepsConnection() bool {
+	if x != nil {
+		return x.KeepsConnection
+	}
+	return false
+}
+
+func (x *AgentSVID) GetAgents() uint32 {
+	if x != nil {
+		return x.Agents
+	}
+	return 0
 }
 
 type SyncRequest struct {
@@ -2067,7 +2085,7 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\n" +
 	"public_key\x18\x01 \x01(\fR\tpublicKey\x12\x1f\n" +
 	"\vlasting_key\x18\x02 \x01(\fR\n" +
-	"lastingKey\"\xe0\x01\n" +
+	"lastingKey\"\xa3\x02\n" +
 	"\tAgentSVID\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x14\n" +
 	"\x05chain\x18\x02 \x03(\fR\x05chain\x127\n" +
@@ -2075,7 +2093,9 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\freattestable\x18\x04 \x01(\bR\freattestable\x12\"\n" +
 	"\rkey_on_record\x18\x05 \x01(\bR\vkeyOnRecord\x12\x1f\n" +
 	"\vkey_refused\x18\x06 \x01(\tR\n" +
-	"keyRefused\"\xe3\x02\n" +
+	"keyRefused\x12)\n" +
+	"\x10keeps_connection\x18\a \x01(\bR\x0fkeepsConnection\x12\x16\n" +
+	"\x06agents\x18\b \x01(\rR\x06agents\"\xe3\x02\n" +
 	"\vSyncRequest\x122\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1a.countersign.node.v1.HelloH\x00R\x05hello\x122\n" +
 	"\x05watch\x18\x02 \x01(\v2\x1a.countersign.node.v1.WatchH\x00R\x05watch\x12,\n" +
