@@ -77,16 +77,17 @@ func (m *member) dialKept(to identity.Member) (*grpc.ClientConn, error) {
 }
 
 func acmeMetrics() []metrics.Def {
+	const absent = " Absent without acme_server."
 	return []metrics.Def{
-		{Name: "countersign_acme_accounts", Help: "ACME accounts. Absent without acme_server, like the next five."},
-		{Name: "countersign_acme_orders", Help: "ACME orders in this member's memory, including finished ones."},
-		{Name: "countersign_acme_certificates_total", Help: "ACME certificates that this member has signed."},
+		{Name: "countersign_acme_accounts", Help: "ACME accounts." + absent},
+		{Name: "countersign_acme_orders", Help: "Orders in this member's memory, including finished ones." + absent},
+		{Name: "countersign_acme_certificates_total", Help: "ACME certificates that this member has signed." + absent},
 		{Name: "countersign_acme_challenges_total", Labels: label("result", "valid", "invalid"),
-			Help: "Challenges that this member has validated."},
+			Help: "Challenges that this member has validated." + absent},
 		{Name: "countersign_acme_forwarded_total", Labels: label("result", "answered", "lost"),
-			Help: "Requests for another member's order. lost: the client must place a new order."},
+			Help: "Requests for another member's order. lost: the client must place a new order." + absent},
 		{Name: "countersign_acme_problems_total",
-			Help: "Refused ACME requests and failed challenges, without stale nonces. The audit log has the reasons."},
+			Help: "Refused requests and failed challenges, without stale nonces. The audit log says why." + absent},
 	}
 }
 

@@ -48,7 +48,7 @@ func TestMetricsPage(t *testing.T) {
 	const page = "../docs/METRICS.md"
 	for section, table := range map[string][]metrics.Def{
 		"time": timingMetrics(), "cluster": clusterMetrics(), "trust": trustMetrics(), "expiry": expiryMetrics(),
-		"decisions": decisionMetrics(), "secrets": secretMetrics(),
+		"decisions": decisionMetrics(), "secrets": secretMetrics(), "acme": acmeMetrics(),
 	} {
 		metricstest.CheckPage(t, page, "member: "+section, table, *update)
 	}
