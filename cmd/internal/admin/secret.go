@@ -160,7 +160,7 @@ func (a *admin) secretDestroy() *cobra.Command {
 	cmd := a.namesSecret(&cobra.Command{
 		Use: "destroy NAME", Short: "Destroy a secret, or one of its versions",
 		Long: `Destroy a secret, or one of its versions. It is gone from the state at once, and agents withdraw it from
-their workloads. Raft's log, snapshots and backups still hold it encrypted, with no limit in time: see
+their workloads. Raft's log holds it encrypted for about 15 more minutes, and backups until you delete them: see
 docs/SECRETS.md. The newest of several versions cannot be destroyed alone: put a new version first.
 The command asks for the secret's name, unless --confirm gives it.`,
 		Example: `  countersign secret destroy shop/db-password
