@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"hash/crc32"
+	"hash/fnv"
 	"slices"
 	"strings"
 )
@@ -75,10 +76,10 @@ func leadingID(text []byte) []byte {
 // appendPrefixHashes appends the 64-bit FNV-1a hash of each prefix of id, the shortest first. A collision, even a
 // deliberate one, only makes a search unpack another block.
 func appendPrefixHashes(hashes []uint64, id []byte) []uint64 {
-	h := uint64(14695981039346656037)
-	for _, c := range id {
-		h = (h ^ uint64(c)) * 1099511628211
-		hashes = append(hashes, h)
+	h := fnv.New64a()
+	for i := range id {
+		h.Write(id[i : i+1])
+		hashes = append(hashes, h.Sum64())
 	}
 	return hashes
 }
