@@ -23,7 +23,7 @@ import (
 
 const (
 	auditDiskKey, auditQueryKey = "audit-disk", "audit-query"
-	auditYAML                   = "audit: {file: {compress: true}}\n"
+	auditYAML                   = "audit: {file: {compress: true}}\n" // as countersign init and helm install set it
 
 	auditPods, podsPerNode = 100_000, 20
 	// replicas is how many of the pods share the first ID. Every other pod has its own, which compresses worst.
@@ -64,7 +64,7 @@ func (b *bench) auditLog(ctx context.Context, s *stage) error {
 		r.note("the log has %s renewals", figure(float64(renewals)))
 	}
 	if b.only.MatchString(auditDiskKey) {
-		return s.auditDisk(ctx, m, dir, float64(f.records)/float64(renewals))
+		return s.auditDisk(ctx, m, dir, f)
 	}
 	return nil
 }
@@ -85,38 +85,62 @@ func (s *stage) timeAuditQuery(ctx context.Context, m *cluster.Member, id string
 	return spreadOf(took), nil
 }
 
-// auditDisk verifies the log, and measures its compressed files. perRenewal is how many records a renewal causes.
-func (s *stage) auditDisk(ctx context.Context, m *cluster.Member, dir string, perRenewal float64) error {
+// auditDisk verifies the log, and measures its compressed files.
+func (s *stage) auditDisk(ctx context.Context, m *cluster.Member, dir string, f *auditFleet) error {
 	begin := time.Now()
 	if _, err := m.Admin(ctx, s.bin, "audit", "verify", "--no-signatures", dir); err != nil {
 		return err
 	}
 	verified := time.Since(begin)
+	each, plain, err := f.bytesPerRenewal(dir)
+	if err != nil {
+		return err
+	}
+	gib := each * renewalsIn90Days / (1 << 30)
+	s.sample("AuditBytesPerRenewal", f.records, each, "B/op", plain, "plain-B/op")
+	r := s.result(auditDiskKey)
+	r.add(check{got: gib, bar: 30}, "%.1f GiB (%.0f bytes per renewal; %.0f without compression)", gib, each, plain)
+	r.note("audit verify took %.0f s", verified.Seconds())
+	return nil
+}
+
+// auditCost is the bytes of audit log that one renewal causes.
+type auditCost struct{ compressed, plain float64 }
+
+// measureAuditCost takes the figure of the row auditDiskKey from a short log. The worst day's own logs cannot give it:
+// their newest file is plain, the others are full of changes of entries, and their pods have no names.
+func (b *bench) measureAuditCost(ctx context.Context) (c auditCost, err error) {
+	f, dir := newAuditFleet(), filepath.Join(b.dir, "audit")
+	defer os.RemoveAll(dir)
+	if err := f.write(ctx, "ca-1", dir, 2); err != nil {
+		return c, fmt.Errorf("writing an audit log: %w", err)
+	}
+	c.compressed, c.plain, err = f.bytesPerRenewal(dir)
+	return c, err
+}
+
+// bytesPerRenewal measures the full files of a log that f has written. It leaves out the current file, which is plain.
+func (f *auditFleet) bytesPerRenewal(dir string) (compressed, plain float64, err error) {
 	archives, _ := filepath.Glob(filepath.Join(dir, "*.jsonl.zst"))
 	current, _ := filepath.Glob(filepath.Join(dir, "*.jsonl"))
 	if len(archives) == 0 || len(current) != 1 {
-		return fmt.Errorf("%d files are compressed, and %d are plain", len(archives), len(current))
+		return 0, 0, fmt.Errorf("%d files are compressed, and %d are plain", len(archives), len(current))
 	}
 	// The name of the current file tells how many records the others hold.
 	var records float64
 	if _, err := fmt.Sscanf(strings.TrimSuffix(filepath.Base(current[0]), ".jsonl"), "audit-%f", &records); err != nil {
-		return fmt.Errorf("reading the name %s: %w", current[0], err)
+		return 0, 0, fmt.Errorf("reading the name %s: %w", current[0], err)
 	}
 	var size float64
 	for _, path := range archives {
 		info, err := os.Stat(path)
 		if err != nil {
-			return err
+			return 0, 0, err
 		}
 		size += float64(info.Size())
 	}
-	each, plain := size/records*perRenewal, float64(len(archives))*auditFileSize/records*perRenewal
-	gib := each * renewalsIn90Days / (1 << 30)
-	s.sample("AuditBytesPerRenewal", int(records), each, "B/op", plain, "plain-B/op")
-	r := s.result(auditDiskKey)
-	r.add(check{got: gib, bar: 30}, "%.1f GiB (%.0f bytes per renewal; %.0f without compression)", gib, each, plain)
-	r.note("audit verify took %.0f s", verified.Seconds())
-	return nil
+	renewals := records * float64(len(f.pods)) / float64(len(f.pods)+len(f.nodes)) // the others are of agents
+	return size / renewals, float64(len(archives)) * auditFileSize / renewals, nil
 }
 
 // auditFileSize is the default size of a plain file. Full files are short of it by less than one batch.

@@ -92,7 +92,7 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	slices.Sort(o.waits)
 	last := o.waits[len(o.waits)-1].Seconds()
 	r.add(check{got: float64(want - len(o.waits)), bar: 0.5}, "%d of %d workloads are back", len(o.waits), want)
-	r.add(check{got: last, bar: 60, moonshot: 10}, "the last waited %.0f s", last)
+	r.add(check{got: last, bar: 20, moonshot: 10}, "the last waited %.0f s", last)
 	r.add(check{got: float64(unready), bar: 0.5}, "once up, members were not ready %d times", unready)
 	r.note("half of them waited less than %.0f s, 99 %% less than %.0f s, from before the members' start; "+
 		"the agents are on the same cores", o.waits[len(o.waits)/2].Seconds(), o.waits[len(o.waits)*99/100].Seconds())
@@ -101,7 +101,7 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	return nil
 }
 
-// niceSteps is also named by the method in report.go and in docs/SCALE.md.
+// niceSteps is also named by the methods in page.md.tmpl and docs/SCALE.md.
 const niceSteps = 10
 
 // yieldToAgents puts a member niceSteps behind this process. Real agents have processors of their own. As one

@@ -21,10 +21,18 @@ import (
 type day struct {
 	*stage
 	f       *fleet
-	running sync.WaitGroup   // the agents
+	running sync.WaitGroup   // the agents, and the watchers of memory
 	entries []*adminv1.Entry // of each workload, as last acknowledged
 	gone    tally            // of members that were killed
 	out     *outcome
+	ended   func() // is called when a member with watchMemory has ended, from any goroutine
+
+	mu   sync.Mutex   // guards peak, which watchMemory raises
+	peak gauge.Memory // of any member
+}
+
+func newDay(s *stage, o *outcome) *day {
+	return &day{stage: s, out: o, entries: make([]*adminv1.Entry, o.workloads)}
 }
 
 // outcome is what a day has shown.
@@ -32,12 +40,16 @@ type outcome struct {
 	workloads, agents int
 	ttl               time.Duration // of all SVIDs in the steady state
 	steps             []*step       // the last is the one that failed, if err is set
-	// In MiB. Those of members are the largest of the three.
-	restMemory, peakMemory, ownMemory, stateDisk float64
-	auditBytes, svids                            float64 // of all members' audit logs, and the workloads' SVIDs in them
-	elections                                    int     // other than one for each leader that was killed
-	notes                                        []string
-	err                                          error
+	// Sizes are in MiB. Those of members are the largest of the three.
+	rest, peak                 gauge.Memory
+	generatorMemory, stateDisk float64
+	limit, cgroupPeak          float64 // of a member's cgroup; 0: there was none
+	oomKills                   int
+	// The workloads' SVIDs in all members' audit logs, and the plain size of the records that come with renewals.
+	svids, auditBytes float64
+	elections         int // other than one for each leader that was killed
+	notes             []string
+	err               error
 }
 
 // step is what one part of the day took.
@@ -72,65 +84,124 @@ func (s *step) generatorBound(cores int) bool {
 	return 3*s.own >= 2*s.members && s.machine.Seconds() > 0.8*float64(cores)*s.took.Seconds()
 }
 
-// runDay takes a new cluster through the day. stretch multiplies the short lifetimes, for fewer renewals.
-func (b *bench) runDay(ctx context.Context, workloads, agents, stretch int) *outcome {
+// runDay takes a new cluster through the day. stretch multiplies the short lifetimes, for fewer renewals. Each member
+// runs in a cgroup of its own, unless groups is nil.
+func (b *bench) runDay(ctx context.Context, groups *cgroups, workloads, agents, stretch int) *outcome {
 	o := &outcome{workloads: workloads / agents * agents, agents: agents}
 	// Half of it outlasts the taint, which members spread at about a millisecond per workload, and the next step.
 	o.ttl = (30*time.Second + time.Duration(workloads)*3*time.Millisecond).Round(10 * time.Second)
 	o.ttl *= time.Duration(stretch)
 	b.stages++
 	b.say("%d workloads on %d agents", o.workloads, agents)
-	s, err := newStage(ctx, b, hourYAML+"max_staleness: 1h\n")
+	if groups != nil {
+		o.limit = float64(groups.limit)
+		defer func() {
+			o.err = errors.Join(o.readCgroups(groups), o.err, groups.remove())
+			b.say("cgroups of %s: the highest peak was %s; %d OOM kills", mib(o.limit), mib(o.cgroupPeak), o.oomKills)
+		}()
+	}
+	// A member keeps its cgroup when it restarts, as a pod does, and with it the page cache of its files.
+	confine := func(_ *cluster.Cluster, m *cluster.Member) (err error) {
+		if groups != nil {
+			m.Wrap, err = groups.add(m.Name)
+		}
+		return err
+	}
+	s, err := newStage(ctx, b, hourYAML+"max_staleness: 1h\n"+auditYAML, confine)
 	if o.err = err; err != nil {
 		return o
 	}
 	defer os.RemoveAll(s.c.Dir)
-	d := &day{stage: s, out: o, entries: make([]*adminv1.Entry, o.workloads)}
-	ctx, stop := context.WithCancel(ctx)
-	if o.err = d.run(ctx); o.err != nil {
-		b.say("FAILED: %v", o.err)
-		s.logs()
+	ctx, abort := context.WithCancel(ctx)
+	defer abort()
+	d := newDay(s, o)
+	d.ended = func() { // a step could wait minutes for a member that the kernel has killed
+		if groups != nil && new(outcome).readCgroups(groups) != nil {
+			abort()
+		}
 	}
-	stop()
-	for _, m := range s.c.Members { // nothing is left to save, and a hand-over of thousands of agents takes time
-		m.Kill()
-	}
-	s.close()
-	d.running.Wait()
+	o.err = d.live(ctx, d.run)
+	o.peak = d.peak
 	return o
 }
 
-func (d *day) run(ctx context.Context) (err error) {
+// readCgroups fails if a member was killed for lack of memory.
+func (o *outcome) readCgroups(groups *cgroups) (err error) {
+	if o.cgroupPeak, o.oomKills, err = groups.usage(); o.oomKills > 0 {
+		return fmt.Errorf("a member was OOM-killed at its limit of %s", mib(o.limit))
+	}
+	return err
+}
+
+// live runs the steps, and then ends the agents and the members.
+func (d *day) live(ctx context.Context, steps func(context.Context) error) error {
+	ctx, stop := context.WithCancel(ctx)
+	err := steps(ctx)
+	if err != nil {
+		d.say("FAILED: %v", err)
+		d.logs()
+	}
+	stop()
+	d.killAll()
+	d.close()
+	d.running.Wait()
+	return err
+}
+
+// killAll spares the members the hand-over of thousands of agents, which takes time.
+func (d *day) killAll() {
+	for _, m := range d.c.Members {
+		m.Kill()
+	}
+}
+
+// prepareFleet makes the fleet, in which each workload has a service account of its own, and signs its tokens.
+func (d *day) prepareFleet(ctx context.Context) (tokens []nodeTokens, err error) {
 	if d.f, err = newFleet(ctx, d.stage, d.out.agents, d.out.workloads/d.out.agents); err != nil {
-		return err
+		return nil, err
 	}
 	d.f.account = func(n int) (string, string) { return fmt.Sprint("ns-", n%97), fmt.Sprint("sa-", n) }
-	tokens := make([]nodeTokens, d.out.agents)
-	if err := each(ctx, 0, len(tokens), runtime.NumCPU(), func(_ context.Context, i int) (err error) {
+	tokens = make([]nodeTokens, d.out.agents)
+	return tokens, each(ctx, 0, len(tokens), runtime.NumCPU(), func(_ context.Context, i int) (err error) {
 		tokens[i], err = d.f.tokens(i)
 		return err
-	}); err != nil {
+	})
+}
+
+func (d *day) run(ctx context.Context) error {
+	tokens, err := d.prepareFleet(ctx)
+	if err != nil {
 		return err
 	}
 	for _, m := range d.c.Members {
+		d.watchMemory(m.Process)
 		if err := yieldToAgents(m); err != nil {
 			return err
 		}
 	}
-	for _, s := range []struct {
-		key string
-		run func(context.Context, *step) error
-	}{
+	if err := d.measureAll(ctx, []namedStep{
 		{"create", d.createEntries},
 		{"start", func(stepCtx context.Context, s *step) error { return d.startAll(stepCtx, ctx, tokens, s) }},
 		{"rest", d.rest}, {"member", d.loseMember}, {"change", d.changeEntries}, {"restart", d.shortenLifetimes},
 		{"taint", d.taintAll}, {"rotate", d.activate}, {"steady", d.drain}, {"revoke", d.awaitRevocation},
-	} {
+	}); err != nil {
+		return err
+	}
+	return errors.Join(d.checkEntries(ctx), d.checkAudit())
+}
+
+type namedStep struct {
+	key string
+	run func(context.Context, *step) error
+}
+
+func (d *day) measureAll(ctx context.Context, steps []namedStep) error {
+	for _, s := range steps {
 		if err := d.measure(ctx, s.key, s.run); err != nil {
 			return fmt.Errorf("%s: %w", s.key, err)
 		}
 	}
-	return errors.Join(d.readMemory(), d.checkEntries(ctx), d.checkAudit())
+	return nil
 }
 
 // measure runs a step, and fails it if it takes far too long or a workload has lost its identity.
@@ -160,6 +231,7 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 	d.say("%-6s %5.1f s; CPU: members %.1f s, load %.1f s, machine %.1f s; %.0f SVIDs; %d dials; %.0f elections; "+
 		"sig %.0f us; %s", key, s.took.Seconds(), s.members.Seconds(), s.own.Seconds(), s.machine.Seconds(),
 		s.signed, s.dials, s.term, s.signature, s.detail)
+	d.sayMemory()
 	for _, line := range d.f.said.take(4) {
 		d.say("%s", line)
 	}
@@ -207,18 +279,35 @@ func metric(ctx context.Context, m *cluster.Member, series string) (float64, err
 	return 0, fmt.Errorf("%s has no metric %s", m.Name, series)
 }
 
-// readMemory raises the day's peaks to those of the processes that run now.
-func (d *day) readMemory() error {
-	for _, pid := range d.memberPIDs() {
-		m, err := gauge.MemoryOf(pid)
-		if err != nil {
-			return err
+// watchMemory samples a member's memory until it ends. The kernel keeps no high-water mark of a process's own memory.
+func (d *day) watchMemory(p *cluster.Process) {
+	d.running.Go(func() {
+		tick := time.NewTicker(100 * time.Millisecond)
+		defer tick.Stop()
+		for {
+			m, _ := gauge.MemoryOf(p.PID()) // zero if it has just ended
+			d.mu.Lock()
+			d.peak = d.peak.Max(m)
+			d.mu.Unlock()
+			select {
+			case <-p.Done():
+				d.ended()
+				return
+			case <-tick.C:
+			}
 		}
-		d.out.peakMemory = max(d.out.peakMemory, m.Peak)
+	})
+}
+
+// sayMemory tells the peak so far, so that the step that sets it can be found. It also reads the generator's memory.
+func (d *day) sayMemory() {
+	own, _ := gauge.MemoryOf(os.Getpid())
+	d.out.generatorMemory = max(d.out.generatorMemory, own.RSS)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.peak.Anon > 0 {
+		d.say("       a member's peak so far: %s", peakOf(d.peak))
 	}
-	own, err := gauge.MemoryOf(os.Getpid())
-	d.out.ownMemory = max(d.out.ownMemory, own.RSS)
-	return err
 }
 
 // await waits until each of n things has been seen done. It gives up when an identity is lost.

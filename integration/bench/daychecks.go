@@ -4,12 +4,15 @@ import (
 	"bufio"
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 	"syscall"
+
+	"github.com/klauspost/compress/zstd"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 )
@@ -61,19 +64,21 @@ func (d *day) checkEntries(ctx context.Context) error {
 	return nil
 }
 
-// checkAudit requires a record for each SVID that a workload has received, and measures the members' folders.
+// checkAudit kills the members, so that no file is compressed or replaced meanwhile. It requires a record for each SVID
+// that a workload has received, and measures the members' folders.
 func (d *day) checkAudit() error {
-	received := d.f.live.Load() + d.f.updates.Load() // before the logs are read, because renewals go on
+	received := d.f.live.Load() + d.f.updates.Load()
+	d.killAll()
 	for _, m := range d.c.Members {
 		var state float64
 		err := filepath.WalkDir(filepath.Join(m.Dir, "data"), func(path string, e fs.DirEntry, err error) error {
 			var info syscall.Stat_t
 			switch {
-			case errors.Is(err, fs.ErrNotExist): // a snapshot was replaced meanwhile
 			case err != nil:
 				return err
-			case filepath.Ext(path) == ".jsonl":
+			case strings.Contains(e.Name(), ".jsonl"):
 				return d.out.countAudit(path)
+			case e.Name() == "compressing.tmp": // part of the audit log
 			case syscall.Stat(path, &info) == nil:
 				state += float64(info.Blocks*512) / (1 << 20)
 			}
@@ -90,18 +95,30 @@ func (d *day) checkAudit() error {
 	return nil
 }
 
-// countAudit counts the workloads' SVIDs in an audit file, and the bytes of the records that renewals cause.
+// countAudit counts the workloads' SVIDs in an audit file, and the plain bytes of all records but those of operators.
 func (o *outcome) countAudit(path string) error {
 	f, err := os.Open(path)
 	if err != nil {
 		return err
 	}
 	defer f.Close()
-	lines := bufio.NewScanner(f)
+	var text io.Reader = f
+	if plain, compressed := strings.CutSuffix(path, ".zst"); compressed {
+		if _, err := os.Stat(plain); err == nil { // the member was killed before it deleted that
+			return nil
+		}
+		z, err := zstd.NewReader(f)
+		if err != nil {
+			return err
+		}
+		defer z.Close()
+		text = z
+	}
+	lines := bufio.NewScanner(text)
 	lines.Buffer(make([]byte, 1<<20), 16<<20) // the current file ends in some MiB of zeros
 	for lines.Scan() {
 		line := lines.Bytes()
-		if !bytes.HasSuffix(line, []byte("}")) || bytes.Contains(line, []byte(`"action":"entry.`)) {
+		if !bytes.HasSuffix(line, []byte("}")) || bytes.Contains(line, []byte(`"action":"admin.`)) {
 			continue
 		}
 		o.auditBytes += float64(len(line) + 1)

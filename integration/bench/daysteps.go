@@ -36,7 +36,7 @@ func (d *day) write(ctx context.Context, member, n int, change func(i int, e *ad
 		if e.Id == "" {
 			call = c.CreateEntry
 		}
-		for ; ; pause(ctx, 100*time.Millisecond) {
+		for ; ; pause(ctx, 10*time.Millisecond) {
 			got, err := call(ctx, e)
 			if err == nil {
 				d.entries[i] = got
@@ -52,11 +52,13 @@ func (d *day) write(ctx context.Context, member, n int, change func(i int, e *ad
 
 // awaitEntries waits until every workload holds an SVID of its own entry as that is now.
 func (d *day) awaitEntries(ctx context.Context) error {
-	return d.await(ctx, "workloads to have an SVID of their entry", len(d.entries), func(i int) bool {
-		u, e := d.f.held[i].Load(), d.entries[i]
-		return u != nil && len(u.SVIDs) == 1 && u.SVIDs[0].EntryRevision == e.Revision &&
-			u.SVIDs[0].ID.String() == e.SpiffeId
-	})
+	return d.await(ctx, "workloads to have an SVID of their entry", len(d.entries), d.follows)
+}
+
+func (d *day) follows(workload int) bool {
+	u, e := d.f.held[workload].Load(), d.entries[workload]
+	return u != nil && len(u.SVIDs) == 1 && u.SVIDs[0].EntryRevision == e.Revision &&
+		u.SVIDs[0].ID.String() == e.SpiffeId
 }
 
 // createEntries gives each workload an entry of its own, which is more than most clusters have.
@@ -105,15 +107,15 @@ func (d *day) rest(ctx context.Context, _ *step) error {
 		if err != nil {
 			return err
 		}
-		d.out.restMemory = max(d.out.restMemory, m.Anon)
+		d.out.rest = d.out.rest.Max(m)
 	}
-	return d.readMemory()
+	return nil
 }
 
 // kill kills a member, and waits until its agents are at the others.
 func (d *day) kill(ctx context.Context, m *cluster.Member) error {
 	leader, err := d.leader(ctx)
-	if err = errors.Join(err, d.gone.add(ctx, m), d.readMemory()); err != nil {
+	if err = errors.Join(err, d.gone.add(ctx, m)); err != nil {
 		return err
 	}
 	if d.c.Members[leader] == m {
@@ -130,6 +132,7 @@ func (d *day) revive(ctx context.Context, m *cluster.Member) error {
 	if err := d.c.LaunchMember(m); err != nil {
 		return err
 	}
+	d.watchMemory(m.Process)
 	return errors.Join(yieldToAgents(m), d.c.WaitReady(ctx, m))
 }
 

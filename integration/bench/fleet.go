@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -33,6 +34,7 @@ type fleet struct {
 	s       *stage
 	pin     string
 	servers []string
+	direct  map[string]string                    // what agents dial in place of an advertised address
 	each    int                                  // workloads of each agent
 	account func(workload int) (ns, name string) // a workload's service account
 	// agents and held are by number, and nil until the agent runs or the workload has an SVID
@@ -90,25 +92,27 @@ func (b *bench) fleet(ctx context.Context, s *stage) error {
 	}
 	cores, agentCores := (after-before).Seconds()/window.Seconds(), (ownAfter-own).Seconds()/window.Seconds()
 	r := b.result("fleet")
-	var total gauge.Memory
+	var largest gauge.Memory
 	for _, m := range s.c.Members {
 		x, err := gauge.MemoryOf(m.PID())
 		if err != nil {
 			return err
 		}
-		total.Anon, total.RSS = total.Anon+x.Anon, total.RSS+x.RSS
-		r.note("%s: %v, peak %.0f resident", m.Name, x, x.Peak)
+		largest = largest.Max(x)
+		b.result("fleet-memory").note("%s: %v, peak %.0f resident", m.Name, x, x.Peak)
 	}
+	b.result("fleet-memory").add(check{got: largest.Anon, bar: 150}, "%v", largest)
 	renewals := f.updates.Load() - updates
-	b.sample("Fleet", int(f.live.Load()), cores, "members-cpu-cores", agentCores, "agents-cpu-cores", total.RSS,
-		"members-rss-MiB", float64(renewals)/window.Seconds(), "renewals/s", ramp.Seconds(), "start-s",
+	b.sample("Fleet", int(f.live.Load()), cores, "members-cpu-cores", agentCores, "agents-cpu-cores", largest.Anon,
+		"member-MiB", float64(renewals)/window.Seconds(), "renewals/s", ramp.Seconds(), "start-s",
 		float64(f.lost.Load()), "lost")
 	if !b.quick { // every renewal was due, and those that are late would have cost too
 		cores *= max(1, float64(f.live.Load())/float64(max(renewals, 1)))
 	}
-	r.add(check{got: cores, bar: 1}, "%d workloads on %d agents, renewing %d times as often as by default: "+
-		"all members together %.0f %% of one core (%s for each renewal), %v", f.live.Load(), agents, fleetSpeed,
-		100*cores, sigs(us(after-before)/float64(max(renewals, 1)), signature), total)
+	perRenewal := us(after-before) / float64(max(renewals, 1))
+	r.add(check{got: perRenewal / signature, bar: 12}, "%s (%s us)", sigs(perRenewal, signature), figure(perRenewal))
+	r.note("%d workloads on %d agents, renewing %d times as often as by default: all members together %.0f %% of "+
+		"one core", f.live.Load(), agents, fleetSpeed, 100*cores)
 	r.add(check{got: float64(f.lost.Load() + f.expired.Load()), bar: 0.5}, "%d identities lost",
 		f.lost.Load()+f.expired.Load())
 	if want := f.live.Load() * 9 / 10; !b.quick && renewals < want {
@@ -217,7 +221,7 @@ func (f *fleet) run(ctx context.Context, i int, tokens nodeTokens, live func()) 
 		Credential: agent.KubeToken(kubeCluster, func() ([]byte, error) { return []byte(tokens.agent), nil }),
 		Dial: func(ctx context.Context, addr string) (net.Conn, error) {
 			f.dials.Add(1)
-			return d.DialContext(ctx, "tcp", addr)
+			return d.DialContext(ctx, "tcp", cmp.Or(f.direct[addr], addr))
 		},
 	})
 	if err != nil {

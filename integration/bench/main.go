@@ -7,7 +7,7 @@
 //	go run ./integration/bench -only jwt -update  the same, and replaces these rows in docs/BENCHMARKS.md
 //	go run ./integration/bench -quick             fewer and shorter samples
 //	go run ./integration/bench page               measures nothing, and writes the page from published.json
-//	go run ./integration/bench scale              the worst day at three sizes, and writes into docs/SCALE.md
+//	go run ./integration/bench scale              distant members and the worst day, and writes into docs/SCALE.md
 //
 // If SPIRE_SERVER and SPIRE_AGENT name SPIRE's programs, the rows that compare with SPIRE measure it too.
 //
@@ -175,7 +175,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 		{"", []group{{[]string{memberResourcesKey}, b.memberWithResources}}},
 		{"", []group{{[]string{"taint"}, b.taint}}},
 		{"", []group{{[]string{resourcesKey}, b.resources}}},
-		{fleetYAML, []group{{[]string{"fleet", "fleet-back"}, b.fleet}}},
+		{fleetYAML, []group{{[]string{"fleet", "fleet-memory", "fleet-back"}, b.fleet}}},
 		{fleetYAML, []group{{[]string{"console-page", "console-search"}, b.console}}},
 	} {
 		failed = b.stage(ctx, s.yaml, s.groups) || failed
@@ -195,6 +195,8 @@ func (b *bench) prepare(ctx context.Context) (err error) {
 	if b.dir, err = os.MkdirTemp("", "cs-bench-"); err != nil {
 		return fmt.Errorf("making a folder: %w", err)
 	}
+	// What is measured runs with its own settings of the garbage collector, whatever the shell has for the compiler.
+	defer func() { err = errors.Join(err, os.Unsetenv("GOGC"), os.Unsetenv("GOMEMLIMIT")) }()
 	if b.bin != "" {
 		return nil
 	}

@@ -30,6 +30,8 @@ type measurement struct {
 	Peer    string `json:"peer,omitempty"` // only if it was measured in the same run
 	Machine string `json:"machine"`
 	Commit  string `json:"commit"`
+	// Release is set by hand, on figures of a release whose code has changed since. Measuring the row again clears it.
+	Release string `json:"release,omitempty"`
 }
 
 func readPublished(root string) (published, error) {
@@ -53,7 +55,7 @@ func (b *bench) publish(m machine) error {
 	}
 	for key, res := range b.results {
 		if b.only.MatchString(key) && res.err == nil && len(res.checks) > 0 {
-			p[key] = measurement{res.measured(), res.peer, m.brief(), m.commit}
+			p[key] = measurement{Figure: res.measured(), Peer: res.peer, Machine: m.brief(), Commit: m.commit}
 		}
 	}
 	data, err := json.MarshalIndent(p, "", "  ")
@@ -74,7 +76,7 @@ func (b *bench) publish(m machine) error {
 func (p published) render(rows []*row) (string, error) {
 	t, err := template.New(pageFile).Funcs(template.FuncMap{
 		"table":    func(keys ...string) (string, error) { return p.table(rows, keys) },
-		"machines": func() string { return p.machines(rows) },
+		"machines": p.machines,
 	}).Parse(pageTemplate)
 	if err != nil {
 		return "", err
@@ -86,42 +88,54 @@ func (p published) render(rows []*row) (string, error) {
 
 // table shows the rows with these keys. It has a column for the peer only if one of them has a peer.
 func (p published) table(rows []*row, keys []string) (string, error) {
-	lines, columns := [][]string{{"Measurement", "Result", "Peer"}, {"---", "---", "---"}}, 2
+	lines, peers := [][]string{{"Measurement", "Result", "Peer", "Run"}, {"---", "---", "---", "---"}}, false
+	runs := p.runs()
 	for _, key := range keys {
 		i := slices.IndexFunc(rows, func(r *row) bool { return r.key == key })
 		if i < 0 {
 			return "", fmt.Errorf("no row has the key %q", key)
 		}
-		if rows[i].peer != "" {
-			columns = 3
+		peers = peers || rows[i].peer != ""
+		figure, run := "not measured", "-"
+		if m, ok := p[key]; ok {
+			figure, run = m.Figure, runLetter(slices.Index(runs, m.run()))
 		}
-		lines = append(lines,
-			[]string{rows[i].what, cmp.Or(p[key].Figure, "not measured"), cmp.Or(p[key].Peer, rows[i].peer, "-")})
+		lines = append(lines, []string{rows[i].what, figure, cmp.Or(p[key].Peer, rows[i].peer, "-"), run})
 	}
 	var w strings.Builder
 	for _, cells := range lines {
-		fmt.Fprintf(&w, "| %s |\n", strings.Join(cells[:columns], " | "))
+		if !peers {
+			cells = slices.Delete(cells, 2, 3)
+		}
+		tableRow(&w, cells...)
 	}
 	return w.String(), nil
 }
 
-// machines names the machine of most rows, and then each other one with its rows.
-func (p published) machines(rows []*row) string {
-	on := map[string][]string{}
-	for _, r := range rows {
-		if m, ok := p[r.key]; ok {
-			on[m.Machine] = append(on[m.Machine], r.what)
-		}
+// run describes when and on what a row was measured.
+func (m measurement) run() string {
+	if m.Release != "" {
+		return fmt.Sprintf("%s, **with the code of release %s**", m.Machine, m.Release)
 	}
-	byUse := func(a, b string) int { return cmp.Or(len(on[b])-len(on[a]), strings.Compare(a, b)) }
+	return m.Machine
+}
+
+// runs returns the runs that have a row, in the order of their letters.
+func (p published) runs() []string {
+	all := map[string]bool{}
+	for _, m := range p {
+		all[m.run()] = true
+	}
+	return slices.Sorted(maps.Keys(all))
+}
+
+func runLetter(i int) string { return string(rune('A' + i)) }
+
+// machines lists the runs.
+func (p published) machines() string {
 	var w strings.Builder
-	for i, machine := range slices.SortedFunc(maps.Keys(on), byUse) {
-		if i == 0 {
-			fmt.Fprintf(&w, "%s.\n", machine)
-		} else {
-			fmt.Fprintf(&w, "\nThese rows come from another run (%s):\n\n- %s\n", machine,
-				strings.Join(on[machine], "\n- "))
-		}
+	for i, run := range p.runs() {
+		fmt.Fprintf(&w, "- Run **%s**: %s.\n", runLetter(i), run)
 	}
 	return w.String()
 }

@@ -98,6 +98,15 @@ func (m machine) String() string {
 		m.took, m.load, m.steal)
 }
 
+// measuredOn is the sentence that ends a part of docs/SCALE.md.
+func (m machine) measuredOn() string {
+	text := fmt.Sprintf("Machine: %s, at commit %s.", m.brief(), m.commit)
+	if m.steal >= busyHost {
+		text += fmt.Sprintf(" The host took %.0f %% of the CPU time.", m.steal)
+	}
+	return text
+}
+
 // brief describes the machine and the day for the readers of the docs.
 func (m machine) brief() string {
 	kib, _ := strconv.ParseFloat(strings.TrimSuffix(m.memory, " kB"), 64)

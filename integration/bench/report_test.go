@@ -10,6 +10,8 @@ import (
 	"testing"
 	"testing/fstest"
 	"time"
+
+	"countersign.io/countersign/integration/bench/gauge"
 )
 
 func wantText(t *testing.T, text string, present bool, parts ...string) {
@@ -45,12 +47,23 @@ func TestRunsReplaceTheirOwnRows(t *testing.T) {
 	wantText(t, run("aaa", "", map[string]float64{"jwt": 9, "taint": 1, "authz": 2}), true, "jwt is 9", "not measured")
 
 	page := run("bbb", "^jwt$", map[string]float64{"jwt": 3, "taint": 7}) // taint was not asked for
-	wantText(t, page, true, "jwt is 3", "taint is 1", "\naaa, ", "another run (bbb", "- Member CPU per JWT-SVID")
+	wantText(t, page, true, "| jwt is 3 | SPIRE: 664 to 1,003 us | B |", "| taint is 1 | A |", "**A**: aaa, ",
+		"**B**: bbb, ")
 	wantText(t, page, false, "jwt is 9", "taint is 7")
 	wantText(t, run("ccc", "^jwt$", map[string]float64{"jwt": 4}), false, "bbb")
 
 	page = run("ddd", "", map[string]float64{"authz": 1, "taint": -1})
 	wantText(t, page, true, "authz is 1", "jwt is 4", "taint is 1", "aaa", "ccc", "ddd")
+}
+
+func TestOnlyRowsOfAReleaseNameIt(t *testing.T) {
+	p := published{"taint": {Figure: "old", Machine: "aaa", Release: "r1"}, "apply": {Figure: "new", Machine: "aaa"}}
+	page, err := p.render(table())
+	if err != nil {
+		t.Fatal(err)
+	}
+	wantText(t, page, true, "| new | A |", "| old | B |", "**A**: aaa.", "**B**: aaa, **with the code of release r1**",
+		"| not measured | - |")
 }
 
 func TestAMeasuredPeerReplacesTheQuoteAndGoesWithItsRun(t *testing.T) {
@@ -123,6 +136,7 @@ func TestThePageShowsEachRowOnce(t *testing.T) {
 // madeUpDay costs the members cost in each step, which takes a second. The load takes own.
 func madeUpDay(workloads int, cost, own time.Duration) *outcome {
 	o := &outcome{workloads: workloads, agents: 1, ttl: time.Minute, svids: 1, auditBytes: 1 << 10}
+	o.limit, o.cgroupPeak, o.peak = 1024, 900, gauge.Memory{Anon: 300, Peak: 400}
 	for _, r := range append(stepRows(), stepRow{key: "rest"}) {
 		s := &step{key: r.key, took: time.Second, signature: 50, tally: tally{cost, own, cost + own, 1, 0}}
 		o.steps = append(o.steps, s)
@@ -131,20 +145,25 @@ func madeUpDay(workloads int, cost, own time.Duration) *outcome {
 }
 
 func TestScaleReport(t *testing.T) {
+	noLimit := ""
 	report := func(days ...*outcome) string {
 		var w strings.Builder
-		scaleReport(&w, days, machine{cores: 2})
+		scaleReport(&w, days, auditCost{256, 1024}, noLimit, machine{cores: 2})
 		return w.String()
 	}
 	small := madeUpDay(1000, time.Second/20, 0)
 	page := report(small, madeUpDay(10000, time.Second/2, time.Second/2))
-	// 10,000 workloads renew 480,000 times a day, 1 KiB each, at three members
-	wantText(t, page, true, "Nothing grows faster", "1.0 s; 1.0 sig; 20,000/s | 1.00 |", "| 156 MiB (c) |",
-		"| 1.5 GiB (e) |")
-	wantText(t, page, false, `\*`, "FAILED", "NaN", "Inf")
+	// 10,000 workloads renew 480,000 times a day, 256 bytes each, at three members
+	wantText(t, page, true, "Nothing grows faster", "1.0 s; 1.0 sig | 1.00 |", "| 3.4 GiB |", "4.0 times as much",
+		"| 34 GiB |", "limit of 1.0 GiB", "| 300 MiB (400 MiB resident) |", "| 900 MiB; 0 |", "| 10,000 sig |")
+	wantText(t, page, false, `\*`, "FAILED", "NaN", "Inf", "no memory limit")
 	wantText(t, report(small, madeUpDay(10000, 3*time.Second/4, time.Second)), true, "Faster than linear", "1.50", `\*`)
-	failed := &outcome{workloads: 10000, err: errors.New("3 workloads lost their stream")}
-	wantText(t, report(small, failed), true, "10,000 workloads FAILED**: 3 workloads", "One size")
+	failed := &outcome{workloads: 10000, limit: 1024, oomKills: 1, err: errors.New("3 workloads lost their stream")}
+	wantText(t, report(small, failed), true, "10,000 workloads FAILED**: 3 workloads", "One size", "OOM kills: 1",
+		"lost** up to 1,000 workloads")
+	small.limit, noLimit = 0, "of a reason"
+	wantText(t, report(small), true, "no memory limit**, because of a reason")
+	wantText(t, report(small), false, "cgroup")
 }
 
 func TestOnlyABoundGeneratorGetsAnotherTry(t *testing.T) {
@@ -171,17 +190,27 @@ func TestOnlyABoundGeneratorGetsAnotherTry(t *testing.T) {
 			t.Errorf("%s: %d agents, error %v, notes %q", c.name, o.agents, o.err, o.notes)
 		}
 	}
+	if o := fitDay(5000, 2, func(agents int) *outcome {
+		o := madeUpDay(1_000_000, time.Second/2, 3*time.Second/2)
+		o.agents, o.oomKills, o.err = agents, 1, errors.New("killed")
+		return o
+	}); o.agents != 5000 {
+		t.Error("a day with an OOM kill was run again")
+	}
 }
 
 func TestReplaceGenerated(t *testing.T) {
 	text, err := os.ReadFile("../../docs/SCALE.md")
 	file := filepath.Join(t.TempDir(), "page.md")
-	if err := errors.Join(err, os.WriteFile(file, text, 0o600), replaceGenerated(file, "figures\n")); err != nil {
+	if err := errors.Join(err, os.WriteFile(file, text, 0o600), replaceGenerated(file, dayPart, "one\n"),
+		replaceGenerated(file, regionsPart, "two\n"), replaceGenerated(file, dayPart, "three\n")); err != nil {
 		t.Fatal(err)
 	}
 	text, _ = os.ReadFile(file)
-	wantText(t, string(text), true, "# Scale", generatedBegin+"\nfigures\n\n"+generatedEnd, "## What breaks first")
-	if err := os.WriteFile(file, []byte(generatedBegin), 0o600); err != nil || replaceGenerated(file, "") == nil {
+	wantText(t, string(text), true, "# Scale", generatedBegin(dayPart)+"\nthree\n\n"+generatedEnd,
+		generatedBegin(regionsPart)+"\ntwo\n\n"+generatedEnd, "## What breaks first")
+	err = os.WriteFile(file, []byte(generatedBegin(dayPart)), 0o600)
+	if err != nil || replaceGenerated(file, dayPart, "") == nil {
 		t.Errorf("a page without its end mark was written: %v", err)
 	}
 }

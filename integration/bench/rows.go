@@ -57,11 +57,9 @@ func table() []*row {
 		{"failover-write", "From killing the leader to the next committed write", "", "2.5 s", "0.5 s"},
 		{"failover-issue", "Issuance on the other members during that failover", "", "0 failed", "0"},
 		{"taint", "Replacing 5,000 SVIDs on one agent after a key compromise", "", "60 s", "10 s"},
-		{"fleet", "A large fleet in steady state", "", "1 core, no identity lost", ""},
-		{
-			"fleet-back", "That fleet's recovery after all its SVIDs have expired",
-			"", "60 s; members stay ready", "10 s",
-		},
+		{"fleet", "Members' CPU per renewal, with 5,000 agents of 2 workloads", "", "12 sig, no identity lost", ""},
+		{"fleet-memory", "Memory of one member with that fleet", "", "150 MiB", ""},
+		{"fleet-back", "Return of those 5,000 agents after an outage", "", "20 s; members stay ready", "10 s"},
 
 		{kubeInstallKey, "From installing the chart to the first pod's SVID", "", "30 s", "10 s"},
 		{kubePodsKey, "First SVID when 200 pods start at once", "", "p99 250 ms more than without", "p99 50 ms"},

@@ -1,7 +1,7 @@
 package main
 
 import (
-	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"runtime"
 	"runtime/debug"
+	"slices"
 	"strconv"
 	"strings"
 )
@@ -20,34 +21,106 @@ const (
 	perNode = 20
 	// heavierTries is how often a size is tried again, each time with half as many agents.
 	heavierTries = 2
+	// chartMemory is members.resources.limits.memory of the chart, in MiB.
+	chartMemory = 1024
 )
 
-// scale runs the worst day at each size, and returns the exit code.
+// The parts of make scale. Each has its own marks in docs/SCALE.md.
+const regionsPart, dayPart = "regions", "day"
+
+// scale measures members that are far apart, and the worst day at each size. It returns the exit code.
 func (b *bench) scale(ctx context.Context, args []string) int {
 	flags := flag.NewFlagSet("bench scale", flag.ContinueOnError)
 	flags.SetOutput(b.stderr)
-	list := flags.String("sizes", defaultSizes, "numbers of workloads, ascending; other than the default, they write "+
-		"docs/SCALE.md only with -update")
-	most := flags.Int("agents", fleetAgents, "the most agents of a fleet; fewer carry more workloads each")
-	update := flags.Bool("update", false, "write docs/SCALE.md whatever the sizes")
+	only := flags.String("only", "", "run one `part`: "+regionsPart+" or "+dayPart)
+	list := flags.String("sizes", defaultSizes, "the day's numbers of workloads, ascending")
+	most := flags.Int("agents", fleetAgents, "the most agents of a day; fewer carry more workloads each")
+	memory := flags.Int("memory", chartMemory, "each member's memory limit during the day, in `MiB`; 0: none. "+
+		"If no cgroup can be made, the default gives way to none, and any other limit is an error")
+	update := flags.Bool("update", false, "write what was run into docs/SCALE.md, as a run without flags does")
 	flags.StringVar(&b.bin, "bin", "", "the `folder` of a countersign that is built already")
 	if err := flags.Parse(args); err != nil {
 		return 2
 	}
 	sizes, err := parseSizes(*list)
-	if err != nil || flags.NArg() > 0 || *most < 1 {
-		fmt.Fprintln(b.stderr, "want -sizes with ascending numbers from 20, -agents from 1, and no arguments")
+	if err != nil || flags.NArg() > 0 || *most < 1 || *memory < 0 ||
+		!slices.Contains([]string{"", regionsPart, dayPart}, *only) {
+		fmt.Fprintf(b.stderr, "want -sizes with ascending numbers from 20, -agents from 1, -memory from 0, "+
+			"-only %s or %s, and no arguments\n", regionsPart, dayPart)
 		return 2
+	}
+	given := map[string]bool{}
+	flags.Visit(func(f *flag.Flag) { given[f.Name] = true })
+	delete(given, "bin")
+	plan := dayPlan{sizes: sizes, agents: *most}
+	if *only != regionsPart {
+		if err := plan.limitMemory(*memory); err != nil && given["memory"] {
+			return exit(b.stderr, fmt.Errorf("-memory %d: %w; run as root, or with -memory 0", *memory, err))
+		} else if err != nil {
+			b.say("THE MEMBERS WILL HAVE NO MEMORY LIMIT: %v", err)
+		}
 	}
 	defer func() { os.RemoveAll(b.dir) }()
 	if err := b.prepare(ctx); err != nil {
 		return exit(b.stderr, err)
 	}
+	for _, part := range []struct {
+		name string
+		run  func(context.Context) (text string, err error)
+	}{
+		{regionsPart, b.measureRegions},
+		{dayPart, func(ctx context.Context) (string, error) { return b.measureDays(ctx, plan) }},
+	} {
+		if *only != "" && *only != part.name || ctx.Err() != nil {
+			continue
+		}
+		text, partErr := part.run(ctx)
+		fmt.Fprintf(b.stdout, "\n%s", text)
+		if err = errors.Join(err, partErr); text != "" && (*update || len(given) == 0) {
+			err = errors.Join(err, replaceGenerated(filepath.Join(b.root, "docs", "SCALE.md"), part.name, text))
+		}
+	}
+	return exit(b.stderr, cmp.Or(err, ctx.Err()))
+}
+
+// dayPlan says which days to run.
+type dayPlan struct {
+	sizes   []int
+	agents  int      // at most
+	groups  *cgroups // nil: the members have no memory limit
+	noLimit string   // the reason for that
+}
+
+// limitMemory sets the members' limit in MiB. It leaves them without one if it fails.
+func (p *dayPlan) limitMemory(limit int) error {
+	if limit == 0 {
+		p.noLimit = "none was asked for"
+		return nil
+	}
+	groups, err := findCgroups("/", limit)
+	if err == nil {
+		err = groups.try()
+	}
+	if err != nil {
+		p.noLimit = "the run could not make cgroups"
+		return err
+	}
+	p.groups = groups
+	return nil
+}
+
+// measureDays runs the worst day at each size, and returns the generated part of docs/SCALE.md. That names a larger
+// size that failed, and is empty if the first one did.
+func (b *bench) measureDays(ctx context.Context, plan dayPlan) (string, error) {
+	audit, err := b.measureAuditCost(ctx)
+	if err != nil {
+		return "", err
+	}
 	// Thousands of agents share this process. Its CPU time is scarcer than its memory.
 	debug.SetGCPercent(300)
 	debug.SetMemoryLimit(int64(availableMemory()/2) << 20)
 	var days []*outcome
-	for _, size := range sizes {
+	for _, size := range plan.sizes {
 		if len(days) > 0 {
 			debug.FreeOSMemory()
 			last := days[len(days)-1]
@@ -57,22 +130,42 @@ func (b *bench) scale(ctx context.Context, args []string) int {
 				break
 			}
 		}
-		first := min(size/perNode, *most)
-		o := fitDay(first, runtime.NumCPU(), func(n int) *outcome { return b.runDay(ctx, size, n, first/n) })
+		first := min(size/perNode, plan.agents)
+		o := fitDay(first, runtime.NumCPU(), func(n int) *outcome {
+			return b.runDay(ctx, plan.groups, size, n, first/n)
+		})
 		if days = append(days, o); o.err != nil {
 			break
 		}
 	}
-	if ctx.Err() != nil {
-		return exit(b.stderr, ctx.Err())
+	if err := cmp.Or(ctx.Err(), days[0].err); err != nil {
+		return "", err
 	}
-	var page bytes.Buffer
-	scaleReport(&page, days, b.describe(ctx))
-	fmt.Fprintf(b.stdout, "\n%s", &page)
-	if days[0].err == nil && (*update || *list == defaultSizes) { // the page names a larger size that failed
-		err = replaceGenerated(filepath.Join(b.root, "docs", "SCALE.md"), page.String())
+	var part strings.Builder
+	scaleReport(&part, days, audit, plan.noLimit, b.describe(ctx))
+	last := days[len(days)-1]
+	for _, line := range last.verdicts() {
+		b.say("%s", line)
 	}
-	return exit(b.stderr, errors.Join(days[len(days)-1].err, err))
+	return part.String(), last.err
+}
+
+// verdicts compares a day of 100,000 workloads on 5,000 agents with its bars. Only the terminal shows those.
+func (o *outcome) verdicts() (lines []string) {
+	if o.err != nil || o.agents != fleetAgents || o.workloads != fleetAgents*perNode {
+		return nil
+	}
+	for _, c := range []struct {
+		what string
+		check
+	}{
+		{"members' CPU per renewal, in sig", check{got: o.renewalSigs(), bar: 5}},
+		{"a member's own memory at its peak, in MiB", check{got: o.peak.Anon, bar: 500}},
+	} {
+		lines = append(lines, fmt.Sprintf("%s: %s, with a bar of %v: %s", c.what, figure(c.got), c.bar,
+			(&result{checks: []check{c.check}}).verdict()))
+	}
+	return lines
 }
 
 func parseSizes(list string) (sizes []int, err error) {
@@ -95,7 +188,7 @@ func fitDay(agents, cores int, run func(agents int) *outcome) *outcome {
 		o := run(agents)
 		o.notes = append(notes, o.notes...)
 		if o.err == nil || errors.Is(o.err, context.Canceled) || try == heavierTries || agents < 2 ||
-			len(o.steps) == 0 || !o.steps[len(o.steps)-1].generatorBound(cores) {
+			o.oomKills > 0 || len(o.steps) == 0 || !o.steps[len(o.steps)-1].generatorBound(cores) {
 			return o
 		}
 		notes = append(o.notes, fmt.Sprintf("with %s agents the load generator was the limit, and the day failed "+
@@ -108,7 +201,7 @@ func fitDay(agents, cores int, run func(agents int) *outcome) *outcome {
 // collector works harder near its limit.
 func (o *outcome) needs(workloads int) float64 {
 	const idleMember = 40
-	return (o.ownMemory/2 + 3*max(o.peakMemory-idleMember, 0)) * float64(workloads) / float64(o.workloads)
+	return (o.generatorMemory/2 + 3*max(o.peak.Peak-idleMember, 0)) * float64(workloads) / float64(o.workloads)
 }
 
 // availableMemory is in MiB.
@@ -120,21 +213,23 @@ func availableMemory() float64 {
 	return kib / 1024
 }
 
-const (
-	generatedBegin = "<!-- Written by make scale; do not edit from here to the end mark. -->\n"
-	generatedEnd   = "<!-- End of what make scale writes. -->\n"
-)
+const generatedEnd = "<!-- End of what make scale writes. -->\n"
 
-// replaceGenerated replaces the part of a page between the marks.
-func replaceGenerated(path, text string) error {
+func generatedBegin(part string) string {
+	return "<!-- Written by make scale (" + part + "); do not edit from here to the end mark. -->\n"
+}
+
+// replaceGenerated replaces the text between the marks of one part of a page.
+func replaceGenerated(path, part, text string) error {
+	begin := generatedBegin(part)
 	page, err := os.ReadFile(path)
 	if err != nil {
 		return fmt.Errorf("writing the results: %w", err)
 	}
-	head, rest, _ := strings.Cut(string(page), generatedBegin)
+	head, rest, _ := strings.Cut(string(page), begin)
 	_, tail, ok := strings.Cut(rest, generatedEnd)
 	if !ok {
-		return fmt.Errorf("writing the results: %s lacks the lines %q and %q", path, generatedBegin, generatedEnd)
+		return fmt.Errorf("writing the results: %s lacks the lines %q and %q", path, begin, generatedEnd)
 	}
-	return os.WriteFile(path, []byte(head+generatedBegin+"\n"+text+"\n"+generatedEnd+tail), 0o644)
+	return os.WriteFile(path, []byte(head+begin+"\n"+text+"\n"+generatedEnd+tail), 0o644)
 }

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"countersign.io/countersign/integration/bench/gauge"
 )
 
 // linearWithin is by how much a cost per workload may exceed that of the size before and still count as linear. Runs of
@@ -19,13 +21,13 @@ func stepRows() []stepRow {
 	return []stepRow{
 		{"create", "one entry per workload is created"},
 		{"start", "all agents start at once"},
-		{"member", "the leader is lost, and back"},
-		{"change", "every entry is changed, until every SVID has followed"},
-		{"restart", "each member is killed and started, one after the other"},
+		{"member", "the leader is lost, and returns"},
+		{"change", "every entry changes, and every SVID follows"},
+		{"restart", "each member is killed and restarted"},
 		{"taint", "emergency taint, until the old root is gone"},
 		{"rotate", "root rotation, until the new root signs"},
-		{"steady", "steady state: every SVID is renewed, which also drains the old root"},
-		{"revoke", "root rotation, from then until the old root is gone"},
+		{"steady", "steady state: every SVID is renewed"},
+		{"revoke", "the old root is removed"},
 	}
 }
 
@@ -40,6 +42,9 @@ func (o *outcome) perRenewal() time.Duration {
 	return time.Duration(float64(s.members) / max(s.signed, 1))
 }
 
+// renewalSigs is perRenewal in signatures.
+func (o *outcome) renewalSigs() float64 { return us(o.perRenewal()) / o.step("steady").signature }
+
 func (s *step) cores() float64 { return s.members.Seconds() / s.took.Seconds() }
 
 func mib(x float64) string {
@@ -49,6 +54,9 @@ func mib(x float64) string {
 	return figure(x) + " MiB"
 }
 
+// peakOf shows the highest sample of a process's own memory, and the high-water mark of its resident set.
+func peakOf(m gauge.Memory) string { return fmt.Sprintf("%s (%s resident)", mib(m.Anon), mib(m.Peak)) }
+
 func tableRow(w io.Writer, cells ...string) { fmt.Fprintf(w, "| %s |\n", strings.Join(cells, " | ")) }
 
 func tableHead(w io.Writer, cells ...string) {
@@ -56,41 +64,41 @@ func tableHead(w io.Writer, cells ...string) {
 	tableRow(w, slices.Repeat([]string{"---"}, len(cells))...)
 }
 
-// scaleReport writes the generated part of docs/SCALE.md. Only the last day may have failed.
-func scaleReport(w io.Writer, days []*outcome, m machine) {
+// scaleReport writes the day's part of docs/SCALE.md. The first day has succeeded, and only the last may have failed.
+// noLimit is the reason if the members had no memory limit.
+func scaleReport(w io.Writer, days []*outcome, audit auditCost, noLimit string, m machine) {
 	whole := slices.DeleteFunc(slices.Clone(days), func(o *outcome) bool { return o.err != nil })
-	if len(whole) > 0 {
-		sizing(w, whole)
-		fmt.Fprintf(w, "\n## The worst day, measured\n\n%s.\n\n", m)
-		dayTable(w, whole, m.cores)
-		fmt.Fprintln(w)
+	sizing(w, whole, audit)
+	fmt.Fprintf(w, "\n## The worst day, measured\n\n%s\n", m.measuredOn())
+	if noLimit != "" {
+		fmt.Fprintf(w, "**The members had no memory limit**, because %s.\n\n", noLimit)
+	} else {
+		fmt.Fprintf(w, "Each member ran in its own cgroup with a **memory limit of %s** and no swap.\n\n",
+			mib(days[0].limit))
 	}
+	dayTable(w, whole, m.cores)
+	fmt.Fprintf(w, "**Nothing was lost** up to %s workloads.\n", figure(float64(whole[len(whole)-1].workloads)))
 	for _, o := range days {
 		size := figure(float64(o.workloads))
 		if o.err != nil {
-			fmt.Fprintf(w, "- **%s workloads FAILED**: %s.\n", size, firstLine(o.err.Error()))
-		} else {
-			fmt.Fprintf(w, "- %s workloads: **nothing was lost** of %s SVIDs and %s entries.\n", size, figure(o.svids),
-				size)
-		}
-		for _, r := range stepRows() {
-			if s := o.step(r.key); s != nil && s.detail != "" && o == days[len(days)-1] {
-				fmt.Fprintf(w, "  - %s: %s.\n", r.what, s.detail)
+			fmt.Fprintf(w, "\n**%s workloads FAILED**: %s. A member's peak was %s", size, firstLine(o.err.Error()),
+				peakOf(o.peak))
+			if o.limit > 0 {
+				fmt.Fprintf(w, ", and its cgroup's %s. OOM kills: %d", mib(o.cgroupPeak), o.oomKills)
 			}
+			fmt.Fprintln(w, ".")
 		}
 		for _, n := range o.notes {
-			fmt.Fprintf(w, "  - %s.\n", n)
+			fmt.Fprintf(w, "\nAt %s workloads: %s.\n", size, n)
 		}
 	}
 }
 
 // dayTable shows each step at each size, and whether its cost grows faster than the workloads.
 func dayTable(w io.Writer, days []*outcome, cores int) {
-	fmt.Fprint(w, "A step shows its time; the CPU of all three members per workload, in P-256 signatures timed "+
-		"during that step (sig);\nand the workloads that one core serves per second. An asterisk says that **the load "+
-		"generator was the limit**:\nthe machine was full and the simulated agents took as much of it as two members, "+
-		"so real agents would be done sooner.\nGrowth is the cost per workload against the size before: 1 is "+
-		"linear.\n\n")
+	fmt.Fprint(w, "A step shows its time, and the CPU of all three members per workload in P-256 signatures (sig). "+
+		"An asterisk means that\nthe simulated agents set the pace, so real ones would be done sooner. "+
+		"Growth compares the cost per workload with\nthe size before: 1 is linear.\n\n")
 	head := []string{""}
 	for _, o := range days {
 		head = append(head, fmt.Sprintf("%s workloads, %s agents", figure(float64(o.workloads)),
@@ -120,45 +128,44 @@ func dayTable(w io.Writer, days []*outcome, cores int) {
 			if s.generatorBound(cores) {
 				mark = `\*`
 			}
-			return fmt.Sprintf("%s s%s; %s sig; %s/s", figure(s.took.Seconds()), mark, figure(o.perWorkload(s)),
-				figure(float64(o.workloads)/max(s.members.Seconds(), 0.01))), o.perWorkload(s)
+			cost := o.perWorkload(s)
+			return fmt.Sprintf("%s s%s; %s sig", figure(s.took.Seconds()), mark, figure(cost)), cost
 		})
 	}
-	row("steady state: lifetime; renewals; cores of all members", func(o *outcome) (string, float64) {
-		s := o.step("steady")
-		return fmt.Sprintf("%v (%s times as often as by default); %s/s; %s", o.ttl,
-			figure(float64(time.Hour)/float64(o.ttl)), figure(s.signed/s.took.Seconds()), figure(s.cores())), 0
+	row("**members' CPU per renewal**, all overhead included", func(o *outcome) (string, float64) {
+		return figure(o.renewalSigs()) + " sig", 0
 	})
 	row("at rest: cores of all members", func(o *outcome) (string, float64) {
 		s := o.step("rest")
 		return figure(s.cores()), s.cores() / s.signature / float64(o.workloads)
 	})
-	row("memory of the largest member: its own at rest; resident at the peak", func(o *outcome) (string, float64) {
-		return mib(o.restMemory) + "; " + mib(o.peakMemory), o.peakMemory / float64(o.workloads)
+	row("a member's memory at rest", func(o *outcome) (string, float64) {
+		return fmt.Sprintf("%s (%s resident)", mib(o.rest.Anon), mib(o.rest.RSS)), 0
 	})
-	row("disk of a member, without the audit log", func(o *outcome) (string, float64) {
-		return mib(o.stateDisk), o.stateDisk / float64(o.workloads)
+	row("**a member's peak memory**", func(o *outcome) (string, float64) {
+		return peakOf(o.peak), o.peak.Anon / float64(o.workloads)
 	})
-	row("audit log per SVID", func(o *outcome) (string, float64) {
+	if days[0].limit > 0 {
+		row("its cgroup's peak, with the page cache; OOM kills", func(o *outcome) (string, float64) {
+			if o.cgroupPeak == 0 {
+				return fmt.Sprintf("unknown; %d", o.oomKills), 0
+			}
+			return fmt.Sprintf("%s; %d", mib(o.cgroupPeak), o.oomKills), 0
+		})
+	}
+	row("audit log per SVID, before compression", func(o *outcome) (string, float64) {
 		return figure(o.auditBytes/o.svids) + " bytes", o.auditBytes / o.svids
 	})
-	row("connections per agent at the start, of which 2 are needed", func(o *outcome) (string, float64) {
+	row("connections per agent at the start", func(o *outcome) (string, float64) {
 		return fmt.Sprintf("%.1f", float64(o.step("start").dials)/float64(o.agents)), 0
 	})
 	row("elections without a lost leader", func(o *outcome) (string, float64) { return fmt.Sprint(o.elections), 0 })
-	row("share of the machine that other programs took", func(o *outcome) (string, float64) {
+	row("CPU taken by other programs", func(o *outcome) (string, float64) {
 		var others, all time.Duration
 		for _, s := range o.steps {
 			others, all = others+s.machine-s.members-s.own, all+s.took*time.Duration(cores)
 		}
 		return fmt.Sprintf("%.0f %%", max(0, 100*float64(others)/float64(all))), 0
-	})
-	row("a P-256 signature during the steps", func(o *outcome) (string, float64) {
-		var all []float64
-		for _, s := range o.steps {
-			all = append(all, s.signature)
-		}
-		return fmt.Sprintf("%.0f to %.0f us", slices.Min(all), slices.Max(all)), 0
 	})
 	switch {
 	case len(days) < 2:
@@ -172,43 +179,29 @@ func dayTable(w io.Writer, days []*outcome, cores int) {
 }
 
 // sizing computes what one of three members needs, at the sizes that were run and at larger ones.
-func sizing(w io.Writer, days []*outcome) {
+func sizing(w io.Writer, days []*outcome, audit auditCost) {
 	top := days[len(days)-1]
-	steady, start := top.step("steady"), top.step("start")
-	fmt.Fprintf(w, "## Sizing\n\nFor **each of three members**, so that two carry the fleet. The cores are those of "+
-		"the measured machine, where a P-256\nsignature took %.0f us. (m) is measured at that size. (c) is computed "+
-		"from costs measured at %s workloads:\n%s us of CPU and %s bytes of audit log per renewal, %s cores at rest, "+
-		"%s s of CPU for the start.\n(e) is extrapolated from that size in a straight line.\n\n", steady.signature,
-		figure(float64(top.workloads)), figure(us(top.perRenewal())), figure(top.auditBytes/top.svids),
-		figure(top.step("rest").cores()), figure(start.members.Seconds()))
-	tableHead(w, "workloads", "SVID lifetime", "cores, steady", "cores to start all in a minute", "peak memory",
-		"disk for state", "audit log a day", "audit log for 90 days")
-	sizes := map[int]*outcome{}
-	var order []int
+	fmt.Fprintf(w, "## Sizing\n\nThe figures are for **each of three members**, so that two can carry the fleet, "+
+		"and for SVIDs of one hour.\nMemory and state are measured. Cores are computed from the costs at %s "+
+		"workloads, on a machine where a P-256\nsignature took %.0f us. The audit log is computed from "+
+		"[%s bytes per renewal](BENCHMARKS.md#audit-log) with compression;\nplain files need %.1f times as much.\n\n",
+		figure(float64(top.workloads)), top.step("steady").signature, figure(audit.compressed),
+		audit.plain/audit.compressed)
+	tableHead(w, "workloads", "cores, steady", "cores to start all in a minute", "peak memory", "disk for state",
+		"audit log for 90 days")
+	row := func(name string, workloads int, memory, disk float64) {
+		share, renewals := float64(workloads)/float64(top.workloads), float64(workloads)/(time.Hour/2).Seconds()
+		steady := (top.step("rest").cores()*share + renewals*top.perRenewal().Seconds()) / 2
+		start := top.step("start").members.Seconds() * share / 60 / 2
+		tableRow(w, name, figure(max(steady, 0.01)), figure(max(start, 0.01)), mib(memory), mib(disk),
+			mib(renewals*90*86400*audit.compressed/3/(1<<20)))
+	}
 	for _, o := range days {
-		sizes[o.workloads], order = o, append(order, o.workloads)
+		row(figure(float64(o.workloads)), o.workloads, o.peak.Anon, o.stateDisk)
 	}
 	for _, n := range []int{100_000, 1_000_000} {
-		if n > top.workloads {
-			order = append(order, n)
-		}
-	}
-	for _, n := range order {
-		share := float64(n) / float64(top.workloads)
-		memory, disk, read, computed := top.peakMemory*share, top.stateDisk*share, " (e)", " (e)"
-		if o := sizes[n]; o != nil {
-			memory, disk, read, computed = o.peakMemory, o.stateDisk, " (m)", " (c)"
-		}
-		for _, ttl := range []struct {
-			name string
-			is   time.Duration
-		}{{"10 min", 10 * time.Minute}, {"1 h (default)", time.Hour}, {"24 h", 24 * time.Hour}} {
-			renewals := float64(n) / (ttl.is / 2).Seconds()
-			cores := (top.step("rest").cores()*share + renewals*top.perRenewal().Seconds()) / 2
-			audit := renewals * 86400 * top.auditBytes / top.svids / 3 / (1 << 20)
-			tableRow(w, figure(float64(n)), ttl.name, figure(max(cores, 0.01))+computed,
-				figure(max(start.members.Seconds()*share/60/2, 0.01))+computed, mib(memory)+read, mib(disk)+read,
-				mib(audit)+computed, mib(90*audit)+computed)
+		if share := float64(n) / float64(top.workloads); share > 1 {
+			row(figure(float64(n))+" (extrapolated)", n, top.peak.Anon*share, top.stateDisk*share)
 		}
 	}
 }

@@ -34,12 +34,20 @@ type stage struct {
 	undo   []func()
 }
 
-func newStage(ctx context.Context, b *bench, yaml string) (_ *stage, err error) {
+// newStage starts the members. Each function of prepare is called before a member's first start.
+func newStage(ctx context.Context, b *bench, yaml string,
+	prepare ...func(*cluster.Cluster, *cluster.Member) error) (_ *stage, err error) {
 	dir := filepath.Join(b.dir, fmt.Sprint(b.stages))
 	if err := os.Mkdir(dir, 0o755); err != nil {
 		return nil, fmt.Errorf("making a folder: %w", err)
 	}
 	s := &stage{bench: b, c: &cluster.Cluster{Dir: dir, Bin: b.bin, TrustDomain: trustDomain, ServerYAML: yaml}}
+	s.c.Prepare = func(m *cluster.Member) (err error) {
+		for _, f := range prepare {
+			err = errors.Join(err, f(s.c, m))
+		}
+		return err
+	}
 	defer func() {
 		if err != nil {
 			s.logs()

@@ -14,6 +14,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -49,6 +50,7 @@ type Member struct {
 	Name, Dir, Address, Health, Socket string
 	Bin                                string   // program to run instead of the cluster's own
 	Env                                []string // more of its environment
+	Wrap                               []string // a command that executes the program in its own place
 	*Process
 }
 
@@ -218,6 +220,7 @@ func (c *Cluster) LaunchMember(m *Member) error {
 	if m.Bin != "" {
 		argv[0] = m.Bin
 	}
+	argv = slices.Concat(m.Wrap, argv)
 	if c.Net != nil {
 		argv = append(c.Net.Wrap(m.Name), argv...)
 	}
