@@ -218,7 +218,7 @@ func (s *Server) makeServices() (err error) {
 	if c.Migration != nil {
 		s.migration = migration.New(migration.Config{
 			Self: c.Self, Store: c.Migration, CA: c.CA, Record: s.rpc.Record, KnownTime: s.clock.KnownTime,
-			Agents: s.access.ActiveAgents, Census: s.census.Take,
+			Agents: s.access.ActiveAgents, Census: s.census.Take, ACME: s.accounts.Uses,
 		})
 	}
 	s.authority, err = authority.New(authority.Config{

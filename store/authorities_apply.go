@@ -83,6 +83,9 @@ func (a *applier) addAuthority(before *trust, r *identity.Authority) (any, error
 			return nil, fmt.Errorf("%w: authority %s", identity.ErrExists, authorityKey(r))
 		}
 	}
+	if len(r.Roots) > 0 && before.migration.Active() {
+		return nil, errUpstreamDuringMigration
+	}
 	if r.Kind == identity.AuthorityJWT {
 		for _, f := range before.foreign {
 			if err := checkKeyIDConflict(f, r.ID, r.PublicKey); err != nil {

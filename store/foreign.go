@@ -30,6 +30,9 @@ func (a *applier) putForeign(f *identity.Foreign) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	if f.Source == identity.SourceUpstream && !empty(f) && before.migration.Active() {
+		return nil, errUpstreamDuringMigration
+	}
 	var old *identity.Foreign
 	for _, b := range before.foreign {
 		if b.Source == f.Source {

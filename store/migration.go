@@ -29,7 +29,7 @@ var migrationTable = table[identity.Migration]{
 }
 
 // PutMigration replaces the migration from SPIRE. m.Revision must be that of the stored record, or 0 if there is none;
-// otherwise the error is ErrPrecondition.
+// otherwise the error is ErrPrecondition. So it is for an active migration while the bundle has an upstream's root.
 func (w *Writer) PutMigration(ctx context.Context, m identity.Migration) error {
 	if err := m.Check(); err != nil {
 		return err
@@ -55,11 +55,28 @@ func (a *applier) putMigration(m *identity.Migration) (any, error) {
 	if m.Revision != stored {
 		return nil, fmt.Errorf("%w: the migration was changed meanwhile: try again", identity.ErrPrecondition)
 	}
+	if m.Active() && before.hasUpstream() {
+		return nil, errUpstreamDuringMigration
+	}
 	m.Revision = a.index
 	if err := migrationTable.put(a, m); err != nil {
 		return nil, err
 	}
 	return nil, a.trustChanged(before)
+}
+
+// errUpstreamDuringMigration refuses whichever comes second: an active migration, or an upstream's root in the bundle.
+// If SPIRE's authority chained to that root, it could sign a member's certificate. Comparing roots would not rule that
+// out, because a CA can be cross-signed, and SPIRE can change its upstream without asking.
+var errUpstreamDuringMigration = fmt.Errorf("%w: a cluster cannot be below an upstream during a migration from "+
+	"SPIRE, whose keys could chain to the same root: remove ca.upstream from every member (docs/MIGRATING.md)",
+	identity.ErrPrecondition)
+
+// hasUpstream reports whether the bundle has a key of an upstream.
+func (v *trust) hasUpstream() bool {
+	below := func(r *identity.Authority) bool { return len(r.Roots) > 0 && r.State.Vouched() }
+	above := func(f *identity.Foreign) bool { return f.Source == identity.SourceUpstream }
+	return slices.ContainsFunc(v.authorities, below) || slices.ContainsFunc(v.foreign, above)
 }
 
 // spireKeys returns the keys of an active migration that the bundle lacks; nil: none.

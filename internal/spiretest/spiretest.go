@@ -97,6 +97,8 @@ type State struct {
 	Shows *tls.Certificate
 	// Down fails every handshake, and FailAppend that call.
 	Down, FailAppend bool
+	// EntryLists counts the calls of ListEntries.
+	EntryLists int
 }
 
 // Prepare adds a new authority to the bundle.
@@ -256,6 +258,7 @@ func (s *Server) ListAgents(_ context.Context, req *agentv1.ListAgentsRequest) (
 
 // ListEntries returns one entry on each page.
 func (s *Server) ListEntries(_ context.Context, req *entryv1.ListEntriesRequest) (*entryv1.ListEntriesResponse, error) {
+	s.state.EntryLists++
 	entries, next := page(s.state.Entries, req.PageToken)
 	return &entryv1.ListEntriesResponse{Entries: entries, NextPageToken: next}, nil
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/x509"
 	"errors"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -35,6 +36,29 @@ func TestEndedRootsOfTheUpstream(t *testing.T) {
 		servertest.Eventually(t, "the other one leaves when it ends", func() bool {
 			return len(bundle()) == 1 && bytes.Equal(bundle()[0], u.Root.Raw)
 		})
+	})
+}
+
+// An upstream that is configured during a migration from SPIRE stays out of the bundle, and the status says why.
+func TestUpstreamWaitsForMigration(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, u := newUpperWorld(t)
+		w.srv.cfg.Upstream = nil
+		w.State.Must(errors.Join(w.srv.EnsureAuthorities(t.Context()), w.State.SetLevel(t.Context(), 4),
+			w.State.PutMigration(t.Context(), identity.Migration{Phase: identity.MigrationActive})))
+		w.srv.LoadAuthorities()
+		w.srv.cfg.Upstream = u
+		w.start(t)
+		w.looked()
+		if said := strings.Join(w.srv.Degraded(), "\n"); contains(w.State.Bundle().X509, u.Root.Raw) ||
+			!strings.Contains(said, "remove ca.upstream") || w.srv.CheckSigning() != nil {
+			t.Fatalf("%d roots, and the status says %q", len(w.State.Bundle().X509), said)
+		}
+		w.State.Must(w.State.PutMigration(t.Context(),
+			identity.Migration{Phase: identity.MigrationFinished, Revision: w.State.Migration().Revision}))
+		if w.looked(); !contains(w.State.Bundle().X509, u.Root.Raw) {
+			t.Error("the root stays out after the migration")
+		}
 	})
 }
 

@@ -35,9 +35,6 @@ func startMigrationDetails(req any) audit.Details {
 	d := audit.Details{
 		{Key: "address", Value: identity.RedactURL(r.Address)}, {Key: "dry_run", Value: strconv.FormatBool(r.DryRun)},
 	}
-	if r.AllowUpstream {
-		d = append(d, audit.Detail{Key: "allow_upstream", Value: "true"})
-	}
 	if r.SyncTime != nil {
 		d = append(d, audit.Detail{Key: "sync_time", Value: r.SyncTime.AsDuration().String()})
 	}

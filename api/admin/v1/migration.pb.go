@@ -35,7 +35,6 @@ type StartMigrationRequest struct {
 	LongestTtl    *durationpb.Duration `protobuf:"bytes,6,opt,name=longest_ttl,json=longestTtl,proto3" json:"longest_ttl,omitempty"` // of SPIRE's SVIDs, if its entries and its default for X.509 do not show it
 	AdminIds      []string             `protobuf:"bytes,7,rep,name=admin_ids,json=adminIds,proto3" json:"admin_ids,omitempty"`       // admin_ids in SPIRE's configuration
 	DryRun        bool                 `protobuf:"varint,8,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	AllowUpstream bool                 `protobuf:"varint,9,opt,name=allow_upstream,json=allowUpstream,proto3" json:"allow_upstream,omitempty"` // begin although this cluster is below an upstream: see docs/MIGRATING.md
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -126,15 +125,10 @@ func (x *StartMigrationRequest) GetDryRun() bool {
 	return false
 }
 
-func (x *StartMigrationRequest) GetAllowUpstream() bool {
-	if x != nil {
-		return x.AllowUpstream
-	}
-	return false
-}
-
 type GetMigrationRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Do not list SPIRE's agents and entries. The answer then says whether nodes can move, but not what is left on SPIRE.
+	KeysOnly      bool `protobuf:"varint,1,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -167,6 +161,13 @@ func (x *GetMigrationRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use GetMigrationRequest.ProtoReflect.Descriptor instead.
 func (*GetMigrationRequest) Descriptor() ([]byte, []int) {
 	return file_api_admin_v1_migration_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *GetMigrationRequest) GetKeysOnly() bool {
+	if x != nil {
+		return x.KeysOnly
+	}
+	return false
 }
 
 type EndMigrationRequest struct {
@@ -231,7 +232,7 @@ type Migration struct {
 	Ready     bool                   `protobuf:"varint,6,opt,name=ready,proto3" json:"ready,omitempty"`    // each side has the other's keys, so nodes can move
 	SpireKeys []*Migration_Key       `protobuf:"bytes,7,rep,name=spire_keys,json=spireKeys,proto3" json:"spire_keys,omitempty"`
 	GivenKeys []*Migration_Key       `protobuf:"bytes,8,rep,name=given_keys,json=givenKeys,proto3" json:"given_keys,omitempty"` // this cluster's keys in SPIRE's bundle
-	// SPIRE's agents that are neither banned nor expired. Unknown if there is a problem.
+	// SPIRE's agents that are neither banned nor expired. Unknown if there is a problem, and with keys_only.
 	SpireAgentCount uint32   `protobuf:"varint,9,opt,name=spire_agent_count,json=spireAgentCount,proto3" json:"spire_agent_count,omitempty"`
 	SpireAgents     []string `protobuf:"bytes,10,rep,name=spire_agents,json=spireAgents,proto3" json:"spire_agents,omitempty"` // the first 100
 	// When SPIRE's last SVID expires; absent: it still issues them.
@@ -451,7 +452,7 @@ var File_api_admin_v1_migration_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_migration_proto_rawDesc = "" +
 	"\n" +
-	"\x1capi/admin/v1/migration.proto\x12\x14countersign.admin.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xc0\x02\n" +
+	"\x1capi/admin/v1/migration.proto\x12\x14countersign.admin.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x99\x02\n" +
 	"\x15StartMigrationRequest\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04svid\x18\x02 \x01(\fR\x04svid\x12\x10\n" +
@@ -461,9 +462,9 @@ const file_api_admin_v1_migration_proto_rawDesc = "" +
 	"\vlongest_ttl\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\n" +
 	"longestTtl\x12\x1b\n" +
 	"\tadmin_ids\x18\a \x03(\tR\badminIds\x12\x17\n" +
-	"\adry_run\x18\b \x01(\bR\x06dryRun\x12%\n" +
-	"\x0eallow_upstream\x18\t \x01(\bR\rallowUpstream\"\x15\n" +
-	"\x13GetMigrationRequest\"D\n" +
+	"\adry_run\x18\b \x01(\bR\x06dryRun\"2\n" +
+	"\x13GetMigrationRequest\x12\x1b\n" +
+	"\tkeys_only\x18\x01 \x01(\bR\bkeysOnly\"D\n" +
 	"\x13EndMigrationRequest\x12\x14\n" +
 	"\x05force\x18\x01 \x01(\bR\x05force\x12\x17\n" +
 	"\adry_run\x18\x02 \x01(\bR\x06dryRun\"\xf0\x05\n" +

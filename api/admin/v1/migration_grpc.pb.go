@@ -38,7 +38,7 @@ type MigrationsClient interface {
 	GetMigration(ctx context.Context, in *GetMigrationRequest, opts ...grpc.CallOption) (*Migration, error)
 	// FinishMigration drops SPIRE's keys once none of its SVIDs can be valid.
 	FinishMigration(ctx context.Context, in *EndMigrationRequest, opts ...grpc.CallOption) (*Migration, error)
-	// AbortMigration drops SPIRE's keys once this cluster has no agents.
+	// AbortMigration drops SPIRE's keys once nothing gets its SVIDs and bundle from this cluster.
 	AbortMigration(ctx context.Context, in *EndMigrationRequest, opts ...grpc.CallOption) (*Migration, error)
 }
 
@@ -103,7 +103,7 @@ type MigrationsServer interface {
 	GetMigration(context.Context, *GetMigrationRequest) (*Migration, error)
 	// FinishMigration drops SPIRE's keys once none of its SVIDs can be valid.
 	FinishMigration(context.Context, *EndMigrationRequest) (*Migration, error)
-	// AbortMigration drops SPIRE's keys once this cluster has no agents.
+	// AbortMigration drops SPIRE's keys once nothing gets its SVIDs and bundle from this cluster.
 	AbortMigration(context.Context, *EndMigrationRequest) (*Migration, error)
 	mustEmbedUnimplementedMigrationsServer()
 }

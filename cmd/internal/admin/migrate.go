@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/internal/retry"
 )
 
-// readyPoll is how often --wait asks. Each answer makes the member list SPIRE's agents and entries.
+// readyPoll is how often --wait asks for the state of the keys.
 const readyPoll = 3 * time.Second
 
 type migrationCall func(context.Context, adminv1.MigrationsClient) (*adminv1.Migration, error)
@@ -39,9 +39,10 @@ one. docs/MIGRATING.md has the steps.`,
 and while SPIRE cannot be asked.`,
 			"finish although workloads on SPIRE may fail, or SPIRE is gone", adminv1.MigrationsClient.FinishMigration),
 		migrateEnd(a, "abort", "Stop trusting SPIRE, after all nodes have gone back to it",
-			`Drop SPIRE's keys from the bundle, and stop giving it this cluster's. This is refused while this cluster has agents. SPIRE cannot
-remove the keys that it already has: they stay in its bundle until they expire.`,
-			"abort although workloads of this cluster's agents may fail", adminv1.MigrationsClient.AbortMigration))
+			`Drop SPIRE's keys from the bundle, and stop giving it this cluster's. This is refused while this cluster has agents, and while
+sidecars, ACME clients or others may hold its SVIDs. SPIRE cannot remove the keys that it already has: they stay in its bundle until
+they expire.`,
+			"abort although this cluster's workloads may fail", adminv1.MigrationsClient.AbortMigration))
 	cmd := &cobra.Command{Use: "migrate", Short: "Move from SPIRE without failed calls"}
 	a.flags(cmd)
 	cmd.AddCommand(spire)
@@ -56,7 +57,8 @@ func migrateStart(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "start", Short: "Exchange keys with SPIRE, and keep doing so", Args: cobra.NoArgs,
 		Long: `Add SPIRE's keys to the bundle that workloads get, and this cluster's keys to SPIRE's bundle. The leader then follows the rotations
-of both sides. SPIRE's keys never authenticate a member, an agent or an admin of this cluster.
+of both sides. SPIRE's keys never authenticate a member, an agent or an admin of this cluster. So the cluster needs a root of its
+own, and takes no ca.upstream until the migration has ended.
 
 SPIRE needs an admin entry for spiffe://TRUST-DOMAIN/countersign/migration. --spire-svid names the folder into which
 "spire-server x509 mint" wrote an SVID with that ID. It is used once and not stored: after that, members sign their own.
@@ -90,8 +92,6 @@ Repeat the command to change a setting, or to repair the link.`,
 		"the longest lifetime of SPIRE's SVIDs, if its entries and default_x509_svid_ttl do not show it")
 	f.StringSliceVar(&req.AdminIds, "admin-id", nil,
 		"an ID in SPIRE's admin_ids, for which this cluster must not sign (repeatable)")
-	f.BoolVar(&req.AllowUpstream, "allow-upstream", false,
-		"begin although this cluster is below an upstream; docs/MIGRATING.md explains the risks")
 	f.BoolVar(&wait, "wait", false, "return only when nodes can move")
 	f.BoolVar(&req.DryRun, "dry-run", false, "change nothing: ask SPIRE, and show which keys would be exchanged")
 	return cmd
@@ -126,6 +126,10 @@ func getMigration(ctx context.Context, c adminv1.MigrationsClient) (*adminv1.Mig
 	return c.GetMigration(ctx, &adminv1.GetMigrationRequest{})
 }
 
+func getMigrationKeys(ctx context.Context, c adminv1.MigrationsClient) (*adminv1.Migration, error) {
+	return c.GetMigration(ctx, &adminv1.GetMigrationRequest{KeysOnly: true})
+}
+
 func migrateStatus(a *admin) *cobra.Command {
 	return &cobra.Command{
 		Use: "status", Short: "Show whether nodes can move, and what is still on SPIRE", Args: cobra.NoArgs,
@@ -154,16 +158,14 @@ func migrateEnd(a *admin, name, short, long, force string, end func(adminv1.Migr
 // migration makes a call and prints the status. With wait, it first asks again until nodes can move.
 func (a *admin) migration(cmd *cobra.Command, wait bool, call migrationCall) error {
 	var m *adminv1.Migration
-	for said := ""; ; call = getMigration {
-		if err := a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
+	ask := func(call migrationCall) error {
+		return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
 			m, err = call(ctx, adminv1.NewMigrationsClient(conn))
 			return err
-		}); err != nil {
-			return err
-		}
-		if !wait || m.Ready {
-			return a.out.Print(cmd.OutOrStdout(), m, func() cli.Table { return migrationTable(m) })
-		}
+		})
+	}
+	err := ask(call)
+	for said := ""; err == nil && wait && !m.Ready; {
 		if m.Phase != string(identity.MigrationActive) {
 			return fmt.Errorf("%w: the migration has ended meanwhile", identity.ErrPrecondition)
 		}
@@ -175,7 +177,14 @@ func (a *admin) migration(cmd *cobra.Command, wait bool, call migrationCall) err
 		if !retry.Sleep(cmd.Context(), readyPoll) {
 			return cmd.Context().Err()
 		}
+		if err = ask(getMigrationKeys); err == nil && m.Ready {
+			err = ask(getMigration)
+		}
 	}
+	if err != nil {
+		return err
+	}
+	return a.out.Print(cmd.OutOrStdout(), m, func() cli.Table { return migrationTable(m) })
 }
 
 func migrationTable(m *adminv1.Migration) cli.Table {

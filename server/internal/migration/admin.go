@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"fmt"
+	"maps"
 	"net"
 	"slices"
 	"strconv"
@@ -16,6 +17,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/clock"
+	agentuse "countersign.io/countersign/server/usage"
 )
 
 const (
@@ -40,11 +43,8 @@ func (s *Service) StartMigration(ctx context.Context, req *adminv1.StartMigratio
 	if err != nil {
 		return nil, err
 	}
-	if req.AllowUpstream {
-		s.allowUpstream(m)
-	} else if risk := s.upstreamRisk(m); risk != "" && !s.cfg.Store.Migration().Active() {
-		return nil, fmt.Errorf("%w: %s. Begin with a cluster that has a root of its own, or accept this with "+
-			"--allow-upstream (docs/MIGRATING.md)", identity.ErrPrecondition, risk)
+	if err := s.checkNoUpstream(); err != nil {
+		return nil, err
 	}
 	// 1. Verify the server, and that it takes our ID for an admin. Nothing has changed so far.
 	c, err := s.dial(m, svid)
@@ -195,7 +195,7 @@ func (s *Service) FinishMigration(ctx context.Context, req *adminv1.EndMigration
 var errNotActive = fmt.Errorf("%w: no migration is under way: countersign migrate spire status shows the last one",
 	identity.ErrPrecondition)
 
-// AbortMigration drops SPIRE's keys once no workload gets its bundle from an agent of ours. Our SVIDs stay valid for
+// AbortMigration drops SPIRE's keys once no workload gets its bundle from this cluster. Our SVIDs stay valid for
 // SPIRE's workloads, because SPIRE keeps our keys.
 func (s *Service) AbortMigration(ctx context.Context, req *adminv1.EndMigrationRequest) (*adminv1.Migration, error) {
 	m := s.cfg.Store.Migration()
@@ -205,12 +205,63 @@ func (s *Service) AbortMigration(ctx context.Context, req *adminv1.EndMigrationR
 	case !m.Active():
 		return nil, errNotActive
 	}
-	if agents := s.cfg.Agents(); len(agents) > 0 && !req.Force {
-		return nil, fmt.Errorf("%w: the workloads of this cluster's agents (%d, such as %s) would stop trusting those "+
-			"on SPIRE: move each node back and run countersign agent evict for it, or use --force",
-			identity.ErrPrecondition, len(agents), agents[0].ID)
+	if !req.Force {
+		waits, err := s.abortWaits(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if len(waits) > 0 {
+			return nil, fmt.Errorf("%w: this cluster's workloads would stop trusting those on SPIRE: %s. Use --force "+
+				"only if none of these needs SPIRE's keys", identity.ErrPrecondition, strings.Join(waits, "; "))
+		}
 	}
 	return s.end(ctx, m, identity.MigrationAborted, req.DryRun)
+}
+
+// abortWaits names all that may still get its bundle from this cluster. Sidecars have no records as agents have, but
+// one that runs holds a valid SVID, whose expiry is in a member's ledger.
+func (s *Service) abortWaits(ctx context.Context) (waits []string, err error) {
+	var until time.Time
+	var accounts, silent []string
+	for _, a := range s.cfg.Store.Authorities() {
+		if a.Kind != identity.AuthorityX509 || !a.State.Vouched() {
+			continue
+		}
+		began := s.cfg.Now()
+		c := s.cfg.Census(ctx, a.Kind, a.ID)
+		for _, r := range c.Reports {
+			until = clock.Later(until, r.Until)
+			if !r.Since.IsZero() { // what was signed before then is unknown
+				until = clock.Later(until, r.Since.Add(identity.MaxX509TTL))
+			}
+		}
+		uses, unanswered := s.cfg.ACME(ctx, a.ID, began)
+		for _, u := range uses {
+			accounts = append(accounts, u.Account)
+		}
+		silent = slices.AppendSeq(append(silent, unanswered...), maps.Keys(c.Failed))
+	}
+	now, err := s.cfg.KnownTime(ctx) // a clock that is ahead would take SVIDs for expired
+	if err != nil {
+		return nil, err
+	}
+	if agents := s.cfg.Agents(); len(agents) > 0 {
+		waits = append(waits, fmt.Sprintf("it has agents (%d, such as %s): move each node back, and run "+
+			"countersign agent evict for it", len(agents), agents[0].ID))
+	}
+	if len(accounts) > 0 {
+		waits = append(waits, fmt.Sprintf("ACME clients have valid certificates (such as those of account %s): move "+
+			"them back, and run countersign acme account delete", slices.Min(accounts)))
+	}
+	if until.Sub(now) > agentuse.AnswerTime { // a ledger also counts an SVID for an agent, but only for this long
+		waits = append(waits, "SVIDs that no agent tracks (of sidecars, pod certificates, x509 mint or logins) may be "+
+			"valid until "+until.UTC().Format(time.RFC3339)+": move those pods back, and wait")
+	}
+	if len(silent) > 0 {
+		waits = append(waits, fmt.Sprintf("member %s has not told what it signed: see countersign cluster status",
+			slices.Min(silent)))
+	}
+	return waits, nil
 }
 
 // end is a single write.

@@ -19,39 +19,30 @@ import (
 
 // This file decides which keys are SPIRE's and which are ours. It does no I/O.
 
-// upstreamKeyLife is the expiry that SPIRE is told for a JWT key of the cluster above, which publishes none.
-const upstreamKeyLife = 365 * 24 * time.Hour
-
 // ownKey is a root or JWT key of our bundle.
 type ownKey struct {
 	identity.GivenKey
 	der []byte
 }
 
-// toGive returns the keys of our bundle that SPIRE needs from us. If both sides are below one upstream, SPIRE gets its
-// roots from there: a root that we gave it could no longer verify its server.
-func (s *Service) toGive(m *identity.Migration) (keys []ownKey) {
+// toGive returns the keys of our bundle that SPIRE needs from us.
+func (s *Service) toGive() (keys []ownKey) {
 	add := func(kind identity.AuthorityKind, id string, der []byte, notAfter time.Time) {
 		keys = append(keys, ownKey{
 			identity.GivenKey{Kind: kind, ID: id, Digest: identity.KeyDigest(der), NotAfter: notAfter.UTC()}, der,
 		})
 	}
 	own, now := s.cfg.Store.Bundle(), s.cfg.Now()
-	// An upstream's roots go to SPIRE only if it got one before: see allowUpstream.
-	withUpstream := !sharesRoot(m, own) &&
-		slices.ContainsFunc(s.upstreamRoots(), func(r *x509.Certificate) bool { return m.GivenIndex(r.Raw) >= 0 })
 	for _, der := range own.X509 {
 		root, err := x509.ParseCertificate(der)
-		if err == nil && now.Before(root.NotAfter) && (withUpstream || identity.NamedAsOurs(root)) {
+		if err == nil && now.Before(root.NotAfter) {
 			add(identity.AuthorityX509, hex.EncodeToString(root.SubjectKeyId), der, root.NotAfter)
 		}
 	}
 	ends := map[string]time.Time{}
 	for _, f := range s.cfg.Store.Foreign() {
 		for _, k := range f.JWT {
-			if ends[k.ID] = k.NotAfter; f.Source == identity.SourceUpstream {
-				ends[k.ID] = now.Add(upstreamKeyLife).Truncate(time.Second)
-			}
+			ends[k.ID] = k.NotAfter
 		}
 	}
 	for _, a := range s.cfg.Store.Authorities() {
@@ -65,33 +56,20 @@ func (s *Service) toGive(m *identity.Migration) (keys []ownKey) {
 	return keys
 }
 
-// upstreamRoots returns the roots of our bundle that Countersign did not make.
-func (s *Service) upstreamRoots() (roots []*x509.Certificate) {
+// checkNoUpstream refuses a bundle with a root that this cluster did not make. SPIRE's keys could chain to that root,
+// and SPIRE would have to trust every CA below it for good. The store enforces this rule for as long as a migration
+// lasts; here it comes early, with advice.
+func (s *Service) checkNoUpstream() error {
+	authorities := s.cfg.Store.Authorities()
 	for _, der := range s.cfg.Store.Bundle().X509 {
-		if root, err := x509.ParseCertificate(der); err == nil && !identity.NamedAsOurs(root) {
-			roots = append(roots, root)
+		made := func(a identity.Authority) bool { return len(a.Roots) == 0 && bytes.Equal(a.Cert, der) }
+		if !slices.ContainsFunc(authorities, made) {
+			return fmt.Errorf("%w: the bundle has an upstream's root, and if SPIRE's keys chained to it, they could "+
+				"pose as a member. Migrate to a cluster without ca.upstream, or give this one a root of its own: see "+
+				"\"If you use an upstream CA\" in docs/MIGRATING.md", identity.ErrPrecondition)
 		}
 	}
-	return roots
-}
-
-// allowUpstream lists the upstream's roots as given. That cannot be undone in SPIRE, so only an operator decides it.
-func (s *Service) allowUpstream(m *identity.Migration) {
-	if sharesRoot(m, s.cfg.Store.Bundle()) {
-		return
-	}
-	for _, root := range s.upstreamRoots() {
-		if m.GivenIndex(root.Raw) < 0 {
-			m.Given = append(slices.Clip(m.Given), identity.GivenKey{
-				Kind: identity.AuthorityX509, ID: hex.EncodeToString(root.SubjectKeyId),
-				Digest: identity.KeyDigest(root.Raw), NotAfter: root.NotAfter.UTC(),
-			})
-		}
-	}
-}
-
-func sharesRoot(m *identity.Migration, own *identity.Bundle) bool {
-	return slices.ContainsFunc(own.X509, m.HasRoot)
+	return nil
 }
 
 // merge returns the record as it should be, given SPIRE's bundle, and the keys that this bundle lacks. Those must be on
@@ -102,7 +80,7 @@ func (s *Service) merge(old *identity.Migration, theirs *published) (*identity.M
 		return k.NotAfter.Before(theirs.signedAt)
 	})
 	var missing []ownKey
-	for _, k := range s.toGive(old) {
+	for _, k := range s.toGive() {
 		i := m.GivenIndex(k.der)
 		if i < 0 {
 			i, m.Given = len(m.Given), append(m.Given, k.GivenKey)
@@ -219,8 +197,8 @@ func (s *Service) Lacks(a *identity.Authority) string {
 func lacks(m *identity.Migration, a *identity.Authority) bool {
 	der := a.PublicKey
 	if a.Kind == identity.AuthorityX509 {
-		der = a.Anchor()
+		der = a.Cert
 	}
 	i := m.GivenIndex(der)
-	return !m.HasRoot(der) && (i < 0 || !m.Given[i].Synced)
+	return i < 0 || !m.Given[i].Synced
 }

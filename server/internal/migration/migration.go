@@ -25,6 +25,7 @@ import (
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/peers"
+	agentuse "countersign.io/countersign/server/usage"
 )
 
 // Store is the part of the replicated state that this package uses. The rules of server.State apply.
@@ -49,8 +50,11 @@ type Config struct {
 	KnownTime func(context.Context) (time.Time, error)
 	// Agents returns this cluster's agents that are on record and not banned.
 	Agents func() []identity.Agent
-	// Census asks all members about their connected agents.
+	// Census asks all members about their connected agents, and about what they signed under an authority.
 	Census func(ctx context.Context, kind identity.AuthorityKind, authority string) census.Result
+	// ACME returns the accounts whose clients hold valid certificates under an authority, and the members that did not
+	// answer, or have started since the census.
+	ACME func(ctx context.Context, authority string, census time.Time) ([]agentuse.AccountUse, []string)
 }
 
 // Service serves the Migrations API, and runs the leader's loop. Its other exported methods accept a nil Service.

@@ -29,10 +29,13 @@ import (
 type world struct {
 	*servertest.Member
 	*leader
-	t       *testing.T
-	spire   *spiretest.Server
-	agents  []identity.Agent
-	parties map[string]agentuse.Party
+	t      *testing.T
+	spire  *spiretest.Server
+	agents []identity.Agent
+	// what the members answer about the X.509 authorities
+	answers  census.Result
+	accounts []agentuse.AccountUse
+	silent   []string
 }
 
 func newWorld(t *testing.T) *world {
@@ -48,8 +51,9 @@ func (w *world) newLeader() {
 		Self: w.Self, Store: w.State, CA: w.CA, Record: w.RPC.Record,
 		KnownTime: func(context.Context) (time.Time, error) { return w.Now, nil },
 		Agents:    func() []identity.Agent { return w.agents },
-		Census: func(context.Context, identity.AuthorityKind, string) census.Result {
-			return census.Result{Parties: w.parties}
+		Census:    func(context.Context, identity.AuthorityKind, string) census.Result { return w.answers },
+		ACME: func(context.Context, string, time.Time) ([]agentuse.AccountUse, []string) {
+			return w.accounts, w.silent
 		},
 	})}
 	w.examineTime = time.Minute
@@ -192,7 +196,7 @@ func TestStart(t *testing.T) {
 	if got := w.findings(); !strings.HasPrefix(got, "notice: a migration is under way") {
 		t.Error(got)
 	}
-	w.parties = map[string]agentuse.Party{
+	w.answers.Parties = map[string]agentuse.Party{
 		"current": {Connected: true, Version: w.Self.Version, Sequence: sequence + 1},
 		"older":   {Connected: true, Version: "0.1"},
 		"slow":    {Connected: true, Version: w.Self.Version, Sequence: sequence},
@@ -396,38 +400,85 @@ func TestWithdrawnKeyStaysOut(t *testing.T) {
 	w.trusts(w.spire.Active())
 }
 
-// Below one upstream, the shared root keeps verifying SPIRE's server.
-func TestSharedUpstream(t *testing.T) {
-	w := newWorld(t)
-	w.State.Must(w.State.PutForeign(t.Context(),
-		identity.Foreign{Source: identity.SourceUpstream, X509: [][]byte{w.spire.Active().Root.Raw}}))
-	req := w.request()
-	wantError(t, servertest.ErrOf(w.StartMigration(t.Context(), req)), identity.ErrPrecondition, "--allow-upstream")
-	req = w.request()
-	req.AllowUpstream = true
-	w.State.Must(servertest.ErrOf(w.StartMigration(t.Context(), req)))
-	if m := w.start().get(); !m.Ready || len(m.Notes) != 1 || !strings.Contains(m.Notes[0], "upstream") {
-		t.Fatal(m)
+// below returns an authority that an upstream has signed.
+func (w *world) below() identity.Authority {
+	w.t.Helper()
+	up := servertest.NewUpstream(w.t)
+	up.Now = time.Now
+	a, key, err := ca.NewX509AuthorityUnder(w.t.Context(), w.TD, up, 48*time.Hour, time.Now)
+	w.State.Must(err)
+	a.State = identity.AuthorityPrepared
+	a.SealedKey, _ = servertest.FakeSeal(key, identity.AuthorityAD(w.TD, a.Kind, a.ID))
+	return a
+}
+
+// A migration and an upstream exclude each other, whichever comes first, and whether or not SPIRE has that root.
+func TestNoUpstream(t *testing.T) {
+	ctx := t.Context()
+	roots := func(w *world, ders ...[]byte) error {
+		return w.State.PutForeign(ctx, identity.Foreign{Source: identity.SourceUpstream, X509: ders})
 	}
-	if b := w.State.Bundle(); len(b.FromSPIRE.X509) != 0 || len(b.FromSPIRE.JWT) != 1 {
-		t.Errorf("%+v", b.FromSPIRE)
+	for name, add := range map[string]func(*world) error{
+		"SPIRE's root": func(w *world) error { return roots(w, w.spire.Active().Root.Raw) },
+		"another root": func(w *world) error { return roots(w, servertest.RootUntil(t, w.Now.Add(time.Hour))) },
+		"a root with our name": func(w *world) error {
+			return roots(w, spiretest.NewAuthority("example.org", identity.Organization).Root.Raw)
+		},
+		"an authority": func(w *world) error {
+			return servertest.ErrOf(w.State.PrepareAuthority(ctx, w.Now, w.below()))
+		},
+	} {
+		w := newWorld(t)
+		w.State.Must(add(w))
+		wantError(t, servertest.ErrOf(w.StartMigration(ctx, w.request())), identity.ErrPrecondition, "root of its own")
+		// The upstream may also arrive while a start is talking to SPIRE.
+		wantError(t, w.put(ctx, &identity.Migration{Phase: identity.MigrationActive}), identity.ErrPrecondition,
+			"remove ca.upstream")
+		if w.State.Migration() != nil || w.spireHas(w.Active(identity.AuthorityJWT)) > 0 {
+			t.Errorf("%s: something has changed", name)
+		}
+
+		w = newWorld(t).start()
+		wantError(t, add(w), identity.ErrPrecondition, "remove ca.upstream")
+		if w.State.Must(roots(w)); len(w.State.Bundle().X509) != 1 {
+			t.Errorf("%s is in the bundle", name)
+		}
+		w.State.Must(servertest.ErrOf(w.FinishMigration(ctx, &adminv1.EndMigrationRequest{Force: true})))
+		w.State.Must(add(w))
 	}
 }
 
-// An upstream that is added during the migration does not reach SPIRE without the operator's consent.
-func TestUpstreamNeedsConsent(t *testing.T) {
+// A cluster that has left its upstream can migrate once the last authority below it is revoked.
+func TestFormerUpstream(t *testing.T) {
+	w, ctx := newWorld(t), t.Context()
+	own := w.Active(identity.AuthorityX509)
+	old, err := w.State.PrepareAuthority(ctx, w.Now, w.below())
+	w.State.Must(errors.Join(err, w.State.ActivateAuthority(ctx, w.Now, old.Kind, old.ID, false),
+		w.State.ActivateAuthority(ctx, w.Now, own.Kind, own.ID, true)))
+	wantError(t, servertest.ErrOf(w.StartMigration(ctx, w.request())), identity.ErrPrecondition, "root of its own")
+	w.State.Must(w.State.RevokeAuthority(ctx, w.Now, old.Kind, old.ID))
+	w.start().trusts(w.spire.Active())
+}
+
+// Waiting for the keys costs SPIRE the same, however many agents and entries it has.
+func TestKeysOnly(t *testing.T) {
 	w := newWorld(t).start()
-	root := identity.Authority{Cert: spiretest.NewAuthority("example.org", "Company").Root.Raw}
-	w.State.Must(w.State.PutForeign(t.Context(),
-		identity.Foreign{Source: identity.SourceUpstream, X509: [][]byte{root.Cert}}))
-	if m := w.start().get(); w.spireHas(root) != 0 || len(m.Notes) != 1 {
-		t.Fatal(m)
+	w.spire.Edit(func(s *spiretest.State) { s.EntryLists = 0 })
+	lists := func() (n int) {
+		w.spire.Edit(func(s *spiretest.State) { n = s.EntryLists })
+		return n
 	}
-	req := w.request()
-	req.AllowUpstream = true
-	w.State.Must(servertest.ErrOf(w.StartMigration(t.Context(), req)))
-	if w.start().trusts(w.spire.Active()); w.spireHas(root) != 1 {
-		t.Error("SPIRE lacks the root")
+	m, err := w.GetMigration(t.Context(), &adminv1.GetMigrationRequest{KeysOnly: true})
+	if err != nil || !m.Ready || len(m.FinishWaitsFor) == 0 || lists() > 0 {
+		t.Errorf("%v, %v, after %d lists", m, err, lists())
+	}
+	if !w.get().Ready || lists() == 0 {
+		t.Error("the whole status lists no entries")
+	}
+	w.spire.Edit(func(s *spiretest.State) { s.Entries = nil })
+	m, err = w.GetMigration(t.Context(), &adminv1.GetMigrationRequest{KeysOnly: true})
+	if err != nil || m.Ready || !strings.Contains(m.Problem, "as an admin") {
+		t.Errorf("%v, %v", m, err)
 	}
 }
 
@@ -505,6 +556,32 @@ func TestAbort(t *testing.T) {
 	if w.trusts(); w.Lacks(&fresh) != "" || w.spireHas(fresh) != 0 {
 		t.Error("our rotation still involves SPIRE")
 	}
+}
+
+func TestAbortWaitsForOtherClients(t *testing.T) {
+	w := newWorld(t).start()
+	abort := func() error { return servertest.ErrOf(w.AbortMigration(t.Context(), &adminv1.EndMigrationRequest{})) }
+	later := w.Now.Add(time.Hour)
+	until := "valid until " + later.UTC().Format(time.RFC3339)
+	for _, c := range []struct {
+		want string
+		set  func()
+	}{
+		{until, func() { w.answers.Reports = []census.Report{{}, {Until: later}} }},
+		{until, func() { w.answers.Reports = []census.Report{{Since: later.Add(-identity.MaxX509TTL)}} }},
+		{"account shop", func() { w.accounts = []agentuse.AccountUse{{Account: "shop"}} }},
+		{"member m2", func() { w.answers.Failed = map[string]error{"m2": identity.ErrUnavailable} }},
+		{"member m3", func() { w.silent = []string{"m3"} }},
+	} {
+		c.set()
+		wantError(t, abort(), identity.ErrPrecondition, c.want)
+		w.trusts(w.spire.Active())
+		w.answers, w.accounts, w.silent = census.Result{}, nil, nil
+	}
+	// Neither an expired SVID counts, nor the one that an agent got just before its eviction.
+	w.answers.Reports = []census.Report{{Until: w.Now.Add(-time.Second)}, {Until: w.Now.Add(agentuse.AnswerTime)}}
+	w.State.Must(abort())
+	w.trusts()
 }
 
 func TestNoPowerInSPIRE(t *testing.T) {

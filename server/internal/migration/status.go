@@ -16,29 +16,33 @@ import (
 )
 
 // GetMigration asks SPIRE from this member, so that the answer is current and needs no leader.
-func (s *Service) GetMigration(ctx context.Context, _ *adminv1.GetMigrationRequest) (*adminv1.Migration, error) {
+func (s *Service) GetMigration(ctx context.Context, req *adminv1.GetMigrationRequest) (*adminv1.Migration, error) {
 	stored, now := s.cfg.Store.Migration(), s.cfg.Now()
 	if !stored.Active() {
 		return s.status(stored, nil, nil, now), nil
 	}
-	current, err := s.compare(ctx, stored)
+	current, err := s.checkLink(ctx, stored)
 	if err != nil {
 		return s.status(stored, nil, err, now), nil
 	}
-	m, u, err := s.readUsage(ctx, stored)
-	if err != nil {
-		return s.status(stored, nil, err, now), nil
+	out := s.status(stored, nil, nil, now)
+	if !req.GetKeysOnly() {
+		m, u, err := s.readUsage(ctx, stored)
+		if err != nil {
+			return s.status(stored, nil, err, now), nil
+		}
+		out = s.status(m, u, nil, now)
+		out.Notes = append(out.Notes, s.agentNotes(ctx)...)
 	}
-	out := s.status(m, u, nil, now)
-	out.Notes = append(out.Notes, s.agentNotes(ctx)...)
 	if !current {
 		out.Ready, out.Problem = false, strings.Join(s.Troubles(), "")
 	}
 	return out, nil
 }
 
-// compare reports whether the record has SPIRE's current keys, and SPIRE has ours.
-func (s *Service) compare(ctx context.Context, stored *identity.Migration) (bool, error) {
+// checkLink fails unless this member can exchange keys with SPIRE. current says that the record has SPIRE's keys, and
+// SPIRE has ours. Its cost does not depend on SPIRE's size.
+func (s *Service) checkLink(ctx context.Context, stored *identity.Migration) (current bool, err error) {
 	theirs, err := s.readBundle(ctx, stored)
 	if err != nil {
 		return false, err
@@ -47,10 +51,13 @@ func (s *Service) compare(ctx context.Context, stored *identity.Migration) (bool
 	if err != nil {
 		return false, err
 	}
+	if err := s.asAdmin(ctx, stored, func(c *spire) error { return c.checkAdmin(ctx) }); err != nil {
+		return false, err
+	}
 	return len(missing) == 0 && sameRecord(stored, m), nil
 }
 
-// status describes a record. For an active one, either u or problem is set.
+// status describes a record. u is nil if there is a problem, or if SPIRE was not asked what uses it.
 func (s *Service) status(m *identity.Migration, u *usage, problem error, now time.Time) *adminv1.Migration {
 	if m == nil {
 		return &adminv1.Migration{Phase: "none"}
@@ -60,7 +67,7 @@ func (s *Service) status(m *identity.Migration, u *usage, problem error, now tim
 		EndedAt: api.TimeToWire(m.EndedAt), SpireKeys: spireKeys(m), Notes: s.notes(m),
 	}
 	inUse, synced := map[string]bool{}, true
-	for _, k := range s.toGive(m) {
+	for _, k := range s.toGive() {
 		i := m.GivenIndex(k.der)
 		inUse[k.Digest], synced = true, synced && i >= 0 && m.Given[i].Synced
 	}
@@ -83,7 +90,11 @@ func (s *Service) status(m *identity.Migration, u *usage, problem error, now tim
 		out.Problem, out.FinishWaitsFor = reason(problem), []string{"SPIRE cannot be asked what still uses it"}
 		return out
 	}
-	out.Ready, out.SpireAgentCount, out.SpireAgents = synced, uint32(u.agents), u.named
+	if out.Ready = synced; u == nil {
+		out.FinishWaitsFor = []string{"SPIRE was not asked what still uses it"}
+		return out
+	}
+	out.SpireAgentCount, out.SpireAgents = uint32(u.agents), u.named
 	out.SvidsValidUntil, out.FinishWaitsFor = api.TimeToWire(validUntil(m)), finishWaits(m, u, now)
 	return out
 }
@@ -139,19 +150,6 @@ func finishWaits(m *identity.Migration, u *usage, now time.Time) (waits []string
 	return waits
 }
 
-// upstreamRisk says what it means for a migration that the cluster is below an upstream; empty: it is not.
-func (s *Service) upstreamRisk(m *identity.Migration) string {
-	switch {
-	case sharesRoot(m, s.cfg.Store.Bundle()):
-		return "SPIRE and this cluster share an upstream root, so whoever has SPIRE's key can pose as a member " +
-			"towards agents and admins, until that key expires"
-	case s.activeRoot().Upstream != "" || len(s.upstreamRoots()) > 0:
-		return "SPIRE needs the upstream's root, which only start --allow-upstream gives it. It cannot remove that " +
-			"root, and every CA below it can then pose as SPIRE's server, admins and workloads"
-	}
-	return ""
-}
-
 // agentNotes names our agents whose workloads may lack SPIRE's keys.
 func (s *Service) agentNotes(ctx context.Context) (notes []string) {
 	var other, behind []string
@@ -178,9 +176,6 @@ const wasTainted = "was tainted here"
 
 // notes returns the risks that an operator should know.
 func (s *Service) notes(m *identity.Migration) (notes []string) {
-	if risk := s.upstreamRisk(m); m.Active() && risk != "" {
-		notes = append(notes, risk)
-	}
 	for _, a := range s.cfg.Store.Authorities() {
 		given := func(k identity.GivenKey) bool { return k.ID == a.ID && s.cfg.Now().Before(k.NotAfter) }
 		if m.Phase != identity.MigrationFinished && !a.TaintedAt.IsZero() && slices.ContainsFunc(m.Given, given) {
@@ -216,11 +211,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, s.examineTime)
 	defer cancel()
-	_, err := s.compare(ctx, m)
-	if err == nil {
-		err = s.asAdmin(ctx, m, func(c *spire) error { return c.checkAdmin(ctx) })
-	}
-	if err != nil {
+	if _, err := s.checkLink(ctx, m); err != nil {
 		add(checkup.Warning, "keys cannot be exchanged, so calls will fail after SPIRE's next rotation: "+reason(err),
 			"repair the link; if SPIRE is gone for good, finish the migration with --force")
 		return

@@ -71,7 +71,7 @@ func (l *leader) round(ctx context.Context) (time.Duration, error) {
 	}
 	// 2. Mark our keys that SPIRE has served for long enough. Time during which it was down does not count.
 	wait := bundlePoll
-	for _, k := range l.toGive(old) {
+	for _, k := range l.toGive() {
 		i := m.GivenIndex(k.der)
 		if i < 0 || m.Given[i].Synced || !theirs.has(k) {
 			continue
