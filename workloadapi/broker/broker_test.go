@@ -183,6 +183,19 @@ func TestConnectionEndsWithItsSVID(t *testing.T) {
 	})
 }
 
+// During a migration the agent's bundle carries SPIRE's roots, which admit no broker.
+func TestBrokerFromSPIRE(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, pod := newRigOn(t, bufconn.Listen(1<<16)), object("pods", nil, "1")
+		spire, b := sign(nil, "", time.Hour), *r.bundle.Load()
+		b.FromSPIRE = &identity.SPIREKeys{X509: spire.Certificate}
+		r.bundle.Store(&b)
+		r.subscribe(r.dial(time.Hour), pod, codes.OK)
+		r.root = spire
+		r.subscribe(r.dial(time.Hour), pod, codes.Unavailable)
+	})
+}
+
 func TestLimits(t *testing.T) {
 	r, pod := newRig(t), object("pods", nil, "1")
 	c := r.dial(time.Hour)

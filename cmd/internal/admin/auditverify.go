@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strconv"
 	"time"
 
@@ -37,15 +38,9 @@ What is behind the last checkpoint is chained and not signed: whoever owns the d
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c := audit.VerifyConfig{Collected: collected}
 			if bundle != "" {
-				raw, err := input.Read(bundle)
-				if err != nil {
-					return fmt.Errorf("reading --bundle: %w", err)
-				}
-				if c.Roots, err = certfile.Pool(raw); err != nil {
-					return fmt.Errorf("%w: --bundle %s: %v", identity.ErrInvalid, bundle, err)
-				}
-				if _, err := certfile.Clean(raw); err != nil {
-					cli.Linef(cmd.ErrOrStderr(), "warning: --bundle %s: %v", bundle, err)
+				var err error
+				if c.Roots, err = readAuditRoots(cmd, bundle); err != nil {
+					return err
 				}
 			} else if len(args) > 0 && !unsigned {
 				return fmt.Errorf("%w: name the trust bundle (--bundle FILE, from countersign bundle show --format "+
@@ -70,6 +65,41 @@ What is behind the last checkpoint is chained and not signed: whoever owns the d
 	cmd.Flags().BoolVar(&collected, "collected", false,
 		"the lines are from a collector: some may be there twice, and a member without files begins anew at each start")
 	return cmd
+}
+
+// readAuditRoots reads --bundle. A bundle that was written for workloads during a migration also has SPIRE's roots,
+// which must not vouch for a member.
+func readAuditRoots(cmd *cobra.Command, path string) (*x509.CertPool, error) {
+	raw, err := input.Read(path)
+	if err != nil {
+		return nil, fmt.Errorf("reading --bundle: %w", err)
+	}
+	roots, err := certfile.Parse(raw)
+	if len(roots) == 0 {
+		return nil, fmt.Errorf("%w: --bundle %s: %v", identity.ErrInvalid, path, err)
+	}
+	warn := func(what any) { cli.Linef(cmd.ErrOrStderr(), "warning: --bundle %s: %v", path, what) }
+	if err != nil {
+		warn(err)
+	}
+	pool, mixed := x509.NewCertPool(), slices.ContainsFunc(roots, identity.NamedAsOurs)
+	for _, root := range roots {
+		if madeBySPIRE(root) {
+			warn(fmt.Sprintf("%q is a root of SPIRE, and is not used", root.Subject))
+			continue
+		}
+		if mixed && !identity.NamedAsOurs(root) { // an upstream's root does not show whose upstream it was
+			warn(fmt.Sprintf("%q is trusted too: remove it unless it was this cluster's upstream", root.Subject))
+		}
+		pool.AddCert(root)
+	}
+	return pool, nil
+}
+
+// madeBySPIRE recognises SPIRE's self-signed roots: they have a SPIFFE ID, and a serial number in their subject.
+func madeBySPIRE(root *x509.Certificate) bool {
+	return !identity.NamedAsOurs(root) && root.Subject.SerialNumber != "" &&
+		len(root.URIs) == 1 && root.URIs[0].Scheme == "spiffe"
 }
 
 func (a *admin) verify(cmd *cobra.Command, paths []string, c audit.VerifyConfig, unsigned bool) (audit.Report, error) {

@@ -142,6 +142,17 @@ func writeAuditLog(t *testing.T, ts *testscript.TestScript, _ []string) {
 	dir := ts.MkAbs("audit")
 	l, err := audit.New(audit.Config{Member: "ca-1", Dir: dir, Reserve: 1 << 16, Deadline: time.Minute})
 	ts.Check(err)
+	writeRecords(t, ts, l)
+	files, err := filepath.Glob(filepath.Join(dir, "audit-*"))
+	if err != nil || len(files) != 1 {
+		ts.Fatalf("%v, %v", files, err)
+	}
+	ts.Setenv("DIR", dir)
+	ts.Setenv("FILE", files[0])
+}
+
+// writeRecords runs the log, writes five records, and stops it.
+func writeRecords(t *testing.T, ts *testscript.TestScript, l *audit.Log) {
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- l.Run(ctx) }()
@@ -154,12 +165,6 @@ func writeAuditLog(t *testing.T, ts *testscript.TestScript, _ []string) {
 	}
 	cancel()
 	ts.Check(<-done)
-	files, err := filepath.Glob(filepath.Join(dir, "audit-*"))
-	if err != nil || len(files) != 1 {
-		ts.Fatalf("%v, %v", files, err)
-	}
-	ts.Setenv("DIR", dir)
-	ts.Setenv("FILE", files[0])
 }
 
 // writeBadBackups is "bad-backups FILE KEY". It writes two damaged copies of a backup, truncated.bak and flipped.bak,
