@@ -58,8 +58,10 @@ translate a server.conf or agent.conf into a member's or an agent's configuratio
 	f.BoolVar(&o.IgnoreAgentAccount, "ignore-agent-account", false,
 		"drop agent_ns and agent_sa from node aliases, because all of SPIRE's agents in the cluster match them")
 	f.StringVar(&o.WorkDir, "work-dir", "", "SPIRE's working directory, for the relative paths in --config")
+	f.BoolVar(&o.OwnRoot, "own-root", false,
+		"replace the upstream authority in --config by a root of the cluster's own, as a migration needs")
 	f.BoolVar(&o.KeepUpstream, "keep-upstream", false,
-		"copy the upstream authority from --config, although SPIRE's keys could then pass for a member's")
+		"copy the upstream authority from --config, for use once SPIRE's last CA certificate has expired")
 	f.StringVar(&domain, "trust-domain", "", "refuse a file of any other trust domain")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		switch {
@@ -68,8 +70,10 @@ translate a server.conf or agent.conf into a member's or an agent's configuratio
 		case conf != "" && (len(o.Parents) > 0 || o.Downstream || o.SharedHints || o.IgnoreAgentAccount):
 			return importer.Invalid("--parent, --downstream, --shared-hints and --ignore-agent-account are for " +
 				"entries, not for --config")
-		case conf == "" && (o.WorkDir != "" || o.KeepUpstream):
-			return importer.Invalid("--work-dir and --keep-upstream are for --config, not for entries")
+		case conf == "" && (o.WorkDir != "" || o.OwnRoot || o.KeepUpstream):
+			return importer.Invalid("--work-dir, --own-root and --keep-upstream are for --config, not for entries")
+		case o.OwnRoot && o.KeepUpstream:
+			return importer.Invalid("give either --own-root or --keep-upstream")
 		case o.WorkDir != "" && !strings.HasPrefix(o.WorkDir, "/"):
 			return importer.Invalid("--work-dir %.200q: want an absolute path", o.WorkDir)
 		}

@@ -64,7 +64,6 @@ func (c *settings) translate(data []byte) ([]byte, error) {
 	s := top.Section(kind)
 	c.common(s)
 	main(s)
-	c.rest(s.Section("experimental"))
 	c.rest(s)
 	for _, plugins := range top.Sections("plugins") {
 		c.plugins(plugins, plugin)
@@ -213,8 +212,10 @@ func (c *settings) lifetime(s importer.Section, key, ours string, limit time.Dur
 
 func (c *settings) server(s importer.Section) {
 	c.set("listen", hostPort(cmp.Or(s.Text("bind_address"), "0.0.0.0"), memberPort))
+	experimental := s.Section("experimental")
 	c.unneeded(s, "members listen on port "+memberPort+", so that SPIRE can keep its own", "bind_port")
 	c.unneeded(s, "not kept, because the admin API differs from SPIRE's", "socket_path")
+	c.unneeded(experimental, "not kept, because the admin API differs from SPIRE's", "named_pipe_name")
 	c.unneeded(s, "the audit log is always on (docs/AUDIT.md)", "audit_log_enabled")
 	c.unneeded(s, "not kept: ca.ttl is the lifetime of a root, which signs short-lived issuers (docs/ROTATION.md)",
 		"ca_ttl")
@@ -243,6 +244,7 @@ func (c *settings) server(s importer.Section) {
 		c.report.Note(s.Name("admin_ids"), powerNote)
 	}
 	c.federation(s.Section("federation"))
+	c.rest(experimental)
 }
 
 func (c *settings) federation(f importer.Section) {
@@ -326,4 +328,5 @@ func (c *settings) agent(s importer.Section) {
 	c.unneeded(s, "not kept, because the agent must verify our members, not SPIRE", "trust_bundle_path",
 		"trust_bundle_url", "trust_bundle_format", "trust_bundle_unix_socket", "insecure_bootstrap")
 	c.unneeded(s, "SPIRE's tokens admit no agent here", "join_token", "join_token_file")
+	c.rest(s.Section("experimental"))
 }

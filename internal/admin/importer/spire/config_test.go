@@ -37,10 +37,14 @@ func TestServerConfig(t *testing.T) {
 	if strings.Contains(string(text), "upstream") || !slices.Contains(leftOut, "plugins.upstreamauthority.vault") {
 		t.Errorf("it shares SPIRE's root unasked, left out %q:\n%s", leftOut, text)
 	}
+	text, leftOut = translated(t, data, Options{OwnRoot: true})
+	if strings.Contains(string(text)+fmt.Sprint(leftOut), "upstream") {
+		t.Errorf("with a root of its own, left out %q:\n%s", leftOut, text)
+	}
 	text, leftOut = translated(t, data, Options{KeepUpstream: true})
 	want := []string{
 		"server.admin_ids", "server.federation.federates_with.partner.org", "server.ratelimit",
-		"plugins.nodeattestor.k8s_psat", "plugins.upstreamauthority.vault.token_auth.token",
+		"plugins.upstreamauthority.vault.token_auth.token",
 	}
 	c, err := config.ParseServer("f", text)
 	if err != nil || !slices.Equal(leftOut, want) {
@@ -48,7 +52,7 @@ func TestServerConfig(t *testing.T) {
 	}
 	if c.Listen != "[::]:8443" || c.Public.Listen != "0.0.0.0:8444" || c.X509TTL != 4*time.Hour ||
 		c.CA.JWTAlgorithm != "RS256" || c.X509Pop.CAFile != "/etc/spire/machines.pem" || c.Log.Level != "warn" ||
-		len(c.Admin.IDs) > 0 || c.Kubernetes.Cluster != "" || !strings.Contains(string(text), "pki: pki") {
+		len(c.Admin.IDs) > 0 || !strings.Contains(string(text), "pki: pki") {
 		t.Errorf("got:\n%s", text)
 	}
 
@@ -60,6 +64,33 @@ func TestServerConfig(t *testing.T) {
 	restricted := strings.Replace(string(data), "ca_bundle_path", "verify_client_ip = true ca_bundle_path", 1)
 	if text, _ = translated(t, []byte(restricted), Options{}); strings.Contains(string(text), "x509pop") {
 		t.Errorf("it admits machines that SPIRE refused:\n%s", text)
+	}
+}
+
+func TestKubeClusterConfig(t *testing.T) {
+	const east = `east = { service_account_allow_list = ["spire:agent", "never/matched"] %s }`
+	translate := func(clusters, notifier string) (config.Kubernetes, []string) {
+		text, leftOut := translated(t, fmt.Appendf(nil, `server { trust_domain = "example.org" } plugins {
+			NodeAttestor "k8s_psat" { plugin_data { clusters = { %s } } }
+			Notifier "k8sbundle" { plugin_data { %s } } }`, clusters, notifier), Options{})
+		c, err := config.ParseServer("f", text)
+		if err != nil {
+			t.Fatalf("%v:\n%s", err, text)
+		}
+		return c.Kubernetes, leftOut
+	}
+	k, leftOut := translate(fmt.Sprintf(east, `audience = ["spire-server"] kube_config_file = "/etc/east"`), "")
+	if leftOut != nil || k.Cluster != "east" || k.DefaultID != "none" || k.Kubeconfig != "/etc/east" ||
+		k.Audience != config.DefaultAudience || !slices.Equal(k.AgentAccounts, []string{"spire/agent"}) {
+		t.Errorf("%+v, left out %q", k, leftOut)
+	}
+	if _, leftOut := translate(fmt.Sprintf(east, ""), `webhook_label = "a"`); len(leftOut) != 1 {
+		t.Errorf("of a notifier for webhooks, it reports %q", leftOut)
+	}
+	for _, clusters := range []string{"", fmt.Sprintf(east, "stricter = true"), fmt.Sprintf(east, "") + " west = {}"} {
+		if k, leftOut := translate(clusters, ""); k.Cluster != "" || len(leftOut) != 2 {
+			t.Errorf("%s: %+v, left out %q", clusters, k, leftOut)
+		}
 	}
 }
 

@@ -30,6 +30,7 @@ type Options struct {
 
 	WorkDir      string // of SPIRE, for the relative paths in its configuration
 	KeepUpstream bool   // members may use SPIRE's upstream authority
+	OwnRoot      bool   // members make a root of their own instead
 }
 
 // maxEntries limits the result, in which an entry is repeated for each group of agents.

@@ -9,9 +9,13 @@ import (
 
 // serverPlugin reports whether it knows the plugin.
 func (c *settings) serverPlugin(name string, data importer.Section) bool {
-	if (name == "upstreamauthority.disk" || name == "upstreamauthority.vault") && !c.KeepUpstream {
-		c.report.Leave(data.Path, "below the same root, SPIRE's keys could pass for a member's, so the result makes a "+
-			"root of its own: name another root in ca.upstream, or accept that risk with --keep-upstream")
+	if strings.HasPrefix(name, "upstreamauthority.") && !c.KeepUpstream {
+		if c.OwnRoot {
+			c.report.Note(data.Path, "not kept: programs that trust only the upstream's root will refuse our SVIDs")
+		} else {
+			c.report.Leave(data.Path, "a migration needs a cluster with a root of its own, which programs that trust "+
+				"only the upstream's root refuse: accept that with --own-root (docs/MIGRATING.md)")
+		}
 		return true
 	}
 	switch name {
@@ -24,9 +28,7 @@ func (c *settings) serverPlugin(name string, data importer.Section) bool {
 	case "nodeattestor.join_token":
 		c.report.Note(data.Path, "always on: see countersign token create")
 	case "nodeattestor.k8s_psat", "nodeattestor.k8s_sat":
-		// The section kubernetes would register the cluster with a default ID for every pod.
-		c.report.Leave(data.Path, "a kube cluster is a record, not a setting: add each under its name in SPIRE, with "+
-			"countersign kube add --no-default-id")
+		c.kubeCluster(data)
 	case "nodeattestor.aws_iid", "nodeattestor.gcp_iit", "nodeattestor.azure_msi", "nodeattestor.azure_imds":
 		c.report.Leave(data.Path, "a cloud is a record, not a setting: add it with countersign idp add --agents")
 	case "nodeattestor.tpm_devid":
@@ -46,14 +48,56 @@ func (c *settings) serverPlugin(name string, data importer.Section) bool {
 	case "upstreamauthority.spire":
 		c.report.Leave(data.Path, "a cluster can run below another one of ours, but not below SPIRE (docs/UPSTREAM.md)")
 	case "notifier.k8sbundle", "bundlepublisher.k8s_configmap":
-		c.report.Leave(data.Path, "members in Kubernetes publish a ConfigMap by the settings in kubernetes.bundle")
+		data.Skip("namespace", "config_map", "config_map_key")
+		if name == "notifier.k8sbundle" && c.out["kubernetes"] != nil && len(data.Keys()) == 0 {
+			c.report.Note(data.Path, "members in Kubernetes publish the ConfigMap countersign-bundle instead: "+
+				"change the pods that mount SPIRE's (docs/MIGRATING.md)")
+		} else {
+			c.report.Leave(data.Path, "members in Kubernetes publish a ConfigMap by the settings in kubernetes.bundle")
+		}
 	default:
 		return false
 	}
 	return true
 }
 
-const upstreamNote = "the upstream authority must allow two more authorities below it (docs/UPSTREAM.md)"
+const upstreamNote = "use the result only once SPIRE's last CA certificate has expired; the upstream authority must " +
+	"allow two more authorities below it (docs/UPSTREAM.md)"
+
+// kubeCluster translates a node attestor with a single cluster, which becomes the members' own. Like x509pop, it admits
+// agents only if it can translate every setting.
+func (c *settings) kubeCluster(data importer.Section) {
+	leave := func(why string) {
+		c.report.Leave(data.Path, "%s: add each cluster under its name in SPIRE, with "+
+			"countersign kube add --no-default-id", why)
+	}
+	clusters := data.Sections("clusters")
+	if len(clusters) != 1 || len(clusters[0].Keys()) != 1 || c.out["kubernetes"] != nil {
+		leave("the configuration holds only one kube cluster")
+		return
+	}
+	name := clusters[0].Keys()[0]
+	cluster := clusters[0].Section(name)
+	var accounts []string
+	for _, account := range cluster.Texts("service_account_allow_list") {
+		if namespace, name, ok := strings.Cut(account, ":"); ok { // any other form matches nothing in SPIRE
+			accounts = append(accounts, namespace+"/"+name)
+		}
+	}
+	kubeconfig := cluster.Text("kube_config_file")
+	c.unneeded(cluster, "not kept, so that a token for SPIRE admits no agent here", "audience")
+	c.unneeded(cluster, "there are no selectors for the labels of an agent's node or pod",
+		"allowed_node_label_keys", "allowed_pod_label_keys")
+	if unknown := append(data.Keys(), cluster.Keys()...); len(unknown) > 0 {
+		leave("without " + strings.Join(unknown, " and ") + " it could admit more agents")
+		return
+	}
+	c.set("kubernetes.cluster", name)
+	c.set("kubernetes.agent_accounts", accounts)
+	c.set("kubernetes.default_id", "none")
+	c.setPath("kubernetes.kubeconfig", kubeconfig)
+	c.report.Note(data.Path, "members need the permissions that our chart gives them (docs/KUBERNETES.md)")
+}
 
 // x509pop admits agents only if it can translate every setting, because any other may restrict them.
 func (c *settings) x509pop(data importer.Section) {
