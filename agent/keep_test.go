@@ -32,7 +32,9 @@ func TestConnectionIsKeptOverRenewals(t *testing.T) {
 				m := c.memoryMember("a")
 				c.grant("web", web())
 				c.ownTTL = 2 * time.Minute
-				c.badOwn = func(s *nodev1.AgentSVID, _ crypto.PublicKey) { s.KeepsConnection, s.Agents = tt.keeps, 10_000 }
+				c.badOwn = func(s *nodev1.AgentSVID, _ crypto.PublicKey) {
+					s.KeepsConnection, s.Agents = tt.keeps, 10_000
+				}
 				if tt.ending {
 					c.bundle.Ending = []identity.Ending{{ID: c.ca.ID()}}
 				}

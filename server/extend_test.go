@@ -83,7 +83,8 @@ func TestAgentsMoveOnAtTheirRenewal(t *testing.T) {
 		"the member is cut off": func(_ *testing.T, w *world) { w.stale.Store(int64(leaderHeard)) },
 		"the member has more than its share": func(t *testing.T, w *world) {
 			for _, id := range []string{"ca-7", "ca-8", "ca-9"} {
-				if err := w.state.PutMember(servertest.Context(t), identity.Member{ID: id, Address: id + ":1"}); err != nil {
+				m := identity.Member{ID: id, Address: id + ":1"}
+				if err := w.state.PutMember(servertest.Context(t), m); err != nil {
 					t.Fatal(err)
 				}
 			}
