@@ -183,7 +183,8 @@ func (d *day) run(ctx context.Context) error {
 		{"create", d.createEntries},
 		{"start", func(stepCtx context.Context, s *step) error { return d.startAll(stepCtx, ctx, tokens, s) }},
 		{"rest", d.rest}, {"member", d.loseMember}, {"change", d.changeEntries}, {"restart", d.shortenLifetimes},
-		{"taint", d.taintAll}, {"rotate", d.activate}, {"steady", d.drain}, {"revoke", d.awaitRevocation},
+		{"taint", d.taintAll}, {"rotate", d.activate}, {"drain", d.drain}, {"revoke", d.awaitRevocation},
+		{"steady", d.renewOnce},
 	}); err != nil {
 		return err
 	}

@@ -294,6 +294,17 @@ func (d *day) drain(ctx context.Context, s *step) error {
 	})
 }
 
+// renewOnce waits until every workload has renewed the SVID that it holds now.
+func (d *day) renewOnce(ctx context.Context, _ *step) error {
+	ends := make([]time.Time, len(d.entries))
+	for i := range ends {
+		ends[i] = d.f.held[i].Load().SVIDs[0].NotAfter
+	}
+	return d.await(ctx, "workloads to renew", len(ends), func(i int) bool {
+		return d.f.held[i].Load().SVIDs[0].NotAfter.After(ends[i])
+	})
+}
+
 // taintAll declares the authority compromised, while every workload's SVID has most of an hour left.
 func (d *day) taintAll(ctx context.Context, s *step) error {
 	old, err := d.signer(ctx)

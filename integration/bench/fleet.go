@@ -121,7 +121,7 @@ func (b *bench) fleet(ctx context.Context, s *stage) error {
 			renewals, f.live.Load(), window.Seconds(), agentCores)
 	}
 	r.note("attested, connected and issued within %.0f s, the agents on the same cores; then %d renewals in %.0f s, "+
-		"not counting each agent's own SVID and its new connection; the agents took %.0f %% of a core",
+		"not counting each agent's own SVID; the agents took %.0f %% of a core",
 		ramp.Seconds(), renewals, window.Seconds(), 100*agentCores)
 	if p := f.why.Load(); p != nil {
 		r.note("the first loss: %v", *p)

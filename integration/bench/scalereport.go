@@ -26,8 +26,9 @@ func stepRows() []stepRow {
 		{"restart", "each member is killed and restarted"},
 		{"taint", "emergency taint, until the old root is gone"},
 		{"rotate", "root rotation, until the new root signs"},
-		{"steady", "steady state: every SVID is renewed"},
+		{"drain", "every SVID is renewed under the new root"},
 		{"revoke", "the old root is removed"},
+		{"steady", "steady state: every SVID is renewed"},
 	}
 }
 
