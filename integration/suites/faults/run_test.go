@@ -345,7 +345,7 @@ func (r *faultRun) verdict(name string, broken, recovery time.Duration) {
 		fmt.Sprintf("%.1f s", recovery.Seconds()))
 }
 
-// report prints a line of docs/dev/RELIABILITY.md, and appends it to the file that COUNTERSIGN_FAULTS names.
+// report prints a result for docs/dev/RELIABILITY.md, and appends it to the file that COUNTERSIGN_FAULTS names.
 func report(t *testing.T, cells ...string) {
 	t.Helper()
 	line := "| " + strings.Join(cells, " | ") + " |"
