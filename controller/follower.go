@@ -65,17 +65,18 @@ type follower[T client.Object] struct {
 	events     events.EventRecorder
 	every      time.Duration // the requeue period of an unhealthy resource
 	blank      func() T
-	status     func(T) *v1alpha1.Status
+	status     func(T) (common *v1alpha1.Status, whole any)
 	messages   *messageLimit
 	superseded *superseded
+	admitted   *barrier // of the writes that add the finalizer
 }
 
 func followIdentities(c client.Client, live client.Reader, r events.EventRecorder, every time.Duration,
 	m maker[*v1alpha1.WorkloadIdentity]) *follower[*v1alpha1.WorkloadIdentity] {
 	return &follower[*v1alpha1.WorkloadIdentity]{
 		m, c, live, r, every, func() *v1alpha1.WorkloadIdentity { return &v1alpha1.WorkloadIdentity{} },
-		func(w *v1alpha1.WorkloadIdentity) *v1alpha1.Status { return &w.Status.Status }, newMessageLimit(),
-		newSuperseded(),
+		func(w *v1alpha1.WorkloadIdentity) (*v1alpha1.Status, any) { return &w.Status.Status, &w.Status },
+		newMessageLimit(), newSuperseded(), &barrier{},
 	}
 }
 
@@ -83,8 +84,8 @@ func followFederations(c client.Client, live client.Reader, r events.EventRecord
 	m maker[*v1alpha1.FederatedTrustDomain]) *follower[*v1alpha1.FederatedTrustDomain] {
 	return &follower[*v1alpha1.FederatedTrustDomain]{
 		m, c, live, r, every, func() *v1alpha1.FederatedTrustDomain { return &v1alpha1.FederatedTrustDomain{} },
-		func(f *v1alpha1.FederatedTrustDomain) *v1alpha1.Status { return &f.Status.Status }, newMessageLimit(),
-		newSuperseded(),
+		func(f *v1alpha1.FederatedTrustDomain) (*v1alpha1.Status, any) { return &f.Status.Status, &f.Status },
+		newMessageLimit(), newSuperseded(), &barrier{},
 	}
 }
 
@@ -92,7 +93,8 @@ func followClusters(c client.Client, live client.Reader, r events.EventRecorder,
 	m maker[*v1alpha1.KubeCluster]) *follower[*v1alpha1.KubeCluster] {
 	return &follower[*v1alpha1.KubeCluster]{
 		m, c, live, r, every, func() *v1alpha1.KubeCluster { return &v1alpha1.KubeCluster{} },
-		func(k *v1alpha1.KubeCluster) *v1alpha1.Status { return &k.Status }, newMessageLimit(), newSuperseded(),
+		func(k *v1alpha1.KubeCluster) (*v1alpha1.Status, any) { return &k.Status, &k.Status },
+		newMessageLimit(), newSuperseded(), &barrier{},
 	}
 }
 
@@ -235,7 +237,7 @@ func (f *follower[T]) requeue(obj T, err error) (ctrl.Result, error) {
 
 // updateStatus sets the condition of obj, and writes its status if it differs from before.
 func (f *follower[T]) updateStatus(ctx context.Context, obj T, before client.Object, err error, good string) error {
-	st := f.status(obj)
+	st, whole := f.status(obj)
 	reason, status := outcome(err)
 	message := good
 	st.LastError = ""
@@ -262,7 +264,7 @@ func (f *follower[T]) updateStatus(ctx context.Context, obj T, before client.Obj
 	if reflect.DeepEqual(client.Object(obj), before) {
 		return nil
 	}
-	return ignoreNotFound(f.client.Status().Patch(ctx, obj, client.MergeFrom(before)))
+	return ignoreNotFound(patchStatus(ctx, f.client, obj, whole))
 }
 
 // addFinalizer adds the finalizer, before any record is created.
@@ -270,16 +272,13 @@ func (f *follower[T]) addFinalizer(ctx context.Context, obj T) error {
 	if controllerutil.ContainsFinalizer(obj, finalizer) {
 		return nil
 	}
-	before := obj.DeepCopyObject().(client.Object)
 	controllerutil.AddFinalizer(obj, finalizer)
-	return f.client.Patch(ctx, obj, client.MergeFromWithOptions(before, client.MergeFromWithOptimisticLock{}))
+	return f.admitted.do(func() error { return patchFinalizers(ctx, f.client, obj) })
 }
 
 // removeFinalizer removes the finalizer, once the resource's records are gone.
 func (f *follower[T]) removeFinalizer(ctx context.Context, obj T) error {
 	f.messages.forget(obj.GetName())
-	before := obj.DeepCopyObject().(client.Object)
 	controllerutil.RemoveFinalizer(obj, finalizer)
-	return ignoreNotFound(f.client.Patch(ctx, obj,
-		client.MergeFromWithOptions(before, client.MergeFromWithOptimisticLock{})))
+	return ignoreNotFound(patchFinalizers(ctx, f.client, obj))
 }

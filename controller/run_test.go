@@ -205,7 +205,19 @@ func (s *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		s.refuse(w, http.StatusNotFound, "NotFound")
 		return
 	}
-	if r.Method == http.MethodPatch {
+	if r.Header.Get("Content-Type") == "application/json-patch+json" {
+		var patch [1]struct {
+			Op, Path string
+			Value    any
+		}
+		if json.NewDecoder(r.Body).Decode(&patch) != nil || patch[0].Op != "add" || patch[0].Path != "/status" {
+			s.refuse(w, http.StatusBadRequest, "BadRequest")
+			return
+		}
+		o = merged(o, nil)
+		o["status"] = patch[0].Value
+		s.put(path[0], "MODIFIED", o)
+	} else if r.Method == http.MethodPatch {
 		var patch map[string]any
 		if err := json.NewDecoder(r.Body).Decode(&patch); err != nil {
 			s.refuse(w, http.StatusBadRequest, "BadRequest")

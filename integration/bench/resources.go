@@ -228,9 +228,11 @@ func (c *crowd) first(ctx context.Context, r *result, n int) error {
 	}
 	took := at.Sub(began).Seconds()
 	each := func(i int) float64 { return us(after[i]-before[i]) / float64(n) }
+	ratio := (each(1) + each(2)) / each(0) // the API server sets the pace, so the time says little about us
 	c.sample("ResourcesReady", n, took, "s", created.Seconds(), "create-s", each(0), "api-us", each(1), "controller-us",
-		each(2), "members-us", sig, "signature-us")
-	r.add(check{got: took, bar: 30, moonshot: 15}, "all Ready after %.1f s", took)
+		each(2), "members-us", sig, "signature-us", ratio, "ours/api")
+	r.add(check{got: ratio, bar: 0.25}, "%.2f times the API server's CPU", ratio)
+	r.add(check{}, "all Ready after %.1f s", took)
 	r.note("%d resources, made before the controller starts, in %.1f s by 16 callers at once; "+
 		"then all are Ready after %.1f s, %.0f a second; "+
 		"for each the API server took %.0f us of CPU, the controller %.0f, the three members %.0f; "+

@@ -63,7 +63,7 @@ func table() []*row {
 
 		{kubeInstallKey, "From installing the chart to the first pod's SVID", "", "30 s", "10 s"},
 		{kubePodsKey, "First SVID when 200 pods start at once", "", "p99 250 ms more than without", "p99 50 ms"},
-		{resourcesKey, "Reconciling 10,000 WorkloadIdentities", "", "30 s; 1 s", "15 s; 100 ms"},
+		{resourcesKey, "Reconciling 10,000 WorkloadIdentities", "", "0.25 times the API server; 1 s", "100 ms"},
 
 		{"proxy-connection", "CPU per new connection", "", "1.1 times HAProxy", "0.7"},
 		{"proxy-gib", "CPU per GiB", "", "1.1 times HAProxy", "0.7"},
