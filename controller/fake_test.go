@@ -224,11 +224,11 @@ func (f *fakeFederation) put(r *adminv1.PutFederationRequest,
 		Revision: revision,
 	}
 	if old := f.all[r.TrustDomain]; old != nil {
-		kept.Sequence, kept.Status = old.Sequence, old.Status
+		kept.Sequence, kept.TakenAt, kept.Status = old.Sequence, old.TakenAt, old.Status
 	}
 	if r.Bundle != nil {
 		f.pinned++
-		kept.Sequence = r.Bundle.Sequence
+		kept.Sequence, kept.TakenAt = r.Bundle.Sequence, api.TimeToWire(f.member.now)
 	}
 	f.all[r.TrustDomain] = kept
 	return proto.Clone(kept).(*adminv1.FederationRelationship), nil

@@ -37,6 +37,9 @@ func federationsOf(c adminv1.FederationClient, keep time.Duration) *cached[[]*ad
 	})
 }
 
+// hasBundle reports whether a bundle was pinned or fetched. Its sequence number does not tell, because it is optional.
+func hasBundle(f *adminv1.FederationRelationship) bool { return f.TakenAt != nil }
+
 func (r *federations) owner(name string) string {
 	return "federatedtrustdomain/" + r.cfg.Cluster + "/" + name
 }

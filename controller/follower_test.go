@@ -414,9 +414,9 @@ func TestIdentitiesOfUnknownPartners(t *testing.T) {
 	says("partner.org is not federated with")
 	w.fed.all["partner.org"] = &adminv1.FederationRelationship{TrustDomain: "partner.org"}
 	says("the bundle of partner.org was never fetched")
-	w.fed.all["partner.org"].Sequence = 1
+	w.fed.all["partner.org"].TakenAt = api.TimeToWire(born()) // a bundle need not have a sequence number
 	says("other.org")
-	w.fed.all["other.org"] = &adminv1.FederationRelationship{TrustDomain: "other.org", Sequence: 1}
+	w.fed.all["other.org"] = &adminv1.FederationRelationship{TrustDomain: "other.org", TakenAt: api.TimeToWire(born())}
 	says("")
 	if got := w.ids.claims.with([]string{"other.org", "x"}); !slices.Equal(got, []string{"web"}) {
 		t.Errorf("a change of other.org concerns %q", got)

@@ -162,7 +162,7 @@ func (r *identities) setPartnersCondition(ctx context.Context, w *v1alpha1.Workl
 			case i < 0:
 				lacking = append(lacking,
 					td+" is not federated with (make a FederatedTrustDomain for it, or correct the name)")
-			case all[i].Sequence == 0:
+			case !hasBundle(all[i]):
 				lacking = append(lacking, "the bundle of "+td+" was never fetched (countersign federation show "+td+")")
 			}
 		}

@@ -1,6 +1,7 @@
 package controller
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -268,6 +269,23 @@ func (m *mirror) owners(prefix string) (out []string) {
 		}
 	}
 	return out
+}
+
+// foreign returns the entries that are not ours and that f accepts, the oldest first.
+func (m *mirror) foreign(f func(*identity.Entry) bool) (out []*identity.Entry) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, e := range m.byID {
+		if f(e) && !m.ours(e.ManagedBy) {
+			out = append(out, e)
+		}
+	}
+	slices.SortFunc(out, compareAge)
+	return out
+}
+
+func compareAge(a, b *identity.Entry) int {
+	return cmp.Or(a.CreatedAt.Compare(b.CreatedAt), strings.Compare(a.ID, b.ID))
 }
 
 // has reports whether there is an entry, whoever made it, that gives the same ID to the same pods.

@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -55,7 +56,7 @@ const (
 //
 // It never writes to them. SPIRE's controller manager may still run and owns their status, and a finalizer of ours
 // would stand in the way of going back. So it reports by events, and finds the records of deleted resources by their
-// managed_by. One worker makes all calls of Reconcile, and owns the fields.
+// managed_by. One worker makes all calls of Reconcile, and owns the fields other than blocked and hints.
 type spireResources struct {
 	entryWriter
 	reader  client.Reader // a cache, which watch fills
@@ -73,6 +74,10 @@ type spireResources struct {
 	saidAt  time.Time            // when said was last emptied
 	failing map[string]error     // by request
 	blocked atomic.Bool          // somebody else's entry stands in the way of one of ours
+
+	hints        sync.Map          // its keys are the hints that resources have had
+	staticRivals []*identity.Entry // only hint, selectors and owner; nil until the ClusterStaticEntries have been read
+	bundles      map[string]bool   // the last result of knownBundles
 }
 
 func newSPIREResources(cfg *Config, reader client.Reader, watch func(context.Context, client.Object) error,
@@ -95,7 +100,8 @@ func newSPIREResources(cfg *Config, reader client.Reader, watch func(context.Con
 			strings.HasPrefix(owner, kindStatic.owner(cfg.Cluster, ""))
 	}
 	r.entries = newMirror(cfg.Admin, keep, ours, func(e *identity.Entry) {
-		if ours(e.ManagedBy) || r.blocked.Swap(false) {
+		_, ourHint := r.hints.Load(e.Hint)
+		if ourHint && mayBeRival(e) || ours(e.ManagedBy) || r.blocked.Swap(false) {
 			enqueue(requestSPIFFEIDs)
 			enqueue(requestStatic)
 		}
@@ -117,6 +123,10 @@ func (r *spireResources) Reconcile(ctx context.Context, req ctrl.Request) (resul
 	case requestFederations:
 		result, err = r.follow(ctx, kindFederation, r.putFederations)
 		result.RequeueAfter = min(result.RequeueAfter, r.cfg.Resync) // no change reports a refresh that fails
+		if r.bundles != nil {                                        // a resource has named a trust domain
+			_, listing := r.knownBundles(ctx)
+			err = cmp.Or(err, listing)
+		}
 	default:
 		err = r.putNamespace(ctx, req.Name)
 	}
@@ -160,13 +170,16 @@ func (r *spireResources) follow(ctx context.Context, kind spireKind,
 	}
 	slices.SortFunc(all, func(a, b *unstructured.Unstructured) int {
 		return cmp.Or(a.GetCreationTimestamp().Compare(b.GetCreationTimestamp().Time),
-			strings.Compare(a.GetName(), b.GetName()))
+			cmp.Compare(a.GetUID(), b.GetUID())) // as SPIRE breaks a tie
 	})
 	return result, put(ctx, all)
 }
 
 // putSPIFFEIDs reads the resources, and enqueues every namespace that exists or has entries.
 func (r *spireResources) putSPIFFEIDs(ctx context.Context, all []*unstructured.Unstructured) error {
+	if r.staticRivals == nil {
+		return nil // setStaticRivals will enqueue this again
+	}
 	clusters, err := r.kube.get(ctx)
 	if err != nil {
 		return err
@@ -179,15 +192,22 @@ func (r *spireResources) putSPIFFEIDs(ctx context.Context, all []*unstructured.U
 	if err := cmp.Or(r.entries.fresh(ctx), r.list(ctx, &corev1.Namespace{}, &namespaces)); err != nil {
 		return err
 	}
-	r.planner = &podPlanner{td: r.cfg.TrustDomain, cluster: r.cfg.Cluster, sees: kube.sees, data: templateData{
-		TrustDomain: r.cfg.TrustDomain.Name(), ClusterName: cmp.Or(r.cfg.SPIRE.ClusterName, r.cfg.Cluster),
-		ClusterDomain: r.cfg.SPIRE.ClusterDomain,
-	}}
+	var read []*spiffeID
 	names := map[string]bool{}
 	for _, o := range all {
 		s := readSPIFFEID(o)
-		r.planner.all, names[o.GetName()] = append(r.planner.all, s), true
-		r.sayOutcome(o, "Countersign gives its pods their identities", s.fault, s.reductions())
+		if s.noBundle, err = r.checkBundles(ctx, s.FederatesWith); err != nil {
+			return err
+		}
+		read, names[o.GetName()] = append(read, s), true
+		r.sayOutcome(o, "Countersign gives its pods their identities", cmp.Or(s.fault, s.noBundle), s.reductions())
+	}
+	r.planner = &podPlanner{
+		td: r.cfg.TrustDomain, cluster: r.cfg.Cluster, sees: kube.sees, all: read, rivals: r.rivalsForPods(read),
+		held: r.entries.of, data: templateData{
+			TrustDomain: r.cfg.TrustDomain.Name(), ClusterName: cmp.Or(r.cfg.SPIRE.ClusterName, r.cfg.Cluster),
+			ClusterDomain: r.cfg.SPIRE.ClusterDomain,
+		},
 	}
 	prefix := kindSPIFFEID.owner(r.cfg.Cluster, "")
 	for _, owner := range r.entries.owners(prefix) {
@@ -229,6 +249,8 @@ func (r *spireResources) putNamespace(ctx context.Context, name string) error {
 	for _, s := range plan.selecting {
 		if fault := cmp.Or(plan.faults[s], refused[owner(s.object.GetName())]); fault != nil {
 			r.say(s.object, name, corev1.EventTypeWarning, reasonRefused, "Countersign: "+importer.Reason(fault))
+		} else if err == nil {
+			delete(r.said, subjectOfEvent(s.object, name)) // so that the same fault is reported if it returns
 		}
 	}
 	return err
@@ -332,10 +354,14 @@ func (r *spireResources) sayOutcome(o *unstructured.Unstructured, good string, f
 	}
 }
 
+func subjectOfEvent(o *unstructured.Unstructured, namespace string) string {
+	return o.GetKind() + "/" + o.GetName() + "/" + namespace
+}
+
 // say writes an event about a resource, or about its effect in one namespace, unless the last one said the same.
 func (r *spireResources) say(o *unstructured.Unstructured, namespace, kind, reason, message string) {
 	message = cut(identity.Printable(message))
-	subject := o.GetKind() + "/" + o.GetName() + "/" + namespace
+	subject := subjectOfEvent(o, namespace)
 	text := fmt.Sprint(o.GetUID(), o.GetGeneration(), message)
 	if r.said[subject] == text {
 		return

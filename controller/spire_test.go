@@ -51,6 +51,8 @@ type spireWorld struct {
 	r       *spireResources
 	queue   []string
 	created int
+	// onlyEnqueued makes settle do no more than the controller has enqueued, which shows that a change is noticed.
+	onlyEnqueued bool
 }
 
 func newSPIREWorld(t *testing.T) *spireWorld {
@@ -93,7 +95,10 @@ func (w *spireWorld) add(kind spireKind, name, spec string) *unstructured.Unstru
 // settle works off the queue, and returns the events.
 func (w *spireWorld) settle() string {
 	w.t.Helper()
-	for w.queue = []string{requestSPIFFEIDs, requestStatic, requestFederations}; len(w.queue) > 0; {
+	if !w.onlyEnqueued {
+		w.queue = []string{requestSPIFFEIDs, requestStatic, requestFederations}
+	}
+	for len(w.queue) > 0 {
 		name := w.queue[0]
 		w.queue = w.queue[1:]
 		if _, err := w.r.Reconcile(w.t.Context(), requestFor(name)); err != nil {
@@ -188,6 +193,7 @@ func TestSPIFFEIDFields(t *testing.T) {
 		"placeholder":      {template("/{k8s:sa}"), "", "single brace"},
 		"quoted one":       {template(`/{{ "{k8s:sa}" }}`), "", "is not a SPIFFE ID"},
 		"one in a name":    {fixed + `dnsNameTemplates: ['{{ "{k8s:sa}" }}']`, "", "DNS name"},
+		"reserved hyphens": {fixed + `dnsNameTemplates: [a.db--1]`, "", "third and fourth"},
 		"SPIRE's own ID":   {template("/spire/agent/{{ .PodMeta.Name }}"), "", "below /spire"},
 		"our own ID":       {template("/countersign/member/a"), "", "the cluster's own"},
 		"another domain":   {`spiffeIDTemplate: "spiffe://other.org/a"`, "", "not a SPIFFE ID of trust domain"},
@@ -227,7 +233,9 @@ func TestSPIREServiceNames(t *testing.T) {
 		},
 		Endpoints: []discoveryv1.Endpoint{{TargetRef: &corev1.ObjectReference{UID: "web-1"}}},
 	})
-	o := w.add(kindSPIFFEID, "web", usualTemplate+`, autoPopulateDNSNames: true, federatesWith: ["spiffe://b.org"], `+
+	w.federate("b.org", true)
+	o := w.add(kindSPIFFEID, "web", usualTemplate+`, autoPopulateDNSNames: true, `+
+		`federatesWith: ["spiffe://b.org", example.org], `+
 		`dnsNameTemplates: ["www.{{ .TrustDomain }}"], podSelector: {matchLabels: {app: web}}`)
 	w.has("/ns/shop/sa/web k8s:ns:shop k8s:pod-uid:web-1")
 	const want = "www.example.org [www.example.org front front.shop front.shop.svc front.shop.svc.cluster.local] " +
@@ -315,8 +323,10 @@ func TestSPIREOutage(t *testing.T) {
 	var reported error
 	w.ids.cfg.Report = func(_ string, err error) { reported = err }
 	w.add(kindSPIFFEID, "one", usualTemplate+", namespaceSelector: {matchLabels: {team: red}}")
-	if _, err := w.r.Reconcile(t.Context(), requestFor(requestSPIFFEIDs)); err != nil {
-		t.Fatal(err)
+	for _, name := range []string{requestStatic, requestSPIFFEIDs} {
+		if _, err := w.r.Reconcile(t.Context(), requestFor(name)); err != nil {
+			t.Fatal(err)
+		}
 	}
 	w.member.denied = identity.ErrUnavailable
 	if _, err := w.r.Reconcile(t.Context(), requestFor("shop")); err == nil || reported == nil {

@@ -29,6 +29,8 @@ type spiffeID struct {
 	dns, extra   []*spireTemplate
 	// fault is why it gives nothing. It still keeps other resources from its pods, as it does in SPIRE.
 	fault error
+	// noBundle is why it gives nothing new: see checkBundles.
+	noBundle error
 }
 
 func readSPIFFEID(o *unstructured.Unstructured) *spiffeID {
@@ -74,20 +76,33 @@ type podPlanner struct {
 	data    templateData // without a pod
 	all     []*spiffeID  // the oldest first
 	sees    bool         // the members can watch the pods' labels
+
+	rivals map[string][]*identity.Entry         // by hint
+	held   func(owner string) []*identity.Entry // the entries that exist
+}
+
+func (p *podPlanner) owner(s *spiffeID, namespace string) string {
+	return kindSPIFFEID.owner(p.cluster, s.object.GetName()+"/"+namespace)
 }
 
 // namespacePlan is the entries of one namespace.
 type namespacePlan struct {
-	name      string
+	traits    traits
 	selecting []*spiffeID        // the fallbacks last, and otherwise the oldest first
 	perPod    map[*spiffeID]bool // those that addPod makes entries for
 	entries   []*identity.Entry
 	faults    map[*spiffeID]error // about the first pod that gets nothing although it is selected
+
+	rivals map[*spiffeID]entriesByPod // those that may match in this namespace
+	held   map[*spiffeID]entriesByPod // the entries of the resources with noBundle
 }
 
 // plan returns the entries for the whole namespace. If perPod is not empty, the caller must call addPod for each pod.
 func (p *podPlanner) plan(ns *corev1.Namespace) *namespacePlan {
-	plan := &namespacePlan{name: ns.Name, perPod: map[*spiffeID]bool{}, faults: map[*spiffeID]error{}}
+	plan := &namespacePlan{
+		traits: namespaceTraits(p.cluster, ns), perPod: map[*spiffeID]bool{}, faults: map[*spiffeID]error{},
+		rivals: map[*spiffeID]entriesByPod{}, held: map[*spiffeID]entriesByPod{},
+	}
 	for _, fallback := range []bool{false, true} {
 		for _, s := range p.all {
 			if s.Fallback == fallback && s.spaces.Matches(labels.Set(ns.Labels)) {
@@ -99,7 +114,15 @@ func (p *podPlanner) plan(ns *corev1.Namespace) *namespacePlan {
 		if s.fault != nil {
 			continue
 		}
+		plan.rivals[s] = groupByPod(p.rivals[s.Hint], plan.traits)
+		if s.noBundle != nil { // an entry for the namespace would serve new pods too
+			if plan.held[s] = groupByPod(p.held(p.owner(s, ns.Name)), plan.traits); len(plan.held[s]) > 0 {
+				plan.perPod[s] = true
+			}
+			continue
+		}
 		entries, ok := p.shared(s, ns.Name)
+		ok = ok && len(plan.rivals[s]) == 0
 		if ok && (len(entries) == 0 || !slices.ContainsFunc(plan.selecting[:i], func(before *spiffeID) bool {
 			return p.mayDisplace(before, s, ns.Name, entries[0].SPIFFEID)
 		})) {
@@ -153,7 +176,7 @@ func (p *podPlanner) mayDisplace(before, s *spiffeID, namespace, id string) bool
 		return false
 	case s.Fallback && !before.Fallback, s.Hint != "" && s.Hint == before.Hint:
 		return true
-	case before.fault != nil:
+	case before.fault != nil && !before.mayMask(s):
 		return false
 	case before.id.perPod:
 		return true
@@ -180,6 +203,7 @@ func (p *podPlanner) addPod(plan *namespacePlan, pod *corev1.Pod, services []str
 	data := p.data.forPod(pod)
 	claimed := false // by a resource that is no fallback
 	hints, given := map[string]bool{}, map[string]bool{}
+	var refused []*spiffeID // those that give the pod nothing here, but may in SPIRE
 	for _, s := range plan.selecting {
 		if s.Fallback && claimed || !s.pods.Matches(labels.Set(pod.Labels)) {
 			continue
@@ -204,14 +228,37 @@ func (p *podPlanner) addPod(plan *namespacePlan, pod *corev1.Pod, services []str
 		hints[s.Hint] = s.Hint != ""
 		if err != nil {
 			fail(err)
+			refused = append(refused, s)
 			continue
 		}
 		key := fmt.Sprint(e.SPIFFEID, e.Selectors)
-		if hidden = hidden || given[key]; !hidden && plan.perPod[s] {
-			plan.entries = append(plan.entries, e)
+		hidden, given[key] = hidden || given[key], true
+		if hidden || !plan.perPod[s] {
+			continue
 		}
-		given[key] = true
+		if err := checkMasked(s, e.SPIFFEID, refused, data); err != nil {
+			fail(err)
+		} else if err := plan.add(s, pod, e); err != nil {
+			fail(err)
+		}
 	}
+}
+
+// add adds a pod's entry, unless it has a rival. If the resource lacks a bundle, it adds what the pod already has.
+func (plan *namespacePlan) add(s *spiffeID, pod *corev1.Pod, e *identity.Entry) error {
+	if len(plan.rivals[s]) > 0 || s.noBundle != nil {
+		known := plan.traits.withPod(pod)
+		if rival := plan.rivals[s].find(pod, known.mayMatch); rival != nil {
+			return errRival(rival)
+		}
+		if s.noBundle != nil {
+			e = keptForPod(plan.held[s], pod, known, e)
+		}
+	}
+	if e != nil {
+		plan.entries = append(plan.entries, e)
+	}
+	return nil
 }
 
 // errNoID marks a template that yields no SPIFFE ID for a pod, for example because the pod lacks a label.
@@ -247,7 +294,7 @@ func (p *podPlanner) render(s *spiffeID, data *templateData, services []string) 
 	e := &identity.Entry{
 		Hint: s.Hint, X509TTL: min(s.TTL.Duration, identity.MaxX509TTL),
 		JWTTTL:    min(s.JWTTTL.Duration, identity.MaxJWTTL),
-		ManagedBy: kindSPIFFEID.owner(p.cluster, s.object.GetName()+"/"+namespace),
+		ManagedBy: p.owner(s, namespace),
 	}
 	known := map[string]string{
 		"k8s:ns": namespace, "k8s:sa": data.PodSpec.ServiceAccountName,
@@ -279,7 +326,9 @@ func (p *podPlanner) render(s *spiffeID, data *templateData, services []string) 
 		if err != nil {
 			return nil, fmt.Errorf("federatesWith %.200q: %w", name, err)
 		}
-		e.FederatesWith = append(e.FederatesWith, td.Name())
+		if td != p.td { // SPIRE accepts its own name, whose bundle every workload has
+			e.FederatesWith = append(e.FederatesWith, td.Name())
+		}
 	}
 	var names []string
 	for _, t := range s.dns {
@@ -322,6 +371,14 @@ func setDNSNames(e *identity.Entry, names []string) {
 func checkSPIREEntry(td spiffeid.TrustDomain, e *identity.Entry) error {
 	if path := pathOf(e.SPIFFEID); len(path) > 0 && mayEqual(path[0], "spire") {
 		return fmt.Errorf("SPIFFE ID %.200q: paths below /spire are for SPIRE's server and agents", e.SPIFFEID)
+	}
+	for _, name := range e.DNSNames {
+		for label := range strings.SplitSeq(name, ".") {
+			if len(label) > 4 && label[2:4] == "--" && label[:2] != "xn" {
+				return fmt.Errorf("DNS name %.200q: SPIRE refuses hyphens as a label's third and fourth character",
+					name)
+			}
+		}
 	}
 	return identity.CheckEntry(td, e)
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -18,73 +19,134 @@ import (
 	"countersign.io/countersign/internal/admin/importer/spire"
 )
 
-// putStaticEntries translates all ClusterStaticEntries together, because one may be the parent of another.
-func (r *spireResources) putStaticEntries(ctx context.Context, all []*unstructured.Unstructured) error {
-	var objects []*unstructured.Unstructured
-	var declared []spire.Declared
-	var less [][]string
+// staticEntry is a ClusterStaticEntry that has been read.
+type staticEntry struct {
+	staticEntrySpec
+	object *unstructured.Unstructured
+	owner  string
+	// fault is why it gives nothing, and noBundle why it gives nothing new. It still holds its hint.
+	fault, noBundle error
+	withheld        error // why one of its entries is missing
+	entries         int   // how many the members are to have
+}
+
+// readStaticEntries leaves out duplicates, as SPIRE does.
+func (r *spireResources) readStaticEntries(ctx context.Context,
+	all []*unstructured.Unstructured) (out []*staticEntry, err error) {
+	first := map[string]string{} // the names by ID, parent and selectors
 	for _, o := range all {
-		var s staticEntrySpec
-		if err := readSpec(o, &s); err != nil {
-			r.sayOutcome(o, "", err, nil)
+		s := &staticEntry{object: o, owner: kindStatic.owner(r.cfg.Cluster, o.GetName())}
+		s.fault = readSpec(o, &s.staticEntrySpec)
+		key := fmt.Sprintf("%q %q %q", s.SPIFFEID, s.ParentID, slices.Sorted(slices.Values(s.Selectors)))
+		if older := first[key]; older != "" {
+			r.sayOutcome(o, "", cmp.Or(s.fault, fmt.Errorf("the older %s has the same spiffeID, parentID and "+
+				"selectors, and SPIRE uses only that one", older)), nil)
 			continue
 		}
-		objects, declared = append(objects, o), append(declared, r.declaredBy(o, &s))
-		less = append(less,
-			reductions(s.Admin, s.Downstream, s.Selectors, s.X509SVIDTTL.Duration, s.JWTSVIDTTL.Duration))
+		if s.noBundle, err = r.checkBundles(ctx, s.FederatesWith); err != nil {
+			return nil, err
+		}
+		out, first[key] = append(out, s), o.GetName()
 	}
-	results, err := spire.Translate(declared, spire.Options{
+	return out, nil
+}
+
+// putStaticEntries translates all ClusterStaticEntries together, because one may be the parent of another.
+func (r *spireResources) putStaticEntries(ctx context.Context, objects []*unstructured.Unstructured) error {
+	all, err := r.readStaticEntries(ctx, objects)
+	if err != nil {
+		return err
+	}
+	var declared []spire.Declared
+	var hints []string
+	for _, s := range all {
+		declared, hints = append(declared, r.declaredBy(s)), append(hints, s.Hint)
+	}
+	options := spire.Options{
 		TrustDomain: r.cfg.TrustDomain, Parents: r.cfg.SPIRE.Parents, Now: time.Now(),
 		IgnoreAgentAccount: r.cfg.SPIRE.IgnoreAgentAccount,
-	})
-	if err != nil {
-		return errors.New(inChartTerms(importer.Reason(err)))
 	}
-	var want []*identity.Entry
-	faults := make([]error, len(results))
-	for i, result := range results {
-		for _, e := range result.Entries {
-			e.ManagedBy = kindStatic.owner(r.cfg.Cluster, objects[i].GetName())
-			if err := checkSPIREEntry(r.cfg.TrustDomain, e); err != nil {
-				faults[i] = err
-				continue
-			}
-			want = append(want, e)
-		}
+	results, err := spire.Translate(declared, options)
+	if err != nil { // a wrong parent must not hold up the ClusterSPIFFEIDs
+		options.Parents = nil
+		results, _ = spire.Translate(declared, options)
+	}
+	if r.setStaticRivals(all, results); err != nil {
+		return errors.New(inChartTerms(importer.Reason(err)))
 	}
 	if err := r.entries.fresh(ctx); err != nil {
 		return err
 	}
-	owners := r.entries.owners(kindStatic.owner(r.cfg.Cluster, ""))
-	for _, e := range want {
-		owners = append(owners, e.ManagedBy)
+	rivals, owners := r.foreignRivals(hints), r.entries.owners(kindStatic.owner(r.cfg.Cluster, ""))
+	var want []*identity.Entry
+	for i, s := range all {
+		want, owners = append(want, r.allowedEntries(s, results[i].Entries, rivals[s.Hint])...), append(owners, s.owner)
 	}
 	slices.Sort(owners)
 	refused, err := r.sync(ctx, slices.Compact(owners), want)
 	if err != nil {
 		return err
 	}
-	for i, result := range results {
-		fault := cmp.Or(faults[i], refused[kindStatic.owner(r.cfg.Cluster, objects[i].GetName())])
-		if left := inChartTerms(strings.Join(result.LeftOut, "; ")); left != "" && len(result.Entries) == 0 {
-			fault = errors.New(left)
-		} else if left != "" {
-			less[i] = append(less[i], left)
-		}
-		good := "Countersign has its entries"
-		if result.Alias {
-			good = "Countersign folds this node alias into the entries below it"
-		}
-		r.sayOutcome(objects[i], good, fault, less[i])
+	for i, s := range all {
+		r.sayStaticOutcome(s, &results[i], refused[s.owner])
 	}
 	return nil
 }
 
+// allowedEntries returns those of a resource's translated entries that SPIRE would serve, and sets s.withheld.
+func (r *spireResources) allowedEntries(s *staticEntry, translated, rivals []*identity.Entry) (out []*identity.Entry) {
+	if s.fault != nil {
+		return nil
+	}
+	present := r.entries.of(s.owner)
+	for _, e := range translated {
+		e.ManagedBy = s.owner
+		var held *identity.Entry
+		for _, old := range present {
+			if old.SPIFFEID == e.SPIFFEID && slices.Equal(old.Selectors, e.Selectors) {
+				held = old
+			}
+		}
+		if err := checkSPIREEntry(r.cfg.TrustDomain, e); err != nil {
+			s.withheld = err
+		} else if rival := rivalOfStatic(e, held, rivals); rival != nil {
+			s.withheld = errRival(rival)
+		} else if s.noBundle == nil {
+			out = append(out, e)
+		} else if kept := keptAs(e, held); kept != nil {
+			out = append(out, kept)
+		}
+	}
+	s.entries = len(out)
+	return out
+}
+
+// sayStaticOutcome takes the members' refusal of one of the resource's entries, or nil.
+func (r *spireResources) sayStaticOutcome(s *staticEntry, result *spire.Translated, refusal error) {
+	missing := result.LeftOut
+	if s.withheld != nil {
+		missing = append(missing, importer.Reason(s.withheld))
+	}
+	fault := cmp.Or(s.fault, refusal)
+	less := reductions(s.Admin, s.Downstream, s.Selectors, s.X509SVIDTTL.Duration, s.JWTSVIDTTL.Duration)
+	if text := inChartTerms(strings.Join(missing, "; ")); text != "" && s.entries == 0 {
+		fault = cmp.Or(fault, errors.New(text))
+	} else if text != "" {
+		less = append(less, text)
+	}
+	good := "Countersign has its entries"
+	if result.Alias {
+		good = "Countersign folds this node alias into the entries below it"
+	}
+	r.sayOutcome(s.object, good, cmp.Or(fault, s.noBundle), less)
+}
+
 // declaredBy leaves out admin and downstream, and gives this kube cluster our name for it.
-func (r *spireResources) declaredBy(o *unstructured.Unstructured, s *staticEntrySpec) spire.Declared {
+func (r *spireResources) declaredBy(s *staticEntry) spire.Declared {
 	d := spire.Declared{
-		Name: o.GetName(), Created: o.GetCreationTimestamp().Time,
-		ID: s.SPIFFEID, Parent: s.ParentID, X509TTL: s.X509SVIDTTL.Duration, JWTTTL: s.JWTSVIDTTL.Duration,
+		Name: s.object.GetName(), Created: s.object.GetCreationTimestamp().Time,
+		Refused: s.fault != nil || s.noBundle != nil,
+		ID:      s.SPIFFEID, Parent: s.ParentID, X509TTL: s.X509SVIDTTL.Duration, JWTTTL: s.JWTSVIDTTL.Duration,
 		DNSNames: s.DNSNames, FederatesWith: s.FederatesWith, Hint: s.Hint, StoreSVID: s.StoreSVID,
 	}
 	const cluster = "k8s_psat:cluster:"
@@ -102,6 +164,7 @@ func inChartTerms(text string) string {
 	return strings.NewReplacer("--parent", "the chart's value spire.parents:",
 		"give --ignore-agent-account", "set the chart's value spire.ignoreAgentAccount",
 		"let it get both with --shared-hints", "change one of the hints",
+		"an entry that cannot be read", "a ClusterStaticEntry that is refused",
 		"usable entry in the file", "ClusterStaticEntry that is followed").Replace(text)
 }
 

@@ -73,7 +73,10 @@ func parseSPIRETemplate(text string) (*spireTemplate, error) {
 		return nil, errors.New("define and block are not supported")
 	}
 	t := &spireTemplate{parsed: parsed}
-	return t, t.inspect(parsed.Root)
+	if err := t.inspect(parsed.Root); err != nil {
+		return nil, err
+	}
+	return t, nil
 }
 
 // inspect refuses every node that it does not know, and sets perPod.

@@ -9,6 +9,8 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/runtime/schema"
+
+	"countersign.io/countersign/identity"
 )
 
 // spireKind is a kind of resource of SPIRE's controller manager.
@@ -29,6 +31,11 @@ func (k spireKind) gvk(suffix string) schema.GroupVersionKind {
 // owner is the managed_by of a resource's records.
 func (k spireKind) owner(cluster, name string) string {
 	return strings.ToLower(k.name) + "/" + cluster + "/" + name
+}
+
+// manages reports whether the entry is from a resource of this kind, in any cluster.
+func (k spireKind) manages(e *identity.Entry) bool {
+	return strings.HasPrefix(e.ManagedBy, strings.ToLower(k.name)+"/")
 }
 
 // spiffeIDReach holds the fields by which a ClusterSPIFFEID affects others.

@@ -23,6 +23,7 @@ type Declared struct {
 	FederatesWith   []string
 	Hint            string
 	StoreSVID       bool
+	Refused         bool // it is translated and keeps its hint from newer entries, but is nobody's parent
 }
 
 // Translated is what one Declared becomes.
@@ -30,6 +31,8 @@ type Translated struct {
 	Entries []*identity.Entry
 	Alias   bool     // it is a node alias, which has no entries of its own
 	LeftOut []string // why entries are missing
+	// Pods has sets of selectors. Every pod that has the entry in SPIRE matches one of them, even if Entries is empty.
+	Pods [][]identity.Selector
 }
 
 // Translate applies the rules of Entries, and returns a result for each of all. It fails only for a wrong
@@ -61,7 +64,7 @@ func Translate(all []Declared, o Options) ([]Translated, error) {
 		if err := t.add(e); err != nil {
 			t.report.Leave(e.name(), "%s", importer.Reason(err))
 		}
-		result.Entries = t.out
+		result.Entries, result.Pods = t.out, parents.podsOf(e)
 		for _, line := range t.report.LeftOut {
 			result.LeftOut = append(result.LeftOut, strings.TrimPrefix(line, e.name()+": "))
 		}
@@ -77,6 +80,9 @@ func (d *Declared) entry(td spiffeid.TrustDomain) (*entry, error) {
 		ID: d.Name, CreatedAt: number(d.Created.Unix()),
 		X509TTL: number(d.X509TTL / time.Second), JWTTTL: number(d.JWTTTL / time.Second), DNSNames: d.DNSNames,
 		FederatesWith: d.FederatesWith, Hint: d.Hint, StoreSVID: d.StoreSVID,
+	}
+	if d.Refused {
+		e.fault = "it is refused"
 	}
 	for _, field := range []struct {
 		text string

@@ -269,6 +269,9 @@ func (t *translation) fields(e *entry) (ours identity.Entry, notes []string, err
 		if err != nil {
 			return ours, nil, fmt.Errorf("federates_with %.200q: %w", name, err)
 		}
+		if partner == t.TrustDomain {
+			continue // SPIRE accepts its own name, whose bundle every workload has
+		}
 		ours.FederatesWith = append(ours.FederatesWith, partner.Name())
 		notes = append(notes, "it needs a federation with "+partner.Name()+": see countersign federation create")
 	}

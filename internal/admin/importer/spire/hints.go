@@ -6,6 +6,8 @@ import (
 	"maps"
 	"slices"
 	"strings"
+
+	"countersign.io/countersign/identity"
 )
 
 // Of the entries with one hint that a workload matches, SPIRE serves only the oldest, and we would serve all. Selectors
@@ -26,8 +28,8 @@ func (p properties) add(selector string) {
 		if key, value, _ := strings.Cut(value, ":"); !strings.Contains(value, ":") {
 			p[name+":"+key] = value
 		}
-	case "unix:uid", "unix:gid", "unix:user", "unix:group", "unix:path", "unix:sha256", "systemd:id",
-		"k8s:ns", "k8s:sa", "k8s:pod-name", "k8s:pod-uid", "k8s:node-name", "k8s:container-name",
+	case "unix:uid", "unix:gid", "unix:user", "unix:group", "unix:path", "unix:sha256", "systemd:id", "systemd:unit",
+		"k8s:cluster", "k8s:ns", "k8s:sa", "k8s:pod-name", "k8s:pod-uid", "k8s:node-name", "k8s:container-name",
 		"docker:image_id", "docker:image_config_digest":
 		p[name] = value
 	default:
@@ -76,6 +78,59 @@ func (p *parents) propertiesOf(e *entry) properties {
 		common.add(s.String())
 	}
 	return common
+}
+
+// podsOf returns the value of Translated.Pods. It leaves out the selectors and the parents that have no counterpart.
+func (p *parents) podsOf(e *entry) (sets [][]identity.Selector) {
+	if e.StoreSVID || e.selects("systemd:") {
+		return nil
+	}
+	var own []identity.Selector
+	for _, theirs := range e.Selectors {
+		if s, _, err := workloadSelector(theirs); err == nil {
+			own = append(own, s)
+		}
+	}
+	r := p.of(e)
+	if r.lacks != "" {
+		return [][]identity.Selector{own}
+	}
+	for _, s := range r.scopes {
+		if e.selects("k8s:") || s.cluster != "" {
+			sets = append(sets, append(s.selectorsFor(true), own...))
+		}
+	}
+	return sets
+}
+
+// ReachesPods reports whether pods can match, in SPIRE, the entry that these selectors of ours were translated from.
+// There, a pod's processes also match an entry for the processes of its node.
+func ReachesPods(selectors []identity.Selector) bool {
+	return slices.ContainsFunc(selectors, func(s identity.Selector) bool {
+		return onlyOfPods(s) || s.Name() == "agent:kube-cluster"
+	})
+}
+
+func onlyOfPods(s identity.Selector) bool { return strings.HasPrefix(string(s), "k8s:") }
+
+// Disjoint reports whether it is certain that no workload matches both of these sets of our selectors.
+func Disjoint(a, b []identity.Selector) bool {
+	if slices.ContainsFunc(a, onlyOfPods) && !ReachesPods(b) || slices.ContainsFunc(b, onlyOfPods) && !ReachesPods(a) {
+		return true
+	}
+	first, second := properties{}, properties{}
+	for _, s := range a {
+		first.add(string(s))
+	}
+	for _, s := range b {
+		second.add(string(s))
+	}
+	for name, value := range first {
+		if other, ok := second[name]; ok && other != value {
+			return true
+		}
+	}
+	return false
 }
 
 // grant describes what a workload gets from the entry.
