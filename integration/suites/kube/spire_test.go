@@ -226,10 +226,20 @@ func spireResources(p *harness.Play) {
 	}
 }
 
-// istioEnvoy gets its secrets as Istio's sidecar does: at that socket, by those names, and without our header. Port
-// 15001 passes a request to port 15006 by mutual TLS, and both ends check the other's ID.
+// istioEnvoy gets its secrets as Istio's sidecar does: at that socket, by those names, without our header, and with
+// numbers, lists and objects in the node's metadata. Port 15001 passes a request to port 15006 by mutual TLS. As in
+// Istio, the client checks the server's ID, and the server checks the client's trust domain.
 const istioEnvoy = `
-node: {id: sidecar~10.0.0.1~web.shop~shop.svc.cluster.local, cluster: web.shop}
+node:
+  id: sidecar~10.0.0.1~web.shop~shop.svc.cluster.local
+  cluster: web.shop
+  locality: {}
+  metadata:
+    NAMESPACE: shop
+    ENVOY_STATUS_PORT: 15021
+    LABELS: {app: istio}
+    PILOT_SAN: [istiod.istio-system.svc]
+    PROXY_CONFIG: {statusPort: 15020, tracing: {zipkin: {address: "zipkin:9411"}}}
 static_resources:
   listeners:
   - address: {socket_address: {address: 127.0.0.1, port_value: 15006}}
@@ -246,8 +256,9 @@ static_resources:
         typed_config:
           "@type": type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.DownstreamTlsContext
           require_client_certificate: true
-          common_tls_context: &tls
-            tls_certificate_sds_secret_configs:
+          common_tls_context:
+            tls_params: &versions {tls_minimum_protocol_version: TLSv1_2, tls_maximum_protocol_version: TLSv1_3}
+            tls_certificate_sds_secret_configs: &certificate
             - name: default
               sds_config: &sds
                 initial_fetch_timeout: 0s
@@ -258,8 +269,8 @@ static_resources:
                   set_node_on_first_message_only: true
                   grpc_services: [{envoy_grpc: {cluster_name: sds-grpc}}]
             combined_validation_context:
-              validation_context_sds_secret_config: {name: ROOTCA, sds_config: *sds}
-              default_validation_context: {match_subject_alt_names: [{exact: "spiffe://DOMAIN/ns/shop/sa/web"}]}
+              validation_context_sds_secret_config: &roots {name: ROOTCA, sds_config: *sds}
+              default_validation_context: {match_subject_alt_names: [{prefix: "spiffe://DOMAIN/"}]}
   - address: {socket_address: {address: 0.0.0.0, port_value: 15001}}
     filter_chains:
     - filters:
@@ -267,6 +278,7 @@ static_resources:
         typed_config: {"@type": type.googleapis.com/envoy.extensions.filters.network.tcp_proxy.v3.TcpProxy, stat_prefix: outbound, cluster: outbound}
   clusters:
   - name: sds-grpc
+    connect_timeout: 1s
     load_assignment:
       cluster_name: sds-grpc
       endpoints: [{lb_endpoints: [{endpoint: {address: {pipe: {path: ./var/run/secrets/workload-spiffe-uds/socket}}}}]}]
@@ -280,7 +292,14 @@ static_resources:
       endpoints: [{lb_endpoints: [{endpoint: {address: {socket_address: {address: 127.0.0.1, port_value: 15006}}}}]}]
     transport_socket:
       name: envoy.transport_sockets.tls
-      typed_config: {"@type": type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext, common_tls_context: *tls}
+      typed_config:
+        "@type": type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext
+        common_tls_context:
+          tls_params: *versions
+          tls_certificate_sds_secret_configs: *certificate
+          combined_validation_context:
+            validation_context_sds_secret_config: *roots
+            default_validation_context: {match_subject_alt_names: [{exact: "spiffe://DOMAIN/ns/shop/sa/web"}]}
 `
 
 // istioSidecar runs Envoy in a pod that is ready only if the kubelet's probe has passed through mutual TLS.
