@@ -16,6 +16,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -166,7 +167,11 @@ func program(t *testing.T) []string {
 
 // request sends a GET now, and returns a function that reads the answer's body.
 func request(address, path string) func() string {
-	c := must(net.Dial("tcp", address))
+	c, err := net.Dial("tcp", address)
+	if errors.Is(err, syscall.ECONNRESET) { // the proxy's refusal can arrive before Dial returns
+		return func() string { return "" }
+	}
+	c = must(c, err)
 	fmt.Fprintf(c, "GET %s HTTP/1.0\r\nHost: x\r\n\r\n", path)
 	return func() string {
 		defer c.Close()
