@@ -136,9 +136,21 @@ func listAfter(flags []flagDoc, earlier []*cobra.Command, theirs [][]flagDoc) st
 
 var sentence = regexp.MustCompile(`(?s).*?\.(\s|$)`)
 
-// summary returns up to three sentences of a description's first paragraph. It leaves out one that ends with a colon,
-// because that introduces the next paragraph.
+// warns reports whether a command's description has a warning beyond its first sentences.
+func warns(c *cobra.Command) bool {
+	_, path, _ := strings.Cut(c.CommandPath(), " ")
+	return slices.Contains([]string{
+		"agent evict", "backup restore", "cluster recover", "cluster remove", "database resume", "database rotate",
+		"mesh import", "secret policy set", "transit rotate", "uninstall kube", "x509 mint",
+	}, path)
+}
+
+// summary returns up to three sentences of a description's first paragraph, or all of a description that warns. It
+// leaves out a sentence that ends with a colon, because that introduces the next paragraph.
 func summary(c *cobra.Command) string {
+	if warns(c) {
+		return c.Long
+	}
 	text, _, _ := strings.Cut(cmp.Or(c.Long, c.Short), "\n\n")
 	if !strings.HasSuffix(text, ".") && !strings.HasSuffix(text, ":") {
 		text += "."
