@@ -216,6 +216,10 @@ func (f *follower[T]) Reconcile(ctx context.Context, req ctrl.Request) (ctrl.Res
 		good, err = f.put(ctx, obj)
 	}
 	serr := f.updateStatus(ctx, obj, before, err, good)
+	if apierrors.IsConflict(serr) { // the cache is behind: try again once it has a newer version
+		f.superseded.add(req.Name, read, held, "")
+		return ctrl.Result{RequeueAfter: catchUp}, nil
+	}
 	f.superseded.add(req.Name, read, held, obj.GetResourceVersion())
 	if serr != nil {
 		return ctrl.Result{}, serr

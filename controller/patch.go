@@ -23,9 +23,13 @@ func patchFinalizers(ctx context.Context, c client.Client, obj client.Object) er
 	})
 }
 
-// patchStatus replaces the whole status of obj.
+// patchStatus replaces the whole status of obj. It fails with a conflict if the resource has changed since obj
+// was read.
 func patchStatus(ctx context.Context, c client.Client, obj client.Object, status any) error {
-	body := []map[string]any{{"op": "add", "path": "/status", "value": status}}
+	body := []map[string]any{
+		{"op": "replace", "path": "/metadata/resourceVersion", "value": obj.GetResourceVersion()},
+		{"op": "add", "path": "/status", "value": status},
+	}
 	return sendPatch(c, obj, body, func(target client.Object, data []byte) error {
 		return c.Status().Patch(ctx, target, client.RawPatch(types.JSONPatchType, data))
 	})

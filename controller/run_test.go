@@ -206,16 +206,21 @@ func (s *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if r.Header.Get("Content-Type") == "application/json-patch+json" {
-		var patch [1]struct {
+		var patch [2]struct {
 			Op, Path string
 			Value    any
 		}
-		if json.NewDecoder(r.Body).Decode(&patch) != nil || patch[0].Op != "add" || patch[0].Path != "/status" {
+		if json.NewDecoder(r.Body).Decode(&patch) != nil || patch[1].Op != "add" || patch[1].Path != "/status" ||
+			patch[0].Op != "replace" || patch[0].Path != "/metadata/resourceVersion" {
 			s.refuse(w, http.StatusBadRequest, "BadRequest")
 			return
 		}
+		if patch[0].Value != o["metadata"].(map[string]any)["resourceVersion"] {
+			s.refuse(w, http.StatusConflict, "Conflict")
+			return
+		}
 		o = merged(o, nil)
-		o["status"] = patch[0].Value
+		o["status"] = patch[1].Value
 		s.put(path[0], "MODIFIED", o)
 	} else if r.Method == http.MethodPatch {
 		var patch map[string]any

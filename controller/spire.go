@@ -50,6 +50,8 @@ const (
 	requestFederations = "/federations"
 	// repeatEvents is how often events are written again. The API server drops them after an hour.
 	repeatEvents = 30 * time.Minute
+	// awaitReplacement is how long old entries stay while the creation of their owner's new ones fails.
+	awaitReplacement = 5 * time.Minute
 )
 
 // spireResources follows ClusterSPIFFEID, ClusterStaticEntry and ClusterFederatedTrustDomain.
@@ -78,6 +80,8 @@ type spireResources struct {
 	hints        sync.Map          // its keys are the hints that resources have had
 	staticRivals []*identity.Entry // only hint, selectors and owner; nil until the ClusterStaticEntries have been read
 	bundles      map[string]bool   // the last result of knownBundles
+
+	stuckSince map[string]time.Time // by owner: since when creating its entries has failed
 }
 
 func newSPIREResources(cfg *Config, reader client.Reader, watch func(context.Context, client.Object) error,
@@ -87,6 +91,10 @@ func newSPIREResources(cfg *Config, reader client.Reader, watch func(context.Con
 		kube:    kubeClusters(cfg.Admin, keep),
 		partner: &federations{cfg, federationsOf(cfg.Federation, min(keep, statusEvery))},
 		pinned:  map[types.UID]string{}, said: map[string]string{}, failing: map[string]error{},
+		stuckSince: map[string]time.Time{},
+	}
+	if _, err := r.translate(nil, nil); err != nil { // it checks the parents
+		return nil, fmt.Errorf("%w: %s", identity.ErrInvalid, inChartTerms(importer.Reason(err)))
 	}
 	for _, text := range cfg.SPIRE.IgnoreNamespaces {
 		pattern, err := regexp.Compile(text)
@@ -310,6 +318,7 @@ func (r *spireResources) sync(ctx context.Context, owners []string,
 		}
 	}
 	refused = map[string]error{}
+	stuck, outdated := map[string]bool{}, map[string]bool{} // by owner, and by entry ID
 	for _, e := range want {
 		var err error
 		next, old := api.EntryToWire(e), byKey[key(e)]
@@ -317,6 +326,7 @@ func (r *spireResources) sync(ctx context.Context, owners []string,
 			err = r.create(ctx, next)
 		} else if next.Id = old.ID; !same(api.EntryToWire(old), next) {
 			err = r.update(ctx, next)
+			outdated[old.ID] = err != nil
 		}
 		switch reason, _ := outcome(err); {
 		case errors.Is(err, identity.ErrUnavailable):
@@ -325,11 +335,22 @@ func (r *spireResources) sync(ctx context.Context, owners []string,
 			delete(unwanted, next.Id)
 		case reason == reasonFailed:
 			failure = cmp.Or(failure, err)
+			stuck[e.ManagedBy] = stuck[e.ManagedBy] || old == nil
 		case reason == reasonConflict:
 			r.blocked.Store(true)
 			fallthrough
 		default:
 			refused[e.ManagedBy] = cmp.Or(refused[e.ManagedBy], err)
+		}
+	}
+	for _, owner := range owners {
+		if !r.awaitsReplacement(owner, stuck[owner]) {
+			continue
+		}
+		for _, e := range r.entries.of(owner) {
+			if !outdated[e.ID] {
+				delete(unwanted, e.ID)
+			}
 		}
 	}
 	for id := range unwanted { // including those that could not be updated, which may give too much
@@ -340,6 +361,19 @@ func (r *spireResources) sync(ctx context.Context, owners []string,
 		}
 	}
 	return refused, failure
+}
+
+// awaitsReplacement records whether creating one of the owner's entries has just failed, and reports whether its old
+// entries stay for the retry. The time is limited, so that a lasting failure cannot prevent a withdrawal.
+func (r *spireResources) awaitsReplacement(owner string, failed bool) bool {
+	if !failed {
+		delete(r.stuckSince, owner)
+		return false
+	}
+	if r.stuckSince[owner].IsZero() {
+		r.stuckSince[owner] = time.Now()
+	}
+	return time.Since(r.stuckSince[owner]) < awaitReplacement
 }
 
 // sayOutcome reports what a resource gives: nothing because of a fault, less than in SPIRE, or everything.

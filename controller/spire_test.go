@@ -227,12 +227,15 @@ func TestRefusedKeepsFallbackAway(t *testing.T) {
 
 func TestSPIREServiceNames(t *testing.T) {
 	w := newSPIREWorld(t)
-	w.create(&discoveryv1.EndpointSlice{
-		ObjectMeta: metav1.ObjectMeta{
-			Namespace: "shop", Name: "front-x", Labels: map[string]string{discoveryv1.LabelServiceName: "front"},
-		},
-		Endpoints: []discoveryv1.Endpoint{{TargetRef: &corev1.ObjectReference{UID: "web-1"}}},
-	})
+	for i, service := range []string{"front", "db--1", "a_b"} { // only the first gives valid names
+		w.create(&discoveryv1.EndpointSlice{
+			ObjectMeta: metav1.ObjectMeta{
+				Namespace: "shop", Name: fmt.Sprint("slice-", i),
+				Labels: map[string]string{discoveryv1.LabelServiceName: service},
+			},
+			Endpoints: []discoveryv1.Endpoint{{TargetRef: &corev1.ObjectReference{UID: "web-1"}}},
+		})
+	}
 	w.federate("b.org", true)
 	o := w.add(kindSPIFFEID, "web", usualTemplate+`, autoPopulateDNSNames: true, `+
 		`federatesWith: ["spiffe://b.org", example.org], `+

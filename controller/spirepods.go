@@ -345,13 +345,23 @@ func (p *podPlanner) render(s *spiffeID, data *templateData, services []string) 
 	return e, nil
 }
 
-// serviceNames returns the DNS names that autoPopulateDNSNames adds, in SPIRE's order.
+// serviceNames returns the DNS names that autoPopulateDNSNames adds, in SPIRE's order. It leaves out invalid ones,
+// or whoever may create a Service could take the identities of the pods that it selects.
 func serviceNames(services []string, namespace, domain string) (names []string) {
 	for _, s := range services {
 		names = append(names, s, s+"."+namespace, s+"."+namespace+".svc", s+"."+namespace+".svc."+domain)
 	}
 	slices.Sort(names)
-	return names
+	return slices.DeleteFunc(names, func(name string) bool {
+		name = strings.ToLower(name)
+		return identity.ParseDNSName(name) != nil || hasReservedHyphens(name)
+	})
+}
+
+func hasReservedHyphens(name string) bool {
+	return slices.ContainsFunc(strings.Split(name, "."), func(label string) bool {
+		return len(label) > 4 && label[2:4] == "--" && label[:2] != "xn"
+	})
 }
 
 // setDNSNames gives the entry as many of the names as fit. As in SPIRE, the first is also the common name.
@@ -373,11 +383,8 @@ func checkSPIREEntry(td spiffeid.TrustDomain, e *identity.Entry) error {
 		return fmt.Errorf("SPIFFE ID %.200q: paths below /spire are for SPIRE's server and agents", e.SPIFFEID)
 	}
 	for _, name := range e.DNSNames {
-		for label := range strings.SplitSeq(name, ".") {
-			if len(label) > 4 && label[2:4] == "--" && label[:2] != "xn" {
-				return fmt.Errorf("DNS name %.200q: SPIRE refuses hyphens as a label's third and fourth character",
-					name)
-			}
+		if hasReservedHyphens(name) {
+			return fmt.Errorf("DNS name %.200q: SPIRE refuses hyphens as a label's third and fourth character", name)
 		}
 	}
 	return identity.CheckEntry(td, e)

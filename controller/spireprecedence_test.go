@@ -1,11 +1,16 @@
 package controller
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 
 	"countersign.io/countersign/api"
@@ -112,16 +117,13 @@ func TestHintAtStart(t *testing.T) {
 	}
 }
 
-func TestWrongParentHoldsUpNoPod(t *testing.T) {
-	w := newSPIREWorld(t)
-	w.ids.cfg.SPIRE.Parents = []string{"spiffe://example.org/db=unix:uid:7"}
-	w.add(kindSPIFFEID, "pods", inShop+", hint: h")
-	w.addStatic("static", "db", "hint: h, selectors: ['k8s:sa:web']")
-	if _, err := w.r.Reconcile(t.Context(), requestFor(requestStatic)); err == nil {
-		t.Error("the parent is accepted")
+func TestWrongParentIsRefusedAtStart(t *testing.T) {
+	cfg := newSPIREWorld(t).ids.cfg
+	cfg.SPIRE.Parents = []string{"spiffe://example.org/db=unix:uid:7"}
+	_, err := newSPIREResources(cfg, nil, nil, nil, 0, nil)
+	if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "spire.parents") {
+		t.Errorf("the error is %v", err)
 	}
-	w.onlyEnqueued = true
-	w.has(dbPod)
 }
 
 // TestHintOfOtherEntry: both kinds yield to an entry that is not theirs, and return when it goes.
@@ -221,7 +223,7 @@ func TestUnknownTrustDomain(t *testing.T) {
 	w.addStatic("nodes", "spire/server", "selectors: ['k8s_psat:cluster:Theirs'], federatesWith: [c.org]")
 	w.addStatic("below", "nodes", "selectors: ['k8s:ns:shop']")
 	said := w.has()
-	if wantEvents(t, said, "a ClusterStaticEntry that is refused"); strings.Count(said, refusal) != 2 {
+	if wantEvents(t, said, "a ClusterStaticEntry above it"); strings.Count(said, refusal) != 2 {
 		t.Errorf("events: %s", said)
 	}
 
@@ -249,6 +251,58 @@ func TestUnknownTrustDomain(t *testing.T) {
 	w.onlyEnqueued = true
 	w.federate("b.org", true)
 	w.has(allPods, pg)
+}
+
+// TestParentWithoutBundle: the entries below it stay, at any depth, and no new one is made.
+func TestParentWithoutBundle(t *testing.T) {
+	const child, grandchild = "/child k8s:ns:a", "/grandchild k8s:ns:b"
+	w := newSPIREWorld(t)
+	w.federate("b.org", true)
+	w.addStatic("nodes", "spire/server", "selectors: ['k8s_psat:cluster:Theirs'], federatesWith: [b.org]")
+	w.addStatic("child", "nodes", "selectors: ['k8s:ns:a']")
+	w.addStatic("grandchild", "child", "selectors: ['k8s:ns:b']")
+	w.has(child, grandchild)
+	delete(w.fed.all, "b.org")
+	w.addStatic("new", "nodes", "selectors: ['k8s:ns:c']")
+	wantEvents(t, w.has(child, grandchild), "a ClusterStaticEntry above it")
+	w.federate("b.org", true)
+	w.has(child, grandchild, "/new k8s:ns:c")
+}
+
+// failingCreates is a member that creates no entries.
+type failingCreates struct{ adminv1.AdminClient }
+
+func (failingCreates) CreateEntry(context.Context, *adminv1.Entry, ...grpc.CallOption) (*adminv1.Entry, error) {
+	return nil, status.Error(codes.Internal, "it failed")
+}
+
+// TestFailedReplacement: an entry stays until its replacements exist, but not for ever.
+func TestFailedReplacement(t *testing.T) {
+	for _, lasting := range []bool{false, true} {
+		w := newSPIREWorld(t)
+		w.federate("b.org", true)
+		w.add(kindSPIFFEID, "pods", inShop+", federatesWith: [b.org]")
+		w.has(allPods)
+		delete(w.fed.all, "b.org")
+		w.ids.cfg.Admin = failingCreates{w.member}
+		pass := func(entries int) {
+			t.Helper()
+			w.r.Reconcile(t.Context(), requestFor(requestSPIFFEIDs))
+			_, err := w.r.Reconcile(t.Context(), requestFor("shop"))
+			if err == nil || len(w.member.entries) != entries {
+				t.Fatalf("%d entries, want %d; error: %v", len(w.member.entries), entries, err)
+			}
+		}
+		if pass(1); lasting {
+			for owner, since := range w.r.stuckSince {
+				w.r.stuckSince[owner] = since.Add(-awaitReplacement)
+			}
+			pass(0)
+			continue
+		}
+		w.ids.cfg.Admin = w.member
+		w.has(webPod, dbPod)
+	}
 }
 
 // TestEditWithUnknownTrustDomain: no other part of such an edit gives anything.

@@ -57,22 +57,19 @@ func (r *spireResources) putStaticEntries(ctx context.Context, objects []*unstru
 	if err != nil {
 		return err
 	}
-	var declared []spire.Declared
+	results, err := r.translate(all, func(s *staticEntry) bool { return s.fault != nil })
+	if err != nil {
+		return err
+	}
+	// Only these may be created or updated: a parent without a bundle gives nothing new to the entries below it.
+	allowed, err := r.translate(all, func(s *staticEntry) bool { return s.fault != nil || s.noBundle != nil })
+	if err != nil {
+		return err
+	}
+	r.setStaticRivals(all, results)
 	var hints []string
 	for _, s := range all {
-		declared, hints = append(declared, r.declaredBy(s)), append(hints, s.Hint)
-	}
-	options := spire.Options{
-		TrustDomain: r.cfg.TrustDomain, Parents: r.cfg.SPIRE.Parents, Now: time.Now(),
-		IgnoreAgentAccount: r.cfg.SPIRE.IgnoreAgentAccount,
-	}
-	results, err := spire.Translate(declared, options)
-	if err != nil { // a wrong parent must not hold up the ClusterSPIFFEIDs
-		options.Parents = nil
-		results, _ = spire.Translate(declared, options)
-	}
-	if r.setStaticRivals(all, results); err != nil {
-		return errors.New(inChartTerms(importer.Reason(err)))
+		hints = append(hints, s.Hint)
 	}
 	if err := r.entries.fresh(ctx); err != nil {
 		return err
@@ -80,7 +77,8 @@ func (r *spireResources) putStaticEntries(ctx context.Context, objects []*unstru
 	rivals, owners := r.foreignRivals(hints), r.entries.owners(kindStatic.owner(r.cfg.Cluster, ""))
 	var want []*identity.Entry
 	for i, s := range all {
-		want, owners = append(want, r.allowedEntries(s, results[i].Entries, rivals[s.Hint])...), append(owners, s.owner)
+		want = append(want, r.allowedEntries(s, results[i].Entries, allowed[i].Entries, rivals[s.Hint])...)
+		owners = append(owners, s.owner)
 	}
 	slices.Sort(owners)
 	refused, err := r.sync(ctx, slices.Compact(owners), want)
@@ -88,22 +86,44 @@ func (r *spireResources) putStaticEntries(ctx context.Context, objects []*unstru
 		return err
 	}
 	for i, s := range all {
+		if len(results[i].Entries) > len(allowed[i].Entries) {
+			results[i].LeftOut = append(results[i].LeftOut, "a ClusterStaticEntry above it has a trust domain "+
+				"without a bundle in federatesWith, so it gives nothing new through that parent")
+		}
 		r.sayStaticOutcome(s, &results[i], refused[s.owner])
 	}
 	return nil
 }
 
+// translate returns a result for each resource. A refused one is nobody's parent.
+func (r *spireResources) translate(all []*staticEntry, refused func(*staticEntry) bool) ([]spire.Translated, error) {
+	declared := make([]spire.Declared, len(all))
+	for i, s := range all {
+		declared[i] = r.declaredBy(s)
+		declared[i].Refused = refused(s)
+	}
+	return spire.Translate(declared, spire.Options{
+		TrustDomain: r.cfg.TrustDomain, Parents: r.cfg.SPIRE.Parents, Now: time.Now(),
+		IgnoreAgentAccount: r.cfg.SPIRE.IgnoreAgentAccount,
+	})
+}
+
 // allowedEntries returns those of a resource's translated entries that SPIRE would serve, and sets s.withheld.
-func (r *spireResources) allowedEntries(s *staticEntry, translated, rivals []*identity.Entry) (out []*identity.Entry) {
+// An entry that is not among writable is only kept.
+func (r *spireResources) allowedEntries(s *staticEntry,
+	translated, writable, rivals []*identity.Entry) (out []*identity.Entry) {
 	if s.fault != nil {
 		return nil
 	}
 	present := r.entries.of(s.owner)
 	for _, e := range translated {
 		e.ManagedBy = s.owner
+		alike := func(o *identity.Entry) bool {
+			return o.SPIFFEID == e.SPIFFEID && slices.Equal(o.Selectors, e.Selectors)
+		}
 		var held *identity.Entry
 		for _, old := range present {
-			if old.SPIFFEID == e.SPIFFEID && slices.Equal(old.Selectors, e.Selectors) {
+			if alike(old) {
 				held = old
 			}
 		}
@@ -111,7 +131,7 @@ func (r *spireResources) allowedEntries(s *staticEntry, translated, rivals []*id
 			s.withheld = err
 		} else if rival := rivalOfStatic(e, held, rivals); rival != nil {
 			s.withheld = errRival(rival)
-		} else if s.noBundle == nil {
+		} else if s.noBundle == nil && slices.ContainsFunc(writable, alike) {
 			out = append(out, e)
 		} else if kept := keptAs(e, held); kept != nil {
 			out = append(out, kept)
@@ -145,8 +165,7 @@ func (r *spireResources) sayStaticOutcome(s *staticEntry, result *spire.Translat
 func (r *spireResources) declaredBy(s *staticEntry) spire.Declared {
 	d := spire.Declared{
 		Name: s.object.GetName(), Created: s.object.GetCreationTimestamp().Time,
-		Refused: s.fault != nil || s.noBundle != nil,
-		ID:      s.SPIFFEID, Parent: s.ParentID, X509TTL: s.X509SVIDTTL.Duration, JWTTTL: s.JWTSVIDTTL.Duration,
+		ID: s.SPIFFEID, Parent: s.ParentID, X509TTL: s.X509SVIDTTL.Duration, JWTTTL: s.JWTSVIDTTL.Duration,
 		DNSNames: s.DNSNames, FederatesWith: s.FederatesWith, Hint: s.Hint, StoreSVID: s.StoreSVID,
 	}
 	const cluster = "k8s_psat:cluster:"
