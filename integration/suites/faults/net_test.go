@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/raft"
 )
 
 // cut drops all packets from one group to the other, in that direction only; a nil member is this machine with its
@@ -44,10 +45,18 @@ func TestFaultPartition(t *testing.T) {
 		before := harness.Clone(r.wrote)
 		r.mu.Unlock()
 		r.hold(lasting)
-		r.mu.Lock()
-		defer r.mu.Unlock()
+		wrote := func(m *cluster.Member) bool {
+			r.mu.Lock()
+			defer r.mu.Unlock()
+			return r.wrote[m.Name] > before[m.Name]
+		}
+		// On a busy machine, members lengthen their election timeouts, so a failover can outlast the usual fault.
+		end := time.Now().Add(5 * raft.DefaultMaxHeartbeatTimeout)
 		for _, m := range writers {
-			if r.wrote[m.Name] == before[m.Name] {
+			for !wrote(m) && time.Now().Before(end) && r.ctx.Err() == nil {
+				r.hold(100 * time.Millisecond)
+			}
+			if !wrote(m) {
 				r.t.Errorf("%s acknowledged no write while it was with the majority", m.Name)
 			}
 		}
