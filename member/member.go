@@ -374,7 +374,7 @@ func (m *member) open(ctx context.Context) error {
 	}
 	m.port, err = server.NewListener(server.ListenConfig{
 		TCP: m.tcp, TLS: mtls.Server(m.tls), Downstream: m.isDownstream, Admin: m.isAdmin, Log: m.log,
-		Session: m.hasSession, Origins: m.origins,
+		Session: m.hasSession, Origins: m.origins, Starting: m.isStarting,
 	})
 	return err
 }

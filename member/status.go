@@ -18,6 +18,11 @@ func (m *member) ready() error {
 	return m.starting()
 }
 
+// startTime is how long a member that is not ready counts as starting. After that, every caller is told the reason.
+const startTime = 30 * time.Second
+
+func (m *member) isStarting() bool { return time.Since(m.started) < startTime && m.ready() != nil }
+
 // whenReady calls ready once the member can issue.
 func (m *member) whenReady(ctx context.Context, ready func()) error {
 	for m.server.Ready() != nil {

@@ -49,7 +49,10 @@ type ListenConfig struct {
 	Admin func(spiffeid.ID) bool
 	// Session is Admin for a person, whose role depends on the certificate and not on the ID; nil: none has a role.
 	Session func(Caller) bool
-	Log     *slog.Logger
+	// Starting reports whether the member is still starting, and so could only refuse an agent; nil: never. It must not
+	// block. Meanwhile only a few agents and guests get a handshake.
+	Starting func() bool
+	Log      *slog.Logger
 }
 
 // Listener completes each TLS handshake and then routes the connection by its protocol and caller. Run accepts
@@ -123,7 +126,7 @@ func NewListener(cfg ListenConfig) (*Listener, error) {
 		cfg: cfg, silent: list.New(), line: list.New(), served: list.New(),
 		perAddr: map[netip.Addr]int{}, perAgent: map[spiffeid.ID]int{}, crowds: newLineLimit(), turns: newTurns(),
 	}
-	l.tls = l.turns.configure(cfg.TLS)
+	l.tls = l.turns.configure(cfg.TLS, cfg.Starting)
 	for _, q := range []**queue{&l.agents, &l.guests, &l.admins, &l.candidates, &l.peers} {
 		*q = newQueue(cfg.TCP.Addr())
 	}

@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"countersign.io/countersign/api"
 )
 
@@ -38,6 +40,12 @@ func newTurns() *turns {
 	return &turns{taken: make(chan struct{}, n), theirs: make(chan struct{}, n), second: make(chan struct{}, n)}
 }
 
+// A member that is starting completes startingBurst handshakes of agents and guests, and then startingRate a second.
+// These few learn why it refuses them. Those of a whole fleet would take the processors that it needs to start.
+const startingRate, startingBurst = 10, 100
+
+var errStarting = errors.New("this member is starting, and too many are asking")
+
 // errLeft means that the client hung up while it waited.
 var errLeft = errors.New("it hung up before its turn")
 
@@ -57,8 +65,9 @@ type turn struct {
 
 // configure makes each handshake wait for its turn. Members and admins have their own line, because the cluster serves
 // nobody without them.
-func (t *turns) configure(c *tls.Config) *tls.Config {
+func (t *turns) configure(c *tls.Config, starting func() bool) *tls.Config {
 	c = c.Clone()
+	early := rate.NewLimiter(startingRate, startingBurst)
 	c.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		conn, ok := hello.Conn.(*turn)
 		if !ok {
@@ -69,6 +78,8 @@ func (t *turns) configure(c *tls.Config) *tls.Config {
 			slices.Contains(hello.SupportedProtos, api.ALPNMember) ||
 			slices.Contains(hello.SupportedProtos, api.ALPNAdmin) {
 			line = t.theirs
+		} else if starting != nil && starting() && !early.Allow() {
+			return nil, errStarting
 		}
 		return nil, conn.wait(hello.Context(), line)
 	}

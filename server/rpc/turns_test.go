@@ -7,7 +7,9 @@ import (
 	"net"
 	"os"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -281,3 +283,33 @@ func TestTurnsThatNobodyUses(t *testing.T) {
 type deaf struct{ net.Conn }
 
 func (d deaf) Read([]byte) (int, error) { select {} }
+
+func TestStartingMemberTurnsAwayACrowd(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // the clock stands still, so the limit does not refill
+		var starting atomic.Bool
+		starting.Store(true)
+		line := newTurns()
+		config := line.configure(&tls.Config{}, starting.Load)
+		greet := func(alpn string) error {
+			conn := &turn{of: line, begun: func(bool) error { return nil }}
+			defer conn.finish()
+			_, err := config.GetConfigForClient(&tls.ClientHelloInfo{Conn: conn, SupportedProtos: []string{alpn}})
+			return err
+		}
+		for i := range startingBurst {
+			if err := greet(ALPN); err != nil {
+				t.Fatalf("agent %d: %v", i, err)
+			}
+		}
+		if err := greet(ALPN); !errors.Is(err, errStarting) {
+			t.Errorf("one agent too many: %v", err)
+		}
+		if err := errors.Join(greet(api.ALPNRaft), greet(api.ALPNMember), greet(api.ALPNAdmin)); err != nil {
+			t.Errorf("members and admins: %v", err)
+		}
+		starting.Store(false)
+		if err := greet(ALPN); err != nil {
+			t.Errorf("after the start: %v", err)
+		}
+	})
+}
