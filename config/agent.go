@@ -40,6 +40,8 @@ type Agent struct {
 	// serve Envoy's SDS also to clients that do not send the metadata workload.spiffe.io (docs/TRUST.md);
 	// "countersign init agent" and "helm install" set it
 	SDSWithoutHeader bool `yaml:"sds_without_header"`
+	// add a workload's federated roots to the SDS secret ROOTCA, for Istio
+	SDSFederatedROOTCA bool `yaml:"sds_federated_rootca"`
 }
 
 // AgentAttest is how the agent proves its node: exactly one kind.

@@ -37,11 +37,18 @@ const (
 type SDS struct {
 	api     *workloadapi.Server
 	log     *slog.Logger
+	options SDSOptions
 	secrets workloadapi.PerUpdate[secretCache]
 	standIn func() (*standIns, error)
 
 	logRejection, logUnknown                rate.Sometimes
 	streams, responses, rejections, unknown atomic.Int64
+}
+
+// SDSOptions are the settings of an SDS.
+type SDSOptions struct {
+	// FederatedROOTCA gives the name ROOTCA the content of ALL. Istio asks for roots by no other name.
+	FederatedROOTCA bool
 }
 
 // SDSStats are the numbers of an SDS since it started.
@@ -54,8 +61,13 @@ type SDSStats struct {
 
 // RegisterSDS adds the service to all sockets of the server. Call it before the server runs.
 func RegisterSDS(api *workloadapi.Server, log *slog.Logger) *SDS {
+	return RegisterSDSWith(api, log, SDSOptions{})
+}
+
+// RegisterSDSWith is RegisterSDS with options.
+func RegisterSDSWith(api *workloadapi.Server, log *slog.Logger, o SDSOptions) *SDS {
 	s := &SDS{
-		api: api, log: log, standIn: sync.OnceValues(newStandIns),
+		api: api, log: log, options: o, standIn: sync.OnceValues(newStandIns),
 		logRejection: rate.Sometimes{First: 5, Interval: 10 * time.Second},
 		logUnknown:   rate.Sometimes{First: 5, Interval: 10 * time.Second},
 	}
@@ -106,7 +118,7 @@ func (s *SDS) fetch(ctx context.Context, req *envoyv1.DiscoveryRequest) (proto.M
 	}
 	var found []*secret
 	for _, name := range names.sorted() {
-		one, err := s.secrets.Of(u).get(u, name, wantsPlain(req.Node))
+		one, err := s.secrets.Of(u).get(u, name, wantsPlain(req.Node), s.options)
 		if err != nil {
 			return nil, err
 		}

@@ -54,6 +54,10 @@ type sdsNode struct {
 }
 
 func startSDS(t *testing.T, edits ...func(*workloadapi.Config)) *sdsNode {
+	return startSDSWith(t, SDSOptions{}, edits...)
+}
+
+func startSDSWith(t *testing.T, o SDSOptions, edits ...func(*workloadapi.Config)) *sdsNode {
 	t.Parallel()
 	dir, err := os.MkdirTemp("", "sds") // t.TempDir is too long for a socket
 	n := &sdsNode{t: t, state: map[string]any{}, changed: make(chan struct{}), taken: make(chan struct{}, 1)}
@@ -67,7 +71,7 @@ func startSDS(t *testing.T, edits ...func(*workloadapi.Config)) *sdsNode {
 	}
 	api, err := workloadapi.New(conf)
 	n.check(err)
-	n.sds = RegisterSDS(api, slog.New(slog.NewTextHandler(n, nil)))
+	n.sds = RegisterSDSWith(api, slog.New(slog.NewTextHandler(n, nil)), o)
 	_, err = api.Open(filepath.Join(dir, "v"), 0, "db", func(context.Context) (*attestor.Workload, error) {
 		return &attestor.Workload{Key: "db"}, nil
 	})

@@ -30,7 +30,7 @@ const (
 
 	// The names that are no SPIFFE IDs.
 	nameDefault = "default" // the first SVID
-	nameOwn     = "ROOTCA"  // the roots of its trust domain
+	nameOwn     = "ROOTCA"  // the roots of its trust domain, but see SDSOptions.FederatedROOTCA
 	nameAll     = "ALL"     // the roots of every trust domain that the workload has a bundle of
 )
 
@@ -52,15 +52,19 @@ type secretKey struct {
 	plain bool
 }
 
-// get returns nil if the workload has no secret of that name.
-func (c *secretCache) get(u *identity.Update, name string, plain bool) (*secret, error) {
+// get returns nil if the workload has no secret of that name. A cache belongs to one SDS, so the options never vary.
+func (c *secretCache) get(u *identity.Update, name string, plain bool, o SDSOptions) (*secret, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	key := secretKey{name, plain}
 	if s := c.byName[key]; s != nil {
 		return s, nil
 	}
-	m, err := secretOf(u, name, plain)
+	content := name
+	if name == nameOwn && o.FederatedROOTCA {
+		content = nameAll
+	}
+	m, err := secretOf(u, content, plain)
 	if m == nil || err != nil {
 		return nil, err
 	}

@@ -203,7 +203,7 @@ func (st *sdsStream) lookUp(name string) (*secret, error) {
 	if st.ended {
 		return nil, nil
 	}
-	return st.secrets.get(st.update, name, st.plain)
+	return st.secrets.get(st.update, name, st.plain, st.sds.options)
 }
 
 // replaceMissing reports a name that the workload does not have, and returns a stand-in if the client holds a secret of

@@ -80,6 +80,24 @@ func TestSDSNames(t *testing.T) {
 	}
 }
 
+func TestSDSFederatedROOTCA(t *testing.T) {
+	n := startSDSWith(t, SDSOptions{FederatedROOTCA: true})
+	c := n.open(n.public, wantAll("ROOTCA", "spiffe://example.org"))
+	c.expect("ROOTCA=[example.org partner.example] spiffe://example.org=[example.org]")
+
+	// In one list of roots, the partner could sign for our trust domain.
+	plain := wantAll("ROOTCA")
+	plain.Node = plainNode(&envoyv1.NodeMetadata_Value{BoolValue: true})
+	if got, err := n.fetch(n.public, plain); got != "ROOTCA=plain:1" {
+		t.Errorf("without the SPIFFE validator: %s (%v)", got, err)
+	}
+
+	alone := n.update("1", sdsWeb)
+	delete(alone.Bundles, spiffeid.RequireTrustDomainFromString(sdsPartner))
+	n.set(alone)
+	c.expect("ROOTCA=[example.org]")
+}
+
 // Responses are ordered, so each expect also shows that the requests before it caused no response.
 func TestSDSStateOfTheWorld(t *testing.T) {
 	n := startSDS(t)
@@ -278,9 +296,9 @@ func TestSDSNeverReads(t *testing.T) {
 
 func TestSDSEncodesOnce(t *testing.T) {
 	u, s := (&sdsNode{t: t}).update("1", sdsWeb), new(SDS)
-	a, _ := s.secrets.Of(u).get(u, "default", false)
-	b, _ := s.secrets.Of(u).get(u, "default", false)
-	_, _ = s.secrets.Of(u).get(u, "nonsense", false)
+	a, _ := s.secrets.Of(u).get(u, "default", false, s.options)
+	b, _ := s.secrets.Of(u).get(u, "default", false, s.options)
+	_, _ = s.secrets.Of(u).get(u, "nonsense", false, s.options)
 	if cached := s.secrets.Of(u).byName; a == nil || a != b || len(cached) != 1 {
 		t.Errorf("%p and %p, and the cache holds %v", a, b, slices.Collect(maps.Keys(cached)))
 	}

@@ -98,7 +98,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	registerDiagnosis(api, a)
 	held := secrets.New(a, o.Log)
 	secrets.Register(api, held)
-	sds := envoy.RegisterSDS(api, o.Log)
+	sds := envoy.RegisterSDSWith(api, o.Log, envoy.SDSOptions{FederatedROOTCA: c.SDSFederatedROOTCA})
 	authz := envoy.RegisterAuthz(api, a.Relay(), o.Log)
 	directory := newDirectory(o.Log)
 	mesh.RegisterDirectory(api, directory)

@@ -8,6 +8,7 @@ import (
 	"net"
 	"path"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 
@@ -317,6 +318,7 @@ func (c *settings) agent(s importer.Section) {
 	c.report.Note(s.Name("socket_path"), "kept, so that applications need no change: stop SPIRE's agent first")
 	c.set("sds_without_header", true)
 	c.report.Note("sds_without_header", "set, because SPIRE serves Envoy so: remove it if you run none (docs/TRUST.md)")
+	c.sds(s.Section("sds"))
 	c.set("key_type", s.Text("workload_x509_svid_key_type"))
 	if host := s.Text("server_address"); host != "" {
 		c.set("servers", []string{hostPort(host, memberPort)})
@@ -329,4 +331,24 @@ func (c *settings) agent(s importer.Section) {
 		"trust_bundle_url", "trust_bundle_format", "trust_bundle_unix_socket", "insecure_bootstrap")
 	c.unneeded(s, "SPIRE's tokens admit no agent here", "join_token", "join_token_file")
 	c.rest(s.Section("experimental"))
+}
+
+// sds translates the names of Envoy's secrets. Ours are SPIRE's defaults, and cannot be changed. The exception is the
+// setup for Istio, which renames ROOTCA (by custom to "null") in order to give that name to all bundles.
+func (c *settings) sds(s importer.Section) {
+	name := func(key, ours string, also ...string) string {
+		text := cmp.Or(s.Text(key), ours)
+		if text != ours && !slices.Contains(also, text) {
+			c.report.Leave(s.Name(key), "the name cannot be changed: see the names in docs/consumers/envoy.md")
+		}
+		return text
+	}
+	name("default_svid_name", "default")
+	own := name("default_bundle_name", "ROOTCA", "null")
+	all := name("default_all_bundles_name", "ALL", "ROOTCA")
+	c.set("sds_federated_rootca", all == "ROOTCA" && own != "ROOTCA")
+	if s.Bool("disable_spiffe_cert_validation") {
+		c.report.Leave(s.Name("disable_spiffe_cert_validation"), "set it in the metadata of Envoy's node instead")
+	}
+	c.rest(s)
 }

@@ -112,6 +112,32 @@ func TestAgentConfig(t *testing.T) {
 	}
 }
 
+func TestAgentConfigNamesOfSecrets(t *testing.T) {
+	const all = ` default_all_bundles_name = "ROOTCA"`
+	for _, c := range []struct {
+		sds, leftOut string
+		federated    bool
+	}{
+		{``, "", false},
+		{`default_svid_name = "default" default_bundle_name = "ROOTCA" default_all_bundles_name = "ALL"`, "", false},
+		{`default_bundle_name = "null"` + all, "", true},
+		{`default_bundle_name = "OWN"` + all, "agent.sds.default_bundle_name", true},
+		{`default_bundle_name = "null"`, "", false},
+		{all, "", false}, // if both secrets have one name, SPIRE serves only its own roots
+		{`default_svid_name = "mine"`, "agent.sds.default_svid_name", false},
+		{`disable_spiffe_cert_validation = false`, "", false},
+		{`disable_spiffe_cert_validation = true`, "agent.sds.disable_spiffe_cert_validation", false},
+		{`other = 1`, "agent.sds.other", false},
+	} {
+		data := strings.Replace(string(sample(t, "agent.conf")), "agent {", "agent {\nsds { "+c.sds+" }", 1)
+		text, leftOut := translated(t, []byte(data), Options{})
+		got, err := config.ParseAgent("f", text)
+		if err != nil || got.SDSFederatedROOTCA != c.federated || strings.Join(leftOut, " ") != c.leftOut {
+			t.Errorf("%s: %v, left out %q:\n%s", c.sds, err, leftOut, text)
+		}
+	}
+}
+
 func TestConfigNamesTheFederationCommand(t *testing.T) {
 	for url, want := range map[string]string{
 		"https://b.org:8443":      "create b.org --url https://b.org:8443 --profile https_spiffe --endpoint-id " + td,
