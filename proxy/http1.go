@@ -105,10 +105,11 @@ func (h *http1Relay) update(change func()) {
 
 func (h *http1Relay) closeWhenIdle() { h.update(func() { h.closing = true }) }
 
+// isClosing also looks at the drain itself, because each connection is told of it on a goroutine of its own.
 func (h *http1Relay) isClosing() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.closing
+	return h.closing || h.conn.p.draining.Err() != nil
 }
 
 // awaitRequest returns nil when a request has begun and may be read. If the connection becomes a WebSocket instead, it
