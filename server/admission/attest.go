@@ -71,7 +71,7 @@ func (s *Service) Attest(stream grpc.BidiStreamingServer[nodev1.AttestRequest, n
 	if kind != record.Kind {
 		details = audit.Details{{Key: "evidence", Value: kind}}
 	}
-	svid, err := s.agentSVID(ctx, audit.AttestNode, &record, key, details...)
+	svid, _, err := s.agentSVID(ctx, audit.AttestNode, &record, key, details...)
 	if err != nil {
 		return err
 	}
@@ -173,26 +173,30 @@ func (s *Service) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.
 	if err != nil {
 		return nil, err
 	}
-	svid, err := s.agentSVID(ctx, audit.RenewAgent, who.Agent, key)
+	svid, issued, err := s.agentSVID(ctx, audit.RenewAgent, who.Agent, key)
 	if err != nil {
 		return nil, err
 	}
 	svid.Reattestable, svid.KeyOnRecord, svid.KeyRefused = !node.KeepsKey(who.Agent.Kind), onRecord, refused
+	if s.cfg.KeepsAgents != nil && s.cfg.KeepsAgents() {
+		svid.KeepsConnection = who.Extend(issued.Authority(), issued.NotAfter())
+	}
 	if s.cfg.AgentCount != nil { // agents space their retries by it
 		svid.Agents = uint32(s.cfg.AgentCount())
 	}
 	return svid, nil
 }
 
+// agentSVID audits and signs an agent's SVID. It also returns what was signed.
 func (s *Service) agentSVID(ctx context.Context, action audit.Action, a *identity.Agent, key crypto.PublicKey,
-	details ...audit.Detail) (*nodev1.AgentSVID, error) {
+	details ...audit.Detail) (*nodev1.AgentSVID, *ca.PreparedX509, error) {
 	id, err := spiffeid.FromString(a.ID)
 	if err != nil {
-		return nil, fmt.Errorf("reading the agent's record: %w", err)
+		return nil, nil, fmt.Errorf("reading the agent's record: %w", err)
 	}
 	prepared, err := s.cfg.CA.PrepareX509(identity.Issuance{ID: id, PublicKey: key})
 	if err != nil {
-		return nil, fmt.Errorf("preparing the agent's SVID: %w", err)
+		return nil, nil, fmt.Errorf("preparing the agent's SVID: %w", err)
 	}
 	s.cfg.Ledger.RecordSent(prepared.Authority(), s.cfg.Now())
 	e := s.cfg.RPC.Event(ctx, action, audit.OK)
@@ -200,18 +204,16 @@ func (s *Service) agentSVID(ctx context.Context, action audit.Action, a *identit
 		[]string{a.ID}, prepared.Serial(), prepared.NotAfter(), s.cfg.State.Revision()
 	e.Details = append(append(audit.Details{{Key: "kind", Value: a.Kind}}, nodeOf(a)...), details...)
 	if err := s.cfg.Audit.Record(ctx, e); err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	svid, err := prepared.Issue()
 	if err != nil {
 		s.cfg.RPC.RecordFailure(e, err)
-		return nil, fmt.Errorf("issuing %s: %w", id, err)
+		return nil, nil, fmt.Errorf("issuing %s: %w", id, err)
 	}
 	return &nodev1.AgentSVID{
 		SpiffeId: id.String(), Chain: svid.Chain, Bundle: api.BundleToWire(s.cfg.State.Bundle()),
-		KeepsConnection: action == audit.RenewAgent && s.cfg.KeepsAgents != nil && s.cfg.KeepsAgents() &&
-			rpc.CallOf(ctx).Extend(prepared.Authority(), prepared.NotAfter()),
-	}, nil
+	}, prepared, nil
 }
 
 // nodeOf returns the agent's Kubernetes node as audit details.

@@ -129,9 +129,7 @@ func (s *Service) downstreamEntry(who rpc.Caller) (*identity.Entry, error) {
 	}
 	now := s.cfg.Now()
 	if !now.Before(who.Expires) {
-		return nil, fmt.Errorf(
-			"%w: the SVID that this connection was made with has expired: connect anew with a renewed one",
-			identity.ErrUnauthenticated)
+		return nil, rpc.ErrExpired
 	}
 	entries := slices.DeleteFunc(s.cfg.State.DownstreamEntries(who.ID.String()), func(e *identity.Entry) bool {
 		return e.Expired(now)

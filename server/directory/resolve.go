@@ -58,8 +58,7 @@ func (s *Service) Resolve(stream grpc.BidiStreamingServer[meshv1.ResolveRequest,
 			return context.Cause(ctx)
 		case <-expiry.C:
 			if expiry.Reached() {
-				return fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a "+
-					"renewed one", identity.ErrUnauthenticated)
+				return rpc.ErrExpired
 			}
 		}
 	}

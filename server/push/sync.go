@@ -68,11 +68,8 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev
 	s.cfg.Log.Info("agent connected", "agent", who.Agent.ID, "version", hello.Version, "address", who.Addr)
 	defer s.cfg.Log.Info("agent disconnected", "agent", who.Agent.ID, "address", who.Addr)
 
-	return s.serveStream(stream, sess, who.ServedUntil, errExpired)
+	return s.serveStream(stream, sess, who.ServedUntil, rpc.ErrExpired)
 }
-
-var errExpired = fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a "+
-	"renewed one", identity.ErrUnauthenticated)
 
 // serveStream receives and sends until either fails or the session ends. At until it returns over. Each direction
 // runs in another goroutine, so that a silent or stuck agent cannot keep the stream open. Both end when the handler

@@ -1,6 +1,11 @@
 package rpc
 
-import "time"
+import (
+	"fmt"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
 
 // A connection is served until the SVID of its handshake ends. An agent that renews that SVID over the connection may
 // have it extended, which spares both sides a handshake. That grants nothing new: whoever holds the connection has just
@@ -10,6 +15,10 @@ import "time"
 // maxExtensions is how often a connection is extended: about eight hours with the default lifetime. Agents therefore
 // spread over all members in the end, whatever a member believes its share to be.
 const maxExtensions = 15
+
+// ErrExpired ends a stream, or refuses a call, that has outlasted its connection's SVID.
+var ErrExpired = fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a "+
+	"renewed one", identity.ErrUnauthenticated)
 
 // ServedUntil returns when the connection's calls are refused: at Expires, or later after Extend.
 func (c Caller) ServedUntil() time.Time {
