@@ -78,7 +78,8 @@ To lift the ban, run countersign agent evict --banned. A join token that is used
 	banFlags.add(ban)
 	evict := &cobra.Command{
 		Use: "evict SPIFFE-ID", Short: "Evict an agent: it must attest again, or get a new join token",
-		Args: cobra.ExactArgs(1),
+		Args:        cobra.ExactArgs(1),
+		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Delete an agent's record, so that it must attest again. A banned agent stays banned unless you give --banned.
 
 An agent that joined with a token needs a new one, because its registered key is deleted too. Write the output of

@@ -69,6 +69,7 @@ The exit code is 0 if the cluster is healthy, 1 if there is a problem, and 5 if 
 	remove := &cobra.Command{
 		Use: "remove NAME", Short: "Remove a member permanently", Args: cobra.ExactArgs(1),
 		ValidArgsFunction: a.completeMembers,
+		Annotations:       map[string]string{cli.Warns: "true"},
 		Long: `Remove a member permanently. To rejoin, it needs an empty data_dir and a new join token. The command refuses if fewer
 than a majority of the remaining members would be up.
 

@@ -88,6 +88,7 @@ func (a *admin) databaseList() *cobra.Command {
 func (a *admin) databaseRotate() *cobra.Command {
 	return &cobra.Command{
 		Use: "rotate NAME", Short: "Replace the broker's own password", Args: cobra.ExactArgs(1),
+		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Replace the broker's own password by a random one that nobody is shown. The workloads' logins stay.
 If the server refuses the change, the old password stays. If the outcome is unknown, both passwords are kept and tried
 until the next rotation or "database add --replace". A broker that another database also uses is not rotated.
@@ -107,6 +108,7 @@ func (a *admin) databaseResume() *cobra.Command {
 	var endUnknown bool
 	cmd := &cobra.Command{
 		Use: "resume NAME", Short: "Let a restored cluster use a database again", Args: cobra.ExactArgs(1),
+		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Let a restored cluster use a database again. Until then it does not create or drop logins there, or
 rotate the broker's password.
 

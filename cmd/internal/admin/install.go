@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/deploy"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/admin/install"
@@ -35,7 +36,8 @@ func uninstallKube() *cobra.Command {
 	var v valueFlags
 	cmd := &cobra.Command{
 		Use: "kube", Short: "Print the Kubernetes manifests to delete in order to uninstall Countersign",
-		Args: cobra.NoArgs,
+		Args:        cobra.NoArgs,
+		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Print manifests for kubectl delete that uninstall Countersign. They are those that "countersign install kube" prints with
 the same values, except for the namespace and the CustomResourceDefinitions. The volumes that hold the CA's data are
 kept, and installing again reuses them.

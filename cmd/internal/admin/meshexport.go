@@ -5,6 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/mesh/export"
 )
@@ -37,8 +38,9 @@ The Service itself is not changed. To end the export, pipe the same output to ku
 func meshImport() *cobra.Command {
 	var f export.Import
 	cmd := &cobra.Command{
-		Use:   "import SERVICE.NAMESPACE",
-		Short: "Print a manifest that lets this cluster call another cluster's Service",
+		Use:         "import SERVICE.NAMESPACE",
+		Short:       "Print a manifest that lets this cluster call another cluster's Service",
+		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Print a Service without a selector for kubectl apply. Pods in the mesh that dial it reach the exported
 Service through the other cluster's gateway, and accept only the IDs that you name. The destination's rules decide.
 

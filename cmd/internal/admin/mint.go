@@ -57,7 +57,8 @@ func x509Mint(a *admin) *cobra.Command {
 	var printKey bool
 	cmd := &cobra.Command{
 		Use: "mint --id SPIFFE-ID", Short: "Generate a key on this machine, and issue an X.509-SVID for it",
-		Args: cobra.NoArgs,
+		Args:        cobra.NoArgs,
+		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Generate a key on this machine, and issue an X.509-SVID for it. Use this where attestation is not possible, such as for
 a first test or a machine without an agent. The private key never leaves this machine. It is written with mode 0600, and
 printed only with --print-key.

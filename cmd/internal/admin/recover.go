@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/raft"
@@ -17,7 +18,8 @@ func recoverCommand() *cobra.Command {
 	var file, confirm string
 	cmd := &cobra.Command{
 		Use: "recover -c FILE", Short: "Recover from a permanent loss of quorum, with this member as the only one",
-		Args: cobra.NoArgs,
+		Args:        cobra.NoArgs,
+		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Recover from the permanent loss of a majority of the members. The member in this configuration becomes a one-member
 cluster with the data that it has. Stop the member first. The command shows what it will do, and asks you to confirm by
 typing the member's name.

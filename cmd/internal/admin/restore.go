@@ -23,7 +23,8 @@ func backupRestore(a *admin) *cobra.Command {
 	var key, file string
 	restoreCmd := &cobra.Command{
 		Use: "restore FILE -c FILE", Short: "Restore a lost cluster from a backup, on this machine",
-		Args: cobra.ExactArgs(1),
+		Args:        cobra.ExactArgs(1),
+		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Restore the cluster from a backup, on this machine, after all its members are lost. The configured data_dir must be
 absent, empty, or hold only the key encryption key (kek). If the backup's key was lost with the member, pass your saved
 copy with --key. The whole backup is verified before anything is written.

@@ -30,6 +30,7 @@ func (a *admin) policySet() *cobra.Command {
 	var f changeFlags
 	cmd := &cobra.Command{
 		Use: "set PREFIX --id PATTERN --can CAPABILITY,...", Short: "Create or replace a policy",
+		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Create or replace the policy for a prefix and an ID pattern. A prefix is shop/ for all names below shop, an
 exact name, or / for all secrets. database/NAME stands for the logins of a database, and transit/NAME for a key.
 A deny wins over any allow, and what no policy allows is denied. Policies apply to workloads, and roles to admins.

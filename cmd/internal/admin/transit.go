@@ -149,6 +149,7 @@ func versionRows(k *adminv1.TransitKey) [][]string {
 func (a *admin) keyRotate() *cobra.Command {
 	return a.namesKey(&cobra.Command{
 		Use: "rotate NAME", Short: "Add a version to a key",
+		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Add a version to a key. It makes all new ciphertexts, signatures and HMACs, and older versions still decrypt
 and verify. A key keeps 256 versions. After that, each rotation drops the oldest for good, and is refused unless that
 version is below the minimum.`,

@@ -23,13 +23,20 @@ var formats = []string{"table", "wide", "name", "json", "yaml"}
 // givesNames lists the verbs whose answer is one or more named things. Only they accept -o name.
 var givesNames = []string{"list", "members", "show", "create", "add", "update"}
 
+// Warns is the annotation of a command whose description has a warning beyond its first sentences. The manual shows
+// such a description whole.
+const Warns = "warns"
+
 // bareValue is the annotation that BareValue sets.
 const bareValue = "bare-value"
 
 // BareValue marks a command whose plain output is a value that scripts pass on, such as a token or a secret. It ignores
 // the default format: a variable in somebody's profile must not turn a password into a JSON document.
 func BareValue(cmd *cobra.Command) *cobra.Command {
-	cmd.Annotations = map[string]string{bareValue: "true"}
+	if cmd.Annotations == nil {
+		cmd.Annotations = map[string]string{}
+	}
+	cmd.Annotations[bareValue] = "true"
 	return cmd
 }
 

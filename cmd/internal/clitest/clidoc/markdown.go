@@ -10,6 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"countersign.io/countersign/cmd/internal/cli"
 )
 
 // commonTo is how many commands must have an identical flag for it to be documented only once.
@@ -136,19 +138,10 @@ func listAfter(flags []flagDoc, earlier []*cobra.Command, theirs [][]flagDoc) st
 
 var sentence = regexp.MustCompile(`(?s).*?\.(\s|$)`)
 
-// warns reports whether a command's description has a warning beyond its first sentences.
-func warns(c *cobra.Command) bool {
-	_, path, _ := strings.Cut(c.CommandPath(), " ")
-	return slices.Contains([]string{
-		"agent evict", "backup restore", "cluster recover", "cluster remove", "database resume", "database rotate",
-		"mesh import", "secret policy set", "transit rotate", "uninstall kube", "x509 mint",
-	}, path)
-}
-
 // summary returns up to three sentences of a description's first paragraph, or all of a description that warns. It
 // leaves out a sentence that ends with a colon, because that introduces the next paragraph.
 func summary(c *cobra.Command) string {
-	if warns(c) {
+	if c.Annotations[cli.Warns] != "" {
 		return c.Long
 	}
 	text, _, _ := strings.Cut(cmp.Or(c.Long, c.Short), "\n\n")
