@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"countersign.io/countersign/internal/footprint"
 )
 
 // cgroups makes a memory cgroup for each member, as a kubelet does for a pod. It changes no other cgroup.
@@ -28,12 +30,7 @@ func findCgroups(root string, limit int) (*cgroups, error) {
 	if err != nil {
 		return nil, err
 	}
-	groups := map[string]string{} // by controller; that of version 2 is empty
-	for line := range strings.Lines(string(own)) {
-		if f := strings.SplitN(strings.TrimSpace(line), ":", 3); len(f) == 3 {
-			groups[f[1]] = f[2]
-		}
-	}
+	groups := footprint.Cgroups(string(own))
 	mount := filepath.Join(root, "sys/fs/cgroup")
 	if group, ok := groups["memory"]; ok {
 		return &cgroups{parent: filepath.Join(mount, "memory", group), limit: limit}, nil

@@ -32,13 +32,19 @@ func memoryLimit(root fs.FS) uint64 {
 			}
 		}
 	}
-	groups := map[string]string{} // by controller; that of version 2 is empty
-	for line := range strings.Lines(read("proc/self/cgroup")) {
+	groups := Cgroups(read("proc/self/cgroup"))
+	climb("sys/fs/cgroup", groups[""], "memory.max")
+	climb("sys/fs/cgroup/memory", groups["memory"], "memory.limit_in_bytes")
+	return limit
+}
+
+// Cgroups parses the text of /proc/PID/cgroup into paths by controller. The controller of version 2 is empty.
+func Cgroups(text string) map[string]string {
+	groups := map[string]string{}
+	for line := range strings.Lines(text) {
 		if f := strings.SplitN(strings.TrimSpace(line), ":", 3); len(f) == 3 {
 			groups[f[1]] = f[2]
 		}
 	}
-	climb("sys/fs/cgroup", groups[""], "memory.max")
-	climb("sys/fs/cgroup/memory", groups["memory"], "memory.limit_in_bytes")
-	return limit
+	return groups
 }
