@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -345,8 +346,7 @@ func TestFullDiskTakesOldFiles(t *testing.T) {
 	}
 }
 
-// TestRemovedIsNotDropped: deleted files are not a fault, even if an older file could not be deleted or was read before
-// the deletion.
+// TestRemovedIsNotDropped: deleted files are not a fault, unless an older file is still there.
 func TestRemovedIsNotDropped(t *testing.T) {
 	dir := privateDir(t)
 	l := start(t, dir, func(c *Config) { c.MaxSize, c.KeepBytes = MaxLine, 3*MaxLine })
@@ -365,18 +365,14 @@ func TestRemovedIsNotDropped(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, fileName(1)), bytes.TrimRight(old, "\x00"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	wantClean(t, dir, nil)
-	files, err := listFiles(dir)
-	if err != nil || len(files) < 3 {
-		t.Fatal(files, err)
+	rep, err := VerifyDir(dir, VerifyConfig{})
+	if err != nil || len(rep.Faults) != 1 || !strings.Contains(rep.Faults[0].Detail, "older records remain") {
+		t.Errorf("with an older file: %+v, %v", rep.Faults, err)
 	}
-	if err := os.Remove(filepath.Join(dir, fileName(files[1]))); err != nil {
+	if err := os.Remove(filepath.Join(dir, fileName(1))); err != nil {
 		t.Fatal(err)
 	}
-	rep, err := VerifyDir(dir, VerifyConfig{})
-	if err != nil || len(rep.Faults) != 1 || rep.Faults[0].Kind != Dropped || rep.Faults[0].To != files[2]-1 {
-		t.Errorf("one more that nobody's retention took: %+v, %v", rep.Faults, err)
-	}
+	wantClean(t, dir, nil)
 }
 
 // TestTornTail: a crash in the middle of a record. It is cut, and the next run says so.

@@ -5,28 +5,18 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"crypto/x509"
-	"encoding/binary"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
-	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
-	"strings"
-	"syscall"
+	"sync"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
-	"golang.org/x/text/encoding"
-	"golang.org/x/text/encoding/unicode"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/textfile"
 )
 
 // FaultKind classifies a fault in a log.
@@ -139,7 +129,8 @@ type place struct {
 // gap is a range of records that were missing when a later one arrived. They may still follow.
 type gap struct {
 	span
-	fault int
+	fault   int
+	excused bool // see AllowRetention
 }
 
 // NewVerifier makes a Verifier that has seen nothing.
@@ -288,7 +279,7 @@ func (v *Verifier) follows(at place, prev, hash [sha256.Size]byte) bool {
 			Detail: fmt.Sprintf("record %d is here", at.seq),
 		})
 		if len(v.gaps) < maxFaults {
-			v.gaps = append(v.gaps, gap{span{next, at.seq - 1}, f})
+			v.gaps = append(v.gaps, gap{span: span{next, at.seq - 1}, fault: f})
 		}
 	default:
 		v.reportLate(here)
@@ -375,22 +366,42 @@ func (v *Verifier) signature(r *Record) error {
 	return nil
 }
 
+// AllowRetention is called before Done for a member's log that is in use. Retention may have deleted files while they
+// were read, which leaves a gap. Such a gap is no fault if the log records the deletion, and if all earlier records are
+// gone too: nothing after the gap vouches for them. oldest must return the number of the log's first record now.
+func (v *Verifier) AllowRetention(oldest func() (uint64, error)) error {
+	oldest = sync.OnceValues(oldest)
+	for i, g := range v.gaps {
+		if g.fault < 0 || g.last > v.r.Removed {
+			continue
+		}
+		first, err := oldest()
+		if err != nil {
+			return err
+		}
+		if v.gaps[i].excused = first > g.last; !v.gaps[i].excused {
+			v.r.Faults[g.fault].Detail = "the log says that retention took them away, but older records remain, " +
+				"which no later checkpoint vouches for"
+		}
+	}
+	return nil
+}
+
 // Done ends the check.
 func (v *Verifier) Done() Report {
 	r := v.r
+	r.Faults = slices.Clone(r.Faults)
+	for _, g := range slices.Backward(v.gaps) {
+		if g.excused {
+			r.Faults = slices.Delete(r.Faults, g.fault, g.fault+1)
+		}
+	}
 	if v.c.Whole && v.begun && r.First > 1 && r.Removed < r.First-1 {
 		f := Fault{
 			Line: 1, Seq: r.Removed + 1, To: r.First - 1, Kind: Dropped,
 			Detail: "the log does not say that its retention took them away",
 		}
 		r.Faults = append([]Fault{f}, r.Faults...)
-	}
-	r.Faults = slices.Clone(r.Faults)
-	if v.c.Whole {
-		// A record is not missing if the log says that retention deleted it, even if an older file still exists or
-		// existed during the deletion. Retention does not apply to a collector or a copy, so every gap there is a
-		// fault.
-		r.Faults = slices.DeleteFunc(r.Faults, func(f Fault) bool { return f.Kind == Dropped && f.To <= r.Removed })
 	}
 	for i := range r.Faults {
 		f := &r.Faults[i]
@@ -405,167 +416,4 @@ func (v *Verifier) Done() Report {
 		}
 	}
 	return r
-}
-
-// VerifyDir checks the files of a member's folder, which may be in use.
-func VerifyDir(dir string, c VerifyConfig) (Report, error) {
-	c.Whole = true
-	v := NewVerifier(c)
-	var newest uint64 // the last file at the time it was read; at is the position in it
-	var at readPosition
-	for next := uint64(1); ; {
-		files, err := listFiles(dir)
-		if err != nil {
-			return Report{}, fmt.Errorf("verifying %s: %w", dir, err)
-		}
-		files = slices.DeleteFunc(files, func(first uint64) bool { return first < next })
-		if len(files) == 0 || len(files) == 1 && files[0] == newest {
-			break // otherwise the member has rotated meanwhile, and may first have appended to this file
-		}
-		if next = files[0]; next != newest {
-			at = readPosition{}
-		}
-		path := filepath.Join(dir, fileName(next))
-		if at, err = v.file(path, at, len(files) == 1); errors.Is(err, fs.ErrNotExist) {
-			at, err = v.file(path+archiveSuffix, at, len(files) == 1) // in the order of openLogFile
-		}
-		if err != nil && !errors.Is(err, fs.ErrNotExist) { // retention may have deleted the file
-			return Report{}, err
-		}
-		if newest = next; len(files) > 1 {
-			next++
-		}
-	}
-	if names, err := os.ReadDir(dir); err == nil {
-		for _, n := range names {
-			if strings.HasSuffix(n.Name(), fileSuffix+damagedSuffix) ||
-				strings.HasSuffix(n.Name(), fileSuffix+archiveSuffix+damagedSuffix) {
-				v.fault(Fault{File: n.Name(), Kind: Unreadable, Detail: "the member found it damaged and set it aside"})
-			}
-		}
-	}
-	return v.Done(), nil
-}
-
-// VerifyFiles checks files, plain or compressed, in the order of their records.
-func VerifyFiles(paths []string, c VerifyConfig) (Report, error) {
-	v := NewVerifier(c)
-	for i, path := range paths {
-		if _, err := v.file(path, readPosition{}, i == len(paths)-1); err != nil {
-			return Report{}, err
-		}
-	}
-	return v.Done(), nil
-}
-
-func (v *Verifier) file(path string, at readPosition, last bool) (readPosition, error) {
-	f, err := os.OpenFile(path, os.O_RDONLY|durable.NoFollow|syscall.O_NONBLOCK, 0)
-	if err != nil {
-		return at, fmt.Errorf("verifying the log: %w", err)
-	}
-	defer f.Close()
-	name, read := filepath.Base(path), v.plainFile
-	// A member goes by the name alone. Only a copy may have lost it.
-	if strings.HasSuffix(name, archiveSuffix) || !v.c.Whole && beginsAsArchive(f) {
-		read = v.compressedFile
-	}
-	if at, err = read(name, f, at); err != nil {
-		return at, err
-	}
-	if v.r.Torn > 0 && !last {
-		v.fault(Fault{
-			File: name, Seq: v.last.seq + 1, Kind: Altered,
-			Detail: "the file ends in the middle of a line, and there is another behind it",
-		})
-		v.junk = true
-	}
-	return at, nil
-}
-
-func (v *Verifier) plainFile(name string, f *os.File, at readPosition) (readPosition, error) {
-	var lines io.Reader = f
-	if info, err := f.Stat(); err == nil && info.Mode().IsRegular() {
-		end, err := dataEnd(f)
-		if err != nil {
-			return at, fmt.Errorf("verifying the log: %w", err)
-		}
-		lines = io.NewSectionReader(f, at.offset, max(0, end-at.offset))
-		if !v.c.Whole && utf16Of(bufio.NewReader(io.NewSectionReader(f, 0, 4))) != nil {
-			lines = f // its last byte may be a zero that belongs to the text
-		}
-	}
-	if !v.c.Whole {
-		lines = v.fromUTF16(lines)
-	}
-	return v.read(name, lines, at)
-}
-
-func beginsAsArchive(f io.ReaderAt) bool {
-	start := make([]byte, len(frameMagic))
-	_, err := f.ReadAt(start, 0)
-	return err == nil && string(start) == frameMagic
-}
-
-// compressedFile checks the lines and the summary of each block. After a damaged block it continues with the next.
-func (v *Verifier) compressedFile(name string, f *os.File, at readPosition) (readPosition, error) {
-	v.r.Torn = 0
-	unreadable := func(err error) error {
-		damage, is := errors.AsType[damageError](err)
-		if !is {
-			return fmt.Errorf("verifying the log: %w", err)
-		}
-		v.fault(Fault{File: name, Seq: v.last.seq + 1, Kind: Unreadable, Detail: damage.Error()})
-		return nil
-	}
-	info, err := f.Stat()
-	if err != nil {
-		return at, unreadable(err)
-	}
-	a, err := openArchive(f, info.Size())
-	if err != nil {
-		return at, unreadable(err)
-	}
-	for _, e := range (&logFile{archive: a}).extents(at.offset, a.size()) {
-		fault := Fault{File: name, Line: at.lines + 1, Seq: v.last.seq + 1, Kind: Misindexed}
-		if at, err = v.read(name, io.NewSectionReader(a, e.from, e.size()), at); err == nil {
-			err = a.checkSummary(e.from)
-		}
-		if errors.Is(err, errMisindexed) {
-			fault.To, fault.Detail = v.last.seq, err.Error()
-			v.fault(fault)
-		} else if err != nil {
-			if err := unreadable(err); err != nil {
-				return at, err
-			}
-			at.offset = e.to
-		}
-	}
-	return at, nil
-}
-
-// fromUTF16 converts a log that the > of Windows PowerShell saved. It passes any other log unchanged.
-func (v *Verifier) fromUTF16(r io.Reader) io.Reader {
-	in := bufio.NewReader(r)
-	if wide := utf16Of(in); wide != nil {
-		v.r.Resaved = true
-		return wide.NewDecoder().Reader(in)
-	}
-	return in
-}
-
-func utf16Of(in *bufio.Reader) encoding.Encoding {
-	head, _ := in.Peek(4) // a read error comes again at the next read
-	switch textfile.UTF16Order(head) {
-	case binary.LittleEndian:
-		return unicode.UTF16(unicode.LittleEndian, unicode.UseBOM)
-	case binary.BigEndian:
-		return unicode.UTF16(unicode.BigEndian, unicode.UseBOM)
-	}
-	return nil
-}
-
-// Hash returns a line's hash in hex, as the next record holds it.
-func Hash(line []byte) string {
-	h := sha256.Sum256(bytes.TrimSuffix(line, []byte{'\n'}))
-	return hex.EncodeToString(h[:])
 }

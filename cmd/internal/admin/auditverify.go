@@ -142,6 +142,9 @@ func (a *admin) verifyOnline(cmd *cobra.Command, c audit.VerifyConfig, unsigned 
 		v.Line("the member's log", n, []byte(line))
 		return nil
 	})
+	if err == nil {
+		err = v.AllowRetention(func() (uint64, error) { return a.firstRecord(cmd) })
+	}
 	rep := v.Done()
 	if n > 0 && errors.Is(err, identity.ErrInvalid) { // the query is valid, so the member has met a damaged file
 		rep.Faults = append(rep.Faults, audit.Fault{
@@ -151,6 +154,21 @@ func (a *admin) verifyOnline(cmd *cobra.Command, c audit.VerifyConfig, unsigned 
 		return audit.Report{}, err
 	}
 	return rep, nil
+}
+
+// firstRecord returns the number of the first record that the member serves, or 0.
+func (a *admin) firstRecord(cmd *cobra.Command) (first uint64, err error) {
+	enough := errors.New("the first record is enough")
+	err = a.auditStream(cmd, &adminv1.AuditQuery{}, func(line string) error {
+		if r, err := audit.Parse([]byte(line)); err == nil {
+			first = r.Seq
+		}
+		return enough
+	})
+	if errors.Is(err, enough) {
+		return first, nil
+	}
+	return 0, err
 }
 
 func verifyTable(r *audit.Report, unsigned bool) cli.Table {
