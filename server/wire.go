@@ -54,6 +54,8 @@ func (s *Server) makeServices() (err error) {
 	s.access, err = access.New(access.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, AdminRoles: c.AdminRoles, ACME: c.ACME.Store,
 		CheckProviderOf:  func(b identity.Basis) error { return s.issuance.CheckProviderOf(b) },
+		NodeEnded:        func(b identity.Basis) bool { return s.standing.NodeEnded(b) },
+		AgentUnknown:     func(b identity.Basis) bool { return s.standing.AgentUnknown(b) },
 		BindingOf:        func(c rpc.Caller) *identity.RoleBinding { return s.people.BindingOf(c) },
 		AdmitsInstance:   func(a *identity.Agent) bool { return s.providers.AdmitsAgent(a) },
 		LooseForProvider: func(e *identity.Entry) string { return s.providers.Loose(e) },
@@ -223,7 +225,7 @@ func (s *Server) makeServices() (err error) {
 	}
 	s.authority, err = authority.New(authority.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Clock: s.clock, Ready: s.Ready,
-		ReadBarrier: cluster.ReadBarrier,
+		ReadBarrier: cluster.ReadBarrier, CheckOrigin: s.access.CheckOrigin,
 		Keys: &authority.Keys{
 			Self: c.Self, KeySettings: c.Authority.KeySettings,
 			Seal: c.Sealing.Seal, SealTerm: c.Sealing.TermOf, SealedBefore: s.membership.SealedBefore,

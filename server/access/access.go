@@ -23,6 +23,8 @@ type Config struct {
 	AdminRoles map[spiffeid.ID]identity.AdminRole
 	// CheckProviderOf is that of issuance.Service.
 	CheckProviderOf func(identity.Basis) error
+	// NodeEnded and AgentUnknown are those of issuance.Standing. Set both or neither.
+	NodeEnded, AgentUnknown func(identity.Basis) bool
 	// BindingOf must return the role binding that a person's session rests on, or nil if it has ended.
 	BindingOf func(rpc.Caller) *identity.RoleBinding
 	// AdmitsInstance reports whether the provider that proved a cloud instance still admits it; nil: none does.

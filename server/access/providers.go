@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/rpc"
 )
 
 // providedIDPrefix starts the session names of identity providers' workloads. They count as pods without an agent. No
@@ -16,14 +15,6 @@ const providedIDPrefix = podIDPrefix + "idp:"
 func ProvidedID(provider, token string) string {
 	sum := sha256.Sum256([]byte(token))
 	return fmt.Sprintf("%s%s/%x", providedIDPrefix, provider, sum[:8])
-}
-
-// checkProvider refuses an admin's SVID that rests on an identity provider that is gone.
-func (s *Service) checkProvider(c rpc.Caller) error {
-	if s.cfg.CheckProviderOf == nil || c.Chain == nil || len(*c.Chain) == 0 {
-		return nil
-	}
-	return s.cfg.CheckProviderOf(identity.BasisOfSerial((*c.Chain)[0].SerialNumber))
 }
 
 // loose is identity.Entry.Loose, with what only the entry's identity provider can tell.

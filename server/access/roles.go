@@ -33,7 +33,7 @@ func (s *Service) RoleOf(c rpc.Caller) identity.AdminRole {
 		}
 	}
 	// The upstream's roots are in the bundle, so any other CA under them could sign an admin's name.
-	if role != "" && (!s.issuedHere(c) || s.checkProvider(c) != nil || ByACME(c)) {
+	if role != "" && (!s.issuedHere(c) || s.CheckOrigin(c) != nil || ByACME(c)) {
 		return ""
 	}
 	return role
@@ -69,6 +69,11 @@ func (s *Service) CheckAdmin(who rpc.Caller, method string, need identity.AdminR
 			identity.RefusedStale, s.cfg.MaxStaleness)
 	}
 	have := s.RoleOf(who)
+	if have == "" && s.IsAdmin(who.ID) {
+		if err := s.CheckOrigin(who); err != nil {
+			return err
+		}
+	}
 	switch {
 	case have == "" && identity.IsPerson(who.ID):
 		return fmt.Errorf("%w: the session of %s has ended, because its role binding, provider or authority was "+
@@ -78,9 +83,6 @@ func (s *Service) CheckAdmin(who rpc.Caller, method string, need identity.AdminR
 			"that it vouches for", identity.ErrDenied, who.ID)
 	case have == "" && ByACME(who):
 		return fmt.Errorf("%w: the certificate of %s was ordered by ACME, and such a certificate gives no role",
-			identity.RefusedNoRole, who.ID)
-	case have == "" && s.checkProvider(who) != nil:
-		return fmt.Errorf("%w: the SVID of %s rests on an identity provider that was deleted or changed",
 			identity.RefusedNoRole, who.ID)
 	case have == "" && len(s.pendingOf(who.ID)) > 0:
 		return fmt.Errorf("%w: the entry that makes an admin of %s %s",

@@ -142,6 +142,11 @@ func (s *Service) downstreamEntry(who rpc.Caller) (*identity.Entry, error) {
 		return nil, fmt.Errorf("%w: a certificate that was ordered by ACME gets no authority: use the SVID that entry "+
 			"%s gives", identity.ErrDenied, entries[0].ID)
 	}
+	if s.cfg.CheckOrigin != nil {
+		if err := s.cfg.CheckOrigin(who); err != nil {
+			return nil, err
+		}
+	}
 	issued := who.Issued.Add(rpc.Backdate)
 	for _, e := range entries {
 		if e.Empowers(issued) {

@@ -65,8 +65,7 @@ func (s *Standing) Check(id string, b identity.Basis) error {
 	if b == (identity.Basis{}) {
 		return nil
 	}
-	entry, holder := binary.BigEndian.Uint32(b[:])&entryBits, binary.BigEndian.Uint32(b[4:])
-	pod := binary.BigEndian.Uint32(b[8:])
+	entry, pod := binary.BigEndian.Uint32(b[:])&entryBits, binary.BigEndian.Uint32(b[8:])
 	var why string
 	switch {
 	case b[0] == identity.BasisACME:
@@ -78,11 +77,10 @@ func (s *Standing) Check(id string, b identity.Basis) error {
 		why = "its entry was deleted or changed, or has expired"
 	case b[0] == basisSet|basisProvider:
 		return s.issuer.CheckProviderOf(b)
-	case b[0]&basisAgent != 0 && !s.nodes.any(holder, func(n named) bool { return s.checkServed(n.name) == nil }):
-		why = "its agent is banned or evicted"
-	case b[0]&basisAgent == 0 && slices.ContainsFunc(s.nodes.current().of[holder],
-		func(n named) bool { return s.issuer.cfg.State.NodeBanned(n.cluster, n.name) }):
-		why = "its node is banned"
+	case s.NodeEnded(b):
+		if why = "its node is banned"; b[0]&basisAgent != 0 {
+			why = "its agent is banned or evicted"
+		}
 	case b[0]&basisWatched != 0 && !s.podRuns(b[0]&clusterBits, pod):
 		if len(s.pods.last.Load().of[pod]) == 0 {
 			return fmt.Errorf("%w: the pod of the SVID of %s: %w", identity.ErrDenied, id, identity.ErrNotFound)
@@ -95,6 +93,25 @@ func (s *Standing) Check(id string, b identity.Basis) error {
 		return nil
 	}
 	return fmt.Errorf("%w: the SVID of %s counts no more: %s", identity.ErrDenied, id, why)
+}
+
+// NodeEnded reports whether an SVID was issued through an agent that is not served now, or to a pod without an agent
+// whose node is banned.
+func (s *Standing) NodeEnded(b identity.Basis) bool {
+	holder := binary.BigEndian.Uint32(b[4:])
+	switch {
+	case b[0]&basisAgent != 0:
+		return !s.nodes.any(holder, func(n named) bool { return s.checkServed(n.name) == nil })
+	case b[0] == basisSet, b[0]&basisWatched != 0:
+		return slices.ContainsFunc(s.nodes.current().of[holder],
+			func(n named) bool { return s.issuer.cfg.State.NodeBanned(n.cluster, n.name) })
+	}
+	return false // it was minted, or rests on a provider, a role binding or an ACME account
+}
+
+// AgentUnknown reports whether an SVID's agent is not on record: it was evicted, or this member has not heard of it.
+func (s *Standing) AgentUnknown(b identity.Basis) bool {
+	return b[0]&basisAgent != 0 && len(s.nodes.current().of[binary.BigEndian.Uint32(b[4:])]) == 0
 }
 
 // gives also compares the ID where it can, because among many entries some share a tag.
