@@ -331,3 +331,30 @@ func TestEditWithUnknownTrustDomain(t *testing.T) {
 	edit(static, "selectors", []any{"unix:uid:8"})
 	w.has()
 }
+
+// TestStaticEntriesAreTranslatedOnce counts allocations: a missing bundle adds the second translation to a pass.
+func TestStaticEntriesAreTranslatedOnce(t *testing.T) {
+	w := newSPIREWorld(t)
+	var all []*unstructured.Unstructured
+	for i := range 40 {
+		all = append(all, w.addStatic(fmt.Sprint("s", i), "db", "selectors: ['unix:uid:1']"))
+	}
+	read, err := w.r.readStaticEntries(t.Context(), all)
+	if err != nil {
+		t.Fatal(err)
+	}
+	translation := testing.AllocsPerRun(3, func() {
+		_, _ = w.r.translate(read, func(*staticEntry) bool { return false })
+	})
+	pass := func() {
+		if err := w.r.putStaticEntries(t.Context(), all); err != nil {
+			t.Fatal(err)
+		}
+	}
+	usual := testing.AllocsPerRun(3, pass)
+	all = append(all, w.addStatic("lacking", "db", "selectors: ['unix:uid:1'], federatesWith: [b.org]"))
+	if lacking := testing.AllocsPerRun(3, pass); lacking-usual < translation/2 {
+		t.Errorf("a pass has %v allocations, and %v while a bundle is missing; one translation has %v",
+			usual, lacking, translation)
+	}
+}

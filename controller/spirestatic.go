@@ -62,9 +62,12 @@ func (r *spireResources) putStaticEntries(ctx context.Context, objects []*unstru
 		return err
 	}
 	// Only these may be created or updated: a parent without a bundle gives nothing new to the entries below it.
-	allowed, err := r.translate(all, func(s *staticEntry) bool { return s.fault != nil || s.noBundle != nil })
-	if err != nil {
-		return err
+	allowed := results
+	if slices.ContainsFunc(all, func(s *staticEntry) bool { return s.noBundle != nil }) {
+		allowed, err = r.translate(all, func(s *staticEntry) bool { return s.fault != nil || s.noBundle != nil })
+		if err != nil {
+			return err
+		}
 	}
 	r.setStaticRivals(all, results)
 	var hints []string
