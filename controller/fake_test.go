@@ -364,7 +364,7 @@ func newKubeWorldOf(t *testing.T, keep time.Duration, tell func(name string)) *k
 	partners := federationsOf(w.fed, keep)
 	w.ids = newIdentities(cfg, live, kube, partners, keep, tell)
 	w.identities = followIdentities(cached, live, w.events, cfg.Resync, w.ids)
-	w.federations = followFederations(cached, live, w.events, statusEvery, &federations{cfg, partners})
+	w.federations = followFederations(cached, live, w.events, statusEvery, newFederations(cfg, partners, live))
 	w.clusters = followClusters(cached, live, w.events, cfg.Resync, &clusters{cfg, kube, kubeStates(w.member, 0)})
 	w.now = born()
 	for _, messages := range []*messageLimit{w.identities.messages, w.federations.messages, w.clusters.messages} {

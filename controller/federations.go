@@ -10,6 +10,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"sigs.k8s.io/controller-runtime/pkg/client"
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -22,8 +23,16 @@ const statusEvery = 15 * time.Second
 
 // federations makes a federation of each FederatedTrustDomain.
 type federations struct {
-	cfg *Config
-	all *cached[[]*adminv1.FederationRelationship]
+	cfg  *Config
+	all  *cached[[]*adminv1.FederationRelationship]
+	live client.Reader // which asks the API server
+	// pinned has, by resource name, the digest that this controller pinned last. The status lacks it if writing that
+	// has failed. The one worker that calls put and end owns it.
+	pinned map[string]string
+}
+
+func newFederations(cfg *Config, all *cached[[]*adminv1.FederationRelationship], live client.Reader) *federations {
+	return &federations{cfg: cfg, all: all, live: live, pinned: map[string]string{}}
 }
 
 // federationsOf caches the list of federations, for all resources.
@@ -61,6 +70,7 @@ func (r *federations) find(ctx context.Context, td string) (*adminv1.FederationR
 
 // end deletes the resource's federations, whatever their trust domain.
 func (r *federations) end(ctx context.Context, name string) error {
+	delete(r.pinned, name)
 	return r.deleteIf(ctx, func(owner, _ string) bool { return owner == r.owner(name) })
 }
 
@@ -83,11 +93,35 @@ func (r *federations) deleteIf(ctx context.Context, unwanted func(owner, trustDo
 }
 
 func (r *federations) put(ctx context.Context, f *v1alpha1.FederatedTrustDomain) (string, error) {
+	if pin, ok := r.pinned[f.Name]; ok {
+		f.Status.PinnedBundle = pin
+	}
+	changed := pinOf(f.Spec.InitialBundle) != f.Status.PinnedBundle
+	if changed { // or the cache lacks the status that another leader has written
+		if err := r.checkCurrent(ctx, f); err != nil {
+			return "", err
+		}
+	}
 	got, err := r.federate(ctx, f, r.owner(f.Name))
 	if err != nil {
 		return "", err
 	}
+	if changed {
+		r.pinned[f.Name] = f.Status.PinnedBundle
+	}
 	return "identities of " + f.Spec.TrustDomain + " are verified", r.copyRefreshStatus(f, got)
+}
+
+// checkCurrent returns errBehind unless f is the version that the API server has.
+func (r *federations) checkCurrent(ctx context.Context, f *v1alpha1.FederatedTrustDomain) error {
+	var current v1alpha1.FederatedTrustDomain
+	if err := r.live.Get(ctx, client.ObjectKeyFromObject(f), &current); ignoreNotFound(err) != nil {
+		return fmt.Errorf("reading it from the API server, before pinning initialBundle: %w", err)
+	}
+	if current.ResourceVersion != f.ResourceVersion {
+		return errBehind
+	}
+	return nil
 }
 
 // federate creates or updates the federation. It pins each initialBundle only once, because a bundle fetched since is

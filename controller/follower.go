@@ -45,6 +45,9 @@ const (
 // text varies with each member's address and each connection's port.
 const rewriteMessageEvery = 5 * time.Minute
 
+// errBehind says that nothing was changed, because a cached resource turned out to be out of date.
+var errBehind = errors.New("the cache is behind the API server")
+
 // maker applies the resources of one kind through the admin API.
 type maker[T client.Object] interface {
 	// put creates or updates the resource's records, and sets the status fields other than the condition. It returns
@@ -215,8 +218,12 @@ func (f *follower[T]) Reconcile(ctx context.Context, req ctrl.Request) (ctrl.Res
 	} else {
 		good, err = f.put(ctx, obj)
 	}
-	serr := f.updateStatus(ctx, obj, before, err, good)
-	if apierrors.IsConflict(serr) { // the cache is behind: try again once it has a newer version
+	var serr error
+	behind := errors.Is(err, errBehind)
+	if !behind {
+		serr = f.updateStatus(ctx, obj, before, err, good)
+	}
+	if behind || apierrors.IsConflict(serr) { // the cache is behind: try again once it has a newer version
 		f.superseded.add(req.Name, read, held, "")
 		return ctrl.Result{RequeueAfter: catchUp}, nil
 	}

@@ -22,8 +22,6 @@ import (
 // refusedMost is the longest pause before a rule that the members refused is offered again.
 const refusedMost = 10 * time.Minute
 
-var errBehind = errors.New("the cache is behind the API server")
-
 // refusal remembers that the members refused a rule, so that it is not sent again at every event.
 type refusal struct {
 	rule    *identity.Intention

@@ -47,7 +47,8 @@ func addResources(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *f
 		recorder, cfg.Resync, ids))
 	if err == nil {
 		err = following("federatedtrustdomain", &v1alpha1.FederatedTrustDomain{}, &fedKick).
-			Complete(followFederations(c, live, recorder, min(cfg.Resync, statusEvery), &federations{cfg, partners}))
+			Complete(followFederations(c, live, recorder, min(cfg.Resync, statusEvery),
+				newFederations(cfg, partners, live)))
 	}
 	if err == nil {
 		err = following("kubecluster", &v1alpha1.KubeCluster{}, &kubeKick).Complete(followClusters(c, live, recorder,

@@ -62,6 +62,7 @@ const (
 type spireResources struct {
 	entryWriter
 	reader  client.Reader // a cache, which watch fills
+	live    client.Reader // which asks the API server
 	watch   func(context.Context, client.Object) error
 	events  events.EventRecorder
 	enqueue func(name string)
@@ -79,17 +80,18 @@ type spireResources struct {
 
 	hints        sync.Map          // its keys are the hints that resources have had
 	staticRivals []*identity.Entry // only hint, selectors and owner; nil until the ClusterStaticEntries have been read
+	caughtUp     bool              // the cache has once had the same ClusterFederatedTrustDomains as the API server
 	bundles      map[string]bool   // the last result of knownBundles
 
 	stuckSince map[string]time.Time // by owner: since when creating its entries has failed
 }
 
-func newSPIREResources(cfg *Config, reader client.Reader, watch func(context.Context, client.Object) error,
+func newSPIREResources(cfg *Config, reader, live client.Reader, watch func(context.Context, client.Object) error,
 	recorder events.EventRecorder, keep time.Duration, enqueue func(string)) (*spireResources, error) {
 	r := &spireResources{
 		entryWriter: entryWriter{cfg: cfg}, reader: reader, watch: watch, events: recorder, enqueue: enqueue,
-		kube:    kubeClusters(cfg.Admin, keep),
-		partner: &federations{cfg, federationsOf(cfg.Federation, min(keep, statusEvery))},
+		live: live, kube: kubeClusters(cfg.Admin, keep),
+		partner: newFederations(cfg, federationsOf(cfg.Federation, min(keep, statusEvery)), live),
 		pinned:  map[types.UID]string{}, said: map[string]string{}, failing: map[string]error{},
 		stuckSince: map[string]time.Time{},
 	}
@@ -161,8 +163,13 @@ func (r *spireResources) follow(ctx context.Context, kind spireKind,
 		result.RequeueAfter, err = r.cfg.Resync, nil // it may be defined later
 	} else if err == nil {
 		err = r.reader.List(ctx, list, client.UnsafeDisableDeepCopy)
+		if err == nil && kind == kindFederation {
+			err = r.checkCaughtUp(ctx, list)
+		}
 	}
-	if err != nil {
+	if errors.Is(err, errBehind) {
+		return result, nil // the watch enqueues this again when it delivers what is missing
+	} else if err != nil {
 		return result, fmt.Errorf("reading the %s resources: %w", kind.name, err)
 	}
 	var all []*unstructured.Unstructured

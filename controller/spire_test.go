@@ -76,8 +76,8 @@ func newSPIREWorld(t *testing.T) *spireWorld {
 
 func (w *spireWorld) restart() {
 	var err error
-	w.r, err = newSPIREResources(w.ids.cfg, w.c, func(context.Context, client.Object) error { return nil }, w.events, 0,
-		func(name string) { w.queue = append(w.queue, name) })
+	w.r, err = newSPIREResources(w.ids.cfg, w.c, w.c, func(context.Context, client.Object) error { return nil },
+		w.events, 0, func(name string) { w.queue = append(w.queue, name) })
 	if err != nil {
 		w.t.Fatal(err)
 	}

@@ -117,10 +117,18 @@ func TestHintAtStart(t *testing.T) {
 	}
 }
 
+func TestVariableInStaticEntry(t *testing.T) {
+	w := newSPIREWorld(t)
+	w.addStatic("web", "${NODE}", "selectors: ['unix:uid:1']")
+	if said := w.has(); !strings.Contains(said, "${NODE}\" has a variable") {
+		t.Errorf("events: %s", said)
+	}
+}
+
 func TestWrongParentIsRefusedAtStart(t *testing.T) {
 	cfg := newSPIREWorld(t).ids.cfg
 	cfg.SPIRE.Parents = []string{"spiffe://example.org/db=unix:uid:7"}
-	_, err := newSPIREResources(cfg, nil, nil, nil, 0, nil)
+	_, err := newSPIREResources(cfg, nil, nil, nil, nil, 0, nil)
 	if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "spire.parents") {
 		t.Errorf("the error is %v", err)
 	}

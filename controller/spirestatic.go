@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"reflect"
 	"slices"
 	"strings"
 	"time"
@@ -188,6 +189,31 @@ func inChartTerms(text string) string {
 		"let it get both with --shared-hints", "change one of the hints",
 		"an entry that cannot be read", "a ClusterStaticEntry that is refused",
 		"usable entry in the file", "ClusterStaticEntry that is followed").Replace(text)
+}
+
+// checkCaughtUp returns errBehind until the cached ClusterFederatedTrustDomains have once been those of the API server.
+// A new cache may be older than what the last leader saw, and its catching up would look like an edit that pins a
+// bundle again. From then on the cache only moves forward.
+func (r *spireResources) checkCaughtUp(ctx context.Context, cached *unstructured.UnstructuredList) error {
+	if r.caughtUp {
+		return nil
+	}
+	current := &unstructured.UnstructuredList{}
+	current.SetGroupVersionKind(kindFederation.gvk("List"))
+	if err := r.live.List(ctx, current); err != nil {
+		return err
+	}
+	specs := func(list *unstructured.UnstructuredList) map[types.UID]any {
+		out := map[types.UID]any{}
+		for i := range list.Items {
+			out[list.Items[i].GetUID()] = list.Items[i].Object["spec"]
+		}
+		return out
+	}
+	if r.caughtUp = reflect.DeepEqual(specs(cached), specs(current)); !r.caughtUp {
+		return errBehind
+	}
+	return nil
 }
 
 // putFederations gives each ClusterFederatedTrustDomain a federation, and deletes those of other resources.

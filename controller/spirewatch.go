@@ -40,7 +40,8 @@ func addSPIRE(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *feed)
 	}
 	var kick kicker
 	w := &spireWatches{cache: objects, enqueue: kick.kick, started: map[string]bool{}}
-	r, err := newSPIREResources(cfg, objects, w.watch, mgr.GetEventRecorder("countersign"), longResync, kick.kick)
+	r, err := newSPIREResources(cfg, objects, mgr.GetAPIReader(), w.watch, mgr.GetEventRecorder("countersign"),
+		longResync, kick.kick)
 	if err != nil {
 		return err
 	}

@@ -88,6 +88,10 @@ func (d *Declared) entry(td spiffeid.TrustDomain) (*entry, error) {
 		text string
 		to   *id
 	}{{d.ID, &e.SPIFFEID}, {d.Parent, &e.Parent}} {
+		if strings.Contains(field.text, "${") {
+			return nil, fmt.Errorf("%.200q has a variable, which SPIRE expands only in files and not in a "+
+				"resource: write its value instead", redact(field.text))
+		}
 		var err error
 		if field.to.ID, err = spiffeid.FromString(field.text); err != nil || !field.to.MemberOf(td) {
 			return nil, fmt.Errorf("%.200q is not a SPIFFE ID of trust domain %s", redact(field.text), td)
