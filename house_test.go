@@ -46,7 +46,7 @@ var house = map[string][]string{
 	"seal":              {"internal/durable", "internal/hsm", "internal/vault"},
 	"raft":              {"raft/disk", "internal/durable", "internal/retry", "internal/stall"},
 	"raft/disk":         {"internal/durable", "internal/freepages"},
-	"config":            {"identity", "internal/typed"},
+	"config":            {"identity", "internal/spireparent", "internal/typed"},
 	"internal/typed":    {},
 	"api":               {"identity"},
 	"store": {
@@ -95,7 +95,7 @@ var house = map[string][]string{
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/certfile",
 		"internal/durable", "internal/health", "internal/input", "internal/metrics", "internal/vault",
 		"secret", "server/rpc", "mesh", "mesh/inject", "mesh/webhook", "vaultapi", "internal/loglevel",
-		"internal/stall", "internal/nsselector", "internal/tpm",
+		"internal/stall", "internal/kubesettings", "internal/tpm",
 		"internal/distrust", "internal/origins", "internal/resolve",
 	},
 	"workloadapi/envoy":   {"identity", "api", "intention", "proxy", "workloadapi", "workloadapi/mesh"},
@@ -153,14 +153,17 @@ var house = map[string][]string{
 	},
 	"internal/run/controller": {
 		"identity", "api", "attestor", "config", "controller", "deploy", "federation", "member",
+		"internal/kubesettings",
 	},
 
 	"internal/bundledoc":   {"identity"},
 	"internal/configcheck": {"identity", "config", "internal/input"},
 	"internal/localsocket": {"identity"},
 	"internal/hclfile":     {},
-	"internal/nsselector":  {"identity"},
+	"internal/spireparent": {"identity"},
 	"internal/shellword":   {},
+
+	"internal/kubesettings": {"identity", "config"},
 
 	"internal/admin/browser": {},
 	"internal/admin/check": {
@@ -178,9 +181,11 @@ var house = map[string][]string{
 	},
 	"internal/admin/client/clienttest": {"identity", "api", "ca"},
 
-	"internal/admin/importer": {"identity", "config", "internal/hclfile", "internal/typed", "internal/yamlfile"},
+	"internal/admin/importer": {
+		"identity", "config", "internal/hclfile", "internal/spireparent", "internal/typed", "internal/yamlfile",
+	},
 
-	"internal/admin/install":      {"identity", "config", "internal/nsselector"},
+	"internal/admin/install":      {"identity", "config", "internal/kubesettings"},
 	"internal/admin/secretfile":   {"identity", "secret"},
 	"internal/admin/secretimport": {"identity", "api", "secret", "internal/admin/client", "internal/admin/secretfile"},
 	"internal/admin/setup":        {"identity", "attestor", "config", "internal/durable", "internal/input"},

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/spireparent"
 )
 
 // SPIRE is how the resources of SPIRE's controller manager are followed (docs/MIGRATING-KUBERNETES.md).
@@ -65,10 +66,8 @@ func (s *SPIRE) validate(f *faults) {
 		}
 	}
 	for i, text := range s.Parents { // an ID may hold a join token, so the message does not repeat it
-		parent, selectors, _ := strings.Cut(text, "=")
-		if _, err := identity.ParsePattern(parent); err != nil || selectors == "" {
-			f.add("kubernetes.spire.parents: item %d: want SPIFFE-ID=SELECTOR, such as "+
-				"spiffe://example.org/node=agent:label:role:web", i+1)
+		if _, err := spireparent.Parse(text); err != nil {
+			f.add("kubernetes.spire.parents: item %d: %v", i+1, err)
 		}
 	}
 }

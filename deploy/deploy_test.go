@@ -410,6 +410,7 @@ func TestBadValues(t *testing.T) {
 		{"trustDomain: example.org\nmembers: {antiAffinity: none}", "members.antiAffinity"},
 		{"trustDomain: example.org\nmembers: {enabled: false}", "agent.servers"},
 		{"trustDomain: example.org\nagent: {caPin: abc}", "agent.caPin"},
+		{"trustDomain: example.org\nspire: {parents: ['spiffe://example.org/a=unix:uid:7']}", "spire.parents.0"},
 		{"trustDomain: example.org\nagent: {csi: {tokenSeconds: 60}}", "agent.csi.tokenSeconds"},
 		{"trustDomain: example.org\nagent: {csi: {kubeletDir: var/lib}}", "agent.csi.kubeletDir"},
 		{"trustDomain: example.org\nagent: {maxUnavailable: 0}", "agent.maxUnavailable"},

@@ -18,9 +18,9 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/kubesettings"
 	"countersign.io/countersign/internal/resolve"
 	"countersign.io/countersign/internal/textfile"
-	"countersign.io/countersign/member/control"
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/mtls"
@@ -51,7 +51,7 @@ var errCannotBootstrap = errors.New("a new cluster is not begun")
 // newCluster makes the keyring of a new cluster, unless the configuration is invalid. An existing cluster runs with
 // such a configuration and reports itself as degraded.
 func newCluster(c *config.Server) (datadir.Origin, error) {
-	if _, err := control.ParseNamespaces(c.Kubernetes.Bundle.Namespaces); err != nil {
+	if err := kubesettings.Check(c); err != nil {
 		return datadir.Origin{}, fmt.Errorf("%w: %w", errCannotBootstrap, err)
 	}
 	keyring, err := seal.NewKeyring()

@@ -27,8 +27,8 @@ type Report struct {
 }
 
 // Either checks a member's file or an agent's. It decides by the keys that only an agent has, and then by the file's
-// name.
-func Either(path string) (*Report, error) {
+// name. A member's settings must also pass more, which holds the checks that the agent cannot link.
+func Either(path string, more func(*config.Server) error) (*Report, error) {
 	agentKey := regexp.MustCompile(`(?m)^(\{\s*)?["']?(attest|servers|ca_pin|bundle_file)["']?\s*:|"attest"\s*:`)
 	// The loader reports a file that cannot be read or decoded.
 	raw, _ := input.ReadFile(path, 1<<20)
@@ -43,11 +43,17 @@ func Either(path string) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := more(c); err != nil {
+		return nil, fmt.Errorf("configuration %s:\n%w", path, err)
+	}
 	r := &Report{File: path, Kind: "member", Warnings: []string{}, Summary: fmt.Sprintf(
 		"member %s of trust domain %s, reached at %s, with its data in %s",
 		c.Name, c.TrustDomain, c.Advertise, c.DataDir)}
 	for _, f := range c.CertificateFiles() {
 		r.readCertificates(f.Setting, f.Path)
+	}
+	if filepath.IsAbs(c.Kubernetes.Kubeconfig) {
+		r.need("kubernetes.kubeconfig", c.Kubernetes.Kubeconfig)
 	}
 	r.need("tpm.keys_file", c.TPM.KeysFile)
 	if missing(filepath.Join(c.DataDir, "member.json")) { // a member that has joined needs no token

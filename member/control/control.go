@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/nsselector"
+	"countersign.io/countersign/internal/kubesettings"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/workloadapi"
@@ -138,7 +138,9 @@ func (c Config) supervise(ctx context.Context, task string, run func(context.Con
 }
 
 // ParseNamespaces parses a selector of namespaces. It returns nil if none are chosen.
-func ParseNamespaces(selector string) (labels.Selector, error) { return nsselector.Parse(selector) }
+func ParseNamespaces(selector string) (labels.Selector, error) {
+	return kubesettings.Namespaces(selector)
+}
 
 // bundleData adds the revoked authorities that the bundle does not show, for agents that have not met a member yet.
 //

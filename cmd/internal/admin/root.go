@@ -7,6 +7,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/configcheck"
+	"countersign.io/countersign/internal/kubesettings"
 )
 
 // Root returns the command tree, given the version that the linker set.
@@ -29,7 +30,9 @@ Start with "countersign dev", then in another terminal "countersign-agent fetch 
 	}
 	group("Install and run", devCommand(), initCommand(), serverCommand(a), controllerCommand(a),
 		installCommand(version), uninstallCommand(),
-		cli.ConfigCommand(root.Name(), config.DefaultServerFile, configcheck.Either))
+		cli.ConfigCommand(root.Name(), config.DefaultServerFile, func(path string) (*configcheck.Report, error) {
+			return configcheck.Either(path, kubesettings.Check)
+		}))
 	group("Log in", loginCommand(), logoutCommand(), whoamiCommand(a), contextCommand(), roleCommand(a))
 	group("Add machines and Kubernetes clusters", tokenCommand(a), agentCommand(a), kubeCommand(a))
 	group("Give workloads identities", entryCommand(a), idpCommand(a), acmeCommand(a), identityCommand(a),

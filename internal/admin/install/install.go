@@ -12,7 +12,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/nsselector"
+	"countersign.io/countersign/internal/kubesettings"
 )
 
 // Check parses the rendered configurations as the pods will. The chart cannot validate members.config and
@@ -40,7 +40,7 @@ func Check(objects []byte) error {
 				func(c map[string]any) { c["name"] = "countersign-0" }, func(name string, raw []byte) error {
 					c, err := config.ParseServer(name, raw)
 					if err == nil {
-						_, err = nsselector.Parse(c.Kubernetes.Bundle.Namespaces)
+						err = kubesettings.Check(c)
 					}
 					return err
 				})

@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/deploy"
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/kubesettings"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member/control"
 )
@@ -43,6 +44,9 @@ type Config struct {
 func Run(ctx context.Context, conn grpc.ClientConnInterface, c Config) error {
 	if err := identity.CheckAllowedSubjects(c.Subjects); err != nil {
 		return fmt.Errorf("--subjects: %w", err)
+	}
+	if err := kubesettings.CheckNamespace("--leader-election", c.LeaseNamespace); err != nil {
+		return err
 	}
 	var spire config.SPIRE
 	if c.SPIRE != "" {

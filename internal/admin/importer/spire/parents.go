@@ -2,7 +2,6 @@ package spire
 
 import (
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -11,6 +10,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/admin/importer"
+	"countersign.io/countersign/internal/spireparent"
 )
 
 // SPIRE gives an entry to the agents that its parent ID stands for: the agent with that ID, the agents that match a
@@ -69,11 +69,12 @@ func newParents(entries []*entry, o Options) (*parents, error) {
 		accounts: map[[2]string]string{}, ignoreAccount: o.IgnoreAgentAccount,
 	}
 	for _, flag := range o.Parents {
-		pattern, s, err := parseParent(flag)
+		given, err := spireparent.Parse(flag)
 		if err != nil {
 			return nil, importer.Invalid("--parent %.200q: %s", redact(flag), importer.Reason(err))
 		}
-		p.given[pattern] = append(p.given[pattern], s)
+		p.given[given.IDs] = append(p.given[given.IDs],
+			scope{selectors: given.Selectors, cluster: given.Cluster, node: given.Node, given: true})
 	}
 	for _, e := range entries {
 		p.byID[e.SPIFFEID.ID] = append(p.byID[e.SPIFFEID.ID], e)
@@ -89,42 +90,6 @@ func newParents(entries []*entry, o Options) (*parents, error) {
 		}
 	}
 	return p, nil
-}
-
-// selectorComma finds the commas between selectors. A value, such as a common name, may have others.
-var selectorComma = regexp.MustCompile(`,\s*([a-z0-9_]+:)`)
-
-func parseParent(flag string) (identity.Pattern, scope, error) {
-	parent, list, ok := strings.Cut(flag, "=")
-	pattern, err := identity.ParsePattern(parent)
-	if !ok || err != nil {
-		return "", scope{}, importer.Invalid("want SPIFFE-ID=SELECTOR, such as " +
-			"spiffe://example.org/node=agent:label:role:web")
-	}
-	selectors, err := identity.ParseSelectors(strings.Split(selectorComma.ReplaceAllString(list, "\n$1"), "\n"))
-	if err != nil {
-		return "", scope{}, err
-	}
-	machines := scope{given: true}
-	for _, s := range selectors {
-		switch name := s.Name(); {
-		case name == "agent:id" && !strings.Contains(s.Value(), "/"+identity.ReservedPath+"/agent/"):
-			return "", scope{}, importer.Invalid("agent:id takes an ID from countersign agent list, not one of SPIRE")
-		case strings.HasPrefix(name, "agent:"):
-			machines.selectors = append(machines.selectors, s)
-		case name == "k8s:cluster" && machines.cluster == "":
-			machines.cluster = s.Value()
-		case name == "k8s:node-name" && machines.node == "":
-			machines.node = s.Value()
-		default:
-			return "", scope{}, importer.Invalid("%s does not select machines: want agent:..., or one k8s:cluster "+
-				"and at most one k8s:node-name", name)
-		}
-	}
-	if machines.node != "" && machines.cluster == "" {
-		return "", scope{}, importer.Invalid("a node of that name may be in any kube cluster: add k8s:cluster:NAME")
-	}
-	return pattern, machines, nil
 }
 
 // mapped returns what the most specific --parent says about an ID.
