@@ -137,7 +137,7 @@ func (s *Service) relationshipFromWire(req *adminv1.PutFederationRequest) (ident
 		return f, fmt.Errorf("%w: the bundle has no X.509 authority to know the endpoint by", identity.ErrInvalid)
 	}
 	f.Bundle = &identity.FederatedBundle{Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT}
-	return f, s.checkDistinctAuthorities(f.TrustDomain, f.Bundle)
+	return f, s.checkDistinctAuthorities(f.TrustDomain, f.Bundle, anyPartner)
 }
 
 func (s *Service) findFederation(td string) (identity.Federation, bool) {

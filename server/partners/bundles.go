@@ -2,6 +2,7 @@ package partners
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -47,11 +48,15 @@ func (s *Service) StoreBundle(ctx context.Context, f identity.Federation,
 	if err := f.CheckNext(next.Sequence); err != nil {
 		return "", err
 	}
+	// Any partner can publish another's public keys. Refusing a bundle for that would let one partner keep the revoked
+	// keys of another trusted, so it is only a warning, unless it points to a wrong URL.
+	warning = s.sharedWithPartner(f.TrustDomain, &next, anyPartner)
 	if was := f.Bundle; was != nil && was.SameKeys(&next) && was.Sequence == next.Sequence &&
 		was.RefreshHint == next.RefreshHint {
-		return "", nil
+		return warning, nil
 	}
-	if err := s.checkDistinctAuthorities(f.TrustDomain, &next); err != nil {
+	wrongURL := func(other identity.Federation) bool { return f.Bundle == nil || other.URL == f.URL }
+	if err := s.checkDistinctAuthorities(f.TrustDomain, &next, wrongURL); err != nil {
 		return "", err
 	}
 	if f.Bundle != nil && f.Bundle.Sequence == next.Sequence && !f.Bundle.SameKeys(&next) {
@@ -78,37 +83,53 @@ func (s *Service) StoreBundle(ctx context.Context, f identity.Federation,
 	return warning, nil
 }
 
-// checkDistinctAuthorities refuses a partner's bundle that contains our authority or another partner's. Its holder
-// could sign names in both trust domains. The usual cause is a wrong URL.
-func (s *Service) checkDistinctAuthorities(td string, b *identity.FederatedBundle) error {
-	others := map[string]*identity.Bundle{s.cfg.TrustDomain.Name(): s.cfg.State.Bundle()}
-	for _, f := range s.cfg.State.Federations() {
-		if f.TrustDomain != td {
-			others[f.TrustDomain] = s.cfg.State.Federated(f.TrustDomain)
-		}
-	}
-	for name, o := range others {
-		if o == nil {
-			continue
-		}
-		for _, der := range b.X509 {
-			if slices.ContainsFunc(o.X509, func(x []byte) bool { return bytes.Equal(x, der) }) {
-				return fmt.Errorf("%w: the bundle of %q has an X.509 authority (sha256 %s) that is one of %q: "+
-					"is the URL right? Whoever signs for both could take the names of either",
-					identity.ErrPrecondition, td, rpc.Fingerprint(der), name)
-			}
-		}
-		for kid, key := range b.JWT {
-			for _, k := range o.JWT {
-				if bytes.Equal(k, key) {
-					return fmt.Errorf("%w: the bundle of %q has a JWT key (%q) that is one of %q: "+
-						"is the URL right? Whoever signs for both could take the names of either",
-						identity.ErrPrecondition, td, rpc.ShortText(kid), name)
-				}
-			}
-		}
+// checkDistinctAuthorities refuses a partner's bundle that contains our authority, or that of another partner that
+// counts. Its holder could sign names in both trust domains. The usual cause is a wrong URL.
+func (s *Service) checkDistinctAuthorities(td string, b *identity.FederatedBundle,
+	counts func(identity.Federation) bool) error {
+	if shared := cmp.Or(sharedKey(td, b, s.cfg.TrustDomain.Name(), s.cfg.State.Bundle()),
+		s.sharedWithPartner(td, b, counts)); shared != "" {
+		return fmt.Errorf("%w: %s", identity.ErrPrecondition, shared)
 	}
 	return nil
+}
+
+func anyPartner(identity.Federation) bool { return true }
+
+// sharedWithPartner describes a key of td's bundle that another partner that counts has too, or returns "".
+func (s *Service) sharedWithPartner(td string, b *identity.FederatedBundle,
+	counts func(identity.Federation) bool) string {
+	for _, f := range s.cfg.State.Federations() {
+		if f.TrustDomain == td || !counts(f) {
+			continue
+		}
+		if shared := sharedKey(td, b, f.TrustDomain, s.cfg.State.Federated(f.TrustDomain)); shared != "" {
+			return shared
+		}
+	}
+	return ""
+}
+
+// sharedKey describes a key that the bundles of two trust domains have in common, or returns "". other may be nil.
+func sharedKey(td string, b *identity.FederatedBundle, otherName string, other *identity.Bundle) string {
+	if other == nil {
+		return ""
+	}
+	const format = "the bundle of %q has %s that is one of %q: " +
+		"is the URL right? Whoever signs for both could take the names of either"
+	for _, der := range b.X509 {
+		if slices.ContainsFunc(other.X509, func(x []byte) bool { return bytes.Equal(x, der) }) {
+			return fmt.Sprintf(format, td, "an X.509 authority (sha256 "+rpc.Fingerprint(der)+")", otherName)
+		}
+	}
+	for kid, key := range b.JWT {
+		for _, k := range other.JWT {
+			if bytes.Equal(k, key) {
+				return fmt.Sprintf(format, td, fmt.Sprintf("a JWT key (%q)", rpc.ShortText(kid)), otherName)
+			}
+		}
+	}
+	return ""
 }
 
 // WakeRefresher notifies the refresher if a relationship has changed.
