@@ -2,6 +2,7 @@ package agent
 
 import (
 	"context"
+	"crypto/x509"
 	"path/filepath"
 	"time"
 
@@ -34,6 +35,12 @@ func (a *Agent) ownBundle(w *workloadv1.Bundle) (*identity.Bundle, error) {
 			"refuses it: if the cluster was restored, revoke the key again (countersign check names it)")
 	}
 	return clean, nil
+}
+
+// CheckChains returns an error unless one of a peer's verified chains is free of revoked keys. Verifying by the bundle
+// of Own is not enough below an upstream, whose root stays trusted.
+func (a *Agent) CheckChains(chains [][]*x509.Certificate) error {
+	return a.compromised.CheckChains(chains)
 }
 
 // compromisedFiles returns where the list is stored: beside each saved bundle.

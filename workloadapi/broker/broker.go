@@ -8,6 +8,7 @@ package broker
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"fmt"
 	"log/slog"
 	"net"
@@ -29,7 +30,7 @@ import (
 	"countersign.io/countersign/workloadapi"
 )
 
-// Config of a Server. Only FindPod is optional.
+// Config of a Server. Only FindPod and CheckChains are optional.
 type Config struct {
 	Path  string   // of the socket, which gets mode 0660
 	Allow []string // the brokers' exact SPIFFE IDs
@@ -39,7 +40,10 @@ type Config struct {
 	Attestor workloadapi.Attestor
 	// FindPod is that of csi.Driver; nil: references to pods are refused.
 	FindPod func(namespace, name, uid string) (attestor.Func, error)
-	Log     *slog.Logger
+	// CheckChains may refuse a broker's verified chains. Below an upstream the bundle does not show a revoked
+	// authority, because its root stays.
+	CheckChains func([][]*x509.Certificate) error
+	Log         *slog.Logger
 }
 
 // The limits are for all brokers together. A stream for a process holds three descriptors.

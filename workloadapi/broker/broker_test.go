@@ -31,6 +31,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/workloadapi"
 )
 
@@ -41,6 +42,7 @@ type rig struct {
 	server  *Server
 	root    *tls.Certificate
 	bundle  atomic.Pointer[identity.Bundle]
+	revoked distrust.List
 	pod     context.Context // ends with the pod
 	unmount func()
 	connect func(context.Context, string) (net.Conn, error)
@@ -53,19 +55,24 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// sign makes a root if there is no parent.
+// sign makes an authority if there is no path, and a root if there is no parent either.
 func sign(parent *tls.Certificate, path string, life time.Duration) *tls.Certificate {
 	key := must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	c := &x509.Certificate{
 		URIs: []*url.URL{{Scheme: "spiffe", Host: "example.org", Path: path}}, NotAfter: time.Now().Add(life),
 		KeyUsage: x509.KeyUsageDigitalSignature, BasicConstraintsValid: true,
 	}
+	if path == "" {
+		c.IsCA, c.KeyUsage, c.Subject.CommonName = true, x509.KeyUsageCertSign, rand.Text()
+	}
 	if parent == nil {
-		c.IsCA, c.KeyUsage, c.Subject.CommonName = true, x509.KeyUsageCertSign, "root"
 		parent = &tls.Certificate{Leaf: c, PrivateKey: key}
 	}
 	der := must(x509.CreateCertificate(rand.Reader, c, parent.Leaf, key.Public(), parent.PrivateKey))
-	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: must(x509.ParseCertificate(der))}
+	return &tls.Certificate{
+		Certificate: append([][]byte{der}, parent.Certificate...), PrivateKey: key,
+		Leaf: must(x509.ParseCertificate(der)),
+	}
 }
 
 func (r *rig) trust(root *tls.Certificate) {
@@ -88,7 +95,7 @@ func newRigOn(t *testing.T, memory *bufconn.Listener) *rig {
 	r.server = must(New(Config{
 		Path: filepath.Join(dir, "b"), Allow: []string{"spiffe://example.org/broker"}, API: api,
 		Own: func() (*tls.Certificate, *identity.Bundle) { return own, r.bundle.Load() },
-		Log: slog.New(slog.DiscardHandler),
+		Log: slog.New(slog.DiscardHandler), CheckChains: r.revoked.CheckChains,
 		FindPod: func(_, _, uid string) (attestor.Func, error) {
 			if uid != "1" {
 				return nil, identity.ErrNotFound
@@ -180,6 +187,23 @@ func TestConnectionEndsWithItsSVID(t *testing.T) {
 		r.trust(sign(nil, "", time.Hour))
 		r.subscribe(c, pod, codes.Unavailable)
 		next(codes.Unavailable)
+	})
+}
+
+// Below an upstream, a revocation leaves the bundle as it is.
+func TestBrokerUnderARevokedAuthority(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, pod := newRigOn(t, bufconn.Listen(1<<16)), object("pods", nil, "1")
+		stolen, successor := sign(r.root, "", time.Hour), sign(r.root, "", time.Hour)
+		r.root = stolen
+		c := r.dial(time.Hour)
+		next := r.subscribe(c, pod, codes.OK)
+		r.revoked.Add(distrust.Hash(stolen.Leaf.RawSubjectPublicKeyInfo))
+		r.subscribe(c, pod, codes.Unavailable)
+		next(codes.Unavailable)
+		r.subscribe(r.dial(time.Hour), pod, codes.Unavailable)
+		r.root = successor
+		r.subscribe(r.dial(time.Hour), pod, codes.OK)
 	})
 }
 

@@ -61,8 +61,15 @@ type conn struct {
 	id         string
 	chain      []*x509.Certificate
 	sharesPIDs bool
-	verifiedBy atomic.Pointer[identity.Bundle]
+	verified   atomic.Pointer[verification]
 	expire     *time.Timer
+}
+
+// verification is the result of verifying a connection's SVID by one bundle.
+type verification struct {
+	bundle *identity.Bundle
+	id     string
+	chains [][]*x509.Certificate
 }
 
 func (*conn) AuthType() string { return "broker" }
@@ -78,33 +85,48 @@ func (c *conn) Close() error {
 	return c.NetConn().Close() // TLS's own Close may wait for the peer to read
 }
 
-// check closes the connection if a change of the bundle has revoked its SVID. The broker comes back with a new one.
+// check closes the connection if its SVID has been revoked. The broker comes back with a new one.
 func (c *conn) check() error {
 	_, bundle := c.server.cfg.Own()
-	if bundle != nil && bundle == c.verifiedBy.Load() {
-		return nil
-	}
-	if _, err := verify(c.chain, bundle); err != nil {
+	if _, err := c.verify(bundle); err != nil {
 		c.Close()
 		return status.Errorf(codes.Unavailable, "the broker's SVID counts no more: connect again: %v", err)
 	}
-	c.verifiedBy.Store(bundle)
 	return nil
+}
+
+// verify returns the broker's ID. It checks signatures once for each bundle, but revocations every time, because they
+// need not change the bundle.
+func (c *conn) verify(bundle *identity.Bundle) (id string, err error) {
+	v := c.verified.Load()
+	if v == nil || v.bundle != bundle {
+		if v, err = verifySignatures(c.chain, bundle); err != nil {
+			return "", err
+		}
+		c.verified.Store(v)
+	}
+	if check := c.server.cfg.CheckChains; check != nil {
+		err = check(v.chains)
+	}
+	return v.id, err
 }
 
 var errNotReady = errors.New("the agent has no SVID yet")
 
-// verify accepts only SVIDs of the agent's own trust domain.
-func verify(chain []*x509.Certificate, b *identity.Bundle) (string, error) {
+// verifySignatures accepts only SVIDs of the agent's own trust domain.
+func verifySignatures(chain []*x509.Certificate, b *identity.Bundle) (*verification, error) {
 	if b == nil {
-		return "", errNotReady
+		return nil, errNotReady
 	}
 	roots, err := x509.ParseCertificates(slices.Concat(b.X509...))
 	if err != nil {
-		return "", fmt.Errorf("parsing the bundle: %w", err)
+		return nil, fmt.Errorf("parsing the bundle: %w", err)
 	}
-	id, _, err := x509svid.Verify(chain, x509bundle.FromX509Authorities(b.TrustDomain, roots))
-	return id.String(), err
+	id, chains, err := x509svid.Verify(chain, x509bundle.FromX509Authorities(b.TrustDomain, roots))
+	if err != nil {
+		return nil, err
+	}
+	return &verification{bundle: b, id: id.String(), chains: chains}, nil
 }
 
 // handshaker does mutual TLS with X.509-SVIDs (Broker Endpoint section 5).
@@ -148,10 +170,9 @@ func (c *conn) handshake(raw *counted) error {
 		ClientAuth: tls.RequireAnyClientCert, SessionTicketsDisabled: true,
 		VerifyConnection: func(state tls.ConnectionState) (err error) {
 			c.chain = state.PeerCertificates
-			c.id, err = verify(c.chain, bundle)
+			c.id, err = c.verify(bundle)
 			return err
 		},
 	})
-	c.verifiedBy.Store(bundle)
 	return c.Handshake()
 }

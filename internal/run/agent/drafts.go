@@ -26,7 +26,9 @@ func openBroker(c *config.AgentBroker, a *agent.Agent, api *workloadapi.Server, 
 	if c == nil {
 		return func(context.Context) error { return nil }, nil
 	}
-	conf := broker.Config{Path: c.Socket, Allow: c.Allow, Own: a.Own, API: api, Attestor: workloads, Log: log}
+	conf := broker.Config{
+		Path: c.Socket, Allow: c.Allow, Own: a.Own, CheckChains: a.CheckChains, API: api, Attestor: workloads, Log: log,
+	}
 	if driver != nil {
 		conf.FindPod = driver.FindPod
 	}
