@@ -159,6 +159,25 @@ func TestAuthzDecides(t *testing.T) {
 	}
 }
 
+// Envoy writes the client's SANs after its chain, and may keep the client's own header before it.
+func TestAuthzChecksEveryChain(t *testing.T) {
+	_, a := newAuthzAgent()
+	const name = "x-forwarded-client-cert:"
+	good, revoked := xfccUnder(1)[0][len(name):], xfccUnder(0x0b, 0xad)[0][len(name):]
+	for what, c := range map[string]struct{ header, reason string }{
+		"two hops":                   {good + "," + good, ""},
+		"a chain in a SAN":           {revoked + ";URI=x:" + good, proxy.ReasonRevoked},
+		"a SAN after a faulty chain": {`Chain="x";DNS=` + good, proxy.ReasonBadSVID},
+		"the client's own header":    {good + "," + revoked, proxy.ReasonRevoked},
+		"an open quote":              {good[:strings.LastIndex(good, `"`)] + "," + revoked, proxy.ReasonRevoked},
+	} {
+		call := authzCall{authzFrom, authzTo, "80", "/orders/7", []string{name + c.header}}
+		if got := call.ask(t, a).Status.Message; got != c.reason {
+			t.Errorf("%s: got %q, want %q", what, got, c.reason)
+		}
+	}
+}
+
 func TestAuthzReadsRawHeaders(t *testing.T) {
 	_, a := newAuthzAgent()
 	ask := func(headerMap []byte) string {

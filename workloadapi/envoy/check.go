@@ -116,15 +116,20 @@ type chains struct {
 	verdicts map[[sha256.Size]byte]string
 }
 
-// refusal returns a reason to deny, or "".
+// refusal returns a reason to deny, or "". It checks every chain in the header, because Envoy's own cannot be told
+// apart: the client's header may come before it, and the client's SANs follow it unescaped.
 func (c *chains) refusal(xfcc []string, revoked *api.Revoked) string {
-	header := strings.Join(xfcc, ",")
-	const field = `Chain="`
-	i := strings.LastIndex(header, field) // Envoy appends its own element
-	if i < 0 {
-		return ""
+	for _, rest := range strings.Split(strings.Join(xfcc, ","), `Chain="`)[1:] {
+		chain, _, _ := strings.Cut(rest, `"`)
+		if reason := c.verdict(chain, revoked); reason != "" {
+			return reason
+		}
 	}
-	chain, _, _ := strings.Cut(header[i+len(field):], `"`)
+	return ""
+}
+
+// verdict is chainRefusal with a cache.
+func (c *chains) verdict(chain string, revoked *api.Revoked) string {
 	key := sha256.Sum256([]byte(chain))
 	c.mu.Lock()
 	defer c.mu.Unlock()
