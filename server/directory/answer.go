@@ -174,7 +174,8 @@ func (s servicePort) targetIn(p *pod) uint16 {
 	return cmp.Or(uint16(s.target.IntVal), s.number)
 }
 
-// podAt finds an endpoint's pod by its address. The slice's reference never adds an ID to an answer.
+// podAt finds an endpoint's pod by its address. The slice's reference never adds an ID to an answer. If it
+// names another pod, the slice may be outdated and the address may now be a stranger's.
 func (v *view) podAt(s *service, e endpoint) (p *pod, unsure bool) {
 	p = v.owner(e.addr)
 	if e.pod.Name == "" {
@@ -183,7 +184,7 @@ func (v *view) podAt(s *service, e endpoint) (p *pod, unsure bool) {
 	if e.pod.Namespace == "" {
 		e.pod.Namespace = s.Namespace
 	}
-	if p != nil && (p.proxy != nil || e.pod == types.NamespacedName{Namespace: p.namespace, Name: p.name}) {
+	if p != nil && e.pod == (types.NamespacedName{Namespace: p.namespace, Name: p.name}) {
 		return p, false
 	}
 	if named := v.namespaces[s.Namespace].pods[e.pod.Name]; named != nil && named.hostNetwork &&

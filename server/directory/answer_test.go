@@ -102,6 +102,14 @@ func TestAnswers(t *testing.T) {
 		"a slice behind a new owner": {objects{web, service, podOf("db-0", "10.1.0.7", plain),
 			sliceOf("web", "10.1.0.7=web-7")},
 			answers{atService: "MESH web."}},
+		"a slice behind a new owner with a proxy": {
+			objects{web, service, export, podOf("db-0", "10.1.0.7", foreign), sliceOf("web", "10.1.0.7=web-7")},
+			answers{atService: "MESH web.", atGateway: "PAUSED not every endpoint"},
+		},
+		"only a new owner": {objects{service, podOf("db-0", "10.1.0.7"), sliceOf("web", "10.1.0.7=web-7")},
+			answers{atService: "REFUSED the EndpointSlices"}},
+		"a reference to the owner": {objects{web, manual, sliceOf("web", "10.1.0.1=web-0")},
+			answers{atService: "MESH web."}},
 		"a reference gives no ID": {objects{web, manual, sliceOf("web", "192.0.2.7=web-0")},
 			answers{atService: "REFUSED"}},
 		"a slice of foreign addresses": {
