@@ -78,6 +78,7 @@ func (v vaultSecrets) principal(ctx context.Context, c vaultapi.Caller) (context
 	if p.Until.IsZero() || c.Until.Before(p.Until) {
 		p.Until = c.Until
 	}
+	p.Capped = true
 	return ctx, p, err
 }
 

@@ -34,3 +34,12 @@ func TestVaultPortOfALaggingMember(t *testing.T) {
 		}
 	}
 }
+
+func TestVaultTokenCapsLogins(t *testing.T) {
+	v := vaultSecrets{checkSVID: func(string, identity.Basis) error { return nil }}
+	end := time.Now().Add(time.Minute)
+	if _, p, err := v.principal(t.Context(), vaultapi.Caller{Until: end}); err != nil || !p.Capped ||
+		!p.Until.Equal(end) {
+		t.Errorf("capped %v until %v: %v", p.Capped, p.Until, err)
+	}
+}

@@ -59,6 +59,22 @@ func TestLimits(t *testing.T) {
 	})
 }
 
+func TestLoginOfAPodEndsWithItsVaultToken(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.lead()
+		g := grant("shop")
+		g.Until = time.Now().Add(time.Minute)
+		for _, g.Capped = range []bool{false, true} {
+			s, _, err := w.Login(t.Context(), g, "")
+			if w.must(err); s.ExpiresAt.AsTime().Equal(g.Until) != g.Capped {
+				t.Errorf("capped %v: the login ends at %v", g.Capped, s.ExpiresAt.AsTime())
+			}
+		}
+		w.pass(2 * time.Minute)
+		w.expect(1)
+	})
+}
+
 func TestLeaderEndsLeases(t *testing.T) {
 	for name, end := range map[string]func(w *world){
 		"entry":  func(w *world) { w.ids = nil; w.Apply([]identity.Change{{OldEntry: &identity.Entry{}}}) },

@@ -163,7 +163,7 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 	l.ExpiresAt = l.CreatedAt.Add(c.TTL)
 	// For an SVID and for a provider's token, only Until tells when the workload ends.
 	provider, _ := identity.ProviderOf(g.Selectors)
-	if (len(g.Selectors) == 0 || provider != "") && !g.Until.IsZero() && g.Until.Before(l.ExpiresAt) {
+	if (g.Capped || len(g.Selectors) == 0 || provider != "") && !g.Until.IsZero() && g.Until.Before(l.ExpiresAt) {
 		l.ExpiresAt = g.Until.UTC()
 	}
 	if l.Life() < time.Second {
