@@ -3,6 +3,7 @@ package mesh
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -109,9 +110,15 @@ func (d *directory) relieve() {
 	defer d.mu.Unlock()
 	most := &usage{}
 	for _, u := range d.pods {
+		if slices.ContainsFunc(u.streams, (*resolver).dropped) { // what it gives up may be enough
+			return
+		}
 		if u.keys > most.keys {
 			most = u
 		}
+	}
+	if !d.answers.Overfull() { // a dropped pod has left meanwhile
+		return
 	}
 	for _, r := range most.streams {
 		r.end(errMostKeys)
@@ -158,6 +165,9 @@ func (r *resolver) run() error {
 	defer r.leave(r)
 	return lookup.Serve(r, r, lookup.MaxPodKeys)
 }
+
+// dropped reports whether relieve has ended the stream.
+func (r *resolver) dropped() bool { return errors.Is(context.Cause(r.ctx), errMostKeys) }
 
 func (r *resolver) Context() context.Context { return r.ctx }
 

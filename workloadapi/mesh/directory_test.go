@@ -36,7 +36,8 @@ type podNode struct {
 	lost    atomic.Bool // nobody has an identity
 	changed retry.Broadcast
 	watched sync.WaitGroup
-	room    atomic.Int64 // for further keys
+	room    atomic.Int64  // for further keys
+	release chan struct{} // if set, giving up a key waits for it
 }
 
 func newPodNode(t *testing.T) *podNode {
@@ -74,7 +75,13 @@ func (n *podNode) Updates(ctx context.Context, _ attestor.Func, send func(*ident
 func (n *podNode) Watch(mesh.Key, func()) func() {
 	n.watched.Add(1)
 	n.room.Add(-1)
-	return func() { n.room.Add(1); n.watched.Done() }
+	return func() {
+		if n.release != nil {
+			<-n.release
+		}
+		n.room.Add(1)
+		n.watched.Done()
+	}
 }
 
 func (n *podNode) Overfull() bool                     { return n.room.Load() < 0 }
@@ -144,6 +151,24 @@ func TestFullNodeDropsThePodWithTheMostKeys(t *testing.T) {
 	if code := codeOf(greedy.Recv()); code != codes.Unavailable {
 		t.Errorf("the pod with the most keys: %v", code)
 	}
+	_ = modest.Send(&meshv1.ResolveRequest{Watch: []string{"namespace/another"}}) // Recv has the reason
+	must(modest.Recv())
+}
+
+// While the dropped pod gives up its keys one by one, another has the most for a moment.
+func TestFullNodeDropsOnlyOnePod(t *testing.T) {
+	n := newPodNode(t)
+	n.room.Store(30)
+	n.release = make(chan struct{})
+	modest := must(n.ask("modest", 10))
+	must(n.ask("greedy", 20))
+	must(n.ask("new", 1))
+	for range 12 {
+		n.release <- struct{}{}
+	}
+	must(n.ask("third", 9))
+	must(n.ask("fourth", 5))
+	close(n.release)
 	_ = modest.Send(&meshv1.ResolveRequest{Watch: []string{"namespace/another"}}) // Recv has the reason
 	must(modest.Recv())
 }
