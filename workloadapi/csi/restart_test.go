@@ -3,6 +3,7 @@ package csi
 import (
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -299,7 +300,10 @@ func TestSocketsRemoved(t *testing.T) {
 		}
 	}
 	for _, path := range paths {
-		eventually(t, path, func() bool { _, err := os.Lstat(path); return err == nil })
+		eventually(t, path, func() bool { // the file exists a moment before it listens
+			c, err := net.Dial("unix", path)
+			return err == nil && c.Close() == nil
+		})
 	}
 	n.wantID(r, 1)
 	if now, err := os.Stat(n.folder(r)); err != nil || !os.SameFile(now, folder) {
