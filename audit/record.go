@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"strconv"
 
 	"countersign.io/countersign/identity"
@@ -43,6 +44,9 @@ func Parse(line []byte) (*Record, error) {
 	prev, err := parseHash(r.Prev)
 	if err != nil || r.Seq == 0 || r.Action == "" || r.Outcome == "" {
 		return nil, fmt.Errorf("%w: it is not a record: seq, prev, action or outcome are missing", identity.ErrInvalid)
+	}
+	if r.Seq == math.MaxUint64 { // the next number would wrap around, and a later record would look like a gap
+		return nil, fmt.Errorf("%w: it is not a record: seq is too large", identity.ErrInvalid)
 	}
 	again := appendBody(appendPrefix(make([]byte, 0, len(line)), r.Seq, &prev), r.Member, &r.Event, r.Checkpoint)
 	if !bytes.Equal(again, line) {

@@ -101,6 +101,7 @@ func TestParseRefuses(t *testing.T) {
 		"a space":       strings.Replace(good, `"v":1`, `"v": 1`, 1),
 		"newer format":  strings.Replace(good, `"v":1`, `"v":2`, 1),
 		"no number":     strings.Replace(good, `"seq":7`, `"seq":0`, 1),
+		"last number":   strings.Replace(good, `"seq":7`, `"seq":18446744073709551615`, 1),
 		"upper case":    strings.Replace(good, `"action"`, `"Action"`, 1),
 		"twice":         strings.Replace(good, `"outcome":"ok"`, `"outcome":"refused","outcome":"ok"`, 1),
 		"an escape":     strings.Replace(good, `"ok"`, `"\u006fk"`, 1),
