@@ -119,6 +119,7 @@ type Agent struct {
 	own       atomic.Pointer[trust.AgentSVID] // nil until attested
 	trustMu   sync.Mutex                      // serialises replacing trust
 	recontact atomic.Bool                     // sidecar only: verify members as at first contact; see podContact
+	issuedVia spiffeid.ID                     // the agent's ID when the workloads got their SVIDs; runLink owns it
 
 	compromised   distrust.List  // see compromised.go
 	configured    *trust.Bundles // Config.Bundle without those keys; nil if there were none at the start

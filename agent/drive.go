@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/link"
@@ -231,9 +233,22 @@ func (a *Agent) adopt(s *link.Session) error {
 	}
 	stream.relay = a.relay.ConnectTo(first.GetState(), stream.wake)
 	a.recontact.Store(false)
+	if s.ConnectedAs != nil {
+		a.replaceIfRenamed(s.ConnectedAs.ID)
+	}
 	a.cache.WatchAll(stream.wake)
 	s.Start(func() error { return a.receive(stream) }, func() error { return a.send(stream) })
 	a.link.Use(s)
 	a.log.Info("connected to a member", "member", s.Addr, "lags", s.Lags())
 	return nil
+}
+
+// replaceIfRenamed replaces the workloads' SVIDs if the agent has a new ID. An SVID names the agent that it came
+// through, and members stop honouring it when that agent's record is removed.
+func (a *Agent) replaceIfRenamed(id spiffeid.ID) {
+	if !a.issuedVia.IsZero() && a.issuedVia != id {
+		_, newest := a.link.Status()
+		a.cache.AllChanged(newest, clock.Now())
+	}
+	a.issuedVia = id
 }

@@ -13,6 +13,7 @@ import (
 
 	"countersign.io/countersign/agent/internal/state"
 	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/identity"
 )
 
 // joinAgain is an agent that was here before, and is stopped, with a new join token.
@@ -51,6 +52,33 @@ func TestNewTokenNewKey(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestNewIDNewSVIDs: a restart keeps the workloads' SVIDs, until the agent attests under another ID.
+func TestNewIDNewSVIDs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		c.grant("web", web())
+		c.ownTTL = 4 * time.Second
+		cfg := c.config()
+		cfg.StateDir = memoryDir(t)
+		a := run(t, cfg)
+		before, first := idOf(t, a), current(t, a.Agent, caller("web")).SVIDs[0].Chain[0]
+		a.halt()
+
+		cfg.Credential = KubeToken("east", func() ([]byte, error) { return []byte("t"), nil })
+		a = run(t, cfg)
+		w := watchUpdates(t, a.Agent, caller("web"))
+		if idOf(t, a) != before || !bytes.Equal(w.next().SVIDs[0].Chain[0], first) {
+			t.Fatal("the restart has replaced an SVID")
+		}
+		c.locked(func() { c.renewErr = identity.ErrUnauthenticated })
+		eventually(t, "another ID", func() bool { id := a.Status().ID; return id != "" && id != before })
+		if bytes.Equal(w.next().SVIDs[0].Chain[0], first) {
+			t.Error("the workload still has the SVID from the earlier ID")
+		}
+	})
 }
 
 // TestNewTokenBeforeCrash: the agent has a new identity that its key file does not record yet.

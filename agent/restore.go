@@ -18,7 +18,9 @@ func (a *Agent) restore(now time.Time) {
 	if r.Bundles != nil {
 		a.bundles.Store(r.Bundles)
 		a.setMembers(r.Members)
-		a.own.Store(r.Own)
+		if a.own.Store(r.Own); r.Own != nil {
+			a.issuedVia = r.Own.ID
+		}
 	}
 	a.relay.Restore(r.Bundles != nil) // the saved rules count only with the saved bundle
 }
