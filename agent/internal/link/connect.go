@@ -108,7 +108,9 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 		case <-enough:
 			return second, nil
 		case <-again.C:
-			queue, failed = append(queue, failed...), nil
+			if !pace.Behind() { // otherwise the others may only seem pending, and retries would keep it so
+				queue, failed = append(queue, failed...), nil
+			}
 		}
 		if next && len(queue) > 0 && attempts.Err() == nil {
 			launch()
