@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"os"
@@ -48,6 +49,9 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	}
 	b.say("all members are away, until the last SVID has ended")
 	pause(ctx, fleetTTL+5*time.Second)
+	if err := f.awaitBackoff(ctx); err != nil {
+		return err
+	}
 	// Short lifetimes have made two minutes stand for an outage of an hour. The return is measured in real time, where
 	// no SVID is due again after a minute.
 	if err := f.replaceSetting(fleetYAML, ""); err != nil {
@@ -99,6 +103,19 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	b.sample("FleetBack", len(o.waits), last, "last-s", o.waits[len(o.waits)/2].Seconds(), "p50-s",
 		float64(unready), "not-ready")
 	return nil
+}
+
+// awaitBackoff waits until the agents have reached their longest backoff, as they would early in an hour's outage. In
+// one process, their first quick retries take minutes.
+func (f *fleet) awaitBackoff(ctx context.Context) error {
+	const window, calmDials = 5 * time.Second, 2500 // a fleet of any size makes at most 2,200 at that backoff
+	for range 60 {
+		before := f.dials.Load()
+		if pause(ctx, window); f.dials.Load()-before < calmDials {
+			return ctx.Err()
+		}
+	}
+	return errors.New("the agents' retries have not slowed down: the machine is too busy")
 }
 
 // niceSteps is also named by the methods in page.md.tmpl and docs/SCALE.md.
