@@ -190,7 +190,7 @@ func New(c Config) (*Log, error) {
 	}
 	l := &Log{
 		cfg: c, wake: retry.NewSignal(), complete: make(chan struct{}, 1), timer: time.NewTimer(time.Hour),
-		deleting: make(chan struct{}, 1), counts: map[Count]uint64{}, problem: errors.New("it has not been opened yet"),
+		deleting: make(chan struct{}, 1), counts: map[Count]uint64{}, problem: errNotOpened,
 	}
 	l.flood.init()
 	if c.Dir != "" {
@@ -240,6 +240,9 @@ func (l *Log) Record(ctx context.Context, events ...Event) error {
 		return l.abandon(c, "the caller gave up")
 	}
 }
+
+// errNotOpened is the problem until Run has recorded the start. Calls wait for that as for any write.
+var errNotOpened = errors.New("it has not been opened yet")
 
 func unrecorded(why any) error {
 	return fmt.Errorf("%w: the call is refused, because this member's audit log cannot record it: %v",
@@ -291,7 +294,7 @@ func (c *call) decides() bool {
 func (l *Log) enqueue(c *call) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.problem != nil && c.done != nil && (!l.full || c.decides()) {
+	if l.problem != nil && !errors.Is(l.problem, errNotOpened) && c.done != nil && (!l.full || c.decides()) {
 		return unrecorded(l.problem)
 	}
 	most, bytes := maxQueue, maxBytes

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -136,7 +137,7 @@ func TestNewRefuses(t *testing.T) {
 			l.files.close()
 		}
 	}
-	l, err := New(Config{Member: "m1", Dir: dir})
+	l, err := New(Config{Member: "m1", Dir: dir, Deadline: time.Millisecond})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -156,6 +157,28 @@ func TestNewRefuses(t *testing.T) {
 	if _, err := New(Config{Member: "m1", Dir: dir}); err == nil {
 		t.Error("others can read the folder")
 	}
+}
+
+// A new leader records its first authority at once, which can be before the writer has started.
+func TestRecordWaitsForTheStart(t *testing.T) {
+	dir := privateDir(t)
+	synctest.Test(t, func(t *testing.T) {
+		l, err := New(Config{Member: "m1", Dir: dir})
+		if err != nil {
+			t.Fatal(err)
+		}
+		ctx, stop := context.WithCancel(t.Context())
+		go func() {
+			defer stop()
+			if err := l.Record(ctx, event(1)); err != nil {
+				t.Error(err)
+			}
+		}()
+		synctest.Wait()
+		if err := l.Run(ctx); err != nil {
+			t.Error(err)
+		}
+	})
 }
 
 func TestRetention(t *testing.T) {
