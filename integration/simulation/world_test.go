@@ -11,6 +11,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -59,6 +60,7 @@ type world struct {
 	seen           map[string]int
 	eventsMu       sync.Mutex // the product logs out of turn
 	events         []string
+	firstWarning   atomic.Pointer[string]
 }
 
 func newWorld(p plan, dir string, exit func(result)) *world {
@@ -72,6 +74,9 @@ func newWorld(p plan, dir string, exit func(result)) *world {
 func (w *world) run() {
 	w.turn.Lock()
 	w.install()
+	if line := w.firstWarning.Load(); line != nil {
+		w.check("a healthy first start logs no warning", errors.New(*line))
+	}
 	w.recover()
 	w.spawn(w.watchWorkloads)
 	w.spawn(w.runThief)
@@ -234,6 +239,12 @@ func (w *world) dial(ctx context.Context, from *simnet.Host, address string) (ne
 	return from.DialPort(ctx, ip, int(to.Port()))
 }
 
+var (
+	warns = regexp.MustCompile(`level=(WARN|ERROR)`)
+	// Every file here is on a tmpfs, and two snapshots can be named after the same virtual millisecond.
+	onlySimulated = regexp.MustCompile(`is on a tmpfs|move snapshot into place.*file exists`)
+)
+
 // logPipe is the standard error of a member or an agent, behind the queue that the programs use.
 type logPipe struct {
 	w       *world
@@ -253,6 +264,9 @@ func (p *logPipe) newLog() *loglevel.Switch { return loglevel.New(p.queue, false
 func (p *logPipe) Write(line []byte) (int, error) {
 	for p.blocked.Load() > 0 {
 		time.Sleep(time.Second)
+	}
+	if warns.Match(line) && !onlySimulated.Match(line) {
+		p.w.firstWarning.CompareAndSwap(nil, new(p.name+": "+string(line)))
 	}
 	if *showLogs {
 		_, text, _ := strings.Cut(strings.TrimSpace(string(line)), " ") // after the time

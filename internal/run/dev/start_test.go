@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -17,15 +18,12 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/internal/admin/check"
-	runagent "countersign.io/countersign/internal/run/agent"
-	"countersign.io/countersign/member"
 )
 
-// installation runs members and agents in this process, and collects their warnings and errors.
+// installation runs a member and an agent in this process, and collects their warnings and errors.
 type installation struct {
 	*testing.T
 	dir string
@@ -115,65 +113,16 @@ func (n *installation) startDev() *grpc.ClientConn {
 	return n.connect("admin.sock")
 }
 
-func (n *installation) startMember(name, more string) {
-	c, err := config.ParseServer(name, fmt.Appendf(nil, "version: 1\ntrust_domain: example.org\nname: %[1]s\n"+
-		"data_dir: %[2]s/%[1]s\nadmin_socket: %[2]s/%[1]s.sock\nlisten: %[3]s\nhealth: %[4]s\n%[5]s",
-		name, n.dir, n.address(), n.address(), more))
-	n.must(err)
-	n.start(func(ctx context.Context, log *slog.Logger, ready func()) error {
-		return member.Run(ctx, c, member.Options{Version: "dev", Log: log, Ready: ready})
-	})
-}
+// overload matches what a member and an agent rightly log if the machine is too busy to answer in time.
+var overload = regexp.MustCompile(`not fit to lead|(?i)deadline ?exceeded`)
 
-// startCluster starts three members one after the other, and then an agent.
-func (n *installation) startCluster() {
-	n.startMember("m1", "")
-	admin := adminv1.NewAdminClient(n.connect("m1.sock"))
-	tokenFile := func(name, purpose string) string {
-		res, err := admin.CreateToken(n.Context(), &adminv1.CreateTokenRequest{Purpose: purpose})
-		n.must(err)
-		file := filepath.Join(n.dir, name+".token")
-		n.must(os.WriteFile(file, []byte(res.Token), 0o600))
-		return "join_token_file: " + file
-	}
-	n.startMember("m2", tokenFile("m2", identity.JoinServer))
-	n.startMember("m3", tokenFile("m3", identity.JoinServer))
-	c, err := config.ParseAgent("agent", fmt.Appendf(nil,
-		"version: 1\nattest: {%s}\nsocket: %s/agent.sock\nstate_dir: none\nkey_file: none\nhealth: %s\n",
-		tokenFile("agent", identity.JoinAgent), n.dir, n.address()))
-	n.must(err)
-	n.start(func(ctx context.Context, log *slog.Logger, ready func()) error {
-		return runagent.Run(ctx, c, runagent.Options{Version: "dev", Log: log, Ready: ready})
-	})
-	n.until(func() error {
-		s, err := admin.ClusterStatus(n.Context(), &adminv1.Empty{})
-		if err == nil && (!s.Healthy || len(s.Members) != 3) {
-			err = fmt.Errorf("the cluster is not healthy: %v", s)
-		}
-		return err
-	})
-}
-
-// On an overloaded machine a start is not healthy, and members rightly warn of slow disks and missed heartbeats. So one
-// silent start suffices: a warning that belongs to starting comes every time.
+// The simulation demands the same of three members and their agents, on virtual time.
 func TestHealthyFirstStartLogsNoWarning(t *testing.T) {
-	for name, start := range map[string]func(*installation){
-		"dev":                        func(n *installation) { n.startDev() },
-		"three members and an agent": (*installation).startCluster,
-	} {
-		var warnings string
-		for range 5 {
-			t.Run(name, func(t *testing.T) {
-				n := newInstallation(t)
-				start(n)
-				warnings = n.warnings()
-			})
-			if warnings == "" {
-				break
-			}
-		}
-		if warnings != "" {
-			t.Errorf("%s: every start logged warnings, the last one these:\n%s", name, warnings)
+	n := newInstallation(t)
+	n.startDev()
+	for line := range strings.Lines(n.warnings()) {
+		if !overload.MatchString(line) {
+			t.Error(line)
 		}
 	}
 }
