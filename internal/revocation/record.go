@@ -123,10 +123,14 @@ func SerialOf(n *big.Int) (s Serial) {
 	return s
 }
 
-// ParseSerial reads hex digits in either case, also as openssl prints them: after "serial=" or "0x", or with colons.
+// ParseSerial reads hex digits in either case, also as other programs print them: after "serial=" or "0x", or with
+// colons or hyphens between them.
 func ParseSerial(text string) (Serial, error) {
 	digits := strings.ToLower(strings.Join(strings.Fields(text), ""))
 	digits = strings.TrimPrefix(strings.TrimPrefix(digits, "serial="), "0x")
+	if !strings.HasPrefix(digits, "-") { // a negative number is another number
+		digits = strings.ReplaceAll(digits, "-", "")
+	}
 	digits = strings.TrimLeft(strings.ReplaceAll(digits, ":", ""), "0")
 	var s Serial
 	if missing := hex.EncodedLen(len(s)) - len(digits); missing >= 0 && digits != "" {

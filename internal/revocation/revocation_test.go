@@ -119,7 +119,9 @@ func TestReadingSVIDs(t *testing.T) {
 }
 
 func TestParseSerial(t *testing.T) {
-	for _, text := range []string{"a1b2c", "0A1B2C", "serial=0A1B2C\n", "0a:1b:2c", "00:0a:\n  1b:2c", "0xA1B2C"} {
+	for _, text := range []string{
+		"a1b2c", "0A1B2C", "serial=0A1B2C\n", "0a:1b:2c", "0a-1b-2c", "00:0a:\n  1b:2c", "0xA1B2C",
+	} {
 		if s, err := ParseSerial(text); err != nil || s.String() != big.NewInt(0xa1b2c).Text(16) {
 			t.Errorf("%q: %v, %v", text, s, err)
 		}

@@ -144,9 +144,17 @@ func (a *admin) printRevocation(cmd *cobra.Command, r *adminv1.Revocation) error
 		return cli.Table{Names: []string{r.Name}, Rows: append([][]string{
 			{"name", r.Name}, {"kind", r.Kind}, {"spiffe id", orDash(r.SpiffeId)}, {"reason", orDash(r.Reason)},
 			{"created", timeCell(r.CreatedAt) + " by " + orDash(r.CreatedBy)},
-			{"blocked until", timeCell(r.BlockedUntil)}, {"expires", timeCell(r.ExpiresAt)},
+			{"blocked until", blockCell(r)}, {"expires", timeCell(r.ExpiresAt)},
 		}, reportRows(r.Kind, cutOff, r.Report)...)}
 	})
+}
+
+// blockCell says until when the ID gets no SVID. A block that is over blocks nothing.
+func blockCell(r *adminv1.Revocation) string {
+	if r.BlockedUntil != nil && time.Now().After(r.BlockedUntil.AsTime()) {
+		return "ended"
+	}
+	return timeCell(r.BlockedUntil)
 }
 
 func reportRows(kind string, cutOff bool, r *adminv1.RevocationReport) (rows [][]string) {
@@ -228,7 +236,7 @@ func (a *admin) revocationList() *cobra.Command {
 					}}
 					for _, r := range res.Revocations {
 						t.Rows = append(t.Rows, []string{
-							r.Name, r.Kind, timeCell(r.CreatedAt), timeCell(r.BlockedUntil), timeCell(r.ExpiresAt),
+							r.Name, r.Kind, timeCell(r.CreatedAt), blockCell(r), timeCell(r.ExpiresAt),
 							orDash(r.Reason), orDash(r.SpiffeId), orDash(r.CreatedBy),
 						})
 					}
