@@ -16,7 +16,8 @@ func tree() *cobra.Command {
 	for _, name := range []string{"a", "b", "c", "d"} {
 		c := &cobra.Command{
 			Use: name + " NAME", Short: "Does " + name,
-			Example: "  tool group " + name + " x\n  tool group " + name + " y", Run: func(*cobra.Command, []string) {},
+			Example: "  tool group " + name + " /x\n  tool group " + name + " y",
+			Run:     func(*cobra.Command, []string) {},
 		}
 		if name == "b" {
 			c.Flags().BoolP("own", "o", false, "only here")
@@ -41,9 +42,12 @@ func TestMarkdown(t *testing.T) {
 	leaves[0].Long = "Does a. It signs X.509. It\nends. More follows.\n\nAnd more."
 	leaves[2].Long = "Does c. It has two steps:\n\nThe first, and the second."
 	leaves[2].Example = "  prepare # for tool group c\n  tool group c \\\n    x\n  tool group c y"
-	leaves[3].Use = "d -- COMMAND"
+	leaves[3].Use, leaves[3].Example = "d -- COMMAND", "  tool group d x"
 	leaves[3].Flags().Int("size", 4, "how large")
 	leaves[3].Flags().String("colour", "", "which colour")
+	root.AddCommand(&cobra.Command{
+		Use: "look", Long: "Looks. It changes nothing.", Example: "  tool look", Run: func(*cobra.Command, []string) {},
+	})
 	const want = `## tool
 
 A tool.
@@ -63,7 +67,7 @@ A command has these flags if its usage line names them:
 Does a. It signs X.509. It
 ends.
 
-    tool group a x
+    tool group a /x
 
 ### tool group b
 
@@ -71,7 +75,7 @@ ends.
 
 Does b.
 
-    tool group b x
+    tool group b /x
 
 - '--colour string': which colour
 - '-o, --own': only here
@@ -94,10 +98,12 @@ Does c.
 
 Does d.
 
-    tool group d x
-
 - '--colour string': which colour
 - '--size int': how large (default 4)
+
+### tool look
+
+Looks.
 `
 	if got := Markdown(root); got != strings.ReplaceAll(want, "'", "`") {
 		t.Errorf("got\n%s", got)

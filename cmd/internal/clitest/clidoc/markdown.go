@@ -50,7 +50,12 @@ func Markdown(root *cobra.Command) string {
 		if usage != c.CommandPath() {
 			fmt.Fprintf(&b, "    %s\n\n", usage)
 		}
-		fmt.Fprintf(&b, "%s\n\n%s", summary(c), example(c))
+		fmt.Fprintf(&b, "%s\n", summary(c))
+		// An example without arguments, or with a plain name, says no more than the heading and the usage line.
+		block := example(c)
+		if !plainName.MatchString(strings.TrimPrefix(strings.TrimSpace(block), c.CommandPath())) {
+			fmt.Fprintf(&b, "\n%s", block)
+		}
 		if len(own[i]) > 0 {
 			fmt.Fprintf(&b, "\n%s", listAfter(own[i], leaves[:i], own[:i]))
 		}
@@ -136,10 +141,14 @@ func listAfter(flags []flagDoc, earlier []*cobra.Command, theirs [][]flagDoc) st
 		list(rest), strings.Join(same, ", "), name, strings.ReplaceAll(path, " ", "-"))
 }
 
-var sentence = regexp.MustCompile(`(?s).*?\.(\s|$)`)
+var (
+	sentence  = regexp.MustCompile(`(?s).*?\.(\s|$)`)
+	plainName = regexp.MustCompile(`^( [a-z][\w.-]*)?$`)
+)
 
-// summary returns up to three sentences of a description's first paragraph, or all of a description that warns. It
-// leaves out a sentence that ends with a colon, because that introduces the next paragraph.
+// summary returns the first sentence of a description, or all of a description that warns. A command that changes
+// the cluster, and so has --dry-run or --confirm, gets up to three sentences of the first paragraph, because they name
+// its consequences. A sentence that ends with a colon is left out, because it introduces the next paragraph.
 func summary(c *cobra.Command) string {
 	if c.Annotations[cli.Warns] != "" {
 		return c.Long
@@ -148,7 +157,11 @@ func summary(c *cobra.Command) string {
 	if !strings.HasSuffix(text, ".") && !strings.HasSuffix(text, ":") {
 		text += "."
 	}
-	return cmp.Or(strings.TrimSpace(strings.Join(sentence.FindAllString(text, 3), "")), c.Short+".")
+	most := 1
+	if c.Flags().Lookup("dry-run") != nil || c.Flags().Lookup("confirm") != nil {
+		most = 3
+	}
+	return cmp.Or(strings.TrimSpace(strings.Join(sentence.FindAllString(text, most), "")), c.Short+".")
 }
 
 // example returns the first example that calls the command, with its continuation lines, as a code block.
