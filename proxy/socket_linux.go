@@ -55,7 +55,10 @@ func ignoringEINTR(call func() (int, error)) (int, error) {
 // with the data raises no event of its own.
 func (s *socket) receive(fd uintptr) bool {
 	b := s.all.get(readSizes[s.class])
-	n, err := ignoringEINTR(func() (int, error) { return unix.Read(int(fd), b.room[:readSizes[s.class]]) })
+	n, err := ignoringEINTR(func() (int, error) {
+		n, _, err := unix.Recvfrom(int(fd), b.room[:readSizes[s.class]], 0) // read would pass the file layer first
+		return n, err
+	})
 	if n > 0 {
 		b.data, s.in, s.class = b.room[:n], b, 0
 		for s.class < len(readSizes)-1 && n >= readSizes[s.class] {
