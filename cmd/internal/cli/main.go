@@ -8,6 +8,7 @@ import (
 	"syscall"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc/experimental"
 
 	"countersign.io/countersign/identity"
 )
@@ -19,6 +20,7 @@ func Main(root *cobra.Command) int {
 		fmt.Fprintln(os.Stderr, "switching off core files:", err)
 		return ExitFailure
 	}
+	experimental.SetDefaultBufferPool(newMessageBuffers()) // it must come before any use of gRPC
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	defer stop()
 	root.SetContext(ctx)
