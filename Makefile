@@ -4,9 +4,10 @@ GO    ?= go
 VERSION ?= $(shell cat internal/version/VERSION)
 LDFLAGS := -s -w -X main.version=$(VERSION)
 
-# Each other set of flags compiles all dependencies again, so every target uses those of a release. grpcnotrace leaves
-# out gRPC's debug pages, whose templates keep the linker from dropping unused methods. make lint runs vet.
-RELEASE_GOFLAGS := -trimpath -tags=grpcnotrace -vet=off
+# Each other set of flags compiles all dependencies again, so every target uses those of a release. The tags leave out
+# parts of libraries that we do not use (docs/dev/BINARIES.md). make lint runs vet.
+BUILDTAGS := $(shell cat cmd/buildtags.txt)
+RELEASE_GOFLAGS := -trimpath -tags=$(BUILDTAGS) -vet=off
 export GOFLAGS := $(RELEASE_GOFLAGS) $(filter-out $(RELEASE_GOFLAGS),$(shell $(GO) env GOFLAGS))
 export CGO_ENABLED ?= 0
 
@@ -33,7 +34,7 @@ TAGS ?=
 BINDIR := bin
 COMMA := ,
 build: ## Both binaries, static, into bin/ (CGO_ENABLED=1 for PKCS#11; TAGS="aws gcp azure")
-	CGO_ENABLED=$(CGO_ENABLED) $(GO) build -trimpath -tags '$(subst $() ,$(COMMA),$(strip grpcnotrace $(TAGS)))' -ldflags '$(LDFLAGS)' -o $(BINDIR)/ ./cmd/...
+	CGO_ENABLED=$(CGO_ENABLED) $(GO) build -trimpath -tags '$(subst $() ,$(COMMA),$(strip $(BUILDTAGS) $(TAGS)))' -ldflags '$(LDFLAGS)' -o $(BINDIR)/ ./cmd/...
 
 # Each platform compiles all dependencies again. Nothing is kept, so optimization is off.
 CROSS ?= darwin/arm64 windows/amd64

@@ -62,16 +62,26 @@ func makeImage(ctx context.Context, o *options, p product) (v1.ImageIndex, error
 	return mutate.AppendManifests(idx, slices.Concat(images, boms)...), nil
 }
 
+// buildTags returns all tags of the product's build from the source in root.
+func (p product) buildTags(root string) (string, error) {
+	common, err := os.ReadFile(filepath.Join(root, "cmd/buildtags.txt"))
+	return strings.Join(strings.Fields(string(common)+" "+p.Tags), ","), err
+}
+
 // buildBinary compiles one static binary, the same on every machine: no cgo, no paths, no state of the checkout, no
 // flags from the environment, and the lowest level of the processor that the architecture has.
 func buildBinary(ctx context.Context, o *options, p product, arch string) ([]byte, error) {
+	tags, err := p.buildTags(o.root)
+	if err != nil {
+		return nil, fmt.Errorf("building for %s: %w: check -root", arch, err)
+	}
 	dir, err := os.MkdirTemp("", "image-")
 	if err != nil {
 		return nil, err
 	}
 	defer os.RemoveAll(dir)
 	out := filepath.Join(dir, p.Name)
-	cmd := exec.CommandContext(ctx, "go", "build", "-trimpath", "-buildvcs=false", "-mod=readonly", "-tags", p.Tags,
+	cmd := exec.CommandContext(ctx, "go", "build", "-trimpath", "-buildvcs=false", "-mod=readonly", "-tags", tags,
 		"-ldflags", "-s -w -buildid= -X main.version="+o.version, "-o", out, "./cmd/"+p.Name)
 	cmd.Dir = o.root
 	cmd.Env = append(slices.DeleteFunc(os.Environ(), func(v string) bool {

@@ -295,7 +295,11 @@ func TestBillOfMaterials(t *testing.T) {
 			if hasRoots != p.Roots {
 				t.Errorf("the web's roots are listed: %v, and in the image: %v", hasRoots, p.Roots)
 			}
-			cmd := exec.Command("go", "list", "-deps", "-tags", p.Tags,
+			tags, err := p.buildTags("../..")
+			if err != nil {
+				t.Fatal(err)
+			}
+			cmd := exec.Command("go", "list", "-deps", "-tags", tags,
 				"-f", "{{with .Module}}{{if not .Main}}{{.Path}} {{.Version}}{{end}}{{end}}", "./cmd/"+p.Name)
 			cmd.Dir = "../.."
 			cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS=linux", "GOARCH=amd64", "GOFLAGS=")
@@ -369,7 +373,7 @@ func TestClouds(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, s := range info.Settings {
-		if s.Key == "-tags" && s.Value == "grpcnotrace,aws,gcp,azure" {
+		if s.Key == "-tags" && strings.Contains(s.Value, ",nobadger,") && strings.HasSuffix(s.Value, ",aws,gcp,azure") {
 			return
 		}
 	}
@@ -458,6 +462,7 @@ func TestTwoArchitectures(t *testing.T) {
 	src, dir := t.TempDir(), t.TempDir()
 	for file, text := range map[string]string{
 		"go.mod":                        "module example.org/small\n\ngo 1.26.0\n",
+		"cmd/buildtags.txt":             "small\n",
 		"cmd/countersign/main.go":       "package main\n\nvar version string\n\nfunc main() { println(version) }\n",
 		"cmd/countersign-agent/main.go": "package main\n\nvar version string\n\nfunc main() { println(version) }\n",
 	} {

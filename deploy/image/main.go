@@ -30,7 +30,7 @@ type product struct {
 	Title string
 	User  string // uid:gid of the process, where the pod does not say
 	Roots bool   // whether it verifies certificates of the web: ACME, partners' endpoints, clouds
-	Tags  string // of the build
+	Tags  string // of the build, beyond those of cmd/buildtags.txt
 }
 
 // products returns all images. A member needs no privilege. The agent is root: it looks into callers' processes and
@@ -40,11 +40,11 @@ func products() []product {
 	return []product{
 		{
 			Name: "countersign", Title: "Countersign member: certificate authority and workload identity server",
-			User: "65532:65532", Roots: true, Tags: "grpcnotrace,aws,gcp,azure",
+			User: "65532:65532", Roots: true, Tags: "aws,gcp,azure",
 		},
 		{
 			Name: "countersign-agent", Title: "Countersign node agent: SPIFFE Workload API and CSI driver",
-			User: "0:0", Tags: "grpcnotrace",
+			User: "0:0",
 		},
 	}
 }

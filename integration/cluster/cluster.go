@@ -85,6 +85,12 @@ func Build(ctx context.Context, root, dir string, race bool) error {
 	return build(ctx, root, dir, "./integration/workload")
 }
 
+// BuildTags returns the tags of every build of the project in root, followed by more, as go's -tags takes them.
+func BuildTags(root string, more ...string) (string, error) {
+	text, err := os.ReadFile(filepath.Join(root, "cmd/buildtags.txt"))
+	return strings.Join(append(strings.Fields(string(text)), more...), ","), err
+}
+
 // build omits the debugging information, which slows the linker and which stack traces and race reports do not need.
 func build(ctx context.Context, root, dir string, args ...string) error {
 	cmd := exec.CommandContext(ctx, "go", append([]string{"build", "-ldflags=-w", "-o", dir + "/"}, args...)...)

@@ -12,6 +12,8 @@ import (
 	"path/filepath"
 	"strings"
 	"time"
+
+	"countersign.io/countersign/integration/cluster"
 )
 
 // clockEnv names the file that holds the wall clock offset of a process built here.
@@ -84,7 +86,11 @@ func build(ctx context.Context, root, dir string) error {
 			return fmt.Errorf("writing Go's package time anew: %w", err)
 		}
 	}
-	cmd := exec.CommandContext(ctx, "go", "build", "-tags", "faults", "-overlay", filepath.Join(cache, "overlay.json"),
+	tags, err := cluster.BuildTags(root, "faults")
+	if err != nil {
+		return err
+	}
+	cmd := exec.CommandContext(ctx, "go", "build", "-tags", tags, "-overlay", filepath.Join(cache, "overlay.json"),
 		"-o", dir+"/",
 		"./cmd/countersign", "./cmd/countersign-agent", "./integration/workload", "./integration/soak")
 	cmd.Dir = root

@@ -89,7 +89,11 @@ func BuildStatic() (string, error) {
 // BuildWithFaults returns the path of a member whose clock and snapshots the environment controls.
 func BuildWithFaults() (string, error) {
 	dir, err := buildOnce("faults", func(dir string) error {
-		return goBuild(dir, nil, fmt.Sprint("-race=", RaceEnabled), "-tags=grpcnotrace,faults", "./cmd/countersign")
+		tags, err := cluster.BuildTags("..", "faults")
+		if err != nil {
+			return err
+		}
+		return goBuild(dir, nil, fmt.Sprint("-race=", RaceEnabled), "-tags="+tags, "./cmd/countersign")
 	})
 	return filepath.Join(dir, "countersign"), err
 }
