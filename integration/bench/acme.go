@@ -15,6 +15,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"os/exec"
 	"path"
 	"path/filepath"
 	"strconv"
@@ -149,18 +150,19 @@ func (s *stage) acmePort(ctx context.Context, httpPort string) error {
 	return s.c.RestartMember(ctx, m)
 }
 
-// stockACME starts playStockACME, and registers its clients.
+// stockACME builds and starts the program stockacme, and registers its clients.
 func (s *stage) stockACME(ctx context.Context, answers *sync.Map, httpPort string) (*acmeLoad, int, error) {
-	self, err := os.Executable()
-	if err != nil {
-		return nil, 0, err
+	program := filepath.Join(s.c.Dir, "stockacme")
+	build := exec.CommandContext(ctx, "go", "build", "-tags=", "-o", program, "./integration/bench/stockacme")
+	build.Dir = s.root
+	if out, err := build.CombinedOutput(); err != nil {
+		return nil, 0, fmt.Errorf("building: %w\n%s", err, out)
 	}
 	address, err := cluster.FreeAddress()
 	if err != nil {
 		return nil, 0, err
 	}
-	p, err := s.c.Start("stock-acme", nil, nil, self, "play-stock-acme", filepath.Join(s.c.Dir, "badger"), address,
-		httpPort)
+	p, err := s.c.Start("stock-acme", nil, nil, program, filepath.Join(s.c.Dir, "badger"), address, httpPort)
 	if err != nil {
 		return nil, 0, err
 	}

@@ -70,9 +70,6 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	if len(args) == 3 && args[0] == "play-envoys" {
 		return exit(stderr, playEnvoys(ctx, stdout, args[1], args[2]))
 	}
-	if len(args) == 4 && args[0] == "play-stock-acme" {
-		return exit(stderr, playStockACME(ctx, args[1], args[2], args[3]))
-	}
 	b := &bench{stdout: stdout, stderr: stderr, started: time.Now(), rows: table(), results: map[string]*result{}}
 	b.host = gauge.ReadHost()
 	if len(args) > 0 && args[0] == "scale" {
@@ -210,8 +207,9 @@ func (b *bench) prepare(ctx context.Context) (err error) {
 
 // build makes the binaries as make build does, and the program that stands in for a large node.
 func (b *bench) build(ctx context.Context) error {
-	if err := errors.Join(os.Setenv("CGO_ENABLED", "0"),
-		os.Setenv("GOFLAGS", os.Getenv("GOFLAGS")+" -trimpath -tags=grpcnotrace")); err != nil {
+	tags, err := cluster.BuildTags(b.root)
+	if err := errors.Join(err, os.Setenv("CGO_ENABLED", "0"),
+		os.Setenv("GOFLAGS", os.Getenv("GOFLAGS")+" -trimpath -tags="+tags)); err != nil {
 		return fmt.Errorf("building: %w", err)
 	}
 	if err := cluster.Build(ctx, b.root, b.bin, false); err != nil {

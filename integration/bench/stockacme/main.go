@@ -1,11 +1,19 @@
+// Command stockacme is the peer in the benchmark of ACME. It is a program of its own because it needs Badger, which the
+// project's build tags leave out.
+//
+//	stockacme DIR ADDRESS HTTP01-PORT
 package main
 
 import (
 	"context"
+	"fmt"
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"os"
+	"os/signal"
 	"strconv"
+	"syscall"
 
 	"github.com/go-chi/chi/v5"
 	"github.com/smallstep/certificates/acme"
@@ -19,9 +27,23 @@ import (
 	"go.step.sm/crypto/minica"
 )
 
-// playStockACME serves ACME as step-ca does after "step ca init --acme", without its request log: smallstep's
+func main() {
+	if len(os.Args) != 4 {
+		fmt.Fprintln(os.Stderr, "usage: stockacme DIR ADDRESS HTTP01-PORT")
+		os.Exit(2)
+	}
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
+	err := serve(ctx, os.Args[1], os.Args[2], os.Args[3])
+	stop()
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "stockacme:", err)
+		os.Exit(1)
+	}
+}
+
+// serve serves ACME as step-ca does after "step ca init --acme", without its request log: smallstep's
 // authority, handlers and challenge client, a P-256 intermediate, and Badger in dir.
-func playStockACME(ctx context.Context, dir, address, httpPort string) (err error) {
+func serve(ctx context.Context, dir, address, httpPort string) (err error) {
 	if acme.InsecurePortHTTP01, err = strconv.Atoi(httpPort); err != nil {
 		return err
 	}
