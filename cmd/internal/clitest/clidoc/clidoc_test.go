@@ -39,10 +39,13 @@ func TestMarkdown(t *testing.T) {
 		c.Flags().Int("size", 3, "how large")
 		c.Flags().String("colour", "", "which colour")
 	}
-	leaves[0].Long = "Does a. It signs X.509. It\nends. More follows.\n\nAnd more."
+	own := &cobra.Command{Use: "try", Short: "Tries", Example: "  tool try", Run: func(*cobra.Command, []string) {}}
+	own.Flags().Bool("dry-run", false, "in other words")
+	root.AddCommand(own)
+	leaves[0].Long = "Does a. It signs\nX.509. More follows.\n\nAnd more."
 	leaves[2].Long = "Does c. It has two steps:\n\nThe first, and the second."
 	leaves[2].Example = "  prepare # for tool group c\n  tool group c \\\n    x\n  tool group c y"
-	leaves[3].Use, leaves[3].Example = "d -- COMMAND", "  tool group d x"
+	leaves[3].Use, leaves[3].Example = "d -- COMMAND", "  tool group d x --dry-run"
 	leaves[3].Flags().Int("size", 4, "how large")
 	leaves[3].Flags().String("colour", "", "which colour")
 	root.AddCommand(&cobra.Command{
@@ -64,8 +67,8 @@ A command has these flags if its usage line names them:
 
     tool group a NAME [--dry-run]
 
-Does a. It signs X.509. It
-ends.
+Does a. It signs
+X.509.
 
     tool group a /x
 
@@ -104,6 +107,12 @@ Does d.
 ### tool look
 
 Looks.
+
+### tool try
+
+    tool try [--dry-run]
+
+Tries.
 `
 	if got := Markdown(root); got != strings.ReplaceAll(want, "'", "`") {
 		t.Errorf("got\n%s", got)

@@ -22,6 +22,11 @@ type flagDoc struct{ name, syntax, usage string }
 
 func (f flagDoc) String() string { return fmt.Sprintf("- `%s`: %s\n", f.syntax, f.usage) }
 
+// explainedBy reports whether the shared flag g explains f. Commands word --dry-run differently, but it does the same.
+func (f flagDoc) explainedBy(g flagDoc) bool {
+	return f == g || f.name == "dry-run" && g.name == f.name
+}
+
 // Markdown renders the tree as a chapter: first the shared flags, then each command with a summary, one example and
 // its other flags.
 func Markdown(root *cobra.Command) string {
@@ -40,7 +45,7 @@ func Markdown(root *cobra.Command) string {
 		usage := strings.Replace(c.UseLine(), " [flags]", "", 1)
 		for _, f := range flagDocs(c.Flags()) { // common has merged the parents' flags into c.Flags
 			switch {
-			case slices.Contains(optional, f):
+			case slices.ContainsFunc(optional, f.explainedBy):
 				usage = withFlag(usage, f)
 			case !slices.Contains(inherited, f):
 				own[i] = append(own[i], f)
@@ -51,7 +56,7 @@ func Markdown(root *cobra.Command) string {
 			fmt.Fprintf(&b, "    %s\n\n", usage)
 		}
 		fmt.Fprintf(&b, "%s\n", summary(c))
-		// An example without arguments, or with a plain name, says no more than the heading and the usage line.
+		// An example with no more than a plain name and a shared flag adds nothing to the heading and the usage line.
 		block := example(c)
 		if !plainName.MatchString(strings.TrimPrefix(strings.TrimSpace(block), c.CommandPath())) {
 			fmt.Fprintf(&b, "\n%s", block)
@@ -143,12 +148,12 @@ func listAfter(flags []flagDoc, earlier []*cobra.Command, theirs [][]flagDoc) st
 
 var (
 	sentence  = regexp.MustCompile(`(?s).*?\.(\s|$)`)
-	plainName = regexp.MustCompile(`^( [a-z][\w.-]*)?$`)
+	plainName = regexp.MustCompile(`^( [a-z][\w./-]*)?( --dry-run| -o \w+)?$`)
 )
 
 // summary returns the first sentence of a description, or all of a description that warns. A command that changes
-// the cluster, and so has --dry-run or --confirm, gets up to three sentences of the first paragraph, because they name
-// its consequences. A sentence that ends with a colon is left out, because it introduces the next paragraph.
+// the cluster, and so has --dry-run or --confirm, also gets the second sentence of its first paragraph, which names
+// the consequence. A sentence that ends with a colon is left out, because it introduces the next paragraph.
 func summary(c *cobra.Command) string {
 	if c.Annotations[cli.Warns] != "" {
 		return c.Long
@@ -159,7 +164,7 @@ func summary(c *cobra.Command) string {
 	}
 	most := 1
 	if c.Flags().Lookup("dry-run") != nil || c.Flags().Lookup("confirm") != nil {
-		most = 3
+		most = 2
 	}
 	return cmp.Or(strings.TrimSpace(strings.Join(sentence.FindAllString(text, most), "")), c.Short+".")
 }
