@@ -24,14 +24,14 @@ import (
 //	@one PREFIX        the next unused line that begins so; it must succeed
 //	@all PREFIX        every such line; without a prefix, the rest of the page that is no other test's duty
 //	@soon PREFIX       like @one, repeated until it succeeds
-//	@fails CODE PREFIX like @one, with this exit code
+//	@fails CODE PREFIX like @one, with this exit code, or one of several with commas between them
 //	@start PREFIX      like @one, in the background; it must run until stop, or to the plan's end
 //	@file PATH [WORDS] add the fenced block that begins with "# PATH WORDS" to the file PATH
 //
 // A line of a block that is fenced as console must also print what the page shows below it.
 const Plans = "testdata/manual"
 
-var directive = regexp.MustCompile(`^@(page|one|all|soon|fails \d+|start|file)(?: (.*))?$`)
+var directive = regexp.MustCompile(`^@(page|one|all|soon|fails [\d,]+|start|file)(?: (.*))?$`)
 
 func ManualLines(t *testing.T) []manual.Line {
 	t.Helper()

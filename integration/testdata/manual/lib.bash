@@ -30,7 +30,7 @@ fails() {
   local code=0
   next
   (enter=(timeout --foreground 120 "${enter[@]}") && shell "$2") || code=$?
-  [ $code = "$1" ] || fail "$2: exit code $code, want $1"
+  [[ ,$1, = *,$code,* ]] || fail "$2: exit code $code, want $1"
   shown || fail "$2: the page shows other output"
 }
 soon() {
