@@ -66,7 +66,7 @@ var house = map[string][]string{
 	"intention":    {"identity"},
 	"dbcreds":      {},
 	"secret":       {"identity"},
-	"proxy":        {"identity", "intention", "mesh"},
+	"proxy":        {"identity", "intention", "mesh", "internal/mesh/imports"},
 	"proxy/feed":   {"identity", "api", "intention", "internal/revocation/delta"},
 	"sdk":          {"identity", "api", "intention", "proxy", "proxy/feed"},
 	"mesh":         {"identity"},
@@ -88,6 +88,7 @@ var house = map[string][]string{
 		"dbcreds", "internal/authn", "internal/authn/origin", "internal/distrust", "internal/loglevel",
 		"internal/certfile", "internal/pubkeys", "internal/anchor", "internal/revocation/delta",
 		"internal/overlap", "internal/precondition", "internal/manifest", "internal/txn", "internal/warning",
+		"internal/mesh/imports",
 	},
 	"server/rpc":        {"identity", "api", "audit", "internal/authn", "internal/origins", "internal/peercred"},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
@@ -113,6 +114,7 @@ var house = map[string][]string{
 		"secret", "server/rpc", "mesh", "mesh/inject", "mesh/webhook", "vaultapi", "internal/loglevel",
 		"internal/authn", "internal/authn/origin", "internal/stall", "internal/kubesettings", "internal/tpm",
 		"internal/distrust", "internal/origins", "internal/resolve", "internal/simulated", "dbcreds",
+		"internal/mesh/imports",
 	},
 	"workloadapi/envoy": {
 		"identity", "api", "intention", "proxy", "workloadapi", "workloadapi/mesh", "internal/revocation/delta",
@@ -148,10 +150,13 @@ var house = map[string][]string{
 	"internal/mesh/rulefile": {
 		"identity", "api", "intention", "internal/typed", "internal/warning", "internal/yamlfile",
 	},
-	"internal/mesh/simulate":  {"identity", "intention", "mesh", "internal/mesh/rulefile"},
-	"internal/mesh/directory": {"identity", "api", "intention", "mesh", "mesh/lookup", "proxy", "proxy/feed"},
-	"internal/mesh/export":    {"mesh"},
-	"internal/mesh/status":    {"identity", "api", "intention", "mesh"},
+	"internal/mesh/simulate": {"identity", "intention", "mesh", "internal/mesh/rulefile"},
+	"internal/mesh/directory": {
+		"identity", "api", "intention", "mesh", "mesh/lookup", "proxy", "proxy/feed", "internal/mesh/imports",
+	},
+	"internal/mesh/export":  {"mesh", "internal/mesh/imports"},
+	"internal/mesh/imports": {"identity", "mesh"},
+	"internal/mesh/status":  {"identity", "api", "intention", "mesh"},
 	"internal/mesh/envoyconf": {
 		"identity", "intention", "proxy", "workloadapi/envoy", "internal/durable", "internal/run/proxy",
 	},
