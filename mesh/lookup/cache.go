@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net/netip"
 	"sync"
+	"time"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
@@ -36,6 +37,7 @@ type Cache[T any] struct {
 	// The state of the stream.
 	toAsk    map[*entry[T]]struct{}
 	toForget []string
+	toNote   []*meshv1.ImportCall
 	asked    int // never more than maxKeys; further keys wait in toAsk
 }
 
@@ -49,6 +51,8 @@ type entry[T any] struct {
 	used     bool          // since the last sweep
 	asked    bool          // on the present stream
 	current  bool          // the present stream has answered, and the member had its watch
+
+	noted map[uint32]time.Time // when each outcome of a call was last passed on, since the answer changed
 }
 
 // void reports whether the key stands for nothing, as far as is known.

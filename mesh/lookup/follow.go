@@ -95,7 +95,7 @@ func (c *Cache[T]) send(
 	ctx context.Context, stream grpc.BidiStreamingClient[meshv1.ResolveRequest, meshv1.ResolveResponse],
 ) error {
 	for {
-		if req := c.nextRequest(); len(req.Watch)+len(req.Forget) > 0 {
+		if req := c.nextRequest(); len(req.Watch)+len(req.Forget)+len(req.Calls) > 0 {
 			if err := stream.Send(req); err != nil {
 				return err
 			}
@@ -125,6 +125,9 @@ func (c *Cache[T]) nextRequest() *meshv1.ResolveRequest {
 		c.asked++
 		req.Watch = append(req.Watch, e.key.String())
 	}
+	// Calls get only the room that is left, so they follow the watches of their keys.
+	n = min(len(c.toNote), keysPerRequest-n-len(req.Watch))
+	req.Calls, c.toNote = c.toNote[:n:n], c.toNote[n:]
 	return req
 }
 
@@ -178,7 +181,7 @@ func (c *Cache[T]) store(key mesh.Key, a *meshv1.Answer, value T) (watchers []fu
 	if !e.void() {
 		c.real--
 	}
-	if e.answer, e.value = a, value; !e.void() {
+	if e.answer, e.value, e.noted = a, value, nil; !e.void() {
 		c.real++
 	}
 	c.enlist(e)

@@ -143,6 +143,7 @@ func (s *server) take(req *meshv1.ResolveRequest) error {
 		}
 		s.mark(name)
 	}
+	s.noteCalls(req.GetCalls())
 	return nil
 }
 

@@ -197,4 +197,10 @@ func (r *resolver) Watch(key mesh.Key, changed func()) (stop func()) {
 
 func (r *resolver) Answer(key mesh.Key) *meshv1.Answer { return r.answers.Answer(key) }
 
+func (r *resolver) NoteCall(key mesh.Key, outcome uint32) {
+	if noter, ok := r.answers.(lookup.CallNoter); ok {
+		noter.NoteCall(key, outcome)
+	}
+}
+
 func (r *resolver) Problem() (string, <-chan struct{}) { return r.answers.Problem() }

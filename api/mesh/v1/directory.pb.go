@@ -73,13 +73,14 @@ func (x Destination_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Destination_Kind.Descriptor instead.
 func (Destination_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{3, 0}
+	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{4, 0}
 }
 
 type ResolveRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Watch         []string               `protobuf:"bytes,1,rep,name=watch,proto3" json:"watch,omitempty"` // see mesh.Key; a key that is watched already is answered again
 	Forget        []string               `protobuf:"bytes,2,rep,name=forget,proto3" json:"forget,omitempty"`
+	Calls         []*ImportCall          `protobuf:"bytes,3,rep,name=calls,proto3" json:"calls,omitempty"` // an agent or a member of 0.3.0 ignores them
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -128,6 +129,66 @@ func (x *ResolveRequest) GetForget() []string {
 	return nil
 }
 
+func (x *ResolveRequest) GetCalls() []*ImportCall {
+	if x != nil {
+		return x.Calls
+	}
+	return nil
+}
+
+// ImportCall says how a recent call to an import has ended. Only mesh status and check use it.
+type ImportCall struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`          // a watched key dialled/
+	Outcome       uint32                 `protobuf:"varint,2,opt,name=outcome,proto3" json:"outcome,omitempty"` // an imports.Outcome
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportCall) Reset() {
+	*x = ImportCall{}
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportCall) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportCall) ProtoMessage() {}
+
+func (x *ImportCall) ProtoReflect() protoreflect.Message {
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportCall.ProtoReflect.Descriptor instead.
+func (*ImportCall) Descriptor() ([]byte, []int) {
+	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ImportCall) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *ImportCall) GetOutcome() uint32 {
+	if x != nil {
+		return x.Outcome
+	}
+	return 0
+}
+
 type ResolveResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Answers []*Answer              `protobuf:"bytes,1,rep,name=answers,proto3" json:"answers,omitempty"`
@@ -139,7 +200,7 @@ type ResolveResponse struct {
 
 func (x *ResolveResponse) Reset() {
 	*x = ResolveResponse{}
-	mi := &file_api_mesh_v1_directory_proto_msgTypes[1]
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -151,7 +212,7 @@ func (x *ResolveResponse) String() string {
 func (*ResolveResponse) ProtoMessage() {}
 
 func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_directory_proto_msgTypes[1]
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -164,7 +225,7 @@ func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveResponse.ProtoReflect.Descriptor instead.
 func (*ResolveResponse) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{1}
+	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *ResolveResponse) GetAnswers() []*Answer {
@@ -198,7 +259,7 @@ type Answer struct {
 
 func (x *Answer) Reset() {
 	*x = Answer{}
-	mi := &file_api_mesh_v1_directory_proto_msgTypes[2]
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -210,7 +271,7 @@ func (x *Answer) String() string {
 func (*Answer) ProtoMessage() {}
 
 func (x *Answer) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_directory_proto_msgTypes[2]
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -223,7 +284,7 @@ func (x *Answer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Answer.ProtoReflect.Descriptor instead.
 func (*Answer) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{2}
+	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Answer) GetKey() string {
@@ -318,7 +379,7 @@ type Destination struct {
 
 func (x *Destination) Reset() {
 	*x = Destination{}
-	mi := &file_api_mesh_v1_directory_proto_msgTypes[3]
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -330,7 +391,7 @@ func (x *Destination) String() string {
 func (*Destination) ProtoMessage() {}
 
 func (x *Destination) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_directory_proto_msgTypes[3]
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -343,7 +404,7 @@ func (x *Destination) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Destination.ProtoReflect.Descriptor instead.
 func (*Destination) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{3}
+	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Destination) GetKind() Destination_Kind {
@@ -421,7 +482,7 @@ type OutsideService struct {
 
 func (x *OutsideService) Reset() {
 	*x = OutsideService{}
-	mi := &file_api_mesh_v1_directory_proto_msgTypes[4]
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -433,7 +494,7 @@ func (x *OutsideService) String() string {
 func (*OutsideService) ProtoMessage() {}
 
 func (x *OutsideService) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_directory_proto_msgTypes[4]
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -446,7 +507,7 @@ func (x *OutsideService) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutsideService.ProtoReflect.Descriptor instead.
 func (*OutsideService) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{4}
+	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *OutsideService) GetName() string {
@@ -488,7 +549,7 @@ type Source struct {
 
 func (x *Source) Reset() {
 	*x = Source{}
-	mi := &file_api_mesh_v1_directory_proto_msgTypes[5]
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -500,7 +561,7 @@ func (x *Source) String() string {
 func (*Source) ProtoMessage() {}
 
 func (x *Source) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_directory_proto_msgTypes[5]
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -513,7 +574,7 @@ func (x *Source) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Source.ProtoReflect.Descriptor instead.
 func (*Source) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{5}
+	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Source) GetName() string {
@@ -548,7 +609,7 @@ type Namespace struct {
 
 func (x *Namespace) Reset() {
 	*x = Namespace{}
-	mi := &file_api_mesh_v1_directory_proto_msgTypes[6]
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -560,7 +621,7 @@ func (x *Namespace) String() string {
 func (*Namespace) ProtoMessage() {}
 
 func (x *Namespace) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_directory_proto_msgTypes[6]
+	mi := &file_api_mesh_v1_directory_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -573,7 +634,7 @@ func (x *Namespace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Namespace.ProtoReflect.Descriptor instead.
 func (*Namespace) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{6}
+	return file_api_mesh_v1_directory_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Namespace) GetStrict() bool {
@@ -594,10 +655,15 @@ var File_api_mesh_v1_directory_proto protoreflect.FileDescriptor
 
 const file_api_mesh_v1_directory_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/mesh/v1/directory.proto\x12\x13countersign.mesh.v1\x1a\x16api/mesh/v1/mesh.proto\">\n" +
+	"\x1bapi/mesh/v1/directory.proto\x12\x13countersign.mesh.v1\x1a\x16api/mesh/v1/mesh.proto\"u\n" +
 	"\x0eResolveRequest\x12\x14\n" +
 	"\x05watch\x18\x01 \x03(\tR\x05watch\x12\x16\n" +
-	"\x06forget\x18\x02 \x03(\tR\x06forget\"s\n" +
+	"\x06forget\x18\x02 \x03(\tR\x06forget\x125\n" +
+	"\x05calls\x18\x03 \x03(\v2\x1f.countersign.mesh.v1.ImportCallR\x05calls\"8\n" +
+	"\n" +
+	"ImportCall\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x18\n" +
+	"\aoutcome\x18\x02 \x01(\rR\aoutcome\"s\n" +
 	"\x0fResolveResponse\x125\n" +
 	"\aanswers\x18\x01 \x03(\v2\x1b.countersign.mesh.v1.AnswerR\aanswers\x12\x1d\n" +
 	"\aproblem\x18\x02 \x01(\tH\x00R\aproblem\x88\x01\x01B\n" +
@@ -657,34 +723,36 @@ func file_api_mesh_v1_directory_proto_rawDescGZIP() []byte {
 }
 
 var file_api_mesh_v1_directory_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_api_mesh_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_api_mesh_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_api_mesh_v1_directory_proto_goTypes = []any{
 	(Destination_Kind)(0),   // 0: countersign.mesh.v1.Destination.Kind
 	(*ResolveRequest)(nil),  // 1: countersign.mesh.v1.ResolveRequest
-	(*ResolveResponse)(nil), // 2: countersign.mesh.v1.ResolveResponse
-	(*Answer)(nil),          // 3: countersign.mesh.v1.Answer
-	(*Destination)(nil),     // 4: countersign.mesh.v1.Destination
-	(*OutsideService)(nil),  // 5: countersign.mesh.v1.OutsideService
-	(*Source)(nil),          // 6: countersign.mesh.v1.Source
-	(*Namespace)(nil),       // 7: countersign.mesh.v1.Namespace
-	(*Intention)(nil),       // 8: countersign.mesh.v1.Intention
+	(*ImportCall)(nil),      // 2: countersign.mesh.v1.ImportCall
+	(*ResolveResponse)(nil), // 3: countersign.mesh.v1.ResolveResponse
+	(*Answer)(nil),          // 4: countersign.mesh.v1.Answer
+	(*Destination)(nil),     // 5: countersign.mesh.v1.Destination
+	(*OutsideService)(nil),  // 6: countersign.mesh.v1.OutsideService
+	(*Source)(nil),          // 7: countersign.mesh.v1.Source
+	(*Namespace)(nil),       // 8: countersign.mesh.v1.Namespace
+	(*Intention)(nil),       // 9: countersign.mesh.v1.Intention
 }
 var file_api_mesh_v1_directory_proto_depIdxs = []int32{
-	3, // 0: countersign.mesh.v1.ResolveResponse.answers:type_name -> countersign.mesh.v1.Answer
-	4, // 1: countersign.mesh.v1.Answer.destination:type_name -> countersign.mesh.v1.Destination
-	6, // 2: countersign.mesh.v1.Answer.source:type_name -> countersign.mesh.v1.Source
-	7, // 3: countersign.mesh.v1.Answer.namespace:type_name -> countersign.mesh.v1.Namespace
-	0, // 4: countersign.mesh.v1.Destination.kind:type_name -> countersign.mesh.v1.Destination.Kind
-	5, // 5: countersign.mesh.v1.Destination.services:type_name -> countersign.mesh.v1.OutsideService
-	5, // 6: countersign.mesh.v1.Destination.endpoint_of:type_name -> countersign.mesh.v1.OutsideService
-	8, // 7: countersign.mesh.v1.OutsideService.rules:type_name -> countersign.mesh.v1.Intention
-	1, // 8: countersign.mesh.v1.Directory.Resolve:input_type -> countersign.mesh.v1.ResolveRequest
-	2, // 9: countersign.mesh.v1.Directory.Resolve:output_type -> countersign.mesh.v1.ResolveResponse
-	9, // [9:10] is the sub-list for method output_type
-	8, // [8:9] is the sub-list for method input_type
-	8, // [8:8] is the sub-list for extension type_name
-	8, // [8:8] is the sub-list for extension extendee
-	0, // [0:8] is the sub-list for field type_name
+	2,  // 0: countersign.mesh.v1.ResolveRequest.calls:type_name -> countersign.mesh.v1.ImportCall
+	4,  // 1: countersign.mesh.v1.ResolveResponse.answers:type_name -> countersign.mesh.v1.Answer
+	5,  // 2: countersign.mesh.v1.Answer.destination:type_name -> countersign.mesh.v1.Destination
+	7,  // 3: countersign.mesh.v1.Answer.source:type_name -> countersign.mesh.v1.Source
+	8,  // 4: countersign.mesh.v1.Answer.namespace:type_name -> countersign.mesh.v1.Namespace
+	0,  // 5: countersign.mesh.v1.Destination.kind:type_name -> countersign.mesh.v1.Destination.Kind
+	6,  // 6: countersign.mesh.v1.Destination.services:type_name -> countersign.mesh.v1.OutsideService
+	6,  // 7: countersign.mesh.v1.Destination.endpoint_of:type_name -> countersign.mesh.v1.OutsideService
+	9,  // 8: countersign.mesh.v1.OutsideService.rules:type_name -> countersign.mesh.v1.Intention
+	1,  // 9: countersign.mesh.v1.Directory.Resolve:input_type -> countersign.mesh.v1.ResolveRequest
+	3,  // 10: countersign.mesh.v1.Directory.Resolve:output_type -> countersign.mesh.v1.ResolveResponse
+	10, // [10:11] is the sub-list for method output_type
+	9,  // [9:10] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_api_mesh_v1_directory_proto_init() }
@@ -693,8 +761,8 @@ func file_api_mesh_v1_directory_proto_init() {
 		return
 	}
 	file_api_mesh_v1_mesh_proto_init()
-	file_api_mesh_v1_directory_proto_msgTypes[1].OneofWrappers = []any{}
-	file_api_mesh_v1_directory_proto_msgTypes[2].OneofWrappers = []any{
+	file_api_mesh_v1_directory_proto_msgTypes[2].OneofWrappers = []any{}
+	file_api_mesh_v1_directory_proto_msgTypes[3].OneofWrappers = []any{
 		(*Answer_Destination)(nil),
 		(*Answer_Source)(nil),
 		(*Answer_Namespace)(nil),
@@ -705,7 +773,7 @@ func file_api_mesh_v1_directory_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_mesh_v1_directory_proto_rawDesc), len(file_api_mesh_v1_directory_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   7,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -20,6 +20,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/lookup"
 	"countersign.io/countersign/proxy"
@@ -204,6 +205,11 @@ func (d *Client) Watch(to netip.AddrPort, changed func()) (stop func()) {
 		return func() {}
 	}
 	return d.cache.Watch(mesh.Key{Dialled: to}, changed)
+}
+
+// NoteCall tells the members how a call to an import has ended.
+func (d *Client) NoteCall(to netip.AddrPort, outcome imports.Outcome) {
+	d.cache.NoteCall(mesh.Key{Dialled: to}, uint32(outcome))
 }
 
 // Export returns the destination of an exported Service, by its TLS server name, and whether the export is paused.
