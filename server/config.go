@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/admission"
 	"countersign.io/countersign/server/authority"
@@ -71,6 +72,8 @@ type Config struct {
 	Migration migration.Store
 	// Checks are further parts of countersign check, which the owner of the Server implements.
 	Checks []checkup.Check
+	// FetchExports is optional. It is that of directory.Config.
+	FetchExports func(ctx context.Context, f identity.Federation, cluster, have string) (*imports.Catalog, error)
 	// OpenDatabase is optional. It is databases.Config.Open.
 	OpenDatabase func(ctx context.Context, t dbcreds.Target, password string) (databases.Session, error)
 }

@@ -21,6 +21,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/admission"
 	"countersign.io/countersign/server/authority"
@@ -232,6 +233,11 @@ func (s *Server) applyChanges(changes []identity.Change) {
 	s.insight.Apply(changes)
 	s.auditChanges(changes)
 	s.partners.AuditChanges(changes)
+}
+
+// AwaitExports is that of directory.Service.
+func (s *Server) AwaitExports(ctx context.Context, cluster, partner, have string) (*imports.Catalog, error) {
+	return s.directory.AwaitExports(ctx, cluster, partner, have)
 }
 
 func (s *Server) podGone(cluster, podUID string) {

@@ -151,6 +151,7 @@ func (s *Server) makeServices() (err error) {
 	})
 	s.directory = directory.New(directory.Config{
 		Self: c.Self, State: c.State, Kube: c.Pods, Issuer: s.issuance, Access: s.access, MeshCluster: c.MeshCluster,
+		Members: cluster, FetchExports: c.FetchExports,
 	})
 	s.planner = effects.New(effects.Config{
 		Self: c.Self, State: c.State, Workloads: s.push, Federation: s.partners.EntryWarnings,
@@ -375,6 +376,7 @@ type (
 	}
 	meshAPIs struct {
 		adminv1.UnsafeMeshServer
+		memberv1.UnsafeImportsServer
 		meshv1.UnsafeDirectoryServer
 		*directoryCalls
 	}
@@ -424,6 +426,7 @@ func (s *Server) registerServices() {
 		}
 		memberv1.RegisterServedServer(g, insightAPIs{insightCalls: s.insight})
 		secretv1.RegisterBrokerServer(g, secretAPIs{secretCalls: s.secrets})
+		memberv1.RegisterImportsServer(g, meshAPIs{directoryCalls: s.directory})
 		meshv1.RegisterDirectoryServer(g, meshAPIs{directoryCalls: s.directory})
 		downstreamv1.RegisterDownstreamServer(g, downstreamAPI{authorityCalls: s.authority})
 		if s.people != nil {

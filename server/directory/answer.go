@@ -33,6 +33,7 @@ func (v *view) answer(key mesh.Key) *meshv1.Answer {
 	switch {
 	case key.Dialled.IsValid():
 		to = v.dialled(key.Dialled)
+		a.Stale = a.Stale || v.owner(key.Dialled.Addr()) == nil && v.importIsStale(v.clusterIPs[key.Dialled.Addr()])
 	case key.Export != "":
 		name, port, _ := mesh.ParseGatewayName(key.Export)
 		to = v.exported(name, port)
@@ -272,6 +273,8 @@ func (v *view) dialledService(s *service, number uint16) *meshv1.Destination {
 	switch {
 	case s.imports != nil && s.fault != "":
 		return refused(name, "the import %s is wrong: %s", name, s.fault)
+	case s.byName():
+		return v.dialledImport(s, number)
 	case !ok:
 		return refused(name, "Service %s has no TCP port %d", name, number)
 	case s.imports != nil:
@@ -320,7 +323,7 @@ func (t tally) mutual(name string, port uint16) *meshv1.Destination {
 }
 
 func (v *view) isExported(s *service, port uint16) bool {
-	for _, by := range v.namespaces[s.Namespace].services {
+	for by := range v.namespaces[s.Namespace].exports {
 		if by.exports == s.Name && (len(by.exportPorts) == 0 || slices.Contains(by.exportPorts, port)) {
 			return true
 		}
@@ -330,6 +333,11 @@ func (v *view) isExported(s *service, port uint16) bool {
 
 // exported tells a gateway where to send a stranger's bytes. Nothing but a proxy may receive them.
 func (v *view) exported(service mesh.Service, number uint16) *meshv1.Destination {
+	if p := v.singlePod(service); p != nil {
+		if to, ok := v.exportedPod(p, number); ok {
+			return to
+		}
+	}
 	name, s := service.String(), v.service(service)
 	if s == nil || !v.isExported(s, number) {
 		return refused(name, "port %d of Service %s is not exported: see countersign mesh export", number, name)

@@ -3,7 +3,8 @@
 //
 // A view (view.go) mirrors one kube cluster, and exists only while someone needs it. objects.go trims what it keeps,
 // entitle.go follows the pods' IDs, answer.go computes answers, and wake.go tells the streams whom a change concerns.
-// resolve.go and list.go serve the two calls.
+// resolve.go and list.go serve the two calls. exports.go lists a cluster's exports, imports.go follows the lists of
+// other clusters, and calls.go finds the imports that do not work.
 //
 // This package is kept working, but is not meant for new programs.
 package directory
@@ -18,6 +19,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
@@ -27,7 +29,7 @@ import (
 // idleTime is how long a view outlives its last user. One look at a cluster without a mesh must not cost for ever.
 const idleTime = 10 * time.Minute
 
-// Config is what a Service needs. Only MeshCluster is optional.
+// Config is what a Service needs. The fields from MeshCluster on are optional.
 type Config struct {
 	peers.Self
 	State  State
@@ -36,6 +38,11 @@ type Config struct {
 	Access Access
 	// MeshCluster names a kube cluster that is watched whenever it is registered, so that no pod waits for the lists.
 	MeshCluster string
+	// Members are asked how calls to imports have ended.
+	Members peers.Asked
+	// FetchExports returns the checked catalog of a partner's kube cluster once its version is not have. It may instead
+	// return nil after a while, unless have is empty.
+	FetchExports func(ctx context.Context, f identity.Federation, cluster, have string) (*imports.Catalog, error)
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
@@ -77,6 +84,8 @@ type Service struct {
 	cfg     Config
 	wake    retry.Signal    // Run has views to start or to end
 	recheck retry.Broadcast // an agent may have lost its rights
+	// sourceRecords is told of changes to kube clusters and federations.
+	sourceRecords retry.Broadcast
 
 	mu      sync.Mutex // taken before a view's
 	views   map[string]*lease
@@ -154,6 +163,7 @@ func (s *Service) reconcile(wg *sync.WaitGroup) (wait time.Duration) {
 			wg.Go(func() {
 				l.loadAgents()
 				wg.Go(func() { l.followState(l.ctx) })
+				wg.Go(func() { s.followImports(l.ctx, l.view) })
 				s.cfg.Kube.Mirror(l.ctx, l.cluster, l.kubeconfig, l.view)
 			})
 		}
@@ -207,6 +217,9 @@ func (s *Service) Apply(changes []identity.Change) {
 		if c.Reset || c.KubeCluster != "" || c.AgentGone || c.Bundle {
 			s.recheck.Notify()
 		}
+		if c.Reset || c.KubeCluster != "" || c.Federation != "" {
+			s.sourceRecords.Notify()
+		}
 		for _, l := range s.views {
 			l.apply(c)
 		}
@@ -236,8 +249,8 @@ func (s *Service) SetReady(ready bool) {
 	}
 }
 
-// Examine reports what this member cannot watch. It starts no watch.
-func (s *Service) Examine(_ context.Context, x *checkup.Report) {
+// Examine reports what this member cannot watch, and the imports that do not work. It starts no watch.
+func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	s.mu.Lock()
 	views := maps.Clone(s.views)
 	maps.DeleteFunc(views, func(_ string, l *lease) bool { return l.searched })
@@ -255,4 +268,5 @@ func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 					"this finding ends ten minutes after the last lookup")
 		}
 	}
+	s.examineImports(ctx, x)
 }

@@ -73,8 +73,12 @@ func (b *backlog) take(now time.Time) (scopes map[scope]struct{}, expiry time.Ti
 func (v *view) apply(c *identity.Change) {
 	if c.Reset || c.Bundle || c.Level || c.KubeCluster == v.cluster {
 		v.due.add(scope{})
+		v.catalogs.changed.Notify()
 	}
 	for _, e := range []*identity.Entry{c.OldEntry, c.NewEntry} {
+		if e != nil && len(e.FederatesWith) > 0 {
+			v.catalogs.changed.Notify()
+		}
 		if s, ok := v.scopeOf(e); ok {
 			v.due.add(s)
 		}

@@ -6,13 +6,14 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"
 )
@@ -58,6 +59,7 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 	}
 	ctx, cancel := context.WithTimeout(stream.Context(), listWait)
 	defer cancel()
+	broken := sync.OnceValue(func() map[importName]*imports.Fault { return s.brokenImports(stream.Context()) })
 	for _, v := range views {
 		complete, gaps := v.await(ctx)
 		var names []string
@@ -83,6 +85,7 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 			resp := v.describe(name)
 			resp.Namespace.Callbacks = v.describeCallbacks(name, callbacks)
 			resp.Gaps = append(resp.Gaps, gaps...)
+			markImports(resp.Namespace, broken)
 			if err := stream.Send(resp); err != nil {
 				return err
 			}
@@ -319,7 +322,7 @@ func (v *view) describeService(ns *namespace, s *service) *adminv1.MeshService {
 		return out
 	}
 	if s.imports != nil && s.fault == "" {
-		out.ImportedFrom = s.imports.remote.String() + " at " + strings.Join(s.imports.gateways, ",")
+		out.ImportedFrom = v.importedFrom(s)
 	}
 	pods := maps.Clone(s.selected)
 	for _, slice := range ns.slicesOf[s.Name] {

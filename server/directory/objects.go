@@ -1,6 +1,7 @@
 package directory
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net"
@@ -19,6 +20,7 @@ import (
 	"k8s.io/apimachinery/pkg/util/intstr"
 	"k8s.io/apimachinery/pkg/util/validation"
 
+	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
 )
 
@@ -56,7 +58,7 @@ type podSpec struct {
 	proxy                *mesh.Pod // nil: it has none
 	proxyState           proxyState
 
-	terminating, unready, hostNetwork, windows, optedOut, gateway bool
+	terminating, unready, hostNetwork, windows, optedOut, gateway, stateful bool
 }
 
 // proxyState is what the kubelet reports of a pod's proxy.
@@ -115,6 +117,9 @@ func trimPod(p *corev1.Pod) podSpec {
 			p.Spec.NodeSelector[corev1.LabelOSStable] == string(corev1.Windows),
 		optedOut: p.Annotations[mesh.AnnotationInject] == "false",
 		gateway:  p.Labels["app.kubernetes.io/name"] == "countersign-gateway",
+	}
+	if owner := metav1.GetControllerOfNoCopy(p); owner != nil {
+		out.stateful = owner.Kind == "StatefulSet"
 	}
 	for _, containers := range [][]corev1.Container{p.Spec.Containers, p.Spec.InitContainers} {
 		for i := range containers {
@@ -200,6 +205,7 @@ type serviceSpec struct {
 	imports     *imported
 	exports     string   // the name of the Service that this one exports
 	exportPorts []uint16 // none: all
+	gatewayAt   []string // of a Service with the gateway's name: where other clusters reach it
 	fault       string   // of its annotations
 }
 
@@ -210,6 +216,7 @@ type servicePort struct {
 
 type imported struct {
 	remote        mesh.Service
+	from          imports.Source // zero: gateways and ids are written by hand
 	gateways, ids []string
 }
 
@@ -226,7 +233,8 @@ func trimService(s *corev1.Service) serviceSpec {
 			out.ports = append(out.ports, servicePort{namedPort{p.Name, uint16(p.Port)}, p.TargetPort})
 		}
 	}
-	if err := errors.Join(out.readImport(s.Annotations), out.readExport(s.Annotations)); err != nil {
+	err := errors.Join(out.readImport(s.Annotations), out.readExport(s.Annotations), out.readGateway(s))
+	if err != nil {
 		out.fault = strings.ReplaceAll(err.Error(), "\n", "; ")
 	}
 	return out
@@ -245,19 +253,55 @@ func annotationError(name string, err error) error {
 
 // readImport sets imports even if it fails, so that a faulty import is refused and does not pass for a plain Service.
 func (s *serviceSpec) readImport(annotations map[string]string) error {
-	if !hasAny(annotations, mesh.AnnotationImport, mesh.AnnotationImportGateway, mesh.AnnotationImportIDs) {
+	if !hasAny(annotations, mesh.AnnotationImport, mesh.AnnotationImportGateway, mesh.AnnotationImportIDs,
+		imports.AnnotationFrom) {
 		return nil
 	}
 	s.imports = &imported{}
 	if len(s.selector) > 0 || len(s.addrs) == 0 {
 		return errors.New("an import needs a Service with a cluster IP and without a selector")
 	}
-	var faults [3]error
+	var faults [4]error
 	s.imports.remote, faults[0] = mesh.ParseService(strings.TrimSpace(annotations[mesh.AnnotationImport]))
-	s.imports.gateways, faults[1] = readList(annotations[mesh.AnnotationImportGateway], "HOST:PORT", isHostPort)
-	s.imports.ids, faults[2] = readList(annotations[mesh.AnnotationImportIDs], "a workload's SPIFFE ID", isID)
+	from, byName := annotations[imports.AnnotationFrom]
+	if !byName || hasAny(annotations, mesh.AnnotationImportGateway) {
+		s.imports.gateways, faults[1] = readList(annotations[mesh.AnnotationImportGateway], "HOST:PORT", isHostPort)
+	}
+	if byName {
+		s.imports.from, faults[3] = imports.ParseSource(strings.TrimSpace(from))
+	}
+	if !byName {
+		s.imports.ids, faults[2] = readList(annotations[mesh.AnnotationImportIDs], "a workload's SPIFFE ID", isID)
+	} else if hasAny(annotations, mesh.AnnotationImportIDs) {
+		faults[2] = errors.New("the IDs follow from " + imports.AnnotationFrom + ": remove one of the two")
+	}
 	return errors.Join(annotationError(mesh.AnnotationImport, faults[0]),
-		annotationError(mesh.AnnotationImportGateway, faults[1]), annotationError(mesh.AnnotationImportIDs, faults[2]))
+		annotationError(mesh.AnnotationImportGateway, faults[1]), annotationError(mesh.AnnotationImportIDs, faults[2]),
+		annotationError(imports.AnnotationFrom, faults[3]))
+}
+
+// readGateway takes the addresses of a gateway's Service from its annotation, or else from its load balancer.
+func (s *serviceSpec) readGateway(from *corev1.Service) error {
+	if s.Name != imports.GatewayService {
+		return nil
+	}
+	if list, ok := from.Annotations[imports.AnnotationGatewayAddress]; ok {
+		addresses, err := readList(list, "HOST:PORT", isHostPort)
+		if err = cmp.Or(err, imports.CheckGateways(addresses)); err == nil {
+			s.gatewayAt = addresses
+		}
+		return annotationError(imports.AnnotationGatewayAddress, err)
+	}
+	for _, in := range from.Status.LoadBalancer.Ingress {
+		if len(s.ports) > 0 {
+			address := net.JoinHostPort(cmp.Or(in.IP, in.Hostname), strconv.Itoa(int(s.ports[0].number)))
+			if imports.CheckGateways([]string{address}) == nil {
+				s.gatewayAt = append(s.gatewayAt, address)
+			}
+		}
+	}
+	s.gatewayAt = firstOf(s.gatewayAt, imports.MaxGateways)
+	return nil
 }
 
 func readList(list, want string, valid func(string) bool) (items []string, err error) {
@@ -323,8 +367,16 @@ type slice struct {
 }
 
 func (s *slice) lists(addr netip.Addr) bool {
-	_, ok := slices.BinarySearchFunc(s.endpoints, addr, func(e endpoint, a netip.Addr) int { return e.addr.Compare(a) })
+	_, ok := s.find(addr)
 	return ok
+}
+
+func (s *slice) find(addr netip.Addr) (endpoint, bool) {
+	i, ok := slices.BinarySearchFunc(s.endpoints, addr, func(e endpoint, a netip.Addr) int { return e.addr.Compare(a) })
+	if !ok {
+		return endpoint{}, false
+	}
+	return s.endpoints[i], true
 }
 
 type endpoint struct {

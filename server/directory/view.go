@@ -16,6 +16,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/mesh"
 )
@@ -30,6 +31,8 @@ type view struct {
 	progress            retry.Broadcast // a list is complete, or a fault came or went
 	due                 backlog
 	inventory           inventoryCache
+	catalogs            catalogs
+	importsChanged      retry.Signal
 
 	mu         sync.RWMutex
 	listed     map[string]bool     // by resource
@@ -43,6 +46,8 @@ type view struct {
 	listedIn   map[netip.Addr][]mesh.Service // once for each endpoint with the address
 	ranges     map[netip.Prefix]struct{}
 	watched    map[topic]map[mesh.Key]*watched
+	imports    map[*service]struct{}
+	sources    map[imports.Source]source
 }
 
 // namespace exists as long as anything is in it, because the watch of namespaces may be ahead or behind.
@@ -52,7 +57,8 @@ type namespace struct {
 	pods     map[string]*pod
 	services map[string]*service
 	slices   map[string]*slice
-	slicesOf map[string][]*slice // by the Service's name
+	slicesOf map[string][]*slice   // by the Service's name
+	exports  map[*service]struct{} // those of services that export another
 }
 
 type pod struct {
@@ -65,6 +71,8 @@ type pod struct {
 type service struct {
 	serviceSpec
 	selected map[*pod]struct{}
+	late     bool    // it was created or changed after the first lists
+	calls    callLog // of an import
 }
 
 func newView(cfg *Config, cluster, kubeconfig string) *view {
@@ -74,6 +82,7 @@ func newView(cfg *Config, cluster, kubeconfig string) *view {
 		byUID: map[string]*pod{}, claims: map[netip.Addr][]*pod{}, clusterIPs: map[netip.Addr]*service{},
 		listedIn: map[netip.Addr][]mesh.Service{}, ranges: map[netip.Prefix]struct{}{},
 		watched: map[topic]map[mesh.Key]*watched{}, agents: map[string][]string{},
+		imports: map[*service]struct{}{}, sources: map[imports.Source]source{}, importsChanged: retry.NewSignal(),
 	}
 	if kubeconfig == "" {
 		v.faults[kube.Pods] = fmt.Errorf("%w: kube cluster %q has no kubeconfig, "+
@@ -176,6 +185,7 @@ func (v *view) changeState(change func()) {
 		}
 	}
 	v.progress.Notify()
+	v.catalogs.changed.Notify()
 }
 
 // state reports whether the view answers, and what keeps it from being current.
@@ -222,7 +232,7 @@ func (v *view) edit(name string, change func(*namespace)) {
 	if ns == nil {
 		ns = &namespace{
 			pods: map[string]*pod{}, services: map[string]*service{}, slices: map[string]*slice{},
-			slicesOf: map[string][]*slice{},
+			slicesOf: map[string][]*slice{}, exports: map[*service]struct{}{},
 		}
 		v.namespaces[name] = ns
 	}
@@ -302,6 +312,11 @@ func (v *view) setService(ns *namespace, name string, s *service) {
 	if old != nil {
 		v.wakeWithPods(old)
 		delete(ns.services, name)
+		delete(ns.exports, old)
+		if old.imports != nil {
+			delete(v.imports, old)
+			v.importsChanged.Notify()
+		}
 		for _, a := range old.addrs {
 			if v.clusterIPs[a] == old { // during a list, the address may have its next owner already
 				delete(v.clusterIPs, a)
@@ -314,7 +329,14 @@ func (v *view) setService(ns *namespace, name string, s *service) {
 	if s == nil {
 		return
 	}
-	ns.services[name], s.selected = s, map[*pod]struct{}{}
+	ns.services[name], s.selected, s.late = s, map[*pod]struct{}{}, v.complete()
+	if s.exports != "" {
+		ns.exports[s] = struct{}{}
+	}
+	if s.imports != nil {
+		v.imports[s] = struct{}{}
+		v.importsChanged.Notify()
+	}
 	for _, a := range s.addrs {
 		v.clusterIPs[a] = s
 		v.cover(a)

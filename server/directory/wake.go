@@ -5,13 +5,14 @@ import (
 	"sync/atomic"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
 )
 
 // topic is what the answers to a group of keys are about. One field is set.
 type topic struct {
-	addr      netip.Addr   // dialled/, with any port, and source/
-	export    mesh.Service // export/, with any port
+	addr      netip.Addr // dialled/, with any port, and source/
+	exportsOf string     // export/, with any name in this namespace, be it a Service's or a pod's
 	namespace string
 }
 
@@ -21,7 +22,7 @@ func topicOf(key mesh.Key) topic {
 		return topic{addr: key.Dialled.Addr()}
 	case key.Export != "":
 		service, _, _ := mesh.ParseGatewayName(key.Export)
-		return topic{export: service}
+		return topic{exportsOf: service.Namespace}
 	}
 	return topic{addr: key.Source, namespace: key.Namespace}
 }
@@ -93,19 +94,21 @@ func (v *view) wake(t topic) {
 // wakeService wakes the keys that depend on a Service's backends.
 func (v *view) wakeService(name mesh.Service) {
 	if s := v.service(name); s != nil {
-		v.wake(topic{export: name})
+		if len(v.namespaces[name.Namespace].exports) > 0 {
+			v.wake(topic{exportsOf: name.Namespace})
+			v.catalogs.changed.Notify()
+		} else if name.Name == imports.GatewayService {
+			v.catalogs.changed.Notify()
+		}
 		for _, a := range s.addrs {
 			v.wake(topic{addr: a})
 		}
 	}
 }
 
-// wakeWithPods also wakes the addresses of the Service's pods, whose answers name it, and the Service that it exports.
+// wakeWithPods also wakes the addresses of the Service's pods, whose answers name it.
 func (v *view) wakeWithPods(s *service) {
 	v.wakeService(s.Service)
-	if s.exports != "" {
-		v.wake(topic{export: mesh.Service{Name: s.exports, Namespace: s.Namespace}})
-	}
 	for p := range s.selected {
 		for _, a := range p.addrs {
 			v.wake(topic{addr: a})

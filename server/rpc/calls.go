@@ -92,6 +92,10 @@ var calls = map[string]Row{
 		By:     Member,
 		Action: "member.deliveries", Mode: AuditByHandler, Streams: true,
 	},
+	memberv1.Imports_ImportStates_FullMethodName: {
+		By:     Member,
+		Action: "member.import_states", Mode: AuditByHandler, Streams: true,
+	},
 	memberv1.Rules_SeenTraffic_FullMethodName: {
 		By:     Member,
 		Action: "member.seen_traffic", Mode: AuditByHandler,

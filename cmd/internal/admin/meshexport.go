@@ -42,11 +42,16 @@ func meshImport() *cobra.Command {
 		Short:       "Print a manifest that lets this cluster call another cluster's Service",
 		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Print a Service without a selector for kubectl apply. Pods in the mesh that dial it reach the exported
-Service through the other cluster's gateway, and accept only the IDs that you name. The destination's rules decide.
+Service through the other cluster's gateway. The destination's rules decide.
+
+With --from, the members look up the ports, the IDs and the gateway, and follow their changes. One pod of an exported
+StatefulSet is imported as POD.NAMESPACE. Without --from, give --gateway, --id and --port, which then stay as they are.
 
 The new Service has the name of the other. If this cluster has a Service of that name, applying the output changes that
 Service: give the import another name with --as.`,
-		Example: `  countersign mesh import db.shop --gateway east.example.org:8443 --port 5432 \
+		Example: `  countersign mesh import db.shop --from main | kubectl apply -f -
+  countersign mesh import db-0.shop --from east.example.org/main --as db-0-east.shop | kubectl apply -f -
+  countersign mesh import db.shop --gateway east.example.org:8443 --port 5432 \
     --id spiffe://example.org/ns/shop/sa/db --as db-east.shop | kubectl apply -f -`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -58,11 +63,13 @@ Service: give the import another name with --as.`,
 		},
 	}
 	p := cmd.Flags()
-	p.StringSliceVar(&f.Gateways, "gateway", nil, "HOST:PORT of the other cluster's gateway (required, repeatable)")
-	p.StringSliceVar(&f.IDs, "id", nil, "a SPIFFE ID that the Service's pods have (required, repeatable)")
-	p.StringSliceVar(&f.Ports, "port", nil, "a port of the Service (required, repeatable)")
+	p.StringVar(&f.From, "from", "", "the kube cluster that exports it: CLUSTER, or a partner's TRUST_DOMAIN/CLUSTER")
+	p.StringSliceVar(&f.Gateways, "gateway", nil,
+		"HOST:PORT of the other cluster's gateway (repeatable; default with --from: where that cluster says it is)")
+	p.StringSliceVar(&f.IDs, "id", nil, "a SPIFFE ID that the Service's pods have (repeatable; not with --from)")
+	p.StringSliceVar(&f.Ports, "port", nil, "a port of the Service (repeatable; not with --from)")
 	p.StringVar(&f.As, "as", "", "NAME.NAMESPACE in this cluster (default: the same as in the other)")
-	completeNothing(cmd, "gateway", "id", "port", "as")
+	completeNothing(cmd, "from", "gateway", "id", "port", "as")
 	return cmd
 }
 

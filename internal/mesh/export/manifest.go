@@ -13,6 +13,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"sigs.k8s.io/yaml"
 
+	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
 )
 
@@ -43,7 +44,7 @@ func Manifest(name string, portList []string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	annotations, flags := object{mesh.AnnotationExport: s.Name}, " --port PORT"
+	annotations := object{mesh.AnnotationExport: s.Name}
 	if portList != nil {
 		ports, err := parsePorts(portList)
 		if err != nil {
@@ -54,11 +55,10 @@ func Manifest(name string, portList []string) ([]byte, error) {
 			texts = append(texts, fmt.Sprint(p))
 		}
 		annotations[mesh.AnnotationExportPorts] = strings.Join(texts, ",")
-		flags = " --port " + strings.Join(texts, " --port ")
 	}
 	comment := fmt.Sprintf(`Lets other clusters reach %[1]s through the gateway. The rules decide who may call it.
-In the other cluster, with the gateway's address and the IDs from "countersign mesh status %[2]s -o yaml":
-  countersign mesh import %[1]s --gateway HOST:PORT --id SPIFFE_ID%[3]s | kubectl apply -f -`, s, s.Namespace, flags)
+In the other cluster, with this one's name from "countersign kube list":
+  countersign mesh import %[1]s --from [TRUST_DOMAIN/]CLUSTER | kubectl apply -f -`, s)
 	return manifest(comment, mesh.Service{Name: exportName(s.Name), Namespace: s.Namespace}, annotations,
 		object{"type": "ExternalName", "externalName": s.String() + ".svc.cluster.local"})
 }
@@ -66,7 +66,7 @@ In the other cluster, with the gateway's address and the IDs from "countersign m
 // Import holds the flags of mesh import.
 type Import struct {
 	Gateways, IDs, Ports []string
-	As                   string
+	As, From             string
 }
 
 // ImportManifest returns the Service that stands for another cluster's Service NAME.NAMESPACE.
@@ -79,22 +79,48 @@ func ImportManifest(name string, f Import) ([]byte, error) {
 			asErr = fmt.Errorf("--as %w", asErr)
 		}
 	}
-	gateways, gatewayErr := joined("--gateway", f.Gateways, checkGateway)
-	ids, idErr := joined("--id", f.IDs, checkID)
-	ports, portErr := parsePorts(f.Ports)
-	if err := errors.Join(nameErr, asErr, gatewayErr, idErr, portErr); err != nil {
+	comment := fmt.Sprintf("Pods in the mesh reach %s of the other cluster as %s.", remote, local)
+	describe := f.byHand
+	if f.From != "" || len(f.Gateways)+len(f.IDs)+len(f.Ports) == 0 {
+		describe = f.byName
+		comment += "\nEvery exported port works. The one below is there because Kubernetes wants one."
+	}
+	annotations, ports, err := describe()
+	if err := errors.Join(nameErr, asErr, err); err != nil {
 		return nil, errors.New(strings.ReplaceAll(err.Error(), "\n", "; "))
 	}
-	var list []object
-	for _, p := range ports {
-		list = append(list, object{"name": fmt.Sprint("tcp-", p), "port": p, "protocol": "TCP"})
+	annotations[mesh.AnnotationImport] = remote.String()
+	return manifest(comment, local, annotations,
+		object{"type": "ClusterIP", "ipFamilyPolicy": "PreferDualStack", "ports": ports})
+}
+
+func (f Import) byName() (annotations object, ports []object, _ error) {
+	var faults [3]error
+	from, err := imports.ParseSource(f.From)
+	if f.From == "" {
+		faults[0] = errors.New("--from needs a value: name the kube cluster that exports it")
+	} else if err != nil {
+		faults[0] = fmt.Errorf("--from %w", err)
 	}
-	return manifest(fmt.Sprintf("Pods in the mesh reach %s of the other cluster as %s.", remote, local), local,
-		object{
-			mesh.AnnotationImport: remote.String(), mesh.AnnotationImportGateway: gateways,
-			mesh.AnnotationImportIDs: ids,
-		},
-		object{"type": "ClusterIP", "ipFamilyPolicy": "PreferDualStack", "ports": list})
+	if len(f.IDs)+len(f.Ports) > 0 {
+		faults[1] = errors.New("with --from, the IDs and ports are those of the export: leave out --id and --port")
+	}
+	annotations = object{imports.AnnotationFrom: from.String()}
+	if len(f.Gateways) > 0 {
+		annotations[mesh.AnnotationImportGateway], faults[2] = joined("--gateway", f.Gateways, checkGateway)
+	}
+	return annotations, []object{{"name": "placeholder", "port": 1, "protocol": "TCP"}}, errors.Join(faults[:]...)
+}
+
+func (f Import) byHand() (annotations object, ports []object, _ error) {
+	gateways, gatewayErr := joined("--gateway", f.Gateways, checkGateway)
+	ids, idErr := joined("--id", f.IDs, checkID)
+	numbers, portErr := parsePorts(f.Ports)
+	for _, p := range numbers {
+		ports = append(ports, object{"name": fmt.Sprint("tcp-", p), "port": p, "protocol": "TCP"})
+	}
+	return object{mesh.AnnotationImportGateway: gateways, mesh.AnnotationImportIDs: ids}, ports,
+		errors.Join(gatewayErr, idErr, portErr)
 }
 
 // joined checks a flag's values as the members will read them, and returns the value of their annotation.

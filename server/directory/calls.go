@@ -1,0 +1,242 @@
+package directory
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/imports"
+	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+)
+
+// This file finds the imports that do not work. Proxies say how their calls end, each member remembers what its own
+// agents pass on, and mesh status and check ask all members. Nothing here decides access.
+
+const (
+	// callMemory is how long a call counts. An import that nobody has called for so long is idle, and not failing.
+	callMemory = 15 * time.Minute
+	// failingAfter is how long no call must have worked before a failure counts. It exceeds the time for which a proxy
+	// and its agent together may leave out the repetitions of an outcome.
+	failingAfter = 30 * time.Second
+	statesTime   = 3 * time.Second // after which a member counts as silent
+)
+
+// callLog holds the last calls to each port of an import.
+type callLog struct {
+	mu    sync.Mutex // taken after the view's
+	ports map[uint16]*lastCalls
+}
+
+type lastCalls struct {
+	to             *meshv1.Destination // they say nothing about another answer
+	worked, failed time.Time           // by the process's own clock
+	outcome        imports.Outcome     // of the failure
+}
+
+// NoteCall implements lookup.CallNoter.
+func (v *view) NoteCall(key mesh.Key, outcome uint32) {
+	v.mu.RLock()
+	defer v.mu.RUnlock()
+	s, port, o := v.clusterIPs[key.Dialled.Addr()], key.Dialled.Port(), imports.Outcome(outcome)
+	if s == nil || s.imports == nil || o != imports.Worked && o.Fault() == nil {
+		return
+	}
+	to := v.dialledService(s, port)
+	if to.GetKind() != meshv1.Destination_KIND_MESH {
+		return
+	}
+	s.calls.mu.Lock()
+	defer s.calls.mu.Unlock()
+	if s.calls.ports == nil {
+		s.calls.ports = map[uint16]*lastCalls{}
+	}
+	last := s.calls.ports[port]
+	if last == nil || !proto.Equal(last.to, to) {
+		last = &lastCalls{to: to}
+		s.calls.ports[port] = last
+	}
+	if o == imports.Worked {
+		last.worked = time.Now()
+	} else {
+		last.failed, last.outcome = time.Now(), o
+	}
+}
+
+// recentCalls forgets the calls that count no more. It needs the read lock.
+func (v *view) recentCalls(s *service) (out []*memberv1.ImportState_Calls) {
+	age := func(t time.Time) *durationpb.Duration {
+		if t.IsZero() || time.Since(t) > callMemory {
+			return nil
+		}
+		return durationpb.New(time.Since(t))
+	}
+	s.calls.mu.Lock()
+	defer s.calls.mu.Unlock()
+	for port, last := range s.calls.ports {
+		c := &memberv1.ImportState_Calls{
+			Port: uint32(port), Worked: age(last.worked), Failed: age(last.failed), Outcome: uint32(last.outcome),
+		}
+		if c.Worked == nil && c.Failed == nil || !proto.Equal(last.to, v.dialledService(s, port)) {
+			delete(s.calls.ports, port)
+		} else if len(out) < maxExceptions {
+			out = append(out, c)
+		}
+	}
+	return out
+}
+
+func (v *view) importStates() (out []*memberv1.ImportState) {
+	v.mu.RLock()
+	defer v.mu.RUnlock()
+	for s := range v.imports {
+		state := &memberv1.ImportState{
+			Cluster: v.cluster, Namespace: s.Namespace, Name: s.Name, Calls: v.recentCalls(s),
+		}
+		if fault := v.importFault(s); fault != nil {
+			state.Cause, state.Cure = fault.Cause, fault.Cure
+		}
+		if state.Cause != "" || len(state.Calls) > 0 {
+			out = append(out, state)
+		}
+	}
+	return out
+}
+
+// ImportStates tells another member about the imports of the clusters that this one watches.
+func (s *Service) ImportStates(_ *memberv1.ImportStatesRequest,
+	stream grpc.ServerStreamingServer[memberv1.ImportState]) error {
+	return s.sendImportStates(stream.Send)
+}
+
+func (s *Service) sendImportStates(send func(*memberv1.ImportState) error) error {
+	s.mu.Lock()
+	views := slices.Collect(maps.Values(s.views))
+	s.mu.Unlock()
+	for _, l := range views {
+		for _, state := range l.importStates() {
+			if err := send(state); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// importName names an import among all kube clusters.
+type importName struct {
+	cluster string
+	mesh.Service
+}
+
+// importHealth merges what the members know of one import.
+type importHealth struct {
+	fault     *imports.Fault
+	faultFrom string // the member
+	calls     map[uint32]*memberv1.ImportState_Calls
+}
+
+func (h *importHealth) add(member string, state *memberv1.ImportState) {
+	if state.Cause != "" && (h.fault == nil || member < h.faultFrom) {
+		h.fault, h.faultFrom = &imports.Fault{Cause: state.Cause, Cure: state.Cure}, member
+	}
+	newer := func(a, b *durationpb.Duration) bool { return a != nil && (b == nil || a.AsDuration() < b.AsDuration()) }
+	for _, c := range state.Calls {
+		sum := cmp.Or(h.calls[c.Port], c)
+		if h.calls[c.Port] = sum; newer(c.Worked, sum.Worked) {
+			sum.Worked = c.Worked
+		}
+		if newer(c.Failed, sum.Failed) {
+			sum.Failed, sum.Outcome = c.Failed, c.Outcome
+		}
+	}
+}
+
+// verdict returns nil for an import that works or is idle.
+func (h *importHealth) verdict() *imports.Fault {
+	if h.fault != nil {
+		return h.fault
+	}
+	for _, port := range slices.Sorted(maps.Keys(h.calls)) {
+		c := h.calls[port]
+		failed, fault := c.Failed.AsDuration(), imports.Outcome(c.Outcome).Fault()
+		if c.Failed != nil && fault != nil && (c.Worked == nil || c.Worked.AsDuration()-failed > failingAfter) {
+			return imports.Faultf(fault.Cure, "all recent calls to port %d have failed, the last %v ago: %s",
+				port, failed.Round(time.Second), fault.Cause)
+		}
+	}
+	return nil
+}
+
+// brokenImports asks all members. Both callers report the silent ones for other reasons.
+func (s *Service) brokenImports(ctx context.Context) map[importName]*imports.Fault {
+	all := map[importName]*importHealth{}
+	take := func(member string, state *memberv1.ImportState) {
+		name := importName{state.Cluster, mesh.Service{Name: state.Name, Namespace: state.Namespace}}
+		if all[name] == nil {
+			all[name] = &importHealth{calls: map[uint32]*memberv1.ImportState_Calls{}}
+		}
+		all[name].add(member, state)
+	}
+	if s.cfg.Members == nil {
+		_ = s.sendImportStates(func(state *memberv1.ImportState) error { take(s.cfg.MemberID, state); return nil })
+	} else {
+		ctx, cancel := peers.WithinDeadline(ctx, statesTime)
+		defer cancel()
+		peers.Question[memberv1.ImportState]{
+			Own: func(_ *memberv1.ImportState, send func(*memberv1.ImportState) error) error {
+				return s.sendImportStates(send)
+			},
+			Other: func(c *grpc.ClientConn, _ *memberv1.ImportState) (memberv1.Imports_ImportStatesClient, error) {
+				return memberv1.NewImportsClient(c).ImportStates(ctx, &memberv1.ImportStatesRequest{})
+			},
+		}.AskAll(ctx, s.cfg.Self, s.cfg.Members, take)
+	}
+	broken := map[importName]*imports.Fault{}
+	for name, health := range all {
+		if fault := health.verdict(); fault != nil {
+			broken[name] = fault
+		}
+	}
+	return broken
+}
+
+func (s *Service) examineImports(ctx context.Context, x *checkup.Report) {
+	watchable := func(k identity.KubeCluster) bool { return k.Kubeconfig != "" }
+	if !slices.ContainsFunc(s.cfg.State.KubeClusters(), watchable) {
+		return
+	}
+	broken := s.brokenImports(ctx)
+	for _, name := range slices.SortedFunc(maps.Keys(broken), func(a, b importName) int {
+		return cmp.Or(strings.Compare(a.cluster, b.cluster), strings.Compare(a.String(), b.String()))
+	}) {
+		x.Add(checkup.Warning, fmt.Sprintf("import %s in kube cluster %s", name.Service, name.cluster),
+			broken[name].Cause, broken[name].Cure)
+	}
+}
+
+// markImports gives the broken imports of a namespace their faults.
+func markImports(ns *adminv1.MeshNamespace, broken func() map[importName]*imports.Fault) {
+	for _, s := range ns.Services {
+		if s.ImportedFrom == "" {
+			continue
+		}
+		if fault := broken()[importName{ns.Cluster, mesh.Service{Name: s.Name, Namespace: ns.Name}}]; fault != nil {
+			s.Fault = fault.Error()
+		}
+	}
+}
