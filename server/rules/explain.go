@@ -61,9 +61,8 @@ func (s *Service) ExplainIntention(ctx context.Context,
 		ports = slices.Compact(ports)
 	}
 	set := intention.NewSet(rules)
-	resp := &adminv1.ExplainIntentionResponse{
-		Decision: decideOnPorts(ctx, set, q, ports, now), Warnings: s.sourceWarnings(q.From),
-	}
+	resp := &adminv1.ExplainIntentionResponse{Decision: decideOnPorts(ctx, set, q, ports, now)}
+	s.addObstacles(resp, q, now)
 	if set.HasShadow() {
 		resp.Shadow = decideOnPorts(ctx, enforceAll(rules), q, ports, now)
 	}
@@ -186,12 +185,3 @@ func commonPrefix(a, b string) (n int) {
 
 // maxCompared is how many rules of each pair of patterns an explanation considers for the opposite direction.
 const maxCompared = 1000
-
-// sourceWarnings warns of a source whose certificates no proxy can verify.
-func (s *Service) sourceWarnings(from string) []string {
-	td, _, _ := strings.Cut(strings.TrimPrefix(from, "spiffe://"), "/")
-	if s.cfg.State.Federated(td) != nil || td == s.cfg.TrustDomain.Name() {
-		return nil
-	}
-	return []string{"there is no federation with " + td + ", so proxies refuse its certificates whatever the rules say"}
-}

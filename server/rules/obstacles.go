@@ -1,0 +1,54 @@
+package rules
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/imports"
+	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/mesh"
+)
+
+// credentialState is the part of the state that only addObstacles reads. The released State cannot gain methods.
+type credentialState interface {
+	imports.Entries
+	Revocations() *revocation.Set
+}
+
+// addObstacles says what stops a call before any rule is asked. The verdict stays that of the rules: scripts test them
+// with it, and a workload may have a partner's bundle from an entry for another of its IDs.
+func (s *Service) addObstacles(resp *adminv1.ExplainIntentionResponse, q intention.Query, now time.Time) {
+	var obstacles []string
+	add := func(obstacle, format string, args ...any) {
+		obstacles, resp.Warnings = append(obstacles, obstacle), append(resp.Warnings, fmt.Sprintf(format, args...))
+	}
+	state, known := s.cfg.State.(credentialState)
+	switch td, _, _ := strings.Cut(strings.TrimPrefix(q.From, "spiffe://"), "/"); {
+	case td == s.cfg.TrustDomain.Name():
+	case s.cfg.State.Federated(td) == nil:
+		add("there is no federation with "+td,
+			"there is no federation with %s, so proxies refuse its certificates whatever the rules say", td)
+	case known && !mesh.IsOutside(q.To) && !imports.Federating(state, []string{q.To}, td, now)[q.To]:
+		add("the destination does not federate with "+td, "no entry that gives %s federates with %s, so its proxy "+
+			"refuses the caller's certificate whatever the rules say: see countersign entry update --federates-with",
+			q.To, td)
+	}
+	for _, end := range [][2]string{{"caller", q.From}, {"destination", q.To}} {
+		id, err := spiffeid.FromString(end[1])
+		if err != nil || !known {
+			continue
+		}
+		if r := state.Revocations().Blocks(id, now); r != nil {
+			add("a revocation blocks the "+end[0], "%s is revoked, and gets no SVID until %s, so the call fails "+
+				"whatever the rules say: see countersign revocation list", id, r.BlockUntil.UTC().Format(time.RFC3339))
+		}
+	}
+	if len(obstacles) > 0 && resp.Decision.Verdict != intention.Denied.String() {
+		resp.Decision.Reason += ", but " + strings.Join(obstacles, ", and ")
+	}
+}
