@@ -144,8 +144,11 @@ func (c *conn) reach(to netip.AddrPort, answer *Destination, slots chan struct{}
 	if len(answer.Via) > 0 {
 		targets = c.p.gateways.order(answer.Via)
 	}
+	call := c.p.importCall(to, answer)
 	for _, target := range targets {
-		way := destination{target: target, ids: answer.IDs, serverName: cmp.Or(answer.ServerName, mesh.ServerName)}
+		way := destination{
+			target: target, ids: answer.IDs, serverName: cmp.Or(answer.ServerName, mesh.ServerName), call: call,
+		}
 		server, reached := c.connect(way, slots)
 		if len(answer.Via) > 0 {
 			c.p.gateways.note(target, server != nil)
@@ -156,6 +159,7 @@ func (c *conn) reach(to netip.AddrPort, answer *Destination, slots chan struct{}
 		}
 		again = again || reached
 	}
+	call.failed()
 	if !again {
 		c.finish(false)
 		return false

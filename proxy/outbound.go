@@ -23,6 +23,7 @@ type destination struct {
 	target     string
 	ids        []string // any of them
 	serverName string   // empty: the target's host
+	call       *importCall
 }
 
 func (to destination) names() string { return fmt.Sprintf("%.400s", strings.Join(to.ids, " or ")) }
@@ -60,7 +61,11 @@ func (p *Proxy) serveOutbound(to destination, dials chan struct{}, s *socket) {
 func (c *conn) startTunnel(to destination, server *secure) {
 	// A review during the handshake did not know the peer yet.
 	c.reviewNow()
-	t := &tunnel{conn: c, peerEnded: func(err error) { c.explainEnd(to, server.heard, err) }}
+	to.call.connected()
+	t := &tunnel{conn: c, peerEnded: func(err error) {
+		to.call.ended(server.heard, err)
+		c.explainEnd(to, server.heard, err)
+	}}
 	t.start(server, c.client)
 }
 
@@ -77,6 +82,7 @@ func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached 
 	}
 	s, err := c.dial(ctx, to.target)
 	if err != nil {
+		to.call.dialFailed()
 		c.destinationFailed(to, err)
 		return nil, false
 	}
@@ -89,6 +95,7 @@ func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached 
 		err = c.identify(server)
 	}
 	if err != nil {
+		to.call.handshakeFailed(err)
 		c.row.add(func(s *ServiceStats) { s.HandshakeFailures++ })
 		hint := "check that this address is the inbound proxy of that name, and that it is ready"
 		if errors.Is(err, errRevokedSVID) {

@@ -1,0 +1,84 @@
+package proxy
+
+import (
+	"errors"
+	"io"
+	"net"
+	"net/netip"
+	"time"
+
+	"countersign.io/countersign/internal/mesh/imports"
+)
+
+// acceptedAfter is how long a connection to an import must last to count as working. A refusal comes at once.
+const acceptedAfter = 5 * time.Second
+
+// callNoter is an optional part of a Directory. NoteCall MUST NOT block.
+type callNoter interface {
+	NoteCall(to netip.AddrPort, outcome imports.Outcome)
+}
+
+// importCall tells the directory how one attempt to reach an import ends. Only the caller can know that the gateway is
+// dead. For any other destination it is nil, and its methods do nothing.
+type importCall struct {
+	noter   callNoter
+	to      netip.AddrPort
+	failure imports.Outcome // at the last gateway that was tried
+	lasts   *time.Timer
+}
+
+func (p *Proxy) importCall(to netip.AddrPort, answer *Destination) *importCall {
+	if noter, ok := p.cfg.Mesh.Directory.(callNoter); ok && len(answer.Via) > 0 {
+		return &importCall{noter: noter, to: to}
+	}
+	return nil
+}
+
+func (c *importCall) dialFailed() {
+	if c != nil && c.failure == 0 { // a gateway that answered says more
+		c.failure = imports.GatewayDown
+	}
+}
+
+func (c *importCall) handshakeFailed(err error) {
+	_, broken := errors.AsType[net.Error](err)
+	switch {
+	case c == nil:
+	case errors.Is(err, errNotFederated):
+		c.failure = imports.UnknownDomain
+	case broken, errors.Is(err, errTruncated):
+		c.failure = imports.GatewayRefuses
+	default:
+		c.failure = imports.WrongName
+	}
+}
+
+// failed is called when no gateway is left to try.
+func (c *importCall) failed() {
+	if c != nil && c.failure != 0 {
+		c.noter.NoteCall(c.to, c.failure)
+	}
+}
+
+func (c *importCall) connected() {
+	if c != nil {
+		c.lasts = time.AfterFunc(acceptedAfter, func() { c.noter.NoteCall(c.to, imports.Worked) })
+	}
+}
+
+// ended takes the end of reading from the destination, as explainEnd does.
+func (c *importCall) ended(heard bool, err error) {
+	if c == nil || !c.lasts.Stop() {
+		return
+	}
+	network, _ := errors.AsType[*net.OpError](err)
+	switch {
+	case heard, err == io.EOF:
+		c.noter.NoteCall(c.to, imports.Worked)
+	case err == nil, errors.Is(err, net.ErrClosed): // this side has ended it
+	case network != nil && network.Op == "remote error":
+		c.noter.NoteCall(c.to, imports.NotTrusted)
+	default:
+		c.noter.NoteCall(c.to, imports.Refused)
+	}
+}
