@@ -45,8 +45,8 @@ type PublicConfig struct {
 	Log                 *slog.Logger
 }
 
-// Public serves documents by HTTPS to anybody. It asks for no client certificate, reads no request's body, and gives
-// each connection little memory and little time.
+// Public serves documents by HTTPS to anybody. It asks only the clients of AsPartner for a certificate, reads no
+// request's body, and gives each connection little memory and little time.
 type Public struct {
 	cfg PublicConfig
 	mux *http.ServeMux
@@ -93,6 +93,9 @@ func (p *Public) Run(ctx context.Context) error {
 	conf := Intermediate()
 	conf.GetCertificate = p.cfg.Certificate
 	conf.NextProtos = append([]string{"h2", "http/1.1"}, p.cfg.Protocols...)
+	if p.cfg.API == nil {
+		askPartners(conf)
+	}
 	s := &http.Server{
 		Handler: http.MaxBytesHandler(p.mux, 0), TLSConfig: conf,
 		ReadHeaderTimeout: publicHeaderTime, ReadTimeout: publicTime, WriteTimeout: publicTime, IdleTimeout: publicIdle,

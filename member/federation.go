@@ -10,12 +10,16 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/certfile"
 	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/mesh/imports"
+	"countersign.io/countersign/member/internal/exports"
 	"countersign.io/countersign/member/internal/publish"
 	"countersign.io/countersign/server/partners"
 )
 
-// federation gives the server access to the bundles of other trust domains.
-func (m *member) federation() (partners.Settings, error) {
+type exportsFetcher = func(context.Context, identity.Federation, string, string) (*imports.Catalog, error)
+
+// federation gives the server access to the bundles and the exports of other trust domains.
+func (m *member) federation() (partners.Settings, exportsFetcher, error) {
 	c := m.c
 	clients := &certfile.Follower[*federation.Client]{
 		Load: input.Roots("federation.web_ca_file", c.Federation.WebCAFile),
@@ -26,11 +30,19 @@ func (m *member) federation() (partners.Settings, error) {
 		},
 	}
 	if _, err := clients.Get(); err != nil {
-		return partners.Settings{}, err
+		return partners.Settings{}, nil, err
 	}
 	fetch := func(ctx context.Context, f identity.Federation) (*identity.Bundle, error) {
 		client, _ := clients.Get() // there is one already
 		return client.Fetch(ctx, f)
+	}
+	fetchExports := func(ctx context.Context, f identity.Federation, cluster, have string) (*imports.Catalog, error) {
+		own, err := m.ca.EndpointCertificate()
+		if err != nil {
+			return nil, err
+		}
+		client, _ := clients.Get()
+		return exports.Fetch(ctx, client, own, f, cluster, have)
 	}
 	f := partners.Settings{
 		RefreshHint: c.Federation.RefreshHint, DialMember: m.dialMember,
@@ -50,7 +62,18 @@ func (m *member) federation() (partners.Settings, error) {
 			Profile: identity.ProfileSPIFFE, URL: c.Public.SPIFFEURL + federation.EndpointPath,
 		})
 	}
-	return f, nil
+	return f, fetchExports, nil
+}
+
+// exportsHandler is made before the store and the server exist. They will before the ports are served.
+func (m *member) exportsHandler() *exports.Handler {
+	return &exports.Handler{
+		Federated: func(trustDomain string) *identity.Bundle { return m.store.Federated(trustDomain) },
+		Await: func(ctx context.Context, cluster, partner, have string) (*imports.Catalog, error) {
+			return m.server.AwaitExports(ctx, cluster, partner, have)
+		},
+		Now: m.hooks.now, Log: m.log,
+	}
 }
 
 // kubeletRefresh exceeds the time that a kubelet takes to write a changed bundle into its pods' volumes. Pods that get

@@ -325,7 +325,7 @@ func (m *member) listen() error {
 	m.closers = append(m.closers, ignoreClosed(m.admin))
 	m.public, err = public.Listen(public.Config{
 		Server: c, Log: m.log, VaultAPI: &m.vaultPort, Origins: m.origins, Listen: m.bind,
-		ACMEServer: &m.acmePort, ACMECertificate: m.acmeCertificate,
+		ACMEServer: &m.acmePort, ACMECertificate: m.acmeCertificate, Exports: m.exportsHandler(),
 		// The store and the CA do not exist yet. They will before the ports are served.
 		Bundle: func() *identity.Bundle { return m.store.WorkloadBundle() },
 		Stale:  func() bool { return m.node.Staleness() > c.MaxStaleness },
@@ -490,7 +490,7 @@ func (m *member) replicate(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	fed, err := m.federation()
+	fed, fetchExports, err := m.federation()
 	if err != nil {
 		return err
 	}
@@ -531,7 +531,7 @@ func (m *member) replicate(ctx context.Context) error {
 			},
 		},
 		State: replicatedState{m.store, m.store.Writer(m.node)}, Cluster: m.cluster(), CA: m.ca, Audit: m.audit,
-		Sealing: m.sealing(), Federation: fed, Home: m.homeConfig(),
+		Sealing: m.sealing(), Federation: fed, FetchExports: fetchExports, Home: m.homeConfig(),
 		Checks: []checkup.Check{{Name: "peers", Run: m.examinePeers}}, OpenDatabase: m.openDatabase,
 	})
 	if b := c.Backup; err == nil && b.Dir != "" {

@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/internal/origins"
+	"countersign.io/countersign/member/internal/exports"
 )
 
 // Config configures Listen. Bundle and SVID are not called before Run.
@@ -33,6 +34,8 @@ type Config struct {
 	Stale func() bool
 	// SVID returns the bundle endpoint's certificate for the https_spiffe profile.
 	SVID func(*tls.ClientHelloInfo) (*tls.Certificate, error)
+	// Exports, if set, serves the mesh's exports to partners, beside the bundle.
+	Exports http.Handler
 	// VaultAPI serves vault_api.listen. It is not called before Run either.
 	VaultAPI http.Handler
 	// ACMEServer serves acme_server.listen, and ACMECertificate is that port's certificate unless files are configured.
@@ -110,6 +113,9 @@ func (p *Ports) listen() error {
 	})
 	for _, port := range p.ports {
 		port.Handle(federation.EndpointPath, p.unlessStale(endpoint))
+		if p.c.Exports != nil {
+			port.Handle(exports.Path, p.unlessStale(p.c.Exports))
+		}
 	}
 	if c.Listen == "" || p.c.Server.OIDC.Issuer == "" {
 		return nil
