@@ -41,11 +41,24 @@ func TestPackageRunsAWSCLI(t *testing.T) {
 	runPackageSteps(t, "deb", "aws_cli")
 }
 
-func runPackageSteps(t *testing.T, formats string, parts ...string) {
+// TestPackageOfLastRelease upgrades the .deb that the last release's own Makefile builds.
+func TestPackageOfLastRelease(t *testing.T) {
+	harness.Slow(t)
+	run, dir, source := packageRunner(t), t.TempDir(), t.TempDir()
+	run("sh", "-ec", `git -C .. archive "$0" | tar -x -C "$1"`, harness.LastCommit, source)
+	// In a clone without tags, that Makefile takes the commit for the version.
+	run("make", "-s", "-C", source, "package", "ARCHS="+runtime.GOARCH, "FORMATS=deb", "PKGDIR="+dir+"/old",
+		"VERSION="+harness.LastCommit)
+	run("make", "-s", "-C", "..", "package", "ARCHS="+runtime.GOARCH, "FORMATS=deb", "PKGDIR="+dir+"/new")
+	runOnMachine(t, run, dir, "last_release")
+}
+
+// packageRunner returns a function that runs a command, which must succeed.
+func packageRunner(t *testing.T) func(argv ...string) {
 	harness.NeedPrograms(t, "/lib/systemd/systemd", "dpkg", "ip", "nsenter", "setpriv", "script")
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Minute)
-	defer cancel()
-	run := func(argv ...string) {
+	t.Cleanup(cancel)
+	return func(argv ...string) {
 		t.Helper()
 		out, err := exec.CommandContext(ctx, argv[0], argv[1:]...).CombinedOutput()
 		if err != nil {
@@ -58,16 +71,25 @@ func runPackageSteps(t *testing.T, formats string, parts ...string) {
 			}
 		}
 	}
-	dir := t.TempDir()
+}
+
+func runPackageSteps(t *testing.T, formats string, parts ...string) {
+	run, dir := packageRunner(t), t.TempDir()
 	run("make", "-s", "-C", "..", "package", "ARCHS="+runtime.GOARCH, "FORMATS="+formats, "VERSION=v0.2.0",
 		"PKGDIR="+dir+"/new")
 	// The release before has the same programs.
 	run("go", "run", "-C", "../deploy/packages", ".", "-stage", dir+"/new/stage", "-out", dir+"/old",
 		"-arch", runtime.GOARCH, "-format", formats, "-version", "v0.1.0")
-	run("cp", "testdata/packages/steps", "testdata/packages/aws.py", dir)
+	run("cp", "testdata/packages/aws.py", dir)
 	run("ln", "-s", cluster.Tool("awscli"), dir+"/awscli")
 	// The units and scripts of the last release that ran the agent as the member's user.
 	run("git", "-C", "..", "archive", "-o", dir+"/shared-user.tar", "457e2a63:deploy/packages/files")
+	runOnMachine(t, run, dir, parts...)
+}
+
+// runOnMachine runs parts of testdata/packages/steps on a new machine, which has dir as /packages.
+func runOnMachine(t *testing.T, run func(argv ...string), dir string, parts ...string) {
+	run("cp", "testdata/packages/steps", dir)
 	pid := bootMachine(t, dir)
 	for _, part := range parts {
 		run("nsenter", "--all", "--target", strconv.Itoa(pid), "env", "-i", "/packages/steps", part)
