@@ -121,6 +121,7 @@ type Agent struct {
 	own       atomic.Pointer[trust.AgentSVID] // nil until attested
 	trustMu   sync.Mutex                      // serialises replacing trust
 	recontact atomic.Bool                     // sidecar only: verify members as at first contact; see podContact
+	refusal   atomic.Pointer[error]           // why the cluster refuses this agent; nil once it is connected again
 	issuedVia spiffeid.ID                     // the agent's ID when the workloads got their SVIDs; runLink owns it
 	issuedTag uint32                          // the State.agent_tag that they were last compared with; likewise
 

@@ -2,6 +2,7 @@ package agent
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"google.golang.org/grpc"
@@ -23,6 +24,10 @@ func (a *Agent) Identify(ctx context.Context, attest attestor.Func) (key string,
 		}
 		return wl, err
 	})
+	// A caller may ride out an outage with what it has, so a refusal of the agent must not look like one.
+	if why := a.refusal.Load(); why != nil && errors.Is(err, identity.ErrUnavailable) {
+		err = *why
+	}
 	return key, u, err
 }
 

@@ -127,7 +127,9 @@ func (a *Agent) notConnected(ctx context.Context, err error, rounds int, dismiss
 
 // DropAll enforces a ban: it stops serving every identity that this agent obtained.
 func (a *Agent) dropAll(err error) {
-	if n := a.cache.DropAll(fault.Denied(fmt.Errorf("the cluster refuses this node's agent: %w", err))); n > 0 {
+	why := fault.Denied(fmt.Errorf("the cluster refuses this node's agent: %w", err))
+	a.refusal.Store(&why)
+	if n := a.cache.DropAll(why); n > 0 {
 		a.log.Error("the cluster refuses this agent, so it has dropped all its workloads' identities",
 			"workloads", n, "error", err)
 	}
@@ -136,6 +138,7 @@ func (a *Agent) dropAll(err error) {
 // serve uses the session until it ends, and returns the member's address. When the agent has renewed its own SVID, it
 // connects to any member again, unless its member has extended the connection to the end of the new SVID.
 func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
+	a.refusal.Store(nil)
 	if err := a.adopt(s); err != nil {
 		return s.Addr, err
 	}

@@ -407,6 +407,11 @@ func TestBannedAgentServesNothing(t *testing.T) {
 				t.Errorf("%d workloads are served", n)
 			}
 			currentErr(t, a.Agent, caller("web"), identity.ErrUnavailable)
+			if _, _, err := a.Identify(t.Context(), caller("web")); !errors.Is(err, identity.ErrDenied) {
+				t.Errorf("a user of secrets and transit keys is told: %v", err)
+			}
+			c.locked(func() { c.banned, c.refuse = false, nil })
+			eventually(t, "served again", func() bool { return a.refusal.Load() == nil })
 		})
 	}
 }
