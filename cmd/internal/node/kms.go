@@ -28,7 +28,7 @@ func kmsCommand() *cobra.Command {
 
 The provider uses the key as a workload of this machine's agent, so a policy must let it encrypt and decrypt. Only root
 and the provider's own user can connect to it. docs/kubernetes/encryption.md has the set-up.`,
-		Example: "  countersign-agent kms --key kube --listen unix:///run/countersign/kms.sock",
+		Example: "  countersign-agent kms --key kube --listen unix:///run/countersign-kms/kms.sock",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
 			if c.Key == "" || strings.HasPrefix(c.Key, secret.TransitPrefix) {

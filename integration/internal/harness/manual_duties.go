@@ -46,7 +46,7 @@ func ManualDuties() []Duty {
 		of("TestMigrateFromSPIRE", "docs/MIGRATING.md", "", ""),
 		of("TestProviderManual", "docs/PROVIDERS.md", "", "countersign"),
 		of("TestACMEClients", "docs/ACME.md", "", "countersign"),
-		of("TestKMS", "docs/kubernetes/encryption.md", "/run/countersign/kms.sock", ""),
+		of("TestKMS", "docs/kubernetes/encryption.md", "/run/countersign-kms/kms.sock", ""),
 		of("TestCloudManual", "docs/CLOUDS.md", "", "countersign"),
 
 		of("TestHelmRelease", "README.md", "", "helm install"),

@@ -64,7 +64,7 @@ func newKMSWorld(t *testing.T) *kmsWorld {
 			agent: w.labelledAgent(), socket: filepath.Join(w.Dir, fmt.Sprint("kms-", i, ".sock")),
 			config: filepath.Join(w.k.Dir, fmt.Sprint("encryption-", i, ".yaml")), url: w.k.URL,
 		}
-		own := strings.Replace(string(config), "/run/countersign/kms.sock", m.socket, 1)
+		own := strings.Replace(string(config), "/run/countersign-kms/kms.sock", m.socket, 1)
 		harness.WriteFile(t, m.config, []byte(own))
 		if i > 0 {
 			m.url = "https://" + harness.FreeAddress(t)

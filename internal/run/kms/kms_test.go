@@ -59,6 +59,9 @@ func (m *members) Transit(ctx context.Context, req *secretv1.TransitRequest,
 	}
 	defer m.mu.Unlock()
 	res, err := &secretv1.TransitResponse{KeyVersion: m.key.Newest()}, m.faults[req.Operation]
+	if req.Key != "kube" {
+		err = identity.ErrDenied
+	}
 	if err == nil && req.Operation == "encrypt" {
 		var text string
 		text, err = m.key.Encrypt(req.Input, req.Context)
@@ -195,12 +198,32 @@ func TestDecryptSaysWhatIsWrong(t *testing.T) {
 		wantError(t, err, code, text)
 	}
 	refused([]byte("vault:v1:AAAA"), "1", codes.InvalidArgument, "another kind of KMS provider")
-	refused(first.Ciphertext, "countersign:other:v1:00", codes.InvalidArgument, `transit key "other": correct --key`)
+	refused(first.Ciphertext, "countersign:other:v1:00", codes.PermissionDenied, `transit key "other": correct --key`)
 	refused([]byte(ordinary), second.KeyId, codes.InvalidArgument, "another context")
 	refused(first.Ciphertext, second.KeyId, codes.InvalidArgument, "but is stored with")
 	m.key = newKey()
 	refused(first.Ciphertext, first.KeyId, codes.InvalidArgument, "restore a backup")
 	refused(second.Ciphertext, second.KeyId, codes.NotFound, "restore a backup")
+}
+
+func TestDecryptsWithAnEarlierKey(t *testing.T) {
+	p, _ := newProvider(t)
+	sealed := sealSeed(t, p)
+	p.key = "next"
+	if _, err := p.Decrypt(t.Context(), sealed); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestProbesUntilTheAgentIsThere(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, m := newProvider(t)
+		m.faults["encrypt"] = identity.ErrUnavailable
+		time.AfterFunc(time.Minute, func() { m.set(func() { clear(m.faults) }) })
+		if p.probeUntilAnswered(); p.lastKeyID() == "" {
+			t.Error("the key was not tried again")
+		}
+	})
 }
 
 // What etcd holds must stay readable, so these never change.
@@ -237,6 +260,16 @@ func TestRunListensWithoutAnAgent(t *testing.T) {
 	wantError(t, err, codes.Unavailable, "transit key kube")
 	if mode := must(os.Stat(c.Socket)).Mode().Perm(); mode != 0o600 {
 		t.Errorf("the socket has mode %v", mode)
+	}
+	if err := os.RemoveAll(dir); err != nil {
+		t.Fatal(err)
+	}
+	later := must(grpc.NewClient("unix://"+c.Socket, grpc.WithTransportCredentials(insecure.NewCredentials())))
+	defer later.Close()
+	for _, conn := range []*grpc.ClientConn{later, conn} { // the socket comes back, and the open connection stays
+		_, err := kmsv2.NewKeyManagementServiceClient(conn).Status(limited, &kmsv2.StatusRequest{},
+			grpc.WaitForReady(conn == later))
+		wantError(t, err, codes.Unavailable, "transit key kube")
 	}
 	if err := Run(ctx, c); !errors.Is(err, identity.ErrExists) || !strings.Contains(err.Error(), "KMS socket") {
 		t.Errorf("a second provider: %v", err)

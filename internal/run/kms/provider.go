@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/api"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/run/secrets"
 )
 
@@ -56,7 +57,8 @@ func keyID(key string, res *secretv1.TransitResponse) string {
 	return fmt.Sprintf("%s%s:v%d:%x", keyIDPrefix, key, res.KeyVersion, res.KeyFingerprint)
 }
 
-func (p *provider) transit(ctx context.Context, operation string, input []byte) (*secretv1.TransitResponse, error) {
+func (p *provider) transit(ctx context.Context, operation, key string,
+	input []byte) (*secretv1.TransitResponse, error) {
 	caller := &secretv1.KMSProvider{ClusterCas: p.clusterCAs}
 	if operation == "encrypt" { // a member that lags must not take the API server back to an older version
 		p.mu.Lock()
@@ -66,7 +68,7 @@ func (p *provider) transit(ctx context.Context, operation string, input []byte) 
 	ctx, cancel := context.WithTimeout(secrets.Header(ctx), callTimeout)
 	defer cancel()
 	res, err := p.agent.Transit(ctx, &secretv1.TransitRequest{
-		Operation: operation, Key: p.key, Input: input, Context: []byte(transitContext), Kms: caller,
+		Operation: operation, Key: key, Input: input, Context: []byte(transitContext), Kms: caller,
 	})
 	if err != nil {
 		return nil, secrets.Explain(err)
@@ -81,7 +83,7 @@ func (p *provider) transit(ctx context.Context, operation string, input []byte) 
 // Encrypt encrypts a seed. The API server calls it when it starts, and when the key ID changes.
 func (p *provider) Encrypt(ctx context.Context, req *kmsv2.EncryptRequest) (*kmsv2.EncryptResponse, error) {
 	defer clear(req.Plaintext)
-	res, err := p.transit(ctx, "encrypt", req.Plaintext)
+	res, err := p.transit(ctx, "encrypt", p.key, req.Plaintext)
 	if err != nil {
 		return nil, p.failed("encrypting", req.Uid, err)
 	}
@@ -103,21 +105,22 @@ func (p *provider) decrypt(ctx context.Context, req *kmsv2.DecryptRequest) ([]by
 		return nil, fmt.Errorf("%w: another kind of KMS provider encrypted this, under the key ID %+.80q: keep that "+
 			"provider in the EncryptionConfiguration, and give this one another name", identity.ErrInvalid, req.KeyId)
 	}
-	if key, _, _ := strings.Cut(rest, ":"); key != p.key {
-		return nil, fmt.Errorf("%w: this was encrypted with transit key %+.80q: correct --key",
-			identity.ErrInvalid, key)
-	}
-	res, err := p.transit(ctx, "decrypt", req.Ciphertext)
+	// After a change of --key, etcd holds ciphertexts of both keys, and the API server needs all of them to start.
+	key, _, _ := strings.Cut(rest, ":")
+	res, err := p.transit(ctx, "decrypt", key, req.Ciphertext)
 	switch {
+	case key != p.key && errors.Is(err, identity.ErrDenied):
+		return nil, fmt.Errorf("%w (this was encrypted with transit key %+.80q: correct --key, or let the provider "+
+			"decrypt with both keys)", err, key)
 	case errors.Is(err, identity.ErrInvalid), errors.Is(err, identity.ErrNotFound):
 		return nil, fmt.Errorf("%w (it needs the key ID %+.400q: if that version is lost, "+
 			"restore a backup that has it)", err, req.KeyId)
 	case err != nil:
 		return nil, err
-	case keyID(p.key, res) != req.KeyId:
+	case keyID(key, res) != req.KeyId:
 		clear(res.Output)
 		return nil, fmt.Errorf("%w: this was encrypted under the key ID %s, but is stored with %+.400q",
-			identity.ErrInvalid, keyID(p.key, res), req.KeyId)
+			identity.ErrInvalid, keyID(key, res), req.KeyId)
 	}
 	return res.Output, nil
 }
@@ -172,6 +175,15 @@ func (p *provider) startProbe() <-chan singleflight.Result {
 	return p.probes.DoChan("", func() (any, error) { return nil, p.probe() })
 }
 
+// probeUntilAnswered makes the log say whether the set-up works, before any API server depends on it.
+func (p *provider) probeUntilAnswered() {
+	for backoff := (retry.Backoff{Min: time.Second, Max: callTimeout}); ; {
+		if err := (<-p.startProbe()).Err; err == nil || isRefusal(err) || !backoff.Wait(p.life) {
+			return
+		}
+	}
+}
+
 // probe tries the key, and notes the outcome.
 func (p *provider) probe() error {
 	res, err := p.roundTrip()
@@ -202,11 +214,11 @@ func (p *provider) probe() error {
 // roundTrip also decrypts. With a policy that only lets it encrypt, a cluster would work until its next restart.
 func (p *provider) roundTrip() (*secretv1.TransitResponse, error) {
 	text := []byte("status")
-	sealed, err := p.transit(p.life, "encrypt", text)
+	sealed, err := p.transit(p.life, "encrypt", p.key, text)
 	if err != nil {
 		return nil, err
 	}
-	opened, err := p.transit(p.life, "decrypt", sealed.Output)
+	opened, err := p.transit(p.life, "decrypt", p.key, sealed.Output)
 	if err == nil && !bytes.Equal(opened.Output, text) {
 		err = fmt.Errorf("%w: the member decrypts to another text than it encrypted", identity.ErrPrecondition)
 	}

@@ -7,9 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
-	"net"
-	"os"
-	"strings"
+	"sync"
 
 	"google.golang.org/grpc"
 	kmsv2 "k8s.io/kms/apis/v2"
@@ -17,9 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/certfile"
 	"countersign.io/countersign/internal/input"
-	"countersign.io/countersign/internal/peercred"
 	"countersign.io/countersign/internal/run/secrets"
-	"countersign.io/countersign/workloadapi"
 )
 
 // maxRequest has room for the 32 KiB of annotations that the API server may pass on from another provider.
@@ -68,9 +64,9 @@ func Run(ctx context.Context, c Config) error {
 		return err
 	}
 	defer agent.Close()
-	l, err := workloadapi.Listen(c.Socket, 0o600) //nolint:staticcheck // deprecated only for the Workload API itself
+	l, err := listen(c.Socket)
 	if err != nil {
-		return listenError{err}
+		return err
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -78,44 +74,12 @@ func Run(ctx context.Context, c Config) error {
 	server := grpc.NewServer(grpc.MaxRecvMsgSize(maxRequest), grpc.WaitForHandlers(true))
 	kmsv2.RegisterKeyManagementServiceServer(server, p)
 	defer server.Stop()
-	defer context.AfterFunc(ctx, server.Stop)()
 
 	c.Log.Info("KMS provider started", "key", c.Key, "socket", c.Socket, "agent", c.Agent)
-	first := p.startProbe() // so that a wrong set-up is logged before any API server depends on it
-	err = server.Serve(ownerOnly{l, uint32(os.Geteuid())})
-	stopped := ctx.Err() != nil
+	var probing sync.WaitGroup
+	probing.Go(p.probeUntilAnswered)
+	err = serve(ctx, server, l, c)
 	cancel()
-	<-first
-	if stopped {
-		return nil
-	}
-	return fmt.Errorf("serving %s: %w", c.Socket, err)
-}
-
-// listenError calls the socket by its name here.
-type listenError struct{ error }
-
-func (e listenError) Error() string {
-	return strings.ReplaceAll(e.error.Error(), "Workload API", "KMS")
-}
-func (e listenError) Unwrap() error { return e.error }
-
-// ownerOnly accepts only root and one user. The API has no credentials, so whoever connects can decrypt, and the
-// socket gets its mode only after it was bound.
-type ownerOnly struct {
-	net.Listener
-	uid uint32
-}
-
-func (l ownerOnly) Accept() (net.Conn, error) {
-	for {
-		c, err := l.Listener.Accept()
-		if err != nil {
-			return nil, err
-		}
-		if peer, err := peercred.Of(c); err == nil && (peer.Uid == 0 || peer.Uid == l.uid) {
-			return c, nil
-		}
-		c.Close()
-	}
+	probing.Wait()
+	return err
 }

@@ -1,0 +1,92 @@
+package kms
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"countersign.io/countersign/internal/peercred"
+	"countersign.io/countersign/workloadapi"
+)
+
+// checkEvery is how often the socket's file is looked for. inotify would miss a folder that was moved or unmounted.
+const checkEvery = 3 * time.Second
+
+func listen(path string) (net.Listener, error) {
+	l, err := workloadapi.Listen(path, 0o600) //nolint:staticcheck // deprecated only for the Workload API itself
+	if err != nil {
+		return nil, listenError{err}
+	}
+	return ownerOnly{l, uint32(os.Geteuid())}, nil
+}
+
+// serve accepts connections until ctx ends. If the socket is removed, as with the runtime folder of a stopped agent,
+// it binds it again and keeps the open connections. A restart would forget the key ID, which an outage needs.
+func serve(ctx context.Context, server *grpc.Server, l net.Listener, c Config) error {
+	start := func() <-chan error {
+		ended := make(chan error, 1)
+		go func(l net.Listener) { ended <- server.Serve(l) }(l)
+		return ended
+	}
+	tick := time.NewTicker(checkEvery)
+	defer tick.Stop()
+	for ended, logged := start(), ""; ; {
+		select {
+		case <-ctx.Done():
+			server.Stop()
+			<-ended
+			return nil
+		case err := <-ended:
+			return fmt.Errorf("serving %s: %w", c.Socket, err)
+		case <-tick.C:
+		}
+		if _, err := os.Lstat(c.Socket); !errors.Is(err, fs.ErrNotExist) {
+			continue
+		}
+		switch next, err := listen(c.Socket); {
+		case err == nil:
+			l.Close()
+			l, logged = next, ""
+			ended = start()
+			c.Log.Warn("the KMS socket was removed: it has been created again", "socket", c.Socket)
+		case err.Error() != logged:
+			logged = err.Error()
+			c.Log.Error("the KMS socket was removed, so no API server can connect: trying again", "error", err)
+		}
+	}
+}
+
+// listenError calls the socket by its name here.
+type listenError struct{ error }
+
+func (e listenError) Error() string {
+	return strings.ReplaceAll(e.error.Error(), "Workload API", "KMS")
+}
+func (e listenError) Unwrap() error { return e.error }
+
+// ownerOnly accepts only root and one user. The API has no credentials, so whoever connects can decrypt, and the
+// socket gets its mode only after it was bound.
+type ownerOnly struct {
+	net.Listener
+	uid uint32
+}
+
+func (l ownerOnly) Accept() (net.Conn, error) {
+	for {
+		c, err := l.Listener.Accept()
+		if err != nil {
+			return nil, err
+		}
+		if peer, err := peercred.Of(c); err == nil && (peer.Uid == 0 || peer.Uid == l.uid) {
+			return c, nil
+		}
+		c.Close()
+	}
+}
