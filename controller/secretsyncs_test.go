@@ -59,7 +59,7 @@ func newSyncWorld(t *testing.T) *syncWorld {
 				o.SetUID(types.UID(fmt.Sprint("secret-", made)))
 				return c.Create(ctx, o)
 			},
-			Update: func(ctx context.Context, c client.WithWatch, o client.Object, _ ...client.UpdateOption) error {
+			Update: func(ctx context.Context, c client.WithWatch, o client.Object, opts ...client.UpdateOption) error {
 				next, ok := o.(*corev1.Secret)
 				if !ok {
 					return c.Update(ctx, o)
@@ -74,7 +74,7 @@ func newSyncWorld(t *testing.T) *syncWorld {
 				if next.Type != there.Type {
 					return apierrors.NewInvalid(corev1.SchemeGroupVersion.WithKind("Secret").GroupKind(), "copy", nil)
 				}
-				return c.Update(ctx, o)
+				return c.Update(ctx, o, opts...)
 			},
 		}).Build()
 	w.newLeader()
@@ -192,9 +192,13 @@ func TestSecretSyncOwnsOnlyItsSecret(t *testing.T) {
 	must(w.api.Delete(t.Context(), other()))
 	w.pass("a=one b=me", reasonReady)
 
+	// Probing a Secret neither empties it nor reads a value, and finds its deletion.
+	w.now, w.records = w.now.Add(probeTargetEvery), nil
+	if res, _ := w.pass("a=one b=me", reasonReady); res.RequeueAfter != probeTargetEvery || len(w.records) > 0 {
+		t.Errorf("recorded %q, and looks again after %v", w.records, res.RequeueAfter)
+	}
 	must(w.api.Delete(t.Context(), other()))
-	w.now = w.now.Add(rewriteTargetEvery)
-	w.pass("", reasonFailed)
+	w.now = w.now.Add(probeTargetEvery)
 	w.pass("a=one b=me", reasonReady)
 
 	w.refuse, w.values["shop/a"] = errors.New("the webhook dislikes hunter2"), "hunter2"

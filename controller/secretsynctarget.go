@@ -63,7 +63,8 @@ func checkSyncedValue(s *v1alpha1.SecretSync, key string, value []byte) error {
 // targetSecret returns the resource's Secret with the values.
 func targetSecret(s *v1alpha1.SecretSync, values map[string][]byte) *corev1.Secret {
 	out := &corev1.Secret{Type: typeOf(s), Data: map[string][]byte{}, ObjectMeta: metav1.ObjectMeta{
-		Namespace: s.Namespace, Name: s.Spec.Target, Labels: map[string]string{},
+		Namespace: s.Namespace, Name: s.Spec.Target,
+		Labels: map[string]string{"app.kubernetes.io/managed-by": "countersign"},
 		OwnerReferences: []metav1.OwnerReference{{
 			APIVersion: v1alpha1.Group + "/" + v1alpha1.Version, Kind: "SecretSync", Name: s.Name, UID: s.UID,
 			Controller: new(true),
@@ -73,7 +74,6 @@ func targetSecret(s *v1alpha1.SecretSync, values map[string][]byte) *corev1.Secr
 		maps.Copy(out.Labels, s.Spec.Labels)
 		out.Annotations = maps.Clone(s.Spec.Annotations)
 	}
-	out.Labels["app.kubernetes.io/managed-by"] = "countersign"
 	for key, standIn := range syncedTypes[out.Type] {
 		out.Data[key] = []byte(standIn)
 	}

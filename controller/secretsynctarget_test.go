@@ -46,7 +46,7 @@ func TestSecretSyncOfARegistry(t *testing.T) {
 		s.Annotations = map[string]string{"note": "y"}
 	})
 	w.pass(`.dockerconfigjson={"user":"me","n":1} a=one`, reasonReady)
-	w.wantTarget("kubernetes.io/dockerconfigjson map[" + managedBy + " team:x] map[note:y]")
+	w.wantTarget("kubernetes.io/dockerconfigjson map[app.kubernetes.io/managed-by:me team:x] map[note:y]")
 
 	// Neither a bad value nor a bad label may keep another key from being withdrawn.
 	w.values["shop/b"] = "s3cret"

@@ -24,9 +24,14 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// rewriteTargetEvery is how often an unchanged Secret is written again. The controller may not watch Secrets, so only
-// this undoes another's change or deletion.
-const rewriteTargetEvery = time.Hour
+// The controller may not watch Secrets, because that would let it read them all.
+const (
+	// rewriteTargetEvery is how often an unchanged Secret is written again, which undoes another's change.
+	rewriteTargetEvery = time.Hour
+	// probeTargetEvery is how often a dry run finds out whether a Secret was deleted. With very many Secrets,
+	// probeSpacing is the time between any two of them instead.
+	probeTargetEvery, probeSpacing = time.Minute, 200 * time.Millisecond
+)
 
 func syncWeaknesses() []string {
 	return []string{
@@ -54,6 +59,7 @@ type syncTarget struct {
 	owner, uid types.UID
 	keys       map[v1alpha1.SecretItem]syncedValue
 	written    time.Time                 // zero: the Secret may hold anything
+	seen       time.Time                 // when it was last written or probed
 	status     v1alpha1.SecretSyncStatus // as it was written last
 }
 
@@ -94,7 +100,7 @@ func (r *secretSyncs) Reconcile(ctx context.Context, req ctrl.Request) (ctrl.Res
 	if err := r.writeStatus(ctx, s, t, errors.Join(fault, checkTarget(s), refusal)); err != nil {
 		return ctrl.Result{}, ignoreNotFound(err)
 	}
-	wait := rewriteTargetEvery - r.now().Sub(t.written)
+	wait := min(rewriteTargetEvery-r.now().Sub(t.written), r.untilProbe(t))
 	if errors.Is(fault, errConflict) {
 		return ctrl.Result{RequeueAfter: retryMost}, nil
 	} else if fault != nil {
@@ -126,8 +132,32 @@ func (r *secretSyncs) targetOf(s *v1alpha1.SecretSync) *syncTarget {
 	return t
 }
 
+func (r *secretSyncs) untilProbe(t *syncTarget) time.Duration {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return max(probeTargetEvery, probeSpacing*time.Duration(len(r.targets))) - r.now().Sub(t.seen)
+}
+
+// isGone reports whether an update failed because the Secret with that UID does not exist.
+func isGone(err error) bool {
+	return apierrors.IsNotFound(err) ||
+		apierrors.IsConflict(err) && strings.Contains(err.Error(), "UID in precondition")
+}
+
+// probeTarget forgets a Secret that was deleted. Any other failure shows at the next real write.
+func (r *secretSyncs) probeTarget(ctx context.Context, s *v1alpha1.SecretSync, t *syncTarget) {
+	empty := targetSecret(s, nil)
+	empty.UID = t.uid
+	if t.seen = r.now(); isGone(r.client.Update(ctx, empty, client.DryRunAll)) {
+		t.uid, t.keys = "", nil
+	}
+}
+
 // sync brings the Secret up to date.
 func (r *secretSyncs) sync(ctx context.Context, s *v1alpha1.SecretSync, t *syncTarget) (refusal, fault error) {
+	if t.uid != "" && !t.written.IsZero() && r.untilProbe(t) <= 0 {
+		r.probeTarget(ctx, s, t)
+	}
 	sel, err := r.selectors(ctx, s)
 	if err != nil {
 		return nil, err
@@ -160,7 +190,7 @@ func (r *secretSyncs) sync(ctx context.Context, s *v1alpha1.SecretSync, t *syncT
 	if err := r.updateTarget(ctx, s, t, got.data); err != nil {
 		return got.refusal, err
 	}
-	t.keys, t.written = got.keys, r.now()
+	t.keys, t.written, t.seen = got.keys, r.now(), r.now()
 	return got.refusal, got.fault
 }
 
@@ -280,7 +310,7 @@ func (r *secretSyncs) updateTarget(ctx context.Context, s *v1alpha1.SecretSync, 
 				errConflict, filled.Name)
 		}
 	}
-	if apierrors.IsNotFound(err) || apierrors.IsConflict(err) && strings.Contains(err.Error(), "UID in precondition") {
+	if isGone(err) {
 		t.uid, t.keys = "", nil
 		return fmt.Errorf("the Secret %s was deleted, and is made again", filled.Name)
 	} else if err != nil {

@@ -81,7 +81,10 @@ func Run(ctx context.Context, conn grpc.ClientConnInterface, c Config) error {
 		Log:            c.Log,
 	}
 	if c.SecretSync {
-		cfg.Secrets = remoteSecrets{adminv1.NewSecretSyncsClient(conn)}
+		cfg.Secrets = remoteSecrets{adminv1.NewSecretSyncsClient(conn), func(ctx context.Context) error {
+			_, err := fetchTrustDomain(ctx, cfg.Admin)
+			return err
+		}}
 	}
 	return startController(ctx, c.Version, cfg, func(ctx context.Context, k identity.KubeCluster) error {
 		return kube.CheckSame(ctx, c.Kubeconfig, k)

@@ -14,7 +14,11 @@ import (
 )
 
 // remoteSecrets is the controller.SecretSource that asks a member.
-type remoteSecrets struct{ client adminv1.SecretSyncsClient }
+type remoteSecrets struct {
+	client adminv1.SecretSyncsClient
+	// admitted fails unless the members know this controller as an admin.
+	admitted func(context.Context) error
+}
 
 func (r remoteSecrets) ReadForSync(ctx context.Context, resource string, sel []identity.Selector,
 	name, have string) (*secretv1.Secret, time.Time, error) {
@@ -23,6 +27,13 @@ func (r remoteSecrets) ReadForSync(ctx context.Context, resource string, sel []i
 		req.Selectors = append(req.Selectors, string(s))
 	}
 	res, err := r.client.ReadForSync(ctx, req)
+	// A refusal of the controller itself, as while its entry is replaced, must not empty every Secret of the cluster.
+	if api.Code(err) == codes.PermissionDenied {
+		if err := r.admitted(ctx); err != nil {
+			return nil, time.Time{}, fmt.Errorf("%w: the controller has no access: %v", identity.ErrUnavailable, err)
+		}
+		res, err = r.client.ReadForSync(ctx, req) // it may have been admitted just now
+	}
 	switch api.Code(err) {
 	case codes.OK:
 		if res.Secret.GetName() == name {

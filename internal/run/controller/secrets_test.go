@@ -22,18 +22,25 @@ func (a answersWith) ReadForSync(context.Context, *adminv1.ReadForSyncRequest,
 }
 
 func TestOnlyADecisionWithdrawsAValue(t *testing.T) {
+	admitted := func(context.Context) error { return nil }
 	for code, want := range map[codes.Code]error{
 		codes.OK: nil, codes.PermissionDenied: identity.ErrDenied, codes.NotFound: identity.ErrNotFound,
 		codes.Unauthenticated: identity.ErrUnavailable, codes.Unimplemented: identity.ErrUnavailable,
 		codes.DeadlineExceeded: identity.ErrUnavailable, codes.ResourceExhausted: identity.ErrUnavailable,
 	} {
-		got, _, err := remoteSecrets{answersWith(code)}.ReadForSync(t.Context(), "", nil, "shop/a", "")
+		got, _, err := remoteSecrets{answersWith(code), admitted}.ReadForSync(t.Context(), "", nil, "shop/a", "")
 		if !errors.Is(err, want) || (got == nil) != (want != nil) {
 			t.Errorf("%v: got %v, %v; want %v", code, got, err, want)
 		}
 	}
-	_, _, err := remoteSecrets{answersWith(codes.OK)}.ReadForSync(t.Context(), "", nil, "shop/b", "")
+	_, _, err := remoteSecrets{answersWith(codes.OK), admitted}.ReadForSync(t.Context(), "", nil, "shop/b", "")
 	if !errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("an answer about another secret: %v", err)
+	}
+	stranger := remoteSecrets{answersWith(codes.PermissionDenied),
+		func(context.Context) error { return identity.ErrDenied }}
+	if _, _, err := stranger.ReadForSync(t.Context(), "", nil, "shop/a", ""); errors.Is(err, identity.ErrDenied) ||
+		!errors.Is(err, identity.ErrUnavailable) {
+		t.Errorf("a refusal of the controller itself: %v", err)
 	}
 }
