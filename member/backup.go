@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/receipt"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft"
@@ -24,12 +25,14 @@ const confirmTimeout = 5 * time.Second
 // saveRequested writes a backup for an operator, and notes for countersign check which revision it includes.
 func (m *member) saveRequested(ctx context.Context, w io.Writer) error {
 	revision, err := m.writeBackup(ctx, w)
-	if err != nil {
-		return err
+	if err == nil && !receipt.Promised(ctx) {
+		m.noteBackup(revision)
 	}
-	m.noteBackup(revision)
-	return nil
+	return err
 }
+
+// backupStored notes a backup that a client confirms. Its word cannot cover changes that are yet to come.
+func (m *member) backupStored(revision uint64) { m.noteBackup(min(revision, m.store.Revision())) }
 
 // noteBackup records that a backup of the present history includes the revision.
 func (m *member) noteBackup(revision uint64) {

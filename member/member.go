@@ -517,7 +517,7 @@ func (m *member) replicate(ctx context.Context) error {
 		Disk: server.Disk{
 			Keep: m.saveKnown, IssuedUntil: m.data.IssuedUntil(m.log), KeepIssued: m.data.SaveIssued,
 			Clock:  clock.Source{Seen: m.data.LastSeen(m.log), Keep: m.data.SaveTime},
-			Backup: m.saveRequested, Degraded: m.degraded,
+			Backup: m.saveRequested, BackupStored: m.backupStored, Degraded: m.degraded,
 		},
 		Authority: server.Authorities{
 			KeySettings: authority.KeySettings{

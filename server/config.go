@@ -142,6 +142,8 @@ type Disk struct {
 	KeepIssued  func(map[string]time.Time) error
 	Clock       clock.Source
 	Backup      func(ctx context.Context, w io.Writer) error // see export.Config
+	// BackupStored is told the revision of a backup that a client has stored. It may be nil.
+	BackupStored func(revision uint64)
 	// Degraded reports problems outside this package, such as failing backups.
 	Degraded func() []string
 }

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/receipt"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/admission"
@@ -156,6 +157,7 @@ func (s *Server) makeServices() (err error) {
 	s.planner = effects.New(effects.Config{
 		Self: c.Self, State: c.State, Workloads: s.push, Federation: s.partners.EntryWarnings,
 		Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier,
+		KubernetesKeys: func(prefix string) []string { return s.transit.KubernetesKeys(prefix) },
 	})
 	s.operator = operator.New(operator.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Pods: c.Pods, Access: s.access,
@@ -457,6 +459,7 @@ func (s *Server) registerServices() {
 		adminv1.RegisterSecretsServer(g, secretAPIs{secretCalls: s.secrets})
 		adminv1.RegisterDatabasesServer(g, databaseAPI{databaseCalls: s.databases})
 		adminv1.RegisterLoggingServer(g, logging.Service{Member: s.cfg.MemberID, Switch: s.cfg.LogLevel})
+		adminv1.RegisterBackupReceiptsServer(g, receipt.Service{Stored: s.cfg.BackupStored})
 		adminv1.RegisterSecretSyncsServer(g, syncs.Service{Read: s.secrets.ReadForSync, Record: s.rpc.Record})
 		adminv1.RegisterTransitServer(g, transitAPI{transitCalls: s.transit})
 		adminv1.RegisterAuditServer(g, auditAPIs{exportCalls: s.export})

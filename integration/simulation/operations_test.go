@@ -186,6 +186,8 @@ var operations = map[string]operation{
 	adminv1.Timekeeping_ConfirmTime_FullMethodName: {1, func(a *admin) {
 		a.change(&adminv1.ConfirmTimeRequest{Date: time.Now().UTC().Format(time.DateOnly)}, nil)
 	}},
+	adminv1.BackupReceipts_ConfirmBackup_FullMethodName: {1, send(&adminv1.ConfirmBackupRequest{Revision: 1})},
+
 	adminv1.Logging_SetLogLevel_FullMethodName: {1, send(&adminv1.SetLogLevelRequest{
 		Level: "debug", Duration: durationpb.New(10 * time.Second),
 	})},

@@ -18,6 +18,7 @@ const (
 	Misspelled     Name = "misspelled"
 	OwnRoleLost    Name = "own-role-lost"
 	RoleRaised     Name = "role-raised"
+	KubernetesKey  Name = "kubernetes-key"
 )
 
 // Entries.
@@ -93,7 +94,8 @@ const (
 func Names() []Name {
 	return []Name{
 		Managed, Expired, ExpiryExtended, AccessRemains, Redundant, SimilarStays, ListReplaced, NoFederation,
-		Misspelled, OwnRoleLost, RoleRaised, DefaultIdentity, IDChanged, SelectorsWidened, HoldersUnmatched,
+		Misspelled, OwnRoleLost, RoleRaised, KubernetesKey,
+		DefaultIdentity, IDChanged, SelectorsWidened, HoldersUnmatched,
 		GivesAuthority, ChosenNames, LastSecurityEntry, ReservedID, NeverMatches, MatchesNobody, BadPlaceholder,
 		TooManyIdentities, AllowWidened, DenyLifted, AllowOverridden, PartlyDenied, DenyOverrides, DeniesEverybody,
 		DeniesNothing, DeniesAllPorts, LiteralMatch, GuardAdded, GuardRemoved, BanSpreads, BanLifted, CannotRejoin,

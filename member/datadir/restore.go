@@ -242,7 +242,7 @@ func nextSteps(sum store.Summary, h backup.Header) []string {
 		"start this member: countersign server run (it is the whole cluster now); " +
 			"if the backup is days old, countersign status says how to confirm the time",
 		"let the others join anew, with empty folders: countersign token create --server",
-		fmt.Sprintf("repeat what was changed since %s: later bans, evictions, "+
+		fmt.Sprintf("repeat what was changed since %s: later bans, evictions, revocations, "+
 			"entries and rotations are lost (the backup has %d agents, %d of them banned)",
 			at, sum.Agents, sum.Banned),
 		"remove again what was deleted since then, because it is back: entries, intentions, admins' roles, " +
@@ -250,6 +250,10 @@ func nextSteps(sum store.Summary, h backup.Header) []string {
 		"replace any join tokens that you have handed out: all earlier ones are now spent",
 		"check the agents: those in the backup continue once this member has an address that they know, " +
 			"and the others must attest again",
+	}
+	if sum.Secrets > 0 { // transit keys count among them
+		out = append(out, "if a transit key encrypts Kubernetes' Secrets, do not restart those API servers: "+
+			"read docs/kubernetes/encryption.md first")
 	}
 	return out
 }

@@ -244,7 +244,7 @@ func (s *Service) ExamineRevocations(_ context.Context, x *checkup.Report) {
 		}
 		if !saved {
 			x.Add(severity, fmt.Sprintf("%s authority %s", a.Kind, a.ID), what, "save a new backup")
-			x.Command("countersign backup save ca.backup")
+			x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", a.Revision)) // no earlier one has that name
 		}
 	}
 }

@@ -226,6 +226,10 @@ var calls = map[string]Row{
 		By: Local | Remote, Role: identity.AdminSecurity,
 		Action: "admin.save_backup", Mode: AuditChange, Of: "backup",
 	},
+	adminv1.BackupReceipts_ConfirmBackup_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminSecurity,
+		Action: "admin.confirm_backup", Mode: AuditChange, Of: "backup",
+	},
 	// An auditor needs no right to change anything.
 	adminv1.Admin_QueryAudit_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminReader,

@@ -117,6 +117,22 @@ func (s *Service) checkDeletion(req *adminv1.TransitKeyRequest) (ifID string, _ 
 	}
 }
 
+// KubernetesKeys returns the keys with the mark among the first that a policy's prefix covers.
+func (s *Service) KubernetesKeys(prefix string) (marked []string) {
+	names := []string{prefix}
+	if strings.HasSuffix(prefix, "/") {
+		names, _, _ = s.cfg.State.SecretNames(prefix, "", listPage) // only a warning depends on it
+	}
+	for _, name := range names {
+		if name, ok := strings.CutPrefix(name, secret.TransitPrefix); ok {
+			if key, err := s.open(name); err == nil && key.Kubernetes() {
+				marked = append(marked, name)
+			}
+		}
+	}
+	return marked
+}
+
 // ExamineBackups reports each key of a Kubernetes cluster that has changed since the newest backup.
 func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
 	var saved uint64
@@ -131,14 +147,14 @@ func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
 		}
 		for _, name := range names {
 			if record, err := s.cfg.State.Secret(name); err == nil && record.Revision > saved {
-				s.examineUnsaved(x, strings.TrimPrefix(name, secret.TransitPrefix))
+				s.examineUnsaved(x, strings.TrimPrefix(name, secret.TransitPrefix), record.Revision)
 			}
 		}
 		after = next
 	}
 }
 
-func (s *Service) examineUnsaved(x *checkup.Report, name string) {
+func (s *Service) examineUnsaved(x *checkup.Report, name string, revision uint64) {
 	key, err := s.load(name)
 	if err != nil || !key.Kubernetes() { // transit list shows a key that cannot be opened
 		return
@@ -146,5 +162,5 @@ func (s *Service) examineUnsaved(x *checkup.Report, name string) {
 	x.Add(checkup.Warning, "transit key "+name, fmt.Sprintf("it encrypts the Secrets of a Kubernetes cluster with "+
 		"version %d, and no member reports a backup since the key last changed", key.Newest()),
 		"save a backup, and keep it outside that cluster")
-	x.Command("countersign backup save ca.backup")
+	x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", revision)) // no earlier backup has that name
 }

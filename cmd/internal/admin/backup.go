@@ -11,12 +11,16 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/receipt"
 	"countersign.io/countersign/member/backups"
 )
 
@@ -56,7 +60,10 @@ have lost data in a restart refuses to save a backup.`,
 					return fmt.Errorf("%w: a backup is not for a terminal: name a file, or pipe it on",
 						identity.ErrInvalid)
 				}
-				_, err := a.receiveBackup(cmd, cmd.OutOrStdout())
+				h, err := a.receiveBackup(cmd, cmd.OutOrStdout())
+				if err == nil {
+					a.confirmBackup(cmd, h)
+				}
 				return err
 			}
 			c, err := optionalConfig(file)
@@ -82,6 +89,7 @@ have lost data in a restart refuses to save a backup.`,
 			if err := f.Commit(); err != nil {
 				return err
 			}
+			a.confirmBackup(cmd, h)
 			r := backups.Report{File: args[0], Header: h}
 			return a.out.Print(cmd.OutOrStdout(), r, func() cli.Table { return backupTable(r) })
 		},
@@ -93,6 +101,21 @@ have lost data in a restart refuses to save a backup.`,
 	return save
 }
 
+// confirmBackup tells the member that a backup is stored. An older member has counted it already.
+func (a *admin) confirmBackup(cmd *cobra.Command, h backup.Header) {
+	err := a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+		req := &adminv1.ConfirmBackupRequest{Revision: h.Revision}
+		_, err := adminv1.NewBackupReceiptsClient(conn).ConfirmBackup(ctx, req)
+		if api.Code(err) == codes.Unimplemented {
+			return nil
+		}
+		return err
+	})
+	if err != nil {
+		warn(cmd, fmt.Sprintf("the backup is saved, but countersign check may still ask for one: %v", err))
+	}
+}
+
 // receiveBackup streams a backup from the member into w.
 func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer) (backup.Header, error) {
 	patient := *a
@@ -100,7 +123,7 @@ func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer) (backup.Header, e
 	var head bytes.Buffer // the first bytes, from which the header is parsed
 	var h backup.Header
 	err := patient.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
-		stream, err := c.SaveBackup(ctx, &adminv1.Empty{})
+		stream, err := c.SaveBackup(receipt.Promise(ctx), &adminv1.Empty{})
 		if err != nil {
 			return err
 		}

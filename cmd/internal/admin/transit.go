@@ -149,15 +149,16 @@ func versionRows(k *adminv1.TransitKey) [][]string {
 	return rows
 }
 
-// rewriteRows says how to move a Kubernetes cluster to the key's new version. An API server asks for the key ID every
-// minute, and without an answer keeps writing under the old one for three.
+// rewriteRows says how to move a Kubernetes cluster to the key's new version. Waiting alone proves nothing, because a
+// provider that reaches no member repeats the old key ID.
 func rewriteRows(k *adminv1.TransitKey) [][]string {
 	if !k.Kubernetes {
 		return nil
 	}
 	return [][]string{
-		{}, {"Kubernetes re-encrypts only what is written again. Save a backup now, wait four minutes, and then run"},
-		{"this in each cluster that uses the key, and likewise for any other resource that it encrypts:"},
+		{}, {"Kubernetes re-encrypts only what is written again. Save a backup now. Wait until every provider has"},
+		{fmt.Sprintf("logged \"the transit key works\" with v%d in its key ID, and two minutes more.", k.Version)},
+		{"Then run this in each cluster that uses the key, and likewise for any other resource that it encrypts:"},
 		{}, {"    kubectl get secrets --all-namespaces -o json | kubectl replace -f -"},
 	}
 }

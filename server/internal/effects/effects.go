@@ -37,6 +37,8 @@ type Config struct {
 	Federation func(*identity.Entry) []string
 	// Providers returns what is wrong with an entry for an identity provider's tokens.
 	Providers func(*identity.Entry) []string
+	// KubernetesKeys returns the transit keys of KMS providers that a policy's prefix covers. It may be nil.
+	KubernetesKeys func(prefix string) []string
 	// ReadBarrier waits until State has every acknowledged write.
 	ReadBarrier func(context.Context) error
 }

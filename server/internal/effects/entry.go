@@ -222,6 +222,7 @@ func (p *plan) deleteEntry(old *identity.Entry) {
 	if namesPods(old) && old.KeepDefault == "" {
 		p.gain("its pods get their kube cluster's default ID, unless another entry matches them")
 	}
+	p.keepKubernetesEntry(old)
 	// An entry that the same plan puts is meant to take the place of this one.
 	p.warnOf(NoEffect, warning.AccessRemains, "its workloads keep the ID, because entry %s gives it to them too",
 		widerEntries(old, slices.DeleteFunc(p.sharing(old), p.view.EntryChanged)))

@@ -39,6 +39,7 @@ func (p *plan) changePolicy(stored, n *secret.Policy) {
 	if lifted := without(denied(old), denied(n)); len(lifted) > 0 {
 		p.liftDenial(old, n, lifted)
 	}
+	p.keepKubernetesPolicy(old, n)
 	if old.Guarded && (n == nil || !n.Guarded) {
 		p.endGuard(old, n)
 	}

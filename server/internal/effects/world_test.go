@@ -108,6 +108,12 @@ func newWorld(t *testing.T, level uint32, stored ...string) *world {
 		State: withSecrets{w.state, w}, Workloads: noWorkloads{},
 		Federation:  func(*identity.Entry) []string { return nil },
 		ReadBarrier: func(context.Context) error { return nil },
+		KubernetesKeys: func(prefix string) []string {
+			if secret.Covers(prefix, "transit/kube") {
+				return []string{"kube"}
+			}
+			return nil
+		},
 	})
 	for _, text := range stored {
 		w.store(text)
