@@ -88,7 +88,7 @@ var house = map[string][]string{
 		"dbcreds", "internal/authn", "internal/authn/origin", "internal/distrust", "internal/loglevel",
 		"internal/certfile", "internal/pubkeys", "internal/anchor", "internal/revocation/delta",
 		"internal/overlap", "internal/precondition", "internal/manifest", "internal/txn", "internal/warning",
-		"internal/mesh/imports",
+		"internal/mesh/imports", "internal/diagnostics",
 	},
 	"server/rpc":        {"identity", "api", "audit", "internal/authn", "internal/origins", "internal/peercred"},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
@@ -114,7 +114,7 @@ var house = map[string][]string{
 		"secret", "server/rpc", "mesh", "mesh/inject", "mesh/webhook", "vaultapi", "internal/loglevel",
 		"internal/authn", "internal/authn/origin", "internal/stall", "internal/kubesettings", "internal/tpm",
 		"internal/distrust", "internal/origins", "internal/resolve", "internal/simulated", "dbcreds",
-		"internal/mesh/imports",
+		"internal/mesh/imports", "internal/diagnostics",
 	},
 	"workloadapi/envoy": {
 		"identity", "api", "intention", "proxy", "workloadapi", "workloadapi/mesh", "internal/revocation/delta",
@@ -126,6 +126,8 @@ var house = map[string][]string{
 		"identity", "attestor", "internal/durable", "internal/peercred", "mesh", "workloadapi", "workloadapi/secrets",
 	},
 	"internal/revocation/delta": {"identity", "api"},
+
+	"internal/diagnostics": {"identity", "internal/peercred"},
 
 	"internal/freepages": {},
 	"internal/peercred":  {},
@@ -165,7 +167,7 @@ var house = map[string][]string{
 		"workloadapi/csi", "workloadapi/envoy", "workloadapi/mesh", "workloadapi/secrets", "workloadapi/wit",
 		"internal/certfile", "internal/durable", "internal/health", "internal/input", "internal/loglevel",
 		"internal/distrust", "internal/metrics", "internal/otlp", "internal/peercred",
-		"internal/run/platform", "internal/tpm",
+		"internal/run/platform", "internal/tpm", "internal/diagnostics",
 	},
 	"internal/run/cloud": {"identity"},
 	"internal/run/kms": {
@@ -177,7 +179,7 @@ var house = map[string][]string{
 	"internal/run/proxy": {
 		"identity", "api", "intention", "mesh", "mesh/capture", "mesh/gateway", "mesh/probe", "proxy",
 		"proxy/feed", "internal/durable", "internal/exit", "internal/footprint", "internal/health", "internal/metrics",
-		"internal/peercred", "internal/mesh/directory",
+		"internal/peercred", "internal/mesh/directory", "internal/diagnostics",
 	},
 	"internal/run/secrets": {"identity", "api", "secret", "workloadapi/secrets", "internal/durable"},
 	"internal/run/dev": {
@@ -226,7 +228,7 @@ var house = map[string][]string{
 	"cmd/countersign-agent": {"cmd/internal/node", "cmd/internal/cli"},
 	"internal/version":      {},
 	"cmd/internal/cli": {
-		"internal/version",
+		"internal/version", "internal/diagnostics",
 		"identity", "config", "internal/configcheck", "internal/exit", "internal/loglevel", "internal/typed",
 	},
 	"cmd/internal/admin":   {"*"},
@@ -249,7 +251,7 @@ var serverLayers = [][]string{
 	{
 		"admission", "authority", "directory", "export", "home", "issuance", "membership", "operator", "partners",
 		"push", "rules", "logging", "internal/migration", "internal/providers", "internal/people", "internal/brokers",
-		"internal/scopes", "internal/revocations", "internal/anchors", "internal/syncs",
+		"internal/scopes", "internal/revocations", "internal/anchors", "internal/syncs", "internal/debugging",
 	},
 	{"secrets", "internal/accounts"},
 	{"databases", "insight", "transit", "internal/apply"},
@@ -402,6 +404,17 @@ func TestHouseFlagsStayInCmd(t *testing.T) {
 	for _, s := range sources(t) {
 		if !strings.HasPrefix(s.pkg, "cmd/internal/") && (importsName(s, "cobra") || importsName(s, "pflag")) {
 			t.Errorf("%s: only packages in cmd/internal import cobra and pflag", s.path)
+		}
+	}
+}
+
+// That package serves profiles and the command line to anybody, on any port that uses the default mux.
+func TestHouseProfilesAreNotServed(t *testing.T) {
+	for _, s := range sources(t) {
+		for _, i := range s.file.Imports {
+			if i.Path.Value == `"net/http/pprof"` {
+				t.Errorf("%s imports net/http/pprof: use internal/diagnostics", s.path)
+			}
 		}
 	}
 }
