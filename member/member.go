@@ -32,6 +32,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/diagnostics"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/health"
@@ -104,6 +105,7 @@ type member struct {
 	backedUp         atomic.Uint64   // see noteBackup
 	notingBackup     sync.Mutex
 	timings          *timings
+	debug            diagnostics.Source
 	copies           atomic.Pointer[[]peers.SavedCopy] // of a diverged state; set before raft starts
 	savingKnown      sync.Mutex                        // guards savedRevision
 	vaultPort        vaultPort
@@ -533,6 +535,7 @@ func (m *member) replicate(ctx context.Context) error {
 		State: replicatedState{m.store, m.store.Writer(m.node)}, Cluster: m.cluster(), CA: m.ca, Audit: m.audit,
 		Sealing: m.sealing(), Federation: fed, FetchExports: fetchExports, Home: m.homeConfig(),
 		Checks: []checkup.Check{{Name: "peers", Run: m.examinePeers}}, OpenDatabase: m.openDatabase,
+		Debug: m.debug,
 	})
 	if b := c.Backup; err == nil && b.Dir != "" {
 		var at backups.Location

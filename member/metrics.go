@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"slices"
 
+	"countersign.io/countersign/internal/diagnostics"
 	"countersign.io/countersign/internal/metrics"
 	"countersign.io/countersign/internal/metrics/timed"
 )
@@ -52,6 +53,9 @@ func (m *member) metrics() (http.Handler, error) {
 	}, m.log, m.timings.all...)
 	if err != nil {
 		return nil, err
+	}
+	m.debug = diagnostics.Source{
+		Program: "member", Version: m.version, Settings: diagnostics.SettingsOf(m.c), Metrics: all.WriteText,
 	}
 	return timed.Handler(all), nil
 }

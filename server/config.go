@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/diagnostics"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/admission"
@@ -74,6 +75,8 @@ type Config struct {
 	Checks []checkup.Check
 	// FetchExports is optional. It is that of directory.Config.
 	FetchExports func(ctx context.Context, f identity.Federation, cluster, have string) (*imports.Catalog, error)
+	// Debug is optional. It is what countersign debug saves besides the profiles.
+	Debug diagnostics.Source
 	// OpenDatabase is optional. It is databases.Config.Open.
 	OpenDatabase func(ctx context.Context, t dbcreds.Target, password string) (databases.Session, error)
 }

@@ -59,7 +59,7 @@ func roleOfRPC() map[string]identity.AdminRole {
 			Preview/ChangeIntentions Preview/SetSecretPolicy Preview/DeleteSecretPolicy
 			Databases/RotateDatabase SecretSyncs/ReadForSync
 			ACME/CreateACMEAccount ACME/UpdateACMEAccount ACME/RekeyACMEAccount ACME/DeleteACMEAccount
-			ACME/RemoveACMEClient
+			ACME/RemoveACMEClient Debug/Capture
 			Manifests/Apply Revocations/DeleteRevocation
 			Preview/CreateEntry Preview/UpdateEntry Preview/DeleteEntry Mint/MintX509 Mint/MintJWT`,
 		identity.AdminSecurity: `Admin/AddKubeCluster Admin/DeleteKubeCluster Admin/RotateSeal Admin/RewrapSeal Admin/DropSeal Admin/RemoveMember Admin/SaveBackup BackupReceipts/ConfirmBackup

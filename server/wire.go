@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/diagnostics"
 	"countersign.io/countersign/internal/receipt"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/access"
@@ -34,6 +35,7 @@ import (
 	"countersign.io/countersign/server/internal/anchors"
 	"countersign.io/countersign/server/internal/apply"
 	"countersign.io/countersign/server/internal/brokers"
+	"countersign.io/countersign/server/internal/debugging"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/migration"
 	"countersign.io/countersign/server/internal/people"
@@ -444,6 +446,7 @@ func (s *Server) registerServices() {
 		membershipPreviews: s.membership.Previews(), operatorPreviews: s.operator.Previews(),
 		rulePreviews: s.rules.Previews(), secretPreviews: s.secrets.Previews(), trials: s.newTrials(),
 	}
+	debug := debugging.Service{Collector: diagnostics.NewCollector(s.cfg.Debug, s.cfg.Log)}
 	for _, g := range []rpc.GRPC{s.rpc.Socket, s.rpc.Admins, s.rpc.Candidates} {
 		adminv1.RegisterAdminServer(g, admin)
 		if s.cfg.Nodes != nil {
@@ -460,6 +463,7 @@ func (s *Server) registerServices() {
 		adminv1.RegisterDatabasesServer(g, databaseAPI{databaseCalls: s.databases})
 		adminv1.RegisterLoggingServer(g, logging.Service{Member: s.cfg.MemberID, Switch: s.cfg.LogLevel})
 		adminv1.RegisterBackupReceiptsServer(g, receipt.Service{Stored: s.cfg.BackupStored})
+		adminv1.RegisterDebugServer(g, debug)
 		adminv1.RegisterSecretSyncsServer(g, syncs.Service{Read: s.secrets.ReadForSync, Record: s.rpc.Record})
 		adminv1.RegisterTransitServer(g, transitAPI{transitCalls: s.transit})
 		adminv1.RegisterAuditServer(g, auditAPIs{exportCalls: s.export})

@@ -6,6 +6,7 @@ package metrics
 import (
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net/http"
 	"slices"
@@ -113,11 +114,25 @@ func (m *Metrics) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
+	_ = writeText(w, families) // the scraper has gone
+}
+
+// WriteText writes what ServeHTTP responds with.
+func (m *Metrics) WriteText(w io.Writer) error {
+	families, err := m.Gather()
+	if err != nil {
+		return err
+	}
+	return writeText(w, families)
+}
+
+func writeText(w io.Writer, families []*dto.MetricFamily) error {
 	for _, f := range families {
 		if _, err := expfmt.MetricFamilyToText(w, f); err != nil {
-			return // the scraper has gone
+			return err
 		}
 	}
+	return nil
 }
 
 // Gather implements prometheus.Gatherer. The lock is free again before anything is sent, so a slow scraper holds up

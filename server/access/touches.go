@@ -115,7 +115,7 @@ func declarationOf(method string) declaration {
 	case adminv1.Admin_BanAgent_FullMethodName, adminv1.Preview_BanAgent_FullMethodName, // they only take access away
 		adminv1.JoinTokens_RevokeJoinToken_FullMethodName,
 		adminv1.Admin_TransferLeader_FullMethodName, adminv1.Logging_SetLogLevel_FullMethodName, // they keep it running
-		adminv1.Federation_RefreshFederation_FullMethodName,
+		adminv1.Federation_RefreshFederation_FullMethodName, adminv1.Debug_Capture_FullMethodName,
 		adminv1.Databases_RotateDatabase_FullMethodName, // nobody learns the password
 		adminv1.Intentions_CreateIntention_FullMethodName, adminv1.Intentions_UpdateIntention_FullMethodName,
 		adminv1.Intentions_DeleteIntention_FullMethodName, adminv1.Intentions_PreviewIntention_FullMethodName,

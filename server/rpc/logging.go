@@ -6,8 +6,13 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// loggingCalls holds the rows for the log level. They ask no leader, because the log matters most when there is none.
+// loggingCalls holds the rows for the log level and for profiles. They ask no leader, because they matter most when
+// there is none.
 var loggingCalls = map[string]Row{
+	// The goroutine profile is how an operator finds out why the audit log is stuck.
+	adminv1.Debug_Capture_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminOperator, Action: "admin.save_debug_archive", Mode: AuditBestEffort,
+	},
 	adminv1.Logging_GetLogLevel_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminReader, Action: "admin.get_log_level", Mode: AuditBestEffort,
 	},

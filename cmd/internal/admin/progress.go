@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/member/backups"
 )
 
@@ -94,42 +95,4 @@ func (r *progressReader) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// working shows that an operation of unknown duration is running: at once on a terminal, and otherwise as an occasional
-// line. The returned function stops the display.
-func working(w io.Writer, what string) (stop func()) {
-	return workingEvery(w, what, isTerminal(w), barEvery, lineEvery)
-}
-
-func workingEvery(w io.Writer, what string, bar bool, quick, slow time.Duration) (stop func()) {
-	every := slow
-	if bar {
-		every = quick
-	}
-	ended, done := make(chan struct{}), make(chan struct{})
-	go func() {
-		defer close(done)
-		tick := time.NewTicker(every)
-		defer tick.Stop()
-		began, shown := time.Now(), false
-		for {
-			select {
-			case <-ended:
-				if bar && shown {
-					fmt.Fprint(w, "\r\x1b[K")
-				}
-				return
-			case <-tick.C:
-			}
-			shown = true
-			if since := time.Since(began); bar {
-				fmt.Fprintf(w, "\r%s: %.1f s \x1b[K", what, since.Seconds())
-			} else {
-				fmt.Fprintf(w, "%s: %.0f s\n", what, since.Seconds())
-			}
-		}
-	}()
-	return func() {
-		close(ended)
-		<-done
-	}
-}
+func working(w io.Writer, what string) (stop func()) { return cli.Working(w, what) }

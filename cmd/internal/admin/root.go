@@ -45,7 +45,7 @@ Start with "countersign dev", then in another terminal "countersign-agent fetch 
 	group("Manage trust", bundleCommand(a), authorityCommand(a), federationCommand(a), migrateCommand(a))
 	group("Maintain the cluster", clusterCommand(a), backupCommand(a), sealCommand(a))
 	group("Inspect and troubleshoot", statusCommand(a), checkCommand(a), consoleCommand(a), searchCommand(a),
-		auditCommand(a))
+		auditCommand(a), debugCommand(a))
 	root.AddCommand(cli.VersionCommand(root.Name(), version))
 	applyGrammar(root, a)
 	allowPrefixes(root, a)

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/term"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"countersign.io/countersign/cmd/internal/cli"
@@ -35,11 +34,7 @@ func confirmed(kind, name, given string, in io.Reader, out io.Writer) error {
 	return nil
 }
 
-// isTerminal reports whether a command's input or output is a terminal.
-func isTerminal(stream any) bool {
-	f, ok := cli.File(stream)
-	return ok && term.IsTerminal(int(f.Fd()))
-}
+func isTerminal(stream any) bool { return cli.IsTerminal(stream) }
 
 // timeCell formats a time for a table.
 func timeCell(t *timestamppb.Timestamp) string {

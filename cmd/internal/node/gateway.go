@@ -40,6 +40,7 @@ or SIGINT closes the listener and lets open connections finish for --drain.`,
 			if _, err := c.Endpoint(); errors.Is(err, identity.ErrInvalid) {
 				return err
 			}
+			c.Settings = flagSettings(cmd.Flags())
 			g, err := runproxy.NewGateway(c)
 			if err != nil {
 				return err

@@ -240,7 +240,7 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 		runtime.GOMAXPROCS(1)
 	}
 	footprint.Configure(footprint.ProxyGOGC)
-	p.Version, p.Log = cmd.Root().Version, log
+	p.Version, p.Log, p.Settings = cmd.Root().Version, log, flagSettings(cmd.Flags())
 	return runproxy.New(cmd.Context(), p.Config)
 }
 

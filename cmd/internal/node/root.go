@@ -19,7 +19,8 @@ func Root(version string) *cobra.Command {
 	root.AddCommand(runCommand(), sidecarCommand(root.Version),
 		fetchCommand(w), watchCommand(w), validateCommand(w), explainCommand(w),
 		healthCommand(), proxyCommand(), execCommand(), gatewayCommand(), secretCommand(w), transitCommand(w),
-		tpmKeyCommand(), logLevelCommand(), filesCommand(), envoyCommand(), cloudCommand(), kmsCommand())
+		tpmKeyCommand(), logLevelCommand(), filesCommand(), envoyCommand(), cloudCommand(), kmsCommand(),
+		debugCommand())
 	root.AddCommand(cli.VersionCommand(root.Name(), version),
 		cli.ConfigCommand(root.Name(), "/etc/countersign/agent.yaml", configcheck.Agent))
 	return root

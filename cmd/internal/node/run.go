@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/diagnostics"
 	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/internal/health"
 	runagent "countersign.io/countersign/internal/run/agent"
@@ -37,7 +38,7 @@ socket. docs/CONFIG.md lists the settings.`,
 			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
 			err = runagent.Run(cmd.Context(), c, runagent.Options{
 				Version: cmd.Root().Version, Log: level.Log, Level: level, DevPods: devPods, Notifier: notifier,
-				Capture: capture.NewServer(level.Log).Open,
+				Capture: capture.NewServer(level.Log).Open, Settings: diagnostics.SettingsOf(c),
 			})
 			notifier.Ended(err)
 			return err

@@ -43,6 +43,7 @@ Outside Kubernetes, it serves one job or machine, using a token from an identity
 				return err
 			}
 			c.Log = cli.Logger(cmd.ErrOrStderr(), config.Log{Level: level, Format: format})
+			c.Settings = flagSettings(cmd.Flags())
 			return runagent.RunSidecar(cmd.Context(), c)
 		},
 	}

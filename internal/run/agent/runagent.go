@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/diagnostics"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/internal/input"
@@ -44,6 +45,8 @@ type Options struct {
 	Ready func()
 	// Notifier, if not nil, tells the service manager what /ready says.
 	Notifier *health.Notifier
+	// Settings, if not nil, lets countersign-agent debug reach the agent.
+	Settings diagnostics.Settings
 }
 
 // Run runs a node agent until ctx ends. It gets identities from the members, and serves the Workload API and the health
@@ -140,6 +143,10 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 				"socket", shared, "error", err)
 		}
 	}
+	defer diagnostics.ServeLocal(diagnostics.Source{
+		Program: "agent", Version: o.Version, Settings: o.Settings, Metrics: numbers.WriteText,
+		Ready: ready, Notes: []func() []string{a.Notes, api.Notes, directory.notes},
+	}, o.Log)()
 	g, ctx := errgroup.WithContext(ctx)
 	if driver != nil {
 		g.Go(func() error { return driver.Run(ctx) })

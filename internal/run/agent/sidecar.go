@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/agent"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/diagnostics"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/internal/input"
@@ -39,6 +40,7 @@ type Sidecar struct {
 	SDSWithoutHeader bool
 	NoHealth         bool                   // do not listen on Health
 	Token            func() ([]byte, error) // nil, or replaces TokenPath
+	Settings         diagnostics.Settings   // nil: countersign-agent debug cannot reach it
 }
 
 // RunSidecar serves the Workload API inside one pod until ctx ends. Every process that can reach the socket gets the
@@ -84,6 +86,10 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 	if err != nil {
 		return err
 	}
+	defer diagnostics.ServeLocal(diagnostics.Source{
+		Program: "sidecar", Version: c.Version, Settings: c.Settings, Metrics: numbers.WriteText,
+		Ready: ready, Notes: []func() []string{a.Notes},
+	}, c.Log)()
 	g, ctx := errgroup.WithContext(ctx)
 	if !c.NoHealth {
 		healthPort, err := net.Listen("tcp", c.Health)

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"net/http"
 	"sync/atomic"
 	"time"
 
@@ -15,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/diagnostics"
 	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/internal/mesh/directory"
 	"countersign.io/countersign/internal/metrics"
@@ -37,6 +37,7 @@ type GatewayConfig struct {
 	Drain          time.Duration // negative: none
 	Version        string
 	Log            *slog.Logger
+	Settings       diagnostics.Settings // nil: countersign-agent debug cannot reach it
 }
 
 // Gateway is a gateway with its client of the agent and its health port. It never asks for an SVID.
@@ -46,7 +47,8 @@ type Gateway struct {
 	client         *feed.Client
 	directory      *directory.Client
 	listen, health net.Listener // health may be nil
-	metrics        http.Handler
+	metrics        *metrics.Metrics
+	debug          diagnostics.Source
 	draining       atomic.Bool
 }
 
@@ -97,8 +99,14 @@ func (g *Gateway) open(c *GatewayConfig) (err error) {
 	if err != nil {
 		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}
-	g.metrics, err = metrics.New(c.Version, gatewayTable(), g.readTotals, c.Log)
-	return err
+	if g.metrics, err = metrics.New(c.Version, gatewayTable(), g.readTotals, c.Log); err != nil {
+		return err
+	}
+	g.debug = diagnostics.Source{
+		Program: "gateway", Version: c.Version, Settings: c.Settings, Metrics: g.metrics.WriteText,
+		Ready: g.ready, Notes: []func() []string{g.directory.Notes},
+	}
+	return nil
 }
 
 // Close releases the listeners and the connection to the agent.
@@ -132,6 +140,7 @@ func (g *Gateway) route(ctx context.Context, serverName string) ([]string, error
 func (g *Gateway) Run(ctx context.Context) error {
 	g.log.Info("listening", "listen", g.listen.Addr().String())
 	defer g.directory.WatchExport(readyName, func() {})()
+	defer diagnostics.ServeLocal(g.debug, g.log)()
 	group, ctx := errgroup.WithContext(ctx)
 	defer context.AfterFunc(ctx, func() { g.draining.Store(true) })()
 	serving, drained := context.WithCancel(context.WithoutCancel(ctx))

@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"slices"
@@ -14,6 +15,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/diagnostics"
 	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/internal/metrics"
 )
@@ -79,6 +81,24 @@ func (s *Service) openMonitoring(m *Monitoring, version string) error {
 		s.ports = append(s.ports, func(ctx context.Context) error { return s.serveByService(ctx, l) })
 	}
 	return nil
+}
+
+// debugSource makes its metrics only when they are asked for, because a proxy without a health port has none.
+func (s *Service) debugSource(c *Config) diagnostics.Source {
+	notes, version := []func() []string{s.notes}, c.Version
+	if s.pod != nil {
+		notes = append(notes, s.pod.directory.Notes, s.pod.network.notes)
+	}
+	return diagnostics.Source{
+		Program: "proxy", Version: version, Settings: c.Settings, Ready: s.ready, Notes: notes,
+		Metrics: func(w io.Writer) error {
+			totals, err := metrics.New(version, metricsTable(), s.readTotals, s.log)
+			if err != nil {
+				return err
+			}
+			return totals.WriteText(w)
+		},
+	}
 }
 
 // serveByService answers one request on each connection, so that a reader needs a valid SVID for every scrape.

@@ -19,6 +19,7 @@ import (
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/diagnostics"
 	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/proxy"
 	"countersign.io/countersign/proxy/feed"
@@ -50,6 +51,7 @@ type Config struct {
 	Monitoring    Monitoring
 	Version       string
 	Log           *slog.Logger
+	Settings      diagnostics.Settings // nil: countersign-agent debug cannot reach it
 }
 
 // Service is a proxy with its client of the agent and its monitoring ports.
@@ -63,6 +65,7 @@ type Service struct {
 	ports    []func(context.Context) error // serve health and metrics
 	closers  []io.Closer
 	draining atomic.Bool
+	debug    diagnostics.Source
 }
 
 // New checks the flags and binds all listeners. A fault of the flags wraps identity.ErrInvalid. The caller must call
@@ -138,6 +141,7 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 			return err
 		}
 	}
+	s.debug = s.debugSource(c)
 	return s.openMonitoring(&c.Monitoring, c.Version)
 }
 
@@ -173,6 +177,7 @@ func (s *Service) Run(ctx context.Context) error {
 		s.log.Info("listening", "direction", direction(r.outbound), "listen", r.listen.String(),
 			"target", r.target.String())
 	}
+	defer diagnostics.ServeLocal(s.debug, s.log)()
 	g, ctx := errgroup.WithContext(ctx)
 	defer context.AfterFunc(ctx, func() { s.draining.Store(true) })()
 	serving, drained := context.WithCancel(context.WithoutCancel(ctx))

@@ -1,0 +1,49 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/servertest"
+)
+
+// TestEveryRPCByEveryRole and TestEveryRPCByAScopedAdmin have those who are refused.
+func TestDebugNeedsNoLeaderAndNoAuditOutput(t *testing.T) {
+	var leaderless atomic.Bool
+	w := newWorld(t, func(c *Config) {
+		c.Cluster.ReadBarrier = func(context.Context) error {
+			if leaderless.Load() {
+				return fmt.Errorf("%w: no leader", identity.ErrUnavailable)
+			}
+			return nil
+		}
+	}).start(t)
+	client := adminv1.NewDebugClient(w.asConn(t, identity.AdminOperator))
+	leaderless.Store(true)
+	w.audit.Set(func() { w.audit.Down = errors.New("the output is stuck") })
+	stream, err := client.Capture(servertest.Context(t), &adminv1.CaptureRequest{Duration: durationpb.New(time.Second)})
+	var names []string
+	for err == nil {
+		var p *adminv1.CapturePart
+		if p, err = stream.Recv(); len(p.GetData()) > 0 {
+			names = append(names, p.Name)
+		}
+	}
+	if !errors.Is(err, io.EOF) || !slices.Contains(names, "goroutine.pprof") {
+		t.Errorf("got %v, and then %v", names, err)
+	}
+	if e := w.wantEvent(t, "admin.save_debug_archive", audit.OK); e.Who.Role != string(identity.AdminOperator) {
+		t.Errorf("the record is %+v", e)
+	}
+}
