@@ -32,15 +32,23 @@ func TestMeshFederated(t *testing.T) {
 	public := "members.config={public: {listen: '0.0.0.0:8444', url: 'https://" + node.Beyond + ":" + farBundle + "'}}"
 	east.installMesh(gatewayValues(public)...)
 	west.installMesh(public)
+	entries := map[*meshPlay]string{}
 	for _, pair := range [][2]*meshPlay{{east, west}, {west, east}} {
 		near, far := pair[0], pair[1]
 		near.must(near.N.Forward(farBundle, far.N, far.memberAddress()+":8444"))
 		invite := strings.TrimSpace(far.countersign("federation", "invite"))
 		near.countersign("federation", "accept", "--no-token", invite)
-		near.countersign("entry", "create", "-s", "k8s:ns:shop", "--federates-with", far.Installed.TrustDomain,
-			"--id", "spiffe://"+near.Installed.TrustDomain+"/ns/shop/sa/{k8s:sa}")
+		var entry struct{ ID string }
+		harness.ParseJSON(t, near.countersign("entry", "create", "-o", "json", "-s", "k8s:ns:shop",
+			"--federates-with", far.Installed.TrustDomain,
+			"--id", "spiffe://"+near.Installed.TrustDomain+"/ns/shop/sa/{k8s:sa}"), &entry)
+		entries[near] = entry.ID
 	}
 	callAcross(west, east, east, "shop", "spiffe://west.test", "spiffe://east.test")
+	importPlay{
+		near: west, far: east, nearMembers: west, farMembers: east, from: "east.test/main",
+		nearPrefix: "spiffe://west.test", farPrefix: "spiffe://east.test",
+	}.run("shop").stopFederating(entries[east])
 }
 
 // TestMeshOneTrustDomain connects the members' cluster and one that has only agents and the controller, both ways.
@@ -81,6 +89,10 @@ func TestMeshOneTrustDomain(t *testing.T) {
 	})
 	t.Run("to_edge", func(t *testing.T) {
 		callAcross(hub.in(t, ""), edge.in(t, ""), hub.in(t, ""), "branch", domain, domain+"/edge")
+		importPlay{
+			near: hub.in(t, ""), far: edge, nearMembers: hub, farMembers: hub, from: "edge",
+			nearPrefix: domain, farPrefix: domain + "/edge",
+		}.run("branch")
 	})
 }
 

@@ -94,6 +94,8 @@ func TestManualOnTwoClusters(t *testing.T) {
 	east, west := hub.namespace("shop", "strict"), edge.namespace("shop", "strict")
 	east.deploy(postgresApp())
 	east.allowAll()
+	m.OK("kubectl --context east annotate -n countersign service countersign-gateway " +
+		"countersign.io/gateway-address=" + node.Beyond + ":" + farGateway)
 	under("Across clusters")
 	west.deploy(clientApp("client", ""))
 	east.ready("db", 1)
