@@ -33,6 +33,8 @@ type partnerState interface {
 // source is what a view knows of a cluster that it imports from. The zero value is one that has not answered yet.
 type source struct {
 	catalog *imports.Catalog // the last one; it outlasts a fault, because the gateway may still work
+	version string           // of the last answer, which catalog may not be
+	stale   bool             // the last answer was stale
 	fault   *imports.Fault   // of the last attempt
 	invalid bool             // this trust domain's own records, or a limit, rule it out
 }
@@ -143,8 +145,8 @@ func (s *Service) follow(ctx context.Context, v *view, from imports.Source) {
 // fetch returns what is known after one more answer of the source.
 func (s *Service) fetch(ctx context.Context, from imports.Source, known source) source {
 	have := "" // after a fault, any answer is news
-	if known.catalog != nil && known.fault == nil {
-		have = known.catalog.Version
+	if known.fault == nil {
+		have = known.version
 	}
 	var catalog *imports.Catalog
 	var err error
@@ -159,8 +161,15 @@ func (s *Service) fetch(ctx context.Context, from imports.Source, known source) 
 		return source{invalid: true, fault: imports.Faultf("correct the name, or see countersign federation invite",
 			"there is no federation with %s", from.Partner)}
 	}
-	if err == nil {
-		return source{catalog: cmp.Or(catalog, known.catalog)}
+	switch {
+	case err != nil:
+	case catalog == nil:
+		return known
+	case catalog.Stale && known.catalog != nil && !known.catalog.Stale:
+		// Its member may not have caught up after a restart, so it replaces no sound one.
+		return source{catalog: known.catalog, version: catalog.Version, stale: true}
+	default:
+		return source{catalog: catalog, version: catalog.Version, stale: catalog.Stale}
 	}
 	fault, ok := errors.AsType[*imports.Fault](err)
 	if !ok {
@@ -204,7 +213,7 @@ func (v *view) importIsStale(s *service) bool {
 		return false
 	}
 	known := v.sources[s.imports.from]
-	return !known.invalid && (known.fault != nil || known.catalog != nil && known.catalog.Stale)
+	return !known.invalid && (known.fault != nil || known.stale)
 }
 
 // offer returns what a catalog has for an import, or why that cannot be called.

@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"log/slog"
+	"net"
 	"slices"
 	"strings"
 	"sync"
@@ -13,6 +15,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/types/known/durationpb"
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
@@ -24,6 +29,7 @@ import (
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
 )
 
 const atImport = "dialled/10.96.0.1:80"
@@ -230,6 +236,8 @@ func TestAnImportFromAPartner(t *testing.T) {
 		step(down, works+" stale.", "it follows no changes")
 		step(partnerAnswer{catalog: partnersCatalog()}, works+".", "")
 		step(partnerAnswer{}, works+".", "")
+		step(partnerAnswer{catalog: &imports.Catalog{Version: "2", Stale: true}}, works+" stale.", "")
+		step(partnerAnswer{catalog: &imports.Catalog{Version: "3"}}, "REFUSED east.org/main exports no", "exports no")
 
 		// An import that was pointed elsewhere must not keep its old destination.
 		w.Put(importFrom("east.org/other"))
@@ -398,6 +406,36 @@ func TestAnImportWhoseCallsAllFail(t *testing.T) {
 		w.far.Put(gatewayOf("system", "192.0.2.2"))
 		w.settle()
 		w.wantFault("")
+	})
+}
+
+// otherMember is a cluster whose second member listens in memory.
+type otherMember struct{ *bufconn.Listener }
+
+func (otherMember) Members() []peers.MemberStatus {
+	return []peers.MemberStatus{{ID: "m1"}, {ID: "m2"}}
+}
+
+func (m otherMember) Dial(context.Context, identity.Member) (*grpc.ClientConn, error) {
+	return grpc.NewClient("passthrough:///m2", grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return m.DialContext(ctx) }))
+}
+
+func TestFailedCallsAreKnownAtEveryMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		asked, other := newTwoClusters(t, importOf()), newTwoClusters(t, importOf())
+		g, port := grpc.NewServer(), otherMember{bufconn.Listen(1 << 16)}
+		memberv1.RegisterImportsServer(g, struct {
+			memberv1.UnsafeImportsServer
+			*Service
+		}{Service: other.s})
+		go g.Serve(port)
+		defer g.Stop()
+		asked.s.cfg.Members, asked.s.cfg.Log = port, slog.New(slog.DiscardHandler)
+		other.NoteCall(other.key(atImport), uint32(imports.GatewayDown))
+		asked.wantFault("the gateway cannot be reached")
+		asked.NoteCall(asked.key(atImport), uint32(imports.Worked))
+		asked.wantFault("")
 	})
 }
 
