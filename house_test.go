@@ -88,7 +88,7 @@ var house = map[string][]string{
 		"dbcreds", "internal/authn", "internal/authn/origin", "internal/distrust", "internal/loglevel",
 		"internal/certfile", "internal/pubkeys", "internal/anchor", "internal/revocation/delta",
 		"internal/overlap", "internal/precondition", "internal/manifest", "internal/txn", "internal/warning",
-		"internal/mesh/imports", "internal/diagnostics",
+		"internal/mesh/imports", "internal/diagnostics", "internal/receipt",
 	},
 	"server/rpc":        {"identity", "api", "audit", "internal/authn", "internal/origins", "internal/peercred"},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
@@ -114,7 +114,7 @@ var house = map[string][]string{
 		"secret", "server/rpc", "mesh", "mesh/inject", "mesh/webhook", "vaultapi", "internal/loglevel",
 		"internal/authn", "internal/authn/origin", "internal/stall", "internal/kubesettings", "internal/tpm",
 		"internal/distrust", "internal/origins", "internal/resolve", "internal/simulated", "dbcreds",
-		"internal/mesh/imports", "internal/diagnostics",
+		"internal/mesh/imports", "internal/diagnostics", "internal/receipt",
 	},
 	"workloadapi/envoy": {
 		"identity", "api", "intention", "proxy", "workloadapi", "workloadapi/mesh", "internal/revocation/delta",
@@ -128,6 +128,7 @@ var house = map[string][]string{
 	"internal/revocation/delta": {"identity", "api"},
 
 	"internal/diagnostics": {"identity", "internal/peercred"},
+	"internal/receipt":     {"api"},
 
 	"internal/freepages": {},
 	"internal/peercred":  {},
