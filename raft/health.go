@@ -1,9 +1,11 @@
 package raft
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -17,7 +19,7 @@ const healthWait = 2 * time.Second
 type MemberHealth struct {
 	Member
 	// Reachable tells whether it answered just now. Problem says why it cannot help to commit a write: it did not
-	// answer, its storage hangs, or it does not catch up with the leader.
+	// answer, its storage hangs, or it does not hear from the leader or catch up with it.
 	Reachable bool
 	Problem   string
 	// Impaired is the error of its Config.Impaired, if that has lasted.
@@ -31,27 +33,36 @@ type MemberHealth struct {
 	Info []byte
 }
 
-// Health asks all members concurrently and waits at most 2 s for each. It works on any member and needs no leader. The
-// result is in the order of Members and includes those that did not answer. It fails only if ctx ends or the node is
-// closed.
+// Health asks all members concurrently and waits at most 2 s for each, or twice that for one that ran in two processes.
+// It works on any member and needs no leader. The result is in the order of Members and includes those that did not
+// answer. It fails only if ctx ends or the node is closed.
 func (n *Node) Health(ctx context.Context) ([]MemberHealth, error) {
 	if n.closing.Load() {
 		return nil, fmt.Errorf("asking the members: %w", ErrClosed)
 	}
 	members := n.Members()
-	out := make([]MemberHealth, len(members))
+	out, statuses := make([]MemberHealth, len(members)), make([]status, len(members))
 	var wg sync.WaitGroup
 	for i, m := range members {
-		wg.Go(func() { out[i] = n.healthOf(ctx, m) })
+		wg.Go(func() { out[i], statuses[i] = n.healthOf(ctx, m) })
+	}
+	wg.Wait()
+	// A copy of a member has announced its own address before it stopped. The answers say which process was kept.
+	for _, x := range n.duplicates.recent() {
+		if i := slices.IndexFunc(out, func(h MemberHealth) bool { return h.ID == x.ID && !h.Reachable }); i >= 0 {
+			n.addresses.found(x.ID, x.Kept)
+			wg.Go(func() { out[i], statuses[i] = n.healthOf(ctx, members[i]) })
+		}
 	}
 	wg.Wait()
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("asking the members: %w", err)
 	}
+	markLeader(out, statuses, n.cfg.ID)
 	return out, nil
 }
 
-func (n *Node) healthOf(ctx context.Context, m Member) MemberHealth {
+func (n *Node) healthOf(ctx context.Context, m Member) (MemberHealth, status) {
 	h := MemberHealth{Member: m, LastContact: Never}
 	st := status{}
 	if m.ID == n.cfg.ID {
@@ -60,12 +71,12 @@ func (n *Node) healthOf(ctx context.Context, m Member) MemberHealth {
 		ctx, cancel := context.WithTimeout(ctx, healthWait)
 		defer cancel()
 		var err error
-		if st, err = n.askStatus(ctx, m); err != nil {
+		if st, err = n.askStatusAnywhere(ctx, m); err != nil {
 			h.Problem = err.Error()
 			if errors.Is(err, context.DeadlineExceeded) {
 				h.Problem = fmt.Sprintf("no answer within %v: %v", healthWait, err)
 			}
-			return h
+			return h, status{}
 		}
 		if at := n.addresses.lookup(m.ID, m.Address); at != m.Address {
 			h.Address = at
@@ -77,7 +88,46 @@ func (n *Node) healthOf(ctx context.Context, m Member) MemberHealth {
 	if h.Problem == "" && st.Behind {
 		h.Problem = "it knows a leader, but has not caught up with it"
 	}
-	return h
+	return h, st
+}
+
+// askStatusAnywhere tries each known address of a member, and returns the first error if it answers at none.
+func (n *Node) askStatusAnywhere(ctx context.Context, m Member) (_ status, first error) {
+	for tried := map[string]bool{}; ; {
+		tried[n.addresses.lookup(m.ID, m.Address)] = true
+		st, err := n.askStatus(ctx, m)
+		if err == nil {
+			return st, nil
+		}
+		if first = cmp.Or(first, err); ctx.Err() != nil || tried[n.addresses.lookup(m.ID, m.Address)] {
+			return status{}, first
+		}
+	}
+}
+
+// markLeader finds a leader whose messages do not reach the asking member, and marks the voters that the leader does
+// not reach. They answer, but cannot help to commit.
+func markLeader(all []MemberHealth, statuses []status, self string) {
+	leader := slices.IndexFunc(all, func(h MemberHealth) bool { return h.Leader })
+	unheard := leader < 0
+	for i, st := range statuses {
+		if unheard && st.leads() && (leader < 0 || st.LastTerm > statuses[leader].LastTerm) {
+			leader = i
+		}
+	}
+	if leader < 0 {
+		return
+	}
+	all[leader].Leader = true
+	for i, h := range all {
+		silence := behindAfter
+		if unheard && h.ID == self {
+			silence = healthWait
+		}
+		if i != leader && all[leader].Reachable && h.Voter && h.Problem == "" && h.LastContact > silence {
+			all[i].Problem = "it has not heard from the leader, " + all[leader].ID + ": can that connect to it?"
+		}
+	}
 }
 
 // FailureTolerance is how many more voters may fail, of those in the list that can commit, before there is no

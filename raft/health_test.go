@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -260,5 +261,107 @@ func TestStrangerIsRefused(t *testing.T) {
 	c.propose(leader, "fine")
 	if leader.machine.has("evil") != 0 {
 		t.Error("a stranger's command was carried out")
+	}
+}
+
+// Nobody can connect to the member that is asked, so only the others' answers show it the leader.
+func TestHealthAtAMemberWithAClosedPort(t *testing.T) {
+	t.Parallel()
+	var closed atomic.Value
+	c := newCluster(t, 3, func(c *Config) {
+		dial := c.Dial
+		c.Dial = func(ctx context.Context, id, address string) (net.Conn, error) {
+			if closed.Load() == address {
+				return nil, errors.New("dropped")
+			}
+			return dial(ctx, id, address)
+		}
+	})
+	m := c.follower()
+	closed.Store(m.address)
+	c.isolate(m, true)
+	c.isolate(m, false)
+	eventually(t, "it names the leader, and that no member may fail", func() bool {
+		all, err := m.Health(within(t))
+		own := slices.IndexFunc(all, func(h MemberHealth) bool { return h.ID == m.name })
+		known, _ := m.Leader()
+		return err == nil && known == "" && FailureTolerance(all) == 0 &&
+			strings.Contains(all[own].Problem, "has not heard from the leader") &&
+			slices.ContainsFunc(all, func(h MemberHealth) bool { return h.Leader && h.Reachable && h.ID != m.name })
+	})
+}
+
+func TestMarkLeader(t *testing.T) {
+	const long = 2 * behindAfter
+	for name, c := range map[string]struct {
+		known    string           // the leader that m0 knows
+		contacts [3]time.Duration // negative: no answer
+		want     string
+	}{
+		"all is well":                  {"m1", [3]time.Duration{time.Second, 0, time.Second}, "m1 leads"},
+		"an election":                  {"", [3]time.Duration{long, long, -1}, ""},
+		"a silent leader":              {"m1", [3]time.Duration{time.Second, -1, long}, "m1 leads"},
+		"another does not hear it":     {"m1", [3]time.Duration{time.Second, 0, long}, "m1 leads, m2 is deaf"},
+		"this one does not hear it":    {"", [3]time.Duration{2 * healthWait, 0, time.Second}, "m0 is deaf, m1 leads"},
+		"a leader of an earlier term":  {"", [3]time.Duration{time.Second, 0, 0}, "m2 leads"},
+		"a follower of a slow machine": {"m1", [3]time.Duration{2 * healthWait, 0, 2 * healthWait}, "m1 leads"},
+	} {
+		all, statuses := make([]MemberHealth, 3), make([]status, 3)
+		for i, contact := range c.contacts {
+			id := fmt.Sprint("m", i)
+			all[i] = MemberHealth{Member: Member{ID: id, Voter: true, Leader: id == c.known}, Problem: "silent"}
+			if contact >= 0 {
+				all[i].Reachable, all[i].Problem, all[i].LastContact = true, "", contact
+				statuses[i] = status{ID: id, Contact: contact, LastTerm: uint64(i)}
+			}
+		}
+		markLeader(all, statuses, "m0")
+		var got []string
+		for _, h := range all {
+			if h.Leader {
+				got = append(got, h.ID+" leads")
+			}
+			if h.Reachable && h.Problem != "" {
+				got = append(got, h.ID+" is deaf")
+			}
+		}
+		if strings.Join(got, ", ") != c.want {
+			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		}
+	}
+}
+
+// A copy of a member has announced its address, and has stopped. The first answer must not call the original lost.
+func TestHealthAfterACopyHasStopped(t *testing.T) {
+	t.Parallel()
+	const refuses, hangs = "refuses:1", "hangs:1"
+	c := newCluster(t, 3, func(c *Config) {
+		dial := c.Dial
+		c.Dial = func(ctx context.Context, id, address string) (net.Conn, error) {
+			switch address {
+			case refuses:
+				return nil, errors.New("refused")
+			case hangs:
+				<-ctx.Done()
+				return nil, ctx.Err()
+			}
+			return dial(ctx, id, address)
+		}
+	})
+	asked := c.follower()
+	original := slices.DeleteFunc(c.others(asked), (*member).IsLeader)[0]
+	for _, copied := range []string{refuses, hangs} {
+		if copied == hangs {
+			asked.duplicates.record(duplicate{original.name, original.address, copied, time.Now()})
+		}
+		// A busy machine may miss the time limit, so each attempt begins anew.
+		eventually(t, "the original is found instead of "+copied, func() bool {
+			asked.peers.retainLinks(nil)
+			asked.addresses.found(original.name, copied)
+			all, err := asked.Health(within(t))
+			return err == nil && slices.ContainsFunc(all, func(h MemberHealth) bool {
+				return h.ID == original.name && h.Reachable && h.Address == original.address
+			})
+		})
 	}
 }

@@ -241,7 +241,7 @@ func (n *Node) hasLeadersLog(ctx context.Context) bool {
 	if id == "" {
 		return false
 	}
-	leader := n.healthOf(ctx, Member{ID: id, Address: address})
+	leader, _ := n.healthOf(ctx, Member{ID: id, Address: address})
 	if !leader.Reachable || leader.LastContact != 0 {
 		return false
 	}

@@ -70,6 +70,9 @@ func (st status) marshal() ([]byte, error) {
 	return b, nil
 }
 
+// leads reports whether the status is that of a leader.
+func (st status) leads() bool { return st.ID != "" && st.Contact == 0 }
+
 // parseStatus decodes and checks a status.
 func parseStatus(b []byte) (status, error) {
 	var st status
