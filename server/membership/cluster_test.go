@@ -2,11 +2,13 @@ package membership
 
 import (
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
@@ -170,6 +172,29 @@ func TestTolerance(t *testing.T) {
 	} {
 		if got := tolerance(c.all); got != c.want {
 			t.Errorf("%s: %d, want %d", name, got, c.want)
+		}
+	}
+}
+
+func TestAdviceToRemoveAMember(t *testing.T) {
+	for name, c := range map[string]struct {
+		edit   func(all []peers.MemberHealth)
+		remove bool
+	}{
+		"one is down": {func(all []peers.MemberHealth) { all[2].Reachable = false }, true},
+		"one is sick": {func(all []peers.MemberHealth) { all[2].Problem = "its disk hangs" }, false},
+		"cut off":     {func(all []peers.MemberHealth) { all[1].Reachable, all[2].Reachable = false, false }, false},
+	} {
+		var x checkup.Report
+		for _, id := range []string{"m1", "m2", "m3"} {
+			x.Healths = append(x.Healths,
+				peers.MemberHealth{MemberStatus: peers.MemberStatus{ID: id, Voter: true}, Reachable: true})
+		}
+		c.edit(x.Healths)
+		newRotor(t).srv.ExamineMembers(t.Context(), &x)
+		if text := fmt.Sprint(x.Findings); !strings.Contains(text, "member m3") ||
+			strings.Contains(text, "cluster remove") != c.remove {
+			t.Errorf("%s: want m3 named, and advice to remove it: %t; got %s", name, c.remove, text)
 		}
 	}
 }

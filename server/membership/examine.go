@@ -28,6 +28,7 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 		return
 	}
 	agreed, leader, voters, up := agreedIndex(x.Healths), false, 0, 0
+	cutOff := !reachesMajority(x.Healths)
 	for _, h := range x.Healths {
 		leader = leader || h.Leader
 		if h.Voter {
@@ -45,17 +46,25 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 			if h.Reachable && !h.Voter {
 				severity = checkup.Notice
 			}
-			x.Add(severity, "member "+h.ID, why,
-				"see its log and countersign cluster status; only if it is lost for good, "+
-					"run countersign cluster remove "+h.ID)
+			todo := "see its log and countersign cluster status"
+			if !h.Reachable && !cutOff { // one that answers is not lost, and a member that is cut off cannot tell
+				todo += "; only if it is lost for good, run countersign cluster remove " + h.ID
+			}
+			x.Add(severity, "member "+h.ID, why, todo)
 		}
 	}
 	switch {
+	case !leader && cutOff:
+		x.Add(checkup.Error, "cluster",
+			"no member leads, as far as this one can tell, which reaches no majority: nothing can be changed here, "+
+				"and it issues only until max_staleness",
+			"ask the other members, which may work without it, and start those that are down; "+
+				"only if a majority is lost for good, see countersign cluster recover --help")
 	case !leader:
 		x.Add(checkup.Error, "cluster",
 			"no member leads: nothing can be changed, and issuance ends after max_staleness",
-			"start members until a majority can reach each other; if the majority is lost for good, "+
-				"see countersign cluster recover --help")
+			"a majority answers: if this lasts, see their logs, and make sure that each can connect to the others; "+
+				"only if most have lost their data, see countersign cluster recover --help")
 	case voters == 1:
 		x.Add(checkup.Notice, "cluster", "there is one member: if it is down, nothing is issued",
 			"let two more join: "+s.joinBy())
@@ -69,8 +78,20 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 	case up-peers.Quorum(voters) == 0:
 		x.Add(checkup.Warning, "cluster",
 			"no further member may fail: the cluster would lose its majority, and accept no changes",
-			"start the members that are down")
+			"start or repair the members that are named")
 	}
+}
+
+func reachesMajority(all []peers.MemberHealth) bool {
+	voters, reached := 0, 0
+	for _, h := range all {
+		if h.Voter {
+			if voters++; h.Reachable {
+				reached++
+			}
+		}
+	}
+	return reached >= peers.Quorum(voters)
 }
 
 // joinBy tells an operator how to add members.

@@ -152,7 +152,8 @@ func clusterHealth(s *adminv1.ClusterStatusResponse) error {
 	}
 	var why []string
 	if s.LeaderId == "" {
-		why = append(why, "no member leads: nothing can be changed until a majority of members is up and connected")
+		why = append(why, "no member leads among those that this one reaches: "+
+			"nothing can be changed here until it is connected to a majority")
 	}
 	for _, m := range s.Members {
 		if !m.Healthy {
