@@ -1,7 +1,10 @@
 package effects
 
 import (
+	"cmp"
 	"slices"
+	"sort"
+	"strings"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/warning"
@@ -22,16 +25,54 @@ func (p *plan) sharing(e *identity.Entry) []*identity.Entry {
 	})
 }
 
-// examineCrowd warns if an entry's workloads match more entries than they can get identities from.
-func (p *plan) examineCrowd(e *identity.Entry) {
-	others := p.sharing(e)
-	count := len(others) + 1
-	keepsDefault := func(o *identity.Entry) bool { return o.KeepDefault != "" }
-	if keepsDefault(e) || slices.ContainsFunc(others, keepsDefault) {
-		count++
+// surplus returns the entries that give e's workloads nothing, because too many older ones match them. It may miss some
+// of a very large crowd.
+func (p *plan) surplus(e *identity.Entry) []*identity.Entry {
+	crowd := p.sharing(e)
+	if len(crowd) < rpc.MaxIdentities-1 {
+		return nil
 	}
-	if count > rpc.MaxIdentities {
-		p.warn(NoEffect, warning.TooManyIdentities, "its workloads would have more than %d identities, so the newest "+
-			"of their entries give nothing: delete some, or narrow their selectors", rpc.MaxIdentities)
+	// The search has them oldest first, but it may have ended before e.
+	older := func(o *identity.Entry) bool {
+		return e.CreatedAt.IsZero() || !o.CreatedAt.IsZero() && cmp.Or(o.CreatedAt.Compare(e.CreatedAt),
+			strings.Compare(o.ID, e.ID)) < 0
+	}
+	if at := slices.IndexFunc(p.matched, func(o *identity.Entry) bool { return o.ID == e.ID }); at >= 0 {
+		older = func(o *identity.Entry) bool { return slices.Contains(p.matched[:at], o) }
+	}
+	rank := sort.Search(len(crowd), func(i int) bool { return !older(crowd[i]) })
+	crowd = slices.Insert(crowd, rank, e)
+	fit := rpc.MaxIdentities
+	if slices.ContainsFunc(crowd[:fit], func(o *identity.Entry) bool { return o.KeepDefault != "" }) {
+		fit--
+	}
+	return crowd[fit:]
+}
+
+// examineCrowd warns if an entry's workloads match more entries than they can get identities from, and names those that
+// lose.
+func (p *plan) examineCrowd(e *identity.Entry) {
+	const crowded = "its workloads would have more than %d identities, so %s: delete entries, or narrow their selectors"
+	var names []string
+	for _, o := range p.surplus(e) {
+		switch {
+		case o == e:
+			p.warn(NoEffect, warning.TooManyIdentities, crowded, rpc.MaxIdentities,
+				"it gives them nothing, since the oldest entries count")
+			return
+		case p.surplusNamed != nil && (p.surplusNamed[o.ID] || slices.Equal(o.Selectors, e.Selectors)):
+			// It has a finding already, or gets its own.
+		case p.maySee(o.SPIFFEID):
+			names = append(names, o.ID+" ("+o.SPIFFEID+")")
+		default:
+			names = append(names, o.ID)
+		}
+		if p.surplusNamed != nil {
+			p.surplusNamed[o.ID] = true
+		}
+	}
+	if len(names) > 0 {
+		p.warn(NoEffect, warning.TooManyIdentities, crowded, rpc.MaxIdentities,
+			"the newer entry "+Some(names)+" gives them nothing")
 	}
 }

@@ -115,6 +115,8 @@ type plan struct {
 	scopes   scope.Set // to which the caller is limited; nil: it is not
 	Report             // of the current change
 
+	surplusNamed map[string]bool // the entries that a check has named for one too many; nil: it is not a check
+
 	// These are caches.
 	slips     map[identity.Pattern]string             // of misplacedStar
 	having    map[identity.Selector][]*identity.Entry // of narrower

@@ -476,3 +476,38 @@ func TestOneEntryTooMany(t *testing.T) {
 		t.Error("check does not report the entry")
 	}
 }
+
+func TestEntryThatLosesIsNamed(t *testing.T) {
+	crowd := func(selectors string) *world {
+		w := newWorld(t, 4)
+		w.store("entry a oldest k8s:ns:b")
+		for i := range rpc.MaxIdentities - 1 {
+			w.store(fmt.Sprintf("entry e%02d id%[1]d %s", i, selectors))
+		}
+		w.store("entry newest loser k8s:ns:a")
+		return w
+	}
+	findings := func(w *world) (all []string) {
+		var x checkup.Report
+		w.ExamineEntries(t.Context(), &x)
+		for _, f := range x.Findings {
+			all = append(all, f.Where+": "+f.What)
+		}
+		return all
+	}
+	w := crowd("k8s:ns:a")
+	if got := fmt.Sprint(w.reports(t.Context(), w.change("entry a oldest k8s:ns:a"))[0].Texts()); !strings.Contains(got,
+		"entry newest ("+home+"loser) gives them nothing") {
+		t.Errorf("an old entry joins the crowd: %s", got)
+	}
+	w.store("entry z last k8s:ns:a")
+	if got := findings(w); len(got) != 1 || !strings.HasPrefix(got[0], "entry z: ") {
+		t.Errorf("want one finding, for entry z: %q", got)
+	}
+	// The entry that loses has more workloads, and the others of them are below the limit.
+	w = crowd("k8s:ns:a,k8s:sa:b")
+	w.store("entry z last k8s:ns:a")
+	if got := findings(w); len(got) != 1 || !strings.Contains(got[0], "entry z ("+home+"last) gives them nothing") {
+		t.Errorf("want one finding, which names entry z: %q", got)
+	}
+}

@@ -59,6 +59,7 @@ func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	f := p.newFindings(ctx, x)
+	f.surplusNamed = map[string]bool{}
 	for after, more := "", true; more && ctx.Err() == nil; more = after != "" {
 		page, next := p.index.Entries(after, 1000)
 		for _, e := range page {
