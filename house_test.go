@@ -53,7 +53,7 @@ var house = map[string][]string{
 	"internal/textfile":     {},
 	"internal/trace":        {},
 	"internal/loglevel":     {"identity"},
-	"seal":                  {"internal/durable", "internal/hsm", "internal/vault"},
+	"seal":                  {"identity", "internal/durable", "internal/hsm", "internal/vault"},
 	"raft":                  {"raft/disk", "internal/durable", "internal/retry", "internal/stall"},
 	"raft/disk":             {"internal/durable", "internal/freepages"},
 	"config":                {"identity", "internal/spireparent", "internal/typed", "internal/yamlfile"},
