@@ -79,7 +79,8 @@ func (k *cloudKEK) isAway(err error) bool {
 func (k *cloudKEK) URI() string { return k.uri }
 
 // Wrap implements KEK.
-func (k *cloudKEK) Wrap(ctx context.Context, plaintext, ad []byte) ([]byte, error) {
+func (k *cloudKEK) Wrap(ctx context.Context, plaintext, ad []byte) (_ []byte, err error) {
+	defer func() { err = serviceError(err) }()
 	ctx, cancel := context.WithTimeout(ctx, cloudTime)
 	defer cancel()
 	blob, err := k.wrapper.Encrypt(ctx, plaintext, wrapping.WithAad(ad))
@@ -98,7 +99,8 @@ func (k *cloudKEK) Wrap(ctx context.Context, plaintext, ad []byte) ([]byte, erro
 
 // Unwrap implements KEK. The clouds report a bad ciphertext in different ways, so every unclassified error wraps
 // ErrOpen and quotes the cloud's message.
-func (k *cloudKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) ([]byte, error) {
+func (k *cloudKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) (_ []byte, err error) {
+	defer func() { err = serviceError(err) }()
 	blob := &wrapping.BlobInfo{}
 	if err := proto.Unmarshal(ciphertext, blob); err != nil || blob.KeyInfo == nil ||
 		len(blob.KeyInfo.WrappedKey) == 0 {

@@ -72,7 +72,7 @@ func OpenKEK(ctx context.Context, uri string, o Options) (KEK, error) {
 			"use file, pkcs11, transit, awskms, gcpkms or azurekeyvault", ErrKEK, scheme)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("opening a key-encryption key: %w: %w", ErrKEK, err)
+		return nil, serviceError(fmt.Errorf("opening a key-encryption key: %w: %w", ErrKEK, err))
 	}
 	return k, nil
 }

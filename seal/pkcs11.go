@@ -27,7 +27,8 @@ func openPKCS11(uri string) (KEK, error) {
 func (k *tokenKEK) URI() string { return k.key.URI() }
 
 // Wrap implements KEK.
-func (k *tokenKEK) Wrap(_ context.Context, plaintext, ad []byte) ([]byte, error) {
+func (k *tokenKEK) Wrap(_ context.Context, plaintext, ad []byte) (_ []byte, err error) {
+	defer func() { err = serviceError(err) }()
 	out, err := k.key.Encrypt(plaintext, ad)
 	if err != nil {
 		return nil, fmt.Errorf("wrapping with %s: %w", k.URI(), tokenError(err))
@@ -36,7 +37,8 @@ func (k *tokenKEK) Wrap(_ context.Context, plaintext, ad []byte) ([]byte, error)
 }
 
 // Unwrap implements KEK.
-func (k *tokenKEK) Unwrap(_ context.Context, ciphertext, ad []byte) ([]byte, error) {
+func (k *tokenKEK) Unwrap(_ context.Context, ciphertext, ad []byte) (_ []byte, err error) {
+	defer func() { err = serviceError(err) }()
 	out, err := k.key.Decrypt(ciphertext, ad)
 	if errors.Is(err, hsm.ErrOpen) {
 		return nil, fmt.Errorf("unwrapping with %s: %w: %w", k.URI(), ErrOpen, err)

@@ -16,6 +16,8 @@ import (
 	"crypto/cipher"
 	"errors"
 	"fmt"
+
+	"countersign.io/countersign/identity"
 )
 
 // ErrOpen says that a ciphertext does not open: it was made under another key, belongs to another place, or was
@@ -26,7 +28,24 @@ var ErrOpen = errors.New("the ciphertext does not open with this key in this pla
 var ErrDenied = errors.New("the key may not be used to open anything")
 
 // ErrAway says that a key's service is temporarily unavailable. The caller should retry.
-var ErrAway = errors.New("the key's service cannot be reached now")
+var ErrAway = fmt.Errorf("%w: the key's service cannot be reached now", identity.ErrUnavailable)
+
+// classified is an error that also matches a sentinel of package identity, which decides status and exit codes.
+type classified struct {
+	error
+	class error
+}
+
+func (c *classified) Unwrap() []error { return []error{c.error, c.class} }
+
+// serviceError classifies an error of a key's service. One that waiting does not mend is a failed precondition, even
+// if the service denies the member: it is no fault of this program, nor of the admin's request or rights.
+func serviceError(err error) error {
+	if err == nil || errors.Is(err, ErrAway) {
+		return err
+	}
+	return &classified{err, identity.ErrPrecondition}
+}
 
 // KEK is a key encryption key: a file here, a KMS or an HSM elsewhere.
 type KEK interface {

@@ -37,7 +37,8 @@ func openTransit(rest string, v Vault) (KEK, error) {
 func (k *transitKEK) URI() string { return "transit:" + k.mount + "/" + k.key }
 
 // Wrap implements KEK. What it returns is Vault's text, "vault:v1:...".
-func (k *transitKEK) Wrap(ctx context.Context, plaintext, ad []byte) ([]byte, error) {
+func (k *transitKEK) Wrap(ctx context.Context, plaintext, ad []byte) (_ []byte, err error) {
+	defer func() { err = serviceError(err) }()
 	var out struct {
 		Ciphertext string `json:"ciphertext"`
 	}
@@ -56,7 +57,8 @@ func (k *transitKEK) Wrap(ctx context.Context, plaintext, ad []byte) ([]byte, er
 }
 
 // Unwrap implements KEK.
-func (k *transitKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) ([]byte, error) {
+func (k *transitKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) (_ []byte, err error) {
+	defer func() { err = serviceError(err) }()
 	if !strings.HasPrefix(string(ciphertext), "vault:") {
 		return nil, fmt.Errorf("unwrapping with %s: no ciphertext of Vault's: %w", k.URI(), ErrOpen)
 	}

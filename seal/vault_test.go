@@ -15,6 +15,7 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/vault"
 )
 
@@ -128,6 +129,15 @@ func TestTransitKEKOverHTTP(t *testing.T) {
 	if !errors.Is(err, vault.ErrDenied) || errors.Is(err, ErrOpen) || strings.Contains(err.Error(), "another-token") {
 		t.Errorf("a token that is refused: %v", err)
 	}
+	// An admin must not read a refusal as an internal error, as lack of a role, or as a reason to wait.
+	for _, k := range []KEK{open("transit:transit/kek", tokenFile+"2"), open("transit:elsewhere/kek", tokenFile)} {
+		for _, err := range []error{second(k.Unwrap(ctx, wrapped, nil)), second(k.Wrap(ctx, []byte("x"), nil))} {
+			if !errors.Is(err, identity.ErrPrecondition) || errors.Is(err, identity.ErrDenied) ||
+				errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "Vault at") {
+				t.Errorf("a refusal by Vault: %v", err)
+			}
+		}
+	}
 	ended, err := vault.New(vault.Config{
 		Address: srv.URL, CAFile: caFile, AppRole: &vault.AppRole{RoleID: "r", SecretIDFile: tokenFile},
 	})
@@ -152,7 +162,8 @@ func TestTransitKEKOverHTTP(t *testing.T) {
 	away := open("transit:transit/kek", tokenFile)
 	srv.Close()
 	for _, err := range []error{second(away.Unwrap(ctx, wrapped, nil)), second(away.Wrap(ctx, []byte("x"), nil))} {
-		if !errors.Is(err, vault.ErrUnavailable) || !errors.Is(err, ErrAway) || errors.Is(err, ErrOpen) {
+		if !errors.Is(err, vault.ErrUnavailable) || !errors.Is(err, ErrAway) || errors.Is(err, ErrOpen) ||
+			!errors.Is(err, identity.ErrUnavailable) || errors.Is(err, identity.ErrPrecondition) {
 			t.Errorf("a server that is gone: %v", err)
 		}
 	}

@@ -7,6 +7,9 @@ import (
 	"fmt"
 	"time"
 
+	"google.golang.org/grpc/codes"
+
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/peers"
@@ -50,14 +53,26 @@ func (k *Keys) makeAuthority(ctx context.Context, kind identity.AuthorityKind) (
 	}
 	signer, uri, err := k.X509Key(ctx)
 	if err != nil {
-		return identity.Authority{}, err
+		return identity.Authority{}, outsideError(err)
 	}
 	return ca.NewX509AuthorityAt(k.TrustDomain, signer, uri, k.ttl(), k.Now())
 }
 
 // makeUnder returns an x509 authority that the upstream has signed, with its key sealed.
 func (k *Keys) makeUnder(ctx context.Context, up Upstream) (identity.Authority, error) {
-	return k.sealKey(ca.NewX509AuthorityUnder(ctx, k.TrustDomain, up, k.ttl(), k.Now))
+	a, key, err := ca.NewX509AuthorityUnder(ctx, k.TrustDomain, up, k.ttl(), k.Now)
+	return k.sealKey(a, key, outsideError(err))
+}
+
+// outsideError keeps the refusal of an upstream or a KMS from reading as a fault of the admin's request or rights, or
+// of this program.
+func outsideError(err error) error {
+	switch api.Code(err) {
+	case codes.InvalidArgument, codes.Unauthenticated, codes.PermissionDenied, codes.NotFound, codes.Internal,
+		codes.Unknown:
+		return fmt.Errorf("%w: %v", identity.ErrPrecondition, err)
+	}
+	return err
 }
 
 // sealKey takes the results of a constructor of package ca. It seals the key and wipes the plaintext.
