@@ -3,10 +3,14 @@ package admin
 import (
 	"bytes"
 	"os"
+	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/rogpeppe/go-internal/testscript"
+	"google.golang.org/protobuf/proto"
 
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/clitest"
 )
 
@@ -24,5 +28,20 @@ func sampleWriter(t *testing.T) clitest.Command {
 		}
 		text = bytes.ReplaceAll(text, []byte("in-cluster"), []byte(ts.MkAbs("absent.kubeconfig")))
 		ts.Check(os.WriteFile(ts.MkAbs(args[0]), text, 0o600))
+	}
+}
+
+func TestApplyWithoutAnAnswer(t *testing.T) {
+	observedMember(t, "", "", func(string, proto.Message) { <-t.Context().Done() })
+	file := filepath.Join(t.TempDir(), "a.yaml")
+	entries := "entries:\n  - {spiffe_id: 'spiffe://example.org/a', selectors: ['k8s:ns:a']}\n"
+	if err := os.WriteFile(file, []byte(entries), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	for _, verb := range []string{"apply", "diff"} {
+		code, _, text := runAlone(t, []string{verb, "-f", file, "--timeout", "50ms"})
+		if code != cli.ExitUnavailable || !strings.Contains(text, "--timeout") {
+			t.Errorf("%s: exit code %d, want %d: %s", verb, code, cli.ExitUnavailable, text)
+		}
 	}
 }

@@ -143,7 +143,7 @@ func sealProgress(cmd *cobra.Command, a *admin,
 				return nil
 			}
 			if late := whyEnded(ctx); late != nil {
-				return fmt.Errorf("stopped watching: %w: what was begun goes on by itself: "+
+				return fmt.Errorf("stopped watching: %v: what was begun goes on by itself: "+
 					"countersign seal status shows how far it is, and the same command watches it again", late)
 			}
 			if err != nil {

@@ -116,7 +116,8 @@ func (l *Link) Explain(err error) error {
 	l.failed.mu.Lock()
 	id := l.failed.id
 	l.failed.mu.Unlock()
-	late := status.Code(err) == codes.DeadlineExceeded
+	// A command may have converted the status already.
+	late := api.Code(err) == codes.DeadlineExceeded
 	if err = l.translateError(err); late {
 		err = fmt.Errorf("%w: no answer from the member at %s within --timeout: %w; it may hang, be starting, or have "+
 			"no leader. If you asked for a change, it may still be made", identity.ErrUnavailable, l.where, err)

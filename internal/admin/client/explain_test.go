@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 )
 
@@ -18,7 +19,7 @@ func TestExplainDeadline(t *testing.T) {
 	late := status.Error(codes.DeadlineExceeded, "context deadline exceeded")
 	for _, remote := range []bool{false, true} {
 		l := &Link{where: "there", remote: remote}
-		for _, err := range []error{late, fmt.Errorf("listing: %w", late)} {
+		for _, err := range []error{late, fmt.Errorf("listing: %w", late), fmt.Errorf("a: %w", api.FromStatus(late))} {
 			err = l.Explain(err)
 			if !errors.Is(err, identity.ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) ||
 				!strings.Contains(err.Error(), "member at there") || !strings.Contains(err.Error(), "still be made") {
@@ -26,7 +27,7 @@ func TestExplainDeadline(t *testing.T) {
 			}
 		}
 		for _, err := range []error{
-			fmt.Errorf("stopped watching: %w", context.DeadlineExceeded), status.Error(codes.Canceled, "interrupted"),
+			fmt.Errorf("stopped watching: %v", context.DeadlineExceeded), status.Error(codes.Canceled, "interrupted"),
 		} {
 			if err = l.Explain(err); errors.Is(err, identity.ErrUnavailable) {
 				t.Errorf("remote %t: %v", remote, err)
