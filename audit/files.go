@@ -470,11 +470,11 @@ func (s *files) spendReserve(next uint64) error {
 // is the last record in the returned files. The names are those of the plain form.
 func (s *files) expired(now time.Time, keep time.Duration,
 	bound func(total int64) int64) (names []string, upTo uint64) {
+	current, total := s.end() // first, so that the list has every file before it
 	all, err := listFiles(s.dir)
 	if err != nil {
 		return nil, 0
 	}
-	current, total := s.end()
 	var infos []fs.FileInfo
 	for _, first := range all {
 		if first >= current {

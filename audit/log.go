@@ -110,6 +110,7 @@ type Log struct {
 	swept        time.Time
 	removed      []string      // files that retention removed while there was no room to record it
 	removedUpTo  uint64        // the last record in them
+	chosen       chan expiry   // while retention is choosing files
 	deleting     chan struct{} // has an element while files are being deleted
 	unsignable   bool
 	begun        bool   // LogOpened is recorded

@@ -12,10 +12,8 @@ import (
 
 // retentionInterval returns the interval between retention runs. It is short if other programs may fill the disk.
 func (l *Log) retentionInterval() time.Duration {
-	if l.files != nil {
-		if size, free, err := l.cfg.space(l.cfg.Dir); err == nil && free < size/100*(100-diskShare) {
-			return 10 * time.Second
-		}
+	if size, free, err := l.cfg.space(l.cfg.Dir); err == nil && free < size/100*(100-diskShare) {
+		return 10 * time.Second
 	}
 	return time.Hour
 }
@@ -35,17 +33,34 @@ func (l *Log) sizeLimit(total int64) int64 {
 	return max(1, min(most, theirs-l.cfg.Reserve-margin))
 }
 
-// applyRetention deletes old files. It records the deletion first, so a crash in between leaves an extra file, never an
-// unexplained gap. No earlier deletion may be under way.
-func (l *Log) applyRetention() {
-	if l.files == nil {
-		return
-	}
+// expiry is what retention has chosen to delete; see files.expired.
+type expiry struct {
+	names []string
+	upTo  uint64
+}
+
+// beginRetention chooses files on another goroutine, and leaves the result in l.chosen. That looks at every file, and
+// under memory pressure reads thousands of inodes from the disk.
+func (l *Log) beginRetention() {
+	chosen := make(chan expiry, 1)
+	l.chosen = chosen
+	go func() { chosen <- l.chooseExpired() }()
+}
+
+func (l *Log) chooseExpired() (x expiry) {
 	keep := l.cfg.Keep
 	if l.cfg.Doubt() { // a clock that is a year ahead makes every file old
 		keep = math.MaxInt64
 	}
-	names, upTo := l.files.expired(l.cfg.Now(), keep, l.sizeLimit)
+	x.names, x.upTo = l.files.expired(l.cfg.Now(), keep, l.sizeLimit)
+	return x
+}
+
+// applyRetention deletes old files. It records the deletion first, so a crash in between leaves an extra file, never an
+// unexplained gap. No earlier deletion may be under way.
+func (l *Log) applyRetention(x expiry) {
+	l.chosen = nil // a choice that is under way would be outdated
+	names, upTo := x.names, x.upTo
 	all := slices.Concat(l.removed, names)
 	if len(all) == 0 {
 		return

@@ -7,6 +7,8 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -22,11 +24,12 @@ func withRemoval(all [][]byte, upTo string) [][]byte {
 	return append(slices.Clone(all), append(appendBody(appendPrefix(nil, last.Seq+1, &prev), "m1", &e, nil), '\n'))
 }
 
-func TestSlowDeletionHoldsUpNoRecord(t *testing.T) {
+func TestSlowRetentionHoldsUpNoRecord(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := start(t, privateDir(t), func(c *Config) {
 			c.MaxSize, c.KeepBytes, c.Deadline = MaxLine, 2*MaxLine, 2*time.Second
 			c.remove = func(path string) error { time.Sleep(10 * time.Second); return os.Remove(path) }
+			c.Doubt = func() bool { time.Sleep(3 * time.Second); return false } // part of choosing the files
 		})
 		for range 5 {
 			record(t, l.Log, 300)
@@ -38,6 +41,34 @@ func TestSlowDeletionHoldsUpNoRecord(t *testing.T) {
 		}
 		if r := must(VerifyDir(l.dir, VerifyConfig{}))(t); len(r.Faults) > 0 || r.First != r.Removed+1 || r.First == 1 {
 			t.Errorf("%+v", r)
+		}
+	})
+}
+
+func TestRotationThatHangsIsReported(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var hangs atomic.Bool
+		l := start(t, privateDir(t), func(c *Config) {
+			c.MaxSize, c.Deadline = MaxLine, 2*time.Second
+			c.open = func(path string, flag int) (disk, error) {
+				if hangs.Load() {
+					time.Sleep(time.Minute)
+				}
+				return openOS(path, flag)
+			}
+		})
+		record(t, l.Log, 1)
+		hangs.Store(true)
+		for l.Record(t.Context(), Event{Action: IssueJWT, Outcome: OK, Reason: strings.Repeat("a", 200)}) == nil {
+		}
+		time.Sleep(time.Second)
+		if err := l.Ready(); err == nil || !strings.Contains(err.Error(), "has hung") {
+			t.Errorf("while a new file cannot be made: %v", err)
+		}
+		hangs.Store(false)
+		time.Sleep(time.Minute)
+		if err := l.Ready(); err != nil {
+			t.Errorf("afterwards: %v", err)
 		}
 	})
 }

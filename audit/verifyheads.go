@@ -177,7 +177,7 @@ func (v *Verifier) chooseLog(logs []*anchor.Log) int {
 	// No head matches, so only times can tell. Whoever alters a log chooses them, so they never excuse a whole log from
 	// the newest heads, unless it begins after those.
 	for i := len(logs) - 1; i > 0; i-- {
-		before := logs[i-1].Last().Time
+		before := v.lastHeadTime(logs[i-1])
 		if len(logs[i].Heads) == 0 && v.r.Begins.After(before) ||
 			len(logs[i].Heads) > 0 && (v.c.Whole || v.r.Ends.After(before)) {
 			return i
@@ -185,6 +185,20 @@ func (v *Verifier) chooseLog(logs []*anchor.Log) int {
 	}
 	return 0
 }
+
+// lastHeadTime ignores the heads that are dated after the export, by a clock that was ahead.
+func (v *Verifier) lastHeadTime(l *anchor.Log) time.Time {
+	exported := v.c.Anchors.Time
+	for _, h := range slices.Backward(l.Heads) {
+		if exported.IsZero() || !h.Time.After(exported.Add(clockTolerance)) {
+			return h.Time
+		}
+	}
+	return time.Time{}
+}
+
+// clockTolerance is how far the clocks of members may differ without being called wrong.
+const clockTolerance = 5 * time.Minute
 
 // compareHeads reports the first head that the lines contradict.
 func (v *Verifier) compareHeads(r *Report, l *anchor.Log) {

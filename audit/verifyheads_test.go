@@ -89,6 +89,19 @@ func TestVerifyAgainstHeads(t *testing.T) {
 	}
 }
 
+// The predecessor's clock was ahead when it recorded its last head.
+func TestHeadFromAWrongClock(t *testing.T) {
+	former, _ := signedLog(t)
+	later, _ := signedLog(t)
+	old := headsOf(t, former, 3, 9)
+	old.Heads[1].Time = old.Heads[1].Time.Add(2 * time.Hour)
+	rules := rulesOf(old, anchor.Log{Member: "m1"})
+	rules.Time = must(Parse(later[len(later)-1]))(t).Time
+	rule := VerifyConfig{Whole: true, Anchors: rules}
+	wantResult(t, "the successor", verify(t, later, rule), "", "")
+	wantResult(t, "the predecessor, cut off", verify(t, former[:2], rule), "cut off", "")
+}
+
 // Heads whose records retention has removed raise no alarm.
 func TestHeadsAndRetention(t *testing.T) {
 	l := start(t, privateDir(t), func(c *Config) { c.MaxSize, c.KeepBytes = MaxLine, 2*MaxLine })

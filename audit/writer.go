@@ -28,6 +28,12 @@ func (l *Log) write(ctx context.Context) {
 		case <-l.wake:
 		case <-tick.C:
 			l.maintain()
+		case x := <-l.chosen:
+			if l.stuck() {
+				l.chosen, l.swept = nil, time.Time{} // choose again after the repair
+			} else {
+				l.applyRetention(x)
+			}
 		}
 	}
 }
@@ -277,9 +283,8 @@ func (l *Log) writeRecords(calls []*call) error {
 
 func (l *Log) append(buf []byte) error {
 	start := time.Now()
-	l.mu.Lock()
-	l.writingSince = start
-	l.mu.Unlock()
+	l.setWriting(start)
+	defer l.setWriting(time.Time{})
 	err := l.leaveDisplacedFile()
 	if err == nil {
 		err = l.files.append(buf)
@@ -287,10 +292,14 @@ func (l *Log) append(buf []byte) error {
 	if l.cfg.Synced != nil {
 		l.cfg.Synced(time.Since(start))
 	}
-	l.mu.Lock()
-	l.writingSince = time.Time{}
-	l.mu.Unlock()
 	return err
+}
+
+// setWriting tells Ready since when the writer waits for the disk; zero: it does not.
+func (l *Log) setWriting(since time.Time) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.writingSince = since
 }
 
 // confirm releases the callers that waited only for the files, and wakes the queries that follow the log.
@@ -406,7 +415,7 @@ func (l *Log) makeRoom() bool {
 	}
 	l.files.spendReserve(l.head.seq + 1)
 	l.awaitDeletion()
-	l.applyRetention()
+	l.applyRetention(l.chooseExpired())
 	l.awaitDeletion()
 	return l.reopen() == nil && l.files.allocateReserve() == nil
 }
@@ -422,6 +431,8 @@ func (l *Log) rotate(group int64) {
 	if l.unsigned > 0 {
 		l.checkpoint()
 	}
+	l.setWriting(time.Now())
+	defer l.setWriting(time.Time{})
 	if err := l.files.rotate(l.head.seq + 1); err != nil {
 		l.cfg.Log.Warn("cannot start a new audit file: still writing to the old one", "error", err)
 		return
@@ -504,9 +515,10 @@ func (l *Log) maintain() {
 		l.unsigned > 0 && now.Sub(l.checked) >= l.cfg.CheckpointEvery; due && !l.stuck() {
 		l.checkpoint()
 	}
-	if every := l.retentionInterval(); now.Sub(l.swept) >= every && !l.stuck() && len(l.deleting) == 0 {
+	idle := l.files != nil && l.chosen == nil && len(l.deleting) == 0
+	if idle && now.Sub(l.swept) >= l.retentionInterval() && !l.stuck() {
 		l.swept = now
-		l.applyRetention()
+		l.beginRetention()
 	}
 }
 
