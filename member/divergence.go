@@ -128,7 +128,8 @@ func (m *member) afterRebuild(ctx context.Context) error {
 		return err
 	}
 	// 3. Agents and proxies that followed this member refuse lower revisions, unless the sequence shows a new history.
-	return m.store.Writer(m.node).RaiseSequence(ctx, sequence+identity.RecoveredBy)
+	_, err = m.beginHistory(ctx, m.store.Writer(m.node), sequence)
+	return err
 }
 
 // reportCopy compares a copy with the state. An unreadable copy is reported as such, and does not keep the member out.

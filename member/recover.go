@@ -24,13 +24,7 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 	for {
 		b := m.store.Bundle()
 		if m.store.Level() >= levelRecover && b.Sequence > 0 && !m.store.Behind() {
-			// As after a restore, the time in Unix seconds exceeds any sequence reached at less than one change a
-			// second. RecoveredBy covers a clock that is behind.
-			to := max(b.Sequence+identity.RecoveredBy, uint64(max(m.hooks.now().Unix(), 0)))
-			err := w.RaiseSequence(ctx, to)
-			if err == nil && m.store.Level() >= levelRevoke { // the lost members may have written higher marks
-				_, err = w.Revoke(ctx, revocation.NewFloor(m.hooks.now()))
-			}
+			to, err := m.beginHistory(ctx, w, b.Sequence)
 			if err == nil {
 				err = m.data.FinishRecovery()
 			}
@@ -46,4 +40,17 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 			return
 		}
 	}
+}
+
+// beginHistory puts the marks of revocations and the bundle's sequence above those of a history that is lost, and
+// returns the new sequence. The time in microseconds exceeds any earlier one. RecoveredBy covers a slow clock.
+func (m *member) beginHistory(ctx context.Context, w *store.Writer, after uint64) (uint64, error) {
+	now := m.hooks.now()
+	if m.store.Level() >= levelRevoke {
+		if _, err := w.Revoke(ctx, revocation.NewFloor(now)); err != nil {
+			return 0, err
+		}
+	}
+	to := max(after+identity.RecoveredBy, uint64(max(now.UnixMicro(), 0)))
+	return to, w.RaiseSequence(ctx, to)
 }

@@ -1,6 +1,8 @@
 package member
 
 import (
+	"errors"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"testing"
@@ -25,10 +27,44 @@ func TestRecoveredMarker(t *testing.T) {
 			t.Fatal("the marker stays")
 		}
 	}
-	if got := m.store.Bundle().Sequence; got < uint64(began.Unix()) {
+	if got := m.store.Bundle().Sequence; got < uint64(began.UnixMicro()) {
 		t.Errorf("the bundle goes on at %d", got)
 	}
 	if got := m.store.Revocations().Floor(); got <= m.store.Revision() {
 		t.Errorf("the marks go on at %d", got)
+	}
+}
+
+// No agent tells this member that its folder was put back to a copy.
+func TestSequenceAfterASnapshot(t *testing.T) {
+	t.Parallel()
+	c := testConfig(t)
+	first, _, stop := startMember(t, c)
+	until(t, "the cluster has its level", func() bool { return first.store.Level() >= levelRevoke })
+	stop()
+	snapshot := filepath.Join(t.TempDir(), "snapshot")
+	if err := os.Rename(c.DataDir, snapshot); err != nil {
+		t.Fatal(err)
+	}
+	for range 2 {
+		putBack(t, snapshot, c.DataDir)
+		began := uint64(time.Now().UnixMicro())
+		m, _, stop := startMember(t, c)
+		until(t, "the sequence has reached the time", func() bool { return m.store.Bundle().Sequence >= began })
+		stop()
+	}
+}
+
+func putBack(t *testing.T, snapshot, dir string) {
+	t.Helper()
+	err := errors.Join(os.RemoveAll(dir), os.CopyFS(dir, os.DirFS(snapshot)),
+		filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
+			if err != nil || d.IsDir() {
+				return errors.Join(err, os.Chmod(path, 0o700))
+			}
+			return os.Chmod(path, 0o600)
+		}))
+	if err != nil {
+		t.Fatal(err)
 	}
 }

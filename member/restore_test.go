@@ -167,8 +167,7 @@ func TestRestoreReusesNothing(t *testing.T) {
 		if err := os.Rename(c.DataDir, fmt.Sprintf("%s.lost%d", c.DataDir, round)); err != nil {
 			t.Fatal(err)
 		}
-		// A bundle's sequence is new as long as it changes less than once a second; here it changed three times at
-		// once.
+		// The last round's restore has raised the sequence to a time that lies ahead.
 		now = now.Add(time.Minute)
 		res, err := dirOf(t, c).Restore(t.Context(), c, file, now, nil)
 		if err != nil {

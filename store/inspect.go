@@ -70,8 +70,8 @@ func InspectAuthorities(r io.Reader, found func(identity.Authority)) (Summary, e
 
 // RewriteOptions say how a snapshot becomes the beginning of a restored cluster.
 type RewriteOptions struct {
-	// Now is the time of the restore. The bundle's sequence is raised to it in Unix seconds. At less than one change a
-	// second, that exceeds every sequence that the cluster published since the snapshot.
+	// Now is the time of the restore. The bundle's sequence is raised to it in Unix microseconds, which exceeds every
+	// sequence that the cluster published since the snapshot.
 	Now time.Time
 	// Revision is the state's new revision. Zero keeps the snapshot's; a lower one is refused.
 	Revision uint64
@@ -113,7 +113,7 @@ func rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 		return Summary{}, fmt.Errorf("%w: the snapshot has the last bundle sequence there is", identity.ErrInvalid)
 	}
 	s := newSummarizer(h) // checks records by the old revision
-	h.revision, h.sequence = max(h.revision, o.Revision), max(h.sequence+1, uint64(o.Now.Unix()))
+	h.revision, h.sequence = max(h.revision, o.Revision), max(h.sequence+1, uint64(o.Now.UnixMicro()))
 	b := bufio.NewWriterSize(w, 1<<16)
 	out := newSnapshotWriter(b)
 	out.header(h.trustDomain, h.revision, h.sequence)

@@ -126,7 +126,7 @@ func TestRewrite(t *testing.T) {
 		}
 		want := before
 		want.Revision, want.Sequence, want.Bytes =
-			max(revision, before.Revision), uint64(restoreTime.Unix()), int64(b.Len())
+			max(revision, before.Revision), uint64(restoreTime.UnixMicro()), int64(b.Len())
 		if again, err := Inspect(bytes.NewReader(b.Bytes())); err != nil || sum != want || again != want {
 			t.Fatalf("%v\ngot  %+v\nsays %+v\nwant %+v", err, again, sum, want)
 		}
@@ -176,9 +176,8 @@ func addresses(s *Store) any {
 }
 
 func TestRewriteSequence(t *testing.T) {
-	for old, want := range map[uint64]uint64{
-		1: uint64(restoreTime.Unix()), uint64(restoreTime.Unix()): uint64(restoreTime.Unix()) + 1, 1 << 60: 1<<60 + 1,
-	} {
+	at := uint64(restoreTime.UnixMicro())
+	for old, want := range map[uint64]uint64{1: at, uint64(restoreTime.Unix()): at, at: at + 1, 1 << 60: 1<<60 + 1} {
 		var in, out bytes.Buffer
 		sw := newSnapshotWriter(&in)
 		sw.header("example.org", 5, old)

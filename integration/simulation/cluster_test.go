@@ -65,6 +65,7 @@ type cluster struct {
 	// bundle is the one that the admin has read last.
 	bundle     *workloadv1.Bundle
 	bundleRead time.Time
+	published  *workloadv1.Bundle // with the highest sequence that the simulation has seen
 }
 
 // host is the machine of a member.

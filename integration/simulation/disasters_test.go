@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store"
 )
 
 // disasters happen alone, because Raft's promises do not cover a disk that goes back in time while other members fail.
@@ -53,18 +54,29 @@ func rollBackDisk(w *world, h *host, _ *rand.Rand) func() {
 	}
 }
 
-func rollBackCluster(w *world, _ *host, _ *rand.Rand) func() {
+// rollBackCluster keeps the agents down half of the time, so that none tells the members what has happened.
+func rollBackCluster(w *world, _ *host, r *rand.Rand) func() {
 	w.freeze()
 	taken, earlier := time.Now(), map[*host]string{}
 	for _, h := range w.home.members {
 		earlier[h] = w.copyFolder(h.dir, h.name)
 	}
 	return func() {
+		unseen := r.IntN(2) == 0 && w.level == store.Level
 		w.loseCluster(period{taken, taken}, "")
+		if unseen {
+			for _, n := range w.nodes {
+				defer w.stopNode(n, false)()
+			}
+		}
 		for _, h := range w.home.members {
 			h.replaceDisk(earlier[h])
 			w.ledger.fork(h)
 			h.start()
+		}
+		if unseen {
+			w.seen["rollbacks without a witness"]++
+			w.check(ascending, w.await(failoverTime, w.home.checkSequence))
 		}
 	}
 }
@@ -72,6 +84,7 @@ func rollBackCluster(w *world, _ *host, _ *rand.Rand) func() {
 // loseCluster ends all members. The cluster will continue with a state that it had during p, except for
 // the facts of the kind kept.
 func (w *world) loseCluster(p period, kept string) {
+	w.home.notePublished()
 	for _, h := range w.home.members {
 		h.crash(true)
 	}

@@ -175,7 +175,11 @@ func (w *world) sickNode(r *rand.Rand) *node {
 }
 
 func (w *world) crashNode(r *rand.Rand, powerLoss bool) (undo func()) {
-	n := w.sickNode(r)
+	return w.stopNode(w.sickNode(r), powerLoss)
+}
+
+func (w *world) stopNode(n *node, powerLoss bool) (undo func()) {
+	w.trouble.begin().nodes[n] = true
 	n.crash(powerLoss)
 	n.keptDown++
 	return func() {

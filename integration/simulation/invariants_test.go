@@ -31,6 +31,7 @@ const (
 	audited     = "what was handed out is in an audit log"
 	noLostWrite = "no acknowledged write is lost"
 	scoped      = "a scoped admin changes nothing outside its scope"
+	ascending   = "no published sequence goes back"
 	reported    = "check reports what is wrong"
 )
 

@@ -74,6 +74,10 @@ func (w *world) recover() {
 	w.awaitRecovery(w.resumeDatabase)
 	w.sleep(2 * time.Second) // for writes that were under way
 	w.awaitRecovery(w.readBack)
+	if w.plan.OldLevel && w.rewound.After(w.recovered) { // older members need an agent to tell them of a rollback
+		w.home.published = nil
+	}
+	w.check(ascending, w.await(failoverTime, w.home.checkSequence))
 	began, repaired := time.Now(), map[*node]time.Time{}
 	w.awaitRecovery(func() error {
 		if err := w.home.readBundle(); err != nil {
@@ -289,7 +293,7 @@ func (w *world) restoreFederation(overdue bool) error {
 		if status.Code(err) == codes.NotFound || err == nil && f.Sequence == other.bundle.Sequence {
 			return nil
 		}
-		if overdue && excused {
+		if overdue && excused && (w.plan.OldLevel || f.GetSequence() < other.bundle.Sequence) {
 			w.notef("%s pins the bundle of %s again", c.td, other.td)
 			_, err = at.UpdateFederation(background, other.invitation())
 		}

@@ -7,6 +7,7 @@ import (
 	"math"
 	"strings"
 	"testing"
+	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checkup"
@@ -86,7 +87,7 @@ func TestAgentThatLiesAboutARollback(t *testing.T) {
 	for range 3 {
 		r.srv.FollowRollback(t.Context(), "a", math.MaxUint64, math.MaxUint64)
 	}
-	if got, want := r.State.Bundle().Sequence, uint64(r.Now.Unix())+maxLead+identity.RecoveredBy; got != want {
+	if got, want := r.State.Bundle().Sequence, sequenceAt(r.Now)+maxLead+identity.RecoveredBy; got != want {
 		t.Errorf("the sequence is %d, want %d", got, want)
 	}
 }
@@ -99,6 +100,28 @@ func TestRollbackRaisesTheMarks(t *testing.T) {
 		r.srv.FollowRollback(t.Context(), "a", seen, 0)
 		if floor := r.State.Revocations().Floor(); (floor > seen) != (ahead > 0) {
 			t.Errorf("an agent is %d ahead, and the floor is %d", ahead, floor)
+		}
+	}
+}
+
+// A restart raises the sequence before any agent connects. That must not hide a rollback, which is reported once.
+func TestRollbackAfterARestart(t *testing.T) {
+	r := newRotor(t, func(*Config) {})
+	r.State.ForceLevel(levelRevoke)
+	r.srv.rollback.barrier = barrierFunc(func() error { return nil })
+	reported := func(ahead, sequence uint64) bool {
+		r.srv.rollback.last.Store(nil) // as at another member
+		r.srv.FollowRollback(t.Context(), "a", r.State.Revision()+ahead, sequence)
+		return r.srv.rollback.last.Load() != nil
+	}
+	for round := range 2 {
+		seen := r.State.Bundle().Sequence
+		r.Now = r.Now.Add(time.Minute)
+		r.State.Must(r.State.RaiseSequence(t.Context(), sequenceAt(r.Now)))
+		restart, first, second := reported(0, seen), reported(9, seen), reported(9, seen)
+		if restart || !first || second {
+			t.Errorf("round %d: reported after a restart: %t, for the first agent: %t, for the second: %t",
+				round, restart, first, second)
 		}
 	}
 }

@@ -15,7 +15,8 @@ import (
 // A cluster that was put back to a snapshot of its machines cannot tell so by itself. Its agents can: they have seen a
 // revision or a bundle that the cluster has not reached. They would take every member for one that lags, and so would
 // proxies and partners. A jump of the bundle's sequence tells them all that a new history has begun, as after a
-// recovery.
+// recovery. Package clock makes such a jump after every restart of the cluster. An agent's report is still needed to
+// warn the admin, to raise the marks of revocations, and while members of an older level run.
 //
 // This acts on an agent's word. A jump grants nothing, and a lie buys one bounded jump in rollbackPause.
 
@@ -25,8 +26,8 @@ const (
 	rollbackWait = 1500 * time.Millisecond
 	// rollbackShown is how long check reports it.
 	rollbackShown = time.Hour
-	// maxLead is how far above this cluster's sequence and the Unix time an agent's sequence is believed.
-	maxLead = 1 << 10 * identity.RecoveredBy
+	// maxLead is how far above this cluster's sequence and the clock's an agent's sequence is believed: an hour.
+	maxLead = uint64(time.Hour / time.Microsecond)
 	// levelRaise is the level from which on the sequence can be raised.
 	levelRaise = 3
 	// levelRevoke is the level from which on there are revocations.
@@ -39,6 +40,7 @@ type (
 	history interface {
 		Revision() uint64
 		RaiseSequence(ctx context.Context, to uint64) error
+		Revocations() *revocation.Set
 		Revoke(context.Context, revocation.Record) (revocation.Record, error)
 	}
 	barrier interface {
@@ -69,8 +71,11 @@ func (r *rollback) init(cfg Config) {
 func (s *Service) FollowRollback(ctx context.Context, agent string, revision, sequence uint64) {
 	r := &s.rollback
 	behind := func() bool {
-		own := s.cfg.State.Bundle().Sequence
-		return (r.history.Revision() < revision || own < sequence) && !identity.Recovered(sequence, own)
+		own, lost := s.cfg.State.Bundle().Sequence, r.history.Revision() < revision
+		if identity.Recovered(sequence, own) {
+			return lost && s.jumpWasRoutine(sequence)
+		}
+		return lost || own < sequence
 	}
 	// Other agents need not wait: they get the new bundle by a push.
 	if r.history == nil || !behind() || s.cfg.State.Level() < levelRaise || !r.asking.TryLock() {
@@ -88,8 +93,9 @@ func (s *Service) FollowRollback(ctx context.Context, agent string, revision, se
 	own := s.cfg.State.Bundle().Sequence
 	what := fmt.Sprintf("agent %s has seen revision %d and bundle %d, and the cluster was at %d and %d",
 		agent, revision, sequence, r.history.Revision(), own)
-	believed := min(sequence, max(own, uint64(max(s.cfg.Now().Unix(), 0)))+maxLead)
-	if err := s.beginHistory(ctx, max(own, believed)+identity.RecoveredBy); err != nil {
+	now := s.cfg.Now()
+	believed := min(sequence, max(own, sequenceAt(now))+maxLead)
+	if err := s.beginHistory(ctx, now, max(own, believed)+identity.RecoveredBy); err != nil {
 		s.cfg.Log.Warn("cannot begin a new history after a rollback: the agent will ask again", "error", err)
 		return
 	}
@@ -98,12 +104,22 @@ func (s *Service) FollowRollback(ctx context.Context, agent string, revision, se
 		"reason", what)
 }
 
+func sequenceAt(t time.Time) uint64 { return uint64(max(t.UnixMicro(), 0)) }
+
+// jumpWasRoutine reports whether only restarts have raised the sequence since the given one. Each known loss of history
+// leaves a floor of revocations, and a sequence that is at least the floor's time.
+func (s *Service) jumpWasRoutine(sequence uint64) bool {
+	seconds := s.rollback.history.Revocations().Floor() >> 20 // see revocation.NewFloor
+	return s.cfg.State.Level() >= levelRevoke && sequence >= sequenceAt(time.Unix(int64(seconds), 0))
+}
+
 // beginHistory raises the sequence last, because after that no agent reports the rollback again.
-func (s *Service) beginHistory(ctx context.Context, sequence uint64) error {
+func (s *Service) beginHistory(ctx context.Context, now time.Time, sequence uint64) error {
 	if s.cfg.State.Level() >= levelRevoke {
-		if _, err := s.rollback.history.Revoke(ctx, revocation.NewFloor(s.cfg.Now())); err != nil {
+		if _, err := s.rollback.history.Revoke(ctx, revocation.NewFloor(now)); err != nil {
 			return err
 		}
+		sequence = max(sequence, sequenceAt(now))
 	}
 	return s.rollback.history.RaiseSequence(ctx, sequence)
 }

@@ -1,5 +1,5 @@
 // Package clock decides whether a member may trust its clock. timekeeper.go compares the clock with the machine's
-// uptime, and majority.go with the clocks of the other members.
+// uptime, and majority.go with the clocks of the other members. sequence.go raises the bundle's sequence by the clock.
 //
 // This package is kept working, but is not meant for new programs.
 package clock
@@ -40,11 +40,14 @@ type State interface {
 type Service struct {
 	cfg Config
 	*timekeeper
+	resumed resumption
 }
 
 // New reads the clock and starts nothing.
 func New(cfg Config) *Service {
-	return &Service{cfg: cfg, timekeeper: newTimekeeper(cfg.Source, cfg.Now)}
+	s := &Service{cfg: cfg, timekeeper: newTimekeeper(cfg.Source, cfg.Now)}
+	s.resumed.init(cfg, s.begun)
+	return s
 }
 
 // Now returns this member's wall clock time, unchecked.

@@ -379,3 +379,18 @@ func TestSoleVoterSetBackAfterItsStart(t *testing.T) {
 		t.Errorf("got %v, want a refusal", err)
 	}
 }
+
+// Checks of credentials and the audit log ask for the time, and must not wait for the disk meanwhile.
+func TestSavingTheTimeHoldsUpNobody(t *testing.T) {
+	var k *timekeeper
+	k = newTimekeeper(Source{Keep: func(time.Time) error {
+		if !k.mu.TryLock() {
+			return errors.New("the clock is locked")
+		}
+		k.mu.Unlock()
+		return nil
+	}}, time.Now)
+	if err := errors.Join(k.checkpoint(true), k.confirm()); err != nil {
+		t.Error(err)
+	}
+}

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -291,6 +292,7 @@ func (s *Service) Run(ctx context.Context) error {
 		if ctx.Err() != nil {
 			return nil // if saving failed, the time from a few minutes ago is on disk
 		}
+		s.watchResumption()
 		s.resolveDoubt(ctx)
 		s.reportJump()
 		text := strings.Join(s.Doubts(), "; ")
@@ -324,6 +326,9 @@ func (s *Service) resolveDoubt(ctx context.Context) {
 // member with a right one, because others cannot connect to it, and by a clock that is behind no step is ever due.
 func (s *Service) RunLeader(ctx context.Context) {
 	defer s.setPoll(poll{}) // a former leader must not report an old poll
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { s.leadSequence(ctx) })
 	for retry.Sleep(ctx, checkInterval) {
 		if err := s.CompareTime(ctx); err != nil && ctx.Err() == nil {
 			s.cfg.Log.Warn("this member's clock is wrong, and no other member leads: trying again", "error", err)

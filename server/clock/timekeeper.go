@@ -46,13 +46,15 @@ type timekeeper struct {
 
 	asking chan struct{} // full during a poll, so that concurrent callers share it
 
+	saving sync.Mutex    // held while the time is saved, which waits for the disk; taken before mu
+	kept   time.Duration // uptime of the last Keep
+
 	mu    sync.Mutex // guards what follows
 	right time.Time  // the trusted time when the uptime was at
 	at    time.Duration
 	spare time.Duration // the offset that downtime can explain
 	off   time.Duration // the offset at the last check
 	even  time.Duration // the uptime of the last jump
-	kept  time.Duration // uptime of the last Keep
 	poll  poll
 	seen  map[string]time.Duration // the uptime at which this member observed each event; see EventTime
 }
@@ -139,10 +141,10 @@ func (k *timekeeper) trustClock() {
 
 // confirm trusts the clock and saves that for the next start.
 func (k *timekeeper) confirm() error {
+	k.saving.Lock()
+	defer k.saving.Unlock()
 	k.trustClock()
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.save(k.right)
+	return k.save(k.expectedNow())
 }
 
 // trustedNow returns the time, with an error if the clock is in doubt or on probation.
@@ -205,7 +207,18 @@ func (k *timekeeper) steadyFor() time.Duration {
 	return k.uptime() - k.even
 }
 
-// save stores the time for the next start. While the clock is not trusted, t is the expected time.
+// expectedNow returns the time, or the expected time while the clock is not trusted.
+func (k *timekeeper) expectedNow() time.Time {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	now, doubt := k.checkDrift()
+	if doubt || k.onProbation() {
+		return now.Add(-k.off)
+	}
+	return now
+}
+
+// save stores the time for the next start. The caller holds saving.
 func (k *timekeeper) save(t time.Time) error {
 	k.kept = k.uptime()
 	if k.keep == nil {
@@ -219,12 +232,9 @@ func (k *timekeeper) save(t time.Time) error {
 
 // checkpoint checks the clock and saves the time periodically, and always if last is set.
 func (k *timekeeper) checkpoint(last bool) error {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	now, doubt := k.checkDrift()
-	if doubt || k.onProbation() {
-		now = now.Add(-k.off)
-	}
+	k.saving.Lock()
+	defer k.saving.Unlock()
+	now := k.expectedNow()
 	if up := k.uptime(); !last && k.kept != 0 && up-k.kept < keepTimeEvery {
 		return nil
 	}

@@ -100,6 +100,13 @@ func TestFederatedTrustDomain(t *testing.T) {
 	if err := partner.RestartMember(w.Ctx, partner.Members[0]); err != nil {
 		t.Fatal(err)
 	}
+	w.Eventually("the restart raises the partner's sequence", func() error {
+		was := next
+		if next, _ = bundleSequence(partner); next == was {
+			return fmt.Errorf("it stays at %d", was)
+		}
+		return nil
+	})
 	follows("the partner is back", next)
 
 	// A malformed bundle is refused, and the previous one stays.
