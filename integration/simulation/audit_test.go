@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -158,6 +159,12 @@ func (w *world) checkAudit() {
 			}
 		}
 		report, err := audit.VerifyDir(log.dir, rules)
+		if !hasHead && anchors != nil && len(anchors.Compromised) > 0 {
+			// A new member may have signed only with a key that is compromised now, so that this finding is true.
+			report.Faults = slices.DeleteFunc(report.Faults, func(f audit.Fault) bool {
+				return strings.HasPrefix(f.Detail, "nothing vouches for these records")
+			})
+		}
 		if err == nil && len(report.Faults) > 0 {
 			err = fmt.Errorf("%s: %v", log.dir, report.Faults[0])
 		}

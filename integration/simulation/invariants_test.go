@@ -325,13 +325,19 @@ func (w *world) probeRules(x *workload, p period) (tooMuch, tooLittle error) {
 			}
 			continue
 		}
+		// Members stop updating the rules of an ID whose last SVID they no longer accept. If a workload gets that ID
+		// again while the rules are valid, its proxy has them until the member answers.
+		mayBe := p
+		if time.Since(asking.from) < time.Second {
+			mayBe.from = p.from.Add(-x509TTL)
+		}
 		set := w.parseRules(rules.Parts)
 		for _, from := range ids {
 			allowed := set.Decide(intention.Query{From: from, To: to}, time.Now()).Verdict == intention.Allowed
-			if allowed && !w.model.mayConnect(from, to, p) {
+			if allowed && !w.model.mayConnect(from, to, mayBe) {
 				tooMuch = fmt.Errorf("the rules of %s let %s connect to %s", x.name, from, to)
 			}
-			if !allowed && w.model.mustConnect(from, to, p) && w.model.mustHave(x.subject, to, p) {
+			if !allowed && w.model.mustConnect(from, to, mayBe) && w.model.mustHave(x.subject, to, p) {
 				tooLittle = fmt.Errorf("the rules of %s do not let %s connect to %s", x.name, from, to)
 			}
 		}
