@@ -11,7 +11,7 @@ RELEASE_GOFLAGS := -trimpath -tags=$(BUILDTAGS) -vet=off
 export GOFLAGS := $(RELEASE_GOFLAGS) $(filter-out $(RELEASE_GOFLAGS),$(shell $(GO) env GOFLAGS))
 export CGO_ENABLED ?= 0
 
-.PHONY: help demo test build package image release race fuzz lint compat integration slow kubelatest alerts nodes mesh thirdparty vaultclients kms consumers acmehosts simulate soak bench scale generate man clean
+.PHONY: help demo test build package image release race fuzz lint compat integration slow kubelatest alerts nodes mesh thirdparty vaultclients kms consumers acmehosts simulate soak bench scale pgo generate man clean
 
 help: ## Show this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -29,12 +29,18 @@ GOTEST    ?= $(GO) test $(PACKAGES)
 test: ## Unit and conformance tests (RACE=1 adds the race detector and PKCS#11; it needs a C compiler)
 	$(if $(RACE)$(filter -race,$(TESTFLAGS)),CGO_ENABLED=1 )GOGC=$${GOGC:-300} GORACE="atexit_sleep_ms=0 $$GORACE" $(GOTEST) $(if $(RACE),-race )$(TESTFLAGS)
 
+# PGO=1 optimizes by a CPU profile, which compiles everything again. Only a release and its measurements default to it.
+PGO ?=
+PGOFLAG = $(if $(PGO),-pgo=$(abspath cmd/release.pgo))
+release bench scale: PGO = 1
+bench scale: GOFLAGS += $(PGOFLAG)
+
 # PKCS#11 needs cgo; the clouds' keys need TAGS="aws gcp azure".
 TAGS ?=
 BINDIR := bin
 COMMA := ,
 build: ## Both binaries, static, into bin/ (CGO_ENABLED=1 for PKCS#11; TAGS="aws gcp azure")
-	CGO_ENABLED=$(CGO_ENABLED) $(GO) build -trimpath -tags '$(subst $() ,$(COMMA),$(strip $(BUILDTAGS) $(TAGS)))' -ldflags '$(LDFLAGS)' -o $(BINDIR)/ ./cmd/...
+	CGO_ENABLED=$(CGO_ENABLED) $(GO) build -trimpath $(PGOFLAG) -tags '$(subst $() ,$(COMMA),$(strip $(BUILDTAGS) $(TAGS)))' -ldflags '$(LDFLAGS)' -o $(BINDIR)/ ./cmd/...
 
 # Each platform compiles all dependencies again. Nothing is kept, so optimization is off.
 CROSS ?= darwin/arm64 windows/amd64
@@ -64,12 +70,12 @@ package: ## .deb, .rpm and a tarball for amd64 and arm64, into bin/package/ (ARC
 PUSH ?=
 IMAGEDIR ?= bin/image
 image: ## Container images for amd64 and arm64 with their bills of materials, into bin/image/ (PUSH=registry/repo pushes them)
-	cd deploy/image && $(GO) run . -root ../.. -out $(abspath $(IMAGEDIR)) -arch $(subst $() ,$(COMMA),$(strip $(ARCHS))) -version $(VERSION) $(if $(PUSH),-push $(PUSH))
+	cd deploy/image && $(GO) run . -root ../.. -out $(abspath $(IMAGEDIR)) -arch $(subst $() ,$(COMMA),$(strip $(ARCHS))) -version $(VERSION) $(PGOFLAG) $(if $(PUSH),-push $(PUSH))
 
 # The fixed Go settings keep the builder's environment out of the programs.
 release: ## Reproducible packages, images and chart with their checksums, into bin/release/ (ARCHS as for package)
 	rm -rf bin/release
-	$(MAKE) package image PKGDIR=bin/release IMAGEDIR=bin/release FORMATS='$(FORMATS) chart' \
+	$(MAKE) package image PKGDIR=bin/release IMAGEDIR=bin/release FORMATS='$(FORMATS) chart' PGO=$(PGO) \
 	  GOFLAGS='$(RELEASE_GOFLAGS)' CGO_ENABLED=0 GOAMD64=v1 GOARM64=v8.0 GOEXPERIMENT= GOFIPS140=off GOWORK=off
 	rm -r bin/release/{stage,SHA256SUMS}
 	cd bin/release && export LC_ALL=C && files=(*) && sha256sum "$${files[@]}" >SHA256SUMS
@@ -139,6 +145,9 @@ bench: ## Measure what docs/BENCHMARKS.md shows, and say what is short of its ba
 
 scale: ## The worst day of 1,000 to 100,000 workloads, for docs/SCALE.md (SCALE="-sizes 10000,1000000")
 	$(GO) run ./integration/bench scale $(SCALE)
+
+pgo: ## Renew cmd/release.pgo, the CPU profile by which a release is optimized (needs HAProxy, as bench does)
+	$(GO) run ./integration/pgo
 
 PROTOC_GEN_GO      := google.golang.org/protobuf/cmd/protoc-gen-go
 PROTOC_GEN_GO_GRPC := google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2

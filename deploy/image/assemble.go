@@ -82,7 +82,7 @@ func buildBinary(ctx context.Context, o *options, p product, arch string) ([]byt
 	defer os.RemoveAll(dir)
 	out := filepath.Join(dir, p.Name)
 	cmd := exec.CommandContext(ctx, "go", "build", "-trimpath", "-buildvcs=false", "-mod=readonly", "-tags", tags,
-		"-ldflags", "-s -w -buildid= -X main.version="+o.version, "-o", out, "./cmd/"+p.Name)
+		"-pgo", o.pgo, "-ldflags", "-s -w -buildid= -X main.version="+o.version, "-o", out, "./cmd/"+p.Name)
 	cmd.Dir = o.root
 	cmd.Env = append(slices.DeleteFunc(os.Environ(), func(v string) bool {
 		name, _, _ := strings.Cut(v, "=")

@@ -510,6 +510,7 @@ func TestRefusals(t *testing.T) {
 		{[]string{"-arch", "s390x"}, "amd64 or arm64"},
 		{[]string{"-version", "not a tag"}, "cannot be an image's tag"},
 		{[]string{"more"}, "unexpected argument"},
+		{[]string{"-pgo", "absent.pgo", "-out", t.TempDir(), "-version", "1"}, "absent.pgo"},
 		{[]string{"-root", t.TempDir(), "-out", t.TempDir(), "-version", "1"}, "building for amd64"},
 	} {
 		var log bytes.Buffer

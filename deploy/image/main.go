@@ -58,6 +58,7 @@ type options struct {
 	created  time.Time // of everything in the images
 	archs    []string
 	repo     string // prefix of the names under which the archives are imported
+	pgo      string // CPU profile for the compiler, or "off"
 	push     string // prefix of the repositories to push to; empty: none
 }
 
@@ -94,6 +95,7 @@ func parse(ctx context.Context, args []string, stderr io.Writer) (*options, erro
 		"REPO/countersign:VERSION is the name by which ctr and others import an archive")
 	f.StringVar(&o.push, "push", "", "push to PUSH/countersign:VERSION and PUSH/countersign-agent:VERSION as well, "+
 		"with the credentials of docker login")
+	f.StringVar(&o.pgo, "pgo", "off", "optimize by the CPU profile in this `file`, an absolute path or one below -root")
 	if err := f.Parse(args); err != nil {
 		return nil, err
 	}
