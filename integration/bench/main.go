@@ -182,6 +182,8 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 			return true, ctx.Err()
 		}
 	}
+	failed = b.measureSPIRENodes(ctx) || failed
+	failed = b.stage(ctx, nodesYAML, []group{{nodesKeys, b.nodes}}) || failed
 	failed = b.onKubernetes(ctx, false, b.measureKubePods, kubeInstallKey, kubePodsKey) || failed
 	return b.onKubernetes(ctx, true, b.measureMesh, meshLatencyKey, meshMemoryKey, meshConnectKey, meshAgentKey,
 		meshDirectoryKey) || failed, nil

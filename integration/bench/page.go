@@ -100,7 +100,7 @@ func (p published) table(rows []*row, keys []string) (string, error) {
 		if i < 0 {
 			return "", fmt.Errorf("no row has the key %q", key)
 		}
-		peers = peers || rows[i].peer != ""
+		peers = peers || rows[i].peer != "" || p[key].Peer != ""
 		figure, run := "not measured", "-"
 		if m, ok := p[key]; ok {
 			figure, run = m.Figure, runLetter(slices.Index(runs, m.run()))

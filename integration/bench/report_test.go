@@ -226,3 +226,13 @@ func TestNoMoonshotIsClaimedThatNothingChecked(t *testing.T) {
 		}
 	}
 }
+
+func TestARowWithoutAQuoteShowsItsMeasuredPeer(t *testing.T) {
+	for peer, want := range map[string]string{"SPIRE 9: 7 s": "| 1 s | SPIRE 9: 7 s | A |", "": "| 1 s | A |"} {
+		page, err := published{nodesChangeKey: {Figure: "1 s", Peer: peer}}.render(table())
+		if err != nil {
+			t.Fatal(err)
+		}
+		wantText(t, page, true, want)
+	}
+}

@@ -46,6 +46,10 @@ func table() []*row {
 		},
 		{"cached-jwt", "Fetching a cached JWT-SVID", "", "", ""},
 
+		{nodesRestKey, "100 agents and 10,000 entries at rest", "", "", ""},
+		{nodesChangeKey, "From a new entry to its SVID at all 100 agents", "", "", ""},
+		{nodesRestartKey, "From a restart of all servers until a new entry is at all 100 agents", "", "", ""},
+
 		{"member-memory", "Member at rest", "SPIRE: 18 MiB", "18 MiB", "9 MiB"},
 		{"member-peak", "Member at its peak while issuing", "SPIRE: 128 MiB resident", "128 MiB resident", "64 MiB"},
 		{memberResourcesKey, "Member at rest that follows Kubernetes resources", "", "", ""},

@@ -50,7 +50,7 @@ func (b *bench) measureSPIRE(ctx context.Context) (failed bool) {
 	if b.spire == nil {
 		return false
 	}
-	s := &spire{bench: b}
+	s := &spire{bench: b, folder: "spire"}
 	defer s.close()
 	for _, step := range []struct {
 		keys []string

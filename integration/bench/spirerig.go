@@ -28,7 +28,8 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// The placeholders are the trust domain, the folder, the server's host and port, and the agent's join token.
+// The placeholders are the trust domain, the folder, the server's host and port, further settings, and the agent's join
+// token and name.
 const (
 	spireServerConfig = `server {
   trust_domain = "%[1]s"
@@ -40,6 +41,7 @@ const (
     attestation = false
     signing = false
   }
+  %[5]s
 }
 plugins {
   DataStore "sql" {
@@ -58,12 +60,13 @@ plugins {
 `
 	spireAgentConfig = `agent {
   trust_domain = "%[1]s"
-  data_dir = "%[2]s/agent"
-  socket_path = "%[2]s/agent.sock"
+  data_dir = "%[2]s/%[7]s"
+  socket_path = "%[2]s/%[7]s.sock"
   trust_bundle_path = "%[2]s/bundle.pem"
   server_address = "%[3]s"
   server_port = %[4]s
-  join_token = "%[5]s"
+  join_token = "%[6]s"
+  %[5]s
 }
 plugins {
   KeyManager "memory" {
@@ -82,17 +85,19 @@ plugins {
 // spire is one server of SPIRE and one agent, each started when it is first needed.
 type spire struct {
 	*bench
-	processes     cluster.Cluster
-	server, agent *cluster.Process
-	host, port    string
-	admin         *grpc.ClientConn // on the server's socket
-	bundle        *x509bundle.Bundle
-	agentID       *types.SPIFFEID
-	stream        *watcher // open at the agent, with one identity
-	undo          []func() error
+	folder         string // below that of the run
+	serverSettings string // in addition to spireServerConfig
+	processes      cluster.Cluster
+	server, agent  *cluster.Process
+	host, port     string
+	admin          *grpc.ClientConn // on the server's socket
+	bundle         *x509bundle.Bundle
+	agentID        *types.SPIFFEID
+	stream         *watcher // open at the agent, with one identity
+	undo           []func() error
 }
 
-func (s *spire) path(name string) string { return filepath.Join(s.dir, "spire", name) }
+func (s *spire) path(name string) string { return filepath.Join(s.dir, s.folder, name) }
 
 func (s *spire) endpoint() string { return "unix://" + s.path("agent.sock") }
 
@@ -103,10 +108,10 @@ func (s *spire) close() {
 	s.processes.Close()
 }
 
-// logs returns the end of both programs' logs.
+// logs returns the end of the logs of the server and the first agent.
 func (s *spire) logs() string {
 	var all []string
-	for _, name := range []string{"server.log", "agent.log"} {
+	for _, name := range []string{"server.log", "agent.log", "agent-1.log"} {
 		data, _ := os.ReadFile(s.path(name))
 		lines := strings.Split(strings.TrimSpace(string(data)), "\n")
 		all = append(all, lines[max(0, len(lines)-8):]...)
@@ -142,6 +147,17 @@ func (s *spire) dial(target string, c credentials.TransportCredentials) (*grpc.C
 	return conn, err
 }
 
+func (s *spire) launchServer() (err error) {
+	config := fmt.Sprintf(spireServerConfig, trustDomain, s.path(""), s.host, s.port, s.serverSettings)
+	s.server, err = s.launch("server", s.spire.server, config)
+	return err
+}
+
+func (s *spire) launchAgent(name, token, settings string) (*cluster.Process, error) {
+	config := fmt.Sprintf(spireAgentConfig, trustDomain, s.path(""), s.host, s.port, settings, token, name)
+	return s.launch(name, s.spire.agent, config)
+}
+
 func (s *spire) startServer(ctx context.Context) error {
 	if s.server != nil {
 		return nil
@@ -151,8 +167,7 @@ func (s *spire) startServer(ctx context.Context) error {
 		return err
 	}
 	s.host, s.port, _ = net.SplitHostPort(address)
-	config := fmt.Sprintf(spireServerConfig, trustDomain, s.path(""), s.host, s.port)
-	if s.server, err = s.launch("server", s.spire.server, config); err != nil {
+	if err := s.launchServer(); err != nil {
 		return err
 	}
 	if s.admin, err = s.dial("unix://"+s.path("server.sock"), insecure.NewCredentials()); err != nil {
@@ -171,7 +186,8 @@ func (s *spire) startServer(ctx context.Context) error {
 			}
 			s.bundle.AddX509Authority(cert)
 		}
-		return nil
+		roots, err := s.bundle.Marshal()
+		return errors.Join(err, os.WriteFile(s.path("bundle.pem"), roots, 0o600))
 	})
 }
 
@@ -181,7 +197,11 @@ func (s *spire) joinToken(ctx context.Context) (string, *types.SPIFFEID, error) 
 	if err != nil {
 		return "", nil, fmt.Errorf("creating a join token: %w", err)
 	}
-	return t.Value, &types.SPIFFEID{TrustDomain: trustDomain, Path: "/spire/agent/join_token/" + t.Value}, nil
+	return t.Value, joinedID(t.Value), nil
+}
+
+func joinedID(token string) *types.SPIFFEID {
+	return &types.SPIFFEID{TrustDomain: trustDomain, Path: "/spire/agent/join_token/" + token}
 }
 
 // startAgent also gives this process an identity, and holds a stream for it.
@@ -194,15 +214,10 @@ func (s *spire) startAgent(ctx context.Context) error {
 		return err
 	}
 	s.agentID = id
-	roots, err := s.bundle.Marshal()
-	if err = errors.Join(err, os.WriteFile(s.path("bundle.pem"), roots, 0o600)); err != nil {
-		return err
-	}
 	if _, err := s.createOwn(ctx, "/cached"); err != nil {
 		return err
 	}
-	config := fmt.Sprintf(spireAgentConfig, trustDomain, s.path(""), s.host, s.port, token)
-	if s.agent, err = s.launch("agent", s.spire.agent, config); err != nil {
+	if s.agent, err = s.launchAgent("agent", token, ""); err != nil {
 		return err
 	}
 	conn, client, err := workloadAPI(s.endpoint())
@@ -219,15 +234,24 @@ func (s *spire) startAgent(ctx context.Context) error {
 }
 
 // createEntries gives this process the identities with these paths at an agent, and returns the entries' IDs.
-func (s *spire) createEntries(ctx context.Context, agent *types.SPIFFEID, paths ...string) (ids []string, err error) {
-	req := &entryv1.BatchCreateEntryRequest{}
+func (s *spire) createEntries(ctx context.Context, agent *types.SPIFFEID, paths ...string) ([]string, error) {
+	var entries []*types.Entry
 	for _, path := range paths {
-		req.Entries = append(req.Entries, &types.Entry{
-			ParentId: agent, SpiffeId: &types.SPIFFEID{TrustDomain: trustDomain, Path: path},
-			Selectors: []*types.Selector{{Type: "unix", Value: fmt.Sprint("uid:", os.Getuid())}},
-		})
+		entries = append(entries, spireEntry(agent, path, os.Getuid()))
 	}
-	res, err := entryv1.NewEntryClient(s.admin).BatchCreateEntry(ctx, req)
+	return s.create(ctx, entries)
+}
+
+func spireEntry(parent *types.SPIFFEID, path string, uid int) *types.Entry {
+	return &types.Entry{
+		ParentId: parent, SpiffeId: &types.SPIFFEID{TrustDomain: trustDomain, Path: path},
+		Selectors: []*types.Selector{{Type: "unix", Value: fmt.Sprint("uid:", uid)}},
+	}
+}
+
+func (s *spire) create(ctx context.Context, entries []*types.Entry) (ids []string, err error) {
+	res, err := entryv1.NewEntryClient(s.admin).BatchCreateEntry(ctx,
+		&entryv1.BatchCreateEntryRequest{Entries: entries})
 	if err != nil {
 		return nil, fmt.Errorf("creating entries: %w", err)
 	}
@@ -237,8 +261,8 @@ func (s *spire) createEntries(ctx context.Context, agent *types.SPIFFEID, paths 
 		}
 		ids = append(ids, r.Entry.GetId())
 	}
-	if len(ids) != len(paths) {
-		return nil, fmt.Errorf("creating entries: %d results for %d", len(ids), len(paths))
+	if len(ids) != len(entries) {
+		return nil, fmt.Errorf("creating entries: %d results for %d", len(ids), len(entries))
 	}
 	return ids, nil
 }

@@ -70,18 +70,23 @@ func watch(ctx context.Context, c workload.SpiffeWorkloadAPIClient) (*watcher, e
 
 // until waits for a message that has the ID, or has it no more, and returns when it came.
 func (w *watcher) until(ctx context.Context, id string, there bool) (time.Time, error) {
-	timeout := time.NewTimer(20 * time.Second)
+	return w.await(ctx, 20*time.Second, func(ids []string) bool { return slices.Contains(ids, id) == there })
+}
+
+// await waits for a message with the wanted IDs, and returns when it came.
+func (w *watcher) await(ctx context.Context, limit time.Duration, wanted func(ids []string) bool) (time.Time, error) {
+	timeout := time.NewTimer(limit)
 	defer timeout.Stop()
 	for {
 		select {
 		case u := <-w.updates:
-			if slices.Contains(u.ids, id) == there {
+			if wanted(u.ids) {
 				return u.at, nil
 			}
 		case err := <-w.failed:
 			return time.Time{}, fmt.Errorf("the stream ended: %w", err)
 		case <-timeout.C:
-			return time.Time{}, errors.New("nothing came on the stream for 20 s")
+			return time.Time{}, fmt.Errorf("the change did not come on the stream within %v", limit)
 		case <-ctx.Done():
 			return time.Time{}, ctx.Err()
 		}

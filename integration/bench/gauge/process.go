@@ -2,40 +2,30 @@
 package gauge
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"os"
 	"strconv"
 	"strings"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // userHz is how many units of CPU time Linux reports per second, on every architecture (sysconf(_SC_CLK_TCK)).
 const userHz = 100
 
-// CPU is the CPU time that the processes have used, user and system, all threads, as the kernel accounts for it.
-func CPU(pids ...int) (time.Duration, error) {
-	var ticks int64
+// CPU is the CPU time that the processes have used, user and system, all threads. It reads each process's CPU clock,
+// because /proc counts in steps of 10 ms, which is more than an idle agent uses in a minute.
+func CPU(pids ...int) (total time.Duration, err error) {
 	for _, pid := range pids {
-		data, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-		if err != nil {
-			return 0, fmt.Errorf("reading CPU time: %w", err)
+		var t unix.Timespec
+		if err := unix.ClockGettime(int32(^pid<<3|2), &t); err != nil { // the ID that clock_getcpuclockid(3) returns
+			return 0, fmt.Errorf("reading the CPU time of process %d: %w", pid, err)
 		}
-		// Behind the name, which may hold anything, comes field 3; utime and stime are 14 and 15.
-		f := strings.Fields(string(data[bytes.LastIndexByte(data, ')')+1:]))
-		if len(f) < 13 {
-			return 0, fmt.Errorf("reading CPU time: /proc/%d/stat has %d fields", pid, len(f))
-		}
-		for _, s := range f[11:13] {
-			n, err := strconv.ParseInt(s, 10, 64)
-			if err != nil {
-				return 0, fmt.Errorf("reading CPU time: %w", err)
-			}
-			ticks += n
-		}
+		total += time.Duration(t.Nano())
 	}
-	return time.Duration(ticks) * time.Second / userHz, nil
+	return total, nil
 }
 
 // Memory is what a process has in RAM, in MiB: all of it, and the part that is its own and not of a file.
