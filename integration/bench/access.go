@@ -18,14 +18,12 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/bench/gauge"
-	"countersign.io/countersign/intention"
 )
 
 // accessGroups measures the proxy and the rules.
 func (b *bench) accessGroups() []group {
 	on := withRig()
 	return []group{
-		{[]string{"intention-decide"}, b.decide},
 		{[]string{revokeDecideKey}, b.revokeDecide},
 		{[]string{"intention-cut"}, on((*rig).cut)},
 		{[]string{"proxy-connection"}, on((*rig).connections)},
@@ -36,45 +34,6 @@ func (b *bench) accessGroups() []group {
 		{[]string{"proxy-memory"}, on((*rig).memory)},
 		{[]string{"authz"}, on((*rig).authz)},
 	}
-}
-
-// decide asks about a different caller each time, so that the processor's first caches do not hold the answer.
-func (b *bench) decide(context.Context, *stage) error {
-	const n = 10_000
-	var rules []*identity.Intention
-	var queries []intention.Query
-	for i := range n {
-		namespace := fmt.Sprintf("spiffe://%s/ns/team-%d", trustDomain, i)
-		r := &identity.Intention{
-			ID: fmt.Sprint(i), From: identity.Pattern(namespace + []string{"/sa/web", "/*"}[i%2]), To: serviceID,
-			Action: identity.Allow, Ports: []uint16{8080},
-		}
-		if i%3 == 0 {
-			r.HTTP = []identity.HTTPMatch{{Method: "GET", Path: "/orders/*"}}
-		}
-		rules = append(rules, r)
-		queries = append(queries, intention.Query{From: namespace + "/sa/web", To: serviceID, Port: 8080})
-	}
-	set, request := intention.NewSet(rules), intention.NewRequest("GET", "/orders/7", "service", nil)
-	for i, kind := range []string{"connection", "request"} {
-		var samples []float64
-		meter := gauge.Signing()
-		defer meter.Signature()
-		for range 51 {
-			begin := time.Now()
-			for _, q := range queries {
-				if q.Request = []*intention.Request{nil, &request}[i]; set.Decide(q, begin).Rule == nil {
-					return fmt.Errorf("no rule has matched %s", q.From)
-				}
-			}
-			samples = append(samples, us(time.Since(begin))/n)
-		}
-		took := spreadOf(samples).p50
-		b.sample("IntentionDecide/"+kind, n, took, "us/op")
-		b.result("intention-decide").add(check{}, "a %s %.2f us (%s)", kind, took,
-			sigs(took, meter.Signature()))
-	}
-	return nil
 }
 
 // cut measures from before the operator's call until the client behind the outbound proxy sees the reset.

@@ -116,7 +116,6 @@ func (b *bench) measureKubePods(ctx context.Context, n *node.Node) error {
 	}{
 		{"KubePodsAlone", "the same pods without the product", node.Burst{Alone: true}},
 		{"KubePods", "the SVID is there before the program", node.Burst{Attributes: `{}`}},
-		{"KubePodsNoWait", "where it need not be there at the start", node.Burst{Attributes: `{wait: "false"}`}},
 	} {
 		c.burst.Namespace, c.burst.Count, c.burst.Image = "burst", count, app
 		began, host := time.Now(), gauge.ReadHost()
@@ -146,8 +145,8 @@ func (b *bench) measureKubePods(ctx context.Context, n *node.Node) error {
 			continue
 		}
 		r.add(check{got: p.p99 - alone.p99, bar: 250, moonshot: 50},
-			"%s: p50 %.0f ms, p99 %.0f ms, of which %.0f and %.0f without the product",
-			c.what, p.p50, p.p99, alone.p50, alone.p99)
+			"p50 %.0f ms, p99 %.0f ms, of which %.0f and %.0f without the product",
+			p.p50, p.p99, alone.p50, alone.p99)
 	}
 	return nil
 }

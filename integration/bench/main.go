@@ -170,7 +170,6 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 		{"", b.secretGroups()},
 		{"", b.sdsGroups()},
 		{auditYAML, []group{{[]string{auditDiskKey, auditQueryKey}, b.auditLog}}},
-		{"", []group{{[]string{memberResourcesKey}, b.memberWithResources}}},
 		{"", []group{{[]string{"taint"}, b.taint}}},
 		{"", []group{{[]string{revokeFleetKey}, b.revokeFleet}}},
 		{"", []group{{[]string{resourcesKey}, b.resources}}},
@@ -185,7 +184,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 	failed = b.measureSPIRENodes(ctx) || failed
 	failed = b.stage(ctx, nodesYAML, []group{{nodesKeys, b.nodes}}) || failed
 	failed = b.onKubernetes(ctx, false, b.measureKubePods, kubeInstallKey, kubePodsKey) || failed
-	return b.onKubernetes(ctx, true, b.measureMesh, meshLatencyKey, meshMemoryKey, meshConnectKey, meshAgentKey,
+	return b.onKubernetes(ctx, true, b.measureMesh, meshLatencyKey, meshMemoryKey, meshConnectKey,
 		meshDirectoryKey) || failed, nil
 }
 

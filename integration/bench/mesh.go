@@ -57,8 +57,7 @@ func (b *bench) measureMesh(ctx context.Context, n *node.Node) error {
 		measure func(context.Context) error
 	}{
 		{[]string{meshLatencyKey, meshMemoryKey}, r.latency}, {[]string{meshMemoryKey}, r.podMemory},
-		{[]string{meshConnectKey}, r.connect}, {[]string{meshAgentKey}, r.agentCPU},
-		{[]string{meshDirectoryKey}, r.directory},
+		{[]string{meshConnectKey}, r.connect}, {[]string{meshDirectoryKey}, r.directory},
 	} {
 		if slices.ContainsFunc(step.keys, b.only.MatchString) {
 			if err := step.measure(ctx); err != nil {

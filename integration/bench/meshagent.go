@@ -10,11 +10,10 @@ import (
 )
 
 const (
-	meshConnectKey, meshAgentKey = "mesh-connect", "mesh-agent"
+	meshConnectKey = "mesh-connect"
 
 	agentPods      = "app.kubernetes.io/name=countersign-agent"
 	agentContainer = "countersign-agent"
-	fullNode       = 110 // pods, by the kubelet's default
 )
 
 // startPods runs a Deployment until the caller deletes the manifest. Its proxies request little, so that all fit.
@@ -78,33 +77,4 @@ func (r *meshRig) timeConnects(ctx context.Context, name, what string, rounds in
 		"%s: p50 %+.2f ms, p99 %+.2f ms (without the mesh %.2f and %.2f)",
 		what, p50, p99, without.p50/1000, without.p99/1000)
 	return nil
-}
-
-// agentCPU measures what a starting pod of the mesh costs the agent. On a full node the agent gets only its request,
-// which then decides how long the node's pods take to start together, as after a reboot.
-func (r *meshRig) agentCPU(ctx context.Context) error {
-	agents, err := r.node.WaitReady(ctx, "countersign", agentPods, 1)
-	if err != nil {
-		return err
-	}
-	_, before, err := r.usage(ctx, "countersign", agentPods, agentContainer)
-	if err != nil {
-		return err
-	}
-	count := r.n(20, 10)
-	pods, err := r.startPods(ctx, "strict", "burst", count, "command: [/meshpod, serve]")
-	if err != nil {
-		return err
-	}
-	_, after, err := r.usage(ctx, "countersign", agentPods, agentContainer)
-	if err != nil {
-		return err
-	}
-	request := agents[0].Spec.Containers[0].Resources.Requests.Cpu()
-	each := ms(after-before) / float64(count)
-	seconds := fullNode * each / float64(request.MilliValue())
-	r.sample("MeshAgentCPU", count, each, "ms/pod", seconds, "s/node")
-	r.result(meshAgentKey).add(check{got: seconds, bar: 30},
-		"%.0f ms, so the default request of %s serves %d pods in %.0f s", each, request, fullNode, seconds)
-	return r.stopPods(ctx, "strict", "burst", pods)
 }

@@ -82,6 +82,7 @@ func (p published) render(rows []*row) (string, error) {
 	t, err := template.New(pageFile).Funcs(template.FuncMap{
 		"table":    func(keys ...string) (string, error) { return p.table(rows, keys) },
 		"machines": p.machines,
+		"released": p.hasRelease,
 	}).Parse(pageTemplate)
 	if err != nil {
 		return "", err
@@ -132,6 +133,11 @@ func (p published) runs() []string {
 		all[m.run()] = true
 	}
 	return slices.Sorted(maps.Keys(all))
+}
+
+// hasRelease reports whether any row is of an earlier release.
+func (p published) hasRelease() bool {
+	return slices.ContainsFunc(slices.Collect(maps.Values(p)), func(m measurement) bool { return m.Release != "" })
 }
 
 func runLetter(i int) string { return string(rune('A' + i)) }

@@ -63,7 +63,10 @@ func TestOnlyRowsOfAReleaseNameIt(t *testing.T) {
 		t.Fatal(err)
 	}
 	wantText(t, page, true, "| new | A |", "| old | B |", "**A**: aaa.", "**B**: aaa, **with release r1**",
-		"| not measured | - |")
+		"| not measured | - |", "understate")
+	delete(p, "taint")
+	page, _ = p.render(table())
+	wantText(t, page, false, "understate")
 }
 
 func TestAMeasuredPeerReplacesTheQuoteAndGoesWithItsRun(t *testing.T) {

@@ -3,10 +3,7 @@ package main
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"io"
-	"maps"
 	"os"
 	"path/filepath"
 	"strings"
@@ -36,8 +33,6 @@ type crowd struct {
 	login string // kubeconfig
 	agent *cluster.Agent
 	proc  *cluster.Process // the controller
-
-	made, deleted int // resources
 }
 
 // resources measures what thousands of WorkloadIdentities cost and how soon they are followed. It needs what make
@@ -54,12 +49,10 @@ func (b *bench) resources(ctx context.Context, s *stage) error {
 		return err
 	}
 	n := b.n(10_000, 500)
-	for _, f := range []func(context.Context, *result, int) error{c.first, c.changes, c.rest, c.restart, c.more} {
-		if err := f(ctx, r, n); err != nil {
-			return err
-		}
+	if err := c.first(ctx, r, n); err != nil {
+		return err
 	}
-	return nil
+	return c.changes(ctx, r)
 }
 
 // prepare registers the API server with the members, and lets the controller be an admin by its SVID.
@@ -119,12 +112,12 @@ func workloadIdentity() *unstructured.Unstructured {
 
 func crowdName(i int) string { return fmt.Sprintf("web-%05d", i) }
 
-// create makes n more resources, by as many callers as a busy pipeline has, and returns how long that took.
+// create makes n resources, by as many callers as a busy pipeline has, and returns how long that took.
 func (c *crowd) create(ctx context.Context, n int) (time.Duration, error) {
 	began := time.Now()
 	all, ctx := errgroup.WithContext(ctx)
 	all.SetLimit(16)
-	for i := c.made; i < c.made+n; i++ {
+	for i := range n {
 		all.Go(func() error {
 			w := workloadIdentity()
 			w.SetName(crowdName(i))
@@ -138,15 +131,14 @@ func (c *crowd) create(ctx context.Context, n int) (time.Duration, error) {
 	if err := all.Wait(); err != nil {
 		return 0, fmt.Errorf("making resources: %w", err)
 	}
-	c.made += n
 	return time.Since(began), nil
 }
 
 const statusWrites = "patch workloadidentities/status"
 
-// ready waits until the controller has written so many statuses since before, and all resources say Ready, and returns
-// when that was. Until the statuses are written nobody lists the resources: the API server has enough to do.
-func (c *crowd) ready(ctx context.Context, before, more int) (at time.Time, err error) {
+// ready waits until the controller has written n statuses, and all resources say Ready, and returns when that
+// was. Until the statuses are written nobody lists the resources: the API server has enough to do.
+func (c *crowd) ready(ctx context.Context, n int) (at time.Time, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Minute)
 	defer cancel()
 	go func() { // nothing comes of a controller that has ended
@@ -158,8 +150,8 @@ func (c *crowd) ready(ctx context.Context, before, more int) (at time.Time, err 
 	}()
 	if err := eventually(ctx, 20*time.Millisecond, func() error {
 		count, err := c.k.audit.read()
-		if err == nil && count[statusWrites]-before < more {
-			err = fmt.Errorf("%d of %d resources have a status", count[statusWrites]-before, more)
+		if err == nil && count[statusWrites] < n {
+			err = fmt.Errorf("%d of %d resources have a status", count[statusWrites], n)
 		}
 		return err
 	}); err != nil {
@@ -184,8 +176,8 @@ func (c *crowd) ready(ctx context.Context, before, more int) (at time.Time, err 
 				}
 			}
 		}
-		if all := c.made - c.deleted; ready != all {
-			return fmt.Errorf("%d of %d resources are Ready: %s", ready, all, why)
+		if ready != n {
+			return fmt.Errorf("%d of %d resources are Ready: %s", ready, n, why)
 		}
 		return nil
 	})
@@ -217,7 +209,7 @@ func (c *crowd) first(ctx context.Context, r *result, n int) error {
 		return err
 	}
 	m := gauge.Signing()
-	at, err := c.ready(ctx, 0, n)
+	at, err := c.ready(ctx, n)
 	sig := m.Signature()
 	if err != nil {
 		return err
@@ -279,7 +271,7 @@ func (c *crowd) hint(ctx context.Context, i int, hint string) (time.Duration, er
 }
 
 // changes measures single changes and deletions, the entry being asked for at each member in turn.
-func (c *crowd) changes(ctx context.Context, r *result, n int) error {
+func (c *crowd) changes(ctx context.Context, r *result) error {
 	const samples = 30
 	for _, x := range []struct {
 		name, what string
@@ -303,118 +295,5 @@ func (c *crowd) changes(ctx context.Context, r *result, n int) error {
 		c.sample(x.name, samples, p.p50, "p50-ms", p.max, "max-ms")
 		r.add(check{got: p.max, bar: 1000, moonshot: 100}, "%s: p50 %.0f ms, slowest %.0f ms", x.what, p.p50, p.max)
 	}
-	c.deleted = samples
-	_, err := c.create(ctx, samples) // so that there are as many again
-	if err == nil {
-		_, err = c.ready(ctx, 0, n+samples)
-	}
-	return err
-}
-
-// rest measures what is asked while nothing changes, for longer than the controller lets pass between two looks at the
-// members' state.
-func (c *crowd) rest(ctx context.Context, r *result, n int) error {
-	before, records, err := c.asked(ctx)
-	if err != nil {
-		return err
-	}
-	began := time.Now()
-	pause(ctx, time.Duration(c.n(65, 10))*time.Second)
-	after, recordsAfter, err := c.asked(ctx)
-	if err != nil {
-		return err
-	}
-	took := time.Since(began).Seconds()
-	var lease, others int
-	for what, count := range after {
-		if strings.HasSuffix(what, " leases") {
-			lease += count - before[what]
-		} else {
-			others += count - before[what]
-		}
-	}
-	mem, err := gauge.MemoryOf(c.proc.PID())
-	if err != nil {
-		return err
-	}
-	c.sample("ResourcesAtRest", n, float64(lease+others)/took, "requests/s", mem.RSS, "MiB")
-	r.note("at rest, for %.0f s: %.2f requests a second to the API server for the controller's Lease, "+
-		"%d others in all, and "+
-		"%d audit records at the members; the controller has %.0f MiB, of which %.0f are its own; peak %.0f MiB",
-		took, float64(lease)/took, others, recordsAfter-records, mem.RSS, mem.Anon, mem.Peak)
-	return nil
-}
-
-// asked is what the controller has asked the API server for, and how many audit records the members have of it.
-func (c *crowd) asked(ctx context.Context) (kube map[string]int, records int, err error) {
-	if kube, err = c.k.audit.read(); err != nil {
-		return nil, 0, err
-	}
-	for _, m := range c.admins {
-		stream, err := m.QueryAudit(ctx, &adminv1.AuditQuery{Who: controllerID, Actions: []string{"admin."}})
-		for err == nil {
-			var some *adminv1.AuditRecords
-			if some, err = stream.Recv(); err == nil {
-				records += len(some.Lines)
-			}
-		}
-		if !errors.Is(err, io.EOF) {
-			return nil, 0, fmt.Errorf("reading the audit log: %w", err)
-		}
-	}
-	return maps.Clone(kube), records, nil
-}
-
-// restart measures for how long nothing is followed while the controller starts again, and what that costs.
-func (c *crowd) restart(ctx context.Context, r *result, n int) error {
-	before, _, err := c.asked(ctx)
-	if err != nil {
-		return err
-	}
-	c.proc.Stop()
-	if err := c.start(); err != nil {
-		return err
-	}
-	took, err := c.hint(ctx, n/2, "restarted")
-	if err != nil {
-		return err
-	}
-	after, _, err := c.asked(ctx)
-	if err != nil {
-		return err
-	}
-	writes := 0
-	for what, count := range after {
-		if strings.HasPrefix(what, "patch ") {
-			writes += count - before[what]
-		}
-	}
-	c.sample("ResourcesRestart", n, took.Seconds(), "s")
-	r.note("the controller starts again with all of them there: a change made meanwhile is followed after %.1f s, "+
-		"with %d writes to the API server",
-		took.Seconds(), writes)
-	return nil
-}
-
-// more makes as many resources again while the controller runs.
-func (c *crowd) more(ctx context.Context, r *result, n int) error {
-	count, err := c.k.audit.read()
-	if err != nil {
-		return err
-	}
-	before, began := count[statusWrites], time.Now()
-	created, err := c.create(ctx, n)
-	if err != nil {
-		return err
-	}
-	at, err := c.ready(ctx, before, n)
-	if err != nil {
-		return err
-	}
-	took := at.Sub(began)
-	c.sample("ResourcesMore", n, took.Seconds(), "s", created.Seconds(), "create-s")
-	r.note(
-		"%d more, made while the controller runs: all are Ready %.1f s after the first was made, %.1f s after the last",
-		n, took.Seconds(), (took - created).Seconds())
 	return nil
 }

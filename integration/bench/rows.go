@@ -52,7 +52,6 @@ func table() []*row {
 
 		{"member-memory", "Member at rest", "SPIRE: 18 MiB", "18 MiB", "9 MiB"},
 		{"member-peak", "Member at its peak while issuing", "SPIRE: 128 MiB resident", "128 MiB resident", "64 MiB"},
-		{memberResourcesKey, "Member at rest that follows Kubernetes resources", "", "", ""},
 		{"agent-memory", "Agent, by number of identities", "SPIRE: 12 MiB at rest", "12 MiB with 1", "6 MiB"},
 		{"binaries", "Size of the programs for amd64, without cloud tags", "", "", ""},
 
@@ -65,7 +64,10 @@ func table() []*row {
 		{revokeFleetKey, "From a revocation to its being in force at each of 5,000 agents", "", "p99 1 s", ""},
 		{"fleet", "Members' CPU per renewal, with 5,000 agents of 2 workloads", "", "12 sig, no identity lost", ""},
 		{"fleet-memory", "Memory of one member with that fleet", "", "150 MiB", ""},
-		{"fleet-back", "Return of those 5,000 agents after an outage", "", "20 s; members stay ready", "10 s"},
+		{
+			"fleet-back", "Return of those 5,000 agents after an outage",
+			"", "20 s; 3 ms of CPU each; members stay ready", "10 s",
+		},
 
 		{kubeInstallKey, "From installing the chart to the first pod's SVID", "", "30 s", "10 s"},
 		{kubePodsKey, "First SVID when 200 pods start at once", "", "p99 250 ms more than without", "p99 50 ms"},
@@ -78,13 +80,11 @@ func table() []*row {
 		{"proxy-grpc", "CPU per gRPC call under a path rule", "", "2 times HAProxy", "1.0"},
 		{"proxy-memory", "Memory with 100, 1,000 and about 10,000 connections", "", "linear within 20 %", ""},
 		{"intention-cut", "From a new deny rule to the reset of an open connection", "", "p99 50 ms", "p50 5 ms"},
-		{"intention-decide", "One decision among 10,000 rules", "", "", ""},
 		{revokeDecideKey, "Time that 10,000 revocations add to the proxy's decision of a request", "", "10 %", ""},
 
 		{meshLatencyKey, "Latency added to an HTTP request between two pods", "", "", ""},
 		{meshMemoryKey, "Memory added to a pod, after that load", "", "", ""},
 		{meshConnectKey, "Time added to `connect`, for a destination that is known to be up", "", "p50 2 ms", ""},
-		{meshAgentKey, "Agent CPU per starting pod", "", "a full node in 30 s", ""},
 		{meshDirectoryKey, "A member that knows 500 Services and 5,000 pods", "", "no growth per connection", ""},
 
 		{"sds-push", "SDS push to 100 streams, from the first to the last", "", "p50 10 ms", "p50 5 ms"},
@@ -97,7 +97,6 @@ func table() []*row {
 			"secret-many", "A member's start, extra memory and listing, by number of secrets",
 			"", "5 s, 100 MiB, 50 ms", "",
 		},
-		{"secret-crowd", "10,000 new identities read one secret at one member", "", "", ""},
 		{"kms", "A call of Kubernetes to the KMS provider", "", "p50 5 ms", ""},
 
 		{auditDiskKey, "Audit log of one member for 100,000 workloads and 90 days", "", "30 GiB", ""},

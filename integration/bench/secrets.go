@@ -30,7 +30,6 @@ func (b *bench) secretGroups() []group {
 	return []group{
 		{[]string{"secret-version"}, b.secretVersion},
 		{[]string{"kms"}, b.kms},
-		{[]string{"secret-crowd"}, b.secretCrowd},
 		{[]string{"secret-read", "secret-many"}, b.secretsMany},
 	}
 }
@@ -158,49 +157,6 @@ func (b *bench) secretVersion(ctx context.Context, s *stage) error {
 	b.sample("SecretVersion", len(samples), got.p50, "p50-ms", got.p99, "p99-ms")
 	b.result("secret-version").add(check{got: got.p50, bar: 20, moonshot: 5}, "p50 %.1f ms, p99 %.1f ms",
 		got.p50, got.p99)
-	return nil
-}
-
-// secretCrowd has many identities, which the member has not seen yet, read one secret at the same time.
-func (b *bench) secretCrowd(ctx context.Context, s *stage) error {
-	if _, err := s.secretAdmin(ctx, 0); err != nil {
-		return err
-	}
-	conns, err := s.brokers(ctx, 0)
-	if err != nil {
-		return err
-	}
-	tokens := make([]string, b.n(10_000, 1000))
-	for i := range tokens {
-		if tokens[i], err = s.iss.Token("crowd", fmt.Sprint("app-", i), "node-1"); err != nil {
-			return err
-		}
-	}
-	pid := s.c.Members[0].PID()
-	before, err := gauge.CPU(pid)
-	if err != nil {
-		return err
-	}
-	start, meter := time.Now(), gauge.Signing()
-	defer meter.Signature()
-	if err := each(ctx, 0, len(tokens), 16*callers, func(ctx context.Context, i int) error {
-		return readSecret(ctx, conns[i%callers], &workloadv1.Evidence{Token: tokens[i]}, benchSecret)
-	}); err != nil {
-		return err
-	}
-	took, signature := time.Since(start), meter.Signature()
-	after, err := gauge.CPU(pid)
-	if err != nil {
-		return err
-	}
-	asked := time.Now()
-	if _, err := s.c.Admin(ctx, "secret", "uses", benchSecret); err != nil {
-		return err
-	}
-	cost := us(after-before) / float64(len(tokens))
-	b.sample("SecretCrowd", len(tokens), took.Seconds(), "s", cost, "member-cpu-us")
-	b.result("secret-crowd").add(check{}, "%d served in %.1f s, %.0f us each (%s); `secret uses` %.2f s", len(tokens),
-		took.Seconds(), cost, sigs(cost, signature), time.Since(asked).Seconds())
 	return nil
 }
 
