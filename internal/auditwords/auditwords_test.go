@@ -144,6 +144,9 @@ func TestSentences(t *testing.T) {
 		"the operator (uid 0) read the cluster status": event(operator, "admin.cluster_status", audit.OK),
 		"person corp/alice/0a (operator) set out to create entry " + web: event(alice, "admin.create_entry",
 			audit.Attempted, web),
+		"the operator (uid 0) listed the versions of secret pw": event(operator, "admin.show_secret", audit.OK, "pw"),
+		"the operator (uid 0) described transit key k": event(operator, "admin.get_transit_key", audit.OK,
+			"k"),
 		// These have no phrase.
 		"the operator (uid 0) created widget w":              event(operator, "admin.create_widget", audit.OK, "w"),
 		"the operator (uid 0) made the call admin.zap for w": event(operator, "admin.zap", audit.OK, "w"),

@@ -129,6 +129,10 @@ func phraseOf(a audit.Action) string {
 	verb, noun, _ := strings.Cut(name, "_")
 	switch noun = strings.ReplaceAll(noun, "_", " "); {
 	case !byAdmin || Quote(name) != name:
+	case name == "show_secret": // neither gives a value or a key, so they must not read as if they did
+		return "list the versions of secret"
+	case name == "get_transit_key":
+		return "describe transit key"
 	case verb == "get" || verb == "show":
 		return "read " + noun
 	case strings.HasSuffix(name, "status"):
