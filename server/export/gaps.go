@@ -11,22 +11,33 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/anchor"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
 
-// This file warns of records that are known to be gone. A search without a start asks for whatever is kept, so it hears
-// only of losses that nobody has acknowledged.
+// This file warns of records that are known to be gone. A search without a start asks for whatever is kept, so it does
+// not hear of retention, nor of losses that somebody has acknowledged.
 
-// headInterval is how long a log may have gone on after its last recorded head.
-const headInterval = time.Minute
+const (
+	// headInterval is how long a log may have gone on after its last recorded head.
+	headInterval = time.Minute
+	// usualRetention is how long a search without a start hears of a log that has ended.
+	usualRetention = 90 * 24 * time.Hour
+)
+
+// logState is the part of the replicated state that knows the logs.
+type logState interface {
+	AuditLogs() ([]anchor.Log, error)
+	Members() []identity.Member
+}
 
 func searchesPast(q *adminv1.AuditQuery) bool { return q.GetTail() == 0 && !q.GetFollow() }
 
 // knownGaps describes the logs in the replicated state that a search cannot read whole.
 func (s *Service) knownGaps(q *adminv1.AuditQuery) (warnings []string) {
-	state, ok := s.cfg.Agents.(interface{ AuditLogs() ([]anchor.Log, error) })
+	state, ok := s.cfg.Agents.(logState)
 	if !ok || !searchesPast(q) {
 		return nil
 	}
@@ -34,22 +45,42 @@ func (s *Service) knownGaps(q *adminv1.AuditQuery) (warnings []string) {
 	if err != nil {
 		return []string{"cannot tell whether a log has lost records: " + rpc.ShortText(err.Error())}
 	}
-	members := s.cfg.Cluster.Members()
-	startsBefore := func(t time.Time) bool { return q.GetSince() != nil && q.Since.AsTime().Before(t) }
+	since := s.cfg.Now().Add(-usualRetention)
+	if q.GetSince() != nil {
+		since = q.Since.AsTime()
+	}
 	for i, l := range logs {
-		ended := slices.ContainsFunc(logs[i+1:], func(next anchor.Log) bool { return next.Member == l.Member }) ||
-			l.Member != s.cfg.MemberID &&
-				!slices.ContainsFunc(members, func(m peers.MemberStatus) bool { return m.ID == l.Member })
-		switch {
-		case l.Loss != nil && (startsBefore(l.Loss.FoundAt) || q.GetSince() == nil && l.Alarms()):
-			warnings = append(warnings, "member "+l.Member+": "+l.DescribeLoss())
-		case l.Loss == nil && ended && startsBefore(l.Last().Time.Add(headInterval)):
+		if l.Loss != nil {
+			if q.GetSince() != nil && since.Before(l.Loss.FoundAt) || q.GetSince() == nil && l.Alarms() {
+				warnings = append(warnings, "member "+l.Member+": "+l.DescribeLoss())
+			}
+		} else if end, ended := s.endOf(&l, logs[i+1:], state.Members()); ended && since.Before(end) {
 			warnings = append(warnings, fmt.Sprintf(
 				"member %s: it was removed, replaced or restored, so its records until about %s may be missing",
-				l.Member, l.Last().Time.UTC().Format(time.RFC3339)))
+				l.Member, end.UTC().Format(time.RFC3339)))
 		}
 	}
 	return warnings
+}
+
+// endOf says until when a log that has ended may have gone on. Its last head does not tell after a restore, which
+// forgets the heads since the backup. So the end is the beginning of the member's next log, if the member is back.
+func (s *Service) endOf(l *anchor.Log, later []anchor.Log, registered []identity.Member) (end time.Time, ended bool) {
+	end = l.Last().Time.Add(headInterval)
+	if i := slices.IndexFunc(later, func(next anchor.Log) bool { return next.Member == l.Member }); i >= 0 {
+		if heads := later[i].Heads; len(heads) > 0 {
+			end = heads[0].Time
+		}
+		return end, true
+	}
+	hasNewKey := func(m identity.Member) bool {
+		return m.ID == l.Member && len(m.Key) > 0 && anchor.KeyName(m.Key) != l.Key
+	}
+	if slices.ContainsFunc(registered, hasNewKey) { // its next log has no head yet
+		return s.cfg.Now(), true
+	}
+	return end, l.Member != s.cfg.MemberID &&
+		!slices.ContainsFunc(s.cfg.Cluster.Members(), func(m peers.MemberStatus) bool { return m.ID == l.Member })
 }
 
 // lateStart returns a warning if a log has lost its beginning, as by retention, and the search starts before the rest.

@@ -10,14 +10,18 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/anchor"
 	"countersign.io/countersign/server/internal/nodenames"
 )
 
 type stateWithLogs struct {
 	nodenames.State
-	logs []anchor.Log
+	logs    []anchor.Log
+	members []identity.Member
 }
+
+func (s stateWithLogs) Members() []identity.Member { return s.members }
 
 func (s stateWithLogs) AuditLogs() ([]anchor.Log, error) { return s.logs, nil }
 
@@ -62,9 +66,38 @@ func TestSearchWarnsOfKnownGaps(t *testing.T) {
 			{Member: "b", Heads: heads},
 			{Member: "c", Heads: heads},
 		}}
-		c.searchSince(time.Time{}).want(t, "", "member a: at ")
+		c.searchSince(time.Time{}).want(t, "", "member a: at ", "member c: it was removed", "member d: it was removed")
 		c.searchSince(now.Add(-time.Hour)).want(t, "",
 			"member a: at ", "member b: at ", "member c: it was removed", "member d: it was removed")
 		c.searchSince(now.Add(time.Hour)).want(t, "")
+	})
+}
+
+// A restored state has the heads of the backup's time, but the logs went on until the loss.
+func TestSearchWarnsAfterRestore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, now := newCluster(t, "a"), time.Now()
+		logAt := func(key string, ago time.Duration) anchor.Log {
+			heads := []anchor.Head{{Seq: 5, Time: now.Add(-ago)}}
+			return anchor.Log{Member: "a", Key: anchor.KeyName([]byte(key)), Heads: heads}
+		}
+		has := func(key string, logs ...anchor.Log) {
+			members := []identity.Member{{ID: "a", Key: []byte(key)}}
+			c.members["a"].cfg.Agents = stateWithLogs{logs: logs, members: members}
+		}
+		const lost = "member a: it was removed, replaced or restored, so its records until about "
+		has("old", logAt("old", 24*time.Hour))
+		c.searchSince(time.Time{}).want(t, "")
+
+		has("new", logAt("old", 24*time.Hour))
+		c.searchSince(time.Time{}).want(t, "", lost)
+		c.searchSince(now.Add(-time.Hour)).want(t, "", lost)
+
+		has("new", logAt("old", 24*time.Hour), logAt("new", time.Hour))
+		c.searchSince(now.Add(-2*time.Hour)).want(t, "", lost+now.Add(-time.Hour).UTC().Format(time.RFC3339))
+		c.searchSince(now.Add(-time.Minute)).want(t, "")
+
+		has("new", logAt("old", 2*usualRetention), logAt("new", usualRetention+time.Hour))
+		c.searchSince(time.Time{}).want(t, "")
 	})
 }
