@@ -80,6 +80,9 @@ const (
 	ScopeOverlaps Name = "scope-overlaps"
 	ScopeDefaults Name = "scope-defaults"
 	ScopeRolesEnd Name = "scope-roles-end"
+
+	ScopeNoWorkloads  Name = "scope-no-workloads"
+	ScopeAllWorkloads Name = "scope-all-workloads"
 )
 
 // The files as a whole.
@@ -102,6 +105,6 @@ func Names() []Name {
 		RevocationLifted,
 		Unreachable, KeysDropped, AnyTenant, LoginSettings, CredentialsEnd, NameInUse, LooseEntries, NoLogin,
 		NamesRefused, NamesACMEPort, ScopeOverlaps, ScopeDefaults, ScopeRolesEnd, MassDelete, NothingToDelete,
-		ControllerRecords, BundleKept,
+		ControllerRecords, BundleKept, ScopeNoWorkloads, ScopeAllWorkloads,
 	}
 }

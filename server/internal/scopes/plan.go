@@ -102,6 +102,14 @@ func examine(r *effects.Report, td spiffeid.TrustDomain, state Reader, s *identi
 			}
 		}
 	}
+	if len(s.IDs) > 0 && len(s.Selectors) == 0 {
+		r.Warn(warning.ScopeNoWorkloads, "it has no selectors, and so no workloads: its operators can create no "+
+			"entry until you add one, such as k8s:ns:%[1]s or agent:label:team:%[1]s", s.Name)
+	} else if len(s.Selectors) > 0 && !slices.ContainsFunc(s.Selectors, marksTeam) {
+		r.Warn(warning.ScopeAllWorkloads, "its selectors fit other teams' workloads too, to which its operators can "+
+			"then give identities: add one that says which are the scope's, such as k8s:ns:%[1]s or "+
+			"agent:label:team:%[1]s", s.Name)
+	}
 	ofPods := slices.ContainsFunc(s.Selectors, func(x identity.Selector) bool {
 		return strings.HasPrefix(string(x), "k8s:")
 	})
@@ -115,6 +123,15 @@ func examine(r *effects.Report, td spiffeid.TrustDomain, state Reader, s *identi
 		r.Warn(warning.ScopeRolesEnd, "these were for an earlier scope of this name, and give no role until they are "+
 			"deleted and created again: %s", effects.Some(ended))
 	}
+}
+
+// marksTeam reports whether a selector can tell one team's workloads from another's. A way of attesting, a region, and
+// a name that every namespace may use cannot.
+func marksTeam(s identity.Selector) bool {
+	return s.Proven() && !slices.Contains([]string{
+		"agent:kind", identity.SelectorAWSRegion, identity.SelectorGCPRegion, identity.SelectorGCPZone,
+		"k8s:sa", "k8s:pod-name", identity.SelectorContainerName, identity.SelectorContainerImage,
+	}, s.Name())
 }
 
 // ExamineRoles reports the entries and role bindings that give no role, because their scope was deleted.
