@@ -112,6 +112,7 @@ var house = map[string][]string{
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/certfile",
 		"internal/durable", "internal/health", "internal/input", "internal/metrics", "internal/vault",
 		"secret", "server/rpc", "mesh", "mesh/inject", "mesh/webhook", "vaultapi", "internal/loglevel",
+		"internal/backupkey",
 		"internal/authn", "internal/authn/origin", "internal/stall", "internal/kubesettings", "internal/tpm",
 		"internal/distrust", "internal/origins", "internal/resolve", "internal/simulated", "dbcreds",
 		"internal/mesh/imports", "internal/diagnostics", "internal/receipt",
@@ -191,8 +192,9 @@ var house = map[string][]string{
 		"internal/kubesettings",
 	},
 
+	"internal/backupkey":   {},
 	"internal/bundledoc":   {"identity"},
-	"internal/configcheck": {"identity", "config", "internal/input"},
+	"internal/configcheck": {"identity", "config", "internal/durable", "internal/input"},
 	"internal/localsocket": {"identity"},
 	"internal/hclfile":     {},
 	"internal/spireparent": {"identity"},

@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/backupkey"
 	"countersign.io/countersign/internal/receipt"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member/sealkey"
@@ -75,6 +76,9 @@ func (m *member) writeBackup(ctx context.Context, w io.Writer) (uint64, error) {
 		return 0, err
 	}
 	defer closeKEK()
+	if sealkey.InFolder(m.c.Backup.Key, m.c.DataDir) {
+		backupkey.MarkInData(ctx)
+	}
 	confirmed, err := m.checkStateComplete(ctx)
 	if err != nil {
 		return 0, err

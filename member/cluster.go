@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/server/peers"
@@ -213,7 +214,7 @@ func (m *member) info() []byte {
 	}
 	i.Now, i.Admins = m.hooks.now().UTC(), peers.AdminsHash(m.adminRoles())
 	i.MaxStaleness = int64(m.c.MaxStaleness / time.Second)
-	i.BackupRevision = m.backedUp.Load()
+	i.BackupRevision, i.BackupKeyInData = m.backedUp.Load(), new(sealkey.InFolder(m.c.Backup.Key, m.c.DataDir))
 	if m.serving.Load() != nil && m.backups != nil { // m.backups may still be written until serving is set
 		b := m.backups
 		every, newest := b.Newest()

@@ -517,6 +517,7 @@ func (s *Server) checks() []checkup.Check {
 		{Name: "kek", Run: s.membership.ExamineKEKs},
 		{Name: "backups", Run: func(ctx context.Context, x *checkup.Report) {
 			s.membership.ExamineBackups(ctx, x)
+			examineBackupKeys(x)
 			s.authority.ExamineRevocations(ctx, x)
 			s.transit.ExamineBackups(ctx, x)
 		}},

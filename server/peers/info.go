@@ -36,6 +36,8 @@ type MemberInfo struct {
 	Admins         string `json:"admins,omitempty"`        // see AdminsHash
 	MaxStaleness   int64  `json:"max_staleness,omitempty"` // seconds; 0: its version does not report it
 	Key            []byte `json:"key,omitempty"`           // the public half of its lasting key, PKIX DER
+	// BackupKeyInData says whether the key of its backups is a file in its data_dir; nil: its version does not say.
+	BackupKeyInData *bool `json:"backup_key_in_data,omitempty"`
 	// Keys are the lasting keys of all members, by name. A member that was away while others joined needs them.
 	Keys map[string][]byte `json:"keys,omitempty"`
 	Kube []KubeTrouble     `json:"kube,omitempty"` // see KubeTroubles

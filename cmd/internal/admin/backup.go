@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -20,6 +21,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/backupkey"
 	"countersign.io/countersign/internal/receipt"
 	"countersign.io/countersign/member/backups"
 )
@@ -122,6 +124,7 @@ func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer) (backup.Header, e
 	patient.timeout = max(a.timeout, backupTime)
 	var head bytes.Buffer // the first bytes, from which the header is parsed
 	var h backup.Header
+	var keyInData bool
 	err := patient.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 		stream, err := c.SaveBackup(receipt.Promise(ctx), &adminv1.Empty{})
 		if err != nil {
@@ -155,10 +158,15 @@ func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer) (backup.Header, e
 		if total != size || size == 0 {
 			return fmt.Errorf("%w: the member sent %d bytes of a backup of %d", identity.ErrUnavailable, total, size)
 		}
+		keyInData = backupkey.InData(stream.Trailer())
 		return nil
 	})
 	if err == nil && !h.Confirmed {
 		fmt.Fprintln(cmd.ErrOrStderr(), "warning: no leader could be asked, so the backup may lack the newest changes")
+	}
+	if err == nil && keyInData {
+		warn(cmd, fmt.Sprintf("the only key that opens this backup, %s, is in the data_dir of member %s, and is lost "+
+			"with it: copy the key elsewhere now, or set backup.key there and save again", h.Key, h.Member))
 	}
 	return h, err
 }
@@ -255,21 +263,28 @@ func bytesOf(n int64) string {
 }
 
 func stateRows(s *backups.StateReport) [][]string {
+	row := func(counts ...string) []string { return []string{"", strings.Join(counts, ", ")} }
 	rows := [][]string{
 		{"holds", fmt.Sprintf("revision %d, bundle sequence %d, level %d", s.Revision, s.Sequence, s.Level)},
-		{
-			"",
-			fmt.Sprintf("%d entries, %d kube clusters, %d agents (%d banned), %d join tokens, %d intentions",
-				s.Entries, s.KubeClusters, s.Agents, s.Banned, s.JoinTokens, s.Intentions),
-		},
-		{
-			"",
-			fmt.Sprintf("%d authorities, %d members, %d terms of the seal, %d foreign bundles, %d federations",
-				s.Authorities, s.Members, s.SealTerms, s.Foreign, s.Federations),
-		},
+		row(counted(s.Entries, "entry"), counted(s.KubeClusters, "kube cluster"),
+			fmt.Sprintf("%s (%d banned)", counted(s.Agents, "agent"), s.Banned),
+			counted(s.JoinTokens, "join token"), counted(s.Intentions, "intention")),
+		row(counted(s.Authorities, "authority"), counted(s.Members, "member"), counted(s.SealTerms, "data key"),
+			counted(s.Foreign, "foreign bundle"), counted(s.Federations, "federation")),
 	}
 	if s.Secrets+s.SecretPolicies > 0 {
-		rows = append(rows, []string{"", fmt.Sprintf("%d secrets, %d policies for them", s.Secrets, s.SecretPolicies)})
+		rows = append(rows, row(counted(s.Secrets, "secret"), counted(s.SecretPolicies, "secret policy")))
 	}
 	return rows
+}
+
+// counted puts a number before a noun with a regular plural.
+func counted(n int, noun string) string {
+	if n == 1 {
+		return "1 " + noun
+	}
+	if stem, ok := strings.CutSuffix(noun, "y"); ok && !strings.HasSuffix(stem, "e") {
+		noun = stem + "ie"
+	}
+	return fmt.Sprintf("%d %ss", n, noun)
 }

@@ -1,0 +1,18 @@
+// Package backupkey lets a member tell the client of SaveBackup that the backup's key is in the member's data folder,
+// where it is lost together with the data. Only the member knows that folder.
+package backupkey
+
+import (
+	"context"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+)
+
+const inData = "countersign-backup-key-in-data"
+
+// MarkInData marks the answer to the call that ctx belongs to. Outside a call it does nothing.
+func MarkInData(ctx context.Context) { _ = grpc.SetTrailer(ctx, metadata.Pairs(inData, "true")) }
+
+// InData reports whether a trailer has that mark.
+func InData(trailer metadata.MD) bool { return len(trailer.Get(inData)) > 0 }
