@@ -89,6 +89,12 @@ func Agent(path string) (*Report, error) {
 			r.Warnings = append(r.Warnings, "bundle_file: "+err.Error())
 		}
 	}
+	if c.StateDir != "none" {
+		r.needMemory("state_dir", c.StateDir, "use a folder below /run, or none")
+	}
+	if c.CSI != nil {
+		r.needMemory("csi.dir", c.CSI.Dir, "use a folder below /run")
+	}
 	r.Summary = fmt.Sprintf("an agent that attests by %s, and serves %s", c.Attest.Evidence(), c.Socket)
 	return r, nil
 }
