@@ -3,6 +3,7 @@ package rpc
 import (
 	"context"
 	"fmt"
+	"path"
 
 	"google.golang.org/grpc"
 
@@ -26,7 +27,7 @@ func (s *Server) limitOf(v authn.Verdict, who Caller, method string, need identi
 		why = ": " + scope.AllTeams
 	}
 	return nil, fmt.Errorf("%w: %s needs the role %s, and %s has the role %s%s",
-		identity.RefusedNoRole, method, need, who.ID, v.Roles(), why)
+		identity.RefusedNoRole, path.Base(method), need, who.ID, v.Roles(), why)
 }
 
 // ScopesOfPart is AuthorizePart for a change of a record. It also returns the scopes within which the change must lie,

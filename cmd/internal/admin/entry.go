@@ -292,7 +292,10 @@ func entryShow(a *admin) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				warn(cmd, res.Warnings...)
+				warn(cmd, forReader(res.Warnings, res.ManagedBy)...)
+				if res.ManagedBy != "" { // only the wide table says so
+					cli.Linef(cmd.ErrOrStderr(), "it is managed by %s", res.ManagedBy)
+				}
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return entryTable(res) })
 			})
 		},

@@ -150,13 +150,20 @@ func intentionShow(a *admin) *cobra.Command {
 }
 
 func (a *admin) printIntention(cmd *cobra.Command, r shownIntention) error {
-	warn(cmd, r.Warnings...)
+	warn(cmd, forReader(r.Warnings, r.ManagedBy)...)
 	return a.out.Print(cmd.OutOrStdout(), r, func() cli.Table {
 		t := intentionTable(&r.Intention)
 		if r.Status != nil {
 			t.Rows = append(t.Rows, nil, []string{r.Status.String()})
 		}
 		return t
+	})
+}
+
+// forReader returns a record's warnings without the one against changing what has a manager.
+func forReader(warnings []string, manager string) []string {
+	return slices.DeleteFunc(slices.Clone(warnings), func(w string) bool {
+		return slices.Contains(rulefile.ManagedWarning(manager), w)
 	})
 }
 

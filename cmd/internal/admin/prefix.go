@@ -22,6 +22,7 @@ func allowPrefixes(root *cobra.Command, a *admin) {
 	for path, k := range map[string]nameKind{
 		"entry show": entryNames(), "entry update": entryNamesToChange(), "entry delete": entryNamesToChange(),
 		"agent show": agentNames(), "intention show": intentionNames(),
+		"intention update": intentionNamesToChange(), "intention delete": intentionNamesToChange(),
 		"federation show": federationNames(), "bundle show": federationNames(),
 		// secret get is left out: a program would be handed the value of another secret.
 		// So is secret uses, which also answers for a secret that was destroyed.
@@ -41,6 +42,8 @@ type nameKind struct {
 	page func(ctx context.Context, conn *grpc.ClientConn, given, token string) (names []string, next string, _ error)
 	// whole tells a whole name by its form. If it is nil, the command is tried first, and so must only read.
 	whole func(given string) bool
+	// short tells a short form by its look, so that the command is not tried with it. It may be nil.
+	short func(given string) bool
 	// shortest is the least length of a prefix.
 	shortest int
 	// certain reports whether given can only be a short form of name. If it is nil or says no, given may also be the
@@ -56,7 +59,7 @@ func (k nameKind) wrap(cmd *cobra.Command, a *admin) {
 			return run(cmd, args)
 		}
 		var notFound error
-		if k.whole == nil {
+		if k.whole == nil && (k.short == nil || !k.short(args[0])) {
 			if notFound = run(cmd, args); !errors.Is(notFound, identity.ErrNotFound) {
 				return notFound
 			}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"regexp"
 	"strings"
 
 	"google.golang.org/grpc"
@@ -74,18 +75,37 @@ func ownPart(agentID string) string {
 	return own
 }
 
+// shortIntentionID has at least 30 of the random bits of an ID that a member has made, and not all of them.
+var shortIntentionID = regexp.MustCompile(`^[A-Z2-7]{6,25}$`)
+
+// shortens reports whether given is a short form of an ID that a member has made. The beginning of an ID that somebody
+// has chosen is none: web may be the whole ID of a rule that is gone, beside web-api.
+func shortens(given, id string) bool {
+	return shortIntentionID.MatchString(given) && strings.HasPrefix(id, given) &&
+		len(id) == idLength && shortIntentionID.MatchString(id[1:])
+}
+
 func intentionNames() nameKind {
 	page := func(ctx context.Context, conn *grpc.ClientConn, given, token string) (ids []string, _ string, _ error) {
 		res, err := adminv1.NewIntentionsClient(conn).ListIntentions(ctx,
 			&adminv1.ListIntentionsRequest{PageSize: pageSize, PageToken: token})
+		short := shortIntentionID.MatchString(given)
 		for _, r := range res.GetIntentions() {
-			if strings.HasPrefix(strings.ToUpper(r.Id), strings.ToUpper(given)) {
+			resembles := !short && strings.HasPrefix(strings.ToUpper(r.Id), strings.ToUpper(given))
+			if resembles || r.Id == given || shortens(given, r.Id) {
 				ids = append(ids, r.Id)
 			}
 		}
 		return ids, res.GetNextPageToken(), err
 	}
-	return nameKind{plural: "intentions", page: page}
+	return nameKind{plural: "intentions", page: page, short: shortIntentionID.MatchString, certain: shortens}
+}
+
+// intentionNamesToChange takes everything for a whole ID but the short form of one that a member has made.
+func intentionNamesToChange() nameKind {
+	k := intentionNames()
+	k.whole = func(given string) bool { return !k.short(given) }
+	return k
 }
 
 func federationNames() nameKind {

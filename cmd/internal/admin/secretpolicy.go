@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -13,6 +14,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/admin/client"
+	"countersign.io/countersign/internal/exit"
 	"countersign.io/countersign/secret"
 )
 
@@ -191,7 +193,7 @@ The exit code is 0 if it may, and 6 if it may not.`,
 			if err := a.out.Print(cmd.OutOrStdout(), res, lineTable(verdict+res.Reason)); err != nil || res.Allowed {
 				return err
 			}
-			return cli.ErrCallDenied
+			return &exit.Error{Code: cli.ExitCallDenied, Err: errors.New("the access is denied")}
 		},
 	})
 	cmd.PreRunE = nil // the capability list is about a prefix, which is no name

@@ -121,10 +121,7 @@ func rotationStatusCommand(a *admin) *cobra.Command {
 		Use: "status", Short: "Show the progress of rotations, and what they are waiting for", Args: cobra.NoArgs,
 		Example: "  countersign bundle status\n  countersign bundle status --kind x509 --watch",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if watch {
-				if kind == "" {
-					return fmt.Errorf("%w: --watch: name the --kind, x509 or jwt", identity.ErrInvalid)
-				}
+			if watch && kind != "" {
 				return a.watchRotation(cmd, kind)
 			}
 			var res *adminv1.RotationList
@@ -134,12 +131,34 @@ func rotationStatusCommand(a *admin) *cobra.Command {
 			}); err != nil {
 				return err
 			}
-			return a.printRotations(cmd, res)
+			if !watch {
+				return a.printRotations(cmd, res)
+			}
+			running, err := runningKind(res)
+			if err != nil {
+				return err
+			}
+			return a.watchRotation(cmd, running)
 		},
 	}
 	kindFlag(cmd, &kind, "")
 	cmd.Flags().BoolVar(&watch, "watch", false, "show progress until the rotation ends")
 	return cmd
+}
+
+// runningKind returns the kind of the only rotation that is under way.
+func runningKind(all *adminv1.RotationList) (string, error) {
+	var kinds []string
+	for _, r := range all.Rotations {
+		if r.Phase != string(identity.RotationDone) && r.Phase != string(identity.RotationRolledBack) {
+			kinds = append(kinds, r.Kind)
+		}
+	}
+	if len(kinds) != 1 {
+		return "", fmt.Errorf("%w: --watch: %d rotations are under way: name the --kind, x509 or jwt",
+			identity.ErrInvalid, len(kinds))
+	}
+	return kinds[0], nil
 }
 
 func rotationChangeCommand(a *admin) *cobra.Command {
@@ -164,6 +183,7 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 			}); err != nil {
 				return err
 			}
+			warn(cmd, passedDeadline(res, time.Now())...)
 			return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
 		},
 	}
@@ -175,6 +195,18 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 	cmd.Flags().DurationVar(&use, "use-deadline", 0,
 		"how long to wait for old SVIDs to be replaced, from the start of the revoke phase (0: no limit)")
 	return cmd
+}
+
+// passedDeadline warns if the deadline of a rotation's phase lies in the past.
+func passedDeadline(r *adminv1.Rotation, now time.Time) []string {
+	if r.Deadline == nil || r.Deadline.AsTime().After(now) {
+		return nil
+	}
+	next := "the new authority begins to sign now"
+	if r.Phase == string(identity.RotationRevoke) {
+		next = "the old authority is revoked now, and its remaining SVIDs stop working"
+	}
+	return []string{"the deadline has passed, because it counts from the start of the phase: " + next}
 }
 
 func rollbackCommand(a *admin) *cobra.Command {

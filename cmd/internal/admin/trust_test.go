@@ -161,3 +161,22 @@ func TestRotationTable(t *testing.T) {
 		}
 	}
 }
+
+func TestPassedDeadline(t *testing.T) {
+	now := time.Date(2030, 1, 1, 12, 0, 0, 0, time.UTC)
+	past, future := timestamppb.New(now.Add(-time.Second)), timestamppb.New(now.Add(time.Second))
+	for _, c := range []struct {
+		r    *adminv1.Rotation
+		want string
+	}{
+		{&adminv1.Rotation{Phase: "revoke", Deadline: past}, "the old authority is revoked now"},
+		{&adminv1.Rotation{Phase: "activate", Deadline: past}, "the new authority begins to sign now"},
+		{&adminv1.Rotation{Phase: "revoke", Deadline: future}, ""},
+		{&adminv1.Rotation{Phase: "revoke"}, ""},
+	} {
+		got := strings.Join(passedDeadline(c.r, now), "")
+		if !strings.Contains(got, c.want) || (got == "") != (c.want == "") {
+			t.Errorf("%v: got %q, want %q", c.r, got, c.want)
+		}
+	}
+}
