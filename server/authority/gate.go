@@ -281,11 +281,15 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 	})
 	for _, r := range c.Reports {
 		until := clock.Sooner(r.Until, last.Add(usage.MaxAhead)) // a clock that was ahead does not make it last longer
-		if !r.Since.IsZero() {                                   // it may have minted something before
-			until = clock.Later(until, clock.Sooner(r.Since, signed).Add(lifetime))
+		because := "SVIDs that it signed and no agent tracks may still be valid " +
+			"(JWT-SVIDs, minted SVIDs, ACME certificates, or those of callers without an agent)"
+		// It may have minted something before Since.
+		if unknown := clock.Sooner(r.Since, signed).Add(lifetime); !r.Since.IsZero() && !unknown.Before(until) {
+			until = unknown
+			because = "the record of what was signed earlier is lost, as after a restore, so SVIDs that no agent " +
+				"tracks may be valid for the longest lifetime (bundle change --use-deadline ends the wait)"
 		}
-		g.after(until, now, r.Member, "SVIDs that it signed and no agent tracks may still be valid "+
-			"(JWT-SVIDs, minted SVIDs, ACME certificates, or those of callers without an agent)")
+		g.after(until, now, r.Member, because)
 	}
 	if a.Kind == identity.AuthorityX509 {
 		for _, rec := range s.cfg.Access.ActiveAgents() {

@@ -400,7 +400,7 @@ func TestUseGate(t *testing.T) {
 		{"a member does not know what it signed", func(r *rotor, _ identity.Authority) {
 			since := timestamppb.New(r.Now.Add(-10 * time.Hour))
 			r.Other("m2", func(s *memberv1.ReportResponse_Self) { s.KnowsSince = since })
-		}, []string{"m2=no agent tracks"}, 14 * time.Hour},
+		}, []string{"m2=as after a restore"}, 14 * time.Hour},
 		{"a member began to know after it was cut off", func(r *rotor, _ identity.Authority) {
 			r.Other("m2", func(s *memberv1.ReportResponse_Self) {
 				s.KnowsSince = timestamppb.New(r.Now.Add(9 * time.Hour))
