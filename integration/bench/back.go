@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -14,6 +15,10 @@ import (
 	"syscall"
 	"time"
 
+	"google.golang.org/grpc"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/integration/cluster"
 )
 
@@ -43,6 +48,10 @@ func (o *absence) count() int {
 func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	r := b.result("fleet-back")
 	o := &f.away
+	revision, err := f.revision(ctx)
+	if err != nil {
+		return err
+	}
 	o.begun.Store(true)
 	for _, m := range f.s.c.Members {
 		m.Kill()
@@ -57,6 +66,8 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	if err := f.replaceSetting(fleetYAML, ""); err != nil {
 		return err
 	}
+	handshakes, meter := f.handshakes.Load(), gauge.Signing()
+	defer meter.Signature()
 	o.mu.Lock()
 	o.from = time.Now()
 	o.mu.Unlock()
@@ -85,6 +96,16 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 			}
 		}
 	}
+	cpu, err := gauge.CPU(f.s.memberPIDs()...)
+	if err != nil {
+		return err
+	}
+	after, err := f.revision(ctx)
+	if err != nil {
+		return err
+	}
+	agents := float64(len(f.agents))
+	each, shaken, writes := us(cpu)/agents, float64(f.handshakes.Load()-handshakes)/agents, float64(after-revision)
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if len(o.waits) == 0 {
@@ -97,18 +118,55 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	last := o.waits[len(o.waits)-1].Seconds()
 	r.add(check{got: float64(want - len(o.waits)), bar: 0.5}, "%d of %d workloads are back", len(o.waits), want)
 	r.add(check{got: last, bar: 20, moonshot: 10}, "the last waited %.0f s", last)
+	r.add(check{got: each / 1000, bar: 3}, "%.1f ms of the members' CPU for each agent", each/1000)
 	r.add(check{got: float64(unready), bar: 0.5}, "once up, members were not ready %d times", unready)
 	r.note("half of them waited less than %.0f s, 99 %% less than %.0f s, from before the members' start; "+
 		"the agents are on the same cores", o.waits[len(o.waits)/2].Seconds(), o.waits[len(o.waits)*99/100].Seconds())
+	r.note("an agent made %.2f handshakes, and Raft's log grew by %.0f entries in all; the CPU is %s for each agent, "+
+		"and includes the members' start and the workloads' SVIDs", shaken, writes, sigs(each, meter.Signature()))
 	b.sample("FleetBack", len(o.waits), last, "last-s", o.waits[len(o.waits)/2].Seconds(), "p50-s",
-		float64(unready), "not-ready")
+		float64(unready), "not-ready", each, "members-cpu-us/agent", shaken, "handshakes/agent", writes, "writes")
 	return nil
+}
+
+// revision returns that of the replicated state.
+func (f *fleet) revision(ctx context.Context) (uint64, error) {
+	conn, stop, err := f.s.c.Members[0].AdminConn() // an earlier connection may be waiting out its backoff
+	if err != nil {
+		return 0, err
+	}
+	defer stop()
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	status, err := conn.Status(ctx, &adminv1.Empty{}, grpc.WaitForReady(true))
+	if err != nil {
+		return 0, fmt.Errorf("asking for the revision: %w", err)
+	}
+	return status.Revision, nil
+}
+
+// countedConn counts a connection once a member has answered its ClientHello with more than an alert.
+type countedConn struct {
+	net.Conn
+	handshakes *atomic.Int64
+	read       int
+}
+
+func (c *countedConn) Read(b []byte) (int, error) {
+	const alert = 7 // bytes
+	n, err := c.Conn.Read(b)
+	if c.read <= alert && c.read+n > alert {
+		c.handshakes.Add(1)
+	}
+	c.read += n
+	return n, err
 }
 
 // awaitBackoff waits until the agents have reached their longest backoff, as they would early in an hour's outage. In
 // one process, their first quick retries take minutes.
 func (f *fleet) awaitBackoff(ctx context.Context) error {
-	const window, calmDials = 5 * time.Second, 2500 // a fleet of any size makes at most 2,200 at that backoff
+	const window = 5 * time.Second
+	calmDials := int64(len(f.agents)*len(f.servers)) * 3 / 4 // at that backoff, at most two thirds try in a window
 	for range 60 {
 		before := f.dials.Load()
 		if pause(ctx, window); f.dials.Load()-before < calmDials {

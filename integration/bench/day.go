@@ -88,7 +88,7 @@ func (s *step) generatorBound(cores int) bool {
 // runs in a cgroup of its own, unless groups is nil.
 func (b *bench) runDay(ctx context.Context, groups *cgroups, workloads, agents, stretch int) *outcome {
 	o := &outcome{workloads: workloads / agents * agents, agents: agents}
-	// Half of it outlasts the taint, which members spread at about a millisecond per workload, and the next step.
+	// Half of it outlasts the taint, which takes about a millisecond per workload, and the next step.
 	o.ttl = (30*time.Second + time.Duration(workloads)*3*time.Millisecond).Round(10 * time.Second)
 	o.ttl *= time.Duration(stretch)
 	b.stages++

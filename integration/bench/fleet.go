@@ -49,6 +49,8 @@ type fleet struct {
 	why     atomic.Pointer[error]
 	expired atomic.Int64 // workloads that were given nothing newer in time
 	away    absence
+
+	handshakes atomic.Int64 // that members have answered
 }
 
 // fleet measures what many small nodes cost the members: connections, streams and renewals.
@@ -221,7 +223,11 @@ func (f *fleet) run(ctx context.Context, i int, tokens nodeTokens, live func()) 
 		Credential: agent.KubeToken(kubeCluster, func() ([]byte, error) { return []byte(tokens.agent), nil }),
 		Dial: func(ctx context.Context, addr string) (net.Conn, error) {
 			f.dials.Add(1)
-			return d.DialContext(ctx, "tcp", cmp.Or(f.direct[addr], addr))
+			conn, err := d.DialContext(ctx, "tcp", cmp.Or(f.direct[addr], addr))
+			if err != nil {
+				return nil, err
+			}
+			return &countedConn{Conn: conn, handshakes: &f.handshakes}, nil
 		},
 	})
 	if err != nil {
