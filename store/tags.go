@@ -1,7 +1,7 @@
 package store
 
 import (
-	"maps"
+	"slices"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
@@ -48,7 +48,11 @@ func (v *view) buildTags(table origin.Table) origin.Tags {
 		for _, row := range v.cached[kindKubeCluster] {
 			clusters = append(clusters, *row.record.(*identity.KubeCluster))
 		}
-		return origin.OfEndedNodes(clusters, maps.Values(v.agents))
+		var banned []*identity.Agent // one for each node, so that the cost does not grow with the fleet
+		for node := range v.bannedNodes {
+			banned = append(banned, &identity.Agent{Banned: true, KubeCluster: node.cluster, KubeNode: node.name})
+		}
+		return origin.OfEndedNodes(clusters, slices.Values(banned))
 	}
 	return index
 }

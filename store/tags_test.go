@@ -2,6 +2,7 @@ package store
 
 import (
 	"bytes"
+	"maps"
 	"math/rand/v2"
 	"reflect"
 	"slices"
@@ -38,6 +39,11 @@ func TestTagsFollowTheRecords(t *testing.T) {
 			if got, want := sorted(s.view.tags[table]), sorted(s.view.buildTags(table)); !reflect.DeepEqual(got, want) {
 				t.Fatalf("at %d, table %d has %v, want %v", batch[0].Index, table, got, want)
 			}
+		}
+		byScan := origin.OfEndedNodes(s.KubeClusters(), maps.Values(s.view.agents))
+		got, want := slices.Sorted(maps.Keys(s.view.tags[origin.EndedNodes])), slices.Sorted(maps.Keys(byScan))
+		if !slices.Equal(got, want) {
+			t.Fatalf("at %d, the ended nodes are %v, want %v", batch[0].Index, got, want)
 		}
 	}
 	restored := openAt(t, stateDir(t))
