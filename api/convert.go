@@ -26,6 +26,9 @@ const (
 	ALPNAdmin = "countersign-admin/1"
 	// ALPNMember is gRPC for a member that keeps its connection and makes many calls at once.
 	ALPNMember = "countersign-member/1"
+	// ALPNAttest is gRPC for an agent that attests and then keeps the connection. Its certificate only carries the key
+	// for which it wants an SVID. It offers "h2" as well, and shows no certificate to a member that chooses that.
+	ALPNAttest = "countersign-attest/1"
 )
 
 // RequestIDKey is the gRPC trailer that tells a caller the ID of its call, by which operators find its records.

@@ -101,6 +101,7 @@ type Issuer interface {
 type Service struct {
 	cfg     Config
 	methods map[string]*method // constant after New
+	barrier sharedBarrier
 }
 
 // New starts nothing.

@@ -72,30 +72,32 @@ func (s *Service) Attest(stream grpc.BidiStreamingServer[nodev1.AttestRequest, n
 	if kind != record.Kind {
 		details = audit.Details{{Key: "evidence", Value: kind}}
 	}
-	svid, _, err := s.agentSVID(ctx, audit.AttestNode, &record, key, details...)
+	svid, issued, err := s.agentSVID(ctx, audit.AttestNode, &record, key, details...)
 	if err != nil {
 		return err
 	}
 	svid.Reattestable = !node.KeepsKey(record.Kind)
-	svid.KeyOnRecord = len(record.Key) > 0
+	svid.KeyOnRecord, svid.RecordRevision = len(record.Key) > 0, record.Revision
+	svid.KeepsConnection = rpc.CallOf(ctx).BecomeAgent(svid.Chain, issued.Authority())
 	s.cfg.Log.Info("agent attested", "agent", record.ID, "kind", record.Kind, "kube_cluster", record.KubeCluster,
 		"kube_node", record.KubeNode, "evidence", details.Get("evidence"))
 	return stream.Send(&nodev1.AttestResponse{Step: &nodev1.AttestResponse_Svid{Svid: svid}})
 }
 
 // admit audits and stores an agent whose evidence is valid, unless it is banned.
-func (s *Service) admit(ctx context.Context, a identity.Agent) error {
+func (s *Service) admit(ctx context.Context, a identity.Agent) (identity.Agent, error) {
 	var details audit.Details
 	if a.Provider != "" {
 		details = audit.Details{{Key: "provider", Value: a.Provider}, keyDetail(a.Key)}
 	}
 	if err := s.auditAdmission(ctx, &a, details...); err != nil {
-		return err
+		return a, err
 	}
-	if err := s.RecordAgent(ctx, a); err != nil {
-		return fmt.Errorf("recording agent %s: %w", a.ID, err)
+	var err error
+	if a.Revision, err = s.recordAgent(ctx, a); err != nil {
+		return a, fmt.Errorf("recording agent %s: %w", a.ID, err)
 	}
-	return nil
+	return a, nil
 }
 
 // auditAdmission records an attestation before the state changes. Only callers with valid evidence get here.
@@ -109,20 +111,26 @@ func (s *Service) auditAdmission(ctx context.Context, a *identity.Agent, details
 
 // RecordAgent stores the agent. If the same record exists, an agent that restarts is admitted even without a leader.
 func (s *Service) RecordAgent(ctx context.Context, a identity.Agent) error {
+	_, err := s.recordAgent(ctx, a)
+	return err
+}
+
+// recordAgent is RecordAgent. It also returns the revision of the new record, or 0 if none was written.
+func (s *Service) recordAgent(ctx context.Context, a identity.Agent) (revision uint64, _ error) {
 	old, ok := s.cfg.State.Agent(a.ID)
 	if ok && old.Banned {
-		return fmt.Errorf("%w: agent %s is banned", identity.RefusedBanned, a.ID)
+		return 0, fmt.Errorf("%w: agent %s is banned", identity.RefusedBanned, a.ID)
 	}
 	if ok && old.Provider != "" && !bytes.Equal(old.Key, a.Key) {
-		return instanceTakenError(a.ID)
+		return 0, instanceTakenError(a.ID)
 	}
 	// A banned node may have evidence of another kind, which must not readmit it. Only an operator's token does.
 	if a.Kind != node.KindJoin {
 		if other, ok := s.cfg.State.BannedWith(&a); ok {
-			return access.BannedWithError(&a, other)
+			return 0, access.BannedWithError(&a, other)
 		}
 		if a.KubeNode != "" && s.cfg.State.NodeBanned(a.KubeCluster, a.KubeNode) { // a ban made below level 3
-			return fmt.Errorf(
+			return 0, fmt.Errorf(
 				"%w: an agent of node %q of kube cluster %q is banned. If the node is to be trusted again, %s",
 				identity.ErrDenied, a.KubeNode, a.KubeCluster, access.NewTokenAdvice(&a))
 		}
@@ -136,16 +144,16 @@ func (s *Service) RecordAgent(ctx context.Context, a identity.Agent) error {
 		ctx, cancel = context.WithTimeout(ctx, refreshTime)
 		defer cancel()
 	}
-	_, err := s.cfg.State.PutAgent(ctx, a)
+	stored, err := s.cfg.State.PutAgent(ctx, a)
 	if err != nil && known && rpc.NoLeader(err) {
 		s.cfg.Log.Warn("there is no leader to record an agent's attestation: its earlier record stays in use",
 			"agent", a.ID, "error", err)
-		return nil
+		return 0, nil
 	}
 	if errors.Is(err, identity.ErrExists) && a.Provider != "" { // another member has just admitted another key
-		return instanceTakenError(a.ID)
+		return 0, instanceTakenError(a.ID)
 	}
-	return err
+	return stored.Revision, err
 }
 
 // instanceTakenError refuses a valid token of a cloud instance whose agent has another key.
@@ -179,6 +187,7 @@ func (s *Service) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.
 		return nil, err
 	}
 	svid.Reattestable, svid.KeyOnRecord, svid.KeyRefused = !node.KeepsKey(who.Agent.Kind), onRecord, refused
+	svid.RecordRevision = who.Agent.Revision
 	if s.cfg.KeepsAgents != nil && s.cfg.KeepsAgents() {
 		svid.KeepsConnection = who.Extend(issued.Authority(), issued.NotAfter())
 	}

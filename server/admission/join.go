@@ -64,5 +64,5 @@ func (s *Service) attestJoin(ctx context.Context, r node.Request) (identity.Agen
 	if err != nil {
 		return identity.Agent{}, err
 	}
-	return a, s.admit(ctx, a)
+	return s.admit(ctx, a)
 }

@@ -47,9 +47,7 @@ func (s *Service) attestLasting(ctx context.Context, r node.Request) (identity.A
 	}
 	// This member may not know the agent or its ban yet. Without a leader it decides on its own state, as long as it
 	// issues at all.
-	asking, cancel := context.WithTimeout(ctx, refreshTime)
-	defer cancel()
-	behind := s.cfg.ReadBarrier(asking)
+	behind := s.catchUp(ctx)
 	if behind != nil && !rpc.NoLeader(behind) {
 		return none, behind
 	}

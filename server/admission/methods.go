@@ -62,7 +62,7 @@ func (s *Service) verifiedBy(v node.Verifier) *method {
 			return identity.Agent{}, err
 		}
 		s.describe(ctx, &a, r)
-		return a, s.admit(ctx, a)
+		return s.readmit(ctx, a, r.Begin.GetRecordRevision())
 	}}
 }
 

@@ -168,6 +168,7 @@ func (h *hub) removeLocked(s *Session) {
 	for _, w := range s.watches {
 		h.dropWatch(w)
 	}
+	h.endTurn(s)
 	h.line.remove(&s.place)
 	delete(h.flood.waiting, s)
 	delete(h.sessions, s)

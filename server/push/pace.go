@@ -12,7 +12,8 @@ import (
 // An agent that is told of a change asks at once, and ends the workload's streams if it gets no answer within ten
 // seconds. A change that concerns more workloads than a member signs in that time would so take their identities. The
 // hub therefore tells only some hundred at a time, and the next ones as those come back with new SVIDs. Its pace thus
-// follows what the member and the agents achieve. The loss of an entry does not wait.
+// follows what the member and the agents achieve. The loss of an entry does not wait. After a taint, agents
+// wait in the same line: see taint.go.
 
 const (
 	// maxTold is how many workloads may have been told and not be back. An agent's turn may exceed it.
@@ -64,6 +65,7 @@ type place struct {
 	element *list.Element
 	untold  [pressing + 1]map[*watch]struct{}
 	told    int
+	taint   taintTurn
 }
 
 // digest is equal for entries that give the same names and rights, and never 0. A collision would only delay a
@@ -118,7 +120,7 @@ func (p *place) remove(w *watch) {
 func (h *hub) lineUp(s *Session) {
 	p := &s.place
 	for to := pressing; to > p.in && p.told < maxToldOfOne; to-- {
-		if len(p.untold[to]) > 0 {
+		if len(p.untold[to]) > 0 || to == minor && p.taint.waits() {
 			h.line.remove(p)
 			p.in, p.element = to, h.line.lists[to].PushBack(s)
 		}
@@ -139,6 +141,7 @@ func (h *hub) tellNext() {
 	for h.line.told < maxTold && h.line.len() > 0 {
 		s := h.line.next()
 		h.line.remove(&s.place)
+		h.beginTurn(s)
 		var handles []uint64
 		for _, set := range slices.Backward(s.place.untold[:]) {
 			for w := range set {

@@ -64,6 +64,7 @@ type Session struct {
 type mail struct {
 	bundles, members bool
 	revocations      bool
+	turn             bool // see taint.go
 	changed, ended   map[uint64]struct{}
 }
 

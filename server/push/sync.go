@@ -164,8 +164,13 @@ func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 		}
 		u.by[x.GetAuthority()] = use{svids: x.GetSvids(), until: api.TimeFromWire(x.GetUntil())}
 	}
+	if a.GetTakesTurns() {
+		u.tainted = u.countTainted(s.cfg.State.Bundle())
+	}
 	// Store the uses first: a census that sees the acknowledgement must see them too.
-	sess.setUses(u)
+	if before := sess.setUses(u); before.tainted > 0 || u.tainted > 0 {
+		s.hub.setTainted(sess, u.tainted)
+	}
 	seq := a.GetBundleSequence()
 	if seq > s.cfg.State.Bundle().Sequence {
 		// The bundle comes from a member that is ahead, and the agent will acknowledge this member's next one. Or the
@@ -242,9 +247,9 @@ func (s *Service) sendMail(stream *channel, sess *Session) error {
 	m := sess.takeMail()
 	// Read the revision before the data, so that it may be too low but never too high.
 	revision := s.cfg.State.Revision()
-	if m.bundles || m.members {
+	if m.bundles || m.members || m.turn {
 		state := &nodev1.State{Holder: sess.agentID, TakesRereads: true, AgentTag: sess.agentTag}
-		state.SendsRevocations = sess.takesRevocations
+		state.SendsRevocations, state.GivesTurns, state.YourTurn = sess.takesRevocations, true, m.turn
 		state.TakesPods = s.cfg.ClusterLevel != nil && s.cfg.ClusterLevel() >= levelTerminating
 		var with []string
 		if m.bundles {

@@ -23,6 +23,7 @@ type uses struct {
 	reportsUse bool
 	by         map[string]use
 	since      time.Time // it does not know the SVIDs from before this time; zero: it knows all
+	tainted    int       // how many it wants a turn to replace
 }
 
 // departure is what a member remembers of an agent whose last stream has ended.
@@ -121,10 +122,11 @@ func (h *hub) noteDisplaced(s *Session) {
 	h.displaced[s.agentID] = append(all[max(0, len(all)+1-maxDisplaced):], displaced{kept, h.steady()})
 }
 
-func (s *Session) setUses(u uses) {
+func (s *Session) setUses(u uses) (before uses) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.uses = u
+	before, s.uses = s.uses, u
+	return before
 }
 
 func (s *Session) lastUses() uses {

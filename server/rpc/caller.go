@@ -64,6 +64,8 @@ type Caller struct {
 	shared  *shared // nil without Chain
 	uid     uint32  // on the Unix socket
 	request string  // the ID of the current call, for the log; empty outside a call
+
+	probation *probation // of a guest that may become an agent on this connection; nil for others
 }
 
 // Name describes the caller in messages for people.
@@ -97,6 +99,9 @@ func (Caller) GetCommonAuthInfo() credentials.CommonAuthInfo {
 func callerOf(ctx context.Context) Caller {
 	if p, ok := peer.FromContext(ctx); ok {
 		if c, ok := p.AuthInfo.(Caller); ok {
+			if agent := c.probation.passedAs(); agent != nil {
+				return *agent
+			}
 			return c
 		}
 	}

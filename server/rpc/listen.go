@@ -4,11 +4,13 @@ import (
 	"container/list"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"log/slog"
 	"net"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -63,6 +65,7 @@ type Listener struct {
 	crowds                                    *lineLimit // an agent over its limit comes again at once
 	turns                                     *turns
 	tls                                       *tls.Config
+	issuer                                    atomic.Pointer[x509.Certificate] // see parseIssuer
 
 	mu       sync.Mutex
 	silent   *list.List // of *stranger, the oldest first, that have said nothing yet
@@ -92,6 +95,14 @@ type conn struct {
 	net.Conn
 	caller Caller
 	forget func() // stops counting it against the limits; idempotent
+}
+
+func (c *conn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	if p := c.caller.probation; p != nil && !p.mayRead(n) {
+		return 0, errLongAttestation
+	}
+	return n, err
 }
 
 // PeerID returns the SPIFFE ID that the other end proved; zero for a guest.
@@ -133,7 +144,7 @@ func NewListener(cfg ListenConfig) (*Listener, error) {
 	return l, nil
 }
 
-// Agents gives the gRPC connections of agents.
+// Agents gives the gRPC connections of agents, and of those that attest with api.ALPNAttest.
 func (l *Listener) Agents() net.Listener { return l.agents }
 
 // Guests gives the gRPC connections of everybody else.
@@ -338,6 +349,10 @@ func (l *Listener) handshake(ctx context.Context, s *stranger) {
 		return
 	}
 	st := tc.ConnectionState()
+	if st.NegotiatedProtocol == api.ALPNAttest {
+		l.putOnProbation(ctx, c, s.addr, st.PeerCertificates)
+		return
+	}
 	if c.caller, err = tlsCaller(st.PeerCertificates, s.addr); err != nil {
 		l.cfg.Log.Debug("refused a certificate", "address", s.addr, "error", err)
 		c.Close()
@@ -358,36 +373,40 @@ func (l *Listener) handshake(ctx context.Context, s *stranger) {
 	} else {
 		c.caller.Proven = c.forget
 	}
-	if (to == l.agents || to == l.admins) && !l.enlist(c) {
-		if leftOut, ok := l.crowds.allow(time.Now()); ok {
-			l.cfg.Log.Warn("too many connections of one agent or admin",
-				"caller", c.caller.ID, "address", s.addr, "left_out_before", leftOut)
+	if to == l.agents || to == l.admins {
+		if c.forget = l.enlist(c.caller); c.forget == nil {
+			tc.Close()
+			return
 		}
-		tc.Close()
-		return
 	}
 	if !to.put(ctx, c) {
 		c.Close()
 	}
 }
 
-// enlist counts the connection of an agent, or of an admin, until it is closed; false if that one has too many.
-func (l *Listener) enlist(c *conn) bool {
-	id := c.caller.ID
+// enlist counts the connection of an agent or an admin until forget is called. It returns nil if that one has too many.
+func (l *Listener) enlist(c Caller) (forget func()) {
+	id := c.ID
 	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.perAgent[id] >= l.cfg.MaxPerAgent {
-		return false
+	room := l.perAgent[id] < l.cfg.MaxPerAgent
+	if room {
+		l.perAgent[id]++
 	}
-	l.perAgent[id]++
-	c.forget = sync.OnceFunc(func() {
+	l.mu.Unlock()
+	if !room {
+		if leftOut, ok := l.crowds.allow(time.Now()); ok {
+			l.cfg.Log.Warn("too many connections of one agent or admin",
+				"caller", id, "address", c.Addr, "left_out_before", leftOut)
+		}
+		return nil
+	}
+	return sync.OnceFunc(func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		if l.perAgent[id]--; l.perAgent[id] <= 0 {
 			delete(l.perAgent, id)
 		}
 	})
-	return true
 }
 
 func (l *Listener) route(alpn string, c Caller) *queue {

@@ -127,9 +127,11 @@ func New(cfg Config) (*Server, error) {
 	window := []grpc.ServerOption{grpc.StaticStreamWindowSize(api.Window), grpc.StaticConnWindowSize(api.Window)}
 	s.Socket = s.newGRPC(localPeer{operator: cfg.Operator}, maxAgentMessage, 256, keepalive.ServerParameters{},
 		append(window, grpc.ReadBufferSize(4<<10))...)
+	// Each call has a timeout of its own, so every connection's table of headers would fill up with those.
+	noHeaderTable := grpc.HeaderTableSize(0)
 	s.Agents = s.newGRPC(handshaken{}, maxAgentMessage, 256, keepalive.ServerParameters{
 		Time: 30 * time.Second, Timeout: 10 * time.Second,
-	}, window...)
+	}, append(window, grpc.InTapHandle(onlyAttest), noHeaderTable)...)
 	// An admin's connection ends now and then, between calls, so that a former admin comes back as a candidate.
 	s.Admins = s.newGRPC(handshaken{}, maxAgentMessage, 64, keepalive.ServerParameters{
 		MaxConnectionIdle: time.Minute, MaxConnectionAge: 5 * time.Minute,

@@ -26,8 +26,9 @@ type turns struct {
 	queued atomic.Int64  // how many connections wait
 }
 
-// maxWait is the longest wait for a turn. Agents give up sooner.
-const maxWait = 30 * time.Second
+// maxWait is the longest wait for a turn. It is shorter than an agent's patience after an outage. Otherwise the head of
+// a long line would always be about to give up, and every handshake would be wasted.
+const maxWait = 20 * time.Second
 
 // maxHello bounds a ClientHello, because thousands are in memory while they wait. Real ones have 2 KiB.
 const maxHello = 16 << 10
@@ -67,6 +68,7 @@ type turn struct {
 // nobody without them.
 func (t *turns) configure(c *tls.Config, starting func() bool) *tls.Config {
 	c = c.Clone()
+	attesting := forAttesting(c)
 	early := rate.NewLimiter(startingRate, startingBurst)
 	c.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		conn, ok := hello.Conn.(*turn)
@@ -80,6 +82,8 @@ func (t *turns) configure(c *tls.Config, starting func() bool) *tls.Config {
 			line = t.theirs
 		} else if starting != nil && starting() && !early.Allow() {
 			return nil, errStarting
+		} else if slices.Contains(hello.SupportedProtos, api.ALPNAttest) {
+			return attesting, conn.wait(hello.Context(), line)
 		}
 		return nil, conn.wait(hello.Context(), line)
 	}

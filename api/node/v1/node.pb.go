@@ -250,10 +250,11 @@ type AgentSVID struct {
 	Reattestable bool                   `protobuf:"varint,4,opt,name=reattestable,proto3" json:"reattestable,omitempty"`                    // the same evidence kind works again after a restart
 	KeyOnRecord  bool                   `protobuf:"varint,5,opt,name=key_on_record,json=keyOnRecord,proto3" json:"key_on_record,omitempty"` // the agent's lasting key, as it told it in this request, lets it in again
 	KeyRefused   string                 `protobuf:"bytes,6,opt,name=key_refused,json=keyRefused,proto3" json:"key_refused,omitempty"`       // why it never will, and what to do; empty with key_on_record false: tell it again with the next request
-	// Only from Renew. The member now serves the call's connection until the new SVID ends. If false, the connection ends
-	// with the SVID that it had before, and the agent must make a new one.
+	// The member now serves the call's connection until the new SVID ends. If false, the agent must make a new one. From
+	// Attest it is true only with api.ALPNAttest.
 	KeepsConnection bool   `protobuf:"varint,7,opt,name=keeps_connection,json=keepsConnection,proto3" json:"keeps_connection,omitempty"`
-	Agents          uint32 `protobuf:"varint,8,opt,name=agents,proto3" json:"agents,omitempty"` // only from Renew: how many agents the cluster has, as in State.Members
+	Agents          uint32 `protobuf:"varint,8,opt,name=agents,proto3" json:"agents,omitempty"`                                       // only from Renew: how many agents the cluster has, as in State.Members
+	RecordRevision  uint64 `protobuf:"varint,9,opt,name=record_revision,json=recordRevision,proto3" json:"record_revision,omitempty"` // of the agent's record
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -340,6 +341,13 @@ func (x *AgentSVID) GetKeepsConnection() bool {
 func (x *AgentSVID) GetAgents() uint32 {
 	if x != nil {
 		return x.Agents
+	}
+	return 0
+}
+
+func (x *AgentSVID) GetRecordRevision() uint64 {
+	if x != nil {
+		return x.RecordRevision
 	}
 	return 0
 }
@@ -690,7 +698,8 @@ type Ack struct {
 	Uses []*Ack_Use `protobuf:"bytes,3,rep,name=uses,proto3" json:"uses,omitempty"`
 	// The agent does not know what it handed out before this; absent: it knows all. Without since and uses, it does not tell.
 	Since         *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=since,proto3" json:"since,omitempty"`
-	Tells         bool                   `protobuf:"varint,5,opt,name=tells,proto3" json:"tells,omitempty"` // uses and since are told: older versions do not
+	Tells         bool                   `protobuf:"varint,5,opt,name=tells,proto3" json:"tells,omitempty"`                             // uses and since are told: older versions do not
+	TakesTurns    bool                   `protobuf:"varint,6,opt,name=takes_turns,json=takesTurns,proto3" json:"takes_turns,omitempty"` // it acts on State.your_turn
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -756,6 +765,13 @@ func (x *Ack) GetSince() *timestamppb.Timestamp {
 func (x *Ack) GetTells() bool {
 	if x != nil {
 		return x.Tells
+	}
+	return false
+}
+
+func (x *Ack) GetTakesTurns() bool {
+	if x != nil {
+		return x.TakesTurns
 	}
 	return false
 }
@@ -910,6 +926,8 @@ type State struct {
 	TakesPods        bool   `protobuf:"varint,5,opt,name=takes_pods,json=takesPods,proto3" json:"takes_pods,omitempty"`                      // every member accepts Evidence that has a pod and no token
 	AgentTag         uint32 `protobuf:"fixed32,6,opt,name=agent_tag,json=agentTag,proto3" json:"agent_tag,omitempty"`                        // what the serial numbers of this agent's workloads must name it by; 0: not told
 	SendsRevocations bool   `protobuf:"varint,7,opt,name=sends_revocations,json=sendsRevocations,proto3" json:"sends_revocations,omitempty"` // a first delta follows the stream's first State, even if it is empty
+	GivesTurns       bool   `protobuf:"varint,8,opt,name=gives_turns,json=givesTurns,proto3" json:"gives_turns,omitempty"`                   // while an Ack's uses name a tainted authority, your_turn follows when the member has room
+	YourTurn         bool   `protobuf:"varint,9,opt,name=your_turn,json=yourTurn,proto3" json:"your_turn,omitempty"`                         // replace the SVIDs under tainted authorities now
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -989,6 +1007,20 @@ func (x *State) GetAgentTag() uint32 {
 func (x *State) GetSendsRevocations() bool {
 	if x != nil {
 		return x.SendsRevocations
+	}
+	return false
+}
+
+func (x *State) GetGivesTurns() bool {
+	if x != nil {
+		return x.GivesTurns
+	}
+	return false
+}
+
+func (x *State) GetYourTurn() bool {
+	if x != nil {
+		return x.YourTurn
 	}
 	return false
 }
@@ -1549,12 +1581,14 @@ type AttestRequest_Begin struct {
 	//	*AttestRequest_Begin_X509Pop
 	//	*AttestRequest_Begin_Lasting
 	//	*AttestRequest_Begin_Other
-	Evidence      isAttestRequest_Begin_Evidence `protobuf_oneof:"evidence"`
-	KubeCluster   string                         `protobuf:"bytes,5,opt,name=kube_cluster,json=kubeCluster,proto3" json:"kube_cluster,omitempty"` // with kube_token: the registered name
-	LastingKey    []byte                         `protobuf:"bytes,7,opt,name=lasting_key,json=lastingKey,proto3" json:"lasting_key,omitempty"`    // with join_token or a cloud's token: PKIX, the public half of the key by which the agent is to be let in again; empty: it has none
-	Hostname      string                         `protobuf:"bytes,9,opt,name=hostname,proto3" json:"hostname,omitempty"`                          // informational
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Evidence    isAttestRequest_Begin_Evidence `protobuf_oneof:"evidence"`
+	KubeCluster string                         `protobuf:"bytes,5,opt,name=kube_cluster,json=kubeCluster,proto3" json:"kube_cluster,omitempty"` // with kube_token: the registered name
+	LastingKey  []byte                         `protobuf:"bytes,7,opt,name=lasting_key,json=lastingKey,proto3" json:"lasting_key,omitempty"`    // with join_token or a cloud's token: PKIX, the public half of the key by which the agent is to be let in again; empty: it has none
+	Hostname    string                         `protobuf:"bytes,9,opt,name=hostname,proto3" json:"hostname,omitempty"`                          // informational
+	// The last AgentSVID.record_revision that this process got. While the record has it and is up to date, nothing is written.
+	RecordRevision uint64 `protobuf:"varint,10,opt,name=record_revision,json=recordRevision,proto3" json:"record_revision,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *AttestRequest_Begin) Reset() {
@@ -1665,6 +1699,13 @@ func (x *AttestRequest_Begin) GetHostname() string {
 		return x.Hostname
 	}
 	return ""
+}
+
+func (x *AttestRequest_Begin) GetRecordRevision() uint64 {
+	if x != nil {
+		return x.RecordRevision
+	}
+	return 0
 }
 
 type isAttestRequest_Begin_Evidence interface {
@@ -2134,7 +2175,7 @@ func (x *State_Bundles) GetRevoked() []string {
 type State_Members struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Addresses []string               `protobuf:"bytes,1,rep,name=addresses,proto3" json:"addresses,omitempty"` // host:port
-	// How many agents the cluster has: they all come back after an outage, spread over a time that goes by it.
+	// How many agents the cluster has: an agent of a large fleet waits longer for a busy member.
 	Agents        uint32 `protobuf:"varint,2,opt,name=agents,proto3" json:"agents,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2188,10 +2229,10 @@ var File_api_node_v1_node_proto protoreflect.FileDescriptor
 
 const file_api_node_v1_node_proto_rawDesc = "" +
 	"\n" +
-	"\x16api/node/v1/node.proto\x12\x13countersign.node.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16api/mesh/v1/mesh.proto\x1a\x1eapi/workload/v1/workload.proto\"\xd7\x05\n" +
+	"\x16api/node/v1/node.proto\x12\x13countersign.node.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16api/mesh/v1/mesh.proto\x1a\x1eapi/workload/v1/workload.proto\"\x80\x06\n" +
 	"\rAttestRequest\x12@\n" +
 	"\x05begin\x18\x01 \x01(\v2(.countersign.node.v1.AttestRequest.BeginH\x00R\x05begin\x12\x16\n" +
-	"\x05proof\x18\x02 \x01(\fH\x00R\x05proof\x1a\xa9\x03\n" +
+	"\x05proof\x18\x02 \x01(\fH\x00R\x05proof\x1a\xd2\x03\n" +
 	"\x05Begin\x12\x1d\n" +
 	"\n" +
 	"public_key\x18\x01 \x01(\fR\tpublicKey\x12\x1f\n" +
@@ -2205,7 +2246,9 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\fkube_cluster\x18\x05 \x01(\tR\vkubeCluster\x12\x1f\n" +
 	"\vlasting_key\x18\a \x01(\fR\n" +
 	"lastingKey\x12\x1a\n" +
-	"\bhostname\x18\t \x01(\tR\bhostnameB\n" +
+	"\bhostname\x18\t \x01(\tR\bhostname\x12'\n" +
+	"\x0frecord_revision\x18\n" +
+	" \x01(\x04R\x0erecordRevisionB\n" +
 	"\n" +
 	"\bevidence\x1a2\n" +
 	"\bEvidence\x12\x12\n" +
@@ -2228,7 +2271,7 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\n" +
 	"public_key\x18\x01 \x01(\fR\tpublicKey\x12\x1f\n" +
 	"\vlasting_key\x18\x02 \x01(\fR\n" +
-	"lastingKey\"\xa3\x02\n" +
+	"lastingKey\"\xcc\x02\n" +
 	"\tAgentSVID\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x14\n" +
 	"\x05chain\x18\x02 \x03(\fR\x05chain\x127\n" +
@@ -2238,7 +2281,8 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\vkey_refused\x18\x06 \x01(\tR\n" +
 	"keyRefused\x12)\n" +
 	"\x10keeps_connection\x18\a \x01(\bR\x0fkeepsConnection\x12\x16\n" +
-	"\x06agents\x18\b \x01(\rR\x06agents\"\xb3\x03\n" +
+	"\x06agents\x18\b \x01(\rR\x06agents\x12'\n" +
+	"\x0frecord_revision\x18\t \x01(\x04R\x0erecordRevision\"\xb3\x03\n" +
 	"\vSyncRequest\x122\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1a.countersign.node.v1.HelloH\x00R\x05hello\x122\n" +
 	"\x05watch\x18\x02 \x01(\v2\x1a.countersign.node.v1.WatchH\x00R\x05watch\x12,\n" +
@@ -2269,13 +2313,15 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\aentries\x18\x03 \x03(\v2#.countersign.node.v1.Watch.EntryRefR\aentries\x1a6\n" +
 	"\bEntryRef\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x04R\brevision\"\xb1\x02\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\"\xd2\x02\n" +
 	"\x03Ack\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12'\n" +
 	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\x120\n" +
 	"\x04uses\x18\x03 \x03(\v2\x1c.countersign.node.v1.Ack.UseR\x04uses\x120\n" +
 	"\x05since\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12\x14\n" +
-	"\x05tells\x18\x05 \x01(\bR\x05tells\x1ak\n" +
+	"\x05tells\x18\x05 \x01(\bR\x05tells\x12\x1f\n" +
+	"\vtakes_turns\x18\x06 \x01(\bR\n" +
+	"takesTurns\x1ak\n" +
 	"\x03Use\x12\x1c\n" +
 	"\tauthority\x18\x01 \x01(\tR\tauthority\x12\x14\n" +
 	"\x05svids\x18\x02 \x01(\rR\x05svids\x120\n" +
@@ -2287,7 +2333,7 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x05rules\x18\x04 \x01(\v2\x1a.countersign.node.v1.RulesH\x00R\x05rules\x12;\n" +
 	"\brecorded\x18\x05 \x01(\v2\x1d.countersign.node.v1.RecordedH\x00R\brecorded\x12D\n" +
 	"\vrevocations\x18\x06 \x01(\v2 .countersign.mesh.v1.RevocationsH\x00R\vrevocationsB\t\n" +
-	"\amessage\"\xa9\x04\n" +
+	"\amessage\"\xe7\x04\n" +
 	"\x05State\x12<\n" +
 	"\abundles\x18\x01 \x01(\v2\".countersign.node.v1.State.BundlesR\abundles\x12<\n" +
 	"\amembers\x18\x02 \x01(\v2\".countersign.node.v1.State.MembersR\amembers\x12\x16\n" +
@@ -2296,7 +2342,10 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\n" +
 	"takes_pods\x18\x05 \x01(\bR\ttakesPods\x12\x1b\n" +
 	"\tagent_tag\x18\x06 \x01(\aR\bagentTag\x12+\n" +
-	"\x11sends_revocations\x18\a \x01(\bR\x10sendsRevocations\x1a\xbc\x01\n" +
+	"\x11sends_revocations\x18\a \x01(\bR\x10sendsRevocations\x12\x1f\n" +
+	"\vgives_turns\x18\b \x01(\bR\n" +
+	"givesTurns\x12\x1b\n" +
+	"\tyour_turn\x18\t \x01(\bR\byourTurn\x1a\xbc\x01\n" +
 	"\aBundles\x121\n" +
 	"\x03own\x18\x01 \x01(\v2\x1f.countersign.workload.v1.BundleR\x03own\x12=\n" +
 	"\tfederated\x18\x02 \x03(\v2\x1f.countersign.workload.v1.BundleR\tfederated\x12%\n" +

@@ -31,7 +31,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type NodeClient interface {
-	// Attest proves a node and returns an agent SVID. The client shows no certificate. x509pop and a lasting key are answered by
+	// Attest proves a node and returns an agent SVID. The client shows no SVID. x509pop and a lasting key are answered by
 	// one challenge; the other kinds by the result at once.
 	Attest(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AttestRequest, AttestResponse], error)
 	// Renew returns a new SVID for the calling agent's own ID.
@@ -104,7 +104,7 @@ type Node_FollowClient = grpc.BidiStreamingClient[SyncRequest, SyncResponse]
 // All implementations must embed UnimplementedNodeServer
 // for forward compatibility.
 type NodeServer interface {
-	// Attest proves a node and returns an agent SVID. The client shows no certificate. x509pop and a lasting key are answered by
+	// Attest proves a node and returns an agent SVID. The client shows no SVID. x509pop and a lasting key are answered by
 	// one challenge; the other kinds by the result at once.
 	Attest(grpc.BidiStreamingServer[AttestRequest, AttestResponse]) error
 	// Renew returns a new SVID for the calling agent's own ID.

@@ -1,0 +1,75 @@
+package push
+
+import (
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// After a taint every agent must replace all its SVIDs. One that reports any waits for its turn in the line of pace.go,
+// among the minor changes, so that other changes pass it. Its turn ends when it reports that nothing tainted is left.
+// The fleet so drains as fast as the members sign. An agent that gets no turn goes by the period in the bundle.
+
+// countTainted goes by this member's bundle. A member that is behind gives no turn: it would sign the same again.
+func (u *uses) countTainted(b *identity.Bundle) (n int) {
+	for _, e := range b.Ending {
+		if e.Tainted {
+			n += int(min(u.by[e.ID].svids, maxToldOfOne))
+		}
+	}
+	return n
+}
+
+// taintTurn is a stream's wait for a turn, or the turn itself. hub.mu guards it.
+type taintTurn struct {
+	weight int         // how much it counts against maxTold; 0: it neither waits nor has a turn
+	limit  *time.Timer // while it has its turn
+}
+
+func (t *taintTurn) waits() bool { return t.weight > 0 && t.limit == nil }
+
+// setTainted notes how many SVIDs an agent has yet to replace.
+func (h *hub) setTainted(s *Session, svids int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if _, ok := h.sessions[s]; !ok {
+		return
+	}
+	if t := &s.place.taint; svids == 0 {
+		h.endTurn(s)
+	} else if t.limit == nil {
+		t.weight = min(svids, maxToldOfOne, s.holding+1) // its workloads and itself, whatever it claims
+		h.lineUp(s)
+	}
+	h.tellNext()
+}
+
+// beginTurn gives the stream its turn if it waits for one. The caller holds mu.
+func (h *hub) beginTurn(s *Session) {
+	t := &s.place.taint
+	if !t.waits() {
+		return
+	}
+	h.line.told += t.weight
+	var limit *time.Timer
+	limit = time.AfterFunc(toldFor, func() {
+		h.mu.Lock()
+		defer h.mu.Unlock()
+		if t.limit == limit {
+			h.endTurn(s)
+			h.tellNext()
+		}
+	})
+	t.limit = limit
+	s.post(func(m *mail) { m.turn = true })
+}
+
+// endTurn ends the stream's turn, or its wait. The caller holds mu, and calls tellNext.
+func (h *hub) endTurn(s *Session) {
+	t := &s.place.taint
+	if t.limit != nil {
+		t.limit.Stop()
+		h.line.told -= t.weight
+	}
+	*t = taintTurn{}
+}

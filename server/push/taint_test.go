@@ -1,0 +1,116 @@
+package push
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/identity"
+)
+
+// taint has every agent of the crowd report so many tainted SVIDs.
+func (c *crowd) taint(svids int) {
+	for _, s := range c.sessions {
+		c.h.setTainted(s, svids)
+	}
+}
+
+// turns returns the streams that were given a turn since the last call.
+func (c *crowd) turns() (given []*Session) {
+	for _, s := range c.sessions {
+		if s.takeMail().turn {
+			given = append(given, s)
+		}
+	}
+	return given
+}
+
+func TestTurnsFollowAsAgentsFinish(t *testing.T) {
+	for name, finish := range map[string]func(*crowd, []*Session){
+		"they report": func(c *crowd, given []*Session) {
+			for _, s := range given {
+				c.h.setTainted(s, 5) // no second turn for one that is half done
+				c.h.setTainted(s, 0)
+			}
+		},
+		"they leave": func(c *crowd, given []*Session) {
+			for _, s := range given {
+				c.h.RemoveSession(s)
+			}
+		},
+		"they stay silent": func(*crowd, []*Session) { time.Sleep(toldFor); synctest.Wait() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				const agents, each = 100, 15
+				c := newCrowd(t, agents, each)
+				c.taint(1 << 20) // more than they have
+				total := 0
+				for given := c.turns(); len(given) > 0; given = c.turns() {
+					if want := min(maxTold/(each+1), agents-total); len(given) != want {
+						t.Fatalf("%d agents have a turn after %d, want %d", len(given), total, want)
+					}
+					total += len(given)
+					finish(c, given)
+				}
+				if total != agents || c.h.line.told != 0 || c.h.line.len() != 0 {
+					t.Errorf("%d turns; %d still count, %d streams are in line", total, c.h.line.told, c.h.line.len())
+				}
+			})
+		})
+	}
+}
+
+func TestChangeOfNamesPassesATaint(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCrowd(t, 100, 15)
+		c.taint(16)
+		c.change("one", func(e *identity.Entry) { e.SPIFFEID = "other" })
+		for _, s := range c.turns()[:2] {
+			c.h.setTainted(s, 0)
+		}
+		if len(c.lone.takeMail().changed) != 1 {
+			t.Error("it waits for the end of the taint")
+		}
+		c.h.EndAll(errReplaced, true)
+	})
+}
+
+// endingState is a State whose bundle has authorities that end.
+type endingState struct {
+	State
+	ending []identity.Ending
+}
+
+func (s endingState) Bundle() *identity.Bundle {
+	b := *s.State.Bundle()
+	b.Ending = s.ending
+	return &b
+}
+
+func TestWhoGetsATurn(t *testing.T) {
+	for name, tt := range map[string]struct {
+		under       string
+		takes, want bool
+	}{
+		"tainted":                  {"tainted", true, true},
+		"an agent of 0.3.0":        {"tainted", false, false},
+		"only retiring":            {"retiring", true, false},
+		"not known to this member": {"other", true, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withRig(t, func(t *testing.T, r *rig) {
+				r.State = endingState{r.State, []identity.Ending{{ID: "tainted", Tainted: true}, {ID: "retiring"}}}
+				p := r.connect("agent")
+				defer p.hangUp()
+				p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{
+					Tells: true, TakesTurns: tt.takes, Uses: []*nodev1.Ack_Use{{Authority: tt.under, Svids: 1}},
+				}}}
+				if m := p.next(); m.GetState().GetYourTurn() != tt.want {
+					t.Errorf("the member sends %v", m)
+				}
+			})
+		})
+	}
+}
