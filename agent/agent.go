@@ -124,6 +124,7 @@ type Agent struct {
 	refusal   atomic.Pointer[error]           // why the cluster refuses this agent; nil once it is connected again
 	issuedVia spiffeid.ID                     // the agent's ID when the workloads got their SVIDs; runLink owns it
 	issuedTag uint32                          // the State.agent_tag that they were last compared with; likewise
+	record    uint64                          // the last AgentSVID.record_revision; likewise
 
 	compromised   distrust.List  // see compromised.go
 	configured    *trust.Bundles // Config.Bundle without those keys; nil if there were none at the start
@@ -131,6 +132,7 @@ type Agent struct {
 
 	lateLogged atomic.Bool // the log has reported that pods' tokens are being refused
 	takesPods  atomic.Bool // the members may be asked for a volume that has no token
+	getsTurns  atomic.Bool // the member says when to replace what is tainted
 	skew       clock.Skew
 	// Renewals can wait for a slow member, and must not keep callers waiting meanwhile.
 	callers, renewals queues

@@ -3,6 +3,7 @@ package agent
 import (
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
@@ -31,14 +32,33 @@ func (a *Agent) setTrust(t *trust.Bundles) {
 	a.keyFile.Changed()
 	a.store.TrustChanged()
 	a.cache.BundlesChanged()
-	a.replaceDistrusted(t)
+	a.replaceDistrusted(t, a.taintStretch())
+}
+
+// turnPatience times the period in a tainted bundle is how long an agent waits for its turn at most. So the end of an
+// emergency does not depend on a member's line, which other agents can lengthen.
+const turnPatience = 4
+
+// taintStretch returns the factor for that period. It is the pace itself at a member that gives no turns.
+func (a *Agent) taintStretch() int {
+	if a.getsTurns.Load() {
+		return turnPatience
+	}
+	return 1
+}
+
+// takeTurn replaces at once what is under a tainted authority, because the member has room for it.
+func (a *Agent) takeTurn() {
+	a.trustMu.Lock()
+	defer a.trustMu.Unlock()
+	a.replaceDistrusted(a.bundles.Load(), 0)
 }
 
 // ReplaceDistrusted replaces everything that the bundle no longer trusts: workloads' SVIDs, the agent's own SVID, and
-// cached JWT-SVIDs.
-func (a *Agent) replaceDistrusted(t *trust.Bundles) {
+// cached JWT-SVIDs. For stretch see cache.Cache.ReplaceDistrusted.
+func (a *Agent) replaceDistrusted(t *trust.Bundles, stretch int) {
 	now := clock.Now()
-	a.cache.ReplaceDistrusted(t, now)
+	a.cache.ReplaceDistrusted(t, now, stretch)
 	for id, e := range t.Ending {
 		if _, jwt := t.Own.JWT[id]; jwt && e.Tainted {
 			a.jwts.Purge() // the cheapest way to hand out none of its tokens
@@ -52,7 +72,7 @@ func (a *Agent) replaceDistrusted(t *trust.Bundles) {
 	if up, within := g.AnyDistrusted([]identity.X509SVID{
 		{Chain: o.Chain, Authority: o.Authority, NotBefore: o.TLS.Leaf.NotBefore, NotAfter: o.NotAfter},
 	}); up {
-		a.renewOwnBy(o, now.Add(pace.Spread(within)))
+		a.renewOwnBy(o, now.Add(pace.Spread(within*time.Duration(stretch))))
 	}
 }
 

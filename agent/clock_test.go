@@ -79,7 +79,7 @@ func TestFleetIsTold(t *testing.T) {
 	c.agents = 5000
 	c.member("a")
 	a := run(t, c.config())
-	eventually(t, "the backoff is that of a large fleet", func() bool { return a.link.Backoff(1000) > 20*time.Second })
+	eventually(t, "the agent is as patient as in a large fleet", func() bool { return a.link.BackgroundSlack() > 0 })
 }
 
 func TestNobodyThereNoRenewal(t *testing.T) {

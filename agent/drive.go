@@ -20,11 +20,13 @@ import (
 
 // runLink keeps the agent attested and connected.
 func (a *Agent) runLink(ctx context.Context) error {
+	defer a.link.Keep(nil)
 	rounds := 0
 	dismissed := false // a member has ended this sidecar's last session with a denial
 	for ctx.Err() == nil {
 		var err error
 		if !a.live() {
+			a.link.ExpectReconnectStorm()
 			if err = a.attest(ctx, link.ConnectTimeout(rounds)); err != nil {
 				err = a.notAttested(err)
 			}
@@ -143,7 +145,7 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 		return s.Addr, err
 	}
 	// SVIDs that were due for replacement while no member was reachable
-	a.cache.ReplaceDistrusted(a.bundles.Load(), clock.Now())
+	a.cache.ReplaceDistrusted(a.bundles.Load(), clock.Now(), a.taintStretch())
 	timer := time.NewTimer(a.untilRenewal())
 	defer timer.Stop()
 	covered := s.ConnectedAs // the SVID with which the connection ends

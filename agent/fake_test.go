@@ -68,6 +68,7 @@ type cluster struct {
 	signs     *agenttest.CA // instead of ca, from which all that is issued comes
 	bundle    *identity.Bundle
 	agents    uint32 // that it says it has
+	turns     bool   // it says that it gives turns
 	federated []*identity.Bundle
 	along     []*identity.Bundle // federated ones that come with SVIDs
 	spokenOf  []string           // the trust domains that pushes say to be federated with, besides those of federated
@@ -354,7 +355,7 @@ func (c *cluster) signer() *agenttest.CA {
 func (c *cluster) state() *nodev1.SyncResponse {
 	st := &nodev1.State{
 		Bundles: &nodev1.State_Bundles{Own: api.BundleToWire(c.bundle)},
-		Members: &nodev1.State_Members{Agents: c.agents},
+		Members: &nodev1.State_Members{Agents: c.agents}, GivesTurns: c.turns,
 	}
 	st.Bundles.FederatesWith = slices.Clone(c.spokenOf)
 	for _, b := range c.federated {

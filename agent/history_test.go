@@ -61,6 +61,10 @@ func TestMemberThatLagsIsNotUsed(t *testing.T) {
 	a := run(t, c.config())
 	currentErr(t, a.Agent, caller("web"), identity.ErrDenied)
 	c.grant("web", web())
+	eventually(t, "the push has ended the cached refusal", func() bool {
+		_, err := a.Current(t.Context(), caller("web"))
+		return err == nil
+	})
 	w := watchUpdates(t, a.Agent, caller("web"))
 	w.next()
 	is, others := c.at(a.Agent)

@@ -48,8 +48,8 @@ func TestConnectionIsKeptOverRenewals(t *testing.T) {
 				if m.set(func() { streams = m.hellos }); streams != tt.want || a.Ready() != nil {
 					t.Errorf("%d streams, want %d; ready: %v", streams, tt.want, a.Ready())
 				}
-				if wait := a.link.Backoff(100); tt.want == 1 && wait < 30*time.Second {
-					t.Errorf("it waits %v between rounds: it has not learnt that the fleet has grown", wait)
+				if tt.want == 1 && a.link.BackgroundSlack() == 0 {
+					t.Error("it gives members no more time: it has not learnt that the fleet has grown")
 				}
 			})
 		})

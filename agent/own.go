@@ -78,13 +78,19 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key tru
 		return err
 	}
 	begin.PublicKey, begin.LastingKey, begin.Hostname = key.Public, a.keyFile.PublicKey(), a.cfg.Hostname
-	seen, asked, begun := make(trust.MemberSeen, 1), clock.Now(), time.Now()
+	begin.RecordRevision = a.record
+	contact, asked, begun := trust.NewAttestation(a.firstContact, key), clock.Now(), time.Now()
 	var reached, connected atomic.Bool
-	conn, err := a.link.Dial(addr, trust.ClientTLS(a.firstContact, nil, seen), attestNodeTimeout, &reached)
+	conn, err := a.link.DialToAttest(addr, contact.TLS(), timeout, attestNodeTimeout, &reached)
 	if err != nil {
 		return err
 	}
-	defer conn.Close()
+	kept := false
+	defer func() {
+		if !kept {
+			conn.Close()
+		}
+	}()
 	// Give up sooner on a member that does not complete the handshake, because no token has been spent there. Members
 	// are tried one by one, so a dead host must not delay the others for long. gRPC's own limit is not used
 	// for that, because it would also count the time in which this process is behind.
@@ -120,12 +126,15 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key tru
 	if err != nil {
 		return api.FromStatus(err)
 	}
-	if err := a.installOwn(answer.GetSvid(), key, seen.TrustDomain(), true); err != nil {
+	if err := a.installOwn(answer.GetSvid(), key, contact.TrustDomain(), true); err != nil {
 		return err
 	}
 	a.skew.Observe(a.own.Load().TLS.Leaf.NotBefore, asked, clock.Now())
 	a.link.AdmittedAfter(time.Since(begun))
 	a.log.Info("agent is attested", "credential", c.String())
+	if kept = answer.GetSvid().GetKeepsConnection() && contact.MayKeep(a.sessionAnchors()); kept {
+		a.link.Keep(conn)
+	}
 	return nil
 }
 
@@ -210,6 +219,7 @@ func (a *Agent) installOwn(s *nodev1.AgentSVID, key trust.KeyPair, td spiffeid.T
 		o.RenewAt = clock.Now().Add(clock.RetryTainted)
 	}
 	a.own.Store(o)
+	a.record = s.RecordRevision
 	a.setTrust(t)
 	a.cache.OwnChanged()
 	a.store.OwnChanged()

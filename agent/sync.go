@@ -60,6 +60,7 @@ func (a *Agent) handle(s *syncStream, m *nodev1.SyncResponse) error {
 	switch {
 	case m.GetState() != nil:
 		a.takesPods.Store(m.GetState().GetTakesPods())
+		a.getsTurns.Store(m.GetState().GetGivesTurns())
 		if b := m.GetState().GetBundles(); b != nil {
 			stale, err := a.applyBundles(b)
 			if err != nil {
@@ -83,6 +84,9 @@ func (a *Agent) handle(s *syncStream, m *nodev1.SyncResponse) error {
 		if mem := m.GetState().GetMembers(); mem != nil {
 			a.setMembers(mem.Addresses)
 			a.link.SetFleetSize(mem.Agents)
+		}
+		if m.GetState().GetYourTurn() {
+			a.takeTurn()
 		}
 	case m.GetChanged() != nil:
 		c := m.GetChanged()
@@ -128,7 +132,9 @@ func (a *Agent) send(s *syncStream) error {
 		if uses := a.cache.TakeUses(); !acks && !uses {
 			continue
 		}
-		ack := &nodev1.Ack{Revision: revision, BundleSequence: a.bundles.Load().Own.Sequence, Tells: true}
+		ack := &nodev1.Ack{
+			Revision: revision, BundleSequence: a.bundles.Load().Own.Sequence, Tells: true, TakesTurns: true,
+		}
 		var since time.Time
 		if ack.Uses, since = a.cache.ListUses(a.own.Load(), clock.Now()); !since.IsZero() {
 			ack.Since = timestamppb.New(since)

@@ -158,7 +158,7 @@ func TestClockWasSetAfterATry(t *testing.T) {
 	w.svids[0].NotBefore, w.svids[0].NotAfter = now.Add(24*time.Hour), now.Add(48*time.Hour)
 	w.renewAt = now.Add(-time.Second)
 	c.schedule(w, now.Add(time.Minute))
-	c.ReplaceDistrusted(&trust.Bundles{}, now)
+	c.ReplaceDistrusted(&trust.Bundles{}, now, 1)
 	if due := c.expire(now); len(due) != 1 {
 		t.Errorf("it is renewed in %v", w.due.Sub(now))
 	}

@@ -209,10 +209,10 @@ func (c *Cache) UsesUnknown(now time.Time) bool {
 	return !c.uses.since.IsZero() && now.Before(c.uses.since.Add(identity.MaxX509TTL))
 }
 
-// ReplaceDistrusted renews every SVID that the bundle no longer trusts. It spreads the renewals over the period that
-// the bundle names, so that thousands do not arrive at once. A workload without a stream is dropped, and its next
-// caller makes a new request.
-func (c *Cache) ReplaceDistrusted(t *trust.Bundles, now time.Time) {
+// ReplaceDistrusted renews every SVID that the bundle no longer trusts. It spreads the renewals over stretch times
+// the period that the bundle names, so that thousands do not arrive at once. A workload without a stream is dropped,
+// and its next caller makes a new request.
+func (c *Cache) ReplaceDistrusted(t *trust.Bundles, now time.Time, stretch int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.uses.ending = t.Ending
@@ -231,7 +231,7 @@ func (c *Cache) ReplaceDistrusted(t *trust.Bundles, now time.Time) {
 		}
 		at := now
 		if len(w.streams) > 0 {
-			at = diary.Book(now, now, within)
+			at = diary.Book(now, now, within*time.Duration(stretch))
 		}
 		if at.Before(w.renewAt) {
 			w.renewAt = at

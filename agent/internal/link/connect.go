@@ -25,7 +25,7 @@ import (
 // waitForCurrent is how long the agent waits for other members after a lagging one has answered.
 const waitForCurrent = 2 * time.Second
 
-// Connect opens a session with the first member that answers.
+// Connect opens a session with the first member that answers. It begins with the connection that Keep was given.
 //
 // If a host does not answer, the next member is tried in parallel, which keeps a failover under a second. If the host
 // answers but its member is slow, the agent waits a little longer, because thousands of returning agents would
@@ -40,18 +40,22 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 	timeout += slack
 	var second *Session // a lagging member, used if no other answers
 	var enough <-chan time.Time
-	addrs := l.Addresses()
+	addrs, kept := l.Addresses(), l.kept.Swap(nil)
+	if kept != nil {
+		addrs = append([]string{kept.addr}, slices.DeleteFunc(addrs, func(a string) bool { return a == kept.addr })...)
+	}
 	results := make(chan result, len(addrs))
 	attempts, cancel := context.WithTimeout(ctx, timeout+time.Duration(len(addrs))*Stagger)
 	queue, pending := slices.Clone(addrs), 0
 	begun := time.Now()
 	var reached *atomic.Bool // by the last attempt
 	launch := func() {
-		addr, host := queue[0], new(atomic.Bool)
-		queue, pending = queue[1:], pending+1
+		addr, host, conn := queue[0], new(atomic.Bool), kept
+		queue, pending, kept = queue[1:], pending+1, nil
+		host.Store(conn != nil)
 		reached = host
 		go func() {
-			s, err := l.open(attempts, addr, timeout, host)
+			s, err := l.open(attempts, addr, conn, timeout, host)
 			if err != nil {
 				if attempts.Err() == nil {
 					l.Demote(addr)
@@ -142,16 +146,19 @@ func (l *Link) Reconnect(ctx context.Context, s *Session, timeout time.Duration,
 	return l.Connect(ctx, timeout, l.BackgroundSlack())
 }
 
-// open connects to a member as the agent and waits for its state. For reached see dial.
-func (l *Link) open(ctx context.Context, addr string, timeout time.Duration, reached *atomic.Bool) (*Session, error) {
+// open connects to a member as the agent, unless kept is such a connection, and waits for its state. For reached see
+// Dial.
+func (l *Link) open(ctx context.Context, addr string, kept *Attesting, timeout time.Duration,
+	reached *atomic.Bool) (_ *Session, err error) {
 	ctx, stop := context.WithTimeout(ctx, timeout)
 	defer stop()
-	own, begun, patient := l.cfg.Own(), time.Now(), l.Slack() > 0
-	conn, err := l.dialAs(addr, own, timeout, reached)
-	if err != nil {
+	begun := time.Now()
+	s := &Session{Addr: addr, ConnectedAs: l.cfg.Own(), patient: l.Slack() > 0, link: l, done: make(chan struct{})}
+	if kept != nil {
+		s.Conn, s.patient = kept.ClientConn, kept.patient
+	} else if s.Conn, err = l.dialAs(addr, s.ConnectedAs, timeout, reached); err != nil {
 		return nil, err
 	}
-	s := &Session{Addr: addr, Conn: conn, ConnectedAs: own, patient: patient, link: l, done: make(chan struct{})}
 	// The stream outlives the attempt, but not an attempt that fails.
 	var sctx context.Context
 	sctx, s.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
@@ -185,19 +192,28 @@ func (l *Link) dialAs(addr string, own *trust.AgentSVID, timeout time.Duration,
 // the address.
 func (l *Link) Dial(addr string, tlsConfig *tls.Config, timeout time.Duration,
 	reached *atomic.Bool) (*grpc.ClientConn, error) {
+	return l.newClient(addr, tlsConfig, l.dialFunc(reached), timeout, timeout)
+}
+
+type dialFunc = func(ctx context.Context, addr string) (net.Conn, error)
+
+func (l *Link) dialFunc(reached *atomic.Bool) dialFunc {
 	dial := l.cfg.Dial
 	if dial == nil {
 		dial = l.dialer.Dial
 	}
-	if via := dial; reached != nil {
-		dial = func(ctx context.Context, addr string) (net.Conn, error) {
-			c, err := via(ctx, addr)
-			if err == nil {
-				reached.Store(true)
-			}
-			return c, err
+	return func(ctx context.Context, addr string) (net.Conn, error) {
+		c, err := dial(ctx, addr)
+		if err == nil && reached != nil {
+			reached.Store(true)
 		}
+		return c, err
 	}
+}
+
+// newClient returns a connection whose handshake may take up to handshake. timeout is a member's time to answer.
+func (l *Link) newClient(addr string, tlsConfig *tls.Config, dial dialFunc,
+	timeout, handshake time.Duration) (*grpc.ClientConn, error) {
 	conn, err := grpc.NewClient("passthrough:///"+addr,
 		grpc.WithTransportCredentials(credentials.NewTLS(tlsConfig)),
 		grpc.WithContextDialer(dial),
@@ -208,7 +224,7 @@ func (l *Link) Dial(addr string, tlsConfig *tls.Config, timeout time.Duration,
 		grpc.WithReadBufferSize(4<<10),  // TLS buffers whole records already
 		grpc.WithWriteBufferSize(4<<10), // a member keeps a buffer of the largest TLS record for each connection
 		grpc.WithStaticStreamWindowSize(api.Window), grpc.WithStaticConnWindowSize(api.Window),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: grpcbackoff.DefaultConfig, MinConnectTimeout: timeout}),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: grpcbackoff.DefaultConfig, MinConnectTimeout: handshake}),
 		// Without the slack, an overload would disconnect the agents that are back already, and so grow.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{
 			Time: 10 * time.Second, Timeout: min(timeout, 2*AttemptTimeout) + l.Slack(),

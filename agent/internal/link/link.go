@@ -39,16 +39,15 @@ const (
 	// CallTries is how many members one call is tried at.
 	CallTries = 3
 
-	retryAddress    = time.Second            // before a failed member is tried again while others are pending
-	probeAfter      = 300 * time.Millisecond // a call that takes longer has its member probed
-	probeTimeout    = 500 * time.Millisecond
-	probeEvery      = time.Second
-	demoteFor       = time.Minute          // how long a member that failed is tried after the others
-	maxBackoff      = 10 * time.Second     // between rounds over the members
-	servingBackoff  = 2 * time.Second      // the same while the agent serves SVIDs, which a ban may have ended
-	maxFleetBackoff = time.Minute          // the same in a large cluster, where it grows with the number of agents
-	perAgent        = 9 * time.Millisecond // backoff per agent: members on two cores admit at least 110 a second
-	maxMembers      = 64
+	retryAddress   = time.Second            // before a failed member is tried again while others are pending
+	probeAfter     = 300 * time.Millisecond // a call that takes longer has its member probed
+	probeTimeout   = 500 * time.Millisecond
+	probeEvery     = time.Second
+	demoteFor      = time.Minute      // how long a member that failed is tried after the others
+	maxBackoff     = 10 * time.Second // between rounds over the members
+	servingBackoff = 2 * time.Second  // the same while the agent serves SVIDs, which a ban may have ended
+	smallFleet     = 1000             // up to so many agents may use servingBackoff
+	maxMembers     = 64
 	// maxResponse has room for a full batch of workloads with 64 large SVIDs each, and the bundles of all partners.
 	maxResponse = 64 << 20
 )
@@ -84,9 +83,10 @@ type Link struct {
 
 	instance string // tells this process from others with the same key
 
-	members atomic.Pointer[[]string] // as pushed; nil until then
-	seeds   atomic.Pointer[[]string] // from the newest join token; nil: none
-	fleet   atomic.Uint32            // how many agents the cluster has
+	members atomic.Pointer[[]string]  // as pushed; nil until then
+	seeds   atomic.Pointer[[]string]  // from the newest join token; nil: none
+	fleet   atomic.Uint32             // how many agents the cluster has
+	kept    atomic.Pointer[Attesting] // see Keep
 
 	mu               sync.Mutex // guards what follows, and is never held while a function of cfg runs
 	sess             *Session
@@ -231,7 +231,7 @@ func (l *Link) Fail(s *Session, err error) {
 		l.sess, l.lastEnded = nil, time.Now()
 		if errors.Is(err, errHung) {
 			l.hung, l.hungAt = l.hung+1, l.lastEnded
-			l.extendOverload(l.fleetReconnectTime()) // all its agents move, or all members are overloaded
+			l.extendOverload(l.longestStorm()) // all its agents move, or all members are overloaded
 		}
 		l.changed.Notify()
 	}

@@ -19,20 +19,24 @@ const MaxSlack = 20 * time.Second
 // for another member.
 const slackShare = 4
 
-// fleetReconnectTime is how long the members need to admit all agents of the cluster.
-func (l *Link) fleetReconnectTime() time.Duration {
-	return min(time.Duration(l.fleet.Load())*perAgent, maxFleetBackoff)
+// maxStorm is the longest that an agent expects one overload to last.
+const maxStorm = time.Minute
+
+// longestStorm is how long slow members may need to admit all agents. It only lengthens timeouts, and delays nobody.
+func (l *Link) longestStorm() time.Duration {
+	const perAgent = 9 * time.Millisecond
+	return min(time.Duration(l.fleet.Load())*perAgent, maxStorm)
 }
 
-// UntilNextRound is how long to wait after so many failed rounds. In a long outage of a large cluster each agent tries
-// once per fleetReconnectTime, always at its own moment, so the members see an even rate whenever they return. Random
-// waits below the same limit would bring a third more agents per second at first.
+// UntilNextRound is how long to wait after so many failed rounds. It does not grow with the fleet: agents wait in the
+// members' lines instead, which costs no handshake, and are admitted as fast as there is room. In a long outage of a
+// large cluster each agent tries once per maxBackoff, always at its own moment. Random waits below the same limit would
+// make a third more attempts.
 func (l *Link) UntilNextRound(rounds int) time.Duration {
-	wait, period := l.Backoff(rounds), l.fleetReconnectTime()
-	if period <= maxBackoff || wait < period/2 {
+	if wait := l.Backoff(rounds); l.fleet.Load() <= smallFleet || wait < maxBackoff/2 {
 		return wait
 	}
-	return period - time.Since(l.slot)%period
+	return maxBackoff - time.Since(l.slot)%maxBackoff
 }
 
 // ExpectFailover notes that the other members will be slow while they admit the agents of a lost one. That member is
@@ -40,7 +44,7 @@ func (l *Link) UntilNextRound(rounds int) time.Duration {
 func (l *Link) ExpectFailover() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.extendOverload(l.fleetReconnectTime() / 2)
+	l.extendOverload(l.longestStorm() / 2)
 }
 
 // ExpectReconnectStorm notes that members will be slow until all agents are back, if this one returns from an outage.
@@ -48,7 +52,7 @@ func (l *Link) ExpectReconnectStorm() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.reason != nil {
-		l.extendOverload(l.fleetReconnectTime())
+		l.extendOverload(l.longestStorm())
 	}
 }
 
@@ -57,7 +61,7 @@ func (l *Link) ExpectTaint(old, t *trust.Bundles) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for id, e := range t.Ending {
-		if d := l.fleetReconnectTime(); d > 0 && e.Tainted && (old == nil || !old.Ending[id].Tainted) {
+		if d := l.longestStorm(); d > 0 && e.Tainted && (old == nil || !old.Ending[id].Tainted) {
 			l.extendOverload(e.Spread + d)
 		}
 	}
@@ -67,7 +71,7 @@ func (l *Link) ExpectTaint(old, t *trust.Bundles) {
 const overloadFactor = 8
 
 // AdmittedAfter notes how long one member took to attest or to connect the agent. A member that answered slowly is
-// busy and not dead. This also covers an overload that outlasts fleetReconnectTime, and an agent that does not know the
+// busy and not dead. This also covers an overload that outlasts longestStorm, and an agent that does not know the
 // fleet's size.
 func (l *Link) AdmittedAfter(took time.Duration) {
 	if took < BusyAfter {
@@ -75,7 +79,7 @@ func (l *Link) AdmittedAfter(took time.Duration) {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.extendOverload(min(overloadFactor*took, maxFleetBackoff))
+	l.extendOverload(min(overloadFactor*took, maxStorm))
 }
 
 // extendOverload makes the overload last at least d from now. The caller holds mu.
@@ -88,7 +92,7 @@ func (l *Link) extendOverload(d time.Duration) {
 // Slack is how much longer than usual a member may take to answer now. It leaves the time to fail over before a
 // workload loses its SVID, as far as that is known when a call begins.
 func (l *Link) Slack() time.Duration {
-	if d := l.fleetReconnectTime(); d > 0 && d < BusyAfter { // too few agents for an overload
+	if d := l.longestStorm(); d > 0 && d < BusyAfter { // too few agents for an overload
 		return 0
 	}
 	l.mu.Lock()
@@ -103,7 +107,7 @@ func (l *Link) Slack() time.Duration {
 // BackgroundSlack is Slack for work that no caller waits for. In a large cluster, that work always gets as much as in
 // an overload: whatever overloads the members, agents that moved for it would keep them overloaded.
 func (l *Link) BackgroundSlack() time.Duration {
-	if l.fleetReconnectTime() < BusyAfter {
+	if l.longestStorm() < BusyAfter {
 		return l.Slack()
 	}
 	now, limit := clock.Now(), slackShare*MaxSlack
@@ -113,7 +117,7 @@ func (l *Link) BackgroundSlack() time.Duration {
 	return l.cfg.UntilFirstLoss(now, limit) / slackShare
 }
 
-// SetFleetSize records how many agents the cluster has. Backoff and timeouts grow with that number.
+// SetFleetSize records how many agents the cluster has. Timeouts grow with that number.
 func (l *Link) SetFleetSize(agents uint32) { l.fleet.Store(agents) }
 
 // ConnectTimeout returns a member's time to answer after that many failed rounds. It grows because an overloaded node
@@ -122,11 +126,9 @@ func ConnectTimeout(rounds int) time.Duration {
 	return min(MaxConnectTimeout, AttemptTimeout<<min(rounds, 10))
 }
 
-// Backoff returns the jittered, exponential wait after that many rounds. Its limit is higher in a large cluster: if all
-// agents connect within a few seconds, the members answer none in time, and the retries add to the load.
+// Backoff returns the jittered, exponential wait after that many rounds.
 func (l *Link) Backoff(rounds int) time.Duration {
-	limit := min(max(maxBackoff, l.fleetReconnectTime()), 100*time.Millisecond<<min(rounds, 10))
-	return retry.Jitter(limit)
+	return retry.Jitter(min(maxBackoff, 100*time.Millisecond<<min(rounds, 10)))
 }
 
 // probeTimeout returns a member's time to answer a probe. One or two members may really hang. If several hang in a row,
@@ -141,11 +143,11 @@ func (l *Link) probeTimeout() time.Duration {
 }
 
 // UntilNextRoundServing is UntilNextRound for a node's agent that serves SVIDs meanwhile, and learns of a ban only when
-// it connects. It waits no longer than the members need to admit all agents, if it knows their number.
+// it connects. It tries more often if it knows that the fleet is small.
 func (l *Link) UntilNextRoundServing(rounds int) time.Duration {
-	wait, period := l.UntilNextRound(rounds), l.fleetReconnectTime()
-	if period == 0 || period > maxBackoff {
+	wait, fleet := l.UntilNextRound(rounds), l.fleet.Load()
+	if fleet == 0 || fleet > smallFleet {
 		return wait
 	}
-	return min(wait, retry.Jitter(max(servingBackoff, period)))
+	return min(wait, retry.Jitter(servingBackoff))
 }

@@ -45,19 +45,17 @@ func TestProbeTimeout(t *testing.T) {
 	}
 }
 
-// TestBackoff: agents of a large cluster spread their return over what the members can serve.
+// TestBackoff: however large the fleet, every agent notices soon that members are back.
 func TestBackoff(t *testing.T) {
 	l := New(Config{})
-	for agents, most := range map[uint32]time.Duration{
-		0: maxBackoff, 1000: maxBackoff, 5000: 45 * time.Second, 1 << 31: maxFleetBackoff,
-	} {
+	for _, agents := range []uint32{0, 1000, 5000, 1 << 31} {
 		l.SetFleetSize(agents)
 		if d := l.Backoff(0); d > 100*time.Millisecond {
 			t.Errorf("%d agents, the first wait: %v", agents, d)
 		}
 		for range 100 {
-			if d := l.Backoff(1000); d < most/2 || d > most {
-				t.Errorf("%d agents: %v, want up to %v", agents, d, most)
+			if d := l.Backoff(1000); d < maxBackoff/2 || max(d, l.UntilNextRound(1000)) > maxBackoff {
+				t.Errorf("%d agents: %v, want up to %v", agents, d, maxBackoff)
 			}
 		}
 	}
@@ -73,13 +71,13 @@ func TestReconnectsAreSpreadEvenly(t *testing.T) {
 		for range agents {
 			l = New(Config{})
 			l.SetFleetSize(5000)
-			fifths[5*(l.UntilNextRound(100)-1)/l.fleetReconnectTime()]++
+			fifths[5*(l.UntilNextRound(100)-1)/maxBackoff]++
 		}
 		if slices.Min(fifths[:]) < agents/10 {
 			t.Errorf("agents per fifth of the period: %v", fifths)
 		}
 		time.Sleep(l.UntilNextRound(100) + time.Second)
-		if got := l.UntilNextRound(101); got != l.fleetReconnectTime()-time.Second {
+		if got := l.UntilNextRound(101); got != maxBackoff-time.Second {
 			t.Errorf("a second after its slot the agent waits %v", got)
 		}
 		if got := l.UntilNextRound(1); got > time.Second {
@@ -89,7 +87,7 @@ func TestReconnectsAreSpreadEvenly(t *testing.T) {
 }
 
 func TestAgentThatServesRetriesSooner(t *testing.T) {
-	for fleet, soon := range map[uint32]bool{0: false, 10: true, 1000: false} {
+	for fleet, soon := range map[uint32]bool{0: false, 10: true, smallFleet: true, 5000: false} {
 		l, longest := New(Config{}), time.Duration(0)
 		l.SetFleetSize(fleet)
 		for range 100 {

@@ -1,0 +1,185 @@
+package server
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"log/slog"
+	"net"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"countersign.io/countersign/agent"
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/server/servertest"
+)
+
+// returnWorld has a kube cluster whose agents attest and keep their connections.
+type returnWorld struct {
+	*world
+	t *testing.T
+}
+
+func newReturnWorld(t *testing.T) returnWorld {
+	w := newWorld(t).start(t)
+	w.state.Must(w.state.SetLevel(t.Context(), 5))
+	w.registerCluster(t)
+	return returnWorld{w, t}
+}
+
+func agentPod() pod { return pod{ns: "countersign", sa: "agent"} }
+
+// dialToAttest proves a new key in the handshake, and returns the request for an SVID for that key.
+func (w returnWorld) dialToAttest(p pod) (*grpc.ClientConn, *nodev1.AttestRequest_Begin) {
+	key, public := servertest.NewKey(w.t)
+	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{}, &x509.Certificate{}, key.Public(), key)
+	w.state.Must(err)
+	conf := w.tlsClient(w.t, &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}, api.ALPNAttest)
+	return dialWith(w.t, w.port.Addr().String(), credentials.NewTLS(conf)), &nodev1.AttestRequest_Begin{
+		PublicKey: public, KubeCluster: cluster,
+		Evidence: &nodev1.AttestRequest_Begin_KubeToken{KubeToken: w.podToken(w.t, p)},
+	}
+}
+
+func (w returnWorld) attestAs(p pod, revision uint64) (*grpc.ClientConn, *nodev1.AgentSVID, error) {
+	conn, begin := w.dialToAttest(p)
+	begin.RecordRevision = revision
+	svid, err := attest(w.t, conn, begin)
+	return conn, svid, err
+}
+
+func TestAgentReturnsOnOneConnectionWithoutAWrite(t *testing.T) {
+	t.Parallel()
+	w := newReturnWorld(t)
+	_, first, err := w.attestAs(agentPod(), 0)
+	w.state.Must(err)
+	conn, svid, err := w.attestAs(agentPod(), first.RecordRevision)
+	w.state.Must(err)
+	if record, _ := w.state.Agent(svid.SpiffeId); !svid.KeepsConnection || record.Revision != first.RecordRevision {
+		t.Fatalf("keeps its connection: %v; the record went from revision %d to %d",
+			svid.KeepsConnection, first.RecordRevision, record.Revision)
+	}
+	w.wantServed(t, conn, codes.OK)
+	_, public := servertest.NewKey(t)
+	renewed, err := nodev1.NewNodeClient(conn).Renew(t.Context(), &nodev1.RenewRequest{PublicKey: public})
+	if err != nil || renewed.RecordRevision != first.RecordRevision {
+		t.Errorf("the renewal names revision %d (%v), want %d", renewed.GetRecordRevision(), err, first.RecordRevision)
+	}
+}
+
+// A connection that was kept ends for the same reasons as one that was made with the SVID.
+func TestKeptConnectionEndsWithItsCredential(t *testing.T) {
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		end  func(w returnWorld, id string) error
+		want string
+	}{
+		"banned": {func(w returnWorld, id string) error { return w.state.BanAgent(w.t.Context(), id) }, "banned"},
+		"expired": {func(w returnWorld, _ string) error {
+			w.ahead.Add(int64(61 * time.Minute))
+			return nil
+		}, "expired"},
+		"evicted, and another took its name": {func(w returnWorld, id string) error {
+			w.state.Must(w.state.EvictAgent(w.t.Context(), id))
+			_, _, err := w.attestAs(agentPod(), 0)
+			return err
+		}, "was evicted"},
+		"revoked": {func(w returnWorld, id string) error {
+			admin := dialWith(w.t, w.socket, insecure.NewCredentials())
+			return servertest.ErrOf(adminv1.NewRevocationsClient(admin).CreateRevocation(w.t.Context(),
+				&adminv1.CreateRevocationRequest{Agent: id}))
+		}, "was revoked"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newReturnWorld(t)
+			conn, svid, err := w.attestAs(agentPod(), 0)
+			w.state.Must(err)
+			w.wantServed(t, conn, codes.OK)
+			w.state.Must(tt.end(w, svid.SpiffeId))
+			if _, err := w.openSync(t, conn).stream.Recv(); err == nil || !strings.Contains(err.Error(), tt.want) {
+				t.Errorf("got %v, want a refusal with %q", err, tt.want)
+			}
+		})
+	}
+}
+
+// Knowing the record's revision replaces no evidence, and a connection that has not attested serves nothing.
+func TestReturnNeedsItsEvidence(t *testing.T) {
+	t.Parallel()
+	w := newReturnWorld(t)
+	_, first, err := w.attestAs(agentPod(), 0)
+	w.state.Must(err)
+	expired := agentPod()
+	expired.exp = -time.Hour
+	for name, p := range map[string]pod{"an expired token": expired, "a workload's token": {}} {
+		conn, svid, err := w.attestAs(p, first.RecordRevision)
+		if err == nil {
+			t.Fatalf("%s: got %v", name, svid)
+		}
+		w.wantServed(t, conn, codes.Unavailable, "may only attest")
+	}
+
+	conn, begin := w.dialToAttest(agentPod())
+	w.wantServed(t, conn, codes.Unavailable, "may only attest")
+	_, begin.PublicKey = servertest.NewKey(t) // as if it relayed another's evidence
+	if svid, err := attest(t, conn, begin); err != nil || svid.KeepsConnection {
+		t.Errorf("with another key than the handshake's: %v, keeps its connection: %v", err, svid.GetKeepsConnection())
+	}
+	w.wantServed(t, conn, codes.Unavailable, "may only attest")
+	_, err = attest(t, conn, begin)
+	servertest.WantCode(t, err, codes.Unavailable, "only once")
+
+	// an agent of 0.3.0
+	if svid, err := attest(t, w.dial(t, nil), begin); err != nil || svid.KeepsConnection {
+		t.Errorf("without a certificate: %v, keeps its connection: %v", err, svid.GetKeepsConnection())
+	}
+}
+
+// An agent on a busy machine may give up on its first connection, so it is evicted and attests again, a few times.
+func TestRealAgentAttestsAndSyncsOnOneConnection(t *testing.T) {
+	t.Parallel()
+	w := newReturnWorld(t)
+	token := []byte(w.podToken(t, agentPod()))
+	var last atomic.Pointer[string] // the agent's end of its newest connection
+	a, err := agent.New(agent.Config{
+		TrustDomain: w.td, Servers: []string{w.port.Addr().String()}, Log: slog.New(slog.DiscardHandler),
+		Roots:      func() ([][]byte, error) { return w.state.Bundle().X509, nil },
+		Credential: agent.KubeToken(cluster, func() ([]byte, error) { return token, nil }),
+		Dial: func(ctx context.Context, addr string) (net.Conn, error) {
+			conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
+			if err == nil {
+				last.Store(new(conn.LocalAddr().String()))
+			}
+			return conn, err
+		},
+	})
+	w.state.Must(err)
+	ctx, stop := context.WithCancel(t.Context())
+	ended := make(chan error, 1)
+	go func() { ended <- a.Run(ctx) }()
+	defer func() { stop(); <-ended }()
+	for round := 1; round <= 5; round++ {
+		var attested []audit.Event
+		servertest.Eventually(t, "the agent has attested and is connected", func() bool {
+			attested = w.audit.Find(audit.AttestNode, audit.OK)
+			return len(attested) >= round && strings.Count(w.log.String(), "agent connected") >= round &&
+				a.Ready() == nil
+		})
+		if attested[len(attested)-1].Who.Address == *last.Load() {
+			return
+		}
+		w.state.Must(w.state.EvictAgent(t.Context(), a.Status().ID))
+	}
+	t.Error("the agent made another connection after each attestation")
+}
