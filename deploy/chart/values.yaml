@@ -99,6 +99,39 @@ members:
   # containers that run before it, as in a pod, and with restartPolicy: Always beside it
   initContainers: []
 
+# Services by which the members are reached from outside this cluster (docs/kubernetes/clusters.md). A load balancer must not end TLS.
+expose:
+  members:
+    # the Service countersign-external, port 8443: for the agents of other clusters and machines, and for admins
+    enabled: false
+    # LoadBalancer, NodePort or ClusterIP
+    type: LoadBalancer
+    # 0: any
+    nodePort: 0
+    # Local keeps the callers' addresses; with Cluster, list the nodes in members.sharedAddresses
+    externalTrafficPolicy: Cluster
+    # address ranges of the callers; [] is everybody
+    loadBalancerSourceRanges: []
+    # such as those that ask for an internal load balancer, or a DNS name
+    annotations: {}
+    # whom the NetworkPolicy admits: NetworkPolicyPeers; [] is everybody
+    from: []
+  federation:
+    # the Service countersign-federation, and the members' public.listen behind it (docs/FEDERATION.md)
+    enabled: false
+    # https://HOST[:PORT] by which partners reach it; the Service has that port. Needed
+    url: ""
+    # these six as for members
+    type: LoadBalancer
+    nodePort: 0
+    externalTrafficPolicy: Cluster
+    loadBalancerSourceRanges: []
+    annotations: {}
+    from: []
+
+# For a cluster without members: an account with which they watch its pods. "countersign kube join" sets this.
+joined: false
+
 # Backups, which each member makes by itself.
 backup:
   # where: a volume that all members can have at once, as in a pod, such as {persistentVolumeClaim: {claimName: countersign-backup}}; empty: no backups
@@ -354,7 +387,7 @@ networkPolicy:
   # who reaches the members' port 8443 beside members and agents: NetworkPolicyPeers. The default is every pod of this cluster, for
   # agentless pods and sidecars; [] is nobody.
   clients: [{namespaceSelector: {}}]
-  # more ingress rules of the members, such as for public.listen
+  # more ingress rules of the members, such as for vault_api.listen
   extraIngress: []
 
 # Rights to the SecurityContextConstraints that the pods need on OpenShift. Helm finds out by itself where it is one.

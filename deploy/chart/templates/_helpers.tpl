@@ -20,6 +20,10 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- /* For trustdomain.yaml. A trust domain may be longer than a label's value. */}}
 countersign.io/trust-domain-hash: {{ .Values.trustDomain | sha256sum | trunc 16 | quote }}
+{{- if .Values.joined }}
+{{- /* For countersign kube leave. */}}
+countersign.io/joined-as: {{ .Values.cluster | quote }}
+{{- end }}
 {{- end }}
 {{- with mustMergeOverwrite (dict) (.root.Values.commonLabels | default dict) (.labels | default dict) }}
 {{ toYaml . }}
@@ -104,6 +108,9 @@ countersign.io/trust-domain-hash: {{ .Values.trustDomain | sha256sum | trunc 16 
 {{- if (.Values.acme).enabled -}}
 {{- $url := .Values.acme.url | default (printf "https://countersign-acme.%s.svc" (include "countersign.namespace" .)) -}}
 {{- $conf = set $conf "acme_server" (dict "listen" ":9443" "url" $url) -}}
+{{- end -}}
+{{- if ((.Values.expose).federation).enabled -}}
+{{- $conf = set $conf "public" (include "countersign.public" . | fromYaml) -}}
 {{- end -}}
 {{- with .Values.members.sharedAddresses -}}
 {{- $conf = set $conf "shared_addresses" . -}}

@@ -34,6 +34,30 @@ spec:
     app.kubernetes.io/name: countersign
   ports:
     - {name: tls, port: 8443, targetPort: tls}
+{{- with (.Values.expose).members }}
+{{- if .enabled }}
+---
+# For the agents of other clusters, and for admins. They know a member by its SPIFFE ID, so any name or address will do.
+{{ include "countersign.exposed" (dict "root" $ "of" . "name" "countersign-external") }}
+  ports:
+    - {name: tls, port: 8443, targetPort: tls{{ with .nodePort }}, nodePort: {{ . }}{{ end }}}
+{{- end }}
+{{- end }}
+{{- with (.Values.expose).federation }}
+{{- if .enabled }}
+{{- $nodePort := .nodePort }}
+---
+# For partners, and for whoever verifies JWT-SVIDs. Any member serves any request.
+{{ include "countersign.exposed" (dict "root" $ "of" . "name" "countersign-federation") }}
+  ports:
+    {{- range $i, $port := (include "countersign.public.ports" $ | fromYaml).ports }}
+    {{- if not .outer }}
+    {{- fail "expose.federation needs its url, and members.config.public.spiffe_listen its spiffe_url: partners are told these" }}
+    {{- end }}
+    - {name: {{ .name }}, port: {{ .outer }}, targetPort: {{ .name }}{{ if and $nodePort (eq $i 0) }}, nodePort: {{ $nodePort }}{{ end }}}
+    {{- end }}
+{{- end }}
+{{- end }}
 {{- if (.Values.acme).enabled }}
 ---
 # For ACME clients. Any member serves any request.

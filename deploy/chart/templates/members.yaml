@@ -59,6 +59,9 @@ metadata:
           ports:
             - {name: tls, containerPort: 8443}
             - {name: health, containerPort: 8080}
+            {{- range (include "countersign.public.ports" . | fromYaml).ports }}
+            - {name: {{ .name }}, containerPort: {{ .inner }}}
+            {{- end }}
             {{- if (.Values.acme).enabled }}
             - {name: acme, containerPort: 9443}
             {{- end }}

@@ -35,6 +35,21 @@ spec:
     {{- if include "countersign.webhook.on" . }}
     {{- include "countersign.webhook.ingress" . | nindent 4 }}
     {{- end }}
+    {{- if ((.Values.expose).members).enabled }}
+    - ports: [{port: tls, protocol: TCP}]
+      {{- with .Values.expose.members.from }}
+      from: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    {{- end }}
+    {{- if ((.Values.expose).federation).enabled }}
+    - ports:
+        {{- range (include "countersign.public.ports" . | fromYaml).ports }}
+        - {port: {{ .name }}, protocol: TCP}
+        {{- end }}
+      {{- with .Values.expose.federation.from }}
+      from: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    {{- end }}
     {{- if (.Values.acme).enabled }}
     - ports: [{port: acme, protocol: TCP}]
       {{- with .Values.acme.from }}
