@@ -223,6 +223,7 @@ var house = map[string][]string{
 	},
 
 	"internal/admin/install":      {"identity", "config", "internal/kubesettings"},
+	"internal/admin/kubejoin":     {"identity", "api", "deploy", "internal/admin/install", "internal/pubkeys"},
 	"internal/admin/secretfile":   {"identity", "secret", "internal/yamlfile"},
 	"internal/admin/secretimport": {"identity", "api", "secret", "internal/admin/client", "internal/admin/secretfile"},
 	"internal/admin/setup":        {"identity", "attestor", "config", "internal/durable", "internal/input"},
@@ -250,7 +251,7 @@ var serverLayers = [][]string{
 	{"access", "clock"},
 	{"internal/view"},
 	{"census", "internal/effects"},
-	{"internal/write"},
+	{"internal/write", "internal/joined"},
 	{
 		"admission", "authority", "directory", "export", "home", "issuance", "membership", "operator", "partners",
 		"push", "rules", "logging", "internal/migration", "internal/providers", "internal/people", "internal/brokers",

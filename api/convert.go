@@ -197,7 +197,8 @@ func KubeClusterToWire(k *identity.KubeCluster) *adminv1.KubeCluster {
 		Name: k.Name, Issuer: k.Issuer, Audience: k.Audience, Jwks: keys.JWKS, JwksUrl: k.JWKSURL, CaPem: keys.CA,
 		Kubeconfig: k.Kubeconfig, TokenReview: k.TokenReview, AgentAccounts: k.AgentAccounts,
 		DefaultId: k.DefaultID, NoDefaultId: k.DefaultID == "", Revision: k.Revision, ManagedBy: k.ManagedBy,
-		OtherIssuers: k.OtherIssuers,
+		OtherIssuers: k.OtherIssuers, ApiServer: k.APIServer, ApiServerName: k.APIServerName,
+		TokenExpiresAt: TimeToWire(k.Credential.ExpiresAt),
 	}
 }
 
@@ -206,7 +207,7 @@ func KubeClusterFromWire(k *adminv1.KubeCluster) *identity.KubeCluster {
 	out := &identity.KubeCluster{
 		Name: k.Name, Issuer: k.Issuer, Audience: k.Audience, JWKS: k.Jwks, JWKSURL: k.JwksUrl, CAPEM: k.CaPem,
 		Kubeconfig: k.Kubeconfig, TokenReview: k.TokenReview, AgentAccounts: k.AgentAccounts, DefaultID: k.DefaultId,
-		ManagedBy: k.ManagedBy, OtherIssuers: k.OtherIssuers,
+		ManagedBy: k.ManagedBy, OtherIssuers: k.OtherIssuers, APIServer: k.ApiServer, APIServerName: k.ApiServerName,
 	}
 	if out.DefaultID == "" && !k.NoDefaultId {
 		out.DefaultID = identity.DefaultKubeID

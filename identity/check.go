@@ -246,17 +246,18 @@ func CheckKubeCluster(td spiffeid.TrustDomain, k *KubeCluster) error {
 	if k.JWKSURL != "" && !strings.HasPrefix(k.JWKSURL, "https://") {
 		bad("kube cluster %q: JWKS URL %q is not https", k.Name, RedactURL(k.JWKSURL))
 	}
-	if k.Kubeconfig != "" && k.Kubeconfig != "in-cluster" && !strings.HasPrefix(k.Kubeconfig, "/") {
+	if k.Kubeconfig != "" && k.Kubeconfig != "in-cluster" && !k.Joined() && !strings.HasPrefix(k.Kubeconfig, "/") {
 		bad("kube cluster %q: kubeconfig %q: want in-cluster, or an absolute path on each member",
 			k.Name, RedactURL(k.Kubeconfig))
 	}
 	if k.TokenReview && k.Kubeconfig == "" {
 		bad("kube cluster %q: TokenReview needs a kubeconfig (a path on each member, or in-cluster)", k.Name)
 	}
-	if len(k.JWKS) == 0 && k.JWKSURL == "" && !k.TokenReview {
+	if len(k.JWKS) == 0 && k.JWKSURL == "" && !k.TokenReview && !k.Joined() {
 		bad("kube cluster %q has no way to verify a token: give a JWKS, a JWKS URL, or a kubeconfig for TokenReview",
 			k.Name)
 	}
+	checkJoined(k, bad)
 	checkManagedBy(k.ManagedBy, bad)
 	for _, a := range k.AgentAccounts {
 		ns, sa, ok := strings.Cut(a, "/")

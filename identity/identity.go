@@ -147,9 +147,15 @@ type KubeCluster struct {
 	// JWKS is a JSON Web Key Set held offline; JWKSURL is where to fetch one. At the most one is set.
 	JWKS    []byte `json:"jwks,omitempty"`
 	JWKSURL string `json:"jwks_url,omitempty"`
-	CAPEM   []byte `json:"ca_pem,omitempty"` // trusted for JWKSURL; empty: the system's roots
-	// Kubeconfig is a path on each member's disk, or "in-cluster": credentials for TokenReview and for
-	// watching pods. Empty: no TokenReview.
+	CAPEM   []byte `json:"ca_pem,omitempty"` // trusted for JWKSURL or APIServer; empty: the system's roots
+	// APIServer is the URL of a joined cluster's API server. APIServerName is the name in its certificate, if that is
+	// not the URL's host. Credential is never served, and a registration without one keeps that of its predecessor at
+	// the same API server. All three need level 5.
+	APIServer     string         `json:"api_server,omitempty"`
+	APIServerName string         `json:"api_server_name,omitempty"`
+	Credential    KubeCredential `json:"credential,omitzero"`
+	// Kubeconfig is a path on each member's disk, "in-cluster" or KubeconfigJoined: credentials for TokenReview and
+	// for watching pods. Empty: no TokenReview.
 	Kubeconfig  string `json:"kubeconfig,omitempty"`
 	TokenReview bool   `json:"token_review,omitempty"` // ask the API server about every token
 	// AgentAccounts are the "namespace/serviceaccount" names whose pods may be node agents.

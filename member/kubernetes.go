@@ -6,6 +6,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member/control"
@@ -22,6 +23,10 @@ func (m *member) newHome() (*kube.Home, error) {
 		Cluster: k.Cluster, Kubeconfig: k.Kubeconfig, Namespace: k.Namespace, StatefulSet: k.StatefulSet,
 		OwnToken: joinToken(m.c), Now: m.hooks.now,
 	})
+}
+
+func (m *member) openKubeToken(k *identity.KubeCluster) ([]byte, error) {
+	return m.data.Keyring.Open(k.Credential.SealedToken, k.TokenAD(m.td))
 }
 
 // joinToken reads the pod's token. It ignores the file's mode, which the kubelet sets.

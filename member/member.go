@@ -386,7 +386,7 @@ func (m *member) open(ctx context.Context) error {
 	if err := m.loadKnown(); err != nil {
 		return err
 	}
-	if m.pods, err = kube.New(kube.Config{Log: m.log, Now: m.hooks.now}); err != nil {
+	if m.pods, err = kube.New(kube.Config{Log: m.log, Now: m.hooks.now, OpenToken: m.openKubeToken}); err != nil {
 		return err
 	}
 	m.tls = mtls.Config{

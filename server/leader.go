@@ -22,6 +22,9 @@ func (s *Server) RunLeader(ctx context.Context) error {
 	wg.Go(func() { s.partners.RunLeader(ctx) })
 	wg.Go(func() { s.migration.RunLeader(ctx) })
 	wg.Go(func() { s.home.RunLeader(ctx) })
+	if s.joined != nil {
+		wg.Go(func() { s.joined.RunLeader(ctx) })
+	}
 	wg.Go(func() { _ = s.authority.RunUpstream(ctx) }) // it has no errors of its own
 	wg.Go(func() { s.authority.LeadRotations(ctx) })
 	wg.Go(func() { s.census.RunLeader(ctx) })

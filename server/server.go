@@ -37,6 +37,7 @@ import (
 	"countersign.io/countersign/server/internal/apply"
 	"countersign.io/countersign/server/internal/brokers"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/migration"
 	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
@@ -80,6 +81,7 @@ type Server struct {
 	transit    *transit.Service
 	databases  *databases.Service
 	home       *home.Service
+	joined     *joined.Service      // see makeJoined
 	manifests  *apply.Service       // nil unless State is package store's
 	revoking   *revocations.Service // likewise
 	membership *membership.Service

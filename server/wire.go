@@ -161,9 +161,10 @@ func (s *Server) makeServices() (err error) {
 		Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier,
 		KubernetesKeys: func(prefix string) []string { return s.transit.KubernetesKeys(prefix) },
 	})
+	s.makeJoined()
 	s.operator = operator.New(operator.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Pods: c.Pods, Access: s.access,
-		Clock: s.clock, Push: s.push, Partners: s.partners, Planner: s.planner, Writes: writes,
+		Clock: s.clock, Push: s.push, Partners: s.partners, Planner: s.planner, Writes: writes, Joined: s.joined,
 		Health: operator.Health{
 			Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks,
 			Census: func(ctx context.Context) census.Result { return s.census.Take(ctx, identity.AuthorityX509, "") },

@@ -3,6 +3,7 @@ package store
 import (
 	"context"
 	"fmt"
+	"reflect"
 	"slices"
 	"time"
 
@@ -30,7 +31,7 @@ func (w *Writer) PutKubeCluster(ctx context.Context, k identity.KubeCluster,
 	if err := identity.CheckKubeCluster(w.store.td, &k); err != nil {
 		return identity.KubeCluster{}, err
 	}
-	if err := w.needLevel(levelOfKube(&k), "a kube cluster that is managed, or has several issuers,"); err != nil {
+	if err := w.needLevel(levelOfKube(&k), whatNeedsLevel(&k)); err != nil {
 		return identity.KubeCluster{}, err
 	}
 	return propose[identity.KubeCluster](ctx, w, putKubeCluster, time.Time{},
@@ -48,15 +49,53 @@ func (w *Writer) ReplaceKubeCluster(ctx context.Context, k identity.KubeCluster)
 	if err := identity.CheckKubeCluster(w.store.td, &k); err != nil {
 		return identity.KubeCluster{}, err
 	}
-	if err := w.needLevel(level3, "a kube cluster with other keys"); err != nil {
+	if err := w.needLevel(max(level3, levelOfKube(&k)), "a kube cluster with other keys"); err != nil {
 		return identity.KubeCluster{}, err
 	}
 	return propose[identity.KubeCluster](ctx, w, putKubeCluster, time.Time{},
 		putKubeClusterData{KubeCluster: k, Replace: true, EvictAgents: true})
 }
 
+type renewKubeCredentialData struct {
+	Name       string                  `json:"name"`
+	Revision   uint64                  `json:"revision"`
+	Credential identity.KubeCredential `json:"credential"`
+}
+
+// RenewKubeCredential replaces the credential of a joined cluster. It returns ErrPrecondition unless the cluster is
+// still registered at that revision, so that no token gets to the API server of a later registration.
+func (w *Writer) RenewKubeCredential(ctx context.Context, name string, revision uint64,
+	c identity.KubeCredential) error {
+	if err := w.needLevel(level5, renewKubeCredential); err != nil {
+		return err
+	}
+	return w.do(ctx, renewKubeCredential, time.Time{}, renewKubeCredentialData{name, revision, c})
+}
+
+// renewKubeCredential keeps the revision, because the registration is the same.
+func (a *applier) renewKubeCredential(d *renewKubeCredentialData) (any, error) {
+	k, err := kubeTable.get(a.state, d.Name)
+	if err != nil {
+		return nil, err
+	}
+	if k == nil || !k.Joined() || k.Revision != d.Revision {
+		return nil, fmt.Errorf("%w: the registration of kube cluster %s has changed", identity.ErrPrecondition, d.Name)
+	}
+	k.Credential = d.Credential
+	return nil, kubeTable.save(a, k)
+}
+
+func whatNeedsLevel(k *identity.KubeCluster) string {
+	if k.Joined() {
+		return "a joined kube cluster"
+	}
+	return "a kube cluster that is managed, or has several issuers,"
+}
+
 func levelOfKube(k *identity.KubeCluster) uint32 {
 	switch {
+	case k.Joined(), k.APIServer != "", k.APIServerName != "", !reflect.ValueOf(k.Credential).IsZero():
+		return level5
 	case k.Generation != 0, k.DefaultGeneration != 0, len(k.LiftedBans) > 0:
 		return level5
 	case k.Later, len(k.OtherIssuers) > 0:
@@ -72,8 +111,7 @@ func (a *applier) putKubeCluster(d *putKubeClusterData) (any, error) {
 	if err := checkKey("kube cluster name", k.Name); err != nil {
 		return nil, err
 	}
-	if err := needLevel(a.level, levelOfKube(&k),
-		"a kube cluster that is managed, or has several issuers,"); err != nil {
+	if err := needLevel(a.level, levelOfKube(&k), whatNeedsLevel(&k)); err != nil {
 		return nil, err
 	}
 	old, err := kubeTable.get(a.state, k.Name)
@@ -93,6 +131,9 @@ func (a *applier) putKubeCluster(d *putKubeClusterData) (any, error) {
 				identity.ErrExists, k.Name)
 		}
 		k.Revision, k.Later = old.Revision, a.level >= level3 && (old.Later || d.EvictAgents)
+		if len(k.Credential.SealedToken) == 0 && k.SameAPIServer(old) {
+			k.Credential = old.Credential
+		}
 		if same(&k, old) {
 			return old, nil
 		}

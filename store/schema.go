@@ -78,11 +78,18 @@ var entryTable = table[entryRecord]{
 var kubeTable = table[identity.KubeCluster]{
 	tableInfo: tableInfo{kind: kindKubeCluster, bucket: "kube_clusters", level: 1},
 	key:       func(r *identity.KubeCluster) string { return r.Name },
-	sample:    `{"name":"c"}`,
-	needs:     levelOfKube,
-	revision:  func(r *identity.KubeCluster) uint64 { return r.Revision },
-	count:     func(s *Summary, _ *identity.KubeCluster) { s.KubeClusters++ },
-	notify:    func(c *identity.Change, name string) { c.KubeCluster = name },
+	sample: `{"name":"c","kubeconfig":"joined","api_server":"https://a","api_server_name":"b","credential":{` +
+		`"account":"n/s","sealed_token":null,"issued_at":"2026-01-01T00:00:00Z",` +
+		`"expires_at":"2026-01-02T00:00:00Z","jwks":"e30="}}`,
+	needs:    levelOfKube,
+	revision: func(r *identity.KubeCluster) uint64 { return r.Revision },
+	count:    func(s *Summary, _ *identity.KubeCluster) { s.KubeClusters++ },
+	notify:   func(c *identity.Change, name string) { c.KubeCluster = name },
+	name:     "kube_cluster",
+	sealed: []sealedField[identity.KubeCluster]{
+		{"token", func(r *identity.KubeCluster) *[]byte { return &r.Credential.SealedToken }},
+	},
+	sealedLevel: level5,
 }
 
 // Join tokens are not kept in memory.
@@ -301,6 +308,8 @@ const (
 	putRevocation     = "put_revocation"
 	restoreRevocation = "restore_revocation"
 	deleteRevocation  = "delete_revocation"
+
+	renewKubeCredential = "renew_kube_credential"
 )
 
 // handlers gives each command the level that it needs and the function that applies it.
@@ -321,6 +330,8 @@ var handlers = map[string]handler{
 	removeMember:      handle(1, (*applier).removeMember),
 	sweep:             handle(1, (*applier).sweep),
 	setLevel:          handle(1, (*applier).setLevel),
+
+	renewKubeCredential: handle(level5, (*applier).renewKubeCredential),
 
 	admitAgent:         handle(level2, (*applier).admitAgent),
 	putSealTerm:        handle(level2, (*applier).putSealTerm),

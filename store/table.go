@@ -40,6 +40,8 @@ type table[T any] struct {
 	// sealed lists the fields that hold ciphertexts. The leader counts and reseals them, their data keys cannot be
 	// dropped, and save refuses a ciphertext under a dropped key.
 	sealed []sealedField[T]
+	// sealedLevel introduced the sealed fields, if the table is older.
+	sealedLevel uint32
 
 	// notify tells watchers that the record with the key changed. A table that has it is cached: the view holds its
 	// records, commands must change it by save and remove only, and reads use find and list.

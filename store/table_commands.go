@@ -24,7 +24,7 @@ func (tb *table[T]) handler(typ string) (handler, bool) {
 	case tb.stamp != nil && typ == deletePrefix+tb.name:
 		return handle(tb.level, tb.applyDelete), true
 	case len(tb.sealed) > 0 && typ == resealPrefix+tb.name:
-		return handle(tb.level, tb.applyReseal), true
+		return handle(max(tb.level, tb.sealedLevel), tb.applyReseal), true
 	}
 	return handler{}, false
 }

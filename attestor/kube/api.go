@@ -52,6 +52,10 @@ type apiServer struct {
 	issuerHistory           issuerHistory
 	wants                   atomic.Pointer[interest] // nil: entries name no facts
 
+	// These are set for a joined cluster, whose address never changes. The record has its present token.
+	fixed  *apiClient
+	joined atomic.Pointer[identity.KubeCluster]
+
 	clientMu sync.Mutex // guards the next three fields; held while the kubeconfig is read, which may be slow
 	current  *apiClient
 	file     os.FileInfo // the kubeconfig that current was built from
@@ -86,6 +90,9 @@ func newAPIServer(cfg Config, cluster, kubeconfig string) *apiServer {
 // client returns the client. It builds one if there is none or if the kubeconfig was replaced. A faulty kubeconfig is
 // read at most once per RetryInterval. client-go itself watches the files that a kubeconfig points to.
 func (a *apiServer) client() (*apiClient, error) {
+	if a.fixed != nil {
+		return a.fixed, nil
+	}
 	a.clientMu.Lock()
 	defer a.clientMu.Unlock()
 	var file os.FileInfo
@@ -182,9 +189,17 @@ func newAPIClient(kubeconfig string) (*apiClient, error) {
 	if err != nil {
 		return nil, err
 	}
+	c, err := clientFor(cfg)
+	if err != nil {
+		return nil, fmt.Errorf("kubeconfig %s: %w", kubeconfig, err)
+	}
+	return c, nil
+}
+
+func clientFor(cfg *rest.Config) (*apiClient, error) {
 	host, _, err := rest.DefaultServerUrlFor(cfg)
 	if err != nil {
-		return nil, fmt.Errorf("kubeconfig %s: its server is not an https URL", kubeconfig)
+		return nil, errors.New("its server is not an https URL")
 	}
 	cfg.UserAgent = userAgent
 	cfg.WarningHandler = rest.NoWarnings{}
@@ -195,7 +210,7 @@ func newAPIClient(kubeconfig string) (*apiClient, error) {
 	cfg.Wrap(func(rt http.RoundTripper) http.RoundTripper { return traceRequests{limitAnswers{rt}} })
 	shared, err := rest.HTTPClientFor(cfg)
 	if err != nil {
-		return nil, fmt.Errorf("kubeconfig %s: %w", kubeconfig, err)
+		return nil, err
 	}
 	hc := *shared // a copy, because shared may be http.DefaultClient
 	hc.CheckRedirect = refuseRedirect
@@ -209,15 +224,15 @@ func newAPIClient(kubeconfig string) (*apiClient, error) {
 	rc.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
 	review, err := rest.RESTClientForConfigAndClient(rc, &hc)
 	if err != nil {
-		return nil, fmt.Errorf("kubeconfig %s: %w", kubeconfig, err)
+		return nil, err
 	}
 	meta, err := metadata.NewForConfigAndClient(cfg, &hc)
 	if err != nil {
-		return nil, fmt.Errorf("kubeconfig %s: %w", kubeconfig, err)
+		return nil, err
 	}
 	whole, err := newWholeClient(cfg, &hc)
 	if err != nil {
-		return nil, fmt.Errorf("kubeconfig %s: %w", kubeconfig, err)
+		return nil, err
 	}
 	return &apiClient{host: host, http: &hc, review: review, meta: meta, whole: whole}, nil
 }
@@ -365,10 +380,18 @@ func (a *apiServer) podExists(ctx context.Context, namespace, name, podUID strin
 func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret string) error {
 	hint := "is the API server up, and do the kubeconfig's server and CA fit?"
 	switch {
+	case a.fixed != nil && apierrors.IsForbidden(err):
+		hint = "the members need " + right + ": " + joinAgain(a.cluster) + ", with the values that it is to have"
+	case a.fixed != nil:
+		hint = "if the API server is up, " + joinAgain(a.cluster)
 	case apierrors.IsUnauthorized(err):
 		hint = "the credentials of kubeconfig " + a.kubeconfig + " were refused: renew them"
 	case apierrors.IsForbidden(err):
 		hint = "allow the user of kubeconfig " + a.kubeconfig + ": " + right
+	}
+	if a.fixed != nil {
+		token, _ := a.openToken() // without one, there is nothing to withhold
+		secret += string(token)
 	}
 	out := fmt.Errorf("%s of kube cluster %q at %s: %w: %s: %s",
 		doing, a.cluster, c.host.Host, identity.ErrUnavailable, scrub(err.Error(), secret), hint)

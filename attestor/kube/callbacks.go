@@ -28,6 +28,9 @@ const (
 // webhooks. Even with an error, it returns those that it has found.
 func (v *Verifier) Callbacks(ctx context.Context, cluster, kubeconfig string) (all []Callback, err error) {
 	a := newAPIServer(v.cfg, cluster, kubeconfig)
+	if joined := v.joinedAPI(cluster); joined != nil {
+		a = joined
+	}
 	client, err := a.client()
 	if err != nil {
 		return nil, err

@@ -33,10 +33,14 @@ func (v *Verifier) clusterOf(ctx context.Context, t *token) (*cluster, error) {
 	if errors.As(err, &r) && (r.why == badIssuer || r.why == badKey) {
 		c, err = set.findBySigner(ctx, t, now, err)
 	}
-	if same := set.byIssuer[t.claims.Issuer]; len(same) == 1 && errors.As(err, &r) && r.why == badKey &&
-		same[0].isShownByAgent(ctx) {
+	if !errors.As(err, &r) || r.why != badKey {
+		return c, err
+	}
+	same := set.byIssuer[t.claims.Issuer]
+	t.noteUnknownKey(ctx, same, now)
+	if len(same) == 1 && same[0].isShownByAgent(ctx) {
 		same[0].outcomes.refuse(now, "their key %s is not one of those that it is registered with: "+
-			"if the cluster has new keys, register it again with them", short(t.kid))
+			"if the cluster has new keys, %s", short(t.kid), followKeys(same[0].Name))
 	}
 	return c, err
 }

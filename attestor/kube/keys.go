@@ -58,6 +58,8 @@ type keySource struct {
 	mu   sync.Mutex
 	keys keySet
 	read time.Time // the start of the last successful fetch
+	// stored is what fallBackOn was given last.
+	stored []byte
 	// seen has the Unix time at which keys verified a token, by its SHA-256. It is replaced with keys.
 	seen *lru.Cache[[sha256.Size]byte, int64]
 }
@@ -157,7 +159,7 @@ func (s *keySource) owner() string {
 
 // errForbidden means that an API server does not let this member read its keys.
 var errForbidden = errors.New("give the cluster a kubeconfig of this API server whose user has ClusterRole " +
-	"system:service-account-issuer-discovery, or hold the JWKS offline")
+	"system:service-account-issuer-discovery, or use countersign kube join")
 
 // refuseRedirect stops redirects: keys from another URL are not the cluster's, and credentials must not be sent there.
 func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
@@ -172,6 +174,12 @@ func (s *keySource) find(kid string) []jose.JSONWebKey {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.keys[kid]
+}
+
+func (s *keySource) current() keySet {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.keys
 }
 
 func (s *keySource) status() (keys int, fault error) {
@@ -218,7 +226,7 @@ func (s *keySource) fetchKeys(ctx context.Context) error {
 			err = fmt.Errorf("%w: fetching JWKS of %s: %v", identity.ErrUnavailable, s.owner(), err)
 		}
 		level := slog.LevelWarn
-		if s.http == nil { // the registration does not rely on these keys
+		if s.http == nil && s.kubeconfig != identity.KubeconfigJoined { // the registration does not rely on these keys
 			level = slog.LevelDebug
 		}
 		message, key := "cannot fetch the keys of a kube cluster; those known stay in use", "cluster"
@@ -287,10 +295,13 @@ func (s *keySource) get(ctx context.Context, client *http.Client, from string) (
 		return nil, err
 	}
 	defer resp.Body.Close()
+	refused := resp.StatusCode == http.StatusUnauthorized || resp.StatusCode == http.StatusForbidden
 	switch {
 	case resp.StatusCode >= 300 && resp.StatusCode < 400:
 		return nil, fmt.Errorf("%s redirects (%d), which is not followed: give the final URL", shown, resp.StatusCode)
-	case !s.ofProvider && (resp.StatusCode == http.StatusUnauthorized || resp.StatusCode == http.StatusForbidden):
+	case refused && s.kubeconfig == identity.KubeconfigJoined:
+		return nil, fmt.Errorf("%s answers %d: %s", shown, resp.StatusCode, joinAgain(s.cluster))
+	case refused && !s.ofProvider:
 		return nil, fmt.Errorf("%s answers %d: %w", shown, resp.StatusCode, errForbidden)
 	case resp.StatusCode != http.StatusOK:
 		return nil, fmt.Errorf("%s answers %d, not 200", shown, resp.StatusCode)

@@ -4,8 +4,8 @@
 //
 // The same Verifier checks the tokens of other OpenID Connect issuers, such as CI systems: see providers.go.
 //
-// The package never keeps or logs a token. Errors contain only the claims that name things (issuer, audience,
-// namespace, pod), quoted and shortened.
+// The package never keeps or logs a pod's token. Errors contain only the claims that name things (issuer,
+// audience, namespace, pod), quoted and shortened.
 //
 // With a kubeconfig, a member also watches the cluster's pods, so that it refuses a pod's tokens and ends its identity
 // as soon as the pod is gone. It keeps only the pods' UIDs, and the labels and owners that entries refer to (facts.go).
@@ -63,6 +63,8 @@ type Config struct {
 	// RetryInterval is the wait before a watch is tried again, doubling up to 32 times itself, and the least time
 	// between two readings of a faulty kubeconfig; default 1 s.
 	RetryInterval time.Duration
+	// OpenToken returns the plaintext of a joined cluster's token; nil: no API server of such a cluster is asked.
+	OpenToken func(*identity.KubeCluster) ([]byte, error)
 }
 
 // Verifier verifies service account tokens of the clusters it was given. It is safe for concurrent use.
@@ -73,7 +75,8 @@ type Verifier struct {
 	setMu     sync.Mutex // held by SetClusters, SetProviders and SetInterest
 	// interests is what SetInterest was given last
 	interests map[string]identity.Interest
-	changed   retry.Signal // tells Run that clusters has changed
+	changed   retry.Signal    // tells Run that clusters has changed
+	set       retry.Broadcast // tells whileJoined the same
 	running   atomic.Bool
 	known     *lru.Cache[[sha256.Size]byte, *contents] // by the SHA-256 of accepted tokens; it proves nothing
 	// containers holds the results of Container, and misses when it last looked in vain, by pod.
@@ -163,6 +166,7 @@ func (v *Verifier) SetClusters(in []identity.KubeCluster) error {
 	}
 	slices.SortFunc(set.all, func(a, b *cluster) int { return strings.Compare(a.Name, b.Name) })
 	v.clusters.Store(set)
+	v.set.Notify()
 	v.changed.Notify()
 	return errors.Join(errs...)
 }
@@ -172,6 +176,12 @@ func (v *Verifier) makeCluster(k identity.KubeCluster, old *cluster) (*cluster, 
 	c := &cluster{KubeCluster: k, outcomes: &outcomes{}}
 	if old != nil && old.Audience == k.Audience && slices.Equal(old.Issuers(), k.Issuers()) {
 		c.outcomes = old.outcomes
+	}
+	if k.Joined() {
+		if c.api, c.fault = v.joinedAPIServer(&k, old); c.fault == nil {
+			c.keys = c.api.own
+		}
+		return c, c.fault
 	}
 	if k.Kubeconfig != "" {
 		if old != nil && old.api != nil && old.api.kubeconfig == k.Kubeconfig {

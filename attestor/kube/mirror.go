@@ -13,6 +13,8 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/apimachinery/pkg/watch"
 	"k8s.io/client-go/rest"
+
+	"countersign.io/countersign/identity"
 )
 
 // The resources that a Mirror receives, spelled as in a ClusterRole.
@@ -45,14 +47,22 @@ type Mirror interface {
 	Watching(resource string, fault error)
 }
 
-// Mirror lists and watches the objects that the mesh needs until ctx ends. It is independent of SetClusters and Run.
+// Mirror lists and watches the objects that the mesh needs until ctx ends. It is independent of Run, and needs
+// SetClusters only for a joined cluster.
 func (v *Verifier) Mirror(ctx context.Context, cluster, kubeconfig string, to Mirror) {
 	v.MirrorOf(ctx, cluster, kubeconfig, Mirrored(), to)
 }
 
 // MirrorOf is Mirror for a choice of resources.
 func (v *Verifier) MirrorOf(ctx context.Context, cluster, kubeconfig string, resources []string, to Mirror) {
-	a := newAPIServer(v.cfg, cluster, kubeconfig)
+	if kubeconfig == identity.KubeconfigJoined {
+		v.whileJoined(ctx, cluster, func(ctx context.Context, a *apiServer) { a.mirror(ctx, resources, to) })
+		return
+	}
+	newAPIServer(v.cfg, cluster, kubeconfig).mirror(ctx, resources, to)
+}
+
+func (a *apiServer) mirror(ctx context.Context, resources []string, to Mirror) {
 	var wg sync.WaitGroup
 	for _, resource := range resources {
 		wg.Go(func() { watchAll(ctx, a, resource, (*apiClient).wholeOf, &mirrorTable{resource: resource, to: to}) })

@@ -77,10 +77,15 @@ func CheckSame(ctx context.Context, kubeconfig string, k identity.KubeCluster) e
 // If both hold a JWKS, one common key is enough, as in a rotation. Otherwise only the source of the keys can be
 // compared. New credentials for the same API server are no change, whatever their path.
 func OtherKeys(before, after *identity.KubeCluster) bool {
-	if len(before.JWKS) > 0 && len(after.JWKS) > 0 {
-		a, err1 := parseJWKS(before.JWKS)
-		b, err2 := parseJWKS(after.JWKS)
+	// A cluster that is joined again after a lapse may have rotated its keys meanwhile.
+	sameAPIServer := before.SameAPIServer(after)
+	if x, y := knownKeys(before), knownKeys(after); len(x) > 0 && len(y) > 0 && !sameAPIServer {
+		a, err1 := parseJWKS(x)
+		b, err2 := parseJWKS(y)
 		return err1 != nil || err2 != nil || !a.shares(b)
+	}
+	if before.Joined() || after.Joined() {
+		return !sameAPIServer
 	}
 	// A cluster that changes its issuer is registered with both for a time.
 	if !slices.ContainsFunc(before.Issuers(), func(i string) bool { return slices.Contains(after.Issuers(), i) }) ||
@@ -88,6 +93,13 @@ func OtherKeys(before, after *identity.KubeCluster) bool {
 		return true
 	}
 	return after.JWKSURL == "" && !sameServer(before.Kubeconfig, after.Kubeconfig)
+}
+
+func knownKeys(k *identity.KubeCluster) []byte {
+	if k.Joined() {
+		return k.Credential.JWKS
+	}
+	return k.JWKS
 }
 
 // sameServer reports whether this member can read both kubeconfigs and they name the same API server. It makes no

@@ -45,6 +45,9 @@ func (v *Verifier) Status() []Status {
 		if c.keys != nil {
 			s.Keys, s.JWKSFault = c.keys.status()
 		}
+		if err := c.outdatedKeys(now); err != nil {
+			s.JWKSFault = err
+		}
 		var review error
 		if c.api != nil {
 			s.Watching, s.Pods, s.APIFault = c.api.status()
@@ -90,10 +93,12 @@ func (a *apiServer) reviewError() error {
 func (a *apiServer) probe(ctx context.Context) {
 	for {
 		wait := a.cfg.RefreshInterval / 5
-		if a.checkReviewAccess(ctx) != nil {
+		joined := a.fixed != nil // such a cluster relies on its keys, and never on TokenReview
+		noReview := !joined && a.checkReviewAccess(ctx) != nil
+		_ = a.refreshIssuer(ctx) // it keeps its result for later callers
+		if noKeys := a.own.refresh(ctx) != nil; noReview || joined && noKeys {
 			wait /= 6
 		}
-		_, _ = a.refreshIssuer(ctx), a.own.refresh(ctx) // both keep their results for later callers
 		if !retry.Sleep(ctx, wait) {
 			return
 		}
@@ -201,6 +206,9 @@ type outcomes struct {
 	mu        sync.Mutex
 	good, bad time.Time // the last acceptance, and the last refusal for a mismatch with the registration
 	why       string
+	// See noteUnknownKey.
+	unknownKey   string
+	unknownKeyAt time.Time
 }
 
 func (s *outcomes) accept(now time.Time) {

@@ -121,6 +121,10 @@ var groups = []group{
 		"a member sees such a change", "authorities and their states; members; data keys by number",
 	},
 	{
+		[]action{{"kube.renew", "renew the token for kube cluster"}},
+		"the leader stores a new token or new keys of a joined kube cluster", "the token's expiry",
+	},
+	{
 		[]action{{audit.FederationTake, "take the bundle of"}, {audit.FederationChange, "see a change of partner"}},
 		"a partner's bundle or settings change", "the roots' SHA-256 and JWT key IDs; the settings",
 	},

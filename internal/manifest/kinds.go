@@ -31,7 +31,9 @@ var kubeClusters = Kind{
 		{name: "issuer", required: true, doc: "The exact iss of its service account tokens."},
 		{name: "other_issuers", doc: "Further issuers, while the cluster changes its issuer."},
 		audience, jwks, jwksURL, caPEM,
-		{name: "kubeconfig", doc: "The path of a kubeconfig on each member, or in-cluster."},
+		{name: "kubeconfig", doc: "The path of a kubeconfig on each member, in-cluster, or joined."},
+		{name: "api_server", doc: "The URL of a joined cluster's API server. Its token comes from kube join."},
+		{name: "api_server_name", doc: "The name in that server's certificate, if it is not the URL's host."},
 		{name: "token_review", doc: "Ask the API server about every token."},
 		{name: "agent_accounts", doc: "Each NAMESPACE/SERVICEACCOUNT whose pods may be node agents."},
 		{
@@ -41,7 +43,7 @@ var kubeClusters = Kind{
 		managedBy,
 	},
 	stored: []string{"later", "revision"},
-	unsent: []string{"generation", "default_generation", "lifted_bans"},
+	unsent: []string{"generation", "default_generation", "lifted_bans", "credential"},
 }
 
 var providers = Kind{

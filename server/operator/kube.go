@@ -21,7 +21,8 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// KubeClusters returns the kind of kube clusters. Of options, only Try and KeyReplaced count.
+// KubeClusters returns the kind of kube clusters. Of options, only Try, KeyReplaced, JoinAccount and
+// JoinToken count.
 func (p Planned) KubeClusters(options *adminv1.KubeCluster) *write.Kind[identity.KubeCluster] {
 	type cluster = identity.KubeCluster
 	return &write.Kind[cluster]{
@@ -60,7 +61,12 @@ func (s *Service) planKube(ctx context.Context, r *effects.Report, options *admi
 		return nil, err
 	}
 	r.WarnAll(warning.KeysDropped, leftOut)
-	if k.CAPEM, k.JWKS = keys.CA, keys.JWKS; options.Try && !write.Offline(ctx) {
+	k.CAPEM, k.JWKS = keys.CA, keys.JWKS
+	if k.Joined() || options.JoinAccount != "" || len(options.JoinToken) > 0 {
+		if err := s.planJoin(ctx, r, options, old, &k); err != nil {
+			return nil, err
+		}
+	} else if options.Try && !write.Offline(ctx) {
 		troubles, err := s.tryKube(ctx, old, &k)
 		if err != nil {
 			return nil, err
@@ -83,6 +89,34 @@ func (s *Service) planKube(ctx context.Context, r *effects.Report, options *admi
 	}, nil
 }
 
+// planJoin gives k a credential if the call has a token. A trial only reaches the API server.
+func (s *Service) planJoin(ctx context.Context, r *effects.Report, options *adminv1.KubeCluster,
+	old, k *identity.KubeCluster) error {
+	switch joining := options.JoinAccount != ""; {
+	case !k.Joined() || !joining && len(options.JoinToken) > 0:
+		return fmt.Errorf("%w: a token needs its account, and the kubeconfig %s",
+			identity.ErrInvalid, identity.KubeconfigJoined)
+	case s.cfg.Joined == nil:
+		return fmt.Errorf("%w: this member cannot keep the token of a joined cluster", identity.ErrPrecondition)
+	case !joining:
+		if old == nil || !old.SameAPIServer(k) {
+			r.Warn(warning.Unreachable, "the members have no token for the API server of kube cluster %s, "+
+				"so its pods get no identities until you run countersign kube join %[1]s", k.Name)
+		}
+		return nil
+	case identity.ByController(k.ManagedBy):
+		return fmt.Errorf("%w: it is managed by %s, which would undo the join: delete that resource first",
+			identity.ErrPrecondition, k.ManagedBy)
+	case write.Offline(ctx):
+		return nil
+	case txn.InTrial(ctx):
+		return s.cfg.Joined.Admit(ctx, k, options.JoinAccount, nil)
+	case len(options.JoinToken) == 0:
+		return fmt.Errorf("%w: a join needs a token of its account", identity.ErrInvalid)
+	}
+	return s.cfg.Joined.Admit(ctx, k, options.JoinAccount, options.JoinToken)
+}
+
 func (s *Service) describeKube(r *effects.Report, old, k *identity.KubeCluster) {
 	td := s.cfg.TrustDomain.IDString()
 	if old == nil {
@@ -99,9 +133,12 @@ func (s *Service) describeKube(r *effects.Report, old, k *identity.KubeCluster) 
 	}
 	if !slices.Equal(old.Issuers(), k.Issuers()) || old.Audience != k.Audience || old.JWKSURL != k.JWKSURL ||
 		!pubkeys.OfKube(old).Public().Equal(pubkeys.OfKube(k)) || old.Kubeconfig != k.Kubeconfig ||
-		old.TokenReview != k.TokenReview {
+		old.TokenReview != k.TokenReview || k.Joined() && !k.SameAPIServer(old) {
 		r.Gain("tokens that %s signs are accepted for the pods of kube cluster %s",
 			rpc.IssuersOf(api.KubeClusterToWire(k)), k.Name)
+	}
+	if old.Joined() && !k.Joined() {
+		r.Lose("the members forget their token for its API server")
 	}
 	if old.DefaultID != k.DefaultID && k.DefaultID != "" {
 		r.Gain("its pods without an entry get %s%s", td, k.DefaultID)
@@ -125,6 +162,7 @@ func (s *Service) describeKube(r *effects.Report, old, k *identity.KubeCluster) 
 
 // AddKubeCluster registers a kube cluster.
 func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) (*adminv1.KubeCluster, error) {
+	defer clear(req.JoinToken)
 	k := api.KubeClusterFromWire(req)
 	if k.DefaultID != "" {
 		rpc.About(ctx, rpc.ShortText(s.cfg.TrustDomain.IDString()+k.DefaultID))

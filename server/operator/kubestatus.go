@@ -118,6 +118,9 @@ func (s *Service) ExamineKubeClusters(_ context.Context, x *checkup.Report) {
 			x.Add(checkup.Warning, where, what, todo)
 		}
 	}
+	if s.cfg.Joined != nil {
+		s.cfg.Joined.Examine(x)
+	}
 	s.examineTerminating(x)
 }
 
@@ -136,7 +139,7 @@ func (s *Service) examineTerminating(x *checkup.Report) {
 		if k.Kubeconfig == "" {
 			x.Add(checkup.Notice, "kube cluster "+k.Name,
 				"the members do not watch its pods, so a terminating pod gets no SVID after its last token has expired",
-				"if its pods take minutes to stop, register the cluster again with --kubeconfig and --replace")
+				"if its pods take minutes to stop, join it: countersign kube join "+k.Name+" --replace")
 		}
 	}
 }

@@ -15,12 +15,13 @@ import (
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
 )
 
-// Config is what a Service needs. Every field is required.
+// Config is what a Service needs. Every field but Joined is required.
 type Config struct {
 	peers.Self
 	Health   Health
@@ -34,6 +35,7 @@ type Config struct {
 	Partners Partners
 	Planner  *effects.Planner
 	Writes   *write.Path
+	Joined   *joined.Service
 }
 
 // Cluster is the part of the consensus layer that this package uses. peers.View implements it.

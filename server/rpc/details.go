@@ -188,6 +188,10 @@ func kubeDetails(req any) audit.Details {
 		}
 		d = append(d, audit.Detail{Key: "kubeconfig", Value: path})
 	}
+	if r.ApiServer != "" {
+		d = append(d, audit.Detail{Key: "api_server", Value: identity.RedactURL(r.ApiServer)},
+			audit.Detail{Key: "new_token", Value: strconv.FormatBool(len(r.JoinToken) > 0)})
+	}
 	if r.NoDefaultId {
 		return append(d, audit.Detail{Key: "default_id", Value: "none"})
 	}

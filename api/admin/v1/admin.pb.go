@@ -855,13 +855,20 @@ type KubeCluster struct {
 	NoDefaultId   bool                   `protobuf:"varint,11,opt,name=no_default_id,json=noDefaultId,proto3" json:"no_default_id,omitempty"`
 	Replace       bool                   `protobuf:"varint,12,opt,name=replace,proto3" json:"replace,omitempty"`
 	Revision      uint64                 `protobuf:"varint,13,opt,name=revision,proto3" json:"revision,omitempty"`
-	ManagedBy     string                 `protobuf:"bytes,14,opt,name=managed_by,json=managedBy,proto3" json:"managed_by,omitempty"`          // as of an entry
-	OtherIssuers  []string               `protobuf:"bytes,15,rep,name=other_issuers,json=otherIssuers,proto3" json:"other_issuers,omitempty"` // of its tokens beside issuer, as while that changes
-	Try           bool                   `protobuf:"varint,16,opt,name=try,proto3" json:"try,omitempty"`                                      // refuse it if its API server is needed to verify tokens and cannot be asked for that now
-	Warnings      []string               `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"`                             // in the answer to AddKubeCluster alone: what does not work yet
-	KeyReplaced   bool                   `protobuf:"varint,18,opt,name=key_replaced,json=keyReplaced,proto3" json:"key_replaced,omitempty"`   // with replace: the private key that check reports is no longer in use
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ManagedBy     string                 `protobuf:"bytes,14,opt,name=managed_by,json=managedBy,proto3" json:"managed_by,omitempty"`               // as of an entry
+	OtherIssuers  []string               `protobuf:"bytes,15,rep,name=other_issuers,json=otherIssuers,proto3" json:"other_issuers,omitempty"`      // of its tokens beside issuer, as while that changes
+	Try           bool                   `protobuf:"varint,16,opt,name=try,proto3" json:"try,omitempty"`                                           // refuse it if its API server is needed to verify tokens and cannot be asked for that now
+	Warnings      []string               `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"`                                  // in the answer to AddKubeCluster alone: what does not work yet
+	KeyReplaced   bool                   `protobuf:"varint,18,opt,name=key_replaced,json=keyReplaced,proto3" json:"key_replaced,omitempty"`        // with replace: the private key that check reports is no longer in use
+	ApiServer     string                 `protobuf:"bytes,19,opt,name=api_server,json=apiServer,proto3" json:"api_server,omitempty"`               // with kubeconfig "joined": the URL of its API server, which ca_pem verifies
+	ApiServerName string                 `protobuf:"bytes,20,opt,name=api_server_name,json=apiServerName,proto3" json:"api_server_name,omitempty"` // the name in that server's certificate; empty: the URL's host
+	// In a request alone, with kubeconfig "joined": the member must reach the API server, and exchanges the token of this
+	// NAMESPACE/SERVICEACCOUNT for one of its own. Without them, the members keep the one that they have for that server.
+	JoinAccount    string                 `protobuf:"bytes,21,opt,name=join_account,json=joinAccount,proto3" json:"join_account,omitempty"`
+	JoinToken      []byte                 `protobuf:"bytes,22,opt,name=join_token,json=joinToken,proto3" json:"join_token,omitempty"`
+	TokenExpiresAt *timestamppb.Timestamp `protobuf:"bytes,23,opt,name=token_expires_at,json=tokenExpiresAt,proto3" json:"token_expires_at,omitempty"` // in answers alone: of the members' token
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *KubeCluster) Reset() {
@@ -1018,6 +1025,41 @@ func (x *KubeCluster) GetKeyReplaced() bool {
 		return x.KeyReplaced
 	}
 	return false
+}
+
+func (x *KubeCluster) GetApiServer() string {
+	if x != nil {
+		return x.ApiServer
+	}
+	return ""
+}
+
+func (x *KubeCluster) GetApiServerName() string {
+	if x != nil {
+		return x.ApiServerName
+	}
+	return ""
+}
+
+func (x *KubeCluster) GetJoinAccount() string {
+	if x != nil {
+		return x.JoinAccount
+	}
+	return ""
+}
+
+func (x *KubeCluster) GetJoinToken() []byte {
+	if x != nil {
+		return x.JoinToken
+	}
+	return nil
+}
+
+func (x *KubeCluster) GetTokenExpiresAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.TokenExpiresAt
+	}
+	return nil
 }
 
 type ListKubeClustersResponse struct {
@@ -2447,7 +2489,7 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x129\n" +
 	"\n" +
 	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x0e\n" +
-	"\x02id\x18\x03 \x01(\tR\x02id\"\x93\x04\n" +
+	"\x02id\x18\x03 \x01(\tR\x02id\"\xe2\x05\n" +
 	"\vKubeCluster\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06issuer\x18\x02 \x01(\tR\x06issuer\x12\x1a\n" +
@@ -2471,7 +2513,14 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\rother_issuers\x18\x0f \x03(\tR\fotherIssuers\x12\x10\n" +
 	"\x03try\x18\x10 \x01(\bR\x03try\x12\x1a\n" +
 	"\bwarnings\x18\x11 \x03(\tR\bwarnings\x12!\n" +
-	"\fkey_replaced\x18\x12 \x01(\bR\vkeyReplaced\"\xcf\x01\n" +
+	"\fkey_replaced\x18\x12 \x01(\bR\vkeyReplaced\x12\x1d\n" +
+	"\n" +
+	"api_server\x18\x13 \x01(\tR\tapiServer\x12&\n" +
+	"\x0fapi_server_name\x18\x14 \x01(\tR\rapiServerName\x12!\n" +
+	"\fjoin_account\x18\x15 \x01(\tR\vjoinAccount\x12\x1d\n" +
+	"\n" +
+	"join_token\x18\x16 \x01(\fR\tjoinToken\x12D\n" +
+	"\x10token_expires_at\x18\x17 \x01(\v2\x1a.google.protobuf.TimestampR\x0etokenExpiresAt\"\xcf\x01\n" +
 	"\x18ListKubeClustersResponse\x12F\n" +
 	"\rkube_clusters\x18\x01 \x03(\v2!.countersign.admin.v1.KubeClusterR\fkubeClusters\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12C\n" +
@@ -2658,79 +2707,80 @@ var file_api_admin_v1_admin_proto_depIdxs = []int32{
 	30, // 7: countersign.admin.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
 	27, // 8: countersign.admin.v1.CreateTokenRequest.labels:type_name -> countersign.admin.v1.CreateTokenRequest.LabelsEntry
 	29, // 9: countersign.admin.v1.CreateTokenResponse.expires_at:type_name -> google.protobuf.Timestamp
-	13, // 10: countersign.admin.v1.ListKubeClustersResponse.kube_clusters:type_name -> countersign.admin.v1.KubeCluster
-	15, // 11: countersign.admin.v1.ListKubeClustersResponse.statuses:type_name -> countersign.admin.v1.KubeClusterStatus
-	30, // 12: countersign.admin.v1.Entry.x509_ttl:type_name -> google.protobuf.Duration
-	30, // 13: countersign.admin.v1.Entry.jwt_ttl:type_name -> google.protobuf.Duration
-	29, // 14: countersign.admin.v1.Entry.expires_at:type_name -> google.protobuf.Timestamp
-	29, // 15: countersign.admin.v1.Entry.created_at:type_name -> google.protobuf.Timestamp
-	16, // 16: countersign.admin.v1.ListEntriesResponse.entries:type_name -> countersign.admin.v1.Entry
-	29, // 17: countersign.admin.v1.Agent.attested_at:type_name -> google.protobuf.Timestamp
-	29, // 18: countersign.admin.v1.Agent.seen_at:type_name -> google.protobuf.Timestamp
-	18, // 19: countersign.admin.v1.ListAgentsResponse.agents:type_name -> countersign.admin.v1.Agent
-	31, // 20: countersign.admin.v1.BundleResponse.bundle:type_name -> countersign.workload.v1.Bundle
-	28, // 21: countersign.admin.v1.StatusResponse.members:type_name -> countersign.admin.v1.StatusResponse.MemberStatus
-	30, // 22: countersign.admin.v1.StatusResponse.staleness:type_name -> google.protobuf.Duration
-	30, // 23: countersign.admin.v1.ClusterStatusResponse.Member.last_contact:type_name -> google.protobuf.Duration
-	29, // 24: countersign.admin.v1.ClusterStatusResponse.Member.started_at:type_name -> google.protobuf.Timestamp
-	29, // 25: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_before:type_name -> google.protobuf.Timestamp
-	29, // 26: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_after:type_name -> google.protobuf.Timestamp
-	29, // 27: countersign.admin.v1.SealStatusResponse.Term.created_at:type_name -> google.protobuf.Timestamp
-	11, // 28: countersign.admin.v1.Admin.CreateToken:input_type -> countersign.admin.v1.CreateTokenRequest
-	13, // 29: countersign.admin.v1.Admin.AddKubeCluster:input_type -> countersign.admin.v1.KubeCluster
-	10, // 30: countersign.admin.v1.Admin.ListKubeClusters:input_type -> countersign.admin.v1.ListRequest
-	9,  // 31: countersign.admin.v1.Admin.DeleteKubeCluster:input_type -> countersign.admin.v1.NameRequest
-	16, // 32: countersign.admin.v1.Admin.CreateEntry:input_type -> countersign.admin.v1.Entry
-	16, // 33: countersign.admin.v1.Admin.UpdateEntry:input_type -> countersign.admin.v1.Entry
-	9,  // 34: countersign.admin.v1.Admin.DeleteEntry:input_type -> countersign.admin.v1.NameRequest
-	9,  // 35: countersign.admin.v1.Admin.GetEntry:input_type -> countersign.admin.v1.NameRequest
-	10, // 36: countersign.admin.v1.Admin.ListEntries:input_type -> countersign.admin.v1.ListRequest
-	10, // 37: countersign.admin.v1.Admin.ListAgents:input_type -> countersign.admin.v1.ListRequest
-	9,  // 38: countersign.admin.v1.Admin.GetAgent:input_type -> countersign.admin.v1.NameRequest
-	9,  // 39: countersign.admin.v1.Admin.BanAgent:input_type -> countersign.admin.v1.NameRequest
-	9,  // 40: countersign.admin.v1.Admin.EvictAgent:input_type -> countersign.admin.v1.NameRequest
-	8,  // 41: countersign.admin.v1.Admin.GetBundle:input_type -> countersign.admin.v1.Empty
-	8,  // 42: countersign.admin.v1.Admin.Status:input_type -> countersign.admin.v1.Empty
-	8,  // 43: countersign.admin.v1.Admin.ClusterStatus:input_type -> countersign.admin.v1.Empty
-	9,  // 44: countersign.admin.v1.Admin.RemoveMember:input_type -> countersign.admin.v1.NameRequest
-	9,  // 45: countersign.admin.v1.Admin.TransferLeader:input_type -> countersign.admin.v1.NameRequest
-	8,  // 46: countersign.admin.v1.Admin.ListAuthorities:input_type -> countersign.admin.v1.Empty
-	8,  // 47: countersign.admin.v1.Admin.SealStatus:input_type -> countersign.admin.v1.Empty
-	8,  // 48: countersign.admin.v1.Admin.RotateSeal:input_type -> countersign.admin.v1.Empty
-	8,  // 49: countersign.admin.v1.Admin.RewrapSeal:input_type -> countersign.admin.v1.Empty
-	8,  // 50: countersign.admin.v1.Admin.DropSeal:input_type -> countersign.admin.v1.Empty
-	8,  // 51: countersign.admin.v1.Admin.SaveBackup:input_type -> countersign.admin.v1.Empty
-	6,  // 52: countersign.admin.v1.Admin.QueryAudit:input_type -> countersign.admin.v1.AuditQuery
-	12, // 53: countersign.admin.v1.Admin.CreateToken:output_type -> countersign.admin.v1.CreateTokenResponse
-	13, // 54: countersign.admin.v1.Admin.AddKubeCluster:output_type -> countersign.admin.v1.KubeCluster
-	14, // 55: countersign.admin.v1.Admin.ListKubeClusters:output_type -> countersign.admin.v1.ListKubeClustersResponse
-	8,  // 56: countersign.admin.v1.Admin.DeleteKubeCluster:output_type -> countersign.admin.v1.Empty
-	16, // 57: countersign.admin.v1.Admin.CreateEntry:output_type -> countersign.admin.v1.Entry
-	16, // 58: countersign.admin.v1.Admin.UpdateEntry:output_type -> countersign.admin.v1.Entry
-	8,  // 59: countersign.admin.v1.Admin.DeleteEntry:output_type -> countersign.admin.v1.Empty
-	16, // 60: countersign.admin.v1.Admin.GetEntry:output_type -> countersign.admin.v1.Entry
-	17, // 61: countersign.admin.v1.Admin.ListEntries:output_type -> countersign.admin.v1.ListEntriesResponse
-	19, // 62: countersign.admin.v1.Admin.ListAgents:output_type -> countersign.admin.v1.ListAgentsResponse
-	18, // 63: countersign.admin.v1.Admin.GetAgent:output_type -> countersign.admin.v1.Agent
-	8,  // 64: countersign.admin.v1.Admin.BanAgent:output_type -> countersign.admin.v1.Empty
-	8,  // 65: countersign.admin.v1.Admin.EvictAgent:output_type -> countersign.admin.v1.Empty
-	20, // 66: countersign.admin.v1.Admin.GetBundle:output_type -> countersign.admin.v1.BundleResponse
-	21, // 67: countersign.admin.v1.Admin.Status:output_type -> countersign.admin.v1.StatusResponse
-	0,  // 68: countersign.admin.v1.Admin.ClusterStatus:output_type -> countersign.admin.v1.ClusterStatusResponse
-	8,  // 69: countersign.admin.v1.Admin.RemoveMember:output_type -> countersign.admin.v1.Empty
-	8,  // 70: countersign.admin.v1.Admin.TransferLeader:output_type -> countersign.admin.v1.Empty
-	1,  // 71: countersign.admin.v1.Admin.ListAuthorities:output_type -> countersign.admin.v1.ListAuthoritiesResponse
-	2,  // 72: countersign.admin.v1.Admin.SealStatus:output_type -> countersign.admin.v1.SealStatusResponse
-	4,  // 73: countersign.admin.v1.Admin.RotateSeal:output_type -> countersign.admin.v1.SealProgress
-	4,  // 74: countersign.admin.v1.Admin.RewrapSeal:output_type -> countersign.admin.v1.SealProgress
-	3,  // 75: countersign.admin.v1.Admin.DropSeal:output_type -> countersign.admin.v1.DropSealResponse
-	5,  // 76: countersign.admin.v1.Admin.SaveBackup:output_type -> countersign.admin.v1.BackupChunk
-	7,  // 77: countersign.admin.v1.Admin.QueryAudit:output_type -> countersign.admin.v1.AuditRecords
-	53, // [53:78] is the sub-list for method output_type
-	28, // [28:53] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	29, // 10: countersign.admin.v1.KubeCluster.token_expires_at:type_name -> google.protobuf.Timestamp
+	13, // 11: countersign.admin.v1.ListKubeClustersResponse.kube_clusters:type_name -> countersign.admin.v1.KubeCluster
+	15, // 12: countersign.admin.v1.ListKubeClustersResponse.statuses:type_name -> countersign.admin.v1.KubeClusterStatus
+	30, // 13: countersign.admin.v1.Entry.x509_ttl:type_name -> google.protobuf.Duration
+	30, // 14: countersign.admin.v1.Entry.jwt_ttl:type_name -> google.protobuf.Duration
+	29, // 15: countersign.admin.v1.Entry.expires_at:type_name -> google.protobuf.Timestamp
+	29, // 16: countersign.admin.v1.Entry.created_at:type_name -> google.protobuf.Timestamp
+	16, // 17: countersign.admin.v1.ListEntriesResponse.entries:type_name -> countersign.admin.v1.Entry
+	29, // 18: countersign.admin.v1.Agent.attested_at:type_name -> google.protobuf.Timestamp
+	29, // 19: countersign.admin.v1.Agent.seen_at:type_name -> google.protobuf.Timestamp
+	18, // 20: countersign.admin.v1.ListAgentsResponse.agents:type_name -> countersign.admin.v1.Agent
+	31, // 21: countersign.admin.v1.BundleResponse.bundle:type_name -> countersign.workload.v1.Bundle
+	28, // 22: countersign.admin.v1.StatusResponse.members:type_name -> countersign.admin.v1.StatusResponse.MemberStatus
+	30, // 23: countersign.admin.v1.StatusResponse.staleness:type_name -> google.protobuf.Duration
+	30, // 24: countersign.admin.v1.ClusterStatusResponse.Member.last_contact:type_name -> google.protobuf.Duration
+	29, // 25: countersign.admin.v1.ClusterStatusResponse.Member.started_at:type_name -> google.protobuf.Timestamp
+	29, // 26: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_before:type_name -> google.protobuf.Timestamp
+	29, // 27: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_after:type_name -> google.protobuf.Timestamp
+	29, // 28: countersign.admin.v1.SealStatusResponse.Term.created_at:type_name -> google.protobuf.Timestamp
+	11, // 29: countersign.admin.v1.Admin.CreateToken:input_type -> countersign.admin.v1.CreateTokenRequest
+	13, // 30: countersign.admin.v1.Admin.AddKubeCluster:input_type -> countersign.admin.v1.KubeCluster
+	10, // 31: countersign.admin.v1.Admin.ListKubeClusters:input_type -> countersign.admin.v1.ListRequest
+	9,  // 32: countersign.admin.v1.Admin.DeleteKubeCluster:input_type -> countersign.admin.v1.NameRequest
+	16, // 33: countersign.admin.v1.Admin.CreateEntry:input_type -> countersign.admin.v1.Entry
+	16, // 34: countersign.admin.v1.Admin.UpdateEntry:input_type -> countersign.admin.v1.Entry
+	9,  // 35: countersign.admin.v1.Admin.DeleteEntry:input_type -> countersign.admin.v1.NameRequest
+	9,  // 36: countersign.admin.v1.Admin.GetEntry:input_type -> countersign.admin.v1.NameRequest
+	10, // 37: countersign.admin.v1.Admin.ListEntries:input_type -> countersign.admin.v1.ListRequest
+	10, // 38: countersign.admin.v1.Admin.ListAgents:input_type -> countersign.admin.v1.ListRequest
+	9,  // 39: countersign.admin.v1.Admin.GetAgent:input_type -> countersign.admin.v1.NameRequest
+	9,  // 40: countersign.admin.v1.Admin.BanAgent:input_type -> countersign.admin.v1.NameRequest
+	9,  // 41: countersign.admin.v1.Admin.EvictAgent:input_type -> countersign.admin.v1.NameRequest
+	8,  // 42: countersign.admin.v1.Admin.GetBundle:input_type -> countersign.admin.v1.Empty
+	8,  // 43: countersign.admin.v1.Admin.Status:input_type -> countersign.admin.v1.Empty
+	8,  // 44: countersign.admin.v1.Admin.ClusterStatus:input_type -> countersign.admin.v1.Empty
+	9,  // 45: countersign.admin.v1.Admin.RemoveMember:input_type -> countersign.admin.v1.NameRequest
+	9,  // 46: countersign.admin.v1.Admin.TransferLeader:input_type -> countersign.admin.v1.NameRequest
+	8,  // 47: countersign.admin.v1.Admin.ListAuthorities:input_type -> countersign.admin.v1.Empty
+	8,  // 48: countersign.admin.v1.Admin.SealStatus:input_type -> countersign.admin.v1.Empty
+	8,  // 49: countersign.admin.v1.Admin.RotateSeal:input_type -> countersign.admin.v1.Empty
+	8,  // 50: countersign.admin.v1.Admin.RewrapSeal:input_type -> countersign.admin.v1.Empty
+	8,  // 51: countersign.admin.v1.Admin.DropSeal:input_type -> countersign.admin.v1.Empty
+	8,  // 52: countersign.admin.v1.Admin.SaveBackup:input_type -> countersign.admin.v1.Empty
+	6,  // 53: countersign.admin.v1.Admin.QueryAudit:input_type -> countersign.admin.v1.AuditQuery
+	12, // 54: countersign.admin.v1.Admin.CreateToken:output_type -> countersign.admin.v1.CreateTokenResponse
+	13, // 55: countersign.admin.v1.Admin.AddKubeCluster:output_type -> countersign.admin.v1.KubeCluster
+	14, // 56: countersign.admin.v1.Admin.ListKubeClusters:output_type -> countersign.admin.v1.ListKubeClustersResponse
+	8,  // 57: countersign.admin.v1.Admin.DeleteKubeCluster:output_type -> countersign.admin.v1.Empty
+	16, // 58: countersign.admin.v1.Admin.CreateEntry:output_type -> countersign.admin.v1.Entry
+	16, // 59: countersign.admin.v1.Admin.UpdateEntry:output_type -> countersign.admin.v1.Entry
+	8,  // 60: countersign.admin.v1.Admin.DeleteEntry:output_type -> countersign.admin.v1.Empty
+	16, // 61: countersign.admin.v1.Admin.GetEntry:output_type -> countersign.admin.v1.Entry
+	17, // 62: countersign.admin.v1.Admin.ListEntries:output_type -> countersign.admin.v1.ListEntriesResponse
+	19, // 63: countersign.admin.v1.Admin.ListAgents:output_type -> countersign.admin.v1.ListAgentsResponse
+	18, // 64: countersign.admin.v1.Admin.GetAgent:output_type -> countersign.admin.v1.Agent
+	8,  // 65: countersign.admin.v1.Admin.BanAgent:output_type -> countersign.admin.v1.Empty
+	8,  // 66: countersign.admin.v1.Admin.EvictAgent:output_type -> countersign.admin.v1.Empty
+	20, // 67: countersign.admin.v1.Admin.GetBundle:output_type -> countersign.admin.v1.BundleResponse
+	21, // 68: countersign.admin.v1.Admin.Status:output_type -> countersign.admin.v1.StatusResponse
+	0,  // 69: countersign.admin.v1.Admin.ClusterStatus:output_type -> countersign.admin.v1.ClusterStatusResponse
+	8,  // 70: countersign.admin.v1.Admin.RemoveMember:output_type -> countersign.admin.v1.Empty
+	8,  // 71: countersign.admin.v1.Admin.TransferLeader:output_type -> countersign.admin.v1.Empty
+	1,  // 72: countersign.admin.v1.Admin.ListAuthorities:output_type -> countersign.admin.v1.ListAuthoritiesResponse
+	2,  // 73: countersign.admin.v1.Admin.SealStatus:output_type -> countersign.admin.v1.SealStatusResponse
+	4,  // 74: countersign.admin.v1.Admin.RotateSeal:output_type -> countersign.admin.v1.SealProgress
+	4,  // 75: countersign.admin.v1.Admin.RewrapSeal:output_type -> countersign.admin.v1.SealProgress
+	3,  // 76: countersign.admin.v1.Admin.DropSeal:output_type -> countersign.admin.v1.DropSealResponse
+	5,  // 77: countersign.admin.v1.Admin.SaveBackup:output_type -> countersign.admin.v1.BackupChunk
+	7,  // 78: countersign.admin.v1.Admin.QueryAudit:output_type -> countersign.admin.v1.AuditRecords
+	54, // [54:79] is the sub-list for method output_type
+	29, // [29:54] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_admin_proto_init() }

@@ -27,6 +27,12 @@ kube_clusters:
     issuer: https://edge.example.org
     jwks: &keys '{"keys":[{"kty":"EC","crv":"P-256","kid":"a","x":"0Wu7WhdIkgA2AFIueRr_poaWuo7YOLGexaUO0fdIBiQ","y":"xgfjXfkhRsBC8CK7yrOmTzKLWE4ic8RAigtdcbVr1no"}]}'
     default_id: none
+  - name: west
+    issuer: https://west.example.org
+    kubeconfig: joined
+    api_server: https://127.0.0.1:1 # without a token, members do not connect
+    api_server_name: kubernetes.default.svc
+    default_id: none
 identity_providers:
   - name: ci
     preset: gitlab

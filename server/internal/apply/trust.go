@@ -21,8 +21,11 @@ func keepPublic(ca, jwks *[]byte) {
 
 func kubeClusters() *kind[identity.KubeCluster] {
 	return &kind[identity.KubeCluster]{
-		list:   func(st State) []*identity.KubeCluster { return pointers(st.KubeClusters()) },
-		redact: func(k *identity.KubeCluster) { keepPublic(&k.CAPEM, &k.JWKS) },
+		list: func(st State) []*identity.KubeCluster { return pointers(st.KubeClusters()) },
+		redact: func(k *identity.KubeCluster) {
+			keepPublic(&k.CAPEM, &k.JWKS)
+			k.Credential = identity.KubeCredential{}
+		},
 		writes: func(x *run) *write.Kind[identity.KubeCluster] {
 			return x.future.operator.KubeClusters(&adminv1.KubeCluster{Try: !x.options.Untried})
 		},

@@ -1,0 +1,54 @@
+package kube
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+)
+
+// A cluster that is registered with a JWKS stops working when it changes its signing key. Its old tokens are accepted
+// for another hour or so, and operators should hear of it in that time.
+
+// followKeys is the cure for fixed keys that no longer fit.
+func followKeys(cluster string) string {
+	return "let the members follow its keys (countersign kube join " + cluster +
+		" --replace, or kube add --replace with --jwks-url), or register it again with the new ones"
+}
+
+// noteUnknownKey records that an agent has shown a token of its own cluster's issuer, whose key is not among the fixed
+// ones.
+func (t *token) noteUnknownKey(ctx context.Context, registered []*cluster, now time.Time) {
+	for _, c := range registered {
+		if c.isShownByAgent(ctx) && c.hasFixedKeys() && len(c.keys.find(t.kid)) == 0 {
+			c.outcomes.mu.Lock()
+			c.outcomes.unknownKey, c.outcomes.unknownKeyAt = t.kid, now
+			c.outcomes.mu.Unlock()
+		}
+	}
+}
+
+func (c *cluster) hasFixedKeys() bool { return c.keys != nil && c.keys.url == "" }
+
+// outdatedKeys returns an error if the cluster is known to have a key that its fixed keys lack.
+func (c *cluster) outdatedKeys(now time.Time) error {
+	if !c.hasFixedKeys() {
+		return nil
+	}
+	if c.api != nil {
+		for _, kid := range slices.Sorted(maps.Keys(c.api.own.current())) {
+			if len(c.keys.find(kid)) == 0 {
+				return fmt.Errorf("its API server publishes key %s, which its fixed keys lack: %s",
+					short(kid), followKeys(c.Name))
+			}
+		}
+	}
+	c.outcomes.mu.Lock()
+	kid, at := c.outcomes.unknownKey, c.outcomes.unknownKeyAt
+	c.outcomes.mu.Unlock()
+	if at.IsZero() || now.Sub(at) > refusalTTL || len(c.keys.find(kid)) > 0 {
+		return nil
+	}
+	return fmt.Errorf("its agents show tokens of key %s, which its fixed keys lack: %s", short(kid), followKeys(c.Name))
+}

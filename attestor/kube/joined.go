@@ -1,0 +1,228 @@
+package kube
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+	authv1 "k8s.io/api/authentication/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/client-go/rest"
+
+	"countersign.io/countersign/identity"
+)
+
+// A joined cluster has no kubeconfig file. Its record has the API server's address and CA, and a sealed token.
+// docs/dev/KUBERNETES.md has the design.
+
+const (
+	// tokenLife is the longest that EKS grants. An API server may grant less.
+	tokenLife = 24 * time.Hour
+	// maxStoredJWKS bounds what an API server can make the members replicate.
+	maxStoredJWKS = 64 << 10
+)
+
+// joinAgain is the cure for a joined cluster whose token or rights are gone.
+func joinAgain(cluster string) string { return "run countersign kube join " + cluster + " again" }
+
+// newJoinedClient returns a client for the record's API server and for no other. It calls token for each request.
+func newJoinedClient(k *identity.KubeCluster, token func() ([]byte, error)) (*apiClient, error) {
+	cfg := &rest.Config{
+		Host: k.APIServer, TLSClientConfig: rest.TLSClientConfig{CAData: k.CAPEM, ServerName: k.APIServerName},
+	}
+	cfg.Wrap(func(next http.RoundTripper) http.RoundTripper { return bearer{next, token} })
+	return clientFor(cfg)
+}
+
+// bearer adds a token, unless that is empty. The client must not follow redirects.
+type bearer struct {
+	next  http.RoundTripper
+	token func() ([]byte, error)
+}
+
+func (b bearer) RoundTrip(r *http.Request) (*http.Response, error) {
+	token, err := b.token()
+	if err != nil {
+		if r.Body != nil {
+			r.Body.Close()
+		}
+		return nil, err
+	}
+	if len(token) > 0 {
+		r = r.Clone(r.Context())
+		r.Header.Set("Authorization", "Bearer "+string(token))
+	}
+	return b.next.RoundTrip(r)
+}
+
+// joinedAPIServer returns old if the cluster is still at the same API server, so that a new token interrupts no watch.
+func (v *Verifier) joinedAPIServer(k *identity.KubeCluster, old *cluster) (*apiServer, error) {
+	if old != nil && old.api != nil && old.SameAPIServer(k) {
+		old.api.joined.Store(k)
+		old.api.own.fallBackOn(k.Credential.JWKS)
+		return old.api, nil
+	}
+	a := newAPIServer(v.cfg, k.Name, k.Kubeconfig)
+	a.setInterest(newInterest(v.interests[k.Name]))
+	a.joined.Store(k)
+	a.own.fallBackOn(k.Credential.JWKS)
+	var err error
+	if a.fixed, err = newJoinedClient(k, a.openToken); err != nil {
+		return nil, fmt.Errorf("%w: kube cluster %q: its API server: %v", identity.ErrInvalid, k.Name, err)
+	}
+	return a, nil
+}
+
+func (a *apiServer) openToken() ([]byte, error) {
+	k := a.joined.Load()
+	if len(k.Credential.SealedToken) == 0 || a.cfg.OpenToken == nil {
+		return nil, errors.New("the members have no token for it")
+	}
+	return a.cfg.OpenToken(k)
+}
+
+// fallBackOn takes the keys that the leader stored, unless this member can fetch them itself.
+func (s *keySource) fallBackOn(stored []byte) {
+	keys, err := parseJWKS(stored)
+	failing := s.fetched.lastError() != nil
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	// If the stored keys are the same as before, those that were fetched meanwhile are newer.
+	if err == nil && !bytes.Equal(stored, s.stored) && (failing || s.read.IsZero()) {
+		s.setKeys(keys)
+	}
+	s.stored = stored
+}
+
+// joinedAPI returns the API server of a joined cluster, or nil.
+func (v *Verifier) joinedAPI(name string) *apiServer {
+	for _, c := range v.clusters.Load().all {
+		if c.Name == name && c.Joined() {
+			return c.api
+		}
+	}
+	return nil
+}
+
+// whileJoined runs f with the API server of a joined cluster until ctx ends, and anew whenever that is replaced.
+func (v *Verifier) whileJoined(ctx context.Context, name string, f func(context.Context, *apiServer)) {
+	for ctx.Err() == nil {
+		a := v.joinedAPI(name)
+		fctx, stop := context.WithCancel(ctx)
+		done := make(chan struct{})
+		go func() {
+			defer close(done)
+			if a != nil {
+				f(fctx, a)
+			}
+		}()
+		for ctx.Err() == nil {
+			set := v.set.Changed()
+			if v.joinedAPI(name) != a {
+				break
+			}
+			select {
+			case <-ctx.Done():
+			case <-set:
+			}
+		}
+		stop()
+		<-done
+	}
+}
+
+// Joined makes single requests to the API server of a joined cluster, which need not be registered yet. Errors wrap
+// identity.ErrUnavailable or identity.ErrInvalid, and never contain the token.
+type Joined struct {
+	Cluster *identity.KubeCluster
+	Token   []byte
+}
+
+func (j Joined) call(ctx context.Context, doing, method, path string, in, out any) error {
+	client, err := newJoinedClient(j.Cluster, func() ([]byte, error) { return j.Token, nil })
+	if err != nil {
+		return fmt.Errorf("%w: the API server at %s: %v", identity.ErrInvalid, j.Cluster.APIServer, err)
+	}
+	err = client.call(ctx, method, path, in, out)
+	if err == nil || len(j.Token) == 0 && (apierrors.IsUnauthorized(err) || apierrors.IsForbidden(err)) {
+		return nil
+	}
+	return fmt.Errorf("%w: %s at %s: %s", identity.ErrUnavailable, doing, j.Cluster.APIServer,
+		scrub(err.Error(), string(j.Token)))
+}
+
+// Reach checks that the API server answers with a certificate of the cluster's CA. It sends no token.
+func (j Joined) Reach(ctx context.Context) error {
+	j.Token = nil
+	return j.call(ctx, "asking the API server", http.MethodGet, "/version", nil, nil)
+}
+
+// NewToken asks for another token of the account, which is "namespace/serviceaccount".
+func (j Joined) NewToken(ctx context.Context, account string) (token []byte, expires time.Time, _ error) {
+	namespace, name, _ := strings.Cut(account, "/")
+	if namespace == "" || name == "" || len(rest.IsValidPathSegmentName(namespace)) > 0 ||
+		len(rest.IsValidPathSegmentName(name)) > 0 {
+		return nil, expires, fmt.Errorf("%w: the token's account is not namespace/serviceaccount", identity.ErrInvalid)
+	}
+	seconds := int64(tokenLife / time.Second)
+	ask := &authv1.TokenRequest{
+		TypeMeta: metav1.TypeMeta{APIVersion: authv1.SchemeGroupVersion.String(), Kind: "TokenRequest"},
+		Spec:     authv1.TokenRequestSpec{ExpirationSeconds: &seconds},
+	}
+	var answer authv1.TokenRequest
+	path := "/api/v1/namespaces/" + namespace + "/serviceaccounts/" + name + "/token"
+	if err := j.call(ctx, "asking for a token", http.MethodPost, path, ask, &answer); err != nil {
+		return nil, expires, err
+	}
+	s := &answer.Status
+	if s.Token == "" || len(s.Token) > identity.MaxTokenBytes || s.ExpirationTimestamp.IsZero() {
+		return nil, expires, fmt.Errorf("%w: the API server at %s gave no usable token",
+			identity.ErrUnavailable, j.Cluster.APIServer)
+	}
+	return []byte(s.Token), s.ExpirationTimestamp.UTC(), nil
+}
+
+// Keys returns the public keys that the API server publishes, as a JWKS. Their order does not depend on the answer's.
+func (j Joined) Keys(ctx context.Context) ([]byte, error) {
+	var raw json.RawMessage
+	if err := j.call(ctx, "asking for the keys", http.MethodGet, "/openid/v1/jwks", nil, &raw); err != nil {
+		return nil, err
+	}
+	keys, err := parseJWKS(raw)
+	var set jose.JSONWebKeySet
+	for _, kid := range slices.Sorted(maps.Keys(keys)) {
+		set.Keys = append(set.Keys, keys[kid]...)
+	}
+	if err == nil {
+		raw, err = json.Marshal(set)
+	}
+	if err == nil && len(raw) > maxStoredJWKS {
+		err = fmt.Errorf("they are larger than %d bytes", maxStoredJWKS)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: the keys of the API server at %s: %v",
+			identity.ErrUnavailable, j.Cluster.APIServer, err)
+	}
+	return raw, nil
+}
+
+// SameKeys returns another registered cluster with k's audience that is known to have one of k's stored keys, or "".
+// No token of either could be attributed.
+func (v *Verifier) SameKeys(k *identity.KubeCluster) string {
+	keys, _ := parseJWKS(k.Credential.JWKS) // without keys, none is shared
+	for _, c := range v.clusters.Load().all {
+		if s := c.signers(); c.Name != k.Name && c.Audience == k.Audience && s != nil && keys.shares(s.current()) {
+			return c.Name
+		}
+	}
+	return ""
+}

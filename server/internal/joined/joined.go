@@ -1,0 +1,200 @@
+// Package joined keeps the members' credentials for the kube clusters that were joined. It exchanges the token of a
+// join for one of its own, renews that, and stores the keys that each API server publishes. A token is in plain only
+// while it is used. docs/dev/KUBERNETES.md has the design.
+package joined
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"net"
+	"net/url"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+)
+
+const (
+	// interval is how often the leader looks at each cluster. An API server has no watch for its keys.
+	interval       = time.Minute
+	requestTimeout = 5 * time.Second
+	// A token is renewed after a twelfth of its life, so that an outage may take the rest.
+	// After a quarter, check warns.
+	renewAfter, overdueAfter = 12, 4
+	// longestLife bounds what the API server's word on the expiry counts for.
+	longestLife = 24 * time.Hour
+)
+
+// Config is what a Service needs. All of it is required.
+type Config struct {
+	peers.Self
+	State      State
+	Seal, Open func(text, ad []byte) ([]byte, error)
+	Record     func(context.Context, ...audit.Event) error
+	// SameKeys is that of kube.Verifier.
+	SameKeys func(*identity.KubeCluster) string
+}
+
+// State is the part of the replicated state that this package uses. The rules of server.State apply.
+type State interface {
+	KubeClusters() []identity.KubeCluster
+	// RenewKubeCredential must fail unless the cluster is still registered at that revision.
+	RenewKubeCredential(ctx context.Context, name string, revision uint64, c identity.KubeCredential) error
+}
+
+// Service is safe for concurrent use.
+type Service struct{ cfg Config }
+
+// New starts nothing.
+func New(cfg Config) *Service { return &Service{cfg} }
+
+// Admit checks that this member reaches the API server of a cluster that is being joined. With a token, it also gives k
+// its credential. That token is not kept.
+func (s *Service) Admit(ctx context.Context, k *identity.KubeCluster, account string, token []byte) error {
+	ctx, cancel := context.WithTimeout(ctx, 2*requestTimeout)
+	defer cancel()
+	api := kube.Joined{Cluster: k, Token: token}
+	if err := api.Reach(ctx); err != nil {
+		return fmt.Errorf("%w: member %s does not reach its API server: %s. %s",
+			identity.ErrPrecondition, s.cfg.MemberID, checkup.Reason(err), addressHint(k.APIServer))
+	}
+	if len(token) == 0 {
+		return nil
+	}
+	c, err := s.newToken(ctx, api, account)
+	if err == nil {
+		c.JWKS, err = api.Keys(ctx)
+	}
+	if err != nil {
+		return fmt.Errorf("%w: member %s cannot use the token: %s. If that address is another cluster's, or a proxy "+
+			"with its own logins, give the API server's own with --api-server",
+			identity.ErrPrecondition, s.cfg.MemberID, checkup.Reason(err))
+	}
+	k.Credential = c
+	if other := s.cfg.SameKeys(k); other != "" {
+		return fmt.Errorf("%w: it has the signing key of kube cluster %q, so their tokens cannot be told apart: "+
+			"if it is that cluster, join it under that name", identity.ErrPrecondition, other)
+	}
+	return nil
+}
+
+func addressHint(server string) string {
+	const flags = "Give the address at which the members reach it with --api-server, " +
+		"and --api-server-name if its certificate has another name"
+	if u, err := url.Parse(server); err == nil &&
+		(u.Hostname() == "localhost" || net.ParseIP(u.Hostname()).IsLoopback()) {
+		return "That address works only on the cluster's own machine. " + flags
+	}
+	return flags
+}
+
+// newToken returns a credential without keys.
+func (s *Service) newToken(ctx context.Context, api kube.Joined, account string) (identity.KubeCredential, error) {
+	c := identity.KubeCredential{Account: account, IssuedAt: s.cfg.Now().UTC().Truncate(time.Second)}
+	token, expires, err := api.NewToken(ctx, account)
+	if err != nil {
+		return c, err
+	}
+	defer clear(token)
+	c.ExpiresAt = c.IssuedAt.Add(min(expires.Sub(c.IssuedAt), longestLife))
+	if c.SealedToken, err = s.cfg.Seal(token, api.Cluster.TokenAD(s.cfg.TrustDomain)); err != nil {
+		return c, fmt.Errorf("sealing the token: %w", err)
+	}
+	return c, nil
+}
+
+// RunLeader keeps the credentials current for as long as this member leads.
+func (s *Service) RunLeader(ctx context.Context) {
+	for {
+		var wg sync.WaitGroup
+		for _, k := range s.cfg.State.KubeClusters() {
+			if len(k.Credential.SealedToken) == 0 {
+				continue
+			}
+			wg.Go(func() {
+				if err := s.refresh(ctx, &k); err != nil && ctx.Err() == nil {
+					s.cfg.Log.Warn("cannot renew the token or the keys of a joined kube cluster: trying again",
+						"kube_cluster", k.Name, "error", err)
+				}
+			})
+		}
+		wg.Wait()
+		if !retry.Sleep(ctx, interval) {
+			return
+		}
+	}
+}
+
+// refresh stores a new token if one is due, and the keys if they have changed. Either may fail alone. A token that is
+// not stored is lost without harm, because the old one stays valid.
+func (s *Service) refresh(ctx context.Context, k *identity.KubeCluster) error {
+	token, err := s.cfg.Open(k.Credential.SealedToken, k.TokenAD(s.cfg.TrustDomain))
+	if err != nil {
+		return fmt.Errorf("opening the token: %w", err)
+	}
+	defer clear(token)
+	actx, cancel := context.WithTimeout(ctx, 2*requestTimeout)
+	defer cancel()
+	api, next, changed := kube.Joined{Cluster: k, Token: token}, k.Credential, false
+	var fault error
+	if now := s.cfg.Now(); hasLasted(&next, renewAfter, now) || now.Before(next.IssuedAt) {
+		var c identity.KubeCredential
+		if c, fault = s.newToken(actx, api, next.Account); fault == nil {
+			c.JWKS = next.JWKS
+			next, changed = c, true
+		}
+	}
+	if keys, err := api.Keys(actx); err != nil && fault == nil {
+		fault = err
+	} else if err == nil && !bytes.Equal(keys, next.JWKS) {
+		next.JWKS, changed = keys, true
+	}
+	if !changed {
+		return fault
+	}
+	if err := s.cfg.Record(ctx, audit.Event{
+		Action: "kube.renew", Outcome: audit.Attempted, Who: audit.Who{Kind: "self"}, Subjects: []string{k.Name},
+		Details: audit.Details{
+			{Key: "expires_at", Value: next.ExpiresAt.Format(time.RFC3339)},
+			{Key: "new_keys", Value: fmt.Sprint(!bytes.Equal(next.JWKS, k.Credential.JWKS))},
+		},
+	}); err != nil {
+		return fmt.Errorf("recording the renewal: %w", err)
+	}
+	if err := s.cfg.State.RenewKubeCredential(ctx, k.Name, k.Revision, next); err != nil {
+		return fmt.Errorf("storing the credential: %w", err)
+	}
+	return fault
+}
+
+// hasLasted reports whether the nth part of the token's life is over.
+func hasLasted(c *identity.KubeCredential, n time.Duration, now time.Time) bool {
+	return now.Sub(c.IssuedAt) >= c.ExpiresAt.Sub(c.IssuedAt)/n
+}
+
+// Examine reports the tokens that are missing, have expired, or will.
+func (s *Service) Examine(x *checkup.Report) {
+	const blind = ", so they see no labels and no ends of its pods, and will refuse all of them once its keys change"
+	now := s.cfg.Now()
+	for _, k := range s.cfg.State.KubeClusters() {
+		where, again := "kube cluster "+k.Name, "run countersign kube join "+k.Name+" again"
+		switch c, end := &k.Credential, k.Credential.ExpiresAt.Format(time.RFC3339); {
+		case !k.Joined():
+		case len(c.SealedToken) == 0:
+			x.Add(checkup.Error, where, "the members have no token for its API server, so its pods get no identities",
+				"run countersign kube join "+k.Name)
+		case !now.Before(c.ExpiresAt):
+			x.Add(checkup.Error, where, "the members' token for its API server expired at "+end+blind, again)
+		case hasLasted(c, overdueAfter, now):
+			x.Add(checkup.Warning, where,
+				"the leader cannot renew the members' token for its API server, which expires at "+end,
+				"the leader's log says why; if the account or its rights are gone, "+again)
+		}
+	}
+}

@@ -1,0 +1,184 @@
+package joined
+
+import (
+	"bytes"
+	"context"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+)
+
+const firstToken = "the-token-of-the-operator's-join"
+
+// world is an API server, and the state with its one cluster.
+type world struct {
+	*Service
+	k        identity.KubeCluster
+	records  int
+	auditErr error
+	twin     string
+
+	mu     sync.Mutex
+	now    time.Time
+	life   time.Duration        // that the API server grants
+	tokens map[string]time.Time // with their expiry
+	kid    string
+}
+
+func newWorld(t *testing.T) *world {
+	w := &world{now: time.Date(2026, 3, 1, 0, 0, 0, 0, time.UTC), life: 24 * time.Hour, kid: "one"}
+	w.tokens = map[string]time.Time{firstToken: w.now.Add(10 * time.Minute)}
+	api := httptest.NewUnstartedServer(w)
+	api.Config.ErrorLog = log.New(io.Discard, "", 0)
+	api.StartTLS()
+	t.Cleanup(api.Close)
+	w.k = identity.KubeCluster{
+		Name: "edge", Kubeconfig: identity.KubeconfigJoined, APIServer: api.URL,
+		CAPEM: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: api.Certificate().Raw}),
+	}
+	w.Service = New(Config{
+		Self: peers.Self{
+			TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), MemberID: "m",
+			Now: func() time.Time { return w.pass(0) }, Log: slog.New(slog.DiscardHandler),
+		},
+		State: w, SameKeys: func(*identity.KubeCluster) string { return w.twin },
+		Seal:   func(text, ad []byte) ([]byte, error) { return append(ad, text...), nil },
+		Open:   func(text, ad []byte) ([]byte, error) { return bytes.Clone(bytes.TrimPrefix(text, ad)), nil },
+		Record: func(context.Context, ...audit.Event) error { w.records++; return w.auditErr },
+	})
+	return w
+}
+
+func (w *world) pass(d time.Duration) time.Time {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.now = w.now.Add(d)
+	return w.now
+}
+
+func (w *world) set(f func()) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	f()
+}
+
+func (w *world) ServeHTTP(out http.ResponseWriter, r *http.Request) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	token := strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer ")
+	switch {
+	case !w.now.Before(w.tokens[token]):
+		out.WriteHeader(http.StatusUnauthorized)
+		fmt.Fprintf(out, `{"kind": "Status", "reason": "Unauthorized", "code": 401, "message": %q}`, "bad: "+token)
+	case r.URL.Path == "/openid/v1/jwks":
+		fmt.Fprintf(out, `{"keys": [{"kty": "EC", "kid": %q, "crv": "P-256",
+			"x": "MKBCTNIcKUSDii11ySs3526iDZ8AiTo7Tu6KPAqv7D4",
+			"y": "4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM"}]}`, w.kid)
+	case r.URL.Path == "/api/v1/namespaces/ns/serviceaccounts/sa/token":
+		token = fmt.Sprint("a-token-of-the-members-", len(w.tokens))
+		w.tokens[token] = w.now.Add(w.life)
+		fmt.Fprintf(out, `{"status": {"token": %q, "expirationTimestamp": %q}}`, token,
+			w.tokens[token].Format(time.RFC3339))
+	default:
+		http.NotFound(out, r)
+	}
+}
+
+func (w *world) KubeClusters() []identity.KubeCluster { return []identity.KubeCluster{w.k} }
+
+func (w *world) RenewKubeCredential(_ context.Context, _ string, _ uint64, c identity.KubeCredential) error {
+	w.k.Credential = c
+	return nil
+}
+
+func (w *world) finding() string {
+	var x checkup.Report
+	w.Examine(&x)
+	if len(x.Findings) == 0 {
+		return ""
+	}
+	return x.Findings[0].Severity + ": " + x.Findings[0].What + ": " + x.Findings[0].Todo
+}
+
+func TestRenewalRotationAndLapse(t *testing.T) {
+	for _, life := range []time.Duration{24 * time.Hour, time.Hour} {
+		w := newWorld(t)
+		w.set(func() { w.life = life })
+		refresh := func() error { return w.refresh(t.Context(), &w.KubeClusters()[0]) }
+		finds := func(want string) {
+			t.Helper()
+			if got := w.finding(); !strings.HasPrefix(got, want) || (want == "") != (got == "") ||
+				want != "" && !strings.Contains(got, "countersign kube join edge") {
+				t.Errorf("check says %q, want %q", got, want)
+			}
+		}
+		finds("error: the members have no token")
+		if err := w.Admit(t.Context(), &w.k, "ns/sa", []byte(firstToken)); err != nil {
+			t.Fatal(err)
+		}
+		if bytes.Contains(w.k.Credential.SealedToken, []byte(firstToken)) {
+			t.Error("the operator's token is kept")
+		}
+		if err := refresh(); err != nil || w.records != 0 {
+			t.Errorf("with nothing due: %d records, %v", w.records, err)
+		}
+		for range 5 { // for longer than one token lasts
+			now := w.pass(life / 2)
+			finds("warning: the leader cannot renew")
+			if err := refresh(); err != nil || !w.k.Credential.ExpiresAt.Equal(now.Add(life)) {
+				t.Fatalf("at %v the token lasts until %v: %v", now, w.k.Credential.ExpiresAt, err)
+			}
+			finds("")
+		}
+		w.set(func() { w.kid = "two" })
+		stored := func() bool { return bytes.Contains(w.k.Credential.JWKS, []byte(`"two"`)) }
+		if w.auditErr = errors.New("the disk is full"); refresh() == nil || stored() {
+			t.Error("keys were stored without a record")
+		}
+		if w.auditErr = nil; refresh() != nil || !stored() {
+			t.Errorf("after a rotation the keys are %s", w.k.Credential.JWKS)
+		}
+		w.pass(life)
+		if err := refresh(); err == nil || strings.Contains(err.Error(), "a-token-of") || !stored() {
+			t.Errorf("after a lapse: %v, and the keys are %s", err, w.k.Credential.JWKS)
+		}
+		finds("error: the members' token for its API server expired")
+	}
+}
+
+func TestAdmitRefuses(t *testing.T) {
+	for _, tc := range []struct {
+		edit                 func(*world)
+		account, token, want string
+	}{
+		{func(w *world) { w.k.CAPEM = nil }, "ns/sa", "", "works only on the cluster's own machine"},
+		{func(w *world) { w.k.APIServerName = "other.test" }, "ns/sa", firstToken, "--api-server-name"},
+		{func(*world) {}, "ns/sa", "the-token-of-another-cluster", "cannot use the token"},
+		{func(*world) {}, "ns/../sa", firstToken, "namespace/serviceaccount"},
+		{func(w *world) { w.twin = "hub" }, "ns/sa", firstToken, `the signing key of kube cluster "hub"`},
+	} {
+		w := newWorld(t)
+		tc.edit(w)
+		err := w.Admit(t.Context(), &w.k, tc.account, []byte(tc.token))
+		if !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), tc.want) ||
+			strings.Contains(err.Error(), "the-token-of") {
+			t.Errorf("got %v, want %q and no token", err, tc.want)
+		}
+	}
+}
