@@ -11,7 +11,7 @@ RELEASE_GOFLAGS := -trimpath -tags=$(BUILDTAGS) -vet=off
 export GOFLAGS := $(RELEASE_GOFLAGS) $(filter-out $(RELEASE_GOFLAGS),$(shell $(GO) env GOFLAGS))
 export CGO_ENABLED ?= 0
 
-.PHONY: help demo test build package image release race fuzz lint compat integration slow kubelatest alerts nodes mesh thirdparty vaultclients kms consumers acmehosts simulate soak bench scale pgo generate man clean
+.PHONY: help demo test build package image release race fuzz lint compat integration slow kubelatest alerts nodes mesh clusters thirdparty vaultclients kms consumers acmehosts simulate soak bench scale pgo generate man clean
 
 help: ## Show this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -115,6 +115,9 @@ nodes: ## The default chart on four kubelets: drain, eviction, a reboot, a lost 
 
 mesh: ## The mesh under nginx, PostgreSQL and NATS, also on three nodes and across two clusters (root)
 	SLOW=1 SUITE=mesh ./integration/run
+
+clusters: ## Joining a kube cluster: its guide on two clusters, a rotation of its keys and a lapse (root)
+	SLOW=1 SUITE='kube mesh' TEST='TestKubeJoin$$|TestGuideOnTwoClusters' ./integration/run
 
 thirdparty: ## The tests with Helm and with gVisor, which takes five minutes to build (root)
 	SLOW=1 SUITE=kube TEST='Helm|Sandboxed' ./integration/run

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/internal/pubkeys"
 )
 
-func kubeCommand(a *admin) *cobra.Command {
+func kubeCommand(a *admin, version string) *cobra.Command {
 	cmd := &cobra.Command{Use: "kube", Short: "Register the Kubernetes clusters whose pods get identities"}
 	a.flags(cmd)
 	var k adminv1.KubeCluster
@@ -27,9 +27,11 @@ func kubeCommand(a *admin) *cobra.Command {
 	add := &cobra.Command{
 		Use:   "add NAME",
 		Short: "Register a kube cluster",
-		Long: `Register a Kubernetes cluster. Its service account tokens are verified by signature (--jwks-file, --jwks-url), by its
-API server (--token-review with --kubeconfig), or both. With --kubeconfig, members also watch its pods, so that a deleted
-pod loses its identity within a second.
+		Long: `Register a Kubernetes cluster by hand. If the members can reach its API server, countersign kube join is simpler.
+
+Its service account tokens are verified by signature (--jwks-url, --jwks-file), by its API server (--token-review with
+--kubeconfig), or both. With --kubeconfig, members also watch its pods, so that a deleted pod loses its identity within a
+second. The keys of --jwks-file are fixed: its pods are refused once the cluster changes them, which EKS does weekly.
 
 With --token-review, the command first tests the API server, and refuses if no token could be verified. Use --untried
 if the API server is not up yet. A cluster that is verified only by signature is always registered, and the command
@@ -39,8 +41,7 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 --kubeconfig learn the new issuer automatically. Otherwise repeat this command with --replace and --issuer NEW
 --issuer OLD, and keep both until the old tokens have expired.`,
 		Example: `  countersign kube add prod --issuer https://kubernetes.default.svc.cluster.local --kubeconfig in-cluster --token-review
-  kubectl get --raw /openid/v1/jwks > jwks.json
-  countersign kube add edge --issuer https://edge.example.org --jwks-file jwks.json --default-id '/edge/ns/{k8s:ns}/sa/{k8s:sa}'`,
+  countersign kube add edge --issuer https://edge.example.org --jwks-url https://edge.example.org/keys --default-id '/edge/ns/{k8s:ns}/sa/{k8s:sa}'`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeKube, // existing names are offered for --replace
 		RunE: func(cmd *cobra.Command, args []string) error {
 			k.Name, k.Try = args[0], !untried
@@ -79,7 +80,7 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 	f.StringArrayVar(&issuers, "issuer", nil,
 		"the exact issuer (`iss`) of its service account tokens (repeatable, for a change of issuer)")
 	f.StringVar(&k.Audience, "audience", "countersign", "the audience that service account tokens must have")
-	f.StringVar(&jwksFile, "jwks-file", "", "a JSON Web Key Set to verify signatures with, without network")
+	f.StringVar(&jwksFile, "jwks-file", "", "a fixed JSON Web Key Set, for keys that members cannot fetch")
 	f.StringVar(&k.JwksUrl, "jwks-url", "", "where members fetch the JSON Web Key Set (https)")
 	f.StringVar(&caFile, "ca-file", "", "PEM certificates trusted for --jwks-url (default the system's)")
 	f.StringVar(&k.Kubeconfig, "kubeconfig", "", "a kubeconfig's path on each member, or in-cluster")
@@ -127,7 +128,7 @@ results are in the field statuses.`,
 		},
 	}
 	dryDelete = dryRun(del)
-	cmd.AddCommand(add, list, del)
+	cmd.AddCommand(kubeJoin(a, version), kubeLeave(a), add, list, del, kubeRelay(a))
 	return cmd
 }
 
@@ -145,6 +146,9 @@ func kubeTable(states []*adminv1.KubeClusterStatus, ks ...*adminv1.KubeCluster) 
 		if k.JwksUrl != "" {
 			by = append(by, "jwks (url)")
 		}
+		if k.Kubeconfig == identity.KubeconfigJoined {
+			by = append(by, "jwks (joined)")
+		}
 		if k.TokenReview {
 			by = append(by, "token review")
 		}
@@ -156,7 +160,8 @@ func kubeTable(states []*adminv1.KubeClusterStatus, ks ...*adminv1.KubeCluster) 
 			row = append(row, kubeState(states, k.Name))
 		}
 		t.Rows = append(t.Rows,
-			append(row, orDash(strings.Join(k.AgentAccounts, " ")), orDash(k.Kubeconfig), orDash(k.ManagedBy)))
+			append(row, orDash(strings.Join(k.AgentAccounts, " ")),
+				orDash(strings.TrimSpace(k.Kubeconfig+" "+k.ApiServer)), orDash(k.ManagedBy)))
 	}
 	return t
 }

@@ -35,7 +35,7 @@ Start with "countersign dev", then in another terminal "countersign-agent fetch 
 		}))
 	group("Log in", loginCommand(), logoutCommand(), whoamiCommand(a), contextCommand(), roleCommand(a),
 		scopeCommand(a))
-	group("Add machines and Kubernetes clusters", tokenCommand(a), agentCommand(a), kubeCommand(a))
+	group("Add machines and Kubernetes clusters", tokenCommand(a), agentCommand(a), kubeCommand(a, version))
 	group("Give workloads identities", entryCommand(a), idpCommand(a), acmeCommand(a), identityCommand(a),
 		x509Command(a), jwtCommand(a), revocationCommand(a))
 	group("Control who may call whom", intentionCommand(a), meshCommand(a), injectCommand(version))

@@ -23,8 +23,6 @@ func ManualDuties() []Duty {
 	const (
 		kube, consumers = "docs/KUBERNETES.md", "docs/consumers/"
 		install         = "countersign install kube --trust-domain example.org -f bin/image/values.yaml "
-		edge            = "example.org edge.example.org ca-1.example.org:8443 ca-2.example.org:8443 sha256:... " +
-			"/etc/countersign"
 	)
 	of := func(test, page, placeholders string, lines ...string) Duty {
 		return Duty{Test: test, Page: page, placeholders: placeholders, Lines: lines}
@@ -75,8 +73,7 @@ func ManualDuties() []Duty {
 		of("TestMesh/manual", "docs/kubernetes/backup.md", "", "#In a bucket of S3"),
 		of("TestMesh/manual", "docs/kubernetes/resources.md", "", "kubectl annotate"),
 		of("TestTutorialOnKubernetes", "docs/kubernetes/tutorial.md", "", ""),
-		of("TestManualOnTwoClusters", "docs/kubernetes/clusters.md", edge, "#Add a kube cluster",
-			"#Resources in a cluster without members"),
+		of("TestGuideOnTwoClusters", "docs/kubernetes/clusters.md", "ca.example.org:8443 east.example.org:8443", ""),
 		of("TestManualOnTwoClusters", "docs/MESH.md", "example.org east.example.org:8443", "#Across clusters"),
 
 		of("TestConsumerEnvoyAccess", consumers+"envoy-access.md", "", "#Server", "#Client", "#Allow",

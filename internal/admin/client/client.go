@@ -38,6 +38,8 @@ type Target struct {
 	As string
 	// Context names the members and the SVID of a login, instead of all the above.
 	Context string
+	// Relay is a command that runs the function Relay beside a member. It overrides all other fields.
+	Relay []string
 
 	selected *selection // nil: ContextName decides at each use
 }
@@ -71,6 +73,9 @@ type Link struct {
 	expires time.Time
 	failed  requestID
 	unused  atomic.Pointer[net.Conn] // until gRPC takes it
+	// relayFault is the message of a Target.Relay that has failed.
+	relayed    bool
+	relayFault atomic.Pointer[string]
 }
 
 // Close closes the connection.
@@ -85,6 +90,9 @@ func (l *Link) Close() error {
 // Dial connects to a member: to a remote one, or to this machine's by its socket. With a context, it never
 // looks for a socket.
 func (t Target) Dial(ctx context.Context) (*Link, error) {
+	if len(t.Relay) > 0 {
+		return dialRelay(t.Relay)
+	}
 	t = t.settled()
 	if c, err := t.loadContext(); err != nil {
 		return nil, err
@@ -134,9 +142,13 @@ func (l *Link) translateError(err error) error {
 			"%w: the member at %s runs a version that cannot do this: upgrade it, or ask one that can (%v)",
 			identity.ErrPrecondition, l.where, identity.Printable(strings.ReplaceAll(err.Error(), "\n", "; ")))
 	}
-	text := err.Error()
+	text, broken := err.Error(), status.Code(err) == codes.Unavailable
 	err = api.FromStatus(err)
-	switch {
+	switch said := l.relayFault.Load(); {
+	case broken && said != nil:
+		return fmt.Errorf("%w: reaching the members by %s: %s", identity.ErrUnavailable, l.where, *said)
+	case l.relayed:
+		return err
 	case l.remote && strings.Contains(text, "remote error: tls:"):
 		return fmt.Errorf("%w: the member at %s does not accept the certificate of %s: "+
 			"it may have expired, or be of another cluster (%v)", identity.ErrUnauthenticated, l.where, l.who, err)

@@ -1,0 +1,97 @@
+//go:build integration
+
+package mesh
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/integration/node"
+)
+
+// eastAndWest starts two empty clusters. The terminal of east has a context for each. West reaches the node ports
+// 30444 and 30443 of east at farMembers and farGateway.
+func eastAndWest(t *testing.T, domain string) (east, west *meshPlay) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(context.Background(), 25*time.Minute)
+	t.Cleanup(cancel)
+	east, west = newMeshCluster(t, domain), newMeshCluster(t, "west.test")
+	east.Ctx, west.Ctx = ctx, ctx
+	east, west = east.in(t, "default"), west.in(t, "default")
+	east.must(errors.Join(east.N.Forward(farAPI, west.N, node.Address+":443"),
+		west.N.Forward(farMembers, east.N, node.Address+":30444"),
+		west.N.Forward(farGateway, east.N, node.Address+":30443")))
+	west.m.OK("kubectl config view --flatten | sed -E 's/^(.*(name|cluster|user|context): ).+/\\1west/' > " +
+		east.m.Dir + "/west.kubeconfig")
+	east.m.OK(`set -e; kubectl config set-cluster west --kubeconfig west.kubeconfig --server https://` + node.Beyond +
+		":" + farAPI + ` --tls-server-name kubernetes.default.svc
+		KUBECONFIG=$KUBECONFIG:west.kubeconfig kubectl config view --flatten > both
+		KUBECONFIG=both kubectl config rename-context test east`)
+	east.m.Env = append(east.m.Env, "KUBECONFIG=both")
+	west.must(west.N.Build(ctx, west.Installed.Images()...))
+	west.must(os.WriteFile(filepath.Join(east.m.Dir, "bin/image/values.yaml"), []byte(`
+image: {registry: node.test, tag: it}
+logFormat: text
+members: {replicas: 1}
+controller: {replicas: 1}
+expose: {members: {nodePort: 30444}}
+mesh: {proxy: {resources: {requests: {cpu: 10m}}}, gateway: {replicas: 1, service: {nodePort: 30443}}}
+`), 0o644))
+	return east, west
+}
+
+// TestGuideOnTwoClusters types docs/kubernetes/clusters.md as it stands.
+func TestGuideOnTwoClusters(t *testing.T) {
+	harness.Slow(t, "apt:python3")
+	harness.TypesManual(t)
+	east, west := eastAndWest(t, "example.org")
+	images := shopImages(east)
+	east.must(images[0].AddLinked("/bin", "/bin/cat"))
+	examples, err := filepath.Abs("../examples")
+	east.must(errors.Join(err, os.Symlink(examples, filepath.Join(east.m.Dir, "examples")),
+		east.N.Build(east.Ctx, append(east.Installed.Images(), images...)...), east.N.Volumes(east.Ctx, 1),
+		west.N.Build(west.Ctx, images...)))
+
+	here := strings.NewReplacer("ca.example.org:8443", node.Beyond+":"+farMembers,
+		"east.example.org:8443", node.Beyond+":"+farGateway)
+	const member = "kubectl -n countersign get pod countersign-0 -o jsonpath='{.metadata.uid} {..restartCount}'"
+	var before string
+	for _, l := range harness.DutyLines(t) {
+		joins := strings.HasPrefix(l.Text, "countersign kube join")
+		if joins {
+			before = east.m.OK(member)
+		}
+		typeIt := func() error {
+			out, faults, err := east.m.Run(here.Replace(l.Text))
+			if err == nil && l.Transcript && !l.Shows(out) {
+				err = fmt.Errorf("the page shows other output:\n%s", l.Output)
+			}
+			if err != nil {
+				return fmt.Errorf("%w: %s", err, faults)
+			}
+			return nil
+		}
+		if l.Transcript { // the pods of east may still be starting, and rules reach a proxy a moment later
+			east.eventuallyWithin(5*time.Minute, l.Where(), typeIt)
+		} else if err := typeIt(); err != nil {
+			t.Fatalf("%s: %v", l.Where(), err)
+		}
+		if joins && east.m.OK(member) != before {
+			t.Errorf("%s: the member has restarted", l.Where())
+		}
+	}
+	if left := west.m.OK("kubectl get namespaces,clusterroles,clusterrolebindings,csidrivers," +
+		"mutatingwebhookconfigurations,validatingadmissionpolicies -o name"); strings.Contains(left, "countersign") {
+		t.Errorf("after leaving, west has:\n%s", left)
+	}
+	if list := east.countersign("kube", "list"); strings.Contains(list, "west") {
+		t.Errorf("after leaving, the members have:\n%s", list)
+	}
+}
