@@ -101,7 +101,8 @@ func TestKubeJoin(t *testing.T) {
 	has(old, oldID) // by the stored keys
 	m.OK("openssl genrsa -out next.key 2048")
 	next := filepath.Join(m.Dir, "next.key")
-	startAgain(k, w, "--service-account-signing-key-file="+next, "--service-account-key-file="+next)
+	startAgain(k, w, "--allow-privileged=true", "--service-account-signing-key-file="+next,
+		"--service-account-key-file="+next)
 	seesLabelsAndEnds()
 
 	m.OK("kubectl delete -n countersign serviceaccount countersign-joined")
