@@ -244,7 +244,7 @@ func (v *view) singlePod(name mesh.Service) *pod {
 		return nil
 	}
 	for by := range ns.exports {
-		if by.exports == name.Name {
+		if by.exports == name.Name && ns.services[name.Name] != nil {
 			return nil
 		}
 	}

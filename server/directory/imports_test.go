@@ -368,6 +368,16 @@ func TestAStatefulSetsPodsAreExportedSingly(t *testing.T) {
 	w.want(key(80, "db-0"), "MESH db 10.1.0.1:8080.")
 	w.Put(exportOf("db-0"))
 	w.want(key(80, "db-0"), "MESH web 10.96.0.5:80.")
+
+	// An export that names the pod by mistake does not hide it.
+	w.Drop(serviceOf("db-0", ""))
+	w.want(key(80, "db-0"), "MESH db 10.1.0.1:8080.")
+	if c, _ := w.catalogFor(""); c.Exports["db-0.shop"] == nil {
+		t.Errorf("the catalog is %v", c.Exports)
+	}
+	if got := fmt.Sprint(w.describe("shop")); !strings.Contains(got, "export the Service of its StatefulSet") {
+		t.Errorf("the status is %s", got)
+	}
 }
 
 func TestAnImportWhoseCallsAllFail(t *testing.T) {

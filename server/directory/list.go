@@ -352,6 +352,10 @@ func (v *view) describeService(ns *namespace, s *service) *adminv1.MeshService {
 
 func (v *view) exportFault(ns *namespace, by *service) string {
 	s := ns.services[by.exports]
+	if p := ns.pods[by.exports]; s == nil && p != nil && p.stateful {
+		return fmt.Sprintf("it exports %s, which is a pod: delete it, and export the Service of its StatefulSet",
+			by.exports)
+	}
 	if s == nil || len(s.ports) == 0 {
 		return fmt.Sprintf("it exports %s, but the namespace has no such Service with a TCP port", by.exports)
 	}
