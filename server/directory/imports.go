@@ -226,8 +226,8 @@ func (in *imported) offer(c *imports.Catalog) (gateways []string, ports []import
 		return nil, nil, imports.Faultf("export less there, or name the gateway and the IDs in the import",
 			"%s has too many exports to list them all, and %s is not listed", in.from, in.remote)
 	case len(ports) == 0:
-		return nil, nil, imports.Faultf("apply the output of countersign mesh export there, or correct the name",
-			"%s exports no Service or StatefulSet's pod %s", in.from, in.remote)
+		return nil, nil, imports.Faultf("correct the name, or apply the output of countersign mesh export there, for "+
+			"a pod with the name of its Service", "%s exports no Service or StatefulSet's pod %s", in.from, in.remote)
 	case len(gateways) == 0:
 		return nil, nil, imports.Faultf("set mesh.gateway.enabled there, and unless the Service "+
 			imports.GatewayService+" has a load balancer, annotate it with "+imports.AnnotationGatewayAddress+
@@ -275,6 +275,11 @@ func (v *view) importFault(s *service) *imports.Fault {
 		return known.fault
 	case known.fault != nil:
 		return imports.Faultf(known.fault.Cure, "it follows no changes, because %s", known.fault.Cause)
+	}
+	if own := in.from.Partner == "" || in.from.Partner == v.cfg.TrustDomain.Name(); own &&
+		in.from.Cluster == v.cluster && len(known.catalog.Exports[in.remote.String()]) == 0 {
+		return imports.Faultf("name the one that exports it, or that of a federated trust domain as "+
+			"TRUST_DOMAIN/CLUSTER", "%s is the importing kube cluster itself", in.from)
 	}
 	_, ports, fault := in.offer(known.catalog)
 	mayWork := func(p imports.Port) bool { return p.Problem == "" || p.Problem == imports.Undecided }

@@ -203,6 +203,8 @@ func TestAnImportFollowsItsExport(t *testing.T) {
 		w.Put(serviceOf("db", "10.96.0.9"))
 		w.Put(exportOf("db"))
 		step("REFUSED db.shop has no ready pod", "has no ready pod")
+		w.Put(importFrom("main", annotate(mesh.AnnotationImport, "cart.shop")))
+		step("REFUSED main exports no Service", "main is the importing kube cluster itself: name the one")
 		w.Put(importFrom("east.org"))
 		step("REFUSED the exports of east.org cannot be read", "TRUST_DOMAIN/CLUSTER")
 		w.Put(importFrom("far", annotate(mesh.AnnotationImportIDs, "spiffe://far.org/db")))
@@ -400,7 +402,7 @@ func TestAnImportWhoseCallsAllFail(t *testing.T) {
 		w.wantFault("")
 		time.Sleep(time.Second)
 		call(imports.NotTrusted)
-		w.wantFault("--federates-with")
+		w.wantFault("entry create --federates-with")
 		time.Sleep(callMemory + time.Second)
 		w.wantFault("")
 

@@ -35,8 +35,7 @@ func (s *Service) addObstacles(resp *adminv1.ExplainIntentionResponse, q intenti
 			"there is no federation with %s, so proxies refuse its certificates whatever the rules say", td)
 	case known && !mesh.IsOutside(q.To) && !imports.Federating(state, []string{q.To}, td, now)[q.To]:
 		add("the destination does not federate with "+td, "no entry that gives %s federates with %s, so its proxy "+
-			"refuses the caller's certificate whatever the rules say: see countersign entry update --federates-with",
-			q.To, td)
+			"refuses the caller's certificate whatever the rules say: %s", q.To, td, imports.HowToFederate)
 	}
 	for _, end := range [][2]string{{"caller", q.From}, {"destination", q.To}} {
 		id, err := spiffeid.FromString(end[1])

@@ -37,7 +37,7 @@ func TestExplainKnowsWhoFederates(t *testing.T) {
 	}, false, 0)
 	w.state.Must(err)
 	for _, id := range []string{"other", "db"} {
-		w.wantObstacle(caller, "the destination does not federate with partner.org", "--federates-with")
+		w.wantObstacle(caller, "the destination does not federate with partner.org", "entry create --federates-with")
 		_, err = w.state.CreateEntry(t.Context(), w.now, identity.Entry{
 			ID: id, SPIFFEID: home + id, Selectors: []identity.Selector{"k8s:ns:shop"},
 			FederatesWith: []string{"partner.org"},

@@ -65,8 +65,7 @@ func (p Problem) Fault(name mesh.Service, from Source, importer spiffeid.TrustDo
 	case NoProxy:
 		return Faultf(look, "not every pod of %s in %s has a proxy for the port", name, from)
 	case NotFederated:
-		return Faultf("add it to their entry there (countersign entry update --federates-with "+importer.Name()+")",
-			"the pods of %s in %s do not federate with %s", name, from, importer)
+		return Faultf("there, "+HowToFederate, "the pods of %s in %s do not federate with %s", name, from, importer)
 	}
 	return Faultf(look, "%s cannot be called in %s", name, from)
 }

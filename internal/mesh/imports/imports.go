@@ -49,6 +49,10 @@ func (s Source) String() string {
 	return s.Partner + "/" + s.Cluster
 }
 
+// HowToFederate is the cure for workloads that lack a partner's bundle. Pods have no entry at first.
+const HowToFederate = "list all partners in the workload's entry (countersign entry update --federates-with), " +
+	"or give pods with a default ID an entry for that ID (countersign entry create --federates-with)"
+
 // Fault says why an import does not work, and what cures that.
 type Fault struct{ Cause, Cure string }
 
@@ -86,11 +90,10 @@ func (o Outcome) Fault() *Fault {
 		return &Fault{"the destination proves none of the import's IDs", "correct the IDs, or import by name " +
 			"(countersign mesh import --from); the log of the caller's proxy has the ID that was shown"}
 	case UnknownDomain:
-		return &Fault{"the callers do not federate with the destination's trust domain",
-			"add it to their entry (countersign entry update --federates-with)"}
+		return &Fault{"the callers do not federate with the destination's trust domain", HowToFederate}
 	case NotTrusted:
-		return &Fault{"the destination does not accept the callers' certificates", "let its entry federate with " +
-			"this trust domain (countersign entry update --federates-with), and check both clocks"}
+		return &Fault{"the destination does not accept the callers' certificates",
+			"check both clocks, and if it is in another trust domain, there " + HowToFederate}
 	case Refused:
 		return &Fault{"the destination closes them at once", "ask countersign intention explain in its trust " +
 			"domain whether a rule allows them, and check that its program listens"}
