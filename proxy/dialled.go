@@ -120,6 +120,7 @@ func (c *conn) chooseTransport(to netip.AddrPort, answer *Destination) bool {
 		}
 	} else if answer.Kind != KindMesh {
 		c.refuse(refusal(reasonUnreachable), "target", to.String(), "hint", printable(errors.New(answer.Reason)))
+		c.p.noteRefusal(to)
 		return false
 	}
 	return true

@@ -34,6 +34,13 @@ func (p *Proxy) importCall(to netip.AddrPort, answer *Destination) *importCall {
 	return nil
 }
 
+// noteRefusal is for any address that the directory refuses. Only the directory knows whether it is an import's.
+func (p *Proxy) noteRefusal(to netip.AddrPort) {
+	if noter, ok := p.cfg.Mesh.Directory.(callNoter); ok {
+		noter.NoteCall(to, imports.NoSuchPort)
+	}
+}
+
 func (c *importCall) dialFailed() {
 	if c != nil && c.failure == 0 { // a gateway that answered says more
 		c.failure = imports.GatewayDown

@@ -33,6 +33,9 @@ func TestCallsToImportsAreNoted(t *testing.T) {
 		"the gateway refuses": {func(_, _ *world, to *Destination) {
 			to.ServerName = mesh.ServerName
 		}, imports.GatewayRefuses},
+		"the directory refuses": {func(_, _ *world, to *Destination) {
+			*to = Destination{Reason: "no such port"}
+		}, imports.NoSuchPort},
 		"another ID": {func(_, _ *world, to *Destination) { to.IDs = []string{other} }, imports.WrongName},
 		"the caller does not federate": {func(_, source *world, _ *Destination) {
 			source.SetIdentity(far.issue("spiffe://far.org/web"), bundles(far))

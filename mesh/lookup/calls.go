@@ -23,13 +23,16 @@ type CallNoter interface {
 	NoteCall(key mesh.Key, outcome uint32)
 }
 
-// NoteCall implements CallNoter by passing the outcome on. It drops repetitions, and keys that are not imports.
+// NoteCall implements CallNoter by passing the outcome on. It drops repetitions, and keys that cannot be imports.
 func (c *Cache[T]) NoteCall(key mesh.Key, outcome uint32) {
 	key = canonical(key)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	e := c.entries[key]
-	if e == nil || e.answer.GetDestination().GetServerName() == "" || outcome >= maxOutcomes {
+	if e == nil || outcome >= maxOutcomes {
+		return
+	}
+	if to := e.answer.GetDestination(); to.GetServerName() == "" && to.GetKind() != meshv1.Destination_KIND_REFUSED {
 		return
 	}
 	if last, ok := e.noted[outcome]; ok && time.Since(last) < noteEvery {

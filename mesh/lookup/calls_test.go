@@ -51,6 +51,8 @@ func TestCallsReachTheMemberWithoutRepetitions(t *testing.T) {
 		call("[1:2]", key(1), 2)
 		m.set(answer(inMesh, "local"))
 		call("[]", key(1), 3)
+		m.set(answer(meshv1.Destination_KIND_REFUSED, "db"))
+		call("[1:8]", key(1), 8, 8)
 	})
 }
 

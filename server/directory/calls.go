@@ -34,6 +34,8 @@ const (
 	// and its agent together may leave out the repetitions of an outcome.
 	failingAfter = 30 * time.Second
 	statesTime   = 3 * time.Second // after which a member counts as silent
+	// maxRefusedPorts keeps a scan of ports from crowding out those that an import has.
+	maxRefusedPorts = 32
 )
 
 // callLog holds the last calls to each port of an import.
@@ -56,8 +58,11 @@ func (v *view) NoteCall(key mesh.Key, outcome uint32) {
 	if s == nil || s.imports == nil || o != imports.Worked && o.Fault() == nil {
 		return
 	}
-	to := v.dialledService(s, port)
-	if to.GetKind() != meshv1.Destination_KIND_MESH {
+	to, kind := v.dialledService(s, port), meshv1.Destination_KIND_MESH
+	if o == imports.NoSuchPort {
+		kind = meshv1.Destination_KIND_REFUSED
+	}
+	if to.GetKind() != kind {
 		return
 	}
 	s.calls.mu.Lock()
@@ -66,6 +71,9 @@ func (v *view) NoteCall(key mesh.Key, outcome uint32) {
 		s.calls.ports = map[uint16]*lastCalls{}
 	}
 	last := s.calls.ports[port]
+	if last == nil && o == imports.NoSuchPort && len(s.calls.ports) >= maxRefusedPorts {
+		return
+	}
 	if last == nil || !proto.Equal(last.to, to) {
 		last = &lastCalls{to: to}
 		s.calls.ports[port] = last
@@ -154,32 +162,51 @@ func (h *importHealth) add(member string, state *memberv1.ImportState) {
 	if state.Cause != "" && (h.fault == nil || member < h.faultFrom) {
 		h.fault, h.faultFrom = &imports.Fault{Cause: state.Cause, Cure: state.Cure}, member
 	}
-	newer := func(a, b *durationpb.Duration) bool { return a != nil && (b == nil || a.AsDuration() < b.AsDuration()) }
 	for _, c := range state.Calls {
 		sum := cmp.Or(h.calls[c.Port], c)
-		if h.calls[c.Port] = sum; newer(c.Worked, sum.Worked) {
+		if h.calls[c.Port] = sum; younger(c.Worked, sum.Worked) {
 			sum.Worked = c.Worked
 		}
-		if newer(c.Failed, sum.Failed) {
+		if younger(c.Failed, sum.Failed) {
 			sum.Failed, sum.Outcome = c.Failed, c.Outcome
 		}
 	}
 }
 
+// younger compares two ages, of which nil is never.
+func younger(a, b *durationpb.Duration) bool {
+	return a != nil && (b == nil || a.AsDuration() < b.AsDuration())
+}
+
 // verdict returns nil for an import that works or is idle.
 func (h *importHealth) verdict() *imports.Fault {
-	if h.fault != nil {
-		return h.fault
+	var anyWorked *durationpb.Duration
+	for _, c := range h.calls {
+		if younger(c.Worked, anyWorked) {
+			anyWorked = c.Worked
+		}
 	}
 	for _, port := range slices.Sorted(maps.Keys(h.calls)) {
 		c := h.calls[port]
-		failed, fault := c.Failed.AsDuration(), imports.Outcome(c.Outcome).Fault()
-		if c.Failed != nil && fault != nil && (c.Worked == nil || c.Worked.AsDuration()-failed > failingAfter) {
-			return imports.Faultf(fault.Cure, "all recent calls to port %d have failed, the last %v ago: %s",
-				port, failed.Round(time.Second), fault.Cause)
+		worked, failed, outcome := c.Worked, c.Failed.AsDuration(), imports.Outcome(c.Outcome)
+		if outcome == imports.NoSuchPort {
+			if h.fault != nil {
+				continue // it says more
+			}
+			worked = anyWorked // the cure may be to dial another port
 		}
+		fault := outcome.Fault()
+		if c.Failed == nil || fault == nil || worked != nil && worked.AsDuration()-failed <= failingAfter {
+			continue
+		}
+		fault = imports.Faultf(fault.Cure, "all recent calls to port %d have failed, the last %v ago: %s",
+			port, failed.Round(time.Second), fault.Cause)
+		if h.fault != nil { // alone, "it follows no changes" would sound as if the import still worked
+			return imports.Faultf(h.fault.Cure, "%v. Also, %s", fault, h.fault.Cause)
+		}
+		return fault
 	}
-	return nil
+	return h.fault
 }
 
 // brokenImports asks all members. Both callers report the silent ones for other reasons.

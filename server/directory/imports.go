@@ -275,6 +275,9 @@ func (v *view) importFault(s *service) *imports.Fault {
 		return known.fault
 	case known.fault != nil:
 		return imports.Faultf(known.fault.Cure, "it follows no changes, because %s", known.fault.Cause)
+	case known.stale:
+		return imports.Faultf("if that lasts, run countersign check there", "it follows no changes, because the "+
+			"member that lists the exports of %s is not ready, or has lost its watch of that kube cluster", in.from)
 	}
 	if own := in.from.Partner == "" || in.from.Partner == v.cfg.TrustDomain.Name(); own &&
 		in.from.Cluster == v.cluster && len(known.catalog.Exports[in.remote.String()]) == 0 {

@@ -238,7 +238,7 @@ func TestAnImportFromAPartner(t *testing.T) {
 		step(down, works+" stale.", "it follows no changes")
 		step(partnerAnswer{catalog: partnersCatalog()}, works+".", "")
 		step(partnerAnswer{}, works+".", "")
-		step(partnerAnswer{catalog: &imports.Catalog{Version: "2", Stale: true}}, works+" stale.", "")
+		step(partnerAnswer{catalog: &imports.Catalog{Version: "2", Stale: true}}, works+" stale.", "lost its watch")
 		step(partnerAnswer{catalog: &imports.Catalog{Version: "3"}}, "REFUSED east.org/main exports no", "exports no")
 
 		// An import that was pointed elsewhere must not keep its old destination.
@@ -418,6 +418,57 @@ func TestAnImportWhoseCallsAllFail(t *testing.T) {
 		w.far.Put(gatewayOf("system", "192.0.2.2"))
 		w.settle()
 		w.wantFault("")
+	})
+}
+
+func TestCallsToAPortThatAnImportLacks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newTwoClusters(t, importFrom("far"))
+		call := func(port int, o imports.Outcome) {
+			w.NoteCall(w.key(fmt.Sprint("dialled/10.96.0.1:", port)), uint32(o))
+		}
+		call(80, imports.NoSuchPort) // by an older answer
+		w.wantFault("")
+		call(81, imports.NoSuchPort)
+		w.wantFault("all recent calls to port 81 have failed, the last 0s ago: the import has no such port")
+		for port := range 2 * maxExceptions {
+			call(1000+port, imports.NoSuchPort)
+		}
+		call(80, imports.Worked)
+		w.wantFault("")
+		if kept := len(w.importStates()[0].Calls); kept != maxRefusedPorts+1 {
+			t.Errorf("the calls to %d ports are kept", kept)
+		}
+
+		// The export's port changes under its callers, and back.
+		time.Sleep(callMemory + time.Second)
+		w.wantFault("")
+		w.far.Put(serviceOf("db", "10.96.0.9", func(s *corev1.Service) { s.Spec.Ports[0].Port = 81 }))
+		w.settle()
+		call(80, imports.NoSuchPort)
+		w.wantFault("all recent calls to port 80 have failed")
+		w.far.Put(serviceOf("db", "10.96.0.9"))
+		w.settle()
+		w.wantFault("")
+
+		w.far.Drop(exportOf("db"))
+		w.settle()
+		call(80, imports.NoSuchPort)
+		if fault := w.s.brokenImports(t.Context()); strings.Contains(fmt.Sprint(fault), "recent calls") {
+			t.Errorf("a known cause is not enough: %v", fault)
+		}
+	})
+}
+
+func TestASilentPartnerDoesNotHideFailedCalls(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newTwoClusters(t, importFrom("east.org/main"))
+		w.partner <- partnerAnswer{catalog: partnersCatalog()}
+		w.partner <- partnerAnswer{err: errors.New("connection refused")}
+		synctest.Wait()
+		w.NoteCall(w.key(atImport), uint32(imports.GatewayDown))
+		w.wantFault("all recent calls to port 80 have failed")
+		w.wantFault("it follows no changes")
 	})
 }
 

@@ -75,6 +75,7 @@ const (
 	UnknownDomain  Outcome = 5 // the caller has no bundle of the destination's trust domain
 	NotTrusted     Outcome = 6 // the destination refused the caller's certificate
 	Refused        Outcome = 7 // the destination ended the connection without sending anything
+	NoSuchPort     Outcome = 8 // the directory refuses the address, so no gateway was tried
 )
 
 // Fault returns the likely cause of a failure. It returns nil for Worked, and for outcomes of later releases.
@@ -97,6 +98,9 @@ func (o Outcome) Fault() *Fault {
 	case Refused:
 		return &Fault{"the destination closes them at once", "ask countersign intention explain in its trust " +
 			"domain whether a rule allows them, and check that its program listens"}
+	case NoSuchPort:
+		return &Fault{"the import has no such port that can be called", "dial another port, or export this one " +
+			"and see countersign mesh status there; the log of the caller's proxy has the reason"}
 	}
 	return nil
 }
