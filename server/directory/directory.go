@@ -267,6 +267,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 				"fix that cause; if the kube cluster does not use the mesh, "+
 					"this finding ends ten minutes after the last lookup")
 		}
+		views[name].examineGateway(x)
 	}
 	s.examineImports(ctx, x)
 }

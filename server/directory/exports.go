@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/server/checkup"
 )
 
 // This file makes the catalog of a cluster's exports, from the answers that its gateway gets.
@@ -84,6 +85,16 @@ func (v *view) catalogFor(partner string) (_ *imports.Catalog, changed <-chan st
 	return c.made[partner], changed
 }
 
+// examineGateway reports a gateway whose address is mistyped. Other clusters learn only that it has none.
+func (v *view) examineGateway(x *checkup.Report) {
+	v.mu.RLock()
+	defer v.mu.RUnlock()
+	if s := v.gatewayService(); s != nil && s.fault != "" {
+		x.Add(checkup.Warning, fmt.Sprintf("gateway %s in kube cluster %s", s.Service, v.cluster), s.fault,
+			"correct the annotation: until then, other clusters cannot import by name")
+	}
+}
+
 // makeCatalog takes the oldest exports first, and pods after all Services, so that a newcomer cannot crowd them out.
 func (v *view) makeCatalog() *imports.Catalog {
 	v.mu.RLock()
@@ -91,7 +102,10 @@ func (v *view) makeCatalog() *imports.Catalog {
 	if !v.complete() {
 		return nil
 	}
-	c := &imports.Catalog{Gateways: v.gatewayAddresses(), Exports: map[string][]imports.Port{}, Stale: v.stale()}
+	c := &imports.Catalog{Exports: map[string][]imports.Port{}, Stale: v.stale()}
+	if s := v.gatewayService(); s != nil {
+		c.Gateways = s.gatewayAt
+	}
 	room := imports.MaxBytes - 8<<10 // the rest is for the gateways
 	add := func(name mesh.Service, ports []imports.Port) {
 		size := len(name.String()) + 8
@@ -140,8 +154,8 @@ func (v *view) exportedServices() []*service {
 	})
 }
 
-// gatewayAddresses looks only into the agents' namespaces, because any tenant can give a Service the gateway's name.
-func (v *view) gatewayAddresses() []string {
+// gatewayService looks only into the agents' namespaces, because any tenant can give a Service the gateway's name.
+func (v *view) gatewayService() *service {
 	accounts := []string{"countersign/"}
 	if k, ok := v.cfg.State.KubeCluster(v.cluster); ok && len(k.AgentAccounts) > 0 {
 		accounts = k.AgentAccounts
@@ -149,7 +163,7 @@ func (v *view) gatewayAddresses() []string {
 	for _, account := range accounts {
 		namespace, _, _ := strings.Cut(account, "/")
 		if s := v.service(mesh.Service{Name: imports.GatewayService, Namespace: namespace}); s != nil {
-			return s.gatewayAt
+			return s
 		}
 	}
 	return nil

@@ -180,8 +180,22 @@ func TestAnImportFollowsItsExport(t *testing.T) {
 		step("MESH db 192.0.2.2:8443 80", "")
 		w.far.Put(gatewayOf("system", "192.0.2.2", annotate(imports.AnnotationGatewayAddress, "a.org:1, b.org:2")))
 		step("MESH db a.org:1 b.org:2 80", "")
+		wantGatewayFault := func(want bool) {
+			t.Helper()
+			report := &checkup.Report{}
+			w.s.Examine(t.Context(), report)
+			if strings.Contains(fmt.Sprint(report.Findings), "gateway countersign-gateway.system in") != want {
+				t.Errorf("check says %v", report.Findings)
+			}
+			// Its status would advise to put the members and agents into the mesh.
+			if listed := w.s.views["far"].meshNamespaces(""); slices.Contains(listed, "system") {
+				t.Errorf("mesh status lists %v", listed)
+			}
+		}
+		wantGatewayFault(false)
 		w.far.Put(gatewayOf("system", "192.0.2.2", annotate(imports.AnnotationGatewayAddress, "127.0.0.1:1")))
 		step("REFUSED far has no gateway", imports.AnnotationGatewayAddress)
+		wantGatewayFault(true)
 		w.far.Drop(gatewayOf("system", ""))
 		w.Put(importFrom("far", annotate(mesh.AnnotationImportGateway, "private.org:3")))
 		step("MESH db private.org:3 80", "")

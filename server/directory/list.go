@@ -136,7 +136,7 @@ func (ns *namespace) inMesh() bool {
 		}
 	}
 	for _, s := range ns.services {
-		if s.imports != nil || s.exports != "" || s.fault != "" {
+		if s.imports != nil || s.exports != "" || s.fault != "" && s.Name != imports.GatewayService {
 			return true
 		}
 	}
