@@ -80,6 +80,8 @@ func (v *view) NoteCall(key mesh.Key, outcome uint32) {
 	}
 	if o == imports.Worked {
 		last.worked = time.Now()
+		// Otherwise they would count again when this port's answer changes.
+		maps.DeleteFunc(s.calls.ports, func(_ uint16, c *lastCalls) bool { return c.outcome == imports.NoSuchPort })
 	} else {
 		last.failed, last.outcome = time.Now(), o
 	}
@@ -186,12 +188,13 @@ func (h *importHealth) verdict() *imports.Fault {
 			anyWorked = c.Worked
 		}
 	}
+	verdict := h.fault
 	for _, port := range slices.Sorted(maps.Keys(h.calls)) {
 		c := h.calls[port]
 		worked, failed, outcome := c.Worked, c.Failed.AsDuration(), imports.Outcome(c.Outcome)
 		if outcome == imports.NoSuchPort {
-			if h.fault != nil {
-				continue // it says more
+			if verdict != nil {
+				continue // any other fault says more
 			}
 			worked = anyWorked // the cure may be to dial another port
 		}
@@ -201,12 +204,16 @@ func (h *importHealth) verdict() *imports.Fault {
 		}
 		fault = imports.Faultf(fault.Cure, "all recent calls to port %d have failed, the last %v ago: %s",
 			port, failed.Round(time.Second), fault.Cause)
-		if h.fault != nil { // alone, "it follows no changes" would sound as if the import still worked
+		switch {
+		case outcome == imports.NoSuchPort:
+			verdict = fault
+		case h.fault != nil: // alone, "it follows no changes" would sound as if the import still worked
 			return imports.Faultf(h.fault.Cure, "%v. Also, %s", fault, h.fault.Cause)
+		default:
+			return fault
 		}
-		return fault
 	}
-	return h.fault
+	return verdict
 }
 
 // brokenImports asks all members. Both callers report the silent ones for other reasons.

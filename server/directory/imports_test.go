@@ -448,11 +448,22 @@ func TestCallsToAPortThatAnImportLacks(t *testing.T) {
 		for port := range 2 * maxExceptions {
 			call(1000+port, imports.NoSuchPort)
 		}
-		call(80, imports.Worked)
-		w.wantFault("")
+		call(80, imports.GatewayDown)
+		w.wantFault("the gateway cannot be reached")
 		if kept := len(w.importStates()[0].Calls); kept != maxRefusedPorts+1 {
 			t.Errorf("the calls to %d ports are kept", kept)
 		}
+		call(80, imports.Worked)
+		w.far.Put(gatewayOf("system", "192.0.2.2"))
+		w.settle()
+		w.wantFault("")
+		call(80, imports.Worked)
+		call(79, imports.NoSuchPort) // one caller's slip
+		w.wantFault("")
+		time.Sleep(failingAfter + time.Second)
+		call(80, imports.GatewayDown)
+		call(79, imports.NoSuchPort)
+		w.wantFault("the gateway cannot be reached")
 
 		// The export's port changes under its callers, and back.
 		time.Sleep(callMemory + time.Second)

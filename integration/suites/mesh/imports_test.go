@@ -78,8 +78,12 @@ func (p importPlay) run(ns string) importPlay {
 	p.wantFault("named", "")
 
 	kubectl(`patch service nats --type json -p '[{"op": "replace", "path": "/spec/ports/0/port", "value": 4333}]'`)
+	p.nearMembers.statusShows("the calls to the old port", func(n meshNamespace) bool {
+		return client.refusal(nats("named", "4222")) == nil && strings.Contains(fmt.Sprint(n.Services), "no such port")
+	})
+	p.wantFault("named", "the import has no such port")
 	client.reaches(nats("named", "4333"))
-	client.refusedSoon(nats("named", "4222"))
+	p.wantFault("named", "")
 
 	kubectl("set serviceaccount deployment/nats web")
 	kubectl("rollout status --timeout=3m deployment/nats")
@@ -100,6 +104,7 @@ func (p importPlay) run(ns string) importPlay {
 
 	// Each pod of a StatefulSet has its own name, which leads to no other pod.
 	export("queue", "apply")
+	export("queue-0", "apply") // a mistake, which must not hide the pod
 	p.importAs("first", "queue-0", "--from "+p.from)
 	p.importAs("second", "queue-1", "--from "+p.from)
 	far.ready("queue", 1)
