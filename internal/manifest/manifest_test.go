@@ -123,7 +123,7 @@ func TestSample(t *testing.T) {
 		}
 	}
 	edge := values[1].(*identity.KubeCluster)
-	ci, offline := values[2].(*identity.Provider), values[3].(*identity.Provider)
+	ci, offline := values[3].(*identity.Provider), values[4].(*identity.Provider)
 	if edge.DefaultID != "" || edge.Audience != "countersign" || ci.Outlive != 0 ||
 		offline.Outlive != identity.DefaultOutlive {
 		t.Errorf("wrong defaults in %+v, %+v or %+v", edge, ci, offline)

@@ -77,12 +77,11 @@ const (
 
 // Scopes.
 const (
-	ScopeOverlaps Name = "scope-overlaps"
-	ScopeDefaults Name = "scope-defaults"
-	ScopeRolesEnd Name = "scope-roles-end"
-
+	ScopeOverlaps     Name = "scope-overlaps"
 	ScopeNoWorkloads  Name = "scope-no-workloads"
 	ScopeAllWorkloads Name = "scope-all-workloads"
+	ScopeDefaults     Name = "scope-defaults"
+	ScopeRolesEnd     Name = "scope-roles-end"
 )
 
 // The files as a whole.
@@ -104,7 +103,7 @@ func Names() []Name {
 		DeniesNothing, DeniesAllPorts, LiteralMatch, GuardAdded, GuardRemoved, BanSpreads, BanLifted, CannotRejoin,
 		RevocationLifted,
 		Unreachable, KeysDropped, AnyTenant, LoginSettings, CredentialsEnd, NameInUse, LooseEntries, NoLogin,
-		NamesRefused, NamesACMEPort, ScopeOverlaps, ScopeDefaults, ScopeRolesEnd, MassDelete, NothingToDelete,
-		ControllerRecords, BundleKept, ScopeNoWorkloads, ScopeAllWorkloads,
+		NamesRefused, NamesACMEPort, ScopeOverlaps, ScopeNoWorkloads, ScopeAllWorkloads, ScopeDefaults, ScopeRolesEnd,
+		MassDelete, NothingToDelete, ControllerRecords, BundleKept,
 	}
 }
