@@ -59,14 +59,17 @@ func TestGuideOnTwoClusters(t *testing.T) {
 		east.N.Build(east.Ctx, append(east.Installed.Images(), images...)...), east.N.Volumes(east.Ctx, 1),
 		west.N.Build(west.Ctx, images...)))
 
-	here := strings.NewReplacer("ca.example.org:8443", node.Beyond+":"+farMembers,
-		"east.example.org:8443", node.Beyond+":"+farGateway)
+	here := strings.NewReplacer("ca.example.org:8443", node.Beyond+":"+farMembers)
 	const member = "kubectl -n countersign get pod countersign-0 -o jsonpath='{.metadata.uid} {..restartCount}'"
 	var before string
 	for _, l := range harness.DutyLines(t) {
 		joins := strings.HasPrefix(l.Text, "countersign kube join")
 		if joins {
 			before = east.m.OK(member)
+		}
+		if strings.HasPrefix(l.Text, "countersign mesh export") { // as docs/MESH.md says, for want of a load balancer
+			east.m.OK("kubectl --context east annotate -n countersign service countersign-gateway " +
+				"countersign.io/gateway-address=" + node.Beyond + ":" + farGateway)
 		}
 		typeIt := func() error {
 			out, faults, err := east.m.Run(here.Replace(l.Text))
