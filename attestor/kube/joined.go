@@ -208,6 +208,13 @@ func (j Joined) Keys(ctx context.Context) ([]byte, error) {
 	if err == nil && len(raw) > maxStoredJWKS {
 		err = fmt.Errorf("they are larger than %d bytes", maxStoredJWKS)
 	}
+	if t, _ := newToken(j.Token); err == nil && t != nil {
+		// Some managed clusters sign with keys that only their issuer publishes.
+		if _, ok := t.decodeHeader(); ok && len(keys[t.kid]) == 0 {
+			err = fmt.Errorf("they lack key %s, with which it signs: if its issuer publishes that, "+
+				"use countersign kube add with --jwks-url", short(t.kid))
+		}
+	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: the keys of the API server at %s: %v",
 			identity.ErrUnavailable, j.Cluster.APIServer, err)

@@ -291,6 +291,9 @@ func (s *keySource) get(ctx context.Context, client *http.Client, from string) (
 	req.Header.Set("Accept", "application/jwk-set+json, application/json")
 	req.Header.Set("User-Agent", userAgent)
 	resp, err := client.Do(req)
+	if err != nil && s.kubeconfig == identity.KubeconfigJoined {
+		return nil, fmt.Errorf("%w: if the API server is up, %s", err, joinAgain(s.cluster))
+	}
 	if err != nil {
 		return nil, err
 	}

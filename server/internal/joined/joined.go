@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"net"
 	"net/url"
+	"strings"
 	"sync"
 	"time"
 
@@ -62,18 +63,19 @@ func (s *Service) Admit(ctx context.Context, k *identity.KubeCluster, account st
 	api := kube.Joined{Cluster: k, Token: token}
 	if err := api.Reach(ctx); err != nil {
 		return fmt.Errorf("%w: member %s does not reach its API server: %s. %s",
-			identity.ErrPrecondition, s.cfg.MemberID, checkup.Reason(err), addressHint(k.APIServer))
+			identity.ErrPrecondition, s.cfg.MemberID, checkup.Reason(err), addressHint(k.APIServer, err))
 	}
 	if len(token) == 0 {
 		return nil
 	}
 	c, err := s.newToken(ctx, api, account)
-	if err == nil {
-		c.JWKS, err = api.Keys(ctx)
-	}
 	if err != nil {
 		return fmt.Errorf("%w: member %s cannot use the token: %s. If that address is another cluster's, or a proxy "+
 			"with its own logins, give the API server's own with --api-server",
+			identity.ErrPrecondition, s.cfg.MemberID, checkup.Reason(err))
+	}
+	if c.JWKS, err = api.Keys(ctx); err != nil {
+		return fmt.Errorf("%w: member %s could verify none of its tokens: %s",
 			identity.ErrPrecondition, s.cfg.MemberID, checkup.Reason(err))
 	}
 	k.Credential = c
@@ -84,7 +86,10 @@ func (s *Service) Admit(ctx context.Context, k *identity.KubeCluster, account st
 	return nil
 }
 
-func addressHint(server string) string {
+func addressHint(server string, err error) string {
+	if strings.Contains(err.Error(), "unknown authority") {
+		return "Give its present CA with --ca-file, or check the address (--api-server)"
+	}
 	const flags = "Give the address at which the members reach it with --api-server, " +
 		"and --api-server-name if its certificate has another name"
 	if u, err := url.Parse(server); err == nil &&

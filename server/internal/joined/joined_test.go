@@ -3,6 +3,7 @@ package joined
 import (
 	"bytes"
 	"context"
+	"encoding/base64"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -167,7 +168,8 @@ func TestAdmitRefuses(t *testing.T) {
 		edit                 func(*world)
 		account, token, want string
 	}{
-		{func(w *world) { w.k.CAPEM = nil }, "ns/sa", "", "works only on the cluster's own machine"},
+		{func(w *world) { w.k.CAPEM = nil }, "ns/sa", "", "its present CA with --ca-file"},
+		{func(w *world) { w.k.APIServerName = "other.test" }, "ns/sa", "", "works only on the cluster's own machine"},
 		{func(w *world) { w.k.APIServerName = "other.test" }, "ns/sa", firstToken, "--api-server-name"},
 		{func(*world) {}, "ns/sa", "the-token-of-another-cluster", "cannot use the token"},
 		{func(*world) {}, "ns/../sa", firstToken, "namespace/serviceaccount"},
@@ -179,6 +181,18 @@ func TestAdmitRefuses(t *testing.T) {
 		if !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), tc.want) ||
 			strings.Contains(err.Error(), "the-token-of") {
 			t.Errorf("got %v, want %q and no token", err, tc.want)
+		}
+	}
+}
+
+func TestAdmitWantsTheSigningKeyPublished(t *testing.T) {
+	for kid, refused := range map[string]bool{"one": false, "unpublished": true} {
+		w := newWorld(t)
+		token := base64.RawURLEncoding.EncodeToString([]byte(`{"alg":"ES256","kid":"`+kid+`"}`)) + ".e30.c2ln"
+		w.set(func() { w.tokens[token] = w.now.Add(time.Minute) })
+		err := w.Admit(t.Context(), &w.k, "ns/sa", []byte(token))
+		if (err != nil) != refused || refused && !strings.Contains(err.Error(), "--jwks-url") {
+			t.Errorf("with key %s: %v", kid, err)
 		}
 	}
 }
