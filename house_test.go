@@ -222,8 +222,11 @@ var house = map[string][]string{
 		"identity", "config", "internal/hclfile", "internal/spireparent", "internal/typed", "internal/yamlfile",
 	},
 
-	"internal/admin/install":      {"identity", "config", "internal/kubesettings"},
-	"internal/admin/kubejoin":     {"identity", "api", "deploy", "internal/admin/install", "internal/pubkeys"},
+	"internal/admin/install": {"identity", "config", "internal/kubesettings"},
+	"internal/admin/kubejoin": {
+		"identity", "api", "deploy", "internal/admin/install", "internal/certfile", "internal/pubkeys",
+		"internal/retry",
+	},
 	"internal/admin/secretfile":   {"identity", "secret", "internal/yamlfile"},
 	"internal/admin/secretimport": {"identity", "api", "secret", "internal/admin/client", "internal/admin/secretfile"},
 	"internal/admin/setup":        {"identity", "attestor", "config", "internal/durable", "internal/input"},

@@ -75,7 +75,17 @@ func (b *bothSides) run(a *admin, cmd *cobra.Command, name string,
 		}
 		return err
 	})
-	return cmp.Or(err, own)
+	return explainOldMember(cmp.Or(err, own))
+}
+
+// explainOldMember replaces the two ways in which members up to 0.3.0 refuse a join.
+func explainOldMember(err error) error {
+	if err != nil && (strings.Contains(err.Error(), `kubeconfig "joined": want in-cluster`) ||
+		strings.Contains(err.Error(), `unknown command "relay"`)) {
+		return fmt.Errorf("%w: the members run a release that cannot join clusters: upgrade all of them first",
+			identity.ErrPrecondition)
+	}
+	return err
 }
 
 func kubeJoin(a *admin, version string) *cobra.Command {
@@ -156,7 +166,11 @@ func (b *bothSides) join(ctx context.Context, a *admin, cmd *cobra.Command, conn
 	defer cancel()
 	res, err := adminv1.NewAdminClient(conn).AddKubeCluster(one, plan.Registration)
 	if err != nil {
-		warn(cmd, "the join is half done: run this command again, or undo it with countersign kube leave")
+		advice := "the join is half done: run this command again"
+		if old == nil { // leaving would end the identities of a cluster that works
+			advice += ", or undo it with countersign kube leave"
+		}
+		warn(cmd, advice)
 		return err
 	}
 	warn(cmd, res.Warnings...)
@@ -197,7 +211,7 @@ func (b *bothSides) leave(ctx context.Context, a *admin, cmd *cobra.Command, con
 		return fmt.Errorf("%w: kube cluster %s was not joined: unregister it with countersign kube delete",
 			identity.ErrPrecondition, name.Name)
 	}
-	found, unreached := b.cluster.PlanLeave(ctx)
+	found, unreached := b.cluster.PlanLeave(ctx, old)
 	switch {
 	case errors.Is(unreached, identity.ErrPrecondition), old == nil && unreached != nil:
 		return unreached
@@ -234,11 +248,11 @@ func (b *bothSides) leave(ctx context.Context, a *admin, cmd *cobra.Command, con
 			return err
 		}
 	}
-	if *b.dry {
-		return a.printPreview(cmd, preview, nil)
-	}
 	if len(left) > 0 {
 		warn(cmd, "left in the context "+b.cluster.Context+": "+strings.Join(left, "; "))
+	}
+	if *b.dry {
+		return a.printPreview(cmd, preview, nil)
 	}
 	return a.printIfJSON(cmd, struct {
 		Left []string `json:"left"`

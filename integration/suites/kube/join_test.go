@@ -48,6 +48,12 @@ func TestKubeJoin(t *testing.T) {
 	}
 	m.OK(first)
 	fails("countersign kube join other --kube-context test", `agents of kube cluster "kube"`)
+	fails(first+" -n other", "add -n countersign")
+	m.OK(join + " --set controller.enabled=true && " + made + " | grep controller")
+	m.OK(join + " --set controller.enabled=false")
+	if out := m.OK(made); strings.Contains(out, "controller") || !strings.Contains(out, "daemonset") {
+		t.Errorf("after the controller was turned off there are:\n%s", out)
+	}
 
 	ask := askerOfAll(w)
 	has := func(token, id string) {

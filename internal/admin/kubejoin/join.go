@@ -6,6 +6,8 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
+	"time"
 
 	"sigs.k8s.io/yaml"
 
@@ -14,6 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/admin/install"
 	"countersign.io/countersign/internal/pubkeys"
+	"countersign.io/countersign/internal/retry"
 )
 
 // Options are the choices of a join. What is not given stays as the last join left it.
@@ -37,8 +40,13 @@ type Plan struct {
 	// Registration lacks only its token.
 	Registration *adminv1.KubeCluster
 	Warnings     []string
-	objects      []byte // none with RegisterOnly
+	objects      []byte        // none with RegisterOnly
+	wait         time.Duration // before they are applied
 }
+
+// tokenCache is longer than the ten seconds for which an API server remembers that a token was valid. In that time, a
+// stolen token of a deleted account can ask for a token of its successor, which RBAC knows by the same name.
+const tokenCache = 15 * time.Second
 
 // Plan reads the cluster. old is the registration of that name, or nil.
 func (c *Cluster) Plan(ctx context.Context, o Options, old *adminv1.KubeCluster) (*Plan, error) {
@@ -66,20 +74,23 @@ func (c *Cluster) Plan(ctx context.Context, o Options, old *adminv1.KubeCluster)
 			"-f or --set, or install them with joined=true and add --register-only",
 			identity.ErrPrecondition, c.Context)
 	}
+	if old != nil {
+		there, err := c.run(ctx, nil, "get", "serviceaccount", account, "--ignore-not-found", "-oname", readTimeout)
+		if err != nil {
+			return nil, err
+		}
+		if len(there) == 0 {
+			p.wait = tokenCache
+		}
+	}
 	return p, c.render(ctx, p, &o, values)
 }
 
 // registration keeps what the options do not change of old.
 func (c *Cluster) registration(ctx context.Context, o *Options, old *adminv1.KubeCluster,
 	found installation) (*adminv1.KubeCluster, error) {
-	var api struct {
-		Server   string `json:"server"`
-		Name     string `json:"tls-server-name"`
-		CA       []byte `json:"certificate-authority-data"`
-		Insecure bool   `json:"insecure-skip-tls-verify"`
-	}
-	if err := c.read(ctx, &api, "config", "view", "--minify", "--flatten",
-		"--output=jsonpath={.clusters[0].cluster}"); err != nil {
+	api, err := c.endpoint(ctx)
+	if err != nil {
 		return nil, err
 	}
 	var discovery struct{ Issuer string }
@@ -100,12 +111,16 @@ func (c *Cluster) registration(ctx context.Context, o *Options, old *adminv1.Kub
 		k.AgentAccounts = append(slices.Clip(k.AgentAccounts), own)
 	}
 	if old != nil && !o.Replace {
-		sameCA := len(k.CaPem) > 0 && bytes.Equal(k.CaPem, old.CaPem)
+		sameCA := shareCA(k.CaPem, old.CaPem)
 		if old.Kubeconfig != identity.KubeconfigJoined || !found.agents && !sameCA {
 			return nil, fmt.Errorf("%w: kube cluster %s is registered, and not by a join of the context %s: "+
 				"add --replace, or choose another name", identity.ErrExists, c.Name, c.Context)
 		}
-		k.ApiServer, k.ApiServerName, k.CaPem, api.Insecure = old.ApiServer, old.ApiServerName, old.CaPem, false
+		// The kubeconfig has the cluster's new CA, unless it is for a proxy that the members do not use.
+		if !sameCA && (len(k.CaPem) == 0 || k.ApiServer != old.ApiServer) {
+			k.CaPem = old.CaPem
+		}
+		k.ApiServer, k.ApiServerName, api.Insecure = old.ApiServer, old.ApiServerName, false
 		if issuers := append([]string{old.Issuer}, old.OtherIssuers...); slices.Contains(issuers, k.Issuer) {
 			k.Issuer, k.OtherIssuers = old.Issuer, old.OtherIssuers
 		} else { // its pods still have tokens of the last one
@@ -192,10 +207,18 @@ func enabled(values map[string]any, part string) bool {
 	return v["enabled"] == true
 }
 
-// Install applies the plan's objects, and completes its registration with a token that lasts for ten minutes.
+// Install applies the plan's objects and deletes those that only earlier joins had. It completes the registration with
+// a token that lasts for ten minutes.
 func (c *Cluster) Install(ctx context.Context, p *Plan) error {
+	if p.wait > 0 && !retry.Sleep(ctx, p.wait) {
+		return ctx.Err()
+	}
 	if len(p.objects) > 0 {
-		if _, err := c.run(ctx, p.objects, "apply", "--filename=-"); err != nil {
+		applied, err := c.run(ctx, p.objects, "apply", "--filename=-", "--output=name")
+		if err == nil {
+			err = c.prune(ctx, strings.Fields(string(applied)))
+		}
+		if err != nil {
 			return err
 		}
 	}
@@ -205,4 +228,22 @@ func (c *Cluster) Install(ctx context.Context, p *Plan) error {
 	}
 	p.Registration.JoinToken = bytes.TrimSpace(token)
 	return nil
+}
+
+// prune deletes the parts that the values have turned off. A webhook, above all, would go on changing or refusing pods.
+func (c *Cluster) prune(ctx context.Context, applied []string) error {
+	all, _, err := c.kindsHere(ctx)
+	if err != nil {
+		return err
+	}
+	made, err := c.run(ctx, nil, "get", strings.Join(all, ","), "--selector="+label+"="+c.Name, "--output=name",
+		readTimeout)
+	if err != nil {
+		return err
+	}
+	stale := slices.DeleteFunc(strings.Fields(string(made)), func(o string) bool { return slices.Contains(applied, o) })
+	if len(stale) > 0 {
+		_, err = c.run(ctx, nil, append([]string{"delete", "--ignore-not-found", "--wait=false"}, stale...)...)
+	}
+	return err
 }

@@ -21,7 +21,8 @@ func clusterWith(t *testing.T, maps map[string]string) *Cluster {
 	var items []any
 	for name, text := range maps {
 		items = append(items, map[string]any{
-			"metadata": map[string]any{"name": name}, "data": map[string]any{"agent.yaml": text, "values.yaml": text},
+			"metadata": map[string]any{"name": name},
+			"data":     map[string]any{"agent.yaml": text, "values.yaml": text, "ca.crt": text},
 		})
 	}
 	return &Cluster{
@@ -36,7 +37,7 @@ func clusterWith(t *testing.T, maps map[string]string) *Cluster {
 				return []byte(`{"issuer": "new"}`), nil
 			case "get --raw=/version":
 				return []byte(`{"gitVersion": "v1.34.1-eks-113cf36"}`), nil
-			case "get namespace":
+			case "get namespace", "get clusterrolebindings", "get serviceaccount":
 				return nil, nil
 			}
 			t.Errorf("a plan runs kubectl %q", args)

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 )
 
@@ -31,24 +32,49 @@ type Departure struct {
 }
 
 // PlanLeave reads the cluster. Its error wraps ErrPrecondition if the context is another cluster's, and otherwise
-// ErrUnavailable.
-func (c *Cluster) PlanLeave(ctx context.Context) (Departure, error) {
+// ErrUnavailable. old is the registration of that name, or nil.
+func (c *Cluster) PlanLeave(ctx context.Context, old *adminv1.KubeCluster) (Departure, error) {
 	found, err := c.inspect(ctx)
-	return Departure{found.values != nil, found.agents && found.values == nil, found.values}, err
+	if err == nil && old != nil {
+		err = c.checkRegistered(ctx, old, found)
+	}
+	return Departure{
+		Installed: found.values != nil || found.bound && !found.agents,
+		Foreign:   found.agents && found.values == nil, values: found.values,
+	}, err
+}
+
+// checkRegistered refuses a context that has neither the registration's address nor its CA. Its agents may have the
+// name all the same, if another cluster has replaced it.
+func (c *Cluster) checkRegistered(ctx context.Context, old *adminv1.KubeCluster, found installation) error {
+	api, err := c.endpoint(ctx)
+	if err != nil || api.Server == old.ApiServer || len(old.CaPem) == 0 || len(api.CA)+len(found.rootCA) == 0 ||
+		shareCA(api.CA, old.CaPem) || shareCA(found.rootCA, old.CaPem) {
+		return err
+	}
+	return fmt.Errorf("%w: kube cluster %s is at %s, and the context %s has another address and another CA: "+
+		"check --kube-context. If it is that cluster, run countersign kube delete %[2]s, and then this command",
+		identity.ErrPrecondition, c.Name, old.ApiServer, c.Context)
+}
+
+// kindsHere returns the chart's kinds that the cluster knows, and the names of its CustomResourceDefinitions.
+func (c *Cluster) kindsHere(ctx context.Context) (all []string, definitions string, _ error) {
+	out, err := c.run(ctx, nil, "get", "customresourcedefinitions", "-oname", readTimeout)
+	all, definitions = slices.Clone(kinds), string(out)
+	for _, kind := range monitoringKinds {
+		if strings.Contains(definitions, "/"+kind+"\n") {
+			all = append(all, kind)
+		}
+	}
+	return all, definitions, err
 }
 
 // Uninstall deletes what joins have made, and says what else is left. The agents stay while a pod has their volume,
 // because the kubelet could not finish deleting it. That is an error, after which Uninstall can be repeated.
 func (c *Cluster) Uninstall(ctx context.Context, d Departure) (left []string, _ error) {
-	definitions, err := c.run(ctx, nil, "get", "customresourcedefinitions", "-oname", readTimeout)
+	all, definitions, err := c.kindsHere(ctx)
 	if err != nil {
 		return nil, err
-	}
-	all := slices.Clone(kinds)
-	for _, kind := range monitoringKinds {
-		if strings.Contains(string(definitions), "/"+kind+"\n") {
-			all = append(all, kind)
-		}
 	}
 	ours := label + "=" + c.Name
 	remove := func(kinds []string, selector string, more ...string) error {
@@ -82,7 +108,7 @@ func (c *Cluster) Uninstall(ctx context.Context, d Departure) (left []string, _ 
 	if len(namespace) > 0 {
 		left = append(left, "the namespace "+c.Namespace+", which was there before")
 	}
-	if strings.Contains(string(definitions), ".countersign.io\n") {
+	if strings.Contains(definitions, ".countersign.io\n") {
 		left = append(left, "the CustomResourceDefinitions of countersign.io, which hold your resources")
 	}
 	return left, err
