@@ -3,6 +3,7 @@ package kube
 import (
 	"bytes"
 	"context"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -191,13 +192,16 @@ func (j Joined) NewToken(ctx context.Context, account string) (token []byte, exp
 	return []byte(s.Token), s.ExpirationTimestamp.UTC(), nil
 }
 
-// Keys returns the public keys that the API server publishes, as a JWKS. Their order does not depend on the answer's.
+// Keys returns the public keys with which the cluster signs, as a JWKS. Their order does not depend on the answer's.
 func (j Joined) Keys(ctx context.Context) ([]byte, error) {
 	var raw json.RawMessage
 	if err := j.call(ctx, "asking for the keys", http.MethodGet, "/openid/v1/jwks", nil, &raw); err != nil {
 		return nil, err
 	}
 	keys, err := parseJWKS(raw)
+	if err == nil {
+		keys, err = j.signingKeys(ctx, keys)
+	}
 	var set jose.JSONWebKeySet
 	for _, kid := range slices.Sorted(maps.Keys(keys)) {
 		set.Keys = append(set.Keys, keys[kid]...)
@@ -208,18 +212,57 @@ func (j Joined) Keys(ctx context.Context) ([]byte, error) {
 	if err == nil && len(raw) > maxStoredJWKS {
 		err = fmt.Errorf("they are larger than %d bytes", maxStoredJWKS)
 	}
-	if t, _ := newToken(j.Token); err == nil && t != nil {
-		// Some managed clusters sign with keys that only their issuer publishes.
-		if _, ok := t.decodeHeader(); ok && len(keys[t.kid]) == 0 {
-			err = fmt.Errorf("they lack key %s, with which it signs: if its issuer publishes that, "+
-				"use countersign kube add with --jwks-url", short(t.kid))
-		}
-	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: the keys of the API server at %s: %v",
 			identity.ErrUnavailable, j.Cluster.APIServer, err)
 	}
 	return raw, nil
+}
+
+// signingKeys returns the API server's keys if they include the one that signed the members' own token. Otherwise it
+// returns the issuer's: some clusters of EKS sign with keys that only their issuer publishes.
+func (j Joined) signingKeys(ctx context.Context, published keySet) (keySet, error) {
+	t, _ := newToken(j.Token)
+	if t == nil {
+		return published, nil
+	}
+	if _, ok := t.decodeHeader(); !ok || len(published[t.kid]) > 0 {
+		return published, nil
+	}
+	keys, err := issuerKeys(ctx, j.Cluster)
+	if err == nil && len(keys[t.kid]) == 0 {
+		err = errors.New("it does not publish that key either")
+	}
+	if err != nil {
+		return nil, fmt.Errorf("they lack key %s, with which it signs, so the members must get that from the issuer "+
+			"%s: %w", short(t.kid), short(j.Cluster.Issuer), err)
+	}
+	return keys, nil
+}
+
+// issuerKeys finds the keys by OpenID Connect Discovery. It trusts the system's roots and the cluster's CA, and sends
+// no token.
+func issuerKeys(ctx context.Context, k *identity.KubeCluster) (keySet, error) {
+	if !identity.IsHTTPS(k.Issuer) {
+		return nil, errors.New("it is no https URL")
+	}
+	roots, err := x509.SystemCertPool()
+	if err != nil {
+		return nil, err
+	}
+	roots.AppendCertsFromPEM(k.CAPEM)
+	s := &keySource{ofProvider: true, issuer: k.Issuer, url: k.Issuer, http: keyClientWith(roots)}
+	defer s.http.CloseIdleConnections()
+	return s.fetch(ctx)
+}
+
+// joinedKeys is signingKeys for a member's own fetch.
+func (a *apiServer) joinedKeys(ctx context.Context, published keySet) (keySet, error) {
+	token, err := a.openToken()
+	if err != nil {
+		return nil, err
+	}
+	return Joined{Cluster: a.joined.Load(), Token: token}.signingKeys(ctx, published)
 }
 
 // SameKeys returns another registered cluster with k's audience that is known to have one of k's stored keys, or "".

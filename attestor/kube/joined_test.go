@@ -3,7 +3,9 @@ package kube
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 
@@ -67,6 +69,34 @@ func TestJoinedKeysFollowAndOutlastTheToken(t *testing.T) {
 	r.set(t, f.joined(f.token, jwksOf(t, old)))
 	if verify(old) == nil || verify(next) != nil {
 		t.Error("the stored keys have replaced newer ones")
+	}
+}
+
+func TestJoinedKeysThatOnlyTheIssuerPublishes(t *testing.T) {
+	c, f := newClock(), newFakeAPI(t)
+	unused, signing, r := newIssuer(t, "unused", c.now), newIssuer(t, "signing", c.now), newJoinedRig(t, c)
+	f.mu.Lock()
+	f.token = string(signing.token(t))
+	f.mu.Unlock()
+	f.publishToMembers(jwksOf(t, unused))
+	keys := jwksOf(t, signing)
+	issuer := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+		if req.Header.Get("Authorization") != "" {
+			t.Error("the issuer is sent the members' token")
+		}
+		if req.URL.Path == discoveryPath {
+			fmt.Fprintf(w, `{"issuer": "https://%s", "jwks_uri": "https://%[1]s/keys"}`, req.Host)
+		} else {
+			w.Write(keys)
+		}
+	}))
+	defer issuer.Close()
+	k := f.joined(f.token, nil)
+	k.Issuer = issuer.URL
+	r.set(t, k)
+	own := r.joinedAPI("edge").own
+	if err := own.refresh(t.Context()); err != nil || len(own.find("signing")) == 0 || len(own.find("unused")) > 0 {
+		t.Errorf("the keys are %v: %v", own.current(), err)
 	}
 }
 

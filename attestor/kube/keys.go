@@ -7,6 +7,7 @@ import (
 	"crypto/rsa"
 	"crypto/sha256"
 	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -134,19 +135,24 @@ func newKeySource(cfg Config, k *identity.KubeCluster, api *apiServer) (*keySour
 
 // newKeyClient returns a client that trusts caPEM, or the system's roots if that is empty.
 func newKeyClient(caPEM []byte) (_ *http.Client, err error) {
-	t := &tls.Config{MinVersion: tls.VersionTLS12}
+	var roots *x509.CertPool
 	if len(caPEM) > 0 {
-		if t.RootCAs, err = certfile.Pool(caPEM); err != nil {
+		if roots, err = certfile.Pool(caPEM); err != nil {
 			return nil, err
 		}
 	}
+	return keyClientWith(roots), nil
+}
+
+func keyClientWith(roots *x509.CertPool) *http.Client {
+	t := &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: roots}
 	return &http.Client{
 		CheckRedirect: refuseRedirect,
 		Transport: &http.Transport{
 			Proxy: http.ProxyFromEnvironment, TLSClientConfig: t, ForceAttemptHTTP2: true,
 			MaxIdleConns: 1, IdleConnTimeout: 30 * time.Second, MaxResponseHeaderBytes: 64 << 10,
 		},
-	}, nil
+	}
 }
 
 // owner names the cluster or provider in messages.
@@ -277,6 +283,9 @@ func (s *keySource) fetch(ctx context.Context) (keySet, error) {
 	keys, err := parseJWKS(b)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", identity.RedactURL(from), err)
+	}
+	if s.kubeconfig == identity.KubeconfigJoined {
+		return s.api.joinedKeys(ctx, keys)
 	}
 	return keys, nil
 }

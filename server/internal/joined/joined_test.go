@@ -50,7 +50,7 @@ func newWorld(t *testing.T) *world {
 	api.StartTLS()
 	t.Cleanup(api.Close)
 	w.k = identity.KubeCluster{
-		Name: "edge", Kubeconfig: identity.KubeconfigJoined, APIServer: api.URL,
+		Name: "edge", Kubeconfig: identity.KubeconfigJoined, APIServer: api.URL, Issuer: api.URL + "/issuer",
 		CAPEM: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: api.Certificate().Raw}),
 	}
 	w.Service = New(Config{
@@ -83,14 +83,21 @@ func (w *world) ServeHTTP(out http.ResponseWriter, r *http.Request) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	token := strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer ")
-	switch {
+	keys := func(kid string) {
+		fmt.Fprintf(out, `{"keys": [{"kty": "EC", "kid": %q, "crv": "P-256",
+			"x": "MKBCTNIcKUSDii11ySs3526iDZ8AiTo7Tu6KPAqv7D4",
+			"y": "4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM"}]}`, kid)
+	}
+	switch issuer := "https://" + r.Host + "/issuer"; {
+	case token == "" && r.URL.Path == "/issuer/.well-known/openid-configuration":
+		fmt.Fprintf(out, `{"issuer": %q, "jwks_uri": %q}`, issuer, issuer+"/keys")
+	case token == "" && r.URL.Path == "/issuer/keys":
+		keys("of-the-issuer")
 	case !w.now.Before(w.tokens[token]):
 		out.WriteHeader(http.StatusUnauthorized)
 		fmt.Fprintf(out, `{"kind": "Status", "reason": "Unauthorized", "code": 401, "message": %q}`, "bad: "+token)
 	case r.URL.Path == "/openid/v1/jwks":
-		fmt.Fprintf(out, `{"keys": [{"kty": "EC", "kid": %q, "crv": "P-256",
-			"x": "MKBCTNIcKUSDii11ySs3526iDZ8AiTo7Tu6KPAqv7D4",
-			"y": "4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM"}]}`, w.kid)
+		keys(w.kid)
 	case r.URL.Path == "/api/v1/namespaces/ns/serviceaccounts/sa/token":
 		token = fmt.Sprint("a-token-of-the-members-", len(w.tokens))
 		w.tokens[token] = w.now.Add(w.life)
@@ -186,13 +193,16 @@ func TestAdmitRefuses(t *testing.T) {
 }
 
 func TestAdmitWantsTheSigningKeyPublished(t *testing.T) {
-	for kid, refused := range map[string]bool{"one": false, "unpublished": true} {
+	for kid, refused := range map[string]bool{"one": false, "of-the-issuer": false, "unpublished": true} {
 		w := newWorld(t)
 		token := base64.RawURLEncoding.EncodeToString([]byte(`{"alg":"ES256","kid":"`+kid+`"}`)) + ".e30.c2ln"
 		w.set(func() { w.tokens[token] = w.now.Add(time.Minute) })
 		err := w.Admit(t.Context(), &w.k, "ns/sa", []byte(token))
-		if (err != nil) != refused || refused && !strings.Contains(err.Error(), "--jwks-url") {
+		if (err != nil) != refused || refused && !strings.Contains(err.Error(), "does not publish that key either") {
 			t.Errorf("with key %s: %v", kid, err)
+		}
+		if stored := w.k.Credential.JWKS; bytes.Contains(stored, []byte(`"`+kid+`"`)) == refused {
+			t.Errorf("with key %s, the keys are %s", kid, stored)
 		}
 	}
 }
