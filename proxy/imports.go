@@ -80,7 +80,7 @@ func (c *importCall) ended(heard bool, err error) {
 	}
 	network, _ := errors.AsType[*net.OpError](err)
 	switch {
-	case heard, err == io.EOF:
+	case heard, errors.Is(err, io.EOF):
 		c.noter.NoteCall(c.to, imports.Worked)
 	case err == nil, errors.Is(err, net.ErrClosed): // this side has ended it
 	case network != nil && network.Op == "remote error":
