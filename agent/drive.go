@@ -89,6 +89,8 @@ func (a *Agent) notAttested(err error) error {
 	}
 	if errors.Is(err, identity.ErrDenied) {
 		a.dropAll(err)
+	} else if fault.Refused(err) && !errors.Is(err, identity.ErrWrongTime) && a.cfg.Pod == nil && a.own.Load() != nil {
+		a.noteRefusal(err) // its SVID has expired, and the members no longer know its credential
 	}
 	if !a.canReattest() && a.own.Load() == nil && a.cache.Stats().Workloads == 0 {
 		return &fatalError{err}
@@ -127,11 +129,15 @@ func (a *Agent) notConnected(ctx context.Context, err error, rounds int, dismiss
 	return err
 }
 
+// noteRefusal keeps only the text of err, because the code for a spent token would hide the denial from a caller.
+func (a *Agent) noteRefusal(err error) {
+	a.refusal.Store(new(fmt.Errorf("%w: the cluster refuses this node's agent: %v", identity.ErrDenied, err)))
+}
+
 // DropAll enforces a ban: it stops serving every identity that this agent obtained.
 func (a *Agent) dropAll(err error) {
-	why := fault.Denied(fmt.Errorf("the cluster refuses this node's agent: %w", err))
-	a.refusal.Store(&why)
-	if n := a.cache.DropAll(why); n > 0 {
+	a.noteRefusal(err)
+	if n := a.cache.DropAll(fault.Denied(fmt.Errorf("the cluster refuses this node's agent: %w", err))); n > 0 {
 		a.log.Error("the cluster refuses this agent, so it has dropped all its workloads' identities",
 			"workloads", n, "error", err)
 	}

@@ -416,6 +416,22 @@ func TestBannedAgentServesNothing(t *testing.T) {
 	}
 }
 
+func TestAgentWithASpentCredentialIsNoOutage(t *testing.T) {
+	c := newCluster(t)
+	c.member("a")
+	c.grant("web", web())
+	cfg := c.config()
+	cfg.Credential = KubeToken("east", func() ([]byte, error) { return []byte("t"), nil })
+	a := run(t, cfg)
+	current(t, a.Agent, caller("web"))
+	c.locked(func() { c.banned, c.refuse = true, identity.ErrUnauthenticated })
+	c.push(nil)
+	eventually(t, "users of secrets are denied", func() bool {
+		_, _, err := a.Identify(t.Context(), caller("web"))
+		return errors.Is(err, identity.ErrDenied) && !errors.Is(err, identity.ErrUnauthenticated)
+	})
+}
+
 func TestEvictedAgentAttestsAgain(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
