@@ -57,6 +57,9 @@ type fakeSource struct {
 	issued  map[string]*identity.Update
 	jwts    int
 	jwtErr  error
+	// If cachesJWT is set, the source repeats its last token for half of its life, as an agent does.
+	cachesJWT bool
+	jwtAt     time.Time
 }
 
 var td = spiffeid.RequireTrustDomainFromString("example.org")
@@ -167,10 +170,12 @@ func (s *fakeSource) FetchJWT(ctx context.Context, attest attestor.Func, audienc
 	if s.jwtErr != nil {
 		return nil, s.jwtErr
 	}
-	s.jwts++
+	if !s.cachesJWT || s.now().Sub(s.jwtAt) >= time.Hour/2 {
+		s.jwts, s.jwtAt = s.jwts+1, s.now()
+	}
 	return []identity.JWTSVID{{
-		ID: id, Token: fmt.Sprintf("jwt %d for %s", s.jwts, audience[0]), IssuedAt: s.now(),
-		ExpiresAt: s.now().Add(time.Hour),
+		ID: id, Token: fmt.Sprintf("jwt %d for %s", s.jwts, audience[0]), IssuedAt: s.jwtAt,
+		ExpiresAt: s.jwtAt.Add(time.Hour),
 	}}, nil
 }
 

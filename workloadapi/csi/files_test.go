@@ -137,7 +137,7 @@ func TestJWTRenewed(t *testing.T) {
 	var mu sync.Mutex
 	at := time.Now()
 	now := func() time.Time { mu.Lock(); defer mu.Unlock(); return at }
-	w.source.now = now
+	w.source.now, w.source.cachesJWT = now, true // the driver asks again with each new X.509-SVID
 	n := w.start(func(d *Driver) { d.now = now })
 	r := w.request(1, "files", "true", "jwtAudiences", "billing")
 	if err := n.publish(r); err != nil {
