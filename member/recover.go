@@ -13,9 +13,6 @@ import (
 // levelRecover is the level from which on the sequence can be raised; a cluster of one gets there by itself.
 const levelRecover = 3
 
-// levelRevoke is the level from which on there are revocations.
-const levelRevoke = 5
-
 // afterRecovery is called while this member leads.
 func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 	if !m.data.RecoveryPending() {
@@ -42,15 +39,9 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 	}
 }
 
-// beginHistory puts the marks of revocations and the bundle's sequence above those of a history that is lost, and
-// returns the new sequence. The time in microseconds exceeds any earlier one. RecoveredBy covers a slow clock.
+// beginHistory returns the new sequence. It goes by the time at every level, and RecoveredBy covers a slow clock.
 func (m *member) beginHistory(ctx context.Context, w *store.Writer, after uint64) (uint64, error) {
 	now := m.hooks.now()
-	if m.store.Level() >= levelRevoke {
-		if _, err := w.Revoke(ctx, revocation.NewFloor(now)); err != nil {
-			return 0, err
-		}
-	}
-	to := max(after+identity.RecoveredBy, uint64(max(now.UnixMicro(), 0)))
-	return to, w.RaiseSequence(ctx, to)
+	least := max(after+identity.RecoveredBy, revocation.SequenceAt(now))
+	return revocation.BeginHistory(ctx, w, m.store.Level(), now, least)
 }

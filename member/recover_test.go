@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"testing"
 	"time"
+
+	"countersign.io/countersign/internal/revocation"
 )
 
 // A recovered member raises the bundle's sequence above all earlier ones, and then removes the marker.
@@ -14,7 +16,7 @@ func TestRecoveredMarker(t *testing.T) {
 	t.Parallel()
 	c := testConfig(t)
 	first, _, stop := startMember(t, c)
-	until(t, "the cluster has revocations", func() bool { return first.store.Level() >= levelRevoke })
+	until(t, "the cluster has revocations", func() bool { return first.store.Level() >= revocation.Level })
 	stop()
 	marker := filepath.Join(c.DataDir, "recovered")
 	if err := os.WriteFile(marker, nil, 0o600); err != nil {
@@ -40,7 +42,7 @@ func TestSequenceAfterASnapshot(t *testing.T) {
 	t.Parallel()
 	c := testConfig(t)
 	first, _, stop := startMember(t, c)
-	until(t, "the cluster has its level", func() bool { return first.store.Level() >= levelRevoke })
+	until(t, "the cluster has its level", func() bool { return first.store.Level() >= revocation.Level })
 	stop()
 	snapshot := filepath.Join(t.TempDir(), "snapshot")
 	if err := os.Rename(c.DataDir, snapshot); err != nil {

@@ -11,6 +11,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 )
 
 // Summary is what a snapshot holds.
@@ -113,7 +114,7 @@ func rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 		return Summary{}, fmt.Errorf("%w: the snapshot has the last bundle sequence there is", identity.ErrInvalid)
 	}
 	s := newSummarizer(h) // checks records by the old revision
-	h.revision, h.sequence = max(h.revision, o.Revision), max(h.sequence+1, uint64(o.Now.UnixMicro()))
+	h.revision, h.sequence = max(h.revision, o.Revision), max(h.sequence+1, revocation.SequenceAt(o.Now))
 	b := bufio.NewWriterSize(w, 1<<16)
 	out := newSnapshotWriter(b)
 	out.header(h.trustDomain, h.revision, h.sequence)

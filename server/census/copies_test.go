@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/usage"
 )
@@ -87,14 +88,15 @@ func TestAgentThatLiesAboutARollback(t *testing.T) {
 	for range 3 {
 		r.srv.FollowRollback(t.Context(), "a", math.MaxUint64, math.MaxUint64)
 	}
-	if got, want := r.State.Bundle().Sequence, sequenceAt(r.Now)+maxLead+identity.RecoveredBy; got != want {
+	want := revocation.SequenceAt(r.Now) + maxLead + identity.RecoveredBy
+	if got := r.State.Bundle().Sequence; got != want {
 		t.Errorf("the sequence is %d, want %d", got, want)
 	}
 }
 
 func TestRollbackRaisesTheMarks(t *testing.T) {
 	r := newRotor(t, func(*Config) {})
-	r.State.ForceLevel(levelRevoke)
+	r.State.ForceLevel(revocation.Level)
 	for _, ahead := range []uint64{0, 1000} {
 		seen := r.State.Revision() + ahead
 		r.srv.FollowRollback(t.Context(), "a", seen, 0)
@@ -107,7 +109,7 @@ func TestRollbackRaisesTheMarks(t *testing.T) {
 // A restart raises the sequence before any agent connects. That must not hide a rollback, which is reported once.
 func TestRollbackAfterARestart(t *testing.T) {
 	r := newRotor(t, func(*Config) {})
-	r.State.ForceLevel(levelRevoke)
+	r.State.ForceLevel(revocation.Level)
 	r.srv.rollback.barrier = barrierFunc(func() error { return nil })
 	reported := func(ahead, sequence uint64) bool {
 		r.srv.rollback.last.Store(nil) // as at another member
@@ -117,7 +119,7 @@ func TestRollbackAfterARestart(t *testing.T) {
 	for round := range 2 {
 		seen := r.State.Bundle().Sequence
 		r.Now = r.Now.Add(time.Minute)
-		r.State.Must(r.State.RaiseSequence(t.Context(), sequenceAt(r.Now)))
+		r.State.Must(r.State.RaiseSequence(t.Context(), revocation.SequenceAt(r.Now)))
 		restart, first, second := reported(0, seen), reported(9, seen), reported(9, seen)
 		if restart || !first || second {
 			t.Errorf("round %d: reported after a restart: %t, for the first agent: %t, for the second: %t",

@@ -30,18 +30,15 @@ const (
 	maxLead = uint64(time.Hour / time.Microsecond)
 	// levelRaise is the level from which on the sequence can be raised.
 	levelRaise = 3
-	// levelRevoke is the level from which on there are revocations.
-	levelRevoke = 5
 )
 
 // history is what a rollback needs of the state, and barrier of the cluster. State and Cluster are released, and cannot
 // gain methods.
 type (
 	history interface {
+		revocation.History
 		Revision() uint64
-		RaiseSequence(ctx context.Context, to uint64) error
 		Revocations() *revocation.Set
-		Revoke(context.Context, revocation.Record) (revocation.Record, error)
 	}
 	barrier interface {
 		ReadBarrier(context.Context) error
@@ -94,8 +91,9 @@ func (s *Service) FollowRollback(ctx context.Context, agent string, revision, se
 	what := fmt.Sprintf("agent %s has seen revision %d and bundle %d, and the cluster was at %d and %d",
 		agent, revision, sequence, r.history.Revision(), own)
 	now := s.cfg.Now()
-	believed := min(sequence, max(own, sequenceAt(now))+maxLead)
-	if err := s.beginHistory(ctx, now, max(own, believed)+identity.RecoveredBy); err != nil {
+	believed := min(sequence, max(own, revocation.SequenceAt(now))+maxLead)
+	least := max(own, believed) + identity.RecoveredBy
+	if _, err := revocation.BeginHistory(ctx, r.history, s.cfg.State.Level(), now, least); err != nil {
 		s.cfg.Log.Warn("cannot begin a new history after a rollback: the agent will ask again", "error", err)
 		return
 	}
@@ -104,24 +102,11 @@ func (s *Service) FollowRollback(ctx context.Context, agent string, revision, se
 		"reason", what)
 }
 
-func sequenceAt(t time.Time) uint64 { return uint64(max(t.UnixMicro(), 0)) }
-
 // jumpWasRoutine reports whether only restarts have raised the sequence since the given one. Each known loss of history
 // leaves a floor of revocations, and a sequence that is at least the floor's time.
 func (s *Service) jumpWasRoutine(sequence uint64) bool {
 	seconds := s.rollback.history.Revocations().Floor() >> 20 // see revocation.NewFloor
-	return s.cfg.State.Level() >= levelRevoke && sequence >= sequenceAt(time.Unix(int64(seconds), 0))
-}
-
-// beginHistory raises the sequence last, because after that no agent reports the rollback again.
-func (s *Service) beginHistory(ctx context.Context, now time.Time, sequence uint64) error {
-	if s.cfg.State.Level() >= levelRevoke {
-		if _, err := s.rollback.history.Revoke(ctx, revocation.NewFloor(now)); err != nil {
-			return err
-		}
-		sequence = max(sequence, sequenceAt(now))
-	}
-	return s.rollback.history.RaiseSequence(ctx, sequence)
+	return s.cfg.State.Level() >= revocation.Level && sequence >= revocation.SequenceAt(time.Unix(int64(seconds), 0))
 }
 
 const rollbackAdvice = "repeat the changes that were lost, above all bans, deletions and revocations"

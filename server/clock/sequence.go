@@ -10,6 +10,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -120,7 +121,7 @@ func (s *Service) raiseSequence(ctx context.Context) error {
 	}
 	to := r.state.Bundle().Sequence + identity.RecoveredBy
 	if err == nil {
-		to = max(to, uint64(max(now.UnixMicro(), 0)))
+		to = max(to, revocation.SequenceAt(now))
 	}
 	if err := r.state.RaiseSequence(ctx, to); err != nil {
 		return err
