@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"text/template"
 )
@@ -23,6 +24,9 @@ const (
 //go:embed page.md.tmpl
 var pageTemplate string
 
+// onPage reports whether the page shows a row. The others only hold the product to a bar, in the terminal.
+func onPage(key string) bool { return strings.Contains(pageTemplate, strconv.Quote(key)) }
+
 // stolenNote is what a run prints about a busy host. The page has no use for the number.
 var stolenNote = regexp.MustCompile(` \(the host took [^)]*\)`)
 
@@ -34,8 +38,6 @@ type measurement struct {
 	Peer    string `json:"peer,omitempty"` // only if it was measured in the same run
 	Machine string `json:"machine"`
 	Commit  string `json:"commit"`
-	// Release is set by hand, on figures of a release whose code has changed since. Measuring the row again clears it.
-	Release string `json:"release,omitempty"`
 }
 
 func readPublished(root string) (published, error) {
@@ -58,7 +60,7 @@ func (b *bench) publish(m machine) error {
 		return err
 	}
 	for key, res := range b.results {
-		if b.only.MatchString(key) && res.err == nil && len(res.checks) > 0 {
+		if onPage(key) && b.only.MatchString(key) && res.err == nil && len(res.checks) > 0 {
 			figure := stolenNote.ReplaceAllString(res.measured(), " (on a busy host)")
 			p[key] = measurement{Figure: figure, Peer: res.peer, Machine: m.brief(), Commit: m.commit}
 		}
@@ -82,7 +84,6 @@ func (p published) render(rows []*row) (string, error) {
 	t, err := template.New(pageFile).Funcs(template.FuncMap{
 		"table":    func(keys ...string) (string, error) { return p.table(rows, keys) },
 		"machines": p.machines,
-		"released": p.hasRelease,
 	}).Parse(pageTemplate)
 	if err != nil {
 		return "", err
@@ -104,7 +105,7 @@ func (p published) table(rows []*row, keys []string) (string, error) {
 		peers = peers || rows[i].peer != "" || p[key].Peer != ""
 		figure, run := "not measured", "-"
 		if m, ok := p[key]; ok {
-			figure, run = m.Figure, runLetter(slices.Index(runs, m.run()))
+			figure, run = m.Figure, runLetter(slices.Index(runs, m.Machine))
 		}
 		lines = append(lines, []string{rows[i].what, figure, cmp.Or(p[key].Peer, rows[i].peer, "-"), run})
 	}
@@ -118,26 +119,13 @@ func (p published) table(rows []*row, keys []string) (string, error) {
 	return w.String(), nil
 }
 
-// run describes when and on what a row was measured.
-func (m measurement) run() string {
-	if m.Release != "" {
-		return fmt.Sprintf("%s, **with release %s**", m.Machine, m.Release)
-	}
-	return m.Machine
-}
-
 // runs returns the runs that have a row, in the order of their letters.
 func (p published) runs() []string {
 	all := map[string]bool{}
 	for _, m := range p {
-		all[m.run()] = true
+		all[m.Machine] = true
 	}
 	return slices.Sorted(maps.Keys(all))
-}
-
-// hasRelease reports whether any row is of an earlier release.
-func (p published) hasRelease() bool {
-	return slices.ContainsFunc(slices.Collect(maps.Values(p)), func(m measurement) bool { return m.Release != "" })
 }
 
 func runLetter(i int) string { return string(rune('A' + i)) }

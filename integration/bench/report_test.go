@@ -52,21 +52,10 @@ func TestRunsReplaceTheirOwnRows(t *testing.T) {
 	wantText(t, page, false, "jwt is 9", "taint is 7")
 	wantText(t, run("ccc", "^jwt$", map[string]float64{"jwt": 4}), false, "bbb")
 
+	wantText(t, run("eee", "", map[string]float64{"scrape": 1}), false, "eee") // the page has no such row
+
 	page = run("ddd", "", map[string]float64{"authz": 1, "taint": -1})
 	wantText(t, page, true, "authz is 1", "jwt is 4", "taint is 1", "aaa", "ccc", "ddd")
-}
-
-func TestOnlyRowsOfAReleaseNameIt(t *testing.T) {
-	p := published{"taint": {Figure: "old", Machine: "aaa", Release: "r1"}, "apply": {Figure: "new", Machine: "aaa"}}
-	page, err := p.render(table())
-	if err != nil {
-		t.Fatal(err)
-	}
-	wantText(t, page, true, "| new | A |", "| old | B |", "**A**: aaa.", "**B**: aaa, **with release r1**",
-		"| not measured | - |", "understate")
-	delete(p, "taint")
-	page, _ = p.render(table())
-	wantText(t, page, false, "understate")
 }
 
 func TestAMeasuredPeerReplacesTheQuoteAndGoesWithItsRun(t *testing.T) {
@@ -123,6 +112,9 @@ func TestThePageShowsEachRowOnce(t *testing.T) {
 		t.Errorf("%s is out of date: run go run ./integration/bench page", pageFile)
 	}
 	for _, r := range table() {
+		if !onPage(r.key) {
+			continue
+		}
 		if n := strings.Count(page, "| "+r.what+" |"); n != 1 {
 			t.Errorf("page.md.tmpl shows the row %s %d times", r.key, n)
 		}
