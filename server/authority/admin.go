@@ -113,16 +113,7 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 	}
 	if old, ok := s.rotation(kind); ok && !old.Ended() {
 		if req.Compromised != "" && old.Phase == identity.RotationRevoke {
-			// The active authority is compromised, so do not wait for the users of the previous one. That one stays
-			// trusted and retiring.
-			if err := s.mayPrepare(kind); err != nil {
-				return nil, err
-			}
-			r.StartedAt = s.cfg.Clock.TimeOnRecord(ctx)
-			r.PhaseAt = r.StartedAt
-			r.Why += "; authority " + old.Old +
-				", which was being replaced, is left to be revoked by hand (countersign bundle revoke)"
-			return s.submitRotation(ctx, r, old.Revision, req.DryRun)
+			return s.supersede(ctx, old, r, req)
 		}
 		if req.Compromised == "" {
 			return nil, fmt.Errorf("%w: a rotation of the %s authority is under way since %s (phase %s): "+
@@ -196,7 +187,7 @@ func (s *Service) rotationToWire(ctx context.Context, r identity.Rotation) *admi
 		d = r.UseDeadline
 		if a, ok := s.findAuthority(r.Kind, r.Old, ""); ok &&
 			(a.State == identity.AuthorityRetiring || a.State == identity.AuthorityTainted) {
-			out.Gate = s.shown.get(&r, func() gate { return s.cfg.Gates.settledUseGate(ctx, a).of(&r) })
+			out.Gate = s.shown.get(&r, func() gate { return s.revokeGate(ctx, &r, a) })
 		}
 	}
 	if d > 0 {

@@ -160,7 +160,8 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 				x.Command("countersign bundle rotate --kind " + string(a.Kind))
 			}
 		}
-		if r, ok := s.rotation(a.Kind); a.State == identity.AuthorityTainted && (!ok || r.Ended() || r.Old != a.ID) {
+		r, ok := s.rotation(a.Kind)
+		if a.State == identity.AuthorityTainted && (!ok || r.Ended() || r.Old != a.ID && !r.Compromised) {
 			x.Add(checkup.Warning, where, "it is tainted and still trusted, and no rotation will revoke it",
 				"revoke it once its SVIDs are replaced: countersign bundle revoke --kind "+string(a.Kind)+" "+a.ID)
 		}

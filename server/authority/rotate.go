@@ -480,17 +480,10 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 		return 0, fmt.Errorf("%w: authority %s is to be revoked and is %s: roll back, or activate another",
 			identity.ErrPrecondition, old.ID, old.State)
 	}
-	g := s.cfg.Gates.settledUseGate(ctx, old).of(&r)
 	if r.Taint && old.State == identity.AuthorityRetiring {
-		spread := s.spreadOf(g)
-		if err := s.changeState(ctx, old, identity.AuthorityTainted, func() error {
-			return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), r.Kind, r.Old, spread, r.Compromised)
-		}); err != nil {
-			return 0, err
-		}
-		s.WakeRotations()
-		return 0, nil
+		return 0, s.taint(ctx, &r, old)
 	}
+	g := s.revokeGate(ctx, &r, old)
 	ok, err := s.passGate(ctx, &r, g, r.UseDeadline, s.cfg.Clock.KnownTime)
 	if err != nil && !r.NotBefore.IsZero() && s.cfg.Clock.Alone() && !s.cfg.Now().Before(old.NotAfter) {
 		// For a scheduled rotation, the sweep removes the old authority once the time is known. The next rotation must
@@ -505,10 +498,24 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 		}
 		return g.lull(), err
 	}
-	if err := s.revoke(ctx, old); err != nil {
-		return 0, err
+	for _, a := range append(s.alsoRevoked(&r), old) { // the rotation is done once old is revoked
+		if err := s.revoke(ctx, a); err != nil {
+			return 0, err
+		}
 	}
 	return 0, s.enterPhase(ctx, r, identity.RotationDone)
+}
+
+// taint has the SVIDs of a rotation's old authority replaced at once.
+func (s *Service) taint(ctx context.Context, r *identity.Rotation, old *identity.Authority) error {
+	spread := s.spreadOf(s.cfg.Gates.settledUseGate(ctx, old))
+	err := s.changeState(ctx, old, identity.AuthorityTainted, func() error {
+		return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), r.Kind, r.Old, spread, r.Compromised)
+	})
+	if err == nil {
+		s.WakeRotations()
+	}
+	return err
 }
 
 // revoke takes an authority out of the bundle.

@@ -526,7 +526,7 @@ func TestTaintNowMeanwhile(t *testing.T) {
 		t.Errorf("%+v", r.State.Authorities())
 	}
 	_ = gone
-	// The second rotation does not revoke the first authority, so it must not keep an admin from doing that.
+	// The second rotation must not keep an admin from revoking the first authority sooner.
 	r.at(x509Kind, identity.RotationRevoke)
 	step := func(id string) *adminv1.AuthorityRequest {
 		return &adminv1.AuthorityRequest{Kind: "x509", Id: id, Force: true}

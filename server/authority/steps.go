@@ -55,8 +55,8 @@ func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityReques
 	return &found[0], nil
 }
 
-// isLeftOver reports whether an authority has stopped signing, and is none of the rotation's. No rotation ends it. A
-// second compromise leaves such an authority, and so may a restore.
+// isLeftOver reports whether an authority has stopped signing, and is neither of the rotation's two. A second
+// compromise leaves such an authority, and so may a restore.
 func (s *Service) isLeftOver(kind identity.AuthorityKind, id string) bool {
 	r, _ := s.rotation(kind)
 	if id == "" || id == r.Old || id == r.New {
