@@ -21,13 +21,17 @@ import (
 // runLink keeps the agent attested and connected.
 func (a *Agent) runLink(ctx context.Context) error {
 	defer a.link.Keep(nil)
-	rounds := 0
-	dismissed := false // a member has ended this sidecar's last session with a denial
+	rounds, slowRounds := 0, 0 // failed ones, and those of them in which an attestation took long
+	dismissed := false         // a member has ended this sidecar's last session with a denial
 	for ctx.Err() == nil {
 		var err error
 		if !a.live() {
 			a.link.ExpectReconnectStorm()
-			if err = a.attest(ctx, link.ConnectTimeout(rounds)); err != nil {
+			began := time.Now()
+			if err = a.attest(ctx, a.link.AttestTimeout(rounds, slowRounds)); err != nil {
+				if time.Since(began) >= link.AttemptTimeout {
+					slowRounds++
+				}
 				err = a.notAttested(err)
 			}
 		}
@@ -55,7 +59,7 @@ func (a *Agent) runLink(ctx context.Context) error {
 			a.link.ExpectFailover()
 			a.log.Warn("lost the connection to the member: trying the next one", "member", addr, "error", err)
 			if time.Since(up) > provenAfter {
-				rounds = 0
+				rounds, slowRounds = 0, 0
 				continue
 			}
 			if rounds++; rounds <= len(a.link.Addresses()) {

@@ -126,6 +126,13 @@ func ConnectTimeout(rounds int) time.Duration {
 	return min(MaxConnectTimeout, AttemptTimeout<<min(rounds, 10))
 }
 
+// AttestTimeout is ConnectTimeout for an attestation, which asks one member at a time. Only slow rounds count, so that
+// an outage, in which members refuse at once, does not lengthen the wait at a member that hangs. The agents of a large
+// fleet still get the time to wait in a member's line.
+func (l *Link) AttestTimeout(rounds, slowRounds int) time.Duration {
+	return max(ConnectTimeout(slowRounds), min(ConnectTimeout(rounds), l.longestStorm()))
+}
+
 // Backoff returns the jittered, exponential wait after that many rounds.
 func (l *Link) Backoff(rounds int) time.Duration {
 	return retry.Jitter(min(maxBackoff, 100*time.Millisecond<<min(rounds, 10)))

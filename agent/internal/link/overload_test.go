@@ -19,6 +19,25 @@ func TestConnectTimeout(t *testing.T) {
 	}
 }
 
+func TestAttestTimeout(t *testing.T) {
+	for name, c := range map[string]struct {
+		fleet              uint32
+		rounds, slowRounds int
+		want               time.Duration
+	}{
+		"an outage of a small fleet": {100, 20, 0, AttemptTimeout},
+		"an outage of a large fleet": {5000, 20, 0, MaxConnectTimeout},
+		"a large fleet's first try":  {5000, 0, 0, AttemptTimeout},
+		"slow members":               {100, 20, 2, 4 * AttemptTimeout},
+	} {
+		l := New(Config{})
+		l.SetFleetSize(c.fleet)
+		if got := l.AttestTimeout(c.rounds, c.slowRounds); got != c.want {
+			t.Errorf("%s: %v, want %v", name, got, c.want)
+		}
+	}
+}
+
 // TestProbeTimeout: the timeout grows when several members in a row seem to hang.
 func TestProbeTimeout(t *testing.T) {
 	l := New(Config{})
@@ -88,9 +107,10 @@ func TestReconnectsAreSpreadEvenly(t *testing.T) {
 
 func TestAgentThatServesRetriesSooner(t *testing.T) {
 	for fleet, soon := range map[uint32]bool{0: false, 10: true, smallFleet: true, 5000: false} {
-		l, longest := New(Config{}), time.Duration(0)
-		l.SetFleetSize(fleet)
+		var longest time.Duration
 		for range 100 {
+			l := New(Config{}) // each agent of a large fleet has its own moment
+			l.SetFleetSize(fleet)
 			longest = max(longest, l.UntilNextRoundServing(20))
 		}
 		if (longest <= servingBackoff) != soon {

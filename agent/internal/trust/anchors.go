@@ -99,9 +99,14 @@ func (c Anchors) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, 
 	}
 	if len(certs) < len(shown) {
 		why = errCompromised
+	} else if _, unknown := errors.AsType[x509.UnknownAuthorityError](why); unknown {
+		why = fmt.Errorf("%w: %s", why, newPinAdvice)
 	}
 	return none, fmt.Errorf("%w: the server %s: %v%s", identity.ErrUnauthenticated, id, why, clock.Hint(certs[0], now))
 }
+
+const newPinAdvice = "if the cluster replaced a compromised root, or was made anew, while this agent was away, " +
+	"give the agent the pin that countersign bundle show prints, or a new join token"
 
 var errCompromised = errors.New("its chain has a key that was revoked as compromised, or below an upstream: if the " +
 	"cluster was restored, revoke that key again; without an upstream, then give this agent the pin that " +
