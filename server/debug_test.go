@@ -43,7 +43,7 @@ func TestDebugNeedsNoLeaderAndNoAuditOutput(t *testing.T) {
 	if !errors.Is(err, io.EOF) || !slices.Contains(names, "goroutine.pprof") {
 		t.Errorf("got %v, and then %v", names, err)
 	}
-	if e := w.wantEvent(t, "admin.save_debug_archive", audit.OK); e.Who.Role != string(identity.AdminOperator) {
+	if e := w.wantEvent(t, "admin.start_debug_capture", audit.OK); e.Who.Role != string(identity.AdminOperator) {
 		t.Errorf("the record is %+v", e)
 	}
 }

@@ -64,8 +64,10 @@ func (a *Archive) has(name string) bool {
 	return slices.ContainsFunc(a.parts, func(p Part) bool { return p.Name == name })
 }
 
-// Empty reports whether no part has arrived.
-func (a *Archive) Empty() bool { return len(a.parts) == 0 }
+// Empty reports whether nothing but errors has arrived.
+func (a *Archive) Empty() bool {
+	return !slices.ContainsFunc(a.parts, func(p Part) bool { return p.Error == "" })
+}
 
 // Index gives each part that has not arrived the reason otherwise.
 func (a *Archive) Index(otherwise string) Index {

@@ -11,7 +11,7 @@ import (
 var loggingCalls = map[string]Row{
 	// The goroutine profile is how an operator finds out why the audit log is stuck.
 	adminv1.Debug_Capture_FullMethodName: {
-		By: Local | Remote, Role: identity.AdminOperator, Action: "admin.save_debug_archive", Mode: AuditBestEffort,
+		By: Local | Remote, Role: identity.AdminOperator, Action: "admin.start_debug_capture", Mode: AuditBestEffort,
 	},
 	adminv1.Logging_GetLogLevel_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminReader, Action: "admin.get_log_level", Mode: AuditBestEffort,

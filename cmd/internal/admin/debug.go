@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"time"
 
@@ -15,6 +16,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/admin/check"
 	"countersign.io/countersign/internal/admin/client"
 	"countersign.io/countersign/internal/diagnostics"
@@ -47,6 +49,9 @@ func (a *admin) debugMember(cmd *cobra.Command, d *cli.Debug, add cli.AddPart) e
 	var old bool
 	failure := d.Receive(cmd.Context(), a.timeout, add, func(ctx context.Context, add cli.AddPart) (err error) {
 		if link, err = a.target.Dial(ctx); err != nil {
+			return err
+		}
+		if err := checkOutlasts(link.Expires(), d.Duration); err != nil {
 			return err
 		}
 		err = captureMember(ctx, link.Conn, d.Duration, add)
@@ -91,6 +96,16 @@ func (a *admin) debugMember(cmd *cobra.Command, d *cli.Debug, add cli.AddPart) e
 		r.SortAndFilter(nil)
 		return r, err
 	}))
+}
+
+// checkOutlasts refuses a capture that the expiry of the caller's SVID would cut off before the CPU profile.
+func checkOutlasts(expires time.Time, d time.Duration) error {
+	if left := time.Until(expires); !expires.IsZero() && left <= d {
+		return fmt.Errorf("%w: your SVID expires in %v, before the capture would end: shorten --duration, "+
+			"renew the SVID, or run the command on the member's machine",
+			identity.ErrPrecondition, left.Truncate(time.Second))
+	}
+	return nil
 }
 
 func captureMember(ctx context.Context, conn *grpc.ClientConn, d time.Duration, add cli.AddPart) error {

@@ -7,7 +7,9 @@ import (
 	"io"
 	"io/fs"
 	"os"
+	"os/signal"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -48,6 +50,12 @@ var errInterrupted = errors.New("interrupted")
 func (d *Debug) Save(cmd *cobra.Command, out *Output, collect func(AddPart) error) error {
 	if err := diagnostics.CheckDuration(d.Duration); err != nil {
 		return err
+	}
+	if !signal.Ignored(syscall.SIGHUP) { // a lost terminal counts as Ctrl-C, but not under nohup
+		ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP)
+		defer stop()
+		defer cmd.SetContext(cmd.Context())
+		cmd.SetContext(ctx)
 	}
 	file, err := d.create(cmd)
 	if err != nil {
@@ -143,8 +151,8 @@ func (d *Debug) Receive(ctx context.Context, timeout time.Duration, add AddPart,
 	if timeout <= 0 {
 		return capture(ctx, add)
 	}
-	late := fmt.Errorf("%w: the process has not answered within --timeout: it may be stopped, or still starting",
-		identity.ErrUnavailable)
+	late := fmt.Errorf("%w: the process has not answered within --timeout: it may be stopped, or still starting. "+
+		"Its log, and /ready on its health port, say what a start waits for", identity.ErrUnavailable)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	limit, begun := time.AfterFunc(timeout, func() { cancel(late) }), false

@@ -78,6 +78,9 @@ type Link struct {
 	relayFault atomic.Pointer[string]
 }
 
+// Expires returns when a remote member ends this connection, because its SVID expires. It is zero for the admin socket.
+func (l *Link) Expires() time.Time { return l.expires }
+
 // Close closes the connection.
 func (l *Link) Close() error {
 	err := l.Conn.Close()
