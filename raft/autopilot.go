@@ -182,7 +182,8 @@ func (c *pilot) recordRound(
 			k.failed = now
 			if !k.down && k.failed.Sub(k.failing) > 4*c.n.cfg.HeartbeatTimeout {
 				k.down = true
-				c.n.log.Warn("member does not answer", "member", id, "address", s.Address)
+				c.n.log.Warn("member does not answer, so the cluster can survive one failure less: "+
+					"start it, or check the network to it", "member", id, "address", s.Address)
 			}
 		}
 	}

@@ -93,7 +93,7 @@ func (n *Node) askHint(ctx context.Context, address string) {
 	}
 	st, err := parseStatus(a.result)
 	if err != nil {
-		n.log.Warn("the status of the member at an address of the configuration makes no sense",
+		n.log.Warn("cannot decode the status from a member's address, so it is ignored: check what listens there",
 			"address", address, "error", err)
 		return
 	}

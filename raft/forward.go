@@ -261,7 +261,7 @@ func (l *link) read() {
 		f, err := readFrame(r)
 		if err != nil {
 			if errors.Is(err, errFrame) {
-				l.n.log.Warn("closing the connection to the leader: its answer makes no sense",
+				l.n.log.Warn("cannot decode the leader's answer, and reconnecting: compare the members' versions",
 					"address", l.to.Address, "error", err)
 			}
 			l.fail(err)

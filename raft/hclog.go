@@ -3,8 +3,11 @@ package raft
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
+	"sync"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 	hraft "github.com/hashicorp/raft"
@@ -13,9 +16,10 @@ import (
 // newHCLog is a logger for hashicorp/raft that hands warnings and errors to log, and drops the rest: its
 // informational lines tell a developer of raft much and an operator nothing. Nothing is logged above the
 // given level (a connection that broke is no error of this member's), nor while quiet says so.
+// The library repeats a line at every attempt, so repetitions within repeatAfter are only debug lines.
 func newHCLog(log *slog.Logger, top slog.Level, quiet func() bool) hclog.Logger {
 	l := hclog.NewInterceptLogger(&hclog.LoggerOptions{Output: io.Discard, Level: hclog.Off})
-	l.RegisterSink(&slogSink{log, top, quiet})
+	l.RegisterSink(&slogSink{log: log, top: top, quiet: quiet})
 	return l
 }
 
@@ -23,6 +27,25 @@ type slogSink struct {
 	log   *slog.Logger
 	top   slog.Level
 	quiet func() bool
+
+	mu    sync.Mutex
+	since time.Time
+	said  map[[2]string]bool // since then, by message and peer
+}
+
+const repeatAfter = time.Minute
+
+// repeats reports whether a line was logged lately, and notes it.
+func (s *slogSink) repeats(msg, peer string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if time.Since(s.since) >= repeatAfter {
+		s.since, s.said = time.Now(), map[[2]string]bool{}
+	}
+	key := [2]string{msg, peer}
+	was := s.said[key]
+	s.said[key] = true
+	return was
 }
 
 // Accept implements hclog.SinkAdapter.
@@ -39,9 +62,7 @@ func (s *slogSink) Accept(_ string, level hclog.Level, msg string, args ...any) 
 	if s.quiet != nil && s.quiet() {
 		return
 	}
-	if catchingUp(msg, args) {
-		to = slog.LevelDebug
-	}
+	var peer string
 	attrs := make([]slog.Attr, 0, len(args)/2)
 	for i := 0; i+1 < len(args); i += 2 {
 		key, ok := args[i].(string)
@@ -51,7 +72,13 @@ func (s *slogSink) Accept(_ string, level hclog.Level, msg string, args ...any) 
 		if err, ok := args[i+1].(error); ok && errors.Is(err, hraft.ErrNotLeader) {
 			return // a deposed leader whose disk hangs keeps trying to send, and the transport keeps refusing
 		}
+		if key == "peer" || key == "target" || key == "server-id" { // its failure is no error of this member's
+			peer, to = fmt.Sprint(args[i+1]), slog.LevelWarn
+		}
 		attrs = append(attrs, slog.Any(key, args[i+1]))
+	}
+	if catchingUp(msg, args) || s.repeats(msg, peer) {
+		to = slog.LevelDebug
 	}
 	s.log.LogAttrs(context.Background(), to, "raft: "+msg, attrs...)
 }

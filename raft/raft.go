@@ -200,7 +200,8 @@ func awaitFuture(ctx context.Context, f hraft.Future) error {
 // fail records why the node cannot go on; Run returns it.
 func (n *Node) fail(err error) {
 	n.failOnce.Do(func() {
-		n.log.Error("raft node stops, and this member with it", "error", err)
+		n.log.Error("raft node stops, and this member with it: mend the cause, and start the member again",
+			"error", err)
 		n.failure = err
 		close(n.failed)
 	})

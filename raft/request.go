@@ -169,7 +169,7 @@ func (n *Node) askOnce(ctx, wait context.Context, req request) (answer, error) {
 }
 
 func (n *Node) noLeader(ctx context.Context, last error) error {
-	err := fmt.Errorf("no leader was elected in time; a quorum of members must be up and connected: %w", ErrNoLeader)
+	err := fmt.Errorf("%w was elected in time: a quorum of members must be up and connected", ErrNoLeader)
 	if last != nil {
 		err = fmt.Errorf("%w (last attempt: %v)", err, last)
 	}

@@ -53,7 +53,7 @@ func (n *Node) serve(conn net.Conn) {
 		f, err := readFrame(r)
 		if err != nil {
 			if errors.Is(err, errFrame) || errors.Is(err, io.ErrUnexpectedEOF) {
-				n.log.Warn("closing a member's connection: its request makes no sense",
+				n.log.Warn("cannot decode a member's request, and closing its connection: compare the versions",
 					"remote", conn.RemoteAddr(), "error", err)
 			}
 			return

@@ -310,7 +310,7 @@ var countedMessages = map[string]string{
 	"the leader's process has ended; starting an election":                     "fast succession",
 	"a majority cannot read or write through the leader; starting an election": "useless leader replaced",
 
-	"handed leadership over":    "sick leader replaced",
+	handedOver:                  "sick leader replaced",
 	"raft: clearing log suffix": "log truncated",
 }
 

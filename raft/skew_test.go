@@ -67,7 +67,7 @@ func TestSkew(t *testing.T) {
 			}
 		}
 	}
-	if strings.Contains(logged.String(), "makes no sense") {
+	if strings.Contains(logged.String(), "cannot decode") {
 		t.Error("a member did not understand another")
 	}
 }

@@ -149,7 +149,8 @@ func (n *Node) answerStatus(ctx context.Context, peer string, payload []byte) an
 	asker, err := parseStatus(payload)
 	var incumbent string
 	if err != nil {
-		n.log.Warn("a member's status makes no sense", "member", peer, "error", err)
+		n.log.Warn("cannot decode a member's status, so it is ignored: compare the members' versions",
+			"member", peer, "error", err)
 	} else if _, isMember := n.member(peer); isMember && asker.ID == peer {
 		incumbent = n.duplicates.check(ctx, asker)
 		n.duplicates.learn(asker)

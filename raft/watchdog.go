@@ -95,7 +95,10 @@ func (n *Node) Stalled() error { return n.watchdog.storage.Check(stallAfter) }
 // runWatchdog makes a stalled or impaired leader hand over, until the node closes.
 func (n *Node) runWatchdog() {
 	var reported string
+	alone := leaderless{log: n.log}
 	for retry.Sleep(n.ctx, watchEvery) {
+		leader, _ := n.Leader()
+		alone.observe(leader, time.Now())
 		if n.cfg.Impaired != nil {
 			n.watchdog.observe(n.cfg.Impaired())
 		}
@@ -103,7 +106,10 @@ func (n *Node) runWatchdog() {
 		why := cmp.Or(c.Stalled, c.Impaired)
 		// The process's own log may be on the disk that hangs, so the watchdog does not wait for it.
 		if why != "" && reported == "" {
-			n.spawn(func() { n.log.Error("this member is not fit to lead", "reason", why) })
+			n.spawn(func() {
+				n.log.Error("this member is not fit to lead: if it leads, another takes over. "+
+					"Mend the cause, or replace the member", "reason", why)
+			})
 		} else if why == "" && reported != "" {
 			n.spawn(func() { n.log.Info("this member is fit to lead again") })
 		}
@@ -112,6 +118,8 @@ func (n *Node) runWatchdog() {
 		}
 	}
 }
+
+const handedOver = "handed leadership over, because this member could not do a leader's work: mend the cause"
 
 // stepAside hands leadership to a member that is in a better condition, if there is one and it can be elected.
 func (n *Node) stepAside(own condition) {
@@ -139,7 +147,7 @@ func (n *Node) stepAside(own condition) {
 	}
 	if err == nil {
 		n.spawn(func() {
-			n.log.Warn("handed leadership over", "to", heirs[0].ID, "reason", cmp.Or(own.Stalled, own.Impaired))
+			n.log.Warn(handedOver, "to", heirs[0].ID, "reason", cmp.Or(own.Stalled, own.Impaired))
 		})
 	}
 }

@@ -201,7 +201,8 @@ func (k *snapshotSink) Cancel() error {
 func (k *snapshotSink) Close() error {
 	if !k.cancelled && !k.closed { // hraft is about to choose the two that it keeps
 		if err := k.s.setCopiesAside(); err != nil {
-			k.s.log.Warn("a copy is in the place of a snapshot to fall back on", "error", err)
+			k.s.log.Warn("cannot move a copied snapshot out of the snapshots folder, so it may displace "+
+				"the spare snapshot: move it elsewhere", "error", err)
 		}
 	}
 	if err := k.SnapshotSink.Close(); err != nil || k.cancelled || k.closed {
