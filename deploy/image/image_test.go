@@ -360,6 +360,10 @@ func TestValues(t *testing.T) {
 	if want := "image: {registry: \"registry.example/team\", tag: \"v2\"}\n"; err != nil || string(raw) != want {
 		t.Errorf("values.yaml after a push: %v: %s, want %s", err, raw, want)
 	}
+	between := options{version: "1.2.3-dev", created: time.Date(2027, 1, 2, 3, 4, 5, 0, time.UTC)}
+	if got := between.tag(); got != "1.2.3-dev.20270102030405" {
+		t.Errorf("the tag between two releases is %s", got)
+	}
 }
 
 // TestClouds: a member's image includes the cloud KMS clients.

@@ -13,6 +13,7 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -143,6 +144,15 @@ func parse(ctx context.Context, args []string, stderr io.Writer) (*options, erro
 	return o, nil
 }
 
+// tag tells images of one version apart, as a package's revision does. All commits between two releases have the same
+// version, and Kubernetes replaces a pod only if the name of its image changes.
+func (o *options) tag() string {
+	if strings.HasSuffix(o.version, "-dev") {
+		return o.version + "." + o.created.Format("20060102150405")
+	}
+	return o.version
+}
+
 // makeAll builds every image, writes its archive and its bills of materials, and pushes it if asked to. It prints a
 // line for each.
 func makeAll(ctx context.Context, o *options, stdout io.Writer) error {
@@ -155,19 +165,21 @@ func makeAll(ctx context.Context, o *options, stdout io.Writer) error {
 			return fmt.Errorf("%s: %w", p.Name, err)
 		}
 		file := filepath.Join(o.out, p.Name+".tar")
-		if err := writeArchive(file, idx, o.repo+"/"+p.Name+":"+o.version, o.version, o.created); err != nil {
+		if err := writeArchive(file, idx, o.repo+"/"+p.Name+":"+o.tag(), o.tag(), o.created); err != nil {
 			return fmt.Errorf("%s: writing the archive: %w", p.Name, err)
 		}
 		digest, err := idx.Digest()
 		if err != nil {
 			return err
 		}
-		fmt.Fprintf(stdout, "%s  %s:%s  %s\n", digest, p.Name, o.version, file)
+		fmt.Fprintf(stdout, "%s  %s:%s  %s\n", digest, p.Name, o.tag(), file)
 		if o.push == "" {
 			continue
 		}
-		if err := pushIndex(ctx, o.push+"/"+p.Name+":"+o.version, idx); err != nil {
-			return fmt.Errorf("%s: pushing: %w", p.Name, err)
+		for _, tag := range slices.Compact([]string{o.tag(), o.version}) { // the chart's default is the version
+			if err := pushIndex(ctx, o.push+"/"+p.Name+":"+tag, idx); err != nil {
+				return fmt.Errorf("%s: pushing: %w", p.Name, err)
+			}
 		}
 		fmt.Fprintf(stdout, "pushed  %s/%s@%s\n", o.push, p.Name, digest)
 	}
@@ -181,7 +193,7 @@ func writeValues(o *options, stdout io.Writer) error {
 		registry = o.push
 	}
 	file := filepath.Join(o.out, "values.yaml")
-	if err := os.WriteFile(file, fmt.Appendf(nil, "image: {registry: %q, tag: %q}\n", registry, o.version),
+	if err := os.WriteFile(file, fmt.Appendf(nil, "image: {registry: %q, tag: %q}\n", registry, o.tag()),
 		0o644); err != nil {
 		return fmt.Errorf("writing the values for the chart: %w", err)
 	}

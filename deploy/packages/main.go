@@ -58,6 +58,7 @@ func run(args []string, stdout io.Writer) error {
 	}
 	var sums bytes.Buffer
 	save := func(name string, data []byte) error {
+		name = fileName(name)
 		fmt.Fprintf(&sums, "%x  %s\n", sha256.Sum256(data), name)
 		fmt.Fprintf(stdout, "%s (%d MiB)\n", filepath.Join(o.out, name), len(data)>>20)
 		return os.WriteFile(filepath.Join(o.out, name), data, 0o644)
@@ -92,6 +93,9 @@ func run(args []string, stdout io.Writer) error {
 	}
 	return os.WriteFile(filepath.Join(o.out, "SHA256SUMS"), sums.Bytes(), 0o644)
 }
+
+// fileName replaces the tilde of a prerelease. GitHub would rename the file, and SHA256SUMS would no longer cover it.
+func fileName(name string) string { return strings.ReplaceAll(name, "~", "-") }
 
 // revision tells packages of one version apart. All commits between two releases have the same version, so the commit's
 // time orders them.

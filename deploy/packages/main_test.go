@@ -89,6 +89,18 @@ func TestSameInputsSameBytes(t *testing.T) {
 	}
 }
 
+func TestPrereleaseNamesHaveNoTilde(t *testing.T) {
+	out := t.TempDir()
+	err := run([]string{"-stage", stage(t), "-out", out, "-version", "1.2.3-rc.1", "-arch", "amd64"}, io.Discard)
+	if err != nil {
+		t.Fatal(err)
+	}
+	sums, err := os.ReadFile(filepath.Join(out, "SHA256SUMS"))
+	if err != nil || bytes.Count(sums, []byte("1.2.3-rc.1")) != 3 || bytes.Contains(sums, []byte("~")) {
+		t.Errorf("%v: %s", err, sums)
+	}
+}
+
 func TestRefusals(t *testing.T) {
 	for want, args := range map[string][]string{
 		"make package builds it": {"-stage", t.TempDir()},

@@ -105,7 +105,7 @@ func (o *options) pack(w io.Writer, format, arch string, all []file) (string, er
 	case "rpm":
 		packager = rpm.DefaultRPM
 	case "tar.gz":
-		folder := "countersign-" + o.version + "-linux-" + arch
+		folder := fileName("countersign-" + o.version + "-linux-" + arch)
 		return folder + ".tar.gz", o.tarball(w, folder, all)
 	default:
 		return "", errors.New("the format is chart, deb, rpm or tar.gz")
