@@ -139,7 +139,7 @@ func (v *Verifier) compareLogs(r *Report) {
 		})
 		return
 	}
-	r.note("%d checkpoints do not count: they %s", unconfirmed, why)
+	r.note("some checkpoints (%d) do not count: they %s", unconfirmed, why)
 }
 
 // compareMember takes the logs of one name, oldest first.

@@ -203,7 +203,8 @@ func (s *Store) stop(err error) {
 	}
 	s.fault = fmt.Errorf("the store has stopped applying: %w", err)
 	close(s.stopped)
-	s.log.Error("the store has stopped applying", "error", err)
+	s.log.Error("cannot apply a change to the state, so this member stops: mend the cause, and start it again",
+		"error", err)
 }
 
 // Close waits for the batch being applied and for snapshots not yet released, ends all watches, and leaves the state

@@ -187,7 +187,8 @@ func (s *Server) capture(conn *net.UnixConn, m *message, current *relay, podUID 
 		}
 		current.stop()
 		if err := errors.Join(writeExtras(r), current.open()); err != nil {
-			log.Warn("a pod's programs will notice their proxy", "error", err)
+			log.Warn("a pod runs in the mesh without some optional capture rules: give the node's kernel what the "+
+				"error names", "error", err)
 		}
 		log.Info("captured a pod's connections", "skip_inbound", r.SkipInbound, "skip_outbound", r.SkipOutbound)
 		return nil

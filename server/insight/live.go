@@ -185,7 +185,7 @@ func (s *Service) askShares(ctx context.Context, req *memberv1.ShareRequest,
 		},
 	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(_ string, part *share) { take(part) })
 	for _, member := range silent {
-		gaps = append(gaps, "member "+member+": what it knows is missing")
+		gaps = append(gaps, "member "+member+": its agents and workloads are not shown")
 	}
 	return gaps, nil
 }

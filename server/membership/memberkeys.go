@@ -33,7 +33,8 @@ func (s *Service) registerMember(ctx context.Context, m identity.Member) error {
 				"remove it (countersign cluster remove %s) and join with another token", err, m.ID)
 		}
 	}
-	s.cfg.Log.Warn("cannot put a new member on the list yet: the leader will", "member", m.ID, "error", err)
+	s.cfg.Log.Warn("cannot record a new member's key yet: the join goes on, and the leader records it later",
+		"member", m.ID, "error", err)
 	return nil
 }
 

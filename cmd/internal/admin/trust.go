@@ -284,7 +284,7 @@ func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, do func(
 		if res.DryRun {
 			t.Rows = append(t.Rows, []string{"dry run", "nothing was changed"})
 		}
-		t.Rows = append(t.Rows, gateRows(res.Gate)...)
+		t.Rows = append(t.Rows, gateRows(res.Gate, nil)...)
 		return t
 	})
 	if err == nil && res.Refusal != "" {

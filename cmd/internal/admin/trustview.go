@@ -8,6 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"google.golang.org/protobuf/types/known/timestamppb"
+
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 )
@@ -53,11 +55,11 @@ func rotationTable(r *adminv1.Rotation) cli.Table {
 	if r.Problem != "" {
 		add("problem", r.Problem)
 	}
-	t.Rows = append(t.Rows, gateRows(r.Gate)...)
+	t.Rows = append(t.Rows, gateRows(r.Gate, r.Deadline)...)
 	return t
 }
 
-func gateRows(g *adminv1.Gate) [][]string {
+func gateRows(g *adminv1.Gate, deadline *timestamppb.Timestamp) [][]string {
 	if g == nil {
 		return nil
 	}
@@ -66,7 +68,7 @@ func gateRows(g *adminv1.Gate) [][]string {
 		rows = append(rows, []string{"SVIDs under the old one", strconv.FormatUint(g.Svids, 10)})
 	}
 	for _, w := range g.Waiting {
-		rows = append(rows, []string{"waits for", describeWaiting(w)})
+		rows = append(rows, []string{"waits for", describeWaiting(w, deadline)})
 	}
 	if g.More > 0 {
 		rows = append(rows, []string{"waits for", fmt.Sprintf("%d more", g.More)})
@@ -74,12 +76,16 @@ func gateRows(g *adminv1.Gate) [][]string {
 	return rows
 }
 
-func describeWaiting(w *adminv1.Gate_Waiting) string {
-	s := w.Name + ": " + w.Because
-	if w.Until != nil {
-		s += " (until " + timeCell(w.Until) + " at the latest)"
+// describeWaiting takes the deadline of the rotation's phase, or nil.
+func describeWaiting(w *adminv1.Gate_Waiting, deadline *timestamppb.Timestamp) string {
+	s, until := w.Name+": "+w.Because, w.Until
+	if until == nil {
+		return s
 	}
-	return s
+	if deadline != nil && deadline.AsTime().Before(until.AsTime()) {
+		until = deadline
+	}
+	return s + " (until " + timeCell(until) + " at the latest)"
 }
 
 func describePhase(phase string) string {
@@ -154,7 +160,7 @@ func rotationLine(r *adminv1.Rotation) string {
 			line += fmt.Sprintf(", %d SVIDs under the old authority", g.Svids)
 		}
 		for _, w := range g.Waiting[:min(len(g.Waiting), shownNames)] {
-			line += "; waits for " + describeWaiting(w)
+			line += "; waits for " + describeWaiting(w, r.Deadline)
 		}
 		if more := len(g.Waiting) - shownNames + int(g.More); more > 0 {
 			line += fmt.Sprintf("; and %d more", more)
@@ -191,7 +197,7 @@ func rotationFrame(r *adminv1.Rotation) []string {
 	}
 	if g := r.Gate; g != nil {
 		for _, w := range g.Waiting[:min(len(g.Waiting), shownNames)] {
-			out = append(out, "  waits for "+describeWaiting(w))
+			out = append(out, "  waits for "+describeWaiting(w, r.Deadline))
 		}
 		if more := len(g.Waiting) - shownNames + int(g.More); more > 0 {
 			out = append(out, fmt.Sprintf("  and %d more", more))

@@ -201,7 +201,8 @@ func (s *Service) capture(ctx context.Context) {
 		case queue != nil:
 			queue.Close()
 		case refused == nil && err == nil:
-			s.log.Warn("a program's connect will succeed before its destination is reached",
+			s.log.Warn("cannot hold back new connections until their destination answers: "+
+				"programs will see a reset in place of a refusal if it is down",
 				"hint", "see the agent's log, or upgrade the agent and then restart the pod")
 			return
 		}

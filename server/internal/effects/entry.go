@@ -134,7 +134,7 @@ func (p *plan) moveEntry(old, e *identity.Entry) {
 	switch {
 	case len(dropped) > 0 && !p.followsAgent(dropped, added):
 		p.warn(Widens, warning.SelectorsWidened, "it no longer requires %s, so workloads that did not match it can "+
-			"get %s (--selector replaces all selectors; --add-selector and --remove-selector keep the others)",
+			"get %s (the new list replaces all selectors: repeat those that should stay)",
 			Some(dropped), what)
 	case toPods:
 		p.warn(Widens, warning.SelectorsWidened, "it matched only host processes, and now gives %s to pods", what)
