@@ -496,6 +496,7 @@ func (m *member) replicate(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	seen := m.data.LastSeen(m.log)
 	m.server, err = server.New(server.Config{
 		Self: peers.Self{
 			TrustDomain: m.td, MemberID: c.Name, Version: m.version, Level: m.highestLevel,
@@ -518,7 +519,7 @@ func (m *member) replicate(ctx context.Context) error {
 		Migration:     replicatedState{m.store, m.store.Writer(m.node)},
 		Disk: server.Disk{
 			Keep: m.saveKnown, IssuedUntil: m.data.IssuedUntil(m.log), KeepIssued: m.data.SaveIssued,
-			Clock:  clock.Source{Seen: m.data.LastSeen(m.log), Keep: m.data.SaveTime},
+			Clock:  clock.Source{Seen: seen, Keep: m.data.SaveTime},
 			Backup: m.saveRequested, BackupStored: m.backupStored, Degraded: m.degraded,
 		},
 		Authority: server.Authorities{
@@ -532,7 +533,7 @@ func (m *member) replicate(ctx context.Context) error {
 				Enabled: true, Manual: c.CA.Rotation == config.RotationManual, Quick: m.quickRotation,
 			},
 		},
-		State: replicatedState{m.store, m.store.Writer(m.node)}, Cluster: m.cluster(), CA: m.ca, Audit: m.audit,
+		State: m.revokingState(!seen.IsZero()), Cluster: m.cluster(), CA: m.ca, Audit: m.audit,
 		Sealing: m.sealing(), Federation: fed, FetchExports: fetchExports, Home: m.homeConfig(),
 		Checks: []checkup.Check{{Name: "peers", Run: m.examinePeers}}, OpenDatabase: m.openDatabase,
 		Debug: m.debug,

@@ -8,6 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
 )
 
@@ -53,6 +56,31 @@ func TestSequenceAfterASnapshot(t *testing.T) {
 		began := uint64(time.Now().UnixMicro())
 		m, _, stop := startMember(t, c)
 		until(t, "the sequence has reached the time", func() bool { return m.store.Bundle().Sequence >= began })
+		stop()
+	}
+}
+
+// No agent tells this member that its folder was put back, and that it has handed out marks above its log index.
+func TestRevocationAfterASnapshot(t *testing.T) {
+	t.Parallel()
+	c := testConfig(t)
+	web := spiffeid.RequireFromPath(spiffeid.RequireTrustDomainFromString(c.TrustDomain), "/web")
+	for _, restarted := range []bool{false, true} {
+		m, _, stop := startMember(t, c)
+		until(t, "the cluster has revocations", func() bool { return m.store.Level() >= revocation.Level })
+		lost := &revocation.SVID{ID: web, Mark: m.store.Revision() + 1000}
+		_, err := m.revokingState(restarted).Revoke(t.Context(), revocation.Earlier(web, time.Now(), time.Minute, 0))
+		if err != nil {
+			t.Fatal(err)
+		}
+		set := m.store.Revocations()
+		if covered := set.Covers(lost) != nil; covered != restarted || set.LostAt().Unix() > 0 {
+			t.Errorf("restarted: %t; a higher mark is covered: %t; a loss at %v", restarted, covered, set.LostAt())
+		}
+		if mark, err := m.markSVID(web, identity.Basis{}); err != nil ||
+			set.Covers(&revocation.SVID{ID: web, Mark: mark}) != nil {
+			t.Errorf("a new SVID is revoked: mark %d, %v", mark, err)
+		}
 		stop()
 	}
 }

@@ -162,8 +162,11 @@ func (a *applier) putRevocation(d *putData[revocation.Record]) (any, error) {
 		return nil, err
 	}
 	if r.ID == revocation.FloorID {
-		if r.Deleted = true; old != nil && old.Revision >= r.Revision {
-			return old, nil
+		if r.Deleted = true; old != nil {
+			if old.Revision >= r.Revision && !r.Before.After(old.Before) {
+				return old, nil
+			}
+			r.Revision, r.Before = max(r.Revision, old.Revision+1), latest(r.Before, old.Before)
 		}
 		return r, a.replaceRevocation(old, r)
 	}

@@ -109,6 +109,26 @@ func NewFloor(now time.Time) Record {
 	}
 }
 
+// FloorAfter returns the floor that must be stored before r, if any. A member that started or went on at resumed may
+// have been put back to a snapshot without anybody noticing, and the marks of the lost history would escape r.
+func (s *Set) FloorAfter(resumed time.Time, r *Record) (floor Record, due bool) {
+	if !r.Serial.IsZero() || r.ID == FloorID || r.CreatedAt.Sub(resumed) > identity.MaxACMETTL ||
+		s.Floor() >= NewFloor(resumed).Revision {
+		return Record{}, false
+	}
+	floor = NewFloor(r.CreatedAt)
+	floor.Before = time.Unix(0, 0).UTC() // no loss is known
+	return floor, true
+}
+
+// LostAt returns when a rollback was last noticed, or a time long ago.
+func (s *Set) LostAt() time.Time {
+	if r := s.byID(FloorID); r != nil {
+		return r.Before
+	}
+	return time.Time{}
+}
+
 // Floor returns the revision of the record FloorID, or zero.
 func (s *Set) Floor() uint64 {
 	if r := s.byID(FloorID); r != nil {

@@ -105,8 +105,8 @@ func (s *Service) FollowRollback(ctx context.Context, agent string, revision, se
 // jumpWasRoutine reports whether only restarts have raised the sequence since the given one. Each known loss of history
 // leaves a floor of revocations, and a sequence that is at least the floor's time.
 func (s *Service) jumpWasRoutine(sequence uint64) bool {
-	seconds := s.rollback.history.Revocations().Floor() >> 20 // see revocation.NewFloor
-	return s.cfg.State.Level() >= revocation.Level && sequence >= revocation.SequenceAt(time.Unix(int64(seconds), 0))
+	lost := s.rollback.history.Revocations().LostAt()
+	return s.cfg.State.Level() >= revocation.Level && sequence >= revocation.SequenceAt(lost)
 }
 
 const rollbackAdvice = "repeat the changes that were lost, above all bans, deletions and revocations"
