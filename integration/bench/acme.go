@@ -153,7 +153,8 @@ func (s *stage) acmePort(ctx context.Context, httpPort string) error {
 // stockACME builds and starts the program stockacme, and registers its clients.
 func (s *stage) stockACME(ctx context.Context, answers *sync.Map, httpPort string) (*acmeLoad, int, error) {
 	program := filepath.Join(s.c.Dir, "stockacme")
-	build := exec.CommandContext(ctx, "go", "build", "-tags=", "-o", program, "./integration/bench/stockacme")
+	build := exec.CommandContext(ctx, "go", "build", "-tags=", "-pgo=off", "-o", program,
+		"./integration/bench/stockacme")
 	build.Dir = s.root
 	if out, err := build.CombinedOutput(); err != nil {
 		return nil, 0, fmt.Errorf("building: %w\n%s", err, out)
