@@ -51,7 +51,7 @@ func TestLibraryLinesAreNotRepeated(t *testing.T) {
 
 func TestLossOfTheLeaderIsLoggedOnce(t *testing.T) {
 	var text strings.Builder
-	l, now := leaderless{log: slog.New(slog.NewTextHandler(&text, nil))}, time.Now()
+	l, now := leaderless{log: slog.New(slog.NewTextHandler(&text, nil)), spawn: func(f func()) { f() }}, time.Now()
 	for _, c := range []struct {
 		leader  string
 		seconds int

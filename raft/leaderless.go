@@ -14,7 +14,8 @@ const (
 // leaderless logs the loss and the return of a leader, which the library only shows as failed elections.
 type leaderless struct {
 	log    *slog.Logger
-	due    time.Time // of the warning, unless a leader is seen before
+	spawn  func(func()) // the watchdog must not wait for the log
+	due    time.Time    // of the warning, unless a leader is seen before
 	warned bool
 }
 
@@ -22,14 +23,16 @@ func (l *leaderless) observe(leader string, now time.Time) {
 	switch {
 	case leader != "":
 		if l.warned {
-			l.log.Info("the cluster has a leader again", "leader", leader)
+			l.spawn(func() { l.log.Info("the cluster has a leader again", "leader", leader) })
 		}
 		l.due, l.warned = now.Add(leaderlessAfter), false
 	case l.due.IsZero():
 		l.due = now.Add(leaderlessAfterStart)
 	case !l.warned && !now.Before(l.due):
 		l.warned = true
-		l.log.Warn("this member reaches no leader, so changes fail, and it stops issuing after max_staleness: " +
-			"start the other members, or check the network to them (countersign cluster status)")
+		l.spawn(func() {
+			l.log.Warn("this member reaches no leader, so changes fail, and it stops issuing after max_staleness: " +
+				"start the other members, or check the network to them (countersign cluster status)")
+		})
 	}
 }

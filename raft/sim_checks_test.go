@@ -310,7 +310,8 @@ var countedMessages = map[string]string{
 	"the leader's process has ended; starting an election":                     "fast succession",
 	"a majority cannot read or write through the leader; starting an election": "useless leader replaced",
 
-	handedOver:                  "sick leader replaced",
+	"handed leadership over, because this member could not do a leader's work: mend the cause": "sick leader replaced",
+
 	"raft: clearing log suffix": "log truncated",
 }
 

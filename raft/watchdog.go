@@ -95,7 +95,7 @@ func (n *Node) Stalled() error { return n.watchdog.storage.Check(stallAfter) }
 // runWatchdog makes a stalled or impaired leader hand over, until the node closes.
 func (n *Node) runWatchdog() {
 	var reported string
-	alone := leaderless{log: n.log}
+	alone := leaderless{log: n.log, spawn: n.spawn}
 	for retry.Sleep(n.ctx, watchEvery) {
 		leader, _ := n.Leader()
 		alone.observe(leader, time.Now())
@@ -118,8 +118,6 @@ func (n *Node) runWatchdog() {
 		}
 	}
 }
-
-const handedOver = "handed leadership over, because this member could not do a leader's work: mend the cause"
 
 // stepAside hands leadership to a member that is in a better condition, if there is one and it can be elected.
 func (n *Node) stepAside(own condition) {
@@ -147,7 +145,8 @@ func (n *Node) stepAside(own condition) {
 	}
 	if err == nil {
 		n.spawn(func() {
-			n.log.Warn(handedOver, "to", heirs[0].ID, "reason", cmp.Or(own.Stalled, own.Impaired))
+			n.log.Warn("handed leadership over, because this member could not do a leader's work: mend the cause",
+				"to", heirs[0].ID, "reason", cmp.Or(own.Stalled, own.Impaired))
 		})
 	}
 }
