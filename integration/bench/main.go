@@ -168,6 +168,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 		{"", []group{{[]string{"acme", "acme-memory"}, b.acme}}},
 		{"", b.accessGroups()},
 		{"", b.secretGroups()},
+		{"", []group{{[]string{"kms"}, b.kms}}}, // apart, because its key counts towards the limit of secrets
 		{"", b.sdsGroups()},
 		{auditYAML, []group{{[]string{auditDiskKey, auditQueryKey}, b.auditLog}}},
 		{"", []group{{[]string{"taint"}, b.taint}}},

@@ -29,7 +29,6 @@ const (
 func (b *bench) secretGroups() []group {
 	return []group{
 		{[]string{"secret-version"}, b.secretVersion},
-		{[]string{"kms"}, b.kms},
 		{[]string{"secret-read", "secret-many"}, b.secretsMany},
 	}
 }

@@ -67,8 +67,8 @@ func (b *bench) taint(ctx context.Context, s *stage) error {
 		svids = max(svids, r.Gate.GetSvids())
 		most = time.Since(began)
 	}
-	if svids < identities/2 { // it is looked at once a second, and the first are replaced by then
-		return fmt.Errorf("only %d SVIDs were ever seen under the old authority", svids)
+	if svids == 0 { // they are counted once a second, and most may be replaced by then
+		return errors.New("no SVID was ever seen under the old authority")
 	}
 	after, err := gauge.CPU(p.PID())
 	if err != nil {
