@@ -2,6 +2,7 @@ package effects
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -41,11 +42,10 @@ func (p *plan) describeEntry(e *identity.Entry) {
 	switch rest := identity.WithoutFacts(e.Selectors); {
 	case p.whole:
 	case len(rest) < len(e.Selectors):
-		p.gain("%d running workloads at this member's agents have these selectors, not counting labels and owners: %s",
-			p.cfg.Workloads.CountWorkloads(rest), api.SelectorsToWire(rest))
+		p.gain("%s these selectors, not counting labels and owners: %s",
+			workloadsHave(p.cfg.Workloads.CountWorkloads(rest)), api.SelectorsToWire(rest))
 	default:
-		p.gain("%d running workloads at this member's agents have these selectors",
-			p.cfg.Workloads.CountWorkloads(e.Selectors))
+		p.gain("%s these selectors", workloadsHave(p.cfg.Workloads.CountWorkloads(e.Selectors)))
 	}
 	p.describeRights(&identity.Entry{}, e)
 	if namesPods(e) && e.KeepDefault == "" {
@@ -123,6 +123,14 @@ func (p *plan) updateEntry(old, e *identity.Entry) {
 	}
 }
 
+// workloadsHave begins a sentence about n workloads.
+func workloadsHave(n int) string {
+	if n == 1 {
+		return "1 running workload at this member's agents has"
+	}
+	return fmt.Sprintf("%d running workloads at this member's agents have", n)
+}
+
 // moveEntry judges a change of the selectors or of the SPIFFE ID.
 func (p *plan) moveEntry(old, e *identity.Entry) {
 	dropped, added := p.notImplied(old.Selectors, e.Selectors), p.notImplied(e.Selectors, old.Selectors)
@@ -154,7 +162,7 @@ func (p *plan) moveEntry(old, e *identity.Entry) {
 	if len(dropped) > 0 || toPods || old.SPIFFEID != e.SPIFFEID {
 		p.gain("workloads with %s get %s", api.SelectorsToWire(e.Selectors), e.SPIFFEID)
 		if !p.whole {
-			p.gain("up to %d running workloads at this member's agents have these selectors", matches)
+			p.gain("up to %s these selectors", workloadsHave(matches))
 		}
 	}
 	p.describeRights(old, e)
@@ -170,12 +178,10 @@ func (p *plan) moveEntry(old, e *identity.Entry) {
 		return
 	}
 	holders := p.cfg.Workloads.CountHolders(old.ID)
-	p.lose("%d running workloads at this member's agents have an SVID from this entry", holders)
+	p.lose("%s an SVID from this entry", workloadsHave(holders))
 	if holders > 0 && matches == 0 {
 		p.warn(LocksOut, warning.HoldersUnmatched,
-			"%d running workloads at this member's agents have an SVID from this entry, "+
-				"and none of them has the new selectors",
-			holders)
+			"%s an SVID from this entry, and none has the new selectors", workloadsHave(holders))
 	}
 }
 
@@ -211,8 +217,8 @@ func (p *plan) deleteEntry(old *identity.Entry) {
 		if n := p.cfg.Workloads.CountHolders(old.ID); n == 0 {
 			p.lose("no running workload at this member's agents has an SVID from this entry")
 		} else {
-			p.lose("%d running workloads at this member's agents have an SVID from this entry, "+
-				"and lose it at once unless another entry gives the same ID", n)
+			p.lose("%s an SVID from this entry, which is withdrawn at once unless another entry gives the same ID",
+				workloadsHave(n))
 		}
 	}
 	if old.Downstream {
