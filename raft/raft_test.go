@@ -274,7 +274,7 @@ func TestPreVote(t *testing.T) {
 	logged := &syncBuffer{}
 	c := newCluster(t, 3, func(c *Config) {
 		if c.ID == "m3" {
-			c.Log = slog.New(slog.NewTextHandler(logged, nil))
+			c.Log = slog.New(slog.NewTextHandler(logged, &slog.HandlerOptions{Level: slog.LevelDebug}))
 		}
 	})
 	cut := c.members[2]
