@@ -50,7 +50,7 @@ const (
 	FaultAway       = "waiting for the agent, which is not running or cannot answer now"
 	FaultNoIdentity = "the agent refuses this process its identity: see countersign entry list"
 	FaultOtherID    = "the proxy's identity is not among those of this process: restore its entry, or restart with --id"
-	FaultRulesDue   = "waiting for the rules: the agent is stopping, or cannot get them from a member: see its log"
+	FaultRulesDue   = "waiting for the rules: the agent must reach a member of this version or later"
 	FaultOldAgent   = "the agent is too old to serve rules, and inbound connections need them: upgrade the agent"
 	FaultNoRules    = "the agent refuses this process its rules: see the agent's log"
 	FaultNoRoom     = "the agent has no room for the rules, so inbound connections are refused: see the agent's log"

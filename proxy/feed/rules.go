@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -105,7 +106,11 @@ func (c *Client) WatchRules(ctx context.Context) {
 			k.addRevoked(api.Revoked{}) // this agent has no list to wait for
 			c.update(func(s *State) { s.Rules = Fault{FaultOldAgent, detail} })
 		default:
-			c.update(func(s *State) { s.Rules = Fault{FaultRulesDue, detail} })
+			reason := FaultRulesDue
+			if strings.Contains(detail, "the agent is stopping") { // it has the code of an agent without a member
+				reason = FaultAway
+			}
+			c.update(func(s *State) { s.Rules = Fault{reason, detail} })
 		}
 	})
 }
