@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -48,16 +49,12 @@ func TestTaintedAdmin(t *testing.T) {
 			t.Errorf("%v: exit code %d: %s", args, r.Code, r.Errs)
 		}
 	}
-	leftBehind := func() error {
-		r := w.Countersign(nil, "check", "--socket", w.Members[0].Socket)
-		if !strings.Contains(r.Out, "no rotation will revoke it") {
-			return errors.New(r.Out + r.Errs)
+	w.MustAdmin("authority", "taint", "--now", "--ack-deadline", "1s", "--use-deadline", "1s")
+	w.Eventually("the second taint has revoked both X.509 authorities", func() error {
+		list := w.MustAdmin("authority", "list")
+		if len(regexp.MustCompile(`x509 +revoked`).FindAllString(list, -1)) != 2 {
+			return errors.New(list)
 		}
 		return nil
-	}
-	if leftBehind() == nil {
-		t.Error("check reports an authority that a rotation takes care of")
-	}
-	w.MustAdmin("authority", "taint", "--now")
-	w.Eventually("check reports the authority that the second taint has left behind", leftBehind)
+	})
 }
