@@ -39,7 +39,7 @@ linters:
         linters: [staticcheck]
         text: SA1019
       # Only the files that need cgo call these.
-      - path: ^internal/hsm/uri\.go$
+      - path: ^internal/keys/hsm/uri\.go$
         linters: [unused]
         text: URI\.(key|token) is unused
       # Only the newest Grafana reads the successor of the classic dashboard format.

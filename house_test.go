@@ -20,45 +20,49 @@ import (
 const module = "countersign.io/countersign"
 
 // house says for each package what of ours it may import. A package's subfolders live under the same rule and may
-// import each other. Every package may import internal/fips, internal/redact, internal/retry, internal/revocation,
-// internal/textfile and internal/trace.
+// import each other. Every package may import internal/keys/fips, internal/telemetry/redact, internal/retry,
+// internal/revocation, internal/parse/textfile and internal/telemetry/trace.
 var house = map[string][]string{
-	"identity":              {},
-	"internal/durable":      {},
-	"internal/anchor":       {"identity"},
-	"internal/auditwords":   {"identity", "api", "audit"},
-	"internal/hsm":          {"internal/durable"},
-	"internal/certfile":     {},
-	"internal/authn/origin": {"identity"},
-	"internal/authn":        {"identity", "attestor", "secret", "internal/authn/origin"},
-	"internal/revocation":   {"identity", "internal/authn/origin"},
-	"internal/pubkeys":      {"identity", "internal/certfile"},
-	"internal/redact":       {},
-	"internal/vault":        {"internal/certfile"},
-	"internal/input":        {"identity", "internal/certfile"},
-	"internal/fips":         {},
-	"internal/tpm":          {"identity", "api", "attestor", "internal/input"},
-	"internal/origins":      {},
-	"internal/resolve":      {},
-	"internal/simnet":       {},
-	"internal/simulated":    {"dbcreds", "server"},
-	"internal/distrust":     {"identity", "internal/durable", "internal/input"},
-	"internal/idptest":      {},
-	"internal/acmetest":     {},
-	"internal/health":       {},
-	"internal/stall":        {},
-	"internal/manual":       {},
-	"internal/metrics":      {},
-	"internal/retry":        {},
-	"internal/textfile":     {},
-	"internal/trace":        {},
-	"internal/loglevel":     {"identity"},
-	"seal":                  {"identity", "internal/durable", "internal/hsm", "internal/vault"},
-	"raft":                  {"raft/disk", "internal/durable", "internal/retry", "internal/stall"},
-	"raft/disk":             {"internal/durable", "internal/freepages"},
-	"config":                {"identity", "internal/spireparent", "internal/typed", "internal/yamlfile"},
-	"internal/typed":        {},
-	"api":                   {"identity", "internal/pubkeys"},
+	"identity":                    {},
+	"internal/durable":            {},
+	"internal/anchor":             {"identity"},
+	"internal/auditwords":         {"identity", "api", "audit"},
+	"internal/keys/hsm":           {"internal/durable"},
+	"internal/parse/certfile":     {},
+	"internal/authn/origin":       {"identity"},
+	"internal/authn":              {"identity", "attestor", "secret", "internal/authn/origin"},
+	"internal/revocation":         {"identity", "internal/authn/origin"},
+	"internal/parse/pubkeys":      {"identity", "internal/parse/certfile"},
+	"internal/telemetry/redact":   {},
+	"internal/keys/vault":         {"internal/parse/certfile"},
+	"internal/parse/input":        {"identity", "internal/parse/certfile"},
+	"internal/keys/fips":          {},
+	"internal/keys/tpm":           {"identity", "api", "attestor", "internal/parse/input"},
+	"internal/origins":            {},
+	"internal/resolve":            {},
+	"internal/testing/simnet":     {},
+	"internal/simulated":          {"dbcreds", "server"},
+	"internal/distrust":           {"identity", "internal/durable", "internal/parse/input"},
+	"internal/testing/idptest":    {},
+	"internal/testing/acmetest":   {},
+	"internal/telemetry/health":   {},
+	"internal/telemetry/stall":    {},
+	"internal/testing/manual":     {},
+	"internal/telemetry/metrics":  {},
+	"internal/retry":              {},
+	"internal/parse/textfile":     {},
+	"internal/telemetry/trace":    {},
+	"internal/telemetry/loglevel": {"identity"},
+	"seal":                        {"identity", "internal/durable", "internal/keys/hsm", "internal/keys/vault"},
+	"raft": {
+		"raft/disk", "internal/durable", "internal/retry", "internal/telemetry/stall",
+	},
+	"raft/disk": {"internal/durable", "internal/freepages"},
+	"config": {
+		"identity", "internal/spireparent", "internal/parse/typed", "internal/parse/yamlfile",
+	},
+	"internal/parse/typed": {},
+	"api":                  {"identity", "internal/parse/pubkeys"},
 	"store": {
 		"identity", "secret", "raft", "internal/authn/origin", "internal/durable", "internal/freepages",
 		"internal/overlap", "internal/precondition", "internal/sortedset", "internal/txn", "internal/anchor",
@@ -77,18 +81,22 @@ var house = map[string][]string{
 	"mesh/probe":   {"identity", "mesh"},
 	"mesh/webhook": {"identity", "mesh", "mesh/inject"},
 	"ca":           {"identity", "internal/authn/origin"},
-	"ca/kmskey":    {"identity", "internal/hsm"},
-	"ca/upstream":  {"identity", "api", "ca/kmskey", "internal/vault", "internal/certfile", "internal/resolve"},
-	"audit":        {"identity", "internal/anchor", "internal/durable"},
-	"backup":       {"identity", "seal", "internal/durable"},
-	"attestor":     {"identity", "api", "internal/peercred", "internal/certfile", "internal/pubkeys"},
+	"ca/kmskey":    {"identity", "internal/keys/hsm"},
+	"ca/upstream": {
+		"identity", "api", "ca/kmskey", "internal/keys/vault", "internal/parse/certfile", "internal/resolve",
+	},
+	"audit":  {"identity", "internal/anchor", "internal/durable"},
+	"backup": {"identity", "seal", "internal/durable"},
+	"attestor": {
+		"identity", "api", "internal/peercred", "internal/parse/certfile", "internal/parse/pubkeys",
+	},
 	// see also serverLayers
 	"server": {
 		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "secret", "server/rpc",
-		"dbcreds", "internal/authn", "internal/authn/origin", "internal/distrust", "internal/loglevel",
-		"internal/certfile", "internal/pubkeys", "internal/anchor", "internal/revocation/delta",
+		"dbcreds", "internal/authn", "internal/authn/origin", "internal/distrust", "internal/telemetry/loglevel",
+		"internal/parse/certfile", "internal/parse/pubkeys", "internal/anchor", "internal/revocation/delta",
 		"internal/overlap", "internal/precondition", "internal/manifest", "internal/txn", "internal/warning",
-		"internal/mesh/imports", "internal/diagnostics", "internal/receipt",
+		"internal/mesh/imports", "internal/telemetry/diagnostics", "internal/receipt",
 	},
 	"server/rpc":        {"identity", "api", "audit", "internal/authn", "internal/origins", "internal/peercred"},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
@@ -102,20 +110,20 @@ var house = map[string][]string{
 	"workloadapi/mesh": {
 		"identity", "api", "attestor", "intention", "mesh", "mesh/lookup", "workloadapi", "internal/revocation/delta",
 	},
-	"federation": {"identity", "internal/certfile", "internal/origins"},
+	"federation": {"identity", "internal/parse/certfile", "internal/origins"},
 	"vaultapi":   {"identity", "secret", "internal/authn", "internal/authn/origin", "internal/origins"},
-	"controller": {"identity", "api", "intention", "internal/admin/importer", "internal/pubkeys"},
+	"controller": {"identity", "api", "intention", "internal/importer", "internal/parse/pubkeys"},
 	"deploy":     {"identity"},
-	"console":    {"identity", "api", "internal/auditwords", "internal/authn", "internal/typed"},
+	"console":    {"identity", "api", "internal/auditwords", "internal/authn", "internal/parse/typed"},
 	"member": {
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
-		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/certfile",
-		"internal/durable", "internal/health", "internal/input", "internal/metrics", "internal/vault",
-		"secret", "server/rpc", "mesh", "mesh/inject", "mesh/webhook", "vaultapi", "internal/loglevel",
-		"internal/backupkey",
-		"internal/authn", "internal/authn/origin", "internal/stall", "internal/kubesettings", "internal/tpm",
-		"internal/distrust", "internal/origins", "internal/resolve", "internal/simulated", "dbcreds",
-		"internal/mesh/imports", "internal/diagnostics", "internal/receipt",
+		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/parse/certfile",
+		"internal/durable", "internal/telemetry/health", "internal/parse/input", "internal/telemetry/metrics",
+		"internal/keys/vault", "secret", "server/rpc", "mesh", "mesh/inject", "mesh/webhook", "vaultapi",
+		"internal/telemetry/loglevel", "internal/backupkey", "internal/authn", "internal/authn/origin",
+		"internal/telemetry/stall", "internal/kubesettings", "internal/keys/tpm", "internal/distrust",
+		"internal/origins", "internal/resolve", "internal/simulated", "dbcreds", "internal/mesh/imports",
+		"internal/telemetry/diagnostics", "internal/receipt",
 	},
 	"workloadapi/envoy": {
 		"identity", "api", "intention", "proxy", "workloadapi", "workloadapi/mesh", "internal/revocation/delta",
@@ -128,14 +136,14 @@ var house = map[string][]string{
 	},
 	"internal/revocation/delta": {"identity", "api"},
 
-	"internal/diagnostics": {"identity", "internal/peercred"},
-	"internal/receipt":     {"api"},
+	"internal/telemetry/diagnostics": {"identity", "internal/peercred"},
+	"internal/receipt":               {"api"},
 
-	"internal/freepages": {},
-	"internal/peercred":  {},
-	"internal/footprint": {},
-	"internal/cloudtest": {},
-	"internal/spiretest": {},
+	"internal/freepages":         {},
+	"internal/peercred":          {},
+	"internal/footprint":         {},
+	"internal/testing/cloudtest": {},
+	"internal/testing/spiretest": {},
 
 	"internal/overlap":      {"internal/sortedset"},
 	"internal/precondition": {},
@@ -143,104 +151,118 @@ var house = map[string][]string{
 	"internal/txn":          {},
 	"internal/warning":      {},
 
-	"internal/yamlfile": {"identity", "internal/typed"},
+	"internal/parse/yamlfile": {"identity", "internal/parse/typed"},
 	"internal/manifest": {
-		"identity", "api", "attestor", "federation", "secret", "internal/certfile", "internal/mesh/rulefile",
-		"internal/authn", "internal/typed", "internal/pubkeys", "internal/warning", "internal/yamlfile",
+		"identity", "api", "attestor", "federation", "secret", "internal/parse/certfile", "internal/mesh/rulefile",
+		"internal/authn", "internal/parse/typed", "internal/parse/pubkeys", "internal/warning",
+		"internal/parse/yamlfile",
 	},
 
-	"internal/exit": {},
-	"internal/otlp": {"identity", "config", "internal/certfile", "internal/input"},
+	"cmd/internal/exit": {},
+	"cmd/internal/otlp": {"identity", "config", "internal/parse/certfile", "internal/parse/input"},
 	"internal/mesh/rulefile": {
-		"identity", "api", "intention", "internal/typed", "internal/warning", "internal/yamlfile",
+		"identity", "api", "intention", "internal/parse/typed", "internal/warning", "internal/parse/yamlfile",
 	},
-	"internal/mesh/simulate": {"identity", "intention", "mesh", "internal/mesh/rulefile"},
-	"internal/mesh/directory": {
+	"cmd/internal/mesh/simulate": {"identity", "intention", "mesh", "internal/mesh/rulefile"},
+	"cmd/internal/mesh/directory": {
 		"identity", "api", "intention", "mesh", "mesh/lookup", "proxy", "proxy/feed", "internal/mesh/imports",
 	},
-	"internal/mesh/export":  {"mesh", "internal/mesh/imports"},
-	"internal/mesh/imports": {"identity", "mesh"},
-	"internal/mesh/status":  {"identity", "api", "intention", "mesh"},
-	"internal/mesh/envoyconf": {
-		"identity", "intention", "proxy", "workloadapi/envoy", "internal/durable", "internal/run/proxy",
+	"cmd/internal/mesh/export": {"mesh", "internal/mesh/imports"},
+	"internal/mesh/imports":    {"identity", "mesh"},
+	"cmd/internal/mesh/status": {"identity", "api", "intention", "mesh"},
+	"cmd/internal/mesh/envoyconf": {
+		"identity", "intention", "proxy", "workloadapi/envoy", "internal/durable", "cmd/internal/run/proxy",
 	},
-	"internal/run/agent": {
+	"cmd/internal/run/agent": {
 		"identity", "agent", "api", "attestor", "config", "mesh/lookup", "workloadapi", "workloadapi/broker",
 		"workloadapi/csi", "workloadapi/envoy", "workloadapi/mesh", "workloadapi/secrets", "workloadapi/wit",
-		"internal/certfile", "internal/durable", "internal/health", "internal/input", "internal/loglevel",
-		"internal/distrust", "internal/metrics", "internal/otlp", "internal/peercred",
-		"internal/run/platform", "internal/tpm", "internal/diagnostics",
+		"internal/parse/certfile", "internal/durable", "internal/telemetry/health", "internal/parse/input",
+		"internal/telemetry/loglevel", "internal/distrust", "internal/telemetry/metrics", "cmd/internal/otlp",
+		"internal/peercred", "cmd/internal/run/platform", "internal/keys/tpm", "internal/telemetry/diagnostics",
 	},
-	"internal/run/cloud": {"identity"},
-	"internal/run/kms": {
-		"identity", "api", "workloadapi", "internal/certfile", "internal/input", "internal/peercred",
-		"internal/run/secrets",
+	"cmd/internal/run/cloud": {"identity"},
+	"cmd/internal/run/kms": {
+		"identity", "api", "workloadapi", "internal/parse/certfile", "internal/parse/input", "internal/peercred",
+		"cmd/internal/run/secrets",
 	},
-	"internal/run/platform": {"identity", "internal/input"},
-	"internal/run/files":    {"identity", "api", "config", "workloadapi", "internal/hclfile", "internal/input"},
-	"internal/run/proxy": {
-		"identity", "api", "intention", "mesh", "mesh/capture", "mesh/gateway", "mesh/probe", "proxy",
-		"proxy/feed", "internal/durable", "internal/exit", "internal/footprint", "internal/health", "internal/metrics",
-		"internal/peercred", "internal/mesh/directory", "internal/diagnostics",
+	"cmd/internal/run/platform": {"identity", "internal/parse/input"},
+	"cmd/internal/run/files": {
+		"identity", "api", "config", "workloadapi", "internal/parse/hclfile", "internal/parse/input",
 	},
-	"internal/run/secrets": {"identity", "api", "secret", "workloadapi/secrets", "internal/durable"},
-	"internal/run/dev": {
-		"identity", "api", "config", "member", "internal/durable", "internal/localsocket", "internal/run/agent",
+	"cmd/internal/run/proxy": {
+		"identity", "api", "intention", "mesh", "mesh/capture", "mesh/gateway", "mesh/probe", "proxy", "proxy/feed",
+		"internal/durable", "cmd/internal/exit", "internal/footprint", "internal/telemetry/health",
+		"internal/telemetry/metrics", "internal/peercred", "cmd/internal/mesh/directory",
+		"internal/telemetry/diagnostics",
 	},
-	"internal/run/controller": {
+	"cmd/internal/run/secrets": {"identity", "api", "secret", "workloadapi/secrets", "internal/durable"},
+	"cmd/internal/run/dev": {
+		"identity", "api", "config", "member", "internal/durable", "cmd/internal/localsocket", "cmd/internal/run/agent",
+	},
+	"cmd/internal/run/controller": {
 		"identity", "api", "attestor", "config", "controller", "deploy", "federation", "member",
 		"internal/kubesettings",
 	},
 
-	"internal/backupkey":   {},
-	"internal/bundledoc":   {"identity"},
-	"internal/configcheck": {"identity", "config", "internal/durable", "internal/input"},
-	"internal/localsocket": {"identity"},
-	"internal/hclfile":     {},
-	"internal/spireparent": {"identity"},
-	"internal/shellword":   {},
+	"internal/backupkey":       {},
+	"internal/bundledoc":       {"identity"},
+	"cmd/internal/configcheck": {"identity", "config", "internal/durable", "internal/parse/input"},
+	"cmd/internal/localsocket": {"identity"},
+	"internal/parse/hclfile":   {},
+	"internal/spireparent":     {"identity"},
+	"cmd/internal/shellword":   {},
 
 	"internal/kubesettings": {"identity", "config"},
 
-	"internal/admin/browser": {},
-	"internal/admin/check": {
-		"identity", "api", "config", "server", "internal/certfile", "internal/durable", "internal/input",
-		"internal/peercred", "internal/shellword",
+	"cmd/internal/admin/browser": {},
+	"cmd/internal/admin/check": {
+		"identity", "api", "config", "server", "internal/parse/certfile", "internal/durable", "internal/parse/input",
+		"internal/peercred", "cmd/internal/shellword",
 	},
-	"internal/admin/client": {
-		"identity", "api", "config", "internal/certfile", "internal/durable", "internal/input", "internal/localsocket",
-		"internal/distrust", "internal/peercred", "internal/resolve", "internal/typed", "internal/admin/contexts",
+	"cmd/internal/admin/client": {
+		"identity", "api", "config", "internal/parse/certfile", "internal/durable", "internal/parse/input",
+		"cmd/internal/localsocket", "internal/distrust", "internal/peercred", "internal/resolve",
+		"internal/parse/typed", "cmd/internal/admin/contexts",
 	},
-	"internal/admin/contexts": {"identity", "internal/durable", "internal/textfile"},
-	"internal/admin/login": {
-		"identity", "api", "attestor", "internal/admin/contexts", "internal/distrust", "internal/input",
+	"cmd/internal/admin/contexts": {"identity", "internal/durable", "internal/parse/textfile"},
+	"cmd/internal/admin/login": {
+		"identity", "api", "attestor", "cmd/internal/admin/contexts", "internal/distrust", "internal/parse/input",
 		"internal/resolve",
 	},
-	"internal/admin/client/clienttest": {"identity", "api", "ca"},
+	"cmd/internal/admin/client/clienttest": {"identity", "api", "ca"},
 
-	"internal/admin/importer": {
-		"identity", "config", "internal/hclfile", "internal/spireparent", "internal/typed", "internal/yamlfile",
+	"internal/importer": {
+		"identity", "config", "internal/parse/hclfile", "internal/spireparent", "internal/parse/typed",
+		"internal/parse/yamlfile",
 	},
 
-	"internal/admin/install": {"identity", "config", "internal/kubesettings"},
-	"internal/admin/kubejoin": {
-		"identity", "api", "deploy", "internal/admin/install", "internal/certfile", "internal/pubkeys",
+	"cmd/internal/admin/consul": {
+		"identity", "internal/importer", "internal/parse/hclfile", "internal/parse/yamlfile",
+	},
+
+	"cmd/internal/admin/install": {"identity", "config", "internal/kubesettings"},
+	"cmd/internal/admin/kubejoin": {
+		"identity", "api", "deploy", "cmd/internal/admin/install", "internal/parse/certfile", "internal/parse/pubkeys",
 		"internal/retry",
 	},
-	"internal/admin/secretfile":   {"identity", "secret", "internal/yamlfile"},
-	"internal/admin/secretimport": {"identity", "api", "secret", "internal/admin/client", "internal/admin/secretfile"},
-	"internal/admin/setup":        {"identity", "attestor", "config", "internal/durable", "internal/input"},
+	"cmd/internal/admin/secretfile": {"identity", "secret", "internal/parse/yamlfile"},
+	"cmd/internal/admin/secretimport": {
+		"identity", "api", "secret", "cmd/internal/admin/client", "cmd/internal/admin/secretfile",
+	},
+	"cmd/internal/admin/setup": {
+		"identity", "attestor", "config", "internal/durable", "internal/parse/input",
+	},
 
 	"cmd/countersign":       {"cmd/internal/admin", "cmd/internal/cli"},
 	"cmd/countersign-agent": {"cmd/internal/node", "cmd/internal/cli"},
 	"internal/version":      {},
 	"cmd/internal/cli": {
-		"internal/version", "internal/diagnostics",
-		"identity", "config", "internal/configcheck", "internal/exit", "internal/loglevel", "internal/typed",
+		"internal/version", "internal/telemetry/diagnostics", "identity", "config", "cmd/internal/configcheck",
+		"cmd/internal/exit", "internal/telemetry/loglevel", "internal/parse/typed",
 	},
 	"cmd/internal/admin":   {"*"},
 	"cmd/internal/node":    {"*"},
-	"cmd/internal/clitest": {"config", "cmd/internal/cli", "integration", "internal/manual"},
+	"cmd/internal/clitest": {"config", "cmd/internal/cli", "integration", "internal/testing/manual"},
 
 	"integration": {"*"},
 }
@@ -269,7 +291,7 @@ var serverLayers = [][]string{
 // memory.
 var agentMustNotLink = []string{
 	"member", "raft", "raft/disk", "store", "ca", "seal", "server", "server/rpc", "audit", "backup", "federation",
-	"controller", "deploy", "internal/vault", "internal/hsm", "dbcreds",
+	"controller", "deploy", "internal/keys/vault", "internal/keys/hsm", "dbcreds",
 }
 
 type source struct {
@@ -364,8 +386,8 @@ func TestHouseImportsGoDown(t *testing.T) {
 			to, ok := owner(imp)
 			listed := slices.Contains(house[own], to) || slices.Contains(house[own], "*")
 			common := slices.Contains([]string{
-				"internal/fips", "internal/redact", "internal/retry", "internal/revocation", "internal/textfile",
-				"internal/trace",
+				"internal/keys/fips", "internal/telemetry/redact", "internal/retry", "internal/revocation",
+				"internal/parse/textfile", "internal/telemetry/trace",
 			}, to)
 			if !ok || to != own && !common && !listed && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])
@@ -408,9 +430,11 @@ func TestHouseSPIREKeysAreForWorkloads(t *testing.T) {
 
 // Flags belong to cmd, so that everything else can be called and tested without a command line.
 func TestHouseFlagsStayInCmd(t *testing.T) {
+	commands := []string{"cmd/internal/admin", "cmd/internal/node", "cmd/internal/cli", "cmd/internal/clitest"}
 	for _, s := range sources(t) {
-		if !strings.HasPrefix(s.pkg, "cmd/internal/") && (importsName(s, "cobra") || importsName(s, "pflag")) {
-			t.Errorf("%s: only packages in cmd/internal import cobra and pflag", s.path)
+		own, _ := owner(s.pkg)
+		if !slices.Contains(commands, own) && (importsName(s, "cobra") || importsName(s, "pflag")) {
+			t.Errorf("%s: only %v import cobra and pflag", s.path, commands)
 		}
 	}
 }
@@ -420,7 +444,7 @@ func TestHouseProfilesAreNotServed(t *testing.T) {
 	for _, s := range sources(t) {
 		for _, i := range s.file.Imports {
 			if i.Path.Value == `"net/http/pprof"` {
-				t.Errorf("%s imports net/http/pprof: use internal/diagnostics", s.path)
+				t.Errorf("%s imports net/http/pprof: use internal/telemetry/diagnostics", s.path)
 			}
 		}
 	}
@@ -460,7 +484,7 @@ func TestHouseAgentLinksOnlyItsSide(t *testing.T) {
 // The server links the agent for countersign dev, but not what only a real node or a pod needs.
 func TestHouseServerLinksNothingOfANode(t *testing.T) {
 	visitLinked(t, "cmd/countersign", func(pkg, via string) {
-		if slices.Contains([]string{"mesh/capture", "mesh/gateway", "internal/run/proxy"}, pkg) {
+		if slices.Contains([]string{"mesh/capture", "mesh/gateway", "cmd/internal/run/proxy"}, pkg) {
 			t.Errorf("countersign links %s by way of %s: see docs/dev/BINARIES.md", pkg, via)
 		}
 	})

@@ -49,7 +49,7 @@ import (
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 const (

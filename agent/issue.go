@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // issueRequest is one workload waiting for SVIDs.

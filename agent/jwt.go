@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // JWTKey is the key of a cached response. A change of the workload's entries changes its epoch, which invalidates the

@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // renew renews a workload with fresh evidence from the first of its callers that can be attested. A caller that no

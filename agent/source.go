@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // Updates calls send with the caller's full state, at once and on every change. It returns the error when ctx ends,

@@ -3,7 +3,7 @@ package agent
 import (
 	"context"
 
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // DroppedSpans returns how many spans did not reach the collector.

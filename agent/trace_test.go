@@ -3,7 +3,7 @@ package agent
 import (
 	"testing"
 
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 func TestBatchLinksItsTraces(t *testing.T) {

@@ -16,7 +16,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/pubkeys"
+	"countersign.io/countersign/internal/parse/pubkeys"
 )
 
 // ALPN protocol names, which separate the protocols that share the TLS port. gRPC itself is "h2".

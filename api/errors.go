@@ -15,7 +15,7 @@ import (
 
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/redact"
+	"countersign.io/countersign/internal/telemetry/redact"
 )
 
 // table is the one mapping between sentinel errors and gRPC codes, in both directions.

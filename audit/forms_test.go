@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/internal/textfile/textfiletest"
+	"countersign.io/countersign/internal/parse/textfile/textfiletest"
 )
 
 // A copy that an editor or a shell saved has the same records, and an altered one is found in every form.

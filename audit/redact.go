@@ -3,7 +3,7 @@ package audit
 import (
 	"slices"
 
-	"countersign.io/countersign/internal/redact"
+	"countersign.io/countersign/internal/telemetry/redact"
 )
 
 // redacted returns the event without the credentials that a caller put into any of its fields. The event's lists belong

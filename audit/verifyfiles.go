@@ -20,7 +20,7 @@ import (
 	"golang.org/x/text/encoding/unicode"
 
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/parse/textfile"
 )
 
 // VerifyDir checks the files of a member's folder, which may be in use.

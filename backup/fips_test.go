@@ -7,7 +7,7 @@ import (
 	"os"
 	"testing"
 
-	"countersign.io/countersign/internal/fips/fipstest"
+	"countersign.io/countersign/internal/keys/fips/fipstest"
 )
 
 // TestFIPS repeats the tests of content and damage with format 2.

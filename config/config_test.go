@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/typed"
+	"countersign.io/countersign/internal/parse/typed"
 )
 
 const goodServer = `version: 1

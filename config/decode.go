@@ -11,8 +11,8 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"countersign.io/countersign/internal/typed"
-	"countersign.io/countersign/internal/yamlfile"
+	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/parse/yamlfile"
 )
 
 // maxSteps bounds the work on one file, because aliases can repeat a part of it any number of times.

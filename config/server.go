@@ -12,7 +12,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/typed"
+	"countersign.io/countersign/internal/parse/typed"
 )
 
 // Server is the configuration of a member.

@@ -8,7 +8,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"countersign.io/countersign/internal/yamlfile"
+	"countersign.io/countersign/internal/parse/yamlfile"
 )
 
 // parse returns the file's text and its one mapping, or the one fault that keeps it from being read.

@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/auditwords"
-	"countersign.io/countersign/internal/typed"
+	"countersign.io/countersign/internal/parse/typed"
 )
 
 // pageRows is the length of every paged list.

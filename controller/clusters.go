@@ -14,7 +14,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/pubkeys"
+	"countersign.io/countersign/internal/parse/pubkeys"
 )
 
 // clusters registers a kube cluster for each KubeCluster, under its name.

@@ -13,7 +13,7 @@ import (
 	"k8s.io/apimachinery/pkg/labels"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/admin/importer/spire"
+	"countersign.io/countersign/internal/importer/spire"
 )
 
 // SPIRE's controller manager makes an entry for each pod that a ClusterSPIFFEID selects. We make one for the whole

@@ -16,8 +16,8 @@ import (
 
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/admin/importer"
-	"countersign.io/countersign/internal/admin/importer/spire"
+	"countersign.io/countersign/internal/importer"
+	"countersign.io/countersign/internal/importer/spire"
 )
 
 // staticEntry is a ClusterStaticEntry that has been read.

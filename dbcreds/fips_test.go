@@ -8,7 +8,7 @@ import (
 
 	"github.com/jackc/pgx/v5/pgproto3"
 
-	"countersign.io/countersign/internal/fips/fipstest"
+	"countersign.io/countersign/internal/keys/fips/fipstest"
 )
 
 func TestFIPS(t *testing.T) {

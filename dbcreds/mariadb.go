@@ -13,7 +13,7 @@ import (
 
 	"github.com/go-sql-driver/mysql"
 
-	"countersign.io/countersign/internal/fips"
+	"countersign.io/countersign/internal/keys/fips"
 )
 
 // maria serves MariaDB and MySQL.

@@ -17,7 +17,7 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"countersign.io/countersign/internal/fips"
+	"countersign.io/countersign/internal/keys/fips"
 )
 
 // pgBlank overrides everything that the driver would take from the environment or the home folder. With a password it

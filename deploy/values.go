@@ -16,7 +16,7 @@ import (
 	"sigs.k8s.io/yaml"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/parse/textfile"
 )
 
 // maxValues bounds a file of values.

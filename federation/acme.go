@@ -22,8 +22,8 @@ import (
 	"golang.org/x/crypto/acme/autocert"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
-	"countersign.io/countersign/internal/fips"
+	"countersign.io/countersign/internal/keys/fips"
+	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/retry"
 )
 

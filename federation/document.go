@@ -20,8 +20,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/fips"
-	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/keys/fips"
+	"countersign.io/countersign/internal/parse/textfile"
 )
 
 // MaxDocument bounds a bundle document, in bytes. Real ones are a few KiB.

@@ -20,7 +20,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/textfile/textfiletest"
+	"countersign.io/countersign/internal/parse/textfile/textfiletest"
 )
 
 func TestDocumentRoundTrip(t *testing.T) {

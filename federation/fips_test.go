@@ -7,8 +7,8 @@ import (
 
 	"golang.org/x/crypto/acme/autocert"
 
-	"countersign.io/countersign/internal/fips"
-	"countersign.io/countersign/internal/fips/fipstest"
+	"countersign.io/countersign/internal/keys/fips"
+	"countersign.io/countersign/internal/keys/fips/fipstest"
 )
 
 func TestFIPS(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/manual"
+	"countersign.io/countersign/internal/testing/manual"
 )
 
 // TestManualIsRun fails for a command line of the manual that no plan types and that is no test's duty.

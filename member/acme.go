@@ -13,7 +13,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/metrics"
+	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/member/internal/acmeport"
 	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/mtls"

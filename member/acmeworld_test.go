@@ -30,7 +30,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/acmetest"
+	"countersign.io/countersign/internal/testing/acmetest"
 	"countersign.io/countersign/store"
 )
 

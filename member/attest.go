@@ -3,8 +3,8 @@ package member
 import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/input"
-	"countersign.io/countersign/internal/tpm"
+	"countersign.io/countersign/internal/keys/tpm"
+	"countersign.io/countersign/internal/parse/input"
 )
 
 // nodeVerifiers returns a verifier for each kind of node attestation that the configuration turns on.

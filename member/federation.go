@@ -8,9 +8,9 @@ import (
 
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
-	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/internal/mesh/imports"
+	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/member/internal/exports"
 	"countersign.io/countersign/member/internal/publish"
 	"countersign.io/countersign/server/partners"

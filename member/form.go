@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/resolve"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member/backups"

@@ -7,7 +7,7 @@ import (
 	"io"
 	"time"
 
-	"countersign.io/countersign/internal/stall"
+	"countersign.io/countersign/internal/telemetry/stall"
 )
 
 const (

@@ -7,8 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/vault"
 )
 
 // A member whose key-encryption key is in another service waits for it at the start, and warns early if the next start

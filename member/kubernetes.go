@@ -7,7 +7,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member/control"
 	"countersign.io/countersign/server/home"

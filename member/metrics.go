@@ -4,9 +4,9 @@ import (
 	"net/http"
 	"slices"
 
-	"countersign.io/countersign/internal/diagnostics"
-	"countersign.io/countersign/internal/metrics"
-	"countersign.io/countersign/internal/metrics/timed"
+	"countersign.io/countersign/internal/telemetry/diagnostics"
+	"countersign.io/countersign/internal/telemetry/metrics"
+	"countersign.io/countersign/internal/telemetry/metrics/timed"
 )
 
 // Each metrics_*.go file declares the metrics of one subject, and reads their values.

@@ -1,8 +1,8 @@
 package member
 
 import (
-	"countersign.io/countersign/internal/metrics"
 	"countersign.io/countersign/internal/origins"
+	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/raft"
 )
 

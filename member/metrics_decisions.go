@@ -5,7 +5,7 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/metrics"
+	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/server"
 	"countersign.io/countersign/store"
 )

@@ -7,9 +7,9 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
-	"countersign.io/countersign/internal/input"
-	"countersign.io/countersign/internal/metrics"
+	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/telemetry/metrics"
 )
 
 func expiryMetrics() []metrics.Def {

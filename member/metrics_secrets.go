@@ -1,7 +1,7 @@
 package member
 
 import (
-	"countersign.io/countersign/internal/metrics"
+	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/databases"
 )

@@ -20,8 +20,8 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/metrics"
-	"countersign.io/countersign/internal/metrics/metricstest"
+	"countersign.io/countersign/internal/telemetry/metrics"
+	"countersign.io/countersign/internal/telemetry/metrics/metricstest"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/authority"
 )

@@ -5,8 +5,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"countersign.io/countersign/internal/metrics"
-	"countersign.io/countersign/internal/metrics/timed"
+	"countersign.io/countersign/internal/telemetry/metrics"
+	"countersign.io/countersign/internal/telemetry/metrics/timed"
 	"countersign.io/countersign/server/rpc"
 )
 

@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/hsm/hsmtest"
+	"countersign.io/countersign/internal/keys/hsm/hsmtest"
 	"countersign.io/countersign/seal"
 )
 

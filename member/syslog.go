@@ -10,8 +10,8 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
-	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/input"
 )
 
 // syslogSink reads the collector's roots again whenever it cannot send.

@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/ca/upstream"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/vault"
+	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/server/authority"
 )

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/internal/simnet"
+	"countersign.io/countersign/internal/testing/simnet"
 )
 
 func TestLeaderWhosePortIsClosedIsReplaced(t *testing.T) {

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/internal/simnet"
+	"countersign.io/countersign/internal/testing/simnet"
 	"countersign.io/countersign/secret"
 )
 

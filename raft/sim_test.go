@@ -19,7 +19,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/simnet"
+	"countersign.io/countersign/internal/testing/simnet"
 	"countersign.io/countersign/raft"
 )
 

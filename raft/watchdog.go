@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/stall"
+	"countersign.io/countersign/internal/telemetry/stall"
 )
 
 const (

@@ -4,8 +4,8 @@ import (
 	"errors"
 	"testing"
 
-	"countersign.io/countersign/internal/fips"
-	"countersign.io/countersign/internal/fips/fipstest"
+	"countersign.io/countersign/internal/keys/fips"
+	"countersign.io/countersign/internal/keys/fips/fipstest"
 )
 
 func TestFIPS(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/hsm"
+	"countersign.io/countersign/internal/keys/hsm"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 
-	"countersign.io/countersign/internal/fips"
+	"countersign.io/countersign/internal/keys/fips"
 )
 
 // ErrKEK says that the key-encryption key at a URI cannot be opened: the configuration is wrong, or the key, token or
@@ -33,7 +33,7 @@ type Options struct {
 // OpenKEK opens the key-encryption key that uri names:
 //
 //	file:/abs/path             32 bytes in a file, see OpenFileKEK
-//	pkcs11:...                 an AES-256 key in a PKCS#11 token (RFC 7512); see package internal/hsm. Needs a build with cgo
+//	pkcs11:...                 an AES-256 key in a PKCS#11 token (RFC 7512); see package internal/keys/hsm. Needs a build with cgo
 //	transit:MOUNT/KEY          a key of the transit engine of Vault or OpenBao
 //	awskms:KEY?region=R        a key of AWS KMS; only in builds with the tag aws
 //	gcpkms:projects/P/locations/L/keyRings/R/cryptoKeys/K    of Google Cloud KMS; tag gcp

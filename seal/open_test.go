@@ -14,9 +14,9 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/internal/hsm"
-	"countersign.io/countersign/internal/hsm/hsmtest"
-	"countersign.io/countersign/internal/vault"
+	"countersign.io/countersign/internal/keys/hsm"
+	"countersign.io/countersign/internal/keys/hsm/hsmtest"
+	"countersign.io/countersign/internal/keys/vault"
 )
 
 func TestMain(m *testing.M) {

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"fmt"
 
-	"countersign.io/countersign/internal/hsm"
+	"countersign.io/countersign/internal/keys/hsm"
 )
 
 // tokenKEK is an AES-256 key in a PKCS#11 token. The first Wrap makes it, if the token has none; Unwrap never does.

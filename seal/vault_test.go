@@ -16,7 +16,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/vault"
+	"countersign.io/countersign/internal/keys/vault"
 )
 
 // transitServer is a transit engine as far as it is used here, behind the HTTP API and TLS that Vault has: it answers

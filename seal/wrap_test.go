@@ -10,8 +10,8 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/internal/hsm/hsmtest"
-	"countersign.io/countersign/internal/vault"
+	"countersign.io/countersign/internal/keys/hsm/hsmtest"
+	"countersign.io/countersign/internal/keys/vault"
 )
 
 // forgetful is a key whose service cannot unwrap its own ciphertexts.

@@ -10,7 +10,7 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/idptest"
+	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/server/servertest"
 )
 

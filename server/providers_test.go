@@ -22,7 +22,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/idptest"
+	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"

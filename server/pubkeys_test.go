@@ -9,7 +9,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/idptest"
+	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/servertest"

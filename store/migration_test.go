@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/spiretest"
+	"countersign.io/countersign/internal/testing/spiretest"
 )
 
 // SPIRE's keys need level 4, and are there after a restore, and while a member's state is behind.

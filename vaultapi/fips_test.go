@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/fips/fipstest"
+	"countersign.io/countersign/internal/keys/fips/fipstest"
 )
 
 func TestFIPS(t *testing.T) {

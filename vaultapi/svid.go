@@ -16,7 +16,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/fips"
+	"countersign.io/countersign/internal/keys/fips"
 	"countersign.io/countersign/internal/revocation"
 )
 

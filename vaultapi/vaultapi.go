@@ -24,7 +24,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/origins"
-	"countersign.io/countersign/internal/redact"
+	"countersign.io/countersign/internal/telemetry/redact"
 )
 
 // MaxBody bounds a request's body, in bytes, with room for a pod's token. Decrypt and verify get proofRoom more.

@@ -11,7 +11,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // evidenceAge is for how long evidence collected on a connection serves to recognise its caller. It is bounded

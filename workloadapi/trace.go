@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // beginSpan begins the span of a call, if the call is traced. A workload's traceparent places the span in the

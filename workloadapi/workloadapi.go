@@ -33,7 +33,7 @@ import (
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // Source provides the identities. Its updates and bundles are immutable and may be shared between callers. Its errors

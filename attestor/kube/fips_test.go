@@ -3,7 +3,7 @@ package kube
 import (
 	"testing"
 
-	"countersign.io/countersign/internal/fips/fipstest"
+	"countersign.io/countersign/internal/keys/fips/fipstest"
 )
 
 func TestFIPS(t *testing.T) {

@@ -24,10 +24,10 @@ import (
 	lru "github.com/hashicorp/golang-lru/v2"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
-	"countersign.io/countersign/internal/fips"
-	"countersign.io/countersign/internal/pubkeys"
-	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/keys/fips"
+	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/pubkeys"
+	"countersign.io/countersign/internal/parse/textfile"
 )
 
 // Limits of a JWKS; that of a real cluster has two or three keys in 2 KiB.

@@ -18,8 +18,8 @@ import (
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/clientcmd"
 
-	"countersign.io/countersign/internal/certfile"
-	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/textfile"
 )
 
 // loadKubeconfig never quotes the file: a wrong path may lead to a secret.

@@ -18,7 +18,7 @@ import (
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 
-	"countersign.io/countersign/internal/textfile/textfiletest"
+	"countersign.io/countersign/internal/parse/textfile/textfiletest"
 )
 
 // saveKubeconfig writes the files into one folder, and returns the path of the one named config.

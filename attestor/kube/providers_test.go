@@ -16,7 +16,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/idptest"
+	"countersign.io/countersign/internal/testing/idptest"
 )
 
 // providerRig is a verifier whose clock is ahead by a settable time, with the provider ci.

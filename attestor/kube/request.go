@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // sharedRequest merges concurrent requests for the same thing into one, and sends at most one per FetchInterval.

@@ -17,7 +17,7 @@ import (
 	"k8s.io/client-go/rest"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/parse/certfile"
 )
 
 // sameTimeout bounds the requests of CheckSame.

@@ -5,7 +5,7 @@ import (
 	"net/http"
 	"strings"
 
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // traceRequests gives a span to each request that is part of a trace, and passes the trace on to the API server.

@@ -5,7 +5,7 @@ import (
 	"net/http/httptest"
 	"testing"
 
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 func TestTraceReachesTheAPIServer(t *testing.T) {

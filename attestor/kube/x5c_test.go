@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"testing"
 
-	"countersign.io/countersign/internal/idptest"
+	"countersign.io/countersign/internal/testing/idptest"
 )
 
 // Some providers publish a certificate beside a good key that Go cannot parse, or that is of another key.

@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"countersign.io/countersign/backup/bucket/standin"
-	"countersign.io/countersign/internal/fips"
-	"countersign.io/countersign/internal/fips/fipstest"
+	"countersign.io/countersign/internal/keys/fips"
+	"countersign.io/countersign/internal/keys/fips/fipstest"
 )
 
 func TestFIPS(t *testing.T) {

@@ -13,8 +13,8 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/fips"
-	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/keys/fips"
+	"countersign.io/countersign/internal/parse/textfile"
 )
 
 // maxKeyFile is how long a file with credentials may be: it may have many profiles.

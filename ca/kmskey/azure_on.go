@@ -25,7 +25,7 @@ import (
 	"github.com/Azure/azure-sdk-for-go/sdk/security/keyvault/azkeys"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/fips"
+	"countersign.io/countersign/internal/keys/fips"
 )
 
 // azureTime bounds one signature.

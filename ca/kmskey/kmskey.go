@@ -14,7 +14,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/hsm"
+	"countersign.io/countersign/internal/keys/hsm"
 )
 
 // Key is a P-256 key that signs.

@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/hsm/hsmtest"
+	"countersign.io/countersign/internal/keys/hsm/hsmtest"
 )
 
 func TestMain(m *testing.M) { os.Exit(hsmtest.Run(m)) }

@@ -16,7 +16,7 @@ import (
 	"github.com/fsnotify/fsnotify"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/retry"
 )
 

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/internal/textfile/textfiletest"
+	"countersign.io/countersign/internal/parse/textfile/textfiletest"
 )
 
 func TestDiskInEveryForm(t *testing.T) {

@@ -28,7 +28,7 @@ import (
 
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/vault"
+	"countersign.io/countersign/internal/keys/vault"
 )
 
 const deadline = 30 * time.Second

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/vault"
+	"countersign.io/countersign/internal/keys/vault"
 )
 
 // Vault is the PKI engine of Vault or OpenBao.

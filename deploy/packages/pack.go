@@ -40,7 +40,7 @@ func (o *options) files(arch string) (out []file, err error) {
 	}{
 		{filepath.Join(o.stage, arch, "countersign"), "/usr/bin", 0o755},
 		{filepath.Join(o.stage, arch, "countersign-agent"), "/usr/bin", 0o755},
-		{filepath.Join(o.root, "internal/admin/setup/defaults/*.yaml"), "/etc/countersign", 0o644},
+		{filepath.Join(o.root, "cmd/internal/admin/setup/defaults/*.yaml"), "/etc/countersign", 0o644},
 		{o.own("*.service"), "/usr/lib/systemd/system", 0o644},
 		{filepath.Join(o.stage, "man/*.1.gz"), "/usr/share/man/man1", 0o644},
 		{filepath.Join(o.stage, "completions/bash/*"), "/usr/share/bash-completion/completions", 0o644},

@@ -12,8 +12,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	workloadv1 "countersign.io/countersign/api/workload/v1"
-	"countersign.io/countersign/internal/metrics"
-	"countersign.io/countersign/internal/metrics/timed"
+	"countersign.io/countersign/internal/telemetry/metrics"
+	"countersign.io/countersign/internal/telemetry/metrics/timed"
 )
 
 // scrapeEvery is the interval that the share of the scrapes assumes.

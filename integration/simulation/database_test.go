@@ -17,7 +17,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/dbcreds"
-	"countersign.io/countersign/internal/simnet"
+	"countersign.io/countersign/internal/testing/simnet"
 	"countersign.io/countersign/server/databases"
 )
 

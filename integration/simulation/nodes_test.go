@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/attestor"
 	evidence "countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/simnet"
+	"countersign.io/countersign/internal/testing/simnet"
 )
 
 // node is a machine with an agent. It proves itself by a certificate, or else by a join token.

@@ -193,7 +193,7 @@ var operations = map[string]operation{
 	})},
 }
 
-const needsSPIRE = "it needs a SPIRE server; the stand-in, internal/spiretest, listens on a real port"
+const needsSPIRE = "it needs a SPIRE server; the stand-in, internal/testing/spiretest, listens on a real port"
 
 // notGenerated says why a changing call has no generator.
 var notGenerated = map[string]string{

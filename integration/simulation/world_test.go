@@ -19,8 +19,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"countersign.io/countersign/internal/loglevel"
-	"countersign.io/countersign/internal/simnet"
+	"countersign.io/countersign/internal/telemetry/loglevel"
+	"countersign.io/countersign/internal/testing/simnet"
 )
 
 // world is one run of a plan.

@@ -14,7 +14,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/fips"
+	"countersign.io/countersign/internal/keys/fips"
 )
 
 // bundleDocument is the SPIFFE bundle format (Trust Domain and Bundle section 4). Keys is never nil: an empty

@@ -20,8 +20,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/input"
-	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/parse/textfile"
 )
 
 // FileName is the list's name in a member's or an agent's folder, and beside a published bundle.

@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/pubkeys"
+	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/secret"
 )
 

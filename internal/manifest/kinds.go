@@ -2,7 +2,7 @@ package manifest
 
 import (
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/typed"
+	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/secret"
 )
 

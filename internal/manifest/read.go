@@ -12,11 +12,11 @@ import (
 
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
 	"countersign.io/countersign/internal/mesh/rulefile"
-	"countersign.io/countersign/internal/pubkeys"
-	"countersign.io/countersign/internal/typed"
-	"countersign.io/countersign/internal/yamlfile"
+	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/pubkeys"
+	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/parse/yamlfile"
 )
 
 const (

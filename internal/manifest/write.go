@@ -17,7 +17,7 @@ import (
 
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/typed"
+	"countersign.io/countersign/internal/parse/typed"
 )
 
 // Write writes records as YAML, by kind and otherwise in the given order, in linear time. Each value is a pointer to

@@ -19,9 +19,9 @@ import (
 	"countersign.io/countersign/backup/bucket"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/input"
 )
 
 // Source is a folder or a bucket from which backups are read. A backup gets its name only when it is complete.

@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/spiretest"
+	"countersign.io/countersign/internal/testing/spiretest"
 	"countersign.io/countersign/store/storetest"
 )
 

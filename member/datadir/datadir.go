@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/vault"
+	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/seal"
 )

@@ -16,10 +16,10 @@ import (
 
 	"golang.org/x/crypto/acme/autocert"
 
-	"countersign.io/countersign/internal/certfile"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/input"
-	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/parse/textfile"
 )
 
 // certFiles is a certificate in files, read again when they change.

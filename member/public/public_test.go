@@ -20,7 +20,7 @@ import (
 
 	"golang.org/x/crypto/acme/autocert"
 
-	"countersign.io/countersign/internal/textfile/textfiletest"
+	"countersign.io/countersign/internal/parse/textfile/textfiletest"
 )
 
 // writeWebCert writes a self-signed certificate of a host, and its key.

@@ -15,7 +15,7 @@ import (
 	"sigs.k8s.io/yaml"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/parse/textfile"
 	"countersign.io/countersign/mesh"
 )
 

@@ -9,7 +9,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/pubkeys"
+	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/secret"
 )

@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 	"countersign.io/countersign/server/rpc"
 )
 

@@ -16,8 +16,8 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/loglevel"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/loglevel"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // Self is what every service knows about the member that it runs in.

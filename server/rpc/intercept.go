@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // MetadataStale, set to "true" in a call's metadata, asks for this member's own state without the leader's

@@ -26,7 +26,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // Policy judges callers by the member's state. Its methods run on every call: they must be safe for concurrent use and

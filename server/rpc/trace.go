@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/api"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // beginSpan begins the span of a unary call, if the call is traced. Streams have none, because they last for days.

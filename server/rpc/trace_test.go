@@ -6,7 +6,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // bySerial knows only the agent and the admin whose serial number is "good".

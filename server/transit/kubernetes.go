@@ -15,7 +15,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/secret/transit"
 	"countersign.io/countersign/server/checkup"

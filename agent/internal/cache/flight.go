@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 // Flight is one pending request to a member, shared by all its waiters.

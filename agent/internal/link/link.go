@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/resolve"
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/trace"
+	"countersign.io/countersign/internal/telemetry/trace"
 )
 
 const (

@@ -10,8 +10,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/words"
+	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/admin/client"
 )
 
 func agentCommand(a *admin) *cobra.Command {

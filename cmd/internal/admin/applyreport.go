@@ -14,8 +14,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/exit"
 	"countersign.io/countersign/internal/manifest"
 )
 

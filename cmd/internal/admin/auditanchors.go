@@ -16,8 +16,8 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/anchor"
-	"countersign.io/countersign/internal/input"
-	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/parse/textfile"
 )
 
 // maxAnchorBytes is room for the roots of a rotation every hour for ten years.

@@ -18,8 +18,8 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/anchor"
-	"countersign.io/countersign/internal/certfile"
-	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/input"
 )
 
 func (a *admin) auditVerify() *cobra.Command {

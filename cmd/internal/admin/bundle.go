@@ -22,8 +22,8 @@ import (
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/bundledoc"
-	"countersign.io/countersign/internal/certfile"
-	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/input"
 )
 
 func bundleCommand(a *admin) *cobra.Command {

@@ -10,9 +10,9 @@ import (
 	"testing"
 	"time"
 
+	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/admin/client/clienttest"
-	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/parse/input"
 )
 
 // Go silently skips a damaged PEM block. A member still starts with such a file and logs a warning, but a command that

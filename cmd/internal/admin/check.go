@@ -10,9 +10,9 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
+	"countersign.io/countersign/cmd/internal/admin/check"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/admin/check"
 )
 
 func checkCommand(a *admin) *cobra.Command {

@@ -5,8 +5,8 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/cmd/internal/admin/check"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/admin/check"
 )
 
 func TestCheckBlocks(t *testing.T) {

@@ -10,9 +10,9 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/admin/client"
 )
 
 // admin holds the settings that all operator commands share: the socket, the output format and the timeout of a call.

@@ -10,7 +10,7 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"countersign.io/countersign/backup/bucket/standin"
-	"countersign.io/countersign/internal/cloudtest"
+	"countersign.io/countersign/internal/testing/cloudtest"
 )
 
 // startClouds is "clouds SUBJECT". It sets $OIDC to a member's settings for a public bucket, and $STS to the URL of a

@@ -12,11 +12,11 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/browser"
+	"countersign.io/countersign/cmd/internal/admin/check"
+	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/console"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/admin/browser"
-	"countersign.io/countersign/internal/admin/check"
-	"countersign.io/countersign/internal/admin/client"
 )
 
 // consoleCommand returns "countersign console".

@@ -9,8 +9,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/admin/client"
-	"countersign.io/countersign/internal/admin/client/clienttest"
+	"countersign.io/countersign/cmd/internal/admin/client"
+	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
 )
 
 // The console tells an older member from one that is down by the status, and moves on to the next member.

@@ -7,9 +7,9 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/admin/client"
+	"countersign.io/countersign/cmd/internal/admin/contexts"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/admin/client"
-	"countersign.io/countersign/internal/admin/contexts"
 )
 
 // contextCommand returns the group "context".

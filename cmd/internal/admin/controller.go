@@ -5,10 +5,10 @@ package admin
 import (
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
+	runcontroller "countersign.io/countersign/cmd/internal/run/controller"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/admin/client"
-	runcontroller "countersign.io/countersign/internal/run/controller"
 )
 
 func controllerCommand(a *admin) *cobra.Command {

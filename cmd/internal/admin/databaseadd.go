@@ -14,8 +14,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
-	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/textfile"
 )
 
 func (a *admin) databaseAdd() *cobra.Command {

@@ -15,12 +15,12 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/check"
+	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/admin/check"
-	"countersign.io/countersign/internal/admin/client"
-	"countersign.io/countersign/internal/diagnostics"
-	"countersign.io/countersign/internal/redact"
+	"countersign.io/countersign/internal/telemetry/diagnostics"
+	"countersign.io/countersign/internal/telemetry/redact"
 )
 
 func debugCommand(a *admin) *cobra.Command {

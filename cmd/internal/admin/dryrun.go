@@ -7,8 +7,8 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/admin/client"
 )
 
 // preview asks what a change would do, and prints it.

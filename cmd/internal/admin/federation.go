@@ -19,8 +19,8 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/input"
-	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/parse/textfile"
 )
 
 func federationCommand(a *admin) *cobra.Command {

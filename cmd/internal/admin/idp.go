@@ -13,7 +13,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/parse/input"
 )
 
 // idpCommand returns the group "idp".

@@ -7,7 +7,7 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/idptest"
+	"countersign.io/countersign/internal/testing/idptest"
 )
 
 // startIssuer is "issuer". It sets $ISSUER, and writes ca.pem, jwks.json, token and another tenant's foreign-token.

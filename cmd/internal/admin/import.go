@@ -10,10 +10,10 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/cmd/internal/admin/consul"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/admin/importer"
-	"countersign.io/countersign/internal/admin/importer/consul"
-	"countersign.io/countersign/internal/admin/importer/spire"
+	"countersign.io/countersign/internal/importer"
+	"countersign.io/countersign/internal/importer/spire"
 	"countersign.io/countersign/internal/manifest"
 )
 

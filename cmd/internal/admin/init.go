@@ -8,8 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/admin/setup"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/admin/setup"
 )
 
 func initCommand() *cobra.Command {

@@ -10,7 +10,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/mesh/inject"
 )
 

@@ -9,10 +9,10 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"countersign.io/countersign/cmd/internal/admin/install"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/deploy"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/admin/install"
 )
 
 func installCommand(version string) *cobra.Command {

@@ -18,9 +18,9 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/admin/client"
 	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/mesh/rulefile"
 )

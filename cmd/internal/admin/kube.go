@@ -11,9 +11,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
-	"countersign.io/countersign/internal/input"
-	"countersign.io/countersign/internal/pubkeys"
+	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/parse/pubkeys"
 )
 
 func kubeCommand(a *admin, version string) *cobra.Command {

@@ -12,10 +12,10 @@ import (
 	"google.golang.org/grpc/status"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/client"
+	"countersign.io/countersign/cmd/internal/admin/kubejoin"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/admin/client"
-	"countersign.io/countersign/internal/admin/kubejoin"
 )
 
 // bothSides holds the flags by which kube join and kube leave reach the cluster and the members.

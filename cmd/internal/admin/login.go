@@ -14,14 +14,14 @@ import (
 	"github.com/spf13/cobra"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/browser"
+	"countersign.io/countersign/cmd/internal/admin/client"
+	"countersign.io/countersign/cmd/internal/admin/contexts"
+	"countersign.io/countersign/cmd/internal/admin/login"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/admin/browser"
-	"countersign.io/countersign/internal/admin/client"
-	"countersign.io/countersign/internal/admin/contexts"
-	"countersign.io/countersign/internal/admin/login"
-	"countersign.io/countersign/internal/typed"
+	"countersign.io/countersign/internal/parse/typed"
 )
 
 func loginCommand() *cobra.Command {

@@ -10,7 +10,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/loglevel"
+	"countersign.io/countersign/internal/telemetry/loglevel"
 )
 
 // logLevelCommand returns countersign server log-level.

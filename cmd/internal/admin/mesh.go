@@ -11,7 +11,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
-	meshstatus "countersign.io/countersign/internal/mesh/status"
+	meshstatus "countersign.io/countersign/cmd/internal/mesh/status"
 )
 
 // meshCommand returns the group of commands for the mesh on Kubernetes.

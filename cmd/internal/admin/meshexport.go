@@ -6,8 +6,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/mesh/export"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/export"
 )
 
 // meshExport is countersign mesh export.

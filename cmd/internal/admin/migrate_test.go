@@ -10,7 +10,7 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/internal/spiretest"
+	"countersign.io/countersign/internal/testing/spiretest"
 )
 
 // startSPIRE is "spire NAME TRUST-DOMAIN". It starts a stand-in for SPIRE's server, sets $NAME to its address, and

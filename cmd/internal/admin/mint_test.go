@@ -10,8 +10,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/admin/client/clienttest"
 )
 
 func TestMintKeepsTheKey(t *testing.T) {

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/exit"
 )
 
 // allowPrefixes lets an operator shorten a name to a unique prefix in the commands listed here. A command that changes

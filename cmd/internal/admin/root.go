@@ -5,8 +5,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/configcheck"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/configcheck"
 	"countersign.io/countersign/internal/kubesettings"
 )
 

@@ -10,10 +10,10 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/secretfile"
+	"countersign.io/countersign/cmd/internal/admin/secretimport"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/admin/secretfile"
-	"countersign.io/countersign/internal/admin/secretimport"
 )
 
 func (a *admin) secretImport() *cobra.Command {

@@ -11,10 +11,10 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/admin/client"
-	"countersign.io/countersign/internal/exit"
 	"countersign.io/countersign/secret"
 )
 

@@ -8,10 +8,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/otlp"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/footprint"
-	"countersign.io/countersign/internal/health"
-	"countersign.io/countersign/internal/otlp"
+	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/member"
 )
 

@@ -3,8 +3,8 @@ package cli
 import (
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/configcheck"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/configcheck"
 )
 
 // ConfigCommand returns the config command of a program that checks files by check, and by default the file usual.

@@ -15,8 +15,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/diagnostics"
-	"countersign.io/countersign/internal/redact"
+	"countersign.io/countersign/internal/telemetry/diagnostics"
+	"countersign.io/countersign/internal/telemetry/redact"
 )
 
 // DebugHelp is the part of their description that the debug commands of both programs share.

@@ -13,7 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/diagnostics"
+	"countersign.io/countersign/internal/telemetry/diagnostics"
 )
 
 func TestDebugSavesWhatHasArrived(t *testing.T) {

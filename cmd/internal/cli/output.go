@@ -10,11 +10,11 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/exit"
-	"countersign.io/countersign/internal/loglevel"
-	"countersign.io/countersign/internal/redact"
+	"countersign.io/countersign/internal/telemetry/loglevel"
+	"countersign.io/countersign/internal/telemetry/redact"
 )
 
 // Logger writes to w as the configuration says.

@@ -12,7 +12,7 @@ import (
 
 	"google.golang.org/grpc/grpclog"
 
-	"countersign.io/countersign/internal/loglevel"
+	"countersign.io/countersign/internal/telemetry/loglevel"
 )
 
 // flushWait is how long a program that ends waits for the reader of its log.

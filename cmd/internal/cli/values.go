@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/typed"
+	"countersign.io/countersign/internal/parse/typed"
 )
 
 // respell turns what was typed into the spelling that the flag's own parser reads.

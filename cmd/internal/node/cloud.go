@@ -10,8 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/run/cloud"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/run/cloud"
 )
 
 // cloudFlags are those of every cloud. There is no -o, because each cloud's tools prescribe the output.

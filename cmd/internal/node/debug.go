@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/diagnostics"
+	"countersign.io/countersign/internal/telemetry/diagnostics"
 )
 
 func debugCommand() *cobra.Command {

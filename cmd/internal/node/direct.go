@@ -17,12 +17,12 @@ import (
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
 	"countersign.io/countersign/agent"
+	runagent "countersign.io/countersign/cmd/internal/run/agent"
+	"countersign.io/countersign/cmd/internal/run/platform"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/input"
-	runagent "countersign.io/countersign/internal/run/agent"
-	"countersign.io/countersign/internal/run/platform"
+	"countersign.io/countersign/internal/parse/input"
 )
 
 // tokenFlags say where a workload without an agent has its token.

@@ -16,8 +16,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/localsocket"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/localsocket"
 )
 
 // TestConformance27EndpointSocket: SPIFFE Workload Endpoint, section 4: a client honours SPIFFE_ENDPOINT_SOCKET, a URI

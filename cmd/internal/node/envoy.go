@@ -9,9 +9,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/mesh/envoyconf"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/envoyconf"
 )
 
 func envoyCommand() *cobra.Command {

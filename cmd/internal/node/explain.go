@@ -10,9 +10,9 @@ import (
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/localsocket"
+	runsecrets "countersign.io/countersign/cmd/internal/run/secrets"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/localsocket"
-	runsecrets "countersign.io/countersign/internal/run/secrets"
 )
 
 func explainCommand(w *workload) *cobra.Command {

@@ -11,11 +11,11 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/localsocket"
+	runfiles "countersign.io/countersign/cmd/internal/run/files"
+	"countersign.io/countersign/cmd/internal/run/files/reload"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/localsocket"
-	runfiles "countersign.io/countersign/internal/run/files"
-	"countersign.io/countersign/internal/run/files/reload"
 	"countersign.io/countersign/workloadapi/files"
 )
 

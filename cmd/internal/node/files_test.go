@@ -24,8 +24,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
+	"countersign.io/countersign/cmd/internal/run/files/reload"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/run/files/reload"
 	"countersign.io/countersign/workloadapi/files"
 )
 

@@ -6,9 +6,9 @@ import (
 
 	"github.com/spf13/cobra"
 
+	runproxy "countersign.io/countersign/cmd/internal/run/proxy"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	runproxy "countersign.io/countersign/internal/run/proxy"
 )
 
 func gatewayCommand() *cobra.Command {

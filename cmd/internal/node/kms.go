@@ -9,10 +9,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/localsocket"
+	runkms "countersign.io/countersign/cmd/internal/run/kms"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/localsocket"
-	runkms "countersign.io/countersign/internal/run/kms"
 	"countersign.io/countersign/secret"
 )
 

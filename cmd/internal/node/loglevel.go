@@ -6,9 +6,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	runagent "countersign.io/countersign/cmd/internal/run/agent"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/loglevel"
-	runagent "countersign.io/countersign/internal/run/agent"
+	"countersign.io/countersign/internal/telemetry/loglevel"
 )
 
 func logLevelCommand() *cobra.Command {

@@ -17,11 +17,11 @@ import (
 	"github.com/spf13/pflag"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	runproxy "countersign.io/countersign/cmd/internal/run/proxy"
+	runsecrets "countersign.io/countersign/cmd/internal/run/secrets"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/footprint"
-	runproxy "countersign.io/countersign/internal/run/proxy"
-	runsecrets "countersign.io/countersign/internal/run/secrets"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/proxy"
 )

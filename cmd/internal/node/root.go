@@ -5,7 +5,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/configcheck"
+	"countersign.io/countersign/cmd/internal/configcheck"
 )
 
 // Root returns the command tree, given the version that the linker set.

@@ -6,11 +6,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	runagent "countersign.io/countersign/cmd/internal/run/agent"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/diagnostics"
 	"countersign.io/countersign/internal/footprint"
-	"countersign.io/countersign/internal/health"
-	runagent "countersign.io/countersign/internal/run/agent"
+	"countersign.io/countersign/internal/telemetry/diagnostics"
+	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/mesh/capture"
 )
 

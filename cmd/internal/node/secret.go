@@ -15,9 +15,9 @@ import (
 	"countersign.io/countersign/api"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/localsocket"
+	runsecrets "countersign.io/countersign/cmd/internal/run/secrets"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/localsocket"
-	runsecrets "countersign.io/countersign/internal/run/secrets"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/workloadapi/secrets"
 )

@@ -8,9 +8,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	runagent "countersign.io/countersign/cmd/internal/run/agent"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	runagent "countersign.io/countersign/internal/run/agent"
 )
 
 // defaultSidecarSocket is in a subfolder, because the volume itself is world-writable.

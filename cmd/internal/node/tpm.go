@@ -5,7 +5,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/tpm"
+	"countersign.io/countersign/internal/keys/tpm"
 )
 
 func tpmKeyCommand() *cobra.Command {

@@ -11,8 +11,8 @@ import (
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	runsecrets "countersign.io/countersign/cmd/internal/run/secrets"
 	"countersign.io/countersign/identity"
-	runsecrets "countersign.io/countersign/internal/run/secrets"
 	"countersign.io/countersign/secret"
 )
 

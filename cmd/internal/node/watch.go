@@ -15,9 +15,9 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/run/files/reload"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/run/files/reload"
-	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/parse/textfile"
 )
 
 func watchCommand(w *workload) *cobra.Command {

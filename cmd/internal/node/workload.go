@@ -14,9 +14,9 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/localsocket"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/localsocket"
 )
 
 const endpointHelp = "Workload API: unix:///PATH or tcp://IP:PORT (default $SPIFFE_ENDPOINT_SOCKET, " +

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/integration/cluster"
-	"countersign.io/countersign/internal/hsm/hsmtest"
+	"countersign.io/countersign/internal/keys/hsm/hsmtest"
 )
 
 // Main is a suite's TestMain. It installs the named tools (see integration/tools/install), builds the programs and runs

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/integration/cluster"
-	"countersign.io/countersign/internal/manual"
+	"countersign.io/countersign/internal/testing/manual"
 )
 
 // A plan is a Bash script in testdata/manual that prepares a world and types the manual's command lines into it.

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"strings"
 
-	"countersign.io/countersign/internal/manual"
+	"countersign.io/countersign/internal/testing/manual"
 )
 
 // A Duty is a set of the manual's lines that a test in Go must run. That test calls TypesManual, and fails unless its

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"testing"
 
-	"countersign.io/countersign/internal/manual"
+	"countersign.io/countersign/internal/testing/manual"
 )
 
 // A Ledger holds what the shells of one test have run.

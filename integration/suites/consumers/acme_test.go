@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/parse/input"
 )
 
 const acmeHost = "bundle.acme.test"

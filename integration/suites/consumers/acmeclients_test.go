@@ -26,7 +26,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/acmetest"
+	"countersign.io/countersign/internal/testing/acmetest"
 )
 
 // acmeRig has three members behind a balancer. The clients run the first command that "acme account create" prints

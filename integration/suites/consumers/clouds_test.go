@@ -20,7 +20,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/cloudtest"
+	"countersign.io/countersign/internal/testing/cloudtest"
 )
 
 // TestCloudManual runs docs/CLOUDS.md. Three members publish to SeaweedFS, the clouds' own Python libraries log in, and

@@ -20,7 +20,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/vault"
+	"countersign.io/countersign/internal/keys/vault"
 )
 
 // realVault is a Vault server in development mode: in memory, unsealed, on loopback.

@@ -12,7 +12,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/idptest"
+	"countersign.io/countersign/internal/testing/idptest"
 )
 
 // TestApplyManual runs docs/APPLY.md with three members. The CI job then applies more than one command can hold.

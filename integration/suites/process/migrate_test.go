@@ -31,7 +31,7 @@ import (
 	"countersign.io/countersign/ca/upstream"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/spiretest"
+	"countersign.io/countersign/internal/testing/spiretest"
 )
 
 // TestSPIREKeysOnlyForWorkloads starts a migration from a stand-in. Workloads and partners then trust SPIRE's keys, and

@@ -18,7 +18,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/idptest"
+	"countersign.io/countersign/internal/testing/idptest"
 )
 
 // machine writes an agent's configuration and starts the agent. The caller waits for it.

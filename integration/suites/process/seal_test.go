@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/hsm/hsmtest"
+	"countersign.io/countersign/internal/keys/hsm/hsmtest"
 )
 
 func recorded(s harness.SealStatus) bool {

@@ -24,7 +24,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/tpm"
+	"countersign.io/countersign/internal/keys/tpm"
 )
 
 // makeTPM manufactures an swtpm in a new folder of dir. With certified, the CA in dir signs its endorsement key.

@@ -9,7 +9,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/yamlfile"
+	"countersign.io/countersign/internal/parse/yamlfile"
 )
 
 // Step is one change: a creation (Old is nil), a replacement, or a deletion (New is nil).

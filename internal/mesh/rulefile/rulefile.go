@@ -12,9 +12,9 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/typed"
+	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/parse/yamlfile"
 	"countersign.io/countersign/internal/warning"
-	"countersign.io/countersign/internal/yamlfile"
 )
 
 const (

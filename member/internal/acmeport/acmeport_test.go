@@ -22,9 +22,9 @@ import (
 	"github.com/smallstep/certificates/acme"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/acmetest"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/testing/acmetest"
 )
 
 // Package member tests the protocol, with real members and another client library.

@@ -12,7 +12,7 @@ import (
 	acmeapi "github.com/smallstep/certificates/acme/api"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/redact"
+	"countersign.io/countersign/internal/telemetry/redact"
 	"countersign.io/countersign/server/rpc"
 )
 

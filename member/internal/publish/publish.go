@@ -24,8 +24,8 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
-	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/retry"
 )
 

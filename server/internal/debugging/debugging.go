@@ -6,7 +6,7 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/diagnostics"
+	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/server/rpc"
 )
 

@@ -12,7 +12,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/pubkeys"
+	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/write"
 )

@@ -11,7 +11,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/pubkeys"
+	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"

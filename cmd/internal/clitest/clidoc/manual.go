@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"countersign.io/countersign/internal/manual"
+	"countersign.io/countersign/internal/testing/manual"
 )
 
 // CheckManual checks that each call of the program in the manual names a command with its flags and arguments. A call

@@ -1,0 +1,166 @@
+package check
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"countersign.io/countersign/cmd/internal/shellword"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
+)
+
+// localConfig is a member's configuration and where it was read from.
+type localConfig struct {
+	path string
+	*config.Server
+}
+
+// ExamineLocal examines the files of the member whose configuration is in file. If file is empty it tries the default
+// one, unless the member to examine is remote. Only a file that was named can cause an error.
+func (r *Report) ExamineLocal(file string, remote bool) error {
+	if file == "" && remote {
+		return nil
+	}
+	path := cmp.Or(file, config.DefaultServerFile)
+	c, err := config.LoadServer(path)
+	if err == nil {
+		local := &localConfig{path, c}
+		examineFiles(r, local)
+		examineAgent(r, local)
+		examineCertificates(r, local, time.Now())
+	} else if file != "" {
+		return fmt.Errorf("%w: %w", identity.ErrInvalid, err)
+	}
+	return nil
+}
+
+// examineFiles checks the owners and permissions of the files that the local member trusts. It opens none of them.
+func examineFiles(r *Report, c *localConfig) {
+	r.Examined = append(r.Examined, "files", "kek-here")
+	f := fileCheck{r}
+	f.writableByOthers(c.path, "whoever can write the configuration controls the member")
+	f.requirePrivate(c.DataDir, "it holds all of the member's data")
+	for _, name := range []string{"keyring", "member.json", "authorities.json", "kek"} {
+		f.requirePrivate(filepath.Join(c.DataDir, name), "it holds the member's keys or identity")
+	}
+	if !c.Audit.File.Off {
+		f.requirePrivate(c.Audit.File.Dir, "the audit log shows who did what")
+	}
+	f.requirePrivate(c.AdminSocket, "it gives full admin access to the member's user and to root")
+	f.writableByOthers(filepath.Dir(c.AdminSocket), "they could replace the admin socket with their own")
+	if c.Backup.Dir != "" && !config.IsBucket(c.Backup.Dir) && !durable.OfOwnGroup(c.Backup.Dir) {
+		f.writableByOthers(c.Backup.Dir, "they could delete backups, or replace them with old ones")
+	}
+	// the files of a mounted Secret are symbolic links
+	if path, err := filepath.EvalSymlinks(c.Backup.CredentialsFile); err == nil && c.Backup.CredentialsFile != "" {
+		f.requirePrivate(path, "it holds the credentials for backups")
+	}
+	if c.JoinTokenFile != "" && !durable.IsStdin(c.JoinTokenFile) {
+		f.requirePrivate(c.JoinTokenFile, "an unused token lets anybody join as a member")
+	}
+	for _, key := range append([]string{c.Seal.Key, c.Backup.Key}, c.Seal.OldKeys...) {
+		if path, ok := strings.CutPrefix(key, "file:"); ok {
+			f.requirePrivate(path, "it opens the member's keyring")
+			f.noteSharedDisk(path, c.DataDir)
+		}
+	}
+	for _, v := range []*config.Vault{c.Seal.Vault, vaultOf(c.CA.Upstream.Vault)} {
+		if v == nil {
+			continue
+		}
+		if v.TokenFile != "" {
+			f.requirePrivate(v.TokenFile, "it holds a token")
+		}
+		if v.AppRole != nil {
+			f.requirePrivate(v.AppRole.SecretIDFile, "it holds a secret")
+		}
+	}
+	if d := c.CA.Upstream.Disk; d != nil && !strings.Contains(d.KeyFile, ":") {
+		f.requirePrivate(d.KeyFile, "it is the upstream authority's private key")
+	}
+	if s := c.Audit.Syslog; s != nil && s.KeyFile != "" {
+		f.requirePrivate(s.KeyFile, "it is a private key")
+	}
+}
+
+func vaultOf(u *config.UpstreamVault) *config.Vault {
+	if u == nil {
+		return nil
+	}
+	return &u.Vault
+}
+
+type fileCheck struct{ r *Report }
+
+func (f fileCheck) stat(path string) (os.FileInfo, bool) {
+	info, err := os.Stat(path)
+	switch {
+	case err == nil:
+		return info, true
+	case errors.Is(err, fs.ErrNotExist):
+		return nil, false // the member reports a missing file if it needs it
+	}
+	f.reportOnce(Warning, "files", path, "its permissions cannot be read: "+err.Error(),
+		"only root and the member's user can examine it: use sudo")
+	return nil, false
+}
+
+// reportOnce adds one finding for a path, even if several settings name that path.
+func (f fileCheck) reportOnce(severity, check, path, what, todo string) {
+	for _, have := range f.r.Findings {
+		if have.Check == check && have.Where == path {
+			return
+		}
+	}
+	f.r.Add(severity, check, path, what, todo)
+	if strings.HasPrefix(todo, "chmod ") {
+		f.r.Findings[len(f.r.Findings)-1].Command = todo
+	}
+}
+
+// requirePrivate reports a file or folder that anyone but its owner can open.
+func (f fileCheck) requirePrivate(path, why string) {
+	info, ok := f.stat(path)
+	if !ok {
+		return
+	}
+	if mode := info.Mode().Perm(); mode&0o077 != 0 && !durable.HandedOver(path) {
+		f.reportOnce(Error, "files", path, fmt.Sprintf("users other than its owner can open it (%#o): %s", mode, why),
+			"chmod go= "+shellword.Quote(path))
+	}
+}
+
+// writableByOthers reports a file or folder that others can change, or whose owner is neither root nor this process's
+// user.
+func (f fileCheck) writableByOthers(path, why string) {
+	info, ok := f.stat(path)
+	if !ok {
+		return
+	}
+	if mode := info.Mode(); mode.Perm()&0o022 != 0 && mode&fs.ModeSticky == 0 {
+		f.reportOnce(Error, "files", path, fmt.Sprintf("other users can change it (%#o): %s", mode.Perm(), why),
+			"chmod go-w "+shellword.Quote(path))
+	}
+}
+
+// noteSharedDisk says if a key is on the same file system as the data that it protects, because a stolen disk would
+// hold both.
+func (f fileCheck) noteSharedDisk(key, data string) {
+	var k, d unix.Stat_t
+	if unix.Stat(key, &k) != nil || unix.Stat(data, &d) != nil || k.Dev != d.Dev {
+		return
+	}
+	f.reportOnce(Notice, "kek-here", key,
+		"the key-encryption key is on the same file system as the data that it protects ("+data+"): "+
+			"whoever gets the disk can decrypt the data",
+		"move the key to another disk, or use an HSM, a KMS or Vault (docs/SEALING.md)")
+}

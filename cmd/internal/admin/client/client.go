@@ -1,0 +1,187 @@
+// Package client connects an operator to a member: by the admin socket on the same machine, or by mutual TLS with an
+// SVID that has an admin role.
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+
+	"countersign.io/countersign/api"
+	"countersign.io/countersign/cmd/internal/localsocket"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/typed"
+)
+
+// Target says which member to ask, and as whom. Its fields are the values of the flags that its errors name.
+type Target struct {
+	// Socket is the admin socket or, with remote members, the Workload API socket that gives the caller's SVID.
+	Socket string
+	// Members are host:port addresses. The first that answers is used.
+	Members []string
+	// SVID is a folder with all three files, or the certificate's file. If it is empty, the Workload API is asked.
+	SVID, Key, Bundle string
+	// As chooses among several SVIDs from the Workload API.
+	As string
+	// Context names the members and the SVID of a login, instead of all the above.
+	Context string
+	// Relay is a command that runs the function Relay beside a member. It overrides all other fields.
+	Relay []string
+
+	selected *selection // nil: ContextName decides at each use
+}
+
+// Remote returns the remote members to ask, or nil to use the local socket. A named socket overrides
+// COUNTERSIGN_MEMBER. It is also nil for a context that cannot be read, which Dial reports.
+func (t Target) Remote() []string {
+	if c, err := t.loadContext(); err != nil {
+		return nil
+	} else if c != nil {
+		clear(c.Key)
+		return c.Members
+	}
+	if len(t.Members) > 0 {
+		return t.Members
+	}
+	if env := os.Getenv("COUNTERSIGN_MEMBER"); env != "" && t.Socket == "" &&
+		os.Getenv("COUNTERSIGN_ADMIN_SOCKET") == "" {
+		return typed.List(env)
+	}
+	return nil
+}
+
+// Link is a connection to one member.
+type Link struct {
+	Conn   *grpc.ClientConn
+	where  string // its socket, or host:port
+	remote bool
+	who    string // the caller's SPIFFE ID, if remote
+	// expires is the expiry of the connection's SVID, if remote.
+	expires time.Time
+	failed  requestID
+	unused  atomic.Pointer[net.Conn] // until gRPC takes it
+	// relayFault is the message of a Target.Relay that has failed.
+	relayed    bool
+	relayFault atomic.Pointer[string]
+}
+
+// Expires returns when a remote member ends this connection, because its SVID expires. It is zero for the admin socket.
+func (l *Link) Expires() time.Time { return l.expires }
+
+// Close closes the connection.
+func (l *Link) Close() error {
+	err := l.Conn.Close()
+	if c := l.unused.Swap(nil); c != nil { // gRPC's dialer may take it concurrently
+		err = errors.Join(err, (*c).Close())
+	}
+	return err
+}
+
+// Dial connects to a member: to a remote one, or to this machine's by its socket. With a context, it never
+// looks for a socket.
+func (t Target) Dial(ctx context.Context) (*Link, error) {
+	if len(t.Relay) > 0 {
+		return dialRelay(t.Relay)
+	}
+	t = t.settled()
+	if c, err := t.loadContext(); err != nil {
+		return nil, err
+	} else if c != nil {
+		clear(c.Key)
+		return t.reach(ctx, c.Members)
+	}
+	if servers := t.Remote(); len(servers) > 0 {
+		return t.reach(ctx, servers)
+	}
+	if t.SVID != "" || t.Key != "" || t.Bundle != "" || t.As != "" {
+		return nil, fmt.Errorf("%w: --svid, --svid-key, --svid-bundle and --as say who you are towards a remote "+
+			"member: name it with --member", identity.ErrInvalid)
+	}
+	path, err := AdminSocket(t.Socket)
+	if err != nil {
+		return nil, err
+	}
+	l := &Link{where: path}
+	l.Conn, err = l.failed.dial("unix:"+path, insecure.NewCredentials(), socketOptions(path)...)
+	return l, err
+}
+
+// Explain translates a call's error for the operator and adds the request ID.
+func (l *Link) Explain(err error) error {
+	if err == nil {
+		return nil
+	}
+	l.failed.mu.Lock()
+	id := l.failed.id
+	l.failed.mu.Unlock()
+	// A command may have converted the status already.
+	late := api.Code(err) == codes.DeadlineExceeded
+	if err = l.translateError(err); late {
+		err = fmt.Errorf("%w: no answer from the member at %s within --timeout: %w; it may hang, be starting, or have "+
+			"no leader. If you asked for a change, it may still be made", identity.ErrUnavailable, l.where, err)
+	}
+	if id == "" {
+		return err
+	}
+	return fmt.Errorf("%w (request ID %s)", err, id)
+}
+
+func (l *Link) translateError(err error) error {
+	if status.Code(err) == codes.Unimplemented {
+		return fmt.Errorf(
+			"%w: the member at %s runs a version that cannot do this: upgrade it, or ask one that can (%v)",
+			identity.ErrPrecondition, l.where, identity.Printable(strings.ReplaceAll(err.Error(), "\n", "; ")))
+	}
+	text, broken := err.Error(), status.Code(err) == codes.Unavailable
+	err = api.FromStatus(err)
+	switch said := l.relayFault.Load(); {
+	case broken && said != nil:
+		return fmt.Errorf("%w: reaching the members by %s: %s", identity.ErrUnavailable, l.where, *said)
+	case l.relayed:
+		return err
+	case l.remote && strings.Contains(text, "remote error: tls:"):
+		return fmt.Errorf("%w: the member at %s does not accept the certificate of %s: "+
+			"it may have expired, or be of another cluster (%v)", identity.ErrUnauthenticated, l.where, l.who, err)
+	case l.remote && errors.Is(err, identity.ErrUnavailable):
+		return fmt.Errorf("asking the member at %s as %s: %w", l.where, l.who, err)
+	case errors.Is(err, identity.ErrUnavailable):
+		return localsocket.Explain("member", l.where, "countersign server run, or countersign dev", err)
+	}
+	return err
+}
+
+// AdminSocket returns the socket named by the flag or the environment, or else a default socket.
+func AdminSocket(explicit string) (string, error) {
+	if explicit == "" {
+		explicit = os.Getenv("COUNTERSIGN_ADMIN_SOCKET")
+	}
+	if explicit != "" {
+		return filepath.Abs(strings.TrimPrefix(explicit, "unix://"))
+	}
+	if runtime.GOOS != "linux" {
+		return "", fmt.Errorf("%w: members run only on Linux: use countersign login, "+
+			"or name one with --member and your SVID with --svid", identity.ErrUnavailable)
+	}
+	candidates := []string{config.DefaultAdminSocket}
+	if dir, err := localsocket.DevDir(); err == nil {
+		candidates = append(candidates, filepath.Join(dir, "admin.sock"))
+	}
+	if found, ok := localsocket.Find(candidates); ok {
+		return found, nil
+	}
+	return "", fmt.Errorf("%w: found no member's socket at %s: start a member, or name its socket with --socket",
+		identity.ErrUnavailable, typed.Or(candidates))
+}

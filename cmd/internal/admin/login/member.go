@@ -1,0 +1,192 @@
+package login
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/resolve"
+)
+
+// members calls a cluster without a client certificate.
+type members struct {
+	cfg     *Config
+	pins    []string // a member's chain must lead to one of these keys
+	revoked distrust.List
+	earlier []*x509.Certificate // the chain of the last session, if it is to identify the cluster
+}
+
+// newMembers finds what the members are verified by. There is no trust on first use.
+func newMembers(ctx context.Context, cfg *Config) (m *members, err error) {
+	m = &members{cfg: cfg}
+	m.revoked.Add(cfg.Context.Revoked...)
+	if m.earlier, err = x509.ParseCertificates(slices.Concat(cfg.Context.Chain...)); err != nil {
+		return nil, damaged(cfg, err)
+	}
+	if cfg.Pin != "" {
+		m.pins = []string{cfg.Pin}
+		return m, node.CheckPin(cfg.Pin)
+	}
+	roots := cfg.Context.Roots
+	if from := cfg.Context.BundleURL; from != "" {
+		if !identity.IsHTTPS(from) {
+			return nil, fmt.Errorf("%w: --bundle-url %q: want https://HOST/PATH",
+				identity.ErrInvalid, identity.RedactURL(from))
+		}
+		if roots, err = fetchRoots(ctx, from, cfg.Timeout); err != nil {
+			return nil, fmt.Errorf("%w: cannot verify the cluster by its bundle at %s: %s: give --ca-pin with the pin "+
+				"that countersign bundle show prints on a member, or --bundle-url",
+				identity.ErrUnavailable, from, brief(err))
+		}
+	}
+	certs, err := x509.ParseCertificates(slices.Concat(roots...))
+	if err != nil {
+		return nil, damaged(cfg, err)
+	}
+	for _, c := range certs {
+		m.pins = append(m.pins, node.Pin(c.RawSubjectPublicKeyInfo))
+	}
+	return m, nil
+}
+
+func damaged(cfg *Config, err error) error {
+	return fmt.Errorf("%w: context %s is damaged (%v): run countersign context delete %[2]s, and log in again",
+		identity.ErrInvalid, cfg.Context.Name, err)
+}
+
+// fetchRoots reads a SPIFFE bundle endpoint that the system's roots verify.
+func fetchRoots(ctx context.Context, from string, timeout time.Duration) ([][]byte, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, from, nil)
+	if err != nil {
+		return nil, err
+	}
+	res, err := newHTTPClient(nil, timeout).Do(req)
+	if err != nil {
+		return nil, err
+	}
+	defer res.Body.Close()
+	if res.StatusCode != http.StatusOK {
+		return nil, errors.New(res.Status)
+	}
+	raw, err := io.ReadAll(res.Body)
+	if err != nil {
+		return nil, err
+	}
+	return input.ParseRoots(raw)
+}
+
+// verify accepts only a member of the intended cluster.
+func (m *members) verify(certs []*x509.Certificate) error {
+	id, err := x509svid.IDFromCert(certs[0])
+	if err != nil || identity.RoleOf(id) != identity.RoleMember {
+		return errors.New("it is not a member of a Countersign cluster")
+	}
+	var anchors []*x509.Certificate
+	shown := slices.DeleteFunc(slices.Clone(certs[1:]), m.revoked.HasCertificate)
+	for _, pin := range m.pins {
+		anchors = append(anchors, node.PinnedRoots(shown, pin, time.Now())...)
+	}
+	if len(anchors) == 0 {
+		return errors.New("its certificate does not lead to the pin or the roots that you trust: it is of another " +
+			"cluster, or the roots were replaced and you need the new --ca-pin")
+	}
+	_, chains, err := x509svid.Verify(certs, x509bundle.FromX509Authorities(id.TrustDomain(), anchors))
+	if err == nil {
+		err = m.revoked.CheckChains(chains)
+	}
+	if err != nil || m.cfg.Downstream {
+		return err
+	}
+	// A downstream cluster has its upstream's roots, and can sign a member's name. PinnedRoots trusts every CA below a
+	// pin, so a verified chain may end below the marked authority, and the check must cover all that was presented.
+	if identity.CheckSameCluster([][]*x509.Certificate{certs}, m.earlier) != nil {
+		return errors.New("it is of another cluster under the same roots: " +
+			"if you mean a cluster below another Countersign cluster, add --downstream")
+	}
+	return nil
+}
+
+// call runs f at the first member that can answer. Each call connects anew, because members close the idle connections
+// of strangers.
+func (m *members) call(ctx context.Context, f func(context.Context, adminv1.LoginClient) error) error {
+	var errs []error
+	dialer := new(resolve.Dialer)
+	for address := range dialer.Ordered(ctx, m.cfg.Context.Members) {
+		err := m.callOne(ctx, dialer, address, f)
+		if !errors.Is(err, identity.ErrUnavailable) {
+			return err
+		}
+		errs = append(errs, err)
+	}
+	return errors.Join(errs...)
+}
+
+func (m *members) callOne(ctx context.Context, dialer *resolve.Dialer, address string,
+	f func(context.Context, adminv1.LoginClient) error) error {
+	if m.cfg.Timeout > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, m.cfg.Timeout)
+		defer cancel()
+	}
+	var refused atomic.Pointer[error] // gRPC keeps only the text of a dialer's error
+	conf := &tls.Config{
+		MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"},
+		InsecureSkipVerify: true, // SVIDs have no host names: VerifyConnection verifies
+		VerifyConnection: func(cs tls.ConnectionState) error {
+			err := m.verify(cs.PeerCertificates)
+			if err != nil {
+				refused.Store(&err)
+			}
+			return err
+		},
+	}
+	conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			return dialer.DialTLS(ctx, address, conf)
+		}))
+	if err != nil {
+		return fmt.Errorf("%w: member %q: %v", identity.ErrInvalid, address, err)
+	}
+	defer conn.Close()
+	err = f(ctx, adminv1.NewLoginClient(conn))
+	switch code, why := status.Code(err), refused.Load(); {
+	case err == nil:
+		return nil
+	case why != nil:
+		return fmt.Errorf("%w: refusing the server at %s: %s", identity.ErrUnauthenticated, address, brief(*why))
+	case code == codes.Unimplemented:
+		return fmt.Errorf("%w: the member at %s runs a version without logins: upgrade it",
+			identity.ErrPrecondition, address)
+	case code == codes.Unavailable, code == codes.DeadlineExceeded:
+		return fmt.Errorf("%w: asking the member at %s: %s",
+			identity.ErrUnavailable, address, identity.Printable(status.Convert(err).Message()))
+	}
+	return api.FromStatus(err)
+}
+
+// brief makes one short, printable line of an error that may quote another machine.
+func brief(err error) string {
+	return fmt.Sprintf("%.300s", identity.Printable(strings.Join(strings.Fields(err.Error()), " ")))
+}

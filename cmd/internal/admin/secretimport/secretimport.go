@@ -1,0 +1,186 @@
+// Package secretimport compares the secrets of a file with those of a member, and writes the difference.
+package secretimport
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"path"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/cmd/internal/admin/client"
+	"countersign.io/countersign/cmd/internal/admin/secretfile"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+)
+
+// What an import does with a secret.
+const (
+	Create    = "create"
+	Overwrite = "overwrite"
+	Keep      = "keep"      // it exists, and was not compared
+	Unchanged = "unchanged" // it has this value already
+)
+
+// writers is how many puts run at once, so that the members can flush them together.
+const writers = 8
+
+// expiryTolerance is how far two expiries may differ and count as the same. A put sends a TTL, not a time.
+const expiryTolerance = time.Minute
+
+// Step is what an import does with one secret.
+type Step struct {
+	Name   string `json:"name"`
+	Action string `json:"action"`
+	Bytes  int    `json:"bytes"`
+	// Expires is the expiry that the file gives. It is zero if there is none, or if the secret is kept.
+	Expires time.Time `json:"expires_at,omitzero"`
+
+	value []byte
+	after uint64 // the newest version when the plan was made
+}
+
+// Importer writes secrets to a member.
+type Importer struct {
+	Client adminv1.SecretsClient
+	// Limit sets the deadline of each call.
+	Limit client.Limit
+	// Progress begins a stage of so many steps. at counts those that are done, and end ends the stage.
+	Progress func(stage string, steps int) (at func(done int), end func())
+}
+
+// Plan decides what to do with each secret. They are sorted by name.
+func (im Importer) Plan(ctx context.Context, secrets []secretfile.Secret, replace bool) ([]Step, error) {
+	steps := make([]Step, 0, len(secrets))
+	if len(secrets) == 0 {
+		return steps, nil
+	}
+	folder, _ := path.Split(secrets[0].Name)
+	for !strings.HasPrefix(secrets[len(secrets)-1].Name, folder) {
+		folder, _ = path.Split(strings.TrimSuffix(folder, "/"))
+	}
+	listed, err := client.ListSecrets(ctx, im.Limit, im.Client, folder)
+	if err != nil {
+		return nil, err
+	}
+	existing := map[string]*adminv1.SecretInfo{}
+	for _, s := range listed {
+		existing[s.Name] = s
+	}
+	total := len(listed)
+	at, end := im.Progress("comparing", len(secrets))
+	defer end()
+	for i, s := range secrets {
+		at(i)
+		old := existing[s.Name]
+		st := Step{Name: s.Name, Bytes: len(s.Value), Expires: s.Expires, value: s.Value, after: old.GetVersion()}
+		switch {
+		case old == nil:
+			st.Action = Create
+			total++
+		case !replace:
+			st.Action, st.Expires = Keep, time.Time{}
+		case old.Expired, !s.Expires.IsZero() && s.Expires.Sub(old.ExpiresAt.AsTime()).Abs() > expiryTolerance:
+			st.Action = Overwrite
+		default:
+			got, err := client.Call(ctx, im.Limit, im.Client.GetSecret, &secretv1.GetRequest{Name: s.Name})
+			if err != nil {
+				return nil, within(err, "nothing was written: comparing "+s.Name)
+			}
+			if st.Action, st.after = Overwrite, got.Version; bytes.Equal(got.Value, s.Value) {
+				st.Action = Unchanged
+			}
+			clear(got.Value)
+		}
+		steps = append(steps, st)
+	}
+	if total > secret.MaxSecrets {
+		return nil, fmt.Errorf("%w: that makes at least %d secrets, and the limit is %d: nothing was written",
+			identity.ErrExhausted, total, secret.MaxSecrets)
+	}
+	return steps, nil
+}
+
+// Write names the version that the plan saw, so that it never overwrites what somebody stored in between.
+func (im Importer) Write(ctx context.Context, steps []Step) error {
+	done, all, err := im.each(ctx, "importing", steps, func(req *secretv1.PutRequest) error {
+		_, err := client.Call(ctx, im.Limit, im.Client.PutSecret, req)
+		return err
+	})
+	if err != nil {
+		return within(err, fmt.Sprintf("at least %d of %d were written: repeat the import for the rest", done, all))
+	}
+	return nil
+}
+
+// Try fails if the member would refuse one of the puts of Write. It passes at a member that is too old to tell.
+func (im Importer) Try(ctx context.Context, preview adminv1.PreviewClient, steps []Step) error {
+	_, _, err := im.each(ctx, "trying", steps, func(req *secretv1.PutRequest) error {
+		raw, err := proto.Marshal(req)
+		if err != nil {
+			return err
+		}
+		defer clear(raw)
+		_, err = client.Call(ctx, im.Limit, preview.Try,
+			&adminv1.TryRequest{Method: adminv1.Secrets_PutSecret_FullMethodName, Request: raw})
+		return err
+	})
+	if status.Code(err) == codes.Unimplemented {
+		return nil
+	}
+	return err
+}
+
+// each calls put for the steps that change something, and counts the calls that succeeded.
+func (im Importer) each(ctx context.Context, stage string, steps []Step,
+	put func(*secretv1.PutRequest) error) (done, all int, _ error) {
+	steps = slices.DeleteFunc(slices.Clone(steps), func(s Step) bool {
+		return s.Action == Keep || s.Action == Unchanged
+	})
+	at, end := im.Progress(stage, len(steps))
+	defer end()
+	// After a failure no put begins, but those under way may finish.
+	group, failed := errgroup.WithContext(ctx)
+	group.SetLimit(writers)
+	var written atomic.Int64
+	for _, s := range steps {
+		if failed.Err() != nil {
+			break
+		}
+		at(int(written.Load()))
+		group.Go(func() error {
+			req := &secretv1.PutRequest{Name: s.Name, Value: s.value, IfVersion: &s.after}
+			if !s.Expires.IsZero() {
+				req.TtlSeconds = max(1, int64(time.Until(s.Expires)/time.Second)) // 0 would mean for ever
+			}
+			if err := put(req); err != nil {
+				return within(err, stage+" "+s.Name)
+			}
+			written.Add(1)
+			return nil
+		})
+	}
+	err := group.Wait()
+	if done = int(written.Load()); done < len(steps) {
+		err = cmp.Or(err, ctx.Err())
+	}
+	return done, len(steps), err
+}
+
+// within adds to the message of a member's error, and keeps its code and details.
+func within(err error, what string) error {
+	s := status.Convert(err).Proto()
+	s.Message += " (" + what + ")"
+	return status.ErrorProto(s)
+}

@@ -1,0 +1,129 @@
+// Package configcheck checks a configuration file, and the files that it names, without starting anything.
+package configcheck
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/parse/textfile"
+)
+
+// Report describes a valid configuration.
+type Report struct {
+	File    string `json:"file"`
+	Kind    string `json:"kind"`    // member or agent
+	Summary string `json:"summary"` // what the process would do
+	// Warnings are about the files that the configuration names. They are no errors, because the configuration may be
+	// meant for another machine.
+	Warnings []string `json:"warnings"`
+}
+
+// Either checks a member's file or an agent's. It decides by the keys that only an agent has, and then by the file's
+// name. A member's settings must also pass more, which holds the checks that the agent cannot link.
+func Either(path string, more func(*config.Server) error) (*Report, error) {
+	agentKey := regexp.MustCompile(`(?m)^(\{\s*)?["']?(attest|servers|ca_pin|bundle_file)["']?\s*:|"attest"\s*:`)
+	// The loader reports a file that cannot be read or decoded.
+	raw, _ := input.ReadFile(path, 1<<20)
+	text, _ := textfile.Decode(raw)
+	if agentKey.Match(text) || strings.HasPrefix(filepath.Base(path), "agent") {
+		return Agent(path)
+	}
+	if err := refuseSPIRE(path); err != nil {
+		return nil, err
+	}
+	c, err := config.LoadServer(path)
+	if err != nil {
+		return nil, err
+	}
+	if err := more(c); err != nil {
+		return nil, fmt.Errorf("configuration %s:\n%w", path, err)
+	}
+	r := &Report{File: path, Kind: "member", Warnings: []string{}, Summary: fmt.Sprintf(
+		"member %s of trust domain %s, reached at %s, with its data in %s",
+		c.Name, c.TrustDomain, c.Advertise, c.DataDir)}
+	for _, f := range c.CertificateFiles() {
+		r.readCertificates(f.Setting, f.Path)
+	}
+	if filepath.IsAbs(c.Kubernetes.Kubeconfig) {
+		r.need("kubernetes.kubeconfig", c.Kubernetes.Kubeconfig)
+	}
+	r.need("tpm.keys_file", c.TPM.KeysFile)
+	if missing(filepath.Join(c.DataDir, "member.json")) { // a member that has joined needs no token
+		r.need("join_token_file", c.JoinTokenFile)
+	}
+	return r, nil
+}
+
+// Agent checks an agent's file.
+func Agent(path string) (*Report, error) {
+	if err := refuseSPIRE(path); err != nil {
+		return nil, err
+	}
+	c, err := config.LoadAgent(path)
+	if err != nil {
+		return nil, err
+	}
+	r := &Report{File: path, Kind: "agent", Warnings: []string{}}
+	switch a := c.Attest; {
+	case a.Kube != nil:
+		r.need("attest.kube.token_path", a.Kube.TokenPath)
+	case a.X509Pop != nil:
+		r.readCertificates("attest.x509pop.cert_file", a.X509Pop.CertFile)
+		r.need("attest.x509pop.key_file", a.X509Pop.KeyFile)
+	case a.Cloud != nil: // its token is in no file
+	case a.TPM != nil:
+		r.need("attest.tpm.device", a.TPM.Device)
+	case missing(c.KeyFile): // an agent that has joined needs no token
+		r.need("attest.join_token_file", a.JoinTokenFile)
+	}
+	if c.BundleFile != "" {
+		if _, err := input.ReadBundle(c.BundleFile); err != nil {
+			r.Warnings = append(r.Warnings, "bundle_file: "+err.Error())
+		}
+	}
+	if c.StateDir != "none" {
+		r.needMemory("state_dir", c.StateDir, "use a folder below /run, or none")
+	}
+	if c.CSI != nil {
+		r.needMemory("csi.dir", c.CSI.Dir, "use a folder below /run")
+	}
+	r.Summary = fmt.Sprintf("an agent that attests by %s, and serves %s", c.Attest.Evidence(), c.Socket)
+	return r, nil
+}
+
+// refuseSPIRE recognises SPIRE's sections, in HCL or JSON. The loader would report them as faulty YAML.
+func refuseSPIRE(path string) error {
+	section := regexp.MustCompile(`(?m)^[ \t]*(server|agent|plugins)[ \t]*=?\s*\{|"plugin_data"\s*:`)
+	raw, _ := input.ReadFile(path, 1<<20)
+	if text, _ := textfile.Decode(raw); !section.Match(text) {
+		return nil
+	}
+	return fmt.Errorf("%w: %s is a configuration of SPIRE: translate it with countersign import spire --config FILE "+
+		"(docs/IMPORT.md)", identity.ErrInvalid, path)
+}
+
+func (r *Report) readCertificates(setting, path string) {
+	if _, err := input.CertPool(setting, path); err != nil {
+		r.Warnings = append(r.Warnings, err.Error())
+	}
+}
+
+// need warns of a missing file. It does not open the file, which holds a secret.
+func (r *Report) need(setting, path string) {
+	if path != "" && missing(path) {
+		r.Warnings = append(r.Warnings, fmt.Sprintf("%s: %s is not on this machine", setting, path))
+	}
+}
+
+func missing(path string) bool {
+	_, err := os.Stat(path)
+	return errors.Is(err, fs.ErrNotExist)
+}

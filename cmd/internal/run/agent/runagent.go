@@ -1,0 +1,228 @@
+// Package agent wires a node agent together, for countersign-agent run and for countersign dev.
+package agent
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"golang.org/x/sync/errgroup"
+
+	"countersign.io/countersign/agent"
+	"countersign.io/countersign/attestor"
+	"countersign.io/countersign/cmd/internal/otlp"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/telemetry/diagnostics"
+	"countersign.io/countersign/internal/telemetry/health"
+	"countersign.io/countersign/internal/telemetry/loglevel"
+	"countersign.io/countersign/internal/telemetry/trace"
+	"countersign.io/countersign/workloadapi"
+	"countersign.io/countersign/workloadapi/csi"
+	"countersign.io/countersign/workloadapi/envoy"
+	"countersign.io/countersign/workloadapi/mesh"
+	"countersign.io/countersign/workloadapi/secrets"
+)
+
+// Options are the settings that do not come from the configuration file.
+type Options struct {
+	Version string
+	Log     *slog.Logger
+	Level   *loglevel.Switch // of Log; nil: its level is fixed
+	// DevPods, if not empty, is a folder of service account tokens for processes that play pods. Development only.
+	DevPods string
+	// Capture is for csi.Config. The caller supplies it, so that countersign dev does not link nftables.
+	Capture func(path, podUID, podName string) (io.Closer, error)
+	// Ready, if not nil, is called once the Workload API socket is open.
+	Ready func()
+	// Notifier, if not nil, tells the service manager what /ready says.
+	Notifier *health.Notifier
+	// Settings, if not nil, lets countersign-agent debug reach the agent.
+	Settings diagnostics.Settings
+}
+
+// Run runs a node agent until ctx ends. It gets identities from the members, and serves the Workload API and the health
+// port.
+func Run(ctx context.Context, c *config.Agent, o Options) error {
+	conf, err := agentConfig(ctx, c, o)
+	if err != nil {
+		return err
+	}
+	tracer, stop, err := otlp.Start(c.Traces,
+		otlp.Service{Name: "countersign-agent", Instance: nodeName(), Version: o.Version}, o.Log)
+	if err != nil {
+		return err
+	}
+	defer stop()
+	first := newFirstSVIDs()
+	conf.Tracer, conf.FirstSVID = tracer, first.observe
+	a, err := agent.New(conf)
+	if err != nil {
+		return err
+	}
+	attest := attestor.Config{
+		TokenPath: c.Workload.TokenPath, SHA256: c.Workload.SHA256, Systemd: c.Workload.Systemd, Log: o.Log,
+		SupplementaryGroups: c.Workload.SupplementaryGroups, PodContainers: c.Workload.PodContainers,
+	}
+	if d := c.Workload.Docker; d != nil {
+		attest.Docker = &attestor.DockerConfig{Socket: d.Socket, Labels: d.Labels}
+	}
+	if o.DevPods != "" {
+		o.Log.Warn("development only: any process of this user may be any pod whose token lies in this folder",
+			"folder", o.DevPods)
+		attest.Locate = devPods(o.DevPods)
+	}
+	workloads, err := attestor.New(attest)
+	if err != nil {
+		return err
+	}
+	programs := openPrograms(conf.StateDir, workloads, o.Log)
+	shared := "" // only beside the folder that is the project's own
+	if c.Attest.Kube != nil && c.Socket == config.DefaultAgentSocket {
+		shared = config.SharedAgentSocket
+	}
+	api, err := workloadapi.New(workloadapi.Config{
+		Path: c.Socket, Shared: shared, Source: a, Attestor: workloads, Log: o.Log, Tracer: tracer,
+		WIT: witSource(c.Drafts, a, o.Log), SDSWithoutHeader: c.SDSWithoutHeader,
+	})
+	if err != nil {
+		return err
+	}
+	defer api.Close() // harmless after its Run
+	mesh.Register(api, a.Relay())
+	registerDiagnosis(api, a)
+	held := secrets.New(a, o.Log)
+	secrets.Register(api, held)
+	sds := envoy.RegisterSDSWith(api, o.Log, envoy.SDSOptions{FederatedROOTCA: c.SDSFederatedROOTCA})
+	authz := envoy.RegisterAuthz(api, a.Relay(), o.Log)
+	directory := newDirectory(o.Log)
+	mesh.RegisterDirectory(api, directory)
+	healthPort, err := net.Listen("tcp", c.Health)
+	if err != nil {
+		return fmt.Errorf("listening for health (health: %s): %w: stop the process that uses the port, "+
+			"or name another port",
+			c.Health, err)
+	}
+	ready := func() error { return errors.Join(a.Ready(), api.Ready()) }
+	var driver *csi.Driver // nil: there is none
+	if c.CSI != nil {
+		driver, err = csi.New(csi.Config{
+			Socket: c.CSI.Socket, RegistrationDir: c.CSI.RegistrationDir, KubeletDir: c.CSI.KubeletDir, Dir: c.CSI.Dir,
+			Node:     c.CSI.Node,
+			Audience: c.CSI.Audience, Version: o.Version, Forget: a.Forget, API: api, Log: o.Log,
+			Source:  volumeSource{a, tracer},
+			Capture: o.Capture, Secrets: held, SPIRE: c.CSI.SPIRE,
+		})
+		if err != nil {
+			healthPort.Close()
+			return fmt.Errorf("starting the CSI driver (csi): %w", err)
+		}
+		ready = func() error { return errors.Join(a.Ready(), api.Ready(), driver.Ready()) }
+	}
+	numbers, err := newMetrics(o.Version, a, sds, authz, driver, first, ready, o.Log)
+	if err != nil {
+		healthPort.Close()
+		return err
+	}
+	serveBrokers, err := openBroker(c.Drafts.Broker, a, api, workloads, driver, o.Log)
+	if err != nil {
+		healthPort.Close()
+		return err
+	}
+	if shared != "" {
+		if err := errors.Join(csi.LabelSocket(c.Socket), csi.LabelSocket(shared)); err != nil {
+			o.Log.Warn("where SELinux enforces, pods may not be able to open the node's shared socket",
+				"socket", shared, "error", err)
+		}
+	}
+	defer diagnostics.ServeLocal(diagnostics.Source{
+		Program: "agent", Version: o.Version, Settings: o.Settings, Metrics: numbers.WriteText,
+		Ready: ready, Notes: []func() []string{a.Notes, api.Notes, directory.notes},
+	}, o.Log)()
+	g, ctx := errgroup.WithContext(ctx)
+	if driver != nil {
+		g.Go(func() error { return driver.Run(ctx) })
+	}
+	if o.Level != nil && conf.StateDir != "" {
+		if l, err := listenForLevel(conf.StateDir); err != nil {
+			o.Log.Warn("countersign-agent log-level cannot reach this agent", "error", err)
+		} else {
+			g.Go(func() error { serveLevel(ctx, l, o.Level, os.Geteuid()); return nil })
+		}
+	}
+	g.Go(func() error { return a.Run(ctx) })
+	g.Go(func() error { return api.Run(ctx) })
+	for _, path := range c.MoreSockets {
+		g.Go(func() error { api.ServeAlso(path); return nil })
+	}
+	g.Go(func() error { return serveBrokers(ctx) })
+	g.Go(func() error { return held.Run(ctx) })
+	g.Go(func() error { return authz.Run(ctx) })
+	g.Go(func() error { return programs.run(ctx) })
+	g.Go(func() error { return directory.run(ctx, a) })
+	g.Go(func() error {
+		return health.Serve(ctx, healthPort, ready, numbers, a.Notes, api.Notes, directory.notes)
+	})
+	g.Go(func() error { o.Notifier.Watch(ctx, ready, a.Notes, api.Notes, directory.notes); return nil })
+	if o.Ready != nil {
+		o.Ready()
+	}
+	return g.Wait()
+}
+
+// volumeSource traces the first issuance for a pod's volume, which the kubelet causes before the pod can call.
+type volumeSource struct {
+	*agent.Agent
+	tracer *trace.Tracer
+}
+
+func (s volumeSource) Current(ctx context.Context, attest attestor.Func) (*identity.Update, error) {
+	ctx, span := s.tracer.Sample(ctx, "agent.publish_volume", trace.Internal, trace.ID{})
+	u, err := s.Agent.Current(ctx, attest)
+	span.End(err)
+	return u, err
+}
+
+// nodeName names this agent in its spans. A pod's host name would not say which node it serves.
+func nodeName() string {
+	host, _ := os.Hostname() // a span can do without
+	return cmp.Or(os.Getenv("NODE_NAME"), host)
+}
+
+func agentConfig(ctx context.Context, c *config.Agent, o Options) (agent.Config, error) {
+	conf := agent.Config{
+		Servers: c.Servers, Pin: c.CAPin, KeyType: agent.KeyType(c.KeyType), Version: o.Version, Log: o.Log,
+		Hostname: identity.AgentName(nodeName()),
+	}
+	if c.StateDir != "none" {
+		conf.StateDir = c.StateDir
+	}
+	if c.KeyFile != "none" {
+		conf.KeyFile = c.KeyFile
+	}
+	if c.TrustDomain != "" {
+		td, err := spiffeid.TrustDomainFromString(c.TrustDomain)
+		if err != nil {
+			return conf, fmt.Errorf("%w: trust_domain: %v", identity.ErrInvalid, err)
+		}
+		conf.TrustDomain = td
+	}
+	if path := c.BundleFile; path != "" {
+		conf.Roots = func() ([][]byte, error) { return input.ReadBundle(path) }
+		conf.Revoked = func() ([][]byte, error) { return distrust.ReadBeside(path) }
+		if _, err := conf.Roots(); err != nil {
+			return conf, fmt.Errorf("reading bundle_file: %w", err)
+		}
+		input.WarnOfDamage(o.Log, "bundle_file", path)
+	}
+	err := setCredential(ctx, &conf, c, o.Log)
+	return conf, err
+}

@@ -1,0 +1,281 @@
+package files
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os/user"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/fips"
+	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/workloadapi/files"
+)
+
+// Config is the configuration file. docs/consumers/files.md describes each key.
+type Config struct {
+	Version  int      `yaml:"version"`
+	Endpoint string   `yaml:"endpoint"`
+	Health   string   `yaml:"health"`
+	Folders  []folder `yaml:"folders"`
+
+	Once   bool          `yaml:"-"` // write the files, run no reload, and return
+	helper *helperHealth // set if the file is spiffe-helper's
+}
+
+// folder is a set of files that change together.
+type folder struct {
+	Path      string `yaml:"path"`
+	Identity  string `yaml:"identity" empty:"leave it out to take the first SVID"`
+	Hint      string `yaml:"hint" empty:"leave it out to take the first SVID"`
+	Owner     string `yaml:"owner"`
+	Group     string `yaml:"group"`
+	Layout    string `yaml:"layout"`
+	WhenEnded string `yaml:"when_ended"`
+	Files     []file `yaml:"files"`
+	Reload    []Hook `yaml:"reload"`
+
+	uid, gid int    // 0: this process's
+	child    *child // spiffe-helper's cmd
+}
+
+// label names the folder in messages. Only spiffe-helper's configuration can leave the path empty.
+func (d *folder) label() string { return cmp.Or(d.Path, filepath.Dir(d.Files[0].Name)) }
+
+type file struct {
+	Name         string   `yaml:"name"`
+	Format       string   `yaml:"format"`
+	Holds        []string `yaml:"holds"`
+	TrustDomain  string   `yaml:"trust_domain"`
+	KeyForm      string   `yaml:"key_form"`
+	PasswordFile string   `yaml:"password_file"`
+	Alias        string   `yaml:"alias"`
+	Audience     []string `yaml:"audience"`
+	Mode         string   `yaml:"mode"` // text, so that 640 and 0640 are both octal
+
+	mode        fs.FileMode
+	modeSet     bool // spiffe-helper's configuration names the mode
+	omitExpired bool // spiffe-helper's omit_expired
+}
+
+func (f *file) holds(part string) bool { return slices.Contains(f.Holds, part) }
+func (f *file) isSecret() bool         { return f.holds("key") || f.Format == "jwt" }
+func (f *file) isStore() bool          { return f.Format == "pkcs12" || f.Format == "jks" }
+func (f *file) isJWTBundle() bool      { return f.Format == "jwks" || f.Format == helperJWKS }
+
+// Load reads a configuration file of either kind, and reports all its faults. Errors wrap identity.ErrInvalid.
+func Load(path string) (*Config, error) {
+	data, err := input.Read(path)
+	if err != nil {
+		return nil, fmt.Errorf("%w: reading the configuration: %v", identity.ErrInvalid, err)
+	}
+	if data, err = textfile.Decode(data); err != nil {
+		return nil, fmt.Errorf("%w: configuration %s: %v", identity.ErrInvalid, path, err)
+	}
+	parse := parseHelper
+	if ext := strings.ToLower(filepath.Ext(path)); ext == ".yaml" || ext == ".yml" || hasVersionLine(data) {
+		parse = parseYAML
+	}
+	c, err := parse(data)
+	if before, _, found := strings.Cut(string(data), "\u00a0"); err != nil && found {
+		err = fmt.Errorf("%w\nline %d has a no-break space: type a plain one", err, 1+strings.Count(before, "\n"))
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: configuration %s:\n%v", identity.ErrInvalid, path, err)
+	}
+	return c, nil
+}
+
+func hasVersionLine(data []byte) bool {
+	return strings.Contains("\n"+string(data), "\nversion:")
+}
+
+// faults collects what is wrong with a configuration.
+type faults struct {
+	where string // the item that is being checked, with a colon
+	errs  []error
+}
+
+func (f *faults) add(format string, args ...any) {
+	f.errs = append(f.errs, errors.New(f.where+fmt.Sprintf(format, args...)))
+}
+
+// oneOf checks a setting. An empty one becomes the first choice.
+func (f *faults) oneOf(key string, value *string, choices ...string) {
+	if *value = cmp.Or(*value, choices[0]); !slices.Contains(choices, *value) {
+		f.add("%s %q: want one of %s", key, *value, strings.Join(choices, ", "))
+	}
+}
+
+func (f *faults) absolute(key, path string) {
+	if !filepath.IsAbs(path) {
+		f.add("%s %q: want an absolute path", key, path)
+	}
+}
+
+func parseYAML(data []byte) (*Config, error) {
+	var c Config
+	if err := config.Decode(data, &c); err != nil {
+		return nil, err
+	}
+	var f faults
+	if c.Version != 1 {
+		f.add("version is %d: this release reads version: 1", c.Version)
+	}
+	if _, _, err := net.SplitHostPort(c.Health); c.Health != "" && err != nil {
+		f.add("health %q: want host:port", c.Health)
+	}
+	if len(c.Folders) == 0 {
+		f.add("folders is missing: name at least one")
+	}
+	for i := range c.Folders {
+		d := &c.Folders[i]
+		f.where = fmt.Sprintf("folders[%d]: ", i)
+		f.absolute("path", d.Path)
+		d.Path = filepath.Clean(d.Path)
+		if slices.ContainsFunc(c.Folders[:i], func(o folder) bool { return o.Path == d.Path }) {
+			f.add("path %s is named twice: give each item its own folder", d.Path)
+		}
+		d.complete(&f)
+	}
+	return &c, errors.Join(f.errs...)
+}
+
+func (d *folder) complete(f *faults) {
+	if _, err := spiffeid.FromString(d.Identity); d.Identity != "" && err != nil {
+		f.add("identity %q: want a SPIFFE ID: %v", d.Identity, err)
+	}
+	if d.Identity != "" && d.Hint != "" {
+		f.add("give identity or hint, not both")
+	}
+	f.oneOf("layout", &d.Layout, "links", "plain")
+	f.oneOf("when_ended", &d.WhenEnded, "keep", "remove")
+	owner, group := d.Owner, d.Group
+	if u, err := user.Lookup(owner); err == nil && owner != "" {
+		owner = u.Uid
+	}
+	if g, err := user.LookupGroup(group); err == nil && group != "" {
+		group = g.Gid
+	}
+	d.uid, d.gid = f.number("owner", owner), f.number("group", group)
+	if len(d.Files) == 0 {
+		f.add("files is missing: name at least one")
+	}
+	within := strings.TrimSuffix(f.where, ": ")
+	for i := range d.Files {
+		f.where = fmt.Sprintf("%s.files[%d]: ", within, i)
+		d.Files[i].complete(f)
+		if name := d.Files[i].Name; slices.ContainsFunc(d.Files[:i], func(o file) bool { return o.Name == name }) {
+			f.add("name %q is used twice", name)
+		}
+	}
+	for i := range d.Reload {
+		f.where = fmt.Sprintf("%s.reload[%d]: ", within, i)
+		d.Reload[i].complete(f)
+	}
+}
+
+func (f *faults) number(key, text string) int {
+	n, err := strconv.ParseUint(cmp.Or(text, "0"), 10, 31)
+	if err != nil {
+		f.add("%s %q is not known on this machine: give a name that is, or a number", key, text)
+	}
+	return int(n)
+}
+
+func (o *file) complete(f *faults) {
+	if !files.IsName(o.Name) {
+		f.add("name %q: want a file's name without a slash, which does not begin with .. or end in .next", o.Name)
+	}
+	f.oneOf("format", &o.Format, "pem", "pkcs12", "jks", "jwt", "jwks", "bundle_map")
+	if err := fips.Refuse("format jks, which uses SHA-1"); err != nil && o.Format == "jks" {
+		f.add("%v: use pkcs12", err)
+	}
+	o.completeHolds(f)
+	for _, k := range []struct {
+		key, with string
+		set, fits bool
+	}{
+		{"key_form", "a PEM file that holds the key", o.KeyForm != "", o.Format == "pem" && o.holds("key")},
+		{"password_file", "format pkcs12 or jks", o.PasswordFile != "", o.isStore()},
+		{"alias", "a store that holds the key", o.Alias != "", o.isStore() && o.holds("key")},
+		{"audience", "format jwt", len(o.Audience) > 0, o.Format == "jwt"},
+		{"trust_domain", "holds: [bundle]", o.TrustDomain != "", o.holds("bundle") && !o.holds("federated")},
+	} {
+		if k.set && !k.fits {
+			f.add("%s goes only with %s", k.key, k.with)
+		}
+	}
+	f.oneOf("key_form", &o.KeyForm, "pkcs8", "sec1", "pkcs1")
+	if td, err := spiffeid.TrustDomainFromString(o.TrustDomain); o.TrustDomain != "" &&
+		(err != nil || td.Name() != o.TrustDomain) {
+		f.add("trust_domain %q: want a bare name such as example.org", o.TrustDomain)
+	}
+	if o.Format == "jwt" && (len(o.Audience) == 0 || slices.Contains(o.Audience, "")) {
+		f.add("audience is missing or empty: list who is to accept the token")
+	}
+	if o.PasswordFile != "" {
+		f.absolute("password_file", o.PasswordFile)
+	} else if o.isStore() && o.holds("key") {
+		f.add("password_file is missing: a store with a key needs one")
+	}
+	if o.Alias = cmp.Or(o.Alias, "svid"); len(o.Alias) > 200 || !isPrintable(o.Alias) ||
+		o.Alias != strings.ToLower(o.Alias) {
+		f.add("alias %q: want up to 200 ASCII characters in lower case, which is how Java looks for it", o.Alias)
+	}
+	if o.mode = 0o644; o.isSecret() {
+		o.mode = 0o600
+	}
+	if o.Mode != "" {
+		n, err := strconv.ParseUint(strings.TrimPrefix(o.Mode, "0o"), 8, 9)
+		if o.mode = fs.FileMode(n); err != nil || n&0o400 == 0 {
+			f.add("mode %q: want an octal mode that lets the owner read, such as 0640", o.Mode)
+		} else if o.isSecret() && n&0o007 != 0 {
+			f.add("mode %s opens a key or token to every user: set owner or group instead", o.Mode)
+		}
+	}
+}
+
+func (o *file) completeHolds(f *faults) {
+	parts := []string{"bundle", "federated"}
+	switch {
+	case o.Format == "jwt":
+		if len(o.Holds) > 0 {
+			f.add("holds does not go with format jwt")
+		}
+		return
+	case o.Format == "pem":
+		parts = append(parts, "key", "chain", "leaf", "intermediates")
+	case o.isStore():
+		parts = append(parts, "key", "chain")
+		if o.holds("key") != o.holds("chain") {
+			f.add("a store holds key and chain together")
+		}
+	case len(o.Holds) == 0 && o.Format == "jwks":
+		o.Holds = []string{"bundle"}
+	case len(o.Holds) == 0:
+		o.Holds = parts
+	}
+	if len(o.Holds) == 0 {
+		f.add("holds is missing: list any of %s", strings.Join(parts, ", "))
+	}
+	for i, part := range o.Holds {
+		if !slices.Contains(parts, part) || slices.Contains(o.Holds[:i], part) {
+			f.add("holds %q: format %s takes any of %s, each once", part, o.Format, strings.Join(parts, ", "))
+		}
+	}
+}
+
+func isPrintable(s string) bool {
+	return !strings.ContainsFunc(s, func(r rune) bool { return r < ' ' || r > '~' })
+}

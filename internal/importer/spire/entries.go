@@ -1,0 +1,279 @@
+// Package spire translates SPIRE's registration entries and configuration files. docs/IMPORT.md has the rules.
+package spire
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/importer"
+)
+
+// Options are the operator's decisions.
+type Options struct {
+	TrustDomain spiffeid.TrustDomain // zero: that of the file
+	Parents     []string             // each PARENT-ID=SELECTOR,...
+	AdminRole   identity.AdminRole   // what SPIRE's admins become; empty: they are left out
+	Downstream  bool                 // downstream entries are imported
+	Now         time.Time
+
+	SharedHints        bool // a workload may get several identities with one hint
+	IgnoreAgentAccount bool // an alias's agent_ns and agent_sa hold for all agents of its cluster
+
+	WorkDir      string // of SPIRE, for the relative paths in its configuration
+	KeepUpstream bool   // members may use SPIRE's upstream authority
+	OwnRoot      bool   // members make a root of their own instead
+}
+
+// maxEntries limits the result, in which an entry is repeated for each group of agents.
+const maxEntries = 400_000
+
+// Entries translates an export; name is for messages. The errors wrap identity.ErrInvalid.
+func Entries(name string, data []byte, o Options) ([]*identity.Entry, *importer.Report, error) {
+	all, err := readExport(data)
+	if err == nil {
+		o.TrustDomain, err = trustDomainOf(all, o.TrustDomain)
+	}
+	if err != nil {
+		return nil, nil, importer.Invalid("%s: %v", name, err)
+	}
+	// A workload's default identity is that of the entry with the lowest ID in SPIRE, and of the first one for apply.
+	slices.SortStableFunc(all, func(a, b *entry) int { return cmp.Compare(a.ID, b.ID) })
+	t := &translation{Options: o, report: &importer.Report{}, written: map[string]*identity.Entry{}}
+	var live []*entry
+	for _, e := range all {
+		if e.ExpiresAt != 0 && !o.Now.Before(e.expiry()) {
+			t.report.Note(e.name(), "expired, and so not imported")
+		} else {
+			live = append(live, e)
+		}
+	}
+	if t.parents, err = newParents(live, o); err != nil {
+		return nil, nil, err
+	}
+	if err := checkParentsUsed(t.parents, all); err != nil {
+		return nil, nil, err
+	}
+	if !o.SharedHints {
+		t.rivals = t.parents.rivalsByHint(live)
+	}
+	for _, e := range live {
+		switch {
+		case e.fault != "":
+			t.report.Leave(e.name(), "%s", e.fault)
+		case e.SPIFFEID.Path() == "/"+identity.ReservedPath+"/migration":
+			t.report.Note(e.name(), "the cluster's own access to SPIRE, and so not imported")
+		case e.isAlias():
+			t.report.Note(e.name(), "a node alias, which is folded into the entries below it")
+		default:
+			if err := t.add(e); err != nil {
+				t.report.Leave(e.name(), "%s", importer.Reason(err))
+			}
+		}
+		if len(t.out) > maxEntries {
+			return nil, nil, importer.Invalid("%s makes more than %d entries: give each alias with many agents one "+
+				"--parent", name, maxEntries)
+		}
+	}
+	return t.out, t.report, nil
+}
+
+// trustDomainOf refuses a file with an ID outside the wanted trust domain, or with IDs of several.
+func trustDomainOf(entries []*entry, want spiffeid.TrustDomain) (spiffeid.TrustDomain, error) {
+	for _, e := range entries {
+		for _, i := range []id{e.SPIFFEID, e.Parent} {
+			if want.IsZero() {
+				want = i.TrustDomain()
+			}
+			if !i.IsZero() && i.TrustDomain() != want {
+				return want, fmt.Errorf("%s belongs to the trust domain %s, not to %s: import the export of one "+
+					"trust domain, into a cluster of the same name", e.name(), i.TrustDomain(), want)
+			}
+		}
+	}
+	return want, nil
+}
+
+// checkParentsUsed refuses a misspelt --parent, because the parent that it meant might get its derived selectors.
+func checkParentsUsed(p *parents, entries []*entry) error {
+	unused := maps.Clone(p.given)
+	for _, e := range entries {
+		if e.Parent.IsZero() {
+			return nil // that entry is reported, and may be the one that the flag is for
+		}
+		ids := []string{e.Parent.String()}
+		if len(e.Selectors) == 1 && e.Selectors[0].Type == "spiffe_id" {
+			ids = append(ids, e.Selectors[0].Value)
+		}
+		if e.isAlias() {
+			ids = append(ids, e.SPIFFEID.String())
+		}
+		for _, id := range ids {
+			for _, pattern := range identity.PatternsOf(id) {
+				delete(unused, pattern)
+			}
+		}
+	}
+	if len(unused) > 0 {
+		return importer.Invalid("--parent %s: no entry in the file has this parent",
+			redact(string(slices.Min(slices.Collect(maps.Keys(unused))))))
+	}
+	return nil
+}
+
+type translation struct {
+	Options
+	parents *parents
+	rivals  map[*entry]*entry // see rivalsByHint
+	report  *importer.Report
+	out     []*identity.Entry
+	written map[string]*identity.Entry // by ID and selectors, as apply identifies an entry
+}
+
+// add appends a copy of the entry for each group of agents that its parent stands for.
+func (t *translation) add(e *entry) error {
+	base, notes, err := t.fields(e)
+	if err != nil {
+		return err
+	}
+	reach, pods, parent := t.parents.of(e), e.selects("k8s:"), redact(e.Parent.String())
+	if reach.lacks != "" {
+		part := ""
+		if len(reach.scopes) > 0 {
+			part = "only some of its agents are covered: "
+		}
+		t.report.Leave(e.name(), "%sits parent %s: %sname the machines with --parent %s=SELECTOR",
+			part, reach.lacks, reach.remedy, parent)
+	}
+	if rival := t.rivals[e]; rival != nil && len(reach.scopes) > 0 {
+		return fmt.Errorf("the older %s has the same hint, and a workload that matches both got only that one from "+
+			"SPIRE: make their selectors exclude each other, or let it get both with --shared-hints", rival.name())
+	}
+	for _, s := range reach.scopes {
+		kind := s.agentKind()
+		if pods && slices.Contains([]string{"aws", "gcp", "azure", "tpm"}, kind) {
+			t.report.Leave(e.name(), "it is for pods, but its parent stands for agents of the kind %s, which serve "+
+				"none here: name the nodes with --parent %s=k8s:cluster:NAME,k8s:node-name:NODE (without the node, it "+
+				"covers all nodes)", kind, parent)
+			continue
+		}
+		ours := base
+		ours.Selectors = identity.SortSelectors(append(s.selectorsFor(pods), base.Selectors...))
+		ours.ExpiresAt = earlier(base.ExpiresAt, s.until)
+		notes := slices.Clone(notes)
+		if err := identity.CheckEntry(t.TrustDomain, &ours); err != nil {
+			// SPIRE, too, gives the common name to every workload that matches.
+			if ours.AllowChosenNames = true; identity.CheckEntry(t.TrustDomain, &ours) != nil {
+				t.report.Leave(e.name(), "%s", importer.Reason(err))
+				continue
+			}
+			notes = append(notes, "as in SPIRE, a pod of any namespace can match and get the common name, so "+
+				"allow_chosen_names is set")
+		}
+		key := fmt.Sprintf("%s %q", ours.SPIFFEID, ours.Selectors)
+		if before := t.written[key]; before != nil {
+			if !reflect.DeepEqual(before, &ours) {
+				t.report.Leave(e.name(), "another entry has the same ID and selectors here, but other settings")
+			}
+			continue
+		}
+		t.written[key], t.out = &ours, append(t.out, &ours)
+		if pods && kind == "x509pop" {
+			notes = append(notes, "its agents serve pods only if members have the setting x509pop.kube_cluster")
+		}
+		if s.cluster != "" && !pods {
+			notes = append(notes, "without a k8s: selector it matches the nodes' processes, and no pod")
+		}
+		for _, text := range notes {
+			t.report.Note(e.name(), text)
+		}
+	}
+	return nil
+}
+
+const powerNote = "during a migration, an ID that has power in SPIRE gets no X.509-SVID here (docs/MIGRATING.md)"
+
+// fields translates everything except the parent.
+func (t *translation) fields(e *entry) (ours identity.Entry, notes []string, err error) {
+	switch {
+	case e.StoreSVID:
+		return ours, nil, errors.New("store_svid has no counterpart: agents write no SVID to a cloud's secret store")
+	case e.Admin && t.AdminRole == "":
+		return ours, nil, errors.New("it makes an admin: choose its role with --admin-role")
+	case e.Downstream && !t.Downstream:
+		return ours, nil, errors.New("it may have a certificate authority signed: accept that with --downstream")
+	}
+	ours = identity.Entry{
+		SPIFFEID: e.SPIFFEID.String(), Hint: e.Hint, Downstream: e.Downstream, ExpiresAt: e.expiry(),
+		JWTUnique: e.Attributes.JTI,
+	}
+	if e.Admin {
+		ours.AdminRole = t.AdminRole
+	}
+	if e.Admin || e.Downstream {
+		notes = append(notes, powerNote)
+	}
+	for _, theirs := range e.Selectors {
+		s, setting, err := workloadSelector(theirs)
+		if err != nil {
+			return ours, nil, err
+		}
+		if e.selects("k8s:") && !ofPods(s) {
+			return ours, nil, fmt.Errorf("it is for pods, and here only processes outside pods have %s", s.Name())
+		}
+		if ours.Selectors = append(ours.Selectors, s); setting != "" {
+			notes = append(notes, "agents need the setting "+setting)
+		}
+	}
+	if e.selects("k8s:") {
+		notes = append(notes, "a pod without an entry got no identity from SPIRE, but gets its kube cluster's default "+
+			"ID here: turn that off with default_id: none (docs/IMPORT.md)")
+	}
+	if e.selects("k8s:") && e.selects("unix:") {
+		notes = append(notes, "it has unix: selectors, so its pods need the shared socket (docs/kubernetes/pods.md)")
+	}
+	if e.selects("k8s:pod-uid:") {
+		notes = append(notes, "it is for one pod, and its successor will have no entry: select by namespace and "+
+			"service account instead")
+	}
+	lifetime := func(seconds number, limit time.Duration) time.Duration {
+		if seconds > number(limit/time.Second) {
+			notes = append(notes, "a lifetime is shortened to 24h, the longest that members issue")
+			return limit
+		}
+		return time.Duration(seconds) * time.Second
+	}
+	ours.X509TTL, ours.JWTTTL = lifetime(e.X509TTL, identity.MaxX509TTL), lifetime(e.JWTTTL, identity.MaxJWTTL)
+	for _, name := range e.DNSNames {
+		name = strings.ToLower(name)
+		if err := identity.ParseDNSName(name); err != nil { // which also keeps it from becoming a template
+			return ours, nil, err
+		}
+		ours.DNSNames = append(ours.DNSNames, name)
+	}
+	if len(e.DNSNames) > 0 && identity.ParseCommonName(e.DNSNames[0]) == nil {
+		ours.CommonName = e.DNSNames[0]
+	} else if len(e.DNSNames) > 0 {
+		notes = append(notes, "it gets no common name: its first DNS name has a star or more than 64 characters")
+	}
+	for _, name := range e.FederatesWith {
+		partner, err := spiffeid.TrustDomainFromString(name)
+		if err != nil {
+			return ours, nil, fmt.Errorf("federates_with %.200q: %w", name, err)
+		}
+		if partner == t.TrustDomain {
+			continue // SPIRE accepts its own name, whose bundle every workload has
+		}
+		ours.FederatesWith = append(ours.FederatesWith, partner.Name())
+		notes = append(notes, "it needs a federation with "+partner.Name()+": see countersign federation create")
+	}
+	return ours, notes, nil
+}
