@@ -92,7 +92,7 @@ fuzz: ## Every fuzzer for FUZZTIME
 lint: ## Formatting, golangci-lint (with vet and staticcheck), actionlint, tidy module files
 	@GO=$(GO) .ci/lint
 
-RELEASED ?= 8e56fc6e
+RELEASED ?= 1db91e07
 compat: ## Compare the Go API, protobuf, flags, settings, chart values and metrics with the last release
 	@git cat-file -e '$(RELEASED)^{commit}' || { echo "make compat needs the history: git fetch --unshallow" >&2; exit 1; }
 	@set -eo pipefail; buf=$$(.ci/tool buf); PATH=$${buf%/*}:$$PATH; d=$$(mktemp -d); trap 'rm -rf "$$d"' EXIT; \

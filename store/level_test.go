@@ -38,7 +38,7 @@ func TestSetLevel(t *testing.T) {
 		t.Fatalf("a new cluster has level %d", s.Level())
 	}
 	for _, bad := range []uint32{0, Level + 1} {
-		wantErr(t, w.SetLevel(ctx, bad), identity.ErrInvalid, "1 to 5")
+		wantErr(t, w.SetLevel(ctx, bad), identity.ErrInvalid, "1 to 6")
 	}
 	if err := w.SetLevel(ctx, 1); err != nil || len(l.cmds) != 0 {
 		t.Fatalf("%v, %d commands for the level that it has", err, len(l.cmds))
@@ -153,7 +153,7 @@ func TestHigherLevelStops(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := Check(cmd); !errors.Is(err, errUnknownCommand) || !strings.Contains(err.Error(), "level 6") {
+	if err := Check(cmd); !errors.Is(err, errUnknownCommand) || !strings.Contains(err.Error(), "level 7") {
 		t.Errorf("Check says %v", err)
 	}
 	if _, err := l.Propose(t.Context(), cmd); err == nil || !errors.Is(s.Err(), errUnknownCommand) ||
@@ -161,8 +161,8 @@ func TestHigherLevelStops(t *testing.T) {
 		t.Errorf("%v; the store says %v", err, s.Err())
 	}
 	fresh := openAt(t, stateDir(t))
-	wantErr(t, fresh.Restore(bytes.NewReader(writeSnapshot(record{kindCluster, clusterKey, `{"level":6}`}))),
-		identity.ErrInvalid, "level 6", "up to 5", "upgrade")
+	wantErr(t, fresh.Restore(bytes.NewReader(writeSnapshot(record{kindCluster, clusterKey, `{"level":7}`}))),
+		identity.ErrInvalid, "level 7", "up to 6", "upgrade")
 	if fresh.Level() != 1 {
 		t.Error("it took the level over")
 	}

@@ -25,8 +25,11 @@ const OldCommit = "c55a31e"
 // SecondCommit is the release after OldCommit. Its level is 3.
 const SecondCommit = "457e2a63"
 
-// LastCommit is the newest release. Its level is 4.
-const LastCommit = "8e56fc6e"
+// ThirdCommit is release 0.3.0. Its level is 4.
+const ThirdCommit = "8e56fc6e"
+
+// LastCommit is the newest release. Its level is 5.
+const LastCommit = "1db91e07"
 
 // buildOnce returns the directory of a variant of the programs, and builds it unless a suite of this run already has.
 func buildOnce(variant string, build func(dir string) error) (string, error) {

@@ -24,7 +24,7 @@ import (
 
 func well(n int) func(*harness.ClusterStatus) bool {
 	return func(s *harness.ClusterStatus) bool {
-		return s.Healthy && len(s.Members) == n && s.FailureTolerance == (n-1)/2 && s.Level == 5
+		return s.Healthy && len(s.Members) == n && s.FailureTolerance == (n-1)/2 && s.Level == 6
 	}
 }
 
@@ -34,7 +34,7 @@ func TestClusterCare(t *testing.T) {
 	c := harness.NewCare(t, 3, "")
 	first := c.Status(c.Members[1], "the cluster is well", well(3))
 	for _, m := range first.Members {
-		if !m.Voter || !m.Issuing || m.Level != 5 || m.Version == "" || m.DiskFree == "" {
+		if !m.Voter || !m.Issuing || m.Level != 6 || m.Version == "" || m.DiskFree == "" {
 			t.Errorf("%+v", m)
 		}
 	}

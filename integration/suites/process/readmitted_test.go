@@ -13,19 +13,20 @@ import (
 )
 
 // TestReadmittedAgent evicts an agent that attests again by itself. The SVIDs that it has handed out end, so it must
-// replace them, also if it is of the last release.
+// replace them, also if it is of an earlier release.
 func TestReadmittedAgent(t *testing.T) {
 	t.Parallel()
-	for name, older := range map[string]bool{"this version": false, "the last release": true} {
+	commits := map[string]string{"this version": "", "the last release": harness.LastCommit, "0.3.0": harness.ThirdCommit}
+	for name, commit := range commits {
 		t.Run(name, func(t *testing.T) {
 			ca := newPKI(t, t.TempDir(), "nodes")
 			w := harness.WorldOf(t, 1, "x509pop: {ca_file: "+ca.file+"}\n")
 			a := popAgent(w, ca, "pop", "node-7")
-			if older {
+			if commit != "" {
 				a.Stop()
 				var err error
 				a.Process, err = w.Start(a.Name, a.Env(), harness.NewLines(),
-					filepath.Join(harness.BuildRelease(t, harness.LastCommit), "countersign-agent"),
+					filepath.Join(harness.BuildRelease(t, commit), "countersign-agent"),
 					"run", "-c", filepath.Join(a.Dir, "agent.yaml"))
 				if err != nil {
 					t.Fatal(err)

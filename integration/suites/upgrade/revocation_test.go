@@ -14,7 +14,7 @@ import (
 // TestSkewRevocation revokes the ID of a workload whose agent is of 0.3.0, and that calls proxies of both releases.
 func TestSkewRevocation(t *testing.T) {
 	t.Parallel()
-	old := harness.BuildRelease(t, harness.LastCommit)
+	old := harness.BuildRelease(t, harness.ThirdCommit)
 	w := harness.NewAccessWorld(t, 1, "")
 	w.Rule("web", "db", "--allow")
 	in := w.ProxyOf("db", "--inbound", w.EchoProgram())

@@ -33,9 +33,9 @@ func buildFuture(t *testing.T) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	future := bytes.Replace(src, []byte("const Level = 5\n"), []byte("const Level = 6\n"), 1)
+	future := bytes.Replace(src, []byte("const Level = 6\n"), []byte("const Level = 7\n"), 1)
 	if bytes.Equal(src, future) {
-		t.Fatal("store/level.go does not say const Level = 5 any more: raise what this test makes of it")
+		t.Fatal("store/level.go does not say const Level = 6 any more: raise what this test makes of it")
 	}
 	harness.WriteFile(t, filepath.Join(out, "level.go"), future)
 	overlay, err := json.Marshal(map[string]any{"Replace": map[string]string{file: filepath.Join(out, "level.go")}})
@@ -132,7 +132,7 @@ func TestSkew(t *testing.T) {
 		works(f, t, other)
 		// A new joiner at level 2, and the old leader goes last or not, as it happened.
 		f.Swap(t, c, harness.Bin)
-		levelIs(f, c, harness.Bin, 5)
+		levelIs(f, c, harness.Bin, 6)
 		works(f, t, other)
 		f.Load.Stop()
 		f.Load.Wg.Wait()
@@ -140,11 +140,11 @@ func TestSkew(t *testing.T) {
 		s, err := harness.ClusterStatusOf(f.World.Ctx, harness.Bin, a)
 		if err != nil || !s.Healthy || s.FailureTolerance != 1 ||
 			slices.ContainsFunc(s.Members, func(m harness.ClusterMember) bool {
-				return m.Level != 5
+				return m.Level != 6
 			}) {
 			t.Errorf("%+v, %v", s, err)
 		}
-		tooOld(f, t, old, "level 5", "knows level 2")
+		tooOld(f, t, old, "level 6", "knows level 2")
 
 		// After that, a downgraded member stops, says why, and damages nothing. If the leader has already recorded its
 		// lasting key, which the old version does not use, the others refuse it before it learns of the level.
@@ -161,7 +161,7 @@ func TestSkew(t *testing.T) {
 			case <-proc.Done():
 			default:
 				if strings.Count(out.String(), "tls: bad certificate") < 4 {
-					return fmt.Errorf("it goes on with a state of level 5: %s", out.String())
+					return fmt.Errorf("it goes on with a state of level 6: %s", out.String())
 				}
 			}
 			return nil
@@ -200,7 +200,7 @@ func TestSkew(t *testing.T) {
 		c := &harness.Care{World: w}
 		c.Status(w.Members[1], "two versions are well together", func(s *harness.ClusterStatus) bool {
 			return s.Healthy && s.Level == 2 && len(s.Members) == 3 && s.Members[0].Level == 2 &&
-				s.Members[1].Level == 5
+				s.Members[1].Level == 6
 		})
 		c.Run(w.Members[1], 0, "cluster status", "level", "ca-1")
 	})
@@ -211,7 +211,7 @@ func TestSkew(t *testing.T) {
 		future := buildFuture(t)
 		f, other := skewed(t, harness.Bin, future)
 		for i, m := range f.Members {
-			levelIs(f, m, harness.Bin, 5)
+			levelIs(f, m, harness.Bin, 6)
 			f.Swap(t, m, future)
 			if i == 0 {
 				f.Swap(t, m, harness.Bin)
@@ -220,11 +220,11 @@ func TestSkew(t *testing.T) {
 			}
 			works(f, t, other)
 		}
-		levelIs(f, f.Members[0], harness.Bin, 6)
+		levelIs(f, f.Members[0], harness.Bin, 7)
 		f.Load.Stop()
 		f.Load.Wg.Wait()
 		works(f, t, other)
-		tooOld(f, t, harness.Bin, "level 6", "knows level 5")
+		tooOld(f, t, harness.Bin, "level 7", "knows level 6")
 	})
 }
 
@@ -259,14 +259,14 @@ func TestSkewWithLastRelease(t *testing.T) {
 		f.Restart(t, m)
 	}
 	f.Swap(t, a, harness.Bin)
-	worksUnder(a, 4)
+	worksUnder(a, 5)
 	killAndStart(b, harness.Bin)
-	worksUnder(c, 4)
+	worksUnder(c, 5)
 	killAndStart(b, last)
-	worksUnder(b, 4)
+	worksUnder(b, 5)
 	f.Swap(t, b, harness.Bin)
 	f.Swap(t, c, harness.Bin)
-	worksUnder(a, 5)
+	worksUnder(a, 6)
 	f.Load.Stop()
 	f.Load.Wg.Wait()
 	f.Check(t)
