@@ -18,10 +18,12 @@ import (
 )
 
 func (c *cluster) revoke(r revocation.Record) {
-	c.locked(func() { c.revision++; r.Revision = c.revision })
+	c.locked(func() { c.revision++; r.Revision = revocation.Mark(c.revision) })
 	r.ExpiresAt = time.Now().Add(time.Hour)
 	new(delta.Sender).Send(new(revocation.Set).With(r), time.Now(), func(part *meshv1.Revocations) error {
-		c.push(&nodev1.SyncResponse{Revision: r.Revision, Message: &nodev1.SyncResponse_Revocations{Revocations: part}})
+		c.push(&nodev1.SyncResponse{
+			Revision: uint64(r.Revision), Message: &nodev1.SyncResponse_Revocations{Revocations: part},
+		})
 		return nil
 	})
 	synctest.Wait()

@@ -361,7 +361,7 @@ func (w *doorWorld) putLease(id string, holder revocation.SVID) string {
 	m, now := w.members[0], time.Now().UTC()
 	w.ok(m.store.Writer(m.node).PutLease(w.t.Context(), secret.Lease{
 		ID: id, Database: leaseDatabase, Identity: holder.ID.String(), Basis: holder.Basis, Made: true,
-		Serial: holder.Serial.String(), Mark: holder.Mark, CreatedAt: now, ExpiresAt: now.Add(time.Hour),
+		Serial: holder.Serial.String(), Mark: uint64(holder.Mark), CreatedAt: now, ExpiresAt: now.Add(time.Hour),
 	}))
 	return id
 }

@@ -35,7 +35,7 @@ func TestRecoveredMarker(t *testing.T) {
 	if got := m.store.Bundle().Sequence; got < uint64(began.UnixMicro()) {
 		t.Errorf("the bundle goes on at %d", got)
 	}
-	if got := m.store.Revocations().Floor(); got <= m.store.Revision() {
+	if got := m.store.Revocations().Floor(); uint64(got) <= m.store.Revision() {
 		t.Errorf("the marks go on at %d", got)
 	}
 }
@@ -68,7 +68,7 @@ func TestRevocationAfterASnapshot(t *testing.T) {
 	for _, restarted := range []bool{false, true} {
 		m, _, stop := startMember(t, c)
 		until(t, "the cluster has revocations", func() bool { return m.store.Level() >= revocation.Level })
-		lost := &revocation.SVID{ID: web, Mark: m.store.Revision() + 1000}
+		lost := &revocation.SVID{ID: web, Mark: revocation.Mark(m.store.Revision()) + 1000}
 		_, err := m.revokingState(restarted).Revoke(t.Context(), revocation.Earlier(web, time.Now(), time.Minute, 0))
 		if err != nil {
 			t.Fatal(err)
@@ -78,7 +78,7 @@ func TestRevocationAfterASnapshot(t *testing.T) {
 			t.Errorf("restarted: %t; a higher mark is covered: %t; a loss at %v", restarted, covered, set.LostAt())
 		}
 		if mark, err := m.markSVID(web, identity.Basis{}); err != nil ||
-			set.Covers(&revocation.SVID{ID: web, Mark: mark}) != nil {
+			set.Covers(&revocation.SVID{ID: web, Mark: revocation.Mark(mark)}) != nil {
 			t.Errorf("a new SVID is revoked: mark %d, %v", mark, err)
 		}
 		stop()

@@ -20,7 +20,8 @@ func (m *member) markSVID(id spiffeid.ID, b identity.Basis) (uint64, error) {
 	// After a restore, agents may hold revocations that no member knows.
 	now := m.hooks.now()
 	justRestored := now.Before(revocation.MissedUntil(datadir.RestoredAt(m.store.Revision()), m.c.MaxStaleness))
-	return revocation.Mark(m.store, id, b, now, justRestored)
+	mark, err := revocation.MarkFor(m.store, id, b, now, justRestored)
+	return uint64(mark), err
 }
 
 // revokingState raises the floor of the marks before a revocation that follows a restart or a pause.

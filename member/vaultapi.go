@@ -85,7 +85,7 @@ func (v vaultSecrets) establish(ctx context.Context, c vaultapi.Caller) (p secre
 	}
 	svid := authn.Principal{
 		ID: c.ID, Authority: c.Authority, Issued: c.Issued, Expires: c.Expires, Origin: origin.Origin{Basis: c.Basis},
-		Mark: c.Mark,
+		Mark: revocation.Mark(c.Mark),
 	}
 	svid.Serial, _ = revocation.ParseSerial(c.Serial) // a JWT-SVID has none
 	p.IDs, p.Basis, p.Serial, p.Mark = []string{c.ID.String()}, c.Basis, c.Serial, c.Mark

@@ -153,7 +153,8 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 	w.ca, err = ca.New(ca.Config{
 		TrustDomain: w.td, MemberName: "m1", Log: log,
 		Mark: func(id spiffeid.ID, b identity.Basis) (uint64, error) {
-			return revocation.Mark(w.state, id, b, time.Now(), false)
+			mark, err := revocation.MarkFor(w.state, id, b, time.Now(), false)
+			return uint64(mark), err
 		},
 	})
 	must(err)

@@ -203,7 +203,7 @@ func (a *applier) reviseRevocation(old, r *revocation.Record) error {
 	if err != nil {
 		return err
 	}
-	if r.Revision, r.Index = a.index, 0; floor == nil || floor.Revision < a.index {
+	if r.Revision, r.Index = revocation.Mark(a.index), 0; floor == nil || floor.Revision < r.Revision {
 		return a.replaceRevocation(old, r)
 	}
 	raised := *floor
@@ -235,10 +235,10 @@ func (a *applier) restoreRevocation(d *putData[revocation.Record]) (any, error) 
 	// A revision above the present mark would cover SVIDs whatever their marks.
 	switch {
 	case r.ID == revocation.FloorID:
-	case r.Revision > a.index && floor != nil && floor.Revision > a.index:
+	case r.Revision > revocation.Mark(a.index) && floor != nil && floor.Revision > revocation.Mark(a.index):
 		r.Revision, r.Index = min(r.Revision, floor.Revision), a.index
 	default:
-		r.Revision, r.Index = min(r.Revision, a.index), 0
+		r.Revision, r.Index = min(r.Revision, revocation.Mark(a.index)), 0
 	}
 	return nil, a.replaceRevocation(old, r)
 }

@@ -24,14 +24,16 @@ func TestRevocations(t *testing.T) {
 		}
 	}
 	s, w, _ := newStore(t)
-	covered := func(mark uint64) bool { return s.Revocations().Covers(&revocation.SVID{ID: web, Mark: mark}) != nil }
+	covered := func(mark revocation.Mark) bool {
+		return s.Revocations().Covers(&revocation.SVID{ID: web, Mark: mark}) != nil
+	}
 	noErr(t, w.SetLevel(ctx, level4))
 	if _, err := w.Revoke(ctx, record(time.Hour, 1)); !errors.Is(err, identity.ErrPrecondition) {
 		t.Fatalf("at level 4: %v", err)
 	}
 	noErr(t, w.SetLevel(ctx, level5))
 	first := must[revocation.Record](t)(w.Revoke(ctx, record(time.Hour, 1)))
-	if !covered(first.Revision-1) || covered(s.Revision()) {
+	if !covered(first.Revision-1) || covered(revocation.Mark(s.Revision())) {
 		t.Error("want just the SVIDs from before the revocation covered")
 	}
 
@@ -102,12 +104,14 @@ func TestRevocationsAfterARollback(t *testing.T) {
 	s, w, _ := newStore(t)
 	noErr(t, w.SetLevel(ctx, level5))
 	revoke := func(r revocation.Record) revocation.Record { return must[revocation.Record](t)(w.Revoke(ctx, r)) }
-	covers := func(set *revocation.Set, mark uint64) bool {
+	covers := func(set *revocation.Set, mark revocation.Mark) bool {
 		return set.Covers(&revocation.SVID{ID: web, Mark: mark}) != nil
 	}
-	mark := func() uint64 { return must[uint64](t)(revocation.Mark(s, web, identity.Basis{}, now, false)) }
+	mark := func() revocation.Mark {
+		return must[revocation.Mark](t)(revocation.MarkFor(s, web, identity.Basis{}, now, false))
+	}
 	lost := revocation.Earlier(web, now, time.Hour, 0)
-	lost.Revision = s.Revision() + 1000
+	lost.Revision = revocation.Mark(s.Revision()) + 1000
 	ofAgents := new(revocation.Set).With(lost)
 	if !covers(ofAgents, mark()) {
 		t.Fatal("the lost revocation covers nothing")

@@ -112,7 +112,7 @@ func (h *Handler) verifyX509(shown []*x509.Certificate) (credential, error) {
 		Method: "cert", ID: id.String(), Serial: chain[0].SerialNumber.Text(16), Authority: ids[string(root.Raw)],
 		From: chain[0].NotBefore.Unix(), Until: first.NotAfter.Unix(),
 		Basis: identity.BasisOfSerial(chain[0].SerialNumber), Issued: chain[0].NotBefore.Unix(),
-		Mark: revocation.OfCertificate(id, chain[0]).Mark,
+		Mark: uint64(revocation.OfCertificate(id, chain[0]).Mark),
 	}, nil
 }
 

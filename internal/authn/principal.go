@@ -23,7 +23,7 @@ type Principal struct {
 	Origin          origin.Origin
 	Key             []byte // of an X.509-SVID, PKIX DER
 	Serial          revocation.Serial
-	Mark            uint64 // see package revocation
+	Mark            revocation.Mark
 
 	Selectors []identity.Selector
 	// Revision is that of the state when something lasting was granted on the selectors. Zero: they are fresh.
@@ -47,7 +47,7 @@ func FromLease(l *secret.Lease) Principal {
 	id, _ := spiffeid.FromString(l.Identity)      // no entry gives the zero ID
 	serial, _ := revocation.ParseSerial(l.Serial) // zero if it has none
 	return Principal{
-		ID: id, Origin: origin.Origin{Basis: l.Basis}, Serial: serial, Mark: l.Mark,
+		ID: id, Origin: origin.Origin{Basis: l.Basis}, Serial: serial, Mark: revocation.Mark(l.Mark),
 		Selectors: l.Selectors, Revision: l.Revision,
 	}
 }

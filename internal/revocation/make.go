@@ -77,11 +77,11 @@ type State interface {
 	Revocations() *Set
 }
 
-// Mark returns the mark that a new SVID needs, or zero. It refuses an ID that is blocked. always asks for a mark even
+// MarkFor returns the mark that a new SVID needs, or zero. It refuses an ID that is blocked. always asks for a mark even
 // if no revocation in the state concerns the SVID.
-func Mark(state State, id spiffeid.ID, b identity.Basis, now time.Time, always bool) (uint64, error) {
+func MarkFor(state State, id spiffeid.ID, b identity.Basis, now time.Time, always bool) (Mark, error) {
 	// The revision comes first, so that no SVID has the mark of a revocation whose block was not seen.
-	revision := state.Revision()
+	revision := Mark(state.Revision())
 	set := state.Revocations()
 	if r := set.Blocks(id, now); r != nil {
 		return 0, r.BlockError(id)
@@ -104,7 +104,7 @@ const FloorID = "spiffe://countersign.invalid/" + identity.ReservedPath + "/floo
 // above all earlier ones, and below that of a later restore.
 func NewFloor(now time.Time) Record {
 	return Record{
-		ID: FloorID, Deleted: true, Revision: uint64(max(now.Unix(), 0)) << 20, Before: now.UTC(),
+		ID: FloorID, Deleted: true, Revision: Mark(max(now.Unix(), 0)) << 20, Before: now.UTC(),
 		ExpiresAt: time.Date(2200, 1, 1, 0, 0, 0, 0, time.UTC),
 	}
 }
@@ -130,7 +130,7 @@ func (s *Set) LostAt() time.Time {
 }
 
 // Floor returns the revision of the record FloorID, or zero.
-func (s *Set) Floor() uint64 {
+func (s *Set) Floor() Mark {
 	if r := s.byID(FloorID); r != nil {
 		return r.Revision
 	}
@@ -138,10 +138,10 @@ func (s *Set) Floor() uint64 {
 }
 
 // MarkAt returns the mark for what was decided at a log index: only the changes after that index cover it.
-func (s *Set) MarkAt(index uint64) uint64 {
+func (s *Set) MarkAt(index uint64) Mark {
 	mark := s.Floor()
-	if mark <= index {
-		return index
+	if mark <= Mark(index) {
+		return Mark(index)
 	}
 	for r := range s.All() {
 		if r.Index > index {

@@ -58,7 +58,7 @@ type Record struct {
 	// Deleted says that it covers and blocks nothing any more.
 	Deleted bool `json:"deleted,omitempty"`
 	// Revision is the log index of its last change, or higher after a rollback (see FloorID). The store sets it.
-	Revision uint64 `json:"revision,omitempty"`
+	Revision Mark `json:"revision,omitempty"`
 
 	// Public leaves out the rest.
 
@@ -79,7 +79,7 @@ func (r *Record) Key() string {
 }
 
 // LogIndex returns the revision of the state from which on it has had the record.
-func (r *Record) LogIndex() uint64 { return cmp.Or(r.Index, r.Revision) }
+func (r *Record) LogIndex() uint64 { return cmp.Or(r.Index, uint64(r.Revision)) }
 
 // Public returns what agents and proxies need of the record.
 func (r Record) Public() Record {

@@ -25,7 +25,7 @@ var (
 	agent  = &identity.Agent{ID: "spiffe://example.org/countersign/agent/join/a"}
 )
 
-func ofID(id string, revision uint64) Record {
+func ofID(id string, revision Mark) Record {
 	return Record{ID: id, Before: now.Add(time.Hour), ExpiresAt: now.Add(25 * time.Hour), Revision: revision}
 }
 

@@ -82,7 +82,7 @@ func (r *Record) digest() uint64 {
 	if !r.travels() {
 		return 0
 	}
-	sum := sha256.Sum256(binary.BigEndian.AppendUint64([]byte(r.Key()), r.Revision))
+	sum := sha256.Sum256(binary.BigEndian.AppendUint64([]byte(r.Key()), uint64(r.Revision)))
 	return binary.BigEndian.Uint64(sum[:])
 }
 

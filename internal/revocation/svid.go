@@ -12,6 +12,10 @@ import (
 	"countersign.io/countersign/internal/authn/origin"
 )
 
+// Mark orders the revocations of one cluster, and its SVIDs among them. It is no log index: a log index is used again
+// after a rollback, and a mark is not. Released structs and messages carry it as a uint64.
+type Mark uint64
+
 // MarkOID names the extension that holds an X.509-SVID's mark, as an INTEGER. It is not critical.
 func MarkOID() asn1.ObjectIdentifier { return append(identity.AdminOnlyOID(), 2) }
 
@@ -24,7 +28,7 @@ type SVID struct {
 	Serial Serial // zero for a JWT
 	Basis  identity.Basis
 	Issued time.Time // NotBefore, or iat
-	Mark   uint64    // zero: none
+	Mark   Mark      // zero: none
 }
 
 // OfCertificate reads an X.509-SVID's leaf, whose SPIFFE ID is id.
@@ -37,7 +41,7 @@ func OfCertificate(id spiffeid.ID, leaf *x509.Certificate) SVID {
 		if len(e.Id) > 4 && e.Id.Equal(MarkOID()) { // the standard extensions have four arcs
 			var mark int64
 			if _, err := asn1.Unmarshal(e.Value, &mark); err == nil && mark > 0 {
-				s.Mark = uint64(mark)
+				s.Mark = Mark(mark)
 			}
 		}
 	}
@@ -56,7 +60,7 @@ func OfClaims(id spiffeid.ID, claims map[string]any) SVID {
 	}
 	if text, ok := claims[MarkClaim].(string); ok {
 		if mark, err := strconv.ParseUint(text, 10, 63); err == nil {
-			s.Mark = mark
+			s.Mark = Mark(mark)
 		}
 	}
 	return s

@@ -100,7 +100,7 @@ func TestRollbackRaisesTheMarks(t *testing.T) {
 	for _, ahead := range []uint64{0, 1000} {
 		seen := r.State.Revision() + ahead
 		r.srv.FollowRollback(t.Context(), "a", seen, 0)
-		if floor := r.State.Revocations().Floor(); (floor > seen) != (ahead > 0) {
+		if floor := r.State.Revocations().Floor(); (uint64(floor) > seen) != (ahead > 0) {
 			t.Errorf("an agent is %d ahead, and the floor is %d", ahead, floor)
 		}
 	}

@@ -108,7 +108,7 @@ func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease)
 	}
 	if st, ok := s.cfg.State.(interface{ Level() uint32 }); ok && st.Level() >= authn.LevelDigests {
 		if l.Serial, l.Mark = g.Serial, g.Mark; len(g.Selectors) > 0 {
-			l.Mark = authn.Revocations(s.cfg.State).MarkAt(g.Revision)
+			l.Mark = uint64(authn.Revocations(s.cfg.State).MarkAt(g.Revision))
 		}
 	}
 	if old != nil {

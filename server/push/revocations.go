@@ -59,7 +59,7 @@ func (r *revocations) gives(sel []identity.Selector, id string) bool {
 func (s *Service) missedOwnRevocation(sess *Session, hello *nodev1.Hello) bool {
 	id, err := spiffeid.FromString(sess.agentID)
 	return err == nil && !hello.GetTakesRevocations() &&
-		s.revocations.current().Covers(&revocation.SVID{ID: id, Mark: hello.GetRevision()}) != nil
+		s.revocations.current().Covers(&revocation.SVID{ID: id, Mark: revocation.Mark(hello.GetRevision())}) != nil
 }
 
 // followRevocations acts on the records that have changed since its last call.

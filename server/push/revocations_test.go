@@ -25,11 +25,11 @@ func (r *rig) Revocations() *revocation.Set {
 func (r *rig) revoke(record revocation.Record) uint64 {
 	r.lock.Lock()
 	end := time.Now().Add(time.Hour)
-	record.Revision, record.Before, record.ExpiresAt = r.revision+1, end, end
+	record.Revision, record.Before, record.ExpiresAt = revocation.Mark(r.revision+1), end, end
 	r.revoked = r.revoked.With(record)
 	r.lock.Unlock()
 	r.change(identity.Change{Revocation: record.Key()}, r.list...)
-	return record.Revision
+	return uint64(record.Revision)
 }
 
 func (p *peer) ackRevocations(m *nodev1.RevocationsAck) {

@@ -60,7 +60,7 @@ func (s *Sender) Send(set *revocation.Set, now time.Time, send func(*meshv1.Revo
 func toWire(r *revocation.Record) *meshv1.Revocation {
 	w := &meshv1.Revocation{
 		Holders: r.Holders, Before: api.TimeToWire(r.Before), BlockUntil: api.TimeToWire(r.BlockUntil),
-		ExpiresAt: api.TimeToWire(r.ExpiresAt), Deleted: r.Deleted, Revision: r.Revision,
+		ExpiresAt: api.TimeToWire(r.ExpiresAt), Deleted: r.Deleted, Revision: uint64(r.Revision),
 	}
 	if r.Serial.IsZero() {
 		w.Id = r.ID
@@ -74,7 +74,7 @@ func fromWire(w *meshv1.Revocation) (revocation.Record, error) {
 	r := revocation.Record{
 		ID: w.GetId(), Holders: w.GetHolders(), Before: api.TimeFromWire(w.GetBefore()),
 		BlockUntil: api.TimeFromWire(w.GetBlockUntil()), ExpiresAt: api.TimeFromWire(w.GetExpiresAt()),
-		Deleted: w.GetDeleted(), Revision: w.GetRevision(),
+		Deleted: w.GetDeleted(), Revision: revocation.Mark(w.GetRevision()),
 	}
 	if n := len(w.GetSerial()); n != 0 && n != len(r.Serial) {
 		return r, fmt.Errorf("a serial number of %d bytes: want %d", n, len(r.Serial))

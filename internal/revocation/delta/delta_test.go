@@ -18,7 +18,7 @@ var now = time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 func ofID(path string, revision uint64) revocation.Record {
 	return revocation.Record{
 		ID: "spiffe://example.org/" + path, Before: now.Add(time.Minute), ExpiresAt: now.Add(time.Hour),
-		Revision: revision, Reason: "private", By: "private",
+		Revision: revocation.Mark(revision), Reason: "private", By: "private",
 	}
 }
 

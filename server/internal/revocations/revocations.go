@@ -170,6 +170,6 @@ func toWire(r *revocation.Record) *adminv1.Revocation {
 	return &adminv1.Revocation{
 		Name: r.Key(), Kind: kindOf(r), SpiffeId: r.ID, Reason: r.Reason, CreatedBy: cmp.Or(r.By, r.Account),
 		CreatedAt: api.TimeToWire(r.CreatedAt), BlockedUntil: api.TimeToWire(blocked),
-		ExpiresAt: api.TimeToWire(r.ExpiresAt), Revision: r.Revision,
+		ExpiresAt: api.TimeToWire(r.ExpiresAt), Revision: uint64(r.Revision),
 	}
 }
