@@ -90,15 +90,21 @@ var house = map[string][]string{
 	"attestor": {
 		"identity", "api", "internal/peercred", "internal/parse/certfile", "internal/parse/pubkeys",
 	},
+	"internal/adapt": {
+		"identity", "attestor", "audit", "dbcreds", "secret", "internal/anchor", "internal/authn",
+		"internal/authn/origin", "internal/txn",
+	},
 	// see also serverLayers
 	"server": {
 		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "secret", "server/rpc",
 		"dbcreds", "internal/authn", "internal/authn/origin", "internal/distrust", "internal/telemetry/loglevel",
 		"internal/parse/certfile", "internal/parse/pubkeys", "internal/anchor", "internal/revocation/delta",
 		"internal/overlap", "internal/precondition", "internal/manifest", "internal/txn", "internal/warning",
-		"internal/mesh/imports", "internal/telemetry/diagnostics", "internal/receipt",
+		"internal/mesh/imports", "internal/telemetry/diagnostics", "internal/receipt", "internal/adapt",
 	},
-	"server/rpc":        {"identity", "api", "audit", "internal/authn", "internal/origins", "internal/peercred"},
+	"server/rpc": {
+		"identity", "api", "audit", "internal/adapt", "internal/authn", "internal/origins", "internal/peercred",
+	},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
 	"agent": {
 		"identity", "api", "attestor", "internal/authn/origin", "internal/durable", "internal/distrust",
@@ -123,7 +129,7 @@ var house = map[string][]string{
 		"internal/telemetry/loglevel", "internal/backupkey", "internal/authn", "internal/authn/origin",
 		"internal/telemetry/stall", "internal/kubesettings", "internal/keys/tpm", "internal/distrust",
 		"internal/origins", "internal/resolve", "internal/simulated", "dbcreds", "internal/mesh/imports",
-		"internal/telemetry/diagnostics", "internal/receipt",
+		"internal/telemetry/diagnostics", "internal/receipt", "internal/adapt",
 	},
 	"workloadapi/envoy": {
 		"identity", "api", "intention", "proxy", "workloadapi", "workloadapi/mesh", "internal/revocation/delta",

@@ -32,6 +32,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/keys/vault"
@@ -455,6 +456,13 @@ type replicatedState struct {
 	*store.Writer
 }
 
+// completeState is all that the services need. What the server gets must be converted to it, so that the build fails if
+// the store lacks a method or a wrapper hides one.
+type completeState interface {
+	server.State
+	adapt.Store
+}
+
 // replicate starts raft, and makes what writes through it.
 func (m *member) replicate(ctx context.Context) error {
 	c := m.c
@@ -533,7 +541,7 @@ func (m *member) replicate(ctx context.Context) error {
 				Enabled: true, Manual: c.CA.Rotation == config.RotationManual, Quick: m.quickRotation,
 			},
 		},
-		State: m.revokingState(!seen.IsZero()), Cluster: m.cluster(), CA: m.ca, Audit: m.audit,
+		State: completeState(m.revokingState(!seen.IsZero())), Cluster: m.cluster(), CA: m.ca, Audit: m.audit,
 		Sealing: m.sealing(), Federation: fed, FetchExports: fetchExports, Home: m.homeConfig(),
 		Checks: []checkup.Check{{Name: "peers", Run: m.examinePeers}}, OpenDatabase: m.openDatabase,
 		Debug: m.debug,

@@ -443,7 +443,7 @@ func TestNoSecretIsRecorded(t *testing.T) {
 
 // TestFollowingDoesNotKeepTheMember: a client that follows the audit log learns that the member is stopping.
 func TestFollowingDoesNotKeepTheMember(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.Audit = followed{c.Audit} }).start(t)
+	w := newWorld(t, func(c *Config) { c.Audit = followed{c.Audit.(*servertest.Audit)} }).start(t)
 	stream, err := w.admin(t).QueryAudit(servertest.Context(t), &adminv1.AuditQuery{Follow: true})
 	if err != nil {
 		t.Fatal(err)
@@ -457,7 +457,7 @@ func TestFollowingDoesNotKeepTheMember(t *testing.T) {
 }
 
 // followed goes on until its reader leaves.
-type followed struct{ Audit }
+type followed struct{ *servertest.Audit }
 
 func (f followed) Query(ctx context.Context, _ audit.Query, yield func([]byte) error) error {
 	if err := yield([]byte("a line")); err != nil {

@@ -22,7 +22,7 @@ import (
 
 // onePod is a kube cluster with one pod that has a proxy.
 type onePod struct {
-	Pods
+	testPods
 	fault error
 }
 
@@ -47,7 +47,7 @@ func (p onePod) Mirror(ctx context.Context, _, _ string, to kube.Mirror) {
 }
 
 func meshWorld(t *testing.T, kubeconfig string, fault error) *world {
-	w := newWorld(t, func(c *Config) { c.Pods = onePod{c.Pods, fault} }).start(t)
+	w := newWorld(t, func(c *Config) { c.Pods = onePod{c.Pods.(testPods), fault} }).start(t)
 	w.registerCluster(t, func(k *identity.KubeCluster) { k.Kubeconfig, k.DefaultID = kubeconfig, "/sa/{k8s:sa}" })
 	return w
 }

@@ -25,9 +25,9 @@ import (
 var _ issuance.PodSpecs = (*kube.Verifier)(nil) // wire.go finds it by a type assertion
 
 // specPods stands in for the lookups of whole pods. A container's name is the first digit of its ID.
-type specPods struct{ Pods }
+type specPods struct{ testPods }
 
-func withSpecs(c *Config) { c.Pods = specPods{c.Pods} }
+func withSpecs(c *Config) { c.Pods = specPods{c.Pods.(testPods)} }
 
 func (specPods) Container(_ context.Context, _ *kube.Claims, id string) ([]identity.Selector, error) {
 	if id[0] == '0' {

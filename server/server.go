@@ -57,7 +57,8 @@ import (
 
 // Server is one member's services.
 type Server struct {
-	cfg Config
+	cfg   Config
+	whole *wholeState // see resolveState
 
 	access     *access.Service
 	rpc        *rpc.Server
@@ -81,15 +82,15 @@ type Server struct {
 	transit    *transit.Service
 	databases  *databases.Service
 	home       *home.Service
-	joined     *joined.Service      // see makeJoined
-	manifests  *apply.Service       // nil unless State is package store's
+	joined     *joined.Service      // nil without whole
+	manifests  *apply.Service       // nil without whole
 	revoking   *revocations.Service // likewise
 	membership *membership.Service
 	census     *census.Service
 	migration  *migration.Service // nil without Config.Migration
 	authority  *authority.Service
 	insight    *insight.Service
-	anchors    *anchors.Service // nil unless State is package store's
+	anchors    *anchors.Service // nil without whole
 
 	keeper   *keeper
 	health   *health.Server
@@ -109,6 +110,7 @@ func New(cfg Config) (*Server, error) {
 		cfg.Now = time.Now
 	}
 	s := &Server{cfg: cfg, keeper: newKeeper(cfg.Keep, cfg.Log), health: health.NewServer()}
+	s.whole = resolveState(cfg.State)
 	if err := s.makeServices(); err != nil {
 		return nil, fmt.Errorf("making the server: %w", err)
 	}

@@ -75,7 +75,7 @@ func (t trials) Try(ctx context.Context, in *adminv1.TryRequest) (*adminv1.Previ
 
 func (s *Server) newTrials() trials {
 	t := trials{s.rpc, map[string]trial{}}
-	if _, ok := s.cfg.State.(write.State); !ok {
+	if s.whole == nil {
 		return t // a State that does not know package txn would make the change
 	}
 	s.addSecretTrials(t)

@@ -18,7 +18,7 @@ import (
 
 // countedTokens counts the writes of tokens that are to be spent.
 type countedTokens struct {
-	State
+	watchedState
 	n atomic.Int64
 }
 
@@ -32,7 +32,7 @@ func (c *countedTokens) UseJoinToken(ctx context.Context, now time.Time, hash []
 func TestUnknownTokensAreNotWritten(t *testing.T) {
 	var c *countedTokens
 	w := newWorld(t, func(cfg *Config) {
-		c = &countedTokens{State: cfg.State}
+		c = &countedTokens{watchedState: cfg.State.(watchedState)}
 		cfg.State = c
 	}).start(t)
 	for _, level := range []uint32{1, 2} {

@@ -15,8 +15,8 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
-	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/receipt"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/secret"
@@ -37,6 +37,7 @@ import (
 	"countersign.io/countersign/server/internal/brokers"
 	"countersign.io/countersign/server/internal/debugging"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/migration"
 	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
@@ -60,10 +61,14 @@ import (
 // makeServices makes each service after the ones that it uses. The few calls in the other direction are closures.
 func (s *Server) makeServices() (err error) {
 	c, cluster := &s.cfg, s.cfg.Cluster.View()
-	writes := write.New(c.State, write.Config{
-		RPC: func() *rpc.Server { return s.rpc }, Planner: func() *effects.Planner { return s.planner },
-		ReadBarrier: cluster.ReadBarrier, TrustDomain: c.TrustDomain,
-	})
+	whole := s.whole
+	var writes *write.Path
+	if whole != nil {
+		writes = write.New(whole, write.Config{
+			RPC: func() *rpc.Server { return s.rpc }, Planner: func() *effects.Planner { return s.planner },
+			ReadBarrier: cluster.ReadBarrier, TrustDomain: c.TrustDomain,
+		})
+	}
 	var provided issuance.Providers
 	if p := c.Providers; p.Store != nil && p.Verifier != nil {
 		s.providers = providers.New(providers.Config{
@@ -80,8 +85,9 @@ func (s *Server) makeServices() (err error) {
 		return err
 	}
 	admitted := admittedMembers{s.access}
-	scoped, _ := c.State.(scopes.State) // the released interface State cannot gain methods
-	if scoped != nil && writes != nil { // without the path, nothing would limit a scoped write
+	var scoped scopes.State
+	if whole != nil {
+		scoped = whole
 		s.scopes = scopes.New(scopes.Config{TrustDomain: c.TrustDomain, State: scoped, Writes: writes})
 	}
 	s.rpc, err = rpc.New(rpc.Config{
@@ -113,11 +119,10 @@ func (s *Server) makeServices() (err error) {
 			Get: a.ACMEAccount, List: a.ACMEAccounts, Check: s.access.CheckACMEAccount, RecordHeld: s.ledger.RecordHeld,
 		}
 	}
-	podSpecs, _ := c.Pods.(issuance.PodSpecs) // the released interface Pods cannot gain methods
 	s.issuance = issuance.New(issuance.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Pods: c.Pods, Access: s.access,
 		Ledger: s.ledger, Ready: s.Ready, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, Authorities: c.State.Authorities,
-		Providers: provided, Accounts: ordering, PodSpecs: podSpecs,
+		Providers: provided, Accounts: ordering, PodSpecs: adapt.PodSpecsOf(c.Pods),
 		Federated: func(who rpc.Call, results []*workloadv1.X509Result) []*workloadv1.Bundle {
 			return s.push.FederatedFor(who, results)
 		},
@@ -156,12 +161,19 @@ func (s *Server) makeServices() (err error) {
 		Self: c.Self, State: c.State, Kube: c.Pods, Issuer: s.issuance, Access: s.access, MeshCluster: c.MeshCluster,
 		Members: cluster, FetchExports: c.FetchExports,
 	})
-	s.planner = effects.New(effects.Config{
-		Self: c.Self, State: c.State, Workloads: s.push, Federation: s.partners.EntryWarnings,
-		Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier,
-		KubernetesKeys: func(prefix string) []string { return s.transit.KubernetesKeys(prefix) },
-	})
-	s.makeJoined()
+	if whole != nil {
+		s.planner = effects.New(effects.Config{
+			Self: c.Self, State: whole, Workloads: s.push, Federation: s.partners.EntryWarnings,
+			Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier,
+			KubernetesKeys: func(prefix string) []string { return s.transit.KubernetesKeys(prefix) },
+		})
+	}
+	if pods := adapt.KeyComparerOf(c.Pods); pods != nil && whole != nil {
+		s.joined = joined.New(joined.Config{
+			Self: c.Self, State: whole, Seal: c.Sealing.Seal, Open: c.Sealing.Open, Record: s.rpc.Record,
+			SameKeys: pods.SameKeys,
+		})
+	}
 	s.operator = operator.New(operator.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Pods: c.Pods, Access: s.access,
 		Clock: s.clock, Push: s.push, Partners: s.partners, Planner: s.planner, Writes: writes, Joined: s.joined,
@@ -195,11 +207,13 @@ func (s *Server) makeServices() (err error) {
 		CheckHolder: s.access.Credentials().CheckRecords, PodEnded: c.Pods.Ended, Note: c.Audit.Note,
 		Open: c.OpenDatabase,
 	})
-	s.manifests = apply.New(c.State, apply.Config{
-		Self: c.Self, RPC: s.rpc, Note: c.Audit.Note, ReadBarrier: cluster.ReadBarrier, Planner: s.planner,
-		Access: s.access, Operator: s.operator, Partners: s.partners, Providers: s.providers, Writes: writes,
-		Accounts: s.accounts, People: s.people, Scopes: s.scopes,
-	})
+	if whole != nil && s.providers != nil {
+		s.manifests = apply.New(whole, apply.Config{
+			Self: c.Self, RPC: s.rpc, Note: c.Audit.Note, ReadBarrier: cluster.ReadBarrier, Planner: s.planner,
+			Access: s.access, Operator: s.operator, Partners: s.partners, Providers: s.providers, Writes: writes,
+			Accounts: s.accounts, People: s.people, Scopes: s.scopes,
+		})
+	}
 	s.transit = transit.New(transit.Config{
 		TrustDomain: c.TrustDomain, Now: c.Now, State: c.State, Gate: s.secrets, Records: s.secrets,
 		ReadBarrier: cluster.ReadBarrier,
@@ -208,14 +222,12 @@ func (s *Server) makeServices() (err error) {
 		Self: c.Self, Audit: c.Audit, Cluster: cluster, CurrentMember: admitted.CurrentMember, Backup: c.Backup,
 		Agents: c.State,
 	})
-	anchored, _ := c.State.(anchors.State)
-	files, _ := c.Audit.(anchors.Files)
-	s.anchors = anchors.New(anchors.Config{
-		Self: c.Self, State: anchored, Files: files, ReadBarrier: cluster.ReadBarrier,
-	})
-	if st, ok := c.State.(revocations.State); ok && writes != nil {
+	if whole != nil {
+		s.anchors = anchors.New(anchors.Config{
+			Self: c.Self, State: whole, Files: adapt.AuditFilesOf(c.Audit), ReadBarrier: cluster.ReadBarrier,
+		})
 		s.revoking = revocations.New(revocations.Config{
-			Self: c.Self, State: st, Writes: writes, QueryAudit: s.export.QueryCluster,
+			Self: c.Self, State: whole, Writes: writes, QueryAudit: s.export.QueryCluster,
 			TimeOnRecord: s.clock.TimeOnRecord, Enforcers: s.rules.Enforcers,
 		})
 	}
@@ -246,13 +258,10 @@ func (s *Server) makeServices() (err error) {
 	if err != nil {
 		return err
 	}
-	activity := func() []audit.Minute { return nil }
-	if log, ok := c.Audit.(interface{ Activity() []audit.Minute }); ok {
-		activity = log.Activity
-	}
 	s.insight = insight.New(insight.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, Audit: c.Audit, Access: admitted, Census: s.census.Take,
-		Inventories: s.directory.Inventories, Agents: s.push, Issuer: s.issuance, Activity: activity,
+		Inventories: s.directory.Inventories, Agents: s.push, Issuer: s.issuance,
+		Activity: adapt.AuditOf(c.Audit).Activity,
 	})
 	if c.Migration != nil {
 		s.migration = migration.New(migration.Config{

@@ -40,7 +40,7 @@ func TestWiredPublishAhead(t *testing.T) {
 
 // firstKeyRefused fails to store a prepared authority that the first data key seals.
 type firstKeyRefused struct {
-	State
+	watchedState
 	refused, passed atomic.Bool
 }
 
@@ -58,7 +58,7 @@ func (s *firstKeyRefused) PrepareAuthority(
 func TestWiredSealedBefore(t *testing.T) {
 	state := &firstKeyRefused{}
 	w, u := newUpperWorld(t, sealed(t, new(*storetest.State)), func(c *Config) {
-		state.State, c.State = c.State, state
+		state.watchedState, c.State = c.State.(watchedState), state
 	})
 	w.start(t)
 	servertest.Eventually(t, "the first data key is on record", func() bool { return len(w.state.SealTerms()) == 1 })
@@ -73,7 +73,7 @@ func TestWiredSealedBefore(t *testing.T) {
 
 // rotationReads counts the reads of the rotations.
 type rotationReads struct {
-	State
+	watchedState
 	n atomic.Int64
 }
 
@@ -87,7 +87,7 @@ func TestWiredClockJump(t *testing.T) {
 	state := &rotationReads{}
 	var uptime atomic.Int64
 	w := newWorld(t, func(c *Config) {
-		state.State, c.State = c.State, state
+		state.watchedState, c.State = c.State.(watchedState), state
 		c.Authority.Rotating.Enabled = true
 		c.Clock.Uptime = func() time.Duration { return time.Duration(uptime.Load()) }
 	})

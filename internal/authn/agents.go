@@ -22,7 +22,7 @@ func (q *inquiry) node() error {
 	case len(q.p.Selectors) > 0:
 		return q.nodeOfEvidence()
 	}
-	if tag, ok := q.p.Origin.Node(); ok && len(q.index.Tagged(origin.EndedNodes, tag)) > 0 {
+	if tag, ok := q.p.Origin.Node(); ok && len(q.cfg.State.Tagged(origin.EndedNodes, tag)) > 0 {
 		return finalError(q.lacks("its node is banned, or was banned after the SVID was issued"))
 	}
 	tag, ok := q.p.Origin.Agent()
@@ -30,7 +30,7 @@ func (q *inquiry) node() error {
 		return nil
 	}
 	var refusal error
-	for _, id := range q.index.Tagged(origin.Agents, tag) {
+	for _, id := range q.cfg.State.Tagged(origin.Agents, tag) {
 		a, ok := q.cfg.State.Agent(id)
 		if !ok || !q.p.Origin.IsAgent(a) {
 			continue

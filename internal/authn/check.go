@@ -29,23 +29,12 @@ type Config struct {
 
 // Checker is safe for concurrent use.
 type Checker struct {
-	cfg    Config
-	index  Index
-	scopes Scopes
-	pods   podIndex
+	cfg  Config
+	pods podIndex
 }
 
 // New starts nothing.
-func New(cfg Config) *Checker {
-	c := &Checker{cfg: cfg.complete()}
-	if c.index, _ = cfg.State.(Index); c.index == nil {
-		c.index = scan{c.cfg}
-	}
-	if c.scopes, _ = cfg.State.(Scopes); c.scopes == nil {
-		c.scopes = absent{}
-	}
-	return c
-}
+func New(cfg Config) *Checker { return &Checker{cfg: cfg.complete()} }
 
 // Verdict is what a Checker has found for a credential that counts.
 type Verdict struct {

@@ -302,10 +302,9 @@ func TestMissingDependencyDenies(t *testing.T) {
 		take func(*Config)
 		want error
 	}{
-		"nothing":   {func(*Config) {}, nil},
-		"the index": {func(c *Config) { c.State = struct{ State }{c.State} }, nil},
-		"the pods":  {func(c *Config) { c.Pods = nil }, identity.ErrDenied},
-		"raft":      {func(c *Config) { c.Cluster = nil }, identity.ErrUnavailable},
+		"nothing":  {func(*Config) {}, nil},
+		"the pods": {func(c *Config) { c.Pods = nil }, identity.ErrDenied},
+		"raft":     {func(c *Config) { c.Cluster = nil }, identity.ErrUnavailable},
 	} {
 		cfg := whole
 		row.take(&cfg)

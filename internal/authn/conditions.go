@@ -167,7 +167,7 @@ func (q *inquiry) account() error {
 // accountStands reports whether a certificate's account still has its client. id may be empty.
 func (c *Checker) accountStands(o origin.Origin, id string) bool {
 	tag, _ := o.Account()
-	return slices.ContainsFunc(c.index.Tagged(origin.Accounts, tag), func(name string) bool {
+	return slices.ContainsFunc(c.cfg.State.Tagged(origin.Accounts, tag), func(name string) bool {
 		a, ok := c.cfg.Accounts.ACMEAccount(name)
 		if !ok || id != "" && a.SPIFFEID != id {
 			return false
@@ -237,7 +237,7 @@ func (q *inquiry) entry() error {
 	if !ok {
 		return nil
 	}
-	for _, id := range q.index.Tagged(origin.Entries, tag) {
+	for _, id := range q.cfg.State.Tagged(origin.Entries, tag) {
 		if e, ok := q.cfg.State.Entry(id); ok && q.gave(e) {
 			return nil
 		}

@@ -65,7 +65,7 @@ func (q *inquiry) power() error {
 }
 
 func (q *inquiry) downstream() error {
-	entries := q.index.DownstreamEntries(q.p.ID.String())
+	entries := q.cfg.State.DownstreamEntries(q.p.ID.String())
 	if q.p.Origin.IsACME() {
 		return fmt.Errorf("%w: a certificate that was ordered by ACME gets no authority: use the SVID that a "+
 			"downstream entry gives", identity.ErrDenied)
@@ -133,7 +133,7 @@ func (c *Checker) MintedDigests(id string) []byte {
 	admins := slices.Clone(c.cfg.State.AdminEntries(id))
 	slices.SortStableFunc(admins, func(a, b *identity.Entry) int { return highestFirst(a.Power(), b.Power()) })
 	var digests []origin.Digest
-	for _, entries := range [][]*identity.Entry{admins, c.index.DownstreamEntries(id)} {
+	for _, entries := range [][]*identity.Entry{admins, c.cfg.State.DownstreamEntries(id)} {
 		for _, e := range entries[:min(len(entries), maxMinted)] {
 			digests = append(digests, origin.PowerDigest(e))
 		}

@@ -10,18 +10,9 @@ import (
 	"countersign.io/countersign/internal/revocation"
 )
 
-// Revocations returns those of a state. A state without the method stores none; the released interfaces of package
-// server do not demand it.
-func Revocations(state any) *revocation.Set {
-	if s, ok := state.(interface{ Revocations() *revocation.Set }); ok {
-		return s.Revocations()
-	}
-	return nil
-}
-
 // revoked leaves out the time of issue, which only serves to spare the SVIDs of other issuers. No door admits those.
 func (q *inquiry) revoked() error {
-	set := Revocations(q.cfg.State)
+	set := q.cfg.State.Revocations()
 	if set == nil || q.p.ID.IsZero() {
 		return nil
 	}

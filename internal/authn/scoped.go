@@ -53,7 +53,7 @@ func (q *inquiry) grant(power identity.AdminRole, since uint64) {
 		q.Role = q.Role.Higher(role)
 		return
 	}
-	s, _ := q.scopes.Scope(name)
+	s, _ := q.cfg.State.Scope(name)
 	if !scope.Stands(s, since) {
 		q.endedScope = name
 		return

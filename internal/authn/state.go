@@ -3,18 +3,23 @@ package authn
 import (
 	"context"
 	"errors"
-	"fmt"
-	"iter"
 	"math"
 	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/revocation"
 )
 
 // State is the part of the replicated state that a Checker reads. Package store documents the methods. None may wait
 // for the network.
 type State interface {
+	Records
+	Added
+}
+
+// Records is the part of State that access.State has. That is released, so a new method goes into Added.
+type Records interface {
 	Entry(id string) (*identity.Entry, bool)
 	Entries(after string, limit int) (page []*identity.Entry, next string)
 	AdminEntries(id string) []*identity.Entry
@@ -29,8 +34,10 @@ type State interface {
 	Level() uint32
 }
 
-// Index finds records at a cost that does not grow with their number. The store has it beside State.
-type Index interface {
+// Added is the rest of State.
+type Added interface {
+	Scopes
+	Revocations() *revocation.Set
 	// Tagged must return at least the records that have the tag in the state as it is now.
 	Tagged(table origin.Table, tag uint32) []string
 	DownstreamEntries(id string) []*identity.Entry
@@ -91,55 +98,6 @@ func (absent) KnownPods(string) ([]string, bool)                { return nil, tr
 func (absent) PodRuns(_, _ string) bool                         { return false }
 func (absent) Provider(string) (*identity.Provider, bool)       { return nil, false }
 func (absent) Providers() []identity.Provider                   { return nil }
-func (absent) Scope(string) (*identity.Scope, bool)             { return nil, false }
 func (absent) RoleBindings() []identity.RoleBinding             { return nil }
 func (absent) ACMEAccount(string) (*identity.ACMEAccount, bool) { return nil, false }
 func (absent) ACMEAccounts() []identity.ACMEAccount             { return nil }
-
-// scan is the Index of a State that has none, because the released interfaces of package server do not demand one.
-type scan struct{ Config }
-
-func (s scan) Tagged(table origin.Table, tag uint32) (names []string) {
-	switch table {
-	case origin.Entries:
-		for e := range all(s.State.Entries) {
-			names = append(names, e.ID)
-		}
-	case origin.Agents:
-		for a := range all(s.State.Agents) {
-			names = append(names, a.ID)
-		}
-	case origin.Accounts:
-		for _, a := range s.Accounts.ACMEAccounts() {
-			names = append(names, a.Name)
-		}
-	case origin.EndedNodes:
-		return origin.OfEndedNodes(s.State.KubeClusters(), all(s.State.Agents))[tag]
-	default:
-		panic(fmt.Sprint("no table ", table))
-	}
-	return names
-}
-
-func (s scan) DownstreamEntries(id string) (found []*identity.Entry) {
-	for e := range all(s.State.Entries) {
-		if e.Downstream && e.SPIFFEID == id {
-			found = append(found, e)
-		}
-	}
-	return found
-}
-
-func all[T any](list func(after string, limit int) ([]T, string)) iter.Seq[T] {
-	return func(yield func(T) bool) {
-		for after, more := "", true; more; more = after != "" {
-			var page []T
-			page, after = list(after, 1000)
-			for _, r := range page {
-				if !yield(r) {
-					return
-				}
-			}
-		}
-	}
-}

@@ -12,6 +12,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -94,7 +95,7 @@ type clusterReader interface {
 
 // Service judges callers.
 type Service struct {
-	cfg         Config
+	cfg         needs
 	credentials *authn.Checker
 	guarded     atomic.Pointer[guardedIDs]
 }
@@ -105,13 +106,13 @@ func New(cfg Config) (*Service, error) {
 		return nil, err
 	}
 	if cfg.Providers == nil {
-		cfg.Providers, _ = cfg.State.(authn.Providers)
+		cfg.Providers = adapt.StateOf(cfg.State)
 	}
-	s := &Service{cfg: cfg}
+	s := &Service{cfg: resolve(cfg)}
 	s.credentials = authn.New(authn.Config{
 		TrustDomain: cfg.TrustDomain, Now: cfg.Now, MaxStaleness: cfg.MaxStaleness, AdminRoles: cfg.AdminRoles,
-		State: cfg.State, Cluster: cfg.Cluster, Pods: cfg.Pods, Providers: cfg.Providers,
-		Accounts: cfg.ACME, CheckAccount: s.CheckACMEAccount,
+		State: adapt.CredentialsOf(cfg.State, cfg.ACME), Cluster: cfg.Cluster, Pods: cfg.Pods,
+		Providers: cfg.Providers, Accounts: cfg.ACME, CheckAccount: s.CheckACMEAccount,
 	})
 	return s, nil
 }
@@ -119,10 +120,8 @@ func New(cfg Config) (*Service, error) {
 // With returns a Service that judges by another state, such as the one after a planned change. looseForProvider
 // replaces that of Config, and must judge by the same state.
 func (s *Service) With(state State, looseForProvider func(*identity.Entry) string) *Service {
-	cfg := s.cfg
+	cfg := s.cfg.Config
 	cfg.State, cfg.LooseForProvider = state, looseForProvider
-	if accounts, ok := state.(ACMEAccounts); ok {
-		cfg.ACME = accounts
-	}
-	return &Service{cfg: cfg, credentials: s.credentials}
+	cfg.ACME = adapt.AccountsOf(state, cfg.ACME)
+	return &Service{cfg: resolve(cfg), credentials: s.credentials}
 }

@@ -9,7 +9,6 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -66,8 +65,8 @@ func (s *Service) RoleFor(method string, req any) (need identity.AdminRole, why 
 
 // revocationRole returns why a revocation, or its deletion, is for the role security; empty: it is not.
 func (s *Service) revocationRole(t touched) (why string) {
-	if st, ok := s.cfg.State.(revocationReader); ok && t.lifted != "" {
-		if r, ok := st.Revocation(t.lifted); ok {
+	if t.lifted != "" {
+		if r, ok := s.cfg.State.Revocation(t.lifted); ok {
 			t.revoked, t.unknown = r.ID, r.ID == ""
 		}
 	}
@@ -78,11 +77,6 @@ func (s *Service) revocationRole(t touched) (why string) {
 		return t.revoked + " is the ID of an admin, or of a downstream cluster"
 	}
 	return ""
-}
-
-// revocationReader is what the store has beside State, which is released and cannot gain the method.
-type revocationReader interface {
-	Revocation(key string) (*revocation.Record, bool)
 }
 
 // powerRole returns why a request could give or take an admin's or a downstream cluster's power; empty: it cannot. old

@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store/storetest"
 )
 
 // tiered is an upstream that signs by an intermediate.
@@ -199,7 +200,7 @@ func TestGivenUpRootEnds(t *testing.T) {
 
 // hasty fails once to store a root, and loses the first response to CreateAuthority.
 type hasty struct {
-	State
+	*storetest.State
 	foreign, lost atomic.Bool
 }
 

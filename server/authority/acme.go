@@ -50,7 +50,7 @@ func (g gate) of(r *identity.Rotation) gate {
 // examineInstalledRoots announces a new root to operators of ACME hosts, whose visitors often have one installed by
 // hand. Cross-certificates keep those working only until the old root expires.
 func (s *Service) examineInstalledRoots(x *checkup.Report) {
-	if s.accounts == nil || !slices.ContainsFunc(s.accounts.ACMEAccounts(),
+	if !slices.ContainsFunc(s.cfg.State.ACMEAccounts(),
 		func(a identity.ACMEAccount) bool { return len(a.Clients) > 0 }) {
 		return
 	}

@@ -12,7 +12,6 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
@@ -127,14 +126,13 @@ type stopwatch interface {
 
 // Service serves the Trust and Downstream APIs, and runs the leader's loops for authorities.
 type Service struct {
-	cfg          Config
+	cfg          needs
 	stopping     chan struct{} // closed by Stop
 	rotations    rotations
 	shown        gateCache
 	upstream     upstreamHealth
 	upstreamWake retry.Signal // wakes RunUpstream
 	downstreams  *downstreams
-	accounts     access.ACMEAccounts // nil: the state has none
 }
 
 // New starts nothing.
@@ -143,10 +141,8 @@ func New(cfg Config) (*Service, error) {
 	if err != nil {
 		return nil, err
 	}
-	accounts, _ := cfg.State.(access.ACMEAccounts)
 	return &Service{
-		accounts: accounts,
-		cfg:      cfg, stopping: make(chan struct{}), upstreamWake: retry.NewSignal(), downstreams: downstreams,
+		cfg: resolve(cfg), stopping: make(chan struct{}), upstreamWake: retry.NewSignal(), downstreams: downstreams,
 		rotations: rotations{
 			wake: retry.NewSignal(), problem: map[identity.AuthorityKind]string{},
 			waits: map[identity.AuthorityKind]string{}, waiting: map[identity.AuthorityKind]int{},

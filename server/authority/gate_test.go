@@ -125,7 +125,7 @@ func TestAckGate(t *testing.T) {
 			[]string{"m2=could not sign under it: ca.key names another key"},
 		},
 		{"this member has not the key", func(r *rotor, _ *identity.Authority) {
-			r.restartCensus(&r.srv.cfg)
+			r.restartCensus(&r.srv.cfg.Config)
 			r.State.EditAuthorities(func(a *identity.Authority) {
 				if a.State == identity.AuthorityPrepared {
 					a.SealedKey = []byte("sealed under a term that it has not")

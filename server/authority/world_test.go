@@ -87,7 +87,7 @@ func (r *rotor) restartCensus(cfg *Config) {
 func (r *rotor) anotherLeads() {
 	r.clock = r.newClock()
 	r.srv.cfg.Clock = r.clock
-	r.restartCensus(&r.srv.cfg)
+	r.restartCensus(&r.srv.cfg.Config)
 }
 
 // newRotor returns a leader that has its first authorities and whose clock stands still.
@@ -156,7 +156,7 @@ func (r *rotor) x509By(state identity.AuthorityState) *identity.Authority {
 
 // fixedRotation is a state whose rotation the test sets.
 type fixedRotation struct {
-	State
+	fullState
 	rotation *identity.Rotation
 }
 

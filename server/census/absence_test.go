@@ -22,7 +22,7 @@ const (
 
 // attendance records what the leader tells the store about agents.
 type attendance struct {
-	State
+	*storetest.State
 	r         *rotor
 	looks     int
 	written   int      // agents
@@ -49,7 +49,7 @@ func (a *attendance) ForgetAgents(ctx context.Context, now, before time.Time) (i
 func newAttendance(t *testing.T) (*rotor, *attendance) {
 	a := new(attendance)
 	r := newRotor(t, func(c *Config) {
-		a.State, c.State, c.ForgetAfter = c.State, a, absent
+		a.State, c.State, c.ForgetAfter = c.State.(*storetest.State), a, absent
 	})
 	a.r = r
 	r.State.ForceLevel(peers.LevelLastingKeys)

@@ -23,7 +23,6 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -113,10 +112,9 @@ type Push interface {
 
 // Service takes censuses and serves Report of the Member API.
 type Service struct {
-	cfg    Config
+	cfg    needs
 	opened atomic.Value // string: the last authority whose key this member could open; see CheckKeyOpens
 
-	accounts access.ACMEAccounts // nil: the state has none
 	rollback rollback
 }
 
@@ -126,10 +124,7 @@ func New(cfg Config) (*Service, error) {
 		return nil, fmt.Errorf("%w: agents may be away for %v: want at least %v",
 			identity.ErrInvalid, cfg.ForgetAfter, MinAbsence)
 	}
-	s := &Service{cfg: cfg}
-	s.accounts, _ = cfg.State.(access.ACMEAccounts)
-	s.rollback.init(cfg)
-	return s, nil
+	return &Service{cfg: resolve(cfg)}, nil
 }
 
 // Members exchange reports on themselves, their agents and their downstream clusters. The gates in package authority
@@ -342,10 +337,7 @@ func (s *Service) Take(ctx context.Context, kind identity.AuthorityKind, authori
 }
 
 func (s *Service) longestACME() (longest time.Duration) {
-	if s.accounts == nil {
-		return 0
-	}
-	for _, a := range s.accounts.ACMEAccounts() {
+	for _, a := range s.cfg.State.ACMEAccounts() {
 		if len(a.Clients) > 0 {
 			longest = max(longest, a.TTL, a.LongestTTL)
 		}

@@ -51,9 +51,12 @@ func TestClonesCountSeparately(t *testing.T) {
 	}
 }
 
-type barrierFunc func() error
+type withBarrier struct {
+	fullCluster
+	barrier func() error
+}
 
-func (f barrierFunc) ReadBarrier(context.Context) error { return f() }
+func (c withBarrier) ReadBarrier(context.Context) error { return c.barrier() }
 
 func TestFollowRollback(t *testing.T) {
 	const jump = identity.RecoveredBy
@@ -70,7 +73,7 @@ func TestFollowRollback(t *testing.T) {
 	} {
 		r := newRotor(t, func(*Config) {})
 		r.State.ForceLevel(levelRaise)
-		r.srv.rollback.barrier = barrierFunc(func() error { return c.barrier })
+		r.srv.cfg.Cluster = withBarrier{r.srv.cfg.Cluster, func() error { return c.barrier }}
 		before := r.State.Bundle().Sequence
 		r.srv.FollowRollback(t.Context(), "a", r.State.Revision()+c.revisions, before+c.bundles)
 		after := r.State.Bundle().Sequence
@@ -110,7 +113,7 @@ func TestRollbackRaisesTheMarks(t *testing.T) {
 func TestRollbackAfterARestart(t *testing.T) {
 	r := newRotor(t, func(*Config) {})
 	r.State.ForceLevel(revocation.Level)
-	r.srv.rollback.barrier = barrierFunc(func() error { return nil })
+	r.srv.cfg.Cluster = withBarrier{r.srv.cfg.Cluster, func() error { return nil }}
 	reported := func(ahead, sequence uint64) bool {
 		r.srv.rollback.last.Store(nil) // as at another member
 		r.srv.FollowRollback(t.Context(), "a", r.State.Revision()+ahead, sequence)

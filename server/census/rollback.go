@@ -2,6 +2,7 @@ package census
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -32,24 +33,9 @@ const (
 	levelRaise = 3
 )
 
-// history is what a rollback needs of the state, and barrier of the cluster. State and Cluster are released, and cannot
-// gain methods.
-type (
-	history interface {
-		revocation.History
-		Revision() uint64
-		Revocations() *revocation.Set
-	}
-	barrier interface {
-		ReadBarrier(context.Context) error
-	}
-)
-
 type rollback struct {
-	history history // nil: rollbacks are not followed
-	barrier barrier
-	asking  sync.Mutex
-	last    atomic.Pointer[rollbackReport]
+	asking sync.Mutex
+	last   atomic.Pointer[rollbackReport]
 }
 
 type rollbackReport struct {
@@ -57,25 +43,19 @@ type rollbackReport struct {
 	uptime time.Duration
 }
 
-func (r *rollback) init(cfg Config) {
-	if r.barrier, _ = cfg.Cluster.(barrier); r.barrier != nil {
-		r.history, _ = cfg.State.(history)
-	}
-}
-
 // FollowRollback takes the newest revision and bundle sequence that an agent has seen. If the whole cluster is behind
 // them, it begins a new history.
 func (s *Service) FollowRollback(ctx context.Context, agent string, revision, sequence uint64) {
 	r := &s.rollback
 	behind := func() bool {
-		own, lost := s.cfg.State.Bundle().Sequence, r.history.Revision() < revision
+		own, lost := s.cfg.State.Bundle().Sequence, s.cfg.State.Revision() < revision
 		if identity.Recovered(sequence, own) {
 			return lost && s.jumpWasRoutine(sequence)
 		}
 		return lost || own < sequence
 	}
 	// Other agents need not wait: they get the new bundle by a push.
-	if r.history == nil || !behind() || s.cfg.State.Level() < levelRaise || !r.asking.TryLock() {
+	if !behind() || s.cfg.State.Level() < levelRaise || !r.asking.TryLock() {
 		return
 	}
 	defer r.asking.Unlock()
@@ -84,17 +64,19 @@ func (s *Service) FollowRollback(ctx context.Context, agent string, revision, se
 	}
 	ctx, cancel := context.WithTimeout(ctx, rollbackWait)
 	defer cancel()
-	if r.barrier.ReadBarrier(ctx) != nil || !behind() { // it may be only this member that lags
+	if s.cfg.Cluster.ReadBarrier(ctx) != nil || !behind() { // it may be only this member that lags
 		return
 	}
 	own := s.cfg.State.Bundle().Sequence
 	what := fmt.Sprintf("agent %s has seen revision %d and bundle %d, and the cluster was at %d and %d",
-		agent, revision, sequence, r.history.Revision(), own)
+		agent, revision, sequence, s.cfg.State.Revision(), own)
 	now := s.cfg.Now()
 	believed := min(sequence, max(own, revocation.SequenceAt(now))+maxLead)
 	least := max(own, believed) + identity.RecoveredBy
-	if _, err := revocation.BeginHistory(ctx, r.history, s.cfg.State.Level(), now, least); err != nil {
-		s.cfg.Log.Warn("cannot begin a new history after a rollback: the agent will ask again", "error", err)
+	if _, err := revocation.BeginHistory(ctx, s.cfg.State, s.cfg.State.Level(), now, least); err != nil {
+		if !errors.Is(err, errors.ErrUnsupported) {
+			s.cfg.Log.Warn("cannot begin a new history after a rollback: the agent will ask again", "error", err)
+		}
 		return
 	}
 	r.last.Store(&rollbackReport{what, s.cfg.Clock.Uptime()})
@@ -105,7 +87,7 @@ func (s *Service) FollowRollback(ctx context.Context, agent string, revision, se
 // jumpWasRoutine reports whether only restarts have raised the sequence since the given one. Each known loss of history
 // leaves a floor of revocations, and a sequence that is at least the floor's time.
 func (s *Service) jumpWasRoutine(sequence uint64) bool {
-	lost := s.rollback.history.Revocations().LostAt()
+	lost := s.cfg.State.Revocations().LostAt()
 	return s.cfg.State.Level() >= revocation.Level && sequence >= revocation.SequenceAt(lost)
 }
 

@@ -38,14 +38,14 @@ type State interface {
 
 // Service is one member's view of the time.
 type Service struct {
-	cfg Config
+	cfg needs
 	*timekeeper
 	resumed resumption
 }
 
 // New reads the clock and starts nothing.
 func New(cfg Config) *Service {
-	s := &Service{cfg: cfg, timekeeper: newTimekeeper(cfg.Source, cfg.Now)}
+	s := &Service{cfg: resolve(cfg), timekeeper: newTimekeeper(cfg.Source, cfg.Now)}
 	s.resumed.init(cfg, s.begun)
 	return s
 }

@@ -31,16 +31,8 @@ const (
 	sequenceInterval = 2 * time.Second
 )
 
-// sequenced is what a raise needs of the state. State is released, and cannot gain methods.
-type sequenced interface {
-	Bundle() *identity.Bundle
-	RaiseSequence(ctx context.Context, to uint64) error
-}
-
 // resumption tracks whether this member may have been put back in time since the sequence was last raised.
 type resumption struct {
-	state sequenced // nil: this member never raises the sequence
-
 	mu       sync.Mutex
 	read     time.Time // the last reading of the clock
 	at       time.Time // when the member started or went on; zero: no raise is due
@@ -52,7 +44,6 @@ func (r *resumption) init(cfg Config, now time.Time) {
 	if cfg.Source.Keep == nil { // nothing of it outlasts the process
 		return
 	}
-	r.state, _ = cfg.State.(sequenced)
 	if r.read = now; !cfg.Source.Seen.IsZero() {
 		r.at = now
 	}
@@ -96,8 +87,11 @@ func (s *Service) watchResumption() {
 
 // leadSequence raises the sequence whenever that is due, until ctx ends.
 func (s *Service) leadSequence(ctx context.Context) {
-	for logged := false; s.resumed.state != nil; {
+	for logged := false; s.cfg.Source.Keep != nil; {
 		err := s.raiseSequence(ctx)
+		if errors.Is(err, errors.ErrUnsupported) {
+			return
+		}
 		if err != nil && !logged && ctx.Err() == nil {
 			s.cfg.Log.Warn("cannot raise the bundle's sequence after a start or a pause: trying again", "error", err)
 		}
@@ -112,18 +106,18 @@ func (s *Service) leadSequence(ctx context.Context) {
 func (s *Service) raiseSequence(ctx context.Context) error {
 	r := &s.resumed
 	at, jumped := r.observe(s.now(), false)
-	if at.IsZero() || s.cfg.State.Level() < levelSequence || r.state.Bundle().Sequence == 0 {
+	if at.IsZero() || s.cfg.State.Level() < levelSequence || s.cfg.State.Bundle().Sequence == 0 {
 		return nil
 	}
 	now, err := s.agreedTime(ctx)
 	if err != nil && jumped {
 		return err
 	}
-	to := r.state.Bundle().Sequence + identity.RecoveredBy
+	to := s.cfg.State.Bundle().Sequence + identity.RecoveredBy
 	if err == nil {
 		to = max(to, revocation.SequenceAt(now))
 	}
-	if err := r.state.RaiseSequence(ctx, to); err != nil {
+	if err := s.cfg.State.RaiseSequence(ctx, to); err != nil {
 		return err
 	}
 	r.raised(at, err == nil)

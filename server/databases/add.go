@@ -124,7 +124,7 @@ func (c *settings) updated(in *settings, fields []string) (*settings, error) {
 }
 
 // test tries the settings c, which replace old, or nil. It leaves the session with the lock.
-func (s *Service) test(ctx context.Context, session Session, req *adminv1.AddDatabaseRequest,
+func (s *Service) test(ctx context.Context, session fullSession, req *adminv1.AddDatabaseRequest,
 	old, c *settings) (warnings []string, _ error) {
 	if err := session.Lock(ctx); err != nil {
 		return nil, err
@@ -148,16 +148,12 @@ func (s *Service) test(ctx context.Context, session Session, req *adminv1.AddDat
 	if err := tolerate(session.Probe(ctx)); err != nil {
 		return nil, err
 	}
-	inspect, ok := session.(inspector)
-	if !ok {
-		return warnings, nil
-	}
 	if !req.SkipLoginTest {
-		if err := tolerate(inspect.TryLogin(ctx)); err != nil {
+		if err := tolerate(session.TryLogin(ctx)); err != nil {
 			return nil, fmt.Errorf("%w (if only the workloads' addresses may log in, give --skip-login-test)", err)
 		}
 	}
-	warnings = append(warnings, inspect.Warnings()...)
+	warnings = append(warnings, session.Warnings()...)
 	if old == nil || old.User == c.User {
 		return warnings, nil
 	}
@@ -165,7 +161,7 @@ func (s *Service) test(ctx context.Context, session Session, req *adminv1.AddDat
 	for _, l := range s.cfg.State.Leases(req.Database.Name) {
 		ids = append(ids, l.ID)
 	}
-	return warnings, inspect.CanEnd(ctx, ids)
+	return warnings, session.CanEnd(ctx, ids)
 }
 
 // checkMove refuses settings under which the sweep would look for existing logins in the wrong place, and take them

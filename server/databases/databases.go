@@ -88,20 +88,9 @@ type Session interface {
 	Close()
 }
 
-// inspector is the part of *dbcreds.Session that a Session from Config.Open may lack.
-type inspector interface {
-	TryLogin(context.Context) error
-	CanEnd(ctx context.Context, ids []string) error
-	SeesClaim(ctx context.Context, id string) (bool, error)
-	Logins(context.Context) ([]string, error)
-	Warnings() []string
-}
-
-var _ inspector = (*dbcreds.Session)(nil)
-
 // Service is safe for concurrent use.
 type Service struct {
-	cfg    Config
+	cfg    needs
 	wake   chan struct{} // has the leader look at the leases
 	warned sync.Map      // the warnings about logins that are in the log already
 
@@ -120,7 +109,7 @@ func New(cfg Config) *Service {
 			return dbcreds.Open(ctx, t, password)
 		}
 	}
-	return &Service{cfg: cfg, wake: make(chan struct{}, 1), creating: map[string]chan struct{}{}}
+	return &Service{cfg: resolve(cfg), wake: make(chan struct{}, 1), creating: map[string]chan struct{}{}}
 }
 
 // The bounds and defaults of the settings.
@@ -232,7 +221,7 @@ func (s *Service) usable(name string) (*secret.Database, *settings, error) {
 }
 
 // open tries both passwords of a rotation, the old one first: if that has just been replaced, the new one works.
-func (s *Service) open(ctx context.Context, c *settings) (Session, error) {
+func (s *Service) open(ctx context.Context, c *settings) (fullSession, error) {
 	session, err := s.cfg.Open(ctx, c.Target, c.Password)
 	if errors.Is(err, dbcreds.ErrPassword) && c.Next != "" {
 		session, err = s.cfg.Open(ctx, c.Target, c.Next)
@@ -249,7 +238,7 @@ func (s *Service) tryPassword(ctx context.Context, t dbcreds.Target, password st
 }
 
 // connect opens a session with stored settings.
-func (s *Service) connect(ctx context.Context, name string, c *settings) (Session, error) {
+func (s *Service) connect(ctx context.Context, name string, c *settings) (fullSession, error) {
 	session, err := s.open(ctx, c)
 	if errors.Is(err, dbcreds.ErrPassword) {
 		err = fmt.Errorf("%w: give the right one with countersign database add %s --replace", err, name)

@@ -106,9 +106,9 @@ func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease)
 		ID: dbcreds.NewID(), Database: name, Identity: g.ID, Selectors: identity.WithoutFacts(g.Selectors),
 		Basis: g.Basis,
 	}
-	if st, ok := s.cfg.State.(interface{ Level() uint32 }); ok && st.Level() >= authn.LevelDigests {
+	if s.cfg.State.Level() >= authn.LevelDigests {
 		if l.Serial, l.Mark = g.Serial, g.Mark; len(g.Selectors) > 0 {
-			l.Mark = uint64(authn.Revocations(s.cfg.State).MarkAt(g.Revision))
+			l.Mark = uint64(s.cfg.State.Revocations().MarkAt(g.Revision))
 		}
 	}
 	if old != nil {
@@ -220,12 +220,10 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 }
 
 // logWarnings logs each warning once, for databases that were added before it applied.
-func (s *Service) logWarnings(name string, session Session) {
-	if inspect, ok := session.(inspector); ok {
-		for _, warning := range inspect.Warnings() {
-			if _, logged := s.warned.LoadOrStore([2]string{name, warning}, true); !logged {
-				s.cfg.Log.Warn("database logins lack a right of their group", "database", name, "reason", warning)
-			}
+func (s *Service) logWarnings(name string, session fullSession) {
+	for _, warning := range session.Warnings() {
+		if _, logged := s.warned.LoadOrStore([2]string{name, warning}, true); !logged {
+			s.cfg.Log.Warn("database logins lack a right of their group", "database", name, "reason", warning)
 		}
 	}
 }

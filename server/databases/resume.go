@@ -2,7 +2,6 @@ package databases
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -65,13 +64,9 @@ func (s *Service) unknownLogins(ctx context.Context, name string) ([]string, err
 		return nil, err
 	}
 	defer session.Close()
-	inspect, ok := session.(inspector)
-	if !ok {
-		return nil, failed(name, errors.ErrUnsupported)
-	}
 	// Leases end and begin meanwhile, so those from before and after the listing both count.
 	before := s.cfg.State.Leases("")
-	ids, err := inspect.Logins(ctx)
+	ids, err := session.Logins(ctx)
 	if err != nil {
 		return nil, failed(name, err)
 	}

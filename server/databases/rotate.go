@@ -56,7 +56,7 @@ func (s *Service) RotateDatabase(ctx context.Context, req *adminv1.DatabaseReque
 }
 
 // checkSoleUser refuses a rotation that would lock out another database with the same broker.
-func (s *Service) checkSoleUser(ctx context.Context, session Session, name string, c *settings) error {
+func (s *Service) checkSoleUser(ctx context.Context, session fullSession, name string, c *settings) error {
 	for _, d := range s.cfg.State.Databases() {
 		o, err := s.load(d.Name)
 		if unlessGone(err) != nil {
@@ -81,7 +81,7 @@ func (s *Service) checkSoleUser(ctx context.Context, session Session, name strin
 }
 
 // sameServer marks the session and looks for the mark from the other database, because a server has many addresses.
-func (s *Service) sameServer(ctx context.Context, session Session, other string) (bool, error) {
+func (s *Service) sameServer(ctx context.Context, session fullSession, other string) (bool, error) {
 	_, c, err := s.usable(other)
 	if err != nil {
 		return false, err
@@ -95,8 +95,5 @@ func (s *Service) sameServer(ctx context.Context, session Session, other string)
 		return false, err
 	}
 	defer second.Close()
-	if inspect, ok := second.(inspector); ok {
-		return inspect.SeesClaim(ctx, mark)
-	}
-	return true, nil
+	return second.SeesClaim(ctx, mark)
 }

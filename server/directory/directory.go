@@ -60,13 +60,6 @@ type Kube interface {
 	Mirror(ctx context.Context, cluster, kubeconfig string, to kube.Mirror)
 }
 
-// callbackLister is the optional part of Kube.
-type callbackLister interface {
-	Callbacks(ctx context.Context, cluster, kubeconfig string) ([]kube.Callback, error)
-}
-
-var _ callbackLister = (*kube.Verifier)(nil)
-
 // Issuer knows what pods are entitled to. *issuance.Service implements it.
 type Issuer interface {
 	// ExpectedIDs must return the IDs that issuance would give, sorted. It runs under a lock and must not block.
@@ -81,7 +74,7 @@ type Access interface {
 
 // Service serves the Directory and Mesh APIs.
 type Service struct {
-	cfg     Config
+	cfg     needs
 	wake    retry.Signal    // Run has views to start or to end
 	recheck retry.Broadcast // an agent may have lost its rights
 	// sourceRecords is told of changes to kube clusters and federations.
@@ -111,7 +104,8 @@ var errStopping = fmt.Errorf("%w: this member is stopping: use another", identit
 // New starts nothing.
 func New(cfg Config) *Service {
 	return &Service{
-		cfg: cfg, wake: retry.NewSignal(), views: map[string]*lease{}, streams: map[string][]*context.CancelCauseFunc{},
+		cfg: resolve(cfg), wake: retry.NewSignal(), views: map[string]*lease{},
+		streams: map[string][]*context.CancelCauseFunc{},
 	}
 }
 

@@ -273,10 +273,7 @@ func (v *view) withholdUnfederated(c *imports.Catalog, partner string) {
 			ids = append(ids, port.IDs...)
 		}
 	}
-	var federating map[string]bool
-	if state, ok := v.cfg.State.(partnerState); ok {
-		federating = imports.Federating(state, ids, partner, v.cfg.Now())
-	}
+	federating := imports.Federating(v.cfg.State, ids, partner, v.cfg.Now())
 	for _, ports := range c.Exports {
 		for i, port := range ports {
 			if len(port.IDs) > 0 && !slices.ContainsFunc(port.IDs, func(id string) bool { return federating[id] }) {

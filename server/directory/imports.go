@@ -23,13 +23,6 @@ import (
 // maxSources bounds the catalogs that the imports of one kube cluster can make a member follow.
 const maxSources = 64
 
-// partnerState is the part of the state that only imports across trust domains need. The released State cannot gain
-// methods.
-type partnerState interface {
-	imports.Entries
-	Federations() []identity.Federation
-}
-
 // source is what a view knows of a cluster that it imports from. The zero value is one that has not answered yet.
 type source struct {
 	catalog *imports.Catalog // the last one; it outlasts a fault, because the gateway may still work
@@ -180,8 +173,8 @@ func (s *Service) fetch(ctx context.Context, from imports.Source, known source) 
 }
 
 func (s *Service) federationWith(partner string) (identity.Federation, bool) {
-	if state, ok := s.cfg.State.(partnerState); ok && s.cfg.FetchExports != nil {
-		for _, f := range state.Federations() {
+	if s.cfg.FetchExports != nil {
+		for _, f := range s.cfg.State.Federations() {
 			if f.TrustDomain == partner {
 				return f, true
 			}

@@ -75,9 +75,9 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 			}
 		}
 		var callbacks []kube.Callback
-		if lister, ok := s.cfg.Kube.(callbackLister); ok && req.GetCallbacks() && len(names) > 0 {
+		if req.GetCallbacks() && len(names) > 0 {
 			var err error
-			if callbacks, err = lister.Callbacks(ctx, v.cluster, v.kubeconfig); err != nil {
+			if callbacks, err = s.cfg.Kube.Callbacks(ctx, v.cluster, v.kubeconfig); err != nil {
 				gaps = append(gaps, "which Services the API server calls is not known: "+checkup.Reason(err))
 			}
 		}

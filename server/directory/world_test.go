@@ -35,10 +35,10 @@ type world struct {
 func emptyWorld(t testing.TB) *world {
 	w := &world{t: t, now: time.Unix(1e9, 0)}
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	w.view = newView(&Config{
+	w.view = newView(new(resolve(Config{
 		Self:  peers.Self{TrustDomain: td, MemberID: "m1", Now: func() time.Time { return w.now }},
 		State: w, Issuer: w, Kube: w,
-	}, "main", "in-cluster")
+	})), "main", "in-cluster")
 	return w
 }
 

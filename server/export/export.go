@@ -36,7 +36,7 @@ type Audit interface {
 
 // Service serves SaveBackup and QueryAudit of the Admin API, the admins' Audit API and the members' AuditLog API.
 type Service struct {
-	cfg         Config
+	cfg         needs
 	stopping    chan struct{} // closed by Stop
 	backups     chan struct{} // one element for each running backup
 	backupStall time.Duration
@@ -45,7 +45,8 @@ type Service struct {
 // New starts nothing.
 func New(cfg Config) *Service {
 	return &Service{
-		cfg: cfg, stopping: make(chan struct{}), backups: make(chan struct{}, MaxBackups), backupStall: backupStall,
+		cfg: resolve(cfg), stopping: make(chan struct{}), backups: make(chan struct{}, MaxBackups),
+		backupStall: backupStall,
 	}
 }
 

@@ -27,21 +27,14 @@ const (
 	usualRetention = 90 * 24 * time.Hour
 )
 
-// logState is the part of the replicated state that knows the logs.
-type logState interface {
-	AuditLogs() ([]anchor.Log, error)
-	Members() []identity.Member
-}
-
 func searchesPast(q *adminv1.AuditQuery) bool { return q.GetTail() == 0 && !q.GetFollow() }
 
 // knownGaps describes the logs in the replicated state that a search cannot read whole.
 func (s *Service) knownGaps(q *adminv1.AuditQuery) (warnings []string) {
-	state, ok := s.cfg.Agents.(logState)
-	if !ok || !searchesPast(q) {
+	if !searchesPast(q) {
 		return nil
 	}
-	logs, err := state.AuditLogs()
+	logs, err := s.cfg.State.AuditLogs()
 	if err != nil {
 		return []string{"cannot tell whether a log has lost records: " + rpc.ShortText(err.Error())}
 	}
@@ -54,7 +47,7 @@ func (s *Service) knownGaps(q *adminv1.AuditQuery) (warnings []string) {
 			if q.GetSince() != nil && since.Before(l.Loss.FoundAt) || q.GetSince() == nil && l.Alarms() {
 				warnings = append(warnings, "member "+l.Member+": "+l.DescribeLoss())
 			}
-		} else if end, ended := s.endOf(&l, logs[i+1:], state.Members()); ended && since.Before(end) {
+		} else if end, ended := s.endOf(&l, logs[i+1:], s.cfg.State.Members()); ended && since.Before(end) {
 			warnings = append(warnings, fmt.Sprintf(
 				"member %s: it was removed, replaced or restored, so its records until about %s may be missing",
 				l.Member, end.UTC().Format(time.RFC3339)))

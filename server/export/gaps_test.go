@@ -12,11 +12,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/anchor"
-	"countersign.io/countersign/server/internal/nodenames"
 )
 
 type stateWithLogs struct {
-	nodenames.State
 	logs    []anchor.Log
 	members []identity.Member
 }
@@ -57,7 +55,7 @@ func TestSearchWarnsOfKnownGaps(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, now := newCluster(t, "a", "b", "c"), time.Now()
 		heads := []anchor.Head{{Seq: 5, Time: now}}
-		c.members["a"].cfg.Agents = stateWithLogs{logs: []anchor.Log{
+		c.members["a"].cfg.State = stateWithLogs{logs: []anchor.Log{
 			{Member: "a", Heads: heads, Loss: &anchor.Loss{FoundAt: now}},
 			{Member: "b", Heads: heads, Loss: &anchor.Loss{FoundAt: now, AcknowledgedBy: "alice"}},
 			{Member: "c", Heads: heads},
@@ -83,7 +81,7 @@ func TestSearchWarnsAfterRestore(t *testing.T) {
 		}
 		has := func(key string, logs ...anchor.Log) {
 			members := []identity.Member{{ID: "a", Key: []byte(key)}}
-			c.members["a"].cfg.Agents = stateWithLogs{logs: logs, members: members}
+			c.members["a"].cfg.State = stateWithLogs{logs: logs, members: members}
 		}
 		const lost = "member a: it was removed, replaced or restored, so its records until about "
 		has("old", logAt("old", 24*time.Hour))

@@ -156,12 +156,9 @@ func (s *Service) sourcesOf(id string) (out []*source) {
 				k.Name, k.DefaultID)})
 		}
 	}
-	// State is released, and cannot gain the method.
-	if state, ok := s.cfg.State.(interface{ ACMEAccounts() []identity.ACMEAccount }); ok {
-		for _, a := range state.ACMEAccounts() {
-			if a.SPIFFEID == id {
-				out = append(out, &source{Kind: "acme", Name: a.Name, Why: "the clients of this ACME account order it"})
-			}
+	for _, a := range s.cfg.State.ACMEAccounts() {
+		if a.SPIFFEID == id {
+			out = append(out, &source{Kind: "acme", Name: a.Name, Why: "the clients of this ACME account order it"})
 		}
 	}
 	if a, ok := s.cfg.State.Agent(id); ok {

@@ -88,7 +88,7 @@ type Access interface {
 
 // Service serves the admins' Insight and Live APIs, and the members' Events and Served APIs.
 type Service struct {
-	cfg                  Config
+	cfg                  needs
 	stateScans, logScans turns
 	watchers             watchers
 	corpus               corpus
@@ -97,7 +97,7 @@ type Service struct {
 // New starts nothing.
 func New(cfg Config) *Service {
 	return &Service{
-		cfg: cfg, stateScans: make(turns, maxScans), logScans: make(turns, maxScans), watchers: newWatchers(),
+		cfg: resolve(cfg), stateScans: make(turns, maxScans), logScans: make(turns, maxScans), watchers: newWatchers(),
 	}
 }
 

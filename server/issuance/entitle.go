@@ -9,7 +9,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -42,7 +41,7 @@ func (s *Service) Entitled(sel []identity.Selector, now time.Time) (grants []gra
 
 // unblocked drops the grants whose IDs a revocation blocks, and says why for the last of them.
 func (s *Service) unblocked(grants []grant, now time.Time) (_ []grant, why error) {
-	set := authn.Revocations(s.cfg.State)
+	set := s.cfg.State.Revocations()
 	grants = slices.DeleteFunc(grants, func(g grant) bool {
 		r := set.Blocks(g.ID, now)
 		if r != nil {

@@ -9,11 +9,12 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store/storetest"
 )
 
 // busyState applies a command during every read of the entries.
 type busyState struct {
-	State
+	*storetest.State
 	reads   uint64
 	entryAt func(read uint64) uint64 // the revision of the only entry; 0: there is none
 }
@@ -43,7 +44,7 @@ func TestEntitledWhileTheRevisionMoves(t *testing.T) {
 		"its entry goes":       {func(n uint64) uint64 { return 1 / n }, 3, identity.ErrDenied},
 		"it never settles":     {func(n uint64) uint64 { return n }, maxReads, identity.ErrUnavailable},
 	} {
-		state := &busyState{entryAt: c.entryAt}
+		state := &busyState{State: m.State, entryAt: c.entryAt}
 		s := New(Config{Self: m.Self, State: state, CA: m.CA, RPC: m.RPC, Access: allowAll{}})
 		grants, _, err := s.Entitled(sel, time.Now())
 		if !errors.Is(err, c.want) || state.reads != c.reads || (len(grants) == 1) != (err == nil) {

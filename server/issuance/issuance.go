@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -112,8 +113,8 @@ type PodSpecs interface {
 
 // Service serves the Workload and Mint APIs.
 type Service struct {
-	cfg    Config
-	powers powers
+	cfg    needs
+	powers adapt.Powers[rpc.Caller]
 	turns  *turns
 	// clusters holds the revisions of the kube clusters that the verifier has, by name; nil before LoadClusters.
 	clusters atomic.Pointer[map[string]uint64]
@@ -123,7 +124,5 @@ type Service struct {
 
 // New starts nothing.
 func New(cfg Config) *Service {
-	s := &Service{cfg: cfg, turns: newTurns()}
-	s.powers, _ = cfg.Access.(powers)
-	return s
+	return &Service{cfg: resolve(cfg), powers: adapt.PowersOf[rpc.Caller](cfg.Access), turns: newTurns()}
 }

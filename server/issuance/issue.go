@@ -17,7 +17,6 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/telemetry/trace"
 	"countersign.io/countersign/server/rpc"
 )
@@ -111,7 +110,7 @@ func (s *Service) record(ctx context.Context, who rpc.Call, more int, events []a
 	step := trace.Step(ctx, "member.record")
 	step.SetInt("countersign.records", len(events))
 	err := s.cfg.RPC.CountSVIDs(who, more)
-	if err == nil && authn.Revocations(s.cfg.State) != nil { // nil: none exists that could cover the caller
+	if err == nil && s.cfg.State.Revocations() != nil { // nil: none exists that could cover the caller
 		err = s.cfg.RPC.CheckNotRevoked(ctx)
 	}
 	if err == nil {

@@ -2,17 +2,9 @@ package issuance
 
 import (
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/server/rpc"
 )
-
-// powers decides which SVIDs get the digests that give power. *access.Service implements it beside Access, which is
-// released and cannot gain the methods. Without it, no SVID gets any.
-type powers interface {
-	Credentials() *authn.Checker
-	HasSecurity(rpc.Caller) bool
-}
 
 // originOf returns the records that a workload's SVID is issued on.
 func (s *Service) originOf(who rpc.Call, e *identity.Entry, sel []identity.Selector) origin.Workload {

@@ -95,11 +95,6 @@ func (s *Service) prove(ctx context.Context, who rpc.Call, ev *workloadv1.Eviden
 	return s.withFacts(ctx, who, pod, seen)
 }
 
-// terminatingPods is the part of *kube.Verifier that serves pods for which the kubelet makes no more tokens.
-type terminatingPods interface {
-	VerifyTerminating(ctx context.Context, agent *identity.Agent, pod string, expired []byte) (*kube.Claims, error)
-}
-
 var errNoPodToken = fmt.Errorf("%w: the kubelet has not handed over the pod's token since its agent started: "+
 	"that can take about two minutes", identity.ErrPrecondition)
 
@@ -123,11 +118,10 @@ func (s *Service) provePod(ctx context.Context, who rpc.Call, ev *workloadv1.Evi
 			return nil, refusal
 		}
 	}
-	pods, ok := s.cfg.Pods.(terminatingPods)
-	if !ok || who.Agent == nil {
+	if who.Agent == nil {
 		return nil, refusal
 	}
-	claims, err := pods.VerifyTerminating(ctx, who.Agent, ev.GetPod(), token)
+	claims, err := s.cfg.Pods.VerifyTerminating(ctx, who.Agent, ev.GetPod(), token)
 	switch {
 	case err != nil:
 		return nil, fmt.Errorf("verifying a terminating pod: %w", markToken(err))

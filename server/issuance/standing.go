@@ -8,6 +8,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/origin"
 )
@@ -36,15 +37,15 @@ type Standing struct {
 // Standing returns a new one. r must be the whole replicated state, by which it also judges agents, so it does not call
 // checkServed.
 func (s *Service) Standing(r Records, w PodWatch, checkServed func(agent string) error) *Standing {
-	state, ok := r.(authn.State)
-	if !ok {
+	records := adapt.RecordsOf(r)
+	if records == nil {
 		return &Standing{}
 	}
-	cfg := authn.Config{TrustDomain: s.cfg.TrustDomain, Now: s.cfg.Now, State: state, Pods: w}
-	cfg.Providers, _ = r.(authn.Providers)
+	cfg := authn.Config{TrustDomain: s.cfg.TrustDomain, Now: s.cfg.Now, Pods: w, Providers: adapt.StateOf(r)}
 	if a := s.cfg.Accounts; a != nil {
 		cfg.Accounts, cfg.CheckAccount = accountReader{a}, a.Check
 	}
+	cfg.State = adapt.CredentialsOf(records, cfg.Accounts)
 	return &Standing{authn.New(cfg)}
 }
 

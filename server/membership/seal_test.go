@@ -31,7 +31,7 @@ type sealMember struct {
 
 // sealProposer writes to the shared state unless the member has crashed.
 type sealProposer struct {
-	State
+	*storetest.State
 	m *sealMember
 }
 
@@ -358,7 +358,7 @@ func TestSealRotationRefuses(t *testing.T) {
 		t.Errorf("with a key that this member lacks: %v", err)
 	}
 	s.state.Must(s.state.DropSealTerms(ctx, 9))
-	s.members[0].cfg.State = refusing{s.members[0].cfg.State}
+	s.members[0].cfg.State = refusing{sealProposer{s.state, s.members[0]}}
 	if _, _, err := s.members[0].beginRotation(ctx); !errors.Is(err, identity.ErrPrecondition) {
 		t.Errorf("refused: %v", err)
 	}
@@ -372,7 +372,7 @@ func TestSealRotationRefuses(t *testing.T) {
 	}
 }
 
-type refusing struct{ State }
+type refusing struct{ sealProposer }
 
 func (refusing) PutSealTerm(context.Context, time.Time, uint32, []byte) error {
 	return fmt.Errorf("%w: another is pending", identity.ErrPrecondition)

@@ -2,6 +2,7 @@ package operator
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -14,17 +15,11 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// revoker is what the store has beside State, which is released and cannot gain the method.
-type revoker interface {
-	Revoke(context.Context, revocation.Record) (revocation.Record, error)
-}
-
 // revokeBanned has proxies refuse the SVIDs of all that a ban shuts out. Members need no revocation for that. Banning
 // again makes up for a failure.
 func (s *Service) revokeBanned(ctx context.Context, banned *identity.Agent) error {
-	store, ok := s.cfg.State.(revoker)
 	id, err := spiffeid.FromString(banned.ID)
-	if !ok || err != nil || s.cfg.State.Level() < authn.LevelDigests {
+	if err != nil || s.cfg.State.Level() < authn.LevelDigests {
 		return nil
 	}
 	r := revocation.Earlier(id, s.latestTime(ctx), s.cfg.MaxStaleness, 0)
@@ -41,7 +36,7 @@ func (s *Service) revokeBanned(ctx context.Context, banned *identity.Agent) erro
 			}
 		}
 	}
-	if _, err := store.Revoke(ctx, r); err != nil {
+	if _, err := s.cfg.State.Revoke(ctx, r); err != nil && !errors.Is(err, errors.ErrUnsupported) {
 		return fmt.Errorf("it is banned, but proxies may still accept its earlier SVIDs, so ban it again: %w", err)
 	}
 	return nil
@@ -49,14 +44,10 @@ func (s *Service) revokeBanned(ctx context.Context, banned *identity.Agent) erro
 
 // latestTime also goes by the other members' clocks. By one that is behind, a revocation would be over when it is made.
 func (s *Service) latestTime(ctx context.Context) time.Time {
-	if clock, ok := s.cfg.Clock.(interface {
-		TimeOnRecord(context.Context) time.Time
-	}); ok {
-		ctx, cancel := context.WithTimeout(ctx, revocation.AskClocksFor)
-		defer cancel()
-		if t := clock.TimeOnRecord(ctx); t.After(s.cfg.Now()) {
-			return t
-		}
+	ctx, cancel := context.WithTimeout(ctx, revocation.AskClocksFor)
+	defer cancel()
+	if t := s.cfg.Clock.TimeOnRecord(ctx); t.After(s.cfg.Now()) {
+		return t
 	}
 	return s.cfg.Now()
 }

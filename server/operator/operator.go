@@ -92,14 +92,14 @@ type Pods interface {
 
 // Service serves most of the Admin API, and Examine of the Checkup API.
 type Service struct {
-	cfg       Config
+	cfg       needs
 	staleness atomic.Int64                // the longest max_staleness that another member has reported
 	listing   atomic.Pointer[whereabouts] // what the first page of a list of agents learned, for its other pages
 }
 
 // New starts nothing.
 func New(cfg Config) *Service {
-	return &Service{cfg: cfg}
+	return &Service{cfg: resolve(cfg)}
 }
 
 // Previews returns the previews of the service's changes.

@@ -95,7 +95,7 @@ type Partners interface {
 
 // Service serves Sync and Follow of the Node API.
 type Service struct {
-	cfg Config
+	cfg needs
 	*hub
 	rules   ruleIndex
 	records recorder
@@ -106,11 +106,10 @@ type Service struct {
 
 // New starts nothing.
 func New(cfg Config) *Service {
-	s := &Service{cfg: cfg, hub: newHub(cfg.Issuer.Matching, cfg.Now)}
+	s := &Service{cfg: resolve(cfg), hub: newHub(cfg.Issuer.Matching, cfg.Now)}
 	s.hub.steady, s.hub.kubeClusters = cfg.Steady, cfg.KubeClusters
 	s.hub.outdatePods()
-	s.revocations.state, _ = cfg.State.(revocationReader)
-	s.revocations.ids, _ = cfg.Issuer.(idReader)
+	s.revocations.state, s.revocations.ids = s.cfg.State, s.cfg.Issuer
 	s.revocations.seen = s.revocations.current()
 	s.rules = ruleIndex{
 		now: cfg.Now, steady: cfg.Steady, holders: map[string]*holder{}, byID: map[string]*destination{},

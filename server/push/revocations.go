@@ -20,18 +20,12 @@ import (
 	"countersign.io/countersign/server/usage"
 )
 
-// State and Issuer are released, and cannot gain these methods.
-type (
-	revocationReader interface{ Revocations() *revocation.Set }
-	idReader         interface {
-		ExpectedIDs(sel []identity.Selector) (ids []string, until time.Time, decided bool)
-	}
-)
+type revocationReader interface{ Revocations() *revocation.Set }
 
 // revocations is the service's part in passing on revocations.
 type revocations struct {
-	state revocationReader // nil: there are none
-	ids   idReader         // nil: workloads' IDs are unknown
+	state revocationReader
+	ids   addedIssuer
 	acked retry.Broadcast
 	begun sync.Once // with the first stream: no change announces the blocks that this member has started with
 
@@ -40,17 +34,11 @@ type revocations struct {
 }
 
 func (r *revocations) current() *revocation.Set {
-	if r.state == nil {
-		return nil
-	}
 	return r.state.Revocations()
 }
 
 // gives reports whether a workload with these selectors gets the ID.
 func (r *revocations) gives(sel []identity.Selector, id string) bool {
-	if r.ids == nil {
-		return false
-	}
 	ids, _, _ := r.ids.ExpectedIDs(sel)
 	return slices.Contains(ids, id)
 }

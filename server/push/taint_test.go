@@ -79,12 +79,12 @@ func TestChangeOfNamesPassesATaint(t *testing.T) {
 
 // endingState is a State whose bundle has authorities that end.
 type endingState struct {
-	State
+	fullState
 	ending []identity.Ending
 }
 
 func (s endingState) Bundle() *identity.Bundle {
-	b := *s.State.Bundle()
+	b := *s.fullState.Bundle()
 	b.Ending = s.ending
 	return &b
 }
@@ -101,7 +101,7 @@ func TestWhoGetsATurn(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withRig(t, func(t *testing.T, r *rig) {
-				r.State = endingState{r.State, []identity.Ending{{ID: "tainted", Tainted: true}, {ID: "retiring"}}}
+				r.fullState = endingState{r.fullState, []identity.Ending{{ID: "tainted", Tainted: true}, {ID: "retiring"}}}
 				p := r.connect("agent")
 				defer p.hangUp()
 				p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{

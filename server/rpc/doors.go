@@ -11,36 +11,6 @@ import (
 	"countersign.io/countersign/internal/authn/scope"
 )
 
-// doorkeeper decides whether a caller's credential counts at a door. *access.Service implements it beside Policy, which
-// is released and cannot gain the method.
-type doorkeeper interface {
-	// Admit may wait for the leader. It must refuse if it cannot tell.
-	Admit(ctx context.Context, c Caller, door authn.Door) (authn.Verdict, error)
-}
-
-func doorkeeperOf(p Policy) doorkeeper {
-	if d, ok := p.(doorkeeper); ok {
-		return d
-	}
-	return barePolicy{p}
-}
-
-// barePolicy asks a Policy that is no doorkeeper the questions that it can answer.
-type barePolicy struct{ Policy }
-
-func (p barePolicy) Admit(_ context.Context, c Caller, door authn.Door) (v authn.Verdict, err error) {
-	switch door {
-	case authn.Open:
-	case authn.Agent:
-		v.Agent, err = p.LiveAgent(c)
-	case authn.AdminRead, authn.AdminChange:
-		v.Role, err = p.RoleOf(c), p.CheckAdmin(c, "the call", identity.AdminReader)
-	default:
-		err = fmt.Errorf("%w: this member's policy cannot judge %s", identity.ErrDenied, c.Kind)
-	}
-	return v, err
-}
-
 // evenIfTainted is for the calls that end a tainted authority, which may be that of the admin's own SVID. Their
 // handlers demand authn.AdminChange for whatever else they can do.
 func evenIfTainted() map[Kind]authn.Door { return map[Kind]authn.Door{Remote: authn.AdminRead} }

@@ -58,9 +58,6 @@ func revocationDetails(req any) (d audit.Details) {
 // CheckNotRevoked refuses a call whose SVID was revoked since its admission. Call it after preparing an SVID: that may
 // have the mark of this very revocation, and would let a thief outlast it.
 func (s *Server) CheckNotRevoked(ctx context.Context) error {
-	if _, bare := s.doorkeeper.(barePolicy); bare { // it knows no revocations
-		return nil
-	}
 	door := authn.Agent
 	switch CallOf(ctx).Kind {
 	case Agent:

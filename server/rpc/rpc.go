@@ -25,6 +25,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
@@ -82,7 +83,7 @@ type Server struct {
 	Socket                             GRPC // for ListenAdmin
 
 	cfg              Config
-	doorkeeper       doorkeeper
+	doorkeeper       adapt.Doorkeeper[Caller]
 	limits           *limits
 	verifying        chan struct{} // one element for each token of a stranger that is being verified
 	refusals, faults *lineLimit    // bound the log lines that strangers cause
@@ -120,7 +121,7 @@ func New(cfg Config) (*Server, error) {
 		return nil, err
 	}
 	s := &Server{cfg: cfg, limits: limits, refusals: newLineLimit(), faults: newLineLimit()}
-	s.doorkeeper = doorkeeperOf(cfg.Policy)
+	s.doorkeeper = adapt.DoorkeeperOf[Caller](cfg.Policy)
 	s.verifying = make(chan struct{}, MaxVerifications)
 	s.stopping, s.beginStop = context.WithCancel(context.Background())
 	s.requestPrefix = rand.Text()[:10] + "-"

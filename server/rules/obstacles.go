@@ -10,15 +10,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/mesh/imports"
-	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/mesh"
 )
-
-// credentialState is the part of the state that only addObstacles reads. The released State cannot gain methods.
-type credentialState interface {
-	imports.Entries
-	Revocations() *revocation.Set
-}
 
 // addObstacles says what stops a call before any rule is asked. The verdict stays that of the rules: scripts test them
 // with it, and a workload may have a partner's bundle from an entry for another of its IDs.
@@ -27,22 +20,22 @@ func (s *Service) addObstacles(resp *adminv1.ExplainIntentionResponse, q intenti
 	add := func(obstacle, format string, args ...any) {
 		obstacles, resp.Warnings = append(obstacles, obstacle), append(resp.Warnings, fmt.Sprintf(format, args...))
 	}
-	state, known := s.cfg.State.(credentialState)
 	switch td, _, _ := strings.Cut(strings.TrimPrefix(q.From, "spiffe://"), "/"); {
 	case td == s.cfg.TrustDomain.Name():
 	case s.cfg.State.Federated(td) == nil:
 		add("there is no federation with "+td,
 			"there is no federation with %s, so proxies refuse its certificates whatever the rules say", td)
-	case known && !mesh.IsOutside(q.To) && !imports.Federating(state, []string{q.To}, td, now)[q.To]:
+	case s.cfg.Entries == nil, mesh.IsOutside(q.To):
+	case !imports.Federating(s.cfg.Entries, []string{q.To}, td, now)[q.To]:
 		add("the destination does not federate with "+td, "no entry that gives %s federates with %s, so its proxy "+
 			"refuses the caller's certificate whatever the rules say: %s", q.To, td, imports.HowToFederate)
 	}
 	for _, end := range [][2]string{{"caller", q.From}, {"destination", q.To}} {
 		id, err := spiffeid.FromString(end[1])
-		if err != nil || !known {
+		if err != nil {
 			continue
 		}
-		if r := state.Revocations().Blocks(id, now); r != nil {
+		if r := s.cfg.State.Revocations().Blocks(id, now); r != nil {
 			add("a revocation blocks the "+end[0], "%s is revoked, and gets no SVID until %s, so the call fails "+
 				"whatever the rules say: see countersign revocation list", id, r.BlockUntil.UTC().Format(time.RFC3339))
 		}

@@ -91,14 +91,16 @@ type Cluster interface {
 
 // Service serves the Intentions API for admins and the Rules API for members.
 type Service struct {
-	cfg         Config
+	cfg         needs
 	scans       chan struct{} // one element for each reading of the audit log
 	collections chan struct{} // one element for each ListTraffic
 }
 
 // New starts nothing.
 func New(cfg Config) *Service {
-	return &Service{cfg: cfg, scans: make(chan struct{}, maxScans), collections: make(chan struct{}, maxCollections)}
+	return &Service{
+		cfg: resolve(cfg), scans: make(chan struct{}, maxScans), collections: make(chan struct{}, maxCollections),
+	}
 }
 
 // CreateIntention stores a new rule, and generates its ID unless the caller chose one.

@@ -32,16 +32,8 @@ func parsePolicy(req *adminv1.SecretPolicy) (secret.Policy, error) {
 
 // findPolicy returns the stored policy with p's prefix and ID, or nil.
 func (s *Service) findPolicy(ctx context.Context, p *secret.Policy) (*secret.Policy, error) {
-	return write.Find(ctx, s.cfg.Writes, p.Key(), func(key string) (*secret.Policy, bool) {
-		if indexed, ok := s.cfg.State.(write.State); ok { // the released State cannot gain the method
-			return indexed.SecretPolicy(p.Prefix, p.ID)
-		}
-		for _, stored := range s.cfg.State.SecretPolicies() {
-			if stored.Key() == key {
-				return &stored, true
-			}
-		}
-		return nil, false
+	return write.Find(ctx, s.cfg.Writes, p.Key(), func(string) (*secret.Policy, bool) {
+		return s.cfg.State.SecretPolicy(p.Prefix, p.ID)
 	})
 }
 

@@ -150,7 +150,7 @@ type Clock interface {
 
 // Service serves the Broker API for workloads, the Secrets API for admins, and the SecretReads API for members.
 type Service struct {
-	cfg         Config
+	cfg         needs
 	ownIDs      string // the prefix of the IDs of agents and members
 	watchers    watchers
 	collections chan struct{} // one element for each ListSecretUses
@@ -159,7 +159,7 @@ type Service struct {
 // New starts nothing.
 func New(cfg Config) *Service {
 	return &Service{
-		cfg: cfg, ownIDs: cfg.TrustDomain.IDString() + "/" + identity.ReservedPath + "/",
+		cfg: resolve(cfg), ownIDs: cfg.TrustDomain.IDString() + "/" + identity.ReservedPath + "/",
 		collections: make(chan struct{}, maxCollections),
 	}
 }

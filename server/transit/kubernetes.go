@@ -44,7 +44,7 @@ func (s *Service) admitProvider(ctx context.Context, g secrets.Grant, key openKe
 		return key, fmt.Errorf("%w: transit key %s is of type %s, which cannot encrypt: use a key of type %s",
 			identity.ErrInvalid, req.Key, key.Type(), transit.AES256GCM)
 	}
-	if level := s.level(); level < markLevel {
+	if level := s.cfg.State.Level(); level < markLevel {
 		return key, fmt.Errorf("%w: a KMS provider must wait until every member runs this version (level %d; the "+
 			"cluster is at level %d): countersign cluster status shows versions",
 			identity.ErrPrecondition, markLevel, level)

@@ -63,9 +63,8 @@ type Records interface {
 
 // Service performs the workloads' operations, and serves the admins' Transit API.
 type Service struct {
-	cfg    Config
+	cfg    needs
 	opened *lru.Cache[string, openKey] // by the key's name
-	level  func() uint32               // of the cluster
 	podCA  string                      // see podCAFile
 }
 
@@ -77,11 +76,7 @@ type openKey struct {
 // New starts nothing.
 func New(cfg Config) *Service {
 	opened, _ := lru.New[string, openKey](cachedKeys) // fails only for a size below 1
-	s := &Service{cfg: cfg, opened: opened, level: func() uint32 { return 0 }, podCA: podCAFile}
-	if state, ok := cfg.State.(interface{ Level() uint32 }); ok { // the released State cannot gain a method
-		s.level = state.Level
-	}
-	return s
+	return &Service{cfg: resolve(cfg), opened: opened, podCA: podCAFile}
 }
 
 // Apply drops changed and deleted keys from memory. No answer depends on it, because open looks at the state.

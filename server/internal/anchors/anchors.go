@@ -55,13 +55,8 @@ type Service struct {
 	cfg Config
 }
 
-// New starts nothing. It returns nil without a State.
-func New(cfg Config) *Service {
-	if cfg.State == nil {
-		return nil
-	}
-	return &Service{cfg: cfg}
-}
+// New starts nothing.
+func New(cfg Config) *Service { return &Service{cfg: cfg} }
 
 // GetAnchors exports all roots and heads.
 func (s *Service) GetAnchors(context.Context, *adminv1.Empty) (*adminv1.AnchorSet, error) {

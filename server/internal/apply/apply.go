@@ -19,6 +19,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/secret"
@@ -63,6 +64,7 @@ type Config struct {
 
 // State is the replicated state; package store documents the methods. Writes must honour package txn.
 type State interface {
+	adapt.State // for the released services that judge by the state after a transaction
 	access.State
 	accounts.Store
 	operator.State
@@ -97,14 +99,9 @@ type Service struct {
 	diffBytes atomic.Int64  // received for the Diffs that are under way
 }
 
-// New returns nil unless state is a State, and there are identity providers. server.State is released, so it cannot
-// require the methods.
-func New(state any, cfg Config) *Service {
-	st, ok := state.(State)
-	if !ok || cfg.Planner == nil || cfg.Providers == nil {
-		return nil
-	}
-	return &Service{cfg: cfg, state: st, turn: make(chan struct{}, 1)}
+// New starts nothing.
+func New(state State, cfg Config) *Service {
+	return &Service{cfg: cfg, state: state, turn: make(chan struct{}, 1)}
 }
 
 // readAll returns the values of all records at one revision, by kind.

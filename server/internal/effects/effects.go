@@ -48,6 +48,7 @@ type State interface {
 	ruleReader
 	policyReader
 	nodeReader
+	indexes
 	Level() uint32
 }
 
@@ -66,8 +67,7 @@ type nodeReader interface {
 	BannedWith(a *identity.Agent) (id string, ok bool)
 }
 
-// indexes finds the records that a change concerns. They are not part of State, because server.State is released and
-// cannot gain methods. *store.Store has them.
+// indexes finds the records that a change concerns.
 type indexes interface {
 	view.State
 	AgentsOfMachine(a *identity.Agent) []*identity.Agent
@@ -87,14 +87,8 @@ type Planner struct {
 	index indexes
 }
 
-// New returns nil if the state lacks the indexes of *store.Store.
-func New(cfg Config) *Planner {
-	index, ok := cfg.State.(indexes)
-	if !ok {
-		return nil
-	}
-	return &Planner{cfg, index}
-}
+// New starts nothing.
+func New(cfg Config) *Planner { return &Planner{cfg, cfg.State} }
 
 // With returns a Planner that asks other functions in place of those of Config. A transaction that also changes
 // federations or providers passes functions that know them as they will be.

@@ -104,14 +104,8 @@ type Path struct {
 	state State
 }
 
-// New returns nil unless state is a State. server.State is released, so it cannot require the methods.
-func New(state any, cfg Config) *Path {
-	st, ok := state.(State)
-	if !ok {
-		return nil
-	}
-	return &Path{cfg, st}
-}
+// New starts nothing.
+func New(state State, cfg Config) *Path { return &Path{cfg, state} }
 
 // Find returns the record that a call replaces or deletes, or nil if the cluster has none.
 func Find[T any](ctx context.Context, p *Path, key string, find func(string) (*T, bool)) (*T, error) {

@@ -1,0 +1,181 @@
+package adapt
+
+import (
+	"context"
+	"errors"
+	"iter"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/anchor"
+	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/secret"
+)
+
+// older stands in for a dependency that lacks some methods. It uses each one that is there, so a new method does not
+// turn off what worked before. Otherwise a read finds nothing or scans, and a write returns errors.ErrUnsupported.
+type older struct {
+	given    any
+	accounts authn.Accounts // nil: those of given
+}
+
+func (o older) ACMEAccount(name string) (*identity.ACMEAccount, bool) {
+	if has, ok := o.given.(interface {
+		ACMEAccount(name string) (*identity.ACMEAccount, bool)
+	}); ok {
+		return has.ACMEAccount(name)
+	}
+	return nil, false
+}
+
+func (o older) ACMEAccounts() []identity.ACMEAccount {
+	if has, ok := o.given.(interface{ ACMEAccounts() []identity.ACMEAccount }); ok {
+		return has.ACMEAccounts()
+	}
+	return nil
+}
+
+func (o older) AuditLogs() ([]anchor.Log, error) {
+	if has, ok := o.given.(interface{ AuditLogs() ([]anchor.Log, error) }); ok {
+		return has.AuditLogs()
+	}
+	return nil, nil
+}
+
+func (o older) Bundle() *identity.Bundle {
+	if has, ok := o.given.(interface{ Bundle() *identity.Bundle }); ok {
+		return has.Bundle()
+	}
+	return &identity.Bundle{}
+}
+
+func (o older) DownstreamEntries(id string) []*identity.Entry {
+	if has, ok := o.given.(interface {
+		DownstreamEntries(id string) []*identity.Entry
+	}); ok {
+		return has.DownstreamEntries(id)
+	}
+	return o.scanDownstreams(id)
+}
+
+func (o older) EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry] {
+	if has, ok := o.given.(interface {
+		EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry]
+	}); ok {
+		return has.EntriesFor(wanted)
+	}
+	return o.scanEntries(wanted)
+}
+
+func (o older) Federations() []identity.Federation {
+	if has, ok := o.given.(interface{ Federations() []identity.Federation }); ok {
+		return has.Federations()
+	}
+	return nil
+}
+
+func (o older) Level() uint32 {
+	if has, ok := o.given.(interface{ Level() uint32 }); ok {
+		return has.Level()
+	}
+	return 0
+}
+
+func (o older) Members() []identity.Member {
+	if has, ok := o.given.(interface{ Members() []identity.Member }); ok {
+		return has.Members()
+	}
+	return nil
+}
+
+func (o older) Provider(name string) (*identity.Provider, bool) {
+	if has, ok := o.given.(interface {
+		Provider(name string) (*identity.Provider, bool)
+	}); ok {
+		return has.Provider(name)
+	}
+	return nil, false
+}
+
+func (o older) Providers() []identity.Provider {
+	if has, ok := o.given.(interface{ Providers() []identity.Provider }); ok {
+		return has.Providers()
+	}
+	return nil
+}
+
+func (o older) RaiseSequence(ctx context.Context, to uint64) error {
+	if has, ok := o.given.(interface {
+		RaiseSequence(ctx context.Context, to uint64) error
+	}); ok {
+		return has.RaiseSequence(ctx, to)
+	}
+	return errors.ErrUnsupported
+}
+
+func (o older) Revision() uint64 {
+	if has, ok := o.given.(interface{ Revision() uint64 }); ok {
+		return has.Revision()
+	}
+	return 0
+}
+
+func (o older) Revocation(key string) (*revocation.Record, bool) {
+	if has, ok := o.given.(interface {
+		Revocation(key string) (*revocation.Record, bool)
+	}); ok {
+		return has.Revocation(key)
+	}
+	return nil, false
+}
+
+func (o older) Revocations() *revocation.Set {
+	if has, ok := o.given.(interface{ Revocations() *revocation.Set }); ok {
+		return has.Revocations()
+	}
+	return nil
+}
+
+func (o older) Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error) {
+	if has, ok := o.given.(interface {
+		Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error)
+	}); ok {
+		return has.Revoke(ctx, r)
+	}
+	return revocation.Record{}, errors.ErrUnsupported
+}
+
+func (o older) RoleBindings() []identity.RoleBinding {
+	if has, ok := o.given.(interface{ RoleBindings() []identity.RoleBinding }); ok {
+		return has.RoleBindings()
+	}
+	return nil
+}
+
+func (o older) Scope(name string) (*identity.Scope, bool) {
+	if has, ok := o.given.(interface {
+		Scope(name string) (*identity.Scope, bool)
+	}); ok {
+		return has.Scope(name)
+	}
+	return nil, false
+}
+
+func (o older) SecretPolicy(prefix string, id identity.Pattern) (*secret.Policy, bool) {
+	if has, ok := o.given.(interface {
+		SecretPolicy(prefix string, id identity.Pattern) (*secret.Policy, bool)
+	}); ok {
+		return has.SecretPolicy(prefix, id)
+	}
+	return o.scanPolicies(prefix, id)
+}
+
+func (o older) Tagged(table origin.Table, tag uint32) []string {
+	if has, ok := o.given.(interface {
+		Tagged(table origin.Table, tag uint32) []string
+	}); ok {
+		return has.Tagged(table, tag)
+	}
+	return o.scanTagged(table, tag)
+}

@@ -1,0 +1,86 @@
+package adapt
+
+import (
+	"fmt"
+	"iter"
+	"slices"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/secret"
+)
+
+// These methods replace the indexes of the store by reading all records.
+
+func (o older) scanTagged(table origin.Table, tag uint32) (names []string) {
+	state, ok := o.given.(authn.Records)
+	if !ok { // only a Checker asks, and its state has them
+		panic(fmt.Sprintf("%T cannot list its records", o.given))
+	}
+	switch table {
+	case origin.Entries:
+		for e := range all(state.Entries) {
+			names = append(names, e.ID)
+		}
+	case origin.Agents:
+		for a := range all(state.Agents) {
+			names = append(names, a.ID)
+		}
+	case origin.Accounts:
+		for _, a := range or[authn.Accounts](o.accounts, o).ACMEAccounts() {
+			names = append(names, a.Name)
+		}
+	case origin.EndedNodes:
+		return origin.OfEndedNodes(state.KubeClusters(), all(state.Agents))[tag]
+	default:
+		panic(fmt.Sprint("no table ", table))
+	}
+	return names
+}
+
+func (o older) scanEntries(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry] {
+	var found []*identity.Entry
+	if state, ok := o.given.(authn.Records); ok {
+		for e := range all(state.Entries) {
+			if wanted(e.SPIFFEID) {
+				found = append(found, e)
+			}
+		}
+	}
+	return slices.Values(found)
+}
+
+func (o older) scanDownstreams(id string) (found []*identity.Entry) {
+	for e := range o.scanEntries(func(given string) bool { return given == id }) {
+		if e.Downstream {
+			found = append(found, e)
+		}
+	}
+	return found
+}
+
+func (o older) scanPolicies(prefix string, id identity.Pattern) (*secret.Policy, bool) {
+	if state, ok := o.given.(interface{ SecretPolicies() []secret.Policy }); ok {
+		for _, p := range state.SecretPolicies() {
+			if p.Prefix == prefix && p.ID == id {
+				return &p, true
+			}
+		}
+	}
+	return nil, false
+}
+
+func all[T any](list func(after string, limit int) ([]T, string)) iter.Seq[T] {
+	return func(yield func(T) bool) {
+		for after, more := "", true; more; more = after != "" {
+			var page []T
+			page, after = list(after, 1000)
+			for _, r := range page {
+				if !yield(r) {
+					return
+				}
+			}
+		}
+	}
+}

@@ -1,0 +1,33 @@
+package clock
+
+import (
+	"context"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/adapt"
+)
+
+// needs is Config with the complete interfaces in place of the released ones: see package adapt.
+type needs struct {
+	Config
+	State fullState
+}
+
+type fullState interface {
+	State
+	addedState
+}
+
+type addedState interface {
+	Bundle() *identity.Bundle
+	RaiseSequence(ctx context.Context, to uint64) error
+}
+
+func resolve(cfg Config) needs {
+	n := needs{Config: cfg}
+	n.State = struct {
+		State
+		addedState
+	}{cfg.State, adapt.StateOf(cfg.State)}
+	return n
+}

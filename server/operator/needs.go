@@ -1,0 +1,44 @@
+package operator
+
+import (
+	"context"
+
+	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/revocation"
+)
+
+// needs is Config with the complete interfaces in place of the released ones: see package adapt.
+type needs struct {
+	Config
+	State fullState
+	Clock fullClock
+}
+
+type fullState interface {
+	State
+	addedState
+}
+
+type addedState interface {
+	Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error)
+}
+
+type fullClock interface {
+	Clock
+	addedClock
+}
+
+type addedClock = adapt.Clock
+
+func resolve(cfg Config) needs {
+	n := needs{Config: cfg}
+	n.State = struct {
+		State
+		addedState
+	}{cfg.State, adapt.StateOf(cfg.State)}
+	n.Clock = struct {
+		Clock
+		addedClock
+	}{cfg.Clock, adapt.ClockOf(cfg.Clock)}
+	return n
+}

@@ -1,0 +1,42 @@
+package push
+
+import (
+	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/revocation"
+)
+
+// needs is Config with the complete interfaces in place of the released ones: see package adapt.
+type needs struct {
+	Config
+	State  fullState
+	Issuer fullIssuer
+}
+
+type fullState interface {
+	State
+	addedState
+}
+
+type addedState interface {
+	Revocations() *revocation.Set
+}
+
+type fullIssuer interface {
+	Issuer
+	addedIssuer
+}
+
+type addedIssuer = adapt.Issuer
+
+func resolve(cfg Config) needs {
+	n := needs{Config: cfg}
+	n.State = struct {
+		State
+		addedState
+	}{cfg.State, adapt.StateOf(cfg.State)}
+	n.Issuer = struct {
+		Issuer
+		addedIssuer
+	}{cfg.Issuer, adapt.IssuerOf(cfg.Issuer)}
+	return n
+}

@@ -1,0 +1,27 @@
+package transit
+
+import "countersign.io/countersign/internal/adapt"
+
+// needs is Config with the complete interfaces in place of the released ones: see package adapt.
+type needs struct {
+	Config
+	State fullState
+}
+
+type fullState interface {
+	State
+	addedState
+}
+
+type addedState interface {
+	Level() uint32
+}
+
+func resolve(cfg Config) needs {
+	n := needs{Config: cfg}
+	n.State = struct {
+		State
+		addedState
+	}{cfg.State, adapt.StateOf(cfg.State)}
+	return n
+}
