@@ -141,6 +141,7 @@ var house = map[string][]string{
 		"identity", "attestor", "internal/durable", "internal/peercred", "mesh", "workloadapi", "workloadapi/secrets",
 	},
 	"internal/revocation/delta": {"identity", "api"},
+	"internal/testing/newest":   {"server/servertest", "store"},
 
 	"internal/telemetry/diagnostics": {"identity", "internal/peercred"},
 	"internal/receipt":               {"api"},

@@ -7,12 +7,12 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/vaultapi"
 )
 
 func TestVaultTokenCapsLogins(t *testing.T) {
-	m := servertest.NewMember(t).WithAuthorities()
+	m := newest.Member(t).WithAuthorities()
 	v := vaultSecrets{credentials: authn.New(authn.Config{Now: time.Now, State: m.State})}
 	id, end := spiffeid.RequireFromPath(m.TD, "/web"), time.Now().Add(time.Minute)
 	caller := vaultapi.Caller{ID: id, Until: end, Authority: m.State.Authorities()[0].ID, Expires: end}

@@ -43,7 +43,6 @@ func newApplyWorld(t *testing.T) applyWorld {
 			return []peers.MemberHealth{{MemberStatus: m1, Reachable: true, Applied: 1 << 40}}, nil
 		}
 	})
-	w.state.ForceLevel(4)
 	return applyWorld{w, dialWith(t, w.socket, insecure.NewCredentials())}
 }
 

@@ -26,6 +26,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store"
 )
 
 // TestEveryRPCHasAnAuditRule: this covers the methods of all gRPC servers.
@@ -175,7 +176,7 @@ func TestNothingIsDoneUnrecorded(t *testing.T) {
 		_, err = attest(t, guests, byJoin(secret, pub))
 		servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		_, err = memberv1.NewMemberClient(guests).Join(ctx,
-			&memberv1.JoinRequest{Secret: serverSecret, Id: "m2", Address: "10.0.0.2:1", Level: 2})
+			&memberv1.JoinRequest{Secret: serverSecret, Id: "m2", Address: "10.0.0.2:1", Level: store.Level})
 		servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		_, err = admin.CreateEntry(ctx, &adminv1.Entry{
 			Selectors: []string{"k8s:ns:y"}, SpiffeId: "spiffe://example.org/y",
@@ -381,7 +382,7 @@ func TestNoSecretIsRecorded(t *testing.T) {
 		for range 2 {
 			_, _ = attest(t, guests, byJoin(tok.Secret, pub))
 			_, _ = memberv1.NewMemberClient(guests).Join(call,
-				&memberv1.JoinRequest{Secret: tok.Secret, Id: "m2", Address: "10.0.0.2:1", Level: 2})
+				&memberv1.JoinRequest{Secret: tok.Secret, Id: "m2", Address: "10.0.0.2:1", Level: store.Level})
 		}
 	}
 	_, _ = attest(t, guests, byJoin(secret(node.Token{}.Secret+"SECRETSECRETSECRETSECRETSECRETSECRETSECRETSE"), pub))

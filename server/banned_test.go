@@ -27,7 +27,6 @@ import (
 // it.
 func TestBanIsOfTheMachine(t *testing.T) {
 	w := newWorld(t).start(t)
-	w.state.ForceLevel(peers.LevelLastingKeys)
 	w.registerCluster(t)
 	put := func(a identity.Agent, err error) identity.Agent {
 		t.Helper()
@@ -166,7 +165,6 @@ func TestBanFromBefore(t *testing.T) {
 // key rotation with overlap affects no agent.
 func TestAgentsByReplacedKeys(t *testing.T) {
 	w := newWorld(t).start(t)
-	w.state.ForceLevel(peers.LevelLastingKeys)
 	w.registerCluster(t)
 	attested := func(kind string, ago time.Duration) identity.Agent {
 		t.Helper()

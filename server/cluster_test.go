@@ -27,6 +27,7 @@ import (
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -111,7 +112,7 @@ func TestClusterStatus(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !s.Healthy || s.LeaderId != "m1" || s.Level != 2 || s.FailureTolerance != 1 || len(s.Members) != 3 ||
+	if !s.Healthy || s.LeaderId != "m1" || s.Level != store.Level || s.FailureTolerance != 1 || len(s.Members) != 3 ||
 		s.TrustDomain != "example.org" {
 		t.Errorf("%v", s)
 	}
@@ -383,14 +384,14 @@ func TestJoinOrder(t *testing.T) {
 	mu.Lock()
 	fail = fmt.Errorf("%w: leadership lost", identity.ErrUnavailable)
 	mu.Unlock()
-	_, err := c.Join(ctx, req("m2", 2))
+	_, err := c.Join(ctx, req("m2", store.Level))
 	servertest.WantCode(t, err, codes.Unavailable, "leadership lost", "try again with the same token")
 	for _, level := range []uint32{0, 1} { // a missing level is 0
 		_, err = c.Join(ctx, req("m2", level))
-		servertest.WantCode(t, err, codes.FailedPrecondition, "level 2", `version "v0.1"`, "knows level 1",
-			"the members run (test)")
+		servertest.WantCode(t, err, codes.FailedPrecondition, fmt.Sprint("level ", store.Level), `version "v0.1"`,
+			"knows level 1", "the members run (test)")
 	}
-	_, err = c.Join(ctx, req("m1", 2))
+	_, err = c.Join(ctx, req("m1", store.Level))
 	servertest.WantCode(t, err, codes.AlreadyExists, "choose another name")
 	mu.Lock()
 	fail, did = nil, nil
@@ -398,7 +399,7 @@ func TestJoinOrder(t *testing.T) {
 	if _, err := c.Join(ctx, req("m2", 9)); err != nil {
 		t.Fatal(err)
 	}
-	_, err = c.Join(ctx, req("m3", 2))
+	_, err = c.Join(ctx, req("m3", store.Level))
 	servertest.WantCode(t, err, codes.FailedPrecondition, "used")
 	if !slices.Equal(did, []string{"add m2"}) {
 		t.Errorf("it did %v", did)
@@ -417,7 +418,7 @@ func TestJoinOrder(t *testing.T) {
 		})
 		return inner(ctx, id, address)
 	}
-	_, err = c.Join(ctx, req("m4", 2))
+	_, err = c.Join(ctx, req("m4", store.Level))
 	servertest.WantCode(t, err, codes.FailedPrecondition, "used")
 	if !slices.Equal(did, []string{"add m4", "remove m4"}) {
 		t.Errorf("it did %v", did)

@@ -31,12 +31,12 @@ import (
 	"countersign.io/countersign/store/storetest"
 )
 
-func newUpperCluster(t *testing.T) *world {
+func newUpperCluster(t *testing.T, edits ...func(*Config)) *world {
 	t.Helper()
 	var w *world
 	w = newWorldOn(t, ListenConfig{
 		Downstream: func(id spiffeid.ID) bool { _, ok := w.state.Downstream(id.String()); return ok },
-	})
+	}, edits...)
 	return w.start(t)
 }
 
@@ -181,9 +181,19 @@ func TestDownstreamSignRefuses(t *testing.T) {
 	servertest.WantCode(t, err, codes.PermissionDenied)
 }
 
-// An SVID from before its ID became downstream gets no authority and cannot publish keys.
 func TestSVIDsFromBeforeGetNoAuthority(t *testing.T) {
 	w := newUpperCluster(t)
+	early := w.certificate(t, "/below")
+	w.downstreamEntry(t, "/below")
+	_, pub := servertest.NewKey(t)
+	_, err := downstreamv1.NewDownstreamClient(w.dial(t, early)).
+		Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
+	servertest.WantCode(t, err, codes.PermissionDenied, "get a new one")
+}
+
+// Without digests, the time tells that an SVID is from before its ID became downstream.
+func TestSVIDsFromBeforeGetNoAuthorityAtLevel4(t *testing.T) {
+	w := newUpperCluster(t, atLevel(4))
 	e := w.downstreamEntry(t, "/below")
 	early := w.certificate(t, "/below")
 	since := func(at time.Time) {
@@ -214,7 +224,7 @@ func TestSVIDsFromBeforeGetNoAuthority(t *testing.T) {
 
 // Below peers.LevelPowerSince, no change of an entry gives power to earlier SVIDs.
 func TestNoPowerByAChangeWhileUpgrading(t *testing.T) {
-	w := newUpperCluster(t)
+	w := newUpperCluster(t, atLevel(2))
 	ctx, admin := servertest.Context(t), w.admin(t)
 	below := w.downstreamEntry(t, "/below")
 	plain := w.createEntry(t, &adminv1.Entry{

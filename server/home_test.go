@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store"
 )
 
 // fakeHome is a kube cluster with one ConfigMap, and pods whose tokens are "good for NAME".
@@ -111,7 +112,7 @@ func TestJoinByPod(t *testing.T) {
 	ctx := servertest.Context(t)
 	c := memberv1.NewMemberClient(w.dial(t, nil))
 	req := func(token, id string) *memberv1.JoinRequest {
-		return &memberv1.JoinRequest{PodToken: token, Id: id, Address: "sts-1.svc:8443", Level: 2}
+		return &memberv1.JoinRequest{PodToken: token, Id: id, Address: "sts-1.svc:8443", Level: store.Level}
 	}
 	_, err := c.Join(ctx, req("bad", "sts-1"))
 	servertest.WantCode(t, err, codes.Unauthenticated, "verifying the pod's token", "see the member's log")
@@ -182,7 +183,7 @@ func TestJoinByPodIsOff(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, edit).start(t)
 			_, err := memberv1.NewMemberClient(w.dial(t, nil)).Join(servertest.Context(t),
-				&memberv1.JoinRequest{PodToken: "good for sts-1", Id: "sts-1", Address: "a:1", Level: 2})
+				&memberv1.JoinRequest{PodToken: "good for sts-1", Id: "sts-1", Address: "a:1", Level: store.Level})
 			servertest.WantCode(t, err, codes.FailedPrecondition, "kubernetes.stateful_set")
 			if len(w.added) != 0 || f.asked != 0 {
 				t.Error("it was admitted, or asked about")

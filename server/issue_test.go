@@ -21,7 +21,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 )
@@ -125,7 +124,6 @@ func TestEntriesReplaceTheDefault(t *testing.T) {
 // An entry can leave pods their default ID, first or last: peers that know that one need not know the new one yet.
 func TestEntriesBesideTheDefault(t *testing.T) {
 	w := newWorld(t)
-	w.state.ForceLevel(peers.LevelLastingKeys)
 	w.start(t)
 	w.registerCluster(t)
 	_, cert := w.agent(t, "a1", "node-1")

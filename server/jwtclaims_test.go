@@ -16,7 +16,7 @@ import (
 )
 
 func TestJWTClaimsNeedLevel4(t *testing.T) {
-	w := newSecretsWorld(t)
+	w := newSecretsWorld(t, atLevel(3))
 	for _, e := range []*adminv1.Entry{{JwtClaims: []string{"a=b"}}, {JwtUnique: true}} {
 		e.Selectors, e.SpiffeId = []string{"k8s:ns:a"}, secretsTD+"/a"
 		servertest.WantCode(t, servertest.ErrOf(w.admin(t).CreateEntry(t.Context(), e)),

@@ -67,13 +67,6 @@ func byID(id string, public []byte) *nodev1.AttestRequest_Lasting {
 	return &nodev1.AttestRequest_Lasting{Key: public, Name: &nodev1.AttestRequest_Lasting_SpiffeId{SpiffeId: id}}
 }
 
-// newestWorld has members that all know lasting keys.
-func newestWorld(t testing.TB, edits ...func(*Config)) *world {
-	w := newWorld(t, edits...)
-	w.state.ForceLevel(peers.LevelLastingKeys)
-	return w.start(t)
-}
-
 // joined is an agent that has spent a token and told its lasting key.
 func (w *world) joined(
 	t *testing.T,
@@ -92,7 +85,7 @@ func (w *world) joined(
 }
 
 func TestAttestByLastingKey(t *testing.T) {
-	w := newestWorld(t)
+	w := newWorld(t).start(t)
 	conn := w.dial(t, nil)
 	svid, secret, _, key, public := w.joined(t)
 	if !svid.KeyOnRecord || svid.Reattestable {
@@ -179,14 +172,14 @@ func TestAttestByLastingKey(t *testing.T) {
 // known agents as long as it issues, and gives unknown ones no final refusal.
 func TestLastingKeyWhileBehind(t *testing.T) {
 	var barrier func(context.Context) error
-	w := newestWorld(t, func(c *Config) {
+	w := newWorld(t, func(c *Config) {
 		c.Cluster.ReadBarrier = func(ctx context.Context) error {
 			if barrier != nil {
 				return barrier(ctx)
 			}
 			return nil
 		}
-	})
+	}).start(t)
 	conn := w.dial(t, nil)
 	svid, _, _, key, public := w.joined(t)
 	late, _, _, lateKey, latePublic := w.joined(t)
@@ -214,7 +207,7 @@ func TestLastingKeyWhileBehind(t *testing.T) {
 // TestRenewRecordsLastingKey is an agent that was admitted by the release before: its key gets on record once, and no
 // other does.
 func TestRenewRecordsLastingKey(t *testing.T) {
-	w := newWorld(t).start(t)
+	w := newWorld(t, atLevel(2)).start(t)
 	a, cert := w.agent(t, "old", "node-1")
 	key, public := lastingKey(t)
 	other, otherPublic := lastingKey(t)
@@ -271,7 +264,7 @@ func TestRenewRecordsLastingKey(t *testing.T) {
 
 // TestNoLastingKeyForOthers: the thief of an SVID cannot register a lasting key for an agent that needs none.
 func TestNoLastingKeyForOthers(t *testing.T) {
-	w := newestWorld(t)
+	w := newWorld(t).start(t)
 	w.registerCluster(t)
 	svidKey, pub := servertest.NewKey(t)
 	key, public := lastingKey(t)

@@ -12,6 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store"
 )
 
 // present logs in as a client does, with the tokens of the company. changes are as for idptest.Issuer.Token.
@@ -45,7 +46,7 @@ func (w *peopleWorld) wantRefusal(changes claims, code codes.Code, says ...strin
 }
 
 func TestJobTokenIsNoLogin(t *testing.T) {
-	w := newPeopleWorld(t)
+	w := newPeopleWorld(t, atLevel(4))
 	w.state.Must(w.addCompany(func(p *adminv1.Provider) { p.Audience = "console" }))
 	with, without := claims{"aud": "console"}, claims{"aud": "console", "nonce": nil}
 	w.wantLogin(without, "operator")
@@ -60,7 +61,7 @@ func TestJobTokenIsNoLogin(t *testing.T) {
 
 	allow := func(p *adminv1.Provider) { p.Audience, p.Login.AllowNoNonce = "console", true }
 	servertest.WantCode(t, w.addCompany(allow), codes.FailedPrecondition, "level 5")
-	w.state.ForceLevel(5)
+	w.state.ForceLevel(store.Level)
 	w.state.Must(w.addCompany(allow))
 	conn := w.dialAdmin(t, w.mustLogIn(without))
 	w.wantRole(conn, "operator")
@@ -115,7 +116,6 @@ func TestGroupsFromUserInfo(t *testing.T) {
 // Entra ID never says that an address is verified, so one binding by address has every login ask UserInfo.
 func TestRoleFromTheIDTokenOutlastsAnOutageOfUserInfo(t *testing.T) {
 	w := newPeopleWorld(t)
-	w.state.ForceLevel(5)
 	w.state.Must(servertest.ErrOf(w.roles.PutRoleBinding(t.Context(), &adminv1.PutRoleBindingRequest{
 		Binding: &adminv1.RoleBinding{Name: "alice", Provider: "company", Email: "alice@example.org", Role: "security"},
 	})))
@@ -130,7 +130,7 @@ func TestRoleFromTheIDTokenOutlastsAnOutageOfUserInfo(t *testing.T) {
 }
 
 func TestRolesByDomainAndAddress(t *testing.T) {
-	w := newPeopleWorld(t)
+	w := newPeopleWorld(t, atLevel(4))
 	w.unbind("platform")
 	w.company.Behave(idptest.Google())
 	bind := func(b *adminv1.RoleBinding) error {
@@ -140,7 +140,7 @@ func TestRolesByDomainAndAddress(t *testing.T) {
 	}
 	staff := &adminv1.RoleBinding{Name: "staff", Domain: "example.org", Role: "reader"}
 	servertest.WantCode(t, bind(staff), codes.FailedPrecondition, "level 5")
-	w.state.ForceLevel(5)
+	w.state.ForceLevel(store.Level)
 	w.state.Must(bind(staff))
 	w.state.Must(bind(&adminv1.RoleBinding{Name: "kim", Email: "Kim@example.org", Role: "security"}))
 	for _, b := range []*adminv1.RoleBinding{

@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store"
 )
 
 // stored puts an entry into the state that no member makes now, as the first release did.
@@ -68,7 +69,7 @@ func TestNoPowerByAJoinToken(t *testing.T) {
 // An old entry keeps working for the kube clusters and agents of its time, and for no later ones.
 func TestLooseEntriesGoOn(t *testing.T) {
 	chief := spiffeid.RequireFromString("spiffe://example.org/chief")
-	w := newWorld(t, func(c *Config) {
+	w := newWorld(t, atLevel(2), func(c *Config) {
 		c.AdminRoles = map[spiffeid.ID]identity.AdminRole{chief: identity.AdminSecurity}
 	}).start(t)
 	w.stored(t, identity.Entry{
@@ -82,7 +83,7 @@ func TestLooseEntriesGoOn(t *testing.T) {
 	w.stored(t, identity.Entry{ID: "chief", SPIFFEID: chief.String(), Selectors: []identity.Selector{"k8s:ns:it"}})
 	w.registerCluster(t)
 	early, earlyCert := w.agent(t, "early", "")
-	w.state.ForceLevel(3)
+	w.state.ForceLevel(store.Level)
 	k, _ := w.state.KubeCluster(cluster)
 	replaced := func(name, issuer string) {
 		t.Helper()

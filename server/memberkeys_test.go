@@ -11,7 +11,6 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/mtls"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 )
@@ -110,7 +109,6 @@ func TestMemberKeysOnRecord(t *testing.T) {
 	_, mine := servertest.BareMember(t, "m1")
 	w := newWorld(t, func(c *Config) { c.Key = mine })
 	_, earlier := servertest.BareMember(t, "m1")
-	w.state.ForceLevel(peers.LevelLastingKeys)
 	self := w.srv.cfg.MemberID
 	record := func(key []byte) {
 		t.Helper()

@@ -51,7 +51,7 @@ func TestMeshBothWays(t *testing.T) {
 	const from, to = "spiffe://example.org/client", "spiffe://example.org/ns/prod/sa/web"
 	for _, stream := range []string{"Sync", "Follow"} {
 		t.Run(stream, func(t *testing.T) {
-			w := newWorld(t, func(c *Config) { c.Level = 3; storeOf(c).ForceLevel(3) }).start(t)
+			w := newWorld(t).start(t)
 			w.registerCluster(t)
 			token := func(p pod) func() ([]byte, error) {
 				raw := w.podToken(t, p)

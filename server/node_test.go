@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store"
 )
 
 func attestBig(t *testing.T, conn *grpc.ClientConn) (*nodev1.AgentSVID, error) {
@@ -211,7 +212,8 @@ func TestAgentsOfADroppedAccount(t *testing.T) {
 	}
 	other.settle()
 	w.registerCluster(t)
-	if err := renew(conn); err != nil {
+	servertest.WantCode(t, renew(conn), codes.Unauthenticated, "attest anew") // its earlier SVID stays ended
+	if _, err := attest(t, w.dial(t, nil), byKube(token, cluster, pub)); err != nil {
 		t.Errorf("the account is on the list again: %v", err)
 	}
 }
@@ -329,14 +331,14 @@ func TestNotReadySpendsNothing(t *testing.T) {
 	_, err := attest(t, conn, byJoin(tok.Secret, pub))
 	servertest.WantCode(t, err, codes.Unavailable)
 	_, err = memberv1.NewMemberClient(conn).Join(servertest.Context(t),
-		&memberv1.JoinRequest{Secret: srv.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2})
+		&memberv1.JoinRequest{Secret: srv.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: store.Level})
 	servertest.WantCode(t, err, codes.Unavailable)
 	w.stale.Store(0)
 	if _, err := attest(t, conn, byJoin(tok.Secret, pub)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := memberv1.NewMemberClient(conn).Join(servertest.Context(t),
-		&memberv1.JoinRequest{Secret: srv.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2}); err != nil {
+		&memberv1.JoinRequest{Secret: srv.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: store.Level}); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -1,7 +1,6 @@
 package server
 
 import (
-	"context"
 	"strings"
 	"testing"
 
@@ -10,27 +9,12 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 )
 
-// atLevel sets the cluster's level. All members are in contact, so that an admin's role begins at once.
-func atLevel(level uint32) func(*Config) {
-	return func(c *Config) {
-		c.Level = level
-		storeOf(c).ForceLevel(level)
-		c.Cluster.Health = func(context.Context) (all []peers.MemberHealth, _ error) {
-			for _, m := range c.Cluster.Members() {
-				all = append(all, peers.MemberHealth{MemberStatus: m, Reachable: true, Applied: c.State.Revision()})
-			}
-			return all, nil
-		}
-	}
-}
-
 // TestEveryRPCByEveryRole pins the methods of the role. This test is about the messages that need more.
 func TestOnCallShutsOutAndLetsNobodyIn(t *testing.T) {
-	w, ctx := newWorld(t, atLevel(4)).start(t), servertest.Context(t)
+	w, ctx := newWorld(t).start(t), servertest.Context(t)
 	stolen, _ := w.agent(t, "stolen", "")
 	broken, _ := w.agent(t, "broken", "")
 	conn, operator := w.asConn(t, identity.AdminOnCall), w.asConn(t, identity.AdminOperator)

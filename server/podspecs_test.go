@@ -50,7 +50,7 @@ func (specPods) VerifyCertificateRequest(_ context.Context, r *identity.PodCerti
 }
 
 func TestContainersOfOnePod(t *testing.T) {
-	w := newWorld(t, atLevel(4), withSpecs).start(t)
+	w := newWorld(t, withSpecs).start(t)
 	w.registerCluster(t, seen)
 	_, cert := w.agent(t, "a1", "node-1")
 	conn, token := w.dial(t, cert), w.podToken(t, pod{})

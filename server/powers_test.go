@@ -13,6 +13,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 )
@@ -25,7 +26,7 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	say := func() []peers.MemberHealth {
 		return threeSay(func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Reachable = !away.Load() })
 	}
-	w := newWorld(t, func(c *Config) {
+	w := newWorld(t, atLevel(authn.LevelDigests-1), func(c *Config) {
 		alone := c.Cluster.Members
 		c.Cluster.Members = func() (out []peers.MemberStatus) {
 			if !started.Load() {
@@ -51,7 +52,6 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	}).start(t)
 	started.Store(true)
 	w.registerCluster(t)
-	w.state.ForceLevel(peers.LevelPowerSince)
 	ctx := servertest.Context(t)
 	status := func(path string) error {
 		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, path))).Status(ctx, &adminv1.Empty{})
@@ -143,11 +143,11 @@ func TestPowerWaitsForMembersThatLag(t *testing.T) {
 	members := []peers.MemberStatus{{ID: "m1", Leader: true, Voter: true}, {ID: "m2", Voter: true}}
 	var started atomic.Bool
 	var applied atomic.Uint64
-	info, err := peers.MemberInfo{Level: 3, MaxStaleness: 7200, Now: time.Now()}.Marshal()
+	info, err := peers.MemberInfo{Level: 4, MaxStaleness: 7200, Now: time.Now()}.Marshal()
 	if err != nil {
 		t.Fatal(err)
 	}
-	w := newWorld(t, func(c *Config) {
+	w := newWorld(t, atLevel(authn.LevelDigests-1), func(c *Config) {
 		alone := c.Cluster.Members
 		c.Cluster.Members = func() []peers.MemberStatus {
 			if !started.Load() {
@@ -164,7 +164,6 @@ func TestPowerWaitsForMembersThatLag(t *testing.T) {
 	}).start(t)
 	started.Store(true)
 	w.registerCluster(t)
-	w.state.ForceLevel(peers.LevelPowerSince)
 	status := func(path string) error {
 		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, path))).Status(servertest.Context(t),
 			&adminv1.Empty{})

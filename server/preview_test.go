@@ -16,7 +16,6 @@ import (
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/store/storetest"
 )
 
 // A preview says no exactly where the change would, and changes nothing.
@@ -196,10 +195,13 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:z"}, SpiffeId: "spiffe://example.org/z", Admin: true,
 	})
 	servertest.WantCode(t, err, codes.PermissionDenied, "needs the role security")
-	// A level that some member holds back.
-	w.state.Install(func(s *storetest.Snapshot) { clear(s.Entries) }) // some need level 2
-	w.state.ForceLevel(1)
-	_, err = preview.CreateEntry(ctx, &adminv1.Entry{
+}
+
+func TestPreviewsAtLevel1(t *testing.T) {
+	w, ctx := newWorld(t, atLevel(1)).start(t), servertest.Context(t)
+	w.registerCluster(t)
+	preview := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials()))
+	_, err := preview.CreateEntry(ctx, &adminv1.Entry{
 		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:z"}, SpiffeId: "spiffe://example.org/z",
 		AdminRole: "reader",
 	})

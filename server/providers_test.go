@@ -1,7 +1,6 @@
 package server
 
 import (
-	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/base64"
@@ -24,7 +23,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -40,27 +38,29 @@ type providerWorld struct {
 }
 
 func newProviderWorld(t *testing.T, edits ...func(*Config)) *providerWorld {
-	w := &providerWorld{ci: idptest.New(t)}
-	w.secretsWorld = newSecretsWorld(t, func(c *Config) { // no member lags, so an admin entry counts at once
-		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
-			m1 := peers.MemberStatus{ID: "m1"}
-			return []peers.MemberHealth{{MemberStatus: m1, Reachable: true, Applied: 1 << 40}}, nil
-		}
-		for _, edit := range edits {
-			edit(c)
-		}
-	})
+	w := worldWithoutProviders(t, edits...)
+	w.state.Must(servertest.ErrOf(w.add(nil)))
+	w.shop = w.createEntry(t, shopJobs())
+	return w
+}
+
+func worldWithoutProviders(t *testing.T, edits ...func(*Config)) *providerWorld {
+	w := &providerWorld{ci: idptest.New(t), secretsWorld: newSecretsWorld(t, edits...)}
 	w.providers, w.guest = adminv1.NewProvidersClient(dialWith(t, w.socket, insecure.NewCredentials())), w.dial(t, nil)
-	shop := &adminv1.Entry{
+	return w
+}
+
+func shopJobs() *adminv1.Entry {
+	return &adminv1.Entry{
 		Selectors: []string{"idp:name:ci", "idp:claim:repository:acme/shop"}, SpiffeId: secretsTD + "/ci/shop",
 	}
+}
+
+func TestProvidersNeedLevel4(t *testing.T) {
+	w := worldWithoutProviders(t, atLevel(3))
 	servertest.WantCode(t, servertest.ErrOf(w.add(nil)), codes.FailedPrecondition, "level 4")
-	servertest.WantCode(t, servertest.ErrOf(w.admin(t).CreateEntry(t.Context(), shop)),
+	servertest.WantCode(t, servertest.ErrOf(w.admin(t).CreateEntry(t.Context(), shopJobs())),
 		codes.FailedPrecondition, "level 4")
-	w.state.ForceLevel(4)
-	w.state.Must(servertest.ErrOf(w.add(nil)))
-	w.shop = w.createEntry(t, shop)
-	return w
 }
 
 // add registers or replaces ci.

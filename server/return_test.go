@@ -33,7 +33,6 @@ type returnWorld struct {
 
 func newReturnWorld(t *testing.T) returnWorld {
 	w := newWorld(t).start(t)
-	w.state.Must(w.state.SetLevel(t.Context(), 5))
 	w.registerCluster(t)
 	return returnWorld{w, t}
 }

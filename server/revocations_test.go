@@ -268,7 +268,7 @@ func TestRolesOfRevocations(t *testing.T) {
 }
 
 func TestRevocationsNeedLevel5(t *testing.T) {
-	w := &scopeWorld{peopleWorld: newPeopleWorld(t)}
+	w := &scopeWorld{peopleWorld: newPeopleWorld(t, atLevel(4))}
 	conn := dialWith(t, w.socket, insecure.NewCredentials())
 	servertest.WantCode(t, w.revoke(conn, &revoking{Id: secretsTD + "/web"}), codes.FailedPrecondition, "level 5")
 }

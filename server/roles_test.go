@@ -130,7 +130,7 @@ func (w *world) asConn(t testing.TB, role identity.AdminRole) *grpc.ClientConn {
 
 // TestEveryRPCByEveryRole calls each RPC that operators have, as everybody.
 func TestEveryRPCByEveryRole(t *testing.T) {
-	w := newWorld(t, atLevel(4)).start(t)
+	w := newWorld(t).start(t)
 	_, agentCert := w.agent(t, "a1", "")
 	callers := map[string]*grpc.ClientConn{
 		"":        w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web")),
@@ -572,6 +572,15 @@ func TestWorkloadsOnAdminConnectionsStayStrangers(t *testing.T) {
 // An SVID from before its ID became an admin's gives no role.
 func TestSVIDsFromBeforeGiveNoPower(t *testing.T) {
 	w := newWorld(t).start(t)
+	early := w.certificate(t, "/ops/chief")
+	w.adminEntry(t, "/ops/chief", identity.AdminSecurity)
+	_, err := adminv1.NewAdminClient(w.dialAdmin(t, early)).Status(servertest.Context(t), &adminv1.Empty{})
+	servertest.WantCode(t, err, codes.PermissionDenied, "was made an admin: get a new one")
+}
+
+// Without digests, the time tells which SVIDs are from before.
+func TestSVIDsFromBeforeGiveNoPowerAtLevel4(t *testing.T) {
+	w := newWorld(t, atLevel(4)).start(t)
 	early := w.certificate(t, "/ops/chief") // minted while it was a workload's ID like any other
 	e := w.adminEntry(t, "/ops/chief", identity.AdminSecurity)
 	call := func(c *tls.Certificate) error {

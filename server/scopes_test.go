@@ -44,7 +44,6 @@ func newScopeWorld(t *testing.T, edits ...func(*Config)) *scopeWorld {
 	w := &scopeWorld{peopleWorld: newPeopleWorld(t, edits...)}
 	w.root = dialWith(t, w.socket, insecure.NewCredentials())
 	w.scopes = adminv1.NewScopesClient(w.root)
-	w.state.ForceLevel(5)
 	w.registerCluster(t)
 	w.createScope("shop")
 	w.createScope("payroll")
@@ -360,7 +359,7 @@ func TestScopedPagesNameNothingOutside(t *testing.T) {
 
 // A member of an earlier release stops at a command or field that it does not know, so none is proposed to it.
 func TestScopesNeedLevel5(t *testing.T) {
-	w := newPeopleWorld(t)
+	w := newPeopleWorld(t, atLevel(4))
 	conn, revision := dialWith(t, w.socket, insecure.NewCredentials()), w.state.Revision()
 	for _, err := range []error{
 		servertest.ErrOf(adminv1.NewScopesClient(conn).CreateScope(t.Context(), teamScope("shop"))),

@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/server/membership"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -54,7 +55,7 @@ func sealed(t *testing.T, state **storetest.State) func(*Config) {
 			Fetch: func(context.Context, identity.Member) ([]byte, error) { return nil, identity.ErrUnavailable },
 		}
 		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
-			info, err := peers.MemberInfo{Version: "v", Level: 2, KEK: "file:/k", SealTerms: m.Ring.Terms()}.Marshal()
+			info, err := peers.MemberInfo{Version: "v", Level: store.Level, KEK: "file:/k", SealTerms: m.Ring.Terms()}.Marshal()
 			return []peers.MemberHealth{
 				{MemberStatus: peers.MemberStatus{ID: "m1"}, Reachable: true, Info: info},
 				{MemberStatus: peers.MemberStatus{ID: "m9"}, Problem: "gone"},
@@ -174,7 +175,7 @@ func TestKeyringIsForMembersOnly(t *testing.T) {
 // TestDropSealRPC asks by the admin API, and for a preview.
 func TestDropSealRPC(t *testing.T) {
 	var state *storetest.State
-	w := newWorld(t, sealed(t, &state), func(c *Config) {
+	w := newWorld(t, atLevel(2), sealed(t, &state), func(c *Config) {
 		health := c.Cluster.Health
 		c.Cluster.Health = func(ctx context.Context) ([]peers.MemberHealth, error) { // without the one that is gone
 			all, err := health(ctx)
@@ -187,7 +188,7 @@ func TestDropSealRPC(t *testing.T) {
 	})
 	_, err := c.DropSeal(servertest.Context(t), &adminv1.Empty{})
 	servertest.WantCode(t, err, codes.FailedPrecondition, "every member runs this version")
-	state.ForceLevel(peers.LevelDropKeys)
+	state.ForceLevel(store.Level)
 	rotation, err := c.RotateSeal(servertest.Context(t), &adminv1.Empty{})
 	for err == nil {
 		_, err = rotation.Recv()

@@ -55,8 +55,6 @@ func newSecretsWorld(t testing.TB, edits ...func(*Config)) *secretsWorld {
 		}, ring.Open
 		uptime := c.Clock.Uptime
 		c.Clock.Uptime = func() time.Duration { return uptime() - time.Duration(w.jumped.Load()) }
-		c.Level = 3
-		storeOf(c).ForceLevel(3)
 	})...).start(t)
 	node, cert := w.agent(t, "host", "")
 	w.node, w.broker = node, secretv1.NewBrokerClient(w.dial(t, cert))

@@ -98,7 +98,7 @@ func (w *world) story(id string, actions ...audit.Action) (story []string) {
 
 func TestRecordsNameWhoLoses(t *testing.T) {
 	const before, after, db = "spiffe://example.org/a", "spiffe://example.org/b", "spiffe://example.org/db"
-	w, ctx := newWorld(t, atLevel(4)).start(t), servertest.Context(t)
+	w, ctx := newWorld(t).start(t), servertest.Context(t)
 	conn := w.asConn(t, identity.AdminSecurity)
 	admin, rules := adminv1.NewAdminClient(conn), adminv1.NewIntentionsClient(conn)
 	must := func(_ proto.Message, err error) { t.Helper(); w.state.Must(err) }

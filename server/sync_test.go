@@ -64,7 +64,7 @@ func (w *world) openSync(t *testing.T, conn *grpc.ClientConn) *syncer {
 		t.Fatal(err)
 	}
 	s := &syncer{t: t, w: w, stream: stream, got: make(chan *nodev1.SyncResponse, 64), end: make(chan error, 1)}
-	s.send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{Version: "v1"}}})
+	s.send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{Instance: "1", Version: "v1"}}})
 	return s
 }
 

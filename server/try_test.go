@@ -23,7 +23,6 @@ func (w applyWorld) try(method string, req proto.Message) (*adminv1.PreviewRespo
 // Each call is tried, and then made.
 func TestTryIsAsTheCall(t *testing.T) {
 	w := newApplyWorld(t)
-	w.state.ForceLevel(5)
 	reader := applyWorld{w.secretsWorld, w.asConn(t, identity.AdminReader)}
 	binding := &adminv1.PutRoleBindingRequest{
 		Binding: &adminv1.RoleBinding{Name: "b", Provider: "p", Group: "g", Role: "reader"},

@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -43,7 +44,7 @@ func TestUnknownTokensAreNotWritten(t *testing.T) {
 		_, err := attest(t, w.dial(t, nil), byJoin(secret, pub))
 		servertest.WantCode(t, err, codes.Unauthenticated, "no such join token")
 		_, err = memberv1.NewMemberClient(w.dial(t, nil)).Join(servertest.Context(t),
-			&memberv1.JoinRequest{Secret: secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2})
+			&memberv1.JoinRequest{Secret: secret, Id: "m2", Address: "10.0.0.2:8443", Level: store.Level})
 		servertest.WantCode(t, err, codes.Unauthenticated, "no such join token")
 	}
 	if n := c.n.Load(); n != 0 {
@@ -54,7 +55,7 @@ func TestUnknownTokensAreNotWritten(t *testing.T) {
 // A used token causes neither a write nor an attempt record. The refusal needs no leader, so that the agent can go on
 // to show its lasting key.
 func TestUsedTokenIsNotWritten(t *testing.T) {
-	w := newestWorld(t)
+	w := newWorld(t).start(t)
 	_, secret, _, _, _ := w.joined(t)
 	before, proven := w.state.Log.Proposed("admit_agent"), len(w.audit.Find(audit.AttestNode, audit.Attempted))
 	w.state.Log.Fail(identity.ErrUnavailable)

@@ -38,6 +38,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/authority"
@@ -46,6 +47,7 @@ import (
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -131,6 +133,23 @@ func (w *world) catchUp(t testing.TB) {
 	servertest.Eventually(t, "the server has caught up", func() bool { return w.followed.Load() > e.Revision })
 }
 
+// atLevel puts the cluster at an older level.
+func atLevel(level uint32) func(*Config) {
+	return func(c *Config) {
+		c.Level = level
+		storeOf(c).ForceLevel(level)
+	}
+}
+
+// allInContact says that every member has applied everything, so that an admin's role begins at once.
+func (w *world) allInContact(context.Context) (all []peers.MemberHealth, _ error) {
+	for _, m := range w.srv.cfg.Cluster.Members() {
+		all = append(all, peers.MemberHealth{MemberStatus: m, Reachable: true, Applied: w.state.Revision()})
+	}
+	return all, nil
+}
+
+// newWorld returns a member at the newest level.
 func newWorld(t testing.TB, edits ...func(*Config)) *world {
 	return newWorldOn(t, ListenConfig{}, edits...)
 }
@@ -142,7 +161,7 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 		added: make(chan identity.Member, 8), finished: make(chan error, 1), raft: make(chan net.Conn, 8),
 	}
 	log := slog.New(slog.NewTextHandler(w.log, &slog.HandlerOptions{Level: slog.LevelDebug}))
-	w.state = storetest.New(t, w.td, 2)
+	w.state = storetest.New(t, w.td, store.Level)
 	must := func(err error) {
 		t.Helper()
 		if err != nil {
@@ -179,7 +198,7 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 	must(err)
 	cfg := Config{
 		Self: peers.Self{
-			TrustDomain: w.td, MemberID: "m1", Version: "test", Level: 2, Log: log, Compromised: new(distrust.List),
+			TrustDomain: w.td, MemberID: "m1", Version: "test", Level: store.Level, Log: log, Compromised: new(distrust.List),
 			Now: func() time.Time { return time.Now().Add(time.Duration(w.ahead.Load())) },
 		},
 		Ports: Ports{
@@ -209,7 +228,7 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 			RemoveMember:   func(context.Context, string) error { return nil },
 			TransferLeader: func(context.Context, string) error { return nil },
 			ReadBarrier:    func(context.Context) error { return nil },
-			Health:         func(context.Context) ([]peers.MemberHealth, error) { return nil, nil },
+			Health:         w.allInContact,
 		},
 		Sealing: membership.Sealing{
 			Seal: servertest.FakeSeal, Keyring: func() ([]byte, error) { return []byte("the keyring"), nil },
@@ -365,7 +384,8 @@ func (w *world) certificate(t testing.TB, path string) *tls.Certificate {
 		return c
 	}
 	key, _ := servertest.NewKey(t)
-	p, err := w.ca.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromPath(w.td, path), PublicKey: key.Public()})
+	id := spiffeid.RequireFromPath(w.td, path)
+	p, err := w.ca.PrepareX509(identity.Issuance{ID: id, PublicKey: key.Public(), Digests: w.digests(id)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -392,6 +412,14 @@ func (w *world) agent(t testing.TB, name, kubeNode string) (identity.Agent, *tls
 	}
 	id := spiffeid.RequireFromString(a.ID)
 	return a, w.certificate(t, id.Path())
+}
+
+// digests returns those that a member gives to an agent's SVID, or to one that the role security mints.
+func (w *world) digests(id spiffeid.ID) []byte {
+	if a, ok := w.state.Agent(id.String()); ok {
+		return authn.AgentDigests(a)
+	}
+	return w.srv.access.Credentials().MintedDigests(id.String())
 }
 
 // dial connects to the TLS port with the certificate, or without.

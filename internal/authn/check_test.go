@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -139,7 +140,7 @@ func (w *world) want(what string, p Principal, d Door, want error) {
 }
 
 func TestPowerComesFromTheIssuingEntry(t *testing.T) {
-	w := newWorld(t, 5)
+	w := newWorld(t, store.Level)
 	early, ordinary := w.svid(adminID, origin.Origin{}), w.issue(adminID, w.put("a", ""), agentID)
 	byA := w.issue(adminID, w.put("a", identity.AdminReader), agentID)
 	byB := w.issue(adminID, w.put("b", identity.AdminSecurity), agentID)
@@ -186,7 +187,7 @@ func TestPowerThroughAnUpgrade(t *testing.T) {
 }
 
 func TestProlongedEntryRevivesNothing(t *testing.T) {
-	w := newWorld(t, 5)
+	w := newWorld(t, store.Level)
 	until := func(d time.Duration) func(*identity.Entry) {
 		return func(e *identity.Entry) { e.ExpiresAt = w.now.Add(d) }
 	}
@@ -201,7 +202,7 @@ func TestProlongedEntryRevivesNothing(t *testing.T) {
 
 func TestDefaultIDHasAGeneration(t *testing.T) {
 	const id = "spiffe://example.org/ns/shop/sa/web"
-	w := newWorld(t, 5)
+	w := newWorld(t, store.Level)
 	k, _ := w.state.KubeCluster("k")
 	byDefault := w.issue(id, origin.DefaultEntry("spiffe://example.org", k), agentID)
 	byEntry := w.issue(adminID, w.put("a", ""), agentID)
@@ -215,7 +216,7 @@ func TestDefaultIDHasAGeneration(t *testing.T) {
 
 func TestLiftedBanRevivesNothingOfTheMachine(t *testing.T) {
 	const other, joined = agentID + "2", "spiffe://example.org/countersign/agent/join/j"
-	w, ctx := newWorld(t, 5), t.Context()
+	w, ctx := newWorld(t, store.Level), t.Context()
 	w.attest(other, "kube")
 	e := w.put("a", "")
 	covered, agentless := w.issue(adminID, e, other), w.issue(adminID, e, "")
@@ -239,7 +240,7 @@ func TestLiftedBanRevivesNothingOfTheMachine(t *testing.T) {
 }
 
 func TestLeaseEndsWithItsAgentsGeneration(t *testing.T) {
-	w := newWorld(t, 5)
+	w := newWorld(t, store.Level)
 	lease := FromLease(&secret.Lease{
 		Identity: adminID, Selectors: []identity.Selector{"agent:id:" + agentID}, Revision: w.state.Revision(),
 	})
@@ -264,7 +265,7 @@ func TestMemberThatIsBehind(t *testing.T) {
 		"issued since the last contact": {age: 20 * time.Minute, stale: 30 * time.Minute, barrier: away, want: later},
 		"issued long before":            {age: 20 * time.Minute, stale: time.Minute, barrier: away, want: denied},
 	} {
-		ahead, w := newWorld(t, 5), newWorld(t, 5)
+		ahead, w := newWorld(t, store.Level), newWorld(t, store.Level)
 		p := ahead.issue(adminID, ahead.put("a", ""), agentID)
 		w.now, w.stale, w.barrier = w.now.Add(row.age), row.stale, func() error { return row.barrier(w) }
 		w.want(name, p, Vault, row.want)
@@ -286,7 +287,7 @@ func TestPods(t *testing.T) {
 			w.putCluster(func(k *identity.KubeCluster) { k.Kubeconfig = "" })
 		}, nil},
 	} {
-		w := newWorld(t, 5)
+		w := newWorld(t, store.Level)
 		p := w.issue(adminID, w.put("a", identity.AdminReader), agentID)
 		row.change(w)
 		w.want(name, p, AdminRead, row.want)
@@ -294,7 +295,7 @@ func TestPods(t *testing.T) {
 }
 
 func TestMissingDependencyDenies(t *testing.T) {
-	w := newWorld(t, 5)
+	w := newWorld(t, store.Level)
 	p := w.issue(adminID, w.put("a", identity.AdminReader), agentID)
 	p.Issued = w.now.Add(-time.Hour)
 	whole := w.cfg

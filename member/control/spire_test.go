@@ -9,12 +9,13 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/spiretest"
+	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )
 
 // Agents and new members verify members by the ConfigMap's usual keys, so those never have SPIRE's.
 func TestConfigMapDuringMigration(t *testing.T) {
-	state := storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), 4)
+	state := storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), store.Level)
 	spire := spiretest.NewAuthority("example.org", "SPIFFE")
 	check := func(keys int, spires bool) {
 		t.Helper()

@@ -8,8 +8,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/servertest"
 )
 
 // TestEvictedAgentIsToldWhatToDo: the advice depends on how the agent joined.
@@ -44,7 +44,7 @@ func TestConfiguredAdminsAreChecked(t *testing.T) {
 }
 
 func TestBannedAndUnknownAgentsAreNotServed(t *testing.T) {
-	m := servertest.NewMember(t)
+	m := newest.Member(t)
 	s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View()})
 	m.State.Must(err)
 	good, banned := m.Node("good"), m.Node("banned")

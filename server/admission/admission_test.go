@@ -7,12 +7,13 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/servertest"
 )
 
 // A join token is spent once, and only after the attempt is in the audit log.
 func TestJoinTokenIsSpentOnce(t *testing.T) {
-	m := servertest.NewMember(t)
+	m := newest.Member(t)
 	s := New(Config{Self: m.Self, State: m.State, ReadBarrier: m.Cluster.ReadBarrier, RPC: m.RPC})
 	secret, hash := node.NewSecret()
 	m.State.Must(m.State.CreateJoinToken(t.Context(),

@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -97,8 +98,7 @@ func TestWhoReturnsWithoutAWrite(t *testing.T) {
 		}, refused},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := &returning{Member: servertest.NewMember(t), barrier: func() error { return nil }}
-			r.State.Must(r.State.SetLevel(t.Context(), 5))
+			r := &returning{Member: newest.Member(t), barrier: func() error { return nil }}
 			r.agent = identity.Agent{
 				ID: r.TD.IDString() + "/countersign/agent/kube/c/n", Kind: node.KindKube, AttestedAt: r.Now,
 				KubeCluster: "c", KubeNode: "n", KubeAccount: "ns/agent", Address: "192.0.2.1",

@@ -20,7 +20,6 @@ const week = 7 * 24 * time.Hour
 // account creates the ACME account shop, with or without a client.
 func (r *rotor) account(ttl time.Duration, client bool) {
 	r.T.Helper()
-	r.State.Must(r.State.SetLevel(r.T.Context(), 5))
 	_, err := r.State.CreateACMEAccount(r.T.Context(), identity.ACMEAccount{
 		Name: "shop", SPIFFEID: "spiffe://example.org/shop",
 		ACMEBinding: identity.ACMEBinding{KeyID: "shop_key", SealedKey: []byte("sealed")},

@@ -4,12 +4,13 @@ import (
 	"testing"
 
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/servertest"
 )
 
 // The first authorities are recorded before they are stored, and are made once.
 func TestFirstAuthorities(t *testing.T) {
-	m := servertest.NewMember(t)
+	m := newest.Member(t)
 	s, err := New(Config{
 		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC,
 		Keys: &Keys{Self: m.Self, KeySettings: KeySettings{Open: servertest.FakeOpen}, Seal: servertest.FakeSeal},

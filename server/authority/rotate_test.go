@@ -2,6 +2,7 @@ package authority
 
 import (
 	"context"
+	"crypto"
 	"fmt"
 	"strings"
 	"testing"
@@ -582,6 +583,12 @@ func TestRotationInAToken(t *testing.T) {
 	ctx, trust := r.operator()
 	key, _ := servertest.NewKey(t)
 	r.srv.cfg.Keys.X509Key = r.keyAt(key, "pkcs11:object=same")
+	r.srv.cfg.Keys.Open = func(a identity.Authority) (crypto.Signer, error) {
+		if a.KeyURI != "" {
+			return key, nil
+		}
+		return servertest.FakeOpen(a)
+	}
 	for _, other := range []func(string) bool{nil, func(string) bool { return false }} {
 		r.srv.cfg.Keys.NewX509Key = other
 		servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}))),

@@ -44,7 +44,7 @@ func TestUpstreamWaitsForMigration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w, u := newUpperWorld(t)
 		w.srv.cfg.Upstream = nil
-		w.State.Must(errors.Join(w.srv.EnsureAuthorities(t.Context()), w.State.SetLevel(t.Context(), 4),
+		w.State.Must(errors.Join(w.srv.EnsureAuthorities(t.Context()),
 			w.State.PutMigration(t.Context(), identity.Migration{Phase: identity.MigrationActive})))
 		w.srv.LoadAuthorities()
 		w.srv.cfg.Upstream = u

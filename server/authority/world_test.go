@@ -13,6 +13,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
@@ -93,7 +94,7 @@ func (r *rotor) anotherLeads() {
 // newRotor returns a leader that has its first authorities and whose clock stands still.
 func newRotor(t testing.TB, edits ...func(*Config)) *rotor {
 	t.Helper()
-	r := &rotor{Member: servertest.NewMember(t)}
+	r := &rotor{Member: newest.Member(t)}
 	r.build(edits...)
 	r.srv.cfg.Rotating = Rotating{Enabled: true, Manual: true}
 	r.State.Must(r.srv.EnsureAuthorities(t.Context()))
@@ -104,7 +105,7 @@ func newRotor(t testing.TB, edits ...func(*Config)) *rotor {
 // newWorld returns a leader without authorities whose clock runs.
 func newWorld(t testing.TB, edits ...func(*Config)) *rotor {
 	t.Helper()
-	r := &rotor{Member: servertest.NewMember(t)}
+	r := &rotor{Member: newest.Member(t)}
 	r.Self.Now = func() time.Time { return time.Now().Add(time.Duration(r.ahead.Load())) }
 	r.build(edits...)
 	return r

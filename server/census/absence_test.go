@@ -11,7 +11,6 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -52,7 +51,6 @@ func newAttendance(t *testing.T) (*rotor, *attendance) {
 		a.State, c.State, c.ForgetAfter = c.State.(*storetest.State), a, absent
 	})
 	a.r = r
-	r.State.ForceLevel(peers.LevelLastingKeys)
 	return r, a
 }
 
@@ -144,7 +142,7 @@ func TestForgetsNobodyInDoubt(t *testing.T) {
 		"members that know no such thing": {func(r *rotor, _ *attendance) {
 			r.State.Install(func(s *storetest.Snapshot) {
 				for _, a := range s.Agents {
-					a.Later = false
+					a.Later, a.Generation = false, 0
 				}
 			})
 			r.State.ForceLevel(2)

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/usage"
@@ -16,7 +17,7 @@ type rotor struct {
 }
 
 func newRotor(t *testing.T, edit func(*Config)) *rotor {
-	r := &rotor{Member: servertest.NewMember(t).WithAuthorities()}
+	r := &rotor{Member: newest.Member(t).WithAuthorities()}
 	cfg := Config{
 		Self: r.Self, State: r.State, Cluster: r.Cluster.View(), CA: r.CA, RPC: r.RPC, Push: r,
 		Clock: clock.New(clock.Config{

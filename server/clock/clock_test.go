@@ -14,7 +14,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -28,7 +28,7 @@ type rotor struct {
 }
 
 func newRotor(t *testing.T) *rotor {
-	r := &rotor{Member: servertest.NewMember(t), jumped: retry.NewSignal()}
+	r := &rotor{Member: newest.Member(t), jumped: retry.NewSignal()}
 	r.srv = New(Config{
 		Self: r.Self, State: r.State, Cluster: r.Cluster.View(), Source: Source{Uptime: r.Uptime},
 		Jumped: r.jumped.Notify, Confirmed: func() {},
@@ -345,7 +345,6 @@ func TestLooksAfterAJump(t *testing.T) {
 func TestSoleVoterDatesNoPowerByAClockSetBack(t *testing.T) {
 	for jump, refused := range map[time.Duration]bool{-3 * time.Hour: true, 3 * time.Hour: false} {
 		r := newRotor(t)
-		r.State.ForceLevel(peers.LevelPowerSince)
 		r.Now = r.Now.Add(SteadyTime) // from then on, downtime cannot explain an offset
 		r.State.Must(r.srv.checkpoint(false))
 		r.Jump(jump)
@@ -373,7 +372,6 @@ func TestSoleVoterDatesNoPowerByAClockSetBack(t *testing.T) {
 // TestSoleVoterSetBackAfterItsStart: the allowance for downtime does not cover a clock that went back.
 func TestSoleVoterSetBackAfterItsStart(t *testing.T) {
 	r := newRotor(t)
-	r.State.ForceLevel(peers.LevelPowerSince)
 	r.Jump(-3 * time.Hour)
 	if _, err := r.srv.EntryTime(t.Context(), &identity.Entry{Admin: true}); !errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("got %v, want a refusal", err)

@@ -6,13 +6,13 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/servertest"
 )
 
 // started returns a member that was off for that long; zero: it starts for the first time.
 func started(t *testing.T, off time.Duration, level uint32) *rotor {
-	r := &rotor{Member: servertest.NewMember(t).WithAuthorities()}
+	r := &rotor{Member: newest.Member(t).WithAuthorities()}
 	r.State.ForceLevel(level)
 	source := Source{Uptime: r.Uptime, Keep: func(time.Time) error { return nil }}
 	if off != 0 {

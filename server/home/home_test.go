@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -24,7 +25,7 @@ func (c configMap) Bundle(context.Context) (*kube.PublishedBundle, error) {
 }
 
 func TestClaimsOnlyItsOwnConfigMap(t *testing.T) {
-	m := servertest.NewMember(t).WithAuthorities()
+	m := newest.Member(t).WithAuthorities()
 	for ours, root := range map[bool][]byte{true: m.State.Bundle().X509[0], false: servertest.NewUpstream(t).Root.Raw} {
 		claimed, rival := false, false
 		s, err := New(Config{Self: m.Self, State: m.State, Home: Settings{

@@ -16,6 +16,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/peers"
@@ -37,7 +38,7 @@ type world struct {
 }
 
 func newWorld(t *testing.T) *world {
-	w := &world{m: servertest.NewMember(t).WithAuthorities()}
+	w := &world{m: newest.Member(t).WithAuthorities()}
 	var err error
 	if w.log, err = audit.New(audit.Config{Member: "m1", Dir: t.TempDir() + "/audit"}); err != nil {
 		t.Fatal(err)

@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/usage"
@@ -24,7 +25,7 @@ func (allowAll) LiveAgent(rpc.Caller) (*identity.Agent, error)                  
 
 // An SVID is signed only after both the ledger and the audit log have recorded it.
 func TestRecordsBeforeSigning(t *testing.T) {
-	m := servertest.NewMember(t).WithAuthorities()
+	m := newest.Member(t).WithAuthorities()
 	diskErr := errors.New("no space left on device")
 	s := New(Config{
 		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{}, Ready: m.Ready,
@@ -59,7 +60,7 @@ func TestRecordsBeforeSigning(t *testing.T) {
 
 // A refusal ends an identity, so a member that has just started must not refuse a token.
 func TestNoRefusalBeforeClustersAreLoaded(t *testing.T) {
-	m := servertest.NewMember(t)
+	m := newest.Member(t)
 	pods, err := kube.New(kube.Config{Log: m.Self.Log, Now: m.Self.Now})
 	m.State.Must(err)
 	s := New(Config{Self: m.Self, State: m.State, Pods: pods, RPC: &rpc.Server{}})

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/usage"
@@ -23,7 +24,7 @@ import (
 
 // A WIT-SVID needs a proof for its own evidence and an audit record, and it holds up its authority's retirement.
 func TestIssueWIT(t *testing.T) {
-	m := servertest.NewMember(t).WithAuthorities()
+	m := newest.Member(t).WithAuthorities()
 	ledger := usage.NewLedger(usage.Config{Now: m.Self.Now})
 	s := New(Config{
 		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{}, Ready: m.Ready,
@@ -70,7 +71,6 @@ func TestIssueWIT(t *testing.T) {
 		t.Errorf("the ledger ends at %v, before the token", until)
 	}
 
-	m.State.ForceLevel(5)
 	m.State.Must(servertest.ErrOf(m.State.Revoke(t.Context(), revocation.Earlier(svid.ID, m.Now, 0, time.Hour))))
 	public, _ := x509.MarshalPKIXPublicKey(key.Public())
 	shown := []string{"unix:uid:7"}

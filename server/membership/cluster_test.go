@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/peers"
@@ -24,7 +25,7 @@ type rotor struct {
 }
 
 func newRotor(t *testing.T) *rotor {
-	m := servertest.NewMember(t)
+	m := newest.Member(t)
 	s, err := New(Config{
 		Self: m.Self, State: m.State, Cluster: m.Cluster,
 		Clock: clock.New(clock.Config{Self: m.Self, Cluster: m.Cluster.View(), Source: clock.Source{Uptime: m.Uptime}}),

@@ -18,7 +18,6 @@ import (
 func newRotatedSim(t testing.TB, n uint32) *sealSim {
 	t.Helper()
 	s := newSealSim(t)
-	s.state.ForceLevel(peers.LevelDropKeys)
 	for _, m := range s.members {
 		var err error
 		if m.Local, err = m.Ring.Seal([]byte(m.id), nil); err != nil {
@@ -146,7 +145,6 @@ func TestSealDropCrashes(t *testing.T) {
 // TestSealDropsByItself: a cluster that rotates for years never has so many data keys that it cannot rotate any more.
 func TestSealDropsByItself(t *testing.T) {
 	s := newSealSim(t)
-	s.state.ForceLevel(peers.LevelDropKeys)
 	last := uint32(keepTerms + 20)
 	for n := uint32(2); n <= last; n++ {
 		if _, _, err := s.members[n%3].beginRotation(t.Context()); err != nil {

@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/servertest"
 )
@@ -24,7 +25,7 @@ func (noObjections) CheckAdminSelectors(_, _ *identity.Entry) error { return nil
 func (noObjections) EntryWarnings(*identity.Entry) []string         { return nil }
 
 func newRotor(t *testing.T) *rotor {
-	m := servertest.NewMember(t).WithAuthorities()
+	m := newest.Member(t).WithAuthorities()
 	return &rotor{m, New(Config{
 		Self: m.Self, State: m.State, Cluster: m.Cluster.View(), CA: m.CA, Access: noObjections{},
 		Partners: noObjections{},

@@ -10,13 +10,14 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/server/peers"
 )
 
 // An admin asks a member whose clock is behind. SVIDs that the other members issued earlier must not gain the power.
 func TestPowerBeginsByTheMajoritysClock(t *testing.T) {
 	r := newRotor(t)
-	r.State.ForceLevel(peers.LevelPowerSince)
+	r.State.ForceLevel(authn.LevelDigests - 1) // later, power goes by no clock
 	r.Crowd(nil)
 	health := r.Cluster.Health
 	r.Cluster.Health = func(ctx context.Context) ([]peers.MemberHealth, error) {
@@ -54,7 +55,6 @@ func TestPowerBeginsByTheMajoritysClock(t *testing.T) {
 // Without a majority that agrees on the time, a power could begin hours ago or in a year.
 func TestNoPowerWithoutAnAgreedTime(t *testing.T) {
 	r := newRotor(t)
-	r.State.ForceLevel(peers.LevelPowerSince)
 	admin := r.srv
 	boss := &adminv1.Entry{
 		SpiffeId: "spiffe://example.org/boss", Selectors: []string{"k8s:cluster:c", "k8s:ns:ops"}, Admin: true,

@@ -7,12 +7,13 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/servertest"
 )
 
 // A partner that publishes our root could otherwise merge the two trust domains.
 func TestPartnerMayNotPublishOurRoot(t *testing.T) {
-	m := servertest.NewMember(t).WithAuthorities()
+	m := newest.Member(t).WithAuthorities()
 	s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View(), RPC: m.RPC})
 	m.State.Must(err)
 	f, err := m.State.PutFederation(t.Context(), m.Now, identity.Federation{
@@ -31,7 +32,7 @@ func TestPartnerMayNotPublishOurRoot(t *testing.T) {
 
 // Public keys are easy to copy, so a partner must not be able to block another's bundle by publishing its next key.
 func TestPartnerCannotFreezeAnother(t *testing.T) {
-	m := servertest.NewMember(t).WithAuthorities()
+	m := newest.Member(t).WithAuthorities()
 	s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View(), RPC: m.RPC})
 	m.State.Must(err)
 	put := func(td, host string, pin *identity.FederatedBundle) {

@@ -8,6 +8,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
@@ -25,7 +26,7 @@ func (i storeIssuer) Matching(sel []identity.Selector) ([]*identity.Entry, bool)
 }
 
 func newService(t *testing.T) (*servertest.Member, *Service) {
-	m := servertest.NewMember(t)
+	m := newest.Member(t)
 	return m, New(Config{Self: m.Self, State: m.State, Issuer: storeIssuer{state: m.State}, Steady: m.Self.Now})
 }
 

@@ -18,6 +18,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 )
@@ -40,7 +41,7 @@ type rig struct {
 
 func withRig(t *testing.T, test func(*testing.T, *rig)) {
 	synctest.Test(t, func(t *testing.T) {
-		m := servertest.NewMember(t).WithAuthorities()
+		m := newest.Member(t).WithAuthorities()
 		m.Self.Now = time.Now
 		r := &rig{fullState: m.State, t: t, member: m, revision: 10}
 		r.Service = New(Config{

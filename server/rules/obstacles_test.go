@@ -50,7 +50,6 @@ func TestExplainKnowsWhoFederates(t *testing.T) {
 func TestExplainKnowsWhoIsBlocked(t *testing.T) {
 	for name, end := range map[string]string{"web": "caller", "db": "destination"} {
 		w := newWorld(t)
-		w.state.ForceLevel(5)
 		w.create(rule("a allow web db"))
 		w.wantObstacle(home+"web", "", "")
 		r := revocation.Earlier(spiffeid.RequireFromString(home+name), w.now, time.Hour, time.Hour)

@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
+	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -40,7 +41,7 @@ type world struct {
 
 func newWorld(t *testing.T) *world {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	w := &world{t: t, td: td, state: storetest.New(t, td, 3), now: time.Now(), ports: map[string]*bufconn.Listener{}}
+	w := &world{t: t, td: td, state: storetest.New(t, td, store.Level), now: time.Now(), ports: map[string]*bufconn.Listener{}}
 	w.Service = w.member("m1")
 	return w
 }

@@ -13,13 +13,13 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rules"
-	"countersign.io/countersign/server/servertest"
 )
 
 func TestUsesAddUpAndNameTheirGaps(t *testing.T) {
-	m := servertest.NewMember(t)
+	m := newest.Member(t)
 	m.Cluster.Members = func() []peers.MemberStatus { return []peers.MemberStatus{{ID: "m1"}, {ID: "m2"}} }
 	log := []audit.Event{
 		{Subjects: []string{"a", "web"}, Who: audit.Who{Kind: "agent", ID: "node"}},
@@ -88,7 +88,7 @@ func TestRereadsCountOnceAcrossMembers(t *testing.T) {
 		{reread("node", "r-1", 10), reread("node", "s-1", 100), reread("other", "r-1", 7)},
 	} {
 		s := New(Config{
-			Self: servertest.NewMember(t).Self,
+			Self: newest.Member(t).Self,
 			ScanLog: func(_ context.Context, q rules.Scan) ([]string, *memberv1.LogPosition) {
 				for _, e := range log {
 					q.Each(&audit.Record{Event: e})

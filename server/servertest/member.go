@@ -115,7 +115,7 @@ func (r *Member) Node(name string) identity.Agent {
 func (r *Member) Instance(name string) identity.Agent {
 	r.T.Helper()
 	_, key := NewKey(r.T)
-	r.State.Must(r.State.SetLevel(r.T.Context(), 4))
+	r.State.Must(r.State.SetLevel(r.T.Context(), max(4, r.State.Level())))
 	a, err := r.State.PutAgent(r.T.Context(), identity.Agent{
 		ID: r.TD.IDString() + "/countersign/agent/aws/" + name, Kind: node.KindAWS, AttestedAt: r.Now, Key: key,
 		Provider: "aws", ProviderSince: 1,
@@ -147,7 +147,7 @@ func (r *Member) Crowd(off map[string]time.Duration, silent ...string) *int {
 			if m.ID == "m1" {
 				now = r.Now
 			}
-			info, err := peers.MemberInfo{Version: "test", Level: 2, Issuing: true, Now: now}.Marshal()
+			info, err := peers.MemberInfo{Version: "test", Level: r.Self.Level, Issuing: true, Now: now}.Marshal()
 			if err != nil {
 				return nil, err
 			}

@@ -54,7 +54,7 @@ func (w *world) guarded(what string, err error) {
 }
 
 func TestAProviderMarksItsKeyOnce(t *testing.T) {
-	w := newWorldAt(t, markLevel)
+	w := newWorld(t)
 	if res := w.use(encrypt(), nil); w.marked() || len(res.KeyFingerprint) != 0 {
 		t.Error("an ordinary workload counts as a provider")
 	}
@@ -100,7 +100,7 @@ func TestARefusedProviderMarksNothing(t *testing.T) {
 }
 
 func TestNoCiphertextOfAProviderIsUnderAnUnmarkedKey(t *testing.T) {
-	w := newWorldAt(t, markLevel)
+	w := newWorld(t)
 	w.recorded = w.rotate // between the read of the key and the write of its mark
 	if res := w.use(byProvider(), nil); res.KeyVersion != 2 || !w.marked() {
 		t.Errorf("after a rotation: version %d, marked: %v", res.KeyVersion, w.marked())
@@ -112,7 +112,7 @@ func TestNoCiphertextOfAProviderIsUnderAnUnmarkedKey(t *testing.T) {
 }
 
 func TestLosingAVersionNeedsTheFlag(t *testing.T) {
-	w := newWorldAt(t, markLevel)
+	w := newWorld(t)
 	first := w.use(byProvider(), nil)
 	w.state.Must(w.rotate())
 	w.guarded("raising the minimum", w.setMinimum(2, false))
@@ -142,7 +142,7 @@ func TestLosingAVersionNeedsTheFlag(t *testing.T) {
 }
 
 func TestTheCallsForSecretsDoNotReachAKey(t *testing.T) {
-	w := newWorldAt(t, markLevel)
+	w := newWorld(t)
 	admin := w.cfg.Records.(*secrets.Service)
 	for _, err := range []error{
 		servertest.ErrOf(admin.DestroySecret(t.Context(), &adminv1.DestroySecretRequest{Name: "transit/cards"})),
@@ -166,13 +166,13 @@ func (r lateMark) DeleteInternal(ctx context.Context, name, ifID string) error {
 }
 
 func TestADeletionLosesTheRaceWithTheMark(t *testing.T) {
-	w := newWorldAt(t, markLevel)
+	w := newWorld(t)
 	w.cfg.Records = lateMark{w.cfg.Records, w}
 	w.guarded("deleting", w.remove())
 }
 
 func TestMembersDoNotUnlockTheirOwnCluster(t *testing.T) {
-	w := newWorldAt(t, markLevel)
+	w := newWorld(t)
 	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{}, &x509.Certificate{}, key.Public(), key)
 	w.state.Must(err)
@@ -193,7 +193,7 @@ func TestMembersDoNotUnlockTheirOwnCluster(t *testing.T) {
 }
 
 func TestCheckAsksForABackupOfAMarkedKey(t *testing.T) {
-	w := newWorldAt(t, markLevel)
+	w := newWorld(t)
 	want := func(backup uint64, findings int) {
 		t.Helper()
 		x := &checkup.Report{Infos: map[string]peers.MemberInfo{"a": {BackupRevision: backup}, "b": {}}}

@@ -13,10 +13,12 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/seal"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -44,10 +46,10 @@ func (w *world) Record(ctx context.Context, events ...audit.Event) error {
 	return w.Audit.Record(ctx, events...)
 }
 
-func newWorld(t *testing.T) *world { return newWorldAt(t, 3) }
+func newWorld(t *testing.T) *world { return newWorldAt(t, store.Level) }
 
 func newWorldAt(t *testing.T, level uint32) *world {
-	m := servertest.NewMember(t)
+	m := newest.Member(t)
 	state := storetest.New(t, m.TD, level)
 	w := &world{t: t, state: state, Audit: m.Audit, barrier: func() error { return nil }}
 	ring, err := seal.NewKeyring()

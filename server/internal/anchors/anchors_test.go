@@ -26,6 +26,7 @@ import (
 	"countersign.io/countersign/internal/anchor"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -132,7 +133,7 @@ func (w *world) cut(keep func(lines int) int) {
 
 func TestHeadsAreRare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, 5)
+		w := newWorld(t, store.Level)
 		writes := func(during func()) uint64 {
 			before := w.state.Revision()
 			during()
@@ -172,7 +173,7 @@ func TestHeadsWaitForLevel5(t *testing.T) {
 
 func TestNoFalseAlarm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, 5)
+		w := newWorld(t, store.Level)
 		for name, change := range map[string]func(){
 			"a restart":                  func() {},
 			"a crash":                    func() { w.cut(func(n int) int { return n - 1 }) },
@@ -193,7 +194,7 @@ func TestNoFalseAlarm(t *testing.T) {
 
 func TestLossStaysUntilAcknowledged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, 5)
+		w := newWorld(t, store.Level)
 		for i, change := range []func(){
 			func() { w.cut(func(n int) int { return n / 2 }) },
 			func() { os.RemoveAll(w.dir) },
@@ -230,7 +231,7 @@ func TestLossStaysUntilAcknowledged(t *testing.T) {
 
 func TestStoreTakesOnlyAComparedHead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, 5)
+		w := newWorld(t, store.Level)
 		w.work(2 * time.Minute)
 		w.stop()
 		key, last := anchor.KeyName(w.key), w.export().Logs[0].Last()
@@ -268,7 +269,7 @@ func TestStoreTakesOnlyAComparedHead(t *testing.T) {
 
 func TestRootsOutliveTheirAuthorities(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w, ctx, x := newWorld(t, 5), t.Context(), identity.AuthorityX509
+		w, ctx, x := newWorld(t, store.Level), t.Context(), identity.AuthorityX509
 		certs := map[string]*x509.Certificate{}
 		for _, id := range []string{"retired", "stolen", "active", "prepared"} {
 			key, public := newKey(t)

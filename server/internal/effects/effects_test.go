@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store"
 )
 
 func TestEntryChanges(t *testing.T) {
@@ -88,7 +89,7 @@ func TestDefaultIdentity(t *testing.T) {
 }
 
 func TestFilesAreJudgedWithoutRunningWorkloads(t *testing.T) {
-	w := newWorld(t, 4, "entry e web k8s:ns:a")
+	w := newWorld(t, store.Level, "entry e web k8s:ns:a")
 	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(api.EffectsKey, api.EffectsReport))
 	for _, text := range []string{"entry f db k8s:ns:b", "entry e web k8s:ns:b", "-entry e"} {
 		var single Report
@@ -126,7 +127,7 @@ func TestWarningsBeyondTheLimitKeepTheirNames(t *testing.T) {
 }
 
 func TestAdminLosesOwnRole(t *testing.T) {
-	w := newWorld(t, 4, "agent join_token join/a", "entry e alice agent:id:@join/a operator")
+	w := newWorld(t, store.Level, "agent join_token join/a", "entry e alice agent:id:@join/a operator")
 	for caller, want := range map[string]int{home + "alice": 1, home + "bob": 0} {
 		who := rpc.Caller{Kind: rpc.Remote, ID: spiffeid.RequireFromString(caller)}
 		ctx := rpc.WithCall(t.Context(), rpc.Call{Caller: who})
@@ -139,7 +140,7 @@ func TestAdminLosesOwnRole(t *testing.T) {
 }
 
 func TestSelectorsThatNeverMatch(t *testing.T) {
-	w := newWorld(t, 4, "agent join_token join/a")
+	w := newWorld(t, store.Level, "agent join_token join/a")
 	for want, all := range map[string]string{
 		"can never match": `unix:uid:alice unix:uid:007 unix:uid:-1 unix:uid:4294967296 unix:gid:staff unix:user:1000
 			unix:path:bin/app unix:path:/opt/../app unix:path:/opt/* unix:path:/opt/ unix:sha256:ABC systemd:unit:nginx
@@ -178,7 +179,7 @@ func TestReportIsBounded(t *testing.T) {
 	for i := range identity.MaxSelectors {
 		selectors = append(selectors, fmt.Sprint("unix:uid:", i, strings.Repeat("é", identity.MaxSelectorBytes/2-10)))
 	}
-	w := newWorld(t, 4)
+	w := newWorld(t, store.Level)
 	change := w.change("entry e " + strings.Repeat("a", 2000) + " " + strings.Join(selectors, ","))
 	report := w.reports(t.Context(), change)[0]
 	raw, err := proto.Marshal(report.Response())
@@ -289,7 +290,7 @@ func TestNoWideningWithoutAWarning(t *testing.T) {
 	random := rand.New(rand.NewPCG(3, 4))
 	pick := func(from ...string) string { return from[random.IntN(len(from))] }
 	name := func() string { return pick("*", "a/*", "a/x", "a/y", "b") }
-	w, widenings := newWorld(t, 4), 0
+	w, widenings := newWorld(t, store.Level), 0
 	for range 600 {
 		var text string
 		switch id, prefix := pick("1", "2", "3", "4", "5"), pick("/", "s/", "s/k"); random.IntN(6) {
@@ -410,7 +411,7 @@ func TestControllersSkipThePlanner(t *testing.T) {
 }
 
 func TestExamineFindsStoredRecords(t *testing.T) {
-	w := newWorld(t, 4, "entry good web k8s:ns:a", "rule good allow web db", "secret shop/key",
+	w := newWorld(t, store.Level, "entry good web k8s:ns:a", "rule good allow web db", "secret shop/key",
 		"policy shop/ web allow read")
 	examine := func() (out []string) {
 		for _, run := range []func(context.Context, *checkup.Report){
@@ -447,7 +448,7 @@ func TestExamineFindsStoredRecords(t *testing.T) {
 }
 
 func TestOneEntryTooMany(t *testing.T) {
-	w := newWorld(t, 4)
+	w := newWorld(t, store.Level)
 	for i := range rpc.MaxIdentities - 1 {
 		w.store(fmt.Sprintf("entry e%d id%[1]d k8s:ns:a", i))
 	}
@@ -479,7 +480,7 @@ func TestOneEntryTooMany(t *testing.T) {
 
 func TestEntryThatLosesIsNamed(t *testing.T) {
 	crowd := func(selectors string) *world {
-		w := newWorld(t, 4)
+		w := newWorld(t, store.Level)
 		w.store("entry a oldest k8s:ns:b")
 		for i := range rpc.MaxIdentities - 1 {
 			w.store(fmt.Sprintf("entry e%02d id%[1]d %s", i, selectors))

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
+	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -254,7 +255,7 @@ func wantWarnings(t *testing.T, rows [][3]string) {
 	t.Helper()
 	split := func(s string) []string { return strings.FieldsFunc(s, func(r rune) bool { return r == ';' }) }
 	for _, row := range rows {
-		w := newWorld(t, 4, split(row[0])...)
+		w := newWorld(t, store.Level, split(row[0])...)
 		var changes []Change
 		for _, text := range split(row[1]) {
 			changes = append(changes, w.change(text))

@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/internal/testing/spiretest"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checkup"
@@ -39,8 +40,7 @@ type world struct {
 }
 
 func newWorld(t *testing.T) *world {
-	w := &world{Member: servertest.NewMember(t).WithAuthorities(), t: t, spire: spiretest.New(t, "example.org")}
-	w.State.Must(w.State.SetLevel(t.Context(), 4))
+	w := &world{Member: newest.Member(t).WithAuthorities(), t: t, spire: spiretest.New(t, "example.org")}
 	w.newLeader()
 	return w
 }

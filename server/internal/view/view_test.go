@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -49,7 +50,7 @@ func describe(r reads) (ordered, unordered []string) {
 
 // The store is the oracle: once the changes are written, it must answer as the view did before.
 func TestViewIsTheStoreAfterwards(t *testing.T) {
-	st, ctx := storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), 4), t.Context()
+	st, ctx := storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), store.Level), t.Context()
 	random, now := rand.New(rand.NewPCG(1, 2)), time.Now()
 	pick := func(from ...string) string { return from[random.IntN(len(from))] }
 	for range 40 {
