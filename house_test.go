@@ -21,7 +21,7 @@ const module = "countersign.io/countersign"
 
 // house says for each package what of ours it may import. A package's subfolders live under the same rule and may
 // import each other. Every package may import internal/keys/fips, internal/telemetry/redact, internal/retry,
-// internal/revocation, internal/parse/textfile and internal/telemetry/trace.
+// internal/revocation, internal/epoch, internal/parse/textfile and internal/telemetry/trace.
 var house = map[string][]string{
 	"identity":                    {},
 	"internal/durable":            {},
@@ -31,6 +31,7 @@ var house = map[string][]string{
 	"internal/parse/certfile":     {},
 	"internal/authn/origin":       {"identity"},
 	"internal/authn":              {"identity", "attestor", "secret", "internal/authn/origin"},
+	"internal/epoch":              {"identity"},
 	"internal/revocation":         {"identity", "internal/authn/origin"},
 	"internal/parse/pubkeys":      {"identity", "internal/parse/certfile"},
 	"internal/telemetry/redact":   {},
@@ -394,7 +395,7 @@ func TestHouseImportsGoDown(t *testing.T) {
 			listed := slices.Contains(house[own], to) || slices.Contains(house[own], "*")
 			common := slices.Contains([]string{
 				"internal/keys/fips", "internal/telemetry/redact", "internal/retry", "internal/revocation",
-				"internal/parse/textfile", "internal/telemetry/trace",
+				"internal/epoch", "internal/parse/textfile", "internal/telemetry/trace",
 			}, to)
 			if !ok || to != own && !common && !listed && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])

@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/store/ruleindex"
@@ -39,6 +40,8 @@ type change struct {
 	agentsFrom time.Time // when not zero; see clusterRecord
 
 	level uint32 // when not 0
+
+	mark revocation.Mark // when not 0; it comes with another change
 }
 
 // ApplyBatch applies committed commands in order, all or none, and returns one result per entry. Entries at or
@@ -99,6 +102,7 @@ func (s *Store) applyAll(entries []raft.Entry) (b batch, err error) {
 			b.results = append(b.results, nil)
 			continue
 		}
+		a.before = b.applied
 		res, err := a.apply(e)
 		if errors.Is(err, errUnknownCommand) {
 			b.unknown = fmt.Errorf("log entry %d is %w", e.Index, err)
@@ -135,6 +139,7 @@ type applier struct {
 	rules   ruleindex.Index // not rolled back with the transaction: the store then stops, and discards its file
 	level   uint32          // of the cluster, as of the current command
 	index   uint64          // of the current command
+	before  uint64          // the index of the command before
 	now     time.Time       // by the proposer's clock
 	changes []change
 	sum     recordSum

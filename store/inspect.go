@@ -11,6 +11,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
 )
 
@@ -83,7 +84,7 @@ type RewriteOptions struct {
 // Rewrite copies a snapshot with a new revision and an unused bundle sequence. It marks every join token as spent,
 // because one may have been used after the snapshot. It drops the members' lasting keys, which were lost with their
 // folders. It verifies the input as Inspect does; after an error the caller must discard the output. The Summary
-// describes the output.
+// describes the output. From level 6 on, the copy begins an epoch.
 func Rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 	s, err := rewrite(w, r, o)
 	if err != nil {
@@ -114,7 +115,9 @@ func rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 		return Summary{}, fmt.Errorf("%w: the snapshot has the last bundle sequence there is", identity.ErrInvalid)
 	}
 	s := newSummarizer(h) // checks records by the old revision
+	restored := epoch.Epoch{Cause: epoch.Restore, At: o.Now.UTC(), Previous: h.position()}
 	h.revision, h.sequence = max(h.revision, o.Revision), max(h.sequence+1, revocation.SequenceAt(o.Now))
+	restored.Start = h.position()
 	b := bufio.NewWriterSize(w, 1<<16)
 	out := newSnapshotWriter(b)
 	out.header(h.trustDomain, h.revision, h.sequence)
@@ -124,6 +127,9 @@ func rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 			return err
 		}
 		if value, err = v.rewrite(value, o.Now.UTC()); err != nil {
+			return err
+		}
+		if value, err = beginRestoredEpoch(v, value, restored); err != nil {
 			return err
 		}
 		out.record(k, []byte(key), value)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 )
 
 // Level is the highest level that this version knows. A cluster's level says which commands, records and fields all its
@@ -34,6 +35,10 @@ type clusterRecord struct {
 	// gap: the cluster's downtime does not count as an agent's absence. Both need level 3.
 	AliveAt    time.Time `json:"alive_at,omitzero"`
 	AgentsFrom time.Time `json:"agents_from,omitzero"`
+	// Mark is what new SVIDs carry. Untimed says that the present epoch began without an agreed time, so a lost one may
+	// have had higher marks. Both need level 6.
+	Mark    revocation.Mark `json:"mark,omitempty"`
+	Untimed bool            `json:"untimed,omitempty"`
 }
 
 const clusterKey = "cluster"
@@ -54,7 +59,19 @@ func (t state) level() (uint32, error) {
 	return c.Level, c.check()
 }
 
+// cluster returns an empty record at level 1.
+func (t state) cluster() (*clusterRecord, error) {
+	c, err := clusterTable.get(t, clusterKey)
+	if c == nil {
+		c = new(clusterRecord)
+	}
+	return c, err
+}
+
 func levelOfCluster(c *clusterRecord) uint32 {
+	if c.Mark != 0 || c.Untimed {
+		return level6
+	}
 	if !c.AliveAt.IsZero() || !c.AgentsFrom.IsZero() {
 		return level3
 	}
@@ -110,12 +127,14 @@ func (a *applier) setLevel(d *setLevelData) (any, error) {
 	if d.Level == a.level {
 		return nil, nil
 	}
-	cluster, err := clusterTable.get(a.state, clusterKey)
+	cluster, err := a.cluster()
 	if err != nil {
 		return nil, err
 	}
-	if cluster == nil {
-		cluster = new(clusterRecord)
+	if a.level < level6 && d.Level >= level6 {
+		if cluster.Mark, err = a.markAfterLevel5(); err != nil {
+			return nil, err
+		}
 	}
 	cluster.Level = d.Level
 	if err := clusterTable.put(a, cluster); err != nil {
@@ -126,6 +145,6 @@ func (a *applier) setLevel(d *setLevelData) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	a.changed(change{level: d.Level, trust: now})
+	a.changed(change{level: d.Level, trust: now, mark: cluster.Mark})
 	return nil, nil
 }

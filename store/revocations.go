@@ -25,7 +25,7 @@ var revocationTable = table[revocation.Record]{
 	},
 }
 
-// revocationIndex is not the record's Revision, which is above every log index after a rollback.
+// revocationIndex is not the record's Revision, which is a mark.
 func revocationIndex(r *revocation.Record) uint64 {
 	if r.ID == revocation.FloorID {
 		return 0
@@ -89,7 +89,7 @@ func (s *Store) AssumeRevocations(set *revocation.Set) {
 // Revocations returns all records. It returns the same set until one changes.
 func (s *Store) Revocations() *revocation.Set {
 	s.mu.RLock()
-	set, none := s.view.revoked, len(s.view.cached[kindRevocation]) == 0 && s.assumed == nil
+	set, none := s.view.revoked, len(s.view.cached[kindRevocation]) == 0 && s.assumed == nil && s.view.mark == 0
 	s.mu.RUnlock()
 	if set != nil || none {
 		return set
@@ -97,7 +97,7 @@ func (s *Store) Revocations() *revocation.Set {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.view.revoked == nil {
-		s.view.revoked = s.assumed.With(revocationTable.list(s.view)...)
+		s.view.revoked = s.assumed.With(revocationTable.list(s.view)...).WithFloor(s.view.mark)
 	}
 	return s.view.revoked
 }
@@ -116,6 +116,9 @@ func (v *view) reviseRevoked(row cachedRow) {
 // a quota is used up.
 func (w *Writer) Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error) {
 	if err := w.checkRevocation(&r); err != nil {
+		return revocation.Record{}, err
+	}
+	if err := w.raiseFloorAtLevel5(ctx, &r); err != nil {
 		return revocation.Record{}, err
 	}
 	return propose[revocation.Record](ctx, w, putRevocation, time.Time{}, putData[revocation.Record]{Record: r})
@@ -162,13 +165,7 @@ func (a *applier) putRevocation(d *putData[revocation.Record]) (any, error) {
 		return nil, err
 	}
 	if r.ID == revocation.FloorID {
-		if r.Deleted = true; old != nil {
-			if old.Revision >= r.Revision && !r.Before.After(old.Before) {
-				return old, nil
-			}
-			r.Revision, r.Before = max(r.Revision, old.Revision+1), latest(r.Before, old.Before)
-		}
-		return r, a.replaceRevocation(old, r)
+		return a.putFloor(old, r)
 	}
 	switch r.Deleted = false; {
 	case old == nil || old.Deleted:
@@ -199,20 +196,22 @@ func (a *applier) putRevocation(d *putData[revocation.Record]) (any, error) {
 
 // reviseRevocation is replaceRevocation with a revision above all marks so far.
 func (a *applier) reviseRevocation(old, r *revocation.Record) error {
-	floor, err := revocationTable.get(a.state, revocation.FloorID)
+	if a.level < level6 {
+		return a.reviseAtLevel5(old, r)
+	}
+	c, err := a.cluster()
 	if err != nil {
 		return err
 	}
-	if r.Revision, r.Index = revocation.Mark(a.index), 0; floor == nil || floor.Revision < r.Revision {
-		return a.replaceRevocation(old, r)
+	c.Mark++
+	if c.Untimed { // a doubtful clock is better than a mark that stolen SVIDs of a lost epoch outrank
+		c.Mark = max(c.Mark, revocation.MarkOfSequence(revocation.SequenceAt(r.CreatedAt)))
 	}
-	raised := *floor
-	raised.Revision++
-	r.Revision, r.Index = raised.Revision, a.index
+	r.Revision, r.Index = c.Mark, a.index
 	if err := a.replaceRevocation(old, r); err != nil {
 		return err
 	}
-	return a.replaceRevocation(floor, &raised)
+	return a.saveMark(c)
 }
 
 func latest(a, b time.Time) time.Time {
@@ -228,19 +227,19 @@ func (a *applier) restoreRevocation(d *putData[revocation.Record]) (any, error) 
 	if err != nil || old != nil && old.Revision >= r.Revision {
 		return nil, err
 	}
-	floor, err := revocationTable.get(a.state, revocation.FloorID)
+	if a.level < level6 {
+		return nil, a.restoreAtLevel5(old, r)
+	}
+	c, err := a.cluster()
 	if err != nil {
 		return nil, err
 	}
-	// A revision above the present mark would cover SVIDs whatever their marks.
-	switch {
-	case r.ID == revocation.FloorID:
-	case r.Revision > revocation.Mark(a.index) && floor != nil && floor.Revision > revocation.Mark(a.index):
-		r.Revision, r.Index = min(r.Revision, floor.Revision), a.index
-	default:
-		r.Revision, r.Index = min(r.Revision, revocation.Mark(a.index)), 0
+	r.Revision, r.Index = min(r.Revision, revocation.MaxMark), a.index
+	c.Mark = max(c.Mark, r.Revision) // or it would cover new SVIDs too
+	if err := a.replaceRevocation(old, r); err != nil {
+		return nil, err
 	}
-	return nil, a.replaceRevocation(old, r)
+	return nil, a.saveMark(c)
 }
 
 func (a *applier) deleteRevocation(d *keyData) (any, error) {

@@ -48,6 +48,9 @@ const (
 	kindRevocation
 	kindPastRoot
 	kindAuditLog
+
+	// From level 6 on.
+	kindEpochs
 )
 
 // kindSecret is no table: see package secretdb. Its records come first in a snapshot, so that Restore can write them
@@ -61,6 +64,7 @@ var tables = []anyTable{
 	&policyTable, &databaseTable, &leaseTable, &revokedTokensTable, &providerTable,
 	&roleBindingTable, &acmeTable,
 	&transactionTable, &migrationTable, &scopeTable, &revocationTable, &pastRootTable, &auditLogTable,
+	&epochsTable,
 }
 
 var entryTable = table[entryRecord]{
@@ -155,7 +159,7 @@ var clusterTable = table[clusterRecord]{
 	sample:    `{"level":2}`,
 	check:     (*clusterRecord).check,
 	needs:     levelOfCluster,
-	load:      func(v *view, r *clusterRecord) { v.agentsFrom = r.AgentsFrom },
+	load:      func(v *view, r *clusterRecord) { v.agentsFrom, v.mark = r.AgentsFrom, r.Mark },
 }
 
 var sealTermTable = table[identity.SealTerm]{
@@ -310,6 +314,10 @@ const (
 	deleteRevocation  = "delete_revocation"
 
 	renewKubeCredential = "renew_kube_credential"
+
+	// From level 6 on.
+	beginEpoch = "begin_epoch"
+	reportLoss = "report_loss"
 )
 
 // handlers gives each command the level that it needs and the function that applies it.
@@ -397,4 +405,7 @@ var handlers = map[string]handler{
 	putRevocation:     handle(level5, (*applier).putRevocation),
 	restoreRevocation: handle(level5, (*applier).restoreRevocation),
 	deleteRevocation:  handle(level5, (*applier).deleteRevocation),
+
+	beginEpoch: handle(level6, (*applier).beginEpoch),
+	reportLoss: handle(level6, (*applier).reportLoss),
 }

@@ -21,7 +21,8 @@ import (
 type view struct {
 	revision    uint64
 	level       uint32
-	agentsFrom  time.Time // see clusterRecord
+	agentsFrom  time.Time       // see clusterRecord
+	mark        revocation.Mark // likewise
 	entries     *entryset.Set
 	rules       ruleindex.Index // the applier's: it changes under Store.applying, ahead of the rest
 	intentions  *intentionIndex
@@ -128,6 +129,12 @@ func (v *view) apply(c change) identity.Change {
 		v.level, v.trust = c.level, c.trust
 	case c.trust != nil:
 		v.trust = c.trust
+	}
+	if c.mark != 0 {
+		v.mark = c.mark
+		if v.revoked != nil {
+			v.revoked = v.revoked.WithFloor(c.mark)
+		}
 	}
 	v.retag(&out, oldAgent, oldAccount)
 	return out

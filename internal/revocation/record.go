@@ -1,8 +1,8 @@
 // Package revocation holds the record of a revocation and the one rule for what it covers. Members, agents, proxies and
 // the SDK all apply that rule, by Set.Covers.
 //
-// No clock decides which SVIDs were "issued so far". A member that knows of a revocation writes its state's revision
-// into each SVID that the revocation would otherwise cover. That is the SVID's mark. A revocation covers the SVIDs
+// No clock decides which SVIDs were "issued so far". The state has a counter that each change of a revocation raises,
+// and a member writes its value into each SVID. That is the SVID's mark. A revocation covers the SVIDs
 // whose mark is missing or older than itself. So a replacement is valid at once, and an SVID from a member that was
 // behind is covered, even if that member issued it afterwards.
 //
@@ -57,12 +57,12 @@ type Record struct {
 	ExpiresAt time.Time `json:"expires_at"`
 	// Deleted says that it covers and blocks nothing any more.
 	Deleted bool `json:"deleted,omitempty"`
-	// Revision is the log index of its last change, or higher after a rollback (see FloorID). The store sets it.
+	// Revision is the mark of its last change. The store sets it.
 	Revision Mark `json:"revision,omitempty"`
 
 	// Public leaves out the rest.
 
-	Index     uint64    `json:"index,omitempty"` // the log index of its last change, if Revision is higher
+	Index     uint64    `json:"index,omitempty"` // see LogIndex; level 5 leaves it out if it equals Revision
 	Reason    string    `json:"reason,omitempty"`
 	By        string    `json:"by,omitempty"`      // who made it
 	Account   string    `json:"account,omitempty"` // the ACME account whose client made it

@@ -18,6 +18,7 @@ import (
 type Set struct {
 	shards  [shards]*shard
 	holders map[uint32][]*Record // derived from the records with an ID as their key
+	floor   Mark                 // see WithFloor
 }
 
 // With returns the set after it has heard of the records, or s itself if none of them is news.

@@ -46,8 +46,9 @@ func (r *revocations) gives(sel []identity.Selector, id string) bool {
 // missedOwnRevocation reports whether an agent of 0.3.0 returns after all that came through it was revoked.
 func (s *Service) missedOwnRevocation(sess *Session, hello *nodev1.Hello) bool {
 	id, err := spiffeid.FromString(sess.agentID)
+	set := s.revocations.current()
 	return err == nil && !hello.GetTakesRevocations() &&
-		s.revocations.current().Covers(&revocation.SVID{ID: id, Mark: revocation.Mark(hello.GetRevision())}) != nil
+		set.Covers(&revocation.SVID{ID: id, Mark: set.MarkAt(hello.GetRevision())}) != nil
 }
 
 // followRevocations acts on the records that have changed since its last call.

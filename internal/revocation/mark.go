@@ -1,0 +1,92 @@
+package revocation
+
+import (
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
+)
+
+// Level is the cluster's level from which on there are revocations.
+const Level = 5
+
+// MaxMark leaves room to count on within the 63 bits that verifiers read.
+const MaxMark Mark = 1 << 62
+
+// SequenceAt returns a bundle sequence above all that were published before t: the Unix time in microseconds.
+func SequenceAt(t time.Time) uint64 { return uint64(max(t.UnixMicro(), 0)) }
+
+// MarkOfSequence returns the mark of the time that a sequence stands for. As in 0.4.0, its seconds are shifted by 20
+// bits. Plain microseconds would be 5 % lower, so that release's SVIDs would outrank new revocations.
+func MarkOfSequence(sequence uint64) Mark {
+	const perSecond = uint64(time.Second / time.Microsecond)
+	sequence = min(sequence, uint64(MaxMark))
+	return Mark((sequence/perSecond)<<20 | sequence%perSecond)
+}
+
+// State is a member's replicated state.
+type State interface {
+	Revision() uint64
+	Revocations() *Set
+}
+
+// MarkFor returns the mark of a new SVID. It refuses an ID that is blocked. Below level 6 the mark is zero unless the
+// SVID needs one or always is set.
+func MarkFor(state State, id spiffeid.ID, b identity.Basis, now time.Time, always bool) (Mark, error) {
+	// The index comes first, so that no SVID has the mark of a revocation whose block was not seen.
+	index := state.Revision()
+	set := state.Revocations()
+	if r := set.Blocks(id, now); r != nil {
+		return 0, r.BlockError(id)
+	}
+	if set.hasFloor() {
+		return set.floor, nil
+	}
+	return set.markAtLevel5(index, id, b, always), nil
+}
+
+// WithFloor returns the set of a state whose present mark is floor. The floor neither travels nor is saved.
+func (s *Set) WithFloor(floor Mark) *Set {
+	if floor == 0 {
+		return s
+	}
+	var next Set
+	if s != nil {
+		next = *s
+	}
+	next.floor = floor
+	return &next
+}
+
+func (s *Set) hasFloor() bool { return s != nil && s.floor != 0 }
+
+// Floor returns the state's present mark. Every later revocation has a higher one.
+func (s *Set) Floor() Mark {
+	if s.hasFloor() {
+		return s.floor
+	}
+	return s.floorAtLevel5()
+}
+
+// Highest returns the highest mark of any record.
+func (s *Set) Highest() (mark Mark) {
+	for r := range s.All() {
+		mark = max(mark, r.Revision)
+	}
+	return mark
+}
+
+// MarkAt returns the mark for what was decided at a log index: only the changes after that index cover it.
+func (s *Set) MarkAt(index uint64) Mark {
+	mark := s.Floor()
+	if !s.hasFloor() && mark <= Mark(index) { // see level5.go
+		return Mark(index)
+	}
+	for r := range s.All() {
+		if r.ID != FloorID && r.LogIndex() > index {
+			mark = min(mark, r.Revision-1)
+		}
+	}
+	return mark
+}
