@@ -205,11 +205,12 @@ func addKey(b *identity.Bundle, raw json.RawMessage) error {
 	return addJWT(b, &jwk)
 }
 
-// addX509 takes a root: exactly one certificate, of a CA, that names no other trust domain (X509-SVID, section 6.1; the
-// key's other parameters repeat what is in the certificate, and are not read).
+// addX509 takes a root: the certificate of a CA that names no other trust domain. X509-SVID, section 6.2, has a key
+// without a certificate ignored, and all certificates but the first. The key's other parameters repeat what is in the
+// certificate, and are not read.
 func addX509(b *identity.Bundle, chain []string) error {
-	if len(chain) != 1 {
-		return fmt.Errorf("a key for %s with %d certificates in x5c: want exactly one", useX509, len(chain))
+	if len(chain) == 0 {
+		return nil
 	}
 	der, err := base64.StdEncoding.Strict().DecodeString(chain[0])
 	if err != nil {

@@ -91,6 +91,16 @@ func TestParse(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+	for name, doc := range map[string]string{ // X509-SVID, section 6.2
+		"no x5c":               keys(`{"kty":"EC","use":"x509-svid"}`, root),
+		"an empty x5c":         keys(`{"kty":"EC","use":"x509-svid","x5c":[]}`, root),
+		"several certificates": keys(x509Key(p.root.Raw, foreign.Raw, []byte("no certificate"))),
+	} {
+		b, err := Parse(p.td, []byte(doc))
+		if err != nil || len(b.X509) != 1 || string(b.X509[0]) != string(p.root.Raw) {
+			t.Errorf("%s: got %v, %v; want only the root", name, b, err)
+		}
+	}
 	for form, raw := range textfiletest.Forms(keys(good+"\n", root) + "\n") {
 		if b, err := Parse(p.td, raw); err != nil || len(b.X509) != 1 || len(b.JWT) != 1 {
 			t.Errorf("%s: %v", form, err)
@@ -116,9 +126,6 @@ func TestParse(t *testing.T) {
 		"negative hint":                {`{"keys":[],"spiffe_refresh_hint":-5}`, "refresh hint"},
 		"a hint beyond reason":         {`{"keys":[],"spiffe_refresh_hint":9000000000000000000}`, "refresh hint"},
 		"broken hint":                  {`{"keys":[],"spiffe_refresh_hint":0.5}`, "spiffe_refresh_hint"},
-		"x509 without a certificate":   {keys(`{"kty":"EC","use":"x509-svid"}`), "exactly one"},
-		"x509 with a JWT's parameters": {keys(strings.Replace(good, "jwt-svid", "x509-svid", 1)), "exactly one"},
-		"x509 with two certificates":   {keys(x509Key(p.root.Raw, p.root.Raw)), "exactly one"},
 		"x509 with broken base64":      {keys(`{"kty":"EC","use":"x509-svid","x5c":["*"]}`), "certificate"},
 		"x509 with no certificate":     {keys(x509Key([]byte("no certificate"))), "certificate"},
 		"x509 of a leaf":               {keys(x509Key(leaf.Raw)), "not a CA's"},

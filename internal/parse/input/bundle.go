@@ -3,16 +3,14 @@ package input
 import (
 	"bytes"
 	"crypto/x509"
+	"encoding/base64"
 	"encoding/json"
 	"fmt"
 	"log/slog"
 	"strings"
 	"time"
 
-	"github.com/go-jose/go-jose/v4"
-
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/fips"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/textfile"
 )
@@ -133,11 +131,20 @@ func rootsFromSPIFFE(raw []byte) (roots [][]byte, err error) {
 		if json.Unmarshal(r, &use) != nil || use.Use != "x509-svid" { // the JWT keys, and what a later standard adds
 			continue
 		}
-		var k jose.JSONWebKey
-		if err := fips.Exempt(func() error { return k.UnmarshalJSON(r) }); err != nil || len(k.Certificates) != 1 {
-			return nil, fmt.Errorf("key %d of use x509-svid does not hold exactly one certificate (x5c)", i+1)
+		var k struct {
+			Chain []string `json:"x5c"`
 		}
-		roots = append(roots, k.Certificates[0].Raw)
+		if err := json.Unmarshal(r, &k); err != nil {
+			return nil, fmt.Errorf("key %d of use x509-svid: x5c is not a list of certificates", i+1)
+		}
+		if len(k.Chain) == 0 { // X509-SVID, section 6.2: ignore such a key, and all certificates but the first
+			continue
+		}
+		der, err := base64.StdEncoding.DecodeString(k.Chain[0])
+		if err != nil {
+			return nil, fmt.Errorf("key %d of use x509-svid: its certificate (x5c) is not base64", i+1)
+		}
+		roots = append(roots, der)
 	}
 	return roots, nil
 }

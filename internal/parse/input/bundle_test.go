@@ -68,7 +68,11 @@ func spiffeOf(t testing.TB, ders ...[]byte) string {
 
 func TestParseRoots(t *testing.T) {
 	a, b, leaf := authority(t, true), authority(t, true), authority(t, false)
-	for name, text := range map[string]string{"PEM": pemOf("CERTIFICATE", a, b), "SPIFFE": spiffeOf(t, a, b)} {
+	for name, text := range map[string]string{
+		"PEM": pemOf("CERTIFICATE", a, b), "SPIFFE": spiffeOf(t, a, b),
+		"a key without x5c": strings.Replace(spiffeOf(t, a, b), "jwt-svid", "x509-svid", 1),
+		"several in x5c":    strings.Replace(spiffeOf(t, a, b), `"]}`, `", "AAAA"]}`, 1),
+	} {
 		roots, err := ParseRoots([]byte("\n" + text + "\n"))
 		if err != nil || len(roots) != 2 || !bytes.Equal(roots[0], a) || !bytes.Equal(roots[1], b) {
 			t.Errorf("%s: %d roots, %v", name, len(roots), err)
@@ -85,18 +89,18 @@ func TestParseRoots(t *testing.T) {
 		many = append(many, a)
 	}
 	for says, text := range map[string]string{
-		"0 X.509 authorities":  "",
-		"neither PEM":          "junk",
-		"line 10: a part of":   pemOf("CERTIFICATE", a, b)[:len(pemOf("CERTIFICATE", a, b))-99], // cut off
-		`type "PRIVATE KEY"`:   pemOf("CERTIFICATE", a) + pemOf("PRIVATE KEY", b),
-		"no authority":         pemOf("CERTIFICATE", a, leaf),
-		"is no authority":      spiffeOf(t, leaf),
-		"X.509 authority 2":    pemOf("CERTIFICATE", a, []byte{0x30, 0}),
-		"want 1 to":            pemOf("CERTIFICATE", many...),
-		"not a SPIFFE bundle":  `{"keys": 1}`,
-		"want 1 to 64":         `{"keys": []}`,
-		"exactly one certific": `{"keys": [{"use": "x509-svid", "kty": "EC"}]}`,
-		"at the most 1048576":  strings.Repeat("x", MaxBundleBytes+1),
+		"0 X.509 authorities": "",
+		"neither PEM":         "junk",
+		"line 10: a part of":  pemOf("CERTIFICATE", a, b)[:len(pemOf("CERTIFICATE", a, b))-99], // cut off
+		`type "PRIVATE KEY"`:  pemOf("CERTIFICATE", a) + pemOf("PRIVATE KEY", b),
+		"no authority":        pemOf("CERTIFICATE", a, leaf),
+		"is no authority":     spiffeOf(t, leaf),
+		"X.509 authority 2":   pemOf("CERTIFICATE", a, []byte{0x30, 0}),
+		"want 1 to":           pemOf("CERTIFICATE", many...),
+		"not a SPIFFE bundle": `{"keys": 1}`,
+		"want 1 to 64":        `{"keys": []}`,
+		"is not base64":       `{"keys": [{"use": "x509-svid", "x5c": ["!"]}]}`,
+		"at the most 1048576": strings.Repeat("x", MaxBundleBytes+1),
 	} {
 		if roots, err := ParseRoots([]byte(text)); !errors.Is(err, identity.ErrInvalid) ||
 			!strings.Contains(err.Error(), says) || roots != nil {
