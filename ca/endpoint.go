@@ -21,12 +21,15 @@ type endpoint struct {
 	under   *issuer // the issuer that signed it
 	tls     *tls.Certificate
 	renewAt time.Time
+	cross   int // the number of cross-certificates in its chain
 }
 
 // EndpointCertificate returns the TLS certificate of this member's bundle endpoint: an X.509-SVID of the ID that all
 // members' endpoints have (identity.BundleEndpointID), and its intermediates. It is reissued at half-life and with each
 // new issuer, so ask for each handshake. The error wraps identity.ErrUnavailable. The value is shared: do not modify
 // it.
+//
+// Its chain goes on to the earlier roots that are neither tainted nor expired, for partners that missed a rotation.
 func (c *CA) EndpointCertificate() (*tls.Certificate, error) {
 	return c.endpointCertificate(&c.endpoint, "")
 }
@@ -38,21 +41,28 @@ func (c *CA) HostCertificate(host string) (*tls.Certificate, error) {
 }
 
 func (c *CA) endpointCertificate(e *endpoint, host string) (*tls.Certificate, error) {
-	now := c.cfg.Now()
-	is, err := c.state.Load().x509(now)
+	now, st := c.cfg.Now(), c.state.Load()
+	is, err := st.x509(now)
 	if err != nil {
 		return nil, err
 	}
+	tainted := st.tainted
+	if host != "" {
+		// A taint without a compromise leaves the cross-certificates, and the clients must still connect to renew.
+		tainted = nil
+	}
+	cross := is.authority.liveCross(now, tainted)
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.under == is && now.Before(e.renewAt) && !now.Before(e.tls.Leaf.NotBefore) {
+	if e.under == is && e.cross == len(cross) && now.Before(e.renewAt) && !now.Before(e.tls.Leaf.NotBefore) {
 		return e.tls, nil
 	}
 	cert, err := c.makeEndpoint(now, is, host)
 	if err != nil {
 		return nil, fmt.Errorf("making the certificate of %s: %w", cmp.Or(host, "the bundle endpoint"), err)
 	}
-	e.under, e.tls, e.renewAt = is, cert, halfLife(now, cert.Leaf.NotAfter)
+	cert.Certificate = append(cert.Certificate, chainOf(cross)...)
+	e.under, e.tls, e.cross, e.renewAt = is, cert, len(cross), halfLife(now, cert.Leaf.NotAfter)
 	return cert, nil
 }
 
@@ -86,10 +96,5 @@ func (c *CA) makeEndpoint(now time.Time, is *issuer, host string) (*tls.Certific
 	if err := is.authority.verifyLeaf(now, leaf, is.cert); err != nil {
 		return nil, fmt.Errorf("verifying what was signed: %w", err)
 	}
-	chain := is.chain(der)
-	if host != "" {
-		// A taint without a compromise leaves the cross-certificates, and the clients must still connect to renew.
-		chain = append(chain, chainOf(is.authority.liveCross(now, nil))...)
-	}
-	return &tls.Certificate{Certificate: chain, PrivateKey: key, Leaf: leaf}, nil
+	return &tls.Certificate{Certificate: is.chain(der), PrivateKey: key, Leaf: leaf}, nil
 }

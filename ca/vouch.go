@@ -16,7 +16,7 @@ const maxVouched = 4
 
 // Vouch cross-signs the next authority's key with the old self-signed authority, for clients that have pinned only the
 // old key or an earlier one. The result belongs in the record's Vouched field. It is in no bundle, and in no SVID's
-// chain but those of members and ACME clients.
+// chain but those of members, bundle endpoints and ACME clients.
 // signer is the old authority's key. Errors wrap identity.ErrInvalid unless both are self-signed x509 authorities.
 func Vouch(old *identity.Authority, signer crypto.Signer, next *identity.Authority, now time.Time) ([][]byte, error) {
 	fail := func(err error) ([][]byte, error) {
