@@ -17,7 +17,8 @@ type ACMEServer struct {
 	// PEM, leaf first, for the host of url; read again when it changes; default: a certificate from this cluster
 	CertFile string `yaml:"cert_file"`
 	KeyFile  string `yaml:"key_file"` // PEM
-	// how long a new root is in /roots.pem before it signs, for hosts that poll that file, up to 24h; default: no wait
+	// how long a new root is in /roots.pem before it signs, for hosts that poll that file, up to 24h; default: one
+	// period of their timer, if an account has clients
 	PublishAhead time.Duration `yaml:"publish_ahead"`
 	// IP:port of the DNS server that challenges ask; default: the system's
 	Resolver string `yaml:"resolver"`

@@ -537,6 +537,10 @@ func (m *member) replicate(ctx context.Context) error {
 			},
 			Upstream: up, PublishAhead: m.publishAhead, Uploaded: m.newPublisher(),
 			Settle: c.CA.Settle,
+			Holders: server.Holders{
+				ACMEFetchTime: c.ACMEServer.PublishAhead,
+				OIDCIssuer:    c.OIDC.Issuer, OIDCFetchTime: m.publishAhead(identity.AuthorityJWT),
+			},
 			Rotating: authority.Rotating{
 				Enabled: true, Manual: c.CA.Rotation == config.RotationManual, Quick: m.quickRotation,
 			},

@@ -30,6 +30,7 @@ import (
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/insight"
 	"countersign.io/countersign/server/internal/accounts"
+	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/migration"
 	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
@@ -109,7 +110,11 @@ type Authorities struct {
 	Settle       time.Duration
 	PublishAhead func(identity.AuthorityKind) time.Duration
 	Uploaded     func(keyID string) (time.Duration, error)
+	Holders      Holders
 }
+
+// Holders describes the ACME hosts and OIDC consumers that fetch the keys.
+type Holders = holders.Settings
 
 // Ports says where calls arrive and who may make them.
 type Ports struct {

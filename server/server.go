@@ -37,6 +37,7 @@ import (
 	"countersign.io/countersign/server/internal/apply"
 	"countersign.io/countersign/server/internal/brokers"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/migration"
 	"countersign.io/countersign/server/internal/people"
@@ -82,6 +83,7 @@ type Server struct {
 	transit    *transit.Service
 	databases  *databases.Service
 	home       *home.Service
+	holders    *holders.List
 	joined     *joined.Service      // nil without whole
 	manifests  *apply.Service       // nil without whole
 	revoking   *revocations.Service // likewise

@@ -113,6 +113,7 @@ func (s *Server) makeServices() (err error) {
 	if err != nil {
 		return err
 	}
+	s.holders = s.newHolders()
 	var ordering *issuance.Accounts
 	if a := c.ACME.Store; a != nil {
 		ordering = &issuance.Accounts{
@@ -278,8 +279,8 @@ func (s *Server) makeServices() (err error) {
 		},
 		Gates: authority.NewGates(authority.GatesConfig{
 			Self: c.Self, State: c.State, Clock: s.clock, Access: s.access, Census: s.census, Ledger: s.ledger,
-			PublishAhead: s.publishAhead, Uploaded: c.Authority.Uploaded, Settle: c.Authority.Settle,
-			ACME: s.accounts.Uses, SPIRELacks: s.migration.Lacks,
+			PublishAhead: c.Authority.PublishAhead, Uploaded: c.Authority.Uploaded, Settle: c.Authority.Settle,
+			ACME: s.accounts.Uses, SPIRELacks: s.migration.Lacks, Holders: s.holders,
 		}),
 		Upstream: c.Authority.Upstream, Rotating: c.Authority.Rotating, RootSettle: c.Authority.RootSettle,
 	})
@@ -302,15 +303,6 @@ func (s *Server) nodeVerifiers() (all []node.Verifier) {
 		}
 	}
 	return append(all, s.cfg.NodeVerifiers...)
-}
-
-// publishAhead returns how long partners and the configured readers need to fetch a new key.
-func (s *Server) publishAhead(kind identity.AuthorityKind) time.Duration {
-	ahead := s.partners.PublishAhead()
-	if configured := s.cfg.Authority.PublishAhead; configured != nil {
-		ahead = max(ahead, configured(kind))
-	}
-	return ahead
 }
 
 // These aliases let one struct embed several services.

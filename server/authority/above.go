@@ -93,6 +93,9 @@ func (u *upstreamLoop) acknowledge(ctx context.Context) (waits bool) {
 		return false
 	}
 	now := u.cfg.Now()
+	if u.publishing(now) {
+		return true
+	}
 	g := u.cfg.Gates.sequenceGate(ctx, u.awaitedOwn, now)
 	if !g.open() {
 		return true
@@ -106,7 +109,24 @@ func (u *upstreamLoop) acknowledge(ctx context.Context) (waits bool) {
 	return false
 }
 
-// followEnd begins a rotation when the authority above that signed ours ends.
+// publishing reports whether this cluster's own partners and ACME hosts still need time to fetch a new root. They also
+// verify the upstream's workloads.
+func (u *upstreamLoop) publishing(now time.Time) bool {
+	active, ok := u.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
+	if !ok {
+		return false
+	}
+	u.noteRoots(active, now)
+	needed, _ := u.cfg.Gates.fetchTime(identity.AuthorityX509, true)
+	for _, since := range u.since {
+		if !since.After(now) && now.Sub(since) < needed {
+			return true
+		}
+	}
+	return false
+}
+
+// followEnd begins a rotation when the authority above that signed ours ends. followTaint handles a taint.
 func (u *upstreamLoop) followEnd(ctx context.Context, active *identity.Authority, now time.Time) error {
 	u.mu.Lock()
 	above := u.latest
@@ -116,18 +136,13 @@ func (u *upstreamLoop) followEnd(ctx context.Context, active *identity.Authority
 		return nil
 	}
 	parent := parentOf(active)
-	i := slices.IndexFunc(above.Ending, func(e identity.Ending) bool { return e.ID == parent })
-	if i < 0 {
+	if !slices.ContainsFunc(above.Ending, func(e identity.Ending) bool { return e.ID == parent }) {
 		return nil
 	}
 	r := identity.Rotation{
 		Kind: identity.AuthorityX509, Old: active.ID, Phase: identity.RotationPrepare, StartedAt: now, PhaseAt: now,
 		AckDeadline: defaultAckDeadline,
-		Taint:       above.Ending[i].Tainted,
 		Why:         "the authority above it, " + parent + ", ends",
-	}
-	if r.Taint {
-		r.AckDeadline, r.UseDeadline = urgentAckDeadline, urgentUseDeadline
 	}
 	// Back off, in case the same signer also signs the next authority.
 	u.earlyRenewals++

@@ -39,10 +39,10 @@ func (s *Gates) acmeUses(ctx context.Context, g *gate, c census.Result, authorit
 }
 
 // of returns the gate as it holds for a rotation. A compromised key must not stay trusted for a host that has a new
-// certificate and may merely not have loaded it.
+// certificate and may merely not have loaded it, nor go on signing for holders that never report.
 func (g gate) of(r *identity.Rotation) gate {
 	if r.Compromised {
-		return g.ignoring(g.renewed)
+		return g.ignoring(append([]string{publishing}, g.renewed...))
 	}
 	return g
 }

@@ -155,16 +155,18 @@ func (s *Service) submitRotation(ctx context.Context, r identity.Rotation, ifRev
 	if err := r.Check(); err != nil {
 		return nil, err
 	}
-	if dry {
-		out := s.rotationToWire(ctx, r)
-		out.DryRun = true
-		return out, nil
+	if !dry {
+		var err error
+		if r, err = s.putRotation(ctx, r, ifRevision); err != nil {
+			return nil, err
+		}
 	}
-	r, err := s.putRotation(ctx, r, ifRevision)
-	if err != nil {
-		return nil, err
+	out := s.rotationToWire(ctx, r)
+	out.DryRun = dry
+	if dry || r.Taint {
+		out.Holders = s.holdersOfRotation(ctx, &r)
 	}
-	return s.rotationToWire(ctx, r), nil
+	return out, nil
 }
 
 // rotationToWire returns a rotation's status with its gate.
@@ -181,7 +183,7 @@ func (s *Service) rotationToWire(ctx context.Context, r identity.Rotation) *admi
 	case identity.RotationActivate:
 		d = r.AckDeadline
 		if a, ok := s.findAuthority(r.Kind, r.New, ""); ok && a.State == identity.AuthorityPrepared {
-			out.Gate = s.shown.get(&r, func() gate { return s.cfg.Gates.ackGate(ctx, a) })
+			out.Gate = s.shown.get(&r, func() gate { return s.cfg.Gates.ackGate(ctx, a).of(&r) })
 		}
 	case identity.RotationRevoke:
 		d = r.UseDeadline
@@ -246,7 +248,11 @@ func (s *Service) GetRotation(ctx context.Context, req *adminv1.RotationRequest)
 	}
 	out := &adminv1.RotationList{}
 	for _, r := range all {
-		out.Rotations = append(out.Rotations, s.rotationToWire(ctx, r))
+		status := s.rotationToWire(ctx, r)
+		if req.Holders {
+			status.Holders = s.holdersOfRotation(ctx, &r)
+		}
+		out.Rotations = append(out.Rotations, status)
 	}
 	return out, nil
 }
@@ -268,6 +274,9 @@ func (s *Service) WatchRotation(req *adminv1.RotationRequest,
 			return fmt.Errorf("%w: the %s authority was never rotated", identity.ErrNotFound, req.Kind)
 		}
 		if now := s.rotationToWire(ctx, all[0]); !proto.Equal(now, sent) {
+			if req.Holders && all[0].Ended() {
+				now.Holders = s.holdersOfRotation(ctx, &all[0])
+			}
 			if err := stream.Send(now); err != nil {
 				return err
 			}

@@ -3,6 +3,7 @@ package authority
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -88,6 +89,15 @@ func (s *Service) LoadAuthorities() (found bool) {
 	all := s.cfg.State.Authorities()
 	if len(all) == 0 {
 		return false
+	}
+	// A root that was prepared before the compromise has a cross-certificate until the taint, one write after it signs.
+	if r, ok := s.rotation(identity.AuthorityX509); ok && r.Compromised {
+		all = slices.Clone(all)
+		for i := range all {
+			if all[i].ID == r.New {
+				all[i].Vouched = nil
+			}
+		}
 	}
 	if err := s.cfg.CA.SetAuthorities(all, s.cfg.Keys.Open); err != nil {
 		s.cfg.Log.Error("cannot load the authorities, so this member may be unable to sign: see countersign status",

@@ -191,6 +191,8 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	s.examineInstalledRoots(x)
+	s.examineTaintsAbove(x)
+	defer s.examineHolders(ctx, x) // last, because they may be many
 	for _, kind := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
 		r, ok := s.rotation(kind)
 		if !ok || r.Ended() {

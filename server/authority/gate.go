@@ -24,6 +24,9 @@ import (
 // has forwarded the bundle, not that every workload has read it.
 const ackSettle = 5 * time.Second
 
+// publishing names the wait for the holders that never report what they have.
+const publishing = "publishing"
+
 // maxNamed is how many waiters a message names.
 const maxNamed = 100
 
@@ -126,7 +129,7 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, now time.Time) gate
 		}
 		return ""
 	}
-	for _, rec := range s.cfg.Access.ActiveAgents() {
+	for _, rec := range s.cfg.Holders.Agents() {
 		p, known := c.Parties[rec.ID]
 		switch {
 		case p.Connected && behind(p) == "":
@@ -184,14 +187,10 @@ func (s *Gates) ackGate(ctx context.Context, a *identity.Authority) gate {
 		}
 	}
 	if !a.PreparedAt.IsZero() {
-		var ahead time.Duration
-		if s.cfg.PublishAhead != nil {
-			ahead = s.cfg.PublishAhead(a.Kind)
-		}
-		if ahead > 0 {
+		if ahead, who := s.fetchTime(a.Kind, s.cfg.Holders.BringsRoot(a)); ahead > 0 {
 			if at := published.Add(ahead); now.Before(at) {
-				g.wait(at, "publishing",
-					"federated trust domains and others who poll the published bundle or keys need time to fetch them")
+				g.wait(at, publishing,
+					"%s and others who poll the published bundle or keys need time to fetch them", who)
 				// An upload that came late must not use up the deadline.
 				g.waiting[len(g.waiting)-1].member = published.After(prepared)
 			} else {
@@ -239,15 +238,10 @@ func (s *Gates) agentExpired(c census.Result, rec identity.Agent, p usage.Party,
 }
 
 // below are the SPIFFE IDs of the entries that are marked downstream.
-func (g *gate) below(s *Gates, now time.Time) (out []string) {
-	for _, id := range s.cfg.State.DownstreamIDs() {
-		if e, ok := s.cfg.State.Downstream(id); ok && !e.Expired(now) {
-			out = append(out, id)
-		} else if ok {
-			g.timed = true
-		}
-	}
-	return out
+func (g *gate) below(s *Gates, now time.Time) []string {
+	ids, expired := s.cfg.Holders.Downstreams(now)
+	g.timed = g.timed || expired
+	return ids
 }
 
 // useGate waits for the parties that hold valid SVIDs under a retired authority.
@@ -292,7 +286,7 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 		g.after(until, now, r.Member, because)
 	}
 	if a.Kind == identity.AuthorityX509 {
-		for _, rec := range s.cfg.Access.ActiveAgents() {
+		for _, rec := range s.cfg.Holders.Agents() {
 			s.agentUse(&g, c, rec, longest, bound, end, now)
 		}
 		s.goneUses(&g, c, bound, now)

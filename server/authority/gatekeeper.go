@@ -7,11 +7,12 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/census"
+	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
 )
 
-// GatesConfig is what Gates needs. Only PublishAhead, Uploaded, SPIRELacks and ACME are optional.
+// GatesConfig is what Gates needs. Only PublishAhead, Uploaded, SPIRELacks, ACME and Holders are optional.
 type GatesConfig struct {
 	peers.Self
 	State  GateState
@@ -32,6 +33,8 @@ type GatesConfig struct {
 	// ACME returns the accounts whose clients have valid certificates under an authority, and the members that could
 	// not be asked.
 	ACME func(ctx context.Context, authority string, census time.Time) (uses []usage.AccountUse, silent []string)
+	// Holders lists those who must get a new key; nil: the agents of Access and the downstream clusters of State.
+	Holders *holders.List
 }
 
 // GateState is the part of the replicated state that gates read.
@@ -69,6 +72,10 @@ type Gates struct {
 // NewGates starts nothing.
 func NewGates(cfg GatesConfig) *Gates {
 	cfg.Settle = max(cfg.Settle, ackSettle)
+	if cfg.Holders == nil {
+		agents := func() []identity.Agent { return cfg.Access.ActiveAgents() }
+		cfg.Holders = &holders.List{Agents: agents, Entries: cfg.State}
+	}
 	return &Gates{cfg: cfg, acked: map[identity.AuthorityKind]fullAck{}}
 }
 
@@ -140,6 +147,20 @@ func (s *Gates) lastHeld(a *identity.Authority, g gate) time.Time {
 // sequenceGate is open once all parties have the bundle with this sequence number.
 func (s *Gates) sequenceGate(ctx context.Context, sequence uint64, now time.Time) gate {
 	return s.bundleGate(s.cfg.Census.Take(ctx, identity.AuthorityX509, ""), sequence, now)
+}
+
+// fetchTime returns how long a new key must be published for all who poll, and names the slowest of them.
+func (s *Gates) fetchTime(kind identity.AuthorityKind, newRoot bool) (longest time.Duration, who string) {
+	if s.cfg.PublishAhead != nil {
+		longest = s.cfg.PublishAhead(kind)
+	}
+	who = "federated trust domains"
+	for _, h := range s.cfg.Holders.Outside(kind) {
+		if h.FetchTime > longest && (newRoot || h.Kind != holders.ACME) {
+			longest, who = h.FetchTime, string(h.Kind)+" "+h.Name
+		}
+	}
+	return longest, who
 }
 
 // keyOpens reports whether this member could sign with the authority.

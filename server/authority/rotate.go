@@ -421,7 +421,7 @@ func (s *Service) mayActivate(ctx context.Context, r *identity.Rotation, fresh *
 	if s.cfg.Now().Before(r.NotBefore) {
 		return false, nil
 	}
-	return s.passGate(ctx, r, s.cfg.Gates.ackGate(ctx, fresh), r.AckDeadline,
+	return s.passGate(ctx, r, s.cfg.Gates.ackGate(ctx, fresh).of(r), r.AckDeadline,
 		func(ctx context.Context) (time.Time, error) {
 			return s.timeToActivate(ctx, active)
 		})
@@ -480,7 +480,7 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 		return 0, fmt.Errorf("%w: authority %s is to be revoked and is %s: roll back, or activate another",
 			identity.ErrPrecondition, old.ID, old.State)
 	}
-	if r.Taint && old.State == identity.AuthorityRetiring {
+	if (r.Taint && old.State == identity.AuthorityRetiring) || (r.Compromised && s.hasCrossCertificates(r.Kind)) {
 		return 0, s.taint(ctx, &r, old)
 	}
 	g := s.revokeGate(ctx, &r, old)
@@ -516,6 +516,12 @@ func (s *Service) taint(ctx context.Context, r *identity.Rotation, old *identity
 		s.WakeRotations()
 	}
 	return err
+}
+
+// hasCrossCertificates reports whether an earlier root vouches for the active authority.
+func (s *Service) hasCrossCertificates(kind identity.AuthorityKind) bool {
+	active, ok := s.findAuthority(kind, "", identity.AuthorityActive)
+	return ok && len(active.Vouched) > 0
 }
 
 // revoke takes an authority out of the bundle.

@@ -167,32 +167,50 @@ func (s *Service) TaintAuthority(ctx context.Context,
 	if err != nil {
 		return nil, err
 	}
+	use, err := deadlineOr(req.UseDeadline, urgentUseDeadline)
+	if err != nil {
+		return nil, err
+	}
+	compromised := req.Compromised != ""
+	if compromised && req.Compromised != req.Id {
+		return nil, fmt.Errorf("%w: compromised must repeat the authority's ID", identity.ErrInvalid)
+	}
 	// Tainting speeds up a rotation that waits for the old authority's SVIDs.
 	if r, ok := s.rotation(kind); ok && r.Phase == identity.RotationRevoke && (req.Id == "" || req.Id == r.Old) {
 		if err := s.checkChangeable(ctx); err != nil {
 			return nil, err
 		}
-		if r.Taint = true; !req.DryRun {
+		if compromised {
+			r = s.hurry(ctx, r, use)
+		}
+		r.Taint = true
+		if !req.DryRun {
 			if _, err := s.putRotation(ctx, r, r.Revision); err != nil {
 				return nil, err
 			}
 		}
 		return &adminv1.AuthorityResponse{
 			Kind: req.Kind, Id: r.Old, State: string(identity.AuthorityTainted), DryRun: req.DryRun,
+			Holders: s.holdersOfRotation(ctx, &r),
 		}, nil
 	}
-	a, err := s.manualTarget(ctx, req, identity.AuthorityRetiring)
+	states := []identity.AuthorityState{identity.AuthorityRetiring}
+	if compromised { // an earlier taint has left its cross-certificates
+		states = append(states, identity.AuthorityTainted)
+	}
+	a, err := s.manualTarget(ctx, req, states...)
 	if err != nil {
 		return nil, err
 	}
 	g := s.cfg.Gates.useGate(ctx, a)
-	if req.DryRun {
-		return answer(a, identity.AuthorityTainted, g, true), nil
+	if !req.DryRun {
+		err = s.changeState(ctx, a, identity.AuthorityTainted, func() error {
+			return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), a.Kind, a.ID, s.spreadOf(g), compromised)
+		})
 	}
-	err = s.changeState(ctx, a, identity.AuthorityTainted, func() error {
-		return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), a.Kind, a.ID, s.spreadOf(g), false)
-	})
-	return answer(a, identity.AuthorityTainted, g, false), err
+	out := answer(a, identity.AuthorityTainted, g, req.DryRun)
+	out.Holders = s.holdersOfTaint(ctx, a)
+	return out, err
 }
 
 // RevokeAuthority takes an authority out of the bundle, once nothing live is under it.

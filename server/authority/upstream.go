@@ -58,7 +58,8 @@ type upstreamLoop struct {
 	// ID of the active authority that the upstream would not replace by one without our name constraint
 	constrains string
 	givenUpAt  map[string]time.Time // the steady time of the next check of each authority under a withdrawn root, by ID
-	keys       chan identity.Below  // of the Follow that runs
+	taintsSeen map[taintAbove]bool
+	keys       chan identity.Below // of the Follow that runs
 	sent       *identity.Below
 
 	acked               uint64 // the upstream bundle sequence that all parties have
@@ -70,9 +71,16 @@ type upstreamLoop struct {
 	news    bool            // a bundle has arrived since the last step; guarded by mu
 }
 
+func (s *Service) newUpstreamLoop() *upstreamLoop {
+	return &upstreamLoop{
+		Service: s, up: s.cfg.Upstream, since: map[string]time.Time{}, givenUpAt: map[string]time.Time{},
+		taintsSeen: map[taintAbove]bool{},
+	}
+}
+
 // RunUpstream renews the x509 authority under the upstream and copies the upstream's bundle, until ctx ends.
 func (s *Service) RunUpstream(ctx context.Context) error {
-	u := &upstreamLoop{Service: s, up: s.cfg.Upstream, since: map[string]time.Time{}, givenUpAt: map[string]time.Time{}}
+	u := s.newUpstreamLoop()
 	if u.up == nil {
 		u.forgetUpstream(ctx)
 		return nil
@@ -159,8 +167,12 @@ func (u *upstreamLoop) step(ctx context.Context) time.Duration {
 	u.storePending(ctx)
 	waits := u.acknowledge(ctx)
 	u.reportUpstream()
+	exposed, err := u.followTaint(ctx)
+	if err != nil && ctx.Err() == nil {
+		u.cfg.Log.Warn("cannot replace an authority below a tainted one: trying again", "error", err)
+	}
 	wait := u.stepAuthority(ctx)
-	if waits {
+	if waits || exposed {
 		wait = min(wait, rotatePoll)
 	}
 	return wait

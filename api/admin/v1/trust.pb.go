@@ -121,7 +121,8 @@ func (x *RotateRequest) GetCompromised() string {
 
 type RotationRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"` // empty: all
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`        // empty: all
+	Holders       bool                   `protobuf:"varint,2,opt,name=holders,proto3" json:"holders,omitempty"` // fill in Rotation.holders; in a watch, only at the end
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -161,6 +162,13 @@ func (x *RotationRequest) GetKind() string {
 		return x.Kind
 	}
 	return ""
+}
+
+func (x *RotationRequest) GetHolders() bool {
+	if x != nil {
+		return x.Holders
+	}
+	return false
 }
 
 type RotationList struct {
@@ -351,6 +359,7 @@ type Rotation struct {
 	Problem       string                 `protobuf:"bytes,12,opt,name=problem,proto3" json:"problem,omitempty"` // what keeps the leader from the next step, other than the gate
 	DryRun        bool                   `protobuf:"varint,13,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	Taint         bool                   `protobuf:"varint,14,opt,name=taint,proto3" json:"taint,omitempty"`
+	Holders       []*TrustHolder         `protobuf:"bytes,15,rep,name=holders,proto3" json:"holders,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -483,6 +492,90 @@ func (x *Rotation) GetTaint() bool {
 	return false
 }
 
+func (x *Rotation) GetHolders() []*TrustHolder {
+	if x != nil {
+		return x.Holders
+	}
+	return nil
+}
+
+// TrustHolder says whether a change has reached somebody who holds the trust domain's roots or JWT keys.
+type TrustHolder struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`   // agent, downstream cluster, partner, ACME account, OIDC issuer, pin of kube cluster
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`   // in brackets: a description of several
+	State         string                 `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"` // has it, not yet, cannot know
+	Why           string                 `protobuf:"bytes,4,opt,name=why,proto3" json:"why,omitempty"`
+	Todo          string                 `protobuf:"bytes,5,opt,name=todo,proto3" json:"todo,omitempty"` // empty: nothing
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TrustHolder) Reset() {
+	*x = TrustHolder{}
+	mi := &file_api_admin_v1_trust_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TrustHolder) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TrustHolder) ProtoMessage() {}
+
+func (x *TrustHolder) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_trust_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TrustHolder.ProtoReflect.Descriptor instead.
+func (*TrustHolder) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_trust_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *TrustHolder) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *TrustHolder) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *TrustHolder) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *TrustHolder) GetWhy() string {
+	if x != nil {
+		return x.Why
+	}
+	return ""
+}
+
+func (x *TrustHolder) GetTodo() string {
+	if x != nil {
+		return x.Todo
+	}
+	return ""
+}
+
 // Gate is who a step waits for.
 type Gate struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -498,7 +591,7 @@ type Gate struct {
 
 func (x *Gate) Reset() {
 	*x = Gate{}
-	mi := &file_api_admin_v1_trust_proto_msgTypes[6]
+	mi := &file_api_admin_v1_trust_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -510,7 +603,7 @@ func (x *Gate) String() string {
 func (*Gate) ProtoMessage() {}
 
 func (x *Gate) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_trust_proto_msgTypes[6]
+	mi := &file_api_admin_v1_trust_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -523,7 +616,7 @@ func (x *Gate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gate.ProtoReflect.Descriptor instead.
 func (*Gate) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_trust_proto_rawDescGZIP(), []int{6}
+	return file_api_admin_v1_trust_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Gate) GetReady() uint32 {
@@ -575,13 +668,15 @@ type AuthorityRequest struct {
 	Ignore        []string               `protobuf:"bytes,3,rep,name=ignore,proto3" json:"ignore,omitempty"`
 	Force         bool                   `protobuf:"varint,4,opt,name=force,proto3" json:"force,omitempty"` // whoever is waited for
 	DryRun        bool                   `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	Compromised   string                 `protobuf:"bytes,6,opt,name=compromised,proto3" json:"compromised,omitempty"`                    // for a taint: the ID again, if the key is stolen. It then vouches for no successor
+	UseDeadline   *durationpb.Duration   `protobuf:"bytes,7,opt,name=use_deadline,json=useDeadline,proto3" json:"use_deadline,omitempty"` // with compromised, for a running rotation; absent: 1 h
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AuthorityRequest) Reset() {
 	*x = AuthorityRequest{}
-	mi := &file_api_admin_v1_trust_proto_msgTypes[7]
+	mi := &file_api_admin_v1_trust_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -593,7 +688,7 @@ func (x *AuthorityRequest) String() string {
 func (*AuthorityRequest) ProtoMessage() {}
 
 func (x *AuthorityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_trust_proto_msgTypes[7]
+	mi := &file_api_admin_v1_trust_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -606,7 +701,7 @@ func (x *AuthorityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuthorityRequest.ProtoReflect.Descriptor instead.
 func (*AuthorityRequest) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_trust_proto_rawDescGZIP(), []int{7}
+	return file_api_admin_v1_trust_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *AuthorityRequest) GetKind() string {
@@ -644,6 +739,20 @@ func (x *AuthorityRequest) GetDryRun() bool {
 	return false
 }
 
+func (x *AuthorityRequest) GetCompromised() string {
+	if x != nil {
+		return x.Compromised
+	}
+	return ""
+}
+
+func (x *AuthorityRequest) GetUseDeadline() *durationpb.Duration {
+	if x != nil {
+		return x.UseDeadline
+	}
+	return nil
+}
+
 type AuthorityResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
@@ -652,13 +761,14 @@ type AuthorityResponse struct {
 	Gate          *Gate                  `protobuf:"bytes,4,opt,name=gate,proto3" json:"gate,omitempty"`
 	DryRun        bool                   `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	Refusal       string                 `protobuf:"bytes,6,opt,name=refusal,proto3" json:"refusal,omitempty"` // of a dry run: why the gate would refuse the step itself
+	Holders       []*TrustHolder         `protobuf:"bytes,7,rep,name=holders,proto3" json:"holders,omitempty"` // of a taint
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AuthorityResponse) Reset() {
 	*x = AuthorityResponse{}
-	mi := &file_api_admin_v1_trust_proto_msgTypes[8]
+	mi := &file_api_admin_v1_trust_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -670,7 +780,7 @@ func (x *AuthorityResponse) String() string {
 func (*AuthorityResponse) ProtoMessage() {}
 
 func (x *AuthorityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_trust_proto_msgTypes[8]
+	mi := &file_api_admin_v1_trust_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -683,7 +793,7 @@ func (x *AuthorityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuthorityResponse.ProtoReflect.Descriptor instead.
 func (*AuthorityResponse) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_trust_proto_rawDescGZIP(), []int{8}
+	return file_api_admin_v1_trust_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *AuthorityResponse) GetKind() string {
@@ -728,6 +838,13 @@ func (x *AuthorityResponse) GetRefusal() string {
 	return ""
 }
 
+func (x *AuthorityResponse) GetHolders() []*TrustHolder {
+	if x != nil {
+		return x.Holders
+	}
+	return nil
+}
+
 type Gate_Waiting struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // SPIFFE ID, a member's name, or what a time is waited for
@@ -739,7 +856,7 @@ type Gate_Waiting struct {
 
 func (x *Gate_Waiting) Reset() {
 	*x = Gate_Waiting{}
-	mi := &file_api_admin_v1_trust_proto_msgTypes[9]
+	mi := &file_api_admin_v1_trust_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -751,7 +868,7 @@ func (x *Gate_Waiting) String() string {
 func (*Gate_Waiting) ProtoMessage() {}
 
 func (x *Gate_Waiting) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_trust_proto_msgTypes[9]
+	mi := &file_api_admin_v1_trust_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -764,7 +881,7 @@ func (x *Gate_Waiting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gate_Waiting.ProtoReflect.Descriptor instead.
 func (*Gate_Waiting) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_trust_proto_rawDescGZIP(), []int{6, 0}
+	return file_api_admin_v1_trust_proto_rawDescGZIP(), []int{7, 0}
 }
 
 func (x *Gate_Waiting) GetName() string {
@@ -800,9 +917,10 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\x05taint\x18\x04 \x01(\bR\x05taint\x12\x16\n" +
 	"\x06ignore\x18\x05 \x03(\tR\x06ignore\x12\x17\n" +
 	"\adry_run\x18\x06 \x01(\bR\x06dryRun\x12 \n" +
-	"\vcompromised\x18\a \x01(\tR\vcompromised\"%\n" +
+	"\vcompromised\x18\a \x01(\tR\vcompromised\"?\n" +
 	"\x0fRotationRequest\x12\x12\n" +
-	"\x04kind\x18\x01 \x01(\tR\x04kind\"L\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
+	"\aholders\x18\x02 \x01(\bR\aholders\"L\n" +
 	"\fRotationList\x12<\n" +
 	"\trotations\x18\x01 \x03(\v2\x1e.countersign.admin.v1.RotationR\trotations\"\xbf\x01\n" +
 	"\x15ChangeRotationRequest\x12\x12\n" +
@@ -813,7 +931,7 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\x0fRollbackRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\x86\x04\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\xc3\x04\n" +
 	"\bRotation\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x14\n" +
 	"\x05phase\x18\x02 \x01(\tR\x05phase\x12#\n" +
@@ -831,7 +949,14 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\x04gate\x18\v \x01(\v2\x1a.countersign.admin.v1.GateR\x04gate\x12\x18\n" +
 	"\aproblem\x18\f \x01(\tR\aproblem\x12\x17\n" +
 	"\adry_run\x18\r \x01(\bR\x06dryRun\x12\x14\n" +
-	"\x05taint\x18\x0e \x01(\bR\x05taint\"\x99\x02\n" +
+	"\x05taint\x18\x0e \x01(\bR\x05taint\x12;\n" +
+	"\aholders\x18\x0f \x03(\v2!.countersign.admin.v1.TrustHolderR\aholders\"q\n" +
+	"\vTrustHolder\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
+	"\x05state\x18\x03 \x01(\tR\x05state\x12\x10\n" +
+	"\x03why\x18\x04 \x01(\tR\x03why\x12\x12\n" +
+	"\x04todo\x18\x05 \x01(\tR\x04todo\"\x99\x02\n" +
 	"\x04Gate\x12\x14\n" +
 	"\x05ready\x18\x01 \x01(\rR\x05ready\x12\x14\n" +
 	"\x05total\x18\x02 \x01(\rR\x05total\x12\x14\n" +
@@ -842,20 +967,23 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\aWaiting\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\abecause\x18\x02 \x01(\tR\abecause\x120\n" +
-	"\x05until\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"}\n" +
+	"\x05until\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\xdd\x01\n" +
 	"\x10AuthorityRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x16\n" +
 	"\x06ignore\x18\x03 \x03(\tR\x06ignore\x12\x14\n" +
 	"\x05force\x18\x04 \x01(\bR\x05force\x12\x17\n" +
-	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\xb0\x01\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12 \n" +
+	"\vcompromised\x18\x06 \x01(\tR\vcompromised\x12<\n" +
+	"\fuse_deadline\x18\a \x01(\v2\x19.google.protobuf.DurationR\vuseDeadline\"\xed\x01\n" +
 	"\x11AuthorityResponse\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x14\n" +
 	"\x05state\x18\x03 \x01(\tR\x05state\x12.\n" +
 	"\x04gate\x18\x04 \x01(\v2\x1a.countersign.admin.v1.GateR\x04gate\x12\x17\n" +
 	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12\x18\n" +
-	"\arefusal\x18\x06 \x01(\tR\arefusal2\xce\x06\n" +
+	"\arefusal\x18\x06 \x01(\tR\arefusal\x12;\n" +
+	"\aholders\x18\a \x03(\v2!.countersign.admin.v1.TrustHolderR\aholders2\xce\x06\n" +
 	"\x05Trust\x12M\n" +
 	"\x06Rotate\x12#.countersign.admin.v1.RotateRequest\x1a\x1e.countersign.admin.v1.Rotation\x12X\n" +
 	"\vGetRotation\x12%.countersign.admin.v1.RotationRequest\x1a\".countersign.admin.v1.RotationList\x12X\n" +
@@ -879,7 +1007,7 @@ func file_api_admin_v1_trust_proto_rawDescGZIP() []byte {
 	return file_api_admin_v1_trust_proto_rawDescData
 }
 
-var file_api_admin_v1_trust_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_api_admin_v1_trust_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_api_admin_v1_trust_proto_goTypes = []any{
 	(*RotateRequest)(nil),         // 0: countersign.admin.v1.RotateRequest
 	(*RotationRequest)(nil),       // 1: countersign.admin.v1.RotationRequest
@@ -887,50 +1015,54 @@ var file_api_admin_v1_trust_proto_goTypes = []any{
 	(*ChangeRotationRequest)(nil), // 3: countersign.admin.v1.ChangeRotationRequest
 	(*RollbackRequest)(nil),       // 4: countersign.admin.v1.RollbackRequest
 	(*Rotation)(nil),              // 5: countersign.admin.v1.Rotation
-	(*Gate)(nil),                  // 6: countersign.admin.v1.Gate
-	(*AuthorityRequest)(nil),      // 7: countersign.admin.v1.AuthorityRequest
-	(*AuthorityResponse)(nil),     // 8: countersign.admin.v1.AuthorityResponse
-	(*Gate_Waiting)(nil),          // 9: countersign.admin.v1.Gate.Waiting
-	(*durationpb.Duration)(nil),   // 10: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 11: google.protobuf.Timestamp
+	(*TrustHolder)(nil),           // 6: countersign.admin.v1.TrustHolder
+	(*Gate)(nil),                  // 7: countersign.admin.v1.Gate
+	(*AuthorityRequest)(nil),      // 8: countersign.admin.v1.AuthorityRequest
+	(*AuthorityResponse)(nil),     // 9: countersign.admin.v1.AuthorityResponse
+	(*Gate_Waiting)(nil),          // 10: countersign.admin.v1.Gate.Waiting
+	(*durationpb.Duration)(nil),   // 11: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
 }
 var file_api_admin_v1_trust_proto_depIdxs = []int32{
-	10, // 0: countersign.admin.v1.RotateRequest.ack_deadline:type_name -> google.protobuf.Duration
-	10, // 1: countersign.admin.v1.RotateRequest.use_deadline:type_name -> google.protobuf.Duration
+	11, // 0: countersign.admin.v1.RotateRequest.ack_deadline:type_name -> google.protobuf.Duration
+	11, // 1: countersign.admin.v1.RotateRequest.use_deadline:type_name -> google.protobuf.Duration
 	5,  // 2: countersign.admin.v1.RotationList.rotations:type_name -> countersign.admin.v1.Rotation
-	10, // 3: countersign.admin.v1.ChangeRotationRequest.ack_deadline:type_name -> google.protobuf.Duration
-	10, // 4: countersign.admin.v1.ChangeRotationRequest.use_deadline:type_name -> google.protobuf.Duration
-	11, // 5: countersign.admin.v1.Rotation.started_at:type_name -> google.protobuf.Timestamp
-	11, // 6: countersign.admin.v1.Rotation.phase_at:type_name -> google.protobuf.Timestamp
-	11, // 7: countersign.admin.v1.Rotation.not_before:type_name -> google.protobuf.Timestamp
-	11, // 8: countersign.admin.v1.Rotation.deadline:type_name -> google.protobuf.Timestamp
-	6,  // 9: countersign.admin.v1.Rotation.gate:type_name -> countersign.admin.v1.Gate
-	9,  // 10: countersign.admin.v1.Gate.waiting:type_name -> countersign.admin.v1.Gate.Waiting
-	6,  // 11: countersign.admin.v1.AuthorityResponse.gate:type_name -> countersign.admin.v1.Gate
-	11, // 12: countersign.admin.v1.Gate.Waiting.until:type_name -> google.protobuf.Timestamp
-	0,  // 13: countersign.admin.v1.Trust.Rotate:input_type -> countersign.admin.v1.RotateRequest
-	1,  // 14: countersign.admin.v1.Trust.GetRotation:input_type -> countersign.admin.v1.RotationRequest
-	1,  // 15: countersign.admin.v1.Trust.WatchRotation:input_type -> countersign.admin.v1.RotationRequest
-	3,  // 16: countersign.admin.v1.Trust.ChangeRotation:input_type -> countersign.admin.v1.ChangeRotationRequest
-	4,  // 17: countersign.admin.v1.Trust.Rollback:input_type -> countersign.admin.v1.RollbackRequest
-	7,  // 18: countersign.admin.v1.Trust.PrepareAuthority:input_type -> countersign.admin.v1.AuthorityRequest
-	7,  // 19: countersign.admin.v1.Trust.ActivateAuthority:input_type -> countersign.admin.v1.AuthorityRequest
-	7,  // 20: countersign.admin.v1.Trust.TaintAuthority:input_type -> countersign.admin.v1.AuthorityRequest
-	7,  // 21: countersign.admin.v1.Trust.RevokeAuthority:input_type -> countersign.admin.v1.AuthorityRequest
-	5,  // 22: countersign.admin.v1.Trust.Rotate:output_type -> countersign.admin.v1.Rotation
-	2,  // 23: countersign.admin.v1.Trust.GetRotation:output_type -> countersign.admin.v1.RotationList
-	5,  // 24: countersign.admin.v1.Trust.WatchRotation:output_type -> countersign.admin.v1.Rotation
-	5,  // 25: countersign.admin.v1.Trust.ChangeRotation:output_type -> countersign.admin.v1.Rotation
-	5,  // 26: countersign.admin.v1.Trust.Rollback:output_type -> countersign.admin.v1.Rotation
-	8,  // 27: countersign.admin.v1.Trust.PrepareAuthority:output_type -> countersign.admin.v1.AuthorityResponse
-	8,  // 28: countersign.admin.v1.Trust.ActivateAuthority:output_type -> countersign.admin.v1.AuthorityResponse
-	8,  // 29: countersign.admin.v1.Trust.TaintAuthority:output_type -> countersign.admin.v1.AuthorityResponse
-	8,  // 30: countersign.admin.v1.Trust.RevokeAuthority:output_type -> countersign.admin.v1.AuthorityResponse
-	22, // [22:31] is the sub-list for method output_type
-	13, // [13:22] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	11, // 3: countersign.admin.v1.ChangeRotationRequest.ack_deadline:type_name -> google.protobuf.Duration
+	11, // 4: countersign.admin.v1.ChangeRotationRequest.use_deadline:type_name -> google.protobuf.Duration
+	12, // 5: countersign.admin.v1.Rotation.started_at:type_name -> google.protobuf.Timestamp
+	12, // 6: countersign.admin.v1.Rotation.phase_at:type_name -> google.protobuf.Timestamp
+	12, // 7: countersign.admin.v1.Rotation.not_before:type_name -> google.protobuf.Timestamp
+	12, // 8: countersign.admin.v1.Rotation.deadline:type_name -> google.protobuf.Timestamp
+	7,  // 9: countersign.admin.v1.Rotation.gate:type_name -> countersign.admin.v1.Gate
+	6,  // 10: countersign.admin.v1.Rotation.holders:type_name -> countersign.admin.v1.TrustHolder
+	10, // 11: countersign.admin.v1.Gate.waiting:type_name -> countersign.admin.v1.Gate.Waiting
+	11, // 12: countersign.admin.v1.AuthorityRequest.use_deadline:type_name -> google.protobuf.Duration
+	7,  // 13: countersign.admin.v1.AuthorityResponse.gate:type_name -> countersign.admin.v1.Gate
+	6,  // 14: countersign.admin.v1.AuthorityResponse.holders:type_name -> countersign.admin.v1.TrustHolder
+	12, // 15: countersign.admin.v1.Gate.Waiting.until:type_name -> google.protobuf.Timestamp
+	0,  // 16: countersign.admin.v1.Trust.Rotate:input_type -> countersign.admin.v1.RotateRequest
+	1,  // 17: countersign.admin.v1.Trust.GetRotation:input_type -> countersign.admin.v1.RotationRequest
+	1,  // 18: countersign.admin.v1.Trust.WatchRotation:input_type -> countersign.admin.v1.RotationRequest
+	3,  // 19: countersign.admin.v1.Trust.ChangeRotation:input_type -> countersign.admin.v1.ChangeRotationRequest
+	4,  // 20: countersign.admin.v1.Trust.Rollback:input_type -> countersign.admin.v1.RollbackRequest
+	8,  // 21: countersign.admin.v1.Trust.PrepareAuthority:input_type -> countersign.admin.v1.AuthorityRequest
+	8,  // 22: countersign.admin.v1.Trust.ActivateAuthority:input_type -> countersign.admin.v1.AuthorityRequest
+	8,  // 23: countersign.admin.v1.Trust.TaintAuthority:input_type -> countersign.admin.v1.AuthorityRequest
+	8,  // 24: countersign.admin.v1.Trust.RevokeAuthority:input_type -> countersign.admin.v1.AuthorityRequest
+	5,  // 25: countersign.admin.v1.Trust.Rotate:output_type -> countersign.admin.v1.Rotation
+	2,  // 26: countersign.admin.v1.Trust.GetRotation:output_type -> countersign.admin.v1.RotationList
+	5,  // 27: countersign.admin.v1.Trust.WatchRotation:output_type -> countersign.admin.v1.Rotation
+	5,  // 28: countersign.admin.v1.Trust.ChangeRotation:output_type -> countersign.admin.v1.Rotation
+	5,  // 29: countersign.admin.v1.Trust.Rollback:output_type -> countersign.admin.v1.Rotation
+	9,  // 30: countersign.admin.v1.Trust.PrepareAuthority:output_type -> countersign.admin.v1.AuthorityResponse
+	9,  // 31: countersign.admin.v1.Trust.ActivateAuthority:output_type -> countersign.admin.v1.AuthorityResponse
+	9,  // 32: countersign.admin.v1.Trust.TaintAuthority:output_type -> countersign.admin.v1.AuthorityResponse
+	9,  // 33: countersign.admin.v1.Trust.RevokeAuthority:output_type -> countersign.admin.v1.AuthorityResponse
+	25, // [25:34] is the sub-list for method output_type
+	16, // [16:25] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_trust_proto_init() }
@@ -944,7 +1076,7 @@ func file_api_admin_v1_trust_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_admin_v1_trust_proto_rawDesc), len(file_api_admin_v1_trust_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -13,6 +13,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/acmetimer"
 )
 
 // printBinding prints a new binding key. As text, it adds the set-up of the common clients.
@@ -92,14 +93,15 @@ func acmeSetup(b *adminv1.ACMEBinding) string {
 		mail, flag, field = "acme.invalid", "--ip-address", "ipAddresses"
 		w.note += "This account has only IP addresses, which older releases of most clients cannot order.\n"
 	}
-	seconds := func(most time.Duration) string { return fmt.Sprintf("%ds", max(1, min(most, ttl/12)/time.Second)) }
+	period := acmetimer.Period(ttl)
+	seconds := func(d time.Duration) string { return fmt.Sprintf("%ds", d/time.Second) }
 	return strings.NewReplacer(
 		"{DIRECTORY}", directory, "{PORT}", strings.TrimSuffix(directory, "/acme/directory"),
 		"{KEY_ID}", b.KeyId, "{HMAC}", b.HmacKey, "{ACCOUNT}", x.Name, "{NAME}", name, "{EMAIL}", x.Name+"@"+mail,
 		"{NOTE}", w.note, "{TRUST}", w.trust,
 		"{CERTBOT}", w.certbot, "{LEGO}", w.lego, "{ACME_SH}", w.acmeSH,
 		"{TRAEFIK}", w.traefik, "{SOLVER}", w.certManager, "{NAME_FLAG}", flag, "{NAME_FIELD}", field,
-		"{KEY_EMAIL}", b.KeyId+"@"+mail, "{EVERY}", seconds(time.Hour), "{OFTEN}", seconds(10*time.Minute),
+		"{KEY_EMAIL}", b.KeyId+"@"+mail, "{EVERY}", seconds(period), "{OFTEN}", seconds(min(period, 10*time.Minute)),
 		"{HOURS}", strconv.Itoa(traefikHours(ttl)), "{DAYS}", strconv.Itoa(int(ttl/(48*time.Hour))),
 	).Replace(acmeSetupText)
 }

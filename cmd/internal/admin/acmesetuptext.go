@@ -37,9 +37,11 @@ cd /etc/countersign && umask 022
 curl -fsS --cacert roots.pem -o roots.new {PORT}/roots.pem
 cat roots.new /etc/ssl/certs/ca-*.crt >all-roots.new
 mv all-roots.new all-roots.pem
-if cmp -s roots.new roots.pem; then exit; fi
-mv roots.new roots.pem
+if cmp -s roots.new roots.pem && ! [ -e reload-due ]; then exit; fi
+touch reload-due && mv roots.new roots.pem
 for s in caddy traefik; do ! systemctl -q is-active $s || systemctl reload-or-restart $s; done
+sh -e acme-reload.sh
+rm reload-due
 EOF
 cat >/etc/countersign/acme-reload.sh <<'EOF'
 for s in nginx apache2 httpd haproxy; do ! systemctl -q is-active $s || systemctl reload $s; done

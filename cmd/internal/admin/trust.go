@@ -109,6 +109,7 @@ func (a *admin) rotate(cmd *cobra.Command, req *adminv1.RotateRequest, watch boo
 		return err
 	}
 	if watch && !req.DryRun {
+		printHolders(cmd.ErrOrStderr(), res)
 		return a.watchRotation(cmd, req.Kind)
 	}
 	return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
@@ -126,7 +127,7 @@ func rotationStatusCommand(a *admin) *cobra.Command {
 			}
 			var res *adminv1.RotationList
 			if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
-				res, err = c.GetRotation(ctx, &adminv1.RotationRequest{Kind: kind})
+				res, err = c.GetRotation(ctx, &adminv1.RotationRequest{Kind: kind, Holders: true})
 				return err
 			}); err != nil {
 				return err
@@ -285,6 +286,7 @@ func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, do func(
 			t.Rows = append(t.Rows, []string{"dry run", "nothing was changed"})
 		}
 		t.Rows = append(t.Rows, gateRows(res.Gate, nil)...)
+		t.Rows = append(t.Rows, holderRows(res.Holders)...)
 		return t
 	})
 	if err == nil && res.Refusal != "" {
@@ -328,6 +330,9 @@ docs/ROTATION.md says what to do afterwards.`,
 				}
 			}
 			if !now || req.Id != "" && req.Id != active {
+				if now {
+					req.Compromised, req.UseDeadline = req.Id, durationIfSet(cmd, "use-deadline", use)
+				}
 				return a.step(cmd, &req, func(c adminv1.TrustClient) step { return c.TaintAuthority })
 			}
 			return a.rotate(cmd, &adminv1.RotateRequest{
@@ -389,7 +394,8 @@ func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
 	for {
 		before := last
 		err := a.connectFor(cmd, 0, func(ctx context.Context, conn *grpc.ClientConn) error {
-			stream, err := adminv1.NewTrustClient(conn).WatchRotation(ctx, &adminv1.RotationRequest{Kind: kind})
+			stream, err := adminv1.NewTrustClient(conn).WatchRotation(ctx,
+				&adminv1.RotationRequest{Kind: kind, Holders: true})
 			for err == nil {
 				var r *adminv1.Rotation
 				if r, err = stream.Recv(); err == nil {
@@ -405,6 +411,9 @@ func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
 		if revokedUnderCaller(last, err) {
 			last, err = proto.CloneOf(last), nil
 			last.Phase, last.Gate, last.Deadline = string(identity.RotationDone), nil, nil
+			if last.Taint {
+				p.note("countersign bundle status names those who may still trust the old authority")
+			}
 		}
 		switch {
 		case err == nil:
@@ -415,6 +424,7 @@ func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
 			if last.GetPhase() == string(identity.RotationRolledBack) {
 				return fmt.Errorf("%w: the rotation was rolled back: %s", identity.ErrPrecondition, last.Why)
 			}
+			printHolders(cmd.ErrOrStderr(), last)
 			cli.Linef(cmd.OutOrStdout(), "%s authority %s has taken the place of %s",
 				last.GetKind(), last.GetNewAuthority(), orDash(last.GetOldAuthority()))
 			return nil

@@ -56,6 +56,7 @@ func rotationTable(r *adminv1.Rotation) cli.Table {
 		add("problem", r.Problem)
 	}
 	t.Rows = append(t.Rows, gateRows(r.Gate, r.Deadline)...)
+	t.Rows = append(t.Rows, holderRows(r.Holders)...)
 	return t
 }
 

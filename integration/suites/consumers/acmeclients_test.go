@@ -69,8 +69,8 @@ func newACMERig(t *testing.T) *acmeRig {
 		c.Prepare = func(*cluster.Member) error {
 			r.ports = append(r.ports, harness.FreeAddress(t))
 			c.ServerYAML = fmt.Sprintf("acme_server: {listen: '%s', url: 'https://localhost:%s', resolver: '%s', "+
-				"http_port: %s, tls_port: %s}\n", r.ports[len(r.ports)-1], portOf(balancer.Addr().String()),
-				r.dns.Address, r.httpPort, r.tlsPort)
+				"http_port: %s, tls_port: %s, publish_ahead: 1s}\n", r.ports[len(r.ports)-1],
+				portOf(balancer.Addr().String()), r.dns.Address, r.httpPort, r.tlsPort)
 			return nil
 		}
 	})

@@ -1,0 +1,151 @@
+package authority
+
+import (
+	"context"
+	"crypto/x509"
+	"encoding/hex"
+	"fmt"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+)
+
+// A downstream cluster trusts a root for as long as one of its own authorities is below it. So a taint above must end
+// all those authorities, whatever the cluster is doing. Each step follows from the state and the upstream's last
+// bundle, not from an event, so a new leader and a cluster that was away take the same steps.
+
+// revokedUseDeadline is the time for renewing SVIDs that the upstream cluster's workloads already refuse.
+const revokedUseDeadline = 10 * time.Second
+
+// taintAbove is a tainted key in an authority's chain.
+type taintAbove struct {
+	id      string // empty: there is none
+	revoked bool
+}
+
+// taintAboveOf searches an authority's whole chain. ending is that of the upstream's bundle.
+func (s *Service) taintAboveOf(a *identity.Authority, ending []identity.Ending) (found taintAbove) {
+	if len(a.Roots) == 0 || !a.State.Vouched() {
+		return found
+	}
+	for _, der := range append([][]byte{a.Roots[0]}, a.Chain...) {
+		c, err := x509.ParseCertificate(der)
+		if err != nil { // the store accepts none
+			continue
+		}
+		id := hex.EncodeToString(c.SubjectKeyId)
+		if s.cfg.Compromised.HasCertificate(c) {
+			return taintAbove{id: id, revoked: true}
+		}
+		if slices.ContainsFunc(ending, func(e identity.Ending) bool { return e.Tainted && e.ID == id }) {
+			found.id = id
+		}
+	}
+	return found
+}
+
+// followTaint takes the next steps to end the authorities below a tainted key, and reports whether there are any.
+func (u *upstreamLoop) followTaint(ctx context.Context) (exposed bool, err error) {
+	if !u.rotates() {
+		return false, nil
+	}
+	var ending []identity.Ending
+	u.mu.Lock()
+	if u.latest != nil {
+		ending = u.latest.Ending
+	}
+	u.mu.Unlock()
+	// Read the rotation first. If it advances meanwhile, its revision makes the write fail.
+	running, _ := u.rotation(identity.AuthorityX509)
+	var worst taintAbove
+	var old *identity.Authority // the active authority if that is exposed, or else a retired one
+	for _, a := range u.cfg.State.Authorities() {
+		above := u.taintAboveOf(&a, ending)
+		if above.id == "" {
+			continue
+		}
+		if !u.taintsSeen[above] { // the backoff after earlier renewals must not delay this one
+			u.taintsSeen[above], u.earlyRenewals, u.retryAt = true, 0, time.Time{}
+		}
+		if a.State == identity.AuthorityPrepared { // its rotation ends, and a later step begins another
+			return true, u.dropAuthority(ctx, &a)
+		}
+		if a.State == identity.AuthorityRetiring && a.ID != running.Old { // see alsoRevoked
+			if err := u.taint(ctx, &identity.Rotation{Kind: a.Kind, Old: a.ID}, &a); err != nil {
+				return true, err
+			}
+		}
+		if old == nil || a.State == identity.AuthorityActive {
+			old = &a
+		}
+		if !worst.revoked {
+			worst = above
+		}
+	}
+	if old == nil {
+		return false, nil
+	}
+	return true, u.escalate(ctx, running, old, worst)
+}
+
+// escalate makes sure that an urgent rotation revokes old. It only ever shortens a deadline. running may be zero.
+func (u *upstreamLoop) escalate(ctx context.Context, running identity.Rotation, old *identity.Authority,
+	above taintAbove) error {
+	use := urgentUseDeadline
+	if above.revoked {
+		use = revokedUseDeadline
+	}
+	r, signs := running, old.State == identity.AuthorityActive
+	idle := running.Phase == "" || running.Ended()
+	switch {
+	case signs && (idle || r.Phase == identity.RotationRevoke):
+		r = identity.Rotation{Kind: old.Kind, Old: old.ID, Phase: identity.RotationPrepare}
+	case idle:
+		active, ok := u.findAuthority(old.Kind, "", identity.AuthorityActive)
+		if !ok {
+			return nil
+		}
+		r = identity.Rotation{Kind: old.Kind, Old: old.ID, New: active.ID, Phase: identity.RotationRevoke}
+	case r.Compromised && !postpones(urgentAckDeadline, r.AckDeadline) && !postpones(use, r.UseDeadline):
+		return nil
+	}
+	r = u.hurry(ctx, r, use)
+	r.Why = "the authority above it, " + above.id + ", is tainted"
+	if r.StartedAt.IsZero() {
+		r.StartedAt = r.PhaseAt
+	}
+	if _, err := u.putRotation(ctx, r, running.Revision); err != nil {
+		return fmt.Errorf("following a taint in the cluster above: %w", err)
+	}
+	u.WakeRotations()
+	return nil
+}
+
+// hurry returns the rotation as one after a compromise, whose old authority is in use for at most that long.
+func (s *Service) hurry(ctx context.Context, r identity.Rotation, use time.Duration) identity.Rotation {
+	if !r.Taint { // agents have had no reason to renew yet
+		r.PhaseAt = s.cfg.Clock.TimeOnRecord(ctx)
+	}
+	r.Taint, r.Compromised, r.NotBefore = true, true, time.Time{}
+	if postpones(urgentAckDeadline, r.AckDeadline) {
+		r.AckDeadline = urgentAckDeadline
+	}
+	if postpones(use, r.UseDeadline) {
+		r.UseDeadline = use
+	}
+	return r
+}
+
+// examineTaintsAbove reports the authorities that keep a revoked key of the upstream trusted.
+func (s *Service) examineTaintsAbove(x *checkup.Report) {
+	for _, a := range s.cfg.State.Authorities() {
+		if above := s.taintAboveOf(&a, nil); above.revoked {
+			x.Add(checkup.Error, "x509 authority "+a.ID,
+				"the upstream has revoked authority "+above.id+" above it, which this cluster still trusts",
+				"the leader replaces it within a minute if it reaches the upstream: see countersign bundle status")
+			x.Command("countersign bundle status")
+		}
+	}
+}

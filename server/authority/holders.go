@@ -1,0 +1,137 @@
+package authority
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/holders"
+)
+
+// This file tells operators whom a rotation has reached, from the list in package holders.
+
+const (
+	// holdersTime bounds the census of a report. The parties of a member that is slower count as unknown.
+	holdersTime = 2 * time.Second
+	// strandedWarning is how long after a revocation the check warns of holders that it knows nothing about. Nothing
+	// could clear that warning, so it then becomes a notice.
+	strandedWarning = 24 * time.Hour
+)
+
+// replacement describes the change from old to fresh, which may be nil, as far as the authorities record it.
+func (s *Service) replacement(old, fresh *identity.Authority) *holders.Replacement {
+	r := &holders.Replacement{Old: old, New: fresh, Tainted: !old.TaintedAt.IsZero()}
+	if fresh != nil {
+		r.Sequence, r.Wait = fresh.Sequence, max(0, fresh.ActivatedAt.Sub(fresh.PreparedAt))
+	}
+	if old.State == identity.AuthorityRevoked {
+		r.Sequence = s.cfg.State.Bundle().Sequence
+	}
+	return r
+}
+
+// successorOf returns the authority that began to sign when old stopped, or else the active one.
+func (s *Service) successorOf(old *identity.Authority) *identity.Authority {
+	for _, a := range s.cfg.State.Authorities() {
+		if a.Kind == old.Kind && a.ID != old.ID && a.ActivatedAt.Equal(old.RetiredAt) {
+			return &a
+		}
+	}
+	active, _ := s.findAuthority(old.Kind, "", identity.AuthorityActive)
+	return active
+}
+
+// judgeHolders returns the status of every holder.
+func (s *Gates) judgeHolders(ctx context.Context, r *holders.Replacement) []holders.Status {
+	ctx, cancel := context.WithTimeout(ctx, holdersTime)
+	defer cancel()
+	parties := s.cfg.Census.Take(ctx, r.Old.Kind, r.Old.ID).Parties
+	return append(s.cfg.Holders.Silent(r), s.cfg.Holders.Reporting(r, parties, s.cfg.Now())...)
+}
+
+// holdersOfRotation reports on a rotation, which need not have begun.
+func (s *Service) holdersOfRotation(ctx context.Context, r *identity.Rotation) []*adminv1.TrustHolder {
+	old, ok := s.findAuthority(r.Kind, r.Old, "")
+	if !ok || r.Phase == identity.RotationRolledBack {
+		return nil
+	}
+	var fresh *identity.Authority
+	if r.New != "" {
+		fresh, _ = s.findAuthority(r.Kind, r.New, "")
+	}
+	change := s.replacement(old, fresh)
+	change.Tainted = change.Tainted || r.Taint
+	if old.State == identity.AuthorityActive && !r.Compromised {
+		change.Wait = cmp.Or(r.AckDeadline, math.MaxInt64)
+	}
+	return holders.ToWire(countAgents(s.cfg.Gates.judgeHolders(ctx, change), maxNamed))
+}
+
+// holdersOfTaint reports on the taint of an authority that no longer signs.
+func (s *Service) holdersOfTaint(ctx context.Context, old *identity.Authority) []*adminv1.TrustHolder {
+	change := s.replacement(old, s.successorOf(old))
+	change.Tainted = true
+	return holders.ToWire(countAgents(s.cfg.Gates.judgeHolders(ctx, change), maxNamed))
+}
+
+// countAgents keeps the names of so many stranded agents, and replaces the other agents by a count for each status.
+func countAgents(all []holders.Status, named int) (out []holders.Status) {
+	var groups []holders.Status
+	counts := map[holders.Status]int{}
+	for _, h := range all {
+		switch {
+		case h.Kind != holders.Agent:
+			out = append(out, h)
+		case h.Stranded && named > 0:
+			out, named = append(out, h), named-1
+		default:
+			h.Name = ""
+			if counts[h] == 0 {
+				groups = append(groups, h)
+			}
+			counts[h]++
+		}
+	}
+	for _, h := range groups {
+		h.Name = fmt.Sprintf("(%d of them)", counts[h])
+		out = append(out, h)
+	}
+	return out
+}
+
+// examineHolders names those who may still trust a tainted authority, and will not follow without an operator.
+func (s *Service) examineHolders(ctx context.Context, x *checkup.Report) {
+	const namedAgents, censuses = 3, 4
+	tainted := slices.DeleteFunc(slices.Clone(s.cfg.State.Authorities()), func(a identity.Authority) bool {
+		return a.TaintedAt.IsZero() || !x.Now.Before(a.NotAfter)
+	})
+	slices.SortFunc(tainted, func(a, b identity.Authority) int { return b.TaintedAt.Compare(a.TaintedAt) })
+	reported := map[holders.Holder]bool{}
+	for i, old := range tainted {
+		change := s.replacement(&old, s.successorOf(&old))
+		all := s.cfg.Gates.cfg.Holders.Silent(change)
+		if i < censuses {
+			all = countAgents(s.cfg.Gates.judgeHolders(ctx, change), namedAgents)
+		}
+		recent := old.RevokedAt.IsZero() || x.Now.Sub(old.RevokedAt) < strandedWarning
+		for _, h := range all {
+			// Later, an absent agent has probably left since, which another check reports.
+			if !h.Stranded || reported[h.Holder] || (h.Kind == holders.Agent && !recent) {
+				continue
+			}
+			reported[h.Holder] = true
+			severity := checkup.Notice
+			if recent || h.State == holders.NotYet {
+				severity = checkup.Warning
+			}
+			x.Add(severity, string(h.Kind)+" "+h.Name,
+				fmt.Sprintf("%s authority %s was tainted (%s): %s", old.Kind, old.ID, h.State, h.Why), h.Todo)
+		}
+	}
+}

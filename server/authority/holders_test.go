@@ -1,0 +1,161 @@
+package authority
+
+import (
+	"crypto/x509"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/holders"
+)
+
+// withHolders adds the holders that never report.
+func (r *rotor) withHolders() *holders.List {
+	l := r.srv.cfg.Gates.cfg.Holders
+	l.Records, l.Accounts, l.PartnerFetchTime = r.State, r.State.ACMEAccounts, func() time.Duration { return 0 }
+	return l
+}
+
+func (r *rotor) leadAfter(d time.Duration) {
+	r.led(x509Kind)
+	r.Now = r.Now.Add(d)
+	r.led(x509Kind)
+}
+
+func TestRotationWaitsForACMEHosts(t *testing.T) {
+	for name, c := range map[string]struct {
+		ttl, configured, want time.Duration
+		client, compromised   bool
+	}{
+		"one period":         {ttl: 24 * time.Hour, client: true, want: time.Hour + 5*time.Second},
+		"a shorter period":   {ttl: time.Hour, client: true, want: 5*time.Minute + 5*time.Second},
+		"publish_ahead":      {ttl: 24 * time.Hour, client: true, configured: time.Minute, want: time.Minute},
+		"no client":          {ttl: 24 * time.Hour, want: ackSettle},
+		"after a compromise": {ttl: 24 * time.Hour, client: true, compromised: true, want: ackSettle},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newRotor(t)
+			r.withHolders().ACMEFetchTime = c.configured
+			r.account(c.ttl, c.client)
+			old := r.Active(x509Kind).ID
+			r.begin(x509Kind, func(x *identity.Rotation) { x.Taint, x.Compromised = c.compromised, c.compromised })
+			r.leadAfter(c.want - time.Second)
+			r.at(x509Kind, identity.RotationActivate)
+			r.leadAfter(time.Second)
+			if r.Active(x509Kind).ID == old {
+				t.Errorf("the old root still signs after %v", c.want)
+			}
+		})
+	}
+}
+
+func TestCheckNamesStrandedHolders(t *testing.T) {
+	for _, compromised := range []bool{true, false} {
+		r := newRotor(t)
+		r.withHolders()
+		r.account(time.Hour, true)
+		r.begin(x509Kind, func(x *identity.Rotation) {
+			x.Taint, x.Compromised, x.UseDeadline = true, compromised, time.Second
+		})
+		for _, d := range []time.Duration{ackSettle, time.Hour, time.Second} {
+			r.leadAfter(d)
+		}
+		r.at(x509Kind, identity.RotationDone)
+		for after, severity := range map[time.Duration]string{0: checkup.Warning, 25 * time.Hour: checkup.Notice} {
+			x := &checkup.Report{Now: r.Now.Add(after)}
+			r.srv.ExamineRotations(t.Context(), x)
+			var got, want string
+			for _, f := range x.Findings {
+				got += f.Severity + ": " + f.Where
+			}
+			if compromised {
+				want = severity + ": ACME account shop"
+			}
+			if got != want {
+				t.Errorf("compromised %t, after %v: found %q, want %q", compromised, after, got, want)
+			}
+		}
+	}
+}
+
+func TestDryRunNamesWhoIsCutOff(t *testing.T) {
+	r := newRotor(t)
+	r.withHolders()
+	r.account(time.Hour, true)
+	r.below()
+	off := r.Node("off")
+	r.says(r.connect(r.Node("on")))
+	res, err := r.srv.Rotate(t.Context(), &adminv1.RotateRequest{
+		Kind: "x509", Taint: true, AckDeadline: durationpb.New(10 * time.Second), DryRun: true,
+	})
+	r.State.Must(err)
+	got := map[string]string{}
+	for _, h := range res.Holders {
+		got[h.Name] = h.Why + "; " + h.Todo
+	}
+	for name, want := range map[string]string{
+		"shop": "unable to fetch", "spiffe://example.org/below": "beside its members", off.ID: "join token",
+		"(1 of them)": "will follow",
+	} {
+		if !strings.Contains(got[name], want) {
+			t.Errorf("%s: got %q, want %q", name, got[name], want)
+		}
+	}
+}
+
+// vouches reports whether a partner with only that root would accept the bundle endpoint.
+func (r *rotor) vouches(root identity.Authority) bool {
+	r.srv.LoadAuthorities()
+	shown, err := r.CA.EndpointCertificate()
+	r.State.Must(err)
+	cert, err := x509.ParseCertificate(root.Cert)
+	r.State.Must(err)
+	_, _, err = x509svid.ParseAndVerify(shown.Certificate,
+		x509bundle.FromX509Authorities(r.Self.TrustDomain, []*x509.Certificate{cert}), x509svid.WithTime(r.Now))
+	return err == nil
+}
+
+func TestCompromisedRootVouchesForNoPreparedSuccessor(t *testing.T) {
+	r := newRotor(t)
+	old := r.Active(x509Kind)
+	r.begin(x509Kind)
+	r.led(x509Kind)
+	_, err := r.srv.Rotate(t.Context(), &adminv1.RotateRequest{Kind: "x509", Compromised: old.ID})
+	r.State.Must(err)
+	r.State.Must(r.srv.activate(t.Context(), r.x509By(identity.AuthorityPrepared), false))
+	if r.vouches(old) {
+		t.Error("the compromised root vouches between the activation and the taint")
+	}
+}
+
+func TestCompromiseOfARetiredRoot(t *testing.T) {
+	r := newRotor(t)
+	r.Node("off")
+	old := r.Active(x509Kind)
+	r.begin(x509Kind, func(x *identity.Rotation) { x.AckDeadline = time.Second })
+	r.leadAfter(time.Second)
+	if !r.vouches(old) {
+		t.Fatal("a retiring root does not vouch for its successor")
+	}
+	req := &adminv1.AuthorityRequest{Kind: "x509", Id: old.ID, UseDeadline: durationpb.New(time.Minute)}
+	for _, req.Compromised = range []string{"", old.ID} {
+		_, err := r.srv.TaintAuthority(t.Context(), req)
+		r.State.Must(err)
+		r.led(x509Kind)
+		if r.vouches(old) {
+			t.Error("a tainted root vouches to partners")
+		}
+		if pins := len(r.Active(x509Kind).Vouched) > 0; pins != (req.Compromised == "") {
+			t.Errorf("compromised %q: pins lead to the new root: %t", req.Compromised, pins)
+		}
+	}
+	r.leadAfter(time.Minute)
+	r.at(x509Kind, identity.RotationDone)
+}

@@ -1,0 +1,19 @@
+package server
+
+import "countersign.io/countersign/server/internal/holders"
+
+// newHolders needs the services access and partners.
+func (s *Server) newHolders() *holders.List {
+	c := &s.cfg
+	l := &holders.List{
+		Settings: c.Authority.Holders, TrustDomain: c.TrustDomain.Name(), Agents: s.access.ActiveAgents,
+		Entries: c.State, Records: c.State, Endpoints: map[string]string{}, PartnerFetchTime: s.partners.PublishAhead,
+	}
+	for _, e := range c.Federation.Endpoints {
+		l.Endpoints[e.Profile] = e.URL
+	}
+	if c.ACME.Store != nil {
+		l.Accounts = c.ACME.Store.ACMEAccounts
+	}
+	return l
+}

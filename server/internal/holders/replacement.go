@@ -1,0 +1,138 @@
+package holders
+
+import (
+	"bytes"
+	"fmt"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/usage"
+)
+
+// Replacement is the change from one authority to the next, at any stage from a dry run to after the revocation.
+type Replacement struct {
+	Old, New *identity.Authority // New is nil until it is prepared
+	Tainted  bool                // Old is or will be tainted, and then vouches for nothing
+	// Wait is the longest time for which New is published before it signs.
+	Wait time.Duration
+	// Sequence is that of a bundle with the change: with New, and after the revocation without Old.
+	Sequence uint64
+}
+
+// keepsRoot reports whether both authorities are below the same root of an upstream.
+func (r *Replacement) keepsRoot() bool {
+	return len(r.Old.Roots) > 0 && (r.New == nil || bytes.Equal(r.Old.Anchor(), r.New.Anchor()))
+}
+
+// Reporting judges the downstream clusters and the agents, by a census of the old authority.
+func (l *List) Reporting(r *Replacement, parties map[string]usage.Party, now time.Time) (all []Status) {
+	sites, _ := l.Downstreams(now)
+	for _, id := range sites {
+		all = append(all, r.judgeDownstream(id, parties[id]))
+	}
+	for _, a := range l.Agents() {
+		all = append(all, r.judgeParty(Holder{Kind: Agent, Name: a.ID}, parties[a.ID]))
+	}
+	return all
+}
+
+func (r *Replacement) judgeParty(h Holder, p usage.Party) Status {
+	switch {
+	case r.New != nil && p.Sequence >= max(1, r.Sequence):
+		return Status{Holder: h, State: HasIt}
+	case p.Connected:
+		return Status{Holder: h, State: NotYet, Why: "connected, and will follow without help"}
+	}
+	s := Status{Holder: h, State: NotYet, Why: "not connected", Todo: "reconnect it", Stranded: true}
+	between := r.New != nil && p.Sequence > r.New.Sequence // the sequence of the revocation is not on record
+	if p.Seen.IsZero() || between {
+		s.State, s.Why = CannotKnow, "not connected, and no member can tell what it has"
+	}
+	if r.Tainted && r.Old.Kind == identity.AuthorityX509 {
+		who := "it"
+		if h.Kind == Downstream {
+			who = "the agents beside its members"
+		}
+		s.Todo += ". If it then refuses the members, give " + who + " a new join token, or the pin from " +
+			"countersign bundle show"
+	}
+	return s
+}
+
+// judgeDownstream also requires that the cluster has left the old authority, because it trusts its own root.
+func (r *Replacement) judgeDownstream(id string, p usage.Party) Status {
+	s := r.judgeParty(Holder{Kind: Downstream, Name: id}, p)
+	switch {
+	case p.SVIDs > 0 && r.Old.State == identity.AuthorityRevoked:
+		s.State, s.Stranded = NotYet, true
+		if p.Connected || s.Todo == "" {
+			s.Why = "it still trusts the old authority"
+			s.Todo = "if that lasts for a minute, run countersign authority taint --now --use-deadline 10s there"
+		}
+	case p.Connected && s.State == NotYet && r.New != nil:
+		s.Why, s.Todo = "connected, but not all of its own holders have it", "run countersign check there"
+	}
+	return s
+}
+
+// Silent judges the holders that never report.
+func (l *List) Silent(r *Replacement) (all []Status) {
+	for _, h := range l.Outside(r.Old.Kind) {
+		all = append(all, l.judgeSilent(r, h))
+	}
+	return all
+}
+
+func (l *List) judgeSilent(r *Replacement, h Holder) Status {
+	s := Status{Holder: h, State: CannotKnow}
+	onlyWeb := l.Endpoints[identity.ProfileSPIFFE] == ""
+	switch {
+	case r.keepsRoot() && r.Tainted:
+		s.State, s.Todo = NotYet, "if the key is stolen, replace the upstream's root (docs/UPSTREAM.md)"
+		s.Why = "the root stays, so the old authority's certificates are valid there until " +
+			r.Old.NotAfter.UTC().Format(time.RFC3339)
+	case r.keepsRoot():
+		s.State, s.Why = HasIt, "the root does not change"
+	case h.Kind == Pin:
+		return r.judgePin(h)
+	case h.Kind == Partner && len(l.Endpoints) == 0:
+		s.Why, s.Stranded = "this member serves no bundle endpoint", true
+		s.Todo = "send it the output of countersign bundle show --format spiffe once the new authority exists, " +
+			"and again after the revocation"
+	case r.Old.Kind == identity.AuthorityJWT, h.Kind == Partner && onlyWeb: // it does not need the old key to fetch
+		s.Why = fmt.Sprintf("a change should be fetched within %v", h.FetchTime)
+		s.Todo = "where the keys were copied by hand or are cached for longer, refresh them"
+	case r.Tainted && r.Wait < h.FetchTime:
+		s.Why = "it may keep the tainted root, refuse new SVIDs, and be unable to fetch the new root"
+		s.Todo, s.Stranded = "once the new authority signs, "+l.cure(h), true
+	default:
+		s.Why = fmt.Sprintf("a change should be fetched within %v", h.FetchTime)
+		s.Todo = "only if fetching fails, " + l.cure(h)
+	}
+	return s
+}
+
+// cure says how a partner or an ACME host gets the new root without relying on the old one.
+func (l *List) cure(h Holder) string {
+	if h.Kind == ACME {
+		return "copy the output of countersign bundle show --format pem to /etc/countersign/roots.pem on its hosts, " +
+			"and reload their servers"
+	}
+	return "send it a new invite (countersign federation invite) over a trusted channel, for " +
+		"countersign federation update " + l.TrustDomain + " --invite -"
+}
+
+func (r *Replacement) judgePin(h Holder) Status {
+	s := Status{Holder: h, State: CannotKnow}
+	join := "run countersign kube join " + h.Name + " again"
+	switch {
+	case !r.Old.RetiredAt.IsZero() && h.revision > r.Old.Revision:
+		s.Why, s.Todo = "it was registered since", "if Helm or a GitOps tool installs its agents, update agent.caPin"
+	case r.Tainted || len(r.Old.Roots) > 0:
+		s.Why = "its new agents may trust the old root, and refuse the members"
+		s.Todo, s.Stranded = "when the rotation is done, "+join, true
+	default:
+		s.Why, s.Todo = "a pin survives four rotations", "before the fifth, "+join
+	}
+	return s
+}
