@@ -41,7 +41,7 @@ func (m *member) upstream(ctx context.Context) (authority.Upstream, error) {
 	case u.Countersign != nil:
 		return upstream.NewCountersign(upstream.CountersignConfig{
 			TrustDomain: m.td, Servers: u.Countersign.Servers, Socket: u.Countersign.Socket,
-			CheckChains: m.compromised.CheckChains,
+			CheckChains: m.compromised.CheckChains, Dial: m.dialer.Connect,
 		})
 	case u.Google != nil:
 		return upstream.NewGoogle(ctx, upstream.GoogleConfig{

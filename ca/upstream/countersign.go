@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"net"
 	"slices"
 	"strings"
 	"time"
@@ -43,6 +44,8 @@ type CountersignConfig struct {
 	Socket      string   // path of the Workload API socket of its agent on this machine
 	// CheckChains, if set, may refuse the verified chains of a member, for example because of a revoked authority.
 	CheckChains func([][]*x509.Certificate) error
+	// Dial, if set, makes the connections to the members and to the socket.
+	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
 // Countersign is another Countersign cluster of the same trust domain. This member is a workload of it: an agent of
@@ -58,7 +61,7 @@ func NewCountersign(cfg CountersignConfig) (*Countersign, error) {
 		return nil, fmt.Errorf("%w: the cluster above needs a trust domain, servers and an agent's socket",
 			identity.ErrInvalid)
 	}
-	return &Countersign{cfg: cfg}, nil
+	return &Countersign{cfg: cfg, dialer: resolve.Dialer{Connect: cfg.Dial}}, nil
 }
 
 // String names the cluster by its servers, in whatever order they are configured.
@@ -70,9 +73,15 @@ func (c *Countersign) String() string {
 func (c *Countersign) source(ctx context.Context) (*workloadapi.X509Source, error) {
 	ctx, cancel := context.WithTimeout(ctx, sourceTime)
 	defer cancel()
+	options := []grpc.DialOption{api.OwnRootsOnly()}
+	if c.cfg.Dial != nil {
+		options = append(options, grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			return c.cfg.Dial(ctx, "unix", c.cfg.Socket)
+		}))
+	}
 	s, err := workloadapi.NewX509Source(ctx,
 		workloadapi.WithClientOptions(workloadapi.WithAddr("unix://"+c.cfg.Socket),
-			workloadapi.WithDialOptions(api.OwnRootsOnly())))
+			workloadapi.WithDialOptions(options...)))
 	if err != nil {
 		return nil, fmt.Errorf("%w: getting this member's SVID in the cluster above from its agent at %s: %v",
 			identity.ErrUnavailable, c.cfg.Socket, err)

@@ -61,7 +61,8 @@ type cluster struct {
 	w        *world
 	td       spiffeid.TrustDomain
 	members  []*host
-	balancer string // an address that leads to any member
+	upstream *cluster // may be nil
+	balancer string   // an address that leads to any member
 	// bundle is the one that the admin has read last.
 	bundle     *workloadv1.Bundle
 	bundleRead time.Time
@@ -129,7 +130,7 @@ x509pop: {ca_file: %[13]s/nodes.pem}
 backup: {key: 'file:%[13]s/backup.key'}
 audit: {file: {reserve: 1MiB}}
 `, h.td, h.name, h.ip, mainPort, h.dir, x509TTL, jwtTTL, maxStaleness, refreshHint, publicPort, h.balancer, vaultPort,
-		h.w.dir)
+		h.w.dir) + h.upstreamConfig()
 	if h.w.plan.has(accounts) {
 		text += fmt.Sprintf("acme_server: {listen: '%s:%s', url: 'https://%s:%[2]s'}\n", h.ip, acmePort, h.balancer)
 	}
@@ -161,8 +162,13 @@ func (h *host) start() {
 			return p.net.ListenPort(int(at.Port())), err
 		},
 		ListenAdmin: func(string) (net.Listener, error) { return operatorsSocket{p.net.ListenPort(socketPort)}, nil },
-		Dial:        func(ctx context.Context, _, to string) (net.Conn, error) { return w.dial(ctx, p.net, to) },
-		Now:         func() time.Time { return time.Now().Add(time.Duration(h.skew.Load())).Round(0) },
+		Dial: func(ctx context.Context, network, to string) (net.Conn, error) {
+			if network == "unix" {
+				return p.net.DialPort(ctx, w.site.socket, socketPort)
+			}
+			return w.dial(ctx, p.net, to)
+		},
+		Now: func() time.Time { return time.Now().Add(time.Duration(h.skew.Load())).Round(0) },
 		OpenDatabase: func(ctx context.Context, _ dbcreds.Target, password string) (databases.Session, error) {
 			return w.openDatabase(ctx, p.net, password)
 		},

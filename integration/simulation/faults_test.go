@@ -115,6 +115,9 @@ func (w *world) inject(s step, victim *host) []injected {
 	if f == nil {
 		f = disasters[s.Name]
 	}
+	if f == nil {
+		f = siteFaults[s.Name]
+	}
 	w.notef("%s", name)
 	undo := f(w, victim, rand.New(rand.NewPCG(s.Seed, 0)))
 	if undo == nil {

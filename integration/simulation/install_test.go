@@ -67,6 +67,9 @@ func (w *world) install() {
 		w.installPartner()
 		set(adminv1.Federation_CreateFederation_FullMethodName, w.partner.invitation(), facts{federationFact: present})
 	}
+	if w.plan.Site {
+		w.installSite()
+	}
 	for _, x := range w.workloads {
 		e, changes := a.newEntry(x)
 		for e.SpiffeId == adminID {

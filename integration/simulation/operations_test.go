@@ -376,7 +376,9 @@ func (a *admin) someEntry() *adminv1.Entry {
 // entries returns those of the workloads.
 func (h *host) entries() ([]*adminv1.Entry, error) {
 	res, err := h.admin().ListEntries(background, &adminv1.ListRequest{})
-	return slices.DeleteFunc(res.GetEntries(), func(e *adminv1.Entry) bool { return e.SpiffeId == teamAdminID }), err
+	return slices.DeleteFunc(res.GetEntries(), func(e *adminv1.Entry) bool {
+		return e.SpiffeId == teamAdminID || e.SpiffeId == siteID
+	}), err
 }
 
 // pick chooses by the records' facts, because their IDs are random.

@@ -15,6 +15,7 @@ type plan struct {
 	Latency       time.Duration
 	SnapshotAfter uint64
 	Partner       bool // there is a federation partner
+	Site          bool // there is a downstream cluster
 	OldLevel      bool // the members begin at the previous level, and each restart upgrades one
 	Themes        []string
 	Favourite     string // the ID that many operations are about
@@ -132,6 +133,10 @@ func newPlan(seed uint64, rounds int) plan {
 		slices.SortStableFunc(round, func(a, b step) int { return int(a.At - b.At) })
 		p.Rounds = append(p.Rounds, round)
 	}
+	p.Site = r.IntN(4) == 0
+	if p.Site && r.IntN(2) == 0 {
+		p.Rounds[0] = []step{{Name: oneOf(r, slices.Sorted(maps.Keys(siteFaults))...)}}
+	}
 	return p
 }
 
@@ -165,8 +170,8 @@ func shrink(p plan, fails func(plan) bool, more func() bool) plan {
 }
 
 func (p plan) String() string {
-	out := fmt.Sprintf("latency %v, a snapshot after %d entries, partner: %t, previous level: %t, themes: %s",
-		p.Latency, p.SnapshotAfter, p.Partner, p.OldLevel, strings.Join(p.Themes, ", "))
+	out := fmt.Sprintf("latency %v, a snapshot after %d entries, partner: %t, site: %t, previous level: %t, themes: %s",
+		p.Latency, p.SnapshotAfter, p.Partner, p.Site, p.OldLevel, strings.Join(p.Themes, ", "))
 	for i, round := range p.Rounds {
 		out += fmt.Sprintf("\nround %d:", i+1)
 		for _, s := range round {

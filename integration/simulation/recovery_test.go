@@ -65,6 +65,7 @@ func (w *world) checkMajority() {
 // manual asks for: it replaces lost members and evicted agents, and after a forced rotation whatever has lost trust.
 func (w *world) recover() {
 	w.notef("waiting for the recovery")
+	w.site.noteForced(w.trouble.forced)
 	w.awaitRecovery(func() error {
 		if err := w.home.joinLost(); err != nil {
 			return err
@@ -329,5 +330,5 @@ func (w *world) checkWorkloads() error {
 			return err
 		}
 	}
-	return w.checkPeers(now)
+	return errors.Join(w.checkPeers(now), w.checkSite())
 }

@@ -37,6 +37,7 @@ type world struct {
 
 	model              *model
 	home, partner      *cluster // partner may be nil
+	site               *site    // may be nil
 	nodes              []*node  // of home
 	workloads          []*workload
 	partnersWorkload   *workload
