@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
@@ -68,7 +69,8 @@ func (m *member) federation() (partners.Settings, exportsFetcher, error) {
 // exportsHandler is made before the store and the server exist. They will before the ports are served.
 func (m *member) exportsHandler() *exports.Handler {
 	return &exports.Handler{
-		Federated: func(trustDomain string) *identity.Bundle { return m.store.Federated(trustDomain) },
+		Federated:   func(trustDomain string) *identity.Bundle { return m.store.Federated(trustDomain) },
+		Credentials: func() *authn.Checker { return m.server.Credentials() },
 		Await: func(ctx context.Context, cluster, partner, have string) (*imports.Catalog, error) {
 			return m.server.AwaitExports(ctx, cluster, partner, have)
 		},

@@ -456,11 +456,15 @@ type replicatedState struct {
 	*store.Writer
 }
 
+// NamesCallers implements adapt.Ours.
+func (replicatedState) NamesCallers() {}
+
 // completeState is all that the services need. What the server gets must be converted to it, so that the build fails if
 // the store lacks a method or a wrapper hides one.
 type completeState interface {
 	server.State
 	adapt.Store
+	adapt.Ours
 }
 
 // replicate starts raft, and makes what writes through it.

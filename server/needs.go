@@ -2,8 +2,11 @@ package server
 
 import (
 	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -13,6 +16,7 @@ import (
 var (
 	_ adapt.Doorkeeper[rpc.Caller] = (*access.Service)(nil)
 	_ adapt.Powers[rpc.Caller]     = (*access.Service)(nil)
+	_ authn.State                  = wholeState{}
 	_ adapt.Clock                  = (*clock.Service)(nil)
 	_ adapt.Cluster                = peers.View{}
 	_ adapt.Issuer                 = (*issuance.Service)(nil)
@@ -34,4 +38,21 @@ func resolveState(state State) *wholeState {
 		return nil
 	}
 	return &wholeState{store, releasedState{state}}
+}
+
+// newPaths returns the path of writes, and that of the services which Secrets and ACME hand out. In a member they are
+// the same.
+func (s *Server) newPaths() (writes, handedOut *write.Path) {
+	if s.whole == nil {
+		writes = write.OrUnchecked(nil)
+		return writes, writes
+	}
+	writes = write.New(s.whole, write.Config{
+		RPC: func() *rpc.Server { return s.rpc }, Planner: func() *effects.Planner { return s.planner },
+		ReadBarrier: s.cfg.Cluster.View().ReadBarrier, TrustDomain: s.cfg.TrustDomain,
+	})
+	if adapt.IsOurs(s.cfg.State) {
+		return writes, writes
+	}
+	return writes, write.TrustingOwner(writes)
 }

@@ -44,7 +44,6 @@ import (
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
 	"countersign.io/countersign/server/internal/syncs"
-	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/logging"
 	"countersign.io/countersign/server/membership"
@@ -62,13 +61,7 @@ import (
 func (s *Server) makeServices() (err error) {
 	c, cluster := &s.cfg, s.cfg.Cluster.View()
 	whole := s.whole
-	var writes *write.Path
-	if whole != nil {
-		writes = write.New(whole, write.Config{
-			RPC: func() *rpc.Server { return s.rpc }, Planner: func() *effects.Planner { return s.planner },
-			ReadBarrier: cluster.ReadBarrier, TrustDomain: c.TrustDomain,
-		})
-	}
+	writes, handedOut := s.newPaths()
 	var provided issuance.Providers
 	if p := c.Providers; p.Store != nil && p.Verifier != nil {
 		s.providers = providers.New(providers.Config{
@@ -140,7 +133,7 @@ func (s *Server) makeServices() (err error) {
 	if ordering != nil {
 		s.accounts = accounts.New(accounts.Config{
 			Self: c.Self, Settings: c.ACME, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: s.access,
-			Issuer: s.issuance, Ledger: s.ledger, Seal: c.Sealing.Seal, Open: c.Sealing.Open, Writes: writes,
+			Issuer: s.issuance, Ledger: s.ledger, Seal: c.Sealing.Seal, Open: c.Sealing.Open, Writes: handedOut,
 		})
 	}
 	s.admission = admission.New(admission.Config{
@@ -192,7 +185,7 @@ func (s *Server) makeServices() (err error) {
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: admitted,
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog, Planner: s.planner,
 		Envelope:   secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
-		ProveUntil: s.issuance.ProveUntil, Writes: writes,
+		ProveUntil: s.issuance.ProveUntil, Writes: handedOut,
 		Reserved: secrets.Reserved{
 			Transit: func(ctx context.Context, p secrets.Principal,
 				req *secretv1.TransitRequest) (*secretv1.TransitResponse, error) {

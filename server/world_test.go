@@ -38,6 +38,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/revocation"
@@ -107,6 +108,11 @@ type watchedState struct {
 	servertest.CountedSweeps
 	upTo *atomic.Uint64
 }
+
+var _ adapt.Store = watchedState{}
+
+// NamesCallers makes the server as strict as that of a member.
+func (watchedState) NamesCallers() {}
 
 func (s watchedState) Watch(ctx context.Context, f func([]identity.Change)) error {
 	return s.State.Watch(ctx, func(changes []identity.Change) {

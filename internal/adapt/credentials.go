@@ -14,11 +14,33 @@ import (
 func RecordsOf(given any) authn.Records { return or[authn.Records](given, nil) }
 
 // CredentialsOf returns the state of an authn.Checker. accounts are those of its Config, and may be nil.
-func CredentialsOf(given authn.Records, accounts authn.Accounts) authn.State {
+func CredentialsOf(given any, accounts authn.Accounts) authn.State {
 	return or[authn.State](given, struct {
 		authn.Records
 		authn.Added
-	}{given, older{given, accounts}})
+	}{older{given: given}.records(), older{given, accounts}})
+}
+
+func (o older) records() authn.Records { return or[authn.Records](o.given, noRecords{o}) }
+
+// noRecords knows at most the authorities and the members, so whatever rests on another record is refused.
+type noRecords struct{ older }
+
+func (noRecords) Entry(string) (*identity.Entry, bool)             { return nil, false }
+func (noRecords) Entries(string, int) ([]*identity.Entry, string)  { return nil, "" }
+func (noRecords) AdminEntries(string) []*identity.Entry            { return nil }
+func (noRecords) Agent(string) (*identity.Agent, bool)             { return nil, false }
+func (noRecords) Agents(string, int) ([]*identity.Agent, string)   { return nil, "" }
+func (noRecords) BannedWith(*identity.Agent) (string, bool)        { return "", false }
+func (noRecords) NodeBanned(_, _ string) bool                      { return false }
+func (noRecords) KubeCluster(string) (*identity.KubeCluster, bool) { return nil, false }
+func (noRecords) KubeClusters() []identity.KubeCluster             { return nil }
+
+func (n noRecords) Authorities() []identity.Authority {
+	if has, ok := n.given.(interface{ Authorities() []identity.Authority }); ok {
+		return has.Authorities()
+	}
+	return nil
 }
 
 // AccountsOf returns the ACME accounts of a state, or the others if it keeps none.

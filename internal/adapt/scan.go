@@ -14,10 +14,7 @@ import (
 // These methods replace the indexes of the store by reading all records.
 
 func (o older) scanTagged(table origin.Table, tag uint32) (names []string) {
-	state, ok := o.given.(authn.Records)
-	if !ok { // only a Checker asks, and its state has them
-		panic(fmt.Sprintf("%T cannot list its records", o.given))
-	}
+	state := o.records()
 	switch table {
 	case origin.Entries:
 		for e := range all(state.Entries) {
@@ -41,11 +38,9 @@ func (o older) scanTagged(table origin.Table, tag uint32) (names []string) {
 
 func (o older) scanEntries(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry] {
 	var found []*identity.Entry
-	if state, ok := o.given.(authn.Records); ok {
-		for e := range all(state.Entries) {
-			if wanted(e.SPIFFEID) {
-				found = append(found, e)
-			}
+	for e := range all(o.records().Entries) {
+		if wanted(e.SPIFFEID) {
+			found = append(found, e)
 		}
 	}
 	return slices.Values(found)

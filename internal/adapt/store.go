@@ -67,3 +67,9 @@ type Store interface {
 
 // StoreOf returns nil for an older state. A server then has none of the services that need a Store.
 func StoreOf(given any) Store { return or[Store](given, nil) }
+
+// Ours marks the state of a member of this module, every one of whose writes names a caller.
+type Ours interface{ NamesCallers() }
+
+// IsOurs is false for the state of an outside program, even if that is a Store.
+func IsOurs(given any) bool { return or[Ours](given, nil) != nil }

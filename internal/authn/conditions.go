@@ -155,6 +155,14 @@ func (q *inquiry) provider() error {
 }
 
 func (q *inquiry) account() error {
+	if signer := q.p.acme; signer != nil {
+		client := signer.account.Client(signer.id)
+		if client == nil || client.Deactivated || q.cfg.CheckAccount == nil {
+			return fmt.Errorf("%w: ACME account %s was deleted, or no longer has this client",
+				identity.ErrDenied, signer.account.Name)
+		}
+		return q.cfg.CheckAccount(signer.account)
+	}
 	if !q.p.Origin.IsACME() {
 		return nil
 	}

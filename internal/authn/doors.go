@@ -16,6 +16,10 @@ const (
 	Agent
 	Member
 	MemberAlone
+	OwnProof
+	Proof
+	ACME
+	Partner
 	Open
 	doorCount
 )
@@ -58,7 +62,7 @@ var conditions = [conditionCount]struct {
 	binding:    {"binding", "a person's role binding and its provider stand", (*inquiry).binding},
 	power:      {"power", "it has a role, or may be a downstream CA", (*inquiry).power},
 	provider:   {"provider", "the identity provider whose token it came from stands", (*inquiry).provider},
-	account:    {"account", "the ACME account that ordered it stands", (*inquiry).account},
+	account:    {"account", "its ACME account stands, and still has the client", (*inquiry).account},
 	node:       {"node", "its agent is on record, and neither that nor its node is banned", (*inquiry).node},
 	cluster:    {"cluster", "its pod's kube cluster is registered", (*inquiry).cluster},
 	entry:      {"entry", "its entry exists, with the same selectors and ID", (*inquiry).entry},
@@ -118,6 +122,24 @@ var doors = [doorCount]door{
 	MemberAlone: {name: "ACME calls and open streams between members", waived: [conditionCount]string{
 		contact: "they must work without a leader", taint: membersHaveKeys, power: membersAreEqual,
 	}},
+	OwnProof: {name: "push: an agent's proof that it serves a destination", waived: [conditionCount]string{
+		lifetime: lateCounts, contact: checksReady, taint: keepsRules, power: onlyRules, provider: keepsRules,
+		account: keepsRules, node: keepsRules, cluster: keepsRules, entry: keepsRules, revoked: keepsRules,
+		pod: keepsRules,
+	}},
+	Proof: {name: "push: such a proof with an SVID that was issued to another holder", waived: [conditionCount]string{
+		lifetime: lateCounts, contact: checksReady, taint: keepsRules, power: onlyRules, provider: keepsRules,
+		account: keepsRules, node: keepsRules, cluster: keepsRules, entry: keepsRules, pod: keepsRules,
+	}},
+	ACME: {name: "an ACME client's request for a certificate", waived: [conditionCount]string{
+		lifetime: accountKey, contact: checksReady, authority: accountKey, taint: accountKey, revoked: accountKey,
+		power: "the account decides what the client gets",
+	}},
+	Partner: {name: "a partner's read of the mesh's exports", waived: [conditionCount]string{
+		contact:   "the port answers nobody while this member is stale",
+		authority: partnersBundle, taint: partnersBundle, revoked: partnersBundle,
+		power: "every partner may read what is exported to it",
+	}},
 	Open: {name: "attesting, joining, logging in, and health checks", waived: [conditionCount]string{
 		noCredential, noCredential, noCredential, noCredential, noCredential, noCredential, noCredential,
 		noCredential, noCredential, noCredential, noCredential, noCredential, noCredential, noCredential,
@@ -127,6 +149,14 @@ var doors = [doorCount]door{
 const (
 	membersHaveKeys = "a member also needs its recorded key, which no authority can forge"
 	membersAreEqual = "all members have the same rights"
+)
+
+const (
+	lateCounts     = "the subscription ends with the SVID, and its last counts of traffic may arrive later"
+	keepsRules     = "a proxy needs current rules for as long as it uses the SVID"
+	onlyRules      = "it gets only the rules for that ID"
+	accountKey     = "the client signs with its account key, and shows no SVID"
+	partnersBundle = "the partner's current bundle verifies the certificate at each request"
 )
 
 func (d Door) requires(c condition) bool { return doors[d].waived[c] == "" }

@@ -28,6 +28,8 @@ type Principal struct {
 	Selectors []identity.Selector
 	// Revision is that of the state when something lasting was granted on the selectors. Zero: they are fresh.
 	Revision uint64
+
+	acme *acmeClient // of a request that is signed with an account key
 }
 
 // FromCertificate is the principal of an X.509-SVID. authority is the result of AuthorityOf for its chain.
@@ -41,6 +43,23 @@ func FromCertificate(id spiffeid.ID, leaf *x509.Certificate, authority string) P
 
 // FromEvidence is the principal of a workload that has just proved these selectors.
 func FromEvidence(sel []identity.Selector) Principal { return Principal{Selectors: sel} }
+
+type acmeClient struct {
+	account *identity.ACMEAccount
+	id      string
+}
+
+// FromACMEClient is the principal of a client that has signed a request. The account must be the current record.
+func FromACMEClient(a *identity.ACMEAccount, client string) Principal {
+	return Principal{acme: &acmeClient{a, client}}
+}
+
+// FromPartner is the principal of a certificate that a partner's bundle has verified. It has no origin, because its
+// serial number and extensions speak of the partner's records.
+func FromPartner(td spiffeid.TrustDomain, leaf *x509.Certificate) Principal {
+	id, _ := identity.BundleEndpointID(td) // the certificate has this ID, so it is valid
+	return Principal{ID: id, Issued: leaf.NotBefore, Expires: leaf.NotAfter}
+}
 
 // FromLease is the principal that holds a lease.
 func FromLease(l *secret.Lease) Principal {

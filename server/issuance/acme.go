@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
@@ -64,11 +65,10 @@ func (s *Service) CheckACME(o ACMEOrder) (*identity.ACMEAccount, error) {
 		return nil, err
 	}
 	a, ok := s.cfg.Accounts.Get(o.Account)
-	if !ok || a.Client(o.Client) == nil || a.Client(o.Client).Deactivated {
-		return nil, fmt.Errorf("%w: ACME account %s was deleted, or no longer has this client",
-			identity.ErrDenied, o.Account)
+	if !ok {
+		a = &identity.ACMEAccount{Name: o.Account} // it has no clients
 	}
-	if err := s.cfg.Accounts.Check(a); err != nil {
+	if err := s.cfg.ACMEClients.CheckRecords(authn.FromACMEClient(a, o.Client), authn.ACME); err != nil {
 		return nil, err
 	}
 	for _, name := range o.Names {

@@ -82,7 +82,7 @@ func (s *crowdedState) Match([]identity.Selector) (all []*identity.Entry) {
 func TestOneEntryTooManyTakesNoIdentity(t *testing.T) {
 	m := newest.Member(t).WithAuthorities()
 	for keep, fit := range map[string]int{"": 64, identity.DefaultFirst: 63, identity.DefaultLast: 63} {
-		state := &crowdedState{entries: fit, keep: keep}
+		state := &crowdedState{busyState: busyState{State: m.State}, entries: fit, keep: keep}
 		s := New(Config{Self: m.Self, State: state, CA: m.CA, RPC: m.RPC, Access: allowAll{}})
 		before, err := s.Rehearse([]identity.Selector{"k8s:cluster:main"})
 		if len(before) != rpc.MaxIdentities || err != nil {

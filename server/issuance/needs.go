@@ -2,6 +2,7 @@ package issuance
 
 import (
 	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
 )
 
@@ -10,6 +11,8 @@ type needs struct {
 	Config
 	State fullState
 	Pods  fullPods
+
+	ACMEClients *authn.Checker // nil without Accounts
 }
 
 type fullState interface {
@@ -38,5 +41,12 @@ func resolve(cfg Config) needs {
 		Pods
 		addedPods
 	}{cfg.Pods, adapt.PodsOf(cfg.Pods)}
+	if cfg.Accounts != nil {
+		accounts := accountReader{cfg.Accounts}
+		n.ACMEClients = authn.New(authn.Config{
+			TrustDomain: cfg.TrustDomain, Now: cfg.Now, State: adapt.CredentialsOf(cfg.State, accounts),
+			Accounts: accounts, CheckAccount: accounts.Check,
+		})
+	}
 	return n
 }

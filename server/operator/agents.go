@@ -57,6 +57,7 @@ func (s *Service) agents(endBan bool) *write.Kind[identity.Agent] {
 	type agent = identity.Agent
 	return &write.Kind[agent]{
 		Table: "agents", Key: func(a *agent) string { return a.ID },
+		Revision: func(r *agent) uint64 { return r.Revision },
 		Call: func(old, next *agent) (string, any) {
 			if next == nil {
 				return adminv1.Admin_EvictAgent_FullMethodName, &adminv1.NameRequest{Name: old.ID, Banned: endBan}

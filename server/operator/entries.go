@@ -25,6 +25,7 @@ import (
 func (p Planned) Entries() *write.Kind[identity.Entry] {
 	return &write.Kind[identity.Entry]{
 		Table: precondition.Entry, Key: func(e *identity.Entry) string { return e.ID }, Plan: p.planEntry,
+		Revision: func(r *identity.Entry) uint64 { return r.Revision },
 		Call: func(old, next *identity.Entry) (string, any) {
 			switch {
 			case next == nil:

@@ -27,6 +27,7 @@ func (p Planned) KubeClusters(options *adminv1.KubeCluster) *write.Kind[identity
 	type cluster = identity.KubeCluster
 	return &write.Kind[cluster]{
 		Table: "kube_clusters", Key: func(k *cluster) string { return k.Name },
+		Revision: func(r *cluster) uint64 { return r.Revision },
 		Call: func(old, next *cluster) (string, any) {
 			if next == nil {
 				return adminv1.Admin_DeleteKubeCluster_FullMethodName, &adminv1.NameRequest{Name: old.Name}

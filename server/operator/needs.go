@@ -5,6 +5,7 @@ import (
 
 	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/internal/write"
 )
 
 // needs is Config with the complete interfaces in place of the released ones: see package adapt.
@@ -31,6 +32,7 @@ type fullClock interface {
 type addedClock = adapt.Clock
 
 func resolve(cfg Config) needs {
+	cfg.Writes = write.OrUnchecked(cfg.Writes)
 	n := needs{Config: cfg}
 	n.State = struct {
 		State

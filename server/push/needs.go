@@ -2,6 +2,7 @@ package push
 
 import (
 	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
 )
 
@@ -10,6 +11,7 @@ type needs struct {
 	Config
 	State  fullState
 	Issuer fullIssuer
+	Proofs *authn.Checker
 }
 
 type fullState interface {
@@ -38,5 +40,8 @@ func resolve(cfg Config) needs {
 		Issuer
 		addedIssuer
 	}{cfg.Issuer, adapt.IssuerOf(cfg.Issuer)}
+	n.Proofs = authn.New(authn.Config{
+		TrustDomain: cfg.TrustDomain, Now: cfg.Now, State: adapt.CredentialsOf(cfg.State, nil),
+	})
 	return n
 }

@@ -4,6 +4,7 @@ import (
 	"crypto/sha256"
 	"crypto/x509"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -14,6 +15,7 @@ import (
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/revocation"
 )
@@ -34,7 +36,7 @@ type grant struct {
 	until     time.Time
 	// foreign is set unless the SVID was issued to this holder. A revocation then ends the grant. The true holder keeps
 	// it, so that its proxies stay up until the new SVID is there, and its last counts are recorded.
-	foreign *revocation.SVID
+	foreign *authn.Principal
 }
 
 // verifyProofs returns what the proofs show of the destination id, and the result of grantedUntil for that.
@@ -99,7 +101,7 @@ func (s *Service) verifyProof(sess *Session, h *holder, want string, p *nodev1.P
 	}
 	g := grant{leaf: sha256.Sum256(leaf.Raw), authority: a.ID, until: leaf.NotAfter}
 	if svid := revocation.OfCertificate(id, leaf); !s.issuedTo(sess, &svid) {
-		g.foreign = &svid
+		g.foreign = new(authn.FromCertificate(id, leaf, a.ID))
 	}
 	return g, api.CheckProof(leaf, h.id, p.GetSignature())
 }
@@ -115,20 +117,28 @@ func (s *Service) issuedTo(sess *Session, svid *revocation.SVID) bool {
 
 func (s *Service) countingAuthority(id string) (identity.Authority, bool) {
 	for _, a := range s.cfg.State.Authorities() {
-		if a.ID == id && a.Kind == identity.AuthorityX509 && a.State.Vouched() {
+		if a.ID == id && a.Kind == identity.AuthorityX509 && authn.Proof.Trusts(a) {
 			return a, true
 		}
 	}
 	return identity.Authority{}, false
 }
 
-// grantedUntil returns the latest end of the SVIDs whose authorities count now. It must lie after since.
+// checkGrant asks the table of doors. Of a holder's own SVID a grant keeps little, because there is one for each proxy.
+func (s *Service) checkGrant(g grant) error {
+	if g.foreign != nil {
+		return s.cfg.Proofs.CheckRecords(*g.foreign, authn.Proof)
+	}
+	return s.cfg.Proofs.CheckRecords(authn.Principal{Authority: g.authority, Expires: g.until}, authn.OwnProof)
+}
+
+// grantedUntil returns the latest end of the SVIDs that count now. It must lie after since.
 func (s *Service) grantedUntil(grants []grant, since time.Time) (until time.Time, err error) {
 	revoked := false
 	for _, g := range grants {
-		if g.foreign != nil && s.revocations.current().Covers(g.foreign) != nil {
+		if refusal := s.checkGrant(g); errors.Is(refusal, revocation.ErrRevoked) {
 			revoked = true
-		} else if _, ok := s.countingAuthority(g.authority); ok && g.until.After(until) {
+		} else if refusal == nil && g.until.After(until) {
 			until = g.until
 		}
 	}

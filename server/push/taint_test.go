@@ -101,7 +101,8 @@ func TestWhoGetsATurn(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withRig(t, func(t *testing.T, r *rig) {
-				r.fullState = endingState{r.fullState, []identity.Ending{{ID: "tainted", Tainted: true}, {ID: "retiring"}}}
+				ending := []identity.Ending{{ID: "tainted", Tainted: true}, {ID: "retiring"}}
+				r.fullState = endingState{r.fullState, ending}
 				p := r.connect("agent")
 				defer p.hangUp()
 				p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{

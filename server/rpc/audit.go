@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/internal/authn"
 )
 
 // nextRequest returns a call ID that is unique across all members and all their runs.
@@ -269,7 +270,7 @@ func (s *Server) AsSelf(ctx context.Context, method string, req any, do func(con
 	if err := s.recordAttempt(ctx, a, req); err != nil {
 		return err
 	}
-	resp, err := do(ctx)
+	resp, err := do(authn.AsMember(ctx))
 	return errors.Join(err, s.recordOutcome(ctx, a, resp, err))
 }
 

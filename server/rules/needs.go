@@ -4,6 +4,7 @@ import (
 	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/internal/write"
 )
 
 // needs is Config with the complete interfaces in place of the released ones: see package adapt.
@@ -23,6 +24,7 @@ type addedState interface {
 }
 
 func resolve(cfg Config) needs {
+	cfg.Writes = write.OrUnchecked(cfg.Writes)
 	n := needs{Config: cfg, Entries: adapt.EntriesOf(cfg.State)}
 	n.State = struct {
 		State

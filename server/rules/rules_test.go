@@ -35,13 +35,13 @@ func TestWritesCanBeRepeated(t *testing.T) {
 		}
 		req := rule("a allow web db")
 		req.Intention.ManagedBy = "tool"
-		created := twice(func() (*adminv1.PutIntentionResponse, error) { return w.CreateIntention(t.Context(), req) })
+		created := twice(func() (*adminv1.PutIntentionResponse, error) { return w.CreateIntention(local(t), req) })
 		req = rule("a deny web db")
 		req.Intention.Revision = created
-		twice(func() (*adminv1.PutIntentionResponse, error) { return w.UpdateIntention(t.Context(), req) })
+		twice(func() (*adminv1.PutIntentionResponse, error) { return w.UpdateIntention(local(t), req) })
 
 		req.Intention.Action = "allow" // by somebody who has not seen the deny
-		if _, err := w.UpdateIntention(t.Context(), req); !errors.Is(err, identity.ErrPrecondition) {
+		if _, err := w.UpdateIntention(local(t), req); !errors.Is(err, identity.ErrPrecondition) {
 			t.Errorf("an update of an old revision: %v", err)
 		}
 		if all, _ := w.state.Intentions("", 0); len(all) != 1 || all[0].Action != identity.Deny ||

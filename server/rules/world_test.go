@@ -119,7 +119,7 @@ func rule(text string) *adminv1.PutIntentionRequest {
 
 func (w *world) create(req *adminv1.PutIntentionRequest) *adminv1.PutIntentionResponse {
 	w.t.Helper()
-	res, err := w.CreateIntention(w.t.Context(), req)
+	res, err := w.CreateIntention(local(w.t), req)
 	w.state.Must(err)
 	return res
 }
@@ -142,4 +142,9 @@ func (w *world) record(s *Service, dir string, ago time.Duration, events ...audi
 	w.state.Must(<-done)
 	w.state.Must(err)
 	s.cfg.QueryAudit = l.Query
+}
+
+// local returns the context of a call on the admin socket.
+func local(t testing.TB) context.Context {
+	return rpc.WithCall(t.Context(), rpc.Call{Caller: rpc.Caller{Kind: rpc.Local}})
 }

@@ -4,6 +4,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/internal/write"
 )
 
 // needs is Config with the complete interfaces in place of the released ones: see package adapt.
@@ -22,6 +23,7 @@ type addedState interface {
 }
 
 func resolve(cfg Config) needs {
+	cfg.Writes = write.OrUnchecked(cfg.Writes)
 	n := needs{Config: cfg}
 	n.State = struct {
 		State

@@ -20,6 +20,7 @@ import (
 
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/mesh/imports"
 )
 
@@ -34,7 +35,8 @@ const statusNoCluster = http.StatusUnprocessableEntity
 
 // Handler serves catalogs to the members of federated trust domains, and to nobody else.
 type Handler struct {
-	Federated func(trustDomain string) *identity.Bundle // see federation.PartnerOf
+	Federated   func(trustDomain string) *identity.Bundle // see federation.PartnerOf
+	Credentials func() *authn.Checker
 	// Await is directory.Service.AwaitExports.
 	Await func(ctx context.Context, cluster, partner, have string) (*imports.Catalog, error)
 	Now   func() time.Time
@@ -77,6 +79,9 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // admit gives all strangers the same answer, so that it does not show who the partners are.
 func (h *Handler) admit(w http.ResponseWriter, r *http.Request) (partner string, ok bool) {
 	td, err := federation.PartnerOf(r, h.Federated, h.Now())
+	if err == nil {
+		_, err = h.Credentials().Check(authn.FromPartner(td, r.TLS.PeerCertificates[0]), authn.Partner)
+	}
 	if err != nil {
 		h.Log.Debug("refused to tell the mesh's exports", "address", r.RemoteAddr, "error", err)
 		http.Error(w, "only the members of federated trust domains may read this", http.StatusForbidden)

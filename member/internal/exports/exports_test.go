@@ -20,6 +20,7 @@ import (
 
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/mesh/imports"
 )
 
@@ -65,7 +66,11 @@ func newWorld(t *testing.T, other http.Handler) *world {
 		Certificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return own, nil },
 	}))
 	if other == nil {
-		other = &Handler{Federated: w.federated, Await: w.await, Now: time.Now, Log: log}
+		credentials := authn.New(authn.Config{Now: time.Now})
+		other = &Handler{
+			Federated: w.federated, Await: w.await, Now: time.Now, Log: log,
+			Credentials: func() *authn.Checker { return credentials },
+		}
 	}
 	port.Handle(Path, other)
 	go port.Run(t.Context())

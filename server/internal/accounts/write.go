@@ -21,6 +21,7 @@ type account = identity.ACMEAccount
 func (s *Service) Kind(st Store, after *access.Service) *write.Kind[account] {
 	return &write.Kind[account]{
 		Table: "acme_accounts", Key: func(a *account) string { return a.Name },
+		Revision: func(r *account) uint64 { return r.Revision },
 		Call: func(old, next *account) (string, any) {
 			switch {
 			case next == nil:

@@ -15,6 +15,7 @@ func (s *Service) Kind(providers Providers) *write.Kind[identity.RoleBinding] {
 	type binding = identity.RoleBinding
 	return &write.Kind[binding]{
 		Table: "role_bindings", Key: func(b *binding) string { return b.Name },
+		Revision: func(r *binding) uint64 { return r.Revision },
 		Call: func(old, next *binding) (string, any) {
 			if next == nil {
 				return adminv1.Roles_DeleteRoleBinding_FullMethodName, &adminv1.DeleteRoleBindingRequest{Name: old.Name}

@@ -42,6 +42,7 @@ func (s *Service) kind(after *Service, t *trial) *write.Kind[identity.Provider] 
 	type provider = identity.Provider
 	return &write.Kind[provider]{
 		Table: "providers", Key: func(p *provider) string { return p.Name },
+		Revision: func(r *provider) uint64 { return r.Revision },
 		Call: func(old, next *provider) (string, any) {
 			if next == nil {
 				return adminv1.Providers_DeleteProvider_FullMethodName, &adminv1.ProviderRequest{Name: old.Name}

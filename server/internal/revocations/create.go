@@ -184,6 +184,7 @@ func (s *Service) kind() *write.Kind[revocation.Record] {
 	type record = revocation.Record
 	return &write.Kind[record]{
 		Table: "revocations", Key: (*record).Key,
+		Revision: func(r *record) uint64 { return uint64(r.Revision) },
 		// The request names what the record has turned out to be of, which is all that decides the role.
 		Call: func(old, next *record) (string, any) {
 			if next == nil {

@@ -27,6 +27,7 @@ func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 	type record = identity.Scope
 	return &write.Kind[record]{
 		Table: "scopes", Key: func(r *record) string { return r.Name },
+		Revision: func(r *record) uint64 { return r.Revision },
 		Call: func(old, next *record) (string, any) {
 			switch {
 			case next == nil:

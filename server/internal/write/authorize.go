@@ -3,7 +3,10 @@ package write
 import (
 	"cmp"
 	"context"
+	"fmt"
 
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/server/internal/view"
@@ -13,14 +16,26 @@ import (
 // scopeTable names the scopes in a precondition.
 const scopeTable = "scopes"
 
+// Either of these is a fault in the program.
+var (
+	errNoCaller = fmt.Errorf("%w: the change names no caller", identity.ErrDenied)
+	errNoPath   = fmt.Errorf("%w: the service has no way to authorize a change", identity.ErrDenied)
+)
+
 // authorize is the one place that decides whether the caller may make a change. It runs before the change is checked,
 // so c.New may be invalid. A refusal wraps identity.ErrDenied. The write requires that restsOn is unchanged.
 //
 // Roles go by the present state. That is enough, because whatever decides which role a change needs (admin entries,
 // guards, kube clusters, scopes) can itself be changed only with the highest role.
 func (p *Path) authorize(ctx context.Context, v *view.View, c *Change) (restsOn []precondition.Record, _ error) {
-	if kind := rpc.CallOf(ctx).Kind; kind == rpc.Local || kind == 0 { // no caller: this member acts by itself
+	switch rpc.CallOf(ctx).Kind {
+	case rpc.Local:
 		return nil, nil
+	case 0:
+		if authn.ByMember(ctx) || p.trustsOwner {
+			return nil, nil
+		}
+		return nil, errNoCaller
 	}
 	method, req := c.Call()
 	set, err := p.cfg.RPC().ScopesOfPart(ctx, method, req)

@@ -29,6 +29,7 @@ func Intentions(st RuleStore, now time.Time) *Kind[identity.Intention] {
 	type rule = identity.Intention
 	return &Kind[rule]{
 		Table: precondition.Intention, Key: func(r *rule) string { return r.ID },
+		Revision: func(r *rule) uint64 { return r.Revision },
 		Call: func(old, next *rule) (string, any) {
 			if next == nil {
 				return adminv1.Intentions_DeleteIntention_FullMethodName, &adminv1.IntentionRequest{Id: old.ID}
@@ -82,6 +83,7 @@ func Policies(st PolicyStore, guard Guard) *Kind[secret.Policy] {
 	type policy = secret.Policy
 	return &Kind[policy]{
 		Table: precondition.SecretPolicy, Key: (*policy).Key,
+		Revision: func(r *policy) uint64 { return r.Revision },
 		Call: func(old, next *policy) (string, any) {
 			if next == nil {
 				return adminv1.Secrets_DeleteSecretPolicy_FullMethodName,

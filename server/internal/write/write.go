@@ -15,7 +15,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/server/internal/effects"
@@ -24,11 +23,11 @@ import (
 )
 
 // Kind says how the records of one type are changed. In its functions, old is nil for a creation and next for a
-// deletion.
+// deletion. Every field is required.
 type Kind[T any] struct {
 	Table string // its name in a precondition
 	Key   func(*T) string
-	// Revision returns what a precondition compares, if that is not the record's Revision.
+	// Revision returns what a precondition compares.
 	Revision func(*T) uint64
 	// Call returns the single call that makes the change. Its row gives the role and the audit record.
 	Call func(old, next *T) (method string, req any)
@@ -65,10 +64,8 @@ func (k *Kind[T]) change(old, next, kept *T) *Change {
 	c := &Change{Change: view.ChangeOf(old, next), Call: func() (string, any) { return k.Call(old, next) }}
 	c.Condition = func() precondition.Record {
 		r := precondition.Record{Kind: k.Table, Key: k.Key(cmp.Or(old, next))}
-		if old != nil && k.Revision != nil {
+		if old != nil {
 			r.Revision = k.Revision(old)
-		} else if old != nil {
-			r.Revision = manifest.Revision(old)
 		}
 		return r
 	}
@@ -98,24 +95,29 @@ type State interface {
 	TryTxn(t *txn.Txn) (txn.Result, error)
 }
 
-// Path takes changes through their steps. A nil Path, which a service has outside a Server, only plans and writes.
+// Path takes changes through their steps. A nil Path refuses them.
 type Path struct {
 	cfg   Config
 	state State
+
+	unchecked, trustsOwner bool // see adapt.go
 }
 
 // New starts nothing.
-func New(state State, cfg Config) *Path { return &Path{cfg, state} }
+func New(state State, cfg Config) *Path { return &Path{cfg: cfg, state: state} }
 
 // Find returns the record that a call replaces or deletes, or nil if the cluster has none.
 func Find[T any](ctx context.Context, p *Path, key string, find func(string) (*T, bool)) (*T, error) {
-	if p != nil {
+	if p == nil {
+		return nil, errNoPath
+	}
+	if !p.unchecked {
 		if err := p.cfg.Planner().CatchUp(ctx); err != nil {
 			return nil, err
 		}
 	}
 	old, ok := find(key)
-	if !ok && p != nil && !txn.InTrial(ctx) { // another member may have made it a moment ago
+	if !ok && !p.unchecked && !txn.InTrial(ctx) { // another member may have made it a moment ago
 		if err := p.cfg.ReadBarrier(ctx); err != nil {
 			return nil, fmt.Errorf("confirming with the leader that this member is up to date: %w", err)
 		}
@@ -138,26 +140,26 @@ func Commit[T any](ctx context.Context, p *Path, k *Kind[T], old, next *T) (kept
 }
 
 func (p *Path) commit(ctx context.Context, c *Change) (err error) {
-	var planner *effects.Planner
-	var v *view.View
-	if p != nil {
-		planner, v = p.cfg.Planner(), view.New(p.state, c.Change)
-		if c.Old == nil {
-			if err := planner.CatchUp(ctx); err != nil {
-				return err
-			}
-		}
-		if c.restsOn, err = p.authorize(ctx, v, c); err != nil {
+	switch {
+	case p == nil:
+		return errNoPath
+	case p.unchecked:
+		return commitUnchecked(ctx, c)
+	}
+	planner, v := p.cfg.Planner(), view.New(p.state, c.Change)
+	if c.Old == nil {
+		if err := planner.CatchUp(ctx); err != nil {
 			return err
 		}
 	}
-	write, err := c.plan(ctx)
-	switch {
-	case err != nil:
+	if c.restsOn, err = p.authorize(ctx, v, c); err != nil {
 		return err
-	case p == nil && txn.InTrial(ctx): // the state may not know package txn, and would make the change
-		return txn.ErrTried
-	case len(c.restsOn) > 0:
+	}
+	write, err := c.plan(ctx)
+	if err != nil {
+		return err
+	}
+	if len(c.restsOn) > 0 {
 		ctx = precondition.With(ctx, append(c.restsOn, precondition.From(ctx)...))
 	}
 	return planner.Commit(ctx, v, &c.Report, write)

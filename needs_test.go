@@ -1,0 +1,154 @@
+package countersign
+
+import (
+	"go/ast"
+	"go/types"
+	"path"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// assertedInterfaces lists the assertions of an interface that concern a value, and no dependency.
+var assertedInterfaces = map[string][]string{
+	"server/mtls/mtls.go":                {"c"}, // a connection
+	"member/internal/acmeport/revoke.go": {"leaf.PublicKey"},
+	"member/syslog.go":                   {"sink"}, // a failure panics
+	"member/sealkey/sealkey.go":          {"kek"},  // only some kinds of key hold a connection
+}
+
+func inMember(pkg string) bool {
+	return inServer(pkg) || strings.HasPrefix(pkg+"/", "member/") || strings.HasPrefix(pkg+"/", "internal/authn/")
+}
+
+// interfaceNames returns the module's interfaces and the aliases of the adapter's, as package.Name.
+func interfaceNames(t *testing.T) map[string]bool {
+	names := map[string]bool{"io.Closer": true}
+	for _, s := range sources(t) {
+		ast.Inspect(s.file, func(n ast.Node) bool {
+			if spec, ok := n.(*ast.TypeSpec); ok && !s.test {
+				_, literal := spec.Type.(*ast.InterfaceType)
+				if literal || strings.HasPrefix(name(spec.Type), "adapt.") {
+					names[path.Base(s.pkg)+"."+spec.Name.Name] = true
+				}
+			}
+			return true
+		})
+	}
+	return names
+}
+
+// assertions calls f for each type assertion, and for each case of a type switch.
+func assertions(file *ast.File, f func(value, as ast.Expr)) {
+	ast.Inspect(file, func(n ast.Node) bool {
+		switch n := n.(type) {
+		case *ast.TypeAssertExpr:
+			if n.Type != nil {
+				f(n.X, n.Type)
+			}
+		case *ast.TypeSwitchStmt:
+			for part := range ast.Preorder(n.Assign) {
+				if on, ok := part.(*ast.TypeAssertExpr); ok && on.Type == nil {
+					for _, clause := range n.Body.List {
+						for _, as := range clause.(*ast.CaseClause).List {
+							f(on.X, as)
+						}
+					}
+				}
+			}
+		}
+		return true
+	})
+}
+
+// A failed assertion on a dependency would turn a feature or a check off without a sign.
+func TestHouseNoAssertionsOnDependencies(t *testing.T) {
+	interfaces := interfaceNames(t)
+	for _, s := range sources(t) {
+		if s.test || !inMember(s.pkg) {
+			continue
+		}
+		assertions(s.file, func(value, as ast.Expr) {
+			on := types.ExprString(value)
+			if on == "req" || on == "resp" || slices.Contains(assertedInterfaces[s.path], on) {
+				return
+			}
+			to, _, _ := strings.Cut(types.ExprString(as), "[")
+			isInterface := strings.HasPrefix(to, "interface{") || interfaces[to] || interfaces[path.Base(s.pkg)+"."+to]
+			if isInterface || strings.Contains(on, "cfg.") || strings.HasSuffix(on, ".State") {
+				t.Errorf("%s asserts the type of %s: see \"A method that a service needs\" in docs/dev/EXTENDING.md",
+					s.fset.Position(value.Pos()), on)
+			}
+		})
+	}
+}
+
+// A struct that embeds a released interface hides the added methods, so a test would run the adapter's fallbacks.
+func TestHouseFixturesHideNoMethods(t *testing.T) {
+	interfaces := interfaceNames(t)
+	for _, s := range sources(t) {
+		// server/older_test.go tests the fallbacks, and the interfaces of internal services are complete.
+		if !s.test || !inMember(s.pkg) || s.path == "server/older_test.go" {
+			continue
+		}
+		for n := range ast.Preorder(s.file) {
+			fixture, ok := n.(*ast.StructType)
+			if !ok {
+				continue
+			}
+			for _, field := range fixture.Fields.List {
+				embedded := name(field.Type)
+				if !strings.Contains(embedded, ".") && !strings.Contains(s.pkg, "internal/") {
+					embedded = path.Base(s.pkg) + "." + embedded
+				}
+				hides := slices.Contains([]string{".State", ".Pods", ".Audit", ".Session"}, path.Ext(embedded))
+				if field.Names == nil && hides && interfaces[embedded] {
+					t.Errorf("%s embeds %s: embed the real type, such as *storetest.State",
+						s.fset.Position(field.Pos()), embedded)
+				}
+			}
+		}
+	}
+}
+
+// skipAuthorize lists the constructors that may use the exceptions of server/internal/write/adapt.go.
+var skipAuthorize = []string{
+	"server/needs.go", "server/operator/needs.go", "server/partners/partners.go", "server/rules/needs.go",
+	"server/secrets/needs.go",
+}
+
+func TestHouseWritePath(t *testing.T) {
+	kinds := 0
+	for _, s := range sources(t) {
+		if s.test || !inServer(s.pkg) {
+			continue
+		}
+		for n := range ast.Preorder(s.file) {
+			switch n := n.(type) {
+			case *ast.SelectorExpr:
+				exception := n.Sel.Name == "OrUnchecked" || n.Sel.Name == "TrustingOwner"
+				if exception && !slices.Contains(skipAuthorize, s.path) {
+					t.Errorf("%s: %s is only for released constructors", s.fset.Position(n.Pos()), n.Sel.Name)
+				}
+			case *ast.CompositeLit:
+				generic, ok := n.Type.(*ast.IndexExpr)
+				if ok && strings.TrimPrefix(name(generic.X), "write.") == "Kind" {
+					kinds++
+					if !setsField(n, "Revision") {
+						t.Errorf("%s: the write.Kind states no Revision", s.fset.Position(n.Pos()))
+					}
+				}
+			}
+		}
+	}
+	if kinds < 10 {
+		t.Errorf("found %d kinds of records, want at least 10", kinds)
+	}
+}
+
+func setsField(literal *ast.CompositeLit, field string) bool {
+	return slices.ContainsFunc(literal.Elts, func(e ast.Expr) bool {
+		pair, ok := e.(*ast.KeyValueExpr)
+		return ok && name(pair.Key) == field
+	})
+}
