@@ -715,3 +715,47 @@ func TestHouseFormats(t *testing.T) {
 		}
 	}
 }
+
+// lowLayers says what the packages of each low folder may import, beside their own folder and lowest. A row of house
+// cannot widen it.
+var lowLayers = map[string][]string{
+	"internal/parse":     {"internal/keys/fips", "internal/telemetry/redact"},
+	"internal/telemetry": {"internal/peercred"},
+	"internal/keys":      {"internal/parse", "api", "attestor"},
+}
+
+var lowest = []string{"identity", "internal/retry", "internal/durable"}
+
+func under(pkg string, folders ...string) bool {
+	return slices.ContainsFunc(folders, func(folder string) bool { return strings.HasPrefix(pkg+"/", folder+"/") })
+}
+
+func TestHouseFoldersAreLayers(t *testing.T) {
+	for _, s := range sources(t) {
+		if s.test {
+			continue
+		}
+		// internal/simulated holds the hooks by which the simulation replaces a member's network and databases.
+		shared := under(s.pkg, "internal") && !under(s.pkg, "internal/testing", "internal/simulated")
+		for _, imp := range imports(s) {
+			if shared && under(imp, "cmd", "member", "server", "agent", "workloadapi", "controller", "store") {
+				t.Errorf("%s imports %s: it belongs under that area, or under cmd/internal", s.path, imp)
+			}
+			for folder, allowed := range lowLayers {
+				if under(s.pkg, folder) && !under(imp, slices.Concat(allowed, lowest, []string{folder})...) {
+					t.Errorf("%s imports %s, which is above %s", s.path, imp, folder)
+				}
+			}
+		}
+	}
+}
+
+func TestHouseProgramsLinkNoTestCode(t *testing.T) {
+	for _, program := range []string{"cmd/countersign", "cmd/countersign-agent"} {
+		visitLinked(t, program, func(pkg, via string) {
+			if under(pkg, "internal/testing", "integration") {
+				t.Errorf("test code is linked: %s", via)
+			}
+		})
+	}
+}

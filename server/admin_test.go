@@ -280,7 +280,9 @@ func TestJoin(t *testing.T) {
 		})
 	}
 	// None of these has spent it.
-	resp, err := c.Join(ctx, &memberv1.JoinRequest{Secret: tok.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: store.Level})
+	resp, err := c.Join(ctx, &memberv1.JoinRequest{
+		Secret: tok.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: store.Level,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -299,18 +301,26 @@ func TestJoin(t *testing.T) {
 			t.Errorf("authority %s does not open: %v", a.ID, err)
 		}
 	}
-	_, err = c.Join(ctx, &memberv1.JoinRequest{Secret: tok.Secret, Id: "m3", Address: "10.0.0.3:8443", Level: store.Level})
+	_, err = c.Join(ctx, &memberv1.JoinRequest{
+		Secret: tok.Secret, Id: "m3", Address: "10.0.0.3:8443", Level: store.Level,
+	})
 	servertest.WantCode(t, err, codes.FailedPrecondition, "used")
 	late := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"})
 	w.ahead.Store(int64(time.Hour))
-	_, err = c.Join(ctx, &memberv1.JoinRequest{Secret: late.Secret, Id: "m3", Address: "10.0.0.3:8443", Level: store.Level})
+	_, err = c.Join(ctx, &memberv1.JoinRequest{
+		Secret: late.Secret, Id: "m3", Address: "10.0.0.3:8443", Level: store.Level,
+	})
 	servertest.WantCode(t, err, codes.Unauthenticated, "expired")
 	w.ahead.Store(0)
 	forAgents := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "agent"})
-	_, err = c.Join(ctx, &memberv1.JoinRequest{Secret: forAgents.Secret, Id: "m3", Address: "10.0.0.3:8443", Level: store.Level})
+	_, err = c.Join(ctx, &memberv1.JoinRequest{
+		Secret: forAgents.Secret, Id: "m3", Address: "10.0.0.3:8443", Level: store.Level,
+	})
 	servertest.WantCode(t, err, codes.PermissionDenied)
 	twice := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"})
-	_, err = c.Join(ctx, &memberv1.JoinRequest{Secret: twice.Secret, Id: "m2", Address: "10.0.0.9:8443", Level: store.Level})
+	_, err = c.Join(ctx, &memberv1.JoinRequest{
+		Secret: twice.Secret, Id: "m2", Address: "10.0.0.9:8443", Level: store.Level,
+	})
 	servertest.WantCode(t, err, codes.AlreadyExists, "10.0.0.2:8443", "choose another name")
 	if len(w.added) != 0 {
 		t.Error("somebody else was added")
@@ -318,12 +328,16 @@ func TestJoin(t *testing.T) {
 	// A member may repeat an interrupted join until it votes. After that, its empty log would break its promises.
 	again := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"})
 	if _, err := c.Join(ctx,
-		&memberv1.JoinRequest{Secret: again.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: store.Level}); err != nil {
+		&memberv1.JoinRequest{
+			Secret: again.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: store.Level,
+		}); err != nil {
 		t.Errorf("joining again without a vote: %v", err)
 	}
 	w.promoted.Store(true)
 	voter := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"})
-	_, err = c.Join(ctx, &memberv1.JoinRequest{Secret: voter.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: store.Level})
+	_, err = c.Join(ctx, &memberv1.JoinRequest{
+		Secret: voter.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: store.Level,
+	})
 	servertest.WantCode(t, err, codes.AlreadyExists)
 	w.wantNoSecrets(t, err, tok.Secret, late.Secret, forAgents.Secret, twice.Secret, "the keyring")
 }

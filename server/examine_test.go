@@ -64,7 +64,8 @@ func memberSays(id string, edit func(*peers.MemberHealth, *peers.MemberInfo)) pe
 		Applied: 10, Commit: 10,
 	}
 	info := peers.MemberInfo{
-		Version: "test", Level: store.Level, StartedAt: time.Now().Add(-time.Hour), DiskFree: 50 << 30, DiskTotal: 100 << 30,
+		Version: "test", Level: store.Level,
+		StartedAt: time.Now().Add(-time.Hour), DiskFree: 50 << 30, DiskTotal: 100 << 30,
 		Issuing: true, KEK: "pkcs11:x", Now: time.Now().UTC(),
 		BackupEvery: 3600, BackupAt: time.Now().Add(-time.Minute),
 	}

@@ -55,7 +55,9 @@ func sealed(t *testing.T, state **storetest.State) func(*Config) {
 			Fetch: func(context.Context, identity.Member) ([]byte, error) { return nil, identity.ErrUnavailable },
 		}
 		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
-			info, err := peers.MemberInfo{Version: "v", Level: store.Level, KEK: "file:/k", SealTerms: m.Ring.Terms()}.Marshal()
+			info, err := peers.MemberInfo{
+				Version: "v", Level: store.Level, KEK: "file:/k", SealTerms: m.Ring.Terms(),
+			}.Marshal()
 			return []peers.MemberHealth{
 				{MemberStatus: peers.MemberStatus{ID: "m1"}, Reachable: true, Info: info},
 				{MemberStatus: peers.MemberStatus{ID: "m9"}, Problem: "gone"},

@@ -204,7 +204,8 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 	must(err)
 	cfg := Config{
 		Self: peers.Self{
-			TrustDomain: w.td, MemberID: "m1", Version: "test", Level: store.Level, Log: log, Compromised: new(distrust.List),
+			TrustDomain: w.td, MemberID: "m1", Version: "test", Level: store.Level,
+			Log: log, Compromised: new(distrust.List),
 			Now: func() time.Time { return time.Now().Add(time.Duration(w.ahead.Load())) },
 		},
 		Ports: Ports{

@@ -79,7 +79,8 @@ func (w *world) set(edit func()) { defer w.lock()(); edit() }
 func inWorld(t *testing.T, test func(*testing.T, *world)) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &world{
-			t: t, state: storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), store.Level), began: time.Now(),
+			t: t, state: storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), store.Level),
+			began:  time.Now(),
 			values: map[string]stored{}, servers: map[string]*server{}, ids: []string{web},
 		}
 		w.Service = New(Config{

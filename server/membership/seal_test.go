@@ -70,7 +70,8 @@ type sealSim struct {
 func newSealSim(t testing.TB) *sealSim {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
 	s := &sealSim{
-		t: t, td: td, state: storetest.New(t, td, store.Level), now: time.Unix(1e9, 0), orphan: map[string]*orphanWatch{},
+		t: t, td: td, state: storetest.New(t, td, store.Level),
+		now: time.Unix(1e9, 0), orphan: map[string]*orphanWatch{},
 		plain: map[string][]byte{},
 	}
 	first, err := seal.NewKeyring()
@@ -141,7 +142,9 @@ func (s *sealSim) health(context.Context) (out []peers.MemberHealth, err error) 
 		h := peers.MemberHealth{MemberStatus: peers.MemberStatus{ID: m.id}, Reachable: !m.Dead}
 		if m.Dead {
 			h.Problem = "it does not answer"
-		} else if h.Info, err = (peers.MemberInfo{Level: store.Level, SealTerms: m.Ring.Terms()}).Marshal(); err != nil {
+		} else if h.Info, err = (peers.MemberInfo{
+			Level: store.Level, SealTerms: m.Ring.Terms(),
+		}).Marshal(); err != nil {
 			return nil, err
 		}
 		out = append(out, h)

@@ -41,7 +41,9 @@ type world struct {
 
 func newWorld(t *testing.T) *world {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	w := &world{t: t, td: td, state: storetest.New(t, td, store.Level), now: time.Now(), ports: map[string]*bufconn.Listener{}}
+	w := &world{
+		t: t, td: td, state: storetest.New(t, td, store.Level), now: time.Now(), ports: map[string]*bufconn.Listener{},
+	}
 	w.Service = w.member("m1")
 	return w
 }

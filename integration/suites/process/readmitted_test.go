@@ -16,7 +16,9 @@ import (
 // replace them, also if it is of an earlier release.
 func TestReadmittedAgent(t *testing.T) {
 	t.Parallel()
-	commits := map[string]string{"this version": "", "the last release": harness.LastCommit, "0.3.0": harness.ThirdCommit}
+	commits := map[string]string{
+		"this version": "", "the last release": harness.LastCommit, "0.3.0": harness.ThirdCommit,
+	}
 	for name, commit := range commits {
 		t.Run(name, func(t *testing.T) {
 			ca := newPKI(t, t.TempDir(), "nodes")
