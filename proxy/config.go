@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/netip"
 	"slices"
 	"strconv"
 	"time"
@@ -33,6 +34,9 @@ type Inbound struct {
 	// ProxyProtocol starts each connection to the program with a PROXY v2 header. Its TLV of type TLVSPIFFEID holds
 	// the caller's name.
 	ProxyProtocol bool
+	// Source is the local address from which the program is called, for a program that trusts 127.0.0.1. Zero: the
+	// system chooses.
+	Source netip.Addr
 }
 
 // Outbound accepts plain connections and forwards them by mutual TLS to one name.
@@ -40,6 +44,9 @@ type Outbound struct {
 	Listener net.Listener
 	Target   string      // host:port of the destination's inbound proxy, or of any server with an SVID
 	ID       spiffeid.ID // the name that the destination must prove
+	// Protocol is what the program speaks. ProtocolHTTP1 and ProtocolHTTP2 are offered by ALPN, which a gRPC server
+	// with its own TLS demands. With the others nothing is offered.
+	Protocol Protocol
 }
 
 // Protocol says what the program behind an inbound listener speaks. It selects the answer to a TLS client's ALPN
@@ -65,6 +72,17 @@ func ParseProtocol(s string) (Protocol, error) {
 		return p, nil
 	}
 	return "", fmt.Errorf("protocol %.20q: want auto, tcp, http1 or http2", s)
+}
+
+// offer returns the ALPN offer of an outbound connection.
+func (p Protocol) offer() []string {
+	switch p {
+	case ProtocolHTTP1:
+		return []string{"http/1.1"}
+	case ProtocolHTTP2:
+		return []string{"h2"}
+	}
+	return nil
 }
 
 // Limits bounds what callers can use. A zero field takes its value from DefaultLimits.
@@ -130,6 +148,9 @@ func (c *Config) check() error {
 	}
 	for _, out := range c.Outbound {
 		checkRoute("outbound", out.Listener, out.Target)
+		if _, err := ParseProtocol(string(out.Protocol)); err != nil {
+			bad("outbound target %q: %w", out.Target, err)
+		}
 		if out.ID.Path() == "" {
 			bad("outbound target %q: want the SPIFFE ID that it must prove, such as spiffe://example.org/db",
 				out.Target)

@@ -295,7 +295,11 @@ func (c *conn) newSocket(ctx context.Context, target string, timeout time.Durati
 			program, _ := netip.ParseAddrPort(target) // serveCaptured has printed it
 			return m.DialProgram(ctx, addrPort(c.client.RemoteAddr()).Addr(), program)
 		}
-		return new(net.Dialer).DialContext(ctx, "tcp", target)
+		var d net.Dialer
+		if source := c.route.source; source.IsValid() {
+			d.LocalAddr, d.Control = &net.TCPAddr{IP: source.AsSlice(), Zone: source.Zone()}, bindWithoutPort
+		}
+		return d.DialContext(ctx, "tcp", target)
 	}
 	nc, err := dial()
 	for outOfFiles(err) && c.p.pending.evict() {

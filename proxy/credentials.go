@@ -211,7 +211,7 @@ func (c *credentials) clientConfig(own *Proxy, to destination) *tls.Config {
 	}
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, Time: c.now, DynamicRecordSizingDisabled: true,
-		ServerName: cmp.Or(to.serverName, host),
+		ServerName: cmp.Or(to.serverName, host), NextProtos: to.protocol.offer(),
 		// The hybrid with ML-KEM is not offered because of its CPU time. Inbound listeners accept it.
 		CurvePreferences:     []tls.CurveID{tls.X25519, tls.CurveP256, tls.CurveP384},
 		ClientSessionCache:   sessionSlot{c.sessions, session},

@@ -28,6 +28,7 @@ const (
 type http2Relay struct {
 	*tunnel
 	client, program *http2Side
+	gate            *prefaceGate
 	xfcc            string
 	clientUsesTLS   bool        // the client made the TLS connection itself, without an outbound proxy
 	unused          *time.Timer // runs until the first allowed request
@@ -83,8 +84,7 @@ func (h *http2Relay) readClientPreface() ([]http2.Setting, error) {
 	return h.client.readPreface()
 }
 
-// connect exchanges prefaces with the program. Nothing else is sent before the program has shown that it speaks HTTP/2,
-// because an HTTP/1 server could find a request in the payload of a frame.
+// connect sends the preface to the program. All that follows it goes through the gate.
 func (h *http2Relay) connect(settings []http2.Setting) error {
 	s, err := h.conn.dialProgram()
 	if err != nil {
@@ -97,16 +97,16 @@ func (h *http2Relay) connect(settings []http2.Setting) error {
 	if err := h.program.flush(); err != nil {
 		return err
 	}
-	h.program.in.limitTime(httpIdleTimeout)
-	defer h.program.in.limitTime(0)
-	if settings, err = h.program.readPreface(); err != nil {
-		return err
-	}
-	return h.client.writer.WriteSettings(settings...)
+	h.gate = &prefaceGate{to: s, limit: h.conn.p.cfg.Limits.HeaderBytes + maxFrameSize, decided: make(chan struct{})}
+	h.program.out.to, h.client.awaitsPreface = h.gate, true
+	return nil
 }
 
 func (h *http2Relay) relayClient() {
-	err := h.relay(h.program, h.client)
+	err := h.gate.await()
+	if err == nil {
+		err = h.relay(h.program, h.client)
+	}
 	if code, ok := errors.AsType[http2.ConnectionError](err); ok {
 		h.conn.recordNotHTTP()
 		h.mu.Lock()
@@ -135,7 +135,10 @@ func (h *http2Relay) countUnanswered() {
 func (h *http2Relay) relayProgram() {
 	defer context.AfterFunc(h.conn.p.draining, h.drain)()
 	client := h.client.in.from
-	err := h.relay(h.client, h.program)
+	err := h.readProgramPreface()
+	if err == nil {
+		err = h.relay(h.client, h.program)
+	}
 	if _, ok := errors.AsType[http2.ConnectionError](err); ok {
 		h.conn.programFailed(err)
 	}
@@ -258,6 +261,9 @@ func (h *http2Relay) forward(to, from *http2Side, frame http2.Frame) error {
 		}
 		return to.writer.WriteWindowUpdate(id, f.Increment)
 	case *http2.SettingsFrame:
+		if f.IsAck() && from.ownSettings.Swap(false) {
+			return nil
+		}
 		if f.IsAck() {
 			return to.writer.WriteSettingsAck()
 		}

@@ -29,7 +29,8 @@ type http2Side struct {
 	headerTimeout time.Duration
 	rest          http2.FrameHeader // of a DATA frame whose start has been read
 
-	tableSize atomic.Uint32 // the smallest SETTINGS_HEADER_TABLE_SIZE of this side
+	tableSize   atomic.Uint32 // the smallest SETTINGS_HEADER_TABLE_SIZE of this side
+	ownSettings atomic.Bool   // its next acknowledgement is of SETTINGS that the proxy has made up
 
 	// mu is held while writing, which can block. The errors of writer can be ignored, because flush reports them.
 	mu      sync.Mutex
@@ -37,6 +38,8 @@ type http2Side struct {
 	writer  *http2.Framer
 	encoder *hpack.Encoder
 	block   bytes.Buffer
+
+	awaitsPreface bool // guarded by mu: it was not sent any SETTINGS yet
 
 	queueMu sync.Mutex
 	queue   []func() // see inject
@@ -175,6 +178,11 @@ func (s *http2Side) writeInjected() {
 	queue := s.queue
 	s.queue = nil
 	s.queueMu.Unlock()
+	if len(queue) > 0 && s.awaitsPreface { // no other frame may come first
+		s.awaitsPreface = false
+		s.ownSettings.Store(true)
+		_ = s.writer.WriteSettings()
+	}
 	for _, write := range queue {
 		write()
 	}

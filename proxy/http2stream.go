@@ -130,7 +130,7 @@ func (h *http2Relay) openStream(f *http2.MetaHeadersFrame) error {
 	}
 	h.program.writeHeaders(
 		http2.HeadersFrameParam{StreamID: s.id, EndStream: f.StreamEnded(), Priority: f.Priority}, fields)
-	return nil
+	return h.gate.prompt(&h.program.out)
 }
 
 // enter adds a new stream to the table, or refuses it in a way that lets the client send it again.

@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"net"
+	"net/netip"
 	"os"
 	"syscall"
 	"time"
@@ -19,7 +20,8 @@ var errNoIdentity = errors.New(reasonNoIdentity)
 // route says where an inbound connection goes and how.
 type route struct {
 	target              string
-	port                uint16 // as rules see it
+	port                uint16     // as rules see it
+	source              netip.Addr // zero: any
 	protocol            Protocol
 	xfcc, proxyProtocol bool
 	captured            bool // the client has chosen the target
@@ -32,7 +34,7 @@ type route struct {
 func (in *Inbound) routeOf(net.Conn) route {
 	return route{
 		target: in.Target, port: portOf(in.Target), protocol: in.Protocol,
-		xfcc: in.XFCC, proxyProtocol: in.ProxyProtocol,
+		xfcc: in.XFCC, proxyProtocol: in.ProxyProtocol, source: in.Source,
 	}
 }
 

@@ -23,6 +23,7 @@ type destination struct {
 	target     string
 	ids        []string // any of them
 	serverName string   // empty: the target's host
+	protocol   Protocol
 	call       *importCall
 }
 
@@ -30,7 +31,7 @@ func (to destination) names() string { return fmt.Sprintf("%.400s", strings.Join
 
 // destinationOf returns the destination of a fixed listener. Function reach derives the others.
 func (out *Outbound) destinationOf(net.Conn) destination {
-	return destination{target: out.Target, ids: []string{out.ID.String()}}
+	return destination{target: out.Target, ids: []string{out.ID.String()}, protocol: out.Protocol}
 }
 
 func (p *Proxy) startOutbound(out *Outbound, dials chan struct{}, s *socket) {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"net"
 	"net/netip"
+	"syscall"
 )
 
 // On other systems a Proxy serves only the SDK, which reads and writes its connections itself (see embedded.go).
@@ -29,5 +30,7 @@ func (s *socket) send(uintptr) bool {
 	s.writeErr = errNeedsLinux
 	return true
 }
+
+func bindWithoutPort(_, _ string, _ syscall.RawConn) error { return nil }
 
 func originalDestination(net.Conn) (netip.AddrPort, error) { return netip.AddrPort{}, errNeedsLinux }

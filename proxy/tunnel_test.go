@@ -216,7 +216,7 @@ func TestDrain(t *testing.T) {
 	closed, out, beyond := make(chan struct{}), listen(t), listen(t)
 	w := newWorld(t, func(c *Config) {
 		c.Limits.Drain, c.Inbound[0].Listener = time.Hour, closeWatcher{c.Inbound[0].Listener, closed}
-		c.Outbound = []Outbound{{out, beyond.Addr().String(), spiffeid.RequireFromString(other)}}
+		c.Outbound = []Outbound{{Listener: out, Target: beyond.Addr().String(), ID: spiffeid.RequireFromString(other)}}
 	})
 	client, program := w.through(w.dialTLS(w.as(web)))
 	w.stop()

@@ -264,7 +264,8 @@ func (w *world) caller(expect string) *running { return w.callerOf(w.address, ex
 
 func (w *world) callerOf(target, expect string, limits Limits) *running {
 	l := listen(w.t)
-	r := start(w.t, l, Config{Outbound: []Outbound{{l, target, spiffeid.RequireFromString(expect)}}, Limits: limits})
+	out := Outbound{Listener: l, Target: target, ID: spiffeid.RequireFromString(expect)}
+	r := start(w.t, l, Config{Outbound: []Outbound{out}, Limits: limits})
 	r.SetIdentity(w.ca.issue(web), bundles(w.ca))
 	return r
 }

@@ -30,7 +30,9 @@ docs/consumers/envoy-access.md is the guide.
 
 The routes are those of countersign-agent proxy. An inbound route carries TCP, where the client must speak first, unless
 it has one of the options protocol=http1, protocol=http2 and xfcc. Only then can HTTP rules allow a call. With the option
-rbac=FILE, Envoy decides by the file of countersign-agent envoy rbac, and does not ask the agent.`,
+rbac=FILE, Envoy decides by the file of countersign-agent envoy rbac, and does not ask the agent.
+
+If the program trusts 127.0.0.1, add the option source=127.0.0.6, or else every allowed caller gets that trust.`,
 		Example: `  countersign-agent envoy bootstrap --inbound :8443=127.0.0.1:8080,protocol=http1 > envoy.yaml
   countersign-agent envoy bootstrap --outbound 127.0.0.1:5432=db.shop:8443,spiffe://example.org/db > envoy.yaml`,
 		RunE: func(cmd *cobra.Command, _ []string) error {

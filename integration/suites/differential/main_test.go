@@ -12,7 +12,6 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 )
 
@@ -69,8 +68,7 @@ func (w world) waysTo(server, option string) ways {
 	rules, route := filepath.Join(w.Dir, port+".json"), "="+server+","+option
 	agent("envoy", "rbac", "--timeout", "1m", "--port", port, "--http", "--out", rules)
 	bootstrap := agent("envoy", "bootstrap", "--inbound", checked+route, "--inbound", rbac+route+",rbac="+rules)
-	w.Launch("envoy", w.EnvOf("web"), cluster.Tool("envoy/bin/envoy"), "-c", w.write(port+".yaml", bootstrap),
-		"--disable-hot-restart", "--concurrency", "1", "-l", "warning")
+	w.launchEnvoy("web", w.write(port+".yaml", bootstrap))
 	outbound := func(to string) string {
 		w.awaitListener(to)
 		return w.ProxyOf("client", "--outbound", to+","+w.IDOf("web")).Address

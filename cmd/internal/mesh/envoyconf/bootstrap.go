@@ -75,11 +75,12 @@ func (b Bootstrap) YAML(ctx context.Context) (string, error) {
 				"KEEPALIVE", listenerKeepAlive(r.Listen)))
 			clusters.WriteString(cluster(name, r.Target, targetConnections) +
 				fill(clientTLS, "SVID", svid, "PEER", quote(r.ID.String()),
-					"ROOTS", quote(r.ID.TrustDomain().IDString())))
+					"ROOTS", quote(r.ID.TrustDomain().IDString())) + offer(r.Protocol))
 		default:
 			name := fmt.Sprint("inbound_", i+1)
 			listeners.WriteString(inboundListenerOf(name, svid, r, files[i]))
-			clusters.WriteString(cluster(name, r.Target, targetConnections) + fill(programProtocol(r)))
+			clusters.WriteString(cluster(name, r.Target, targetConnections) + bindTo(r.Options.Source) +
+				fill(programProtocol(r)))
 		}
 	}
 	out := preamble
@@ -149,6 +150,25 @@ func cluster(name string, target runproxy.Address, connections int) string {
 		text += "    upstream_connection_options: {" + keepAlive + "}\n"
 	}
 	return text
+}
+
+// offer continues clientTLS with the ALPN offer of an outbound route.
+func offer(p proxy.Protocol) string {
+	switch p {
+	case proxy.ProtocolHTTP1:
+		return "          alpn_protocols: [http/1.1]\n"
+	case proxy.ProtocolHTTP2:
+		return "          alpn_protocols: [h2]\n"
+	}
+	return ""
+}
+
+// bindTo continues a cluster with the address from which Envoy calls it.
+func bindTo(source netip.Addr) string {
+	if !source.IsValid() {
+		return ""
+	}
+	return fill(bindConfig, "SOURCE", quote(source.String()))
 }
 
 func listenerKeepAlive(a runproxy.Address) string {

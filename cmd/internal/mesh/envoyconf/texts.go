@@ -206,3 +206,8 @@ const clientTLS = `    transport_socket:
               name: $ROOTS
               sds_config: $SDS
 `
+
+const bindConfig = `    upstream_bind_config:
+      source_address: {address: $SOURCE, port_value: 0}
+      socket_options: [{description: IP_BIND_ADDRESS_NO_PORT, level: 0, name: 24, int_value: 1, state: STATE_PREBIND}]
+`

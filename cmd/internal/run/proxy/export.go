@@ -31,9 +31,10 @@ type Route struct {
 	Flag           string // as typed, for messages
 	Outbound       bool
 	Listen, Target Address
-	Options        proxy.Inbound // of an inbound route
-	ID             spiffeid.ID   // of an outbound route's target
-	Mode           uint32        // of a Unix socket
+	Options        proxy.Inbound  // of an inbound route
+	ID             spiffeid.ID    // of an outbound route's target
+	Protocol       proxy.Protocol // of an outbound route
+	Mode           uint32         // of a Unix socket
 }
 
 // ParseRoutes reads c.Inbound and c.Outbound, in that order. The error wraps identity.ErrInvalid.
@@ -44,7 +45,7 @@ func ParseRoutes(ctx context.Context, c *Config) (out []Route, _ error) {
 	}
 	for _, r := range routes {
 		out = append(out, Route{
-			Flag: r.flag, Outbound: r.outbound, Options: r.in, ID: r.id, Mode: uint32(r.mode),
+			Flag: r.flag, Outbound: r.outbound, Options: r.in, ID: r.id, Protocol: r.protocol, Mode: uint32(r.mode),
 			Listen: Address{r.listen.host, r.listen.port, r.listen.path},
 			Target: Address{Host: r.target.host, Port: r.target.port},
 		})

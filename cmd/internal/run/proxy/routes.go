@@ -16,6 +16,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/proxy"
 )
 
@@ -74,9 +75,10 @@ type route struct {
 
 	in proxy.Inbound // the options of an inbound route
 
-	id   spiffeid.ID
-	name string      // in the environment of exec
-	mode fs.FileMode // of a Unix socket
+	id       spiffeid.ID
+	protocol proxy.Protocol
+	name     string      // in the environment of exec
+	mode     fs.FileMode // of a Unix socket
 }
 
 func parseRoute(s string, outbound bool) (*route, error) {
@@ -143,15 +145,48 @@ func (r *route) setInboundOption(option string) (err error) {
 		r.in.ProxyProtocol = true
 	case key == "protocol" && value != "":
 		r.in.Protocol, err = proxy.ParseProtocol(value)
+	case key == "source":
+		r.in.Source, err = parseSource(value, r.target)
 	default:
-		err = fmt.Errorf("option %.40q: want xfcc, proxy-protocol or protocol=NAME; repeat the flag for another port",
-			option)
+		err = fmt.Errorf("option %.40q: want xfcc, proxy-protocol, protocol=NAME or source=IP; "+
+			"repeat the flag for another port", option)
 	}
 	return err
 }
 
+func parseSource(value string, target address) (netip.Addr, error) {
+	source, err := netip.ParseAddr(value)
+	source = source.Unmap()
+	if err != nil || source.IsUnspecified() || source.IsMulticast() {
+		return source, fmt.Errorf("source %.80q: want an IP address of this machine, such as 127.0.0.6", value)
+	}
+	if ip, err := netip.ParseAddr(target.host); err == nil && ip.Unmap().Is4() != source.Is4() {
+		return source, fmt.Errorf("source %s cannot call %s: want both in IPv4, or both in IPv6", source, ip)
+	}
+	return source, nil
+}
+
+// checkSource fails if this machine lacks the address, so that the start fails instead of every call.
+func (r *route) checkSource() error {
+	if !r.in.Source.IsValid() {
+		return nil
+	}
+	probe, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(netip.AddrPortFrom(r.in.Source, 0)))
+	if err != nil {
+		return fmt.Errorf("%w: %s: want a source that this machine has, such as 127.0.0.6: %v",
+			identity.ErrInvalid, r.flag, err)
+	}
+	return probe.Close()
+}
+
 func (r *route) setOutboundOption(option string) error {
 	switch key, value, _ := strings.Cut(option, "="); key {
+	case "protocol":
+		protocol, err := proxy.ParseProtocol(value)
+		if err != nil || protocol == proxy.ProtocolAuto {
+			return fmt.Errorf("protocol %.20q: want tcp, http1 or http2", value)
+		}
+		r.protocol = protocol
 	case "name":
 		if r.name = strings.ToUpper(value); !routeName.MatchString(r.name) {
 			return fmt.Errorf("name %.40q: want a letter, then up to 31 letters and digits", value)
@@ -163,7 +198,8 @@ func (r *route) setOutboundOption(option string) error {
 		}
 		r.mode = fs.FileMode(mode)
 	default:
-		return fmt.Errorf("option %.40q: want name=NAME or mode=OCTAL; repeat the flag for another port", option)
+		return fmt.Errorf("option %.40q: want name=NAME, mode=OCTAL or protocol=NAME; repeat the flag for another port",
+			option)
 	}
 	return nil
 }

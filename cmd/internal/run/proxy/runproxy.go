@@ -106,6 +106,9 @@ func (s *Service) parse(ctx context.Context, c *Config) (id spiffeid.ID, err err
 func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 	conf := proxy.Config{Limits: c.Limits, Log: c.Log}
 	for _, r := range s.routes {
+		if err := r.checkSource(); err != nil {
+			return err
+		}
 		l, err := s.bind(r)
 		if err != nil {
 			return err
@@ -118,7 +121,8 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 		if c.SameUser {
 			l = onlyUser(l, os.Geteuid(), c.Log)
 		}
-		conf.Outbound = append(conf.Outbound, proxy.Outbound{Listener: l, Target: r.target.String(), ID: r.id})
+		conf.Outbound = append(conf.Outbound,
+			proxy.Outbound{Listener: l, Target: r.target.String(), ID: r.id, Protocol: r.protocol})
 	}
 	if s.pod != nil {
 		if conf.Mesh, err = s.openMesh(); err != nil {
