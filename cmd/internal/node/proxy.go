@@ -41,9 +41,12 @@ port. Let the program listen on loopback only, or callers can go around the prox
 puts the caller's name into X-Forwarded-Client-Cert (HTTP only), proxy-protocol puts it into a PROXY v2 header, and
 protocol=tcp, http1 or http2 says what the program speaks, for TLS clients that ask.
 
+The program sees every caller as 127.0.0.1. If it trusts 127.0.0.1, as PostgreSQL's pg_hba.conf often does, every allowed
+caller gets that trust, and needs no password. The option source=127.0.0.6 calls the program from another address.
+
 --outbound accepts plain connections and forwards them by mutual TLS to a target with the given SPIFFE ID. Anyone who
 reaches this listener uses your identity. On a shared machine add --same-user, or listen on unix:/PATH, which has mode
-0600 unless an option such as mode=0660 follows.
+0600 unless an option such as mode=0660 follows. Add protocol=http2 for a gRPC server that does its own TLS.
 
 The proxy waits for the agent to start. If the agent goes away, the last SVID and rules apply until the SVID expires.
 SIGTERM or SIGINT closes the listeners and lets open connections finish for --drain; a second signal closes them.
@@ -53,6 +56,7 @@ the agent redirects the pod's connections to the proxy. --drain is then 2s unles
 
 The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment.`,
 		Example: `  countersign-agent proxy --inbound :8443=127.0.0.1:8080
+  countersign-agent proxy --inbound :8443=127.0.0.1:5432,source=127.0.0.6
   countersign-agent proxy --outbound 127.0.0.1:5432=db.shop:8443,spiffe://example.org/db
   countersign-agent proxy --outbound unix:/run/web/.s.PGSQL.5432=db.shop:8443,spiffe://example.org/db
   countersign-agent proxy --inbound '[::]:8443=[::1]:8080,xfcc' --inbound :9443=127.0.0.1:9090,protocol=http2
@@ -119,13 +123,19 @@ and SIGKILL after 30s) and exits with code 5, so that its supervisor restarts it
 environment: the restart then comes while the old login still works. Otherwise the program is stopped when that login
 expires or is refused, unless --on-change is none. Each run gets a new login, and keeps it when the agent restarts.
 
+All replicas of a service learn of a new version at the same moment. --spread makes each wait a random part of that time
+before it stops or signals its program. The old value must keep working for so long. A withdrawal acts at once.
+
+Type=notify, the watchdog and socket activation of systemd reach the program: docs/SECRETS.md has a unit. If the program
+trusts 127.0.0.1, give --inbound the option source=127.0.0.6, or else every allowed caller gets that trust.
+
 The program gets the terminal and the signals, writes no core files, and is killed if this process is. When it exits,
 the proxy drains its connections. The exit code is the program's: 128+N after signal N, 126 if it cannot be run, 127 if
 it is not found.`,
 		Example: `  countersign-agent exec --inbound :8443=127.0.0.1:8080 -- ./api --listen 127.0.0.1:8080
   countersign-agent exec --same-user --outbound 127.0.0.1:0=db.shop:8443,spiffe://example.org/db,name=DB -- \
     sh -c 'psql -h 127.0.0.1 -p $COUNTERSIGN_OUTBOUND_DB_PORT'
-  countersign-agent exec --secret shop/db-password=DB_PASSWORD -- ./app
+  countersign-agent exec --secret shop/db-password=DB_PASSWORD --on-change exit --spread 5m -- ./app
   countersign-agent exec --secret 'database/shop#url=DATABASE_URL' --on-change exit -- ./app
   countersign-agent exec --secret-file shop/tls-key=KEY_FILE --on-change signal:HUP -- ./app
   countersign-agent exec --direct --server ca:8443 --ca-pin sha256:... --platform github --secret ci/key=KEY -- ./deploy
@@ -164,6 +174,8 @@ it is not found.`,
 		"a tmpfs for the folder of --secret-file (default $XDG_RUNTIME_DIR, /dev/shm or $TMPDIR)")
 	cmd.Flags().StringVar(&wanted.OnChange, "on-change", "warn",
 		"when a secret changes or is withdrawn: warn, exit, none, or a signal as in signal:HUP")
+	cmd.Flags().DurationVar(&wanted.Spread, "spread", 0,
+		"delay --on-change for a new version by a random time up to this, so that replicas do not stop together")
 	return cmd
 }
 
@@ -255,8 +267,11 @@ func flagLogger(cmd *cobra.Command, c config.Log) (*slog.Logger, error) {
 // checkLimits refuses negative numbers and times. It refuses zero too, which a user could take for "no limit".
 func checkLimits(flags *pflag.FlagSet) (err error) {
 	flags.Visit(func(f *pflag.Flag) {
-		if kind, v := f.Value.Type(), f.Value.String(); (kind == "int" || kind == "duration") &&
-			(v[0] == '-' || v[0] == '0' && f.Name != "drain") {
+		if kind := f.Value.Type(); kind != "int" && kind != "duration" {
+			return
+		}
+		v, mayBeZero := f.Value.String(), f.Name == "drain" || f.Name == "spread"
+		if v[0] == '-' || (v[0] == '0' && !mayBeZero) {
 			err = fmt.Errorf("%w: --%s %s: want more than 0, or leave it out", identity.ErrInvalid, f.Name, v)
 		}
 	})

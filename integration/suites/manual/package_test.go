@@ -80,7 +80,7 @@ func runPackageSteps(t *testing.T, formats string, parts ...string) {
 	// The release before has the same programs.
 	run("go", "run", "-C", "../deploy/packages", ".", "-stage", dir+"/new/stage", "-out", dir+"/old",
 		"-arch", runtime.GOARCH, "-format", formats, "-version", "v0.1.0")
-	run("cp", "testdata/packages/aws.py", dir)
+	run("cp", "testdata/packages/aws.py", "testdata/packages/service.py", "../docs/SECRETS.md", dir)
 	run("ln", "-s", cluster.Tool("awscli"), dir+"/awscli")
 	// The units and scripts of the last release that ran the agent as the member's user.
 	run("git", "-C", "..", "archive", "-o", dir+"/shared-user.tar", "457e2a63:deploy/packages/files")

@@ -60,7 +60,7 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 		err = fmt.Errorf("%q was not started: %w", argv[0], supplyErr)
 	default:
 		env := append(s.environment(os.Environ()), supplied...)
-		err = runProgram(path, argv, env, signals, supply.Orders(), ended)
+		err = runProgram(path, argv, env, signals, supply.Orders(), ended, log)
 	}
 	drain()
 	_ = supply.Close() // the files must not wait for the drain, which a supervisor may cut short

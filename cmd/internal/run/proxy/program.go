@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -113,7 +114,16 @@ type child struct {
 
 // runProgram runs a program to its end and passes signals on. It asks the program to stop if the proxy ends first.
 func runProgram(path string, argv, env []string, signals chan os.Signal, orders <-chan os.Signal,
-	proxyEnded <-chan struct{}) error {
+	proxyEnded <-chan struct{}, log *slog.Logger) error {
+	notify, err := listenNotify(log)
+	if err != nil {
+		return err
+	}
+	if notify != nil {
+		defer notify.close()
+		env = append(env, notify.variable())
+	}
+	path, argv = withOwnPID(path, argv)
 	runtime.LockOSThread() // the kernel sends the death signal when the thread that forked ends
 	defer runtime.UnlockOSThread()
 	children := make(chan os.Signal, 1)
@@ -125,14 +135,18 @@ func runProgram(path string, argv, env []string, signals chan os.Signal, orders 
 		defer unix.Close(fd)
 	}
 	foreground := leadsSession() && p.isForeground(p.group)
-	err := p.start(path, argv, env, foreground)
+	err = p.start(path, argv, env, foreground)
 	if errors.Is(err, unix.ENOEXEC) { // a script without #!
-		err = p.start("/bin/sh", append([]string{"/bin/sh", path}, argv[1:]...), env, foreground)
+		err = p.start(shell, append([]string{shell, path}, argv[1:]...), env, foreground)
 	}
 	if err != nil {
 		return startError(err)
 	}
 	catchSignals(signals, true)
+	closeActivated()
+	if notify != nil {
+		notify.start(p.pid)
+	}
 	if p.terminal >= 0 {
 		signal.Ignore(unix.SIGTTOU) // we log from outside the foreground group
 	}

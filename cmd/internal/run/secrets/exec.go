@@ -38,6 +38,7 @@ type Flags struct {
 	Env, Files []string // NAME=VARIABLE
 	Dir        string   // empty: the first usual place that is a tmpfs
 	OnChange   string
+	Spread     time.Duration // the longest delay of OnChange for a new version
 }
 
 // Supply gives a program its secrets.
@@ -55,7 +56,8 @@ type Supply struct {
 	given   map[string][]byte // the values that the program was last told of
 	login   string            // the login in the environment that ends first
 	ends    secrets.Deadline  // when it does
-	stopped error             // why the program was told to end
+	spread  spreader
+	stopped error // why the program was told to end
 
 	cancel  context.CancelFunc
 	running sync.WaitGroup
@@ -104,6 +106,10 @@ func parse(f Flags) (*Supply, error) {
 		return nil, fmt.Errorf("%w: --on-change goes with --secret or --secret-file, and --secret-dir with the latter",
 			identity.ErrInvalid)
 	}
+	if f.Spread != 0 && s.signal == 0 && f.OnChange != "exit" {
+		return nil, fmt.Errorf("%w: --spread goes with --on-change exit or a signal", identity.ErrInvalid)
+	}
+	s.spread = spreader{over: f.Spread, expires: map[string]time.Time{}}
 	s.env, s.folder = secrets.NewSet(s.inEnv), &secrets.Folder{Set: secrets.NewSet(s.inFiles), Mode: 0o600}
 	return s, nil
 }
@@ -189,6 +195,7 @@ func (s *Supply) await(ctx context.Context, states <-chan secrets.State) error {
 			if st.Secret != nil { // a broken stream leaves the value, and so its end
 				logins[st.Name] = api.TimeFromWire(st.Secret.ExpiresAt)
 			}
+			s.spread.note(st)
 		case <-notice.C:
 			s.log.Warn("still waiting for a secret", "reason", cmp.Or(inEnv, inFiles))
 			notice.Reset(nextWaitNotice)
@@ -246,11 +253,12 @@ func (s *Supply) keep(ctx context.Context, states <-chan secrets.State) {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
+		var st secrets.State
 		select {
 		case <-ctx.Done():
 			return
 		case <-timer.C:
-		case st := <-states:
+		case st = <-states:
 			s.env.Apply(st)
 			s.folder.Apply(st)
 		}
@@ -265,7 +273,11 @@ func (s *Supply) keep(ctx context.Context, states <-chan secrets.State) {
 		}
 		if err == nil {
 			s.react()
+			if s.spread.secret != "" {
+				wait = min(wait, time.Until(s.spread.due))
+			}
 		}
+		s.spread.note(st)
 		if s.login != "" && s.flags.OnChange != "none" && s.stopped == nil {
 			wait = min(wait, s.ends.Wait())
 			if s.ends.Passed() || errors.Is(s.env.Why(s.login), identity.ErrDenied) {
@@ -287,7 +299,12 @@ func (s *Supply) react() {
 		if had == has && bytes.Equal(old, value) || s.flags.OnChange == "none" {
 			continue
 		}
-		changed = it.Name
+		// Members spread the replacement of logins.
+		if had && has && !strings.HasPrefix(it.Name, secret.DatabasePrefix) {
+			s.spread.delay(it.Name, time.Now())
+		} else {
+			changed = it.Name
+		}
 		switch inEnv := i < len(s.inEnv); {
 		case !has && inEnv:
 			s.log.Warn("a secret was withdrawn, but the program's environment still has it",
@@ -299,6 +316,9 @@ func (s *Supply) react() {
 			s.log.Warn("a secret has changed, but the program's environment has the old value: restart it, "+
 				"or use --secret-file or --on-change exit", "secret", it.Name, "variable", it.Key)
 		}
+	}
+	if changed != "" || !time.Now().Before(s.spread.due) {
+		changed, s.spread.secret = cmp.Or(changed, s.spread.secret), ""
 	}
 	switch {
 	case changed == "":
