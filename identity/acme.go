@@ -62,6 +62,8 @@ type ACMEClient struct {
 	ChangedKey string `json:"changed_key,omitempty"` // the thumbprint of PublicKey after a rollover
 	// SeenAt is a time at which it got a certificate, up to a week before the latest; zero: unknown.
 	SeenAt time.Time `json:"seen_at,omitzero"`
+	// Contact holds the URLs that it has given, from level 6 on. Nothing is sent to them.
+	Contact []string `json:"contact,omitempty"`
 }
 
 // Thumbprint returns the thumbprint of the client's present key.

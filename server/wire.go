@@ -131,9 +131,14 @@ func (s *Server) makeServices() (err error) {
 		RPC: s.rpc, Credentials: s.access.Credentials(), Authorities: c.State.Authorities, Now: c.Now,
 	})
 	if ordering != nil {
+		var contacts accounts.Contacts
+		if whole != nil {
+			contacts = whole
+		}
 		s.accounts = accounts.New(accounts.Config{
 			Self: c.Self, Settings: c.ACME, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 			Issuer: s.issuance, Ledger: s.ledger, Seal: c.Sealing.Seal, Open: c.Sealing.Open, Writes: handedOut,
+			Contacts: contacts,
 		})
 	}
 	s.admission = admission.New(admission.Config{

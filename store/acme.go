@@ -42,6 +42,9 @@ func levelOfACMERules(r *identity.ACMERules) uint32 {
 }
 
 func levelOfACMEAccount(r *identity.ACMEAccount) uint32 {
+	if slices.ContainsFunc(r.Clients, func(c identity.ACMEClient) bool { return len(c.Contact) > 0 }) {
+		return level6
+	}
 	if r.LongestTTL != 0 || slices.ContainsFunc(r.Clients, func(c identity.ACMEClient) bool {
 		return c.Generation != 0 || c.ChangedKey != "" || !c.SeenAt.IsZero()
 	}) {

@@ -55,7 +55,14 @@ func hasKey(r *identity.ACMEAccount, thumbprint string) bool {
 // JoinACMEAccount adds a client that has shown the binding key with this ID, in place of ACMEAccount.Displaced. It
 // returns ErrDenied if that key is used up or was replaced. A client that has joined already is no error.
 func (w *Writer) JoinACMEAccount(ctx context.Context, name, keyID string, c identity.ACMEClient) error {
-	c = identity.ACMEClient{ID: c.ID, PublicKey: c.PublicKey, JoinedAt: c.JoinedAt, Deactivated: c.Deactivated}
+	if len(c.Contact) > 0 {
+		if err := w.needLevel(level6, "an ACME client's contact"); err != nil {
+			return err
+		}
+	}
+	c = identity.ACMEClient{
+		ID: c.ID, PublicKey: c.PublicKey, JoinedAt: c.JoinedAt, Deactivated: c.Deactivated, Contact: c.Contact,
+	}
 	_, err := w.proposeACME(ctx, joinACMEAccount, time.Time{},
 		acmeData{Name: name, Binding: identity.ACMEBinding{KeyID: keyID}, Client: c})
 	return err
@@ -164,6 +171,24 @@ func (a *applier) changeACMEClientKey(d *acmeData) (any, error) {
 		return nil, fmt.Errorf("%w: a client has the new account key", identity.ErrExists)
 	}
 	c.PublicKey, c.ChangedKey = d.Client.PublicKey, d.Client.ChangedKey
+	return a.saveACMEAccount(r)
+}
+
+// SetACMEContact replaces a client's contact.
+func (w *Writer) SetACMEContact(ctx context.Context, name, client string, contact []string) error {
+	if err := w.needLevel(level6, "an ACME client's contact"); err != nil {
+		return err
+	}
+	return w.do(ctx, setACMEContact, time.Time{},
+		acmeData{Name: name, Client: identity.ACMEClient{ID: client, Contact: contact}})
+}
+
+func (a *applier) setACMEContact(d *acmeData) (any, error) {
+	r, c, err := a.acmeClient(d)
+	if err != nil {
+		return nil, err
+	}
+	c.Contact = d.Client.Contact
 	return a.saveACMEAccount(r)
 }
 

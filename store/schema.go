@@ -308,6 +308,7 @@ const (
 	removeACMEClient    = "remove_acme_client"
 	changeACMEClientKey = "change_acme_client_key"
 	seeACMEClient       = "see_acme_client"
+	setACMEContact      = "set_acme_contact" // from level 6 on
 
 	putRevocation     = "put_revocation"
 	restoreRevocation = "restore_revocation"
@@ -401,6 +402,7 @@ var handlers = map[string]handler{
 	removeACMEClient:    handle(level5, (*applier).removeACMEClient),
 	changeACMEClientKey: handle(level5, (*applier).changeACMEClientKey),
 	seeACMEClient:       handle(level5, (*applier).seeACMEClient),
+	setACMEContact:      handle(level6, (*applier).setACMEContact),
 
 	putRevocation:     handle(level5, (*applier).putRevocation),
 	restoreRevocation: handle(level5, (*applier).restoreRevocation),

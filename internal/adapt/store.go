@@ -42,6 +42,9 @@ type Store interface {
 	DeleteRevocation(ctx context.Context, key string) error
 	Migration() *identity.Migration
 
+	// for accounts
+	SetACMEContact(ctx context.Context, name, client string, contact []string) error
+
 	// for joined
 	RenewKubeCredential(ctx context.Context, name string, revision uint64, c identity.KubeCredential) error
 

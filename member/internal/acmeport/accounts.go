@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"net/http"
+	"slices"
 	"strings"
 
 	"github.com/go-jose/go-jose/v4"
@@ -48,7 +49,9 @@ func (r *request) accountOf(a *identity.ACMEAccount, c *identity.ACMEClient) (*a
 		return nil, r.problemOf(err, acme.ErrorMalformedType)
 	}
 	r.thumbprint = c.Thumbprint()
-	out := &acme.Account{ID: accountID(a.Name, c.ID), Key: &jose.JSONWebKey{Key: key}, Status: acme.StatusValid}
+	out := &acme.Account{
+		ID: accountID(a.Name, c.ID), Key: &jose.JSONWebKey{Key: key}, Status: acme.StatusValid, Contact: c.Contact,
+	}
 	if c.Deactivated {
 		out.Status = acme.StatusDeactivated
 	}
@@ -97,10 +100,26 @@ func (r *request) GetExternalAccountKey(ctx context.Context, _, keyID string) (*
 	return &acme.ExternalAccountKey{ID: keyID, HmacKey: key}, nil
 }
 
-// CreateAccount is called once the binding is verified. One write adds the client and uses up the binding. Contacts are
-// not stored.
+// maxContactBytes bounds what a client can add to the replicated state.
+const maxContactBytes = 512
+
+// checkContact leaves in acc, and so in the answer, only a contact that will be stored.
+func (r *request) checkContact(acc *acme.Account) error {
+	if !r.cfg.Accounts.KeepsContacts() {
+		acc.Contact = nil
+	}
+	if len(strings.Join(acc.Contact, ",")) > maxContactBytes {
+		return invalidContact("the contacts have more than %d bytes together: give fewer", maxContactBytes)
+	}
+	return nil
+}
+
+// CreateAccount is called once the binding is verified. One write adds the client and uses up the binding.
 func (r *request) CreateAccount(ctx context.Context, acc *acme.Account) error {
-	c := identity.ACMEClient{ID: acc.Key.KeyID} // smallstep has put the thumbprint there
+	if err := r.checkContact(acc); err != nil {
+		return err
+	}
+	c := identity.ACMEClient{ID: acc.Key.KeyID, Contact: acc.Contact} // smallstep has put the thumbprint into KeyID
 	var err error
 	if c.PublicKey, err = x509.MarshalPKIXPublicKey(acc.Key.Key); err != nil {
 		return problem(acme.ErrorBadPublicKeyType, 0, "want an RSA, ECDSA or Ed25519 key")
@@ -119,10 +138,27 @@ func (r *request) UpdateExternalAccountKey(context.Context, string, *acme.Extern
 }
 
 func (r *request) UpdateAccount(ctx context.Context, acc *acme.Account) error {
-	if _, err := r.verified(ctx); err != nil || acc.Status != acme.StatusDeactivated {
+	if _, err := r.verified(ctx); err != nil {
 		return err
 	}
+	if acc.Status != acme.StatusDeactivated {
+		return r.updateContact(ctx, acc)
+	}
 	if err := r.cfg.Accounts.Deactivate(ctx, r.account, r.client); err != nil {
+		return r.problemOf(err, acme.ErrorMalformedType)
+	}
+	return nil
+}
+
+func (r *request) updateContact(ctx context.Context, acc *acme.Account) error {
+	if err := r.checkContact(acc); err != nil || len(acc.Contact) == 0 {
+		return err
+	}
+	a, err := r.cfg.Accounts.AccountOf(ctx, r.account, r.client)
+	if err == nil && !slices.Equal(a.Client(r.client).Contact, acc.Contact) { // some clients send it at every run
+		err = r.cfg.Accounts.SetContact(ctx, r.account, r.client, acc.Contact)
+	}
+	if err != nil {
 		return r.problemOf(err, acme.ErrorMalformedType)
 	}
 	return nil

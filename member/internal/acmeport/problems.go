@@ -68,8 +68,7 @@ func (r *request) explain(_ http.ResponseWriter, req *http.Request, err error) {
 	case says(e, "rsa keys must be at least"):
 		*e = *problem(acme.ErrorBadPublicKeyType, 0, "%s", e.Error())
 	case says(e, "contact cannot be empty"):
-		*e = *problem(acme.ErrorInvalidContactType, 0, "a contact is empty: leave it out")
-		e.Type = "urn:ietf:params:acme:error:invalidContact" // smallstep gives it another type's name
+		*e = *invalidContact("a contact is empty: leave it out")
 	case says(e, "error verifying jws") && r.keyChanged(req.Context()):
 		// The key was changed at another member a moment ago. Every client repeats a request after this type.
 		*e = *problem(acme.ErrorBadNonceType, 0, "this member was behind: use the new nonce")
@@ -118,4 +117,10 @@ func (r *request) report(e *acme.Error) {
 		reason = identity.ErrUnavailable
 	}
 	r.cfg.Accounts.Refused(r.ctx, r.account, r.client, fmt.Errorf("%w: %s: %s", reason, kind, e.Detail))
+}
+
+func invalidContact(format string, args ...any) *acme.Error {
+	e := problem(acme.ErrorInvalidContactType, 0, format, args...)
+	e.Type = "urn:ietf:params:acme:error:invalidContact" // smallstep gives it another type's name
+	return e
 }

@@ -40,6 +40,7 @@ type Config struct {
 	Issuer     *issuance.Service
 	Ledger     *usage.Ledger
 	Writes     *write.Path
+	Contacts   Contacts // nil for an older state: see package adapt
 	Seal, Open func(text, ad []byte) ([]byte, error)
 }
 
@@ -80,7 +81,7 @@ type Service struct {
 	// misses limits the requests for something unknown, which anybody can send, and which wait for the leader.
 	// Fewer can wait than a connection between members has streams.
 	misses *rate.Limiter
-	// rollovers limits the changes of account keys, which a client could otherwise repeat to fill the log.
+	// rollovers limits the changes of account keys and contacts, which a client could repeat to fill the log.
 	rollovers *rate.Limiter
 	keys      keyIndex
 	seeing    sync.Map // the clients whose SeenAt is being written, by ClientName

@@ -129,6 +129,27 @@ func (s *Service) ChangeKey(ctx context.Context, account, oldKey string, c ident
 	})
 }
 
+// Contacts holds the clients' contacts.
+type Contacts interface {
+	Level() uint32
+	SetACMEContact(ctx context.Context, name, client string, contact []string) error
+}
+
+const levelContacts = 6
+
+// KeepsContacts reports whether Join and SetContact can store a contact.
+func (s *Service) KeepsContacts() bool {
+	return s.cfg.Contacts != nil && s.cfg.Contacts.Level() >= levelContacts
+}
+
+// SetContact replaces a client's contact at its own request. It decides nothing, so it has no audit record.
+func (s *Service) SetContact(ctx context.Context, account, client string, contact []string) error {
+	if !s.rollovers.Allow() {
+		return fmt.Errorf("%w: too many accounts are being changed", identity.ErrExhausted)
+	}
+	return s.cfg.Contacts.SetACMEContact(ctx, account, client, contact)
+}
+
 // change records a client's change of an account before it is made.
 func (s *Service) change(ctx context.Context, action audit.Action, account, client string, details audit.Details,
 	write func() error) error {
