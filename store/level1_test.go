@@ -53,6 +53,9 @@ func TestLevel3Stays(t *testing.T) { sameAsBefore(t, "level3", 3) }
 // So is level 4 (testdata/level4: random commands of all four levels, as release 8e56fc6e applied them).
 func TestLevel4Stays(t *testing.T) { sameAsBefore(t, "level4", 4) }
 
+// And level 5 (testdata/level5: commands of all five levels, as release 1db91e07 applied them).
+func TestLevel5Stays(t *testing.T) { sameAsBefore(t, "level5", 5) }
+
 func sameAsBefore(t *testing.T, written string, level uint32) {
 	golden := func(name string) []byte {
 		t.Helper()

@@ -16,7 +16,7 @@ func checked(in *Input) string {
 
 // A member accepts these files, so Check must.
 func TestCheckAcceptsEveryKind(t *testing.T) {
-	for _, file := range []string{"testdata/all.yaml", "testdata/release3.yaml"} {
+	for _, file := range []string{"testdata/all.yaml", "testdata/release3.yaml", "testdata/release4.yaml"} {
 		var in Input
 		if in.ReadPaths([]string{file}, nil); checked(&in) != "" || in.TrustDomain() != "example.org" {
 			t.Errorf("%s of %q: %v", file, in.TrustDomain(), in.Faults.Lines)

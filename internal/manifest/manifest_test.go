@@ -255,8 +255,9 @@ func TestTooManyRecordsAreRefusedBeforeParsing(t *testing.T) {
 	}
 }
 
-// testdata/release3.yaml has every kind and field that commit 8e56fc6e read.
+// testdata/release3.yaml has every kind and field that commit 8e56fc6e read, and release4.yaml those of 1db91e07.
 func TestReleasedSample(t *testing.T) {
+	checkRoundTrip(t, read(t, must(os.ReadFile("testdata/release4.yaml"))))
 	values := read(t, must(os.ReadFile("testdata/release3.yaml")))
 	if len(values) != 15 {
 		t.Fatalf("%d records", len(values))
