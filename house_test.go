@@ -291,6 +291,7 @@ var serverLayers = [][]string{
 		"admission", "authority", "directory", "export", "home", "issuance", "membership", "operator", "partners",
 		"push", "rules", "logging", "internal/migration", "internal/providers", "internal/people", "internal/brokers",
 		"internal/scopes", "internal/revocations", "internal/anchors", "internal/syncs", "internal/debugging",
+		"internal/sites",
 	},
 	{"secrets", "internal/accounts"},
 	{"databases", "insight", "transit", "internal/apply"},

@@ -30,6 +30,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/revocation"
 )
 
 const (
@@ -69,7 +70,9 @@ type Config struct {
 	// Mark may refuse an SVID of any kind. Otherwise it returns the revision that the SVID must carry so that no
 	// earlier revocation covers it, or zero. It must not wait. Default: always zero.
 	Mark func(spiffeid.ID, identity.Basis) (uint64, error)
-	Log  *slog.Logger // default: none
+	// Stamp returns what an SVID says about its cluster. It is called before Mark, and must not wait. Default: nothing.
+	Stamp func(spiffeid.ID) revocation.Stamp
+	Log   *slog.Logger // default: none
 }
 
 // CA signs for one member. It is safe for concurrent use.

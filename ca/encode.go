@@ -53,6 +53,7 @@ type leaf struct {
 	digests             []byte // see origin.OID
 	issuer              []byte // see origin.IssuerOID
 	mark                uint64 // see revocation.MarkOID
+	stamp               []byte // see revocation.StampOID
 }
 
 // leafEncoder holds what is the same in every leaf of an issuer.
@@ -138,6 +139,12 @@ func (e *leafEncoder) addExtensions(b *cryptobyte.Builder, l *leaf) {
 		b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
 			b.AddASN1ObjectIdentifier(origin.OID())
 			b.AddASN1(cbasn1.OCTET_STRING, func(b *cryptobyte.Builder) { b.AddASN1OctetString(l.digests) })
+		})
+	}
+	if len(l.stamp) > 0 {
+		b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
+			b.AddASN1ObjectIdentifier(revocation.StampOID())
+			b.AddASN1OctetString(l.stamp)
 		})
 	}
 	if l.mark != 0 {

@@ -23,6 +23,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/revocation"
 )
 
 // jwtSigner is the trust domain's shared JWT key. It never changes.
@@ -136,7 +137,7 @@ func jwtAlgorithm(pub crypto.PublicKey) (jose.SignatureAlgorithm, error) {
 	return "", fmt.Errorf("%w: its key is neither P-256 (%s) nor RSA (%s)", identity.ErrInvalid, ES256, RS256)
 }
 
-// claims of a JWT-SVID (section 3), and more: iss is for consumers that know nothing of SPIFFE, and the last two are
+// claims of a JWT-SVID (section 3), and more: iss is for consumers that know nothing of SPIFFE, and the last three are
 // for members and agents. The audience is an array even when it has one value, so that consumers see one form.
 type claims struct {
 	Issuer   string   `json:"iss,omitempty"`
@@ -148,12 +149,14 @@ type claims struct {
 
 	Basis identity.Basis `json:"basis,omitzero"`
 	Mark  uint64         `json:"_revision,omitempty,string"` // revocation.MarkClaim
+	Stamp string         `json:"_stamp,omitempty"`           // revocation.StampClaim
 }
 
 // PreparedJWT is a JWT-SVID that was checked and is not signed yet. It is good for one Issue.
 type PreparedJWT struct {
 	preparedToken
 	claims claims
+	stamp  revocation.Stamp
 	extra  map[string][]string
 }
 
@@ -162,13 +165,13 @@ type PreparedJWT struct {
 // identity.ErrInvalid, identity.ErrDenied (an ID of the cluster's own) or identity.ErrUnavailable (this member
 // cannot sign now).
 func (c *CA) PrepareJWT(id spiffeid.ID, audience []string, ttl time.Duration) (*PreparedJWT, error) {
-	p := &PreparedJWT{}
+	p := &PreparedJWT{stamp: c.stamp(id, nil)}
 	if err := p.prepare(c, "JWT-SVID", id, ttl, checkAudience(audience)); err != nil {
 		return nil, err
 	}
 	p.claims = claims{
 		Issuer: c.cfg.JWTIssuer, Subject: id.String(), Audience: slices.Clone(audience), IssuedAt: p.issued.Unix(),
-		Expiry: p.expires.Unix(), Mark: p.mark,
+		Expiry: p.expires.Unix(), Mark: p.mark, Stamp: p.stamp.Claim(),
 	}
 	return p, nil
 }
@@ -203,6 +206,12 @@ func (p *PreparedJWT) SetBasis(basis func() identity.Basis) {
 	if mark, err := p.ca.mark(p.id, o.Basis); err == nil { // otherwise a block has just begun, and covers the token
 		p.claims.Mark = mark
 	}
+}
+
+// SetTags adds what identity.Issuance.Tags adds to a certificate. Call it before Issue.
+func (p *PreparedJWT) SetTags(tags []uint32) {
+	copy(p.stamp.Tags[:], tags)
+	p.claims.Stamp = p.stamp.Claim()
 }
 
 // SetClaims adds claims in the form of identity.Entry.JWTClaims, and refuses reserved ones. Call it before Issue.

@@ -13,6 +13,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 )
 
 // PreparedX509 is an X.509-SVID that was checked and linted, byte by byte as it will be signed, and is not signed
@@ -61,6 +62,14 @@ func (c *CA) checkAllowed(id spiffeid.ID) error {
 	return c.cfg.CheckX509ID(id)
 }
 
+func (c *CA) stamp(id spiffeid.ID, tags []uint32) (s revocation.Stamp) {
+	if c.cfg.Stamp != nil && identity.RoleOf(id) != identity.RoleMember {
+		s = c.cfg.Stamp(id)
+		copy(s.Tags[:], tags)
+	}
+	return s
+}
+
 func (c *CA) mark(id spiffeid.ID, b identity.Basis) (uint64, error) {
 	if c.cfg.Mark == nil || identity.RoleOf(id) == identity.RoleMember {
 		return 0, nil
@@ -106,6 +115,7 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance,
 		commonName: iss.CommonName,
 		adminOnly:  identity.IsPerson(iss.ID),
 		digests:    iss.Digests,
+		stamp:      c.stamp(iss.ID, iss.Tags).Encode(),
 	}
 	if iss.Basis[0] == identity.BasisACME {
 		l.issuer = is.cert.Raw

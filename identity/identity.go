@@ -477,7 +477,8 @@ type Issuance struct {
 	IPAddresses []string
 	TTL         time.Duration // zero: the default of the trust domain
 	Basis       Basis
-	Digests     []byte // the long form of Basis, for an SVID that gives power; empty: none
+	Digests     []byte   // the long form of Basis, for an SVID that gives power; empty: none
+	Tags        []uint32 // name its machine and kube cluster to revocations
 }
 
 // X509SVID is an issued X.509-SVID with, at the agent only, its private key.

@@ -23,6 +23,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/attestor/node"
@@ -98,6 +99,8 @@ type member struct {
 	bindAdmin    func(path string) (net.Listener, error)
 	highestLevel uint32
 	openDatabase func(context.Context, dbcreds.Target, string) (databases.Session, error) // nil: with the drivers
+
+	connectUpstream func(context.Context, func(grpc.ClientConnInterface) error) error // nil: it is no cluster
 
 	origins          *origins.Policy
 	dialer           resolve.Dialer // to other members
@@ -376,7 +379,7 @@ func (m *member) open(ctx context.Context) error {
 		TrustDomain: m.td, MemberName: c.Name, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, JWTIssuer: c.OIDC.Issuer,
 		BasisAudience: m.c.VaultAPI.AudienceIn(m.td.Name()),
 		MemberKey:     m.data.MemberKey.Private, NameConstraint: c.CA.NameConstraint, Now: m.hooks.now, Log: m.log,
-		CheckX509ID: m.store.CheckNoPowerInSPIRE, Mark: m.markSVID,
+		CheckX509ID: m.store.CheckNoPowerInSPIRE, Mark: m.markSVID, Stamp: m.store.Stamp,
 	}); err != nil {
 		return err
 	}
@@ -540,7 +543,7 @@ func (m *member) replicate(ctx context.Context) error {
 				JWTAlgorithm: c.CA.JWTAlgorithm, NameConstraint: c.CA.NameConstraint,
 			},
 			Upstream: up, PublishAhead: m.publishAhead, Uploaded: m.newPublisher(),
-			Settle: c.CA.Settle,
+			Settle: c.CA.Settle, ConnectUpstream: m.connectUpstream,
 			Holders: server.Holders{
 				ACMEFetchTime: c.ACMEServer.PublishAhead,
 				OIDCIssuer:    c.OIDC.Issuer, OIDCFetchTime: m.publishAhead(identity.AuthorityJWT),

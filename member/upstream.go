@@ -39,10 +39,15 @@ func (m *member) upstream(ctx context.Context) (authority.Upstream, error) {
 		engine.NameConstraint = m.c.CA.NameConstraint
 		return engine, nil
 	case u.Countersign != nil:
-		return upstream.NewCountersign(upstream.CountersignConfig{
+		above, err := upstream.NewCountersign(upstream.CountersignConfig{
 			TrustDomain: m.td, Servers: u.Countersign.Servers, Socket: u.Countersign.Socket,
 			CheckChains: m.compromised.CheckChains, Dial: m.dialer.Connect,
 		})
+		if err != nil {
+			return nil, err
+		}
+		m.connectUpstream = above.Connect
+		return above, nil
 	case u.Google != nil:
 		return upstream.NewGoogle(ctx, upstream.GoogleConfig{
 			Authority: u.Google.Authority, Credentials: u.Google.Credentials, NameConstraint: m.c.CA.NameConstraint,

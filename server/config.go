@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"google.golang.org/grpc"
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/attestor/node"
@@ -104,6 +105,9 @@ type ACME = accounts.Settings
 // Authorities says how authorities are made and replaced. See authority.Config and authority.GatesConfig.
 type Authorities struct {
 	authority.KeySettings
+	// ConnectUpstream is upstream.Countersign.Connect, if Upstream is another cluster. Its revocations come that way.
+	ConnectUpstream func(context.Context, func(grpc.ClientConnInterface) error) error
+
 	Upstream     authority.Upstream
 	Rotating     authority.Rotating
 	RootSettle   time.Duration

@@ -21,6 +21,7 @@ func (s *Server) RunLeader(ctx context.Context) error {
 	wg.Go(func() { s.membership.LeadSeal(ctx) })
 	wg.Go(func() { s.partners.RunLeader(ctx) })
 	wg.Go(func() { s.migration.RunLeader(ctx) })
+	wg.Go(func() { s.sites.RunLeader(ctx) })
 	wg.Go(func() { s.home.RunLeader(ctx) })
 	if s.joined != nil {
 		wg.Go(func() { s.joined.RunLeader(ctx) })

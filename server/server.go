@@ -44,6 +44,7 @@ import (
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
+	"countersign.io/countersign/server/internal/sites"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/membership"
 	"countersign.io/countersign/server/operator"
@@ -87,6 +88,7 @@ type Server struct {
 	joined     *joined.Service      // nil without whole
 	manifests  *apply.Service       // nil without whole
 	revoking   *revocations.Service // likewise
+	sites      *sites.Service       // likewise
 	membership *membership.Service
 	census     *census.Service
 	migration  *migration.Service // nil without Config.Migration
@@ -171,6 +173,7 @@ func (s *Server) stop() {
 	s.secrets.EndAll(stopping, true)
 	s.authority.Stop()
 	s.brokers.Stop()
+	s.sites.Stop()
 	s.rpc.Stop()
 	s.accounts.Close()
 }
@@ -230,6 +233,7 @@ func (s *Server) applyChanges(changes []identity.Change) {
 		s.push.EndRefusedSessions()
 	}
 	s.partners.WakeRefresher(changes)
+	s.sites.Apply(changes)
 	s.push.Apply(changes)
 	s.directory.Apply(changes)
 	s.secrets.Apply(changes)

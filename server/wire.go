@@ -43,6 +43,7 @@ import (
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
+	"countersign.io/countersign/server/internal/sites"
 	"countersign.io/countersign/server/internal/syncs"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/logging"
@@ -225,9 +226,14 @@ func (s *Server) makeServices() (err error) {
 		s.anchors = anchors.New(anchors.Config{
 			Self: c.Self, State: whole, Files: adapt.AuditFilesOf(c.Audit), ReadBarrier: cluster.ReadBarrier,
 		})
+		s.sites = sites.New(sites.Config{
+			Self: c.Self, State: whole, Cluster: cluster, Ready: s.Ready, Connect: c.Authority.ConnectUpstream,
+			AdminRoles: c.AdminRoles, Enforcers: s.rules.Enforcers, Record: s.rpc.Record,
+		})
 		s.revoking = revocations.New(revocations.Config{
 			Self: c.Self, State: whole, Writes: writes, QueryAudit: s.export.QueryCluster,
 			TimeOnRecord: s.clock.TimeOnRecord, Enforcers: s.rules.Enforcers,
+			Sites: s.sites.Enforcement, Holders: s.holders,
 		})
 	}
 	s.home, err = home.New(home.Config{
@@ -433,6 +439,10 @@ func (s *Server) registerServices() {
 		memberv1.RegisterImportsServer(g, meshAPIs{directoryCalls: s.directory})
 		meshv1.RegisterDirectoryServer(g, meshAPIs{directoryCalls: s.directory})
 		downstreamv1.RegisterDownstreamServer(g, downstreamAPI{authorityCalls: s.authority})
+		if s.sites != nil {
+			downstreamv1.RegisterRevocationsServer(g, s.sites)
+			memberv1.RegisterSitesServer(g, s.sites)
+		}
 		if s.people != nil {
 			adminv1.RegisterLoginServer(g, s.people)
 		}

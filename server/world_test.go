@@ -177,6 +177,7 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 	var err error
 	w.ca, err = ca.New(ca.Config{
 		TrustDomain: w.td, MemberName: "m1", Log: log,
+		Stamp: func(id spiffeid.ID) revocation.Stamp { return w.state.Stamp(id) },
 		Mark: func(id spiffeid.ID, b identity.Basis) (uint64, error) {
 			mark, err := revocation.MarkFor(w.state, id, b, time.Now(), false)
 			return uint64(mark), err

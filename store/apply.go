@@ -37,7 +37,8 @@ type change struct {
 	cached kind      // when not 0: the cached table in which row changed
 	row    cachedRow // without a record: it was removed
 
-	agentsFrom time.Time // when not zero; see clusterRecord
+	agentsFrom time.Time          // when not zero; see clusterRecord
+	name       revocation.Cluster // likewise
 
 	level uint32 // when not 0
 

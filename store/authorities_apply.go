@@ -97,6 +97,9 @@ func (a *applier) addAuthority(before *trust, r *identity.Authority) (any, error
 	if err := authorityTable.put(a, r); err != nil {
 		return nil, err
 	}
+	if err := a.nameCluster(); err != nil {
+		return nil, err
+	}
 	return r, a.trustChanged(before)
 }
 

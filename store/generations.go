@@ -76,10 +76,7 @@ func (a *applier) liftBan(ban *identity.Agent) error {
 		return nil
 	}
 	if err := a.renewAgents(func(r *identity.Agent) bool {
-		sameNode := ban.KubeNode != "" && r.KubeCluster == ban.KubeCluster && r.KubeNode == ban.KubeNode
-		joinedSince := r.Kind == kindJoinedAgent && r.Revision >= ban.Revision
-		sameName := ban.CommonName() != "" && r.CommonName() == ban.CommonName()
-		return ban.BannedMachine && (sameNode && !joinedSince || sameName)
+		return ban.BannedMachine && onBannedMachine(r, ban)
 	}); err != nil || ban.KubeNode == "" {
 		return err
 	}
@@ -92,4 +89,12 @@ func (a *applier) liftBan(ban *identity.Agent) error {
 	lifted[ban.KubeNode]++
 	k.LiftedBans = lifted // the registration is the same, so its revision stays
 	return kubeTable.save(a, k)
+}
+
+// onBannedMachine reports whether the ban of a machine shuts out r.
+func onBannedMachine(r, ban *identity.Agent) bool {
+	sameNode := ban.KubeNode != "" && r.KubeCluster == ban.KubeCluster && r.KubeNode == ban.KubeNode
+	joinedSince := r.Kind == kindJoinedAgent && r.Revision >= ban.Revision
+	sameName := ban.CommonName() != "" && r.CommonName() == ban.CommonName()
+	return (sameNode && !joinedSince) || sameName
 }

@@ -39,6 +39,8 @@ type clusterRecord struct {
 	// have had higher marks. Both need level 6.
 	Mark    revocation.Mark `json:"mark,omitempty"`
 	Untimed bool            `json:"untimed,omitempty"`
+	// Name needs level 6: see Store.ClusterName.
+	Name revocation.Cluster `json:"name,omitempty,string"`
 }
 
 const clusterKey = "cluster"
@@ -69,7 +71,7 @@ func (t state) cluster() (*clusterRecord, error) {
 }
 
 func levelOfCluster(c *clusterRecord) uint32 {
-	if c.Mark != 0 || c.Untimed {
+	if c.Mark != 0 || c.Untimed || c.Name != 0 {
 		return level6
 	}
 	if !c.AliveAt.IsZero() || !c.AgentsFrom.IsZero() {
@@ -146,5 +148,5 @@ func (a *applier) setLevel(d *setLevelData) (any, error) {
 		return nil, err
 	}
 	a.changed(change{level: d.Level, trust: now, mark: cluster.Mark})
-	return nil, nil
+	return nil, a.nameCluster()
 }

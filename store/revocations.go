@@ -17,12 +17,20 @@ var revocationTable = table[revocation.Record]{
 		`"block_until":"2030-01-01T01:00:00Z","expires_at":"2030-01-02T01:00:00Z","reason":"key leaked",` +
 		`"by":"local","created_at":"2030-01-01T00:00:00Z"}`,
 	check:    (*revocation.Record).Check,
+	needs:    levelOfRevocation,
 	revision: revocationIndex,
 	notify:   func(c *identity.Change, key string) { c.Revocation = key },
 	reindex: func(l *loader, r *revocation.Record) error {
 		l.expiry[string(revocationExpiryKey(r))] = ""
 		return l.countRevocation(r, 1)
 	},
+}
+
+func levelOfRevocation(r *revocation.Record) uint32 {
+	if r.NamesCluster() {
+		return level6
+	}
+	return level5
 }
 
 // revocationIndex is not the record's Revision, which is a mark.
@@ -44,7 +52,9 @@ type quota struct {
 }
 
 // quotasOf returns the limits that a record counts against. A ban has none, because nothing may keep it from working.
+// Nor has the removal of a kube cluster, and the upstream's records have counted there.
 func quotasOf(r *revocation.Record) []quota {
+	_, ofKubeCluster := r.KubeCluster()
 	switch {
 	case r.Account != "":
 		return []quota{
@@ -52,7 +62,7 @@ func quotasOf(r *revocation.Record) []quota {
 				revocation.MaxPerAccount},
 			{metaRevocations + "/acme", "ACME clients", revocation.MaxACME},
 		}
-	case r.Ban || r.Deleted:
+	case r.Ban || r.Deleted || r.Upstream != nil || (ofKubeCluster && r.Cluster != 0):
 		return nil
 	}
 	return []quota{{metaRevocations, "admins", revocation.Max}}
@@ -126,6 +136,9 @@ func (w *Writer) Revoke(ctx context.Context, r revocation.Record) (revocation.Re
 
 // RestoreRevocation stores a record that the state has lost, with its revision, unless the state has a newer one.
 func (w *Writer) RestoreRevocation(ctx context.Context, r revocation.Record) error {
+	if w.store.Level() < level6 { // the backup is older than the file
+		r.Cluster, r.At, r.Upstream = 0, time.Time{}, nil
+	}
 	if err := w.checkRevocation(&r); err != nil {
 		return err
 	}
@@ -136,7 +149,7 @@ func (w *Writer) checkRevocation(r *revocation.Record) error {
 	if err := w.needLevel(level5, "a revocation"); err != nil {
 		return err
 	}
-	return revocationTable.checkPut(r, level5)
+	return revocationTable.checkPut(r, w.store.Level())
 }
 
 // DeleteRevocation marks a record as deleted, or returns ErrNotFound.
@@ -166,6 +179,13 @@ func (a *applier) putRevocation(d *putData[revocation.Record]) (any, error) {
 	}
 	if r.ID == revocation.FloorID {
 		return a.putFloor(old, r)
+	}
+	c, err := a.cluster()
+	if err != nil {
+		return nil, err
+	}
+	if c.Name != 0 && r.Serial.IsZero() {
+		r.Cluster, r.At = c.Name, r.CreatedAt
 	}
 	switch r.Deleted = false; {
 	case old == nil || old.Deleted:

@@ -159,7 +159,7 @@ var clusterTable = table[clusterRecord]{
 	sample:    `{"level":2}`,
 	check:     (*clusterRecord).check,
 	needs:     levelOfCluster,
-	load:      func(v *view, r *clusterRecord) { v.agentsFrom, v.mark = r.AgentsFrom, r.Mark },
+	load:      func(v *view, r *clusterRecord) { v.agentsFrom, v.mark, v.name = r.AgentsFrom, r.Mark, r.Name },
 }
 
 var sealTermTable = table[identity.SealTerm]{
@@ -319,6 +319,10 @@ const (
 	// From level 6 on.
 	beginEpoch = "begin_epoch"
 	reportLoss = "report_loss"
+
+	adoptRevocations           = "adopt_revocations"
+	banAndRevoke               = "ban_and_revoke"
+	deleteKubeClusterAndRevoke = "delete_kube_cluster_and_revoke"
 )
 
 // handlers gives each command the level that it needs and the function that applies it.
@@ -410,4 +414,8 @@ var handlers = map[string]handler{
 
 	beginEpoch: handle(level6, (*applier).beginEpoch),
 	reportLoss: handle(level6, (*applier).reportLoss),
+
+	adoptRevocations:           handle(level6, (*applier).adoptRevocations),
+	banAndRevoke:               handle(level6, (*applier).banAndRevoke),
+	deleteKubeClusterAndRevoke: handle(level6, (*applier).deleteKubeClusterAndRevoke),
 }

@@ -23,6 +23,7 @@ type view struct {
 	level       uint32
 	agentsFrom  time.Time       // see clusterRecord
 	mark        revocation.Mark // likewise
+	name        revocation.Cluster
 	entries     *entryset.Set
 	rules       ruleindex.Index // the applier's: it changes under Store.applying, ahead of the rest
 	intentions  *intentionIndex
@@ -125,6 +126,8 @@ func (v *view) apply(c change) identity.Change {
 		}
 	case !c.agentsFrom.IsZero():
 		v.agentsFrom = c.agentsFrom
+	case c.name != 0:
+		v.name = c.name
 	case c.level != 0:
 		v.level, v.trust = c.level, c.trust
 	case c.trust != nil:

@@ -36,6 +36,8 @@ type revocations struct {
 	saving  bool       // a goroutine writes the file
 	proxies uint32
 	old     map[string]int // how many proxies take no revocations, by their ID
+
+	stampless int // how many of proxies read no stamps
 }
 
 func (v *revocations) set() *revocation.Set {
@@ -121,6 +123,7 @@ func (k *Link) ackRevocations() {
 	k.post(slot{kind: "revocations"}, &nodev1.SyncRequest{Message: &nodev1.SyncRequest_RevocationsAck{
 		RevocationsAck: &nodev1.RevocationsAck{
 			Revision: *k.enforces, Proxies: v.proxies, OldProxies: old[:min(len(old), delta.MaxOldProxies)],
+			StamplessProxies: uint32(v.stampless),
 		},
 	}})
 }
@@ -136,6 +139,19 @@ func (r *Relay) CountProxy(id string, enforces bool) (gone func()) {
 		} else if v.old[id] += n; v.old[id] == 0 {
 			delete(v.old, id)
 		}
+		r.link.Load().ackRevocations()
+	}
+	count(1)
+	return sync.OnceFunc(func() { count(-1) })
+}
+
+// CountStamplessProxy implements delta.Source.
+func (r *Relay) CountStamplessProxy() (gone func()) {
+	v := &r.revocations
+	count := func(n int) {
+		v.mu.Lock()
+		defer v.mu.Unlock()
+		v.stampless += n
 		r.link.Load().ackRevocations()
 	}
 	count(1)

@@ -75,8 +75,8 @@ func deleteRevocation(a *admin) {
 	}
 }
 
-// readRevocations adds to a member's state. The model learns of those that a ban has made, and of those that are gone
-// with their certificate.
+// readRevocations adds to a member's state. The model learns of those that a ban or the removal of a kube cluster has
+// made, and of those that are gone with their certificate.
 func (w *world) readRevocations(h *host, state facts) error {
 	res, err := adminv1.NewRevocationsClient(h).ListRevocations(background, &adminv1.ListRevocationsRequest{})
 	if err != nil {
@@ -85,7 +85,8 @@ func (w *world) readRevocations(h *host, state facts) error {
 	now := period{from: time.Now().Add(1)}
 	for _, r := range res.Revocations {
 		fact := factOfRevocation(r)
-		if state[fact] = r.Reason; r.Kind == "ban" && r.Reason == "" {
+		state[fact] = r.Reason
+		if (r.Kind == "ban" || r.Kind == "kube-cluster") && r.Reason == "" {
 			state[fact] = byBan
 			w.model.learn(fact, byBan, time.Now())
 		}

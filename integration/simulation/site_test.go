@@ -46,6 +46,9 @@ var siteFaults = map[string]fault{
 	"taint the root above a site that is away": func(w *world, _ *host, _ *rand.Rand) func() {
 		return w.taintRoot(true)
 	},
+	"revoke at home and at a site": func(w *world, _ *host, _ *rand.Rand) func() {
+		return w.revokeAtHomeAndSite()
+	},
 }
 
 func TestSite(t *testing.T) {

@@ -43,6 +43,24 @@ func (o older) AuditLogs() ([]anchor.Log, error) {
 	return nil, nil
 }
 
+func (o older) BanAndRevoke(ctx context.Context, r revocation.Record) error {
+	if has, ok := o.given.(interface {
+		BanAndRevoke(ctx context.Context, r revocation.Record) error
+	}); ok {
+		return has.BanAndRevoke(ctx, r)
+	}
+	return errors.ErrUnsupported
+}
+
+func (o older) DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Record) error {
+	if has, ok := o.given.(interface {
+		DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Record) error
+	}); ok {
+		return has.DeleteKubeClusterAndRevoke(ctx, r)
+	}
+	return errors.ErrUnsupported
+}
+
 func (o older) Bundle() *identity.Bundle {
 	if has, ok := o.given.(interface{ Bundle() *identity.Bundle }); ok {
 		return has.Bundle()

@@ -23,6 +23,8 @@ type State interface {
 	ACMEAccount(name string) (*identity.ACMEAccount, bool)
 	ACMEAccounts() []identity.ACMEAccount
 	AuditLogs() ([]anchor.Log, error)
+	BanAndRevoke(ctx context.Context, r revocation.Record) error
+	DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Record) error
 	Bundle() *identity.Bundle
 	DownstreamEntries(id string) []*identity.Entry
 	Entries

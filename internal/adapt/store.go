@@ -6,6 +6,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/anchor"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/secret"
 )
@@ -44,6 +45,10 @@ type Store interface {
 
 	// for accounts
 	SetACMEContact(ctx context.Context, name, client string, contact []string) error
+
+	// for sites
+	ClusterName() revocation.Cluster
+	AdoptRevocations(context.Context, []revocation.Record) error
 
 	// for joined
 	RenewKubeCredential(ctx context.Context, name string, revision uint64, c identity.KubeCredential) error

@@ -44,6 +44,11 @@ var groups = []group{
 		"a downstream cluster gets its authority, or publishes its keys", "entry, serial number, key IDs",
 	},
 	{
+		[]action{{"upstream.revocation", "apply the upstream's revocation of"}},
+		"the leader of a downstream cluster stores a revocation of its upstream",
+		"ID or serial number; whether it is deleted, or spares an admin",
+	},
+	{
 		[]action{
 			{audit.ReadSecret, "read secret"}, {audit.WriteSecret, "write secret"}, {audit.ListSecrets, "list secrets"},
 		},

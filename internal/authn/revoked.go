@@ -11,15 +11,19 @@ import (
 )
 
 // revoked leaves out the time of issue, which only serves to spare the SVIDs of other issuers. No door admits those.
+// For the upstream's records, this cluster is such an issuer.
 func (q *inquiry) revoked() error {
 	set := q.cfg.State.Revocations()
 	if set == nil || q.p.ID.IsZero() {
 		return nil
 	}
-	r := set.Covers(&revocation.SVID{ID: q.p.ID, Serial: q.p.Serial, Basis: q.p.Origin.Basis, Mark: q.p.Mark})
+	r := set.CoversDirectly(&revocation.SVID{ID: q.p.ID, Serial: q.p.Serial, Basis: q.p.Origin.Basis, Mark: q.p.Mark})
 	// A lease that was granted on evidence has no Basis to name its agent.
 	if agent, err := spiffeid.FromString(origin.Value(q.p.Selectors, "agent:id")); r == nil && err == nil {
 		r = set.Covers(&revocation.SVID{ID: agent, Mark: q.p.Mark})
+	}
+	if r == nil && q.door != AdminChange && q.door != AdminRead { // the upstream cannot lock this cluster's admins out
+		r = set.CoversByUpstream(&revocation.SVID{ID: q.p.ID, Serial: q.p.Serial, Mark: q.p.Mark, Issued: q.p.Issued})
 	}
 	if r == nil {
 		return nil

@@ -67,6 +67,10 @@ var ErrRevoked = errors.New("was revoked")
 
 // BlockError refuses a new SVID. The record's reason is for admins, and is left out.
 func (r *Record) BlockError(id spiffeid.ID) error {
-	return fmt.Errorf("%w: %s is revoked, and gets no new SVID until %s: an operator can end that with "+
-		"countersign revocation create --block 0", identity.ErrDenied, id, r.BlockUntil.UTC().Format(time.RFC3339))
+	who := "an operator"
+	if r.Upstream != nil {
+		who = "an operator of the upstream cluster"
+	}
+	return fmt.Errorf("%w: %s is revoked, and gets no new SVID until %s: %s can end that with "+
+		"countersign revocation create --block 0", identity.ErrDenied, id, r.BlockUntil.UTC().Format(time.RFC3339), who)
 }

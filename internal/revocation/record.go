@@ -60,6 +60,12 @@ type Record struct {
 	// Revision is the mark of its last change. The store sets it.
 	Revision Mark `json:"revision,omitempty"`
 
+	// Cluster is the one that made the record, and At is when. The store sets both from level 6 on, unless the record
+	// has a Serial.
+	Cluster  Cluster   `json:"cluster,omitempty,string"`
+	At       time.Time `json:"at,omitzero"`
+	Upstream *Upstream `json:"upstream,omitempty"` // nil: the record is this cluster's own
+
 	// Public leaves out the rest.
 
 	Index     uint64    `json:"index,omitempty"` // see LogIndex; level 5 leaves it out if it equals Revision
@@ -105,6 +111,9 @@ func (r *Record) Check() error {
 	}
 	if r.ExpiresAt.IsZero() || r.Serial.IsZero() && r.Before.IsZero() {
 		bad("the revocation of %.200s lacks its times", r.Key())
+	}
+	if r.Upstream != nil && (r.Cluster == 0 || !r.HasAdoptedKey() || !r.Serial.IsZero()) {
+		bad("the upstream's revocation of %.200s lacks its cluster, or a key of its own", r.Key())
 	}
 	if len(r.Reason) > MaxReasonBytes || !utf8.ValidString(r.Reason) || identity.Printable(r.Reason) != r.Reason {
 		bad("reason %.50q: want one line of at most %d bytes", r.Reason, MaxReasonBytes)

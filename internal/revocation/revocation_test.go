@@ -98,11 +98,13 @@ func TestReadingSVIDs(t *testing.T) {
 		SerialNumber: basis.Serial(big.NewInt(1)), NotBefore: now,
 		Extensions: []pkix.Extension{{Id: MarkOID(), Value: []byte{2, 1, 42}}},
 	}
-	if got := OfCertificate(web, leaf); got != (SVID{web, SerialOf(leaf.SerialNumber), basis, now, 42}) {
+	signed := now.Add(identity.Backdate)
+	want := SVID{ID: web, Serial: SerialOf(leaf.SerialNumber), Basis: basis, Issued: now, Mark: 42, Signed: signed}
+	if got := OfCertificate(web, leaf); got != want {
 		t.Errorf("a certificate: %+v", got)
 	}
 	leaf.SerialNumber, leaf.Extensions[0].Value = new(big.Int).Lsh(big.NewInt(1), 160), []byte{2, 1, 0xff}
-	if got := OfCertificate(web, leaf); got != (SVID{ID: web, Issued: now}) {
+	if got := OfCertificate(web, leaf); got != (SVID{ID: web, Issued: now, Signed: signed}) {
 		t.Errorf("a long serial number and a negative mark: %+v", got)
 	}
 	text, _ := basis.MarshalText()
@@ -110,7 +112,8 @@ func TestReadingSVIDs(t *testing.T) {
 	if got.Basis != basis || got.Mark != 42 || !got.Issued.Equal(now) {
 		t.Errorf("a token: %+v", got)
 	}
-	if got := OfClaims(web, map[string]any{"iat": "x", "basis": "x", MarkClaim: "-1"}); got != (SVID{ID: web}) {
+	got = OfClaims(web, map[string]any{"iat": "x", "basis": "x", MarkClaim: "-1", StampClaim: "x"})
+	if got != (SVID{ID: web, Signed: time.Unix(0, 0)}) {
 		t.Errorf("malformed claims: %+v", got)
 	}
 	if _, err := identity.ParseJWTClaims([]string{MarkClaim + "=99"}); err == nil {

@@ -1,6 +1,7 @@
 package revocation
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"iter"
@@ -19,6 +20,7 @@ type Set struct {
 	shards  [shards]*shard
 	holders map[uint32][]*Record // derived from the records with an ID as their key
 	floor   Mark                 // see WithFloor
+	adopted int                  // how many records are the upstream's
 }
 
 // With returns the set after it has heard of the records, or s itself if none of them is news.
@@ -32,9 +34,13 @@ func (s *Set) With(records ...Record) *Set {
 	return e.to
 }
 
-// IsNews reports whether the set lacks the record, or has an older one with its key.
+// IsNews reports whether the set lacks the record, or has an older one with its key. Of one revision, the older
+// is that which has lost its cluster on its way through a program of 0.4.0.
 func (s *Set) IsNews(r *Record) bool {
 	have := s.get(r)
+	if have != nil && have.Revision == r.Revision {
+		return have.Cluster == 0 && r.Cluster != 0
+	}
 	return have == nil || have.Revision < r.Revision
 }
 
@@ -75,7 +81,10 @@ func (s *Set) All() iter.Seq[*Record] {
 }
 
 // Covers returns a revocation that covers the SVID, or nil. Its cost does not grow with the number of records.
-func (s *Set) Covers(v *SVID) *Record {
+func (s *Set) Covers(v *SVID) *Record { return cmp.Or(s.CoversDirectly(v), s.CoversByUpstream(v)) }
+
+// CoversDirectly is Covers without CoversByUpstream. Only this cluster's records cover its credentials that way.
+func (s *Set) CoversDirectly(v *SVID) *Record {
 	if s == nil {
 		return nil
 	}
@@ -83,23 +92,10 @@ func (s *Set) Covers(v *SVID) *Record {
 	if r := s.bySerial(v.Serial); r != nil && !r.Deleted && identity.RoleOf(v.ID) != identity.RoleMember {
 		return r
 	}
-	if r := s.byID(KeyOf(v.ID)); r != nil && r.follows(v) {
+	if r := s.byID(KeyOf(v.ID)); r != nil && r.follows(v) && !s.replacedElsewhere(r, v) {
 		return r
 	}
-	if tag, ok := holderOf(v.Basis); ok {
-		for _, r := range s.holders[tag] {
-			// The tags of another trust domain's SVIDs name its own agents.
-			if r.follows(v) && strings.HasPrefix(r.ID, v.ID.TrustDomain().IDString()+"/") {
-				return r
-			}
-		}
-	}
-	return nil
-}
-
-// follows reports whether the SVID was issued without knowledge of the revocation.
-func (r *Record) follows(v *SVID) bool {
-	return !r.Deleted && v.Mark < r.Revision && v.Issued.Before(r.Before)
+	return s.byHolder(v)
 }
 
 // NeedsMark reports whether a new SVID needs a mark. A deleted record counts, for those who have missed the deletion.
@@ -117,6 +113,9 @@ func (s *Set) Blocks(id spiffeid.ID, now time.Time) *Record {
 		return nil
 	}
 	if r := s.byID(KeyOf(id)); r != nil && !r.Deleted && now.Before(r.BlockUntil) {
+		return r
+	}
+	if r := s.Adopted(id); r != nil && !r.Deleted && r.Upstream.Spares == 0 && now.Before(r.BlockUntil) {
 		return r
 	}
 	return nil

@@ -83,7 +83,7 @@ func (r *Record) digest() uint64 {
 		return 0
 	}
 	sum := sha256.Sum256(binary.BigEndian.AppendUint64([]byte(r.Key()), uint64(r.Revision)))
-	return binary.BigEndian.Uint64(sum[:])
+	return binary.BigEndian.Uint64(sum[:]) * (uint64(r.Cluster) | 1) // see IsNews; without a cluster, as in 0.4.0
 }
 
 // edit makes a set from another, and copies what it changes.
@@ -106,7 +106,10 @@ func (e *edit) replace(old, r *Record) {
 		} else {
 			delete(p.serials, old.Serial)
 		}
-		for _, tag := range old.Holders {
+		if old.Upstream != nil {
+			e.to.adopted--
+		}
+		for _, tag := range old.holders() {
 			others := slices.DeleteFunc(slices.Clone(e.to.holders[tag]), func(o *Record) bool { return o == old })
 			e.setHolders(tag, others)
 		}
@@ -119,7 +122,10 @@ func (e *edit) replace(old, r *Record) {
 			p.serials[r.Serial] = r
 		}
 		p.expiresBy(r.ExpiresAt)
-		for _, tag := range r.Holders {
+		if r.Upstream != nil {
+			e.to.adopted++
+		}
+		for _, tag := range r.holders() {
 			e.setHolders(tag, append(slices.Clip(e.to.holders[tag]), r))
 		}
 	}

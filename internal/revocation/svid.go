@@ -29,15 +29,22 @@ type SVID struct {
 	Basis  identity.Basis
 	Issued time.Time // NotBefore, or iat
 	Mark   Mark      // zero: none
+	Stamp  Stamp
+	// Signed is Issued without its backdating. A member leaves it and Stamp zero for a credential of its own cluster.
+	Signed time.Time
 }
 
 // OfCertificate reads an X.509-SVID's leaf, whose SPIFFE ID is id.
 func OfCertificate(id spiffeid.ID, leaf *x509.Certificate) SVID {
 	s := SVID{ID: id, Serial: SerialOf(leaf.SerialNumber), Issued: leaf.NotBefore}
+	s.Signed = leaf.NotBefore.Add(identity.Backdate)
 	if s.Serial[0] != 0 { // see identity.BasisOfSerial
 		s.Basis = identity.Basis(s.Serial[:len(s.Basis)])
 	}
 	for _, e := range leaf.Extensions {
+		if len(e.Id) > 4 && e.Id.Equal(StampOID()) {
+			s.Stamp = decodeStamp(e.Value)
+		}
 		if len(e.Id) > 4 && e.Id.Equal(MarkOID()) { // the standard extensions have four arcs
 			var mark int64
 			if _, err := asn1.Unmarshal(e.Value, &mark); err == nil && mark > 0 {
@@ -51,9 +58,10 @@ func OfCertificate(id spiffeid.ID, leaf *x509.Certificate) SVID {
 // OfClaims reads a JWT-SVID's claims as encoding/json decodes them. A claim that is missing or malformed counts as
 // zero, so that such a token is covered.
 func OfClaims(id spiffeid.ID, claims map[string]any) SVID {
-	s := SVID{ID: id}
+	s := SVID{ID: id, Stamp: stampOfClaims(claims), Signed: time.Unix(0, 0)}
 	if iat, ok := claims["iat"].(float64); ok {
 		s.Issued = time.Unix(int64(iat), 0)
+		s.Signed = s.Issued
 	}
 	if text, ok := claims["basis"].(string); ok && s.Basis.UnmarshalText([]byte(text)) != nil {
 		s.Basis = identity.Basis{}

@@ -124,7 +124,9 @@ func (k *ruleKeeper) readStream(ctx context.Context) error {
 	plane, takes := c.plane.(revoker)
 	var revocations delta.Receiver
 	stream, err := meshv1.NewMeshClient(c.Conn).WatchRules(ctx,
-		&meshv1.WatchRulesRequest{SpiffeId: a.id.String(), OnlyRevoked: !c.Inbound, TakesRevocations: takes})
+		&meshv1.WatchRulesRequest{
+			SpiffeId: a.id.String(), OnlyRevoked: !c.Inbound, TakesRevocations: takes, ReadsStamps: true,
+		})
 	if err != nil {
 		return err
 	}

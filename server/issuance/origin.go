@@ -20,6 +20,7 @@ func (s *Service) originOf(who rpc.Call, e *identity.Entry, sel []identity.Selec
 
 // setOrigin has an X.509-SVID say what it is issued on.
 func (s *Service) setOrigin(iss *identity.Issuance, w origin.Workload) {
+	iss.Tags = w.LastingTags()
 	if iss.Basis = w.Basis(); s.powers != nil {
 		iss.Digests = s.powers.Credentials().Digests(iss.ID, w)
 	}

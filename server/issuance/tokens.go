@@ -32,7 +32,9 @@ func (s *Service) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest)
 		if err != nil {
 			return nil, fmt.Errorf("preparing the JWT-SVID of entry %s: %w", g.entry.ID, err)
 		}
-		p.SetBasis(func() identity.Basis { return s.originOf(who, g.entry, sel).Basis() })
+		from := s.originOf(who, g.entry, sel)
+		p.SetBasis(from.Basis)
+		p.SetTags(from.LastingTags())
 		e.Audience, e.Details = req.Audience, audit.Details{{Key: "kid", Value: p.KeyID()}}
 		if g.entry.JWTUnique {
 			e.Details = append(e.Details, audit.Detail{Key: "jti", Value: p.MakeUnique()})

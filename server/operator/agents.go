@@ -70,7 +70,7 @@ func (s *Service) agents(endBan bool) *write.Kind[identity.Agent] {
 				if r.Summarize("agent %s would be shut out for good: it cannot attest again", old.ID); old.Banned {
 					r.Summarize("it is banned already")
 				}
-				return write.ByKey[agent](s.cfg.State.BanAgent, old.ID), nil
+				return func(ctx context.Context) (agent, error) { return agent{}, s.ban(ctx, old) }, nil
 			case old.Banned && !endBan:
 				return nil, fmt.Errorf("%w: agent %s is banned: removing its record would end the ban; "+
 					"if you mean that, run countersign agent evict --banned", identity.ErrPrecondition, old.ID)
@@ -98,10 +98,7 @@ func (s *Service) changeAgent(ctx context.Context, doing string, req *adminv1.Na
 		next = new(*old)
 		next.Banned = true
 	}
-	if _, _, err = write.Commit(ctx, s.cfg.Writes, s.agents(req.Banned), old, next); err == nil && ban {
-		err = s.revokeBanned(ctx, old)
-	}
-	if err != nil {
+	if _, _, err := write.Commit(ctx, s.cfg.Writes, s.agents(req.Banned), old, next); err != nil {
 		return fmt.Errorf("%s agent %q: %w", doing, req.Name, err)
 	}
 	return nil

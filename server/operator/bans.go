@@ -11,19 +11,62 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/rpc"
 )
 
-// revokeBanned has proxies refuse the SVIDs of all that a ban shuts out. Members need no revocation for that. Banning
-// again makes up for a failure.
+// ban also has proxies refuse the SVIDs of all that the ban shuts out. Members need no revocation for that.
+func (s *Service) ban(ctx context.Context, a *identity.Agent) error {
+	if id, err := spiffeid.FromString(a.ID); err == nil && s.cfg.State.Level() >= revocation.LevelStamps {
+		if err := s.cfg.State.BanAndRevoke(ctx, s.revocationOf(ctx, id)); !errors.Is(err, errors.ErrUnsupported) {
+			return err
+		}
+	}
+	if err := s.cfg.State.BanAgent(ctx, a.ID); err != nil {
+		return err
+	}
+	return s.revokeBanned(precondition.With(ctx, nil), a) // the ban has changed what they name
+}
+
+// deleteKubeCluster also has proxies refuse the SVIDs of its pods, from level 6 on.
+func (s *Service) deleteKubeCluster(ctx context.Context, name string) error {
+	id, err := revocation.KubeClusterID(s.cfg.TrustDomain, name)
+	if err == nil && s.cfg.State.Level() >= revocation.LevelStamps {
+		err := s.cfg.State.DeleteKubeClusterAndRevoke(ctx, s.revocationOf(ctx, id))
+		if !errors.Is(err, errors.ErrUnsupported) {
+			return err
+		}
+	}
+	return s.cfg.State.DeleteKubeCluster(ctx, name)
+}
+
+// podsThatRemain says which SVIDs of a kube cluster proxies accept after its removal; empty: none.
+func (s *Service) podsThatRemain(k *identity.KubeCluster) string {
+	switch {
+	case s.cfg.State.Level() < revocation.LevelStamps:
+		return "proxies accept the SVIDs of its pods until they expire, because the upgrade from 0.4.0 is not " +
+			"finished: revoke their IDs"
+	case k.Kubeconfig != "": // otherwise even the SVIDs of 0.4.0 have the cluster's whole tag
+		return revocation.PodsThatRemain
+	}
+	return ""
+}
+
+func (s *Service) revocationOf(ctx context.Context, id spiffeid.ID) revocation.Record {
+	r := revocation.Earlier(id, s.latestTime(ctx), s.cfg.MaxStaleness, 0)
+	r.By = rpc.CallOf(ctx).Name()
+	return r
+}
+
+// revokeBanned is the second write of a ban at level 5. Banning again makes up for its failure.
 func (s *Service) revokeBanned(ctx context.Context, banned *identity.Agent) error {
 	id, err := spiffeid.FromString(banned.ID)
 	if err != nil || s.cfg.State.Level() < authn.LevelDigests {
 		return nil
 	}
-	r := revocation.Earlier(id, s.latestTime(ctx), s.cfg.MaxStaleness, 0)
-	r.Ban, r.By, r.Holders = true, rpc.CallOf(ctx).Name(), []uint32{origin.AgentTag(banned)}
+	r := s.revocationOf(ctx, id)
+	r.Ban, r.Holders = true, []uint32{origin.AgentTag(banned)}
 	if k, ok := s.cfg.State.KubeCluster(banned.KubeCluster); ok && banned.KubeNode != "" {
 		r.Holders = append(r.Holders, origin.NodeTag(k, banned.KubeNode))
 	}

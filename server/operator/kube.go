@@ -44,7 +44,14 @@ func (p Planned) KubeClusters(options *adminv1.KubeCluster) *write.Kind[identity
 			r.Summarize("kube cluster %s would be forgotten: %d of its workloads are served by agents at this "+
 				"member now", old.Name, p.present.cfg.Push.CountWorkloads(pods))
 			r.Lose("the pods and agents of kube cluster %s lose their SVIDs at once", old.Name)
-			return write.ByKey[cluster](p.present.cfg.State.DeleteKubeCluster, old.Name), nil
+			switch rest := p.present.podsThatRemain(old); {
+			case rest == "":
+			case p.present == p.after:
+				r.Warn(warning.AccessRemains, "%s", rest)
+			default: // a warning would stop a strict apply, and no file is left to accept it
+				r.Lose("but %s", rest)
+			}
+			return write.ByKey[cluster](p.present.deleteKubeCluster, old.Name), nil
 		},
 	}
 }

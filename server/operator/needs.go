@@ -21,6 +21,8 @@ type fullState interface {
 }
 
 type addedState interface {
+	BanAndRevoke(ctx context.Context, r revocation.Record) error
+	DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Record) error
 	Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error)
 }
 

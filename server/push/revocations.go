@@ -64,13 +64,16 @@ func (s *Service) followRevocations() {
 	if slices.ContainsFunc(news, mayCoverAgent) {
 		s.EndRefusedSessions()
 	}
-	var old []*Session
+	var old, stampless []*Session
 	s.hub.mu.Lock()
 	for sess := range s.hub.sessions {
 		if sess.takesRevocations {
 			sess.post(func(m *mail) { m.revocations = true })
 		} else {
 			old = append(old, sess)
+		}
+		if !sess.readsStamps {
+			stampless = append(stampless, sess)
 		}
 	}
 	s.hub.mu.Unlock()
@@ -82,6 +85,23 @@ func (s *Service) followRevocations() {
 		for _, sess := range old {
 			s.renewRevoked(sess, news)
 		}
+	}
+	s.renewAdopted(stampless, news)
+}
+
+// renewAdopted is renewRevoked for the upstream's records, which agents of 0.4.0 do not understand either.
+func (s *Service) renewAdopted(sessions []*Session, news []*revocation.Record) {
+	var adopted []*revocation.Record
+	for _, r := range news {
+		if r.Upstream != nil {
+			adopted = append(adopted, r.Subject())
+		}
+	}
+	if len(adopted) == 0 {
+		return
+	}
+	for _, sess := range sessions {
+		s.renewRevoked(sess, adopted)
 	}
 }
 
@@ -102,7 +122,8 @@ func mayCoverAgent(r *revocation.Record) bool {
 
 // endsBlock reports whether the change of the record may have ended a block.
 func (s *Service) endsBlock(r *revocation.Record) bool {
-	return !r.BlockUntil.IsZero() && (r.Deleted || !s.cfg.Now().Before(r.BlockUntil))
+	spared := r.Upstream != nil && r.Upstream.Spares != 0
+	return !r.BlockUntil.IsZero() && (r.Deleted || spared || !s.cfg.Now().Before(r.BlockUntil))
 }
 
 // awaitBlocks tells the workloads that get an identity back when its block ends.
@@ -184,7 +205,10 @@ func (s *Service) handleRevocationsAck(sess *Session, m *nodev1.RevocationsAck) 
 	}
 	revision := min(m.GetRevision(), s.cfg.State.Revision())
 	sess.mu.Lock()
-	sess.enforced = enforced{revision: revision, proxies: m.GetProxies(), oldProxies: m.GetOldProxies()}
+	sess.enforced = enforced{
+		revision: revision, proxies: m.GetProxies(), oldProxies: m.GetOldProxies(),
+		stampless: min(m.GetStamplessProxies(), m.GetProxies()),
+	}
 	sess.mu.Unlock()
 	s.revocations.acked.Notify()
 	return nil
@@ -195,6 +219,7 @@ type enforced struct {
 	revision   uint64
 	proxies    uint32
 	oldProxies []string
+	stampless  uint32
 }
 
 func (s *Session) enforcement(revision uint64) usage.Enforcement {
@@ -203,6 +228,7 @@ func (s *Session) enforcement(revision uint64) usage.Enforcement {
 	return usage.Enforcement{
 		Agent: s.agentID, Has: s.enforced.revision >= revision, TooOld: !s.takesRevocations,
 		Proxies: s.enforced.proxies, OldProxies: s.enforced.oldProxies,
+		Stampless: s.takesRevocations && !s.readsStamps, StamplessProxies: s.enforced.stampless,
 	}
 }
 

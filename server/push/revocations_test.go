@@ -10,6 +10,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
@@ -117,6 +119,11 @@ func TestAnOldAgentIsToldToRenew(t *testing.T) {
 		r.revoke(revocation.Record{ID: db, Serial: revocation.Serial{0: 0x60, 7: 8, 19: 1}})
 		old.wantChanged("by the serial number of another agent's workload")
 		p.wantChanged("a new agent, which finds them itself")
+		r.revoke(revocation.Record{
+			ID: revocation.AdoptedKey(spiffeid.RequireFromString(db).TrustDomain(), db), Cluster: 1,
+			Upstream: &revocation.Upstream{Revision: 1},
+		})
+		p.wantChanged("by the upstream, which an agent of 0.4.0 does not understand", 2)
 		revision := r.revoke(revocation.Record{ID: old.name})
 		if !r.missedOwnRevocation(old.session, &nodev1.Hello{Revision: revision - 1}) ||
 			r.missedOwnRevocation(old.session, &nodev1.Hello{Revision: revision}) {

@@ -7,6 +7,8 @@ import (
 	"fmt"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	downstreamv1 "countersign.io/countersign/api/downstream/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
@@ -15,6 +17,14 @@ import (
 
 // revocationCalls holds the rows for revocations.
 var revocationCalls = map[string]Row{
+	downstreamv1.Revocations_Follow_FullMethodName: {
+		By: Workload, doors: map[Kind]authn.Door{Workload: authn.DownstreamSync},
+		Action: "downstream.follow_revocations", Mode: AuditByHandler, Streams: true,
+	},
+	memberv1.Sites_AskSites_FullMethodName: {
+		By:     Member,
+		Action: "member.ask_sites", Mode: AuditByHandler, Streams: true,
+	},
 	adminv1.Revocations_CreateRevocation_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminOnCall, Leader: confirmAlways,
 		Action: "admin.create_revocation", Mode: AuditChange, On: revokedSubject, With: revocationDetails,

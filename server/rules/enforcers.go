@@ -68,6 +68,7 @@ func countEnforcers(agents map[string]*memberv1.DeliveriesResponse_Agent) (out u
 			behind(usage.Laggard{Kind: kind, Name: id, Why: "it is connected, and has not confirmed it yet"})
 		default:
 			out.Agents, out.Proxies = out.Agents+1, out.Proxies+int(a.Proxies)
+			countStampless(&out, kind, a)
 		}
 		for _, proxy := range a.GetOldProxies() {
 			behind(usage.Laggard{Kind: "proxy", Name: proxy, Agent: id,
@@ -75,6 +76,23 @@ func countEnforcers(agents map[string]*memberv1.DeliveriesResponse_Agent) (out u
 		}
 	}
 	return out
+}
+
+func countStampless(out *usage.Enforcers, kind string, a *memberv1.DeliveriesResponse_Agent) {
+	why := "it is of 0.4.0, and may miss some of these SVIDs: upgrade it and its proxies"
+	switch {
+	case a.Stampless:
+		out.StamplessAgents++
+		out.StamplessProxies += int(a.Proxies)
+	case a.StamplessProxies > 0:
+		out.StamplessProxies += int(a.StamplessProxies)
+		why = "it has proxies of 0.4.0, which may miss some of these SVIDs: upgrade them"
+	default:
+		return
+	}
+	if len(out.Stampless) < usage.MaxLaggards {
+		out.Stampless = append(out.Stampless, usage.Laggard{Kind: kind, Name: a.Id, Why: why})
+	}
 }
 
 func (s *Service) sendEnforcement(ctx context.Context, revision uint64,
@@ -91,6 +109,7 @@ func (s *Service) sendEnforcement(ctx context.Context, revision uint64,
 		}
 		part.Agents = append(part.Agents, &memberv1.DeliveriesResponse_Agent{
 			Id: e.Agent, Has: e.Has, Connected: true, TooOld: e.TooOld, Proxies: e.Proxies, OldProxies: e.OldProxies,
+			Stampless: e.Stampless, StamplessProxies: e.StamplessProxies,
 		})
 		named += len(e.OldProxies)
 	}

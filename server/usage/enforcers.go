@@ -6,6 +6,10 @@ type Enforcers struct {
 	BehindCount     int       // how many do not
 	Behind          []Laggard // the first MaxLaggards of those
 	SilentMembers   []string  // their agents count as away
+
+	// These count the Agents and Proxies that have it, but read no stamps because they or their agents are of 0.4.0.
+	StamplessAgents, StamplessProxies int
+	Stampless                         []Laggard // the first MaxLaggards of the agents concerned
 }
 
 // MaxLaggards bounds Enforcers.Behind.
@@ -26,4 +30,7 @@ type Enforcement struct {
 	TooOld     bool     // its release takes no revocations
 	Proxies    uint32   // to which it passes revocations
 	OldProxies []string // the IDs of its workloads whose proxies take none
+
+	Stampless        bool   // it is of 0.4.0
+	StamplessProxies uint32 // how many of Proxies are
 }

@@ -152,6 +152,9 @@ type watcher struct {
 
 func (w *watcher) run(ctx context.Context) error {
 	defer w.revocations.CountProxy(w.request.SpiffeId, w.request.TakesRevocations)()
+	if w.request.TakesRevocations && !w.request.ReadsStamps {
+		defer w.revocations.CountStamplessProxy()()
+	}
 	for ctx.Err() == nil {
 		// A proxy dials once it has the revoked authorities, and rules let callers in. Hence this order.
 		var revoked *api.Revoked

@@ -148,6 +148,8 @@ func (n *node) Revocations() (*delta.Held, <-chan struct{}) {
 	return n.held.Load(), changed
 }
 
+func (*node) CountStamplessProxy() func() { return func() {} }
+
 func (*node) CountProxy(string, bool) func() { return func() {} }
 
 func TestRevocationsComeBeforeAllElse(t *testing.T) {

@@ -54,6 +54,7 @@ func (s *Session) hello(ctx context.Context) (*nodev1.SyncResponse, error) {
 	hello.Revision, hello.BundleSequence = l.known()
 	if l.cfg.RevocationDigests != nil {
 		hello.TakesRevocations, hello.RevocationDigests = true, l.cfg.RevocationDigests()
+		hello.ReadsStamps = true
 	}
 	open := nodev1.NewNodeClient(s.Conn).Sync
 	if l.cfg.PodToken != nil {

@@ -119,7 +119,7 @@ func (x *CreateRevocationRequest) GetForce() bool {
 type Revocation struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`                         // the serial number, or else spiffe_id
-	Kind          string                 `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`                         // serial, id, agent, ban or person
+	Kind          string                 `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`                         // serial, id, agent, ban, kube-cluster or person
 	SpiffeId      string                 `protobuf:"bytes,3,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"` // empty if nobody knows whose the serial number is
 	Reason        string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	CreatedBy     string                 `protobuf:"bytes,5,opt,name=created_by,json=createdBy,proto3" json:"created_by,omitempty"`
@@ -127,6 +127,7 @@ type Revocation struct {
 	BlockedUntil  *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=blocked_until,json=blockedUntil,proto3" json:"blocked_until,omitempty"`
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"` // when all that it covers has expired
 	Revision      uint64                 `protobuf:"varint,9,opt,name=revision,proto3" json:"revision,omitempty"`
+	FromUpstream  bool                   `protobuf:"varint,20,opt,name=from_upstream,json=fromUpstream,proto3" json:"from_upstream,omitempty"` // the upstream cluster has made it
 	Warnings      []string               `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	Report        *RevocationReport      `protobuf:"bytes,11,opt,name=report,proto3" json:"report,omitempty"` // only GetRevocation sets it
 	unknownFields protoimpl.UnknownFields
@@ -226,6 +227,13 @@ func (x *Revocation) GetRevision() uint64 {
 	return 0
 }
 
+func (x *Revocation) GetFromUpstream() bool {
+	if x != nil {
+		return x.FromUpstream
+	}
+	return false
+}
+
 func (x *Revocation) GetWarnings() []string {
 	if x != nil {
 		return x.Warnings
@@ -248,6 +256,7 @@ type RevocationReport struct {
 	BehindCount     uint32                      `protobuf:"varint,3,opt,name=behind_count,json=behindCount,proto3" json:"behind_count,omitempty"` // how many do not yet
 	Behind          []*RevocationReport_Laggard `protobuf:"bytes,4,rep,name=behind,proto3" json:"behind,omitempty"`
 	SilentMembers   []string                    `protobuf:"bytes,5,rep,name=silent_members,json=silentMembers,proto3" json:"silent_members,omitempty"`        // they may not enforce it yet
+	TrustHolders    []*TrustHolder              `protobuf:"bytes,20,rep,name=trust_holders,json=trustHolders,proto3" json:"trust_holders,omitempty"`          // downstream clusters, and others who hold our roots
 	ServedWorkloads uint32                      `protobuf:"varint,6,opt,name=served_workloads,json=servedWorkloads,proto3" json:"served_workloads,omitempty"` // whose agents replace their covered SVIDs
 	Holders         []*RevocationReport_Holder  `protobuf:"bytes,7,rep,name=holders,proto3" json:"holders,omitempty"`
 	Secrets         []string                    `protobuf:"bytes,8,rep,name=secrets,proto3" json:"secrets,omitempty"` // that were read while a covered SVID was valid
@@ -317,6 +326,13 @@ func (x *RevocationReport) GetBehind() []*RevocationReport_Laggard {
 func (x *RevocationReport) GetSilentMembers() []string {
 	if x != nil {
 		return x.SilentMembers
+	}
+	return nil
+}
+
+func (x *RevocationReport) GetTrustHolders() []*TrustHolder {
+	if x != nil {
+		return x.TrustHolders
 	}
 	return nil
 }
@@ -666,7 +682,7 @@ var File_api_admin_v1_revocation_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_revocation_proto_rawDesc = "" +
 	"\n" +
-	"\x1dapi/admin/v1/revocation.proto\x12\x14countersign.admin.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xce\x01\n" +
+	"\x1dapi/admin/v1/revocation.proto\x12\x14countersign.admin.v1\x1a\x18api/admin/v1/trust.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xce\x01\n" +
 	"\x17CreateRevocationRequest\x12\x16\n" +
 	"\x06serial\x18\x01 \x01(\tR\x06serial\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x14\n" +
@@ -674,7 +690,7 @@ const file_api_admin_v1_revocation_proto_rawDesc = "" +
 	"\x06person\x18\x04 \x01(\tR\x06person\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12/\n" +
 	"\x05block\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x05block\x12\x14\n" +
-	"\x05force\x18\a \x01(\bR\x05force\"\xb7\x03\n" +
+	"\x05force\x18\a \x01(\bR\x05force\"\xdc\x03\n" +
 	"\n" +
 	"Revocation\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
@@ -688,16 +704,18 @@ const file_api_admin_v1_revocation_proto_rawDesc = "" +
 	"\rblocked_until\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\fblockedUntil\x129\n" +
 	"\n" +
 	"expires_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1a\n" +
-	"\brevision\x18\t \x01(\x04R\brevision\x12\x1a\n" +
+	"\brevision\x18\t \x01(\x04R\brevision\x12#\n" +
+	"\rfrom_upstream\x18\x14 \x01(\bR\ffromUpstream\x12\x1a\n" +
 	"\bwarnings\x18\n" +
 	" \x03(\tR\bwarnings\x12>\n" +
-	"\x06report\x18\v \x01(\v2&.countersign.admin.v1.RevocationReportR\x06report\"\xef\x04\n" +
+	"\x06report\x18\v \x01(\v2&.countersign.admin.v1.RevocationReportR\x06report\"\xb7\x05\n" +
 	"\x10RevocationReport\x12\x16\n" +
 	"\x06agents\x18\x01 \x01(\rR\x06agents\x12\x18\n" +
 	"\aproxies\x18\x02 \x01(\rR\aproxies\x12!\n" +
 	"\fbehind_count\x18\x03 \x01(\rR\vbehindCount\x12F\n" +
 	"\x06behind\x18\x04 \x03(\v2..countersign.admin.v1.RevocationReport.LaggardR\x06behind\x12%\n" +
-	"\x0esilent_members\x18\x05 \x03(\tR\rsilentMembers\x12)\n" +
+	"\x0esilent_members\x18\x05 \x03(\tR\rsilentMembers\x12F\n" +
+	"\rtrust_holders\x18\x14 \x03(\v2!.countersign.admin.v1.TrustHolderR\ftrustHolders\x12)\n" +
 	"\x10served_workloads\x18\x06 \x01(\rR\x0fservedWorkloads\x12G\n" +
 	"\aholders\x18\a \x03(\v2-.countersign.admin.v1.RevocationReport.HolderR\aholders\x12\x18\n" +
 	"\asecrets\x18\b \x03(\tR\asecrets\x12?\n" +
@@ -753,6 +771,7 @@ var file_api_admin_v1_revocation_proto_goTypes = []any{
 	(*RevocationReport_Laggard)(nil), // 8: countersign.admin.v1.RevocationReport.Laggard
 	(*durationpb.Duration)(nil),      // 9: google.protobuf.Duration
 	(*timestamppb.Timestamp)(nil),    // 10: google.protobuf.Timestamp
+	(*TrustHolder)(nil),              // 11: countersign.admin.v1.TrustHolder
 }
 var file_api_admin_v1_revocation_proto_depIdxs = []int32{
 	9,  // 0: countersign.admin.v1.CreateRevocationRequest.block:type_name -> google.protobuf.Duration
@@ -761,23 +780,24 @@ var file_api_admin_v1_revocation_proto_depIdxs = []int32{
 	10, // 3: countersign.admin.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
 	2,  // 4: countersign.admin.v1.Revocation.report:type_name -> countersign.admin.v1.RevocationReport
 	8,  // 5: countersign.admin.v1.RevocationReport.behind:type_name -> countersign.admin.v1.RevocationReport.Laggard
-	7,  // 6: countersign.admin.v1.RevocationReport.holders:type_name -> countersign.admin.v1.RevocationReport.Holder
-	10, // 7: countersign.admin.v1.RevocationReport.secrets_since:type_name -> google.protobuf.Timestamp
-	1,  // 8: countersign.admin.v1.ListRevocationsResponse.revocations:type_name -> countersign.admin.v1.Revocation
-	10, // 9: countersign.admin.v1.RevocationReport.Holder.expires_at:type_name -> google.protobuf.Timestamp
-	0,  // 10: countersign.admin.v1.Revocations.CreateRevocation:input_type -> countersign.admin.v1.CreateRevocationRequest
-	3,  // 11: countersign.admin.v1.Revocations.DeleteRevocation:input_type -> countersign.admin.v1.RevocationRequest
-	3,  // 12: countersign.admin.v1.Revocations.GetRevocation:input_type -> countersign.admin.v1.RevocationRequest
-	5,  // 13: countersign.admin.v1.Revocations.ListRevocations:input_type -> countersign.admin.v1.ListRevocationsRequest
-	1,  // 14: countersign.admin.v1.Revocations.CreateRevocation:output_type -> countersign.admin.v1.Revocation
-	4,  // 15: countersign.admin.v1.Revocations.DeleteRevocation:output_type -> countersign.admin.v1.DeleteRevocationResponse
-	1,  // 16: countersign.admin.v1.Revocations.GetRevocation:output_type -> countersign.admin.v1.Revocation
-	6,  // 17: countersign.admin.v1.Revocations.ListRevocations:output_type -> countersign.admin.v1.ListRevocationsResponse
-	14, // [14:18] is the sub-list for method output_type
-	10, // [10:14] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	11, // 6: countersign.admin.v1.RevocationReport.trust_holders:type_name -> countersign.admin.v1.TrustHolder
+	7,  // 7: countersign.admin.v1.RevocationReport.holders:type_name -> countersign.admin.v1.RevocationReport.Holder
+	10, // 8: countersign.admin.v1.RevocationReport.secrets_since:type_name -> google.protobuf.Timestamp
+	1,  // 9: countersign.admin.v1.ListRevocationsResponse.revocations:type_name -> countersign.admin.v1.Revocation
+	10, // 10: countersign.admin.v1.RevocationReport.Holder.expires_at:type_name -> google.protobuf.Timestamp
+	0,  // 11: countersign.admin.v1.Revocations.CreateRevocation:input_type -> countersign.admin.v1.CreateRevocationRequest
+	3,  // 12: countersign.admin.v1.Revocations.DeleteRevocation:input_type -> countersign.admin.v1.RevocationRequest
+	3,  // 13: countersign.admin.v1.Revocations.GetRevocation:input_type -> countersign.admin.v1.RevocationRequest
+	5,  // 14: countersign.admin.v1.Revocations.ListRevocations:input_type -> countersign.admin.v1.ListRevocationsRequest
+	1,  // 15: countersign.admin.v1.Revocations.CreateRevocation:output_type -> countersign.admin.v1.Revocation
+	4,  // 16: countersign.admin.v1.Revocations.DeleteRevocation:output_type -> countersign.admin.v1.DeleteRevocationResponse
+	1,  // 17: countersign.admin.v1.Revocations.GetRevocation:output_type -> countersign.admin.v1.Revocation
+	6,  // 18: countersign.admin.v1.Revocations.ListRevocations:output_type -> countersign.admin.v1.ListRevocationsResponse
+	15, // [15:19] is the sub-list for method output_type
+	11, // [11:15] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_revocation_proto_init() }
@@ -785,6 +805,7 @@ func file_api_admin_v1_revocation_proto_init() {
 	if File_api_admin_v1_revocation_proto != nil {
 		return
 	}
+	file_api_admin_v1_trust_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

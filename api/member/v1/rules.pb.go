@@ -319,11 +319,13 @@ type DeliveriesResponse_Agent struct {
 	Has       bool                   `protobuf:"varint,2,opt,name=has,proto3" json:"has,omitempty"`
 	Connected bool                   `protobuf:"varint,3,opt,name=connected,proto3" json:"connected,omitempty"`
 	// Only for a revocation: see usage.Enforcement.
-	TooOld        bool     `protobuf:"varint,4,opt,name=too_old,json=tooOld,proto3" json:"too_old,omitempty"`
-	Proxies       uint32   `protobuf:"varint,5,opt,name=proxies,proto3" json:"proxies,omitempty"`
-	OldProxies    []string `protobuf:"bytes,6,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	TooOld           bool     `protobuf:"varint,4,opt,name=too_old,json=tooOld,proto3" json:"too_old,omitempty"`
+	Proxies          uint32   `protobuf:"varint,5,opt,name=proxies,proto3" json:"proxies,omitempty"`
+	OldProxies       []string `protobuf:"bytes,6,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"`
+	Stampless        bool     `protobuf:"varint,7,opt,name=stampless,proto3" json:"stampless,omitempty"`
+	StamplessProxies uint32   `protobuf:"varint,8,opt,name=stampless_proxies,json=stamplessProxies,proto3" json:"stampless_proxies,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *DeliveriesResponse_Agent) Reset() {
@@ -398,6 +400,20 @@ func (x *DeliveriesResponse_Agent) GetOldProxies() []string {
 	return nil
 }
 
+func (x *DeliveriesResponse_Agent) GetStampless() bool {
+	if x != nil {
+		return x.Stampless
+	}
+	return false
+}
+
+func (x *DeliveriesResponse_Agent) GetStamplessProxies() uint32 {
+	if x != nil {
+		return x.StamplessProxies
+	}
+	return 0
+}
+
 var File_api_member_v1_rules_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_rules_proto_rawDesc = "" +
@@ -410,10 +426,10 @@ const file_api_member_v1_rules_proto_rawDesc = "" +
 	"revocation\x1a<\n" +
 	"\x0eRevisionsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x8b\x02\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd6\x02\n" +
 	"\x12DeliveriesResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12G\n" +
-	"\x06agents\x18\x02 \x03(\v2/.countersign.member.v1.DeliveriesResponse.AgentR\x06agents\x1a\x9b\x01\n" +
+	"\x06agents\x18\x02 \x03(\v2/.countersign.member.v1.DeliveriesResponse.AgentR\x06agents\x1a\xe6\x01\n" +
 	"\x05Agent\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x10\n" +
 	"\x03has\x18\x02 \x01(\bR\x03has\x12\x1c\n" +
@@ -421,7 +437,9 @@ const file_api_member_v1_rules_proto_rawDesc = "" +
 	"\atoo_old\x18\x04 \x01(\bR\x06tooOld\x12\x18\n" +
 	"\aproxies\x18\x05 \x01(\rR\aproxies\x12\x1f\n" +
 	"\vold_proxies\x18\x06 \x03(\tR\n" +
-	"oldProxies\"\xa3\x01\n" +
+	"oldProxies\x12\x1c\n" +
+	"\tstampless\x18\a \x01(\bR\tstampless\x12+\n" +
+	"\x11stampless_proxies\x18\b \x01(\rR\x10stamplessProxies\"\xa3\x01\n" +
 	"\x12SeenTrafficRequest\x12/\n" +
 	"\x05since\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x05since\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +

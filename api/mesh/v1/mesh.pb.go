@@ -30,6 +30,7 @@ type WatchRulesRequest struct {
 	SpiffeId         string                 `protobuf:"bytes,1,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
 	OnlyRevoked      bool                   `protobuf:"varint,2,opt,name=only_revoked,json=onlyRevoked,proto3" json:"only_revoked,omitempty"`                // the proxy has no inbound listener, and needs no rules
 	TakesRevocations bool                   `protobuf:"varint,3,opt,name=takes_revocations,json=takesRevocations,proto3" json:"takes_revocations,omitempty"` // the proxy enforces them; a proxy of 0.3.0 would take such a message for a set
+	ReadsStamps      bool                   `protobuf:"varint,20,opt,name=reads_stamps,json=readsStamps,proto3" json:"reads_stamps,omitempty"`               // see revocation.Stamp; a proxy of 0.4.0 does not
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -81,6 +82,13 @@ func (x *WatchRulesRequest) GetOnlyRevoked() bool {
 func (x *WatchRulesRequest) GetTakesRevocations() bool {
 	if x != nil {
 		return x.TakesRevocations
+	}
+	return false
+}
+
+func (x *WatchRulesRequest) GetReadsStamps() bool {
+	if x != nil {
+		return x.ReadsStamps
 	}
 	return false
 }
@@ -288,6 +296,9 @@ type Revocation struct {
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	Deleted       bool                   `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	Revision      uint64                 `protobuf:"varint,8,opt,name=revision,proto3" json:"revision,omitempty"`
+	Cluster       uint64                 `protobuf:"fixed64,20,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	At            *timestamppb.Timestamp `protobuf:"bytes,21,opt,name=at,proto3" json:"at,omitempty"`
+	Upstream      *Revocation_Upstream   `protobuf:"bytes,22,opt,name=upstream,proto3" json:"upstream,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -376,6 +387,27 @@ func (x *Revocation) GetRevision() uint64 {
 		return x.Revision
 	}
 	return 0
+}
+
+func (x *Revocation) GetCluster() uint64 {
+	if x != nil {
+		return x.Cluster
+	}
+	return 0
+}
+
+func (x *Revocation) GetAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.At
+	}
+	return nil
+}
+
+func (x *Revocation) GetUpstream() *Revocation_Upstream {
+	if x != nil {
+		return x.Upstream
+	}
+	return nil
 }
 
 // Revoked is api.Revoked.
@@ -989,15 +1021,84 @@ func (x *Traffic) GetLatency() []uint64 {
 	return nil
 }
 
+type Revocation_Upstream struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Revision      uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	Threshold     uint64                 `protobuf:"varint,2,opt,name=threshold,proto3" json:"threshold,omitempty"`
+	Holders       []uint32               `protobuf:"fixed32,3,rep,packed,name=holders,proto3" json:"holders,omitempty"`
+	Spares        uint64                 `protobuf:"fixed64,4,opt,name=spares,proto3" json:"spares,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Revocation_Upstream) Reset() {
+	*x = Revocation_Upstream{}
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Revocation_Upstream) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Revocation_Upstream) ProtoMessage() {}
+
+func (x *Revocation_Upstream) ProtoReflect() protoreflect.Message {
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Revocation_Upstream.ProtoReflect.Descriptor instead.
+func (*Revocation_Upstream) Descriptor() ([]byte, []int) {
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{3, 0}
+}
+
+func (x *Revocation_Upstream) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *Revocation_Upstream) GetThreshold() uint64 {
+	if x != nil {
+		return x.Threshold
+	}
+	return 0
+}
+
+func (x *Revocation_Upstream) GetHolders() []uint32 {
+	if x != nil {
+		return x.Holders
+	}
+	return nil
+}
+
+func (x *Revocation_Upstream) GetSpares() uint64 {
+	if x != nil {
+		return x.Spares
+	}
+	return 0
+}
+
 var File_api_mesh_v1_mesh_proto protoreflect.FileDescriptor
 
 const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\n" +
-	"\x16api/mesh/v1/mesh.proto\x12\x13countersign.mesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x80\x01\n" +
+	"\x16api/mesh/v1/mesh.proto\x12\x13countersign.mesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xa3\x01\n" +
 	"\x11WatchRulesRequest\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12!\n" +
 	"\fonly_revoked\x18\x02 \x01(\bR\vonlyRevoked\x12+\n" +
-	"\x11takes_revocations\x18\x03 \x01(\bR\x10takesRevocations\"\x8c\x03\n" +
+	"\x11takes_revocations\x18\x03 \x01(\bR\x10takesRevocations\x12!\n" +
+	"\freads_stamps\x18\x14 \x01(\bR\vreadsStamps\"\x8c\x03\n" +
 	"\aRuleSet\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12'\n" +
@@ -1014,7 +1115,7 @@ const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12\x14\n" +
 	"\x05whole\x18\x03 \x01(\bR\x05whole\x12\x12\n" +
 	"\x04anew\x18\x04 \x01(\bR\x04anew\x12.\n" +
-	"\x04time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\"\xb0\x02\n" +
+	"\x04time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\"\xb4\x04\n" +
 	"\n" +
 	"Revocation\x12\x16\n" +
 	"\x06serial\x18\x01 \x01(\fR\x06serial\x12\x0e\n" +
@@ -1026,7 +1127,15 @@ const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x18\n" +
 	"\adeleted\x18\a \x01(\bR\adeleted\x12\x1a\n" +
-	"\brevision\x18\b \x01(\x04R\brevision\"D\n" +
+	"\brevision\x18\b \x01(\x04R\brevision\x12\x18\n" +
+	"\acluster\x18\x14 \x01(\x06R\acluster\x12*\n" +
+	"\x02at\x18\x15 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12D\n" +
+	"\bupstream\x18\x16 \x01(\v2(.countersign.mesh.v1.Revocation.UpstreamR\bupstream\x1av\n" +
+	"\bUpstream\x12\x1a\n" +
+	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x1c\n" +
+	"\tthreshold\x18\x02 \x01(\x04R\tthreshold\x12\x18\n" +
+	"\aholders\x18\x03 \x03(\aR\aholders\x12\x16\n" +
+	"\x06spares\x18\x04 \x01(\x06R\x06spares\"D\n" +
 	"\aRevoked\x12\x10\n" +
 	"\x03ids\x18\x01 \x03(\tR\x03ids\x12'\n" +
 	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\"\x93\x01\n" +
@@ -1101,7 +1210,7 @@ func file_api_mesh_v1_mesh_proto_rawDescGZIP() []byte {
 	return file_api_mesh_v1_mesh_proto_rawDescData
 }
 
-var file_api_mesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_api_mesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_api_mesh_v1_mesh_proto_goTypes = []any{
 	(*WatchRulesRequest)(nil),     // 0: countersign.mesh.v1.WatchRulesRequest
 	(*RuleSet)(nil),               // 1: countersign.mesh.v1.RuleSet
@@ -1114,34 +1223,37 @@ var file_api_mesh_v1_mesh_proto_goTypes = []any{
 	(*HTTPMatch)(nil),             // 8: countersign.mesh.v1.HTTPMatch
 	(*Header)(nil),                // 9: countersign.mesh.v1.Header
 	(*Traffic)(nil),               // 10: countersign.mesh.v1.Traffic
-	(*timestamppb.Timestamp)(nil), // 11: google.protobuf.Timestamp
+	(*Revocation_Upstream)(nil),   // 11: countersign.mesh.v1.Revocation.Upstream
+	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
 }
 var file_api_mesh_v1_mesh_proto_depIdxs = []int32{
 	7,  // 0: countersign.mesh.v1.RuleSet.rules:type_name -> countersign.mesh.v1.Intention
-	11, // 1: countersign.mesh.v1.RuleSet.valid_until:type_name -> google.protobuf.Timestamp
+	12, // 1: countersign.mesh.v1.RuleSet.valid_until:type_name -> google.protobuf.Timestamp
 	4,  // 2: countersign.mesh.v1.RuleSet.revoked:type_name -> countersign.mesh.v1.Revoked
 	2,  // 3: countersign.mesh.v1.RuleSet.revocations:type_name -> countersign.mesh.v1.Revocations
 	3,  // 4: countersign.mesh.v1.Revocations.records:type_name -> countersign.mesh.v1.Revocation
-	11, // 5: countersign.mesh.v1.Revocations.time:type_name -> google.protobuf.Timestamp
-	11, // 6: countersign.mesh.v1.Revocation.before:type_name -> google.protobuf.Timestamp
-	11, // 7: countersign.mesh.v1.Revocation.block_until:type_name -> google.protobuf.Timestamp
-	11, // 8: countersign.mesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
-	10, // 9: countersign.mesh.v1.ReportRequest.traffic:type_name -> countersign.mesh.v1.Traffic
-	8,  // 10: countersign.mesh.v1.Intention.http:type_name -> countersign.mesh.v1.HTTPMatch
-	11, // 11: countersign.mesh.v1.Intention.expires_at:type_name -> google.protobuf.Timestamp
-	11, // 12: countersign.mesh.v1.Intention.created_at:type_name -> google.protobuf.Timestamp
-	9,  // 13: countersign.mesh.v1.HTTPMatch.headers:type_name -> countersign.mesh.v1.Header
-	11, // 14: countersign.mesh.v1.Traffic.first:type_name -> google.protobuf.Timestamp
-	11, // 15: countersign.mesh.v1.Traffic.last:type_name -> google.protobuf.Timestamp
-	0,  // 16: countersign.mesh.v1.Mesh.WatchRules:input_type -> countersign.mesh.v1.WatchRulesRequest
-	5,  // 17: countersign.mesh.v1.Mesh.Report:input_type -> countersign.mesh.v1.ReportRequest
-	1,  // 18: countersign.mesh.v1.Mesh.WatchRules:output_type -> countersign.mesh.v1.RuleSet
-	6,  // 19: countersign.mesh.v1.Mesh.Report:output_type -> countersign.mesh.v1.ReportResponse
-	18, // [18:20] is the sub-list for method output_type
-	16, // [16:18] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	12, // 5: countersign.mesh.v1.Revocations.time:type_name -> google.protobuf.Timestamp
+	12, // 6: countersign.mesh.v1.Revocation.before:type_name -> google.protobuf.Timestamp
+	12, // 7: countersign.mesh.v1.Revocation.block_until:type_name -> google.protobuf.Timestamp
+	12, // 8: countersign.mesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
+	12, // 9: countersign.mesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
+	11, // 10: countersign.mesh.v1.Revocation.upstream:type_name -> countersign.mesh.v1.Revocation.Upstream
+	10, // 11: countersign.mesh.v1.ReportRequest.traffic:type_name -> countersign.mesh.v1.Traffic
+	8,  // 12: countersign.mesh.v1.Intention.http:type_name -> countersign.mesh.v1.HTTPMatch
+	12, // 13: countersign.mesh.v1.Intention.expires_at:type_name -> google.protobuf.Timestamp
+	12, // 14: countersign.mesh.v1.Intention.created_at:type_name -> google.protobuf.Timestamp
+	9,  // 15: countersign.mesh.v1.HTTPMatch.headers:type_name -> countersign.mesh.v1.Header
+	12, // 16: countersign.mesh.v1.Traffic.first:type_name -> google.protobuf.Timestamp
+	12, // 17: countersign.mesh.v1.Traffic.last:type_name -> google.protobuf.Timestamp
+	0,  // 18: countersign.mesh.v1.Mesh.WatchRules:input_type -> countersign.mesh.v1.WatchRulesRequest
+	5,  // 19: countersign.mesh.v1.Mesh.Report:input_type -> countersign.mesh.v1.ReportRequest
+	1,  // 20: countersign.mesh.v1.Mesh.WatchRules:output_type -> countersign.mesh.v1.RuleSet
+	6,  // 21: countersign.mesh.v1.Mesh.Report:output_type -> countersign.mesh.v1.ReportResponse
+	20, // [20:22] is the sub-list for method output_type
+	18, // [18:20] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_api_mesh_v1_mesh_proto_init() }
@@ -1155,7 +1267,7 @@ func file_api_mesh_v1_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_mesh_v1_mesh_proto_rawDesc), len(file_api_mesh_v1_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -529,6 +529,7 @@ type Hello struct {
 	// Random for each run of the agent. It tells machines apart that were cloned with one key.
 	Instance          string   `protobuf:"bytes,8,opt,name=instance,proto3" json:"instance,omitempty"`
 	TakesRevocations  bool     `protobuf:"varint,9,opt,name=takes_revocations,json=takesRevocations,proto3" json:"takes_revocations,omitempty"`
+	ReadsStamps       bool     `protobuf:"varint,20,opt,name=reads_stamps,json=readsStamps,proto3" json:"reads_stamps,omitempty"`                           // see revocation.Stamp; an agent of 0.4.0 does not
 	RevocationDigests []uint64 `protobuf:"fixed64,10,rep,packed,name=revocation_digests,json=revocationDigests,proto3" json:"revocation_digests,omitempty"` // of those that the agent has: see revocation.Set.Digests
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -623,6 +624,13 @@ func (x *Hello) GetInstance() string {
 func (x *Hello) GetTakesRevocations() bool {
 	if x != nil {
 		return x.TakesRevocations
+	}
+	return false
+}
+
+func (x *Hello) GetReadsStamps() bool {
+	if x != nil {
+		return x.ReadsStamps
 	}
 	return false
 }
@@ -1391,12 +1399,13 @@ func (x *RulesAck) GetRevision() uint64 {
 
 // RevocationsAck says which revocations the agent enforces and passes on. It is sent again when a proxy comes or goes.
 type RevocationsAck struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Revision      uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	Proxies       uint32                 `protobuf:"varint,2,opt,name=proxies,proto3" json:"proxies,omitempty"`                        // that take revocations
-	OldProxies    []string               `protobuf:"bytes,3,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"` // the SPIFFE IDs of those that do not; at the most 64
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Revision         uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	Proxies          uint32                 `protobuf:"varint,2,opt,name=proxies,proto3" json:"proxies,omitempty"`                                            // that take revocations
+	OldProxies       []string               `protobuf:"bytes,3,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"`                     // the SPIFFE IDs of those that do not; at the most 64
+	StamplessProxies uint32                 `protobuf:"varint,20,opt,name=stampless_proxies,json=stamplessProxies,proto3" json:"stampless_proxies,omitempty"` // how many of proxies read no stamps
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *RevocationsAck) Reset() {
@@ -1448,6 +1457,13 @@ func (x *RevocationsAck) GetOldProxies() []string {
 		return x.OldProxies
 	}
 	return nil
+}
+
+func (x *RevocationsAck) GetStamplessProxies() uint32 {
+	if x != nil {
+		return x.StamplessProxies
+	}
+	return 0
 }
 
 // Report is traffic to one destination. An agent waits for the answer before it sends the next.
@@ -2291,7 +2307,7 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\trules_ack\x18\x05 \x01(\v2\x1d.countersign.node.v1.RulesAckH\x00R\brulesAck\x125\n" +
 	"\x06report\x18\x06 \x01(\v2\x1b.countersign.node.v1.ReportH\x00R\x06report\x12N\n" +
 	"\x0frevocations_ack\x18\a \x01(\v2#.countersign.node.v1.RevocationsAckH\x00R\x0erevocationsAckB\t\n" +
-	"\amessage\"\xd8\x02\n" +
+	"\amessage\"\xfb\x02\n" +
 	"\x05Hello\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12\x1b\n" +
 	"\tkube_node\x18\x02 \x01(\tR\bkubeNode\x12\x14\n" +
@@ -2301,7 +2317,8 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x10compromised_keys\x18\x06 \x03(\fR\x0fcompromisedKeys\x12\x1a\n" +
 	"\bhostname\x18\a \x01(\tR\bhostname\x12\x1a\n" +
 	"\binstance\x18\b \x01(\tR\binstance\x12+\n" +
-	"\x11takes_revocations\x18\t \x01(\bR\x10takesRevocations\x12-\n" +
+	"\x11takes_revocations\x18\t \x01(\bR\x10takesRevocations\x12!\n" +
+	"\freads_stamps\x18\x14 \x01(\bR\vreadsStamps\x12-\n" +
 	"\x12revocation_digests\x18\n" +
 	" \x03(\x06R\x11revocationDigests\"\x8d\x02\n" +
 	"\x05Watch\x125\n" +
@@ -2382,12 +2399,13 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	" \x01(\fR\x04part\"C\n" +
 	"\bRulesAck\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x04R\brevision\"g\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\"\x94\x01\n" +
 	"\x0eRevocationsAck\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x18\n" +
 	"\aproxies\x18\x02 \x01(\rR\aproxies\x12\x1f\n" +
 	"\vold_proxies\x18\x03 \x03(\tR\n" +
-	"oldProxies\"\x84\x01\n" +
+	"oldProxies\x12+\n" +
+	"\x11stampless_proxies\x18\x14 \x01(\rR\x10stamplessProxies\"\x84\x01\n" +
 	"\x06Report\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x122\n" +
 	"\x06proofs\x18\x02 \x03(\v2\x1a.countersign.node.v1.ProofR\x06proofs\x126\n" +

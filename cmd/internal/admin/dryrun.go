@@ -42,20 +42,6 @@ func previewTable(res *adminv1.PreviewResponse) cli.Table {
 	return t
 }
 
-// changeByName applies or previews a change to one named object.
-func (a *admin) changeByName(cmd *cobra.Command, dry bool, name string,
-	change func(context.Context, adminv1.AdminClient, *adminv1.NameRequest) error,
-	preview func(context.Context, adminv1.PreviewClient,
-		*adminv1.NameRequest) (*adminv1.PreviewResponse, error)) error {
-	req := &adminv1.NameRequest{Name: name}
-	if dry {
-		return a.preview(cmd, func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-			return preview(ctx, c, req)
-		})
-	}
-	return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error { return change(ctx, c, req) })
-}
-
 // nothingChanged is the last line of a dry run.
 const nothingChanged = "nothing was changed (--dry-run)"
 

@@ -7,8 +7,10 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
@@ -112,24 +114,41 @@ results are in the field statuses.`,
 	}
 	del := &cobra.Command{
 		Use: "delete NAME", Short: "Unregister a kube cluster: its pods and agents get no more SVIDs",
+		Long: `Unregister a kube cluster. Its pods and agents get no more SVIDs, and those that they have are revoked.
+countersign revocation show NAME says who enforces that.`,
 		Args:              cobra.ExactArgs(1),
 		Example:           "  countersign kube delete edge --dry-run\n  countersign kube delete edge",
 		ValidArgsFunction: a.completeKube,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.changeByName(cmd, *dryDelete, args[0],
-				func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
-					_, err := c.DeleteKubeCluster(ctx, r)
-					return err
-				}, func(
-					ctx context.Context, c adminv1.PreviewClient, r *adminv1.NameRequest,
-				) (*adminv1.PreviewResponse, error) {
-					return c.DeleteKubeCluster(ctx, r)
-				})
+			req := &adminv1.NameRequest{Name: args[0]}
+			if *dryDelete {
+				return a.preview(cmd,
+					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
+						return c.DeleteKubeCluster(ctx, req)
+					})
+			}
+			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+				return deleteKubeCluster(ctx, cmd, conn, req)
+			})
 		},
 	}
 	dryDelete = dryRun(del)
 	cmd.AddCommand(kubeJoin(a, version), kubeLeave(a), add, list, del, kubeRelay(a))
 	return cmd
+}
+
+// deleteKubeCluster warns of the SVIDs that remain valid.
+func deleteKubeCluster(ctx context.Context, cmd *cobra.Command, plain *grpc.ClientConn,
+	req *adminv1.NameRequest) error {
+	conn, err := client.AskEffects(ctx, plain, false)
+	if err != nil {
+		return err
+	}
+	if _, err := adminv1.NewAdminClient(conn).DeleteKubeCluster(ctx, req); err != nil {
+		return err
+	}
+	warn(cmd, conn.Effects.GetWarnings()...)
+	return nil
 }
 
 func kubeTable(states []*adminv1.KubeClusterStatus, ks ...*adminv1.KubeCluster) cli.Table {

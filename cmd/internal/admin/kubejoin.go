@@ -226,7 +226,7 @@ func (b *bothSides) leave(ctx context.Context, a *admin, cmd *cobra.Command, con
 	if old != nil && *b.dry {
 		preview, err = adminv1.NewPreviewClient(conn).DeleteKubeCluster(one, name)
 	} else if old != nil {
-		_, err = adminv1.NewAdminClient(conn).DeleteKubeCluster(one, name)
+		err = deleteKubeCluster(one, cmd, conn, name)
 	}
 	if err != nil {
 		return err

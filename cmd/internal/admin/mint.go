@@ -63,9 +63,9 @@ func x509Mint(a *admin) *cobra.Command {
 a first test or a machine without an agent. The private key never leaves this machine. It is written with mode 0600, and
 printed only with --print-key.
 
-A minted SVID is not renewed, and deleting an entry does not revoke it. It is valid until it expires or its authority is
-revoked. The command needs the role operator, or security for the ID of an admin or a downstream cluster. The audit log
-records it as mint.x509.`,
+A minted SVID is not renewed, and deleting an entry does not revoke it. To end it before it expires, run
+countersign revocation create with its --serial or --id. Minting needs the role operator, or security for the ID of an
+admin or a downstream cluster. The audit log records it as mint.x509.`,
 		Example: `  countersign x509 mint --id spiffe://example.org/printer --write /etc/printer/svid --ttl 24h
   countersign x509 mint --id spiffe://example.org/web --dns web.example.org --print-key -o json
   countersign x509 mint --id spiffe://example.org/alice --write ~/.countersign/alice && countersign status --member ca-1:8443 --svid ~/.countersign/alice`,

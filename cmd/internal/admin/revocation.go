@@ -123,7 +123,8 @@ func (a *admin) withRevocation(cmd *cobra.Command, name string, f func(name stri
 func (a *admin) revocationShow() *cobra.Command {
 	return &cobra.Command{
 		Use: "show NAME", Short: "Show a revocation, who enforces it, and what is left to do", Args: cobra.ExactArgs(1),
-		Long:    "Show a revocation and its report. NAME is the revoked serial number, SPIFFE ID, agent or address.",
+		Long: "Show a revocation and its report. NAME is the revoked serial number, SPIFFE ID, agent, address or\n" +
+			"removed kube cluster.",
 		Example: "  countersign revocation show spiffe://example.org/web", ValidArgsFunction: a.completeRevocations,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.withRevocation(cmd, args[0], func(name string) error {
@@ -139,7 +140,7 @@ func (a *admin) revocationShow() *cobra.Command {
 
 func (a *admin) printRevocation(cmd *cobra.Command, r *adminv1.Revocation) error {
 	warn(cmd, r.Warnings...)
-	cutOff := r.Kind == "ban" || time.Now().Before(r.BlockedUntil.AsTime())
+	cutOff := r.Kind == "ban" || r.Kind == "kube-cluster" || time.Now().Before(r.BlockedUntil.AsTime())
 	return a.out.Print(cmd.OutOrStdout(), r, func() cli.Table {
 		return cli.Table{Names: []string{r.Name}, Rows: append([][]string{
 			{"name", r.Name}, {"kind", r.Kind}, {"spiffe id", orDash(r.SpiffeId)}, {"reason", orDash(r.Reason)},
@@ -177,6 +178,7 @@ func reportRows(kind string, cutOff bool, r *adminv1.RevocationReport) (rows [][
 		if more := int(r.BehindCount) - len(r.Behind); more > 0 {
 			add("not yet by", "agents and proxies that are not listed (%d)", more)
 		}
+		rows = append(rows, holderRows(r.TrustHolders)...)
 		add("never by", "programs that verify SVIDs themselves, and federated partners")
 		add("stay open", "connections through Envoy, and those of the SDK's ServerTLS and ClientTLS: restart these")
 	}

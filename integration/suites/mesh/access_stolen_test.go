@@ -26,8 +26,10 @@ type theft struct {
 	out, in *harness.ProxyProcess
 }
 
-func newTheft(t *testing.T) *theft {
-	w := &theft{AccessWorld: harness.NewAccessWorld(t, 1, "")}
+func newTheft(t *testing.T) *theft { return theftIn(harness.NewAccessWorld(t, 1, "")) }
+
+func theftIn(world *harness.AccessWorld) *theft {
+	w := &theft{AccessWorld: world}
 	w.CreateEntry(append(harness.UIDSelectors(), "--id", w.IDOf("job"))...)
 	w.Rule("job", "db", "--allow")
 	w.in = w.ProxyOf("db", "--inbound", w.EchoProgram(), "--id", w.IDOf("db"))

@@ -61,6 +61,13 @@ func toWire(r *revocation.Record) *meshv1.Revocation {
 	w := &meshv1.Revocation{
 		Holders: r.Holders, Before: api.TimeToWire(r.Before), BlockUntil: api.TimeToWire(r.BlockUntil),
 		ExpiresAt: api.TimeToWire(r.ExpiresAt), Deleted: r.Deleted, Revision: uint64(r.Revision),
+		Cluster: uint64(r.Cluster), At: api.TimeToWire(r.At),
+	}
+	if up := r.Upstream; up != nil {
+		w.Upstream = &meshv1.Revocation_Upstream{
+			Revision: uint64(up.Revision), Threshold: uint64(up.Threshold), Holders: up.Holders,
+			Spares: uint64(up.Spares),
+		}
 	}
 	if r.Serial.IsZero() {
 		w.Id = r.ID
@@ -75,6 +82,13 @@ func fromWire(w *meshv1.Revocation) (revocation.Record, error) {
 		ID: w.GetId(), Holders: w.GetHolders(), Before: api.TimeFromWire(w.GetBefore()),
 		BlockUntil: api.TimeFromWire(w.GetBlockUntil()), ExpiresAt: api.TimeFromWire(w.GetExpiresAt()),
 		Deleted: w.GetDeleted(), Revision: revocation.Mark(w.GetRevision()),
+		Cluster: revocation.Cluster(w.GetCluster()), At: api.TimeFromWire(w.GetAt()),
+	}
+	if up := w.GetUpstream(); up != nil {
+		r.Upstream = &revocation.Upstream{
+			Revision: revocation.Mark(up.Revision), Threshold: revocation.Mark(up.Threshold), Holders: up.Holders,
+			Spares: revocation.Cluster(up.Spares),
+		}
 	}
 	if n := len(w.GetSerial()); n != 0 && n != len(r.Serial) {
 		return r, fmt.Errorf("a serial number of %d bytes: want %d", n, len(r.Serial))

@@ -86,6 +86,9 @@ func (s *Service) parse(ctx context.Context, req *adminv1.CreateRevocationReques
 		}
 		id, err = spiffeid.FromString(a.ID)
 		holders = []uint32{origin.AgentTag(a)}
+		if s.cfg.State.ClusterName() != 0 {
+			holders = append(holders, origin.LastingAgentTags(a)...)
+		}
 	default:
 		id, err = s.parseID(req.Id)
 	}
@@ -213,6 +216,9 @@ func covered(r *revocation.Record) string {
 		return strings.TrimSuffix("certificate "+r.Key()+" of "+r.ID, " of ")
 	case ofPerson:
 		return "the earlier sessions of " + r.ID
+	case ofKubeCluster:
+		name, _ := r.KubeCluster()
+		return "the earlier SVIDs of the pods of kube cluster " + name
 	case ofID:
 		return "the earlier SVIDs of " + r.ID
 	}
@@ -253,7 +259,7 @@ func (s *Service) planCreation(ctx context.Context, report *effects.Report, r *r
 	case downstream:
 		report.Warn(warning.AccessRemains, "an authority that was already signed for this ID stays valid: "+
 			"see docs/UPSTREAM.md")
-	case kind == ofID && s.hasOtherIssuers():
+	case kind == ofID && s.hasUnreachedIssuers():
 		report.Warn(warning.AccessRemains, "other clusters or SPIRE issue in this trust domain too, and their agents "+
 			"do not hear of this revocation. Proxies here refuse their SVIDs for this ID that begin before %s",
 			r.Before.Format(time.RFC3339))

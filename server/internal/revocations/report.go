@@ -34,7 +34,8 @@ func (s *Service) report(ctx context.Context, r *revocation.Record) (*adminv1.Re
 	set, limited := scope.From(ctx)
 	var asking sync.WaitGroup
 	if kindOf(r) != ofPerson { // only members accept a person's SVID
-		asking.Go(func() { s.addEnforcers(ctx, out, r.LogIndex(), !limited) })
+		asking.Go(func() { s.addEnforcers(ctx, out, r, !limited) })
+		asking.Go(func() { out.TrustHolders = s.trustHolders(ctx, r, !limited) })
 	}
 	h := s.history(ctx, r)
 	secrets, gaps := s.secretsRead(ctx, r, h)
@@ -49,7 +50,7 @@ func (s *Service) report(ctx context.Context, r *revocation.Record) (*adminv1.Re
 			out.Secrets = append(out.Secrets, name)
 		}
 	}
-	warnings := h.unknown(r)
+	warnings := append(h.unknown(r), s.limits(r)...)
 	if n := len(secrets) - len(out.Secrets); n > 0 {
 		warnings = append(warnings, fmt.Sprintf("secrets outside your scopes were read too (%d): tell an operator", n))
 	}
@@ -62,8 +63,8 @@ func (s *Service) report(ctx context.Context, r *revocation.Record) (*adminv1.Re
 	return out, warnings
 }
 
-func (s *Service) addEnforcers(ctx context.Context, out *adminv1.RevocationReport, revision uint64, named bool) {
-	e := s.cfg.Enforcers(ctx, revision)
+func (s *Service) addEnforcers(ctx context.Context, out *adminv1.RevocationReport, r *revocation.Record, named bool) {
+	e := s.withoutStampless(s.cfg.Enforcers(ctx, r.LogIndex()), r)
 	out.Agents, out.Proxies, out.BehindCount = uint32(e.Agents), uint32(e.Proxies), uint32(e.BehindCount)
 	if out.SilentMembers = e.SilentMembers; !named {
 		return
@@ -160,7 +161,7 @@ func minter(e *audit.Record) string { return cmp.Or(e.Who.ID, "uid "+e.Who.UID) 
 
 // unknown warns of a name that may be mistyped.
 func (h *history) unknown(r *revocation.Record) []string {
-	if kind := kindOf(r); h.seen || kind != ofID && kind != ofPerson {
+	if kind := kindOf(r); h.seen || r.Upstream != nil || (kind != ofID && kind != ofPerson) {
 		return nil
 	}
 	return []string{fmt.Sprintf("the audit log has no SVID for %s since %s: check the spelling",

@@ -15,9 +15,11 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -38,11 +40,15 @@ type Config struct {
 	TimeOnRecord func(context.Context) time.Time
 	// Enforcers is that of rules.Service.
 	Enforcers func(ctx context.Context, revision uint64) usage.Enforcers
+	// Sites is sites.Service.Enforcement.
+	Sites   func(ctx context.Context, index uint64) map[string]*downstreamv1.Enforcement
+	Holders *holders.List
 }
 
 // State is the replicated state; package store documents the methods.
 type State interface {
 	table
+	ClusterName() revocation.Cluster
 	Agent(id string) (*identity.Agent, bool)
 	ACMEAccounts() []identity.ACMEAccount
 	Foreign() []identity.Foreign
@@ -75,6 +81,12 @@ func (s *Service) find(ctx context.Context, name string) (*revocation.Record, er
 	if person, err := revocation.PersonID(s.cfg.TrustDomain, name); err == nil {
 		keys = append(keys, person.String())
 	}
+	if kube, err := revocation.KubeClusterID(s.cfg.TrustDomain, name); err == nil {
+		keys = append(keys, kube.String())
+	}
+	for _, key := range keys { // the cluster's own records come first
+		keys = append(keys, revocation.AdoptedKey(s.cfg.TrustDomain, key))
+	}
 	for _, key := range keys {
 		if r, ok := s.cfg.State.Revocation(key); ok && listed(ctx, r) {
 			return r, nil
@@ -86,7 +98,8 @@ func (s *Service) find(ctx context.Context, name string) (*revocation.Record, er
 
 func listed(ctx context.Context, r *revocation.Record) bool {
 	set, limited := scope.From(ctx)
-	return !r.Deleted && (!limited || set.Holds(r))
+	void := r.Upstream == nil && r.HasAdoptedKey()
+	return !r.Deleted && !void && (!limited || set.Holds(r.Subject()))
 }
 
 // DeleteRevocation lets the covered SVIDs count again, and ends a block.
@@ -97,6 +110,10 @@ func (s *Service) DeleteRevocation(ctx context.Context,
 		return nil, err
 	}
 	rpc.About(ctx, old.ID)
+	if old.Upstream != nil {
+		return nil, fmt.Errorf("%w: the upstream cluster has revoked %s: delete the revocation there",
+			identity.ErrPrecondition, old.Subject().Key())
+	}
 	_, warnings, err := write.Commit(ctx, s.cfg.Writes, s.kind(), old, nil)
 	if err != nil {
 		return nil, fmt.Errorf("deleting the revocation: %w", err)
@@ -111,7 +128,7 @@ func (s *Service) GetRevocation(ctx context.Context, req *adminv1.RevocationRequ
 		return nil, err
 	}
 	out := toWire(r)
-	out.Report, out.Warnings = s.report(ctx, r)
+	out.Report, out.Warnings = s.report(ctx, r.Subject())
 	return out, nil
 }
 
@@ -142,10 +159,15 @@ func (s *Service) ListRevocations(ctx context.Context,
 // The kinds of revocations, as the API names them.
 const ofSerial, ofID, ofAgent, ofBan, ofPerson = "serial", "id", "agent", "ban", "person"
 
+const ofKubeCluster = "kube-cluster"
+
 func kindOf(r *revocation.Record) string {
+	_, ofKube := r.KubeCluster()
 	switch id := idOf(r); {
 	case !r.Serial.IsZero():
 		return ofSerial
+	case ofKube:
+		return ofKubeCluster
 	case r.Ban:
 		return ofBan
 	case identity.IsPerson(id):
@@ -167,9 +189,13 @@ func toWire(r *revocation.Record) *adminv1.Revocation {
 	if r.BlockUntil.After(r.CreatedAt) {
 		blocked = r.BlockUntil
 	}
+	subject, by := r.Subject(), cmp.Or(r.By, r.Account)
+	if r.Upstream != nil {
+		by = "the upstream cluster"
+	}
 	return &adminv1.Revocation{
-		Name: r.Key(), Kind: kindOf(r), SpiffeId: r.ID, Reason: r.Reason, CreatedBy: cmp.Or(r.By, r.Account),
+		Name: r.Key(), Kind: kindOf(subject), SpiffeId: subject.ID, Reason: r.Reason, CreatedBy: by,
 		CreatedAt: api.TimeToWire(r.CreatedAt), BlockedUntil: api.TimeToWire(blocked),
-		ExpiresAt: api.TimeToWire(r.ExpiresAt), Revision: uint64(r.Revision),
+		ExpiresAt: api.TimeToWire(r.ExpiresAt), Revision: uint64(r.Revision), FromUpstream: r.Upstream != nil,
 	}
 }

@@ -1,0 +1,119 @@
+package revocations
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	downstreamv1 "countersign.io/countersign/api/downstream/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/internal/holders"
+	"countersign.io/countersign/server/usage"
+)
+
+// This file has what a report says about the other clusters of the trust domain, and about others who hold our roots.
+
+// trustHolders judges each downstream cluster, and adds those whom no revocation reaches. A scoped admin gets no names.
+func (s *Service) trustHolders(ctx context.Context, r *revocation.Record, named bool) []*adminv1.TrustHolder {
+	ids, _ := s.cfg.Holders.Downstreams(s.cfg.Now())
+	passesOn := s.cfg.State.ClusterName() != 0
+	var answers map[string]*downstreamv1.Enforcement
+	if len(ids) > 0 && passesOn {
+		answers = s.cfg.Sites(ctx, r.LogIndex())
+	}
+	var all []holders.Status
+	for i, id := range ids {
+		site := holders.Status{
+			Holder: holders.Holder{Kind: holders.Downstream, Name: id}, State: holders.NotYet, Todo: byHand(r),
+		}
+		switch e, connected := answers[id]; {
+		case !passesOn:
+			site.Why = "this cluster passes revocations on once its upgrade from 0.4.0 is finished"
+		case !connected:
+			site.State = holders.CannotKnow
+			site.Why = "it is away, or has not finished its upgrade from 0.4.0, and gets the revocation afterwards"
+		case e == nil:
+			site.Why, site.Todo = "it is connected, and has not confirmed it yet", "show this report again"
+		case e.Behind > 0:
+			site.Why = fmt.Sprintf("some of its members, agents and proxies do not enforce it (%d)", e.Behind)
+			site.Todo = "to see which, run there: countersign revocation show " + r.Key()
+		default:
+			site.State, site.Todo = holders.HasIt, ""
+			site.Why = fmt.Sprintf("its members, agents (%d) and proxies (%d) enforce it", e.Agents, e.Proxies)
+		}
+		if !named {
+			site.Name = fmt.Sprintf("%d of %d", i+1, len(ids))
+		}
+		all = append(all, site)
+	}
+	if named {
+		all = append(all, s.cfg.Holders.OfRevocation()...)
+	}
+	return holders.ToWire(all)
+}
+
+// byHand says how to shut the copy out of a cluster that does not get the record. It avoids a revocation by ID, which
+// below level 6 may miss the SVIDs of other clusters.
+func byHand(r *revocation.Record) string {
+	if kindOf(r) == ofSerial {
+		return "until then, run there: countersign revocation create --force --serial " + r.Key()
+	}
+	return "until then, revoke the serial numbers there, or deny the IDs by intentions (docs/STOLEN.md)"
+}
+
+// withoutStampless counts agents and proxies of 0.4.0 as behind if only a stamp shows that r covers some SVIDs.
+func (s *Service) withoutStampless(e usage.Enforcers, r *revocation.Record) usage.Enforcers {
+	if r.Cluster == 0 || (r.Upstream == nil && len(r.Holders) == 0 && !s.hasOtherIssuers()) {
+		return e
+	}
+	e.Agents, e.Proxies = e.Agents-e.StamplessAgents, e.Proxies-e.StamplessProxies
+	e.BehindCount += e.StamplessAgents + e.StamplessProxies
+	e.Behind = append(e.Behind, e.Stampless...)
+	return e
+}
+
+// limits says which SVIDs a record leaves valid, although its name suggests otherwise.
+func (s *Service) limits(r *revocation.Record) (warnings []string) {
+	add := func(format string, args ...any) { warnings = append(warnings, fmt.Sprintf(format, args...)) }
+	switch kind := kindOf(r); {
+	case r.Upstream != nil && r.Upstream.Spares != 0:
+		add("%s is an admin here, so the SVIDs that this cluster has issued stay valid: revoke it here to end them",
+			r.ID)
+	case r.Upstream != nil, kind == ofPerson:
+		return nil
+	case kind == ofKubeCluster:
+		add("%s", revocation.PodsThatRemain)
+	case kind == ofBan:
+		add("if this machine was evicted, proxies accept what it had got before both that and the end of the " +
+			"upgrade from 0.4.0, which lasts a day at most: revoke those IDs")
+	case kind == ofID && r.Cluster == 0 && s.hasOtherIssuers():
+		add("this revocation may miss the SVIDs of other clusters: revoke their serial numbers, or repeat it when " +
+			"the upgrade from 0.4.0 is finished")
+	case kind == ofID && !s.cfg.Now().Before(r.BlockUntil):
+		if first := s.cfg.State.Revocations().Repeated(r, idOf(r)); first != nil {
+			add("the upstream's revocation of this ID arrived at %s. What other clusters have issued since stays "+
+				"valid: if that was stolen too, revoke again at the upstream, or add --block",
+				first.CreatedAt.Format(time.RFC3339))
+		}
+	}
+	if r.Upstream == nil && s.hasUpstreamCluster() {
+		add("the upstream cluster and its other downstream clusters do not hear of this revocation: " +
+			"revoke at the upstream too, unless you have")
+	}
+	return warnings
+}
+
+func (s *Service) hasUpstreamCluster() bool {
+	return slices.ContainsFunc(s.cfg.State.Foreign(), func(f identity.Foreign) bool {
+		return f.Source == identity.SourceUpstream && len(f.JWT) > 0
+	})
+}
+
+// hasUnreachedIssuers is hasOtherIssuers without the downstream clusters, which the report judges one by one.
+func (s *Service) hasUnreachedIssuers() bool {
+	return s.cfg.State.Migration().Active() || s.hasUpstreamCluster() ||
+		(s.cfg.State.ClusterName() == 0 && s.hasOtherIssuers())
+}

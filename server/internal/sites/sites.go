@@ -1,0 +1,101 @@
+// Package sites passes revocations from a cluster to its downstream clusters, the sites. serve.go is the upstream's
+// end, follow.go the site's, and report.go asks the sites who enforces a revocation. Only those counts travel upwards,
+// so a site has no say in what the upstream refuses.
+package sites
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"google.golang.org/grpc"
+
+	downstreamv1 "countersign.io/countersign/api/downstream/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/usage"
+)
+
+// Config is what a Service needs.
+type Config struct {
+	peers.Self
+	State   State
+	Cluster peers.Asked
+	Ready   func() error
+
+	// Connect is that of upstream.Countersign; nil: this cluster is no site, and needs none of the rest.
+	Connect    func(context.Context, func(grpc.ClientConnInterface) error) error
+	AdminRoles map[spiffeid.ID]identity.AdminRole
+	Enforcers  func(ctx context.Context, revision uint64) usage.Enforcers // that of rules.Service
+	Record     func(context.Context, ...audit.Event) error
+}
+
+// State is the replicated state; package store documents the methods.
+type State interface {
+	ClusterName() revocation.Cluster
+	Revision() uint64
+	Revocations() *revocation.Set
+	AdminEntries(id string) []*identity.Entry
+	AdoptRevocations(context.Context, []revocation.Record) error
+}
+
+// Service is both ends. The interceptor admits its callers. Apply, Stop and RunLeader do nothing on a nil Service.
+type Service struct {
+	downstreamv1.UnsafeRevocationsServer
+	memberv1.UnsafeSitesServer
+	cfg Config
+
+	changed retry.Broadcast // the state has changed
+	review  retry.Signal    // the admins or the adopted records may have changed
+	stopped chan struct{}
+	stop    sync.Once
+
+	mu    sync.Mutex
+	links map[string][]*link // by the site's ID
+}
+
+// New starts nothing.
+func New(cfg Config) *Service {
+	return &Service{cfg: cfg, review: retry.NewSignal(), stopped: make(chan struct{}), links: map[string][]*link{}}
+}
+
+// Apply takes changes of the state.
+func (s *Service) Apply(changes []identity.Change) {
+	if s == nil {
+		return
+	}
+	s.changed.Notify()
+	powerful := func(e *identity.Entry) bool { return e != nil && e.Powerful() }
+	if slices.ContainsFunc(changes, func(c identity.Change) bool {
+		return c.Reset || powerful(c.OldEntry) || powerful(c.NewEntry)
+	}) {
+		s.review.Notify()
+	}
+}
+
+// Stop ends the sites' streams.
+func (s *Service) Stop() {
+	if s != nil {
+		s.stop.Do(func() { close(s.stopped) })
+	}
+}
+
+// await returns when the state meets the condition, or with the error of ctx.
+func (s *Service) await(ctx context.Context, met func() bool) error {
+	for {
+		changed := s.changed.Changed()
+		if met() {
+			return nil
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
