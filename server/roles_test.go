@@ -575,7 +575,7 @@ func TestSVIDsFromBeforeGiveNoPower(t *testing.T) {
 	early := w.certificate(t, "/ops/chief")
 	w.adminEntry(t, "/ops/chief", identity.AdminSecurity)
 	_, err := adminv1.NewAdminClient(w.dialAdmin(t, early)).Status(servertest.Context(t), &adminv1.Empty{})
-	servertest.WantCode(t, err, codes.PermissionDenied, "was made an admin: get a new one")
+	servertest.WantCode(t, err, codes.PermissionDenied, "was made an admin: get a new one", "SVID for spiffe://")
 }
 
 // Without digests, the time tells which SVIDs are from before.

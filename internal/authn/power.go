@@ -90,9 +90,9 @@ func (q *inquiry) powerless(as error, entries []*identity.Entry, made, none stri
 			refusal.why = fmt.Sprintf("entry %s, which makes %s %s, %s", e.ID, q.p.ID, made, ExplainPending(e))
 			break
 		}
-		refusal.why = fmt.Sprintf("this connection's SVID for %s comes from an entry that has ended, "+
-			"or from before %s was made %s: get a new one",
-			q.p.Issued.Add(identity.Backdate).UTC().Format(time.RFC3339), q.p.ID, made)
+		refusal.why = fmt.Sprintf("this connection's SVID for %s, issued at %s, comes from an entry that has ended, "+
+			"or from before %[1]s was made %[3]s: get a new one",
+			q.p.ID, q.p.Issued.Add(identity.Backdate).UTC().Format(time.RFC3339), made)
 	}
 	if q.p.Origin.HasDigests() { // they may be of an entry that is on its way here
 		return refusal
