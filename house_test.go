@@ -282,7 +282,7 @@ var house = map[string][]string{
 var serverLayers = [][]string{
 	{"rpc"},
 	{"peers", "mtls", "usage"},
-	{"checkup", "servertest", "internal/nodenames"},
+	{"checkup", "servertest", "internal/nodenames", "internal/logsearch"},
 	{"access", "clock", "internal/holders"},
 	{"internal/view"},
 	{"census", "internal/effects"},

@@ -31,7 +31,7 @@ import (
 type revoking = adminv1.CreateRevocationRequest
 
 // newRevocationWorld has an audit log that can be searched.
-func newRevocationWorld(t *testing.T) *scopeWorld {
+func newRevocationWorld(t *testing.T, edits ...func(*Config)) *scopeWorld {
 	l, err := audit.New(audit.Config{Member: "m1", Dir: filepath.Join(privateDir(t), "audit"), Reserve: 1 << 16})
 	if err != nil {
 		t.Fatal(err)
@@ -40,7 +40,7 @@ func newRevocationWorld(t *testing.T) *scopeWorld {
 	done := make(chan error, 1)
 	go func() { done <- l.Run(ctx) }()
 	t.Cleanup(func() { cancel(); <-done })
-	return newScopeWorld(t, func(c *Config) { c.Audit = l })
+	return newScopeWorld(t, append(edits, func(c *Config) { c.Audit = l })...)
 }
 
 func (w *scopeWorld) revoke(conn *grpc.ClientConn, req *revoking) error {
@@ -298,13 +298,13 @@ func TestReportOfARevocation(t *testing.T) {
 	w.mintSerial("/ns/shop/web")
 
 	for conn, secrets := range map[*grpc.ClientConn][]string{
-		w.root: {"payroll/key", "shop/key"}, w.asScoped("reader@shop"): {"shop/key"},
+		w.root: {"payroll/key", "shop/before", "shop/key"}, w.asScoped("reader@shop"): {"shop/before", "shop/key"},
 	} {
 		r, err := adminv1.NewRevocationsClient(conn).GetRevocation(t.Context(), &adminv1.RevocationRequest{Name: web})
 		w.ok(nil, err)
 		if got := r.Report; !slices.Equal(got.Secrets, secrets) || got.ServedWorkloads != 1 || len(got.Holders) != 1 ||
 			!strings.Contains(got.Holders[0].Who, minted) ||
-			strings.Contains(fmt.Sprint(r.Warnings), "outside your scopes") != (len(secrets) == 1) {
+			strings.Contains(fmt.Sprint(r.Warnings), "outside your scopes") != (len(secrets) == 2) {
 			t.Errorf("want the secrets %v, one workload and one minted SVID: %v", secrets, r)
 		}
 	}

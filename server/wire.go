@@ -38,6 +38,7 @@ import (
 	"countersign.io/countersign/server/internal/debugging"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/joined"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/migration"
 	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
@@ -126,6 +127,7 @@ func (s *Server) makeServices() (err error) {
 		s.people = people.New(people.Config{
 			Self: c.Self, Store: store, Providers: store, Verifier: s.providers, Scopes: scoped,
 			Issue: s.issuance.IssuePerson, Admit: s.rpc.Admit, Writes: writes,
+			Revocations: adapt.StateOf(c.State).Revocations,
 		})
 	}
 	s.brokers = brokers.New(brokers.Config{
@@ -218,10 +220,12 @@ func (s *Server) makeServices() (err error) {
 		TrustDomain: c.TrustDomain, Now: c.Now, State: c.State, Gate: s.secrets, Records: s.secrets,
 		ReadBarrier: cluster.ReadBarrier,
 	})
+	logs := &logsearch.Logs{TrustDomain: c.TrustDomain, Now: c.Now, HasLogins: s.people.HasLogins}
 	s.export = export.New(export.Config{
 		Self: c.Self, Audit: c.Audit, Cluster: cluster, CurrentMember: admitted.CurrentMember, Backup: c.Backup,
-		Agents: c.State,
+		Agents: c.State, Logs: logs,
 	})
+	logs.Query = s.export.QueryCluster
 	if whole != nil {
 		s.anchors = anchors.New(anchors.Config{
 			Self: c.Self, State: whole, Files: adapt.AuditFilesOf(c.Audit), ReadBarrier: cluster.ReadBarrier,
@@ -231,7 +235,7 @@ func (s *Server) makeServices() (err error) {
 			AdminRoles: c.AdminRoles, Enforcers: s.rules.Enforcers, Record: s.rpc.Record,
 		})
 		s.revoking = revocations.New(revocations.Config{
-			Self: c.Self, State: whole, Writes: writes, QueryAudit: s.export.QueryCluster,
+			Self: c.Self, State: whole, Writes: writes, Logs: logs,
 			TimeOnRecord: s.clock.TimeOnRecord, Enforcers: s.rules.Enforcers,
 			Sites: s.sites.Enforcement, Holders: s.holders,
 		})
@@ -267,6 +271,7 @@ func (s *Server) makeServices() (err error) {
 		Self: c.Self, State: c.State, Cluster: cluster, Audit: c.Audit, Access: admitted, Census: s.census.Take,
 		Inventories: s.directory.Inventories, Agents: s.push, Issuer: s.issuance,
 		Activity: adapt.AuditOf(c.Audit).Activity,
+		Logs:     logs,
 	})
 	if c.Migration != nil {
 		s.migration = migration.New(migration.Config{

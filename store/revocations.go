@@ -27,7 +27,7 @@ var revocationTable = table[revocation.Record]{
 }
 
 func levelOfRevocation(r *revocation.Record) uint32 {
-	if r.NamesCluster() {
+	if r.NamesCluster() || len(r.People) > 0 {
 		return level6
 	}
 	return level5
@@ -207,6 +207,7 @@ func (a *applier) putRevocation(d *putData[revocation.Record]) (any, error) {
 			r.BlockUntil = old.BlockUntil
 		}
 		r.Ban = r.Ban || old.Ban
+		r.People = slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.People, old.People))))
 	}
 	if old != nil { // it must outlast the copies of the old one
 		r.ExpiresAt = latest(r.ExpiresAt, old.ExpiresAt)

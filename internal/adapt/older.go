@@ -36,6 +36,15 @@ func (o older) ACMEAccounts() []identity.ACMEAccount {
 	return nil
 }
 
+func (o older) AgentsOfMachine(a *identity.Agent) []*identity.Agent {
+	if has, ok := o.given.(interface {
+		AgentsOfMachine(a *identity.Agent) []*identity.Agent
+	}); ok {
+		return has.AgentsOfMachine(a)
+	}
+	return nil
+}
+
 func (o older) AuditLogs() ([]anchor.Log, error) {
 	if has, ok := o.given.(interface{ AuditLogs() ([]anchor.Log, error) }); ok {
 		return has.AuditLogs()
@@ -91,6 +100,15 @@ func (o older) Federations() []identity.Federation {
 		return has.Federations()
 	}
 	return nil
+}
+
+func (o older) IntentionsOverlapping(from, to identity.Pattern, limit int) ([]*identity.Intention, bool) {
+	if has, ok := o.given.(interface {
+		IntentionsOverlapping(from, to identity.Pattern, limit int) (rules []*identity.Intention, complete bool)
+	}); ok {
+		return has.IntentionsOverlapping(from, to, limit)
+	}
+	return nil, false
 }
 
 func (o older) Level() uint32 {

@@ -22,6 +22,7 @@ import (
 type State interface {
 	ACMEAccount(name string) (*identity.ACMEAccount, bool)
 	ACMEAccounts() []identity.ACMEAccount
+	AgentsOfMachine(a *identity.Agent) []*identity.Agent
 	AuditLogs() ([]anchor.Log, error)
 	BanAndRevoke(ctx context.Context, r revocation.Record) error
 	DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Record) error
@@ -29,6 +30,7 @@ type State interface {
 	DownstreamEntries(id string) []*identity.Entry
 	Entries
 	Federations() []identity.Federation
+	IntentionsOverlapping(from, to identity.Pattern, limit int) (rules []*identity.Intention, complete bool)
 	Level() uint32
 	Members() []identity.Member
 	Provider(name string) (*identity.Provider, bool)

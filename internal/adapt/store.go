@@ -20,13 +20,11 @@ type Store interface {
 	MatchUpTo(sel []identity.Selector, limit int) []*identity.Entry
 	GivenIDs(prefix string, limit int) []string
 	AllAdminEntries() []*identity.Entry
-	IntentionsOverlapping(from, to identity.Pattern, limit int) (rules []*identity.Intention, complete bool)
 	SecretPoliciesOverlapping(prefix string, id identity.Pattern, limit int) (all []*secret.Policy, complete bool)
 	Scopes() []identity.Scope
 	TryTxn(t *txn.Txn) (txn.Result, error)
 
 	// for effects
-	AgentsOfMachine(a *identity.Agent) []*identity.Agent
 	EntriesNamingAgent(id string) int
 
 	// for scopes

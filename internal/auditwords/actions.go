@@ -37,7 +37,7 @@ var groups = []group{
 	},
 	{
 		[]action{{audit.IssuePerson, "log in"}},
-		"a person [logs in](LOGIN.md)", "SPIFFE ID, provider, name, `sub`, role binding, group, role",
+		"a person [logs in](LOGIN.md)", "SPIFFE ID, provider, names, address, `sub`, role binding, group, role",
 	},
 	{
 		[]action{{audit.IssueDownstream, "get an authority for"}, {audit.PublishKeys, "publish the keys of"}},

@@ -21,6 +21,7 @@ type Set struct {
 	holders map[uint32][]*Record // derived from the records with an ID as their key
 	floor   Mark                 // see WithFloor
 	adopted int                  // how many records are the upstream's
+	people  []*Record            // those with People
 }
 
 // With returns the set after it has heard of the records, or s itself if none of them is news.
@@ -80,7 +81,7 @@ func (s *Set) All() iter.Seq[*Record] {
 	}
 }
 
-// Covers returns a revocation that covers the SVID, or nil. Its cost does not grow with the number of records.
+// Covers returns a revocation that covers the SVID, or nil. Only for a person does its cost grow with the records.
 func (s *Set) Covers(v *SVID) *Record { return cmp.Or(s.CoversDirectly(v), s.CoversByUpstream(v)) }
 
 // CoversDirectly is Covers without CoversByUpstream. Only this cluster's records cover its credentials that way.
@@ -95,6 +96,9 @@ func (s *Set) CoversDirectly(v *SVID) *Record {
 	if r := s.byID(KeyOf(v.ID)); r != nil && r.follows(v) && !s.replacedElsewhere(r, v) {
 		return r
 	}
+	if r := s.ofPerson(v.ID, func(r *Record) bool { return r.follows(v) }); r != nil {
+		return r
+	}
 	return s.byHolder(v)
 }
 
@@ -102,6 +106,9 @@ func (s *Set) CoversDirectly(v *SVID) *Record {
 func (s *Set) NeedsMark(id spiffeid.ID, b identity.Basis) bool {
 	if s == nil {
 		return false
+	}
+	if s.ofPerson(id, func(*Record) bool { return true }) != nil {
+		return true
 	}
 	tag, ok := holderOf(b)
 	return s.byID(KeyOf(id)) != nil || ok && len(s.holders[tag]) > 0
@@ -118,7 +125,7 @@ func (s *Set) Blocks(id spiffeid.ID, now time.Time) *Record {
 	if r := s.Adopted(id); r != nil && !r.Deleted && r.Upstream.Spares == 0 && now.Before(r.BlockUntil) {
 		return r
 	}
-	return nil
+	return s.ofPerson(id, func(r *Record) bool { return !r.Deleted && now.Before(r.BlockUntil) })
 }
 
 // FileName is that of the copy which a member or an agent keeps outside the replicated state.

@@ -99,6 +99,7 @@ func (e *edit) replace(old, r *Record) {
 			*e.to = *e.from
 		}
 	}
+	e.replacePeople(old, r)
 	if old != nil {
 		p := e.ownShard(old.shard())
 		if p.digest ^= old.digest(); old.Serial.IsZero() {

@@ -16,6 +16,7 @@ import (
 //	the admins' calls on it, or a policy that overlaps the guard   guardRole
 //	an allowance for another ID                                    secret.Policies.Decide ignores it
 //	minting the ID                                                 guardRole
+//	undoing a revocation, a block or a ban                         undoRole
 //	an entry that may expand to the ID                             entryRole
 //	a change that lets a pod fall back to a guarded default ID     entryRole
 //	a new agent that asserts the selectors of an entry             openToOthers: such an entry gives no guarded ID

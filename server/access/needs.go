@@ -1,6 +1,7 @@
 package access
 
 import (
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/revocation"
 )
@@ -17,6 +18,7 @@ type fullState interface {
 }
 
 type addedState interface {
+	AgentsOfMachine(a *identity.Agent) []*identity.Agent
 	Revocation(key string) (*revocation.Record, bool)
 }
 

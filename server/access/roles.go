@@ -51,7 +51,7 @@ func (s *Service) RoleFor(method string, req any) (need identity.AdminRole, why 
 	if t.entry != "" {
 		old, _ = s.cfg.State.Entry(t.entry)
 	}
-	if why := cmp.Or(s.powerRole(t, old), s.revocationRole(t), s.guardRole(t, old)); why != "" {
+	if why := cmp.Or(s.powerRole(t, old), s.revocationRole(t), s.guardRole(t, old), s.undoRole(t)); why != "" {
 		return identity.AdminSecurity, why
 	}
 	if t.liftBan {

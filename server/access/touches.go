@@ -1,6 +1,8 @@
 package access
 
 import (
+	"time"
+
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
@@ -22,6 +24,8 @@ type touched struct {
 	blocks  bool
 	liftBan bool
 	member  bool // the caller can add a member
+
+	blockFor time.Duration // with blocks: it replaces the stored block
 }
 
 // declaration reads a request. ok is false if it is of another type than its method takes.
@@ -50,7 +54,10 @@ func evicts(r *adminv1.NameRequest) touched {
 
 // revokes goes by the request alone. The handler asks again once it knows whose a serial number is.
 func revokes(r *adminv1.CreateRevocationRequest) touched {
-	return touched{revoked: r.GetId(), unknown: r.GetForce() || r.GetPerson() != "", blocks: r.GetBlock() != nil}
+	return touched{
+		revoked: r.GetId(), unknown: r.GetForce() || r.GetPerson() != "",
+		blocks: r.GetBlock() != nil, blockFor: r.GetBlock().AsDuration(),
+	}
 }
 
 func usesKey(r *adminv1.TransitKeyRequest) touched { return transitKey(r.GetName()) }

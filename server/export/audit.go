@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/rpc"
 )
@@ -67,6 +68,7 @@ func (s *Service) QueryAudit(req *adminv1.AuditQuery, stream grpc.ServerStreamin
 	if err != nil {
 		return err
 	}
+	s.cfg.Logs.Aliases(stream.Context(), q.Who, q.Subject).AddTo(&q.Filter)
 	labels := s.labels(stream.Context())
 	return s.readOwn(stream.Context(), q, func(part *logPart) error {
 		if len(part.Lines) == 0 {
@@ -88,6 +90,7 @@ func (s *Service) ReadLog(req *memberv1.ReadLogRequest, stream grpc.ServerStream
 	if err != nil {
 		return err
 	}
+	logsearch.Aliases{Who: req.WhoAlso, Subject: req.SubjectAlso}.AddTo(&q.Filter)
 	if q.Cursor = (&audit.Cursor{Sequence: req.After}); req.After != 0 {
 		q.Tail = 0
 		if s.endsBefore(ctx, req.After) { // this member has lost its disk, and has joined again under its name

@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -51,7 +52,9 @@ func (s *Service) QueryCluster(req *adminv1.AuditQuery,
 		out.TrustDomain, out.NodeNames = labels(out.Lines)
 		return stream.Send(out)
 	})
-	m.out.Warnings = s.knownGaps(req)
+	people := s.cfg.Logs.Aliases(ctx, q.Who, q.Subject)
+	people.AddTo(&q.Filter)
+	m.out.Warnings = append(s.knownGaps(req), people.Gaps...)
 	own := m.add(s.cfg.MemberID)
 	q.Cursor = &audit.Cursor{} // it checks the hash chain
 	readers.Go(func() {
@@ -70,7 +73,7 @@ func (s *Service) QueryCluster(req *adminv1.AuditQuery,
 		for _, member := range s.cfg.Cluster.Members() {
 			if !m.has(member.ID) {
 				src := m.add(member.ID)
-				readers.Go(func() { s.readOther(ctx, src, first, late) })
+				readers.Go(func() { s.readOther(ctx, src, first, late, people) })
 			}
 		}
 	}
@@ -85,8 +88,11 @@ func (s *Service) QueryCluster(req *adminv1.AuditQuery,
 
 // readOther feeds a source from another member. Package rpc ends a connection between members after about a minute, so
 // a call that made progress is continued by another. A query that follows never gives up on a member.
-func (s *Service) readOther(ctx context.Context, src *source, first, late *adminv1.AuditQuery) {
-	r := &remoteLog{src: src, ask: &memberv1.ReadLogRequest{Query: first}}
+func (s *Service) readOther(ctx context.Context, src *source, first, late *adminv1.AuditQuery,
+	people logsearch.Aliases) {
+	r := &remoteLog{src: src, ask: &memberv1.ReadLogRequest{
+		Query: first, WhoAlso: people.Who, SubjectAlso: people.Subject,
+	}}
 	backoff := retry.Backoff{Min: peers.RetryFirst, Max: peers.RetryMost}
 	for {
 		progress, err := s.callOther(ctx, r)

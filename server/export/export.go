@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -26,6 +27,8 @@ type Config struct {
 	Backup func(ctx context.Context, w io.Writer) error
 	// Agents gives the names of the nodes in audit records.
 	Agents nodenames.State
+	// Logs gives the other names of people. It may be nil.
+	Logs *logsearch.Logs
 }
 
 // Audit reads the audit log. *audit.Log implements it.

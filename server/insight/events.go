@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -117,9 +118,13 @@ func (u unfinished) Members() []peers.MemberStatus {
 // collectEvents takes a valid query. A member that does not answer is a gap, and is missing from the later pages too.
 func (s *Service) collectEvents(ctx context.Context, req *adminv1.ListEventsRequest,
 	from positions) *adminv1.ListEventsResponse {
+	q, _ := parseEventQuery(req)
+	lookup, endLookup := peers.WithinDeadline(ctx, askTime/2)
+	defer endLookup()
+	people := s.cfg.Logs.Aliases(lookup, q.Who, q.Subject)
+	people.AddTo(&q.Filter)
 	ctx, cancel := peers.WithinDeadline(ctx, askTime)
 	defer cancel()
-	q, _ := parseEventQuery(req)
 	answers := map[string]*seenEvents{}
 	silent := peers.Question[seenEvents]{
 		Own: func(_ *seenEvents, send func(*seenEvents) error) error {
@@ -129,12 +134,15 @@ func (s *Service) collectEvents(ctx context.Context, req *adminv1.ListEventsRequ
 			return send(s.ownEvents(ctx, q))
 		},
 		Other: func(c *grpc.ClientConn, _ *seenEvents) (memberv1.Events_SeenEventsClient, error) {
-			return memberv1.NewEventsClient(c).SeenEvents(ctx, &memberv1.SeenEventsRequest{Query: req, Before: from})
+			return memberv1.NewEventsClient(c).SeenEvents(ctx, &memberv1.SeenEventsRequest{
+				Query: req, Before: from, WhoAlso: people.Who, SubjectAlso: people.Subject,
+			})
 		},
 	}.AskAll(ctx, s.cfg.Self, unfinished{s.cfg.Cluster, from}, func(member string, part *seenEvents) {
 		answers[member] = part
 	})
 	resp := merge(answers, q.Limit)
+	resp.Gaps = append(resp.Gaps, people.Gaps...)
 	names := nodenames.New(s.cfg.State)
 	_, limited := scope.From(ctx) // it may not see agents
 	for _, e := range resp.Events {
@@ -197,13 +205,14 @@ func (s *Service) SeenEvents(req *memberv1.SeenEventsRequest, stream grpc.Server
 	if err != nil {
 		return err
 	}
+	logsearch.Aliases{Who: req.WhoAlso, Subject: req.SubjectAlso}.AddTo(&q.Filter)
 	q.Before = req.Before[s.cfg.MemberID]
 	return stream.Send(s.ownEvents(ctx, q))
 }
 
 func (s *Service) ownEvents(ctx context.Context, q audit.Back) *seenEvents {
 	names := nodenames.New(s.cfg.State)
-	q.WhoAlso, q.SubjectAlso = names.Aliases(q.Who), names.Aliases(q.Subject)
+	logsearch.Aliases{Who: names.Aliases(q.Who), Subject: names.Aliases(q.Subject)}.AddTo(&q.Filter)
 	var found audit.Found
 	err := s.logScans.take(ctx)
 	if err == nil {

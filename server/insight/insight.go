@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/directory"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -45,6 +46,8 @@ type Config struct {
 	Inventories func(context.Context) (all []*directory.Inventory, gaps []string)
 	Agents      Agents
 	Issuer      Issuer
+	// Logs gives the other names of people. It may be nil.
+	Logs *logsearch.Logs
 	// Activity is audit.Log.Activity.
 	Activity func() []audit.Minute
 }

@@ -39,19 +39,6 @@ func (s *Service) Entitled(sel []identity.Selector, now time.Time) (grants []gra
 	return grants, unusable, nil
 }
 
-// unblocked drops the grants whose IDs a revocation blocks, and says why for the last of them.
-func (s *Service) unblocked(grants []grant, now time.Time) (_ []grant, why error) {
-	set := s.cfg.State.Revocations()
-	grants = slices.DeleteFunc(grants, func(g grant) bool {
-		r := set.Blocks(g.ID, now)
-		if r != nil {
-			why = r.BlockError(g.ID)
-		}
-		return r != nil
-	})
-	return grants, why
-}
-
 func (s *Service) entitledIfUnblocked(sel []identity.Selector, now time.Time) (grants []grant, unusable, err error) {
 	// A transaction may change entries and kube clusters together, so the reads must not mix two revisions. A busy
 	// member's revision moves all the time, so two reads in a row that find the same also count.
@@ -134,15 +121,24 @@ func (e *surplusError) Unwrap() error { return identity.ErrPrecondition }
 // FirstSurplus returns the oldest entry that is left out, for package insight.
 func (e *surplusError) FirstSurplus() string { return e.entry }
 
-// Identities returns the IDs that the workload would get X.509-SVIDs for, for package secrets. until is when the first
-// of their entries expires, or zero.
+// Identities returns the IDs that the workload would get X.509-SVIDs for, for package secrets. They are followed by
+// those that a block withholds, whose denials still count. until is when the first of their entries expires, or zero.
 func (s *Service) Identities(sel []identity.Selector, now time.Time) (ids []string, until time.Time, err error) {
-	grants, _, err := s.Entitled(sel, now)
+	all, _, err := s.entitledIfUnblocked(sel, now)
 	if err != nil {
 		return nil, until, err
 	}
-	if grants, err = s.certifiable(grants); len(grants) == 0 {
+	if all, err = s.certifiable(all); len(all) == 0 {
 		return nil, until, err
+	}
+	grants, blocked := s.unblocked(all, now)
+	if len(grants) == 0 {
+		return nil, until, blocked
+	}
+	for _, g := range all {
+		if blocked != nil && !slices.ContainsFunc(grants, func(kept grant) bool { return kept.entry == g.entry }) {
+			grants = append(grants, g)
+		}
 	}
 	ids, until = idsOf(grants)
 	return ids, until, nil

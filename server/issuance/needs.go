@@ -1,6 +1,7 @@
 package issuance
 
 import (
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
@@ -21,6 +22,7 @@ type fullState interface {
 }
 
 type addedState interface {
+	IntentionsOverlapping(from, to identity.Pattern, limit int) (rules []*identity.Intention, complete bool)
 	Revocations() *revocation.Set
 }
 

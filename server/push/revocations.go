@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -28,6 +29,8 @@ type revocations struct {
 	ids   addedIssuer
 	acked retry.Broadcast
 	begun sync.Once // with the first stream: no change announces the blocks that this member has started with
+	// blocks counts those whose end is awaited.
+	blocks atomic.Int64
 
 	mu   sync.Mutex      // taken before hub.mu
 	seen *revocation.Set // as of the last followRevocations
@@ -130,8 +133,19 @@ func (s *Service) endsBlock(r *revocation.Record) bool {
 func (s *Service) awaitBlocks(records []*revocation.Record) {
 	for _, r := range records {
 		if !r.Deleted && s.cfg.Now().Before(r.BlockUntil) {
+			s.revocations.blocks.Add(1)
 			s.recheckAt(r.BlockUntil)
 		}
+	}
+}
+
+// followIntentions tells the workloads whose default ID is blocked, because intentions decide whether they keep their
+// other IDs.
+func (s *Service) followIntentions(changes []identity.Change) {
+	if s.revocations.blocks.Load() > 0 && slices.ContainsFunc(changes, func(c identity.Change) bool {
+		return c.OldIntention != nil || c.NewIntention != nil
+	}) {
+		s.hub.recheckAll()
 	}
 }
 
@@ -140,6 +154,7 @@ func (s *Service) recheckAt(end time.Time) {
 		if s.cfg.Now().Before(end) { // the clock was set back
 			s.recheckAt(end)
 		} else {
+			s.revocations.blocks.Add(-1)
 			s.hub.recheckAll()
 		}
 	})

@@ -180,6 +180,7 @@ func (s *Service) Apply(changes []identity.Change) {
 	if slices.ContainsFunc(changes, func(c identity.Change) bool { return c.Reset || c.Revocation != "" }) {
 		s.followRevocations()
 	}
+	s.followIntentions(changes)
 	s.applyToRules(changes)
 	s.hub.Apply(changes)
 }

@@ -3,6 +3,7 @@ package secrets
 import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/write"
 )
@@ -19,6 +20,7 @@ type fullState interface {
 }
 
 type addedState interface {
+	Revocations() *revocation.Set
 	SecretPolicy(prefix string, id identity.Pattern) (*secret.Policy, bool)
 }
 

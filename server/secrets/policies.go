@@ -151,7 +151,7 @@ func (s *Service) CheckSecretAccess(_ context.Context,
 				identity.ErrInvalid, id, s.cfg.TrustDomain.IDString())
 		}
 	}
-	d := s.decide(req.Ids, req.Name, can[0])
+	d := s.askPolicies(req.Ids, req.Name, can[0])
 	resp := &adminv1.CheckSecretAccessResponse{Allowed: d.Allowed, Reason: "no policy allows it"}
 	switch {
 	case d.Allowed:

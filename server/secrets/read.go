@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
 	"countersign.io/countersign/api"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
@@ -100,6 +102,10 @@ func (s *Service) Authorize(p Principal, name string, c secret.Capability) (Gran
 		p.revision, d = d.Revision, s.decide(p.IDs, name, c)
 	}
 	if !d.Allowed {
+		if but := s.askPolicies(p.IDs, name, c); but.Allowed && s.isBlocked(but.ID) {
+			return Grant{}, fmt.Errorf("%w: %s may not %s %s while a revocation blocks it", identity.RefusedNoPolicy,
+				but.ID, c, name)
+		}
 		// The same words for a denial and for no policy, because a denial would hint at what exists.
 		return Grant{}, fmt.Errorf("%w: no policy lets %s %s %s: countersign secret policy check says why",
 			identity.RefusedNoPolicy, nameIDs(p.IDs), c, name)
@@ -107,9 +113,27 @@ func (s *Service) Authorize(p Principal, name string, c secret.Capability) (Gran
 	return Grant{Principal: p, Name: name, Capability: c, ID: d.ID, Policy: d.Policy.Key(), Revision: d.Revision}, nil
 }
 
-// decide gives no allowance to the SVID of an agent or a member. A pattern for the whole trust domain matches those,
-// and any operator can admit an agent.
+// decide counts the denials of a blocked ID, but not its allowances. So a block never adds access.
 func (s *Service) decide(ids []string, name string, c secret.Capability) secret.Decision {
+	d := s.askPolicies(ids, name, c)
+	if !d.Allowed || !s.isBlocked(d.ID) {
+		return d
+	}
+	return s.askPolicies(slices.DeleteFunc(slices.Clone(ids), s.isBlocked), name, c)
+}
+
+func (s *Service) isBlocked(text string) bool {
+	set := s.cfg.State.Revocations()
+	if set == nil {
+		return false
+	}
+	id, err := spiffeid.FromString(text)
+	return err == nil && set.Blocks(id, s.cfg.Now()) != nil
+}
+
+// askPolicies gives no allowance to the SVID of an agent or a member. A pattern for the whole trust domain matches
+// those, and any operator can admit an agent.
+func (s *Service) askPolicies(ids []string, name string, c secret.Capability) secret.Decision {
 	d := s.cfg.State.DecideSecret(ids, name, c)
 	if d.Allowed && strings.HasPrefix(d.ID, s.ownIDs) {
 		return secret.Decision{Guarded: d.Guarded, Revision: d.Revision}

@@ -29,7 +29,7 @@ type CreateRevocationRequest struct {
 	Serial        string               `protobuf:"bytes,1,opt,name=serial,proto3" json:"serial,omitempty"` // of an X.509-SVID, in hex
 	Id            string               `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`         // a workload's SPIFFE ID
 	Agent         string               `protobuf:"bytes,3,opt,name=agent,proto3" json:"agent,omitempty"`   // an agent's ID
-	Person        string               `protobuf:"bytes,4,opt,name=person,proto3" json:"person,omitempty"` // the name that a person logs in with, usually an address
+	Person        string               `protobuf:"bytes,4,opt,name=person,proto3" json:"person,omitempty"` // a person's address, username, full name or subject
 	Reason        string               `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	Block         *durationpb.Duration `protobuf:"bytes,6,opt,name=block,proto3" json:"block,omitempty"`  // how long no new SVID is issued; not with serial
 	Force         bool                 `protobuf:"varint,7,opt,name=force,proto3" json:"force,omitempty"` // revoke a serial number that no audit log has
@@ -250,19 +250,21 @@ func (x *Revocation) GetReport() *RevocationReport {
 
 // RevocationReport says what a revocation has achieved, and what is left to do. Each list has at most 1,000 items.
 type RevocationReport struct {
-	state           protoimpl.MessageState      `protogen:"open.v1"`
-	Agents          uint32                      `protobuf:"varint,1,opt,name=agents,proto3" json:"agents,omitempty"` // that enforce it
-	Proxies         uint32                      `protobuf:"varint,2,opt,name=proxies,proto3" json:"proxies,omitempty"`
-	BehindCount     uint32                      `protobuf:"varint,3,opt,name=behind_count,json=behindCount,proto3" json:"behind_count,omitempty"` // how many do not yet
-	Behind          []*RevocationReport_Laggard `protobuf:"bytes,4,rep,name=behind,proto3" json:"behind,omitempty"`
-	SilentMembers   []string                    `protobuf:"bytes,5,rep,name=silent_members,json=silentMembers,proto3" json:"silent_members,omitempty"`        // they may not enforce it yet
-	TrustHolders    []*TrustHolder              `protobuf:"bytes,20,rep,name=trust_holders,json=trustHolders,proto3" json:"trust_holders,omitempty"`          // downstream clusters, and others who hold our roots
-	ServedWorkloads uint32                      `protobuf:"varint,6,opt,name=served_workloads,json=servedWorkloads,proto3" json:"served_workloads,omitempty"` // whose agents replace their covered SVIDs
-	Holders         []*RevocationReport_Holder  `protobuf:"bytes,7,rep,name=holders,proto3" json:"holders,omitempty"`
-	Secrets         []string                    `protobuf:"bytes,8,rep,name=secrets,proto3" json:"secrets,omitempty"` // that were read while a covered SVID was valid
-	SecretsSince    *timestamppb.Timestamp      `protobuf:"bytes,9,opt,name=secrets_since,json=secretsSince,proto3" json:"secrets_since,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	state             protoimpl.MessageState      `protogen:"open.v1"`
+	Agents            uint32                      `protobuf:"varint,1,opt,name=agents,proto3" json:"agents,omitempty"` // that enforce it
+	Proxies           uint32                      `protobuf:"varint,2,opt,name=proxies,proto3" json:"proxies,omitempty"`
+	BehindCount       uint32                      `protobuf:"varint,3,opt,name=behind_count,json=behindCount,proto3" json:"behind_count,omitempty"` // how many do not yet
+	Behind            []*RevocationReport_Laggard `protobuf:"bytes,4,rep,name=behind,proto3" json:"behind,omitempty"`
+	SilentMembers     []string                    `protobuf:"bytes,5,rep,name=silent_members,json=silentMembers,proto3" json:"silent_members,omitempty"`        // they may not enforce it yet
+	TrustHolders      []*TrustHolder              `protobuf:"bytes,20,rep,name=trust_holders,json=trustHolders,proto3" json:"trust_holders,omitempty"`          // downstream clusters, and others who hold our roots
+	ServedWorkloads   uint32                      `protobuf:"varint,6,opt,name=served_workloads,json=servedWorkloads,proto3" json:"served_workloads,omitempty"` // whose agents replace their covered SVIDs
+	Holders           []*RevocationReport_Holder  `protobuf:"bytes,7,rep,name=holders,proto3" json:"holders,omitempty"`
+	Secrets           []string                    `protobuf:"bytes,8,rep,name=secrets,proto3" json:"secrets,omitempty"` // that the holders have read or written before the revocation, under any of their IDs
+	SecretsSince      *timestamppb.Timestamp      `protobuf:"bytes,9,opt,name=secrets_since,json=secretsSince,proto3" json:"secrets_since,omitempty"`
+	SecretsIncomplete bool                        `protobuf:"varint,10,opt,name=secrets_incomplete,json=secretsIncomplete,proto3" json:"secrets_incomplete,omitempty"` // there may be more; the warnings say why
+	People            []string                    `protobuf:"bytes,11,rep,name=people,proto3" json:"people,omitempty"`                                                 // whom a person's revocation covers
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *RevocationReport) Reset() {
@@ -361,6 +363,20 @@ func (x *RevocationReport) GetSecrets() []string {
 func (x *RevocationReport) GetSecretsSince() *timestamppb.Timestamp {
 	if x != nil {
 		return x.SecretsSince
+	}
+	return nil
+}
+
+func (x *RevocationReport) GetSecretsIncomplete() bool {
+	if x != nil {
+		return x.SecretsIncomplete
+	}
+	return false
+}
+
+func (x *RevocationReport) GetPeople() []string {
+	if x != nil {
+		return x.People
 	}
 	return nil
 }
@@ -708,7 +724,7 @@ const file_api_admin_v1_revocation_proto_rawDesc = "" +
 	"\rfrom_upstream\x18\x14 \x01(\bR\ffromUpstream\x12\x1a\n" +
 	"\bwarnings\x18\n" +
 	" \x03(\tR\bwarnings\x12>\n" +
-	"\x06report\x18\v \x01(\v2&.countersign.admin.v1.RevocationReportR\x06report\"\xb7\x05\n" +
+	"\x06report\x18\v \x01(\v2&.countersign.admin.v1.RevocationReportR\x06report\"\xfe\x05\n" +
 	"\x10RevocationReport\x12\x16\n" +
 	"\x06agents\x18\x01 \x01(\rR\x06agents\x12\x18\n" +
 	"\aproxies\x18\x02 \x01(\rR\aproxies\x12!\n" +
@@ -719,7 +735,10 @@ const file_api_admin_v1_revocation_proto_rawDesc = "" +
 	"\x10served_workloads\x18\x06 \x01(\rR\x0fservedWorkloads\x12G\n" +
 	"\aholders\x18\a \x03(\v2-.countersign.admin.v1.RevocationReport.HolderR\aholders\x12\x18\n" +
 	"\asecrets\x18\b \x03(\tR\asecrets\x12?\n" +
-	"\rsecrets_since\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\fsecretsSince\x1am\n" +
+	"\rsecrets_since\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\fsecretsSince\x12-\n" +
+	"\x12secrets_incomplete\x18\n" +
+	" \x01(\bR\x11secretsIncomplete\x12\x16\n" +
+	"\x06people\x18\v \x03(\tR\x06people\x1am\n" +
 	"\x06Holder\x12\x10\n" +
 	"\x03who\x18\x01 \x01(\tR\x03who\x12\x16\n" +
 	"\x06action\x18\x02 \x01(\tR\x06action\x129\n" +

@@ -23,9 +23,12 @@ const (
 )
 
 type ReadLogRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Query         *v1.AuditQuery         `protobuf:"bytes,1,opt,name=query,proto3" json:"query,omitempty"`
-	After         uint64                 `protobuf:"varint,2,opt,name=after,proto3" json:"after,omitempty"` // the last read_to of an interrupted call; the query's tail is then ignored
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Query *v1.AuditQuery         `protobuf:"bytes,1,opt,name=query,proto3" json:"query,omitempty"`
+	After uint64                 `protobuf:"varint,2,opt,name=after,proto3" json:"after,omitempty"` // the last read_to of an interrupted call; the query's tail is then ignored
+	// The IDs of the people whom the texts of the query name.
+	WhoAlso       []string `protobuf:"bytes,3,rep,name=who_also,json=whoAlso,proto3" json:"who_also,omitempty"`
+	SubjectAlso   []string `protobuf:"bytes,4,rep,name=subject_also,json=subjectAlso,proto3" json:"subject_also,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -72,6 +75,20 @@ func (x *ReadLogRequest) GetAfter() uint64 {
 		return x.After
 	}
 	return 0
+}
+
+func (x *ReadLogRequest) GetWhoAlso() []string {
+	if x != nil {
+		return x.WhoAlso
+	}
+	return nil
+}
+
+func (x *ReadLogRequest) GetSubjectAlso() []string {
+	if x != nil {
+		return x.SubjectAlso
+	}
+	return nil
 }
 
 type ReadLogResponse struct {
@@ -148,10 +165,12 @@ var File_api_member_v1_audit_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_audit_proto_rawDesc = "" +
 	"\n" +
-	"\x19api/member/v1/audit.proto\x12\x15countersign.member.v1\x1a\x18api/admin/v1/admin.proto\"^\n" +
+	"\x19api/member/v1/audit.proto\x12\x15countersign.member.v1\x1a\x18api/admin/v1/admin.proto\"\x9c\x01\n" +
 	"\x0eReadLogRequest\x126\n" +
 	"\x05query\x18\x01 \x01(\v2 .countersign.admin.v1.AuditQueryR\x05query\x12\x14\n" +
-	"\x05after\x18\x02 \x01(\x04R\x05after\"n\n" +
+	"\x05after\x18\x02 \x01(\x04R\x05after\x12\x19\n" +
+	"\bwho_also\x18\x03 \x03(\tR\awhoAlso\x12!\n" +
+	"\fsubject_also\x18\x04 \x03(\tR\vsubjectAlso\"n\n" +
 	"\x0fReadLogResponse\x12\x14\n" +
 	"\x05lines\x18\x01 \x03(\tR\x05lines\x12\x17\n" +
 	"\aread_to\x18\x02 \x01(\x04R\x06readTo\x12\x12\n" +

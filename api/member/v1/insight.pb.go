@@ -26,9 +26,12 @@ const (
 )
 
 type SeenEventsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Query         *v1.ListEventsRequest  `protobuf:"bytes,1,opt,name=query,proto3" json:"query,omitempty"`                                                                              // without a page token
-	Before        map[string]uint64      `protobuf:"bytes,2,rep,name=before,proto3" json:"before,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // by member: only records with a lower sequence number
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Query  *v1.ListEventsRequest  `protobuf:"bytes,1,opt,name=query,proto3" json:"query,omitempty"`                                                                              // without a page token
+	Before map[string]uint64      `protobuf:"bytes,2,rep,name=before,proto3" json:"before,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // by member: only records with a lower sequence number
+	// The IDs of the people whom the texts of the query name.
+	WhoAlso       []string `protobuf:"bytes,3,rep,name=who_also,json=whoAlso,proto3" json:"who_also,omitempty"`
+	SubjectAlso   []string `protobuf:"bytes,4,rep,name=subject_also,json=subjectAlso,proto3" json:"subject_also,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -73,6 +76,20 @@ func (x *SeenEventsRequest) GetQuery() *v1.ListEventsRequest {
 func (x *SeenEventsRequest) GetBefore() map[string]uint64 {
 	if x != nil {
 		return x.Before
+	}
+	return nil
+}
+
+func (x *SeenEventsRequest) GetWhoAlso() []string {
+	if x != nil {
+		return x.WhoAlso
+	}
+	return nil
+}
+
+func (x *SeenEventsRequest) GetSubjectAlso() []string {
+	if x != nil {
+		return x.SubjectAlso
 	}
 	return nil
 }
@@ -149,10 +166,12 @@ var File_api_member_v1_insight_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_insight_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/member/v1/insight.proto\x12\x15countersign.member.v1\x1a\x1aapi/admin/v1/insight.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xdb\x01\n" +
+	"\x1bapi/member/v1/insight.proto\x12\x15countersign.member.v1\x1a\x1aapi/admin/v1/insight.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x99\x02\n" +
 	"\x11SeenEventsRequest\x12=\n" +
 	"\x05query\x18\x01 \x01(\v2'.countersign.admin.v1.ListEventsRequestR\x05query\x12L\n" +
-	"\x06before\x18\x02 \x03(\v24.countersign.member.v1.SeenEventsRequest.BeforeEntryR\x06before\x1a9\n" +
+	"\x06before\x18\x02 \x03(\v24.countersign.member.v1.SeenEventsRequest.BeforeEntryR\x06before\x12\x19\n" +
+	"\bwho_also\x18\x03 \x03(\tR\awhoAlso\x12!\n" +
+	"\fsubject_also\x18\x04 \x03(\tR\vsubjectAlso\x1a9\n" +
 	"\vBeforeEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xa5\x01\n" +

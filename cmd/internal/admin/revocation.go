@@ -50,7 +50,7 @@ The SVIDs of admins, people and downstream clusters need the role security.`,
 	f.Var(&onceFlag{&req.Serial}, "serial", "revoke the certificate with this serial number, in hex")
 	f.Var(&onceFlag{&req.Id}, "id", "revoke all SVIDs that were issued so far for this SPIFFE ID")
 	f.Var(&onceFlag{&req.Agent}, "agent", "revoke the SVID of this agent, and all that were issued through it so far")
-	f.Var(&onceFlag{&req.Person}, "person", "end the sessions of the person with this address")
+	f.Var(&onceFlag{&req.Person}, "person", "end the sessions of all who have had this address, name or subject")
 	f.StringVar(&req.Reason, "reason", "", "why, for the record")
 	block := f.Duration("block", 0,
 		"also issue no new SVID for this long (30d at most); it replaces an earlier block, and 0 ends one")
@@ -165,6 +165,9 @@ func reportRows(kind string, cutOff bool, r *adminv1.RevocationReport) (rows [][
 	add := func(name, format string, args ...any) {
 		rows = append(rows, []string{name, fmt.Sprintf(format, args...)})
 	}
+	for _, person := range r.People {
+		add("person", "%s", person)
+	}
 	if kind == "person" {
 		add("enforced by", "the members; nothing else accepts a person's SVID")
 	} else {
@@ -195,6 +198,9 @@ func reportRows(kind string, cutOff bool, r *adminv1.RevocationReport) (rows [][
 	}
 	for _, name := range r.Secrets {
 		add("replace", "%s", name)
+	}
+	if r.SecretsIncomplete {
+		add("not listed", "a thief may know more secrets: see the warnings, and countersign secret policy list")
 	}
 	return rows
 }

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
@@ -15,8 +17,16 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/parse/pubkeys"
+	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/rpc"
 )
+
+// HasLogins reports whether people can log in with any provider. s may be nil.
+func (s *Service) HasLogins() bool {
+	return s != nil &&
+		slices.ContainsFunc(s.cfg.Providers.Providers(), func(p identity.Provider) bool { return p.Login != nil })
+}
 
 // DescribeLogin tells a stranger where to get an ID token.
 func (s *Service) DescribeLogin(_ context.Context, req *adminv1.DescribeLoginRequest) (*adminv1.LoginProvider, error) {
@@ -61,6 +71,21 @@ func (s *Service) addUserInfo(ctx context.Context, person *kube.Person, accessTo
 	return nil
 }
 
+// checkAddressNotBlocked applies the block of an address that no login had when it was made. Signing checks the blocks
+// of the session's name and subject.
+func (s *Service) checkAddressNotBlocked(person *kube.Person, session spiffeid.ID) error {
+	for _, address := range person.Claims["email"] {
+		key, err := revocation.PersonID(s.cfg.TrustDomain, address)
+		if err != nil {
+			return err
+		}
+		if r := s.cfg.Revocations().Blocks(key, s.cfg.Now()); r != nil {
+			return r.BlockError(session)
+		}
+	}
+	return nil
+}
+
 // LogIn signs an SVID for a person who has a role.
 func (s *Service) LogIn(ctx context.Context, req *adminv1.LogInRequest) (*adminv1.LogInResponse, error) {
 	key, err := ca.ParsePublicKey(req.PublicKey)
@@ -88,9 +113,17 @@ func (s *Service) LogIn(ctx context.Context, req *adminv1.LogInRequest) (*adminv
 		{Key: "provider", Value: p.Name}, {Key: "sub", Value: rpc.ShortText(person.Subject)},
 		{Key: "name", Value: rpc.ShortText(person.Name)},
 	}
+	for _, n := range logsearch.NameClaims {
+		if values := person.Claims[n.Claim]; len(values) == 1 && values[0] != person.Name {
+			details = append(details, audit.Detail{Key: n.Detail, Value: rpc.ShortText(values[0])})
+		}
+	}
 	rpc.About(ctx, id.String(), details...) // for the record of a refusal
 	bindings, err := s.bindingsOf(person)
 	if err != nil {
+		return nil, err
+	}
+	if err := s.checkAddressNotBlocked(person, id); err != nil {
 		return nil, err
 	}
 	first := bindings[0]

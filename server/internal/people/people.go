@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
 )
@@ -25,6 +26,8 @@ type Config struct {
 	Verifier  Verifier
 	Scopes    authn.Scopes // nil: no role in a scope counts
 	Writes    *write.Path
+	// Revocations is that of the store.
+	Revocations func() *revocation.Set
 	// Issue must record the SVID, with the details, before it signs.
 	Issue func(context.Context, identity.Issuance, audit.Details) (*adminv1.MintX509Response, error)
 	// Admit is that of rpc.Server.

@@ -26,7 +26,7 @@ import (
 // maxBlock bounds a block. An ID that must stay out for longer should lose its entry.
 const maxBlock = 30 * 24 * time.Hour
 
-// CreateRevocation revokes SVIDs. Only a serial number makes it wait for a search of the audit logs.
+// CreateRevocation revokes SVIDs. Only a serial number or a person makes it wait for a search of the audit logs.
 func (s *Service) CreateRevocation(ctx context.Context,
 	req *adminv1.CreateRevocationRequest) (*adminv1.Revocation, error) {
 	next, err := s.parse(ctx, req)
@@ -37,8 +37,11 @@ func (s *Service) CreateRevocation(ctx context.Context,
 	if old, ok := s.cfg.State.Revocation(next.Key()); ok && !old.Deleted && next.Reason == "" {
 		next.Reason = old.Reason
 	}
+	if req.Block != nil {
+		ctx = s.whileUnchanged(ctx, next.Key())
+	}
 	// The store merges it with an earlier one, and takes at most its block from that, so it is judged as a creation.
-	kept, warnings, err := write.Commit(ctx, s.cfg.Writes, s.kind(), nil, &next)
+	kept, warnings, err := write.Commit(ctx, s.cfg.Writes, s.kind(req.Person), nil, &next)
 	if err != nil {
 		return nil, fmt.Errorf("revoking: %w", err)
 	}
@@ -69,11 +72,8 @@ func (s *Service) parse(ctx context.Context, req *adminv1.CreateRevocationReques
 	var id spiffeid.ID
 	var holders []uint32
 	switch {
-	case req.Person != "" && strings.Contains(req.Person, "://"):
-		err = fmt.Errorf("%w: --person takes the name that the person logs in with, such as alice@example.org",
-			identity.ErrInvalid)
 	case req.Person != "":
-		id, err = revocation.PersonID(s.cfg.TrustDomain, strings.TrimSpace(req.Person))
+		id, err = s.personKey(req.Person)
 	case req.Agent != "":
 		if set, limited := scope.From(ctx); limited { // nor may it learn which agents there are
 			return r, fmt.Errorf("%w: your role is limited to %s, and an agent serves all teams",
@@ -161,11 +161,11 @@ func (s *Service) issuanceOf(ctx context.Context, r *revocation.Record) (issued 
 	serial := r.Serial.String()
 	q := query(r.CreatedAt.Add(-identity.MaxACMETTL-24*time.Hour), serial, issuances)
 	q.Tail = 1 // the search then begins with the newest records
-	gaps = s.search(ctx, q, func(e *audit.Record) {
+	gaps = s.cfg.Logs.Search(ctx, func(e *audit.Record) {
 		if e.Serial == serial {
 			issued = e
 		}
-	})
+	}, q)
 	return issued, gaps
 }
 
@@ -183,11 +183,14 @@ func later(a, b time.Time) time.Time {
 	return a
 }
 
-func (s *Service) kind() *write.Kind[revocation.Record] {
+// tableName names the revocations in a precondition.
+const tableName = "revocations"
+
+// kind takes the name of a person who is revoked, as it was typed.
+func (s *Service) kind(person string) *write.Kind[revocation.Record] {
 	type record = revocation.Record
 	return &write.Kind[record]{
-		Table: "revocations", Key: (*record).Key,
-		Revision: func(r *record) uint64 { return uint64(r.Revision) },
+		Table: tableName, Key: (*record).Key, Revision: (*record).LogIndex,
 		// The request names what the record has turned out to be of, which is all that decides the role.
 		Call: func(old, next *record) (string, any) {
 			if next == nil {
@@ -200,8 +203,16 @@ func (s *Service) kind() *write.Kind[revocation.Record] {
 			return adminv1.Revocations_CreateRevocation_FullMethodName, req
 		},
 		Plan: func(ctx context.Context, r *effects.Report, old, next *record) (write.Write[record], error) {
+			if err := s.checkScopeMayUndo(ctx, old, next); err != nil {
+				return nil, err
+			}
 			if next == nil {
 				return write.ByKey[record](s.cfg.State.DeleteRevocation, old.Key()), s.planDeletion(r, old)
+			}
+			if person != "" {
+				if err := s.planPeople(ctx, r, next, person); err != nil {
+					return nil, err
+				}
 			}
 			s.planCreation(ctx, r, next)
 			return func(ctx context.Context) (record, error) { return s.cfg.State.Revoke(ctx, *next) }, next.Check()
@@ -240,7 +251,7 @@ func (s *Service) planCreation(ctx context.Context, report *effects.Report, r *r
 	if blocks {
 		report.Lose("%s would get no new SVID until %s", r.ID, r.BlockUntil.Format(time.RFC3339))
 	}
-	if own := rpc.CallOf(ctx).ID; !own.IsZero() && revocation.KeyOf(own) == r.Key() {
+	if own := rpc.CallOf(ctx).ID; kind != ofSerial && isOf(r, own.String()) {
 		report.Warn(warning.OwnRoleLost, "this covers your own SVID: until you have a new one, use another admin's, "+
 			"or the admin socket on a member")
 	}

@@ -18,14 +18,13 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/internal/effects"
 )
 
 const (
 	maxListed = 1000
 	// maxServed bounds the workloads that are told apart for counting.
 	maxServed = 100_000
-	// reportLag is how much later than a read its agent may report it.
-	reportLag = 5 * time.Minute
 )
 
 // report says who enforces a revocation, who must act, and which secrets to replace.
@@ -33,15 +32,19 @@ func (s *Service) report(ctx context.Context, r *revocation.Record) (*adminv1.Re
 	out := &adminv1.RevocationReport{}
 	set, limited := scope.From(ctx)
 	var asking sync.WaitGroup
-	if kindOf(r) != ofPerson { // only members accept a person's SVID
+	var gaps []string
+	if kindOf(r) == ofPerson { // only members accept a person's SVID
+		asking.Go(func() { out.People, gaps = s.coveredPeople(ctx, r) })
+	} else {
 		asking.Go(func() { s.addEnforcers(ctx, out, r, !limited) })
 		asking.Go(func() { out.TrustHolders = s.trustHolders(ctx, r, !limited) })
 	}
 	h := s.history(ctx, r)
-	secrets, gaps := s.secretsRead(ctx, r, h)
+	exposed := s.exposure(ctx, r, h)
 	asking.Wait()
+	secrets, gaps := exposed.secrets, append(gaps, exposed.gaps...)
 
-	out.ServedWorkloads, out.SecretsSince = uint32(len(h.served)), api.TimeToWire(h.from)
+	out.ServedWorkloads, out.SecretsSince = uint32(len(h.served)), api.TimeToWire(exposed.since)
 	for _, who := range slices.Sorted(maps.Keys(h.holders)) {
 		out.Holders = append(out.Holders, h.holders[who])
 	}
@@ -51,6 +54,14 @@ func (s *Service) report(ctx context.Context, r *revocation.Record) (*adminv1.Re
 		}
 	}
 	warnings := append(h.unknown(r), s.limits(r)...)
+	if others := exposed.otherIDs; len(others) > 0 {
+		which := effects.Some(others)
+		if limited {
+			which = "other IDs"
+		}
+		warnings = append(warnings, "the same workloads also have SVIDs for "+which+", with the same keys: revoke "+
+			"those too, unless you have")
+	}
 	if n := len(secrets) - len(out.Secrets); n > 0 {
 		warnings = append(warnings, fmt.Sprintf("secrets outside your scopes were read too (%d): tell an operator", n))
 	}
@@ -60,6 +71,7 @@ func (s *Service) report(ctx context.Context, r *revocation.Record) (*adminv1.Re
 	for _, gap := range slices.Compact(slices.Sorted(slices.Values(append(gaps, h.gaps...)))) {
 		warnings = append(warnings, "the report may be incomplete: "+gap)
 	}
+	out.SecretsIncomplete = len(gaps)+len(h.gaps) > 0
 	return out, warnings
 }
 
@@ -77,21 +89,21 @@ func (s *Service) addEnforcers(ctx context.Context, out *adminv1.RevocationRepor
 
 // history is what the audit logs say about the SVIDs that a revocation covers.
 type history struct {
-	seen        bool      // one was issued, even if it has expired
-	from, until time.Time // when those were valid that had not expired at the revocation; without any, the whole search
-	served      map[string]bool
-	holders     map[string]*adminv1.RevocationReport_Holder
-	gaps        []string
+	seen      bool      // one was issued, even if it has expired
+	from      time.Time // the issue of the first that was still valid at the revocation, or the search's start
+	workloads workloads
+	served    map[string]bool
+	holders   map[string]*adminv1.RevocationReport_Holder
+	gaps      []string
 }
 
 func (s *Service) history(ctx context.Context, r *revocation.Record) *history {
-	h := &history{until: r.CreatedAt, served: map[string]bool{}, holders: map[string]*adminv1.RevocationReport_Holder{}}
+	h := &history{served: map[string]bool{}, holders: map[string]*adminv1.RevocationReport_Holder{}}
 	if kindOf(r) == ofSerial {
 		e, gaps := s.issuanceOf(ctx, r)
 		if h.gaps = gaps; e != nil {
-			if h.add(e); e.NotAfter.Before(h.until) {
-				h.until = e.NotAfter
-			}
+			h.add(e)
+			h.workloads.add(e)
 		}
 		return h
 	}
@@ -104,14 +116,15 @@ func (s *Service) history(ctx context.Context, r *revocation.Record) *history {
 	if kindOf(r) == ofPerson {
 		q = query(r.CreatedAt.Add(-life), "", []audit.Action{audit.IssuePerson})
 	}
-	h.gaps = s.search(ctx, q, func(e *audit.Record) {
+	h.gaps = s.cfg.Logs.Search(ctx, func(e *audit.Record) {
 		ours := isOf(r, e.Subjects[0]) || len(r.Holders) > 0 && e.Who.ID == r.ID
 		if earlier := r.Revision == 0 || e.Revision < r.LogIndex(); ours && earlier { // a dry run has no revision
+			h.workloads.add(e)
 			if h.seen = true; e.NotAfter.After(r.CreatedAt) {
 				h.add(e)
 			}
 		}
-	})
+	}, q)
 	if h.from.IsZero() {
 		h.from = r.CreatedAt.Add(-life)
 	}
@@ -121,7 +134,8 @@ func (s *Service) history(ctx context.Context, r *revocation.Record) *history {
 // isOf reports whether the record is that of an ID, or of a certificate with it.
 func isOf(r *revocation.Record, id string) bool {
 	parsed, err := spiffeid.FromString(id)
-	return err == nil && (id == r.ID || revocation.KeyOf(parsed) == r.ID)
+	return err == nil &&
+		(id == r.ID || revocation.KeyOf(parsed) == r.ID || slices.Contains(r.People, revocation.PersonOf(parsed)))
 }
 
 // add takes the record of a covered SVID.
@@ -161,31 +175,9 @@ func minter(e *audit.Record) string { return cmp.Or(e.Who.ID, "uid "+e.Who.UID) 
 
 // unknown warns of a name that may be mistyped.
 func (h *history) unknown(r *revocation.Record) []string {
-	if kind := kindOf(r); h.seen || r.Upstream != nil || (kind != ofID && kind != ofPerson) {
+	if kind := kindOf(r); h.seen || len(r.People) > 0 || r.Upstream != nil || (kind != ofID && kind != ofPerson) {
 		return nil
 	}
 	return []string{fmt.Sprintf("the audit log has no SVID for %s since %s: check the spelling",
 		r.ID, h.from.Format(time.RFC3339))}
-}
-
-// secretsRead returns the sorted names of the secrets that the identity got while a covered SVID was valid, by any way.
-// For an agent, those are the secrets of all its workloads.
-func (s *Service) secretsRead(ctx context.Context, r *revocation.Record, h *history) (names, gaps []string) {
-	if r.ID == "" || h.from.IsZero() {
-		return nil, nil
-	}
-	q := query(h.from, r.ID, deliveries)
-	if q.Until = api.TimeToWire(h.until.Add(reportLag)); kindOf(r) == ofPerson {
-		q.Subject, q.Who = "", "/"+identity.ReservedPath+"/person/"
-	}
-	found := map[string]bool{}
-	gaps = s.search(ctx, q, func(e *audit.Record) {
-		ours := isOf(r, e.Who.ID) || len(e.Subjects) > 1 && isOf(r, e.Subjects[1])
-		// A read has the revision that decided it. A reread is only reported, and may be of an earlier time.
-		inTime := e.Action == audit.RereadSecret || e.Revision < r.LogIndex()
-		if ours && inTime && len(found) < maxListed {
-			found[e.Subjects[0]] = true
-		}
-	})
-	return slices.Sorted(maps.Keys(found)), gaps
 }

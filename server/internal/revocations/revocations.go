@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-	"google.golang.org/grpc"
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -20,6 +19,7 @@ import (
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/internal/holders"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -34,8 +34,7 @@ type Config struct {
 	peers.Self
 	State  State
 	Writes *write.Path
-	// QueryAudit is export.Service.QueryCluster.
-	QueryAudit func(*adminv1.AuditQuery, grpc.ServerStreamingServer[adminv1.ClusterRecords]) error
+	Logs   *logsearch.Logs
 	// TimeOnRecord is that of clock.Service. By a clock that is behind, a revocation would be over when it is made.
 	TimeOnRecord func(context.Context) time.Time
 	// Enforcers is that of rules.Service.
@@ -48,12 +47,19 @@ type Config struct {
 // State is the replicated state; package store documents the methods.
 type State interface {
 	table
+	grants
 	ClusterName() revocation.Cluster
 	Agent(id string) (*identity.Agent, bool)
 	ACMEAccounts() []identity.ACMEAccount
 	Foreign() []identity.Foreign
 	Migration() *identity.Migration
 	Downstream(id string) (*identity.Entry, bool)
+}
+
+type grants interface {
+	Level() uint32
+	Entries(after string, limit int) (entries []*identity.Entry, next string)
+	AgentsOfMachine(*identity.Agent) []*identity.Agent
 }
 
 type table interface {
@@ -72,13 +78,14 @@ type Service struct {
 // New starts nothing.
 func New(cfg Config) *Service { return &Service{cfg: cfg} }
 
-// find returns the revocation that a name stands for, unless it is deleted or hidden from the caller.
-func (s *Service) find(ctx context.Context, name string) (*revocation.Record, error) {
+// find returns the revocation that a name stands for, unless it is deleted or hidden from the caller. A person's
+// other names serve only toShow it.
+func (s *Service) find(ctx context.Context, name string, toShow bool) (*revocation.Record, error) {
 	keys := []string{name}
 	if serial, err := revocation.ParseSerial(name); err == nil {
 		keys = append(keys, serial.String())
 	}
-	if person, err := revocation.PersonID(s.cfg.TrustDomain, name); err == nil {
+	if person, err := s.personKey(name); err == nil {
 		keys = append(keys, person.String())
 	}
 	if kube, err := revocation.KubeClusterID(s.cfg.TrustDomain, name); err == nil {
@@ -91,6 +98,18 @@ func (s *Service) find(ctx context.Context, name string) (*revocation.Record, er
 		if r, ok := s.cfg.State.Revocation(key); ok && listed(ctx, r) {
 			return r, nil
 		}
+	}
+	others := s.underOtherNames(ctx, name)
+	if toShow && len(others) == 1 {
+		return others[0], nil
+	}
+	if len(others) > 0 {
+		var names []string
+		for _, r := range others {
+			names = append(names, r.ID)
+		}
+		return nil, fmt.Errorf("%w: revocation of %.200q: whoever has had that name is revoked as %s",
+			identity.ErrNotFound, name, strings.Join(names, " and "))
 	}
 	return nil, fmt.Errorf("%w: revocation of %.200q: countersign revocation list shows which there are",
 		identity.ErrNotFound, name)
@@ -105,7 +124,7 @@ func listed(ctx context.Context, r *revocation.Record) bool {
 // DeleteRevocation lets the covered SVIDs count again, and ends a block.
 func (s *Service) DeleteRevocation(ctx context.Context,
 	req *adminv1.RevocationRequest) (*adminv1.DeleteRevocationResponse, error) {
-	old, err := s.find(ctx, req.Name)
+	old, err := s.find(ctx, req.Name, false)
 	if err != nil {
 		return nil, err
 	}
@@ -114,7 +133,12 @@ func (s *Service) DeleteRevocation(ctx context.Context,
 		return nil, fmt.Errorf("%w: the upstream cluster has revoked %s: delete the revocation there",
 			identity.ErrPrecondition, old.Subject().Key())
 	}
-	_, warnings, err := write.Commit(ctx, s.cfg.Writes, s.kind(), old, nil)
+	if len(old.People) > 0 && req.Name != old.ID {
+		if err := s.checkDeletionByName(ctx, old, req.Name); err != nil {
+			return nil, err
+		}
+	}
+	_, warnings, err := write.Commit(ctx, s.cfg.Writes, s.kind(""), old, nil)
 	if err != nil {
 		return nil, fmt.Errorf("deleting the revocation: %w", err)
 	}
@@ -123,7 +147,7 @@ func (s *Service) DeleteRevocation(ctx context.Context,
 
 // GetRevocation returns a revocation with its report.
 func (s *Service) GetRevocation(ctx context.Context, req *adminv1.RevocationRequest) (*adminv1.Revocation, error) {
-	r, err := s.find(ctx, req.Name)
+	r, err := s.find(ctx, req.Name, true)
 	if err != nil {
 		return nil, err
 	}

@@ -1,0 +1,155 @@
+package revocations
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"path"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/logsearch"
+)
+
+// A person's revocation is stored under the name that was typed, and covers whoever logs in under that name. From level
+// 6 on it also has the provider and subject of all who have had the name, and covers those under any name.
+
+// personKey takes a person's name, or the name of a person's revocation.
+func (s *Service) personKey(name string) (spiffeid.ID, error) {
+	if !strings.Contains(name, "://") {
+		return revocation.PersonID(s.cfg.TrustDomain, logsearch.Name(name))
+	}
+	if r, ok := s.cfg.State.Revocation(name); ok && !r.Deleted && kindOf(r) == ofPerson {
+		return idOf(r), nil
+	}
+	return spiffeid.ID{}, fmt.Errorf("%w: --person takes a person's address or username, such as alice@example.org",
+		identity.ErrInvalid)
+}
+
+// coversPerson reports whether the record covers any of the person's sessions.
+func coversPerson(r *revocation.Record, p *logsearch.Person) bool {
+	return slices.ContainsFunc(slices.Collect(maps.Keys(p.IDs)), func(id string) bool { return isOf(r, id) })
+}
+
+// planPeople adds to a new record all who have had the name.
+func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *revocation.Record, name string) error {
+	people, gaps := s.cfg.Logs.People(ctx)
+	if old, ok := s.cfg.State.Revocation(r.Key()); ok && s.shortensBlock(old, r) {
+		if err := checkNotPastName(old, name, people); err != nil {
+			return err
+		}
+	}
+	// Strangers can try to log in under any name, and must not be able to fill the record.
+	named := slices.DeleteFunc(people, func(p *logsearch.Person) bool { return !p.HasHad(name) || !p.LoggedIn })
+	if len(named) > maxListed {
+		return fmt.Errorf("%w: %d people have had the name %.100q: give an address or a subject",
+			identity.ErrInvalid, len(named), name)
+	}
+	if len(gaps) > 0 {
+		report.Warn(warning.AccessRemains, "sessions under another name may go on, so repeat this once all audit logs "+
+			"can be read: %s", effects.Some(gaps))
+	}
+	if s.cfg.State.Level() < revocation.LevelPeople {
+		return planByNameAlone(report, r, named)
+	}
+	for _, p := range named {
+		r.People = append(r.People, p.Key)
+		report.Lose("the sessions of %s would end", p)
+	}
+	for _, other := range s.recordsOf(named) {
+		if other.ID != r.ID && s.shortensBlock(other, r) {
+			report.Warn(warning.MatchesNobody, "another revocation blocks this person until %s: to end that, run "+
+				"countersign revocation create --person %s --block 0", other.BlockUntil.Format(time.RFC3339), other.ID)
+		}
+	}
+	return nil
+}
+
+// planByNameAlone is for a cluster that cannot store people yet.
+func planByNameAlone(report *effects.Report, r *revocation.Record, named []*logsearch.Person) error {
+	const limit = "until the cluster is at level 6, a revocation covers only the name that a person logs in under"
+	var others []string
+	covers := false
+	for _, p := range named {
+		for id := range p.IDs {
+			if isOf(r, id) {
+				covers = true
+			} else {
+				others = append(others, nameIn(id))
+			}
+		}
+	}
+	slices.Sort(others)
+	switch {
+	case len(others) > 0 && !covers:
+		return fmt.Errorf("%w: %s: revoke %s instead", identity.ErrPrecondition, limit, strings.Join(others, " and "))
+	case len(others) > 0:
+		report.Warn(warning.AccessRemains, "%s: revoke %s too", limit, strings.Join(others, " and "))
+	case r.BlockUntil.After(r.CreatedAt):
+		report.Warn(warning.AccessRemains, "%s, so a new username ends the block", limit)
+	}
+	return nil
+}
+
+// nameIn returns the name in a session's ID, in a spelling that --person takes.
+func nameIn(session string) string { return path.Base(path.Dir(session)) }
+
+// checkNotPastName keeps an admin who means the present owner of a name from letting in its earlier one.
+func checkNotPastName(r *revocation.Record, name string, people []*logsearch.Person) error {
+	owner := slices.IndexFunc(people, func(p *logsearch.Person) bool { return p.Has(name) })
+	other := slices.IndexFunc(people, func(p *logsearch.Person) bool {
+		return slices.Contains(r.People, p.Key) && !p.Has(name)
+	})
+	if owner < 0 || other < 0 {
+		return nil
+	}
+	return fmt.Errorf("%w: %.100q is now %s, but this would also let in %s. If that person must stay out, first block "+
+		"their subject with --person. Then repeat this with %s as the name",
+		identity.ErrPrecondition, name, people[owner], people[other], r.ID)
+}
+
+// checkDeletionByName is checkNotPastName for a deletion.
+func (s *Service) checkDeletionByName(ctx context.Context, r *revocation.Record, name string) error {
+	people, _ := s.cfg.Logs.People(ctx) // the name is the record's own, so it is refused only on evidence
+	return checkNotPastName(r, name, people)
+}
+
+// recordsOf returns the revocations of any of the people, by name.
+func (s *Service) recordsOf(people []*logsearch.Person) (records []*revocation.Record) {
+	for r := range s.cfg.State.Revocations().All() {
+		if !r.Deleted && kindOf(r) == ofPerson &&
+			slices.ContainsFunc(people, func(p *logsearch.Person) bool { return coversPerson(r, p) }) {
+			records = append(records, r)
+		}
+	}
+	slices.SortFunc(records, func(a, b *revocation.Record) int { return strings.Compare(a.ID, b.ID) })
+	return records
+}
+
+// underOtherNames returns the revocations of all who have had a name.
+func (s *Service) underOtherNames(ctx context.Context, name string) []*revocation.Record {
+	if _, limited := scope.From(ctx); limited || strings.Contains(name, "://") || !s.cfg.Logs.HasLogins() {
+		return nil
+	}
+	people, _ := s.cfg.Logs.People(ctx) // without a match, the caller is sent to the whole list
+	return s.recordsOf(slices.DeleteFunc(people, func(p *logsearch.Person) bool { return !p.HasHad(name) }))
+}
+
+// coveredPeople names all whom a person's revocation covers.
+func (s *Service) coveredPeople(ctx context.Context, r *revocation.Record) (names, gaps []string) {
+	people, gaps := s.cfg.Logs.People(ctx)
+	for _, p := range people {
+		if coversPerson(r, p) && len(names) < maxListed {
+			names = append(names, p.String())
+		}
+	}
+	return names, gaps
+}

@@ -1,0 +1,173 @@
+package revocations
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
+)
+
+// A workload gets a secret once, and keeps it beside its key for as long as it runs. So a thief may know every secret
+// that the holders of the covered SVIDs have ever read or written, under any of their IDs.
+
+// reportLag is how much later than a read its agent may report it.
+const reportLag = 5 * time.Minute
+
+// byIDAlone are the kinds of callers whose records name an ID, and not the workload that got the value: clients of
+// Vault's port with an SVID, and resources that copy a secret into Kubernetes.
+var byIDAlone = []string{"workload", "resource"}
+
+// exposure is what a thief may know.
+type exposure struct {
+	secrets  []string  // sorted
+	since    time.Time // when the first of them was read, or the first covered SVID was issued
+	otherIDs []string  // of the covered workloads, sorted
+	gaps     []string
+}
+
+// workloadKey tells the workloads in audit records apart. It is empty for a record without one.
+func workloadKey(e *audit.Record) string {
+	if i := slices.IndexFunc(e.Workload, func(x string) bool { return strings.HasPrefix(x, "k8s:pod-uid:") }); i >= 0 {
+		return e.Workload[i] // with or without its agent
+	}
+	if len(e.Workload) == 0 {
+		return ""
+	}
+	return e.Who.ID + " " + strings.Join(e.Workload, " ")
+}
+
+// workloads are those that got a covered SVID.
+type workloads struct {
+	keys   map[string]bool
+	shared []string // the selectors that all of them have
+}
+
+func (w *workloads) add(e *audit.Record) {
+	key := workloadKey(e)
+	if key == "" || len(w.keys) == maxServed {
+		return
+	}
+	if w.keys == nil {
+		w.keys, w.shared = map[string]bool{}, slices.Clone(e.Workload)
+	}
+	w.keys[key] = true
+	w.shared = slices.DeleteFunc(w.shared, func(x string) bool { return !slices.Contains(e.Workload, x) })
+}
+
+// filter returns a text that all of their records have. The last selector is usually the narrowest.
+func (w *workloads) filter() string {
+	if len(w.shared) == 0 {
+		return ""
+	}
+	return w.shared[len(w.shared)-1]
+}
+
+// exposure searches the audit logs as far as they go back.
+func (s *Service) exposure(ctx context.Context, r *revocation.Record, h *history) exposure {
+	if r.ID == "" {
+		return exposure{gaps: []string{"the holder of this certificate is unknown, and so are its secrets"}}
+	}
+	agents, gaps := s.agentsOf(r)
+	out, names, ids := exposure{since: h.from}, map[string]bool{}, map[string]bool{}
+	take := func(e *audit.Record) {
+		// A read has the revision that decided it. A reread is only reported, and may be of an earlier time.
+		if e.Action != audit.RereadSecret && e.Revision >= r.LogIndex() {
+			return
+		}
+		ours := isOf(r, e.Who.ID) || slices.Contains(agents, e.Who.ID) || h.workloads.keys[workloadKey(e)]
+		if slices.Contains(issuances, e.Action) {
+			if ours && e.Subjects[0] != r.ID && len(ids) < maxServed {
+				ids[e.Subjects[0]] = true
+			}
+			return
+		}
+		if len(e.Subjects) > 1 {
+			ours = ours || isOf(r, e.Subjects[1]) || (ids[e.Subjects[1]] && slices.Contains(byIDAlone, e.Who.Kind))
+		}
+		if ours && len(names) < maxListed {
+			names[e.Subjects[0]] = true
+			if out.since.IsZero() || e.Time.Before(out.since) {
+				out.since = e.Time
+			}
+		}
+	}
+	gaps = append(gaps, s.cfg.Logs.Search(ctx, take, exposureQueries(r, h, agents)...)...)
+	if len(ids) > 0 {
+		q := query(ever(), "", deliveries)
+		if len(ids) == 1 {
+			q.Subject = slices.Collect(maps.Keys(ids))[0]
+		}
+		q.Until = api.TimeToWire(r.CreatedAt.Add(reportLag))
+		gaps = append(gaps, s.cfg.Logs.Search(ctx, take, q)...)
+	}
+	if len(ids) == maxServed || len(h.workloads.keys) == maxServed {
+		gaps = append(gaps, "there are too many workloads to tell apart: use countersign audit query")
+	}
+	out.secrets, out.gaps = slices.Sorted(maps.Keys(names)), gaps
+	if len(agents) == 0 {
+		out.otherIDs = slices.Sorted(maps.Keys(ids))
+	}
+	return out
+}
+
+// ever starts a search of all records. Only a query with a start is told which ones retention has removed.
+func ever() time.Time { return time.Unix(1, 0) }
+
+// agentsOf returns the IDs of the agents that a record covers, and says which of its holders cannot be searched for.
+func (s *Service) agentsOf(r *revocation.Record) (ids, gaps []string) {
+	if identity.RoleOf(idOf(r)) != identity.RoleAgent {
+		if len(r.Holders) > 0 {
+			gaps = []string{"it lacks the secrets of the pods: replace all that their policies allow"}
+		}
+		return nil, gaps
+	}
+	ids = []string{r.ID}
+	if !r.Ban {
+		return ids, nil
+	}
+	a, known := s.cfg.State.Agent(r.ID)
+	if known {
+		for _, other := range s.cfg.State.AgentsOfMachine(a) {
+			ids = append(ids, other.ID)
+		}
+	}
+	if !known || a.KubeNode != "" || a.CommonName() != "" {
+		gaps = []string{"it lacks any secrets that the machine got without an agent, or through an evicted agent " +
+			"with another ID"}
+	}
+	return ids, gaps
+}
+
+func exposureQueries(r *revocation.Record, h *history, agents []string) (all []*adminv1.AuditQuery) {
+	add := func(since time.Time, subject, who string, actions []audit.Action) {
+		q := query(since, subject, actions)
+		q.Who, q.Until = who, api.TimeToWire(r.CreatedAt.Add(reportLag))
+		all = append(all, q)
+	}
+	recent := r.CreatedAt.Add(-identity.MaxX509TTL)
+	if identity.IsPerson(idOf(r)) { // a session keeps no secrets
+		add(recent, "", "/"+identity.ReservedPath+"/person/", deliveries)
+		return all
+	}
+	// A search begins with the oldest records, so the last day has its own in case time runs out.
+	add(recent, r.ID, "", deliveries)
+	if len(agents) == 0 {
+		add(ever(), r.ID, "", deliveries)
+	}
+	actors := agents
+	if len(agents) == 0 && len(h.workloads.keys) > 0 {
+		actors = []string{h.workloads.filter()}
+	}
+	for _, who := range actors {
+		add(ever(), "", who, deliveries)
+		add(recent, "", who, issuances)
+	}
+	return all
+}

@@ -1,0 +1,304 @@
+package server
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/secrets"
+	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store"
+)
+
+// newTwoIDWorld gives the process with uid 71 the IDs /web and /any.
+func newTwoIDWorld(t *testing.T) (w *scopeWorld, agent *grpc.ClientConn) {
+	w = newRevocationWorld(t)
+	w.processEntry(71, "/ns/shop/web")
+	w.processEntry(71, "/ns/shop/any")
+	_, cert := w.agent(t, "n7", "")
+	agent = w.dial(t, cert)
+	w.broker = secretv1.NewBrokerClient(agent)
+	return w, agent
+}
+
+func blocking(path string, d time.Duration) *revoking {
+	return &revoking{Id: secretsTD + path, Block: durationpb.New(d)}
+}
+
+func (w *scopeWorld) revocationOf(name string) *adminv1.Revocation {
+	w.t.Helper()
+	r, err := adminv1.NewRevocationsClient(w.root).GetRevocation(w.t.Context(), &adminv1.RevocationRequest{Name: name})
+	w.ok(r, err)
+	return r
+}
+
+func TestBlockKeepsDenials(t *testing.T) {
+	w, _ := newTwoIDWorld(t)
+	for _, p := range []string{
+		"team/ /ns/shop/* read,list,write", "team/pay /ns/shop/web read,list,write deny", "own/ /ns/shop/web read",
+		"database/ /ns/shop/* read", "database/pay /ns/shop/web read deny",
+		"transit/ /ns/shop/* encrypt", "transit/pay /ns/shop/web encrypt deny",
+	} {
+		w.policy(p)
+	}
+	for _, name := range []string{"team/plain", "team/pay", "own/key"} {
+		w.put(name, 0)
+	}
+	w.want(71, "own/key", "", codes.OK)
+	w.ok(nil, w.revoke(w.root, blocking("/ns/shop/web", time.Hour)))
+	w.want(71, "team/plain", "", codes.OK)
+	w.want(71, "team/pay", "", codes.PermissionDenied)
+	w.want(71, "own/key", "", codes.PermissionDenied)
+	list, err := w.broker.ListSecretNames(t.Context(),
+		&secretv1.ListSecretNamesRequest{Evidence: uidEvidence(71), List: &secretv1.ListRequest{Prefix: "team/"}})
+	if !slices.Equal(list.GetNames(), []string{"team/plain"}) {
+		t.Errorf("list = %v, %v; want only team/plain", list, err)
+	}
+
+	sel := []identity.Selector{"agent:kind:join_token", "unix:uid:71"}
+	ids, _, err := w.srv.issuance.Identities(sel, time.Now())
+	w.ok(ids, err)
+	for name, want := range map[string]bool{"plain": true, "pay": false} {
+		if _, _, err := w.srv.secrets.ReadForSync(t.Context(), "r", sel, "team/"+name, ""); (err == nil) != want {
+			t.Errorf("copying team/%s: %v; want allowed: %t", name, err, want)
+		}
+		for prefix, c := range map[string]secret.Capability{
+			"team/": secret.Write, "database/": secret.Read, "transit/": secret.Encrypt,
+		} {
+			if _, err := w.srv.secrets.Authorize(secrets.Principal{IDs: ids}, prefix+name, c); (err == nil) != want {
+				t.Errorf("%s %s: %v; want allowed: %t", c, prefix+name, err, want)
+			}
+		}
+	}
+}
+
+func TestBlockedDefaultGetsNoFreerSubstitute(t *testing.T) {
+	for _, c := range []struct {
+		blocked, from, to string
+		action            identity.Action
+		served            bool
+	}{
+		{"web", "x", "web", identity.Deny, false}, {"web", "web", "x", identity.Deny, false},
+		{"web", "x", "any", identity.Allow, false}, {"web", "x", "web", identity.Allow, true},
+		{"web", "x", "*", identity.Deny, true}, {"any", "x", "any", identity.Deny, true},
+	} {
+		w, agent := newTwoIDWorld(t)
+		const shop = secretsTD + "/ns/shop/"
+		w.ok(w.state.CreateIntention(t.Context(), time.Now(), identity.Intention{
+			ID: "r", From: identity.Pattern(shop + c.from), To: identity.Pattern(shop + c.to), Action: c.action,
+		}))
+		w.ok(nil, w.revoke(w.root, blocking("/ns/shop/"+c.blocked, time.Hour)))
+		_, err := w.svidsThrough(agent, 71)
+		if !c.served {
+			w.wantDenied(err, "cannot become the workload's default ID")
+		} else if err != nil {
+			t.Errorf("%+v: the other ID is refused: %v", c, err)
+		}
+	}
+}
+
+func TestUndoingAnID(t *testing.T) {
+	w := newRevocationWorld(t)
+	team, operator, security := w.asScoped("operator@shop"), w.asScoped("operator"), w.asScoped("security")
+	pods := []string{"k8s:cluster:" + cluster, "k8s:ns:shop"}
+	w.policy("cards/ /ns/shop/cards read guarded")
+	w.createEntry(t, &adminv1.Entry{
+		SpiffeId: secretsTD + "/ns/shop/claims", Selectors: pods, JwtClaims: []string{"role=root"},
+	})
+	w.createEntry(t, &adminv1.Entry{
+		SpiffeId: secretsTD + "/ns/shop/named", Selectors: pods, DnsNames: []string{"bank.example.org"},
+	})
+	for path, roles := range map[string][]*grpc.ClientConn{ // the last one may
+		"/ns/shop/cards": {team, operator, security}, "/ns/shop/claims": {team, operator, security},
+		"/ns/shop/named": {team, operator}, "/ns/shop/plain": {team},
+	} {
+		w.ok(nil, w.revoke(team, blocking(path, time.Hour)))
+		w.ok(nil, w.revoke(team, blocking(path, 2*time.Hour)))
+		for i, conn := range roles {
+			want := codes.PermissionDenied
+			if i == len(roles)-1 {
+				want = codes.OK
+			}
+			got := []codes.Code{
+				status.Code(w.revoke(conn, blocking(path, time.Minute))),
+				status.Code(w.revoke(conn, blocking(path, 0))), status.Code(w.unrevoke(conn, secretsTD+path)),
+			}
+			if !slices.Equal(got, []codes.Code{want, want, want}) {
+				t.Errorf("%s, role %d: shortening, unblocking and deleting give %v, want %v", path, i, got, want)
+			}
+		}
+	}
+	serial := w.mintSerial("/ns/shop/cards")
+	w.ok(nil, w.revoke(team, &revoking{Serial: serial}))
+	w.wantDenied(w.unrevoke(operator, "0x"+serial), "guarded")
+	w.ok(nil, w.unrevoke(security, serial))
+}
+
+func TestUndoingAMachine(t *testing.T) {
+	w := newRevocationWorld(t)
+	operator, security := w.asScoped("operator"), w.asScoped("security") // their entries are for pods
+	guarded, _ := w.agent(t, "n7", "")
+	plain, _ := w.agent(t, "n8", "")
+	node, _ := w.agent(t, "n9", "node-9")
+	w.policy("cards/ /cards read guarded")
+	w.createEntry(t, &adminv1.Entry{
+		SpiffeId: secretsTD + "/cards", Selectors: []string{"agent:id:" + guarded.ID, "unix:uid:71"},
+	})
+	for agent, may := range map[string]struct{ admit, revive bool }{
+		guarded.ID: {false, false}, plain.ID: {true, true}, node.ID: {true, false},
+	} {
+		try := func(allowed bool, undo func(*grpc.ClientConn) error) {
+			t.Helper()
+			err := undo(operator)
+			if !allowed {
+				w.wantDenied(err, "security")
+				err = undo(security)
+			}
+			w.ok(nil, err)
+		}
+		w.ok(nil, w.revoke(operator, &revoking{Agent: agent, Block: durationpb.New(time.Hour)}))
+		try(may.admit, func(c *grpc.ClientConn) error {
+			return w.revoke(c, &revoking{Agent: agent, Block: durationpb.New(0)})
+		})
+		try(may.revive, func(c *grpc.ClientConn) error { return w.unrevoke(c, agent) })
+		w.ok(w.admin(t).BanAgent(t.Context(), &adminv1.NameRequest{Name: agent}))
+		try(may.admit, func(c *grpc.ClientConn) error {
+			return servertest.ErrOf(adminv1.NewAdminClient(c).EvictAgent(t.Context(),
+				&adminv1.NameRequest{Name: agent, Banned: true}))
+		})
+		try(false, func(c *grpc.ClientConn) error { return w.unrevoke(c, agent) }) // the agent's record is gone
+	}
+}
+
+func TestPersonIsProviderAndSubject(t *testing.T) {
+	w := newRevocationWorld(t)
+	block := func(name string, d time.Duration) error {
+		return w.revoke(w.root, &revoking{Person: name, Block: durationpb.New(d)})
+	}
+	wantEnded := func(conn *grpc.ClientConn) {
+		t.Helper()
+		_, err := adminv1.NewAdminClient(conn).Status(t.Context(), &adminv1.Empty{})
+		servertest.WantCode(t, err, codes.Unauthenticated, "was revoked")
+	}
+	ann := w.dialAdmin(t, w.mustLogIn(claims{"sub": "1", "email": "ann@example.org", "preferred_username": "u17"}))
+	married := claims{"sub": "1", "email": "lee@example.org"}
+	lee := w.dialAdmin(t, w.mustLogIn(married))
+	bob := w.dialAdmin(t, w.mustLogIn(claims{"sub": "2", "email": "bob@example.org"}))
+	for _, name := range []string{"U17", "Ann <ANN@example.org>"} {
+		if got := w.loginsOf(name); got != 2 {
+			t.Errorf("a search for %q finds %d logins, want the two of that person", name, got)
+		}
+	}
+
+	w.ok(nil, block(" U17 ", time.Hour))
+	wantEnded(ann)
+	wantEnded(lee)
+	w.wantRole(bob, "operator")
+	w.wantRefusal(claims{"sub": "1", "email": "new@example.org"}, codes.PermissionDenied, "no new SVID")
+	record := w.revocationOf("lee@example.org")
+
+	// A past name unblocks nobody.
+	servertest.WantCode(t, w.unrevoke(w.root, "ann@example.org"), codes.NotFound, record.Name)
+	w.ok(nil, block("ann@example.org", 0))
+	w.mustLogIn(claims{"sub": "2", "email": "bob@example.org", "preferred_username": "u17"})
+	servertest.WantCode(t, block("u17", 0), codes.FailedPrecondition, "would also let in")
+	servertest.WantCode(t, w.unrevoke(w.root, "u17"), codes.FailedPrecondition, "would also let in")
+	w.wantRefusal(married, codes.PermissionDenied, "no new SVID")
+
+	w.ok(nil, block(record.Name, 0))
+	w.wantRole(w.dialAdmin(t, w.mustLogIn(married)), "operator")
+	wantEnded(lee)
+	w.ok(nil, w.revoke(w.root, &revoking{Person: "u17"}))
+	wantEnded(bob)
+	if got := w.revocationOf("u17").Report.People; len(got) != 2 {
+		t.Errorf("the report names %q, want both who have had the name", got)
+	}
+}
+
+// loginsOf counts the records that both the command and the console find.
+func (w *scopeWorld) loginsOf(name string) (n int) {
+	actions := []string{string(audit.IssuePerson)}
+	stream, err := adminv1.NewAuditClient(w.root).QueryCluster(w.t.Context(),
+		&adminv1.AuditQuery{Who: name, Actions: actions})
+	for err == nil {
+		var part *adminv1.ClusterRecords
+		part, err = stream.Recv()
+		n += len(part.GetLines())
+	}
+	if !errors.Is(err, io.EOF) {
+		w.t.Fatal(err)
+	}
+	page, err := adminv1.NewInsightClient(w.root).ListEvents(w.t.Context(),
+		&adminv1.ListEventsRequest{Who: name, Actions: actions})
+	if len(page.GetEvents()) != n {
+		w.t.Errorf("the console finds %v, %v; want %d records", page, err, n)
+	}
+	return n
+}
+
+func TestPersonIsBlockedByAddressBeforeTheFirstLogin(t *testing.T) {
+	w := newRevocationWorld(t)
+	w.ok(nil, w.addCompany(func(p *adminv1.Provider) { p.Login.NameClaim = "preferred_username" }))
+	w.ok(nil, w.revoke(w.root, &revoking{Person: "ann@example.org", Block: durationpb.New(time.Hour)}))
+	w.wantRefusal(claims{"email": "Ann@example.org", "preferred_username": "u17"}, codes.PermissionDenied,
+		"no new SVID")
+	w.mustLogIn(claims{"sub": "2", "email": "bob@example.org", "preferred_username": "u18"})
+}
+
+func TestPersonBelowLevel6(t *testing.T) {
+	w := newRevocationWorld(t, atLevel(5))
+	ann := claims{"email": "ann@example.org", "preferred_username": "u17"}
+	w.mustLogIn(ann)
+	servertest.WantCode(t, w.revoke(w.root, &revoking{Person: "u17"}), codes.FailedPrecondition,
+		"revoke ann_at_example.org instead")
+	w.ok(nil, w.revoke(w.root, &revoking{Person: "ann_at_example.org", Block: durationpb.New(time.Hour)}))
+	w.state.ForceLevel(store.Level)
+	w.wantRefusal(ann, codes.PermissionDenied, "no new SVID")
+}
+
+func TestReportListsHeldSecrets(t *testing.T) {
+	w, agent := newTwoIDWorld(t)
+	w.processEntry(72, "/ns/shop/any")
+	w.policy("own/ /ns/shop/web read,write")
+	w.policy("team/ /ns/shop/any read")
+	for name, uid := range map[string]int{"own/file": 71, "team/file": 71, "team/neighbours": 72} {
+		w.put(name, 0)
+		w.want(uid, name, "", codes.OK)
+	}
+	w.ok(w.broker.WriteSecret(t.Context(), &secretv1.WriteSecretRequest{
+		Evidence: uidEvidence(71), Put: &secretv1.PutRequest{Name: "own/written", Value: []byte("v")},
+	}))
+	w.put("team/copied", 0)
+	_, _, err := w.srv.secrets.ReadForSync(t.Context(), "r",
+		[]identity.Selector{"agent:kind:join_token", "unix:uid:72"}, "team/copied", "")
+	w.ok(nil, err)
+	svids, err := w.svidsThrough(agent, 71) // after all of the reads
+	w.ok(svids, err)
+
+	want := []string{"own/file", "own/written", "team/copied", "team/file"}
+	for _, req := range []*revoking{{Serial: svids[2].Serial.String()}, {Id: secretsTD + "/ns/shop/web"}} {
+		w.ok(nil, w.revoke(w.root, req))
+		r := w.revocationOf(req.Serial + req.Id)
+		if !slices.Equal(r.Report.Secrets, want) || !strings.Contains(fmt.Sprint(r.Warnings), "/ns/shop/any") {
+			t.Errorf("revoking %v: %v; want the secrets %v, and a warning about the other ID", req, r, want)
+		}
+	}
+	w.ok(nil, w.revoke(w.root, &revoking{Serial: "abcdef", Force: true}))
+	if r := w.revocationOf("abcdef"); !r.Report.SecretsIncomplete {
+		t.Errorf("the list for an unknown holder is called complete: %v", r)
+	}
+}
