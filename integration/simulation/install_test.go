@@ -89,6 +89,9 @@ func (w *world) install() {
 			a.generate(method)
 		}
 	}
+	if w.plan.has(revocations) {
+		w.installDenial(set)
+	}
 	if w.plan.has(leases) {
 		w.installDatabase(a)
 	}

@@ -425,6 +425,7 @@ func (w *world) probeSecrets(x *workload, p period) (tooMuch, tooLittle error) {
 		if s := res.GetSecret(); err == nil && s != nil {
 			w.ledger.handOut(secretRead(name, s.Version))
 			w.seen["secrets read"]++
+			w.checkDenialHolds(x, name, p)
 			if !w.model.mayRead(x.subject, name, p) || !w.model.may(secretFact(name), p, string(s.Value)) {
 				tooMuch = fmt.Errorf("%s reads %s from %s", x.name, s.Value, name)
 			}

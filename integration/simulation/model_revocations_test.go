@@ -3,6 +3,7 @@ package simulation
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -61,5 +62,20 @@ func (m *model) mayDisturb(target string, p period) bool {
 	}
 	return m.written(fact) && !m.must(fact, p, "") && slices.ContainsFunc(m.spans[fact], func(s *span) bool {
 		return m.revocations[s.value].blocks.Add(callTimeout).After(p.from)
+	})
+}
+
+// mayWithhold reports whether the block of another ID may take this one from the workload, because it would have more
+// rights as the default.
+func (m *model) mayWithhold(s subject, id string, p period) bool {
+	isNamed := func(id, action string) bool {
+		return slices.ContainsFunc(m.named("intention "), func(fact string) bool {
+			words := strings.Fields(fact)
+			return slices.Contains(words, id) && words[3] == action && m.may(fact, p, present)
+		})
+	}
+	return slices.ContainsFunc(ids, func(other string) bool {
+		return other != id && m.mayDisturb(other, p) && m.mayHave(s, other, p) &&
+			(isNamed(id, allow) || isNamed(other, deny))
 	})
 }

@@ -196,9 +196,14 @@ func (m *model) mayHave(s subject, id string, p period) bool {
 }
 
 func (m *model) mustHave(s subject, id string, p period) bool {
+	return m.mustBeGiven(s, id, p) && !m.mayDisturb(id, p) && !m.mayDisturb(anAgent, p) && !m.mayWithhold(s, id, p)
+}
+
+// mustBeGiven is mustHave without revocations.
+func (m *model) mustBeGiven(s subject, id string, p period) bool {
 	entry := entryFact(s.name, id)
 	gives := m.must(entry, p, powerful) || m.must(entry, p, present, federated) && !m.isAdmin(m.may, id, p)
-	return gives && m.must(s.proof, p, present) && !m.mayDisturb(id, p) && !m.mayDisturb(anAgent, p)
+	return gives && m.must(s.proof, p, present)
 }
 
 // identities returns the IDs for which mayHave or mustHave holds.
@@ -240,7 +245,7 @@ func (m *model) hasPolicy(is modality, effect, secret string, ids []string, p pe
 // A workload reads a secret if a policy allows one of its identities, and no policy denies any of them.
 func (m *model) mayRead(s subject, secret string, p period) bool {
 	return m.hasPolicy(m.may, allow, secret, m.identities(s, p, m.mayHave), p) &&
-		!m.hasPolicy(m.must, deny, secret, m.identities(s, p, m.mustHave), p)
+		!m.hasPolicy(m.must, deny, secret, m.identities(s, p, m.mustBeGiven), p)
 }
 
 // mayReadAs is for a caller that shows one SVID.

@@ -20,6 +20,7 @@ type plan struct {
 	Themes        []string
 	Favourite     string // the ID that many operations are about
 	Rounds        [][]step
+	Directed      string // the schedule of directed that comes before the rounds, if any
 }
 
 // The themes that need something to be installed or probed.

@@ -56,6 +56,9 @@ func revoke(a *admin) {
 		req.Agent, fact = n.id, revocationFact(targetOf(n.id))
 	case kind == 3 && w.plan.has(logins):
 		req.Person, fact = personName, revocationFact(thePerson)
+	case kind == 4 && w.trouble.skew == 0:
+		a.block(oneOf(a.rand, guardedID, w.deniedID), oneOf(a.rand, 0, blockTime, blockTime))
+		return
 	default:
 		req.Id = a.someID()
 		fact = revocationFact(req.Id)
@@ -71,7 +74,7 @@ func deleteRevocation(a *admin) {
 	res, _ := adminv1.NewRevocationsClient(a.at).ListRevocations(background, &adminv1.ListRevocationsRequest{})
 	if all := res.GetRevocations(); len(all) > 0 {
 		r := oneOf(a.rand, all...)
-		a.change(&adminv1.RevocationRequest{Name: r.Name}, facts{factOfRevocation(r): ""})
+		a.undo(r.SpiffeId, &adminv1.RevocationRequest{Name: r.Name}, facts{factOfRevocation(r): ""})
 	}
 }
 

@@ -22,11 +22,11 @@ const (
 	teamSecret  = "shop/a"
 )
 
-// putScope gives the scope the first node, and one or two IDs.
+// putScope gives the scope the first node, the guarded ID, and one or two others.
 // A new scope needs a new entry for its admin.
 func putScope(a *admin) {
 	s := &adminv1.Scope{
-		Name: teamScope, Ids: ids[:1+a.rand.IntN(2)], Secrets: []string{teamSecret},
+		Name: teamScope, Ids: append([]string{guardedID}, ids[:1+a.rand.IntN(2)]...), Secrets: []string{teamSecret},
 		Selectors: []string{"agent:id:" + a.w.nodes[0].id},
 	}
 	if a.change(s, facts{scopeFact: valueOfScope(s)}) != nil || a.method != adminv1.Scopes_CreateScope_FullMethodName {

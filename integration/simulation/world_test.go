@@ -46,6 +46,7 @@ type world struct {
 	database           *database // may be nil
 	acmeClients        []*acmeClient
 	lastTouched        *workload // by a change of entries
+	deniedID           string    // see installDenial
 	loot               []*loot
 	stolen             map[string]*loot // by its certificate or token
 	ledger             ledger
@@ -81,6 +82,10 @@ func (w *world) run() {
 	w.recover()
 	w.spawn(w.watchWorkloads)
 	w.spawn(w.runThief)
+	if d, ok := directed[w.plan.Directed]; ok {
+		w.sleep(atOnce)
+		d.run(w)
+	}
 	for _, round := range w.plan.Rounds {
 		w.round++
 		w.notef("round %d", w.round)

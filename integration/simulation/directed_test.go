@@ -1,0 +1,32 @@
+package simulation
+
+import (
+	"strings"
+	"testing"
+	"time"
+)
+
+// directed holds the schedules for faults that a random search meets too seldom. Each runs on a healthy cluster, under
+// all probes and invariants. A patch in testdata/reverted names one in its line "Schedule:".
+var directed = map[string]struct {
+	themes []string
+	run    func(*world)
+}{
+	"block-a-denied-id": {[]string{revocations}, blockDeniedID},
+	"undo-as-a-team":    {[]string{revocations, scopes}, undoAsTeam},
+}
+
+func TestDirected(t *testing.T) {
+	for name, d := range directed {
+		t.Run(name, func(t *testing.T) {
+			r := simulate(t, plan{
+				Seed: 1, Latency: time.Millisecond, SnapshotAfter: 8192, Themes: d.themes, Favourite: ids[0],
+				Directed: name,
+			})
+			if r.Failure != "" || r.Stalled != "" {
+				t.Errorf("schedule %s: %s: %s%s\n\n%s", name, r.Invariant, r.Failure, r.Stalled,
+					strings.Join(r.Events, "\n"))
+			}
+		})
+	}
+}
