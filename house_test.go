@@ -21,7 +21,7 @@ const module = "countersign.io/countersign"
 
 // house says for each package what of ours it may import. A package's subfolders live under the same rule and may
 // import each other. Every package may import internal/keys/fips, internal/telemetry/redact, internal/retry,
-// internal/revocation, internal/epoch, internal/parse/textfile and internal/telemetry/trace.
+// internal/revocation, internal/epoch, internal/idle, internal/parse/textfile and internal/telemetry/trace.
 var house = map[string][]string{
 	"identity":                    {},
 	"internal/durable":            {},
@@ -52,12 +52,14 @@ var house = map[string][]string{
 	"internal/testing/manual":     {},
 	"internal/telemetry/metrics":  {},
 	"internal/retry":              {},
+	"internal/idle":               {},
+	"internal/fence":              {"internal/durable"},
 	"internal/parse/textfile":     {},
 	"internal/telemetry/trace":    {},
 	"internal/telemetry/loglevel": {"identity"},
 	"seal":                        {"identity", "internal/durable", "internal/keys/hsm", "internal/keys/vault"},
 	"raft": {
-		"raft/disk", "internal/durable", "internal/retry", "internal/telemetry/stall",
+		"raft/disk", "internal/durable", "internal/retry", "internal/telemetry/stall", "internal/fence",
 	},
 	"raft/disk": {"internal/durable", "internal/freepages"},
 	"config": {
@@ -132,7 +134,7 @@ var house = map[string][]string{
 		"internal/telemetry/loglevel", "internal/backupkey", "internal/authn", "internal/authn/origin",
 		"internal/telemetry/stall", "internal/kubesettings", "internal/keys/tpm", "internal/distrust",
 		"internal/origins", "internal/resolve", "internal/simulated", "dbcreds", "internal/mesh/imports",
-		"internal/telemetry/diagnostics", "internal/receipt", "internal/adapt",
+		"internal/telemetry/diagnostics", "internal/receipt", "internal/adapt", "internal/fence",
 	},
 	"workloadapi/envoy": {
 		"identity", "api", "intention", "proxy", "workloadapi", "workloadapi/mesh", "internal/revocation/delta",
@@ -398,7 +400,7 @@ func TestHouseImportsGoDown(t *testing.T) {
 			listed := slices.Contains(house[own], to) || slices.Contains(house[own], "*")
 			common := slices.Contains([]string{
 				"internal/keys/fips", "internal/telemetry/redact", "internal/retry", "internal/revocation",
-				"internal/epoch", "internal/parse/textfile", "internal/telemetry/trace",
+				"internal/epoch", "internal/parse/textfile", "internal/telemetry/trace", "internal/idle",
 			}, to)
 			if !ok || to != own && !common && !listed && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])
