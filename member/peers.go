@@ -70,7 +70,7 @@ func (m *member) examinePeers(ctx context.Context, x *checkup.Report) {
 func (m *member) examineDuplicates(x *checkup.Report) {
 	found := m.node.Duplicates()
 	for _, id := range slices.Sorted(maps.Keys(found)) {
-		x.Add(checkup.Error, "member "+id, found[id], "disable the service of the second process and delete its "+
-			"data_dir, so that it cannot take over with an old log; this finding ends ten minutes later")
+		x.Add(checkup.Error, "member "+id, found[id], "disable the service on the machine that is not meant to "+
+			"stay; if that is the running one, the other's log says how to go on; this finding ends after ten minutes")
 	}
 }

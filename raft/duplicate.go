@@ -9,6 +9,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"countersign.io/countersign/internal/fence"
 )
 
 const (
@@ -102,9 +104,9 @@ func (d *duplicates) answered(st status) {
 	d.mu.Unlock()
 	d.learn(st)
 	if st.Incumbent != "" {
-		n.fail(fmt.Errorf("%w: a member named %q runs at %s already, says %s, and %s is a copy of its folder: "+
-			"keep this one stopped and delete its data, or empty the folder and join under another name",
-			errDuplicate, n.cfg.ID, st.Incumbent, st.ID, n.cfg.Dir))
+		n.fail(fence.Set(n.cfg.Dir, fmt.Errorf(
+			"%w: a member named %q runs at %s already, says %s, and %s is a copy of its folder",
+			errDuplicate, n.cfg.ID, st.Incumbent, st.ID, n.cfg.Dir)))
 	}
 }
 
@@ -126,7 +128,7 @@ func (d *duplicates) record(x duplicate) {
 	}
 	d.found[x.ID] = x
 	if !had || former.Stopped != x.Stopped {
-		d.n.log.Error("two processes ran as one member, and the second was told to stop: delete its data",
+		d.n.log.Error("two processes ran as one member, and the second was told to stop: disable one of them",
 			"member", x.ID, "kept", x.Kept, "stopped", x.Stopped)
 	}
 }
@@ -142,7 +144,7 @@ func (d *duplicates) recent() []duplicate {
 }
 
 // Duplicates describes, by ID, the members that ran in two processes at once within the last ten minutes. The second
-// process is told to stop, and its Run returns an error.
+// process is told to stop: its Run returns an error, and so does each later Open of its folder.
 func (n *Node) Duplicates() map[string]string {
 	out := map[string]string{}
 	for _, x := range n.duplicates.recent() {

@@ -13,6 +13,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	hraft "github.com/hashicorp/raft"
 
+	"countersign.io/countersign/internal/fence"
 	"countersign.io/countersign/raft/disk"
 )
 
@@ -63,6 +64,9 @@ func recoverFolder(cfg RecoverConfig, step func(string) error) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, folder.Close()) }()
+	if err := fence.Check(cfg.Dir); err != nil {
+		return err
+	}
 	if rebuild, err := folder.ReadRebuild(); err != nil || rebuild != nil {
 		return cmp.Or(err, fmt.Errorf("%w, and its rebuild has not finished: recover another member, "+
 			"or restore a backup; %s", ErrDiverged, seeRunbook))

@@ -1,0 +1,49 @@
+// Package fence keeps a refused copy of a member's folder from starting again. Without it, a service manager would
+// start the copy until it finds the member down, and the copy would take over with its older log.
+package fence
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"countersign.io/countersign/internal/durable"
+)
+
+// file is empty: only its presence counts.
+const file = "fenced"
+
+// ErrFenced is wrapped by the error of Check for a fenced folder.
+var ErrFenced = errors.New("this folder was refused earlier, because the member ran elsewhere with another copy of it")
+
+// Set fences the raft folder dir. It returns reason, followed by what the operator should do.
+func Set(dir string, reason error) error {
+	path := filepath.Join(dir, file)
+	if err := durable.WriteFile(path, nil, 0o600); err != nil {
+		return fmt.Errorf("%w. Disable this one's service now, because nothing keeps it from starting again: %w",
+			reason, err)
+	}
+	return withAdvice(reason, path)
+}
+
+// Check fails if the raft folder dir is fenced.
+func Check(dir string) error {
+	path := filepath.Join(dir, file)
+	_, err := os.Lstat(path)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil
+	case err != nil:
+		return fmt.Errorf("checking whether this folder was refused earlier: %w", err)
+	}
+	return withAdvice(ErrFenced, path)
+}
+
+// withAdvice covers both choices, because only the operator knows which of the two machines is meant to stay.
+func withAdvice(reason error, path string) error {
+	return fmt.Errorf("%w. To keep the other one, disable this one's service, or let it join under another name with "+
+		"a new data_dir. To keep this one, disable the other, make sure that the remaining members are healthy, "+
+		"and remove the file %s", reason, path)
+}
