@@ -69,7 +69,8 @@ type Config struct {
 	LeaseTimeout time.Duration
 	// LeaderWait bounds how long a request waits for a leader to take it; default 10 s.
 	LeaderWait time.Duration
-	// RPCTimeout bounds one exchange with another member, and connecting; default 5 s.
+	// RPCTimeout bounds one exchange with another member, and connecting; default 5 s. A large request gets more
+	// time while it advances.
 	RPCTimeout time.Duration
 
 	// StableFor is how long a new member must have been reachable and caught up before it gets its vote;

@@ -255,9 +255,12 @@ func (l *link) ping() {
 }
 
 func (l *link) read() {
-	r := bufio.NewReaderSize(l.conn, readBuffer)
+	alive := func() { // on a closed connection, the read fails too
+		_ = l.conn.SetReadDeadline(time.Now().Add(l.n.pingEvery() + max(3*l.n.pingEvery(), l.n.leeway.current())))
+	}
+	r := bufio.NewReaderSize(&progressReader{conn: l.conn, advanced: alive}, readBuffer)
 	for {
-		l.conn.SetReadDeadline(time.Now().Add(l.n.pingEvery() + max(3*l.n.pingEvery(), l.n.leeway.current())))
+		alive()
 		f, err := readFrame(r)
 		if err != nil {
 			if errors.Is(err, errFrame) {

@@ -31,6 +31,8 @@ type mux struct {
 	n    *Node
 	done chan struct{}
 
+	exchanges exchanges
+
 	mu     sync.Mutex
 	conns  map[*trackedConn]struct{}
 	warned map[string]time.Time // by member, the time of the last warning about its connections
@@ -179,7 +181,11 @@ func (m *mux) Dial(address hraft.ServerAddress, timeout time.Duration) (net.Conn
 	ctx, cancel := context.WithTimeout(m.n.ctx, min(timeout, max(time.Second, m.n.leeway.current())))
 	defer cancel()
 	id, at := splitTarget(address)
-	return m.dial(ctx, id, at, connRaft)
+	conn, err := m.dial(ctx, id, at, connRaft)
+	if err != nil {
+		return nil, err
+	}
+	return m.exchanges.add(conn, id, m.n.cfg.RPCTimeout), nil
 }
 
 // Addr implements net.Listener: the address that the other members know.

@@ -27,6 +27,8 @@ type served struct {
 	conn net.Conn
 	peer string // who asks, "" if not known
 	out  sender
+
+	ponged time.Time // owned by the goroutine that reads
 }
 
 // serve answers the requests of another member until the connection ends.
@@ -47,7 +49,7 @@ func (n *Node) serve(conn net.Conn) {
 		}
 	})
 	slots := make(chan struct{}, maxServed)
-	r := bufio.NewReaderSize(conn, readBuffer)
+	r := bufio.NewReaderSize(&progressReader{conn: conn, advanced: s.receiving}, readBuffer)
 	for {
 		conn.SetReadDeadline(time.Now().Add(serveIdle))
 		f, err := readFrame(r)
@@ -60,7 +62,7 @@ func (n *Node) serve(conn net.Conn) {
 		}
 		switch f.kind {
 		case kindPing:
-			err = s.out.send(frame{kind: kindPong, id: f.id, payload: []byte{protocol}})
+			err = s.pong(f.id)
 		case kindTerm:
 			err = s.out.send(frame{kind: kindOK, id: f.id, payload: answer{index: n.raft.CurrentTerm()}.payload()})
 		case kindPropose, kindBarrier, kindAdd, kindRemove, kindStatus, kindReadIndex, kindTransfer:
@@ -84,6 +86,20 @@ func (n *Node) serve(conn net.Conn) {
 		if err != nil {
 			return
 		}
+	}
+}
+
+func (s *served) pong(id uint64) error {
+	s.ponged = time.Now()
+	return s.out.send(frame{kind: kindPong, id: id, payload: []byte{protocol}})
+}
+
+// receiving keeps both ends from giving up while a large request arrives, behind which the asker's pings wait. An
+// error here also fails the next read or answer.
+func (s *served) receiving() {
+	_ = s.conn.SetReadDeadline(time.Now().Add(serveIdle))
+	if time.Since(s.ponged) > s.n.pingEvery() {
+		_ = s.pong(0)
 	}
 }
 

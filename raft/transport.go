@@ -82,6 +82,9 @@ func (t *transport) AppendEntries(
 		*resp, err = t.heartbeats.send(id, beat.Term, func(resp *hraft.AppendEntriesResponse) error {
 			return t.sendAppend(id, at, &beat, resp)
 		})
+		if err != nil {
+			t.n.mux.exchanges.unreachable(string(id))
+		}
 		return err
 	}
 	began := time.Now()
