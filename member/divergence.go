@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/idle"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/peers"
@@ -81,7 +82,7 @@ func (m *member) completeCopy(ctx context.Context, dir string) error {
 	if err := durable.WriteFile(filepath.Join(dir, "keyring"), keyring, 0o600); err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, 5*time.Minute)
+	ctx, cancel := idle.WithTimeout(ctx, 5*time.Minute, context.DeadlineExceeded)
 	defer cancel()
 	kek, closeKEK, err := sealkey.OpenBackup(ctx, m.c)
 	if err != nil {
@@ -92,7 +93,7 @@ func (m *member) completeCopy(ctx context.Context, dir string) error {
 	if err != nil {
 		return err
 	}
-	_, err = m.encodeBackup(ctx, f, kek, false)
+	_, err = m.encodeBackup(ctx, idle.Writer(ctx, f), kek, false)
 	return errors.Join(err, f.Sync(), f.Close())
 }
 

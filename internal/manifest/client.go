@@ -13,6 +13,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/idle"
 )
 
 // Export asks a member for the values of all records, or of one owner's.
@@ -23,6 +24,7 @@ func Export(ctx context.Context, conn grpc.ClientConnInterface, owner string) (v
 	for err == nil {
 		var m *adminv1.ExportResponse
 		m, err = stream.Recv()
+		idle.Progress(ctx)
 		for _, w := range m.GetRecords() {
 			r, err := FromWire(w)
 			if err != nil {

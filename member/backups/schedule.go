@@ -14,6 +14,7 @@ import (
 
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/idle"
 	"countersign.io/countersign/internal/retry"
 )
 
@@ -33,7 +34,7 @@ type Schedule struct {
 	sleep  func(context.Context, time.Duration) bool // reports whether ctx lasted
 	jitter func(most time.Duration) time.Duration
 	create func(ctx context.Context, name string, replace bool) (File, error) // at.Create, except in tests
-	limit  time.Duration                                                      // of one backup
+	limit  time.Duration                                                      // without progress
 	// after limit, until an attempt counts as hung
 	grace time.Duration
 
@@ -180,7 +181,7 @@ func (s *Schedule) Health() error {
 		if s.since.IsZero() || s.now().Sub(s.since) < s.limit/4 {
 			return nil
 		}
-		return fmt.Errorf("the scheduled backup is slow: running since %s, it will be given up after %v",
+		return fmt.Errorf("the scheduled backup is slow: running since %s, it will be given up if it stalls for %v",
 			s.since.UTC().Format(time.RFC3339), s.limit)
 	}
 	newest := "there is none"
@@ -190,8 +191,8 @@ func (s *Schedule) Health() error {
 	return fmt.Errorf("the last scheduled backup failed (%s): %w", newest, s.fault)
 }
 
-// attempt makes one backup and gives up after limit. A file system can hang for ever, whatever the context says, so
-// another goroutine writes the file. When time is up, attempt releases the state even if that goroutine hangs.
+// attempt makes one backup and gives up if that stalls for limit. A file system can hang for ever, whatever the context
+// says, so another goroutine writes the file. When time is up, attempt releases the state even if that goroutine hangs.
 func (s *Schedule) attempt(ctx context.Context, at time.Time) error {
 	s.mu.Lock()
 	hangs := s.since
@@ -203,8 +204,8 @@ func (s *Schedule) attempt(ctx context.Context, at time.Time) error {
 		return fmt.Errorf("%w: the backup that started at %s hangs: check the file system of %s",
 			identity.ErrUnavailable, hangs.UTC().Format(time.RFC3339), s.at.Path(""))
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, s.limit,
-		fmt.Errorf("%w: it was not done after %v: is %s slow?", identity.ErrUnavailable, s.limit, s.at.Path("")))
+	ctx, cancel := idle.WithTimeout(ctx, s.limit,
+		fmt.Errorf("%w: it made no progress for %v: is %s slow?", identity.ErrUnavailable, s.limit, s.at.Path("")))
 	defer cancel()
 	r, w := io.Pipe()
 	stop := context.AfterFunc(ctx, func() { r.CloseWithError(context.Cause(ctx)) })
@@ -259,7 +260,7 @@ func (s *Schedule) writeFile(
 	}
 	defer f.Abort()
 	close(open)
-	if _, err := io.Copy(f, content); err != nil {
+	if _, err := io.Copy(idle.Writer(ctx, f), content); err != nil {
 		if ctx.Err() != nil {
 			err = context.Cause(ctx)
 		}

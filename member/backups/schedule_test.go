@@ -361,8 +361,8 @@ func testScheduleGivesUp(t *testing.T) {
 	}
 	begun := s.clock
 	err := s.attempt(context.Background(), begun)
-	if err == nil || !strings.Contains(err.Error(), "not done after 50ms") || !strings.Contains(err.Error(), "hangs") ||
-		released != 1 {
+	if err == nil || !strings.Contains(err.Error(), "no progress for 50ms") ||
+		!strings.Contains(err.Error(), "hangs") || released != 1 {
 		t.Fatalf("%v, let go of %d", err, released)
 	}
 	s.clock = begun.Add(time.Hour)
@@ -446,6 +446,24 @@ func TestRequiredBackup(t *testing.T) {
 			if attempts.Load() != step.attempts || s.Covered() != step.covered {
 				t.Errorf("%s: %d attempts cover revision %d", step.what, attempts.Load(), s.Covered())
 			}
+		}
+	})
+}
+
+func TestSlowBackupCompletes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newScheduled(t, 0)
+		s.save = func(_ context.Context, w io.Writer) error {
+			for range 10 {
+				time.Sleep(s.limit / 2)
+				if _, err := w.Write([]byte("part")); err != nil {
+					return err
+				}
+			}
+			return nil
+		}
+		if err := s.attempt(t.Context(), s.clock); err != nil || len(s.names(t)) != 1 {
+			t.Errorf("attempt = %v and leaves %v, want one backup", err, s.names(t))
 		}
 	})
 }

@@ -6,6 +6,7 @@
 package census
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"errors"
@@ -23,6 +24,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/idle"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -133,7 +135,7 @@ func New(cfg Config) (*Service, error) {
 const (
 	// PartyChunk is how many parties go into one message.
 	PartyChunk = 1000
-	// reportTime is how long one member is waited for.
+	// reportTime is how long each message of a member's report is waited for.
 	reportTime = 5 * time.Second
 	// maxParties bounds the parties in one member's report.
 	maxParties = 200_000
@@ -232,12 +234,13 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 	if report == nil {
 		return r, fmt.Errorf("%w: this member asks no others", identity.ErrUnavailable)
 	}
-	ctx, cancel := context.WithTimeout(ctx, reportTime)
+	ctx, cancel := idle.WithTimeout(ctx, reportTime,
+		fmt.Errorf("%w: it sent nothing for %v", identity.ErrUnavailable, reportTime))
 	defer cancel()
 	began := s.cfg.Clock.Uptime()
 	stream, done, err := report(ctx, m, &memberv1.ReportRequest{Kind: string(kind), Authority: authority})
 	if err != nil {
-		return r, err
+		return r, cmp.Or(context.Cause(ctx), err)
 	}
 	defer done()
 	off := time.Duration(0) // how far its clock, which dates its events, is ahead of ours
@@ -247,8 +250,9 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 			if errors.Is(err, io.EOF) && !first {
 				return r, nil
 			}
-			return r, api.FromStatus(err)
+			return r, cmp.Or(context.Cause(ctx), api.FromStatus(err))
 		}
+		idle.Progress(ctx)
 		if self := msg.Self; first && self != nil {
 			r.Sequence, r.Signs = self.BundleSequence, self.SignsUnder
 			if reported := api.TimeFromWire(self.Now); !reported.IsZero() {

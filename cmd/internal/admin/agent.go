@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/words"
@@ -28,10 +29,10 @@ The name comes from the agent's join token, node, certificate or instance, or el
 The address is where it is connected from, or last attested from. Neither need be unique.
 The other commands take a name in place of the ID, unless several agents have it.`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
+			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				all := &adminv1.ListAgentsResponse{}
 				for page := (&adminv1.ListRequest{PageSize: 1000, Status: true}); ; page.PageToken = all.NextPageToken {
-					res, err := c.ListAgents(ctx, page)
+					res, err := client.Call(ctx, a.oneCall, adminv1.NewAdminClient(conn).ListAgents, page)
 					if err != nil {
 						return err
 					}

@@ -54,7 +54,7 @@ role bindings and kube clusters, and the rules of ACME accounts. It has no secre
 			if a.out.String() == "json" {
 				write = manifest.WriteJSON
 			}
-			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+			return a.download(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				values, err := manifest.Export(ctx, conn, owner)
 				if err != nil {
 					return err

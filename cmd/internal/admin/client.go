@@ -7,12 +7,14 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/idle"
 )
 
 // admin holds the settings that all operator commands share: the socket, the output format and the timeout of a call.
@@ -83,6 +85,22 @@ func (a *admin) oneCall(ctx context.Context) (context.Context, context.CancelFun
 		return context.WithCancel(ctx)
 	}
 	return context.WithTimeout(ctx, a.timeout)
+}
+
+// download is like connect for an answer of any size. --timeout begins anew whenever f calls idle.Progress.
+func (a *admin) download(cmd *cobra.Command, f func(context.Context, *grpc.ClientConn) error) error {
+	return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+		if a.timeout <= 0 {
+			return f(ctx, conn)
+		}
+		ctx, cancel := idle.WithTimeout(ctx, a.timeout, context.DeadlineExceeded)
+		defer cancel()
+		err := f(ctx, conn)
+		if err != nil && ctx.Err() != nil {
+			return status.FromContextError(context.Cause(ctx)).Err()
+		}
+		return err
+	})
 }
 
 // remoteFlags adds the flags for a member on another machine.

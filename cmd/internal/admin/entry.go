@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -262,10 +263,10 @@ func entryList(a *admin) *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Short: "List the entries", Args: cobra.NoArgs, Example: "  countersign entry list -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
+			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				all := &adminv1.ListEntriesResponse{}
 				for page := (&adminv1.ListRequest{}); ; page.PageToken = all.NextPageToken {
-					res, err := c.ListEntries(ctx, page)
+					res, err := client.Call(ctx, a.oneCall, adminv1.NewAdminClient(conn).ListEntries, page)
 					if err != nil {
 						return err
 					}

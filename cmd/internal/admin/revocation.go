@@ -13,6 +13,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/idle"
 	"countersign.io/countersign/internal/parse/typed"
 )
 
@@ -212,6 +213,7 @@ func listRevocations(ctx context.Context, c adminv1.RevocationsClient) (*adminv1
 		if err != nil {
 			return nil, err
 		}
+		idle.Progress(ctx)
 		all.Revocations = append(all.Revocations, res.Revocations...)
 		if page.PageToken = res.NextPageToken; page.PageToken == "" {
 			return all, nil
@@ -233,8 +235,8 @@ func (a *admin) revocationList() *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Short: "List the revocations", Args: cobra.NoArgs, Example: "  countersign revocation list",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.callRevocations(cmd, func(ctx context.Context, c adminv1.RevocationsClient) error {
-				res, err := listRevocations(ctx, c)
+			return a.download(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+				res, err := listRevocations(ctx, adminv1.NewRevocationsClient(conn))
 				if err != nil {
 					return err
 				}

@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/idle"
 )
 
 func tokenCommand(a *admin) *cobra.Command {
@@ -130,6 +131,7 @@ func listTokens(ctx context.Context, conn *grpc.ClientConn) (*adminv1.ListJoinTo
 		if err != nil {
 			return nil, err
 		}
+		idle.Progress(ctx)
 		all.Tokens, all.NextPageToken = append(all.Tokens, res.Tokens...), res.NextPageToken
 		if all.NextPageToken == "" {
 			return all, nil
@@ -144,7 +146,7 @@ func (a *admin) tokenList() *cobra.Command {
 expiry.`,
 		Example: "  countersign token list -o wide",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+			return a.download(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				res, err := listTokens(ctx, conn)
 				if err != nil {
 					return err
