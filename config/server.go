@@ -1,11 +1,13 @@
 package config
 
 import (
+	"cmp"
 	"fmt"
 	"net"
 	"net/netip"
 	"os"
 	"path"
+	"strconv"
 	"strings"
 	"time"
 
@@ -158,7 +160,7 @@ type AdminID struct {
 	Role string `yaml:"role"` // reader, on-call, operator or security
 }
 
-// Cluster configures discovery and the removal of absent members and agents.
+// Cluster configures discovery, upgrades, and the removal of absent members and agents.
 type Cluster struct {
 	// host:port of some members, for the case that all addresses have changed since the last contact. They also
 	// keep a first member that has lost its data from beginning a second cluster
@@ -168,6 +170,16 @@ type Cluster struct {
 	// how long an agent may be absent before its record is deleted and it must attest again, at least 14d, or never.
 	// A ban stays for ever. It must be the same on every member
 	ForgetAgentsAfter time.Duration `yaml:"forget_agents_after"`
+	// keep the cluster's level after an upgrade until countersign cluster finish-upgrade, so that members can be rolled
+	// back. One member with it is enough. $COUNTERSIGN_HOLD_LEVEL=true also turns it on
+	HoldLevel bool `yaml:"hold_level"`
+}
+
+// holdVariable turns on cluster.hold_level. Release 0.4.0 ignores the variable, whereas it refuses the setting.
+const holdVariable = "COUNTERSIGN_HOLD_LEVEL"
+
+func holdFromEnvironment() (bool, error) {
+	return strconv.ParseBool(cmp.Or(os.Getenv(holdVariable), "false"))
 }
 
 // Audit is where decisions are recorded before they take effect.
@@ -283,6 +295,9 @@ func (c *Server) complete() {
 	def(&c.Seal.Key, "file:"+path.Join(c.DataDir, "kek"))
 	defDuration(&c.Cluster.RemoveDeadAfter, 24*time.Hour)
 	defDuration(&c.Cluster.ForgetAgentsAfter, 90*24*time.Hour)
+	if hold, err := holdFromEnvironment(); err == nil && hold {
+		c.Cluster.HoldLevel = true
+	}
 	c.Seal.Vault.complete()
 	if v := c.CA.Upstream.Vault; v != nil {
 		v.complete()
@@ -367,6 +382,9 @@ func (c *Server) check() *faults {
 	c.Seal.validate(&f)
 	for _, p := range c.Cluster.Peers {
 		f.address("cluster.peers", p)
+	}
+	if _, err := holdFromEnvironment(); err != nil {
+		f.add("$%s is %.40q: want true or false", holdVariable, os.Getenv(holdVariable))
 	}
 	if d := c.Cluster.RemoveDeadAfter; d > 0 && d < time.Minute {
 		f.add("cluster.remove_dead_after is %s: it must be at least 1m, or never", typed.Format(d))

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/fence"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/mtls"
@@ -137,10 +138,9 @@ func (m *member) checkNotCloned(ctx context.Context) error {
 			return nil
 		}
 		_, _ = m.node.Health(ctx) // shows the leader both processes, so that check reports them
-		return fmt.Errorf("%w: a member named %q runs at %s already, with the same keys: "+
-			"data_dir %s is a copy of its folder. Two copies of one member could corrupt the cluster: stop that one, "+
-			"or empty this folder and join under another name",
-			identity.ErrPrecondition, x.ID, x.Address, m.c.DataDir)
+		return fence.Set(m.data.File("raft"), fmt.Errorf("%w: a member named %q runs at %s already, with the same "+
+			"keys: data_dir %s is a copy of its folder. Two copies of one member could corrupt the cluster",
+			identity.ErrPrecondition, x.ID, x.Address, m.c.DataDir))
 	}
 	return nil
 }
@@ -205,7 +205,7 @@ func (m *member) info() []byte {
 	if err := m.ready(); err != nil {
 		i.Issuing, i.NotIssuingBecause = false, err.Error()
 	}
-	i.Key = m.data.MemberKey.Public
+	i.Key, i.HoldsLevelSince = m.data.MemberKey.Public, m.holdsLevelSince
 	if !m.store.Behind() {
 		i.Keys = map[string][]byte{}
 		for _, x := range m.store.Members() {

@@ -50,6 +50,7 @@ import (
 	"countersign.io/countersign/member/backups"
 	"countersign.io/countersign/member/control"
 	"countersign.io/countersign/member/datadir"
+	"countersign.io/countersign/member/internal/levelhold"
 	"countersign.io/countersign/member/internal/publish"
 	"countersign.io/countersign/member/public"
 	"countersign.io/countersign/mesh/webhook"
@@ -106,6 +107,7 @@ type member struct {
 	dialer           resolve.Dialer // to other members
 	compromised      distrust.List
 	savedRevocations *revocation.Set // guarded by savingKnown
+	holdsLevelSince  time.Time       // set before raft starts
 	backedUp         atomic.Uint64   // see noteBackup
 	notingBackup     sync.Mutex
 	timings          *timings
@@ -476,6 +478,11 @@ func (m *member) replicate(ctx context.Context) error {
 	err := m.loadSavedCopies()
 	if err != nil {
 		return err
+	}
+	m.holdsLevelSince, err = levelhold.Since(m.data.File("hold.json"), c.Cluster.HoldLevel,
+		levelhold.Program{Release: m.version, Level: m.highestLevel}, m.hooks.now().UTC())
+	if err != nil {
+		m.log.Warn("cannot record since when the level is held: check may remind of it at the wrong time", "error", err)
 	}
 	m.node, err = raft.Open(raft.Config{
 		ID: c.Name, Address: c.Advertise, Dir: m.data.File("raft"), Machine: m.store, Listener: m.port.Raft(),

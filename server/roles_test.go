@@ -69,7 +69,7 @@ func roleOfRPC() map[string]identity.AdminRole {
 			Providers/PreviewAddProvider Providers/PreviewDeleteProvider
 			Roles/PutRoleBinding Roles/DeleteRoleBinding Scopes/CreateScope Scopes/UpdateScope Scopes/DeleteScope
 			Migrations/StartMigration Migrations/FinishMigration Migrations/AbortMigration
-			Timekeeping/ConfirmTime Anchors/AcknowledgeLoss`,
+			Upgrades/FinishUpgrade Timekeeping/ConfirmTime Anchors/AcknowledgeLoss`,
 	} {
 		for _, m := range strings.Fields(methods) {
 			out[m] = role

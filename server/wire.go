@@ -366,6 +366,7 @@ type (
 		adminv1.UnsafeMintServer
 		adminv1.UnsafeCheckupServer
 		adminv1.UnsafeTimekeepingServer
+		adminv1.UnsafeUpgradesServer
 		*authorityCalls
 		*clockCalls
 		*exportCalls
@@ -473,6 +474,7 @@ func (s *Server) registerServices() {
 		adminv1.RegisterCheckupServer(g, admin)
 		adminv1.RegisterPreviewServer(g, preview)
 		adminv1.RegisterTimekeepingServer(g, admin)
+		adminv1.RegisterUpgradesServer(g, admin)
 		adminv1.RegisterIntentionsServer(g, rulesAPIs{ruleCalls: s.rules})
 		adminv1.RegisterSecretsServer(g, secretAPIs{secretCalls: s.secrets})
 		adminv1.RegisterDatabasesServer(g, databaseAPI{databaseCalls: s.databases})

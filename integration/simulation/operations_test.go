@@ -178,6 +178,7 @@ var operations = map[string]operation{
 	adminv1.Admin_TransferLeader_FullMethodName: {1, func(a *admin) {
 		a.change(&adminv1.NameRequest{Name: oneOf(a.rand, a.w.home.members...).name}, nil)
 	}},
+	adminv1.Upgrades_FinishUpgrade_FullMethodName:  {1, send(&adminv1.FinishUpgradeRequest{})},
 	adminv1.Admin_RotateSeal_FullMethodName:        {1, stream},
 	adminv1.Admin_RewrapSeal_FullMethodName:        {1, stream},
 	adminv1.Admin_DropSeal_FullMethodName:          {1, send(&adminv1.Empty{})},

@@ -42,7 +42,7 @@ var themes = map[string][]string{
 	"secrets":    {"Secrets/", "Transit/"},
 	"rotation":   {"Trust/"},
 	"federation": {"Federation/", "Trust/Rotate"},
-	"cluster":    {"Member", "Leader", "Seal", "Backup", "Timekeeping/", "Logging/", "Anchors/"},
+	"cluster":    {"Member", "Leader", "Seal", "Backup", "Timekeeping/", "Upgrades/", "Logging/", "Anchors/"},
 	leases:       {"Databases/", "SecretPolicy"},
 	accounts:     {"ACME/"},
 	logins:       {"Roles/", "Providers/"},

@@ -51,7 +51,7 @@ func (s *Service) ClusterStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1
 			Issuing: info.Issuing, NotIssuingBecause: info.NotIssuingBecause, StartedAt: api.TimeToWire(info.StartedAt),
 		}
 		if h.Reachable {
-			m.Level = info.Level
+			m.Level, m.HoldsLevel = info.Level, !info.HoldsLevelSince.IsZero()
 		} else {
 			m.Lag = 0 // not known
 		}

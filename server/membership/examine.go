@@ -118,11 +118,7 @@ func (s *Service) ExamineVersions(_ context.Context, x *checkup.Report) {
 		x.Add(checkup.Warning, "cluster", "members run different versions: "+strings.Join(all, "; "),
 			"upgrade all to the newest, one at a time (docs/UPGRADING.md)")
 	}
-	if have := s.cfg.State.Level(); have < s.cfg.Level {
-		x.Add(checkup.Warning, "cluster", fmt.Sprintf("the cluster works at level %d, and this version knows %d, "+
-			"so its newest features are off",
-			have, s.cfg.Level), "upgrade the members that run an older version")
-	}
+	s.examineLevel(x)
 }
 
 // ExamineDisks checks the members' free disk space.

@@ -35,35 +35,3 @@ func (s *Service) RegisterMembers(ctx context.Context) {
 		}
 	}
 }
-
-// RaiseLevel raises the cluster's level to the highest that all members know. The level never falls, because log
-// entries cannot be withdrawn.
-func (s *Service) RaiseLevel(ctx context.Context) error {
-	if s.cfg.State.Level() >= s.cfg.Level {
-		return nil
-	}
-	all, err := s.cfg.Cluster.Health(ctx)
-	if err != nil {
-		return err
-	}
-	level := s.cfg.Level
-	for _, h := range all {
-		info, err := peers.ParseMemberInfo(h.Info)
-		if err != nil || !h.Reachable {
-			return nil // this member's level is unknown
-		}
-		level = min(level, info.Level)
-	}
-	// A member that joined during the poll was not asked. Join refuses later ones, because it checks the level twice.
-	unasked := func(m peers.MemberStatus) bool {
-		return !slices.ContainsFunc(all, func(h peers.MemberHealth) bool { return h.ID == m.ID })
-	}
-	if level <= s.cfg.State.Level() || slices.ContainsFunc(s.cfg.Cluster.Members(), unasked) {
-		return nil
-	}
-	if err := s.cfg.State.SetLevel(ctx, level); err != nil {
-		return err
-	}
-	s.cfg.Log.Info("every member knows what this version does: older versions can no longer join", "level", level)
-	return nil
-}

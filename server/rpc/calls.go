@@ -198,6 +198,10 @@ var calls = map[string]Row{
 		By: Local | Remote, Role: identity.AdminSecurity,
 		Action: "admin.remove_member", Mode: AuditChange, On: named,
 	},
+	adminv1.Upgrades_FinishUpgrade_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminSecurity,
+		Action: "admin.finish_upgrade", Mode: AuditChange, Of: "cluster",
+	},
 	adminv1.Admin_TransferLeader_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminOnCall,
 		Action: "admin.transfer_leader", Mode: AuditChange, Of: "leadership", On: named,

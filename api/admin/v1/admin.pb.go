@@ -1908,6 +1908,7 @@ type ClusterStatusResponse_Member struct {
 	Issuing           bool                   `protobuf:"varint,14,opt,name=issuing,proto3" json:"issuing,omitempty"`
 	NotIssuingBecause string                 `protobuf:"bytes,15,opt,name=not_issuing_because,json=notIssuingBecause,proto3" json:"not_issuing_because,omitempty"`
 	StartedAt         *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
+	HoldsLevel        bool                   `protobuf:"varint,17,opt,name=holds_level,json=holdsLevel,proto3" json:"holds_level,omitempty"` // it has cluster.hold_level
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -2052,6 +2053,13 @@ func (x *ClusterStatusResponse_Member) GetStartedAt() *timestamppb.Timestamp {
 		return x.StartedAt
 	}
 	return nil
+}
+
+func (x *ClusterStatusResponse_Member) GetHoldsLevel() bool {
+	if x != nil {
+		return x.HoldsLevel
+	}
+	return false
 }
 
 type ListAuthoritiesResponse_Authority struct {
@@ -2378,14 +2386,14 @@ var File_api_admin_v1_admin_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x18api/admin/v1/admin.proto\x12\x14countersign.admin.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eapi/workload/v1/workload.proto\"\x92\x06\n" +
+	"\x18api/admin/v1/admin.proto\x12\x14countersign.admin.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eapi/workload/v1/workload.proto\"\xb3\x06\n" +
 	"\x15ClusterStatusResponse\x12!\n" +
 	"\ftrust_domain\x18\x01 \x01(\tR\vtrustDomain\x12\x1b\n" +
 	"\tleader_id\x18\x02 \x01(\tR\bleaderId\x12\x14\n" +
 	"\x05level\x18\x03 \x01(\rR\x05level\x12+\n" +
 	"\x11failure_tolerance\x18\x04 \x01(\rR\x10failureTolerance\x12L\n" +
 	"\amembers\x18\x05 \x03(\v22.countersign.admin.v1.ClusterStatusResponse.MemberR\amembers\x12\x18\n" +
-	"\ahealthy\x18\x06 \x01(\bR\ahealthy\x1a\x8d\x04\n" +
+	"\ahealthy\x18\x06 \x01(\bR\ahealthy\x1a\xae\x04\n" +
 	"\x06Member\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x14\n" +
@@ -2405,7 +2413,9 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\aissuing\x18\x0e \x01(\bR\aissuing\x12.\n" +
 	"\x13not_issuing_because\x18\x0f \x01(\tR\x11notIssuingBecause\x129\n" +
 	"\n" +
-	"started_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\tstartedAt\"\xfb\x02\n" +
+	"started_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\tstartedAt\x12\x1f\n" +
+	"\vholds_level\x18\x11 \x01(\bR\n" +
+	"holdsLevel\"\xfb\x02\n" +
 	"\x17ListAuthoritiesResponse\x12Y\n" +
 	"\vauthorities\x18\x01 \x03(\v27.countersign.admin.v1.ListAuthoritiesResponse.AuthorityR\vauthorities\x1a\x84\x02\n" +
 	"\tAuthority\x12\x0e\n" +

@@ -106,8 +106,35 @@ stop it.`,
 			})
 		},
 	}
-	cmd.AddCommand(status, members, remove, transfer, confirmTimeCommand(a), recoverCommand())
+	cmd.AddCommand(status, members, remove, transfer, finishUpgradeCommand(a), confirmTimeCommand(a), recoverCommand())
 	return cmd
+}
+
+func finishUpgradeCommand(a *admin) *cobra.Command {
+	return &cobra.Command{
+		Use: "finish-upgrade", Short: "Turn on the new release's features, which rules out a rollback",
+		Args: cobra.NoArgs,
+		Long: `Raise the cluster to the level of the members' release, which turns on its new features. This cannot be undone: the
+earlier release then refuses the members' data. The command refuses while a member is down or runs an older release.
+
+You need it only if a member has cluster.hold_level. That setting can stay, and then holds the next upgrade too.`,
+		Example: "  countersign cluster finish-upgrade",
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+				res, err := adminv1.NewUpgradesClient(conn).FinishUpgrade(ctx, &adminv1.FinishUpgradeRequest{})
+				if err != nil {
+					return err
+				}
+				said := fmt.Sprintf("the cluster has moved from level %d to level %d", res.PreviousLevel, res.Level)
+				if res.PreviousLevel == res.Level {
+					said = fmt.Sprintf("the cluster is at level %d already", res.Level)
+				}
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
+					return cli.Table{Rows: [][]string{{said}}}
+				})
+			})
+		},
+	}
 }
 
 func confirmTimeCommand(a *admin) *cobra.Command {
@@ -168,10 +195,21 @@ func clusterTable(s *adminv1.ClusterStatusResponse) cli.Table {
 	if !s.Healthy {
 		healthy = "no"
 	}
-	return cli.Table{Rows: [][]string{
+	t := cli.Table{Rows: [][]string{
 		{"trust domain", s.TrustDomain}, {"leader", orDash(s.LeaderId)}, {"healthy", healthy},
 		{"members that may fail", strconv.Itoa(int(s.FailureTolerance))}, {"level", strconv.Itoa(int(s.Level))},
 	}}
+	var holders []string
+	for _, m := range s.Members {
+		if m.HoldsLevel && m.Level > s.Level {
+			holders = append(holders, m.Id)
+		}
+	}
+	if len(holders) > 0 {
+		t.Rows = append(t.Rows,
+			[]string{"held by", strings.Join(holders, ", ") + ", until countersign cluster finish-upgrade"})
+	}
+	return t
 }
 
 func memberTable(s *adminv1.ClusterStatusResponse) cli.Table {

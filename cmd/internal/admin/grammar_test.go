@@ -89,7 +89,7 @@ func TestGrammarOfLists(t *testing.T) {
 
 // operations make a call that counts as a change, and leave the replicated configuration as it is.
 var operations = []string{
-	"audit acknowledge",
+	"audit acknowledge", "cluster finish-upgrade",
 	"bundle change", "cluster confirm-time", "cluster transfer-leader", "database resume", "database rotate",
 	"federation refresh", "jwt mint", "seal rewrap", "server log-level",
 }

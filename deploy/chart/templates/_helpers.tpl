@@ -156,7 +156,10 @@ countersign.io/joined-as: {{ .Values.cluster | quote }}
 {{- $conf = set $conf "audit" (dict "file" (dict "compress" .)) -}}
 {{- end -}}
 {{- end -}}
-{{- toYaml (mustMergeOverwrite $conf (deepCopy .Values.members.config)) }}
+{{- $conf = mustMergeOverwrite $conf (deepCopy .Values.members.config) -}}
+{{- /* The hold goes into the pods' environment. A pod of 0.4.0 that restarts reads this file, and would refuse it. */ -}}
+{{- $_ := unset ($conf.cluster | default dict) "hold_level" -}}
+{{- toYaml $conf }}
 {{- end }}
 
 {{- define "countersign.agent.yaml" -}}

@@ -53,7 +53,12 @@ metadata:
           image: {{ include "countersign.members.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args: [server, run, -c, /etc/countersign/server.yaml]
-          {{- with .Values.members.env }}
+          {{- $env := .Values.members.env | default list }}
+          {{- $hold := ((.Values.members.config).cluster).hold_level | default false | toString | lower }}
+          {{- if or .Values.members.holdLevel (not (has $hold (list "false" "no" "n" "off"))) }}
+          {{- $env = append $env (dict "name" "COUNTERSIGN_HOLD_LEVEL" "value" "true") }}
+          {{- end }}
+          {{- with $env }}
           env: {{- toYaml . | nindent 12 }}
           {{- end }}
           ports:

@@ -433,6 +433,7 @@ func TestClusterTwoOfOne(t *testing.T) {
 	notJoined(joiner, t, c.MustAdmin("token", "create", "--server"), harness.ExitFailure, `member "ca-3"`,
 		"choose another name", "cluster remove")
 	m.Stop()
+	p.NotStarted(t, "", harness.ExitFailure, "was refused earlier") // the copy stays out while the member is down
 	elsewhere := harness.NewPlace(t, m.Name, filepath.Join(m.Dir, "data"))
 	elsewhere.YAML = strings.Replace(elsewhere.YAML, "trust_domain: "+harness.TrustDomain, "trust_domain: other.test",
 		1)

@@ -1,0 +1,139 @@
+package membership
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+)
+
+const (
+	// newClusterLevel is where every log begins. No release stays there, so there is nothing to hold.
+	newClusterLevel = 1
+	// holdReminder is the age from which check warns of a hold.
+	holdReminder = 7 * 24 * time.Hour
+)
+
+// levelSurvey is what the members say about the cluster's level.
+type levelSurvey struct {
+	lowest, highest uint32   // of the levels that the answering members know
+	older           []string // the members that do not know the highest
+	silent          []string // the members whose level is unknown
+	holders         []string // the members with cluster.hold_level
+	heldSince       time.Time
+}
+
+func (s *Service) surveyLevels(all []peers.MemberHealth) levelSurvey {
+	v, infos := levelSurvey{lowest: s.cfg.Level, highest: s.cfg.Level}, peers.InfosOf(all)
+	for _, info := range infos {
+		v.lowest, v.highest = min(v.lowest, info.Level), max(v.highest, info.Level)
+	}
+	// A member that joined during the poll was not asked. Join refuses later ones, because it checks the level twice.
+	var ids []string
+	for _, m := range s.cfg.Cluster.Members() {
+		ids = append(ids, m.ID)
+	}
+	for _, h := range all {
+		ids = append(ids, h.ID)
+	}
+	slices.Sort(ids)
+	for _, id := range slices.Compact(ids) {
+		info, answered := infos[id]
+		if !answered {
+			v.silent = append(v.silent, id)
+		} else if info.Level < v.highest {
+			v.older = append(v.older, id)
+		}
+		if since := info.HoldsLevelSince; !since.IsZero() {
+			v.holders = append(v.holders, id)
+			if v.heldSince.IsZero() || since.Before(v.heldSince) {
+				v.heldSince = since
+			}
+		}
+	}
+	return v
+}
+
+// RaiseLevel raises the cluster's level to the highest that all members know, unless one of them holds it. The level
+// never falls, because log entries cannot be withdrawn.
+func (s *Service) RaiseLevel(ctx context.Context) error {
+	if s.cfg.State.Level() >= s.cfg.Level {
+		return nil
+	}
+	all, err := s.cfg.Cluster.Health(ctx)
+	if err != nil {
+		return err
+	}
+	v, have := s.surveyLevels(all), s.cfg.State.Level()
+	held := len(v.holders) > 0 && have > newClusterLevel
+	if held || len(v.silent) > 0 || v.lowest <= have {
+		return nil
+	}
+	return s.setLevel(ctx, v.lowest)
+}
+
+// FinishUpgrade raises the cluster's level in spite of a hold.
+func (s *Service) FinishUpgrade(
+	ctx context.Context, _ *adminv1.FinishUpgradeRequest,
+) (*adminv1.FinishUpgradeResponse, error) {
+	all, err := s.cfg.Cluster.Health(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("finishing the upgrade: asking the members: %w", err)
+	}
+	// After the barrier a follower, too, knows the current level and any member that has joined meanwhile.
+	if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
+		return nil, fmt.Errorf("finishing the upgrade: %w", err)
+	}
+	v, have := s.surveyLevels(all), s.cfg.State.Level()
+	switch {
+	case have >= v.highest:
+		return &adminv1.FinishUpgradeResponse{PreviousLevel: have, Level: have}, nil
+	case len(v.silent) > 0:
+		return nil, fmt.Errorf("%w: the cluster stays at level %d, because there is no answer from %s: "+
+			"start every member, or remove those that are lost for good",
+			identity.ErrPrecondition, have, strings.Join(v.silent, ", "))
+	case v.lowest < v.highest:
+		return nil, fmt.Errorf("%w: the cluster stays at level %d, because an older release runs on %s: "+
+			"upgrade every member first", identity.ErrPrecondition, have, strings.Join(v.older, ", "))
+	}
+	if err := s.setLevel(ctx, v.lowest); err != nil {
+		return nil, fmt.Errorf("finishing the upgrade: %w", err)
+	}
+	return &adminv1.FinishUpgradeResponse{PreviousLevel: have, Level: v.lowest}, nil
+}
+
+func (s *Service) setLevel(ctx context.Context, level uint32) error {
+	if err := s.cfg.State.SetLevel(ctx, level); err != nil {
+		return err
+	}
+	s.cfg.Log.Info("every member knows what this version does: older versions can no longer join", "level", level)
+	return nil
+}
+
+// examineLevel says why the cluster is below this version's level.
+func (s *Service) examineLevel(x *checkup.Report) {
+	have := s.cfg.State.Level()
+	if have >= s.cfg.Level {
+		return
+	}
+	what := fmt.Sprintf("the cluster works at level %d, and this version knows %d, so its newest features are off",
+		have, s.cfg.Level)
+	v := s.surveyLevels(x.Healths)
+	if len(v.holders) == 0 || len(v.older) > 0 {
+		x.Add(checkup.Warning, "cluster", what, "upgrade the members that run an older version")
+		return
+	}
+	severity := checkup.Notice
+	if x.Now.Sub(v.heldSince) >= holdReminder {
+		severity = checkup.Warning
+	}
+	x.Add(severity, "cluster", fmt.Sprintf("%s: the level has been held by %s since %s",
+		what, strings.Join(v.holders, ", "), v.heldSince.UTC().Format(time.DateOnly)),
+		"once you are sure that you will not roll back, run countersign cluster finish-upgrade")
+}

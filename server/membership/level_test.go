@@ -1,0 +1,96 @@
+package membership
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/store"
+)
+
+const levelBefore = store.Level - 1
+
+// upgrading returns the leader m1 of a cluster at the level. The other members report the infos; nil is silent.
+func upgrading(t *testing.T, level uint32, others ...*peers.MemberInfo) (*rotor, []peers.MemberHealth) {
+	r := newRotor(t)
+	r.State.ForceLevel(level)
+	r.srv.cfg.Level = store.Level
+	var all []peers.MemberHealth
+	var members []peers.MemberStatus
+	for i, info := range append([]*peers.MemberInfo{{Level: store.Level}}, others...) {
+		h := peers.MemberHealth{MemberStatus: peers.MemberStatus{ID: fmt.Sprint("m", i+1)}, Reachable: info != nil}
+		if info != nil {
+			var err error
+			h.Info, err = info.Marshal()
+			r.State.Must(err)
+		}
+		all, members = append(all, h), append(members, h.MemberStatus)
+	}
+	r.Cluster.Members = func() []peers.MemberStatus { return members }
+	r.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) { return all, nil }
+	r.Cluster.ReadBarrier = func(context.Context) error { return nil }
+	return r, all
+}
+
+func TestHoldAndFinish(t *testing.T) {
+	upgraded, old := &peers.MemberInfo{Level: store.Level}, &peers.MemberInfo{Level: levelBefore}
+	holding := &peers.MemberInfo{Level: store.Level, HoldsLevelSince: time.Unix(1e9, 0)}
+	future := &peers.MemberInfo{Level: store.Level + 1}
+	for name, c := range map[string]struct {
+		from      uint32
+		m2, m3    *peers.MemberInfo
+		automatic uint32
+		refusal   string
+	}{
+		"no hold":                 {levelBefore, upgraded, upgraded, store.Level, ""},
+		"only a follower holds":   {levelBefore, holding, upgraded, levelBefore, ""},
+		"a new cluster":           {1, holding, holding, store.Level, ""},
+		"a member is down":        {levelBefore, upgraded, nil, levelBefore, "no answer from m3"},
+		"a member is old":         {levelBefore, holding, old, levelBefore, "older release runs on m3"},
+		"the asked member is old": {store.Level, future, future, store.Level, "older release runs on m1"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r, _ := upgrading(t, c.from, c.m2, c.m3)
+			if err := r.srv.RaiseLevel(t.Context()); err != nil || r.State.Level() != c.automatic {
+				t.Fatalf("the leader goes to level %d (%v), want %d", r.State.Level(), err, c.automatic)
+			}
+			res, err := r.srv.FinishUpgrade(t.Context(), nil)
+			if c.refusal != "" {
+				refused := errors.Is(err, identity.ErrPrecondition) && strings.Contains(err.Error(), c.refusal)
+				if !refused || r.State.Level() != c.from {
+					t.Errorf("FinishUpgrade = %v at level %d, want %q and no change", err, r.State.Level(), c.refusal)
+				}
+			} else if err != nil || res.PreviousLevel != c.automatic || r.State.Level() != store.Level {
+				t.Errorf("FinishUpgrade = %v, %v at level %d, want the newest level", res, err, r.State.Level())
+			}
+		})
+	}
+}
+
+func TestCheckRemindsOfAHold(t *testing.T) {
+	since := time.Date(2027, 1, 2, 0, 0, 0, 0, time.UTC)
+	r, all := upgrading(t, levelBefore,
+		&peers.MemberInfo{Level: store.Level, HoldsLevelSince: since.Add(48 * time.Hour)},
+		&peers.MemberInfo{Level: store.Level, HoldsLevelSince: since})
+	examine := func(days int) *checkup.Report {
+		x := &checkup.Report{Now: since.AddDate(0, 0, days), Healths: all, Infos: peers.InfosOf(all)}
+		r.srv.ExamineVersions(t.Context(), x)
+		return x
+	}
+	for days, want := range map[int]string{6: checkup.Notice, 7: checkup.Warning} {
+		got := examine(days).Findings
+		if len(got) != 1 || got[0].Severity != want || !strings.Contains(got[0].What, "m2, m3 since 2027-01-02") {
+			t.Errorf("after %d days: %v, want a %s that names the holders", days, got, want)
+		}
+	}
+	_, err := r.srv.FinishUpgrade(t.Context(), nil)
+	if got := examine(8).Findings; err != nil || len(got) != 0 {
+		t.Errorf("after the upgrade: %v, %v, want no finding", got, err)
+	}
+}
