@@ -40,6 +40,7 @@ var house = map[string][]string{
 	"internal/keys/fips":          {},
 	"internal/keys/tpm":           {"identity", "api", "attestor", "internal/parse/input"},
 	"internal/acmetimer":          {},
+	"internal/secretcopy":         {},
 	"internal/origins":            {},
 	"internal/resolve":            {},
 	"internal/testing/simnet":     {},
@@ -100,6 +101,7 @@ var house = map[string][]string{
 	},
 	// see also serverLayers
 	"server": {
+		"internal/secretcopy",
 		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "secret", "server/rpc",
 		"dbcreds", "internal/authn", "internal/authn/origin", "internal/distrust", "internal/telemetry/loglevel",
 		"internal/parse/certfile", "internal/parse/pubkeys", "internal/anchor", "internal/revocation/delta",
@@ -123,10 +125,13 @@ var house = map[string][]string{
 	},
 	"federation": {"identity", "internal/parse/certfile", "internal/origins"},
 	"vaultapi":   {"identity", "secret", "internal/authn", "internal/authn/origin", "internal/origins"},
-	"controller": {"identity", "api", "intention", "internal/importer", "internal/parse/pubkeys"},
-	"deploy":     {"identity"},
-	"console":    {"identity", "api", "internal/auditwords", "internal/authn", "internal/parse/typed"},
+	"controller": {
+		"identity", "api", "intention", "internal/importer", "internal/parse/pubkeys", "internal/secretcopy",
+	},
+	"deploy":  {"identity"},
+	"console": {"identity", "api", "internal/auditwords", "internal/authn", "internal/parse/typed"},
 	"member": {
+		"internal/secretcopy",
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/parse/certfile",
 		"internal/durable", "internal/telemetry/health", "internal/parse/input", "internal/telemetry/metrics",
@@ -141,7 +146,7 @@ var house = map[string][]string{
 	},
 	"workloadapi/wit":     {"identity", "api", "attestor"},
 	"workloadapi/broker":  {"identity", "attestor", "workloadapi"},
-	"workloadapi/secrets": {"identity", "api", "attestor", "secret", "workloadapi"},
+	"workloadapi/secrets": {"identity", "api", "attestor", "secret", "workloadapi", "internal/secretcopy"},
 	"workloadapi/csi": {
 		"identity", "attestor", "internal/durable", "internal/peercred", "mesh", "workloadapi", "workloadapi/secrets",
 	},
@@ -213,7 +218,7 @@ var house = map[string][]string{
 	},
 	"cmd/internal/run/controller": {
 		"identity", "api", "attestor", "config", "controller", "deploy", "federation", "member",
-		"internal/kubesettings",
+		"internal/kubesettings", "secret",
 	},
 
 	"internal/backupkey":       {},
@@ -285,7 +290,7 @@ var serverLayers = [][]string{
 	{"rpc"},
 	{"peers", "mtls", "usage"},
 	{"checkup", "servertest", "internal/nodenames", "internal/logsearch"},
-	{"access", "clock", "internal/holders"},
+	{"access", "clock", "internal/holders", "internal/copies"},
 	{"internal/view"},
 	{"census", "internal/effects"},
 	{"internal/write", "internal/joined"},

@@ -22,6 +22,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secretcopy"
 )
 
 // syncWorld has one SecretSync, shop/db, with the keys a and b. It is also the source of the secrets.
@@ -36,7 +37,14 @@ type syncWorld struct {
 	records []string
 	sel     []identity.Selector
 	refuse  error // what the API server answers to an update
+
+	afterCreate error  // what it answers after it has created the Secret
+	creator     string // the field manager of that call
+	destroyed   string // the value of a version that is gone
+	reported    string // the last fault that the members were told of
 }
+
+const refusedByWebhook = "refused"
 
 func newSyncWorld(t *testing.T) *syncWorld {
 	w := &syncWorld{
@@ -51,13 +59,20 @@ func newSyncWorld(t *testing.T) *syncWorld {
 	}
 	ns := &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: "shop", Labels: map[string]string{"team": "x"}}}
 	made := 0
-	// The fake client neither assigns UIDs nor checks them.
+	// The fake client neither assigns UIDs nor checks them, and skips dry runs.
 	w.api = fake.NewClientBuilder().WithScheme(Scheme()).WithObjects(s, ns).WithStatusSubresource(s).
 		WithInterceptorFuncs(interceptor.Funcs{
-			Create: func(ctx context.Context, c client.WithWatch, o client.Object, _ ...client.CreateOption) error {
+			Create: func(ctx context.Context, c client.WithWatch, o client.Object, opts ...client.CreateOption) error {
+				options := new(client.CreateOptions).ApplyOptions(opts)
+				if c.Get(ctx, client.ObjectKeyFromObject(o), &corev1.Secret{}) == nil {
+					return apierrors.NewAlreadyExists(corev1.Resource("secrets"), "copy")
+				} else if len(options.DryRun) > 0 {
+					return nil
+				}
+				w.creator = options.FieldManager
 				made++
 				o.SetUID(types.UID(fmt.Sprint("secret-", made)))
-				return c.Create(ctx, o)
+				return errors.Join(c.Create(ctx, o), w.afterCreate)
 			},
 			Update: func(ctx context.Context, c client.WithWatch, o client.Object, opts ...client.UpdateOption) error {
 				next, ok := o.(*corev1.Secret)
@@ -73,6 +88,13 @@ func newSyncWorld(t *testing.T) *syncWorld {
 				}
 				if next.Type != there.Type {
 					return apierrors.NewInvalid(corev1.SchemeGroupVersion.WithKind("Secret").GroupKind(), "copy", nil)
+				}
+				if string(next.Data["a"]) == refusedByWebhook {
+					return errors.New("a webhook refuses it")
+				}
+				if len(new(client.UpdateOptions).ApplyOptions(opts).DryRun) > 0 {
+					next.UID, next.ManagedFields = there.UID, []metav1.ManagedFieldsEntry{{Manager: w.creator}}
+					return nil
 				}
 				return c.Update(ctx, o, opts...)
 			},
@@ -92,8 +114,14 @@ func (w *syncWorld) ReadForSync(_ context.Context, resource string, sel []identi
 	if err := w.faults[name]; err != nil {
 		return nil, time.Time{}, err
 	}
-	s := &secretv1.Secret{Id: "id of " + w.values[name], Version: 1}
-	if have != s.Id {
+	s := &secretv1.Secret{Id: fmt.Sprintf("%x", w.values[name]), Version: 1}
+	s.Receipt = secretcopy.Receipt{ID: s.Id}.String()
+	if h := secretcopy.ParseHave(have); h.Keep {
+		w.reported = h.Fault
+		if secretcopy.ParseReceipt(h.Receipt).ID == fmt.Sprintf("%x", w.destroyed) {
+			return nil, time.Time{}, identity.ErrNotFound
+		}
+	} else if h.ID != s.Id {
 		s.Value, w.records = []byte(w.values[name]), append(w.records, resource+" "+name)
 	}
 	return s, w.until, nil
@@ -138,7 +166,7 @@ func TestSecretSyncFollows(t *testing.T) {
 	w.pass("b=me", reasonDenied)
 	w.pass("b=me", reasonDenied)
 	w.values["shop/b"] = "hunter2"
-	if _, st := w.pass("", reasonRefused); strings.Contains(fmt.Sprint(st), "hunter2") {
+	if _, st := w.pass("b=me", reasonRefused); strings.Contains(fmt.Sprint(st), "hunter2") {
 		t.Errorf("the status quotes a value: %+v", st)
 	}
 	clear(w.faults)

@@ -48,9 +48,9 @@ func TestSecretSyncOfARegistry(t *testing.T) {
 	w.pass(`.dockerconfigjson={"user":"me","n":1} a=one`, reasonReady)
 	w.wantTarget("kubernetes.io/dockerconfigjson map[app.kubernetes.io/managed-by:me team:x] map[note:y]")
 
-	// Neither a bad value nor a bad label may keep another key from being withdrawn.
+	// A bad value changes nothing, and a bad label does not keep another key from being withdrawn.
 	w.values["shop/b"] = "s3cret"
-	_, st := w.pass(`.dockerconfigjson={"auths":{}} a=one`, reasonRefused)
+	_, st := w.pass(`.dockerconfigjson={"user":"me","n":1} a=one`, reasonRefused)
 	if strings.Contains(st.LastError, "s3cret") {
 		t.Errorf("the status has the value: %s", st.LastError)
 	}

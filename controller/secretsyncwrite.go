@@ -1,6 +1,7 @@
 package controller
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -22,6 +23,7 @@ import (
 
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secretcopy"
 )
 
 // The controller may not watch Secrets, because that would let it read them all.
@@ -58,24 +60,17 @@ type secretSyncs struct {
 type syncTarget struct {
 	owner, uid types.UID
 	keys       map[v1alpha1.SecretItem]syncedValue
-	written    time.Time                 // zero: the Secret may hold anything
-	seen       time.Time                 // when it was last written or probed
-	status     v1alpha1.SecretSyncStatus // as it was written last
+	read       map[v1alpha1.SecretItem]itemReading // by the last pass
+	written    time.Time                           // zero: the Secret may hold anything
+	seen       time.Time                           // when it was last written or probed
+	status     v1alpha1.SecretSyncStatus           // as it was written last
 }
 
 type syncedValue struct {
 	id      string
 	version uint64
+	receipt string    // empty: the members give none
 	until   time.Time // zero: no end
-}
-
-// syncReading is the outcome of reading a resource's items.
-type syncReading struct {
-	keys    map[v1alpha1.SecretItem]syncedValue
-	data    map[string][]byte
-	refused map[v1alpha1.SecretItem]bool
-	refusal error // of all refused items
-	fault   error // of the first item that could not be decided
 }
 
 func newSecretSyncs(cfg *Config, c client.Client) *secretSyncs {
@@ -100,11 +95,16 @@ func (r *secretSyncs) Reconcile(ctx context.Context, req ctrl.Request) (ctrl.Res
 	if err := r.writeStatus(ctx, s, t, errors.Join(fault, checkTarget(s), refusal)); err != nil {
 		return ctrl.Result{}, ignoreNotFound(err)
 	}
-	wait := min(rewriteTargetEvery-r.now().Sub(t.written), r.untilProbe(t))
-	if errors.Is(fault, errConflict) {
+	wait := r.untilProbe(t)
+	switch {
+	case errors.Is(fault, errConflict):
 		return ctrl.Result{RequeueAfter: retryMost}, nil
-	} else if fault != nil {
+	case errors.Is(fault, identity.ErrInvalid): // only a new version cures it
+		wait = retryMost
+	case fault != nil:
 		return ctrl.Result{}, fault // with the queue's backoff
+	case t.uid != "":
+		wait = min(wait, rewriteTargetEvery-r.now().Sub(t.written))
 	}
 	for _, v := range t.keys {
 		if !v.until.IsZero() {
@@ -126,7 +126,12 @@ func (r *secretSyncs) targetOf(s *v1alpha1.SecretSync) *syncTarget {
 	}
 	for _, k := range s.Status.Synced {
 		until, _ := time.Parse(time.RFC3339Nano, k.ExpiresAt) // zero if there is none
-		t.keys[k.SecretItem] = syncedValue{version: k.Version, until: until}
+		t.keys[k.SecretItem] = syncedValue{
+			id: secretcopy.ParseReceipt(k.Receipt).ID, version: k.Version, until: until, receipt: k.Receipt,
+		}
+	}
+	if t.uid != "" { // the first write finds out as much as a probe
+		t.seen = r.now()
 	}
 	r.targets[key] = t
 	return t
@@ -148,158 +153,161 @@ func isGone(err error) bool {
 func (r *secretSyncs) probeTarget(ctx context.Context, s *v1alpha1.SecretSync, t *syncTarget) {
 	empty := targetSecret(s, nil)
 	empty.UID = t.uid
-	if t.seen = r.now(); isGone(r.client.Update(ctx, empty, client.DryRunAll)) {
+	if isGone(r.client.Update(ctx, empty, client.DryRunAll)) {
 		t.uid, t.keys = "", nil
 	}
 }
 
 // sync brings the Secret up to date.
 func (r *secretSyncs) sync(ctx context.Context, s *v1alpha1.SecretSync, t *syncTarget) (refusal, fault error) {
-	if t.uid != "" && !t.written.IsZero() && r.untilProbe(t) <= 0 {
-		r.probeTarget(ctx, s, t)
-	}
-	sel, err := r.selectors(ctx, s)
-	if err != nil {
-		return nil, err
-	}
-	// Nothing is read, and so nothing recorded as delivered, before there is a Secret to put it in.
-	if t.uid == "" {
-		if err := r.createTarget(ctx, s, t); err != nil {
-			return nil, err
+	if r.untilProbe(t) <= 0 {
+		if t.uid != "" {
+			r.probeTarget(ctx, s, t)
 		}
+		// Nothing is read, and so nothing recorded as delivered, for a Secret that cannot be made.
+		if t.uid == "" {
+			if err := r.findTarget(ctx, s, t); err != nil {
+				return nil, err
+			}
+		}
+		t.seen = r.now()
 	}
-	// Most events change nothing. Asking with the IDs of what the Secret has finds that out without audit records.
-	known := t.keys
-	if t.written.IsZero() || r.now().Sub(t.written) >= rewriteTargetEvery ||
-		t.status.ObservedGeneration != s.Generation {
-		known = nil
+	got := r.read(ctx, s, t)
+	if t.uid == "" {
+		return r.createTarget(ctx, s, t, got)
 	}
-	got := r.read(ctx, s, sel, known, nil)
-	if known != nil && got.fault == nil && maps.EqualFunc(got.keys, known, sameValue) {
-		t.keys = got.keys
-		return got.refusal, nil
+	if r.now().Sub(t.written) >= rewriteTargetEvery || t.status.ObservedGeneration != s.Generation {
+		t.written = time.Time{}
 	}
-	if known != nil && (got.fault == nil || r.mustWithdraw(s, t, got)) {
-		got = r.read(ctx, s, sel, nil, got) // an update replaces all keys, so it needs the unchanged values too
+	if refusal, fault = got.outcome(); fault == nil {
+		if keys := got.usable(); !t.written.IsZero() && maps.EqualFunc(keys, t.keys, sameValue) {
+			t.keys = keys
+			return refusal, nil
+		}
+		got.fetchValues(ctx)
+		refusal, fault = got.outcome()
 	}
 	// A fault leaves the Secret as it is, unless a key must go. Then the keys that cannot be read go with it.
-	if got.fault != nil && !r.mustWithdraw(s, t, got) {
-		return got.refusal, got.fault
+	if fault != nil && got.mayKeep(ctx, r.now(), fault) {
+		return refusal, fmt.Errorf("%w (Secret %s stays as it is)", fault, s.Spec.Target)
 	}
-	t.written = time.Time{}
-	if err := r.updateTarget(ctx, s, t, got.data); err != nil {
-		return got.refusal, err
-	}
-	t.keys, t.written, t.seen = got.keys, r.now(), r.now()
-	return got.refusal, got.fault
+	got.fetchValues(ctx)
+	refusal, fault = got.outcome()
+	return refusal, cmp.Or(r.replaceKeys(ctx, s, t, got), fault)
 }
 
 func sameValue(a, b syncedValue) bool { return a.id == b.id }
 
-func (r *secretSyncs) mustWithdraw(s *v1alpha1.SecretSync, t *syncTarget, got *syncReading) bool {
-	for item, v := range t.keys {
-		if got.refused[item] || !slices.Contains(s.Spec.Items, item) || !v.until.IsZero() && !r.now().Before(v.until) {
-			return true
+// replaceKeys writes what was read. If the API server refuses the new values while a key must go, it writes only the
+// unchanged ones.
+func (r *secretSyncs) replaceKeys(ctx context.Context, s *v1alpha1.SecretSync, t *syncTarget, got *syncReading) error {
+	keys := got.usable()
+	t.written = time.Time{}
+	if err := r.announce(ctx, s, t, keys); err != nil && got.mayKeep(ctx, r.now(), err) {
+		return err
+	}
+	err := r.updateTarget(ctx, s, t, got.data)
+	if err == nil {
+		t.keys, t.written, t.seen = keys, r.now(), r.now()
+	}
+	if !errors.Is(err, errWrite) || got.mayKeep(ctx, r.now(), err) {
+		return err
+	}
+	for item, v := range keys {
+		if held := got.held[item]; held.id != v.id {
+			delete(keys, item)
+			delete(got.data, item.Key)
 		}
 	}
-	return false
+	if r.updateTarget(ctx, s, t, got.data) == nil {
+		t.keys = keys
+	}
+	return err
 }
 
-// selectors returns what all pods of the service account have in common. The namespace's labels are among it, because
-// an entry for them may replace the default identity.
-func (r *secretSyncs) selectors(ctx context.Context, s *v1alpha1.SecretSync) ([]identity.Selector, error) {
-	ns := namespaceMeta()
-	if err := r.client.Get(ctx, client.ObjectKey{Name: s.Namespace}, ns); err != nil {
-		return nil, fmt.Errorf("%w: reading the labels of namespace %s: %v", identity.ErrUnavailable, s.Namespace, err)
+// announce adds new keys to the status before the Secret has them, so that the next leader can withdraw them.
+func (r *secretSyncs) announce(ctx context.Context, s *v1alpha1.SecretSync, t *syncTarget,
+	keys map[v1alpha1.SecretItem]syncedValue) error {
+	all := map[v1alpha1.SecretItem]syncedValue{}
+	for item, v := range keys {
+		v.id = "" // it is not known to be there
+		all[item] = v
 	}
-	sel := []identity.Selector{
-		identity.Selector("k8s:cluster:" + r.cfg.Cluster), identity.Selector("k8s:ns:" + s.Namespace),
-		identity.Selector("k8s:sa:" + s.Spec.ServiceAccount),
+	maps.Copy(all, t.keys)
+	if len(all) == len(t.keys) {
+		return nil
 	}
-	for k, v := range ns.Labels {
-		sel = append(sel, identity.Selector(identity.SelectorNSLabel+":"+k+":"+v),
-			identity.Selector(identity.SelectorNSLabelKey+":"+k))
+	before := t.keys
+	t.keys = all
+	err := r.writeStatus(ctx, s, t, errors.New("the Secret is being filled"))
+	if err != nil {
+		t.keys = before
 	}
-	return identity.SortSelectors(sel), nil
+	return err
 }
 
-// read reads the items. It gets no value for what is known, and takes over the values of an earlier reading.
-func (r *secretSyncs) read(ctx context.Context, s *v1alpha1.SecretSync, sel []identity.Selector,
-	known map[v1alpha1.SecretItem]syncedValue, earlier *syncReading) *syncReading {
-	out := &syncReading{
-		keys: map[v1alpha1.SecretItem]syncedValue{}, data: map[string][]byte{}, refused: map[v1alpha1.SecretItem]bool{},
-	}
-	if earlier != nil {
-		out = earlier
-	}
-	resource := "SecretSync " + r.cfg.Cluster + "/" + s.Namespace + "/" + s.Name
-	for _, item := range s.Spec.Items {
-		if out.data[item.Key] != nil || out.refused[item] {
-			continue
-		}
-		name, field, hasField := strings.Cut(item.Secret, "#")
-		got, until, err := r.cfg.Secrets.ReadForSync(ctx, resource, sel, name, known[item].id)
-		value := got.GetValue()
-		if err == nil && value != nil && hasField {
-			value, err = fieldOf(value, field)
-		}
-		if err == nil && value != nil {
-			err = checkSyncedValue(s, item.Key, value)
-		}
-		switch delete(out.keys, item); {
-		case err == nil:
-			out.keys[item] = syncedValue{got.Id, got.Version, until}
-			if value != nil {
-				out.data[item.Key] = value
-			}
-		case errors.Is(err, identity.ErrUnavailable) || ctx.Err() != nil:
-			if out.fault == nil {
-				out.fault = fmt.Errorf("key %s: %w", item.Key, err)
-			}
-		default:
-			out.refused[item] = true
-			out.refusal = errors.Join(out.refusal, fmt.Errorf("key %s is left out: %w", item.Key, err))
-		}
-	}
-	return out
-}
+// creator is the field manager that creates a resource's Secret. No other write uses it.
+func creator(s *v1alpha1.SecretSync) string { return "countersign-secretsync-" + string(s.UID) }
 
-// fieldOf returns a field of a JSON object: a string as it is, anything else as JSON. Its errors quote no part of the
-// value.
-func fieldOf(value []byte, field string) ([]byte, error) {
-	var object map[string]json.RawMessage
-	if json.Unmarshal(value, &object) != nil || object[field] == nil {
-		return nil, fmt.Errorf("%w: the value is no JSON object with the field %q", identity.ErrInvalid, field)
+// findTarget takes up a Secret whose UID was lost in a crash or with an answer, or else checks that one can be created.
+// The answer to a dry run of an update has the UID and the field managers of the existing Secret, and none of its
+// values.
+func (r *secretSyncs) findTarget(ctx context.Context, s *v1alpha1.SecretSync, t *syncTarget) error {
+	found := targetSecret(s, nil)
+	ours := func(m metav1.ManagedFieldsEntry) bool { return m.Manager == creator(s) }
+	if r.client.Update(ctx, found, client.DryRunAll) == nil && slices.ContainsFunc(found.ManagedFields, ours) {
+		t.uid, t.written = found.UID, time.Time{}
+		return nil
 	}
-	var text string
-	if raw := object[field]; raw[0] != '"' || json.Unmarshal(raw, &text) != nil {
-		return raw, nil
-	}
-	return append([]byte{}, text...), nil
-}
-
-// createTarget creates the Secret without values. A crash before its UID is in the status therefore leaves an empty
-// Secret, and never values that nobody would withdraw.
-func (r *secretSyncs) createTarget(ctx context.Context, s *v1alpha1.SecretSync, t *syncTarget) error {
-	made := targetSecret(s, nil)
-	if err := r.client.Create(ctx, made); apierrors.IsAlreadyExists(err) {
-		return fmt.Errorf("%w: Secret %s exists, and is not known as this resource's: delete it, or make a SecretSync "+
-			"with another target", errConflict, made.Name)
+	if err := r.client.Create(ctx, targetSecret(s, nil), client.DryRunAll); apierrors.IsAlreadyExists(err) {
+		return errTargetTaken(s)
 	} else if err != nil {
-		return fmt.Errorf("creating Secret %s: %w", made.Name, err)
+		return fmt.Errorf("creating Secret %s: %w", s.Spec.Target, err)
 	}
-	t.uid, t.keys, t.written = made.UID, nil, time.Time{}
+	t.keys = nil
 	return nil
+}
+
+func errTargetTaken(s *v1alpha1.SecretSync) error {
+	return fmt.Errorf("%w: Secret %s exists, and is not known as this resource's: delete it, or make a SecretSync "+
+		"with another target", errConflict, s.Spec.Target)
+}
+
+// createTarget creates the Secret once it can have all its keys, because pods wait only for one that does not exist.
+// After a crash, findTarget finds it, and the status has its keys.
+func (r *secretSyncs) createTarget(ctx context.Context, s *v1alpha1.SecretSync, t *syncTarget,
+	got *syncReading) (refusal, fault error) {
+	if errors.Join(got.outcome()) == nil {
+		got.fetchValues(ctx)
+	}
+	if refusal, fault = got.outcome(); refusal != nil || fault != nil {
+		return errors.Join(refusal, fmt.Errorf("the Secret %s is created once it has all keys", s.Spec.Target)), fault
+	}
+	t.seen = time.Time{} // a call that fails may still have created it
+	if err := r.announce(ctx, s, t, got.usable()); err != nil {
+		return nil, err
+	}
+	made := targetSecret(s, got.data)
+	if err := r.client.Create(ctx, made, client.FieldOwner(creator(s))); apierrors.IsAlreadyExists(err) {
+		return nil, errTargetTaken(s)
+	} else if err != nil {
+		return nil, writeError(s, err)
+	}
+	t.uid, t.keys, t.written, t.seen = made.UID, got.usable(), r.now(), r.now()
+	return nil, nil
+}
+
+var errWrite = errors.New("writing Secret")
+
+// writeError has only the reason, because an admission webhook's message may quote the values.
+func writeError(s *v1alpha1.SecretSync, err error) error {
+	return fmt.Errorf("%w %s failed (reason %q): it needs the right to update Secrets, and the Secret must keep its "+
+		"owner reference, and not be immutable or above 1 MiB", errWrite, s.Spec.Target, apierrors.ReasonForError(err))
 }
 
 // updateTarget replaces the Secret's keys.
 func (r *secretSyncs) updateTarget(ctx context.Context, s *v1alpha1.SecretSync, t *syncTarget,
 	data map[string][]byte) error {
-	if t.status.TargetUID != t.uid { // the next leader must know the Secret before it has values
-		if err := r.writeStatus(ctx, s, t, errors.New("the Secret is being filled")); err != nil {
-			return err
-		}
-	}
 	filled := targetSecret(s, data)
 	filled.UID = t.uid
 	err := r.client.Update(ctx, filled)
@@ -311,13 +319,10 @@ func (r *secretSyncs) updateTarget(ctx context.Context, s *v1alpha1.SecretSync, 
 		}
 	}
 	if isGone(err) {
-		t.uid, t.keys = "", nil
+		t.uid, t.keys, t.seen = "", nil, time.Time{}
 		return fmt.Errorf("the Secret %s was deleted, and is made again", filled.Name)
 	} else if err != nil {
-		// Only the reason, because an admission webhook's message may quote the values.
-		return fmt.Errorf("writing Secret %s failed (reason %q): it needs the right to update Secrets, and the Secret "+
-			"must keep its owner reference, and not be immutable or above 1 MiB",
-			filled.Name, apierrors.ReasonForError(err))
+		return writeError(s, err)
 	}
 	return nil
 }
@@ -327,7 +332,7 @@ func (r *secretSyncs) writeStatus(ctx context.Context, s *v1alpha1.SecretSync, t
 	st := v1alpha1.SecretSyncStatus{TargetUID: t.uid, Weaknesses: syncWeaknesses()}
 	st.ObservedGeneration, st.Conditions = s.Generation, slices.Clone(t.status.Conditions)
 	for item, v := range t.keys {
-		k := v1alpha1.SyncedKey{SecretItem: item, Version: v.version}
+		k := v1alpha1.SyncedKey{SecretItem: item, Version: v.version, Receipt: v.receipt}
 		if !v.until.IsZero() {
 			k.ExpiresAt = v.until.UTC().Format(time.RFC3339Nano)
 		}

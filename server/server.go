@@ -36,6 +36,7 @@ import (
 	"countersign.io/countersign/server/internal/anchors"
 	"countersign.io/countersign/server/internal/apply"
 	"countersign.io/countersign/server/internal/brokers"
+	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/joined"
@@ -81,6 +82,7 @@ type Server struct {
 	export     *export.Service
 	rules      *rules.Service
 	secrets    *secrets.Service
+	copies     *copies.Service
 	transit    *transit.Service
 	databases  *databases.Service
 	home       *home.Service
@@ -236,6 +238,7 @@ func (s *Server) applyChanges(changes []identity.Change) {
 	s.sites.Apply(changes)
 	s.push.Apply(changes)
 	s.directory.Apply(changes)
+	s.copies.Apply(changes) // before the holders are told to ask again
 	s.secrets.Apply(changes)
 	s.transit.Apply(changes)
 	s.databases.Apply(changes)

@@ -35,6 +35,7 @@ import (
 	"countersign.io/countersign/server/internal/anchors"
 	"countersign.io/countersign/server/internal/apply"
 	"countersign.io/countersign/server/internal/brokers"
+	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/internal/debugging"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/joined"
@@ -189,11 +190,14 @@ func (s *Server) makeServices() (err error) {
 		Planner: s.planner, Writes: writes, Delivery: s.push.RuleDelivery, QueryAudit: c.Audit.Query,
 		Enforcement: s.push.Enforcement, ActiveAgents: s.access.ActiveAgents,
 	})
+	if whole != nil {
+		s.copies = copies.New(copies.Config{Self: c.Self, State: whole, Cluster: cluster})
+	}
 	s.secrets = secrets.New(secrets.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: admitted,
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog, Planner: s.planner,
 		Envelope:   secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
-		ProveUntil: s.issuance.ProveUntil, Writes: handedOut,
+		ProveUntil: s.issuance.ProveUntil, Writes: handedOut, Copies: s.copies,
 		Reserved: secrets.Reserved{
 			Transit: func(ctx context.Context, p secrets.Principal,
 				req *secretv1.TransitRequest) (*secretv1.TransitResponse, error) {
@@ -217,7 +221,7 @@ func (s *Server) makeServices() (err error) {
 		})
 	}
 	s.transit = transit.New(transit.Config{
-		TrustDomain: c.TrustDomain, Now: c.Now, State: c.State, Gate: s.secrets, Records: s.secrets,
+		TrustDomain: c.TrustDomain, Now: c.Now, State: c.State, Gate: s.secrets, Records: s.secrets, Copies: s.copies,
 		ReadBarrier: cluster.ReadBarrier,
 	})
 	logs := &logsearch.Logs{TrustDomain: c.TrustDomain, Now: c.Now, HasLogins: s.people.HasLogins}
@@ -435,6 +439,9 @@ func (s *Server) registerServices() {
 		memberv1.RegisterRefreshingServer(g, peer)
 		memberv1.RegisterRulesServer(g, rulesAPIs{ruleCalls: s.rules})
 		memberv1.RegisterSecretReadsServer(g, secretAPIs{secretCalls: s.secrets})
+		if s.copies != nil {
+			memberv1.RegisterCopiesServer(g, s.copies)
+		}
 		memberv1.RegisterAuditLogServer(g, auditAPIs{exportCalls: s.export})
 		memberv1.RegisterEventsServer(g, insightAPIs{insightCalls: s.insight})
 		if s.accounts != nil {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"math"
+	"strings"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -13,6 +14,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/secret"
 )
 
 // Summary is what a snapshot holds.
@@ -44,6 +46,11 @@ func Inspect(r io.Reader) (Summary, error) { return InspectAuthorities(r, func(i
 
 // InspectAuthorities is Inspect, and also passes each authority to found.
 func InspectAuthorities(r io.Reader, found func(identity.Authority)) (Summary, error) {
+	return InspectKeys(r, found, func(*secret.Sealed) {})
+}
+
+// InspectKeys is InspectAuthorities, and also passes on the record of each transit key.
+func InspectKeys(r io.Reader, found func(identity.Authority), transitKey func(*secret.Sealed)) (Summary, error) {
 	in := newSnapshotReader(r)
 	h, err := in.header()
 	if err != nil {
@@ -51,7 +58,11 @@ func InspectAuthorities(r io.Reader, found func(identity.Authority)) (Summary, e
 	}
 	s := newSummarizer(h)
 	if err := in.each(func(k kind, key string, value []byte) error {
-		if _, err := s.add(k, key, value); err != nil || k != authorityTable.kind {
+		v, err := s.add(k, key, value)
+		if record, ok := v.(secretRecord); ok && strings.HasPrefix(key, secret.TransitPrefix) {
+			transitKey(record.Sealed())
+		}
+		if err != nil || k != authorityTable.kind {
 			return err
 		}
 		var a identity.Authority

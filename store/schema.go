@@ -51,6 +51,7 @@ const (
 
 	// From level 6 on.
 	kindEpochs
+	kindTombstone
 )
 
 // kindSecret is no table: see package secretdb. Its records come first in a snapshot, so that Restore can write them
@@ -65,6 +66,7 @@ var tables = []anyTable{
 	&roleBindingTable, &acmeTable,
 	&transactionTable, &migrationTable, &scopeTable, &revocationTable, &pastRootTable, &auditLogTable,
 	&epochsTable,
+	&tombstoneTable,
 }
 
 var entryTable = table[entryRecord]{
@@ -323,6 +325,8 @@ const (
 	adoptRevocations           = "adopt_revocations"
 	banAndRevoke               = "ban_and_revoke"
 	deleteKubeClusterAndRevoke = "delete_kube_cluster_and_revoke"
+
+	destroySecretCopies = "destroy_secret_copies"
 )
 
 // handlers gives each command the level that it needs and the function that applies it.
@@ -379,6 +383,8 @@ var handlers = map[string]handler{
 	rewrapSecrets:      handle(level3, (*applier).rewrapSecrets),
 	setSecretPolicy:    handle(level3, (*applier).setSecretPolicy),
 	deleteSecretPolicy: handle(level3, (*applier).deleteSecretPolicy),
+
+	destroySecretCopies: handle(level6, (*applier).destroySecretCopies),
 
 	revokeJoinToken: handle(level4, (*applier).revokeJoinToken),
 	putMigration:    handle(level4, (*applier).putMigration),

@@ -144,7 +144,7 @@ func (w *Writer) DestroySecret(ctx context.Context, name string, version uint64,
 }
 
 func (a *applier) destroySecret(d *secretdb.Destroy) (any, error) {
-	gone, err := a.secrets().Destroy(d, a.index)
+	gone, err := a.destroyVersions(d)
 	if err == nil {
 		a.changed(change{secret: d.Name})
 		a.erased = true

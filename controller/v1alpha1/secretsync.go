@@ -49,6 +49,7 @@ type SyncedKey struct {
 	SecretItem `json:",inline"`
 	Version    uint64 `json:"version"`
 	ExpiresAt  string `json:"expiresAt,omitempty"` // RFC 3339
+	Receipt    string `json:"receipt,omitempty"`   // by which the members recognize the copy
 }
 
 // SecretSyncList is a list.

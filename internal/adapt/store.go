@@ -6,6 +6,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/anchor"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/secret"
@@ -47,6 +48,11 @@ type Store interface {
 	// for sites
 	ClusterName() revocation.Cluster
 	AdoptRevocations(context.Context, []revocation.Record) error
+
+	// for copies
+	History() epoch.History
+	SecretEvents(name string) (put, destroyed uint64, err error)
+	DestroySecretCopies(ctx context.Context, name string) error
 
 	// for joined
 	RenewKubeCredential(ctx context.Context, name string, revision uint64, c identity.KubeCredential) error

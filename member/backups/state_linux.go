@@ -10,6 +10,8 @@ import (
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/seal"
+	"countersign.io/countersign/secret"
 	"countersign.io/countersign/store"
 )
 
@@ -27,8 +29,17 @@ func Verify(
 func VerifyAuthorities(
 	ctx context.Context, c *config.Server, f io.ReadSeeker, td spiffeid.TrustDomain, p Progress,
 ) (sum store.Summary, all []identity.Authority, err error) {
+	return VerifyKeys(ctx, c, f, td, p, func(*secret.Sealed, *seal.Keyring) {})
+}
+
+// VerifyKeys is VerifyAuthorities, and also passes on the record of each transit key, with the keyring that opens it.
+func VerifyKeys(
+	ctx context.Context, c *config.Server, f io.ReadSeeker, td spiffeid.TrustDomain, p Progress,
+	transitKey func(*secret.Sealed, *seal.Keyring),
+) (sum store.Summary, all []identity.Authority, err error) {
 	err = Read(ctx, c, f, td, p, "verifying", func(b *backup.Backup) (err error) {
-		sum, err = store.InspectAuthorities(b.State, func(a identity.Authority) { all = append(all, a) })
+		sum, err = store.InspectKeys(b.State, func(a identity.Authority) { all = append(all, a) },
+			func(key *secret.Sealed) { transitKey(key, b.Keyring) })
 		if err == nil {
 			err = ExpectEOF(b.State)
 		}

@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/seal"
+	"countersign.io/countersign/secret"
 	"countersign.io/countersign/store"
 )
 
@@ -80,7 +81,11 @@ func (d *Dir) Restore(
 	if _, err := d.LoadRevocations(); err != nil {
 		return nil, err
 	}
-	sum, authorities, err := backups.VerifyAuthorities(ctx, c, f, d.TrustDomain, p)
+	rescue := kubernetesRescue(h.CreatedAt, now)
+	var keySteps []string
+	sum, authorities, err := backups.VerifyKeys(ctx, c, f, d.TrustDomain, p, func(key *secret.Sealed, r *seal.Keyring) {
+		keySteps = append(keySteps, d.kubernetesSteps(key, r, rescue)...)
+	})
 	if err == nil {
 		err = backups.CheckRestorable(sum.Authorities)
 	}
@@ -96,7 +101,8 @@ func (d *Dir) Restore(
 		return nil, fmt.Errorf("restoring %s into %s: %w", path, c.DataDir, err)
 	}
 	res.State = backups.ReportState(out)
-	res.Next = nextSteps(sum, h)
+	res.Next = append(nextSteps(sum, h), keySteps...)
+	res.Next = append(res.Next, "if Kubernetes began to use a transit key after this backup, set it up again, "+rescue)
 	for _, a := range authorities {
 		if a.State.Vouched() {
 			res.Trusted = append(res.Trusted, string(a.Kind)+" "+a.ID)
@@ -237,7 +243,7 @@ func (d *Dir) restoreState(
 // nextSteps lists the steps that are left to the operator.
 func nextSteps(sum store.Summary, h backup.Header) []string {
 	at := h.CreatedAt.UTC().Format(time.RFC3339)
-	out := []string{
+	return []string{
 		"make sure that no member of the lost cluster runs, or can come back with its old folder",
 		"start this member: countersign server run (it is the whole cluster now); " +
 			"if the backup is days old, countersign status says how to confirm the time",
@@ -250,10 +256,7 @@ func nextSteps(sum store.Summary, h backup.Header) []string {
 		"replace any join tokens that you have handed out: all earlier ones are now spent",
 		"check the agents: those in the backup continue once this member has an address that they know, " +
 			"and the others must attest again",
+		"put the secrets again that were written since then: countersign check names the copies that workloads " +
+			"keep, but a copy whose policy or entry is lost is withdrawn when this member starts, so save it first",
 	}
-	if sum.Secrets > 0 { // transit keys count among them
-		out = append(out, "if a transit key encrypts Kubernetes' Secrets, do not restart those API servers: "+
-			"read docs/kubernetes/encryption.md first")
-	}
-	return out
 }

@@ -3,6 +3,7 @@ package secrets
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 
 	"countersign.io/countersign/api"
@@ -124,7 +125,11 @@ func (s *Service) DestroySecret(ctx context.Context,
 	if err := checkStatic(req.Name); err != nil {
 		return nil, err
 	}
-	if _, err := s.cfg.State.DestroySecret(ctx, req.Name, req.Version, ""); err != nil {
+	_, err := s.cfg.State.DestroySecret(ctx, req.Name, req.Version, "")
+	if errors.Is(err, identity.ErrNotFound) && req.Version == 0 {
+		err = s.cfg.Copies.Destroy(ctx, req.Name, err)
+	}
+	if err != nil {
 		return nil, fmt.Errorf("destroying secret %s: %w", req.Name, err)
 	}
 	return &adminv1.DestroySecretResponse{}, nil
@@ -133,8 +138,9 @@ func (s *Service) DestroySecret(ctx context.Context,
 // nearlyFull is the share of a limit from which the check warns.
 const nearlyFull = 0.8
 
-// Examine warns of limits that are near and of expired secrets.
+// Examine warns of copies in trouble, of limits that are near and of expired secrets.
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+	s.cfg.Copies.Examine(ctx, x)
 	u := s.cfg.State.SecretUsage()
 	for _, l := range []struct {
 		what       string

@@ -100,7 +100,7 @@ func (s *Service) ReadSecret(ctx context.Context,
 		s.recordRefusal(ctx, &p, audit.ReadSecret, req.Get.GetName(), err)
 	} else {
 		p.Spent = req.Spent
-		resp.Secret, resp.Unchanged, err = s.Read(ctx, p, req.Get.GetName(), req.Get.GetVersion(), req.Have)
+		err = s.readForAgent(ctx, p, req, resp)
 	}
 	if err == nil {
 		if len(p.IDs) > 1 {

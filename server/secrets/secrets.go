@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
@@ -22,7 +23,7 @@ import (
 	"countersign.io/countersign/server/rules"
 )
 
-// Config is what a Service needs. Only Reserved is optional.
+// Config is what a Service needs. Only Copies and Reserved are optional.
 type Config struct {
 	peers.Self
 	State    State
@@ -34,6 +35,7 @@ type Config struct {
 	Clock    Clock
 	Planner  *effects.Planner
 	Writes   *write.Path
+	Copies   *copies.Service
 	Envelope secret.Envelope
 	// ProveUntil is that of issuance.Service. If it is nil, Issuer.Prove is used, and evidence sets no end.
 	ProveUntil func(context.Context, rpc.Call, *workloadv1.Evidence) ([]identity.Selector, time.Time, error)

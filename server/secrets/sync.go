@@ -11,6 +11,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secretcopy"
 	"countersign.io/countersign/secret"
 )
 
@@ -24,7 +25,7 @@ func (s *Service) ReadForSync(ctx context.Context, resource string, sel []identi
 	name, have string) (_ *secretv1.Secret, until time.Time, err error) {
 	defer func() {
 		switch api.Code(err) {
-		case codes.OK, codes.PermissionDenied, codes.NotFound, codes.InvalidArgument, codes.FailedPrecondition:
+		case codes.OK, codes.PermissionDenied, codes.NotFound, codes.InvalidArgument:
 		default:
 			err = fmt.Errorf("%w: %v", identity.ErrUnavailable, err)
 		}
@@ -50,7 +51,7 @@ func (s *Service) ReadForSync(ctx context.Context, resource string, sel []identi
 		s.recordRefusal(ctx, &p, audit.ReadSecret, name, err)
 		return nil, until, err
 	}
-	got, _, err := s.Read(ctx, p, name, 0, have)
+	got, err := s.readForResource(ctx, p, name, secretcopy.ParseHave(have))
 	if err != nil {
 		return nil, until, err
 	}

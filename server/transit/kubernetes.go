@@ -10,15 +10,18 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/secretcopy"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/secret/transit"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/secrets"
 )
 
@@ -91,6 +94,50 @@ func (s *Service) checkOutside(clusterCAs [][]byte) error {
 		}
 	}
 	return nil
+}
+
+// maxUsed bounds the work for a provider's list of versions.
+const maxUsed = 32
+
+// firstLost returns the first of the versions that the key, which may be nil, has not dropped and yet lacks.
+func firstLost(key *transit.Key, used []*secretv1.UsedKeyVersion) *secretv1.UsedKeyVersion {
+	for _, v := range used[:min(len(used), maxUsed)] {
+		if key == nil || v.Version > key.Newest() {
+			return v
+		}
+		if v.Version < key.Oldest() {
+			continue
+		}
+		if own, err := key.Fingerprint(v.Version); err == nil && !bytes.Equal(own, v.Fingerprint) {
+			return v
+		}
+	}
+	return nil
+}
+
+// reportLost tells countersign check if a provider has used a version that the cluster lacks.
+func (s *Service) reportLost(ctx context.Context, g secrets.Grant, key *transit.Key, req *secretv1.TransitRequest) {
+	if firstLost(key, req.Kms.GetUsed()) == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, time.Second) // the provider's own call needs no leader
+	defer cancel()
+	if s.cfg.ReadBarrier(ctx) != nil { // it may be only this member that lacks it
+		return
+	}
+	current, err := s.open(req.Key)
+	lost := firstLost(current.Key, req.Kms.Used)
+	if lost == nil || (err != nil && !errors.Is(err, identity.ErrNotFound)) {
+		return
+	}
+	danger := "an API server already fails to read them"
+	if lost.CreatedAt != nil { // no seed is older than its version
+		danger = "API servers may forget their seeds from " +
+			lost.CreatedAt.AsTime().Add(secretcopy.SeedTime).Format(time.RFC3339) + " on"
+	}
+	s.cfg.Copies.NoteLostKey(req.Key, copies.Holder(g.ID, g.Agent), fmt.Sprintf(
+		"the members have lost version %d (%.16x), under which Kubernetes may have Secrets: %s",
+		lost.Version, lost.Fingerprint, danger))
 }
 
 // errInUse refuses a change that takes versions from a marked key.

@@ -12,6 +12,7 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
@@ -209,4 +210,23 @@ func TestCheckAsksForABackupOfAMarkedKey(t *testing.T) {
 	w.state.Must(w.rotate())
 	want(saved, 1)
 	want(w.state.Revision(), 0)
+}
+
+func TestLostVersionsAreKnownByTheirFingerprints(t *testing.T) {
+	key, err := transit.New("example.org", "kube", transit.AES256GCM, time.Now())
+	if err != nil {
+		t.Fatal(err)
+	}
+	own, err := key.Fingerprint(1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for v, want := range map[*secretv1.UsedKeyVersion]bool{
+		{Version: 1, Fingerprint: own}: false, {Version: 0}: false, {Version: 1}: true, {Version: 2}: true,
+	} {
+		used := []*secretv1.UsedKeyVersion{v}
+		if got := firstLost(key, used) != nil; got != want || firstLost(nil, used) == nil {
+			t.Errorf("%v: lost = %t, want %t, and true without the key", v, got, want)
+		}
+	}
 }

@@ -15,11 +15,13 @@ import (
 	lru "github.com/hashicorp/golang-lru/v2"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/api"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/secret/transit"
+	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/secrets"
 )
 
@@ -36,6 +38,7 @@ type Config struct {
 	State       State
 	Gate        Gate
 	Records     Records
+	Copies      *copies.Service // optional
 	// ReadBarrier must return only once this member has every acknowledged write.
 	ReadBarrier func(context.Context) error
 }
@@ -160,6 +163,9 @@ func (s *Service) Use(ctx context.Context, p secrets.Principal,
 		}
 		key, err = s.open(req.Key)
 	}
+	if err == nil || errors.Is(err, identity.ErrNotFound) {
+		s.reportLost(ctx, grant, key.Key, req)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -246,6 +252,11 @@ func perform(key *transit.Key, req *secretv1.TransitRequest) (_ *secretv1.Transi
 	}
 	if err == nil && req.Kms != nil {
 		res.KeyFingerprint, err = key.Fingerprint(res.KeyVersion)
+	}
+	if err == nil && req.Kms != nil {
+		var created time.Time
+		created, _, err = key.Describe(res.KeyVersion)
+		res.KeyCreatedAt = api.TimeToWire(created)
 	}
 	if err != nil {
 		return nil, err

@@ -136,3 +136,12 @@ func Parse(name string, raw []byte) (Record, error) {
 	}
 	return Record{s, rest}, nil
 }
+
+// Sealed returns the newest version. It does not refer to the parsed bytes.
+func (r Record) Sealed() *secret.Sealed {
+	v := r.Newest()
+	return &secret.Sealed{
+		Name: r.Name, Version: v, WrappedKey: bytes.Clone(r.WrappedKey),
+		Ciphertext: bytes.Clone(r.ciphertexts[len(r.ciphertexts)-v.Size-secret.Overhead:]),
+	}
+}

@@ -108,8 +108,7 @@ func (d *Driver) keepSecrets(v *volume) (*secretKeeper, error) {
 		log: d.log.With("namespace", v.Pod.Namespace, "pod", v.Pod.Name, "volume", v.Volume), cancel: cancel,
 		edited: retry.NewSignal(), again: retry.NewSignal(), folder: folder, problem: folder.Missing(),
 	}
-	names := folder.Names()
-	k.wg.Go(func() { k.follow(ctx, d, v, names) })
+	k.wg.Go(func() { k.follow(ctx, d, v) })
 	k.wg.Go(func() { k.write(ctx) })
 	return k, nil
 }
@@ -124,14 +123,14 @@ func (k *secretKeeper) edit(change func(*secrets.Set)) {
 }
 
 // follow feeds the Set. It retries when the identity ends, because the pod may get a new one.
-func (k *secretKeeper) follow(ctx context.Context, d *Driver, v *volume, names []string) {
+func (k *secretKeeper) follow(ctx context.Context, d *Driver, v *volume) {
 	backoff := retry.Backoff{Min: d.minRetry, Max: retryAtMost}
 	identities := func(ctx context.Context, send func(*identity.Update) error) error {
 		return d.cfg.Source.Updates(ctx, v.attest, send)
 	}
 	for {
 		k.mu.Lock()
-		req := secrets.Request{Names: names, Have: k.folder.Leases()}
+		req := k.folder.Request()
 		k.mu.Unlock()
 		err := d.cfg.Secrets.Watch(ctx, v.attest, identities, req, func(changed []secrets.State) (lost error) {
 			backoff.Reset()

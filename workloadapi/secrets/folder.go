@@ -27,7 +27,8 @@ type ends struct {
 	Version  int                  `json:"version"`
 	Identity time.Time            `json:"identity,omitzero"`
 	Secrets  map[string]time.Time `json:"secrets"`
-	Leases   map[string]string    `json:"leases,omitempty"` // with which it keeps the logins
+	Leases   map[string]string    `json:"leases,omitempty"`   // with which it keeps the logins
+	Receipts map[string]string    `json:"receipts,omitempty"` // and the other values
 }
 
 // Folder keeps a Set in files, which are named by the items' keys and change together. Dir must be on a tmpfs, and
@@ -57,6 +58,9 @@ func (f *Folder) Restore() {
 			f.expires[it.Name] = At(end)
 			if lease := e.Leases[it.Name]; lease != "" {
 				f.leases[it.Name] = lease
+			}
+			if receipt := e.Receipts[it.Name]; receipt != "" {
+				f.receipts[it.Name] = receipt
 			}
 			if f.values[it.Key], err = os.ReadFile(filepath.Join(f.Dir, files.DataLink, it.Key)); err != nil {
 				lost = append(lost, it.Name)
@@ -97,7 +101,10 @@ func (f *Folder) Sync() (wait time.Duration, err error) {
 }
 
 func (f *Folder) publish() error {
-	e := ends{Version: endsVersion, Identity: f.until.wall.UTC(), Secrets: map[string]time.Time{}, Leases: f.leases}
+	e := ends{
+		Version: endsVersion, Identity: f.until.wall.UTC(), Secrets: map[string]time.Time{}, Leases: f.leases,
+		Receipts: f.receipts,
+	}
 	for name, end := range f.expires {
 		e.Secrets[name] = end.wall.UTC()
 	}

@@ -17,7 +17,7 @@ import (
 type State struct {
 	Name   string
 	Secret *secretv1.Secret // must not be modified; without a value if it is the login that the follower has
-	// Err says why there is no secret. If it is Passing, no member has decided yet.
+	// Err says why there is no secret. If it is Passing, the workload keeps what it has.
 	Err error
 	// Until is when the workload's last SVID ends, and the value with it. Zero: unknown.
 	Until time.Time
@@ -40,6 +40,7 @@ type followed struct {
 	*entry
 	after uint64 // the follower sees only what a read later than this one has left
 	sent  State
+	held  holding // guarded by Store.mu
 }
 
 // Follow calls send with the state of each name, and again with those that change. A new SVID changes all, which also
@@ -55,6 +56,8 @@ type Request struct {
 	Names     []string
 	Have      map[string]string
 	OwnLogins bool
+	Receipts  map[string]string
+	Uses      []*secretv1.Use
 }
 
 // Watch is Follow for a caller that already has logins, or wants its own.
@@ -94,7 +97,7 @@ func (s *Store) Watch(ctx context.Context, attest attestor.Func, identities Iden
 // finish tells a follower whose identities have ended.
 func (f *follower) finish(call context.Context, until time.Time, send func([]State) error) error {
 	err := context.Cause(f.ctx)
-	if call.Err() != nil || Passing(err) && time.Until(until) > time.Second {
+	if call.Err() != nil || (Passing(undecided(err)) && time.Until(until) > time.Second) {
 		return err
 	}
 	var all []State
@@ -124,7 +127,7 @@ func (s *Store) join(f *follower, req Request) error {
 			s.edited.Notify()
 		}
 		s.followed[name][e], e.followers[f] = struct{}{}, struct{}{}
-		f.names = append(f.names, followed{entry: e, after: e.begun})
+		f.names = append(f.names, followed{entry: e, after: e.begun, held: newHolding(name, req)})
 		e.stale, e.notBefore = true, time.Time{}
 		s.settle(e)
 	}
@@ -189,6 +192,13 @@ func (s *Store) news(f *follower) (changed []State, until time.Time) {
 			if now.Err = n.failure; !Passing(now.Err) {
 				now.Err = fmt.Errorf("%w: %v", identity.ErrUnavailable, n.failure)
 			}
+		}
+		reported := n.held.fault
+		now = n.held.admit(now, n.entry)
+		if n.held.fault != "" && n.held.fault != reported { // the next read tells the member
+			s.warn("a workload keeps the last good value of a secret", "name", n.name, "reason", n.held.fault)
+			n.stale, n.notBefore = true, time.Time{}
+			s.settle(n.entry)
 		}
 		isNew := n.sent.Secret == nil || now.Secret.GetId() != n.sent.Secret.Id
 		if len(now.Secret.GetValue()) > 0 && isNew && f.ctx.Err() == nil {

@@ -73,7 +73,7 @@ type answer struct {
 }
 
 func (s *Store) askRead(ctx context.Context, c caller, get *secretv1.GetRequest, have string, spent []string,
-	since uint64) (a answer, err error) {
+	since uint64, copies ...*secretv1.Copy) (a answer, err error) {
 	var slow time.Duration
 	if isLogin(get.Name) {
 		slow = secret.LoginTime
@@ -81,7 +81,7 @@ func (s *Store) askRead(ctx context.Context, c caller, get *secretv1.GetRequest,
 	err = s.ask(ctx, c, since, false, slow,
 		func(ctx context.Context, conn grpc.ClientConnInterface, ev *workloadv1.Evidence) (uint64, error) {
 			resp, err := secretv1.NewBrokerClient(conn).ReadSecret(ctx,
-				&secretv1.ReadSecretRequest{Evidence: ev, Get: get, Have: have, Spent: spent})
+				&secretv1.ReadSecretRequest{Evidence: ev, Get: get, Have: have, Spent: spent, Copies: copies})
 			if err != nil {
 				return 0, err
 			}
@@ -114,13 +114,16 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 	had, have, spent, since := e.secret, e.lease(), s.spent(e), e.revision
 	e.stale = false // a change from now on sets it again
 	e.begun++
+	ids, copies := e.copies()
 	s.mu.Unlock()
 
-	a, err := s.askRead(ctx, c, &secretv1.GetRequest{Name: e.name}, have, spent, since)
+	a, err := s.askRead(ctx, c, &secretv1.GetRequest{Name: e.name}, have, spent, since, copies...)
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	troubled := false
 	if err == nil {
+		troubled = e.takeStates(ids, copies, a.Copies)
 		err = s.apply(e, c, a, had)
 	}
 	if err != nil && ctx.Err() == context.Canceled { // the caller left: another follower asks at once
@@ -135,7 +138,7 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 	// The member that told of a change may be ahead of another that answered. And by this node's clock a fresh answer
 	// may be due or over already. Neither must become a tight loop.
 	elsewhere := s.changes != nil && a.from != s.changes
-	if err != nil || elsewhere || e.expires.Passed() || e.refresh.Passed() {
+	if err != nil || troubled || elsewhere || e.expires.Passed() || e.refresh.Passed() {
 		e.stale, e.notBefore = true, time.Now().Add(retry.Jitter(e.backoff.Next()))
 	} else {
 		e.notBefore = time.Time{}
@@ -163,6 +166,7 @@ func (s *Store) apply(e *entry, c caller, a answer, had *secretv1.Secret) error 
 		if next = had; a.Secret.GetId() == had.Id { // it may have new times
 			next = proto.CloneOf(a.Secret)
 			next.Value = had.Value
+			next.Receipt = cmp.Or(had.Receipt, next.Receipt) // a later one is no news
 		}
 	}
 	e.ids, e.reader = c.ids, a.Reader

@@ -104,7 +104,7 @@ func selected(s *secretv1.Secret, sel Selector) (*secretv1.Secret, error) {
 
 func withValue(s *secretv1.Secret, value []byte) *secretv1.Secret {
 	return &secretv1.Secret{
-		Name: s.Name, Version: s.Version, Id: s.Id, Value: value,
+		Name: s.Name, Version: s.Version, Id: s.Id, Value: value, Receipt: s.Receipt,
 		CreatedAt: s.CreatedAt, ExpiresAt: s.ExpiresAt, RefreshAt: s.RefreshAt,
 	}
 }
@@ -114,7 +114,15 @@ func (s *service) Watch(req *secretv1.WatchRequest, stream grpc.ServerStreamingS
 	if len(req.Names) == 0 || len(req.Names) > MaxNames {
 		return fmt.Errorf("%w: %d names to watch: want 1 to %d", identity.ErrInvalid, len(req.Names), MaxNames)
 	}
-	whole := Request{Have: map[string]string{}, OwnLogins: req.OwnLogins}
+	if len(req.Uses) > MaxNames {
+		return fmt.Errorf("%w: %d uses: want at most %d", identity.ErrInvalid, len(req.Uses), MaxNames)
+	}
+	for _, use := range req.Uses {
+		if _, err := ParseSelector(Selector{use.Name, use.Field}.String()); err != nil {
+			return err
+		}
+	}
+	whole := Request{Have: map[string]string{}, OwnLogins: req.OwnLogins, Receipts: req.Receipts, Uses: req.Uses}
 	selectors := map[string][]Selector{}
 	for _, text := range req.Names {
 		sel, err := ParseSelector(text)
@@ -127,6 +135,7 @@ func (s *service) Watch(req *secretv1.WatchRequest, stream grpc.ServerStreamingS
 			delete(whole.Have, sel.Name)
 		}
 		selectors[sel.Name] = append(selectors[sel.Name], sel)
+		whole.Uses = append(whole.Uses, &secretv1.Use{Name: sel.Name, Field: sel.Field})
 	}
 	ctx := stream.Context()
 	attest, err := s.sockets.Attest(ctx)

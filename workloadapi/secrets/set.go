@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/api"
+	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
 )
 
@@ -20,20 +21,21 @@ type Item struct {
 // Set is a consumer's copy of some secrets. It withdraws them by itself when they expire, also while nobody feeds it.
 // The items of one name change together, and so are always of one version. It is not safe for concurrent use.
 type Set struct {
-	items   []Item
-	values  map[string][]byte   // by key
-	expires map[string]Deadline // by name, of those that are held
-	leases  map[string]string   // by name, of the logins among those
-	why     map[string]error    // by name, of those that are not
-	until   Deadline            // the end of the workload's last SVID
-	edits   int                 // counts the changes of all but why
+	items    []Item
+	values   map[string][]byte   // by key
+	expires  map[string]Deadline // by name, of those that are held
+	leases   map[string]string   // by name, of the logins among those
+	receipts map[string]string   // by name, of the others
+	why      map[string]error    // by name, of those that are not held
+	until    Deadline            // the end of the workload's last SVID
+	edits    int                 // counts the changes of all but why
 }
 
 // NewSet returns a Set that holds nothing yet.
 func NewSet(items []Item) *Set {
 	return &Set{
 		items: items, values: map[string][]byte{}, expires: map[string]Deadline{}, leases: map[string]string{},
-		why: map[string]error{},
+		receipts: map[string]string{}, why: map[string]error{},
 	}
 }
 
@@ -52,6 +54,15 @@ func (s *Set) Values() map[string][]byte { return maps.Clone(s.values) }
 // Leases returns the IDs of the logins that are held, by name, for Request.Have.
 func (s *Set) Leases() map[string]string { return maps.Clone(s.leases) }
 
+// Request returns the watch that feeds the Set, and lets it keep what it has.
+func (s *Set) Request() Request {
+	req := Request{Names: s.Names(), Have: s.Leases(), Receipts: maps.Clone(s.receipts)}
+	for _, it := range s.items {
+		req.Uses = append(req.Uses, &secretv1.Use{Name: it.Name, Field: it.Field})
+	}
+	return req
+}
+
 // Apply takes the state of a name. It keeps what it has if the state is no decision.
 func (s *Set) Apply(st State) {
 	if !st.Until.IsZero() && !s.until.wall.Equal(st.Until) {
@@ -59,7 +70,7 @@ func (s *Set) Apply(st State) {
 		s.edits++
 	}
 	if st.Secret == nil {
-		if _, held := s.expires[st.Name]; !held || !Passing(st.Err) {
+		if _, held := s.expires[st.Name]; !held || !Passing(undecided(st.Err)) {
 			s.withdraw(st.Name, st.Err)
 		}
 		return
@@ -92,6 +103,10 @@ func (s *Set) Apply(st State) {
 			s.leases[st.Name] = st.Secret.Id
 			s.edits++
 		}
+		if s.receipts[st.Name] != st.Secret.Receipt {
+			s.receipts[st.Name] = st.Secret.Receipt
+			s.edits++
+		}
 		delete(s.why, st.Name)
 	}
 	s.Expire()
@@ -110,6 +125,7 @@ func (s *Set) withdraw(name string, why error) {
 	}
 	delete(s.expires, name)
 	delete(s.leases, name)
+	delete(s.receipts, name)
 	s.why[name] = why
 	for _, it := range s.items {
 		if it.Name == name {

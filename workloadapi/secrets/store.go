@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 
 	"countersign.io/countersign/api"
 	secretv1 "countersign.io/countersign/api/secret/v1"
@@ -76,6 +77,8 @@ type entry struct {
 	job      bool   // the login was made for one job
 	claimed  string // the lease that the followers have from an earlier stream, until a member has answered
 	previous string // the lease that the login has replaced
+
+	copyStates map[string]secretv1.CopyState // of the last answer, by the versions' IDs; see copies.go
 
 	followers map[*follower]struct{}
 	gets      int      // under way
@@ -298,4 +301,12 @@ func (e *entry) lostIdentity(c caller) bool {
 func Passing(err error) bool {
 	return errors.Is(err, identity.ErrUnavailable) || errors.Is(err, identity.ErrExhausted) ||
 		errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
+}
+
+// undecided makes a fault of the agent itself, such as a failed system call, into a Passing error.
+func undecided(err error) error {
+	if api.Code(err) == codes.Internal {
+		return fmt.Errorf("%w: %v", identity.ErrUnavailable, err)
+	}
+	return err
 }

@@ -143,6 +143,110 @@ func (x *SeenReadsResponse) GetReports() []string {
 	return nil
 }
 
+type ListCopyReportsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListCopyReportsRequest) Reset() {
+	*x = ListCopyReportsRequest{}
+	mi := &file_api_member_v1_secret_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListCopyReportsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListCopyReportsRequest) ProtoMessage() {}
+
+func (x *ListCopyReportsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_member_v1_secret_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListCopyReportsRequest.ProtoReflect.Descriptor instead.
+func (*ListCopyReportsRequest) Descriptor() ([]byte, []int) {
+	return file_api_member_v1_secret_proto_rawDescGZIP(), []int{2}
+}
+
+type CopyReport struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // of a secret, or transit/KEY
+	Holder        string                 `protobuf:"bytes,2,opt,name=holder,proto3" json:"holder,omitempty"`
+	Lost          bool                   `protobuf:"varint,3,opt,name=lost,proto3" json:"lost,omitempty"` // the members lack the holder's version; otherwise the holder cannot use theirs
+	Detail        string                 `protobuf:"bytes,4,opt,name=detail,proto3" json:"detail,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CopyReport) Reset() {
+	*x = CopyReport{}
+	mi := &file_api_member_v1_secret_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CopyReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CopyReport) ProtoMessage() {}
+
+func (x *CopyReport) ProtoReflect() protoreflect.Message {
+	mi := &file_api_member_v1_secret_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CopyReport.ProtoReflect.Descriptor instead.
+func (*CopyReport) Descriptor() ([]byte, []int) {
+	return file_api_member_v1_secret_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *CopyReport) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *CopyReport) GetHolder() string {
+	if x != nil {
+		return x.Holder
+	}
+	return ""
+}
+
+func (x *CopyReport) GetLost() bool {
+	if x != nil {
+		return x.Lost
+	}
+	return false
+}
+
+func (x *CopyReport) GetDetail() string {
+	if x != nil {
+		return x.Detail
+	}
+	return ""
+}
+
 var File_api_member_v1_secret_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_secret_proto_rawDesc = "" +
@@ -155,9 +259,18 @@ const file_api_member_v1_secret_proto_rawDesc = "" +
 	"\x04uses\x18\x01 \x03(\v2\x1f.countersign.admin.v1.SecretUseR\x04uses\x12\x12\n" +
 	"\x04gaps\x18\x02 \x03(\tR\x04gaps\x126\n" +
 	"\x04more\x18\x03 \x01(\v2\".countersign.member.v1.LogPositionR\x04more\x12\x18\n" +
-	"\areports\x18\x04 \x03(\tR\areports2o\n" +
+	"\areports\x18\x04 \x03(\tR\areports\"\x18\n" +
+	"\x16ListCopyReportsRequest\"d\n" +
+	"\n" +
+	"CopyReport\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x06holder\x18\x02 \x01(\tR\x06holder\x12\x12\n" +
+	"\x04lost\x18\x03 \x01(\bR\x04lost\x12\x16\n" +
+	"\x06detail\x18\x04 \x01(\tR\x06detail2o\n" +
 	"\vSecretReads\x12`\n" +
-	"\tSeenReads\x12'.countersign.member.v1.SeenReadsRequest\x1a(.countersign.member.v1.SeenReadsResponse0\x01B3Z1countersign.io/countersign/api/member/v1;memberv1b\x06proto3"
+	"\tSeenReads\x12'.countersign.member.v1.SeenReadsRequest\x1a(.countersign.member.v1.SeenReadsResponse0\x012o\n" +
+	"\x06Copies\x12e\n" +
+	"\x0fListCopyReports\x12-.countersign.member.v1.ListCopyReportsRequest\x1a!.countersign.member.v1.CopyReport0\x01B3Z1countersign.io/countersign/api/member/v1;memberv1b\x06proto3"
 
 var (
 	file_api_member_v1_secret_proto_rawDescOnce sync.Once
@@ -171,23 +284,27 @@ func file_api_member_v1_secret_proto_rawDescGZIP() []byte {
 	return file_api_member_v1_secret_proto_rawDescData
 }
 
-var file_api_member_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
+var file_api_member_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_api_member_v1_secret_proto_goTypes = []any{
 	(*SeenReadsRequest)(nil),         // 0: countersign.member.v1.SeenReadsRequest
 	(*SeenReadsResponse)(nil),        // 1: countersign.member.v1.SeenReadsResponse
-	(*v1.ListSecretUsesRequest)(nil), // 2: countersign.admin.v1.ListSecretUsesRequest
-	(*LogPosition)(nil),              // 3: countersign.member.v1.LogPosition
-	(*v1.SecretUse)(nil),             // 4: countersign.admin.v1.SecretUse
+	(*ListCopyReportsRequest)(nil),   // 2: countersign.member.v1.ListCopyReportsRequest
+	(*CopyReport)(nil),               // 3: countersign.member.v1.CopyReport
+	(*v1.ListSecretUsesRequest)(nil), // 4: countersign.admin.v1.ListSecretUsesRequest
+	(*LogPosition)(nil),              // 5: countersign.member.v1.LogPosition
+	(*v1.SecretUse)(nil),             // 6: countersign.admin.v1.SecretUse
 }
 var file_api_member_v1_secret_proto_depIdxs = []int32{
-	2, // 0: countersign.member.v1.SeenReadsRequest.of:type_name -> countersign.admin.v1.ListSecretUsesRequest
-	3, // 1: countersign.member.v1.SeenReadsRequest.after:type_name -> countersign.member.v1.LogPosition
-	4, // 2: countersign.member.v1.SeenReadsResponse.uses:type_name -> countersign.admin.v1.SecretUse
-	3, // 3: countersign.member.v1.SeenReadsResponse.more:type_name -> countersign.member.v1.LogPosition
+	4, // 0: countersign.member.v1.SeenReadsRequest.of:type_name -> countersign.admin.v1.ListSecretUsesRequest
+	5, // 1: countersign.member.v1.SeenReadsRequest.after:type_name -> countersign.member.v1.LogPosition
+	6, // 2: countersign.member.v1.SeenReadsResponse.uses:type_name -> countersign.admin.v1.SecretUse
+	5, // 3: countersign.member.v1.SeenReadsResponse.more:type_name -> countersign.member.v1.LogPosition
 	0, // 4: countersign.member.v1.SecretReads.SeenReads:input_type -> countersign.member.v1.SeenReadsRequest
-	1, // 5: countersign.member.v1.SecretReads.SeenReads:output_type -> countersign.member.v1.SeenReadsResponse
-	5, // [5:6] is the sub-list for method output_type
-	4, // [4:5] is the sub-list for method input_type
+	2, // 5: countersign.member.v1.Copies.ListCopyReports:input_type -> countersign.member.v1.ListCopyReportsRequest
+	1, // 6: countersign.member.v1.SecretReads.SeenReads:output_type -> countersign.member.v1.SeenReadsResponse
+	3, // 7: countersign.member.v1.Copies.ListCopyReports:output_type -> countersign.member.v1.CopyReport
+	6, // [6:8] is the sub-list for method output_type
+	4, // [4:6] is the sub-list for method input_type
 	4, // [4:4] is the sub-list for extension type_name
 	4, // [4:4] is the sub-list for extension extendee
 	0, // [0:4] is the sub-list for field type_name
@@ -205,9 +322,9 @@ func file_api_member_v1_secret_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_member_v1_secret_proto_rawDesc), len(file_api_member_v1_secret_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   2,
+			NumMessages:   4,
 			NumExtensions: 0,
-			NumServices:   1,
+			NumServices:   2,
 		},
 		GoTypes:           file_api_member_v1_secret_proto_goTypes,
 		DependencyIndexes: file_api_member_v1_secret_proto_depIdxs,

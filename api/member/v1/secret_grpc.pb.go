@@ -126,3 +126,112 @@ var SecretReads_ServiceDesc = grpc.ServiceDesc{
 	},
 	Metadata: "api/member/v1/secret.proto",
 }
+
+const (
+	Copies_ListCopyReports_FullMethodName = "/countersign.member.v1.Copies/ListCopyReports"
+)
+
+// CopiesClient is the client API for Copies service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// Copies lets a member ask the others which holders of secrets have reported trouble.
+type CopiesClient interface {
+	ListCopyReports(ctx context.Context, in *ListCopyReportsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[CopyReport], error)
+}
+
+type copiesClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewCopiesClient(cc grpc.ClientConnInterface) CopiesClient {
+	return &copiesClient{cc}
+}
+
+func (c *copiesClient) ListCopyReports(ctx context.Context, in *ListCopyReportsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[CopyReport], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Copies_ServiceDesc.Streams[0], Copies_ListCopyReports_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ListCopyReportsRequest, CopyReport]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Copies_ListCopyReportsClient = grpc.ServerStreamingClient[CopyReport]
+
+// CopiesServer is the server API for Copies service.
+// All implementations must embed UnimplementedCopiesServer
+// for forward compatibility.
+//
+// Copies lets a member ask the others which holders of secrets have reported trouble.
+type CopiesServer interface {
+	ListCopyReports(*ListCopyReportsRequest, grpc.ServerStreamingServer[CopyReport]) error
+	mustEmbedUnimplementedCopiesServer()
+}
+
+// UnimplementedCopiesServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedCopiesServer struct{}
+
+func (UnimplementedCopiesServer) ListCopyReports(*ListCopyReportsRequest, grpc.ServerStreamingServer[CopyReport]) error {
+	return status.Error(codes.Unimplemented, "method ListCopyReports not implemented")
+}
+func (UnimplementedCopiesServer) mustEmbedUnimplementedCopiesServer() {}
+func (UnimplementedCopiesServer) testEmbeddedByValue()                {}
+
+// UnsafeCopiesServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to CopiesServer will
+// result in compilation errors.
+type UnsafeCopiesServer interface {
+	mustEmbedUnimplementedCopiesServer()
+}
+
+func RegisterCopiesServer(s grpc.ServiceRegistrar, srv CopiesServer) {
+	// If the following call panics, it indicates UnimplementedCopiesServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&Copies_ServiceDesc, srv)
+}
+
+func _Copies_ListCopyReports_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ListCopyReportsRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(CopiesServer).ListCopyReports(m, &grpc.GenericServerStream[ListCopyReportsRequest, CopyReport]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Copies_ListCopyReportsServer = grpc.ServerStreamingServer[CopyReport]
+
+// Copies_ServiceDesc is the grpc.ServiceDesc for Copies service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var Copies_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "countersign.member.v1.Copies",
+	HandlerType: (*CopiesServer)(nil),
+	Methods:     []grpc.MethodDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "ListCopyReports",
+			Handler:       _Copies_ListCopyReports_Handler,
+			ServerStreams: true,
+		},
+	},
+	Metadata: "api/member/v1/secret.proto",
+}

@@ -25,6 +25,55 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type CopyState int32
+
+const (
+	CopyState_COPY_STATE_ENDED CopyState = 0 // it must go
+	CopyState_COPY_STATE_VALID CopyState = 1 // it may stay while its holder cannot use the newest version
+	CopyState_COPY_STATE_LOST  CopyState = 2 // it is newer than the member's state, so it stays in spite of an older version or "not found"
+)
+
+// Enum value maps for CopyState.
+var (
+	CopyState_name = map[int32]string{
+		0: "COPY_STATE_ENDED",
+		1: "COPY_STATE_VALID",
+		2: "COPY_STATE_LOST",
+	}
+	CopyState_value = map[string]int32{
+		"COPY_STATE_ENDED": 0,
+		"COPY_STATE_VALID": 1,
+		"COPY_STATE_LOST":  2,
+	}
+)
+
+func (x CopyState) Enum() *CopyState {
+	p := new(CopyState)
+	*p = x
+	return p
+}
+
+func (x CopyState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (CopyState) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_secret_v1_secret_proto_enumTypes[0].Descriptor()
+}
+
+func (CopyState) Type() protoreflect.EnumType {
+	return &file_api_secret_v1_secret_proto_enumTypes[0]
+}
+
+func (x CopyState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use CopyState.Descriptor instead.
+func (CopyState) EnumDescriptor() ([]byte, []int) {
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{0}
+}
+
 type GetRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -87,6 +136,7 @@ type Secret struct {
 	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"` // absent: never
 	RefreshAt     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=refresh_at,json=refreshAt,proto3" json:"refresh_at,omitempty"` // of a login: when to ask for the next
+	Receipt       string                 `protobuf:"bytes,20,opt,name=receipt,proto3" json:"receipt,omitempty"`                     // opaque and not secret: names this copy in a later WatchRequest; a login has none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -170,6 +220,13 @@ func (x *Secret) GetRefreshAt() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *Secret) GetReceipt() string {
+	if x != nil {
+		return x.Receipt
+	}
+	return ""
+}
+
 type WatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Names []string               `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"` // at most 64
@@ -178,7 +235,10 @@ type WatchRequest struct {
 	Have map[string]string `protobuf:"bytes,2,rep,name=have,proto3" json:"have,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The caller is a job. For each database of which it has no login, it gets a new one that no other caller shares.
 	// Once the stream has ended, that login may be ended to make room for those of the workload's next jobs.
-	OwnLogins     bool `protobuf:"varint,3,opt,name=own_logins,json=ownLogins,proto3" json:"own_logins,omitempty"`
+	OwnLogins bool `protobuf:"varint,3,opt,name=own_logins,json=ownLogins,proto3" json:"own_logins,omitempty"`
+	// By secret's name: the Secret.receipt of the value that the caller still has from an earlier stream.
+	Receipts      map[string]string `protobuf:"bytes,20,rep,name=receipts,proto3" json:"receipts,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Uses          []*Use            `protobuf:"bytes,21,rep,name=uses,proto3" json:"uses,omitempty"` // at most 64; the fields in names count without being listed here
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -234,7 +294,83 @@ func (x *WatchRequest) GetOwnLogins() bool {
 	return false
 }
 
-// Update has either the secret, or the reason why the workload must not use the name's value any more.
+func (x *WatchRequest) GetReceipts() map[string]string {
+	if x != nil {
+		return x.Receipts
+	}
+	return nil
+}
+
+func (x *WatchRequest) GetUses() []*Use {
+	if x != nil {
+		return x.Uses
+	}
+	return nil
+}
+
+// Use is a part of a secret that the caller needs. A version that does not have it replaces no earlier one.
+type Use struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Field         string                 `protobuf:"bytes,2,opt,name=field,proto3" json:"field,omitempty"`        // empty: the whole value
+	Variable      bool                   `protobuf:"varint,3,opt,name=variable,proto3" json:"variable,omitempty"` // it goes into the environment, so it must have no NUL byte
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Use) Reset() {
+	*x = Use{}
+	mi := &file_api_secret_v1_secret_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Use) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Use) ProtoMessage() {}
+
+func (x *Use) ProtoReflect() protoreflect.Message {
+	mi := &file_api_secret_v1_secret_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Use.ProtoReflect.Descriptor instead.
+func (*Use) Descriptor() ([]byte, []int) {
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Use) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Use) GetField() string {
+	if x != nil {
+		return x.Field
+	}
+	return ""
+}
+
+func (x *Use) GetVariable() bool {
+	if x != nil {
+		return x.Variable
+	}
+	return false
+}
+
+// Update has either the secret, or the reason why the workload must not use the name's value any more. The codes
+// UNAVAILABLE and RESOURCE_EXHAUSTED are no such reason: the workload keeps what it has until that expires.
 type Update struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Name      string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -249,7 +385,7 @@ type Update struct {
 
 func (x *Update) Reset() {
 	*x = Update{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[3]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -261,7 +397,7 @@ func (x *Update) String() string {
 func (*Update) ProtoMessage() {}
 
 func (x *Update) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[3]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -274,7 +410,7 @@ func (x *Update) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Update.ProtoReflect.Descriptor instead.
 func (*Update) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{3}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Update) GetName() string {
@@ -324,7 +460,7 @@ type PutRequest struct {
 
 func (x *PutRequest) Reset() {
 	*x = PutRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[4]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -336,7 +472,7 @@ func (x *PutRequest) String() string {
 func (*PutRequest) ProtoMessage() {}
 
 func (x *PutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[4]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -349,7 +485,7 @@ func (x *PutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutRequest.ProtoReflect.Descriptor instead.
 func (*PutRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{4}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *PutRequest) GetName() string {
@@ -391,7 +527,7 @@ type PutResponse struct {
 
 func (x *PutResponse) Reset() {
 	*x = PutResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[5]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -403,7 +539,7 @@ func (x *PutResponse) String() string {
 func (*PutResponse) ProtoMessage() {}
 
 func (x *PutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[5]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -416,7 +552,7 @@ func (x *PutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutResponse.ProtoReflect.Descriptor instead.
 func (*PutResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{5}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PutResponse) GetVersion() uint64 {
@@ -450,7 +586,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[6]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -462,7 +598,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[6]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -475,7 +611,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{6}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListRequest) GetPrefix() string {
@@ -502,7 +638,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[7]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -514,7 +650,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[7]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -527,7 +663,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{7}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListResponse) GetNames() []string {
@@ -559,7 +695,7 @@ type TransitRequest struct {
 
 func (x *TransitRequest) Reset() {
 	*x = TransitRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[8]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -571,7 +707,7 @@ func (x *TransitRequest) String() string {
 func (*TransitRequest) ProtoMessage() {}
 
 func (x *TransitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[8]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -584,7 +720,7 @@ func (x *TransitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransitRequest.ProtoReflect.Descriptor instead.
 func (*TransitRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{8}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *TransitRequest) GetOperation() string {
@@ -641,15 +777,16 @@ func (x *TransitRequest) GetKms() *KMSProvider {
 type KMSProvider struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The SHA-256 of the SubjectPublicKeyInfo of each CA certificate of that API server. Members that are pods need it.
-	ClusterCas    [][]byte `protobuf:"bytes,1,rep,name=cluster_cas,json=clusterCas,proto3" json:"cluster_cas,omitempty"`
-	SeenVersion   uint32   `protobuf:"varint,2,opt,name=seen_version,json=seenVersion,proto3" json:"seen_version,omitempty"` // the key's newest version that the provider knows; a member that lacks it asks the leader
+	ClusterCas    [][]byte          `protobuf:"bytes,1,rep,name=cluster_cas,json=clusterCas,proto3" json:"cluster_cas,omitempty"`
+	SeenVersion   uint32            `protobuf:"varint,2,opt,name=seen_version,json=seenVersion,proto3" json:"seen_version,omitempty"` // the key's newest version that the provider knows; a member that lacks it asks the leader
+	Used          []*UsedKeyVersion `protobuf:"bytes,20,rep,name=used,proto3" json:"used,omitempty"`                                  // lowest first; the member reports those that it lacks to countersign check
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *KMSProvider) Reset() {
 	*x = KMSProvider{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[9]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -661,7 +798,7 @@ func (x *KMSProvider) String() string {
 func (*KMSProvider) ProtoMessage() {}
 
 func (x *KMSProvider) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[9]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -674,7 +811,7 @@ func (x *KMSProvider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KMSProvider.ProtoReflect.Descriptor instead.
 func (*KMSProvider) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{9}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *KMSProvider) GetClusterCas() [][]byte {
@@ -691,19 +828,88 @@ func (x *KMSProvider) GetSeenVersion() uint32 {
 	return 0
 }
 
+func (x *KMSProvider) GetUsed() []*UsedKeyVersion {
+	if x != nil {
+		return x.Used
+	}
+	return nil
+}
+
+// UsedKeyVersion is a version of a transit key under which etcd may hold Secrets.
+type UsedKeyVersion struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Version       uint32                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	Fingerprint   []byte                 `protobuf:"bytes,2,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
+	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"` // absent: the provider knows it only from a decryption that failed
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UsedKeyVersion) Reset() {
+	*x = UsedKeyVersion{}
+	mi := &file_api_secret_v1_secret_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UsedKeyVersion) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UsedKeyVersion) ProtoMessage() {}
+
+func (x *UsedKeyVersion) ProtoReflect() protoreflect.Message {
+	mi := &file_api_secret_v1_secret_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UsedKeyVersion.ProtoReflect.Descriptor instead.
+func (*UsedKeyVersion) Descriptor() ([]byte, []int) {
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *UsedKeyVersion) GetVersion() uint32 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *UsedKeyVersion) GetFingerprint() []byte {
+	if x != nil {
+		return x.Fingerprint
+	}
+	return nil
+}
+
+func (x *UsedKeyVersion) GetCreatedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreatedAt
+	}
+	return nil
+}
+
 type TransitResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Output         []byte                 `protobuf:"bytes,1,opt,name=output,proto3" json:"output,omitempty"` // ciphertexts, signatures and HMACs are text that names the key's version
 	Valid          bool                   `protobuf:"varint,2,opt,name=valid,proto3" json:"valid,omitempty"`  // of verify
 	KeyVersion     uint32                 `protobuf:"varint,3,opt,name=key_version,json=keyVersion,proto3" json:"key_version,omitempty"`
 	KeyFingerprint []byte                 `protobuf:"bytes,4,opt,name=key_fingerprint,json=keyFingerprint,proto3" json:"key_fingerprint,omitempty"` // for a KMS provider: of that version's key material
+	KeyCreatedAt   *timestamppb.Timestamp `protobuf:"bytes,20,opt,name=key_created_at,json=keyCreatedAt,proto3" json:"key_created_at,omitempty"`    // for a KMS provider: of that version
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *TransitResponse) Reset() {
 	*x = TransitResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[10]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -715,7 +921,7 @@ func (x *TransitResponse) String() string {
 func (*TransitResponse) ProtoMessage() {}
 
 func (x *TransitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[10]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -728,7 +934,7 @@ func (x *TransitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransitResponse.ProtoReflect.Descriptor instead.
 func (*TransitResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{10}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *TransitResponse) GetOutput() []byte {
@@ -759,19 +965,80 @@ func (x *TransitResponse) GetKeyFingerprint() []byte {
 	return nil
 }
 
+func (x *TransitResponse) GetKeyCreatedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.KeyCreatedAt
+	}
+	return nil
+}
+
+// Copy is a version of a secret that a workload holds.
+type Copy struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Receipt       string                 `protobuf:"bytes,1,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	Fault         string                 `protobuf:"bytes,2,opt,name=fault,proto3" json:"fault,omitempty"` // why its holder cannot use the newest version, for countersign check
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Copy) Reset() {
+	*x = Copy{}
+	mi := &file_api_secret_v1_secret_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Copy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Copy) ProtoMessage() {}
+
+func (x *Copy) ProtoReflect() protoreflect.Message {
+	mi := &file_api_secret_v1_secret_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Copy.ProtoReflect.Descriptor instead.
+func (*Copy) Descriptor() ([]byte, []int) {
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *Copy) GetReceipt() string {
+	if x != nil {
+		return x.Receipt
+	}
+	return ""
+}
+
+func (x *Copy) GetFault() string {
+	if x != nil {
+		return x.Fault
+	}
+	return ""
+}
+
 type ReadSecretRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Evidence      *v1.Evidence           `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
 	Get           *GetRequest            `protobuf:"bytes,2,opt,name=get,proto3" json:"get,omitempty"`
-	Have          string                 `protobuf:"bytes,3,opt,name=have,proto3" json:"have,omitempty"`   // the Secret.id that this workload was given before
-	Spent         []string               `protobuf:"bytes,4,rep,name=spent,proto3" json:"spent,omitempty"` // the Secret.id of logins whose jobs in this workload have ended, oldest first
+	Copies        []*Copy                `protobuf:"bytes,20,rep,name=copies,proto3" json:"copies,omitempty"` // at most 64
+	Have          string                 `protobuf:"bytes,3,opt,name=have,proto3" json:"have,omitempty"`      // the Secret.id that this workload was given before
+	Spent         []string               `protobuf:"bytes,4,rep,name=spent,proto3" json:"spent,omitempty"`    // the Secret.id of logins whose jobs in this workload have ended, oldest first
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadSecretRequest) Reset() {
 	*x = ReadSecretRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[11]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -783,7 +1050,7 @@ func (x *ReadSecretRequest) String() string {
 func (*ReadSecretRequest) ProtoMessage() {}
 
 func (x *ReadSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[11]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -796,7 +1063,7 @@ func (x *ReadSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadSecretRequest.ProtoReflect.Descriptor instead.
 func (*ReadSecretRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{11}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ReadSecretRequest) GetEvidence() *v1.Evidence {
@@ -809,6 +1076,13 @@ func (x *ReadSecretRequest) GetEvidence() *v1.Evidence {
 func (x *ReadSecretRequest) GetGet() *GetRequest {
 	if x != nil {
 		return x.Get
+	}
+	return nil
+}
+
+func (x *ReadSecretRequest) GetCopies() []*Copy {
+	if x != nil {
+		return x.Copies
 	}
 	return nil
 }
@@ -832,17 +1106,18 @@ type ReadSecretResponse struct {
 	Revision       uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // of the state that was decided on
 	BundleSequence uint64                 `protobuf:"varint,2,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"`
 	// The decision against the read. Faults that may pass, and evidence that cannot be verified, are the call's status.
-	Refused       *v1.Error `protobuf:"bytes,3,opt,name=refused,proto3" json:"refused,omitempty"`
-	Unchanged     bool      `protobuf:"varint,4,opt,name=unchanged,proto3" json:"unchanged,omitempty"` // "have" still counts; the secret has no value
-	Secret        *Secret   `protobuf:"bytes,5,opt,name=secret,proto3" json:"secret,omitempty"`
-	Reader        string    `protobuf:"bytes,6,opt,name=reader,proto3" json:"reader,omitempty"` // which of the workload's several SPIFFE IDs the policy names; empty: its first
+	Refused       *v1.Error   `protobuf:"bytes,3,opt,name=refused,proto3" json:"refused,omitempty"`
+	Unchanged     bool        `protobuf:"varint,4,opt,name=unchanged,proto3" json:"unchanged,omitempty"` // "have" still counts; the secret has no value
+	Secret        *Secret     `protobuf:"bytes,5,opt,name=secret,proto3" json:"secret,omitempty"`
+	Reader        string      `protobuf:"bytes,6,opt,name=reader,proto3" json:"reader,omitempty"`                                               // which of the workload's several SPIFFE IDs the policy names; empty: its first
+	Copies        []CopyState `protobuf:"varint,20,rep,packed,name=copies,proto3,enum=countersign.secret.v1.CopyState" json:"copies,omitempty"` // for each of the request; none if the policies refuse
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadSecretResponse) Reset() {
 	*x = ReadSecretResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[12]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -854,7 +1129,7 @@ func (x *ReadSecretResponse) String() string {
 func (*ReadSecretResponse) ProtoMessage() {}
 
 func (x *ReadSecretResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[12]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -867,7 +1142,7 @@ func (x *ReadSecretResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadSecretResponse.ProtoReflect.Descriptor instead.
 func (*ReadSecretResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{12}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ReadSecretResponse) GetRevision() uint64 {
@@ -912,6 +1187,13 @@ func (x *ReadSecretResponse) GetReader() string {
 	return ""
 }
 
+func (x *ReadSecretResponse) GetCopies() []CopyState {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
+}
+
 type ReadSecretsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Read          *ReadSecretRequest     `protobuf:"bytes,1,opt,name=read,proto3" json:"read,omitempty"`
@@ -922,7 +1204,7 @@ type ReadSecretsRequest struct {
 
 func (x *ReadSecretsRequest) Reset() {
 	*x = ReadSecretsRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[13]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -934,7 +1216,7 @@ func (x *ReadSecretsRequest) String() string {
 func (*ReadSecretsRequest) ProtoMessage() {}
 
 func (x *ReadSecretsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[13]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -947,7 +1229,7 @@ func (x *ReadSecretsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadSecretsRequest.ProtoReflect.Descriptor instead.
 func (*ReadSecretsRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{13}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ReadSecretsRequest) GetRead() *ReadSecretRequest {
@@ -974,7 +1256,7 @@ type ReadSecretsResponse struct {
 
 func (x *ReadSecretsResponse) Reset() {
 	*x = ReadSecretsResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[14]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -986,7 +1268,7 @@ func (x *ReadSecretsResponse) String() string {
 func (*ReadSecretsResponse) ProtoMessage() {}
 
 func (x *ReadSecretsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[14]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -999,7 +1281,7 @@ func (x *ReadSecretsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadSecretsResponse.ProtoReflect.Descriptor instead.
 func (*ReadSecretsResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{14}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ReadSecretsResponse) GetRead() *ReadSecretResponse {
@@ -1026,7 +1308,7 @@ type WriteSecretRequest struct {
 
 func (x *WriteSecretRequest) Reset() {
 	*x = WriteSecretRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[15]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1038,7 +1320,7 @@ func (x *WriteSecretRequest) String() string {
 func (*WriteSecretRequest) ProtoMessage() {}
 
 func (x *WriteSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[15]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1051,7 +1333,7 @@ func (x *WriteSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteSecretRequest.ProtoReflect.Descriptor instead.
 func (*WriteSecretRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{15}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WriteSecretRequest) GetEvidence() *v1.Evidence {
@@ -1078,7 +1360,7 @@ type ListSecretNamesRequest struct {
 
 func (x *ListSecretNamesRequest) Reset() {
 	*x = ListSecretNamesRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1090,7 +1372,7 @@ func (x *ListSecretNamesRequest) String() string {
 func (*ListSecretNamesRequest) ProtoMessage() {}
 
 func (x *ListSecretNamesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1103,7 +1385,7 @@ func (x *ListSecretNamesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSecretNamesRequest.ProtoReflect.Descriptor instead.
 func (*ListSecretNamesRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{16}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListSecretNamesRequest) GetEvidence() *v1.Evidence {
@@ -1130,7 +1412,7 @@ type UseTransitRequest struct {
 
 func (x *UseTransitRequest) Reset() {
 	*x = UseTransitRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1142,7 +1424,7 @@ func (x *UseTransitRequest) String() string {
 func (*UseTransitRequest) ProtoMessage() {}
 
 func (x *UseTransitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1155,7 +1437,7 @@ func (x *UseTransitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UseTransitRequest.ProtoReflect.Descriptor instead.
 func (*UseTransitRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{17}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *UseTransitRequest) GetEvidence() *v1.Evidence {
@@ -1182,7 +1464,7 @@ type ChangesRequest struct {
 
 func (x *ChangesRequest) Reset() {
 	*x = ChangesRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1194,7 +1476,7 @@ func (x *ChangesRequest) String() string {
 func (*ChangesRequest) ProtoMessage() {}
 
 func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1207,7 +1489,7 @@ func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
 func (*ChangesRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{18}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ChangesRequest) GetWatch() []string {
@@ -1233,7 +1515,7 @@ type ChangesResponse struct {
 
 func (x *ChangesResponse) Reset() {
 	*x = ChangesResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1245,7 +1527,7 @@ func (x *ChangesResponse) String() string {
 func (*ChangesResponse) ProtoMessage() {}
 
 func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1258,7 +1540,7 @@ func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
 func (*ChangesResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{19}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ChangesResponse) GetNames() []string {
@@ -1276,7 +1558,7 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\n" +
 	"GetRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\"\x8d\x02\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"\xa7\x02\n" +
 	"\x06Secret\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x0e\n" +
@@ -1287,15 +1569,25 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x129\n" +
 	"\n" +
-	"refresh_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\trefreshAt\"\xbf\x01\n" +
+	"refresh_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\trefreshAt\x12\x18\n" +
+	"\areceipt\x18\x14 \x01(\tR\areceipt\"\xfb\x02\n" +
 	"\fWatchRequest\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\x12A\n" +
 	"\x04have\x18\x02 \x03(\v2-.countersign.secret.v1.WatchRequest.HaveEntryR\x04have\x12\x1d\n" +
 	"\n" +
-	"own_logins\x18\x03 \x01(\bR\townLogins\x1a7\n" +
+	"own_logins\x18\x03 \x01(\bR\townLogins\x12M\n" +
+	"\breceipts\x18\x14 \x03(\v21.countersign.secret.v1.WatchRequest.ReceiptsEntryR\breceipts\x12.\n" +
+	"\x04uses\x18\x15 \x03(\v2\x1a.countersign.secret.v1.UseR\x04uses\x1a7\n" +
 	"\tHaveEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xf5\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a;\n" +
+	"\rReceiptsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"K\n" +
+	"\x03Use\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05field\x18\x02 \x01(\tR\x05field\x12\x1a\n" +
+	"\bvariable\x18\x03 \x01(\bR\bvariable\"\xf5\x01\n" +
 	"\x06Update\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\x06secret\x18\x02 \x01(\v2\x1d.countersign.secret.v1.SecretR\x06secret\x12<\n" +
@@ -1329,29 +1621,41 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\acontext\x18\x04 \x01(\fR\acontext\x12\x14\n" +
 	"\x05proof\x18\x05 \x01(\tR\x05proof\x12\x16\n" +
 	"\x06length\x18\x06 \x01(\rR\x06length\x124\n" +
-	"\x03kms\x18\a \x01(\v2\".countersign.secret.v1.KMSProviderR\x03kms\"Q\n" +
+	"\x03kms\x18\a \x01(\v2\".countersign.secret.v1.KMSProviderR\x03kms\"\x8c\x01\n" +
 	"\vKMSProvider\x12\x1f\n" +
 	"\vcluster_cas\x18\x01 \x03(\fR\n" +
 	"clusterCas\x12!\n" +
-	"\fseen_version\x18\x02 \x01(\rR\vseenVersion\"\x89\x01\n" +
+	"\fseen_version\x18\x02 \x01(\rR\vseenVersion\x129\n" +
+	"\x04used\x18\x14 \x03(\v2%.countersign.secret.v1.UsedKeyVersionR\x04used\"\x87\x01\n" +
+	"\x0eUsedKeyVersion\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\rR\aversion\x12 \n" +
+	"\vfingerprint\x18\x02 \x01(\fR\vfingerprint\x129\n" +
+	"\n" +
+	"created_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\"\xcb\x01\n" +
 	"\x0fTransitResponse\x12\x16\n" +
 	"\x06output\x18\x01 \x01(\fR\x06output\x12\x14\n" +
 	"\x05valid\x18\x02 \x01(\bR\x05valid\x12\x1f\n" +
 	"\vkey_version\x18\x03 \x01(\rR\n" +
 	"keyVersion\x12'\n" +
-	"\x0fkey_fingerprint\x18\x04 \x01(\fR\x0ekeyFingerprint\"\xb1\x01\n" +
+	"\x0fkey_fingerprint\x18\x04 \x01(\fR\x0ekeyFingerprint\x12@\n" +
+	"\x0ekey_created_at\x18\x14 \x01(\v2\x1a.google.protobuf.TimestampR\fkeyCreatedAt\"6\n" +
+	"\x04Copy\x12\x18\n" +
+	"\areceipt\x18\x01 \x01(\tR\areceipt\x12\x14\n" +
+	"\x05fault\x18\x02 \x01(\tR\x05fault\"\xe6\x01\n" +
 	"\x11ReadSecretRequest\x12=\n" +
 	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x123\n" +
-	"\x03get\x18\x02 \x01(\v2!.countersign.secret.v1.GetRequestR\x03get\x12\x12\n" +
+	"\x03get\x18\x02 \x01(\v2!.countersign.secret.v1.GetRequestR\x03get\x123\n" +
+	"\x06copies\x18\x14 \x03(\v2\x1b.countersign.secret.v1.CopyR\x06copies\x12\x12\n" +
 	"\x04have\x18\x03 \x01(\tR\x04have\x12\x14\n" +
-	"\x05spent\x18\x04 \x03(\tR\x05spent\"\x80\x02\n" +
+	"\x05spent\x18\x04 \x03(\tR\x05spent\"\xba\x02\n" +
 	"\x12ReadSecretResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12'\n" +
 	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\x128\n" +
 	"\arefused\x18\x03 \x01(\v2\x1e.countersign.workload.v1.ErrorR\arefused\x12\x1c\n" +
 	"\tunchanged\x18\x04 \x01(\bR\tunchanged\x125\n" +
 	"\x06secret\x18\x05 \x01(\v2\x1d.countersign.secret.v1.SecretR\x06secret\x12\x16\n" +
-	"\x06reader\x18\x06 \x01(\tR\x06reader\"q\n" +
+	"\x06reader\x18\x06 \x01(\tR\x06reader\x128\n" +
+	"\x06copies\x18\x14 \x03(\x0e2 .countersign.secret.v1.CopyStateR\x06copies\"q\n" +
 	"\x12ReadSecretsRequest\x12<\n" +
 	"\x04read\x18\x01 \x01(\v2(.countersign.secret.v1.ReadSecretRequestR\x04read\x12\x1d\n" +
 	"\n" +
@@ -1373,7 +1677,11 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x05watch\x18\x01 \x03(\tR\x05watch\x12\x16\n" +
 	"\x06forget\x18\x02 \x03(\tR\x06forget\"'\n" +
 	"\x0fChangesResponse\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names2\x9a\x03\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names*L\n" +
+	"\tCopyState\x12\x14\n" +
+	"\x10COPY_STATE_ENDED\x10\x00\x12\x14\n" +
+	"\x10COPY_STATE_VALID\x10\x01\x12\x13\n" +
+	"\x0fCOPY_STATE_LOST\x10\x022\x9a\x03\n" +
 	"\aSecrets\x12G\n" +
 	"\x03Get\x12!.countersign.secret.v1.GetRequest\x1a\x1d.countersign.secret.v1.Secret\x12M\n" +
 	"\x05Watch\x12#.countersign.secret.v1.WatchRequest\x1a\x1d.countersign.secret.v1.Update0\x01\x12L\n" +
@@ -1402,82 +1710,95 @@ func file_api_secret_v1_secret_proto_rawDescGZIP() []byte {
 	return file_api_secret_v1_secret_proto_rawDescData
 }
 
-var file_api_secret_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_api_secret_v1_secret_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_api_secret_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_api_secret_v1_secret_proto_goTypes = []any{
-	(*GetRequest)(nil),             // 0: countersign.secret.v1.GetRequest
-	(*Secret)(nil),                 // 1: countersign.secret.v1.Secret
-	(*WatchRequest)(nil),           // 2: countersign.secret.v1.WatchRequest
-	(*Update)(nil),                 // 3: countersign.secret.v1.Update
-	(*PutRequest)(nil),             // 4: countersign.secret.v1.PutRequest
-	(*PutResponse)(nil),            // 5: countersign.secret.v1.PutResponse
-	(*ListRequest)(nil),            // 6: countersign.secret.v1.ListRequest
-	(*ListResponse)(nil),           // 7: countersign.secret.v1.ListResponse
-	(*TransitRequest)(nil),         // 8: countersign.secret.v1.TransitRequest
-	(*KMSProvider)(nil),            // 9: countersign.secret.v1.KMSProvider
-	(*TransitResponse)(nil),        // 10: countersign.secret.v1.TransitResponse
-	(*ReadSecretRequest)(nil),      // 11: countersign.secret.v1.ReadSecretRequest
-	(*ReadSecretResponse)(nil),     // 12: countersign.secret.v1.ReadSecretResponse
-	(*ReadSecretsRequest)(nil),     // 13: countersign.secret.v1.ReadSecretsRequest
-	(*ReadSecretsResponse)(nil),    // 14: countersign.secret.v1.ReadSecretsResponse
-	(*WriteSecretRequest)(nil),     // 15: countersign.secret.v1.WriteSecretRequest
-	(*ListSecretNamesRequest)(nil), // 16: countersign.secret.v1.ListSecretNamesRequest
-	(*UseTransitRequest)(nil),      // 17: countersign.secret.v1.UseTransitRequest
-	(*ChangesRequest)(nil),         // 18: countersign.secret.v1.ChangesRequest
-	(*ChangesResponse)(nil),        // 19: countersign.secret.v1.ChangesResponse
-	nil,                            // 20: countersign.secret.v1.WatchRequest.HaveEntry
-	(*timestamppb.Timestamp)(nil),  // 21: google.protobuf.Timestamp
-	(*v1.Error)(nil),               // 22: countersign.workload.v1.Error
-	(*v1.Evidence)(nil),            // 23: countersign.workload.v1.Evidence
+	(CopyState)(0),                 // 0: countersign.secret.v1.CopyState
+	(*GetRequest)(nil),             // 1: countersign.secret.v1.GetRequest
+	(*Secret)(nil),                 // 2: countersign.secret.v1.Secret
+	(*WatchRequest)(nil),           // 3: countersign.secret.v1.WatchRequest
+	(*Use)(nil),                    // 4: countersign.secret.v1.Use
+	(*Update)(nil),                 // 5: countersign.secret.v1.Update
+	(*PutRequest)(nil),             // 6: countersign.secret.v1.PutRequest
+	(*PutResponse)(nil),            // 7: countersign.secret.v1.PutResponse
+	(*ListRequest)(nil),            // 8: countersign.secret.v1.ListRequest
+	(*ListResponse)(nil),           // 9: countersign.secret.v1.ListResponse
+	(*TransitRequest)(nil),         // 10: countersign.secret.v1.TransitRequest
+	(*KMSProvider)(nil),            // 11: countersign.secret.v1.KMSProvider
+	(*UsedKeyVersion)(nil),         // 12: countersign.secret.v1.UsedKeyVersion
+	(*TransitResponse)(nil),        // 13: countersign.secret.v1.TransitResponse
+	(*Copy)(nil),                   // 14: countersign.secret.v1.Copy
+	(*ReadSecretRequest)(nil),      // 15: countersign.secret.v1.ReadSecretRequest
+	(*ReadSecretResponse)(nil),     // 16: countersign.secret.v1.ReadSecretResponse
+	(*ReadSecretsRequest)(nil),     // 17: countersign.secret.v1.ReadSecretsRequest
+	(*ReadSecretsResponse)(nil),    // 18: countersign.secret.v1.ReadSecretsResponse
+	(*WriteSecretRequest)(nil),     // 19: countersign.secret.v1.WriteSecretRequest
+	(*ListSecretNamesRequest)(nil), // 20: countersign.secret.v1.ListSecretNamesRequest
+	(*UseTransitRequest)(nil),      // 21: countersign.secret.v1.UseTransitRequest
+	(*ChangesRequest)(nil),         // 22: countersign.secret.v1.ChangesRequest
+	(*ChangesResponse)(nil),        // 23: countersign.secret.v1.ChangesResponse
+	nil,                            // 24: countersign.secret.v1.WatchRequest.HaveEntry
+	nil,                            // 25: countersign.secret.v1.WatchRequest.ReceiptsEntry
+	(*timestamppb.Timestamp)(nil),  // 26: google.protobuf.Timestamp
+	(*v1.Error)(nil),               // 27: countersign.workload.v1.Error
+	(*v1.Evidence)(nil),            // 28: countersign.workload.v1.Evidence
 }
 var file_api_secret_v1_secret_proto_depIdxs = []int32{
-	21, // 0: countersign.secret.v1.Secret.created_at:type_name -> google.protobuf.Timestamp
-	21, // 1: countersign.secret.v1.Secret.expires_at:type_name -> google.protobuf.Timestamp
-	21, // 2: countersign.secret.v1.Secret.refresh_at:type_name -> google.protobuf.Timestamp
-	20, // 3: countersign.secret.v1.WatchRequest.have:type_name -> countersign.secret.v1.WatchRequest.HaveEntry
-	1,  // 4: countersign.secret.v1.Update.secret:type_name -> countersign.secret.v1.Secret
-	22, // 5: countersign.secret.v1.Update.withdrawn:type_name -> countersign.workload.v1.Error
-	21, // 6: countersign.secret.v1.Update.identity_ends_at:type_name -> google.protobuf.Timestamp
-	21, // 7: countersign.secret.v1.PutResponse.expires_at:type_name -> google.protobuf.Timestamp
-	9,  // 8: countersign.secret.v1.TransitRequest.kms:type_name -> countersign.secret.v1.KMSProvider
-	23, // 9: countersign.secret.v1.ReadSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	0,  // 10: countersign.secret.v1.ReadSecretRequest.get:type_name -> countersign.secret.v1.GetRequest
-	22, // 11: countersign.secret.v1.ReadSecretResponse.refused:type_name -> countersign.workload.v1.Error
-	1,  // 12: countersign.secret.v1.ReadSecretResponse.secret:type_name -> countersign.secret.v1.Secret
-	11, // 13: countersign.secret.v1.ReadSecretsRequest.read:type_name -> countersign.secret.v1.ReadSecretRequest
-	12, // 14: countersign.secret.v1.ReadSecretsResponse.read:type_name -> countersign.secret.v1.ReadSecretResponse
-	23, // 15: countersign.secret.v1.WriteSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	4,  // 16: countersign.secret.v1.WriteSecretRequest.put:type_name -> countersign.secret.v1.PutRequest
-	23, // 17: countersign.secret.v1.ListSecretNamesRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	6,  // 18: countersign.secret.v1.ListSecretNamesRequest.list:type_name -> countersign.secret.v1.ListRequest
-	23, // 19: countersign.secret.v1.UseTransitRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	8,  // 20: countersign.secret.v1.UseTransitRequest.transit:type_name -> countersign.secret.v1.TransitRequest
-	0,  // 21: countersign.secret.v1.Secrets.Get:input_type -> countersign.secret.v1.GetRequest
-	2,  // 22: countersign.secret.v1.Secrets.Watch:input_type -> countersign.secret.v1.WatchRequest
-	4,  // 23: countersign.secret.v1.Secrets.Put:input_type -> countersign.secret.v1.PutRequest
-	6,  // 24: countersign.secret.v1.Secrets.List:input_type -> countersign.secret.v1.ListRequest
-	8,  // 25: countersign.secret.v1.Secrets.Transit:input_type -> countersign.secret.v1.TransitRequest
-	11, // 26: countersign.secret.v1.Broker.ReadSecret:input_type -> countersign.secret.v1.ReadSecretRequest
-	13, // 27: countersign.secret.v1.Broker.ReadSecrets:input_type -> countersign.secret.v1.ReadSecretsRequest
-	15, // 28: countersign.secret.v1.Broker.WriteSecret:input_type -> countersign.secret.v1.WriteSecretRequest
-	16, // 29: countersign.secret.v1.Broker.ListSecretNames:input_type -> countersign.secret.v1.ListSecretNamesRequest
-	17, // 30: countersign.secret.v1.Broker.UseTransit:input_type -> countersign.secret.v1.UseTransitRequest
-	18, // 31: countersign.secret.v1.Broker.Changes:input_type -> countersign.secret.v1.ChangesRequest
-	1,  // 32: countersign.secret.v1.Secrets.Get:output_type -> countersign.secret.v1.Secret
-	3,  // 33: countersign.secret.v1.Secrets.Watch:output_type -> countersign.secret.v1.Update
-	5,  // 34: countersign.secret.v1.Secrets.Put:output_type -> countersign.secret.v1.PutResponse
-	7,  // 35: countersign.secret.v1.Secrets.List:output_type -> countersign.secret.v1.ListResponse
-	10, // 36: countersign.secret.v1.Secrets.Transit:output_type -> countersign.secret.v1.TransitResponse
-	12, // 37: countersign.secret.v1.Broker.ReadSecret:output_type -> countersign.secret.v1.ReadSecretResponse
-	14, // 38: countersign.secret.v1.Broker.ReadSecrets:output_type -> countersign.secret.v1.ReadSecretsResponse
-	5,  // 39: countersign.secret.v1.Broker.WriteSecret:output_type -> countersign.secret.v1.PutResponse
-	7,  // 40: countersign.secret.v1.Broker.ListSecretNames:output_type -> countersign.secret.v1.ListResponse
-	10, // 41: countersign.secret.v1.Broker.UseTransit:output_type -> countersign.secret.v1.TransitResponse
-	19, // 42: countersign.secret.v1.Broker.Changes:output_type -> countersign.secret.v1.ChangesResponse
-	32, // [32:43] is the sub-list for method output_type
-	21, // [21:32] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	26, // 0: countersign.secret.v1.Secret.created_at:type_name -> google.protobuf.Timestamp
+	26, // 1: countersign.secret.v1.Secret.expires_at:type_name -> google.protobuf.Timestamp
+	26, // 2: countersign.secret.v1.Secret.refresh_at:type_name -> google.protobuf.Timestamp
+	24, // 3: countersign.secret.v1.WatchRequest.have:type_name -> countersign.secret.v1.WatchRequest.HaveEntry
+	25, // 4: countersign.secret.v1.WatchRequest.receipts:type_name -> countersign.secret.v1.WatchRequest.ReceiptsEntry
+	4,  // 5: countersign.secret.v1.WatchRequest.uses:type_name -> countersign.secret.v1.Use
+	2,  // 6: countersign.secret.v1.Update.secret:type_name -> countersign.secret.v1.Secret
+	27, // 7: countersign.secret.v1.Update.withdrawn:type_name -> countersign.workload.v1.Error
+	26, // 8: countersign.secret.v1.Update.identity_ends_at:type_name -> google.protobuf.Timestamp
+	26, // 9: countersign.secret.v1.PutResponse.expires_at:type_name -> google.protobuf.Timestamp
+	11, // 10: countersign.secret.v1.TransitRequest.kms:type_name -> countersign.secret.v1.KMSProvider
+	12, // 11: countersign.secret.v1.KMSProvider.used:type_name -> countersign.secret.v1.UsedKeyVersion
+	26, // 12: countersign.secret.v1.UsedKeyVersion.created_at:type_name -> google.protobuf.Timestamp
+	26, // 13: countersign.secret.v1.TransitResponse.key_created_at:type_name -> google.protobuf.Timestamp
+	28, // 14: countersign.secret.v1.ReadSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	1,  // 15: countersign.secret.v1.ReadSecretRequest.get:type_name -> countersign.secret.v1.GetRequest
+	14, // 16: countersign.secret.v1.ReadSecretRequest.copies:type_name -> countersign.secret.v1.Copy
+	27, // 17: countersign.secret.v1.ReadSecretResponse.refused:type_name -> countersign.workload.v1.Error
+	2,  // 18: countersign.secret.v1.ReadSecretResponse.secret:type_name -> countersign.secret.v1.Secret
+	0,  // 19: countersign.secret.v1.ReadSecretResponse.copies:type_name -> countersign.secret.v1.CopyState
+	15, // 20: countersign.secret.v1.ReadSecretsRequest.read:type_name -> countersign.secret.v1.ReadSecretRequest
+	16, // 21: countersign.secret.v1.ReadSecretsResponse.read:type_name -> countersign.secret.v1.ReadSecretResponse
+	28, // 22: countersign.secret.v1.WriteSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	6,  // 23: countersign.secret.v1.WriteSecretRequest.put:type_name -> countersign.secret.v1.PutRequest
+	28, // 24: countersign.secret.v1.ListSecretNamesRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	8,  // 25: countersign.secret.v1.ListSecretNamesRequest.list:type_name -> countersign.secret.v1.ListRequest
+	28, // 26: countersign.secret.v1.UseTransitRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	10, // 27: countersign.secret.v1.UseTransitRequest.transit:type_name -> countersign.secret.v1.TransitRequest
+	1,  // 28: countersign.secret.v1.Secrets.Get:input_type -> countersign.secret.v1.GetRequest
+	3,  // 29: countersign.secret.v1.Secrets.Watch:input_type -> countersign.secret.v1.WatchRequest
+	6,  // 30: countersign.secret.v1.Secrets.Put:input_type -> countersign.secret.v1.PutRequest
+	8,  // 31: countersign.secret.v1.Secrets.List:input_type -> countersign.secret.v1.ListRequest
+	10, // 32: countersign.secret.v1.Secrets.Transit:input_type -> countersign.secret.v1.TransitRequest
+	15, // 33: countersign.secret.v1.Broker.ReadSecret:input_type -> countersign.secret.v1.ReadSecretRequest
+	17, // 34: countersign.secret.v1.Broker.ReadSecrets:input_type -> countersign.secret.v1.ReadSecretsRequest
+	19, // 35: countersign.secret.v1.Broker.WriteSecret:input_type -> countersign.secret.v1.WriteSecretRequest
+	20, // 36: countersign.secret.v1.Broker.ListSecretNames:input_type -> countersign.secret.v1.ListSecretNamesRequest
+	21, // 37: countersign.secret.v1.Broker.UseTransit:input_type -> countersign.secret.v1.UseTransitRequest
+	22, // 38: countersign.secret.v1.Broker.Changes:input_type -> countersign.secret.v1.ChangesRequest
+	2,  // 39: countersign.secret.v1.Secrets.Get:output_type -> countersign.secret.v1.Secret
+	5,  // 40: countersign.secret.v1.Secrets.Watch:output_type -> countersign.secret.v1.Update
+	7,  // 41: countersign.secret.v1.Secrets.Put:output_type -> countersign.secret.v1.PutResponse
+	9,  // 42: countersign.secret.v1.Secrets.List:output_type -> countersign.secret.v1.ListResponse
+	13, // 43: countersign.secret.v1.Secrets.Transit:output_type -> countersign.secret.v1.TransitResponse
+	16, // 44: countersign.secret.v1.Broker.ReadSecret:output_type -> countersign.secret.v1.ReadSecretResponse
+	18, // 45: countersign.secret.v1.Broker.ReadSecrets:output_type -> countersign.secret.v1.ReadSecretsResponse
+	7,  // 46: countersign.secret.v1.Broker.WriteSecret:output_type -> countersign.secret.v1.PutResponse
+	9,  // 47: countersign.secret.v1.Broker.ListSecretNames:output_type -> countersign.secret.v1.ListResponse
+	13, // 48: countersign.secret.v1.Broker.UseTransit:output_type -> countersign.secret.v1.TransitResponse
+	23, // 49: countersign.secret.v1.Broker.Changes:output_type -> countersign.secret.v1.ChangesResponse
+	39, // [39:50] is the sub-list for method output_type
+	28, // [28:39] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_api_secret_v1_secret_proto_init() }
@@ -1485,19 +1806,20 @@ func file_api_secret_v1_secret_proto_init() {
 	if File_api_secret_v1_secret_proto != nil {
 		return
 	}
-	file_api_secret_v1_secret_proto_msgTypes[4].OneofWrappers = []any{}
+	file_api_secret_v1_secret_proto_msgTypes[5].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_secret_v1_secret_proto_rawDesc), len(file_api_secret_v1_secret_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   21,
+			NumEnums:      1,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   2,
 		},
 		GoTypes:           file_api_secret_v1_secret_proto_goTypes,
 		DependencyIndexes: file_api_secret_v1_secret_proto_depIdxs,
+		EnumInfos:         file_api_secret_v1_secret_proto_enumTypes,
 		MessageInfos:      file_api_secret_v1_secret_proto_msgTypes,
 	}.Build()
 	File_api_secret_v1_secret_proto = out.File

@@ -7,7 +7,7 @@ metadata:
     countersign.io/keep: "true"
   annotations:
     # Raised with each change, by go test ./deploy -update: members replace an older definition by their own.
-    countersign.io/revision: "2"
+    countersign.io/revision: "3"
 spec:
   group: countersign.io
   scope: Namespaced
@@ -106,6 +106,7 @@ spec:
                       key: {type: string}
                       version: {type: integer, format: int64, minimum: 0}
                       expiresAt: {type: string}
+                      receipt: {type: string, description: By this the members recognize the copy. It is not secret.}
                 weaknesses:
                   description: What a secret loses by being copied into a Kubernetes Secret.
                   type: array

@@ -62,6 +62,7 @@ func TestControllerSyncsTypedSecrets(t *testing.T) {
 	pull := object{"secret": "shop/pull", "key": ".dockerconfigjson"}
 	for _, err := range []error{
 		create("pull", "kubernetes.io/dockerconfigjson", pull),
+		create("late", "Opaque", pull, object{"secret": "shop/late", "key": "late"}),
 		create("tls", "kubernetes.io/tls",
 			object{"secret": "shop/tls#crt", "key": "tls.crt"}, object{"secret": "shop/tls#key", "key": "tls.key"}),
 	} {
@@ -69,7 +70,7 @@ func TestControllerSyncsTypedSecrets(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	_, log := c.start("one", "--secret-sync")
+	first, log := c.start("one", "--secret-sync")
 	c.works(log)
 	has("pull", `kubernetes.io/dockerconfigjson map[.dockerconfigjson:{"auths":{"r":{}}}]`)
 	has("tls", "kubernetes.io/tls map[tls.crt:C tls.key:K]")
@@ -89,6 +90,23 @@ func TestControllerSyncsTypedSecrets(t *testing.T) {
   ownerReferences: [{apiVersion: countersign.io/v1alpha1, kind: SecretSync, name: t, uid: t}]}}
 END`, "that a SecretSync owns")
 
+	c.Eventually("the SecretSync without its secret says why it waits", func() error {
+		var s object
+		err := c.k.Do(http.MethodGet, syncs+"/late", nil, &s)
+		if !strings.Contains(fmt.Sprint(s), "once it has all") {
+			return fmt.Errorf("got %v, %v", s, err)
+		}
+		return nil
+	})
+	c.k.Terminal().Refuses("kubectl get secret -n shop late", "not found")
+
+	// A crash right after the creation leaves a status without the UID. The withdrawal must still reach that Secret.
+	first.Kill()
+	if err := c.k.Patch(syncs+"/tls/status", object{"status": object{"targetUID": nil}}); err != nil {
+		t.Fatal(err)
+	}
+	_, log = c.start("two", "--secret-sync")
+	c.works(log)
 	c.MustAdmin("secret", "policy", "delete", "shop/", "--id", id("/ns/shop/*"))
 	everywhere()
 	// A new label of the namespace spares the wait for the next poll.

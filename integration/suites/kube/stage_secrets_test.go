@@ -55,6 +55,7 @@ func TestStageSecrets(t *testing.T) {
 	}
 
 	sync := here(documentedYAML(t, "## A secret as a Kubernetes Secret: SecretSync"))
+	const absent = "no:Secret"
 	synced := func(name, target, data, reason, message string) {
 		t.Helper()
 		w.Eventually("SecretSync "+name+" is "+reason, func() error {
@@ -67,6 +68,9 @@ func TestStageSecrets(t *testing.T) {
 			var copied corev1.Secret
 			_ = p.N.Do(p.Ctx, "GET", resourcesAPI+"namespaces/"+p.NS+"/secretsyncs/"+name, nil, &s)
 			err := p.N.Do(p.Ctx, "GET", "/api/v1/namespaces/"+p.NS+"/secrets/"+target, nil, &copied)
+			if data == absent && strings.Contains(fmt.Sprint(err), "not found") {
+				copied.Data, err = map[string][]byte{"no": []byte("Secret")}, nil
+			}
 			if c := s.Status.Conditions; err != nil || fmt.Sprintf("%s", copied.Data) != "map["+data+"]" ||
 				len(c) != 1 || c[0].Reason != reason || !strings.Contains(c[0].Message, message) ||
 				len(s.Status.Weaknesses) == 0 {
@@ -82,14 +86,14 @@ func TestStageSecrets(t *testing.T) {
 		p.Apply(strings.NewReplacer(append(more, "name: db", "name: "+name, "db-login", name)...).Replace(sync))
 	}
 	like("other", "serviceAccount: web", "serviceAccount: other")
-	synced("other", "other", "", "Denied", "polic")
+	synced("other", "other", absent, "Denied", "polic")
 	m.OK(here("kubectl create secret generic -n shop taken --from-literal=mine=yes"))
 	like("taken")
 	synced("taken", "taken", "mine:yes", "Conflict", "")
 	admin("", "secret policy set transit/shop --can read"+web)
 	admin("", "transit create shop")
 	like("reserved", p.NS+"/db-password", "transit/"+p.NS)
-	synced("reserved", "reserved", "user:me", "Denied", "never")
+	synced("reserved", "reserved", absent, "Denied", "never")
 	for _, verb := range []string{"get", "list", "patch", "delete"} {
 		if out, _, _ := m.Run("kubectl auth can-i --as system:serviceaccount:countersign:countersign -n " + p.NS +
 			" " + verb + " secrets"); !strings.HasPrefix(out, "no") {

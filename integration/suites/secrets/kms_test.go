@@ -349,6 +349,34 @@ func TestKMS(t *testing.T) {
 	w.NoPlaintext("etcd", []byte(w.stored("")))
 }
 
+// TestKMSSeedInAnOutage: only the API server that lacks another's seed stops being ready, and it recovers by itself.
+func TestKMSSeedInAnOutage(t *testing.T) {
+	harness.Slow(t, "kubernetes", "kubeapi")
+	w := newKMSWorld(t)
+	reader, writer := w.machines[0], w.machines[1]
+	w.shell.OK("countersign transit create kube")
+	w.shell.OK("countersign entry create -s agent:label:role:control-plane -s unix:uid:0 " +
+		"--id spiffe://example.org/kube/kms")
+	w.shell.OK(kmsPolicy + "encrypt,decrypt")
+	w.until("the members have the entry and the policy", w.everyMemberKnows)
+	for _, m := range []*controlPlane{reader, writer} {
+		w.startProvider(m, "kube", "the transit key works")
+		w.startAPIServer(m)
+		w.until(m.url+" is ready", func() error { return w.ready(m) })
+	}
+	w.must(w.read(writer, w.write(reader)))
+	for _, m := range w.Members {
+		m.Kill()
+	}
+	w.write(writer)
+	w.unready(reader)
+	w.must(errors.Join(w.ready(writer), w.read(writer, w.write(reader))))
+	for _, m := range w.Members {
+		w.must(w.LaunchMember(m))
+	}
+	w.works("after the outage", reader, writer)
+}
+
 // everyMemberKnows returns nil once all members have every write, which an admin's read waits for.
 func (w *kmsWorld) everyMemberKnows() (err error) {
 	for _, m := range w.Members {

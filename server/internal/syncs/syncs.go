@@ -51,7 +51,7 @@ func (s Service) ReadForSync(ctx context.Context,
 	}
 	resource := rpc.ShortText(req.Resource)
 	got, until, err := s.Read(ctx, resource, identity.SortSelectors(sel), req.Name, req.Have)
-	if err == nil && got.Id != req.Have {
+	if err == nil && len(got.Value) > 0 {
 		err = s.Record(ctx, audit.Event{
 			Action: rpc.RowOf(adminv1.SecretSyncs_ReadForSync_FullMethodName).Action, Outcome: audit.OK,
 			Subjects: []string{req.Name}, Details: audit.Details{{Key: "resource", Value: resource}},

@@ -44,7 +44,8 @@ var Kinds = []Kind{
 		"entries and role bindings for admins that are too broad, or give no role"},
 	{"intentions", "countersign intention list",
 		"intentions that have no effect or override others, and limits that are nearly reached"},
-	{"secrets", "countersign secret list", "the same for secret policies, and secrets that have expired"},
+	{"secrets", "countersign secret list", "the same for secret policies, expired secrets, " +
+		"copies kept after an error, and lost versions of Kubernetes' keys"},
 	{"databases", "countersign database list",
 		"logins that cannot be ended, and databases that wait for `database resume`"},
 	{"acme", "countersign acme account list",

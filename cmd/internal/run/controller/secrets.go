@@ -11,6 +11,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
 )
 
 // remoteSecrets is the controller.SecretSource that asks a member.
@@ -40,7 +41,14 @@ func (r remoteSecrets) ReadForSync(ctx context.Context, resource string, sel []i
 			return res.Secret, api.TimeFromWire(res.Until), nil
 		}
 		err = fmt.Errorf("%w: the member's answer is not about %s", identity.ErrUnavailable, name)
-	case codes.PermissionDenied, codes.NotFound, codes.InvalidArgument: // a decision, which withdraws the value
+	case codes.InvalidArgument:
+		if secret.CheckName(name) == nil { // the fault is in the call, such as too many labels on the namespace
+			return nil, time.Time{}, fmt.Errorf("%w: asking a member: %v", identity.ErrUnavailable, err)
+		}
+		err = api.FromStatus(err)
+	case codes.Unavailable:
+		err = api.FromStatus(err)
+	case codes.PermissionDenied, codes.NotFound: // a decision, which withdraws the value
 		err = api.FromStatus(err)
 	default: // also a member of a release without this call
 		err = fmt.Errorf("%w: asking a member: %v", identity.ErrUnavailable, err)

@@ -25,6 +25,7 @@ func TestOnlyADecisionWithdrawsAValue(t *testing.T) {
 	admitted := func(context.Context) error { return nil }
 	for code, want := range map[codes.Code]error{
 		codes.OK: nil, codes.PermissionDenied: identity.ErrDenied, codes.NotFound: identity.ErrNotFound,
+		codes.InvalidArgument: identity.ErrUnavailable, codes.Unavailable: identity.ErrUnavailable,
 		codes.Unauthenticated: identity.ErrUnavailable, codes.Unimplemented: identity.ErrUnavailable,
 		codes.DeadlineExceeded: identity.ErrUnavailable, codes.ResourceExhausted: identity.ErrUnavailable,
 	} {

@@ -159,6 +159,8 @@ func TestStatusOutlastsAnOutageButNoRefusal(t *testing.T) {
 			}
 			_, err = p.Decrypt(t.Context(), sealed)
 			wantError(t, err, api.Code(fault), "decrypting")
+			clear(m.faults)
+			must(p.Decrypt(t.Context(), sealed))
 		}
 		clear(m.faults)
 		m.hang = true

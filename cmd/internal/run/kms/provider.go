@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/singleflight"
@@ -45,11 +46,14 @@ type provider struct {
 	log        *slog.Logger
 	life       context.Context // of the probes, which outlast the calls that start them
 	probes     singleflight.Group
+	failure    atomic.Pointer[failure]
 
 	mu      sync.Mutex
 	keyID   string // of the last probe that members answered; empty: none, or they refused it
 	version uint32 // of the last probe that succeeded
 	fault   string // of the last probe, so that it is logged once
+
+	used []*secretv1.UsedKeyVersion // replaced under mu, and never modified
 }
 
 // keyID names key material, because the API server keeps its seed for as long as the ID stays the same.
@@ -62,7 +66,7 @@ func (p *provider) transit(ctx context.Context, operation, key string,
 	caller := &secretv1.KMSProvider{ClusterCas: p.clusterCAs}
 	if operation == "encrypt" { // a member that lags must not take the API server back to an older version
 		p.mu.Lock()
-		caller.SeenVersion = p.version
+		caller.SeenVersion, caller.Used = p.version, p.used
 		p.mu.Unlock()
 	}
 	ctx, cancel := context.WithTimeout(secrets.Header(ctx), callTimeout)
@@ -76,6 +80,11 @@ func (p *provider) transit(ctx context.Context, operation, key string,
 	if len(res.KeyFingerprint) == 0 { // such a member has not marked the key either
 		return nil, fmt.Errorf("%w: the member is of a release without KMS providers: upgrade all members",
 			identity.ErrPrecondition)
+	}
+	if key == p.key {
+		p.noteUsed(&secretv1.UsedKeyVersion{
+			Version: res.KeyVersion, Fingerprint: res.KeyFingerprint, CreatedAt: res.KeyCreatedAt,
+		})
 	}
 	return res, nil
 }
@@ -93,6 +102,7 @@ func (p *provider) Encrypt(ctx context.Context, req *kmsv2.EncryptRequest) (*kms
 // Decrypt decrypts a seed that the API server has found in etcd.
 func (p *provider) Decrypt(ctx context.Context, req *kmsv2.DecryptRequest) (*kmsv2.DecryptResponse, error) {
 	seed, err := p.decrypt(ctx, req)
+	p.noteDecrypt(req, err)
 	if err != nil {
 		return nil, p.failed("decrypting", req.Uid, err)
 	}
@@ -113,6 +123,7 @@ func (p *provider) decrypt(ctx context.Context, req *kmsv2.DecryptRequest) ([]by
 		return nil, fmt.Errorf("%w (this was encrypted with transit key %+.80q: correct --key, or let the provider "+
 			"decrypt with both keys)", err, key)
 	case errors.Is(err, identity.ErrInvalid), errors.Is(err, identity.ErrNotFound):
+		p.noteNeeded(req.KeyId)
 		return nil, fmt.Errorf("%w (it needs the key ID %+.400q: if that version is lost, "+
 			"restore a backup that has it)", err, req.KeyId)
 	case err != nil:
@@ -135,7 +146,7 @@ func (p *provider) failed(what, uid string, err error) error {
 //
 // An API server whose Status fails is not ready, and refuses writes three minutes later, although its seed would still
 // do. So while no member answers, Status repeats the last key ID. A refusal is passed on: that is how an admin takes
-// the key from a running cluster.
+// the key from a running cluster. After a failed Decrypt, the answer also reports ill health: see health.go.
 func (p *provider) Status(ctx context.Context, _ *kmsv2.StatusRequest) (*kmsv2.StatusResponse, error) {
 	var late <-chan time.Time
 	if p.lastKeyID() != "" {
@@ -156,7 +167,7 @@ func (p *provider) Status(ctx context.Context, _ *kmsv2.StatusRequest) (*kmsv2.S
 			return nil, status.FromContextError(ctx.Err()).Err()
 		}
 		if id := p.lastKeyID(); id != "" {
-			return &kmsv2.StatusResponse{Version: "v2", Healthz: "ok", KeyId: id}, nil
+			return &kmsv2.StatusResponse{Version: "v2", Healthz: p.healthz(), KeyId: id}, nil
 		}
 		if err != nil {
 			return nil, status.Errorf(api.Code(err), "trying transit key %s: %v", p.key, err)
@@ -187,6 +198,9 @@ func (p *provider) probeUntilAnswered() {
 // probe tries the key, and notes the outcome.
 func (p *provider) probe() error {
 	res, err := p.roundTrip()
+	if err == nil {
+		p.retryFailure()
+	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if err == nil {
@@ -203,8 +217,8 @@ func (p *provider) probe() error {
 		return err
 	}
 	if p.fault = err.Error(); p.keyID != "" {
-		p.log.Warn("no member answers: the API server keeps working, but do not restart it or this provider",
-			"error", err)
+		p.log.Warn("no member answers: the API server works until it needs a seed, so do not restart it or "+
+			"this provider", "error", err)
 	} else {
 		p.log.Error("the transit key cannot be used, so the API server is not ready", "key", p.key, "error", err)
 	}

@@ -27,6 +27,7 @@ import (
 type Client struct {
 	secretv1.SecretsClient
 	conn *grpc.ClientConn
+	uses []*secretv1.Use // what the caller of Follow needs of each version
 }
 
 // Dial takes unix:///PATH or tcp://IP:PORT. It connects at the first call.
@@ -41,7 +42,7 @@ func Dial(endpoint string) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("connecting to %s: %w", endpoint, err)
 	}
-	return &Client{secretv1.NewSecretsClient(conn), conn}, nil
+	return &Client{SecretsClient: secretv1.NewSecretsClient(conn), conn: conn}, nil
 }
 
 // Conn returns the connection, for the agent's other services.
@@ -72,10 +73,13 @@ func Explain(err error) error {
 // It names its database logins to each new stream, and so keeps them. With ownLogins they are made for it alone.
 func (c *Client) Follow(ctx context.Context, names []string, ownLogins bool, send func(secrets.State)) error {
 	logins := map[string]*secretv1.Secret{}
+	var held receipts
+	send = held.track(send)
 	pause := retry.Backoff{Min: 100 * time.Millisecond, Max: 5 * time.Second}
 	for {
 		began := time.Now()
-		err := c.watch(ctx, &secretv1.WatchRequest{Names: names, OwnLogins: ownLogins}, logins, send)
+		req := &secretv1.WatchRequest{Names: names, OwnLogins: ownLogins, Receipts: held.current(), Uses: c.uses}
+		err := c.watch(ctx, req, logins, send)
 		if ctx.Err() != nil {
 			return nil
 		}

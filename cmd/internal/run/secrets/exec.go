@@ -145,6 +145,7 @@ func (s *Supply) Start(ctx context.Context, endpoint string, log *slog.Logger) (
 	if err != nil {
 		return nil, err
 	}
+	client.uses = s.uses()
 	following, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	s.log, s.cancel = log, cancel
 	states := make(chan secrets.State)

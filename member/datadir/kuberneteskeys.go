@@ -1,0 +1,44 @@
+package datadir
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"countersign.io/countersign/internal/secretcopy"
+	"countersign.io/countersign/seal"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secret/transit"
+)
+
+// kubernetesRescue says what to do about lost versions of a key that Kubernetes uses. They are younger than the backup,
+// and so are their seeds, which gives the deadline.
+func kubernetesRescue(made, now time.Time) string {
+	deadline := made.Add(secretcopy.SeedTime).UTC()
+	when := "before " + deadline.Format(time.RFC3339) + ", 24 hours after the backup, when they may begin"
+	if !now.Before(deadline) {
+		when = "at once: at " + deadline.Format(time.RFC3339) + ", 24 hours after the backup, they may have begun"
+	}
+	return "do not restart those API servers, and write all Secrets again " + when +
+		" to forget their seeds (docs/kubernetes/encryption.md)"
+}
+
+// kubernetesSteps warns of a backup's transit key, unless Kubernetes does not use it.
+func (d *Dir) kubernetesSteps(sealed *secret.Sealed, keyring *seal.Keyring, rescue string) []string {
+	name := strings.TrimPrefix(sealed.Name, secret.TransitPrefix)
+	data, err := secret.Envelope{TrustDomain: d.TrustDomain, Unwrap: keyring.Open}.Open(sealed)
+	defer clear(data)
+	var key *transit.Key
+	if err == nil {
+		key, err = transit.Parse(d.TrustDomain.Name(), name, data)
+	}
+	switch {
+	case err != nil:
+		return []string{fmt.Sprintf("transit key %s cannot be opened (%v): if it encrypts Kubernetes' Secrets, "+
+			"do not restart those API servers, and restore another backup", name, err)}
+	case key.Kubernetes():
+		return []string{fmt.Sprintf("transit key %s encrypts Kubernetes' Secrets, and is back at version %d: "+
+			"if it was rotated after this backup, %s", name, key.Newest(), rescue)}
+	}
+	return nil
+}

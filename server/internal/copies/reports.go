@@ -1,0 +1,148 @@
+package copies
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+)
+
+// Reports live in the memory of the member that was asked. A holder in trouble asks again at least every minute.
+const (
+	maxReports  = 4096
+	reportTime  = 3 * time.Minute
+	collectTime = 2 * time.Second
+)
+
+type reportKey struct{ name, holder string }
+
+type report struct {
+	*memberv1.CopyReport
+	at time.Time
+}
+
+// Holder names a workload in findings. It may have no agent.
+func Holder(id, agent string) string {
+	if agent == "" {
+		return id
+	}
+	return id + " at agent " + agent
+}
+
+func (s *Service) note(r *memberv1.CopyReport) {
+	r.Holder, r.Detail = rpc.ShortText(r.Holder), rpc.ShortText(r.Detail)
+	s.reports.Add(reportKey{r.Name, r.Holder}, report{r, s.cfg.Now()})
+}
+
+// NoteLostKey notes that a KMS provider has used a version of a transit key that the members lack.
+func (s *Service) NoteLostKey(key, holder, detail string) {
+	if s != nil {
+		s.note(&memberv1.CopyReport{Name: secret.TransitPrefix + key, Holder: holder, Lost: true, Detail: detail})
+	}
+}
+
+// Apply drops the reports about secrets that have changed. A holder whose trouble remains reports it again.
+func (s *Service) Apply(changes []identity.Change) {
+	if s == nil {
+		return
+	}
+	for _, c := range changes {
+		if c.Secret == "" || secret.Reserved(c.Secret) { // no change of a key brings a version back
+			continue
+		}
+		for _, key := range s.reports.Keys() {
+			if key.name == c.Secret {
+				s.reports.Remove(key)
+			}
+		}
+	}
+}
+
+// ListCopyReports tells another member the current reports.
+func (s *Service) ListCopyReports(_ *memberv1.ListCopyReportsRequest,
+	stream grpc.ServerStreamingServer[memberv1.CopyReport]) error {
+	return s.sendReports(nil, stream.Send)
+}
+
+func (s *Service) sendReports(_ *memberv1.CopyReport, send func(*memberv1.CopyReport) error) error {
+	for _, r := range s.reports.Values() {
+		if s.cfg.Now().Sub(r.at).Abs() > reportTime {
+			continue
+		}
+		if err := send(r.CopyReport); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// collect returns the reports of all members, by name. Other checks name the members that are away or older, and the
+// holders leave those that are away.
+func (s *Service) collect(ctx context.Context) map[string][]*memberv1.CopyReport {
+	ctx, cancel := peers.WithinDeadline(ctx, collectTime)
+	defer cancel()
+	byName, seen := map[string][]*memberv1.CopyReport{}, map[reportKey]bool{}
+	peers.Question[memberv1.CopyReport]{
+		Own: s.sendReports,
+		Other: func(c *grpc.ClientConn, _ *memberv1.CopyReport) (memberv1.Copies_ListCopyReportsClient, error) {
+			return memberv1.NewCopiesClient(c).ListCopyReports(ctx, &memberv1.ListCopyReportsRequest{})
+		},
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(_ string, r *memberv1.CopyReport) {
+		if key := (reportKey{r.Name, r.Holder}); !seen[key] {
+			seen[key] = true
+			byName[r.Name] = append(byName[r.Name], r)
+		}
+	})
+	return byName
+}
+
+// Examine has one finding for each name with a report. Keys come first, because a long list of findings is cut.
+func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+	if s == nil {
+		return
+	}
+	byName := s.collect(ctx)
+	names := slices.Sorted(maps.Keys(byName))
+	for _, keys := range []bool{true, false} {
+		for _, name := range names {
+			if secret.Reserved(name) == keys {
+				addFinding(x, byName[name])
+			}
+		}
+	}
+}
+
+func addFinding(x *checkup.Report, all []*memberv1.CopyReport) {
+	r := slices.MinFunc(all, func(a, b *memberv1.CopyReport) int {
+		return cmp.Or(cmp.Compare(a.Detail, b.Detail), cmp.Compare(a.Holder, b.Holder))
+	})
+	holders := r.Holder
+	if len(all) > 1 {
+		holders = fmt.Sprintf("%s and %d more", r.Holder, len(all)-1)
+	}
+	switch key, isKey := strings.CutPrefix(r.Name, secret.TransitPrefix); {
+	case isKey:
+		x.Add(checkup.Error, "transit key "+key, r.Detail+" (reported by "+holders+")",
+			"do not restart the API servers: write all Secrets again (docs/kubernetes/encryption.md), and then "+
+				"restart the providers, which ends this finding")
+	case r.Lost:
+		x.Add(checkup.Warning, "secret "+r.Name,
+			"the members have lost a version, as by a restore, and its copy is kept by "+holders,
+			"put the right value again before the copy is gone, or destroy the secret to withdraw it")
+	default:
+		x.Add(checkup.Warning, "secret "+r.Name, "the last good value is kept by "+holders+": "+r.Detail,
+			"correct that, usually by putting a new version")
+	}
+}

@@ -1,0 +1,121 @@
+package secrets
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secretcopy"
+)
+
+// A follower keeps the version that it has while the members have lost it, or while it cannot use the newest. Each read
+// names the followers' copies, and the member says which may stay. The agent needs none of their values for that, so
+// it works across the agent's restart. Store.mu guards everything here.
+
+// holding is what one follower has of a name, and what it needs of the next version.
+type holding struct {
+	receipt secretcopy.Receipt // zero: it has no copy, or got it from a member without receipts
+	uses    []*secretv1.Use
+	fault   string // why it cannot use the newest version
+}
+
+func newHolding(name string, req Request) holding {
+	h := holding{receipt: secretcopy.ParseReceipt(req.Receipts[name])}
+	for _, use := range req.Uses {
+		if use.Name == name {
+			h.uses = append(h.uses, use)
+		}
+	}
+	return h
+}
+
+// unusable says why the follower cannot use a version. It quotes no part of the value.
+func (h *holding) unusable(s *secretv1.Secret) error {
+	for _, use := range h.uses {
+		sel := Selector{use.Name, use.Field}
+		value, err := sel.Pick(s.Value)
+		if err != nil {
+			return err
+		}
+		if use.Variable && bytes.IndexByte(value, 0) >= 0 {
+			return fmt.Errorf("%s has a NUL byte, which no variable can hold", sel)
+		}
+	}
+	return nil
+}
+
+// admit returns the state that the follower is to get. That is a Passing error if it is to keep its copy.
+func (h *holding) admit(now State, e *entry) State {
+	if isLogin(now.Name) || (now.Secret == nil && Passing(now.Err)) {
+		return now
+	}
+	h.fault = ""
+	if now.Secret != nil && now.Secret.Id == h.receipt.ID {
+		return now
+	}
+	state, judged := e.copyStates[h.receipt.ID]
+	refused := now.Secret == nil && !errors.Is(now.Err, identity.ErrNotFound)
+	if refused || h.receipt.ID == "" || h.receipt.Expired(time.Now()) {
+		state, judged = secretv1.CopyState_COPY_STATE_ENDED, true
+	}
+	var fault error
+	if now.Secret != nil {
+		fault = h.unusable(now.Secret)
+	}
+	switch {
+	case !judged && e.failure != nil && now.Secret != nil: // the follower came after the last answer
+		now.Secret, now.Err = nil, fmt.Errorf("%w: %v", identity.ErrUnavailable, e.failure)
+	case state == secretv1.CopyState_COPY_STATE_LOST:
+		now.Secret, now.Err = nil, fmt.Errorf("%w: the members have lost this version, so its copy stays",
+			identity.ErrUnavailable)
+	case fault != nil && state == secretv1.CopyState_COPY_STATE_VALID:
+		h.fault = fmt.Sprintf("version %d cannot be used: %v", now.Secret.Version, fault)
+		now.Secret, now.Err = nil, fmt.Errorf("%w: the last good value stays, because %s",
+			identity.ErrUnavailable, h.fault)
+	case fault != nil:
+		h.receipt = secretcopy.Receipt{}
+	default:
+		h.receipt = secretcopy.ParseReceipt(now.Secret.GetReceipt())
+	}
+	return now
+}
+
+// copies returns the versions that the entry and its followers have, each once, and their IDs.
+func (e *entry) copies() (ids []string, all []*secretv1.Copy) {
+	add := func(r secretcopy.Receipt, fault string) {
+		switch i := slices.Index(ids, r.ID); {
+		case i >= 0:
+			all[i].Fault = max(all[i].Fault, fault)
+		case r.ID != "" && len(ids) < secretcopy.MaxCopies:
+			ids, all = append(ids, r.ID), append(all, &secretv1.Copy{Receipt: r.String(), Fault: fault})
+		}
+	}
+	add(secretcopy.ParseReceipt(e.secret.GetReceipt()), "")
+	for f := range e.followers {
+		for i := range f.names {
+			if n := &f.names[i]; n.entry == e {
+				add(n.held.receipt, n.held.fault)
+			}
+		}
+	}
+	return ids, all
+}
+
+// takeStates notes a member's answer about the result of copies. It reports whether one is kept because of an error.
+// The read is then repeated like a failed one, which keeps the member's finding current.
+func (e *entry) takeStates(ids []string, asked []*secretv1.Copy, states []secretv1.CopyState) (troubled bool) {
+	e.copyStates = nil
+	if len(ids) == 0 || len(states) != len(ids) { // a refusal, or a member of an earlier release
+		return false
+	}
+	e.copyStates = map[string]secretv1.CopyState{}
+	for i, state := range states {
+		e.copyStates[ids[i]] = state
+		troubled = troubled || state == secretv1.CopyState_COPY_STATE_LOST || asked[i].Fault != ""
+	}
+	return troubled
+}

@@ -1,0 +1,74 @@
+package secrets
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"time"
+
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secretcopy"
+)
+
+func TestOnlyADecisionTakesAFollowersCopy(t *testing.T) {
+	const (
+		ended = secretv1.CopyState_COPY_STATE_ENDED
+		valid = secretv1.CopyState_COPY_STATE_VALID
+		lost  = secretv1.CopyState_COPY_STATE_LOST
+	)
+	good, bad := state(`{"user":"b"}`, time.Time{}), state(`{"usr":"s3cret"}`, time.Time{})
+	for name, c := range map[string]struct {
+		now             State
+		copy            secretv1.CopyState
+		expired, outage bool
+		stays           bool
+	}{
+		"a new version":              {now: good, copy: valid},
+		"one without the field":      {now: bad, copy: valid, stays: true},
+		"one with a NUL":             {now: state(`{"user":"\u0000"}`, time.Time{}), copy: valid, stays: true},
+		"the last good is destroyed": {now: bad, copy: ended},
+		"no member can be asked":     {now: bad, outage: true, stays: true},
+		"not found":                  {now: State{Err: identity.ErrNotFound}, copy: valid},
+		"not found before an outage": {now: State{Err: identity.ErrNotFound}, outage: true},
+		"lost":                       {now: State{Err: identity.ErrNotFound}, copy: lost, stays: true},
+		"an older version is back":   {now: good, copy: lost, stays: true},
+		"lost and refused":           {now: State{Err: identity.ErrDenied}, copy: lost},
+		"lost and expired":           {now: State{Err: identity.ErrNotFound}, copy: lost, expired: true},
+	} {
+		h := holding{
+			receipt: secretcopy.Receipt{ID: "held"},
+			uses:    []*secretv1.Use{{Name: "shop/a", Field: "user", Variable: true}},
+		}
+		e := &entry{copyStates: map[string]secretv1.CopyState{"held": c.copy}}
+		if c.expired {
+			h.receipt.ExpiresAt = time.Unix(1, 0)
+		}
+		if c.outage {
+			e = &entry{failure: identity.ErrUnavailable}
+		}
+		got := h.admit(c.now, e)
+		if Passing(got.Err) != c.stays || (h.receipt.ID == "held") != c.stays || strings.Contains(h.fault, "s3cret") {
+			t.Errorf("%s: got %v with the receipt %v; want that the copy stays: %t", name, got, h.receipt, c.stays)
+		}
+	}
+}
+
+func TestAFolderKeepsItsReceipts(t *testing.T) {
+	const receipt = "v1 ABC 7 9 0"
+	f, st := newFolder(t.TempDir()), state(`{"user":"a","port":1}`, time.Time{})
+	st.Secret.Receipt = receipt
+	f.Apply(st)
+	wantFiles(t, f, "a1", 1)
+	f = newFolder(f.Dir)
+	f.Restore()
+	f.Fail(errors.New("too many open files"))
+	wantFiles(t, f, "a1", 2)
+	if req := f.Request(); req.Receipts["shop/a"] != receipt || len(req.Uses) != 2 {
+		t.Errorf("after a restart it asks %v, want the receipt and both fields", req)
+	}
+	f.Fail(identity.ErrNotFound)
+	if req := f.Request(); len(req.Receipts) != 0 {
+		t.Errorf("after a withdrawal it names %v, want no receipt", req.Receipts)
+	}
+}
