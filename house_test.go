@@ -292,7 +292,7 @@ var serverLayers = [][]string{
 	{"checkup", "servertest", "internal/nodenames", "internal/logsearch"},
 	{"access", "clock", "internal/holders", "internal/copies"},
 	{"internal/view"},
-	{"census", "internal/effects"},
+	{"census", "internal/losses", "internal/effects"},
 	{"internal/write", "internal/joined"},
 	{
 		"admission", "authority", "directory", "export", "home", "issuance", "membership", "operator", "partners",

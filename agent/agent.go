@@ -221,6 +221,7 @@ func (a *Agent) wire() {
 		Servers: cfg.Servers, Version: cfg.Version, KubeNode: cfg.KubeNode, Log: a.log, Tracer: cfg.Tracer,
 		Dial: cfg.Dial, Anchors: a.sessionAnchors, Own: a.own.Load, UntilFirstLoss: a.cache.UntilFirstLoss,
 		Compromised: &a.compromised, Hostname: cfg.Hostname, RevocationDigests: a.relay.RevocationDigests,
+		DescribeHistory: a.describeHistory,
 	}
 	if cfg.Pod != nil {
 		toMembers.PodToken = a.podToken

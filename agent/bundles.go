@@ -25,6 +25,7 @@ func (a *Agent) setTrust(t *trust.Bundles) {
 	}
 	if old != nil && !trust.SharesAuthority(old.Own, t.Own) { // the cluster was made anew
 		a.beginHistory(0)
+		a.store.ForgetPosition()
 		a.relay.BeginHistory()
 	}
 	a.link.ExpectTaint(old, t)

@@ -249,6 +249,7 @@ func (a *Agent) adopt(s *link.Session) error {
 		s.Close()
 		return err
 	}
+	a.sawPush(first)
 	stream.relay = a.relay.ConnectTo(first.GetState(), stream.wake)
 	a.recontact.Store(false)
 	if s.ConnectedAs != nil {

@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
 
@@ -199,6 +200,7 @@ func (a *Agent) issueAt(ctx context.Context, s *link.Session, batch []*issueRequ
 			fault.ErrBadResponse, len(resp.Results), len(batch))
 	}
 	a.link.ObserveRevision(s, resp.Revision, 0)
+	a.store.SawPosition(epoch.Position{Sequence: resp.BundleSequence, Revision: resp.Revision})
 	if err := a.addFederated(resp.Federated); err != nil {
 		return nil, fmt.Errorf("asking for X.509-SVIDs: %w", err)
 	}

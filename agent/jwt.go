@@ -20,6 +20,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
@@ -166,6 +167,7 @@ func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []s
 			return fmt.Errorf("asking for JWT-SVIDs: %w", err)
 		}
 		a.link.ObserveRevision(s, resp.Revision, 0)
+		a.store.SawPosition(epoch.Position{Sequence: resp.BundleSequence, Revision: resp.Revision})
 		if resp.Revision < since {
 			at, verdict = s, link.ErrLags
 			return nil

@@ -42,6 +42,7 @@ func (a *Agent) receive(s *syncStream) error {
 		if err != nil {
 			return api.FromStatus(err)
 		}
+		a.sawPush(m)
 		if s.relay.Handle(m) {
 			continue
 		}

@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/idle"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft"
@@ -129,8 +130,11 @@ func (m *member) afterRebuild(ctx context.Context) error {
 		return err
 	}
 	// 3. Agents and proxies that followed this member refuse lower revisions, unless the sequence shows a new history.
-	_, err = m.beginHistory(ctx, m.store.Writer(m.node), sequence)
-	return err
+	w := m.store.Writer(m.node)
+	if m.store.Level() < epoch.Level {
+		return m.beginHistory(ctx, w, sequence)
+	}
+	return w.BeginEpoch(ctx, epoch.Break{Cause: epoch.Rebuild, At: m.hooks.now(), Sequence: sequence})
 }
 
 // reportCopy compares a copy with the state. An unreadable copy is reported as such, and does not keep the member out.

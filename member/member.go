@@ -493,7 +493,7 @@ func (m *member) replicate(ctx context.Context) error {
 		DivergedDir: m.data.File(divergedDir), SaveWithCopy: m.completeCopy, Rebuilt: m.afterRebuild,
 		SnapshotThreshold: m.hooks.snapshotThreshold, SnapshotInterval: m.hooks.snapshotInterval,
 		TrailingLogs: m.hooks.trailingLogs, Proposed: m.timings.proposed, Applied: m.timings.applied,
-		Impaired: m.impaired, Witness: m.data.File("applied"),
+		Impaired: m.impaired, Witness: m.data.File("applied"), BeforeAppend: m.beforeWrite,
 		// An election must not take longer than members may be stale.
 		MaxHeartbeatTimeout: min(raft.DefaultMaxHeartbeatTimeout, c.MaxStaleness/2),
 	})
@@ -541,7 +541,7 @@ func (m *member) replicate(ctx context.Context) error {
 		Migration:     replicatedState{m.store, m.store.Writer(m.node)},
 		Disk: server.Disk{
 			Keep: m.saveKnown, IssuedUntil: m.data.IssuedUntil(m.log), KeepIssued: m.data.SaveIssued,
-			Clock:  clock.Source{Seen: seen, Keep: m.data.SaveTime},
+			Clock:  clock.Source{Seen: seen, Keep: m.data.SaveTime, Recovered: m.data.RecoveryPending()},
 			Backup: m.saveRequested, BackupStored: m.backupStored, Degraded: m.degraded,
 		},
 		Authority: server.Authorities{
@@ -559,7 +559,8 @@ func (m *member) replicate(ctx context.Context) error {
 				Enabled: true, Manual: c.CA.Rotation == config.RotationManual, Quick: m.quickRotation,
 			},
 		},
-		State: completeState(m.revokingState(!seen.IsZero())), Cluster: m.cluster(), CA: m.ca, Audit: m.audit,
+		State:   completeState(replicatedState{m.store, m.store.Writer(m.node)}),
+		Cluster: m.cluster(), CA: m.ca, Audit: m.audit,
 		Sealing: m.sealing(), Federation: fed, FetchExports: fetchExports, Home: m.homeConfig(),
 		Checks: []checkup.Check{{Name: "peers", Run: m.examinePeers}}, OpenDatabase: m.openDatabase,
 		Debug: m.debug,

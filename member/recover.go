@@ -4,9 +4,8 @@ import (
 	"context"
 	"time"
 
-	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/store"
 )
 
@@ -21,12 +20,13 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 	for {
 		b := m.store.Bundle()
 		if m.store.Level() >= levelRecover && b.Sequence > 0 && !m.store.Behind() {
-			to, err := m.beginHistory(ctx, w, b.Sequence)
+			err := m.beginRecoveredEpoch(ctx, w, b.Sequence)
 			if err == nil {
 				err = m.data.FinishRecovery()
 			}
 			if err == nil {
-				m.log.Info("the bundle goes on above all that the lost members can have published", "sequence", to)
+				m.log.Info("the bundle goes on above all that the lost members can have published",
+					"sequence", m.store.Bundle().Sequence)
 				return
 			}
 			m.log.Warn("cannot raise the bundle's sequence after the recovery, and agents refuse the bundle until "+
@@ -39,9 +39,19 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 	}
 }
 
-// beginHistory returns the new sequence. It goes by the time at every level, and RecoveredBy covers a slow clock.
-func (m *member) beginHistory(ctx context.Context, w *store.Writer, after uint64) (uint64, error) {
-	now := m.hooks.now()
-	least := max(after+identity.RecoveredBy, revocation.SequenceAt(now))
-	return revocation.BeginHistory(ctx, w, m.store.Level(), now, least)
+// beginRecoveredEpoch returns once that epoch has begun, which the first write of any kind brings about.
+func (m *member) beginRecoveredEpoch(ctx context.Context, w *store.Writer, after uint64) error {
+	if m.store.Level() < epoch.Level {
+		return m.beginHistory(ctx, w, after)
+	}
+	return m.beforeWrite(ctx)
+}
+
+// beforeWrite is raft.Config.BeforeAppend.
+func (m *member) beforeWrite(ctx context.Context) error {
+	s := m.serving.Load()
+	if s == nil {
+		return m.starting()
+	}
+	return s.BeforeWrite(ctx)
 }

@@ -60,22 +60,25 @@ func TestSequenceAfterASnapshot(t *testing.T) {
 	}
 }
 
-// No agent tells this member that its folder was put back, and that it has handed out marks above its log index.
+// No agent tells this member that its folder was put back, and that it has handed out higher marks than it knows.
 func TestRevocationAfterASnapshot(t *testing.T) {
 	t.Parallel()
 	c := testConfig(t)
 	web := spiffeid.RequireFromPath(spiffeid.RequireTrustDomainFromString(c.TrustDomain), "/web")
+	lost := &revocation.SVID{ID: web}
 	for _, restarted := range []bool{false, true} {
 		m, _, stop := startMember(t, c)
-		until(t, "the cluster has revocations", func() bool { return m.store.Level() >= revocation.Level })
-		lost := &revocation.SVID{ID: web, Mark: revocation.Mark(m.store.Revision()) + 1000}
-		_, err := m.revokingState(restarted).Revoke(t.Context(), revocation.Earlier(web, time.Now(), time.Minute, 0))
+		until(t, "the cluster has epochs", func() bool { return len(m.store.History().Epochs) > 0 })
+		if !restarted {
+			lost.Mark = m.store.Revocations().Floor() + 1000
+		}
+		_, err := m.store.Writer(m.node).Revoke(t.Context(), revocation.Earlier(web, time.Now(), time.Minute, 0))
 		if err != nil {
 			t.Fatal(err)
 		}
 		set := m.store.Revocations()
-		if covered := set.Covers(lost) != nil; covered != restarted || set.LostAt().Unix() > 0 {
-			t.Errorf("restarted: %t; a higher mark is covered: %t; a loss at %v", restarted, covered, set.LostAt())
+		if covered := set.Covers(lost) != nil; covered != restarted {
+			t.Errorf("restarted: %t; a higher mark is covered: %t", restarted, covered)
 		}
 		if mark, err := m.markSVID(web, identity.Basis{}); err != nil ||
 			set.Covers(&revocation.SVID{ID: web, Mark: revocation.Mark(mark)}) != nil {

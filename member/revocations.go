@@ -9,7 +9,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/member/datadir"
 )
 
 // A restore takes the state back to before the newest revocations. So a member also keeps them in a file, enforces
@@ -17,39 +16,9 @@ import (
 
 // markSVID is ca.Config.Mark.
 func (m *member) markSVID(id spiffeid.ID, b identity.Basis) (uint64, error) {
-	// After a restore, agents may hold revocations that no member knows.
 	now := m.hooks.now()
-	justRestored := now.Before(revocation.MissedUntil(datadir.RestoredAt(m.store.Revision()), m.c.MaxStaleness))
-	mark, err := revocation.MarkFor(m.store, id, b, now, justRestored)
+	mark, err := revocation.MarkFor(m.store, id, b, now, m.justRestored(now))
 	return uint64(mark), err
-}
-
-// revokingState raises the floor of the marks before a revocation that follows a restart or a pause.
-type revokingState struct {
-	replicatedState
-	restarted time.Time // zero after the first start
-}
-
-func (m *member) revokingState(restarted bool) revokingState {
-	s := revokingState{replicatedState: replicatedState{m.store, m.store.Writer(m.node)}}
-	if restarted {
-		s.restarted = m.hooks.now()
-	}
-	return s
-}
-
-// Revoke replaces that of store.Writer.
-func (s revokingState) Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error) {
-	resumed := time.UnixMicro(int64(s.Bundle().Sequence)) // see revocation.SequenceAt
-	if resumed.Before(s.restarted) {                      // the leader may not have raised the sequence yet
-		resumed = s.restarted
-	}
-	if floor, due := s.Revocations().FloorAfter(resumed, &r); due {
-		if _, err := s.Writer.Revoke(ctx, floor); err != nil {
-			return revocation.Record{}, err
-		}
-	}
-	return s.Writer.Revoke(ctx, r)
 }
 
 func (m *member) loadRevocations() error {

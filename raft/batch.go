@@ -43,6 +43,14 @@ func (n *Node) enqueue(ctx context.Context, cmd []byte) (<-chan outcome, error) 
 			return nil, fmt.Errorf("%w: %w", ErrRefused, err)
 		}
 	}
+	if n.cfg.BeforeAppend != nil {
+		if n.raft.State() != hraft.Leader {
+			return nil, fmt.Errorf("%w: %w", errNotExecuted, hraft.ErrNotLeader)
+		}
+		if err := n.cfg.BeforeAppend(ctx); err != nil { // not wrapped: its outcome is that of another command
+			return nil, fmt.Errorf("%w: %v", errNotExecuted, err)
+		}
+	}
 	p := &proposal{cmd: cmd, until: time.Now().Add(n.cfg.LeaderWait), done: make(chan outcome, 1)}
 	n.inflight.add()
 	select {

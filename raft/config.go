@@ -40,6 +40,9 @@ type Config struct {
 	// Check, if set, is called on the leader before a command enters the log. If it fails, the command is refused with
 	// ErrRefused and that error's text.
 	Check func(cmd []byte) error
+	// BeforeAppend, if set, is called on the leader after Check. It may propose commands that must come first, and is
+	// then called for those too, with their context. If it fails, the proposal is repeated as without a leader.
+	BeforeAppend func(ctx context.Context) error
 	// Impaired, if set, says why this member cannot do a leader's work although Raft works, for example because its
 	// audit log hangs. If that lasts, it hands leadership to a member that can. It MUST NOT block.
 	Impaired func() error

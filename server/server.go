@@ -40,6 +40,7 @@ import (
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/joined"
+	"countersign.io/countersign/server/internal/losses"
 	"countersign.io/countersign/server/internal/migration"
 	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
@@ -97,6 +98,7 @@ type Server struct {
 	authority  *authority.Service
 	insight    *insight.Service
 	anchors    *anchors.Service // nil without whole
+	losses     *losses.Service  // likewise
 
 	keeper   *keeper
 	health   *health.Server
@@ -139,6 +141,7 @@ func (s *Server) Run(ctx context.Context) error {
 	})
 	g.Go(func() error { return s.directory.Run(ctx) })
 	g.Go(func() error { return s.insight.Run(ctx) })
+	g.Go(func() error { s.losses.Run(ctx); return nil })
 	g.Go(func() error { s.anchors.Run(ctx); return nil })
 	g.Go(func() error { return ended(outer, s.cfg.CA.Run(ctx)) })
 	g.Go(func() error { return s.watchReady(ctx) })
@@ -165,6 +168,10 @@ func (s *Server) Run(ctx context.Context) error {
 	})
 	return g.Wait()
 }
+
+// BeforeWrite begins the epoch that a restart or a pause has made due. The owner calls it on the leader before a
+// command enters the log: see raft.Config.BeforeAppend.
+func (s *Server) BeforeWrite(ctx context.Context) error { return s.clock.BeforeWrite(ctx) }
 
 // stop ends the streams first, so that agents move to another member while calls finish here.
 func (s *Server) stop() {

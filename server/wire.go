@@ -40,6 +40,7 @@ import (
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/logsearch"
+	"countersign.io/countersign/server/internal/losses"
 	"countersign.io/countersign/server/internal/migration"
 	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
@@ -152,10 +153,16 @@ func (s *Server) makeServices() (err error) {
 		Verifiers: s.nodeVerifiers(), X509PopRoots: c.X509PopRoots, X509PopKubeCluster: c.X509PopKubeCluster,
 		ReadBarrier: cluster.ReadBarrier,
 	})
+	if s.whole != nil {
+		s.losses = losses.New(losses.Config{
+			State: s.whole, ReadBarrier: c.Cluster.View().ReadBarrier, Now: c.Now, Uptime: s.clock.Uptime, Log: c.Log,
+		})
+	}
 	s.push = push.New(push.Config{
 		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners, Ready: s.Ready,
 		Steady: s.clock.Steady, Audit: s.rpc, AgentChanged: func() { s.insight.AgentChanged() },
 		CheckProvided: s.providers.CheckWorkload, ClusterLevel: c.State.Level, KubeClusters: c.State.KubeClusters,
+		AgentHello: s.losses.Hear,
 		AgentHasSeen: func(ctx context.Context, agent string, revision, sequence uint64) {
 			s.census.FollowRollback(ctx, agent, revision, sequence)
 		},
@@ -550,7 +557,10 @@ func (s *Server) checks() []checkup.Check {
 		{Name: "rotation", Run: s.authority.ExamineRotations},
 		{Name: "federation", Run: s.partners.ExamineEndpoints},
 		{Name: "migration", Run: s.migration.Examine},
-		{Name: "agents", Run: s.census.ExamineAgents},
+		{Name: "agents", Run: func(ctx context.Context, x *checkup.Report) {
+			s.losses.Examine(x)
+			s.census.ExamineAgents(ctx, x)
+		}},
 		{Name: "name-constraint", Run: s.authority.ExamineConstraint},
 		{Name: "powers", Run: func(ctx context.Context, x *checkup.Report) {
 			s.access.ExaminePowers(ctx, x)

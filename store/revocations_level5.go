@@ -37,7 +37,8 @@ func (a *applier) putFloor(old, r *revocation.Record) (any, error) {
 		_, err := a.restoreRevocation(&putData[revocation.Record]{Record: *r})
 		return r, err
 	}
-	if r.Deleted = true; old != nil {
+	r.Deleted = true
+	if old != nil {
 		if old.Revision >= r.Revision && !r.Before.After(old.Before) {
 			return old, nil
 		}

@@ -77,6 +77,9 @@ func rollBackCluster(w *world, _ *host, r *rand.Rand) func() {
 		if unseen {
 			w.seen["rollbacks without a witness"]++
 			w.check(ascending, w.await(failoverTime, w.home.checkSequence))
+			for range oneOf(r, 0, 15) { // the cluster overtakes them
+				w.check(available, w.await(failoverTime, func() error { return w.checkWrites() }))
+			}
 		}
 	}
 }
@@ -98,15 +101,11 @@ func (w *world) loseCluster(p period, kept string) {
 // restore may keep the file of revocations, as the manual advises.
 func restore(w *world, h *host, r *rand.Rand) func() {
 	began := time.Now()
-	chunks, err := exchange[adminv1.BackupChunk](w, h, adminv1.Admin_SaveBackup_FullMethodName, &adminv1.Empty{})
+	file, err := w.saveBackup(h)
 	if err != nil {
 		return nil
 	}
-	var data []byte
-	for _, c := range chunks {
-		data = append(data, c.Data...)
-	}
-	file, taken := w.writeFile(filepath.Join(w.newFolder("backup"), "backup"), data), period{began, time.Now()}
+	taken := period{began, time.Now()}
 	return func() {
 		defer w.occupyAdmin()()
 		w.sleep(time.Second) // for the member to save the last revocation

@@ -20,7 +20,8 @@ type plan struct {
 	Themes        []string
 	Favourite     string // the ID that many operations are about
 	Rounds        [][]step
-	Directed      string // the schedule of directed that comes before the rounds, if any
+	Directed      string        // the schedule of directed that comes before the rounds, if any
+	Break         *historyBreak // if set, it runs in place of all else
 }
 
 // The themes that need something to be installed or probed.

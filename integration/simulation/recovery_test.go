@@ -79,6 +79,9 @@ func (w *world) recover() {
 		w.home.published = nil
 	}
 	w.check(ascending, w.await(failoverTime, w.home.checkSequence))
+	if w.rewound.After(w.recovered) {
+		w.check(available, w.await(atOnce, w.checkNewSVIDsCount))
+	}
 	began, repaired := time.Now(), map[*node]time.Time{}
 	w.awaitRecovery(func() error {
 		if err := w.home.readBundle(); err != nil {

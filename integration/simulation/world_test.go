@@ -75,6 +75,10 @@ func newWorld(p plan, dir string, exit func(result)) *world {
 
 func (w *world) run() {
 	w.turn.Lock()
+	if w.plan.Break != nil {
+		w.runBreak(*w.plan.Break)
+		w.exit(result{})
+	}
 	w.install()
 	if line := w.firstWarning.Load(); line != nil {
 		w.check("a healthy first start logs no warning", errors.New(*line))

@@ -9,6 +9,7 @@ import (
 	"countersign.io/countersign/internal/anchor"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/secret"
 )
@@ -70,6 +71,15 @@ func (o older) DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Reco
 	return errors.ErrUnsupported
 }
 
+func (o older) BeginEpoch(ctx context.Context, b epoch.Break) error {
+	if has, ok := o.given.(interface {
+		BeginEpoch(ctx context.Context, b epoch.Break) error
+	}); ok {
+		return has.BeginEpoch(ctx, b)
+	}
+	return errors.ErrUnsupported
+}
+
 func (o older) Bundle() *identity.Bundle {
 	if has, ok := o.given.(interface{ Bundle() *identity.Bundle }); ok {
 		return has.Bundle()
@@ -109,6 +119,13 @@ func (o older) IntentionsOverlapping(from, to identity.Pattern, limit int) ([]*i
 		return has.IntentionsOverlapping(from, to, limit)
 	}
 	return nil, false
+}
+
+func (o older) History() epoch.History {
+	if has, ok := o.given.(interface{ History() epoch.History }); ok {
+		return has.History()
+	}
+	return epoch.History{}
 }
 
 func (o older) Level() uint32 {

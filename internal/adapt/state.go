@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/anchor"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/secret"
 )
@@ -26,11 +27,13 @@ type State interface {
 	AuditLogs() ([]anchor.Log, error)
 	BanAndRevoke(ctx context.Context, r revocation.Record) error
 	DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Record) error
+	BeginEpoch(ctx context.Context, b epoch.Break) error
 	Bundle() *identity.Bundle
 	DownstreamEntries(id string) []*identity.Entry
 	Entries
 	Federations() []identity.Federation
 	IntentionsOverlapping(from, to identity.Pattern, limit int) (rules []*identity.Intention, complete bool)
+	History() epoch.History
 	Level() uint32
 	Members() []identity.Member
 	Provider(name string) (*identity.Provider, bool)

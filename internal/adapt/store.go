@@ -50,9 +50,11 @@ type Store interface {
 	AdoptRevocations(context.Context, []revocation.Record) error
 
 	// for copies
-	History() epoch.History
 	SecretEvents(name string) (put, destroyed uint64, err error)
 	DestroySecretCopies(ctx context.Context, name string) error
+
+	// for losses
+	ReportLoss(ctx context.Context, l epoch.Loss) error
 
 	// for joined
 	RenewKubeCredential(ctx context.Context, name string, revision uint64, c identity.KubeCredential) error

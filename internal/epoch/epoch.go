@@ -52,6 +52,9 @@ const (
 	Rollback Cause = "rollback" // an agent is ahead of the whole cluster
 )
 
+// Discards reports whether an epoch with this cause is known to discard changes, so that a loss is no surprise.
+func (c Cause) Discards() bool { return c == Recovery || c == Restore || c == Rebuild }
+
 // Epoch is a stretch of history without a break.
 type Epoch struct {
 	Cause    Cause     `json:"cause"`

@@ -47,8 +47,7 @@ func NewFloor(now time.Time) Record {
 // FloorAfter returns the floor that must be stored before r, if any. A member that started or went on at resumed may
 // have been put back to a snapshot without anybody noticing, and the marks of the lost history would escape r.
 func (s *Set) FloorAfter(resumed time.Time, r *Record) (floor Record, due bool) {
-	if !r.Serial.IsZero() || r.ID == FloorID || r.CreatedAt.Sub(resumed) > identity.MaxACMETTL ||
-		s.Floor() >= NewFloor(resumed).Revision {
+	if !r.Serial.IsZero() || r.ID == FloorID || s.Floor() >= NewFloor(resumed).Revision {
 		return Record{}, false
 	}
 	return RoutineFloor(r.CreatedAt), true

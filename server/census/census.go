@@ -215,6 +215,7 @@ func (s *Service) Report(req *memberv1.ReportRequest,
 			Tells: p.ReportsUse, Svids: p.SVIDs, Until: api.TimeToWire(p.Until),
 			Version: p.Version, AckedRevision: p.Revision, Workloads: p.Workloads,
 			Hostname: p.Hostname, Address: p.Address, Instance: p.Instance,
+			ClaimedSequence: p.ClaimedSequence, ClaimedMark: p.ClaimedMark,
 		})
 		if len(msg.Parties) == PartyChunk {
 			if err := stream.Send(msg); err != nil {
@@ -277,6 +278,7 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 				ReportsUse: p.GetTells(), SVIDs: p.GetSvids(), Until: api.TimeFromWire(p.GetUntil()),
 				Version: rpc.ShortText(p.GetVersion()), Revision: p.GetAckedRevision(), Workloads: p.GetWorkloads(),
 				Hostname: identity.AgentName(p.GetHostname()), Address: rpc.ShortText(p.GetAddress()),
+				ClaimedSequence: p.GetClaimedSequence(), ClaimedMark: p.GetClaimedMark(),
 				Instance: rpc.ShortText(p.GetInstance()),
 			})
 		}

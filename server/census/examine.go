@@ -19,17 +19,25 @@ const (
 	absentTime = 10 * time.Minute
 )
 
-// ExamineAgents reports agents that lack the current bundle, run several times, or are connected to no member.
+// ExamineAgents reports agents that lack the current bundle, are ahead of the cluster, run several times, or are
+// connected to no member.
 func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 	s.examineRollback(x)
 	behind, c := s.laggards(ctx)
-	if len(behind) > 0 || len(c.copies) > 0 { // a bundle that has just changed is on its way
+	ahead := s.agentsAhead(ctx, c)
+	if len(behind) > 0 || len(ahead) > 0 || len(c.copies) > 0 { // a bundle that has just changed is on its way
 		if !retry.Sleep(ctx, ackTime) {
 			return
 		}
 		again, now := s.laggards(ctx)
 		maps.DeleteFunc(again, func(id string, _ uint64) bool { _, before := behind[id]; return !before })
 		examineCopies(x, c, now)
+		for _, id := range s.agentsAhead(ctx, now) {
+			if _, before := slices.BinarySearch(ahead, id); before {
+				reportStranded(x, id)
+			}
+			delete(again, id)
+		}
 		behind, c = again, now
 	}
 	want := s.cfg.State.Bundle().Sequence
@@ -61,7 +69,7 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 		default:
 			x.Add(checkup.Warning, "agent "+a.ID,
 				"it is connected to no member, at least since "+last.UTC().Format(time.RFC3339),
-				"start it; only if its node is gone for good, run countersign agent evict "+a.ID)
+				"start it; only if its node is gone for good, run countersign agent evict "+a.ID+s.adviceAfterLoss(x))
 			x.Command("countersign agent show " + a.ID)
 		}
 	}

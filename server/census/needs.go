@@ -3,6 +3,7 @@ package census
 import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
 )
 
@@ -21,6 +22,7 @@ type fullState interface {
 type addedState interface {
 	revocation.History
 	ACMEAccounts() []identity.ACMEAccount
+	History() epoch.History
 	Revision() uint64
 	Revocations() *revocation.Set
 }

@@ -5,12 +5,15 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/revocation"
 )
 
 // needs is Config with the complete interfaces in place of the released ones: see package adapt.
 type needs struct {
 	Config
-	State fullState
+	State   fullState
+	Barrier adapt.Cluster
 }
 
 type fullState interface {
@@ -20,11 +23,13 @@ type fullState interface {
 
 type addedState interface {
 	Bundle() *identity.Bundle
-	RaiseSequence(ctx context.Context, to uint64) error
+	History() epoch.History
+	BeginEpoch(ctx context.Context, b epoch.Break) error
+	revocation.History
 }
 
 func resolve(cfg Config) needs {
-	n := needs{Config: cfg}
+	n := needs{Config: cfg, Barrier: adapt.ClusterOf(cfg.Cluster)}
 	n.State = struct {
 		State
 		addedState

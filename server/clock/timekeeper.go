@@ -32,6 +32,8 @@ type Source struct {
 	Keep func(time.Time) error
 	// Uptime must count elapsed time, including suspend, and must not be settable; nil: the kernel's counter.
 	Uptime func() time.Duration
+	// Recovered says that the cluster was recovered from this member, and has begun no epoch since.
+	Recovered bool
 }
 
 // timekeeper checks this member's clock against its uptime: the clock must equal its earlier reading plus the elapsed

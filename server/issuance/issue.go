@@ -57,6 +57,7 @@ func (s *Service) IssueX509(ctx context.Context,
 		defer end()
 	}
 	resp := &workloadv1.IssueX509Response{Revision: s.cfg.State.Revision()}
+	resp.BundleSequence = s.cfg.State.Bundle().Sequence
 	// The chain is sent once for the batch. A batch during which the issuer was renewed is done again.
 	for range 2 {
 		results, chain, mixed := s.issueBatch(ctx, who, req.Requests)

@@ -24,6 +24,7 @@ func (s *Service) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest)
 		return nil, err
 	}
 	resp := &workloadv1.IssueJWTResponse{Revision: s.cfg.State.Revision()}
+	resp.BundleSequence = s.cfg.State.Bundle().Sequence
 	prepare := func(g grant, sel []identity.Selector, ttl time.Duration, e *audit.Event) (*ca.PreparedJWT, error) {
 		p, err := s.cfg.CA.PrepareJWT(g.ID, req.Audience, ttl)
 		if err == nil {

@@ -76,6 +76,7 @@ func (c *channel) Send(m *nodev1.SyncResponse) error {
 	select {
 	case c.turn <- struct{}{}:
 		defer func() { <-c.turn }()
+		m.BundleSequence = c.service.cfg.State.Bundle().Sequence
 		return c.BidiStreamingServer.Send(m)
 	case <-c.Context().Done():
 		return c.Context().Err()

@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
@@ -41,6 +42,8 @@ type Config struct {
 	AgentChanged func()
 	// AgentHasSeen is told the revision and bundle sequence in an agent's Hello, before the first push. It may be nil.
 	AgentHasSeen func(ctx context.Context, agent string, revision, sequence uint64)
+	// AgentHello is told the whole Hello at the same point. It must not block, and may be nil.
+	AgentHello func(agent string, hello *nodev1.Hello)
 	// CheckProvided must refuse the selectors of an identity provider's workload that is no longer served, with
 	// identity.ErrDenied. It must not block. It is needed if Issuer proves such workloads.
 	CheckProvided func([]identity.Selector) error

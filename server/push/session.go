@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
@@ -35,6 +36,9 @@ type Session struct {
 	weight  int               // of watches; guarded by hub.mu
 	holding int               // how many of watches have an identity; guarded by hub.mu
 	place   place
+	// See usage.Party.
+	claimedSequence atomic.Uint64
+	claimedMark     uint64
 	// outdatedUntil ends the time in which the workloads that an agent reports are taken to have SVIDs that no longer
 	// count. It is set before the first is reported.
 	outdatedUntil time.Time
@@ -83,6 +87,7 @@ func (s *Session) greet(hello *nodev1.Hello) {
 	s.takesRevocations, s.mail.revocations = hello.GetTakesRevocations(), hello.GetTakesRevocations()
 	s.readsStamps = hello.GetReadsStamps()
 	s.revocations.Digests = hello.GetRevocationDigests()
+	s.claimedMark = hello.GetHighestMark()
 }
 
 func (s *Session) post(f func(*mail)) {

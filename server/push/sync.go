@@ -72,6 +72,9 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev
 	if s.cfg.AgentHasSeen != nil {
 		s.cfg.AgentHasSeen(stream.Context(), who.Agent.ID, hello.Revision, hello.BundleSequence)
 	}
+	if s.cfg.AgentHello != nil {
+		s.cfg.AgentHello(who.Agent.ID, hello)
+	}
 	s.noteRefusedKeys(who.Caller, hello.CompromisedKeys)
 	s.cfg.Log.Info("agent connected", "agent", who.Agent.ID, "version", hello.Version, "address", who.Addr)
 	defer s.cfg.Log.Info("agent disconnected", "agent", who.Agent.ID, "address", who.Addr)
@@ -172,6 +175,7 @@ func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 		s.hub.setTainted(sess, u.tainted)
 	}
 	seq := a.GetBundleSequence()
+	sess.claimedSequence.Store(seq)
 	if seq > s.cfg.State.Bundle().Sequence {
 		// The bundle comes from a member that is ahead, and the agent will acknowledge this member's next one. Or the
 		// cluster has lost that bundle, and its number says nothing about its content.

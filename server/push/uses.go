@@ -90,6 +90,7 @@ func (s *Session) party(authority string, longest time.Duration, now time.Time) 
 		ReportsUse: u.reportsUse, SVIDs: u.by[authority].svids, Until: u.by[authority].until,
 	}
 	p.Revision, p.Sequence = s.acked()
+	p.ClaimedSequence, p.ClaimedMark = s.claimedSequence.Load(), s.claimedMark
 	if end := u.since.Add(longest); !u.since.IsZero() && end.After(p.Until) {
 		p.Until = end
 	}

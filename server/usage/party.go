@@ -40,6 +40,7 @@ func (p Party) Merge(o Party) Party {
 		p.Hostname, p.Address = o.Hostname, o.Address
 	}
 	p.Sequence = max(p.Sequence, o.Sequence) // a party never loses a bundle
+	p.ClaimedSequence, p.ClaimedMark = max(p.ClaimedSequence, o.ClaimedSequence), max(p.ClaimedMark, o.ClaimedMark)
 	p.ReportsUse = p.ReportsUse && o.ReportsUse
 	p.SVIDs = max(p.SVIDs, o.SVIDs)
 	if o.Until.After(p.Until) {
@@ -66,6 +67,8 @@ type Party struct {
 	Address   string // of its connection, without the port
 	// Instance tells the processes of one agent apart. It is empty for an older agent or member.
 	Instance string
+	// The highest bundle sequence and mark of a revocation that it says it has, even if no member has reached them.
+	ClaimedSequence, ClaimedMark uint64
 }
 
 // MaxUses bounds the authorities that one agent may name.

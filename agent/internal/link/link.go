@@ -18,6 +18,7 @@ import (
 
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/agent/pace"
+	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/resolve"
@@ -71,6 +72,8 @@ type Config struct {
 	Compromised *distrust.List
 	// RevocationDigests describes the revocations that the agent has; nil: it takes none.
 	RevocationDigests func() []uint64
+	// DescribeHistory adds what the agent has seen to the Hello of a Sync stream. It may be nil.
+	DescribeHistory func(*nodev1.Hello)
 	// UntilFirstLoss returns the time, up to limit, until a workload loses its SVID unless a member answers.
 	UntilFirstLoss func(now time.Time, limit time.Duration) time.Duration
 }

@@ -30,6 +30,7 @@ const (
 //	agent.json   the agent's own SVID
 //	trust.json   bundles and members
 //	uses.json    expiry of the SVIDs that callers may use and that have no file
+//	position.json  the newest point in the cluster's history that the agent has seen
 //	svid/HEX.json  one workload each
 //	mesh/        rules and counts of proxies: see package relay
 //

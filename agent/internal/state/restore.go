@@ -51,6 +51,7 @@ func (s *Store) Restore(now time.Time, accept func(t *trust.Bundles, anchor stri
 		return r
 	}
 	r.Bundles, r.Members = t, members
+	s.restorePosition(t.Own.Sequence)
 	if data, err = readState(s.cfg.Dir.OwnPath(), maxStateFile); data != nil {
 		var o *trust.AgentSVID
 		if o, err = parseOwn(data, t, now); err == nil {

@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/retry"
 )
 
@@ -46,15 +47,18 @@ type Store struct {
 	wake    retry.Signal
 	summary atomic.Pointer[unwritten]
 
-	mu                       sync.Mutex // guards the next three fields
+	mu                       sync.Mutex // guards the next four fields
 	ownChanged, trustChanged bool
 	// early lists the files whose SVIDs are not valid yet. They stay, because this node's clock may be corrected.
-	early []string
+	early    []string
+	position epoch.Position
 
 	// Run owns the rest.
 	faults  map[string]failedWrite // by path
 	backoff retry.Backoff          // between retries
 	again   <-chan time.Time       // nil: there is nothing to retry
+
+	savedPosition epoch.Position
 
 	postponed     []string             // keys of workloads
 	postponedUses map[string]time.Time // the latest expiry of their SVIDs, by authority; the file of uses has it too
@@ -203,6 +207,7 @@ func (s *Store) writeChanges(all bool) {
 			s.recordResult(s.cfg.Dir.UsesPath(), err, func(u *unsaved) { u.uses = true })
 		}
 	}
+	s.savePosition()
 	s.reportFaults(all)
 }
 

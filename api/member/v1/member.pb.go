@@ -538,8 +538,11 @@ type ReportResponse_Party struct {
 	Hostname      string `protobuf:"bytes,11,opt,name=hostname,proto3" json:"hostname,omitempty"`
 	Address       string `protobuf:"bytes,12,opt,name=address,proto3" json:"address,omitempty"`
 	Instance      string `protobuf:"bytes,13,opt,name=instance,proto3" json:"instance,omitempty"` // as in node.v1.Hello; an agent is reported once for each
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// What the agent says that it holds, even if the member has not reached that.
+	ClaimedSequence uint64 `protobuf:"varint,30,opt,name=claimed_sequence,json=claimedSequence,proto3" json:"claimed_sequence,omitempty"`
+	ClaimedMark     uint64 `protobuf:"varint,31,opt,name=claimed_mark,json=claimedMark,proto3" json:"claimed_mark,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ReportResponse_Party) Reset() {
@@ -663,6 +666,20 @@ func (x *ReportResponse_Party) GetInstance() string {
 	return ""
 }
 
+func (x *ReportResponse_Party) GetClaimedSequence() uint64 {
+	if x != nil {
+		return x.ClaimedSequence
+	}
+	return 0
+}
+
+func (x *ReportResponse_Party) GetClaimedMark() uint64 {
+	if x != nil {
+		return x.ClaimedMark
+	}
+	return 0
+}
+
 var File_api_member_v1_member_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_member_proto_rawDesc = "" +
@@ -670,7 +687,7 @@ const file_api_member_v1_member_proto_rawDesc = "" +
 	"\x1aapi/member/v1/member.proto\x12\x15countersign.member.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"A\n" +
 	"\rReportRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1c\n" +
-	"\tauthority\x18\x02 \x01(\tR\tauthority\"\x9d\a\n" +
+	"\tauthority\x18\x02 \x01(\tR\tauthority\"\xeb\a\n" +
 	"\x0eReportResponse\x12>\n" +
 	"\x04self\x18\x01 \x01(\v2*.countersign.member.v1.ReportResponse.SelfR\x04self\x12E\n" +
 	"\aparties\x18\x02 \x03(\v2+.countersign.member.v1.ReportResponse.PartyR\aparties\x1a\xde\x02\n" +
@@ -686,7 +703,7 @@ const file_api_member_v1_member_proto_rawDesc = "" +
 	"\n" +
 	"longest_ms\x18\x06 \x01(\x03R\tlongestMs\x12\x15\n" +
 	"\x06no_key\x18\a \x01(\tR\x05noKey\x12,\n" +
-	"\x03now\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x03now\x1a\xa2\x03\n" +
+	"\x03now\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x03now\x1a\xf0\x03\n" +
 	"\x05Party\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1c\n" +
 	"\tconnected\x18\x02 \x01(\bR\tconnected\x123\n" +
@@ -701,7 +718,9 @@ const file_api_member_v1_member_proto_rawDesc = "" +
 	" \x01(\rR\tworkloads\x12\x1a\n" +
 	"\bhostname\x18\v \x01(\tR\bhostname\x12\x18\n" +
 	"\aaddress\x18\f \x01(\tR\aaddress\x12\x1a\n" +
-	"\binstance\x18\r \x01(\tR\binstance\"\x10\n" +
+	"\binstance\x18\r \x01(\tR\binstance\x12)\n" +
+	"\x10claimed_sequence\x18\x1e \x01(\x04R\x0fclaimedSequence\x12!\n" +
+	"\fclaimed_mark\x18\x1f \x01(\x04R\vclaimedMark\"\x10\n" +
 	"\x0eKeyringRequest\"+\n" +
 	"\x0fKeyringResponse\x12\x18\n" +
 	"\akeyring\x18\x01 \x01(\fR\akeyring\"\xae\x01\n" +

@@ -531,8 +531,12 @@ type Hello struct {
 	TakesRevocations  bool     `protobuf:"varint,9,opt,name=takes_revocations,json=takesRevocations,proto3" json:"takes_revocations,omitempty"`
 	ReadsStamps       bool     `protobuf:"varint,20,opt,name=reads_stamps,json=readsStamps,proto3" json:"reads_stamps,omitempty"`                           // see revocation.Stamp; an agent of 0.4.0 does not
 	RevocationDigests []uint64 `protobuf:"fixed64,10,rep,packed,name=revocation_digests,json=revocationDigests,proto3" json:"revocation_digests,omitempty"` // of those that the agent has: see revocation.Set.Digests
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The newest position that the agent has taken from one message: see package epoch. Older agents leave these out.
+	SeenSequence  uint64 `protobuf:"varint,30,opt,name=seen_sequence,json=seenSequence,proto3" json:"seen_sequence,omitempty"`
+	SeenRevision  uint64 `protobuf:"varint,31,opt,name=seen_revision,json=seenRevision,proto3" json:"seen_revision,omitempty"`
+	HighestMark   uint64 `protobuf:"varint,32,opt,name=highest_mark,json=highestMark,proto3" json:"highest_mark,omitempty"` // of the revocations that it has
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Hello) Reset() {
@@ -640,6 +644,27 @@ func (x *Hello) GetRevocationDigests() []uint64 {
 		return x.RevocationDigests
 	}
 	return nil
+}
+
+func (x *Hello) GetSeenSequence() uint64 {
+	if x != nil {
+		return x.SeenSequence
+	}
+	return 0
+}
+
+func (x *Hello) GetSeenRevision() uint64 {
+	if x != nil {
+		return x.SeenRevision
+	}
+	return 0
+}
+
+func (x *Hello) GetHighestMark() uint64 {
+	if x != nil {
+		return x.HighestMark
+	}
+	return 0
 }
 
 // Watch tells which workloads the agent serves, so that the member can say which of them a change concerns. It
@@ -785,8 +810,9 @@ func (x *Ack) GetTakesTurns() bool {
 }
 
 type SyncResponse struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Revision uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Revision       uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	BundleSequence uint64                 `protobuf:"varint,30,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"` // read after any revision in this message, with which it makes a position
 	// Types that are valid to be assigned to Message:
 	//
 	//	*SyncResponse_State
@@ -832,6 +858,13 @@ func (*SyncResponse) Descriptor() ([]byte, []int) {
 func (x *SyncResponse) GetRevision() uint64 {
 	if x != nil {
 		return x.Revision
+	}
+	return 0
+}
+
+func (x *SyncResponse) GetBundleSequence() uint64 {
+	if x != nil {
+		return x.BundleSequence
 	}
 	return 0
 }
@@ -2307,7 +2340,7 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\trules_ack\x18\x05 \x01(\v2\x1d.countersign.node.v1.RulesAckH\x00R\brulesAck\x125\n" +
 	"\x06report\x18\x06 \x01(\v2\x1b.countersign.node.v1.ReportH\x00R\x06report\x12N\n" +
 	"\x0frevocations_ack\x18\a \x01(\v2#.countersign.node.v1.RevocationsAckH\x00R\x0erevocationsAckB\t\n" +
-	"\amessage\"\xfb\x02\n" +
+	"\amessage\"\xe8\x03\n" +
 	"\x05Hello\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12\x1b\n" +
 	"\tkube_node\x18\x02 \x01(\tR\bkubeNode\x12\x14\n" +
@@ -2320,7 +2353,10 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x11takes_revocations\x18\t \x01(\bR\x10takesRevocations\x12!\n" +
 	"\freads_stamps\x18\x14 \x01(\bR\vreadsStamps\x12-\n" +
 	"\x12revocation_digests\x18\n" +
-	" \x03(\x06R\x11revocationDigests\"\x8d\x02\n" +
+	" \x03(\x06R\x11revocationDigests\x12#\n" +
+	"\rseen_sequence\x18\x1e \x01(\x04R\fseenSequence\x12#\n" +
+	"\rseen_revision\x18\x1f \x01(\x04R\fseenRevision\x12!\n" +
+	"\fhighest_mark\x18  \x01(\x04R\vhighestMark\"\x8d\x02\n" +
 	"\x05Watch\x125\n" +
 	"\x03set\x18\x01 \x03(\v2#.countersign.node.v1.Watch.WorkloadR\x03set\x12\x14\n" +
 	"\x05unset\x18\x02 \x03(\x04R\x05unset\x1a\x7f\n" +
@@ -2342,9 +2378,10 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x03Use\x12\x1c\n" +
 	"\tauthority\x18\x01 \x01(\tR\tauthority\x12\x14\n" +
 	"\x05svids\x18\x02 \x01(\rR\x05svids\x120\n" +
-	"\x05until\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\xda\x02\n" +
+	"\x05until\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\x83\x03\n" +
 	"\fSyncResponse\x12\x1a\n" +
-	"\brevision\x18\x01 \x01(\x04R\brevision\x122\n" +
+	"\brevision\x18\x01 \x01(\x04R\brevision\x12'\n" +
+	"\x0fbundle_sequence\x18\x1e \x01(\x04R\x0ebundleSequence\x122\n" +
 	"\x05state\x18\x02 \x01(\v2\x1a.countersign.node.v1.StateH\x00R\x05state\x128\n" +
 	"\achanged\x18\x03 \x01(\v2\x1c.countersign.node.v1.ChangedH\x00R\achanged\x122\n" +
 	"\x05rules\x18\x04 \x01(\v2\x1a.countersign.node.v1.RulesH\x00R\x05rules\x12;\n" +

@@ -191,14 +191,15 @@ func (x *X509Request) GetPublicKey() []byte {
 }
 
 type IssueX509Response struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Results       []*X509Result          `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`                            // in the order of the requests
-	IssuerChain   [][]byte               `protobuf:"bytes,2,rep,name=issuer_chain,json=issuerChain,proto3" json:"issuer_chain,omitempty"` // DER: what goes behind every leaf
-	Revision      uint64                 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`                         // the state that was decided on
-	Bundle        *Bundle                `protobuf:"bytes,4,opt,name=bundle,proto3" json:"bundle,omitempty"`                              // only for a caller without a certificate
-	Federated     []*Bundle              `protobuf:"bytes,5,rep,name=federated,proto3" json:"federated,omitempty"`                        // of the trust domains that the SVIDs federate with, where the caller was not sent them yet
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Results        []*X509Result          `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`                                       // in the order of the requests
+	IssuerChain    [][]byte               `protobuf:"bytes,2,rep,name=issuer_chain,json=issuerChain,proto3" json:"issuer_chain,omitempty"`            // DER: what goes behind every leaf
+	Revision       uint64                 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`                                    // the state that was decided on
+	Bundle         *Bundle                `protobuf:"bytes,4,opt,name=bundle,proto3" json:"bundle,omitempty"`                                         // only for a caller without a certificate
+	Federated      []*Bundle              `protobuf:"bytes,5,rep,name=federated,proto3" json:"federated,omitempty"`                                   // of the trust domains that the SVIDs federate with, where the caller was not sent them yet
+	BundleSequence uint64                 `protobuf:"varint,30,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"` // read after revision
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *IssueX509Response) Reset() {
@@ -264,6 +265,13 @@ func (x *IssueX509Response) GetFederated() []*Bundle {
 		return x.Federated
 	}
 	return nil
+}
+
+func (x *IssueX509Response) GetBundleSequence() uint64 {
+	if x != nil {
+		return x.BundleSequence
+	}
+	return 0
 }
 
 type X509Result struct {
@@ -547,12 +555,13 @@ func (x *IssueJWTRequest) GetSpiffeId() string {
 }
 
 type IssueJWTResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Svids         []*JWTSVID             `protobuf:"bytes,1,rep,name=svids,proto3" json:"svids,omitempty"`
-	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	Bundle        *Bundle                `protobuf:"bytes,3,opt,name=bundle,proto3" json:"bundle,omitempty"` // only for a caller without a certificate
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Svids          []*JWTSVID             `protobuf:"bytes,1,rep,name=svids,proto3" json:"svids,omitempty"`
+	Revision       uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	Bundle         *Bundle                `protobuf:"bytes,3,opt,name=bundle,proto3" json:"bundle,omitempty"`                                         // only for a caller without a certificate
+	BundleSequence uint64                 `protobuf:"varint,30,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"` // read after revision
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *IssueJWTResponse) Reset() {
@@ -604,6 +613,13 @@ func (x *IssueJWTResponse) GetBundle() *Bundle {
 		return x.Bundle
 	}
 	return nil
+}
+
+func (x *IssueJWTResponse) GetBundleSequence() uint64 {
+	if x != nil {
+		return x.BundleSequence
+	}
+	return 0
 }
 
 type JWTSVID struct {
@@ -1319,13 +1335,14 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\vX509Request\x12=\n" +
 	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x12\x1d\n" +
 	"\n" +
-	"public_key\x18\x02 \x01(\fR\tpublicKey\"\x89\x02\n" +
+	"public_key\x18\x02 \x01(\fR\tpublicKey\"\xb2\x02\n" +
 	"\x11IssueX509Response\x12=\n" +
 	"\aresults\x18\x01 \x03(\v2#.countersign.workload.v1.X509ResultR\aresults\x12!\n" +
 	"\fissuer_chain\x18\x02 \x03(\fR\vissuerChain\x12\x1a\n" +
 	"\brevision\x18\x03 \x01(\x04R\brevision\x127\n" +
 	"\x06bundle\x18\x04 \x01(\v2\x1f.countersign.workload.v1.BundleR\x06bundle\x12=\n" +
-	"\tfederated\x18\x05 \x03(\v2\x1f.countersign.workload.v1.BundleR\tfederated\"\x99\x01\n" +
+	"\tfederated\x18\x05 \x03(\v2\x1f.countersign.workload.v1.BundleR\tfederated\x12'\n" +
+	"\x0fbundle_sequence\x18\x1e \x01(\x04R\x0ebundleSequence\"\x99\x01\n" +
 	"\n" +
 	"X509Result\x124\n" +
 	"\x05error\x18\x01 \x01(\v2\x1e.countersign.workload.v1.ErrorR\x05error\x127\n" +
@@ -1349,11 +1366,12 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\x0fIssueJWTRequest\x12=\n" +
 	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x12\x1a\n" +
 	"\baudience\x18\x02 \x03(\tR\baudience\x12\x1b\n" +
-	"\tspiffe_id\x18\x03 \x01(\tR\bspiffeId\"\x9f\x01\n" +
+	"\tspiffe_id\x18\x03 \x01(\tR\bspiffeId\"\xc8\x01\n" +
 	"\x10IssueJWTResponse\x126\n" +
 	"\x05svids\x18\x01 \x03(\v2 .countersign.workload.v1.JWTSVIDR\x05svids\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x127\n" +
-	"\x06bundle\x18\x03 \x01(\v2\x1f.countersign.workload.v1.BundleR\x06bundle\"\x86\x02\n" +
+	"\x06bundle\x18\x03 \x01(\v2\x1f.countersign.workload.v1.BundleR\x06bundle\x12'\n" +
+	"\x0fbundle_sequence\x18\x1e \x01(\x04R\x0ebundleSequence\"\x86\x02\n" +
 	"\aJWTSVID\x12\x19\n" +
 	"\bentry_id\x18\x01 \x01(\tR\aentryId\x12%\n" +
 	"\x0eentry_revision\x18\x02 \x01(\x04R\rentryRevision\x12\x1b\n" +

@@ -38,7 +38,7 @@ var Kinds = []Kind{
 	{"agent-here", "", "an agent on this machine that could read the member's keys"},
 	{"backups", "countersign status", "backups that are old, missing, or older than a revocation or a Kubernetes key"},
 	{"agents", "countersign agent list",
-		"agents that lack the current bundle, were copied, or have been disconnected for ten minutes"},
+		"lost changes, and agents that lack the bundle, cannot follow, were copied, or are away for ten minutes"},
 	{"entries", "countersign entry list", "entries that have no effect, and workloads that match too many"},
 	{"powers", "countersign entry list -o wide",
 		"entries and role bindings for admins that are too broad, or give no role"},

@@ -13,6 +13,8 @@ import (
 	"countersign.io/countersign/server/checkup"
 )
 
+// This file serves clusters below level 6. From then on package losses does its work, by the epochs.
+//
 // A cluster that was put back to a snapshot of its machines cannot tell so by itself. Its agents can: they have seen a
 // revision or a bundle that the cluster has not reached. They would take every member for one that lags, and so would
 // proxies and partners. A jump of the bundle's sequence tells them all that a new history has begun, as after a
@@ -44,8 +46,11 @@ type rollbackReport struct {
 }
 
 // FollowRollback takes the newest revision and bundle sequence that an agent has seen. If the whole cluster is behind
-// them, it begins a new history.
+// them, it begins a new history. It does nothing in a state that has epochs.
 func (s *Service) FollowRollback(ctx context.Context, agent string, revision, sequence uint64) {
+	if len(s.cfg.State.History().Epochs) > 0 {
+		return
+	}
 	r := &s.rollback
 	behind := func() bool {
 		own, lost := s.cfg.State.Bundle().Sequence, s.cfg.State.Revision() < revision

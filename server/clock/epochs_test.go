@@ -1,12 +1,16 @@
 package clock
 
 import (
+	"context"
 	"errors"
+	"slices"
 	"testing"
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -63,7 +67,8 @@ func TestSequenceAfterAStartOrAPause(t *testing.T) {
 	} {
 		r := started(t, c.off, c.level)
 		want := r.State.Bundle().Sequence
-		if c.before(r); c.raised {
+		c.before(r)
+		if c.raised {
 			want = uint64(r.Now.UnixMicro())
 		}
 		if got, err := r.lead(); err != nil || got != want {
@@ -113,4 +118,45 @@ func TestSequenceAheadOfTheClockStillJumps(t *testing.T) {
 	if got, err := r.lead(); err != nil || got != ahead+identity.RecoveredBy {
 		t.Errorf("the sequence went from %d to %d: %v", ahead, got, err)
 	}
+}
+
+func (r *rotor) wantEpochs(when string, want ...epoch.Cause) {
+	r.T.Helper()
+	var got []epoch.Cause
+	for _, e := range r.State.History().Epochs {
+		got = append(got, e.Cause)
+	}
+	if !slices.Equal(got, want) {
+		r.T.Errorf("%s: the epochs are %v, want %v", when, got, want)
+	}
+}
+
+func (r *rotor) writeTwice(ctx context.Context) {
+	r.State.Must(errors.Join(r.srv.BeforeWrite(ctx), r.srv.BeforeWrite(ctx)))
+}
+
+func TestEpochBeginsBeforeAWrite(t *testing.T) {
+	r := started(t, 0, epoch.Level)
+	sequence := r.State.Bundle().Sequence
+	r.writeTwice(t.Context())
+	r.wantEpochs("at the first start", epoch.First)
+	if h := r.State.History(); h.Now.Sequence != sequence || int64(h.Mark>>20) != r.Now.Unix() {
+		t.Errorf("history = %+v, want sequence %d and the mark of %v", h, sequence, r.Now)
+	}
+	r.Now = r.Now.Add(time.Minute)
+	r.writeTwice(txn.Trial(t.Context())) // the options of the write do not apply to the epoch
+	r.wantEpochs("after a pause", epoch.First, epoch.Pause)
+}
+
+func TestWritesDoNotWaitForTheTime(t *testing.T) {
+	r := started(t, time.Second, epoch.Level)
+	r.Crowd(map[string]time.Duration{"m2": year}, "m3")
+	r.writeTwice(t.Context())
+	r.wantEpochs("while the clocks differ", epoch.Restart)
+	r.Crowd(nil)
+	r.srv.resumed.due = dueEpoch{} // as at the next leader
+	if got, err := r.lead(); err != nil || got != uint64(r.Now.UnixMicro()) {
+		t.Errorf("later the sequence is %d, want the time: %v", got, err)
+	}
+	r.wantEpochs("once they agree", epoch.Restart, epoch.Restart)
 }

@@ -1,0 +1,28 @@
+package agent
+
+import (
+	"countersign.io/countersign/agent/internal/link"
+	"countersign.io/countersign/agent/internal/trust"
+	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/internal/epoch"
+)
+
+// sawPush notes the position of a push. A member of 0.4.0 names its sequence only with a bundle.
+func (a *Agent) sawPush(m *nodev1.SyncResponse) {
+	a.store.SawPosition(epoch.Position{
+		Sequence: max(m.GetBundleSequence(), link.SequenceOf(m)),
+		Revision: max(m.GetRevision(), m.GetRules().GetRevision()),
+	})
+}
+
+// describeHistory tells a member what the agent has seen, from which that can tell whether the cluster has lost it.
+func (a *Agent) describeHistory(hello *nodev1.Hello) {
+	seen := a.store.Position()
+	if seen.Sequence == 0 && a.before != nil && trust.SharesAuthority(a.before.Own, a.newest().Own) {
+		seen.Sequence = a.before.Own.Sequence // after a reboot only the key file is left
+	}
+	hello.SeenSequence, hello.SeenRevision = seen.Sequence, seen.Revision
+	if len(hello.RevocationDigests) > 0 { // otherwise it has none, or those of another cluster
+		hello.HighestMark = uint64(a.revoked().Highest())
+	}
+}

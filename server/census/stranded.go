@@ -1,0 +1,59 @@
+package census
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/usage"
+)
+
+// An agent never accepts a lower sequence and never drops a revocation, and the cluster follows an agent only so far.
+// Beyond that, as after a lost history with a wrong clock, the agent is stranded until it forgets what it has.
+
+const resetAdvice = "stop the agent, delete its state_dir and key_file, start it (with a new join token if it joins " +
+	"by one), and restart its proxies"
+
+// agentsAhead returns the connected agents that hold a sequence or a mark which the cluster has not reached, sorted.
+func (s *Service) agentsAhead(ctx context.Context, c Result) []string {
+	find := func() (found []string) {
+		sequence, mark := s.cfg.State.Bundle().Sequence, s.cfg.State.Revocations().MarkAt(s.cfg.State.Revision())
+		for id, p := range c.Parties {
+			if isAhead(p, sequence, mark) {
+				found = append(found, id)
+			}
+		}
+		return found
+	}
+	if len(find()) == 0 || s.cfg.Cluster.ReadBarrier(ctx) != nil { // it may be only this member that lags
+		return nil
+	}
+	return slices.Sorted(slices.Values(find()))
+}
+
+func isAhead(p usage.Party, sequence uint64, mark revocation.Mark) bool {
+	return p.Connected && (p.ClaimedSequence > sequence || revocation.Mark(p.ClaimedMark) > mark)
+}
+
+func reportStranded(x *checkup.Report, id string) {
+	x.Add(checkup.Warning, "agent "+id,
+		"it cannot follow the cluster, which was put back to an earlier state: it holds a bundle or a revocation "+
+			"from the lost history, so it may refuse new bundles, rules and SVIDs",
+		"check the members' clocks; if this lasts for ten minutes, "+resetAdvice)
+	x.Command("countersign agent show " + id)
+}
+
+// adviceAfterLoss is for an absent agent, which may trust only authorities that the cluster has lost.
+func (s *Service) adviceAfterLoss(x *checkup.Report) string {
+	const recent = 7 * 24 * time.Hour
+	if !slices.ContainsFunc(s.cfg.State.History().Epochs, func(e epoch.Epoch) bool {
+		return x.Now.Sub(e.Loss.At) < recent || (e.Cause.Discards() && x.Now.Sub(e.At) < recent)
+	}) {
+		return ""
+	}
+	return " (the cluster was put back to an earlier state: if the agent runs and trusts no member, " +
+		resetAdvice + ")"
+}
