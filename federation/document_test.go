@@ -145,7 +145,7 @@ func TestParse(t *testing.T) {
 		"two jwt keys of one kid": {
 			keys(good, jwk(t, jose.JSONWebKey{Key: newKey(t).Public(), KeyID: "a", Use: "jwt-svid"})), "two keys",
 		},
-		"a good one and a bad one": {keys(root, `{"kty":"EC","use":"x509-svid"}`), "key 2"},
+		"a good one and a bad one": {keys(root, `{"kty":"EC","use":"x509-svid","x5c":["*"]}`), "key 2"},
 		"more keys than anybody's": {
 			keys(strings.Repeat(`{"kty":"x"},`, maxKeys) + `{"kty":"x"}`), "keys: at the most",
 		},

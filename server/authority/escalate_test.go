@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -20,7 +21,7 @@ type site struct {
 }
 
 func newSite(t *testing.T) *site {
-	s := &site{rotor: &rotor{Member: servertest.NewMember(t)}, up: servertest.NewUpstream(t)}
+	s := &site{rotor: &rotor{Member: newest.Member(t)}, up: servertest.NewUpstream(t)}
 	s.Now = time.Now()
 	s.build(func(c *Config) {
 		c.Upstream, c.Compromised, c.Rotating = s.up, new(distrust.List), Rotating{Enabled: true}

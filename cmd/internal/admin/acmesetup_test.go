@@ -2,6 +2,9 @@ package admin
 
 import (
 	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -68,6 +71,32 @@ func TestACMESetupWithACommonName(t *testing.T) {
 		}})
 		if want := "-d " + name + " --filename " + name; !strings.Contains(text, want) {
 			t.Errorf("%q: the text lacks %q", commonName, want)
+		}
+	}
+}
+
+// The timer reloads the servers once for each change of the roots, and again if that has failed.
+func TestACMETimerReloadsOnNewRoots(t *testing.T) {
+	dir := t.TempDir()
+	const standIns = `curl() { echo "$ROOTS" >roots.new; }
+systemctl() { case "$*" in '-q is-active nginx') ;; -q*) false ;; *) echo "$*"; $RELOAD ;; esac; }
+`
+	local := strings.NewReplacer("/etc/countersign", ".", "/etc/ssl/certs/ca-*.crt", "")
+	scripts := regexp.MustCompile(`(?s)cat >/etc/countersign/(acme-r\w+\.sh) <<'EOF'\n(.*?)EOF`)
+	for _, m := range scripts.FindAllStringSubmatch(acmeSetupText, -1) {
+		if err := os.WriteFile(filepath.Join(dir, m[1]), []byte(standIns+local.Replace(m[2])), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for i, c := range []struct{ roots, reload, want string }{
+		{"a", "true", "reload nginx\n"}, {"a", "true", ""},
+		{"b", "false", "reload nginx\n"}, {"b", "true", "reload nginx\n"}, {"b", "true", ""},
+	} {
+		cmd := exec.CommandContext(t.Context(), "sh", "-e", "acme-roots.sh")
+		cmd.Dir, cmd.Env = dir, append(os.Environ(), "ROOTS="+c.roots, "RELOAD="+c.reload)
+		out, err := cmd.CombinedOutput()
+		if string(out) != c.want || (err == nil) != (c.reload == "true") {
+			t.Errorf("run %d: got %q, %v; want %q", i+1, out, err, c.want)
 		}
 	}
 }

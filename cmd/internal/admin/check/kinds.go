@@ -28,7 +28,8 @@ var Kinds = []Kind{
 	{"name-constraint", "countersign authority list", "a name constraint that is missing, or that some clients refuse"},
 	{"certificates", "", "certificate files on this machine that are damaged or expire soon"},
 	{"rotation", "countersign bundle status",
-		"a rotation that is stuck, has waited for half an hour, or needs a root installed; who may trust a tainted key"},
+		"a rotation that is stuck, has waited for half an hour, or needs a root installed; " +
+			"who may trust a tainted key"},
 	{"migration", "countersign migrate spire status", "an unfinished migration from SPIRE"},
 	{"seal", "countersign seal status",
 		"keys under an old data key, and members that could not open their keyring again"},
