@@ -201,7 +201,7 @@ func reportRows(kind string, cutOff bool, r *adminv1.RevocationReport) (rows [][
 		add("replace", "%s", name)
 	}
 	if r.SecretsIncomplete {
-		add("not listed", "a thief may know more secrets: see the warnings, and countersign secret policy list")
+		add("not listed", "a thief may know more secrets: countersign secret policy list shows who may read which")
 	}
 	return rows
 }

@@ -71,7 +71,7 @@ func (s *Service) report(ctx context.Context, r *revocation.Record) (*adminv1.Re
 	for _, gap := range slices.Compact(slices.Sorted(slices.Values(append(gaps, h.gaps...)))) {
 		warnings = append(warnings, "the report may be incomplete: "+gap)
 	}
-	out.SecretsIncomplete = len(gaps)+len(h.gaps) > 0
+	out.SecretsIncomplete = len(gaps)+len(h.gaps) > 0 || r.ID == "" // a serial number of an unknown holder
 	return out, warnings
 }
 
@@ -178,6 +178,6 @@ func (h *history) unknown(r *revocation.Record) []string {
 	if kind := kindOf(r); h.seen || len(r.People) > 0 || r.Upstream != nil || (kind != ofID && kind != ofPerson) {
 		return nil
 	}
-	return []string{fmt.Sprintf("the audit log has no SVID for %s since %s: check the spelling",
-		r.ID, h.from.Format(time.RFC3339))}
+	return []string{fmt.Sprintf("the audit log has no SVID for %s in the preceding %.0f hours: check the spelling",
+		r.ID, r.CreatedAt.Sub(h.from).Hours())}
 }

@@ -72,7 +72,7 @@ func (w *workloads) filter() string {
 // exposure searches the audit logs as far as they go back.
 func (s *Service) exposure(ctx context.Context, r *revocation.Record, h *history) exposure {
 	if r.ID == "" {
-		return exposure{gaps: []string{"the holder of this certificate is unknown, and so are its secrets"}}
+		return exposure{}
 	}
 	agents, gaps := s.agentsOf(r)
 	out, names, ids := exposure{since: h.from}, map[string]bool{}, map[string]bool{}
