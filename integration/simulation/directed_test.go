@@ -14,6 +14,7 @@ var directed = map[string]struct {
 }{
 	"block-a-denied-id": {[]string{revocations}, blockDeniedID},
 	"undo-as-a-team":    {[]string{revocations, scopes}, undoAsTeam},
+	"lose-a-revocation": {[]string{revocations}, loseRevocation},
 }
 
 func TestDirected(t *testing.T) {

@@ -56,13 +56,18 @@ func rollBackDisk(w *world, h *host, _ *rand.Rand) func() {
 
 // rollBackCluster keeps the agents down half of the time, so that none tells the members what has happened.
 func rollBackCluster(w *world, _ *host, r *rand.Rand) func() {
+	return w.snapshotCluster(r.IntN(2) == 0, oneOf(r, 0, 15))
+}
+
+// snapshotCluster returns what puts the cluster back. Agents that are away return after so many writes at each member.
+func (w *world) snapshotCluster(away bool, writes int) func() {
 	w.freeze()
 	taken, earlier := time.Now(), map[*host]string{}
 	for _, h := range w.home.members {
 		earlier[h] = w.copyFolder(h.dir, h.name)
 	}
 	return func() {
-		unseen := r.IntN(2) == 0 && w.level == store.Level
+		unseen := away && w.level == store.Level
 		w.loseCluster(period{taken, taken}, "")
 		if unseen {
 			for _, n := range w.nodes {
@@ -77,7 +82,7 @@ func rollBackCluster(w *world, _ *host, r *rand.Rand) func() {
 		if unseen {
 			w.seen["rollbacks without a witness"]++
 			w.check(ascending, w.await(failoverTime, w.home.checkSequence))
-			for range oneOf(r, 0, 15) { // the cluster overtakes them
+			for range writes {
 				w.check(available, w.await(failoverTime, func() error { return w.checkWrites() }))
 			}
 		}

@@ -248,6 +248,19 @@ func (w *world) checkCopy(x *workload, svid *revocation.SVID, refused bool) erro
 	})
 }
 
+// loseRevocation puts the cluster back to before a revocation, and lets it overtake the agents that hold it.
+func loseRevocation(w *world) {
+	id, a := w.workloads[0].svids()[0].ID.String(), w.newAdmin(w.home.intact(), 0)
+	w.trouble.begin().outage = true
+	putBack := w.snapshotCluster(true, 5)
+	reason := w.model.nameRevocation(revocationTerms{made: time.Now()})
+	a.method = adminv1.Revocations_CreateRevocation_FullMethodName
+	w.must(a.change(&adminv1.CreateRevocationRequest{Id: id, Reason: reason}, facts{revocationFact(id): reason}))
+	w.sleep(5 * time.Second)
+	putBack()
+	w.recover()
+}
+
 // checkNewSVIDsCount requires that no revocation of a lost history covers a new SVID. Waiting for the recovery does not
 // show that: with the lifetimes here, a revocation spares all SVIDs that are issued 150 s after it, which is less than
 // recoveryTime. With the default settings that is an hour.
