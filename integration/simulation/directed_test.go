@@ -14,6 +14,7 @@ var directed = map[string]struct {
 }{
 	"block-a-denied-id": {[]string{revocations}, blockDeniedID},
 	"undo-as-a-team":    {[]string{revocations, scopes}, undoAsTeam},
+	revokeAtASite:       {[]string{revocations}, func(w *world) { w.revokeAtHomeAndSite() }},
 	"lose-a-revocation": {[]string{revocations}, loseRevocation},
 }
 
@@ -22,7 +23,7 @@ func TestDirected(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := simulate(t, plan{
 				Seed: 1, Latency: time.Millisecond, SnapshotAfter: 8192, Themes: d.themes, Favourite: ids[0],
-				Directed: name,
+				Directed: name, Site: name == revokeAtASite,
 			})
 			if r.Failure != "" || r.Stalled != "" {
 				t.Errorf("schedule %s: %s: %s%s\n\n%s", name, r.Invariant, r.Failure, r.Stalled,
