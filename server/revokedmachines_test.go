@@ -3,8 +3,10 @@ package server
 import (
 	"strings"
 	"testing"
+	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/epoch"
 )
 
 func TestBanAfterAnEviction(t *testing.T) {
@@ -36,5 +38,12 @@ func TestReportOfARemovedKubeCluster(t *testing.T) {
 	}
 	if h := r.Report.TrustHolders; len(h) != 1 || h[0].Name != secretsTD+"/below" || h[0].State != "cannot know" {
 		t.Errorf("holders = %v, want the downstream cluster that is not connected", h)
+	}
+
+	w.ok(nil, w.state.BeginEpoch(t.Context(), epoch.Break{Cause: epoch.Restart, At: time.Now().AddDate(0, 0, -2)}))
+	r, err = adminv1.NewRevocationsClient(w.root).GetRevocation(t.Context(), &adminv1.RevocationRequest{Name: name})
+	w.ok(r, err)
+	if strings.Contains(strings.Join(r.Warnings, "\n"), "upgrade from 0.4.0") {
+		t.Errorf("warnings = %q, want none about an upgrade that was two days ago", r.Warnings)
 	}
 }

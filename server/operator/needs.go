@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/internal/write"
 )
@@ -23,6 +24,7 @@ type fullState interface {
 type addedState interface {
 	BanAndRevoke(ctx context.Context, r revocation.Record) error
 	DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Record) error
+	History() epoch.History
 	Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error)
 }
 

@@ -78,17 +78,18 @@ func (s *Service) withoutStampless(e usage.Enforcers, r *revocation.Record) usag
 // limits says which SVIDs a record leaves valid, although its name suggests otherwise.
 func (s *Service) limits(r *revocation.Record) (warnings []string) {
 	add := func(format string, args ...any) { warnings = append(warnings, fmt.Sprintf(format, args...)) }
+	allStamped := s.cfg.State.History().ReachesBack(s.cfg.Now().Add(-identity.MaxX509TTL))
 	switch kind := kindOf(r); {
 	case r.Upstream != nil && r.Upstream.Spares != 0:
 		add("%s is an admin here, so the SVIDs that this cluster has issued stay valid: revoke it here to end them",
 			r.ID)
 	case r.Upstream != nil, kind == ofPerson:
 		return nil
-	case kind == ofKubeCluster:
+	case kind == ofKubeCluster && !allStamped:
 		add("%s", revocation.PodsThatRemain)
-	case kind == ofBan:
-		add("if this machine was evicted, proxies accept what it had got before both that and the end of the " +
-			"upgrade from 0.4.0, which lasts a day at most: revoke those IDs")
+	case kind == ofBan && !allStamped:
+		add("if this machine was evicted in the last day, proxies may accept its SVIDs from before the end of the " +
+			"upgrade from 0.4.0: revoke their IDs")
 	case kind == ofID && r.Cluster == 0 && s.hasOtherIssuers():
 		add("this revocation may miss the SVIDs of other clusters: revoke their serial numbers, or repeat it when " +
 			"the upgrade from 0.4.0 is finished")

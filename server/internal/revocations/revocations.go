@@ -17,6 +17,7 @@ import (
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/logsearch"
@@ -48,7 +49,7 @@ type Config struct {
 type State interface {
 	table
 	grants
-	ClusterName() revocation.Cluster
+	clusterFacts
 	Agent(id string) (*identity.Agent, bool)
 	ACMEAccounts() []identity.ACMEAccount
 	Foreign() []identity.Foreign
@@ -60,6 +61,11 @@ type grants interface {
 	Level() uint32
 	Entries(after string, limit int) (entries []*identity.Entry, next string)
 	AgentsOfMachine(*identity.Agent) []*identity.Agent
+}
+
+type clusterFacts interface {
+	ClusterName() revocation.Cluster
+	History() epoch.History
 }
 
 type table interface {
