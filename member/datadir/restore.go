@@ -245,6 +245,8 @@ func nextSteps(sum store.Summary, h backup.Header) []string {
 	at := h.CreatedAt.UTC().Format(time.RFC3339)
 	return []string{
 		"make sure that no member of the lost cluster runs, or can come back with its old folder",
+		"if a secret and its policy or entry are both newer than the backup, save a workload's copy of it now: " +
+			"this member will withdraw it",
 		"start this member: countersign server run (it is the whole cluster now); " +
 			"if the backup is days old, countersign status says how to confirm the time",
 		"let the others join anew, with empty folders: countersign token create --server",
@@ -256,7 +258,6 @@ func nextSteps(sum store.Summary, h backup.Header) []string {
 		"replace any join tokens that you have handed out: all earlier ones are now spent",
 		"check the agents: those in the backup continue once this member has an address that they know, " +
 			"and the others must attest again",
-		"put the secrets again that were written since then: countersign check names the copies that workloads " +
-			"keep, but a copy whose policy or entry is lost is withdrawn when this member starts, so save it first",
+		"put the secrets again that were written since then: countersign check names the copies that workloads keep",
 	}
 }
