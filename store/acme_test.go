@@ -25,7 +25,7 @@ func shopAccount(clients int) identity.ACMEAccount {
 }
 
 func newACMEFixture(t *testing.T, clients int) acmeFixture {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStoreAt(t, 3)
 	noErr(t, w.SetLevel(t.Context(), level4))
 	_, err := w.CreateACMEAccount(t.Context(), shopAccount(clients))
 	noErr(t, err)

@@ -74,7 +74,7 @@ func stateOf(s *Store, key string) identity.AuthorityState {
 }
 
 func TestAuthorityLife(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	x := identity.AuthorityX509
 	are := func(sequence uint64, want string) {
@@ -127,7 +127,7 @@ func TestAuthorityLife(t *testing.T) {
 }
 
 func TestResealAuthority(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	a := must[identity.Authority](t)(w.CreateAuthority(ctx, authority(identity.AuthorityX509, "one")))
 	reseal := func(id, key string, revision uint64) error {
@@ -158,7 +158,7 @@ func TestResealAuthority(t *testing.T) {
 
 // An authority below an upstream is in the bundle by the upstream's roots, which are there once.
 func TestBundleBelowUpstream(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	roots := [][]byte{caCert(t, "root 1"), caCert(t, "root 2")}
 	below := func(id string, roots ...[]byte) identity.Authority {
@@ -227,7 +227,7 @@ func TestBundleBelowUpstream(t *testing.T) {
 }
 
 func TestForeign(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	own := authority(identity.AuthorityJWT, "own")
 	own.PublicKey = publicKey(t)
@@ -330,7 +330,7 @@ func TestForeign(t *testing.T) {
 
 // The upstream's bundle has the keys of every other cluster below it.
 func TestUpstreamWithManyClustersBelow(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	key := publicKey(t)
 	keys := make([]identity.JWTKey, maxUpstreamKeys+1)
 	for i := range keys {
@@ -347,7 +347,7 @@ func TestUpstreamWithManyClustersBelow(t *testing.T) {
 }
 
 func TestForeignSourcesAreBounded(t *testing.T) {
-	_, w, _ := newStore2(t)
+	_, w, _ := newStore(t)
 	put := func(i int) error {
 		k := identity.JWTKey{ID: fmt.Sprint(i), PublicKey: publicKey(t), NotAfter: now.Add(time.Hour)}
 		return w.PutForeign(t.Context(), identity.Foreign{
@@ -368,7 +368,7 @@ func TestForeignSourcesAreBounded(t *testing.T) {
 // Sweep removes keys that have expired by the proposer's clock. It keeps active and prepared authorities, and
 // everything at level 1.
 func TestSweepAuthoritiesAndForeign(t *testing.T) {
-	s, w, l := newStore2(t)
+	s, w, l := newStore(t)
 	ctx := t.Context()
 	x := identity.AuthorityX509
 	must[identity.Authority](t)(w.CreateAuthority(ctx, authority(x, "old")))
@@ -417,7 +417,7 @@ func TestSweepAuthoritiesAndForeign(t *testing.T) {
 }
 
 func TestAdmitAgent(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	bound := token("bound", identity.JoinAgent, now.Add(time.Minute))
 	bound.KubeCluster, bound.KubeNode = "prod", "n1"
@@ -487,7 +487,7 @@ func TestAdmitAgent(t *testing.T) {
 
 // A refusal leaves nothing, neither the token's use nor the agent, whichever of the two cannot be stored.
 func TestAdmitAgentRefusedLeavesNothing(t *testing.T) {
-	s, w, l := newStore2(t)
+	s, w, l := newStore(t)
 	if err := w.CreateJoinToken(t.Context(),
 		token("t", identity.JoinAgent, time.Date(9999, 12, 31, 0, 0, 0, 0, time.UTC))); err != nil {
 		t.Fatal(err)

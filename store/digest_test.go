@@ -63,7 +63,7 @@ func TestDigestChangesExactlyWhenTheStateDoes(t *testing.T) {
 
 func TestCompareNamesWhatWasLost(t *testing.T) {
 	ctx := t.Context()
-	minority, w, _ := newStore3(t)
+	minority, w, _ := newStore(t)
 	must[identity.Agent](t)(w.PutAgent(ctx, agent("thief")))
 	must[identity.Entry](t)(w.CreateEntry(ctx, now, entryFor("gone", "/gone", "k8s:ns:x")))
 	majority := openAt(t, stateDir(t))

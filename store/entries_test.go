@@ -22,7 +22,7 @@ func TestEntryLife(t *testing.T) {
 	in.Revision, in.CreatedAt = 99, now.Add(time.Hour)   // the store overrides this
 	got := must[identity.Entry](t)(w.CreateEntry(ctx, now, in))
 	want := entryFor("web", "/web", "k8s:ns:prod", "k8s:sa:web")
-	want.Revision, want.CreatedAt = 1, now
+	want.Revision, want.Generation, want.CreatedAt = 2, 2, now
 	if !reflect.DeepEqual(got, want) {
 		t.Fatalf("created %+v, want %+v", got, want)
 	}
@@ -32,13 +32,13 @@ func TestEntryLife(t *testing.T) {
 
 	in = entryFor("web", "/web2", "k8s:ns:prod")
 	in.Hint = "changed"
-	got = must[identity.Entry](t)(w.UpdateEntry(ctx, now.Add(time.Minute), in, 1))
-	if got.Revision != 2 || !got.CreatedAt.Equal(now) || got.Hint != "changed" {
+	got = must[identity.Entry](t)(w.UpdateEntry(ctx, now.Add(time.Minute), in, 2))
+	if got.Revision != 3 || !got.CreatedAt.Equal(now) || got.Hint != "changed" {
 		t.Fatalf("updated %+v", got)
 	}
 	got = must[identity.Entry](t)(w.UpdateEntry(ctx, now, in, 0))
-	if got.Revision != 2 || s.Revision() != 3 {
-		t.Fatalf("an update that changes nothing gave revision %d at %d, want 2 at 3", got.Revision, s.Revision())
+	if got.Revision != 3 || s.Revision() != 4 {
+		t.Fatalf("an update that changes nothing gave revision %d at %d, want 3 at 4", got.Revision, s.Revision())
 	}
 	if m := s.Match(sel("k8s:ns:prod")); len(m) != 1 || m[0].SPIFFEID != "spiffe://example.org/web2" {
 		t.Fatalf("matched %v", m)
@@ -52,8 +52,8 @@ func TestEntryLife(t *testing.T) {
 	}
 	wantErr(t, w.DeleteEntry(ctx, "web"), identity.ErrNotFound, "web")
 	checkConsistent(t, s)
-	if l.index != 5 {
-		t.Errorf("%d commands, want 5", l.index)
+	if l.index != 6 {
+		t.Errorf("%d commands, want 6", l.index)
 	}
 }
 
@@ -87,7 +87,7 @@ func TestEntryRefused(t *testing.T) {
 		},
 		{
 			"stale revision", update(entryFor("second", "/c", "k8s:ns:c"), 1), identity.ErrPrecondition,
-			[]string{"revision 2, not 1"},
+			[]string{"revision 3, not 1"},
 		},
 		{"update of none", update(entryFor("none", "/c", "k8s:ns:c"), 0), identity.ErrNotFound, []string{"none"}},
 		{"already expired", create(expired), identity.ErrInvalid, []string{"past"}},
@@ -102,8 +102,8 @@ func TestEntryRefused(t *testing.T) {
 	if !bytes.Equal(before, records()) {
 		t.Error("a refused command changed something")
 	}
-	if l.index != 7 {
-		t.Errorf("%d commands reached the log, want 7: what a check refuses does not", l.index)
+	if l.index != 8 {
+		t.Errorf("%d commands reached the log, want 8: what a check refuses does not", l.index)
 	}
 	// An entry may take a rule over once its owner is gone, and keep its own.
 	if err := w.DeleteEntry(ctx, "first"); err != nil {
@@ -247,7 +247,7 @@ func TestProposeErrors(t *testing.T) {
 		errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("a deadline came back as %v", err)
 	}
-	if s.Revision() != 0 {
+	if s.Revision() != 1 {
 		t.Error("something was applied")
 	}
 	k := cluster("big")

@@ -23,7 +23,7 @@ func revokeWeb(t *testing.T, w *Writer, at time.Time) revocation.Record {
 
 func TestEpochsAreRecordedAndBounded(t *testing.T) {
 	ctx, restart := t.Context(), epoch.Break{Cause: epoch.Restart, At: epochTime}
-	s, w, _ := newStore(t)
+	s, w, _ := newStoreAt(t, 1)
 	noErr(t, w.SetLevel(ctx, level5))
 	wantErr(t, w.BeginEpoch(ctx, restart), identity.ErrPrecondition)
 	noErr(t, w.SetLevel(ctx, level6))
@@ -50,7 +50,7 @@ func TestEpochsAreRecordedAndBounded(t *testing.T) {
 
 func TestMarksRiseAcrossLevelsAndEpochs(t *testing.T) {
 	ctx := t.Context()
-	s, w, _ := newStore(t)
+	s, w, _ := newStoreAt(t, 1)
 	noErr(t, w.SetLevel(ctx, level5))
 	noErr(t, w.RaiseSequence(ctx, revocation.SequenceAt(epochTime))) // as a leader of 0.4.0 does
 	last := revokeWeb(t, w, epochTime).Revision
@@ -90,7 +90,7 @@ func TestMarksRiseAcrossLevelsAndEpochs(t *testing.T) {
 }
 
 func TestRewriteBeginsAnEpoch(t *testing.T) {
-	s, w, _ := newStore(t)
+	s, w, _ := newStoreAt(t, 1)
 	noErr(t, w.SetLevel(t.Context(), level6))
 	noErr(t, w.BeginEpoch(t.Context(), epoch.Break{Cause: epoch.Restart, At: epochTime}))
 	backup, kept := snapshotOf(t, s), s.History().Now

@@ -20,7 +20,7 @@ func partnerFederation(trustDomain string) identity.Federation {
 }
 
 func TestFederation(t *testing.T) {
-	s, w, l := newStore2(t)
+	s, w, l := newStore(t)
 	ctx := t.Context()
 	put := func(f identity.Federation, replace bool, rev uint64) (identity.Federation, error) {
 		return w.PutFederation(ctx, now, f, replace, rev)
@@ -121,7 +121,7 @@ func TestFederation(t *testing.T) {
 }
 
 func TestFederationRefuses(t *testing.T) {
-	s, w, l := newStore2(t)
+	s, w, l := newStore(t)
 	ctx := t.Context()
 	root := caCert(t, "partner")
 	proposed := len(l.cmds)
@@ -189,7 +189,7 @@ func TestFederationRefuses(t *testing.T) {
 // TestConformance21NeverMerged: bundles of different trust domains stay apart, the same key in two of them too (SPIFFE
 // Federation section 4.2).
 func TestConformance21NeverMerged(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	must[identity.Authority](t)(w.CreateAuthority(ctx, authority(identity.AuthorityJWT, "k")))
 	own := s.Bundle()

@@ -63,11 +63,21 @@ func openAt(t testing.TB, dir string) *Store {
 
 func stateDir(t testing.TB) string { return filepath.Join(t.TempDir(), "state") }
 
+// newStore returns an empty store at the newest level. Setting that was revision 1.
 func newStore(t testing.TB) (*Store, *Writer, *directLog) {
+	t.Helper()
+	return newStoreAt(t, Level)
+}
+
+func newStoreAt(t testing.TB, level uint32) (*Store, *Writer, *directLog) {
 	t.Helper()
 	s := openAt(t, stateDir(t))
 	l := &directLog{s: s}
-	return s, s.Writer(l), l
+	w := s.Writer(l)
+	if err := w.SetLevel(t.Context(), level); err != nil {
+		t.Fatal(err)
+	}
+	return s, w, l
 }
 
 func sel(in ...string) []identity.Selector {

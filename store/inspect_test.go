@@ -60,7 +60,7 @@ func TestInspect(t *testing.T) {
 
 // Every flipped byte and every cut is found, and nothing is rewritten from it.
 func TestInspectFindsDamage(t *testing.T) {
-	src, w, _ := newStore2(t)
+	src, w, _ := newStore(t)
 	must[identity.Entry](t)(w.CreateEntry(t.Context(), now, entryFor("e", "/e", "k8s:ns:x")))
 	if err := w.CreateJoinToken(t.Context(), token("t", identity.JoinAgent, now)); err != nil {
 		t.Fatal(err)

@@ -64,7 +64,7 @@ func checkIntentionIndexes(t testing.TB, st state, v *view) (expiring int) {
 }
 
 func TestIntentionsNeedLevel3(t *testing.T) {
-	_, w, l := newStore2(t)
+	_, w, l := newStoreAt(t, 2)
 	ctx, r, n := t.Context(), ruleFor("a", "web", "db"), len(l.cmds)
 	for _, err := range []error{
 		errOfRule(w.CreateIntention(ctx, now, r)), errOfRule(w.UpdateIntention(ctx, now, r, 0)),
@@ -78,7 +78,7 @@ func TestIntentionsNeedLevel3(t *testing.T) {
 }
 
 func TestIntentionsByName(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	for _, r := range []identity.Intention{
 		ruleFor("a", "web", "shop/db"), ruleFor("b", "*", "shop/*"), ruleFor("c", "job", "*"),
 		ruleFor("d", "web", "shop"),
@@ -106,7 +106,7 @@ func TestIntentionsByName(t *testing.T) {
 }
 
 func TestDuplicateIntentions(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	ctx, first, later := t.Context(), ruleFor("first", "web", "db"), now.Add(time.Hour)
 	first.ExpiresAt = later
 	noErr(t, errOfRule(w.CreateIntention(ctx, now, first)))
@@ -143,7 +143,7 @@ func TestIntentionLimitsLeaveRoomForADeny(t *testing.T) {
 		metaIntentions:     {maxIntentions, reserveIntentions},
 		metaIntentionBytes: {maxIntentionBytes, reserveIntentionBytes},
 	} {
-		s, w, _ := newStore3(t)
+		s, w, _ := newStore(t)
 		fill := func(n uint64) {
 			noErr(t, s.db.Update(func(tx *bbolt.Tx) error { return state{tx}.setCounter(counter, n) }))
 		}
@@ -155,7 +155,7 @@ func TestIntentionLimitsLeaveRoomForADeny(t *testing.T) {
 		deny := allow
 		deny.Action = identity.Deny
 		managed, shadow := deny, deny
-		managed.ManagedBy, shadow.Shadow = "tool", true
+		managed.ManagedBy, shadow.Shadow = "controller/shop", true
 		for _, r := range []identity.Intention{allow, managed, shadow} {
 			wantErr(t, create(r), identity.ErrExhausted, "reserve")
 		}
@@ -172,7 +172,7 @@ func TestIntentionLimitsLeaveRoomForADeny(t *testing.T) {
 }
 
 func TestOwnedDenyUsesTheReserve(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStoreAt(t, 3)
 	noErr(t, s.db.Update(func(tx *bbolt.Tx) error { return state{tx}.setCounter(metaIntentions, maxIntentions) }))
 	create := func(managedBy string) error {
 		r := ruleFor("new", "job", "db")

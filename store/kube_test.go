@@ -21,7 +21,7 @@ func kubeCredential(version byte) identity.KubeCredential {
 }
 
 func TestJoinedClustersNeedLevel5(t *testing.T) {
-	_, w, l := newStore(t)
+	_, w, l := newStoreAt(t, 1)
 	ctx := t.Context()
 	noErr(t, w.SetLevel(ctx, level4))
 	proposed := len(l.cmds)
@@ -50,7 +50,7 @@ func TestKubeCredentialStaysWithItsAPIServer(t *testing.T) {
 		"not joined":      {func(k *identity.KubeCluster) { *k = cluster("edge") }, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s, w, _ := newStore(t)
+			s, w, _ := newStoreAt(t, 1)
 			ctx, k := t.Context(), joinedCluster()
 			noErr(t, w.SetLevel(ctx, Level))
 			k.Credential = kubeCredential(1)

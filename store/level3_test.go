@@ -12,15 +12,6 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-func newStore3(t testing.TB) (*Store, *Writer, *directLog) {
-	t.Helper()
-	s, w, l := newStore(t)
-	if err := w.SetLevel(t.Context(), 3); err != nil {
-		t.Fatal(err)
-	}
-	return s, w, l
-}
-
 func lastingKey(t testing.TB) []byte {
 	t.Helper()
 	key := must[*ecdsa.PrivateKey](t)(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
@@ -28,7 +19,7 @@ func lastingKey(t testing.TB) []byte {
 }
 
 func TestBelowLevel3(t *testing.T) {
-	_, w, l := newStore2(t)
+	_, w, l := newStoreAt(t, 2)
 	ctx, n := t.Context(), len(l.cmds)
 	withKey := agent("a")
 	withKey.Key = lastingKey(t)
@@ -52,7 +43,7 @@ func TestBelowLevel3(t *testing.T) {
 
 // A member's lasting key is on record once: only an admission replaces it.
 func TestMemberKey(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	first, second := lastingKey(t), lastingKey(t)
 	put := func(address string, key []byte) {
@@ -85,7 +76,7 @@ func TestMemberKey(t *testing.T) {
 }
 
 func TestAgentKey(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	a := must[identity.Agent](t)(w.PutAgent(ctx, agent("one")))
 	first, second := lastingKey(t), lastingKey(t)
@@ -116,7 +107,7 @@ func TestAgentKey(t *testing.T) {
 }
 
 func TestForgetAgents(t *testing.T) {
-	s, w, l := newStore3(t)
+	s, w, l := newStore(t)
 	ctx := t.Context()
 	const day, away = 24 * time.Hour, 90 * 24 * time.Hour
 	for _, name := range []string{"there", "gone", "banned"} {
@@ -166,7 +157,7 @@ func TestForgetAgents(t *testing.T) {
 }
 
 func TestRaiseSequence(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	must[identity.Authority](t)(w.CreateAuthority(ctx, authority(identity.AuthorityX509, "x1")))
 	for _, row := range []struct{ to, want uint64 }{{1000, 1000}, {7, 1000}} {
@@ -182,7 +173,7 @@ func TestRaiseSequence(t *testing.T) {
 }
 
 func TestMoveAuthorityKey(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	elsewhere := authority(identity.AuthorityX509, "x1")
 	elsewhere.SealedKey, elsewhere.KeyURI = nil, "kms:a"
@@ -204,7 +195,7 @@ func TestMoveAuthorityKey(t *testing.T) {
 
 // The saved trust applies until the state reaches its revision, whether by log entries or by a snapshot.
 func TestKnown(t *testing.T) {
-	s, w, l := newStore3(t)
+	s, w, l := newStore(t)
 	ctx := t.Context()
 	must[identity.Authority](t)(w.CreateAuthority(ctx, authority(identity.AuthorityX509, "old")))
 	if err := w.PutMember(ctx, identity.Member{ID: "m", Address: "m:1"}); err != nil {
@@ -274,7 +265,7 @@ func TestKnown(t *testing.T) {
 
 // From level 3 on a downstream entry records when its power began. An older entry uses its creation time.
 func TestDownstreamSince(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStoreAt(t, 2)
 	ctx := t.Context()
 	at := func(minutes int) time.Time { return now.Add(time.Duration(minutes) * time.Minute) }
 	update := func(minutes int, e identity.Entry) {
@@ -326,7 +317,7 @@ func TestDownstreamSince(t *testing.T) {
 
 // Records from before level 3 are distinguished from later ones: kube clusters by their keys, agents by their records.
 func TestLater(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStoreAt(t, 2)
 	ctx := t.Context()
 	put := func(k identity.KubeCluster, later bool) {
 		t.Helper()
@@ -373,7 +364,7 @@ func TestLater(t *testing.T) {
 
 // An existing privileged entry with loose selectors stays, but a new one is refused.
 func TestLooseEntries(t *testing.T) {
-	s, w, l := newStore3(t)
+	s, w, l := newStore(t)
 	ctx := t.Context()
 	loose := entryFor("loose", "/boss", "k8s:ns:ops")
 	loose.AdminRole = identity.AdminReader
@@ -395,7 +386,7 @@ func TestLooseEntries(t *testing.T) {
 // The records that an older entry relies on stay valid through the upgrade, a repeated registration of the kube
 // cluster, another attestation, an update of the entry, and a restore from before or after the upgrade.
 func TestLooseEntriesStay(t *testing.T) {
-	s, w, l := newStore2(t)
+	s, w, l := newStoreAt(t, 2)
 	ctx := t.Context()
 	loose := entryFor("loose", "/boss", "k8s:ns:ops")
 	loose.AdminRole = identity.AdminReader

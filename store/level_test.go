@@ -15,16 +15,6 @@ import (
 	"countersign.io/countersign/raft"
 )
 
-// newStore2 is a store of a cluster at level 2; index 1 is what raised it.
-func newStore2(t testing.TB) (*Store, *Writer, *directLog) {
-	t.Helper()
-	s, w, l := newStore(t)
-	if err := w.SetLevel(t.Context(), 2); err != nil {
-		t.Fatal(err)
-	}
-	return s, w, l
-}
-
 func downstreamEntry(id, path string) identity.Entry {
 	e := entryFor(id, path, "k8s:cluster:main", "k8s:ns:"+id)
 	e.Downstream = true
@@ -32,7 +22,7 @@ func downstreamEntry(id, path string) identity.Entry {
 }
 
 func TestSetLevel(t *testing.T) {
-	s, w, l := newStore(t)
+	s, w, l := newStoreAt(t, 1)
 	ctx := t.Context()
 	if s.Level() != 1 {
 		t.Fatalf("a new cluster has level %d", s.Level())
@@ -76,7 +66,7 @@ func TestSetLevel(t *testing.T) {
 
 // At level 1 the Writer proposes no later command. If one is proposed anyway, Apply refuses it and changes nothing.
 func TestBelowLevel2(t *testing.T) {
-	s, w, l := newStore(t)
+	s, w, l := newStoreAt(t, 1)
 	ctx := t.Context()
 	below := authority(identity.AuthorityX509, "x1")
 	below.Roots, below.Upstream = [][]byte{caCert(t, "root")}, "disk"
@@ -148,7 +138,7 @@ func TestBelowLevel2(t *testing.T) {
 
 // A level that this version does not know stops it, as a command does that it does not know.
 func TestHigherLevelStops(t *testing.T) {
-	s, _, l := newStore2(t)
+	s, _, l := newStoreAt(t, 2)
 	cmd, err := encodeCommand(setLevel, now, setLevelData{Level + 1})
 	if err != nil {
 		t.Fatal(err)
@@ -243,7 +233,7 @@ func TestCheck(t *testing.T) {
 
 // A leader of an older version refuses what it does not understand, before it is in the log.
 func TestRefusedByLeader(t *testing.T) {
-	_, w, l := newStore2(t)
+	_, w, l := newStore(t)
 	l.err = fmt.Errorf("%w: a command that it does not know", raft.ErrRefused)
 	wantErr(t, w.DropSealTerms(t.Context(), 1), identity.ErrPrecondition, "does not know")
 	l.err = raft.ErrNoLeader
@@ -251,7 +241,7 @@ func TestRefusedByLeader(t *testing.T) {
 }
 
 func TestDownstream(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	is := func(id, want string) {
 		t.Helper()
@@ -292,7 +282,7 @@ func TestDownstream(t *testing.T) {
 }
 
 func TestAdminEntries(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStoreAt(t, level2) // later, power goes by no clock
 	ctx := t.Context()
 	are := func(id string, want ...string) {
 		t.Helper()
@@ -363,7 +353,7 @@ func TestAdminEntries(t *testing.T) {
 // A role is of level 2: a member of the version before would take the entry for one without any power, and lose the
 // role.
 func TestAdminRolesWaitForTheLevel(t *testing.T) {
-	_, w, _ := newStore(t)
+	_, w, _ := newStoreAt(t, 1)
 	e := entryFor("one", "/ops", "k8s:cluster:main", "k8s:ns:ops")
 	e.AdminRole = identity.AdminReader
 	_, err := w.CreateEntry(t.Context(), now, e)

@@ -231,7 +231,7 @@ func TestDamagedRecordStops(t *testing.T) {
 		!strings.Contains(s.Err().Error(), `entries "a"`) {
 		t.Errorf("got %v; the store says %v", err, s.Err())
 	}
-	if s.Revision() != 1 {
+	if s.Revision() != 2 {
 		t.Error("it went on")
 	}
 }

@@ -12,7 +12,7 @@ import (
 
 // SPIRE's keys need level 4, and are there after a restore, and while a member's state is behind.
 func TestMigrationLasts(t *testing.T) {
-	s, w, _ := newStore(t)
+	s, w, _ := newStoreAt(t, 1)
 	spire := spiretest.NewAuthority(td.Name(), "SPIFFE")
 	m := identity.Migration{
 		Phase: identity.MigrationActive, Roots: []identity.SPIRERoot{{Cert: spire.Root.Raw}},

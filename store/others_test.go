@@ -88,13 +88,13 @@ func TestAgents(t *testing.T) {
 	in := agent("one")
 	in.Banned, in.Revision = true, 9 // the store overrides this
 	got := must[identity.Agent](t)(w.PutAgent(ctx, in))
-	if got.Banned || got.Revision != 1 {
+	if got.Banned || got.Revision != 2 {
 		t.Fatalf("put %+v", got)
 	}
 	if have, ok := s.Agent(in.ID); !ok || !reflect.DeepEqual(*have, got) {
 		t.Fatalf("stored %+v", have)
 	}
-	if again := must[identity.Agent](t)(w.PutAgent(ctx, in)); again.Revision != 2 {
+	if again := must[identity.Agent](t)(w.PutAgent(ctx, in)); again.Revision != 3 {
 		t.Fatalf("put again: %+v", again)
 	}
 	if err := w.EvictAgent(ctx, in.ID); err != nil {
@@ -110,7 +110,7 @@ func TestAgents(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if have, ok := s.Agent(in.ID); !ok || !have.Banned || have.Revision != 5 {
+	if have, ok := s.Agent(in.ID); !ok || !have.Banned || have.Revision != 6 {
 		t.Fatalf("banned: %+v", have)
 	}
 	_, err := w.PutAgent(ctx, in)
@@ -164,7 +164,7 @@ func TestNodeBanned(t *testing.T) {
 
 // A ban covers the machine's other agents, whichever attested first, except one that joined by token after the ban.
 func TestBannedWith(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	put := func(name, kind, node, cn string) *identity.Agent {
 		t.Helper()
@@ -233,7 +233,7 @@ func TestBannedWith(t *testing.T) {
 // A ban from before level 3 covers one agent, even after an upgrade, until it is repeated. Ending it readmits all
 // agents that it covered.
 func TestBansFromBeforeLevel3(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStoreAt(t, 2)
 	ctx := t.Context()
 	put := func(name, kind, node, cn string) *identity.Agent {
 		t.Helper()
@@ -301,7 +301,7 @@ func TestBansFromBeforeLevel3(t *testing.T) {
 
 // Replacing a kube cluster's keys evicts the agents that its tokens attested, and no others.
 func TestReplaceKubeCluster(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	must[identity.KubeCluster](t)(w.PutKubeCluster(ctx, cluster("c"), false))
 	put := func(name, kind, of string) string {
@@ -335,12 +335,12 @@ func TestKubeClusters(t *testing.T) {
 	must[identity.KubeCluster](t)(w.PutKubeCluster(ctx, cluster("a"), true))
 	_, err := w.PutKubeCluster(ctx, cluster("b"), false)
 	wantErr(t, err, identity.ErrExists, "b")
-	if k := must[identity.KubeCluster](t)(w.PutKubeCluster(ctx, cluster("b"), true)); k.Revision != 1 {
+	if k := must[identity.KubeCluster](t)(w.PutKubeCluster(ctx, cluster("b"), true)); k.Revision != 2 {
 		t.Errorf("a replacement that changes nothing has revision %d", k.Revision)
 	}
 	changed := cluster("b")
 	changed.Audience = "other"
-	if k := must[identity.KubeCluster](t)(w.PutKubeCluster(ctx, changed, true)); k.Revision != 5 {
+	if k := must[identity.KubeCluster](t)(w.PutKubeCluster(ctx, changed, true)); k.Revision != 6 {
 		t.Errorf("replaced: revision %d", k.Revision)
 	}
 	if k, ok := s.KubeCluster("b"); !ok || k.Audience != "other" {
@@ -362,10 +362,10 @@ func TestKubeClusters(t *testing.T) {
 func TestOtherIssuers(t *testing.T) {
 	k := cluster("c")
 	k.OtherIssuers = []string{"https://old"}
-	_, w, _ := newStore(t)
+	_, w, _ := newStoreAt(t, level2)
 	_, err := w.PutKubeCluster(t.Context(), k, false)
 	wantErr(t, err, identity.ErrPrecondition, "several issuers", "every member")
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	must[identity.KubeCluster](t)(w.PutKubeCluster(t.Context(), k, false))
 	if got, ok := s.KubeCluster("c"); !ok || !slices.Equal(got.Issuers(), []string{k.Issuer, "https://old"}) {
 		t.Errorf("%+v", got)
@@ -382,10 +382,10 @@ func TestOtherIssuers(t *testing.T) {
 func TestEntryBesideTheDefault(t *testing.T) {
 	e := entryFor("e", "/e", "k8s:ns:e")
 	e.KeepDefault = identity.DefaultFirst
-	_, w, _ := newStore(t)
+	_, w, _ := newStoreAt(t, level2)
 	_, err := w.CreateEntry(t.Context(), now, e)
 	wantErr(t, err, identity.ErrPrecondition, "keeps the default ID", "every member")
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	must[identity.Entry](t)(w.CreateEntry(t.Context(), now, e))
 	if got, ok := s.Entry("e"); !ok || got.KeepDefault != identity.DefaultFirst {
 		t.Errorf("%+v", got)
@@ -395,7 +395,7 @@ func TestEntryBesideTheDefault(t *testing.T) {
 
 // So do a common name and IP addresses, which an older member would drop.
 func TestEntryWithSubject(t *testing.T) {
-	_, before, _ := newStore(t)
+	_, before, _ := newStoreAt(t, level2)
 	for _, edit := range []func(*identity.Entry){
 		func(e *identity.Entry) { e.CommonName = "web" },
 		func(e *identity.Entry) { e.IPAddresses = []string{"10.0.0.7"} },
@@ -517,7 +517,7 @@ func TestMembers(t *testing.T) {
 // From level 2 on the store records an agent's first attestation, and ignores the caller's value.
 func TestAgentFirstAt(t *testing.T) {
 	for level, want := range map[uint32]time.Time{1: {}, 2: now.Add(time.Minute)} {
-		_, w, _ := newStore(t)
+		_, w, _ := newStoreAt(t, 1)
 		ctx := t.Context()
 		if err := w.SetLevel(ctx, level); err != nil {
 			t.Fatal(err)

@@ -92,8 +92,9 @@ func TestEntriesReachTheFile(t *testing.T) {
 func TestAnUpdateChangesWhenASweepIsDue(t *testing.T) {
 	_, w, _ := newStore(t)
 	e, later := entryFor("a", "/a", "k8s:ns:x"), now.Add(2*time.Hour)
-	for _, expires := range []time.Time{{}, now.Add(time.Hour), {}} {
-		if e.ExpiresAt = expires; w.store.Revision() == 0 {
+	for i, expires := range []time.Time{{}, now.Add(time.Hour), {}} {
+		e.ExpiresAt = expires
+		if i == 0 {
 			must[identity.Entry](t)(w.CreateEntry(t.Context(), now, e))
 		} else {
 			must[identity.Entry](t)(w.UpdateEntry(t.Context(), now, e, 0))

@@ -15,7 +15,6 @@ import (
 
 func namedStore(t *testing.T) (*Store, *Writer) {
 	s, w, _ := newStore(t)
-	noErr(t, w.SetLevel(t.Context(), Level))
 	must[identity.Authority](t)(w.CreateAuthority(t.Context(), authority(identity.AuthorityX509, "a")))
 	return s, w
 }
@@ -31,7 +30,7 @@ func issuedOn(t *testing.T, s *Store, w origin.Workload) *revocation.SVID {
 }
 
 func TestClusterName(t *testing.T) {
-	s, w, _ := newStore(t)
+	s, w, _ := newStoreAt(t, 1)
 	noErr(t, w.SetLevel(t.Context(), level5))
 	must[identity.Authority](t)(w.CreateAuthority(t.Context(), authority(identity.AuthorityX509, "a")))
 	if s.ClusterName() != 0 {

@@ -23,7 +23,7 @@ func TestRevocations(t *testing.T) {
 			ExpiresAt: now.Add(life),
 		}
 	}
-	s, w, _ := newStore(t)
+	s, w, _ := newStoreAt(t, 1)
 	covered := func(mark revocation.Mark) bool {
 		return s.Revocations().Covers(&revocation.SVID{ID: web, Mark: mark}) != nil
 	}
@@ -76,7 +76,6 @@ func TestRevocations(t *testing.T) {
 func TestRevocationQuotaOfAnAccount(t *testing.T) {
 	ctx, now := t.Context(), time.Unix(1_800_000_000, 0)
 	s, w, _ := newStore(t)
-	noErr(t, w.SetLevel(ctx, level5))
 	revoke := func(serial int64, account string, life time.Duration) error {
 		_, err := w.Revoke(ctx, revocation.Record{
 			Serial: revocation.SerialOf(big.NewInt(serial)), Account: account, ExpiresAt: now.Add(life),
@@ -101,7 +100,7 @@ func TestRevocationQuotaOfAnAccount(t *testing.T) {
 func TestRevocationsAfterARollback(t *testing.T) {
 	ctx, now := t.Context(), time.Unix(1_800_000_000, 0).UTC()
 	web := spiffeid.RequireFromPath(td, "/web")
-	s, w, _ := newStore(t)
+	s, w, _ := newStoreAt(t, 1)
 	noErr(t, w.SetLevel(ctx, level5))
 	revoke := func(r revocation.Record) revocation.Record { return must[revocation.Record](t)(w.Revoke(ctx, r)) }
 	covers := func(set *revocation.Set, mark revocation.Mark) bool {

@@ -21,7 +21,7 @@ func TestRevokedTokens(t *testing.T) {
 		hash := sha256.Sum256(fmt.Append(nil, login))
 		return secret.Token{Hash: hash[:], Login: int64(login), Until: now.Unix() + 60}
 	}
-	s, w, _ := newStore(t)
+	s, w, _ := newStoreAt(t, 1)
 	noErr(t, w.SetLevel(ctx, level3))
 	if err := w.RevokeToken(ctx, now, web, token(2)); !errors.Is(err, identity.ErrPrecondition) {
 		t.Fatalf("at level 3: %v", err)
@@ -83,7 +83,6 @@ func TestOneRevokedTokenTooManyEndsNoOther(t *testing.T) {
 		return secret.Token{Hash: hash[:], Login: int64(login), Until: now.Unix() + int64(login)}
 	}
 	s, w, _ := newStore(t)
-	noErr(t, w.SetLevel(ctx, level5))
 	for i := range secret.MaxRevokedTokens {
 		noErr(t, w.RevokeToken(ctx, now, web, token(100+i)))
 	}

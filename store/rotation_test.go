@@ -107,7 +107,7 @@ func TestAuthorityTransitions(t *testing.T) {
 		for name, to := range row {
 			for _, kind := range kinds {
 				t.Run(fmt.Sprint(kind, " ", from, " ", name), func(t *testing.T) {
-					s, w, _ := newStore2(t)
+					s, w, _ := newStore(t)
 					in(t, w, kind, from)
 					before := s.Authorities()
 					err := steps[name](t.Context(), w, kind)
@@ -133,7 +133,7 @@ func TestAuthorityTransitions(t *testing.T) {
 			}
 		}
 	}
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	for _, do := range steps {
 		wantErr(t, do(t.Context(), w, identity.AuthorityX509), identity.ErrNotFound, "x509/it")
 	}
@@ -144,7 +144,7 @@ func TestAuthorityTransitions(t *testing.T) {
 
 // Each transition records the proposer's time. Reactivation clears the obsolete times, and revocation deletes the key.
 func TestAuthorityTimes(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	ctx, x := t.Context(), identity.AuthorityX509
 	at := func(minutes int) time.Time { return now.Add(time.Duration(minutes) * time.Minute) }
 	zone := time.FixedZone("elsewhere", 3600)
@@ -190,7 +190,7 @@ func TestAuthorityTimes(t *testing.T) {
 // A prepared authority records the sequence of the first bundle that verifies its signatures, even if the bundle
 // already had its root.
 func TestPreparedSequence(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	ctx, x := t.Context(), identity.AuthorityX509
 	one, two := caCert(t, "root 1"), caCert(t, "root 2")
 	below := func(id string, roots ...[]byte) identity.Authority {
@@ -219,7 +219,7 @@ func TestPreparedSequence(t *testing.T) {
 
 // Agents get a sorted list of former signers, and the published bundle does not change.
 func TestEndingIsNotPublished(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	ctx, x := t.Context(), identity.AuthorityX509
 	for _, kind := range []identity.AuthorityKind{x, identity.AuthorityJWT} {
 		must[identity.Authority](t)(w.CreateAuthority(ctx, authority(kind, "z-"+string(kind))))
@@ -273,7 +273,7 @@ func TestSweepEnded(t *testing.T) {
 		identity.AuthorityRevoked,
 	} {
 		t.Run(string(state), func(t *testing.T) {
-			s, w, l := newStore2(t)
+			s, w, l := newStore(t)
 			in(t, w, identity.AuthorityX509, state)
 			seq, n := s.Bundle().Sequence, len(l.cmds)
 			if err := w.Sweep(t.Context(), now.Add(time.Hour-1)); err != nil || stateOf(s, "x509/it") != state ||
@@ -308,7 +308,7 @@ func rotationOf(kind identity.AuthorityKind, phase identity.RotationPhase) ident
 
 // Only one of two concurrent proposers begins or advances a rotation.
 func TestPutRotation(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	ctx, x := t.Context(), identity.AuthorityX509
 	next, _ := startWatch(t, s)
 	next()
@@ -357,7 +357,7 @@ func TestPutRotation(t *testing.T) {
 
 // A write that did not happen leaves the rotation as it was, and can be repeated.
 func TestPutRotationFails(t *testing.T) {
-	s, w, l := newStore2(t)
+	s, w, l := newStore(t)
 	x := identity.AuthorityX509
 	begun := must[identity.Rotation](t)(w.PutRotation(t.Context(), now, rotationOf(x, identity.RotationPrepare), 0))
 	l.err = fmt.Errorf("%w: no leader", identity.ErrUnavailable)
@@ -374,7 +374,7 @@ func TestPutRotationFails(t *testing.T) {
 }
 
 func TestRotationCheck(t *testing.T) {
-	_, w, l := newStore2(t)
+	_, w, l := newStore(t)
 	n := len(l.cmds)
 	names := func(n int) (out []string) {
 		for i := range n {
@@ -407,7 +407,7 @@ func TestRotationCheck(t *testing.T) {
 
 // These commands wait for the level, because an older member would stop at them.
 func TestRotationBelowLevel2(t *testing.T) {
-	s, w, l := newStore(t)
+	s, w, l := newStoreAt(t, 1)
 	ctx, x := t.Context(), identity.AuthorityX509
 	must[identity.Authority](t)(w.CreateAuthority(ctx, authority(x, "one")))
 	n := len(l.cmds)

@@ -21,7 +21,7 @@ func putMembers(t testing.TB, w *Writer, ids ...string) {
 }
 
 func TestSealTerms(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStoreAt(t, level2) // TestDropSealTerms has the later command
 	ctx := t.Context()
 	states := func() (out []identity.SealState) {
 		for _, r := range s.SealTerms() {
@@ -96,7 +96,7 @@ func TestSealTerms(t *testing.T) {
 }
 
 func TestSealTermWithoutMembers(t *testing.T) {
-	_, w, _ := newStore2(t)
+	_, w, _ := newStore(t)
 	if err := w.PutSealTerm(t.Context(), now, 1, keyID("1")); err != nil {
 		t.Fatal(err)
 	}
@@ -105,7 +105,7 @@ func TestSealTermWithoutMembers(t *testing.T) {
 
 // An acknowledgement of a dropped key does not count for the next key of that number.
 func TestLateAckIsOfItsKey(t *testing.T) {
-	s, w, l := newStore2(t)
+	s, w, l := newStore(t)
 	ctx := t.Context()
 	putMembers(t, w, "a")
 	late, err := encodeCommand(ackSealTerm, now, ackSealTermData{Number: 1, KeyID: keyID("old"), Member: "a"})
@@ -132,7 +132,7 @@ func TestLateAckIsOfItsKey(t *testing.T) {
 
 // Removing a member withdraws its acknowledgements, because a successor of that name has another disk.
 func TestRemovedMemberHoldsNothing(t *testing.T) {
-	s, w, _ := newStore2(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	putMembers(t, w, "a", "b")
 	if err := w.PutSealTerm(ctx, now, 1, keyID("1")); err != nil {
@@ -183,7 +183,7 @@ func sealedUnder(term byte) []byte {
 
 // A data key can be dropped only if no value is sealed under it, and no new value may use it afterwards.
 func TestDropSealTerms(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	ok := func(err error) {
 		t.Helper()

@@ -9,7 +9,7 @@ import (
 )
 
 func TestLargeDatabaseSettingsNeedLevel5(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStoreAt(t, 3)
 	noErr(t, w.SetLevel(t.Context(), level4))
 	value := strings.Repeat("x", 200<<10)
 	_, err := w.PutSecret(t.Context(), nextPut(t, s, "database/shop", value))

@@ -54,7 +54,7 @@ func wantValue(t testing.TB, s *Store, name string, version uint64, want string)
 }
 
 func TestSecretVersions(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	ctx, watch := t.Context(), &watcher{}
 	s.watchers[watch] = struct{}{}
 	for i := 1; i <= 11; i++ {
@@ -94,7 +94,7 @@ func TestSecretVersions(t *testing.T) {
 }
 
 func TestSecretsWaitForTheLevel(t *testing.T) {
-	s, w, l := newStore(t)
+	s, w, l := newStoreAt(t, 1)
 	_, err := w.PutSecret(t.Context(), nextPut(t, s, "a", "x"))
 	wantErr(t, err, identity.ErrPrecondition)
 	if len(l.cmds) != 0 {
@@ -103,7 +103,7 @@ func TestSecretsWaitForTheLevel(t *testing.T) {
 }
 
 func TestTwoWritersOfOneVersion(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	loses := func(p secret.Put) {
 		t.Helper()
 		_, err := w.PutSecret(t.Context(), p)
@@ -128,7 +128,7 @@ func TestTwoWritersOfOneVersion(t *testing.T) {
 }
 
 func TestSecretKeysHoldTheirTerm(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	ctx := t.Context()
 	noErr(t, w.PutMember(ctx, identity.Member{ID: "m", Address: "m:1"}))
 	for n := range uint32(2) {
@@ -157,7 +157,7 @@ func TestSecretKeysHoldTheirTerm(t *testing.T) {
 }
 
 func TestSecretPolicies(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	ctx, ids, watch := t.Context(), []string{"spiffe://example.org/web"}, &watcher{}
 	s.watchers[watch] = struct{}{}
 	p := secret.Policy{Prefix: "shop/", ID: "spiffe://example.org", Can: []secret.Capability{secret.Read}}
@@ -249,7 +249,7 @@ func TestSecretsSurviveSnapshots(t *testing.T) {
 
 // The secrets are more than one transaction of a restore takes.
 func TestFailedRestoreKeepsSecrets(t *testing.T) {
-	big, _, _ := newStore3(t)
+	big, _, _ := newStore(t)
 	value := string(make([]byte, secret.MaxValueBytes))
 	noErr(t, big.db.Update(func(tx *bbolt.Tx) (err error) {
 		for i := 0; i < 70 && err == nil; i++ {
@@ -259,7 +259,7 @@ func TestFailedRestoreKeepsSecrets(t *testing.T) {
 		return err
 	}))
 	snap := snapshotOf(t, big)
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	putValue(t, w, "mine", "x")
 	before := snapshotOf(t, s)
 	wantErr(t, s.Restore(bytes.NewReader(snap[:len(snap)-1])), identity.ErrInvalid, "truncated")
@@ -279,7 +279,7 @@ func TestFailedRestoreKeepsSecrets(t *testing.T) {
 }
 
 func TestDestroyedSecretsLeaveTheFile(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	holds := func(p secret.Put) bool {
 		file := must[[]byte](t)(os.ReadFile(filepath.Join(s.dir, dbFile)))
 		return bytes.Contains(file, p.WrappedKey) || bytes.Contains(file, p.Ciphertext[len(p.Ciphertext)-64:])
@@ -314,7 +314,7 @@ func TestDestroyedSecretsLeaveTheFile(t *testing.T) {
 
 // A wipe writes to the file behind bbolt's back, so it must never touch a page that a read or a write uses.
 func TestWipeBesideReadsAndWrites(t *testing.T) {
-	s, w, _ := newStore3(t)
+	s, w, _ := newStore(t)
 	long := string(make([]byte, 9000))
 	putValue(t, w, "a", long)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -349,7 +349,7 @@ func BenchmarkSecrets(b *testing.B) {
 }
 
 func benchmarkSecrets(b *testing.B, n, size int) {
-	s, w, _ := newStore(b)
+	s, w, _ := newStoreAt(b, 1)
 	if err := w.SetLevel(b.Context(), Level); err != nil {
 		b.Fatal(err)
 	}

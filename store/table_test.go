@@ -81,7 +81,7 @@ func (tb *table[T]) test(t *testing.T) {
 	}
 	r := tb.newSample(t)
 	key, cached := tb.key(r), tb.notify != nil
-	s, w, _ := newStore(t)
+	s, w, _ := newStoreAt(t, 1)
 	if err := w.SetLevel(t.Context(), Level); err != nil {
 		t.Fatal(err)
 	}
@@ -169,7 +169,7 @@ func (tb *table[T]) testDeclaration(t *testing.T) {
 }
 
 func (tb *table[T]) testCommands(t *testing.T) {
-	s, w, l := newStore(t)
+	s, w, l := newStoreAt(t, 1)
 	ctx, r := t.Context(), tb.newSample(t)
 	key := tb.key(r)
 	put := func(replace bool, ifRevision uint64) error {
@@ -205,7 +205,6 @@ func (tb *table[T]) testCommands(t *testing.T) {
 func (tb *table[T]) testSealed(t *testing.T) {
 	s, w, _ := newStore(t)
 	ctx, r := t.Context(), tb.newSample(t)
-	noErr(t, w.SetLevel(ctx, Level))
 	putMembers(t, w, "a")
 	for _, n := range []uint32{1, 2} {
 		noErr(t,
@@ -246,7 +245,6 @@ func TestDeclaredCommandsRefuse(t *testing.T) {
 	addToyTable(t)
 	s, w, _ := newStore(t)
 	ctx := t.Context()
-	noErr(t, w.SetLevel(ctx, Level))
 	for _, id := range []string{"", "bad"} {
 		wantErr(t, w.do(ctx, "put_toy", now, putData[toy]{Record: toy{ID: id}}), identity.ErrInvalid)
 	}
@@ -263,7 +261,6 @@ func TestSealedFormats(t *testing.T) {
 	addToyTable(t)
 	s, w, l := newStore(t)
 	ctx := t.Context()
-	noErr(t, w.SetLevel(ctx, Level))
 	must[identity.Authority](t)(w.CreateAuthority(ctx, authority(identity.AuthorityJWT, "k1")))
 	must[toy](t)(toyTable.proposePut(ctx, w, toy{ID: "a", SealedBack: sealedUnder(1)}, false, 0))
 	var got []string

@@ -27,7 +27,6 @@ type txnRig struct {
 
 func newTxnRig(t *testing.T) *txnRig {
 	s, w, _ := newStore(t)
-	noErr(t, w.SetLevel(t.Context(), level4))
 	return &txnRig{Store: s, Writer: w, t: t, now: time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)}
 }
 
@@ -194,7 +193,7 @@ func TestStagedTransaction(t *testing.T) {
 }
 
 func TestOwnersNeedLevel4(t *testing.T) {
-	_, w, _ := newStore3(t)
+	_, w, _ := newStoreAt(t, 3)
 	id := td.IDString() + "/a"
 	_, policy := w.SetSecretPolicy(t.Context(),
 		secret.Policy{Prefix: "a", ID: identity.Pattern(id), Deny: true, ManagedBy: "git"}, false)
