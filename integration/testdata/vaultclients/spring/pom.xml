@@ -1,5 +1,5 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
-  <!-- Only a list of libraries: integration/tools/install copies them, and java runs Read.java from its source. -->
+  <!-- Only a list of libraries: integration/tools/install copies them, and java runs the programs from source. -->
   <modelVersion>4.0.0</modelVersion>
   <groupId>io.countersign</groupId>
   <artifactId>vault-client</artifactId>
@@ -26,6 +26,18 @@
     <dependency>
       <groupId>org.springframework.cloud</groupId>
       <artifactId>spring-cloud-starter-vault-config</artifactId>
+    </dependency>
+    <dependency>
+      <groupId>org.springframework.cloud</groupId>
+      <artifactId>spring-cloud-vault-config-databases</artifactId>
+    </dependency>
+    <dependency>
+      <groupId>org.springframework.boot</groupId>
+      <artifactId>spring-boot-starter-jdbc</artifactId>
+    </dependency>
+    <dependency>
+      <groupId>org.postgresql</groupId>
+      <artifactId>postgresql</artifactId>
     </dependency>
   </dependencies>
 </project>
