@@ -200,6 +200,8 @@ type inspector interface {
 	members(ctx context.Context) ([]string, error)
 	// canEnd MUST fail if the broker lacks the right to end one of these logins.
 	canEnd(ctx context.Context, users []string) error
+	// shortcomings is Session.Warnings.
+	shortcomings() []string
 	// signIn connects to the database as a login.
 	signIn(ctx context.Context, user, password string) error
 }
@@ -210,6 +212,7 @@ type Session struct {
 	engine interface {
 		creator
 		ender
+		keeper
 		inspector
 	}
 	target  Target
@@ -244,8 +247,9 @@ func Open(ctx context.Context, t Target, password string) (*Session, error) {
 func (s *Session) Close() { s.engine.close() }
 
 // reason returns an error's text on one short line, without passwords.
-func (s *Session) reason(err error) string {
-	text := err.Error()
+func (s *Session) reason(err error) string { return s.printable(err.Error()) }
+
+func (s *Session) printable(text string) string {
 	for _, h := range s.hidden {
 		if h != "" {
 			text = strings.ReplaceAll(text, h, "***")
@@ -294,11 +298,15 @@ func (s *Session) Create(ctx context.Context, l Login) error {
 	})
 }
 
-// Disable makes a login refuse new sessions, and ends those that it has.
+// Disable takes a login's rights, makes it refuse new sessions, and ends those that it has.
 func (s *Session) Disable(ctx context.Context, id string) error {
+	return s.shut(ctx, id, s.engine.disable)
+}
+
+func (s *Session) shut(ctx context.Context, id string, disable func(context.Context, string) error) error {
 	return s.stepOn(ctx, "disabling", id, func(ctx context.Context, user string) error {
-		if s.engine.disable(ctx, user) != nil { // one of its sessions may hold a lock on the login
-			if err := errors.Join(s.engine.endSessions(ctx, user), s.engine.disable(ctx, user)); err != nil {
+		if disable(ctx, user) != nil { // one of its sessions may hold a lock on the login
+			if err := errors.Join(s.engine.endSessions(ctx, user), disable(ctx, user)); err != nil {
 				return err
 			}
 		}
@@ -310,6 +318,10 @@ func (s *Session) Disable(ctx context.Context, id string) error {
 // starting was not yet listed for Disable. The claim ends only here, because in MariaDB a login can keep taking its
 // own. Nobody must learn the password of a login whose create ends after Disable.
 func (s *Session) Drop(ctx context.Context, id string) error {
+	return s.remove(ctx, id, s.engine.drop)
+}
+
+func (s *Session) remove(ctx context.Context, id string, drop func(context.Context, string) error) error {
 	return s.stepOn(ctx, "dropping", id, func(ctx context.Context, user string) error {
 		if err := s.engine.endClaim(ctx, user); err != nil {
 			return err
@@ -317,7 +329,7 @@ func (s *Session) Drop(ctx context.Context, id string) error {
 		if err := s.engine.endSessions(ctx, user); err != nil {
 			return err
 		}
-		return s.engine.drop(ctx, user)
+		return drop(ctx, user)
 	})
 }
 

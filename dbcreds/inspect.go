@@ -31,12 +31,7 @@ func (s *Session) TryLogin(ctx context.Context) error {
 }
 
 // Warnings names the group's rights and settings that logins do not get, as found by the last Probe or Create.
-func (s *Session) Warnings() []string {
-	if p, ok := s.engine.(*postgres); ok {
-		return p.warnings
-	}
-	return nil
-}
+func (s *Session) Warnings() []string { return s.engine.shortcomings() }
 
 // SeesClaim reports whether another session has claimed this ID. If so, both sessions are on the same server.
 func (s *Session) SeesClaim(ctx context.Context, id string) (seen bool, err error) {

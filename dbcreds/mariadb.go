@@ -22,6 +22,9 @@ type maria struct {
 	conn    *sql.Conn
 	target  Target
 	isMySQL bool
+
+	warnings []string          // set by copyPrivileges
+	definers map[string]string // their objects, by login; nil: not read since the last login was locked
 }
 
 func openMaria(ctx context.Context, t Target, password string) (_ *maria, err error) {
@@ -151,10 +154,22 @@ func (m *maria) create(ctx context.Context, user string, l Login) error {
 		require = "NONE"
 	}
 	options := fmt.Sprintf("REQUIRE %s WITH MAX_USER_CONNECTIONS %d", require, l.Connections)
-	return m.exec(ctx, m.creation(user, l.Password, options)...)
+	if err := m.exec(ctx, m.creation(user, l.Password, options)...); err != nil {
+		return err
+	}
+	return m.copyPrivileges(ctx, user)
 }
 
 func (m *maria) disable(ctx context.Context, user string) error {
+	if err := m.lockOut(ctx, user); err != nil {
+		return err
+	}
+	_ = m.revokeRights(ctx, user) // it may not exist; retire and drop make up for a failure
+	return nil
+}
+
+func (m *maria) lockOut(ctx context.Context, user string) error {
+	m.definers = nil
 	err := m.exec(ctx, "ALTER USER IF EXISTS "+account(user)+" ACCOUNT LOCK")
 	if m.isMySQL && mariaCode(err) == 1819 { // MySQL validates the empty password of an account that does not exist
 		if n, err := m.number(ctx, "SELECT COUNT(*) FROM mysql.user WHERE User = '"+user+"'"); n == 0 {
@@ -188,7 +203,7 @@ func (m *maria) endSessions(ctx context.Context, user string) error {
 
 func (m *maria) drop(ctx context.Context, user string) error {
 	err := m.exec(ctx, "DROP USER IF EXISTS "+account(user))
-	if m.isMySQL && mariaCode(err) == 4006 {
+	if m.isMySQL && mariaCode(err) == mysqlAccountIsInUse {
 		return fmt.Errorf("it is locked, and stays until its objects have a permanent DEFINER: %w", err)
 	}
 	return err

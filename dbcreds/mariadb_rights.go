@@ -101,19 +101,10 @@ func (m *maria) probe(ctx context.Context) (err error) {
 	case m.isMySQL:
 		return m.checkGrants(ctx, "SHOW GRANTS FOR "+account(mariaProbe)+" USING "+group)
 	}
-	// MariaDB shows a role's grants to a session that is in it. The broker's own rights may come from another role.
-	before, err := m.column(ctx, "SELECT CURRENT_ROLE FROM DUAL WHERE CURRENT_ROLE IS NOT NULL")
-	if err != nil {
+	if err := m.copyPrivileges(ctx, mariaProbe); err != nil {
 		return err
 	}
-	back := "NONE"
-	if len(before) > 0 {
-		back = mariaQuote(before[0])
-	}
-	if err := m.exec(ctx, "SET ROLE "+group); err != nil {
-		return err
-	}
-	return withFailure(m.checkGrants(ctx, "SHOW GRANTS FOR CURRENT_ROLE"), m.exec(ctx, "SET ROLE "+back))
+	return m.inGroup(ctx, func() error { return m.checkGrants(ctx, "SHOW GRANTS FOR CURRENT_ROLE") })
 }
 
 func (m *maria) hasClaim(ctx context.Context, user string) (bool, error) {
@@ -127,7 +118,7 @@ func (m *maria) members(ctx context.Context) ([]string, error) {
 		query = "SELECT TO_USER FROM mysql.role_edges WHERE FROM_USER = ?"
 	}
 	users, err := m.column(ctx, query, m.target.Group)
-	if code := mariaCode(err); code == 1142 || code == 1143 {
+	if code := mariaCode(err); code == mariaTableDenied || code == mariaColumnDenied {
 		return nil, errors.New("the broker lacks SELECT ON mysql.*")
 	}
 	return users, err
@@ -150,3 +141,5 @@ func (m *maria) signIn(ctx context.Context, user, password string) error {
 	}
 	return login.checkGrants(ctx, "SHOW GRANTS")
 }
+
+func (m *maria) shortcomings() []string { return m.warnings }

@@ -11,7 +11,6 @@ import (
 	"fmt"
 	"net"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -191,15 +190,10 @@ func (p *postgres) create(ctx context.Context, user string, l Login) error {
 	if err != nil {
 		return err
 	}
-	now, err := p.column(ctx, "SELECT ceil(extract(epoch FROM now()))::bigint")
+	until, err := p.validUntil(ctx, user, l.Life)
 	if err != nil {
 		return err
 	}
-	seconds, err := strconv.ParseInt(strings.Join(now, " "), 10, 64)
-	if err != nil {
-		return fmt.Errorf("reading the database's clock: %w", err)
-	}
-	until := time.Unix(seconds, 0).Add(l.Life).UTC().Format(time.RFC3339Nano)
 	p.handOverEarly(ctx) // first, because it may change the group's defaults
 	sharing, err := p.sharing(ctx, user)
 	if err != nil {
@@ -213,7 +207,7 @@ func (p *postgres) create(ctx context.Context, user string, l Login) error {
 	if err != nil {
 		return err
 	}
-	options := fmt.Sprintf("LOGIN PASSWORD '%s' VALID UNTIL '%s' CONNECTION LIMIT %d", verifier, until, l.Connections)
+	options := fmt.Sprintf("LOGIN PASSWORD '%s' %s CONNECTION LIMIT %d", verifier, until, l.Connections)
 	err = p.exec(ctx, slices.Concat(p.creation(user, options+attributes), sharing, configuring(user, settings))...)
 	if err != nil {
 		return err
@@ -229,7 +223,7 @@ func (p *postgres) disable(ctx context.Context, user string) error {
 	// The rights go early, because a login can delay the later steps by holding locks. If this fails, the drop
 	// removes them.
 	_ = p.exec(ctx, "REVOKE "+pgQuote(p.target.Group)+" FROM "+pgQuote(user))
-	return unlessGone(p.exec(ctx, "ALTER ROLE "+pgQuote(user)+" NOLOGIN"))
+	return p.lockOut(ctx, user)
 }
 
 // inherit gives the broker the rights of a role that it administers, unless it has them. To make a role the owner of a
@@ -307,7 +301,10 @@ func (p *postgres) disowning(user string) []string {
 	}
 }
 
-func (p *postgres) drop(ctx context.Context, user string) error {
+func (p *postgres) drop(ctx context.Context, user string) error { return p.dropWith(ctx, user) }
+
+// dropWith begins each transaction that locks the login's objects with the statements in first.
+func (p *postgres) dropWith(ctx context.Context, user string, first ...string) error {
 	if exists, err := p.finds(ctx, "SELECT 1 FROM pg_roles WHERE rolname = $1", user); !exists {
 		return err
 	}
@@ -326,23 +323,23 @@ func (p *postgres) drop(ctx context.Context, user string) error {
 		return err
 	}
 	for _, name := range others {
-		err := p.inDatabase(ctx, name, func(other *postgres) error { return other.disown(ctx, user) })
+		err := p.inDatabase(ctx, name, func(other *postgres) error { return other.disown(ctx, user, first) })
 		if err != nil {
 			return fmt.Errorf("handing over what it owns in the database %q: %w", name, err)
 		}
 	}
-	return p.disown(ctx, user, "DROP ROLE "+pgQuote(user))
+	return p.disown(ctx, user, first, "DROP ROLE "+pgQuote(user))
 }
 
 // disown leaves the login nothing in this database, and runs the statements in last in the same transaction.
-func (p *postgres) disown(ctx context.Context, user string, last ...string) error {
-	if err := p.handOverPolicies(ctx, user); err != nil {
+func (p *postgres) disown(ctx context.Context, user string, first []string, last ...string) error {
+	if err := p.handOverPolicies(ctx, user, first...); err != nil {
 		return fmt.Errorf("handing over its row security policies: %w", err)
 	}
-	if err := p.handOverObjects(ctx, user); err != nil {
+	if err := p.handOverObjects(ctx, user, first...); err != nil {
 		return err
 	}
-	return p.exec(ctx, append(p.disowning(user), last...)...)
+	return p.exec(ctx, slices.Concat(first, p.disowning(user), last)...)
 }
 
 func (p *postgres) probe(ctx context.Context) error {

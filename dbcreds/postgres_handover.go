@@ -40,8 +40,10 @@ const (
 			AND split_part(description, chr(10), 1) = ` + defaultsHeader + ` OFFSET 0
 	) logins WHERE was <> now AND octet_length(was) + octet_length(now) < 128 * 1024 LIMIT 5`
 
-	// quickly makes a transaction give up early, because the application's queries would queue behind its locks.
-	quickly = "SET LOCAL lock_timeout = '100ms'; SET LOCAL statement_timeout = '1s'"
+	// briefLocks makes a transaction give up early, because the application's queries would queue behind its locks.
+	briefLocks = "SET LOCAL lock_timeout = '100ms'"
+	// quickly is for a transaction that something more urgent waits for.
+	quickly = briefLocks + "; SET LOCAL statement_timeout = '1s'"
 )
 
 // roleDefault is a setting: "SET", its database's OID, its name and its value. Or it is a default privilege: the
@@ -226,19 +228,32 @@ func (p *postgres) handOverObjects(ctx context.Context, user string, first ...st
 // handOverEarly gives the group what its live logins have set up, so that the next login can build on it. A failure,
 // such as on a busy table, must not hold up that login, and the owner's drop makes up for it.
 func (p *postgres) handOverEarly(ctx context.Context) {
-	owners, _ := p.column(ctx, `SELECT DISTINCT r.rolname FROM pg_shdepend s JOIN pg_roles r ON r.oid = s.refobjid
+	owners, _ := p.owners(ctx, "true")
+	for _, owner := range owners {
+		p.tryHandOver(ctx, owner, quickly)
+	}
+	_ = p.handOverDefaults(ctx, "", quickly)
+}
+
+// owners returns a few of the group's logins r that meet a condition and have something to hand over. It picks them at
+// random, so that those whose tables stay locked cannot crowd out the others.
+func (p *postgres) owners(ctx context.Context, condition string) ([]string, error) {
+	return p.column(ctx, `SELECT r.rolname FROM pg_shdepend s JOIN pg_roles r ON r.oid = s.refobjid
 		JOIN pg_auth_members m ON m.member = r.oid JOIN pg_roles g ON g.oid = m.roleid
 		JOIN pg_database d ON d.oid = s.dbid
 		LEFT JOIN pg_class c ON s.classid = 'pg_class'::regclass AND c.oid = s.objid
-		WHERE s.deptype IN ('o', 'r') AND s.classid <> 'pg_default_acl'::regclass AND d.datname = current_database()
-		AND c.relpersistence IS DISTINCT FROM 't' AND g.rolname = $1 AND r.rolname ~ '^cs_[a-z2-7]{26}$' LIMIT 5`,
-		p.target.Group)
-	if len(owners) > 0 {
-		_ = p.inherit(ctx, p.target.Group)
+		WHERE s.deptype IN ('o', 'r') AND s.classid NOT IN ('pg_default_acl'::regclass, 'pg_user_mapping'::regclass)
+		AND d.datname = current_database() AND c.relpersistence IS DISTINCT FROM 't'
+		AND g.rolname = $1 AND r.rolname ~ '^cs_[a-z2-7]{26}$' AND `+condition+`
+		GROUP BY r.rolname ORDER BY random() LIMIT 5`, p.target.Group)
+}
+
+// tryHandOver gives a login's objects and policies to the group, unless they are in use.
+func (p *postgres) tryHandOver(ctx context.Context, owner, timeouts string) {
+	if held, err := p.lastingLock(ctx, owner, drainTime); err != nil || held != "" {
+		return
 	}
-	for _, owner := range owners {
-		_ = p.handOverPolicies(ctx, owner, quickly)
-		_ = p.handOverObjects(ctx, owner, quickly)
-	}
-	_ = p.handOverDefaults(ctx, "", quickly)
+	_ = p.inherit(ctx, p.target.Group)
+	_ = p.handOverPolicies(ctx, owner, timeouts)
+	_ = p.handOverObjects(ctx, owner, timeouts)
 }

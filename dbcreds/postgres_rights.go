@@ -104,3 +104,5 @@ func (p *postgres) signIn(ctx context.Context, user, password string) error {
 	}
 	return err
 }
+
+func (p *postgres) shortcomings() []string { return p.warnings }

@@ -1,0 +1,43 @@
+package dbcreds
+
+import (
+	"context"
+	"time"
+)
+
+// keeper keeps logins, and what they own, working.
+type keeper interface {
+	// extend MUST fail for a login that does not exist. It MUST neither shorten a login nor unlock one.
+	extend(ctx context.Context, user string, life time.Duration) error
+	// lockOut MUST leave the login its rights, and MUST succeed for one that does not exist.
+	lockOut(ctx context.Context, user string) error
+	retire(ctx context.Context, user string, keepRights bool) (waitsFor string, err error)
+	handOverFinished(ctx context.Context) error
+}
+
+// Extend makes a login last for at least life from now, by the database's clock.
+func (s *Session) Extend(ctx context.Context, id string, life time.Duration) error {
+	return s.stepOn(ctx, "extending", id, func(ctx context.Context, user string) error {
+		return s.engine.extend(ctx, user, life)
+	})
+}
+
+// LockOut is like Disable, but the login keeps its rights. Its views, triggers and foreign keys run with them.
+func (s *Session) LockOut(ctx context.Context, id string) error {
+	return s.shut(ctx, id, s.engine.lockOut)
+}
+
+// Retire is like Drop, but leaves a login whose objects cannot be handed over yet, and says what that waits for. Pass
+// keepRights after LockOut, and not after Disable.
+func (s *Session) Retire(ctx context.Context, id string, keepRights bool) (waitsFor string, err error) {
+	err = s.remove(ctx, id, func(ctx context.Context, user string) (err error) {
+		waitsFor, err = s.engine.retire(ctx, user, keepRights)
+		return err
+	})
+	return s.printable(waitsFor), err
+}
+
+// HandOver gives the group the objects of logins that have finished a migration. It skips those that are in use.
+func (s *Session) HandOver(ctx context.Context) error {
+	return s.step(ctx, "handing over what the logins own", s.engine.handOverFinished)
+}
