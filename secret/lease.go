@@ -3,6 +3,7 @@ package secret
 import (
 	"fmt"
 	"regexp"
+	"strings"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -48,14 +49,18 @@ type Lease struct {
 	CreatedAt time.Time           `json:"created_at"`
 	ExpiresAt time.Time           `json:"expires_at"`
 	Made      bool                `json:"made,omitempty"`    // the login was made, and its password may be out
-	Ending    string              `json:"ending,omitempty"`  // why it must end; this is never taken back
-	Trouble   string              `json:"trouble,omitempty"` // why the login could not be ended
+	Ending    string              `json:"ending,omitempty"`  // why it must end; only a graver reason replaces it
+	Trouble   string              `json:"trouble,omitempty"` // why the login could not be ended, or what it Waits for
 	Revision  uint64              `json:"revision,omitempty"`
 
 	// Serial (hex) and Mark tell which revocations cover the lease. They are those of the SVID; without one, Mark is
 	// the revision at which the lease was granted. They need level 5.
 	Serial string `json:"serial,omitempty"`
 	Mark   uint64 `json:"mark,omitempty"`
+
+	// ExtendedAt is when ExpiresAt was last moved, and ExtendedBy the Serial of the SVID that did it. They need level 6.
+	ExtendedAt time.Time `json:"extended_at,omitzero"`
+	ExtendedBy string    `json:"extended_by,omitempty"`
 }
 
 // LoginTime is how long a member may take to make a login. An agent must wait longer.
@@ -67,8 +72,19 @@ func (l *Lease) Key() string { return l.Database + "/" + l.ID }
 // Life is how long the lease lasts in all.
 func (l *Lease) Life() time.Duration { return l.ExpiresAt.Sub(l.CreatedAt) }
 
-// RefreshAt is when the workload gets the next login. Both work for the last third of this one's life.
-func (l *Lease) RefreshAt() time.Time { return l.CreatedAt.Add(l.Life() / 3 * 2) }
+// RefreshAt is when two thirds of the time from its creation, or its last extension, to its expiry are over.
+func (l *Lease) RefreshAt() time.Time {
+	if !l.ExtendedAt.IsZero() {
+		return l.ExtendedAt.Add(l.ExpiresAt.Sub(l.ExtendedAt) / 3 * 2)
+	}
+	return l.CreatedAt.Add(l.Life() / 3 * 2)
+}
+
+// LeaseWaits begins the Trouble of a lease that Waits.
+const LeaseWaits = "it is locked, and stays because "
+
+// Waits reports whether the login can no longer be used, and only stays for the sake of its objects.
+func (l *Lease) Waits() bool { return strings.HasPrefix(l.Trouble, LeaseWaits) }
 
 // Check checks what the sweep relies on. The error wraps identity.ErrInvalid.
 func (l *Lease) Check() error {

@@ -217,7 +217,7 @@ func checkConsistent(t testing.TB, s *Store) {
 				expiring++
 			}
 		}
-		expiring += count("revoked_tokens")
+		expiring += count("revoked_tokens") + count("renewed_tokens")
 		tokens := count("join_tokens")
 		if got := [3]int{
 			len(have.rules), count(bucketTokenIDs), count(bucketExpiry),

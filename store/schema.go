@@ -52,6 +52,7 @@ const (
 	// From level 6 on.
 	kindEpochs
 	kindTombstone
+	kindRenewedToken
 )
 
 // kindSecret is no table: see package secretdb. Its records come first in a snapshot, so that Restore can write them
@@ -67,6 +68,7 @@ var tables = []anyTable{
 	&transactionTable, &migrationTable, &scopeTable, &revocationTable, &pastRootTable, &auditLogTable,
 	&epochsTable,
 	&tombstoneTable,
+	&renewedTokenTable,
 }
 
 var entryTable = table[entryRecord]{
@@ -327,6 +329,8 @@ const (
 	deleteKubeClusterAndRevoke = "delete_kube_cluster_and_revoke"
 
 	destroySecretCopies = "destroy_secret_copies"
+
+	renewToken = "renew_token"
 )
 
 // handlers gives each command the level that it needs and the function that applies it.
@@ -424,4 +428,6 @@ var handlers = map[string]handler{
 	adoptRevocations:           handle(level6, (*applier).adoptRevocations),
 	banAndRevoke:               handle(level6, (*applier).banAndRevoke),
 	deleteKubeClusterAndRevoke: handle(level6, (*applier).deleteKubeClusterAndRevoke),
+
+	renewToken: handle(level6, (*applier).renewToken),
 }

@@ -103,6 +103,8 @@ func (a *applier) sweep(d *sweepData) (any, error) {
 			return nil
 		case kindRevokedTokens:
 			return a.sweepRevokedTokens(key)
+		case kindRenewedToken:
+			return a.sweepRenewedToken(key)
 		case kindRevocation:
 			return a.sweepRevocation(key)
 		case kindJoinToken:
