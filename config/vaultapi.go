@@ -15,6 +15,8 @@ type VaultAPI struct {
 	Audience string `yaml:"audience"`
 	// the longest life of a token that a login returns, 5s to 24h; default 15m
 	TokenTTL time.Duration `yaml:"token_ttl"`
+	// the age up to which a renewal gives a token another token_ttl, at most 8784h; default token_ttl: not renewable
+	TokenMaxTTL time.Duration `yaml:"token_max_ttl"`
 	// the path at which clients read secrets, such as kv; default secret
 	KVMount string `yaml:"kv_mount"`
 	// the path at which clients get database logins; default database
@@ -59,6 +61,9 @@ func (v *VaultAPI) validate(f *faults) {
 		f.add("vault_api.audience %q: want at most 255 printable ASCII characters without spaces", v.Audience)
 	}
 	f.ttl("vault_api.token_ttl", v.TokenTTL, 5*time.Second, 24*time.Hour)
+	if v.TokenMaxTTL != 0 {
+		f.ttl("vault_api.token_max_ttl", v.TokenMaxTTL, v.TokenTTL, 366*24*time.Hour)
+	}
 	taken := []string{"sys/", "auth/"}
 	for _, m := range [][2]string{{"kv", v.KVMount}, {"database", v.DatabaseMount}, {"transit", v.TransitMount}} {
 		if m[1] == "" {

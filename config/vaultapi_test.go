@@ -18,6 +18,7 @@ func TestVaultAPI(t *testing.T) {
 		"overlaps secret/":          func(v *VaultAPI) { v.TransitMount = "secret/" },
 		"vault_api.audience":        func(v *VaultAPI) { v.Audience = "a b" },
 		"vault_api.token_ttl":       func(v *VaultAPI) { v.TokenTTL = 25 * time.Hour },
+		"vault_api.token_max_ttl":   func(v *VaultAPI) { v.TokenMaxTTL = time.Minute },
 	} {
 		v := good
 		edit(&v)

@@ -52,7 +52,7 @@ func collectDatabases(set metrics.Sink, all []secret.Database, leases []*secret.
 	for _, l := range leases {
 		if l.Ending == "" {
 			live++
-		} else if l.Trouble != "" || held[l.Database] {
+		} else if !l.Waits() && (l.Trouble != "" || held[l.Database]) {
 			stuck++
 		}
 	}

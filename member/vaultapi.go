@@ -33,11 +33,12 @@ func (m *member) connectVaultPort() (err error) {
 	service := vaultSecrets{
 		m.server.Secrets(), m.server.CountReason, m.server.Credentials(), m.node.ReadBarrier, m.hooks.now,
 	}
+	leases, writer := vaultLeases{service, m.server.Databases()}, m.store.Writer(m.node)
 	m.vaultPort.Handler, err = vaultapi.New(vaultapi.Config{
-		TrustDomain: m.td, Audience: c.Audience, TokenTTL: c.TokenTTL, Origins: m.origins,
+		TrustDomain: m.td, Audience: c.Audience, TokenTTL: c.TokenTTL, TokenMaxTTL: c.TokenMaxTTL, Origins: m.origins,
 		KVMount: c.KVMount, DatabaseMount: c.DatabaseMount, TransitMount: c.TransitMount,
-		Service: service, Transit: service.transit, Leases: vaultLeases{service, m.server.Databases()},
-		Revocations: vaultRevocations{service, m.store, m.store.Writer(m.node)}, Authorities: m.store.Authorities,
+		Service: service, Transit: service.transit, Leases: leases, Renewals: vaultRenewals{leases, m.store, writer},
+		Revocations: vaultRevocations{service, m.store, writer}, Authorities: m.store.Authorities,
 		Seal: m.sealForAll, Open: m.openUndropped, Ready: m.server.Ready, Now: m.hooks.now, Log: m.log,
 	})
 	return err
@@ -224,4 +225,52 @@ func (v vaultLeases) note(c vaultapi.Caller, p secrets.Principal, action audit.A
 		ctx := secrets.WithRequest(context.Background(), c.Request, whoIs(c))
 		v.secrets.NoteLease(ctx, p, action, database, id, err)
 	}
+}
+
+// renewalCatchUp bounds a renewal's wait for a leader.
+const renewalCatchUp = 3 * time.Second
+
+// vaultRenewals is the vaultapi.Renewals.
+type vaultRenewals struct {
+	vaultLeases
+	state  *store.Store
+	writer *store.Writer
+}
+
+func (v vaultRenewals) RenewedUntil(id string, t secret.Token) (int64, error) {
+	return v.state.TokenRenewedUntil(id, t)
+}
+
+// RenewToken is audited as a login with the new expiry.
+func (v vaultRenewals) RenewToken(ctx context.Context, c vaultapi.Caller, id string, t secret.Token) error {
+	err := v.writer.RenewToken(ctx, v.now(), id, t)
+	c.Until = time.Unix(t.Until, 0)
+	v.Note(c, id, err)
+	return err
+}
+
+// RenewLease answers for a lease that this member knows even without a leader, because clients give up a lease at the
+// first error.
+func (v vaultRenewals) RenewLease(ctx context.Context, c vaultapi.Caller, database,
+	id string) (vaultapi.Version, error) {
+	ctx, p, err := v.principal(ctx, c)
+	if err != nil {
+		return vaultapi.Version{}, err
+	}
+	briefly, cancel := context.WithTimeout(ctx, renewalCatchUp)
+	defer cancel()
+	behind := v.catchUp(briefly)
+	var l *secret.Lease
+	g, err := v.secrets.Authorize(p, secret.DatabasePrefix+database, secret.Read)
+	if err == nil && behind != nil {
+		l, _ = v.databases.Held(p, database, id)
+		err = fmt.Errorf("%w: catching up with the leader: %v", identity.ErrUnavailable, behind)
+	} else if err == nil {
+		l, err = v.databases.Extend(ctx, g, id)
+	}
+	if l == nil {
+		v.note(c, p, "database.extend", database, id, err)
+		return vaultapi.Version{}, err
+	}
+	return vaultapi.Version{Created: l.CreatedAt, Expires: l.ExpiresAt}, err
 }

@@ -29,6 +29,7 @@ type credential struct {
 	PodToken string `json:"pod_token,omitempty"`
 	From     int64  `json:"from,omitempty"` // in Unix seconds
 	Until    int64  `json:"until"`
+	Limit    int64  `json:"limit,omitempty"` // up to which renewals may move Until
 	Login    int64  `json:"login,omitempty"` // when the token was made, in Unix milliseconds
 
 	Basis  identity.Basis    `json:"basis,omitzero"`   // of the SVID
@@ -117,7 +118,7 @@ func (h *Handler) openToken(token string) (c credential, err error) {
 	if c.sum = sha256.Sum256(sealed); h.isRevoked(c) {
 		return credential{}, fmt.Errorf("%w: the token of %s was revoked", identity.ErrUnauthenticated, c.ID)
 	}
-	return c, nil
+	return h.withRenewals(c)
 }
 
 func (h *Handler) sealToken(c credential) (string, error) {
@@ -167,7 +168,7 @@ func (h *Handler) login(r *request) (*envelope, error) {
 		c, err = h.fromPod(r, shown)
 	}
 	if err == nil {
-		c.Until = min(c.Until, h.cfg.Now().Add(h.cfg.TokenTTL).Unix())
+		h.limitLife(&c)
 		err = h.admit(r, c)
 	}
 	if svid := r.caller; err == nil && c.PodToken == "" {
@@ -200,8 +201,8 @@ func (h *Handler) fromPod(r *request, token string) (credential, error) {
 	return credential{Method: "kubernetes", ID: ids[0], PodToken: token, Until: until}, nil
 }
 
-// granted describes a token. It is called renewable, because some clients only log in again after a renewal has given
-// them too little time, as Vault's does at a token's maximum life.
+// granted describes a token. It is always called renewable, because some clients only log in again after a renewal has
+// given them too little time, as Vault's does at a token's maximum life.
 func (h *Handler) granted(token string, c credential) *envelope {
 	return &envelope{Auth: object{
 		"client_token": token, "accessor": "", "policies": []string{"default"}, "token_policies": []string{"default"},
@@ -228,8 +229,14 @@ func (h *Handler) token(r *request, call string) (any, error) {
 			"renewable": true, "ttl": ttl, "creation_ttl": ttl, "explicit_max_ttl": 0, "num_uses": 0, "entity_id": "",
 			"expire_time": r.caller.Until.UTC(),
 		}}, r.only(http.MethodGet)
-	case "renew-self": // its end is sealed into it, and clients go on with the token that they have
-		return h.granted(r.bearer(), c), r.only(http.MethodPost)
+	case "renew-self":
+		if err := r.only(http.MethodPost); err != nil {
+			return nil, err
+		}
+		warnings := h.renewToken(r)
+		answer := h.granted(r.bearer(), r.shown)
+		answer.Warnings = warnings
+		return answer, nil
 	case "revoke-self":
 		if err := r.only(http.MethodPost); err != nil {
 			return nil, err

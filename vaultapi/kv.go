@@ -161,5 +161,6 @@ func (h *Handler) database(r *request, path string) (*envelope, error) {
 	}
 	return &envelope{
 		LeaseID: h.leasePrefix() + name + "/" + s.ID, LeaseDuration: h.secondsUntil(s.Expires), Data: dataOf(s.Value),
+		Renewable: h.cfg.Renewals != nil,
 	}, nil
 }

@@ -20,8 +20,7 @@ type Leases interface {
 
 func (h *Handler) leasePrefix() string { return h.cfg.DatabaseMount + "/creds/" }
 
-// lease serves lookup, renew and revoke. A lease has its whole life from the start, so a renewal answers with the time
-// that is left, as Vault's does at max_ttl.
+// lease serves lookup, renew and revoke. A renewal ignores the increment, which Vault also takes only as advice.
 func (h *Handler) lease(r *request, call, inPath string) (any, error) {
 	if err := r.only(http.MethodPost); err != nil {
 		return nil, err
@@ -41,7 +40,15 @@ func (h *Handler) lease(r *request, call, inPath string) (any, error) {
 	if call == "revoke" {
 		return noContent{}, h.cfg.Leases.Revoke(r.Context(), r.caller, database, id)
 	}
-	l, err := h.cfg.Leases.Lease(r.Context(), r.caller, database, id)
+	var l Version
+	var err error
+	renewable := h.cfg.Renewals != nil
+	warnings := []string{"the lease is at its max_ttl and was not extended: read a new login before it ends"}
+	if call == "renew" && renewable {
+		l, warnings, err = h.renewLease(r, database, id)
+	} else {
+		l, err = h.cfg.Leases.Lease(r.Context(), r.caller, database, id)
+	}
 	gone := errors.Is(err, identity.ErrNotFound) || err == nil && !h.cfg.Now().Before(l.Expires)
 	switch {
 	case gone && call == "lookup":
@@ -53,11 +60,10 @@ func (h *Handler) lease(r *request, call, inPath string) (any, error) {
 	case call == "lookup":
 		return &envelope{Data: object{
 			"id": full, "issue_time": l.Created.UTC(), "expire_time": l.Expires.UTC(), "last_renewal": nil,
-			"renewable": false, "ttl": h.secondsUntil(l.Expires),
+			"renewable": renewable, "ttl": h.secondsUntil(l.Expires),
 		}}, nil
 	}
 	return &envelope{
-		LeaseID: full, LeaseDuration: h.secondsUntil(l.Expires),
-		Warnings: []string{"the lease is at its max_ttl and was not extended: read a new login before it ends"},
+		LeaseID: full, LeaseDuration: h.secondsUntil(l.Expires), Renewable: renewable, Warnings: warnings,
 	}, nil
 }

@@ -52,12 +52,13 @@ func (r *revoked) add(c credential, at time.Time) bool {
 	if len(r.until) >= maxRevoked {
 		return false
 	}
-	r.until[c.sum] = c.Until
+	r.until[c.sum] = c.token().Until
 	return true
 }
 
+// token describes the token with the end of its renewable life, for which a revocation must be kept.
 func (c credential) token() secret.Token {
-	return secret.Token{Hash: c.sum[:], Login: c.Login, Until: c.Until}
+	return secret.Token{Hash: c.sum[:], Login: c.Login, Until: max(c.Until, c.Limit)}
 }
 
 func (h *Handler) isRevoked(c credential) bool {
@@ -69,7 +70,7 @@ func (h *Handler) isRevoked(c credential) bool {
 func (h *Handler) revoke(r *request) (any, error) {
 	c := r.shown
 	warn := func(did string) (any, error) {
-		until := time.Unix(c.Until, 0).UTC().Format(time.RFC3339)
+		until := time.Unix(c.token().Until, 0).UTC().Format(time.RFC3339)
 		return &envelope{Warnings: []string{
 			did + " it is valid until " + until + "; a policy that denies " + c.ID + " stops it everywhere",
 		}}, nil

@@ -94,7 +94,7 @@ type Service interface {
 type Config struct {
 	TrustDomain spiffeid.TrustDomain
 	Audience    string        // that JWT-SVIDs must have
-	TokenTTL    time.Duration // the longest life of a token
+	TokenTTL    time.Duration // the life of a token from its login or renewal
 	Service     Service
 	Authorities func() []identity.Authority
 	// Seal and Open use a key that every member has.
@@ -111,6 +111,8 @@ type Config struct {
 	Transit                              Transit // nil: every use of a key is denied
 	// Revocations may be nil. Only this Handler then refuses a token that was revoked through it.
 	Revocations Revocations
+	Renewals    Renewals      // nil: a renewal answers with the time that is left
+	TokenMaxTTL time.Duration // the age up to which a token is renewed; 0: TokenTTL
 }
 
 // Handler serves Vault's HTTP API. Its port must request client certificates, and need not verify them.

@@ -149,10 +149,60 @@ type Session interface {
 	SeesClaim(ctx context.Context, id string) (bool, error)
 	Logins(ctx context.Context) ([]string, error)
 	Warnings() []string
+	Extend(ctx context.Context, id string, life time.Duration) error
+	LockOut(ctx context.Context, id string) error
+	Retire(ctx context.Context, id string, keepRights bool) (string, error)
+	HandOver(ctx context.Context) error
 }
 
 // SessionOf is like StateOf.
 func SessionOf(given any) Session { return or[Session](given, older{given: given}) }
+
+func (o older) Extend(ctx context.Context, id string, life time.Duration) error {
+	if has, ok := o.given.(interface {
+		Extend(ctx context.Context, id string, life time.Duration) error
+	}); ok {
+		return has.Extend(ctx, id, life)
+	}
+	return errors.ErrUnsupported
+}
+
+func (o older) LockOut(ctx context.Context, id string) error {
+	if has, ok := o.given.(interface {
+		LockOut(ctx context.Context, id string) error
+	}); ok {
+		return has.LockOut(ctx, id)
+	}
+	if has, ok := o.given.(interface {
+		Disable(ctx context.Context, id string) error
+	}); ok {
+		return has.Disable(ctx, id)
+	}
+	return errors.ErrUnsupported
+}
+
+func (o older) Retire(ctx context.Context, id string, keepRights bool) (string, error) {
+	if has, ok := o.given.(interface {
+		Retire(ctx context.Context, id string, keepRights bool) (string, error)
+	}); ok {
+		return has.Retire(ctx, id, keepRights)
+	}
+	if has, ok := o.given.(interface {
+		Drop(ctx context.Context, id string) error
+	}); ok {
+		return "", has.Drop(ctx, id)
+	}
+	return "", errors.ErrUnsupported
+}
+
+func (o older) HandOver(ctx context.Context) error {
+	if has, ok := o.given.(interface {
+		HandOver(ctx context.Context) error
+	}); ok {
+		return has.HandOver(ctx)
+	}
+	return nil
+}
 
 func (o older) TryLogin(ctx context.Context) error {
 	if has, ok := o.given.(interface {

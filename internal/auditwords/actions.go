@@ -68,12 +68,18 @@ var groups = []group{
 			{audit.VaultLogin, "log in with a Vault client"}, {audit.VaultLogout, "revoke its Vault token"},
 			{"database.lookup", "read a lease of"}, {"database.revoke", "revoke a lease of"},
 		},
-		"a Vault client logs in, revokes its token, or looks up or revokes a lease; these do not wait for the disk",
+		"a Vault client logs in, renews or revokes its token, or looks up or revokes a lease; " +
+			"these do not wait for the disk",
 		"SPIFFE ID; the token's expiry, or the database and lease",
 	},
 	{
+		[]action{{"database.extend", "extend a login of"}},
+		"a database login is extended", "database, SPIFFE ID, user name, the new expiry, policy",
+	},
+	{
 		[]action{{audit.LoginEnd, "drop a login of"}},
-		"the leader has dropped a database login", "database, SPIFFE ID, user name, the reason",
+		"the leader has dropped a database login, or locked one that stays for its objects",
+		"database, SPIFFE ID, user name, the reason, what it waits for",
 	},
 	{
 		[]action{

@@ -94,6 +94,11 @@ type missing struct {
 func (m *missing) Error() string { return m.as.Error() + ": " + m.why }
 func (m *missing) Unwrap() error { return m.as }
 
+// ErrPodGone is in the refusal of an SVID that meets every condition, except that its pod has ended.
+var ErrPodGone = errors.New("its pod is gone")
+
+func (m *missing) Is(target error) bool { return m.pod && errors.Is(ErrPodGone, target) }
+
 func (m *missing) unavailable() error {
 	return fmt.Errorf("%w: this member may be behind, so try again, or ask another member; as far as it knows, %s",
 		identity.ErrUnavailable, m.why)

@@ -1,6 +1,7 @@
 package authn
 
 import (
+	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -31,9 +32,9 @@ func (q *inquiry) pod() error {
 			}
 		}
 	}
-	gone := q.lacks("its pod is gone")
+	gone := q.lacks(ErrPodGone.Error())
 	if len(t.of[tag]) > 0 {
-		return finalError(gone)
+		return fmt.Errorf("%w: the SVID of %s counts no more: %w", gone.as, q.p.ID, ErrPodGone)
 	}
 	if slices.ContainsFunc(clusters, func(k identity.KubeCluster) bool { return t.incomplete[k.Name] }) {
 		return nil

@@ -25,6 +25,7 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 		Password: string(req.Password), TTL: time.Duration(min(max(in.GetTtlSeconds(), -1), 1<<32)) * time.Second,
 		Connections: int(in.GetConnections()), MaxLogins: int(in.GetMaxLogins()),
 		PerIdentity: int(in.GetMaxLoginsPerIdentity()),
+		MaxTTL:      time.Duration(min(max(in.GetMaxTtlSeconds(), -1), 1<<32)) * time.Second,
 	}
 	clear(req.Password)
 	d, old, err := s.usable(name)
@@ -44,6 +45,8 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 	switch {
 	case unlessGone(err) != nil:
 		return nil, err
+	case c.MaxTTL != 0 && s.cfg.State.Level() < levelExtensions:
+		return nil, errLevel("--max-ttl")
 	case d == nil && len(s.cfg.State.Databases()) >= MaxDatabases:
 		return nil, fmt.Errorf("%w: there are %d databases: delete one first", identity.ErrExhausted, MaxDatabases)
 	case old != nil && !req.Replace && len(req.Update) == 0:
@@ -102,6 +105,8 @@ func (c *settings) updated(in *settings, fields []string) (*settings, error) {
 			out.NoTLS = in.NoTLS
 		case "ttl_seconds":
 			out.TTL = in.TTL
+		case "max_ttl_seconds":
+			out.MaxTTL = in.MaxTTL
 		case "connections":
 			out.Connections = in.Connections
 		case "max_logins":

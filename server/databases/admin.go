@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -80,6 +81,7 @@ func (s *Service) describe(name string) *adminv1.Database {
 	out.Ca, out.NoTls, out.TtlSeconds = certificatesOf(c.CA), c.NoTLS, int64(c.TTL/time.Second)
 	out.Connections, out.MaxLogins = int32(c.Connections), int32(c.MaxLogins)
 	out.MaxLoginsPerIdentity = int32(c.PerIdentity)
+	out.MaxTtlSeconds = int64(c.maxAge() / time.Second)
 	if !c.RotatedAt.IsZero() {
 		out.RotatedAt = timestamppb.New(c.RotatedAt)
 	}
@@ -116,6 +118,8 @@ func (s *Service) ListLeases(_ context.Context, req *adminv1.ListLeasesRequest) 
 			Reason: l.Ending, Trouble: s.trouble(l),
 		}
 		switch {
+		case l.Waits():
+			one.State, one.Trouble = "waiting", l.Trouble
 		case one.Trouble != "":
 			one.State = "stuck"
 		case l.Ending != "":
@@ -134,7 +138,7 @@ func (s *Service) ListLeases(_ context.Context, req *adminv1.ListLeasesRequest) 
 // trouble says why a lease that must end is still there; empty: nothing has failed.
 func (s *Service) trouble(l *secret.Lease) string {
 	switch d, ok := s.cfg.State.Database(l.Database); {
-	case !ok || l.Ending == "":
+	case !ok || l.Ending == "" || l.Waits():
 		return ""
 	case d.Restored:
 		return restoredText(d.Name)
@@ -147,7 +151,8 @@ func (s *Service) trouble(l *secret.Lease) string {
 func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 	for _, d := range s.cfg.State.Databases() {
 		where, stuck, why := "database "+d.Name, 0, ""
-		switch now := s.describe(d.Name); now.State {
+		now := s.describe(d.Name)
+		switch now.State {
 		case "restored":
 			x.Add(checkup.Error, where, "no login is made or ended, because this cluster was restored from a backup",
 				"once the original cluster has stopped for good: countersign database resume "+d.Name)
@@ -165,11 +170,50 @@ func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 				stuck, why = stuck+1, t
 			}
 		}
+		s.examineWaiting(x, now)
 		if stuck > 0 {
 			x.Add(checkup.Error, where,
 				fmt.Sprintf("%d of its logins cannot be ended, and may still work: %s", stuck, why),
 				"remove the cause; the leader keeps trying. countersign database leases "+d.Name+" lists them")
 			x.Command("countersign database leases " + d.Name)
 		}
+	}
+}
+
+// examineWaiting names the logins that stay for the sake of their objects.
+func (s *Service) examineWaiting(x *checkup.Report, d *adminv1.Database) {
+	var working, broken []string
+	for _, l := range s.cfg.State.Leases(d.Name) {
+		if !l.Waits() {
+			continue
+		}
+		line := dbcreds.Username(l.ID) + " (" + strings.TrimPrefix(l.Trouble, secret.LeaseWaits) + ")"
+		if keepsRights(l, d.Engine) {
+			working = append(working, line)
+		} else {
+			broken = append(broken, line)
+		}
+	}
+	list, advice := "countersign database leases "+d.Name, "let the transactions that hold the locks end"
+	switch d.Engine {
+	case dbcreds.MariaDB:
+		advice = "review those objects, and create them again with DEFINER=CURRENT_ROLE"
+	case dbcreds.MySQL:
+		advice = "review those objects, and create them again with a permanent account"
+	}
+	advice += "; the leader then drops the logins. " + list + " lists them"
+	describe := func(logins []string, state string) string {
+		return fmt.Sprintf("%d of its logins %s, among them %s", len(logins), state,
+			strings.Join(logins[:min(len(logins), 3)], ", "))
+	}
+	if len(working) > 0 {
+		x.Add(checkup.Warning, "database "+d.Name,
+			describe(working, "have ended and are locked, but stay for their objects"), advice)
+		x.Command(list)
+	}
+	if len(broken) > 0 {
+		x.Add(checkup.Error, "database "+d.Name,
+			describe(broken, "were withdrawn and have no rights, so their objects fail"), advice)
+		x.Command(list)
 	}
 }

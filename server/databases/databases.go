@@ -1,7 +1,8 @@
 // Package databases gives workloads logins in databases, and ends them.
 //
-// Any member makes a login (logins.go). The leader marks the leases that must end (judge.go), and one goroutine for
-// each database ends the marked ones (sweep.go). The operators' calls are in add.go, rotate.go, resume.go and admin.go.
+// Any member makes a login (logins.go) and extends it (extend.go). The leader marks the leases that must end (judge.go,
+// endings.go). For each database it ends the marked ones (sweep.go), and hands over what the others create
+// (handover.go). The operators' calls are in add.go, rotate.go, resume.go and admin.go.
 //
 // This package is kept working, but is not meant for new programs.
 package databases
@@ -94,9 +95,10 @@ type Service struct {
 	wake   chan struct{} // has the leader look at the leases
 	warned sync.Map      // the warnings about logins that are in the log already
 
-	mu       sync.Mutex               // guards what follows
-	creating map[string]chan struct{} // by database: a slot for each create that is under way
-	doubts   doubts
+	mu        sync.Mutex               // guards what follows
+	creating  map[string]chan struct{} // by database: a slot for each create or extension that is under way
+	nextPhase map[string]int           // by database: see newID
+	doubts    doubts
 }
 
 // New starts nothing.
@@ -109,7 +111,10 @@ func New(cfg Config) *Service {
 			return dbcreds.Open(ctx, t, password)
 		}
 	}
-	return &Service{cfg: resolve(cfg), wake: make(chan struct{}, 1), creating: map[string]chan struct{}{}}
+	return &Service{
+		cfg: resolve(cfg), wake: make(chan struct{}, 1), creating: map[string]chan struct{}{},
+		nextPhase: map[string]int{},
+	}
 }
 
 // The bounds and defaults of the settings.
@@ -121,6 +126,7 @@ const (
 	minTTL, defaultTTL, maxTTL         = 5 * time.Second, time.Hour, 30 * 24 * time.Hour
 	defaultConnections, maxConnections = 20, 10_000
 	defaultLogins, maxLogins           = 1000, 10_000
+	longestAge                         = 366 * 24 * time.Hour
 	defaultPerIdentity                 = 100
 )
 
@@ -133,6 +139,7 @@ type settings struct {
 	Next        string        `json:"next,omitempty"`
 	RotatedAt   time.Time     `json:"rotated_at,omitzero"`
 	TTL         time.Duration `json:"ttl"`
+	MaxTTL      time.Duration `json:"max_ttl,omitempty"` // 0: the TTL; needs level 6
 	Connections int           `json:"connections"`
 	MaxLogins   int           `json:"max_logins"`
 	PerIdentity int           `json:"max_logins_per_identity"`
@@ -146,6 +153,9 @@ func (c *settings) fillDefaults() {
 	c.PerIdentity = cmp.Or(c.PerIdentity, min(defaultPerIdentity, c.MaxLogins))
 }
 
+// maxAge is the age up to which a login is extended.
+func (c *settings) maxAge() time.Duration { return cmp.Or(c.MaxTTL, c.TTL) }
+
 func (c *settings) check() error {
 	errs := []error{c.Target.Check()}
 	need := func(ok bool, format string, args ...any) {
@@ -154,6 +164,8 @@ func (c *settings) check() error {
 		}
 	}
 	need(c.TTL >= minTTL && c.TTL <= maxTTL, "the TTL must be from %v to %v", minTTL, maxTTL)
+	need(c.MaxTTL == 0 || (c.MaxTTL >= c.TTL && c.MaxTTL <= longestAge),
+		"--max-ttl is %v, and must be from --ttl (%v) to %v", c.MaxTTL, c.TTL, longestAge)
 	need(c.Connections > 0 && c.Connections <= maxConnections, "a login has 1 to %d connections", maxConnections)
 	need(c.MaxLogins > 0 && c.MaxLogins <= maxLogins, "a database has 1 to %d logins", maxLogins)
 	need(c.PerIdentity > 0 && c.PerIdentity <= c.MaxLogins, "an identity has from 1 login to as many as the database")

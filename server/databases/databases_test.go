@@ -28,7 +28,7 @@ func TestReplacement(t *testing.T) {
 		if w.current(stranger, first.Id) != nil {
 			t.Error("another workload holds the lease")
 		}
-		w.pass(time.Minute)
+		w.pass(16 * time.Minute)
 		for range 10 { // the answers are lost
 			w.login("shop", first.Id)
 			w.pass(time.Second)
@@ -55,7 +55,7 @@ func TestLimits(t *testing.T) {
 		}
 		_, _, err = w.Login(t.Context(), g, "")
 		w.refused(err, identity.ErrExhausted, "--max-logins is 4")
-		w.pass(41 * time.Minute)
+		w.pass(55 * time.Minute)
 		w.login("shop", first.Id)
 	})
 }

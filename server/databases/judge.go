@@ -101,7 +101,10 @@ type watched struct {
 	judged  bool
 	unseen  bool      // the pod of its SVID must show up within authn.MaxLag
 	until   time.Time // when an entry of the holder expires; zero: never
-	verdict string    // why it must end, until that is on record
+	verdict string    // why its holder has lost it; it is kept, because the event does not come again
+
+	expiry     time.Time     // the last ExpiresAt that it saw
+	expirySeen time.Duration // the uptime when it first saw that
 }
 
 // judge is the state of one term as leader. It belongs to RunLeader's goroutine.
@@ -132,23 +135,23 @@ func (j *judge) look(ctx context.Context) time.Duration {
 	})
 	leases, work := j.cfg.State.Leases(""), map[string]bool{}
 	current := make(map[string]*watched, len(leases))
+	verdicts := map[string]string{}
 	for _, l := range leases {
-		if l.Ending != "" {
-			work[l.Database] = true
-			continue
-		}
+		work[l.Database] = true
 		w := j.watch(ctx, l)
 		current[l.Key()] = w
-		if w.verdict == "" {
-			w.verdict = j.lost(l, w, events)
+		// A login that waits for its objects still has rights to lose.
+		if why := j.lost(l, w, events); severityOf(why) > severityOf(w.verdict) {
+			w.verdict = why
 		}
-		if w.verdict == "" {
-			var left time.Duration
-			w.verdict, left = j.expired(l, w, knownTime)
-			if next = min(next, left); w.unseen {
-				next = min(next, j.lagLeft(w))
-			}
+		why, left := w.verdict, never
+		if why == "" && l.Ending == "" {
+			why, left = j.expired(l, w, knownTime)
 		}
+		if severityOf(why) > severityOf(l.Ending) {
+			verdicts[l.Key()] = why
+		}
+		next = min(next, left, j.doubtLeft(w))
 	}
 	j.leases = current
 	for _, d := range j.cfg.State.Databases() {
@@ -158,13 +161,12 @@ func (j *judge) look(ctx context.Context) time.Duration {
 	}
 	j.assign(ctx, work)
 	for _, l := range leases {
-		if w := current[l.Key()]; w != nil && w.verdict != "" {
-			if err := j.end(ctx, l, w.verdict); err != nil && ctx.Err() == nil {
+		if why := verdicts[l.Key()]; why != "" {
+			if err := j.end(ctx, l, why); err != nil && ctx.Err() == nil {
 				j.cfg.Log.Warn("cannot mark a lease as ending: trying again", "lease", l.Key(), "error", err)
 				return retryFirst
 			}
-			work[l.Database] = true
-			j.assign(ctx, work) // at once, because thousands of marks may follow
+			signal(j.sweepers[l.Database].work) // at once, because thousands of marks may follow
 		}
 	}
 	return next
@@ -172,9 +174,12 @@ func (j *judge) look(ctx context.Context) time.Duration {
 
 func (j *judge) watch(ctx context.Context, l *secret.Lease) *watched {
 	if w := j.leases[l.Key()]; w != nil {
+		if !w.expiry.Equal(l.ExpiresAt) { // it was extended, perhaps with an SVID that has been revoked since
+			w.expiry, w.expirySeen, w.judged = l.ExpiresAt, j.cfg.Clock.Uptime(), false
+		}
 		return w
 	}
-	w := &watched{seen: j.cfg.Clock.Uptime()}
+	w := &watched{seen: j.cfg.Clock.Uptime(), expiry: l.ExpiresAt, expirySeen: j.cfg.Clock.Uptime()}
 	if uid := origin.Value(l.Selectors, "k8s:pod-uid"); uid != "" {
 		w.pod = &kube.Claims{
 			Cluster: origin.Value(l.Selectors, "k8s:cluster"), Namespace: origin.Value(l.Selectors, "k8s:ns"),
@@ -212,15 +217,37 @@ func (j *judge) lagLeft(w *watched) time.Duration {
 	return max(0, w.seen+authn.MaxLag-j.cfg.Clock.Uptime())
 }
 
+// doubtLeft returns when the holder must be judged again without an event.
+func (j *judge) doubtLeft(w *watched) time.Duration {
+	left := never
+	if severityOf(w.verdict) >= withdrawn {
+		return left
+	}
+	if w.unseen {
+		left = j.lagLeft(w)
+	}
+	if !w.until.IsZero() {
+		left = min(left, w.until.Sub(j.cfg.Now()))
+	}
+	return left
+}
+
 // holderEnded says why the credential that the lease was given for no longer counts; empty: it counts.
 func (j *judge) holderEnded(l *secret.Lease, w *watched) string {
 	err := j.cfg.CheckHolder(authn.FromLease(l), authn.Lease)
+	if l.ExtendedBy != "" && (err == nil || errors.Is(err, authn.ErrPodGone)) {
+		extender := *l
+		extender.Serial = l.ExtendedBy
+		err = j.cfg.CheckHolder(authn.FromLease(&extender), authn.Lease)
+	}
 	w.unseen = errors.Is(err, identity.ErrNotFound) && j.lagLeft(w) > 0
 	switch {
 	case err == nil || w.unseen:
 		return ""
 	case errors.Is(err, revocation.ErrRevoked):
 		return lostRevoked
+	case errors.Is(err, authn.ErrPodGone):
+		return endPodGone
 	case l.Basis != identity.Basis{}:
 		return "the entry, node or pod of its SVID has ended"
 	case origin.Value(l.Selectors, identity.SelectorProvider) != "":
@@ -233,23 +260,29 @@ func (j *judge) holderEnded(l *secret.Lease, w *watched) string {
 
 // lost says why the holder may no longer have the login; empty: it may.
 func (j *judge) lost(l *secret.Lease, w *watched, events doubts) string {
-	switch d, ok := j.cfg.State.Database(l.Database); {
-	case !ok || d.Deleting:
-		return "its database is deleted"
-	case w.pod != nil && events.gone[podKey(w.pod.Cluster, w.pod.PodUID)]:
-		return "its pod is gone"
+	if d, ok := j.cfg.State.Database(l.Database); !ok || d.Deleting {
+		return endDeleted
+	}
+	if severityOf(l.Ending) >= withdrawn {
+		return l.Ending
+	}
+	podGone := "" // any other reason is more severe
+	if w.pod != nil && events.gone[podKey(w.pod.Cluster, w.pod.PodUID)] {
+		podGone = endPodGone
 	}
 	stateChanged := !w.judged || events.all
 	// An SVID names its pod only by a tag, so any pod that has ended may be the holder.
 	podInDoubt := l.Basis != identity.Basis{} && len(events.gone) > 0 || w.unseen && j.lagLeft(w) == 0
 	entryExpired := !w.until.IsZero() && !j.cfg.Now().Before(w.until)
 	if stateChanged || podInDoubt {
-		if why := j.holderEnded(l, w); why != "" {
+		if why := j.holderEnded(l, w); why == endPodGone {
+			podGone = why
+		} else if why != "" {
 			return why
 		}
 	}
 	if !stateChanged && !entryExpired {
-		return ""
+		return podGone
 	}
 	w.judged, w.until = true, time.Time{}
 	ids := []string{l.Identity}
@@ -265,26 +298,22 @@ func (j *judge) lost(l *secret.Lease, w *watched, events doubts) string {
 	if !j.cfg.State.DecideSecret(ids, secret.DatabasePrefix+l.Database, secret.Read).Allowed {
 		return lostPolicy
 	}
-	return ""
+	return podGone
 }
 
 // expired says why time has ended the lease, or else how long it has left. The wall clock counts only if it is known
 // to be right, so a leader whose clock is ahead ends nothing early. The uptime always counts, so with any clock a lease
-// ends at most one life after this leader first saw it.
+// ends at most one term after this leader first saw its expiry.
 func (j *judge) expired(l *secret.Lease, w *watched, known func() (time.Time, error)) (string, time.Duration) {
-	const expired = "it has expired"
-	age, now := j.cfg.Clock.Uptime()-w.seen, j.cfg.Now()
-	left := l.Life() - age
+	age, now := j.cfg.Clock.Uptime()-w.expirySeen, j.cfg.Now()
+	left := l.ExpiresAt.Sub(termStart(l)) - age
 	switch {
 	case left <= 0:
-		return expired, never
+		return endExpired, never
 	case !l.Made && age >= abandonedAfter:
 		return fmt.Sprintf("its login was not made within %v", abandonedAfter), never
 	case !l.Made:
 		left = min(left, abandonedAfter-age)
-	}
-	if !w.until.IsZero() {
-		left = min(left, w.until.Sub(now))
 	}
 	if now.Before(l.ExpiresAt) {
 		return "", min(left, l.ExpiresAt.Sub(now))
@@ -294,10 +323,10 @@ func (j *judge) expired(l *secret.Lease, w *watched, known func() (time.Time, er
 	} else if at.Before(l.ExpiresAt) {
 		return "", min(left, l.ExpiresAt.Sub(at))
 	}
-	return expired, never
+	return endExpired, never
 }
 
-// assign wakes the sweepers of the databases that have work, and stops those of databases that are gone.
+// assign wakes the sweepers of the databases that have leases or work, and stops those of databases that are gone.
 func (j *judge) assign(ctx context.Context, work map[string]bool) {
 	for name, w := range j.sweepers {
 		if _, ok := j.cfg.State.Database(name); !ok && !work[name] {
@@ -308,10 +337,15 @@ func (j *judge) assign(ctx context.Context, work map[string]bool) {
 	for name := range work {
 		if j.sweepers[name] == nil {
 			ctx, stop := context.WithCancel(ctx)
-			w := &sweeper{Service: j.Service, name: name, work: make(chan struct{}, 1), stop: stop}
+			w := &sweeper{
+				Service: j.Service, name: name, stop: stop,
+				work: make(chan struct{}, 1), logins: make(chan struct{}, 1),
+			}
 			j.sweepers[name] = w
 			j.tasks.Go(func() { w.run(ctx) })
+			j.tasks.Go(func() { w.handOver(ctx, name, w.logins) })
 		}
 		signal(j.sweepers[name].work)
+		signal(j.sweepers[name].logins)
 	}
 }

@@ -29,11 +29,13 @@ const (
 	maxSuccessors = 2
 	// maxSpent bounds the leases that one request may offer, and maxSpentEnded those that it ends.
 	maxSpent, maxSpentEnded = 256, 4
+	// maxWaiting is how many logins of a database may wait for their objects outside its limits.
+	maxWaiting = 1000
 )
 
 func databaseOf(g secrets.Grant) string { return strings.TrimPrefix(g.Name, secret.DatabasePrefix) }
 
-// current returns the caller's lease with this ID, or nil if it has none or that has ended. A lease is never extended.
+// current returns the caller's lease with this ID, or nil if it has none or that has ended.
 func (s *Service) current(g secrets.Grant, id string) *secret.Lease {
 	l, ok := s.cfg.State.Lease(databaseOf(g), id)
 	if !ok || !holds(g.Principal, l) || !l.Made || l.Ending != "" || !s.cfg.Now().Before(l.ExpiresAt) {
@@ -71,18 +73,25 @@ func (s *Service) Held(p secrets.Principal, database, id string) (*secret.Lease,
 
 // Release has the leader end a lease of the workload. Giving up a login needs no policy. It refuses as Held does.
 func (s *Service) Release(ctx context.Context, p secrets.Principal, database, id string) error {
-	l, err := s.Held(p, database, id)
-	if err != nil {
-		return err
+	if l, ok := s.cfg.State.Lease(database, id); ok && holds(p, l) && severityOf(l.Ending) < finished {
+		return s.end(ctx, l, endReleased)
 	}
-	return s.end(ctx, l, "its holder revoked it")
+	_, err := s.Held(p, database, id)
+	return err
 }
 
 // Login implements secrets.Logins.
 func (s *Service) Login(ctx context.Context, g secrets.Grant, have string) (*secretv1.Secret, bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, createTime)
+	defer cancel()
+	var l *secret.Lease
+	var value []byte
+	var err error
 	old := s.current(g, have)
-	l, value, err := old, []byte(nil), error(nil)
-	if old == nil || !s.cfg.Now().Before(old.RefreshAt()) {
+	if old != nil {
+		l, err = s.keep(ctx, g, old)
+	}
+	if l == nil && err == nil {
 		l, value, err = s.issue(ctx, g, old)
 	}
 	// A hold or a conflict is no decision against the workload, which must keep the login that it has.
@@ -93,9 +102,10 @@ func (s *Service) Login(ctx context.Context, g secrets.Grant, have string) (*sec
 	if err != nil {
 		return nil, false, err
 	}
+	refreshAt, _ := s.nextStep(g, l)
 	return &secretv1.Secret{
 		Name: g.Name, Version: l.Revision, Id: l.ID, Value: value, CreatedAt: timestamppb.New(l.CreatedAt),
-		ExpiresAt: timestamppb.New(l.ExpiresAt), RefreshAt: timestamppb.New(l.RefreshAt()),
+		ExpiresAt: timestamppb.New(l.ExpiresAt), RefreshAt: timestamppb.New(refreshAt),
 	}, value == nil, nil
 }
 
@@ -103,7 +113,7 @@ func (s *Service) Login(ctx context.Context, g secrets.Grant, have string) (*sec
 func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease) (*secret.Lease, []byte, error) {
 	name := databaseOf(g)
 	l := &secret.Lease{
-		ID: dbcreds.NewID(), Database: name, Identity: g.ID, Selectors: identity.WithoutFacts(g.Selectors),
+		Database: name, Identity: g.ID, Selectors: identity.WithoutFacts(g.Selectors),
 		Basis: g.Basis,
 	}
 	if s.cfg.State.Level() >= authn.LevelDigests {
@@ -114,19 +124,16 @@ func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease)
 	if old != nil {
 		l.Replaces = old.ID
 	}
-	ctx, cancel := context.WithTimeout(ctx, createTime)
-	defer cancel()
 	replacement := old != nil || s.endSpent(ctx, g)
 	if _, err := s.admit(l, replacement); err != nil { // before a refusal costs a slot or a connection
 		return nil, nil, err
 	}
-	slots := s.slots(name)
-	select {
-	case slots <- struct{}{}:
-		defer func() { <-slots }()
-	case <-ctx.Done():
-		return nil, nil, failed(name, fmt.Errorf("other logins are being made: %w", ctx.Err()))
+	release, err := s.takeSlot(ctx, name)
+	if err != nil {
+		return nil, nil, err
 	}
+	defer release()
+	l.ID = s.newID(name)
 	password := dbcreds.NewPassword()
 	c, err := s.create(ctx, g, l, password, replacement)
 	if err != nil {
@@ -144,6 +151,17 @@ func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease)
 	}
 	value, err := json.Marshal(fields)
 	return l, value, err
+}
+
+// takeSlot waits until this member may open another connection to the database.
+func (s *Service) takeSlot(ctx context.Context, name string) (release func(), _ error) {
+	slots := s.slots(name)
+	select {
+	case slots <- struct{}{}:
+		return func() { <-slots }, nil
+	case <-ctx.Done():
+		return nil, failed(name, fmt.Errorf("other logins are being made: %w", ctx.Err()))
+	}
 }
 
 func (s *Service) slots(name string) chan struct{} {
@@ -172,12 +190,7 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 		return nil, failed(l.Database, err)
 	}
 	l.CreatedAt = s.cfg.Now().UTC()
-	l.ExpiresAt = l.CreatedAt.Add(c.TTL)
-	// For an SVID and for a provider's token, only Until tells when the workload ends.
-	provider, _ := identity.ProviderOf(g.Selectors)
-	if (g.Capped || len(g.Selectors) == 0 || provider != "") && !g.Until.IsZero() && g.Until.Before(l.ExpiresAt) {
-		l.ExpiresAt = g.Until.UTC()
-	}
+	l.ExpiresAt = withinCredential(g, l.CreatedAt.Add(c.TTL))
 	if l.Life() < time.Second {
 		return nil, fmt.Errorf("%w: the SVID or token ends before a login could be used: renew it",
 			identity.ErrUnauthenticated)
@@ -238,15 +251,21 @@ func (s *Service) admit(l *secret.Lease, replacement bool) (*settings, error) {
 	if d.Deleting {
 		return nil, fmt.Errorf("%w: database %s is being deleted", identity.ErrNotFound, d.Name)
 	}
-	var all, ofDatabase, ofIdentity int
+	var all, ofDatabase, ofIdentity, waiting int
 	for _, other := range s.cfg.State.Leases("") {
 		if other.ID == l.ID {
 			continue
 		}
-		if all++; other.Database == l.Database {
-			if ofDatabase++; other.Identity == l.Identity {
-				ofIdentity++
-			}
+		all++
+		switch {
+		case other.Database != l.Database:
+		case other.Waits() && waiting < maxWaiting:
+			waiting++
+		case other.Identity == l.Identity:
+			ofDatabase++
+			ofIdentity++
+		default:
+			ofDatabase++
 		}
 	}
 	room := 1
@@ -305,8 +324,7 @@ func (s *Service) endSpent(ctx context.Context, g secrets.Grant) bool {
 		if !crowded || ended == maxSpentEnded {
 			break
 		}
-		if l := s.current(g, id); l != nil && s.end(ctx, l,
-			"its job has ended, and the next job needs its place") == nil {
+		if l := s.current(g, id); l != nil && s.end(ctx, l, endSpent) == nil {
 			ended++
 		}
 	}

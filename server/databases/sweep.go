@@ -19,28 +19,17 @@ const (
 	settleTime = 100 * time.Millisecond
 	// reportEvery bounds the writes about a trouble whose text keeps changing, such as by a port number.
 	reportEvery = time.Minute
+	// definerRetryMost paces the search for a definer's objects, which only a person removes.
+	definerRetryMost = 5 * time.Minute
 )
-
-// end marks a lease, so that the leader ends its login. The mark survives a change of leader, and keeps a create that
-// is under way from handing out the password.
-func (s *Service) end(ctx context.Context, l *secret.Lease, why string) error {
-	for ok := true; ok && l.Ending == ""; {
-		marked := *l
-		marked.Ending = why
-		_, err := s.cfg.State.PutLease(ctx, marked)
-		if l, ok = s.cfg.State.Lease(l.Database, l.ID); ok && err != nil && l.Revision == marked.Revision {
-			return err
-		}
-	}
-	return nil
-}
 
 // sweeper ends the marked leases of one database, so that a dead database holds up no other.
 type sweeper struct {
 	*Service
-	name string
-	work chan struct{}
-	stop context.CancelFunc
+	name   string
+	work   chan struct{}
+	logins chan struct{} // wakes handOver
+	stop   context.CancelFunc
 
 	// These belong to run.
 	stuck    map[string]*attempt // by lease ID
@@ -51,6 +40,7 @@ type sweeper struct {
 type attempt struct {
 	backoff       retry.Backoff
 	due, reported time.Duration
+	ending        string // a more severe one is acted on at once
 }
 
 func (w *sweeper) run(ctx context.Context) {
@@ -103,30 +93,72 @@ func (w *sweeper) sweep(ctx context.Context) (next time.Duration, _ error) {
 	// Disabling is the urgent part, so no drop comes before the last of it. After a failure the session may be broken,
 	// so the rest waits for the next.
 	for i, l := range due {
-		if err := session.Disable(ctx, l.ID); err != nil {
-			w.postpone(ctx, l, err)
-			if due = due[:i]; i == 0 {
+		if err := shut(ctx, session, l, c.Engine); err != nil {
+			w.postpone(ctx, l, err.Error(), retryMost)
+			if i == 0 {
 				return 0, nil
 			}
+			due = due[:i]
 			break
 		}
 	}
 	retry.Sleep(ctx, settleTime)
-	for _, l := range due {
-		if err := session.Drop(ctx, l.ID); err != nil {
-			w.postpone(ctx, l, err)
-			break
-		}
-		if err := w.cfg.State.DeleteLease(ctx, l.Key()); unlessGone(err) != nil {
-			return 0, err
-		}
-		w.cfg.Note("", audit.Event{
-			Action: audit.LoginEnd, Outcome: audit.OK, Who: audit.Who{Kind: "self"},
-			Subjects: []string{secret.DatabasePrefix + w.name, l.Identity},
-			Details:  audit.Details{{Key: "username", Value: dbcreds.Username(l.ID)}, {Key: "why", Value: l.Ending}},
-		})
+	return 0, w.dropAll(ctx, session, due, c.Engine)
+}
+
+// shut locks a login and ends its sessions.
+func shut(ctx context.Context, session fullSession, l *secret.Lease, engine string) error {
+	switch {
+	case l.Waits():
+		return nil
+	case keepsRights(l, engine):
+		return session.LockOut(ctx, l.ID)
 	}
-	return 0, nil
+	return session.Disable(ctx, l.ID)
+}
+
+// dropAll drops logins that are shut, except those that must wait for their objects.
+func (w *sweeper) dropAll(ctx context.Context, session fullSession, due []*secret.Lease, engine string) error {
+	longestPause := definerRetryMost
+	if engine == dbcreds.PostgreSQL {
+		longestPause = retryMost
+	}
+	for _, l := range due {
+		var waitsFor string
+		var err error
+		if severityOf(l.Ending) == deleted {
+			err = session.Drop(ctx, l.ID)
+		} else {
+			waitsFor, err = session.Retire(ctx, l.ID, keepsRights(l, engine))
+		}
+		if err != nil {
+			w.postpone(ctx, l, err.Error(), retryMost)
+			return nil
+		}
+		if waitsFor == "" {
+			if err := w.cfg.State.DeleteLease(ctx, l.Key()); unlessGone(err) != nil {
+				return err
+			}
+			w.noteEnd(l)
+			continue
+		}
+		if !l.Waits() {
+			w.noteEnd(l, audit.Detail{Key: "waits", Value: waitsFor})
+		}
+		w.postpone(ctx, l, secret.LeaseWaits+waitsFor, longestPause)
+		if len(w.work) > 0 { // it may be a withdrawal, which must not queue behind the waiting logins
+			return nil
+		}
+	}
+	return nil
+}
+
+func (w *sweeper) noteEnd(l *secret.Lease, more ...audit.Detail) {
+	details := audit.Details{{Key: "username", Value: dbcreds.Username(l.ID)}, {Key: "why", Value: l.Ending}}
+	w.cfg.Note("", audit.Event{
+		Action: audit.LoginEnd, Outcome: audit.OK, Who: audit.Who{Kind: "self"},
+		Subjects: []string{secret.DatabasePrefix + w.name, l.Identity}, Details: append(details, more...),
+	})
 }
 
 // choose returns the marked leases that are due, with those first that have not failed yet.
@@ -136,7 +168,7 @@ func (w *sweeper) choose(all []*secret.Lease) (due []*secret.Lease, next time.Du
 	for _, l := range all {
 		switch a := w.stuck[l.ID]; {
 		case l.Ending == "":
-		case a == nil:
+		case a == nil || a.ending != l.Ending:
 			due = append(due, l)
 		case a.due <= now:
 			stuck[l.ID], again = a, append(again, l)
@@ -149,20 +181,25 @@ func (w *sweeper) choose(all []*secret.Lease) (due []*secret.Lease, next time.Du
 }
 
 // postpone schedules another attempt, and puts the reason on record for the operator.
-func (w *sweeper) postpone(ctx context.Context, l *secret.Lease, cause error) {
+func (w *sweeper) postpone(ctx context.Context, l *secret.Lease, trouble string, longestPause time.Duration) {
 	a, now := w.stuck[l.ID], w.cfg.Clock.Uptime()
 	if a == nil {
-		a = &attempt{backoff: retry.Backoff{Min: retryFirst, Max: retryMost}}
+		a = &attempt{backoff: retry.Backoff{Min: retryFirst}, ending: l.Ending}
 		w.stuck[l.ID] = a
 	}
+	a.backoff.Max = longestPause
 	a.due = now + a.backoff.Next()
-	if ctx.Err() != nil || l.Trouble == cause.Error() || l.Trouble != "" && now-a.reported < reportEvery {
+	noted := *l
+	noted.Trouble = trouble
+	justReported := l.Trouble != "" && l.Waits() == noted.Waits() && now-a.reported < reportEvery
+	if ctx.Err() != nil || l.Trouble == trouble || justReported {
 		return
 	}
-	w.cfg.Log.Warn("cannot end a database login, which may still work: trying again",
-		"database", w.name, "error", cause)
-	noted := *l
-	noted.Trouble, a.reported = cause.Error(), now
+	if !noted.Waits() {
+		w.cfg.Log.Warn("cannot end a database login, which may still work: trying again",
+			"database", w.name, "error", trouble)
+	}
+	a.reported = now
 	_, _ = w.cfg.State.PutLease(ctx, noted) // the next attempt repeats it
 }
 

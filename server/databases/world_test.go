@@ -54,8 +54,12 @@ type stored struct{ value, version string }
 type server struct {
 	password string
 	down     bool
-	logins   map[string]bool
-	tried    []string // passwords
+	logins   map[string]bool // whether each has its rights
+	tried    []string        // passwords
+
+	owner      string // the login that cannot be retired
+	extendedTo time.Time
+	handedOver bool
 }
 
 type decider struct {
@@ -76,12 +80,13 @@ func (w *world) lock() func() { w.mu.Lock(); return w.mu.Unlock }
 
 func (w *world) set(edit func()) { defer w.lock()(); edit() }
 
-func inWorld(t *testing.T, test func(*testing.T, *world)) {
+func inWorld(t *testing.T, test func(*testing.T, *world)) { inWorldAt(t, store.Level, test) }
+
+func inWorldAt(t *testing.T, level uint32, test func(*testing.T, *world)) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &world{
-			t: t, state: storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), store.Level),
-			began:  time.Now(),
-			values: map[string]stored{}, servers: map[string]*server{}, ids: []string{web},
+			t: t, state: storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), level),
+			values: map[string]stored{}, servers: map[string]*server{}, ids: []string{web}, began: time.Now(),
 		}
 		w.Service = New(Config{
 			Self: peers.Self{Now: w.now, Log: slog.New(slog.DiscardHandler)}, State: decider{w.state, w},
@@ -242,7 +247,34 @@ func (s *session) Probe(context.Context) error { return s.do("probe", func() {})
 func (s *session) Claim(_ context.Context, id string) error {
 	return s.do("claim", func() { s.id = id })
 }
-func (s *session) Disable(context.Context, string) error { return s.do("disable", func() {}) }
+func (s *session) LockOut(context.Context, string) error { return s.do("lock out", func() {}) }
+
+func (s *session) Disable(_ context.Context, id string) error {
+	return s.do("disable", func() {
+		if s.logins[id] {
+			s.logins[id] = false
+		}
+	})
+}
+
+func (s *session) Extend(_ context.Context, _ string, life time.Duration) error {
+	return s.do("extend", func() { s.extendedTo = time.Now().Add(life) })
+}
+
+func (s *session) HandOver(context.Context) error {
+	return s.do("hand over", func() { s.handedOver = true })
+}
+
+func (s *session) Retire(_ context.Context, id string, _ bool) (waitsFor string, err error) {
+	err = s.do("drop "+id, func() {
+		if s.owner == id {
+			waitsFor = "it owns orders"
+		} else {
+			delete(s.logins, id)
+		}
+	})
+	return waitsFor, err
+}
 
 func (s *session) Create(context.Context, dbcreds.Login) error {
 	return s.do("create", func() { s.logins[s.id] = true })

@@ -99,7 +99,7 @@ func (s *Service) ReadSecret(ctx context.Context,
 	if err != nil {
 		s.recordRefusal(ctx, &p, audit.ReadSecret, req.Get.GetName(), err)
 	} else {
-		p.Spent = req.Spent
+		p.Spent, p.Extend, p.OneOff = req.Spent, req.Extend, req.OneOff
 		err = s.readForAgent(ctx, p, req, resp)
 	}
 	if err == nil {

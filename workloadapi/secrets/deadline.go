@@ -37,6 +37,14 @@ func (d Deadline) moved(t time.Time) Deadline {
 	return At(t)
 }
 
+// shifted returns the deadline for t, by moving both parts alike. An extension thus keeps what within has corrected.
+func (d Deadline) shifted(t time.Time) Deadline {
+	if d.wall.IsZero() || t.IsZero() {
+		return At(t)
+	}
+	return Deadline{wall: t.Round(0), steady: d.steady.Add(t.Sub(d.wall))}
+}
+
 // Passed reports whether the deadline has passed.
 func (d Deadline) Passed() bool { return d.left() <= 0 }
 

@@ -13,7 +13,7 @@ import (
 //   - A job, which needs a login with its whole lifetime. Its entry stays without the value when it has ended, so that
 //     the next job can offer that lease to the member.
 //   - One that has a login from before the agent's restart. The agent never learns that password again. It has the
-//     member confirm the lease, and replaces it when it is due.
+//     member confirm the lease, and extend or replace it when it is due.
 
 const (
 	maxLeaseID = 64

@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"countersign.io/countersign/api"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
 )
@@ -97,4 +98,22 @@ func TestFolderKeepsItsLogin(t *testing.T) {
 	if wantFiles(t, f, "", 0); len(f.Leases()) != 0 || !Passing(f.Why(shop)) {
 		t.Errorf("after a login that it lacks: %v, %v", f.Leases(), f.Why(shop))
 	}
+}
+
+func TestConfirmationExtendsALogin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := NewSet([]Item{{Selector{Name: shop}, "login"}})
+		for _, value := range []string{"password", ""} {
+			end := api.TimeToWire(time.Now().Add(time.Hour))
+			s.Apply(State{Name: shop, Secret: &secretv1.Secret{Id: "one", Value: []byte(value), ExpiresAt: end}})
+			time.Sleep(40 * time.Minute)
+		}
+		for _, want := range []string{"password", ""} {
+			s.Expire()
+			if got := string(s.Values()["login"]); got != want {
+				t.Errorf("the login is %q, want %q", got, want)
+			}
+			time.Sleep(20 * time.Minute)
+		}
+	})
 }

@@ -73,7 +73,7 @@ type answer struct {
 }
 
 func (s *Store) askRead(ctx context.Context, c caller, get *secretv1.GetRequest, have string, spent []string,
-	since uint64, copies ...*secretv1.Copy) (a answer, err error) {
+	since uint64, oneOff bool, copies ...*secretv1.Copy) (a answer, err error) {
 	var slow time.Duration
 	if isLogin(get.Name) {
 		slow = secret.LoginTime
@@ -81,7 +81,9 @@ func (s *Store) askRead(ctx context.Context, c caller, get *secretv1.GetRequest,
 	err = s.ask(ctx, c, since, false, slow,
 		func(ctx context.Context, conn grpc.ClientConnInterface, ev *workloadv1.Evidence) (uint64, error) {
 			resp, err := secretv1.NewBrokerClient(conn).ReadSecret(ctx,
-				&secretv1.ReadSecretRequest{Evidence: ev, Get: get, Have: have, Spent: spent, Copies: copies})
+				&secretv1.ReadSecretRequest{
+					Evidence: ev, Get: get, Have: have, Spent: spent, Copies: copies, Extend: true, OneOff: oneOff,
+				})
 			if err != nil {
 				return 0, err
 			}
@@ -112,12 +114,13 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 	s.mu.Lock()
 	s.expire(e)
 	had, have, spent, since := e.secret, e.lease(), s.spent(e), e.revision
+	oneOff := e.gets > 0
 	e.stale = false // a change from now on sets it again
 	e.begun++
 	ids, copies := e.copies()
 	s.mu.Unlock()
 
-	a, err := s.askRead(ctx, c, &secretv1.GetRequest{Name: e.name}, have, spent, since, copies...)
+	a, err := s.askRead(ctx, c, &secretv1.GetRequest{Name: e.name}, have, spent, since, oneOff, copies...)
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -179,6 +182,10 @@ func (s *Store) apply(e *entry, c caller, a answer, had *secretv1.Secret) error 
 	s.set(e, next, nil)
 	e.recorded = e.recorded || !a.Unchanged
 	expires, refresh := api.TimeFromWire(next.ExpiresAt), api.TimeFromWire(next.RefreshAt)
+	if a.Unchanged && isLogin(e.name) {
+		e.expires, e.refresh = e.expires.shifted(expires), e.refresh.shifted(refresh)
+		return nil
+	}
 	e.expires, e.refresh = e.expires.moved(expires), e.refresh.moved(refresh)
 	if made := api.TimeFromWire(next.CreatedAt); !a.Unchanged && !made.IsZero() {
 		// A clock that is behind must not make it last longer than its whole life.
@@ -195,7 +202,7 @@ func (s *Store) Get(ctx context.Context, attest attestor.Func, name string, vers
 		return nil, err
 	}
 	if version != 0 {
-		a, err := s.askRead(ctx, c, &secretv1.GetRequest{Name: name, Version: version}, "", nil, 0)
+		a, err := s.askRead(ctx, c, &secretv1.GetRequest{Name: name, Version: version}, "", nil, 0, true)
 		if err = cmp.Or(err, a.refused); err != nil {
 			return nil, err
 		}

@@ -78,6 +78,9 @@ func (s *Set) Apply(st State) {
 	if st.confirms() {
 		if s.leases[st.Name] != st.Secret.Id {
 			s.withdraw(st.Name, fmt.Errorf("%w: the login was dropped, and needs a new watch", identity.ErrUnavailable))
+		} else if end := api.TimeFromWire(st.Secret.ExpiresAt); end.After(s.expires[st.Name].wall) { // it was extended
+			s.expires[st.Name] = At(end)
+			s.edits++
 		}
 		s.Expire()
 		return

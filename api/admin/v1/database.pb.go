@@ -37,6 +37,7 @@ type Database struct {
 	Connections          int32 `protobuf:"varint,10,opt,name=connections,proto3" json:"connections,omitempty"` // of one login
 	MaxLogins            int32 `protobuf:"varint,11,opt,name=max_logins,json=maxLogins,proto3" json:"max_logins,omitempty"`
 	MaxLoginsPerIdentity int32 `protobuf:"varint,12,opt,name=max_logins_per_identity,json=maxLoginsPerIdentity,proto3" json:"max_logins_per_identity,omitempty"`
+	MaxTtlSeconds        int64 `protobuf:"varint,18,opt,name=max_ttl_seconds,json=maxTtlSeconds,proto3" json:"max_ttl_seconds,omitempty"` // the age up to which a login is extended; 0 asks for ttl_seconds
 	// The member sets the rest.
 	State         string                 `protobuf:"bytes,13,opt,name=state,proto3" json:"state,omitempty"`     // ready, rotating, restored, deleting, deleted or incomplete
 	Trouble       string                 `protobuf:"bytes,14,opt,name=trouble,proto3" json:"trouble,omitempty"` // why logins cannot be ended, or the settings cannot be read
@@ -161,6 +162,13 @@ func (x *Database) GetMaxLoginsPerIdentity() int32 {
 	return 0
 }
 
+func (x *Database) GetMaxTtlSeconds() int64 {
+	if x != nil {
+		return x.MaxTtlSeconds
+	}
+	return 0
+}
+
 func (x *Database) GetState() string {
 	if x != nil {
 		return x.State
@@ -203,7 +211,7 @@ type AddDatabaseRequest struct {
 	Replace  bool                   `protobuf:"varint,3,opt,name=replace,proto3" json:"replace,omitempty"`
 	Moved    bool                   `protobuf:"varint,4,opt,name=moved,proto3" json:"moved,omitempty"` // the new address is the same server, with the logins that were made at the old one
 	// If set, only these fields of a stored database change: address, database, group, ca, no_tls, ttl_seconds,
-	// connections, max_logins or max_logins_per_identity. Without a password, the stored one is kept.
+	// max_ttl_seconds, connections, max_logins or max_logins_per_identity. Without a password, the stored one is kept.
 	Update        []string `protobuf:"bytes,5,rep,name=update,proto3" json:"update,omitempty"`
 	SkipLoginTest bool     `protobuf:"varint,6,opt,name=skip_login_test,json=skipLoginTest,proto3" json:"skip_login_test,omitempty"` // for a server that accepts logins only from the workloads' addresses
 	unknownFields protoimpl.UnknownFields
@@ -578,9 +586,9 @@ type Lease struct {
 	SpiffeId      string                 `protobuf:"bytes,4,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
 	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	State         string                 `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`     // creating, active, ending or stuck
+	State         string                 `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`     // creating, active, ending, waiting or stuck
 	Reason        string                 `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`   // why it ends
-	Trouble       string                 `protobuf:"bytes,9,opt,name=trouble,proto3" json:"trouble,omitempty"` // why it is stuck
+	Trouble       string                 `protobuf:"bytes,9,opt,name=trouble,proto3" json:"trouble,omitempty"` // why it waits or is stuck
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -682,7 +690,7 @@ var File_api_admin_v1_database_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_database_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/admin/v1/database.proto\x12\x14countersign.admin.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf5\x03\n" +
+	"\x1bapi/admin/v1/database.proto\x12\x14countersign.admin.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x9d\x04\n" +
 	"\bDatabase\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12\x18\n" +
@@ -698,7 +706,8 @@ const file_api_admin_v1_database_proto_rawDesc = "" +
 	" \x01(\x05R\vconnections\x12\x1d\n" +
 	"\n" +
 	"max_logins\x18\v \x01(\x05R\tmaxLogins\x125\n" +
-	"\x17max_logins_per_identity\x18\f \x01(\x05R\x14maxLoginsPerIdentity\x12\x14\n" +
+	"\x17max_logins_per_identity\x18\f \x01(\x05R\x14maxLoginsPerIdentity\x12&\n" +
+	"\x0fmax_ttl_seconds\x18\x12 \x01(\x03R\rmaxTtlSeconds\x12\x14\n" +
 	"\x05state\x18\r \x01(\tR\x05state\x12\x18\n" +
 	"\atrouble\x18\x0e \x01(\tR\atrouble\x12\x16\n" +
 	"\x06leases\x18\x0f \x01(\x05R\x06leases\x129\n" +

@@ -135,7 +135,7 @@ type Secret struct {
 	Value         []byte                 `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"` // of a login: JSON with username, password, host, port, database, url and, if set, ca
 	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"` // absent: never
-	RefreshAt     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=refresh_at,json=refreshAt,proto3" json:"refresh_at,omitempty"` // of a login: when to ask for the next
+	RefreshAt     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=refresh_at,json=refreshAt,proto3" json:"refresh_at,omitempty"` // of a login: when to ask again, for an extension or the next
 	Receipt       string                 `protobuf:"bytes,20,opt,name=receipt,proto3" json:"receipt,omitempty"`                     // opaque and not secret: names this copy in a later WatchRequest; a login has none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -378,7 +378,7 @@ type Update struct {
 	Withdrawn *v1.Error              `protobuf:"bytes,3,opt,name=withdrawn,proto3" json:"withdrawn,omitempty"`
 	// When the workload's last SVID ends. A client that has lost the stream drops the value then.
 	IdentityEndsAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=identity_ends_at,json=identityEndsAt,proto3" json:"identity_ends_at,omitempty"`
-	Unchanged      bool                   `protobuf:"varint,5,opt,name=unchanged,proto3" json:"unchanged,omitempty"` // the login in "have" still counts; the secret has no value
+	Unchanged      bool                   `protobuf:"varint,5,opt,name=unchanged,proto3" json:"unchanged,omitempty"` // the login in "have" still counts, perhaps for longer; the secret has no value
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1029,9 +1029,11 @@ type ReadSecretRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Evidence      *v1.Evidence           `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
 	Get           *GetRequest            `protobuf:"bytes,2,opt,name=get,proto3" json:"get,omitempty"`
-	Copies        []*Copy                `protobuf:"bytes,20,rep,name=copies,proto3" json:"copies,omitempty"` // at most 64
-	Have          string                 `protobuf:"bytes,3,opt,name=have,proto3" json:"have,omitempty"`      // the Secret.id that this workload was given before
-	Spent         []string               `protobuf:"bytes,4,rep,name=spent,proto3" json:"spent,omitempty"`    // the Secret.id of logins whose jobs in this workload have ended, oldest first
+	Copies        []*Copy                `protobuf:"bytes,20,rep,name=copies,proto3" json:"copies,omitempty"`               // at most 64
+	Have          string                 `protobuf:"bytes,3,opt,name=have,proto3" json:"have,omitempty"`                    // the Secret.id that this workload was given before
+	Spent         []string               `protobuf:"bytes,4,rep,name=spent,proto3" json:"spent,omitempty"`                  // the Secret.id of logins whose jobs in this workload have ended, oldest first
+	Extend        bool                   `protobuf:"varint,5,opt,name=extend,proto3" json:"extend,omitempty"`               // the agent follows a later expiry of the login in have, so that may be extended
+	OneOff        bool                   `protobuf:"varint,6,opt,name=one_off,json=oneOff,proto3" json:"one_off,omitempty"` // the caller will hear of no replacement, so its login must have a third of its term left
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1099,6 +1101,20 @@ func (x *ReadSecretRequest) GetSpent() []string {
 		return x.Spent
 	}
 	return nil
+}
+
+func (x *ReadSecretRequest) GetExtend() bool {
+	if x != nil {
+		return x.Extend
+	}
+	return false
+}
+
+func (x *ReadSecretRequest) GetOneOff() bool {
+	if x != nil {
+		return x.OneOff
+	}
+	return false
 }
 
 type ReadSecretResponse struct {
@@ -1641,13 +1657,15 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x0ekey_created_at\x18\x14 \x01(\v2\x1a.google.protobuf.TimestampR\fkeyCreatedAt\"6\n" +
 	"\x04Copy\x12\x18\n" +
 	"\areceipt\x18\x01 \x01(\tR\areceipt\x12\x14\n" +
-	"\x05fault\x18\x02 \x01(\tR\x05fault\"\xe6\x01\n" +
+	"\x05fault\x18\x02 \x01(\tR\x05fault\"\x97\x02\n" +
 	"\x11ReadSecretRequest\x12=\n" +
 	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x123\n" +
 	"\x03get\x18\x02 \x01(\v2!.countersign.secret.v1.GetRequestR\x03get\x123\n" +
 	"\x06copies\x18\x14 \x03(\v2\x1b.countersign.secret.v1.CopyR\x06copies\x12\x12\n" +
 	"\x04have\x18\x03 \x01(\tR\x04have\x12\x14\n" +
-	"\x05spent\x18\x04 \x03(\tR\x05spent\"\xba\x02\n" +
+	"\x05spent\x18\x04 \x03(\tR\x05spent\x12\x16\n" +
+	"\x06extend\x18\x05 \x01(\bR\x06extend\x12\x17\n" +
+	"\aone_off\x18\x06 \x01(\bR\x06oneOff\"\xba\x02\n" +
 	"\x12ReadSecretResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12'\n" +
 	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\x128\n" +

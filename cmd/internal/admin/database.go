@@ -19,8 +19,8 @@ func databaseCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "database", Short: "Give workloads logins in PostgreSQL, MariaDB and MySQL",
 		Long: `Give workloads logins in SQL databases. A workload that may read the secret database/NAME gets a
-login of its own, and a new one at two thirds of its life. The login ends when it expires, when the policies no longer
-allow it, or when the workload's identity ends.`,
+login of its own. Its agent extends the login up to --max-ttl, and replaces it in the last third of that time. The login
+ends when it expires, when the policies no longer allow it, or when the workload's identity ends.`,
 	}
 	a.flags(cmd)
 	cmd.AddCommand(a.databaseAdd(), a.databaseList(), a.databaseRotate(), a.databaseLeases(), a.databaseResume(),
@@ -44,7 +44,8 @@ func (a *admin) showDatabase(cmd *cobra.Command, f databaseCall) error {
 
 func databaseTable(all ...*adminv1.Database) cli.Table {
 	t := cli.Table{Header: []string{
-		"NAME", "ENGINE", "ADDRESS", "DATABASE", "GROUP", "TLS", "TTL", "LEASES", "ROTATED", "STATE", "TROUBLE",
+		"NAME", "ENGINE", "ADDRESS", "DATABASE", "GROUP", "TLS", "TTL", "MAX TTL", "LEASES", "ROTATED", "STATE",
+		"TROUBLE",
 	}}
 	for _, d := range all {
 		tls := "verified"
@@ -54,6 +55,7 @@ func databaseTable(all ...*adminv1.Database) cli.Table {
 		t.Rows = append(t.Rows, []string{
 			d.Name, orDash(d.Engine), orDash(d.Address), orDash(d.Database),
 			orDash(d.Group), tls, (time.Duration(d.TtlSeconds) * time.Second).String(),
+			(time.Duration(max(d.MaxTtlSeconds, d.TtlSeconds)) * time.Second).String(),
 			strconv.Itoa(int(d.Leases)), timeCell(d.RotatedAt), d.State, orDash(d.Trouble),
 		})
 	}

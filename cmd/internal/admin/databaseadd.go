@@ -20,7 +20,7 @@ import (
 
 func (a *admin) databaseAdd() *cobra.Command {
 	var passwordFile, caFile string
-	var ttl time.Duration
+	var ttl, maxTTL time.Duration
 	d := &adminv1.Database{}
 	req := &adminv1.AddDatabaseRequest{Database: d}
 	cmd := &cobra.Command{
@@ -39,17 +39,18 @@ In MariaDB:
   GRANT CREATE USER, PROCESS, CONNECTION ADMIN ON *.* TO countersign;
   GRANT SELECT, UPDATE ON mysql.* TO countersign;
   GRANT shop_app TO countersign WITH ADMIN OPTION;
+  GRANT ALL ON shop.* TO countersign WITH GRANT OPTION;  -- if logins create triggers, views, routines or events
 
-In MySQL, write CONNECTION_ADMIN, and leave out UPDATE.
+In MySQL, write CONNECTION_ADMIN, and leave out UPDATE and the last line.
 
-Triggers, views, routines and events run as their DEFINER, which by default is the login that creates them. In MariaDB
-they stop working when it ends, so write CREATE DEFINER=CURRENT_ROLE TRIGGER ... instead. In MySQL, create them with a
-permanent account: a login that is a definer is locked at its end, but cannot be dropped.
+Triggers, views, routines and events run as their DEFINER, which by default is the login that creates them. When that
+login expires, it stays as a locked account. They stop working when its access is withdrawn, so prefer
+CREATE DEFINER=CURRENT_ROLE TRIGGER ... in MariaDB, and a permanent account in MySQL.
 
 The command makes a login, connects with it and drops it.
 Then "database rotate" makes the password one that nobody knows, and a policy on database/NAME says who gets logins.`,
 		Example: `  countersign database add shop --engine postgresql --address db.example.org:5432 --database shop \
-    --user countersign --group shop_app --ca-file db-ca.pem --password-file password
+    --user countersign --group shop_app --ca-file db-ca.pem --password-file password --max-ttl 720h
   countersign secret policy set database/shop --id 'spiffe://example.org/ns/shop/*' --can read`,
 		ValidArgsFunction: a.completeDatabases,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
@@ -57,6 +58,9 @@ Then "database rotate" makes the password one that nobody knows, and a policy on
 				return fmt.Errorf("%w: --ttl is %v: give a duration such as 1h", identity.ErrInvalid, ttl)
 			}
 			d.Name, d.TtlSeconds = args[0], int64(ttl/time.Second)
+			if d.MaxTtlSeconds, err = maxTTLSeconds(maxTTL); err != nil {
+				return err
+			}
 			if d.Ca, err = readDatabaseCA(caFile); err != nil {
 				return err
 			}
@@ -71,7 +75,11 @@ Then "database rotate" makes the password one that nobody knows, and a policy on
 				return err
 			}
 			return a.showDatabase(cmd, func(ctx context.Context, c adminv1.DatabasesClient) (*adminv1.Database, error) {
-				return c.AddDatabase(ctx, req)
+				added, err := c.AddDatabase(ctx, req)
+				if err == nil && added.MaxTtlSeconds < d.MaxTtlSeconds {
+					added.Warnings = append(added.Warnings, "this member is too old for --max-ttl, and has ignored it")
+				}
+				return added, err
 			})
 		},
 	}
@@ -84,7 +92,8 @@ Then "database rotate" makes the password one that nobody knows, and a policy on
 	f.StringVar(&passwordFile, "password-file", "-", "the `file` with the broker's password; - is standard input")
 	f.StringVar(&caFile, "ca-file", "", "the `file` with the server's CAs (default: the members' system roots)")
 	f.BoolVar(&d.NoTls, "no-tls", false, "connect without TLS, so that the network can read and change everything")
-	f.DurationVar(&ttl, "ttl", time.Hour, "how long a login lasts")
+	f.DurationVar(&ttl, "ttl", time.Hour, "how long a login lasts unless it is extended")
+	f.DurationVar(&maxTTL, "max-ttl", 0, maxTTLUsage)
 	f.Int32Var(&d.Connections, "connections", 20, "how many connections one login may have")
 	f.Int32Var(&d.MaxLogins, "max-logins", 1000, "how many logins the database may have")
 	f.Int32Var(&d.MaxLoginsPerIdentity, "max-logins-per-identity", 0,
@@ -97,17 +106,26 @@ Then "database rotate" makes the password one that nobody knows, and a policy on
 	return cmd
 }
 
+const maxTTLUsage = "the age up to which a login is extended while its holder is allowed; 0 stands for --ttl"
+
+func maxTTLSeconds(d time.Duration) (int64, error) {
+	if d != 0 && d < time.Second {
+		return 0, fmt.Errorf("%w: --max-ttl is %v: give a duration such as 720h", identity.ErrInvalid, d)
+	}
+	return int64(d / time.Second), nil
+}
+
 const skipLoginTestUsage = "do not connect with a test login: for a server that accepts logins only from workloads"
 
 func (a *admin) databaseUpdate() *cobra.Command {
 	var passwordFile, caFile string
-	var ttl time.Duration
+	var ttl, maxTTL time.Duration
 	d := &adminv1.Database{}
 	req := &adminv1.AddDatabaseRequest{Database: d}
 	cmd := &cobra.Command{
 		Use: "update NAME", Short: "Change some settings of a database", Args: cobra.ExactArgs(1),
 		Long: `Test and store the settings that you name. The others and the broker's password stay, and existing logins
-keep their expiry and limits.
+keep their expiry and limits. --ttl and --max-ttl apply to their next extension.
 
 A change of --address, --ca-file or --no-tls needs --password-file, because the stored password is used only with the
 server that it was given for. If it has been rotated, set a new one in the database first.`,
@@ -117,6 +135,7 @@ server that it was given for. If it has been rotated, set a new one in the datab
 				{"address", "address"}, {"database", "database"}, {"group", "group"}, {"ca-file", "ca"},
 				{"no-tls", "no_tls"}, {"ttl", "ttl_seconds"}, {"connections", "connections"},
 				{"max-logins", "max_logins"}, {"max-logins-per-identity", "max_logins_per_identity"},
+				{"max-ttl", "max_ttl_seconds"},
 			} {
 				if cmd.Flags().Changed(pair[0]) {
 					req.Update = append(req.Update, pair[1])
@@ -129,6 +148,9 @@ server that it was given for. If it has been rotated, set a new one in the datab
 				return fmt.Errorf("%w: --ttl is %v: give a duration such as 1h", identity.ErrInvalid, ttl)
 			}
 			d.Name, d.TtlSeconds = args[0], int64(ttl/time.Second)
+			if d.MaxTtlSeconds, err = maxTTLSeconds(maxTTL); err != nil {
+				return err
+			}
 			if d.Ca, err = readDatabaseCA(caFile); err != nil {
 				return err
 			}
@@ -149,7 +171,8 @@ server that it was given for. If it has been rotated, set a new one in the datab
 	f.StringVar(&passwordFile, "password-file", "", "the `file` with the broker's new password; - is standard input")
 	f.StringVar(&caFile, "ca-file", "", "the `file` with the server's CAs; empty for the members' system roots")
 	f.BoolVar(&d.NoTls, "no-tls", false, "connect without TLS; --no-tls=false turns TLS on")
-	f.DurationVar(&ttl, "ttl", 0, "how long a login lasts")
+	f.DurationVar(&ttl, "ttl", 0, "how long a login lasts unless it is extended")
+	f.DurationVar(&maxTTL, "max-ttl", 0, maxTTLUsage)
 	f.Int32Var(&d.Connections, "connections", 0, "how many connections one login may have")
 	f.Int32Var(&d.MaxLogins, "max-logins", 0, "how many logins the database may have")
 	f.Int32Var(&d.MaxLoginsPerIdentity, "max-logins-per-identity", 0, "how many logins a SPIFFE ID may have")

@@ -123,6 +123,7 @@ func (c *Client) watch(ctx context.Context, req *secretv1.WatchRequest, logins m
 			if st.Secret = logins[u.Name]; st.Secret == nil || st.Secret.Id != u.Secret.GetId() {
 				return fmt.Errorf("%w: the agent confirms a login that was not named", identity.ErrUnavailable)
 			}
+			u.Secret.Value, st.Secret = st.Secret.Value, u.Secret // it may have been extended
 		case u.Secret != nil && strings.HasPrefix(u.Name, secret.DatabasePrefix):
 			logins[u.Name] = u.Secret
 		}

@@ -18,7 +18,6 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/secret"
@@ -54,6 +53,7 @@ type Supply struct {
 	folder  *secrets.Folder
 	lock    *os.File          // of the folder; nil: there is none
 	given   map[string][]byte // the values that the program was last told of
+	leases  map[string]lease  // the logins in the environment, by name
 	login   string            // the login in the environment that ends first
 	ends    secrets.Deadline  // when it does
 	spread  spreader
@@ -73,7 +73,7 @@ func New(f Flags) (*Supply, error) {
 }
 
 func parse(f Flags) (*Supply, error) {
-	s := &Supply{flags: f, orders: make(chan os.Signal, 4), cancel: func() {}}
+	s := &Supply{flags: f, orders: make(chan os.Signal, 4), leases: map[string]lease{}, cancel: func() {}}
 	if n := len(f.Env) + len(f.Files); n > secrets.MaxNames {
 		return nil, fmt.Errorf("%w: %d secrets: at the most %d", identity.ErrInvalid, n, secrets.MaxNames)
 	}
@@ -176,7 +176,6 @@ func (s *Supply) Start(ctx context.Context, endpoint string, log *slog.Logger) (
 }
 
 func (s *Supply) await(ctx context.Context, states <-chan secrets.State) error {
-	logins := map[string]time.Time{}
 	notice := time.NewTimer(firstWaitNotice)
 	defer notice.Stop()
 	for {
@@ -187,15 +186,13 @@ func (s *Supply) await(ctx context.Context, states <-chan secrets.State) error {
 			}
 		}
 		if inEnv == nil && inFiles == nil {
-			break
+			return nil
 		}
 		select {
 		case st := <-states:
 			s.env.Apply(st)
 			s.folder.Apply(st)
-			if st.Secret != nil { // a broken stream leaves the value, and so its end
-				logins[st.Name] = api.TimeFromWire(st.Secret.ExpiresAt)
-			}
+			s.trackLogin(st, false)
 			s.spread.note(st)
 		case <-notice.C:
 			s.log.Warn("still waiting for a secret", "reason", cmp.Or(inEnv, inFiles))
@@ -204,16 +201,6 @@ func (s *Supply) await(ctx context.Context, states <-chan secrets.State) error {
 			return cmp.Or(inEnv, inFiles)
 		}
 	}
-	var first time.Time
-	for _, it := range s.inEnv {
-		end := logins[it.Name]
-		// The other fields, such as the host, outlast the login.
-		personal := slices.Contains([]string{"", "username", "password", "url"}, it.Field)
-		if strings.HasPrefix(it.Name, secret.DatabasePrefix) && personal && (first.IsZero() || end.Before(first)) {
-			s.login, s.ends, first = it.Name, secrets.At(end), end
-		}
-	}
-	return nil
 }
 
 func (s *Supply) environment() (env []string, err error) {
@@ -262,6 +249,7 @@ func (s *Supply) keep(ctx context.Context, states <-chan secrets.State) {
 		case st = <-states:
 			s.env.Apply(st)
 			s.folder.Apply(st)
+			s.trackLogin(st, true)
 		}
 		wait := s.env.Expire()
 		var err error

@@ -1,0 +1,73 @@
+package databases
+
+import (
+	"context"
+
+	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/secret"
+)
+
+// Reasons to end a lease. They are stored in Lease.Ending and decide its severity, so they must not be reworded.
+const (
+	endExpired  = "it has expired"
+	endSpent    = "its job has ended, and the next job needs its place"
+	endPodGone  = "its pod is gone"
+	endReleased = "its holder revoked it"
+	endDeleted  = "its database is deleted"
+)
+
+// severity says what becomes of a login's objects. With any ending, the login is locked and its sessions end at once.
+// A lease's ending is only ever replaced by a more severe one.
+type severity int
+
+const (
+	live severity = iota
+	// routine leaves the login its rights until its objects are handed over.
+	routine
+	// finished is how a migration's pod or Vault client ends, but also a way to shut a thief out. In PostgreSQL it
+	// counts as withdrawn, because a session on a replica could use the rights. Elsewhere it counts as routine,
+	// because the login's triggers would break for good.
+	finished
+	// withdrawn takes the rights at once, whatever depends on them.
+	withdrawn
+	// deleted also drops a definer.
+	deleted
+)
+
+func severityOf(ending string) severity {
+	switch ending {
+	case "":
+		return live
+	case endExpired, endSpent:
+		return routine
+	case endPodGone, endReleased:
+		return finished
+	case endDeleted:
+		return deleted
+	}
+	return withdrawn
+}
+
+func keepsRights(l *secret.Lease, engine string) bool {
+	if engine == dbcreds.PostgreSQL {
+		return severityOf(l.Ending) <= routine
+	}
+	return severityOf(l.Ending) <= finished
+}
+
+// end marks a lease, so that the leader ends its login. The mark survives a change of leader, and keeps a create that
+// is under way from handing out the password.
+func (s *Service) end(ctx context.Context, l *secret.Lease, why string) error {
+	for ok := true; ok && severityOf(l.Ending) < severityOf(why); {
+		marked := *l
+		marked.Ending, marked.Trouble = why, ""
+		_, err := s.cfg.State.PutLease(ctx, marked)
+		if l, ok = s.cfg.State.Lease(l.Database, l.ID); ok && err != nil && l.Revision == marked.Revision {
+			return err
+		}
+		if ok && why == endExpired && l.ExpiresAt.After(marked.ExpiresAt) { // an extension came first
+			return nil
+		}
+	}
+	return nil
+}

@@ -1,0 +1,188 @@
+package databases
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"time"
+
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/secrets"
+)
+
+const (
+	// levelExtensions is the cluster's level from which leases are extended.
+	levelExtensions = 6
+	extendTime      = 8 * time.Second
+
+	// The first two characters of a lease's ID are its phase, which says how late it is replaced.
+	idDigits = "abcdefghijklmnopqrstuvwxyz234567"
+	phases   = len(idDigits) * len(idDigits)
+	// phaseStep divides the phases in the golden ratio, so any number of consecutive leases lie evenly apart.
+	phaseStep = 633
+)
+
+var errAtLimit = errors.New("it is at its max_ttl, or ends with the token: " +
+	"renew it with a newer token, or read a new login before it ends")
+
+// newID returns the ID for a database's next lease. It has 120 random bits.
+func (s *Service) newID(database string) string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	phase, ok := s.nextPhase[database]
+	if !ok {
+		phase = rand.N(phases)
+	}
+	s.nextPhase[database] = (phase + phaseStep) % phases
+	return fmt.Sprintf("%c%c%s", idDigits[phase/len(idDigits)], idDigits[phase%len(idDigits)], dbcreds.NewID()[2:])
+}
+
+// spread returns the lease's own moment in the last third of a period, so that replicas that started together do not
+// restart together. It leaves the last twelfth for retries, and for the program to stop.
+func spread(l *secret.Lease, from, to time.Time) time.Time {
+	phase := strings.IndexByte(idDigits, l.ID[0])*len(idDigits) + strings.IndexByte(idDigits, l.ID[1])
+	period := to.Sub(from)
+	return from.Add(period/3*2 + period/4/time.Duration(phases)*time.Duration(phase))
+}
+
+// termStart returns when the lease was given its expiry.
+func termStart(l *secret.Lease) time.Time {
+	if l.ExtendedAt.IsZero() {
+		return l.CreatedAt
+	}
+	return l.ExtendedAt
+}
+
+func earlier(a, b time.Time) time.Time {
+	if b.Before(a) {
+		return b
+	}
+	return a
+}
+
+// withinCredential cuts an expiry short. For an SVID and for a provider's token, only Until tells when the workload
+// ends.
+func withinCredential(g secrets.Grant, expiry time.Time) time.Time {
+	provider, _ := identity.ProviderOf(g.Selectors)
+	bounded := g.Capped || len(g.Selectors) == 0 || provider != ""
+	if bounded && !g.Until.IsZero() {
+		return earlier(expiry, g.Until.UTC())
+	}
+	return expiry
+}
+
+// nextStep returns when an agent's lease is due, and whether it is then extended or replaced.
+func (s *Service) nextStep(g secrets.Grant, l *secret.Lease) (at time.Time, extend bool) {
+	lastMoment := spread(l, termStart(l), l.ExpiresAt)
+	if !g.Extend || s.cfg.State.Level() < levelExtensions {
+		return lastMoment, false
+	}
+	c, err := s.load(l.Database)
+	if err != nil { // the replacement reports it
+		return lastMoment, false
+	}
+	limit := l.CreatedAt.Add(c.maxAge())
+	replaceAt := spread(l, l.CreatedAt, limit)
+	switch {
+	case limit.Before(l.ExpiresAt) || replaceAt.Before(termStart(l)): // the maximum was lowered, for all at once
+		return lastMoment, false
+	case limit.Equal(l.ExpiresAt):
+		return replaceAt, false
+	case l.RefreshAt().Before(replaceAt) && withinCredential(g, limit).After(l.ExpiresAt):
+		return l.RefreshAt(), true
+	}
+	return earlier(replaceAt, lastMoment), false
+}
+
+// keep returns the lease, extended if that is due, or nil if it is to be replaced.
+func (s *Service) keep(ctx context.Context, g secrets.Grant, l *secret.Lease) (*secret.Lease, error) {
+	now := s.cfg.Now()
+	at, extend := s.nextStep(g, l)
+	if g.OneOff {
+		at = earlier(at, l.RefreshAt())
+	}
+	if now.Before(at) {
+		return l, nil
+	}
+	if !extend {
+		return nil, nil
+	}
+	extended, err := s.extend(ctx, g, l)
+	if err != nil && !now.Before(spread(l, termStart(l), l.ExpiresAt)) {
+		return nil, nil // somebody may have dropped the login
+	}
+	return extended, err
+}
+
+// Extend gives a lease of the workload another TTL, within the database's maximum age and the workload's credential.
+// It refuses as Held does. A lease that stands but cannot be extended is returned together with the reason.
+func (s *Service) Extend(ctx context.Context, g secrets.Grant, id string) (*secret.Lease, error) {
+	if _, err := s.Held(g.Principal, databaseOf(g), id); err != nil {
+		return nil, err
+	}
+	l := s.current(g, id)
+	if l == nil {
+		return nil, fmt.Errorf("%w: the lease has expired", identity.ErrNotFound)
+	}
+	extended, err := s.extend(ctx, g, l)
+	if err == nil || errors.Is(err, identity.ErrDenied) || errors.Is(err, identity.ErrUnauthenticated) {
+		return extended, err
+	}
+	return s.current(g, id), err
+}
+
+func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) (*secret.Lease, error) {
+	_, c, err := s.usable(l.Database)
+	if err != nil {
+		return nil, err
+	}
+	next, now, limit := *l, s.cfg.Now().UTC(), l.CreatedAt.Add(c.maxAge())
+	next.ExtendedAt, next.ExtendedBy = now, g.Serial
+	next.ExpiresAt = withinCredential(g, earlier(now.Add(c.TTL), limit))
+	term, gain := next.ExpiresAt.Sub(now), next.ExpiresAt.Sub(l.ExpiresAt)
+	switch {
+	case gain <= 0:
+		return nil, fmt.Errorf("%w: %w", identity.ErrPrecondition, errAtLimit)
+	case s.cfg.State.Level() < levelExtensions:
+		return nil, errLevel("extending a lease")
+	case gain < term/10 && now.Before(l.RefreshAt()): // a client in a loop must not cause a write each time
+		return l, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, extendTime)
+	defer cancel()
+	release, err := s.takeSlot(ctx, l.Database)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	session, err := s.connect(ctx, l.Database, c)
+	if err != nil {
+		return nil, err
+	}
+	defer session.Close()
+	// 1. Record it, which also checks that the holder is still allowed.
+	if _, err := s.cfg.Secrets.Record(ctx, g, "database.extend",
+		audit.Detail{Key: "username", Value: dbcreds.Username(l.ID)},
+		audit.Detail{Key: "until", Value: next.ExpiresAt.Format(time.RFC3339)}); err != nil {
+		return nil, err
+	}
+	// 2. Extend the login. After a crash here, the leader still ends it at the old expiry.
+	if err := session.Extend(ctx, l.ID, term); err != nil {
+		return nil, failed(l.Database, err)
+	}
+	// 3. Commit the lease. That fails if the leader has marked it meanwhile.
+	if next, err = s.cfg.State.PutLease(ctx, next); err != nil {
+		return nil, failed(l.Database, fmt.Errorf("extending the lease: %w", err))
+	}
+	return &next, nil
+}
+
+func errLevel(what string) error {
+	return fmt.Errorf("%w: %s needs the cluster at level %d: finish the upgrade of all members",
+		identity.ErrPrecondition, what, levelExtensions)
+}

@@ -1,0 +1,53 @@
+package databases
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/secret"
+)
+
+// The bounds of the pause between two looks for finished migrations. It grows with the age of the newest login.
+const handOverFirst, handOverMost = 2 * time.Second, 10 * time.Second
+
+// handOver gives the group what the logins of a PostgreSQL database create, because only an owner can add a partition
+// or bypass row security. It has to poll: nobody tells the members that a migration has ended, and PostgreSQL announces
+// new objects only through a superuser's event trigger. While the database has no live login, it waits for wake.
+func (s *Service) handOver(ctx context.Context, name string, wake <-chan struct{}) {
+	for ctx.Err() == nil {
+		leases := slices.DeleteFunc(s.cfg.State.Leases(name), func(l *secret.Lease) bool { return l.Ending != "" })
+		if len(leases) == 0 {
+			retry.SleepOrWake(ctx, never, wake)
+			continue
+		}
+		if _, c, err := s.usable(name); err != nil || c.Engine != dbcreds.PostgreSQL {
+			retry.Sleep(ctx, handOverMost) // not every event is worth opening the settings
+			retry.SleepOrWake(ctx, never, wake)
+			continue
+		}
+		newest := slices.MaxFunc(leases, func(a, b *secret.Lease) int { return a.CreatedAt.Compare(b.CreatedAt) })
+		pause := min(max(s.cfg.Now().Sub(newest.CreatedAt)/10, handOverFirst), handOverMost)
+		if !retry.Sleep(ctx, pause) {
+			return
+		}
+		if err := s.handOverOnce(ctx, name); err != nil { // the login's end repeats it, and reports a failure
+			s.cfg.Log.Debug("cannot hand over the objects of database logins", "database", name, "error", err)
+		}
+	}
+}
+
+func (s *Service) handOverOnce(ctx context.Context, name string) error {
+	_, c, err := s.usable(name)
+	if err != nil {
+		return err
+	}
+	session, err := s.connect(ctx, name, c)
+	if err != nil {
+		return err
+	}
+	defer session.Close()
+	return session.HandOver(ctx)
+}
