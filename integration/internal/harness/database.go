@@ -80,10 +80,24 @@ func (w *DBWorld) Refuses(text string, args ...string) {
 // Finds requires a finding of countersign check, whose exit code then says that there is an error.
 func (w *DBWorld) Finds(text string) {
 	w.T.Helper()
+	if w.check(text) == nil {
+		w.T.Fatalf("check does not count %q as an error", text)
+	}
+}
+
+// Warns requires a finding of countersign check, of any severity.
+func (w *DBWorld) Warns(text string) {
+	w.T.Helper()
+	_ = w.check(text)
+}
+
+func (w *DBWorld) check(text string) error {
+	w.T.Helper()
 	out, err := exec.Command(filepath.Join(Bin, "countersign"), "check", "--socket", w.Members[0].Socket).Output()
-	if err == nil || !strings.Contains(strings.Join(strings.Fields(string(out)), " "), text) {
+	if !strings.Contains(strings.Join(strings.Fields(string(out)), " "), text) {
 		w.T.Fatalf("want %q: %s %v", text, out, err)
 	}
+	return err
 }
 
 // Shows waits until a command's output has the text, or lacks it.

@@ -253,6 +253,7 @@ func TestDatabaseRestore(t *testing.T) {
 	w.Must(w.RestartMember(w.Ctx, clone))
 	w.Members = []*cluster.Member{clone, live}
 
+	live.Stop() // its looks for finished migrations would be in the log too
 	before := strings.Count(w.Db.Logs(), "\n")
 	w.MustAdmin("entry", "delete", entry)
 	w.Shows(true, "countersign database resume shop", "database", "leases")
@@ -266,7 +267,6 @@ func TestDatabaseRestore(t *testing.T) {
 		t.Error("the restored cluster touched the database")
 	}
 	w.Db.Ask(session, "SELECT 1")
-	live.Stop()
 	w.MustAdmin("database", "resume", "shop")
 	w.Ended(l, session)
 	_, err = w.Read(clone, "shop", "2", "")

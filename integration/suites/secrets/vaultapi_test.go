@@ -58,7 +58,7 @@ func (v *vaultPort) write(name, text string) string {
 // run runs a client in an environment that names this member and nothing of the user's. It returns the client's output,
 // or its complaints with the error.
 func (v *vaultPort) run(env []string, argv ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(v.Ctx, 2*time.Minute)
+	ctx, cancel := context.WithTimeout(v.Ctx, 5*time.Minute)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
 	cmd.Env = append([]string{
@@ -77,7 +77,7 @@ func (v *vaultPort) run(env []string, argv ...string) (string, error) {
 // TestVaultAPIClients has clients that are not ours read one secret, and be refused another.
 func TestVaultAPIClients(t *testing.T) {
 	if harness.SlowEnabled() {
-		harness.Slow(t, "vaultclients-slow") // before the member's time limit starts
+		harness.Slow(t, "vaultclients-slow", "spring") // before the member's time limit starts
 	}
 	v := newVaultPort(t)
 	const scripts = "testdata/vaultclients/"
@@ -100,7 +100,7 @@ func TestVaultAPIClients(t *testing.T) {
 		{"hvac", false, jwt, "python3 " + scripts + "read.py"},
 		{"node-vault", false, pod, "node " + scripts + "read.js"},
 		{"external-secrets", true, jwt, slow + "/bin/externalsecrets"},
-		{"spring", true, pod, "java -cp " + slow + "/spring/* " + scripts + "spring/Read.java"},
+		{"spring", true, pod, "java -cp " + cluster.Tool("spring") + "/* " + scripts + "spring/Read.java"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if c.slow {

@@ -1,0 +1,125 @@
+//go:build integration
+
+package secrets
+
+import (
+	"errors"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/integration/internal/harness"
+)
+
+// waitsLocked waits until check names an expired login and its object. By then nobody must be able to use the login.
+func waitsLocked(w *harness.DBWorld, l harness.DBLogin, session harness.SQLSession, object string) {
+	w.T.Helper()
+	w.Shows(true, "waiting", "database", "leases")
+	w.Warns(l.Username + " (" + object)
+	if _, err := session("SELECT 1"); err == nil {
+		w.T.Error("a session has outlasted its login")
+	}
+	if _, _, err := w.Db.Open(l.Username, l.Password, "shop"); err == nil {
+		w.T.Error("an expired login can connect")
+	}
+}
+
+func eventuallyFails(w *harness.DBWorld, session harness.SQLSession, query string) {
+	w.T.Helper()
+	w.Eventually(query+" fails", func() error {
+		if _, err := session(query); err == nil {
+			return errors.New("it works")
+		}
+		return nil
+	})
+}
+
+func TestDatabaseExpiryDuringABackup(t *testing.T) {
+	for _, engine := range []string{dbcreds.PostgreSQL, harness.PostgreSQL18} {
+		t.Run(engine, func(t *testing.T) { testExpiryDuringABackup(newDBWorld(t, engine)) })
+	}
+}
+
+func testExpiryDuringABackup(w *harness.DBWorld) {
+	db := w.Db
+	db.Empower()
+	w.MustAdmin(db.Add("shop")...)
+	w.MustAdmin(db.Add("brief", "--ttl", "8s")...)
+	entry := w.Entry("1")
+	w.Entry("2")
+	backup := db.Session("root", "", "shop")
+	db.Ask(backup, "SET ROLE "+db.Group()+"; CREATE SCHEMA s; CREATE TABLE s.customers (); RESET ROLE")
+	_, app := w.Login("shop", "2")
+
+	// The program that migrated is still connected.
+	_, other := w.Login("shop", "2")
+	db.Ask(other, "CREATE TABLE events (day int) PARTITION BY LIST (day)")
+	w.Eventually("a running program can add a partition", func() error {
+		_, err := app("CREATE TABLE today PARTITION OF events DEFAULT")
+		return err
+	})
+
+	l, migration := w.Login("brief", "1")
+	db.Ask(migration, `CREATE TABLE s.orders (id int PRIMARY KEY); INSERT INTO s.orders VALUES (1);
+		CREATE TABLE s.lines (id int REFERENCES s.orders); CREATE VIEW s.known AS TABLE s.customers`)
+	db.Ask(backup, "BEGIN; LOCK s.orders IN ACCESS SHARE MODE")
+	waitsLocked(w, l, migration, "it owns s.orders")
+	const use = "INSERT INTO s.lines VALUES (1); TABLE s.known"
+	db.Ask(app, use)
+	if strings.Contains(db.Logs(), "due to lock timeout") {
+		w.T.Error("the broker has queued for a lock, and so delayed the application")
+	}
+
+	w.MustAdmin("entry", "delete", entry)
+	eventuallyFails(w, app, "TABLE s.known")
+	db.Ask(backup, "COMMIT")
+	w.Ended(l, migration)
+	db.Ask(app, use)
+}
+
+func TestDatabaseExpiryOfADefiner(t *testing.T) {
+	for _, engine := range []string{dbcreds.MariaDB, dbcreds.MySQL} {
+		t.Run(engine, func(t *testing.T) { testExpiryOfADefiner(newDBWorld(t, engine)) })
+	}
+}
+
+func testExpiryOfADefiner(w *harness.DBWorld) {
+	db, object := w.Db, "its objects need"
+	db.Empower()
+	w.Shows(db.Engine == dbcreds.MariaDB, "WITH GRANT OPTION", db.Add("shop", "--replace", "-o", "json")...)
+	if db.Engine == dbcreds.MariaDB {
+		db.Root("GRANT ALL ON shop.* TO broker WITH GRANT OPTION")
+		object = "it is the definer of routine shop.p and 2 more)"
+	}
+	w.MustAdmin(db.Add("brief", "--ttl", "8s", "--max-logins", "1")...)
+	entry := w.Entry("1")
+	w.Entry("2")
+	_, app := w.Login("shop", "2")
+	l, migration := w.Login("brief", "1")
+	db.Ask(migration, "CREATE TABLE o (n int)")
+	db.Ask(migration, "CREATE TRIGGER t BEFORE INSERT ON o FOR EACH ROW SET NEW.n = 7")
+	db.Ask(migration, "CREATE PROCEDURE p() INSERT INTO o VALUES (1)")
+	db.Ask(migration, "CREATE VIEW v AS SELECT SUM(n) FROM o")
+	db.Ask(app, "CALL p()")
+	waitsLocked(w, l, migration, object)
+	db.Ask(app, "CALL p()")
+	if sum := db.Ask(app, "SELECT * FROM v"); sum != "14" {
+		w.T.Errorf("the sum is %s, want 14 from two runs of the trigger", sum)
+	}
+	w.Login("brief", "2") // the definer takes no place
+
+	if db.Engine == dbcreds.MariaDB { // its copy of the privileges follows the group
+		db.Root("REVOKE EXECUTE ON shop.* FROM " + db.Group())
+		eventuallyFails(w, app, "CALL p()")
+		w.Eventually("the view still works", func() error {
+			_, err := app("SELECT * FROM v")
+			return err
+		})
+	}
+	w.MustAdmin("entry", "delete", entry)
+	eventuallyFails(w, app, "SELECT * FROM v")
+	w.Shows(true, "waiting  no entry", "database", "leases")
+	w.Finds("were withdrawn")
+	db.Root("DROP DATABASE shop")
+	w.Ended(l, migration)
+}
