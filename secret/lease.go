@@ -58,7 +58,7 @@ type Lease struct {
 	Serial string `json:"serial,omitempty"`
 	Mark   uint64 `json:"mark,omitempty"`
 
-	// ExtendedAt is when ExpiresAt was last moved, and ExtendedBy the Serial of the SVID that did it. They need level 6.
+	// ExtendedAt is when ExpiresAt was last moved, and ExtendedBy the Serial of the SVID used. They need level 6.
 	ExtendedAt time.Time `json:"extended_at,omitzero"`
 	ExtendedBy string    `json:"extended_by,omitempty"`
 }

@@ -29,7 +29,8 @@ func TestVaultAPISpringPool(t *testing.T) {
 				"--id", "spiffe://"+harness.TrustDomain+"/ns/shop/*")
 			out, err := v.run([]string{"POD_TOKEN_FILE=" + v.file("pod-token")},
 				"java", "-XX:TieredStopAtLevel=1", "-cp", cluster.Tool("spring")+"/*",
-				"testdata/vaultclients/spring/Pool.java", "jdbc:postgresql://127.0.0.1:"+w.Db.Port()+"/shop", "95", mode)
+				"testdata/vaultclients/spring/Pool.java", "jdbc:postgresql://127.0.0.1:"+w.Db.Port()+"/shop",
+				"95", mode)
 			if err != nil || !strings.HasSuffix(out, c.want) {
 				t.Fatalf("want no failed query, and %s: %v: %s", c.want, err, out)
 			}
