@@ -19,7 +19,7 @@ func TestRenewedTokens(t *testing.T) {
 		hash := sha256.Sum256(fmt.Append(nil, n))
 		return secret.Token{Hash: hash[:], Until: now.Unix() + life}
 	}
-	s, w, _ := newStore(t)
+	s, w, _ := newStoreAt(t, level5)
 	expect := func(s *Store, id string, n int, want int64) {
 		t.Helper()
 		checkConsistent(t, s)
@@ -27,7 +27,6 @@ func TestRenewedTokens(t *testing.T) {
 			t.Errorf("token %d of %s lasts until %d (%v), want %d", n, id, got, err, want)
 		}
 	}
-	noErr(t, w.SetLevel(ctx, level5))
 	if err := w.RenewToken(ctx, now, web, token(0, 60)); !errors.Is(err, identity.ErrPrecondition) {
 		t.Fatalf("a renewal at level 5: %v, want a refusal", err)
 	}
