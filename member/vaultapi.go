@@ -269,7 +269,7 @@ func (v vaultRenewals) RenewLease(ctx context.Context, c vaultapi.Caller, databa
 		l, err = v.databases.Extend(ctx, g, id)
 	}
 	if l == nil {
-		v.note(c, p, "database.extend", database, id, err)
+		v.note(c, p, "database.lookup", database, id, err) // the released action of a refused renewal
 		return vaultapi.Version{}, err
 	}
 	return vaultapi.Version{Created: l.CreatedAt, Expires: l.ExpiresAt}, err
