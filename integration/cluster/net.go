@@ -79,6 +79,9 @@ func (n *Net) IP(name string) string {
 
 func (n *Net) space(name string) string { return n.bridge + "-" + name }
 
+// Namespace returns the path of a member's namespace.
+func (n *Net) Namespace(name string) string { return "/run/netns/" + n.space(name) }
+
 // Wrap returns the command prefix that runs a program in a member's namespace.
 func (n *Net) Wrap(name string) []string { return []string{"ip", "netns", "exec", n.space(name)} }
 

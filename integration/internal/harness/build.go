@@ -1,12 +1,14 @@
 package harness
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"syscall"
 	"testing"
 
@@ -111,12 +113,49 @@ func BuildRelease(t *testing.T, commit string) string {
 		t.Skipf("commit %s is not in this clone (a shallow one, or no git): %v", commit, err)
 	}
 	dir, err := buildOnce(commit, func(dir string) error {
-		const unpack = `git -C .. archive "$0" | tar -x -C "$1"`
-		src := t.TempDir()
-		if out, err := exec.Command("sh", "-ec", unpack, commit, src).CombinedOutput(); err != nil {
-			return fmt.Errorf("unpacking %s: %w: %s", commit, err, out)
+		return cluster.Build(t.Context(), SourceOf(t, commit), dir, RaceEnabled)
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return dir
+}
+
+// SourceOf returns a directory with the source of a commit. That of "" is the working tree.
+func SourceOf(t *testing.T, commit string) string {
+	t.Helper()
+	if commit == "" {
+		return ".."
+	}
+	const unpack = `git -C .. archive "$0" | tar -x -C "$1"`
+	src := t.TempDir()
+	if out, err := exec.Command("sh", "-ec", unpack, commit, src).CombinedOutput(); err != nil {
+		t.Fatalf("unpacking %s: %v: %s", commit, err, out)
+	}
+	return src
+}
+
+// BuildDeb returns a directory with the .deb of a commit, or of the working tree for "". The commit's own packer makes
+// it. Its man pages and completions are empty, because making them takes longer than all the rest.
+func BuildDeb(t *testing.T, commit string) string {
+	t.Helper()
+	const pack = `mkdir -p "$STAGE"/{man,completions/{bash,zsh,fish}}
+		touch "$STAGE"/{man/countersign.1.gz,completions/{bash,zsh,fish}/countersign}
+		ln -s "$PROGRAMS" "$STAGE/$ARCH"
+		go run -C deploy/packages . -stage "$STAGE" -out "$OUT" -arch "$ARCH" -format deb -time "$EPOCHSECONDS" \
+		  -version "$(<internal/version/VERSION)"`
+	programs := Bin
+	if commit != "" {
+		programs = BuildRelease(t, commit)
+	}
+	dir, err := buildOnce("deb-"+cmp.Or(commit, "current"), func(dir string) error {
+		cmd := exec.CommandContext(t.Context(), "bash", "-ec", pack)
+		cmd.Dir = SourceOf(t, commit)
+		cmd.Env = append(os.Environ(), "STAGE="+t.TempDir(), "PROGRAMS="+programs, "ARCH="+runtime.GOARCH, "OUT="+dir)
+		if out, err := cmd.CombinedOutput(); err != nil {
+			return fmt.Errorf("packing: %w\n%s", err, out)
 		}
-		return cluster.Build(t.Context(), src, dir, RaceEnabled)
+		return nil
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -6,6 +6,7 @@
 //   - [NewAccessWorld], [NewBroker]: the same, prepared for proxies or for secrets.
 //   - [NewPlace]: the directories and configuration of a member that has not started yet.
 //   - [NewKubeAPI]: a Kubernetes API server without a kubelet.
+//   - [BootMachine]: a machine with a real systemd, for the packages.
 //   - [RunPlan], [Terminal]: shells that run the command lines of the manual.
 //
 // [StartNode] starts a whole Kubernetes node, which lives until the suite ends. A [Stage] is the chart installed on it,

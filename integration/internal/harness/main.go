@@ -34,8 +34,8 @@ func runSuite(m *testing.M, tools []string) (code int, err error) {
 	if err != nil {
 		return 0, err
 	}
-	if filepath.Base(dir) != "integration" {
-		dir = "../.."
+	for filepath.Base(dir) != "integration" && dir != "/" {
+		dir = filepath.Dir(dir)
 	}
 	// By default, a child built with the race detector sleeps for a second when it exits.
 	if err := errors.Join(os.Chdir(dir), os.Setenv("GORACE", "atexit_sleep_ms=0")); err != nil {

@@ -9,7 +9,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -23,7 +22,7 @@ import (
 type acmeHost struct {
 	t       *testing.T
 	ctx     context.Context
-	pid     int
+	machine *harness.Machine
 	printed string // by "acme account create"
 }
 
@@ -42,7 +41,7 @@ func bootACMEHost(t *testing.T, accountFlags string) *acmeHost {
 	if err := os.Symlink(filepath.Dir(cluster.Tool("acmehosts")), filepath.Join(dir, "tools")); err != nil {
 		t.Fatal(err)
 	}
-	h := &acmeHost{t: t, ctx: ctx, pid: bootMachine(t, dir)}
+	h := &acmeHost{t: t, ctx: ctx, machine: harness.BootMachine(t, dir, "")}
 	h.step("start_member")
 	h.printed = h.run("countersign acme account create shop --id spiffe://example.org/shop --dns '*.shop.test' " +
 		accountFlags)
@@ -51,20 +50,14 @@ func bootACMEHost(t *testing.T, accountFlags string) *acmeHost {
 	return h
 }
 
-// command gives a script to root's shell, which has only a PATH and a HOME.
-func (h *acmeHost) command(script string) *exec.Cmd {
-	return exec.CommandContext(h.ctx, "nsenter", "--all", "--target", strconv.Itoa(h.pid), "env", "-i", "-C", "/tmp",
-		"PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "bash", "-ec", script)
-}
-
 func (h *acmeHost) run(script string) string {
 	h.t.Helper()
-	cmd := h.command(script)
+	cmd := h.machine.Shell(h.ctx, script)
 	var faults strings.Builder
 	cmd.Stderr = &faults
 	out, err := cmd.Output()
 	if err != nil {
-		logs, _ := h.command("journalctl -n 60 --no-pager; tail -n 30 /var/log/apache2/error.log").Output()
+		logs, _ := h.machine.Shell(h.ctx, "journalctl -n 60 --no-pager; tail -n 30 /var/log/apache2/error.log").Output()
 		h.t.Fatalf("%s\n%v\n%s%s%s", script, err, out, &faults, logs)
 	}
 	return string(out)

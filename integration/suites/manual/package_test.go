@@ -4,18 +4,12 @@ package manual
 
 import (
 	"context"
-	"fmt"
-	"os"
 	"os/exec"
-	"path/filepath"
 	"runtime"
 	"strconv"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
-
-	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
@@ -90,78 +84,8 @@ func runPackageSteps(t *testing.T, formats string, parts ...string) {
 // runOnMachine runs parts of testdata/packages/steps on a new machine, which has dir as /packages.
 func runOnMachine(t *testing.T, run func(argv ...string), dir string, parts ...string) {
 	run("cp", "testdata/packages/steps", dir)
-	pid := bootMachine(t, dir)
+	pid := harness.BootMachine(t, dir, "").PID
 	for _, part := range parts {
 		run("nsenter", "--all", "--target", strconv.Itoa(pid), "env", "-i", "/packages/steps", part)
 	}
-}
-
-// bootMachine starts systemd in namespaces of its own, and returns its process ID. When that process ends, the kernel
-// ends all others there and drops the overlay.
-func bootMachine(t *testing.T, packages string) int {
-	group := machineCgroup(t)
-	cmd := exec.Command("testdata/packages/boot", t.TempDir(), packages)
-	// Where the kernel has systemd's own hierarchy, the agent reads a caller's unit from it, so the machine needs one.
-	if _, err := os.Stat("/sys/fs/cgroup/systemd/tasks"); err == nil {
-		cmd.Args = append(cmd.Args, ownCgroup(t, "/sys/fs/cgroup/systemd"))
-	}
-	var out strings.Builder
-	cmd.Stdout, cmd.Stderr = &out, &out
-	cmd.SysProcAttr = &syscall.SysProcAttr{
-		Cloneflags: unix.CLONE_NEWPID | unix.CLONE_NEWNET | unix.CLONE_NEWUTS | unix.CLONE_NEWIPC,
-		// Go makes all mounts private only where it unshares.
-		Unshareflags: unix.CLONE_NEWNS | unix.CLONE_NEWCGROUP,
-		UseCgroupFD:  true, CgroupFD: int(group.Fd()), Setsid: true, Pdeathsig: syscall.SIGKILL,
-	}
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	ended := make(chan error, 1)
-	go func() { ended <- cmd.Wait(); close(ended) }()
-	t.Cleanup(func() { _ = cmd.Process.Kill(); <-ended })
-	for deadline := time.After(time.Minute); ; {
-		if name, _ := os.ReadFile(fmt.Sprintf("/proc/%d/comm", cmd.Process.Pid)); string(name) == "systemd\n" {
-			return cmd.Process.Pid
-		}
-		select {
-		case err := <-ended:
-			t.Fatalf("booting: %v\n%s", err, &out)
-		case <-deadline:
-			t.Fatal("systemd does not start")
-		case <-time.After(20 * time.Millisecond):
-		}
-	}
-}
-
-// machineCgroup makes the control group below which that systemd makes its own.
-func machineCgroup(t *testing.T) *os.File {
-	for _, root := range []string{"/sys/fs/cgroup", "/sys/fs/cgroup/unified"} {
-		var fs unix.Statfs_t
-		if unix.Statfs(root, &fs) != nil || fs.Type != unix.CGROUP2_SUPER_MAGIC {
-			continue
-		}
-		f, err := os.Open(ownCgroup(t, root))
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { f.Close() })
-		return f
-	}
-	t.Skip("needs control groups of version 2")
-	return nil
-}
-
-// ownCgroup makes a control group that goes with the test.
-func ownCgroup(t *testing.T, root string) string {
-	dir := filepath.Join(root, fmt.Sprintf("cs-it-%d-machine", os.Getpid()))
-	if err := os.Mkdir(dir, 0o755); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		out, err := exec.Command("find", dir, "-depth", "-type", "d", "-exec", "rmdir", "{}", "+").CombinedOutput()
-		if err != nil {
-			t.Errorf("removing %s: %v: %s", dir, err, out)
-		}
-	})
-	return dir
 }
