@@ -11,7 +11,7 @@ RELEASE_GOFLAGS := -trimpath -tags=$(BUILDTAGS) -vet=off
 export GOFLAGS := $(RELEASE_GOFLAGS) $(filter-out $(RELEASE_GOFLAGS),$(shell $(GO) env GOFLAGS))
 export CGO_ENABLED ?= 0
 
-.PHONY: help demo test build package image release race fuzz lint compat integration slow kubelatest alerts nodes mesh clusters thirdparty vaultclients kms consumers acmehosts simulate soak bench scale pgo generate man clean
+.PHONY: help demo test build package image release race fuzz lint compat integration slow kubelatest alerts nodes mesh clusters thirdparty vaultclients kms consumers acmehosts simulate soak drill bench scale pgo generate man clean
 
 help: ## Show this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -142,6 +142,10 @@ simulate: ## Raft, and then the whole product, under random faults, on virtual t
 SOAK ?= -for 30m
 soak: ## A long random run of faults, each mended before the next (SOAK="-for 8h -seed 1")
 	$(GO) run ./integration/soak $(SOAK)
+
+DRILL ?=
+drill: ## The manual's procedures in random order, under real applications (root; DRILL="-for 30m -seed 7 -commit 1db91e07")
+	SLOW=1 $(GO) test -tags $(BUILDTAGS),integration ./integration/drill -count 1 -v -timeout 0 -args $(DRILL)
 
 bench: ## Measure what docs/BENCHMARKS.md shows, and say what is short of its bar (BENCH="-only jwt -update")
 	$(GO) run ./integration/bench $(BENCH)

@@ -1,0 +1,75 @@
+//go:build integration
+
+package drill
+
+import (
+	"slices"
+	"strings"
+)
+
+// An allowance is a failure of which the manual tells its reader beforehand. It counts only while the manual under test
+// has the quotation. Lists are separated by spaces.
+type allowance struct {
+	during  string // procedures
+	calls   string // flows whose calls may fail until the round ends
+	atMost  int    // how many of each; 0 for any number
+	copies  string // verifiers that may accept the thief's copy
+	warning string // words of a warning that check may have from then on
+	because string // "PAGE: words"
+}
+
+const (
+	goingBack   = "restore snapshot"
+	revocations = "stolen-serial stolen-id stolen-agent stolen-machine block " + goingBack
+	webProxies  = "proxies envoy nginx to-site to-partner"
+	webCalls    = webProxies + " go-spiffe secret"
+)
+
+var allowances = []allowance{
+	{during: revocations, copies: "go-spiffe envoy nginx partner",
+		because: "STOLEN: Programs that verify SVIDs themselves, and federated partners, accept the copy"},
+	{during: "stolen-agent stolen-machine", copies: "site", because: "STOLEN: So do other clusters of the trust domain"},
+	{during: revocations, calls: webProxies, atMost: 2,
+		because: "STOLEN: Their open connections, Vault tokens and database sessions end"},
+	{during: "block", calls: webCalls, because: "STOLEN: so the real service is down as well"},
+	{during: "stolen-machine", calls: webCalls, because: "MACHINES: it gets nothing more, and cannot attest again"},
+
+	{during: "taint", calls: "to-partner from-partner",
+		because: "ROTATION: it keeps the stolen root until you send it a new invite"},
+	{during: "taint", calls: "nginx", because: "ACME: After a compromise, copy the new roots to the hosts"},
+	{during: "replace-root", calls: "to-partner from-partner nginx",
+		because: "STOLEN: Partners and ACME hosts are cut off too"},
+
+	{during: "recover " + goingBack, calls: "migration pg_dump vault", because: "SECRETS: need a leader"},
+	{during: "refederate", calls: "to-partner from-partner",
+		because: "FEDERATION: removes the partner's bundle from every agent at once"},
+}
+
+func lists(list, name string) bool { return slices.Contains(strings.Fields(list), name) }
+
+// allowed returns the reason of the first allowance for a procedure that fits, or "".
+func (d *drill) allowed(procedure string, fits func(allowance) bool) string {
+	for _, a := range allowances {
+		if lists(a.during, procedure) && fits(a) && d.manual.says(a.because) {
+			return a.because
+		}
+	}
+	return ""
+}
+
+func (d *drill) allowedCalls(flow string, failed int) string {
+	return d.allowed(d.round.procedure.name, func(a allowance) bool {
+		return lists(a.calls, flow) && (a.atMost == 0 || failed <= a.atMost)
+	})
+}
+
+func (d *drill) allowedCopy(verifier string) string {
+	return d.allowed(d.round.procedure.name, func(a allowance) bool { return lists(a.copies, verifier) })
+}
+
+func (d *drill) allowedFinding(f finding) bool {
+	fits := func(a allowance) bool {
+		return a.warning != "" && f.Severity == "warning" && strings.Contains(f.What, a.warning)
+	}
+	return slices.ContainsFunc(d.played, func(procedure string) bool { return d.allowed(procedure, fits) != "" })
+}

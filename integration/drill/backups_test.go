@@ -1,0 +1,93 @@
+//go:build integration
+
+package drill
+
+import "crypto/tls"
+
+func (d *drill) saveBackup(m *machine) string {
+	m.query("rm -f saved.backup")
+	m.follow("BACKUP: backup save", "FILE", "saved.backup")
+	return m.read("/tmp/saved.backup")
+}
+
+func (d *drill) rehearse() {
+	m := d.member()
+	d.saveBackup(m)
+	m.follow("BACKUP: backup inspect", "FILE", "saved.backup")
+	d.await("the schedule has made a backup", m.succeeds("ls /srv/backups/*.backup"))
+	m.follow("BACKUP: backup rehearse -c /etc")
+}
+
+// makeChanges makes the changes that going back will undo, and returns the key that they revoke.
+func (d *drill) makeChanges() *tls.Certificate {
+	key := d.steal()
+	d.revoke(revokeID)
+	d.changeSecret()
+	return key
+}
+
+// restore loses all members, and keeps only what BACKUP.md says to keep.
+func (d *drill) restore() {
+	lost := d.shuffled()
+	backup := d.saveBackup(lost[0])
+	key := d.makeChanges()
+	revoked := lost[0].read(dataDir + "/revocations.json")
+	for _, m := range lost {
+		m.destroy()
+	}
+
+	m := d.bootWithPackage(lost[0].name)
+	m.follow("INSTALL: init first", "ca-1", m.name)
+	d.configureMember(m)
+	m.run("install -d -o countersign -g countersign -m 700 " + dataDir)
+	m.writePrivate(dataDir+"/revocations.json", revoked, "countersign")
+	m.writePrivate("/tmp/saved.backup", backup, "countersign")
+	m.run(d.manual.command("BACKUP: runuser") + " " +
+		d.manual.command("BACKUP: restore FILE -c /etc", "FILE", "saved.backup"))
+	d.startMember(m)
+	if d.plan.has("database") {
+		d.checkReports("database resume")
+		m.follow("SECRETS: database resume")
+	}
+	for _, other := range lost[1:] {
+		d.addMember(other.name, m)
+	}
+	d.checkRefused(key, atOnce)
+	d.changeSecret()
+}
+
+func (d *drill) recoverMajority() {
+	d.checkValues() // so the survivor has every write
+	all := d.shuffled()
+	survivor, lost := all[0], all[1:]
+	for _, m := range lost {
+		m.destroy()
+	}
+	survivor.follow("OPERATIONS: systemctl stop")
+	survivor.run(d.manual.command("OPERATIONS: runuser") + " " + d.manual.command("OPERATIONS: cluster recover") + " " +
+		d.manual.command("OPERATIONS: --confirm", "NAME", survivor.name))
+	d.startMember(survivor)
+	for _, m := range lost {
+		d.addMember(m.name, survivor)
+	}
+}
+
+// returnToSnapshot copies the disks of all members at one moment, and later puts them back.
+func (d *drill) returnToSnapshot() {
+	onAll := func(scripts ...string) {
+		for _, script := range scripts {
+			for _, m := range d.members() {
+				m.run(script)
+			}
+		}
+	}
+	onAll("systemctl kill -s STOP countersign", "cp -a "+dataDir+" /srv/snapshot", "systemctl kill -s CONT countersign")
+	d.awaitHealthy()
+	key := d.makeChanges()
+	onAll("systemctl kill -s KILL countersign; systemctl stop countersign",
+		"rm -r "+dataDir+"; mv /srv/snapshot "+dataDir, "systemctl start --no-block countersign")
+	d.awaitHealthy()
+	d.revoke(revokeID)
+	d.checkRefused(key, atOnce)
+	d.changeSecret()
+}

@@ -1,0 +1,165 @@
+//go:build integration
+
+package drill
+
+import (
+	"crypto/rand"
+	"fmt"
+	"regexp"
+	"strings"
+)
+
+const (
+	serverYAML = "/etc/countersign/server.yaml"
+	agentYAML  = "/etc/countersign/agent.yaml"
+	dataDir    = "/var/lib/countersign"
+	dropIns    = "/etc/systemd/system/countersign.service.d"
+)
+
+// install sets up three members as INSTALL.md and PRODUCTION.md say, and then the applications.
+func (d *drill) install() {
+	if d.plan.has("acme") {
+		d.boot("www.shop") // before the members, which would cache that its name is unknown
+	}
+	first := d.bootWithPackage("ca-1")
+	first.query("/packages/web-certificate")
+	d.safe["/etc/countersign/web.pem"] = first.read("/tmp/web.pem")
+	d.safe["/etc/countersign/web.key"] = first.read("/tmp/web.key")
+	d.safe["/etc/countersign/backup.key"] = (rand.Text() + rand.Text())[:32]
+	first.follow("INSTALL: init first")
+	d.configureMember(first)
+	d.startMember(first)
+	d.addMember("ca-2", first)
+	d.addMember("ca-3", first)
+	first.set(serverYAML, "cluster.peers", "[ca-2.example.org:8443, ca-3.example.org:8443]")
+
+	d.installCore()
+	for _, p := range parts() {
+		if d.plan.has(p.name) {
+			p.install(d)
+		}
+	}
+	d.checkRecovery()
+	for _, f := range d.flows {
+		f.failures = nil // its server may have started after it
+	}
+	d.checkIsQuiet()
+}
+
+func (d *drill) bootWithPackage(name string) *machine {
+	m := d.boot(name)
+	m.installPackage(d.manual)
+	return m
+}
+
+func (m *machine) installPackage(r *release) {
+	m.run("cd /packages/" + r.folder() + "; " + r.command("INSTALL: dpkg -i"))
+}
+
+// furnish gives a member's machine the folders and files that the settings name. The keys have a volume of their own.
+func (d *drill) furnish(m *machine) {
+	m.query(`install -d -o countersign -m 700 /srv/backups /srv/keys
+		mount -t tmpfs -o mode=700,uid=$(id -u countersign) keys /srv/keys
+		install -d ` + dropIns)
+	m.write(dropIns+"/paths.conf", "[Service]\n"+d.manual.command("INSTALL: ReadWritePaths=")+" /srv/keys\n")
+	for file, text := range d.safe {
+		m.writePrivate(file, text, "countersign")
+	}
+}
+
+func (d *drill) configureMember(m *machine) {
+	d.furnish(m)
+	settings := fmt.Sprintf(`x509_ttl: %s
+jwt_ttl: 1m
+seal.key: file:/srv/keys/kek
+backup: {dir: /srv/backups, every: 1m, keep: 3, key: "file:/etc/countersign/backup.key"}
+`, svidTTL)
+	for _, p := range parts() {
+		if d.plan.has(p.name) {
+			settings += p.settings
+		}
+	}
+	m.write(serverYAML, m.read(serverYAML)+settings)
+	m.follow("INSTALL: config check")
+}
+
+func (d *drill) startMember(m *machine) {
+	m.follow("INSTALL: systemctl enable --now countersign")
+	d.checkIssues(m)
+}
+
+func (d *drill) addMember(name string, existing *machine) {
+	m := d.bootWithPackage(name)
+	existing.follow("INSTALL: token create --server")
+	m.writePrivate("/tmp/join", existing.read("/tmp/join"), "root")
+	m.follow("INSTALL: init join", "ca-2", name)
+	d.configureMember(m)
+	d.startMember(m)
+	d.awaitHealthy()
+}
+
+// awaitHealthy waits for what OPERATIONS.md shows of a healthy cluster.
+func (d *drill) awaitHealthy() {
+	members := d.members()
+	healthy := regexp.MustCompile(fmt.Sprintf(`healthy +yes\s+members that may fail +%d`, (len(members)-1)/2))
+	for _, m := range members {
+		d.await("the cluster is healthy", func() error {
+			out, err := m.try(d.manual.command("OPERATIONS: countersign cluster status"))
+			if err == nil && !healthy.MatchString(out) {
+				return fmt.Errorf("%s says:\n%s", m.name, out)
+			}
+			return err
+		})
+	}
+}
+
+// agentToken returns a join token with the machine's name as its label, which the entries select.
+func agentToken(member, m *machine) string {
+	member.follow("MACHINES: --label role=web", "join-web-3", "token", "web-3", m.name, "role=web", "role="+m.name)
+	return member.query("cat token; rm token")
+}
+
+func (d *drill) addAgent(member, m *machine) *machine {
+	m.writePrivate("/tmp/join", agentToken(member, m), "root")
+	m.follow("INSTALL: init agent --token-file", "countersign token create --agent", "cat join")
+	m.follow("INSTALL: systemctl enable --now countersign-agent")
+	if strings.HasPrefix(member.name, "ca-") {
+		d.agents = append(d.agents, m)
+	}
+	return m
+}
+
+// agentID returns the ID of the main cluster's agent on a machine.
+func (d *drill) agentID(m *machine) string {
+	var list struct {
+		Agents []struct {
+			ID     string
+			Name   string
+			Banned bool
+		}
+	}
+	d.must(d.members()[0].decode("countersign agent list", &list))
+	for _, a := range list.Agents {
+		if a.Name == m.name && !a.Banned {
+			return a.ID
+		}
+	}
+	d.must(fmt.Errorf("%s is not among the agents %+v", m.name, list.Agents))
+	return ""
+}
+
+// register gives an ID to a user of a machine.
+func register(member, m *machine, user, id string) {
+	member.follow("MACHINES: -s agent:label:role:web", "role:web", "role:"+m.name, "www-data", user, webID, id)
+}
+
+func allow(member *machine, from, to string) {
+	member.follow("ACCESS: --allow --port 5432", webID, from, "spiffe://example.org/db", to, "5432", "8000")
+}
+
+func (d *drill) putSecret(name string) {
+	m, value := d.member(), rand.Text()
+	m.writePrivate("/tmp/new-password", value, "root")
+	m.follow("STOLEN: secret put", password, name)
+	d.secrets[name] = value
+}

@@ -1,0 +1,129 @@
+//go:build integration
+
+package drill
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+func (d *drill) restartMember(m *machine) {
+	m.follow("OPERATIONS: systemctl restart countersign")
+	d.checkIssues(m)
+	d.awaitHealthy()
+}
+
+func (d *drill) restart() {
+	for _, m := range d.shuffled() {
+		d.restartMember(m)
+	}
+	for _, m := range d.agents {
+		m.restartAgent()
+	}
+}
+
+func (m *machine) restartAgent() {
+	if slices.Contains(m.d.absent, m) {
+		m.run("systemctl restart --no-block countersign-agent") // it cannot become ready
+	} else {
+		m.run("systemctl restart countersign-agent")
+	}
+}
+
+// upgrade goes from the last release to the one under test, back, and forward for good. The partner stays behind.
+func (d *drill) upgrade() {
+	last := d.manual
+	d.manual = d.target
+	d.saveBackup(d.member())
+	for _, m := range d.members() {
+		m.write(dropIns+"/hold.conf", d.manual.block("OPERATIONS: COUNTERSIGN_HOLD_LEVEL"))
+		m.run("systemctl daemon-reload")
+	}
+	// The site has one member, whose level is not held, so it goes only forward.
+	nodes := []*machine{d.machines["web-1"], d.machines["api-1"]}
+	d.installOn(d.target, slices.Concat(d.shuffled(), nodes))
+	if status := d.member().follow("OPERATIONS: countersign cluster status"); !strings.Contains(status, "held by") {
+		d.fault("the level is not held:\n%s", status)
+	}
+	d.changeSecret()
+	d.installOn(last, slices.Concat(nodes, d.shuffled()))
+	d.checkValues()
+	if d.plan.has("site") {
+		nodes = append(nodes, d.machines["site-1"], d.machines["site-2"])
+	}
+	d.installOn(d.target, slices.Concat(d.shuffled(), nodes))
+	d.member().follow("OPERATIONS: finish-upgrade")
+
+	// Nothing stands in for a proxy while it restarts, so the calls up to here are judged first.
+	d.afterReturn = append(d.afterReturn, func() {
+		d.checkRecovery()
+		d.checkCalls()
+		for _, m := range nodes {
+			m.run("systemctl restart 'proxy-*'")
+		}
+		d.wereAbsent = nodes
+	})
+}
+
+func (d *drill) installOn(r *release, machines []*machine) {
+	for _, m := range machines {
+		m.installPackage(r)
+		if slices.Contains(d.members(), m) {
+			m.follow("INSTALL: systemctl start countersign")
+			m.query("cmp /usr/bin/countersign /proc/$(systemctl show --value -p MainPID countersign)/exe")
+			d.checkIssues(m)
+			d.awaitHealthy()
+		}
+	}
+	d.must(d.awaitTraffic())
+}
+
+func (d *drill) replaceMember() {
+	dead := d.member()
+	dead.destroy()
+	m := d.member()
+	d.await("the others have a leader", m.succeeds("countersign entry list"))
+	d.checkReports(dead.name)
+	m.follow("OPERATIONS: cluster remove", "ca-3", dead.name)
+	d.addMember(dead.name, m)
+}
+
+// moveMember copies a member's files to a machine with another address.
+func (d *drill) moveMember() {
+	from := d.member()
+	from.run("systemctl disable --now countersign")
+	from.run("tar -cPf member.tar /etc/countersign /srv/keys /srv/backups " + dataDir)
+	to := d.bootWithPackage(from.name)
+	d.furnish(to)
+	to.writePrivate("/tmp/member.tar", from.read("/tmp/member.tar"), "root")
+	from.destroy()
+	to.run("tar -xPf member.tar")
+	to.set(serverYAML, "advertise", to.ip+":8443")
+	d.startMember(to)
+}
+
+func (d *drill) changeKEK() {
+	key := fmt.Sprint("file:/srv/keys/kek-", len(d.played))
+	for _, m := range d.shuffled() {
+		old := m.query("sed -n 's/^seal.key: //p' " + serverYAML)
+		m.set(serverYAML, "seal.key", key)
+		m.set(serverYAML, "seal.old_keys", `["`+old+`"]`)
+		d.restartMember(m)
+		m.set(serverYAML, "seal.old_keys", "")
+		m.run("rm " + strings.TrimPrefix(old, "file:"))
+	}
+	m := d.member()
+	if status := m.follow("SEALING: countersign seal status"); strings.Count(status, key) < len(d.members()) {
+		d.fault("not every member uses %s:\n%s", key, status)
+	}
+	d.restartMember(m) // shows that it no longer needs the old key
+}
+
+func (d *drill) rotateDataKey() {
+	m := d.member()
+	m.follow("SEALING: countersign seal rotate")
+	m.follow("SEALING: countersign seal drop --dry-run")
+	m.follow("SEALING: countersign seal drop")
+	d.restartMember(d.member())
+}

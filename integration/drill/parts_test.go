@@ -1,0 +1,212 @@
+//go:build integration
+
+package drill
+
+import (
+	"fmt"
+	"regexp"
+	"strings"
+)
+
+const (
+	webID     = "spiffe://example.org/web" // every verifier admits it, and the thief steals it
+	apiID     = "spiffe://example.org/api"
+	depotID   = "spiffe://example.org/depot"
+	partnerID = "spiffe://partner.org/billing"
+	password  = "shop/db-password"
+)
+
+// A part is something that a seed may add to the core of the installation.
+type part struct {
+	name     string
+	tools    string // for integration/tools/install
+	settings string // for every member of the main cluster
+	install  func(*drill)
+}
+
+func parts() []part {
+	return []part{
+		{name: "site", install: (*drill).installSite},
+		{name: "partner", install: (*drill).installPartner, settings: publicPort("bundle")},
+		{name: "envoy", tools: "envoy", install: (*drill).installEnvoy},
+		{name: "database", tools: "servers", install: (*drill).installDatabase, settings: `vault_api:
+  {listen: ":8200", cert_file: /etc/countersign/web.pem, key_file: /etc/countersign/web.key, token_ttl: 1m}
+`},
+		{name: "acme", tools: "nginx acmeclients", install: (*drill).installACMEHost,
+			settings: `acme_server: {listen: ":9443", url: "https://ca.example.org:9443"}` + "\n"},
+	}
+}
+
+func publicPort(host string) string {
+	return `public: {listen: "0.0.0.0:8444", url: "https://` + host + `.example.org:8444"}
+federation.refresh_hint: 5s
+oidc.max_age: 5s
+`
+}
+
+// installCore starts a go-spiffe pair, a pair of our proxies, and a program that has a secret.
+func (d *drill) installCore() {
+	ca := d.member()
+	web, api := d.addAgent(ca, d.bootWithPackage("web-1")), d.addAgent(ca, d.bootWithPackage("api-1"))
+	register(ca, web, "www-data", webID)
+	register(ca, api, "www-data", apiID)
+
+	api.serve("go-spiffe", "www-data", "/packages/workload -listen :7000 -peer "+webID)
+	d.verifiers = append(d.verifiers, verifier{"go-spiffe", "7000", []*machine{api}})
+	d.addFlow("go-spiffe", "www-data", "/packages/workload -interval 500ms -dial api-1:7000 -peer "+apiID, web, api)
+
+	allow(ca, webID, apiID)
+	d.addInbound("proxy", api)
+	d.addOutbound("proxies", "7001", apiID, web, api)
+
+	d.putSecret(password)
+	ca.follow("SECRETS: policy set shop/db-password")
+	d.addFlow("secret", "www-data", "countersign-agent exec --secret-file "+password+"=FILE -- /packages/app secret", web)
+}
+
+// addInbound starts a web server behind our proxy on the first machine. The others are those that it depends on.
+func (d *drill) addInbound(name string, machines ...*machine) {
+	m := machines[0]
+	m.serve("backend", "www-data", "/packages/app backend 8000")
+	m.serve("proxy-in", "www-data", d.manual.command("ACCESS: proxy --inbound", "8443", "7001", "5432", "8000"))
+	d.verifiers = append(d.verifiers, verifier{name, "7001", machines})
+}
+
+// addOutbound starts calls from the first machine, through our proxy, to a port of the second.
+func (d *drill) addOutbound(name, port, id string, machines ...*machine) {
+	local := fmt.Sprint("127.0.0.1:", 9000+len(d.flows))
+	machines[0].serve("proxy-"+name, "www-data", d.manual.command("ACCESS: =db.shop:8443", "127.0.0.1:5432", local,
+		"db.shop:8443", machines[1].name+":"+port, "spiffe://example.org/db", id))
+	d.addFlow(name, "www-data", "/packages/app get http://"+local, machines...)
+}
+
+func (d *drill) installEnvoy() {
+	api := d.machines["api-1"]
+	api.write("/etc/envoy.yaml", d.manual.block("consumers/envoy: DownstreamTlsContext", "8443", "7002", "8080", "8000",
+		"spiffe://example.org/ns/shop/sa/client", webID))
+	api.serve("envoy", "www-data", "/opt/tools/envoy/bin/"+
+		d.manual.command("consumers/envoy: envoy -c", "envoy.yaml", "/etc/envoy.yaml")+" --concurrency 1")
+	d.verifiers = append(d.verifiers, verifier{"envoy", "7002", []*machine{api}})
+	d.addOutbound("envoy", "7002", apiID, d.machines["web-1"], api)
+}
+
+// startCluster starts another cluster, of one member.
+func (d *drill) startCluster(m *machine, trustDomain, settings string) {
+	m.follow("INSTALL: init first", "domain example.org", "domain "+trustDomain, "ca-1", m.name)
+	m.write(serverYAML, fmt.Sprintf("%sx509_ttl: %s\n%s", m.read(serverYAML), svidTTL, settings))
+	m.follow("INSTALL: systemctl enable --now countersign")
+}
+
+// installSite starts a downstream cluster on site-1, with a workload on site-2 that calls and is called.
+func (d *drill) installSite() {
+	ca := d.member()
+	site := d.addAgent(ca, d.bootWithPackage("site-1"))
+	ca.follow("UPSTREAM: --downstream", "AGENT", d.agentID(site))
+	d.startCluster(site, "example.org", d.manual.block("UPSTREAM: the agent of step 1"))
+	depot := d.addAgent(site, d.bootWithPackage("site-2"))
+	register(site, depot, "www-data", depotID)
+	allow(site, webID, depotID)
+	allow(ca, depotID, apiID)
+	d.addInbound("site", depot, site)
+	d.addOutbound("to-site", "7001", depotID, d.machines["web-1"], depot, site)
+	d.addOutbound("from-site", "7001", apiID, depot, d.machines["api-1"], site)
+}
+
+// installPartner starts another trust domain, with a workload that calls and is called.
+func (d *drill) installPartner() {
+	ca, partner := d.member(), d.bootWithPackage("partner-1")
+	d.startCluster(partner, "partner.org", publicPort(partner.name))
+	d.addAgent(partner, partner)
+	register(partner, partner, "www-data", partnerID)
+	d.federate()
+	allow(partner, webID, partnerID)
+	allow(ca, partnerID, apiID)
+	d.addInbound("partner", partner)
+	d.addOutbound("to-partner", "7001", partnerID, d.machines["web-1"], partner)
+	d.addOutbound("from-partner", "7001", apiID, partner, d.machines["api-1"])
+}
+
+func (d *drill) federate() {
+	ca, partner := d.member(), d.machines["partner-1"]
+	d.sendInvite()
+	partner.follow("FEDERATION: < to-partner")
+	ca.write("/tmp/to-us", partner.read("/tmp/to-us"))
+	ca.follow("FEDERATION: < to-us")
+	d.federateEntry(ca, webID, "partner.org")
+	d.federateEntry(ca, apiID, "partner.org")
+	d.federateEntry(partner, partnerID, "example.org")
+}
+
+func (d *drill) sendInvite() {
+	ca := d.member()
+	ca.follow("FEDERATION: federation invite")
+	d.machines["partner-1"].write("/tmp/to-partner", ca.read("/tmp/to-partner"))
+}
+
+func (d *drill) federateEntry(member *machine, id, trustDomain string) {
+	var list struct{ Entries []struct{ ID string } }
+	d.must(member.decode("countersign entry list --id "+id, &list))
+	for _, e := range list.Entries {
+		member.run("countersign entry update " + e.ID + " --federates-with " + trustDomain)
+	}
+}
+
+// installDatabase starts PostgreSQL. On api-1, three replicas, migrations, pg_dump and a client of Vault use it.
+func (d *drill) installDatabase() {
+	ca, api, db := d.member(), d.machines["api-1"], d.boot("db")
+	certificate := d.safe["/etc/countersign/web.pem"]
+	db.write("/etc/web.pem", certificate)
+	db.writePrivate("/etc/web.key", d.safe["/etc/countersign/web.key"], "shop")
+	db.serve("database", "shop", "/packages/postgresql")
+	d.await("PostgreSQL has started", db.succeeds("pg_isready -h /tmp"))
+	help, _, _ := strings.Cut(ca.follow("SECRETS: database add --help"), "In MariaDB")
+	db.write("/tmp/roles.sql", strings.Join(regexp.MustCompile(`(?m)^  [A-Z]+ .*;`).FindAllString(help, -1), "\n"))
+	db.run(`psql -h /tmp -U shop postgres -v ON_ERROR_STOP=1 -f roles.sql ` +
+		`-c "ALTER ROLE countersign PASSWORD 'first'" -c 'CREATE DATABASE shop OWNER shop_app'`)
+
+	ca.write("/tmp/db-ca.pem", certificate)
+	ca.writePrivate("/tmp/password", "first", "root")
+	ca.run(d.manual.command("SECRETS: database add shop") + " --ttl 3m")
+	ca.follow("SECRETS: database rotate")
+	register(ca, api, "shop", "spiffe://example.org/ns/shop/sa/app")
+	ca.follow("SECRETS: policy set database/shop")
+
+	withLogin := func(program string) string {
+		return d.manual.command("SECRETS: #url=DATABASE_URL", "-- ./app",
+			d.manual.command("SECRETS: #ca=PGSSLROOTCERT")+" -- /packages/app "+program)
+	}
+	api.run("runuser -u shop -- " + withLogin("migrate"))
+	for _, port := range []string{"8101", "8102", "8103"} {
+		api.serve("replica-"+port, "shop", withLogin("replica "+port))
+	}
+	d.addFlow("orders", "shop", "/packages/app order 8101 8102 8103", api, db)
+	d.addFlow("migration", "shop", "/packages/app job "+withLogin("migrate"), api, db)
+	d.addFlow("pg_dump", "shop", "/packages/app job "+withLogin("dump"), api, db)
+	api.write("/etc/web.pem", certificate)
+	d.addFlow("vault", "shop", "/packages/app vault https://ca.example.org:8200 /etc/web.pem", api, db)
+}
+
+// installACMEHost runs the printed set-up for certbot on a host with nginx. A workload calls it by mutual TLS.
+func (d *drill) installACMEHost() {
+	const id = "spiffe://example.org/edge/shop"
+	edge := d.machines["www.shop"]
+	printed := d.member().run(d.manual.command("ACME: account create") + " --ttl " + svidTTL.String())
+	d.sendRoots()
+	for _, heading := range []string{"Every host", "certbot"} {
+		block := regexp.MustCompile(`(?s)\n# ` + heading + `.*?\n\n`).FindString(printed)
+		if block == "" {
+			d.must(fmt.Errorf("acme account create printed no block %q", heading))
+		}
+		d.note("%s runs the printed block %q", edge.name, heading)
+		edge.query("umask 022" + block)
+	}
+	edge.serve("nginx", "root", "/opt/tools/nginx/usr/sbin/nginx -e stderr -c /packages/nginx.conf")
+	d.verifiers = append(d.verifiers, verifier{"nginx", "443", []*machine{edge}})
+	d.addOutbound("nginx", "443", id, d.machines["web-1"], edge)
+}
+
+func (d *drill) sendRoots() {
+	ca := d.member()
+	ca.follow("ACME: > roots.pem")
+	d.machines["www.shop"].write("/tmp/roots.pem", ca.read("/tmp/roots.pem"))
+}

@@ -1,0 +1,90 @@
+//go:build integration
+
+package drill
+
+import (
+	"regexp"
+	"slices"
+)
+
+func (d *drill) pin() string {
+	return regexp.MustCompile(`sha256:[0-9a-f]{64}`).FindString(d.member().follow("ROTATION: countersign bundle show"))
+}
+
+// deadlines returns the flags that ROTATION.md gives for a rotation that would wait for hours.
+func (d *drill) deadlines() (flags string) {
+	if len(d.absent) > 0 || d.mayLackRecords() {
+		flags = d.manual.command("ROTATION: --ack-deadline 1h", "countersign bundle rotate", "", "1h", "20s", "48h",
+			svidTTL.String())
+	}
+	if d.round.away.name == "member" {
+		flags += " " + d.manual.command("ROTATION: --ignore NAME", "NAME", d.absent[0].name)
+	}
+	return flags
+}
+
+func (d *drill) rotateRoot() {
+	before := d.pin()
+	d.member().run(d.manual.command("ROTATION: bundle rotate --watch") + d.deadlines())
+	if d.pin() == before {
+		d.fault("the rotation is done, but the pin is still %q", before)
+	}
+	d.saveBackup(d.member())
+}
+
+func (d *drill) rotateJWTKey() {
+	web := d.machines["web-1"]
+	// A token's header names its key.
+	const header = `runuser -u www-data -- countersign-agent fetch jwt --audience drill -o json | grep -oP '"\Key[^.]+\.'`
+	before := web.query(header)
+	d.member().run(d.manual.command("ROTATION: bundle rotate --kind jwt") + d.deadlines())
+	if web.query(header) == before {
+		d.fault("the rotation is done, but a workload gets a token of the old key")
+	}
+	d.saveBackup(d.member())
+}
+
+func (d *drill) taint() {
+	d.dropRoot(d.manual.command("ROTATION: taint --now --watch") + " " +
+		d.manual.command("ROTATION: --use-deadline 5m", "5m", "30s"))
+}
+
+func (d *drill) replaceRoot() {
+	d.member().follow("STOLEN: --use-deadline 20s --dry-run")
+	d.dropRoot(d.manual.command("STOLEN: --use-deadline 20s --watch"))
+}
+
+// dropRoot runs a command that ends all trust in the root, and helps those whom the manual says to help.
+func (d *drill) dropRoot(command string) {
+	key := d.forge()
+	d.member().run(command)
+	if d.plan.has("acme") {
+		d.sendRoots()
+		edge := d.machines["www.shop"]
+		edge.run("install -m 644 roots.pem /etc/countersign/roots.pem; systemctl reload nginx")
+	}
+	if d.plan.has("partner") && d.manual.says("ROTATION: until you send it a new invite") {
+		d.checkReports("partner.org")
+		d.afterReturn = append(d.afterReturn, func() {
+			d.sendInvite()
+			d.machines["partner-1"].run("countersign " + d.manual.command("FEDERATION: federation update") +
+				" example.org --invite - < to-partner")
+		})
+	}
+	d.afterReturn = append(d.afterReturn, func() {
+		for _, m := range d.wereAbsent {
+			if slices.Contains(d.agents, m) || m.name == "site-2" {
+				m.set(agentYAML, "ca_pin", d.pin())
+				m.restartAgent()
+			}
+		}
+	})
+	for _, v := range d.verifiers {
+		check := func() { d.checkRefusedBy(v, key, patience) }
+		if v.name == "partner" || overlap(v.machines, d.absent) {
+			d.afterReturn = append(d.afterReturn, check)
+		} else {
+			check()
+		}
+	}
+}

@@ -1,0 +1,116 @@
+//go:build integration
+
+package drill
+
+import (
+	"errors"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	// atOnce is what a busy machine gets for what the manual promises within a second or two.
+	atOnce   = 10 * time.Second
+	revokeID = "STOLEN: --id " + webID + " --reason"
+)
+
+// revoke runs a command of STOLEN.md. The manual of 0.4.0 has it repeated at the site.
+func (d *drill) revoke(quotation string, values ...string) {
+	command := d.manual.command(quotation, values...)
+	d.member().run(command)
+	if !d.plan.has("site") || !d.manual.says("STOLEN: repeat the command there") {
+		return
+	}
+	switch {
+	case strings.Contains(command, "--serial"):
+		command += " --force" // the site has no record of it
+	case !strings.Contains(command, "--id"):
+		return // the site does not know our agents
+	}
+	d.machines["site-1"].run(command)
+}
+
+// cleanUp compares a revocation's report with the truth, and replaces the secret that the workload has.
+func (d *drill) cleanUp(report string) {
+	if slices.Contains(d.absent, d.machines["api-1"]) && !strings.Contains(report, "not yet by") {
+		d.fault("api-1 is away, but the report does not say so:\n%s", report)
+	}
+	// A member that is away or lost has taken its audit log with it.
+	listed := regexp.MustCompile(`(?m)^(replace .*` + password + `|not listed)`)
+	if !listed.MatchString(report) {
+		d.fault("the workload has %s, but the report neither lists it nor admits a gap:\n%s", password, report)
+	}
+	d.member().follow("STOLEN: revocation list")
+	d.changeSecret()
+}
+
+func (d *drill) stolenSerial() {
+	key := d.steal()
+	serial := d.machines["web-1"].follow("STOLEN: openssl x509", "svid.pem", "copy/svid.pem")
+	serial = strings.TrimPrefix(serial, "serial=")
+	if d.mayLackRecords() {
+		serial += " " + d.manual.command("STOLEN: --force")
+	}
+	d.revoke("STOLEN: --serial SERIAL", "SERIAL", serial)
+	d.checkRefused(key, atOnce)
+}
+
+// mayLackRecords reports whether a member is away or was lost, and with it the record of what it has signed.
+func (d *drill) mayLackRecords() bool {
+	return d.round.away.name == "member" || slices.ContainsFunc(d.played, func(name string) bool {
+		return lists("replace-member recover "+goingBack, name)
+	})
+}
+
+func (d *drill) stolenID() {
+	key := d.steal()
+	d.revoke(revokeID)
+	d.checkRefused(key, atOnce)
+	d.cleanUp(d.member().follow("STOLEN: revocation show"))
+}
+
+func (d *drill) block() {
+	key := d.steal()
+	d.revoke("STOLEN: --block 24h")
+	d.checkRefused(key, atOnce)
+	d.checkGetsNothing()
+	d.revoke("STOLEN: --block 0")
+	d.must(d.awaitTraffic())
+	d.checkRefused(key, 0)
+}
+
+// checkGetsNothing plays a thief who is still inside the workload.
+func (d *drill) checkGetsNothing() {
+	for _, request := range []string{"fetch x509", "secret get " + password} {
+		ask := d.machines["web-1"].succeeds("runuser -u www-data -- countersign-agent --timeout 3s " + request)
+		err := within(atOnce, func() error {
+			if ask() == nil {
+				return errors.New(request + " still succeeds")
+			}
+			return nil
+		})
+		if err != nil {
+			d.fault("the workload is shut out, but %v", err)
+		}
+	}
+}
+
+func (d *drill) stolenAgent() {
+	key := d.steal()
+	d.revoke("STOLEN: --agent NAME", "NAME", d.agentID(d.machines["web-1"]))
+	d.checkRefused(key, atOnce)
+}
+
+// stolenMachine bans web-1, and admits it again by a new token.
+func (d *drill) stolenMachine() {
+	key, web := d.steal(), d.machines["web-1"]
+	d.revoke("STOLEN: agent ban", "NAME", d.agentID(web))
+	d.checkRefused(key, atOnce)
+	d.checkGetsNothing()
+	file := web.query(`grep -oP 'join_token_file: "?\K[^" }]+' ` + agentYAML)
+	web.writePrivate(file, agentToken(d.member(), web), "countersign-agent")
+	d.must(d.awaitTraffic())
+	d.checkRefused(key, 0)
+}
