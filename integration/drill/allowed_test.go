@@ -20,9 +20,9 @@ type allowance struct {
 
 const (
 	goingBack   = "restore snapshot"
-	revocations = "stolen-serial stolen-id stolen-agent stolen-machine block " + goingBack
+	revocations = "stolen-serial stolen-id stolen-agent stolen-machine stolen-pod-token stolen-kube block " + goingBack
 	webProxies  = "proxies envoy nginx to-site to-partner"
-	webCalls    = webProxies + " go-spiffe secret"
+	webCalls    = webProxies + " go-spiffe secret secretsync"
 )
 
 var allowances = []allowance{
@@ -33,6 +33,8 @@ var allowances = []allowance{
 		because: "STOLEN: Their open connections, Vault tokens and database sessions end"},
 	{during: "block", calls: webCalls, because: "STOLEN: so the real service is down as well"},
 	{during: "stolen-machine", calls: webCalls, because: "MACHINES: it gets nothing more, and cannot attest again"},
+	{during: "stolen-acme", calls: "nginx", because: "STOLEN: They are cut off until they get a new SVID"},
+	{during: "stolen-kube leave-and-join", calls: "secretsync", because: "kubernetes/secrets: is refused is removed"},
 
 	{during: "taint", calls: "to-partner from-partner",
 		because: "ROTATION: it keeps the stolen root until you send it a new invite"},

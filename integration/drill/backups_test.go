@@ -15,7 +15,11 @@ func (d *drill) rehearse() {
 	d.saveBackup(m)
 	m.follow("BACKUP: backup inspect", "FILE", "saved.backup")
 	d.await("the schedule has made a backup", m.succeeds("ls /srv/backups/*.backup"))
-	m.follow("BACKUP: backup rehearse -c /etc")
+	command := d.manual.command("BACKUP: backup rehearse -c /etc")
+	if d.manual.says("BACKUP: run it as the user `countersign`") {
+		command = d.manual.command("BACKUP: runuser") + " " + command
+	}
+	m.run(command)
 }
 
 // makeChanges makes the changes that going back will undo, and returns the key that they revoke.

@@ -79,19 +79,20 @@ func newDrill(t *testing.T, p plan, target *release) *drill {
 
 // A party can be cut off from the network for a round.
 type party struct {
-	name     string
-	part     string
-	machines string
+	name    string
+	part    string
+	machine string
 }
 
 func parties() []party {
 	return []party{
 		{name: "member"}, // the seed chooses which
-		{name: "agent", machines: "api-1"},
-		{name: "site", part: "site", machines: "site-1"},
-		{name: "site-agent", part: "site", machines: "site-2"},
-		{name: "partner", part: "partner", machines: "partner-1"},
-		{name: "database", part: "database", machines: "db"},
+		{name: "agent", machine: "api-1"},
+		{name: "site", part: "site", machine: "site-1"},
+		{name: "site-agent", part: "site", machine: "site-2"},
+		{name: "partner", part: "partner", machine: "partner-1"},
+		{name: "database", part: "database", machine: "db"},
+		{name: "kube", part: "kube", machine: "kube-1"},
 	}
 }
 
@@ -101,8 +102,8 @@ func (d *drill) play(r round) {
 	d.note("== round %d: %s", len(d.played), r)
 	d.putSecret(fmt.Sprint("rounds/", len(d.played)))
 
-	for name := range strings.FieldsSeq(r.away.machines) {
-		d.cutOff(d.machines[name])
+	if r.away.machine != "" {
+		d.cutOff(d.machines[r.away.machine])
 	}
 	if r.away.name == "member" {
 		m := d.member()
@@ -129,6 +130,18 @@ func (d *drill) play(r round) {
 func (d *drill) cutOff(m *machine) {
 	m.run("ip link set eth0 down")
 	d.absent, d.wereAbsent = append(d.absent, m), append(d.wereAbsent, m)
+}
+
+// interrupt ends the round with a restart of programs that have no replica. The calls before that are judged first.
+func (d *drill) interrupt(restart string, machines ...*machine) {
+	d.afterReturn = append(d.afterReturn, func() {
+		d.checkRecovery()
+		d.checkCalls()
+		for _, m := range machines {
+			m.run(restart)
+		}
+		d.wereAbsent = machines
+	})
 }
 
 // members returns the main cluster's members that can be reached.

@@ -153,6 +153,16 @@ func register(member, m *machine, user, id string) {
 	member.follow("MACHINES: -s agent:label:role:web", "role:web", "role:"+m.name, "www-data", user, webID, id)
 }
 
+// entries returns the names of the entries for a SPIFFE ID.
+func (d *drill) entries(member *machine, id string) (names []string) {
+	var list struct{ Entries []struct{ ID string } }
+	d.must(member.decode("countersign entry list --id "+id, &list))
+	for _, e := range list.Entries {
+		names = append(names, e.ID)
+	}
+	return names
+}
+
 func allow(member *machine, from, to string) {
 	member.follow("ACCESS: --allow --port 5432", webID, from, "spiffe://example.org/db", to, "5432", "8000")
 }

@@ -167,6 +167,7 @@ func (m *machine) serve(unit, user, command string) {
 	m.write("/etc/systemd/system/"+unit+".service", fmt.Sprintf(`[Unit]
 StartLimitIntervalSec=0
 [Service]
+Type=exec
 User=%s
 Environment=SPIFFE_ENDPOINT_SOCKET=unix:///run/countersign/agent.sock
 ExecStart=%s

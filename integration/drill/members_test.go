@@ -52,18 +52,12 @@ func (d *drill) upgrade() {
 	if d.plan.has("site") {
 		nodes = append(nodes, d.machines["site-1"], d.machines["site-2"])
 	}
+	if d.plan.has("kube") {
+		nodes = append(nodes, d.machines["kube-1"])
+	}
 	d.installOn(d.target, slices.Concat(d.shuffled(), nodes))
 	d.member().follow("OPERATIONS: finish-upgrade")
-
-	// Nothing stands in for a proxy while it restarts, so the calls up to here are judged first.
-	d.afterReturn = append(d.afterReturn, func() {
-		d.checkRecovery()
-		d.checkCalls()
-		for _, m := range nodes {
-			m.run("systemctl restart 'proxy-*'")
-		}
-		d.wereAbsent = nodes
-	})
+	d.interrupt("systemctl restart 'proxy-*'", nodes...)
 }
 
 func (d *drill) installOn(r *release, machines []*machine) {

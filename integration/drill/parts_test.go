@@ -12,6 +12,7 @@ const (
 	webID     = "spiffe://example.org/web" // every verifier admits it, and the thief steals it
 	apiID     = "spiffe://example.org/api"
 	depotID   = "spiffe://example.org/depot"
+	edgeID    = "spiffe://example.org/edge/shop"
 	partnerID = "spiffe://partner.org/billing"
 	password  = "shop/db-password"
 )
@@ -34,6 +35,7 @@ func parts() []part {
 `},
 		{name: "acme", tools: "nginx acmeclients", install: (*drill).installACMEHost,
 			settings: `acme_server: {listen: ":9443", url: "https://ca.example.org:9443"}` + "\n"},
+		{name: "kube", tools: "kubernetes kubeapi", install: (*drill).installKube},
 	}
 }
 
@@ -144,10 +146,8 @@ func (d *drill) sendInvite() {
 }
 
 func (d *drill) federateEntry(member *machine, id, trustDomain string) {
-	var list struct{ Entries []struct{ ID string } }
-	d.must(member.decode("countersign entry list --id "+id, &list))
-	for _, e := range list.Entries {
-		member.run("countersign entry update " + e.ID + " --federates-with " + trustDomain)
+	for _, entry := range d.entries(member, id) {
+		member.run("countersign entry update " + entry + " --federates-with " + trustDomain)
 	}
 }
 
@@ -188,9 +188,17 @@ func (d *drill) installDatabase() {
 
 // installACMEHost runs the printed set-up for certbot on a host with nginx. A workload calls it by mutual TLS.
 func (d *drill) installACMEHost() {
-	const id = "spiffe://example.org/edge/shop"
 	edge := d.machines["www.shop"]
 	printed := d.member().run(d.manual.command("ACME: account create") + " --ttl " + svidTTL.String())
+	d.runACMESetUp(printed)
+	allow(d.member(), edgeID, apiID)
+	edge.serve("nginx", "root", "/opt/tools/nginx/usr/sbin/nginx -e stderr -c /packages/nginx.conf")
+	d.verifiers = append(d.verifiers, verifier{"nginx", "443", []*machine{edge}})
+	d.addOutbound("nginx", "443", edgeID, d.machines["web-1"], edge)
+}
+
+func (d *drill) runACMESetUp(printed string) {
+	edge := d.machines["www.shop"]
 	d.sendRoots()
 	for _, heading := range []string{"Every host", "certbot"} {
 		block := regexp.MustCompile(`(?s)\n# ` + heading + `.*?\n\n`).FindString(printed)
@@ -200,9 +208,6 @@ func (d *drill) installACMEHost() {
 		d.note("%s runs the printed block %q", edge.name, heading)
 		edge.query("umask 022" + block)
 	}
-	edge.serve("nginx", "root", "/opt/tools/nginx/usr/sbin/nginx -e stderr -c /packages/nginx.conf")
-	d.verifiers = append(d.verifiers, verifier{"nginx", "443", []*machine{edge}})
-	d.addOutbound("nginx", "443", id, d.machines["web-1"], edge)
 }
 
 func (d *drill) sendRoots() {

@@ -79,6 +79,9 @@ func (d *drill) dropRoot(command string) {
 			}
 		}
 	})
+	if d.plan.has("kube") {
+		d.afterReturn = append(d.afterReturn, func() { d.kubeCommand("join", "") })
+	}
 	for _, v := range d.verifiers {
 		check := func() { d.checkRefusedBy(v, key, patience) }
 		if v.name == "partner" || overlap(v.machines, d.absent) {

@@ -3,7 +3,7 @@
 package drill
 
 import (
-	"errors"
+	"crypto/tls"
 	"regexp"
 	"slices"
 	"strings"
@@ -84,16 +84,7 @@ func (d *drill) block() {
 // checkGetsNothing plays a thief who is still inside the workload.
 func (d *drill) checkGetsNothing() {
 	for _, request := range []string{"fetch x509", "secret get " + password} {
-		ask := d.machines["web-1"].succeeds("runuser -u www-data -- countersign-agent --timeout 3s " + request)
-		err := within(atOnce, func() error {
-			if ask() == nil {
-				return errors.New(request + " still succeeds")
-			}
-			return nil
-		})
-		if err != nil {
-			d.fault("the workload is shut out, but %v", err)
-		}
+		d.checkDenied(d.machines["web-1"], "runuser -u www-data -- countersign-agent --timeout 3s "+request)
 	}
 }
 
@@ -113,4 +104,23 @@ func (d *drill) stolenMachine() {
 	web.writePrivate(file, agentToken(d.member(), web), "countersign-agent")
 	d.must(d.awaitTraffic())
 	d.checkRefused(key, 0)
+}
+
+// stolenACMEKey shuts the host's client out, and lets the host join again. Only our proxy admits its ID.
+func (d *drill) stolenACMEKey() {
+	ca, edge, proxy := d.member(), d.machines["www.shop"], d.verifier("proxy")
+	edge.run("systemctl stop countersign-acme@certbot.{timer,service}")
+	pair := []byte(edge.query("cat /etc/letsencrypt/live/*/{fullchain,privkey}.pem"))
+	key, err := tls.X509KeyPair(pair, pair)
+	d.must(err)
+	d.must(proxy.call(&key))
+
+	client := regexp.MustCompile(`shop_\S+`).FindString(ca.follow("ACME: client list"))
+	ca.follow("ACME: client delete", "NAME", client)
+	d.revoke(revokeID, webID, edgeID)
+	d.checkRefusedBy(proxy, &key, atOnce)
+	d.checkDenied(edge, "REQUESTS_CA_BUNDLE=/etc/countersign/roots.pem certbot renew -q --force-renewal "+
+		"--no-random-sleep-on-renew")
+	edge.run("rm -r /etc/letsencrypt")
+	d.runACMESetUp(ca.follow("ACME: rekey shop --keep-clients"))
 }

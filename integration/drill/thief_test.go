@@ -9,6 +9,9 @@ import (
 	"io"
 	"net"
 	"os"
+	"os/exec"
+	"slices"
+	"strings"
 	"time"
 )
 
@@ -16,6 +19,10 @@ import (
 type verifier struct {
 	name, port string
 	machines   []*machine // its own, and then those that it depends on
+}
+
+func (d *drill) verifier(name string) verifier {
+	return d.verifiers[slices.IndexFunc(d.verifiers, func(v verifier) bool { return v.name == name })]
 }
 
 var errRefused = errors.New("refused")
@@ -107,5 +114,24 @@ func (d *drill) checkRefusedBy(v verifier, key *tls.Certificate, limit time.Dura
 		d.note("INCONCLUSIVE: %s refuses the copy, but it has expired", v.name)
 	default:
 		d.note("%s refuses the copy", v.name)
+	}
+}
+
+// checkDenied demands that a command no longer succeeds.
+func (d *drill) checkDenied(m *machine, command string) {
+	err := within(atOnce, func() error {
+		_, err := m.try(command)
+		if err == nil {
+			return errors.New("it still succeeds")
+		}
+		var exit *exec.ExitError
+		if !errors.As(err, &exit) || slices.Contains([]int{2, 126, 127}, exit.ExitCode()) {
+			return err // the command line is wrong
+		}
+		d.note("denied: %s", strings.Join(strings.Fields(err.Error()), " "))
+		return nil
+	})
+	if err != nil {
+		d.fault("%s must be denied: %v", command, err)
 	}
 }

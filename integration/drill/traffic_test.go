@@ -119,12 +119,15 @@ func (d *drill) checkValues() {
 			}
 		}
 	}
-	d.awaitPassword()
+	d.awaitPassword("secret")
+	if d.plan.has("kube") && !slices.Contains(d.absent, d.machines["kube-1"]) {
+		d.awaitPassword("secretsync")
+	}
 }
 
-func (d *drill) awaitPassword() {
-	d.await("the program has the newest password", func() error {
-		if d.flow("secret").value != d.secrets[password] {
+func (d *drill) awaitPassword(flow string) {
+	d.await(flow+" has the newest password", func() error {
+		if d.flow(flow).value != d.secrets[password] {
 			return errors.New("it has another")
 		}
 		return nil
