@@ -28,7 +28,8 @@ const (
 var allowances = []allowance{
 	{during: revocations, copies: "go-spiffe envoy nginx partner",
 		because: "STOLEN: Programs that verify SVIDs themselves, and federated partners, accept the copy"},
-	{during: "stolen-agent stolen-machine", copies: "site", because: "STOLEN: So do other clusters of the trust domain"},
+	{during: "stolen-agent stolen-machine", copies: "site",
+		because: "STOLEN: So do other clusters of the trust domain"},
 	{during: revocations, calls: webProxies, atMost: 2,
 		because: "STOLEN: Their open connections, Vault tokens and database sessions end"},
 	{during: "block", calls: webCalls, because: "STOLEN: so the real service is down as well"},
@@ -41,6 +42,8 @@ var allowances = []allowance{
 	{during: "taint", calls: "nginx", because: "ACME: After a compromise, copy the new roots to the hosts"},
 	{during: "replace-root", calls: "to-partner from-partner nginx",
 		because: "STOLEN: Partners and ACME hosts are cut off too"},
+	{during: "taint replace-root", warning: "was tainted (cannot know)",
+		because: "ROTATION: It cannot see that you have repaired a partner or a host"},
 
 	{during: "recover " + goingBack, calls: "migration pg_dump vault", because: "SECRETS: need a leader"},
 	{during: "refederate", calls: "to-partner from-partner",

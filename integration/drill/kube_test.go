@@ -19,13 +19,14 @@ func (d *drill) installKube() {
 	kube.serve("kms", "root", d.manual.command("kubernetes/encryption: kms --key"))
 	kube.write("/etc/encryption.yaml", d.manual.block("kubernetes/encryption: EncryptionConfiguration",
 		"- identity: {}", ""))
-	kube.serve("apiserver", "root", "/opt/tools/kubeapi/bin/kubeapi -bin /opt/tools/kubernetes/bin -dir /etc/kubernetes "+
-		"-bind 0.0.0.0 -address "+kube.ip+" -- --advertise-address="+kube.ip+
+	kube.serve("apiserver", "root", "/opt/tools/kubeapi/bin/kubeapi -bin /opt/tools/kubernetes/bin "+
+		"-dir /etc/kubernetes -bind 0.0.0.0 -address "+kube.ip+" -- --advertise-address="+kube.ip+
 		" --allow-privileged --encryption-provider-config=/etc/encryption.yaml")
 	d.await("the API server is ready", kube.succeeds("kubectl get --raw /readyz"))
 	d.saveBackup(ca)
 	kube.serve("collector", "root", "/opt/tools/kubernetes/bin/kube-controller-manager --secure-port=0 "+
-		"--kubeconfig=/etc/kubernetes/pki/admin.kubeconfig --leader-elect=false --controllers=garbagecollector,namespace")
+		"--kubeconfig=/etc/kubernetes/pki/admin.kubeconfig --leader-elect=false "+
+		"--controllers=garbagecollector,namespace")
 	kube.run("kubectl create namespace shop; kubectl -n shop create sa web")
 	kube.run(`echo '{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "node-1"}}' | kubectl create -f -`)
 

@@ -23,6 +23,7 @@ var (
 	commitFlag = flag.String("commit", "", "take the programs and the manual from this commit")
 	partsFlag  = flag.String("parts", "", "instead of the seed's parts: none, all, or a list such as site,envoy")
 	onlyFlag   = flag.String("only", "", "instead of the seed's rounds: a list such as restart,taint:site")
+	plansFlag  = flag.Uint64("plans", 0, "only print the plans of this many seeds")
 	holdFlag   = flag.Duration("hold", 0, "keep the machines for this long after a failure")
 )
 
@@ -33,6 +34,13 @@ func TestMain(m *testing.M) {
 func TestDrill(t *testing.T) {
 	harness.NeedRoot(t)
 	harness.Slow(t)
+	if *plansFlag > 0 {
+		target := loadRelease(t, *commitFlag)
+		for i := range *plansFlag {
+			t.Log(newPlan(t, *seedFlag+i, target))
+		}
+		return
+	}
 	end := time.Now().Add(*forFlag)
 	for seed := *seedFlag; seed == *seedFlag || time.Now().Before(end); seed++ {
 		t.Run(fmt.Sprint("seed-", seed), func(t *testing.T) {

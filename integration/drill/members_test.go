@@ -19,15 +19,11 @@ func (d *drill) restart() {
 		d.restartMember(m)
 	}
 	for _, m := range d.agents {
-		m.restartAgent()
-	}
-}
-
-func (m *machine) restartAgent() {
-	if slices.Contains(m.d.absent, m) {
-		m.run("systemctl restart --no-block countersign-agent") // it cannot become ready
-	} else {
-		m.run("systemctl restart countersign-agent")
+		if slices.Contains(d.absent, m) {
+			m.run("systemctl restart --no-block countersign-agent") // it cannot become ready
+		} else {
+			m.run("systemctl restart countersign-agent")
+		}
 	}
 }
 

@@ -63,7 +63,8 @@ func (d *drill) installCore() {
 
 	d.putSecret(password)
 	ca.follow("SECRETS: policy set shop/db-password")
-	d.addFlow("secret", "www-data", "countersign-agent exec --secret-file "+password+"=FILE -- /packages/app secret", web)
+	d.addFlow("secret", "www-data",
+		"countersign-agent exec --secret-file "+password+"=FILE -- /packages/app secret", web)
 }
 
 // addInbound starts a web server behind our proxy on the first machine. The others are those that it depends on.

@@ -35,7 +35,8 @@ func (d *drill) rotateRoot() {
 func (d *drill) rotateJWTKey() {
 	web := d.machines["web-1"]
 	// A token's header names its key.
-	const header = `runuser -u www-data -- countersign-agent fetch jwt --audience drill -o json | grep -oP '"\Key[^.]+\.'`
+	const header = `runuser -u www-data -- countersign-agent fetch jwt --audience drill -o json |
+		grep -oP '"\Key[^.]+\.'`
 	before := web.query(header)
 	d.member().run(d.manual.command("ROTATION: bundle rotate --kind jwt") + d.deadlines())
 	if web.query(header) == before {
@@ -75,7 +76,7 @@ func (d *drill) dropRoot(command string) {
 		for _, m := range d.wereAbsent {
 			if slices.Contains(d.agents, m) || m.name == "site-2" {
 				m.set(agentYAML, "ca_pin", d.pin())
-				m.restartAgent()
+				m.run("systemctl restart --no-block countersign-agent")
 			}
 		}
 	})
