@@ -84,6 +84,11 @@ func needLevel(have, need uint32, what string) error {
 	if have >= need {
 		return nil
 	}
+	if need >= level6 { // the text for lower levels is part of what released commands return
+		return fmt.Errorf("%w: %s must wait until every member runs this version and the upgrade is finished "+
+			"(level %d; the cluster is at level %d): countersign cluster status shows versions, and whether the "+
+			"level is held", identity.ErrPrecondition, what, need, have)
+	}
 	return fmt.Errorf("%w: %s must wait until every member runs this version (level %d; the cluster is at level %d): "+
 		"countersign cluster status shows versions",
 		identity.ErrPrecondition, what, need, have)

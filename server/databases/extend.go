@@ -183,6 +183,7 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 }
 
 func errLevel(what string) error {
-	return fmt.Errorf("%w: %s needs the cluster at level %d: finish the upgrade of all members",
+	return fmt.Errorf("%w: %s needs the cluster at level %d: finish the upgrade of all members "+
+		"(countersign cluster status shows versions, and whether the level is held)",
 		identity.ErrPrecondition, what, levelExtensions)
 }
