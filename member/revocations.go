@@ -2,6 +2,7 @@ package member
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -72,10 +73,19 @@ func (m *member) restoreRevocations(ctx context.Context) {
 	}
 }
 
+var errPeopleByName = errors.New("until the upgrade is finished, other members know revoked people only by their names")
+
 func (m *member) putBackRevocations(ctx context.Context) error {
 	writer, n := m.store.Writer(m.node), 0
+	storesPeople := m.store.Level() >= revocation.LevelPeople
+	var unfinished error
 	for r := range m.store.Revocations().Unexpired(m.hooks.now()).All() {
-		if stored, ok := m.store.Revocation(r.Key()); ok && stored.Revision >= r.Revision {
+		if len(r.People) > 0 && !storesPeople {
+			unfinished = errPeopleByName
+		}
+		stored, ok := m.store.Revocation(r.Key())
+		lost := !ok || stored.Revision < r.Revision || (storesPeople && r.AddsPeopleTo(stored))
+		if !lost {
 			continue
 		}
 		if err := writer.RestoreRevocation(ctx, *r); err != nil {
@@ -86,5 +96,5 @@ func (m *member) putBackRevocations(ctx context.Context) error {
 	if n > 0 {
 		m.log.Info("this member has put back revocations that the state had lost", "revocations", n)
 	}
-	return nil
+	return unfinished
 }

@@ -137,7 +137,7 @@ func (w *Writer) Revoke(ctx context.Context, r revocation.Record) (revocation.Re
 // RestoreRevocation stores a record that the state has lost, with its revision, unless the state has a newer one.
 func (w *Writer) RestoreRevocation(ctx context.Context, r revocation.Record) error {
 	if w.store.Level() < level6 { // the backup is older than the file
-		r.Cluster, r.At, r.Upstream = 0, time.Time{}, nil
+		r.Cluster, r.At, r.Upstream, r.People = 0, time.Time{}, nil, nil
 	}
 	if err := w.checkRevocation(&r); err != nil {
 		return err
@@ -245,7 +245,7 @@ func latest(a, b time.Time) time.Time {
 func (a *applier) restoreRevocation(d *putData[revocation.Record]) (any, error) {
 	r := &d.Record
 	old, err := a.earlierRevocation(r)
-	if err != nil || old != nil && old.Revision >= r.Revision {
+	if err != nil || (old != nil && old.Revision >= r.Revision && !r.AddsPeopleTo(old)) {
 		return nil, err
 	}
 	if a.level < level6 {

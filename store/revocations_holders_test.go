@@ -135,3 +135,24 @@ func TestRemovedKubeClusterCoversItsPodsOnly(t *testing.T) {
 		checkConsistent(t, s)
 	}
 }
+
+func TestPersonIsPutBackWhileTheLevelIsHeld(t *testing.T) {
+	_, lost := namedStore(t)
+	r := revocation.Earlier(spiffeid.RequireFromPath(td, "/web"), now, time.Hour, 0)
+	r.People = []string{"company/abc"}
+	r = must[revocation.Record](t)(lost.Revoke(t.Context(), r))
+
+	s, w, _ := newStoreAt(t, level5)
+	_, err := w.Revoke(t.Context(), r)
+	wantErr(t, err, identity.ErrPrecondition, "whether the level is held")
+	must[revocation.Record](t)(w.Revoke(t.Context(), revocation.NewFloor(now.Add(time.Minute))))
+	noErr(t, w.RestoreRevocation(t.Context(), r))
+	if back, ok := s.Revocation(r.ID); !ok || !r.AddsPeopleTo(back) {
+		t.Fatalf("at level 5 the record is %+v, want it with its revision and without people", back)
+	}
+	noErr(t, w.SetLevel(t.Context(), Level))
+	noErr(t, w.RestoreRevocation(t.Context(), r))
+	if back, _ := s.Revocation(r.ID); len(back.People) != 1 {
+		t.Errorf("after the upgrade the record is %+v, want it with its people", back)
+	}
+}

@@ -23,6 +23,11 @@ func PersonOf(session spiffeid.ID) string {
 	return ""
 }
 
+// AddsPeopleTo reports whether stored is this record as a state below LevelPeople has kept it.
+func (r *Record) AddsPeopleTo(stored *Record) bool {
+	return stored.Revision == r.Revision && len(stored.People) == 0 && len(r.People) > 0
+}
+
 // ofPerson returns a record that has the session's person among its People and that applies, or nil.
 func (s *Set) ofPerson(session spiffeid.ID, applies func(*Record) bool) *Record {
 	person := PersonOf(session)
