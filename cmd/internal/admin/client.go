@@ -90,17 +90,22 @@ func (a *admin) oneCall(ctx context.Context) (context.Context, context.CancelFun
 // download is like connect for an answer of any size. --timeout begins anew whenever f calls idle.Progress.
 func (a *admin) download(cmd *cobra.Command, f func(context.Context, *grpc.ClientConn) error) error {
 	return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
-		if a.timeout <= 0 {
-			return f(ctx, conn)
-		}
-		ctx, cancel := idle.WithTimeout(ctx, a.timeout, context.DeadlineExceeded)
-		defer cancel()
-		err := f(ctx, conn)
-		if err != nil && ctx.Err() != nil {
-			return status.FromContextError(context.Cause(ctx)).Err()
-		}
-		return err
+		return a.untilStalled(ctx, func(ctx context.Context) error { return f(ctx, conn) })
 	})
+}
+
+// untilStalled ends the context of f once --timeout has passed without a call of idle.Progress.
+func (a *admin) untilStalled(ctx context.Context, f func(context.Context) error) error {
+	if a.timeout <= 0 {
+		return f(ctx)
+	}
+	ctx, cancel := idle.WithTimeout(ctx, a.timeout, context.DeadlineExceeded)
+	defer cancel()
+	err := f(ctx)
+	if err != nil && ctx.Err() != nil {
+		return status.FromContextError(context.Cause(ctx)).Err()
+	}
+	return err
 }
 
 // remoteFlags adds the flags for a member on another machine.

@@ -27,8 +27,9 @@ type slowAnswer struct {
 }
 
 func (s *slowAnswer) NewStream(
-	context.Context, *grpc.StreamDesc, string, ...grpc.CallOption,
+	ctx context.Context, _ *grpc.StreamDesc, _ string, _ ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
+	s.ctx = ctx
 	return s, nil
 }
 
@@ -51,11 +52,15 @@ func TestDownloadMayBeSlowButNotSilent(t *testing.T) {
 			a, cmd := &admin{timeout: 15 * time.Second}, &cobra.Command{}
 			cmd.SetContext(t.Context())
 			err := a.download(cmd, func(ctx context.Context, _ *grpc.ClientConn) error {
-				_, err := manifest.Export(ctx, &slowAnswer{ctx: ctx, pause: pause, left: 10}, "")
+				_, err := manifest.Export(ctx, &slowAnswer{pause: pause, left: 10}, "")
 				return err
 			})
 			if !errors.Is(err, want) {
 				t.Errorf("with pauses of %v: %v, want %v", pause, err, want)
+			}
+			_, err = a.listMesh(t.Context(), &slowAnswer{pause: pause, left: 10}, nil)
+			if (err == nil) != (want == nil) {
+				t.Errorf("listing the mesh with pauses of %v: %v, want %v", pause, err, want)
 			}
 		})
 	}

@@ -2,8 +2,6 @@ package admin
 
 import (
 	"context"
-	"errors"
-	"io"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -12,6 +10,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	meshstatus "countersign.io/countersign/cmd/internal/mesh/status"
+	"countersign.io/countersign/internal/idle"
 )
 
 // meshCommand returns the group of commands for the mesh on Kubernetes.
@@ -66,23 +65,28 @@ type meshList struct {
 	gaps, elsewhere []string // of those namespaces, and of other clusters
 }
 
-func (a *admin) listMesh(ctx context.Context, conn *grpc.ClientConn,
-	req *adminv1.ListMeshRequest) (l meshList, _ error) {
-	ctx, cancel := a.oneCall(ctx)
-	defer cancel()
-	stream, err := adminv1.NewMeshClient(conn).ListMesh(ctx, req)
-	for err == nil {
-		var part *adminv1.ListMeshResponse
-		if part, err = stream.Recv(); errors.Is(err, io.EOF) {
-			return l, nil
+func (a *admin) listMesh(ctx context.Context, conn grpc.ClientConnInterface,
+	req *adminv1.ListMeshRequest) (meshList, error) {
+	var l meshList
+	err := a.untilStalled(ctx, func(ctx context.Context) error {
+		stream, err := adminv1.NewMeshClient(conn).ListMesh(ctx, req)
+		if err != nil {
+			return err
 		}
-		if part.GetNamespace() == nil {
-			l.elsewhere = append(l.elsewhere, part.GetGaps()...)
-		} else {
-			l.namespaces, l.gaps = append(l.namespaces, part.Namespace), append(l.gaps, part.Gaps...)
-		}
+		return eachMessage(stream, func(part *adminv1.ListMeshResponse) error {
+			idle.Progress(ctx)
+			if part.GetNamespace() == nil {
+				l.elsewhere = append(l.elsewhere, part.GetGaps()...)
+			} else {
+				l.namespaces, l.gaps = append(l.namespaces, part.Namespace), append(l.gaps, part.Gaps...)
+			}
+			return nil
+		})
+	})
+	if err != nil {
+		return meshList{}, err
 	}
-	return meshList{}, err
+	return l, nil
 }
 
 func (a *admin) completeNamespaces(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {

@@ -12,6 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/idle"
 	"countersign.io/countersign/internal/parse/typed"
 )
 
@@ -40,6 +41,7 @@ func listScopes(ctx context.Context, c adminv1.ScopesClient) (*adminv1.ListScope
 		if err != nil {
 			return nil, err
 		}
+		idle.Progress(ctx)
 		if all.Scopes, page.PageToken = append(all.Scopes, res.Scopes...), res.NextPageToken; page.PageToken == "" {
 			return all, nil
 		}
@@ -167,8 +169,8 @@ func (a *admin) scopeList() *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Short: "List the scopes", Args: cobra.NoArgs, Example: "  countersign scope list",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.callScopes(cmd, func(ctx context.Context, c adminv1.ScopesClient) error {
-				res, err := listScopes(ctx, c)
+			return a.download(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+				res, err := listScopes(ctx, adminv1.NewScopesClient(conn))
 				if err != nil {
 					return err
 				}
