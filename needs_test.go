@@ -117,6 +117,13 @@ var skipAuthorize = []string{
 	"server/secrets/needs.go",
 }
 
+// skipsWithoutPath reports whether a type is the Config of a constructor in skipAuthorize.
+func skipsWithoutPath(config string) bool {
+	return slices.ContainsFunc(skipAuthorize, func(file string) bool {
+		return config == path.Base(path.Dir(file))+".Config"
+	})
+}
+
 func TestHouseWritePath(t *testing.T) {
 	kinds := 0
 	for _, s := range sources(t) {
@@ -131,6 +138,9 @@ func TestHouseWritePath(t *testing.T) {
 					t.Errorf("%s: %s is only for released constructors", s.fset.Position(n.Pos()), n.Sel.Name)
 				}
 			case *ast.CompositeLit:
+				if skipsWithoutPath(name(n.Type)) && s.pkg == "server" && !setsField(n, "Writes") {
+					t.Errorf("%s: without Writes, this service would authorize no change", s.fset.Position(n.Pos()))
+				}
 				generic, ok := n.Type.(*ast.IndexExpr)
 				if ok && strings.TrimPrefix(name(generic.X), "write.") == "Kind" {
 					kinds++
