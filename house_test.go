@@ -191,6 +191,7 @@ var house = map[string][]string{
 		"identity", "intention", "proxy", "workloadapi/envoy", "internal/durable", "cmd/internal/run/proxy",
 	},
 	"cmd/internal/run/agent": {
+		"internal/revocation/delta",
 		"identity", "agent", "api", "attestor", "config", "mesh/lookup", "workloadapi", "workloadapi/broker",
 		"workloadapi/csi", "workloadapi/envoy", "workloadapi/mesh", "workloadapi/secrets", "workloadapi/wit",
 		"internal/parse/certfile", "internal/durable", "internal/telemetry/health", "internal/parse/input",

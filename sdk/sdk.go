@@ -27,6 +27,7 @@ import (
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/proxy"
 	"countersign.io/countersign/proxy/feed"
 )
@@ -69,7 +70,8 @@ func Connect(ctx context.Context, c Config) (*Workload, error) {
 	p.AwaitRevoked()
 	rules := &rules{Proxy: p, fromAgent: make(chan struct{})}
 	log := slog.New(reworded{c.Log.Handler()})
-	agent, err := feed.New(func() (string, error) { return c.Socket, nil }, id, rules, !c.ClientOnly, log)
+	endpoint := func() (string, error) { return c.Socket, nil }
+	agent, err := feed.New(endpoint, id, completePlane(rules), !c.ClientOnly, log)
 	if err != nil {
 		p.Close()
 		return nil, fmt.Errorf("sdk: making the agent's client: %w", err)
@@ -175,4 +177,10 @@ type peerKey struct{}
 func PeerID(ctx context.Context) string {
 	id, _ := ctx.Value(peerKey{}).(string)
 	return id
+}
+
+// completePlane makes the build fail if what package feed gets would take no revocations.
+type completePlane interface {
+	feed.Plane
+	revocation.Enforcer
 }

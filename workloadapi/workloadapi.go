@@ -55,11 +55,6 @@ type Source interface {
 	FetchJWT(ctx context.Context, attest attestor.Func, audience []string, id spiffeid.ID) ([]identity.JWTSVID, error)
 }
 
-// revocationSource is a Source that knows revoked SVIDs. Source is released, and cannot gain the method.
-type revocationSource interface {
-	Revocations(context.Context) (*revocation.Set, error)
-}
-
 // Attestor collects a caller's evidence. It returns soon after ctx ends, even if the caller's file system blocks. The
 // code that calls it owns the Workload and wipes it.
 type Attestor interface {
@@ -94,7 +89,7 @@ type Server struct {
 	workload.UnimplementedSpiffeWorkloadAPIServer
 
 	source   Source
-	revoked  revocationSource // nil: none are
+	revoked  revocation.Source // nil: none are
 	wit      WITSource
 	attestor Attestor
 	log      *slog.Logger
@@ -181,7 +176,7 @@ func New(c Config) (*Server, error) {
 		s.listener.private = &Private{server: s, attest: c.Pod, who: "pod", socket: socket}
 	}
 	s.shared, s.wit = c.Shared, c.WIT
-	s.revoked, _ = c.Source.(revocationSource)
+	s.revoked, _ = c.Source.(revocation.Source)
 	s.logRevoked.First, s.logRevoked.Interval = 5, 10*time.Second
 	s.shareAgain()
 	s.stopping, s.stop = context.WithCancel(context.Background())

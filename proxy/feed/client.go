@@ -30,7 +30,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/revocation"
 )
 
 // Plane is the part of proxy.Proxy that the client feeds. Its methods MUST be safe for concurrent use, and it MUST stop
@@ -40,9 +39,6 @@ type Plane interface {
 	SetRules(to spiffeid.ID, set *intention.Set, validUntil time.Time)
 	SetRevoked(keyIDs []string)
 }
-
-// revoker is a Plane that refuses revoked SVIDs. Plane is released, and cannot gain the method.
-type revoker interface{ SetRevocations(*revocation.Set) }
 
 // The reasons why a stream from the agent delivers nothing. They hold no names, because /ready shows them.
 const (

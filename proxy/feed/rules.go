@@ -121,7 +121,7 @@ func (k *ruleKeeper) readStream(ctx context.Context) error {
 		return ctx.Err()
 	}
 	a := assembly{id: c.state.Load().ID}
-	plane, takes := c.plane.(revoker)
+	plane, takes := c.plane.(revocation.Enforcer)
 	var revocations delta.Receiver
 	stream, err := meshv1.NewMeshClient(c.Conn).WatchRules(ctx,
 		&meshv1.WatchRulesRequest{
@@ -201,7 +201,7 @@ func (k *ruleKeeper) addRevoked(answer api.Revoked) {
 }
 
 // addRevocations merges too, unless the cluster was made anew: the old one's revisions would cover its SVIDs.
-func (k *ruleKeeper) addRevocations(plane revoker, d *delta.Delta) {
+func (k *ruleKeeper) addRevocations(plane revocation.Enforcer, d *delta.Delta) {
 	roots, set := k.client.state.Load().roots, k.revocations
 	if d.Whole && (d.Anew || !slices.ContainsFunc(k.revocationRoots, roots.HasX509Authority)) {
 		set = nil

@@ -33,11 +33,6 @@ type Agent interface {
 		ask func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (uint64, error)) error
 }
 
-// revocationSource is an Agent that knows revoked SVIDs. Agent is released, and cannot gain the method.
-type revocationSource interface {
-	Revocations(context.Context) (*revocation.Set, error)
-}
-
 const (
 	maxWorkloads = 4096 // whose tokens are kept without a stream
 	issueTimeout = 30 * time.Second
@@ -50,7 +45,7 @@ const (
 // Source implements workloadapi.WITSource.
 type Source struct {
 	agent   Agent
-	revoked revocationSource // nil: none are
+	revoked revocation.Source // nil: none are
 	log     *slog.Logger
 	held    *lru.Cache[string, *held]
 }
@@ -58,7 +53,7 @@ type Source struct {
 // New starts nothing.
 func New(a Agent, log *slog.Logger) *Source {
 	cache, _ := lru.New[string, *held](maxWorkloads) // fails only for a size below one
-	revoked, _ := a.(revocationSource)
+	revoked, _ := a.(revocation.Source)
 	return &Source{agent: a, revoked: revoked, log: log, held: cache}
 }
 

@@ -20,6 +20,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/footprint"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/proxy"
 	"countersign.io/countersign/proxy/feed"
@@ -135,7 +136,8 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 	if len(c.Outbound) > 0 || s.pod != nil { // inbound listeners wait for the rules, which come after the list
 		s.proxy.AwaitRevoked()
 	}
-	if s.client, err = feed.New(c.Endpoint, id, s.proxy, len(c.Inbound) > 0 || s.pod != nil, c.Log); err != nil {
+	s.client, err = feed.New(c.Endpoint, id, completePlane(s.proxy), len(c.Inbound) > 0 || s.pod != nil, c.Log)
+	if err != nil {
 		return fmt.Errorf("making the agent's client: %w", err)
 	}
 	s.closers = append(s.closers, s.client.Conn)
@@ -280,4 +282,10 @@ func (s *Service) notes() []string {
 		return []string{f.Reason + "; the last SVID and rules count until they end"}
 	}
 	return nil
+}
+
+// completePlane makes the build fail if what package feed gets would take no revocations.
+type completePlane interface {
+	feed.Plane
+	revocation.Enforcer
 }
