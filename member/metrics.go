@@ -45,6 +45,7 @@ func (m *member) metrics() (http.Handler, error) {
 		collectSeal(set, m.store.SealTerms(), usage)
 		m.collectExpiries(set, expiries)
 		collectDecisions(set, &stats, counts)
+		collectRevocations(set, m.store.Revocations())
 		m.collectAudit(set)
 		m.collectKube(set)
 		m.collectACME(set)

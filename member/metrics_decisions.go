@@ -5,6 +5,7 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/server"
 	"countersign.io/countersign/store"
@@ -22,6 +23,7 @@ func decisionMetrics() []metrics.Def {
 		{Name: "countersign_spans_dropped_total", Help: "Spans that did not reach the collector of traces."},
 		{Name: "countersign_entries", Help: "Entries."},
 		{Name: "countersign_intentions", Help: "Intentions."},
+		{Name: "countersign_revocations", Help: "Revocations, as countersign revocation list shows them."},
 		{Name: "countersign_agents", Help: "Agents on record.", Labels: label("state", "admitted", "banned")},
 		{Name: "countersign_agents_connected", Help: "Agents and downstream clusters connected to this member."},
 		{Name: "countersign_issued_total",
@@ -67,6 +69,16 @@ func decisionMetrics() []metrics.Def {
 
 func outcomes() []string {
 	return []string{string(audit.Attempted), string(audit.OK), string(audit.Refused), string(audit.Failed)}
+}
+
+func collectRevocations(set metrics.Sink, all *revocation.Set) {
+	n := 0
+	for r := range all.All() {
+		if r.Listed() {
+			n++
+		}
+	}
+	set("countersign_revocations", float64(n))
 }
 
 func collectDecisions(set metrics.Sink, s *server.Stats, n store.Counts) {

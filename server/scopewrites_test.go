@@ -156,6 +156,13 @@ func (w *scopeWorld) outsideShop() map[string]string {
 	return facts
 }
 
+// onlyLost reports whether a printed list of names has lost an ID of payroll, and gained nothing.
+func onlyLost(before, after string) bool {
+	had, has := strings.Fields(strings.Trim(before, "[]")), strings.Fields(strings.Trim(after, "[]"))
+	return strings.Count(after, "/ns/payroll/") < strings.Count(before, "/ns/payroll/") &&
+		!slices.ContainsFunc(has, func(name string) bool { return !slices.Contains(had, name) })
+}
+
 // The invariant of scopes. An admin without a scope changes the surroundings meanwhile.
 func TestScopedChangesHaveNoEffectOutside(t *testing.T) {
 	w := newScopeWorld(t)
@@ -178,7 +185,18 @@ func TestScopedChangesHaveNoEffectOutside(t *testing.T) {
 		} else if status.Code(err) == codes.PermissionDenied {
 			refused[what]++
 		}
-		if after := w.outsideShop(); !maps.Equal(before, after) {
+		after := w.outsideShop()
+		for fact, was := range before { // the team may take its own IDs from anybody
+			fewer := strings.Count(after[fact], "/ns/shop/") < strings.Count(was, "/ns/shop/")
+			if what == "delete entry" && strings.HasPrefix(fact, "names of") && fewer {
+				before[fact] = after[fact]
+			}
+			// It may also take the other team's from its own workloads.
+			if what != "create entry" && strings.Contains(fact, "k8s:ns:shop") && onlyLost(was, after[fact]) {
+				before[fact] = after[fact]
+			}
+		}
+		if !maps.Equal(before, after) {
 			maps.DeleteFunc(after, func(k, v string) bool { return before[k] == v })
 			t.Fatalf("step %d, %s (%v), has changed %v", step, what, err, after)
 		}

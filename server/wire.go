@@ -85,7 +85,7 @@ func (s *Server) makeServices() (err error) {
 	var scoped scopes.State
 	if whole != nil {
 		scoped = whole
-		s.scopes = scopes.New(scopes.Config{TrustDomain: c.TrustDomain, State: scoped, Writes: writes})
+		s.scopes = scopes.New(scopes.Config{TrustDomain: c.TrustDomain, State: scoped, Writes: writes, Now: c.Now})
 	}
 	s.rpc, err = rpc.New(rpc.Config{
 		Policy: s.access, Audit: c.Audit, ReadBarrier: cluster.ReadBarrier, Revision: c.State.Revision,
@@ -281,6 +281,7 @@ func (s *Server) makeServices() (err error) {
 	s.insight = insight.New(insight.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, Audit: c.Audit, Access: admitted, Census: s.census.Take,
 		Inventories: s.directory.Inventories, Agents: s.push, Issuer: s.issuance,
+		Withheld: s.issuance.Withheld, ServedIDs: s.issuance.ServedIDs, CheckSecret: s.secrets.CheckSecretAccess,
 		Activity: adapt.AuditOf(c.Audit).Activity,
 		Logs:     logs,
 	})
@@ -570,6 +571,7 @@ func (s *Server) checks() []checkup.Check {
 			s.planner.ExamineEntries(ctx, x)
 			s.insight.ExamineSurplus(ctx, x)
 		}},
+		{Name: "scopes", Run: s.scopes.ExamineStranded},
 		{Name: "intentions", Run: s.rules.Examine},
 		{Name: "secrets", Run: s.secrets.Examine},
 		{Name: "databases", Run: s.databases.Examine},

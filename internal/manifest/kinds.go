@@ -83,6 +83,7 @@ var scopes = Kind{
 		managedBy,
 	},
 	stored: []string{"since", "revision"},
+	unsent: []string{"stranded"},
 }
 
 var roleBindings = Kind{

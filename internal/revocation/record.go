@@ -169,3 +169,9 @@ func (s *Serial) UnmarshalText(text []byte) (err error) {
 	*s, err = ParseSerial(string(text))
 	return err
 }
+
+// Listed reports whether the record is a revocation that operators see.
+func (r *Record) Listed() bool {
+	void := r.Upstream == nil && r.HasAdoptedKey()
+	return !r.Deleted && !void
+}

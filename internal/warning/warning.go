@@ -82,6 +82,7 @@ const (
 	ScopeAllWorkloads Name = "scope-all-workloads"
 	ScopeDefaults     Name = "scope-defaults"
 	ScopeRolesEnd     Name = "scope-roles-end"
+	ScopeStrands      Name = "scope-strands"
 )
 
 // The files as a whole.
@@ -104,6 +105,6 @@ func Names() []Name {
 		RevocationLifted,
 		Unreachable, KeysDropped, AnyTenant, LoginSettings, CredentialsEnd, NameInUse, LooseEntries, NoLogin,
 		NamesRefused, NamesACMEPort, ScopeOverlaps, ScopeNoWorkloads, ScopeAllWorkloads, ScopeDefaults, ScopeRolesEnd,
-		MassDelete, NothingToDelete, ControllerRecords, BundleKept,
+		ScopeStrands, MassDelete, NothingToDelete, ControllerRecords, BundleKept,
 	}
 }

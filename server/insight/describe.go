@@ -95,7 +95,11 @@ func (s *Service) describeFromState(ctx context.Context, d *description) error {
 		d.Gaps = append(d.Gaps, gaps...)
 	}
 	pods := podsOf(d.Id, clusters, d.Sources)
-	d.Pods = first(d, "pods", pods)
+	if err := s.withheld(nil, d.Id); err != nil {
+		d.Blocked = err.Error()
+	} else {
+		d.Pods = first(d, "pods", pods)
+	}
 	for _, a := range first(d, "agents", s.agentsOf(d, pods)) {
 		d.Agents = append(d.Agents, api.AgentToWire(a))
 	}
@@ -114,7 +118,7 @@ func (s *Service) describeFromState(ctx context.Context, d *description) error {
 	// A list that is cut must not lose its denials.
 	slices.SortStableFunc(d.SecretPolicies, func(a, b *adminv1.SecretPolicy) int { return trueFirst(a.Deny, b.Deny) })
 	d.SecretPolicies = first(d, "secret policies", d.SecretPolicies)
-	return nil
+	return s.decideSecrets(ctx, d)
 }
 
 // first cuts a list, and says so.
@@ -145,8 +149,11 @@ func (s *Service) sourcesOf(id string) (out []*source) {
 	slices.SortFunc(entries, func(a, b *identity.Entry) int {
 		return cmp.Or(trueFirst(a.SPIFFEID == id, b.SPIFFEID == id), strings.Compare(a.ID, b.ID))
 	})
-	for _, e := range entries {
+	for i, e := range entries {
 		out = append(out, s.entrySource(e))
+		if i < maxItems { // the others are only counted
+			s.decideSource(out[i], e, id)
+		}
 	}
 	for _, k := range s.cfg.State.KubeClusters() {
 		cluster := []identity.Selector{identity.Selector("k8s:cluster:" + k.Name)}
@@ -154,11 +161,15 @@ func (s *Service) sourcesOf(id string) (out []*source) {
 			out = append(out, &source{Kind: "default", Name: k.Name, Why: fmt.Sprintf(
 				"a pod of kube cluster %s gets %s if no entry matches it, or if its entry keeps the default",
 				k.Name, k.DefaultID)})
+			s.decideSource(out[len(out)-1], &identity.Entry{
+				ID: identity.DefaultEntryID(k.Name), SPIFFEID: s.cfg.TrustDomain.IDString() + k.DefaultID,
+			}, id)
 		}
 	}
 	for _, a := range s.cfg.State.ACMEAccounts() {
 		if a.SPIFFEID == id {
 			out = append(out, &source{Kind: "acme", Name: a.Name, Why: "the clients of this ACME account order it"})
+			s.decideSource(out[len(out)-1], nil, id)
 		}
 	}
 	if a, ok := s.cfg.State.Agent(id); ok {
@@ -192,6 +203,7 @@ func (s *Service) entrySource(e *identity.Entry) *source {
 		out.Kind, out.Why = "template", "a workload with "+with+" gets "+e.SPIFFEID
 	}
 	if e.Expired(s.cfg.Now()) {
+		out.Withheld = true
 		out.Why = "the entry expired at " + e.ExpiresAt.UTC().Format(time.RFC3339) + ", and gives nothing any more"
 	}
 	return out

@@ -67,6 +67,9 @@ func (s *Service) ExplainEntries(ctx context.Context,
 				out.Refusal = "no entry matches"
 			}
 		}
+		if err := s.agentRefused(w.selectors); err != nil {
+			out.SpiffeIds, out.Refusal = nil, err.Error()
+		}
 		resp.Workloads = append(resp.Workloads, out)
 	}
 	return resp, nil

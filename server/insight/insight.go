@@ -15,6 +15,9 @@ import (
 	"iter"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secret"
@@ -50,6 +53,11 @@ type Config struct {
 	Logs *logsearch.Logs
 	// Activity is audit.Log.Activity.
 	Activity func() []audit.Minute
+	// These are methods of issuance.Service, and secrets.Service.CheckSecretAccess. If they are nil, the answers go by
+	// the records alone.
+	Withheld    func(*identity.Entry, spiffeid.ID) error
+	ServedIDs   func([]identity.Selector) []string
+	CheckSecret func(context.Context, *adminv1.CheckSecretAccessRequest) (*adminv1.CheckSecretAccessResponse, error)
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.

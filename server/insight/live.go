@@ -269,7 +269,11 @@ func (s *Service) ownIdentities(ctx context.Context,
 }
 
 func (s *Service) idsOf(w usage.Workload) (ids []string) {
-	if len(w.Entries) > 0 {
+	switch {
+	case len(w.Entries) == 0:
+	case s.cfg.ServedIDs != nil:
+		ids = s.cfg.ServedIDs(w.Selectors)
+	default:
 		ids, _, _ = s.cfg.Issuer.ExpectedIDs(w.Selectors)
 	}
 	return ids

@@ -30,7 +30,7 @@ const (
 )
 
 // kinds is a set of kinds of changes, in the order of kindNames.
-type kinds uint16
+type kinds uint32
 
 const (
 	ofEntries kinds = 1 << iota
@@ -47,7 +47,9 @@ const (
 	ofRefusals
 	ofTraffic
 	ofAudit
-	everything = ofAudit<<1 - 1
+	ofRevocations
+	ofRoles
+	everything = ofRoles<<1 - 1
 	// ofAgentState includes the rotation, which waits for agents.
 	ofAgentState = ofAgents | ofRotation
 	// ofOwn is what only one member knows.
@@ -56,7 +58,7 @@ const (
 
 var kindNames = []string{
 	"entries", "agents", "kube-clusters", "authorities", "rotation", "members", "seal", "federation", "intentions",
-	"secrets", "databases", "refusals", "traffic", "audit",
+	"secrets", "databases", "refusals", "traffic", "audit", "revocations", "roles",
 }
 
 func (k kinds) names() (out []string) {
@@ -129,6 +131,7 @@ func (s *Service) Apply(changes []identity.Change) {
 	for i := range changes {
 		c := &changes[i]
 		s.corpus.apply(c)
+		k |= ofRevocations.when(c.Revocation != "") | ofRoles.when(c.Scope != "" || c.RoleBinding != "")
 		k |= everything.when(c.Reset) | ofEntries.when(c.OldEntry != nil || c.NewEntry != nil) |
 			ofIntentions.when(c.OldIntention != nil || c.NewIntention != nil) | ofAgents.when(c.Agent != nil) |
 			ofKubeClusters.when(c.KubeCluster != "") | (ofAuthorities | ofAgents).when(c.Bundle) |

@@ -181,6 +181,19 @@ func (s *Service) clusterOf(sel []identity.Selector) (name string, known bool) {
 	return "", true
 }
 
+// checkID refuses an ID that is reserved for other entries.
+func (s *Service) checkID(e *identity.Entry, id spiffeid.ID, sel []identity.Selector) error {
+	// The holder of a downstream ID can have a CA signed, so no template or ordinary entry may give that ID.
+	if !e.Downstream {
+		if d, ok := s.cfg.State.Downstream(id.String()); ok {
+			return fmt.Errorf("%w: %s is the ID of a downstream cluster (entry %s), "+
+				"which only a downstream entry gives",
+				identity.ErrDenied, id, d.ID)
+		}
+	}
+	return s.cfg.Access.CheckGrant(e, id, sel)
+}
+
 func (s *Service) expandEntry(e *identity.Entry, sel []identity.Selector) (grant, error) {
 	g := grant{entry: e}
 	t, err := s.templateOf(e)
@@ -190,15 +203,7 @@ func (s *Service) expandEntry(e *identity.Entry, sel []identity.Selector) (grant
 	if g.ID, err = t.ExpandID(s.cfg.TrustDomain, sel); err != nil {
 		return g, err
 	}
-	// The holder of a downstream ID can have a CA signed, so no template or ordinary entry may give that ID.
-	if !e.Downstream {
-		if d, ok := s.cfg.State.Downstream(g.ID.String()); ok {
-			return g, fmt.Errorf("%w: %s is the ID of a downstream cluster (entry %s), "+
-				"which only a downstream entry gives",
-				identity.ErrDenied, g.ID, d.ID)
-		}
-	}
-	if err := s.cfg.Access.CheckGrant(e, g.ID, sel); err != nil {
+	if err := s.checkID(e, g.ID, sel); err != nil {
 		return g, err
 	}
 	for _, n := range e.DNSNames {

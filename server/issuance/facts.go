@@ -97,8 +97,9 @@ func (s *Service) KnownFacts(sel []identity.Selector) (all []identity.Selector, 
 // Rehearse returns the IDs that a workload with exactly these selectors would get, for an operator. The error says why
 // there are none, or why a matching entry gives nothing.
 func (s *Service) Rehearse(sel []identity.Selector) (ids []string, err error) {
-	grants, unusable, err := s.Entitled(sel, s.cfg.Now())
+	grants, unusable, err := s.entitledIfUnblocked(sel, s.cfg.Now())
+	grants, blocked := s.unblocked(grants, s.cfg.Now())
 	grants, outside := s.certifiable(grants)
 	ids, _ = idsOf(grants)
-	return ids, errors.Join(err, unusable, outside)
+	return ids, errors.Join(err, blocked, unusable, outside)
 }

@@ -151,11 +151,13 @@ func (s *Service) CheckSecretAccess(_ context.Context,
 				identity.ErrInvalid, id, s.cfg.TrustDomain.IDString())
 		}
 	}
-	d := s.askPolicies(req.Ids, req.Name, can[0])
+	d, unblocked := s.decide(req.Ids, req.Name, can[0]), s.askPolicies(req.Ids, req.Name, can[0])
 	resp := &adminv1.CheckSecretAccessResponse{Allowed: d.Allowed, Reason: "no policy allows it"}
 	switch {
 	case d.Allowed:
 		resp.Reason, resp.Policy = "policy "+d.Policy.Key()+" allows it", write.PolicyToWire(d.Policy)
+	case unblocked.Allowed:
+		resp.Reason = "policy " + unblocked.Policy.Key() + " would allow it, but a revocation blocks " + unblocked.ID
 	case d.Policy != nil:
 		resp.Reason, resp.Policy = "policy "+d.Policy.Key()+" denies it, and deny wins", write.PolicyToWire(d.Policy)
 	case d.Guarded:

@@ -173,18 +173,20 @@ func (x *DescribeIdentityRequest) GetId() string {
 
 // DescribeIdentityResponse has at most 50 items in each list, and 10 events. gaps says what was left out.
 type DescribeIdentityResponse struct {
-	state          protoimpl.MessageState             `protogen:"open.v1"`
-	Id             string                             `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`                             // in full
-	MemberId       string                             `protobuf:"bytes,2,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"` // that answered
-	Sources        []*DescribeIdentityResponse_Source `protobuf:"bytes,3,rep,name=sources,proto3" json:"sources,omitempty"`
-	Pods           []*DescribeIdentityResponse_Pod    `protobuf:"bytes,4,rep,name=pods,proto3" json:"pods,omitempty"`     // that run now and are entitled to it
-	Agents         []*Agent                           `protobuf:"bytes,5,rep,name=agents,proto3" json:"agents,omitempty"` // the agent with this ID, and those that its entries name or its pods' nodes have
-	Svids          []*Event                           `protobuf:"bytes,6,rep,name=svids,proto3" json:"svids,omitempty"`   // newest first
-	Refusals       []*Event                           `protobuf:"bytes,7,rep,name=refusals,proto3" json:"refusals,omitempty"`
-	Outbound       []*v1.Intention                    `protobuf:"bytes,8,rep,name=outbound,proto3" json:"outbound,omitempty"` // rules whose source matches it
-	Inbound        []*v1.Intention                    `protobuf:"bytes,9,rep,name=inbound,proto3" json:"inbound,omitempty"`   // rules whose destination matches it
-	SecretPolicies []*SecretPolicy                    `protobuf:"bytes,10,rep,name=secret_policies,json=secretPolicies,proto3" json:"secret_policies,omitempty"`
-	Gaps           []string                           `protobuf:"bytes,11,rep,name=gaps,proto3" json:"gaps,omitempty"` // sentences
+	state          protoimpl.MessageState                `protogen:"open.v1"`
+	Id             string                                `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`                             // in full
+	MemberId       string                                `protobuf:"bytes,2,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"` // that answered
+	Sources        []*DescribeIdentityResponse_Source    `protobuf:"bytes,3,rep,name=sources,proto3" json:"sources,omitempty"`
+	Pods           []*DescribeIdentityResponse_Pod       `protobuf:"bytes,4,rep,name=pods,proto3" json:"pods,omitempty"`     // that run now and are entitled to it
+	Agents         []*Agent                              `protobuf:"bytes,5,rep,name=agents,proto3" json:"agents,omitempty"` // the agent with this ID, and those that its entries name or its pods' nodes have
+	Svids          []*Event                              `protobuf:"bytes,6,rep,name=svids,proto3" json:"svids,omitempty"`   // newest first
+	Refusals       []*Event                              `protobuf:"bytes,7,rep,name=refusals,proto3" json:"refusals,omitempty"`
+	Outbound       []*v1.Intention                       `protobuf:"bytes,8,rep,name=outbound,proto3" json:"outbound,omitempty"` // rules whose source matches it
+	Inbound        []*v1.Intention                       `protobuf:"bytes,9,rep,name=inbound,proto3" json:"inbound,omitempty"`   // rules whose destination matches it
+	SecretPolicies []*SecretPolicy                       `protobuf:"bytes,10,rep,name=secret_policies,json=secretPolicies,proto3" json:"secret_policies,omitempty"`
+	Gaps           []string                              `protobuf:"bytes,11,rep,name=gaps,proto3" json:"gaps,omitempty"`       // sentences
+	Blocked        string                                `protobuf:"bytes,12,opt,name=blocked,proto3" json:"blocked,omitempty"` // why nobody gets the ID now, if a revocation blocks it
+	Overruled      []*DescribeIdentityResponse_Overruled `protobuf:"bytes,13,rep,name=overruled,proto3" json:"overruled,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -292,6 +294,20 @@ func (x *DescribeIdentityResponse) GetSecretPolicies() []*SecretPolicy {
 func (x *DescribeIdentityResponse) GetGaps() []string {
 	if x != nil {
 		return x.Gaps
+	}
+	return nil
+}
+
+func (x *DescribeIdentityResponse) GetBlocked() string {
+	if x != nil {
+		return x.Blocked
+	}
+	return ""
+}
+
+func (x *DescribeIdentityResponse) GetOverruled() []*DescribeIdentityResponse_Overruled {
+	if x != nil {
+		return x.Overruled
 	}
 	return nil
 }
@@ -1010,20 +1026,90 @@ func (x *SearchResponse_Hit) GetDetail() string {
 	return ""
 }
 
+// Overruled is a capability that one of secret_policies allows, and that the ID does not get.
+type DescribeIdentityResponse_Overruled struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Prefix        string                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"` // these two name the policy
+	Id            string                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	Capability    string                 `protobuf:"bytes,3,opt,name=capability,proto3" json:"capability,omitempty"`
+	Why           string                 `protobuf:"bytes,4,opt,name=why,proto3" json:"why,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeIdentityResponse_Overruled) Reset() {
+	*x = DescribeIdentityResponse_Overruled{}
+	mi := &file_api_admin_v1_insight_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeIdentityResponse_Overruled) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeIdentityResponse_Overruled) ProtoMessage() {}
+
+func (x *DescribeIdentityResponse_Overruled) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_insight_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeIdentityResponse_Overruled.ProtoReflect.Descriptor instead.
+func (*DescribeIdentityResponse_Overruled) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_insight_proto_rawDescGZIP(), []int{3, 0}
+}
+
+func (x *DescribeIdentityResponse_Overruled) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+func (x *DescribeIdentityResponse_Overruled) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *DescribeIdentityResponse_Overruled) GetCapability() string {
+	if x != nil {
+		return x.Capability
+	}
+	return ""
+}
+
+func (x *DescribeIdentityResponse_Overruled) GetWhy() string {
+	if x != nil {
+		return x.Why
+	}
+	return ""
+}
+
 // Source is one reason why a workload gets the ID.
 type DescribeIdentityResponse_Source struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`   // entry, template (an entry with a template), default (of a kube cluster), agent or member
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`   // of the entry, kube cluster, agent or member
-	Why           string                 `protobuf:"bytes,3,opt,name=why,proto3" json:"why,omitempty"`     // a sentence
-	Entry         *Entry                 `protobuf:"bytes,4,opt,name=entry,proto3" json:"entry,omitempty"` // of the first two kinds
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`          // entry, template (an entry with a template), default (of a kube cluster), agent or member
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`          // of the entry, kube cluster, agent or member
+	Why           string                 `protobuf:"bytes,3,opt,name=why,proto3" json:"why,omitempty"`            // a sentence
+	Entry         *Entry                 `protobuf:"bytes,4,opt,name=entry,proto3" json:"entry,omitempty"`        // of the first two kinds
+	Withheld      bool                   `protobuf:"varint,5,opt,name=withheld,proto3" json:"withheld,omitempty"` // it does not give the ID now, and why has the reason
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DescribeIdentityResponse_Source) Reset() {
 	*x = DescribeIdentityResponse_Source{}
-	mi := &file_api_admin_v1_insight_proto_msgTypes[13]
+	mi := &file_api_admin_v1_insight_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1035,7 +1121,7 @@ func (x *DescribeIdentityResponse_Source) String() string {
 func (*DescribeIdentityResponse_Source) ProtoMessage() {}
 
 func (x *DescribeIdentityResponse_Source) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_insight_proto_msgTypes[13]
+	mi := &file_api_admin_v1_insight_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1048,7 +1134,7 @@ func (x *DescribeIdentityResponse_Source) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeIdentityResponse_Source.ProtoReflect.Descriptor instead.
 func (*DescribeIdentityResponse_Source) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_insight_proto_rawDescGZIP(), []int{3, 0}
+	return file_api_admin_v1_insight_proto_rawDescGZIP(), []int{3, 1}
 }
 
 func (x *DescribeIdentityResponse_Source) GetKind() string {
@@ -1079,6 +1165,13 @@ func (x *DescribeIdentityResponse_Source) GetEntry() *Entry {
 	return nil
 }
 
+func (x *DescribeIdentityResponse_Source) GetWithheld() bool {
+	if x != nil {
+		return x.Withheld
+	}
+	return false
+}
+
 type DescribeIdentityResponse_Pod struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Cluster        string                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
@@ -1093,7 +1186,7 @@ type DescribeIdentityResponse_Pod struct {
 
 func (x *DescribeIdentityResponse_Pod) Reset() {
 	*x = DescribeIdentityResponse_Pod{}
-	mi := &file_api_admin_v1_insight_proto_msgTypes[14]
+	mi := &file_api_admin_v1_insight_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1105,7 +1198,7 @@ func (x *DescribeIdentityResponse_Pod) String() string {
 func (*DescribeIdentityResponse_Pod) ProtoMessage() {}
 
 func (x *DescribeIdentityResponse_Pod) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_insight_proto_msgTypes[14]
+	mi := &file_api_admin_v1_insight_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1118,7 +1211,7 @@ func (x *DescribeIdentityResponse_Pod) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeIdentityResponse_Pod.ProtoReflect.Descriptor instead.
 func (*DescribeIdentityResponse_Pod) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_insight_proto_rawDescGZIP(), []int{3, 1}
+	return file_api_admin_v1_insight_proto_rawDescGZIP(), []int{3, 2}
 }
 
 func (x *DescribeIdentityResponse_Pod) GetCluster() string {
@@ -1180,7 +1273,7 @@ type ListLaggingAgentsResponse_Lagging struct {
 
 func (x *ListLaggingAgentsResponse_Lagging) Reset() {
 	*x = ListLaggingAgentsResponse_Lagging{}
-	mi := &file_api_admin_v1_insight_proto_msgTypes[17]
+	mi := &file_api_admin_v1_insight_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1192,7 +1285,7 @@ func (x *ListLaggingAgentsResponse_Lagging) String() string {
 func (*ListLaggingAgentsResponse_Lagging) ProtoMessage() {}
 
 func (x *ListLaggingAgentsResponse_Lagging) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_insight_proto_msgTypes[17]
+	mi := &file_api_admin_v1_insight_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1290,7 +1383,7 @@ const file_api_admin_v1_insight_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06detail\x18\x02 \x01(\tR\x06detail\")\n" +
 	"\x17DescribeIdentityRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"\xf6\x06\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"\xec\b\n" +
 	"\x18DescribeIdentityResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12O\n" +
@@ -1303,12 +1396,22 @@ const file_api_admin_v1_insight_proto_rawDesc = "" +
 	"\ainbound\x18\t \x03(\v2\x1e.countersign.mesh.v1.IntentionR\ainbound\x12K\n" +
 	"\x0fsecret_policies\x18\n" +
 	" \x03(\v2\".countersign.admin.v1.SecretPolicyR\x0esecretPolicies\x12\x12\n" +
-	"\x04gaps\x18\v \x03(\tR\x04gaps\x1au\n" +
+	"\x04gaps\x18\v \x03(\tR\x04gaps\x12\x18\n" +
+	"\ablocked\x18\f \x01(\tR\ablocked\x12V\n" +
+	"\toverruled\x18\r \x03(\v28.countersign.admin.v1.DescribeIdentityResponse.OverruledR\toverruled\x1ae\n" +
+	"\tOverruled\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\x12\x1e\n" +
+	"\n" +
+	"capability\x18\x03 \x01(\tR\n" +
+	"capability\x12\x10\n" +
+	"\x03why\x18\x04 \x01(\tR\x03why\x1a\x91\x01\n" +
 	"\x06Source\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x10\n" +
 	"\x03why\x18\x03 \x01(\tR\x03why\x121\n" +
-	"\x05entry\x18\x04 \x01(\v2\x1b.countersign.admin.v1.EntryR\x05entry\x1a\xa4\x01\n" +
+	"\x05entry\x18\x04 \x01(\v2\x1b.countersign.admin.v1.EntryR\x05entry\x12\x1a\n" +
+	"\bwithheld\x18\x05 \x01(\bR\bwithheld\x1a\xa4\x01\n" +
 	"\x03Pod\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x12\n" +
@@ -1408,69 +1511,71 @@ func file_api_admin_v1_insight_proto_rawDescGZIP() []byte {
 	return file_api_admin_v1_insight_proto_rawDescData
 }
 
-var file_api_admin_v1_insight_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_api_admin_v1_insight_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_api_admin_v1_insight_proto_goTypes = []any{
-	(*SearchRequest)(nil),                     // 0: countersign.admin.v1.SearchRequest
-	(*SearchResponse)(nil),                    // 1: countersign.admin.v1.SearchResponse
-	(*DescribeIdentityRequest)(nil),           // 2: countersign.admin.v1.DescribeIdentityRequest
-	(*DescribeIdentityResponse)(nil),          // 3: countersign.admin.v1.DescribeIdentityResponse
-	(*Event)(nil),                             // 4: countersign.admin.v1.Event
-	(*ListEventsRequest)(nil),                 // 5: countersign.admin.v1.ListEventsRequest
-	(*ListEventsResponse)(nil),                // 6: countersign.admin.v1.ListEventsResponse
-	(*ListLaggingAgentsRequest)(nil),          // 7: countersign.admin.v1.ListLaggingAgentsRequest
-	(*ListLaggingAgentsResponse)(nil),         // 8: countersign.admin.v1.ListLaggingAgentsResponse
-	(*WatchChangesRequest)(nil),               // 9: countersign.admin.v1.WatchChangesRequest
-	(*Changes)(nil),                           // 10: countersign.admin.v1.Changes
-	(*SearchResponse_Group)(nil),              // 11: countersign.admin.v1.SearchResponse.Group
-	(*SearchResponse_Hit)(nil),                // 12: countersign.admin.v1.SearchResponse.Hit
-	(*DescribeIdentityResponse_Source)(nil),   // 13: countersign.admin.v1.DescribeIdentityResponse.Source
-	(*DescribeIdentityResponse_Pod)(nil),      // 14: countersign.admin.v1.DescribeIdentityResponse.Pod
-	nil,                                       // 15: countersign.admin.v1.Event.DetailsEntry
-	nil,                                       // 16: countersign.admin.v1.Event.NodeNamesEntry
-	(*ListLaggingAgentsResponse_Lagging)(nil), // 17: countersign.admin.v1.ListLaggingAgentsResponse.Lagging
-	(*Agent)(nil),                             // 18: countersign.admin.v1.Agent
-	(*v1.Intention)(nil),                      // 19: countersign.mesh.v1.Intention
-	(*SecretPolicy)(nil),                      // 20: countersign.admin.v1.SecretPolicy
-	(*timestamppb.Timestamp)(nil),             // 21: google.protobuf.Timestamp
-	(*Entry)(nil),                             // 22: countersign.admin.v1.Entry
+	(*SearchRequest)(nil),                      // 0: countersign.admin.v1.SearchRequest
+	(*SearchResponse)(nil),                     // 1: countersign.admin.v1.SearchResponse
+	(*DescribeIdentityRequest)(nil),            // 2: countersign.admin.v1.DescribeIdentityRequest
+	(*DescribeIdentityResponse)(nil),           // 3: countersign.admin.v1.DescribeIdentityResponse
+	(*Event)(nil),                              // 4: countersign.admin.v1.Event
+	(*ListEventsRequest)(nil),                  // 5: countersign.admin.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),                 // 6: countersign.admin.v1.ListEventsResponse
+	(*ListLaggingAgentsRequest)(nil),           // 7: countersign.admin.v1.ListLaggingAgentsRequest
+	(*ListLaggingAgentsResponse)(nil),          // 8: countersign.admin.v1.ListLaggingAgentsResponse
+	(*WatchChangesRequest)(nil),                // 9: countersign.admin.v1.WatchChangesRequest
+	(*Changes)(nil),                            // 10: countersign.admin.v1.Changes
+	(*SearchResponse_Group)(nil),               // 11: countersign.admin.v1.SearchResponse.Group
+	(*SearchResponse_Hit)(nil),                 // 12: countersign.admin.v1.SearchResponse.Hit
+	(*DescribeIdentityResponse_Overruled)(nil), // 13: countersign.admin.v1.DescribeIdentityResponse.Overruled
+	(*DescribeIdentityResponse_Source)(nil),    // 14: countersign.admin.v1.DescribeIdentityResponse.Source
+	(*DescribeIdentityResponse_Pod)(nil),       // 15: countersign.admin.v1.DescribeIdentityResponse.Pod
+	nil,                                        // 16: countersign.admin.v1.Event.DetailsEntry
+	nil,                                        // 17: countersign.admin.v1.Event.NodeNamesEntry
+	(*ListLaggingAgentsResponse_Lagging)(nil),  // 18: countersign.admin.v1.ListLaggingAgentsResponse.Lagging
+	(*Agent)(nil),                              // 19: countersign.admin.v1.Agent
+	(*v1.Intention)(nil),                       // 20: countersign.mesh.v1.Intention
+	(*SecretPolicy)(nil),                       // 21: countersign.admin.v1.SecretPolicy
+	(*timestamppb.Timestamp)(nil),              // 22: google.protobuf.Timestamp
+	(*Entry)(nil),                              // 23: countersign.admin.v1.Entry
 }
 var file_api_admin_v1_insight_proto_depIdxs = []int32{
 	11, // 0: countersign.admin.v1.SearchResponse.groups:type_name -> countersign.admin.v1.SearchResponse.Group
-	13, // 1: countersign.admin.v1.DescribeIdentityResponse.sources:type_name -> countersign.admin.v1.DescribeIdentityResponse.Source
-	14, // 2: countersign.admin.v1.DescribeIdentityResponse.pods:type_name -> countersign.admin.v1.DescribeIdentityResponse.Pod
-	18, // 3: countersign.admin.v1.DescribeIdentityResponse.agents:type_name -> countersign.admin.v1.Agent
+	14, // 1: countersign.admin.v1.DescribeIdentityResponse.sources:type_name -> countersign.admin.v1.DescribeIdentityResponse.Source
+	15, // 2: countersign.admin.v1.DescribeIdentityResponse.pods:type_name -> countersign.admin.v1.DescribeIdentityResponse.Pod
+	19, // 3: countersign.admin.v1.DescribeIdentityResponse.agents:type_name -> countersign.admin.v1.Agent
 	4,  // 4: countersign.admin.v1.DescribeIdentityResponse.svids:type_name -> countersign.admin.v1.Event
 	4,  // 5: countersign.admin.v1.DescribeIdentityResponse.refusals:type_name -> countersign.admin.v1.Event
-	19, // 6: countersign.admin.v1.DescribeIdentityResponse.outbound:type_name -> countersign.mesh.v1.Intention
-	19, // 7: countersign.admin.v1.DescribeIdentityResponse.inbound:type_name -> countersign.mesh.v1.Intention
-	20, // 8: countersign.admin.v1.DescribeIdentityResponse.secret_policies:type_name -> countersign.admin.v1.SecretPolicy
-	21, // 9: countersign.admin.v1.Event.time:type_name -> google.protobuf.Timestamp
-	21, // 10: countersign.admin.v1.Event.not_after:type_name -> google.protobuf.Timestamp
-	15, // 11: countersign.admin.v1.Event.details:type_name -> countersign.admin.v1.Event.DetailsEntry
-	16, // 12: countersign.admin.v1.Event.node_names:type_name -> countersign.admin.v1.Event.NodeNamesEntry
-	21, // 13: countersign.admin.v1.ListEventsRequest.since:type_name -> google.protobuf.Timestamp
-	21, // 14: countersign.admin.v1.ListEventsRequest.until:type_name -> google.protobuf.Timestamp
-	4,  // 15: countersign.admin.v1.ListEventsResponse.events:type_name -> countersign.admin.v1.Event
-	21, // 16: countersign.admin.v1.ListEventsResponse.searched_to:type_name -> google.protobuf.Timestamp
-	17, // 17: countersign.admin.v1.ListLaggingAgentsResponse.agents:type_name -> countersign.admin.v1.ListLaggingAgentsResponse.Lagging
-	12, // 18: countersign.admin.v1.SearchResponse.Group.hits:type_name -> countersign.admin.v1.SearchResponse.Hit
-	22, // 19: countersign.admin.v1.DescribeIdentityResponse.Source.entry:type_name -> countersign.admin.v1.Entry
-	21, // 20: countersign.admin.v1.ListLaggingAgentsResponse.Lagging.seen_at:type_name -> google.protobuf.Timestamp
-	0,  // 21: countersign.admin.v1.Insight.Search:input_type -> countersign.admin.v1.SearchRequest
-	2,  // 22: countersign.admin.v1.Insight.DescribeIdentity:input_type -> countersign.admin.v1.DescribeIdentityRequest
-	5,  // 23: countersign.admin.v1.Insight.ListEvents:input_type -> countersign.admin.v1.ListEventsRequest
-	7,  // 24: countersign.admin.v1.Insight.ListLaggingAgents:input_type -> countersign.admin.v1.ListLaggingAgentsRequest
-	9,  // 25: countersign.admin.v1.Insight.WatchChanges:input_type -> countersign.admin.v1.WatchChangesRequest
-	1,  // 26: countersign.admin.v1.Insight.Search:output_type -> countersign.admin.v1.SearchResponse
-	3,  // 27: countersign.admin.v1.Insight.DescribeIdentity:output_type -> countersign.admin.v1.DescribeIdentityResponse
-	6,  // 28: countersign.admin.v1.Insight.ListEvents:output_type -> countersign.admin.v1.ListEventsResponse
-	8,  // 29: countersign.admin.v1.Insight.ListLaggingAgents:output_type -> countersign.admin.v1.ListLaggingAgentsResponse
-	10, // 30: countersign.admin.v1.Insight.WatchChanges:output_type -> countersign.admin.v1.Changes
-	26, // [26:31] is the sub-list for method output_type
-	21, // [21:26] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	20, // 6: countersign.admin.v1.DescribeIdentityResponse.outbound:type_name -> countersign.mesh.v1.Intention
+	20, // 7: countersign.admin.v1.DescribeIdentityResponse.inbound:type_name -> countersign.mesh.v1.Intention
+	21, // 8: countersign.admin.v1.DescribeIdentityResponse.secret_policies:type_name -> countersign.admin.v1.SecretPolicy
+	13, // 9: countersign.admin.v1.DescribeIdentityResponse.overruled:type_name -> countersign.admin.v1.DescribeIdentityResponse.Overruled
+	22, // 10: countersign.admin.v1.Event.time:type_name -> google.protobuf.Timestamp
+	22, // 11: countersign.admin.v1.Event.not_after:type_name -> google.protobuf.Timestamp
+	16, // 12: countersign.admin.v1.Event.details:type_name -> countersign.admin.v1.Event.DetailsEntry
+	17, // 13: countersign.admin.v1.Event.node_names:type_name -> countersign.admin.v1.Event.NodeNamesEntry
+	22, // 14: countersign.admin.v1.ListEventsRequest.since:type_name -> google.protobuf.Timestamp
+	22, // 15: countersign.admin.v1.ListEventsRequest.until:type_name -> google.protobuf.Timestamp
+	4,  // 16: countersign.admin.v1.ListEventsResponse.events:type_name -> countersign.admin.v1.Event
+	22, // 17: countersign.admin.v1.ListEventsResponse.searched_to:type_name -> google.protobuf.Timestamp
+	18, // 18: countersign.admin.v1.ListLaggingAgentsResponse.agents:type_name -> countersign.admin.v1.ListLaggingAgentsResponse.Lagging
+	12, // 19: countersign.admin.v1.SearchResponse.Group.hits:type_name -> countersign.admin.v1.SearchResponse.Hit
+	23, // 20: countersign.admin.v1.DescribeIdentityResponse.Source.entry:type_name -> countersign.admin.v1.Entry
+	22, // 21: countersign.admin.v1.ListLaggingAgentsResponse.Lagging.seen_at:type_name -> google.protobuf.Timestamp
+	0,  // 22: countersign.admin.v1.Insight.Search:input_type -> countersign.admin.v1.SearchRequest
+	2,  // 23: countersign.admin.v1.Insight.DescribeIdentity:input_type -> countersign.admin.v1.DescribeIdentityRequest
+	5,  // 24: countersign.admin.v1.Insight.ListEvents:input_type -> countersign.admin.v1.ListEventsRequest
+	7,  // 25: countersign.admin.v1.Insight.ListLaggingAgents:input_type -> countersign.admin.v1.ListLaggingAgentsRequest
+	9,  // 26: countersign.admin.v1.Insight.WatchChanges:input_type -> countersign.admin.v1.WatchChangesRequest
+	1,  // 27: countersign.admin.v1.Insight.Search:output_type -> countersign.admin.v1.SearchResponse
+	3,  // 28: countersign.admin.v1.Insight.DescribeIdentity:output_type -> countersign.admin.v1.DescribeIdentityResponse
+	6,  // 29: countersign.admin.v1.Insight.ListEvents:output_type -> countersign.admin.v1.ListEventsResponse
+	8,  // 30: countersign.admin.v1.Insight.ListLaggingAgents:output_type -> countersign.admin.v1.ListLaggingAgentsResponse
+	10, // 31: countersign.admin.v1.Insight.WatchChanges:output_type -> countersign.admin.v1.Changes
+	27, // [27:32] is the sub-list for method output_type
+	22, // [22:27] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_insight_proto_init() }
@@ -1486,7 +1591,7 @@ func file_api_admin_v1_insight_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_admin_v1_insight_proto_rawDesc), len(file_api_admin_v1_insight_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -239,17 +239,18 @@ func (x *ApplyRequest) GetRecords() []*ManifestRecord {
 }
 
 type ApplyOptions struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	Records         uint32                 `protobuf:"varint,1,opt,name=records,proto3" json:"records,omitempty"`                                          // how many follow, so that a part is never taken for the whole
-	Owner           string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`                                               // becomes the managed_by of every record
-	Prune           bool                   `protobuf:"varint,3,opt,name=prune,proto3" json:"prune,omitempty"`                                              // delete the owner's other records
-	TakeFrom        string                 `protobuf:"bytes,4,opt,name=take_from,json=takeFrom,proto3" json:"take_from,omitempty"`                         // another owner, whose records may pass to this one
-	AllowEmpty      bool                   `protobuf:"varint,5,opt,name=allow_empty,json=allowEmpty,proto3" json:"allow_empty,omitempty"`                  // accept that there are no records
-	AllowMassDelete bool                   `protobuf:"varint,6,opt,name=allow_mass_delete,json=allowMassDelete,proto3" json:"allow_mass_delete,omitempty"` // accept that prune deletes many
-	Strict          bool                   `protobuf:"varint,7,opt,name=strict,proto3" json:"strict,omitempty"`                                            // change nothing if a warning blocks
-	Untried         bool                   `protobuf:"varint,8,opt,name=untried,proto3" json:"untried,omitempty"`                                          // do not ask the API servers of kube clusters
-	IgnoreOwners    bool                   `protobuf:"varint,9,opt,name=ignore_owners,json=ignoreOwners,proto3" json:"ignore_owners,omitempty"`            // change records whoever manages them, as the single calls do; not with owner
-	Unlisted        bool                   `protobuf:"varint,10,opt,name=unlisted,proto3" json:"unlisted,omitempty"`                                       // also report the stored records that the caller can see and the files do not have
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Records uint32                 `protobuf:"varint,1,opt,name=records,proto3" json:"records,omitempty"` // how many follow, so that a part is never taken for the whole
+	// OWNER@SCOPE or @SCOPE limits the call to one scope, in a form that an older member refuses.
+	Owner           string `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`                                               // becomes the managed_by of every record
+	Prune           bool   `protobuf:"varint,3,opt,name=prune,proto3" json:"prune,omitempty"`                                              // delete the owner's other records
+	TakeFrom        string `protobuf:"bytes,4,opt,name=take_from,json=takeFrom,proto3" json:"take_from,omitempty"`                         // another owner, whose records may pass to this one
+	AllowEmpty      bool   `protobuf:"varint,5,opt,name=allow_empty,json=allowEmpty,proto3" json:"allow_empty,omitempty"`                  // accept that there are no records
+	AllowMassDelete bool   `protobuf:"varint,6,opt,name=allow_mass_delete,json=allowMassDelete,proto3" json:"allow_mass_delete,omitempty"` // accept that prune deletes many
+	Strict          bool   `protobuf:"varint,7,opt,name=strict,proto3" json:"strict,omitempty"`                                            // change nothing if a warning blocks
+	Untried         bool   `protobuf:"varint,8,opt,name=untried,proto3" json:"untried,omitempty"`                                          // do not ask the API servers of kube clusters
+	IgnoreOwners    bool   `protobuf:"varint,9,opt,name=ignore_owners,json=ignoreOwners,proto3" json:"ignore_owners,omitempty"`            // change records whoever manages them, as the single calls do; not with owner
+	Unlisted        bool   `protobuf:"varint,10,opt,name=unlisted,proto3" json:"unlisted,omitempty"`                                       // also report the stored records that the caller can see and the files do not have
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }

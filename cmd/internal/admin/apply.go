@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -99,12 +100,14 @@ to --owner and you give --prune.
 // manifestCommand completes diff or apply.
 func (a *admin) manifestCommand(dry bool, cmd *cobra.Command) *cobra.Command {
 	var paths []string
+	var scope string
 	o := &adminv1.ApplyOptions{}
 	a.flags(cmd)
 	f := cmd.Flags()
 	fileFlags(cmd, &paths, &o.AllowEmpty)
 	f.StringVar(&o.Owner, "owner", "", "mark the records as this owner's, such as git")
 	f.BoolVar(&o.Prune, "prune", false, "delete the records of --owner that the files do not have")
+	f.StringVar(&scope, "scope", "", "change and prune only the records of this scope")
 	f.StringVar(&o.TakeFrom, "take-from", "", "transfer records from this owner to --owner")
 	f.BoolVar(&o.AllowMassDelete, "allow-mass-delete", false,
 		"let --prune delete more than 100 records, or more than 3 and more than half of the owner's")
@@ -113,6 +116,14 @@ func (a *admin) manifestCommand(dry bool, cmd *cobra.Command) *cobra.Command {
 	f.BoolVar(&o.Untried, "untried", false, "register kube clusters even if their API servers cannot be reached yet")
 	cmd.Args = cobra.NoArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		switch {
+		case strings.Contains(o.Owner, "@"):
+			return manifest.CheckOwner(o.Owner)
+		case scope != "":
+			o.Owner += "@" + scope
+		case f.Changed("scope"):
+			return fmt.Errorf("%w: --scope is empty: name a scope, or leave the flag out", identity.ErrInvalid)
+		}
 		in, err := readFiles(cmd, paths, o.AllowEmpty)
 		if err != nil {
 			return err
@@ -124,6 +135,9 @@ func (a *admin) manifestCommand(dry bool, cmd *cobra.Command) *cobra.Command {
 		answer, err := a.sendManifests(cmd, in.Records, o, dry)
 		if len(answer.GetFaults()) > 0 {
 			return a.reportFaults(cmd, answer.Faults, err)
+		}
+		if scope != "" && strings.Contains(fmt.Sprint(err), fmt.Sprintf("owner %q", o.Owner)) {
+			return fmt.Errorf("%w: this member runs an older version, which has no --scope", identity.ErrPrecondition)
 		}
 		if err == nil && o.Unlisted && !answer.UnlistedKnown {
 			const older = "this member runs an older version, which ignores --unlisted"

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -79,11 +80,18 @@ domain. Rules are listed, not evaluated: countersign intention check decides a c
 func identityTable(d *adminv1.DescribeIdentityResponse) (t cli.Table) {
 	t.Names = []string{d.Id}
 	addRow(&t, "identity", d.Id)
+	if d.Blocked != "" {
+		addRow(&t, "blocked", d.Blocked)
+	}
 	if len(d.Sources) == 0 {
 		addRow(&t, "given by", "nothing in this cluster: see countersign entry create")
 	}
 	for _, x := range d.Sources {
-		addRow(&t, "given by", x.Kind+" "+x.Name+": "+x.Why)
+		label := "given by"
+		if x.Withheld {
+			label = "not given by"
+		}
+		addRow(&t, label, x.Kind+" "+x.Name+": "+x.Why)
 	}
 	for _, p := range d.Pods {
 		addRow(&t, "pod", p.Namespace+"/"+p.Name+" on node "+p.Node+" of kube cluster "+p.Cluster)
@@ -102,7 +110,16 @@ func identityTable(d *adminv1.DescribeIdentityResponse) (t cli.Table) {
 		if p.Deny {
 			verb = "may not "
 		}
-		addRow(&t, "secrets", verb+strings.Join(p.Can, ", ")+" "+p.Prefix+" (as "+p.Id+")")
+		can := slices.Clone(p.Can)
+		for _, o := range d.Overruled {
+			if o.Prefix == p.Prefix && o.Id == p.Id {
+				can = slices.DeleteFunc(can, func(c string) bool { return c == o.Capability })
+				addRow(&t, "secrets", "may not "+o.Capability+" "+p.Prefix+": "+o.Why)
+			}
+		}
+		if p.Deny || len(can) > 0 {
+			addRow(&t, "secrets", verb+strings.Join(can, ", ")+" "+p.Prefix+" (as "+p.Id+")")
+		}
 	}
 	for _, e := range d.Svids {
 		addRow(&t, "SVID", fmt.Sprintf("%s %s by member %s, until %s, %s", timeCell(e.Time), e.Action,

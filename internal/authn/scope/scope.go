@@ -1,7 +1,7 @@
 // Package scope decides what lies within an identity.Scope. It is pure.
 //
-// The rule is about effects. A scoped admin decides who may use the scope's services and secrets. It never changes the
-// identities of a workload that lacks the scope's selectors, and obtains no ID, name or secret outside the scope.
+// The rule is about effects. A scoped admin decides who may use the scope's services and secrets. From a workload that
+// lacks the scope's selectors it can only take the scope's IDs, and it obtains no ID, name or secret outside the scope.
 // change.go judges what it may change or obtain, and see.go what it may read. Whatever they do not know is outside.
 package scope
 

@@ -34,8 +34,11 @@ func (set Set) anyID(f func(identity.Pattern) bool) bool {
 	return slices.ContainsFunc(set, func(s *identity.Scope) bool { return slices.ContainsFunc(s.IDs, f) })
 }
 
-// SeesEntry reports whether an entry can give an ID of a scope.
+// SeesEntry reports whether an entry can give an ID of a scope, or selects only its workloads.
 func (set Set) SeesEntry(template string, sel []identity.Selector) bool {
+	if set.HasWorkload(sel) {
+		return true
+	}
 	if !strings.Contains(template, "{") {
 		return set.HasID(template)
 	}

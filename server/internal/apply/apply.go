@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 	"sync/atomic"
 
 	"google.golang.org/grpc"
@@ -254,15 +255,18 @@ func shortPlace(place string) string {
 }
 
 func checkOptions(o *adminv1.ApplyOptions) (err error) {
-	for _, name := range []string{o.Owner, o.TakeFrom} {
+	owner, scope, scoped := strings.Cut(o.Owner, "@")
+	for _, name := range []string{owner, o.TakeFrom} {
 		if name != "" {
 			err = errors.Join(err, manifest.CheckOwner(name))
 		}
 	}
 	switch {
-	case o.Owner == "" && (o.Prune || o.TakeFrom != ""):
+	case scoped && scope == "":
+		return fmt.Errorf("%w: the name of the scope is empty", identity.ErrInvalid)
+	case owner == "" && (o.Prune || o.TakeFrom != ""):
 		return fmt.Errorf("%w: --prune and --take-from need --owner, such as --owner git", identity.ErrInvalid)
-	case o.Owner != "" && o.IgnoreOwners:
+	case owner != "" && o.IgnoreOwners:
 		return fmt.Errorf("%w: an owner, and ignore_owners", identity.ErrInvalid)
 	}
 	return err

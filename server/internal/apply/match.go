@@ -45,6 +45,7 @@ func (k *kind[T]) match(x *run, records []manifest.Record) {
 	m.leftOver()
 	var changes, keyless []*change
 	for _, p := range m.pairs {
+		x.listed = append(x.listed, cmp.Or(p.next, p.old))
 		if m.settle(p) {
 			c := k.newChange(p)
 			if changes = append(changes, c); c.key == "" {
@@ -215,7 +216,7 @@ func (m *matcher[T]) leftOver() {
 			continue
 		}
 		if owner != "" {
-			x.owned++
+			x.owned = append(x.owned, r)
 		}
 		if _, claimed := m.claimed[r]; claimed {
 			continue

@@ -7,7 +7,10 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
@@ -35,6 +38,7 @@ var errConflict = fmt.Errorf("%w: nothing was changed: try again", identity.ErrU
 type run struct {
 	*Service
 	options *adminv1.ApplyOptions
+	scope   string // that the caller has named
 	dry     bool
 	now     time.Time
 
@@ -48,18 +52,23 @@ type run struct {
 	steps    []*change // of txn
 	revision uint64    // of the committed transaction
 
-	unchanged, owned, pruned int
-	skipped                  int // records of the controller
-	faults                   []string
-	denied                   bool
-	warnings                 []*adminv1.Warning  // those that belong to no change
-	entryAccepts             map[string][]string // by ID, the warnings that the files' entries accept
-	unlisted                 []*adminv1.UnlistedRecord
+	listed, owned []any // the records of the files, and the stored ones of the owner
+
+	unchanged, pruned int
+	skipped           int // records of the controller
+	faults            []string
+	denied            bool
+	warnings          []*adminv1.Warning  // those that belong to no change
+	entryAccepts      map[string][]string // by ID, the warnings that the files' entries accept
+	unlisted          []*adminv1.UnlistedRecord
 }
 
 func (s *Service) newRun(ctx context.Context, options *adminv1.ApplyOptions, dry bool) *run {
+	owner, scope, _ := strings.Cut(options.Owner, "@")
+	options = proto.CloneOf(options)
+	options.Owner = owner
 	return &run{
-		Service: s, options: options, dry: dry, now: s.cfg.Now(), sees: s.visible(ctx),
+		Service: s, options: options, scope: scope, dry: dry, now: s.cfg.Now(), sees: s.visible(ctx),
 		entryAccepts: map[string][]string{},
 	}
 }
@@ -68,9 +77,13 @@ func (s *Service) newRun(ctx context.Context, options *adminv1.ApplyOptions, dry
 func (x *run) run(ctx context.Context, records []manifest.Record) error {
 	// 1. Find the changes.
 	x.present, x.txn.Since = x.readAll()
+	if err := x.chooseScope(ctx); err != nil {
+		return err
+	}
 	for _, k := range kinds() {
 		k.match(x, records)
 	}
+	x.checkOneScope(ctx)
 	x.checkExtent(len(records))
 	x.sortChanges()
 	x.future = x.newFuture()
@@ -137,14 +150,14 @@ func (x *run) checkExtent(records int) {
 		x.changes = slices.DeleteFunc(x.changes, func(c *change) bool { return c.Change == deletion && c.Place == "" })
 		return
 	}
-	if x.options.AllowMassDelete || x.pruned <= fewRecords || x.pruned <= manyRecords && 2*x.pruned <= x.owned {
+	if x.options.AllowMassDelete || x.pruned <= fewRecords || (x.pruned <= manyRecords && 2*x.pruned <= len(x.owned)) {
 		return
 	}
 	const format = "--prune would delete %d of the %d records of %s: if that is meant, apply needs --allow-mass-delete"
 	if x.dry { // a diff is how to see what would go
-		x.warnf(warning.MassDelete, "", nil, format, x.pruned, x.owned, x.options.Owner)
+		x.warnf(warning.MassDelete, "", nil, format, x.pruned, len(x.owned), x.options.Owner)
 	} else {
-		x.faultf("", format, x.pruned, x.owned, x.options.Owner)
+		x.faultf("", format, x.pruned, len(x.owned), x.options.Owner)
 	}
 }
 
@@ -259,7 +272,7 @@ func (x *run) commit(ctx context.Context) (err error) {
 	events := make([]audit.Event, len(x.changes))
 	for i, c := range x.changes {
 		e := x.event(ctx, c)
-		e.Details = append(e.Details, c.details...)
+		e.Details = slices.Concat(e.Details, c.details, c.write.Replaced())
 		if c.Place != "" {
 			e.Details = append(e.Details, audit.Detail{Key: "file", Value: c.Place})
 		}
@@ -318,5 +331,6 @@ func (x *run) details() audit.Details {
 	return audit.Details{
 		{Key: "owner", Value: x.options.Owner}, {Key: "prune", Value: strconv.FormatBool(x.options.Prune)},
 		{Key: "changes", Value: strconv.Itoa(len(x.changes))}, {Key: "unchanged", Value: strconv.Itoa(x.unchanged)},
+		{Key: "scope", Value: rpc.ShortText(x.scope)},
 	}
 }

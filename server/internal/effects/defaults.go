@@ -107,11 +107,26 @@ func (p *plan) compareScopeDefaults(old, k *identity.KubeCluster) {
 		})) > 0
 	}
 	var names []string
+	var affected scope.Set
 	for _, s := range p.view.Scopes() {
 		if namesPods(&identity.Entry{Selectors: s.Selectors}) && outside(&s, k) && !outside(&s, old) {
-			names = append(names, s.Name)
+			names, affected = append(names, s.Name), append(affected, &s)
 		}
 	}
 	p.warnOf(LocksOut, warning.ScopeDefaults, "its default IDs lie outside these scopes, whose operators then cannot "+
 		"manage entries that match its pods: %s. Add those IDs, or a selector k8s:cluster, to the scopes", names)
+	if len(affected) == 0 {
+		return
+	}
+	before := scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: p.view.Before.KubeClusters()}
+	after := scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: p.view.KubeClusters()}
+	all := scope.SetOf(p.view.Scopes())
+	entries, _ := p.view.Entries("", 0)
+	var stranded []string
+	for _, e := range entries {
+		if !e.Expired(p.now) && affected.Manages(e, before) && !all.Manages(e, after) {
+			stranded = append(stranded, Describe(e))
+		}
+	}
+	p.WarnStranded(stranded)
 }

@@ -7,6 +7,8 @@ import (
 	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/warning"
 )
@@ -101,6 +103,31 @@ func (r *Report) WarnAll(name warning.Name, texts []string) {
 	for _, text := range texts {
 		r.Warn(name, "%s", text)
 	}
+}
+
+// WarnStranded warns if a change leaves any records to no team. It takes their texts from Describe.
+func (r *Report) WarnStranded(records []string) {
+	const sentences = 10 // the last one counts the rest
+	for n := 1; len(records) > 0; n++ {
+		part := records
+		if n < sentences {
+			part = records[:min(len(records), maxNamed)]
+		}
+		records = records[len(part):]
+		r.Warn(warning.ScopeStrands, "these records stay in force, but no team can manage them any more: %s. "+
+			"Delete those that are not meant to stay", Some(part))
+	}
+}
+
+// Describe names a record that a scope can hold, for people.
+func Describe(record any) string {
+	switch r := record.(type) {
+	case *identity.Entry:
+		return fmt.Sprintf("%s (%s)", scope.NameOf(r), r.SPIFFEID)
+	case *identity.Intention:
+		return fmt.Sprintf("%s (%s to %s)", scope.NameOf(r), r.Action, r.To)
+	}
+	return scope.NameOf(record)
 }
 
 // add keeps the names of the warnings beyond the limit, so that accepting the first ones does not hide them.

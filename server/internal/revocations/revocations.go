@@ -123,8 +123,7 @@ func (s *Service) find(ctx context.Context, name string, toShow bool) (*revocati
 
 func listed(ctx context.Context, r *revocation.Record) bool {
 	set, limited := scope.From(ctx)
-	void := r.Upstream == nil && r.HasAdoptedKey()
-	return !r.Deleted && !void && (!limited || set.Holds(r.Subject()))
+	return r.Listed() && (!limited || set.Holds(r.Subject()))
 }
 
 // DeleteRevocation lets the covered SVIDs count again, and ends a block.

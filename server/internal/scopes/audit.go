@@ -30,7 +30,7 @@ func auditReads() map[string]scope.Rule {
 }
 
 // seesEvent reports whether a record is about an ID, secret or workload of a scope, or about the scope itself. An
-// admin's record goes by its subjects alone. It names the stored record that a refused call was about, so the caller
+// admin's record does not go by its caller. It names the stored record that a refused call was about, so the caller
 // could otherwise read any record by trying to delete it.
 func seesEvent(set scope.Set, e *adminv1.Event) bool {
 	ofSecrets, ofScopes := strings.Contains(e.Action, "secret"), strings.HasSuffix(e.Action, "_scope")
@@ -38,15 +38,23 @@ func seesEvent(set scope.Set, e *adminv1.Event) bool {
 		return set.HasID(subject) || ofScopes && set.HasName(subject) ||
 			(ofSecrets || strings.Contains(subject, "/")) && set.HasSecret(subject)
 	}
-	return slices.ContainsFunc(e.Subjects, about) || hasWorkload(set, e.Workload) ||
-		e.WhoKind != "admin" && !strings.HasPrefix(e.Action, "admin.") && set.HasID(e.Who)
+	return slices.ContainsFunc(e.Subjects, about) || hasWorkload(set, e.Workload) || seesChange(set, e) ||
+		(e.WhoKind != "admin" && !strings.HasPrefix(e.Action, "admin.") && set.HasID(e.Who))
 }
 
 // seesLine is false for a damaged line.
 func seesLine(set scope.Set, line string) bool {
 	r, err := audit.Parse([]byte(line))
-	return err == nil && seesEvent(set, &adminv1.Event{
+	if err != nil {
+		return false
+	}
+	details := make(map[string]string, len(r.Details))
+	for _, d := range r.Details {
+		details[d.Key] = d.Value
+	}
+	return seesEvent(set, &adminv1.Event{
 		Action: string(r.Action), Who: r.Who.ID, WhoKind: r.Who.Kind, Subjects: r.Subjects, Workload: r.Workload,
+		Outcome: string(r.Outcome), Details: details,
 	})
 }
 

@@ -81,6 +81,9 @@ func (s *Service) describeIdentity(set scope.Set, req *adminv1.DescribeIdentityR
 	d.Agents = nil
 	only(&d.Outbound, func(r *meshv1.Intention) bool { return seesRule(set, r) })
 	only(&d.SecretPolicies, func(p *adminv1.SecretPolicy) bool { return seesPolicy(set, p) })
+	only(&d.Overruled, func(o *adminv1.DescribeIdentityResponse_Overruled) bool {
+		return set.SeesPolicy(o.Prefix, o.Id)
+	})
 	for _, events := range []*[]*adminv1.Event{&d.Svids, &d.Refusals} {
 		only(events, func(e *adminv1.Event) bool { return seesEvent(set, e) })
 	}
@@ -126,7 +129,7 @@ func explainEntries(set scope.Set, req *adminv1.ExplainEntriesRequest,
 
 // isOfRecords reports whether a part of countersign check is about records that a scope can hold.
 func isOfRecords(check string) bool {
-	return check == "entries" || check == "intentions" || check == "secrets"
+	return check == "entries" || check == "intentions" || check == "secrets" || check == "scopes"
 }
 
 // LimitChecks makes the other parts do nothing for a scoped admin, who would not get their findings.
@@ -145,6 +148,9 @@ func LimitChecks(all []checkup.Check) []checkup.Check {
 func (s *Service) limitFindings(set scope.Set, resp *adminv1.ExamineResponse) error {
 	only(&resp.Examined, isOfRecords)
 	only(&resp.Findings, func(f *adminv1.Finding) bool {
+		if f.Check == "scopes" { // ExamineStranded has limited them
+			return true
+		}
 		if id, ok := strings.CutPrefix(f.Where, "entry "); ok {
 			e, ok := s.cfg.State.Entry(id)
 			return ok && set.Holds(e)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
@@ -25,6 +26,7 @@ const maxOverlaps = 5
 // Revision, unless that is 0.
 func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 	type record = identity.Scope
+	records := sync.OnceValue(func() *inventory { return s.takeInventory(after, s.cfg.Now()) })
 	return &write.Kind[record]{
 		Table: "scopes", Key: func(r *record) string { return r.Name },
 		Revision: func(r *record) uint64 { return r.Revision },
@@ -40,17 +42,26 @@ func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 		Plan: func(_ context.Context, r *effects.Report, old, next *record) (write.Write[record], error) {
 			if next == nil {
 				describeDeletion(r, after, old)
+				records().strand(r, old, &record{})
 				return write.ByKey[record](s.cfg.State.DeleteScope, old.Name), nil
 			}
 			was, stored := cmp.Or(old, &record{}), *next
 			stored.Since = was.Since
 			describeChange(r, was, next)
 			effects.Examine(r, old, &stored, func(x *record) { examine(r, s.cfg.TrustDomain, after, x) })
+			put := *next
+			put.Stranded = was.Stranded
+			if old != nil && mayStrand(old, next) {
+				put.Stranded = records().strand(r, old, next)
+			}
+			if s.cfg.State.Level() < levelStranded {
+				put.Stranded = nil
+			}
 			return func(ctx context.Context) (record, error) {
 				if old == nil {
 					return s.cfg.State.CreateScope(ctx, *next)
 				}
-				return s.cfg.State.UpdateScope(ctx, *next, next.Revision)
+				return s.cfg.State.UpdateScope(ctx, put, next.Revision)
 			}, nil
 		},
 	}
@@ -79,10 +90,11 @@ func describeChange(r *effects.Report, old, next *identity.Scope) {
 	}
 }
 
+func without[T comparable](a, b []T) []T {
+	return slices.DeleteFunc(slices.Clone(a), func(x T) bool { return slices.Contains(b, x) })
+}
+
 func compare[T ~string](r *effects.Report, name, what string, old, next []T) {
-	without := func(a, b []T) []T {
-		return slices.DeleteFunc(slices.Clone(a), func(x T) bool { return slices.Contains(b, x) })
-	}
 	if added := without(next, old); len(added) > 0 {
 		r.Gain("the admins of scope %s get the %s %s", name, what, effects.Some(added))
 	}

@@ -20,6 +20,11 @@ func seesRule(set scope.Set, r *meshv1.Intention) bool { return set.SeesRule(r.G
 
 func seesPolicy(set scope.Set, p *adminv1.SecretPolicy) bool { return set.SeesPolicy(p.Prefix, p.Id) }
 
+func seesRole(set scope.Set, role string) bool {
+	_, name := identity.AdminRole(role).Split()
+	return set.HasName(name)
+}
+
 func (s *Service) seesEntryWithID(set scope.Set, id string) bool {
 	e, ok := s.cfg.State.Entry(id)
 	return ok && set.SeesEntry(e.SPIFFEID, e.Selectors)
@@ -135,10 +140,7 @@ func limitClusters(set scope.Set, resp *adminv1.ListKubeClustersResponse) error 
 }
 
 func limitBindings(set scope.Set, resp *adminv1.ListRoleBindingsResponse) error {
-	only(&resp.Bindings, func(b *adminv1.RoleBinding) bool {
-		_, name := identity.AdminRole(b.Role).Split()
-		return set.HasName(name)
-	})
+	only(&resp.Bindings, func(b *adminv1.RoleBinding) bool { return seesRole(set, b.Role) })
 	return nil
 }
 

@@ -7,6 +7,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/protobuf/proto"
@@ -26,12 +27,14 @@ type Config struct {
 	TrustDomain spiffeid.TrustDomain
 	State       State
 	Writes      *write.Path
+	Now         func() time.Time
 }
 
 // State is the replicated state; package store documents the methods.
 type State interface {
 	Reader
 	writer
+	Level() uint32
 	Entry(id string) (*identity.Entry, bool)
 	Intention(id string) (*identity.Intention, bool)
 }
@@ -44,6 +47,7 @@ type writer interface {
 
 // Reader reads the scopes, and the records that bear on one.
 type Reader interface {
+	recordReader
 	Scope(name string) (*identity.Scope, bool)
 	Scopes() []identity.Scope
 	KubeClusters() []identity.KubeCluster
@@ -84,11 +88,13 @@ func (s *Service) UpdateScope(ctx context.Context, req *adminv1.Scope) (*adminv1
 		return nil, err
 	}
 	next.ManagedBy, next.Revision = cmp.Or(next.ManagedBy, old.ManagedBy), req.Revision // omitting the owner keeps it
-	kept, _, err := write.Commit(ctx, s.cfg.Writes, s.Kind(s.cfg.State), old, &next)
+	kept, warnings, err := write.Commit(ctx, s.cfg.Writes, s.Kind(s.cfg.State), old, &next)
 	if err != nil {
 		return nil, fmt.Errorf("updating the scope: %w", err)
 	}
-	return s.describe(&kept), nil
+	out := s.describe(&kept)
+	out.Warnings = warnings
+	return out, nil
 }
 
 // DeleteScope deletes a scope, which ends the roles in it.

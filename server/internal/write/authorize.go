@@ -4,11 +4,14 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
+	"sync"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/precondition"
+	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
 )
@@ -46,7 +49,11 @@ func (p *Path) authorize(ctx context.Context, v *view.View, c *Change) (restsOn 
 		return nil, err
 	}
 	defaults := scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: v.Before.KubeClusters()}
-	if err := cmp.Or(set.CheckChange(c.Old, c.New, defaults), err); err != nil {
+	outside := set.CheckChange(c.Old, c.New, defaults)
+	if outside != nil {
+		set, outside = checkWithdrawal(v, c, set, defaults, outside)
+	}
+	if err := cmp.Or(outside, err); err != nil {
 		return nil, err
 	}
 	// Meanwhile the record could be moved out of the scope, or the scope be narrowed.
@@ -61,11 +68,45 @@ func (p *Path) authorize(ctx context.Context, v *view.View, c *Change) (restsOn 
 	return restsOn, nil
 }
 
-// Visible returns a function that reports whether a record counts for the caller's export, diff or apply. It returns
-// nil if all do.
-func (p *Path) Visible(ctx context.Context) func(record any) bool {
-	if set, limited := scope.From(ctx); limited {
-		return set.Holds
+// checkWithdrawal returns the one scope whose operators may take back an entry that is not within it, or a refusal.
+func checkWithdrawal(v *view.View, c *Change, set scope.Set, d scope.Defaults, refusal error) (scope.Set, error) {
+	old, next, _ := view.As[identity.Entry](c.Change)
+	if old == nil {
+		return nil, refusal
 	}
-	return nil
+	all := scope.SetOf(v.Before.Scopes())
+	keepsIDs := next != nil && next.SPIFFEID == old.SPIFFEID && slices.Equal(next.Selectors, old.Selectors) &&
+		next.ExpiresAt.Equal(old.ExpiresAt) && next.KeepDefault == old.KeepDefault
+	for _, s := range set {
+		if !scope.MayWithdraw(s, all, old, next, d) {
+			continue
+		}
+		if keepsIDs {
+			return scope.Set{s}, nil
+		}
+		gain := effects.WithdrawalAdds(v.Before, s, old, d)
+		if gain == "" {
+			return scope.Set{s}, nil
+		}
+		refusal = fmt.Errorf("%w: your role is limited to %s, and taking this entry from a workload could add access, "+
+			"because %s: ask an operator without a scope", identity.RefusedNoRole, set, gain)
+	}
+	return nil, refusal
+}
+
+// Visible returns a function that reports whether a record counts for the caller's export, diff or apply. It returns
+// nil if all do. A team's stranded entries count, so that they go when it drops them from its files.
+func (p *Path) Visible(ctx context.Context) func(record any) bool {
+	set, limited := scope.From(ctx)
+	if !limited {
+		return nil
+	}
+	all := sync.OnceValue(func() scope.Set { return scope.SetOf(p.state.Scopes()) })
+	return func(record any) bool {
+		if set.Holds(record) {
+			return true
+		}
+		e, ok := record.(*identity.Entry)
+		return ok && set.Lost(e) && (set.HasWorkload(e.Selectors) || set.OwnerOfIDs(e) != nil) && !all().Holds(e)
+	}
 }

@@ -133,6 +133,9 @@ func Find[T any](ctx context.Context, p *Path, key string, find func(string) (*T
 func Commit[T any](ctx context.Context, p *Path, k *Kind[T], old, next *T) (kept T, warnings []string, err error) {
 	c := k.change(old, next, &kept)
 	err = p.commit(ctx, c)
+	if err == nil {
+		rpc.About(ctx, "", c.Replaced()...)
+	}
 	if tried, ok := ctx.Value(triedKey{}).(*effects.Report); ok {
 		*tried = c.Report
 	}

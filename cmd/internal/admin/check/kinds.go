@@ -43,6 +43,7 @@ var Kinds = []Kind{
 	{"entries", "countersign entry list", "entries that have no effect, and workloads that match too many"},
 	{"powers", "countersign entry list -o wide",
 		"entries and role bindings for admins that are too broad, or give no role"},
+	{"scopes", "countersign scope list", "records that stay in force although no team can manage them any more"},
 	{"intentions", "countersign intention list",
 		"intentions that have no effect or override others, and limits that are nearly reached"},
 	{"secrets", "countersign secret list", "the same for secret policies, expired secrets, " +

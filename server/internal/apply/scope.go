@@ -1,0 +1,56 @@
+package apply
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn/scope"
+)
+
+// chooseScope limits the run to the scope that the caller has named, if any. It gives no role there.
+func (x *run) chooseScope(ctx context.Context) error {
+	if x.scope == "" {
+		return nil
+	}
+	if set, limited := scope.From(ctx); limited && !set.HasName(x.scope) {
+		return fmt.Errorf("%w: your role is limited to %s, and --scope is %.80q", identity.RefusedNoRole, set, x.scope)
+	}
+	s, ok := x.state.Scope(x.scope)
+	if !ok {
+		return fmt.Errorf("%w: scope %.80q: countersign scope list shows which there are",
+			identity.ErrNotFound, x.scope)
+	}
+	x.sees = x.visible(scope.With(ctx, scope.Set{s}))
+	return nil
+}
+
+// checkOneScope keeps the changes within the named scope. Without one, an admin of several scopes may prune only if the
+// result is the same for every scope that the files fit.
+func (x *run) checkOneScope(ctx context.Context) {
+	if x.scope != "" {
+		for _, c := range x.changes {
+			if c.records.New != nil && !x.sees(c.records.New) {
+				x.faultf(c.Place, "%s is outside scope %s: move it to other files", c.Name, x.scope)
+			}
+		}
+		return
+	}
+	set, _ := scope.From(ctx)
+	if !x.options.Prune || len(set) < 2 {
+		return
+	}
+	fits, ambiguous := false, false
+	for _, s := range set {
+		sees := x.visible(scope.With(ctx, scope.Set{s}))
+		ofAnother := func(record any) bool { return !sees(record) && x.sees(record) }
+		if !slices.ContainsFunc(x.listed, ofAnother) {
+			fits, ambiguous = true, ambiguous || slices.ContainsFunc(x.owned, ofAnother)
+		}
+	}
+	if !fits || ambiguous {
+		x.faultf("", "--prune covers one scope, and you have a role in %s: name the scope of these files with --scope",
+			set)
+	}
+}

@@ -1,0 +1,198 @@
+package server
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/servertest"
+)
+
+const (
+	billingEntry = "entries: {spiffe_id: '@/billing/api', selectors: [k8s:ns:shop, k8s:sa:bill]}\n"
+	narrowShop   = "scopes:\n- {name: shop, ids: '@/ns/shop/*', selectors: k8s:ns:shop}\n"
+	widenPayroll = "- {name: payroll, ids: ['@/ns/payroll/*', '@/billing/*'], selectors: k8s:ns:payroll}\n"
+)
+
+func (w *scopeWorld) applyAs(conn *grpc.ClientConn, file string, o *applyOptions) (answer string, _ error) {
+	res, err := applyWorld{w.secretsWorld, conn}.send(file, o, false)
+	return fmt.Sprint(res), err
+}
+
+// newBillingWorld gives shop the IDs below /billing, and an entry for one.
+func newBillingWorld(t *testing.T) (w *scopeWorld, entry *adminv1.Entry) {
+	w = newScopeWorld(t)
+	w.ok(w.local.DeleteSecretPolicy(t.Context(), secretPolicy("shop/ /uid/* read")))
+	s := teamScope("shop")
+	s.Ids = append(s.Ids, secretsTD+"/billing/*")
+	w.ok(w.scopes.UpdateScope(t.Context(), s))
+	return w, w.createEntry(t, &adminv1.Entry{
+		SpiffeId: secretsTD + "/billing/api", Selectors: []string{"k8s:ns:shop", "k8s:sa:bill"}, ManagedBy: "git",
+	})
+}
+
+func (w *scopeWorld) wantStranded(conn *grpc.ClientConn, want ...string) {
+	w.t.Helper()
+	res, err := adminv1.NewCheckupClient(conn).Examine(w.t.Context(), &adminv1.ExamineRequest{})
+	w.ok(res, err)
+	var got []string
+	for _, f := range res.Findings {
+		if f.Check == "scopes" {
+			got = append(got, f.Where)
+		}
+	}
+	slices.Sort(got)
+	if !slices.Equal(got, want) {
+		w.t.Errorf("stranded = %q, want %q", got, want)
+	}
+}
+
+func TestStrandedRecordsAreNamedUntilGone(t *testing.T) {
+	w, e := newBillingWorld(t)
+	shop, payroll := w.asScoped("operator@shop"), w.asScoped("operator@payroll")
+	w.ok(w.applyAs(shop, "intentions: {id: r, from: '@/a', to: '@/billing/api', action: allow}\n"+
+		"secret_policies: {prefix: shop/, id: '@/a', can: read}\n"+
+		"acme_accounts: {name: a, spiffe_id: '@/ns/shop/a', dns_names: a.shop.example.org}", &applyOptions{}))
+	w.wantStranded(w.root)
+	all := []string{"ACME account a", "entry " + e.Id, "intention r", "secret policy shop/ " + secretsTD + "/a"}
+	said, err := w.applyAs(w.root, narrowShop, &applyOptions{Strict: true})
+	servertest.WantCode(t, err, codes.FailedPrecondition)
+	updated, err := w.scopes.UpdateScope(t.Context(),
+		&adminv1.Scope{Name: "shop", Ids: teamScope("shop").Ids, Selectors: teamScope("shop").Selectors})
+	w.ok(updated, err)
+	for _, name := range append(all, "stay in force") {
+		if !strings.Contains(said, name) || !strings.Contains(fmt.Sprint(updated.Warnings), name) {
+			t.Errorf("apply says %s, and the update %q; want %q in both", said, updated.Warnings, name)
+		}
+	}
+	w.wantStranded(w.root, all...)
+	w.wantStranded(shop, all...)
+	w.wantStranded(payroll)
+
+	w.ok(w.applyAs(shop, billingEntry, pruning()))
+	w.ok(w.scopes.UpdateScope(t.Context(), teamScope("shop")))
+	w.wantStranded(w.root, "entry "+e.Id, "intention r")
+	w.ok(w.applyAs(shop, "entries: {spiffe_id: '@/ns/shop/web', selectors: k8s:ns:shop}", pruning()))
+	w.wantStranded(w.root, "intention r")
+
+	deleted, err := w.scopes.DeleteScope(t.Context(), &adminv1.ScopeRequest{Name: "shop"})
+	if !strings.Contains(fmt.Sprint(deleted), "/ns/shop/web") {
+		t.Errorf("deleting the scope: %v, %v; want its entry named", deleted, err)
+	}
+}
+
+func TestStrandedEntryIsWithdrawn(t *testing.T) {
+	const (
+		denial   = "secret_policies: {prefix: x/, id: '@/billing/*', can: read, deny: true}"
+		denyRule = "intentions: {from: '@/billing/api', to: '@/x', action: deny}"
+		allows   = "secret_policies: {prefix: x/, id: '@/ns/shop/*', can: read}"
+		guard    = "secret_policies: {prefix: x/, id: '@/billing/api', can: read, guarded: true}"
+	)
+	narrow := func(e *adminv1.Entry) { e.Selectors = append(e.Selectors, "k8s:pod-name:a") }
+	for name, c := range map[string]struct {
+		team, beside string
+		edit         func(*adminv1.Entry) // nil: delete it
+		refusal      string
+	}{
+		"the old team deletes":   {"shop", allows, nil, ""},
+		"the new team deletes":   {"payroll", "", nil, ""},
+		"the old team narrows":   {"shop", "", narrow, ""},
+		"it renames":             {"shop", "", func(e *adminv1.Entry) { e.SpiffeId = secretsTD + "/ns/shop/a" }, ""},
+		"it widens":              {"shop", "", func(e *adminv1.Entry) { e.Selectors = e.Selectors[:1] }, "outside"},
+		"it takes another ID":    {"shop", "", func(e *adminv1.Entry) { e.SpiffeId += "2" }, "outside"},
+		"it adds a name":         {"shop", "", func(e *adminv1.Entry) { e.DnsNames = []string{"a.b"} }, "outside"},
+		"the new team narrows":   {"payroll", "", narrow, "outside"},
+		"a denial would end":     {"shop", denial, nil, "add access"},
+		"also by narrowing":      {"shop", denial, narrow, "add access"},
+		"a deny rule would end":  {"shop", denyRule, nil, "add access"},
+		"the default reads more": {"payroll", allows, nil, "add access"},
+		"the ID is guarded":      {"payroll", guard, nil, "security"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w, e := newBillingWorld(t)
+			w.ok(w.applyAs(w.root, narrowShop+widenPayroll+c.beside, &applyOptions{}))
+			conn := w.asScoped(identity.AdminOperator.In(c.team))
+			w.wantStranded(conn, "entry "+e.Id)
+			admin := adminv1.NewAdminClient(conn)
+			e, err := admin.GetEntry(t.Context(), &adminv1.NameRequest{Name: e.Id})
+			w.ok(e, err)
+			if c.edit == nil {
+				_, err = admin.DeleteEntry(t.Context(), &adminv1.NameRequest{Name: e.Id})
+			} else {
+				c.edit(e)
+				_, err = admin.UpdateEntry(t.Context(), e)
+			}
+			if c.refusal == "" {
+				w.ok(nil, err)
+			} else {
+				w.wantDenied(err, c.refusal)
+			}
+		})
+	}
+}
+
+func TestPlatformEntryIsNotStranded(t *testing.T) {
+	w := newScopeWorld(t)
+	e := w.createEntry(t, &adminv1.Entry{SpiffeId: secretsTD + "/monitoring", Selectors: []string{"k8s:ns:shop"}})
+	w.wantStranded(w.root)
+	_, err := adminv1.NewAdminClient(w.asScoped("operator@shop")).DeleteEntry(t.Context(),
+		&adminv1.NameRequest{Name: e.Id})
+	w.wantDenied(err, "outside")
+}
+
+func TestPruneCoversOneScope(t *testing.T) {
+	w := newScopeWorld(t)
+	w.bind("shop", "operator@shop")
+	w.bind("payroll", "operator@payroll")
+	both := w.dialAdmin(t, w.mustLogIn(claims{"groups": []string{"shop", "payroll"}}))
+	const ours = "intentions: {id: ours, from: '@/a', to: '@/ns/shop/a', action: allow}"
+	const theirs = "intentions: {id: theirs, from: '@/a', to: '@/ns/payroll/a', action: allow}"
+	w.ok(w.applyAs(both, theirs, pruning()))
+	for _, c := range []struct {
+		conn               *grpc.ClientConn
+		file, owner, fault string
+	}{
+		{both, ours, "git", "--scope"}, {both, ours, "git@shop", ""}, {w.root, ours, "git@shop", ""},
+		{both, ours, "git@payroll", "outside"}, {both, ours, "git@mail", "limited to"},
+		{w.root, ours, "git@mail", "scope list"}, {both, ours, "git@", "empty"}, {both, ours, "@shop", "need --owner"},
+	} {
+		said, err := w.applyAs(c.conn, c.file, &applyOptions{Owner: c.owner, Prune: true})
+		if (err == nil) != (c.fault == "") || !strings.Contains(fmt.Sprint(said, err), c.fault) {
+			t.Errorf("%s: %s, %v; want the fault %q", c.owner, said, err, c.fault)
+		}
+		if _, ok := w.state.Intention("theirs"); !ok {
+			t.Fatalf("%s has pruned the other team's rule", c.owner)
+		}
+	}
+}
+
+func TestScopedAuditHasDeletions(t *testing.T) {
+	w := newRevocationWorld(t)
+	w.ok(w.applyAs(w.root, "entries:\n- {spiffe_id: '@/ns/{k8s:ns}/a', selectors: k8s:ns:shop}\n"+
+		"- {spiffe_id: '@/ns/{k8s:ns}/a', selectors: k8s:ns:payroll}\n"+
+		"intentions:\n- {from: '@/a', to: '@/ns/*', action: allow}\n- {from: '@/ns/*', to: '@/b', action: allow}\n"+
+		"secret_policies:\n- {prefix: /, id: '@/a', can: read}\n- {prefix: payroll/, id: '@/ns/*', can: read}\n"+
+		"role_bindings: {name: a, provider: company, group: a, role: reader, scope: shop}", pruning()))
+	w.ok(w.applyAs(w.root, "scopes: {name: mail, secrets: mail/}", pruning()))
+	res, err := adminv1.NewInsightClient(w.asScoped("reader@shop")).ListEvents(t.Context(),
+		&adminv1.ListEventsRequest{Outcome: "ok"})
+	w.ok(res, err)
+	seen := map[string]int{}
+	for _, e := range res.Events {
+		if !slices.Contains(e.Subjects, "shop/") { // the world begins with that policy
+			seen[e.Action]++
+		}
+	}
+	for _, action := range strings.Fields(`create_entry delete_entry create_intention delete_intention
+		set_secret_policy delete_secret_policy put_role_binding delete_role_binding`) {
+		if n := seen["admin."+action]; n != 1 {
+			t.Errorf("the team sees %s %d times, want once", action, n)
+		}
+	}
+}
