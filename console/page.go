@@ -71,6 +71,8 @@ const (
 	onAudit       kind = "audit"
 	onSeal        kind = "seal"
 	onDatabases   kind = "databases"
+	onRevocations kind = "revocations"
+	onRoles       kind = "roles"
 	// onTime is for what no member reports, such as free disk space: it happens a minute after each load.
 	onTime kind = "time"
 )
@@ -79,7 +81,8 @@ type navItem struct{ Path, Title string }
 
 var navigation = []navItem{
 	{"overview", "Overview"}, {"search", "Identities"}, {"agents", "Agents"}, {"services", "Services"},
-	{"rules", "Rules"}, {"secrets", "Secrets"}, {"federation", "Federation"}, {"acme", "ACME"}, {"audit", "Audit"},
+	{"rules", "Rules"}, {"secrets", "Secrets"}, {"federation", "Federation"}, {"acme", "ACME"},
+	{"revocations", "Revocations"}, {"teams", "Teams"}, {"audit", "Audit"},
 }
 
 // A failure is what the template "failure" shows in place of a part.

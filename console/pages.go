@@ -29,13 +29,13 @@ func otherPages() []page {
 	return []page{
 		{path: "identity", title: "Identity", nav: "search", subject: "id", parts: []part{{
 			name: "identity", title: "Where it comes from, and what it may do", load: loadIdentity,
-			on: []kind{onEntries, onKube, onRules, onSecrets, onRefusals, onTime},
+			on: []kind{onEntries, onKube, onRules, onSecrets, onRefusals, onRevocations, onTime},
 		}}},
 		{path: "entries", title: "Entries", nav: "search", parts: []part{
 			{name: "entry-list", title: "Who gets which name", on: []kind{onEntries, onTime}, load: loadEntries},
 		}},
 		{path: "explain", title: "Why has it no identity?", nav: "search", form: "explain-form", parts: []part{{
-			name: "nearest-entries", title: "The nearest entries", on: []kind{onEntries, onKube},
+			name: "nearest-entries", title: "The nearest entries", on: []kind{onEntries, onKube, onRevocations, onTime},
 			load: loadNearestEntries,
 		}}},
 		{path: "entry", title: "Entry", nav: "search", subject: "id", parts: []part{
@@ -57,7 +57,7 @@ func otherPages() []page {
 			fromLog("service-graph", "Who calls whom", loadServices, onRules),
 		}},
 		{path: "rules", title: "Rules", form: "rules-form", parts: []part{
-			{name: "rule-verdict", title: "Explanation", on: []kind{onRules, onTime}, load: loadVerdict},
+			{name: "rule-verdict", title: "Explanation", on: []kind{onRules, onRevocations, onTime}, load: loadVerdict},
 			{name: "rule-list", title: "Who may call whom", on: []kind{onRules}, load: loadRules},
 		}},
 		{path: "rule", title: "Rule", nav: "rules", subject: "id", parts: []part{
@@ -72,7 +72,10 @@ func otherPages() []page {
 			{name: "secret-list", title: "Names", on: []kind{onSecrets}, load: loadSecrets},
 		}},
 		{path: "secret", title: "Secret", nav: "secrets", subject: "name", form: "secret-form", parts: []part{
-			{name: "secret", title: "Permissions and versions", on: []kind{onSecrets}, load: loadSecret},
+			{
+				name: "secret", title: "Permissions and versions", load: loadSecret,
+				on: []kind{onSecrets, onRevocations, onTime},
+			},
 			fromLog("secret-uses", "Who read it", loadSecretUses),
 		}},
 		{path: "federation", title: "Federation", parts: []part{{
@@ -82,6 +85,13 @@ func otherPages() []page {
 		{path: "acme", title: "ACME", parts: []part{{
 			name: "acme-list", title: "Accounts", load: loadACMEAccounts, costly: true, on: []kind{onTime},
 		}}},
+		{path: "revocations", title: "Revocations", parts: []part{
+			{name: "revocation-list", title: "What is revoked", on: []kind{onRevocations}, load: loadRevocations},
+		}},
+		{path: "teams", title: "Teams", parts: []part{
+			{name: "scope-list", title: "Scopes", on: []kind{onRoles}, load: loadScopes},
+			{name: "binding-list", title: "Role bindings", on: []kind{onRoles}, load: loadRoleBindings},
+		}},
 		{path: "audit", title: "Audit log", form: "audit-form", parts: []part{
 			fromLog("audit-events", "Records, newest first", loadAudit, onAudit, onRefusals),
 		}},
@@ -95,6 +105,7 @@ func pageFuncs() template.FuncMap {
 		"federationState": words.FederationState, "decision": words.Decision, "intention": api.IntentionFromWire,
 		"shortDuration": shortDuration, "mismatch": words.Mismatch, "workloadName": workloadName,
 		"explainLink": explainLink, "ruleText": ruleText, "withoutScheme": withoutScheme, "unmatched": unmatched,
+		"ruleName":       ruleName,
 		"sentence":       auditwords.OfEvent,
 		"isDefaultEntry": func(id string) bool { return (&identity.Entry{ID: id}).IsDefault() },
 		"nameLink":       nameLink, "commandOn": commandOn, "list": func(s ...string) []string { return s },

@@ -220,7 +220,7 @@ func TestPagesMakeFewCallsThatOnlyRead(t *testing.T) {
 	allowed := strings.Fields(`DescribeIdentity ListEvents ListEntries GetEntry ListAgents GetAgent ListFederations
 		ListIntentions GetIntention IntentionStatus ExplainIntention ListTraffic ListMesh ListACMEAccounts
 		ListSecrets ShowSecret ListSecretPolicies CheckSecretAccess ListSecretUses
-		CountHolders ListWorkloads ExplainEntries`)
+		CountHolders ListWorkloads ExplainEntries ListRevocations ListScopes ListRoleBindings`)
 	view, used := pageViewer(t), map[string]bool{}
 	for _, address := range pagesAbout("a/b/c") {
 		calls := 0

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"html/template"
+	"regexp"
 	"strconv"
 	"strings"
 
@@ -109,4 +110,15 @@ func loadRuleDelivery(ctx context.Context, r request) (any, error) {
 		return nil, err
 	}
 	return adminv1.NewIntentionsClient(r.conn).IntentionStatus(ctx, &adminv1.IntentionStatusRequest{Ids: []string{id}})
+}
+
+// randomID matches the IDs that members choose.
+var randomID = regexp.MustCompile(`^[A-Z2-7]{26}$`)
+
+// ruleName returns the name that a rule's author gave it, or else what it says.
+func ruleName(r *meshv1.Intention) string {
+	if randomID.MatchString(r.GetId()) {
+		return ruleText(r)
+	}
+	return r.GetId()
 }
