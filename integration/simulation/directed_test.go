@@ -13,6 +13,8 @@ var directed = map[string]struct {
 	run    func(*world)
 }{
 	"block-a-denied-id": {[]string{revocations}, blockDeniedID},
+	"explain-blocks":    {[]string{revocations}, explainBlocks},
+	"narrow-a-scope":    {[]string{scopes}, narrowScope},
 	"undo-as-a-team":    {[]string{revocations, scopes}, undoAsTeam},
 	revokeAtASite:       {[]string{revocations}, func(w *world) { w.revokeAtHomeAndSite() }},
 	"lose-a-revocation": {[]string{revocations}, loseRevocation},

@@ -138,6 +138,11 @@ func (w *world) probes() (all []probe) {
 
 // watchWorkloads checks for the whole run that no workload gets too much, and while nothing is wrong, too little.
 func (w *world) watchWorkloads() {
+	for _, x := range w.workloads {
+		if x.node != nil {
+			w.spawn(func() { w.watchExplanations(x) })
+		}
+	}
 	for _, p := range w.probes() {
 		w.spawn(func() {
 			for ; ; w.sleep(p.every) {

@@ -280,11 +280,22 @@ func (m *model) scopeMayHave(id string, p period) bool {
 	})
 }
 
+func (m *model) scopeMustHave(id string, p period) bool {
+	return !slices.ContainsFunc(m.values(scopeFact, p), func(ids string) bool {
+		return !slices.Contains(strings.Fields(ids), id)
+	})
+}
+
 // scopeMayWrite reports whether a write stays within a scope that has these workloads and one secret. Its admin may
-// give the scope's IDs to the scope's workloads, and decide who may use its services and its secret.
+// give the scope's IDs to the scope's workloads, and decide who may use its services and its secret. It may take its
+// IDs from anybody, and those that it once had from its own workloads.
 func (m *model) scopeMayWrite(workloads []string, secret, fact, value string, p period) bool {
 	switch words := strings.Fields(fact); words[0] {
 	case "entry":
+		if value == "" {
+			return m.scopeMayHave(words[2], p) ||
+				(slices.Contains(workloads, words[1]) && m.scopeMayHave(words[2], period{}))
+		}
 		return slices.Contains(workloads, words[1]) && m.scopeMayHave(words[2], p) && value != powerful
 	case "revocation":
 		return m.scopeMayHave(words[1], p)

@@ -2,6 +2,7 @@ package simulation
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -24,12 +25,22 @@ const (
 
 // putScope gives the scope the first node, the guarded ID, and one or two others.
 // A new scope needs a new entry for its admin.
-func putScope(a *admin) {
+func putScope(a *admin) { a.putScope(ids[:1+a.rand.IntN(2)]) }
+
+func (a *admin) putScope(own []string) {
 	s := &adminv1.Scope{
-		Name: teamScope, Ids: append([]string{guardedID}, ids[:1+a.rand.IntN(2)]...), Secrets: []string{teamSecret},
+		Name: teamScope, Ids: append([]string{guardedID}, own...), Secrets: []string{teamSecret},
 		Selectors: []string{"agent:id:" + a.w.nodes[0].id},
 	}
-	if a.change(s, facts{scopeFact: valueOfScope(s)}) != nil || a.method != adminv1.Scopes_CreateScope_FullMethodName {
+	p, stored := period{from: a.w.trouble.horizon(0)}, &adminv1.Scope{}
+	lost := slices.DeleteFunc(slices.Clone(ids), func(id string) bool {
+		return slices.Contains(own, id) || !a.w.model.scopeMustHave(id, p)
+	})
+	if a.call(s, stored, facts{scopeFact: valueOfScope(s)}) != nil {
+		return
+	}
+	if a.method != adminv1.Scopes_CreateScope_FullMethodName {
+		a.w.check(strandedNamed, a.w.checkStranded(lost, stored.Warnings, p))
 		return
 	}
 	res, _ := a.at.admin().ListEntries(background, &adminv1.ListRequest{})
@@ -102,4 +113,46 @@ func (a *admin) checkScope(req any, changes facts, p period) error {
 		}
 	}
 	return nil
+}
+
+const strandedNamed = "a change of a scope names what it strands"
+
+// checkStranded requires a warning about the team's entries for the IDs that its scope has lost.
+func (w *world) checkStranded(lost, warnings []string, p period) error {
+	for _, id := range lost {
+		for _, x := range w.nodes[0].workloads {
+			if w.model.must(entryFact(x.name, id), p, present, federated) &&
+				!strings.Contains(strings.Join(warnings, " "), "("+id+")") {
+				return fmt.Errorf("the entry of %s for %s is stranded, and the warnings are %q", x.name, id, warnings)
+			}
+		}
+	}
+	return nil
+}
+
+// narrowScope strands an entry, and has the team delete it.
+func narrowScope(w *world) {
+	root, team := w.newAdmin(w.home.members[0], 0), w.newAdmin(w.home.members[0], 0)
+	x, e := w.workloads[0], &adminv1.Entry{}
+	id := ids[slices.IndexFunc(ids, func(id string) bool { return !w.model.mayHave(x.subject, id, period{}) })]
+	root.method = adminv1.Admin_CreateEntry_FullMethodName
+	w.must(root.call(&adminv1.Entry{SpiffeId: id, Selectors: x.selectors}, e, facts{entryFact(x.name, id): present}))
+	root.method = adminv1.Scopes_UpdateScope_FullMethodName
+	root.putScope([]string{id})
+	w.sleep(2 * atOnce)
+	root.putScope(nil)
+	w.sleep(2 * atOnce)
+	found, err := adminv1.NewCheckupClient(root.at).Examine(background, &adminv1.ExamineRequest{})
+	w.must(err)
+	if !strings.Contains(found.String(), e.Id) {
+		w.check(reported, fmt.Errorf("check does not name the stranded entry: %v", found))
+	}
+	hangUp := team.joinTeam()
+	if hangUp == nil {
+		w.must(errors.New("the team's admin gets no SVID"))
+	}
+	defer hangUp()
+	team.method = adminv1.Admin_DeleteEntry_FullMethodName
+	w.check(available, team.change(&adminv1.NameRequest{Name: e.Id}, facts{entryFact(x.name, id): ""}))
+	w.sleep(2 * atOnce)
 }
