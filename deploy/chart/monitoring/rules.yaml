@@ -51,11 +51,13 @@ groups:
 
       # A rebuild takes seconds. The saved copy keeps the alert firing until somebody has reviewed what was lost.
       - alert: CountersignStateDiverged
-        expr: max by (job) (countersign_state_diverged + countersign_state_saved_copies) > 0
+        expr: max by (job, instance) (countersign_state_diverged + countersign_state_saved_copies) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Members hold or held different states. A ban, a revocation or a key may have been lost.
+          summary: >-
+            The state of {{ $labels.instance }} differs or differed from another member's.
+            A ban, a revocation or a key may have been lost.
           command: countersign check
           runbook: docs/RUNBOOKS.md#countersignstatediverged
 
@@ -83,15 +85,17 @@ groups:
 
       - alert: CountersignNeedsCare
         expr: >-
-          max by (job) (countersign_degraded) > 0
-          or sum by (job) (increase(countersign_audit_failures_total[15m])) > 0
-          or sum by (job) (countersign_kube_cluster_faults) > 0
-          or min by (job) (countersign_disk_free_bytes / countersign_disk_size_bytes) < 0.1
+          max by (job, instance) (countersign_degraded) > 0
+          or sum by (job, instance) (increase(countersign_audit_failures_total[15m])) > 0
+          or sum by (job, instance) (countersign_kube_cluster_faults) > 0
+          or min by (job, instance) (countersign_disk_free_bytes / countersign_disk_size_bytes) < 0.1
           or job:countersign_ready_voters:sum < job:countersign_voters:max
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: Something needs care, such as a backup, an audit sink, a kube cluster, a disk or a member.
+          summary: >-
+            {{ with $labels.instance }}The member {{ . }} has trouble, such as with a backup, an audit sink, a kube
+            cluster or its disk.{{ else }}A member is down or cannot issue.{{ end }}
           command: countersign check
           runbook: docs/RUNBOOKS.md#countersignneedscare
 

@@ -66,6 +66,20 @@ tests:
       - {eval_time: 13m, expr: *firing, exp_samples: [*diverged]}
       - {eval_time: 17m, expr: *firing, exp_samples: []}
 
+  - name: alerts name the member
+    interval: 1m
+    input_series:
+      - {series: 'countersign_degraded{job="m", instance="a"}', values: 0x60}
+      - {series: 'countersign_degraded{job="m", instance="b"}', values: 1x60}
+      - {series: 'countersign_state_diverged{job="m", instance="c"}', values: 1x60}
+      - {series: 'countersign_state_saved_copies{job="m", instance="c"}', values: 0x60}
+    promql_expr_test:
+      - eval_time: 40m
+        expr: count by (alertname, instance) (ALERTS{alertstate="firing", instance!=""})
+        exp_samples:
+          - {labels: '{alertname="CountersignNeedsCare", instance="b"}', value: 1}
+          - {labels: '{alertname="CountersignStateDiverged", instance="c"}', value: 1}
+
   - name: of five members one is down, then two
     interval: 1m
     input_series:
