@@ -288,11 +288,13 @@ var house = map[string][]string{
 // serverLayers orders package server and its subpackages. Each may import only the layers before its own, so the
 // services in one layer reach each other only through the interfaces that they declare.
 var serverLayers = [][]string{
+	{"internal/rollcall"},
 	{"rpc"},
 	{"peers", "mtls", "usage"},
 	{"checkup", "servertest", "internal/nodenames", "internal/logsearch"},
 	{"access", "clock", "internal/holders", "internal/copies"},
 	{"internal/view"},
+	{"internal/gather"},
 	{"census", "internal/losses", "internal/effects"},
 	{"internal/write", "internal/joined"},
 	{

@@ -17,6 +17,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials"
 
 	"countersign.io/countersign/identity"
@@ -178,7 +179,7 @@ func (m *member) cluster() peers.Cluster {
 		Diverged:       func() error { return m.node.Agreement().Err() },
 		Refused:        m.refusals.explain,
 		Reports:        m.askReport,
-		Dial:           m.dialMember,
+		Dial:           m.dialForQuestion,
 	}
 }
 
@@ -268,8 +269,22 @@ func (m *member) adminRoles() map[spiffeid.ID]identity.AdminRole {
 
 // dialMember connects to the given member. Like raft, it connects directly and ignores HTTPS_PROXY.
 func (m *member) dialMember(_ context.Context, to identity.Member) (*grpc.ClientConn, error) {
+	return m.dialWith(to)
+}
+
+// connectTime is what a dead member costs a question to all members. One that has connected may take longer to answer.
+const connectTime = 2 * time.Second
+
+// dialForQuestion is dialMember for an operator who is waiting.
+func (m *member) dialForQuestion(_ context.Context, to identity.Member) (*grpc.ClientConn, error) {
+	limit := grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectTime}
+	return m.dialWith(to, grpc.WithConnectParams(limit))
+}
+
+func (m *member) dialWith(to identity.Member, options ...grpc.DialOption) (*grpc.ClientConn, error) {
 	conf := mtls.Member(m.tls, to.ID)
 	conf.NextProtos = []string{"h2"}
-	return grpc.NewClient("passthrough:///"+to.Address, grpc.WithTransportCredentials(credentials.NewTLS(conf)),
+	options = append(options, grpc.WithTransportCredentials(credentials.NewTLS(conf)),
 		grpc.WithContextDialer(m.dialer.Dial))
+	return grpc.NewClient("passthrough:///"+to.Address, options...)
 }

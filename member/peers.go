@@ -39,6 +39,14 @@ func (m *member) checkNoCluster(ctx context.Context) error {
 // unreachable members. Such a cluster arises if the first member loses its data while its peers are down.
 func (m *member) examinePeers(ctx context.Context, x *checkup.Report) {
 	m.examineDuplicates(x)
+	if len(x.Healths) == 0 && x.HealthErr == nil { // another member asks, and makes its own probes
+		return
+	}
+	if x.Took >= connectTime { // a dead member has been awaited already
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, connectTime/4)
+		defer cancel()
+	}
 	addresses := slices.Clone(m.c.Cluster.Peers)
 	for _, h := range x.Healths {
 		addresses = slices.DeleteFunc(addresses, func(a string) bool { return a == h.Address })

@@ -231,10 +231,10 @@ func TestPreviewsCountWorkloads(t *testing.T) {
 	c := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials()))
 	ctx := servertest.Context(t)
 	for what, call := range map[string]func() (*adminv1.PreviewResponse, error){
-		"3 running workloads at this member's agents have an SVID from": func() (*adminv1.PreviewResponse, error) {
+		"3 running workloads have an SVID from": func() (*adminv1.PreviewResponse, error) {
 			return c.DeleteEntry(ctx, &adminv1.NameRequest{Name: e.Id})
 		},
-		"3 running workloads at this member's agents have these selectors": func() (*adminv1.PreviewResponse, error) {
+		"3 running workloads have these selectors": func() (*adminv1.PreviewResponse, error) {
 			return c.CreateEntry(ctx, &adminv1.Entry{
 				Selectors: []string{"k8s:ns:a"}, SpiffeId: "spiffe://example.org/other",
 			})

@@ -163,11 +163,15 @@ func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
 	}
 	degraded := slices.Concat(s.authority.UpstreamTroubles(), s.keeper.troubles(), s.authority.SigningTrouble(),
 		s.push.RefusedKeys())
-	if s.cfg.Degraded != nil {
-		degraded = append(degraded, s.cfg.Degraded()...)
-	}
 	for _, d := range degraded { // the authorities check covers expiring authorities
-		x.Add(checkup.Warning, "member "+s.cfg.MemberID, d, "fix that cause, because it can stop issuance later")
+		x.Add(checkup.Warning, "member "+s.cfg.MemberID, d,
+			"correct this soon, or the member may stop issuing; its log has the details")
+	}
+	if s.cfg.Degraded != nil {
+		for _, d := range s.cfg.Degraded() {
+			x.Add(checkup.Warning, "member "+s.cfg.MemberID, d,
+				"correct this on "+s.cfg.MemberID+", whose log has the details")
+		}
 	}
 	if err := s.cfg.Audit.Ready(); err != nil {
 		x.Add(checkup.Error, "member "+s.cfg.MemberID,

@@ -38,6 +38,7 @@ import (
 	"countersign.io/countersign/server/internal/brokers"
 	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/losses"
@@ -84,6 +85,7 @@ type Server struct {
 	rules      *rules.Service
 	secrets    *secrets.Service
 	copies     *copies.Service
+	gather     *gather.Service
 	transit    *transit.Service
 	databases  *databases.Service
 	home       *home.Service

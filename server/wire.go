@@ -38,6 +38,7 @@ import (
 	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/internal/debugging"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/losses"
@@ -69,6 +70,7 @@ func (s *Server) makeServices() (err error) {
 	var provided issuance.Providers
 	if p := c.Providers; p.Store != nil && p.Verifier != nil {
 		s.providers = providers.New(providers.Config{
+			MemberID:    c.MemberID,
 			TrustDomain: c.TrustDomain, Store: p.Store, State: c.State, Verifier: p.Verifier, Log: c.Log,
 			Writes: writes,
 		})
@@ -171,9 +173,10 @@ func (s *Server) makeServices() (err error) {
 		Self: c.Self, State: c.State, Kube: c.Pods, Issuer: s.issuance, Access: s.access, MeshCluster: c.MeshCluster,
 		Members: cluster, FetchExports: c.FetchExports,
 	})
+	s.gather = gather.New(gather.Config{Self: c.Self, Cluster: cluster, Workloads: s.push, Checks: s.ownChecks})
 	if whole != nil {
 		s.planner = effects.New(effects.Config{
-			Self: c.Self, State: whole, Workloads: s.push, Federation: s.partners.EntryWarnings,
+			Self: c.Self, State: whole, Count: s.gather.Count, Federation: s.partners.EntryWarnings,
 			Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier,
 			KubernetesKeys: func(prefix string) []string { return s.transit.KubernetesKeys(prefix) },
 		})
@@ -187,6 +190,7 @@ func (s *Server) makeServices() (err error) {
 	s.operator = operator.New(operator.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Pods: c.Pods, Access: s.access,
 		Clock: s.clock, Push: s.push, Partners: s.partners, Planner: s.planner, Writes: writes, Joined: s.joined,
+		Gather: s.gather,
 		Health: operator.Health{
 			Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks,
 			Census: func(ctx context.Context) census.Result { return s.census.Take(ctx, identity.AuthorityX509, "") },
@@ -450,6 +454,7 @@ func (s *Server) registerServices() {
 		if s.copies != nil {
 			memberv1.RegisterCopiesServer(g, s.copies)
 		}
+		memberv1.RegisterGatherServer(g, s.gather)
 		memberv1.RegisterAuditLogServer(g, auditAPIs{exportCalls: s.export})
 		memberv1.RegisterEventsServer(g, insightAPIs{insightCalls: s.insight})
 		if s.accounts != nil {
@@ -581,4 +586,22 @@ func (s *Server) checks() []checkup.Check {
 		{Name: "kube-home", Run: s.home.Examine},
 		{Name: "mesh", Run: s.directory.Examine},
 	}, s.cfg.Checks...))
+}
+
+// ownChecks are the parts of checks that read this member's memory or files. Whichever member is asked, all run them.
+func (s *Server) ownChecks() []checkup.Check {
+	all := []checkup.Check{
+		{Name: "issuing", Run: s.examineIssuing},
+		{Name: "clock", Run: s.clock.ExamineClocks},
+		{Name: "agents", Run: s.census.ExamineAgents},
+		{Name: "providers", Run: s.providers.Examine},
+		{Name: "mesh", Run: s.directory.Examine},
+		{Name: "audit", Run: s.anchors.Examine},
+	}
+	for _, c := range s.cfg.Checks {
+		if c.Name == "peers" { // package member's; an outside program's check may rely on the members' health
+			all = append(all, c)
+		}
+	}
+	return all
 }

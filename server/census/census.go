@@ -26,6 +26,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/idle"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
@@ -234,6 +235,9 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 	report := s.cfg.Cluster.Reports()
 	if report == nil {
 		return r, fmt.Errorf("%w: this member asks no others", identity.ErrUnavailable)
+	}
+	if err := rollcall.Check(ctx, m.ID); err != nil {
+		return r, err
 	}
 	ctx, cancel := idle.WithTimeout(ctx, reportTime,
 		fmt.Errorf("%w: it sent nothing for %v", identity.ErrUnavailable, reportTime))

@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/rollcall"
 )
 
 const (
@@ -23,6 +24,9 @@ const (
 // connected to no member.
 func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 	s.examineRollback(x)
+	if rollcall.IsAlone(ctx) {
+		return
+	}
 	behind, c := s.laggards(ctx)
 	ahead := s.agentsAhead(ctx, c)
 	if len(behind) > 0 || len(ahead) > 0 || len(c.copies) > 0 { // a bundle that has just changed is on its way

@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -263,5 +264,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		}
 		views[name].examineGateway(x)
 	}
-	s.examineImports(ctx, x)
+	if !rollcall.IsAlone(ctx) {
+		s.examineImports(ctx, x)
+	}
 }

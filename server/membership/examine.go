@@ -133,7 +133,7 @@ func (s *Service) ExamineDisks(_ context.Context, x *checkup.Report) {
 }
 
 // ExamineSeal checks the data keys and that every member could open its keyring again.
-func (s *Service) ExamineSeal(ctx context.Context, x *checkup.Report) {
+func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 	c := &s.cfg.Sealing
 	trouble := map[string]string{s.cfg.MemberID: strings.Join(s.SealTroubles(), "; ")}
 	for id, info := range x.Infos {
@@ -179,7 +179,7 @@ func (s *Service) ExamineSeal(ctx context.Context, x *checkup.Report) {
 			"start every member, or remove those that are lost for good; countersign seal drop then says what else "+
 				"is in the way")
 	}
-	for _, m := range s.sealReports(ctx) {
+	for _, m := range s.sealReportsOf(x.Healths, x.HealthErr) {
 		if m.Problem == "" && ok && !slices.Contains(m.Terms, active.Number) {
 			x.Add(checkup.Error, "member "+m.Id, fmt.Sprintf("it does not have data key %d, which is active",
 				active.Number), "see its log for why it has not fetched the key")

@@ -52,7 +52,10 @@ func (s *Service) SealStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1.Se
 
 // sealReports asks the members which keys they have: at least those on the list are in the answer.
 func (s *Service) sealReports(ctx context.Context) []*adminv1.SealStatusResponse_Member {
-	healths, err := s.cfg.Cluster.Health(ctx)
+	return s.sealReportsOf(s.cfg.Cluster.Health(ctx))
+}
+
+func (s *Service) sealReportsOf(healths []peers.MemberHealth, err error) []*adminv1.SealStatusResponse_Member {
 	byID := map[string]*adminv1.SealStatusResponse_Member{}
 	for _, h := range healths {
 		out := &adminv1.SealStatusResponse_Member{Id: h.ID, Problem: h.Problem}

@@ -6,17 +6,23 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/gather"
+	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 )
 
 // Examine runs all checks. A check that cannot get its answer reports that as a finding, and the others still run.
 func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*adminv1.ExamineResponse, error) {
 	out := &adminv1.ExamineResponse{MemberId: s.cfg.MemberID, TrustDomain: s.cfg.TrustDomain.Name()}
+	asked := make(chan gather.Findings, 1) // at the same time as the health, so that a dead member is awaited once
+	go func(ctx context.Context) { asked <- s.cfg.Gather.AskOthers(ctx) }(ctx)
 	var input checkup.Report
 	began := s.cfg.Clock.Uptime()
 	input.Healths, input.HealthErr = s.cfg.Cluster.Health(ctx)
 	input.Now, input.Took = s.cfg.Now(), s.cfg.Clock.Uptime()-began
 	input.Infos = peers.InfosOf(input.Healths)
+	others := <-asked
+	ctx = rollcall.WithAbsent(ctx, unreachable(input.Healths))
 	for _, c := range s.cfg.Health.Checks() {
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
@@ -24,6 +30,7 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 		x := input
 		x.Check = c.Name
 		c.Run(ctx, &x)
+		others.AddTo(&x)
 		out.Examined, out.Findings = append(out.Examined, c.Name), append(out.Findings, x.Findings...)
 		if x.Omitted > 0 {
 			out.Findings = append(out.Findings, &adminv1.Finding{
@@ -34,4 +41,13 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 		}
 	}
 	return out, nil
+}
+
+func unreachable(all []peers.MemberHealth) (ids []string) {
+	for _, h := range all {
+		if !h.Reachable {
+			ids = append(ids, h.ID)
+		}
+	}
+	return ids
 }

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -40,9 +41,7 @@ func (p Planned) KubeClusters(options *adminv1.KubeCluster) *write.Kind[identity
 			if next != nil {
 				return p.after.planKube(ctx, r, options, old, *next)
 			}
-			pods := []identity.Selector{identity.Selector("k8s:cluster:" + old.Name)}
-			r.Summarize("kube cluster %s would be forgotten: %d of its workloads are served by agents at this "+
-				"member now", old.Name, p.present.cfg.Push.CountWorkloads(pods))
+			r.Summarize("kube cluster %s would be forgotten%s", old.Name, p.present.describePods(ctx, old))
 			r.Lose("the pods and agents of kube cluster %s lose their SVIDs at once", old.Name)
 			switch rest := p.present.podsThatRemain(old); {
 			case rest == "":
@@ -330,4 +329,17 @@ func (s *Service) tryKube(ctx context.Context, old, k *identity.KubeCluster) (wa
 	}
 	return nil, fmt.Errorf("%w: no token of kube cluster %q could be verified: %s. If its API server is not up yet, "+
 		"or the kubeconfig not there, say --untried", identity.ErrPrecondition, k.Name, trimKubeError(err, k.Name))
+}
+
+// describePods counts a kube cluster's running workloads for a dry run. The removal itself waits for no other member.
+func (s *Service) describePods(ctx context.Context, k *identity.KubeCluster) string {
+	if !txn.InTrial(ctx) {
+		return ""
+	}
+	pods := []identity.Selector{identity.Selector("k8s:cluster:" + k.Name)}
+	if s.cfg.Gather == nil {
+		return fmt.Sprintf(": %d of its workloads are served at this member now", s.cfg.Push.CountWorkloads(pods))
+	}
+	c := s.cfg.Gather.Count(ctx, gather.Query{Selectors: pods})
+	return fmt.Sprintf(": %d of its workloads are served by agents now%s", c.Matches, c.Gap())
 }

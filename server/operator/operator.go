@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
@@ -36,6 +37,7 @@ type Config struct {
 	Planner  *effects.Planner
 	Writes   *write.Path
 	Joined   *joined.Service
+	Gather   *gather.Service // nil: checks and previews cover only this member
 }
 
 // Cluster is the part of the consensus layer that this package uses. peers.View implements it.

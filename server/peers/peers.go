@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/telemetry/loglevel"
 	"countersign.io/countersign/internal/telemetry/trace"
+	"countersign.io/countersign/server/internal/rollcall"
 )
 
 // Self is what every service knows about the member that it runs in.
@@ -142,6 +143,9 @@ func (v View) Reports() Reports { return v.c.Reports }
 func (v View) Dial(ctx context.Context, m identity.Member) (*grpc.ClientConn, error) {
 	if v.c.Dial == nil {
 		return nil, identity.ErrUnavailable
+	}
+	if err := rollcall.Check(ctx, m.ID); err != nil {
+		return nil, err
 	}
 	return v.c.Dial(ctx, m)
 }

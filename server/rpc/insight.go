@@ -54,6 +54,14 @@ var insightCalls = map[string]Row{
 	},
 
 	// The asking member records an admin's call.
+	memberv1.Gather_OwnFindings_FullMethodName: {
+		By:     Member,
+		Action: "member.own_findings", Mode: AuditByHandler,
+	},
+	memberv1.Gather_OwnCounts_FullMethodName: {
+		By:     Member,
+		Action: "member.own_counts", Mode: AuditByHandler,
+	},
 	memberv1.Served_OwnShare_FullMethodName: {
 		By:     Member,
 		Action: "member.own_share", Mode: AuditByHandler,

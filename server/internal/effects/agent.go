@@ -7,6 +7,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -72,9 +73,14 @@ func (p *plan) loseAgent(a *identity.Agent, lasting bool) {
 	if a.KubeNode != "" {
 		p.lose("it speaks for node %s of kube cluster %s", a.KubeNode, a.KubeCluster)
 	}
-	if st := p.cfg.Workloads.AgentStatus(a.ID); st.Connected {
-		p.lose("it is connected to this member and serves %d workloads, which get no new SVIDs meanwhile", st.Workloads)
+	if !p.dryRun {
+		p.lose("its workloads get no new SVIDs meanwhile")
+		return
+	}
+	if c := p.count(gather.Query{Agent: a.ID}); len(c.ConnectedTo) > 0 {
+		p.lose("it is connected to %s and serves %d workloads, which get no new SVIDs meanwhile",
+			Some(c.ConnectedTo), c.Served)
 	} else {
-		p.lose("it is not connected to this member; its workloads get no new SVIDs meanwhile")
+		p.lose("it is not connected, and its workloads get no new SVIDs meanwhile%s", c.Gap())
 	}
 }

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/txn"
+	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
 )
@@ -52,7 +53,10 @@ func (p *Planner) Judge(ctx context.Context, v *view.View) func(view.Change) Rep
 
 func (p *Planner) planFor(ctx context.Context, v *view.View, detailed bool) *plan {
 	scopes, _ := scope.From(ctx)
-	return &plan{Planner: p, view: v, now: p.cfg.Now(), caller: callerOf(ctx), scopes: scopes, detailed: detailed}
+	return &plan{
+		Planner: p, view: v, now: p.cfg.Now(), caller: callerOf(ctx), scopes: scopes, detailed: detailed,
+		count: func(q gather.Query) gather.Counts { return p.cfg.Count(ctx, q) },
+	}
 }
 
 // Commit adds its findings about the one change of a view to the report, and has write make the change with the
@@ -69,7 +73,9 @@ func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, writ
 	case p == nil, mode == "" && !tried && managed(v.Changes[0]): // nobody reads the warnings of a controller
 		return write(ctx)
 	}
-	found := p.planFor(ctx, v, mode != "" || tried).judge(v.Changes[0])
+	x := p.planFor(ctx, v, mode != "" || tried)
+	x.dryRun = tried
+	found := x.judge(v.Changes[0])
 	found.Merge(report)
 	*report = found
 	if blocking := report.Blocking(); strict && len(blocking) > 0 {

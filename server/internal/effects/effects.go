@@ -16,9 +16,9 @@ import (
 	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/usage"
 )
 
 const (
@@ -31,8 +31,9 @@ const (
 // Config is what a Planner needs. All but Providers is required.
 type Config struct {
 	peers.Self
-	State     State
-	Workloads Workloads
+	State State
+	// Count counts running workloads at all members.
+	Count func(context.Context, gather.Query) gather.Counts
 	// Federation returns the parts of an entry's federates_with that have no effect.
 	Federation func(*identity.Entry) []string
 	// Providers returns what is wrong with an entry for an identity provider's tokens.
@@ -74,13 +75,6 @@ type indexes interface {
 	EntriesNamingAgent(id string) int
 }
 
-// Workloads knows the agents that are connected to this member. *push.Service implements it.
-type Workloads interface {
-	CountHolders(entry string) int
-	CountWorkloads(sel []identity.Selector) int
-	AgentStatus(agentID string) usage.AgentStatus
-}
-
 // Planner judges changes. A nil Planner finds nothing, and refuses strict changes.
 type Planner struct {
 	cfg   Config
@@ -108,6 +102,11 @@ type plan struct {
 	whole    bool      // it is for files: it may read all entries, and counts no running workloads
 	scopes   scope.Set // to which the caller is limited; nil: it is not
 	Report             // of the current change
+
+	// count asks all members. A change that is being made calls it only for a warning, so that a dead member delays
+	// no ban and no deletion.
+	count  func(gather.Query) gather.Counts
+	dryRun bool // of a single change
 
 	surplusNamed map[string]bool // the entries that a check has named for one too many; nil: it is not a check
 

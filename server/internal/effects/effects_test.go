@@ -88,14 +88,17 @@ func TestDefaultIdentity(t *testing.T) {
 	})
 }
 
+// A change that is being made asks the members only if a warning depends on it.
 func TestFilesAreJudgedWithoutRunningWorkloads(t *testing.T) {
 	w := newWorld(t, store.Level, "entry e web k8s:ns:a")
 	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(api.EffectsKey, api.EffectsReport))
-	for _, text := range []string{"entry f db k8s:ns:b", "entry e web k8s:ns:b", "-entry e"} {
+	for text, asks := range map[string]bool{
+		"entry f db k8s:ns:b": false, "entry e web k8s:ns:b": true, "-entry e": false,
+	} {
 		var single Report
 		w.state.Must(w.Commit(ctx, w.view(w.change(text)), &single, func(context.Context) error { return nil }))
-		counts := func(r *Report) bool { return strings.Contains(r.Response().String(), "at this member") }
-		if ofFile := w.reports(ctx, w.change(text))[0]; counts(ofFile) || !counts(&single) {
+		counts := func(r *Report) bool { return strings.Contains(r.Response().String(), "running workload") }
+		if ofFile := w.reports(ctx, w.change(text))[0]; counts(ofFile) || counts(&single) != asks {
 			t.Errorf("%s: in a file %+v, and alone %+v", text, ofFile, single)
 		}
 	}

@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/server/internal/gather"
 )
 
 // changeEntry judges the replacement of old by e. Either may be nil.
@@ -40,12 +41,14 @@ func (p *plan) describeEntry(e *identity.Entry) {
 	}
 	p.gain("workloads with %s get %s", api.SelectorsToWire(e.Selectors), e.SPIFFEID)
 	switch rest := identity.WithoutFacts(e.Selectors); {
-	case p.whole:
+	case !p.dryRun:
 	case len(rest) < len(e.Selectors):
-		p.gain("%s these selectors, not counting labels and owners: %s",
-			workloadsHave(p.cfg.Workloads.CountWorkloads(rest)), api.SelectorsToWire(rest))
+		c := p.count(gather.Query{Selectors: rest})
+		p.gain("%s these selectors, not counting labels and owners: %s%s",
+			workloadsHave(c.Matches), api.SelectorsToWire(rest), c.Gap())
 	default:
-		p.gain("%s these selectors", workloadsHave(p.cfg.Workloads.CountWorkloads(e.Selectors)))
+		c := p.count(gather.Query{Selectors: rest})
+		p.gain("%s these selectors%s", workloadsHave(c.Matches), c.Gap())
 	}
 	p.describeRights(&identity.Entry{}, e)
 	if namesPods(e) && e.KeepDefault == "" {
@@ -126,9 +129,9 @@ func (p *plan) updateEntry(old, e *identity.Entry) {
 // workloadsHave begins a sentence about n workloads.
 func workloadsHave(n int) string {
 	if n == 1 {
-		return "1 running workload at this member's agents has"
+		return "1 running workload has"
 	}
-	return fmt.Sprintf("%d running workloads at this member's agents have", n)
+	return fmt.Sprintf("%d running workloads have", n)
 }
 
 // moveEntry judges a change of the selectors or of the SPIFFE ID.
@@ -155,14 +158,15 @@ func (p *plan) moveEntry(old, e *identity.Entry) {
 	if !p.detailed {
 		return
 	}
-	matches := 0
-	if rest := identity.WithoutFacts(e.Selectors); len(rest) > 0 && !p.whole {
-		matches = p.cfg.Workloads.CountWorkloads(rest)
+	var c gather.Counts
+	moves := len(dropped)+len(added) > 0 || toPods || old.SPIFFEID != e.SPIFFEID
+	if moves && !p.whole {
+		c = p.count(gather.Query{Entry: old.ID, Selectors: identity.WithoutFacts(e.Selectors)})
 	}
 	if len(dropped) > 0 || toPods || old.SPIFFEID != e.SPIFFEID {
 		p.gain("workloads with %s get %s", api.SelectorsToWire(e.Selectors), e.SPIFFEID)
 		if !p.whole {
-			p.gain("up to %s these selectors", workloadsHave(matches))
+			p.gain("up to %s these selectors%s", workloadsHave(c.Matches), c.Gap())
 		}
 	}
 	p.describeRights(old, e)
@@ -177,11 +181,10 @@ func (p *plan) moveEntry(old, e *identity.Entry) {
 	if p.whole {
 		return
 	}
-	holders := p.cfg.Workloads.CountHolders(old.ID)
-	p.lose("%s an SVID from this entry", workloadsHave(holders))
-	if holders > 0 && matches == 0 {
+	p.lose("%s an SVID from this entry%s", workloadsHave(c.Holders), c.Gap())
+	if c.Holders > 0 && c.Matches == 0 {
 		p.warn(LocksOut, warning.HoldersUnmatched,
-			"%s an SVID from this entry, and none has the new selectors", workloadsHave(holders))
+			"%s an SVID from this entry, and none has the new selectors%s", workloadsHave(c.Holders), c.Gap())
 	}
 }
 
@@ -213,12 +216,12 @@ func (p *plan) followsAgent(dropped, added []identity.Selector) bool {
 
 func (p *plan) deleteEntry(old *identity.Entry) {
 	p.lose("workloads with %s no longer get %s from this entry", api.SelectorsToWire(old.Selectors), old.SPIFFEID)
-	if p.detailed && !p.whole {
-		if n := p.cfg.Workloads.CountHolders(old.ID); n == 0 {
-			p.lose("no running workload at this member's agents has an SVID from this entry")
+	if p.dryRun {
+		if c := p.count(gather.Query{Entry: old.ID}); c.Holders == 0 {
+			p.lose("no running workload has an SVID from this entry%s", c.Gap())
 		} else {
-			p.lose("%s an SVID from this entry, which is withdrawn at once unless another entry gives the same ID",
-				workloadsHave(n))
+			p.lose("%s an SVID from this entry, which is withdrawn at once unless another entry gives the same ID%s",
+				workloadsHave(c.Holders), c.Gap())
 		}
 	}
 	if old.Downstream {

@@ -14,9 +14,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/usage"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )
@@ -95,18 +95,14 @@ func (s withSecrets) SecretNames(prefix, _ string, _ int) (page []string, _ stri
 	return page, "", nil
 }
 
-type noWorkloads struct{}
-
-func (noWorkloads) CountHolders(string) int                { return 0 }
-func (noWorkloads) CountWorkloads([]identity.Selector) int { return 0 }
-func (noWorkloads) AgentStatus(string) usage.AgentStatus   { return usage.AgentStatus{} }
+func noWorkloads(context.Context, gather.Query) gather.Counts { return gather.Counts{} }
 
 func newWorld(t *testing.T, level uint32, stored ...string) *world {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
 	w := &world{t: t, state: storetest.New(t, td, level), now: time.Now()}
 	w.Planner = New(Config{
 		Self:  peers.Self{TrustDomain: td, Now: func() time.Time { return w.now }},
-		State: withSecrets{w.state, w}, Workloads: noWorkloads{},
+		State: withSecrets{w.state, w}, Count: noWorkloads,
 		Federation:  func(*identity.Entry) []string { return nil },
 		ReadBarrier: func(context.Context) error { return nil },
 		KubernetesKeys: func(prefix string) []string {

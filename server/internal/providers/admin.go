@@ -236,7 +236,7 @@ func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 	s.examineExposed(x)
 	for _, p := range s.cfg.Store.Providers() {
 		if d := s.describe(&p); d.Problem != "" {
-			x.Add(checkup.Warning, "provider "+p.Name, d.Problem,
+			x.Add(checkup.Warning, "provider "+p.Name, d.Problem+" (at member "+s.cfg.MemberID+")",
 				"let every member reach the provider: keys that were fetched earlier stay in use for 24 hours")
 		}
 	}

@@ -1,0 +1,89 @@
+package gather
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc"
+
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+)
+
+// Query says which running workloads to count. An empty field counts nothing.
+type Query struct {
+	Entry     string
+	Selectors []identity.Selector
+	Agent     string
+}
+
+// Counts answers a Query.
+type Counts struct {
+	Holders     int      // workloads that have an SVID from the entry
+	Matches     int      // workloads that have all the selectors
+	Served      int      // workloads of the agent
+	ConnectedTo []string // the members of the agent
+	Silent      []string // the members that did not answer, each with the reason
+}
+
+// Gap ends a sentence about the counts with what they lack. It is empty if all members have answered.
+func (c Counts) Gap() string {
+	if len(c.Silent) == 0 {
+		return ""
+	}
+	return "; this leaves out the agents at " + strings.Join(c.Silent, ", ")
+}
+
+// Count counts running workloads at all members.
+func (s *Service) Count(ctx context.Context, q Query) Counts {
+	ctx, cancel := peers.WithinDeadline(ctx, askTime)
+	defer cancel()
+	req := &memberv1.OwnCountsRequest{Entry: q.Entry, Agent: q.Agent}
+	for _, sel := range q.Selectors {
+		req.Selectors = append(req.Selectors, string(sel))
+	}
+	type part = memberv1.WorkloadCounts
+	var sum Counts
+	sum.Silent = peers.Question[part]{
+		Own: func(_ *part, send func(*part) error) error { return send(s.countOwn(q)) },
+		Other: func(c *grpc.ClientConn, _ *part) (grpc.ServerStreamingClient[part], error) {
+			return memberv1.NewGatherClient(c).OwnCounts(ctx, req)
+		},
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(member string, p *part) {
+		sum.Holders += int(p.Holders)
+		sum.Matches += int(p.Matches)
+		if p.Connected {
+			sum.Served = max(sum.Served, int(p.Served)) // an agent that moves is briefly at two members
+			sum.ConnectedTo = append(sum.ConnectedTo, member)
+		}
+	})
+	slices.Sort(sum.ConnectedTo)
+	return sum
+}
+
+// OwnCounts answers another member's Count.
+func (s *Service) OwnCounts(req *memberv1.OwnCountsRequest,
+	stream grpc.ServerStreamingServer[memberv1.WorkloadCounts]) error {
+	q := Query{Entry: req.Entry, Agent: req.Agent}
+	for _, sel := range req.Selectors {
+		q.Selectors = append(q.Selectors, identity.Selector(sel))
+	}
+	return stream.Send(s.countOwn(q))
+}
+
+func (s *Service) countOwn(q Query) *memberv1.WorkloadCounts {
+	out := &memberv1.WorkloadCounts{}
+	if q.Entry != "" {
+		out.Holders = uint32(s.cfg.Workloads.CountHolders(q.Entry))
+	}
+	if len(q.Selectors) > 0 {
+		out.Matches = uint32(s.cfg.Workloads.CountWorkloads(q.Selectors))
+	}
+	if q.Agent != "" {
+		st := s.cfg.Workloads.AgentStatus(q.Agent)
+		out.Connected, out.Served = st.Connected, uint32(st.Workloads)
+	}
+	return out
+}

@@ -1,0 +1,102 @@
+package gather
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/peers"
+)
+
+// Findings is what the other members have found.
+type Findings struct {
+	byMember map[string][]*memberv1.CheckFindings
+	silent   []string // as AskAll names them
+	level    uint32   // that this version knows
+}
+
+// AskOthers has the other members examine themselves. It asks nobody for a nil Service, or for the admin of a scope,
+// who is not told of the members' troubles.
+func (s *Service) AskOthers(ctx context.Context) Findings {
+	if _, limited := scope.From(ctx); limited || s == nil {
+		return Findings{}
+	}
+	ctx, cancel := peers.WithinDeadline(ctx, askTime)
+	defer cancel()
+	type part = memberv1.CheckFindings
+	out := Findings{byMember: map[string][]*part{}, level: s.cfg.Level}
+	out.silent = peers.Question[part]{
+		Own: func(*part, func(*part) error) error { return nil }, // the caller runs all checks here
+		Other: func(c *grpc.ClientConn, _ *part) (grpc.ServerStreamingClient[part], error) {
+			return memberv1.NewGatherClient(c).OwnFindings(ctx, &memberv1.OwnFindingsRequest{})
+		},
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(member string, p *part) {
+		out.byMember[member] = append(out.byMember[member], p)
+	})
+	return out
+}
+
+// OwnFindings answers another member's AskOthers.
+func (s *Service) OwnFindings(_ *memberv1.OwnFindingsRequest,
+	stream grpc.ServerStreamingServer[memberv1.CheckFindings]) error {
+	ctx := rollcall.Alone(stream.Context())
+	for _, c := range s.cfg.Checks() {
+		x := checkup.Report{Now: s.cfg.Now(), Check: c.Name}
+		c.Run(ctx, &x)
+		err := stream.Send(&memberv1.CheckFindings{Check: c.Name, Findings: x.Findings, Omitted: uint32(x.Omitted)})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// AddTo completes the report of one check. What several members have found is listed once. The limit on findings
+// holds for each member, so that one member's findings cannot hide another's.
+func (f Findings) AddTo(x *checkup.Report) {
+	if x.Check == "members" {
+		f.addSilent(x)
+	}
+	for _, member := range slices.Sorted(maps.Keys(f.byMember)) {
+		for _, part := range f.byMember[member] {
+			if part.Check == x.Check {
+				merge(x, part)
+			}
+		}
+	}
+}
+
+func merge(x *checkup.Report, part *memberv1.CheckFindings) {
+	x.Omitted = max(x.Omitted, int(part.Omitted))
+	for _, found := range part.Findings {
+		same := func(f *adminv1.Finding) bool { return f.Where == found.Where && f.What == found.What }
+		if !slices.ContainsFunc(x.Findings, same) {
+			x.Findings = append(x.Findings, found)
+		}
+	}
+}
+
+// addSilent names the members that are up and have sent no findings. The check itself names those that are down.
+func (f Findings) addSilent(x *checkup.Report) {
+	const gap, todo = ", so troubles that only it knows may be missing here", "run countersign check at that member"
+	for _, h := range x.Healths {
+		silent := slices.ContainsFunc(f.silent, func(s string) bool { return strings.HasPrefix(s, h.ID+" (") })
+		switch {
+		case !silent, !h.Reachable:
+		case x.Infos[h.ID].Level < f.level:
+			x.Add(checkup.Notice, "member "+h.ID, "it runs an older version"+gap, todo)
+		case !h.Voter:
+			x.Add(checkup.Notice, "member "+h.ID, "it is joining and did not answer"+gap, todo)
+		default:
+			x.Add(checkup.Warning, "member "+h.ID, "it did not answer"+gap, todo)
+		}
+	}
+}

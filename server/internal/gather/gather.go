@@ -1,0 +1,42 @@
+// Package gather collects from all members what checks and previews need, so that every member gives the same answer.
+// Like the reports, it asks by peers.Question. findings.go serves checks, and counts.go serves previews.
+package gather
+
+import (
+	"time"
+
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/usage"
+)
+
+// askTime is how long a member has for its answer.
+const askTime = 2 * time.Second
+
+// Config is what a Service needs. All fields are required.
+type Config struct {
+	peers.Self
+	Cluster   peers.Asked
+	Workloads Workloads
+	// Checks returns the checks that read this member's memory or files. For another member they run without the
+	// members' health, and in a context of rollcall.Alone.
+	Checks func() []checkup.Check
+}
+
+// Workloads knows the agents that are connected to this member. *push.Service implements it.
+type Workloads interface {
+	CountHolders(entry string) int
+	CountWorkloads(sel []identity.Selector) int
+	AgentStatus(agentID string) usage.AgentStatus
+}
+
+// Service asks the other members, and answers them.
+type Service struct {
+	memberv1.UnsafeGatherServer
+	cfg Config
+}
+
+// New starts nothing.
+func New(cfg Config) *Service { return &Service{cfg: cfg} }

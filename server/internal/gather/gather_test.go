@@ -1,0 +1,115 @@
+package gather
+
+import (
+	"context"
+	"log/slog"
+	"net"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/test/bufconn"
+
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/usage"
+)
+
+type running int
+
+func (r running) CountHolders(string) int                { return int(r) }
+func (r running) CountWorkloads([]identity.Selector) int { return 2 * int(r) }
+func (r running) AgentStatus(string) usage.AgentStatus {
+	return usage.AgentStatus{Connected: r > 0, Workloads: int(r)}
+}
+
+// newCluster returns members a and b, of which b has seven workloads. Member old lacks the service, and mute hangs.
+func newCluster(t *testing.T) (answering []*Service) {
+	members := []peers.MemberStatus{{ID: "a"}, {ID: "b"}, {ID: "old"}, {ID: "mute"}}
+	ports := map[string]*bufconn.Listener{"mute": bufconn.Listen(1 << 16)}
+	cluster := &peers.Cluster{
+		Members: func() []peers.MemberStatus { return members },
+		Dial: func(_ context.Context, m identity.Member) (*grpc.ClientConn, error) {
+			dial := func(ctx context.Context, _ string) (net.Conn, error) { return ports[m.ID].DialContext(ctx) }
+			return grpc.NewClient("passthrough:///"+m.ID, grpc.WithContextDialer(dial),
+				grpc.WithTransportCredentials(insecure.NewCredentials()))
+		},
+	}
+	for i, m := range members[:3] {
+		g, port := grpc.NewServer(), bufconn.Listen(1<<16)
+		ports[m.ID] = port
+		examine := func(_ context.Context, x *checkup.Report) {
+			x.Add(checkup.Error, "member "+m.ID, "its backups fail", "")
+			x.Add(checkup.Error, "cluster", "all members know this", "")
+		}
+		if m.ID != "old" {
+			s := New(Config{
+				Self:    peers.Self{MemberID: m.ID, Level: 6, Now: time.Now, Log: slog.New(slog.DiscardHandler)},
+				Cluster: cluster.View(), Workloads: running(7 * i),
+				Checks: func() []checkup.Check { return []checkup.Check{{Name: "members", Run: examine}} },
+			})
+			memberv1.RegisterGatherServer(g, s)
+			answering = append(answering, s)
+		}
+		go func() { _ = g.Serve(port) }()
+		t.Cleanup(g.Stop)
+	}
+	return answering
+}
+
+func TestEveryMemberFindsTheSame(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for _, s := range newCluster(t) {
+			x := &checkup.Report{Check: "members", Infos: map[string]peers.MemberInfo{}}
+			for id, level := range map[string]uint32{"a": 6, "b": 6, "old": 5, "mute": 6} {
+				x.Infos[id] = peers.MemberInfo{Level: level}
+				x.Healths = append(x.Healths,
+					peers.MemberHealth{MemberStatus: peers.MemberStatus{ID: id, Voter: true}, Reachable: true})
+			}
+			s.cfg.Checks()[0].Run(t.Context(), x)
+			s.AskOthers(t.Context()).AddTo(x)
+			var got []string
+			for _, f := range x.Findings {
+				got = append(got, f.Severity+" "+f.Where)
+			}
+			slices.Sort(got)
+			want := []string{
+				"error cluster", "error member a", "error member b", "notice member old", "warning member mute",
+			}
+			if !slices.Equal(got, want) {
+				t.Errorf("member %s finds %q, want %q", s.cfg.MemberID, got, want)
+			}
+		}
+	})
+}
+
+func TestEveryMemberCountsTheSame(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for _, s := range newCluster(t) {
+			c := s.Count(t.Context(), Query{Entry: "e", Selectors: []identity.Selector{"unix:uid:1"}, Agent: "n"})
+			if c.Holders != 7 || c.Matches != 14 || c.Served != 7 || !slices.Equal(c.ConnectedTo, []string{"b"}) {
+				t.Errorf("member %s counts %+v, want the workloads of b", s.cfg.MemberID, c)
+			}
+			if want := "; this leaves out the agents at mute (no answer), old (older version)"; c.Gap() != want {
+				t.Errorf("gap = %q, want %q", c.Gap(), want)
+			}
+		}
+	})
+}
+
+func TestDeadMemberIsAwaitedOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, began := newCluster(t)[0], time.Now()
+		s.AskOthers(t.Context())
+		c := s.Count(rollcall.WithAbsent(t.Context(), []string{"mute"}), Query{Entry: "e"})
+		if took := time.Since(began); took != 2*time.Second || !slices.Contains(c.Silent, "mute (no answer)") {
+			t.Errorf("two questions took %v and named %q, want 2s and mute", took, c.Silent)
+		}
+	})
+}
