@@ -131,7 +131,7 @@ var house = map[string][]string{
 	"deploy":  {"identity"},
 	"console": {"identity", "api", "internal/auditwords", "internal/authn", "internal/parse/typed"},
 	"member": {
-		"internal/secretcopy",
+		"internal/secretcopy", "internal/keys/hsm",
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/parse/certfile",
 		"internal/durable", "internal/telemetry/health", "internal/parse/input", "internal/telemetry/metrics",
@@ -226,6 +226,7 @@ var house = map[string][]string{
 	"internal/bundledoc":       {"identity"},
 	"cmd/internal/configcheck": {"identity", "config", "internal/durable", "internal/parse/input"},
 	"cmd/internal/localsocket": {"identity"},
+	"cmd/internal/service":     {"cmd/internal/exit"},
 	"internal/parse/hclfile":   {},
 	"internal/spireparent":     {"identity"},
 	"cmd/internal/shellword":   {},

@@ -313,6 +313,21 @@ func (m *member) listen() error {
 	if m.nodeVerifiers, err = nodeVerifiers(c); err != nil {
 		return err
 	}
+	if err := m.listenTCP(); err != nil {
+		return err
+	}
+	if err := durable.MakeDirs(filepath.Dir(c.AdminSocket), 0o755); err != nil {
+		return fmt.Errorf("making the folder of admin_socket: %w", err)
+	}
+	if m.admin, err = m.bindAdmin(c.AdminSocket); err != nil {
+		return err
+	}
+	m.closers = append(m.closers, ignoreClosed(m.admin))
+	return m.listenPublic()
+}
+
+func (m *member) listenTCP() (err error) {
+	c := m.c
 	if m.tcp, err = m.bind("tcp", c.Listen); err != nil {
 		return fmt.Errorf("listening (listen: %s): %w: stop the process that uses the port, or name another port",
 			c.Listen, err)
@@ -324,13 +339,11 @@ func (m *member) listen() error {
 			c.Health, err)
 	}
 	m.closers = append(m.closers, ignoreClosed(m.health))
-	if err := durable.MakeDirs(filepath.Dir(c.AdminSocket), 0o755); err != nil {
-		return fmt.Errorf("making the folder of admin_socket: %w", err)
-	}
-	if m.admin, err = m.bindAdmin(c.AdminSocket); err != nil {
-		return err
-	}
-	m.closers = append(m.closers, ignoreClosed(m.admin))
+	return nil
+}
+
+func (m *member) listenPublic() (err error) {
+	c := m.c
 	m.public, err = public.Listen(public.Config{
 		Server: c, Log: m.log, VaultAPI: &m.vaultPort, Origins: m.origins, Listen: m.bind,
 		ACMEServer: &m.acmePort, ACMECertificate: m.acmeCertificate, Exports: m.exportsHandler(),

@@ -38,12 +38,12 @@ func openFileKEK(path string, mustExist bool) (KEK, error) {
 		err = durable.WriteFile(abs, key, 0o600)
 	}
 	defer clear(key)
-	if err != nil {
+	if err != nil && !errors.Is(err, durable.ErrTooLarge) {
 		return nil, fmt.Errorf("opening key file %s: %w", abs, err)
 	}
 	if len(key) != keyBytes {
-		return nil, fmt.Errorf("opening key file %s: it does not hold the %d bytes of a key: restore it from its copy",
-			abs, keyBytes)
+		return nil, fmt.Errorf("opening key file %s: it does not hold the %d bytes of a key (raw, not hex or "+
+			"base64): restore it from its copy", abs, keyBytes)
 	}
 	aead, err := newAEAD(key)
 	if err != nil {

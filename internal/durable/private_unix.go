@@ -66,6 +66,10 @@ func ofOwnGroup(st *unix.Stat_t, user, group int) bool {
 // checkPrivate refuses a file that others could read or change.
 func checkPrivate(path string, st *unix.Stat_t, fix string) error {
 	if uid := os.Geteuid(); st.Uid != 0 && int64(st.Uid) != int64(uid) {
+		if uid == 0 { // a chown would lock out the service that owns it
+			return fmt.Errorf("checking %s: it belongs to uid %d, not to this process's uid 0; run this as that user "+
+				"or, only if no service uses it, run: chown 0 %s: %w", path, st.Uid, path, ErrLoose)
+		}
 		return fmt.Errorf("checking %s: it belongs to uid %d, not to this process's uid %d; run: chown %d %s: %w",
 			path, st.Uid, uid, uid, path, ErrLoose)
 	}

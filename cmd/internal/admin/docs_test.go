@@ -21,3 +21,5 @@ func TestEveryCommandIsWhole(t *testing.T) {
 }
 
 func TestManualParses(t *testing.T) { clidoc.CheckManual(t, newRoot) }
+
+func TestAdviceParses(t *testing.T) { clidoc.CheckAdvice(t, newRoot()) }

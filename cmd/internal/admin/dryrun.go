@@ -30,7 +30,11 @@ func (a *admin) printPreview(cmd *cobra.Command, res *adminv1.PreviewResponse, e
 		return err
 	}
 	warn(cmd, res.Warnings...)
-	return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return previewTable(res) })
+	err = a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return previewTable(res) })
+	if n := blocking(res); err == nil && n > 0 && callsStrictly(cmd) {
+		return refusedByStrict(n)
+	}
+	return err
 }
 
 func previewTable(res *adminv1.PreviewResponse) cli.Table {

@@ -3,12 +3,14 @@
 package admin
 
 import (
+	"context"
 	"fmt"
 	"io"
 
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/configcheck"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/member/backups"
@@ -32,4 +34,11 @@ func verifyBackup(*cobra.Command, *config.Server, io.ReadSeeker) (*backups.State
 // prompt is refused: it could not keep the further lines of a pasted value from reaching the shell.
 func prompt(*cobra.Command, string) ([]byte, error) {
 	return nil, fmt.Errorf("%w: typing a secret needs Linux: use --file or a pipe", identity.ErrInvalid)
+}
+
+func runOfflineAsMember(*cobra.Command) {}
+
+func preflight(_ context.Context, r *configcheck.Report) error {
+	r.NotChecked = append(r.NotChecked, "the steps of a start, which need Linux")
+	return nil
 }

@@ -32,7 +32,7 @@ Start with "countersign dev", then in another terminal "countersign-agent fetch 
 		installCommand(version), uninstallCommand(),
 		cli.ConfigCommand(root.Name(), config.DefaultServerFile, func(path string) (*configcheck.Report, error) {
 			return configcheck.Either(path, kubesettings.Check)
-		}))
+		}, preflight))
 	group("Log in", loginCommand(), logoutCommand(), whoamiCommand(a), contextCommand(), roleCommand(a),
 		scopeCommand(a))
 	group("Add machines and Kubernetes clusters", tokenCommand(a), agentCommand(a), kubeCommand(a, version))
@@ -48,6 +48,8 @@ Start with "countersign dev", then in another terminal "countersign-agent fetch 
 		auditCommand(a), debugCommand(a))
 	root.AddCommand(cli.VersionCommand(root.Name(), version))
 	applyGrammar(root, a)
+	addStrict(root)
+	runOfflineAsMember(root)
 	allowPrefixes(root, a)
 	allowAgentNames(root, a)
 	return root

@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"context"
+
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/configcheck"
@@ -8,24 +10,34 @@ import (
 )
 
 // ConfigCommand returns the config command of a program that checks files by check, and by default the file usual.
-func ConfigCommand(program, usual string, check func(path string) (*configcheck.Report, error)) *cobra.Command {
+// preflight runs the steps of the program's start that change nothing.
+func ConfigCommand(program, usual string, check func(path string) (*configcheck.Report, error),
+	preflight func(context.Context, *configcheck.Report) error) *cobra.Command {
 	var out Output
 	cmd := &cobra.Command{
 		Use: "check [FILE]", Short: "Check a configuration file without starting anything",
 		Args: cobra.MaximumNArgs(1),
 		Long: `Check a configuration file as a start would, and report every fault at once. The exit code is 2 if there is one.
-The command warns of certificate, key and token files that are missing on this machine. It changes nothing, and
-connects to nothing. FILE is ` + usual + ` by default.`,
+The command warns of files, keys, folders and ports that would fail on this machine, and says what it has not checked.
+Run by root, it checks as the service's user. It changes nothing and connects to nothing, so the service may be
+running. FILE is ` + usual + ` by default.`,
 		Example: "  " + program + " config check " + usual,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			r, err := check(append(args, usual)[0])
 			if err != nil {
 				return err
 			}
+			r.NotChecked = []string{"whether ports are free, and whether other machines answer"}
+			if err := preflight(cmd.Context(), r); err != nil {
+				return err
+			}
 			return out.Print(cmd.OutOrStdout(), r, func() Table {
 				rows := [][]string{{identity.Printable(r.File + " is valid: " + r.Summary)}}
 				for _, w := range r.Warnings {
-					rows = append(rows, []string{identity.Printable("warning: " + w)})
+					rows = append(rows, []string{identity.Printable("warning: " + onePrefix(w))})
+				}
+				for _, what := range r.NotChecked {
+					rows = append(rows, []string{"not checked: " + what})
 				}
 				return Table{Rows: rows}
 			})

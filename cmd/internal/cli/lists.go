@@ -15,7 +15,7 @@ import (
 func wholeLists(cmd *cobra.Command) {
 	whole := func(f *pflag.Flag) {
 		if list, ok := f.Value.(pflag.SliceValue); ok && f.Value.Type() == "stringSlice" {
-			f.Value = &wholeList{Value: f.Value, SliceValue: list}
+			f.Value = &wholeList{Value: f.Value, SliceValue: list, flag: f}
 			if f.DefValue == "[]" {
 				f.DefValue = "" // which help leaves out, for values that the library does not know
 			}
@@ -32,10 +32,15 @@ func wholeLists(cmd *cobra.Command) {
 type wholeList struct {
 	pflag.Value
 	pflag.SliceValue
+	flag *pflag.Flag
 }
 
 func (l *wholeList) Set(text string) error {
 	if text == "" {
+		if l.flag.Annotations == nil {
+			l.flag.Annotations = map[string][]string{}
+		}
+		l.flag.Annotations[gotEmpty] = []string{"true"}
 		return l.Value.Set(text)
 	}
 	r := csv.NewReader(strings.NewReader(text))

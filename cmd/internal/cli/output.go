@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"os"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -24,10 +25,14 @@ func Logger(w io.Writer, c config.Log) *slog.Logger { return LogSwitch(w, c).Log
 func LogSwitch(w io.Writer, c config.Log) *loglevel.Switch {
 	var level slog.Level
 	unknown := level.UnmarshalText([]byte(c.Level)) != nil // which leaves it at info
-	if stream, ok := w.(*errorStream); ok {
+	stream, ok := w.(*errorStream)
+	if ok {
 		w = stream.startQueue()
 	}
 	s := loglevel.New(w, c.Format == "json", level)
+	if ok && stream.service && stream.to == os.Stderr {
+		logHangups(s.Log)
+	}
 	if unknown && c.Level != "" {
 		s.Log.Warn("the log level is unknown, so it is info: want debug, info, warn or error", "given", c.Level)
 	}
@@ -118,6 +123,9 @@ func execute(root *cobra.Command, args []string, stdout io.Writer, stderr *error
 	wholeLists(root)
 	lenient(root, args)
 	foldGlobalFlags(root)
+	if cmd, _, err := root.Find(args); err == nil {
+		stderr.service = cmd.Name() != "exec" && cmd.Name() != "dev" // exec forwards SIGHUP; dev ends with its terminal
+	}
 	err := root.Execute()
 	if e, ok := errors.AsType[*exit.Error](err); ok {
 		if e.Err != nil {
@@ -144,9 +152,20 @@ func printError(w io.Writer, root *cobra.Command, args []string, err error) {
 	}
 	lines := strings.Split(strings.ReplaceAll(text, "\t", " "), "\n")
 	for i, line := range lines {
-		lines[i] = identity.Printable(line)
+		lines[i] = identity.Printable(onePrefix(line))
 	}
 	fmt.Fprintf(w, "%s: %s\n", root.Name(), strings.Join(lines, "\n"))
+}
+
+// onePrefix names an error's kind once, however many layers have wrapped it.
+func onePrefix(line string) string {
+	for _, kind := range []error{identity.ErrInvalid, identity.ErrPrecondition, identity.ErrUnavailable} {
+		prefix := kind.Error() + ": "
+		if before, after, found := strings.Cut(line, prefix); found {
+			line = before + prefix + strings.ReplaceAll(after, prefix, "")
+		}
+	}
+	return line
 }
 
 func usage(c *cobra.Command, err error) error {
@@ -167,6 +186,9 @@ func strict(c *cobra.Command) {
 	}
 	if check := c.Args; check != nil {
 		c.Args = func(c *cobra.Command, args []string) error {
+			if err := refuseEmpty(c); err != nil {
+				return usage(c, err)
+			}
 			if err := check(c, args); err != nil {
 				return argsError(c, args, err)
 			}

@@ -24,6 +24,8 @@ type errorStream struct {
 	to    io.Writer
 	once  sync.Once
 	queue atomic.Pointer[loglevel.Queue]
+	// service says that the command, once it has a logger, outlives SIGHUP.
+	service bool
 }
 
 func (s *errorStream) Write(p []byte) (int, error) {

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 
 	"countersign.io/countersign/config"
@@ -24,6 +25,20 @@ type Report struct {
 	// Warnings are about the files that the configuration names. They are no errors, because the configuration may be
 	// meant for another machine.
 	Warnings []string `json:"warnings"`
+	// NotChecked names what only a start can show.
+	NotChecked []string `json:"not_checked"`
+
+	Member *config.Server `json:"-"` // nil for an agent's file
+	Agent  *config.Agent  `json:"-"` // nil for a member's file
+}
+
+// AddFaults warns of what the steps of a start have found, unless a warning says so already.
+func (r *Report) AddFaults(faults []error) {
+	for _, err := range faults {
+		if !slices.Contains(r.Warnings, err.Error()) {
+			r.Warnings = append(r.Warnings, "fix this before a start here: "+err.Error())
+		}
+	}
 }
 
 // Either checks a member's file or an agent's. It decides by the keys that only an agent has, and then by the file's
@@ -46,7 +61,7 @@ func Either(path string, more func(*config.Server) error) (*Report, error) {
 	if err := more(c); err != nil {
 		return nil, fmt.Errorf("configuration %s:\n%w", path, err)
 	}
-	r := &Report{File: path, Kind: "member", Warnings: []string{}, Summary: fmt.Sprintf(
+	r := &Report{File: path, Kind: "member", Member: c, Warnings: []string{}, Summary: fmt.Sprintf(
 		"member %s of trust domain %s, reached at %s, with its data in %s",
 		c.Name, c.TrustDomain, c.Advertise, c.DataDir)}
 	for _, f := range c.CertificateFiles() {
@@ -71,7 +86,7 @@ func Agent(path string) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &Report{File: path, Kind: "agent", Warnings: []string{}}
+	r := &Report{File: path, Kind: "agent", Agent: c, Warnings: []string{}}
 	switch a := c.Attest; {
 	case a.Kube != nil:
 		r.need("attest.kube.token_path", a.Kube.TokenPath)

@@ -22,6 +22,6 @@ func Root(version string) *cobra.Command {
 		tpmKeyCommand(), logLevelCommand(), filesCommand(), envoyCommand(), cloudCommand(), kmsCommand(),
 		debugCommand())
 	root.AddCommand(cli.VersionCommand(root.Name(), version),
-		cli.ConfigCommand(root.Name(), "/etc/countersign/agent.yaml", configcheck.Agent))
+		cli.ConfigCommand(root.Name(), "/etc/countersign/agent.yaml", configcheck.Agent, preflight))
 	return root
 }

@@ -10,6 +10,8 @@ for user in countersign countersign-agent; do
     useradd --system --gid $user --home-dir /var/lib/$user --no-create-home \
       --shell "$(command -v nologin || echo /bin/false)" --comment Countersign $user
 done
+# systemd would make it at the first start, but a restore comes before that.
+[ -e /var/lib/countersign ] || install -d -o countersign -g countersign -m 700 /var/lib/countersign
 
 bin=${COUNTERSIGN_BINDIR:-/usr/bin}
 if [ "$bin" = /usr/bin ] && [ -e /usr/local/bin/countersign ]; then

@@ -48,6 +48,20 @@ func (f *Faults) Err() error {
 	return fmt.Errorf("%w: %s", identity.ErrInvalid, strings.Join(f.Lines, "\n"))
 }
 
+// CheckDensity refuses a large text of tiny values before it is parsed. A value takes about 170 bytes of memory however
+// short it is, and real records have names.
+func CheckDensity(text []byte) error {
+	const alwaysAllowed, minBytesPerValue = 1_000_000, 5
+	values := 0
+	for _, separator := range []string{",", ":", "[", "- ", "-\n", "-\r", "? "} {
+		values += bytes.Count(text, []byte(separator))
+	}
+	if values > max(alwaysAllowed, len(text)/minBytesPerValue) {
+		return errors.New("it has over a million tiny values: if it is the right file, split it into several")
+	}
+	return nil
+}
+
 // Reader reads the nodes of one file.
 type Reader struct {
 	Name string // of the file
@@ -58,6 +72,9 @@ type Reader struct {
 // no content.
 func (p *Reader) Documents(data []byte, each func(*yaml.Node)) (empty bool) {
 	text, err := Decode(data)
+	if err == nil {
+		err = CheckDensity(text)
+	}
 	if err != nil {
 		p.Add(p.Name, "%v", err)
 		return false

@@ -26,16 +26,32 @@ func AskEffects(ctx context.Context, conn grpc.ClientConnInterface, strict bool)
 	if !strict {
 		return &Reporting{ClientConnInterface: conn, mode: api.EffectsReport}, nil
 	}
+	if err := needStrict(ctx, conn, api.EffectsLevel); err != nil {
+		return nil, err
+	}
+	return &Reporting{ClientConnInterface: conn, mode: api.EffectsStrict}, nil
+}
+
+// allKindsLevel is the level from which every member judges changes to all kinds of records.
+const allKindsLevel = 5
+
+// Strictly returns a context in which the member refuses any change that has a warning.
+func Strictly(ctx context.Context, conn grpc.ClientConnInterface) (context.Context, error) {
+	err := needStrict(ctx, conn, allKindsLevel)
+	return metadata.AppendToOutgoingContext(ctx, api.EffectsKey, api.EffectsStrict), err
+}
+
+func needStrict(ctx context.Context, conn grpc.ClientConnInterface, level uint32) error {
 	// A cluster's level only rises, so this holds for whichever member takes the change.
 	st, err := adminv1.NewAdminClient(conn).ClusterStatus(ctx, &adminv1.Empty{})
 	if err != nil {
-		return nil, fmt.Errorf("asking whether every member knows --strict: %w", api.FromStatus(err))
+		return fmt.Errorf("asking whether every member knows --strict: %w", api.FromStatus(err))
 	}
-	if st.Level < api.EffectsLevel {
-		return nil, fmt.Errorf("%w: --strict must wait until every member runs this version, so nothing was changed: "+
+	if st.Level < level {
+		return fmt.Errorf("%w: --strict must wait until every member runs this version, so nothing was changed: "+
 			"countersign cluster status shows versions", identity.ErrPrecondition)
 	}
-	return &Reporting{ClientConnInterface: conn, mode: api.EffectsStrict}, nil
+	return nil
 }
 
 // Invoke makes a call, and keeps its report.

@@ -21,6 +21,9 @@ func decode(data []byte) (documents []*yaml.Node, isJSON bool, err error) {
 	if data, err = textfile.Decode(data); err != nil || !utf8.Valid(data) {
 		return nil, false, errors.New("it is not text in UTF-8 or UTF-16: convert it to UTF-8")
 	}
+	if err := yamlfile.CheckDensity(data); err != nil {
+		return nil, false, err
+	}
 	if start := bytes.TrimSpace(data); len(start) == 0 || start[0] != '{' && start[0] != '[' {
 		documents, err = decodeYAML(data)
 		return documents, false, err

@@ -1,0 +1,46 @@
+//go:build linux
+
+package admin
+
+import (
+	"context"
+	"os"
+
+	"github.com/spf13/cobra"
+
+	"countersign.io/countersign/cmd/internal/configcheck"
+	"countersign.io/countersign/cmd/internal/service"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/member"
+)
+
+// preflight adds what a member's start would find to a report.
+func preflight(ctx context.Context, r *configcheck.Report) error {
+	if r.Member == nil {
+		r.NotChecked = append(r.NotChecked, "the agent's start: run countersign-agent config check")
+		return nil
+	}
+	r.NotChecked = append(r.NotChecked, "keys in an HSM, a KMS or Vault, the join token, and the stored state")
+	return service.Inspect(ctx, "countersign", r.File, r.Member.DataDir, func(writable func(string) error) {
+		r.AddFaults(member.Preflight(ctx, r.Member, writable))
+	})
+}
+
+// runOfflineAsMember makes the commands that open a member's files run as the member's user, if root calls them.
+func runOfflineAsMember(root *cobra.Command) {
+	for _, path := range []string{"backup restore", "backup rehearse", "backup inspect", "cluster recover"} {
+		cmd := subcommand(root, path)
+		run := cmd.RunE
+		cmd.RunE = func(cmd *cobra.Command, args []string) error {
+			file := cmd.Flag("config").Value.String()
+			if info, err := os.Stat(file); err != nil || !info.Mode().IsRegular() { // a pipe cannot be read twice
+				return run(cmd, args)
+			}
+			c, err := config.LoadServer(file)
+			if err != nil {
+				return run(cmd, args) // which reports it, if it needs the file
+			}
+			return service.RunAsOwner(cmd.Context(), c.DataDir, func() error { return run(cmd, args) })
+		}
+	}
+}

@@ -1,0 +1,38 @@
+package admin
+
+import (
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/cmd/internal/cli"
+)
+
+func TestConfigCheckForeseesTheStart(t *testing.T) {
+	for setting, want := range map[string]string{
+		"":                                 "",
+		"health: 127.0.0.1:8443":           "another setting",
+		"seal: {key: 'file:DIR/hex'}":      "not hex",
+		"seal: {key: 'file:DIR/new'}":      "",
+		"seal: {key: 'file:DIR/none/kek'}": "cannot create",
+		"vault_api: {listen: ':8200', cert_file: DIR/hex, key_file: DIR/hex}": "vault_api",
+	} {
+		dir := t.TempDir()
+		conf := fmt.Sprintln("version: 1\ntrust_domain: example.org\nname: m\ndata_dir: DIR/d\nadmin_socket: DIR/s")
+		for name, text := range map[string]string{"/s.yaml": conf + setting, "/hex": strings.Repeat("ab", 32)} {
+			if err := os.WriteFile(dir+name, []byte(strings.ReplaceAll(text, "DIR", dir)), 0o600); err != nil {
+				t.Fatal(err)
+			}
+		}
+		var out strings.Builder
+		code := cli.Execute(newRoot(), []string{"config", "check", dir + "/s.yaml"}, &out, &out)
+		_, warnings, warned := strings.Cut(out.String(), "warning:")
+		if code != 0 || warned != (want != "") || !strings.Contains(warnings, want) {
+			t.Errorf("%s: exit %d with %q, want the warning %q", setting, code, &out, want)
+		}
+		if files, _ := os.ReadDir(dir); len(files) != 2 {
+			t.Errorf("%s: the folder holds %v, want no new file", setting, files)
+		}
+	}
+}

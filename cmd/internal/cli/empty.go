@@ -1,0 +1,45 @@
+package cli
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+// gotEmpty is the annotation of a list flag whose parser has dropped an empty value.
+const gotEmpty = "got-empty"
+
+// grantingLists are the list flags for which an item less never grants or selects more.
+var grantingLists = []string{
+	"admin-id", "agent-account", "claim", "dns", "federates-with", "ignore", "ip", "member", "remove-selector",
+	"secrets", "server", "servers", "subjects",
+}
+
+// narrowingFlags are the operator's flags with one value whose absence grants or selects more.
+var narrowingFlags = []string{
+	"admin-scope", "agent", "email", "from", "id", "kind", "kube-node", "managed-by", "outcome", "person", "pod",
+	"request", "scope", "serial", "since", "to", "until", "who",
+}
+
+// refuseEmpty fails for an empty value, as of an unset variable, that would widen what a command does.
+func refuseEmpty(cmd *cobra.Command) (err error) {
+	cmd.Flags().Visit(func(f *pflag.Flag) {
+		if widens(cmd, f) {
+			err = fmt.Errorf("--%s is empty: give it a value, or leave it out", f.Name)
+		}
+	})
+	return err
+}
+
+func widens(cmd *cobra.Command, f *pflag.Flag) bool {
+	list, isList := f.Value.(pflag.SliceValue)
+	if !isList {
+		return cmd.Root().Name() == "countersign" && f.Value.Type() == "string" &&
+			slices.Contains(narrowingFlags, f.Name) && strings.TrimSpace(f.Value.String()) == ""
+	}
+	clears := (cmd.Name() == "update" || cmd.Name() == "add") && len(list.GetSlice()) == 0 && f.Name != "add-selector"
+	return f.Annotations[gotEmpty] != nil && !clears && !slices.Contains(grantingLists, f.Name)
+}

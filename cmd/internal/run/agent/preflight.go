@@ -1,0 +1,42 @@
+package agent
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/durable"
+)
+
+// Preflight runs those steps of a start that change nothing, and returns their faults. The agent may be running.
+// writable says why the agent cannot write in a folder.
+func Preflight(ctx context.Context, c *config.Agent, writable func(dir string) error) (faults []error) {
+	note := func(setting string, err error) {
+		if err != nil {
+			faults = append(faults, fmt.Errorf("%s: %w", setting, err))
+		}
+	}
+	token := c.Attest.JoinTokenFile
+	info, err := os.Stat(token)
+	isPipe := durable.IsStdin(token) || (err == nil && !info.Mode().IsRegular()) // reading would take the token
+	if !isPipe {
+		if _, err := agentConfig(ctx, c, Options{Log: slog.New(slog.DiscardHandler)}); err != nil {
+			faults = append(faults, err)
+		}
+	}
+	if x := c.Attest.X509Pop; x != nil {
+		_, _, err := loadPair(x.CertFile, x.KeyFile)
+		note("attest.x509pop", err)
+	}
+	note("socket", writable(filepath.Dir(c.Socket)))
+	if filepath.IsAbs(c.StateDir) {
+		note("state_dir", writable(c.StateDir))
+	}
+	if filepath.IsAbs(c.KeyFile) {
+		note("key_file", writable(filepath.Dir(c.KeyFile)))
+	}
+	return faults
+}

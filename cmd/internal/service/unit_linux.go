@@ -1,0 +1,98 @@
+package service
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"os/user"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// unit holds properties of a systemd unit. It is empty if there is no unit.
+type unit map[string]string
+
+// unitOf returns the named unit, if it runs with a configuration file.
+func unitOf(ctx context.Context, name, file string) unit {
+	file, err := filepath.Abs(file)
+	if err != nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	defer cancel()
+	out, err := exec.CommandContext(ctx, "systemctl", "show", name+".service").Output()
+	if err != nil {
+		return nil
+	}
+	u := unit{}
+	for line := range strings.Lines(string(out)) {
+		key, value, _ := strings.Cut(strings.TrimSpace(line), "=")
+		u[key] = value
+	}
+	if !strings.Contains(u["ExecStart"], " "+file+" ") {
+		return nil
+	}
+	return u
+}
+
+// lists reports whether dir is in one of a property's folders, which are relative to base.
+func (u unit) lists(property, base, dir string) bool {
+	return slices.ContainsFunc(strings.Fields(u[property]), func(path string) bool {
+		return strings.HasPrefix(dir+"/", filepath.Join(base, strings.TrimLeft(path, "-+"))+"/")
+	})
+}
+
+// writable says why the service cannot write in a folder, or create it.
+func (u unit) writable(dir string) error {
+	if u.lists("StateDirectory", "/var/lib", dir) || u.lists("RuntimeDirectory", "/run", dir) ||
+		u.lists("LogsDirectory", "/var/log", dir) {
+		return nil // systemd prepares these
+	}
+	if u["ProtectSystem"] == "strict" && !u.lists("ReadWritePaths", "/", dir) {
+		return fmt.Errorf("%s is read-only for the service: run systemctl edit %s, and add it to ReadWritePaths",
+			dir, u["Id"])
+	}
+	for at := dir; ; at = filepath.Dir(at) {
+		err := unix.Faccessat(unix.AT_FDCWD, at, unix.W_OK|unix.X_OK, unix.AT_EACCESS)
+		if err == nil || strings.Contains(u["ExecStartPre"], " "+at+" ") { // the unit prepares it
+			return nil
+		}
+		if !errors.Is(err, fs.ErrNotExist) || at == filepath.Dir(at) {
+			return fmt.Errorf("uid %d cannot write in %s: %w", os.Geteuid(), dir, err)
+		}
+	}
+}
+
+// Inspect calls check with the view of the service that reads a configuration file. For that time a process of root
+// becomes the user of the named unit or, without such a unit, the owner of dataDir.
+func Inspect(ctx context.Context, name, file, dataDir string, check func(writable func(dir string) error)) error {
+	u := unitOf(ctx, name, file)
+	who := ownerOf(dataDir)
+	if account, err := user.Lookup(u["User"]); err == nil {
+		who = credentialOf(account)
+		for name := range strings.FieldsSeq(u["SupplementaryGroups"]) {
+			if group, err := user.LookupGroup(name); err == nil {
+				who.Groups = append(who.Groups, number(group.Gid))
+			}
+		}
+	}
+	if os.Geteuid() != 0 || who == nil {
+		check(u.writable)
+		return nil
+	}
+	return as(who, func() { check(u.writable) })
+}
+
+// number converts an ID of package user, which is always decimal on Linux.
+func number(id string) uint32 {
+	n, _ := strconv.ParseUint(id, 10, 32)
+	return uint32(n)
+}

@@ -1,0 +1,128 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/keys/hsm"
+	"countersign.io/countersign/member/datadir"
+	"countersign.io/countersign/member/sealkey"
+	"countersign.io/countersign/seal"
+)
+
+// Preflight runs those steps of a start that change nothing, and returns their faults. It binds no port, takes no lock
+// and connects to nothing, so the member may be running. writable says why the member cannot write in a folder.
+func Preflight(ctx context.Context, c *config.Server, writable func(dir string) error) (faults []error) {
+	note := func(setting string, err error) {
+		if err != nil {
+			faults = append(faults, fmt.Errorf("%s: %w", setting, err))
+		}
+	}
+	m := newMember(c, slog.New(slog.DiscardHandler))
+	m.bind = new(plannedPorts).bind
+	_, verifiersErr := nodeVerifiers(c)
+	_, _, federationErr := m.federation()
+	faults = append(faults, verifiersErr, federationErr, m.listenTCP(), m.listenPublic())
+	if c.Audit.Syslog != nil {
+		_, err := newSyslogSink(c.Audit.Syslog, c.Name)
+		faults = append(faults, err)
+	}
+	if disk := c.CA.Upstream.Disk; disk != nil && filepath.IsAbs(disk.KeyFile) {
+		_, err := m.upstream(ctx)
+		note("ca.upstream.disk", err)
+	}
+	if _, err := os.Lstat(c.DataDir); err == nil {
+		note("data_dir", durable.PrivateDir(c.DataDir))
+	}
+	note("data_dir", writable(c.DataDir))
+	note("admin_socket", writable(filepath.Dir(c.AdminSocket)))
+	if f := c.Audit.File; f != nil && !f.Off && filepath.Dir(f.Dir) != c.DataDir {
+		note("audit.file.dir", writable(f.Dir))
+	}
+	if filepath.IsAbs(c.Backup.Dir) {
+		note("backup.dir", writable(c.Backup.Dir))
+	}
+	_, _, err := sealkey.Options(c) // its client has not logged in, so there is nothing to close
+	note("seal.key", preflightKEK(ctx, c, writable))
+	return slices.DeleteFunc(append(faults, err, m.close()), func(err error) bool { return err == nil })
+}
+
+// preflightKEK opens a key in a file. It does not log in to an HSM, which counts wrong PINs.
+func preflightKEK(ctx context.Context, c *config.Server, writable func(dir string) error) error {
+	if strings.HasPrefix(c.Seal.Key, "pkcs11:") {
+		u, err := hsm.ParseURI(c.Seal.Key)
+		if err == nil && filepath.IsAbs(u.Module) {
+			_, err = os.Stat(u.Module)
+		}
+		return err
+	}
+	if !strings.HasPrefix(c.Seal.Key, "file:") {
+		return nil
+	}
+	d, err := datadir.At(c)
+	if err != nil {
+		return err
+	}
+	kek, err := seal.OpenKEK(ctx, c.Seal.Key, seal.Options{MustExist: true})
+	_, keyringErr := os.Stat(d.File("keyring"))
+	if keyringErr == nil && len(c.Seal.OldKeys) == 0 { // only this key can open the member's data
+		if err == nil {
+			_, _, err = seal.LoadKeyring(ctx, d.File("keyring"), kek, d.TrustDomain)
+		}
+		return err
+	}
+	if !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	u, err := url.Parse(c.Seal.Key)
+	if err != nil || sealkey.InFolder(c.Seal.Key, c.DataDir) {
+		return err
+	}
+	if _, err = os.Stat(filepath.Dir(u.Path)); err == nil {
+		err = writable(filepath.Dir(u.Path))
+	}
+	if err != nil {
+		return fmt.Errorf("the member cannot create %s (docs/SEALING.md shows how to): %w", u.Path, err)
+	}
+	return nil
+}
+
+// plannedPorts stands in for the network. It refuses a port that the configuration uses twice.
+type plannedPorts struct{ taken []string }
+
+func (p *plannedPorts) bind(_, address string) (net.Listener, error) {
+	host, port, err := net.SplitHostPort(address)
+	if err != nil {
+		return nil, err
+	}
+	if host == "localhost" {
+		host = "127.0.0.1"
+	}
+	wildcard := func(host string) bool { return host == "" || net.ParseIP(host).IsUnspecified() }
+	for _, other := range p.taken {
+		otherHost, otherPort, _ := net.SplitHostPort(other)
+		if port != "0" && port == otherPort && (host == otherHost || wildcard(host) || wildcard(otherHost)) {
+			return nil, fmt.Errorf("%w by another setting of this file", syscall.EADDRINUSE)
+		}
+	}
+	p.taken = append(p.taken, net.JoinHostPort(host, port))
+	return unboundPort{}, nil
+}
+
+type unboundPort struct{}
+
+func (unboundPort) Accept() (net.Conn, error) { return nil, net.ErrClosed }
+func (unboundPort) Close() error              { return nil }
+func (unboundPort) Addr() net.Addr            { return &net.TCPAddr{} }
