@@ -42,7 +42,7 @@ func (s *Gates) acmeUses(ctx context.Context, g *gate, c census.Result, authorit
 // certificate and may merely not have loaded it, nor go on signing for holders that never report.
 func (g gate) of(r *identity.Rotation) gate {
 	if r.Compromised {
-		return g.ignoring(append([]string{publishing}, g.renewed...))
+		return g.ignoring(slices.Concat([]string{publishing}, g.renewed, g.relaying))
 	}
 	return g
 }

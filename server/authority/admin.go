@@ -183,7 +183,7 @@ func (s *Service) rotationToWire(ctx context.Context, r identity.Rotation) *admi
 	case identity.RotationActivate:
 		d = r.AckDeadline
 		if a, ok := s.findAuthority(r.Kind, r.New, ""); ok && a.State == identity.AuthorityPrepared {
-			out.Gate = s.shown.get(&r, func() gate { return s.cfg.Gates.ackGate(ctx, a).of(&r) })
+			out.Gate = s.shown.get(&r, func() gate { return s.cfg.Gates.ackGateOf(ctx, a, &r) })
 		}
 	case identity.RotationRevoke:
 		d = r.UseDeadline

@@ -40,6 +40,9 @@ type gate struct {
 	timed bool
 	// renewed names the waiters that are ACME accounts whose clients have all downloaded new certificates.
 	renewed []string
+	// relaying names the waiters that are connected downstream clusters. Those pass a bundle on at once, but
+	// acknowledge it only after their own wait for holders that never report.
+	relaying []string
 }
 
 type waiter struct {
@@ -153,6 +156,7 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, now time.Time) gate
 			g.wait(time.Time{}, id, "the downstream cluster is not connected")
 		} else if why := behind(p); why != "" {
 			g.wait(time.Time{}, id, "%s", why)
+			g.relaying = append(g.relaying, id)
 		} else {
 			g.pass()
 		}
@@ -162,8 +166,13 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, now time.Time) gate
 
 // ackGate waits for the parties that lack the bundle with a prepared authority.
 func (s *Gates) ackGate(ctx context.Context, a *identity.Authority) gate {
+	return s.ackGateOf(ctx, a, &identity.Rotation{})
+}
+
+// ackGateOf is ackGate as it holds for a rotation.
+func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identity.Rotation) gate {
 	now := s.cfg.Now()
-	g := s.bundleGate(s.cfg.Census.Take(ctx, a.Kind, a.ID), a.Sequence, now)
+	g := s.bundleGate(s.cfg.Census.Take(ctx, a.Kind, a.ID), a.Sequence, now).of(r) // settling follows those who count
 	since := s.ackedSince(a, &g, now)
 	prepared, watched := s.cfg.Clock.EventTime("prepared "+a.ID, a.PreparedAt, now)
 	if prepared.After(since) {
@@ -198,7 +207,7 @@ func (s *Gates) ackGate(ctx context.Context, a *identity.Authority) gate {
 			}
 		}
 	}
-	return g
+	return g.of(r)
 }
 
 // after adds a wait that expires at the given time, unless that is zero or past.

@@ -159,3 +159,25 @@ func TestCompromiseOfARetiredRoot(t *testing.T) {
 	r.leadAfter(time.Minute)
 	r.at(x509Kind, identity.RotationDone)
 }
+
+func TestCompromiseGivesAConnectedSiteOnlyTheSettlingTime(t *testing.T) {
+	const below = "spiffe://example.org/below"
+	for _, c := range []struct{ compromised, connected, signs bool }{
+		{true, true, true}, {true, false, false}, {false, true, false},
+	} {
+		r := newRotor(t)
+		r.below()
+		r.srv.downstreams.setReport(below, clusterBelow{at: r.Now, sequence: 1})
+		if c.connected {
+			r.State.Must(r.srv.downstreams.open(below))
+		}
+		old := r.Active(x509Kind).ID
+		r.begin(x509Kind, func(x *identity.Rotation) { x.Taint, x.Compromised = true, c.compromised })
+		r.leadAfter(ackSettle - time.Second)
+		r.at(x509Kind, identity.RotationActivate)
+		r.leadAfter(time.Second)
+		if got := r.Active(x509Kind).ID != old; got != c.signs {
+			t.Errorf("%+v: the new root signs = %v", c, got)
+		}
+	}
+}

@@ -421,7 +421,7 @@ func (s *Service) mayActivate(ctx context.Context, r *identity.Rotation, fresh *
 	if s.cfg.Now().Before(r.NotBefore) {
 		return false, nil
 	}
-	return s.passGate(ctx, r, s.cfg.Gates.ackGate(ctx, fresh).of(r), r.AckDeadline,
+	return s.passGate(ctx, r, s.cfg.Gates.ackGateOf(ctx, fresh, r), r.AckDeadline,
 		func(ctx context.Context) (time.Time, error) {
 			return s.timeToActivate(ctx, active)
 		})
