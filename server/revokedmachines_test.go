@@ -5,8 +5,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/servertest"
 )
 
 func TestBanAfterAnEviction(t *testing.T) {
@@ -45,5 +50,30 @@ func TestReportOfARemovedKubeCluster(t *testing.T) {
 	w.ok(r, err)
 	if strings.Contains(strings.Join(r.Warnings, "\n"), "upgrade from 0.4.0") {
 		t.Errorf("warnings = %q, want none about an upgrade that was two days ago", r.Warnings)
+	}
+}
+
+func TestDetachedSiteDeletesAnAdoptedRevocation(t *testing.T) {
+	w := newRevocationWorld(t)
+	operator, security := w.asScoped("operator"), w.asScoped("security")
+	id := spiffeid.RequireFromString(secretsTD + "/ns/shop/web")
+	theirs := revocation.Earlier(id, time.Now(), time.Minute, time.Hour)
+	theirs.Revision = 1
+	adopted, _ := revocation.Adopt(id.TrustDomain(), 7, &theirs)
+	adopted.CreatedAt = theirs.CreatedAt
+	w.ok(nil, w.state.AdoptRevocations(t.Context(), []revocation.Record{adopted}))
+	_, public := servertest.NewKey(t)
+	w.ok(nil, w.state.PutForeign(t.Context(), identity.Foreign{
+		Source: identity.SourceUpstream,
+		JWT:    []identity.JWTKey{{ID: "above", PublicKey: public, NotAfter: theirs.ExpiresAt}},
+	}))
+	if err := w.unrevoke(security, id.String()); err == nil || !strings.Contains(err.Error(), "revocation there") {
+		t.Fatalf("deleting while attached: %v, want to be sent to the upstream", err)
+	}
+	w.ok(nil, w.state.PutForeign(t.Context(), identity.Foreign{Source: identity.SourceUpstream}))
+	w.wantDenied(w.unrevoke(operator, id.String()), "security")
+	w.ok(nil, w.unrevoke(security, id.String()))
+	if w.state.Revocations().Blocks(id, time.Now()) != nil {
+		t.Error("the ID is still blocked")
 	}
 }

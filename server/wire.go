@@ -248,6 +248,7 @@ func (s *Server) makeServices() (err error) {
 		s.sites = sites.New(sites.Config{
 			Self: c.Self, State: whole, Cluster: cluster, Ready: s.Ready, Connect: c.Authority.ConnectUpstream,
 			AdminRoles: c.AdminRoles, Enforcers: s.rules.Enforcers, Record: s.rpc.Record,
+			Downstreams: s.holders.Downstreams,
 		})
 		s.revoking = revocations.New(revocations.Config{
 			Self: c.Self, State: whole, Writes: writes, Logs: logs,
@@ -561,6 +562,7 @@ func (s *Server) checks() []checkup.Check {
 		{Name: "admins", Run: s.membership.ExamineAdmins},
 		{Name: "staleness", Run: s.membership.ExamineStaleness},
 		{Name: "rotation", Run: s.authority.ExamineRotations},
+		{Name: "revocations", Run: s.sites.Examine},
 		{Name: "federation", Run: s.partners.ExamineEndpoints},
 		{Name: "migration", Run: s.migration.Examine},
 		{Name: "agents", Run: func(ctx context.Context, x *checkup.Report) {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
 )
 
@@ -122,8 +123,8 @@ func (v *view) reviseRevoked(row cachedRow) {
 }
 
 // Revoke stores a revocation and returns it. Revoking an ID or an agent again also covers the SVIDs that were issued in
-// between, and keeps the block unless r has a BlockUntil. Revoking a serial number again changes nothing. ErrExhausted:
-// a quota is used up.
+// between, and keeps the block unless r has a BlockUntil. Revoking a serial number again changes at most the revision.
+// ErrExhausted: a quota is used up.
 func (w *Writer) Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error) {
 	if err := w.checkRevocation(&r); err != nil {
 		return revocation.Record{}, err
@@ -197,7 +198,7 @@ func (a *applier) putRevocation(d *putData[revocation.Record]) (any, error) {
 			}
 		}
 	case !r.Serial.IsZero():
-		return old, nil
+		return a.repeatRevocation(old)
 	default:
 		r.Holders = slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.Holders, old.Holders))))
 		if r.BlockUntil.IsZero() || !old.Before.Equal(old.BlockUntil) { // else it goes with the block that it came from
@@ -212,6 +213,24 @@ func (a *applier) putRevocation(d *putData[revocation.Record]) (any, error) {
 	if old != nil { // it must outlast the copies of the old one
 		r.ExpiresAt = latest(r.ExpiresAt, old.ExpiresAt)
 	}
+	return r, a.reviseRevocation(old, r)
+}
+
+// repeatRevocation gives a serial number's record a new revision, once in each epoch. Agents and downstream clusters
+// may have seen a deletion that the state has lost, and would keep that otherwise.
+func (a *applier) repeatRevocation(old *revocation.Record) (any, error) {
+	if a.level < level6 {
+		return old, nil
+	}
+	list, err := epochsTable.get(a.state, epochsKey)
+	if err != nil {
+		return nil, err
+	}
+	later := func(e epoch.Epoch) bool { return e.Start.Revision > old.LogIndex() }
+	if list == nil || !slices.ContainsFunc(list.Epochs, later) {
+		return old, nil
+	}
+	r := new(*old)
 	return r, a.reviseRevocation(old, r)
 }
 

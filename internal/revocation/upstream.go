@@ -76,7 +76,13 @@ func (r *Record) Subject() *Record {
 
 // Supersedes reports whether an adopted record is later than the stored one with its key, which may be nil.
 func (r *Record) Supersedes(old *Record) bool {
-	return old == nil || old.Upstream == nil || old.Cluster != r.Cluster || old.Upstream.Revision < r.Upstream.Revision
+	if old == nil || old.Upstream == nil || old.Cluster != r.Cluster {
+		return true
+	}
+	if old.Upstream.Revision == r.Upstream.Revision {
+		return old.Deleted && !r.Deleted // this cluster has deleted it while it was detached
+	}
+	return old.Upstream.Revision < r.Upstream.Revision
 }
 
 // LacksAdopted reports whether an adopted record supersedes what the set has.

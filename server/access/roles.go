@@ -67,6 +67,9 @@ func (s *Service) RoleFor(method string, req any) (need identity.AdminRole, why 
 func (s *Service) revocationRole(t touched) (why string) {
 	if t.lifted != "" {
 		if r, ok := s.cfg.State.Revocation(t.lifted); ok {
+			if r.Upstream != nil {
+				return "the upstream cluster has made this revocation, so it is unknown what it covers"
+			}
 			t.revoked, t.unknown = r.ID, r.ID == ""
 		}
 	}

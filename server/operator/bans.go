@@ -47,7 +47,7 @@ func (s *Service) podsThatRemain(k *identity.KubeCluster) string {
 	case s.cfg.State.Level() < revocation.LevelStamps:
 		return "proxies accept the SVIDs of its pods until they expire, because the upgrade from 0.4.0 is not " +
 			"finished: revoke their IDs"
-	case s.cfg.State.History().ReachesBack(s.cfg.Now().Add(-identity.MaxX509TTL)): // all have stamps
+	case s.cfg.State.History().AllStamped(s.cfg.Now(), s.cfg.State.Authorities()):
 	case k.Kubeconfig != "": // otherwise even the SVIDs of 0.4.0 have the cluster's whole tag
 		return revocation.PodsThatRemain
 	}

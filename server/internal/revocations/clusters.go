@@ -78,7 +78,7 @@ func (s *Service) withoutStampless(e usage.Enforcers, r *revocation.Record) usag
 // limits says which SVIDs a record leaves valid, although its name suggests otherwise.
 func (s *Service) limits(r *revocation.Record) (warnings []string) {
 	add := func(format string, args ...any) { warnings = append(warnings, fmt.Sprintf(format, args...)) }
-	allStamped := s.cfg.State.History().ReachesBack(s.cfg.Now().Add(-identity.MaxX509TTL))
+	allStamped := s.cfg.State.History().AllStamped(s.cfg.Now(), s.cfg.State.Authorities())
 	switch kind := kindOf(r); {
 	case r.Upstream != nil && r.Upstream.Spares != 0:
 		add("%s is an admin here, so the SVIDs that this cluster has issued stay valid: revoke it here to end them",
@@ -102,7 +102,8 @@ func (s *Service) limits(r *revocation.Record) (warnings []string) {
 	}
 	if r.Upstream == nil && s.hasUpstreamCluster() {
 		add("the upstream cluster and its other downstream clusters do not hear of this revocation: " +
-			"revoke at the upstream too, unless you have")
+			"revoke at the upstream too, unless you have. Until then, their rightful holders of these SVIDs are " +
+			"refused here too")
 	}
 	return warnings
 }

@@ -241,7 +241,8 @@ func (s *Service) planDeletion(report *effects.Report, old *revocation.Record) e
 		return fmt.Errorf("%w: this revocation is part of the ban of agent %s: end that first, with "+
 			"countersign agent evict --banned", identity.ErrPrecondition, a.ID)
 	}
-	report.Warn(warning.RevocationLifted, "whoever has a copy of %s can use it again until it expires", covered(old))
+	report.Warn(warning.RevocationLifted, "whoever has a copy of %s can use it again until it expires",
+		covered(old.Subject()))
 	return nil
 }
 

@@ -66,6 +66,7 @@ type grants interface {
 type clusterFacts interface {
 	ClusterName() revocation.Cluster
 	History() epoch.History
+	Authorities() []identity.Authority
 }
 
 type table interface {
@@ -134,8 +135,9 @@ func (s *Service) DeleteRevocation(ctx context.Context,
 		return nil, err
 	}
 	rpc.About(ctx, old.ID)
-	if old.Upstream != nil {
-		return nil, fmt.Errorf("%w: the upstream cluster has revoked %s: delete the revocation there",
+	if old.Upstream != nil && s.hasUpstreamCluster() {
+		return nil, fmt.Errorf("%w: the upstream cluster has revoked %s: delete the revocation there. If a restore "+
+			"has lost it there, create it again first",
 			identity.ErrPrecondition, old.Subject().Key())
 	}
 	if len(old.People) > 0 && req.Name != old.ID {

@@ -83,6 +83,7 @@ func (s *Service) follow(ctx context.Context, conn grpc.ClientConnInterface) (sy
 			_ = stream.Send(s.enforcement(ctx, question)) // Recv returns the reason of a failure
 		}
 	})
+	defer s.following.Store(false)
 	var receiver delta.Receiver
 	for {
 		m, err := stream.Recv()
@@ -106,6 +107,7 @@ func (s *Service) follow(ctx context.Context, conn grpc.ClientConnInterface) (sy
 		if err != nil {
 			return false, fmt.Errorf("adopting its revocations: %w", err)
 		}
+		s.following.Store(synced)
 	}
 }
 

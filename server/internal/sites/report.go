@@ -22,10 +22,16 @@ const (
 // Enforcement asks the sites, through all members, who enforces the revocations up to a log index. The result has the
 // IDs of the connected sites, with nil for one that did not answer.
 func (s *Service) Enforcement(ctx context.Context, index uint64) map[string]*downstreamv1.Enforcement {
+	all, _ := s.askMembers(ctx, index)
+	return all
+}
+
+func (s *Service) askMembers(ctx context.Context,
+	index uint64) (all map[string]*downstreamv1.Enforcement, silent []string) {
 	ctx, cancel := peers.WithinDeadline(ctx, membersTime)
 	defer cancel()
-	all := map[string]*downstreamv1.Enforcement{}
-	peers.Question[memberv1.SiteAnswer]{
+	all = map[string]*downstreamv1.Enforcement{}
+	silent = peers.Question[memberv1.SiteAnswer]{
 		Own: func(_ *memberv1.SiteAnswer, send func(*memberv1.SiteAnswer) error) error {
 			return s.askSites(ctx, index, send)
 		},
@@ -38,7 +44,7 @@ func (s *Service) Enforcement(ctx context.Context, index uint64) map[string]*dow
 			all[a.Id] = a.Enforcement
 		}
 	})
-	return all
+	return all, silent
 }
 
 // AskSites serves another member's Enforcement.
@@ -47,6 +53,9 @@ func (s *Service) AskSites(req *memberv1.AskSitesRequest, stream memberv1.Sites_
 }
 
 func (s *Service) askSites(ctx context.Context, index uint64, send func(*memberv1.SiteAnswer) error) error {
+	if index == onlyStreams {
+		return s.listStreams(send)
+	}
 	ctx, cancel := peers.WithinDeadline(ctx, sitesTime)
 	defer cancel()
 	if err := s.await(ctx, func() bool { return s.cfg.State.Revision() >= index }); err != nil {

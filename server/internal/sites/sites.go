@@ -7,6 +7,8 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc"
@@ -27,6 +29,8 @@ type Config struct {
 	State   State
 	Cluster peers.Asked
 	Ready   func() error
+	// Downstreams is that of holders.List.
+	Downstreams func(now time.Time) (ids []string, expired bool)
 
 	// Connect is that of upstream.Countersign; nil: this cluster is no site, and needs none of the rest.
 	Connect    func(context.Context, func(grpc.ClientConnInterface) error) error
@@ -44,7 +48,8 @@ type State interface {
 	AdoptRevocations(context.Context, []revocation.Record) error
 }
 
-// Service is both ends. The interceptor admits its callers. Apply, Stop and RunLeader do nothing on a nil Service.
+// Service is both ends. The interceptor admits its callers. Apply, Stop, Examine and RunLeader do nothing on a nil
+// Service.
 type Service struct {
 	downstreamv1.UnsafeRevocationsServer
 	memberv1.UnsafeSitesServer
@@ -54,6 +59,8 @@ type Service struct {
 	review  retry.Signal    // the admins or the adopted records may have changed
 	stopped chan struct{}
 	stop    sync.Once
+
+	following atomic.Bool // this member has adopted the upstream's set, and its stream is open
 
 	mu    sync.Mutex
 	links map[string][]*link // by the site's ID

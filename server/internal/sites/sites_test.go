@@ -18,7 +18,9 @@ import (
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
 	"countersign.io/countersign/store"
@@ -51,6 +53,7 @@ func newCluster(t *testing.T, name string, level uint32, cfg Config) *cluster {
 	state.Must(err)
 	cfg.Self = peers.Self{TrustDomain: td, Now: time.Now, Log: slog.New(slog.DiscardHandler)}
 	cfg.State, cfg.Cluster, cfg.Ready = state, alone{}, func() error { return nil }
+	cfg.Downstreams = func(time.Time) ([]string, bool) { return map[string][]string{"main": {""}}[name], false }
 	c := &cluster{State: state, service: New(cfg), t: t}
 	go func() { _ = state.Watch(t.Context(), c.service.Apply) }() // until the test ends
 	go c.service.RunLeader(t.Context())
@@ -177,6 +180,75 @@ func TestAnswerWithoutAQuestionEndsTheStream(t *testing.T) {
 		synctest.Wait()
 		if all := upstream.service.Enforcement(t.Context(), 1); len(all) != 0 {
 			t.Errorf("a site that answers in advance is still connected: %v", all)
+		}
+	})
+}
+
+func (c *cluster) finds(want, when string) {
+	c.t.Helper()
+	synctest.Wait()
+	x, got := &checkup.Report{Now: time.Now()}, ""
+	c.service.Examine(c.t.Context(), x)
+	for _, f := range x.Findings {
+		got += f.Severity
+	}
+	if got != want {
+		c.t.Errorf("%s: the check finds %v, want %q", when, x.Findings, want)
+	}
+}
+
+func TestCheckNamesWhoDoesNotFollow(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		upstream, site, _, _ := nested(t, 5)
+		upstream.finds(checkup.Notice, "above a site of level 5")
+		upstream.block(web)
+		upstream.finds(checkup.Warning, "with a revocation")
+		site.Must(site.SetLevel(t.Context(), store.Level))
+		upstream.finds("", "above a site that follows")
+		site.finds("", "at a site that follows")
+		upstream.service.Stop()
+		site.finds(checkup.Warning, "without the upstream")
+	})
+}
+
+func TestSiteAdoptsAgainWhatItHasDeleted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		upstream, site, _, _ := nested(t, store.Level)
+		upstream.block(web)
+		site.blocks(web, true, "attached")
+		upstream.service.Stop()
+		site.Must(site.DeleteRevocation(t.Context(), revocation.AdoptedKey(td, web.String())))
+		site.blocks(web, false, "detached")
+		site.Must(site.service.adopt(t.Context(), upstream.ClusterName(), upstream.Revocations()))
+		site.blocks(web, true, "attached again")
+	})
+}
+
+func TestRepeatedSerialOutranksALostDeletion(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		upstream, site, _, _ := nested(t, store.Level)
+		stolen := revocation.SVID{ID: web, Serial: revocation.Serial{1}}
+		revoke := func() revocation.Record {
+			r, err := upstream.Revoke(t.Context(), revocation.Record{
+				ID: web.String(), Serial: stolen.Serial, CreatedAt: time.Now(), ExpiresAt: time.Now().Add(time.Hour),
+			})
+			upstream.Must(err)
+			synctest.Wait()
+			return r
+		}
+		lost := revoke()
+		lost.Deleted, lost.Revision = true, lost.Revision+1
+		site.Must(site.service.adopt(t.Context(), upstream.ClusterName(), upstream.Revocations().With(lost)))
+		if site.Revocations().Covers(&stolen) != nil {
+			t.Fatal("the site has not taken the deletion")
+		}
+		upstream.Must(upstream.BeginEpoch(t.Context(), epoch.Break{Cause: epoch.Restart, At: time.Now()}))
+		again := revoke()
+		if site.Revocations().Covers(&stolen) == nil {
+			t.Error("the site accepts the SVID after it was revoked again")
+		}
+		if revoke().Revision != again.Revision {
+			t.Error("a second repetition in one epoch changes the record")
 		}
 	})
 }

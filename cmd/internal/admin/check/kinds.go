@@ -57,6 +57,7 @@ var Kinds = []Kind{
 			"and pods that would lose their identity while they terminate"},
 	{"kube-home", "countersign status", "what the members cannot do in the kube cluster that they run in"},
 	{"mesh", "countersign mesh status", "kube clusters that the mesh's directory cannot read, and imports that fail"},
+	{"revocations", "countersign revocation list", "downstream clusters that do not get their upstream's revocations"},
 	{"federation", "countersign federation list", "partners' bundles that cannot be fetched"},
 	{"providers", "countersign idp list", "identity providers' keys that cannot be fetched"},
 }

@@ -1,0 +1,66 @@
+package sites
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+)
+
+// onlyStreams, in place of a log index, has a member name its open streams and ask no site.
+const onlyStreams = 0
+
+// listStreams names the sites that follow this member, and identity.SourceUpstream if it follows the upstream.
+func (s *Service) listStreams(send func(*memberv1.SiteAnswer) error) error {
+	s.mu.Lock()
+	ids := slices.Collect(maps.Keys(s.links))
+	s.mu.Unlock()
+	if s.following.Load() {
+		ids = append(ids, identity.SourceUpstream)
+	}
+	for _, id := range ids {
+		if err := send(&memberv1.SiteAnswer{Id: id}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Examine reports where revocations do not pass between this cluster and its upstream or its sites. Below level 6 none
+// do, and another check reports the level.
+func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+	if s == nil || s.cfg.State.ClusterName() == 0 {
+		return
+	}
+	sites, _ := s.cfg.Downstreams(x.Now)
+	if len(sites) == 0 && s.cfg.Connect == nil {
+		return
+	}
+	open, silent := s.askMembers(ctx, onlyStreams)
+	unless := ""
+	if len(silent) > 0 {
+		unless = ", unless through " + strings.Join(silent, ", ")
+	}
+	if _, ok := open[identity.SourceUpstream]; !ok && s.cfg.Connect != nil {
+		x.Add(checkup.Warning, "upstream cluster", "this cluster does not get its revocations"+unless,
+			"finish the upstream's upgrade from 0.4.0, or else see this cluster's leader's log for the reason. "+
+				"Until then, repeat its revocations here")
+	}
+	severity := checkup.Notice // a site has nothing to miss
+	for r := range s.cfg.State.Revocations().All() {
+		if !r.Deleted {
+			severity = checkup.Warning
+			break
+		}
+	}
+	for _, id := range sites {
+		if _, ok := open[id]; !ok {
+			x.Add(severity, "downstream cluster "+id, "it does not get this cluster's revocations"+unless,
+				"reconnect it, or finish its upgrade from 0.4.0. If it is gone, delete its entries")
+		}
+	}
+}
