@@ -5,6 +5,7 @@ package upgrade
 import (
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -45,5 +46,73 @@ func TestSkewRevocationAtASite(t *testing.T) {
 			}
 			return nil
 		})
+	}
+}
+
+// TestSkewNestedMembers revokes while one of two nested clusters is of 0.4.0, and then upgrades that one.
+func TestSkewNestedMembers(t *testing.T) {
+	t.Parallel()
+	old := harness.BuildRelease(t, harness.LastCommit)
+	for older, newer := range map[string]string{"main": "site", "site": "main"} {
+		t.Run("old "+older, func(t *testing.T) {
+			bin := map[string]string{older: old, newer: harness.Bin}
+			main := harness.NewWorldOf(t, bin["main"], 1, "")
+			link, id := main.Agent(), "spiffe://"+main.TrustDomain
+			main.CreateEntry(append(main.OnlyAgent(), "--id", id+"/site", "--downstream")...)
+			site := harness.NewWorldOf(t, bin["site"], 1, fmt.Sprintf(
+				"ca: {upstream: {countersign: {servers: ['%s'], socket: %s}}}\n", main.Members[0].Address, link.Socket))
+			worlds := map[string]*harness.World{"main": main, "site": site}
+			main.MustAdmin("revocation", "create", "--id", id+"/web")
+			const finding = "does not get"
+			awaitWords(worlds[newer], finding, true, "check", "-o", "json")
+
+			w := worlds[older]
+			upgradeAndHold(w)
+			awaitWords(w, "accept the SVIDs of its pods until they expire", true, "kube", "delete", "test")
+			awaitWords(worlds[newer], finding, true, "check", "-o", "json")
+			w.MustAdmin("cluster", "finish-upgrade")
+			awaitWords(site, "/web", true, "revocation", "list")
+			awaitWords(main, "has it", true, "revocation", "show", id+"/web")
+			for _, w := range worlds {
+				awaitWords(w, finding, false, "check", "-o", "json")
+			}
+
+			worlds[newer].MustAdmin("kube", "delete", "test")
+			if r := atMember(worlds[newer], "revocation", "show", "test"); r.Code != 0 {
+				t.Errorf("the removal of a kube cluster at level 6 has no report: %s", r.Errs)
+			}
+		})
+	}
+}
+
+func atMember(w *harness.World, args ...string) harness.Result {
+	return w.Countersign([]string{"COUNTERSIGN_ADMIN_SOCKET=" + w.Members[0].Socket}, args...)
+}
+
+func awaitWords(w *harness.World, words string, want bool, args ...string) {
+	w.T.Helper()
+	w.Eventually(fmt.Sprintf("%v prints %q = %v", args, words, want), func() error {
+		if r := atMember(w, args...); strings.Contains(r.Out+r.Errs, words) != want {
+			return errors.New(r.Out + r.Errs)
+		}
+		return nil
+	})
+}
+
+// upgradeAndHold upgrades a cluster of one member, and keeps its level.
+func upgradeAndHold(w *harness.World) {
+	m := w.Members[0]
+	m.Stop()
+	path := filepath.Join(m.Dir, "server.yaml")
+	config, err := os.ReadFile(path)
+	if err != nil {
+		w.T.Fatalf("reading the configuration: %v", err)
+	}
+	if err := os.WriteFile(path, append(config, "\ncluster: {hold_level: true}\n"...), 0o600); err != nil {
+		w.T.Fatalf("holding the level: %v", err)
+	}
+	w.Bin = harness.Bin
+	if err := w.RestartMember(w.Ctx, m); err != nil {
+		w.T.Fatalf("upgrading: %v", err)
 	}
 }
