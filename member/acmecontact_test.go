@@ -35,4 +35,12 @@ func TestACMEContactIsKept(t *testing.T) {
 	_, err = c.UpdateReg(ctx, &acme.Account{Contact: []string{"mailto:" + strings.Repeat("a", 512)}})
 	wantProblem(t, err, 400, "invalidContact", "512 bytes")
 	want("mailto:a@shop.test", "mailto:b@shop.test")
+
+	url := string(c.KID)
+	c.ask(url, jsonMap{"status": "valid", "contact": []string{"mailto:c@shop.test"}}, nil).want(t, 200, "")
+	c.ask(url, jsonMap{"contact": nil}, nil).want(t, 200, "")
+	c.ask(url, jsonMap{"contact": []string{""}}, nil).want(t, 400, "invalidContact")
+	want("mailto:c@shop.test")
+	c.ask(url, jsonMap{"contact": []string{}}, nil).want(t, 200, "")
+	want()
 }

@@ -137,28 +137,24 @@ func (r *request) UpdateExternalAccountKey(context.Context, string, *acme.Extern
 	return nil
 }
 
-func (r *request) UpdateAccount(ctx context.Context, acc *acme.Account) error {
-	if _, err := r.verified(ctx); err != nil {
-		return err
-	}
-	if acc.Status != acme.StatusDeactivated {
-		return r.updateContact(ctx, acc)
-	}
+func (r *request) deactivate(ctx context.Context, acc *acme.Account) error {
 	if err := r.cfg.Accounts.Deactivate(ctx, r.account, r.client); err != nil {
 		return r.problemOf(err, acme.ErrorMalformedType)
 	}
+	acc.Status = acme.StatusDeactivated
 	return nil
 }
 
-func (r *request) updateContact(ctx context.Context, acc *acme.Account) error {
-	if err := r.checkContact(acc); err != nil || len(acc.Contact) == 0 {
+func (r *request) updateContact(ctx context.Context, acc *acme.Account, contact []string) error {
+	if slices.Contains(contact, "") {
+		return invalidContact("a contact is empty: leave it out")
+	}
+	stored := acc.Contact
+	acc.Contact = contact
+	if err := r.checkContact(acc); err != nil || slices.Equal(stored, acc.Contact) { // some clients always send it
 		return err
 	}
-	a, err := r.cfg.Accounts.AccountOf(ctx, r.account, r.client)
-	if err == nil && !slices.Equal(a.Client(r.client).Contact, acc.Contact) { // some clients send it at every run
-		err = r.cfg.Accounts.SetContact(ctx, r.account, r.client, acc.Contact)
-	}
-	if err != nil {
+	if err := r.cfg.Accounts.SetContact(ctx, r.account, r.client, acc.Contact); err != nil {
 		return r.problemOf(err, acme.ErrorMalformedType)
 	}
 	return nil

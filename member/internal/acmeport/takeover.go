@@ -15,16 +15,18 @@ import (
 // smallstep verifies some requests of RFC 8555, and then refuses them. Its middleware is private, so this file answers
 // them from that refusal, whose context has the verified request.
 
-// routes gives smallstep's handler for key-change, which only verifies, to new orders, and to POST-as-GET for the
-// directory and for nonces (section 6.3).
+// routes gives smallstep's handler for key-change, which only verifies, to new orders, to accounts, and to POST-as-GET
+// for the directory and for nonces (section 6.3).
 type routes struct{ *chi.Mux }
 
+const accountRoute = "account/{accID}"
+
 func (m routes) MethodFunc(method, pattern string, h http.HandlerFunc) {
-	if !strings.HasSuffix(pattern, "new-order") {
+	if !strings.HasSuffix(pattern, "new-order") && !strings.HasSuffix(pattern, accountRoute) {
 		m.Mux.MethodFunc(method, pattern, h)
 	}
 	if base, ok := strings.CutSuffix(pattern, "key-change"); ok {
-		for _, resource := range []string{"new-order", "directory", "new-nonce"} {
+		for _, resource := range []string{"new-order", accountRoute, "directory", "new-nonce"} {
 			m.Mux.MethodFunc(method, base+resource, h)
 		}
 	}
@@ -46,7 +48,7 @@ func (r *request) takesOver(req *http.Request, e *acme.Error) bool {
 		serve = r.postAsGet
 	case strings.HasPrefix(r.path, prefix+"authz/") && says(e, "expected POST-as-GET"):
 		serve = r.deactivateAuthorization
-	case strings.HasPrefix(r.path, prefix+"account/") && (says(e, "incompatible") || says(e, "cannot update")):
+	case strings.HasPrefix(r.path, prefix+"account/") && !strings.HasSuffix(r.path, "/orders"):
 		serve = r.updateAccount
 	case r.path == joinPath && (says(e, "incompatible") || req.Context().Value(acmeapi.ContextKey("acc")) != nil):
 		serve = r.existingAccount
@@ -119,13 +121,25 @@ func (r *request) deactivateAuthorization(w http.ResponseWriter, req *http.Reque
 // updateAccount ignores every status but deactivated (section 7.3.2). Some clients send back the whole account.
 func (r *request) updateAccount(w http.ResponseWriter, req *http.Request) error {
 	ctx := req.Context()
-	if yes, err := r.deactivates(ctx); err != nil {
+	payload, err := r.verified(ctx)
+	if err != nil {
 		return err
-	} else if acc, ok := ctx.Value(acmeapi.ContextKey("acc")).(*acme.Account); ok && yes {
-		acc.Status = acme.StatusDeactivated
-		if err := r.UpdateAccount(ctx, acc); err != nil {
-			return err
+	}
+	var asked acmeapi.UpdateAccountRequest
+	if len(payload) > 0 {
+		if err := json.Unmarshal(payload, &asked); err != nil {
+			return problem(acme.ErrorMalformedType, 0, "%v", err)
 		}
+	}
+	acc, _ := ctx.Value(acmeapi.ContextKey("acc")).(*acme.Account) // verified has found it
+	switch {
+	case asked.Status == acme.StatusDeactivated:
+		err = r.deactivate(ctx, acc)
+	case asked.Contact != nil: // an empty list removes the contact
+		err = r.updateContact(ctx, acc, asked.Contact)
+	}
+	if err != nil {
+		return err
 	}
 	return r.existingAccount(w, req)
 }
