@@ -19,6 +19,7 @@ import (
 
 const (
 	shell         = "/bin/sh"
+	bash          = "/bin/bash"
 	firstListenFD = 3
 	notifyTimeout = 5 * time.Second
 	maxNotice     = 4096 // systemd reads no more
@@ -40,7 +41,11 @@ func withOwnPID(path string, argv []string) (string, []string) {
 	if script == "" || unix.Access(shell, unix.X_OK) != nil {
 		return path, argv
 	}
-	return shell, append([]string{shell, "-c", script + `exec "$@"`, shell}, argv...)
+	path = shell
+	if unix.Access(bash, unix.X_OK) == nil { // dash drops variables such as a.b. Named sh, bash reads no start-up file.
+		path = bash
+	}
+	return path, append([]string{shell, "-c", script + `exec "$@"`, shell}, argv...)
 }
 
 // closeActivated closes our copies of the sockets that the program has inherited, so that they end when it closes them.
