@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/member/backups"
 	"countersign.io/countersign/member/sealkey"
@@ -243,10 +244,18 @@ func (d *Dir) restoreState(
 // nextSteps lists the steps that are left to the operator.
 func nextSteps(sum store.Summary, h backup.Header) []string {
 	at := h.CreatedAt.UTC().Format(time.RFC3339)
+	save := "if a secret and its policy or entry are both newer than the backup, " +
+		"save a workload's copy of it now: this member will withdraw it"
+	put := "put the secrets again that were written since then"
+	if h.Level < epoch.Level {
+		save = fmt.Sprintf("save a workload's copy of each secret that was written after the backup now: with a "+
+			"backup of level %d, this member will withdraw it or bring back the older value", h.Level)
+	} else {
+		put += ": countersign check names the copies that workloads keep"
+	}
 	return []string{
 		"make sure that no member of the lost cluster runs, or can come back with its old folder",
-		"if a secret and its policy or entry are both newer than the backup, save a workload's copy of it now: " +
-			"this member will withdraw it",
+		save,
 		"start this member: countersign server run (it is the whole cluster now); " +
 			"if the backup is days old, countersign status says how to confirm the time",
 		"let the others join anew, with empty folders: countersign token create --server",
@@ -258,6 +267,6 @@ func nextSteps(sum store.Summary, h backup.Header) []string {
 		"replace any join tokens that you have handed out: all earlier ones are now spent",
 		"check the agents: those in the backup continue once this member has an address that they know, " +
 			"and the others must attest again",
-		"put the secrets again that were written since then: countersign check names the copies that workloads keep",
+		put,
 	}
 }

@@ -5,6 +5,7 @@ package copies
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -115,5 +116,6 @@ func (s *Service) Destroy(ctx context.Context, name string, notFound error) erro
 	if err := s.cfg.State.DestroySecretCopies(ctx, name); err != nil || held {
 		return err
 	}
-	return notFound
+	return fmt.Errorf("%w (if a restore has lost it, any copies are now withdrawn, but no workload has reported one)",
+		notFound)
 }
