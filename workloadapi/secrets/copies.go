@@ -20,6 +20,7 @@ import (
 type holding struct {
 	receipt secretcopy.Receipt // zero: it has no copy, or got it from a member without receipts
 	uses    []*secretv1.Use
+	pinned  bool   // it only waits for the end of its copy
 	fault   string // why it cannot use the newest version
 }
 
@@ -28,6 +29,7 @@ func newHolding(name string, req Request) holding {
 	for _, use := range req.Uses {
 		if use.Name == name {
 			h.uses = append(h.uses, use)
+			h.pinned = h.pinned || use.Pinned
 		}
 	}
 	return h
@@ -67,6 +69,10 @@ func (h *holding) admit(now State, e *entry) State {
 		fault = h.unusable(now.Secret)
 	}
 	switch {
+	case h.pinned && judged && state == secretv1.CopyState_COPY_STATE_ENDED && now.Secret != nil:
+		now.Secret, now.Err = nil, fmt.Errorf("%w: this version is destroyed or has expired", identity.ErrNotFound)
+	case h.pinned && now.Secret != nil:
+		now.Secret, now.Err = nil, fmt.Errorf("%w: there is a newer version", identity.ErrUnavailable)
 	case !judged && e.failure != nil && now.Secret != nil: // the follower came after the last answer
 		now.Secret, now.Err = nil, fmt.Errorf("%w: %v", identity.ErrUnavailable, e.failure)
 	case state == secretv1.CopyState_COPY_STATE_LOST:

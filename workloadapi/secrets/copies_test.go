@@ -72,3 +72,22 @@ func TestAFolderKeepsItsReceipts(t *testing.T) {
 		t.Errorf("after a withdrawal it names %v, want no receipt", req.Receipts)
 	}
 }
+
+func TestAPinnedFollowerLearnsOnlyOfItsCopysEnd(t *testing.T) {
+	for name, c := range map[string]struct {
+		states map[string]secretv1.CopyState
+		want   error
+	}{
+		"replaced": {map[string]secretv1.CopyState{"A": secretv1.CopyState_COPY_STATE_VALID}, identity.ErrUnavailable},
+		"ended":    {map[string]secretv1.CopyState{"A": secretv1.CopyState_COPY_STATE_ENDED}, identity.ErrNotFound},
+		"unjudged": {nil, identity.ErrUnavailable},
+	} {
+		h := newHolding("shop/a", Request{
+			Receipts: map[string]string{"shop/a": "v1 A 7 9 0"}, Uses: []*secretv1.Use{{Name: "shop/a", Pinned: true}},
+		})
+		got := h.admit(state("newer", time.Time{}), &entry{copyStates: c.states})
+		if got.Secret != nil || !errors.Is(got.Err, c.want) || h.fault != "" {
+			t.Errorf("%s: got %v with the fault %q, want only %v", name, got, h.fault, c.want)
+		}
+	}
+}

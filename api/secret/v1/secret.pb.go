@@ -310,10 +310,12 @@ func (x *WatchRequest) GetUses() []*Use {
 
 // Use is a part of a secret that the caller needs. A version that does not have it replaces no earlier one.
 type Use struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Field         string                 `protobuf:"bytes,2,opt,name=field,proto3" json:"field,omitempty"`        // empty: the whole value
-	Variable      bool                   `protobuf:"varint,3,opt,name=variable,proto3" json:"variable,omitempty"` // it goes into the environment, so it must have no NUL byte
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Name     string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Field    string                 `protobuf:"bytes,2,opt,name=field,proto3" json:"field,omitempty"`        // empty: the whole value
+	Variable bool                   `protobuf:"varint,3,opt,name=variable,proto3" json:"variable,omitempty"` // it goes into the environment, so it must have no NUL byte
+	// The caller stays with the version of its receipt. It gets no newer one, and NOT_FOUND when its own has ended.
+	Pinned        bool `protobuf:"varint,4,opt,name=pinned,proto3" json:"pinned,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -365,6 +367,13 @@ func (x *Use) GetField() string {
 func (x *Use) GetVariable() bool {
 	if x != nil {
 		return x.Variable
+	}
+	return false
+}
+
+func (x *Use) GetPinned() bool {
+	if x != nil {
+		return x.Pinned
 	}
 	return false
 }
@@ -1599,11 +1608,12 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a;\n" +
 	"\rReceiptsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"K\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"c\n" +
 	"\x03Use\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05field\x18\x02 \x01(\tR\x05field\x12\x1a\n" +
-	"\bvariable\x18\x03 \x01(\bR\bvariable\"\xf5\x01\n" +
+	"\bvariable\x18\x03 \x01(\bR\bvariable\x12\x16\n" +
+	"\x06pinned\x18\x04 \x01(\bR\x06pinned\"\xf5\x01\n" +
 	"\x06Update\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\x06secret\x18\x02 \x01(\v2\x1d.countersign.secret.v1.SecretR\x06secret\x12<\n" +

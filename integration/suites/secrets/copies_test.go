@@ -132,6 +132,27 @@ func TestCopiesOutliveABadVersion(t *testing.T) {
 	holds(b, field, "")
 }
 
+func TestADestructionEndsTheWaitForARestart(t *testing.T) {
+	t.Parallel()
+	b := harness.NewBroker(t, harness.Bin, 1, "")
+	b.Allow("shop/", "read")
+	b.Sh(`printf %%s '{"user":"one"}' | countersign secret put shop/b`)
+	b.Reads("shop/a", b.Put("shop/a"))
+	// The file goes if its program is stopped.
+	spread := fileOf(b, "shop/a", "--on-change exit --spread 1000000h")
+	failing := fileOf(b, "shop/a", "--on-change exit --secret 'shop/b#user=U'")
+	b.Sh("printf {} | countersign secret put shop/b")
+	checkSays(b, true, "the last good value is kept")
+	for range 2 {
+		value := b.Put("shop/a")
+		holds(b, spread, value)
+		holds(b, failing, value)
+	}
+	b.Sh("countersign secret destroy shop/a --version 1 --confirm shop/a")
+	holds(b, spread, "")
+	holds(b, failing, "")
+}
+
 func TestLostKeyVersionsAreReported(t *testing.T) {
 	t.Parallel()
 	b := harness.NewBroker(t, harness.Bin, 1, "")

@@ -72,13 +72,19 @@ func Explain(err error) error {
 //
 // It names its database logins to each new stream, and so keeps them. With ownLogins they are made for it alone.
 func (c *Client) Follow(ctx context.Context, names []string, ownLogins bool, send func(secrets.State)) error {
-	logins := map[string]*secretv1.Secret{}
 	var held receipts
-	send = held.track(send)
+	request := func() *secretv1.WatchRequest {
+		return &secretv1.WatchRequest{Names: names, OwnLogins: ownLogins, Receipts: held.current(), Uses: c.uses}
+	}
+	return c.follow(ctx, request, held.track(send))
+}
+
+func (c *Client) follow(ctx context.Context, request func() *secretv1.WatchRequest, send func(secrets.State)) error {
+	logins := map[string]*secretv1.Secret{}
 	pause := retry.Backoff{Min: 100 * time.Millisecond, Max: 5 * time.Second}
 	for {
 		began := time.Now()
-		req := &secretv1.WatchRequest{Names: names, OwnLogins: ownLogins, Receipts: held.current(), Uses: c.uses}
+		req := request()
 		err := c.watch(ctx, req, logins, send)
 		if ctx.Err() != nil {
 			return nil
@@ -86,7 +92,7 @@ func (c *Client) Follow(ctx context.Context, names []string, ownLogins bool, sen
 		if errors.Is(err, identity.ErrInvalid) {
 			return err
 		}
-		for _, name := range names {
+		for _, name := range req.Names {
 			send(secrets.State{Name: name, Err: err})
 		}
 		if time.Since(began) > pause.Max {

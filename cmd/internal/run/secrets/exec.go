@@ -47,6 +47,8 @@ type Supply struct {
 	inEnv, inFiles []secrets.Item
 	signal         unix.Signal // of --on-change signal:NAME
 	orders         chan os.Signal
+	client         *Client
+	replacedEnded  chan struct{} // see watchReplaced
 
 	// Start owns these, then the goroutine that it starts, and then Close.
 	env     *secrets.Set
@@ -109,7 +111,7 @@ func parse(f Flags) (*Supply, error) {
 	if f.Spread != 0 && s.signal == 0 && f.OnChange != "exit" {
 		return nil, fmt.Errorf("%w: --spread goes with --on-change exit or a signal", identity.ErrInvalid)
 	}
-	s.spread = spreader{over: f.Spread, expires: map[string]time.Time{}}
+	s.spread, s.replacedEnded = newSpreader(f), make(chan struct{})
 	s.env, s.folder = secrets.NewSet(s.inEnv), &secrets.Folder{Set: secrets.NewSet(s.inFiles), Mode: 0o600}
 	return s, nil
 }
@@ -147,7 +149,7 @@ func (s *Supply) Start(ctx context.Context, endpoint string, log *slog.Logger) (
 	}
 	client.uses = s.uses()
 	following, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	s.log, s.cancel = log, cancel
+	s.log, s.cancel, s.client = log, cancel, client
 	states := make(chan secrets.State)
 	send := func(st secrets.State) {
 		select {
@@ -193,7 +195,8 @@ func (s *Supply) await(ctx context.Context, states <-chan secrets.State) error {
 			s.env.Apply(st)
 			s.folder.Apply(st)
 			s.trackLogin(st, false)
-			s.spread.note(st)
+			s.spread.noteVersion(st)
+			s.spread.noteError(st, time.Now())
 		case <-notice.C:
 			s.log.Warn("still waiting for a secret", "reason", cmp.Or(inEnv, inFiles))
 			notice.Reset(nextWaitNotice)
@@ -246,7 +249,10 @@ func (s *Supply) keep(ctx context.Context, states <-chan secrets.State) {
 		case <-ctx.Done():
 			return
 		case <-timer.C:
+		case <-s.replacedEnded:
+			s.act(s.spread.take())
 		case st = <-states:
+			s.spread.noteError(st, time.Now())
 			s.env.Apply(st)
 			s.folder.Apply(st)
 			s.trackLogin(st, true)
@@ -261,12 +267,12 @@ func (s *Supply) keep(ctx context.Context, states <-chan secrets.State) {
 			wait = min(wait, next)
 		}
 		if err == nil {
-			s.react()
-			if s.spread.secret != "" {
-				wait = min(wait, time.Until(s.spread.due))
+			s.react(ctx)
+			if due, ok := s.spread.next(); ok {
+				wait = min(wait, time.Until(due))
 			}
 		}
-		s.spread.note(st)
+		s.spread.noteVersion(st)
 		if s.login != "" && s.flags.OnChange != "none" && s.stopped == nil {
 			wait = min(wait, s.ends.Wait())
 			if s.ends.Passed() || errors.Is(s.env.Why(s.login), identity.ErrDenied) {
@@ -278,7 +284,7 @@ func (s *Supply) keep(ctx context.Context, states <-chan secrets.State) {
 }
 
 // react does what --on-change says, if a value differs from the last one.
-func (s *Supply) react() {
+func (s *Supply) react(ctx context.Context) {
 	was, now := s.given, s.values()
 	s.given = now
 	changed := ""
@@ -290,7 +296,7 @@ func (s *Supply) react() {
 		}
 		// Members spread the replacement of logins.
 		if had && has && !strings.HasPrefix(it.Name, secret.DatabasePrefix) {
-			s.spread.delay(it.Name, time.Now())
+			s.postpone(ctx, it.Name)
 		} else {
 			changed = it.Name
 		}
@@ -306,9 +312,13 @@ func (s *Supply) react() {
 				"or use --secret-file or --on-change exit", "secret", it.Name, "variable", it.Key)
 		}
 	}
-	if changed != "" || !time.Now().Before(s.spread.due) {
-		changed, s.spread.secret = cmp.Or(changed, s.spread.secret), ""
+	if due, ok := s.spread.next(); changed != "" || (ok && !time.Now().Before(due)) {
+		s.act(cmp.Or(changed, s.spread.take()))
 	}
+}
+
+// act stops or signals the program, unless no secret has changed.
+func (s *Supply) act(changed string) {
 	switch {
 	case changed == "":
 	case s.signal != 0:

@@ -10,12 +10,14 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/workloadapi/secrets"
 )
 
 func TestSpreadCoversItsWindow(t *testing.T) {
 	now, minutes := time.Now(), map[time.Duration]bool{}
 	for range 1000 {
-		p := spreader{over: 5 * time.Minute, expires: map[string]time.Time{"short": now.Add(time.Second)}}
+		p := newSpreader(Flags{Spread: 5 * time.Minute})
+		p.last["short"] = heldVersion{expires: now.Add(time.Second)}
 		p.delay("a", now)
 		first := p.due
 		minutes[first.Sub(now).Truncate(time.Minute)] = true
@@ -24,7 +26,7 @@ func TestSpreadCoversItsWindow(t *testing.T) {
 			t.Fatalf("a second change moved the restart from %v to %v", first, p.due)
 		}
 		p.delay("short", now)
-		if p.due.After(p.expires["short"]) {
+		if p.due.After(p.last["short"].expires) {
 			t.Fatalf("the restart is due at %v, after the old version's expiry", p.due)
 		}
 	}
@@ -48,6 +50,25 @@ func TestSpreadDelaysAVersionButNoWithdrawal(t *testing.T) {
 		if err := s.Close(); sig != unix.SIGTERM || !strings.Contains(err.Error(), "secret "+stoppedBy+" ") {
 			t.Errorf("with --spread %v: %v and %v, want a stop for secret %s", spread, sig, err, stoppedBy)
 		}
+	}
+}
+
+func TestARestartWaitsForTheEndOfAnError(t *testing.T) {
+	now, p := time.Now(), newSpreader(Flags{OnChange: "exit", Spread: time.Minute})
+	p.noteError(secrets.State{Name: "bad", Err: identity.ErrUnavailable}, now)
+	p.delay("a", now)
+	if due, ok := p.next(); ok {
+		t.Errorf("the restart is due at %v, want none while a secret has an error", due)
+	}
+	cured, expiry := now.Add(time.Hour), now.Add(2*time.Hour)
+	p.last["b"] = heldVersion{expires: expiry}
+	p.delay("b", now)
+	if due, ok := p.next(); !ok || !due.Equal(expiry) {
+		t.Errorf("the restart is due at %v, want it at the old version's expiry", due)
+	}
+	p.noteError(secrets.State{Name: "bad"}, cured)
+	if due, ok := p.next(); !ok || due.Before(cured) || due.After(cured.Add(time.Minute)) {
+		t.Errorf("the restart is due at %v, want it within a minute after %v", due, cured)
 	}
 }
 
