@@ -27,6 +27,9 @@ type hub struct {
 	// kubeClusters may be nil. generations holds what it returned last, and is guarded by mu.
 	kubeClusters func() []identity.KubeCluster
 	generations  map[string]uint64
+	// hasBlockedID may be nil. blocked holds the workloads for which it was last true, and is guarded by mu.
+	hasBlockedID func(sel []identity.Selector) bool
+	blocked      watchSet
 
 	mu       sync.Mutex
 	sessions map[*Session]struct{}
@@ -311,6 +314,7 @@ func (h *hub) unsetWatch(s *Session, handle uint64) {
 
 func (h *hub) dropWatch(w *watch) {
 	delete(w.session.watches, w.handle)
+	h.blocked.remove(w)
 	w.session.weight -= w.weight
 	if len(w.held) > 0 {
 		w.session.holding--
@@ -349,7 +353,13 @@ func (h *hub) stopTelling(w *watch) {
 // compare holds a workload's entries against the matching ones. While those are unknown, it counts as up to date. It
 // schedules another check for when an entry expires.
 func (h *hub) compare(w *watch) urgency {
-	entries, decided := h.matching(w.selectors())
+	sel := w.selectors()
+	if h.hasBlockedID != nil && h.hasBlockedID(sel) {
+		h.blocked.add(w)
+	} else {
+		h.blocked.remove(w)
+	}
+	entries, decided := h.matching(sel)
 	if !decided {
 		return upToDate
 	}

@@ -110,7 +110,7 @@ type Service struct {
 // New starts nothing.
 func New(cfg Config) *Service {
 	s := &Service{cfg: resolve(cfg), hub: newHub(cfg.Issuer.Matching, cfg.Now)}
-	s.hub.steady, s.hub.kubeClusters = cfg.Steady, cfg.KubeClusters
+	s.hub.steady, s.hub.kubeClusters, s.hub.hasBlockedID = cfg.Steady, cfg.KubeClusters, s.hasBlockedID
 	s.hub.outdatePods()
 	s.revocations.state, s.revocations.ids = s.cfg.State, s.cfg.Issuer
 	s.revocations.seen = s.revocations.current()

@@ -31,6 +31,8 @@ type revocations struct {
 	begun sync.Once // with the first stream: no change announces the blocks that this member has started with
 	// blocks counts those whose end is awaited.
 	blocks atomic.Int64
+	// newBlock says that hub.blocked may lack the workloads of a block.
+	newBlock atomic.Bool
 
 	mu   sync.Mutex      // taken before hub.mu
 	seen *revocation.Set // as of the last followRevocations
@@ -134,6 +136,7 @@ func (s *Service) awaitBlocks(records []*revocation.Record) {
 	for _, r := range records {
 		if !r.Deleted && s.cfg.Now().Before(r.BlockUntil) {
 			s.revocations.blocks.Add(1)
+			s.revocations.newBlock.Store(true)
 			s.recheckAt(r.BlockUntil)
 		}
 	}
@@ -142,11 +145,29 @@ func (s *Service) awaitBlocks(records []*revocation.Record) {
 // followIntentions tells the workloads whose default ID is blocked, because intentions decide whether they keep their
 // other IDs.
 func (s *Service) followIntentions(changes []identity.Change) {
-	if s.revocations.blocks.Load() > 0 && slices.ContainsFunc(changes, func(c identity.Change) bool {
-		return c.OldIntention != nil || c.NewIntention != nil
-	}) {
-		s.hub.recheckAll()
+	ofIntention := func(c identity.Change) bool { return c.OldIntention != nil || c.NewIntention != nil }
+	if s.revocations.blocks.Load() == 0 || !slices.ContainsFunc(changes, ofIntention) {
+		return
 	}
+	if s.revocations.newBlock.Swap(false) {
+		s.hub.recheckAll()
+		return
+	}
+	s.hub.mu.Lock()
+	blocked := slices.Collect(s.hub.blocked.all())
+	s.hub.mu.Unlock()
+	s.hub.recheck(blocked)
+}
+
+func (s *Service) hasBlockedID(sel []identity.Selector) bool {
+	if s.revocations.blocks.Load() == 0 {
+		return false
+	}
+	ids, _, _ := s.revocations.ids.ExpectedIDs(sel)
+	return slices.ContainsFunc(ids, func(text string) bool {
+		id, err := spiffeid.FromString(text)
+		return err == nil && s.revocations.current().Blocks(id, s.cfg.Now()) != nil
+	})
 }
 
 func (s *Service) recheckAt(end time.Time) {

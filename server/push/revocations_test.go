@@ -189,3 +189,27 @@ func TestARevokedSVIDProvesNothing(t *testing.T) {
 		}
 	})
 }
+
+func TestIntentionsConcernOnlyBlockedWorkloads(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		var compared atomic.Int64
+		r.revocations.ids = idsByUser{}
+		r.matching = func([]identity.Selector) ([]*identity.Entry, bool) {
+			compared.Add(1)
+			return nil, true
+		}
+		p := r.connectWith("agent", &nodev1.Hello{TakesRevocations: true})
+		p.serve(1, "web")
+		p.serve(2, "db")
+		r.revoke(revocation.Record{ID: web, BlockUntil: time.Now().Add(time.Minute)})
+		change := []identity.Change{{NewIntention: &identity.Intention{}}}
+		r.followIntentions(change)
+		p.serve(3, "web")
+		p.serve(4, "db")
+		compared.Store(0)
+		r.followIntentions(change)
+		if got := compared.Load(); got != 2 {
+			t.Errorf("%d workloads were compared, want the two with the blocked ID", got)
+		}
+	})
+}
