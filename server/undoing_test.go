@@ -302,3 +302,110 @@ func TestReportListsHeldSecrets(t *testing.T) {
 		t.Errorf("the list for an unknown holder is called complete: %v", r)
 	}
 }
+
+func TestUndoingMintedNames(t *testing.T) {
+	w := newRevocationWorld(t)
+	team, operator := w.asScoped("operator@shop"), w.asScoped("operator")
+	const id = secretsTD + "/ns/shop/web"
+	_, public := servertest.NewKey(t)
+	named, err := adminv1.NewMintClient(w.root).MintX509(t.Context(),
+		&adminv1.MintX509Request{SpiffeId: id, PublicKey: public, DnsNames: []string{"bank.example.org"}})
+	w.ok(named, err)
+	plain := w.mintSerial("/ns/shop/web")
+	w.ok(nil, w.revoke(team, &revoking{Serial: plain}))
+	w.ok(nil, w.unrevoke(team, plain))
+	for _, req := range []*revoking{{Serial: named.Serial}, {Id: id}} {
+		w.ok(nil, w.revoke(team, req))
+		w.wantDenied(w.unrevoke(team, req.Serial+req.Id), "names or addresses outside")
+		w.ok(nil, w.unrevoke(operator, req.Serial+req.Id))
+	}
+}
+
+func blockingPerson(name string, d time.Duration) *revoking {
+	return &revoking{Person: name, Block: durationpb.New(d)}
+}
+
+func TestPersonWithoutLoginOnRecord(t *testing.T) {
+	w := newRevocationWorld(t)
+	for _, claim := range []string{"sub", "preferred_username", "upn", "name"} {
+		name := "my-" + claim
+		w.ok(nil, w.revoke(w.root, blockingPerson(name, time.Hour)))
+		if got := fmt.Sprint(w.revocationOf(name).Warnings); !strings.Contains(got, "a new username may end it") {
+			t.Errorf("the block of %s warns %s, want its limit", name, got)
+		}
+		w.wantRefusal(claims{claim: name}, codes.PermissionDenied, "no new SVID")
+	}
+	w.mustLogIn(claims{"sub": "2", "email": "bob@example.org"})
+}
+
+func TestRefusedLoginGivesTheSubject(t *testing.T) {
+	w := newRevocationWorld(t)
+	w.ok(nil, w.revoke(w.root, blockingPerson("ann@example.org", time.Hour)))
+	w.wantRefusal(claims{"sub": "1", "email": "ann@example.org"}, codes.PermissionDenied, "no new SVID")
+	w.mustLogIn(claims{"sub": "2", "email": "bob@example.org"}) // its record follows the refusal's to the disk
+	w.ok(nil, w.revoke(w.root, blockingPerson("ann@example.org", time.Hour)))
+	w.wantRefusal(claims{"sub": "1", "email": "lee@example.org"}, codes.PermissionDenied, "no new SVID")
+}
+
+func TestNameWithTheSameKeyUnblocksNobody(t *testing.T) {
+	w := newRevocationWorld(t)
+	li := claims{"sub": "1", "name": "李明"}
+	w.mustLogIn(li)
+	w.ok(nil, w.revoke(w.root, blockingPerson("李明", time.Hour)))
+	servertest.WantCode(t, w.unrevoke(w.root, "王芳"), codes.FailedPrecondition, "somebody else")
+	servertest.WantCode(t, w.revoke(w.root, blockingPerson("王芳", 0)), codes.FailedPrecondition, "somebody else")
+	w.mustLogIn(claims{"sub": "2", "name": "王芳"})
+	w.ok(nil, w.unrevoke(w.root, "李明"))
+	w.mustLogIn(li)
+}
+
+func TestReportListsSecretsOfPeopleAndMachines(t *testing.T) {
+	w := newRevocationWorld(t)
+	want := func(name, known string) {
+		t.Helper()
+		if got := w.revocationOf(name).Report.Secrets; !slices.Equal(got, []string{known}) {
+			t.Errorf("the report of %s lists %q, want %s", name, got, known)
+		}
+	}
+	ann := adminv1.NewSecretsClient(w.dialAdmin(t, w.mustLogIn(claims{"email": "ann@example.org"})))
+	w.ok(ann.PutSecret(t.Context(), &secretv1.PutRequest{Name: "stored", Value: []byte("v")}))
+	w.ok(nil, w.revoke(w.root, &revoking{Person: "ann@example.org"}))
+	want("ann@example.org", "stored")
+
+	w.processEntry(71, "/web")
+	w.policy("on/ /web read")
+	pods := []string{"k8s:cluster:" + cluster, "k8s:ns:shop"}
+	w.createEntry(t, &adminv1.Entry{SpiffeId: secretsTD + "/web", Selectors: pods})
+	w.put("on/copied", 0)
+	copier := adminv1.NewSecretSyncsClient(w.dialAdmin(t, w.mustLogIn(claims{"sub": "2", "email": "bob@example.org"})))
+	w.ok(copier.ReadForSync(t.Context(),
+		&adminv1.ReadForSyncRequest{Resource: "SecretSync a/shop/b", Selectors: pods, Name: "on/copied"}))
+	w.ok(nil, w.revoke(w.root, &revoking{Person: "bob@example.org"}))
+	want("bob@example.org", "on/copied")
+
+	for _, host := range []string{"n7", "n8"} {
+		agent, cert := w.agent(t, host, "")
+		w.broker = secretv1.NewBrokerClient(w.dial(t, cert))
+		w.put("on/"+host, 0)
+		w.want(71, "on/"+host, "", codes.OK)
+		w.ok(nil, w.revoke(w.root, &revoking{Agent: agent.ID}))
+		want(agent.ID, "on/"+host)
+		w.ok(w.admin(t).BanAgent(t.Context(), &adminv1.NameRequest{Name: agent.ID}))
+		want(agent.ID, "on/"+host)
+	}
+}
+
+func TestReportOfAWorkloadWithoutSVID(t *testing.T) {
+	w, _ := newTwoIDWorld(t)
+	w.policy("own/ /ns/shop/web read")
+	w.policy("team/ /ns/shop/any read")
+	want := []string{"own/file", "team/file"}
+	for _, name := range want {
+		w.put(name, 0)
+		w.want(71, name, "", codes.OK)
+	}
+	w.ok(nil, w.revoke(w.root, &revoking{Id: secretsTD + "/ns/shop/web"}))
+	if got := w.revocationOf(secretsTD + "/ns/shop/web").Report.Secrets; !slices.Equal(got, want) {
+		t.Errorf("the report lists %q, want %q", got, want)
+	}
+}

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"time"
+	"unicode"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -56,6 +57,11 @@ func Name(text string) string {
 		return a.Address
 	}
 	return text
+}
+
+// FitsID reports whether an ID keeps the letters of a name. It has an underscore for each that is not ASCII.
+func FitsID(name string) bool {
+	return !strings.ContainsFunc(Name(name), func(c rune) bool { return c > unicode.MaxASCII })
 }
 
 func fold(name string) string { return strings.ToLower(strings.Join(strings.Fields(Name(name)), " ")) }

@@ -71,15 +71,24 @@ func (s *Service) addUserInfo(ctx context.Context, person *kube.Person, accessTo
 	return nil
 }
 
-// checkAddressNotBlocked applies the block of an address that no login had when it was made. Signing checks the blocks
-// of the session's name and subject.
-func (s *Service) checkAddressNotBlocked(person *kube.Person, session spiffeid.ID) error {
-	for _, address := range person.Claims["email"] {
-		key, err := revocation.PersonID(s.cfg.TrustDomain, address)
+// checkNamesNotBlocked applies the block of an address or a subject, and that of a name for which no login was found.
+// Signing checks the blocks of the session's name, and those of known people.
+func (s *Service) checkNamesNotBlocked(person *kube.Person, session spiffeid.ID) error {
+	names := []string{person.Subject}
+	for _, n := range logsearch.NameClaims {
+		names = append(names, person.Claims[n.Claim]...)
+	}
+	for _, name := range names {
+		key, err := revocation.PersonID(s.cfg.TrustDomain, name)
 		if err != nil {
 			return err
 		}
-		if r := s.cfg.Revocations().Blocks(key, s.cfg.Now()); r != nil {
+		r := s.cfg.Revocations().Blocks(key, s.cfg.Now())
+		if r == nil || name == "" {
+			continue
+		}
+		always := name == person.Subject || slices.Contains(person.Claims["email"], name)
+		if always || (len(r.People) == 0 && logsearch.FitsID(name)) {
 			return r.BlockError(session)
 		}
 	}
@@ -123,7 +132,7 @@ func (s *Service) LogIn(ctx context.Context, req *adminv1.LogInRequest) (*adminv
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkAddressNotBlocked(person, id); err != nil {
+	if err := s.checkNamesNotBlocked(person, id); err != nil {
 		return nil, err
 	}
 	first := bindings[0]

@@ -22,6 +22,10 @@ import (
 // A person's revocation is stored under the name that was typed, and covers whoever logs in under that name. From level
 // 6 on it also has the provider and subject of all who have had the name, and covers those under any name.
 
+// maxRefused is the most people with one name among whom those count who were only ever refused. Strangers can try to
+// log in under any name, and must not be able to fill the record.
+const maxRefused = 10
+
 // personKey takes a person's name, or the name of a person's revocation.
 func (s *Service) personKey(name string) (spiffeid.ID, error) {
 	if !strings.Contains(name, "://") {
@@ -42,13 +46,20 @@ func coversPerson(r *revocation.Record, p *logsearch.Person) bool {
 // planPeople adds to a new record all who have had the name.
 func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *revocation.Record, name string) error {
 	people, gaps := s.cfg.Logs.People(ctx)
-	if old, ok := s.cfg.State.Revocation(r.Key()); ok && s.shortensBlock(old, r) {
-		if err := checkNotPastName(old, name, people); err != nil {
+	if old, ok := s.cfg.State.Revocation(r.Key()); ok && !old.Deleted {
+		if err := checkNotOtherName(old, name, people); err != nil {
 			return err
 		}
+		if s.shortensBlock(old, r) {
+			if err := checkNotPastName(old, name, people); err != nil {
+				return err
+			}
+		}
 	}
-	// Strangers can try to log in under any name, and must not be able to fill the record.
-	named := slices.DeleteFunc(people, func(p *logsearch.Person) bool { return !p.HasHad(name) || !p.LoggedIn })
+	named := slices.DeleteFunc(people, func(p *logsearch.Person) bool { return !p.HasHad(name) })
+	if len(named) > maxRefused {
+		named = slices.DeleteFunc(named, func(p *logsearch.Person) bool { return !p.LoggedIn })
+	}
 	if len(named) > maxListed {
 		return fmt.Errorf("%w: %d people have had the name %.100q: give an address or a subject",
 			identity.ErrInvalid, len(named), name)
@@ -105,20 +116,45 @@ func nameIn(session string) string { return path.Base(path.Dir(session)) }
 // checkNotPastName keeps an admin who means the present owner of a name from letting in its earlier one.
 func checkNotPastName(r *revocation.Record, name string, people []*logsearch.Person) error {
 	owner := slices.IndexFunc(people, func(p *logsearch.Person) bool { return p.Has(name) })
-	other := slices.IndexFunc(people, func(p *logsearch.Person) bool {
-		return slices.Contains(r.People, p.Key) && !p.Has(name)
-	})
-	if owner < 0 || other < 0 {
+	other := ""
+	for _, key := range r.People {
+		switch i := slices.IndexFunc(people, func(p *logsearch.Person) bool { return p.Key == key }); {
+		case i < 0:
+			other = "somebody whose logins are missing from the audit logs"
+		case !people[i].Has(name):
+			other = people[i].String()
+		}
+	}
+	if owner < 0 || other == "" {
 		return nil
 	}
 	return fmt.Errorf("%w: %.100q is now %s, but this would also let in %s. If that person must stay out, first block "+
 		"their subject with --person. Then repeat this with %s as the name",
-		identity.ErrPrecondition, name, people[owner], people[other], r.ID)
+		identity.ErrPrecondition, name, people[owner], other, r.ID)
 }
 
-// checkDeletionByName is checkNotPastName for a deletion.
+// checkNotOtherName refuses a name that only shares its key with the record's, as all Chinese names of one length do.
+func checkNotOtherName(r *revocation.Record, name string, people []*logsearch.Person) error {
+	hasHad := func(p *logsearch.Person) bool { return slices.Contains(r.People, p.Key) && p.HasHad(name) }
+	if len(r.People) == 0 || logsearch.FitsID(name) || slices.ContainsFunc(people, hasHad) {
+		return nil
+	}
+	return fmt.Errorf("%w: %.100q is spelled %s in an ID, and that revocation is of somebody else: give an address "+
+		"or a subject", identity.ErrPrecondition, name, r.ID)
+}
+
+// blocksNameAlone reports whether a person's block could have subjects, and has none.
+func (s *Service) blocksNameAlone(r *revocation.Record) bool {
+	return kindOf(r) == ofPerson && len(r.People) == 0 && s.cfg.Now().Before(r.BlockUntil) &&
+		s.cfg.State.Level() >= revocation.LevelPeople
+}
+
+// checkDeletionByName refuses a name that may mean somebody else than those whom the record covers.
 func (s *Service) checkDeletionByName(ctx context.Context, r *revocation.Record, name string) error {
 	people, _ := s.cfg.Logs.People(ctx) // the name is the record's own, so it is refused only on evidence
+	if err := checkNotOtherName(r, name, people); err != nil {
+		return err
+	}
 	return checkNotPastName(r, name, people)
 }
 

@@ -54,6 +54,10 @@ func (s *Service) report(ctx context.Context, r *revocation.Record) (*adminv1.Re
 		}
 	}
 	warnings := append(h.unknown(r), s.limits(r)...)
+	if s.blocksNameAlone(r) {
+		warnings = append(warnings, "this block has only the name that was given, so a new username may end it: "+
+			"repeat it once the audit log has a login or a refusal of the person, or give the subject")
+	}
 	if others := exposed.otherIDs; len(others) > 0 {
 		which := effects.Some(others)
 		if limited {
@@ -89,7 +93,7 @@ func (s *Service) addEnforcers(ctx context.Context, out *adminv1.RevocationRepor
 
 // history is what the audit logs say about the SVIDs that a revocation covers.
 type history struct {
-	seen      bool      // one was issued, even if it has expired
+	seen      bool      // one was issued, even if it has expired, or the ID has read a secret
 	from      time.Time // the issue of the first that was still valid at the revocation, or the search's start
 	workloads workloads
 	served    map[string]bool
@@ -116,15 +120,27 @@ func (s *Service) history(ctx context.Context, r *revocation.Record) *history {
 	if kindOf(r) == ofPerson {
 		q = query(r.CreatedAt.Add(-life), "", []audit.Action{audit.IssuePerson})
 	}
+	queries := []*adminv1.AuditQuery{q}
+	if kindOf(r) == ofID { // a workload needs no SVID to read a secret
+		queries = append(queries, query(r.CreatedAt.Add(-life), r.ID, []audit.Action{audit.ReadSecret}))
+	}
 	h.gaps = s.cfg.Logs.Search(ctx, func(e *audit.Record) {
+		earlier := r.Revision == 0 || e.Revision < r.LogIndex() // a dry run has no revision
+		if e.Action == audit.ReadSecret {
+			if earlier && slices.Contains(e.Subjects, r.ID) && !slices.Contains(byIDAlone, e.Who.Kind) {
+				h.seen = true
+				h.workloads.add(e)
+			}
+			return
+		}
 		ours := isOf(r, e.Subjects[0]) || len(r.Holders) > 0 && e.Who.ID == r.ID
-		if earlier := r.Revision == 0 || e.Revision < r.LogIndex(); ours && earlier { // a dry run has no revision
+		if ours && earlier {
 			h.workloads.add(e)
 			if h.seen = true; e.NotAfter.After(r.CreatedAt) {
 				h.add(e)
 			}
 		}
-	}, q)
+	}, queries...)
 	if h.from.IsZero() {
 		h.from = r.CreatedAt.Add(-life)
 	}

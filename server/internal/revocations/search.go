@@ -15,7 +15,9 @@ var (
 		audit.IssueX509, audit.IssueJWT, audit.IssueWIT, audit.IssuePerson, audit.MintX509, audit.MintJWT,
 		audit.AttestNode, audit.RenewAgent,
 	}
-	deliveries = []audit.Action{audit.ReadSecret, audit.RereadSecret, audit.WriteSecret}
+	deliveries = []audit.Action{
+		audit.ReadSecret, audit.RereadSecret, audit.WriteSecret, "admin.put_secret", "admin.read_for_sync",
+	}
 )
 
 func query(since time.Time, subject string, actions []audit.Action) *adminv1.AuditQuery {

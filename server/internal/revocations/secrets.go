@@ -43,7 +43,7 @@ func workloadKey(e *audit.Record) string {
 	return e.Who.ID + " " + strings.Join(e.Workload, " ")
 }
 
-// workloads are those that got a covered SVID.
+// workloads are those that got a covered SVID, or a secret by the revoked ID.
 type workloads struct {
 	keys   map[string]bool
 	shared []string // the selectors that all of them have
@@ -152,11 +152,13 @@ func exposureQueries(r *revocation.Record, h *history, agents []string) (all []*
 		all = append(all, q)
 	}
 	recent := r.CreatedAt.Add(-identity.MaxX509TTL)
-	if identity.IsPerson(idOf(r)) { // a session keeps no secrets
-		add(recent, "", "/"+identity.ReservedPath+"/person/", deliveries)
+	// A search begins with the oldest records, so the last day has its own in case time runs out.
+	if identity.IsPerson(idOf(r)) {
+		const anyPerson = "/" + identity.ReservedPath + "/person/"
+		add(recent, "", anyPerson, deliveries)
+		add(ever(), "", anyPerson, deliveries)
 		return all
 	}
-	// A search begins with the oldest records, so the last day has its own in case time runs out.
 	add(recent, r.ID, "", deliveries)
 	if len(agents) == 0 {
 		add(ever(), r.ID, "", deliveries)

@@ -3,7 +3,9 @@ package revocations
 import (
 	"context"
 	"fmt"
+	"strings"
 
+	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/precondition"
@@ -59,5 +61,28 @@ func (s *Service) checkScopeMayUndo(ctx context.Context, old, next *revocation.R
 			}
 		}
 	}
+	if next != nil { // the end of a block revives no certificate
+		return nil
+	}
+	switch outside, gaps := s.coversNamesOutside(ctx, old, set); {
+	case outside:
+		return refusal
+	case len(gaps) > 0:
+		return fmt.Errorf("%w, or repeat this once all audit logs can be read", refusal)
+	}
 	return nil
+}
+
+// coversNamesOutside reports whether the record covers a valid minted certificate that the scopes could not mint.
+func (s *Service) coversNamesOutside(ctx context.Context, r *revocation.Record,
+	set scope.Set) (outside bool, gaps []string) {
+	now := s.cfg.Now()
+	gaps = s.cfg.Logs.Search(ctx, func(e *audit.Record) {
+		covered := e.Serial == r.Key() || (e.Subjects[0] == r.Key() && e.Revision < r.LogIndex())
+		names, addresses := strings.Fields(e.Details.Get("dns_names")), strings.Fields(e.Details.Get("ip_addresses"))
+		if covered && e.NotAfter.After(now) {
+			outside = outside || set.CheckSVID(r.ID, names, e.Details.Get("common_name"), addresses) != nil
+		}
+	}, query(now.Add(-identity.MaxX509TTL), r.ID, []audit.Action{audit.MintX509}))
+	return outside, gaps
 }
