@@ -109,6 +109,8 @@ func (s *Service) Destroy(ctx context.Context, name string, notFound error) erro
 	if s == nil || s.cfg.State.Level() < epoch.Level {
 		return notFound
 	}
+	notFound = fmt.Errorf("%w (destroying it still withdraws copies from before a restore, but none is reported)",
+		notFound)
 	held := len(s.collect(ctx)[name]) > 0
 	if !held && txn.InTrial(ctx) {
 		return notFound
@@ -116,6 +118,5 @@ func (s *Service) Destroy(ctx context.Context, name string, notFound error) erro
 	if err := s.cfg.State.DestroySecretCopies(ctx, name); err != nil || held {
 		return err
 	}
-	return fmt.Errorf("%w (if a restore has lost it, any copies are now withdrawn, but no workload has reported one)",
-		notFound)
+	return notFound
 }
