@@ -11,6 +11,12 @@ groups:
         expr: sum by (job) (countersign_ready unless on (job, instance) countersign_voter == 0)
       - record: job:countersign_voters:max
         expr: max by (job) (countersign_members{role="voter"})
+      # 0 for the members that alerts name. One that service discovery has removed has no "up", and counts for an hour.
+      - record: instance:countersign_ready:max
+        expr: >-
+          max by (job, instance) (countersign_ready
+          or up == 0 and on (job, instance) max_over_time(countersign_ready[1d])
+          or 0 * max_over_time(countersign_ready[1h]) unless on (job, instance) up)
       - record: job:countersign_issuance_failures:rate5m
         expr: sum by (job) (rate(countersign_issuance_duration_seconds_count{outcome="failed"}[5m]))
       # Refusals are left out: they are correct answers, and a flood of them must not hide failures.
@@ -45,7 +51,10 @@ groups:
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: A member is down or cannot issue, and the cluster would not survive the loss of another.
+          summary: >-
+            A member is down or cannot issue, and the cluster would not survive the loss of another.
+            {{- range printf "instance:countersign_ready:max{job=%q} == 0" $labels.job | query
+            | sortByLabel "instance" }} {{ .Labels.instance }} is not ready or gone.{{ end }}
           command: countersign cluster status
           runbook: docs/RUNBOOKS.md#countersignnomembertospare
 
@@ -95,7 +104,9 @@ groups:
         annotations:
           summary: >-
             {{ with $labels.instance }}The member {{ . }} has trouble, such as with a backup, an audit sink, a kube
-            cluster or its disk.{{ else }}A member is down or cannot issue.{{ end }}
+            cluster or its disk.{{ else }}A member is down or cannot issue.
+            {{- range printf "instance:countersign_ready:max{job=%q} == 0" $labels.job | query
+            | sortByLabel "instance" }} {{ .Labels.instance }} is not ready or gone.{{ end }}{{ end }}
           command: countersign check
           runbook: docs/RUNBOOKS.md#countersignneedscare
 

@@ -80,6 +80,41 @@ tests:
           - {labels: '{alertname="CountersignNeedsCare", instance="b"}', value: 1}
           - {labels: '{alertname="CountersignStateDiverged", instance="c"}', value: 1}
 
+  - name: alerts name the members that are not ready, down or no longer discovered, and no agent
+    interval: 1m
+    input_series:
+      - *ready
+      - {series: 'countersign_members{job="m", instance="a", role="voter"}', values: 4x60}
+      - {series: 'countersign_ready{job="m", instance="b"}', values: 0x60}
+      - {series: 'countersign_ready{job="m", instance="c"}', values: 1 stale}
+      - {series: 'countersign_ready{job="m", instance="d"}', values: 1 stale}
+      - {series: 'countersign_ready{job="other", instance="e"}', values: 0x60}
+      - {series: 'up{job="m", instance="a"}', values: 1x60}
+      - {series: 'up{job="m", instance="b"}', values: 1x60}
+      - {series: 'up{job="m", instance="c"}', values: 1 0x59}
+      - {series: 'up{job="m", instance="agent"}', values: 0x60}
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: CountersignNoMemberToSpare
+        exp_alerts:
+          - exp_labels: {job: m, severity: critical}
+            exp_annotations:
+              summary: >-
+                A member is down or cannot issue, and the cluster would not survive the loss of another.
+                b is not ready or gone. c is not ready or gone. d is not ready or gone.
+              command: countersign cluster status
+              runbook: docs/RUNBOOKS.md#countersignnomembertospare
+      - eval_time: 40m
+        alertname: CountersignNeedsCare
+        exp_alerts:
+          - exp_labels: {job: m, severity: warning}
+            exp_annotations:
+              summary: >-
+                A member is down or cannot issue.
+                b is not ready or gone. c is not ready or gone. d is not ready or gone.
+              command: countersign check
+              runbook: docs/RUNBOOKS.md#countersignneedscare
+
   - name: of five members one is down, then two
     interval: 1m
     input_series:
