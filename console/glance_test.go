@@ -113,6 +113,16 @@ func TestUnusedIsSaidOnlyIfAllMembersAnswer(t *testing.T) {
 	}
 }
 
+func TestUnknownAgentNamesTheSilentMember(t *testing.T) {
+	p := pageViewer(t)(func(_ string, _, res proto.Message) error {
+		if res, ok := res.(*adminv1.ListAgentsResponse); ok {
+			res.Agents = []*adminv1.Agent{{Id: serviceID(1), State: "unknown", SilentMembers: []string{"m2"}}}
+		}
+		return nil
+	}, "agents")
+	wantTexts(t, p.text(), "no answer from m2")
+}
+
 func TestServicesShowRateSuccessAndLatency(t *testing.T) {
 	ok := identity.Traffic{Count: 3600, First: time.Now().Add(-2 * time.Hour), Flow: identity.Flow{
 		Kind: identity.TrafficRequest, From: serviceID(1), To: serviceID(2), Port: 80, Method: "GET", Path: "/orders",
