@@ -46,7 +46,7 @@ func (m *member) federation() (partners.Settings, exportsFetcher, error) {
 		return exports.Fetch(ctx, client, own, f, cluster, have)
 	}
 	f := partners.Settings{
-		RefreshHint: c.Federation.RefreshHint, DialMember: m.dialMember,
+		RefreshHint: c.Federation.RefreshHint, DialMember: m.dialForQuestion,
 		Refresher: federation.NewRefresher(federation.RefresherConfig{Fetch: fetch, Log: m.log}),
 	}
 	if c.Public.Listen != "" {

@@ -13,7 +13,11 @@ import (
 func (m *member) askReport(
 	ctx context.Context, from identity.Member, req *memberv1.ReportRequest,
 ) (grpc.ServerStreamingClient[memberv1.ReportResponse], func(), error) {
-	conn, err := m.dialMember(ctx, from)
+	dial := m.dialMember // a rotation must get past a member with a slow link
+	if _, callerWaits := grpc.Method(ctx); callerWaits {
+		dial = m.dialForQuestion
+	}
+	conn, err := dial(ctx, from)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -246,6 +247,7 @@ func (s *Service) GetRotation(ctx context.Context, req *adminv1.RotationRequest)
 	if err != nil {
 		return nil, err
 	}
+	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
 	out := &adminv1.RotationList{}
 	for _, r := range all {
 		status := s.rotationToWire(ctx, r)

@@ -245,6 +245,7 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 	began := s.cfg.Clock.Uptime()
 	stream, done, err := report(ctx, m, &memberv1.ReportRequest{Kind: string(kind), Authority: authority})
 	if err != nil {
+		rollcall.MarkAbsent(ctx, m.ID)
 		return r, cmp.Or(context.Cause(ctx), err)
 	}
 	defer done()

@@ -147,7 +147,15 @@ func (v View) Dial(ctx context.Context, m identity.Member) (*grpc.ClientConn, er
 	if err := rollcall.Check(ctx, m.ID); err != nil {
 		return nil, err
 	}
-	return v.c.Dial(ctx, m)
+	conn, err := v.c.Dial(ctx, m)
+	if err != nil {
+		return nil, err
+	}
+	if err := rollcall.Await(ctx, m.ID, conn); err != nil {
+		conn.Close()
+		return nil, err
+	}
+	return conn, nil
 }
 
 // Lagging returns the members that are out of contact with the leader or have not applied revision.

@@ -80,7 +80,9 @@ func (p *plan) loseAgent(a *identity.Agent, lasting bool) {
 	if c := p.count(gather.Query{Agent: a.ID}); len(c.ConnectedTo) > 0 {
 		p.lose("it is connected to %s and serves %d workloads, which get no new SVIDs meanwhile",
 			Some(c.ConnectedTo), c.Served)
+	} else if len(c.Silent) > 0 {
+		p.lose("it may be connected to %s, and its workloads get no new SVIDs meanwhile", Some(c.Silent))
 	} else {
-		p.lose("it is not connected, and its workloads get no new SVIDs meanwhile%s", c.Gap())
+		p.lose("it is not connected, and its workloads get no new SVIDs meanwhile")
 	}
 }

@@ -113,3 +113,19 @@ func TestDeadMemberIsAwaitedOnce(t *testing.T) {
 		}
 	})
 }
+
+func TestCallLearnsWhoIsDead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, began := newCluster(t)[0], time.Now()
+		ctx := rollcall.Begin(t.Context(), time.Second)
+		for range 3 {
+			c, want := s.Count(ctx, Query{Entry: "e"}), []string{"mute (no answer)", "old (older version)"}
+			if c.Holders != 7 || !slices.Equal(c.Silent, want) {
+				t.Errorf("counts = %+v, want 7 holders without %q", c, want)
+			}
+		}
+		if took := time.Since(began); took != time.Second {
+			t.Errorf("three questions took %v, want one wait of 1s", took)
+		}
+	})
+}

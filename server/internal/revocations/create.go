@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/rpc"
 )
@@ -137,7 +138,11 @@ func (s *Service) ofSerial(ctx context.Context, text string, force bool) (r revo
 		return r, err
 	}
 	r.CreatedAt = s.now(ctx).UTC().Truncate(time.Second)
-	issued, gaps := s.issuanceOf(ctx, &r)
+	// A slow or dead member is awaited only if no other has issued the certificate.
+	issued, gaps := s.issuanceOf(rollcall.Begin(ctx, rollcall.ConnectTime/10), &r)
+	if issued == nil && len(gaps) > 0 {
+		issued, gaps = s.issuanceOf(ctx, &r)
+	}
 	switch {
 	case issued != nil:
 		// An expired certificate may still have open connections.

@@ -194,6 +194,10 @@ func (h *history) unknown(r *revocation.Record) []string {
 	if kind := kindOf(r); h.seen || len(r.People) > 0 || r.Upstream != nil || (kind != ofID && kind != ofPerson) {
 		return nil
 	}
-	return []string{fmt.Sprintf("the audit log has no SVID for %s in the preceding %.0f hours: check the spelling",
-		r.ID, r.CreatedAt.Sub(h.from).Hours())}
+	text := fmt.Sprintf("the audit log has no SVID for %s in the preceding %.0f hours: check the spelling",
+		r.ID, r.CreatedAt.Sub(h.from).Hours())
+	if len(h.gaps) > 0 {
+		text += ". The search was incomplete: " + effects.Some(h.gaps)
+	}
+	return []string{text}
 }

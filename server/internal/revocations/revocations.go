@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/logsearch"
+	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -154,6 +155,7 @@ func (s *Service) DeleteRevocation(ctx context.Context,
 
 // GetRevocation returns a revocation with its report.
 func (s *Service) GetRevocation(ctx context.Context, req *adminv1.RevocationRequest) (*adminv1.Revocation, error) {
+	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
 	r, err := s.find(ctx, req.Name, true)
 	if err != nil {
 		return nil, err

@@ -6,6 +6,11 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
 
 	"countersign.io/countersign/identity"
 )
@@ -13,7 +18,48 @@ import (
 type (
 	absentKey struct{}
 	aloneKey  struct{}
+	rollKey   struct{}
 )
+
+// ConnectTime is how long a member usually has to accept a connection.
+const ConnectTime = 2 * time.Second
+
+// roll is what the questions of one call have learned.
+type roll struct {
+	limit  time.Duration
+	absent sync.Map // by member
+}
+
+// Begin returns a context in which a member is no longer asked once it has failed to connect within the limit. It is
+// not for a call that waits for members to return.
+func Begin(ctx context.Context, limit time.Duration) context.Context {
+	return context.WithValue(ctx, rollKey{}, &roll{limit: limit})
+}
+
+// MarkAbsent notes that a connection to the member has failed, unless the context ended before the member had its time.
+func MarkAbsent(ctx context.Context, member string) {
+	if r, ok := ctx.Value(rollKey{}).(*roll); ok && ctx.Err() == nil {
+		r.absent.Store(member, true)
+	}
+}
+
+// Await waits for a new connection to the member, and notes a failure. Without Begin it does nothing.
+func Await(ctx context.Context, member string, conn *grpc.ClientConn) error {
+	r, ok := ctx.Value(rollKey{}).(*roll)
+	if !ok {
+		return nil
+	}
+	limited, cancel := context.WithTimeout(ctx, r.limit)
+	defer cancel()
+	conn.Connect()
+	for state := conn.GetState(); state != connectivity.Ready; state = conn.GetState() {
+		if state == connectivity.TransientFailure || !conn.WaitForStateChange(limited, state) {
+			MarkAbsent(ctx, member)
+			return errAbsent(member)
+		}
+	}
+	return nil
+}
 
 // WithAbsent returns a context in which questions to the given members fail at once.
 func WithAbsent(ctx context.Context, members []string) context.Context {
@@ -30,7 +76,16 @@ func IsAlone(ctx context.Context) bool { return ctx.Value(aloneKey{}) != nil }
 func Check(ctx context.Context, member string) error {
 	absent, _ := ctx.Value(absentKey{}).([]string)
 	if IsAlone(ctx) || slices.Contains(absent, member) {
-		return fmt.Errorf("%w: member %s did not answer", identity.ErrUnavailable, member)
+		return errAbsent(member)
+	}
+	if r, ok := ctx.Value(rollKey{}).(*roll); ok {
+		if _, failed := r.absent.Load(member); failed {
+			return errAbsent(member)
+		}
 	}
 	return nil
+}
+
+func errAbsent(member string) error {
+	return fmt.Errorf("%w: member %s did not answer", identity.ErrUnavailable, member)
 }
