@@ -12,7 +12,7 @@ type keeper interface {
 	// lockOut MUST leave the login its rights, and MUST succeed for one that does not exist.
 	lockOut(ctx context.Context, user string) error
 	retire(ctx context.Context, user string, keepRights bool) (waitsFor string, err error)
-	handOverFinished(ctx context.Context) error
+	handOverFinished(ctx context.Context) (canCreate bool, err error)
 }
 
 // Extend makes a login last for at least life from now, by the database's clock.
@@ -38,6 +38,11 @@ func (s *Session) Retire(ctx context.Context, id string, keepRights bool) (waits
 }
 
 // HandOver gives the group the objects of logins that have finished a migration. It skips those that are in use.
-func (s *Session) HandOver(ctx context.Context) error {
-	return s.step(ctx, "handing over what the logins own", s.engine.handOverFinished)
+// Unless the logins can create objects, there is no point in repeating it.
+func (s *Session) HandOver(ctx context.Context) (canCreate bool, err error) {
+	err = s.step(ctx, "handing over what the logins own", func(ctx context.Context) (err error) {
+		canCreate, err = s.engine.handOverFinished(ctx)
+		return err
+	})
+	return canCreate, err
 }

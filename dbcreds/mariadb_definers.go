@@ -1,6 +1,7 @@
 package dbcreds
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -51,6 +52,8 @@ var (
 	// mariaDefining matches the privileges with which a login can become a definer.
 	mariaDefining = regexp.MustCompile(`^(ALL PRIVILEGES|TRIGGER|CREATE VIEW|CREATE ROUTINE|EVENT) ON `)
 )
+
+var errExcess = errors.New("it has a privilege that the group lacks, and that the broker may not revoke")
 
 // privilegesIn splits lines of SHOW GRANTS into clauses such as "SELECT ON `shop`.*".
 func privilegesIn(lines []string) (all []string) {
@@ -112,15 +115,21 @@ func (m *maria) copyPrivileges(ctx context.Context, user string) error {
 		m.warnOfDefiners("SELECT ON mysql.*", "")
 		return nil
 	}
+	var excess error
 	for _, privilege := range have {
 		if slices.Contains(want, privilege) {
 			continue
 		}
-		if err := m.exec(ctx, "REVOKE "+privilege+" FROM "+account(user)); err != nil && !mariaDenied(err) {
+		switch err := m.exec(ctx, "REVOKE "+privilege+" FROM "+account(user)); {
+		case mariaCode(err) == mariaRoutineDenied: // the server itself grants a routine to its creator
+		case mariaDenied(err):
+			excess = fmt.Errorf("%w: %s", errExcess, privilege)
+		case err != nil:
 			return err
 		}
 	}
-	return m.grant(ctx, user, slices.DeleteFunc(want, func(p string) bool { return slices.Contains(have, p) }))
+	missing := slices.DeleteFunc(want, func(p string) bool { return slices.Contains(have, p) })
+	return cmp.Or(m.grant(ctx, user, missing), excess)
 }
 
 func (m *maria) grant(ctx context.Context, user string, privileges []string) error {
@@ -182,6 +191,8 @@ func (m *maria) retire(ctx context.Context, user string, keepRights bool) (strin
 	if keepRights {
 		if err := m.copyPrivileges(ctx, user); mariaCode(err) == mariaNoSuchAccount {
 			return "", nil
+		} else if errors.Is(err, errExcess) {
+			reasons = append(reasons, err.Error())
 		} else if err != nil {
 			return "", err
 		}
@@ -223,4 +234,4 @@ func (m *maria) findDefiners(ctx context.Context) error {
 }
 
 // handOverFinished has nothing to do, because tables have no owner.
-func (m *maria) handOverFinished(context.Context) error { return nil }
+func (m *maria) handOverFinished(context.Context) (bool, error) { return false, nil }

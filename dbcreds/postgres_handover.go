@@ -238,14 +238,20 @@ func (p *postgres) handOverEarly(ctx context.Context) {
 // owners returns a few of the group's logins r that meet a condition and have something to hand over. It picks them at
 // random, so that those whose tables stay locked cannot crowd out the others.
 func (p *postgres) owners(ctx context.Context, condition string) ([]string, error) {
+	// In a single query, the planner expects a login to own as much as the group, and scans all objects of the server.
+	logins, err := p.column(ctx, `SELECT r.oid::text FROM pg_roles r JOIN pg_auth_members m ON m.member = r.oid
+		JOIN pg_roles g ON g.oid = m.roleid WHERE g.rolname = $1 AND r.rolname ~ '^cs_[a-z2-7]{26}$'`, p.target.Group)
+	if err != nil || len(logins) == 0 {
+		return nil, err
+	}
 	return p.column(ctx, `SELECT r.rolname FROM pg_shdepend s JOIN pg_roles r ON r.oid = s.refobjid
-		JOIN pg_auth_members m ON m.member = r.oid JOIN pg_roles g ON g.oid = m.roleid
 		JOIN pg_database d ON d.oid = s.dbid
 		LEFT JOIN pg_class c ON s.classid = 'pg_class'::regclass AND c.oid = s.objid
 		WHERE s.deptype IN ('o', 'r') AND s.classid NOT IN ('pg_default_acl'::regclass, 'pg_user_mapping'::regclass)
 		AND d.datname = current_database() AND c.relpersistence IS DISTINCT FROM 't'
-		AND g.rolname = $1 AND r.rolname ~ '^cs_[a-z2-7]{26}$' AND `+condition+`
-		GROUP BY r.rolname ORDER BY random() LIMIT 5`, p.target.Group)
+		AND s.refclassid = 'pg_authid'::regclass AND s.refobjid = ANY (string_to_array($1, ',')::oid[])
+		AND `+condition+`
+		GROUP BY r.rolname ORDER BY random() LIMIT 5`, strings.Join(logins, ","))
 }
 
 // tryHandOver gives a login's objects and policies to the group, unless they are in use.

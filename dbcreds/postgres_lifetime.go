@@ -96,13 +96,14 @@ func (p *postgres) lastingLock(ctx context.Context, user string, patience time.D
 	}
 }
 
-func (p *postgres) handOverFinished(ctx context.Context) error {
+func (p *postgres) handOverFinished(ctx context.Context) (canCreate bool, _ error) {
 	owners, err := p.owners(ctx, "NOT "+migrating)
 	if err != nil {
-		return err
+		return false, err
 	}
 	for _, owner := range owners {
 		p.tryHandOver(ctx, owner, briefLocks)
 	}
-	return nil
+	return p.finds(ctx, `SELECT 1 FROM pg_namespace WHERE has_schema_privilege($1::name, oid, 'CREATE')
+		OR has_database_privilege($1::name, current_database(), 'CREATE') LIMIT 1`, p.target.Group)
 }

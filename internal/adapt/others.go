@@ -152,7 +152,7 @@ type Session interface {
 	Extend(ctx context.Context, id string, life time.Duration) error
 	LockOut(ctx context.Context, id string) error
 	Retire(ctx context.Context, id string, keepRights bool) (string, error)
-	HandOver(ctx context.Context) error
+	HandOver(ctx context.Context) (bool, error)
 }
 
 // SessionOf is like StateOf.
@@ -195,13 +195,13 @@ func (o older) Retire(ctx context.Context, id string, keepRights bool) (string, 
 	return "", errors.ErrUnsupported
 }
 
-func (o older) HandOver(ctx context.Context) error {
+func (o older) HandOver(ctx context.Context) (bool, error) {
 	if has, ok := o.given.(interface {
-		HandOver(ctx context.Context) error
+		HandOver(ctx context.Context) (bool, error)
 	}); ok {
 		return has.HandOver(ctx)
 	}
-	return nil
+	return false, nil
 }
 
 func (o older) TryLogin(ctx context.Context) error {

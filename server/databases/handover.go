@@ -15,11 +15,17 @@ const handOverFirst, handOverMost = 2 * time.Second, 10 * time.Second
 
 // handOver gives the group what the logins of a PostgreSQL database create, because only an owner can add a partition
 // or bypass row security. It has to poll: nobody tells the members that a migration has ended, and PostgreSQL announces
-// new objects only through a superuser's event trigger. While the database has no live login, it waits for wake.
+// new objects only through a superuser's event trigger. It waits for wake while the database has no live login. A group
+// that can create nothing is looked at again only when a login is made or extended.
 func (s *Service) handOver(ctx context.Context, name string, wake <-chan struct{}) {
+	var settled uint64 // the leases up to this revision can create nothing
 	for ctx.Err() == nil {
 		leases := slices.DeleteFunc(s.cfg.State.Leases(name), func(l *secret.Lease) bool { return l.Ending != "" })
-		if len(leases) == 0 {
+		var latest uint64
+		for _, l := range leases {
+			latest = max(latest, l.Revision)
+		}
+		if latest <= settled {
 			retry.SleepOrWake(ctx, never, wake)
 			continue
 		}
@@ -33,20 +39,23 @@ func (s *Service) handOver(ctx context.Context, name string, wake <-chan struct{
 		if !retry.Sleep(ctx, pause) {
 			return
 		}
-		if err := s.handOverOnce(ctx, name); err != nil { // the login's end repeats it, and reports a failure
+		canCreate, err := s.handOverOnce(ctx, name)
+		if err != nil { // the login's end repeats it, and reports a failure
 			s.cfg.Log.Debug("cannot hand over the objects of database logins", "database", name, "error", err)
+		} else if !canCreate {
+			settled = latest
 		}
 	}
 }
 
-func (s *Service) handOverOnce(ctx context.Context, name string) error {
+func (s *Service) handOverOnce(ctx context.Context, name string) (canCreate bool, _ error) {
 	_, c, err := s.usable(name)
 	if err != nil {
-		return err
+		return false, err
 	}
 	session, err := s.connect(ctx, name, c)
 	if err != nil {
-		return err
+		return false, err
 	}
 	defer session.Close()
 	return session.HandOver(ctx)

@@ -60,6 +60,7 @@ type server struct {
 	owner      string // the login that cannot be retired
 	extendedTo time.Time
 	handedOver bool
+	readOnly   bool
 }
 
 type decider struct {
@@ -261,8 +262,9 @@ func (s *session) Extend(_ context.Context, _ string, life time.Duration) error 
 	return s.do("extend", func() { s.extendedTo = time.Now().Add(life) })
 }
 
-func (s *session) HandOver(context.Context) error {
-	return s.do("hand over", func() { s.handedOver = true })
+func (s *session) HandOver(context.Context) (canCreate bool, err error) {
+	err = s.do("hand over", func() { s.handedOver, canCreate = true, !s.readOnly })
+	return canCreate, err
 }
 
 func (s *session) Retire(_ context.Context, id string, _ bool) (waitsFor string, err error) {

@@ -123,3 +123,18 @@ func testExpiryOfADefiner(w *harness.DBWorld) {
 	db.Root("DROP DATABASE shop")
 	w.Ended(l, migration)
 }
+
+func TestDatabaseNamesAnExcessPrivilege(t *testing.T) {
+	w := newDBWorld(t, dbcreds.MariaDB)
+	db := w.Db
+	db.Empower()
+	db.Root("GRANT SELECT ON pay.* TO " + db.Group())
+	db.Root("GRANT SELECT ON pay.* TO broker WITH GRANT OPTION")
+	w.MustAdmin(db.Add("brief", "--ttl", "8s", "--max-ttl", "1h")...)
+	w.Entry("1")
+	l, session := w.Login("brief", "1")
+	db.Ask(session, "CREATE VIEW v AS SELECT 1")
+	db.Root("REVOKE SELECT ON pay.* FROM broker, " + db.Group())
+	w.Shows(true, "may not revoke: SELECT ON `pay`.*", "database", "leases")
+	waitsLocked(w, l, session, "it is the definer of view")
+}
