@@ -278,7 +278,7 @@ func (s *Server) makeServices() (err error) {
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, RPC: s.rpc, Access: admitted, Clock: s.clock,
 		Ledger: s.ledger, Push: s.push, Open: c.Authority.Open, ForgetAfter: c.ForgetAgentsAfter,
 		Downstreams:  func(id string) []usage.Party { return s.authority.Downstreams(id) },
-		ForgetListed: forgetListed,
+		ForgetListed: forgetListed, BeforeForget: s.databases.ForgetAgents,
 	})
 	if err != nil {
 		return err

@@ -40,7 +40,7 @@ func (q *inquiry) node() error {
 		}
 		refusal = finalError(q.lacks("its agent is banned, or must attest again"))
 	}
-	if refusal == nil {
+	if refusal == nil && !q.p.AgentForgotten {
 		return q.lacks("its agent was evicted, or was banned after the SVID was issued")
 	}
 	return refusal
@@ -49,8 +49,11 @@ func (q *inquiry) node() error {
 func (q *inquiry) nodeOfEvidence() error {
 	if id := origin.Value(q.p.Selectors, "agent:id"); id != "" {
 		a, ok := q.cfg.State.Agent(id)
-		if !ok || q.outlived(a.Generation) {
+		if !q.p.AgentForgotten && (!ok || q.outlived(a.Generation)) {
 			return GoneError(&identity.Agent{ID: id})
+		}
+		if !ok {
+			return nil
 		}
 		return q.CheckAgent(a)
 	}

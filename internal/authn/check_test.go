@@ -251,6 +251,25 @@ func TestLeaseEndsWithItsAgentsGeneration(t *testing.T) {
 	w.want("the agent was evicted, and is back", lease, Lease, identity.ErrDenied)
 }
 
+func TestForgottenAgentHidesNoWithdrawal(t *testing.T) {
+	w := newWorld(t, store.Level)
+	ofSVID := w.issue(adminID, w.put("a", ""), agentID)
+	ofEvidence := FromLease(&secret.Lease{
+		Identity: adminID, Selectors: []identity.Selector{"agent:id:" + agentID}, Revision: w.state.Revision(),
+	})
+	ofSVID.AgentForgotten, ofEvidence.AgentForgotten = true, true
+	w.state.Must(w.state.EvictAgent(t.Context(), agentID))
+	for range 2 {
+		w.want("the lease of an SVID", ofSVID, Lease, nil)
+		w.want("a lease on evidence", ofEvidence, Lease, nil)
+		w.attest(agentID, "kube")
+	}
+	w.put("a", "", func(e *identity.Entry) { e.SPIFFEID += "2" })
+	w.want("the entry has changed", ofSVID, Lease, identity.ErrDenied)
+	w.state.Must(w.state.BanAgent(t.Context(), agentID))
+	w.want("the agent is back, and banned", ofEvidence, Lease, identity.ErrDenied)
+}
+
 func TestMemberThatIsBehind(t *testing.T) {
 	denied, later := identity.ErrDenied, identity.ErrUnavailable
 	away := func(*world) error { return context.DeadlineExceeded }

@@ -28,6 +28,9 @@ type Principal struct {
 	Selectors []identity.Selector
 	// Revision is that of the state when something lasting was granted on the selectors. Zero: they are fresh.
 	Revision uint64
+	// AgentForgotten says that its agent's record was removed for absence, and not by an eviction. Only a lease
+	// that has ended may have it.
+	AgentForgotten bool
 
 	acme *acmeClient // of a request that is signed with an account key
 }

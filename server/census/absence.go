@@ -121,7 +121,7 @@ func (s *Service) forgetInstances(ctx context.Context, c Result, now time.Time) 
 	if len(gone) == 0 {
 		return nil
 	}
-	if err := s.auditForgetting(ctx, gone); err != nil {
+	if err := s.prepareForgetting(ctx, gone); err != nil {
 		return err
 	}
 	n, err := s.cfg.ForgetListed(ctx, now, before, gone)
@@ -140,7 +140,7 @@ func (s *Service) forgetAbsent(ctx context.Context, now, before time.Time) error
 	if len(absent) == 0 {
 		return nil
 	}
-	if err := s.auditForgetting(ctx, absent); err != nil {
+	if err := s.prepareForgetting(ctx, absent); err != nil {
 		return err
 	}
 	n, err := s.cfg.State.ForgetAgents(ctx, now, before)
@@ -151,6 +151,21 @@ func (s *Service) forgetAbsent(ctx context.Context, now, before time.Time) error
 		return fmt.Errorf("forgetting absent agents: %w", err)
 	}
 	return nil
+}
+
+func (s *Service) prepareForgetting(ctx context.Context, ids []string) error {
+	var agents []*identity.Agent
+	for _, id := range ids {
+		if a, ok := s.cfg.State.Agent(id); ok && !a.Banned {
+			agents = append(agents, a)
+		}
+	}
+	if s.cfg.BeforeForget != nil {
+		if err := s.cfg.BeforeForget(ctx, agents); err != nil {
+			return fmt.Errorf("preparing to forget absent agents: %w", err)
+		}
+	}
+	return s.auditForgetting(ctx, ids)
 }
 
 func (s *Service) auditForgetting(ctx context.Context, ids []string) error {

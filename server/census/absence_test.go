@@ -69,6 +69,11 @@ func TestForgetsAbsentAgents(t *testing.T) {
 		t.Fatal(err)
 	}
 	r.Other("m3", nil, connected(here.ID), connected("spiffe://example.org/countersign/agent/join/unknown"))
+	var announced []*identity.Agent
+	r.srv.cfg.BeforeForget = func(_ context.Context, agents []*identity.Agent) error {
+		announced = append(announced, agents...)
+		return nil
+	}
 	look := func(forget bool) {
 		t.Helper()
 		if all, err := r.srv.checkAttendance(t.Context(), forget); err != nil || !all {
@@ -85,6 +90,9 @@ func TestForgetsAbsentAgents(t *testing.T) {
 	}
 	if !slices.Equal(a.forgotten, []string{banned.ID, gone.ID}) {
 		t.Errorf("forgotten: %v", a.forgotten)
+	}
+	if len(announced) != 1 || announced[0].ID != gone.ID {
+		t.Errorf("BeforeForget got %v, want only %s", announced, gone.ID)
 	}
 	if a.written < 7 || a.written > 9 {
 		t.Errorf("an agent that was connected all the time was written %d times in %d days", a.written, a.looks-1)

@@ -53,6 +53,8 @@ type Config struct {
 	// ForgetListed must remove those of the agents that were not seen since before. With it, cloud instances are
 	// forgotten after a day.
 	ForgetListed func(ctx context.Context, now, before time.Time, ids []string) (int, error)
+	// BeforeForget may be nil. Absent agents are forgotten only after it has succeeded for them.
+	BeforeForget func(context.Context, []*identity.Agent) error
 }
 
 // Cluster is the part of the consensus layer that this package uses. peers.View implements it.

@@ -2,8 +2,11 @@ package databases
 
 import (
 	"context"
+	"slices"
 
 	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/secret"
 )
 
@@ -13,6 +16,7 @@ const (
 	endSpent    = "its job has ended, and the next job needs its place"
 	endPodGone  = "its pod is gone"
 	endReleased = "its holder revoked it"
+	endAbsent   = "its agent was away for too long"
 	endDeleted  = "its database is deleted"
 )
 
@@ -28,6 +32,8 @@ const (
 	// counts as withdrawn, because a session on a replica could use the rights. Elsewhere it counts as routine,
 	// because the login's triggers would break for good.
 	finished
+	// forgotten is like finished, and records that the agent is missing although nobody has evicted it.
+	forgotten
 	// withdrawn takes the rights at once, whatever depends on them.
 	withdrawn
 	// deleted also drops a definer.
@@ -42,6 +48,8 @@ func severityOf(ending string) severity {
 		return routine
 	case endPodGone, endReleased:
 		return finished
+	case endAbsent:
+		return forgotten
 	case endDeleted:
 		return deleted
 	}
@@ -52,7 +60,24 @@ func keepsRights(l *secret.Lease, engine string) bool {
 	if engine == dbcreds.PostgreSQL {
 		return severityOf(l.Ending) <= routine
 	}
-	return severityOf(l.Ending) <= finished
+	return severityOf(l.Ending) < withdrawn
+}
+
+// ForgetAgents ends the leases of absent agents. Call it before their records are removed. That would otherwise count
+// as an eviction, and break the triggers of every migration that once ran on those nodes.
+func (s *Service) ForgetAgents(ctx context.Context, agents []*identity.Agent) error {
+	for _, l := range s.cfg.State.Leases("") {
+		id, from := origin.Value(l.Selectors, "agent:id"), origin.Origin{Basis: l.Basis}
+		_, tagged := from.Agent()
+		served := func(a *identity.Agent) bool { return a.ID == id || (tagged && from.IsAgent(a)) }
+		if !slices.ContainsFunc(agents, served) {
+			continue
+		}
+		if err := s.end(ctx, l, endAbsent); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // end marks a lease, so that the leader ends its login. The mark survives a change of leader, and keeps a create that

@@ -1,6 +1,7 @@
 package databases
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/secret"
 )
 
 // expireOwner leaves an expired login that waits for its objects, in a database with room for one login.
@@ -54,6 +56,14 @@ func TestWithdrawalReachesAWaitingLogin(t *testing.T) {
 		"revocation":  {act: func(w *world, _ string) { w.set(func() { w.banned = revocation.ErrRevoked }) }},
 		"pod":         {func(w *world, _ string) { w.PodGone("c", "p") }, true},
 		"pod of SVID": {func(w *world, _ string) { w.set(func() { w.banned = authn.ErrPodGone }) }, true},
+		"absent agent": {func(w *world, _ string) {
+			w.must(w.ForgetAgents(w.t.Context(), []*identity.Agent{{ID: "a"}}))
+			w.set(func() { w.banned = identity.RefusedAgentGone })
+		}, true},
+		"eviction": {act: func(w *world, _ string) {
+			w.must(w.ForgetAgents(w.t.Context(), []*identity.Agent{{ID: "other"}}))
+			w.set(func() { w.banned = identity.RefusedAgentGone })
+		}},
 		"release": {func(w *world, id string) {
 			w.must(w.Release(w.t.Context(), grant("shop").Principal, "shop", id))
 		}, true},
@@ -61,6 +71,13 @@ func TestWithdrawalReachesAWaitingLogin(t *testing.T) {
 		for _, engine := range []string{dbcreds.PostgreSQL, dbcreds.MariaDB} {
 			t.Run(name+"/"+engine, func(t *testing.T) {
 				inWorld(t, func(t *testing.T, w *world) {
+					w.cfg.CheckHolder = func(p authn.Principal, _ authn.Door) error {
+						defer w.lock()()
+						if p.AgentForgotten {
+							return nil
+						}
+						return w.banned
+					}
 					id := w.expireOwner(engine)
 					c.act(w, id)
 					w.Reconsider()
@@ -103,6 +120,23 @@ func TestHandOverRunsOnlyWhileLoginsLive(t *testing.T) {
 			w.pass(50 * time.Minute)
 			expect(true, handOverMost)
 			w.pass(time.Hour)
+		}
+		w.set(func() { w.servers["a:1"].readOnly = true })
+		for range 2 {
+			w.login("shop", "")
+			expect(true, handOverMost)
+			w.Reconsider()
+			expect(false, 10*time.Minute)
+		}
+	})
+}
+
+func TestNewLeaderWithdrawsFirst(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		waiting := slices.Repeat([]*secret.Lease{{Ending: endExpired, Trouble: secret.LeaseWaits}}, sweepBatch)
+		urgent := &secret.Lease{Ending: lostRevoked}
+		if due, _ := (&sweeper{Service: w.Service}).choose(append(waiting, urgent)); due[0] != urgent {
+			t.Error("a revoked login queues behind those that are locked already")
 		}
 	})
 }

@@ -234,11 +234,12 @@ func (j *judge) doubtLeft(w *watched) time.Duration {
 
 // holderEnded says why the credential that the lease was given for no longer counts; empty: it counts.
 func (j *judge) holderEnded(l *secret.Lease, w *watched) string {
-	err := j.cfg.CheckHolder(authn.FromLease(l), authn.Lease)
+	holder := authn.FromLease(l)
+	holder.AgentForgotten = l.Ending == endAbsent
+	err := j.cfg.CheckHolder(holder, authn.Lease)
 	if l.ExtendedBy != "" && (err == nil || errors.Is(err, authn.ErrPodGone)) {
-		extender := *l
-		extender.Serial = l.ExtendedBy
-		err = j.cfg.CheckHolder(authn.FromLease(&extender), authn.Lease)
+		holder.Serial, _ = revocation.ParseSerial(l.ExtendedBy) // as in FromLease
+		err = j.cfg.CheckHolder(holder, authn.Lease)
 	}
 	w.unseen = errors.Is(err, identity.ErrNotFound) && j.lagLeft(w) > 0
 	switch {

@@ -168,6 +168,8 @@ func (w *sweeper) choose(all []*secret.Lease) (due []*secret.Lease, next time.Du
 	for _, l := range all {
 		switch a := w.stuck[l.ID]; {
 		case l.Ending == "":
+		case a == nil && l.Waits(): // an earlier leader has shut it
+			again = append(again, l)
 		case a == nil || a.ending != l.Ending:
 			due = append(due, l)
 		case a.due <= now:
