@@ -38,7 +38,7 @@ func (d *drill) unexpectedFindings(m *machine) ([]finding, error) {
 
 // checkReports demands that check, at every member, names something that is broken.
 func (d *drill) checkReports(broken string) {
-	err := within(patience, func() error {
+	err := d.within(patience, func() error {
 		for _, m := range d.members() {
 			found, err := d.findings(m)
 			if err != nil {
@@ -122,11 +122,11 @@ func (d *drill) checkIsQuiet() {
 		}
 		return nil
 	}
-	if within(patience/10, quiet) == nil {
+	if d.within(patience/10, quiet) == nil {
 		return
 	}
 	d.cure()
-	if err := within(patience, quiet); err != nil {
+	if err := d.within(patience, quiet); err != nil {
 		d.fault("all applications work and the cures have run, but check fails: %v", err)
 	}
 }

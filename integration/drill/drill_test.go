@@ -3,6 +3,7 @@
 package drill
 
 import (
+	"context"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -24,6 +25,7 @@ const (
 
 // A drill is one installation and its operator. Only the test's goroutine uses it.
 type drill struct {
+	ctx    context.Context // ends with an interrupt
 	t      *testing.T
 	plan   plan
 	random *rand.Rand
@@ -51,8 +53,8 @@ type drill struct {
 	transcript []string
 }
 
-func newDrill(t *testing.T, p plan, target *release) *drill {
-	d := &drill{t: t, plan: p, random: rand.New(rand.NewPCG(p.seed, 1)), manual: target, target: target,
+func newDrill(ctx context.Context, t *testing.T, p plan, target *release) *drill {
+	d := &drill{ctx: ctx, t: t, plan: p, random: rand.New(rand.NewPCG(p.seed, 1)), manual: target, target: target,
 		shared: filepath.Join(t.TempDir(), "shared"), machines: map[string]*machine{}, safe: map[string]string{},
 		secrets: map[string]string{}, round: round{procedure: procedure{name: "install"}}}
 	if p.rounds[0].procedure.name == "upgrade" {
@@ -181,25 +183,31 @@ func (d *drill) must(err error) {
 }
 
 // within repeats f until it succeeds, and returns its last error if the time runs out.
-func within(limit time.Duration, f func() error) error {
+func (d *drill) within(limit time.Duration, f func() error) error {
 	for began := time.Now(); ; {
 		err := f()
 		if err == nil || time.Since(began) > limit {
 			return err
 		}
-		time.Sleep(min(200*time.Millisecond+time.Since(began)/4, 4*time.Second))
+		d.pause(min(200*time.Millisecond+time.Since(began)/4, 4*time.Second))
+	}
+}
+
+func (d *drill) pause(length time.Duration) {
+	if !harness.Pause(d.ctx, length) {
+		d.t.Fatal("interrupted")
 	}
 }
 
 func (d *drill) await(what string, f func() error) {
-	if err := within(patience, f); err != nil {
+	if err := d.within(patience, f); err != nil {
 		d.must(fmt.Errorf("waiting until %s: %w", what, err))
 	}
 }
 
 // reportFailure saves the machines' journals, and prints the seed and the commands so far.
 func (d *drill) reportFailure() {
-	if !d.t.Failed() {
+	if !d.t.Failed() || d.ctx.Err() != nil {
 		return
 	}
 	dir := fmt.Sprint("bin/drill/seed-", d.plan.seed)
@@ -215,5 +223,5 @@ func (d *drill) reportFailure() {
 	}
 	d.t.Logf("the commands since %s:\n%s\nThe journals are in %s. To repeat it: make drill DRILL=%q",
 		d.began.Format(time.TimeOnly), strings.Join(d.transcript, "\n"), dir, flags)
-	time.Sleep(*holdFlag)
+	harness.Pause(d.ctx, *holdFlag)
 }

@@ -106,8 +106,8 @@ func (d *drill) rotateKMSKey() {
 	ca.follow("kubernetes/encryption: transit rotate")
 	d.saveBackup(ca)
 	logged := fmt.Sprintf("journalctl -u kms -S @%d | grep 'the transit key works' | grep -oP 'kube:v\\K[0-9]+'", since)
-	d.must(within(2*patience, kube.succeeds(logged)))
-	time.Sleep(2 * time.Minute) // as the page says
+	d.must(d.within(2*patience, kube.succeeds(logged)))
+	d.pause(2 * time.Minute) // as the page says
 	d.await("the Secrets are written again", kube.succeeds(d.manual.command("kubernetes/encryption: kubectl replace")))
 	ca.follow("kubernetes/encryption: --min-version 2", "2", kube.query(logged+" | tail -1"))
 	d.interrupt("systemctl restart apiserver", kube)

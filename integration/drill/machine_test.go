@@ -78,12 +78,15 @@ func (m *machine) try(script string) (string, error) {
 	if m.off {
 		return "", fmt.Errorf("%s is off", m.name)
 	}
-	ctx, cancel := context.WithTimeout(m.d.t.Context(), commandTimeout)
+	ctx, cancel := context.WithTimeout(m.d.ctx, commandTimeout)
 	defer cancel()
 	cmd := m.Shell(ctx, "set -o pipefail; umask 077\n"+script)
 	var stderr strings.Builder
 	cmd.Stderr, cmd.WaitDelay = &stderr, time.Second
 	out, err := cmd.Output()
+	if m.d.ctx.Err() != nil {
+		m.d.t.Fatal("interrupted")
+	}
 	if err != nil {
 		err = fmt.Errorf("%s# %s: %w\n%s%s", m.name, script, err, out, &stderr)
 	}

@@ -8,8 +8,11 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
+	"os"
+	"os/signal"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -41,19 +44,25 @@ func TestDrill(t *testing.T) {
 		}
 		return
 	}
+	// An interrupt must not leave the namespaces and control groups behind.
+	ctx, stop := signal.NotifyContext(t.Context(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
 	end := time.Now().Add(*forFlag)
 	for seed := *seedFlag; seed == *seedFlag || time.Now().Before(end); seed++ {
 		t.Run(fmt.Sprint("seed-", seed), func(t *testing.T) {
 			target := loadRelease(t, *commitFlag)
 			p := newPlan(t, seed, target)
 			t.Logf("plan: %s", p)
-			d := newDrill(t, p, target)
+			d := newDrill(ctx, t, p, target)
 			defer d.reportFailure()
 			d.install()
 			for _, r := range p.rounds {
 				d.play(r)
 			}
 		})
+		if ctx.Err() != nil {
+			return
+		}
 	}
 }
 

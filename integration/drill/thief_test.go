@@ -97,7 +97,7 @@ func (d *drill) checkRefusedBy(v verifier, key *tls.Certificate, limit time.Dura
 		d.note("allowed: %s accepts the copy (%s)", v.name, reason)
 		return
 	}
-	err := within(limit, func() error {
+	err := d.within(limit, func() error {
 		err := v.call(key)
 		if err == nil {
 			return fmt.Errorf("it still accepts it after %s", limit)
@@ -119,7 +119,7 @@ func (d *drill) checkRefusedBy(v verifier, key *tls.Certificate, limit time.Dura
 
 // checkDenied demands that a command no longer succeeds.
 func (d *drill) checkDenied(m *machine, command string) {
-	err := within(atOnce, func() error {
+	err := d.within(atOnce, func() error {
 		_, err := m.try(command)
 		if err == nil {
 			return errors.New("it still succeeds")

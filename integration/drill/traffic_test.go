@@ -73,7 +73,7 @@ func (f *flow) worksSince(since time.Time) error {
 // awaitTraffic waits for a new success of every flow that depends on no absent machine.
 func (d *drill) awaitTraffic() error {
 	since := time.Now().Add(time.Second) // a count may be of the second before it
-	return within(patience, func() (err error) {
+	return d.within(patience, func() (err error) {
 		for _, f := range d.flows {
 			if !overlap(f.machines, d.absent) {
 				err = errors.Join(err, f.worksSince(since))
@@ -100,7 +100,7 @@ func (d *drill) checkCalls() {
 		reason := d.allowedCalls(f.name, len(f.failures))
 		switch {
 		case overlap(f.machines, d.wereAbsent):
-			d.note("allowed: %s, because a machine of it was away", what)
+			d.note("allowed: %s, because a program that it needs was away", what)
 		case reason != "":
 			d.note("allowed: %s (%s)", what, reason)
 		default:
