@@ -13,6 +13,7 @@ type allowance struct {
 	during  string // procedures
 	calls   string // flows whose calls may fail until the round ends
 	atMost  int    // how many of each; 0 for any number
+	except  string // words of an error that is not among them
 	copies  string // verifiers that may accept the thief's copy
 	warning string // words of a warning that check may have from then on
 	because string // "PAGE: words"
@@ -45,7 +46,8 @@ var allowances = []allowance{
 	{during: "taint replace-root", warning: "was tainted (cannot know)",
 		because: "ROTATION: It cannot see that you have repaired a partner or a host"},
 
-	{during: "recover " + goingBack, calls: "migration pg_dump vault", because: "SECRETS: need a leader"},
+	{during: "recover " + goingBack, calls: "migration pg_dump vault", except: "from the database",
+		because: "SECRETS: need a leader"},
 	{during: "snapshot", warning: "it was put back to an earlier state",
 		because: "BACKUP: After a snapshot, that is a warning for the first hour"},
 	{during: "snapshot", warning: "it was put back to an earlier state",
@@ -68,9 +70,11 @@ func (d *drill) allowed(procedure string, fits func(allowance) bool) string {
 	return ""
 }
 
-func (d *drill) allowedCalls(flow string, failed int) string {
+func (d *drill) allowedCalls(f *flow) string {
 	return d.allowed(d.round.procedure.name, func(a allowance) bool {
-		return lists(a.calls, flow) && (a.atMost == 0 || failed <= a.atMost)
+		excepted := func(e event) bool { return a.except != "" && strings.Contains(e.Error, a.except) }
+		few := a.atMost == 0 || len(f.failures) <= a.atMost
+		return lists(a.calls, f.name) && few && !slices.ContainsFunc(f.failures, excepted)
 	})
 }
 

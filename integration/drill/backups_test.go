@@ -15,11 +15,15 @@ func (d *drill) rehearse() {
 	d.saveBackup(m)
 	m.follow("BACKUP: backup inspect", "FILE", "saved.backup")
 	d.await("the schedule has made a backup", m.succeeds("ls /srv/backups/*.backup"))
-	command := d.manual.command("BACKUP: backup rehearse -c /etc")
-	if d.manual.says("BACKUP: run it as the user `countersign`") {
-		command = d.manual.command("BACKUP: runuser") + " " + command
+	m.follow("BACKUP: backup rehearse -c /etc")
+}
+
+// userIf returns the prefix that runs a command as the member's user, if the manual says to.
+func (d *drill) userIf(quotation string) string {
+	if d.manual.says(quotation) {
+		return "runuser -u countersign -- "
 	}
-	m.run(command)
+	return ""
 }
 
 // makeChanges makes the changes that going back will undo, and returns the key that they revoke.
@@ -27,6 +31,7 @@ func (d *drill) makeChanges() *tls.Certificate {
 	key := d.steal()
 	d.revoke(revokeID)
 	d.changeSecret()
+	d.must(d.awaitTraffic()) // the applications make changes too, such as logins
 	return key
 }
 
@@ -46,8 +51,7 @@ func (d *drill) restore() {
 	m.run("install -d -o countersign -g countersign -m 700 " + dataDir)
 	m.writePrivate(dataDir+"/revocations.json", revoked, "countersign")
 	m.writePrivate("/tmp/saved.backup", backup, "countersign")
-	m.run(d.manual.command("BACKUP: runuser") + " " +
-		d.manual.command("BACKUP: restore FILE -c /etc", "FILE", "saved.backup"))
+	m.run(d.userIf("BACKUP: runuser") + d.manual.command("BACKUP: restore FILE -c /etc", "FILE", "saved.backup"))
 	d.startMember(m)
 	if d.plan.has("database") {
 		d.checkReports("database resume")
@@ -68,7 +72,7 @@ func (d *drill) recoverMajority() {
 		m.destroy()
 	}
 	survivor.follow("OPERATIONS: systemctl stop")
-	survivor.run(d.manual.command("OPERATIONS: runuser") + " " + d.manual.command("OPERATIONS: cluster recover") + " " +
+	survivor.run(d.userIf("OPERATIONS: runuser") + d.manual.command("OPERATIONS: cluster recover") + " " +
 		d.manual.command("OPERATIONS: --confirm", "NAME", survivor.name))
 	d.startMember(survivor)
 	for _, m := range lost {

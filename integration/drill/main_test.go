@@ -20,7 +20,7 @@ import (
 )
 
 var (
-	seedFlag   = flag.Uint64("seed", 1, "chooses the parts, the procedures, their order and who is away")
+	seedFlag   = flag.Uint64("seed", 32, "chooses the parts, the procedures, their order and who is away")
 	roundsFlag = flag.Int("rounds", 4, "how many procedures a seed runs")
 	forFlag    = flag.Duration("for", 0, "begin further seeds, each on a new installation, until this time has passed")
 	commitFlag = flag.String("commit", "", "take the programs and the manual from this commit")

@@ -167,7 +167,11 @@ func (d *drill) installDatabase() {
 
 	ca.write("/tmp/db-ca.pem", certificate)
 	ca.writePrivate("/tmp/password", "first", "root")
-	ca.run(d.manual.command("SECRETS: database add shop") + " --ttl 3m")
+	add := d.manual.command("SECRETS: database add shop")
+	if d.manual == d.target { // otherwise the last release would replace the logins, and its faults would count
+		add += " --ttl 3m"
+	}
+	ca.run(add)
 	ca.follow("SECRETS: database rotate")
 	register(ca, api, "shop", "spiffe://example.org/ns/shop/sa/app")
 	ca.follow("SECRETS: policy set database/shop")

@@ -97,14 +97,14 @@ func (d *drill) checkCalls() {
 		first, last := f.failures[0], f.failures[len(f.failures)-1]
 		what := fmt.Sprintf("%d calls of %s failed from %.0fs to %.0fs", len(f.failures), f.name,
 			first.Time.Sub(d.began).Seconds(), last.Time.Sub(d.began).Seconds())
-		reason := d.allowedCalls(f.name, len(f.failures))
+		reason := d.allowedCalls(f)
 		switch {
 		case overlap(f.machines, d.wereAbsent):
 			d.note("allowed: %s, because a program that it needs was away", what)
 		case reason != "":
 			d.note("allowed: %s (%s)", what, reason)
 		default:
-			d.fault("%s, the first with: %s", what, first.Error)
+			d.fault("%s, the first with %s, and the last with %s", what, first.Error, last.Error)
 		}
 		f.failures = nil
 	}
