@@ -27,6 +27,7 @@ const maxOverlaps = 5
 func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 	type record = identity.Scope
 	records := sync.OnceValue(func() *inventory { return s.takeInventory(after, s.cfg.Now()) })
+	index := sync.OnceValue(func() *overlapIndex { return indexOverlaps(after.Scopes()) })
 	return &write.Kind[record]{
 		Table: "scopes", Key: func(r *record) string { return r.Name },
 		Revision: func(r *record) uint64 { return r.Revision },
@@ -48,7 +49,9 @@ func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 			was, stored := cmp.Or(old, &record{}), *next
 			stored.Since = was.Since
 			describeChange(r, was, next)
-			effects.Examine(r, old, &stored, func(x *record) { examine(r, s.cfg.TrustDomain, after, x) })
+			effects.Examine(r, old, &stored, func(x *record) {
+				examine(r, s.cfg.TrustDomain, after, x, index().overlapping(x))
+			})
 			put := *next
 			put.Stranded = was.Stranded
 			if old != nil && mayStrand(old, next) {
@@ -103,9 +106,9 @@ func compare[T ~string](r *effects.Report, name, what string, old, next []T) {
 	}
 }
 
-// examine says what is probably wrong with a scope as it stands.
-func examine(r *effects.Report, td spiffeid.TrustDomain, state Reader, s *identity.Scope) {
-	all, overlaps := state.Scopes(), 0
+// examine says what is probably wrong with a scope as it stands. all has the scopes that may overlap it.
+func examine(r *effects.Report, td spiffeid.TrustDomain, state Reader, s *identity.Scope, all []identity.Scope) {
+	overlaps := 0
 	for i := range all {
 		if other := &all[i]; other.Name != s.Name && overlaps < maxOverlaps {
 			if shared := scope.Overlap(s, other); shared != "" {

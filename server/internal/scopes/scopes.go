@@ -153,7 +153,7 @@ func (s *Service) describe(found *identity.Scope) *adminv1.Scope {
 	out := ToWire(found)
 	out.Admins, _ = adminsOf(s.cfg.State, found)
 	var r effects.Report
-	examine(&r, s.cfg.TrustDomain, s.cfg.State, found)
+	examine(&r, s.cfg.TrustDomain, s.cfg.State, found, s.cfg.State.Scopes())
 	out.Warnings = r.Texts()
 	return out
 }
