@@ -24,7 +24,13 @@ import (
 
 // Preflight runs those steps of a start that change nothing, and returns their faults. It binds no port, takes no lock
 // and connects to nothing, so the member may be running. writable says why the member cannot write in a folder.
-func Preflight(ctx context.Context, c *config.Server, writable func(dir string) error) (faults []error) {
+// A start may survive the doubts.
+func Preflight(ctx context.Context, c *config.Server, writable func(dir string) error) (faults, doubts []error) {
+	doubt := func(setting string, err error) {
+		if err != nil {
+			doubts = append(doubts, fmt.Errorf("%s: %w", setting, err))
+		}
+	}
 	note := func(setting string, err error) {
 		if err != nil {
 			faults = append(faults, fmt.Errorf("%s: %w", setting, err))
@@ -41,22 +47,23 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 	}
 	if disk := c.CA.Upstream.Disk; disk != nil && filepath.IsAbs(disk.KeyFile) {
 		_, err := m.upstream(ctx)
-		note("ca.upstream.disk", err)
+		doubt("ca.upstream.disk", err)
 	}
 	if _, err := os.Lstat(c.DataDir); err == nil {
 		note("data_dir", durable.PrivateDir(c.DataDir))
 	}
 	note("data_dir", writable(c.DataDir))
-	note("admin_socket", writable(filepath.Dir(c.AdminSocket)))
+	doubt("admin_socket", writable(filepath.Dir(c.AdminSocket)))
 	if f := c.Audit.File; f != nil && !f.Off && filepath.Dir(f.Dir) != c.DataDir {
-		note("audit.file.dir", writable(f.Dir))
+		doubt("audit.file.dir", writable(f.Dir))
 	}
 	if filepath.IsAbs(c.Backup.Dir) {
-		note("backup.dir", writable(c.Backup.Dir))
+		doubt("backup.dir", writable(c.Backup.Dir))
 	}
 	_, _, err := sealkey.Options(c) // its client has not logged in, so there is nothing to close
+	doubt("seal", err)
 	note("seal.key", preflightKEK(ctx, c, writable))
-	return slices.DeleteFunc(append(faults, err, m.close()), func(err error) bool { return err == nil })
+	return slices.DeleteFunc(append(faults, m.close()), func(err error) bool { return err == nil }), doubts
 }
 
 // preflightKEK opens a key in a file. It does not log in to an HSM, which counts wrong PINs.
@@ -78,10 +85,13 @@ func preflightKEK(ctx context.Context, c *config.Server, writable func(dir strin
 	kek, err := seal.OpenKEK(ctx, c.Seal.Key, seal.Options{MustExist: true})
 	_, keyringErr := os.Stat(d.File("keyring"))
 	if keyringErr == nil && len(c.Seal.OldKeys) == 0 { // only this key can open the member's data
-		if err == nil {
-			_, _, err = seal.LoadKeyring(ctx, d.File("keyring"), kek, d.TrustDomain)
+		if err != nil {
+			return err
 		}
-		return err
+		if _, _, err = seal.LoadKeyring(ctx, d.File("keyring"), kek, d.TrustDomain); err != nil {
+			return &fs.PathError{Op: "open", Path: c.DataDir, Err: err} // another machine has other data there
+		}
+		return nil
 	}
 	if !errors.Is(err, fs.ErrNotExist) {
 		return err

@@ -42,7 +42,7 @@ func newSyslogSink(c *config.AuditSyslog, member string) (_ *syslogSink, err err
 			return &pair, err
 		}
 		if _, err := load(); err != nil {
-			return nil, fmt.Errorf("%w: audit.syslog.cert_file and key_file: %v", identity.ErrInvalid, err)
+			return nil, fmt.Errorf("%w: audit.syslog.cert_file and key_file: %w", identity.ErrInvalid, err)
 		}
 		// Read the files for each connection, so that a renewal needs no restart.
 		conf.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return load() }

@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/internal/importer"
 	"countersign.io/countersign/internal/importer/spire"
 	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/internal/parse/yamlfile"
 )
 
 // The limits of the files that import reads. An export of SPIRE has about 800 bytes for each entry.
@@ -182,6 +183,9 @@ func readImported(cmd *cobra.Command, path string, limit int64) ([]byte, error) 
 	data, err := readInput(cmd, path, limit)
 	if errors.Is(err, errTooLarge) {
 		return nil, importer.Invalid("%s is larger than %d MiB", path, limit>>20)
+	}
+	if err := yamlfile.CheckDensity(data); err != nil {
+		return nil, importer.Invalid("%s: %v", path, err)
 	}
 	return data, err
 }

@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/parse/yamlfile"
 	"countersign.io/countersign/mesh/inject"
 )
 
@@ -50,6 +51,9 @@ The namespace's label countersign.io/mesh still decides between permissive and s
 			name, data, err := readManifests(files[0], cmd.InOrStdin())
 			if err != nil {
 				return err
+			}
+			if err := yamlfile.CheckDensity(data); err != nil {
+				return fmt.Errorf("%w: %s: %w", identity.ErrInvalid, name, err)
 			}
 			out, warnings, err := inject.Manifests(data, s)
 			if err != nil {

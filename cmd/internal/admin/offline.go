@@ -4,13 +4,16 @@ package admin
 
 import (
 	"context"
+	"errors"
 	"os"
+	"sync"
 
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/configcheck"
 	"countersign.io/countersign/cmd/internal/service"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/member"
 )
 
@@ -21,8 +24,9 @@ func preflight(ctx context.Context, r *configcheck.Report) error {
 		return nil
 	}
 	r.NotChecked = append(r.NotChecked, "keys in an HSM, a KMS or Vault, the join token, and the stored state")
-	return service.Inspect(ctx, "countersign", r.File, r.Member.DataDir, func(writable func(string) error) {
-		r.AddFaults(member.Preflight(ctx, r.Member, writable))
+	return service.Inspect(ctx, "countersign", r.File, r.Member.DataDir, func(v service.View) error {
+		faults, doubts := member.Preflight(ctx, r.Member, v.Writable)
+		return r.Judge(faults, doubts, v.Exact)
 	})
 }
 
@@ -40,7 +44,18 @@ func runOfflineAsMember(root *cobra.Command) {
 			if err != nil {
 				return run(cmd, args) // which reports it, if it needs the file
 			}
-			return service.RunAsOwner(cmd.Context(), c.DataDir, func() error { return run(cmd, args) })
+			asCaller := sync.OnceValue(func() error { return run(cmd, args) })
+			switch cmd.Name() {
+			case "restore":
+				if err := service.MakeStateDir(cmd.Context(), "countersign", file, c.DataDir); err != nil {
+					return err
+				}
+			case "inspect", "rehearse": // they leave nothing behind, and may need root's files and environment
+				if err := asCaller(); !errors.Is(err, durable.ErrLoose) {
+					return err
+				}
+			}
+			return service.RunAsOwner(cmd.Context(), c.DataDir, asCaller)
 		}
 	}
 }

@@ -16,7 +16,12 @@ func TestConfigCheckForeseesTheStart(t *testing.T) {
 		"seal: {key: 'file:DIR/hex'}":      "not hex",
 		"seal: {key: 'file:DIR/new'}":      "",
 		"seal: {key: 'file:DIR/none/kek'}": "cannot create",
-		"vault_api: {listen: ':8200', cert_file: DIR/hex, key_file: DIR/hex}": "vault_api",
+
+		"vault_api: {listen: ':8200', cert_file: DIR/hex, key_file: DIR/hex}":                "vault_api",
+		"tpm: {keys_file: DIR/none}":                                                         "warning:",
+		"vault_api: {listen: ':8200', cert_file: DIR/none, key_file: DIR/none}":              "warning:",
+		"public: {listen: ':8200', tls: {cert_file: DIR/none, key_file: DIR/none}}":          "warning:",
+		"audit: {syslog: {address: 'localhost:1', cert_file: DIR/none, key_file: DIR/none}}": "warning:",
 	} {
 		dir := t.TempDir()
 		conf := fmt.Sprintln("version: 1\ntrust_domain: example.org\nname: m\ndata_dir: DIR/d\nadmin_socket: DIR/s")
@@ -27,9 +32,13 @@ func TestConfigCheckForeseesTheStart(t *testing.T) {
 		}
 		var out strings.Builder
 		code := cli.Execute(newRoot(), []string{"config", "check", dir + "/s.yaml"}, &out, &out)
-		_, warnings, warned := strings.Cut(out.String(), "warning:")
-		if code != 0 || warned != (want != "") || !strings.Contains(warnings, want) {
-			t.Errorf("%s: exit %d with %q, want the warning %q", setting, code, &out, want)
+		wantCode := 2
+		if want == "" || strings.Contains(setting, "DIR/none") { // it may exist at the real start
+			wantCode = 0
+		}
+		text := out.String()
+		if code != wantCode || !strings.Contains(text, want) || (want == "" && strings.Contains(text, "warning:")) {
+			t.Errorf("%s: exit %d with %q, want %d with %q", setting, code, text, wantCode, want)
 		}
 		if files, _ := os.ReadDir(dir); len(files) != 2 {
 			t.Errorf("%s: the folder holds %v, want no new file", setting, files)

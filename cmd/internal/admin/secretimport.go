@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -19,7 +20,7 @@ import (
 func (a *admin) secretImport() *cobra.Command {
 	var files []string
 	var opts secretfile.Options
-	var replace, dry bool
+	var replace, dry, strict bool
 	cmd := &cobra.Command{
 		Use: "import -f FILE", Short: "Import Kubernetes Secret manifests, or an export of Vault's KV version 2",
 		Long: `Import Kubernetes Secret manifests, or an export of Vault's KV version 2.
@@ -50,6 +51,15 @@ can be repeated. --overwrite reads them, which is audited, and adds a version to
 					Client: adminv1.NewSecretsClient(conn), Limit: a.oneCall, Progress: importProgress(cmd),
 				}
 				steps, err := im.Plan(ctx, file.Secrets, replace)
+				if n := len(file.Skipped) + len(file.Notes); err == nil && strict {
+					if slices.ContainsFunc(steps, isKept) {
+						warn(cmd, keptWarning)
+						n++
+					}
+					if n > 0 {
+						return refusedByStrict(n)
+					}
+				}
 				if err == nil && dry {
 					err = im.Try(ctx, adminv1.NewPreviewClient(conn), steps)
 				} else if err == nil {
@@ -68,9 +78,14 @@ can be repeated. --overwrite reads them, which is audited, and adds a version to
 	f.StringVar(&opts.Namespace, "namespace", "", "the namespace of manifests that name none")
 	f.StringVar(&opts.Name, "name", "", "the name for a single output of vault kv get, which holds no path")
 	f.BoolVar(&replace, "overwrite", false, "add a version to secrets that exist with another value")
+	f.BoolVar(&strict, "strict", false, strictUsage)
 	f.BoolVar(&dry, "dry-run", false, "check it, say what it would do, and change nothing")
 	return cmd
 }
+
+const keptWarning = "secrets that exist were kept, and may differ from the file: --overwrite replaces those that do"
+
+func isKept(s secretimport.Step) bool { return s.Action == secretimport.Keep }
 
 func readExport(cmd *cobra.Command, name string, opts secretfile.Options) (*secretfile.File, error) {
 	data, err := readInput(cmd, name, secretfile.MaxBytes)
@@ -109,7 +124,7 @@ func (a *admin) printImport(cmd *cobra.Command, steps []secretimport.Step, file 
 	}
 	t.Rows = append(t.Rows, []string{summary})
 	if count[secretimport.Keep] > 0 {
-		warn(cmd, "secrets that exist were kept, and may differ from the file: --overwrite replaces those that do")
+		warn(cmd, keptWarning)
 	}
 	return a.out.Print(cmd.OutOrStdout(), struct {
 		DryRun  bool                `json:"dry_run"`

@@ -28,6 +28,7 @@ func (a *admin) secretPut() *cobra.Command {
 	var file string
 	var ttl time.Duration
 	var ifVersion uint64
+	var strict bool
 	cmd := a.namesSecret(&cobra.Command{
 		Use: "put NAME", Short: "Store a new version of a secret, from standard input or a file",
 		Long: `Store a new version of a secret, from standard input or a file. On a terminal the command asks for the value
@@ -44,6 +45,12 @@ Names are not encrypted, so put nothing secret in them.`,
 			if err != nil {
 				return err
 			}
+			// Files of several lines, such as PEM, end in a line break on purpose.
+			strayNewline := bytes.IndexByte(value, '\n') == len(value)-1
+			if strict && strayNewline {
+				warn(cmd, "the value ends in a newline: printf, unlike echo, adds none")
+				return refusedByStrict(1)
+			}
 			req := &secretv1.PutRequest{Name: args[0], Value: value, TtlSeconds: int64(ttl / time.Second)}
 			if cmd.Flags().Changed("if-version") {
 				req.IfVersion = &ifVersion
@@ -53,8 +60,7 @@ Names are not encrypted, so put nothing secret in them.`,
 				if err != nil {
 					return err
 				}
-				// Files of several lines, such as PEM, end in a line break on purpose.
-				if bytes.IndexByte(value, '\n') == len(value)-1 {
+				if strayNewline {
 					warn(cmd, "the value ends in a newline, which is stored with it: printf, unlike echo, adds none")
 				}
 				if res.DroppedVersion != 0 {
@@ -86,6 +92,7 @@ Names are not encrypted, so put nothing secret in them.`,
 		return cmd.Parent().FlagErrorFunc()(cmd, err)
 	})
 	cmd.Flags().StringVarP(&file, "file", "f", "-", "the file that holds the value; - is standard input")
+	cmd.Flags().BoolVar(&strict, "strict", false, "if the value is one line with a newline, exit with 1 instead")
 	cmd.Flags().DurationVar(&ttl, "ttl", 0, "withdraw this version after so long (default never)")
 	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0,
 		"store only if this is the newest version; 0: only if the secret does not exist")

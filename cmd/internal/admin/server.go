@@ -9,6 +9,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/otlp"
+	"countersign.io/countersign/cmd/internal/service"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/internal/telemetry/health"
@@ -35,6 +36,7 @@ begins a new cluster. docs/CONFIG.md lists the settings.`,
 				return err
 			}
 			level := cli.LogSwitch(cmd.ErrOrStderr(), c.Log)
+			service.ReleaseUnused(c.DataDir)
 			version := cmd.Root().Version
 			tracer, stop, err := otlp.Start(c.Traces,
 				otlp.Service{Name: "countersign", Instance: c.Name, Version: version}, level.Log)

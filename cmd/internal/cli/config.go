@@ -18,7 +18,7 @@ func ConfigCommand(program, usual string, check func(path string) (*configcheck.
 		Use: "check [FILE]", Short: "Check a configuration file without starting anything",
 		Args: cobra.MaximumNArgs(1),
 		Long: `Check a configuration file as a start would, and report every fault at once. The exit code is 2 if there is one.
-The command warns of files, keys, folders and ports that would fail on this machine, and says what it has not checked.
+It warns of what may be right at the real start, such as a file on another machine, and says what it has not checked.
 Run by root, it checks as the service's user. It changes nothing and connects to nothing, so the service may be
 running. FILE is ` + usual + ` by default.`,
 		Example: "  " + program + " config check " + usual,

@@ -10,9 +10,11 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"syscall"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
 )
@@ -32,13 +34,34 @@ type Report struct {
 	Agent  *config.Agent  `json:"-"` // nil for a member's file
 }
 
-// AddFaults warns of what the steps of a start have found, unless a warning says so already.
-func (r *Report) AddFaults(faults []error) {
+// Judge returns an error for the faults that certainly stop a start, and warns of the others and of doubts. A file that
+// is absent or out of reach is such a fault only if exact says that the check saw what the service will see.
+func (r *Report) Judge(faults, doubts []error, exact bool) error {
+	var certain []error
 	for _, err := range faults {
+		if exact || !dependsOnMachine(err) {
+			certain = append(certain, err)
+		} else {
+			doubts = append(doubts, err)
+		}
+	}
+	for _, err := range doubts {
 		if !slices.Contains(r.Warnings, err.Error()) {
 			r.Warnings = append(r.Warnings, "fix this before a start here: "+err.Error())
 		}
 	}
+	if len(certain) == 0 {
+		return nil
+	}
+	lines := append([]string{errors.Join(certain...).Error()}, r.Warnings...)
+	return fmt.Errorf("%w: a start with %s would fail:\n%s", identity.ErrInvalid, r.File,
+		strings.Join(lines, "\nwarning: "))
+}
+
+func dependsOnMachine(err error) bool {
+	return errors.As(err, new(*fs.PathError)) ||
+		slices.ContainsFunc([]error{fs.ErrNotExist, fs.ErrPermission, fs.ErrInvalid, durable.ErrLoose, syscall.EROFS},
+			func(kind error) bool { return errors.Is(err, kind) })
 }
 
 // Either checks a member's file or an agent's. It decides by the keys that only an agent has, and then by the file's

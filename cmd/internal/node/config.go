@@ -16,7 +16,8 @@ func preflight(ctx context.Context, r *configcheck.Report) error {
 	if filepath.IsAbs(r.Agent.KeyFile) {
 		home = filepath.Dir(r.Agent.KeyFile)
 	}
-	return service.Inspect(ctx, "countersign-agent", r.File, home, func(writable func(string) error) {
-		r.AddFaults(runagent.Preflight(ctx, r.Agent, writable))
+	return service.Inspect(ctx, "countersign-agent", r.File, home, func(v service.View) error {
+		faults, doubts := runagent.Preflight(ctx, r.Agent, v.Writable)
+		return r.Judge(faults, doubts, false) // an agent's evidence often arrives after its configuration
 	})
 }

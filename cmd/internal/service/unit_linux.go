@@ -56,9 +56,12 @@ func (u unit) writable(dir string) error {
 		u.lists("LogsDirectory", "/var/log", dir) {
 		return nil // systemd prepares these
 	}
-	if u["ProtectSystem"] == "strict" && !u.lists("ReadWritePaths", "/", dir) {
-		return fmt.Errorf("%s is read-only for the service: run systemctl edit %s, and add it to ReadWritePaths",
-			dir, u["Id"])
+	if target, err := filepath.EvalSymlinks(dir); err == nil && target != dir && !u.lists("ReadWritePaths", "/", dir) {
+		return u.writable(target)
+	}
+	if u["ProtectSystem"] == "strict" && !u.lists("ReadWritePaths", "/", dir) && !strings.HasPrefix(dir, "/dev/") {
+		return fmt.Errorf("%s is on a %w for the service: run systemctl edit %s, and add it to ReadWritePaths",
+			dir, unix.EROFS, u["Id"])
 	}
 	for at := dir; ; at = filepath.Dir(at) {
 		err := unix.Faccessat(unix.AT_FDCWD, at, unix.W_OK|unix.X_OK, unix.AT_EACCESS)
@@ -71,12 +74,23 @@ func (u unit) writable(dir string) error {
 	}
 }
 
+// View is what a check knows of a service.
+type View struct {
+	Writable func(dir string) error // says why the service cannot write in a folder
+	Exact    bool                   // a file that the check cannot open is closed to the service too
+}
+
 // Inspect calls check with the view of the service that reads a configuration file. For that time a process of root
 // becomes the user of the named unit or, without such a unit, the owner of dataDir.
-func Inspect(ctx context.Context, name, file, dataDir string, check func(writable func(dir string) error)) error {
+func Inspect(ctx context.Context, name, file, dataDir string, check func(View) error) error {
 	u := unitOf(ctx, name, file)
-	who := ownerOf(dataDir)
+	who, view := ownerOf(dataDir), View{Writable: u.writable}
 	if account, err := user.Lookup(u["User"]); err == nil {
+		// A changed unit may supply files and rights, and systemd takes a state folder over from another user.
+		packaged := u["DropInPaths"] == "" && strings.Contains(u["FragmentPath"], "/lib/systemd/")
+		_, err := os.Lstat(dataDir)
+		owned := err != nil || (who != nil && who.Uid == number(account.Uid))
+		view.Exact = os.Geteuid() == 0 && packaged && owned && u["NeedDaemonReload"] == "no"
 		who = credentialOf(account)
 		for name := range strings.FieldsSeq(u["SupplementaryGroups"]) {
 			if group, err := user.LookupGroup(name); err == nil {
@@ -85,10 +99,24 @@ func Inspect(ctx context.Context, name, file, dataDir string, check func(writabl
 		}
 	}
 	if os.Geteuid() != 0 || who == nil {
-		check(u.writable)
-		return nil
+		return check(view)
 	}
-	return as(who, func() { check(u.writable) })
+	return as(who, func() error { return check(view) })
+}
+
+// MakeStateDir has root create an absent dataDir for the user of the named unit, if systemd would at the next start.
+func MakeStateDir(ctx context.Context, name, file, dataDir string) error {
+	if _, err := os.Lstat(dataDir); os.Geteuid() == 0 && errors.Is(err, fs.ErrNotExist) {
+		u := unitOf(ctx, name, file)
+		account, err := user.Lookup(u["User"])
+		if err == nil && filepath.Clean(dataDir) == filepath.Join("/var/lib", u["StateDirectory"]) {
+			if err := os.Mkdir(dataDir, 0o700); err != nil {
+				return err
+			}
+			return os.Lchown(dataDir, int(number(account.Uid)), int(number(account.Gid)))
+		}
+	}
+	return nil
 }
 
 // number converts an ID of package user, which is always decimal on Linux.

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"os/user"
+	"path/filepath"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -36,7 +37,7 @@ func credentialOf(account *user.User) *syscall.Credential {
 }
 
 // as calls f while the whole process, which is root's, has the effective IDs of another user.
-func as(who *syscall.Credential, f func()) error {
+func as(who *syscall.Credential, f func() error) error {
 	ownGroup := os.Getegid()
 	ownGroups, err := os.Getgroups()
 	if err != nil {
@@ -47,14 +48,15 @@ func as(who *syscall.Credential, f func()) error {
 		groups = append(groups, int(id))
 	}
 	err = errors.Join(syscall.Setgroups(groups), syscall.Setegid(int(who.Gid)), syscall.Seteuid(int(who.Uid)))
+	var result error
 	if err == nil {
-		f()
+		result = f()
 	}
 	err = errors.Join(err, syscall.Seteuid(0), syscall.Setegid(ownGroup), syscall.Setgroups(ownGroups))
 	if err != nil {
 		return fmt.Errorf("acting as the service's user, uid %d: %w", who.Uid, err)
 	}
-	return nil
+	return result
 }
 
 // RunAsOwner lets root run this command line again as the owner of dataDir, so that what it writes belongs to the
@@ -84,4 +86,11 @@ func RunAsOwner(ctx context.Context, dataDir string, run func() error) error {
 		return fmt.Errorf("running as uid %d, which owns %s: %w", who.Uid, dataDir, err)
 	}
 	return nil
+}
+
+// ReleaseUnused lets root run a member in the folder that a package has made for the service, while that is empty.
+func ReleaseUnused(dataDir string) {
+	if os.Geteuid() == 0 && filepath.Clean(dataDir) == "/var/lib/countersign" && ownerOf(dataDir) != nil {
+		_ = unix.Rmdir(dataDir) // if it stays, the start reports its owner
+	}
 }

@@ -10,8 +10,6 @@ for user in countersign countersign-agent; do
     useradd --system --gid $user --home-dir /var/lib/$user --no-create-home \
       --shell "$(command -v nologin || echo /bin/false)" --comment Countersign $user
 done
-# systemd would make it at the first start, but a restore comes before that.
-[ -e /var/lib/countersign ] || install -d -o countersign -g countersign -m 700 /var/lib/countersign
 
 bin=${COUNTERSIGN_BINDIR:-/usr/bin}
 if [ "$bin" = /usr/bin ] && [ -e /usr/local/bin/countersign ]; then
@@ -113,6 +111,8 @@ if [ "$(owner /var/lib/countersign-agent)" != countersign-agent ] && [ ! -e $dro
 fi
 
 [ -d /run/systemd/system ] || exit 0
+# systemd would make it at the first start, but a restore comes before that.
+[ -e /var/lib/countersign ] || install -d -o countersign -g countersign -m 700 /var/lib/countersign
 systemctl daemon-reload
 
 # restart takes a program, whose unit has the same name, and the name of its configuration file.

@@ -44,7 +44,7 @@ func NewVerifier(keysPath, caPath string) (*Verifier, error) {
 	if keysPath != "" {
 		v.keys = &keysFile{path: keysPath}
 		if _, err := v.keys.read(); err != nil {
-			return nil, fmt.Errorf("%w: %v", identity.ErrInvalid, err)
+			return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, err)
 		}
 	}
 	return v, nil

@@ -12,24 +12,31 @@ import (
 )
 
 // Preflight runs those steps of a start that change nothing, and returns their faults. The agent may be running.
-// writable says why the agent cannot write in a folder.
-func Preflight(ctx context.Context, c *config.Agent, writable func(dir string) error) (faults []error) {
+// A start may survive the doubts. writable says why the agent cannot write in a folder.
+func Preflight(ctx context.Context, c *config.Agent, writable func(dir string) error) (faults, doubts []error) {
 	note := func(setting string, err error) {
 		if err != nil {
-			faults = append(faults, fmt.Errorf("%s: %w", setting, err))
+			doubts = append(doubts, fmt.Errorf("%s: %w", setting, err))
 		}
 	}
 	token := c.Attest.JoinTokenFile
 	info, err := os.Stat(token)
 	isPipe := durable.IsStdin(token) || (err == nil && !info.Mode().IsRegular()) // reading would take the token
 	if !isPipe {
-		if _, err := agentConfig(ctx, c, Options{Log: slog.New(slog.DiscardHandler)}); err != nil {
+		_, keyErr := os.Stat(c.KeyFile)
+		_, err := agentConfig(ctx, c, Options{Log: slog.New(slog.DiscardHandler)})
+		switch {
+		case err == nil:
+		case c.Attest.Cloud != nil, os.IsPermission(keyErr): // the service has its own environment, and may have joined
+			doubts = append(doubts, err)
+		default:
 			faults = append(faults, err)
 		}
 	}
 	if x := c.Attest.X509Pop; x != nil {
-		_, _, err := loadPair(x.CertFile, x.KeyFile)
-		note("attest.x509pop", err)
+		if _, _, err := loadPair(x.CertFile, x.KeyFile); err != nil {
+			faults = append(faults, fmt.Errorf("attest.x509pop: %w", err))
+		}
 	}
 	note("socket", writable(filepath.Dir(c.Socket)))
 	if filepath.IsAbs(c.StateDir) {
@@ -38,5 +45,5 @@ func Preflight(ctx context.Context, c *config.Agent, writable func(dir string) e
 	if filepath.IsAbs(c.KeyFile) {
 		note("key_file", writable(filepath.Dir(c.KeyFile)))
 	}
-	return faults
+	return faults, doubts
 }
