@@ -14,13 +14,14 @@ const gotEmpty = "got-empty"
 
 // grantingLists are the list flags for which an item less never grants or selects more.
 var grantingLists = []string{
-	"admin-id", "agent-account", "claim", "dns", "federates-with", "ignore", "ip", "member", "remove-selector",
-	"secrets", "server", "servers", "subjects",
+	"admin-id", "agent-account", "audience", "claim", "dns", "federates-with", "ignore", "ip", "member",
+	"metrics-reader", "remove-selector", "secrets", "server", "servers", "subjects",
 }
 
-// narrowingFlags are the operator's flags with one value whose absence grants or selects more.
+// narrowingFlags are the operator's flags with one value whose absence grants or selects more. So does that of any
+// flag whose help begins with "only".
 var narrowingFlags = []string{
-	"admin-scope", "agent", "email", "from", "id", "kind", "kube-node", "managed-by", "outcome", "person", "pod",
+	"admin-scope", "agent", "email", "from", "id", "kind", "outcome", "person", "pod",
 	"request", "scope", "serial", "since", "to", "until", "who",
 }
 
@@ -37,8 +38,9 @@ func refuseEmpty(cmd *cobra.Command) (err error) {
 func widens(cmd *cobra.Command, f *pflag.Flag) bool {
 	list, isList := f.Value.(pflag.SliceValue)
 	if !isList {
-		return cmd.Root().Name() == "countersign" && f.Value.Type() == "string" &&
-			slices.Contains(narrowingFlags, f.Name) && strings.TrimSpace(f.Value.String()) == ""
+		filters := strings.HasPrefix(f.Usage, "only ")
+		narrows := cmd.Root().Name() == "countersign" && slices.Contains(narrowingFlags, f.Name)
+		return (filters || narrows) && f.Value.Type() == "string" && strings.TrimSpace(f.Value.String()) == ""
 	}
 	clears := (cmd.Name() == "update" || cmd.Name() == "add") && len(list.GetSlice()) == 0 && f.Name != "add-selector"
 	return f.Annotations[gotEmpty] != nil && !clears && !slices.Contains(grantingLists, f.Name)
