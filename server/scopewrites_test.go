@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -163,6 +164,19 @@ func onlyLost(before, after string) bool {
 		!slices.ContainsFunc(has, func(name string) bool { return !slices.Contains(had, name) })
 }
 
+// onlyDefaultGained reports whether a pod's printed names have lost an ID of shop and no other ID, and have gained at
+// most a default ID.
+func onlyDefaultGained(before, after string) bool {
+	had, has := strings.Fields(strings.Trim(before, "[]")), strings.Fields(strings.Trim(after, "[]"))
+	isDefault := regexp.MustCompile(`/(ns/payroll/sa|edge/payroll)/\w+$`).MatchString
+	gained := func(name string) bool { return !slices.Contains(had, name) && !isDefault(name) }
+	lost := func(name string) bool {
+		return strings.HasPrefix(name, secretsTD) && !strings.Contains(name, "/ns/shop/") && !slices.Contains(has, name)
+	}
+	return strings.Count(after, "/ns/shop/") < strings.Count(before, "/ns/shop/") &&
+		!slices.ContainsFunc(has, gained) && !slices.ContainsFunc(had, lost)
+}
+
 // The invariant of scopes. An admin without a scope changes the surroundings meanwhile.
 func TestScopedChangesHaveNoEffectOutside(t *testing.T) {
 	w := newScopeWorld(t)
@@ -187,8 +201,7 @@ func TestScopedChangesHaveNoEffectOutside(t *testing.T) {
 		}
 		after := w.outsideShop()
 		for fact, was := range before { // the team may take its own IDs from anybody
-			fewer := strings.Count(after[fact], "/ns/shop/") < strings.Count(was, "/ns/shop/")
-			if what == "delete entry" && strings.HasPrefix(fact, "names of") && fewer {
+			if what == "delete entry" && strings.HasPrefix(fact, "names of") && onlyDefaultGained(was, after[fact]) {
 				before[fact] = after[fact]
 			}
 			// It may also take the other team's from its own workloads.

@@ -137,6 +137,45 @@ func TestStrandedEntryIsWithdrawn(t *testing.T) {
 	}
 }
 
+// The workload has no default ID and no other entry, so only the team can give it the next ID.
+func TestTeamCannotReplaceDeniedID(t *testing.T) {
+	w, _ := newBillingWorld(t)
+	e := w.createEntry(t, &adminv1.Entry{
+		SpiffeId: secretsTD + "/billing/job", Selectors: []string{"k8s:cluster:bare", "k8s:ns:shop", "k8s:sa:job"},
+	})
+	const denial = "intentions: {id: r, from: '@/billing/job', to: '@/x', action: deny}"
+	w.ok(w.applyAs(w.root, narrowShop+denial, &applyOptions{}))
+	admin := adminv1.NewAdminClient(w.asScoped("operator@shop"))
+	e.SpiffeId = secretsTD + "/ns/shop/job"
+	_, err := admin.UpdateEntry(t.Context(), e)
+	w.wantDenied(err, "add access")
+	_, err = admin.DeleteEntry(t.Context(), &adminv1.NameRequest{Name: e.Id})
+	w.wantDenied(err, "add access")
+
+	w.ok(w.applyAs(w.root, strings.Replace(denial, "deny", "allow", 1), &applyOptions{}))
+	w.ok(admin.UpdateEntry(t.Context(), e))
+}
+
+func TestEditThatStrandsWarns(t *testing.T) {
+	w := newScopeWorld(t)
+	for _, file := range []string{
+		"entries: {spiffe_id: '@/ns/shop/a', selectors: k8s:ns:shop, dns_names: %s.example.org}",
+		"intentions: {id: r, from: '@/a', to: '@/ns/%s', action: allow}",
+	} {
+		names := []string{"a.shop", "b.shop", "outside", "further"}
+		if strings.HasPrefix(file, "intentions") {
+			names = []string{"shop/a", "payroll/a", "outside", "further"}
+		}
+		for _, name := range names {
+			said, err := w.applyAs(w.root, fmt.Sprintf(file, name), &applyOptions{})
+			w.ok(said, err)
+			if got, want := strings.Contains(said, "stay in force"), name == "outside"; got != want {
+				t.Errorf("%s: warns of stranding = %t, want %t: %s", name, got, want, said)
+			}
+		}
+	}
+}
+
 func TestPlatformEntryIsNotStranded(t *testing.T) {
 	w := newScopeWorld(t)
 	e := w.createEntry(t, &adminv1.Entry{SpiffeId: secretsTD + "/monitoring", Selectors: []string{"k8s:ns:shop"}})

@@ -115,6 +115,7 @@ type plan struct {
 	having    map[identity.Selector][]*identity.Entry // of narrower
 	matchedBy []identity.Selector                     // the last search for entries
 	matched   []*identity.Entry                       // and its result
+	allScopes []identity.Scope                        // of strand
 }
 
 // newPlan returns a plan without changes, which examines the stored records.
@@ -127,8 +128,10 @@ func (p *plan) judge(c view.Change) Report {
 	p.Report = Report{}
 	if old, next, ok := view.As[identity.Entry](c); ok {
 		p.changeEntry(old, next)
+		p.strandEntry(old, next)
 	} else if old, next, ok := view.As[identity.Intention](c); ok {
 		p.changeRule(old, next)
+		p.strandRule(old, next)
 	} else if old, next, ok := view.As[secret.Policy](c); ok {
 		p.changePolicy(old, next)
 	} else if old, next, _ := view.As[identity.KubeCluster](c); next != nil {

@@ -18,11 +18,16 @@ func WithdrawalAdds(before view.State, team *identity.Scope, e *identity.Entry, 
 		return "a policy denies secrets to its ID"
 	}
 	ourWorkloads := len(team.Selectors) > 0 && !disjoint(team.Selectors, e.Selectors)
+	// The team can put any of its IDs in the place of another's, in this change or the next.
+	escapes := func(id identity.Pattern) bool { return ruleSinglesOut(before, identity.Deny, lost, id) }
+	if own.OwnerOfIDs(e) == nil && slices.ContainsFunc(team.IDs, escapes) {
+		return "an intention denies calls of its ID, and not of the scope's IDs"
+	}
 	for _, other := range append(d.Entries(e), successors(before, e)...) {
 		id := scope.PatternOf(other)
 		isNew := other.IsDefault() && e.KeepDefault == "" && other.SPIFFEID != e.SPIFFEID
 		switch {
-		case ruleSinglesOut(before, identity.Deny, lost, id):
+		case escapes(id):
 			return "an intention denies calls of its ID, and not of the one that would take its place"
 		case own.HasWorkload(e.Selectors) && own.HasID(string(id)): // the team may give that ID anyway
 		case isNew && ourWorkloads:
