@@ -51,7 +51,8 @@ can be repeated. --overwrite reads them, which is audited, and adds a version to
 					Client: adminv1.NewSecretsClient(conn), Limit: a.oneCall, Progress: importProgress(cmd),
 				}
 				steps, err := im.Plan(ctx, file.Secrets, replace)
-				if n := len(file.Skipped) + len(file.Notes); err == nil && strict {
+				if err == nil && strict {
+					n := len(file.Skipped) + len(file.Notes)
 					if slices.ContainsFunc(steps, isKept) {
 						warn(cmd, keptWarning)
 						n++
