@@ -48,7 +48,7 @@ type Supply struct {
 	signal         unix.Signal // of --on-change signal:NAME
 	orders         chan os.Signal
 	client         *Client
-	replacedEnded  chan struct{} // see watchReplaced
+	replacedEnded  chan string // see watchReplaced
 
 	// Start owns these, then the goroutine that it starts, and then Close.
 	env     *secrets.Set
@@ -111,7 +111,7 @@ func parse(f Flags) (*Supply, error) {
 	if f.Spread != 0 && s.signal == 0 && f.OnChange != "exit" {
 		return nil, fmt.Errorf("%w: --spread goes with --on-change exit or a signal", identity.ErrInvalid)
 	}
-	s.spread, s.replacedEnded = newSpreader(f), make(chan struct{})
+	s.spread, s.replacedEnded = newSpreader(f), make(chan string)
 	s.env, s.folder = secrets.NewSet(s.inEnv), &secrets.Folder{Set: secrets.NewSet(s.inFiles), Mode: 0o600}
 	return s, nil
 }
@@ -249,8 +249,10 @@ func (s *Supply) keep(ctx context.Context, states <-chan secrets.State) {
 		case <-ctx.Done():
 			return
 		case <-timer.C:
-		case <-s.replacedEnded:
-			s.act(s.spread.take())
+		case name := <-s.replacedEnded:
+			if s.spread.take() != "" {
+				s.act(name)
+			}
 		case st = <-states:
 			s.spread.noteError(st, time.Now())
 			s.env.Apply(st)

@@ -123,7 +123,7 @@ func (s *Supply) watchReplaced(ctx context.Context, name, receipt string) {
 			return
 		}
 		select {
-		case s.replacedEnded <- struct{}{}:
+		case s.replacedEnded <- name:
 		case <-ctx.Done():
 		}
 	})

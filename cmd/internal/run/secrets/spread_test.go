@@ -1,6 +1,7 @@
 package secrets
 
 import (
+	"context"
 	"errors"
 	"strings"
 	"testing"
@@ -76,5 +77,21 @@ func TestSpreadNeedsAReaction(t *testing.T) {
 	_, err := parse(Flags{Env: []string{"a=A"}, OnChange: "warn", Spread: time.Minute})
 	if !errors.Is(err, identity.ErrInvalid) {
 		t.Errorf("--spread without --on-change: %v, want a refusal", err)
+	}
+}
+
+func TestStopNamesTheDestroyedSecret(t *testing.T) {
+	s, err := parse(Flags{Env: []string{"a=A", "b=B"}, OnChange: "exit", Spread: 1e6 * time.Hour})
+	if err != nil {
+		t.Fatal(err)
+	}
+	s.spread.delay("a", time.Now())
+	s.spread.delay("b", time.Now())
+	ctx, cancel := context.WithCancel(t.Context())
+	s.cancel = cancel
+	s.running.Go(func() { s.keep(ctx, nil) })
+	s.replacedEnded <- "b"
+	if err := s.Close(); err == nil || !strings.Contains(err.Error(), "secret b ") {
+		t.Errorf("Close() = %v, want a stop for secret b", err)
 	}
 }
