@@ -49,7 +49,7 @@ func (s *Server) newPaths() (writes, handedOut *write.Path) {
 	}
 	writes = write.New(s.whole, write.Config{
 		RPC: func() *rpc.Server { return s.rpc }, Planner: func() *effects.Planner { return s.planner },
-		ReadBarrier: s.cfg.Cluster.View().ReadBarrier, TrustDomain: s.cfg.TrustDomain,
+		ReadBarrier: s.cfg.Cluster.View().ReadBarrier, TrustDomain: s.cfg.TrustDomain, Now: s.cfg.Now,
 	})
 	if adapt.IsOurs(s.cfg.State) {
 		return writes, writes

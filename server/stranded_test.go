@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -154,6 +155,19 @@ func TestTeamCannotReplaceDeniedID(t *testing.T) {
 
 	w.ok(w.applyAs(w.root, strings.Replace(denial, "deny", "allow", 1), &applyOptions{}))
 	w.ok(admin.UpdateEntry(t.Context(), e))
+}
+
+func TestTeamCannotReplaceBlockedID(t *testing.T) {
+	w, e := newBillingWorld(t)
+	w.ok(w.applyAs(w.root, narrowShop+widenPayroll, &applyOptions{}))
+	admin := adminv1.NewAdminClient(w.asScoped("operator@payroll"))
+	w.ok(nil, w.revoke(w.root, blocking("/billing/other", time.Hour)))
+	w.ok(nil, w.revoke(w.root, blocking("/billing/api", time.Hour)))
+	_, err := admin.DeleteEntry(t.Context(), &adminv1.NameRequest{Name: e.Id})
+	w.wantDenied(err, "is blocked")
+
+	w.ok(nil, w.revoke(w.root, blocking("/billing/api", 0)))
+	w.ok(admin.DeleteEntry(t.Context(), &adminv1.NameRequest{Name: e.Id}))
 }
 
 func TestEditThatStrandsWarns(t *testing.T) {

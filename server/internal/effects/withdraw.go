@@ -12,7 +12,9 @@ import (
 // WithdrawalAdds says how a workload could gain access if a team takes an entry from it, or returns "". The denials of
 // the entry's ID end with it, and another ID may take its place. In doubt there is a gain. The text names no record,
 // because the team may not see those. It reads all entries, so it is only for rare calls.
-func WithdrawalAdds(before view.State, team *identity.Scope, e *identity.Entry, d scope.Defaults) string {
+// blocked says whether an ID of the entry is blocked.
+func WithdrawalAdds(before view.State, team *identity.Scope, e *identity.Entry, d scope.Defaults,
+	blocked bool) string {
 	lost, own := scope.PatternOf(e), scope.Set{team}
 	if policySinglesOut(before, true, lost, identity.Pattern(d.TrustDomain.IDString()+"/*")) {
 		return "a policy denies secrets to its ID"
@@ -32,6 +34,8 @@ func WithdrawalAdds(before view.State, team *identity.Scope, e *identity.Entry, 
 		case own.HasWorkload(e.Selectors) && own.HasID(string(id)): // the team may give that ID anyway
 		case isNew && ourWorkloads:
 			return "its pods would get a default ID outside the scope"
+		case isNew && blocked:
+			return "its ID is blocked, and its pods would get a default ID instead"
 		case ruleSinglesOut(before, identity.Allow, id, lost), isNew && policySinglesOut(before, false, id, lost):
 			return "the ID that would take its place is allowed more"
 		}

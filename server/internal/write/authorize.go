@@ -51,7 +51,7 @@ func (p *Path) authorize(ctx context.Context, v *view.View, c *Change) (restsOn 
 	defaults := scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: v.Before.KubeClusters()}
 	outside := set.CheckChange(c.Old, c.New, defaults)
 	if outside != nil {
-		set, outside = checkWithdrawal(v, c, set, defaults, outside)
+		set, outside = p.checkWithdrawal(v, c, set, defaults, outside)
 	}
 	if err := cmp.Or(outside, err); err != nil {
 		return nil, err
@@ -69,7 +69,8 @@ func (p *Path) authorize(ctx context.Context, v *view.View, c *Change) (restsOn 
 }
 
 // checkWithdrawal returns the one scope whose operators may take back an entry that is not within it, or a refusal.
-func checkWithdrawal(v *view.View, c *Change, set scope.Set, d scope.Defaults, refusal error) (scope.Set, error) {
+func (p *Path) checkWithdrawal(v *view.View, c *Change, set scope.Set, d scope.Defaults,
+	refusal error) (scope.Set, error) {
 	old, next, _ := view.As[identity.Entry](c.Change)
 	if old == nil {
 		return nil, refusal
@@ -84,7 +85,7 @@ func checkWithdrawal(v *view.View, c *Change, set scope.Set, d scope.Defaults, r
 		if keepsIDs {
 			return scope.Set{s}, nil
 		}
-		gain := effects.WithdrawalAdds(v.Before, s, old, d)
+		gain := effects.WithdrawalAdds(v.Before, s, old, d, p.givesBlockedID(old))
 		if gain == "" {
 			return scope.Set{s}, nil
 		}
@@ -92,6 +93,18 @@ func checkWithdrawal(v *view.View, c *Change, set scope.Set, d scope.Defaults, r
 			"because %s: ask an operator without a scope", identity.RefusedNoRole, set, gain)
 	}
 	return nil, refusal
+}
+
+// givesBlockedID reports whether this cluster or its upstream blocks an ID that the entry may give.
+func (p *Path) givesBlockedID(e *identity.Entry) bool {
+	now := p.cfg.Now()
+	for r := range p.state.Revocations().All() {
+		if !r.Deleted && now.Before(r.BlockUntil) &&
+			identity.MayGive(e.SPIFFEID, e.Selectors, identity.Pattern(r.Subject().ID)) {
+			return true
+		}
+	}
+	return false
 }
 
 // Visible returns a function that reports whether a record counts for the caller's export, diff or apply. It returns

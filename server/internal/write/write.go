@@ -11,11 +11,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/precondition"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
@@ -82,6 +84,7 @@ func (k *Kind[T]) change(old, next, kept *T) *Change {
 // Config is what a Path needs. All of it is required.
 type Config struct {
 	TrustDomain spiffeid.TrustDomain
+	Now         func() time.Time
 	// These two are made after some of the services that write.
 	RPC     func() *rpc.Server
 	Planner func() *effects.Planner
@@ -92,6 +95,7 @@ type Config struct {
 // State is the replicated state. Its writes must honour package txn.
 type State interface {
 	view.State
+	Revocations() *revocation.Set
 	TryTxn(t *txn.Txn) (txn.Result, error)
 }
 
