@@ -1,6 +1,7 @@
 package server
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -407,5 +408,59 @@ func TestReportOfAWorkloadWithoutSVID(t *testing.T) {
 	w.ok(nil, w.revoke(w.root, &revoking{Id: secretsTD + "/ns/shop/web"}))
 	if got := w.revocationOf(secretsTD + "/ns/shop/web").Report.Secrets; !slices.Equal(got, want) {
 		t.Errorf("the report lists %q, want %q", got, want)
+	}
+}
+
+// auditWithoutFiles answers queries as a log with audit.file.off does.
+type auditWithoutFiles struct{ *servertest.Audit }
+
+func (auditWithoutFiles) Query(ctx context.Context, q audit.Query, each func([]byte) error) error {
+	return new(audit.Log).Query(ctx, q, each)
+}
+
+func TestTeamUndoesWithoutAuditFiles(t *testing.T) {
+	w := newScopeWorld(t, func(c *Config) { c.Audit = auditWithoutFiles{&servertest.Audit{}} })
+	team, req := w.asScoped("operator@shop"), blocking("/ns/shop/web", time.Hour)
+	w.ok(nil, w.revoke(team, req))
+	if said := fmt.Sprint(w.revocationOf(req.Id)); !strings.Contains(said, "audit.file.off") {
+		t.Fatalf("the report is %s, want that of a member without audit files", said)
+	}
+	w.ok(nil, w.unrevoke(team, req.Id))
+}
+
+func TestUnverifiableNameUnblocksNobody(t *testing.T) {
+	w := newRevocationWorld(t)
+	const ivan, oleg = "иван@example.org", "олег@example.org"
+	for range 2 {
+		w.ok(nil, w.revoke(w.root, blockingPerson(ivan, time.Hour)))
+	}
+	const own = secretsTD + "/countersign/person/_____at_example.org"
+	servertest.WantCode(t, w.unrevoke(w.root, oleg), codes.FailedPrecondition, own)
+	servertest.WantCode(t, w.revoke(w.root, blockingPerson(oleg, 0)), codes.FailedPrecondition, own)
+	w.ok(nil, w.revoke(w.root, blockingPerson(own, 0)))
+	w.ok(nil, w.unrevoke(w.root, own))
+}
+
+func TestWarningsSayWhetherAPersonIsBlocked(t *testing.T) {
+	w := newRevocationWorld(t)
+	w.mustLogIn(claims{"sub": "1", "name": "李明"})
+	for _, step := range []struct {
+		req     *revoking
+		warning string
+		want    bool
+	}{
+		{blockingPerson("José Ruiz", time.Hour), "blocks nobody", true},
+		{blockingPerson("josé@example.org", time.Hour), "blocks nobody", false},
+		{blockingPerson("李明", time.Hour), "blocks nobody", false},
+		{blockingPerson("Joe Ruiz", time.Hour), "blocks nobody", false},
+		{&revoking{Person: "Joe Ruiz"}, "can log in again", false},
+		{blockingPerson("Joe Ruiz", 0), "can log in again", true},
+		{&revoking{Person: "Joe Ruiz"}, "can log in again", true},
+	} {
+		r, err := adminv1.NewRevocationsClient(w.root).CreateRevocation(t.Context(), step.req)
+		w.ok(r, err)
+		if strings.Contains(fmt.Sprint(r.Warnings), step.warning) != step.want {
+			t.Errorf("%v warns %q; want %q among them: %t", step.req, r.Warnings, step.warning, step.want)
+		}
 	}
 }

@@ -58,11 +58,14 @@ func (s *Service) QueryCluster(req *adminv1.AuditQuery,
 	own := m.add(s.cfg.MemberID)
 	q.Cursor = &audit.Cursor{} // it checks the hash chain
 	readers.Go(func() {
-		if err := s.readOwn(ctx, q, func(part *logPart) error { return own.deliver(ctx, part) }); err != nil {
+		switch err := s.readOwn(ctx, q, func(part *logPart) error { return own.deliver(ctx, part) }); {
+		case err == nil:
+			own.pause(ctx, lateStart(req, func() (string, error) { return s.ownFirstLine(ctx) }))
+		case logsearch.InSearch(ctx) && logsearch.FilesAreOff(err.Error()): // the others may keep files
+			own.pause(ctx, "its records are missing: "+err.Error())
+		default:
 			cancel(err)
-			return
 		}
-		own.pause(ctx, lateStart(req, func() (string, error) { return s.ownFirstLine(ctx) }))
 	})
 	// A member that answers late, or joins, contributes what happened since the query began.
 	late := proto.CloneOf(req)

@@ -27,6 +27,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -241,6 +242,22 @@ func TestQueryNamesMissingMembers(t *testing.T) {
 		alone := &cluster{t: t, members: map[string]*member{"a": c.members["b"]}}
 		alone.members["a"].cfg.Cluster = alone
 		alone.query(&adminv1.AuditQuery{}).want(t, "b1 bX b3", "member broken: its audit log is damaged")
+	})
+}
+
+func TestSearchGoesOnWithoutOwnFiles(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, "a", "b", "c", "down")
+		c.mint("b1")
+		c.members["a"].cfg.Audit, c.members["c"].cfg.Audit = new(audit.Log), new(audit.Log)
+		c.members["down"].stop()
+		logs := logsearch.Logs{Query: c.members["a"].QueryCluster}
+		var found []string
+		gaps := logs.Search(t.Context(), func(r *audit.Record) { found = r.Subjects }, &adminv1.AuditQuery{})
+		gaps = slices.DeleteFunc(gaps, logsearch.FilesAreOff)
+		if !slices.Equal(found, []string{"b1"}) || len(gaps) != 1 || !strings.Contains(gaps[0], "member down") {
+			t.Errorf("found %q with the gaps %q, want b1 and only the member that is down", found, gaps)
+		}
 	})
 }
 

@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -35,6 +36,9 @@ type Logs struct {
 // searchKey marks the context of a search, whose texts are never names of people.
 type searchKey struct{}
 
+// InSearch reports whether a query comes from Search.
+func InSearch(ctx context.Context) bool { return ctx.Value(searchKey{}) != nil }
+
 // Search runs the queries concurrently, and calls each, one at a time, with the records that match and have a subject.
 // It says what may be missing.
 func (l *Logs) Search(ctx context.Context, each func(*audit.Record), queries ...*adminv1.AuditQuery) (gaps []string) {
@@ -56,6 +60,9 @@ func (l *Logs) Search(ctx context.Context, each func(*audit.Record), queries ...
 	slices.Sort(found.gaps)
 	return slices.Compact(found.gaps)
 }
+
+// FilesAreOff reports whether a gap is that of a member with audit.file.off. Released members say so only in words.
+func FilesAreOff(gap string) bool { return strings.Contains(gap, "keeps no audit files") }
 
 // results takes the place of a client's stream. A query uses only Context and Send.
 type results struct {

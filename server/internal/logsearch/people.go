@@ -133,7 +133,7 @@ func (l *Logs) Aliases(ctx context.Context, who, subject string) (a Aliases) {
 	mayBeName := func(text string) bool {
 		return text != "" && !strings.Contains(text, "/") && (strings.Contains(text, "@") || l.HasLogins())
 	}
-	if l == nil || ctx.Value(searchKey{}) != nil || (!mayBeName(who) && !mayBeName(subject)) {
+	if l == nil || InSearch(ctx) || (!mayBeName(who) && !mayBeName(subject)) {
 		return a
 	}
 	people, gaps := l.People(ctx)

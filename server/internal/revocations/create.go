@@ -257,6 +257,9 @@ func (s *Service) planCreation(ctx context.Context, report *effects.Report, r *r
 	if blocks {
 		report.Lose("%s would get no new SVID until %s", r.ID, r.BlockUntil.Format(time.RFC3339))
 	}
+	if old, ok := s.cfg.State.Revocation(r.Key()); ok && !old.Deleted && r.BlockUntil.IsZero() {
+		blocks = old.BlockUntil.After(r.CreatedAt) // the store keeps it
+	}
 	if own := rpc.CallOf(ctx).ID; kind != ofSerial && isOf(r, own.String()) {
 		report.Warn(warning.OwnRoleLost, "this covers your own SVID: until you have a new one, use another admin's, "+
 			"or the admin socket on a member")

@@ -1,6 +1,7 @@
 package revocations
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -46,12 +47,14 @@ func coversPerson(r *revocation.Record, p *logsearch.Person) bool {
 // planPeople adds to a new record all who have had the name.
 func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *revocation.Record, name string) error {
 	people, gaps := s.cfg.Logs.People(ctx)
+	known := false
 	if old, ok := s.cfg.State.Revocation(r.Key()); ok && !old.Deleted {
+		known = len(old.People) > 0
 		if err := checkNotOtherName(old, name, people); err != nil {
 			return err
 		}
 		if s.shortensBlock(old, r) {
-			if err := checkNotPastName(old, name, people); err != nil {
+			if err := cmp.Or(checkVerifiable(old, name), checkNotPastName(old, name, people)); err != nil {
 				return err
 			}
 		}
@@ -68,6 +71,9 @@ func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *rev
 		report.Warn(warning.AccessRemains, "sessions under another name may go on, so repeat this once all audit logs "+
 			"can be read: %s", effects.Some(gaps))
 	}
+	if !known && len(named) == 0 && r.BlockUntil.After(r.CreatedAt) {
+		warnOfLossyName(report, name)
+	}
 	if s.cfg.State.Level() < revocation.LevelPeople {
 		return planByNameAlone(report, r, named)
 	}
@@ -82,6 +88,14 @@ func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *rev
 		}
 	}
 	return nil
+}
+
+// warnOfLossyName is for a block without people. Logins are not compared with a full name that an ID cannot spell.
+func warnOfLossyName(report *effects.Report, name string) {
+	if !logsearch.FitsID(name) && !strings.Contains(name, "@") {
+		report.Warn(warning.AccessRemains, "if %.100q is a full name, this blocks nobody, because no recorded login "+
+			"has it and it is not all ASCII: repeat this with the person's address or subject", name)
+	}
 }
 
 // planByNameAlone is for a cluster that cannot store people yet.
@@ -143,6 +157,16 @@ func checkNotOtherName(r *revocation.Record, name string, people []*logsearch.Pe
 		"or a subject", identity.ErrPrecondition, name, r.ID)
 }
 
+// checkVerifiable refuses to undo a record without people by a name whose key other names share.
+func checkVerifiable(r *revocation.Record, name string) error {
+	if len(r.People) > 0 || logsearch.FitsID(name) {
+		return nil
+	}
+	return fmt.Errorf("%w: other names have the same spelling in an ID as %.100q, so that revocation may be of "+
+		"somebody else. If it is the one that you mean, repeat this with %s as the name",
+		identity.ErrPrecondition, name, r.ID)
+}
+
 // blocksNameAlone reports whether a person's block could have subjects, and has none.
 func (s *Service) blocksNameAlone(r *revocation.Record) bool {
 	return kindOf(r) == ofPerson && len(r.People) == 0 && s.cfg.Now().Before(r.BlockUntil) &&
@@ -151,6 +175,9 @@ func (s *Service) blocksNameAlone(r *revocation.Record) bool {
 
 // checkDeletionByName refuses a name that may mean somebody else than those whom the record covers.
 func (s *Service) checkDeletionByName(ctx context.Context, r *revocation.Record, name string) error {
+	if len(r.People) == 0 {
+		return checkVerifiable(r, name)
+	}
 	people, _ := s.cfg.Logs.People(ctx) // the name is the record's own, so it is refused only on evidence
 	if err := checkNotOtherName(r, name, people); err != nil {
 		return err

@@ -141,7 +141,7 @@ func (s *Service) DeleteRevocation(ctx context.Context,
 			"has lost it there, create it again first",
 			identity.ErrPrecondition, old.Subject().Key())
 	}
-	if len(old.People) > 0 && req.Name != old.ID {
+	if kindOf(old) == ofPerson && req.Name != old.ID {
 		if err := s.checkDeletionByName(ctx, old, req.Name); err != nil {
 			return nil, err
 		}

@@ -3,6 +3,7 @@ package revocations
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
 	"countersign.io/countersign/audit"
@@ -10,6 +11,7 @@ import (
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -84,5 +86,5 @@ func (s *Service) coversNamesOutside(ctx context.Context, r *revocation.Record,
 			outside = outside || set.CheckSVID(r.ID, names, e.Details.Get("common_name"), addresses) != nil
 		}
 	}, query(now.Add(-identity.MaxX509TTL), r.ID, []audit.Action{audit.MintX509}))
-	return outside, gaps
+	return outside, slices.DeleteFunc(gaps, logsearch.FilesAreOff) // waiting would never close such a gap
 }
