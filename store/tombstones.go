@@ -3,6 +3,8 @@ package store
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
+	"encoding/hex"
 	"errors"
 	"slices"
 
@@ -25,10 +27,16 @@ const (
 
 // secretTombstone records the last destruction of a secret or of one of its versions.
 type secretTombstone struct {
-	Name     string `json:"name"`
+	Name     string `json:"name"` // see tombstoneName
 	Revision uint64 `json:"revision"`
 	Whole    uint64 `json:"whole,omitempty"` // the log index of the last destruction of all versions
 	Put      uint64 `json:"put,omitempty"`   // the log index of the last put, if versions remain
+}
+
+// tombstoneName is a hash, so that a destroyed secret's name leaves the disk with its value.
+func tombstoneName(name string) string {
+	sum := sha256.Sum256([]byte(name))
+	return hex.EncodeToString(sum[:])
 }
 
 var tombstoneTable = table[secretTombstone]{
@@ -49,7 +57,7 @@ func (s *Store) SecretEvents(name string) (put, destroyed uint64, err error) {
 }
 
 func (t state) secretEvents(name string) (put, destroyed uint64, _ error) {
-	last, err := tombstoneTable.get(t, name)
+	last, err := tombstoneTable.get(t, tombstoneName(name))
 	if err == nil && last == nil {
 		last, err = tombstoneTable.get(t, droppedTombstones)
 	}
@@ -107,7 +115,7 @@ func (a *applier) destroyVersions(d *secretdb.Destroy) ([]secret.Version, error)
 	if err != nil {
 		return nil, err
 	}
-	r := secretTombstone{Name: d.Name, Revision: a.index, Whole: a.index}
+	r := secretTombstone{Name: tombstoneName(d.Name), Revision: a.index, Whole: a.index}
 	if d.Version != 0 && len(old.Versions) > 1 {
 		if r.Put, r.Whole, err = a.secretEvents(d.Name); err != nil {
 			return nil, err
@@ -143,7 +151,7 @@ func (a *applier) destroySecretCopies(d *destroyCopiesData) (any, error) {
 	} else if !errors.Is(err, identity.ErrNotFound) {
 		return nil, err
 	}
-	r := secretTombstone{Name: d.Name, Revision: a.index, Whole: a.index}
+	r := secretTombstone{Name: tombstoneName(d.Name), Revision: a.index, Whole: a.index}
 	a.changed(change{secret: d.Name})
 	return r, a.putTombstone(&r)
 }
