@@ -73,6 +73,12 @@ func DoorkeeperOf[C any](given Policy[C]) Doorkeeper[C] {
 	return or[Doorkeeper[C]](given, olderPolicy[C]{given})
 }
 
+// KnowsRevocations is false for an older Policy, which is therefore asked only once in a call.
+func KnowsRevocations[C any](d Doorkeeper[C]) bool {
+	_, isOlder := d.(olderPolicy[C])
+	return !isOlder
+}
+
 // olderPolicy asks a Policy the questions that it can answer, and refuses at all other doors.
 type olderPolicy[C any] struct{ Policy[C] }
 
