@@ -27,11 +27,24 @@ func goAPI(released, current string) (findings []string, err error) {
 		return nil, err
 	}
 	for _, change := range apidiff.ModuleChanges(before, after).Changes {
-		if !change.Compatible {
+		if !change.Compatible && !onlyMoved(change.Message) {
 			findings = append(findings, change.Message)
 		}
 	}
 	return findings, nil
+}
+
+var (
+	changedType    = regexp.MustCompile(`: changed from (.+) to (.+)$`)
+	internalFolder = regexp.MustCompile(regexp.QuoteMeta(module) + `/(\w+/)*internal/(\w+/)*`)
+)
+
+// onlyMoved reports whether two types differ only in the folders of internal packages, which no outside program can
+// name.
+func onlyMoved(change string) bool {
+	m := changedType.FindStringSubmatch(change)
+	withoutFolders := func(typ string) string { return internalFolder.ReplaceAllString(typ, "internal/") }
+	return m != nil && m[1] != m[2] && withoutFolders(m[1]) == withoutFolders(m[2])
 }
 
 // loadModule reads the types from the compiler's export data, so packages in the build cache cost almost nothing.

@@ -83,6 +83,21 @@ func TestChanges(t *testing.T) {
 	}
 }
 
+func TestOnlyAnInternalPackageMayMove(t *testing.T) {
+	for change, want := range map[string]bool{
+		"*M/internal/trace.Span to *M/internal/telemetry/trace.Span": true,
+		"*M/internal/trace.Span to M/internal/telemetry/trace.Span":  false,
+		"M/internal/trace.Span to M/internal/telemetry/trace.Tracer": false,
+		"M/trace.Span to M/internal/trace.Span":                      false,
+		"M/trace.Span to M/telemetry/trace.Span":                     false,
+		"Span to Span":                                               false,
+	} {
+		if got := onlyMoved("./sdk.X: changed from " + strings.ReplaceAll(change, "M", module)); got != want {
+			t.Errorf("onlyMoved(%s) = %v, want %v", change, got, want)
+		}
+	}
+}
+
 func TestOnlyAcceptedFindingsPass(t *testing.T) {
 	released, current := tree(t, "", ""), tree(t, "65535", "70000")
 	var out strings.Builder
