@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -46,9 +47,15 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 	}
 	want := s.cfg.State.Bundle().Sequence
 	for _, id := range slices.Sorted(maps.Keys(behind)) {
-		x.Add(checkup.Warning, "agent "+id, fmt.Sprintf(
+		what := fmt.Sprintf(
 			"it has acknowledged bundle %d, and the trust domain is at %d: its workloads may not trust new authorities",
-			behind[id], want), "see the agent's log, and restart it if it is stuck")
+			behind[id], want)
+		if !strings.HasPrefix(id, s.cfg.TrustDomain.IDString()+"/"+identity.ReservedPath+"/") {
+			x.Add(checkup.Warning, "downstream cluster "+id, what, "run countersign check in that cluster")
+			x.Command("countersign bundle status")
+			continue
+		}
+		x.Add(checkup.Warning, "agent "+id, what, "see the agent's log, and restart it if it is stuck")
 		x.Command("countersign agent show " + id)
 	}
 	if len(c.Failed) > 0 { // agents may be connected to those members, which another check reports
