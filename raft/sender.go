@@ -58,7 +58,7 @@ func (s *sender) flush(own uint64) error {
 	s.mu.Unlock()
 	for len(b) > 0 && s.err == nil {
 		part := min(len(b), frameHeader+maxPayload) // the timeout is meant for one frame
-		s.conn.SetWriteDeadline(time.Now().Add(s.timeout + drainTime(int64(part))))
+		_ = s.conn.SetWriteDeadline(time.Now().Add(s.timeout + drainTime(int64(part)))) // Write fails if this does
 		_, s.err = s.conn.Write(b[:part])
 		b = b[part:]
 	}
