@@ -111,7 +111,8 @@ func TestConformance37WITHeaderAndClaims(t *testing.T) {
 	if err != nil || string(header) != want {
 		t.Errorf("header %s, want %s", header, want)
 	}
-	if got.ID.String() != w.IDOf("web") || got.ConfirmationAlgorithm() != "ES256" || len(got.Claims) != 5 ||
+	if got.ID.String() != w.IDOf("web") || got.ConfirmationAlgorithm() != "ES256" || len(got.Claims) != 6 ||
+		got.Claims["_revision"] == nil ||
 		got.Claims["aud"] != nil || got.Claims["iss"] != nil || time.Until(got.Expiry) <= 0 {
 		t.Errorf("claims: %v", got.Claims)
 	}
