@@ -2,16 +2,26 @@ package census
 
 import (
 	"testing"
+	"testing/synctest"
 
+	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/store/storetest"
 )
 
 func TestLaggingSiteIsNoAgent(t *testing.T) {
-	r := newRotor(t, func(*Config) {})
-	r.Other("m2", nil, connected("spiffe://example.org/site-b"))
-	x := &checkup.Report{Now: r.Now}
-	r.srv.ExamineAgents(t.Context(), x)
-	if len(x.Findings) != 1 || x.Findings[0].Command != "countersign bundle status" {
-		t.Errorf("the findings are %v, want one whose command works for a downstream cluster", x.Findings)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		r := newRotor(t, func(c *Config) {
+			state := c.State.(*storetest.State)
+			agents, err := access.New(access.Config{Self: c.Self, State: state})
+			state.Must(err)
+			c.Access = agents
+		})
+		r.Other("m2", nil, connected("spiffe://example.org/site-b"))
+		x := &checkup.Report{Now: r.Now}
+		r.srv.ExamineAgents(t.Context(), x)
+		if len(x.Findings) != 1 || x.Findings[0].Command != "countersign bundle status" {
+			t.Errorf("the findings are %v, want one whose command works for a downstream cluster", x.Findings)
+		}
+	})
 }
