@@ -58,8 +58,8 @@ func (s *sender) flush(own uint64) error {
 	s.mu.Unlock()
 	for len(b) > 0 && s.err == nil {
 		part := min(len(b), frameHeader+maxPayload) // the timeout is meant for one frame
-		_ = s.conn.SetWriteDeadline(time.Now().Add(s.timeout + drainTime(int64(part)))) // Write fails if this does
-		_, s.err = s.conn.Write(b[:part])
+		_ = s.conn.SetWriteDeadline(time.Now().Add(s.timeout + drainTime(int64(part))))
+		_, s.err = s.conn.Write(b[:part]) // it also fails if the deadline could not be set
 		b = b[part:]
 	}
 	if s.err == nil {
