@@ -575,8 +575,9 @@ func (m *member) replicate(ctx context.Context) error {
 		State:   completeState(replicatedState{m.store, m.store.Writer(m.node)}),
 		Cluster: m.cluster(), CA: m.ca, Audit: m.audit,
 		Sealing: m.sealing(), Federation: fed, FetchExports: fetchExports, Home: m.homeConfig(),
-		Checks: []checkup.Check{{Name: "peers", Run: m.examinePeers}}, OpenDatabase: m.openDatabase,
-		Debug: m.debug,
+		Checks:       []checkup.Check{{Name: "peers", AtEveryMember: true, Run: m.examinePeers}},
+		OpenDatabase: m.openDatabase,
+		Debug:        m.debug,
 	})
 	if b := c.Backup; err == nil && b.Dir != "" {
 		var at backups.Location

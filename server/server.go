@@ -1,6 +1,6 @@
 // Package server assembles the services of one member, which are its subpackages (see docs/dev/WALK.md). It wires
 // them (wire.go), runs them and passes them the changes of the state (server.go), runs the leader's loops (leader.go),
-// and combines their health (ready.go).
+// combines their health (ready.go), and lists their checks (checks.go).
 //
 // Neither this package nor a service knows how members agree or what is on disk: those arrive through Config.
 //

@@ -24,7 +24,6 @@ import (
 	"countersign.io/countersign/server/admission"
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/census"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/directory"
@@ -173,7 +172,7 @@ func (s *Server) makeServices() (err error) {
 		Self: c.Self, State: c.State, Kube: c.Pods, Issuer: s.issuance, Access: s.access, MeshCluster: c.MeshCluster,
 		Members: cluster, FetchExports: c.FetchExports,
 	})
-	s.gather = gather.New(gather.Config{Self: c.Self, Cluster: cluster, Workloads: s.push, Checks: s.ownChecks})
+	s.gather = gather.New(gather.Config{Self: c.Self, Cluster: cluster, Workloads: s.push, Checks: s.checks})
 	if whole != nil {
 		s.planner = effects.New(effects.Config{
 			Self: c.Self, State: whole, Count: s.gather.Count, Federation: s.partners.EntryWarnings,
@@ -534,76 +533,4 @@ func (s *Server) registerServices() {
 		reflection.Register(g)
 	}
 	adminv1.RegisterEntriesServer(s.rpc.Socket, operator.KeptEntries{Service: s.operator, RPC: s.rpc})
-}
-
-// checks lists what countersign check runs, in order.
-func (s *Server) checks() []checkup.Check {
-	return scopes.LimitChecks(append([]checkup.Check{
-		{Name: "members", Run: s.membership.ExamineMembers},
-		{Name: "issuing", Run: s.examineIssuing},
-		{Name: "clock", Run: s.clock.ExamineClocks},
-		{Name: "versions", Run: s.membership.ExamineVersions},
-		{Name: "divergence", Run: s.membership.ExamineDivergence},
-		{Name: "audit", Run: s.anchors.Examine},
-		{Name: "disk", Run: s.membership.ExamineDisks},
-		{Name: "authorities", Run: s.authority.ExamineAuthorities},
-		{Name: "roots", Run: func(ctx context.Context, x *checkup.Report) {
-			s.authority.ExamineRoots(ctx, x)
-			s.partners.ExamineRoots(ctx, x)
-		}},
-		{Name: "seal", Run: s.membership.ExamineSeal},
-		{Name: "kek", Run: s.membership.ExamineKEKs},
-		{Name: "backups", Run: func(ctx context.Context, x *checkup.Report) {
-			s.membership.ExamineBackups(ctx, x)
-			examineBackupKeys(x)
-			s.authority.ExamineRevocations(ctx, x)
-			s.transit.ExamineBackups(ctx, x)
-		}},
-		{Name: "admins", Run: s.membership.ExamineAdmins},
-		{Name: "staleness", Run: s.membership.ExamineStaleness},
-		{Name: "rotation", Run: s.authority.ExamineRotations},
-		{Name: "revocations", Run: s.sites.Examine},
-		{Name: "federation", Run: s.partners.ExamineEndpoints},
-		{Name: "migration", Run: s.migration.Examine},
-		{Name: "agents", Run: func(ctx context.Context, x *checkup.Report) {
-			s.losses.Examine(x)
-			s.census.ExamineAgents(ctx, x)
-		}},
-		{Name: "name-constraint", Run: s.authority.ExamineConstraint},
-		{Name: "powers", Run: func(ctx context.Context, x *checkup.Report) {
-			s.access.ExaminePowers(ctx, x)
-			s.scopes.ExamineRoles(ctx, x)
-		}},
-		{Name: "entries", Run: func(ctx context.Context, x *checkup.Report) {
-			s.planner.ExamineEntries(ctx, x)
-			s.insight.ExamineSurplus(ctx, x)
-		}},
-		{Name: "scopes", Run: s.scopes.ExamineStranded},
-		{Name: "intentions", Run: s.rules.Examine},
-		{Name: "secrets", Run: s.secrets.Examine},
-		{Name: "databases", Run: s.databases.Examine},
-		{Name: "kube-clusters", Run: s.operator.ExamineKubeClusters},
-		{Name: "providers", Run: s.providers.Examine},
-		{Name: "acme", Run: s.accounts.Examine},
-		{Name: "kube-home", Run: s.home.Examine},
-		{Name: "mesh", Run: s.directory.Examine},
-	}, s.cfg.Checks...))
-}
-
-// ownChecks are the parts of checks that read this member's memory or files. Whichever member is asked, all run them.
-func (s *Server) ownChecks() []checkup.Check {
-	all := []checkup.Check{
-		{Name: "issuing", Run: s.examineIssuing},
-		{Name: "clock", Run: s.clock.ExamineClocks},
-		{Name: "agents", Run: s.census.ExamineAgents},
-		{Name: "providers", Run: s.providers.Examine},
-		{Name: "mesh", Run: s.directory.Examine},
-		{Name: "audit", Run: s.anchors.Examine},
-	}
-	for _, c := range s.cfg.Checks {
-		if c.Name == "peers" { // package member's; an outside program's check may rely on the members' health
-			all = append(all, c)
-		}
-	}
-	return all
 }

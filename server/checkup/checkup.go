@@ -20,6 +20,9 @@ import (
 type Check struct {
 	Name string
 	Run  func(context.Context, *Report)
+	// AtEveryMember is for a check that reads one member's memory or files. Whichever member is asked, all run it, and
+	// their findings are merged. At the other members, its Report lacks the members' health.
+	AtEveryMember bool
 }
 
 // Report holds the input and the findings of one check.

@@ -22,7 +22,12 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 	input.Now, input.Took = s.cfg.Now(), s.cfg.Clock.Uptime()-began
 	input.Infos = peers.InfosOf(input.Healths)
 	others := <-asked
-	ctx = rollcall.WithAbsent(ctx, unreachable(input.Healths))
+	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
+	for _, h := range input.Healths {
+		if !h.Reachable {
+			rollcall.MarkAbsent(ctx, h.ID)
+		}
+	}
 	for _, c := range s.cfg.Health.Checks() {
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
@@ -41,13 +46,4 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 		}
 	}
 	return out, nil
-}
-
-func unreachable(all []peers.MemberHealth) (ids []string) {
-	for _, h := range all {
-		if !h.Reachable {
-			ids = append(ids, h.ID)
-		}
-	}
-	return ids
 }

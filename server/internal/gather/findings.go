@@ -49,6 +49,9 @@ func (s *Service) OwnFindings(_ *memberv1.OwnFindingsRequest,
 	stream grpc.ServerStreamingServer[memberv1.CheckFindings]) error {
 	ctx := rollcall.Alone(stream.Context())
 	for _, c := range s.cfg.Checks() {
+		if !c.AtEveryMember {
+			continue
+		}
 		x := checkup.Report{Now: s.cfg.Now(), Check: c.Name}
 		c.Run(ctx, &x)
 		err := stream.Send(&memberv1.CheckFindings{Check: c.Name, Findings: x.Findings, Omitted: uint32(x.Omitted)})

@@ -20,8 +20,7 @@ type Config struct {
 	peers.Self
 	Cluster   peers.Asked
 	Workloads Workloads
-	// Checks returns the checks that read this member's memory or files. For another member they run without the
-	// members' health, and in a context of rollcall.Alone.
+	// Checks returns all checks. For another member, those with AtEveryMember run in a context of rollcall.Alone.
 	Checks func() []checkup.Check
 }
 

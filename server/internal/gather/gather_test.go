@@ -52,7 +52,12 @@ func newCluster(t *testing.T) (answering []*Service) {
 			s := New(Config{
 				Self:    peers.Self{MemberID: m.ID, Level: 6, Now: time.Now, Log: slog.New(slog.DiscardHandler)},
 				Cluster: cluster.View(), Workloads: running(7 * i),
-				Checks: func() []checkup.Check { return []checkup.Check{{Name: "members", Run: examine}} },
+				Checks: func() []checkup.Check {
+					return []checkup.Check{
+						{Name: "members", AtEveryMember: true, Run: examine},
+						{Name: "members", Run: func(context.Context, *checkup.Report) { t.Error("a local check ran") }},
+					}
+				},
 			})
 			memberv1.RegisterGatherServer(g, s)
 			answering = append(answering, s)
@@ -107,7 +112,9 @@ func TestDeadMemberIsAwaitedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, began := newCluster(t)[0], time.Now()
 		s.AskOthers(t.Context())
-		c := s.Count(rollcall.WithAbsent(t.Context(), []string{"mute"}), Query{Entry: "e"})
+		ctx := rollcall.Begin(t.Context(), rollcall.ConnectTime)
+		rollcall.MarkAbsent(ctx, "mute")
+		c := s.Count(ctx, Query{Entry: "e"})
 		if took := time.Since(began); took != 2*time.Second || !slices.Contains(c.Silent, "mute (no answer)") {
 			t.Errorf("two questions took %v and named %q, want 2s and mute", took, c.Silent)
 		}

@@ -5,7 +5,6 @@ package rollcall
 import (
 	"context"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -16,9 +15,8 @@ import (
 )
 
 type (
-	absentKey struct{}
-	aloneKey  struct{}
-	rollKey   struct{}
+	aloneKey struct{}
+	rollKey  struct{}
 )
 
 // ConnectTime is how long a member usually has to accept a connection.
@@ -36,7 +34,7 @@ func Begin(ctx context.Context, limit time.Duration) context.Context {
 	return context.WithValue(ctx, rollKey{}, &roll{limit: limit})
 }
 
-// MarkAbsent notes that a connection to the member has failed, unless the context ended before the member had its time.
+// MarkAbsent notes that the member did not answer, unless the context ended before the member had its time.
 func MarkAbsent(ctx context.Context, member string) {
 	if r, ok := ctx.Value(rollKey{}).(*roll); ok && ctx.Err() == nil {
 		r.absent.Store(member, true)
@@ -61,11 +59,6 @@ func Await(ctx context.Context, member string, conn *grpc.ClientConn) error {
 	return nil
 }
 
-// WithAbsent returns a context in which questions to the given members fail at once.
-func WithAbsent(ctx context.Context, members []string) context.Context {
-	return context.WithValue(ctx, absentKey{}, members)
-}
-
 // Alone returns the context of an answer to another member, which asks the remaining members itself.
 func Alone(ctx context.Context) context.Context { return context.WithValue(ctx, aloneKey{}, true) }
 
@@ -74,8 +67,7 @@ func IsAlone(ctx context.Context) bool { return ctx.Value(aloneKey{}) != nil }
 
 // Check returns an error if the member is not to be asked.
 func Check(ctx context.Context, member string) error {
-	absent, _ := ctx.Value(absentKey{}).([]string)
-	if IsAlone(ctx) || slices.Contains(absent, member) {
+	if IsAlone(ctx) {
 		return errAbsent(member)
 	}
 	if r, ok := ctx.Value(rollKey{}).(*roll); ok {
