@@ -39,11 +39,11 @@ func openFileKEK(path string, mustExist bool) (KEK, error) {
 	}
 	defer clear(key)
 	if err != nil && !errors.Is(err, durable.ErrTooLarge) {
-		return nil, fmt.Errorf("opening key file %s: %w", abs, err)
+		return nil, err // it names the file
 	}
 	if len(key) != keyBytes {
-		return nil, fmt.Errorf("opening key file %s: it does not hold the %d bytes of a key (raw, not hex or "+
-			"base64): restore it from its copy", abs, keyBytes)
+		return nil, fmt.Errorf("%s does not hold the %d bytes of a key (raw, not hex or base64): restore it from its "+
+			"copy, or if it has never been used, make one with head -c %[2]d /dev/urandom", abs, keyBytes)
 	}
 	aead, err := newAEAD(key)
 	if err != nil {

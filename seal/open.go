@@ -49,7 +49,7 @@ func OpenKEK(ctx context.Context, uri string, o Options) (KEK, error) {
 	}
 	if scheme == "awskms" || scheme == "gcpkms" || scheme == "azurekeyvault" {
 		if err := fips.Refuse("a key of the kind " + scheme + ", whose library makes its own GCM nonces"); err != nil {
-			return nil, fmt.Errorf("opening a key-encryption key: %w: %w: use pkcs11, transit or file", ErrKEK, err)
+			return nil, fmt.Errorf("%w: %w: use pkcs11, transit or file", ErrKEK, err)
 		}
 	}
 	var k KEK
@@ -68,11 +68,11 @@ func OpenKEK(ctx context.Context, uri string, o Options) (KEK, error) {
 	case "azurekeyvault":
 		k, err = openAzure(ctx, rest)
 	default:
-		return nil, fmt.Errorf("opening a key-encryption key: %w: keys of the kind %q are unknown: "+
+		return nil, fmt.Errorf("%w: keys of the kind %q are unknown: "+
 			"use file, pkcs11, transit, awskms, gcpkms or azurekeyvault", ErrKEK, scheme)
 	}
 	if err != nil {
-		return nil, serviceError(fmt.Errorf("opening a key-encryption key: %w: %w", ErrKEK, err))
+		return nil, serviceError(fmt.Errorf("%w: %w", ErrKEK, err))
 	}
 	return k, nil
 }

@@ -125,7 +125,7 @@ func FormatToken(t Token) (string, error) {
 func ParseToken(s string) (Token, error) {
 	fail := func(what string) (Token, error) {
 		return Token{}, fmt.Errorf(
-			"reading join token: %w: %s: copy the whole token that countersign token create printed",
+			"%w: this is no join token: %s: copy the whole token that countersign token create printed",
 			identity.ErrInvalid, what)
 	}
 	if len(s) > MaxTokenString+64 {

@@ -21,6 +21,19 @@ var (
 	ErrTooLarge = errors.New("file too large")
 )
 
+// refusal is an error of a kind such as ErrLoose. Its text has the cause already, so it does not repeat the kind's.
+type refusal struct {
+	kind error
+	text string
+}
+
+func refuse(kind error, format string, args ...any) error {
+	return &refusal{kind, fmt.Sprintf(format, args...)}
+}
+
+func (r *refusal) Error() string { return r.text }
+func (r *refusal) Unwrap() error { return r.kind }
+
 // WriteFile replaces the file at path with data, all or nothing: after a crash at any moment the path holds
 // either the old bytes or the new ones, and once WriteFile has returned nil, the new ones.
 //
@@ -85,7 +98,7 @@ func readAtMost(f io.Reader, path string, max int64) ([]byte, error) {
 	}
 	if int64(len(data)) > max {
 		clear(data)
-		return nil, fmt.Errorf("reading private file %s: it has more than %d bytes: %w", path, max, ErrTooLarge)
+		return nil, refuse(ErrTooLarge, "%s has more than %d bytes: check that it is the right file", path, max)
 	}
 	return data, nil
 }

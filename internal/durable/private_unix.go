@@ -67,14 +67,14 @@ func ofOwnGroup(st *unix.Stat_t, user, group int) bool {
 func checkPrivate(path string, st *unix.Stat_t, fix string) error {
 	if uid := os.Geteuid(); st.Uid != 0 && int64(st.Uid) != int64(uid) {
 		if uid == 0 { // a chown would lock out the service that owns it
-			return fmt.Errorf("checking %s: it belongs to uid %d, not to this process's uid 0; run this as that user "+
-				"or, only if no service uses it, run: chown 0 %s: %w", path, st.Uid, path, ErrLoose)
+			return refuse(ErrLoose, "%s belongs to uid %d, not to this process's uid 0; run this as that user "+
+				"or, only if no service uses it, run: chown 0 %s", path, st.Uid, path)
 		}
-		return fmt.Errorf("checking %s: it belongs to uid %d, not to this process's uid %d; run: chown %d %s: %w",
-			path, st.Uid, uid, uid, path, ErrLoose)
+		return refuse(ErrLoose, "%s belongs to uid %d, not to this process's uid %d; run: chown %d %s",
+			path, st.Uid, uid, uid, path)
 	}
 	if mode := st.Mode & 0o777; mode&0o077 != 0 {
-		return fmt.Errorf("checking %s: mode %04o lets other users in; run: %s %s: %w", path, mode, fix, path, ErrLoose)
+		return refuse(ErrLoose, "%s: mode %04o lets other users in; run: %s %s", path, mode, fix, path)
 	}
 	return nil
 }
@@ -86,7 +86,7 @@ func ReadPrivateFile(path string, max int64) ([]byte, error) {
 	// O_NONBLOCK: opening a FIFO returns, and the check of the opened file refuses it.
 	fd, err := unix.Open(path, unix.O_RDONLY|unix.O_NONBLOCK|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
 	if err != nil {
-		return nil, fmt.Errorf("reading private file: %w", &fs.PathError{Op: "open", Path: path, Err: err})
+		return nil, &fs.PathError{Op: "open", Path: path, Err: err}
 	}
 	f := os.NewFile(uintptr(fd), path)
 	defer f.Close()
@@ -96,7 +96,7 @@ func ReadPrivateFile(path string, max int64) ([]byte, error) {
 		return nil, fmt.Errorf("reading private file %s: %w", path, err)
 	}
 	if st.Mode&unix.S_IFMT != unix.S_IFREG {
-		return nil, fmt.Errorf("reading private file %s: it is not a regular file: %w", path, fs.ErrInvalid)
+		return nil, refuse(fs.ErrInvalid, "%s is not a regular file", path)
 	}
 	if err := checkPrivate(path, &st, "chmod 0600"); err != nil && !handedOver(fd, &st) {
 		return nil, err

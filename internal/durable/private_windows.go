@@ -37,7 +37,7 @@ func ReadPrivateFile(path string, max int64) ([]byte, error) {
 	}
 	defer f.Close()
 	if info, err := f.Stat(); err != nil || !info.Mode().IsRegular() {
-		return nil, fmt.Errorf("reading private file %s: it is not a regular file: %w", path, fs.ErrInvalid)
+		return nil, refuse(fs.ErrInvalid, "%s is not a regular file", path)
 	}
 	return readAtMost(f, path, max)
 }

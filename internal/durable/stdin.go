@@ -46,7 +46,7 @@ func readStdin(ctx context.Context, in *os.File, max int64) ([]byte, error) {
 			return nil, errors.New("standard input is empty: pipe the token in")
 		case int64(len(r.data)) > max:
 			clear(r.data)
-			return nil, fmt.Errorf("standard input has more than %d bytes: %w", max, ErrTooLarge)
+			return nil, refuse(ErrTooLarge, "standard input has more than %d bytes", max)
 		}
 		return r.data, nil
 	}

@@ -7,6 +7,7 @@ import (
 	"io"
 	"log/slog"
 	"os"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -157,15 +158,20 @@ func printError(w io.Writer, root *cobra.Command, args []string, err error) {
 	fmt.Fprintf(w, "%s: %s\n", root.Name(), strings.Join(lines, "\n"))
 }
 
-// onePrefix names an error's kind once, however many layers have wrapped it.
+// onePrefix names one kind of error, the outermost, however many layers have wrapped it.
 func onePrefix(line string) string {
-	for _, kind := range []error{identity.ErrInvalid, identity.ErrPrecondition, identity.ErrUnavailable} {
-		prefix := kind.Error() + ": "
-		if before, after, found := strings.Cut(line, prefix); found {
-			line = before + prefix + strings.ReplaceAll(after, prefix, "")
+	kinds := []string{identity.ErrInvalid.Error(), identity.ErrPrecondition.Error(), identity.ErrUnavailable.Error()}
+	var kept []string
+	named := false
+	for part := range strings.SplitAfterSeq(line, ": ") {
+		text, followed := strings.CutSuffix(part, ": ")
+		isKind := followed && slices.Contains(kinds, text)
+		if !isKind || !named {
+			kept = append(kept, part)
 		}
+		named = named || isKind
 	}
-	return line
+	return strings.Join(kept, "")
 }
 
 func usage(c *cobra.Command, err error) error {

@@ -3,8 +3,13 @@ package cli
 import "testing"
 
 func TestOnePrefix(t *testing.T) {
-	got := onePrefix("invalid input: reading: invalid input: invalid input: empty")
-	if want := "invalid input: reading: empty"; got != want {
-		t.Errorf("got %q, want %q", got, want)
+	for line, want := range map[string]string{
+		"invalid input: reading: invalid input: invalid input: empty": "invalid input: reading: empty",
+		"precondition failed: seal.key: invalid input: empty":         "precondition failed: seal.key: empty",
+		"unavailable: it is unavailable: wait":                        "unavailable: it is unavailable: wait",
+	} {
+		if got := onePrefix(line); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
 	}
 }

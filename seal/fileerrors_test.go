@@ -1,0 +1,36 @@
+package seal
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// TestKeyFileErrorHasOneCause checks that no layer repeats the cause, and that nothing follows a command to copy.
+func TestKeyFileErrorHasOneCause(t *testing.T) {
+	const wrongLength = "PATH does not hold the 32 bytes of a key (raw, not hex or base64): restore it from its " +
+		"copy, or if it has never been used, make one with head -c 32 /dev/urandom"
+	for name, c := range map[string]struct {
+		size int
+		mode fs.FileMode
+		want string
+	}{
+		"hex":      {65, 0o600, wrongLength},
+		"empty":    {0, 0o600, wrongLength},
+		"readable": {32, 0o644, "PATH: mode 0644 lets other users in; run: chmod 0600 PATH"},
+	} {
+		path := filepath.Join(t.TempDir(), "kek")
+		err := os.WriteFile(path, []byte(strings.Repeat("a", c.size)), c.mode)
+		if err = errors.Join(err, os.Chmod(path, c.mode)); err != nil {
+			t.Fatal(err)
+		}
+		_, err = OpenKEK(t.Context(), "file:"+path, Options{})
+		want := "the key-encryption key cannot be used: " + strings.ReplaceAll(c.want, "PATH", path)
+		if !errors.Is(err, ErrKEK) || err.Error() != want {
+			t.Errorf("%s: got %v, want %s", name, err, want)
+		}
+	}
+}
