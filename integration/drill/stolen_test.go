@@ -34,7 +34,7 @@ func (d *drill) revoke(quotation string, values ...string) {
 
 // cleanUp compares a revocation's report with the truth, and replaces the secret that the workload has.
 func (d *drill) cleanUp(report string) {
-	if slices.Contains(d.absent, d.machines["api-1"]) && !strings.Contains(report, "not yet by") {
+	if slices.Contains(d.absent, d.machines["api-1"]) && !strings.Contains(report, " yet by") {
 		d.fault("api-1 is away, but the report does not say so:\n%s", report)
 	}
 	// A member that is away or lost has taken its audit log with it.

@@ -137,20 +137,20 @@ func TestSentences(t *testing.T) {
 			audit.Refused, api, web),
 		`a caller at 10.0.0.1:1 could not read secret "a\nb  ok"`: event(guest, audit.ReadSecret,
 			audit.Refused, "a\nb  ok"),
-		"node web-1 joined the cluster":                event(guest, audit.AttestNode, audit.OK, node),
-		"node web-1 renewed its SVID":                  event(agent, audit.RenewAgent, audit.OK, node),
-		"person corp/alice/0a logged in":               event(guest, audit.IssuePerson, audit.OK, alice.ID),
-		"the operator (uid 0) banned agent node web-1": event(operator, "admin.ban_agent", audit.OK, node),
-		"the operator (uid 0) read the cluster status": event(operator, "admin.cluster_status", audit.OK),
+		"node web-1 joined the cluster":                 event(guest, audit.AttestNode, audit.OK, node),
+		"node web-1 renewed its SVID":                   event(agent, audit.RenewAgent, audit.OK, node),
+		"person corp/alice/0a logged in":                event(guest, audit.IssuePerson, audit.OK, alice.ID),
+		"a local admin (uid 0) banned agent node web-1": event(operator, "admin.ban_agent", audit.OK, node),
+		"a local admin (uid 0) read the cluster status": event(operator, "admin.cluster_status", audit.OK),
 		"person corp/alice/0a (operator) set out to create entry " + web: event(alice, "admin.create_entry",
 			audit.Attempted, web),
-		"the operator (uid 0) listed the versions of secret pw": event(operator, "admin.show_secret", audit.OK, "pw"),
-		"the operator (uid 0) described transit key k": event(operator, "admin.get_transit_key", audit.OK,
+		"a local admin (uid 0) listed the versions of secret pw": event(operator, "admin.show_secret", audit.OK, "pw"),
+		"a local admin (uid 0) described transit key k": event(operator, "admin.get_transit_key", audit.OK,
 			"k"),
 		// These have no phrase.
-		"the operator (uid 0) created widget w":              event(operator, "admin.create_widget", audit.OK, "w"),
-		"the operator (uid 0) made the call admin.zap for w": event(operator, "admin.zap", audit.OK, "w"),
-		"node web-1 failed to make the call agent.zap":       event(agent, "agent.zap", audit.Failed),
+		"a local admin (uid 0) created widget w":              event(operator, "admin.create_widget", audit.OK, "w"),
+		"a local admin (uid 0) made the call admin.zap for w": event(operator, "admin.zap", audit.OK, "w"),
+		"node web-1 failed to make the call agent.zap":        event(agent, "agent.zap", audit.Failed),
 	} {
 		if got := names.Sentence(&e); got != want {
 			t.Errorf("got  %s\nwant %s", got, want)
@@ -218,7 +218,7 @@ func TestResolveWarns(t *testing.T) {
 func TestNamesAsSentencesPrintThem(t *testing.T) {
 	for typed, want := range map[string]string{
 		"node web-1": "web-1", "node": "node", "agent join/X7": "agent/join/X7", "person a@b.test": "a@b.test",
-		"uid 0": "uid 0", "the operator (uid 0)": "uid 0", "my key": "my key",
+		"uid 0": "uid 0", "a local admin (uid 0)": "uid 0", "the operator (uid 0)": "uid 0", "my key": "my key",
 	} {
 		if got := nameFor(typed); got != want {
 			t.Errorf("%q became %q", typed, got)

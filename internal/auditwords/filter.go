@@ -190,7 +190,7 @@ func (known catalogue) actionAdvice(text string) string {
 var (
 	// printedSerial is a serial number as OpenSSL and browsers print it. Eight groups of two are no usual IPv6 address.
 	printedSerial = regexp.MustCompile(`^(?:serial=)?((?:[[:xdigit:]]{2}:){7,}[[:xdigit:]]{2}|[[:xdigit:]]{30,40})$`)
-	printedUID    = regexp.MustCompile(`^(?:(?:the )?operator )?\(?uid[ =](\d+)\)?$`)
+	printedUID    = regexp.MustCompile(`^(?:(?:the )?operator |(?:a )?local admin )?\(?uid[ =](\d+)\)?$`)
 	idStart       = regexp.MustCompile(`^spiffe:(/|//[a-z0-9._-]*|//[a-z0-9._-]+/.*)?$`)
 )
 

@@ -178,7 +178,7 @@ func (n Names) caller(w *audit.Who) string {
 	case w.Kind == "self":
 		return "the member"
 	case w.UID != "":
-		return "the operator (uid " + Quote(w.UID) + ")"
+		return "a local admin (uid " + Quote(w.UID) + ")"
 	case w.Role != "":
 		return n.short(w.ID) + " (" + Quote(w.Role) + ")"
 	case w.ID != "":

@@ -121,9 +121,9 @@ func (a *admin) printAgents(cmd *cobra.Command, answer any, agents ...*adminv1.A
 }
 
 func agentTable(agents ...*adminv1.Agent) cli.Table {
-	t := cli.Table{Wide: 4, Header: []string{
-		"ID", "NAME", "ADDRESS", "KIND", "NODE", "ATTESTED", "STATE", "WORKLOADS", "ACKED",
-		"MEMBER", "VERSION", "BUNDLE", "SELECTORS",
+	t := cli.Table{Wide: 5, Header: []string{
+		"ID", "NAME", "ADDRESS", "KIND", "NODE", "ATTESTED", "STATE", "WORKLOADS",
+		"HAS REVISION", "MEMBER", "VERSION", "HAS BUNDLE", "SELECTORS",
 	}}
 	for _, g := range agents {
 		workloads, acked, bundle := "-", "-", "-"

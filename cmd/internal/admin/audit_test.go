@@ -27,7 +27,7 @@ func TestRecordLine(t *testing.T) {
 
 func TestRecordLineLabelsUID(t *testing.T) {
 	r := &audit.Record{Event: audit.Event{Who: audit.Who{Kind: "operator", UID: "0"}}}
-	if line := recordLine(r, auditwords.Names{}); !strings.Contains(line, "  the operator (uid 0) ") {
+	if line := recordLine(r, auditwords.Names{}); !strings.Contains(line, "  a local admin (uid 0) ") {
 		t.Errorf("%q", line)
 	}
 }

@@ -206,13 +206,18 @@ func verifyTable(r *audit.Report, unsigned bool) cli.Table {
 	if unsigned {
 		checkpoints += " (signatures not checked)"
 	}
+	signed := fmt.Sprintf("record %d, which is the last", r.Signed)
+	if r.Unsigned > 0 {
+		signed = fmt.Sprintf("record %d; a running member signs the rest (%d) within a minute", r.Signed, r.Unsigned)
+	}
 	t := cli.Table{Rows: [][]string{
 		{"member", orDash(r.Member)}, {"records", fmt.Sprintf("%d (%d to %d)", r.Records, r.First, r.Last)},
 		{"time", r.Begins.UTC().Format(time.RFC3339) + " to " + r.Ends.UTC().Format(time.RFC3339)},
 		{"checkpoints", checkpoints},
-		{"signed up to", fmt.Sprintf("record %d (later records not signed yet: %d)", r.Signed, r.Unsigned)},
+		{"signed up to", signed},
 	}}
-	confirmed := "nothing: no head on record was compared, so a missing end would not show"
+	confirmed := "nothing, so a missing end would not show: the cluster records a new log's end after some " +
+		"minutes, and files need --anchors"
 	if r.Confirmed > 0 {
 		confirmed = fmt.Sprintf("record %d, by the head that the cluster recorded at %s", r.Confirmed,
 			r.ConfirmedAt.UTC().Format(time.RFC3339))

@@ -215,7 +215,8 @@ func clusterTable(s *adminv1.ClusterStatusResponse) cli.Table {
 func memberTable(s *adminv1.ClusterStatusResponse) cli.Table {
 	t := cli.Table{
 		Header: []string{
-			"NAME", "ADDRESS", "ROLE", "HEALTHY", "ISSUING", "APPLIED", "LAG", "VERSION", "LEVEL", "DISK FREE", "UP",
+			"NAME", "ADDRESS", "ROLE", "HEALTHY", "ISSUING", "CHANGES APPLIED", "BEHIND BY", "VERSION", "LEVEL",
+			"DISK FREE", "UP",
 		},
 	}
 	yes := map[bool]string{true: "yes", false: "no"}

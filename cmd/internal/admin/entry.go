@@ -325,7 +325,7 @@ func entryDelete(a *admin) *cobra.Command {
 }
 
 func entryTable(entries ...*adminv1.Entry) cli.Table {
-	t := cli.Table{Header: []string{"ID", "SPIFFE ID", "SELECTORS", "X509 TTL", "JWT TTL", "EXPIRES", "POWER"}}
+	t := cli.Table{Header: []string{"ID", "SPIFFE ID", "SELECTORS", "X509 TTL", "JWT TTL", "EXPIRES", "PRIVILEGES"}}
 	ttl := func(d *durationpb.Duration) string {
 		if d == nil {
 			return "default"

@@ -174,22 +174,22 @@ func reportRows(kind string, cutOff bool, r *adminv1.RevocationReport) (rows [][
 	} else {
 		add("enforced by", "the members, agents (%d) and proxies (%d)", r.Agents, r.Proxies)
 		for _, m := range r.SilentMembers {
-			add("not yet by", "member %s, perhaps: it did not answer", m)
+			add("not enforced yet by", "member %s, perhaps: it did not answer", m)
 		}
 		for _, l := range r.Behind {
-			add("not yet by", "%s %s: %s", l.Kind, strings.TrimSuffix(l.Name+" at "+l.Agent, " at "), l.Why)
+			add("not enforced yet by", "%s %s: %s", l.Kind, strings.TrimSuffix(l.Name+" at "+l.Agent, " at "), l.Why)
 		}
 		if more := int(r.BehindCount) - len(r.Behind); more > 0 {
-			add("not yet by", "agents and proxies that are not listed (%d)", more)
+			add("not enforced yet by", "agents and proxies that are not listed (%d)", more)
 		}
 		rows = append(rows, holderRows(r.TrustHolders)...)
-		add("never by", "programs that verify SVIDs themselves, and federated partners")
-		add("stay open", "connections through Envoy, and those of the SDK's ServerTLS and ClientTLS: restart these")
+		add("not enforced by", "programs that verify SVIDs themselves, and partners: they accept it until it expires")
+		add("restart", "Envoy, and programs that use the SDK's ServerTLS or ClientTLS: their connections stay open")
 	}
 	if r.ServedWorkloads > 0 && cutOff {
 		add("served by agents", "workloads that get no new SVID for now (%d)", r.ServedWorkloads)
 	} else if r.ServedWorkloads > 0 {
-		add("served by agents", "workloads that need not act (%d)", r.ServedWorkloads)
+		add("served by agents", "workloads that get a new key and SVID by themselves (%d)", r.ServedWorkloads)
 	}
 	for _, h := range r.Holders {
 		add("must act", "%s: %s", h.Who, h.Action)

@@ -170,8 +170,11 @@ func whyEnded(ctx context.Context) error {
 
 func progressLine(p *adminv1.SealProgress) string {
 	out := p.Phase
-	if p.Total > 0 {
-		out += fmt.Sprintf(" %d/%d", p.Done, p.Total)
+	switch p.Phase {
+	case "distribute":
+		out = fmt.Sprintf("%d of %d members have the new data key", p.Done, p.Total)
+	case "reseal":
+		out = fmt.Sprintf("%d of %d values are sealed anew", p.Done, p.Total)
 	}
 	if p.Detail != "" {
 		out += ": " + p.Detail

@@ -30,12 +30,19 @@ func TestRotationLine(t *testing.T) {
 		r    *adminv1.Rotation
 		want string
 	}{
-		{&adminv1.Rotation{Kind: "x509", Phase: "prepare"}, "x509 prepare"},
-		{&adminv1.Rotation{Kind: "x509", Phase: "prepare", Problem: "no leader"}, "x509 prepare; no leader"},
-		{&adminv1.Rotation{Kind: "jwt", Phase: "activate", Gate: waitingGate(0)}, "jwt activate 3/3"},
+		{&adminv1.Rotation{Kind: "x509", Phase: "prepare"}, "x509 rotation: creating the new authority"},
+		{&adminv1.Rotation{Kind: "x509", Phase: "rolledback"}, "x509 rotation: rolled back"},
+		{
+			&adminv1.Rotation{Kind: "x509", Phase: "prepare", Problem: "no leader"},
+			"x509 rotation: creating the new authority; no leader",
+		},
+		{
+			&adminv1.Rotation{Kind: "jwt", Phase: "activate", Gate: waitingGate(0)},
+			"jwt rotation: waiting to activate the new authority, 3 of 3 ready",
+		},
 		{
 			&adminv1.Rotation{Kind: "jwt", Phase: "activate", Gate: waitingGate(1)},
-			"jwt activate 3/4; waits for node-0: it is away",
+			"jwt rotation: waiting to activate the new authority, 3 of 4 ready; waits for node-0: it is away",
 		},
 		{&adminv1.Rotation{
 			Kind: "x509", Phase: "revoke",
@@ -44,10 +51,12 @@ func TestRotationLine(t *testing.T) {
 				Waiting: []*adminv1.Gate_Waiting{{Name: "m2", Because: "it lasts", Until: until}},
 			},
 		},
-			"x509 revoke 1/2, 17 SVIDs under the old authority; waits for m2: it lasts (until " +
+			"x509 rotation: waiting to revoke the old authority, 1 of 2 ready, " +
+				"17 SVIDs under the old authority; waits for m2: it lasts (until " +
 				timeCell(until) + " at the latest)"},
 		{&adminv1.Rotation{Kind: "x509", Phase: "activate", Gate: many},
-			"x509 activate 3/10; waits for node-0: it is away; waits for node-1: it is away; waits for node-2: " +
+			"x509 rotation: waiting to activate the new authority, 3 of 10 ready; " +
+				"waits for node-0: it is away; waits for node-1: it is away; waits for node-2: " +
 				"it is away; waits for node-3: it is away; waits for node-4: it is away; and 20002 more"},
 	} {
 		if got := rotationLine(c.r); got != c.want {
@@ -69,7 +78,7 @@ func TestRotationPicture(t *testing.T) {
 			[]string{"prepare   [" + none + "] ", "activate  [" + none + "] ", "revoke    [" + none + "] "},
 		},
 		{&adminv1.Rotation{Phase: "activate", Gate: waitingGate(3), Problem: "no leader"}, []string{
-			"prepare   [" + full + "] done", "activate  [" + half + "] 3 of 6", "revoke    [" + none + "] ",
+			"prepare   [" + full + "] done", "activate  [" + half + "] 3 of 6 ready", "revoke    [" + none + "] ",
 			"  waits for node-0: it is away", "  waits for node-1: it is away", "  waits for node-2: it is away",
 			"  no leader"}},
 		{
@@ -84,7 +93,7 @@ func TestRotationPicture(t *testing.T) {
 			&adminv1.Rotation{Phase: "activate", Gate: more},
 			[]string{
 				"prepare   [" + full + "] done",
-				"activate  [" + strings.Repeat("#", 10) + strings.Repeat(".", 20) + "] 3 of 9",
+				"activate  [" + strings.Repeat("#", 10) + strings.Repeat(".", 20) + "] 3 of 9 ready",
 				"revoke    [" + none + "] ",
 				"  waits for node-0: it is away", "  waits for node-1: it is away", "  waits for node-2: it is away",
 				"  waits for node-3: it is away", "  waits for node-4: it is away", "  and 1 more",
@@ -109,7 +118,8 @@ func TestRotationProgress(t *testing.T) {
 	p.show(&adminv1.Rotation{Kind: "x509", Phase: "done"})
 	p.end()
 	if got, want := out.String(),
-		"x509 activate 3/4; waits for node-0: it is away\nasking again\nx509 done\n"; got != want {
+		"x509 rotation: waiting to activate the new authority, 3 of 4 ready; waits for node-0: it is away\n"+
+			"asking again\nx509 rotation: done\n"; got != want {
 		t.Errorf("%q, want %q", got, want)
 	}
 	// On a terminal, the previous frame is erased first.

@@ -153,10 +153,25 @@ func (p *rotationProgress) note(line string) {
 // end leaves the last frame on the terminal.
 func (p *rotationProgress) end() { p.lines = 0 }
 
+// currentStep says what a rotation is doing. A phase is named after the step that ends it, which has yet to be taken.
+func currentStep(phase string) string {
+	switch phase {
+	case "prepare":
+		return "creating the new authority"
+	case "activate":
+		return "waiting to activate the new authority"
+	case "revoke":
+		return "waiting to revoke the old authority"
+	case "rolledback":
+		return "rolled back"
+	}
+	return phase
+}
+
 func rotationLine(r *adminv1.Rotation) string {
-	line := r.Kind + " " + r.Phase
+	line := r.Kind + " rotation: " + currentStep(r.Phase)
 	if g := r.Gate; g != nil {
-		line += fmt.Sprintf(" %d/%d", g.Ready, g.Total)
+		line += fmt.Sprintf(", %d of %d ready", g.Ready, g.Total)
 		if g.Svids > 0 {
 			line += fmt.Sprintf(", %d SVIDs under the old authority", g.Svids)
 		}
@@ -184,7 +199,7 @@ func rotationFrame(r *adminv1.Rotation) []string {
 		case r.Phase == phase:
 			over = false
 			if g := r.Gate; g != nil && g.Total > 0 {
-				part, words = float64(g.Ready)/float64(g.Total), fmt.Sprintf("%d of %d", g.Ready, g.Total)
+				part, words = float64(g.Ready)/float64(g.Total), fmt.Sprintf("%d of %d ready", g.Ready, g.Total)
 				if g.Svids > 0 {
 					words += fmt.Sprintf(", %d SVIDs left", g.Svids)
 				}

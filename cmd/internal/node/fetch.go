@@ -48,9 +48,12 @@ func x509Rows(svids []*x509svid.SVID) []x509Row {
 }
 
 func x509Table(rows []x509Row) cli.Table {
-	t := cli.Table{Header: []string{"SPIFFE ID", "SERIAL", "NOT AFTER", "HINT"}}
+	t := cli.Table{Header: []string{"SPIFFE ID", "SERIAL", "NOT AFTER", "HINT"}, Wide: 1}
 	for _, r := range rows {
 		t.Rows = append(t.Rows, []string{r.SPIFFEID, r.Serial, r.NotAfter.Format(time.RFC3339), r.Hint})
+		if r.Hint != "" {
+			t.Wide = 0
+		}
 	}
 	return t
 }

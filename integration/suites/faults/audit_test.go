@@ -85,7 +85,7 @@ func TestAuditOnAFullDisk(t *testing.T) {
 			append([]string{"audit", "verify", dir, "--bundle", bundle}, more...)...)
 	}
 	if out, err := verify(); err != nil || !strings.Contains(out, "nothing altered") ||
-		!strings.Contains(out, "not signed yet: 0)") {
+		!strings.Contains(out, ", which is the last") {
 		t.Fatalf("%s %v", out, err)
 	}
 	files, err := filepath.Glob(filepath.Join(dir, "audit-*"))
