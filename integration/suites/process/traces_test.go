@@ -150,7 +150,7 @@ func TestTraces(t *testing.T) {
 	}
 
 	asPod("fetch", "x509")
-	page, err := os.ReadFile("../docs/dev/TELEMETRY.md")
+	page, err := os.ReadFile("../docs/TRACES.md")
 	if err != nil {
 		t.Fatal(err)
 	}
