@@ -159,15 +159,13 @@ func (m *member) cluster() peers.Cluster {
 		},
 		Health: func(ctx context.Context) ([]peers.MemberHealth, error) {
 			all, err := m.node.Health(ctx)
-			var out []peers.MemberHealth
-			for _, h := range all {
-				out = append(out, peers.MemberHealth{
-					MemberStatus: memberStatus(h.Member), Reachable: h.Reachable, Problem: h.Problem,
-					Impaired:    h.Impaired,
-					LastContact: h.LastContact, Applied: h.Applied, Commit: h.Commit, Info: h.Info,
-				})
-			}
-			return out, raftError(err)
+			return memberHealths(all), raftError(err)
+		},
+		HealthUntil: func(ctx context.Context, enough func([]peers.MemberHealth) bool) ([]peers.MemberHealth, error) {
+			all, err := m.node.HealthUntil(ctx, func(got []raft.MemberHealth) bool {
+				return enough(memberHealths(got))
+			})
+			return memberHealths(all), raftError(err)
 		},
 		AddMember: func(ctx context.Context, id, address string) error {
 			return raftError(m.node.AddMember(ctx, id, address))
@@ -181,6 +179,16 @@ func (m *member) cluster() peers.Cluster {
 		Reports:        m.askReport,
 		Dial:           m.dialForQuestion,
 	}
+}
+
+func memberHealths(all []raft.MemberHealth) (out []peers.MemberHealth) {
+	for _, h := range all {
+		out = append(out, peers.MemberHealth{
+			MemberStatus: memberStatus(h.Member), Reachable: h.Reachable, Problem: h.Problem, Impaired: h.Impaired,
+			LastContact: h.LastContact, Applied: h.Applied, Commit: h.Commit, Info: h.Info, TimedOut: h.TimedOut,
+		})
+	}
+	return out
 }
 
 func memberStatus(x raft.Member) peers.MemberStatus {

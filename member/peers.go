@@ -50,7 +50,7 @@ func (m *member) examinePeers(ctx context.Context, x *checkup.Report) {
 	addresses := slices.Clone(m.c.Cluster.Peers)
 	for _, h := range x.Healths {
 		addresses = slices.DeleteFunc(addresses, func(a string) bool { return a == h.Address })
-		if !h.Reachable {
+		if !h.Reachable && !h.TimedOut { // another cluster's member refuses at once
 			addresses = append(addresses, h.Address)
 		}
 	}

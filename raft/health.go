@@ -31,27 +31,54 @@ type MemberHealth struct {
 	Applied, Last, Commit uint64
 	// Info is its Config.Info.
 	Info []byte
+	// TimedOut says that nothing at the member's address has answered, not even with a refusal.
+	TimedOut bool
 }
 
 // Health asks all members concurrently and waits at most 2 s for each, or twice that for one that ran in two processes.
 // It works on any member and needs no leader. The result is in the order of Members and includes those that did not
 // answer. It fails only if ctx ends or the node is closed.
 func (n *Node) Health(ctx context.Context) ([]MemberHealth, error) {
+	return n.HealthUntil(ctx, func([]MemberHealth) bool { return false })
+}
+
+// HealthUntil is Health, but stops waiting once enough accepts the answers so far. The members that have not answered
+// are not Reachable, and have no Problem while they are awaited.
+func (n *Node) HealthUntil(ctx context.Context, enough func([]MemberHealth) bool) ([]MemberHealth, error) {
 	if n.closing.Load() {
 		return nil, fmt.Errorf("asking the members: %w", ErrClosed)
 	}
 	members := n.Members()
 	out, statuses := make([]MemberHealth, len(members)), make([]status, len(members))
-	var wg sync.WaitGroup
 	for i, m := range members {
-		wg.Go(func() { out[i], statuses[i] = n.healthOf(ctx, m) })
+		out[i] = MemberHealth{Member: m, LastContact: Never}
+	}
+	asking, stop := context.WithCancel(ctx)
+	defer stop()
+	var mu sync.Mutex // guards out and statuses while members are asked
+	ask := func(i int) {
+		h, st := n.healthOf(asking, members[i])
+		if !h.Reachable && asking.Err() != nil {
+			h.Problem = "it had not answered when the others had"
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		out[i], statuses[i] = h, st
+		if enough(out) {
+			stop()
+		}
+	}
+	var wg sync.WaitGroup
+	for i := range members {
+		wg.Go(func() { ask(i) })
 	}
 	wg.Wait()
 	// A copy of a member has announced its own address before it stopped. The answers say which process was kept.
+	first := slices.Clone(out)
 	for _, x := range n.duplicates.recent() {
-		if i := slices.IndexFunc(out, func(h MemberHealth) bool { return h.ID == x.ID && !h.Reachable }); i >= 0 {
+		if i := slices.IndexFunc(first, func(h MemberHealth) bool { return h.ID == x.ID && !h.Reachable }); i >= 0 {
 			n.addresses.found(x.ID, x.Kept)
-			wg.Go(func() { out[i], statuses[i] = n.healthOf(ctx, members[i]) })
+			wg.Go(func() { ask(i) })
 		}
 	}
 	wg.Wait()
@@ -74,6 +101,7 @@ func (n *Node) healthOf(ctx context.Context, m Member) (MemberHealth, status) {
 		if st, err = n.askStatusAnywhere(ctx, m); err != nil {
 			h.Problem = err.Error()
 			if errors.Is(err, context.DeadlineExceeded) {
+				h.TimedOut = true
 				h.Problem = fmt.Sprintf("no answer within %v: %v", healthWait, err)
 			}
 			return h, status{}

@@ -365,3 +365,22 @@ func TestHealthAfterACopyHasStopped(t *testing.T) {
 		})
 	}
 }
+
+func TestHealthUntilLeavesAHungMember(t *testing.T) {
+	t.Parallel()
+	m := newCluster(t, 1, nil).members[0]
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	if err := m.AddMember(within(t), "hung", l.Addr().String()); err != nil {
+		t.Fatal(err)
+	}
+	for _, enough := range []bool{true, false} {
+		all, err := m.HealthUntil(within(t), func([]MemberHealth) bool { return enough })
+		if err != nil || !all[0].Reachable || all[1].Reachable || all[1].TimedOut == enough {
+			t.Errorf("health = %+v, %v; want the hung member to have had all its time: %t", all, err, !enough)
+		}
+	}
+}

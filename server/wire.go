@@ -97,7 +97,7 @@ func (s *Server) makeServices() (err error) {
 		return err
 	}
 	s.clock = clock.New(clock.Config{
-		Self: c.Self, State: c.State, Cluster: cluster, Source: c.Clock,
+		Self: c.Self, State: c.State, Cluster: cluster, HealthUntil: cluster.HealthUntil, Source: c.Clock,
 		Jumped:    func() { s.authority.WakeRotations(); s.databases.Reconsider() },
 		Confirmed: func() { s.authority.WakeRotations(); s.authority.WakeUpstream(); s.databases.Reconsider() },
 	})

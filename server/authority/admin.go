@@ -75,6 +75,7 @@ func deadlineOr(asked *durationpb.Duration, otherwise time.Duration) (time.Durat
 
 // Rotate begins a rotation, which the leader carries out (rotate.go).
 func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*adminv1.Rotation, error) {
+	ctx = rollcall.Ensure(ctx)
 	kind, err := kindOf(req.Kind)
 	if err != nil {
 		return nil, err

@@ -10,6 +10,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -146,6 +147,7 @@ func (s *Service) PrepareAuthority(ctx context.Context,
 // ActivateAuthority lets a prepared authority sign, once everyone has it.
 func (s *Service) ActivateAuthority(ctx context.Context,
 	req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
+	ctx = rollcall.Ensure(ctx)
 	a, err := s.manualTarget(ctx, req, identity.AuthorityPrepared)
 	if err != nil {
 		return nil, err
@@ -163,6 +165,7 @@ func (s *Service) ActivateAuthority(ctx context.Context,
 // TaintAuthority makes agents replace all SVIDs of a retired authority.
 func (s *Service) TaintAuthority(ctx context.Context,
 	req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
+	ctx = rollcall.Ensure(ctx)
 	kind, err := kindOf(req.Kind)
 	if err != nil {
 		return nil, err
@@ -216,6 +219,7 @@ func (s *Service) TaintAuthority(ctx context.Context,
 // RevokeAuthority takes an authority out of the bundle, once nothing live is under it.
 func (s *Service) RevokeAuthority(ctx context.Context,
 	req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
+	ctx = rollcall.Ensure(ctx)
 	states := []identity.AuthorityState{identity.AuthorityRetiring, identity.AuthorityTainted}
 	if req.Id != "" {
 		states = append(states, identity.AuthorityPrepared)

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/server/peers"
 )
 
-// Config is what a Service needs. Only Source is optional.
+// Config is what a Service needs. Only Source and HealthUntil are optional.
 type Config struct {
 	peers.Self
 	State     State
@@ -19,6 +19,8 @@ type Config struct {
 	Source    Source
 	Jumped    func() // called after the clock was set; must not block
 	Confirmed func() // called after an operator confirmed the time; must not block
+	// HealthUntil is that of peers.View. Without it, a comparison of the clocks waits for every member.
+	HealthUntil func(context.Context, func([]peers.MemberHealth) bool) ([]peers.MemberHealth, error)
 }
 
 // Cluster is the part of the consensus layer that this package uses. peers.View implements it.

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -231,13 +230,10 @@ func (s *Service) agreedTime(ctx context.Context) (time.Time, error) {
 		}
 		return s.now(), nil
 	}
-	began := s.uptime()
-	all, err := s.cfg.Cluster.Health(ctx)
+	c, now, err := s.compareClocks(ctx)
 	if err != nil {
-		return time.Time{}, fmt.Errorf("asking the members for the time: %w", err)
+		return time.Time{}, err
 	}
-	now := s.now()
-	c := s.Compare(all, now, s.uptime()-began)
 	if c.trustedVoters() == nil {
 		return time.Time{}, errors.New("no majority of the members agrees on the time")
 	}

@@ -195,19 +195,36 @@ func (s *Service) KnownTime(ctx context.Context) (time.Time, error) {
 	if now, err, ok := k.recentPoll(); ok {
 		return now, err
 	}
-	began := k.uptime()
-	all, err := s.cfg.Cluster.Health(ctx)
-	now, took := k.now(), k.uptime()-began
+	c, now, err := s.compareClocks(ctx)
 	if err != nil {
-		return now, fmt.Errorf("asking the members for the time: %w", err)
+		return now, err
 	}
-	c := s.Compare(all, now, took)
 	differs, err := c.checkMajority()
 	if err == nil {
 		k.trustClock()
 	}
 	k.setPoll(poll{now: now, at: k.uptime(), err: err, differs: differs, ahead: c.ahead()})
 	return now, err
+}
+
+// compareClocks asks the members for the time. Once a majority agrees with this member, further answers change nothing,
+// so a member that hangs delays no revocation.
+func (s *Service) compareClocks(ctx context.Context) (_ Comparison, now time.Time, err error) {
+	began := s.uptime()
+	var all []peers.MemberHealth
+	if s.cfg.HealthUntil == nil {
+		all, err = s.cfg.Cluster.Health(ctx)
+	} else {
+		all, err = s.cfg.HealthUntil(ctx, func(got []peers.MemberHealth) bool {
+			c := s.Compare(got, s.now(), s.uptime()-began)
+			return len(c.agreeingWith(c.self)) >= peers.Quorum(len(c.voters))
+		})
+	}
+	now = s.now()
+	if err != nil {
+		return Comparison{}, now, fmt.Errorf("asking the members for the time: %w", err)
+	}
+	return s.Compare(all, now, s.uptime()-began), now, nil
 }
 
 // TimeToAdd is KnownTime for steps that remove nothing. A single member takes those by its own clock, once time

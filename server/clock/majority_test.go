@@ -2,6 +2,7 @@ package clock
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"testing"
 	"testing/synctest"
@@ -32,4 +33,30 @@ func TestKnownTimeKeepsItsDeadline(t *testing.T) {
 			t.Errorf("got %v, want the caller's deadline", err)
 		}
 	})
+}
+
+// A member that hangs is awaited only if the others cannot confirm this member's clock.
+func TestKnownTimeNeedsOnlyAMajority(t *testing.T) {
+	for offset, want := range map[time.Duration]time.Duration{0: 0, time.Hour: 2 * time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			ask := func(_ context.Context, enough func([]peers.MemberHealth) bool) (all []peers.MemberHealth, _ error) {
+				for _, id := range []string{"m1", "m2", "hung"} {
+					all = append(all, peers.MemberHealth{MemberStatus: peers.MemberStatus{ID: id, Voter: true}})
+				}
+				info, err := json.Marshal(peers.MemberInfo{Now: time.Now().Add(offset)})
+				all[0].Reachable, all[1].Reachable, all[1].Info = true, true, info
+				if !enough(all) {
+					time.Sleep(2 * time.Second)
+				}
+				return all, err
+			}
+			self := peers.Self{MemberID: "m1", Now: time.Now}
+			s := New(Config{Self: self, Cluster: silentCluster{}, HealthUntil: ask})
+			began := time.Now()
+			_, err := s.KnownTime(t.Context())
+			if took := time.Since(began); took != want || (err == nil) != (offset == 0) {
+				t.Errorf("with m2 ahead by %v, it took %v with error %v; want %v", offset, took, err, want)
+			}
+		})
+	}
 }

@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/internal/logsearch"
+	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -47,6 +48,9 @@ func (s *Service) QueryCluster(req *adminv1.AuditQuery,
 	defer readers.Wait()
 	ctx, cancel := context.WithCancelCause(stream.Context())
 	defer cancel(nil)
+	if !req.Follow {
+		ctx = rollcall.Ensure(ctx)
+	}
 	labels := s.labels(ctx)
 	m := newMerge(q.Tail, func(out *adminv1.ClusterRecords) error {
 		out.TrustDomain, out.NodeNames = labels(out.Lines)
@@ -61,7 +65,9 @@ func (s *Service) QueryCluster(req *adminv1.AuditQuery,
 		switch err := s.readOwn(ctx, q, func(part *logPart) error { return own.deliver(ctx, part) }); {
 		case err == nil:
 			own.pause(ctx, lateStart(req, func() (string, error) { return s.ownFirstLine(ctx) }))
-		case logsearch.InSearch(ctx) && logsearch.FilesAreOff(err.Error()): // the others may keep files
+		case filesAreOff(err) && logsearch.WantsOnlyKeptLogs(ctx):
+			own.pause(ctx, "")
+		case filesAreOff(err) && logsearch.InSearch(ctx): // the others may keep files
 			own.pause(ctx, "its records are missing: "+err.Error())
 		default:
 			cancel(err)
@@ -105,6 +111,9 @@ func (s *Service) readOther(ctx context.Context, src *source, first, late *admin
 		case err == nil:
 			src.pause(ctx, lateStart(first, func() (string, error) { return s.firstLineOf(ctx, src.member) }))
 			return
+		case filesAreOff(err) && logsearch.WantsOnlyKeptLogs(ctx):
+			src.pause(ctx, "")
+			return
 		case progress && !errors.Is(err, errSilent):
 			backoff.Reset()
 		case !r.missing:
@@ -118,6 +127,12 @@ func (s *Service) readOther(ctx context.Context, src *source, first, late *admin
 			r.ask.Query = late
 		}
 	}
+}
+
+// filesAreOff reports whether a log could not be read because of audit.file.off. In every release, that is the only
+// precondition of reading one, here or by ReadLog.
+func filesAreOff(err error) bool {
+	return errors.Is(err, identity.ErrPrecondition) || status.Code(err) == codes.FailedPrecondition
 }
 
 // remoteLog is how far another member's log has been read.

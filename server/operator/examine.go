@@ -16,18 +16,13 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 	out := &adminv1.ExamineResponse{MemberId: s.cfg.MemberID, TrustDomain: s.cfg.TrustDomain.Name()}
 	asked := make(chan gather.Findings, 1) // at the same time as the health, so that a dead member is awaited once
 	go func(ctx context.Context) { asked <- s.cfg.Gather.AskOthers(ctx) }(ctx)
+	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
 	var input checkup.Report
 	began := s.cfg.Clock.Uptime()
 	input.Healths, input.HealthErr = s.cfg.Cluster.Health(ctx)
 	input.Now, input.Took = s.cfg.Now(), s.cfg.Clock.Uptime()-began
 	input.Infos = peers.InfosOf(input.Healths)
 	others := <-asked
-	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
-	for _, h := range input.Healths {
-		if !h.Reachable {
-			rollcall.MarkAbsent(ctx, h.ID)
-		}
-	}
 	for _, c := range s.cfg.Health.Checks() {
 		if ctx.Err() != nil {
 			return nil, ctx.Err()

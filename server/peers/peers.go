@@ -69,6 +69,9 @@ type Cluster struct {
 	Members func() []MemberStatus
 	// Health asks every member for its status. It must work without a leader, and take a few seconds at most.
 	Health func(ctx context.Context) ([]MemberHealth, error)
+	// HealthUntil is Health, but stops waiting once enough accepts the answers so far. A member that is still
+	// awaited is not Reachable, and has no Problem. nil: Health serves instead.
+	HealthUntil func(ctx context.Context, enough func([]MemberHealth) bool) ([]MemberHealth, error)
 	// AddMember admits a member. It must not wait for the new member, which cannot start before it has the answer. It
 	// leaves an existing member with that address unchanged.
 	AddMember func(ctx context.Context, id, address string) error
@@ -100,6 +103,7 @@ type MemberStatus struct {
 type MemberHealth struct {
 	MemberStatus
 	Reachable bool
+	TimedOut  bool   // nothing at its address has answered, not even with a refusal
 	Problem   string // why it is not reachable, or cannot help to commit a write
 	Impaired  string // why it cannot do a leader's work
 	// LastContact is how long ago the member heard from the leader; 0 on the leader.
@@ -130,7 +134,27 @@ func (v View) Staleness() time.Duration { return v.c.Staleness() }
 
 func (v View) Members() []MemberStatus { return v.c.Members() }
 
-func (v View) Health(ctx context.Context) ([]MemberHealth, error) { return v.c.Health(ctx) }
+// Health does not wait for a member that has already left a question of the same call unanswered.
+func (v View) Health(ctx context.Context) ([]MemberHealth, error) {
+	all, err := v.HealthUntil(ctx, func(got []MemberHealth) bool {
+		return !slices.ContainsFunc(got, func(h MemberHealth) bool {
+			return !h.Reachable && h.Problem == "" && rollcall.Check(ctx, h.ID) == nil
+		})
+	})
+	for _, h := range all {
+		if !h.Reachable {
+			rollcall.MarkAbsent(ctx, h.ID)
+		}
+	}
+	return all, err
+}
+
+func (v View) HealthUntil(ctx context.Context, enough func([]MemberHealth) bool) ([]MemberHealth, error) {
+	if v.c.HealthUntil == nil {
+		return v.c.Health(ctx)
+	}
+	return v.c.HealthUntil(ctx, enough)
+}
 
 func (v View) ReadBarrier(ctx context.Context) error { return v.c.ReadBarrier(ctx) }
 

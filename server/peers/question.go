@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/internal/rollcall"
 )
 
 // Asked are the members that a Question goes to. View implements it.
@@ -42,6 +43,7 @@ type Question[T any] struct {
 // answers are missing or incomplete, each with the reason.
 func (q Question[T]) AskAll(ctx context.Context, self Self, cluster Asked,
 	take func(member string, part *T)) (silent []string) {
+	ctx = rollcall.Ensure(ctx)
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	ask := func(id string, answer func(last *T, send func(*T) error) error) {

@@ -70,6 +70,9 @@ The SVIDs of admins, people and downstream clusters need the role security.`,
 		}); err != nil {
 			return err
 		}
+		if made.Report != nil { // the member has waited for an absent one already
+			return a.printRevocation(cmd, made)
+		}
 		// The revocation is in force, so a report that fails is no failure of the command.
 		if full, err := a.getRevocation(cmd, made.Name); err != nil {
 			made.Warnings = append(made.Warnings, fmt.Sprintf("it is revoked, but there is no report: run "+

@@ -66,7 +66,7 @@ func (p *Planner) planFor(ctx context.Context, v *view.View, detailed bool) *pla
 // records of Report.Basis are unchanged. Other records may change meanwhile, as they may a moment later.
 func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, write func(context.Context) error) error {
 	mode, tried := modeOf(ctx), txn.InTrial(ctx)
-	strict := !tried && mode != "" && mode != api.EffectsReport // an unknown mode may ask for more than a report
+	strict := isStrict(ctx)
 	switch {
 	case p == nil && strict:
 		return fmt.Errorf("%w: this member cannot judge a strict change", identity.ErrPrecondition)
@@ -80,8 +80,7 @@ func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, writ
 	*report = found
 	if blocking := report.Blocking(); strict && len(blocking) > 0 {
 		send(ctx, report)
-		return fmt.Errorf("%w: nothing was changed, because the change is strict and has warnings: %s",
-			identity.ErrPrecondition, strings.Join(blocking, "; "))
+		return RefuseIfStrict(ctx, blocking)
 	}
 	if strict {
 		ctx = precondition.With(ctx, slices.Concat(precondition.From(ctx), report.Basis))
@@ -92,6 +91,24 @@ func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, writ
 	}
 	return err
 }
+
+// RefuseIfStrict returns the error of a strict change that has warnings, and otherwise nil. A change that takes another
+// path than Commit calls it before its write.
+func RefuseIfStrict(ctx context.Context, warnings []string) error {
+	if len(warnings) == 0 || !isStrict(ctx) {
+		return nil
+	}
+	return fmt.Errorf("%w: nothing was changed, because the change is strict and has warnings: %s",
+		identity.ErrPrecondition, strings.Join(warnings, "; "))
+}
+
+func isStrict(ctx context.Context) bool {
+	mode := modeOf(ctx)
+	return !txn.InTrial(ctx) && mode != "" && mode != api.EffectsReport // an unknown mode may ask for more
+}
+
+// JudgedAsAWhole reports whether the caller wants a verdict or a report on one write, so that it must not be split.
+func JudgedAsAWhole(ctx context.Context) bool { return txn.InTrial(ctx) || modeOf(ctx) != "" }
 
 func managed(c view.Change) bool {
 	_, e, _ := view.As[identity.Entry](c)

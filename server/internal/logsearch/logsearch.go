@@ -6,7 +6,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -61,8 +60,14 @@ func (l *Logs) Search(ctx context.Context, each func(*audit.Record), queries ...
 	return slices.Compact(found.gaps)
 }
 
-// FilesAreOff reports whether a gap is that of a member with audit.file.off. Released members say so only in words.
-func FilesAreOff(gap string) bool { return strings.Contains(gap, "keeps no audit files") }
+// keptKey marks the context of OfKeptLogs.
+type keptKey struct{}
+
+// OfKeptLogs returns a context in which a member with audit.file.off is no gap of a search.
+func OfKeptLogs(ctx context.Context) context.Context { return context.WithValue(ctx, keptKey{}, true) }
+
+// WantsOnlyKeptLogs reports whether a context comes from OfKeptLogs.
+func WantsOnlyKeptLogs(ctx context.Context) bool { return ctx.Value(keptKey{}) != nil }
 
 // results takes the place of a client's stream. A query uses only Context and Send.
 type results struct {

@@ -27,9 +27,10 @@ import (
 // maxBlock bounds a block. An ID that must stay out for longer should lose its entry.
 const maxBlock = 30 * 24 * time.Hour
 
-// CreateRevocation revokes SVIDs. Only a serial number or a person makes it wait for a search of the audit logs.
+// CreateRevocation revokes SVIDs. Only a serial number makes it wait for a search of the audit logs.
 func (s *Service) CreateRevocation(ctx context.Context,
 	req *adminv1.CreateRevocationRequest) (*adminv1.Revocation, error) {
+	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
 	next, err := s.parse(ctx, req)
 	if err != nil {
 		return nil, err
@@ -38,11 +39,20 @@ func (s *Service) CreateRevocation(ctx context.Context,
 	if old, ok := s.cfg.State.Revocation(next.Key()); ok && !old.Deleted && next.Reason == "" {
 		next.Reason = old.Reason
 	}
+	if req.Person != "" {
+		return s.revokePerson(ctx, req, next)
+	}
+	return s.commit(ctx, req, next, nil)
+}
+
+// commit writes a revocation. found is nil unless it is a person's.
+func (s *Service) commit(ctx context.Context, req *adminv1.CreateRevocationRequest, next revocation.Record,
+	found *personSearch) (*adminv1.Revocation, error) {
 	if req.Block != nil {
 		ctx = s.whileUnchanged(ctx, next.Key())
 	}
 	// The store merges it with an earlier one, and takes at most its block from that, so it is judged as a creation.
-	kept, warnings, err := write.Commit(ctx, s.cfg.Writes, s.kind(req.Person), nil, &next)
+	kept, warnings, err := write.Commit(ctx, s.cfg.Writes, s.kind(found), nil, &next)
 	if err != nil {
 		return nil, fmt.Errorf("revoking: %w", err)
 	}
@@ -139,9 +149,13 @@ func (s *Service) ofSerial(ctx context.Context, text string, force bool) (r revo
 	}
 	r.CreatedAt = s.now(ctx).UTC().Truncate(time.Second)
 	// A slow or dead member is awaited only if no other has issued the certificate.
-	issued, gaps := s.issuanceOf(rollcall.Begin(ctx, rollcall.ConnectTime/10), &r)
-	if issued == nil && len(gaps) > 0 {
-		issued, gaps = s.issuanceOf(ctx, &r)
+	var issued *audit.Record
+	var gaps []string
+	for _, asking := range []context.Context{rollcall.Alone(ctx), rollcall.Begin(ctx, rollcall.BriefTime), ctx} {
+		issued, gaps = s.issuanceOf(asking, &r)
+		if issued != nil || len(gaps) == 0 {
+			break
+		}
 	}
 	switch {
 	case issued != nil:
@@ -191,8 +205,8 @@ func later(a, b time.Time) time.Time {
 // tableName names the revocations in a precondition.
 const tableName = "revocations"
 
-// kind takes the name of a person who is revoked, as it was typed.
-func (s *Service) kind(person string) *write.Kind[revocation.Record] {
+// kind takes the search for a person who is revoked, or nil.
+func (s *Service) kind(person *personSearch) *write.Kind[revocation.Record] {
 	type record = revocation.Record
 	return &write.Kind[record]{
 		Table: tableName, Key: (*record).Key, Revision: (*record).LogIndex,
@@ -214,7 +228,7 @@ func (s *Service) kind(person string) *write.Kind[revocation.Record] {
 			if next == nil {
 				return write.ByKey[record](s.cfg.State.DeleteRevocation, old.Key()), s.planDeletion(r, old)
 			}
-			if person != "" {
+			if person != nil {
 				if err := s.planPeople(ctx, r, next, person); err != nil {
 					return nil, err
 				}

@@ -12,12 +12,14 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/logsearch"
+	"countersign.io/countersign/server/internal/rollcall"
 )
 
 // A person's revocation is stored under the name that was typed, and covers whoever logs in under that name. From level
@@ -44,9 +46,61 @@ func coversPerson(r *revocation.Record, p *logsearch.Person) bool {
 	return slices.ContainsFunc(slices.Collect(maps.Keys(p.IDs)), func(id string) bool { return isOf(r, id) })
 }
 
+// personSearch is the name that was typed, and a way to learn who has logged in. The search runs only for a caller who
+// may make the change.
+type personSearch struct {
+	name string
+	run  func(context.Context) (people []*logsearch.Person, gaps []string)
+}
+
+// revokePerson puts the revocation into force under the name, and then adds the people whom the audit logs know by it:
+// first from the members that answer at once, then from all. The store merges the writes, and each is a whole
+// revocation, so a crash leaves one that a repetition completes.
+func (s *Service) revokePerson(ctx context.Context, req *adminv1.CreateRevocationRequest,
+	next revocation.Record) (*adminv1.Revocation, error) {
+	revoke := func(ctx context.Context, run func(context.Context) ([]*logsearch.Person, []string)) (*adminv1.Revocation,
+		error) {
+		return s.commit(ctx, req, next, &personSearch{req.Person, run})
+	}
+	if effects.JudgedAsAWhole(ctx) || s.needsEvidence(&next, req.Person) {
+		return revoke(ctx, s.cfg.Logs.People)
+	}
+	_, err := revoke(ctx, func(context.Context) ([]*logsearch.Person, []string) { return nil, nil })
+	if err != nil {
+		return nil, err
+	}
+	var gaps []string
+	out, err := revoke(ctx, func(ctx context.Context) (people []*logsearch.Person, _ []string) {
+		people, gaps = s.cfg.Logs.People(rollcall.Begin(ctx, rollcall.BriefTime))
+		return people, gaps
+	})
+	if err == nil && len(gaps) > 0 {
+		ctx = rollcall.Begin(ctx, rollcall.ConnectTime-rollcall.BriefTime)
+		out, err = revoke(ctx, s.cfg.Logs.People)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("the sessions under this name are revoked, but not yet those under others: %w", err)
+	}
+	if r, ok := s.cfg.State.Revocation(next.Key()); ok && len(gaps) > 0 {
+		// A further call for the report would wait for the same members again.
+		report, warnings := s.report(ctx, r.Subject())
+		out.Report, out.Warnings = report, append(out.Warnings, warnings...)
+	}
+	return out, nil
+}
+
+// needsEvidence reports whether the audit logs may show that a revocation must be refused.
+func (s *Service) needsEvidence(r *revocation.Record, name string) bool {
+	old, exists := s.cfg.State.Revocation(r.Key())
+	mayUndo := exists && s.shortensBlock(old, r)
+	return mayUndo || !logsearch.FitsID(name) || s.cfg.State.Level() < revocation.LevelPeople
+}
+
 // planPeople adds to a new record all who have had the name.
-func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *revocation.Record, name string) error {
-	people, gaps := s.cfg.Logs.People(ctx)
+func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *revocation.Record,
+	search *personSearch) error {
+	name := search.name
+	people, gaps := search.run(ctx)
 	known := false
 	if old, ok := s.cfg.State.Revocation(r.Key()); ok && !old.Deleted {
 		known = len(old.People) > 0

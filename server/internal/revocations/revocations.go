@@ -131,6 +131,7 @@ func listed(ctx context.Context, r *revocation.Record) bool {
 // DeleteRevocation lets the covered SVIDs count again, and ends a block.
 func (s *Service) DeleteRevocation(ctx context.Context,
 	req *adminv1.RevocationRequest) (*adminv1.DeleteRevocationResponse, error) {
+	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
 	old, err := s.find(ctx, req.Name, false)
 	if err != nil {
 		return nil, err
@@ -146,7 +147,7 @@ func (s *Service) DeleteRevocation(ctx context.Context,
 			return nil, err
 		}
 	}
-	_, warnings, err := write.Commit(ctx, s.cfg.Writes, s.kind(""), old, nil)
+	_, warnings, err := write.Commit(ctx, s.cfg.Writes, s.kind(nil), old, nil)
 	if err != nil {
 		return nil, fmt.Errorf("deleting the revocation: %w", err)
 	}

@@ -3,7 +3,6 @@ package revocations
 import (
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 
 	"countersign.io/countersign/audit"
@@ -79,6 +78,7 @@ func (s *Service) checkScopeMayUndo(ctx context.Context, old, next *revocation.R
 func (s *Service) coversNamesOutside(ctx context.Context, r *revocation.Record,
 	set scope.Set) (outside bool, gaps []string) {
 	now := s.cfg.Now()
+	ctx = logsearch.OfKeptLogs(ctx) // waiting would never close the gap of a member that keeps none
 	gaps = s.cfg.Logs.Search(ctx, func(e *audit.Record) {
 		covered := e.Serial == r.Key() || (e.Subjects[0] == r.Key() && e.Revision < r.LogIndex())
 		names, addresses := strings.Fields(e.Details.Get("dns_names")), strings.Fields(e.Details.Get("ip_addresses"))
@@ -86,5 +86,5 @@ func (s *Service) coversNamesOutside(ctx context.Context, r *revocation.Record,
 			outside = outside || set.CheckSVID(r.ID, names, e.Details.Get("common_name"), addresses) != nil
 		}
 	}, query(now.Add(-identity.MaxX509TTL), r.ID, []audit.Action{audit.MintX509}))
-	return outside, slices.DeleteFunc(gaps, logsearch.FilesAreOff) // waiting would never close such a gap
+	return outside, gaps
 }

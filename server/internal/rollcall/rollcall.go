@@ -19,8 +19,12 @@ type (
 	rollKey  struct{}
 )
 
-// ConnectTime is how long a member usually has to accept a connection.
-const ConnectTime = 2 * time.Second
+const (
+	// ConnectTime is how long a member usually has to accept a connection.
+	ConnectTime = 2 * time.Second
+	// BriefTime is for a first attempt of something urgent, which asks the missing members again afterwards.
+	BriefTime = 200 * time.Millisecond
+)
 
 // roll is what the questions of one call have learned.
 type roll struct {
@@ -32,6 +36,14 @@ type roll struct {
 // not for a call that waits for members to return.
 func Begin(ctx context.Context, limit time.Duration) context.Context {
 	return context.WithValue(ctx, rollKey{}, &roll{limit: limit})
+}
+
+// Ensure is Begin with ConnectTime, unless the call has begun already.
+func Ensure(ctx context.Context) context.Context {
+	if ctx.Value(rollKey{}) != nil {
+		return ctx
+	}
+	return Begin(ctx, ConnectTime)
 }
 
 // MarkAbsent notes that the member did not answer, unless the context ended before the member had its time.
