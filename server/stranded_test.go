@@ -88,6 +88,48 @@ func TestStrandedRecordsAreNamedUntilGone(t *testing.T) {
 	}
 }
 
+func TestDeletedScopeLeavesItsRecordsNamed(t *testing.T) {
+	w, e := newBillingWorld(t)
+	for _, name := range []string{"shop", "payroll"} {
+		w.ok(w.scopes.DeleteScope(t.Context(), &adminv1.ScopeRequest{Name: name}))
+		w.wantStranded(w.root, "entry "+e.Id)
+	}
+	w.ok(w.scopes.CreateScope(t.Context(), teamScope("shop"))) // without /billing
+	w.wantStranded(w.root, "entry "+e.Id)
+	w.ok(w.scopes.DeleteScope(t.Context(), &adminv1.ScopeRequest{Name: "shop"}))
+	w.wantStranded(w.root, "entry "+e.Id)
+	w.ok(adminv1.NewAdminClient(w.root).DeleteEntry(t.Context(), &adminv1.NameRequest{Name: e.Id}))
+	w.wantStranded(w.root)
+}
+
+func TestEveryEditThatStrandsWarns(t *testing.T) {
+	const (
+		entry   = "entries: {spiffe_id: '@/ns/shop/a', selectors: k8s:ns:shop"
+		rule    = "intentions: {id: r, from: '@/a', action: allow, to: "
+		policy  = "secret_policies: {prefix: shop/a, id: '@/a', can: read"
+		account = "acme_accounts: {name: a, spiffe_id: '@/ns/shop/a', dns_names: "
+	)
+	for name, c := range map[string]struct{ before, after string }{
+		"a DNS name":        {entry + "}", entry + ", dns_names: a.example.com}"},
+		"an admin role":     {entry + "}", entry + ", admin_role: reader}"},
+		"a destination":     {rule + "'@/ns/shop/a'}", rule + "'@/b'}"},
+		"a guard":           {policy + "}", policy + ", guarded: true}"},
+		"an account's name": {account + "a.shop.example.org}", account + "a.example.com}"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newScopeWorld(t)
+			said, err := w.applyAs(w.root, c.before, &applyOptions{})
+			if err != nil || strings.Contains(said, "scope-strands") {
+				t.Fatalf("the creation says %s, %v; want no warning of stranding", said, err)
+			}
+			said, err = w.applyAs(w.root, c.after, &applyOptions{})
+			if err != nil || !strings.Contains(said, "scope-strands") {
+				t.Errorf("the edit says %s, %v; want scope-strands", said, err)
+			}
+		})
+	}
+}
+
 func TestStrandedEntryIsWithdrawn(t *testing.T) {
 	const (
 		denial   = "secret_policies: {prefix: x/, id: '@/billing/*', can: read, deny: true}"

@@ -53,6 +53,7 @@ const (
 	kindEpochs
 	kindTombstone
 	kindRenewedToken
+	kindDeletedScope
 )
 
 // kindSecret is no table: see package secretdb. Its records come first in a snapshot, so that Restore can write them
@@ -69,6 +70,7 @@ var tables = []anyTable{
 	&epochsTable,
 	&tombstoneTable,
 	&renewedTokenTable,
+	&deletedScopeTable,
 }
 
 var entryTable = table[entryRecord]{
@@ -324,6 +326,8 @@ const (
 	beginEpoch = "begin_epoch"
 	reportLoss = "report_loss"
 
+	deleteScopeAndList = "delete_scope_and_list"
+
 	adoptRevocations           = "adopt_revocations"
 	banAndRevoke               = "ban_and_revoke"
 	deleteKubeClusterAndRevoke = "delete_kube_cluster_and_revoke"
@@ -430,4 +434,6 @@ var handlers = map[string]handler{
 	deleteKubeClusterAndRevoke: handle(level6, (*applier).deleteKubeClusterAndRevoke),
 
 	renewToken: handle(level6, (*applier).renewToken),
+
+	deleteScopeAndList: handle(level6, (*applier).deleteScopeAndList),
 }

@@ -32,6 +32,8 @@ type Store interface {
 	CreateScope(ctx context.Context, s identity.Scope) (identity.Scope, error)
 	UpdateScope(ctx context.Context, s identity.Scope, ifRevision uint64) (identity.Scope, error)
 	DeleteScope(ctx context.Context, name string) error
+	DeleteScopeAndList(ctx context.Context, name string, stranded, settled []string) error
+	StrandedByDeletion() (map[string][]string, error)
 
 	// for anchors
 	RootHistory() ([]anchor.Certificate, error)

@@ -109,13 +109,17 @@ func (p *plan) compareScopeDefaults(old, k *identity.KubeCluster) {
 	var names []string
 	var affected scope.Set
 	for _, s := range p.view.Scopes() {
-		if namesPods(&identity.Entry{Selectors: s.Selectors}) && outside(&s, k) && !outside(&s, old) {
-			names, affected = append(names, s.Name), append(affected, &s)
+		if !outside(&s, k) {
+			continue
+		}
+		affected = append(affected, &s) // the earlier default may have left some of its entries to it
+		if namesPods(&identity.Entry{Selectors: s.Selectors}) && !outside(&s, old) {
+			names = append(names, s.Name)
 		}
 	}
 	p.warnOf(LocksOut, warning.ScopeDefaults, "its default IDs lie outside these scopes, whose operators then cannot "+
 		"manage entries that match its pods: %s. Add those IDs, or a selector k8s:cluster, to the scopes", names)
-	if len(affected) == 0 {
+	if len(affected) == 0 || (old != nil && old.DefaultID == k.DefaultID) {
 		return
 	}
 	before := scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: p.view.Before.KubeClusters()}

@@ -115,7 +115,7 @@ type plan struct {
 	having    map[identity.Selector][]*identity.Entry // of narrower
 	matchedBy []identity.Selector                     // the last search for entries
 	matched   []*identity.Entry                       // and its result
-	allScopes []identity.Scope                        // of strand
+	allScopes scope.Set                               // of judgeStranding
 }
 
 // newPlan returns a plan without changes, which examines the stored records.
@@ -128,10 +128,8 @@ func (p *plan) judge(c view.Change) Report {
 	p.Report = Report{}
 	if old, next, ok := view.As[identity.Entry](c); ok {
 		p.changeEntry(old, next)
-		p.strandEntry(old, next)
 	} else if old, next, ok := view.As[identity.Intention](c); ok {
 		p.changeRule(old, next)
-		p.strandRule(old, next)
 	} else if old, next, ok := view.As[secret.Policy](c); ok {
 		p.changePolicy(old, next)
 	} else if old, next, _ := view.As[identity.KubeCluster](c); next != nil {
@@ -141,6 +139,7 @@ func (p *plan) judge(c view.Change) Report {
 	} else if old != nil {
 		p.evictAgent(old)
 	}
+	p.judgeStranding(c)
 	return p.Report
 }
 

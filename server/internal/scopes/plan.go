@@ -43,8 +43,7 @@ func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 		Plan: func(_ context.Context, r *effects.Report, old, next *record) (write.Write[record], error) {
 			if next == nil {
 				describeDeletion(r, after, old)
-				records().strand(r, old, &record{})
-				return write.ByKey[record](s.cfg.State.DeleteScope, old.Name), nil
+				return s.planDeletion(r, records(), old)
 			}
 			was, stored := cmp.Or(old, &record{}), *next
 			stored.Since = was.Since

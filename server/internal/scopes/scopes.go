@@ -35,6 +35,7 @@ type State interface {
 	Reader
 	writer
 	Level() uint32
+	StrandedByDeletion() (map[string][]string, error)
 	Entry(id string) (*identity.Entry, bool)
 	Intention(id string) (*identity.Intention, bool)
 }
@@ -43,6 +44,7 @@ type writer interface {
 	CreateScope(ctx context.Context, s identity.Scope) (identity.Scope, error)
 	UpdateScope(ctx context.Context, s identity.Scope, ifRevision uint64) (identity.Scope, error)
 	DeleteScope(ctx context.Context, name string) error
+	DeleteScopeAndList(ctx context.Context, name string, stranded, settled []string) error
 }
 
 // Reader reads the scopes, and the records that bear on one.

@@ -3,6 +3,7 @@ package scopes
 import (
 	"context"
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 	"time"
@@ -14,6 +15,7 @@ import (
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/write"
 )
 
 // This file reports stranded records, which package scope defines.
@@ -39,6 +41,7 @@ type inventory struct {
 	scopes   scope.Set
 	defaults scope.Defaults
 	records  []any
+	swept    bool // see settledScopes
 }
 
 func (s *Service) takeInventory(state Reader, now time.Time) *inventory {
@@ -111,6 +114,45 @@ func (in *inventory) strand(r *effects.Report, old, next *identity.Scope) (liste
 	return listed
 }
 
+// planDeletion keeps the names of the records that a deletion strands, so that check goes on reporting them.
+func (s *Service) planDeletion(r *effects.Report, in *inventory,
+	old *identity.Scope) (write.Write[identity.Scope], error) {
+	earlier, err := s.cfg.State.StrandedByDeletion()
+	if err != nil {
+		return nil, err
+	}
+	with := *old // and with what an earlier scope of its name has left
+	with.Stranded = slices.Sorted(slices.Values(slices.Concat(old.Stranded, earlier[old.Name])))
+	stranded := in.strand(r, &with, &identity.Scope{})
+	if s.cfg.State.Level() < levelStranded {
+		return write.ByKey[identity.Scope](s.cfg.State.DeleteScope, old.Name), nil
+	}
+	settled := in.settledScopes(earlier)
+	return write.ByKey[identity.Scope](func(ctx context.Context, name string) error {
+		return s.cfg.State.DeleteScopeAndList(ctx, name, stranded, settled)
+	}, old.Name), nil
+}
+
+// settledScopes returns the deleted scopes whose stranded records are all gone. It returns each only once, so that the
+// deletions of one batch do not repeat it.
+func (in *inventory) settledScopes(deleted map[string][]string) (settled []string) {
+	if in.swept {
+		return nil
+	}
+	in.swept = true
+	inForce := map[string]bool{}
+	for _, record := range in.records {
+		inForce[scope.NameOf(record)] = true
+	}
+	for name, stranded := range deleted {
+		if !slices.ContainsFunc(stranded, func(record string) bool { return inForce[record] }) {
+			settled = append(settled, name)
+		}
+	}
+	slices.Sort(settled)
+	return settled
+}
+
 // granteeOf returns whom an intention or a policy allows, or "".
 func granteeOf(record any) string {
 	if r, ok := record.(*identity.Intention); ok && r.Action == identity.Allow {
@@ -124,14 +166,26 @@ func granteeOf(record any) string {
 
 // ExamineStranded reports the stranded records. A scoped admin gets those that concern its scopes.
 func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
-	if s == nil || len(s.cfg.State.Scopes()) == 0 {
+	if s == nil {
+		return
+	}
+	deleted, err := s.cfg.State.StrandedByDeletion()
+	if err != nil {
+		x.Add(checkup.Warning, "cluster", "stranded records may be missing here: "+err.Error(), "see the member's log")
+	}
+	if len(deleted) == 0 && len(s.cfg.State.Scopes()) == 0 {
 		return
 	}
 	in := s.takeInventory(s.cfg.State, x.Now)
-	lostBy, bySelector := map[string]*identity.Scope{}, map[identity.Selector]scope.Set{}
+	lostBy, bySelector := map[string]string{}, map[identity.Selector]scope.Set{}
+	for _, team := range slices.Sorted(maps.Keys(deleted)) {
+		for _, name := range deleted[team] {
+			lostBy[name] = "the deletion of scope " + team
+		}
+	}
 	for _, team := range in.scopes {
 		for _, name := range team.Stranded {
-			lostBy[name] = team
+			lostBy[name] = "a change of scope " + team.Name
 		}
 		if n := len(team.Selectors); n > 0 {
 			bySelector[team.Selectors[n-1]] = append(bySelector[team.Selectors[n-1]], team)
@@ -146,8 +200,8 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 			visible = visible || caller.SeesEntry(e.SPIFFEID, e.Selectors)
 			severity, why = in.judgeEntry(e, bySelector)
 		}
-		if team := lostBy[name]; why == "" && team != nil && !in.scopes.Manages(record, in.defaults) {
-			why = "a change of scope " + team.Name + " has left it outside"
+		if cause := lostBy[name]; why == "" && cause != "" && !in.scopes.Manages(record, in.defaults) {
+			why = cause + " has left it outside"
 		}
 		if why == "" || !visible {
 			continue
