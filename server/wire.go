@@ -287,7 +287,7 @@ func (s *Server) makeServices() (err error) {
 		Inventories: s.directory.Inventories, Agents: s.push, Issuer: s.issuance,
 		Withheld: s.issuance.Withheld, ServedIDs: s.issuance.ServedIDs, CheckSecret: s.secrets.CheckSecretAccess,
 		Activity: adapt.AuditOf(c.Audit).Activity,
-		Logs:     logs,
+		Logs:     logs, Credentials: s.access.Credentials(),
 	})
 	if c.Migration != nil {
 		s.migration = migration.New(migration.Config{

@@ -57,9 +57,13 @@ func (q *inquiry) nodeOfEvidence() error {
 		}
 		return q.CheckAgent(a)
 	}
-	// The node's owner has its pods' tokens and its kubelet's credentials, and must not use them without the agent.
-	cluster, name := origin.Value(q.p.Selectors, "k8s:cluster"), origin.Value(q.p.Selectors, "k8s:node-name")
-	if q.cfg.State.NodeBanned(cluster, name) {
+	return q.CheckPodsOfNode(origin.Value(q.p.Selectors, "k8s:cluster"), origin.Value(q.p.Selectors, "k8s:node-name"))
+}
+
+// CheckPodsOfNode refuses the pods of a banned node. The node's owner has its pods' tokens and its kubelet's
+// credentials, and must not use them without the agent.
+func (c *Checker) CheckPodsOfNode(cluster, name string) error {
+	if c.cfg.State.NodeBanned(cluster, name) {
 		return fmt.Errorf(
 			"%w: the agent of node %q of kube cluster %q is banned, and so are the node's pods without an agent",
 			identity.RefusedBanned, name, cluster)

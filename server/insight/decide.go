@@ -5,11 +5,13 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn/origin"
 )
 
 // The records say what would be given. This file asks the services that decide whether it is.
@@ -26,27 +28,81 @@ func (s *Service) withheld(e *identity.Entry, text string) error {
 	return s.cfg.Withheld(e, id)
 }
 
-// agentRefused says why members do not serve the agent that the selectors name, or returns nil.
-func (s *Service) agentRefused(sel []identity.Selector) error {
-	i := slices.IndexFunc(sel, func(x identity.Selector) bool { return x.Name() == "agent:id" })
-	if i < 0 {
+// machineRefused says why members serve no machine that the selectors allow, or returns nil. That takes a banned node,
+// or the refusal of every agent that fits.
+func (s *Service) machineRefused(sel []identity.Selector) error {
+	if err := s.nodeRefused(origin.Value(sel, "k8s:cluster"), origin.Value(sel, "k8s:node-name")); err != nil {
+		return err
+	}
+	if id := origin.Value(sel, "agent:id"); id != "" {
+		if a, ok := s.cfg.State.Agent(id); ok {
+			return s.agentRefused(a)
+		}
 		return nil
 	}
-	a, ok := s.cfg.State.Agent(sel[i].Value())
-	switch {
-	case !ok:
+	wanted := slices.DeleteFunc(slices.Clone(sel), func(x identity.Selector) bool {
+		return !strings.HasPrefix(string(x), "agent:")
+	})
+	if len(wanted) == 0 {
 		return nil
-	case a.Banned:
+	}
+	var refusal error
+	for a := range s.cfg.State.AllAgents() {
+		if slices.ContainsFunc(wanted, func(x identity.Selector) bool { return !slices.Contains(a.Selectors, x) }) {
+			continue
+		}
+		err := s.agentRefused(a)
+		if err == nil {
+			return nil
+		}
+		refusal = cmp.Or(refusal, err)
+	}
+	return refusal
+}
+
+func (s *Service) agentRefused(a *identity.Agent) error {
+	if a.Banned { // the real refusal speaks to the agent
 		return fmt.Errorf("agent %s is banned", cmp.Or(a.Name, a.ID))
 	}
+	if s.cfg.Credentials != nil {
+		if err := s.cfg.Credentials.CheckAgent(a); err != nil {
+			return err
+		}
+	}
 	return s.withheld(nil, a.ID)
+}
+
+// nodeRefused says why the pods of a node get nothing, or returns nil. Without a cluster, the node may be in any.
+func (s *Service) nodeRefused(cluster, node string) (refusal error) {
+	if node == "" || s.cfg.Credentials == nil {
+		return nil
+	}
+	if cluster != "" {
+		return s.cfg.Credentials.CheckPodsOfNode(cluster, node)
+	}
+	for _, k := range s.cfg.State.KubeClusters() {
+		refusal = s.cfg.Credentials.CheckPodsOfNode(k.Name, node)
+		if refusal == nil {
+			break
+		}
+	}
+	return refusal
+}
+
+// servedPods leaves out the pods of banned nodes, and says so.
+func (s *Service) servedPods(d *description, all []*pod) []*pod {
+	served := slices.DeleteFunc(slices.Clone(all), func(p *pod) bool { return s.nodeRefused(p.Cluster, p.Node) != nil })
+	if n := len(all) - len(served); n > 0 {
+		d.Gaps = append(d.Gaps, fmt.Sprintf("pods on banned nodes do not get it, and are not listed (%d)", n))
+	}
+	return served
 }
 
 // decideSource marks a source that does not give the ID now. e is nil if it has no entry.
 func (s *Service) decideSource(x *source, e *identity.Entry, id string) {
 	err := s.withheld(e, id)
 	if err == nil && e != nil {
-		err = s.agentRefused(e.Selectors)
+		err = s.machineRefused(e.Selectors)
 	}
 	if err != nil && !x.Withheld {
 		x.Withheld, x.Why = true, x.Why+", but not now: "+err.Error()

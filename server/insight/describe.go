@@ -98,7 +98,7 @@ func (s *Service) describeFromState(ctx context.Context, d *description) error {
 	if err := s.withheld(nil, d.Id); err != nil {
 		d.Blocked = err.Error()
 	} else {
-		d.Pods = first(d, "pods", pods)
+		d.Pods = first(d, "pods", s.servedPods(d, pods))
 	}
 	for _, a := range first(d, "agents", s.agentsOf(d, pods)) {
 		d.Agents = append(d.Agents, api.AgentToWire(a))

@@ -67,7 +67,7 @@ func (s *Service) ExplainEntries(ctx context.Context,
 				out.Refusal = "no entry matches"
 			}
 		}
-		if err := s.agentRefused(w.selectors); err != nil {
+		if err := s.machineRefused(w.selectors); err != nil {
 			out.SpiffeIds, out.Refusal = nil, err.Error()
 		}
 		resp.Workloads = append(resp.Workloads, out)

@@ -20,6 +20,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/directory"
@@ -58,6 +59,8 @@ type Config struct {
 	Withheld    func(*identity.Entry, spiffeid.ID) error
 	ServedIDs   func([]identity.Selector) []string
 	CheckSecret func(context.Context, *adminv1.CheckSecretAccessRequest) (*adminv1.CheckSecretAccessResponse, error)
+	// Credentials decides which machines are served. If it is nil, only an agent's own ban counts.
+	Credentials *authn.Checker
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
