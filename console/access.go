@@ -18,7 +18,17 @@ func withinPage[T any](r request, path string, all []T, next string) listing[T] 
 func loadRevocations(ctx context.Context, r request) (any, error) {
 	res, err := adminv1.NewRevocationsClient(r.conn).ListRevocations(ctx,
 		&adminv1.ListRevocationsRequest{PageToken: r.field("after")})
-	return withinPage(r, "revocations", res.GetRevocations(), res.GetNextPageToken()), err
+	shown := withinPage(r, "revocations", res.GetRevocations(), res.GetNextPageToken())
+	var ids []string
+	for _, row := range shown.Rows {
+		ids = append(ids, row.SpiffeId)
+	}
+	return revocationList{shown, r.agentNames(ctx, ids)}, err
+}
+
+type revocationList struct {
+	listing[*adminv1.Revocation]
+	Names map[string]string // of agents, by ID
 }
 
 func loadScopes(ctx context.Context, r request) (any, error) {

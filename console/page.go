@@ -24,6 +24,8 @@ type page struct {
 	nav string
 	// subject is the query parameter that names what the page is about. It appears below the title.
 	subject string
+	// named says that the first part loads the subject, whose name then takes the place of its ID.
+	named bool
 	// form names a template above the parts, whose dot is the url.Values of the query. It is never rendered again, so
 	// what the operator types stays.
 	form  string

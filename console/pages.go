@@ -45,7 +45,7 @@ func otherPages() []page {
 		{path: "agents", title: "Agents", parts: []part{
 			{name: "agent-list", title: "All agents", on: []kind{onAgents, onTime}, load: loadAgents},
 		}},
-		{path: "agent", title: "Agent", nav: "agents", subject: "id", parts: []part{
+		{path: "agent", title: "Agent", nav: "agents", subject: "id", named: true, parts: []part{
 			{name: "agent", title: "State", on: []kind{onAgents, onTime}, load: loadAgent},
 			{
 				name: "agent-workloads", title: "Workloads", costly: true, on: []kind{onAgents, onTime},
@@ -60,7 +60,7 @@ func otherPages() []page {
 			{name: "rule-verdict", title: "Explanation", on: []kind{onRules, onRevocations, onTime}, load: loadVerdict},
 			{name: "rule-list", title: "Who may call whom", on: []kind{onRules}, load: loadRules},
 		}},
-		{path: "rule", title: "Rule", nav: "rules", subject: "id", parts: []part{
+		{path: "rule", title: "Rule", nav: "rules", subject: "id", named: true, parts: []part{
 			{name: "rule", title: "What it says", half: true, on: []kind{onRules}, load: loadRule},
 			{
 				name: "rule-delivery", title: "Who enforces it", half: true, load: loadRuleDelivery,
@@ -102,10 +102,10 @@ func otherPages() []page {
 func pageFuncs() template.FuncMap {
 	return template.FuncMap{
 		"agentState": words.AgentState, "agentNode": words.AgentNode, "privileges": words.Privileges,
-		"federationState": words.FederationState, "decision": words.Decision, "intention": api.IntentionFromWire,
+		"federationState": words.FederationState, "intention": api.IntentionFromWire,
 		"shortDuration": shortDuration, "mismatch": words.Mismatch, "workloadName": workloadName,
 		"explainLink": explainLink, "ruleText": ruleText, "withoutScheme": withoutScheme, "unmatched": unmatched,
-		"ruleName":       ruleName,
+		"ruleName": ruleName, "agentName": agentName,
 		"sentence":       auditwords.OfEvent,
 		"isDefaultEntry": func(id string) bool { return (&identity.Entry{ID: id}).IsDefault() },
 		"nameLink":       nameLink, "commandOn": commandOn, "list": func(s ...string) []string { return s },
@@ -117,8 +117,7 @@ func nameLink(name string) string {
 	if !exactID(name) {
 		return ""
 	}
-	_, path, _ := strings.Cut(strings.TrimPrefix(name, "spiffe://"), "/")
-	if strings.HasPrefix(path, "countersign/agent/") {
+	if isAgentID(name) {
 		return link("agent", "id", name)
 	}
 	return link("identity", "id", name)

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"html/template"
-	"regexp"
 	"strconv"
 	"strings"
 
@@ -109,16 +108,17 @@ func loadRuleDelivery(ctx context.Context, r request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return adminv1.NewIntentionsClient(r.conn).IntentionStatus(ctx, &adminv1.IntentionStatusRequest{Ids: []string{id}})
+	res, err := adminv1.NewIntentionsClient(r.conn).IntentionStatus(ctx,
+		&adminv1.IntentionStatusRequest{Ids: []string{id}})
+	out := ruleDelivery{IntentionStatusResponse: res}
+	for _, st := range res.GetStatuses() {
+		out.Rules, out.Names = r.ruleNames(ctx, st.BeatenBy), r.agentNames(ctx, st.Waiting)
+	}
+	return out, err
 }
 
-// randomID matches the IDs that members choose.
-var randomID = regexp.MustCompile(`^[A-Z2-7]{26}$`)
-
-// ruleName returns the name that a rule's author gave it, or else what it says.
-func ruleName(r *meshv1.Intention) string {
-	if randomID.MatchString(r.GetId()) {
-		return ruleText(r)
-	}
-	return r.GetId()
+// ruleDelivery has the names of the rules and the agents that a status gives by ID.
+type ruleDelivery struct {
+	*adminv1.IntentionStatusResponse
+	Rules, Names map[string]string
 }

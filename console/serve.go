@@ -1,6 +1,8 @@
 package console
 
 import (
+	"cmp"
+	"context"
 	"html/template"
 	"io"
 	"io/fs"
@@ -14,6 +16,9 @@ import (
 
 // firstPaint is how long a page waits for its parts. A slower part arrives as an event.
 const firstPaint = 60 * time.Millisecond
+
+// nameTime is how long a page waits for the name in its heading.
+const nameTime = 500 * time.Millisecond
 
 // waitKey in a query makes the page wait for all parts. A browser without JavaScript is sent there.
 const waitKey = "wait"
@@ -150,6 +155,9 @@ func (c *Console) servePage(w http.ResponseWriter, r *http.Request, p page, quer
 	for _, part := range p.parts {
 		loads = append(loads, c.loads.fresh(source{p.path, part, query}))
 	}
+	if p.named {
+		l.Subject = cmp.Or(awaitName(r.Context(), loads[0]), l.Subject)
+	}
 	var late <-chan time.Time
 	if !wait {
 		late = time.After(firstPaint)
@@ -175,6 +183,18 @@ waiting:
 		l.Wait = p.path + "?" + whole.Encode()
 	}
 	c.write(w, http.StatusOK, "layout", l)
+}
+
+// awaitName returns the name of what a part loads, or "" if that is late. No event changes a page's heading.
+func awaitName(ctx context.Context, ld *load) string {
+	ctx, cancel := context.WithTimeout(ctx, nameTime)
+	defer cancel()
+	select {
+	case <-ld.done:
+		return nameOf(ld.data)
+	case <-ctx.Done():
+		return ""
+	}
 }
 
 // section is the dot of the template "part".

@@ -1,0 +1,69 @@
+package console
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+)
+
+const (
+	someRule  = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
+	someAgent = "spiffe://example.org/countersign/agent/join/" + someRule
+)
+
+var (
+	namelessRule = &meshv1.Intention{
+		Id: someRule, From: "spiffe://example.org/a", To: "spiffe://example.org/b", Action: "deny",
+	}
+	namedAgent = &adminv1.Agent{Id: someAgent, Name: "web-1"}
+)
+
+func TestPagesShowNamesInPlaceOfIDs(t *testing.T) {
+	answers := map[string]proto.Message{
+		"GetIntention": namelessRule,
+		"ListAgents":   &adminv1.ListAgentsResponse{Agents: []*adminv1.Agent{namedAgent}},
+		"ListRevocations": &adminv1.ListRevocationsResponse{
+			Revocations: []*adminv1.Revocation{{Name: someAgent, SpiffeId: someAgent, Kind: "ban"}},
+		},
+		"IntentionStatus": &adminv1.IntentionStatusResponse{Statuses: []*adminv1.IntentionStatusResponse_Status{
+			{BeatenBy: []string{someRule}, Waiting: []string{someAgent}},
+		}},
+		"ExplainIntention": &adminv1.ExplainIntentionResponse{
+			Decision: &adminv1.ExplainIntentionResponse_Decision{Verdict: "denied", Rule: someRule},
+			Rules:    []*adminv1.ExplainIntentionResponse_Rule{{Intention: namelessRule}},
+		},
+	}
+	api := func(method string, _, res proto.Message) error {
+		if answer, ok := answers[method]; ok {
+			proto.Merge(res, answer)
+		}
+		return nil
+	}
+	const ruleLink, agentLink = ">deny all calls from /a to /b</a>", ">web-1</a>"
+	for address, want := range map[string][]string{
+		"revocations": {agentLink}, "rule?id=r": {ruleLink, agentLink},
+		"rules?from=spiffe://example.org/a&to=spiffe://example.org/b": {"(deny all calls from /a to /b)"},
+	} {
+		got := pageViewer(t)(api, address).raw
+		for _, text := range want {
+			if !strings.Contains(got, text) || strings.Contains(got, someRule+"</a>") {
+				t.Errorf("%s shows %s, want %s and no link that reads as an ID", address, got, text)
+			}
+		}
+	}
+}
+
+func TestHeadingsHaveNames(t *testing.T) {
+	withRig(t, func(r *rig) {
+		r.member.set("GetAgent", namedAgent)
+		r.member.set("GetIntention", namelessRule)
+		r.enter()
+		r.expect(http.StatusOK, `"subject">web-1<`, r.base+"agent?id="+someAgent)
+		r.expect(http.StatusOK, `"subject">deny all calls from /a to /b<`, r.base+"rule?id="+someRule)
+	})
+}
