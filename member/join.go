@@ -57,22 +57,30 @@ func newCluster(c *config.Server) (datadir.Origin, error) {
 	return datadir.Origin{Keyring: keyring, Bootstrap: true}, err
 }
 
-// joinByToken spends the token at the first member that answers.
-func (m *member) joinByToken(ctx context.Context, d *datadir.Dir) (datadir.Origin, error) {
-	c := m.c
+func readJoinToken(ctx context.Context, c *config.Server) (node.Token, error) {
 	raw, err := durable.ReadPrivate(ctx, c.JoinTokenFile, node.MaxTokenString+2)
 	if err != nil {
-		return datadir.Origin{}, fmt.Errorf("reading join_token_file: %w", err)
+		return node.Token{}, fmt.Errorf("reading join_token_file: %w", err)
 	}
 	t, err := node.ParseToken(string(textfile.Value(raw)))
 	clear(raw)
 	if err != nil {
-		return datadir.Origin{}, fmt.Errorf("reading join_token_file %s: %w", c.JoinTokenFile, err)
+		return node.Token{}, fmt.Errorf("reading join_token_file %s: %w", c.JoinTokenFile, err)
 	}
 	if t.Purpose != identity.JoinServer {
-		return datadir.Origin{}, fmt.Errorf(
+		return node.Token{}, fmt.Errorf(
 			"%w: the token in %s admits an %s: make one with countersign token create --server",
 			identity.ErrInvalid, c.JoinTokenFile, t.Purpose)
+	}
+	return t, nil
+}
+
+// joinByToken spends the token at the first member that answers.
+func (m *member) joinByToken(ctx context.Context, d *datadir.Dir) (datadir.Origin, error) {
+	c := m.c
+	t, err := readJoinToken(ctx, c)
+	if err != nil {
+		return datadir.Origin{}, err
 	}
 	tlsConf, err := mtls.Pinned(t.Pin, d.TrustDomain)
 	if err != nil {

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/keys/hsm"
+	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/seal"
@@ -53,17 +54,35 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 		note("data_dir", durable.PrivateDir(c.DataDir))
 	}
 	note("data_dir", writable(c.DataDir))
-	doubt("admin_socket", writable(filepath.Dir(c.AdminSocket)))
+	note("admin_socket", writable(filepath.Dir(c.AdminSocket)))
 	if f := c.Audit.File; f != nil && !f.Off && filepath.Dir(f.Dir) != c.DataDir {
-		doubt("audit.file.dir", writable(f.Dir))
+		note("audit.file.dir", writable(f.Dir))
 	}
 	if filepath.IsAbs(c.Backup.Dir) {
 		doubt("backup.dir", writable(c.Backup.Dir))
 	}
 	_, _, err := sealkey.Options(c) // its client has not logged in, so there is nothing to close
-	doubt("seal", err)
+	faults = append(faults, err)
+	if v := c.CA.Upstream.Vault; v != nil {
+		_, err := vault.New(sealkey.VaultConfig(&v.Vault))
+		note("ca.upstream.vault", err)
+	}
+	faults = append(faults, preflightJoin(ctx, c))
 	note("seal.key", preflightKEK(ctx, c, writable))
 	return slices.DeleteFunc(append(faults, m.close()), func(err error) bool { return err == nil }), doubts
+}
+
+// preflightJoin reads the join token of a member that still needs it. It leaves a pipe alone, which has it only once.
+func preflightJoin(ctx context.Context, c *config.Server) error {
+	_, notJoined := os.Stat(filepath.Join(c.DataDir, "member.json"))
+	if c.JoinTokenFile == "" || durable.IsStdin(c.JoinTokenFile) || !errors.Is(notJoined, fs.ErrNotExist) {
+		return nil
+	}
+	if info, err := os.Stat(c.JoinTokenFile); err == nil && !info.Mode().IsRegular() {
+		return nil
+	}
+	_, err := readJoinToken(ctx, c)
+	return err
 }
 
 // preflightKEK opens a key in a file. It does not log in to an HSM, which counts wrong PINs.

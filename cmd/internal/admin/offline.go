@@ -23,7 +23,8 @@ func preflight(ctx context.Context, r *configcheck.Report) error {
 		r.NotChecked = append(r.NotChecked, "the agent's start: run countersign-agent config check")
 		return nil
 	}
-	r.NotChecked = append(r.NotChecked, "keys in an HSM, a KMS or Vault, the join token, and the stored state")
+	r.NotChecked = append(r.NotChecked,
+		"keys in an HSM, a KMS or Vault, whether the join token is still valid, and the stored state")
 	return service.Inspect(ctx, "countersign", r.File, r.Member.DataDir, func(v service.View) error {
 		faults, doubts := member.Preflight(ctx, r.Member, v.Writable)
 		return r.Judge(faults, doubts, v.Exact)

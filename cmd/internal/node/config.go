@@ -18,6 +18,6 @@ func preflight(ctx context.Context, r *configcheck.Report) error {
 	}
 	return service.Inspect(ctx, "countersign-agent", r.File, home, func(v service.View) error {
 		faults, doubts := runagent.Preflight(ctx, r.Agent, v.Writable)
-		return r.Judge(faults, doubts, false) // an agent's evidence often arrives after its configuration
+		return r.Judge(faults, doubts, v.Exact)
 	})
 }

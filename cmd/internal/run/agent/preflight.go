@@ -2,7 +2,9 @@ package agent
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -16,7 +18,14 @@ import (
 func Preflight(ctx context.Context, c *config.Agent, writable func(dir string) error) (faults, doubts []error) {
 	note := func(setting string, err error) {
 		if err != nil {
-			doubts = append(doubts, fmt.Errorf("%s: %w", setting, err))
+			faults = append(faults, fmt.Errorf("%s: %w", setting, err))
+		}
+	}
+	noteEvidence := func(err error) {
+		if errors.Is(err, fs.ErrNotExist) { // it often arrives after the configuration
+			doubts = append(doubts, err)
+		} else {
+			faults = append(faults, err)
 		}
 	}
 	token := c.Attest.JoinTokenFile
@@ -30,12 +39,12 @@ func Preflight(ctx context.Context, c *config.Agent, writable func(dir string) e
 		case c.Attest.Cloud != nil, os.IsPermission(keyErr): // the service has its own environment, and may have joined
 			doubts = append(doubts, err)
 		default:
-			faults = append(faults, err)
+			noteEvidence(err)
 		}
 	}
 	if x := c.Attest.X509Pop; x != nil {
 		if _, _, err := loadPair(x.CertFile, x.KeyFile); err != nil {
-			faults = append(faults, fmt.Errorf("attest.x509pop: %w", err))
+			noteEvidence(fmt.Errorf("attest.x509pop: %w", err))
 		}
 	}
 	note("socket", writable(filepath.Dir(c.Socket)))
