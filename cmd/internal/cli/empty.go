@@ -26,7 +26,11 @@ var narrowingFlags = []string{
 }
 
 // refuseEmpty fails for an empty value, as of an unset variable, that would widen what a command does.
-func refuseEmpty(cmd *cobra.Command) (err error) {
+// No argument may be empty, except those that exec passes on to a program.
+func refuseEmpty(cmd *cobra.Command, args []string) (err error) {
+	if i := slices.Index(args, ""); i >= 0 && (i == 0 || cmd.Name() != "exec") {
+		return fmt.Errorf("argument %d is empty: give it a value", i+1)
+	}
 	cmd.Flags().Visit(func(f *pflag.Flag) {
 		if widens(cmd, f) {
 			err = fmt.Errorf("--%s is empty: give it a value, or leave it out", f.Name)
@@ -41,6 +45,11 @@ func widens(cmd *cobra.Command, f *pflag.Flag) bool {
 		filters := strings.HasPrefix(f.Usage, "only ")
 		narrows := cmd.Root().Name() == "countersign" && slices.Contains(narrowingFlags, f.Name)
 		return (filters || narrows) && f.Value.Type() == "string" && strings.TrimSpace(f.Value.String()) == ""
+	}
+	if f.Value.Type() == "stringArray" {
+		values := list.GetSlice()
+		clears := f.Name == "jwt-claim" && len(values) == 1
+		return !clears && slices.ContainsFunc(values, func(v string) bool { return strings.TrimSpace(v) == "" })
 	}
 	clears := (cmd.Name() == "update" || cmd.Name() == "add") && len(list.GetSlice()) == 0 && f.Name != "add-selector"
 	return f.Annotations[gotEmpty] != nil && !clears && !slices.Contains(grantingLists, f.Name)

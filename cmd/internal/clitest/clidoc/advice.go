@@ -1,25 +1,30 @@
 package clidoc
 
 import (
+	"cmp"
+	"go/ast"
+	"go/parser"
+	"go/token"
 	"io/fs"
 	"os"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 )
 
 // notVerbs follow the name of a group of commands in a sentence, or in the label of a signature or key.
 var notVerbs = []string{"and", "manages", "checkpoint", "fingerprint", "lasting", "message"}
 
-// CheckAdvice checks each call of the program in the strings of the product: its command and its flags must exist.
-// A sentence may go on after a call, so arguments are not counted.
+// CheckAdvice checks each call of the program in the strings of the product. Its command and flags must exist, and the
+// command must take its arguments. Only a sentence that names a command and nothing more may leave them out.
 func CheckAdvice(t *testing.T, root *cobra.Command) {
 	t.Helper()
-	joints := regexp.MustCompile(`"\s*\+\s*"|(?m)^\s*//.*`)
-	call := regexp.MustCompile(`[ "(]` + root.Name() + `((?: [a-z][a-z0-9-]*)+)((?: [-%A-Z][-%\w./=]*)*)`)
+	call := regexp.MustCompile(`(?:^|[ "(])` + root.Name() + `((?: [a-z][a-z0-9-]*)+)`)
 	source, calls := os.DirFS("../../.."), 0
 	err := fs.WalkDir(source, ".", func(path string, _ fs.DirEntry, err error) error {
 		if path == "integration" {
@@ -28,25 +33,21 @@ func CheckAdvice(t *testing.T, root *cobra.Command) {
 		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
 			return err
 		}
-		text, err := fs.ReadFile(source, path)
-		if !strings.Contains(string(text), root.Name()+" ") {
+		code, err := fs.ReadFile(source, path)
+		if !strings.Contains(string(code), root.Name()+" ") {
 			return err
 		}
-		for _, found := range call.FindAllStringSubmatch(joints.ReplaceAllString(string(text), ""), -1) {
-			cmd, rest, _ := root.Find(strings.Fields(found[1]))
-			if cmd == root { // the program's name in a sentence
-				continue
-			}
-			calls++
-			if !cmd.Runnable() && len(rest) > 0 && !slices.Contains(notVerbs, rest[0]) {
-				t.Errorf("%s: %s: there is no such command", path, found[0])
-			}
-			for word := range strings.FieldsSeq(found[2]) {
-				name, isFlag := strings.CutPrefix(strings.TrimRight(word, "."), "--")
-				name, _, _ = strings.Cut(name, "=")
-				literal := name != "" && name != "help" && !strings.Contains(name, "%")
-				if isFlag && literal && cmd.Runnable() && cmd.Flag(name) == nil {
-					t.Errorf("%s: %s: there is no flag --%s", path, found[0], name)
+		texts, err := textsOf(code)
+		for _, text := range texts {
+			for _, at := range call.FindAllStringSubmatchIndex(text.value, -1) {
+				line, _, _ := strings.Cut(strings.ReplaceAll(text.value[at[2]:], "\\\n", ""), "\n")
+				cmd, rest, _ := root.Find(strings.Fields(text.value[at[2]:at[3]]))
+				if cmd == root { // the program's name in a sentence
+					continue
+				}
+				calls++
+				if fault := judgeCall(cmd, rest, line, text.pasted); fault != "" {
+					t.Errorf("%s: %s%s: %s", path, root.Name(), line, fault)
 				}
 			}
 		}
@@ -55,4 +56,108 @@ func CheckAdvice(t *testing.T, root *cobra.Command) {
 	if err != nil || calls < 20 {
 		t.Errorf("found %d calls of %s, want 20 or more: %v", calls, root.Name(), err)
 	}
+}
+
+// text is a string of the product. %s stands for each part that is not constant.
+type text struct {
+	value  string
+	pasted bool // it is the command of a finding
+}
+
+func textsOf(code []byte) (all []text, _ error) {
+	file, err := parser.ParseFile(token.NewFileSet(), "", code, parser.SkipObjectResolution)
+	if err != nil {
+		return nil, err
+	}
+	ast.Inspect(file, func(n ast.Node) bool {
+		switch n := n.(type) {
+		case *ast.CallExpr:
+			if method, ok := n.Fun.(*ast.SelectorExpr); ok && method.Sel.Name == "Command" && len(n.Args) == 1 {
+				all = append(all, text{joined(n.Args[0]), true})
+			}
+		case *ast.BinaryExpr:
+			if value := joined(n); value != "%s" {
+				all = append(all, text{value: value})
+				return false
+			}
+		case *ast.BasicLit:
+			all = append(all, text{value: joined(n)})
+		}
+		return true
+	})
+	return all, nil
+}
+
+func joined(e ast.Expr) string {
+	if sum, ok := e.(*ast.BinaryExpr); ok && sum.Op == token.ADD {
+		return joined(sum.X) + joined(sum.Y)
+	}
+	if literal, ok := e.(*ast.BasicLit); ok && literal.Kind == token.STRING {
+		value, _ := strconv.Unquote(literal.Value) // the parser has accepted it
+		return value
+	}
+	return "%s"
+}
+
+var (
+	shellWord = regexp.MustCompile(`(?:'[^']*'|"[^"]*"|\S)+`)
+	// plainWord may be an argument, or the sentence going on.
+	plainWord = regexp.MustCompile(`^[a-z][a-z']*$`)
+	notAWord  = regexp.MustCompile(`^(?:[#|<>&(]|2>|--$)`)
+)
+
+// judgeCall says what is wrong with the call of cmd that a line begins with. rest has the plain words after its name.
+func judgeCall(cmd *cobra.Command, rest []string, line string, pasted bool) (fault string) {
+	if !cmd.Runnable() {
+		if len(rest) > 0 && !slices.Contains(notVerbs, rest[0]) {
+			return "there is no such command"
+		}
+		return ""
+	}
+	words := shellWord.FindAllString(line, -1)
+	depth := strings.Count(cmd.CommandPath(), " ")
+	least, most, hasFlags := 0, 0, false
+	ended := words[depth-1] != strings.TrimRight(words[depth-1], `.,;:)"`)
+	for i := depth; i < len(words) && !ended && !notAWord.MatchString(words[i]); i++ {
+		word := strings.TrimRight(words[i], `.,;:)`)
+		switch {
+		case word == "--help", word == "--%s", cmd.Name() == "exec":
+			return ""
+		case len(word) > 1 && word[0] == '-':
+			name, _, hasValue := strings.Cut(strings.Trim(word, `-"`), "=")
+			f := flagOf(cmd, name)
+			if f == nil {
+				return "there is no flag " + word
+			}
+			hasFlags = true
+			if f.NoOptDefVal == "" && !hasValue && word == words[i] && i+1 < len(words) {
+				i++
+			}
+		case plainWord.MatchString(word):
+			most++
+			ended = !pasted && (i+1 == len(words) || !strings.HasPrefix(words[i+1], "--"))
+		case strings.HasPrefix(word, "%") && most > 0: // it may also be flags, or nothing
+			most++
+		default:
+			least, most = least+1, most+1
+		}
+		ended = ended || words[i] != strings.TrimRight(words[i], `.,;:)`)
+	}
+	if least == 0 && !hasFlags && !pasted {
+		return ""
+	}
+	var err error
+	for n := least; n <= most; n++ {
+		if err = cmd.ValidateArgs(slices.Repeat([]string{"a"}, n)); err == nil {
+			return ""
+		}
+	}
+	return err.Error()
+}
+
+func flagOf(cmd *cobra.Command, name string) *pflag.Flag {
+	if len(name) > 1 {
+		return cmd.Flag(name)
+	}
+	return cmp.Or(cmd.LocalFlags().ShorthandLookup(name), cmd.InheritedFlags().ShorthandLookup(name))
 }

@@ -12,26 +12,38 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 )
 
-// CheckEmptyValues gives an empty value to each filter and comma list of a program, which must refuse it. harmless
-// names the lists in which an item less widens nothing.
+// CheckEmptyValues gives an empty value to each argument, filter and repeatable flag of a program, which must refuse
+// it. harmless names the comma lists in which an item less widens nothing.
 func CheckEmptyValues(t *testing.T, newRoot func() *cobra.Command, harmless string) {
 	t.Helper()
 	for i, leaf := range Leaves(newRoot()) {
-		leaf.LocalFlags().VisitAll(func(f *pflag.Flag) {
-			filter := f.Value.Type() == "string" && strings.HasPrefix(f.Usage, "only ")
-			list := f.Value.Type() == "stringSlice" && !slices.Contains(strings.Fields(harmless), f.Name)
-			if !filter && !list {
-				return
-			}
-			root, path := newRoot(), strings.Fields(leaf.CommandPath())[1:]
+		wantRefusal := func(what string, args ...string) {
+			root := newRoot()
 			Leaves(root)[i].RunE = func(*cobra.Command, []string) error { return nil }
-			if list {
-				path = append(path, "--"+f.Name, "a")
-			}
 			var out strings.Builder
-			cli.Execute(root, append(path, "--"+f.Name, ""), io.Discard, &out)
-			if !strings.Contains(out.String(), "--"+f.Name) || !strings.Contains(out.String(), " is empty") {
-				t.Errorf("%s --%s '' printed %q, want a refusal", leaf.CommandPath(), f.Name, &out)
+			cli.Execute(root, append(strings.Fields(leaf.CommandPath())[1:], args...), io.Discard, &out)
+			if !strings.Contains(out.String(), what) || !strings.Contains(out.String(), " is empty") {
+				t.Errorf("%s %q printed %q, want a refusal", leaf.CommandPath(), args, &out)
+			}
+		}
+		if leaf.ValidateArgs([]string{"a"}) == nil {
+			wantRefusal("argument 1", "")
+		}
+		if leaf.ValidateArgs([]string{"a", "a"}) == nil && leaf.Name() != "exec" {
+			wantRefusal("argument 2", "a", "")
+		}
+		leaf.LocalFlags().VisitAll(func(f *pflag.Flag) {
+			flag := "--" + f.Name
+			switch kind := f.Value.Type(); {
+			case kind == "string" && strings.HasPrefix(f.Usage, "only "):
+				wantRefusal(flag, flag, "")
+			case kind == "stringSlice" && !slices.Contains(strings.Fields(harmless), f.Name):
+				wantRefusal(flag, flag, "a", flag, "")
+			case kind == "stringArray":
+				wantRefusal(flag, flag, "a", flag, "")
+				if !strings.Contains(f.Usage, "'' removes") {
+					wantRefusal(flag, flag, "")
+				}
 			}
 		})
 	}
