@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/internal/effects"
 )
 
 // AddDatabase stores settings that it has tested.
@@ -68,6 +69,9 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: database %s was not stored: %v", identity.ErrPrecondition, name, err)
+	}
+	if err := effects.RefuseIfStrict(ctx, warnings); err != nil {
+		return nil, err
 	}
 	if err := s.checkMove(name, old, c, req.Moved); err != nil { // the test took time
 		return nil, err

@@ -108,11 +108,15 @@ func removeACMEClient(ctx context.Context, c adminv1.ACMEClient, account, client
 	if _, err := c.RemoveACMEClient(ctx, &adminv1.RemoveACMEClientRequest{Name: account, Client: client}); err != nil {
 		return nil, err
 	}
+	return mayJoinAgain(ctx, c, account), nil
+}
+
+func mayJoinAgain(ctx context.Context, c adminv1.ACMEClient, account string) (warnings []string) {
 	if x, err := c.GetACMEAccount(ctx, &adminv1.GetACMEAccountRequest{Name: account}); err == nil && !x.KeyUsable {
-		return nil, nil
+		return nil
 	}
 	return []string{"a host that has the account's binding key may join again, and some do so by themselves: " +
-		"replace the key with countersign acme account rekey " + account + " --keep-clients"}, nil
+		"replace the key with countersign acme account rekey " + account + " --keep-clients"}
 }
 
 func (a *admin) acmeClientDelete() *cobra.Command {
@@ -132,6 +136,14 @@ If the binding key still works and the host may have it, first run countersign a
 					identity.ErrNotFound, args[0])
 			}
 			return a.callACME(cmd, func(ctx context.Context, c adminv1.ACMEClient) error {
+				if callsStrictly(cmd) {
+					if _, err := c.GetACMEAccount(ctx, &adminv1.GetACMEAccountRequest{Name: account}); err != nil {
+						return err
+					}
+					if err := warnFirst(cmd, mayJoinAgain(ctx, c, account)...); err != nil {
+						return err
+					}
+				}
 				warnings, err := removeACMEClient(ctx, c, account, client)
 				warn(cmd, warnings...)
 				return err

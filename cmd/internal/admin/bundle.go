@@ -298,7 +298,9 @@ replaced, and the stored JWT keys are kept.`,
 				if err != nil {
 					return fmt.Errorf("reading --file %s: %w", file, err)
 				}
-				warnOfDates(cmd, b)
+				if err := warnOfDates(cmd, b); err != nil {
+					return err
+				}
 				res, err := c.UpdateFederation(ctx, &adminv1.PutFederationRequest{
 					TrustDomain: td.Name(), Url: old.Url, Profile: old.Profile, EndpointId: old.EndpointId,
 					Revision: old.Revision, Bundle: b, DryRun: dry,
@@ -322,16 +324,18 @@ replaced, and the stored JWT keys are kept.`,
 	return cmd
 }
 
-// warnOfDates names each authority of a bundle that is not valid now. It refuses none, because a partner's bundle may
-// hold its previous or its next root.
-func warnOfDates(cmd *cobra.Command, b *workloadv1.Bundle) {
+// warnOfDates names each authority of a bundle that is not valid now. Only --strict refuses it, because a partner's
+// bundle may hold its previous or its next root.
+func warnOfDates(cmd *cobra.Command, b *workloadv1.Bundle) error {
+	var warnings []string
 	for i, der := range b.GetX509Authorities() {
 		if c, err := x509.ParseCertificate(der); err == nil {
 			if err := certfile.CheckDates(c, time.Now()); err != nil {
-				cli.Linef(cmd.ErrOrStderr(), "warning: X.509 authority %d vouches for nobody now: %v", i+1, err)
+				warnings = append(warnings, fmt.Sprintf("X.509 authority %d vouches for nobody now: %v", i+1, err))
 			}
 		}
 	}
+	return warnFirst(cmd, warnings...)
 }
 
 // readBundle reads a bundle for another trust domain.

@@ -63,10 +63,8 @@ func (a *admin) connectFor(cmd *cobra.Command, timeout time.Duration,
 		return err
 	}
 	defer l.Close()
-	if callsStrictly(cmd) {
-		if ctx, err = client.Strictly(ctx, l.Conn); err != nil {
-			return l.Explain(err)
-		}
+	if ctx, err = withStrict(ctx, cmd, l.Conn); err != nil {
+		return l.Explain(err)
 	}
 	return l.Explain(f(a.allowStale(ctx), l.Conn))
 }

@@ -224,7 +224,9 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 				return fmt.Errorf("reading --bundle-file: %w", err)
 			}
 			req.Bundle = api.BundleToWire(b)
-			warnOfDates(cmd, req.Bundle)
+			if err := warnOfDates(cmd, req.Bundle); err != nil {
+				return err
+			}
 		}
 		return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
 			put := c.CreateFederation

@@ -7,11 +7,9 @@ import (
 	"testing"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/clitest/clidoc"
-	"countersign.io/countersign/server/rpc"
 )
 
 func pathOf(c *cobra.Command) string { return strings.TrimPrefix(c.CommandPath(), "countersign ") }
@@ -97,19 +95,7 @@ var operations = []string{
 // TestGrammarOfDryRuns goes by the members' own table of calls: a command that makes a change has --dry-run, and then
 // makes none.
 func TestGrammarOfDryRuns(t *testing.T) {
-	changes := make(chan string, 100)
-	observedMember(t, "a", "", func(method string, req proto.Message) {
-		f := req.ProtoReflect().Descriptor().Fields().ByName("dry_run")
-		if dry := f != nil && req.ProtoReflect().Get(f).Bool(); !dry && rpc.RowOf(method).Mode == rpc.AuditChange {
-			changes <- method
-		}
-	})
-	made := func() (methods []string) {
-		for len(changes) > 0 {
-			methods = append(methods, <-changes)
-		}
-		return methods
-	}
+	made := observeChanges(t)
 	root, changing := newRoot(), 0
 	walk(t, "a", "json", func(path string, _ int, _, _ string) {
 		c := subcommand(root, path)

@@ -1,30 +1,77 @@
 package admin
 
-import "github.com/spf13/cobra"
+import (
+	"context"
 
-// judgedChanges are the commands, beside those with changeFlags, whose change a member judges before it writes.
-var judgedChanges = []string{
-	"acme account create", "acme account update", "acme account delete",
-	"idp add", "idp delete", "kube add", "kube delete", "revocation create", "revocation delete",
-	"role bind", "role unbind", "scope create", "scope update", "scope delete",
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"countersign.io/countersign/cmd/internal/admin/client"
+)
+
+// judge says who decides whether a change has warnings.
+type judge string
+
+const (
+	byMember judge = "member"
+	// byNewMember is for a change that a member of 0.4.0 would make without judging it.
+	byNewMember judge = "new member"
+	// byCommand is for a command that looks ahead itself, and calls warnFirst.
+	byCommand judge = "command"
+)
+
+// strictChanges are the commands that get --strict here. Others have it from changeFlags, or of their own.
+var strictChanges = map[judge][]string{
+	byMember: {
+		"acme account create", "acme account update", "acme account delete", "acme account rekey", "acme client delete",
+		"idp add", "idp delete", "kube add", "kube delete", "revocation create", "revocation delete",
+		"role bind", "role unbind", "scope create", "scope update", "scope delete",
+	},
+	byNewMember: {"database add", "database update"},
+	byCommand: {
+		"authority taint", "bundle activate", "bundle change", "bundle prepare", "bundle revoke", "bundle rollback",
+		"bundle rotate", "bundle set", "bundle taint", "federation create", "federation update",
+	},
 }
 
-// strictCalls is the annotation of a command whose --strict applies to all of its calls.
-const strictCalls = "strict-calls"
+// judgedBy is the annotation of a command in strictChanges.
+const judgedBy = "judged-by"
 
-// addStrict gives --strict to judgedChanges.
+// addStrict gives --strict to strictChanges.
 func addStrict(root *cobra.Command) {
-	for _, path := range judgedChanges {
-		cmd := subcommand(root, path)
-		if cmd.Annotations == nil {
-			cmd.Annotations = map[string]string{}
+	for by, paths := range strictChanges {
+		for _, path := range paths {
+			cmd := subcommand(root, path)
+			if cmd.Annotations == nil {
+				cmd.Annotations = map[string]string{}
+			}
+			cmd.Annotations[judgedBy] = string(by)
+			cmd.Flags().Bool("strict", false, strictUsage)
 		}
-		cmd.Annotations[strictCalls] = "true"
-		cmd.Flags().Bool("strict", false, strictUsage)
 	}
 }
 
 // callsStrictly reports whether a command got the flag of addStrict.
 func callsStrictly(cmd *cobra.Command) bool {
-	return cmd.Annotations[strictCalls] != "" && cmd.Flag("strict").Value.String() == "true"
+	return cmd.Annotations[judgedBy] != "" && cmd.Flag("strict").Value.String() == "true"
+}
+
+// withStrict returns the context for a command's calls.
+func withStrict(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn) (context.Context, error) {
+	switch by := judge(cmd.Annotations[judgedBy]); {
+	case !callsStrictly(cmd), by == byCommand:
+		return ctx, nil
+	case by == byNewMember:
+		return client.StrictlyAt(ctx, conn, client.DatabasesLevel)
+	}
+	return client.Strictly(ctx, conn)
+}
+
+// warnFirst prints the warnings of a change that is still to be made. With --strict, it returns the refusal.
+func warnFirst(cmd *cobra.Command, warnings ...string) error {
+	warn(cmd, warnings...)
+	if len(warnings) > 0 && callsStrictly(cmd) {
+		return refusedByStrict(len(warnings))
+	}
+	return nil
 }

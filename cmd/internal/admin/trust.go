@@ -103,6 +103,9 @@ give --use-deadline.`,
 func (a *admin) rotate(cmd *cobra.Command, req *adminv1.RotateRequest, watch bool) error {
 	var res *adminv1.Rotation
 	if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
+		if err := refuseRotation(ctx, cmd, c, req); err != nil {
+			return err
+		}
 		res, err = c.Rotate(ctx, req)
 		return err
 	}); err != nil {
@@ -179,6 +182,9 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 			}
 			var res *adminv1.Rotation
 			if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
+				if err := refuseDeadline(ctx, cmd, c, &req); err != nil {
+					return err
+				}
 				res, err = c.ChangeRotation(ctx, &req)
 				return err
 			}); err != nil {
@@ -198,18 +204,6 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 	return cmd
 }
 
-// passedDeadline warns if the deadline of a rotation's phase lies in the past.
-func passedDeadline(r *adminv1.Rotation, now time.Time) []string {
-	if r.Deadline == nil || r.Deadline.AsTime().After(now) {
-		return nil
-	}
-	next := "the new authority begins to sign now"
-	if r.Phase == string(identity.RotationRevoke) {
-		next = "the old authority is revoked now, and its remaining SVIDs stop working"
-	}
-	return []string{"the deadline has passed, because it counts from the start of the phase: " + next}
-}
-
 func rollbackCommand(a *admin) *cobra.Command {
 	var req adminv1.RollbackRequest
 	cmd := &cobra.Command{
@@ -220,6 +214,9 @@ again, and the new one is revoked once no valid SVID depends on it. A revoked au
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var res *adminv1.Rotation
 			if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
+				if err := warnOfRollback(ctx, cmd, c, &req); err != nil {
+					return err
+				}
 				res, err = c.Rollback(ctx, &req)
 				return err
 			}); err != nil {
@@ -275,11 +272,15 @@ authority qualifies.`,
 func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, do func(adminv1.TrustClient) step) error {
 	var res *adminv1.AuthorityResponse
 	if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
+		if err := refuseStep(ctx, cmd, do(c), req); err != nil {
+			return err
+		}
 		res, err = do(c)(ctx, req)
 		return err
 	}); err != nil {
 		return err
 	}
+	warn(cmd, forcedGate(req, res)...)
 	err := a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
 		t := cli.Table{Rows: [][]string{{"authority", orDash(res.Id)}, {"kind", res.Kind}, {"state", res.State}}}
 		if res.DryRun {

@@ -32,12 +32,21 @@ func AskEffects(ctx context.Context, conn grpc.ClientConnInterface, strict bool)
 	return &Reporting{ClientConnInterface: conn, mode: api.EffectsStrict}, nil
 }
 
-// allKindsLevel is the level from which every member judges changes to all kinds of records.
-const allKindsLevel = 5
+const (
+	// allKindsLevel is the level from which every member judges changes to all kinds of records.
+	allKindsLevel = 5
+	// DatabasesLevel is the level from which every member also judges a database's settings.
+	DatabasesLevel = 6
+)
 
 // Strictly returns a context in which the member refuses any change that has a warning.
 func Strictly(ctx context.Context, conn grpc.ClientConnInterface) (context.Context, error) {
-	err := needStrict(ctx, conn, allKindsLevel)
+	return StrictlyAt(ctx, conn, allKindsLevel)
+}
+
+// StrictlyAt is Strictly for a change that members judge only from a later level on.
+func StrictlyAt(ctx context.Context, conn grpc.ClientConnInterface, level uint32) (context.Context, error) {
+	err := needStrict(ctx, conn, level)
 	return metadata.AppendToOutgoingContext(ctx, api.EffectsKey, api.EffectsStrict), err
 }
 
