@@ -21,10 +21,15 @@ func TestExplanationsSeeEveryBan(t *testing.T) {
 	}
 	w.state.Must(w.state.BanAgent(t.Context(), prefix+"banned"))
 	for selectors, want := range map[string]bool{
-		"agent:id:" + prefix + "banned": true, "agent:id:" + prefix + "twin": true,
-		"agent:id:" + prefix + "other": false,
-		"agent:label:a:1":              true, "agent:label:a:2": true, "agent:label:a:3": false, "agent:kind:join_token": false,
-		"k8s:cluster:k k8s:node-name:n1": true, "k8s:cluster:k k8s:node-name:n2": false,
+		"agent:id:" + prefix + "banned":  true,
+		"agent:id:" + prefix + "twin":    true,
+		"agent:id:" + prefix + "other":   false,
+		"agent:label:a:1":                true,
+		"agent:label:a:2":                true,
+		"agent:label:a:3":                false,
+		"agent:kind:join_token":          false,
+		"k8s:cluster:k k8s:node-name:n1": true,
+		"k8s:cluster:k k8s:node-name:n2": false,
 	} {
 		res, err := adminv1.NewLiveClient(w.root).ExplainEntries(t.Context(),
 			&adminv1.ExplainEntriesRequest{Selectors: strings.Fields(selectors)})
