@@ -26,10 +26,13 @@ var narrowingFlags = []string{
 }
 
 // refuseEmpty fails for an empty value, as of an unset variable, that would widen what a command does.
-// No argument may be empty, except those that exec passes on to a program.
-func refuseEmpty(cmd *cobra.Command, args []string) (err error) {
-	if i := slices.Index(args, ""); i >= 0 && (i == 0 || cmd.Name() != "exec") {
-		return fmt.Errorf("argument %d is empty: give it a value", i+1)
+func refuseEmpty(cmd *cobra.Command, args []string, check cobra.PositionalArgs) (err error) {
+	if i := slices.Index(args, ""); i >= 0 && cmd.Name() != "exec" { // which passes them on to a program
+		// An empty name that is required is looked up, and is not found.
+		optional := check(cmd, slices.Delete(slices.Clone(args), i, i+1)) == nil
+		if optional || strings.Contains(cmd.Use, "PREFIX") {
+			return fmt.Errorf("argument %d is empty: give it a value", i+1)
+		}
 	}
 	cmd.Flags().Visit(func(f *pflag.Flag) {
 		if widens(cmd, f) {

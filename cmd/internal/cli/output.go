@@ -192,7 +192,7 @@ func strict(c *cobra.Command) {
 	}
 	if check := c.Args; check != nil {
 		c.Args = func(c *cobra.Command, args []string) error {
-			if err := refuseEmpty(c, args); err != nil {
+			if err := refuseEmpty(c, args, check); err != nil {
 				return usage(c, err)
 			}
 			if err := check(c, args); err != nil {

@@ -100,7 +100,7 @@ func joined(e ast.Expr) string {
 }
 
 var (
-	shellWord = regexp.MustCompile(`(?:'[^']*'|"[^"]*"|\S)+`)
+	shellWord = regexp.MustCompile(`(?:'[^']*'|"[^"]*"|\$\([^)]*\)|\S)+`)
 	// plainWord may be an argument, or the sentence going on.
 	plainWord = regexp.MustCompile(`^[a-z][a-z']*$`)
 	notAWord  = regexp.MustCompile(`^(?:[#|<>&(]|2>|--$)`)
@@ -125,7 +125,7 @@ func judgeCall(cmd *cobra.Command, rest []string, line string, pasted bool) (fau
 			return ""
 		case len(word) > 1 && word[0] == '-':
 			name, _, hasValue := strings.Cut(strings.Trim(word, `-"`), "=")
-			f := flagOf(cmd, name)
+			f := flagOf(cmd, strings.TrimSuffix(name, "%s"))
 			if f == nil {
 				return "there is no flag " + word
 			}

@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 )
 
-// CheckEmptyValues gives an empty value to each argument, filter and repeatable flag of a program, which must refuse
-// it. harmless names the comma lists in which an item less widens nothing.
+// CheckEmptyValues gives an empty value to each optional argument, prefix, filter and repeatable flag of a program,
+// which must refuse it. harmless names the comma lists in which an item less widens nothing.
 func CheckEmptyValues(t *testing.T, newRoot func() *cobra.Command, harmless string) {
 	t.Helper()
 	for i, leaf := range Leaves(newRoot()) {
@@ -26,10 +26,13 @@ func CheckEmptyValues(t *testing.T, newRoot func() *cobra.Command, harmless stri
 				t.Errorf("%s %q printed %q, want a refusal", leaf.CommandPath(), args, &out)
 			}
 		}
-		if leaf.ValidateArgs([]string{"a"}) == nil {
+		takes := func(n int) bool {
+			return leaf.Name() != "exec" && leaf.ValidateArgs(slices.Repeat([]string{"a"}, n)) == nil
+		}
+		if takes(1) && (takes(0) || strings.Contains(leaf.Use, "PREFIX")) {
 			wantRefusal("argument 1", "")
 		}
-		if leaf.ValidateArgs([]string{"a", "a"}) == nil && leaf.Name() != "exec" {
+		if takes(2) && takes(1) {
 			wantRefusal("argument 2", "a", "")
 		}
 		leaf.LocalFlags().VisitAll(func(f *pflag.Flag) {
