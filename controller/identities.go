@@ -211,7 +211,7 @@ func (r *identities) entriesOf(ctx context.Context, w *v1alpha1.WorkloadIdentity
 	if !kube.sees && slices.ContainsFunc(sets, asksLabels) {
 		return nil, nil, fmt.Errorf("%w: the members cannot read the labels of this cluster's pods, "+
 			"so it would match none: kube cluster %s is registered without --kubeconfig (countersign kube add "+
-			"--replace --kubeconfig), or select namespaces by %s alone",
+			"NAME --replace --kubeconfig), or select namespaces by %s alone",
 			identity.ErrPrecondition, r.cfg.Cluster, nameLabel)
 	}
 	pinned := pinnedTo(all)

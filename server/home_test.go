@@ -351,7 +351,7 @@ func TestRegisterHomeLeavesAlone(t *testing.T) {
 	}
 	w.start(t)
 	servertest.Eventually(t, "what is missing is said", func() bool {
-		return strings.Contains(w.log.String(), "kube add --replace --agent-account") &&
+		return strings.Contains(w.log.String(), "kube add with --replace --agent-account") &&
 			strings.Contains(w.log.String(), "ns/countersign-agent")
 	})
 	if k, _ := w.state.KubeCluster("main"); k.Issuer != "https://mine" || k.TokenReview || len(k.AgentAccounts) != 0 {

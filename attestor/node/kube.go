@@ -68,7 +68,7 @@ func (v KubeVerifier) Verify(ctx context.Context, r Request) (Facts, error) {
 	}
 	if !slices.Contains(k.AgentAccounts, account) {
 		return Facts{}, fmt.Errorf("%w: pods of service account %s may not be agents of kube cluster %q: "+
-			"allow it with countersign kube add --replace --agent-account %s",
+			"repeat its countersign kube add with --replace --agent-account %s",
 			identity.ErrDenied, account, k.Name, account)
 	}
 	return kubeFacts(cluster, kubeNode, account), nil

@@ -167,7 +167,7 @@ func (c *Checker) accountAllowed(a *identity.Agent) error {
 		return nil
 	}
 	return fmt.Errorf("%w: agent %s was attested as service account %s, whose pods may no longer be "+
-		"agents of kube cluster %q: allow it with countersign kube add --replace --agent-account %s",
+		"agents of kube cluster %q: repeat its countersign kube add with --replace --agent-account %s",
 		identity.ErrDenied, a.ID, a.KubeAccount, a.KubeCluster, a.KubeAccount)
 }
 

@@ -125,7 +125,7 @@ func (k *Key) Rotate(now time.Time) (*Key, error) {
 	if len(s.Versions) == MaxVersions {
 		if s.Min == s.First {
 			return nil, fmt.Errorf("%w: transit key %s has %d versions in use: raise its minimum version "+
-				"(countersign transit update --min-version), so that the oldest can be dropped",
+				"(countersign transit update NAME --min-version N), so that the oldest can be dropped",
 				identity.ErrExhausted, k.name, MaxVersions)
 		}
 		s.First, s.Versions = s.First+1, s.Versions[1:]

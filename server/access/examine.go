@@ -36,7 +36,7 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 			if !e.Powerful() && !configured[e.SPIFFEID] { // nearly all, so this must be cheap
 				if e.NamesProvider() && !e.Expired(x.Now) && s.checkGuardedEntry(e) != nil {
 					x.Add(checkup.Error, "entry "+e.ID, "it gives no ID that a guarded policy names, because "+
-						s.openToOthers(e), "narrow it with countersign entry update --add-selector, or delete it")
+						s.openToOthers(e), "narrow it with countersign entry update ID --add-selector, or delete it")
 				}
 				continue
 			}
@@ -46,7 +46,7 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 			}
 			if e.NamesProvider() {
 				x.Add(checkup.Error, "entry "+e.ID, "it gives no identity, because it would make an admin, and "+why,
-					"narrow it with countersign entry update --add-selector, or delete it")
+					"narrow it with countersign entry update ID --add-selector, or delete it")
 				continue
 			}
 			x.Add(checkup.Error, "entry "+e.ID, fmt.Sprintf("it makes an admin, or a downstream cluster, "+

@@ -45,7 +45,7 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 	}
 	if len(clusters) == 0 {
 		return stream.Send(&adminv1.ListMeshResponse{Gaps: []string{
-			"no kube cluster has a kubeconfig, which the mesh needs: see countersign kube add --kubeconfig",
+			"no kube cluster has a kubeconfig, which the mesh needs: see countersign kube add NAME --kubeconfig",
 		}})
 	}
 	var views []*view

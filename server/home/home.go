@@ -293,14 +293,14 @@ func (s *Service) Register(ctx context.Context) error {
 			if h.Audience != "" && h.Audience != k.Audience {
 				s.cfg.Log.Warn("tokens for kubernetes.audience are refused, "+
 					"because the kube cluster is registered with another audience: "+
-					"change it with countersign kube add --replace --audience",
+					"repeat its countersign kube add with --replace --audience",
 					"kube_cluster", h.Cluster, "audience", h.Audience, "registered", k.Audience)
 			}
 			for _, a := range h.AgentAccounts {
 				if !slices.Contains(k.AgentAccounts, a) {
 					s.cfg.Log.Warn("a service account in kubernetes.agent_accounts cannot run agents, "+
 						"because the kube cluster is registered without it: "+
-						"allow it with countersign kube add --replace --agent-account",
+						"repeat its countersign kube add with --replace --agent-account",
 						"kube_cluster", h.Cluster, "account", a)
 				}
 			}

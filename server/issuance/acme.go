@@ -80,7 +80,7 @@ func (s *Service) CheckACME(o ACMEOrder) (*identity.ACMEAccount, error) {
 	for _, address := range o.Addresses {
 		if !slices.Contains(a.IPAddresses, address) {
 			return nil, fmt.Errorf("%w: ACME account %s may not order the address %.80q: an operator can add it with "+
-				"countersign acme account update --ip", identity.ErrInvalid, a.Name, address)
+				"countersign acme account update NAME --ip", identity.ErrInvalid, a.Name, address)
 		}
 	}
 	for _, proof := range o.Proofs {

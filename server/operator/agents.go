@@ -73,7 +73,8 @@ func (s *Service) agents(endBan bool) *write.Kind[identity.Agent] {
 				return func(ctx context.Context) (agent, error) { return agent{}, s.ban(ctx, old) }, nil
 			case old.Banned && !endBan:
 				return nil, fmt.Errorf("%w: agent %s is banned: removing its record would end the ban; "+
-					"if you mean that, run countersign agent evict --banned", identity.ErrPrecondition, old.ID)
+					"if you mean that, run countersign agent evict --banned %s",
+					identity.ErrPrecondition, old.ID, old.ID)
 			case old.Banned:
 				r.Summarize("agent %s would not be banned any more", old.ID)
 			default:

@@ -219,8 +219,8 @@ func (s *Service) checkFactsAvailable(e *identity.Entry) error {
 	}
 	if k, ok := s.cfg.State.KubeCluster(identity.KubeClusterOf(e.Selectors)); ok && k.Kubeconfig == "" {
 		return fmt.Errorf("%w: the entry selects labels or owners of pods, which members cannot read in kube cluster "+
-			"%q, because it is registered without a kubeconfig: register it with one (countersign kube add --replace "+
-			"--kubeconfig), or leave those selectors out", identity.ErrPrecondition, k.Name)
+			"%q, because it is registered without a kubeconfig: register it with one (countersign kube add NAME "+
+			"--replace --kubeconfig), or leave those selectors out", identity.ErrPrecondition, k.Name)
 	}
 	return nil
 }

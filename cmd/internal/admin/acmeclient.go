@@ -126,7 +126,7 @@ func (a *admin) acmeClientDelete() *cobra.Command {
 		Long: `Remove a client from its account, and free its place. It can no longer renew, and its certificates lose
 their secrets and database logins. Peers accept those certificates until they expire. The other clients go on.
 
-If the binding key still works and the host may have it, first run countersign acme account rekey --keep-clients.`,
+If the binding key still works and the host may have it, first run countersign acme account rekey NAME --keep-clients.`,
 		Example:           "  countersign acme client delete " + exampleACMEClient,
 		ValidArgsFunction: a.completeACMEClient,
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -65,7 +65,8 @@ The other commands take a name in place of the ID, unless several agents have it
 Kubernetes node, and those whose certificates have the same common name. A warning lists them. Use --dry-run to see
 them first.
 
-To lift the ban, run countersign agent evict --banned. A join token that is used later also admits the machine again.`,
+To lift the ban, run countersign agent evict --banned ID. A join token that is used later
+also admits the machine again.`,
 		Example: "  countersign agent ban spiffe://example.org/countersign/agent/kube/prod/node-7",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.change(cmd, banFlags, func(ctx context.Context, conn *client.Reporting) (outcome, error) {

@@ -30,7 +30,7 @@ func (c *settings) serverPlugin(name string, data importer.Section) bool {
 	case "nodeattestor.k8s_psat", "nodeattestor.k8s_sat":
 		c.kubeCluster(data)
 	case "nodeattestor.aws_iid", "nodeattestor.gcp_iit", "nodeattestor.azure_msi", "nodeattestor.azure_imds":
-		c.report.Leave(data.Path, "a cloud is a record, not a setting: add it with countersign idp add --agents")
+		c.report.Leave(data.Path, "a cloud is a record, not a setting: use countersign idp add NAME --agents")
 	case "nodeattestor.tpm_devid":
 		c.report.Leave(data.Path, "members know a TPM by its endorsement key, not by a DevID: set tpm.keys_file")
 	case "nodeattestor.x509pop":
@@ -69,7 +69,7 @@ const upstreamNote = "use the result only once SPIRE's last CA certificate has e
 func (c *settings) kubeCluster(data importer.Section) {
 	leave := func(why string) {
 		c.report.Leave(data.Path, "%s: add each cluster under its name in SPIRE, with "+
-			"countersign kube add --no-default-id", why)
+			"countersign kube add NAME --no-default-id", why)
 	}
 	clusters := data.Sections("clusters")
 	if len(clusters) != 1 || len(clusters[0].Keys()) != 1 || c.out["kubernetes"] != nil {

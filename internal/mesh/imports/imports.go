@@ -50,7 +50,7 @@ func (s Source) String() string {
 }
 
 // HowToFederate is the cure for workloads that lack a partner's bundle. Pods have no entry at first.
-const HowToFederate = "list all partners in the workload's entry (countersign entry update --federates-with), " +
+const HowToFederate = "list all partners in the workload's entry (countersign entry update ID --federates-with), " +
 	"or give pods with a default ID an entry for that ID (countersign entry create --federates-with)"
 
 // Fault says why an import does not work, and what cures that.
@@ -89,7 +89,7 @@ func (o Outcome) Fault() *Fault {
 			"(countersign mesh export), and check that its pods are ready; the gateway's log has the reason"}
 	case WrongName:
 		return &Fault{"the destination proves none of the import's IDs", "correct the IDs, or import by name " +
-			"(countersign mesh import --from); the log of the caller's proxy has the ID that was shown"}
+			"(countersign mesh import NAME --from); the log of the caller's proxy has the ID that was shown"}
 	case UnknownDomain:
 		return &Fault{"the callers do not federate with the destination's trust domain", HowToFederate}
 	case NotTrusted:

@@ -93,7 +93,7 @@ func (h *Handler) admit(w http.ResponseWriter, r *http.Request) (partner string,
 // while. own is the SVID of our bundle endpoint. What the partner or the network causes is an *imports.Fault.
 func Fetch(ctx context.Context, client *federation.Client, own *tls.Certificate, f identity.Federation,
 	cluster, have string) (*imports.Catalog, error) {
-	const byHand = "name the gateway and the IDs in the import (countersign mesh import --gateway)"
+	const byHand = "name the gateway and the IDs in the import (countersign mesh import NAME --gateway)"
 	base, ok := strings.CutSuffix(f.URL, federation.EndpointPath)
 	if !ok {
 		return nil, imports.Faultf("federate with the address of its members, or "+byHand,

@@ -95,7 +95,7 @@ func federations() *kind[identity.Federation] {
 			if p.next.Bundle != nil && p.next.Bundle.Sequence > p.old.Bundle.Sequence {
 				x.warnf(warning.BundleKept, p.place, p.accepts,
 					"the cluster keeps its bundle of %s, although this one is newer: to replace it, use "+
-						"countersign federation update --bundle-file", p.old.TrustDomain)
+						"countersign federation update %[1]s --bundle-file FILE", p.old.TrustDomain)
 			}
 			p.next.Bundle = p.old.Bundle
 		},

@@ -43,7 +43,7 @@ func (s *Service) DescribeLogin(_ context.Context, req *adminv1.DescribeLoginReq
 	switch {
 	case len(names) == 0:
 		return nil, fmt.Errorf("%w: this cluster has no provider that people log in with: an admin adds one with "+
-			"countersign idp add --client-id", identity.ErrPrecondition)
+			"countersign idp add NAME --client-id", identity.ErrPrecondition)
 	case len(found) != 1:
 		return nil, fmt.Errorf("%w: choose the provider with --idp: %.500s",
 			identity.ErrInvalid, strings.Join(names, ", "))

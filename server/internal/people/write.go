@@ -60,6 +60,6 @@ func (s *Service) describeChange(ctx context.Context, r *effects.Report, old, ne
 func examine(r *effects.Report, providers Providers, b *identity.RoleBinding) {
 	if p, ok := providers.Provider(b.Provider); !ok || p.Login == nil {
 		r.Warn(warning.NoLogin, "role binding %s gives nobody a role until people can log in with provider %s "+
-			"(countersign idp add --client-id)", b.Name, b.Provider)
+			"(countersign idp add NAME --client-id)", b.Name, b.Provider)
 	}
 }

@@ -10,7 +10,7 @@ import (
 // VerifyInstance is node.InstanceVerifier's VerifyToken. A nil Service has no providers.
 func (s *Service) VerifyInstance(ctx context.Context, token []byte) (*identity.Provider, []identity.Selector, error) {
 	unknown := fmt.Errorf("%w: the token is of no identity provider: register the cloud with countersign idp add "+
-		"--preset CLOUD --agents", identity.RefusedToken)
+		"NAME --preset CLOUD --agents", identity.RefusedToken)
 	if s == nil {
 		return nil, nil, unknown
 	}

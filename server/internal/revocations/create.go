@@ -258,7 +258,7 @@ func covered(r *revocation.Record) string {
 func (s *Service) planDeletion(report *effects.Report, old *revocation.Record) error {
 	if a, ok := s.cfg.State.Agent(old.ID); ok && a.Banned && old.Ban {
 		return fmt.Errorf("%w: this revocation is part of the ban of agent %s: end that first, with "+
-			"countersign agent evict --banned", identity.ErrPrecondition, a.ID)
+			"countersign agent evict --banned %s", identity.ErrPrecondition, a.ID, a.ID)
 	}
 	report.Warn(warning.RevocationLifted, "whoever has a copy of %s can use it again until it expires",
 		covered(old.Subject()))
