@@ -104,7 +104,7 @@ func TestDeletedScopeLeavesItsRecordsNamed(t *testing.T) {
 
 func TestEveryEditThatStrandsWarns(t *testing.T) {
 	const (
-		entry   = "entries: {spiffe_id: '@/ns/shop/a', selectors: k8s:ns:shop"
+		entry   = "entries: {spiffe_id: '@/ns/shop/a', selectors: [k8s:cluster:main, k8s:ns:shop, k8s:sa:a]"
 		rule    = "intentions: {id: r, from: '@/a', action: allow, to: "
 		policy  = "secret_policies: {prefix: shop/a, id: '@/a', can: read"
 		account = "acme_accounts: {name: a, spiffe_id: '@/ns/shop/a', dns_names: "

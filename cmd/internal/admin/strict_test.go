@@ -16,7 +16,7 @@ var withoutWarnings = []string{
 	"audit acknowledge", "cluster confirm-time", "cluster finish-upgrade", "cluster remove", "cluster transfer-leader",
 	"federation delete", "federation refresh", "jwt mint", "seal rewrap", "seal rotate", "secret destroy",
 	"server log-level", "token create", "token revoke", "transit create", "transit delete", "transit rotate",
-	"transit update", "bundle delete",
+	"transit update", "bundle delete", "migrate spire abort", "migrate spire finish", "seal drop",
 }
 
 // warnedOfOtherThings are the changes whose warnings the change does not cause.
@@ -40,7 +40,7 @@ func TestEveryChangeThatWarnsHasStrict(t *testing.T) {
 		}
 	})
 	// The walk does not reach every change, but each has --dry-run.
-	notReached := []string{"federation accept", "migrate spire start"}
+	notReached := []string{"federation accept", "kube join", "kube leave", "migrate spire start"}
 	for _, c := range clidoc.Leaves(root) {
 		path := pathOf(c)
 		known := slices.Contains(slices.Concat(withoutWarnings, notReached), path) || warnedOfOtherThings[path] != ""
