@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/sockopt"
 )
 
 // conn is an admitted connection with all sockets that serve it.
@@ -297,7 +298,8 @@ func (c *conn) newSocket(ctx context.Context, target string, timeout time.Durati
 		}
 		var d net.Dialer
 		if source := c.route.source; source.IsValid() {
-			d.LocalAddr, d.Control = &net.TCPAddr{IP: source.AsSlice(), Zone: source.Zone()}, bindWithoutPort
+			d.LocalAddr = &net.TCPAddr{IP: source.AsSlice(), Zone: source.Zone()}
+			d.Control = sockopt.BindWithoutPort
 		}
 		return d.DialContext(ctx, "tcp", target)
 	}

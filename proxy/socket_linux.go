@@ -150,10 +150,3 @@ func originalDestination(c net.Conn) (netip.AddrPort, error) {
 	}
 	return netip.AddrPortFrom(addr, binary.BigEndian.Uint16(sockaddr[2:])), nil
 }
-
-// bindWithoutPort leaves the choice of the source port to connect, which can reuse a port that is in TIME_WAIT.
-func bindWithoutPort(_, _ string, c syscall.RawConn) error {
-	return c.Control(func(fd uintptr) {
-		_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_IP, unix.IP_BIND_ADDRESS_NO_PORT, 1) // bind works without it
-	})
-}

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"net"
 	"net/netip"
-	"syscall"
 )
 
 // On other systems a Proxy serves only the SDK, which reads and writes its connections itself (see embedded.go).
@@ -30,7 +29,5 @@ func (s *socket) send(uintptr) bool {
 	s.writeErr = errNeedsLinux
 	return true
 }
-
-func bindWithoutPort(_, _ string, _ syscall.RawConn) error { return nil }
 
 func originalDestination(net.Conn) (netip.AddrPort, error) { return netip.AddrPort{}, errNeedsLinux }

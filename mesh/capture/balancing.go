@@ -49,15 +49,7 @@ func RealDestination(ctx context.Context, service netip.AddrPort) (netip.AddrPor
 }
 
 func traceDialer(to netip.AddrPort) *net.Dialer {
-	level, ttl := unix.IPPROTO_IP, unix.IP_TTL
-	if !to.Addr().Is4() {
-		level, ttl = unix.IPPROTO_IPV6, unix.IPV6_UNICAST_HOPS
-	}
-	return &net.Dialer{Control: func(_, _ string, c syscall.RawConn) error {
-		var err error
-		controlErr := c.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), level, ttl, traceTTL) })
-		return errors.Join(controlErr, err)
-	}}
+	return &net.Dialer{Control: func(_, _ string, c syscall.RawConn) error { return setTTL(c, to.Addr(), traceTTL) }}
 }
 
 // trackedDestination returns the destination of a connection before any redirect, at either of its ends.

@@ -12,6 +12,8 @@ import (
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
+
+	"countersign.io/countersign/internal/sockopt"
 )
 
 const (
@@ -119,20 +121,10 @@ func (s *Source) Dial(ctx context.Context, caller netip.Addr, program netip.Addr
 }
 
 func dialSwapped(ctx context.Context, caller netip.Addr, program netip.AddrPort) (net.Conn, error) {
-	level, ttl := unix.IPPROTO_IP, unix.IP_TTL
-	if caller.Is6() {
-		level, ttl = unix.IPPROTO_IPV6, unix.IPV6_UNICAST_HOPS
-	}
 	d := net.Dialer{
 		LocalAddr: &net.TCPAddr{IP: program.Addr().AsSlice()},
-		Control: func(_, _ string, c syscall.RawConn) error {
-			var err error
-			controlErr := c.Control(func(fd uintptr) {
-				// Without the second option, bind would take a port that no connection to another address could share.
-				err = errors.Join(unix.SetsockoptInt(int(fd), level, ttl, swapTTL),
-					unix.SetsockoptInt(int(fd), unix.IPPROTO_IP, unix.IP_BIND_ADDRESS_NO_PORT, 1))
-			})
-			return errors.Join(controlErr, err)
+		Control: func(network, address string, c syscall.RawConn) error {
+			return errors.Join(setTTL(c, caller, swapTTL), sockopt.BindWithoutPort(network, address, c))
 		},
 	}
 	conn, err := d.DialContext(ctx, "tcp", netip.AddrPortFrom(caller, program.Port()).String())
@@ -140,4 +132,15 @@ func dialSwapped(ctx context.Context, caller netip.Addr, program netip.AddrPort)
 		failure.Source, failure.Addr = &net.IPAddr{IP: caller.AsSlice()}, net.TCPAddrFromAddrPort(program)
 	}
 	return conn, err
+}
+
+// setTTL sets the TTL or the hop limit, whichever the destination's IP family has.
+func setTTL(c syscall.RawConn, to netip.Addr, value int) error {
+	level, option := unix.IPPROTO_IP, unix.IP_TTL
+	if to.Is6() {
+		level, option = unix.IPPROTO_IPV6, unix.IPV6_UNICAST_HOPS
+	}
+	var err error
+	controlErr := c.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), level, option, value) })
+	return errors.Join(controlErr, err)
 }
