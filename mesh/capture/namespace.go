@@ -64,12 +64,21 @@ func (s *Server) checkNamespace(fd int, peer *attestor.Peer) error {
 
 // inNamespace runs do on a thread in the network namespace fd. Goroutines that do starts run outside of it.
 func inNamespace(fd int, do func() error) error {
+	return onOwnThread(func() error { return unix.Setns(fd, unix.CLONE_NEWNET) }, do)
+}
+
+// inNewNamespace is inNamespace for an empty namespace that ends afterwards.
+func inNewNamespace(do func() error) error {
+	return onOwnThread(func() error { return unix.Unshare(unix.CLONE_NEWNET) }, do)
+}
+
+func onOwnThread(enter, do func() error) error {
 	result := make(chan error)
 	go func() {
 		// While the thread is locked, the runtime runs nothing else on it and clones no thread from it. If it cannot
 		// return, it stays locked, and so ends with this goroutine.
 		runtime.LockOSThread()
-		returned, err := visit(fd, do)
+		returned, err := visit(enter, do)
 		if returned {
 			runtime.UnlockOSThread()
 		}
@@ -78,13 +87,13 @@ func inNamespace(fd int, do func() error) error {
 	return <-result
 }
 
-func visit(fd int, do func() error) (returned bool, err error) {
+func visit(enter, do func() error) (returned bool, err error) {
 	own, err := unix.Open(ownPath, unix.O_RDONLY|unix.O_CLOEXEC, 0)
 	if err != nil {
 		return true, fmt.Errorf("opening the agent's network namespace: %w", err)
 	}
 	defer unix.Close(own)
-	if err := unix.Setns(fd, unix.CLONE_NEWNET); err != nil {
+	if err := enter(); err != nil {
 		return true, fmt.Errorf("entering the pod's network namespace: %w: the agent must be privileged", err)
 	}
 	err = do()

@@ -11,6 +11,7 @@ import (
 	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
 
+	"countersign.io/countersign/internal/mesh/kernel"
 	"countersign.io/countersign/mesh"
 )
 
@@ -42,9 +43,9 @@ type chain struct {
 	rules    [][]step // each applies only to TCP
 }
 
-// chains returns the rules. The first two chains redirect, and see only the first packet of a connection. The guards
-// see every packet afterwards, and stop TCP that was not redirected: untracked, invalid, older than the rules, or in
-// the tracking entry of an earlier connection.
+// chains returns the rules. The first chain and inboundChain redirect, and see only the first packet of a connection.
+// The guards see every packet afterwards, and stop TCP that was not redirected: untracked, invalid, older than the
+// rules, or in the tracking entry of an earlier connection.
 //
 // The subflows of Multipath TCP are TCP, so each is redirected. The proxy must not listen with it, because such a
 // socket does not tell its original destination. UDP and SCTP are left alone, and forwarded packets are the
@@ -81,10 +82,6 @@ func chains(r *request) []chain {
 				{in(to, plainOutbound), accept},
 				{redirect(r.Outbound)},
 			}...)},
-		{"inbound", nftables.ChainTypeNAT, nftables.ChainHookPrerouting, nftables.ChainPriorityNATDest, [][]step{
-			{in(to, plainInbound), accept},
-			{toOwnAddress(), redirect(r.Inbound)},
-		}},
 		{"guard_outbound", nftables.ChainTypeFilter, nftables.ChainHookOutput, nftables.ChainPriorityFilter,
 			append(loops, [][]step{
 				// A program that takes the port of a dead proxy does not get its connections.
@@ -117,32 +114,49 @@ func chains(r *request) []chain {
 	}
 }
 
+func inboundChain(r *request, d dialect) chain {
+	accept, _, _ := verdicts()
+	return chain{
+		"inbound", nftables.ChainTypeNAT, nftables.ChainHookPrerouting, nftables.ChainPriorityNATDest, [][]step{
+			{in(tcpField(2, 2), plainInbound), accept},
+			{d.toOwnAddress, redirect(r.Inbound)},
+		},
+	}
+}
+
+var errOtherPod = errors.New("the network namespace has been captured for another pod")
+
 // writeRules creates or replaces the rules in the thread's namespace, in one transaction.
 //
 // An empty chain is named after the pod, and the transaction fails in a table without it. So the namespace itself
 // remembers its owner: across restarts of the agent, and no longer than it exists.
-func writeRules(r *request, podUID string) error {
+func writeRules(r *request, podUID string, all []dialect) error {
 	table := &nftables.Table{Family: nftables.TableFamilyINet, Name: tableName}
 	owner := &nftables.Chain{Table: table, Name: "pod_" + podUID}
-	err := commit(r, table, func(c *nftables.Conn) {
-		c.CreateTable(table)
-		c.AddChain(owner)
-	})
-	if errors.Is(err, unix.EEXIST) {
+	err := inAnyDialect(all, func(d dialect) error {
+		err := commit(r, d, table, func(c *nftables.Conn) {
+			c.CreateTable(table)
+			c.AddChain(owner)
+		})
+		if !errors.Is(err, unix.EEXIST) {
+			return err
+		}
 		// The chains stay hooked. A packet could slip between an old chain and a new one.
-		err = commit(r, table, func(c *nftables.Conn) {
+		err = commit(r, d, table, func(c *nftables.Conn) {
 			c.FlushChain(owner)
 			c.FlushTable(table)
 		})
-		if errors.Is(err, unix.ENOENT) {
-			return errors.New("the network namespace has been captured for another pod")
+		if errors.Is(err, unix.ENOENT) { // or the kernel lacks this dialect, and the next one succeeds
+			return errOtherPod
 		}
-	}
-	if err != nil {
+		return err
+	})
+	if err != nil && !errors.Is(err, errOtherPod) {
 		return fmt.Errorf("writing the nftables rules: %.200v: the node's kernel needs nf_tables for the family inet, "+
-			"with nft_chain_nat, nft_redir, nft_ct, nft_fib_inet and nft_reject_inet", err)
+			"with nft_chain_nat, nft_redir, nft_ct, nft_reject_inet, and nft_fib_inet or nft_compat with xt_addrtype; "+
+			"countersign check names what it lacks", err)
 	}
-	return nil
+	return err
 }
 
 // writeExtras adds the tables that make the proxy less visible to programs, and returns what the pod has to do without.
@@ -150,56 +164,51 @@ func writeRules(r *request, podUID string) error {
 // None of them protects the pod's own programs, so a kernel that lacks one still runs the mesh. Each is a table of its
 // own also because an older agent rewrites only the main table: what a proxy has found here stays for the life of the
 // pod.
-func writeExtras(r *request) error {
-	var errs []error
+func writeExtras(r *request, all []dialect) (lacks kernel.Features, err error) {
 	for _, extra := range []struct {
-		err  error
-		lost string
+		needs kernel.Features
+		err   error
 	}{
-		{replaceTable("source", sourceChains(r)),
-			"programs see the pod's own address as the caller's: the kernel needs nft_nat"},
-		{writeClosedTable(r),
-			"callers can connect to ports on which nothing listens: the kernel needs nft_socket and Linux 5.11"},
-		{writeForwardTable(r),
-			"containers inside a strict pod call around the proxy: the kernel needs Linux 5.4"},
-		{replaceTable("balancing", balancingChains(r)),
-			"a network plugin that balances inside connect goes unnoticed: the kernel needs nft_redir"},
-		{writeHoldTable(r),
-			"connect succeeds before the destination is reached: the kernel needs nft_queue and nft_limit"},
+		{kernel.SourceNAT, replaceTable("source", sourceChains(r))},
+		{kernel.SocketLookup, inAnyDialect(all, func(d dialect) error { return writeClosedTable(r, d) })},
+		{kernel.Forwarding, writeForwardTable(r)},
+		{kernel.Balancing, replaceTable("balancing", balancingChains(r))},
+		{kernel.Queue, writeHoldTable(r)},
 	} {
 		if extra.err != nil {
-			errs = append(errs, fmt.Errorf("%s: %.200v", extra.lost, extra.err))
+			lacks, err = lacks|extra.needs, errors.Join(err, fmt.Errorf("%s: %.200v", extra.needs, extra.err))
 		}
 	}
-	return errors.Join(errs...)
+	return lacks, err
 }
 
-func writeClosedTable(r *request) error {
+func writeClosedTable(r *request, d dialect) error {
 	c := &nftables.Conn{}
-	table := c.AddTable(&nftables.Table{Family: nftables.TableFamilyINet, Name: tableName + "_closed"})
-	c.FlushTable(table)
-	if err := addPortSets(c, table, r.SkipInbound, nil); err != nil {
-		return err
+	for _, family := range d.families {
+		table := c.AddTable(&nftables.Table{Family: family, Name: tableName + "_closed"})
+		c.FlushTable(table)
+		if err := addPortSets(c, table, r.SkipInbound, nil); err != nil {
+			return err
+		}
+		addChains(c, table, closedPortChains(r, d))
 	}
-	return flushChains(c, table, closedPortChains(r))
+	return c.Flush()
 }
 
 // closedPortChains refuses an inbound connection to a port on which nothing listens, before the proxy can accept it.
-func closedPortChains(r *request) []chain {
+func closedPortChains(r *request, d dialect) []chain {
 	accept, drop, reset := verdicts()
 	opens := hasFlags(flagSYN|flagACK, flagSYN)
-	// The value is 0 or 1. The test fails only if the lookup finds no socket.
-	hasSocket := isNot(&expr.Socket{Register: 1, Key: expr.SocketKeyTransparent}, []byte{2})
 	return []chain{
 		{"inbound", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw, [][]step{
 			{is(meta(expr.MetaKeyIIF), native(loopbackIndex)), accept},
-			{opens, hasSocket, accept},
+			{opens, d.hasSocket, accept},
 			// A container inside the pod may get such a port by NAT alone. Otherwise the kernel refuses it.
 			{opens, in(tcpField(2, 2), plainInbound), accept},
 			// The kubelet's probes wait for a proxy that is being restarted. A refusal would restart the program.
-			{opens, toOwnAddress(), is(tcpField(2, 2), port(r.Probe)), drop},
+			{opens, d.toOwnAddress, is(tcpField(2, 2), port(r.Probe)), drop},
 			// The main table would drop a reset from the outbound port. The proxy refuses that port itself.
-			{opens, toOwnAddress(), isNot(tcpField(2, 2), port(r.Outbound)), reset},
+			{opens, d.toOwnAddress, isNot(tcpField(2, 2), port(r.Outbound)), reset},
 		}},
 	}
 }
@@ -218,13 +227,27 @@ func replaceTable(suffix string, chains []chain, sets ...nftables.Set) error {
 	return flushChains(c, table, chains)
 }
 
-func commit(r *request, table *nftables.Table, begin func(*nftables.Conn)) error {
+// commit writes the main table. If the dialect does not work in its family, the inbound chain goes into tables of the
+// same name in the dialect's families.
+func commit(r *request, d dialect, main *nftables.Table, begin func(*nftables.Conn)) error {
 	c := &nftables.Conn{} // Flush opens a socket on this thread, and closes it
 	begin(c)
-	if err := addPortSets(c, table, append(slices.Clone(r.SkipInbound), r.Probe), r.SkipOutbound); err != nil {
+	plain := append(slices.Clone(r.SkipInbound), r.Probe)
+	if err := addPortSets(c, main, plain, r.SkipOutbound); err != nil {
 		return err
 	}
-	return flushChains(c, table, chains(r))
+	for _, family := range d.families {
+		table := main
+		if family != main.Family {
+			table = c.AddTable(&nftables.Table{Family: family, Name: main.Name})
+			c.FlushTable(table)
+			if err := addPortSets(c, table, plain, nil); err != nil {
+				return err
+			}
+		}
+		addChains(c, table, []chain{inboundChain(r, d)})
+	}
+	return flushChains(c, main, chains(r))
 }
 
 // addPortSets creates or replaces the sets plainInbound and plainOutbound.
@@ -254,6 +277,11 @@ func addPortSets(c *nftables.Conn, table *nftables.Table, inbound, outbound []ui
 
 // flushChains adds the chains, and commits the transaction.
 func flushChains(c *nftables.Conn, table *nftables.Table, chains []chain) error {
+	addChains(c, table, chains)
+	return c.Flush()
+}
+
+func addChains(c *nftables.Conn, table *nftables.Table, chains []chain) {
 	tcp := is(meta(expr.MetaKeyL4PROTO), []byte{unix.IPPROTO_TCP})
 	for _, ch := range chains {
 		added := c.AddChain(&nftables.Chain{
@@ -263,7 +291,6 @@ func flushChains(c *nftables.Conn, table *nftables.Table, chains []chain) error 
 			c.AddRule(&nftables.Rule{Table: table, Chain: added, Exprs: slices.Concat(tcp, slices.Concat(rule...))})
 		}
 	}
-	return c.Flush()
 }
 
 // The functions below build steps. Every value passes through register 1.
@@ -281,10 +308,6 @@ func verdicts() (accept, drop, reset step) {
 // users returns the tests for a packet's sender. Both fail for a packet whose socket has been closed.
 func users(r *request) (proxy, program step) {
 	return is(meta(expr.MetaKeySKUID), native(r.UID)), isNot(meta(expr.MetaKeySKUID), native(r.UID))
-}
-
-func toOwnAddress() step {
-	return is(&expr.Fib{Register: 1, FlagDADDR: true, ResultADDRTYPE: true}, native(unix.RTN_LOCAL))
 }
 
 func tcpField(offset, size uint32) expr.Any {

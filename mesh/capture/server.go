@@ -178,7 +178,7 @@ func (s *Server) capture(conn *net.UnixConn, m *message, current *relay, podUID 
 		return err
 	}
 	return inNamespace(m.fds[0], func() error {
-		if err := writeRules(r, podUID); err != nil {
+		if err := writeRules(r, podUID, dialects()); err != nil {
 			return err
 		}
 		if err := tuneTracking(); err != nil {
@@ -186,7 +186,8 @@ func (s *Server) capture(conn *net.UnixConn, m *message, current *relay, podUID 
 				"error", err)
 		}
 		current.stop()
-		if err := errors.Join(writeExtras(r), current.open()); err != nil {
+		_, extrasErr := writeExtras(r, dialects())
+		if err := errors.Join(extrasErr, current.open()); err != nil {
 			log.Warn("a pod runs in the mesh without some optional capture rules: give the node's kernel what the "+
 				"error names", "error", err)
 		}

@@ -150,7 +150,7 @@ func TestSourceUnderAnOlderAgent(t *testing.T) {
 		return from
 	}
 	older := func() {
-		if err := pod.as(0, func() error { return writeRules(validRequest(), podA) }); err != nil {
+		if err := pod.as(0, func() error { return writeRules(validRequest(), podA, dialects()) }); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -151,7 +151,9 @@ func (s *space) play(role, socket string, files ...*os.File) string {
 func (s *space) capture(r *request) {
 	s.t.Helper()
 	if err := s.as(0, func() error {
-		return errors.Join(writeRules(r, podA), writeExtras(r), tuneTracking())
+		err := writeRules(r, podA, dialectsOf(s.t))
+		_, extrasErr := writeExtras(r, dialectsOf(s.t))
+		return errors.Join(err, extrasErr, tuneTracking())
 	}); err != nil {
 		s.t.Fatal(err)
 	}
