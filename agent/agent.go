@@ -93,6 +93,8 @@ type Config struct {
 	Hostname string  // told to members, informational
 	Log      *slog.Logger
 	Tracer   *trace.Tracer // nil: no traces
+	// KernelLacks is told to members. It is the result of capture.ProbeKernel.
+	KernelLacks uint32
 	// FirstSVID is told how long an attested workload without an X.509-SVID waited for one. It must not block, and may
 	// be nil.
 	FirstSVID func(took time.Duration)
@@ -221,7 +223,7 @@ func (a *Agent) wire() {
 		Servers: cfg.Servers, Version: cfg.Version, KubeNode: cfg.KubeNode, Log: a.log, Tracer: cfg.Tracer,
 		Dial: cfg.Dial, Anchors: a.sessionAnchors, Own: a.own.Load, UntilFirstLoss: a.cache.UntilFirstLoss,
 		Compromised: &a.compromised, Hostname: cfg.Hostname, RevocationDigests: a.relay.RevocationDigests,
-		DescribeHistory: a.describeHistory,
+		DescribeHistory: a.describeHistory, KernelLacks: cfg.KernelLacks,
 	}
 	if cfg.Pod != nil {
 		toMembers.PodToken = a.podToken

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"strings"
 	"time"
 
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
@@ -168,9 +169,16 @@ func (s *Server) makeServices() (err error) {
 			s.census.FollowRollback(ctx, agent, revision, sequence)
 		},
 	})
+	var homeCluster, homeNamespace string
+	if h := c.Home; h.API != nil {
+		homeCluster = h.Cluster
+		homeNamespace, _, _ = strings.Cut(h.API.ConfigMapName(), "/")
+	}
 	s.directory = directory.New(directory.Config{
 		Self: c.Self, State: c.State, Kube: c.Pods, Issuer: s.issuance, Access: s.access, MeshCluster: c.MeshCluster,
-		Members: cluster, FetchExports: c.FetchExports,
+		Members: cluster, FetchExports: c.FetchExports, HomeCluster: homeCluster, HomeNamespace: homeNamespace,
+		KernelLacks:  s.push.KernelLacks,
+		Enforcements: func(ctx context.Context) ([]usage.Enforcement, []string) { return s.rules.Enforcements(ctx) },
 	})
 	s.gather = gather.New(gather.Config{Self: c.Self, Cluster: cluster, Workloads: s.push, Checks: s.checks})
 	if whole != nil {

@@ -4,7 +4,7 @@
 // A view (view.go) mirrors one kube cluster, and exists only while someone needs it. objects.go trims what it keeps,
 // entitle.go follows the pods' IDs, answer.go computes answers, and wake.go tells the streams whom a change concerns.
 // resolve.go and list.go serve the two calls. exports.go lists a cluster's exports, imports.go follows the lists of
-// other clusters, and calls.go finds the imports that do not work.
+// other clusters, and calls.go finds the imports that do not work. nodes.go reports what only agents know.
 //
 // This package is kept working, but is not meant for new programs.
 package directory
@@ -25,6 +25,7 @@ import (
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/usage"
 )
 
 // idleTime is how long a view outlives its last user. One look at a cluster without a mesh must not cost for ever.
@@ -39,6 +40,13 @@ type Config struct {
 	Access Access
 	// MeshCluster names a kube cluster that is watched whenever it is registered, so that no pod waits for the lists.
 	MeshCluster string
+	// HomeCluster and HomeNamespace say where the members run, if that is in Kubernetes.
+	HomeCluster, HomeNamespace string
+	// KernelLacks returns what the kernels of this member's agents lack, by agent.
+	KernelLacks func() map[string]uint32
+	// Enforcements must return all members' agents that take no revocations or have such proxies, and the members that
+	// did not answer.
+	Enforcements func(context.Context) (outdated []usage.Enforcement, silent []string)
 	// Members are asked how calls to imports have ended.
 	Members peers.Asked
 	// FetchExports returns the checked catalog of a partner's kube cluster once its version is not have. It may instead
@@ -244,7 +252,8 @@ func (s *Service) SetReady(ready bool) {
 	}
 }
 
-// Examine reports what this member cannot watch, and the imports that do not work. It starts no watch.
+// Examine reports what this member cannot watch, what its agents' kernels lack, and the imports that do not work. It
+// starts no watch.
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	s.mu.Lock()
 	views := maps.Clone(s.views)
@@ -264,6 +273,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		}
 		views[name].examineGateway(x)
 	}
+	s.examineKernels(x, views)
 	if !rollcall.IsAlone(ctx) {
 		s.examineImports(ctx, x)
 	}

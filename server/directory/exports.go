@@ -154,11 +154,15 @@ func (v *view) exportedServices() []*service {
 	})
 }
 
-// gatewayService looks only into the agents' namespaces, because any tenant can give a Service the gateway's name.
+// gatewayService looks only into the namespaces of the agents and the members, because any tenant can give a Service
+// the gateway's name.
 func (v *view) gatewayService() *service {
 	accounts := []string{"countersign/"}
 	if k, ok := v.cfg.State.KubeCluster(v.cluster); ok && len(k.AgentAccounts) > 0 {
 		accounts = k.AgentAccounts
+	}
+	if v.cluster == v.cfg.HomeCluster {
+		accounts = append(slices.Clone(accounts), v.cfg.HomeNamespace+"/")
 	}
 	for _, account := range accounts {
 		namespace, _, _ := strings.Cut(account, "/")

@@ -57,6 +57,16 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 		defer release()
 		views = append(views, l.view)
 	}
+	var outdated map[string]enforcements
+	if req.GetOutdated() {
+		var gaps []string
+		// These gaps come alone, because they have no bearing on strict mode.
+		if outdated, gaps = s.askEnforcements(stream.Context()); len(gaps) > 0 {
+			if err := stream.Send(&adminv1.ListMeshResponse{Gaps: gaps}); err != nil {
+				return err
+			}
+		}
+	}
 	ctx, cancel := context.WithTimeout(stream.Context(), listWait)
 	defer cancel()
 	broken := sync.OnceValue(func() map[importName]*imports.Fault { return s.brokenImports(stream.Context()) })
@@ -85,6 +95,7 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 			resp := v.describe(name)
 			resp.Namespace.Callbacks = v.describeCallbacks(name, callbacks)
 			resp.Gaps = append(resp.Gaps, gaps...)
+			v.markOutdated(resp.Namespace, outdated[v.cluster])
 			markImports(resp.Namespace, broken)
 			if err := stream.Send(resp); err != nil {
 				return err

@@ -116,6 +116,7 @@ func (h *hub) OpenSession(c rpc.Caller, agentID, version string) (*Session, erro
 func (h *hub) openSession(c rpc.Caller, agentID string, hello *nodev1.Hello) (*Session, error) {
 	s := newSession(agentID, hello.Version)
 	s.caller, s.hostname, s.instance = c, identity.AgentName(hello.Hostname), rpc.ShortText(hello.Instance)
+	s.kernelLacks = hello.KernelLacks
 	s.greet(hello)
 	return h.addSession(s)
 }
@@ -465,6 +466,19 @@ func (h *hub) AgentStatus(agentID string) usage.AgentStatus {
 	st.Revision, st.Sequence = s.acked()
 	st.Hostname, st.Address = s.hostname, s.caller.IP()
 	return st
+}
+
+// KernelLacks returns the kernel.Features that connected agents report as missing, by agent.
+func (h *hub) KernelLacks() map[string]uint32 {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	lacks := map[string]uint32{}
+	for id, all := range h.byAgent {
+		if len(all) > 0 && all[len(all)-1].kernelLacks != 0 {
+			lacks[id] = all[len(all)-1].kernelLacks
+		}
+	}
+	return lacks
 }
 
 // ConnectedAgents is how many agents are connected.

@@ -28,6 +28,7 @@ type Session struct {
 	agentID, version string
 	hostname         string     // as an agent reports it
 	instance         string     // of an agent's process; empty for an older one
+	kernelLacks      uint32     // see KernelLacks
 	caller           rpc.Caller // zero for a pod
 	provider         string     // the identity provider of its token; empty for an agent or a pod
 	// proven holds the pod's selectors on a Follow stream; nil on an agent's stream.

@@ -23,6 +23,27 @@ const (
 
 // Enforcers asks every member which agents and proxies have the revocation with this revision.
 func (s *Service) Enforcers(ctx context.Context, revision uint64) usage.Enforcers {
+	agents, silent := s.askEnforcers(ctx, revision)
+	out := countEnforcers(agents)
+	out.SilentMembers = silent
+	return out
+}
+
+// Enforcements asks every member which of its connected agents and their proxies take no revocations at all. It also
+// returns the members that did not answer.
+func (s *Service) Enforcements(ctx context.Context) (outdated []usage.Enforcement, silent []string) {
+	const anyRevision = 1 // 0 would ask another question
+	agents, silent := s.askEnforcers(ctx, anyRevision)
+	for _, id := range slices.Sorted(maps.Keys(agents)) {
+		if a := agents[id]; a.GetTooOld() || len(a.GetOldProxies()) > 0 {
+			outdated = append(outdated, usage.Enforcement{Agent: id, TooOld: a.TooOld, OldProxies: a.OldProxies})
+		}
+	}
+	return outdated, silent
+}
+
+func (s *Service) askEnforcers(ctx context.Context,
+	revision uint64) (map[string]*memberv1.DeliveriesResponse_Agent, []string) {
 	ctx, cancel := peers.WithinDeadline(ctx, statusTime)
 	defer cancel()
 	agents := map[string]*memberv1.DeliveriesResponse_Agent{} // nil: away
@@ -43,9 +64,7 @@ func (s *Service) Enforcers(ctx context.Context, revision uint64) usage.Enforcer
 			}
 		}
 	})
-	out := countEnforcers(agents)
-	out.SilentMembers = silent
-	return out
+	return agents, silent
 }
 
 func countEnforcers(agents map[string]*memberv1.DeliveriesResponse_Agent) (out usage.Enforcers) {

@@ -58,6 +58,7 @@ type Config struct {
 	Servers           []string // the configured members, host:port
 	Version, KubeNode string   // sent to members, informational
 	Hostname          string   // likewise
+	KernelLacks       uint32   // likewise
 	Log               *slog.Logger
 	Tracer            *trace.Tracer // nil: no traces
 	// Dial opens a connection to a member; nil: TCP.

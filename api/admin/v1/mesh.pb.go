@@ -26,6 +26,7 @@ type ListMeshRequest struct {
 	Cluster       string                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`      // empty: every kube cluster with a kubeconfig
 	Namespace     string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`  // empty: all; otherwise it is listed even if it is not in the mesh
 	Callbacks     bool                   `protobuf:"varint,3,opt,name=callbacks,proto3" json:"callbacks,omitempty"` // fill in MeshNamespace.callbacks, which takes requests to the API server
+	Outdated      bool                   `protobuf:"varint,4,opt,name=outdated,proto3" json:"outdated,omitempty"`   // fill in MeshWorkload.outdated, which takes a request to every member
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -77,6 +78,13 @@ func (x *ListMeshRequest) GetNamespace() string {
 func (x *ListMeshRequest) GetCallbacks() bool {
 	if x != nil {
 		return x.Callbacks
+	}
+	return false
+}
+
+func (x *ListMeshRequest) GetOutdated() bool {
+	if x != nil {
+		return x.Outdated
 	}
 	return false
 }
@@ -300,6 +308,7 @@ type MeshWorkload struct {
 	Ports         []uint32                 `protobuf:"varint,9,rep,packed,name=ports,proto3" json:"ports,omitempty"`                                                                                // that its containers declare, or that its Services lead to
 	Unready       []*MeshWorkload_Unmeshed `protobuf:"bytes,10,rep,name=unready,proto3" json:"unready,omitempty"`                                                                                   // pods whose proxy has no identity, or is not ready for another reason
 	Ineffective   map[string]string        `protobuf:"bytes,11,rep,name=ineffective,proto3" json:"ineffective,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // the items of outside that open nothing, and why
+	Outdated      []*MeshWorkload_Unmeshed `protobuf:"bytes,12,rep,name=outdated,proto3" json:"outdated,omitempty"`                                                                                 // pods whose proxy enforces no revocations
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -407,6 +416,13 @@ func (x *MeshWorkload) GetUnready() []*MeshWorkload_Unmeshed {
 func (x *MeshWorkload) GetIneffective() map[string]string {
 	if x != nil {
 		return x.Ineffective
+	}
+	return nil
+}
+
+func (x *MeshWorkload) GetOutdated() []*MeshWorkload_Unmeshed {
+	if x != nil {
+		return x.Outdated
 	}
 	return nil
 }
@@ -567,11 +583,12 @@ var File_api_admin_v1_mesh_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_mesh_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/admin/v1/mesh.proto\x12\x14countersign.admin.v1\"g\n" +
+	"\x17api/admin/v1/mesh.proto\x12\x14countersign.admin.v1\"\x83\x01\n" +
 	"\x0fListMeshRequest\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x1c\n" +
-	"\tcallbacks\x18\x03 \x01(\bR\tcallbacks\"i\n" +
+	"\tcallbacks\x18\x03 \x01(\bR\tcallbacks\x12\x1a\n" +
+	"\boutdated\x18\x04 \x01(\bR\boutdated\"i\n" +
 	"\x10ListMeshResponse\x12A\n" +
 	"\tnamespace\x18\x01 \x01(\v2#.countersign.admin.v1.MeshNamespaceR\tnamespace\x12\x12\n" +
 	"\x04gaps\x18\x02 \x03(\tR\x04gaps\"\x96\x02\n" +
@@ -586,7 +603,7 @@ const file_api_admin_v1_mesh_proto_rawDesc = "" +
 	"\apurpose\x18\x01 \x01(\tR\apurpose\x12\x18\n" +
 	"\aservice\x18\x02 \x01(\tR\aservice\x12\x1a\n" +
 	"\bworkload\x18\x03 \x01(\tR\bworkload\x12\x12\n" +
-	"\x04port\x18\x04 \x01(\rR\x04port\"\xd5\x04\n" +
+	"\x04port\x18\x04 \x01(\rR\x04port\"\x9e\x05\n" +
 	"\fMeshWorkload\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03ids\x18\x02 \x03(\tR\x03ids\x12\x12\n" +
@@ -601,7 +618,8 @@ const file_api_admin_v1_mesh_proto_rawDesc = "" +
 	"\x05ports\x18\t \x03(\rR\x05ports\x12E\n" +
 	"\aunready\x18\n" +
 	" \x03(\v2+.countersign.admin.v1.MeshWorkload.UnmeshedR\aunready\x12U\n" +
-	"\vineffective\x18\v \x03(\v23.countersign.admin.v1.MeshWorkload.IneffectiveEntryR\vineffective\x1a>\n" +
+	"\vineffective\x18\v \x03(\v23.countersign.admin.v1.MeshWorkload.IneffectiveEntryR\vineffective\x12G\n" +
+	"\boutdated\x18\f \x03(\v2+.countersign.admin.v1.MeshWorkload.UnmeshedR\boutdated\x1a>\n" +
 	"\x10IneffectiveEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aL\n" +
@@ -651,13 +669,14 @@ var file_api_admin_v1_mesh_proto_depIdxs = []int32{
 	7, // 4: countersign.admin.v1.MeshWorkload.unmeshed:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
 	7, // 5: countersign.admin.v1.MeshWorkload.unready:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
 	6, // 6: countersign.admin.v1.MeshWorkload.ineffective:type_name -> countersign.admin.v1.MeshWorkload.IneffectiveEntry
-	0, // 7: countersign.admin.v1.Mesh.ListMesh:input_type -> countersign.admin.v1.ListMeshRequest
-	1, // 8: countersign.admin.v1.Mesh.ListMesh:output_type -> countersign.admin.v1.ListMeshResponse
-	8, // [8:9] is the sub-list for method output_type
-	7, // [7:8] is the sub-list for method input_type
-	7, // [7:7] is the sub-list for extension type_name
-	7, // [7:7] is the sub-list for extension extendee
-	0, // [0:7] is the sub-list for field type_name
+	7, // 7: countersign.admin.v1.MeshWorkload.outdated:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
+	0, // 8: countersign.admin.v1.Mesh.ListMesh:input_type -> countersign.admin.v1.ListMeshRequest
+	1, // 9: countersign.admin.v1.Mesh.ListMesh:output_type -> countersign.admin.v1.ListMeshResponse
+	9, // [9:10] is the sub-list for method output_type
+	8, // [8:9] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_mesh_proto_init() }

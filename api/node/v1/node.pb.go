@@ -535,6 +535,7 @@ type Hello struct {
 	SeenSequence  uint64 `protobuf:"varint,30,opt,name=seen_sequence,json=seenSequence,proto3" json:"seen_sequence,omitempty"`
 	SeenRevision  uint64 `protobuf:"varint,31,opt,name=seen_revision,json=seenRevision,proto3" json:"seen_revision,omitempty"`
 	HighestMark   uint64 `protobuf:"varint,32,opt,name=highest_mark,json=highestMark,proto3" json:"highest_mark,omitempty"` // of the revocations that it has
+	KernelLacks   uint32 `protobuf:"varint,50,opt,name=kernel_lacks,json=kernelLacks,proto3" json:"kernel_lacks,omitempty"` // what the mesh needs and the node's kernel does not have: see kernel.Features
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -663,6 +664,13 @@ func (x *Hello) GetSeenRevision() uint64 {
 func (x *Hello) GetHighestMark() uint64 {
 	if x != nil {
 		return x.HighestMark
+	}
+	return 0
+}
+
+func (x *Hello) GetKernelLacks() uint32 {
+	if x != nil {
+		return x.KernelLacks
 	}
 	return 0
 }
@@ -2340,7 +2348,7 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\trules_ack\x18\x05 \x01(\v2\x1d.countersign.node.v1.RulesAckH\x00R\brulesAck\x125\n" +
 	"\x06report\x18\x06 \x01(\v2\x1b.countersign.node.v1.ReportH\x00R\x06report\x12N\n" +
 	"\x0frevocations_ack\x18\a \x01(\v2#.countersign.node.v1.RevocationsAckH\x00R\x0erevocationsAckB\t\n" +
-	"\amessage\"\xe8\x03\n" +
+	"\amessage\"\x8b\x04\n" +
 	"\x05Hello\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12\x1b\n" +
 	"\tkube_node\x18\x02 \x01(\tR\bkubeNode\x12\x14\n" +
@@ -2356,7 +2364,8 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	" \x03(\x06R\x11revocationDigests\x12#\n" +
 	"\rseen_sequence\x18\x1e \x01(\x04R\fseenSequence\x12#\n" +
 	"\rseen_revision\x18\x1f \x01(\x04R\fseenRevision\x12!\n" +
-	"\fhighest_mark\x18  \x01(\x04R\vhighestMark\"\x8d\x02\n" +
+	"\fhighest_mark\x18  \x01(\x04R\vhighestMark\x12!\n" +
+	"\fkernel_lacks\x182 \x01(\rR\vkernelLacks\"\x8d\x02\n" +
 	"\x05Watch\x125\n" +
 	"\x03set\x18\x01 \x03(\v2#.countersign.node.v1.Watch.WorkloadR\x03set\x12\x14\n" +
 	"\x05unset\x18\x02 \x03(\x04R\x05unset\x1a\x7f\n" +

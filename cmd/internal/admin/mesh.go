@@ -30,8 +30,9 @@ func meshStatus(a *admin) *cobra.Command {
   countersign mesh status shop --since 168h`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
-				shown, err := a.listMesh(ctx, conn,
-					&adminv1.ListMeshRequest{Cluster: cluster, Namespace: append(args, "")[0], Callbacks: true})
+				shown, err := a.listMesh(ctx, conn, &adminv1.ListMeshRequest{
+					Cluster: cluster, Namespace: append(args, "")[0], Callbacks: true, Outdated: true,
+				})
 				all, seen := shown, seenTraffic{}
 				if err == nil && (cluster != "" || len(args) > 0) {
 					all, err = a.listMesh(ctx, conn, &adminv1.ListMeshRequest{})

@@ -38,7 +38,8 @@ socket. docs/CONFIG.md lists the settings.`,
 			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
 			err = runagent.Run(cmd.Context(), c, runagent.Options{
 				Version: cmd.Root().Version, Log: level.Log, Level: level, DevPods: devPods, Notifier: notifier,
-				Capture: capture.NewServer(level.Log).Open, Settings: diagnostics.SettingsOf(c),
+				Capture: capture.NewServer(level.Log).Open, ProbeKernel: capture.ProbeKernel,
+				Settings: diagnostics.SettingsOf(c),
 			})
 			notifier.Ended(err)
 			return err

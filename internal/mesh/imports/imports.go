@@ -13,7 +13,7 @@ import (
 const (
 	// AnnotationFrom makes a Service an import by name. Its value is a Source.
 	AnnotationFrom = "countersign.io/import-from"
-	// GatewayService is the name of the gateway's Service, in the namespace of the agents.
+	// GatewayService is the name of the gateway's Service, in the namespace of the agents or the members.
 	GatewayService = "countersign-gateway"
 	// AnnotationGatewayAddress on that Service says where other clusters reach it: HOST:PORT, separated by commas.
 	AnnotationGatewayAddress = "countersign.io/gateway-address"

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -89,6 +90,7 @@ type Workload struct {
 	Outside      []string   `json:"outside,omitempty"`
 	Permissive   []uint32   `json:"permissive,omitempty"` // the ports that all its proxies keep permissive
 	Unready      []Unmeshed `json:"unready,omitempty"`    // of the meshed pods: their proxy has no identity or no rules
+	Outdated     []Unmeshed `json:"outdated,omitempty"`   // of the meshed pods: their proxy enforces no revocations
 }
 
 // Unmeshed is the pods that lack the proxy, or a working one, for one reason.
@@ -177,6 +179,10 @@ func newNamespace(w *adminv1.MeshNamespace) *Namespace {
 	}
 	for _, l := range w.Workloads {
 		n.Workloads = append(n.Workloads, newWorkload(l))
+		for _, u := range l.Outdated {
+			n.Notes = append(n.Notes, fmt.Sprintf("%s/%s has %s whose proxy still accepts revoked SVIDs (%s): %s",
+				w.Name, l.Name, counted(uint64(u.Count), "pod"), strings.Join(u.Pods, ", "), u.Reason))
+		}
 		for _, item := range slices.Sorted(maps.Keys(l.Ineffective)) {
 			n.Notes = append(n.Notes, fmt.Sprintf("%s in the annotation %s of %s opens nothing, and new pods with it "+
 				"are refused: %s", item, mesh.AnnotationOutside, l.Name, l.Ineffective[item]))
@@ -202,6 +208,9 @@ func newWorkload(w *adminv1.MeshWorkload) Workload {
 	}
 	for _, u := range w.Unready {
 		out.Unready = append(out.Unready, Unmeshed{u.Reason, u.Count, u.Pods})
+	}
+	for _, u := range w.Outdated {
+		out.Outdated = append(out.Outdated, Unmeshed{u.Reason, u.Count, u.Pods})
 	}
 	for _, u := range w.Unmeshed {
 		out.Meshed -= min(u.Count, out.Meshed)

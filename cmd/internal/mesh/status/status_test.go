@@ -330,3 +330,13 @@ func TestAllowCommand(t *testing.T) {
 		t.Errorf("wider than the call: %s", got)
 	}
 }
+
+func TestOutdatedProxiesAreNoted(t *testing.T) {
+	w := newWorld()
+	w.web.Outdated = []*adminv1.MeshWorkload_Unmeshed{{Reason: "replace it", Count: 1, Pods: []string{"web-0"}}}
+	n := Build(w.Input).Namespaces[0]
+	const want = "shop/web has 1 pod whose proxy still accepts revoked SVIDs (web-0): replace it"
+	if len(n.Notes) != 1 || n.Notes[0] != want || n.Verdict != Ready {
+		t.Errorf("notes = %q, verdict = %s; want %q and %s", n.Notes, n.Verdict, want, Ready)
+	}
+}

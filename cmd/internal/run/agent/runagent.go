@@ -41,6 +41,8 @@ type Options struct {
 	DevPods string
 	// Capture is for csi.Config. The caller supplies it, so that countersign dev does not link nftables.
 	Capture func(path, podUID, podName string) (io.Closer, error)
+	// ProbeKernel, if not nil, returns agent.Config.KernelLacks. The caller supplies it for the same reason.
+	ProbeKernel func(*slog.Logger) uint32
 	// Ready, if not nil, is called once the Workload API socket is open.
 	Ready func()
 	// Notifier, if not nil, tells the service manager what /ready says.
@@ -64,6 +66,9 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	defer stop()
 	first := newFirstSVIDs()
 	conf.Tracer, conf.FirstSVID = tracer, first.observe
+	if c.CSI != nil && o.ProbeKernel != nil {
+		conf.KernelLacks = o.ProbeKernel(o.Log)
+	}
 	a, err := agent.New(conf)
 	if err != nil {
 		return err
