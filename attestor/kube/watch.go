@@ -192,10 +192,7 @@ func watchAll[T metav1.Object](ctx context.Context, a *apiServer, resource strin
 		if ctx.Err() != nil {
 			return
 		}
-		if to.setState(false, err) {
-			a.cfg.Log.Warn("cannot watch the "+resource+
-				" of a kube cluster; what ends or changes there is noticed late", "cluster", a.cluster, "error", err)
-		}
+		interrupted(a, resource, to, err)
 		// A quiet kind of object ends each watch like this. A wait would be a gap that nobody is told of.
 		routine := err == nil && time.Since(began) >= a.cfg.WatchTime
 		if progress || routine {
@@ -204,6 +201,14 @@ func watchAll[T metav1.Object](ctx context.Context, a *apiServer, resource strin
 		if !routine && !retry.Sleep(ctx, retry.Jitter(backoff.Next())) {
 			return
 		}
+	}
+}
+
+// interrupted marks the table as stale, and logs a new fault. fault may be nil.
+func interrupted[T metav1.Object](a *apiServer, resource string, to tableOf[T], fault error) {
+	if to.setState(false, fault) {
+		a.cfg.Log.Warn("cannot watch the "+resource+
+			" of a kube cluster; what ends or changes there is noticed late", "cluster", a.cluster, "error", fault)
 	}
 }
 
@@ -222,10 +227,20 @@ func listAndWatch[T metav1.Object](ctx context.Context, a *apiServer, resource s
 	if err != nil {
 		return false, a.failure(client, "listing the "+resource, "list on "+resource, err, "")
 	}
+	throttled := retry.Backoff{Min: a.cfg.RetryInterval, Max: 32 * a.cfg.RetryInterval}
 	for {
 		next, err := follow(ctx, a, from, selector, revision, to)
 		if next != revision {
 			progress = true
+			throttled.Reset()
+		}
+		if apierrors.IsTooManyRequests(err) { // the revision is still good, and a list would add to the overload
+			interrupted(a, resource, to, a.failure(client, "watching the "+resource, "watch on "+resource, err, ""))
+			if !retry.Sleep(ctx, retry.Jitter(throttled.Next())) {
+				return progress, ctx.Err()
+			}
+			revision = next
+			continue
 		}
 		if apierrors.IsResourceExpired(err) || apierrors.IsGone(err) { // the API server no longer has that revision
 			return progress, nil
