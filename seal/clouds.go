@@ -42,7 +42,7 @@ func openCloud(ctx context.Context, uri string, w cloudWrapper, denied, busy fun
 	ctx, cancel := context.WithTimeout(ctx, cloudTime)
 	defer cancel()
 	done := make(chan error, 1)
-	go func() { // Google's wrapper ignores the context here
+	go func() { // a wrapper may ignore the context here
 		_, err := w.SetConfig(ctx, append(more, wrapping.WithConfigMap(config))...)
 		done <- err
 	}()
