@@ -3,10 +3,13 @@
 package kube
 
 import (
+	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 )
 
@@ -16,8 +19,42 @@ import (
 func TestHelmRelease(t *testing.T) {
 	t.Parallel()
 	harness.TypesManual(t)
-	k := harness.NewKubeAPI(t, "--allow-privileged=true")
-	m := k.Terminal()
+	followRelease(t, harness.NewKubeAPI(t, "--allow-privileged=true").Terminal(), "")
+}
+
+// TestHelm4Release runs the same commands with Helm 4, which applies on the server's side.
+func TestHelm4Release(t *testing.T) {
+	followRelease(t, withHelm4(t), " "+inline(t, "backup.md", "--force-conflicts"))
+}
+
+// withHelm4 returns a terminal for a new API server.
+func withHelm4(t *testing.T) *harness.Terminal {
+	t.Helper()
+	harness.Slow(t, "helm4")
+	if _, err := os.Stat(cluster.Tool("helm4/bin/helm")); err != nil {
+		t.Skip("needs Helm 4, which micromamba installs")
+	}
+	t.Parallel()
+	m := harness.NewKubeAPI(t, "--allow-privileged=true").Terminal()
+	m.Env = append(m.Env, "PATH="+cluster.Tool("helm4/bin")+":"+m.OK(`printf %s "$PATH"`))
+	m.OK("helm version --short | grep ^v4")
+	return m
+}
+
+// inline returns the first code with this text in the prose of a page of docs/kubernetes.
+func inline(t *testing.T, page, text string) string {
+	t.Helper()
+	for _, code := range regexp.MustCompile("`([^`\n]+)`").FindAllStringSubmatch(manualPage(t, "kubernetes/"+page), -1) {
+		if strings.Contains(code[1], text) {
+			return code[1]
+		}
+	}
+	t.Fatalf("docs/kubernetes/%s has no code with %q", page, text)
+	return ""
+}
+
+// followRelease adds restoreFlags to the upgrade that restores a backup.
+func followRelease(t *testing.T, m *harness.Terminal, restoreFlags string) {
 	first, err := filepath.Abs("testdata/release1/chart.tgz")
 	if err != nil {
 		t.Fatal(err)
@@ -66,7 +103,7 @@ func TestHelmRelease(t *testing.T) {
 	m.OK(strings.Replace(upgrade, "VERSION", "v2", 1) +
 		" --set backup.volume.persistentVolumeClaim.claimName=b,backup.keySecret=k")
 	m.OK(documented(t, "KUBERNETES.md", "kubectl scale statefulset"))
-	m.OK(strings.Replace(upgrade, "image.tag=VERSION", "backup.restore=newest", 1))
+	m.OK(inline(t, "backup.md", "helm upgrade") + restoreFlags)
 	m.OK("kubectl get -n countersign cm countersign -o yaml | grep 'restore: newest'")
 	if got := state(); got != before {
 		t.Errorf("after the upgrade that restores: %s, want %s", got, before)
@@ -99,4 +136,60 @@ func TestHelmKeepsTheMeshOn(t *testing.T) {
 	m.OK(upgrade + " --reuse-values && " + webhook)
 	m.OK(upgrade + " --set mesh.enabled=false && ! " + webhook)
 	m.OK(upgrade)
+}
+
+// TestHelmAfterOtherWriters upgrades after each change that the pages or our programs make behind Helm's back.
+func TestHelmAfterOtherWriters(t *testing.T) {
+	t.Run("3", func(t *testing.T) {
+		harness.Slow(t)
+		t.Parallel()
+		upgradeAfterOthers(t, harness.NewKubeAPI(t, "--allow-privileged=true").Terminal(), "")
+	})
+	t.Run("4", func(t *testing.T) {
+		upgradeAfterOthers(t, withHelm4(t), " --force-conflicts")
+	})
+}
+
+func upgradeAfterOthers(t *testing.T, m *harness.Terminal, force string) {
+	install, upgrade := documented(t, "KUBERNETES.md", "helm install countersign"),
+		documented(t, "KUBERNETES.md", "helm upgrade countersign")
+	to := func(tag, flags string) {
+		t.Helper()
+		m.OK(strings.Replace(upgrade, "VERSION", tag, 1) + flags)
+		images := m.OK("kubectl get -n countersign statefulset,daemonset -o jsonpath='{..containers[0].image}'")
+		if strings.Count(images, ":"+tag) != 2 {
+			t.Fatalf("the images are %s, want members and agents at %s", images, tag)
+		}
+	}
+	m.OK(install + " --set mesh.enabled=true,spire.enabled=true,spire.hostSockets={/run/spire/agent.sock}")
+
+	// A member publishes its certificate for the webhooks, and an operator tries a release on one member.
+	m.OK(`kubectl patch mutatingwebhookconfiguration countersign-mesh --field-manager countersign-webhook ` +
+		`--type json -p '[{"op":"add","path":"/webhooks/0/clientConfig/caBundle","value":"eA=="},` +
+		`{"op":"add","path":"/webhooks/2/clientConfig/caBundle","value":"eA=="}]'`)
+	m.OK(inline(t, "operate.md", `"partition":2`))
+	to("v2", "")
+	m.OK(documented(t, "KUBERNETES.md", "helm rollback countersign"))
+	m.OK(inline(t, "operate.md", `"partition":0`))
+	m.OK(inline(t, "operate.md", "kubectl apply --server-side"))
+	m.OK("kubectl rollout restart -n countersign statefulset,daemonset")
+	to("v3", " --set mesh.enabled=false") // removes a webhook that has a member's certificate
+
+	m.OK("kubectl set image -n countersign statefulset/countersign countersign=other:v0") // as rollout undo does
+	if force != "" {
+		m.Refuses(strings.Replace(upgrade, "VERSION", "v4", 1), "conflict")
+	}
+	to("v4", force)
+	to("v5", "")
+
+	m.OK("kubectl delete statefulset -n countersign countersign --cascade=orphan --wait=false")
+	// No garbage collector runs here.
+	m.OK(`kubectl patch statefulset -n countersign countersign --type merge -p '{"metadata":{"finalizers":null}}'`)
+	to("v6", " --set members.storage.size=20Gi")
+
+	// The definitions outlast the release, and members of another release have changed one.
+	m.OK(documented(t, "KUBERNETES.md", "helm uninstall countersign"))
+	m.OK("sed 's/description: The exact/description: Later, the exact/' deploy/chart/crds/kubeclusters.yaml | " +
+		"kubectl apply --server-side --force-conflicts --field-manager countersign -f -")
+	m.OK(install)
 }
