@@ -14,9 +14,12 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
+	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/kernel"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -131,5 +134,30 @@ func TestDirectorySaysWhichRightIsMissing(t *testing.T) {
 	w.state.Must(err)
 	if resp, err := list.Recv(); err != nil || !strings.Contains(fmt.Sprint(resp.Gaps), "list on services") {
 		t.Errorf("ListMesh: %v, %v", resp, err)
+	}
+}
+
+// The agent's Hello says that its kernel lacks a module, and that it takes no revocations.
+func TestWhatAnAgentSaysReachesTheOperator(t *testing.T) {
+	w := meshWorld(t, t.TempDir()+"/kubeconfig", nil)
+	_, cert := w.agent(t, "a", "node-1")
+	stream, err := nodev1.NewNodeClient(w.dial(t, cert)).Sync(servertest.Context(t))
+	w.state.Must(err)
+	w.state.Must(stream.Send(&nodev1.SyncRequest{
+		Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{KernelLacks: uint32(kernel.Reject)}},
+	}))
+	w.state.Must(servertest.ErrOf(stream.Recv()))
+
+	list, err := adminv1.NewMeshClient(dialWith(t, w.socket, insecure.NewCredentials())).
+		ListMesh(servertest.Context(t), &adminv1.ListMeshRequest{Outdated: true})
+	w.state.Must(err)
+	if resp, err := list.Recv(); err != nil || !strings.Contains(fmt.Sprint(resp), "upgrade the agent") {
+		t.Errorf("ListMesh = %v, %v; want web-0 as outdated", resp, err)
+	}
+	report := &checkup.Report{}
+	w.srv.directory.Examine(t.Context(), report)
+	if f := report.Findings; len(f) != 1 || f[0].Severity != checkup.Error ||
+		!strings.Contains(f[0].What, "nft_reject_inet") {
+		t.Errorf("findings = %v, want an error that names nft_reject_inet", f)
 	}
 }

@@ -3,6 +3,7 @@ package capture
 import (
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 
 	"github.com/google/nftables"
@@ -61,7 +62,10 @@ func explainRefusal(all []dialect) (lacks kernel.Features) {
 		return c.Flush()
 	}
 	const inet, filter = nftables.TableFamilyINet, nftables.ChainTypeFilter
-	if try(filter, accept, inet) != nil {
+	switch err := try(filter, accept, inet); {
+	case errors.Is(err, fs.ErrPermission): // a security module, and no missing feature
+		return kernel.Capture
+	case err != nil:
 		return kernel.Tables
 	}
 	for feature, err := range map[kernel.Features]error{

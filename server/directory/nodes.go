@@ -100,7 +100,8 @@ func (all enforcements) whyOutdated(p *pod) string {
 		case e.TooOld:
 			return "its node's agent is of 0.3.0 or earlier: upgrade the agent, then replace the pod"
 		case slices.ContainsFunc(p.ids, func(id string) bool { return slices.Contains(e.OldProxies, id) }):
-			return "a proxy with its ID on its node is of 0.3.0 or earlier: replace the pod, which renews its proxy"
+			return "a proxy with its ID on its node is of 0.3.0 or earlier, or is an Envoy that cannot check them: " +
+				"replace the pod, which upgrades its proxy"
 		}
 	}
 	return ""

@@ -9,7 +9,7 @@ type Features uint32
 
 // Without one of these, no pod of the mesh starts.
 const (
-	Capture Features = 1 << iota // the main table was refused, although each of the next five works by itself
+	Capture Features = 1 << iota // the main table was refused, and none of the next five is the reason
 	Tables
 	Redirect
 	Tracking
