@@ -44,7 +44,8 @@ func withHelm4(t *testing.T) *harness.Terminal {
 // inline returns the first code with this text in the prose of a page of docs/kubernetes.
 func inline(t *testing.T, page, text string) string {
 	t.Helper()
-	for _, code := range regexp.MustCompile("`([^`\n]+)`").FindAllStringSubmatch(manualPage(t, "kubernetes/"+page), -1) {
+	span := regexp.MustCompile("`([^`\n]+)`")
+	for _, code := range span.FindAllStringSubmatch(manualPage(t, "kubernetes/"+page), -1) {
 		if strings.Contains(code[1], text) {
 			return code[1]
 		}
@@ -189,7 +190,7 @@ func upgradeAfterOthers(t *testing.T, m *harness.Terminal, force string) {
 
 	// The definitions outlast the release, and members of another release have changed one.
 	m.OK(documented(t, "KUBERNETES.md", "helm uninstall countersign"))
-	m.OK("sed 's/description: The exact/description: Later, the exact/' deploy/chart/crds/kubeclusters.yaml | " +
+	m.OK("sed 's/description: The exact/description: The very/' deploy/chart/crds/kubeclusters.yaml | " +
 		"kubectl apply --server-side --force-conflicts --field-manager countersign -f -")
-	m.OK(install)
+	m.OK(install + " " + inline(t, "operate.md", "--skip-crds"))
 }
