@@ -4,20 +4,45 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
+	"slices"
 	"time"
 
 	"countersign.io/countersign/agent/internal/fault"
+	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
 )
 
-// attest attests the node. Reusable evidence is simply presented again. An agent that joined by a token uses its
+// memberOrder yields the members to attest at. It is called after a join token has added its addresses.
+type memberOrder func(context.Context) iter.Seq[string]
+
+// attest attests the node at any member.
+func (a *Agent) attest(ctx context.Context, timeout time.Duration) error {
+	return a.attestAmong(ctx, a.link.Resolved, timeout)
+}
+
+// replaceRefusedSVID attests at once at the member that has ended the session, if it did so because the agent's SVID
+// no longer counts. After a revocation the workloads are cut off meanwhile, and asking the other members first would
+// wait for one that is down. If this fails, the next round asks them all.
+func (a *Agent) replaceRefusedSVID(ctx context.Context, addr string, reason error) {
+	refused := errors.Is(reason, identity.ErrUnauthenticated) && !errors.Is(reason, identity.ErrWrongTime)
+	if !refused || a.cfg.Pod != nil || !a.canReattest() {
+		return
+	}
+	thatMember := func(context.Context) iter.Seq[string] { return slices.Values([]string{addr}) }
+	if err := a.attestAmong(ctx, thatMember, link.AttemptTimeout); err != nil {
+		a.log.Debug("cannot attest at the member that has refused the agent's SVID", "member", addr, "error", err)
+	}
+}
+
+// attestAmong attests the node. Reusable evidence is simply presented again. An agent that joined by a token uses its
 // lasting key, but first tries any token that may be unspent, because an operator creates one to give the agent a new
 // identity.
-func (a *Agent) attest(ctx context.Context, timeout time.Duration) error {
+func (a *Agent) attestAmong(ctx context.Context, members memberOrder, timeout time.Duration) error {
 	join, ok := a.cfg.Credential.(*joinToken)
 	if !ok {
-		return a.attestBy(ctx, a.cfg.Credential, timeout)
+		return a.attestBy(ctx, members, a.cfg.Credential, timeout)
 	}
 	token, err := join.read()
 	if err == nil {
@@ -28,7 +53,7 @@ func (a *Agent) attest(ctx context.Context, timeout time.Duration) error {
 	lasting := a.lastingCredential("")
 	var refused error
 	if lasting == nil || err == nil && !a.keyFile.Spent(token.Secret) {
-		refused = a.attestByToken(ctx, join, token.Secret, timeout)
+		refused = a.attestByToken(ctx, members, join, token.Secret, timeout)
 		if refused == nil {
 			a.keyFile.Spend(token.Secret)
 			return nil
@@ -37,7 +62,7 @@ func (a *Agent) attest(ctx context.Context, timeout time.Duration) error {
 			return refused
 		}
 	}
-	err = a.attestBy(ctx, lasting, timeout)
+	err = a.attestBy(ctx, members, lasting, timeout)
 	switch {
 	case err == nil:
 		a.keyFile.Spend(token.Secret)
@@ -50,15 +75,16 @@ func (a *Agent) attest(ctx context.Context, timeout time.Duration) error {
 
 // attestByToken presents a join token. If the token is spent, this agent may have spent it and lost the response, so it
 // then tries its lasting key.
-func (a *Agent) attestByToken(ctx context.Context, join *joinToken, secret string, timeout time.Duration) error {
+func (a *Agent) attestByToken(ctx context.Context, members memberOrder, join *joinToken, secret string,
+	timeout time.Duration) error {
 	a.keyFile.BeginJoin(ctx, secret)
-	refused := a.attestBy(ctx, join, timeout)
+	refused := a.attestBy(ctx, members, join, timeout)
 	if refused == nil {
 		return nil
 	}
 	if errors.Is(refused, identity.ErrPrecondition) {
 		if unheard := a.lastingCredential(secret); unheard != nil {
-			err := a.attestBy(ctx, unheard, timeout)
+			err := a.attestBy(ctx, members, unheard, timeout)
 			if err == nil {
 				return nil
 			}

@@ -58,7 +58,9 @@ func (a *Agent) runLink(ctx context.Context) error {
 			a.link.Demote(addr)
 			a.link.ExpectFailover()
 			a.log.Warn("lost the connection to the member: trying the next one", "member", addr, "error", err)
-			if time.Since(up) > provenAfter {
+			proven := time.Since(up) > provenAfter
+			a.replaceRefusedSVID(ctx, addr, err)
+			if proven {
 				rounds, slowRounds = 0, 0
 				continue
 			}

@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"bytes"
 	"context"
 	"crypto"
 	"crypto/tls"
@@ -62,7 +63,9 @@ type cluster struct {
 	followed  []string // tokens of pods that have streams of their own
 	followErr error    // what they are told
 	endErr    error    // ends streams at push(nil); nil: a ban
-	ca        *agenttest.CA
+
+	revokedSVID []byte // an agent that shows this certificate is refused
+	ca          *agenttest.CA
 
 	mu        sync.Mutex
 	signs     *agenttest.CA // instead of ca, from which all that is issued comes
@@ -339,6 +342,10 @@ func (m *member) admit(ctx context.Context) error {
 	defer m.c.mu.Unlock()
 	if m.c.banned || agentOf(ctx) == "" {
 		return status.Error(codes.PermissionDenied, "permission denied: agent is banned")
+	}
+	p, _ := peer.FromContext(ctx)
+	if bytes.Equal(p.AuthInfo.(credentials.TLSInfo).State.PeerCertificates[0].Raw, m.c.revokedSVID) {
+		return api.ToStatus(identity.ErrUnauthenticated)
 	}
 	return nil
 }

@@ -36,7 +36,7 @@ var errBusy = fmt.Errorf("%w: its host answers, but it did not complete the hand
 // attestBy proves the node to one member after the other until one gives an SVID. The error is a definite refusal if
 // any member refused (wrapping identity.ErrDenied, ErrUnauthenticated, ErrPrecondition or ErrInvalid), else
 // ErrUnavailable.
-func (a *Agent) attestBy(ctx context.Context, c Credential, timeout time.Duration) error {
+func (a *Agent) attestBy(ctx context.Context, members memberOrder, c Credential, timeout time.Duration) error {
 	lasting := a.keyFile.Key()
 	if lasting == nil && c.needsKey() { // with a key that is not on disk, a restart would lock the agent out
 		return fmt.Errorf("%w: %s", identity.ErrUnavailable, strings.Join(a.keyFile.Problems(), "; "))
@@ -47,7 +47,7 @@ func (a *Agent) attestBy(ctx context.Context, c Credential, timeout time.Duratio
 		return err
 	}
 	var errs []error
-	for addr := range a.link.Resolved(ctx) {
+	for addr := range members(ctx) {
 		err := a.attestAt(ctx, addr, c, key, lasting, timeout)
 		if err == nil {
 			return nil

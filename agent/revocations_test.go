@@ -118,3 +118,26 @@ func TestTheAgentReplacesItsOwnRevokedSVID(t *testing.T) {
 		eventually(t, "it has another", func() bool { return !bytes.Equal(a.own.Load().Chain[0], stolen) })
 	})
 }
+
+func TestARevokedAgentDoesNotWaitForAMemberThatIsDown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		c.memoryMember("b")
+		down := c.memoryMember("c")
+		cfg := c.config()
+		cfg.Credential = KubeToken("east", func() ([]byte, error) { return []byte("t"), nil })
+		cfg.Dial = withSilentHost(cfg, down.addr)
+		a := run(t, cfg)
+		for range 10 { // the members' order is random
+			time.Sleep(2 * time.Minute)
+			stolen := a.own.Load().Chain[0]
+			c.locked(func() { c.revokedSVID, c.endErr = stolen, identity.ErrUnauthenticated })
+			c.push(nil)
+			synctest.Wait()
+			if bytes.Equal(a.own.Load().Chain[0], stolen) {
+				t.Fatal("the agent still has its revoked SVID, want a new one without any wait")
+			}
+		}
+	})
+}
