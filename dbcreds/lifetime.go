@@ -2,6 +2,7 @@ package dbcreds
 
 import (
 	"context"
+	"strings"
 	"time"
 )
 
@@ -9,6 +10,8 @@ import (
 type keeper interface {
 	// extend MUST fail for a login that does not exist. It MUST neither shorten a login nor unlock one.
 	extend(ctx context.Context, user string, life time.Duration) error
+	// timeLeft MUST omit the logins whose expiry the server does not keep.
+	timeLeft(ctx context.Context) (byUser map[string]time.Duration, err error)
 	// lockOut MUST leave the login its rights, and MUST succeed for one that does not exist.
 	lockOut(ctx context.Context, user string) error
 	retire(ctx context.Context, user string, keepRights bool) (waitsFor string, err error)
@@ -20,6 +23,21 @@ func (s *Session) Extend(ctx context.Context, id string, life time.Duration) err
 	return s.stepOn(ctx, "extending", id, func(ctx context.Context, user string) error {
 		return s.engine.extend(ctx, user, life)
 	})
+}
+
+// TimeLeft returns, by ID, how long the group's logins still last by the database's clock. Only PostgreSQL knows that.
+func (s *Session) TimeLeft(ctx context.Context) (map[string]time.Duration, error) {
+	byID := map[string]time.Duration{}
+	err := s.step(ctx, "reading the logins' expiries", func(ctx context.Context) error {
+		byUser, err := s.engine.timeLeft(ctx)
+		for user, left := range byUser {
+			if id, ok := strings.CutPrefix(user, Username("")); ok {
+				byID[id] = left
+			}
+		}
+		return err
+	})
+	return byID, err
 }
 
 // LockOut is like Disable, but the login keeps its rights. Its views, triggers and foreign keys run with them.

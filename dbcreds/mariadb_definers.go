@@ -158,6 +158,8 @@ func (m *maria) extend(ctx context.Context, user string, _ time.Duration) error 
 	return m.copyPrivileges(ctx, user)
 }
 
+func (m *maria) timeLeft(context.Context) (map[string]time.Duration, error) { return nil, nil }
+
 // revokeRights takes the group from a login, and the copy of its privileges.
 func (m *maria) revokeRights(ctx context.Context, user string) error {
 	err := m.exec(ctx, "REVOKE "+mariaQuote(m.target.Group)+" FROM "+account(user))

@@ -53,6 +53,21 @@ func (p *postgres) extend(ctx context.Context, user string, life time.Duration) 
 	return p.exec(ctx, "ALTER ROLE "+pgQuote(user)+" "+until)
 }
 
+// timeLeft can be trusted, because a login may change its own password but not its expiry.
+func (p *postgres) timeLeft(ctx context.Context) (map[string]time.Duration, error) {
+	rows, err := p.column(ctx, `SELECT floor(extract(epoch FROM rolvaliduntil - now()))::bigint || ' ' || rolname
+		FROM pg_roles WHERE rolcanlogin AND isfinite(rolvaliduntil) AND rolvaliduntil > now()
+		AND oid IN (SELECT member FROM pg_auth_members WHERE pg_get_userbyid(roleid) = $1)`, p.target.Group)
+	left := map[string]time.Duration{}
+	for _, row := range rows {
+		seconds, user, _ := strings.Cut(row, " ")
+		if d, err := time.ParseDuration(seconds + "s"); err == nil { // no login of ours lasts for centuries
+			left[user] = d
+		}
+	}
+	return left, err
+}
+
 func (p *postgres) lockOut(ctx context.Context, user string) error {
 	return unlessGone(p.exec(ctx, "ALTER ROLE "+pgQuote(user)+" NOLOGIN"))
 }

@@ -150,6 +150,7 @@ type Session interface {
 	Logins(ctx context.Context) ([]string, error)
 	Warnings() []string
 	Extend(ctx context.Context, id string, life time.Duration) error
+	TimeLeft(ctx context.Context) (map[string]time.Duration, error)
 	LockOut(ctx context.Context, id string) error
 	Retire(ctx context.Context, id string, keepRights bool) (string, error)
 	HandOver(ctx context.Context) (bool, error)
@@ -165,6 +166,15 @@ func (o older) Extend(ctx context.Context, id string, life time.Duration) error 
 		return has.Extend(ctx, id, life)
 	}
 	return errors.ErrUnsupported
+}
+
+func (o older) TimeLeft(ctx context.Context) (map[string]time.Duration, error) {
+	if has, ok := o.given.(interface {
+		TimeLeft(ctx context.Context) (map[string]time.Duration, error)
+	}); ok {
+		return has.TimeLeft(ctx)
+	}
+	return nil, nil
 }
 
 func (o older) LockOut(ctx context.Context, id string) error {

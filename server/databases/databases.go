@@ -2,7 +2,8 @@
 //
 // Any member makes a login (logins.go) and extends it (extend.go). The leader marks the leases that must end (judge.go,
 // endings.go). For each database it ends the marked ones (sweep.go), and hands over what the others create
-// (handover.go). The operators' calls are in add.go, rotate.go, resume.go and admin.go.
+// (handover.go). It also recovers extensions that the cluster has lost (lost.go). The operators' calls are in add.go,
+// rotate.go, resume.go and admin.go.
 //
 // This package is kept working, but is not meant for new programs.
 package databases

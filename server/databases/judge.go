@@ -319,6 +319,9 @@ func (j *judge) expired(l *secret.Lease, w *watched, known func() (time.Time, er
 	if now.Before(l.ExpiresAt) {
 		return "", min(left, l.ExpiresAt.Sub(now))
 	}
+	if s := j.sweepers[l.Database]; s == nil || !s.compared.Load() { // it may have an extension that was lost
+		return "", left
+	}
 	if at, err := known(); err != nil {
 		return "", min(left, retryMost)
 	} else if at.Before(l.ExpiresAt) {
@@ -344,6 +347,7 @@ func (j *judge) assign(ctx context.Context, work map[string]bool) {
 			}
 			j.sweepers[name] = w
 			j.tasks.Go(func() { w.run(ctx) })
+			j.tasks.Go(func() { w.recoverExtensions(ctx) })
 			j.tasks.Go(func() { w.handOver(ctx, name, w.logins) })
 		}
 		signal(j.sweepers[name].work)

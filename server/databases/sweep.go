@@ -3,6 +3,7 @@ package databases
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"time"
 
 	"countersign.io/countersign/audit"
@@ -30,6 +31,8 @@ type sweeper struct {
 	work   chan struct{}
 	logins chan struct{} // wakes handOver
 	stop   context.CancelFunc
+
+	compared atomic.Bool // recoverExtensions has ended
 
 	// These belong to run.
 	stuck    map[string]*attempt // by lease ID

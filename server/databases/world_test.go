@@ -262,6 +262,15 @@ func (s *session) Extend(_ context.Context, _ string, life time.Duration) error 
 	return s.do("extend", func() { s.extendedTo = time.Now().Add(life) })
 }
 
+func (s *session) TimeLeft(context.Context) (map[string]time.Duration, error) {
+	left := map[string]time.Duration{}
+	return left, s.do("time left", func() {
+		for id := range s.logins {
+			left[id] = max(0, time.Until(s.extendedTo))
+		}
+	})
+}
+
 func (s *session) HandOver(context.Context) (canCreate bool, err error) {
 	err = s.do("hand over", func() { s.handedOver, canCreate = true, !s.readOnly })
 	return canCreate, err

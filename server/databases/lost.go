@@ -1,0 +1,78 @@
+package databases
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/secret"
+)
+
+// leastLost is the smallest difference that counts as a lost extension. A login always outlasts its lease a little.
+const leastLost = 2 * time.Second
+
+// recoverExtensions compares the leases with their logins once, and tries until it succeeds. A cluster that went back
+// to a backup or snapshot has lost extensions on which their holders rely, but PostgreSQL still has them. No leader
+// knows whether that has happened, so each one asks.
+func (w *sweeper) recoverExtensions(ctx context.Context) {
+	for backoff := (retry.Backoff{Min: retryFirst, Max: retryMost}); ; {
+		err := w.copyExpiries(ctx)
+		if err == nil {
+			w.compared.Store(true)
+			signal(w.wake)
+			return
+		}
+		w.cfg.Log.Debug("cannot compare the leases with their logins", "database", w.name, "error", err)
+		if !backoff.Wait(ctx) {
+			return
+		}
+	}
+}
+
+// copyExpiries gives each live lease the expiry of its login, if that is later.
+func (w *sweeper) copyExpiries(ctx context.Context) error {
+	c, err := w.load(w.name)
+	if err != nil {
+		return unlessGone(err)
+	}
+	leases := slices.DeleteFunc(w.cfg.State.Leases(w.name), func(l *secret.Lease) bool {
+		return !l.Made || l.Ending != "" || !l.ExpiresAt.Before(l.CreatedAt.Add(c.maxAge()))
+	})
+	if len(leases) == 0 || c.Engine != dbcreds.PostgreSQL || w.cfg.State.Level() < levelExtensions {
+		return nil
+	}
+	if _, _, err := w.usable(w.name); err != nil {
+		return err
+	}
+	session, err := w.connect(ctx, w.name, c)
+	if err != nil {
+		return err
+	}
+	defer session.Close()
+	clockCtx, cancel := context.WithTimeout(ctx, askClocksFor)
+	defer cancel()
+	now, err := w.cfg.Clock.KnownTime(clockCtx)
+	if err != nil {
+		return err
+	}
+	left, err := session.TimeLeft(ctx)
+	if err != nil {
+		return err
+	}
+	for _, l := range leases {
+		next := *l
+		next.ExtendedAt = now.UTC()
+		next.ExpiresAt = earlier(next.ExtendedAt.Add(min(left[l.ID], c.TTL)), l.CreatedAt.Add(c.maxAge()))
+		if !next.ExpiresAt.After(now) || next.ExpiresAt.Sub(l.ExpiresAt) < leastLost {
+			continue
+		}
+		if _, err := w.cfg.State.PutLease(ctx, next); err != nil { // it fails if the lease has changed meanwhile
+			return err
+		}
+		w.cfg.Log.Info("a login lasts longer than its lease says: extending the lease",
+			"lease", l.Key(), "until", next.ExpiresAt)
+	}
+	return nil
+}

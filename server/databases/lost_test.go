@@ -1,0 +1,53 @@
+package databases
+
+import (
+	"testing"
+	"time"
+)
+
+// The cluster is back at a snapshot with a lease of an hour. The database has what was granted afterwards.
+func TestLostExtension(t *testing.T) {
+	for name, c := range map[string]struct {
+		loginLasts, downFor, wantEnd time.Duration // from the new leader's start, at the lease's age of 70 minutes
+	}{
+		"none":                    {},
+		"one":                     {loginLasts: 40 * time.Minute, wantEnd: 40 * time.Minute},
+		"the database is down":    {loginLasts: 40 * time.Minute, downFor: time.Minute, wantEnd: 40 * time.Minute},
+		"beyond the maximum age":  {loginLasts: 55 * time.Minute, wantEnd: 50 * time.Minute},
+		"the database stays down": {loginLasts: 9 * time.Hour, downFor: 61 * time.Minute, wantEnd: 61 * time.Minute},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(t *testing.T, w *world) {
+				w.must(w.setMaxTTL(2 * time.Hour))
+				id, db := w.login("shop", "").Id, w.servers["a:1"]
+				w.pass(70 * time.Minute)
+				began := time.Now()
+				db.extendedTo, db.down = began.Add(c.loginLasts), c.downFor > 0
+				w.lead()
+				w.pass(c.downFor)
+				w.set(func() { db.down = false })
+				if c.wantEnd > c.downFor {
+					w.pass(time.Until(began.Add(c.wantEnd - time.Second)))
+					w.expect(1)
+					if w.current(grant("shop"), id) == nil {
+						t.Error("the holder cannot renew the lease, want it to be live")
+					}
+				}
+				w.pass(time.Minute)
+				w.expect(0)
+			})
+		})
+	}
+}
+
+func TestLostExtensionKeepsNoWithdrawnLogin(t *testing.T) {
+	inWorld(t, func(_ *testing.T, w *world) {
+		w.must(w.setMaxTTL(2 * time.Hour))
+		w.login("shop", "")
+		w.pass(70 * time.Minute)
+		w.servers["a:1"].extendedTo, w.denied = time.Now().Add(time.Hour), true
+		w.lead()
+		w.pass(time.Second)
+		w.expect(0)
+	})
+}
