@@ -21,9 +21,10 @@ type allowance struct {
 
 const (
 	goingBack   = "restore snapshot"
-	revocations = "stolen-serial stolen-id stolen-agent stolen-machine stolen-pod-token stolen-kube block " + goingBack
-	webProxies  = "proxies envoy nginx to-site to-partner"
-	webCalls    = webProxies + " go-spiffe secret secretsync"
+	revocations = "stolen-serial stolen-id stolen-agent stolen-machine stolen-pod-token stolen-kube block " +
+		"leave-and-join " + goingBack
+	webProxies = "proxies envoy nginx to-site to-partner"
+	webCalls   = webProxies + " go-spiffe secret secretsync"
 )
 
 var allowances = []allowance{
@@ -43,6 +44,8 @@ var allowances = []allowance{
 	{during: "taint", calls: "nginx", because: "ACME: After a compromise, copy the new roots to the hosts"},
 	{during: "replace-root", calls: "to-partner from-partner nginx",
 		because: "STOLEN: Partners and ACME hosts are cut off too"},
+	{during: "taint-jwt", calls: "vault", except: "from the database",
+		because: "TRUST: and for a Vault token from its taint"},
 	{during: "taint replace-root", warning: "was tainted (cannot know)",
 		because: "ROTATION: It cannot see that you have repaired a partner or a host"},
 

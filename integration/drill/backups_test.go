@@ -2,7 +2,10 @@
 
 package drill
 
-import "crypto/tls"
+import (
+	"crypto/rand"
+	"fmt"
+)
 
 func (d *drill) saveBackup(m *machine) string {
 	m.query("rm -f saved.backup")
@@ -27,12 +30,36 @@ func (d *drill) userIf(quotation string) string {
 }
 
 // makeChanges makes the changes that going back will undo, and returns the key that they revoke.
-func (d *drill) makeChanges() *tls.Certificate {
+func (d *drill) makeChanges() *loot {
 	key := d.steal()
 	d.revoke(revokeID)
 	d.changeSecret()
+	if d.plan.has("kube") && d.round.away.name != "kube" {
+		d.syncNewSecret()
+	}
 	d.must(d.awaitTraffic()) // the applications make changes too, such as logins
 	return key
+}
+
+// syncNewSecret stores a secret of which a Kubernetes Secret will soon be the last copy. At the end of the round, the
+// operator stores it again from there.
+func (d *drill) syncNewSecret() {
+	kube, target, value := d.machines["kube-1"], fmt.Sprint("new-", len(d.played)), rand.Text()
+	name := newSecrets + target
+	d.member().run("printf " + value + " | countersign secret put " + name)
+	kube.write("/tmp/new.yaml", d.secretSync("name: db", "name: "+target, "db-login", target, password, name))
+	kube.run("kubectl apply -f new.yaml")
+	hasCopy := kube.succeeds("kubectl -n shop get secret " + target + " -o jsonpath={.data.password} | " +
+		"base64 -d | grep " + value)
+	d.await("the new secret has a copy", hasCopy)
+	d.afterReturn = append(d.afterReturn, func() {
+		d.awaitPassword("secretsync") // so the controller has seen the earlier state
+		if err := hasCopy(); err != nil {
+			d.fault("the last copy of %s is lost: %v", name, err)
+		}
+		d.member().run("printf " + value + " | countersign secret put " + name)
+		d.secrets[name] = value
+	})
 }
 
 // restore loses all members, and keeps only what BACKUP.md says to keep.

@@ -69,7 +69,7 @@ func (d *drill) checkRecovery() {
 			d.fault("check at %s finds nothing, although %v", m.name, broken)
 		}
 	}
-	if d.cure() {
+	if advised := d.followAdvice(true); d.cure() || advised {
 		broken = d.awaitTraffic()
 	}
 	if broken != nil {
@@ -99,10 +99,7 @@ func (d *drill) cure() (ran bool) {
 				continue
 			}
 			ran = true
-			d.note("%s# %s", m.name, f.Command)
-			if _, err := m.try(f.Command); err != nil {
-				d.fault("a cure does not run as printed: %v", err)
-			}
+			m.runCure(f.Command)
 		}
 	}
 	return ran

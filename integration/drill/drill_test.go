@@ -47,17 +47,19 @@ type drill struct {
 	absent      []*machine // cut off now
 	wereAbsent  []*machine // cut off at some time in this round
 	afterReturn []func()   // steps that the procedure has left until everybody is back
+	advice      []advice   // printed in this round
 	played      []string   // the procedures so far, with this round's
 
 	began      time.Time
 	transcript []string
+	faults     int
 }
 
 func newDrill(ctx context.Context, t *testing.T, p plan, target *release) *drill {
 	d := &drill{ctx: ctx, t: t, plan: p, random: rand.New(rand.NewPCG(p.seed, 1)), manual: target, target: target,
 		shared: filepath.Join(t.TempDir(), "shared"), machines: map[string]*machine{}, safe: map[string]string{},
 		secrets: map[string]string{}, round: round{procedure: procedure{name: "install"}}}
-	if p.rounds[0].procedure.name == "upgrade" {
+	if p.beginsWithLastRelease() {
 		d.manual = loadRelease(t, harness.LastCommit)
 	}
 	d.must(os.CopyFS(d.shared, os.DirFS("testdata/drill")))
@@ -79,7 +81,7 @@ func newDrill(ctx context.Context, t *testing.T, p plan, target *release) *drill
 	return d
 }
 
-// A party can be cut off from the network for a round.
+// A party can be away for a round. A machine is then cut off from the network.
 type party struct {
 	name    string
 	part    string
@@ -89,6 +91,7 @@ type party struct {
 func parties() []party {
 	return []party{
 		{name: "member"}, // the seed chooses which
+		{name: "volume"}, // that of one member's backups
 		{name: "agent", machine: "api-1"},
 		{name: "site", part: "site", machine: "site-1"},
 		{name: "site-agent", part: "site", machine: "site-2"},
@@ -99,9 +102,11 @@ func parties() []party {
 }
 
 func (d *drill) play(r round) {
-	d.round, d.wereAbsent, d.afterReturn = r, nil, nil
+	d.round, d.wereAbsent, d.afterReturn, d.advice = r, nil, nil, nil
 	d.played = append(d.played, r.procedure.name)
 	d.note("== round %d: %s", len(d.played), r)
+	faults, ended := d.faults, false
+	defer func() { d.record(d.faults == faults && ended) }()
 	d.putSecret(fmt.Sprint("rounds/", len(d.played)))
 
 	if r.away.machine != "" {
@@ -113,12 +118,19 @@ func (d *drill) play(r round) {
 		d.await("the others have a leader", d.member().succeeds("countersign entry list"))
 		d.checkReports(m.name)
 	}
+	if r.away.name == "volume" {
+		m := d.member()
+		m.run("chmod 0 /srv/backups")
+		d.checkReports(m.name)
+		d.afterReturn = append(d.afterReturn, func() { m.run("chmod 700 /srv/backups") })
+	}
 	r.procedure.run(d)
 	for _, m := range d.absent {
 		m.run("ip link set eth0 up")
 	}
 	d.absent = nil
 	d.awaitHealthy()
+	d.followAdvice(false)
 	for _, step := range d.afterReturn {
 		step()
 	}
@@ -127,6 +139,7 @@ func (d *drill) play(r round) {
 	d.checkValues()
 	d.checkIsQuiet()
 	d.checkCalls()
+	ended = true
 }
 
 func (d *drill) cutOff(m *machine) {
@@ -171,6 +184,7 @@ func (d *drill) note(format string, args ...any) {
 // fault fails the drill, which goes on to find more.
 func (d *drill) fault(format string, args ...any) {
 	d.note("FAULT in %s: %s", d.round, fmt.Sprintf(format, args...))
+	d.faults++
 	d.t.Fail()
 }
 

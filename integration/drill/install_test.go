@@ -72,6 +72,7 @@ func (d *drill) configureMember(m *machine) {
 	settings := fmt.Sprintf(`x509_ttl: %s
 jwt_ttl: 1m
 seal.key: file:/srv/keys/kek
+vault_api: {listen: ":8200", cert_file: /etc/countersign/web.pem, key_file: /etc/countersign/web.key, token_ttl: 1m}
 backup: {dir: /srv/backups, every: 1m, keep: 3, key: "file:/etc/countersign/backup.key"}
 `, svidTTL)
 	for _, p := range parts() {

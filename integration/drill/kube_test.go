@@ -3,7 +3,6 @@
 package drill
 
 import (
-	"crypto/tls"
 	"fmt"
 	"time"
 )
@@ -41,25 +40,33 @@ func (d *drill) installKube() {
 
 // kubeCommand runs a line of the guide on a member's machine, for which the guide says to leave out --members-in.
 func (d *drill) kubeCommand(verb, flags string) {
-	ca := d.member()
-	ca.writePrivate("/tmp/kubeconfig", d.machines["kube-1"].read("/etc/kubeconfig"), "root")
 	line := d.manual.command("kubernetes/clusters: countersign kube "+verb+" west --members-in east",
 		"--members-in east", "--kube-context test")
-	ca.run("KUBECONFIG=kubeconfig " + line + flags)
+	d.runWithKubeconfig(d.member(), line+flags)
+}
+
+func (d *drill) runWithKubeconfig(m *machine, command string) {
+	m.writePrivate("/tmp/kubeconfig", d.machines["kube-1"].read("/etc/kubeconfig"), "root")
+	m.run("KUBECONFIG=kubeconfig " + command)
+}
+
+// secretSync returns the guide's example, with values as for release.command.
+func (d *drill) secretSync(values ...string) string {
+	return d.manual.block("kubernetes/secrets: kind: SecretSync",
+		append(values, `- {secret: "shop/mail#user", key: user}`, "")...)
 }
 
 func (d *drill) joinKube() {
 	kube := d.machines["kube-1"]
 	d.kubeCommand("join", " --server ca.example.org:8443 --set controller.enabled=true --set secretSync=true")
-	kube.write("/tmp/sync.yaml", d.manual.block("kubernetes/secrets: kind: SecretSync",
-		`- {secret: "shop/mail#user", key: user}`, ""))
+	kube.write("/tmp/sync.yaml", d.secretSync())
 	d.await("the API server takes a SecretSync", kube.succeeds("kubectl apply -f sync.yaml"))
 	kube.serve("controller", "shop", "countersign controller run --kubeconfig /etc/kubeconfig --cluster west "+
 		"--secret-sync --member ca-1.example.org:8443,ca-2.example.org:8443,ca-3.example.org:8443")
 }
 
 // stealFromPod makes a pod, and copies its token and its key. It returns the command that uses the token.
-func (d *drill) stealFromPod() (key *tls.Certificate, fetch string) {
+func (d *drill) stealFromPod() (key *loot, fetch string) {
 	kube := d.machines["kube-1"]
 	kube.run(`kubectl -n shop run web --image none --overrides ` +
 		`'{"spec": {"serviceAccountName": "web", "nodeName": "node-1", "terminationGracePeriodSeconds": 0}}'`)
@@ -67,7 +74,7 @@ func (d *drill) stealFromPod() (key *tls.Certificate, fetch string) {
 		"--bound-object-name web >token")
 	fetch = d.manual.command("PROVIDERS: fetch x509 --direct", "ca:8443", d.member().ip+":8443", "sha256:...", d.pin())
 	kube.run(fetch + " --write copy")
-	return d.takeCopy(kube), fetch
+	return d.tryOut(&loot{key: d.takeCopy(kube)}), fetch
 }
 
 func (d *drill) stolenPodToken() {
@@ -91,9 +98,11 @@ func (d *drill) stolenKubeCluster() {
 
 func (d *drill) leaveAndJoin() {
 	kube := d.machines["kube-1"]
-	_, fetch := d.stealFromPod()
-	kube.run("kubectl -n shop delete --ignore-not-found secretsync/db secret/db-login; systemctl stop controller")
+	key, fetch := d.stealFromPod()
+	kube.run("kubectl -n shop delete secretsync --all; kubectl -n shop delete --ignore-not-found secret/db-login")
+	kube.run("systemctl stop controller")
 	d.kubeCommand("leave", "")
+	d.checkRefused(key, atOnce)
 	d.checkDenied(kube, fetch)
 	kube.run("kubectl -n shop delete pod web")
 	d.joinKube()

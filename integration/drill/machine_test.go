@@ -43,7 +43,7 @@ func (d *drill) boot(name string) *machine {
 
 // publishNames stands in for DNS. ca.example.org and bundle.example.org lead to all members.
 func (d *drill) publishNames() {
-	hosts := "127.0.0.1 localhost\n"
+	hosts := "127.0.0.1 localhost\n" + d.net.IP("") + " " + providerName + "\n"
 	for _, m := range d.running() {
 		hosts += fmt.Sprintf("%s %s.example.org %[2]s\n", m.ip, m.name)
 		if strings.HasPrefix(m.name, "ca-") {
@@ -75,8 +75,13 @@ func (m *machine) destroy() {
 
 // try runs a script as root, and returns its standard output.
 func (m *machine) try(script string) (string, error) {
+	stdout, _, err := m.execute(script)
+	return stdout, err
+}
+
+func (m *machine) execute(script string) (_, _ string, _ error) {
 	if m.off {
-		return "", fmt.Errorf("%s is off", m.name)
+		return "", "", fmt.Errorf("%s is off", m.name)
 	}
 	ctx, cancel := context.WithTimeout(m.d.ctx, commandTimeout)
 	defer cancel()
@@ -90,7 +95,7 @@ func (m *machine) try(script string) (string, error) {
 	if err != nil {
 		err = fmt.Errorf("%s# %s: %w\n%s%s", m.name, script, err, out, &stderr)
 	}
-	return string(out), err
+	return string(out), stderr.String(), err
 }
 
 func (m *machine) succeeds(script string) func() error {
@@ -108,11 +113,14 @@ func (m *machine) query(script string) string {
 	return strings.TrimSpace(out)
 }
 
-// run is query for a step of the operator's, which goes into the transcript.
+// run is query for a step of the operator's, which goes into the transcript. The advice that it prints is kept.
 func (m *machine) run(script string) string {
 	m.d.t.Helper()
 	m.d.note("%s# %s", m.name, script)
-	return m.query(script)
+	stdout, stderr, err := m.execute(script)
+	m.d.must(err)
+	m.d.hear(m, stdout+"\n"+stderr)
+	return strings.TrimSpace(stdout)
 }
 
 // follow runs a command of the manual. See release.command.

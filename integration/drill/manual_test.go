@@ -19,13 +19,14 @@ import (
 type release struct {
 	t      *testing.T
 	commit string // "" for the working tree
+	name   string // of the commit, also for the working tree
 	source string
 	lines  []manual.Line
 	spans  []manual.Line // the code in the prose
 }
 
 func loadRelease(t *testing.T, commit string) *release {
-	r := &release{t: t, commit: commit, source: harness.SourceOf(t, commit)}
+	r := &release{t: t, commit: commit, name: describe(commit), source: harness.SourceOf(t, commit)}
 	lines, err := manual.Read(os.DirFS(r.source))
 	if err != nil {
 		t.Fatal(err)

@@ -9,12 +9,13 @@ import (
 )
 
 const (
-	webID     = "spiffe://example.org/web" // every verifier admits it, and the thief steals it
-	apiID     = "spiffe://example.org/api"
-	depotID   = "spiffe://example.org/depot"
-	edgeID    = "spiffe://example.org/edge/shop"
-	partnerID = "spiffe://partner.org/billing"
-	password  = "shop/db-password"
+	webID      = "spiffe://example.org/web" // every verifier admits it, and the thief steals it
+	apiID      = "spiffe://example.org/api"
+	depotID    = "spiffe://example.org/depot"
+	edgeID     = "spiffe://example.org/edge/shop"
+	partnerID  = "spiffe://partner.org/billing"
+	password   = "shop/db-password"
+	newSecrets = "new/" // webID may read these too
 )
 
 // A part is something that a seed may add to the core of the installation.
@@ -30,9 +31,7 @@ func parts() []part {
 		{name: "site", install: (*drill).installSite},
 		{name: "partner", install: (*drill).installPartner, settings: publicPort("bundle")},
 		{name: "envoy", tools: "envoy", install: (*drill).installEnvoy},
-		{name: "database", tools: "servers", install: (*drill).installDatabase, settings: `vault_api:
-  {listen: ":8200", cert_file: /etc/countersign/web.pem, key_file: /etc/countersign/web.key, token_ttl: 1m}
-`},
+		{name: "database", tools: "servers", install: (*drill).installDatabase},
 		{name: "acme", tools: "nginx acmeclients", install: (*drill).installACMEHost,
 			settings: `acme_server: {listen: ":9443", url: "https://ca.example.org:9443"}` + "\n"},
 		{name: "kube", tools: "kubernetes kubeapi", install: (*drill).installKube},
@@ -54,15 +53,17 @@ func (d *drill) installCore() {
 	register(ca, api, "www-data", apiID)
 
 	api.serve("go-spiffe", "www-data", "/packages/workload -listen :7000 -peer "+webID)
-	d.verifiers = append(d.verifiers, verifier{"go-spiffe", "7000", []*machine{api}})
+	d.verifiers = append(d.verifiers, tlsVerifier("go-spiffe", "7000", api))
+	d.verifiers = append(d.verifiers, d.vaultVerifier(false), d.vaultVerifier(true))
 	d.addFlow("go-spiffe", "www-data", "/packages/workload -interval 500ms -dial api-1:7000 -peer "+apiID, web, api)
 
 	allow(ca, webID, apiID)
-	d.addInbound("proxy", api)
-	d.addOutbound("proxies", "7001", apiID, web, api)
+	d.addInbound("api", api)
+	d.addOutbound("proxies", proxyPort, apiID, web, api)
 
 	d.putSecret(password)
 	ca.follow("SECRETS: policy set shop/db-password")
+	ca.follow("SECRETS: policy set shop/db-password", password, newSecrets)
 	d.addFlow("secret", "www-data",
 		"countersign-agent exec --secret-file "+password+"=FILE -- /packages/app secret", web)
 }
@@ -71,8 +72,10 @@ func (d *drill) installCore() {
 func (d *drill) addInbound(name string, machines ...*machine) {
 	m := machines[0]
 	m.serve("backend", "www-data", "/packages/app backend 8000")
-	m.serve("proxy-in", "www-data", d.manual.command("ACCESS: proxy --inbound", "8443", "7001", "5432", "8000"))
-	d.verifiers = append(d.verifiers, verifier{name, "7001", machines})
+	m.serve("proxy-in", "www-data", d.manual.command("ACCESS: proxy --inbound", "8443", proxyPort, "5432", "8000"))
+	proxy := tlsVerifier(name, proxyPort, machines...)
+	proxy.isProxy = true
+	d.verifiers = append(d.verifiers, proxy, agentVerifier(name, machines...))
 }
 
 // addOutbound starts calls from the first machine, through our proxy, to a port of the second.
@@ -89,7 +92,7 @@ func (d *drill) installEnvoy() {
 		"spiffe://example.org/ns/shop/sa/client", webID))
 	api.serve("envoy", "www-data", "/opt/tools/envoy/bin/"+
 		d.manual.command("consumers/envoy: envoy -c", "envoy.yaml", "/etc/envoy.yaml")+" --concurrency 1")
-	d.verifiers = append(d.verifiers, verifier{"envoy", "7002", []*machine{api}})
+	d.verifiers = append(d.verifiers, tlsVerifier("envoy", "7002", api))
 	d.addOutbound("envoy", "7002", apiID, d.machines["web-1"], api)
 }
 
@@ -111,8 +114,8 @@ func (d *drill) installSite() {
 	allow(site, webID, depotID)
 	allow(ca, depotID, apiID)
 	d.addInbound("site", depot, site)
-	d.addOutbound("to-site", "7001", depotID, d.machines["web-1"], depot, site)
-	d.addOutbound("from-site", "7001", apiID, depot, d.machines["api-1"], site)
+	d.addOutbound("to-site", proxyPort, depotID, d.machines["web-1"], depot, site)
+	d.addOutbound("from-site", proxyPort, apiID, depot, d.machines["api-1"], site)
 }
 
 // installPartner starts another trust domain, with a workload that calls and is called.
@@ -125,8 +128,8 @@ func (d *drill) installPartner() {
 	allow(partner, webID, partnerID)
 	allow(ca, partnerID, apiID)
 	d.addInbound("partner", partner)
-	d.addOutbound("to-partner", "7001", partnerID, d.machines["web-1"], partner)
-	d.addOutbound("from-partner", "7001", apiID, partner, d.machines["api-1"])
+	d.addOutbound("to-partner", proxyPort, partnerID, d.machines["web-1"], partner)
+	d.addOutbound("from-partner", proxyPort, apiID, partner, d.machines["api-1"])
 }
 
 func (d *drill) federate() {
@@ -198,7 +201,7 @@ func (d *drill) installACMEHost() {
 	d.runACMESetUp(printed)
 	allow(d.member(), edgeID, apiID)
 	edge.serve("nginx", "root", "/opt/tools/nginx/usr/sbin/nginx -e stderr -c /packages/nginx.conf")
-	d.verifiers = append(d.verifiers, verifier{"nginx", "443", []*machine{edge}})
+	d.verifiers = append(d.verifiers, tlsVerifier("nginx", "443", edge))
 	d.addOutbound("nginx", "443", edgeID, d.machines["web-1"], edge)
 }
 

@@ -45,32 +45,37 @@ func (d *drill) rotateJWTKey() {
 	d.saveBackup(d.member())
 }
 
-func (d *drill) taint() {
-	d.dropRoot(d.manual.command("ROTATION: taint --now --watch") + " " +
-		d.manual.command("ROTATION: --use-deadline 5m", "5m", "30s"))
+func (d *drill) taintCommand() string {
+	return d.manual.command("ROTATION: taint --now --watch") + " " +
+		d.manual.command("ROTATION: --use-deadline 5m", "5m", "30s")
 }
+
+func (d *drill) taint() { d.dropRoot(d.taintCommand()) }
 
 func (d *drill) replaceRoot() {
 	d.member().follow("STOLEN: --use-deadline 20s --dry-run")
 	d.dropRoot(d.manual.command("STOLEN: --use-deadline 20s --watch"))
 }
 
-// dropRoot runs a command that ends all trust in the root, and helps those whom the manual says to help.
+func (d *drill) taintJWTKey() {
+	token := d.forgeToken()
+	d.member().run(d.taintCommand() + " " + d.manual.command("ROTATION: --kind jwt"))
+	d.checkRefused(token, patience)
+	d.saveBackup(d.member())
+}
+
+// dropRoot runs a command that ends all trust in the root, and helps those whom it or the manual says to help.
 func (d *drill) dropRoot(command string) {
-	key := d.forge()
+	key := d.forgeKey()
 	d.member().run(command)
-	if d.plan.has("acme") {
+	if d.manual.says("ROTATION: until you send it a new invite") {
+		if d.plan.has("partner") {
+			d.checkReports("partner.org")
+		}
+		d.followAdvice(false)
+	} else if d.plan.has("acme") { // 0.4.0 prints no advice
 		d.sendRoots()
-		edge := d.machines["www.shop"]
-		edge.run("install -m 644 roots.pem /etc/countersign/roots.pem; systemctl reload nginx")
-	}
-	if d.plan.has("partner") && d.manual.says("ROTATION: until you send it a new invite") {
-		d.checkReports("partner.org")
-		d.afterReturn = append(d.afterReturn, func() {
-			d.sendInvite()
-			d.machines["partner-1"].run("countersign " + d.manual.command("FEDERATION: federation update") +
-				" example.org --invite - < to-partner")
-		})
+		d.machines["www.shop"].run("install -m 644 roots.pem /etc/countersign/roots.pem; systemctl reload nginx")
 	}
 	d.afterReturn = append(d.afterReturn, func() {
 		for _, m := range d.wereAbsent {
@@ -80,15 +85,5 @@ func (d *drill) dropRoot(command string) {
 			}
 		}
 	})
-	if d.plan.has("kube") {
-		d.afterReturn = append(d.afterReturn, func() { d.kubeCommand("join", "") })
-	}
-	for _, v := range d.verifiers {
-		check := func() { d.checkRefusedBy(v, key, patience) }
-		if v.name == "partner" || overlap(v.machines, d.absent) {
-			d.afterReturn = append(d.afterReturn, check)
-		} else {
-			check()
-		}
-	}
+	d.checkRefused(key, patience)
 }

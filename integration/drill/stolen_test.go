@@ -47,7 +47,7 @@ func (d *drill) cleanUp(report string) {
 }
 
 func (d *drill) stolenSerial() {
-	key := d.steal()
+	key := d.stealKey()
 	serial := d.machines["web-1"].follow("STOLEN: openssl x509", "svid.pem", "copy/svid.pem")
 	serial = strings.TrimPrefix(serial, "serial=")
 	if d.mayLackRecords() {
@@ -108,17 +108,18 @@ func (d *drill) stolenMachine() {
 
 // stolenACMEKey shuts the host's client out, and lets the host join again. Only our proxy admits its ID.
 func (d *drill) stolenACMEKey() {
-	ca, edge, proxy := d.member(), d.machines["www.shop"], d.verifier("proxy")
+	ca, edge, proxy := d.member(), d.machines["www.shop"], d.verifiersNamed("api")[0]
 	edge.run("systemctl stop countersign-acme@certbot.{timer,service}")
 	pair := []byte(edge.query("cat /etc/letsencrypt/live/*/{fullchain,privkey}.pem"))
 	key, err := tls.X509KeyPair(pair, pair)
 	d.must(err)
-	d.must(proxy.call(&key))
+	stolen := &loot{key: &key}
+	d.must(proxy.show(stolen))
 
 	client := regexp.MustCompile(`shop_\S+`).FindString(ca.follow("ACME: client list"))
 	ca.follow("ACME: client delete", "NAME", client)
 	d.revoke(revokeID, webID, edgeID)
-	d.checkRefusedBy(proxy, &key, atOnce)
+	d.checkRefusedBy(proxy, stolen, atOnce)
 	d.checkDenied(edge, "REQUESTS_CA_BUNDLE=/etc/countersign/roots.pem certbot renew -q --force-renewal "+
 		"--no-random-sleep-on-renew")
 	edge.run("rm -r /etc/letsencrypt")

@@ -13,92 +13,101 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
 )
 
-// A verifier is a server of the installation that admits webID by mutual TLS.
-type verifier struct {
-	name, port string
-	machines   []*machine // its own, and then those that it depends on
+// loot is what a thief has of webID. Either credential may be missing.
+type loot struct {
+	key   *tls.Certificate
+	token string
+	open  map[string]net.Conn // by the name of a proxy
 }
 
-func (d *drill) verifier(name string) verifier {
-	return d.verifiers[slices.IndexFunc(d.verifiers, func(v verifier) bool { return v.name == name })]
+func (l *loot) fits(v verifier) bool {
+	if v.takesToken {
+		return l.token != ""
+	}
+	return l.key != nil
 }
 
-var errRefused = errors.New("refused")
-
-// call returns nil if the verifier serves the holder of a key. A verifier that is down or silent has not refused.
-func (v verifier) call(key *tls.Certificate) error {
-	raw, err := net.DialTimeout("tcp", net.JoinHostPort(v.machines[0].ip, v.port), 5*time.Second)
-	if err != nil {
-		return err
-	}
-	defer raw.Close()
-	if err := raw.SetDeadline(time.Now().Add(10 * time.Second)); err != nil {
-		return err
-	}
-	conn := tls.Client(raw, &tls.Config{
-		InsecureSkipVerify:   true, // like curl -k in STOLEN.md
-		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return key, nil },
-	})
-	var answer []byte
-	if _, err = io.WriteString(conn, "GET / HTTP/1.0\r\n\r\n"); err == nil {
-		answer, err = io.ReadAll(io.LimitReader(conn, int64(len("HTTP/1.0 200"))))
-	}
-	switch string(answer) {
-	case "HTTP/1.0 200", "HTTP/1.1 200", "GET ": // the go-spiffe server echoes four bytes
-		return nil
-	}
-	if os.IsTimeout(err) {
-		return err
-	}
-	return errors.Join(errRefused, err)
+// stealKey copies the key of the workload on web-1, which is also left in /tmp/copy there.
+func (d *drill) stealKey() *loot {
+	return d.tryOut(&loot{key: d.fetchKey()})
 }
 
-// steal copies the key of the workload on web-1, which is also left in /tmp/copy there.
-func (d *drill) steal() *tls.Certificate {
+// steal copies its JWT-SVID too.
+func (d *drill) steal() *loot {
+	token := d.machines["web-1"].query("runuser -u www-data -- " +
+		d.manual.command("OIDC: fetch jwt --audience api", "api", audience) + ` -o json | grep -oP '"\Key[^"]+'`)
+	return d.tryOut(&loot{key: d.fetchKey(), token: token})
+}
+
+func (d *drill) fetchKey() *tls.Certificate {
 	web := d.machines["web-1"]
 	web.run(d.manual.command("MACHINES: runuser -u www-data") + " --write copy")
 	return d.takeCopy(web)
 }
 
-// forge returns an SVID that stands for what the holder of the root's key can sign.
-func (d *drill) forge() *tls.Certificate {
+// forgeKey returns an SVID that stands for what the holder of the root's key can sign.
+func (d *drill) forgeKey() *loot {
 	m := d.member()
 	m.run("countersign x509 mint --id " + webID + " --ttl 10m --write copy")
-	return d.takeCopy(m)
+	return d.tryOut(&loot{key: d.takeCopy(m)})
 }
 
-// takeCopy also shows that every verifier accepts the copy, without which a later refusal would prove nothing.
+// forgeToken is the same for the JWT key.
+func (d *drill) forgeToken() *loot {
+	token := d.member().run("countersign jwt mint --ttl 5m --id " + webID + " --audience " + audience)
+	return d.tryOut(&loot{token: token})
+}
+
 func (d *drill) takeCopy(m *machine) *tls.Certificate {
 	key, err := tls.X509KeyPair([]byte(m.query("cat copy/svid.pem")), []byte(m.query("cat copy/key.pem")))
 	d.must(err)
-	for _, v := range d.verifiers {
-		if !overlap(v.machines, d.absent) {
-			d.await(v.name+" accepts the copy", func() error { return v.call(&key) })
-		}
-	}
 	return &key
 }
 
-// checkRefused shows a key to every verifier: now, or after its return if it is away.
-func (d *drill) checkRefused(key *tls.Certificate, limit time.Duration) {
+// tryOut shows that every verifier accepts the loot, without which a later refusal would prove nothing. It leaves a
+// connection open to each of our proxies.
+func (d *drill) tryOut(l *loot) *loot {
+	l.open = map[string]net.Conn{}
+	for _, v := range d.verifiers {
+		if !l.fits(v) || overlap(v.machines, d.absent) {
+			continue
+		}
+		d.await(v.String()+" accepts the copy", func() error { return v.show(l) })
+		if v.isProxy {
+			conn, err := beginRequest(v.machines[0].ip, proxyPort, l.key)
+			d.must(err)
+			d.t.Cleanup(func() { conn.Close() })
+			l.open[v.name] = conn
+		}
+	}
+	return l
+}
+
+// checkRefused shows the loot to every verifier: now, or after its return if it is away.
+func (d *drill) checkRefused(l *loot, limit time.Duration) {
 	for _, v := range d.verifiers {
 		if overlap(v.machines, d.absent) {
-			d.afterReturn = append(d.afterReturn, func() { d.checkRefusedBy(v, key, patience) })
+			d.afterReturn = append(d.afterReturn, func() { d.checkRefusedBy(v, l, patience) })
 		} else {
-			d.checkRefusedBy(v, key, limit)
+			d.checkRefusedBy(v, l, limit)
 		}
 	}
 }
 
-func (d *drill) checkRefusedBy(v verifier, key *tls.Certificate, limit time.Duration) {
-	if reason := d.allowedCopy(v.name); reason != "" && v.call(key) == nil {
-		d.note("allowed: %s accepts the copy (%s)", v.name, reason)
+func (d *drill) checkRefusedBy(v verifier, l *loot, limit time.Duration) {
+	if !l.fits(v) {
+		return
+	}
+	if reason := d.allowedCopy(v.name); reason != "" && v.show(l) == nil {
+		d.note("allowed: %s accepts the copy (%s)", v, reason)
 		return
 	}
 	err := d.within(limit, func() error {
-		err := v.call(key)
+		err := v.show(l)
 		if err == nil {
 			return fmt.Errorf("it still accepts it after %s", limit)
 		}
@@ -109,12 +118,38 @@ func (d *drill) checkRefusedBy(v verifier, key *tls.Certificate, limit time.Dura
 	})
 	switch {
 	case err != nil:
-		d.fault("%s does not refuse the copy: %v", v.name, err)
-	case time.Now().After(key.Leaf.NotAfter):
-		d.note("INCONCLUSIVE: %s refuses the copy, but it has expired", v.name)
+		d.fault("%s does not refuse the copy: %v", v, err)
+	case time.Now().After(d.expiry(l, v)):
+		d.note("INCONCLUSIVE: %s refuses the copy, but it has expired", v)
 	default:
-		d.note("%s refuses the copy", v.name)
+		d.note("%s refuses the copy", v)
+		if conn := l.open[v.name]; conn != nil && v.isProxy && !hasEnded(conn) {
+			d.fault("%s refuses the copy, but its earlier connection stays open", v)
+		}
 	}
+}
+
+func (d *drill) expiry(l *loot, v verifier) time.Time {
+	if !v.takesToken {
+		return l.key.Leaf.NotAfter
+	}
+	svid, err := jwtsvid.ParseInsecure(l.token, []string{audience})
+	if err != nil { // it has expired
+		return time.Time{}
+	}
+	return svid.Expiry
+}
+
+// hasEnded sends another header, to which only a closed connection reacts, and waits for the end.
+func hasEnded(conn net.Conn) bool {
+	err := conn.SetDeadline(time.Now().Add(atOnce))
+	if err == nil {
+		_, err = io.WriteString(conn, "Thief: waits\r\n")
+	}
+	if err == nil {
+		_, err = io.Copy(io.Discard, conn)
+	}
+	return !os.IsTimeout(err)
 }
 
 // checkDenied demands that a command no longer succeeds.
