@@ -29,6 +29,7 @@ import (
 //	4  what does the evidence prove?      Prove: the token is valid, and its node is the agent's
 //	5  which identities does that give?   Entitled: entries, or the kube cluster's default
 //	6  can each be signed as it stands?   ca.PrepareX509, ca.PrepareJWT: no key has been used so far
+//	                                      An X.509-SVID that the caller holds is left out from here on: see fingerprint
 //	7  is it on record?                   Audit.Record: if that fails, nothing is signed
 //	8  sign                               Issue
 //
@@ -169,9 +170,11 @@ var errRenewed = fmt.Errorf("%w: this member's issuer is being renewed: try agai
 type walk struct {
 	res      *workloadv1.X509Result
 	caller   rpc.Caller
+	held     []uint64 // the fingerprints of the SVIDs that the caller would keep
 	grants   []grant
-	prepared []*ca.PreparedX509
-	events   []audit.Event // one for each SVID that is about to be signed
+	prints   []uint64           // the fingerprint of each grant
+	prepared []*ca.PreparedX509 // for each grant; nil if the caller keeps its SVID
+	events   []audit.Event      // one for each SVID that is about to be signed
 	workload []string
 	chain    [][]byte // above the leaves
 	span     *trace.Span
@@ -200,12 +203,16 @@ func (w *walk) withdraw(s *Service, err error) {
 // prepareX509 runs steps 4 to 6.
 func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1.X509Request,
 	span *trace.Span) *walk {
-	w := &walk{res: &workloadv1.X509Result{}, caller: who.Caller, span: span}
+	w := &walk{res: &workloadv1.X509Result{}, caller: who.Caller, held: req.GetHeld(), span: span}
 	var step *trace.Span
 	fail := func(err error) *walk {
 		step.End(err)
 		s.failWalk(ctx, w, err)
 		return w
+	}
+	if len(w.held) > rpc.MaxIdentities {
+		return fail(fmt.Errorf("%w: %d held SVIDs: at the most %d",
+			identity.ErrInvalid, len(w.held), rpc.MaxIdentities))
 	}
 	key, err := ca.ParsePublicKey(req.GetPublicKey())
 	if err != nil {
@@ -245,12 +252,15 @@ func (s *Service) prepareGrants(ctx context.Context, who rpc.Call, w *walk, key 
 	sel []identity.Selector, now time.Time, ttlOf func(*identity.Entry) time.Duration) error {
 	grants := w.grants
 	rev := s.cfg.State.Revision()
-	w.prepared = make([]*ca.PreparedX509, len(grants))
-	w.events = make([]audit.Event, len(grants))
+	w.prints, w.prepared = make([]uint64, len(grants)), make([]*ca.PreparedX509, len(grants))
+	w.events = make([]audit.Event, 0, max(1, len(grants)-len(w.held)))
 	for i, g := range grants {
 		iss := g.issuance()
 		iss.PublicKey, iss.TTL = key, ttlOf(g.entry)
 		s.setOrigin(&iss, s.originOf(who, g.entry, sel))
+		if w.prints[i] = fingerprint(g.entry, &iss, w.workload); slices.Contains(w.held, w.prints[i]) {
+			continue
+		}
 		p, err := s.cfg.CA.PrepareX509(iss)
 		if err != nil {
 			return fmt.Errorf("preparing the SVID of entry %s: %w", g.entry.ID, err)
@@ -260,7 +270,7 @@ func (s *Service) prepareGrants(ctx context.Context, who rpc.Call, w *walk, key 
 			[]string{g.ID.String()}, w.workload, g.entry.ID, g.entry.Revision, rev
 		e.Serial, e.NotAfter = p.Serial(), p.NotAfter()
 		e.Details = append(e.Details, rpc.SubjectDetails(iss.CommonName, iss.IPAddresses)...)
-		w.prepared[i], w.events[i] = p, e
+		w.prepared[i], w.events = p, append(w.events, e)
 		if who.Kind == rpc.Agent { // the agent reports the SVID once it has it
 			s.cfg.Ledger.RecordSent(p.Authority(), now)
 		} else if err := s.cfg.Ledger.RecordIssued(p.Authority(), p.NotAfter(), now); err != nil {
@@ -277,7 +287,7 @@ func (s *Service) recordBatch(ctx context.Context, who rpc.Call, walks []*walk) 
 	for _, w := range walks {
 		if w.res.Error == nil {
 			events = append(events, w.events...)
-			more += len(w.events) - 1
+			more += max(0, len(w.events)-1)
 		}
 	}
 	err := s.record(ctx, who, more, events)
@@ -307,6 +317,13 @@ func (s *Service) signX509(ctx context.Context, w *walk) {
 	}
 	svids := make([]*workloadv1.X509SVID, len(w.grants))
 	for i, g := range w.grants {
+		svids[i] = &workloadv1.X509SVID{
+			EntryId: g.entry.ID, EntryRevision: g.entry.Revision, SpiffeId: g.ID.String(), Hint: g.entry.Hint,
+			FederatesWith: g.entry.FederatesWith, Fingerprint: w.prints[i], Kept: w.prepared[i] == nil,
+		}
+		if svids[i].Kept {
+			continue
+		}
 		svid, err := w.prepared[i].Issue()
 		if err != nil {
 			fail(fmt.Errorf("issuing %s: %w", g.ID, err))
@@ -318,11 +335,8 @@ func (s *Service) signX509(ctx context.Context, w *walk) {
 			fail(errRenewed)
 			return
 		}
-		svids[i] = &workloadv1.X509SVID{
-			EntryId: g.entry.ID, EntryRevision: g.entry.Revision, SpiffeId: g.ID.String(), Leaf: svid.Chain[0],
-			Hint: g.entry.Hint, FederatesWith: g.entry.FederatesWith,
-			NotBefore: timestamppb.New(svid.NotBefore), NotAfter: timestamppb.New(svid.NotAfter),
-		}
+		svids[i].Leaf = svid.Chain[0]
+		svids[i].NotBefore, svids[i].NotAfter = timestamppb.New(svid.NotBefore), timestamppb.New(svid.NotAfter)
 	}
 	w.res.Svids = svids
 }

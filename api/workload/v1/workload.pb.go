@@ -139,9 +139,11 @@ func (x *IssueX509Request) GetRequests() []*X509Request {
 }
 
 type X509Request struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Evidence      *Evidence              `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
-	PublicKey     []byte                 `protobuf:"bytes,2,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"` // PKIX
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Evidence  *Evidence              `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
+	PublicKey []byte                 `protobuf:"bytes,2,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"` // PKIX
+	// The fingerprints of SVIDs that the caller has and would keep; at the most 64. A member of 0.4.0 ignores them.
+	Held          []uint64 `protobuf:"fixed64,3,rep,packed,name=held,proto3" json:"held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -190,10 +192,17 @@ func (x *X509Request) GetPublicKey() []byte {
 	return nil
 }
 
+func (x *X509Request) GetHeld() []uint64 {
+	if x != nil {
+		return x.Held
+	}
+	return nil
+}
+
 type IssueX509Response struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Results        []*X509Result          `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`                                       // in the order of the requests
-	IssuerChain    [][]byte               `protobuf:"bytes,2,rep,name=issuer_chain,json=issuerChain,proto3" json:"issuer_chain,omitempty"`            // DER: what goes behind every leaf
+	IssuerChain    [][]byte               `protobuf:"bytes,2,rep,name=issuer_chain,json=issuerChain,proto3" json:"issuer_chain,omitempty"`            // DER: what goes behind every leaf; empty if there is none
 	Revision       uint64                 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`                                    // the state that was decided on
 	Bundle         *Bundle                `protobuf:"bytes,4,opt,name=bundle,proto3" json:"bundle,omitempty"`                                         // only for a caller without a certificate
 	Federated      []*Bundle              `protobuf:"bytes,5,rep,name=federated,proto3" json:"federated,omitempty"`                                   // of the trust domains that the SVIDs federate with, where the caller was not sent them yet
@@ -404,6 +413,9 @@ type X509SVID struct {
 	NotBefore     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=not_before,json=notBefore,proto3" json:"not_before,omitempty"`
 	NotAfter      *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=not_after,json=notAfter,proto3" json:"not_after,omitempty"`
 	FederatesWith []string               `protobuf:"bytes,8,rep,name=federates_with,json=federatesWith,proto3" json:"federates_with,omitempty"`
+	// Opaque, and equal for SVIDs that differ only in their key, issuer and times. 0 from a member of 0.4.0.
+	Fingerprint   uint64 `protobuf:"fixed64,9,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
+	Kept          bool   `protobuf:"varint,10,opt,name=kept,proto3" json:"kept,omitempty"` // the request holds this fingerprint, so nothing was signed: leaf and times are not set
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -492,6 +504,20 @@ func (x *X509SVID) GetFederatesWith() []string {
 		return x.FederatesWith
 	}
 	return nil
+}
+
+func (x *X509SVID) GetFingerprint() uint64 {
+	if x != nil {
+		return x.Fingerprint
+	}
+	return 0
+}
+
+func (x *X509SVID) GetKept() bool {
+	if x != nil {
+		return x.Kept
+	}
+	return false
 }
 
 type IssueJWTRequest struct {
@@ -1331,11 +1357,12 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\fcontainer_id\x18\x03 \x01(\tR\vcontainerId\x12\x10\n" +
 	"\x03pod\x18\x04 \x01(\tR\x03pod\"T\n" +
 	"\x10IssueX509Request\x12@\n" +
-	"\brequests\x18\x01 \x03(\v2$.countersign.workload.v1.X509RequestR\brequests\"k\n" +
+	"\brequests\x18\x01 \x03(\v2$.countersign.workload.v1.X509RequestR\brequests\"\x7f\n" +
 	"\vX509Request\x12=\n" +
 	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x12\x1d\n" +
 	"\n" +
-	"public_key\x18\x02 \x01(\fR\tpublicKey\"\xb2\x02\n" +
+	"public_key\x18\x02 \x01(\fR\tpublicKey\x12\x12\n" +
+	"\x04held\x18\x03 \x03(\x06R\x04held\"\xb2\x02\n" +
 	"\x11IssueX509Response\x12=\n" +
 	"\aresults\x18\x01 \x03(\v2#.countersign.workload.v1.X509ResultR\aresults\x12!\n" +
 	"\fissuer_chain\x18\x02 \x03(\fR\vissuerChain\x12\x1a\n" +
@@ -1352,7 +1379,7 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\x04code\x18\x01 \x01(\rR\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1d\n" +
 	"\n" +
-	"wrong_time\x18\x03 \x01(\bR\twrongTime\"\xac\x02\n" +
+	"wrong_time\x18\x03 \x01(\bR\twrongTime\"\xe2\x02\n" +
 	"\bX509SVID\x12\x19\n" +
 	"\bentry_id\x18\x01 \x01(\tR\aentryId\x12%\n" +
 	"\x0eentry_revision\x18\x02 \x01(\x04R\rentryRevision\x12\x1b\n" +
@@ -1362,7 +1389,10 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\n" +
 	"not_before\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tnotBefore\x127\n" +
 	"\tnot_after\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\bnotAfter\x12%\n" +
-	"\x0efederates_with\x18\b \x03(\tR\rfederatesWith\"\x89\x01\n" +
+	"\x0efederates_with\x18\b \x03(\tR\rfederatesWith\x12 \n" +
+	"\vfingerprint\x18\t \x01(\x06R\vfingerprint\x12\x12\n" +
+	"\x04kept\x18\n" +
+	" \x01(\bR\x04kept\"\x89\x01\n" +
 	"\x0fIssueJWTRequest\x12=\n" +
 	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x12\x1a\n" +
 	"\baudience\x18\x02 \x03(\tR\baudience\x12\x1b\n" +
