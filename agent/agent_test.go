@@ -350,7 +350,12 @@ func TestBundlePush(t *testing.T) {
 		return ok
 	})
 	// Another's concerns those who federate with it.
-	push(func() { b := *other; b.Sequence = 8; c.federated = []*identity.Bundle{&b} })
+	withNewRoot := func(sequence uint64) []*identity.Bundle {
+		b := *other
+		b.Sequence, b.X509 = sequence, [][]byte{agenttest.NewCA().Root.Raw}
+		return []*identity.Bundle{&b}
+	}
+	push(func() { c.federated = withNewRoot(8) })
 	if u := both.next(); u.Bundles[other.TrustDomain].Sequence != 8 {
 		t.Errorf("bundle: %+v", u.Bundles)
 	}
@@ -364,7 +369,7 @@ func TestBundlePush(t *testing.T) {
 		old := *other
 		c.federated = []*identity.Bundle{&old}
 	})
-	push(func() { b := *other; b.Sequence = 9; c.bundle, c.federated = newest, []*identity.Bundle{&b} })
+	push(func() { c.bundle, c.federated = newest, withNewRoot(9) })
 	if u := both.next(); u.Bundles[td].Sequence != 2 || u.Bundles[other.TrustDomain].Sequence != 9 {
 		t.Errorf("bundles: %+v", u.Bundles)
 	}
@@ -394,7 +399,7 @@ func TestFederatedBundleComesAlong(t *testing.T) {
 		c.push(s)
 	}
 	newer := *other
-	newer.Sequence = 8
+	newer.Sequence, newer.X509 = 8, [][]byte{agenttest.NewCA().Root.Raw}
 	push(&newer)
 	if u := w.next(); u.Bundles[other.TrustDomain].Sequence != 8 {
 		t.Errorf("bundles: %+v", u.Bundles)

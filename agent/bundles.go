@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// setTrust installs t and notifies every stream. The caller holds trustMu.
+// setTrust installs t, and notifies every stream unless only sequences have changed. The caller holds trustMu.
 func (a *Agent) setTrust(t *trust.Bundles) {
 	old := a.bundles.Load()
 	if old == t {
@@ -32,7 +32,9 @@ func (a *Agent) setTrust(t *trust.Bundles) {
 	a.bundles.Store(t)
 	a.keyFile.Changed()
 	a.store.TrustChanged()
-	a.cache.BundlesChanged()
+	if old == nil || !trust.SameContent(old, t) {
+		a.cache.BundlesChanged()
+	}
 	a.replaceDistrusted(t, a.taintStretch())
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/link"
@@ -57,14 +58,14 @@ func Direct(ctx context.Context, cfg DirectConfig) (*identity.Update, error) {
 			return fmt.Errorf("%w: %d results for one request", fault.ErrBadResponse, len(resp.Results))
 		}
 		if e := resp.Results[0].GetError(); e != nil && e.Code != 0 { // a refusal counts even without a bundle
-			res, err := verifyResult(nil, resp.Results[0], nil, 0, key, time.Time{})
+			res, err := verifyResult(nil, resp.Results[0], nil, 0, key, cache.Held{}, time.Time{})
 			return errors.Join(err, res.Err)
 		}
 		t, err := trustFromAnswer(resp.Bundle, seen.TrustDomain(), resp.Federated...)
 		if err != nil {
 			return err
 		}
-		res, err := verifyResult(t, resp.Results[0], resp.IssuerChain, resp.Revision, key, clock.Now())
+		res, err := verifyResult(t, resp.Results[0], resp.IssuerChain, resp.Revision, key, cache.Held{}, clock.Now())
 		if err = errors.Join(err, res.Err); err != nil {
 			return err
 		}

@@ -8,6 +8,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io"
 	"log/slog"
 	"net"
@@ -86,6 +87,8 @@ type cluster struct {
 	members   []*member
 	refusedAt uint64 // the revision of the last refusal
 	requests  int    // X.509
+	keeps     bool   // the members give fingerprints, and sign only what a request does not hold
+	signed    int    // X.509-SVIDs of workloads
 	batches   []int  // their sizes
 	jwts      int
 	tokens    []string // as shown with X.509 requests
@@ -579,12 +582,21 @@ func (m *member) IssueX509(ctx context.Context,
 			}
 		}
 		for _, g := range grants {
-			leaf := m.c.signer().Leaf(g.id, pub, g.ttl, nil)
-			cert := must(x509.ParseCertificate(leaf))
-			res.Svids = append(res.Svids, &workloadv1.X509SVID{
-				EntryId: g.entry, EntryRevision: g.revision, SpiffeId: g.id, Leaf: leaf, FederatesWith: g.federates,
-				NotBefore: timestamppb.New(cert.NotBefore), NotAfter: timestamppb.New(cert.NotAfter),
-			})
+			svid := &workloadv1.X509SVID{
+				EntryId: g.entry, EntryRevision: g.revision, SpiffeId: g.id, FederatesWith: g.federates,
+			}
+			res.Svids = append(res.Svids, svid)
+			if m.c.keeps {
+				svid.Fingerprint = uint64(crc32.ChecksumIEEE(fmt.Append(nil, g)))
+				svid.Kept = slices.Contains(r.Held, svid.Fingerprint)
+			}
+			if svid.Kept {
+				continue
+			}
+			m.c.signed++
+			svid.Leaf = m.c.signer().Leaf(g.id, pub, g.ttl, nil)
+			cert := must(x509.ParseCertificate(svid.Leaf))
+			svid.NotBefore, svid.NotAfter = timestamppb.New(cert.NotBefore), timestamppb.New(cert.NotAfter)
 		}
 		if m.c.bad != nil && res.Error == nil {
 			m.c.bad(res, pub)

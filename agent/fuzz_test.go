@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/state"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 )
@@ -30,7 +31,7 @@ func FuzzAnswer(f *testing.F) {
 			return
 		}
 		for _, r := range append(resp.Results, nil) {
-			res, err := verifyResult(tr, r, resp.IssuerChain, resp.Revision, key, seedTime)
+			res, err := verifyResult(tr, r, resp.IssuerChain, resp.Revision, key, cache.Held{}, seedTime)
 			if err == nil && res.Err == nil {
 				t.Errorf("taken: %+v", res)
 			}

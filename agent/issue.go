@@ -162,7 +162,9 @@ func (a *Agent) issueBatch(ctx context.Context, q queues, batch []*issueRequest)
 	switch {
 	case err == nil:
 		for i, r := range batch {
-			a.skew.ObserveSVIDs(results[i].SVIDs, asked)
+			if results[i].Kept == 0 { // an older SVID says nothing about the member's clock
+				a.skew.ObserveSVIDs(results[i].SVIDs, asked)
+			}
 			a.finish(r, &results[i], nil)
 		}
 	case len(batch) > 1 && a.link.NotReady() == nil && ctx.Err() == nil && !errors.Is(err, identity.ErrExhausted):
@@ -183,7 +185,9 @@ func (a *Agent) issueBatch(ctx context.Context, q queues, batch []*issueRequest)
 func (a *Agent) issueAt(ctx context.Context, s *link.Session, batch []*issueRequest) (_ []cache.Result, err error) {
 	req := &workloadv1.IssueX509Request{Requests: make([]*workloadv1.X509Request, len(batch))}
 	for i, r := range batch {
-		req.Requests[i] = &workloadv1.X509Request{Evidence: evidenceToWire(r.evidence), PublicKey: r.key.Public}
+		req.Requests[i] = &workloadv1.X509Request{
+			Evidence: evidenceToWire(r.evidence), PublicKey: r.key.Public, Held: r.f.Held.Fingerprints,
+		}
 	}
 	resp, err := workloadv1.NewWorkloadClient(s.Conn).IssueX509(ctx, req)
 	if err = api.FromStatus(err); err != nil && a.cfg.Pod != nil && !fault.Transient(err) {
@@ -205,10 +209,13 @@ func (a *Agent) issueAt(ctx context.Context, s *link.Session, batch []*issueRequ
 		return nil, fmt.Errorf("asking for X.509-SVIDs: %w", err)
 	}
 	t, now := a.bundles.Load(), clock.Now()
-	issuer := a.cache.Intern(resp.IssuerChain)
+	issuer := resp.IssuerChain
+	if len(issuer) > 0 {
+		issuer = a.cache.Intern(issuer)
+	}
 	out := make([]cache.Result, len(batch))
 	for i, r := range batch {
-		if out[i], err = verifyResult(t, resp.Results[i], issuer, resp.Revision, r.key, now); err != nil {
+		if out[i], err = verifyResult(t, resp.Results[i], issuer, resp.Revision, r.key, r.f.Held, now); err != nil {
 			return nil, fmt.Errorf("asking for X.509-SVIDs: %w", err)
 		}
 		out[i].Err = s.SoftenRefusal(out[i].Err)
@@ -241,7 +248,7 @@ func checkEvidence(ev *identity.Evidence) error {
 // verifyResult verifies the response to one request. The result holds the member's decision. An error means that the
 // response itself is invalid.
 func verifyResult(t *trust.Bundles, r *workloadv1.X509Result, issuer [][]byte, revision uint64, key trust.KeyPair,
-	now time.Time) (cache.Result, error) {
+	held cache.Held, now time.Time) (cache.Result, error) {
 	out := cache.Result{Revision: revision, Selectors: cache.PackSelectors(r.GetSelectors())}
 	if e := r.GetError(); e != nil {
 		if out.Err = api.ErrorFromWire(e); out.Err == nil {
@@ -254,6 +261,17 @@ func verifyResult(t *trust.Bundles, r *workloadv1.X509Result, issuer [][]byte, r
 		return out, nil
 	}
 	for _, s := range r.Svids {
+		out.Fingerprints = append(out.Fingerprints, s.GetFingerprint())
+		if s.GetKept() {
+			old := held.Find(s.Fingerprint)
+			if old == nil || old.EntryID != s.EntryId || old.EntryRevision != s.EntryRevision ||
+				old.ID.String() != s.SpiffeId {
+				return out, fmt.Errorf("%w: it confirms an SVID of %.200q that the request did not hold",
+					fault.ErrBadResponse, s.SpiffeId)
+			}
+			out.SVIDs, out.Kept = append(out.SVIDs, *old), out.Kept+1
+			continue
+		}
 		svid, err := api.X509SVIDFromWire(s, issuer)
 		if err != nil {
 			return out, fmt.Errorf("%w: %w", fault.ErrBadResponse, err)

@@ -9,7 +9,7 @@ import (
 
 // sawPush notes the position of a push. A member of 0.4.0 names its sequence only with a bundle.
 func (a *Agent) sawPush(m *nodev1.SyncResponse) {
-	a.store.SawPosition(epoch.Position{
+	a.store.SawPush(epoch.Position{
 		Sequence: max(m.GetBundleSequence(), link.SequenceOf(m)),
 		Revision: max(m.GetRevision(), m.GetRules().GetRevision()),
 	})

@@ -163,7 +163,11 @@ func (s *Store) renewed(f *follower, u *identity.Update) {
 	if len(u.SVIDs) == 0 {
 		return
 	}
-	if f.caller = was.with(u); f.caller.until.Equal(was.until) && slices.Equal(f.caller.ids, was.ids) {
+	f.caller = was.with(u)
+	sameEntry := func(a, b identity.X509SVID) bool {
+		return a.ID == b.ID && a.EntryID == b.EntryID && a.EntryRevision == b.EntryRevision
+	}
+	if f.caller.until.Equal(was.until) && slices.EqualFunc(f.caller.svids, was.svids, sameEntry) {
 		return
 	}
 	f.wake.Notify()

@@ -429,3 +429,34 @@ func TestDeadlineHeedsBothClocks(t *testing.T) {
 		t.Error("a deadline goes by the wrong clock")
 	}
 }
+
+// An SVID that is replaced alone need not be the one that ends last.
+func TestAChangedEntryIsAReasonToAskAgain(t *testing.T) {
+	bubble(t, func(r *rig) {
+		r.put("a", "one", 0)
+		updates := make(chan *identity.Update)
+		identities := func(ctx context.Context, send func(*identity.Update) error) error {
+			for {
+				select {
+				case u := <-updates:
+					send(u)
+				case <-ctx.Done():
+					return ctx.Err()
+				}
+			}
+		}
+		go r.Follow(r.t.Context(), as("w"), identities, []string{"a"}, func([]State) error { return nil })
+		for _, step := range []struct {
+			revision uint64
+			reads    int
+		}{{0, 1}, {0, 1}, {1, 2}} {
+			_, u, _ := r.Identify(r.t.Context(), as("w"))
+			u.SVIDs[0].EntryRevision = step.revision
+			updates <- u
+			synctest.Wait()
+			if r.reads != step.reads {
+				r.t.Errorf("%d reads with the entry at revision %d, want %d", r.reads, step.revision, step.reads)
+			}
+		}
+	})
+}

@@ -93,7 +93,7 @@ func (c *Cache) Find(key string, now time.Time, offline bool) (w *Workload, f *F
 	if w.live(now) && (offline || now.Before(w.renewAt)) {
 		return w, nil, false
 	}
-	f, mine = w.beginFlight()
+	f, mine = w.beginFlight(now)
 	return w, f, mine
 }
 

@@ -17,6 +17,7 @@ import (
 
 // Flight is one pending request to a member, shared by all its waiters.
 type Flight struct {
+	Held Held // never changed
 	Done chan struct{}
 	Err  error // set before done is closed
 	// Span is that of the request, for the other waiters to link to. It is set before done is closed.
@@ -32,11 +33,14 @@ type Result struct {
 	Err       error
 	TokenHash [sha256.Size]byte // the hash of the token in the request
 	LeftOut   error             // set by FinishFlight: why the workload does not get all of the SVIDs
+
+	Fingerprints []uint64 // of each of SVIDs
+	Kept         int      // how many of SVIDs are from Flight.Held
 }
 
-func (w *Workload) beginFlight() (f *Flight, mine bool) {
+func (w *Workload) beginFlight(now time.Time) (f *Flight, mine bool) {
 	if w.flight == nil {
-		w.flight, mine = &Flight{Done: make(chan struct{})}, true
+		w.flight, mine = &Flight{Held: w.held(now), Done: make(chan struct{})}, true
 	}
 	return w.flight, mine
 }
@@ -48,7 +52,7 @@ func (c *Cache) BeginRenewal(w *Workload) *Flight {
 	if w.gone != nil || w.flight != nil {
 		return nil
 	}
-	f, _ := w.beginFlight()
+	f, _ := w.beginFlight(clock.Now())
 	return f
 }
 
@@ -65,6 +69,9 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 		f.Err = fmt.Errorf("%w: the entries have changed, and the member that answered has not caught up yet",
 			identity.ErrUnavailable)
 		c.askLater(w, f.Err, now)
+	case res.Err == nil && res.Kept > 0 && w.fingerprints == nil: // keepNone came after the request
+		f.Err = errNotKept
+		c.schedule(w, now)
 	case res.Err == nil && c.anyRevoked(res.SVIDs):
 		f.Err = errStillRevoked
 		c.askLater(w, f.Err, now)
@@ -73,7 +80,7 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 		f.Err = c.errFull()
 		c.drop(w, f.Err)
 	case res.Err == nil:
-		c.counters.X509Issued += uint64(len(res.SVIDs))
+		c.counters.X509Issued += uint64(len(res.SVIDs) - res.Kept)
 		if len(w.svids) > 0 {
 			c.counters.Renewed++
 		}
@@ -81,13 +88,18 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 		if lost(w.svids, res.SVIDs) {
 			w.ended = cmp.Or(w.minRevision, res.Revision)
 		}
+		w.noteEnded(res)
 		c.replace(w, res.SVIDs)
+		w.noteFingerprints(res)
 		w.selectors, w.update, w.late = res.Selectors, nil, nil
 		w.changedAt, w.minRevision = time.Time{}, 0
 		earliest, within := pace.AroundHalfLife(now, w.expires())
-		w.renewAt = c.slots.Book(now, earliest, within)
+		if res.Kept == 0 || earliest.Add(within).Before(w.renewAt) {
+			w.renewAt = c.slots.Book(now, earliest, within)
+		}
 		if slices.ContainsFunc(w.svids, func(s identity.X509SVID) bool { return c.uses.ending[s.Authority].Tainted }) {
 			w.renewAt = now.Add(clock.RetryTainted) // the member that answered does not know yet
+			w.keepNone()
 		}
 		c.schedule(w, w.renewAt)
 		c.wakeStreams(w)

@@ -35,6 +35,7 @@ func (c *Cache) awaitToken(w *Workload, res *Result, now time.Time) {
 		return
 	}
 	w.late = &lateToken{sum: res.TokenHash, why: res.Err.Error(), retryAt: c.retryAt(w, now)}
+	w.keepNone()
 	w.renewAt = w.late.retryAt // until then callers are served from the cache
 	c.schedule(w, earlier(w.late.retryAt, now.Add(ReadTokenEvery)))
 }

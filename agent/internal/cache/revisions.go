@@ -41,6 +41,7 @@ func (c *Cache) ResetRevisions(revision uint64) {
 	clear(c.tombstones)
 	for _, w := range c.byKey {
 		w.minRevision, w.ended = 0, 0
+		w.keepNone()
 		if w.knownRevision() <= revision {
 			continue
 		}

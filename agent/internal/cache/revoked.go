@@ -31,7 +31,11 @@ func (c *Cache) ReplaceRevoked(set *revocation.Set, now time.Time) (n int) {
 		if w.facts == nil {
 			w.facts = factsOf(w.svids)
 		}
-		if w.changedAt.IsZero() && c.covers(w.facts) {
+		if !c.covers(w.facts) && !c.covers(w.siblings) {
+			continue
+		}
+		w.keepNone()
+		if w.changedAt.IsZero() {
 			n++
 			c.change(w, 0, now)
 		}

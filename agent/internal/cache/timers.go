@@ -175,6 +175,7 @@ func (c *Cache) rescheduleAll(now time.Time) {
 			continue
 		}
 		w.renewAt = time.Time{}
+		w.keepNone()
 		for i := range w.svids {
 			s := &w.svids[i]
 			at := clock.RenewRestored(s.NotBefore, s.NotAfter, now)

@@ -42,6 +42,7 @@ func (c *Cache) replace(w *Workload, svids []identity.X509SVID) {
 		c.countDetached(w.svids)
 	}
 	w.svids, w.facts, w.delivered = svids, nil, len(w.streams) > 0
+	w.keepNone()
 	c.count(svids, 1)
 }
 
@@ -224,6 +225,7 @@ func (c *Cache) ReplaceDistrusted(t *trust.Bundles, now time.Time, stretch int) 
 		if !up {
 			continue
 		}
+		w.keepNone()
 		// no renewal: earlier callers may keep using it, and new ones make a request
 		if len(w.streams) == 0 && w.flight == nil {
 			c.drop(w, fmt.Errorf("%w: the authority that signed it was withdrawn: ask again", identity.ErrUnavailable))

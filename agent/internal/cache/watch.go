@@ -135,10 +135,13 @@ func (c *Cache) change(w *Workload, revision uint64, now time.Time) {
 	c.schedule(w, now)
 }
 
-// AllChanged is EntriesChanged for every workload.
+// AllChanged is EntriesChanged for every workload, and has all their SVIDs replaced.
 func (c *Cache) AllChanged(revision uint64, now time.Time) {
 	c.mu.Lock()
 	handles := slices.Collect(maps.Keys(c.byHandle))
+	for _, w := range c.byHandle {
+		w.keepNone()
+	}
 	c.mu.Unlock()
 	c.EntriesChanged(handles, revision, now)
 }

@@ -38,6 +38,10 @@ type Workload struct {
 	gone        error      // why it was dropped; it is in no map then
 	due         time.Time  // of its next timer
 	index       int        // in the heap; -1: not there
+
+	fingerprints []uint64 // of svids; nil: none may be kept. See keep.go
+	// siblings are ended SVIDs whose key may still be in svids. If one is revoked, that key must be replaced.
+	siblings []revocation.SVID
 }
 
 // Key returns the key under which an identity is cached: the workload and, for a pod, the token that a member

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"log/slog"
@@ -47,11 +48,13 @@ type Store struct {
 	wake    retry.Signal
 	summary atomic.Pointer[unwritten]
 
-	mu                       sync.Mutex // guards the next four fields
+	mu                       sync.Mutex // guards the next six fields
 	ownChanged, trustChanged bool
 	// early lists the files whose SVIDs are not valid yet. They stay, because this node's clock may be corrected.
-	early    []string
-	position epoch.Position
+	early         []string
+	position      epoch.Position
+	pushed        epoch.Position // the newest that SawPush got
+	positionWaits bool           // for positionDue
 
 	// Run owns the rest.
 	faults  map[string]failedWrite // by path
@@ -59,6 +62,8 @@ type Store struct {
 	again   <-chan time.Time       // nil: there is nothing to retry
 
 	savedPosition epoch.Position
+	positionDue   <-chan time.Time // nil: a new revision is written at once
+	savedUses     []byte           // what the file of uses holds; nil: unknown
 
 	postponed     []string             // keys of workloads
 	postponedUses map[string]time.Time // the latest expiry of their SVIDs, by authority; the file of uses has it too
@@ -144,12 +149,18 @@ func (s *Store) Run(ctx context.Context) error {
 			s.writeChanges(true)
 		case <-s.resume:
 			s.writeChanges(true)
+		case <-s.positionDue:
+			s.pausePosition(nil)
+			s.writeChanges(false)
 		}
 	}
 }
 
 // Flush writes everything that is pending. It must not be called while Run runs.
-func (s *Store) Flush() { s.writeChanges(true) }
+func (s *Store) Flush() {
+	s.pausePosition(nil)
+	s.writeChanges(true)
+}
 
 // writeChanges writes the changed files and, with all, the failed and postponed ones. Only one goroutine runs it at a
 // time, and it reads the current state, so a later pass always removes the file of a dropped workload.
@@ -203,6 +214,7 @@ func (s *Store) writeChanges(all bool) {
 		s.saveUses()
 	}
 	if len(s.faults) > 0 { // a restart must not assume that it knows every SVID in use; see restoreUses
+		s.savedUses = nil
 		if err := removeFile(s.cfg.Dir.UsesPath()); err != nil {
 			s.recordResult(s.cfg.Dir.UsesPath(), err, func(u *unsaved) { u.uses = true })
 		}
@@ -214,6 +226,8 @@ func (s *Store) writeChanges(all bool) {
 // saveUses writes the file of SVIDs in use. The file's presence asserts that the state is complete, so there is none
 // while unknown SVIDs of an earlier process may be live.
 func (s *Store) saveUses() {
+	before := s.savedUses
+	s.savedUses = nil
 	if s.cfg.Cache.UsesUnknown(clock.Now()) {
 		s.recordResult(s.cfg.Dir.UsesPath(), removeFile(s.cfg.Dir.UsesPath()), func(u *unsaved) { u.uses = true })
 		return
@@ -225,7 +239,13 @@ func (s *Store) saveUses() {
 		}
 	}
 	data, err := EncodeUses(uses)
-	s.saveFile(s.cfg.Dir.UsesPath(), data, err, func(u *unsaved) { u.uses = true })
+	if err == nil && !bytes.Equal(data, before) {
+		err = s.cfg.Dir.Write(s.cfg.Dir.UsesPath(), data, 0o600)
+	}
+	if err == nil {
+		s.savedUses = data
+	}
+	s.recordResult(s.cfg.Dir.UsesPath(), err, func(u *unsaved) { u.uses = true })
 }
 
 // saveFile writes data unless encoding it failed. mark schedules another write.

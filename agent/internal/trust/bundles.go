@@ -8,6 +8,7 @@ import (
 	"crypto/sha256"
 	"crypto/x509"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -91,8 +92,15 @@ func NewBundles(old *Bundles, td spiffeid.TrustDomain, own *identity.Bundle,
 	return t, nil
 }
 
-func sameBundle(a, b *identity.Bundle) bool {
-	if a.TrustDomain != b.TrustDomain || a.Sequence != b.Sequence || a.RefreshHint != b.RefreshHint ||
+func sameBundle(a, b *identity.Bundle) bool { return a.Sequence == b.Sequence && sameContent(a, b) }
+
+// SameContent reports whether two sets of bundles differ at most in their sequences, as after a restart of the members.
+func SameContent(a, b *Bundles) bool {
+	return sameContent(a.Own, b.Own) && maps.EqualFunc(a.All, b.All, sameContent)
+}
+
+func sameContent(a, b *identity.Bundle) bool {
+	if a.TrustDomain != b.TrustDomain || a.RefreshHint != b.RefreshHint ||
 		len(a.JWT) != len(b.JWT) || !a.FromSPIRE.Equal(b.FromSPIRE) ||
 		!slices.EqualFunc(a.X509, b.X509, bytes.Equal) || !slices.Equal(a.Ending, b.Ending) {
 		return false

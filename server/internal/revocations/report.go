@@ -63,8 +63,8 @@ func (s *Service) report(ctx context.Context, r *revocation.Record) (*adminv1.Re
 		if limited {
 			which = "other IDs"
 		}
-		warnings = append(warnings, "the same workloads also have SVIDs for "+which+", with the same keys: revoke "+
-			"those too, unless you have")
+		warnings = append(warnings, "the same workloads also have SVIDs for "+which+", usually with the same keys: "+
+			"revoke those too, unless you have")
 	}
 	if n := len(secrets) - len(out.Secrets); n > 0 {
 		warnings = append(warnings, fmt.Sprintf("secrets outside your scopes were read too (%d): tell an operator", n))

@@ -1,0 +1,67 @@
+package cache
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// When its entries change, a workload keeps the SVIDs that the member would sign the same again. The others get a new
+// key, so no key is certified twice or gains a name. Keeping does not move the workload's next renewal, which replaces
+// all. So does every other reason to ask again, by calling keepNone.
+
+var errNotKept = fmt.Errorf("%w: the workload's SVIDs must be replaced, and the member has only confirmed them",
+	identity.ErrUnavailable)
+
+// Held are the SVIDs that a request offers to keep. The zero value has none.
+type Held struct {
+	SVIDs        []identity.X509SVID
+	Fingerprints []uint64 // the member's, for each of SVIDs
+}
+
+// Find returns the SVID with the fingerprint, or nil.
+func (h Held) Find(fingerprint uint64) *identity.X509SVID {
+	if i := slices.Index(h.Fingerprints, fingerprint); i >= 0 {
+		return &h.SVIDs[i]
+	}
+	return nil
+}
+
+// held returns what a new request may offer.
+func (w *Workload) held(now time.Time) Held {
+	if w.fingerprints == nil || w.changedAt.IsZero() || !now.Before(w.renewAt) {
+		return Held{}
+	}
+	return Held{SVIDs: w.svids, Fingerprints: w.fingerprints}
+}
+
+// keepNone makes the next response replace all of the workload's SVIDs. That also holds for a request under way.
+func (w *Workload) keepNone() { w.fingerprints = nil }
+
+// noteEnded remembers the SVIDs that a response ends while it keeps their key. Call it before they are replaced.
+func (w *Workload) noteEnded(res *Result) {
+	if res.Kept == 0 {
+		w.siblings = nil
+		return
+	}
+	for i, was := range w.svids {
+		sameKey := func(s identity.X509SVID) bool { return bytes.Equal(s.Key, was.Key) }
+		sameLeaf := func(s identity.X509SVID) bool { return bytes.Equal(s.Chain[0], was.Chain[0]) }
+		if !slices.ContainsFunc(res.SVIDs, sameLeaf) && slices.ContainsFunc(res.SVIDs, sameKey) {
+			w.siblings = append(w.siblings, factsOf(w.svids[i:i+1])...)
+		}
+	}
+}
+
+// maxSiblings bounds Workload.siblings: with more, the next change replaces all SVIDs.
+const maxSiblings = 256
+
+// noteFingerprints makes the SVIDs of a response ones that may be kept. A member of 0.4.0 gives no fingerprints.
+func (w *Workload) noteFingerprints(res *Result) {
+	if res.LeftOut == nil && len(w.siblings) <= maxSiblings && !slices.Contains(res.Fingerprints, 0) {
+		w.fingerprints = res.Fingerprints
+	}
+}
