@@ -109,6 +109,7 @@ func TestConformance17Sequence(t *testing.T) {
 	}
 	next := f.d.update(f.d.svid("/web", ""))
 	next.Bundles[f.d.td].Sequence = 1<<53 + 2
+	next.Bundles[f.d.td].RefreshHint += time.Minute
 	f.source.set("web", next)
 	m = must(stream.Recv())
 	b, err := spiffebundle.Parse(f.d.td, m.Bundles["spiffe://example.org"])
@@ -185,6 +186,29 @@ func TestConformance35JWTKeysOnly(t *testing.T) {
 	for _, k := range doc.Keys {
 		if _, ok := k["x5c"]; ok || k["use"] != "jwt-svid" {
 			t.Errorf("got %v", k)
+		}
+	}
+}
+
+// Every restart of the members raises the sequence. That alone must make no program reload its keys.
+func TestASequenceAloneIsNotPushed(t *testing.T) {
+	f := start(t)
+	var v views
+	for name, view := range map[string]func(*identity.Update) (*message, error){
+		"JWT": v.jwtBundles, "WIT": v.witBundles,
+	} {
+		with := func(change func(*identity.Bundle)) *message {
+			u := f.d.update(f.d.svid("/web", ""))
+			change(u.Bundles[f.d.td])
+			return must(view(u))
+		}
+		first := with(func(*identity.Bundle) {})
+		raised := with(func(b *identity.Bundle) { b.Sequence += identity.RecoveredBy })
+		if raised.digest != first.digest || string(raised.data) == string(first.data) {
+			t.Errorf("%s bundles: want a new sequence to reach new streams, and no open one", name)
+		}
+		if with(func(b *identity.Bundle) { b.JWT = nil }).digest == first.digest {
+			t.Errorf("%s bundles: the removal of a key is not pushed", name)
 		}
 	}
 }

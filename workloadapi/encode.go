@@ -7,7 +7,9 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"maps"
 	"runtime"
+	"slices"
 	"sync"
 	"weak"
 
@@ -25,7 +27,7 @@ import (
 // message is a response in wire format, encoded once for all its recipients.
 type message struct {
 	data   []byte
-	digest digest
+	digest digest // a stream sends no two messages in a row with the same one
 }
 
 type digest [sha256.Size]byte
@@ -85,11 +87,32 @@ type lazy struct {
 }
 
 func (l *lazy) get(u *identity.Update, fresh func(*identity.Update) (protobuf.Message, error)) (*message, error) {
+	l.once.Do(func() { l.fill(u, fresh) })
+	return l.m, l.err
+}
+
+func (l *lazy) fill(u *identity.Update, fresh func(*identity.Update) (protobuf.Message, error)) {
+	var m protobuf.Message
+	if m, l.err = fresh(u); l.err == nil {
+		l.m, l.err = encode(m)
+	}
+}
+
+// getKeys is get for bundle documents with the keys that keysOf returns. The digest leaves out their sequences, which
+// every restart of the members raises, so that no program reloads the keys that it has.
+func (l *lazy) getKeys(u *identity.Update, keysOf func(*identity.Bundle) map[string][]byte,
+	fresh func(*identity.Update) (protobuf.Message, error)) (*message, error) {
 	l.once.Do(func() {
-		var m protobuf.Message
-		if m, l.err = fresh(u); l.err == nil {
-			l.m, l.err = encode(m)
+		l.fill(u, fresh)
+		if l.err != nil {
+			return
 		}
+		h := sha256.New()
+		for _, td := range slices.SortedFunc(maps.Keys(u.Bundles), spiffeid.TrustDomain.Compare) {
+			b := u.Bundles[td]
+			fmt.Fprintf(h, "%q %d %x\n", td.Name(), b.RefreshHint, keysOf(b)) // fmt sorts a map by its keys
+		}
+		l.m.digest = digest(h.Sum(nil))
 	})
 	return l.m, l.err
 }
@@ -152,7 +175,8 @@ func (v *views) x509Bundles(u *identity.Update) (*message, error) {
 
 // jwtBundles is the answer to FetchJWTBundles (Workload API section 6.2.2).
 func (v *views) jwtBundles(u *identity.Update) (*message, error) {
-	return v.update(u).jwtBundles.get(u, func(u *identity.Update) (protobuf.Message, error) {
+	keysOf := func(b *identity.Bundle) map[string][]byte { return b.JWT }
+	return v.update(u).jwtBundles.getKeys(u, keysOf, func(u *identity.Update) (protobuf.Message, error) {
 		resp := &workload.JWTBundlesResponse{Bundles: map[string][]byte{}}
 		for td, b := range u.Bundles {
 			view := v.bundle(b)

@@ -71,7 +71,8 @@ func (s *Server) FetchWITBundles(_ *workload.WITBundlesRequest,
 }
 
 func (v *views) witBundles(u *identity.Update) (*message, error) {
-	return v.update(u).witBundles.get(u, func(u *identity.Update) (protobuf.Message, error) {
+	keysOf := (*identity.Bundle).WITKeys
+	return v.update(u).witBundles.getKeys(u, keysOf, func(u *identity.Update) (protobuf.Message, error) {
 		td := u.SVIDs[0].ID.TrustDomain()
 		if _, err := authorities(u, td); err != nil {
 			return nil, err

@@ -3,6 +3,7 @@ package csi
 import (
 	"bytes"
 	"context"
+	"crypto/sha256"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -47,6 +48,8 @@ type keeper struct {
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 	first  chan struct{} // closed once all files are there
+
+	published []byte // a hash of the newest generation; nil: unknown. Owned by write
 
 	mu       sync.Mutex
 	update   *identity.Update // the newest
@@ -230,7 +233,7 @@ func (w *wanted) secretMode() (mode os.FileMode, gid int) {
 	return 0o644, 0
 }
 
-// publish writes all files as one generation.
+// publish writes all files as one generation, unless the newest one has them already.
 func (k *keeper) publish(u *identity.Update, jwts []identity.JWTSVID) error {
 	mode, gid := k.v.secretMode()
 	svid := &u.SVIDs[0]
@@ -260,7 +263,21 @@ func (k *keeper) publish(u *identity.Update, jwts []identity.JWTSVID) error {
 		}
 	}
 	slices.SortFunc(list, func(a, b files.File) int { return strings.Compare(a.Name, b.Name) })
-	return files.Publish(k.dir, list)
+	h := sha256.New()
+	for _, f := range list {
+		fmt.Fprintf(h, "%q %d\n", f.Name, len(f.Data))
+		h.Write(f.Data)
+	}
+	sum := h.Sum(nil)
+	if bytes.Equal(sum, k.published) {
+		return nil
+	}
+	k.published = nil // a failure may leave either generation
+	if err := files.Publish(k.dir, list); err != nil {
+		return err
+	}
+	k.published = sum
+	return nil
 }
 
 func certificates(ders [][]byte) []byte {

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc/codes"
 
 	"countersign.io/countersign/identity"
@@ -249,5 +250,37 @@ func TestParseJWTs(t *testing.T) {
 		if got, err := parseJWTs(bad); err == nil {
 			t.Errorf("%q: %v", bad, got)
 		}
+	}
+}
+
+func TestUnchangedFilesAreNotWrittenAgain(t *testing.T) {
+	k := &keeper{v: &volume{}, dir: t.TempDir()}
+	id := spiffeid.RequireFromString("spiffe://example.org/web")
+	bundle := &identity.Bundle{X509: [][]byte{[]byte("root")}}
+	u := &identity.Update{
+		SVIDs:   []identity.X509SVID{{ID: id, Chain: [][]byte{[]byte("leaf")}, Key: []byte("key")}},
+		Bundles: map[spiffeid.TrustDomain]*identity.Bundle{id.TrustDomain(): bundle},
+	}
+	var last string
+	for _, step := range []struct {
+		what   string
+		change func()
+		writes bool
+	}{
+		{"the first update", func() {}, true},
+		{"a new sequence", func() { bundle.Sequence++ }, false},
+		{"a second identity", func() { u.SVIDs = append(u.SVIDs, identity.X509SVID{}) }, false},
+		{"a new root", func() { bundle.X509 = append(bundle.X509, []byte("next")) }, true},
+		{"a new key", func() { u.SVIDs[0].Key = []byte("new") }, true},
+	} {
+		step.change()
+		if err := k.publish(u, nil); err != nil {
+			t.Fatal(err)
+		}
+		now, err := os.Readlink(filepath.Join(k.dir, "..data"))
+		if err != nil || (now != last) != step.writes {
+			t.Errorf("%s: generation %q after %q (%v), want a new one: %t", step.what, now, last, err, step.writes)
+		}
+		last = now
 	}
 }
