@@ -83,6 +83,7 @@ type ruleKeeper struct {
 	client  *Client
 	held    ruleSet
 	roots   []*x509.Certificate // of the cluster that held came from
+	inPlane bool                // the proxy has the rules of held
 	inStep  bool                // the present stream has reached the position of held
 	revoked *api.Revoked        // nil until the agent has told
 
@@ -181,11 +182,16 @@ func (k *ruleKeeper) offer(s ruleSet) bool {
 
 func (k *ruleKeeper) apply(s *ruleSet) {
 	c := k.client
+	// After a restart of the members only the position is new. The proxy would check all its connections again.
+	same := k.inPlane && s.rules == k.held.rules && s.until.Equal(k.held.until)
 	if k.held = *s; s.until.IsZero() {
 		k.withdraw(Fault{Reason: FaultNoRoom})
 		return
 	}
-	c.plane.SetRules(c.state.Load().ID, s.rules, s.until)
+	if !same {
+		c.plane.SetRules(c.state.Load().ID, s.rules, s.until)
+	}
+	k.inPlane = true
 	c.update(func(to *State) {
 		to.Rules, to.RulesEnds, to.Revision, to.RuleCount = Fault{}, s.until, s.Revision, s.rules.Len()
 	})
@@ -216,6 +222,7 @@ func (k *ruleKeeper) addRevocations(plane revocation.Enforcer, d *delta.Delta) {
 // withdraw takes the rules from the proxy. Their revision still counts against older sets.
 func (k *ruleKeeper) withdraw(f Fault) {
 	c := k.client
+	k.inPlane = false
 	c.plane.SetRules(c.state.Load().ID, nil, time.Time{})
 	c.update(func(s *State) { s.Rules, s.RulesEnds, s.RuleCount = f, time.Time{}, 0 })
 }

@@ -74,9 +74,10 @@ func TestAssembly(t *testing.T) {
 type fakePlane struct {
 	Plane
 	revoked []string
+	sets    int // calls of SetRules
 }
 
-func (p *fakePlane) SetRules(spiffeid.ID, *intention.Set, time.Time) {}
+func (p *fakePlane) SetRules(spiffeid.ID, *intention.Set, time.Time) { p.sets++ }
 func (p *fakePlane) SetRevoked(ids []string)                         { p.revoked = ids }
 
 func newKeeper() (*ruleKeeper, *fakePlane) {
@@ -95,6 +96,29 @@ func setAt(revision, sequence uint64, digest byte) ruleSet {
 	return ruleSet{
 		Position: api.Position{Revision: revision, Sequence: sequence}, rules: &intention.Set{},
 		digest: [32]byte{digest}, until: time.Unix(1, 0),
+	}
+}
+
+func TestANewPositionAloneReloadsNoRules(t *testing.T) {
+	k, plane := newKeeper()
+	set := setAt(50, 3, 'a')
+	for _, step := range []struct {
+		what   string
+		change func()
+		sets   int
+	}{
+		{"the first set", func() {}, 1},
+		{"a new epoch", func() { set.Revision, set.Sequence = 51, 3+identity.RecoveredBy }, 1},
+		{"a renewal", func() { set.until = set.until.Add(time.Hour) }, 2},
+		{"other rules", func() { set.rules = &intention.Set{} }, 3},
+		{"the same after a withdrawal", func() { k.withdraw(Fault{Reason: FaultNoRules}) }, 5},
+	} {
+		step.change()
+		k.offer(set)
+		if got := k.client.state.Load().Revision; plane.sets != step.sets || got != set.Revision {
+			t.Errorf("%s: %d calls of SetRules and revision %d, want %d and %d", step.what, plane.sets, got, step.sets,
+				set.Revision)
+		}
 	}
 }
 
