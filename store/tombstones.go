@@ -79,16 +79,36 @@ func (t state) secretEvents(name string) (put, destroyed uint64, _ error) {
 	return put, last.Whole, nil
 }
 
-func (a *applier) putTombstone(r *secretTombstone) error {
-	if err := tombstoneTable.put(a, r); err != nil {
-		return err
+// countTombstones takes the count from the bucket's sequence, where putTombstone caches it. That is no part of the
+// replicated state: it is zero after a snapshot is restored, and the records are then counted once.
+func (t state) countTombstones() (uint64, error) {
+	bucket := tombstoneTable.in(t)
+	count := bucket.Sequence()
+	if count > 0 {
+		return count, nil
 	}
-	count := 0
-	err := tombstoneTable.in(a.state).ForEach(func(_, _ []byte) error {
+	err := bucket.ForEach(func(_, _ []byte) error {
 		count++
 		return nil
 	})
-	if err != nil || count < maxTombstones {
+	return count, err
+}
+
+func (a *applier) putTombstone(r *secretTombstone) error {
+	count, err := a.countTombstones()
+	if err != nil {
+		return err
+	}
+	if !tombstoneTable.has(a.state, r.Name) {
+		count++
+	}
+	if err := tombstoneTable.put(a, r); err != nil {
+		return err
+	}
+	if count < maxTombstones {
+		return tombstoneTable.in(a.state).SetSequence(count)
+	}
+	if err := tombstoneTable.in(a.state).SetSequence(0); err != nil {
 		return err
 	}
 	all, err := tombstoneTable.all(a.state)
