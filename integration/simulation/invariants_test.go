@@ -33,6 +33,8 @@ const (
 	scoped      = "a scoped admin changes nothing outside its scope"
 	ascending   = "no published sequence goes back"
 	reported    = "check reports what is wrong"
+	freshKeys   = "no key is certified a second time"
+	economical  = "only what changed is signed or sent"
 )
 
 const (

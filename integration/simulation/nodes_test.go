@@ -203,6 +203,7 @@ func (n *node) follow(x *workload, r *agentRun) {
 				err = r.Updates(r.ctx, x.attest, func(u *identity.Update) error {
 					w.inside(func() {
 						if n.run == r {
+							w.checkUpdate(x, u)
 							x.update = u
 							w.stealUpdate(x)
 						}

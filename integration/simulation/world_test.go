@@ -54,6 +54,8 @@ type world struct {
 	level              uint32    // of the cluster, when it last recovered
 	recovered, rewound time.Time // when the cluster last did, or was
 	verified           map[verification]bool
+	certified          map[string]time.Time // the start of the first SVID with a workload's key
+	countsCosts        bool                 // see restartAndChange
 	adminBusy          bool
 	partnerRotates     bool // it has begun a rotation
 
@@ -69,7 +71,7 @@ func newWorld(p plan, dir string, exit func(result)) *world {
 	return &world{
 		plan: p, dir: dir, exit: exit, rand: rand.New(rand.NewPCG(p.Seed, 1)), net: simnet.New(p.Seed, p.Latency),
 		model: newModel(), ledger: newLedger(), seen: map[string]int{},
-		verified: map[verification]bool{}, stolen: map[string]*loot{},
+		verified: map[verification]bool{}, stolen: map[string]*loot{}, certified: map[string]time.Time{},
 	}
 }
 
