@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"slices"
+	"strings"
 	"time"
 
 	"countersign.io/countersign/integration/bench/gauge"
@@ -63,25 +64,54 @@ type nodeFleet struct {
 }
 
 // fleetCPU is the CPU time of all servers and of all agents, in milliseconds.
-type fleetCPU struct{ servers, agents float64 }
+type fleetCPU struct {
+	servers, agents float64
+	each            [maxServers]float64 // of servers, in the order of serverPIDs
+}
 
-func (f *nodeFleet) cpu() (fleetCPU, error) {
-	servers, err := gauge.CPU(f.serverPIDs()...)
-	if err != nil {
-		return fleetCPU{}, err
+const maxServers = 3
+
+// plus returns c + factor*d.
+func (c fleetCPU) plus(factor float64, d fleetCPU) fleetCPU {
+	c.servers, c.agents = c.servers+factor*d.servers, c.agents+factor*d.agents
+	for i := range c.each {
+		c.each[i] += factor * d.each[i]
+	}
+	return c
+}
+
+// eachServer lists the servers' shares, the largest first. It is empty for a single server.
+func (f *nodeFleet) eachServer(c fleetCPU) string {
+	shares := c.each[:len(f.serverPIDs())]
+	if len(shares) == 1 {
+		return ""
+	}
+	var texts []string
+	for _, share := range slices.Backward(slices.Sorted(slices.Values(shares))) {
+		texts = append(texts, figure(max(0, share)))
+	}
+	return " (" + strings.Join(texts, " + ") + ")"
+}
+
+func (f *nodeFleet) cpu() (c fleetCPU, _ error) {
+	for i, pid := range f.serverPIDs() {
+		server, err := gauge.CPU(pid)
+		if err != nil {
+			return c, err
+		}
+		c.each[i], c.servers = ms(server), c.servers+ms(server)
 	}
 	agents, err := gauge.CPU(f.agents...)
-	return fleetCPU{ms(servers), ms(agents)}, err
+	c.agents = ms(agents)
+	return c, err
 }
 
 // extraCPU returns what the fleet has used since before, beyond what it uses at rest in that time.
 func (f *nodeFleet) extraCPU(before fleetCPU, since time.Time) (fleetCPU, error) {
 	now, err := f.cpu()
-	seconds := time.Since(since).Seconds()
-	return fleetCPU{
-		servers: max(0, now.servers-before.servers-f.atRest.servers*seconds),
-		agents:  max(0, now.agents-before.agents-f.atRest.agents*seconds),
-	}, err
+	used := now.plus(-1, before).plus(-time.Since(since).Seconds(), f.atRest)
+	used.servers, used.agents = max(0, used.servers), max(0, used.agents)
+	return used, err
 }
 
 func (f *nodeFleet) measure(ctx context.Context) error {
@@ -145,7 +175,7 @@ func (f *nodeFleet) rest(ctx context.Context) error {
 		return err
 	}
 	seconds, n := time.Since(began).Seconds(), float64(len(f.agents))
-	f.atRest = fleetCPU{used.servers / seconds, used.agents / seconds}
+	f.atRest = fleetCPU{}.plus(1/seconds, used)
 	servers, err := totalMemory(f.serverPIDs())
 	if err != nil {
 		return err
@@ -157,8 +187,8 @@ func (f *nodeFleet) rest(ctx context.Context) error {
 	agent := gauge.Memory{Anon: agents.Anon / n, RSS: agents.RSS / n}
 	f.sample(f.name+"NodesAtRest", len(f.agents), f.atRest.servers, "server-millicores", servers.Anon,
 		"server-anon-MiB", f.atRest.agents/n, "agent-millicores", agent.Anon, "agent-anon-MiB")
-	f.report(nodesRestKey, fmt.Sprintf("servers: %s millicores, %v; an agent: %s millicores, %v",
-		figure(f.atRest.servers), servers, figure(f.atRest.agents/n), agent))
+	f.report(nodesRestKey, fmt.Sprintf("servers: %s millicores%s, %v; an agent: %s millicores, %v",
+		figure(f.atRest.servers), f.eachServer(f.atRest), servers, figure(f.atRest.agents/n), agent))
 	return ctx.Err()
 }
 
@@ -203,12 +233,13 @@ func (f *nodeFleet) repeat(ctx context.Context, key, name string, n int,
 			return err
 		}
 		took = append(took, last.Sub(e.began).Seconds())
-		mean.servers, mean.agents = mean.servers+used.servers/float64(n), mean.agents+used.agents/float64(n)
+		slices.Sort(used.each[:len(f.serverPIDs())]) // by rank, because a restart may move the leader
+		mean = mean.plus(1/float64(n), used)
 		f.sample(f.name+"Nodes"+name, len(f.agents), last.Sub(e.began).Seconds(), "s", used.servers, "server-cpu-ms",
-			used.agents, "agents-cpu-ms")
+			slices.Max(used.each[:]), "busiest-server-cpu-ms", used.agents, "agents-cpu-ms")
 	}
-	f.report(key, fmt.Sprintf("%s s; CPU: servers %s ms, an agent %s ms", figure(spreadOf(took).p50),
-		figure(mean.servers), figure(mean.agents/float64(len(f.agents)))))
+	f.report(key, fmt.Sprintf("%s s; CPU: servers %s ms%s, an agent %s ms", figure(spreadOf(took).p50),
+		figure(mean.servers), f.eachServer(mean), figure(mean.agents/float64(len(f.agents)))))
 	return nil
 }
 
