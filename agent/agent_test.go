@@ -415,6 +415,7 @@ func TestFederatedBundleComesAlong(t *testing.T) {
 	// A member that lags brings no bundle back.
 	c.mu.Lock()
 	c.bundle.Sequence++
+	c.bundle.RefreshHint += time.Minute
 	c.mu.Unlock()
 	push(&newer)
 	// the first since: nothing was taken away
