@@ -18,8 +18,8 @@ type advice struct {
 var (
 	adviceLine = regexp.MustCompile(`(?m)^\s*(?:to do|warning:)\s+(.*)`)
 	// A printed command ends with punctuation, or where its sentence goes on.
-	printedCommand = regexp.MustCompile(`\b(countersign [a-z].*?)` +
-		`(?:[,;)"]|[.:](?: |$)| (?:again|and|at|first|for|if|in|lists|names|on|or|says|shows|there|to) | again$| there$|$)`)
+	printedCommand = regexp.MustCompile(`\b(countersign [a-z].*?)(?:$|[,;)"]|` +
+		`(?:[.:]| (?:again|and|at|first|for|if|in|lists|names|on|or|says|shows|there|to))(?: |$))`)
 	condition = regexp.MustCompile(`(?i)\b(if|unless|before)\b`)
 )
 
