@@ -110,10 +110,12 @@ func (s *Server) refreshHealth() {
 // leaderHeard is how recently a member must have heard from a leader to count as current.
 const leaderHeard = 5 * time.Second
 
+func (s *Server) hearsLeader() bool { return s.cfg.Cluster.Staleness() < leaderHeard }
+
 // keepsAgents reports whether agents that renew their SVIDs should stay. They move to a random member otherwise, which
 // spreads the load, and shows them what a member that is cut off has missed.
 func (s *Server) keepsAgents() bool {
-	return s.cfg.Cluster.Staleness() < leaderHeard && s.push.HasRoom()
+	return s.hearsLeader() && s.push.HasRoom()
 }
 
 // diskPause is how long agents may stay at a member that cannot record. One that needs an SVID meanwhile is refused and

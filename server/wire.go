@@ -164,7 +164,7 @@ func (s *Server) makeServices() (err error) {
 		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners, Ready: s.Ready,
 		Steady: s.clock.Steady, Audit: s.rpc, AgentChanged: func() { s.insight.AgentChanged() },
 		CheckProvided: s.providers.CheckWorkload, ClusterLevel: c.State.Level, KubeClusters: c.State.KubeClusters,
-		AgentHello: s.losses.Hear,
+		AgentHello: s.losses.Hear, InQuorum: s.hearsLeader,
 		AgentHasSeen: func(ctx context.Context, agent string, revision, sequence uint64) {
 			s.census.FollowRollback(ctx, agent, revision, sequence)
 		},

@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// Config is what a Service needs. Only AgentChanged and CheckProvided are optional.
+// Config is what a Service needs. A field is optional only if its comment says so.
 type Config struct {
 	peers.Self
 	State  State
@@ -36,6 +36,8 @@ type Config struct {
 	Audit        Audit
 	// Ready must return an error while this member may not issue.
 	Ready func() error
+	// InQuorum reports whether a majority of the members is up. It must not block. Nil: no agent is redirected.
+	InQuorum func() bool
 	// Steady returns a time that setting the clock does not affect.
 	Steady func() time.Time
 	// AgentChanged is called when an agent comes, goes or acknowledges a new bundle. It may be nil, and must not block.
@@ -104,6 +106,7 @@ type Service struct {
 	records recorder
 	refused refusedKeys
 
+	redirected  redirects
 	revocations revocations
 }
 

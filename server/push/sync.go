@@ -53,6 +53,9 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev
 	if err != nil {
 		return err
 	}
+	if err := s.redirectIfCrowded(who.Agent.ID); err != nil {
+		return err
+	}
 	sess, err := s.hub.openSession(who.Caller, who.Agent.ID, hello)
 	if err != nil {
 		return err
