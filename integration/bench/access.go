@@ -32,6 +32,11 @@ func (b *bench) accessGroups() []group {
 		{[]string{"proxy-http"}, on((*rig).request)},
 		{[]string{"proxy-grpc"}, on((*rig).grpcCall)},
 		{[]string{"proxy-memory"}, on((*rig).memory)},
+		{[]string{"envoy-connection"}, on(besideEnvoy((*rig).connections))},
+		{[]string{"envoy-round-trip"}, on(besideEnvoy((*rig).roundTrip))},
+		{[]string{"envoy-http"}, on(besideEnvoy((*rig).request))},
+		{[]string{"envoy-grpc"}, on(besideEnvoy((*rig).grpcCall))},
+		{[]string{envoyMemoryKey}, on(besideEnvoy((*rig).memoryBesideRival))},
 		{[]string{"authz"}, on((*rig).authz)},
 	}
 }

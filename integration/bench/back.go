@@ -66,6 +66,10 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	if err := f.replaceSetting(fleetYAML, ""); err != nil {
 		return err
 	}
+	ownBefore, err := gauge.CPU(os.Getpid())
+	if err != nil {
+		return err
+	}
 	handshakes, meter := f.handshakes.Load(), gauge.Signing()
 	defer meter.Signature()
 	o.mu.Lock()
@@ -82,11 +86,15 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	}
 	want, unready, up := int(f.live.Load()), 0, map[string]bool{}
 	said := time.Now()
+	var connected time.Duration // until all agents were
 	for end := time.Now().Add(2 * time.Minute); o.count() < want && time.Now().Before(end) &&
 		ctx.Err() == nil; pause(ctx, time.Second) {
 		if time.Since(said) > 5*time.Second {
 			said = time.Now()
 			b.say("%d of %d workloads are back", o.count(), want)
+		}
+		if connected == 0 && f.allConnected() {
+			connected = time.Since(o.from)
 		}
 		for _, m := range f.s.c.Members {
 			if ready(ctx, m.Health) {
@@ -96,8 +104,12 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 			}
 		}
 	}
+	if connected == 0 {
+		connected = time.Since(o.from)
+	}
 	cpu, err := gauge.CPU(f.s.memberPIDs()...)
-	if err != nil {
+	own, ownErr := gauge.CPU(os.Getpid())
+	if err := errors.Join(err, ownErr); err != nil {
 		return err
 	}
 	after, err := f.revision(ctx)
@@ -117,8 +129,10 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	slices.Sort(o.waits)
 	last := o.waits[len(o.waits)-1].Seconds()
 	r.add(check{got: float64(want - len(o.waits)), bar: 0.5}, "%d of %d workloads are back", len(o.waits), want)
-	r.add(check{got: last, bar: 20, moonshot: 10}, "the last waited %.0f s", last)
-	r.add(check{got: each / 1000, bar: 3}, "%.1f ms of the members' CPU for each agent", each/1000)
+	r.add(check{got: last, bar: 15, moonshot: 10}, "the last waited %.0f s", last)
+	r.add(check{}, "all agents were connected after %.0f s", min(connected.Seconds(), last))
+	r.add(check{got: each / 1000, bar: 3}, "CPU for each agent: %.1f ms of the members', and %.1f ms of its own",
+		each/1000, ms(own-ownBefore)/agents)
 	r.add(check{got: float64(unready), bar: 0.5}, "once up, members were not ready %d times", unready)
 	r.note("half of them waited less than %.0f s, 99 %% less than %.0f s, from before the members' start; "+
 		"the agents are on the same cores", o.waits[len(o.waits)/2].Seconds(), o.waits[len(o.waits)*99/100].Seconds())
@@ -127,6 +141,15 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	b.sample("FleetBack", len(o.waits), last, "last-s", o.waits[len(o.waits)/2].Seconds(), "p50-s",
 		float64(unready), "not-ready", each, "members-cpu-us/agent", shaken, "handshakes/agent", writes, "writes")
 	return nil
+}
+
+func (f *fleet) allConnected() bool {
+	for i := range f.agents {
+		if f.agents[i].Load().Ready() != nil {
+			return false
+		}
+	}
+	return true
 }
 
 // revision returns that of the replicated state.

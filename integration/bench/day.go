@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -45,6 +46,7 @@ type outcome struct {
 	generatorMemory, stateDisk float64
 	limit, cgroupPeak          float64 // of a member's cgroup; 0: there was none
 	oomKills                   int
+	slowestAudit               float64 // a bound on the slowest write of an audit log, in seconds
 	// The workloads' SVIDs in all members' audit logs, and the plain size of the records that come with renewals.
 	svids, auditBytes float64
 	elections         int // other than one for each leader that was killed
@@ -67,6 +69,7 @@ type tally struct {
 	members, own, machine time.Duration // CPU time; the machine's is that of all its processes
 	signed                float64       // SVIDs of workloads
 	term                  float64       // Raft's
+	slowestAudit          float64       // see outcome; it is not a difference in a step
 }
 
 func (o *outcome) step(key string) *step {
@@ -85,8 +88,8 @@ func (s *step) generatorBound(cores int) bool {
 }
 
 // runDay takes a new cluster through the day. stretch multiplies the short lifetimes, for fewer renewals. Each member
-// runs in a cgroup of its own, unless groups is nil.
-func (b *bench) runDay(ctx context.Context, groups *cgroups, workloads, agents, stretch int) *outcome {
+// runs in a cgroup of its own, unless groups is nil. If only names steps, the others are left out.
+func (b *bench) runDay(ctx context.Context, groups *cgroups, workloads, agents, stretch int, only ...string) *outcome {
 	o := &outcome{workloads: workloads / agents * agents, agents: agents}
 	// Half of it outlasts the taint, which takes about a millisecond per workload, and the next step.
 	o.ttl = (30*time.Second + time.Duration(workloads)*3*time.Millisecond).Round(10 * time.Second)
@@ -120,7 +123,7 @@ func (b *bench) runDay(ctx context.Context, groups *cgroups, workloads, agents, 
 			abort()
 		}
 	}
-	o.err = d.live(ctx, d.run)
+	o.err = d.live(ctx, func(ctx context.Context) error { return d.run(ctx, only) })
 	o.peak = d.peak
 	return o
 }
@@ -168,7 +171,7 @@ func (d *day) prepareFleet(ctx context.Context) (tokens []nodeTokens, err error)
 	})
 }
 
-func (d *day) run(ctx context.Context) error {
+func (d *day) run(ctx context.Context, only []string) error {
 	tokens, err := d.prepareFleet(ctx)
 	if err != nil {
 		return err
@@ -179,13 +182,17 @@ func (d *day) run(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := d.measureAll(ctx, []namedStep{
+	steps := []namedStep{
 		{"create", d.createEntries},
 		{"start", func(stepCtx context.Context, s *step) error { return d.startAll(stepCtx, ctx, tokens, s) }},
 		{"rest", d.rest}, {"member", d.loseMember}, {"change", d.changeEntries}, {"restart", d.shortenLifetimes},
 		{"taint", d.taintAll}, {"rotate", d.activate}, {"drain", d.drain}, {"revoke", d.awaitRevocation},
 		{"steady", d.renewOnce},
-	}); err != nil {
+	}
+	if len(only) > 0 {
+		steps = slices.DeleteFunc(steps, func(s namedStep) bool { return !slices.Contains(only, s.key) })
+	}
+	if err := d.measureAll(ctx, steps); err != nil {
 		return err
 	}
 	return errors.Join(d.checkEntries(ctx), d.checkAudit())
@@ -222,8 +229,9 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 	after, tallyErr := d.tally(ctx)
 	s.tally = tally{
 		after.members - before.members, after.own - before.own, after.machine - before.machine,
-		after.signed - before.signed, after.term - before.term,
+		after.signed - before.signed, after.term - before.term, after.slowestAudit,
 	}
+	d.out.slowestAudit = max(d.out.slowestAudit, after.slowestAudit)
 	d.out.elections += int(s.term)
 	if s.signature == 0 { // the step was over before the meter's first sample
 		sign, _, _ := gauge.Primitives()
@@ -255,23 +263,28 @@ func (d *day) tally(ctx context.Context) (t tally, err error) {
 
 func (t *tally) add(ctx context.Context, m *cluster.Member) error {
 	used, cpuErr := gauge.CPU(m.PID())
-	signed, err := metric(ctx, m, `countersign_issued_total{kind="x509"}`)
-	term, termErr := metric(ctx, m, "countersign_raft_term")
+	page, err := metricsOf(ctx, m)
+	if err != nil {
+		return errors.Join(err, cpuErr)
+	}
+	signed, err := seriesOf(m, page, `countersign_issued_total{kind="x509"}`)
+	term, termErr := seriesOf(m, page, "countersign_raft_term")
+	t.slowestAudit = max(t.slowestAudit, slowestOf(page, "countersign_audit_sync_duration_seconds"))
 	t.signed, t.members, t.term = t.signed+signed, t.members+used, max(t.term, term)
 	return errors.Join(err, cpuErr, termErr)
 }
 
-// metric reads one series of a member.
-func metric(ctx context.Context, m *cluster.Member, series string) (float64, error) {
+func metricsOf(ctx context.Context, m *cluster.Member) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	page, err := scrape(ctx, m.Health)
 	for try := 0; err != nil && try < 3; try++ { // a starved member ends a scrape that takes too long
 		page, err = scrape(ctx, m.Health)
 	}
-	if err != nil {
-		return 0, err
-	}
+	return page, err
+}
+
+func seriesOf(m *cluster.Member, page, series string) (float64, error) {
 	for line := range strings.Lines(page) {
 		if f := strings.Fields(line); len(f) >= 2 && f[0] == series {
 			return strconv.ParseFloat(f[1], 64)
@@ -307,7 +320,7 @@ func (d *day) sayMemory() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.peak.Anon > 0 {
-		d.say("       a member's peak so far: %s", peakOf(d.peak))
+		d.say("       a member's peak so far: %s; slowest audit write: %s", peakOf(d.peak), atMost(d.out.slowestAudit))
 	}
 }
 

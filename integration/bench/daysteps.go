@@ -141,19 +141,33 @@ const hourYAML = "x509_ttl: 1h\n"
 
 // shortenLifetimes restarts one member after the other with the lifetime of the steady state. Agents and workloads get
 // it in the taint.
-func (d *day) shortenLifetimes(ctx context.Context, _ *step) error {
+func (d *day) shortenLifetimes(ctx context.Context, s *step) error {
 	if err := d.f.replaceSetting(hourYAML, fmt.Sprintf("x509_ttl: %v\n", d.out.ttl)); err != nil {
 		return err
 	}
+	most := 0
 	for _, m := range d.c.Members {
 		if err := d.kill(ctx, m); err != nil {
 			return err
 		}
+		most = max(most, d.mostAgents())
 		if err := d.revive(ctx, m); err != nil {
 			return err
 		}
 	}
+	s.detail = fmt.Sprintf("one member had up to %d of %d agents", most, len(d.f.agents))
 	return nil
+}
+
+// mostAgents returns how many agents the busiest member has.
+func (d *day) mostAgents() (most int) {
+	at := map[string]int{}
+	for i := range d.f.agents {
+		member := d.f.agents[i].Load().Status().Member
+		at[member]++
+		most = max(most, at[member])
+	}
+	return most
 }
 
 // loseMember kills the leader, changes one entry in a hundred without it, and starts it again.

@@ -29,6 +29,14 @@ func sigs(cost, signature float64) string {
 	return figure(cost/signature) + " sig"
 }
 
+// threeDigits is figure with at least three significant digits.
+func threeDigits(x float64) string {
+	if x >= 100 {
+		return figure(x)
+	}
+	return strconv.FormatFloat(x, 'g', 3, 64)
+}
+
 // figure shows at least two significant digits, and no exponent.
 func figure(x float64) string {
 	digits := 0

@@ -145,7 +145,7 @@ func (b *bench) measureKubePods(ctx context.Context, n *node.Node) error {
 			continue
 		}
 		r.add(check{got: p.p99 - alone.p99, bar: 250, moonshot: 50},
-			"p50 %.0f ms, p99 %.0f ms, of which %.0f and %.0f without the product",
+			"p50 %.0f ms, p99 %.0f ms; pods that serve an SVID to themselves: p50 %.0f ms, p99 %.0f ms",
 			p.p50, p.p99, alone.p50, alone.p99)
 	}
 	return nil

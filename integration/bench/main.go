@@ -9,7 +9,8 @@
 //	go run ./integration/bench page               measures nothing, and writes the page from published.json
 //	go run ./integration/bench scale              distant members and the worst day, and writes into docs/SCALE.md
 //
-// If SPIRE_SERVER and SPIRE_AGENT name SPIRE's programs, the rows that compare with SPIRE measure it too.
+// If SPIRE_SERVER and SPIRE_AGENT name SPIRE's programs, the rows that compare with SPIRE measure it too. Those that
+// compare with Vault and Envoy need "integration/tools/install vault envoy".
 //
 // The load runs on the same machine as what it measures. CPU figures are of the measured process alone; latencies are
 // what a client sees that shares the cores with all of them.
@@ -45,6 +46,7 @@ func main() {
 type bench struct {
 	root, dir, bin string
 	quick          bool
+	withoutPGO     bool // the programs were not optimized by a CPU profile, as those of a release are
 	only           *regexp.Regexp
 	started        time.Time
 	host           gauge.Host // at the start
@@ -169,6 +171,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 		{"", b.accessGroups()},
 		{"", b.secretGroups()},
 		{"", []group{{[]string{"kms"}, b.kms}}}, // apart, because its key counts towards the limit of secrets
+		{"", []group{{[]string{vaultReadKey, vaultTransitKey}, b.besideVault}}},
 		{"", b.sdsGroups()},
 		{auditYAML, []group{{[]string{auditDiskKey, auditQueryKey}, b.auditLog}}},
 		{"", []group{{[]string{"taint"}, b.taint}}},
@@ -180,6 +183,12 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 		failed = b.stage(ctx, s.yaml, s.groups) || failed
 		if ctx.Err() != nil {
 			return true, ctx.Err()
+		}
+	}
+	if b.only.MatchString(fleetPeakKey) {
+		if err := b.fleetPeak(ctx); err != nil {
+			b.fail([]group{{keys: []string{fleetPeakKey}}}, err)
+			failed = true
 		}
 	}
 	failed = b.measureSPIRENodes(ctx) || failed
@@ -199,12 +208,16 @@ func (b *bench) prepare(ctx context.Context) (err error) {
 	}
 	// What is measured runs with its own settings of the garbage collector, whatever the shell has for the compiler.
 	defer func() { err = errors.Join(err, os.Unsetenv("GOGC"), os.Unsetenv("GOMEMLIMIT")) }()
-	if b.bin != "" {
-		return nil
+	if b.bin == "" {
+		b.bin = filepath.Join(b.dir, "bin")
+		b.say("building")
+		if err := b.build(ctx); err != nil {
+			return err
+		}
 	}
-	b.bin = filepath.Join(b.dir, "bin")
-	b.say("building")
-	return b.build(ctx)
+	optimized, err := builtWithPGO(filepath.Join(b.bin, "countersign"))
+	b.withoutPGO = !optimized
+	return err
 }
 
 // build makes the binaries as make build does, and the program that stands in for a large node.

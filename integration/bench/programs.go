@@ -7,6 +7,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime/debug"
+	"slices"
 )
 
 // installProgram copies a program in small pieces, as an installer does.
@@ -22,6 +24,15 @@ func installProgram(from, to string) error {
 	}
 	copyBy(f, linked, 32<<10) // an incomplete copy does not start
 	return f.Close()
+}
+
+// builtWithPGO reports whether the compiler optimized a program by a CPU profile.
+func builtWithPGO(program string) (bool, error) {
+	build, err := buildinfo.ReadFile(program)
+	if err != nil {
+		return false, fmt.Errorf("reading how the programs were built: %w", err)
+	}
+	return slices.ContainsFunc(build.Settings, func(s debug.BuildSetting) bool { return s.Key == "-pgo" }), nil
 }
 
 // binaries measures the programs that make build writes.

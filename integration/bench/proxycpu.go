@@ -21,9 +21,9 @@ import (
 	"countersign.io/countersign/integration/bench/gauge"
 )
 
-// contest is one load that goes through our pair of proxies and through HAProxy's in turn.
+// contest is one load that goes through our pair of proxies and through the rival's in turn.
 type contest struct {
-	key, name, label string
+	key, name, label string // the key is without the rival's prefix
 	program          string
 	between          func(inbound string) (string, error)
 	clients, each    int // each client does this many operations in a sample
@@ -44,7 +44,7 @@ type contestant struct {
 
 func (r *rig) compete(ctx context.Context, c contest) error {
 	var two [2]contestant
-	for i, start := range []product{r.countersign, r.haproxy} {
+	for i, start := range []product{r.countersign, r.rival.start} {
 		p, err := r.startPair(start, c.program, c.between)
 		if err != nil {
 			return err
@@ -68,6 +68,11 @@ func (r *rig) compete(ctx context.Context, c contest) error {
 		if err := two[i].turn(ctx, c.each/10+1); err != nil {
 			return fmt.Errorf("warming up: %w", err)
 		}
+		if c.program == r.web {
+			if err := p.checkPathRule(); err != nil {
+				return err
+			}
+		}
 	}
 	var both, inbound [2][]float64
 	meter := gauge.Signing()
@@ -83,13 +88,38 @@ func (r *rig) compete(ctx context.Context, c contest) error {
 		}
 	}
 	ours, theirs := spreadOf(both[0]), spreadOf(both[1])
-	res := r.result(c.key)
+	res := r.result(r.rival.prefix + c.key)
+	if r.rival.bar != 0 {
+		c.bar, c.moonshot = r.rival.bar, 0
+	}
+	if r.rival.version != "" {
+		res.peer = r.rival.measured()
+	}
 	res.add(check{got: ours.p50 / theirs.p50, best: ours.min / theirs.p50, bar: c.bar, moonshot: c.moonshot},
-		"%s: %.3g %s (%s), HAProxy %.3g %s (%.2f times)", c.label, ours.p50, c.unit,
+		"%s: %s %s (%s), %s %s %s (%.2f times)", c.label, threeDigits(ours.p50), c.unit,
 		sigs(ours.p50*map[string]float64{"us": 1, "ms": 1e3, "s": 1e6}[c.unit], meter.Signature()),
-		theirs.p50, c.unit, ours.p50/theirs.p50)
-	res.note("%s: samples from %.3g to %.3g %s, HAProxy %.3g to %.3g; the inbound end alone %.3g, HAProxy %.3g",
-		c.label, ours.min, ours.max, c.unit, theirs.min, theirs.max, spreadOf(inbound[0]).p50, spreadOf(inbound[1]).p50)
+		r.rival.name, threeDigits(theirs.p50), c.unit, ours.p50/theirs.p50)
+	res.note("%s: samples from %.3g to %.3g %s, %s %.3g to %.3g; the inbound end alone %.3g, and theirs %.3g",
+		c.label, ours.min, ours.max, c.unit, r.rival.name, theirs.min, theirs.max,
+		spreadOf(inbound[0]).p50, spreadOf(inbound[1]).p50)
+	return nil
+}
+
+// checkPathRule fails unless the pair refuses a path that no rule allows. A product that checks nothing would be cheap.
+func (p pair) checkPathRule() error {
+	c, err := dialProxy(p.address)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	fmt.Fprint(c, "GET /accounts/1 HTTP/1.1\r\nHost: service\r\n\r\n")
+	answer, err := http.ReadResponse(bufio.NewReader(c), nil)
+	if err != nil {
+		return fmt.Errorf("asking %s for a forbidden path: %w", p.in.Name, err)
+	}
+	if answer.StatusCode != http.StatusForbidden {
+		return fmt.Errorf("%s answers a forbidden path with %s, want 403", p.in.Name, answer.Status)
+	}
 	return nil
 }
 
@@ -137,7 +167,7 @@ func (r *rig) connections(ctx context.Context) error {
 	for _, kind := range []string{"full", "resumed"} {
 		middle := &relay{rig: r, resume: kind == "resumed"}
 		err := r.compete(ctx, contest{
-			key: "proxy-connection", name: "ProxyConnection/" + kind, label: kind + " handshake", program: r.echo,
+			key: "connection", name: "ProxyConnection/" + kind, label: kind + " handshake", program: r.echo,
 			between: middle.start, clients: 1, each: r.n(150, 50), unit: "ms", scale: 1e-3,
 			bar: 1.1, moonshot: 0.7,
 			load: func(address string, n int) (err error) {
@@ -198,7 +228,7 @@ func (m *relay) start(inbound string) (string, error) {
 func (r *rig) bulk(ctx context.Context) error {
 	chunk := make([]byte, 1<<20)
 	return r.compete(ctx, contest{
-		key: "proxy-gib", name: "ProxyGiB", label: "1 connection", program: r.sink, clients: 1, each: r.n(384, 128),
+		key: "gib", name: "ProxyGiB", label: "1 connection", program: r.sink, clients: 1, each: r.n(384, 128),
 		unit: "s", scale: 1024e-6, bar: 1.1, moonshot: 0.7,
 		load: func(address string, n int) error {
 			c, err := dialProxy(address)
@@ -222,14 +252,14 @@ func (r *rig) bulk(ctx context.Context) error {
 
 func (r *rig) roundTrip(ctx context.Context) error {
 	return r.aloneAndBusy(ctx, contest{
-		key: "proxy-round-trip", name: "ProxyRoundTrip", program: r.echo, kept: echoes,
+		key: "round-trip", name: "ProxyRoundTrip", program: r.echo, kept: echoes,
 		bar: 1.1, moonshot: 0.7,
 	})
 }
 
 func (r *rig) request(ctx context.Context) error {
 	return r.aloneAndBusy(ctx, contest{
-		key: "proxy-http", name: "ProxyHTTP", program: r.web, kept: getOrders, bar: 2, moonshot: 1,
+		key: "http", name: "ProxyHTTP", program: r.web, kept: getOrders, bar: 2, moonshot: 1,
 	})
 }
 
@@ -256,7 +286,7 @@ func (r *rig) grpcCall(ctx context.Context) error {
 		return channels[address], nil
 	}
 	return r.aloneAndBusy(ctx, contest{
-		key: "proxy-grpc", name: "ProxyGRPC", program: r.grpc, bar: 2, moonshot: 1,
+		key: "grpc", name: "ProxyGRPC", program: r.grpc, bar: 2, moonshot: 1,
 		load: func(address string, n int) error {
 			c, err := channelTo(address)
 			for ; n > 0 && err == nil; n-- {

@@ -31,7 +31,18 @@ type rig struct {
 	program               string // our proxy's file
 	echo, sink, web, grpc string // the programs' addresses
 	clientTLS, serverTLS  *tls.Config
+	rival                 rival
 }
+
+// rival is the proxy that ours is compared with.
+type rival struct {
+	name, version string // the version may be empty
+	prefix        string // of its rows' keys
+	start         product
+	bar           float64 // replaces those of the contests, unless it is zero
+}
+
+func (r rival) measured() string { return r.name + " " + r.version + ", same run" }
 
 // product starts one end of a pair of proxies. With parse, an inbound end applies an HTTP rule.
 type product func(inbound bool, listen, target string, parse bool) (*cluster.Process, error)
@@ -50,6 +61,7 @@ func withRig() func(func(*rig, context.Context) error) func(context.Context, *st
 		return func(ctx context.Context, s *stage) error {
 			if r == nil {
 				r = &rig{stage: s, program: filepath.Join(s.bin, "countersign-agent")}
+				r.rival = rival{name: "HAProxy", prefix: "proxy-", start: r.haproxy}
 				err = r.setUp(ctx)
 			}
 			if err != nil {
@@ -95,7 +107,7 @@ func (r *rig) setUp(ctx context.Context) (err error) {
 	return r.fetchSVIDs(ctx)
 }
 
-// fetchSVIDs gives HAProxy and the relay the same identities as the proxies have.
+// fetchSVIDs gives the rivals and the relay the same identities as the proxies have.
 func (r *rig) fetchSVIDs(ctx context.Context) error {
 	x, err := workloadapi.FetchX509Context(ctx, workloadapi.WithAddr(r.agent.Endpoint()))
 	if err != nil {

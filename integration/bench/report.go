@@ -24,13 +24,14 @@ type machine struct {
 	took                           time.Duration
 	load                           string // at the run's end
 	steal                          float64
+	withoutPGO                     bool
 	sign, verify, create           time.Duration
 }
 
 func (b *bench) describe(ctx context.Context) machine {
 	m := machine{
 		date: b.started.UTC(), took: time.Since(b.started).Round(time.Second), cores: runtime.NumCPU(),
-		goVersion: runtime.Version(),
+		goVersion: runtime.Version(), withoutPGO: b.withoutPGO,
 	}
 	m.cpu = field("/proc/cpuinfo", "model name")
 	m.memory = field("/proc/meminfo", "MemTotal")
@@ -111,6 +112,10 @@ func (m machine) measuredOn() string {
 func (m machine) brief() string {
 	kib, _ := strconv.ParseFloat(strings.TrimSuffix(m.memory, " kB"), 64)
 	kernel, _, _ := strings.Cut(m.kernel, "-")
+	compiler := m.goVersion
+	if m.withoutPGO {
+		compiler += " without PGO"
+	}
 	return fmt.Sprintf("%s, %d cores, %.0f GiB of memory, Linux %s, %s, on %s",
-		m.cpu, m.cores, kib/(1<<20), kernel, m.goVersion, m.date.Format(time.DateOnly))
+		m.cpu, m.cores, kib/(1<<20), kernel, compiler, m.date.Format(time.DateOnly))
 }

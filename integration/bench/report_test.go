@@ -134,7 +134,7 @@ func madeUpDay(workloads int, cost, own time.Duration) *outcome {
 	o := &outcome{workloads: workloads, agents: 1, ttl: time.Minute, svids: 1, auditBytes: 1 << 10}
 	o.limit, o.cgroupPeak, o.peak = 1024, 900, gauge.Memory{Anon: 300, Peak: 400}
 	for _, r := range append(stepRows(), stepRow{key: "rest"}) {
-		s := &step{key: r.key, took: time.Second, signature: 50, tally: tally{cost, own, cost + own, 1, 0}}
+		s := &step{key: r.key, took: time.Second, signature: 50, tally: tally{cost, own, cost + own, 1, 0, 0}}
 		o.steps = append(o.steps, s)
 	}
 	return o
@@ -150,10 +150,10 @@ func TestScaleReport(t *testing.T) {
 	small := madeUpDay(1000, time.Second/20, 0)
 	page := report(small, madeUpDay(10000, time.Second/2, time.Second/2))
 	// 10,000 workloads renew 480,000 times a day, 256 bytes each, at three members
-	wantText(t, page, true, "Nothing grows faster", "1.0 s; 1.0 sig | 1.00 |", "| 3.4 GiB |", "4.0 times as much",
+	wantText(t, page, true, "No cost per workload rises", "1.0 s; 1.0 sig | 1.00 |", "| 3.4 GiB |", "4.0 times as much",
 		"| 34 GiB |", "limit of 1.0 GiB", "| 300 MiB (400 MiB resident) |", "| 900 MiB; 0 |", "| 10,000 sig |")
 	wantText(t, page, false, `\*`, "FAILED", "NaN", "Inf", "no memory limit")
-	wantText(t, report(small, madeUpDay(10000, 3*time.Second/4, time.Second)), true, "Faster than linear", "1.50", `\*`)
+	wantText(t, report(small, madeUpDay(10000, 3*time.Second/4, time.Second)), true, "cost more per", "1.50", `\*`)
 	failed := &outcome{workloads: 10000, limit: 1024, oomKills: 1, err: errors.New("3 workloads lost their stream")}
 	wantText(t, report(small, failed), true, "10,000 workloads FAILED**: 3 workloads", "One size", "OOM kills: 1",
 		"lost** up to 1,000 workloads")

@@ -66,7 +66,11 @@ func table() []*row {
 		{"fleet-memory", "Memory of one member with that fleet", "", "150 MiB", ""},
 		{
 			"fleet-back", "Return of those 5,000 agents after an outage",
-			"", "20 s; 3 ms of CPU each; members stay ready", "10 s",
+			"", "15 s; 3 ms of CPU each; members stay ready", "10 s",
+		},
+		{
+			fleetPeakKey, "Peak memory of one member with 100,000 workloads, through a rolling restart and a taint",
+			"", "500 MiB; no audit write over 1 s", "",
 		},
 
 		{kubeInstallKey, "From installing the chart to the first pod's SVID", "", "30 s", "10 s"},
@@ -81,6 +85,12 @@ func table() []*row {
 		{"proxy-memory", "Memory with 100, 1,000 and about 10,000 connections", "", "linear within 20 %", ""},
 		{"intention-cut", "From a new deny rule to the reset of an open connection", "", "p99 50 ms", "p50 5 ms"},
 		{revokeDecideKey, "Time that 10,000 revocations add to the proxy's decision of a request", "", "10 %", ""},
+
+		{"envoy-connection", "CPU per new connection, beside Envoy", "", "0.5 times Envoy", ""},
+		{"envoy-round-trip", "CPU per round trip, beside Envoy", "", "0.5 times Envoy", ""},
+		{"envoy-http", "CPU per HTTP request under a path rule, beside Envoy", "", "0.5 times Envoy", ""},
+		{"envoy-grpc", "CPU per gRPC call under a path rule, beside Envoy", "", "0.5 times Envoy", ""},
+		{envoyMemoryKey, "Memory with 1, 100 and 1,000 connections, beside Envoy", "", "0.5 times Envoy", ""},
 
 		{meshLatencyKey, "Latency added to an HTTP request between two pods", "", "", ""},
 		{meshMemoryKey, "Memory added to a pod, after that load", "", "", ""},
@@ -98,6 +108,8 @@ func table() []*row {
 			"", "5 s, 100 MiB, 50 ms", "",
 		},
 		{"kms", "A call of Kubernetes to the KMS provider", "", "p50 5 ms", ""},
+		{vaultReadKey, "Server CPU per read of a secret", "", "0.2 times Vault", ""},
+		{vaultTransitKey, "Server CPU per encryption with a transit key", "", "0.2 times Vault", ""},
 
 		{auditDiskKey, "Audit log of one member for 100,000 workloads and 90 days", "", "30 GiB", ""},
 		{auditQueryKey, "`audit query --on ID` over 10 million records", "", "2 s", ""},

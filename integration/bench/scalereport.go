@@ -95,7 +95,7 @@ func scaleReport(w io.Writer, days []*outcome, audit auditCost, noLimit string, 
 	}
 }
 
-// dayTable shows each step at each size, and whether its cost grows faster than the workloads.
+// dayTable shows each step at each size, and whether its cost grows more than the workloads.
 func dayTable(w io.Writer, days []*outcome, cores int) {
 	fmt.Fprint(w, "A step shows its time, and the CPU of all three members per workload in P-256 signatures (sig). "+
 		"An asterisk means that\nthe simulated agents set the pace, so real ones would be done sooner. "+
@@ -106,7 +106,7 @@ func dayTable(w io.Writer, days []*outcome, cores int) {
 			figure(float64(o.agents))))
 	}
 	tableHead(w, append(head, "growth")...)
-	var faster []string
+	var costlier []string
 	// A row's cost is per workload; zero: the row has no growth.
 	row := func(what string, cell func(*outcome) (text string, cost float64)) {
 		cells, before := []string{what}, 0.0
@@ -117,7 +117,8 @@ func dayTable(w io.Writer, days []*outcome, cores int) {
 				growth = append(growth, fmt.Sprintf("%.2f", cost/before))
 			}
 			if before > 0 && cost > linearWithin*before {
-				faster = append(faster, fmt.Sprintf("%s (%.2f at %s)", what, cost/before, figure(float64(o.workloads))))
+				size := figure(float64(o.workloads))
+				costlier = append(costlier, fmt.Sprintf("%s (%.2f at %s)", what, cost/before, size))
 			}
 			before = cost
 		}
@@ -154,6 +155,7 @@ func dayTable(w io.Writer, days []*outcome, cores int) {
 			return fmt.Sprintf("%s; %d", mib(o.cgroupPeak), o.oomKills), 0
 		})
 	}
+	row("slowest write of an audit log", func(o *outcome) (string, float64) { return atMost(o.slowestAudit), 0 })
 	row("audit log per SVID, before compression", func(o *outcome) (string, float64) {
 		return figure(o.auditBytes/o.svids) + " bytes", o.auditBytes / o.svids
 	})
@@ -171,11 +173,11 @@ func dayTable(w io.Writer, days []*outcome, cores int) {
 	switch {
 	case len(days) < 2:
 		fmt.Fprintln(w, "\nOne size shows no growth.")
-	case len(faster) == 0:
-		fmt.Fprintf(w, "\n**Nothing grows faster than linear**: no growth is above %v.\n", linearWithin)
+	case len(costlier) == 0:
+		fmt.Fprintf(w, "\n**No cost per workload rises with the fleet**: no growth is above %v.\n", linearWithin)
 	default:
-		fmt.Fprintf(w, "\n**Faster than linear**, with a growth above %v: %s.\n", linearWithin,
-			strings.Join(faster, "; "))
+		fmt.Fprintf(w, "\n**These cost more per workload in a larger fleet**, with a growth above %v: %s.\n",
+			linearWithin, strings.Join(costlier, "; "))
 	}
 }
 
