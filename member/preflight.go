@@ -69,6 +69,12 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 	}
 	faults = append(faults, preflightJoin(ctx, c))
 	note("seal.key", preflightKEK(ctx, c, writable))
+	if strings.HasPrefix(c.CA.Key, "pkcs11:") {
+		note("ca.key", hsm.Available())
+	}
+	if c.Backup.Key != c.Seal.Key && strings.HasPrefix(c.Backup.Key, "pkcs11:") {
+		doubt("backup.key", hsm.Available())
+	}
 	return slices.DeleteFunc(append(faults, m.close()), func(err error) bool { return err == nil }), doubts
 }
 
@@ -88,6 +94,9 @@ func preflightJoin(ctx context.Context, c *config.Server) error {
 // preflightKEK opens a key in a file. It does not log in to an HSM, which counts wrong PINs.
 func preflightKEK(ctx context.Context, c *config.Server, writable func(dir string) error) error {
 	if strings.HasPrefix(c.Seal.Key, "pkcs11:") {
+		if err := hsm.Available(); err != nil {
+			return err
+		}
 		u, err := hsm.ParseURI(c.Seal.Key)
 		if err == nil && filepath.IsAbs(u.Module) {
 			_, err = os.Stat(u.Module)

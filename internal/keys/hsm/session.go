@@ -22,6 +22,9 @@ import (
 // maxPIN bounds the file with the PIN.
 const maxPIN = 1024
 
+// Available says why this build cannot load a module. With cgo it can.
+func Available() error { return nil }
+
 // module is a loaded PKCS#11 module. It is never unloaded, see the package comment.
 type module struct {
 	ctx     *pkcs11.Ctx
