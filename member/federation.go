@@ -79,22 +79,24 @@ func (m *member) exportsHandler() *exports.Handler {
 }
 
 // kubeletRefresh exceeds the time that a kubelet takes to write a changed bundle into its pods' volumes. Pods that get
-// their certificates from the kubelet have no agent that could acknowledge a new root.
+// their certificates from the kubelet, or mount the bundle's ConfigMap, have no agent that could acknowledge a new key.
 const kubeletRefresh = 3 * time.Minute
 
 // publishAhead returns how long a new key must be published before it signs. That applies whichever member's port
 // serves the keys.
 func (m *member) publishAhead(kind identity.AuthorityKind) time.Duration {
-	if kind == identity.AuthorityX509 && m.c.Kubernetes.PodCertificates {
-		return max(m.c.ACMEServer.PublishAhead, kubeletRefresh)
+	var wait time.Duration
+	switch {
+	case kind == identity.AuthorityX509:
+		wait = m.c.ACMEServer.PublishAhead
+	case m.c.OIDC.Issuer != "":
+		wait = federation.PublishAhead(m.c.OIDC.MaxAge)
 	}
-	if kind == identity.AuthorityX509 {
-		return m.c.ACMEServer.PublishAhead
+	k := &m.c.Kubernetes
+	if k.Bundle.Namespaces != "" || (k.PodCertificates && kind == identity.AuthorityX509) {
+		return max(wait, kubeletRefresh)
 	}
-	if m.c.OIDC.Issuer == "" {
-		return 0
-	}
-	return federation.PublishAhead(m.c.OIDC.MaxAge)
+	return wait
 }
 
 // newPublisher makes the publisher if oidc.publish names a bucket, and returns what a rotation asks it. Otherwise it

@@ -67,6 +67,8 @@ func TestOIDCIsServed(t *testing.T) {
 			t.Errorf("%s without an issuer: %d", path, code)
 		}
 	}
+	mounted := &member{c: testConfig(t)}
+	mounted.c.Kubernetes.Bundle.Namespaces = "countersign.io/bundle=true"
 	for _, c := range []struct {
 		m    *member
 		kind identity.AuthorityKind
@@ -74,6 +76,7 @@ func TestOIDCIsServed(t *testing.T) {
 	}{
 		{with, identity.AuthorityJWT, 2 * time.Minute}, {with, identity.AuthorityX509, 0},
 		{without, identity.AuthorityJWT, 0},
+		{mounted, identity.AuthorityX509, kubeletRefresh}, {mounted, identity.AuthorityJWT, kubeletRefresh},
 	} {
 		if got := c.m.publishAhead(c.kind); got != c.want {
 			t.Errorf("%s with issuer %q waits for %v", c.kind, c.m.c.OIDC.Issuer, got)

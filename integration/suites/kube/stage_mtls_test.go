@@ -66,7 +66,9 @@ func TestStageRotation(t *testing.T) {
 	ctx, cancel := context.WithTimeout(p.Ctx, 2*time.Minute)
 	defer cancel()
 	// A member that an earlier test removed may have signed SVIDs that last a day. This test's SVIDs last 20 s.
-	if out, err := p.Admin(ctx, "bundle", "rotate", "--use-deadline", "40s", "--watch"); err != nil {
+	// These pods get their roots from the agent, so the rotation need not wait for those that mount the ConfigMap.
+	if out, err := p.Admin(ctx, "bundle", "rotate", "--use-deadline", "40s", "--ignore", "publishing",
+		"--watch"); err != nil {
 		waits, _ := p.Admin(p.Ctx, "bundle", "status")
 		t.Fatal(p.Explain(p.Ctx, fmt.Errorf("%w: %s\n%s", err, out, waits)))
 	}

@@ -39,7 +39,9 @@ func TestStageNginx(t *testing.T) {
 		"-say", "GET / HTTP/1.0\r\n\r\n"))
 	k := &talk{p: p, out: client.Out, log: harness.NewEventLog()}
 	k.shaken(50)
-	if out, err := p.Admin(p.Ctx, "bundle", "rotate", "--use-deadline", "40s", "--watch"); err != nil {
+	// These pods get their roots from the agent, so the rotation need not wait for those that mount the ConfigMap.
+	if out, err := p.Admin(p.Ctx, "bundle", "rotate", "--use-deadline", "40s", "--ignore", "publishing",
+		"--watch"); err != nil {
 		t.Fatal(p.Explain(p.Ctx, fmt.Errorf("%w: %s", err, out)))
 	}
 	k.shaken(100)
