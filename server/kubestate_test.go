@@ -129,3 +129,34 @@ func TestTriedKubeCluster(t *testing.T) {
 		t.Errorf("with a kubeconfig for later: %v, %v", got, err)
 	}
 }
+
+func TestFurtherKubeClusterWarnsOfEntriesForAnyCluster(t *testing.T) {
+	w := newWorld(t).start(t)
+	c, ctx := w.admin(t), servertest.Context(t)
+	add := func(name string, replace bool) string {
+		t.Helper()
+		got, err := c.AddKubeCluster(ctx, &adminv1.KubeCluster{
+			Name: name, Issuer: "https://" + name, Audience: "a", Kubeconfig: "/nowhere/" + name, TokenReview: true,
+			DefaultId: "/" + name + identity.DefaultKubeID, Replace: replace,
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return strings.Join(got.Warnings, "; ")
+	}
+	entry := func(path string, selectors ...string) string {
+		return w.createEntry(t, &adminv1.Entry{Selectors: selectors, SpiffeId: "spiffe://example.org/" + path}).Id
+	}
+	shared := entry("web", "k8s:ns:shop")
+	entry("api", "k8s:ns:shop", "k8s:cluster:east")
+	entry("db", "unix:uid:0", "agent:kind:join_token")
+	if got := add("east", false); got != "" {
+		t.Errorf("the first cluster warns of %q, want nothing", got)
+	}
+	if got, want := add("west", false), "the pods of west: 1, such as "+shared; !strings.Contains(got, want) {
+		t.Errorf("the second cluster warns of %q, want %q", got, want)
+	}
+	if got := add("west", true); got != "" {
+		t.Errorf("a replacement warns of %q, want nothing", got)
+	}
+}

@@ -38,6 +38,9 @@ func (p Planned) KubeClusters(options *adminv1.KubeCluster) *write.Kind[identity
 			return adminv1.Admin_AddKubeCluster_FullMethodName, req
 		},
 		Plan: func(ctx context.Context, r *effects.Report, old, next *cluster) (write.Write[cluster], error) {
+			if old == nil && next != nil {
+				p.warnOfSharedEntries(r, next.Name)
+			}
 			if next != nil {
 				return p.after.planKube(ctx, r, options, old, *next)
 			}

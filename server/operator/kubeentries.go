@@ -1,0 +1,47 @@
+package operator
+
+import (
+	"slices"
+	"strings"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/server/internal/effects"
+)
+
+// warnOfSharedEntries warns when a further kube cluster is added. Entries that were written for the only cluster rarely
+// name it, and whoever may create a namespace in the new one would get their IDs.
+func (p Planned) warnOfSharedEntries(r *effects.Report, added string) {
+	if len(p.present.cfg.State.KubeClusters()) == 0 {
+		return
+	}
+	var first *identity.Entry
+	count := 0
+	for after, more := "", true; more; more = after != "" {
+		var page []*identity.Entry
+		page, after = p.after.cfg.State.Entries(after, 1000)
+		for _, e := range page {
+			if !selectsPodsOfAnyCluster(e) {
+				continue
+			}
+			if count == 0 {
+				first = e
+			}
+			count++
+		}
+	}
+	if count > 0 {
+		r.Warn(warning.SelectorsWidened, "entries that name no kube cluster also match the pods of %s: %d, such as %s "+
+			"for %s. Unless that is meant, give each a cluster: countersign entry update %[3]s --add-selector "+
+			"k8s:cluster:NAME", added, count, first.ID, first.SPIFFEID)
+	}
+}
+
+func selectsPodsOfAnyCluster(e *identity.Entry) bool {
+	pods := slices.ContainsFunc(e.Selectors, func(s identity.Selector) bool {
+		return strings.HasPrefix(string(s), "k8s:")
+	})
+	return pods && !slices.ContainsFunc(e.Selectors, func(s identity.Selector) bool {
+		return slices.Contains([]string{"k8s:cluster", "k8s:pod-uid", "agent:kube-cluster", "agent:id"}, s.Name())
+	})
+}
