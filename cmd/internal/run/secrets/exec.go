@@ -116,6 +116,18 @@ func parse(f Flags) (*Supply, error) {
 	return s, nil
 }
 
+// warnOfFixedLogin says at the start what would otherwise show only when the program loses its database.
+func (s *Supply) warnOfFixedLogin(log *slog.Logger) {
+	i := slices.IndexFunc(s.inEnv, func(it secrets.Item) bool {
+		return strings.HasPrefix(it.Name, secret.DatabasePrefix)
+	})
+	if i >= 0 && s.flags.OnChange == "warn" {
+		log.Warn("the program will lose its database login at the database's --max-ttl, by default within an hour, "+
+			"because a variable cannot change: add --on-change exit, or --on-change none for a short job",
+			"secret", s.inEnv[i].Name, "variable", s.inEnv[i].Key)
+	}
+}
+
 func memoryDir(named string) (string, error) {
 	places := []string{named}
 	if named == "" {
@@ -140,6 +152,7 @@ func (s *Supply) Start(ctx context.Context, endpoint string, log *slog.Logger) (
 	if len(names) == 0 {
 		return nil, nil
 	}
+	s.warnOfFixedLogin(log)
 	if len(s.inFiles) > 0 { // also if this run is refused what the last one had
 		sweep(s.flags.Dir, log)
 	}

@@ -248,3 +248,27 @@ func TestValueTooLargeForAVariable(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestLoginInAVariableWarnsAtTheStart(t *testing.T) {
+	login := []string{"shop/key=KEY", "database/shop#url=URL"}
+	for name, c := range map[string]struct {
+		flags Flags
+		warns bool
+	}{
+		"in a variable":   {Flags{Env: login, OnChange: "warn"}, true},
+		"with a restart":  {Flags{Env: login, OnChange: "exit"}, false},
+		"for a short job": {Flags{Env: login, OnChange: "none"}, false},
+		"in a file":       {Flags{Files: login, OnChange: "warn"}, false},
+		"another secret":  {Flags{Env: login[:1], OnChange: "warn"}, false},
+	} {
+		s, err := parse(c.flags)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var log strings.Builder
+		s.warnOfFixedLogin(slog.New(slog.NewTextHandler(&log, nil)))
+		if got := strings.Contains(log.String(), "--on-change exit"); got != c.warns {
+			t.Errorf("%s: the log is %q, want a warning: %v", name, log.String(), c.warns)
+		}
+	}
+}
