@@ -57,7 +57,6 @@ import (
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/authority"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/mtls"
@@ -575,7 +574,7 @@ func (m *member) replicate(ctx context.Context) error {
 		State:   completeState(replicatedState{m.store, m.store.Writer(m.node)}),
 		Cluster: m.cluster(), CA: m.ca, Audit: m.audit,
 		Sealing: m.sealing(), Federation: fed, FetchExports: fetchExports, Home: m.homeConfig(),
-		Checks:       []checkup.Check{{Name: "peers", AtEveryMember: true, Run: m.examinePeers}},
+		Checks:       m.checks(),
 		OpenDatabase: m.openDatabase,
 		Debug:        m.debug,
 	})

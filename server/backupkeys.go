@@ -1,13 +1,15 @@
 package server
 
 import (
+	"fmt"
 	"slices"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checkup"
 )
 
-// examineBackupKeys finds members that lack the backup.key that others have, as after init join. That is only a notice,
-// because a cluster may save all its backups at one member.
+// examineBackupKeys finds members whose backups open only with a file in their data_dir. These are only notices,
+// because a cluster may save all its backups at one member, and the operator may have a copy of the file.
 func examineBackupKeys(x *checkup.Report) {
 	var inData, elsewhere []string
 	for id, info := range x.Infos {
@@ -19,12 +21,36 @@ func examineBackupKeys(x *checkup.Report) {
 			elsewhere = append(elsewhere, id)
 		}
 	}
-	if len(elsewhere) == 0 {
-		return
-	}
+	slices.Sort(inData)
 	for _, id := range inData {
-		x.Add(checkup.Notice, "member "+id, "its backups have another key than those of "+slices.Min(elsewhere)+
-			": a file in its data_dir, which is lost with the data",
-			"set the same backup.key on every member (docs/BACKUP.md)")
+		switch {
+		case len(elsewhere) > 0: // as after init join
+			x.Add(checkup.Notice, "member "+id, "its backups have another key than those of "+slices.Min(elsewhere)+
+				": a file in its data_dir, which is lost with the data",
+				"set the same backup.key on every member (docs/BACKUP.md)")
+		case x.Infos[id].BackupEvery > 0:
+			x.Add(checkup.Notice, "member "+id,
+				"its scheduled backups open only with a file in its data_dir, and are useless if that is lost",
+				"set backup.key, or keep a copy of that file in a safe place (docs/BACKUP.md)")
+		}
+	}
+}
+
+// examineUnsavedAuthorities finds authorities that sign, and that have changed since the newest backup. A scheduled
+// rotation brings that about without any command. Members forget a requested backup when they restart, so nothing is
+// said unless they report one.
+func examineUnsavedAuthorities(x *checkup.Report, all []identity.Authority) {
+	var saved uint64
+	for _, info := range x.Infos {
+		saved = max(saved, info.BackupRevision)
+	}
+	for _, a := range all {
+		if saved == 0 || a.State != identity.AuthorityActive || a.Revision <= saved {
+			continue
+		}
+		x.Add(checkup.Notice, fmt.Sprintf("%s authority %s", a.Kind, a.ID),
+			"it signs, and has changed since the newest backup: after a restore, its SVIDs may no longer verify",
+			"save a new backup")
+		x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", a.Revision)) // no earlier one has that name
 	}
 }

@@ -28,10 +28,12 @@ func (s *Server) checks() []checkup.Check {
 			s.membership.ExamineBackups(ctx, x)
 			examineBackupKeys(x)
 			s.authority.ExamineRevocations(ctx, x)
+			examineUnsavedAuthorities(x, s.cfg.State.Authorities())
 			s.transit.ExamineBackups(ctx, x)
 		}},
 		{Name: "admins", Run: s.membership.ExamineAdmins},
 		{Name: "staleness", Run: s.membership.ExamineStaleness},
+		{Name: "settings", Run: examineSettings},
 		{Name: "rotation", Run: s.authority.ExamineRotations},
 		{Name: "revocations", Run: s.sites.Examine},
 		{Name: "federation", Run: s.partners.ExamineEndpoints},

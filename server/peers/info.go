@@ -40,6 +40,9 @@ type MemberInfo struct {
 	HoldsLevelSince time.Time `json:"holds_level_since,omitzero"`
 	// BackupKeyInData says whether the key of its backups is a file in its data_dir; nil: its version does not say.
 	BackupKeyInData *bool `json:"backup_key_in_data,omitempty"`
+	// Settings holds those that all members should share, by their names in server.yaml, unless they have their default
+	// value; nil: its version does not say.
+	Settings map[string]string `json:"settings,omitzero"`
 	// Keys are the lasting keys of all members, by name. A member that was away while others joined needs them.
 	Keys map[string][]byte `json:"keys,omitempty"`
 	Kube []KubeTrouble     `json:"kube,omitempty"` // see KubeTroubles
@@ -87,6 +90,8 @@ func (i MemberInfo) Marshal() ([]byte, error) {
 		i.Home = i.Home[:len(i.Home)-1]
 	case i.Keys != nil:
 		i.Keys = nil
+	case i.Settings != nil:
+		i.Settings = nil
 	case len(i.SavedCopies) > 0:
 		i.SavedCopies = i.SavedCopies[1:]
 	default:

@@ -180,12 +180,15 @@ func (s *Service) KubernetesKeys(prefix string) (marked []string) {
 	return marked
 }
 
-// ExamineBackups reports each key of a Kubernetes cluster that has changed since the newest backup.
+// ExamineBackups reports each key of a Kubernetes cluster that has changed since the newest backup. The other such keys
+// share one notice, and only if a backup is known: members forget a requested one when they restart.
 func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
 	var saved uint64
 	for _, info := range x.Infos {
 		saved = max(saved, info.BackupRevision)
 	}
+	var others []string
+	var newest uint64
 	for after, more := "", true; more && ctx.Err() == nil; more = after != "" {
 		names, next, err := s.cfg.State.SecretNames(secret.TransitPrefix, after, listPage)
 		if err != nil {
@@ -193,21 +196,31 @@ func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
 			return
 		}
 		for _, name := range names {
-			if record, err := s.cfg.State.Secret(name); err == nil && record.Revision > saved {
-				s.examineUnsaved(x, strings.TrimPrefix(name, secret.TransitPrefix), record.Revision)
+			record, err := s.cfg.State.Secret(name)
+			if err != nil || record.Revision <= saved {
+				continue
+			}
+			name = strings.TrimPrefix(name, secret.TransitPrefix)
+			switch key, err := s.load(name); {
+			case err != nil: // transit list shows a key that cannot be opened
+			case key.Kubernetes():
+				reportUnsaved(x, name, key.Newest(), record.Revision)
+			default:
+				others, newest = append(others, name), max(newest, record.Revision)
 			}
 		}
 		after = next
 	}
+	if saved > 0 && len(others) > 0 {
+		x.Add(checkup.Notice, "transit keys", fmt.Sprintf("%d changed since the newest backup, such as %s: a restore "+
+			"would lose the data that their new versions have encrypted", len(others), others[0]), "save a backup")
+		x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", newest))
+	}
 }
 
-func (s *Service) examineUnsaved(x *checkup.Report, name string, revision uint64) {
-	key, err := s.load(name)
-	if err != nil || !key.Kubernetes() { // transit list shows a key that cannot be opened
-		return
-	}
+func reportUnsaved(x *checkup.Report, name string, version uint32, revision uint64) {
 	x.Add(checkup.Warning, "transit key "+name, fmt.Sprintf("it encrypts the Secrets of a Kubernetes cluster with "+
-		"version %d, and no member reports a backup since the key last changed", key.Newest()),
+		"version %d, and no member reports a backup since the key last changed", version),
 		"save a backup, and keep it outside that cluster")
 	x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", revision)) // no earlier backup has that name
 }

@@ -203,6 +203,10 @@ func TestCheckAsksForABackupOfAMarkedKey(t *testing.T) {
 		}
 	}
 	want(0, 0)
+	unmarked := w.state.Revision()
+	want(unmarked, 0)
+	w.state.Must(w.rotate())
+	want(unmarked, 1) // any key gets a notice
 	w.use(byProvider(), nil)
 	want(0, 1)
 	saved := w.state.Revision()

@@ -50,6 +50,12 @@ func NewVerifier(keysPath, caPath string) (*Verifier, error) {
 	return v, nil
 }
 
+// Unlisted reports whether tpm.keys_file can be read, and lacks the key with this hash.
+func (v *Verifier) Unlisted(hash string) bool {
+	_, err := v.checkListed(hash)
+	return errors.Is(err, identity.ErrDenied)
+}
+
 // Kind implements node.Verifier.
 func (*Verifier) Kind() node.Kind { return node.TPMKind() }
 

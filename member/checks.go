@@ -1,0 +1,96 @@
+package member
+
+import (
+	"context"
+	"maps"
+
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/tpm"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/rpc"
+)
+
+// checks lists the parts of countersign check that read this member's configuration.
+func (m *member) checks() []checkup.Check {
+	return []checkup.Check{
+		{Name: "peers", AtEveryMember: true, Run: func(ctx context.Context, x *checkup.Report) {
+			examineFirstMember(x, m.c, len(m.store.Members()))
+			m.examinePeers(ctx, x)
+		}},
+		{Name: "tpm", AtEveryMember: true, Run: func(_ context.Context, x *checkup.Report) {
+			examineTPMAgents(x, m.c.TPM.KeysFile, m.store.Agents)
+		}},
+	}
+}
+
+// examineFirstMember finds a member that would take an empty data_dir for a new installation, although it has peers.
+func examineFirstMember(x *checkup.Report, c *config.Server, members int) {
+	if members > 1 && c.JoinTokenFile == "" && len(c.Cluster.Peers) == 0 && c.Kubernetes.StatefulSet == "" {
+		x.Add(checkup.Notice, "member "+c.Name, "if its data_dir is lost or not mounted, it starts a second CA",
+			"list the other members' addresses in cluster.peers of its server.yaml, and restart it")
+	}
+}
+
+// examineTPMAgents finds agents whose key has left the list, which is read only when an agent attests.
+func examineTPMAgents(x *checkup.Report, keysFile string, agents func(string, int) ([]*identity.Agent, string)) {
+	if keysFile == "" {
+		return
+	}
+	v, err := tpm.NewVerifier(keysFile, "")
+	if err != nil {
+		x.Add(checkup.Warning, "tpm.keys_file", "no machine can join by its TPM: "+err.Error(), "correct the file")
+		return
+	}
+	for after, more := "", true; more; more = after != "" {
+		var page []*identity.Agent
+		page, after = agents(after, 1000)
+		for _, a := range page {
+			for _, s := range a.Selectors {
+				if !a.Banned && s.Name() == identity.SelectorTPMKey && v.Unlisted(s.Value()) {
+					x.Add(checkup.Warning, "agent "+a.ID,
+						"its key is not in tpm.keys_file, but it still gets identities",
+						"ban the agent, or list the key again on every member")
+					x.Command("countersign agent ban " + a.ID + " --dry-run")
+				}
+			}
+		}
+	}
+}
+
+// sharedSettings returns what the check "settings" compares between members. Paths and addresses may differ, so of most
+// settings it only says that they are set.
+func sharedSettings(c *config.Server) map[string]string {
+	all := map[string]string{"oidc.issuer": rpc.ShortText(c.OIDC.Issuer), "ca.upstream": upstreamKind(c.CA.Upstream)}
+	for name, set := range map[string]bool{
+		"ca.key": c.CA.Key != "", "ca.name_constraint": c.CA.NameConstraint, "audit.syslog": c.Audit.Syslog != nil,
+		"x509pop": c.X509Pop.CAFile != "", "tpm": c.TPM != config.TPM{}, "drafts.wit": c.Drafts.WIT,
+		"public": c.Public.Listen != "", "acme_server": c.ACMEServer.Listen != "", "vault_api": c.VaultAPI.Listen != "",
+	} {
+		if set {
+			all[name] = "set"
+		}
+	}
+	if c.CA.Rotation != config.RotationAuto {
+		all["ca.rotation"] = c.CA.Rotation
+	}
+	if c.CA.JWTAlgorithm != "ES256" {
+		all["ca.jwt_algorithm"] = c.CA.JWTAlgorithm
+	}
+	maps.DeleteFunc(all, func(_, value string) bool { return value == "" })
+	return all
+}
+
+func upstreamKind(u config.Upstream) string {
+	switch {
+	case u.Disk != nil:
+		return "disk"
+	case u.Vault != nil:
+		return "vault"
+	case u.Countersign != nil:
+		return "countersign"
+	case u.Google != nil:
+		return "google"
+	}
+	return ""
+}

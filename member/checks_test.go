@@ -1,0 +1,91 @@
+package member
+
+import (
+	"errors"
+	"maps"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/hsm"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+)
+
+func TestFirstMemberWithoutPeersIsReported(t *testing.T) {
+	for name, c := range map[string]struct {
+		config        config.Server
+		members, want int
+	}{
+		"the first of three": {config.Server{}, 3, 1},
+		"alone":              {config.Server{}, 1, 0},
+		"with peers":         {config.Server{Cluster: config.Cluster{Peers: []string{"ca-2:8443"}}}, 3, 0},
+		"one that joined":    {config.Server{JoinTokenFile: "/token"}, 3, 0},
+		"a pod":              {config.Server{Kubernetes: config.Kubernetes{StatefulSet: "countersign"}}, 3, 0},
+	} {
+		var x checkup.Report
+		examineFirstMember(&x, &c.config, c.members)
+		if len(x.Findings) != c.want {
+			t.Errorf("%s: found %v, want %d findings", name, x.Findings, c.want)
+		}
+	}
+}
+
+func TestAgentWithUnlistedTPMIsReported(t *testing.T) {
+	listed, removed := strings.Repeat("a", 64), strings.Repeat("b", 64)
+	file := filepath.Join(t.TempDir(), "tpm-keys")
+	if err := os.WriteFile(file, []byte(listed+"  db-1\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	key := func(hash string) []identity.Selector {
+		return []identity.Selector{identity.Selector(identity.SelectorTPMKey + ":" + hash)}
+	}
+	agents := func(after string, _ int) ([]*identity.Agent, string) {
+		if after == "" {
+			return []*identity.Agent{{ID: "listed", Selectors: key(listed)}, {ID: "token"}}, "token"
+		}
+		return []*identity.Agent{
+			{ID: "removed", Selectors: key(removed)}, {ID: "banned", Selectors: key(removed), Banned: true},
+		}, ""
+	}
+	for path, want := range map[string]string{file: "agent removed", file + ".missing": "tpm.keys_file"} {
+		var x checkup.Report
+		examineTPMAgents(&x, path, agents)
+		if len(x.Findings) != 1 || x.Findings[0].Where != want {
+			t.Errorf("%s: found %v, want only %s", path, x.Findings, want)
+		}
+	}
+}
+
+func TestMemberReportsItsSharedSettings(t *testing.T) {
+	c := testConfig(t)
+	if got := sharedSettings(c); got == nil || len(got) > 0 {
+		t.Errorf("the defaults give %#v, want an empty map", got)
+	}
+	c.Drafts.WIT, c.CA.Rotation = true, config.RotationManual
+	m, _, _ := startMember(t, c)
+	info, err := peers.ParseMemberInfo(m.info())
+	want := map[string]string{"drafts.wit": "set", "ca.rotation": "manual"}
+	if err != nil || !maps.Equal(info.Settings, want) {
+		t.Errorf("settings = %v, %v, want %v", info.Settings, err, want)
+	}
+}
+
+// An upgrade restarts a member only if its configuration passes, which keeps the wrong package from stopping it.
+func TestPreflightKnowsWhetherTheBuildHasPKCS11(t *testing.T) {
+	const uri = "pkcs11:token=ca;object=key?module-path=/dev/null&pin-source=/dev/null"
+	for name, set := range map[string]func(*config.Server){
+		"seal.key": func(c *config.Server) { c.Seal.Key = uri },
+		"ca.key":   func(c *config.Server) { c.CA.Key = uri },
+	} {
+		c := testConfig(t)
+		set(c)
+		faults, _ := Preflight(t.Context(), c, func(string) error { return nil })
+		if got, want := errors.Is(errors.Join(faults...), hsm.ErrToken), hsm.Available() != nil; got != want {
+			t.Errorf("%s: the faults are %v, want one about PKCS#11: %v", name, faults, want)
+		}
+	}
+}
