@@ -38,9 +38,10 @@ bench scale: GOFLAGS += $(PGOFLAG)
 # PKCS#11 needs cgo; the clouds' keys need TAGS="aws gcp azure".
 TAGS ?=
 BINDIR := bin
+PROGRAMS := ./cmd/...
 COMMA := ,
 build: ## Both binaries, static, into bin/ (CGO_ENABLED=1 for PKCS#11; TAGS="aws gcp azure")
-	CGO_ENABLED=$(CGO_ENABLED) $(GO) build -trimpath $(PGOFLAG) -tags '$(subst $() ,$(COMMA),$(strip $(BUILDTAGS) $(TAGS)))' -ldflags '$(LDFLAGS)' -o $(BINDIR)/ ./cmd/...
+	CGO_ENABLED=$(CGO_ENABLED) $(GO) build -trimpath $(PGOFLAG) -tags '$(subst $() ,$(COMMA),$(strip $(BUILDTAGS) $(TAGS)))' -ldflags '$(LDFLAGS)' -o $(BINDIR)/ $(PROGRAMS)
 
 # Each platform compiles all dependencies again. Nothing is kept, so optimization is off.
 CROSS ?= darwin/arm64 windows/amd64
@@ -53,19 +54,24 @@ cross: ## Check that the SDK and countersign compile for macOS and Windows (CROS
 ARCHS  ?= amd64 arm64
 FORMATS ?= deb rpm tar.gz
 PKGDIR ?= bin/package
+# The architectures that also get the package countersign-pkcs11. It needs a C compiler for them (CC).
+PKCS11 ?=
 SOURCE_DATE_EPOCH ?= $(shell git log -1 --format=%ct 2>/dev/null || date +%s)
 package: STAGE = $(abspath $(PKGDIR))/stage
 package: HOSTARCH = $(shell $(GO) env GOHOSTARCH)
-package: ## .deb, .rpm and a tarball for amd64 and arm64, into bin/package/ (ARCHS=amd64 for one; TAGS as for build)
+package: TAGS = aws gcp azure
+package: ## .deb, .rpm and a tarball for amd64 and arm64, into bin/package/ (ARCHS=amd64 for one; PKCS11=amd64 adds those for an HSM)
 	rm -rf $(STAGE)/{man,completions} $(PKGDIR)/countersign[-_]*.{deb,rpm,tar.gz}
-	set -e; for arch in $(sort $(HOSTARCH) $(ARCHS)); do GOOS=linux GOARCH=$$arch $(MAKE) build BINDIR=$(STAGE)/$$arch; done
+	set -e; for arch in $(sort $(HOSTARCH) $(ARCHS)); do GOOS=linux GOARCH=$$arch $(MAKE) build TAGS='$(TAGS)' BINDIR=$(STAGE)/$$arch; done
+	set -e; for arch in $(PKCS11); do GOOS=linux GOARCH=$$arch $(MAKE) build TAGS='$(TAGS)' BINDIR=$(STAGE)/$$arch/pkcs11 \
+	  CGO_ENABLED=1 PROGRAMS=./cmd/countersign; done
 	SOURCE_DATE_EPOCH=$(SOURCE_DATE_EPOCH) $(MAKE) man MANDIR=$(STAGE)/man
 	gzip -9n $(STAGE)/man/*.1
 	mkdir -p $(STAGE)/completions/{bash,zsh,fish}
 	set -e; cd $(STAGE)/completions; for p in countersign countersign-agent; do \
 	  ../$(HOSTARCH)/$$p completion bash >bash/$$p; ../$(HOSTARCH)/$$p completion zsh >zsh/_$$p; \
 	  ../$(HOSTARCH)/$$p completion fish >fish/$$p.fish; done
-	cd deploy/packages && $(GO) run . -stage $(STAGE) -out $(abspath $(PKGDIR)) -arch '$(ARCHS)' -format '$(FORMATS)' -version $(VERSION) -time $(SOURCE_DATE_EPOCH)
+	cd deploy/packages && $(GO) run . -stage $(STAGE) -out $(abspath $(PKGDIR)) -arch '$(ARCHS)' -pkcs11 '$(PKCS11)' -format '$(FORMATS)' -version $(VERSION) -time $(SOURCE_DATE_EPOCH)
 
 PUSH ?=
 IMAGEDIR ?= bin/image
@@ -73,9 +79,10 @@ image: ## Container images for amd64 and arm64 with their bills of materials, in
 	cd deploy/image && $(GO) run . -root ../.. -out $(abspath $(IMAGEDIR)) -arch $(subst $() ,$(COMMA),$(strip $(ARCHS))) -version $(VERSION) $(PGOFLAG) $(if $(PUSH),-push $(PUSH))
 
 # The fixed Go settings keep the builder's environment out of the programs.
-release: ## Reproducible packages, images and chart with their checksums, into bin/release/ (ARCHS as for package)
+release: PKCS11 = $(filter amd64,$(ARCHS))
+release: ## Reproducible packages, images and chart with their checksums, into bin/release/ (ARCHS and PKCS11 as for package)
 	rm -rf bin/release
-	$(MAKE) package image PKGDIR=bin/release IMAGEDIR=bin/release FORMATS='$(FORMATS) chart' PGO=$(PGO) \
+	$(MAKE) package image PKGDIR=bin/release IMAGEDIR=bin/release FORMATS='$(FORMATS) chart' PKCS11='$(PKCS11)' PGO=$(PGO) \
 	  GOFLAGS='$(RELEASE_GOFLAGS)' CGO_ENABLED=0 GOAMD64=v1 GOARM64=v8.0 GOEXPERIMENT= GOFIPS140=off GOWORK=off
 	rm -r bin/release/{stage,SHA256SUMS}
 	cd bin/release && export LC_ALL=C && files=(*) && sha256sum "$${files[@]}" >SHA256SUMS

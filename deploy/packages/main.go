@@ -20,7 +20,7 @@ import (
 // options are what the packages depend on.
 type options struct {
 	root       string // folder of the product's module
-	stage      string // has ARCH/ with the programs, man/ and completions/
+	stage      string // has ARCH/ with the programs, ARCH/pkcs11/, man/ and completions/
 	out        string
 	version    string // as a package manager orders it
 	maintainer string
@@ -44,6 +44,7 @@ func run(args []string, stdout io.Writer) error {
 	described := f.String("version", "dev", "a semantic version, or what git describe prints")
 	seconds := f.Int64("time", 0, "the commit's time, in seconds since 1970")
 	archs := f.String("arch", "amd64 arm64", "architectures")
+	pkcs11 := f.String("pkcs11", "", "architectures that also get the package with PKCS#11, from ARCH/pkcs11/")
 	formats := f.String("format", "deb rpm tar.gz", "formats; chart adds the Helm chart")
 	if err := f.Parse(args); err != nil {
 		return err
@@ -75,16 +76,26 @@ func run(args []string, stdout io.Writer) error {
 			return err
 		}
 	}
+	var variants []variant
 	for _, arch := range strings.Fields(*archs) {
-		files, err := o.files(arch)
+		variants = append(variants, variant{arch: arch})
+	}
+	for _, arch := range strings.Fields(*pkcs11) {
+		if !slices.Contains(variants, variant{arch: arch}) {
+			return fmt.Errorf("-pkcs11 %s: name it in -arch too, whose agent the package shares", arch)
+		}
+		variants = append(variants, variant{arch: arch, pkcs11: true})
+	}
+	for _, v := range variants {
+		files, err := o.files(v)
 		if err != nil {
 			return err
 		}
 		for _, format := range wanted {
 			var packed bytes.Buffer
-			name, err := o.pack(&packed, format, arch, files)
+			name, err := o.pack(&packed, format, v, files)
 			if err != nil {
-				return fmt.Errorf("packing the %s for %s: %w", format, arch, err)
+				return fmt.Errorf("packing the %s of %s for %s: %w", format, v.name(), v.arch, err)
 			}
 			if err := save(name, packed.Bytes()); err != nil {
 				return err

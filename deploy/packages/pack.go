@@ -25,21 +25,43 @@ type file struct {
 	mode     fs.FileMode
 }
 
+// variant is one package for one architecture.
+type variant struct {
+	arch   string
+	pkcs11 bool // countersign is linked with glibc, so that it can load an HSM's module
+}
+
+const plainName = "countersign"
+
+func (v variant) name() string {
+	if v.pkcs11 {
+		return plainName + "-pkcs11"
+	}
+	return plainName
+}
+
 func (o *options) own(name string) string {
 	return filepath.Join(o.root, "deploy/packages/files", name)
 }
 
 // files lists what all formats install.
-func (o *options) files(arch string) (out []file, err error) {
-	if arch != "amd64" && arch != "arm64" {
-		return nil, fmt.Errorf("-arch %s: it is amd64 or arm64", arch)
+func (o *options) files(v variant) (out []file, err error) {
+	if v.arch != "amd64" && v.arch != "arm64" {
+		return nil, fmt.Errorf("-arch %s: it is amd64 or arm64", v.arch)
+	}
+	program := filepath.Join(o.stage, v.arch, "countersign")
+	if v.pkcs11 {
+		program = filepath.Join(o.stage, v.arch, "pkcs11", "countersign")
+		if err := checkGlibc(program, minGlibc); err != nil {
+			return nil, err
+		}
 	}
 	for _, set := range []struct {
 		pattern, folder string
 		mode            fs.FileMode
 	}{
-		{filepath.Join(o.stage, arch, "countersign"), "/usr/bin", 0o755},
-		{filepath.Join(o.stage, arch, "countersign-agent"), "/usr/bin", 0o755},
+		{program, "/usr/bin", 0o755},
+		{filepath.Join(o.stage, v.arch, "countersign-agent"), "/usr/bin", 0o755},
 		{filepath.Join(o.root, "cmd/internal/admin/setup/defaults/*.yaml"), "/etc/countersign", 0o644},
 		{o.own("*.service"), "/usr/lib/systemd/system", 0o644},
 		{filepath.Join(o.stage, "man/*.1.gz"), "/usr/share/man/man1", 0o644},
@@ -97,7 +119,7 @@ func ownedDirs(all []file) []string {
 }
 
 // pack writes one package and returns its usual file name.
-func (o *options) pack(w io.Writer, format, arch string, all []file) (string, error) {
+func (o *options) pack(w io.Writer, format string, v variant, all []file) (string, error) {
 	var packager nfpm.Packager
 	switch format {
 	case "deb":
@@ -105,13 +127,13 @@ func (o *options) pack(w io.Writer, format, arch string, all []file) (string, er
 	case "rpm":
 		packager = rpm.DefaultRPM
 	case "tar.gz":
-		folder := fileName("countersign-" + o.version + "-linux-" + arch)
+		folder := fileName(v.name() + "-" + o.version + "-linux-" + v.arch)
 		return folder + ".tar.gz", o.tarball(w, folder, all)
 	default:
 		return "", errors.New("the format is chart, deb, rpm or tar.gz")
 	}
 	info := &nfpm.Info{
-		Name: "countersign", Arch: arch, Platform: "linux", Version: o.version, VersionSchema: "none",
+		Name: v.name(), Arch: v.arch, Platform: "linux", Version: o.version, VersionSchema: "none",
 		Section: "admin", Priority: "optional", License: "Apache-2.0", Maintainer: o.maintainer, MTime: o.created,
 		Release: o.revision(),
 		Description: "Certificate authority and workload identity server\n" +
@@ -123,6 +145,16 @@ func (o *options) pack(w io.Writer, format, arch string, all []file) (string, er
 	}
 	info.RPM.BuildHost = "localhost"
 	info.Depends = []string{map[string]string{"deb": "passwd", "rpm": "/usr/sbin/useradd"}[format]}
+	if v.pkcs11 {
+		info.Description += "\nThis build can keep its keys in an HSM, by PKCS#11."
+		info.Depends = append(info.Depends, glibcDependency(format))
+		// Only this direction replaces. An upgrade by the plain package is refused, because a member whose key is in an
+		// HSM could not start again. An .rpm would obsolete the other, which dnf applies without being asked.
+		info.Conflicts = []string{plainName}
+		if format == "deb" {
+			info.Replaces = []string{plainName}
+		}
+	}
 	for _, dir := range ownedDirs(all) {
 		info.Contents = append(info.Contents, &files.Content{
 			Destination: dir, Type: files.TypeDir, FileInfo: &files.ContentFileInfo{Mode: 0o755, MTime: o.created},

@@ -22,7 +22,10 @@ if [ "$*" = --remove ]; then
   exit 0
 fi
 
-usr/bin/countersign-agent --version >/dev/null || fail "these programs do not run on this machine ($(uname -m))"
+for program in usr/bin/*; do
+  "$program" --version >/dev/null ||
+    fail "$program does not run on this machine ($(uname -m)): INSTALL.md says what each package needs"
+done
 rm -rf /usr/local/share/doc/countersign # pages that this release no longer has
 find usr -type f | while read -r file; do
   to=/usr/local/${file#usr/}

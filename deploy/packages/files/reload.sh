@@ -1,6 +1,7 @@
 #!/bin/sh
 # Runs after the files are gone: as postrm of the .deb, as %postun of the .rpm, and in install.sh --remove.
-if [ "${1:-}" = purge ]; then
+# A purge leaves the files alone if the other package, with or without PKCS#11, uses them now.
+if [ "${1:-}" = purge ] && [ ! -e /usr/bin/countersign ]; then
   rm -f /etc/countersign/server.token /etc/countersign/agent.token # init stored them, so dpkg does not know them
   rm -f /etc/systemd/system/countersign-agent.service.d/10-read-all.conf \
     /etc/systemd/system/countersign-agent.service.d/10-shared-user.conf

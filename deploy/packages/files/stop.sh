@@ -3,6 +3,7 @@
 # An upgrade calls it with other arguments. The data and the users that own it always stay.
 set -e
 case "${1:-}" in remove | 0) ;; *) exit 0 ;; esac
+[ "${2:-}" != in-favour ] || exit 0 # countersign-pkcs11 takes this package's place, and restarts the services
 
 for program in countersign countersign-agent; do
   if [ -d /run/systemd/system ]; then
