@@ -25,7 +25,7 @@ jobs:
           go-version: 1.26.x
           check-latest: true
           cache: false # root has its own build cache
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - name: Run .ci/run as root

@@ -23,12 +23,13 @@ jobs:
           check-latest: true
           cache: false # another workflow could have filled it
       - run: make release
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: release
           path: bin/release
           if-no-files-found: error
-  # Only this job can sign and publish, and it runs no code of the repository.
+  # Only this job can sign and publish, and it runs no code of the repository. The runner's image has Helm and gh.
+  # TestRelease in integration/suites/manual runs these steps against a registry on loopback.
   publish:
     needs: build
     runs-on: ubuntu-24.04
@@ -36,20 +37,58 @@ jobs:
     permissions:
       contents: write
       id-token: write
+      packages: write
+    defaults:
+      run:
+        shell: bash # with pipefail
+    env:
+      REGISTRY_HOST: ghcr.io
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v7
         with:
           name: release
       - uses: sigstore/cosign-installer@v4.0.0
+      - uses: oras-project/setup-oras@v2
+        with:
+          version: 1.2.3
       - name: Sign the checksums
         run: |
           sha256sum --check SHA256SUMS
           cosign sign-blob --yes --bundle SHA256SUMS.sigstore.json SHA256SUMS
+      - name: Log in to the registry
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          cosign login "$REGISTRY_HOST" --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN" # also for oras
+          helm registry login "$REGISTRY_HOST" --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          echo "REGISTRY=$REGISTRY_HOST/${GITHUB_REPOSITORY,,}" >>"$GITHUB_ENV"
+          echo "VERSION=${GITHUB_REF_NAME#v}" >>"$GITHUB_ENV"
+      - name: Push and sign the images
+        run: |
+          for image in countersign countersign-agent; do
+            tag=$(oras repo tags --oci-layout "$image.tar")
+            digest=$(oras resolve --oci-layout "$image.tar:$tag")
+            oras cp --from-oci-layout "$image.tar@$digest" "$REGISTRY/$image:$VERSION"
+            cosign sign --yes --recursive "$REGISTRY/$image@$digest"
+          done
+      # Only this copy of the chart names the registry, so the release's files are the same wherever they are built.
+      - name: Push and sign the chart
+        run: |
+          tar -xzf "countersign-$VERSION.tgz" -C "$RUNNER_TEMP"
+          cd "$RUNNER_TEMP"
+          sed -i "s|^  registry: .*|  registry: $REGISTRY|" countersign/values.yaml
+          grep -qxF "  registry: $REGISTRY" countersign/values.yaml
+          helm package countersign
+          helm push "countersign-$VERSION.tgz" "oci://$REGISTRY/charts" 2>&1 | tee pushed
+          cosign sign --yes "$REGISTRY/charts/countersign@$(sed -n 's/^Digest: //p' pushed)"
       - name: Publish
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
           PRERELEASE: ${{ contains(github.ref_name, '-') }}
         run: |
-          gh release create "$GITHUB_REF_NAME" ./* --verify-tag --prerelease="$PRERELEASE" \
-            --notes "Read docs/UPGRADING.md before you upgrade. docs/dev/RELEASING.md says how to verify these files."
+          gh release create "$GITHUB_REF_NAME" ./* --verify-tag --prerelease="$PRERELEASE" --notes-file - <<END
+          Read docs/UPGRADING.md before you upgrade. docs/INSTALL.md says how to verify a release. On Kubernetes:
+
+              helm install countersign oci://$REGISTRY/charts/countersign --version $VERSION -n countersign --create-namespace --set trustDomain=example.org
+          END

@@ -31,6 +31,8 @@ func ManualDuties() []Duty {
 		of("TestManualBuilds", "README.md", "registry.example", "make build", "make demo", "make image"),
 		of("TestManualBuilds", kube, "registry.example", "make image"),
 		of("TestManualBuilds", "docs/INSTALL.md", "", "make package"),
+		of("TestRelease", "docs/INSTALL.md", "", "#Verify a release"),
+		of("TestRelease", "docs/kubernetes/install.md", "", "#From a release"),
 		of("TestManualSuites", "README.md", "", "make test"),
 		of("TestManualSuites", "docs/SCALE.md", "", "make scale"),
 		of("TestPackage", "docs/INSTALL.md", "", "systemctl "),

@@ -72,7 +72,7 @@ func spans(page, text string) (found []Line) {
 
 var program = regexp.MustCompile(`^([A-Z_]+=|\.?/\S+ -|\./|(bin|integration)/|(countersign|countersign-agent|kubectl|` +
 	`helm|make|go|curl|ssh|sudo|runuser|systemctl|journalctl|apt|apt-get|dpkg|dnf|rpm|tar|openssl|export|echo|printf|` +
-	`cat|head|cp|rm|mkdir|chmod|chown|install|docker|aws|gcloud|az|vault|bao)( |$))`)
+	`cat|head|cp|rm|mkdir|chmod|chown|install|docker|aws|gcloud|az|vault|bao|cosign)( |$))`)
 
 func parse(page, text string) (found []Line) {
 	var block []Line
