@@ -54,6 +54,7 @@ var house = map[string][]string{
 	"internal/telemetry/metrics":  {},
 	"internal/retry":              {},
 	"internal/idle":               {},
+	"internal/lapse":              {},
 	"internal/fence":              {"internal/durable"},
 	"internal/parse/textfile":     {},
 	"internal/telemetry/trace":    {},
@@ -82,7 +83,7 @@ var house = map[string][]string{
 	"mesh/capture": {"identity", "attestor", "mesh", "internal/durable", "internal/mesh/kernel", "internal/sockopt"},
 	"mesh/gateway": {"identity", "api", "mesh"},
 	"mesh/inject":  {"identity", "mesh"},
-	"mesh/lookup":  {"identity", "api", "mesh"},
+	"mesh/lookup":  {"identity", "api", "mesh", "internal/lapse"},
 	"mesh/probe":   {"identity", "mesh"},
 	"mesh/webhook": {"identity", "mesh", "mesh/inject"},
 	"ca":           {"identity", "internal/authn/origin"},
@@ -93,7 +94,7 @@ var house = map[string][]string{
 	"audit":  {"identity", "internal/anchor", "internal/durable"},
 	"backup": {"identity", "seal", "internal/durable"},
 	"attestor": {
-		"identity", "api", "internal/peercred", "internal/parse/certfile", "internal/parse/pubkeys",
+		"identity", "api", "internal/peercred", "internal/parse/certfile", "internal/parse/pubkeys", "internal/lapse",
 	},
 	"internal/adapt": {
 		"identity", "attestor", "audit", "dbcreds", "secret", "internal/anchor", "internal/authn",
@@ -108,7 +109,7 @@ var house = map[string][]string{
 		"internal/overlap", "internal/precondition", "internal/manifest", "internal/txn", "internal/warning",
 		"internal/mesh/kernel",
 		"internal/mesh/imports", "internal/telemetry/diagnostics", "internal/receipt", "internal/adapt",
-		"internal/acmetimer",
+		"internal/acmetimer", "internal/lapse",
 	},
 	"server/rpc": {
 		"identity", "api", "audit", "internal/adapt", "internal/authn", "internal/origins", "internal/peercred",
@@ -195,6 +196,7 @@ var house = map[string][]string{
 	},
 	"cmd/internal/run/agent": {
 		"internal/revocation/delta",
+		"internal/lapse",
 		"identity", "agent", "api", "attestor", "config", "mesh/lookup", "workloadapi", "workloadapi/broker",
 		"workloadapi/csi", "workloadapi/envoy", "workloadapi/mesh", "workloadapi/secrets", "workloadapi/wit",
 		"internal/parse/certfile", "internal/durable", "internal/telemetry/health", "internal/parse/input",
