@@ -22,6 +22,7 @@ import (
 	"k8s.io/client-go/rest"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/lapse"
 	"countersign.io/countersign/internal/retry"
 )
 
@@ -55,6 +56,8 @@ type apiServer struct {
 	// These are set for a joined cluster, whose address never changes. The record has its present token.
 	fixed  *apiClient
 	joined atomic.Pointer[identity.KubeCluster]
+	// reviewFailed is when reviewJoined last got no answer.
+	reviewFailed atomic.Pointer[time.Time]
 
 	clientMu sync.Mutex // guards the next three fields; held while the kubeconfig is read, which may be slow
 	current  *apiClient
@@ -380,6 +383,13 @@ func (a *apiServer) podExists(ctx context.Context, namespace, name, podUID strin
 func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret string) error {
 	hint := "is the API server up, and do the kubeconfig's server and CA fit?"
 	switch {
+	case a.fixed != nil && (apierrors.IsUnauthorized(err) || errors.Is(err, lapse.Err)):
+		why := "its API server refuses the members' token"
+		if !apierrors.IsUnauthorized(err) {
+			why = "the members' token has expired"
+		}
+		return fmt.Errorf("%w: kube cluster %q: %w: %s: %s",
+			identity.ErrUnavailable, a.cluster, lapse.Err, why, joinAgain(a.cluster))
 	case a.fixed != nil && apierrors.IsForbidden(err):
 		hint = "the members need " + right + ": " + joinAgain(a.cluster) + ", with the values that it is to have"
 	case a.fixed != nil:

@@ -318,7 +318,10 @@ func (c *apiClient) call(ctx context.Context, method, path string, in, out any) 
 		}
 		body = bytes.NewReader(raw)
 	}
-	req, err := http.NewRequestWithContext(ctx, method, c.host.JoinPath(path).String(), body)
+	path, query, _ := strings.Cut(path, "?")
+	target := c.host.JoinPath(path)
+	target.RawQuery = query
+	req, err := http.NewRequestWithContext(ctx, method, target.String(), body)
 	if err != nil {
 		return err
 	}

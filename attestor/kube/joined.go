@@ -20,13 +20,14 @@ import (
 	"k8s.io/client-go/rest"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/lapse"
 )
 
 // A joined cluster has no kubeconfig file. Its record has the API server's address and CA, and a sealed token.
 // docs/dev/KUBERNETES.md has the design.
 
 const (
-	// tokenLife is the longest that EKS grants. An API server may grant less.
+	// tokenLife is what NewToken asks for.
 	tokenLife = 24 * time.Hour
 	// maxStoredJWKS bounds what an API server can make the members replicate.
 	maxStoredJWKS = 64 << 10
@@ -87,6 +88,9 @@ func (a *apiServer) openToken() ([]byte, error) {
 	k := a.joined.Load()
 	if len(k.Credential.SealedToken) == 0 || a.cfg.OpenToken == nil {
 		return nil, errors.New("the members have no token for it")
+	}
+	if end := k.Credential.ExpiresAt; !end.IsZero() && !a.cfg.Now().Before(end) {
+		return nil, lapse.Err
 	}
 	return a.cfg.OpenToken(k)
 }
@@ -149,32 +153,70 @@ type Joined struct {
 }
 
 func (j Joined) call(ctx context.Context, doing, method, path string, in, out any) error {
+	return j.explain(doing, j.send(ctx, method, path, in, out))
+}
+
+// send returns the API server's own error, which may contain the token.
+func (j Joined) send(ctx context.Context, method, path string, in, out any) error {
 	client, err := newJoinedClient(j.Cluster, func() ([]byte, error) { return j.Token, nil })
 	if err != nil {
 		return fmt.Errorf("%w: the API server at %s: %v", identity.ErrInvalid, j.Cluster.APIServer, err)
 	}
-	err = client.call(ctx, method, path, in, out)
-	if err == nil || len(j.Token) == 0 && (apierrors.IsUnauthorized(err) || apierrors.IsForbidden(err)) {
-		return nil
+	return client.call(ctx, method, path, in, out)
+}
+
+func (j Joined) explain(doing string, err error) error {
+	if err == nil || errors.Is(err, identity.ErrInvalid) {
+		return err
 	}
-	return fmt.Errorf("%w: %s at %s: %s", identity.ErrUnavailable, doing, j.Cluster.APIServer,
+	out := fmt.Errorf("%w: %s at %s: %s", identity.ErrUnavailable, doing, j.Cluster.APIServer,
 		scrub(err.Error(), string(j.Token)))
+	if apierrors.IsUnauthorized(err) {
+		return refusedToken{out}
+	}
+	return out
+}
+
+// refusedToken is a lapse without its words, which would not fit a cluster that is only being joined.
+type refusedToken struct{ error }
+
+func (r refusedToken) Unwrap() []error { return []error{r.error, lapse.Err} }
+
+// Get reads the JSON at a path, which may have a query. It reports false if there is none, or the account may not read
+// it.
+func (j Joined) Get(ctx context.Context, path string, out any) (found bool, _ error) {
+	err := j.send(ctx, http.MethodGet, path, nil, out)
+	if apierrors.IsNotFound(err) || apierrors.IsForbidden(err) {
+		return false, nil
+	}
+	return err == nil, j.explain("asking the API server", err)
 }
 
 // Reach checks that the API server answers with a certificate of the cluster's CA. It sends no token.
 func (j Joined) Reach(ctx context.Context) error {
 	j.Token = nil
-	return j.call(ctx, "asking the API server", http.MethodGet, "/version", nil, nil)
+	err := j.send(ctx, http.MethodGet, "/version", nil, nil)
+	if apierrors.IsUnauthorized(err) || apierrors.IsForbidden(err) {
+		return nil
+	}
+	return j.explain("asking the API server", err)
 }
 
-// NewToken asks for another token of the account, which is "namespace/serviceaccount".
+// NewToken is NewTokenFor a day.
 func (j Joined) NewToken(ctx context.Context, account string) (token []byte, expires time.Time, _ error) {
+	return j.NewTokenFor(ctx, account, tokenLife)
+}
+
+// NewTokenFor asks for another token of the account, which is "namespace/serviceaccount". The API server may grant a
+// shorter life.
+func (j Joined) NewTokenFor(ctx context.Context, account string,
+	life time.Duration) (token []byte, expires time.Time, _ error) {
 	namespace, name, _ := strings.Cut(account, "/")
 	if namespace == "" || name == "" || len(rest.IsValidPathSegmentName(namespace)) > 0 ||
 		len(rest.IsValidPathSegmentName(name)) > 0 {
 		return nil, expires, fmt.Errorf("%w: the token's account is not namespace/serviceaccount", identity.ErrInvalid)
 	}
-	seconds := int64(tokenLife / time.Second)
+	seconds := int64(life / time.Second)
 	ask := &authv1.TokenRequest{
 		TypeMeta: metav1.TypeMeta{APIVersion: authv1.SchemeGroupVersion.String(), Kind: "TokenRequest"},
 		Spec:     authv1.TokenRequestSpec{ExpirationSeconds: &seconds},

@@ -41,6 +41,7 @@ func TestJoinedKeysFollowAndOutlastTheToken(t *testing.T) {
 	c, f := newClock(), newFakeAPI(t)
 	old, next, r := newIssuer(t, "old", c.now), newIssuer(t, "next", c.now), newJoinedRig(t, c)
 	f.addPod("web-1", testUID)
+	f.setReview(agree)
 	f.publishToMembers(jwksOf(t, next))
 	verify := func(i *issuer) error {
 		c.add(r.cfg.FetchInterval)

@@ -93,7 +93,7 @@ func (a *apiServer) reviewError() error {
 func (a *apiServer) probe(ctx context.Context) {
 	for {
 		wait := a.cfg.RefreshInterval / 5
-		joined := a.fixed != nil // such a cluster relies on its keys, and never on TokenReview
+		joined := a.fixed != nil // such a cluster works without TokenReview
 		noReview := !joined && a.checkReviewAccess(ctx) != nil
 		_ = a.refreshIssuer(ctx) // it keeps its result for later callers
 		if noKeys := a.own.refresh(ctx) != nil; noReview || joined && noKeys {

@@ -17,7 +17,7 @@ import (
 //  2. issuer and audience;
 //  3. the signature, if the cluster has keys;
 //  4. that the pod is not known to be gone or finished;
-//  5. a TokenReview, if the cluster asks for one;
+//  5. a TokenReview, if the cluster asks for one, or is joined and answers;
 //  6. that the API server knows the pod, if the watch does not.
 //
 // The error wraps identity.ErrInvalid for a malformed token, identity.ErrUnauthenticated for a refused one, and
@@ -57,6 +57,11 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 	}
 	if c.TokenReview && live {
 		if err := c.review(ctx, t); err != nil {
+			return nil, t.claims.explainExpiry(err, v.cfg.Now())
+		}
+	}
+	if c.Joined() && live {
+		if err := c.reviewJoined(ctx, t); err != nil {
 			return nil, t.claims.explainExpiry(err, v.cfg.Now())
 		}
 	}

@@ -11,6 +11,7 @@ import (
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/lapse"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/mesh"
 )
@@ -126,8 +127,11 @@ func canonical(k mesh.Key) mesh.Key {
 	return k
 }
 
+// lapseWait is how long Get waits after a join has lapsed. A member can then only repeat what it knew before.
+const lapseWait = 500 * time.Millisecond
+
 // Get returns a cached answer at once, even if ctx has ended. Otherwise it asks, and waits until ctx ends. If accept is
-// not nil, Get waits for an answer that it accepts.
+// not nil, Get waits for an answer that it accepts. It does not wait for a lapsed join to be repaired.
 func (c *Cache[T]) Get(ctx context.Context, key mesh.Key, accept func(T) bool) (T, error) {
 	key = canonical(key)
 	if v, ok := c.read(key); ok && (accept == nil || accept(v)) {
@@ -140,12 +144,22 @@ func (c *Cache[T]) Get(ctx context.Context, key mesh.Key, accept func(T) bool) (
 		return none, err
 	}
 	defer stop()
+	var hopeless <-chan time.Time
 	for {
 		if v, ok := c.read(key); ok && (accept == nil || accept(v)) {
 			return v, nil
 		}
+		problem, problemChanged := c.Problem()
+		if !lapse.In(problem) {
+			hopeless = nil
+		} else if hopeless == nil {
+			hopeless = time.After(lapseWait)
+		}
 		select {
 		case <-changed:
+		case <-problemChanged:
+		case <-hopeless:
+			return none, fmt.Errorf("%w: the directory has no answer: %s", identity.ErrUnavailable, problem)
 		case <-ctx.Done():
 			if problem, _ := c.Problem(); problem != "" {
 				return none, fmt.Errorf("waiting for the directory: %w: %s", ctx.Err(), problem)

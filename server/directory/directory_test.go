@@ -17,6 +17,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/lapse"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
@@ -141,6 +142,7 @@ func TestViewSaysWhyItIsNotCurrent(t *testing.T) {
 		{func() { w.Watching(kube.Pods, nil) }, "the member is still listing"},
 		{func() { load(w.view) }, "."},
 		{func() { w.Watching(kube.Pods, errors.New("private")) }, "the member has lost its watch"},
+		{func() { w.Watching(kube.Pods, fmt.Errorf("private: %w", lapse.Err)) }, "the join has lapsed: run"},
 		{func() { w.Watching(kube.Pods, nil); w.setReady(false) }, "the member is not ready"},
 		{func() { w.setReady(true) }, "."},
 	} {

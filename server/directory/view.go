@@ -16,6 +16,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/lapse"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/mesh"
@@ -206,7 +207,10 @@ func (v *view) Problem() (string, <-chan struct{}) {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	problem := ""
+	isLapse := func(fault error) bool { return errors.Is(fault, lapse.Err) }
 	switch {
+	case len(v.faults) > 0 && slices.ContainsFunc(slices.Collect(maps.Values(v.faults)), isLapse):
+		problem = lapse.Err.Error() + ": run countersign kube join " + v.cluster + " again"
 	case !v.complete():
 		problem = "the member is still listing the kube cluster"
 	case len(v.faults) > 0:

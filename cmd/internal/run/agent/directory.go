@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/agent"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/internal/lapse"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/mesh/lookup"
 )
@@ -41,11 +42,17 @@ func (d *directory) run(ctx context.Context, a *agent.Agent) error {
 		return nil
 	}
 	go d.LogProblems(ctx, d.log)
-	a.WithMembers(ctx, func(err error) { d.SetProblem(err.Error()) },
-		func(ctx context.Context, member grpc.ClientConnInterface) {
-			d.follow(ctx, meshv1.NewDirectoryClient(member))
-		})
+	a.WithMembers(ctx, d.noteAway, func(ctx context.Context, member grpc.ClientConnInterface) {
+		d.follow(ctx, meshv1.NewDirectoryClient(member))
+	})
 	return nil
+}
+
+// noteAway takes the failure to reach one member. A lapse concerns all of them, so it stays until a member answers.
+func (d *directory) noteAway(err error) {
+	if problem, _ := d.Problem(); !lapse.In(problem) {
+		d.SetProblem(err.Error())
+	}
 }
 
 // follow asks one member, and returns when it is time to try the next.
