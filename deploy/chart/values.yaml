@@ -133,6 +133,8 @@ expose:
 
 # For a cluster without members: an account with which they watch its pods. "countersign kube join" sets this.
 joined: false
+# With joined: how long the members' token for that account lasts, and so how long either side may be switched off. 14 days.
+joinedTokenSeconds: 1209600
 
 # Backups, which each member makes by itself.
 backup:

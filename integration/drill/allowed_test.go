@@ -86,6 +86,9 @@ func (d *drill) allowedCopy(verifier string) string {
 }
 
 func (d *drill) allowedFinding(f finding) bool {
+	if f.Where == "kube cluster west" && f.What == "no agent of it has connected" { // it has no kubelet to start one
+		return true
+	}
 	fits := func(a allowance) bool {
 		return a.warning != "" && f.Severity == "warning" && strings.Contains(f.What, a.warning)
 	}

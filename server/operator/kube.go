@@ -270,6 +270,7 @@ func (s *Service) ListKubeClusters(ctx context.Context,
 		if resp.Statuses, err = s.KubeStates(ctx); err != nil {
 			return nil, err
 		}
+		s.addJoined(ctx, resp.Statuses)
 	}
 	for _, k := range s.cfg.State.KubeClusters() {
 		resp.KubeClusters = append(resp.KubeClusters, api.KubeClusterToWire(&k))

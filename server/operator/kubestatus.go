@@ -102,8 +102,8 @@ func (s *Service) KubeStates(ctx context.Context) ([]*adminv1.KubeClusterStatus,
 	return out, nil
 }
 
-// ExamineKubeClusters checks that the members accept the tokens of pods.
-func (s *Service) ExamineKubeClusters(_ context.Context, x *checkup.Report) {
+// ExamineKubeClusters checks that the members accept the tokens of pods, and that joined clusters work.
+func (s *Service) ExamineKubeClusters(ctx context.Context, x *checkup.Report) {
 	for _, st := range s.kubeStates(x.Infos) {
 		where, todo := "kube cluster "+st.name, "fix that cause; countersign kube list shows the cluster's state"
 		severity := checkup.Warning
@@ -118,8 +118,11 @@ func (s *Service) ExamineKubeClusters(_ context.Context, x *checkup.Report) {
 			x.Add(checkup.Warning, where, what, todo)
 		}
 	}
-	if s.cfg.Joined != nil {
-		s.cfg.Joined.Examine(x)
+	findings := s.assessJoined(ctx)
+	for _, name := range slices.Sorted(maps.Keys(findings)) {
+		for _, f := range findings[name] {
+			x.Add(f.Severity, "kube cluster "+name, f.What, f.Todo)
+		}
 	}
 	s.examineTerminating(x)
 }

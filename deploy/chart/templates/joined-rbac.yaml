@@ -13,6 +13,27 @@ metadata:
     {{- include "countersign.labels" . | nindent 4 }}
 automountServiceAccountToken: false
 ---
+{{- $agent := dict }}
+{{- if .Values.agent.enabled }}
+{{- $agent = include "countersign.agent.yaml" . | fromYaml }}
+{{- end }}
+# What the members need to know of this installation, to renew their token and for countersign check.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: countersign-joined
+  namespace: {{ include "countersign.namespace" . }}
+  labels:
+    app.kubernetes.io/name: countersign-joined
+    {{- include "countersign.labels" . | nindent 4 }}
+data:
+  tokenSeconds: {{ .Values.joinedTokenSeconds | default 1209600 | int64 | quote }}
+  agents: {{ .Values.agent.enabled | quote }}
+  caPin: {{ $agent.ca_pin | default "" | quote }}
+  servers: {{ $agent.servers | default list | join ", " | quote }}
+  mesh: {{ not (empty (.Values.mesh).enabled) | quote }}
+  webhook: {{ not (empty (include "countersign.webhook.server" .)) | quote }}
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -21,6 +42,10 @@ metadata:
     app.kubernetes.io/name: countersign-joined
     {{- include "countersign.labels" . | nindent 4 }}
 rules:
+  # Whether a token's service account is still there.
+  - apiGroups: [authentication.k8s.io]
+    resources: [tokenreviews]
+    verbs: [create]
   # Whether a pod is still there; its labels, its namespace's labels, and its owner.
   - apiGroups: [""]
     resources: [pods]
@@ -82,6 +107,15 @@ rules:
     resources: [serviceaccounts/token]
     resourceNames: [countersign-joined]
     verbs: [create]
+  # What is installed, and how many nodes should run an agent.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [countersign-joined]
+    verbs: [get]
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: [countersign-agent]
+    verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

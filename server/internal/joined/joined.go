@@ -1,6 +1,6 @@
 // Package joined keeps the members' credentials for the kube clusters that were joined. It exchanges the token of a
-// join for one of its own, renews that, and stores the keys that each API server publishes. A token is in plain only
-// while it is used. docs/dev/KUBERNETES.md has the design.
+// join for one of its own, renews that, and stores the keys that each API server publishes. It also says what is wrong
+// with such a cluster. A token is in plain only while it is used. docs/dev/KUBERNETES.md has the design.
 package joined
 
 import (
@@ -25,11 +25,6 @@ const (
 	// interval is how often the leader looks at each cluster. An API server has no watch for its keys.
 	interval       = time.Minute
 	requestTimeout = 5 * time.Second
-	// A token is renewed after a twelfth of its life, so that an outage may take the rest.
-	// After a quarter, check warns.
-	renewAfter, overdueAfter = 12, 4
-	// longestLife bounds what the API server's word on the expiry counts for.
-	longestLife = 24 * time.Hour
 )
 
 // Config is what a Service needs. All of it is required.
@@ -71,7 +66,8 @@ func (s *Service) Admit(ctx context.Context, k *identity.KubeCluster, account st
 	c, err := s.newToken(ctx, api, account)
 	if err != nil {
 		return fmt.Errorf("%w: member %s cannot use the token: %s. If that address is another cluster's, or a proxy "+
-			"with its own logins, give the API server's own with --api-server",
+			"with its own logins, give the API server's own with --api-server. Rancher passes the token on only with "+
+			"JWT Authentication turned on for the cluster",
 			identity.ErrPrecondition, s.cfg.MemberID, checkup.Reason(err))
 	}
 	if c.JWKS, err = api.Keys(ctx); err != nil {
@@ -102,12 +98,16 @@ func addressHint(server string, err error) string {
 // newToken returns a credential without keys.
 func (s *Service) newToken(ctx context.Context, api kube.Joined, account string) (identity.KubeCredential, error) {
 	c := identity.KubeCredential{Account: account, IssuedAt: s.cfg.Now().UTC().Truncate(time.Second)}
-	token, expires, err := api.NewToken(ctx, account)
+	in, err := readInstallation(ctx, api, account)
+	if err != nil {
+		return c, err
+	}
+	token, expires, err := api.NewTokenFor(ctx, account, in.tokenLife)
 	if err != nil {
 		return c, err
 	}
 	defer clear(token)
-	c.ExpiresAt = c.IssuedAt.Add(min(expires.Sub(c.IssuedAt), longestLife))
+	c.ExpiresAt = c.IssuedAt.Add(min(expires.Sub(c.IssuedAt), in.tokenLife))
 	if c.SealedToken, err = s.cfg.Seal(token, api.Cluster.TokenAD(s.cfg.TrustDomain)); err != nil {
 		return c, fmt.Errorf("sealing the token: %w", err)
 	}
@@ -148,7 +148,7 @@ func (s *Service) refresh(ctx context.Context, k *identity.KubeCluster) error {
 	defer cancel()
 	api, next, changed := kube.Joined{Cluster: k, Token: token}, k.Credential, false
 	var fault error
-	if now := s.cfg.Now(); hasLasted(&next, renewAfter, now) || now.Before(next.IssuedAt) {
+	if now := s.cfg.Now(); now.Sub(next.IssuedAt) >= renewAfter(&next) || now.Before(next.IssuedAt) {
 		var c identity.KubeCredential
 		if c, fault = s.newToken(actx, api, next.Account); fault == nil {
 			c.JWKS = next.JWKS
@@ -178,28 +178,10 @@ func (s *Service) refresh(ctx context.Context, k *identity.KubeCluster) error {
 	return fault
 }
 
-// hasLasted reports whether the nth part of the token's life is over.
-func hasLasted(c *identity.KubeCredential, n time.Duration, now time.Time) bool {
-	return now.Sub(c.IssuedAt) >= c.ExpiresAt.Sub(c.IssuedAt)/n
-}
+func lifeOf(c *identity.KubeCredential) time.Duration { return c.ExpiresAt.Sub(c.IssuedAt) }
 
-// Examine reports the tokens that are missing, have expired, or will.
-func (s *Service) Examine(x *checkup.Report) {
-	const blind = ", so they see no labels and no ends of its pods, and will refuse all of them once its keys change"
-	now := s.cfg.Now()
-	for _, k := range s.cfg.State.KubeClusters() {
-		where, again := "kube cluster "+k.Name, "run countersign kube join "+k.Name+" again"
-		switch c, end := &k.Credential, k.Credential.ExpiresAt.Format(time.RFC3339); {
-		case !k.Joined():
-		case len(c.SealedToken) == 0:
-			x.Add(checkup.Error, where, "the members have no token for its API server, so its pods get no identities",
-				"run countersign kube join "+k.Name)
-		case !now.Before(c.ExpiresAt):
-			x.Add(checkup.Error, where, "the members' token for its API server expired at "+end+blind, again)
-		case hasLasted(c, overdueAfter, now):
-			x.Add(checkup.Warning, where,
-				"the leader cannot renew the members' token for its API server, which expires at "+end,
-				"the leader's log says why; if the account or its rights are gone, "+again)
-		}
-	}
-}
+// renewAfter is the age at which a token is replaced, so that an outage may take nearly all of its life.
+func renewAfter(c *identity.KubeCredential) time.Duration { return min(lifeOf(c)/12, 2*time.Hour) }
+
+// overdueAfter is the age at which check warns.
+func overdueAfter(c *identity.KubeCredential) time.Duration { return 3 * renewAfter(c) }

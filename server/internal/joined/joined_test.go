@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/base64"
+	"encoding/json"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"path"
 	"strings"
 	"sync"
 	"testing"
@@ -21,7 +23,6 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -34,17 +35,24 @@ type world struct {
 	records  int
 	auditErr error
 	twin     string
+	facts    Facts
 
-	mu     sync.Mutex
-	now    time.Time
-	life   time.Duration        // that the API server grants
-	tokens map[string]time.Time // with their expiry
-	kid    string
+	mu      sync.Mutex
+	now     time.Time
+	life    time.Duration        // the most that the API server grants
+	objects map[string]string    // by the last part of their path; the others are forbidden
+	tokens  map[string]time.Time // with their expiry
+	kid     string
 }
 
 func newWorld(t *testing.T) *world {
 	w := &world{now: time.Date(2026, 3, 1, 0, 0, 0, 0, time.UTC), life: 24 * time.Hour, kid: "one"}
 	w.tokens = map[string]time.Time{firstToken: w.now.Add(10 * time.Minute)}
+	w.facts = Facts{
+		Agents: map[string]Agents{"edge": {Connected: 1}}, Pin: "new",
+		Accepts: func(pin string) bool { return pin == "old" },
+	}
+	w.install(`"tokenSeconds": "86400"`)
 	api := httptest.NewUnstartedServer(w)
 	api.Config.ErrorLog = log.New(io.Discard, "", 0)
 	api.StartTLS()
@@ -100,12 +108,24 @@ func (w *world) ServeHTTP(out http.ResponseWriter, r *http.Request) {
 		keys(w.kid)
 	case r.URL.Path == "/api/v1/namespaces/ns/serviceaccounts/sa/token":
 		token = fmt.Sprint("a-token-of-the-members-", len(w.tokens))
-		w.tokens[token] = w.now.Add(w.life)
+		var ask struct {
+			Spec struct{ ExpirationSeconds int }
+		}
+		json.NewDecoder(r.Body).Decode(&ask)
+		w.tokens[token] = w.now.Add(min(w.life, time.Duration(ask.Spec.ExpirationSeconds)*time.Second))
 		fmt.Fprintf(out, `{"status": {"token": %q, "expirationTimestamp": %q}}`, token,
 			w.tokens[token].Format(time.RFC3339))
+	case w.objects[path.Base(r.URL.Path)] != "":
+		fmt.Fprint(out, w.objects[path.Base(r.URL.Path)])
 	default:
-		http.NotFound(out, r)
+		out.WriteHeader(http.StatusForbidden)
+		fmt.Fprint(out, `{"kind": "Status", "reason": "Forbidden", "code": 403}`)
 	}
+}
+
+// install describes a chart with agents, and with these further items.
+func (w *world) install(items string) {
+	w.objects = map[string]string{"countersign-joined": `{"data": {"agents": "true", ` + items + `}}`}
 }
 
 func (w *world) KubeClusters() []identity.KubeCluster { return []identity.KubeCluster{w.k} }
@@ -116,18 +136,17 @@ func (w *world) RenewKubeCredential(_ context.Context, _ string, _ uint64, c ide
 }
 
 func (w *world) finding() string {
-	var x checkup.Report
-	w.Examine(&x)
-	if len(x.Findings) == 0 {
+	all := w.Assess(context.Background(), w.facts)["edge"]
+	if len(all) == 0 {
 		return ""
 	}
-	return x.Findings[0].Severity + ": " + x.Findings[0].What + ": " + x.Findings[0].Todo
+	return all[0].Severity + ": " + all[0].What + ": " + all[0].Todo
 }
 
 func TestRenewalRotationAndLapse(t *testing.T) {
 	for _, life := range []time.Duration{24 * time.Hour, time.Hour} {
 		w := newWorld(t)
-		w.set(func() { w.life = life })
+		w.set(func() { w.install(fmt.Sprintf(`"tokenSeconds": "%.0f"`, life.Seconds())) })
 		refresh := func() error { return w.refresh(t.Context(), &w.KubeClusters()[0]) }
 		finds := func(want string) {
 			t.Helper()

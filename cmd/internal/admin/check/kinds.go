@@ -56,8 +56,8 @@ var Kinds = []Kind{
 	{"acme", "countersign acme account list",
 		"ACME accounts that give no certificates, and certificates that were not renewed"},
 	{"kube-clusters", "countersign kube list",
-		"kube clusters whose tokens cannot be verified, whose fixed keys no longer fit, or whose join has lapsed, " +
-			"and pods that would lose their identity while they terminate"},
+		"kube clusters whose tokens cannot be verified or whose fixed keys no longer fit; a joined cluster's agents, " +
+			"pin, token and mesh; and pods that would lose their identity while they terminate"},
 	{"kube-home", "countersign status", "what the members cannot do in the kube cluster that they run in"},
 	{"mesh", "countersign mesh status", "kube clusters that the mesh's directory cannot read, and imports that fail"},
 	{"revocations", "countersign revocation list", "downstream clusters that do not get their upstream's revocations"},

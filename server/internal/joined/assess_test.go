@@ -1,0 +1,86 @@
+package joined
+
+import (
+	"strings"
+	"testing"
+	"time"
+)
+
+func (w *world) join(t *testing.T) {
+	t.Helper()
+	if err := w.Admit(t.Context(), &w.k, "ns/sa", []byte(firstToken)); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestAClusterComesBackAfterAWeekend(t *testing.T) {
+	for name, objects := range map[string]map[string]string{
+		"joined by 0.4.0": nil, "by default": {"countersign-joined": `{"data": {"tokenSeconds": "1209600"}}`},
+	} {
+		w := newWorld(t)
+		w.set(func() { w.life, w.objects = longestLife, objects })
+		w.join(t)
+		for _, step := range []struct {
+			pause   time.Duration
+			renewed bool
+		}{{119 * time.Minute, false}, {time.Minute, true}, {13 * 24 * time.Hour, true}} {
+			now := w.pass(step.pause)
+			err := w.refresh(t.Context(), &w.KubeClusters()[0])
+			if end := w.k.Credential.ExpiresAt; err != nil || end.Equal(now.Add(14*24*time.Hour)) != step.renewed {
+				t.Errorf("%s: after %v the token lasts until %v: %v; want renewed = %v",
+					name, step.pause, end, err, step.renewed)
+			}
+		}
+	}
+}
+
+func TestAssess(t *testing.T) {
+	const mesh = `"mesh": "true", "webhook": "true"`
+	withEndpoint := func(ready string) func(*world) {
+		return func(w *world) {
+			w.install(`"tokenSeconds": "86400", ` + mesh)
+			w.objects["endpointslices"] = `{"items": [{"endpoints": [{"conditions": {"ready": ` + ready + `}}]}]}`
+		}
+	}
+	with := func(items string) func(*world) {
+		return func(w *world) { w.install(`"tokenSeconds": "86400", ` + items) }
+	}
+	agentsLeft := func(ago time.Duration, partial bool) func(*world) {
+		return func(w *world) { w.facts.Agents["edge"] = Agents{LastSeen: w.now.Add(-ago), Partial: partial} }
+	}
+	for _, tc := range []struct {
+		edit func(*world)
+		want string
+	}{
+		{with(`"caPin": "new"`), ""},
+		{with(`"caPin": "old"`), "notice: its agents pin an earlier root"},
+		{with(`"caPin": "tainted"`), "error: its agents' pin does not fit"},
+		{withEndpoint("true"), ""},
+		{withEndpoint("false"), "error: no pod serves its mesh's webhook"},
+		{with(mesh), "error: the members may not list its endpoints"},
+		{
+			func(w *world) { w.install(`"tokenSeconds": "1209600"`) },
+			"notice: its API server has shortened the members' token from 336h to 24h",
+		},
+		{func(w *world) { w.objects = nil }, "notice: the members cannot read its ConfigMap"},
+		{func(w *world) { w.objects["countersign-joined"] = "<html>" }, "warning: its pin and its mesh"},
+		{func(w *world) { clear(w.tokens) }, "error: its API server refuses the members' token, so its mesh fails"},
+		{func(w *world) { w.facts.Agents = nil }, "error: no agent of it has connected"},
+		{func(w *world) { w.facts.Agents = nil; with(`"agents": "false"`)(w) }, ""},
+		{agentsLeft(time.Second, false), "notice: no agent of it is connected at the moment"},
+		{agentsLeft(time.Hour, false), "error: no agent of it is connected, at least since"},
+		{agentsLeft(time.Hour, true), "notice: no agent of it is connected to the members that answered"},
+		{
+			func(w *world) { w.objects["countersign-agent"] = `{"status": {"desiredNumberScheduled": 3}}` },
+			"notice: only 1 of its 3 nodes",
+		},
+	} {
+		w := newWorld(t)
+		w.join(t)
+		w.set(func() { tc.edit(w) })
+		got := w.finding()
+		if !strings.HasPrefix(got, tc.want) || (got == "") != (tc.want == "") || strings.Contains(got, "a-token-of") {
+			t.Errorf("check says %q, want %q and no token", got, tc.want)
+		}
+	}
+}

@@ -1,0 +1,81 @@
+package joined
+
+import (
+	"context"
+	"fmt"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	appsv1 "k8s.io/api/apps/v1"
+	corev1 "k8s.io/api/core/v1"
+	discoveryv1 "k8s.io/api/discovery/v1"
+
+	"countersign.io/countersign/attestor/kube"
+)
+
+const (
+	// defaultLife lets a cluster, or the members, be switched off for a holiday.
+	defaultLife = 14 * 24 * time.Hour
+	// shortestLife is the least that an API server grants.
+	shortestLife, longestLife = 10 * time.Minute, 365 * 24 * time.Hour
+)
+
+// installation is what the chart says of itself in the ConfigMap countersign-joined. The members read it from the
+// cluster, because Helm or a GitOps tool can change it without a join.
+type installation struct {
+	// described is false for the chart of 0.4.0, which has no such ConfigMap. Only tokenLife is set then.
+	described bool
+	namespace string
+	tokenLife time.Duration // that the members are to ask for
+	agents    bool          // the chart installs them
+	pin       string        // of the agents; empty: they have a bundle file
+	servers   string        // of the agents
+	mesh      bool
+	webhook   bool // pods of this cluster serve it
+}
+
+// readInstallation takes the "namespace/serviceaccount" of the members' token.
+func readInstallation(ctx context.Context, api kube.Joined, account string) (installation, error) {
+	namespace, _, _ := strings.Cut(account, "/")
+	in := installation{namespace: namespace, tokenLife: defaultLife}
+	var m corev1.ConfigMap
+	found, err := api.Get(ctx, in.path("/api/v1", "configmaps/countersign-joined"), &m)
+	if !found {
+		return in, err
+	}
+	seconds, err := strconv.ParseInt(m.Data["tokenSeconds"], 10, 32)
+	if err == nil {
+		in.tokenLife = min(max(time.Duration(seconds)*time.Second, shortestLife), longestLife)
+	}
+	in.described, in.agents = true, m.Data["agents"] == "true"
+	in.pin, in.servers = m.Data["caPin"], fmt.Sprintf("%.200q", m.Data["servers"])
+	in.mesh, in.webhook = m.Data["mesh"] == "true", m.Data["webhook"] == "true"
+	return in, nil
+}
+
+func (in *installation) path(group, object string) string {
+	return group + "/namespaces/" + url.PathEscape(in.namespace) + "/" + object
+}
+
+// nodes returns how many nodes should run an agent. It is 0 if that is not known.
+func (in *installation) nodes(ctx context.Context, api kube.Joined) (int, error) {
+	var agents appsv1.DaemonSet
+	_, err := api.Get(ctx, in.path("/apis/apps/v1", "daemonsets/countersign-agent"), &agents)
+	return int(agents.Status.DesiredNumberScheduled), err
+}
+
+// readMesh reports whether the members may list the cluster's endpoints, and whether the webhook has a ready one.
+func (in *installation) readMesh(ctx context.Context, api kube.Joined) (allowed, served bool, _ error) {
+	var list discoveryv1.EndpointSliceList
+	path := in.path("/apis/discovery.k8s.io/v1", "endpointslices") + "?labelSelector=" +
+		url.QueryEscape(discoveryv1.LabelServiceName+"=countersign-webhook")
+	allowed, err := api.Get(ctx, path, &list)
+	isReady := func(e discoveryv1.Endpoint) bool { return e.Conditions.Ready == nil || *e.Conditions.Ready }
+	for _, slice := range list.Items {
+		served = served || slices.ContainsFunc(slice.Endpoints, isReady)
+	}
+	return allowed, served, err
+}

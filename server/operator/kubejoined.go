@@ -1,0 +1,79 @@
+package operator
+
+import (
+	"bytes"
+	"context"
+	"crypto/x509"
+	"slices"
+	"time"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/internal/joined"
+	"countersign.io/countersign/server/peers"
+)
+
+// assessJoined returns what is wrong with each joined cluster. Without such clusters, it asks nobody.
+func (s *Service) assessJoined(ctx context.Context) map[string][]joined.Finding {
+	isJoined := func(k identity.KubeCluster) bool { return k.Joined() }
+	if s.cfg.Joined == nil || !slices.ContainsFunc(s.cfg.State.KubeClusters(), isJoined) {
+		return nil
+	}
+	pin, _ := s.caPin() // without an authority no pin is judged, and another check reports that
+	return s.cfg.Joined.Assess(ctx, joined.Facts{Agents: s.agentsByCluster(ctx), Pin: pin, Accepts: s.pinVerifies})
+}
+
+// addJoined adds the findings about joined clusters to their statuses.
+func (s *Service) addJoined(ctx context.Context, statuses []*adminv1.KubeClusterStatus) {
+	findings := s.assessJoined(ctx)
+	for _, st := range statuses {
+		for _, f := range findings[st.Name] {
+			if f.Blocks {
+				st.Problems = append(st.Problems, f.What)
+			} else {
+				st.Warnings = append(st.Warnings, f.What)
+			}
+		}
+	}
+}
+
+func (s *Service) agentsByCluster(ctx context.Context) map[string]joined.Agents {
+	ctx, cancel := peers.WithinDeadline(ctx, whereaboutsTime)
+	defer cancel()
+	census := s.cfg.Health.Census(ctx)
+	all := map[string]joined.Agents{}
+	for _, a := range s.cfg.Access.ActiveAgents() {
+		of, party := all[a.KubeCluster], census.Parties[a.ID]
+		if party.Connected {
+			of.Connected++
+		}
+		// A member that has just started has seen nobody before.
+		of.LastSeen = latest(of.LastSeen, a.AttestedAt, party.Seen, census.Oldest)
+		of.Partial = len(census.Failed) > 0
+		all[a.KubeCluster] = of
+	}
+	return all
+}
+
+func latest(times ...time.Time) time.Time { return slices.MaxFunc(times, time.Time.Compare) }
+
+// pinVerifies reports whether an agent that has nothing but this pin accepts the members.
+func (s *Service) pinVerifies(pin string) bool {
+	for _, a := range s.cfg.State.Authorities() {
+		if a.Kind != identity.AuthorityX509 || a.State != identity.AuthorityActive {
+			continue
+		}
+		var shown []*x509.Certificate
+		for _, der := range slices.Concat([][]byte{a.Cert}, a.Chain, a.Roots, a.Vouched) {
+			if c, err := x509.ParseCertificate(der); err == nil { // the store has checked them
+				shown = append(shown, c)
+			}
+		}
+		trusted := node.PinnedRoots(shown, pin, s.cfg.Now())
+		return slices.ContainsFunc(trusted, func(c *x509.Certificate) bool {
+			return bytes.Equal(c.RawSubjectPublicKeyInfo, a.PublicKey)
+		})
+	}
+	return false
+}
