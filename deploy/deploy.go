@@ -1,5 +1,5 @@
 // Package deploy embeds the Helm chart and renders it as Helm does, for users without Helm and for tests. It contacts
-// no cluster.
+// no cluster by itself.
 //
 // This package is kept working, but is not meant for new programs.
 package deploy
@@ -40,6 +40,16 @@ type Options struct {
 	// guard is false
 	Keep bool
 	Test bool // render only the pod of helm test
+	// Cluster answers the chart's questions, as for helm install. nil: they find nothing, as with helm template.
+	Cluster Cluster
+}
+
+// Cluster is the cluster for which the chart is rendered.
+type Cluster interface {
+	// Has reports whether the cluster serves "GROUP/VERSION", or "GROUP/VERSION/KIND".
+	Has(api string) (bool, error)
+	// Lookup is Helm's function of that name. It must return an empty map for what does not exist.
+	Lookup(apiVersion, kind, namespace, name string) (map[string]any, error)
 }
 
 // chartFile is Chart.yaml, and the template's .Chart.
@@ -240,14 +250,19 @@ type manifest struct {
 // execute renders every template, splits the output into objects, and sorts these as Helm does: by kind, and within one
 // kind as they come in the order of the templates' names.
 func execute(o *Options, chart *chartFile, values map[string]any) ([]manifest, error) {
+	cluster := o.Cluster
+	if cluster == nil {
+		cluster = noCluster{}
+	}
 	t, names, err := parse(chart)
 	if err != nil {
 		return nil, err
 	}
+	t.Funcs(template.FuncMap{"lookup": cluster.Lookup})
 	data := map[string]any{
 		"Values": values, "Chart": chart, "Files": chartFiles{},
 		"Capabilities": map[string]any{
-			"KubeVersion": map[string]any{"Version": o.KubeVersion}, "APIVersions": apiVersions{},
+			"KubeVersion": map[string]any{"Version": o.KubeVersion}, "APIVersions": cluster,
 		},
 		"Release": map[string]any{
 			"Name": o.Release, "Namespace": o.Namespace, "Service": "Helm", "IsInstall": true,
@@ -260,7 +275,10 @@ func execute(o *Options, chart *chartFile, values map[string]any) ([]manifest, e
 			continue
 		}
 		var text strings.Builder
-		if err := t.ExecuteTemplate(&text, name, data); err != nil {
+		err := t.ExecuteTemplate(&text, name, data)
+		if errors.Is(err, identity.ErrUnavailable) { // the cluster is at fault, and not the values
+			return nil, fmt.Errorf("rendering the chart: %w", err)
+		} else if err != nil {
 			return nil, fmt.Errorf("%w: rendering the chart: %v", identity.ErrInvalid, err)
 		}
 		list, err := split(name, text.String())
@@ -292,11 +310,12 @@ func (chartFiles) Glob(pattern string) (map[string]bool, error) {
 	return out, err
 }
 
-// apiVersions is always empty, because no cluster is contacted. The values say which extensions the cluster has.
-type apiVersions struct{}
+// noCluster has nothing. The values then say which extensions the cluster has.
+type noCluster struct{}
 
-// Has is for templates.
-func (apiVersions) Has(string) bool { return false }
+func (noCluster) Has(string) (bool, error) { return false, nil }
+
+func (noCluster) Lookup(_, _, _, _ string) (map[string]any, error) { return map[string]any{}, nil }
 
 // parse reads the templates with the functions that they may use. The names that it returns are sorted.
 func parse(chart *chartFile) (*template.Template, []string, error) {
@@ -311,8 +330,7 @@ func parse(chart *chartFile) (*template.Template, []string, error) {
 		err := yaml.Unmarshal([]byte(text), &out)
 		return out, err
 	}
-	// Like helm template, this asks no cluster and finds nothing.
-	funcs["lookup"] = func(_, _, _, _ string) map[string]any { return map[string]any{} }
+	funcs["lookup"] = noCluster{}.Lookup
 	funcs["include"] = func(name string, data any) (string, error) {
 		var text strings.Builder
 		err := t.ExecuteTemplate(&text, name, data)

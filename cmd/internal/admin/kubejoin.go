@@ -3,14 +3,16 @@ package admin
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
+	"os"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/admin/kubejoin"
@@ -33,17 +35,28 @@ func (b *bothSides) add(cmd *cobra.Command) {
 		"reach the members by kubectl exec in this `context` of kubectl (default as other commands reach them)")
 	f.StringVar(&b.membersNamespace, "members-namespace", "countersign", "with --members-in: the members' namespace")
 	b.dry = dryRun(cmd)
+	f.Bool("strict", false, strictUsage)
+	cmd.Annotations = map[string]string{judgedBy: string(byMember)}
 }
 
 // run connects to the members, and gives f the CA's pin and the registration of that name, which may be nil.
 func (b *bothSides) run(a *admin, cmd *cobra.Command, name string,
 	f func(ctx context.Context, conn *grpc.ClientConn, pin string, old *adminv1.KubeCluster) error) error {
 	b.cluster.Name, b.cluster.Context = name, cmp.Or(b.cluster.Context, name)
-	b.cluster.Kubectl = kubejoin.Kubectl(func(line string) { warn(cmd, line) })
+	var terminal *os.File
+	if cli.IsTerminal(cmd.InOrStdin()) {
+		terminal, _ = cli.File(cmd.InOrStdin())
+	}
+	b.cluster.Kubectl = kubejoin.Kubectl(terminal, func(line string) { warn(cmd, line) })
 	if b.membersIn != "" {
 		if t := &a.target; t.Context != "" || t.Socket != "" || len(t.Members) > 0 {
 			return fmt.Errorf("%w: --members-in, --context, --member and --socket each say where the members are: "+
 				"give one", identity.ErrInvalid)
+		}
+		// The relay's kubectl has no terminal, and only the time of one call.
+		home := kubejoin.Cluster{Context: b.membersIn, Namespace: b.membersNamespace, Kubectl: b.cluster.Kubectl}
+		if err := home.LogIn(cmd.Context()); err != nil {
+			return err
 		}
 		a.target.Relay = []string{
 			"kubectl", "--context=" + b.membersIn, "--namespace=" + b.membersNamespace, "exec", "-i",
@@ -93,11 +106,15 @@ func kubeJoin(a *admin, version string) *cobra.Command {
 	var o kubejoin.Options
 	var v valueFlags
 	var caFile string
+	var wait time.Duration
 	cmd := &cobra.Command{
 		Use: "join NAME", Short: "Install agents in another Kubernetes cluster, and register it",
 		Long: `Give the pods of another Kubernetes cluster their identities. The command installs the agents there with kubectl, and an
 account with which the members watch its pods and follow its token keys. The members keep that account's token sealed,
 and renew it. No member restarts.
+
+The command then waits for the first agent. If none connects, it warns with the likely cause. The join is complete all
+the same, so it exits with 0, even with --strict.
 
 Run it again to repair a join, to change values, or to upgrade the agents. It keeps the values, addresses and default ID
 that you do not give again. --replace takes the API server's address and CA from the kubeconfig anew.`,
@@ -105,6 +122,9 @@ that you do not give again. --replace takes the API server's address and CA from
   countersign kube join edge --members-in hub --server ca.example.org:8443 --api-server https://edge.example.org:6443`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeKube,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if err := checkJoinTimes(cmd, &o, wait); err != nil {
+				return err
+			}
 			if o.Values, err = v.read(cmd.InOrStdin()); err != nil {
 				return err
 			}
@@ -119,7 +139,7 @@ that you do not give again. --replace takes the API server's address and CA from
 			return b.run(a, cmd, args[0],
 				func(ctx context.Context, conn *grpc.ClientConn, pin string, old *adminv1.KubeCluster) error {
 					o.CAPin = pin
-					return b.join(ctx, a, cmd, conn, o, old)
+					return b.join(ctx, a, cmd, conn, o, old, wait)
 				})
 		},
 	}
@@ -138,26 +158,46 @@ that you do not give again. --replace takes the API server's address and CA from
 	f.BoolVar(&o.Replace, "replace", false, "replace a registration of that name that is not a join of this cluster")
 	f.BoolVar(&o.RegisterOnly, "register-only", false,
 		"install nothing: the chart is installed there, with the value joined")
+	f.DurationVar(&wait, "wait", 20*time.Second, "how long to wait for the first agent; 0: not at all")
+	f.DurationVar(&o.TokenLife, "token-ttl", 0,
+		"lifetime of the members' token, and so the longest outage from which the cluster recovers by itself "+
+			"(default 14 days)")
 	cmd.MarkFlagsMutuallyExclusive("default-id", "no-default-id")
 	return cmd
 }
 
+func checkJoinTimes(cmd *cobra.Command, o *kubejoin.Options, wait time.Duration) error {
+	switch {
+	case wait < 0:
+		return fmt.Errorf("%w: --wait %v is negative", identity.ErrInvalid, wait)
+	case !cmd.Flags().Changed("token-ttl"):
+	case o.RegisterOnly:
+		return fmt.Errorf("%w: --token-ttl is a value of the chart, which --register-only does not install: "+
+			"set joinedTokenSeconds there", identity.ErrInvalid)
+	case o.TokenLife < 10*time.Minute || o.TokenLife > 365*24*time.Hour:
+		return fmt.Errorf("%w: --token-ttl %v: want between 10 minutes and 365 days", identity.ErrInvalid, o.TokenLife)
+	}
+	return nil
+}
+
 // join changes the cluster only after the members have said that they would register it.
 func (b *bothSides) join(ctx context.Context, a *admin, cmd *cobra.Command, conn *grpc.ClientConn, o kubejoin.Options,
-	old *adminv1.KubeCluster) error {
+	old *adminv1.KubeCluster, wait time.Duration) error {
 	plan, err := b.cluster.Plan(ctx, o, old)
 	if err != nil {
 		return err
 	}
-	warn(cmd, plan.Warnings...)
 	one, cancel := a.oneCall(ctx)
 	defer cancel()
 	preview, err := adminv1.NewPreviewClient(conn).AddKubeCluster(one, plan.Registration)
-	if err == nil && !o.RegisterOnly {
+	if err != nil {
+		return err
+	}
+	if !o.RegisterOnly {
 		preview.Effects = append(preview.Effects, "its agents would be installed in "+b.where())
 	}
-	if err != nil || *b.dry {
-		return a.printPreview(cmd, preview, err)
+	if stop, err := b.stopAtPreview(a, cmd, preview, plan.Warnings); stop {
+		return err
 	}
 	if err := b.cluster.Install(ctx, plan); err != nil {
 		return err
@@ -173,90 +213,63 @@ func (b *bothSides) join(ctx context.Context, a *admin, cmd *cobra.Command, conn
 		warn(cmd, advice)
 		return err
 	}
+	if !o.RegisterOnly && wait > 0 {
+		stop := cli.Working(cmd.ErrOrStderr(), "waiting for an agent of "+b.cluster.Name)
+		warning := b.cluster.AwaitAgent(ctx, plan, wait, func(ctx context.Context) ([]string, error) {
+			return a.connectedNodes(ctx, conn, b.cluster.Name)
+		})
+		stop()
+		if warning != "" {
+			res.Warnings = append(res.Warnings, warning)
+		}
+	}
 	warn(cmd, res.Warnings...)
 	return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return kubeTable(nil, res) })
 }
 
-func (b *bothSides) where() string {
-	return "namespace " + b.cluster.Namespace + " of the context " + b.cluster.Context
-}
-
-func kubeLeave(a *admin) *cobra.Command {
-	var b bothSides
-	cmd := &cobra.Command{
-		Use: "leave NAME", Short: "Unregister a joined cluster, and remove what kube join has installed there",
-		Long: `Undo countersign kube join. The cluster's pods and agents lose their SVIDs at once, and the members forget their token.
-If the cluster cannot be reached, the command still unregisters it, and says what is left.
-
-A pod with a volume of csi.countersign.io cannot end without its node's agent. While there are such pods, the agents
-stay and the command fails. Delete those pods, and run it again.`,
-		Example: "  countersign kube leave edge --dry-run\n  countersign kube leave edge --members-in hub",
-		Args:    cobra.ExactArgs(1), ValidArgsFunction: a.completeKube,
-		RunE: func(cmd *cobra.Command, args []string) error {
-			return b.run(a, cmd, args[0],
-				func(ctx context.Context, conn *grpc.ClientConn, _ string, old *adminv1.KubeCluster) error {
-					return b.leave(ctx, a, cmd, conn, old)
-				})
-		},
-	}
-	b.add(cmd)
-	return cmd
-}
-
-// leave ends the trust first, because that must not wait for the cluster.
-func (b *bothSides) leave(ctx context.Context, a *admin, cmd *cobra.Command, conn *grpc.ClientConn,
-	old *adminv1.KubeCluster) error {
-	name := &adminv1.NameRequest{Name: b.cluster.Name}
-	if old != nil && old.Kubeconfig != identity.KubeconfigJoined {
-		return fmt.Errorf("%w: kube cluster %s was not joined: unregister it with countersign kube delete",
-			identity.ErrPrecondition, name.Name)
-	}
-	found, unreached := b.cluster.PlanLeave(ctx, old)
-	switch {
-	case errors.Is(unreached, identity.ErrPrecondition), old == nil && unreached != nil:
-		return unreached
-	case old == nil && !found.Installed:
-		return fmt.Errorf("%w: kube cluster %s is not registered, and %s has nothing of a join",
-			identity.ErrNotFound, name.Name, b.where())
-	}
-	one, cancel := a.oneCall(ctx)
+// connectedNodes returns the nodes of a kube cluster whose agents are connected to any member.
+func (a *admin) connectedNodes(ctx context.Context, conn *grpc.ClientConn, cluster string) (nodes []string, _ error) {
+	ctx, cancel := a.oneCall(ctx)
 	defer cancel()
-	preview := &adminv1.PreviewResponse{}
-	var err error
-	if old != nil && *b.dry {
-		preview, err = adminv1.NewPreviewClient(conn).DeleteKubeCluster(one, name)
-	} else if old != nil {
-		err = deleteKubeCluster(one, cmd, conn, name)
-	}
-	if err != nil {
-		return err
-	}
-	var left []string
-	switch {
-	case unreached != nil:
-		left = []string{fmt.Sprintf("the agents and the members' account, if the cluster still exists: "+
-			"run this command again when kubectl reaches it (%v)", unreached)}
-	case found.Foreign:
-		left = []string{"the agents and the members' account, which no join has installed: uninstall the chart"}
-	case !found.Installed:
-		warn(cmd, b.where()+" has nothing of a join: if it is elsewhere, repeat this with --kube-context or -n")
-	case *b.dry:
-		preview.Effects = append(preview.Effects, "its agents would be removed from "+b.where())
-	default:
-		if left, err = b.cluster.Uninstall(ctx, found); err != nil {
-			warn(cmd, "kube cluster "+name.Name+" is no longer registered")
-			return err
+	req := &adminv1.ListRequest{Status: true}
+	for {
+		page, err := adminv1.NewAdminClient(conn).ListAgents(ctx, req)
+		if err != nil {
+			return nil, api.FromStatus(err)
+		}
+		for _, agent := range page.Agents {
+			if agent.KubeCluster == cluster && agent.Connected {
+				nodes = append(nodes, agent.KubeNode)
+			}
+		}
+		if req.PageToken = page.NextPageToken; req.PageToken == "" {
+			return nodes, nil
 		}
 	}
-	if len(left) > 0 {
-		warn(cmd, "left in the context "+b.cluster.Context+": "+strings.Join(left, "; "))
+}
+
+// stopAtPreview ends a dry run, and a change that --strict refuses. own are the warnings about the cluster, of which
+// the members know nothing.
+func (b *bothSides) stopAtPreview(a *admin, cmd *cobra.Command, preview *adminv1.PreviewResponse,
+	own []string) (stop bool, _ error) {
+	preview.NamedWarnings = warningsOf(preview)
+	for _, text := range own {
+		preview.Warnings = append(preview.Warnings, text)
+		preview.NamedWarnings = append(preview.NamedWarnings, &adminv1.Warning{Text: text, Blocks: true})
 	}
 	if *b.dry {
-		return a.printPreview(cmd, preview, nil)
+		return true, a.printPreview(cmd, preview, nil)
 	}
-	return a.printIfJSON(cmd, struct {
-		Left []string `json:"left"`
-	}{append([]string{}, left...)})
+	if n := blocking(preview); n > 0 && callsStrictly(cmd) {
+		warn(cmd, preview.Warnings...)
+		return true, refusedByStrict(n)
+	}
+	warn(cmd, own...)
+	return false, nil
+}
+
+func (b *bothSides) where() string {
+	return "namespace " + b.cluster.Namespace + " of the context " + b.cluster.Context
 }
 
 // kubeRelay is what --members-in runs in a member's pod. Commands of other releases run it too, so its name stays.

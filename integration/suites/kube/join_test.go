@@ -29,7 +29,7 @@ func TestKubeJoin(t *testing.T) {
 	m := k.Terminal()
 	m.Env = append(m.Env, "COUNTERSIGN_ADMIN_SOCKET="+w.Members[0].Socket)
 	const (
-		join  = "countersign kube join kube --kube-context test"
+		join  = "countersign kube join kube --kube-context test --wait 0"
 		leave = "countersign kube leave kube --kube-context test"
 		made  = "kubectl get -n countersign -o name -l countersign.io/joined-as " +
 			"daemonsets,configmaps,serviceaccounts,roles,rolebindings,clusterroles,clusterrolebindings,csidrivers"
@@ -121,8 +121,11 @@ func TestKubeJoin(t *testing.T) {
 	})
 	has(old, oldID)
 	m.OK(join)
-	w.Eventually("the cluster is ready", func() error {
-		_, _, err := m.Run("countersign kube show kube | grep 'ready$'")
+	w.Eventually("the cluster lacks only agents", func() error {
+		out, _, err := m.Run("countersign kube show kube")
+		if err == nil && !strings.HasSuffix(strings.TrimSpace(out), "nothing new: no agent of it has connected") {
+			err = fmt.Errorf("it shows %s", out)
+		}
 		return err
 	})
 	seesLabelsAndEnds()
@@ -131,11 +134,20 @@ func TestKubeJoin(t *testing.T) {
 	m.OK(`echo '{apiVersion: v1, kind: Pod, metadata: {name: user, namespace: shop}, spec: {serviceAccountName: web,
 		containers: [{name: c, image: none}], volumes: [{name: v, csi: {driver: csi.countersign.io}}]}}' |
 		sed '1i---' | kubectl create -f -`)
-	fails(leave, "shop/user")
-	if out := m.OK(made); !strings.Contains(out, "daemonset") || strings.Contains(out, "countersign-joined") {
-		t.Errorf("while a pod has a volume, the agents must stay and the account go:\n%s", out)
+	before := m.OK(made)
+	fails(leave+" --dry-run", "shop/user")
+	fails(leave, "is still trusted: countersign kube delete kube")
+	fails(leave+" --force --strict", "--strict refuses")
+	if out := m.OK("countersign kube show kube >/dev/null && " + made); out != before {
+		t.Errorf("after refusals there are:\n%s\nwant:\n%s", out, before)
+	}
+	if out := m.OK(leave + " --force && " + made); out != "" {
+		t.Errorf("after leaving by force there are:\n%s", out)
 	}
 	fails("countersign kube show kube", "not found")
+	m.OK(first)
+	m.OK("countersign kube delete kube")
+	fails(leave, "is not registered")
 	k.Must(http.MethodDelete, "/api/v1/namespaces/shop/pods/user", nil, nil)
 	if out := m.OK(leave + " && " + made); out != "" {
 		t.Errorf("after leaving there are:\n%s", out)

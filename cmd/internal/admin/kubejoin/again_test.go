@@ -52,7 +52,7 @@ func newCA(t *testing.T) string {
 
 func kubeconfig(server, ca string) map[string]string {
 	raw, _ := json.Marshal(endpoint{Server: server, CA: []byte(ca)})
-	return map[string]string{"config view": string(raw), "get serviceaccount": account}
+	return map[string]string{"config view --minify --flatten": string(raw), "get serviceaccount": account}
 }
 
 func TestOtherNamespacesAreSeen(t *testing.T) {

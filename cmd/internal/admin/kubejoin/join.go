@@ -29,6 +29,8 @@ type Options struct {
 	APIServer, APIServerName string
 	CA                       []byte
 
+	TokenLife time.Duration // of the members' token; it replaces the value joinedTokenSeconds
+
 	DefaultID    string
 	NoDefaultID  bool
 	Replace      bool // a registration of that name need not be a join of this cluster
@@ -42,6 +44,8 @@ type Plan struct {
 	Warnings     []string
 	objects      []byte        // none with RegisterOnly
 	wait         time.Duration // before they are applied
+	hadAgents    bool
+	servers      []string // of the agents
 }
 
 // tokenCache is longer than the ten seconds for which an API server remembers that a token was valid. In that time, a
@@ -58,7 +62,7 @@ func (c *Cluster) Plan(ctx context.Context, o Options, old *adminv1.KubeCluster)
 	if err != nil {
 		return nil, err
 	}
-	p := &Plan{Registration: k}
+	p := &Plan{Registration: k, hadAgents: found.agents}
 	values := deploy.Merge(found.values, o.Values)
 	if audience, _ := values["audience"].(string); audience != "" {
 		k.Audience = audience
@@ -75,7 +79,7 @@ func (c *Cluster) Plan(ctx context.Context, o Options, old *adminv1.KubeCluster)
 			identity.ErrPrecondition, c.Context)
 	}
 	if old != nil {
-		there, err := c.run(ctx, nil, "get", "serviceaccount", account, "--ignore-not-found", "-oname", readTimeout)
+		there, err := c.ask(ctx, "get", "serviceaccount", account, "--ignore-not-found", "-oname")
 		if err != nil {
 			return nil, err
 		}
@@ -89,12 +93,16 @@ func (c *Cluster) Plan(ctx context.Context, o Options, old *adminv1.KubeCluster)
 // registration keeps what the options do not change of old.
 func (c *Cluster) registration(ctx context.Context, o *Options, old *adminv1.KubeCluster,
 	found installation) (*adminv1.KubeCluster, error) {
-	api, err := c.endpoint(ctx)
-	if err != nil {
-		return nil, err
+	api := c.api
+	// A proxy's CA does not verify the API server behind it.
+	if pathOf(api.Server) != "" && o.APIServer != "" && pathOf(o.APIServer) == "" && len(o.CA) == 0 {
+		var err error
+		if o.CA, err = c.ownCA(ctx); err != nil {
+			return nil, err
+		}
 	}
 	var discovery struct{ Issuer string }
-	if err := c.read(ctx, &discovery, "get", "--raw=/.well-known/openid-configuration"); err != nil {
+	if err := c.readPath(ctx, &discovery, "/.well-known/openid-configuration"); err != nil {
 		return nil, err
 	}
 	keys, _, err := pubkeys.Keys{CA: api.CA}.Accept()
@@ -152,21 +160,25 @@ func (c *Cluster) render(ctx context.Context, p *Plan, o *Options, values map[st
 		values = deploy.Merge(values, map[string]any{"agent": map[string]any{"servers": servers}})
 	}
 	agent, _ := values["agent"].(map[string]any)
-	if servers, _ := agent["servers"].([]any); len(servers) == 0 {
+	servers, _ := agent["servers"].([]any)
+	for _, s := range servers {
+		p.servers = append(p.servers, fmt.Sprint(s))
+	}
+	if len(servers) == 0 {
 		return fmt.Errorf("%w: --server is needed: the HOST:PORT at which the cluster's nodes reach the members",
 			identity.ErrInvalid)
+	}
+	if o.TokenLife != 0 {
+		values = deploy.Merge(values, map[string]any{"joinedTokenSeconds": float64(o.TokenLife / time.Second)})
 	}
 	kept, err := yaml.Marshal(values)
 	if err != nil {
 		return fmt.Errorf("encoding the values: %w", err)
 	}
-	var version struct{ GitVersion string }
-	if err := c.read(ctx, &version, "get", "--raw=/version"); err != nil {
-		return err
-	}
 	chart := deploy.Options{
-		Namespace: c.Namespace, KubeVersion: version.GitVersion, AppVersion: o.AppVersion,
-		CRDs: enabled(values, "controller"),
+		Namespace: c.Namespace, KubeVersion: c.version, AppVersion: o.AppVersion,
+		CRDs:    enabled(values, "controller"),
+		Cluster: &chartQuestions{ctx: ctx, cluster: c, objects: map[[4]string]map[string]any{}},
 		Values: deploy.Merge(values, map[string]any{
 			"trustDomain": c.TrustDomain, "cluster": c.Name, "audience": p.Registration.Audience, "joined": true,
 			"namespaceOverride": "", "members": map[string]any{"enabled": false},
@@ -180,7 +192,7 @@ func (c *Cluster) render(ctx context.Context, p *Plan, o *Options, values map[st
 	if err != nil {
 		return err
 	}
-	namespace, err := c.run(ctx, nil, "get", "namespace", c.Namespace, "--ignore-not-found", "-oname", readTimeout)
+	namespace, err := c.ask(ctx, "get", "namespace", c.Namespace, "--ignore-not-found", "-oname")
 	if err != nil {
 		return err
 	}
@@ -199,7 +211,21 @@ func (c *Cluster) render(ctx context.Context, p *Plan, o *Options, values map[st
 		return fmt.Errorf("encoding the values: %w", err)
 	}
 	p.objects, p.Warnings = slices.Concat(p.objects, []byte("---\n"), record, rendered), deploy.Warnings(chart)
+	p.Warnings = append(p.Warnings, withoutEffect(values)...)
 	return nil
+}
+
+// withoutEffect warns of the values that only the members' own cluster follows.
+func withoutEffect(values map[string]any) (warnings []string) {
+	if values["podCertificates"] == true {
+		warnings = append(warnings, "podCertificates has no effect in a joined cluster: give its pods the CSI volume")
+	}
+	bundle, _ := values["bundle"].(map[string]any)
+	if selector, _ := bundle["namespaces"].(string); selector != "" {
+		warnings = append(warnings, "bundle.namespaces has no effect in a joined cluster: give its sidecars and jobs "+
+			"the pin (docs/kubernetes/pods.md#in-a-joined-cluster)")
+	}
+	return warnings
 }
 
 func enabled(values map[string]any, part string) bool {
@@ -214,7 +240,7 @@ func (c *Cluster) Install(ctx context.Context, p *Plan) error {
 		return ctx.Err()
 	}
 	if len(p.objects) > 0 {
-		applied, err := c.run(ctx, p.objects, "apply", "--filename=-", "--output=name")
+		applied, err := c.run(ctx, p.objects, "apply", "--output=name")
 		if err == nil {
 			err = c.prune(ctx, strings.Fields(string(applied)))
 		}
@@ -222,7 +248,7 @@ func (c *Cluster) Install(ctx context.Context, p *Plan) error {
 			return err
 		}
 	}
-	token, err := c.run(ctx, nil, "create", "token", account, "--duration=10m", readTimeout)
+	token, err := c.ask(ctx, "create", "token", account, "--duration=10m")
 	if err != nil {
 		return fmt.Errorf("getting a token of the account that the chart's value joined makes: %w", err)
 	}
@@ -236,8 +262,7 @@ func (c *Cluster) prune(ctx context.Context, applied []string) error {
 	if err != nil {
 		return err
 	}
-	made, err := c.run(ctx, nil, "get", strings.Join(all, ","), "--selector="+label+"="+c.Name, "--output=name",
-		readTimeout)
+	made, err := c.ask(ctx, "get", strings.Join(all, ","), "--selector="+label+"="+c.Name, "--output=name")
 	if err != nil {
 		return err
 	}

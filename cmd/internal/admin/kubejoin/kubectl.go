@@ -7,7 +7,9 @@ import (
 	"context"
 	"crypto/x509"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"os"
 	"os/exec"
 	"slices"
 	"strings"
@@ -31,8 +33,6 @@ const (
 	agents, valuesMap = "countersign-agent", "countersign-join"
 	// members names the members' ClusterRoleBinding, and rootCA the ConfigMap in which a cluster publishes its CA.
 	members, rootCA = "countersign-members", "kube-root-ca.crt"
-	// readTimeout keeps a cluster that is gone from holding up a command.
-	readTimeout = "--request-timeout=15s"
 )
 
 // Cluster is the kube cluster that joins or leaves.
@@ -41,17 +41,34 @@ type Cluster struct {
 	TrustDomain string
 	Context     string // of kubectl
 	Namespace   string
-	// Kubectl runs kubectl and returns its standard output.
-	Kubectl func(ctx context.Context, stdin []byte, args ...string) ([]byte, error)
+	// Kubectl runs kubectl and returns its standard output. If there are objects, it passes them with --filename.
+	Kubectl func(ctx context.Context, objects []byte, args ...string) ([]byte, error)
+
+	// connect sets these.
+	api       endpoint
+	hasPlugin bool   // a program logs in
+	version   string // of Kubernetes
 }
 
-// Kubectl returns a Cluster.Kubectl that runs the program on the PATH. warn gets what a run writes to standard error,
-// unless it fails at once: a login plugin may be waiting for the user to read that.
-func Kubectl(warn func(string)) func(context.Context, []byte, ...string) ([]byte, error) {
-	return func(ctx context.Context, stdin []byte, args ...string) ([]byte, error) {
+// Kubectl returns a Cluster.Kubectl that runs the program on the PATH. Its standard input is the terminal, if that is
+// not nil, so that a login plugin can ask there. warn gets what a run writes to standard error, unless it fails at
+// once: the plugin may be waiting for the user to read that.
+func Kubectl(terminal *os.File, warn func(string)) func(context.Context, []byte, ...string) ([]byte, error) {
+	return func(ctx context.Context, objects []byte, args ...string) ([]byte, error) {
+		if objects != nil {
+			name, err := writeTemporary(objects)
+			if err != nil {
+				return nil, fmt.Errorf("writing the objects for kubectl: %w", err)
+			}
+			defer os.Remove(name)
+			args = append(slices.Clip(args), "--filename="+name)
+		}
 		cmd := exec.CommandContext(ctx, "kubectl", args...)
 		said := &remarks{warn: warn}
-		cmd.Stdin, cmd.Stderr, cmd.WaitDelay = bytes.NewReader(stdin), said, time.Second
+		cmd.Stderr, cmd.WaitDelay = said, time.Second
+		if terminal != nil {
+			cmd.Stdin = terminal
+		}
 		out, err := cmd.Output()
 		if err != nil {
 			return nil, fmt.Errorf("%w: kubectl %s: %v: %.2000s", identity.ErrUnavailable, strings.Join(args, " "), err,
@@ -60,6 +77,19 @@ func Kubectl(warn func(string)) func(context.Context, []byte, ...string) ([]byte
 		said.show()
 		return out, nil
 	}
+}
+
+// writeTemporary returns the name of a new file that only this user can read.
+func writeTemporary(content []byte) (string, error) {
+	f, err := os.CreateTemp("", "countersign-join-*.yaml")
+	if err != nil {
+		return "", err
+	}
+	_, err = f.Write(content)
+	if err = errors.Join(err, f.Close()); err != nil {
+		return "", errors.Join(err, os.Remove(f.Name()))
+	}
+	return f.Name(), nil
 }
 
 // remarks holds kubectl's standard error for a moment, so that the reason of a failure is only in its error.
@@ -101,13 +131,14 @@ func (r *remarks) take() string {
 	return strings.TrimSpace(string(r.all))
 }
 
-func (c *Cluster) run(ctx context.Context, stdin []byte, args ...string) ([]byte, error) {
-	return c.Kubectl(ctx, stdin, append([]string{"--context=" + c.Context, "--namespace=" + c.Namespace}, args...)...)
+func (c *Cluster) run(ctx context.Context, objects []byte, args ...string) ([]byte, error) {
+	return c.Kubectl(ctx, objects,
+		append([]string{"--context=" + c.Context, "--namespace=" + c.Namespace}, args...)...)
 }
 
 // read decodes the JSON that kubectl prints. If it prints nothing, out stays as it is.
 func (c *Cluster) read(ctx context.Context, out any, args ...string) error {
-	raw, err := c.run(ctx, nil, append(args, readTimeout)...)
+	raw, err := c.ask(ctx, args...)
 	if err != nil || len(bytes.TrimSpace(raw)) == 0 {
 		return err
 	}
@@ -116,19 +147,6 @@ func (c *Cluster) read(ctx context.Context, out any, args ...string) error {
 			err)
 	}
 	return nil
-}
-
-// endpoint is what the kubeconfig says of the API server.
-type endpoint struct {
-	Server   string `json:"server"`
-	Name     string `json:"tls-server-name"`
-	CA       []byte `json:"certificate-authority-data"`
-	Insecure bool   `json:"insecure-skip-tls-verify"`
-}
-
-func (c *Cluster) endpoint(ctx context.Context) (api endpoint, _ error) {
-	err := c.read(ctx, &api, "config", "view", "--minify", "--flatten", "--output=jsonpath={.clusters[0].cluster}")
-	return api, err
 }
 
 // shareCA reports whether two CA files have a certificate in common.
@@ -184,6 +202,9 @@ func (c *Cluster) inspectBindings(ctx context.Context) (bound bool, _ error) {
 // inspect refuses a cluster that has members, or agents under another name or in another namespace. Its error then
 // wraps ErrPrecondition.
 func (c *Cluster) inspect(ctx context.Context) (found installation, err error) {
+	if err := c.connect(ctx); err != nil {
+		return found, err
+	}
 	if found.bound, err = c.inspectBindings(ctx); err != nil {
 		return found, err
 	}

@@ -32,12 +32,20 @@ func clusterWith(t *testing.T, maps map[string]string) *Cluster {
 			case "get configmaps":
 				return json.Marshal(map[string]any{"items": items})
 			case "config view":
+				if !slices.Contains(args, "--flatten") { // the login plugin
+					return nil, nil
+				}
 				return []byte(`{"server": "https://127.0.0.1:6443"}`), nil
 			case "get --raw=/.well-known/openid-configuration":
 				return []byte(`{"issuer": "new"}`), nil
 			case "get --raw=/version":
 				return []byte(`{"gitVersion": "v1.34.1-eks-113cf36"}`), nil
-			case "get namespace", "get clusterrolebindings", "get serviceaccount":
+			case "get namespace", "get clusterrolebindings", "get serviceaccount", "api-versions " + readTimeout,
+				"get ConfigMap", "get Namespace", "get Service", "get pods", "get customresourcedefinitions",
+				"get MutatingWebhookConfiguration.v1.admissionregistration.k8s.io":
+				return nil, nil
+			}
+			if slices.Contains(args, "--dry-run=server") {
 				return nil, nil
 			}
 			t.Errorf("a plan runs kubectl %q", args)
@@ -82,7 +90,7 @@ func TestPlanKeepsWhatIsNotGiven(t *testing.T) {
 			t.Fatal(err)
 		}
 		if k := p.Registration; k.ApiServer != server || !k.NoDefaultId || k.Issuer != "new" ||
-			slices.Contains(k.OtherIssuers, "old") == replace || strings.Count(string(p.objects), "kept.test:1") != 2 {
+			slices.Contains(k.OtherIssuers, "old") == replace || strings.Count(string(p.objects), "kept.test:1") != 3 {
 			t.Errorf("replace %v: %v", replace, k)
 		}
 	}

@@ -24,33 +24,78 @@ var (
 	}
 )
 
+// maxNamed is how many pods or namespaces a message names.
+const maxNamed = 20
+
 // Departure is what leaving would find in the cluster.
 type Departure struct {
 	// Installed says that a join has installed the agents, and Foreign that somebody else has.
 	Installed, Foreign bool
-	values             map[string]any
+	// Pods have the agents' volume, and are not the join's own.
+	Pods     []string
+	Warnings []string
+	values   map[string]any
 }
 
-// PlanLeave reads the cluster. Its error wraps ErrPrecondition if the context is another cluster's, and otherwise
-// ErrUnavailable. old is the registration of that name, or nil.
+// PlanLeave reads the cluster, and tries the deletions without making them. Its error wraps ErrPrecondition if the
+// context is another cluster's, and otherwise ErrUnavailable. old is the registration of that name, or nil.
 func (c *Cluster) PlanLeave(ctx context.Context, old *adminv1.KubeCluster) (Departure, error) {
 	found, err := c.inspect(ctx)
 	if err == nil && old != nil {
-		err = c.checkRegistered(ctx, old, found)
+		err = c.checkRegistered(old, found)
 	}
-	return Departure{
+	d := Departure{
 		Installed: found.values != nil || found.bound && !found.agents,
 		Foreign:   found.agents && found.values == nil, values: found.values,
-	}, err
+	}
+	if err != nil || !d.Installed {
+		return d, err
+	}
+	if d.Pods, err = c.podsWithVolume(ctx, d); err != nil {
+		return d, err
+	}
+	if enabled(d.values, "mesh") {
+		if d.Warnings, err = c.warnOfStrictNamespaces(ctx); err != nil {
+			return d, err
+		}
+	}
+	all, _, err := c.kindsHere(ctx)
+	if err == nil {
+		_, err = c.ask(ctx, "delete", strings.Join(append(all, "namespaces"), ","), "--selector="+label+"="+c.Name,
+			"--dry-run=server")
+	}
+	return d, err
+}
+
+func (c *Cluster) warnOfStrictNamespaces(ctx context.Context) ([]string, error) {
+	out, err := c.ask(ctx, "get", "namespaces", "--selector=countersign.io/mesh=strict",
+		"--output=jsonpath={.items[*].metadata.name}")
+	if names := strings.Fields(string(out)); len(names) > 0 {
+		return []string{"without the webhook, new pods of the strict namespaces get no proxy and accept plaintext: " +
+			nameSome(names)}, err
+	}
+	return nil, err
+}
+
+func nameSome(names []string) string {
+	if len(names) > maxNamed {
+		return fmt.Sprintf("%s, and %d more", strings.Join(names[:maxNamed], ", "), len(names)-maxNamed)
+	}
+	return strings.Join(names, ", ")
+}
+
+// DescribePods says why these pods are an obstacle.
+func DescribePods(pods []string) string {
+	return "pods have the agents' volume, and cannot end without them (" + nameSome(pods) + ")"
 }
 
 // checkRegistered refuses a context that has neither the registration's address nor its CA. Its agents may have the
 // name all the same, if another cluster has replaced it.
-func (c *Cluster) checkRegistered(ctx context.Context, old *adminv1.KubeCluster, found installation) error {
-	api, err := c.endpoint(ctx)
-	if err != nil || api.Server == old.ApiServer || len(old.CaPem) == 0 || len(api.CA)+len(found.rootCA) == 0 ||
+func (c *Cluster) checkRegistered(old *adminv1.KubeCluster, found installation) error {
+	api := c.api
+	if api.Server == old.ApiServer || len(old.CaPem) == 0 || len(api.CA)+len(found.rootCA) == 0 ||
 		shareCA(api.CA, old.CaPem) || shareCA(found.rootCA, old.CaPem) {
-		return err
+		return nil
 	}
 	return fmt.Errorf("%w: kube cluster %s is at %s, and the context %s has another address and another CA: "+
 		"check --kube-context. If it is that cluster, run countersign kube delete %[2]s, and then this command",
@@ -59,7 +104,7 @@ func (c *Cluster) checkRegistered(ctx context.Context, old *adminv1.KubeCluster,
 
 // kindsHere returns the chart's kinds that the cluster knows, and the names of its CustomResourceDefinitions.
 func (c *Cluster) kindsHere(ctx context.Context) (all []string, definitions string, _ error) {
-	out, err := c.run(ctx, nil, "get", "customresourcedefinitions", "-oname", readTimeout)
+	out, err := c.ask(ctx, "get", "customresourcedefinitions", "-oname")
 	all, definitions = slices.Clone(kinds), string(out)
 	for _, kind := range monitoringKinds {
 		if strings.Contains(definitions, "/"+kind+"\n") {
@@ -69,9 +114,9 @@ func (c *Cluster) kindsHere(ctx context.Context) (all []string, definitions stri
 	return all, definitions, err
 }
 
-// Uninstall deletes what joins have made, and says what else is left. The agents stay while a pod has their volume,
-// because the kubelet could not finish deleting it. That is an error, after which Uninstall can be repeated.
-func (c *Cluster) Uninstall(ctx context.Context, d Departure) (left []string, _ error) {
+// Uninstall deletes what joins have made, and says what else is left. Without force, the agents stay while a pod has
+// their volume, because the kubelet could not finish deleting it. After any error, Uninstall can be repeated.
+func (c *Cluster) Uninstall(ctx context.Context, d Departure, force bool) (left []string, _ error) {
 	all, definitions, err := c.kindsHere(ctx)
 	if err != nil {
 		return nil, err
@@ -93,8 +138,10 @@ func (c *Cluster) Uninstall(ctx context.Context, d Departure) (left []string, _ 
 	if err := remove(all, ours+",app.kubernetes.io/name!="+agents); err != nil {
 		return nil, err
 	}
-	if err := c.checkNoVolumes(ctx, d); err != nil {
-		return nil, err
+	if !force {
+		if err := c.checkNoVolumes(ctx, d); err != nil {
+			return nil, err
+		}
 	}
 	// The ConfigMaps go last: a repetition knows by them that something is left.
 	rest := slices.DeleteFunc(all, func(kind string) bool { return kind == "configmaps" })
@@ -104,7 +151,7 @@ func (c *Cluster) Uninstall(ctx context.Context, d Departure) (left []string, _ 
 	if err := remove([]string{"namespaces", "configmaps"}, ours); err != nil {
 		return nil, err
 	}
-	namespace, err := c.run(ctx, nil, "get", "namespace", c.Namespace, "--ignore-not-found", "-oname", readTimeout)
+	namespace, err := c.ask(ctx, "get", "namespace", c.Namespace, "--ignore-not-found", "-oname")
 	if len(namespace) > 0 {
 		left = append(left, "the namespace "+c.Namespace+", which was there before")
 	}
@@ -114,26 +161,32 @@ func (c *Cluster) Uninstall(ctx context.Context, d Departure) (left []string, _ 
 	return left, err
 }
 
-func (c *Cluster) checkNoVolumes(ctx context.Context, d Departure) error {
-	out, err := c.run(ctx, nil, "get", "pods", "--all-namespaces",
+// podsWithVolume leaves out the pods of the chart, which Uninstall deletes before the agents.
+func (c *Cluster) podsWithVolume(ctx context.Context, d Departure) (pods []string, _ error) {
+	out, err := c.ask(ctx, "get", "pods", "--all-namespaces",
 		"--field-selector=status.phase!=Succeeded,status.phase!=Failed",
 		`--output=jsonpath={range .items[*]}{.metadata.namespace}/{.metadata.name} `+
-			`{.spec.volumes[*].csi.driver}{"\n"}{end}`)
-	if err != nil {
-		return err
-	}
-	var pods []string
+			`{.metadata.namespace}/{.spec.serviceAccountName} {.spec.volumes[*].csi.driver}{"\n"}{end}`)
+	own := []string{c.Namespace + "/countersign-controller", c.Namespace + "/countersign-gateway"}
 	for line := range strings.Lines(string(out)) {
 		words := strings.Fields(line)
-		if slices.Contains(words, "csi.countersign.io") ||
-			enabled(d.values, "spire") && slices.Contains(words, "csi.spiffe.io") {
+		if len(words) < 3 || slices.Contains(own, words[1]) {
+			continue
+		}
+		forSPIRE := enabled(d.values, "spire") && slices.Contains(words[2:], "csi.spiffe.io")
+		if forSPIRE || slices.Contains(words[2:], "csi.countersign.io") {
 			pods = append(pods, words[0])
 		}
 	}
-	if len(pods) == 0 {
-		return nil
+	return pods, err
+}
+
+// checkNoVolumes finds the pods that were created since PlanLeave.
+func (c *Cluster) checkNoVolumes(ctx context.Context, d Departure) error {
+	pods, err := c.podsWithVolume(ctx, d)
+	if err != nil || len(pods) == 0 {
+		return err
 	}
-	return fmt.Errorf("%w: its agents are left, because %d pods have their volume and could not end without them "+
-		"(%s): delete those pods, and run this command again", identity.ErrPrecondition, len(pods),
-		strings.Join(pods[:min(len(pods), 5)], ", "))
+	return fmt.Errorf("%w: its agents are left, because new %s: delete those pods", identity.ErrPrecondition,
+		DescribePods(pods))
 }

@@ -1,0 +1,110 @@
+package kubejoin
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+
+	"countersign.io/countersign/identity"
+)
+
+const (
+	// readTimeout keeps a cluster that is gone from holding up a command.
+	readTimeout = "--request-timeout=15s"
+	// loginTimeout replaces it where a plugin logs in, because kubectl counts the person's time as the request's.
+	loginTimeout = "--request-timeout=5m"
+)
+
+// ErrUnreachable is wrapped if kubectl gets no answer from the cluster, which may be gone.
+var ErrUnreachable = errors.New("kubectl does not reach the cluster")
+
+// endpoint is what the kubeconfig says of the API server.
+type endpoint struct {
+	Server   string `json:"server"`
+	Name     string `json:"tls-server-name"`
+	CA       []byte `json:"certificate-authority-data"`
+	Insecure bool   `json:"insecure-skip-tls-verify"`
+}
+
+// pathOf returns the path below which a proxy serves an API server, such as Rancher's /k8s/clusters/ID.
+func pathOf(server string) string {
+	u, err := url.Parse(server)
+	if err != nil {
+		return ""
+	}
+	return strings.TrimSuffix(u.EscapedPath(), "/")
+}
+
+// LogIn runs the context's login plugin, if it has one. It is for a later kubectl that has no terminal.
+func (c *Cluster) LogIn(ctx context.Context) error {
+	if err := c.readKubeconfig(ctx); err != nil || !c.hasPlugin {
+		return err
+	}
+	return c.askVersion(ctx)
+}
+
+// connect reads the kubeconfig and makes the first request. Unless the login fails, its error wraps ErrUnreachable.
+func (c *Cluster) connect(ctx context.Context) error {
+	err := c.readKubeconfig(ctx)
+	if err == nil {
+		err = c.askVersion(ctx)
+	}
+	if err == nil || isLoginFailure(err) {
+		return err
+	}
+	return fmt.Errorf("%w: %w", ErrUnreachable, err)
+}
+
+// isLoginFailure goes by kubectl's words, because all of its failures have the same exit code.
+func isLoginFailure(err error) bool {
+	return slices.ContainsFunc([]string{"getting credentials", "must be logged in"}, func(words string) bool {
+		return strings.Contains(err.Error(), words)
+	})
+}
+
+func (c *Cluster) readKubeconfig(ctx context.Context) error {
+	plugin, err := c.run(ctx, nil, "config", "view", "--minify", "--output=jsonpath={.users[*].user.exec.command}")
+	if err != nil {
+		return err
+	}
+	c.hasPlugin = len(bytes.TrimSpace(plugin)) > 0
+	return c.read(ctx, &c.api, "config", "view", "--minify", "--flatten", "--output=jsonpath={.clusters[0].cluster}")
+}
+
+// askVersion makes one request, where any other command of kubectl would repeat its discovery several times.
+func (c *Cluster) askVersion(ctx context.Context) error {
+	var version struct{ GitVersion string }
+	err := c.readPath(ctx, &version, "/version")
+	c.version = version.GitVersion
+	return err
+}
+
+// readPath decodes what the API server has at a path. kubectl get --raw drops the path of the server's URL.
+func (c *Cluster) readPath(ctx context.Context, out any, path string) error {
+	return c.read(ctx, out, "get", "--raw="+pathOf(c.api.Server)+path)
+}
+
+// ask is run for a command that waits for nothing but the API server.
+func (c *Cluster) ask(ctx context.Context, args ...string) ([]byte, error) {
+	timeout := readTimeout
+	if c.hasPlugin {
+		timeout = loginTimeout
+	}
+	return c.run(ctx, nil, append(args, timeout)...)
+}
+
+// ownCA returns the CA that the cluster publishes to its pods.
+func (c *Cluster) ownCA(ctx context.Context) ([]byte, error) {
+	var published struct{ Data map[string]string }
+	err := c.read(ctx, &published, "get", "configmap", rootCA, "--namespace=default", "--ignore-not-found",
+		"--output=json")
+	if err == nil && published.Data["ca.crt"] == "" {
+		err = fmt.Errorf("%w: the context %s is a proxy's, so it lacks the CA of --api-server: give that with --ca-file",
+			identity.ErrInvalid, c.Context)
+	}
+	return []byte(published.Data["ca.crt"]), err
+}

@@ -1,0 +1,137 @@
+package admin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/kubejoin"
+	"countersign.io/countersign/identity"
+)
+
+func kubeLeave(a *admin) *cobra.Command {
+	var b bothSides
+	var force bool
+	cmd := &cobra.Command{
+		Use: "leave NAME", Short: "Unregister a joined cluster, and remove what kube join has installed there",
+		Long: `Undo countersign kube join. The cluster's pods and agents lose their SVIDs at once, and the members forget their token.
+If the cluster cannot be reached, the command still unregisters it, and says what is left.
+
+A pod with a volume of csi.countersign.io cannot end without its node's agent. While there are such pods, the command
+names them and changes nothing. Delete them first, or add --force. To end the trust in a cluster without waiting for
+anything, run countersign kube delete.`,
+		Example: "  countersign kube leave edge --dry-run\n  countersign kube leave edge --members-in hub",
+		Args:    cobra.ExactArgs(1), ValidArgsFunction: a.completeKube,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return b.run(a, cmd, args[0],
+				func(ctx context.Context, conn *grpc.ClientConn, _ string, old *adminv1.KubeCluster) error {
+					return b.leave(ctx, a, cmd, conn, old, force)
+				})
+		},
+	}
+	b.add(cmd)
+	cmd.Flags().BoolVar(&force, "force", false,
+		"leave even if pods have the agents' volume, or if your login there does not let you remove the agents")
+	return cmd
+}
+
+// departure is what leaving will do in the cluster.
+type departure struct {
+	kubejoin.Departure
+	uninstall bool
+	left      []string // what stays although it should go
+}
+
+// leave checks all that it can, then ends the trust, and then cleans up.
+func (b *bothSides) leave(ctx context.Context, a *admin, cmd *cobra.Command, conn *grpc.ClientConn,
+	old *adminv1.KubeCluster, force bool) error {
+	name := &adminv1.NameRequest{Name: b.cluster.Name}
+	d, err := b.planLeave(ctx, old, force)
+	if err != nil {
+		return err
+	}
+	one, cancel := a.oneCall(ctx)
+	defer cancel()
+	preview := &adminv1.PreviewResponse{}
+	if old != nil && (*b.dry || callsStrictly(cmd)) {
+		if preview, err = adminv1.NewPreviewClient(conn).DeleteKubeCluster(one, name); err != nil {
+			return err
+		}
+	}
+	if d.uninstall {
+		preview.Effects = append(preview.Effects, "its agents would be removed from "+b.where())
+	}
+	if stop, err := b.stopAtPreview(a, cmd, preview, append(d.Warnings, b.describeLeft(d.left)...)); stop {
+		return err
+	}
+	if old != nil {
+		if err := deleteKubeCluster(one, cmd, conn, name); err != nil {
+			return err
+		}
+	}
+	if d.uninstall {
+		if d.left, err = b.cluster.Uninstall(ctx, d.Departure, force); err != nil {
+			warn(cmd, "kube cluster "+name.Name+" is no longer registered: run this command again to remove the rest")
+			return err
+		}
+		warn(cmd, b.describeLeft(d.left)...)
+	}
+	return a.printIfJSON(cmd, struct {
+		Left []string `json:"left"`
+	}{append([]string{}, d.left...)})
+}
+
+// planLeave changes nothing.
+func (b *bothSides) planLeave(ctx context.Context, old *adminv1.KubeCluster, force bool) (d departure, err error) {
+	name := b.cluster.Name
+	if old != nil && old.Kubeconfig != identity.KubeconfigJoined {
+		return d, fmt.Errorf("%w: kube cluster %s was not joined: unregister it with countersign kube delete",
+			identity.ErrPrecondition, name)
+	}
+	refuse := func(why error, todo string) error {
+		state := "kube cluster " + name + " is not registered"
+		if old != nil {
+			state = "kube cluster " + name + " is still trusted: countersign kube delete " + name + " ends that at once"
+		}
+		return fmt.Errorf("%w: %s. Nothing was changed, and %s", why, todo, state)
+	}
+	d.Departure, err = b.cluster.PlanLeave(ctx, old)
+	switch {
+	case err != nil && (old == nil || errors.Is(err, identity.ErrPrecondition)):
+		return d, err
+	case errors.Is(err, kubejoin.ErrUnreachable), err != nil && force:
+		d.left = []string{fmt.Sprintf("the agents and the members' account, if the cluster still exists: "+
+			"run this command again when kubectl reaches it (%v)", err)}
+	case err != nil:
+		return d, refuse(err, "fix that cause, or add --force")
+	case old == nil && !d.Installed:
+		return d, fmt.Errorf("%w: kube cluster %s is not registered, and %s has nothing of a join",
+			identity.ErrNotFound, name, b.where())
+	case d.Foreign:
+		d.left = []string{"the agents and the members' account, which no join has installed: uninstall the chart"}
+	case !d.Installed:
+		d.Warnings = append(d.Warnings,
+			b.where()+" has nothing of a join: if it is elsewhere, repeat this with --kube-context or -n")
+	case len(d.Pods) > 0 && !force:
+		return d, refuse(fmt.Errorf("%w: %s", identity.ErrPrecondition, kubejoin.DescribePods(d.Pods)),
+			"delete those pods first, or add --force")
+	case len(d.Pods) > 0:
+		d.Warnings = append(d.Warnings, kubejoin.DescribePods(d.Pods)+": delete them with kubectl delete pod --force")
+		d.uninstall = true
+	default:
+		d.uninstall = true
+	}
+	return d, nil
+}
+
+func (b *bothSides) describeLeft(left []string) []string {
+	if len(left) == 0 {
+		return nil
+	}
+	return []string{"left in the context " + b.cluster.Context + ": " + strings.Join(left, "; ")}
+}
