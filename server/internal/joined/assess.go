@@ -186,8 +186,8 @@ func (a *assessment) judgeMesh(ctx context.Context, api kube.Joined, in *install
 		a.block(checkup.Error, "the members may not list its endpoints, so its mesh fails", a.again)
 	case in.webhook && !served:
 		a.block(checkup.Error, "no pod serves its mesh's webhook, so no pod can be created in the mesh's namespaces",
-			"see kubectl -n "+in.namespace+" get pods there; the controller needs an agent, and an entry with an admin "+
-				"role (docs/kubernetes/clusters.md)")
+			"see kubectl -n "+in.namespace+" get pods there; the controller needs an agent, and an entry with an "+
+				"admin role (docs/kubernetes/clusters.md)")
 	}
 	return nil
 }

@@ -78,14 +78,21 @@ func (c *Cluster) readKubeconfig(ctx context.Context) error {
 // askVersion makes one request, where any other command of kubectl would repeat its discovery several times.
 func (c *Cluster) askVersion(ctx context.Context) error {
 	var version struct{ GitVersion string }
+	// Older releases of kubectl drop the path of the server's URL from get --raw, and newer ones add it. The longer
+	// form comes first, because a proxy may answer the shorter one for another cluster.
+	c.rawPrefix = pathOf(c.api.Server)
 	err := c.readPath(ctx, &version, "/version")
+	if err != nil && c.rawPrefix != "" && strings.Contains(err.Error(), "Error from server") {
+		c.rawPrefix = ""
+		err = c.readPath(ctx, &version, "/version")
+	}
 	c.version = version.GitVersion
 	return err
 }
 
-// readPath decodes what the API server has at a path. kubectl get --raw drops the path of the server's URL.
+// readPath decodes what the API server has at a path.
 func (c *Cluster) readPath(ctx context.Context, out any, path string) error {
-	return c.read(ctx, out, "get", "--raw="+pathOf(c.api.Server)+path)
+	return c.read(ctx, out, "get", "--raw="+c.rawPrefix+path)
 }
 
 // ask is run for a command that waits for nothing but the API server.
@@ -103,8 +110,8 @@ func (c *Cluster) ownCA(ctx context.Context) ([]byte, error) {
 	err := c.read(ctx, &published, "get", "configmap", rootCA, "--namespace=default", "--ignore-not-found",
 		"--output=json")
 	if err == nil && published.Data["ca.crt"] == "" {
-		err = fmt.Errorf("%w: the context %s is a proxy's, so it lacks the CA of --api-server: give that with --ca-file",
-			identity.ErrInvalid, c.Context)
+		err = fmt.Errorf("%w: the context %s is a proxy's, so it lacks the CA of --api-server: "+
+			"give that with --ca-file", identity.ErrInvalid, c.Context)
 	}
 	return []byte(published.Data["ca.crt"]), err
 }

@@ -48,6 +48,7 @@ type Cluster struct {
 	api       endpoint
 	hasPlugin bool   // a program logs in
 	version   string // of Kubernetes
+	rawPrefix string // what kubectl get --raw needs before a path
 }
 
 // Kubectl returns a Cluster.Kubectl that runs the program on the PATH. Its standard input is the terminal, if that is
