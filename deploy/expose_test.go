@@ -74,12 +74,22 @@ func TestJoinedAccountOnlyReadsAndRenews(t *testing.T) {
 		writes := slices.ContainsFunc(rule.Verbs, func(v string) bool {
 			return v != "get" && v != "list" && v != "watch"
 		})
+		if slices.Equal(rule.Resources, []string{"tokenreviews"}) { // creating one stores nothing
+			continue
+		}
 		if writes || slices.Contains(rule.Resources, "secrets") || slices.Contains(rule.Resources, "configmaps") {
 			t.Errorf("the members may %v", rule)
 		}
 	}
-	if rules := into[rbacv1.Role](t, got["Role/countersign-joined"]).Rules; len(rules) != 1 ||
-		!slices.Equal(rules[0].ResourceNames, []string{"countersign-joined"}) {
-		t.Errorf("in the namespace the members may %v", rules)
+	var rights []string
+	for _, rule := range into[rbacv1.Role](t, got["Role/countersign-joined"]).Rules {
+		rights = append(rights, strings.Join(slices.Concat(rule.Verbs, rule.Resources, rule.ResourceNames), " "))
+	}
+	want := []string{
+		"create serviceaccounts/token countersign-joined", "get configmaps countersign-joined",
+		"get daemonsets countersign-agent",
+	}
+	if !slices.Equal(rights, want) {
+		t.Errorf("in the namespace the members may %q, want %q", rights, want)
 	}
 }
