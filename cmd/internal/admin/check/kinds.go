@@ -59,7 +59,8 @@ var Kinds = []Kind{
 		"kube clusters whose tokens cannot be verified or whose fixed keys no longer fit; a joined cluster's agents, " +
 			"pin, token and mesh; and pods that would lose their identity while they terminate"},
 	{"kube-home", "countersign status", "what the members cannot do in the kube cluster that they run in"},
-	{"mesh", "countersign mesh status", "kube clusters that the mesh's directory cannot read, and imports that fail"},
+	{"mesh", "countersign mesh status",
+		"kube clusters that the mesh's directory cannot read, what nodes' kernels lack, and imports that fail"},
 	{"revocations", "countersign revocation list", "downstream clusters that do not get their upstream's revocations"},
 	{"federation", "countersign federation list", "partners' bundles that cannot be fetched"},
 	{"providers", "countersign idp list", "identity providers' keys that cannot be fetched"},

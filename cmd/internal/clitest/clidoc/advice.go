@@ -47,7 +47,7 @@ func CheckAdvice(t *testing.T, root *cobra.Command) {
 				}
 				calls++
 				if fault := judgeCall(cmd, rest, line, text.pasted); fault != "" {
-					t.Errorf("%s: %s%s: %s", path, root.Name(), line, fault)
+					t.Errorf("%s: the advice %s%s does not run as printed: %s", path, root.Name(), line, fault)
 				}
 			}
 		}
