@@ -280,7 +280,6 @@ func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, do func(
 	}); err != nil {
 		return err
 	}
-	warn(cmd, forcedGate(req, res)...)
 	err := a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
 		t := cli.Table{Rows: [][]string{{"authority", orDash(res.Id)}, {"kind", res.Kind}, {"state", res.State}}}
 		if res.DryRun {
