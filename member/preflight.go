@@ -14,7 +14,9 @@ import (
 	"strings"
 	"syscall"
 
+	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/keys/vault"
@@ -47,8 +49,16 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 		faults = append(faults, err)
 	}
 	if disk := c.CA.Upstream.Disk; disk != nil && filepath.IsAbs(disk.KeyFile) {
-		_, err := m.upstream(ctx)
-		doubt("ca.upstream.disk", err)
+		doubts = append(doubts, m.preflightUpstream(ctx))
+	}
+	if path := c.Kubernetes.Kubeconfig; filepath.IsAbs(path) {
+		if _, err := kube.RESTConfig(path); !errors.Is(err, fs.ErrNotExist) { // an absent file has its own warning
+			doubt("kubernetes.kubeconfig", err)
+		}
+	}
+	if strings.HasPrefix(c.Backup.Key, "file:") && c.Backup.Key != c.Seal.Key {
+		_, err := seal.OpenKEK(ctx, c.Backup.Key, seal.Options{MustExist: true})
+		doubt("backup.key", err)
 	}
 	if _, err := os.Lstat(c.DataDir); err == nil {
 		note("data_dir", durable.PrivateDir(c.DataDir))
@@ -75,7 +85,30 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 	if c.Backup.Key != c.Seal.Key && strings.HasPrefix(c.Backup.Key, "pkcs11:") {
 		doubt("backup.key", hsm.Available())
 	}
-	return slices.DeleteFunc(append(faults, m.close()), func(err error) bool { return err == nil }), doubts
+	isNil := func(err error) bool { return err == nil }
+	return slices.DeleteFunc(append(faults, m.close()), isNil), slices.DeleteFunc(doubts, isNil)
+}
+
+// preflightUpstream returns what a running member would first report of an upstream authority on disk.
+func (m *member) preflightUpstream(ctx context.Context) error {
+	above, err := m.upstream(ctx)
+	if err != nil {
+		return fmt.Errorf("ca.upstream.disk: %w", err)
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	var first error
+	reported := false
+	err = above.Follow(ctx, nil, func(_ *identity.Above, err error) {
+		if !reported {
+			first, reported = err, true
+		}
+		cancel()
+	})
+	if !reported {
+		return fmt.Errorf("ca.upstream.disk: %w", err)
+	}
+	return first
 }
 
 // preflightJoin reads the join token of a member that still needs it. It leaves a pipe alone, which has it only once.

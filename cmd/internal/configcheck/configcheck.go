@@ -87,6 +87,9 @@ func Either(path string, more func(*config.Server) error) (*Report, error) {
 	r := &Report{File: path, Kind: "member", Member: c, Warnings: []string{}, Summary: fmt.Sprintf(
 		"member %s of trust domain %s, reached at %s, with its data in %s",
 		c.Name, c.TrustDomain, c.Advertise, c.DataDir)}
+	if err := r.needSocket("admin_socket", c.AdminSocket); err != nil {
+		return nil, err
+	}
 	for _, f := range c.CertificateFiles() {
 		r.readCertificates(f.Setting, f.Path)
 	}
@@ -110,6 +113,9 @@ func Agent(path string) (*Report, error) {
 		return nil, err
 	}
 	r := &Report{File: path, Kind: "agent", Agent: c, Warnings: []string{}}
+	if err := r.needSocket("socket", c.Socket); err != nil {
+		return nil, err
+	}
 	switch a := c.Attest; {
 	case a.Kube != nil:
 		r.need("attest.kube.token_path", a.Kube.TokenPath)
@@ -159,6 +165,26 @@ func (r *Report) need(setting, path string) {
 	if path != "" && missing(path) {
 		r.Warnings = append(r.Warnings, fmt.Sprintf("%s: %s is not on this machine", setting, path))
 	}
+}
+
+// maxSocketPath is what sockaddr_un holds besides the final zero.
+const maxSocketPath = 107
+
+// needSocket refuses a path at which no machine can bind a socket, and warns of what is in the way on this one.
+func (r *Report) needSocket(setting, path string) error {
+	if len(path) > maxSocketPath {
+		return r.Judge([]error{fmt.Errorf("%s: the path has %d bytes, and Unix sockets allow %d: choose a shorter one",
+			setting, len(path), maxSocketPath)}, nil, false)
+	}
+	var doubts []error
+	if file, err := os.Lstat(path); err == nil && file.Mode().Type() != fs.ModeSocket {
+		doubts = append(doubts, fmt.Errorf("%s: %s is not a socket: move it away", setting, path))
+	}
+	dir := filepath.Dir(path)
+	if folder, err := os.Stat(dir); err == nil && folder.Mode().Perm()&0o022 != 0 && folder.Mode()&fs.ModeSticky == 0 {
+		doubts = append(doubts, fmt.Errorf("%s: others can write to its folder: chmod go-w %s", setting, dir))
+	}
+	return r.Judge(nil, doubts, false)
 }
 
 func missing(path string) bool {

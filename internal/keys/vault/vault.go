@@ -165,7 +165,7 @@ func (c *Config) loadRoots() (*x509.CertPool, error) {
 	}
 	raw, err := readFile(path, maxAnswer)
 	if err != nil {
-		return nil, fmt.Errorf("%w: reading the CA file: %v", ErrInvalid, err)
+		return nil, fmt.Errorf("%w: reading the CA file: %w", ErrInvalid, err)
 	}
 	pool, err := certfile.Pool(raw)
 	if err != nil {

@@ -52,7 +52,9 @@ func Preflight(ctx context.Context, c *config.Agent, writable func(dir string) e
 		note("state_dir", writable(c.StateDir))
 	}
 	if filepath.IsAbs(c.KeyFile) {
-		note("key_file", writable(filepath.Dir(c.KeyFile)))
+		if err := writable(filepath.Dir(c.KeyFile)); err != nil { // the agent starts without a lasting key
+			doubts = append(doubts, fmt.Errorf("key_file: %w", err))
+		}
 	}
 	return faults, doubts
 }
