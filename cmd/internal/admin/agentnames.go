@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -34,21 +35,68 @@ func allowAgentNames(root *cobra.Command, a *admin) {
 
 // wholeAgentNames are the names that agent list shows, and the IDs without the part that all share.
 func wholeAgentNames() nameKind {
-	page := func(ctx context.Context, conn *grpc.ClientConn, given, token string) (ids []string, _ string, _ error) {
-		// Only the member at which an agent is connected knows the host name that it reports.
-		res, err := adminv1.NewAdminClient(conn).ListAgents(ctx,
-			&adminv1.ListRequest{PageSize: pageSize, PageToken: token, Status: true})
-		for _, g := range res.GetAgents() {
-			if g.Name == given || ownPart(g.Id) == given {
-				ids = append(ids, g.Id)
-			}
-		}
-		return ids, res.GetNextPageToken(), err
-	}
 	return nameKind{
-		plural: "agents", page: page, certain: func(_, _ string) bool { return true },
+		plural: "agents", page: agentsNamed, certain: func(_, _ string) bool { return true },
 		whole: func(given string) bool { return strings.HasPrefix(given, idScheme) },
 	}
+}
+
+// briefAsk is how long a search for a name first waits for the other members.
+const briefAsk = 250 * time.Millisecond
+
+// agentsNamed returns the agents with a name in one page of the list. Only the member at which an agent is connected
+// knows the host name that it reports. A silent member is awaited only if its answer could change the result, so that
+// it delays no other ban.
+func agentsNamed(ctx context.Context, conn *grpc.ClientConn, given, token string) (ids []string, next string, _ error) {
+	list := func(ctx context.Context, askMembers bool) (*adminv1.ListAgentsResponse, error) {
+		return adminv1.NewAdminClient(conn).ListAgents(ctx,
+			&adminv1.ListRequest{PageSize: pageSize, PageToken: token, Status: askMembers})
+	}
+	stored, err := list(ctx, false)
+	if err != nil {
+		return nil, "", err
+	}
+	if ids, settled := matchAgents(stored.Agents, given); settled {
+		return ids, stored.NextPageToken, nil
+	}
+	var full *adminv1.ListAgentsResponse
+	failed := make(chan error, 1)
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	go func() { // at the same time as the brief question, so that the two waits do not add up
+		var err error
+		full, err = list(ctx, true)
+		failed <- err
+	}()
+	if token == "" && stored.NextPageToken == "" { // the member would keep a hurried answer for further pages
+		hurried, cancel := context.WithTimeout(ctx, briefAsk)
+		defer cancel()
+		brief, err := list(hurried, true)
+		if ids, settled := matchAgents(brief.GetAgents(), given); err == nil && settled {
+			return ids, brief.NextPageToken, nil
+		}
+	}
+	if err := <-failed; err != nil {
+		return nil, "", err
+	}
+	ids, _ = matchAgents(full.Agents, given)
+	return ids, full.NextPageToken, nil
+}
+
+// matchAgents returns the agents with a name, and whether no other member can know of a further one.
+func matchAgents(agents []*adminv1.Agent, given string) (ids []string, settled bool) {
+	for _, g := range agents {
+		if g.Name == given || ownPart(g.Id) == given {
+			ids = append(ids, g.Id)
+		}
+	}
+	if slices.ContainsFunc(ids, func(id string) bool { return ownPart(id) == given }) {
+		return ids, true
+	}
+	return ids, !slices.ContainsFunc(agents, func(g *adminv1.Agent) bool {
+		outOfTheWay := g.Banned && len(ids) > 0
+		return g.Name == "" && !g.Connected && !outOfTheWay
+	})
 }
 
 // resolveIgnored replaces the names of agents in --ignore. A member's name stays, even if an agent has it too.
