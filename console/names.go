@@ -7,9 +7,12 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/api/words"
+	"countersign.io/countersign/internal/auditwords"
 )
 
 // This file calls rules and agents by the names that people know. Their IDs stay in links and commands.
@@ -26,6 +29,29 @@ func ruleName(r *meshv1.Intention) string {
 		return ruleText(r)
 	}
 	return r.GetId()
+}
+
+// changedRule returns the random ID of the rule that a record changes, or "". The other subjects are its two ends.
+func changedRule(e *adminv1.Event) string {
+	isChange := strings.HasPrefix(e.Action, "admin.") && strings.HasSuffix(e.Action, "_intention")
+	i := slices.IndexFunc(e.Subjects, randomID.MatchString)
+	if !isChange || len(e.Subjects) != 3 || i < 0 {
+		return ""
+	}
+	return e.Subjects[i]
+}
+
+// sentence says what a record is about. It calls a rule by the ends in the record, since the rule may be gone, or say
+// something else by now.
+func sentence(e *adminv1.Event) string {
+	id := changedRule(e)
+	ends := slices.DeleteFunc(slices.Clone(e.Subjects), func(s string) bool { return s == id })
+	if id == "" || len(ends) != 2 {
+		return auditwords.OfEvent(e)
+	}
+	bare := proto.CloneOf(e)
+	bare.Subjects = nil
+	return auditwords.OfEvent(bare) + " from " + auditwords.Quote(ends[0]) + " to " + auditwords.Quote(ends[1])
 }
 
 func agentName(a *adminv1.Agent) string { return cmp.Or(a.Name, words.AgentNode(a), a.Id) }

@@ -67,3 +67,42 @@ func TestHeadingsHaveNames(t *testing.T) {
 		r.expect(http.StatusOK, `"subject">deny all calls from /a to /b<`, r.base+"rule?id="+someRule)
 	})
 }
+
+func TestAuditRowsCallRulesByTheirEnds(t *testing.T) {
+	api := func(_ string, _, res proto.Message) error {
+		if list, ok := res.(*adminv1.ListEventsResponse); ok {
+			list.Events = []*adminv1.Event{{
+				Action: "admin.delete_intention", Outcome: "ok", Who: "uid 0",
+				Subjects: []string{someRule, namelessRule.From, namelessRule.To},
+			}, {
+				Action: "admin.create_intention", Outcome: "ok", Who: "uid 0",
+				Subjects: []string{namelessRule.From, namelessRule.To, someRule},
+			}}
+		}
+		return nil
+	}
+	got := pageViewer(t)(api, "audit").raw
+	for _, want := range []string{
+		"created intention from spiffe://example.org/a to spiffe://example.org/b<",
+		"deleted intention from spiffe://example.org/a to spiffe://example.org/b<", someRule + `">the rule</a>`,
+	} {
+		if !strings.Contains(got, want) {
+			t.Errorf("the audit page shows %s, want %s", got, want)
+		}
+	}
+}
+
+func TestOverviewNamesAgents(t *testing.T) {
+	withRig(t, func(r *rig) {
+		r.member.set("ListAgents", &adminv1.ListAgentsResponse{Agents: []*adminv1.Agent{namedAgent}})
+		r.member.set("ListEvents", &adminv1.ListEventsResponse{Events: []*adminv1.Event{
+			{Action: "issue.x509", Outcome: "refused", Who: someAgent},
+		}})
+		r.member.set("GetRotation", &adminv1.RotationList{Rotations: []*adminv1.Rotation{{
+			Kind: "x509", Phase: "activate", Gate: &adminv1.Gate{Waiting: []*adminv1.Gate_Waiting{{Name: someAgent}}},
+		}}})
+		r.enter()
+		r.expect(http.StatusOK, `by <span class="name">web-1<`, r.base+"overview?wait=1")
+		r.expect(http.StatusOK, `<li><span class="name">web-1</span>:`, r.base+"overview?wait=1")
+	})
+}

@@ -2,6 +2,7 @@ package console
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"sync"
 
@@ -100,18 +101,29 @@ func loadOverviewLagging(ctx context.Context, r request) (any, error) {
 type overviewRefusals struct {
 	*adminv1.ListEventsResponse
 	Groups []*refusalGroup
+	Names  map[string]string // of agents, by ID
 }
 
 func loadOverviewRefusals(ctx context.Context, r request) (any, error) {
 	res, err := adminv1.NewInsightClient(r.conn).ListEvents(ctx,
 		&adminv1.ListEventsRequest{Outcome: "refused", Limit: refusalRecords})
-	return overviewRefusals{res, groupRefusals(res.GetEvents(), overviewRows)}, err
+	groups := groupRefusals(res.GetEvents(), overviewRows)
+	names := map[string]string{}
+	var unnamed []string
+	for _, g := range groups {
+		if names[g.Who] = g.NodeNames[g.Who]; names[g.Who] == "" {
+			unnamed = append(unnamed, g.Who)
+		}
+	}
+	maps.Copy(names, r.agentNames(ctx, unnamed))
+	return overviewRefusals{res, groups, names}, err
 }
 
 type overviewAuthorities struct {
 	Authorities []*adminv1.ListAuthoritiesResponse_Authority
 	Running     []*adminv1.Rotation
-	Failure     *failure // of asking for the rotations
+	Failure     *failure          // of asking for the rotations
+	Names       map[string]string // of the agents that they wait for, by ID
 }
 
 func loadOverviewAuthorities(ctx context.Context, r request) (any, error) {
@@ -120,12 +132,18 @@ func loadOverviewAuthorities(ctx context.Context, r request) (any, error) {
 		return nil, err
 	}
 	rotations, err := adminv1.NewTrustClient(r.conn).GetRotation(ctx, &adminv1.RotationRequest{})
+	var awaited []string
+	for _, rotation := range rotations.GetRotations() {
+		for _, w := range rotation.GetGate().GetWaiting() {
+			awaited = append(awaited, w.Name)
+		}
+	}
 	return overviewAuthorities{
 		Authorities: slices.DeleteFunc(list.Authorities,
 			func(a *adminv1.ListAuthoritiesResponse_Authority) bool { return a.State == "revoked" }),
 		Running: slices.DeleteFunc(rotations.GetRotations(),
 			func(r *adminv1.Rotation) bool { return r.Phase == "done" || r.Phase == "rolledback" }),
-		Failure: explain(err),
+		Failure: explain(err), Names: r.agentNames(ctx, awaited),
 	}, nil
 }
 

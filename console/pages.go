@@ -13,7 +13,6 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/auditwords"
 	"countersign.io/countersign/internal/parse/typed"
 )
 
@@ -106,7 +105,7 @@ func pageFuncs() template.FuncMap {
 		"shortDuration": shortDuration, "mismatch": words.Mismatch, "workloadName": workloadName,
 		"explainLink": explainLink, "ruleText": ruleText, "withoutScheme": withoutScheme, "unmatched": unmatched,
 		"ruleName": ruleName, "agentName": agentName,
-		"sentence":       auditwords.OfEvent,
+		"sentence": sentence, "changedRule": changedRule,
 		"isDefaultEntry": func(id string) bool { return (&identity.Entry{ID: id}).IsDefault() },
 		"nameLink":       nameLink, "commandOn": commandOn, "list": func(s ...string) []string { return s },
 	}
