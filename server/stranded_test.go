@@ -12,6 +12,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -128,6 +129,27 @@ func TestEveryEditThatStrandsWarns(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestDefaultIDThatStrandsWarns(t *testing.T) {
+	w := newScopeWorld(t)
+	cluster := fmt.Sprintf("kube_clusters: {name: edge, issuer: https://edge.example.org, jwks: %q, default_id: ",
+		idptest.New(t).JWKS())
+	w.ok(w.applyAs(w.root, cluster+"none}", &applyOptions{}))
+	e := w.createEntry(t, &adminv1.Entry{
+		SpiffeId: secretsTD + "/ns/shop/a", Selectors: []string{"k8s:cluster:edge", "k8s:ns:shop"},
+	})
+	for _, c := range []struct {
+		defaultID string
+		strands   bool
+	}{{"/ns/{k8s:ns}/edge/{k8s:sa}", false}, {"/edge/{k8s:ns}", true}, {"/other/{k8s:ns}", false}} {
+		said, err := w.applyAs(w.root, cluster+"'"+c.defaultID+"'}", &applyOptions{})
+		w.ok(said, err)
+		if got := strings.Contains(said, "scope-strands") && strings.Contains(said, e.Id); got != c.strands {
+			t.Errorf("%s: names the entry as stranded = %t, want %t: %s", c.defaultID, got, c.strands, said)
+		}
+	}
+	w.wantStranded(w.root, "entry "+e.Id)
 }
 
 func TestStrandedEntryIsWithdrawn(t *testing.T) {

@@ -8,6 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/metadata"
+
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
@@ -399,5 +402,24 @@ func TestOnlyTheHolderReleasesALease(t *testing.T) {
 		w.must(w.Release(t.Context(), g.Principal, "shop", s.Id))
 		w.lead()
 		w.expect(0)
+	})
+}
+
+func TestStrictChangeWithAWarningStoresNothing(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(api.EffectsKey, api.EffectsStrict))
+		update := func(seconds int64) error {
+			_, err := w.AddDatabase(ctx, &adminv1.AddDatabaseRequest{
+				Database: &adminv1.Database{Name: "shop", TtlSeconds: seconds}, Update: []string{"ttl_seconds"},
+			})
+			return err
+		}
+		w.must(update(600))
+		faults := map[string]error{"probe": dbcreds.ErrPowerfulGroup}
+		w.fault = func(step string) (_, _ error) { return faults[step], nil }
+		w.refused(update(1200), identity.ErrPrecondition, "is strict")
+		if got := w.describe("shop").TtlSeconds; got != 600 {
+			t.Errorf("after the refusal, the TTL is %d s, want 600 s", got)
+		}
 	})
 }

@@ -1,10 +1,19 @@
 package admin
 
 import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/spiffe/go-spiffe/v2/bundle/spiffebundle"
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/cmd/internal/clitest/clidoc"
@@ -78,6 +87,49 @@ func TestStrictStopsChangesOfAuthorities(t *testing.T) {
 		refused := code == 1 && strings.Contains(errOut, "warning: ")
 		if refused != warns || (len(made) == 0) != warns {
 			t.Errorf("%s --strict exits with %d after %q: %s; want a refusal: %t", line, code, made, errOut, warns)
+		}
+	}
+}
+
+func TestStrictRefusesAnExpiredPartner(t *testing.T) {
+	changed := observeChanges(t)
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for left, warns := range map[time.Duration]bool{time.Hour: false, -time.Hour: true} {
+		root := &x509.Certificate{
+			IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+			NotBefore: time.Now().Add(-2 * time.Hour), NotAfter: time.Now().Add(left),
+		}
+		der, err := x509.CreateCertificate(rand.Reader, root, root, key.Public(), key)
+		if err != nil {
+			t.Fatal(err)
+		}
+		parsed, err := x509.ParseCertificate(der)
+		if err != nil {
+			t.Fatal(err)
+		}
+		partner := spiffeid.RequireTrustDomainFromString("b.test")
+		bundle, err := spiffebundle.FromX509Authorities(partner, []*x509.Certificate{parsed}).Marshal()
+		if err != nil {
+			t.Fatal(err)
+		}
+		file := filepath.Join(t.TempDir(), "bundle.json")
+		if err := os.WriteFile(file, bundle, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		const endpoint = " b.test --profile https_spiffe --url https://b.test --endpoint-id spiffe://b.test/e"
+		for _, line := range []string{
+			"federation create" + endpoint + " --bundle-file", "federation update" + endpoint + " --bundle-file",
+			"bundle set b.test --file",
+		} {
+			code, _, errOut := runAlone(t, append(strings.Fields(line), file, "--strict"))
+			made := changed()
+			refused := code == 1 && strings.Contains(errOut, "vouches for nobody")
+			if refused != warns || (len(made) == 0) != warns {
+				t.Errorf("%s exits with %d after %q: %s; want a refusal: %t", line, code, made, errOut, warns)
+			}
 		}
 	}
 }
