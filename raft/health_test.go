@@ -217,19 +217,28 @@ func TestHealth(t *testing.T) {
 	}
 }
 
-// TestHealthOfHungMember: one that takes connections and says nothing costs a bounded time.
-func TestHealthOfHungMember(t *testing.T) {
-	t.Parallel()
+// besideHungMember returns a leader whose only peer takes connections and says nothing.
+func besideHungMember(t *testing.T) *member {
+	t.Helper()
 	c := newCluster(t, 1, nil)
-	m := c.members[0]
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer l.Close()
-	if err := m.AddMember(within(t), "hung", l.Addr().String()); err != nil {
+	t.Cleanup(func() { l.Close() })
+	c.net.mu.Lock()
+	c.net.names[l.Addr().String()] = "hung" // or the network would refuse it at once
+	c.net.mu.Unlock()
+	if err := c.members[0].AddMember(within(t), "hung", l.Addr().String()); err != nil {
 		t.Fatal(err)
 	}
+	return c.members[0]
+}
+
+// TestHealthOfHungMember: one that takes connections and says nothing costs a bounded time.
+func TestHealthOfHungMember(t *testing.T) {
+	t.Parallel()
+	m := besideHungMember(t)
 	all, err := m.Health(within(t))
 	if err != nil || len(all) != 2 || all[1].Reachable || all[1].Problem == "" {
 		t.Errorf("%+v, %v", all, err)
@@ -368,15 +377,7 @@ func TestHealthAfterACopyHasStopped(t *testing.T) {
 
 func TestHealthUntilLeavesAHungMember(t *testing.T) {
 	t.Parallel()
-	m := newCluster(t, 1, nil).members[0]
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	if err := m.AddMember(within(t), "hung", l.Addr().String()); err != nil {
-		t.Fatal(err)
-	}
+	m := besideHungMember(t)
 	for _, enough := range []bool{true, false} {
 		all, err := m.HealthUntil(within(t), func([]MemberHealth) bool { return enough })
 		if err != nil || !all[0].Reachable || all[1].Reachable || all[1].TimedOut == enough {
