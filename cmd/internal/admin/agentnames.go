@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -17,7 +18,8 @@ import (
 // allowAgentNames lets every command that takes an agent's ID take its whole name too.
 func allowAgentNames(root *cobra.Command, a *admin) {
 	for _, verb := range []string{"show", "ban", "evict"} {
-		wholeAgentNames().wrap(subcommand(root, "agent "+verb), a)
+		cmd := subcommand(root, "agent "+verb)
+		wholeAgentNames(cmd).wrap(cmd, a)
 	}
 	for _, c := range slices.Concat(subcommand(root, "bundle").Commands(), subcommand(root, "authority").Commands()) {
 		if c.Flag("ignore") == nil {
@@ -34,9 +36,20 @@ func allowAgentNames(root *cobra.Command, a *admin) {
 }
 
 // wholeAgentNames are the names that agent list shows, and the IDs without the part that all share.
-func wholeAgentNames() nameKind {
+func wholeAgentNames(cmd *cobra.Command) nameKind {
+	warned := false
+	page := func(ctx context.Context, conn *grpc.ClientConn, given, token string) ([]string, string, error) {
+		res, err := listForName(ctx, conn, given, token)
+		ids, settled := matchAgents(res.GetAgents(), given)
+		if silent := membersWithNames(res.GetAgents()); !settled && len(silent) > 0 && !warned {
+			warned = true
+			warn(cmd, fmt.Sprintf("the host names of some agents are unknown, because %s did not answer: "+
+				"if %q is one of those, give the agent's ID", strings.Join(silent, " and "), given))
+		}
+		return ids, res.GetNextPageToken(), err
+	}
 	return nameKind{
-		plural: "agents", page: agentsNamed, certain: func(_, _ string) bool { return true },
+		plural: "agents", page: page, certain: func(_, _ string) bool { return true },
 		whole: func(given string) bool { return strings.HasPrefix(given, idScheme) },
 	}
 }
@@ -44,20 +57,20 @@ func wholeAgentNames() nameKind {
 // briefAsk is how long a search for a name first waits for the other members.
 const briefAsk = 250 * time.Millisecond
 
-// agentsNamed returns the agents with a name in one page of the list. Only the member at which an agent is connected
-// knows the host name that it reports. A silent member is awaited only if its answer could change the result, so that
-// it delays no other ban.
-func agentsNamed(ctx context.Context, conn *grpc.ClientConn, given, token string) (ids []string, next string, _ error) {
+// listForName returns one page of the agents, in which to look for a name. Only the member at which an agent is
+// connected knows the host name that it reports. A silent member is awaited only if its answer could change the result,
+// so that it delays no other ban.
+func listForName(ctx context.Context, conn *grpc.ClientConn, given, token string) (*adminv1.ListAgentsResponse, error) {
 	list := func(ctx context.Context, askMembers bool) (*adminv1.ListAgentsResponse, error) {
 		return adminv1.NewAdminClient(conn).ListAgents(ctx,
 			&adminv1.ListRequest{PageSize: pageSize, PageToken: token, Status: askMembers})
 	}
 	stored, err := list(ctx, false)
 	if err != nil {
-		return nil, "", err
+		return nil, err
 	}
-	if ids, settled := matchAgents(stored.Agents, given); settled {
-		return ids, stored.NextPageToken, nil
+	if _, settled := matchAgents(stored.Agents, given); settled {
+		return stored, nil
 	}
 	var full *adminv1.ListAgentsResponse
 	failed := make(chan error, 1)
@@ -72,15 +85,23 @@ func agentsNamed(ctx context.Context, conn *grpc.ClientConn, given, token string
 		hurried, cancel := context.WithTimeout(ctx, briefAsk)
 		defer cancel()
 		brief, err := list(hurried, true)
-		if ids, settled := matchAgents(brief.GetAgents(), given); err == nil && settled {
-			return ids, brief.NextPageToken, nil
+		if _, settled := matchAgents(brief.GetAgents(), given); err == nil && settled {
+			return brief, nil
 		}
 	}
-	if err := <-failed; err != nil {
-		return nil, "", err
+	err = <-failed
+	return full, err
+}
+
+// membersWithNames returns the members that did not answer, and may know the name of an agent that has none here.
+func membersWithNames(agents []*adminv1.Agent) (silent []string) {
+	for _, g := range agents {
+		if g.Name == "" {
+			silent = append(silent, g.SilentMembers...)
+		}
 	}
-	ids, _ = matchAgents(full.Agents, given)
-	return ids, full.NextPageToken, nil
+	slices.Sort(silent)
+	return slices.Compact(silent)
 }
 
 // matchAgents returns the agents with a name, and whether no other member can know of a further one.
@@ -101,7 +122,7 @@ func matchAgents(agents []*adminv1.Agent, given string) (ids []string, settled b
 
 // resolveIgnored replaces the names of agents in --ignore. A member's name stays, even if an agent has it too.
 func (a *admin) resolveIgnored(cmd *cobra.Command, ignore pflag.SliceValue) error {
-	k, names := wholeAgentNames(), slices.Clone(ignore.GetSlice())
+	k, names := wholeAgentNames(cmd), slices.Clone(ignore.GetSlice())
 	for i, name := range names {
 		if name == "" || k.whole(name) {
 			continue

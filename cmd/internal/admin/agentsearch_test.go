@@ -4,10 +4,12 @@ import (
 	"context"
 	"net"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/test/bufconn"
@@ -35,7 +37,11 @@ func (m listingMember) ListAgents(ctx context.Context, req *adminv1.ListRequest)
 	}
 	res := &adminv1.ListAgentsResponse{}
 	for i, name := range names {
-		res.Agents = append(res.Agents, &adminv1.Agent{Id: string(rune('a' + i)), Name: name})
+		agent := &adminv1.Agent{Id: string(rune('a' + i)), Name: name}
+		if req.Status && name == "" {
+			agent.SilentMembers = []string{"ca-3"}
+		}
+		res.Agents = append(res.Agents, agent)
 	}
 	return res, nil
 }
@@ -45,12 +51,18 @@ func TestSilentMemberIsAwaitedOnlyIfItMayKnowTheName(t *testing.T) {
 		member listingMember
 		want   []string
 		within time.Duration
+		warns  bool
 	}{
-		"in the state":      {listingMember{stored: []string{"web", "db"}}, []string{"a"}, 0},
-		"at another member": {listingMember{stored: []string{""}, quick: []string{"web"}}, []string{"a"}, briefAsk},
+		"in the state": {listingMember{stored: []string{"web", "db"}}, []string{"a"}, 0, false},
+		"at another member": {
+			listingMember{stored: []string{""}, quick: []string{"web"}}, []string{"a"}, briefAsk, false,
+		},
+		"perhaps at the silent member": {
+			listingMember{stored: []string{""}, quick: []string{""}, slow: []string{""}}, nil, 2 * time.Second, true,
+		},
 		"a second one at a slow member": {
 			listingMember{stored: []string{"web", ""}, quick: []string{"web", ""}, slow: []string{"web", "web"}},
-			[]string{"a", "b"}, 2 * time.Second,
+			[]string{"a", "b"}, 2 * time.Second, false,
 		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -67,7 +79,13 @@ func TestSilentMemberIsAwaitedOnlyIfItMayKnowTheName(t *testing.T) {
 			}
 			defer conn.Close()
 			began := time.Now()
-			got, _, err := agentsNamed(t.Context(), conn, "web", "")
+			var cmd cobra.Command
+			var said strings.Builder
+			cmd.SetErr(&said)
+			got, _, err := wholeAgentNames(&cmd).page(t.Context(), conn, "web", "")
+			if strings.Contains(said.String(), "ca-3 did not answer") != c.warns {
+				t.Errorf("%s: printed %q; want the silent member named: %t", name, &said, c.warns)
+			}
 			if took := time.Since(began); err != nil || !slices.Equal(got, c.want) || took > c.within {
 				t.Errorf("%s: %q, %v after %v; want %q within %v", name, got, err, took, c.want, c.within)
 			}

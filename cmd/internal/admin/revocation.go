@@ -87,7 +87,7 @@ The SVIDs of admins, people and downstream clusters need the role security.`,
 
 // agentNamed returns the ID of the agent with a name, or else the name.
 func (a *admin) agentNamed(cmd *cobra.Command, name string) (string, error) {
-	k := wholeAgentNames()
+	k := wholeAgentNames(cmd)
 	if name == "" || k.whole(name) {
 		return name, nil
 	}
