@@ -101,7 +101,7 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 		a.block(checkup.Error, "the members' token for its API server expired at "+end+blind, a.again)
 		return
 	}
-	in, nodes, err := a.askCluster(ctx, s)
+	in, need, err := a.askCluster(ctx, s)
 	switch {
 	case errors.Is(err, lapse.Err):
 		a.block(checkup.Error, "its API server refuses the members' token"+blind, a.again)
@@ -115,36 +115,35 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 			"the leader's log says why; if the account or its rights are gone, "+a.again)
 	}
 	if in.agents || !in.described {
-		a.judgeAgents(&in, nodes)
+		a.judgeAgents(&in, need)
 	}
 }
 
-// askCluster adds the findings that need the API server. It returns how many nodes should run an agent, if it knows.
-func (a *assessment) askCluster(ctx context.Context, s *Service) (in installation, nodes int, _ error) {
+// askCluster adds the findings that need the API server.
+func (a *assessment) askCluster(ctx context.Context, s *Service) (in installation, need demand, _ error) {
 	token, err := s.cfg.Open(a.k.Credential.SealedToken, a.k.TokenAD(s.cfg.TrustDomain))
 	if err != nil {
-		return in, 0, fmt.Errorf("opening the token: %w", err)
+		return in, need, fmt.Errorf("opening the token: %w", err)
 	}
 	defer clear(token)
 	api := kube.Joined{Cluster: a.k, Token: token}
 	if in, err = readInstallation(ctx, api, a.k.Credential.Account); err != nil {
-		return in, 0, err
+		return in, need, err
 	}
 	if !in.described {
 		a.add(checkup.Notice, "the members cannot read its ConfigMap countersign-joined, as after a join by 0.4.0, so "+
 			"they check neither its pin nor its mesh, and may not notice deleted service accounts",
 			a.again+", or upgrade the chart there")
-		return in, 0, nil
+		return in, need, nil
 	}
-	a.judgeLife(in.tokenLife)
+	if !in.changed.After(a.k.Credential.IssuedAt) { // otherwise the members may have asked for another lifetime
+		a.judgeLife(in.tokenLife)
+	}
 	a.judgePin(in.pin)
-	if in.mesh {
-		if err := a.judgeMesh(ctx, api, &in); err != nil {
-			return in, 0, err
-		}
+	if need, err = in.readDemand(ctx, api); err == nil && in.mesh {
+		err = a.judgeMesh(ctx, api, &in, need)
 	}
-	nodes, err = in.nodes(ctx, api)
-	return in, nodes, err
+	return in, need, err
 }
 
 func (a *assessment) judgeLife(wanted time.Duration) {
@@ -177,14 +176,14 @@ func (a *assessment) judgePin(pin string) {
 	}
 }
 
-func (a *assessment) judgeMesh(ctx context.Context, api kube.Joined, in *installation) error {
+func (a *assessment) judgeMesh(ctx context.Context, api kube.Joined, in *installation, need demand) error {
 	allowed, served, err := in.readMesh(ctx, api)
 	switch {
 	case err != nil:
 		return err
 	case !allowed:
 		a.block(checkup.Error, "the members may not list its endpoints, so its mesh fails", a.again)
-	case in.webhook && !served:
+	case in.webhook && !served && !need.idle:
 		a.block(checkup.Error, "no pod serves its mesh's webhook, so no pod can be created in the mesh's namespaces",
 			"see kubectl -n "+in.namespace+" get pods there; the controller needs an agent, and an entry with an "+
 				"admin role (docs/kubernetes/clusters.md)")
@@ -192,22 +191,25 @@ func (a *assessment) judgeMesh(ctx context.Context, api kube.Joined, in *install
 	return nil
 }
 
-func (a *assessment) judgeAgents(in *installation, nodes int) {
+func (a *assessment) judgeAgents(in *installation, need demand) {
 	agents := a.facts.Agents[a.k.Name]
 	todo := "see kubectl -n " + in.namespace + " logs daemonset/countersign-agent there"
 	if in.described {
 		todo += "; its nodes must reach the members at " + in.servers + " (--server of countersign kube join)"
 	}
 	switch {
-	case agents.Connected > 0 && agents.Connected >= nodes:
+	case agents.Connected > 0 && agents.Connected >= need.nodes:
 	case agents.Partial && agents.Connected > 0: // another check reports the member
 	case agents.Partial:
 		a.add(checkup.Notice, "no agent of it is connected to the members that answered", todo)
 	case agents.Connected > 0:
-		a.add(checkup.Notice, fmt.Sprintf("only %d of its %d nodes have a connected agent", agents.Connected, nodes),
+		a.add(checkup.Notice,
+			fmt.Sprintf("only %d of its %d nodes have a connected agent", agents.Connected, need.nodes),
 			"nothing while nodes start or agents are replaced; otherwise "+todo)
 	case agents.LastSeen.IsZero():
 		a.block(checkup.Error, "no agent of it has connected", todo)
+	case need.idle:
+		a.block(checkup.Notice, "it runs no pod, and has no node for an agent", "nothing if it is scaled to zero")
 	case a.now.Sub(agents.LastSeen) < reconnectTime:
 		a.block(checkup.Notice, "no agent of it is connected at the moment", "if that lasts, "+todo)
 	default:

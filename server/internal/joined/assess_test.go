@@ -48,6 +48,19 @@ func TestAssess(t *testing.T) {
 	agentsLeft := func(ago time.Duration, partial bool) func(*world) {
 		return func(w *world) { w.facts.Agents["edge"] = Agents{LastSeen: w.now.Add(-ago), Partial: partial} }
 	}
+	withoutNodes := func(pods string) func(*world) {
+		return func(w *world) {
+			withEndpoint("false")(w)
+			agentsLeft(time.Hour, false)(w)
+			w.objects["countersign-agent"], w.objects["pods"] = `{"status": {"observedGeneration": 1}}`, pods
+		}
+	}
+	raised := func(since time.Duration) func(*world) {
+		return func(w *world) {
+			w.objects["countersign-joined"] = `{"data": {"tokenSeconds": "1209600"}, "metadata": {"managedFields": ` +
+				`[{"time": "` + w.now.Add(since).Format(time.RFC3339) + `"}]}}`
+		}
+	}
 	for _, tc := range []struct {
 		edit func(*world)
 		want string
@@ -62,6 +75,11 @@ func TestAssess(t *testing.T) {
 			func(w *world) { w.install(`"tokenSeconds": "1209600"`) },
 			"notice: its API server has shortened the members' token from 336h to 24h",
 		},
+		{raised(-time.Minute), "notice: its API server has shortened"},
+		{raised(time.Minute), ""},
+		{withoutNodes(`{"items": []}`), "notice: it runs no pod"},
+		{withoutNodes(`{"items": [{}]}`), "error: no pod serves"},
+		{withoutNodes(""), "error: no pod serves"},
 		{func(w *world) { w.objects = nil }, "notice: the members cannot read its ConfigMap"},
 		{func(w *world) { w.objects["countersign-joined"] = "<html>" }, "warning: its pin and its mesh"},
 		{func(w *world) { clear(w.tokens) }, "error: its API server refuses the members' token, so its mesh fails"},

@@ -12,6 +12,7 @@ import (
 	appsv1 "k8s.io/api/apps/v1"
 	corev1 "k8s.io/api/core/v1"
 	discoveryv1 "k8s.io/api/discovery/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"countersign.io/countersign/attestor/kube"
 )
@@ -34,7 +35,8 @@ type installation struct {
 	pin       string        // of the agents; empty: they have a bundle file
 	servers   string        // of the agents
 	mesh      bool
-	webhook   bool // pods of this cluster serve it
+	webhook   bool      // pods of this cluster serve it
+	changed   time.Time // by the API server's clock
 }
 
 // readInstallation takes the "namespace/serviceaccount" of the members' token.
@@ -53,6 +55,12 @@ func readInstallation(ctx context.Context, api kube.Joined, account string) (ins
 	in.described, in.agents = true, m.Data["agents"] == "true"
 	in.pin, in.servers = m.Data["caPin"], fmt.Sprintf("%.200q", m.Data["servers"])
 	in.mesh, in.webhook = m.Data["mesh"] == "true", m.Data["webhook"] == "true"
+	in.changed = m.CreationTimestamp.Time
+	for _, write := range m.ManagedFields {
+		if write.Time != nil && write.Time.After(in.changed) {
+			in.changed = write.Time.Time
+		}
+	}
 	return in, nil
 }
 
@@ -60,11 +68,22 @@ func (in *installation) path(group, object string) string {
 	return group + "/namespaces/" + url.PathEscape(in.namespace) + "/" + object
 }
 
-// nodes returns how many nodes should run an agent. It is 0 if that is not known.
-func (in *installation) nodes(ctx context.Context, api kube.Joined) (int, error) {
+// demand is how many agents a cluster needs. It is zero if that is not known.
+type demand struct {
+	nodes int  // that should run one
+	idle  bool // none should, and no pod runs: the cluster is scaled to zero
+}
+
+func (in *installation) readDemand(ctx context.Context, api kube.Joined) (demand, error) {
 	var agents appsv1.DaemonSet
 	_, err := api.Get(ctx, in.path("/apis/apps/v1", "daemonsets/countersign-agent"), &agents)
-	return int(agents.Status.DesiredNumberScheduled), err
+	if s := &agents.Status; err != nil || s.DesiredNumberScheduled > 0 || s.ObservedGeneration == 0 {
+		return demand{nodes: int(s.DesiredNumberScheduled)}, err
+	}
+	// A wrong node selector also leaves no node for the agents. The members may not list nodes, but pods tell as much.
+	var running metav1.PartialObjectMetadataList
+	allowed, err := api.Get(ctx, "/api/v1/pods?limit=1&fieldSelector=status.phase%3DRunning", &running)
+	return demand{idle: allowed && len(running.Items) == 0 && running.Continue == ""}, err
 }
 
 // readMesh reports whether the members may list the cluster's endpoints, and whether the webhook has a ready one.
