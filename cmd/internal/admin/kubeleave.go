@@ -102,11 +102,19 @@ func (b *bothSides) planLeave(ctx context.Context, old *adminv1.KubeCluster, for
 	}
 	d.Departure, err = b.cluster.PlanLeave(ctx, old)
 	switch {
+	case force && errors.Is(err, kubejoin.ErrPodsUnknown):
+		d.Warnings = append(d.Warnings, err.Error()+": delete any such pod with kubectl delete pod --force")
+		d.uninstall = true
+	case errors.Is(err, kubejoin.ErrPodsUnknown):
+		return d, refuse(err, "fix that cause, or add --force")
 	case err != nil && (old == nil || errors.Is(err, identity.ErrPrecondition)):
 		return d, err
-	case errors.Is(err, kubejoin.ErrUnreachable), err != nil && force:
+	case errors.Is(err, kubejoin.ErrUnreachable):
 		d.left = []string{fmt.Sprintf("the agents and the members' account, if the cluster still exists: "+
 			"run this command again when kubectl reaches it (%v)", err)}
+	case err != nil && force:
+		d.left = []string{fmt.Sprintf("the agents and the members' account: fix this cause, and run this command "+
+			"again (%v)", err)}
 	case err != nil:
 		return d, refuse(err, "fix that cause, or add --force")
 	case old == nil && !d.Installed:

@@ -61,6 +61,50 @@ func TestOnlyAClusterThatDoesNotAnswerIsUnreachable(t *testing.T) {
 	}
 }
 
+// failing lets the commands that begin with one of these texts fail.
+func failing(c *Cluster, starts ...string) {
+	next := c.Kubectl
+	c.Kubectl = func(ctx context.Context, objects []byte, args ...string) ([]byte, error) {
+		line := strings.Join(args[2:], " ")
+		if slices.ContainsFunc(starts, func(start string) bool { return strings.HasPrefix(line, start) }) {
+			return nil, identity.ErrUnavailable
+		}
+		return next(ctx, objects, args...)
+	}
+}
+
+func TestPodsAreUnknownOnlyIfTheAgentsCanBeRemoved(t *testing.T) {
+	for _, tc := range []struct {
+		forbidden []string
+		want      bool
+	}{{[]string{"get pods"}, true}, {[]string{"get pods", "delete"}, false}} {
+		c := joinedCluster(t)
+		failing(c, tc.forbidden...)
+		if _, err := c.PlanLeave(t.Context(), nil); err == nil || errors.Is(err, ErrPodsUnknown) != tc.want {
+			t.Errorf("without %q: got %v, want ErrPodsUnknown: %v", tc.forbidden, err, tc.want)
+		}
+	}
+}
+
+func TestANamespaceThatNeverEnds(t *testing.T) {
+	const reason = "Discovery failed for some groups"
+	c := joinedCluster(t)
+	answering(c, map[string]string{
+		"delete": "",
+		"get namespace": `{"metadata": {"name": "countersign"}, "status": {"phase": "Terminating", ` +
+			`"conditions": [{"status": "True", "message": "` + reason + `"}]}}`,
+	})
+	failing(c, "wait")
+	left, err := c.Uninstall(t.Context(), Departure{}, false)
+	if err != nil || len(left) != 1 || !strings.Contains(left[0], reason) {
+		t.Errorf("leaving left %q: %v; want success, and the namespace with its reason", left, err)
+	}
+	_, err = c.Plan(t.Context(), Options{CAPin: pin}, nil)
+	if !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), reason) {
+		t.Errorf("joining: %v, want a refusal with the reason", err)
+	}
+}
+
 func TestTheChartsOwnPodsAreNoObstacle(t *testing.T) {
 	c := joinedCluster(t)
 	answering(c, map[string]string{"get pods": `countersign/gw countersign/countersign-gateway csi.countersign.io

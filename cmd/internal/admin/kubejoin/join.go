@@ -192,11 +192,15 @@ func (c *Cluster) render(ctx context.Context, p *Plan, o *Options, values map[st
 	if err != nil {
 		return err
 	}
-	namespace, err := c.ask(ctx, "get", "namespace", c.Namespace, "--ignore-not-found", "-oname")
+	namespace, err := c.readNamespace(ctx)
 	if err != nil {
 		return err
 	}
-	if len(namespace) == 0 {
+	if isTerminating(namespace) { // only the cluster-wide objects would be created, among them a webhook without pods
+		return fmt.Errorf("%w: nothing can be installed in %s: join when it is gone, or choose another with -n",
+			identity.ErrPrecondition, describeTerminating(namespace))
+	}
+	if namespace.Name == "" {
 		p.objects = fmt.Appendf(nil, "---\napiVersion: v1\nkind: Namespace\n"+
 			"metadata: {name: %q, labels: {%s: %q, pod-security.kubernetes.io/enforce: privileged}}\n",
 			c.Namespace, label, c.Name)

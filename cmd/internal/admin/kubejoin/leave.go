@@ -2,6 +2,7 @@ package kubejoin
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -27,6 +28,9 @@ var (
 // maxNamed is how many pods or namespaces a message names.
 const maxNamed = 20
 
+// ErrPodsUnknown is wrapped if the agents can be removed, but the pods that need them cannot be listed.
+var ErrPodsUnknown = errors.New("cannot tell whether pods have the agents' volume")
+
 // Departure is what leaving would find in the cluster.
 type Departure struct {
 	// Installed says that a join has installed the agents, and Foreign that somebody else has.
@@ -51,9 +55,6 @@ func (c *Cluster) PlanLeave(ctx context.Context, old *adminv1.KubeCluster) (Depa
 	if err != nil || !d.Installed {
 		return d, err
 	}
-	if d.Pods, err = c.podsWithVolume(ctx, d); err != nil {
-		return d, err
-	}
 	if enabled(d.values, "mesh") {
 		if d.Warnings, err = c.warnOfStrictNamespaces(ctx); err != nil {
 			return d, err
@@ -64,7 +65,13 @@ func (c *Cluster) PlanLeave(ctx context.Context, old *adminv1.KubeCluster) (Depa
 		_, err = c.ask(ctx, "delete", strings.Join(append(all, "namespaces"), ","), "--selector="+label+"="+c.Name,
 			"--dry-run=server")
 	}
-	return d, err
+	if err != nil {
+		return d, err
+	}
+	if d.Pods, err = c.podsWithVolume(ctx, d); err != nil {
+		return d, fmt.Errorf("%w: %w", ErrPodsUnknown, err)
+	}
+	return d, nil
 }
 
 func (c *Cluster) warnOfStrictNamespaces(ctx context.Context) ([]string, error) {
@@ -148,11 +155,13 @@ func (c *Cluster) Uninstall(ctx context.Context, d Departure, force bool) (left 
 	if err := remove(rest, ours); err != nil {
 		return nil, err
 	}
-	if err := remove([]string{"namespaces", "configmaps"}, ours); err != nil {
+	if err := remove([]string{"namespaces", "configmaps"}, ours, "--wait=false"); err != nil {
 		return nil, err
 	}
-	namespace, err := c.ask(ctx, "get", "namespace", c.Namespace, "--ignore-not-found", "-oname")
-	if len(namespace) > 0 {
+	namespace, err := c.awaitNamespace(ctx)
+	if isTerminating(namespace) {
+		left = append(left, describeTerminating(namespace))
+	} else if namespace.Name != "" {
 		left = append(left, "the namespace "+c.Namespace+", which was there before")
 	}
 	if strings.Contains(definitions, ".countersign.io\n") {
