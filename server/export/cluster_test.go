@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/test/bufconn"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
@@ -76,7 +77,14 @@ func (c *cluster) add(id string) *member {
 
 // start serves a member. Its connections end as those of package rpc do.
 func (c *cluster) start(id string) {
-	g := grpc.NewServer(grpc.KeepaliveParams(keepalive.ServerParameters{
+	withCode := func(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+		err := handle(srv, stream)
+		if errors.Is(err, identity.ErrPrecondition) { // as package rpc does
+			return api.ToStatus(err)
+		}
+		return err
+	}
+	g := grpc.NewServer(grpc.StreamInterceptor(withCode), grpc.KeepaliveParams(keepalive.ServerParameters{
 		MaxConnectionAge: time.Minute, MaxConnectionAgeGrace: rpc.GuestGrace,
 	}))
 	memberv1.RegisterAuditLogServer(g, struct {
@@ -253,8 +261,12 @@ func TestSearchGoesOnWithoutOwnFiles(t *testing.T) {
 		c.members["down"].stop()
 		logs := logsearch.Logs{Query: c.members["a"].QueryCluster}
 		var found []string
-		gaps := logs.Search(t.Context(), func(r *audit.Record) { found = r.Subjects }, &adminv1.AuditQuery{})
-		gaps = slices.DeleteFunc(gaps, logsearch.FilesAreOff)
+		keep := func(r *audit.Record) { found = r.Subjects }
+		if gaps := logs.Search(t.Context(), keep, &adminv1.AuditQuery{}); len(gaps) != 3 {
+			t.Errorf("the gaps are %q, want the two members without files and the one that is down", gaps)
+		}
+		found = nil
+		gaps := logs.Search(logsearch.OfKeptLogs(t.Context()), keep, &adminv1.AuditQuery{})
 		if !slices.Equal(found, []string{"b1"}) || len(gaps) != 1 || !strings.Contains(gaps[0], "member down") {
 			t.Errorf("found %q with the gaps %q, want b1 and only the member that is down", found, gaps)
 		}
