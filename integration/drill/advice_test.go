@@ -20,7 +20,7 @@ var (
 	// A printed command ends with punctuation, or where its sentence goes on.
 	printedCommand = regexp.MustCompile(`\b(countersign [a-z].*?)(?:$|[,;)"]|` +
 		`(?:[.:]| (?:again|and|at|first|for|if|in|lists|names|on|or|says|shows|there|to))(?: |$))`)
-	condition = regexp.MustCompile(`(?i)\b(if|unless|before)\b`)
+	condition = regexp.MustCompile(`(?i)\b(if|unless|before|in that case)\b`)
 )
 
 // hear keeps the advice in the output of a step.
