@@ -98,5 +98,7 @@ func (d *drill) narrowScope() {
 	}
 	ca.follow("ADMIN: scope delete", "edge", "shop")
 	d.checkDenied(web, read(ca, password))
-	ca.run("countersign entry delete " + strings.Join(append(d.entries(ca, admin), d.entries(ca, lostID)...), " "))
+	for _, entry := range append(d.entries(ca, admin), d.entries(ca, lostID)...) {
+		ca.run("countersign entry delete " + entry)
+	}
 }
