@@ -59,7 +59,7 @@ func (d *drill) replaceRoot() {
 
 func (d *drill) taintJWTKey() {
 	token := d.forgeToken()
-	d.member().run(d.taintCommand() + " " + d.manual.command("ROTATION: --kind jwt"))
+	d.member().run(d.taintCommand() + " --kind jwt")
 	d.checkRefused(token, patience)
 	d.saveBackup(d.member())
 }
