@@ -53,7 +53,7 @@ func (d *drill) bootWithPackage(name string) *machine {
 }
 
 func (m *machine) installPackage(r *release) {
-	m.run("cd /packages/" + r.folder() + "; " + r.command("INSTALL: dpkg -i"))
+	m.run("cd /packages/" + r.folder() + "; " + r.command("INSTALL: dpkg -i countersign"))
 }
 
 // furnish gives a member's machine the folders and files that the settings name. The keys have a volume of their own.

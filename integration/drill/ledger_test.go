@@ -39,7 +39,8 @@ func readLedger(t *testing.T) ledger {
 		if len(fields) != 5 {
 			t.Fatalf("%s has the line %q, want five words", *ledgerFlag, line)
 		}
-		if procedure, _, _ := strings.Cut(fields[4], ":"); fields[0] == "passed" {
+		procedure, _, _ := strings.Cut(fields[4], ":")
+		if fields[0] == "passed" {
 			l.add(fields[3], procedure)
 		}
 	}
