@@ -198,6 +198,9 @@ func (r *remoteLog) gap(err error) string {
 	if r.ask.After != 0 {
 		what = fmt.Sprintf("its records after number %d are missing: ", r.ask.After)
 	}
+	if errors.Is(err, identity.ErrUnavailable) { // its roll call has failed, so there was no call
+		return what + "it did not answer"
+	}
 	switch st := status.Convert(err); st.Code() {
 	case codes.Unimplemented:
 		return what + "it runs an older version; run this command at that member"
