@@ -286,7 +286,7 @@ func (s *Service) planCreation(ctx context.Context, report *effects.Report, r *r
 		report.Warn(warning.AccessRemains, "a thief may have renewed this agent's SVID already: use --agent")
 	case kind == ofAgent && !blocks:
 		report.Warn(warning.AccessRemains, "the agent attests anew, and so can whoever has its machine or its "+
-			"lasting key: in that case, run countersign agent ban")
+			"lasting key: in that case, run countersign agent ban %s", r.ID)
 	case kind == ofPerson && !blocks:
 		report.Warn(warning.AccessRemains, "the person can log in again, and so can whoever has the account at the "+
 			"identity provider: in that case, add --block and lock that account")
