@@ -256,10 +256,10 @@ func TestCheck(t *testing.T) {
 	here := []string{"--socket", m.Socket, "-c", filepath.Join(m.Dir, "server.yaml")}
 	there := []string{"--member", m.Address, "--svid", dir, "--timeout", "60s"}
 	with := func(args []string, more ...string) []string { return append(append([]string{}, args...), more...) }
-	// A cluster made for a test has its keys in files and no backups, on whatever disk there is; else nothing is wrong
-	// with it.
+	// A cluster made for a test has its keys in files and no backups, on whatever disk there is. Its first member lists
+	// no peers. Nothing else is wrong with it.
 	const known = "--ignore=kek,backups,disk,kube-clusters"
-	check(0, func(fs []finding) bool { return len(fs) == 0 }, with(there, known)...)
+	check(0, func(fs []finding) bool { return len(fs) == 1 && has(fs, "peers", "ca-1") }, with(there, known)...)
 	check(0, func(fs []finding) bool { // these are notices
 		return has(fs, "kek", "ca-2") && has(fs, "kek-here", "kek") && has(fs, "backups", "cluster")
 	}, with(here, "--ignore=disk")...)
