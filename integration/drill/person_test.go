@@ -21,7 +21,7 @@ func (d *drill) startProvider() *idptest.Issuer {
 	listener, err := net.Listen("tcp", d.net.IP("")+":0")
 	d.must(err)
 	d.t.Cleanup(func() { listener.Close() })
-	provider.URL = fmt.Sprintf("https://%s:%d", providerName, listener.Addr().(*net.TCPAddr).Port)
+	provider.URL = "https://" + net.JoinHostPort(providerName, fmt.Sprint(listener.Addr().(*net.TCPAddr).Port))
 	go func() {
 		for {
 			conn, err := listener.Accept()
