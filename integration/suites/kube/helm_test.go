@@ -60,7 +60,7 @@ func followRelease(t *testing.T, m *harness.Terminal, restoreFlags string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	install := documented(t, "KUBERNETES.md", "helm install countersign")
+	install := documented(t, "KUBERNETES.md", "helm install countersign deploy/")
 	m.OK(strings.Replace(install, "deploy/chart", first, 1) +
 		" --set members.config.x509_ttl=30m,resources=true,members.replicas=5" +
 		" --set bundle.namespaces='a b'") // invalid, which the first chart did not notice: it must not block an upgrade
@@ -152,7 +152,7 @@ func TestHelmAfterOtherWriters(t *testing.T) {
 }
 
 func upgradeAfterOthers(t *testing.T, m *harness.Terminal, force string) {
-	install, upgrade := documented(t, "KUBERNETES.md", "helm install countersign"),
+	install, upgrade := documented(t, "KUBERNETES.md", "helm install countersign deploy/"),
 		documented(t, "KUBERNETES.md", "helm upgrade countersign")
 	to := func(tag, flags string) {
 		t.Helper()

@@ -88,7 +88,7 @@ func (p *pool) line(begins, nodeName string) string {
 func (p *pool) installDefaults() {
 	p.T.Helper()
 	began := time.Now()
-	p.m.OK(p.line("helm install countersign", ""))
+	p.m.OK(p.line("helm install countersign deploy/", ""))
 	if out := p.m.OK(p.line("helm test countersign", "")); !strings.Contains(out,
 		"spiffe://"+harness.KubeDomain+"/ns/countersign/") {
 		p.T.Errorf("helm test shows no SVID: %s", out)
