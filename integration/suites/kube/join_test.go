@@ -121,9 +121,11 @@ func TestKubeJoin(t *testing.T) {
 	})
 	has(old, oldID)
 	m.OK(join)
+	// The asker has attested as an agent, and keeps no stream.
+	lacksOnlyAgents := regexp.MustCompile(`(?m)^status +its pods get nothing new: no agent of it is connected[^;\n]*$`)
 	w.Eventually("the cluster lacks only agents", func() error {
 		out, _, err := m.Run("countersign kube show kube")
-		if err == nil && !strings.HasSuffix(strings.TrimSpace(out), "nothing new: no agent of it has connected") {
+		if err == nil && !lacksOnlyAgents.MatchString(out) {
 			err = fmt.Errorf("it shows %s", out)
 		}
 		return err

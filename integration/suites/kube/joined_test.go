@@ -227,7 +227,7 @@ func startJoinedAgent(k *harness.KubeAPI, m *harness.Terminal) {
 	conf := m.OK(`kubectl -n countersign get configmap countersign-agent -o jsonpath='{.data.agent\.yaml}' |
 		grep -E '^(ca_pin|servers|trust_domain|version|- )'`)
 	conf += fmt.Sprintf("\nattest: {kube: {cluster: kube, token_path: %[1]s/token}}\n"+
-		"socket: %[1]s/agent.sock\nstate_dir: %[1]s/state\n", dir)
+		"socket: %[1]s/agent.sock\nstate_dir: none\n", dir)
 	if err := errors.Join(os.Mkdir(dir, 0o755), os.WriteFile(dir+"/token", []byte(token), 0o600),
 		os.WriteFile(dir+"/agent.yaml", []byte(conf), 0o600)); err != nil {
 		k.T.Fatal(err)
