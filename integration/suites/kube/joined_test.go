@@ -180,7 +180,7 @@ func TestJoinedClusterIsWatched(t *testing.T) {
 	m.OK(join + " --wait 0 --set mesh.enabled=true --set controller.enabled=true")
 	says("countersign kube list", "no pod serves its mesh's webhook")
 	m.OK("countersign bundle prepare && countersign bundle activate --force")
-	says("countersign kube list", "pin an earlier root")
+	says("countersign check -o json", "pin an earlier root") // the list shows only what is worse
 	m.OK("countersign authority taint --now")
 	says("countersign kube list", "pin does not fit")
 	m.OK("kubectl -n countersign delete serviceaccount countersign-joined")
