@@ -446,10 +446,12 @@ func TestAChangedEntryIsAReasonToAskAgain(t *testing.T) {
 			}
 		}
 		go r.Follow(r.t.Context(), as("w"), identities, []string{"a"}, func([]State) error { return nil })
+		synctest.Wait()
+		r.reads = 0 // one or two so far: the member's first notice may arrive after the first read has begun
 		for _, step := range []struct {
 			revision uint64
 			reads    int
-		}{{0, 1}, {0, 1}, {1, 2}} {
+		}{{0, 0}, {0, 0}, {1, 1}, {1, 1}} {
 			_, u, _ := r.Identify(r.t.Context(), as("w"))
 			u.SVIDs[0].EntryRevision = step.revision
 			updates <- u
