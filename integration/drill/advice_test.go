@@ -77,7 +77,7 @@ func (d *drill) cureOf(a advice) (needed *machine, cure func()) {
 		return d.machines["kube-1"], func() { d.runWithKubeconfig(a.at, first) }
 	}
 	at := a.at
-	if strings.HasSuffix(a.text, " there") {
+	if strings.HasSuffix(a.text, " there") || strings.Contains(a.text, "run there: ") {
 		at = d.machines["site-1"]
 	}
 	return at, func() {
