@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/checkup"
 )
 
@@ -68,6 +69,29 @@ func (s *Server) Ready() error {
 		s.caughtUp.Store(true)
 	}
 	return nil
+}
+
+// startHold is how long after a member's start the agents' streams wait for it to be ready. That covers an election,
+// and is less than the time that an agent gives a member.
+const startHold = 2500 * time.Millisecond
+
+// readyAfterStart is Ready for an agent that has just connected. After a restart of all members, none is ready until
+// they have a leader. If they refused, each agent would pay for a handshake with every member in every round.
+func (s *Server) readyAfterStart() error {
+	<-s.started
+	return s.Ready()
+}
+
+// endStart releases the waiting streams once this member is ready, or after startHold.
+func endStart(ctx context.Context, ready func() error, started chan<- struct{}) {
+	defer close(started)
+	ctx, cancel := context.WithTimeout(ctx, startHold)
+	defer cancel()
+	for ready() != nil {
+		if !retry.Sleep(ctx, 20*time.Millisecond) {
+			return
+		}
+	}
 }
 
 // checkCompromised records the authorities that are revoked as compromised. If the state trusts such a key again, as

@@ -106,6 +106,7 @@ type Server struct {
 	health   *health.Server
 	revived  atomic.Pointer[error] // see checkCompromised
 	caughtUp atomic.Bool           // see Ready
+	started  chan struct{}         // see readyAfterStart
 }
 
 // New checks the configuration and starts nothing.
@@ -120,6 +121,7 @@ func New(cfg Config) (*Server, error) {
 		cfg.Now = time.Now
 	}
 	s := &Server{cfg: cfg, keeper: newKeeper(cfg.Keep, cfg.Log), health: health.NewServer()}
+	s.started = make(chan struct{})
 	s.whole = resolveState(cfg.State)
 	if err := s.makeServices(); err != nil {
 		return nil, fmt.Errorf("making the server: %w", err)
@@ -147,6 +149,7 @@ func (s *Server) Run(ctx context.Context) error {
 	g.Go(func() error { s.anchors.Run(ctx); return nil })
 	g.Go(func() error { return ended(outer, s.cfg.CA.Run(ctx)) })
 	g.Go(func() error { return s.watchReady(ctx) })
+	g.Go(func() error { endStart(ctx, s.Ready, s.started); return nil })
 	g.Go(func() error { return s.clock.Run(ctx) })
 	// the new file may no longer need an old data key
 	g.Go(func() error { return s.keeper.run(ctx, s.membership.WakeSeal) })

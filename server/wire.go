@@ -161,7 +161,8 @@ func (s *Server) makeServices() (err error) {
 		})
 	}
 	s.push = push.New(push.Config{
-		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners, Ready: s.Ready,
+		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners,
+		Ready:  s.readyAfterStart,
 		Steady: s.clock.Steady, Audit: s.rpc, AgentChanged: func() { s.insight.AgentChanged() },
 		CheckProvided: s.providers.CheckWorkload, ClusterLevel: c.State.Level, KubeClusters: c.State.KubeClusters,
 		AgentHello: s.losses.Hear, InQuorum: s.hearsLeader,
