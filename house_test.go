@@ -30,7 +30,7 @@ var house = map[string][]string{
 	"internal/keys/hsm":           {"internal/durable"},
 	"internal/parse/certfile":     {},
 	"internal/authn/origin":       {"identity"},
-	"internal/authn":              {"identity", "attestor", "secret", "internal/authn/origin"},
+	"internal/authn":              {"identity", "attestor", "secret", "internal/authn/origin", "internal/stranded"},
 	"internal/epoch":              {"identity"},
 	"internal/revocation":         {"identity", "internal/authn/origin"},
 	"internal/parse/pubkeys":      {"identity", "internal/parse/certfile"},
@@ -54,6 +54,7 @@ var house = map[string][]string{
 	"internal/telemetry/metrics":  {},
 	"internal/retry":              {},
 	"internal/idle":               {},
+	"internal/patience":           {},
 	"internal/lapse":              {},
 	"internal/fence":              {"internal/durable"},
 	"internal/parse/textfile":     {},
@@ -72,6 +73,7 @@ var house = map[string][]string{
 	"store": {
 		"identity", "secret", "raft", "internal/authn/origin", "internal/durable", "internal/freepages",
 		"internal/overlap", "internal/precondition", "internal/sortedset", "internal/txn", "internal/anchor",
+		"internal/stranded",
 	},
 	"intention":    {"identity"},
 	"dbcreds":      {},
@@ -98,7 +100,7 @@ var house = map[string][]string{
 	},
 	"internal/adapt": {
 		"identity", "attestor", "audit", "dbcreds", "secret", "internal/anchor", "internal/authn",
-		"internal/authn/origin", "internal/txn",
+		"internal/authn/origin", "internal/txn", "internal/stranded", "internal/pages",
 	},
 	// see also serverLayers
 	"server": {
@@ -109,10 +111,11 @@ var house = map[string][]string{
 		"internal/overlap", "internal/precondition", "internal/manifest", "internal/txn", "internal/warning",
 		"internal/mesh/kernel",
 		"internal/mesh/imports", "internal/telemetry/diagnostics", "internal/receipt", "internal/adapt",
-		"internal/acmetimer", "internal/lapse",
+		"internal/acmetimer", "internal/lapse", "internal/stranded", "internal/patience", "internal/pages",
 	},
 	"server/rpc": {
 		"identity", "api", "audit", "internal/adapt", "internal/authn", "internal/origins", "internal/peercred",
+		"internal/socketpath",
 	},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
 	"agent": {
@@ -121,6 +124,7 @@ var house = map[string][]string{
 	},
 	"workloadapi": {
 		"identity", "attestor", "internal/durable", "internal/peercred", "mesh", "internal/bundledoc",
+		"internal/socketpath",
 	},
 	"workloadapi/mesh": {
 		"identity", "api", "attestor", "intention", "mesh", "mesh/lookup", "workloadapi", "internal/revocation/delta",
@@ -141,7 +145,7 @@ var house = map[string][]string{
 		"internal/telemetry/loglevel", "internal/backupkey", "internal/authn", "internal/authn/origin",
 		"internal/telemetry/stall", "internal/kubesettings", "internal/keys/tpm", "internal/distrust",
 		"internal/origins", "internal/resolve", "internal/simulated", "dbcreds", "internal/mesh/imports",
-		"internal/telemetry/diagnostics", "internal/receipt", "internal/adapt", "internal/fence",
+		"internal/telemetry/diagnostics", "internal/receipt", "internal/adapt", "internal/fence", "internal/pages",
 	},
 	"workloadapi/envoy": {
 		"identity", "api", "intention", "proxy", "workloadapi", "workloadapi/mesh", "internal/revocation/delta",
@@ -165,8 +169,10 @@ var house = map[string][]string{
 	"internal/testing/spiretest": {},
 
 	"internal/overlap":      {"internal/sortedset"},
+	"internal/pages":        {},
 	"internal/precondition": {},
 	"internal/sortedset":    {},
+	"internal/stranded":     {},
 	"internal/txn":          {},
 	"internal/warning":      {},
 
@@ -188,6 +194,7 @@ var house = map[string][]string{
 	},
 	"cmd/internal/mesh/export": {"mesh", "internal/mesh/imports"},
 	"internal/mesh/kernel":     {},
+	"internal/socketpath":      {},
 	"internal/sockopt":         {},
 	"internal/mesh/imports":    {"identity", "mesh"},
 	"cmd/internal/mesh/status": {"identity", "api", "intention", "mesh"},
@@ -227,9 +234,11 @@ var house = map[string][]string{
 		"internal/kubesettings", "secret",
 	},
 
-	"internal/backupkey":       {},
-	"internal/bundledoc":       {"identity"},
-	"cmd/internal/configcheck": {"identity", "config", "internal/durable", "internal/parse/input"},
+	"internal/backupkey": {},
+	"internal/bundledoc": {"identity"},
+	"cmd/internal/configcheck": {
+		"identity", "config", "internal/durable", "internal/parse/input", "internal/socketpath",
+	},
 	"cmd/internal/localsocket": {"identity"},
 	"cmd/internal/service":     {"cmd/internal/exit"},
 	"internal/parse/hclfile":   {},
@@ -434,7 +443,7 @@ func TestHouseImportsGoDown(t *testing.T) {
 var seeSPIREKeys = []string{
 	"identity/migration.go", "store/bundle.go", "store/migration.go", "api/convert.go",
 	"internal/distrust/distrust.go", "server/partners/admin.go",
-	"member/member.go", "member/federation.go", "member/acme.go", "member/control/control.go",
+	"member/listen.go", "member/federation.go", "member/acme.go", "member/control/control.go",
 	"agent/internal/trust/bundles.go", "agent/internal/state/formats.go",
 	"cmd/internal/admin/bundle.go", "cmd/internal/admin/mint.go",
 }
