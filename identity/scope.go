@@ -19,9 +19,6 @@ type Scope struct {
 	// earlier scope of this name, and counts for nothing.
 	Since    uint64 `json:"since,omitempty"`
 	Revision uint64 `json:"revision,omitempty"`
-	// Stranded names the records that changes of the scope have left outside every scope. Some may be gone since.
-	// Members set it, from level 6 on.
-	Stranded []string `json:"stranded,omitempty"`
 }
 
 // In returns the role limited to a scope, such as operator@shop, or r itself for an empty scope. The API carries a

@@ -159,9 +159,25 @@ func (w *scopeWorld) outsideShop() map[string]string {
 
 // onlyLost reports whether a printed list of names has lost an ID of payroll, and gained nothing.
 func onlyLost(before, after string) bool {
+	return strings.Count(after, "/ns/payroll/") < strings.Count(before, "/ns/payroll/") && gainedNothing(before, after)
+}
+
+func gainedNothing(before, after string) bool {
 	had, has := strings.Fields(strings.Trim(before, "[]")), strings.Fields(strings.Trim(after, "[]"))
-	return strings.Count(after, "/ns/payroll/") < strings.Count(before, "/ns/payroll/") &&
-		!slices.ContainsFunc(has, func(name string) bool { return !slices.Contains(had, name) })
+	return !slices.ContainsFunc(has, func(name string) bool { return !slices.Contains(had, name) })
+}
+
+// strandedEntries returns the revisions of the entries that an edit has taken out of a scope.
+func (w *scopeWorld) strandedEntries() map[string]uint64 {
+	notes, err := w.state.Stranded()
+	w.ok(nil, err)
+	revisions := map[string]uint64{}
+	for _, e := range w.state.EntriesByAge() {
+		if _, noted := notes["entry "+e.ID]; noted {
+			revisions[e.ID] = e.Revision
+		}
+	}
+	return revisions
 }
 
 // onlyDefaultGained reports whether a pod's printed names have lost an ID of shop and no other ID, and have gained at
@@ -192,14 +208,14 @@ func TestScopedChangesHaveNoEffectOutside(t *testing.T) {
 		if d.IntN(2) == 0 {
 			dice{w, d.Rand, 1}.change(w.root)
 		}
-		before := w.outsideShop()
+		before, stranded := w.outsideShop(), w.strandedEntries()
 		what, err := d.change(conn)
 		if err == nil {
 			made[what]++
 		} else if status.Code(err) == codes.PermissionDenied {
 			refused[what]++
 		}
-		after := w.outsideShop()
+		after, withdrew := w.outsideShop(), !maps.Equal(stranded, w.strandedEntries())
 		for fact, was := range before { // the team may take its own IDs from anybody
 			if what == "delete entry" && strings.HasPrefix(fact, "names of") && onlyDefaultGained(was, after[fact]) {
 				before[fact] = after[fact]
@@ -208,10 +224,15 @@ func TestScopedChangesHaveNoEffectOutside(t *testing.T) {
 			if what != "create entry" && strings.Contains(fact, "k8s:ns:shop") && onlyLost(was, after[fact]) {
 				before[fact] = after[fact]
 			}
+			// And whatever a stranded entry of its own gives them.
+			if withdrew && strings.Contains(fact, "k8s:ns:shop") && gainedNothing(was, after[fact]) {
+				before[fact] = after[fact]
+			}
 		}
 		if !maps.Equal(before, after) {
 			maps.DeleteFunc(after, func(k, v string) bool { return before[k] == v })
-			t.Fatalf("step %d, %s (%v), has changed %v", step, what, err, after)
+			maps.DeleteFunc(before, func(k, _ string) bool { return after[k] == "" })
+			t.Fatalf("step %d, %s (%v), has changed %v to %v", step, what, err, before, after)
 		}
 	}
 	if len(made) != 13 || len(refused) != 13 {

@@ -39,18 +39,22 @@ func newBillingWorld(t *testing.T) (w *scopeWorld, entry *adminv1.Entry) {
 	})
 }
 
-func (w *scopeWorld) wantStranded(conn *grpc.ClientConn, want ...string) {
+func (w *scopeWorld) stranded(conn *grpc.ClientConn) (got []string) {
 	w.t.Helper()
 	res, err := adminv1.NewCheckupClient(conn).Examine(w.t.Context(), &adminv1.ExamineRequest{})
 	w.ok(res, err)
-	var got []string
 	for _, f := range res.Findings {
 		if f.Check == "scopes" {
 			got = append(got, f.Where)
 		}
 	}
 	slices.Sort(got)
-	if !slices.Equal(got, want) {
+	return got
+}
+
+func (w *scopeWorld) wantStranded(conn *grpc.ClientConn, want ...string) {
+	w.t.Helper()
+	if got := w.stranded(conn); !slices.Equal(got, want) {
 		w.t.Errorf("stranded = %q, want %q", got, want)
 	}
 }
@@ -119,16 +123,62 @@ func TestEveryEditThatStrandsWarns(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newScopeWorld(t)
-			said, err := w.applyAs(w.root, c.before, &applyOptions{})
+			said, err := w.applyAs(w.root, c.before, pruning())
 			if err != nil || strings.Contains(said, "scope-strands") {
 				t.Fatalf("the creation says %s, %v; want no warning of stranding", said, err)
 			}
-			said, err = w.applyAs(w.root, c.after, &applyOptions{})
+			said, err = w.applyAs(w.root, c.after, pruning())
 			if err != nil || !strings.Contains(said, "scope-strands") {
 				t.Errorf("the edit says %s, %v; want scope-strands", said, err)
 			}
+			listed := w.stranded(w.root)
+			if len(listed) != 1 || !strings.Contains(said, listed[0]) {
+				t.Errorf("check lists %q, want the record of the warning: %s", listed, said)
+			}
+			w.wantStranded(w.asScoped("operator@shop"), listed...)
+			w.wantStranded(w.asScoped("operator@payroll"))
+			w.ok(w.applyAs(w.root, c.before, pruning()))
+			w.wantStranded(w.root)
+
+			// An operator who means it creates the record anew.
+			w.ok(w.applyAs(w.root, c.after, pruning()))
+			w.wantStranded(w.root, listed...)
+			w.ok(w.applyAs(w.root, "scopes: {name: mail, secrets: mail/}", pruning()))
+			w.ok(w.applyAs(w.root, c.after, &applyOptions{}))
+			w.wantStranded(w.root)
 		})
 	}
+}
+
+// A single call takes another way than apply, and a call about a managed record is not judged otherwise.
+func TestUpdateThatStrandsIsListed(t *testing.T) {
+	for _, owner := range []string{"", "git"} {
+		w := newScopeWorld(t)
+		admin := adminv1.NewAdminClient(w.root)
+		e := w.createEntry(t, &adminv1.Entry{
+			SpiffeId: secretsTD + "/ns/shop/a", Selectors: []string{"k8s:ns:shop", "k8s:sa:a"}, ManagedBy: owner,
+		})
+		e.Selectors = []string{"k8s:ns:other", "k8s:sa:a"}
+		e, err := admin.UpdateEntry(t.Context(), e)
+		w.ok(e, err)
+		w.wantStranded(w.root, "entry "+e.Id)
+		e.SpiffeId = secretsTD + "/other"
+		w.ok(admin.UpdateEntry(t.Context(), e))
+		w.wantStranded(w.root, "entry "+e.Id)
+		w.ok(admin.DeleteEntry(t.Context(), &adminv1.NameRequest{Name: e.Id}))
+		w.wantStranded(w.root)
+	}
+}
+
+func TestScopeAndRecordChangeTogether(t *testing.T) {
+	const rule = "intentions: {id: r, from: '@/a', action: allow, to: '@/%s'}\n"
+	w, e := newBillingWorld(t)
+	w.ok(w.applyAs(w.root, fmt.Sprintf(rule, "billing/api"), &applyOptions{}))
+	said, err := w.applyAs(w.root, fmt.Sprintf(rule, "outside")+narrowShop, &applyOptions{})
+	if err != nil || !strings.Contains(said, "any more: intention r") {
+		t.Errorf("apply says %s, %v; want the intention named as stranded", said, err)
+	}
+	w.wantStranded(w.root, "entry "+e.Id, "intention r")
 }
 
 func TestDefaultIDThatStrandsWarns(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 )
 
 var acmeTable = table[identity.ACMEAccount]{
-	tableInfo: tableInfo{kind: kindACMEAccount, bucket: "acme_accounts", level: level4},
+	tableInfo: tableInfo{kind: kindACMEAccount, bucket: "acme_accounts", level: level4, strandedAs: "ACME account "},
 	name:      "acme_account",
 	key:       func(r *identity.ACMEAccount) string { return r.Name },
 	sample: `{"name":"shop","spiffe_id":"spiffe://example.org/shop","dns_names":["*.shop.example.org"],` +

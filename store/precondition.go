@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/precondition"
+	"countersign.io/countersign/internal/stranded"
 )
 
 // conditionalData is a command that applies only while some records have the given revisions.
@@ -15,15 +16,26 @@ type conditionalData struct {
 	If   []precondition.Record `json:"if"`
 	Type string                `json:"type"`
 	Data json.RawMessage       `json:"data"`
+	// Strands is stored if the command succeeds. It needs level 6.
+	Strands []stranded.Note `json:"strands,omitempty"`
 }
 
 // conditional wraps another command. It has no row in handlers, because it looks up that table itself.
 const conditional = "conditional"
 
-// encode encodes a command together with the context's preconditions.
+// conditionsOf returns a command with the context's preconditions and notes, and without its data.
+func (w *Writer) conditionsOf(ctx context.Context, typ string) conditionalData {
+	d := conditionalData{If: precondition.From(ctx), Type: typ}
+	if notes := stranded.From(ctx); len(notes) > 0 && w.store.Level() >= level6 {
+		d.Strands = notes
+	}
+	return d
+}
+
+// encode encodes a command together with the context's preconditions and notes.
 func (w *Writer) encode(ctx context.Context, typ string, now time.Time, data any) ([]byte, error) {
-	records := precondition.From(ctx)
-	if len(records) == 0 {
+	d := w.conditionsOf(ctx, typ)
+	if len(d.If) == 0 && len(d.Strands) == 0 {
 		return encodeCommand(typ, now, data)
 	}
 	if err := w.needLevel(level4, "a strict change"); err != nil {
@@ -33,7 +45,8 @@ func (w *Writer) encode(ctx context.Context, typ string, now time.Time, data any
 	if err != nil {
 		return nil, fmt.Errorf("%w: encoding %s: %v", identity.ErrInvalid, typ, err)
 	}
-	return encodeCommand(conditional, now, conditionalData{records, typ, raw})
+	d.Data = raw
+	return encodeCommand(conditional, now, d)
 }
 
 // known fails unless this version understands both the conditions and the inner command.
@@ -58,7 +71,21 @@ func (a *applier) applyConditional(d *conditionalData) (any, error) {
 			identity.ErrPrecondition, r.Kind, r.Key)
 	}
 	h, _ := handlerOf(d.Type) // known has found it
-	return h.apply(a, command{Type: d.Type, Time: a.now, Data: d.Data})
+	return a.applyInner(h, d)
+}
+
+// applyInner runs the command of d, whose conditions hold.
+func (a *applier) applyInner(h handler, d *conditionalData) (any, error) {
+	if len(d.Strands) > 0 {
+		if err := needLevel(a.level, level6, "a note of a stranded record"); err != nil {
+			return nil, err
+		}
+	}
+	result, err := h.apply(a, command{Type: d.Type, Time: a.now, Data: d.Data})
+	if err != nil {
+		return nil, err
+	}
+	return result, a.noteStranded(d.Strands)
 }
 
 // firstChanged returns the first condition that does not hold, or nil.

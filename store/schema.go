@@ -53,7 +53,7 @@ const (
 	kindEpochs
 	kindTombstone
 	kindRenewedToken
-	kindDeletedScope
+	kindStranded
 )
 
 // kindSecret is no table: see package secretdb. Its records come first in a snapshot, so that Restore can write them
@@ -70,11 +70,11 @@ var tables = []anyTable{
 	&epochsTable,
 	&tombstoneTable,
 	&renewedTokenTable,
-	&deletedScopeTable,
+	&strandedTable,
 }
 
 var entryTable = table[entryRecord]{
-	tableInfo: tableInfo{kind: kindEntry, bucket: "entries", level: 1},
+	tableInfo: tableInfo{kind: kindEntry, bucket: "entries", level: 1, strandedAs: "entry "},
 	key:       func(r *entryRecord) string { return r.ID },
 	sample:    `{"created":1,"id":"a","selectors":["k8s:ns:x"],"spiffe_id":"spiffe://example.org/a"}`,
 	check:     (*entryRecord).check,
@@ -207,7 +207,7 @@ var federationTable = table[identity.Federation]{
 }
 
 var intentionTable = table[identity.Intention]{
-	tableInfo: tableInfo{kind: kindIntention, bucket: "intentions", level: level3},
+	tableInfo: tableInfo{kind: kindIntention, bucket: "intentions", level: level3, strandedAs: "intention "},
 	key:       func(r *identity.Intention) string { return r.ID },
 	sample:    `{"id":"a","from":"spiffe://example.org/*","to":"spiffe://example.org/db","action":"allow"}`,
 	check:     checkIntention,
@@ -218,7 +218,7 @@ var intentionTable = table[identity.Intention]{
 }
 
 var policyTable = table[secret.Policy]{
-	tableInfo: tableInfo{kind: kindSecretPolicy, bucket: "secret_policies", level: level3},
+	tableInfo: tableInfo{kind: kindSecretPolicy, bucket: "secret_policies", level: level3, strandedAs: "secret policy "},
 	key:       (*secret.Policy).Key,
 	sample:    `{"prefix":"shop/","id":"spiffe://example.org/*","can":["read"]}`,
 	check:     (*secret.Policy).Check,
@@ -326,8 +326,6 @@ const (
 	beginEpoch = "begin_epoch"
 	reportLoss = "report_loss"
 
-	deleteScopeAndList = "delete_scope_and_list"
-
 	adoptRevocations           = "adopt_revocations"
 	banAndRevoke               = "ban_and_revoke"
 	deleteKubeClusterAndRevoke = "delete_kube_cluster_and_revoke"
@@ -434,6 +432,4 @@ var handlers = map[string]handler{
 	deleteKubeClusterAndRevoke: handle(level6, (*applier).deleteKubeClusterAndRevoke),
 
 	renewToken: handle(level6, (*applier).renewToken),
-
-	deleteScopeAndList: handle(level6, (*applier).deleteScopeAndList),
 }

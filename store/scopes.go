@@ -18,14 +18,6 @@ var scopeTable = table[identity.Scope]{
 		`"secrets":["shop/"],"dns_names":["*.shop.example.org"],"managed_by":"git"}`,
 	revision: func(r *identity.Scope) uint64 { return r.Revision },
 	notify:   func(c *identity.Change, name string) { c.Scope = name },
-	needs:    levelOfScope,
-}
-
-func levelOfScope(s *identity.Scope) uint32 {
-	if len(s.Stranded) > 0 {
-		return level6
-	}
-	return level5
 }
 
 // Scope returns the scope with the name.
@@ -45,7 +37,7 @@ func (w *Writer) UpdateScope(ctx context.Context, s identity.Scope, ifRevision u
 }
 
 func (w *Writer) putScope(ctx context.Context, d putData[identity.Scope]) (identity.Scope, error) {
-	if err := w.needLevel(levelOfScope(&d.Record), "a scope"); err != nil {
+	if err := w.needLevel(level5, "a scope"); err != nil {
 		return identity.Scope{}, err
 	}
 	return propose[identity.Scope](ctx, w, putScope, time.Time{}, d)
@@ -76,10 +68,7 @@ func (a *applier) putScope(d *putData[identity.Scope]) (any, error) {
 		return nil, fmt.Errorf("%w: scope %s is at revision %d, not %d: somebody changed it meanwhile; read it again",
 			identity.ErrPrecondition, s.Name, old.Revision, d.IfRevision)
 	}
-	if !d.Replace { // repeating a creation is no error
-		s.Stranded = old.Stranded
-	}
-	if s.Since, s.Revision = old.Since, old.Revision; same(&s, old) {
+	if s.Since, s.Revision = old.Since, old.Revision; same(&s, old) { // repeating a creation is no error
 		return old, nil
 	}
 	if !d.Replace {

@@ -57,6 +57,8 @@ type tableInfo struct {
 	kind   kind
 	bucket string
 	level  uint32 // that introduced the table
+	// strandedAs precedes a record's key in strandedTable. It is empty unless a scope can hold such records.
+	strandedAs string
 }
 
 func (i *tableInfo) info() *tableInfo { return i }
@@ -133,6 +135,11 @@ func (tb *table[T]) put(a *applier, r *T) error {
 
 // delete removes a record from the file only. The command must tell the view.
 func (tb *table[T]) delete(a *applier, key string) error {
+	if tb.strandedAs != "" && strandedTable.has(a.state, tb.strandedAs+key) {
+		if err := strandedTable.delete(a, tb.strandedAs+key); err != nil {
+			return err
+		}
+	}
 	bucket := tb.in(a.state)
 	a.sum.replace(tb.kind, []byte(key), bucket.Get([]byte(key)), nil)
 	return bucket.Delete([]byte(key))

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/store/entryset"
 )
@@ -20,11 +19,13 @@ import (
 // partBytes is the size at which a part is full, well below maxCommandBytes.
 const partBytes = 1 << 20
 
-// addStep adds a command and the context's preconditions to a transaction.
-func addStep(ctx context.Context, t *txn.Txn, typ string, now time.Time, data any) error {
+// addStep adds a command to a transaction.
+func addStep(t *txn.Txn, d conditionalData, now time.Time, data any) error {
+	typ := d.Type
 	raw, err := json.Marshal(data)
 	if err == nil {
-		raw, err = json.Marshal(step{conditionalData{precondition.From(ctx), typ, raw}, now.UTC()})
+		d.Data = raw
+		raw, err = json.Marshal(step{d, now.UTC()})
 	}
 	switch {
 	case err != nil:

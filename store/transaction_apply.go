@@ -175,7 +175,7 @@ func (a *applier) runSteps(since uint64, steps []step) (res txn.Result, _ error)
 			return res, fmt.Errorf("a staged step has the command %q", s.Type)
 		}
 		a.now = s.Time.UTC()
-		if _, err = h.apply(a, command{Type: s.Type, Time: a.now, Data: s.Data}); err == nil {
+		if _, err = a.applyInner(h, &s.conditionalData); err == nil {
 			continue
 		}
 		if _, refused := refusal(err); !refused {

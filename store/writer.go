@@ -41,7 +41,7 @@ func (s *Store) Writer(log Log) *Writer { return &Writer{store: s, log: log} }
 func propose[T any](ctx context.Context, w *Writer, typ string, now time.Time, data any) (T, error) {
 	var out T
 	if t := txn.From(ctx); t != nil {
-		return out, addStep(ctx, t, typ, now, data)
+		return out, addStep(t, w.conditionsOf(ctx, typ), now, data)
 	}
 	cmd, err := w.encode(ctx, typ, now, data)
 	if err != nil {

@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/internal/anchor"
 	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/stranded"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/secret"
 )
@@ -32,8 +33,7 @@ type Store interface {
 	CreateScope(ctx context.Context, s identity.Scope) (identity.Scope, error)
 	UpdateScope(ctx context.Context, s identity.Scope, ifRevision uint64) (identity.Scope, error)
 	DeleteScope(ctx context.Context, name string) error
-	DeleteScopeAndList(ctx context.Context, name string, stranded, settled []string) error
-	StrandedByDeletion() (map[string][]string, error)
+	Stranded() (map[string]stranded.Note, error)
 
 	// for anchors
 	RootHistory() ([]anchor.Certificate, error)

@@ -83,7 +83,6 @@ var scopes = Kind{
 		managedBy,
 	},
 	stored: []string{"since", "revision"},
-	unsent: []string{"stranded"},
 }
 
 var roleBindings = Kind{

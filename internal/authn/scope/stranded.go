@@ -6,14 +6,15 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/stranded"
 	"countersign.io/countersign/secret"
 )
 
 // A record is stranded if it was a team's, and no team can manage it any more. It looks like one that an operator
-// without a scope has made, so a scope lists the records that its changes have stranded. An entry that gives one
+// without a scope has made, so the state keeps a stranded.Note of it. An entry that gives one
 // scope's IDs to another's workloads counts too, whatever its history.
 
-// NameOf names a record in Scope.Stranded and in findings. It is empty for a kind that cannot be stranded.
+// NameOf names a record in a stranded.Note and in findings. It is empty for a kind that cannot be stranded.
 func NameOf(record any) string {
 	switch r := record.(type) {
 	case *identity.Entry:
@@ -44,14 +45,21 @@ func (set Set) Manages(record any, d Defaults) bool {
 	})
 }
 
-// Lost reports whether a change of one of the scopes has stranded the record. Another may have got it since.
-func (set Set) Lost(record any) bool {
-	return slices.ContainsFunc(set, func(s *identity.Scope) bool {
-		if len(s.Stranded) == 0 {
-			return false
+// Holding returns the names of the scopes within which a record lies.
+func (set Set) Holding(record any) (names []string) {
+	for _, s := range set {
+		if (Set{s}).Holds(record) {
+			names = append(names, s.Name)
 		}
-		_, found := slices.BinarySearch(s.Stranded, NameOf(record))
-		return found
+	}
+	return names
+}
+
+// Lost reports whether the note's record has left one of the scopes, and not an earlier one of its name. Another may
+// have got it since.
+func (set Set) Lost(n stranded.Note) bool {
+	return slices.ContainsFunc(set, func(s *identity.Scope) bool {
+		return slices.Contains(n.Scopes, s.Name) && Stands(s, n.Revision)
 	})
 }
 
@@ -68,9 +76,9 @@ func (set Set) OwnerOfIDs(e *identity.Entry) *identity.Scope {
 func isReserved(e *identity.Entry) bool { return e.Powerful() || len(e.JWTClaims) > 0 }
 
 // MayWithdraw reports whether a scope's operators may make a change that CheckChange refuses: the deletion of an entry
-// for their IDs, or the deletion or narrowing of a stranded one for their workloads. next is nil for a deletion. The
-// caller must make sure that the change adds no access.
-func MayWithdraw(s *identity.Scope, all Set, old, next *identity.Entry, d Defaults) bool {
+// for their IDs, or the deletion or narrowing of a stranded one for their workloads. next is nil for a deletion, and
+// note is that of old, if it has one. The caller must make sure that the change adds no access.
+func MayWithdraw(s *identity.Scope, all Set, old, next *identity.Entry, note stranded.Note, d Defaults) bool {
 	own := Set{s}
 	ownIDs := own.OwnerOfIDs(old) != nil
 	if next == nil && ownIDs {
@@ -80,7 +88,7 @@ func MayWithdraw(s *identity.Scope, all Set, old, next *identity.Entry, d Defaul
 		return false
 	}
 	crosses := !ownIDs && all.OwnerOfIDs(old) != nil
-	if !crosses && !own.Lost(old) && !own.Holds(old) {
+	if !crosses && !own.Lost(note) && !own.Holds(old) {
 		return false
 	}
 	return next == nil || narrows(old, next) || own.CheckChange(nil, next, d) == nil

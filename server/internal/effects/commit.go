@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/precondition"
+	"countersign.io/countersign/internal/stranded"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/view"
@@ -70,8 +71,12 @@ func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, writ
 	switch {
 	case p == nil && strict:
 		return fmt.Errorf("%w: this member cannot judge a strict change", identity.ErrPrecondition)
-	case p == nil, mode == "" && !tried && managed(v.Changes[0]): // nobody reads the warnings of a controller
+	case p == nil:
 		return write(ctx)
+	case mode == "" && !tried && managed(v.Changes[0]): // nobody reads the warnings of a controller
+		x := &plan{Planner: p, view: v}
+		x.judgeStranding(v.Changes[0])
+		return write(stranded.With(ctx, x.Stranded))
 	}
 	x := p.planFor(ctx, v, mode != "" || tried)
 	x.dryRun = tried
@@ -85,7 +90,7 @@ func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, writ
 	if strict {
 		ctx = precondition.With(ctx, slices.Concat(precondition.From(ctx), report.Basis))
 	}
-	err := write(ctx)
+	err := write(stranded.With(ctx, report.Stranded))
 	if mode != "" && (err == nil || errors.Is(err, txn.ErrTried)) {
 		send(ctx, report)
 	}
@@ -107,8 +112,15 @@ func isStrict(ctx context.Context) bool {
 	return !txn.InTrial(ctx) && mode != "" && mode != api.EffectsReport // an unknown mode may ask for more
 }
 
-// JudgedAsAWhole reports whether the caller wants a verdict or a report on one write, so that it must not be split.
+// JudgedAsAWhole reports whether the caller wants a verdict or a report, which its first write must then give.
 func JudgedAsAWhole(ctx context.Context) bool { return txn.InTrial(ctx) || modeOf(ctx) != "" }
+
+// AfterVerdict returns the context for a further write of a call whose first one was judged.
+func AfterVerdict(ctx context.Context) context.Context {
+	md, _ := metadata.FromIncomingContext(ctx) // a copy
+	md.Delete(api.EffectsKey)
+	return metadata.NewIncomingContext(ctx, md)
+}
 
 func managed(c view.Change) bool {
 	_, e, _ := view.As[identity.Entry](c)

@@ -115,7 +115,7 @@ type plan struct {
 	having    map[identity.Selector][]*identity.Entry // of narrower
 	matchedBy []identity.Selector                     // the last search for entries
 	matched   []*identity.Entry                       // and its result
-	allScopes scope.Set                               // of judgeStranding
+	teams     *teams                                  // of judgeStranding
 }
 
 // newPlan returns a plan without changes, which examines the stored records.

@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/precondition"
+	"countersign.io/countersign/internal/stranded"
 	"countersign.io/countersign/internal/warning"
 )
 
@@ -54,6 +55,8 @@ type Report struct {
 	Warnings      []Warning
 	// Basis lists the records on which the absence of a warning rests. A strict change requires them unchanged.
 	Basis []precondition.Record
+	// Stranded is stored with the change, so that check goes on reporting these records.
+	Stranded []stranded.Note
 }
 
 // sentence formats a text. It cuts out the middle of one that is too long, because advice comes last.
@@ -163,6 +166,7 @@ func Examine[T any](r *Report, old, next *T, examine func(*T)) {
 // Merge adds another report about the same change.
 func (r *Report) Merge(o *Report) {
 	r.Summary, r.Basis = append(r.Summary, o.Summary...), append(r.Basis, o.Basis...)
+	r.Stranded = append(r.Stranded, o.Stranded...)
 	for _, text := range o.Gains {
 		r.Gains = appendBounded(r.Gains, text)
 	}

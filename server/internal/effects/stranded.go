@@ -5,25 +5,37 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/stranded"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/view"
 )
 
-// judgeStranding warns if an edit takes a record from its team, and leaves it to none.
+// teams has the scopes before and after a view's changes, which may change a scope together with its records.
+type teams struct {
+	before, after                 scope.Set
+	defaultsBefore, defaultsAfter scope.Defaults
+}
+
+// judgeStranding warns if an edit takes a record from its team and leaves it to none, and notes that for check.
 func (p *plan) judgeStranding(c view.Change) {
 	old, next := c.Old, c.New
 	if old == nil || next == nil || !mayStrand(c) {
 		return
 	}
-	if p.allScopes == nil {
-		p.allScopes = scope.SetOf(p.view.Scopes())
+	if p.teams == nil {
+		p.teams = &teams{
+			before: scope.SetOf(p.view.Before.Scopes()), after: scope.SetOf(p.view.Scopes()),
+			defaultsBefore: scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: p.view.Before.KubeClusters()},
+			defaultsAfter:  scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: p.view.KubeClusters()},
+		}
 	}
-	all := p.allScopes
-	if len(all) == 0 {
+	t := p.teams
+	had := t.before.Holding(old)
+	if len(had) == 0 || t.after.Manages(next, t.defaultsAfter) {
 		return
 	}
-	defaults := scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: p.view.KubeClusters()}
-	if all.Manages(old, defaults) && !all.Manages(next, defaults) {
+	p.Stranded = append(p.Stranded, stranded.Note{Record: scope.NameOf(next), Scopes: had})
+	if t.before.Manages(old, t.defaultsBefore) { // otherwise a default ID has stranded it earlier
 		p.WarnStranded([]string{Describe(next)})
 	}
 }

@@ -43,7 +43,8 @@ func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 		Plan: func(_ context.Context, r *effects.Report, old, next *record) (write.Write[record], error) {
 			if next == nil {
 				describeDeletion(r, after, old)
-				return s.planDeletion(r, records(), old)
+				records().strand(r, old, &record{})
+				return write.ByKey[record](s.cfg.State.DeleteScope, old.Name), nil
 			}
 			was, stored := cmp.Or(old, &record{}), *next
 			stored.Since = was.Since
@@ -51,19 +52,14 @@ func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 			effects.Examine(r, old, &stored, func(x *record) {
 				examine(r, s.cfg.TrustDomain, after, x, index().overlapping(x))
 			})
-			put := *next
-			put.Stranded = was.Stranded
 			if old != nil && mayStrand(old, next) {
-				put.Stranded = records().strand(r, old, next)
-			}
-			if s.cfg.State.Level() < levelStranded {
-				put.Stranded = nil
+				records().strand(r, old, next)
 			}
 			return func(ctx context.Context) (record, error) {
 				if old == nil {
 					return s.cfg.State.CreateScope(ctx, *next)
 				}
-				return s.cfg.State.UpdateScope(ctx, put, next.Revision)
+				return s.cfg.State.UpdateScope(ctx, *next, next.Revision)
 			}, nil
 		},
 	}

@@ -15,6 +15,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/stranded"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 )
@@ -34,8 +35,7 @@ type Config struct {
 type State interface {
 	Reader
 	writer
-	Level() uint32
-	StrandedByDeletion() (map[string][]string, error)
+	Stranded() (map[string]stranded.Note, error)
 	Entry(id string) (*identity.Entry, bool)
 	Intention(id string) (*identity.Intention, bool)
 }
@@ -44,7 +44,6 @@ type writer interface {
 	CreateScope(ctx context.Context, s identity.Scope) (identity.Scope, error)
 	UpdateScope(ctx context.Context, s identity.Scope, ifRevision uint64) (identity.Scope, error)
 	DeleteScope(ctx context.Context, name string) error
-	DeleteScopeAndList(ctx context.Context, name string, stranded, settled []string) error
 }
 
 // Reader reads the scopes, and the records that bear on one.

@@ -3,28 +3,28 @@ package scopes
 import (
 	"context"
 	"fmt"
-	"maps"
 	"math"
 	"slices"
+	"strings"
 	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/internal/stranded"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
-	"countersign.io/countersign/server/internal/write"
 )
 
 // This file reports stranded records, which package scope defines.
 
 const (
-	// levelStranded is the level from which a scope lists them.
-	levelStranded = 6
-	// maxStrandedBytes bounds that list, at about 4,000 entries.
-	maxStrandedBytes = 128 << 10
+	// maxStrandedBytes bounds the notes of one change, at about 8,000 entries. They must fit into its command.
+	maxStrandedBytes = 512 << 10
+	// noteBytes is the size of an encoded note without its names.
+	noteBytes = len(`{"record":"","scopes":[""]},`)
 	// maxStrandedFindings is how many of each severity one check lists.
 	maxStrandedFindings = 7
 )
@@ -41,7 +41,6 @@ type inventory struct {
 	scopes   scope.Set
 	defaults scope.Defaults
 	records  []any
-	swept    bool // see settledScopes
 }
 
 func (s *Service) takeInventory(state Reader, now time.Time) *inventory {
@@ -79,78 +78,36 @@ func mayStrand(old, next *identity.Scope) bool {
 		len(without(old.Secrets, next.Secrets)) > 0 || len(without(old.DNSNames, next.DNSNames)) > 0
 }
 
-// strand warns of the records that a scope loses, and returns its new list of stranded ones. next is empty for a
-// deletion.
-func (in *inventory) strand(r *effects.Report, old, next *identity.Scope) (listed []string) {
-	var stranded, handedOver []string
+// strand warns of the records that a scope loses, and notes them for check. next is empty for a deletion.
+func (in *inventory) strand(r *effects.Report, old, next *identity.Scope) {
+	var lost, handedOver []string
 	was, is, size := scope.Set{old}, scope.Set{next}, 0
 	others := slices.DeleteFunc(slices.Clone(in.scopes), func(s *identity.Scope) bool { return s.Name == old.Name })
 	for _, record := range in.records {
-		had := was.Manages(record, in.defaults)
-		if (!had && !was.Lost(record)) || is.Manages(record, in.defaults) {
+		if !was.Holds(record) || is.Manages(record, in.defaults) {
 			continue
 		}
+		managed := was.Manages(record, in.defaults) // otherwise a default ID has stranded it earlier
 		if others.Manages(record, in.defaults) {
-			if had && is.HasID(granteeOf(record)) {
+			if managed && is.HasID(granteeOf(record)) {
 				handedOver = append(handedOver, effects.Describe(record))
 			}
 			continue
 		}
-		if had {
-			stranded = append(stranded, effects.Describe(record))
+		if managed {
+			lost = append(lost, effects.Describe(record))
 		}
 		name := scope.NameOf(record)
-		size += len(name)
+		size += noteBytes + len(name) + len(old.Name)
 		if size <= maxStrandedBytes {
-			listed = append(listed, name)
+			r.Stranded = append(r.Stranded, stranded.Note{Record: name, Scopes: []string{old.Name}})
 		}
 	}
-	r.WarnStranded(stranded)
+	r.WarnStranded(lost)
 	if len(handedOver) > 0 {
 		r.Warn(warning.ScopeStrands, "these records pass to another scope, and stay in force, so scope %s keeps its "+
 			"access until they are deleted: %s", old.Name, effects.Some(handedOver))
 	}
-	slices.Sort(listed)
-	return listed
-}
-
-// planDeletion keeps the names of the records that a deletion strands, so that check goes on reporting them.
-func (s *Service) planDeletion(r *effects.Report, in *inventory,
-	old *identity.Scope) (write.Write[identity.Scope], error) {
-	earlier, err := s.cfg.State.StrandedByDeletion()
-	if err != nil {
-		return nil, err
-	}
-	with := *old // and with what an earlier scope of its name has left
-	with.Stranded = slices.Sorted(slices.Values(slices.Concat(old.Stranded, earlier[old.Name])))
-	stranded := in.strand(r, &with, &identity.Scope{})
-	if s.cfg.State.Level() < levelStranded {
-		return write.ByKey[identity.Scope](s.cfg.State.DeleteScope, old.Name), nil
-	}
-	settled := in.settledScopes(earlier)
-	return write.ByKey[identity.Scope](func(ctx context.Context, name string) error {
-		return s.cfg.State.DeleteScopeAndList(ctx, name, stranded, settled)
-	}, old.Name), nil
-}
-
-// settledScopes returns the deleted scopes whose stranded records are all gone. It returns each only once, so that the
-// deletions of one batch do not repeat it.
-func (in *inventory) settledScopes(deleted map[string][]string) (settled []string) {
-	if in.swept {
-		return nil
-	}
-	in.swept = true
-	inForce := map[string]bool{}
-	for _, record := range in.records {
-		inForce[scope.NameOf(record)] = true
-	}
-	for name, stranded := range deleted {
-		if !slices.ContainsFunc(stranded, func(record string) bool { return inForce[record] }) {
-			settled = append(settled, name)
-		}
-	}
-	slices.Sort(settled)
-	return settled
 }
 
 // granteeOf returns whom an intention or a policy allows, or "".
@@ -169,24 +126,16 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 	if s == nil {
 		return
 	}
-	deleted, err := s.cfg.State.StrandedByDeletion()
+	notes, err := s.cfg.State.Stranded()
 	if err != nil {
 		x.Add(checkup.Warning, "cluster", "stranded records may be missing here: "+err.Error(), "see the member's log")
 	}
-	if len(deleted) == 0 && len(s.cfg.State.Scopes()) == 0 {
+	if len(notes) == 0 && len(s.cfg.State.Scopes()) == 0 {
 		return
 	}
 	in := s.takeInventory(s.cfg.State, x.Now)
-	lostBy, bySelector := map[string]string{}, map[identity.Selector]scope.Set{}
-	for _, team := range slices.Sorted(maps.Keys(deleted)) {
-		for _, name := range deleted[team] {
-			lostBy[name] = "the deletion of scope " + team
-		}
-	}
+	bySelector := map[identity.Selector]scope.Set{}
 	for _, team := range in.scopes {
-		for _, name := range team.Stranded {
-			lostBy[name] = "a change of scope " + team.Name
-		}
 		if n := len(team.Selectors); n > 0 {
 			bySelector[team.Selectors[n-1]] = append(bySelector[team.Selectors[n-1]], team)
 		}
@@ -195,13 +144,14 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 	counts := map[string]int{}
 	for _, record := range in.records {
 		name, severity, why := scope.NameOf(record), checkup.Notice, ""
-		visible := !limited || caller.Lost(record)
+		note, noted := notes[name]
+		visible := !limited || caller.Lost(note)
 		if e, ok := record.(*identity.Entry); ok {
 			visible = visible || caller.SeesEntry(e.SPIFFEID, e.Selectors)
 			severity, why = in.judgeEntry(e, bySelector)
 		}
-		if cause := lostBy[name]; why == "" && cause != "" && !in.scopes.Manages(record, in.defaults) {
-			why = cause + " has left it outside"
+		if why == "" && noted && !in.scopes.Manages(record, in.defaults) {
+			why = "it was in scope " + strings.Join(note.Scopes, " and ")
 		}
 		if why == "" || !visible {
 			continue

@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/precondition"
+	"countersign.io/countersign/internal/stranded"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
@@ -75,11 +76,15 @@ func (p *Path) checkWithdrawal(v *view.View, c *Change, set scope.Set, d scope.D
 	if old == nil {
 		return nil, refusal
 	}
+	notes, err := p.state.Stranded()
+	if err != nil {
+		return nil, err
+	}
 	all := scope.SetOf(v.Before.Scopes())
 	keepsIDs := next != nil && next.SPIFFEID == old.SPIFFEID && slices.Equal(next.Selectors, old.Selectors) &&
 		next.ExpiresAt.Equal(old.ExpiresAt) && next.KeepDefault == old.KeepDefault
 	for _, s := range set {
-		if !scope.MayWithdraw(s, all, old, next, d) {
+		if !scope.MayWithdraw(s, all, old, next, notes[scope.NameOf(old)], d) {
 			continue
 		}
 		if keepsIDs {
@@ -115,11 +120,16 @@ func (p *Path) Visible(ctx context.Context) func(record any) bool {
 		return nil
 	}
 	all := sync.OnceValue(func() scope.Set { return scope.SetOf(p.state.Scopes()) })
+	notes := sync.OnceValue(func() map[string]stranded.Note {
+		notes, _ := p.state.Stranded() // without them the team sees less, and check reports the error
+		return notes
+	})
 	return func(record any) bool {
 		if set.Holds(record) {
 			return true
 		}
 		e, ok := record.(*identity.Entry)
-		return ok && set.Lost(e) && (set.HasWorkload(e.Selectors) || set.OwnerOfIDs(e) != nil) && !all().Holds(e)
+		return ok && (set.HasWorkload(e.Selectors) || set.OwnerOfIDs(e) != nil) &&
+			set.Lost(notes()[scope.NameOf(e)]) && !all().Holds(e)
 	}
 }

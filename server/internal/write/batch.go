@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/internal/precondition"
+	"countersign.io/countersign/internal/stranded"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
@@ -58,6 +59,7 @@ func (b *Batch) Add(ctx context.Context, t *txn.Txn, c *Change, strict, offline 
 	if strict {
 		conditions = append(conditions, c.Report.Basis...)
 	}
+	ctx = stranded.With(ctx, c.Report.Stranded)
 	steps := len(t.Steps)
 	err = write(precondition.With(txn.With(ctx, t), conditions))
 	for _, r := range restsOn {

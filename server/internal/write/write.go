@@ -18,6 +18,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/stranded"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
@@ -96,6 +97,7 @@ type Config struct {
 type State interface {
 	view.State
 	Revocations() *revocation.Set
+	Stranded() (map[string]stranded.Note, error)
 	TryTxn(t *txn.Txn) (txn.Result, error)
 }
 
