@@ -201,7 +201,9 @@ func (s *Server) makeServices() (err error) {
 		Gather: s.gather,
 		Health: operator.Health{
 			Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks,
-			Census: func(ctx context.Context) census.Result { return s.census.Take(ctx, identity.AuthorityX509, "") },
+			Census: func(ctx context.Context) census.Result {
+				return s.census.Take(withoutSilent(ctx, c.MemberID, cluster), identity.AuthorityX509, "")
+			},
 		},
 	})
 	s.rules = rules.New(rules.Config{

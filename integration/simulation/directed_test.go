@@ -12,13 +12,15 @@ var directed = map[string]struct {
 	themes []string
 	run    func(*world)
 }{
-	"block-a-denied-id":  {[]string{revocations}, blockDeniedID},
-	"explain-blocks":     {[]string{revocations}, explainBlocks},
-	"narrow-a-scope":     {[]string{scopes}, narrowScope},
-	"undo-as-a-team":     {[]string{revocations, scopes}, undoAsTeam},
-	revokeAtASite:        {[]string{revocations}, func(w *world) { w.revokeAtHomeAndSite() }},
-	"lose-a-revocation":  {[]string{revocations}, loseRevocation},
-	"restart-and-change": {nil, restartAndChange},
+	"block-a-denied-id":   {[]string{revocations}, blockDeniedID},
+	"explain-blocks":      {[]string{revocations}, explainBlocks},
+	"edit-out-of-a-scope": {[]string{scopes}, editOutOfScope},
+	"hang-a-member":       {[]string{revocations}, hangMember},
+	"narrow-a-scope":      {[]string{scopes}, narrowScope},
+	"undo-as-a-team":      {[]string{revocations, scopes}, undoAsTeam},
+	revokeAtASite:         {[]string{revocations}, func(w *world) { w.revokeAtHomeAndSite() }},
+	"lose-a-revocation":   {[]string{revocations}, loseRevocation},
+	"restart-and-change":  {nil, restartAndChange},
 }
 
 func TestDirected(t *testing.T) {

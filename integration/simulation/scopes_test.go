@@ -156,3 +156,35 @@ func narrowScope(w *world) {
 	w.check(available, team.change(&adminv1.NameRequest{Name: e.Id}, facts{entryFact(x.name, id): ""}))
 	w.sleep(2 * atOnce)
 }
+
+// editOutOfScope strands an entry by an edit. Every member must list it until it is deleted.
+func editOutOfScope(w *world) {
+	root, x, e := w.newAdmin(w.home.members[0], 0), w.workloads[0], &adminv1.Entry{}
+	id := ids[slices.IndexFunc(ids, func(id string) bool { return !w.model.mayHave(x.subject, id, period{}) })]
+	wantListed := func(want bool) {
+		w.sleep(2 * atOnce)
+		for _, h := range w.home.members {
+			found, err := adminv1.NewCheckupClient(h).Examine(background, &adminv1.ExamineRequest{})
+			w.must(err)
+			listed := slices.ContainsFunc(found.Findings, func(f *adminv1.Finding) bool {
+				return f.Check == "scopes" && f.Where == "entry "+e.Id
+			})
+			if listed != want {
+				w.check(reported, fmt.Errorf("%s lists the entry as stranded: %t, want %t", h.name, listed, want))
+			}
+		}
+	}
+	root.method = adminv1.Scopes_UpdateScope_FullMethodName
+	root.putScope([]string{id})
+	root.method = adminv1.Admin_CreateEntry_FullMethodName
+	w.must(root.call(&adminv1.Entry{SpiffeId: id, Selectors: x.selectors}, e, facts{entryFact(x.name, id): present}))
+	wantListed(false)
+
+	e.DnsNames, root.method = []string{"outside.example.com"}, adminv1.Admin_UpdateEntry_FullMethodName
+	w.must(root.change(e, facts{entryFact(x.name, id): present}))
+	wantListed(true)
+
+	root.method = adminv1.Admin_DeleteEntry_FullMethodName
+	w.must(root.change(&adminv1.NameRequest{Name: e.Id}, facts{entryFact(x.name, id): ""}))
+	wantListed(false)
+}

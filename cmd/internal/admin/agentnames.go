@@ -13,6 +13,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/internal/patience"
 )
 
 // allowAgentNames lets every command that takes an agent's ID take its whole name too.
@@ -37,60 +38,66 @@ func allowAgentNames(root *cobra.Command, a *admin) {
 
 // wholeAgentNames are the names that agent list shows, and the IDs without the part that all share.
 func wholeAgentNames(cmd *cobra.Command) nameKind {
-	warned := false
-	page := func(ctx context.Context, conn *grpc.ClientConn, given, token string) ([]string, string, error) {
-		res, err := listForName(ctx, conn, given, token)
-		ids, settled := matchAgents(res.GetAgents(), given)
-		if silent := membersWithNames(res.GetAgents()); !settled && len(silent) > 0 && !warned {
-			warned = true
-			warn(cmd, fmt.Sprintf("the host names of some agents are unknown, because %s did not answer: "+
-				"if %q is one of those, give the agent's ID", strings.Join(silent, " and "), given))
+	search := func(ctx context.Context, conn *grpc.ClientConn, given, _ string) ([]string, string, error) {
+		agents, err := listForName(ctx, conn, given, shutsOut(cmd))
+		ids, settled := matchAgents(agents, given)
+		if silent := membersWithNames(agents); !settled && len(silent) > 0 {
+			advice := "if %q is one of those, give the agent's ID"
+			if len(ids) > 0 {
+				advice = "if one of those is named %q too, repeat this with its ID"
+			}
+			warn(cmd, fmt.Sprintf("the host names of some agents are unknown, because %s did not answer: "+advice,
+				strings.Join(silent, " and "), given))
 		}
-		return ids, res.GetNextPageToken(), err
+		return ids, "", err
 	}
 	return nameKind{
-		plural: "agents", page: page, certain: func(_, _ string) bool { return true },
+		plural: "agents", page: search, certain: func(_, _ string) bool { return true },
 		whole: func(given string) bool { return strings.HasPrefix(given, idScheme) },
 	}
 }
 
-// briefAsk is how long a search for a name first waits for the other members.
-const briefAsk = 250 * time.Millisecond
+// shutsOut reports whether a command that takes an agent's name takes access away, so that it must not be delayed.
+func shutsOut(cmd *cobra.Command) bool {
+	has := func(flag, value string) bool {
+		return cmd.Flags().Changed(flag) && cmd.Flag(flag).Value.String() == value
+	}
+	undoes := has("banned", "true") || has("block", "0s")
+	return slices.Contains([]string{"ban", "evict", "create"}, cmd.Name()) && !undoes && !has("dry-run", "true")
+}
 
-// listForName returns one page of the agents, in which to look for a name. Only the member at which an agent is
-// connected knows the host name that it reports. A silent member is awaited only if its answer could change the result,
-// so that it delays no other ban.
-func listForName(ctx context.Context, conn *grpc.ClientConn, given, token string) (*adminv1.ListAgentsResponse, error) {
-	list := func(ctx context.Context, askMembers bool) (*adminv1.ListAgentsResponse, error) {
-		return adminv1.NewAdminClient(conn).ListAgents(ctx,
+// A search for a name first gives the other members briefAsk to accept a connection, and longestAsk in all.
+const briefAsk, longestAsk = 200 * time.Millisecond, 2 * time.Second
+
+// listForName returns the agents among which to look for a name. Only the member at which an agent is connected knows
+// the host name that it reports. A silent member is awaited only if its answer could change the result. An urgent
+// command does not even await it then, if the others know an agent of that name to act on.
+func listForName(ctx context.Context, conn *grpc.ClientConn, given string, urgent bool) ([]*adminv1.Agent, error) {
+	agents, err := allAgents(ctx, conn, false)
+	if _, settled := matchAgents(agents, given); err != nil || settled {
+		return agents, err
+	}
+	began := time.Now()
+	agents, err = allAgents(patience.With(ctx, briefAsk), conn, true)
+	ids, settled := matchAgents(agents, given)
+	found := slices.ContainsFunc(agents, func(g *adminv1.Agent) bool { return !g.Banned && slices.Contains(ids, g.Id) })
+	left := longestAsk - time.Since(began)
+	if err != nil || settled || (urgent && found) || len(membersWithNames(agents)) == 0 || left <= 0 {
+		return agents, err
+	}
+	return allAgents(patience.With(ctx, left), conn, true)
+}
+
+func allAgents(ctx context.Context, conn *grpc.ClientConn, askMembers bool) (all []*adminv1.Agent, _ error) {
+	for token, more := "", true; more; more = token != "" {
+		res, err := adminv1.NewAdminClient(conn).ListAgents(ctx,
 			&adminv1.ListRequest{PageSize: pageSize, PageToken: token, Status: askMembers})
-	}
-	stored, err := list(ctx, false)
-	if err != nil {
-		return nil, err
-	}
-	if _, settled := matchAgents(stored.Agents, given); settled {
-		return stored, nil
-	}
-	var full *adminv1.ListAgentsResponse
-	failed := make(chan error, 1)
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	go func() { // at the same time as the brief question, so that the two waits do not add up
-		var err error
-		full, err = list(ctx, true)
-		failed <- err
-	}()
-	if token == "" && stored.NextPageToken == "" { // the member would keep a hurried answer for further pages
-		hurried, cancel := context.WithTimeout(ctx, briefAsk)
-		defer cancel()
-		brief, err := list(hurried, true)
-		if _, settled := matchAgents(brief.GetAgents(), given); err == nil && settled {
-			return brief, nil
+		if err != nil {
+			return nil, err
 		}
+		all, token = append(all, res.Agents...), res.NextPageToken
 	}
-	err = <-failed
-	return full, err
+	return all, nil
 }
 
 // membersWithNames returns the members that did not answer, and may know the name of an agent that has none here.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -15,54 +16,63 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/internal/patience"
 )
 
-// listingMember has a peer that never answers, and one that answers after a second.
+// listingMember has a peer that never answers, and one that answers after a second. A page has one agent.
 type listingMember struct {
 	adminv1.UnimplementedAdminServer
 	stored, quick, slow []string // the agents' names, as the state and ever more members know them
+	old                 bool     // it knows no package patience
 }
 
 func (m listingMember) ListAgents(ctx context.Context, req *adminv1.ListRequest) (*adminv1.ListAgentsResponse, error) {
-	names, began := m.stored, time.Now()
+	names := m.stored
 	if req.Status {
-		ctx, cancel := peers.WithinDeadline(ctx, 2*time.Second)
-		defer cancel()
-		<-ctx.Done()
+		limit, ok := patience.OfCaller(ctx)
+		if !ok || m.old {
+			limit = 2 * time.Second
+		}
+		if req.PageToken == "" {
+			time.Sleep(limit)
+		}
 		names = m.quick
-		if time.Since(began) > time.Second {
+		if limit > time.Second {
 			names = m.slow
 		}
 	}
-	res := &adminv1.ListAgentsResponse{}
-	for i, name := range names {
-		agent := &adminv1.Agent{Id: string(rune('a' + i)), Name: name}
-		if req.Status && name == "" {
-			agent.SilentMembers = []string{"ca-3"}
-		}
-		res.Agents = append(res.Agents, agent)
+	i, _ := strconv.Atoi(req.PageToken)
+	agent := &adminv1.Agent{Id: string(rune('a' + i)), Name: names[i]}
+	if req.Status && agent.Name == "" {
+		agent.SilentMembers = []string{"ca-3"}
+	}
+	res := &adminv1.ListAgentsResponse{Agents: []*adminv1.Agent{agent}}
+	if i+1 < len(names) {
+		res.NextPageToken = strconv.Itoa(i + 1)
 	}
 	return res, nil
 }
 
 func TestSilentMemberIsAwaitedOnlyIfItMayKnowTheName(t *testing.T) {
+	unknown := listingMember{stored: []string{""}, quick: []string{""}, slow: []string{""}}
+	twins := listingMember{stored: []string{"web", ""}, quick: []string{"web", ""}, slow: []string{"web", "web"}}
 	for name, c := range map[string]struct {
+		verb   string
 		member listingMember
 		want   []string
 		within time.Duration
 		warns  bool
 	}{
-		"in the state": {listingMember{stored: []string{"web", "db"}}, []string{"a"}, 0, false},
+		"in the state": {"ban", listingMember{stored: []string{"web", "db"}}, []string{"a"}, 0, false},
 		"at another member": {
-			listingMember{stored: []string{""}, quick: []string{"web"}}, []string{"a"}, briefAsk, false,
+			"ban", listingMember{stored: []string{""}, quick: []string{"web"}}, []string{"a"}, briefAsk, false,
 		},
-		"perhaps at the silent member": {
-			listingMember{stored: []string{""}, quick: []string{""}, slow: []string{""}}, nil, 2 * time.Second, true,
-		},
-		"a second one at a slow member": {
-			listingMember{stored: []string{"web", ""}, quick: []string{"web", ""}, slow: []string{"web", "web"}},
-			[]string{"a", "b"}, 2 * time.Second, false,
+		"beside an unknown name":        {"ban", twins, []string{"a"}, briefAsk, true},
+		"an eviction beside one":        {"evict", twins, []string{"a"}, briefAsk, true},
+		"a second one at a slow member": {"show", twins, []string{"a", "b"}, 2 * time.Second, false},
+		"perhaps at the silent member":  {"ban", unknown, nil, 2 * time.Second, true},
+		"through an older member": {
+			"ban", listingMember{stored: []string{""}, slow: []string{""}, old: true}, nil, 2 * time.Second, true,
 		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -79,7 +89,7 @@ func TestSilentMemberIsAwaitedOnlyIfItMayKnowTheName(t *testing.T) {
 			}
 			defer conn.Close()
 			began := time.Now()
-			var cmd cobra.Command
+			cmd := cobra.Command{Use: c.verb}
 			var said strings.Builder
 			cmd.SetErr(&said)
 			got, _, err := wholeAgentNames(&cmd).page(t.Context(), conn, "web", "")

@@ -27,11 +27,15 @@ import (
 // maxBlock bounds a block. An ID that must stay out for longer should lose its entry.
 const maxBlock = 30 * 24 * time.Hour
 
-// CreateRevocation revokes SVIDs. Only a serial number makes it wait for a search of the audit logs.
+// CreateRevocation revokes SVIDs. It waits for a silent member before it writes only if that may change the outcome.
 func (s *Service) CreateRevocation(ctx context.Context,
 	req *adminv1.CreateRevocationRequest) (*adminv1.Revocation, error) {
-	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
+	ctx = rollcall.Begin(ctx, rollcall.SecondTime) // every search is tried briefly first
 	next, err := s.parse(ctx, req)
+	var gaps []string
+	if err == nil && req.Serial != "" {
+		gaps, err = s.findHolder(ctx, &next, req.Force)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -42,7 +46,19 @@ func (s *Service) CreateRevocation(ctx context.Context,
 	if req.Person != "" {
 		return s.revokePerson(ctx, req, next)
 	}
-	return s.commit(ctx, req, next, nil)
+	out, err := s.commit(ctx, req, next, nil)
+	if err == nil && len(gaps) > 0 {
+		s.addReport(ctx, out)
+	}
+	return out, err
+}
+
+// addReport is for a call that has met a silent member. A further call for the report would wait for it again.
+func (s *Service) addReport(ctx context.Context, out *adminv1.Revocation) {
+	if r, ok := s.cfg.State.Revocation(out.Name); ok {
+		report, warnings := s.report(ctx, r.Subject())
+		out.Report, out.Warnings = report, append(out.Warnings, warnings...)
+	}
 }
 
 // commit writes a revocation. found is nil unless it is a person's.
@@ -78,7 +94,10 @@ func (s *Service) parse(ctx context.Context, req *adminv1.CreateRevocationReques
 	case req.Force && req.Serial == "":
 		return r, fmt.Errorf("%w: --force is only for --serial", identity.ErrInvalid)
 	case req.Serial != "":
-		return s.ofSerial(ctx, req.Serial, req.Force)
+		if r.Serial, err = revocation.ParseSerial(req.Serial); err == nil {
+			r.CreatedAt = s.now(ctx).UTC().Truncate(time.Second)
+		}
+		return r, err
 	}
 	var id spiffeid.ID
 	var holders []uint32
@@ -142,17 +161,17 @@ func (s *Service) hasOtherIssuers() bool {
 		slices.ContainsFunc(s.cfg.State.Foreign(), func(f identity.Foreign) bool { return len(f.JWT) > 0 })
 }
 
-// ofSerial finds out whose a certificate is, because the role that its revocation needs depends on that.
-func (s *Service) ofSerial(ctx context.Context, text string, force bool) (r revocation.Record, err error) {
-	if r.Serial, err = revocation.ParseSerial(text); err != nil {
-		return r, err
+// findHolder adds whose a certificate is, because the role that its revocation needs depends on that. If the holder
+// stays unknown, it returns the gaps of the search.
+func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bool) (gaps []string, _ error) {
+	// A silent member is awaited only if no other has issued the certificate, and the revocation depends on that.
+	attempts := []context.Context{rollcall.Alone(ctx), rollcall.Begin(ctx, rollcall.BriefTime)}
+	if !force || effects.JudgedAsAWhole(ctx) {
+		attempts = append(attempts, ctx)
 	}
-	r.CreatedAt = s.now(ctx).UTC().Truncate(time.Second)
-	// A slow or dead member is awaited only if no other has issued the certificate.
 	var issued *audit.Record
-	var gaps []string
-	for _, asking := range []context.Context{rollcall.Alone(ctx), rollcall.Begin(ctx, rollcall.BriefTime), ctx} {
-		issued, gaps = s.issuanceOf(asking, &r)
+	for _, asking := range attempts {
+		issued, gaps = s.issuanceOf(asking, r)
 		if issued != nil || len(gaps) == 0 {
 			break
 		}
@@ -161,18 +180,19 @@ func (s *Service) ofSerial(ctx context.Context, text string, force bool) (r revo
 	case issued != nil:
 		// An expired certificate may still have open connections.
 		r.ID, r.ExpiresAt = issued.Subjects[0], later(issued.NotAfter, r.CreatedAt).Add(revocation.Leeway)
+		return nil, nil
 	case force:
 		r.ExpiresAt = r.CreatedAt.Add(identity.MaxACMETTL + revocation.Leeway)
+		return gaps, nil
 	default:
 		found := "no member has issued it in the last eight days"
 		if len(gaps) > 0 {
 			found = "the audit logs that could be read do not have it (" + effects.Some(gaps) + ")"
 		}
-		return r, fmt.Errorf("%w: serial number %s: %s. Check the number, revoke its holder with --id, or add "+
+		return nil, fmt.Errorf("%w: serial number %s: %s. Check the number, revoke its holder with --id, or add "+
 			"--force with the role security. A member's own certificate cannot be revoked",
 			identity.ErrNotFound, r.Serial, found)
 	}
-	return r, nil
 }
 
 // issuanceOf returns the audit record of the certificate with the record's serial number, or nil.
@@ -281,7 +301,8 @@ func (s *Service) planCreation(ctx context.Context, report *effects.Report, r *r
 	_, downstream := s.cfg.State.Downstream(r.ID)
 	switch {
 	case kind == ofSerial && r.ID == "":
-		report.Warn(warning.MatchesNobody, "no audit log has serial number %s, so it may be mistyped", r.Key())
+		report.Warn(warning.MatchesNobody, "no audit log that could be read has serial number %s, so it may be mistyped",
+			r.Key())
 	case kind == ofSerial && identity.RoleOf(idOf(r)) == identity.RoleAgent:
 		report.Warn(warning.AccessRemains, "a thief may have renewed this agent's SVID already: use --agent")
 	case kind == ofAgent && !blocks:

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/logsearch"
@@ -46,70 +47,100 @@ func coversPerson(r *revocation.Record, p *logsearch.Person) bool {
 	return slices.ContainsFunc(slices.Collect(maps.Keys(p.IDs)), func(id string) bool { return isOf(r, id) })
 }
 
-// personSearch is the name that was typed, and a way to learn who has logged in. The search runs only for a caller who
-// may make the change.
+// depth says whose audit logs a search for a person reads.
+type depth int
+
+const (
+	noLogs     depth = iota
+	promptLogs       // of the members that answer at once
+	allLogs
+)
+
+// personSearch is the name that was typed, and how far to look for who has had it. The search runs only for a caller
+// who may make the change, and leaves here how far it went and what it missed.
 type personSearch struct {
-	name string
-	run  func(context.Context) (people []*logsearch.Person, gaps []string)
+	name  string
+	depth depth
+	gaps  []string
 }
 
 // revokePerson puts the revocation into force under the name, and then adds the people whom the audit logs know by it:
-// first from the members that answer at once, then from all. The store merges the writes, and each is a whole
-// revocation, so a crash leaves one that a repetition completes.
+// first from the members that answer at once, then from all. It begins with a search if that could refuse the
+// revocation. The store merges the writes, and each is a whole revocation, so a crash leaves one that a repetition
+// completes.
 func (s *Service) revokePerson(ctx context.Context, req *adminv1.CreateRevocationRequest,
 	next revocation.Record) (*adminv1.Revocation, error) {
-	revoke := func(ctx context.Context, run func(context.Context) ([]*logsearch.Person, []string)) (*adminv1.Revocation,
-		error) {
-		return s.commit(ctx, req, next, &personSearch{req.Person, run})
+	search := &personSearch{name: req.Person}
+	if effects.JudgedAsAWhole(ctx) || s.cfg.State.Level() < revocation.LevelPeople {
+		search.depth = promptLogs
 	}
-	if effects.JudgedAsAWhole(ctx) || s.needsEvidence(&next, req.Person) {
-		return revoke(ctx, s.cfg.Logs.People)
-	}
-	_, err := revoke(ctx, func(context.Context) ([]*logsearch.Person, []string) { return nil, nil })
+	out, err := s.commit(ctx, req, next, search)
 	if err != nil {
 		return nil, err
 	}
-	var gaps []string
-	out, err := revoke(ctx, func(ctx context.Context) (people []*logsearch.Person, _ []string) {
-		people, gaps = s.cfg.Logs.People(rollcall.Begin(ctx, rollcall.BriefTime))
-		return people, gaps
-	})
-	if err == nil && len(gaps) > 0 {
-		ctx = rollcall.Begin(ctx, rollcall.ConnectTime-rollcall.BriefTime)
-		out, err = revoke(ctx, s.cfg.Logs.People)
+	ctx = effects.AfterVerdict(ctx)
+	for search.depth == noLogs || (search.depth == promptLogs && len(search.gaps) > 0) {
+		search.depth++
+		if out, err = s.commit(ctx, req, next, search); err != nil {
+			return nil, fmt.Errorf("the sessions under this name are revoked, but not yet those under others: %w", err)
+		}
 	}
-	if err != nil {
-		return nil, fmt.Errorf("the sessions under this name are revoked, but not yet those under others: %w", err)
-	}
-	if r, ok := s.cfg.State.Revocation(next.Key()); ok && len(gaps) > 0 {
-		// A further call for the report would wait for the same members again.
-		report, warnings := s.report(ctx, r.Subject())
-		out.Report, out.Warnings = report, append(out.Warnings, warnings...)
+	if len(search.gaps) > 0 {
+		s.addReport(ctx, out)
 	}
 	return out, nil
 }
 
-// needsEvidence reports whether the audit logs may show that a revocation must be refused.
-func (s *Service) needsEvidence(r *revocation.Record, name string) bool {
-	old, exists := s.cfg.State.Revocation(r.Key())
-	mayUndo := exists && s.shortensBlock(old, r)
-	return mayUndo || !logsearch.FitsID(name) || s.cfg.State.Level() < revocation.LevelPeople
+// findPeople searches to the given depth, and further while the outcome depends on what it has not read.
+func (s *Service) findPeople(ctx context.Context, r *revocation.Record, search *personSearch) []*logsearch.Person {
+	var people []*logsearch.Person
+	for ; ; search.depth++ {
+		switch search.depth {
+		case promptLogs:
+			people, search.gaps = s.cfg.Logs.People(rollcall.Begin(ctx, rollcall.BriefTime))
+		case allLogs:
+			people, search.gaps = s.cfg.Logs.People(ctx)
+			return people
+		}
+		whole := search.depth == promptLogs && len(search.gaps) == 0
+		if whole || !s.needsEvidence(ctx, r, search.name, people) {
+			return people
+		}
+	}
+}
+
+// needsEvidence reports whether more logins than those of the given people could decide if a revocation is refused.
+func (s *Service) needsEvidence(ctx context.Context, r *revocation.Record, name string,
+	people []*logsearch.Person) bool {
+	if old, ok := s.cfg.State.Revocation(r.Key()); ok && !old.Deleted {
+		mayLetOthersIn := s.shortensBlock(old, r) && len(old.People) > 0 && name != old.ID // see checkNotPastName
+		if mayLetOthersIn || checkNotOtherName(old, name, people) != nil {
+			return true
+		}
+	}
+	named := slices.DeleteFunc(slices.Clone(people), func(p *logsearch.Person) bool { return !p.HasHad(name) })
+	switch {
+	case txn.InTrial(ctx):
+		return true
+	case s.cfg.State.Level() < revocation.LevelPeople && planByNameAlone(&effects.Report{}, r, named) != nil:
+		return true
+	}
+	return effects.JudgedAsAWhole(ctx) && len(named) == 0 && isLossy(name) // see warnOfLossyName
 }
 
 // planPeople adds to a new record all who have had the name.
 func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *revocation.Record,
 	search *personSearch) error {
-	name := search.name
-	people, gaps := search.run(ctx)
+	name, people := search.name, s.findPeople(ctx, r, search)
 	known := false
 	if old, ok := s.cfg.State.Revocation(r.Key()); ok && !old.Deleted {
 		known = len(old.People) > 0
 		if err := checkNotOtherName(old, name, people); err != nil {
-			return err
+			return withGaps(err, search.gaps)
 		}
 		if s.shortensBlock(old, r) {
 			if err := cmp.Or(checkVerifiable(old, name), checkNotPastName(old, name, people)); err != nil {
-				return err
+				return withGaps(err, search.gaps)
 			}
 		}
 	}
@@ -121,15 +152,15 @@ func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *rev
 		return fmt.Errorf("%w: %d people have had the name %.100q: give an address or a subject",
 			identity.ErrInvalid, len(named), name)
 	}
-	if len(gaps) > 0 {
+	if len(search.gaps) > 0 && search.depth == allLogs { // otherwise another search follows the write
 		report.Warn(warning.AccessRemains, "sessions under another name may go on, so repeat this once all audit logs "+
-			"can be read: %s", effects.Some(gaps))
+			"can be read: %s", effects.Some(search.gaps))
 	}
 	if !known && len(named) == 0 && r.BlockUntil.After(r.CreatedAt) {
 		warnOfLossyName(report, name)
 	}
 	if s.cfg.State.Level() < revocation.LevelPeople {
-		return planByNameAlone(report, r, named)
+		return withGaps(planByNameAlone(report, r, named), search.gaps)
 	}
 	for _, p := range named {
 		r.People = append(r.People, p.Key)
@@ -146,11 +177,13 @@ func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *rev
 
 // warnOfLossyName is for a block without people. Logins are not compared with a full name that an ID cannot spell.
 func warnOfLossyName(report *effects.Report, name string) {
-	if !logsearch.FitsID(name) && !strings.Contains(name, "@") {
+	if isLossy(name) {
 		report.Warn(warning.AccessRemains, "if %.100q is a full name, this blocks nobody, because no recorded login "+
 			"has it and it is not all ASCII: repeat this with the person's address or subject", name)
 	}
 }
+
+func isLossy(name string) bool { return !logsearch.FitsID(name) && !strings.Contains(name, "@") }
 
 // planByNameAlone is for a cluster that cannot store people yet.
 func planByNameAlone(report *effects.Report, r *revocation.Record, named []*logsearch.Person) error {
@@ -227,16 +260,22 @@ func (s *Service) blocksNameAlone(r *revocation.Record) bool {
 		s.cfg.State.Level() >= revocation.LevelPeople
 }
 
-// checkDeletionByName refuses a name that may mean somebody else than those whom the record covers.
-func (s *Service) checkDeletionByName(ctx context.Context, r *revocation.Record, name string) error {
+// checkDeletionByName refuses a name that may mean somebody else than those whom the record covers. The name is the
+// record's own, so it is refused only on evidence, and the gaps in that are returned.
+func (s *Service) checkDeletionByName(ctx context.Context, r *revocation.Record, name string) (gaps []string, _ error) {
 	if len(r.People) == 0 {
-		return checkVerifiable(r, name)
+		return nil, checkVerifiable(r, name)
 	}
-	people, _ := s.cfg.Logs.People(ctx) // the name is the record's own, so it is refused only on evidence
-	if err := checkNotOtherName(r, name, people); err != nil {
-		return err
+	people, gaps := s.cfg.Logs.People(ctx)
+	return gaps, withGaps(cmp.Or(checkNotOtherName(r, name, people), checkNotPastName(r, name, people)), gaps)
+}
+
+// withGaps adds to a refusal what the search behind it has missed.
+func withGaps(refusal error, gaps []string) error {
+	if refusal == nil || len(gaps) == 0 {
+		return refusal
 	}
-	return checkNotPastName(r, name, people)
+	return fmt.Errorf("%w. The search was incomplete: %s", refusal, effects.Some(gaps))
 }
 
 // recordsOf returns the revocations of any of the people, by name.

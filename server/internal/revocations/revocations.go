@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/rollcall"
@@ -142,14 +143,19 @@ func (s *Service) DeleteRevocation(ctx context.Context,
 			"has lost it there, create it again first",
 			identity.ErrPrecondition, old.Subject().Key())
 	}
+	var gaps []string
 	if kindOf(old) == ofPerson && req.Name != old.ID {
-		if err := s.checkDeletionByName(ctx, old, req.Name); err != nil {
+		if gaps, err = s.checkDeletionByName(ctx, old, req.Name); err != nil {
 			return nil, err
 		}
 	}
 	_, warnings, err := write.Commit(ctx, s.cfg.Writes, s.kind(nil), old, nil)
 	if err != nil {
 		return nil, fmt.Errorf("deleting the revocation: %w", err)
+	}
+	if len(gaps) > 0 {
+		warnings = append(warnings, "somebody else may have this name now, because not all logins could be searched: "+
+			effects.Some(gaps))
 	}
 	return &adminv1.DeleteRevocationResponse{Warnings: warnings}, nil
 }

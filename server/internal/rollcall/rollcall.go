@@ -24,6 +24,8 @@ const (
 	ConnectTime = 2 * time.Second
 	// BriefTime is for a first attempt of something urgent, which asks the missing members again afterwards.
 	BriefTime = 200 * time.Millisecond
+	// SecondTime is for the attempt after a brief one, so that both together take ConnectTime.
+	SecondTime = ConnectTime - BriefTime
 )
 
 // roll is what the questions of one call have learned.

@@ -1,0 +1,27 @@
+// Package patience lets an urgent caller say how long a member should wait for the others to accept a connection.
+// Only the list of agents honours it. A member of 0.4.0 waits as usual.
+package patience
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc/metadata"
+)
+
+const key = "countersign-patience"
+
+// With returns the context for a call that waits at most the limit for a member that is down.
+func With(ctx context.Context, limit time.Duration) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, key, limit.String())
+}
+
+// OfCaller returns the limit of an incoming call. ok is false if there is none, or no valid one.
+func OfCaller(ctx context.Context) (limit time.Duration, ok bool) {
+	given := metadata.ValueFromIncomingContext(ctx, key)
+	if len(given) != 1 {
+		return 0, false
+	}
+	limit, err := time.ParseDuration(given[0])
+	return limit, err == nil && limit > 0
+}
