@@ -13,10 +13,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/socketpath"
 )
-
-// maxPath is what sockaddr_un holds besides the final zero.
-const maxPath = 107
 
 // socket is a bound Unix socket. Close removes its file, unless another agent has put its own socket there meanwhile.
 // rebind handles a file that disappears earlier.
@@ -120,18 +118,15 @@ func remove(path string, file os.FileInfo) error {
 	return os.Remove(path)
 }
 
-// checkPath checks the path, and creates its folder with the mode folder unless that is zero. It refuses a folder that
-// others may write to, because they could replace our socket and impersonate the Workload API.
+// checkPath checks the path, and creates its folder with the mode folder unless that is zero.
 func checkPath(path string, folder os.FileMode) error {
 	if !filepath.IsAbs(path) {
 		return fmt.Errorf(
 			"%w: Workload API socket %q: the path must be absolute, because clients are given it as a URI",
 			identity.ErrInvalid, path)
 	}
-	if len(path) > maxPath {
-		return fmt.Errorf(
-			"%w: Workload API socket %q: the path has %d bytes, and Unix sockets allow %d: choose a shorter one",
-			identity.ErrInvalid, path, len(path), maxPath)
+	if err := socketpath.CheckLength(path); err != nil {
+		return fmt.Errorf("%w: Workload API socket %q: %v", identity.ErrInvalid, path, err)
 	}
 	dir := filepath.Dir(path)
 	if folder != 0 {
@@ -139,29 +134,26 @@ func checkPath(path string, folder os.FileMode) error {
 			return fmt.Errorf("making the folder of the Workload API socket: %w", err)
 		}
 	}
-	info, err := os.Stat(dir)
-	if err != nil {
+	if _, err := os.Stat(dir); err != nil {
 		return fmt.Errorf("looking at the folder of the Workload API socket: %w", err)
 	}
-	if info.Mode().Perm()&0o022 != 0 && info.Mode()&os.ModeSticky == 0 {
-		return fmt.Errorf("%w: folder %s of the Workload API socket can be written to by others, "+
-			"who could put their own socket there: chmod go-w %s", identity.ErrInvalid, dir, dir)
+	if err := socketpath.CheckFolder(path); err != nil {
+		return fmt.Errorf("%w: Workload API socket %q: %v", identity.ErrInvalid, path, err)
 	}
 	return nil
 }
 
 // clearStale removes a socket on which nobody listens any more.
 func clearStale(path string) error {
-	info, err := os.Lstat(path)
+	_, err := os.Lstat(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
 	if err != nil {
 		return fmt.Errorf("looking at the Workload API socket: %w", err)
 	}
-	if info.Mode().Type() != os.ModeSocket {
-		return fmt.Errorf("%w: %s is there and is not a socket (%s): move it away or choose another path",
-			identity.ErrInvalid, path, info.Mode().Type())
+	if err := socketpath.CheckType(path); err != nil {
+		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}
 	c, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: path, Net: "unix"})
 	if err == nil {

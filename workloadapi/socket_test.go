@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/socketpath"
 )
 
 func shortDir(t *testing.T) string {
@@ -46,7 +47,7 @@ func TestNewRefuses(t *testing.T) {
 	open := filepath.Join(dir, "open")
 	os.Mkdir(open, 0o700)
 	os.Chmod(open, 0o777)
-	long := filepath.Join(dir, strings.Repeat("x", maxPath-len(dir)))
+	long := filepath.Join(dir, strings.Repeat("x", socketpath.MaxBytes-len(dir)))
 	for name, tc := range map[string]struct {
 		path string
 		want error
@@ -117,7 +118,7 @@ func TestSocketFile(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Errorf("closing twice: %v", err)
 	}
-	longest := filepath.Join(dir, strings.Repeat("x", maxPath-len(dir)-1))
+	longest := filepath.Join(dir, strings.Repeat("x", socketpath.MaxBytes-len(dir)-1))
 	s, err = newAt(longest, func(c *Config) { c.Mode = 0o660 })
 	if err != nil {
 		t.Fatal(err)

@@ -1,31 +1,25 @@
 package rpc
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
 	"net"
 	"os"
-	"path/filepath"
 	"time"
 
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/socketpath"
 )
-
-// maxSocketPath is what fits into sockaddr_un (unix(7)), with its final NUL.
-const maxSocketPath = 107
 
 // ListenAdmin opens the operators' Unix socket at an absolute path, for this process's user alone (0600); root may
 // always. The folder must exist. A socket that a dead process left there is replaced; one that answers is not.
 func ListenAdmin(path string) (net.Listener, error) {
-	if len(path) > maxSocketPath {
-		return nil, fmt.Errorf("opening the admin socket: %w: %q has %d bytes, more than the %d that "+
-			"a socket's path may have: choose a shorter one", identity.ErrInvalid, path, len(path), maxSocketPath)
-	}
-	if err := checkFolder(filepath.Dir(path)); err != nil {
-		return nil, fmt.Errorf("opening the admin socket: %w", err)
+	if err := cmp.Or(socketpath.CheckLength(path), socketpath.CheckFolder(path)); err != nil {
+		return nil, fmt.Errorf("opening the admin socket %q: %w: %v", path, identity.ErrInvalid, err)
 	}
 	if err := removeStale(path); err != nil {
 		return nil, fmt.Errorf("opening the admin socket: %w", err)
@@ -40,31 +34,16 @@ func ListenAdmin(path string) (net.Listener, error) {
 	return l, nil
 }
 
-// checkFolder refuses a folder that others may write to. They could replace the socket and give operators a false CA
-// pin.
-func checkFolder(dir string) error {
-	st, err := os.Stat(dir)
-	if err != nil {
-		return err
-	}
-	if st.Mode().Perm()&0o022 != 0 && st.Mode()&fs.ModeSticky == 0 {
-		return fmt.Errorf("%w: folder %s can be written to by others, who could put a socket of their own there: "+
-			"chmod go-w %s", identity.ErrInvalid, dir, dir)
-	}
-	return nil
-}
-
 func removeStale(path string) error {
-	st, err := os.Lstat(path)
+	_, err := os.Lstat(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
 	if err != nil {
 		return err
 	}
-	if st.Mode().Type() != fs.ModeSocket {
-		return fmt.Errorf("%w: %s is there and is not a socket: move it away, or set another admin_socket",
-			identity.ErrExists, path)
+	if err := socketpath.CheckType(path); err != nil {
+		return fmt.Errorf("%w: admin_socket: %v", identity.ErrExists, err)
 	}
 	c, err := net.DialTimeout("unix", path, 5*time.Second)
 	if err == nil {

@@ -2,6 +2,7 @@
 package configcheck
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -17,6 +18,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/internal/socketpath"
 )
 
 // Report describes a valid configuration.
@@ -113,7 +115,7 @@ func Agent(path string) (*Report, error) {
 		return nil, err
 	}
 	r := &Report{File: path, Kind: "agent", Agent: c, Warnings: []string{}}
-	if err := r.needSocket("socket", c.Socket); err != nil {
+	if err := r.needAgentSockets(c); err != nil {
 		return nil, err
 	}
 	switch a := c.Attest; {
@@ -167,22 +169,28 @@ func (r *Report) need(setting, path string) {
 	}
 }
 
-// maxSocketPath is what sockaddr_un holds besides the final zero.
-const maxSocketPath = 107
+// needAgentSockets leaves out more_sockets, without which an agent starts too.
+func (r *Report) needAgentSockets(c *config.Agent) error {
+	faults := []error{r.needSocket("socket", c.Socket)}
+	if c.CSI != nil {
+		faults = append(faults, r.needSocket("csi.socket", c.CSI.Socket))
+	}
+	if broker := c.Drafts.Broker; broker != nil {
+		faults = append(faults, r.needSocket("drafts.broker.socket", broker.Socket))
+	}
+	return cmp.Or(faults...)
+}
 
 // needSocket refuses a path at which no machine can bind a socket, and warns of what is in the way on this one.
 func (r *Report) needSocket(setting, path string) error {
-	if len(path) > maxSocketPath {
-		return r.Judge([]error{fmt.Errorf("%s: the path has %d bytes, and Unix sockets allow %d: choose a shorter one",
-			setting, len(path), maxSocketPath)}, nil, false)
+	if err := socketpath.CheckLength(path); err != nil {
+		return r.Judge([]error{fmt.Errorf("%s: %w", setting, err)}, nil, false)
 	}
 	var doubts []error
-	if file, err := os.Lstat(path); err == nil && file.Mode().Type() != fs.ModeSocket {
-		doubts = append(doubts, fmt.Errorf("%s: %s is not a socket: move it away", setting, path))
-	}
-	dir := filepath.Dir(path)
-	if folder, err := os.Stat(dir); err == nil && folder.Mode().Perm()&0o022 != 0 && folder.Mode()&fs.ModeSticky == 0 {
-		doubts = append(doubts, fmt.Errorf("%s: others can write to its folder: chmod go-w %s", setting, dir))
+	for _, err := range []error{socketpath.CheckType(path), socketpath.CheckFolder(path)} {
+		if err != nil {
+			doubts = append(doubts, fmt.Errorf("%s: %w", setting, err))
+		}
 	}
 	return r.Judge(nil, doubts, false)
 }
