@@ -15,6 +15,8 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/browser"
 	"countersign.io/countersign/cmd/internal/admin/check"
 	"countersign.io/countersign/cmd/internal/admin/client"
+	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/config"
 	"countersign.io/countersign/console"
 	"countersign.io/countersign/identity"
 )
@@ -34,6 +36,7 @@ as they do to every command. It runs until you interrupt it, until it was not us
   countersign console --member ca-1.example.org:8443,ca-2.example.org:8443
   countersign console --port 8200 --no-open`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			cli.Logger(cmd.ErrOrStderr(), config.Log{}) // for SIGHUP
 			// Wrong flags and credentials are reported in the terminal, with the exit code of every other command.
 			if err := a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				_, err := adminv1.NewAdminClient(conn).Status(ctx, &adminv1.Empty{})
@@ -57,6 +60,7 @@ as they do to every command. It runs until you interrupt it, until it was not us
 			return serveConsole(a.allowStale(cmd.Context()), cmd, c, !noOpen && browser.Available())
 		},
 	}
+	cli.Service(cmd)
 	a.flags(cmd)
 	cmd.Flags().Uint16Var(&port, "port", 0, "port on 127.0.0.1 (default a free one)")
 	cmd.Flags().BoolVar(&noOpen, "no-open", false, "only print the link")

@@ -53,6 +53,7 @@ and waits. It exits on errors that waiting cannot fix, such as a wrong cluster n
 	f.StringVar(&log.Level, "log-level", "info", "debug, info, warn or error")
 	f.StringVar(&log.Format, "log-format", "text", "text or json")
 	_ = run.MarkFlagRequired("cluster") // fails only for an undefined flag
+	cli.Service(run)
 	cmd.AddCommand(run, webhookCommand())
 	return cmd
 }
@@ -81,5 +82,6 @@ with mesh.webhook.hostNetwork, for an API server that cannot reach the addresses
 	f.StringVar(&log.Format, "log-format", "text", "text or json")
 	_ = cmd.MarkFlagRequired("namespace") // these fail only for an undefined flag
 	_ = cmd.MarkFlagRequired("mesh")
+	cli.Service(cmd)
 	return cmd
 }

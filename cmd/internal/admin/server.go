@@ -53,5 +53,6 @@ begins a new cluster. docs/CONFIG.md lists the settings.`,
 		},
 	}
 	run.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file")
+	cli.Service(run)
 	return run
 }

@@ -3,7 +3,6 @@ package cli
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"os"
 	"os/signal"
 	"syscall"
@@ -28,18 +27,6 @@ func Main(root *cobra.Command) int {
 	stderr := &errorStream{to: os.Stderr}
 	stderr.adoptLibraries()
 	return execute(root, os.Args[1:], os.Stdout, stderr)
-}
-
-// logHangups keeps SIGHUP from ending the process. Hooks send it after a renewal or a log rotation, and systemd would
-// not restart the service.
-func logHangups(log *slog.Logger) {
-	hangups := make(chan os.Signal, 1)
-	signal.Notify(hangups, syscall.SIGHUP)
-	go func() {
-		for range hangups {
-			log.Warn("ignoring SIGHUP: a changed configuration needs a restart")
-		}
-	}()
 }
 
 // NeedsLinux stands in for a command on another system. It fails with the reason, whatever its arguments are.

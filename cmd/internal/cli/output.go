@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"os"
 	"slices"
 	"strings"
 
@@ -31,8 +30,8 @@ func LogSwitch(w io.Writer, c config.Log) *loglevel.Switch {
 		w = stream.startQueue()
 	}
 	s := loglevel.New(w, c.Format == "json", level)
-	if ok && stream.service && stream.to == os.Stderr {
-		logHangups(s.Log)
+	if ok {
+		stream.logHangups(s.Log)
 	}
 	if unknown && c.Level != "" {
 		s.Log.Warn("the log level is unknown, so it is info: want debug, info, warn or error", "given", c.Level)
@@ -110,6 +109,7 @@ func Execute(root *cobra.Command, args []string, stdout, stderr io.Writer) int {
 }
 
 func execute(root *cobra.Command, args []string, stdout io.Writer, stderr *errorStream) int {
+	stderr.catchHangups(root, args)
 	defer stderr.flush()
 	root.SetArgs(args)
 	root.SetOut(stdout)
@@ -124,9 +124,6 @@ func execute(root *cobra.Command, args []string, stdout io.Writer, stderr *error
 	wholeLists(root)
 	lenient(root, args)
 	foldGlobalFlags(root)
-	if cmd, _, err := root.Find(args); err == nil {
-		stderr.service = cmd.Name() != "exec" && cmd.Name() != "dev" // exec forwards SIGHUP; dev ends with its terminal
-	}
 	err := root.Execute()
 	if e, ok := errors.AsType[*exit.Error](err); ok {
 		if e.Err != nil {

@@ -24,8 +24,8 @@ type errorStream struct {
 	to    io.Writer
 	once  sync.Once
 	queue atomic.Pointer[loglevel.Queue]
-	// service says that the command, once it has a logger, outlives SIGHUP.
-	service bool
+	// hangups is nil unless the command is a Service.
+	hangups chan os.Signal
 }
 
 func (s *errorStream) Write(p []byte) (int, error) {

@@ -97,5 +97,6 @@ makes it deny everything while there are no valid rules.`,
 	f.DurationVar(&c.Timeout, "timeout", 10*time.Second, "how long to wait for the first rules")
 	f.StringVar(&at, "endpoint", "", endpointHelp)
 	f.StringVar(&c.ID, "id", "", "the destination's SPIFFE ID (default the first that the agent names)")
+	cli.Service(cmd)
 	return cmd
 }

@@ -58,6 +58,7 @@ and is repeated until it works. FILE is YAML, as in docs/consumers/files.md, or 
 	cmd.Flags().BoolVar(&once, "once", false, "write the files, run no reload, and exit")
 	cmd.Flags().StringVar(&w.endpoint, "endpoint", "", endpointHelp)
 	cmd.Flags().DurationVar(&w.timeout, "timeout", time.Minute, "how long --once waits for the identity")
+	cli.Service(cmd)
 	return cmd
 }
 

@@ -6,6 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/cli"
 	runproxy "countersign.io/countersign/cmd/internal/run/proxy"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
@@ -59,5 +60,6 @@ or SIGINT closes the listener and lets open connections finish for --drain.`,
 		"how long open connections may continue at shutdown; 0 closes them at once")
 	f.StringVar(&log.Level, "log", "info", "debug, info, warn or error")
 	f.StringVar(&log.Format, "log-format", "text", "text or json")
+	cli.Service(cmd)
 	return cmd
 }

@@ -61,5 +61,6 @@ and the provider's own user can connect to it. docs/kubernetes/encryption.md has
 	f.StringVar(&agent, "endpoint", "", endpointHelp)
 	f.StringVar(&clusterCA, "cluster-ca", kubeadmCA,
 		"the API server's CA certificate, by which members that are pods check that it is not their own cluster")
+	cli.Service(cmd)
 	return cmd
 }

@@ -93,6 +93,7 @@ The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment
 	}
 	p.flags(cmd, "info")
 	cmd.Flags().StringVar(&p.Mesh.Pod, "mesh", "", "the pod's settings as `JSON`, which the mesh's injection writes")
+	cli.Service(cmd)
 	return cmd
 }
 

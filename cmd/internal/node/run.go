@@ -48,5 +48,6 @@ socket. docs/CONFIG.md lists the settings.`,
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/agent.yaml", "configuration file")
 	cmd.Flags().StringVar(&devPods, "insecure-dev-pods", "",
 		"development only: folder of pod tokens; a process counts as the pod that its COUNTERSIGN_DEV_POD names")
+	cli.Service(cmd)
 	return cmd
 }

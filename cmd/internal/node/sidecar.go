@@ -63,6 +63,7 @@ Outside Kubernetes, it serves one job or machine, using a token from an identity
 		"serve Envoy's SDS also to clients that do not send the metadata workload.spiffe.io")
 	f.StringVar(&level, "log", "info", "debug, info, warn or error")
 	f.StringVar(&format, "log-format", "text", "text or json")
+	cli.Service(cmd)
 	return cmd
 }
 
