@@ -1,0 +1,84 @@
+package member
+
+import (
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"path/filepath"
+	"sync"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/member/public"
+)
+
+// This file binds the member's ports and its socket.
+
+// listen binds the ports and the socket. It runs first, so that a conflict is reported before anything is changed or a
+// join token is spent.
+func (m *member) listen() error {
+	c := m.c
+	var err error
+	if m.nodeVerifiers, err = nodeVerifiers(c); err != nil {
+		return err
+	}
+	if err := m.listenTCP(); err != nil {
+		return err
+	}
+	if err := durable.MakeDirs(filepath.Dir(c.AdminSocket), 0o755); err != nil {
+		return fmt.Errorf("making the folder of admin_socket: %w", err)
+	}
+	if m.admin, err = m.bindAdmin(c.AdminSocket); err != nil {
+		return err
+	}
+	m.closers = append(m.closers, ignoreClosed(m.admin))
+	return m.listenPublic()
+}
+
+func (m *member) listenTCP() (err error) {
+	c := m.c
+	if m.tcp, err = m.bind("tcp", c.Listen); err != nil {
+		return fmt.Errorf("listening (listen: %s): %w: stop the process that uses the port, or name another port",
+			c.Listen, err)
+	}
+	m.closers = append(m.closers, ignoreClosed(m.tcp))
+	if m.health, err = m.bind("tcp", c.Health); err != nil {
+		return fmt.Errorf("listening for health (health: %s): %w: stop the process that uses the port, "+
+			"or name another port",
+			c.Health, err)
+	}
+	m.closers = append(m.closers, ignoreClosed(m.health))
+	return nil
+}
+
+func (m *member) listenPublic() (err error) {
+	c := m.c
+	m.public, err = public.Listen(public.Config{
+		Server: c, Log: m.log, VaultAPI: &m.vaultPort, Origins: m.origins, Listen: m.bind,
+		ACMEServer: &m.acmePort, ACMECertificate: m.acmeCertificate, Exports: m.exportsHandler(),
+		// The store and the CA do not exist yet. They will before the ports are served.
+		Bundle: func() *identity.Bundle { return m.store.WorkloadBundle() },
+		Stale:  func() bool { return m.node.Staleness() > c.MaxStaleness },
+		SVID:   func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return m.ca.EndpointCertificate() },
+	})
+	if err != nil {
+		return err
+	}
+	m.closers = append(m.closers, m.public)
+	return nil
+}
+
+// ignoreClosed closes a listener that its user may have closed already.
+func ignoreClosed(l net.Listener) io.Closer {
+	var once sync.Once
+	return closerFunc(func() (err error) {
+		once.Do(func() {
+			if err = l.Close(); errors.Is(err, net.ErrClosed) {
+				err = nil
+			}
+		})
+		return err
+	})
+}
