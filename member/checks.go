@@ -7,6 +7,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/tpm"
+	"countersign.io/countersign/internal/pages"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 )
@@ -42,17 +43,13 @@ func examineTPMAgents(x *checkup.Report, keysFile string, agents func(string, in
 		x.Add(checkup.Warning, "tpm.keys_file", "no machine can join by its TPM: "+err.Error(), "correct the file")
 		return
 	}
-	for after, more := "", true; more; more = after != "" {
-		var page []*identity.Agent
-		page, after = agents(after, 1000)
-		for _, a := range page {
-			for _, s := range a.Selectors {
-				if !a.Banned && s.Name() == identity.SelectorTPMKey && v.Unlisted(s.Value()) {
-					x.Add(checkup.Warning, "agent "+a.ID,
-						"its key is not in tpm.keys_file, but it still gets identities",
-						"ban the agent, or list the key again on every member")
-					x.Command("countersign agent ban " + a.ID + " --dry-run")
-				}
+	for a := range pages.All(agents) {
+		for _, s := range a.Selectors {
+			if !a.Banned && s.Name() == identity.SelectorTPMKey && v.Unlisted(s.Value()) {
+				x.Add(checkup.Warning, "agent "+a.ID,
+					"its key is not in tpm.keys_file, but it still gets identities",
+					"ban the agent, or list the key again on every member")
+				x.Command("countersign agent ban " + a.ID + " --dry-run")
 			}
 		}
 	}

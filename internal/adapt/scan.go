@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/pages"
 	"countersign.io/countersign/secret"
 )
 
@@ -17,11 +18,11 @@ func (o older) scanTagged(table origin.Table, tag uint32) (names []string) {
 	state := o.records()
 	switch table {
 	case origin.Entries:
-		for e := range all(state.Entries) {
+		for e := range pages.All(state.Entries) {
 			names = append(names, e.ID)
 		}
 	case origin.Agents:
-		for a := range all(state.Agents) {
+		for a := range pages.All(state.Agents) {
 			names = append(names, a.ID)
 		}
 	case origin.Accounts:
@@ -29,7 +30,7 @@ func (o older) scanTagged(table origin.Table, tag uint32) (names []string) {
 			names = append(names, a.Name)
 		}
 	case origin.EndedNodes:
-		return origin.OfEndedNodes(state.KubeClusters(), all(state.Agents))[tag]
+		return origin.OfEndedNodes(state.KubeClusters(), pages.All(state.Agents))[tag]
 	default:
 		panic(fmt.Sprint("no table ", table))
 	}
@@ -38,7 +39,7 @@ func (o older) scanTagged(table origin.Table, tag uint32) (names []string) {
 
 func (o older) scanEntries(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry] {
 	var found []*identity.Entry
-	for e := range all(o.records().Entries) {
+	for e := range pages.All(o.records().Entries) {
 		if wanted(e.SPIFFEID) {
 			found = append(found, e)
 		}
@@ -64,18 +65,4 @@ func (o older) scanPolicies(prefix string, id identity.Pattern) (*secret.Policy,
 		}
 	}
 	return nil, false
-}
-
-func all[T any](list func(after string, limit int) ([]T, string)) iter.Seq[T] {
-	return func(yield func(T) bool) {
-		for after, more := "", true; more; more = after != "" {
-			var page []T
-			page, after = list(after, 1000)
-			for _, r := range page {
-				if !yield(r) {
-					return
-				}
-			}
-		}
-	}
 }

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/pages"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/effects"
 )
@@ -17,18 +18,14 @@ func (p Planned) warnOfSharedEntries(r *effects.Report, added string) {
 	}
 	var first *identity.Entry
 	count := 0
-	for after, more := "", true; more; more = after != "" {
-		var page []*identity.Entry
-		page, after = p.after.cfg.State.Entries(after, 1000)
-		for _, e := range page {
-			if !selectsPodsOfAnyCluster(e) {
-				continue
-			}
-			if count == 0 {
-				first = e
-			}
-			count++
+	for e := range pages.All(p.after.cfg.State.Entries) {
+		if !selectsPodsOfAnyCluster(e) {
+			continue
 		}
+		if count == 0 {
+			first = e
+		}
+		count++
 	}
 	if count > 0 {
 		r.Warn(warning.SelectorsWidened, "entries that name no kube cluster also match the pods of %s: %d, such as %s "+

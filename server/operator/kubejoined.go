@@ -5,11 +5,11 @@ import (
 	"context"
 	"crypto/x509"
 	"slices"
-	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/peers"
 )
@@ -49,14 +49,12 @@ func (s *Service) agentsByCluster(ctx context.Context) map[string]joined.Agents 
 			of.Connected++
 		}
 		// A member that has just started has seen nobody before.
-		of.LastSeen = latest(of.LastSeen, a.AttestedAt, party.Seen, census.Oldest)
+		of.LastSeen = clock.Later(clock.Later(of.LastSeen, census.Oldest), clock.Later(a.AttestedAt, party.Seen))
 		of.Partial = len(census.Failed) > 0
 		all[a.KubeCluster] = of
 	}
 	return all
 }
-
-func latest(times ...time.Time) time.Time { return slices.MaxFunc(times, time.Time.Compare) }
 
 // pinVerifies reports whether an agent that has nothing but this pin accepts the members.
 func (s *Service) pinVerifies(pin string) bool {
