@@ -251,7 +251,7 @@ func (c *Agent) check() *faults {
 	join = join || kinds == 0
 	f.trustDomain(c.TrustDomain, !join)
 	if k := c.Attest.Kube; k != nil && k.Cluster == "" {
-		f.add("attest.kube.cluster is missing: the name given to countersign kube add")
+		f.add("attest.kube.cluster is missing: the name given to countersign kube add NAME")
 	}
 	if x := c.Attest.X509Pop; x != nil && (x.CertFile == "" || x.KeyFile == "") {
 		f.add("attest.x509pop: cert_file and key_file are both needed")

@@ -315,7 +315,7 @@ func (c *Server) check() *faults {
 	case r == "":
 	case c.Backup.Dir == "" || !c.Kubernetes.Forms():
 		f.add("backup.restore is for the pods of kubernetes.stateful_set, with a backup.dir: " +
-			"elsewhere use countersign backup restore")
+			"elsewhere use countersign backup restore FILE")
 	case r != path.Base(r) || strings.HasPrefix(r, "."):
 		f.add("backup.restore %q: want newest, or the name of a file in backup.dir", r)
 	}

@@ -286,7 +286,7 @@ func shapesOf(cluster string, all []*adminv1.KubeCluster) (shapes, error) {
 	}
 	if !known {
 		return shapes{}, fmt.Errorf(
-			"%w: kube cluster %s, whose resource this is, is not registered (countersign kube add)",
+			"%w: kube cluster %s, whose resource this is, is not registered (countersign kube add NAME)",
 			identity.ErrPrecondition, cluster)
 	}
 	return out, nil

@@ -124,7 +124,7 @@ func (p *pass) collect(resources []v1alpha1.Intention) {
 	for _, w := range p.wishes {
 		if _, known := p.page.seen[w.name]; !known && w.unseen && w.find(denies) != nil {
 			p.cfg.Log.Warn("a deny has no Intention resource, and stays in force: apply the resource again, "+
-				"or remove the deny with countersign intention delete",
+				"or remove the deny with countersign intention delete INTENTION-ID",
 				"namespace", p.namespace, "name", w.name, "intention", w.find(denies).ID)
 		}
 		p.page.seen[w.name] = !w.unseen

@@ -100,7 +100,8 @@ func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 		return nil, errors.New("it is not UTF-8")
 	}
 	if bytes.HasPrefix(bytes.TrimSpace(raw), []byte("-----BEGIN ")) {
-		return nil, errors.New("it is PEM, not the SPIFFE format: countersign bundle set --format pem takes that")
+		return nil, errors.New("it is PEM, not the SPIFFE format: " +
+			"countersign bundle set TRUST-DOMAIN --format pem takes that")
 	}
 	var doc struct {
 		Keys        *[]json.RawMessage `json:"keys"`

@@ -48,7 +48,7 @@ func checkJoined(k *KubeCluster, bad func(format string, args ...any)) {
 	const most = 1024
 	if u, err := url.Parse(k.APIServer); err != nil || u.Scheme != "https" || u.Hostname() == "" || u.User != nil ||
 		u.RawQuery != "" || u.Fragment != "" || len(k.APIServer) > most {
-		bad("kube cluster %q: API server %.200q: want https://HOST[:PORT], as countersign kube join registers it",
+		bad("kube cluster %q: API server %.200q: want https://HOST[:PORT], as countersign kube join NAME registers it",
 			k.Name, RedactURL(k.APIServer))
 	}
 	if len(k.APIServerName) > most || Printable(k.APIServerName) != k.APIServerName {

@@ -85,7 +85,7 @@ func (m *member) leave(ctx context.Context) {
 		}
 		if !backoff.Wait(ctx) {
 			m.log.Error("this member stops without having left the cluster, which still counts its vote: "+
-				"raise the replicas to start it again, or remove it with countersign cluster remove",
+				"raise the replicas to start it again, or remove it with countersign cluster remove NAME",
 				"error", err)
 			return
 		}

@@ -16,7 +16,7 @@ func secretMetrics() []metrics.Def {
 		{Name: "countersign_secret_policies_limit", Help: "How many policies there may be."},
 		{Name: "countersign_databases", Labels: label("state", "ready", "failing", "restored"),
 			Help: "Databases. failing: the leader cannot end logins there. restored: it waits for " +
-				"countersign database resume."},
+				"countersign database resume NAME."},
 		{Name: "countersign_database_leases", Labels: label("state", "live", "ending", "stuck"),
 			Help: "Database logins. stuck: the login must end, could not be ended, and may still work."},
 		{Name: "countersign_database_leases_limit", Help: "How many logins there may be in all databases together."},

@@ -97,7 +97,7 @@ func LoadKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDom
 
 // IfLost is the advice for a key-encryption key that is lost without a copy.
 const IfLost = "If there is no copy of it anywhere, and other members run: " +
-	"remove this member (countersign cluster remove, on one of them), empty its data folder and join it again. " +
+	"remove this member (countersign cluster remove NAME, on one of them), empty its data folder and join it again. " +
 	"Never do so on all members: the certificate authority would be lost, and only a backup would bring it back"
 
 func parseKeyringFile(data []byte) (*keyringFile, error) {

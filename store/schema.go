@@ -218,14 +218,16 @@ var intentionTable = table[identity.Intention]{
 }
 
 var policyTable = table[secret.Policy]{
-	tableInfo: tableInfo{kind: kindSecretPolicy, bucket: "secret_policies", level: level3, strandedAs: "secret policy "},
-	key:       (*secret.Policy).Key,
-	sample:    `{"prefix":"shop/","id":"spiffe://example.org/*","can":["read"]}`,
-	check:     (*secret.Policy).Check,
-	needs:     levelOfPolicy,
-	revision:  func(r *secret.Policy) uint64 { return r.Revision },
-	count:     func(s *Summary, _ *secret.Policy) { s.SecretPolicies++ },
-	load:      func(v *view, r *secret.Policy) { v.putPolicy(r) },
+	tableInfo: tableInfo{
+		kind: kindSecretPolicy, bucket: "secret_policies", level: level3, strandedAs: "secret policy ",
+	},
+	key:      (*secret.Policy).Key,
+	sample:   `{"prefix":"shop/","id":"spiffe://example.org/*","can":["read"]}`,
+	check:    (*secret.Policy).Check,
+	needs:    levelOfPolicy,
+	revision: func(r *secret.Policy) uint64 { return r.Revision },
+	count:    func(s *Summary, _ *secret.Policy) { s.SecretPolicies++ },
+	load:     func(v *view, r *secret.Policy) { v.putPolicy(r) },
 	reindex: func(l *loader, _ *secret.Policy) error {
 		return l.setCounter(metaPolicies, l.counter(metaPolicies)+1)
 	},

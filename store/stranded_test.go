@@ -17,7 +17,8 @@ func TestStrandedNotes(t *testing.T) {
 			t.Helper()
 			notes, err := s.Stranded()
 			if err != nil || len(notes) != len(scopes) || !slices.Equal(notes["entry a"].Scopes, scopes) {
-				t.Errorf("level %d, %s: notes = %v, %v; want the scopes %q for entry a", level, when, notes, err, scopes)
+				t.Errorf("level %d, %s: notes = %v, %v; want the scopes %q for entry a",
+					level, when, notes, err, scopes)
 			}
 		}
 		now, e := time.Now(), entryFor("a", "/a", "k8s:ns:shop")

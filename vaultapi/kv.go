@@ -25,7 +25,7 @@ func (h *Handler) kv(r *request, path string) (*envelope, error) {
 	switch {
 	case r.verb != http.MethodGet && r.verb != "LIST":
 		return nil, refusal{http.StatusForbidden,
-			"permission denied: this API only reads, and writes are not supported; use countersign secret put"}
+			"permission denied: this API only reads, and writes are not supported; use countersign secret put NAME"}
 	case kind == "metadata" && r.verb == "LIST":
 		return h.list(r, name)
 	case kind == "subkeys", kind == "config" && name == "":

@@ -206,7 +206,8 @@ func (h *Home) Issuer(ctx context.Context) (string, error) {
 	}
 	if doc.Issuer == "" || len(doc.Issuer) > 1<<10 {
 		return "", fmt.Errorf(
-			"%w: the API server of kube cluster %q names no issuer: register the cluster with countersign kube add",
+			"%w: the API server of kube cluster %q names no issuer: register the cluster with "+
+				"countersign kube add NAME",
 			identity.ErrUnavailable, h.cfg.Cluster)
 	}
 	return doc.Issuer, nil

@@ -188,7 +188,7 @@ func (t *token) signedFor(candidates []*cluster) (out []*cluster) {
 }
 
 // alsoIssuer tells operators how to register a further issuer.
-const alsoIssuer = "countersign kube add --replace with --issuer for each of the cluster's"
+const alsoIssuer = "countersign kube add NAME --replace with --issuer for each of the cluster's"
 
 // checkIssuer decides on a token that the cluster signed, but whose issuer is not registered for it.
 func (c *cluster) checkIssuer(ctx context.Context, issuer string) error {

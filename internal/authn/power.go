@@ -108,7 +108,7 @@ func ExplainPending(e *identity.Entry) string {
 	return "gives no power yet: a member is away, and could still give " + e.SPIFFEID + " to its previous holders. " +
 		"The entry takes effect once all members have received it, " +
 		"at the latest at " + e.PowerSince.UTC().Format(time.RFC3339) + ". countersign check names that member; " +
-		"if it is gone for good, run countersign cluster remove"
+		"if it is gone for good, run countersign cluster remove NAME"
 }
 
 // LevelDigests is the cluster's level from which records have generations, and SVIDs that give power have digests.

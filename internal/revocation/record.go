@@ -106,7 +106,7 @@ func (r *Record) Check() error {
 	case err != nil || id.Path() == "":
 		bad("revocation of %.200q: want a serial number, or a SPIFFE ID with a path", r.ID)
 	case identity.RoleOf(id) == identity.RoleMember:
-		bad("%s is a member, which cannot be revoked: remove it with countersign cluster remove", r.ID)
+		bad("%s is a member, which cannot be revoked: remove it with countersign cluster remove NAME", r.ID)
 	}
 	if !r.Serial.IsZero() && (!r.BlockUntil.IsZero() || len(r.Holders) > 0) {
 		bad("the revocation of a serial number covers one certificate, and blocks nothing: revoke its ID instead")

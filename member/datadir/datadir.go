@@ -200,7 +200,7 @@ func (d *Dir) checkLog() error {
 	}
 	return fmt.Errorf("%w: %s is missing or empty, and this member has run: "+
 		"remove this member and join it again with an empty folder. If the other members are not a majority, "+
-		"run countersign cluster recover on one of them first. If there are none, use countersign backup restore",
+		"run countersign cluster recover on one of them first. If there are none, use countersign backup restore FILE",
 		identity.ErrInvalid, path)
 }
 
@@ -227,7 +227,7 @@ func (d *Dir) initialize(ctx context.Context, c *config.Server, o Options, kek s
 	}
 	if _, err := os.Stat(d.File(restoringFile)); err == nil {
 		return fmt.Errorf(
-			"%w: a restore of a backup broke off in %s: run countersign backup restore again, or empty the folder",
+			"%w: a restore of a backup broke off in %s: run countersign backup restore FILE again, or empty the folder",
 			identity.ErrPrecondition, d.path)
 	}
 	for _, name := range []string{"raft", "state"} {

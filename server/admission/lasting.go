@@ -94,7 +94,7 @@ func (s *Service) recordKey(ctx context.Context, a *identity.Agent,
 	}
 	other := fmt.Sprintf("another lasting key is on record for agent %s: its disk was replaced, or somebody "+
 		"else has had its SVID. To let it in by its present one, %s, and then run countersign agent evict %s; "+
-		"countersign agent ban if the SVID was stolen",
+		"countersign agent ban ID if the SVID was stolen",
 		a.ID, access.NewTokenAdvice(a), a.ID)
 	switch {
 	case a.Provider != "" && bytes.Equal(a.Key, key):

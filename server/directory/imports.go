@@ -219,7 +219,8 @@ func (in *imported) offer(c *imports.Catalog) (gateways []string, ports []import
 		return nil, nil, imports.Faultf("export less there, or name the gateway and the IDs in the import",
 			"%s has too many exports to list them all, and %s is not listed", in.from, in.remote)
 	case len(ports) == 0:
-		return nil, nil, imports.Faultf("correct the name, or apply the output of countersign mesh export there, for "+
+		return nil, nil, imports.Faultf("correct the name, or apply the output of "+
+			"countersign mesh export SERVICE.NAMESPACE there, for "+
 			"a pod with the name of its Service", "%s exports no Service or StatefulSet's pod %s", in.from, in.remote)
 	case len(gateways) == 0:
 		return nil, nil, imports.Faultf("set mesh.gateway.enabled there, and unless the Service "+
@@ -260,7 +261,8 @@ func (v *view) dialledImport(s *service, number uint16) *meshv1.Destination {
 // importFault returns what is known to be wrong with an import before anybody calls it, or nil.
 func (v *view) importFault(s *service) *imports.Fault {
 	if s.fault != "" {
-		return &imports.Fault{Cause: s.fault, Cure: "correct it, or apply the output of countersign mesh import"}
+		return &imports.Fault{Cause: s.fault, Cure: "correct it, or apply the output of " +
+			"countersign mesh import SERVICE.NAMESPACE"}
 	}
 	in, known := s.imports, v.sources[s.imports.from]
 	switch {

@@ -341,7 +341,8 @@ func (s *serviceSpec) readExport(annotations map[string]string) error {
 		return nil
 	}
 	if !s.alias {
-		return fmt.Errorf("annotation %s belongs on a Service of type ExternalName: see countersign mesh export",
+		return fmt.Errorf("annotation %s belongs on a Service of type ExternalName: see "+
+			"countersign mesh export SERVICE.NAMESPACE",
 			mesh.AnnotationExport)
 	}
 	name := strings.TrimSpace(annotations[mesh.AnnotationExport])

@@ -72,7 +72,7 @@ func (s *Service) parseID(text string) (string, error) {
 	}
 	if id, err := spiffeid.FromString(text); err != nil || id.Path() == "" || len(text) > maxID {
 		return "", fmt.Errorf("%w: %.200q is not the SPIFFE ID of a workload: want %s/PATH or /PATH; "+
-			"countersign search finds one by a part", identity.ErrInvalid, text, s.cfg.TrustDomain.IDString())
+			"countersign search TEXT finds one by a part", identity.ErrInvalid, text, s.cfg.TrustDomain.IDString())
 	}
 	return text, nil
 }

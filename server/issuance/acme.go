@@ -74,7 +74,7 @@ func (s *Service) CheckACME(o ACMEOrder) (*identity.ACMEAccount, error) {
 	for _, name := range o.Names {
 		if identity.ParseDNSName(name) != nil || !identity.MatchesDNS(a.DNSNames, name) {
 			return nil, fmt.Errorf("%w: ACME account %s may not order the name %.300q: an operator can add it with "+
-				"countersign acme account update", identity.ErrInvalid, a.Name, name)
+				"countersign acme account update NAME", identity.ErrInvalid, a.Name, name)
 		}
 	}
 	for _, address := range o.Addresses {

@@ -221,7 +221,7 @@ func (s *Service) ExamineBackups(_ context.Context, x *checkup.Report) {
 	}
 	if !some && len(x.Infos) > 0 {
 		x.Add(checkup.Notice, "cluster", "no member makes backups by itself", "set backup.dir on one or more "+
-			"members, or call countersign backup save from a timer (then --ignore backups)")
+			"members, or call countersign backup save FILE from a timer (then --ignore backups)")
 		x.Command("countersign backup save ca.backup")
 	}
 }

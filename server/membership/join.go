@@ -117,7 +117,7 @@ func (s *Service) admit(ctx context.Context, req *memberv1.JoinRequest) (pod *ku
 		if m.ID == req.Id && (m.Voter || m.Address != req.Address) {
 			return nil, fmt.Errorf(
 				"%w: a member of this name exists at %s: choose another name, "+
-					"or remove that one first (countersign cluster remove)",
+					"or remove that one first (countersign cluster remove NAME)",
 				identity.ErrExists, m.Address)
 		}
 		there = there || m.ID == req.Id
@@ -138,7 +138,7 @@ func (s *Service) admit(ctx context.Context, req *memberv1.JoinRequest) (pod *ku
 	if err != nil && !there && !errors.Is(err, identity.ErrUnavailable) && ctx.Err() == nil {
 		if rerr := s.cfg.Cluster.RemoveMember(ctx, req.Id); rerr != nil {
 			s.cfg.Log.Warn("a member's join failed, and its admission cannot be undone: "+
-				"remove it with countersign cluster remove",
+				"remove it with countersign cluster remove NAME",
 				"member", req.Id, "error", rerr)
 		}
 	}

@@ -194,7 +194,7 @@ func (s *Service) EntryWarnings(e *identity.Entry) []string {
 		if s.cfg.State.Federated(td) != nil {
 			continue
 		}
-		what := "there is no federation with it (countersign federation accept, or create)"
+		what := "there is no federation with it (countersign federation accept TOKEN, or create)"
 		if slices.ContainsFunc(s.cfg.State.Federations(),
 			func(f identity.Federation) bool { return f.TrustDomain == td }) {
 			what = "its bundle was never fetched (countersign federation show " + td + ")"

@@ -96,7 +96,7 @@ func (s *Service) checkRelationship(f *identity.Federation, kept *identity.Feder
 		return s.checkDistinctAuthorities(f.TrustDomain, f.Bundle, anyPartner)
 	case needsRoots && (kept == nil || len(kept.X509) == 0):
 		return fmt.Errorf("%w: profile %s needs the partner's current bundle to verify its endpoint: "+
-			"pin it (--bundle-file), or use its invite (countersign federation accept)",
+			"pin it (--bundle-file), or use its invite (countersign federation accept TOKEN)",
 			identity.ErrInvalid, identity.ProfileSPIFFE)
 	}
 	return nil

@@ -152,7 +152,8 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		if float64(l.used) >= nearlyFull*float64(l.most) {
 			x.Add(checkup.Warning, "secrets",
 				fmt.Sprintf("there are %d %s, and the limit is %d", l.used, l.what, l.most),
-				"remove what is no longer needed (countersign secret destroy, countersign secret policy delete)")
+				"remove what is no longer needed (countersign secret destroy NAME, "+
+					"countersign secret policy delete PREFIX --id ID)")
 		}
 	}
 	s.cfg.Planner.ExaminePolicies(ctx, x)

@@ -107,7 +107,7 @@ func (s *Service) Authorize(p Principal, name string, c secret.Capability) (Gran
 				but.ID, c, name)
 		}
 		// The same words for a denial and for no policy, because a denial would hint at what exists.
-		return Grant{}, fmt.Errorf("%w: no policy lets %s %s %s: countersign secret policy check says why",
+		return Grant{}, fmt.Errorf("%w: no policy lets %s %s %s: countersign secret policy check NAME --id ID says why",
 			identity.RefusedNoPolicy, nameIDs(p.IDs), c, name)
 	}
 	return Grant{Principal: p, Name: name, Capability: c, ID: d.ID, Policy: d.Policy.Key(), Revision: d.Revision}, nil

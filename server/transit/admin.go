@@ -28,7 +28,7 @@ func (s *Service) CreateTransitKey(ctx context.Context,
 	}
 	err = s.store(ctx, req.Name, key, "")
 	if errors.Is(err, secret.ErrConflict) {
-		return nil, fmt.Errorf("%w: transit key %s: countersign transit rotate adds a version to it",
+		return nil, fmt.Errorf("%w: transit key %s: countersign transit rotate NAME adds a version to it",
 			identity.ErrExists, req.Name)
 	}
 	if err != nil {

@@ -123,7 +123,7 @@ func (k *KeyFile) disableKey(do string, why error) error {
 // remedy is what the agent needs after it has lost its key.
 func (k *KeyFile) remedy() string {
 	if k.cfg.Instance {
-		return "countersign agent evict"
+		return "countersign agent evict ID"
 	}
 	return "a new join token"
 }

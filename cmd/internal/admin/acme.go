@@ -187,7 +187,7 @@ func (a *admin) acmeRekey() *cobra.Command {
 access to secrets. Peers accept those certificates until they expire.
 
 Use it after the key has leaked, and to get the first key of an account that a file created. To shut out one host, use
-countersign acme client delete.`,
+countersign acme client delete NAME.`,
 		Example: `  countersign acme account rekey shop
   countersign acme account rekey shop --keep-clients`,
 		ValidArgsFunction: a.completeACME,
@@ -272,7 +272,7 @@ func acmeClients(x *adminv1.ACMEAccount) string {
 }
 
 func acmeRules(x *adminv1.ACMEAccount) cli.Table {
-	key := "none; countersign acme account rekey --keep-clients makes one"
+	key := "none; countersign acme account rekey NAME --keep-clients makes one"
 	if x.KeyUsable {
 		key = "a client can join with it"
 	}

@@ -42,7 +42,7 @@ func listACMEClients(ctx context.Context, c adminv1.ACMEClient, args []string) (
 	out := &adminv1.ACMEClientList{}
 	for _, x := range accounts {
 		if x.ClientCount > 0 && (len(x.Clients) == 0 || x.Clients[0].Name == "") {
-			return nil, fmt.Errorf("%w: the member runs an earlier version: use countersign acme account show",
+			return nil, fmt.Errorf("%w: the member runs an earlier version: use countersign acme account show NAME",
 				identity.ErrPrecondition)
 		}
 		out.Clients = append(out.Clients, x.Clients...)
@@ -64,7 +64,7 @@ func (a *admin) acmeClientList() *cobra.Command {
 	return &cobra.Command{
 		Use: "list [ACCOUNT]", Short: "List the clients of one account, or of all", Args: cobra.MaximumNArgs(1),
 		Long: `List clients. A client's name is the end of the account URL that it has stored.
-countersign acme account show tells which certificates it holds.
+countersign acme account show NAME tells which certificates it holds.
 
 SEEN is up to a week before its latest certificate. Thirty days after that it is silent: it can still renew, until a new
 client needs its place. A deactivated client takes no place.`,

@@ -271,7 +271,7 @@ func bundleSet(a *admin) *cobra.Command {
 		Long: `Replace the stored bundle of a federated trust domain, even with one that has a lower sequence number. Use this if its
 bundle endpoint is unreachable, or if the trust domain was recreated. A newer bundle from the endpoint replaces this one.
 
-The federation must already exist (countersign federation create). With --format pem, only the X.509 authorities are
+The federation must already exist (countersign federation create TRUST-DOMAIN). With --format pem, only the X.509 authorities are
 replaced, and the stored JWT keys are kept.`,
 		Example: `  countersign bundle set partner.org --file partner.json
   countersign bundle set partner.org --file roots.pem --format pem --dry-run`,

@@ -36,7 +36,7 @@ func contextCommand() *cobra.Command {
 				return err
 			}
 			if current, _ := contexts.Current(); current == args[0] {
-				warn(cmd, "it is still selected, so commands fail until countersign context use or context unset")
+				warn(cmd, "it is still selected, so commands fail until countersign context use NAME or context unset")
 			}
 			return nil
 		},

@@ -50,7 +50,7 @@ func federationInvite(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "invite", Short: "Print an invite token, with which another trust domain can trust this one",
 		Args: cobra.NoArgs,
-		Long: `Print an invite token, which the partner passes to "countersign federation accept". It holds this trust domain's name,
+		Long: `Print an invite token, which the partner passes to "countersign federation accept TOKEN". It holds this trust domain's name,
 its bundle endpoint and its current bundle.
 
 The token is not secret, but anyone who alters it in transit can impersonate this trust domain to the partner. Send it

@@ -208,7 +208,7 @@ func (b *bothSides) join(ctx context.Context, a *admin, cmd *cobra.Command, conn
 	if err != nil {
 		advice := "the join is half done: run this command again"
 		if old == nil { // leaving would end the identities of a cluster that works
-			advice += ", or undo it with countersign kube leave"
+			advice += ", or undo it with countersign kube leave NAME"
 		}
 		warn(cmd, advice)
 		return err

@@ -19,12 +19,12 @@ func kubeLeave(a *admin) *cobra.Command {
 	var force bool
 	cmd := &cobra.Command{
 		Use: "leave NAME", Short: "Unregister a joined cluster, and remove what kube join has installed there",
-		Long: `Undo countersign kube join. The cluster's pods and agents lose their SVIDs at once, and the members forget their token.
+		Long: `Undo kube join. The cluster's pods and agents lose their SVIDs at once, and the members forget their token.
 If the cluster cannot be reached, the command still unregisters it, and says what is left.
 
 A pod with a volume of csi.countersign.io cannot end without its node's agent. While there are such pods, the command
 names them and changes nothing. Delete them first, or add --force. To end the trust in a cluster without waiting for
-anything, run countersign kube delete.`,
+anything, run countersign kube delete NAME.`,
 		Example: "  countersign kube leave edge --dry-run\n  countersign kube leave edge --members-in hub",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: a.completeKube,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -90,7 +90,7 @@ func (b *bothSides) leave(ctx context.Context, a *admin, cmd *cobra.Command, con
 func (b *bothSides) planLeave(ctx context.Context, old *adminv1.KubeCluster, force bool) (d departure, err error) {
 	name := b.cluster.Name
 	if old != nil && old.Kubeconfig != identity.KubeconfigJoined {
-		return d, fmt.Errorf("%w: kube cluster %s was not joined: unregister it with countersign kube delete",
+		return d, fmt.Errorf("%w: kube cluster %s was not joined: unregister it with countersign kube delete NAME",
 			identity.ErrPrecondition, name)
 	}
 	refuse := func(why error, todo string) error {

@@ -51,7 +51,7 @@ the data keys with its own key encryption key, seal.key. docs/SEALING.md is the 
 		Long: `Create a new data key, distribute it to every member, and re-encrypt all data with it. Issuance continues meanwhile.
 
 Every member must receive the key first, so the rotation waits for a member that is down until it returns or you remove
-it (countersign cluster remove). The rotation continues after Ctrl-C or --timeout (5m by default); run the command again
+it (countersign cluster remove NAME). The rotation continues after Ctrl-C or --timeout (5m by default); run the command again
 to watch it.
 
 Old data keys are kept so that older data can still be decrypted. countersign seal drop deletes them.`,

@@ -121,7 +121,8 @@ func (a *admin) secretShow() *cobra.Command {
 				}
 				if fmt.Fprintln(w); len(res.Policies) == 0 {
 					_, err = fmt.Fprintln(w,
-						"No policy covers it, so no workload can read it: countersign secret policy set")
+						"No policy covers it, so no workload can read it: "+
+							"countersign secret policy set PREFIX --id ID --can read")
 					return err
 				}
 				return a.out.Print(w, nil, func() cli.Table { return policyTable(res.Policies...) })

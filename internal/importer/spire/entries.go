@@ -273,7 +273,8 @@ func (t *translation) fields(e *entry) (ours identity.Entry, notes []string, err
 			continue // SPIRE accepts its own name, whose bundle every workload has
 		}
 		ours.FederatesWith = append(ours.FederatesWith, partner.Name())
-		notes = append(notes, "it needs a federation with "+partner.Name()+": see countersign federation create")
+		notes = append(notes, "it needs a federation with "+partner.Name()+": see "+
+			"countersign federation create TRUST-DOMAIN")
 	}
 	return ours, notes, nil
 }

@@ -86,7 +86,9 @@ func (o Outcome) Fault() *Fault {
 			"and NetworkPolicies let the callers through"}
 	case GatewayRefuses:
 		return &Fault{"the gateway does not pass them on", "export that Service and port in the other cluster " +
-			"(countersign mesh export), and check that its pods are ready; the gateway's log has the reason"}
+			"(" +
+			"countersign mesh export SERVICE.NAMESPACE), and check that its pods are ready; " +
+			"the gateway's log has the reason"}
 	case WrongName:
 		return &Fault{"the destination proves none of the import's IDs", "correct the IDs, or import by name " +
 			"(countersign mesh import NAME --from); the log of the caller's proxy has the ID that was shown"}

@@ -185,7 +185,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 			what += ". A member that does not answer, or has lost its list of certificates, may have renewed them"
 		}
 		x.Add(severity, "ACME account "+name, what, "read the log of the ACME client on that host; "+
-			"if the host is gone, run countersign acme client delete, or this finding ends a day after the expiry")
+			"if the host is gone, run countersign acme client delete NAME, or this finding ends a day after the expiry")
 		x.Command("countersign acme account show " + name)
 	}
 }

@@ -67,7 +67,7 @@ func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
 				continue
 			}
 			if f.examineEntry(e); len(f.Warnings) > 0 {
-				f.flush("entry "+e.ID, todo(e.ManagedBy, "correct it with countersign entry update, whose "+
+				f.flush("entry "+e.ID, todo(e.ManagedBy, "correct it with countersign entry update ENTRY-ID, whose "+
 					"--add-selector and --remove-selector keep the other selectors, or delete it"),
 					"countersign entry show "+e.ID)
 			}

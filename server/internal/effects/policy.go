@@ -186,7 +186,7 @@ func (p *plan) examinePolicy(x *secret.Policy) {
 			kind = LocksOut
 		}
 		p.warn(kind, warning.DeniesEverybody, "it locks every workload out of %s, because deny wins. Admins are not "+
-			"subject to policies: countersign secret policy delete undoes it", x.Prefix)
+			"subject to policies: countersign secret policy delete PREFIX --id ID undoes it", x.Prefix)
 	}
 	p.warnOf(Caution, warning.DenyOverrides, "it denies all that these allow, because deny wins: %s", beats)
 	p.warnOf(Caution, warning.AllowOverridden, "it allows nothing, because deny wins: %s", beatenBy)

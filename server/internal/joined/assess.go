@@ -195,7 +195,7 @@ func (a *assessment) judgeAgents(in *installation, need demand) {
 	agents := a.facts.Agents[a.k.Name]
 	todo := "see kubectl -n " + in.namespace + " logs daemonset/countersign-agent there"
 	if in.described {
-		todo += "; its nodes must reach the members at " + in.servers + " (--server of countersign kube join)"
+		todo += "; its nodes must reach the members at " + in.servers + " (--server of countersign kube join NAME)"
 	}
 	switch {
 	case agents.Connected > 0 && agents.Connected >= need.nodes:

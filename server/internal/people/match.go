@@ -110,15 +110,15 @@ func (s *Service) bindingsOf(person *kube.Person) (all []*identity.RoleBinding, 
 	switch {
 	case len(person.Groups) > 0:
 		return nil, fmt.Errorf("%w: no group of %.100q at provider %s has a role (%.500s)%s: an admin gives one with "+
-			"countersign role bind", identity.RefusedNoRole, person.Name, p.Name, strings.Join(person.Groups, ", "),
-			address)
+			"countersign role bind NAME", identity.RefusedNoRole, person.Name, p.Name,
+			strings.Join(person.Groups, ", "), address)
 	case groupsWithheld(person):
 		return nil, fmt.Errorf("%w: %.100q is in too many groups, so provider %s left them all out of the ID token "+
 			"(Entra ID does above 200): have its admin send only the groups that are assigned to the application, "+
 			"or use app roles and --groups-claim roles", identity.RefusedNoRole, person.Name, p.Name)
 	case byAddress:
 		return nil, fmt.Errorf("%w: %.100q has no groups at provider %s, and so no role by them%s: an admin gives "+
-			"one with countersign role bind", identity.RefusedNoRole, person.Name, p.Name, address)
+			"one with countersign role bind NAME", identity.RefusedNoRole, person.Name, p.Name, address)
 	}
 	return nil, fmt.Errorf("%w: the ID token of %.100q has no groups in its claim %s: have provider %s send them, "+
 		"there or from its UserInfo endpoint, or an admin change its --scope or --groups-claim. For a provider "+

@@ -204,11 +204,11 @@ func (s *Service) EntryWarnings(e *identity.Entry) (warnings []string) {
 	}
 	p, ok := s.cfg.Store.Provider(name)
 	if !ok {
-		return []string{fmt.Sprintf("it matches nothing until provider %s is added (countersign idp add)", name)}
+		return []string{fmt.Sprintf("it matches nothing until provider %s is added (countersign idp add NAME)", name)}
 	}
 	if p.Login != nil {
 		return []string{fmt.Sprintf("it matches nothing, because provider %s is for people, who get their roles "+
-			"from countersign role bind", name)}
+			"from countersign role bind NAME", name)}
 	}
 	t, _ := identity.ParseTemplate(e.SPIFFEID)
 	used := t.Names()

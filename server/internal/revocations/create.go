@@ -142,7 +142,7 @@ func (s *Service) parseID(text string) (spiffeid.ID, error) {
 	advice := ""
 	switch id, _ := spiffeid.FromString(text); {
 	case identity.RoleOf(id) == identity.RoleMember:
-		advice = "is a member, which cannot be revoked: remove it with countersign cluster remove"
+		advice = "is a member, which cannot be revoked: remove it with countersign cluster remove NAME"
 	case identity.RoleOf(id) == identity.RoleAgent:
 		advice = "is an agent: use --agent"
 	case identity.IsPerson(id):
@@ -301,8 +301,8 @@ func (s *Service) planCreation(ctx context.Context, report *effects.Report, r *r
 	_, downstream := s.cfg.State.Downstream(r.ID)
 	switch {
 	case kind == ofSerial && r.ID == "":
-		report.Warn(warning.MatchesNobody, "no audit log that could be read has serial number %s, so it may be mistyped",
-			r.Key())
+		report.Warn(warning.MatchesNobody,
+			"no audit log that could be read has serial number %s, so it may be mistyped", r.Key())
 	case kind == ofSerial && identity.RoleOf(idOf(r)) == identity.RoleAgent:
 		report.Warn(warning.AccessRemains, "a thief may have renewed this agent's SVID already: use --agent")
 	case kind == ofAgent && !blocks:

@@ -194,8 +194,9 @@ func Current() (string, error) {
 		err = errors.New("it holds no name of a context")
 	}
 	if err != nil {
-		return "", fmt.Errorf("%w: reading the selected context in %s: %v; select one with countersign context use, "+
-			"or name a local member with --socket", identity.ErrInvalid, path, err)
+		return "",
+			fmt.Errorf("%w: reading the selected context in %s: %v; select one with countersign context use NAME, "+
+				"or name a local member with --socket", identity.ErrInvalid, path, err)
 	}
 	return name, nil
 }

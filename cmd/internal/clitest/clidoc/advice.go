@@ -20,8 +20,11 @@ import (
 // notVerbs follow the name of a group of commands in a sentence, or in the label of a signature or key.
 var notVerbs = []string{"and", "manages", "checkpoint", "fingerprint", "lasting", "message"}
 
+// frozenRefusals have the results of released Raft commands, whose words cannot change. They may lack a name.
+var frozenRefusals = []string{"store/acme.go", "store/acmeclients.go", "store/scopes.go"}
+
 // CheckAdvice checks each call of the program in the strings of the product. Its command and flags must exist, and the
-// command must take its arguments. Only a sentence that names a command and nothing more may leave them out.
+// command must take its arguments. A sentence that only names a command must have a placeholder for each too.
 func CheckAdvice(t *testing.T, root *cobra.Command) {
 	t.Helper()
 	call := regexp.MustCompile(`(?:^|[ "(])` + root.Name() + `((?: [a-z][a-z0-9-]*)+)`)
@@ -46,7 +49,13 @@ func CheckAdvice(t *testing.T, root *cobra.Command) {
 					continue
 				}
 				calls++
-				if fault := judgeCall(cmd, rest, line, text.pasted); fault != "" {
+				lineBefore := text.value[strings.LastIndexByte(text.value[:at[0]+1], '\n')+1 : at[0]]
+				isExample := text.value[at[0]] == ' ' && lineBefore != "" && strings.TrimSpace(lineBefore) == ""
+				fault := judgeCall(cmd, rest, line, text.pasted || isExample)
+				if fault != "" && slices.Contains(frozenRefusals, path) {
+					fault = judgeCall(cmd, rest, strings.Replace(line, cmd.Name(), cmd.Name()+" NAME", 1), false)
+				}
+				if fault != "" {
 					t.Errorf("%s: the advice %s%s does not run as printed: %s", path, root.Name(), line, fault)
 				}
 			}
@@ -107,6 +116,7 @@ var (
 )
 
 // judgeCall says what is wrong with the call of cmd that a line begins with. rest has the plain words after its name.
+// Unless the line is pasted as a whole, a plain word is an argument only before a flag.
 func judgeCall(cmd *cobra.Command, rest []string, line string, pasted bool) (fault string) {
 	if !cmd.Runnable() {
 		if len(rest) > 0 && !slices.Contains(notVerbs, rest[0]) {
@@ -114,14 +124,17 @@ func judgeCall(cmd *cobra.Command, rest []string, line string, pasted bool) (fau
 		}
 		return ""
 	}
+	if cmd.Name() == "exec" { // the rest of the line is another program's
+		return ""
+	}
 	words := shellWord.FindAllString(line, -1)
 	depth := strings.Count(cmd.CommandPath(), " ")
-	least, most, hasFlags := 0, 0, false
+	least, most := 0, 0
 	ended := words[depth-1] != strings.TrimRight(words[depth-1], `.,;:)"`)
 	for i := depth; i < len(words) && !ended && !notAWord.MatchString(words[i]); i++ {
 		word := strings.TrimRight(words[i], `.,;:)`)
 		switch {
-		case word == "--help", word == "--%s", cmd.Name() == "exec":
+		case word == "--help", word == "--%s":
 			return ""
 		case len(word) > 1 && word[0] == '-':
 			name, _, hasValue := strings.Cut(strings.Trim(word, `-"`), "=")
@@ -129,22 +142,20 @@ func judgeCall(cmd *cobra.Command, rest []string, line string, pasted bool) (fau
 			if f == nil {
 				return "there is no flag " + word
 			}
-			hasFlags = true
 			if f.NoOptDefVal == "" && !hasValue && word == words[i] && i+1 < len(words) {
 				i++
 			}
 		case plainWord.MatchString(word):
-			most++
 			ended = !pasted && (i+1 == len(words) || !strings.HasPrefix(words[i+1], "--"))
+			if !ended {
+				most++
+			}
 		case strings.HasPrefix(word, "%") && most > 0: // it may also be flags, or nothing
 			most++
 		default:
 			least, most = least+1, most+1
 		}
 		ended = ended || words[i] != strings.TrimRight(words[i], `.,;:)`)
-	}
-	if least == 0 && !hasFlags && !pasted {
-		return ""
 	}
 	var err error
 	for n := least; n <= most; n++ {

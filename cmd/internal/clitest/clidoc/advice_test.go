@@ -14,8 +14,9 @@ func TestAdviceCountsArguments(t *testing.T) {
 	ban.Flags().String("why", "", "")
 	root.AddCommand(ban)
 	for line, right := range map[string]bool{
-		"ban %s": true, "ban --why TEXT NAME, and wait": true, "ban shuts it out": true, "ban web --now": true,
+		"ban %s": true, "ban --why TEXT NAME, and wait": true, "ban NAME shuts it out": true, "ban web --now": true,
 		"ban --now": false, "ban --why %s": false, "ban NAME OTHER": false, "ban %s --later": false,
+		"ban": false, "ban shuts it out": false, "ban --now and wait": false, "ban, or wait": false,
 	} {
 		if fault := judgeCall(ban, nil, line, false); (fault == "") != right {
 			t.Errorf("%s: fault = %q, want none: %t", line, fault, right)
