@@ -255,7 +255,7 @@ var house = map[string][]string{
 	"cmd/internal/admin/client": {
 		"identity", "api", "config", "internal/parse/certfile", "internal/durable", "internal/parse/input",
 		"cmd/internal/localsocket", "internal/distrust", "internal/peercred", "internal/resolve",
-		"internal/parse/typed", "cmd/internal/admin/contexts",
+		"internal/parse/typed", "cmd/internal/admin/contexts", "internal/patience",
 	},
 	"cmd/internal/admin/contexts": {"identity", "internal/durable", "internal/parse/textfile"},
 	"cmd/internal/admin/login": {

@@ -32,6 +32,13 @@ func hangMember(w *world) {
 			w.must(err)
 		})
 	}
+	within(0, "the question for the level, before a strict change", func() {
+		st, err := at.admin().ClusterStatus(patience.With(background, 0), &adminv1.Empty{})
+		w.must(err)
+		if st.Level != w.home.commonLevel() {
+			w.check(reported, fmt.Errorf("the level is %d, want %d", st.Level, w.home.commonLevel()))
+		}
+	})
 	within(longest, "the search for an unknown serial number", func() {
 		_, err := adminv1.NewRevocationsClient(at).CreateRevocation(background,
 			&adminv1.CreateRevocationRequest{Serial: "4f1c9a60d2e87b35"})

@@ -1,5 +1,6 @@
 // Package patience lets an urgent caller say how long a member should wait for the others to accept a connection.
-// Only the list of agents honours it. A member of 0.4.0 waits as usual.
+// The list of agents honours any limit, and the status of the cluster the limit zero. A member of 0.4.0 waits as
+// usual.
 package patience
 
 import (
@@ -23,5 +24,5 @@ func OfCaller(ctx context.Context) (limit time.Duration, ok bool) {
 		return 0, false
 	}
 	limit, err := time.ParseDuration(given[0])
-	return limit, err == nil && limit > 0
+	return limit, err == nil && limit >= 0
 }

@@ -13,6 +13,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/patience"
+	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -28,8 +30,12 @@ const (
 
 // ClusterStatus asks every member for its status. It also answers without a leader, and says so.
 func (s *Service) ClusterStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1.ClusterStatusResponse, error) {
+	health := s.cfg.Cluster.Health
+	if limit, ok := patience.OfCaller(ctx); ok && limit == 0 { // it only wants the level
+		ctx, health = rollcall.Alone(ctx), s.cfg.Cluster.View().Health
+	}
 	began := s.cfg.Clock.Uptime()
-	all, err := s.cfg.Cluster.Health(ctx)
+	all, err := health(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("asking the members: %w", err)
 	}

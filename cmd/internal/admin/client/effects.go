@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/patience"
 )
 
 // Reporting is a connection on which a change reports who gains and who loses. It is for one call at a time.
@@ -51,8 +52,9 @@ func StrictlyAt(ctx context.Context, conn grpc.ClientConnInterface, level uint32
 }
 
 func needStrict(ctx context.Context, conn grpc.ClientConnInterface, level uint32) error {
-	// A cluster's level only rises, so this holds for whichever member takes the change.
-	st, err := adminv1.NewAdminClient(conn).ClusterStatus(ctx, &adminv1.Empty{})
+	// A cluster's level only rises, so this holds for whichever member takes the change. The member knows it without
+	// the others, so one that is down delays no strict ban.
+	st, err := adminv1.NewAdminClient(conn).ClusterStatus(patience.With(ctx, 0), &adminv1.Empty{})
 	if err != nil {
 		return fmt.Errorf("asking whether every member knows --strict: %w", api.FromStatus(err))
 	}
