@@ -14,7 +14,6 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
@@ -235,17 +234,6 @@ func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 	return nil
 }
 
-// revokedAuthorities returns the X.509 authorities that were tainted and are revoked. The state keeps them until their
-// certificates end. A revocation without a taint is how an ordinary rotation ends, which must cut no connection.
-func (s *Service) revokedAuthorities() (ids []string) {
-	for _, a := range s.cfg.State.Authorities() {
-		if a.Kind == identity.AuthorityX509 && distrust.Compromised(a) {
-			ids = append(ids, a.ID)
-		}
-	}
-	return ids
-}
-
 // levelTerminating is the level from which every member serves a terminating pod without its token.
 const levelTerminating = 5
 
@@ -260,8 +248,9 @@ func (s *Service) sendMail(stream *channel, sess *Session) error {
 		state.TakesPods = s.cfg.ClusterLevel != nil && s.cfg.ClusterLevel() >= levelTerminating
 		var with []string
 		if m.bundles {
-			state.Bundles = &nodev1.State_Bundles{Own: api.BundleToWire(s.cfg.State.Bundle())}
-			state.Bundles.Revoked = s.revokedAuthorities()
+			bundle := s.cfg.State.Bundle()
+			state.Bundles = &nodev1.State_Bundles{Own: api.BundleToWire(bundle)}
+			state.Bundles.Revoked = revokedAuthorities(s.cfg.State.Authorities(), bundle.X509)
 			state.Bundles.Own.CompromisedKeys = s.cfg.Compromised.Learn(s.cfg.State.Authorities())
 			state.Bundles.FederatesWith = s.hub.federatedWith(sess)
 			state.Bundles.Federated, with = s.cfg.Partners.FederatedToWire(state.Bundles.FederatesWith)

@@ -1,0 +1,47 @@
+package push
+
+import (
+	"bytes"
+	"crypto/x509"
+	"encoding/hex"
+	"slices"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/distrust"
+)
+
+// revokedAuthorities returns the IDs of the X.509 authorities whose connections proxies must close. These are the
+// tainted and revoked ones, which the state keeps until their certificates end, and the upstream's roots that fell with
+// them. A revocation without a taint is how an ordinary rotation ends, which must cut no connection. trusted holds the
+// bundle's roots.
+func revokedAuthorities(all []identity.Authority, trusted [][]byte) (ids []string) {
+	for _, a := range all {
+		if a.Kind != identity.AuthorityX509 || !distrust.Compromised(a) {
+			continue
+		}
+		ids = append(ids, a.ID)
+		if !tookItsRootAlong(a, all, trusted) {
+			continue
+		}
+		root, err := x509.ParseCertificate(a.Roots[0])
+		if err != nil || len(root.SubjectKeyId) == 0 { // proxies know an authority only by that ID
+			continue
+		}
+		if id := hex.EncodeToString(root.SubjectKeyId); !slices.Contains(ids, id) {
+			ids = append(ids, id)
+		}
+	}
+	return ids
+}
+
+// tookItsRootAlong reports whether a compromised authority was the last to sign below an upstream's root that is no
+// longer trusted. That is how the state shows a stolen root of the upstream, whose thief needs none of our authorities.
+// Only the leader hears of the theft itself.
+func tookItsRootAlong(a identity.Authority, all []identity.Authority, trusted [][]byte) bool {
+	if len(a.Roots) == 0 {
+		return false
+	}
+	isRoot := func(der []byte) bool { return bytes.Equal(der, a.Roots[0]) }
+	signedLater := func(b identity.Authority) bool { return isRoot(b.Anchor()) && b.RetiredAt.After(a.RetiredAt) }
+	return !slices.ContainsFunc(trusted, isRoot) && !slices.ContainsFunc(all, signedLater)
+}
