@@ -15,6 +15,7 @@ type allowance struct {
 	atMost  int    // how many of each; 0 for any number
 	except  string // words of an error that is not among them
 	copies  string // verifiers that may accept the thief's copy
+	open    string // proxies that may keep the thief's open connection
 	warning string // words of a warning that check may have from then on
 	because string // "PAGE: words"
 }
@@ -41,6 +42,8 @@ var allowances = []allowance{
 
 	{during: "taint", calls: "to-partner from-partner",
 		because: "ROTATION: it keeps the stolen root until you send it a new invite"},
+	{during: "taint replace-root", open: "partner",
+		because: "ROTATION: A thief's open connections stay until the partner restarts its proxies"},
 	{during: "taint", calls: "nginx", because: "ACME: After a compromise, copy the new roots to the hosts"},
 	{during: "replace-root", calls: "to-partner from-partner nginx",
 		because: "STOLEN: Partners and ACME hosts are cut off too"},
@@ -83,6 +86,10 @@ func (d *drill) allowedCalls(f *flow) string {
 
 func (d *drill) allowedCopy(verifier string) string {
 	return d.allowed(d.round.procedure.name, func(a allowance) bool { return lists(a.copies, verifier) })
+}
+
+func (d *drill) allowedConnection(proxy string) string {
+	return d.allowed(d.round.procedure.name, func(a allowance) bool { return lists(a.open, proxy) })
 }
 
 func (d *drill) allowedFinding(f finding) bool {

@@ -123,9 +123,19 @@ func (d *drill) checkRefusedBy(v verifier, l *loot, limit time.Duration) {
 		d.note("INCONCLUSIVE: %s refuses the copy, but it has expired", v)
 	default:
 		d.note("%s refuses the copy", v)
-		if conn := l.open[v.name]; conn != nil && v.isProxy && !hasEnded(conn) {
-			d.fault("%s refuses the copy, but its earlier connection stays open", v)
-		}
+		d.checkClosedBy(v, l)
+	}
+}
+
+func (d *drill) checkClosedBy(v verifier, l *loot) {
+	conn := l.open[v.name]
+	if conn == nil || !v.isProxy {
+		return
+	}
+	if reason := d.allowedConnection(v.name); reason != "" {
+		d.note("allowed: %s may keep the thief's connection (%s)", v, reason)
+	} else if !hasEnded(conn) {
+		d.fault("%s refuses the copy, but its earlier connection stays open", v)
 	}
 }
 

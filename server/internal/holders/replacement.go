@@ -109,6 +109,9 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 		s.Why = fmt.Sprintf("a change should be fetched within %v", h.FetchTime)
 		s.Todo = "only if fetching fails, " + l.cure(h)
 	}
+	if h.Kind == Partner && r.Tainted && r.Old.Kind == identity.AuthorityX509 && !r.keepsRoot() {
+		s.Todo += "; connections that are open there outlast the old root until it restarts its proxies and servers"
+	}
 	return s
 }
 
