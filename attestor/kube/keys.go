@@ -114,8 +114,8 @@ func newKeySource(cfg Config, k *identity.KubeCluster, api *apiServer) (*keySour
 		keys, err := parseJWKS(k.JWKS)
 		if err != nil {
 			return nil, fmt.Errorf(
-				"reading JWKS of kube cluster %q: %w: %v: give the output of kubectl get --raw /openid/v1/jwks",
-				k.Name, identity.ErrInvalid, err)
+				"%w: the JWKS of kube cluster %q: %v: give the output of kubectl get --raw /openid/v1/jwks",
+				identity.ErrInvalid, k.Name, err)
 		}
 		s.url = ""
 		s.setKeys(keys)

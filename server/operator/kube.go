@@ -199,7 +199,7 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 		kept, warnings, err = write.Commit(ctx, s.cfg.Writes, s.alone().KubeClusters(req), old, k)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("registering kube cluster %.100q: %w", k.Name, err)
+		return nil, registrationError(k.Name, err)
 	}
 	if k.Kubeconfig == "" && !s.cfg.State.Interests()[k.Name].Empty() {
 		s.cfg.Log.Warn("some entries select labels or owners of this kube cluster's pods, "+
@@ -237,6 +237,15 @@ func (s *Service) checkOwnDefault(k *identity.KubeCluster) error {
 // scratchVerifier returns a verifier for trying registrations. It verifies no caller.
 func (s *Service) scratchVerifier() (*kube.Verifier, error) {
 	return kube.New(kube.Config{Log: s.cfg.Log, Now: s.cfg.Now})
+}
+
+// registrationError names the cluster once. The checks of its record name it too, because apply has other records.
+func registrationError(name string, err error) error {
+	cluster := fmt.Sprintf("kube cluster %.100q", name)
+	if strings.Contains(err.Error(), cluster) {
+		return err
+	}
+	return fmt.Errorf("registering %s: %w", cluster, err)
 }
 
 // checkUsable tries the registration on a scratch verifier, so that the operator learns at once of an unreadable JWKS

@@ -155,18 +155,20 @@ func printError(w io.Writer, root *cobra.Command, args []string, err error) {
 	fmt.Fprintf(w, "%s: %s\n", root.Name(), strings.Join(lines, "\n"))
 }
 
-// onePrefix names one kind of error, the outermost, however many layers have wrapped it.
+// onePrefix names one kind of error, the outermost, however many layers have wrapped it or faults are listed.
 func onePrefix(line string) string {
 	kinds := []string{identity.ErrInvalid.Error(), identity.ErrPrecondition.Error(), identity.ErrUnavailable.Error()}
 	var kept []string
 	named := false
-	for part := range strings.SplitAfterSeq(line, ": ") {
-		text, followed := strings.CutSuffix(part, ": ")
-		isKind := followed && slices.Contains(kinds, text)
-		if !isKind || !named {
-			kept = append(kept, part)
+	for fault := range strings.SplitAfterSeq(line, "; ") {
+		for part := range strings.SplitAfterSeq(fault, ": ") {
+			text, followed := strings.CutSuffix(part, ": ")
+			isKind := followed && slices.Contains(kinds, text)
+			if !isKind || !named {
+				kept = append(kept, part)
+			}
+			named = named || isKind
 		}
-		named = named || isKind
 	}
 	return strings.Join(kept, "")
 }
