@@ -37,7 +37,7 @@ func authorityTable(res *adminv1.ListAuthoritiesResponse) cli.Table {
 	for _, a := range res.Authorities {
 		key := a.Key
 		if a.SealTerm != 0 {
-			key += " (term " + strconv.FormatUint(uint64(a.SealTerm), 10) + ")"
+			key += " (data key " + strconv.FormatUint(uint64(a.SealTerm), 10) + ")"
 		}
 		t.Rows = append(t.Rows, []string{a.Id, a.Kind, a.State, timeCell(a.NotAfter), key, orDash(a.Upstream)})
 	}
