@@ -104,7 +104,7 @@ var house = map[string][]string{
 	},
 	// see also serverLayers
 	"server": {
-		"internal/secretcopy",
+		"internal/secretcopy", "internal/mesh/meshoff",
 		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "secret", "server/rpc",
 		"dbcreds", "internal/authn", "internal/authn/origin", "internal/distrust", "internal/telemetry/loglevel",
 		"internal/parse/certfile", "internal/parse/pubkeys", "internal/anchor", "internal/revocation/delta",
@@ -146,6 +146,7 @@ var house = map[string][]string{
 		"internal/telemetry/stall", "internal/kubesettings", "internal/keys/tpm", "internal/distrust",
 		"internal/origins", "internal/resolve", "internal/simulated", "dbcreds", "internal/mesh/imports",
 		"internal/telemetry/diagnostics", "internal/receipt", "internal/adapt", "internal/fence", "internal/pages",
+		"internal/mesh/meshoff",
 	},
 	"workloadapi/envoy": {
 		"identity", "api", "intention", "proxy", "workloadapi", "workloadapi/mesh", "internal/revocation/delta",
@@ -195,6 +196,7 @@ var house = map[string][]string{
 	"cmd/internal/mesh/export": {"mesh", "internal/mesh/imports"},
 	"internal/mesh/kernel":     {},
 	"internal/socketpath":      {},
+	"internal/mesh/meshoff":    {"mesh"},
 	"internal/sockopt":         {},
 	"internal/mesh/imports":    {"identity", "mesh"},
 	"cmd/internal/mesh/status": {"identity", "api", "intention", "mesh"},
