@@ -3,14 +3,21 @@ package member
 import (
 	"context"
 	"maps"
+	"time"
+
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/tpm"
+	"countersign.io/countersign/internal/mesh/meshoff"
 	"countersign.io/countersign/internal/pages"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 )
+
+// namespacesWait keeps a silent API server from holding up a check.
+const namespacesWait = 2 * time.Second
 
 // checks lists the parts of countersign check that read this member's configuration.
 func (m *member) checks() []checkup.Check {
@@ -22,6 +29,28 @@ func (m *member) checks() []checkup.Check {
 		{Name: "tpm", AtEveryMember: true, Run: func(_ context.Context, x *checkup.Report) {
 			examineTPMAgents(x, m.c.TPM.KeysFile, m.store.Agents)
 		}},
+		{Name: "mesh-off", Run: func(ctx context.Context, x *checkup.Report) {
+			examineMeshLabels(ctx, x, &m.c.Kubernetes, m.home.Namespaces)
+		}},
+	}
+}
+
+// examineMeshLabels finds namespaces that rely on a webhook which the members, as the chart's pods, do not serve.
+func examineMeshLabels(ctx context.Context, x *checkup.Report, k *config.Kubernetes,
+	namespaces func(context.Context, string) (metav1.PartialObjectMetadataList, error)) {
+	servesMesh := k.Mesh.Listen != "" && !k.Mesh.Tokens.Only
+	if !k.Forms() || servesMesh {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, namespacesWait)
+	defer cancel()
+	where := "kube cluster " + k.Cluster
+	labelled, err := namespaces(ctx, meshoff.Query)
+	if err != nil {
+		x.Add(checkup.Notice, where, "its namespaces were not checked for the mesh's label: "+checkup.Reason(err),
+			"fix that cause, and check again")
+	} else if what := meshoff.Describe(&labelled); what != "" {
+		x.Add(checkup.Warning, where, what, meshoff.Cure)
 	}
 }
 

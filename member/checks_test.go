@@ -1,12 +1,16 @@
 package member
 
 import (
+	"context"
 	"errors"
 	"maps"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
+
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
@@ -30,6 +34,42 @@ func TestFirstMemberWithoutPeersIsReported(t *testing.T) {
 		examineFirstMember(&x, &c.config, c.members)
 		if len(x.Findings) != c.want {
 			t.Errorf("%s: found %v, want %d findings", name, x.Findings, c.want)
+		}
+	}
+}
+
+func TestMeshLabelWithoutTheMeshIsReported(t *testing.T) {
+	bank := metav1.PartialObjectMetadataList{
+		ListMeta: metav1.ListMeta{Continue: "next"},
+		Items:    []metav1.PartialObjectMetadata{{ObjectMeta: metav1.ObjectMeta{Name: "bank"}}},
+	}
+	pods := config.Kubernetes{Cluster: "main", StatefulSet: "countersign"}
+	withMesh := pods
+	withMesh.Mesh.Listen = ":10250"
+	onlyTokens := withMesh
+	onlyTokens.Mesh.Tokens.Only = true
+	for name, c := range map[string]struct {
+		config   config.Kubernetes
+		labelled metav1.PartialObjectMetadataList
+		err      error
+		want     string
+	}{
+		"the mesh is off":        {pods, bank, nil, "warning: .*bank, and more"},
+		"the webhook of SPIRE":   {onlyTokens, bank, nil, "warning: .*bank"},
+		"the mesh is on":         {withMesh, bank, nil, "^$"},
+		"members on machines":    {config.Kubernetes{}, bank, nil, "^$"},
+		"no label":               {config: pods, want: "^$"},
+		"the API server is down": {config: pods, err: errors.New("no answer"), want: "notice: .*no answer"},
+	} {
+		var x checkup.Report
+		examineMeshLabels(t.Context(), &x, &c.config,
+			func(context.Context, string) (metav1.PartialObjectMetadataList, error) { return c.labelled, c.err })
+		got := ""
+		for _, f := range x.Findings {
+			got += f.Severity + ": " + f.What
+		}
+		if !regexp.MustCompile(c.want).MatchString(got) {
+			t.Errorf("%s: found %q, want %q", name, got, c.want)
 		}
 	}
 }

@@ -289,6 +289,13 @@ func (h *Home) configMaps() string {
 	return "/api/v1/namespaces/" + url.PathEscape(h.cfg.Namespace) + "/configmaps"
 }
 
+// Namespaces lists the namespaces that a URL's query selects.
+func (h *Home) Namespaces(ctx context.Context, query string) (list metav1.PartialObjectMetadataList, _ error) {
+	err := h.do(ctx, http.MethodGet, "/api/v1/namespaces?"+query, nil, &list,
+		"listing the namespaces", "list on namespaces")
+	return list, err
+}
+
 // do sends one request to the API server.
 func (h *Home) do(ctx context.Context, method, path string, in, out any, doing, right string) error {
 	client, err := h.api.client()

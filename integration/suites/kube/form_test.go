@@ -92,6 +92,7 @@ func memberKubeconfig(k *harness.KubeAPI, ns, account string) string {
 	who := []rbacv1.Subject{{Kind: "ServiceAccount", Namespace: ns, Name: account}}
 	k.Must(http.MethodPost, rbac+"clusterroles", &rbacv1.ClusterRole{ObjectMeta: meta, Rules: []rbacv1.PolicyRule{
 		harness.MayReview(), harness.MayWatch(),
+		{APIGroups: []string{""}, Resources: []string{"namespaces"}, Verbs: []string{"list"}},
 		{NonResourceURLs: []string{"/.well-known/openid-configuration", "/openid/v1/jwks"}, Verbs: []string{"get"}},
 	}}, nil)
 	k.Must(http.MethodPost, rbac+"clusterrolebindings", &rbacv1.ClusterRoleBinding{
@@ -234,6 +235,18 @@ func TestFormByThemselves(t *testing.T) {
 
 	t.Run("an agent without a join token", func(t *testing.T) { f.agent(published.Data["bundle.pem"]) })
 	t.Run("a sidecar", func(t *testing.T) { f.sidecar(t, published.Data["bundle.json"]) })
+	t.Run("a namespace that relies on the mesh, which is off", func(t *testing.T) {
+		check := func() string {
+			return w.Countersign(nil, "check", "-o", "json", "--socket", f.Members[0].Socket).Out
+		}
+		if out := check(); !strings.Contains(out, `"mesh-off"`) || strings.Contains(out, `"check": "mesh-off"`) {
+			t.Errorf("without a label, check says %s, want mesh-off examined and no such finding", out)
+		}
+		k.Terminal().OK("kubectl create namespace bank && kubectl label namespace bank countersign.io/mesh=strict")
+		if out := check(); !strings.Contains(out, "have the label countersign.io/mesh (bank)") {
+			t.Errorf("check says %s, want a warning that names only the namespace bank", out)
+		}
+	})
 	t.Run("another account is no member", func(t *testing.T) {
 		m := f.member(3, "intruder")
 		said := f.notReady(m.Health, "intruder")

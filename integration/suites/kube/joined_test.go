@@ -177,6 +177,8 @@ func TestJoinedClusterIsWatched(t *testing.T) {
 		t.Errorf("a join that breaks the agents says %q, want a warning", faults)
 	}
 
+	m.OK("kubectl create namespace bank && kubectl label namespace bank countersign.io/mesh=strict")
+	says("countersign check -o json", "have the label countersign.io/mesh (bank)")
 	m.OK(join + " --wait 0 --set mesh.enabled=true --set controller.enabled=true")
 	says("countersign kube list", "no pod serves its mesh's webhook")
 	m.OK("countersign bundle prepare && countersign bundle activate --force")

@@ -7,9 +7,12 @@ import (
 	"sync"
 	"time"
 
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/lapse"
+	"countersign.io/countersign/internal/mesh/meshoff"
 	"countersign.io/countersign/server/checkup"
 )
 
@@ -140,10 +143,13 @@ func (a *assessment) askCluster(ctx context.Context, s *Service) (in installatio
 		a.judgeLife(in.tokenLife)
 	}
 	a.judgePin(in.pin)
-	if need, err = in.readDemand(ctx, api); err == nil && in.mesh {
-		err = a.judgeMesh(ctx, api, &in, need)
+	if need, err = in.readDemand(ctx, api); err != nil {
+		return in, need, err
 	}
-	return in, need, err
+	if !in.mesh {
+		return in, need, a.judgeMeshLabels(ctx, api)
+	}
+	return in, need, a.judgeMesh(ctx, api, &in, need)
 }
 
 func (a *assessment) judgeLife(wanted time.Duration) {
@@ -189,6 +195,15 @@ func (a *assessment) judgeMesh(ctx context.Context, api kube.Joined, in *install
 				"admin role (docs/kubernetes/clusters.md)")
 	}
 	return nil
+}
+
+func (a *assessment) judgeMeshLabels(ctx context.Context, api kube.Joined) error {
+	var labelled metav1.PartialObjectMetadataList
+	_, err := api.Get(ctx, "/api/v1/namespaces?"+meshoff.Query, &labelled)
+	if what := meshoff.Describe(&labelled); what != "" {
+		a.add(checkup.Warning, what, meshoff.Cure)
+	}
+	return err
 }
 
 func (a *assessment) judgeAgents(in *installation, need demand) {

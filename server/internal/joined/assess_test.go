@@ -55,6 +55,12 @@ func TestAssess(t *testing.T) {
 			w.objects["countersign-agent"], w.objects["pods"] = `{"status": {"observedGeneration": 1}}`, pods
 		}
 	}
+	labelled := func(install func(*world)) func(*world) {
+		return func(w *world) {
+			install(w)
+			w.objects["namespaces"] = `{"items": [{"metadata": {"name": "bank"}}]}`
+		}
+	}
 	raised := func(since time.Duration) func(*world) {
 		return func(w *world) {
 			w.objects["countersign-joined"] = `{"data": {"tokenSeconds": "1209600"}, "metadata": {"managedFields": ` +
@@ -70,6 +76,8 @@ func TestAssess(t *testing.T) {
 		{with(`"caPin": "tainted"`), "error: its agents' pin does not fit"},
 		{withEndpoint("true"), ""},
 		{withEndpoint("false"), "error: no pod serves its mesh's webhook"},
+		{labelled(withEndpoint("true")), ""},
+		{labelled(with(`"mesh": "false"`)), "warning: the mesh is off, but namespaces have the label"},
 		{with(mesh), "error: the members may not list its endpoints"},
 		{
 			func(w *world) { w.install(`"tokenSeconds": "1209600"`) },

@@ -61,6 +61,8 @@ var Kinds = []Kind{
 	{"kube-home", "countersign status", "what the members cannot do in the kube cluster that they run in"},
 	{"mesh", "countersign mesh status",
 		"kube clusters that the mesh's directory cannot read, what nodes' kernels lack, and imports that fail"},
+	{"mesh-off", "countersign mesh status",
+		"namespaces of the members' kube cluster that have the mesh's label, although `mesh.enabled` is off"},
 	{"revocations", "countersign revocation list", "downstream clusters that do not get their upstream's revocations"},
 	{"federation", "countersign federation list", "partners' bundles that cannot be fetched"},
 	{"providers", "countersign idp list", "identity providers' keys that cannot be fetched"},
