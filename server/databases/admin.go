@@ -171,6 +171,7 @@ func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 			}
 		}
 		s.examineWaiting(x, now)
+		s.examineLostExtensions(x, d.Name)
 		if stuck > 0 {
 			x.Add(checkup.Error, where,
 				fmt.Sprintf("%d of its logins cannot be ended, and may still work: %s", stuck, why),

@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/checkup"
 )
 
 // leastLost is the smallest difference that counts as a lost extension. A login always outlasts its lease a little.
@@ -75,4 +76,23 @@ func (w *sweeper) copyExpiries(ctx context.Context) error {
 			"lease", l.Key(), "until", next.ExpiresAt)
 	}
 	return nil
+}
+
+// examineLostExtensions reports a database that cannot tell what a loss of history has taken from its leases, for as
+// long as a lost extension can last.
+func (s *Service) examineLostExtensions(x *checkup.Report, name string) {
+	c, err := s.load(name)
+	if err != nil || c.Engine == dbcreds.PostgreSQL {
+		return
+	}
+	for _, e := range slices.Backward(s.cfg.State.History().Epochs) {
+		if end := e.Loss.At.Add(c.TTL); e.Loss.Agent != "" && s.cfg.Now().Before(end) {
+			x.Add(checkup.Notice, "database "+name,
+				"the cluster has lost changes, and only PostgreSQL remembers the extensions of logins, so a login "+
+					"here may end sooner than its holder was told",
+				"restart the programs that renew such a login at Vault's port. This notice ends at "+
+					end.UTC().Format(time.RFC3339))
+			return
+		}
+	}
 }

@@ -1,8 +1,13 @@
 package databases
 
 import (
+	"strings"
 	"testing"
 	"time"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/epoch"
 )
 
 // The cluster is back at a snapshot with a lease of an hour. The database has what was granted afterwards.
@@ -49,5 +54,25 @@ func TestLostExtensionKeepsNoWithdrawnLogin(t *testing.T) {
 		w.lead()
 		w.pass(time.Second)
 		w.expect(0)
+	})
+}
+
+func TestExtensionsThatMayBeLostAreReported(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.must(w.add("maria", "b:1", func(r *adminv1.AddDatabaseRequest) { r.Database.Engine = dbcreds.MariaDB }))
+		w.must(w.state.BeginEpoch(t.Context(), epoch.Break{Cause: epoch.Restart, At: w.now()}))
+		if got := w.findings(); got != "[]" {
+			t.Errorf("after a restart that lost nothing, check finds %s, want nothing", got)
+		}
+		loss := epoch.Loss{Agent: "a", At: w.now()}
+		w.must(w.state.BeginEpoch(t.Context(), epoch.Break{Cause: epoch.Rollback, At: w.now(), Loss: loss}))
+		w.pass(59 * time.Minute)
+		if got := w.findings(); !strings.Contains(got, "database maria") || strings.Contains(got, "database shop") {
+			t.Errorf("after a loss, check finds %s, want only the database that is not PostgreSQL", got)
+		}
+		w.pass(time.Minute)
+		if got := w.findings(); got != "[]" {
+			t.Errorf("a TTL after the loss, check finds %s, want nothing", got)
+		}
 	})
 }

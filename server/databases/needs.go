@@ -5,6 +5,7 @@ import (
 
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
 )
 
@@ -21,6 +22,7 @@ type fullState interface {
 }
 
 type addedState interface {
+	History() epoch.History
 	Level() uint32
 	Revocations() *revocation.Set
 }
