@@ -59,9 +59,9 @@ func (s *FailStop) write(f func() error) error {
 		s.mu.Lock()
 		s.broken = true
 		s.mu.Unlock()
-		s.fail(fmt.Errorf(
-			"writing the log: %w: this member stops, and the others continue; check its disk and start it again",
-			err))
+		s.fail(fmt.Errorf("writing the log: %w: this member stops, and the others continue; check its disk. "+
+			"Unless that was only full, replace the member even if it starts again "+
+			"(docs/OPERATIONS.md#a-members-disk-has-failed)", err))
 	}
 	return err
 }
