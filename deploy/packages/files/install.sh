@@ -26,6 +26,11 @@ for program in usr/bin/*; do
   "$program" --version >/dev/null ||
     fail "$program does not run on this machine ($(uname -m)): INSTALL.md says what each package needs"
 done
+# A member whose key is in an HSM could not start again.
+has_pkcs11() { "$1" version 2>/dev/null | grep -qw cgo; }
+if has_pkcs11 /usr/local/bin/countersign && ! has_pkcs11 usr/bin/countersign; then
+  fail "the installed program has PKCS#11, and this one has not: upgrade with countersign-pkcs11, or use --remove first"
+fi
 rm -rf /usr/local/share/doc/countersign # pages that this release no longer has
 find usr -type f | while read -r file; do
   to=/usr/local/${file#usr/}

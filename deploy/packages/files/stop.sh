@@ -12,5 +12,9 @@ for program in countersign countersign-agent; do
       *path=*) continue ;; # a unit of the administrator's, which runs another program
     esac
   fi
-  rm -f "/etc/systemd/system/multi-user.target.wants/$program.service"
+  link=/etc/systemd/system/multi-user.target.wants/$program.service
+  # apt and dnf also come here when they exchange the packages with and without PKCS#11.
+  [ ! -L "$link" ] || echo "countersign: $program is stopped and disabled." \
+    "If another package takes this one's place, run: systemctl enable --now $program" >&2
+  rm -f "$link"
 done

@@ -48,9 +48,9 @@ func releaseSteps(t *testing.T, job string) []step {
 }
 
 // TestRelease runs the release workflow's own steps, for one architecture and without the CPU profile. It publishes to
-// a real registry on loopback, and installs the package with PKCS#11 under systemd.
+// a real registry on loopback, and installs the packages with PKCS#11 under systemd.
 func TestRelease(t *testing.T) {
-	harness.Slow(t, "publishing", "helm", "apt:softhsm2", "apt:gcc", "apt:libc6-dev")
+	harness.Slow(t, "publishing", "helm", "apt:softhsm2", "apt:gcc", "apt:libc6-dev", "apt:rpm")
 	harness.NeedRoot(t)
 	harness.NeedCondaProgram(t, cluster.Tool("publishing/bin/cosign"))
 	harness.TypesManual(t)
@@ -60,7 +60,7 @@ func TestRelease(t *testing.T) {
 	m.OK("mkdir -p bin")
 	m.Launcher = []string{"unshare", "--mount", "sh", "-ec", `mount --bind "$0" bin; exec "$@"`, bin}
 	m.Env = append(m.Env, "GITHUB_REF_NAME=v"+version,
-		fmt.Sprintf("MAKEFLAGS=ARCHS=%s PKCS11=%[1]s FORMATS=deb PGO=", runtime.GOARCH))
+		fmt.Sprintf("MAKEFLAGS=ARCHS=%s PKCS11=%[1]s PGO=", runtime.GOARCH))
 	for _, s := range releaseSteps(t, "build") {
 		if s.Run != "" {
 			m.OK("set -e; " + s.Run)
@@ -69,11 +69,13 @@ func TestRelease(t *testing.T) {
 	files := filepath.Join(bin, "release")
 	lines := harness.DutyLines(t)
 	t.Run("publish", func(t *testing.T) { testPublish(t, files, version, lines) })
-	t.Run("pkcs11", func(t *testing.T) {
-		run, dir := packageRunner(t), t.TempDir()
-		run("sh", "-ec", `mkdir "$1/old" "$1/new"; cp "$0"/*.deb "$1/new"`, files, dir)
-		runOnMachine(t, run, dir, "pkcs11")
-	})
+	for _, part := range []string{"pkcs11_deb", "pkcs11_rpm", "pkcs11_tarball"} {
+		t.Run(part, func(t *testing.T) {
+			run, dir := packageRunner(t), t.TempDir()
+			run("bash", "-ec", `mkdir "$1/old" "$1/new"; cp "$0"/*.{deb,rpm,tar.gz} "$1/new"`, files, dir)
+			runOnMachine(t, run, dir, part)
+		})
+	}
 }
 
 // testPublish runs the job in a folder that has only the release's files. A local key stands in for GitHub's identity
