@@ -48,14 +48,15 @@ func (m *member) x509Key() func(context.Context) (crypto.Signer, string, error) 
 	}
 }
 
-// newX509Key reports whether ca.key names another key than the one at uri; nil if there is no ca.key.
+// newX509Key reports whether ca.key names another key than the one at uri, which is empty for a sealed key. It
+// returns nil if there is no ca.key.
 func (m *member) newX509Key() func(uri string) bool {
 	if m.c.CA.Key == "" {
 		return nil
 	}
 	return func(uri string) bool {
 		_, err := kmskey.Match(m.c.CA.Key, uri)
-		return uri != "" && err != nil
+		return err != nil
 	}
 }
 

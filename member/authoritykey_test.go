@@ -142,8 +142,11 @@ func TestKeyFor(t *testing.T) {
 	}); err == nil || len(got) > 0 || !strings.Contains(err.Error(), "ca.old_keys") {
 		t.Errorf("%q, %v", got, err)
 	}
-	if m.newX509Key()(uri("new")) || !m.newX509Key()(uri("old")) || m.newX509Key()("") {
-		t.Error("which key is another one")
+	const sealed = ""
+	for active, want := range map[string]bool{uri("new"): false, uri("old"): true, sealed: true} {
+		if got := m.newX509Key()(active); got != want {
+			t.Errorf("ca.key is another key than %q = %v, want %v", active, got, want)
+		}
 	}
 	if (&member{c: &config.Server{}}).newX509Key() != nil {
 		t.Error("without ca.key there is another key")

@@ -127,6 +127,7 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 		where := fmt.Sprintf("%s authority %s", a.Kind, a.ID)
 		if a.State == identity.AuthorityActive {
 			active[a.Kind] = true
+			s.examineKeyPlace(x, where, &a)
 			if c := firstAbove(&a); nearsEnd(c, x.Now) && !s.reportedAsRoot(x, &a, c) {
 				severity, left := checkup.Warning, c.NotAfter.Sub(x.Now)
 				if left < lastHours {
@@ -250,4 +251,18 @@ func (s *Service) ExamineRevocations(_ context.Context, x *checkup.Report) {
 			x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", a.Revision)) // no earlier one has that name
 		}
 	}
+}
+
+// examineKeyPlace finds an active authority whose key is still sealed, although the settings name a KMS or HSM.
+func (s *Service) examineKeyPlace(x *checkup.Report, where string, a *identity.Authority) {
+	if a.Kind != identity.AuthorityX509 || s.cfg.Keys.X509Key == nil || a.KeyURI != "" {
+		return
+	}
+	if r, ok := s.rotation(a.Kind); ok && !r.Ended() {
+		return
+	}
+	x.Add(checkup.Warning, where,
+		"its key is in the members' data and not at ca.key, and with that setting it is not rotated on a schedule",
+		"once every member has ca.key, move it there: countersign bundle rotate --kind x509")
+	x.Command("countersign bundle rotate --kind x509")
 }

@@ -627,6 +627,24 @@ func TestRotationInAToken(t *testing.T) {
 	}
 }
 
+func TestSealedKeyBesideATokenIsReported(t *testing.T) {
+	r := newRotor(t)
+	expect := func(when string, want bool) {
+		t.Helper()
+		x := checkup.Report{Now: r.Now}
+		r.srv.ExamineAuthorities(t.Context(), &x)
+		if got := strings.Contains(fmt.Sprint(x.Findings), "not at ca.key"); got != want {
+			t.Errorf("%s: check finds %v, want a finding about ca.key = %v", when, x.Findings, want)
+		}
+	}
+	expect("without ca.key", false)
+	key, _ := servertest.NewKey(t)
+	r.srv.cfg.Keys.X509Key = r.keyAt(key, "pkcs11:object=root")
+	expect("with ca.key", true)
+	r.begin(x509Kind)
+	expect("during the rotation", false)
+}
+
 // TestByHand: each step is refused while somebody would be left behind, and says who; --ignore and --force are on
 // record.
 func TestByHand(t *testing.T) {
