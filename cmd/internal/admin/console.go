@@ -60,7 +60,7 @@ as they do to every command. It runs until you interrupt it, until it was not us
 			return serveConsole(a.allowStale(cmd.Context()), cmd, c, !noOpen && browser.Available())
 		},
 	}
-	cli.Service(cmd)
+	cli.ServiceUnlessAtTerminal(cmd)
 	a.flags(cmd)
 	cmd.Flags().Uint16Var(&port, "port", 0, "port on 127.0.0.1 (default a free one)")
 	cmd.Flags().BoolVar(&noOpen, "no-open", false, "only print the link")

@@ -9,22 +9,37 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// serviceAnnotation marks the commands of Service.
-const serviceAnnotation = "service"
+// serviceAnnotation says when a command outlives SIGHUP.
+const (
+	serviceAnnotation = "service"
+
+	serviceAlways   = "always"
+	serviceDetached = "detached"
+)
 
 // Service makes SIGHUP harmless to a command, from before its flags and files are read. Hooks send that signal after a
 // renewal or a log rotation, and systemd would not restart the service. The command must make a Logger, which logs it.
-func Service(cmd *cobra.Command) {
+func Service(cmd *cobra.Command) { markService(cmd, serviceAlways) }
+
+// ServiceUnlessAtTerminal is Service for a command that acts with a person's credentials. At a terminal, SIGHUP means
+// that the person has left, so it ends the command.
+func ServiceUnlessAtTerminal(cmd *cobra.Command) { markService(cmd, serviceDetached) }
+
+func markService(cmd *cobra.Command, when string) {
 	if cmd.Annotations == nil {
 		cmd.Annotations = map[string]string{}
 	}
-	cmd.Annotations[serviceAnnotation] = "true"
+	cmd.Annotations[serviceAnnotation] = when
 }
 
 // catchHangups does nothing unless the arguments name a Service, and this is the program's own standard error.
 func (s *errorStream) catchHangups(root *cobra.Command, args []string) {
 	cmd, _, err := root.Find(args)
 	if err != nil || cmd.Annotations[serviceAnnotation] == "" || s.to != os.Stderr {
+		return
+	}
+	atTerminal := IsTerminal(os.Stdin) || IsTerminal(os.Stdout) || IsTerminal(os.Stderr)
+	if atTerminal && cmd.Annotations[serviceAnnotation] == serviceDetached {
 		return
 	}
 	s.hangups = make(chan os.Signal, 1)

@@ -33,3 +33,33 @@ func TestHangupBeforeTheLoggerIsLogged(t *testing.T) {
 		t.Errorf("logged %q (%v), want a line about SIGHUP", line, err)
 	}
 }
+
+func TestPersonsCommandEndsWithItsTerminal(t *testing.T) {
+	root, run, console := &cobra.Command{Use: "p"}, &cobra.Command{Use: "run"}, &cobra.Command{Use: "console"}
+	root.AddCommand(run, console)
+	Service(run)
+	ServiceUnlessAtTerminal(console)
+	defer signal.Reset(syscall.SIGHUP)
+	for _, c := range []struct {
+		command, streams string
+		outlives         bool
+	}{
+		{"console", "/dev/ptmx", false},
+		{"console", os.DevNull, true},
+		{"run", "/dev/ptmx", true},
+	} {
+		f, err := os.OpenFile(c.streams, os.O_RDWR|syscall.O_NOCTTY, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer f.Close()
+		stdin, stdout, stderr := os.Stdin, os.Stdout, os.Stderr
+		os.Stdin, os.Stdout, os.Stderr = f, f, f
+		stream := &errorStream{to: f}
+		stream.catchHangups(root, []string{c.command})
+		os.Stdin, os.Stdout, os.Stderr = stdin, stdout, stderr
+		if got := stream.hangups != nil; got != c.outlives {
+			t.Errorf("%s on %s outlives SIGHUP: %t, want %t", c.command, c.streams, got, c.outlives)
+		}
+	}
+}
