@@ -125,7 +125,7 @@ func checkPath(path string, folder os.FileMode) error {
 			"%w: Workload API socket %q: the path must be absolute, because clients are given it as a URI",
 			identity.ErrInvalid, path)
 	}
-	if err := socketpath.CheckLength(path); err != nil {
+	if err := socketpath.CheckForm(path); err != nil {
 		return fmt.Errorf("%w: Workload API socket %q: %v", identity.ErrInvalid, path, err)
 	}
 	dir := filepath.Dir(path)

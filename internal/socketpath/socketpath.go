@@ -12,8 +12,11 @@ import (
 // MaxBytes is what sockaddr_un holds besides the final zero (unix(7)).
 const MaxBytes = 107
 
-// CheckLength refuses a path that no machine can bind.
-func CheckLength(path string) error {
+// CheckForm refuses a path that no machine can bind.
+func CheckForm(path string) error {
+	if _, name := filepath.Split(path); name == "" || name == "." || name == ".." {
+		return fmt.Errorf("%s names a folder: end the path with the socket's file name", path)
+	}
 	if len(path) > MaxBytes {
 		return fmt.Errorf("the path has %d bytes, and Unix sockets allow %d: choose a shorter one", len(path), MaxBytes)
 	}

@@ -18,7 +18,7 @@ import (
 // ListenAdmin opens the operators' Unix socket at an absolute path, for this process's user alone (0600); root may
 // always. The folder must exist. A socket that a dead process left there is replaced; one that answers is not.
 func ListenAdmin(path string) (net.Listener, error) {
-	if err := cmp.Or(socketpath.CheckLength(path), socketpath.CheckFolder(path)); err != nil {
+	if err := cmp.Or(socketpath.CheckForm(path), socketpath.CheckFolder(path)); err != nil {
 		return nil, fmt.Errorf("opening the admin socket %q: %w: %v", path, identity.ErrInvalid, err)
 	}
 	if err := removeStale(path); err != nil {

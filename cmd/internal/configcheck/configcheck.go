@@ -2,7 +2,6 @@
 package configcheck
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -169,21 +168,39 @@ func (r *Report) need(setting, path string) {
 	}
 }
 
-// needAgentSockets leaves out more_sockets, without which an agent starts too.
+// needAgentSockets only warns of more_sockets, without which an agent starts too.
 func (r *Report) needAgentSockets(c *config.Agent) error {
-	faults := []error{r.needSocket("socket", c.Socket)}
+	for _, path := range c.MoreSockets {
+		if err := socketpath.CheckForm(path); err != nil {
+			r.Warnings = append(r.Warnings, "more_sockets: the agent cannot serve one of them: "+err.Error())
+		}
+	}
+	type socket struct{ setting, path string }
+	sockets := []socket{{"socket", c.Socket}}
 	if c.CSI != nil {
-		faults = append(faults, r.needSocket("csi.socket", c.CSI.Socket))
+		sockets = append(sockets, socket{"csi.socket", c.CSI.Socket})
 	}
 	if broker := c.Drafts.Broker; broker != nil {
-		faults = append(faults, r.needSocket("drafts.broker.socket", broker.Socket))
+		sockets = append(sockets, socket{"drafts.broker.socket", broker.Socket})
 	}
-	return cmp.Or(faults...)
+	settingOf := map[string]string{}
+	for _, s := range sockets {
+		if err := r.needSocket(s.setting, s.path); err != nil {
+			return err
+		}
+		path := filepath.Clean(s.path)
+		if other, taken := settingOf[path]; taken {
+			twice := fmt.Errorf("%s and %s are both %s: give each its own path", other, s.setting, path)
+			return r.Judge([]error{twice}, nil, false)
+		}
+		settingOf[path] = s.setting
+	}
+	return nil
 }
 
 // needSocket refuses a path at which no machine can bind a socket, and warns of what is in the way on this one.
 func (r *Report) needSocket(setting, path string) error {
-	if err := socketpath.CheckLength(path); err != nil {
+	if err := socketpath.CheckForm(path); err != nil {
 		return r.Judge([]error{fmt.Errorf("%s: %w", setting, err)}, nil, false)
 	}
 	var doubts []error
