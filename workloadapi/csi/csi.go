@@ -132,7 +132,10 @@ func newDriver(c Config, h hooks) (*Driver, error) {
 	if d.caller = h.caller; c.SPIRE {
 		d.spireErr = errSPIREUnregistered
 	}
-	if err := d.checkConfig(); err != nil {
+	if c.Source == nil || c.API == nil {
+		return nil, fmt.Errorf("%w: the CSI driver needs a source and a Workload API server", identity.ErrInvalid)
+	}
+	if err := c.CheckSettings(); err != nil {
 		return nil, err
 	}
 	var err error
@@ -150,18 +153,21 @@ func newDriver(c Config, h hooks) (*Driver, error) {
 	return d, nil
 }
 
-func (d *Driver) checkConfig() error {
-	c := &d.cfg
-	if c.Source == nil || c.API == nil {
-		return fmt.Errorf("%w: the CSI driver needs a source and a Workload API server", identity.ErrInvalid)
-	}
+// CheckSettings refuses the paths, node and audience that New refuses on every machine. It changes nothing.
+func (c Config) CheckSettings() error {
 	for _, f := range []struct{ name, path string }{
 		{"csi.socket", c.Socket}, {"csi.registration_dir", c.RegistrationDir}, {"csi.kubelet_dir", c.KubeletDir},
 		{"csi.dir", c.Dir},
 	} {
 		if !filepath.IsAbs(f.path) || filepath.Clean(f.path) != f.path {
-			return fmt.Errorf("%w: %s %q: want an absolute path, written plainly", identity.ErrInvalid, f.name, f.path)
+			return fmt.Errorf("%w: %s %q: want an absolute path, written plainly: without a final slash, // or ..",
+				identity.ErrInvalid, f.name, f.path)
 		}
+	}
+	if len(c.Dir) > maxDirBytes {
+		return fmt.Errorf(
+			"%w: csi.dir %s has %d bytes, and the addresses of sockets in it allow %d: choose a shorter one",
+			identity.ErrInvalid, c.Dir, len(c.Dir), maxDirBytes)
 	}
 	if !isName(c.Node) {
 		return fmt.Errorf("%w: csi.node %q: want the node's name, such as from the environment variable NODE_NAME",

@@ -128,11 +128,6 @@ func (w *wanted) version() int {
 }
 
 func openDir(path string, memory func(string) (bool, error)) (*folder, error) {
-	if len(path) > maxDirBytes {
-		return nil, fmt.Errorf(
-			"%w: csi.dir %s has %d bytes, and the addresses of sockets in it allow %d: choose a shorter one",
-			identity.ErrInvalid, path, len(path), maxDirBytes)
-	}
 	if err := ownFolder(path); err != nil {
 		return nil, fmt.Errorf("opening csi.dir: %w", err)
 	}

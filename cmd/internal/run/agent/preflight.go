@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/workloadapi/csi"
 )
 
 // Preflight runs those steps of a start that change nothing, and returns their faults. The agent may be running.
@@ -47,6 +48,9 @@ func Preflight(ctx context.Context, c *config.Agent, writable func(dir string) e
 			noteEvidence(fmt.Errorf("attest.x509pop: %w", err))
 		}
 	}
+	if c.CSI != nil {
+		note("csi", csiSettings(c.CSI).CheckSettings())
+	}
 	note("socket", writable(filepath.Dir(c.Socket)))
 	if filepath.IsAbs(c.StateDir) {
 		note("state_dir", writable(c.StateDir))
@@ -57,4 +61,12 @@ func Preflight(ctx context.Context, c *config.Agent, writable func(dir string) e
 		}
 	}
 	return faults, doubts
+}
+
+// csiSettings returns the part of the driver's configuration that comes from the file.
+func csiSettings(c *config.AgentCSI) csi.Config {
+	return csi.Config{
+		Socket: c.Socket, RegistrationDir: c.RegistrationDir, KubeletDir: c.KubeletDir, Dir: c.Dir, Node: c.Node,
+		Audience: c.Audience, SPIRE: c.SPIRE,
+	}
 }

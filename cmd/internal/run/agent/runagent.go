@@ -119,13 +119,10 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	ready := func() error { return errors.Join(a.Ready(), api.Ready()) }
 	var driver *csi.Driver // nil: there is none
 	if c.CSI != nil {
-		driver, err = csi.New(csi.Config{
-			Socket: c.CSI.Socket, RegistrationDir: c.CSI.RegistrationDir, KubeletDir: c.CSI.KubeletDir, Dir: c.CSI.Dir,
-			Node:     c.CSI.Node,
-			Audience: c.CSI.Audience, Version: o.Version, Forget: a.Forget, API: api, Log: o.Log,
-			Source:  volumeSource{a, tracer},
-			Capture: o.Capture, Secrets: held, SPIRE: c.CSI.SPIRE,
-		})
+		volumes := csiSettings(c.CSI)
+		volumes.Version, volumes.Log, volumes.Capture = o.Version, o.Log, o.Capture
+		volumes.Source, volumes.Forget, volumes.API, volumes.Secrets = volumeSource{a, tracer}, a.Forget, api, held
+		driver, err = csi.New(volumes)
 		if err != nil {
 			healthPort.Close()
 			return fmt.Errorf("starting the CSI driver (csi): %w", err)
