@@ -41,7 +41,8 @@ type Target struct {
 	// Relay is a command that runs the function Relay beside a member. It overrides all other fields.
 	Relay []string
 
-	selected *selection // nil: ContextName decides at each use
+	selected  *selection    // nil: ContextName decides at each use
+	headStart time.Duration // replaces the constant, unless it is zero
 }
 
 // Remote returns the remote members to ask, or nil to use the local socket. A named socket overrides

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -10,6 +11,7 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
@@ -23,8 +25,12 @@ import (
 	"countersign.io/countersign/internal/resolve"
 )
 
-// dialTime is how long one member may take to answer before the next is asked.
-const dialTime = 5 * time.Second
+const (
+	// dialTime is how long one member may take to accept a connection.
+	dialTime = 5 * time.Second
+	// headStart is how long it has before the next is tried as well, so that one that hangs delays no ban.
+	headStart = 250 * time.Millisecond
+)
 
 // tls returns a configuration that presents the SVID and accepts only members of the caller's own cluster.
 func (s *identitySource) tls() *tls.Config {
@@ -79,32 +85,66 @@ func (t Target) reach(ctx context.Context, servers []string) (*Link, error) {
 		return nil, err
 	}
 	dialer, conf := new(resolve.Dialer), source.tls()
-	var errs []error
-	for server := range dialer.Ordered(ctx, servers) {
-		first, err := dialOnce(ctx, dialer, conf, server)
-		if err != nil {
-			errs = append(errs, err)
-			continue
-		}
-		l := &Link{
-			where: server, remote: true, who: source.svid.ID.String(), expires: source.svid.Certificates[0].NotAfter,
-		}
-		l.unused.Store(&first)
-		// the dialer does TLS, because gRPC would insist on its own ALPN protocol
-		l.Conn, err = l.failed.dial("passthrough:///"+server, insecure.NewCredentials(),
-			grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
-				if c := l.unused.Swap(nil); c != nil {
-					return *c, nil
-				}
-				return dialOnce(ctx, dialer, conf, addr)
-			}))
-		if err != nil {
-			first.Close()
-			return nil, err
-		}
-		return l, nil
+	server, first, err := t.dialFirst(ctx, dialer, conf, servers)
+	if err != nil {
+		return nil, err
 	}
-	return nil, errors.Join(errs...)
+	l := &Link{where: server, remote: true, who: source.svid.ID.String(), expires: source.svid.Certificates[0].NotAfter}
+	l.unused.Store(&first)
+	// the dialer does TLS, because gRPC would insist on its own ALPN protocol
+	l.Conn, err = l.failed.dial("passthrough:///"+server, insecure.NewCredentials(),
+		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+			if c := l.unused.Swap(nil); c != nil {
+				return *c, nil
+			}
+			return dialOnce(ctx, dialer, conf, addr)
+		}))
+	if err != nil {
+		first.Close()
+		return nil, err
+	}
+	return l, nil
+}
+
+// dialFirst tries the members with staggered starts, and returns the first connection, or else every member's error.
+func (t Target) dialFirst(ctx context.Context, d *resolve.Dialer, conf *tls.Config,
+	servers []string) (server string, conn net.Conn, _ error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	var attempts sync.WaitGroup
+	var mu sync.Mutex // for server, conn and errs
+	errs := make([]error, len(servers))
+	for address := range d.Ordered(ctx, servers) {
+		failed := make(chan struct{})
+		attempts.Go(func() {
+			c, err := dialOnce(ctx, d, conf, address)
+			mu.Lock()
+			defer mu.Unlock()
+			switch {
+			case err != nil:
+				errs[slices.Index(servers, address)] = err
+				close(failed)
+			case conn != nil:
+				c.Close()
+			default:
+				server, conn = address, c
+				cancel()
+			}
+		})
+		select {
+		case <-failed:
+		case <-time.After(cmp.Or(t.headStart, headStart)):
+		case <-ctx.Done():
+		}
+		if ctx.Err() != nil {
+			break
+		}
+	}
+	attempts.Wait()
+	if conn == nil {
+		return "", nil, errors.Join(errs...)
+	}
+	return server, conn, nil
 }
 
 func dialOnce(ctx context.Context, d *resolve.Dialer, conf *tls.Config, server string) (net.Conn, error) {

@@ -47,7 +47,7 @@ func TestLasting(t *testing.T) {
 		return s.svid.Certificates[0].SerialNumber.Text(16)
 	}
 	first := renew()
-	l := NewRenewingConn(Target{Members: []string{one.Address, two.Address}, SVID: dir},
+	l := NewRenewingConn(Target{Members: []string{one.Address, two.Address}, SVID: dir, headStart: dialTime},
 		20*time.Second, slog.New(slog.DiscardHandler))
 	defer l.Close()
 	var mu sync.Mutex
