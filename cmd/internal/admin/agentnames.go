@@ -48,6 +48,9 @@ func wholeAgentNames(cmd *cobra.Command) nameKind {
 			}
 			warn(cmd, fmt.Sprintf("the host names of some agents are unknown, because %s did not answer: "+advice,
 				strings.Join(silent, " and "), given))
+			if strict, _ := cmd.Flags().GetBool("strict"); strict && len(ids) > 0 { // it may be the wrong one
+				return nil, "", refusedByStrict(1)
+			}
 		}
 		return ids, "", err
 	}

@@ -99,6 +99,12 @@ func TestSilentMemberIsAwaitedOnlyIfItMayKnowTheName(t *testing.T) {
 			if took := time.Since(began); err != nil || !slices.Equal(got, c.want) || took > c.within {
 				t.Errorf("%s: %q, %v after %v; want %q within %v", name, got, err, took, c.want, c.within)
 			}
+			cmd.Flags().Bool("strict", true, "")
+			_, _, err = wholeAgentNames(&cmd).page(t.Context(), conn, "web", "")
+			refuses := c.warns && len(c.want) > 0
+			if (err != nil) != refuses {
+				t.Errorf("%s: --strict gives %v; want a refusal: %t", name, err, refuses)
+			}
 		})
 	}
 }
