@@ -68,7 +68,8 @@ func (a *applier) putScope(d *putData[identity.Scope]) (any, error) {
 		return nil, fmt.Errorf("%w: scope %s is at revision %d, not %d: somebody changed it meanwhile; read it again",
 			identity.ErrPrecondition, s.Name, old.Revision, d.IfRevision)
 	}
-	if s.Since, s.Revision = old.Since, old.Revision; same(&s, old) { // repeating a creation is no error
+	s.Since, s.Revision = old.Since, old.Revision
+	if same(&s, old) { // repeating a creation is no error
 		return old, nil
 	}
 	if !d.Replace {
