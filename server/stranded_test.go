@@ -170,6 +170,23 @@ func TestUpdateThatStrandsIsListed(t *testing.T) {
 	}
 }
 
+func TestEntryStrandedOntoATeamsWorkloadsIsWithdrawn(t *testing.T) {
+	w := newScopeWorld(t)
+	root, shop := adminv1.NewAdminClient(w.root), adminv1.NewAdminClient(w.asScoped("operator@shop"))
+	selectors := []string{"k8s:cluster:bare", "k8s:ns:shop", "k8s:sa:a"}
+	moved := w.createEntry(t, &adminv1.Entry{
+		SpiffeId: secretsTD + "/ns/payroll/a", Selectors: []string{"k8s:ns:payroll", "k8s:sa:a"},
+	})
+	moved.SpiffeId, moved.Selectors = secretsTD+"/outside/moved", selectors
+	w.ok(root.UpdateEntry(t.Context(), moved))
+	w.wantStranded(w.root, "entry "+moved.Id)
+	w.ok(shop.DeleteEntry(t.Context(), &adminv1.NameRequest{Name: moved.Id}))
+
+	made := w.createEntry(t, &adminv1.Entry{SpiffeId: secretsTD + "/outside/made", Selectors: selectors})
+	_, err := shop.DeleteEntry(t.Context(), &adminv1.NameRequest{Name: made.Id})
+	w.wantDenied(err, "outside")
+}
+
 func TestScopeAndRecordChangeTogether(t *testing.T) {
 	const rule = "intentions: {id: r, from: '@/a', action: allow, to: '@/%s'}\n"
 	w, e := newBillingWorld(t)

@@ -88,7 +88,7 @@ func MayWithdraw(s *identity.Scope, all Set, old, next *identity.Entry, note str
 		return false
 	}
 	crosses := !ownIDs && all.OwnerOfIDs(old) != nil
-	if !crosses && !own.Lost(note) && !own.Holds(old) {
+	if !crosses && len(note.Scopes) == 0 && !own.Holds(old) {
 		return false
 	}
 	return next == nil || narrows(old, next) || own.CheckChange(nil, next, d) == nil
