@@ -34,7 +34,7 @@ func (m *member) x509Key() func(context.Context) (crypto.Signer, string, error) 
 		ctx, cancel := context.WithTimeout(ctx, kmsTimeout)
 		defer cancel()
 		defer m.keyCalls.Begin(callToCAKey)()
-		key, err := m.openKMS(ctx, uri, nil)
+		key, err := m.openSigner(ctx, uri, nil)
 		if errors.Is(err, identity.ErrNotFound) {
 			key, err = kmskey.OpenOrCreate(ctx, uri)
 		}
@@ -46,6 +46,15 @@ func (m *member) x509Key() func(context.Context) (crypto.Signer, string, error) 
 		}
 		return watchedSigner{key.Signer, &m.keyCalls}, key.URI, nil
 	}
+}
+
+// openSigner opens a key in a KMS or HSM, but does not repeat a PIN that was refused.
+func (m *member) openSigner(ctx context.Context, uri string, public crypto.PublicKey) (key *kmskey.Key, err error) {
+	err = m.pins.Try(uri, func() error {
+		key, err = m.openKMS(ctx, uri, public)
+		return err
+	})
+	return key, err
 }
 
 // newX509Key reports whether ca.key names another key than the one at uri, which is empty for a sealed key. It
@@ -108,7 +117,7 @@ func (m *member) findExternalKey(ctx context.Context, a *identity.Authority) (*k
 	defer m.keyCalls.Begin(callToCAKey)()
 	var errs []error
 	for _, uri := range uris {
-		key, err := m.openKMS(ctx, uri, public)
+		key, err := m.openSigner(ctx, uri, public)
 		if err != nil {
 			errs = append(errs, fmt.Errorf("opening ca.key: %w", err))
 			continue

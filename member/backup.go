@@ -71,7 +71,7 @@ func (m *member) saveBackup(ctx context.Context, w io.Writer) error {
 
 // writeBackup is saveBackup, and also returns the revision in the backup's header.
 func (m *member) writeBackup(ctx context.Context, w io.Writer) (uint64, error) {
-	kek, closeKEK, err := sealkey.OpenBackup(ctx, m.c)
+	kek, closeKEK, err := m.openBackupKey(ctx)
 	if err != nil {
 		return 0, err
 	}
@@ -193,4 +193,13 @@ func (e contextWriter) Write(p []byte) (int, error) {
 		return 0, err
 	}
 	return e.w.Write(p)
+}
+
+// openBackupKey opens backup.key, but does not repeat a PIN that was refused.
+func (m *member) openBackupKey(ctx context.Context) (kek seal.KEK, closeKEK func(), err error) {
+	err = m.pins.Try(m.c.Backup.Key, func() error {
+		kek, closeKEK, err = sealkey.OpenBackup(ctx, m.c)
+		return err
+	})
+	return kek, closeKEK, err
 }

@@ -17,7 +17,6 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/idle"
-	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store"
@@ -85,7 +84,7 @@ func (m *member) completeCopy(ctx context.Context, dir string) error {
 	}
 	ctx, cancel := idle.WithTimeout(ctx, 5*time.Minute, context.DeadlineExceeded)
 	defer cancel()
-	kek, closeKEK, err := sealkey.OpenBackup(ctx, m.c)
+	kek, closeKEK, err := m.openBackupKey(ctx)
 	if err != nil {
 		return err
 	}

@@ -30,6 +30,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/internal/origins"
 	"countersign.io/countersign/internal/parse/input"
@@ -113,6 +114,7 @@ type member struct {
 	hooks            hooks
 	tap              func(net.Conn) net.Conn // lets a test read raft's connections inside TLS
 	openKMS          func(ctx context.Context, uri string, public crypto.PublicKey) (*kmskey.Key, error)
+	pins             hsm.Guard // for the keys that are opened more than once
 	started          time.Time
 	nodeVerifiers    []node.Verifier
 	serving          atomic.Pointer[server.Server] // set once there is one: health is asked for before

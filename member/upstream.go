@@ -5,7 +5,6 @@ import (
 	"crypto"
 	"fmt"
 
-	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/ca/upstream"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/vault"
@@ -18,7 +17,8 @@ func (m *member) upstream(ctx context.Context) (authority.Upstream, error) {
 	switch u := m.c.CA.Upstream; {
 	case u.Disk != nil:
 		return upstream.NewDisk(upstream.DiskConfig{
-			CertFile: u.Disk.CertFile, KeyFile: u.Disk.KeyFile, RootsFile: u.Disk.RootsFile, OpenKey: openUpstreamKey,
+			CertFile: u.Disk.CertFile, KeyFile: u.Disk.KeyFile, RootsFile: u.Disk.RootsFile,
+			OpenKey:        m.openUpstreamKey,
 			Now:            m.hooks.now,
 			NameConstraint: m.c.CA.NameConstraint,
 		})
@@ -56,8 +56,8 @@ func (m *member) upstream(ctx context.Context) (authority.Upstream, error) {
 	return nil, nil
 }
 
-func openUpstreamKey(ctx context.Context, uri string, public crypto.PublicKey) (crypto.Signer, error) {
-	key, err := kmskey.Open(ctx, uri, public)
+func (m *member) openUpstreamKey(ctx context.Context, uri string, public crypto.PublicKey) (crypto.Signer, error) {
+	key, err := m.openSigner(ctx, uri, public)
 	if err != nil {
 		return nil, err
 	}

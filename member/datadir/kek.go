@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/seal"
@@ -32,10 +33,13 @@ func (d *Dir) openKEKs(ctx context.Context, c *config.Server) (seal.KEK, []seal.
 	exists := !errors.Is(statErr, fs.ErrNotExist)
 	// Do not create a missing key file: a new key would not open the keyring.
 	o.MustExist = exists && len(c.Seal.OldKeys) == 0
-	kek, err := seal.OpenKEK(ctx, cmp.Or(c.Seal.Key, "file:"+d.File("kek")), o)
-	if exists && errors.Is(err, fs.ErrNotExist) {
+	current := cmp.Or(c.Seal.Key, "file:"+d.File("kek"))
+	kek, err := seal.OpenKEK(ctx, current, o)
+	// With other kinds of keys, a missing file is a module or a credential, and the key is not lost.
+	if exists && strings.HasPrefix(current, "file:") && errors.Is(err, fs.ErrNotExist) {
 		return nil, nil, fmt.Errorf(
-			"%w: seal.key: %w: the keyring needs the key that it was wrapped under: restore that key. %s",
+			"%w: seal.key: %w: the keyring needs the key that it was wrapped under: "+
+				"restore that key, or name it in seal.key if it is elsewhere. %s",
 			identity.ErrPrecondition, err, seal.IfLost)
 	}
 	if err != nil {
@@ -71,7 +75,7 @@ func (k absentKEK) Wrap(context.Context, []byte, []byte) ([]byte, error) { retur
 
 // Unwrap tries once more to open a key whose service was away, and else fails.
 func (k absentKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) ([]byte, error) {
-	if !errors.Is(k.err, seal.ErrAway) {
+	if !worthWaiting(k.err) {
 		return nil, k.err
 	}
 	back, err := k.open(ctx)
@@ -117,16 +121,23 @@ const (
 	maxRetry = 30 * time.Second
 )
 
+// worthWaiting reports whether a start should wait for err to end. That includes a refused PIN: if the process exited,
+// its supervisor would restart it, and each new process would send the PIN again until the token locked itself.
+func worthWaiting(err error) bool {
+	return errors.Is(err, seal.ErrAway) || hsm.Refused(err)
+}
+
 // waitForKEK retries f while the key's service is unavailable, and reports each failure to Options.Waiting. If that is
 // nil, it calls f once.
 func (d *Dir) waitForKEK(ctx context.Context, f func() error) error {
 	backoff := retry.Backoff{Min: minRetry, Max: maxRetry}
+	var pins hsm.Guard
 	for {
-		err := f()
+		err := pins.Try("seal.key", f)
 		if d.waiting == nil {
 			return err
 		}
-		if !errors.Is(err, seal.ErrAway) {
+		if !worthWaiting(err) {
 			d.waiting(nil)
 			return err
 		}

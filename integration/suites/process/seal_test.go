@@ -244,7 +244,6 @@ func TestSealInToken(t *testing.T) {
 	}{
 		"no PIN file":      {func() { pin("", 0) }, "", "", "PIN cannot be read"},
 		"others read it":   {func() { pin(tok.PIN, 0o644) }, "", "", "chmod"},
-		"a wrong PIN":      {func() { pin("9999-wrong", 0o600) }, "", "", "is refused by token"},
 		"no pin-source":    {nil, "&pin-source=" + tok.PINFile, "", "add pin-source=/path"},
 		"an absent token":  {nil, "token=" + tok.Label, "token=nobody", "shows no token \"nobody\""},
 		"an absent module": {nil, tok.Module, "/nonexistent/m.so", "/nonexistent/m.so"},
@@ -266,8 +265,7 @@ func TestSealInToken(t *testing.T) {
 		out, err := exec.CommandContext(ctx, filepath.Join(w.Bin, "countersign"), "server", "run", "-c", yaml).
 			CombinedOutput()
 		cancel()
-		if err == nil || !strings.Contains(string(out), c.says) || strings.Contains(string(out), tok.PIN) ||
-			strings.Contains(string(out), "9999-wrong") {
+		if err == nil || !strings.Contains(string(out), c.says) || strings.Contains(string(out), tok.PIN) {
 			t.Errorf("%s: %v: want a refusal saying %q:\n%s", name, err, c.says, out)
 		}
 	}

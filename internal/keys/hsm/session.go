@@ -143,7 +143,8 @@ func (m *module) findToken() (uint, error) {
 			kind = ErrToken
 		}
 		return 0, fmt.Errorf(
-			"%w: %s shows no %s (in %d slots): is it plugged in and initialised, and may this user see it?",
+			"%w: %s shows no %s (in %d slots): is it plugged in and initialised, and may this user see and write it? "+
+				"Some modules find a new token only after this program restarts",
 			kind, m.uri.Module, m.uri.token(), len(slots))
 	}
 	return 0, fmt.Errorf("%w: %s shows %d tokens like %s: name one by its serial",
@@ -163,6 +164,11 @@ func (s *session) login() error {
 		}
 		return nil
 	}
+	file, err := os.Stat(s.uri.PINSource)
+	if err != nil {
+		return fmt.Errorf("%w cannot be read: pin-source: %w", ErrPIN, err)
+	}
+	refuse := func(err error) error { return &refusal{err, s.uri.PINSource, file} }
 	raw, err := durable.ReadPrivateFile(s.uri.PINSource, maxPIN)
 	if err != nil {
 		return fmt.Errorf("%w cannot be read: pin-source: %w", ErrPIN, err)
@@ -175,8 +181,8 @@ func (s *session) login() error {
 	}
 	sum := s.pinFingerprint(pin)
 	if was := s.refused.Load(); was != nil && *was == sum {
-		return fmt.Errorf("%w in %s was refused by %s, and is not tried again, or the token would lock itself: "+
-			"write the right one into the file", ErrPIN, s.uri.PINSource, s.uri.token())
+		return refuse(fmt.Errorf("%w in %s was refused by %s, and is not tried again, or the token would lock itself: "+
+			"write the right one into the file", ErrPIN, s.uri.PINSource, s.uri.token()))
 	}
 	err = s.ctx.Login(s.handle, pkcs11.CKU_USER, string(pin))
 	switch {
@@ -190,7 +196,8 @@ func (s *session) login() error {
 		if bytes.HasPrefix(pin, []byte("\ufeff")) {
 			err = fmt.Errorf("%w: the file begins with a byte-order mark: save it without one", err)
 		}
-		return fmt.Errorf("%w in %s is refused by %s: %w", ErrPIN, s.uri.PINSource, s.uri.token(), err)
+		return refuse(fmt.Errorf("%w in %s is refused by %s: %w: write the right one into the file",
+			ErrPIN, s.uri.PINSource, s.uri.token(), err))
 	case hasCode(err, pkcs11.CKR_USER_PIN_NOT_INITIALIZED):
 		return fmt.Errorf("%w was never set: %s has only its officer's: set a user's PIN", ErrPIN, s.uri.token())
 	}

@@ -346,6 +346,37 @@ func TestRefusedPINIsTriedOnce(t *testing.T) {
 	}
 }
 
+func TestGuardOpensOnceWithARefusedPIN(t *testing.T) {
+	tok := hsmtest.New(t)
+	var g Guard
+	logins := 0
+	try := func(key string) error {
+		return g.Try(key, func() error {
+			logins++
+			_, err := OpenAES(uri(t, tok.URI(key)))
+			return err
+		})
+	}
+	if err := os.WriteFile(tok.PINFile, []byte("1234-wrong"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	earlier := time.Now().Add(-time.Minute)
+	if err := os.Chtimes(tok.PINFile, earlier, earlier); err != nil {
+		t.Fatal(err)
+	}
+	for range 3 {
+		if err := try("kek"); !Refused(err) || !errors.Is(err, ErrPIN) || logins != 1 {
+			t.Errorf("with a wrong PIN: %v after %d logins, want a refusal after 1", err, logins)
+		}
+	}
+	if err := os.WriteFile(tok.PINFile, []byte(tok.PIN), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if err := try("kek"); err != nil || logins != 2 {
+		t.Errorf("with the right PIN: %v after %d logins, want success after 2", err, logins)
+	}
+}
+
 func TestPINKeepsItsBytes(t *testing.T) {
 	for file, want := range map[string]string{
 		"12\r\n": "12", "1\r2\n": "1\r2", "\ufeff12\n": "\ufeff12", "\xff\xfe12": "\xff\xfe12", " 12 ": " 12 ",
