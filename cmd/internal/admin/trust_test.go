@@ -148,7 +148,7 @@ func TestRotationTable(t *testing.T) {
 	for _, want := range []string{
 		"phase=activate (everyone must trust the new authority before it signs)",
 		"new authority=bb", "old authority=aa",
-		"dry run=nothing was changed", "signs at the earliest=", "goes on at the latest=",
+		"dry run=nothing was changed", "signs at the earliest=", "deadline of this phase=",
 		"does not wait for=m2 m3", "problem=no leader", "ready=3 of 4", "SVIDs under the old one=9",
 		"waits for=node-0: it is away", "waits for=2 more",
 	} {

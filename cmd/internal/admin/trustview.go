@@ -47,7 +47,7 @@ func rotationTable(r *adminv1.Rotation) cli.Table {
 		add("signs at the earliest", timeCell(r.NotBefore))
 	}
 	if r.Deadline != nil {
-		add("goes on at the latest", timeCell(r.Deadline))
+		add("deadline of this phase", timeCell(r.Deadline))
 	}
 	if len(r.Ignore) > 0 {
 		add("does not wait for", strings.Join(r.Ignore, " "))
