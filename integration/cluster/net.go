@@ -26,7 +26,8 @@ func NewNet(number int) (*Net, error) {
 	n := &Net{bridge: fmt.Sprintf("cs%x-%d", os.Getpid(), number), nodes: map[string]int{}}
 	n.subnet = fmt.Sprintf("10.%d.%d", 128+os.Getpid()%64*2+number/256, number%256)
 	for _, args := range [][]string{
-		{"link", "add", n.bridge, "type", "bridge"},
+		// Without its own address, a bridge takes the lowest of its ports', and a new port would outdate ARP caches.
+		{"link", "add", n.bridge, "address", "02:00:00:00:00:fe", "type", "bridge"},
 		{"addr", "add", n.subnet + ".254/24", "dev", n.bridge},
 		{"link", "set", n.bridge, "up"},
 	} {
