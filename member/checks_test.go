@@ -129,3 +129,30 @@ func TestPreflightKnowsWhetherTheBuildHasPKCS11(t *testing.T) {
 		}
 	}
 }
+
+func TestPreflightReadsThePIN(t *testing.T) {
+	pin := filepath.Join(t.TempDir(), "pin")
+	if err := os.WriteFile(pin, []byte("1234"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	uri := "pkcs11:token=ca;object=key?module-path=/dev/null&pin-source=" + pin
+	settings := map[string]func(*config.Server){"ca.key": func(c *config.Server) { c.CA.Key = uri }}
+	if hsm.Available() == nil { // otherwise that is all that is said of these
+		settings["seal.key"] = func(c *config.Server) { c.Seal.Key = uri }
+		settings["backup.key"] = func(c *config.Server) { c.Backup.Key = uri }
+	}
+	for name, set := range settings {
+		for mode, refused := range map[os.FileMode]bool{0o600: false, 0o644: true} {
+			if err := os.Chmod(pin, mode); err != nil {
+				t.Fatal(err)
+			}
+			c := testConfig(t)
+			set(c)
+			faults, doubts := Preflight(t.Context(), c, func(string) error { return nil })
+			found := errors.Join(append(faults, doubts...)...)
+			if errors.Is(found, hsm.ErrPIN) != refused {
+				t.Errorf("%s with mode %o: got %v, want the PIN's file refused: %t", name, mode, found, refused)
+			}
+		}
+	}
+}

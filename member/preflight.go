@@ -1,6 +1,7 @@
 package member
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -81,9 +82,10 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 	note("seal.key", preflightKEK(ctx, c, writable))
 	if strings.HasPrefix(c.CA.Key, "pkcs11:") {
 		note("ca.key", hsm.Available())
+		doubt("ca.key", preflightPIN(c.CA.Key))
 	}
 	if c.Backup.Key != c.Seal.Key && strings.HasPrefix(c.Backup.Key, "pkcs11:") {
-		doubt("backup.key", hsm.Available())
+		doubt("backup.key", cmp.Or(hsm.Available(), preflightPIN(c.Backup.Key)))
 	}
 	isNil := func(err error) bool { return err == nil }
 	return slices.DeleteFunc(append(faults, m.close()), isNil), slices.DeleteFunc(doubts, isNil)
@@ -124,6 +126,17 @@ func preflightJoin(ctx context.Context, c *config.Server) error {
 	return err
 }
 
+// preflightPIN reads the PIN's file of a PKCS#11 URI as a login would.
+func preflightPIN(uri string) error {
+	u, err := hsm.ParseURI(uri)
+	if err != nil || u.PINSource == "" {
+		return err
+	}
+	pin, err := u.ReadPIN()
+	clear(pin)
+	return err
+}
+
 // preflightKEK opens a key in a file. It does not log in to an HSM, which counts wrong PINs.
 func preflightKEK(ctx context.Context, c *config.Server, writable func(dir string) error) error {
 	if strings.HasPrefix(c.Seal.Key, "pkcs11:") {
@@ -134,7 +147,7 @@ func preflightKEK(ctx context.Context, c *config.Server, writable func(dir strin
 		if err == nil && filepath.IsAbs(u.Module) {
 			_, err = os.Stat(u.Module)
 		}
-		return err
+		return cmp.Or(err, preflightPIN(c.Seal.Key))
 	}
 	if !strings.HasPrefix(c.Seal.Key, "file:") {
 		return nil

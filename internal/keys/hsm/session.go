@@ -15,12 +15,8 @@ import (
 
 	"github.com/miekg/pkcs11"
 
-	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/parse/textfile"
 )
-
-// maxPIN bounds the file with the PIN.
-const maxPIN = 1024
 
 // Available says why this build cannot load a module. With cgo it can.
 func Available() error { return nil }
@@ -169,9 +165,9 @@ func (s *session) login() error {
 		return fmt.Errorf("%w cannot be read: pin-source: %w", ErrPIN, err)
 	}
 	refuse := func(err error) error { return &refusal{err, s.uri.PINSource, file} }
-	raw, err := durable.ReadPrivateFile(s.uri.PINSource, maxPIN)
+	raw, err := s.uri.ReadPIN()
 	if err != nil {
-		return fmt.Errorf("%w cannot be read: pin-source: %w", ErrPIN, err)
+		return err
 	}
 	defer clear(raw)
 	pin := pinOf(raw)
