@@ -193,15 +193,21 @@ func (p *postgres) handOverPolicies(ctx context.Context, user string, first ...s
 // new object, and REASSIGN OWNED unites them. A migration revokes from the first, as CURRENT_USER, and a dump from the
 // second, by name. What the group lacks on an object that is older than the login, or on which it has nothing, may
 // never have been granted. Schemas come last, because a new owner needs CREATE on them.
+//
+// Another handover may commit before these statements run. A table's REVOKE is then skipped, because it would also
+// take the privileges on columns that the group has just got from the login.
 const reassigning = `WITH objects(oid, owner, acl, name, last) AS (
 		SELECT oid, relowner, relacl, CASE relkind WHEN 'S' THEN 'SEQUENCE ' ELSE 'TABLE ' END || oid::regclass, false
 			FROM pg_class
 		UNION ALL SELECT oid, proowner, proacl, 'ROUTINE ' || oid::regprocedure, false FROM pg_proc
 		UNION ALL SELECT oid, typowner, typacl, 'TYPE ' || oid::regtype, false FROM pg_type
 		UNION ALL SELECT oid, nspowner, nspacl, 'SCHEMA ' || oid::regnamespace, true FROM pg_namespace)
-	(SELECT format('REVOKE %s ON %s FROM %I', held.privilege_type, o.name,
-		CASE WHEN last THEN g.rolname ELSE pg_get_userbyid(held.grantee) END), CASE WHEN last THEN 3 ELSE 1 END
-	FROM pg_roles login, pg_roles g, objects o, aclexplode(o.acl) held
+	(SELECT CASE WHEN o.name NOT LIKE 'TABLE %' THEN revoking ELSE format('DO %L', format(
+		'BEGIN IF EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = %s AND relowner = %s) THEN %s; END IF; END',
+		o.oid, login.oid, revoking)) END, CASE WHEN last THEN 3 ELSE 1 END
+	FROM pg_roles login, pg_roles g, objects o, aclexplode(o.acl) held,
+		format('REVOKE %s ON %s FROM %I', held.privilege_type, o.name,
+			CASE WHEN last THEN g.rolname ELSE pg_get_userbyid(held.grantee) END) revoking
 	WHERE login.rolname = $1::name AND g.rolname = $2::name AND o.owner = login.oid AND held.grantor = login.oid
 		AND held.grantee IN (login.oid, g.oid)
 		AND (SELECT count(DISTINCT grantee) FROM aclexplode(o.acl)
@@ -218,7 +224,7 @@ func (p *postgres) handOverObjects(ctx context.Context, user string, first ...st
 		return err
 	}
 	for i, s := range statements {
-		if strings.HasPrefix(s, "REVOKE ") { // its object may be gone by now
+		if !strings.HasPrefix(s, "REASSIGN ") { // its object may be gone by now
 			statements[i] = unlessRefused(s)
 		}
 	}
