@@ -160,7 +160,7 @@ func (c Config) CheckSettings() error {
 		{"csi.dir", c.Dir},
 	} {
 		if !filepath.IsAbs(f.path) || filepath.Clean(f.path) != f.path {
-			return fmt.Errorf("%w: %s %q: want an absolute path that has no .., no // and no final slash",
+			return fmt.Errorf("%w: %s %q: want an absolute path, written plainly: without .., // or a final slash",
 				identity.ErrInvalid, f.name, f.path)
 		}
 	}
