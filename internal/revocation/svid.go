@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"golang.org/x/crypto/cryptobyte"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
@@ -47,7 +48,7 @@ func OfCertificate(id spiffeid.ID, leaf *x509.Certificate) SVID {
 		}
 		if len(e.Id) > 4 && e.Id.Equal(MarkOID()) { // the standard extensions have four arcs
 			var mark int64
-			if _, err := asn1.Unmarshal(e.Value, &mark); err == nil && mark > 0 {
+			if der := cryptobyte.String(e.Value); der.ReadASN1Integer(&mark) && mark > 0 {
 				s.Mark = Mark(mark)
 			}
 		}
