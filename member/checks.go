@@ -2,7 +2,9 @@ package member
 
 import (
 	"context"
+	"iter"
 	"maps"
+	"strings"
 	"time"
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
@@ -29,9 +31,57 @@ func (m *member) checks() []checkup.Check {
 		{Name: "tpm", AtEveryMember: true, Run: func(_ context.Context, x *checkup.Report) {
 			examineTPMAgents(x, m.c.TPM.KeysFile, m.store.Agents)
 		}},
+		{Name: "disk-error", AtEveryMember: true, Run: func(_ context.Context, x *checkup.Report) {
+			examineDiskError(x, m.c.Name, m.data.File(diskErrorFile))
+		}},
+		{Name: "resources-off", Run: func(_ context.Context, x *checkup.Report) {
+			examineUnfollowed(x, &m.c.Kubernetes, m.managers)
+		}},
 		{Name: "mesh-off", Run: func(ctx context.Context, x *checkup.Report) {
 			examineMeshLabels(ctx, x, &m.c.Kubernetes, m.home.Namespaces)
 		}},
+	}
+}
+
+// managers yields the managed_by of every record that a custom resource can make.
+func (m *member) managers(yield func(string) bool) {
+	for _, f := range m.store.Federations() {
+		if !yield(f.ManagedBy) {
+			return
+		}
+	}
+	for _, k := range m.store.KubeClusters() {
+		if !yield(k.ManagedBy) {
+			return
+		}
+	}
+	for r := range pages.All(m.store.Intentions) {
+		if !yield(r.ManagedBy) {
+			return
+		}
+	}
+	for e := range pages.All(m.store.Entries) {
+		if !yield(e.ManagedBy) {
+			return
+		}
+	}
+}
+
+// examineUnfollowed finds a record whose resource nobody follows, as after an installation has lost that value.
+func examineUnfollowed(x *checkup.Report, k *config.Kubernetes, managers iter.Seq[string]) {
+	if !k.Forms() || k.Resources {
+		return
+	}
+	for manager := range managers {
+		switch kind, rest, _ := strings.Cut(manager, "/"); kind {
+		case "workloadidentity", "intention", "federatedtrustdomain", "kubecluster":
+			if strings.HasPrefix(rest, k.Cluster+"/") {
+				x.Add(checkup.Warning, "kube cluster "+k.Cluster, "the members do not follow its resources, "+
+					"so records such as that of "+manager+" stay in force, even if the resource is changed or deleted",
+					"install again with resources=true; to do without resources, delete them before you turn it off")
+				return
+			}
+		}
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -70,6 +71,29 @@ func TestMeshLabelWithoutTheMeshIsReported(t *testing.T) {
 		}
 		if !regexp.MustCompile(c.want).MatchString(got) {
 			t.Errorf("%s: found %q, want %q", name, got, c.want)
+		}
+	}
+}
+
+func TestRecordsOfUnfollowedResourcesAreReported(t *testing.T) {
+	off := config.Kubernetes{Cluster: "main", StatefulSet: "countersign"}
+	on := off
+	on.Resources = true
+	for name, c := range map[string]struct {
+		config   config.Kubernetes
+		managers []string
+		want     int
+	}{
+		"entries":             {off, []string{"", "workloadidentity/main/web", "workloadidentity/main/db"}, 1},
+		"a rule":              {off, []string{"intention/main/shop/web"}, 1},
+		"they are followed":   {on, []string{"workloadidentity/main/web"}, 0},
+		"of others":           {off, []string{"workloadidentity/main-2/web", "git/main/web", ""}, 0},
+		"members on machines": {config.Kubernetes{Cluster: "main"}, []string{"workloadidentity/main/web"}, 0},
+	} {
+		var x checkup.Report
+		examineUnfollowed(&x, &c.config, slices.Values(c.managers))
+		if len(x.Findings) != c.want {
+			t.Errorf("%s: found %v, want %d findings", name, x.Findings, c.want)
 		}
 	}
 }

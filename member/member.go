@@ -274,7 +274,7 @@ func (m *member) serve(ctx context.Context, ready func()) (err error) {
 	}
 	log.Info("member started", "name", c.Name, "trust_domain", c.TrustDomain, "address", m.port.Addr().String(),
 		"version", m.version)
-	return g.Wait()
+	return noteDiskError(m.data.File(diskErrorFile), g.Wait())
 }
 
 // close closes the member's parts in the reverse order of their creation.

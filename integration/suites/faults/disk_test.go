@@ -5,6 +5,7 @@ package faults
 import (
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"syscall"
@@ -67,6 +68,20 @@ func lastWords(m *cluster.Member, n int) string {
 	return strings.Join(out[max(0, len(out)-n):], "\n")
 }
 
+// checkRemembers asks whether check knows of an I/O error. It then removes the note, as replacing the member would.
+func (r *faultRun) checkRemembers(m *cluster.Member, want bool) {
+	r.t.Helper()
+	check := exec.CommandContext(r.faultWorld.Ctx, filepath.Join(harness.Bin, "countersign"),
+		"check", "-o", "json", "--socket", m.Socket)
+	said, _ := check.CombinedOutput() // the exit code also depends on other findings
+	if got := strings.Contains(string(said), "an I/O error of its disk"); got != want {
+		r.t.Errorf("check reports an I/O error: %t, want %t:\n%s", got, want, said)
+	}
+	if err := os.RemoveAll(filepath.Join(m.Dir, "data", "raft", "disk-error")); err != nil {
+		r.t.Fatal(err)
+	}
+}
+
 // TestFaultDisk has the disk of one member fail, be full, and be slow, by strace.
 func TestFaultDisk(t *testing.T) {
 	f := newFaultWorld(t, 10*time.Minute, "", nil)
@@ -96,6 +111,7 @@ func TestFaultDisk(t *testing.T) {
 						t.Error("it ended with exit code 0")
 					}
 					r.restart(m)
+					r.checkRemembers(m, strings.HasPrefix(c.what, "EIO"))
 					return
 				}
 				harness.UntilReady(t, r.faultWorld.Ctx, m.Process, m.Health)

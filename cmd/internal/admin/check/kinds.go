@@ -13,6 +13,7 @@ var Kinds = []Kind{
 	{"members", "countersign cluster status", "members that are down or lag, no leader, or too few members"},
 	{"issuing", "countersign status", "why this member issues no SVIDs, or soon will not"},
 	{"disk", "countersign cluster status", "members with less than 10 % of their disk free"},
+	{"disk-error", "countersign cluster status", "members that started again after an I/O error of their disk"},
 	{"audit", "countersign audit verify", "audit logs that have lost records"},
 	{"versions", "countersign cluster status",
 		"members that run different releases, or a level that has been held for a week"},
@@ -32,7 +33,7 @@ var Kinds = []Kind{
 	{"certificates", "", "certificate files on this machine that are damaged or expire soon"},
 	{"rotation", "countersign bundle status",
 		"a rotation that is stuck, has waited for half an hour, or needs a root installed; " +
-			"who may trust a tainted key"},
+			"who may trust a tainted key; a pin that ends"},
 	{"migration", "countersign migrate spire status", "an unfinished migration from SPIRE"},
 	{"seal", "countersign seal status",
 		"keys under an old data key, and members that could not open their keyring again"},
@@ -60,6 +61,8 @@ var Kinds = []Kind{
 		"kube clusters whose tokens cannot be verified or whose fixed keys no longer fit; a joined cluster's agents, " +
 			"pin, token and mesh; and pods that would lose their identity while they terminate"},
 	{"kube-home", "countersign status", "what the members cannot do in the kube cluster that they run in"},
+	{"resources-off", "countersign entry list -o wide",
+		"records that were made from resources of the members' kube cluster, although `resources` is off"},
 	{"mesh", "countersign mesh status",
 		"kube clusters that the mesh's directory cannot read, what nodes' kernels lack, and imports that fail"},
 	{"mesh-off", "countersign mesh status",

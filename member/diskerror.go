@@ -1,0 +1,36 @@
+package member
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"syscall"
+	"time"
+
+	"countersign.io/countersign/server/checkup"
+)
+
+// After a failed sync, the kernel may have dropped data without a further error. A supervisor starts the member again
+// within seconds, and it then looks healthy. So the member leaves a note for countersign check.
+
+// diskErrorFile is an empty file. It is in the Raft log's folder, so that it goes when the member is replaced.
+const diskErrorFile = "raft/disk-error"
+
+// noteDiskError creates the file if an I/O error has stopped the member. It returns that cause.
+func noteDiskError(file string, cause error) error {
+	if !errors.Is(cause, syscall.EIO) {
+		return cause
+	}
+	if err := os.WriteFile(file, nil, 0o600); err != nil { // without a sync, which would fail again
+		return fmt.Errorf("%w; countersign check may not report this: %v", cause, err)
+	}
+	return cause
+}
+
+func examineDiskError(x *checkup.Report, member, file string) {
+	if info, err := os.Stat(file); err == nil {
+		x.Add(checkup.Warning, "member "+member, "an I/O error of its disk stopped it at "+
+			info.ModTime().UTC().Format(time.RFC3339)+", so it may have lost data without noticing",
+			"check the disk, and replace the member (docs/OPERATIONS.md#a-members-disk-has-failed)")
+	}
+}

@@ -1,0 +1,27 @@
+package member
+
+import (
+	"errors"
+	"fmt"
+	"path/filepath"
+	"syscall"
+	"testing"
+
+	"countersign.io/countersign/server/checkup"
+)
+
+func TestOnlyAnIOErrorIsNoted(t *testing.T) {
+	for cause, want := range map[error]int{nil: 0, syscall.ENOSPC: 0, fmt.Errorf("syncing: %w", syscall.EIO): 1} {
+		file := filepath.Join(t.TempDir(), "note")
+		if err := noteDiskError(file, cause); !errors.Is(err, cause) {
+			t.Errorf("%v became %v", cause, err)
+		}
+		var x checkup.Report
+		if examineDiskError(&x, "ca-1", file); len(x.Findings) != want {
+			t.Errorf("after %v: found %v, want %d findings", cause, x.Findings, want)
+		}
+	}
+	if err := noteDiskError(filepath.Join(t.TempDir(), "gone", "note"), syscall.EIO); !errors.Is(err, syscall.EIO) {
+		t.Errorf("without room for the note, the cause became %v", err)
+	}
+}
