@@ -110,6 +110,8 @@ func testVouch(t *testing.T, stops bool) {
 		{"the one before, whose certificate has ended", 1, 0, 2 * time.Hour, true},
 		{"three before, whose certificate has ended", 3, 0, 2 * time.Hour, true},
 		{"three before, after five rotations", 5, 2, 0, true},
+		{"four before", 4, 0, 0, false},
+		{"four before, after five rotations", 5, 1, 0, false},
 		{"too many before", 5, 0, 0, false},
 		{"a later one", 0, 1, 0, false},
 	} {

@@ -82,6 +82,14 @@ func (m *member) exportsHandler() *exports.Handler {
 // their certificates from the kubelet, or mount the bundle's ConfigMap, have no agent that could acknowledge a new key.
 const kubeletRefresh = 3 * time.Minute
 
+// requestingKubelets names the kube cluster whose kubelets request their pods' certificates, if there is one.
+func (m *member) requestingKubelets() string {
+	if k := &m.c.Kubernetes; k.PodCertificates {
+		return k.Cluster
+	}
+	return ""
+}
+
 // publishAhead returns how long a new key must be published before it signs. That applies whichever member's port
 // serves the keys.
 func (m *member) publishAhead(kind identity.AuthorityKind) time.Duration {

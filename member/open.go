@@ -233,6 +233,7 @@ func (m *member) replicate(ctx context.Context) error {
 			Holders: server.Holders{
 				ACMEFetchTime: c.ACMEServer.PublishAhead,
 				OIDCIssuer:    c.OIDC.Issuer, OIDCFetchTime: m.publishAhead(identity.AuthorityJWT),
+				Kubelets: m.requestingKubelets(),
 			},
 			Rotating: authority.Rotating{
 				Enabled: true, Manual: c.CA.Rotation == config.RotationManual, Quick: m.quickRotation,

@@ -194,6 +194,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 	s.examineInstalledRoots(x)
 	s.examineTaintsAbove(x)
 	defer s.examineHolders(ctx, x) // last, because they may be many
+	s.examinePins(x)
 	for _, kind := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
 		r, ok := s.rotation(kind)
 		if !ok || r.Ended() {

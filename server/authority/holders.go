@@ -66,7 +66,7 @@ func (s *Service) holdersOfRotation(ctx context.Context, r *identity.Rotation) [
 		fresh, _ = s.findAuthority(r.Kind, r.New, "")
 	}
 	change := s.replacement(old, fresh)
-	change.Tainted = change.Tainted || r.Taint
+	change.Tainted, change.Compromised = change.Tainted || r.Taint, r.Compromised
 	if old.State == identity.AuthorityActive && !r.Compromised {
 		change.Wait = cmp.Or(r.AckDeadline, math.MaxInt64)
 	}
@@ -103,6 +103,17 @@ func countAgents(all []holders.Status, named int) (out []holders.Status) {
 		out = append(out, h)
 	}
 	return out
+}
+
+// examinePins names the pin that ends when the prepared root signs, which a scheduled rotation tells nobody else.
+func (s *Service) examinePins(x *checkup.Report) {
+	active, signs := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
+	if _, prepared := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityPrepared); !signs || !prepared {
+		return
+	}
+	if h, ends := holders.EndingPin(active); ends {
+		x.Add(checkup.Notice, string(h.Kind)+" "+h.Name, "a new root is prepared: "+h.Why, h.Todo)
+	}
 }
 
 // examineHolders names those who may still trust a tainted authority, and will not follow without an operator.

@@ -2,6 +2,7 @@ package authority
 
 import (
 	"crypto/x509"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/holders"
@@ -106,6 +108,54 @@ func TestDryRunNamesWhoIsCutOff(t *testing.T) {
 	} {
 		if !strings.Contains(got[name], want) {
 			t.Errorf("%s: got %q, want %q", name, got[name], want)
+		}
+	}
+}
+
+// Of the first five rotations, the fourth ends the first root's pin, and the fifth that of the second.
+func TestEndingPinIsNamed(t *testing.T) {
+	r := newRotor(t)
+	var pins []string
+	accepted := func(pin string) bool {
+		shown, err := x509.ParseCertificates(slices.Concat(r.Active(x509Kind).Vouched...))
+		r.State.Must(err)
+		return len(node.PinnedRoots(shown, pin, r.Now)) > 0
+	}
+	noticed := func() (where string) {
+		x := &checkup.Report{Now: r.Now}
+		r.srv.examinePins(x)
+		for _, f := range x.Findings {
+			where += strings.TrimPrefix(f.Where, string(holders.OldPin)+" ")
+		}
+		return where
+	}
+	for i := range 5 {
+		pins = append(pins, node.Pin(r.Active(x509Kind).PublicKey))
+		var want, named string
+		if i >= 3 {
+			want = pins[i-3]
+		}
+		res, err := r.srv.Rotate(t.Context(), &adminv1.RotateRequest{Kind: "x509", DryRun: true})
+		r.State.Must(err)
+		for _, h := range res.Holders {
+			named += h.Name
+		}
+		if early := noticed(); named != want || early != "" {
+			t.Errorf("rotation %d: the dry run names %q, want %q; check names %q, want none", i+1, named, want, early)
+		}
+		r.begin(x509Kind, func(x *identity.Rotation) { x.UseDeadline = time.Second })
+		r.led(x509Kind)
+		if got := noticed(); got != want {
+			t.Errorf("rotation %d: check names %q, want %q", i+1, got, want)
+		}
+		for _, d := range []time.Duration{ackSettle, time.Minute, time.Second} {
+			r.leadAfter(d)
+		}
+		r.at(x509Kind, identity.RotationDone)
+		for k, pin := range pins {
+			if got, want := accepted(pin), k > i-3; got != want {
+				t.Errorf("after rotation %d, the pin of root %d works: %t, want %t", i+1, k+1, got, want)
+			}
 		}
 	}
 }

@@ -502,7 +502,7 @@ func (x *Rotation) GetHolders() []*TrustHolder {
 // TrustHolder says whether a change has reached somebody who holds the trust domain's roots or JWT keys.
 type TrustHolder struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`   // agent, downstream cluster, partner, ACME account, OIDC issuer, pin of kube cluster
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`   // such as agent, downstream cluster, partner, ACME account, OIDC issuer or pin of kube cluster
 	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`   // in brackets: a description of several
 	State         string                 `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"` // has it, not yet, cannot know
 	Why           string                 `protobuf:"bytes,4,opt,name=why,proto3" json:"why,omitempty"`

@@ -24,6 +24,9 @@ const (
 	ACME       Kind = "ACME account"
 	OIDC       Kind = "OIDC issuer"
 	Pin        Kind = "pin of kube cluster"
+	OldPin     Kind = "agents with the pin"
+	Pods       Kind = "pods of kube cluster"
+	HSM        Kind = "HSM"
 )
 
 // Holder is one party, or a group that the cluster cannot tell apart, such as the hosts of an ACME account.
@@ -60,6 +63,7 @@ type Settings struct {
 	ACMEFetchTime time.Duration // 0: one period of the hosts' timer
 	OIDCIssuer    string        // empty: there is none
 	OIDCFetchTime time.Duration
+	Kubelets      string // the kube cluster whose kubelets request their pods' certificates; empty: there is none
 }
 
 // Entries is the part of the replicated state that names the downstream clusters.

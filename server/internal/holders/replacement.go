@@ -2,9 +2,13 @@ package holders
 
 import (
 	"bytes"
+	"crypto/x509"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
+	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/usage"
 )
@@ -13,6 +17,8 @@ import (
 type Replacement struct {
 	Old, New *identity.Authority // New is nil until it is prepared
 	Tainted  bool                // Old is or will be tainted, and then vouches for nothing
+	// Compromised says that New signs without waiting for anybody.
+	Compromised bool
 	// Wait is the longest time for which New is published before it signs.
 	Wait time.Duration
 	// Sequence is that of a bundle with the change: with New, and after the revocation without Old.
@@ -80,7 +86,50 @@ func (l *List) Silent(r *Replacement) (all []Status) {
 	for _, h := range l.Outside(r.Old.Kind) {
 		all = append(all, l.judgeSilent(r, h))
 	}
+	if r.Old.Kind != identity.AuthorityX509 {
+		return all
+	}
+	if pin, ends := EndingPin(r.Old); ends && !r.Compromised {
+		all = append(all, pin)
+	}
+	if l.Kubelets != "" && r.Tainted && !r.keepsRoot() {
+		all = append(all, Status{
+			Holder: Holder{Kind: Pods, Name: l.Kubelets}, State: CannotKnow,
+			Why:  "the kubelet renews no certificate early, and peers refuse the old ones after the revocation",
+			Todo: "once the new authority signs, restart the pods that have a podCertificate volume",
+		})
+	}
+	if r.Compromised && strings.HasPrefix(r.Old.KeyURI, "pkcs11:") {
+		all = append(all, Status{
+			Holder: Holder{Kind: HSM, Name: "of each member"}, State: CannotKnow,
+			Why: "a member that cannot use the new key stops issuing as soon as that key signs",
+			Todo: "if the members have separate tokens, copy the new key from the leader's to the others; " +
+				"countersign check names those that lack it",
+		})
+	}
 	return all
+}
+
+// pinRotations is how many ordinary rotations a pin survives. Members present the keys of that many earlier roots.
+const pinRotations = 3
+
+// EndingPin describes the pin that works while a signs, and no longer under its successor.
+func EndingPin(a *identity.Authority) (_ Status, ends bool) {
+	var pins []string // newest first
+	for _, der := range a.Vouched {
+		if c, err := x509.ParseCertificate(der); err == nil { // the store has checked them
+			pins = append(pins, node.Pin(c.RawSubjectPublicKeyInfo))
+		}
+	}
+	if pins = slices.Compact(pins); len(pins) <= pinRotations {
+		return Status{}, false
+	}
+	return Status{
+		Holder: Holder{Kind: OldPin, Name: pins[pinRotations]}, State: CannotKnow,
+		Why: "a pin survives three rotations, so a new agent with this one refuses the members under the new root",
+		Todo: "wherever ca_pin still has it, as in a machine image, replace it with the pin from " +
+			"countersign bundle show",
+	}, true
 }
 
 func (l *List) judgeSilent(r *Replacement, h Holder) Status {
@@ -135,7 +184,7 @@ func (r *Replacement) judgePin(h Holder) Status {
 		s.Why = "its new agents may trust the old root, and refuse the members"
 		s.Todo, s.Stranded = "when the rotation is done, "+join, true
 	default:
-		s.Why, s.Todo = "a pin survives four rotations", "before the fifth, "+join
+		s.Why, s.Todo = "a pin survives three rotations", "before the fourth, "+join
 	}
 	return s
 }

@@ -175,7 +175,7 @@ func (a *assessment) judgePin(pin string) {
 	switch {
 	case pin == "", a.facts.Pin == "", pin == a.facts.Pin:
 	case a.facts.Accepts(pin):
-		a.add(checkup.Notice, "its agents pin an earlier root, and a pin survives only four rotations", todo)
+		a.add(checkup.Notice, "its agents pin an earlier root, and a pin survives only three rotations", todo)
 	default:
 		a.block(checkup.Error, "its agents' pin does not fit the members' root, so an agent on a new node refuses them",
 			todo)
