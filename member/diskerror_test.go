@@ -17,7 +17,8 @@ func TestOnlyAnIOErrorIsNoted(t *testing.T) {
 			t.Errorf("%v became %v", cause, err)
 		}
 		var x checkup.Report
-		if examineDiskError(&x, "ca-1", file); len(x.Findings) != want {
+		examineDiskError(&x, "ca-1", file)
+		if len(x.Findings) != want {
 			t.Errorf("after %v: found %v, want %d findings", cause, x.Findings, want)
 		}
 	}
