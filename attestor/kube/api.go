@@ -58,6 +58,8 @@ type apiServer struct {
 	joined atomic.Pointer[identity.KubeCluster]
 	// reviewFailed is when reviewJoined last got no answer.
 	reviewFailed atomic.Pointer[time.Time]
+	// refusedSince is when the present run of 401s began. It is nil after any other answer.
+	refusedSince atomic.Pointer[time.Time]
 
 	clientMu sync.Mutex // guards the next three fields; held while the kubeconfig is read, which may be slow
 	current  *apiClient
@@ -383,6 +385,8 @@ func (a *apiServer) podExists(ctx context.Context, namespace, name, podUID strin
 func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret string) error {
 	hint := "is the API server up, and do the kubeconfig's server and CA fit?"
 	switch {
+	case a.fixed != nil && apierrors.IsUnauthorized(err) && !a.keepsRefusing():
+		hint = "if that lasts, " + joinAgain(a.cluster)
 	case a.fixed != nil && (apierrors.IsUnauthorized(err) || errors.Is(err, lapse.Err)):
 		why := "its API server refuses the members' token"
 		if !apierrors.IsUnauthorized(err) {

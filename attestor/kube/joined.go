@@ -31,24 +31,29 @@ const (
 	tokenLife = 24 * time.Hour
 	// maxStoredJWKS bounds what an API server can make the members replicate.
 	maxStoredJWKS = 64 << 10
+	// lapseAfter is how long an API server must refuse the members' token before that is a lapse. One that is starting,
+	// or whose clock is behind, refuses a good token for a moment.
+	lapseAfter = 10 * time.Second
 )
 
 // joinAgain is the cure for a joined cluster whose token or rights are gone.
 func joinAgain(cluster string) string { return "run countersign kube join " + cluster + " again" }
 
-// newJoinedClient returns a client for the record's API server and for no other. It calls token for each request.
-func newJoinedClient(k *identity.KubeCluster, token func() ([]byte, error)) (*apiClient, error) {
+// newJoinedClient returns a client for the record's API server and for no other. It calls token for each request,
+// and answered with the status of each answer.
+func newJoinedClient(k *identity.KubeCluster, token func() ([]byte, error), answered func(int)) (*apiClient, error) {
 	cfg := &rest.Config{
 		Host: k.APIServer, TLSClientConfig: rest.TLSClientConfig{CAData: k.CAPEM, ServerName: k.APIServerName},
 	}
-	cfg.Wrap(func(next http.RoundTripper) http.RoundTripper { return bearer{next, token} })
+	cfg.Wrap(func(next http.RoundTripper) http.RoundTripper { return bearer{next, token, answered} })
 	return clientFor(cfg)
 }
 
 // bearer adds a token, unless that is empty. The client must not follow redirects.
 type bearer struct {
-	next  http.RoundTripper
-	token func() ([]byte, error)
+	next     http.RoundTripper
+	token    func() ([]byte, error)
+	answered func(status int)
 }
 
 func (b bearer) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -63,7 +68,25 @@ func (b bearer) RoundTrip(r *http.Request) (*http.Response, error) {
 		r = r.Clone(r.Context())
 		r.Header.Set("Authorization", "Bearer "+string(token))
 	}
-	return b.next.RoundTrip(r)
+	resp, err := b.next.RoundTrip(r)
+	if err == nil {
+		b.answered(resp.StatusCode)
+	}
+	return resp, err
+}
+
+func (a *apiServer) noteAnswer(status int) {
+	if status == http.StatusUnauthorized {
+		a.refusedSince.CompareAndSwap(nil, new(a.cfg.Now()))
+	} else {
+		a.refusedSince.Store(nil)
+	}
+}
+
+// keepsRefusing reports whether the API server has refused the members' token in every answer for lapseAfter.
+func (a *apiServer) keepsRefusing() bool {
+	since := a.refusedSince.Load()
+	return since != nil && a.cfg.Now().Sub(*since).Abs() >= lapseAfter
 }
 
 // joinedAPIServer returns old if the cluster is still at the same API server, so that a new token interrupts no watch.
@@ -78,7 +101,7 @@ func (v *Verifier) joinedAPIServer(k *identity.KubeCluster, old *cluster) (*apiS
 	a.joined.Store(k)
 	a.own.fallBackOn(k.Credential.JWKS)
 	var err error
-	if a.fixed, err = newJoinedClient(k, a.openToken); err != nil {
+	if a.fixed, err = newJoinedClient(k, a.openToken, a.noteAnswer); err != nil {
 		return nil, fmt.Errorf("%w: kube cluster %q: its API server: %v", identity.ErrInvalid, k.Name, err)
 	}
 	return a, nil
@@ -158,7 +181,7 @@ func (j Joined) call(ctx context.Context, doing, method, path string, in, out an
 
 // send returns the API server's own error, which may contain the token.
 func (j Joined) send(ctx context.Context, method, path string, in, out any) error {
-	client, err := newJoinedClient(j.Cluster, func() ([]byte, error) { return j.Token, nil })
+	client, err := newJoinedClient(j.Cluster, func() ([]byte, error) { return j.Token, nil }, func(int) {})
 	if err != nil {
 		return fmt.Errorf("%w: the API server at %s: %v", identity.ErrInvalid, j.Cluster.APIServer, err)
 	}

@@ -49,9 +49,29 @@ func TestAnExpiredOrRefusedTokenIsALapse(t *testing.T) {
 	}{{expired, true}, {f.joined("the-token-of-a-deleted-account", nil), true}, {f.joined(f.token, nil), false}} {
 		r := newJoinedRig(t, c)
 		r.set(t, tc.cluster)
+		_, _ = r.joinedAPI("edge").podExists(t.Context(), "prod", "web-0", testUID) // a refusal counts from here
+		c.add(lapseAfter)
 		_, err := r.joinedAPI("edge").podExists(t.Context(), "prod", "web-0", testUID)
 		if errors.Is(err, lapse.Err) != tc.lapsed || (err != nil) != tc.lapsed {
 			t.Errorf("got %v, want a lapse: %v", err, tc.lapsed)
+		}
+	}
+}
+
+func TestAPassingRefusalIsNoLapse(t *testing.T) {
+	c, f := newClock(), newFakeAPI(t)
+	r := newJoinedRig(t, c)
+	r.set(t, f.joined(f.token, nil))
+	api := r.joinedAPI("edge")
+	for i, step := range []struct {
+		status int
+		lapsed bool
+	}{{http.StatusUnauthorized, false}, {0, false}, {http.StatusUnauthorized, false}, {http.StatusUnauthorized, true}} {
+		f.setRefuse("get pods", step.status)
+		c.add(lapseAfter)
+		_, err := api.podExists(t.Context(), "prod", "web-0", testUID)
+		if errors.Is(err, lapse.Err) != step.lapsed || (err == nil) != (step.status == 0) {
+			t.Errorf("step %d: got %v, want a lapse: %v", i, err, step.lapsed)
 		}
 	}
 }

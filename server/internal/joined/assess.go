@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/lapse"
 	"countersign.io/countersign/internal/mesh/meshoff"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/checkup"
 )
 
@@ -21,6 +22,8 @@ const (
 	assessTimeout = 3 * time.Second
 	// reconnectTime is how long all agents of a cluster may be away before that is an error: members restart.
 	reconnectTime = time.Minute
+	// refusalPause comes before a refused question is repeated: an API server may refuse a good token for a moment.
+	refusalPause = time.Second
 )
 
 // Finding is something that is wrong with a joined cluster.
@@ -105,6 +108,10 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 		return
 	}
 	in, need, err := a.askCluster(ctx, s)
+	if errors.Is(err, lapse.Err) && retry.Sleep(ctx, refusalPause) {
+		a.findings = nil
+		in, need, err = a.askCluster(ctx, s)
+	}
 	switch {
 	case errors.Is(err, lapse.Err):
 		a.block(checkup.Error, "its API server refuses the members' token"+blind, a.again)

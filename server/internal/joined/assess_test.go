@@ -91,6 +91,7 @@ func TestAssess(t *testing.T) {
 		{func(w *world) { w.objects = nil }, "notice: the members cannot read its ConfigMap"},
 		{func(w *world) { w.objects["countersign-joined"] = "<html>" }, "warning: its pin and its mesh"},
 		{func(w *world) { clear(w.tokens) }, "error: its API server refuses the members' token, so its mesh fails"},
+		{func(w *world) { w.hiccup = true }, ""},
 		{func(w *world) { w.facts.Agents = nil }, "error: no agent of it has connected"},
 		{func(w *world) { w.facts.Agents = nil; with(`"agents": "false"`)(w) }, ""},
 		{agentsLeft(time.Second, false), "notice: no agent of it is connected at the moment"},

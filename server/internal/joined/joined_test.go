@@ -43,6 +43,7 @@ type world struct {
 	objects map[string]string    // by the last part of their path; the others are forbidden
 	tokens  map[string]time.Time // with their expiry
 	kid     string
+	hiccup  bool // the next request is refused
 }
 
 func newWorld(t *testing.T) *world {
@@ -101,7 +102,8 @@ func (w *world) ServeHTTP(out http.ResponseWriter, r *http.Request) {
 		fmt.Fprintf(out, `{"issuer": %q, "jwks_uri": %q}`, issuer, issuer+"/keys")
 	case token == "" && r.URL.Path == "/issuer/keys":
 		keys("of-the-issuer")
-	case !w.now.Before(w.tokens[token]):
+	case !w.now.Before(w.tokens[token]) || w.hiccup:
+		w.hiccup = false
 		out.WriteHeader(http.StatusUnauthorized)
 		fmt.Fprintf(out, `{"kind": "Status", "reason": "Unauthorized", "code": 401, "message": %q}`, "bad: "+token)
 	case r.URL.Path == "/openid/v1/jwks":
