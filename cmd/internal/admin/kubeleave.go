@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/kubejoin"
@@ -51,7 +52,7 @@ type departure struct {
 func (b *bothSides) leave(ctx context.Context, a *admin, cmd *cobra.Command, conn *grpc.ClientConn,
 	old *adminv1.KubeCluster, force bool) error {
 	name := &adminv1.NameRequest{Name: b.cluster.Name}
-	d, err := b.planLeave(ctx, old, force)
+	d, err := b.planLeave(ctx, old, force, func() bool { return a.membersReach(ctx, conn, old) })
 	if err != nil {
 		return err
 	}
@@ -86,8 +87,19 @@ func (b *bothSides) leave(ctx context.Context, a *admin, cmd *cobra.Command, con
 	}{append([]string{}, d.left...)})
 }
 
-// planLeave changes nothing.
-func (b *bothSides) planLeave(ctx context.Context, old *adminv1.KubeCluster, force bool) (d departure, err error) {
+// membersReach reports whether a joined cluster's API server answers a member. The preview of a join finds that out.
+func (a *admin) membersReach(ctx context.Context, conn *grpc.ClientConn, k *adminv1.KubeCluster) bool {
+	ctx, cancel := a.oneCall(ctx)
+	defer cancel()
+	again := proto.CloneOf(k)
+	again.Replace, again.JoinAccount = true, "countersign/countersign-joined" // a preview uses no account
+	_, err := adminv1.NewPreviewClient(conn).AddKubeCluster(ctx, again)
+	return err == nil
+}
+
+// planLeave changes nothing. isUp asks the members whether the registered cluster is still there.
+func (b *bothSides) planLeave(ctx context.Context, old *adminv1.KubeCluster, force bool,
+	isUp func() bool) (d departure, err error) {
 	name := b.cluster.Name
 	if old != nil && old.Kubeconfig != identity.KubeconfigJoined {
 		return d, fmt.Errorf("%w: kube cluster %s was not joined: unregister it with countersign kube delete NAME",
@@ -109,6 +121,8 @@ func (b *bothSides) planLeave(ctx context.Context, old *adminv1.KubeCluster, for
 		return d, refuse(err, "fix that cause, or add --force")
 	case err != nil && (old == nil || errors.Is(err, identity.ErrPrecondition)):
 		return d, err
+	case errors.Is(err, kubejoin.ErrWrongContext) && !force && isUp():
+		return d, refuse(err, "the members reach it at "+old.ApiServer+", so name its context, or add --force")
 	case errors.Is(err, kubejoin.ErrUnreachable):
 		d.left = []string{fmt.Sprintf("the agents and the members' account, if the cluster still exists: "+
 			"run this command again when kubectl reaches it (%v)", err)}

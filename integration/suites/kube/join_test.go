@@ -137,6 +137,7 @@ func TestKubeJoin(t *testing.T) {
 		containers: [{name: c, image: none}], volumes: [{name: v, csi: {driver: csi.countersign.io}}]}}' |
 		sed '1i---' | kubectl create -f -`)
 	before := m.OK(made)
+	fails(leave+"-typo", "check --kube-context")
 	fails(leave+" --dry-run", "shop/user")
 	fails(leave, "is still trusted: countersign kube delete kube")
 	fails(leave+" --force --strict", "--strict refuses")

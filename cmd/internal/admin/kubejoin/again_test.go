@@ -103,6 +103,10 @@ func TestTheContextIsComparedWithTheRegistration(t *testing.T) {
 		if _, err := c.PlanLeave(t.Context(), old); errors.Is(err, identity.ErrPrecondition) == tc.leaves {
 			t.Errorf("case %d: leaving: %v", i, err)
 		}
+		failing(c, "get --raw=/version")
+		if _, err := c.PlanLeave(t.Context(), old); errors.Is(err, ErrWrongContext) == tc.leaves {
+			t.Errorf("case %d: leaving without an answer: %v, want a wrong context: %v", i, err, !tc.leaves)
+		}
 	}
 	// A proxy has its own CA, but the cluster says which one it has.
 	c := clusterWith(t, map[string]string{rootCA: was})

@@ -22,6 +22,10 @@ const (
 // ErrUnreachable is wrapped if kubectl gets no answer from the cluster, which may be gone.
 var ErrUnreachable = errors.New("kubectl does not reach the cluster")
 
+// ErrWrongContext is wrapped beside ErrUnreachable if the context cannot be read, or seems to be another cluster's.
+// That may be a mistake, or a tool has deleted the context together with its cluster.
+var ErrWrongContext = errors.New("check --kube-context")
+
 // endpoint is what the kubeconfig says of the API server.
 type endpoint struct {
 	Server   string `json:"server"`
@@ -49,10 +53,10 @@ func (c *Cluster) LogIn(ctx context.Context) error {
 
 // connect reads the kubeconfig and makes the first request. Unless the login fails, its error wraps ErrUnreachable.
 func (c *Cluster) connect(ctx context.Context) error {
-	err := c.readKubeconfig(ctx)
-	if err == nil {
-		err = c.askVersion(ctx)
+	if err := c.readKubeconfig(ctx); err != nil {
+		return fmt.Errorf("%w: %w: %w", ErrUnreachable, err, ErrWrongContext)
 	}
+	err := c.askVersion(ctx)
 	if err == nil || isLoginFailure(err) {
 		return err
 	}

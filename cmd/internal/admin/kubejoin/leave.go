@@ -48,6 +48,9 @@ func (c *Cluster) PlanLeave(ctx context.Context, old *adminv1.KubeCluster) (Depa
 	if err == nil && old != nil {
 		err = c.checkRegistered(old, found)
 	}
+	if errors.Is(err, ErrUnreachable) && old != nil && c.checkRegistered(old, found) != nil {
+		err = fmt.Errorf("%w: %w", err, ErrWrongContext)
+	}
 	d := Departure{
 		Installed: found.values != nil || found.bound && !found.agents,
 		Foreign:   found.agents && found.values == nil, values: found.values,
