@@ -191,3 +191,14 @@ func TestALoginCanAskWhileObjectsAreApplied(t *testing.T) {
 		t.Errorf("the folder has %v, want no temporary file", files)
 	}
 }
+
+func TestAClusterThatPublishesNoKeys(t *testing.T) {
+	for says, advised := range map[string]bool{"Error from server (NotFound)": true, "connection refused": false} {
+		c := clusterWith(t, nil)
+		c.Kubectl = func(context.Context, []byte, ...string) ([]byte, error) { return nil, errors.New(says) }
+		_, err := c.readIssuer(t.Context())
+		if err == nil || strings.Contains(err.Error(), "--service-account-issuer") != advised {
+			t.Errorf("kubectl says %q: got %v, want advice: %v", says, err, advised)
+		}
+	}
+}

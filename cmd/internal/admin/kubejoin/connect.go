@@ -119,3 +119,14 @@ func (c *Cluster) ownCA(ctx context.Context) ([]byte, error) {
 	}
 	return []byte(published.Data["ca.crt"]), err
 }
+
+// readIssuer returns the issuer of the cluster's tokens.
+func (c *Cluster) readIssuer(ctx context.Context) (string, error) {
+	var discovery struct{ Issuer string }
+	err := c.readPath(ctx, &discovery, "/.well-known/openid-configuration")
+	if err != nil && strings.Contains(err.Error(), "(NotFound)") {
+		err = fmt.Errorf("%w: the API server publishes no token keys unless its first --service-account-issuer is "+
+			"an https URL: put one before the present issuer, such as https://kubernetes.default.svc", err)
+	}
+	return discovery.Issuer, err
+}

@@ -101,8 +101,8 @@ func (c *Cluster) registration(ctx context.Context, o *Options, old *adminv1.Kub
 			return nil, err
 		}
 	}
-	var discovery struct{ Issuer string }
-	if err := c.readPath(ctx, &discovery, "/.well-known/openid-configuration"); err != nil {
+	issuer, err := c.readIssuer(ctx)
+	if err != nil {
 		return nil, err
 	}
 	keys, _, err := pubkeys.Keys{CA: api.CA}.Accept()
@@ -110,7 +110,7 @@ func (c *Cluster) registration(ctx context.Context, o *Options, old *adminv1.Kub
 		return nil, fmt.Errorf("reading the CA of the context %s: %w", c.Context, err)
 	}
 	k := &adminv1.KubeCluster{
-		Name: c.Name, Issuer: discovery.Issuer, Audience: cmp.Or(old.GetAudience(), "countersign"),
+		Name: c.Name, Issuer: issuer, Audience: cmp.Or(old.GetAudience(), "countersign"),
 		Kubeconfig: identity.KubeconfigJoined, ApiServer: api.Server, ApiServerName: api.Name, CaPem: keys.CA,
 		AgentAccounts: old.GetAgentAccounts(), DefaultId: "/" + c.Name + identity.DefaultKubeID,
 		JoinAccount: c.Namespace + "/" + account, Replace: old != nil,
