@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/x509"
 	"slices"
+	"sync"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
@@ -21,7 +22,20 @@ func (s *Service) assessJoined(ctx context.Context) map[string][]joined.Finding 
 		return nil
 	}
 	pin, _ := s.caPin() // without an authority no pin is judged, and another check reports that
-	return s.cfg.Joined.Assess(ctx, joined.Facts{Agents: s.agentsByCluster(ctx), Pin: pin, Accepts: s.pinVerifies})
+	return s.cfg.Joined.Assess(ctx, joined.Facts{
+		Agents: s.agentsByCluster(ctx), Pin: pin, Accepts: s.pinVerifies,
+		Sidecars: sync.OnceValue(func() bool { return s.servesSidecars(ctx) }),
+	})
+}
+
+func (s *Service) servesSidecars(ctx context.Context) bool {
+	all, _ := s.cfg.Cluster.Health(ctx) // without an answer, none is known
+	for _, info := range peers.InfosOf(all) {
+		if info.Sidecars {
+			return true
+		}
+	}
+	return false
 }
 
 // addJoined adds the findings about joined clusters to their statuses.

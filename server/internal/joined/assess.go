@@ -45,6 +45,8 @@ type Agents struct {
 // Facts are what Assess needs of the other services.
 type Facts struct {
 	Agents map[string]Agents // by cluster
+	// Sidecars asks whether any member serves a pod without an agent. The members do not say of which cluster.
+	Sidecars func() bool
 	// Pin is that of the active root, and Accepts reports whether an agent with another can still verify the members.
 	Pin     string
 	Accepts func(pin string) bool
@@ -228,6 +230,11 @@ func (a *assessment) judgeAgents(in *installation, need demand) {
 		a.add(checkup.Notice,
 			fmt.Sprintf("only %d of its %d nodes have a connected agent", agents.Connected, need.nodes),
 			"nothing while nodes start or agents are replaced; otherwise "+todo)
+	case agents.LastSeen.IsZero() && !in.described: // it may be installed without agents
+		a.add(checkup.Notice, "no agent of it has connected", "nothing if its pods use sidecars; otherwise "+todo)
+	case agents.LastSeen.IsZero() && need.unplaced && a.facts.Sidecars():
+		a.add(checkup.Notice, "none of its nodes is to run an agent, so its pods need sidecars",
+			"nothing if that is meant, as on Fargate; otherwise check the values agent.nodeSelector and agent.affinity")
 	case agents.LastSeen.IsZero():
 		a.block(checkup.Error, "no agent of it has connected", todo)
 	case need.idle:

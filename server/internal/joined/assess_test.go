@@ -111,3 +111,25 @@ func TestAssess(t *testing.T) {
 		}
 	}
 }
+
+func TestAClusterOfSidecarsNeedsNoAgent(t *testing.T) {
+	const noNodes, oneNode = `{"status": {"observedGeneration": 1}}`, `{"status": {"desiredNumberScheduled": 1}}`
+	for _, tc := range []struct {
+		object, is       string
+		sidecars, blocks bool
+	}{
+		{"countersign-agent", noNodes, true, false},
+		{"countersign-agent", noNodes, false, true},
+		{"countersign-agent", oneNode, true, true},
+		{"countersign-joined", "<html>", false, false}, // it is unknown whether agents are installed
+	} {
+		w := newWorld(t)
+		w.join(t)
+		w.facts.Agents, w.facts.Sidecars = nil, func() bool { return tc.sidecars }
+		w.set(func() { w.objects["pods"], w.objects[tc.object] = `{"items": [{}]}`, tc.is })
+		all := w.Assess(t.Context(), w.facts)["edge"]
+		if len(all) == 0 || all[len(all)-1].Blocks != tc.blocks {
+			t.Errorf("%+v: got %+v, want a last finding with Blocks = %v", tc, all, tc.blocks)
+		}
+	}
+}

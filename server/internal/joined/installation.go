@@ -70,8 +70,9 @@ func (in *installation) path(group, object string) string {
 
 // demand is how many agents a cluster needs. It is zero if that is not known.
 type demand struct {
-	nodes int  // that should run one
-	idle  bool // none should, and no pod runs: the cluster is scaled to zero
+	nodes    int  // that should run one
+	idle     bool // none should, and no pod runs: the cluster is scaled to zero
+	unplaced bool // none should, although pods run
 }
 
 func (in *installation) readDemand(ctx context.Context, api kube.Joined) (demand, error) {
@@ -83,7 +84,8 @@ func (in *installation) readDemand(ctx context.Context, api kube.Joined) (demand
 	// A wrong node selector also leaves no node for the agents. The members may not list nodes, but pods tell as much.
 	var running metav1.PartialObjectMetadataList
 	allowed, err := api.Get(ctx, "/api/v1/pods?limit=1&fieldSelector=status.phase%3DRunning", &running)
-	return demand{idle: allowed && len(running.Items) == 0 && running.Continue == ""}, err
+	runs := len(running.Items) > 0 || running.Continue != ""
+	return demand{idle: allowed && !runs, unplaced: runs}, err
 }
 
 // readMesh reports whether the members may list the cluster's endpoints, and whether the webhook has a ready one.
