@@ -53,6 +53,17 @@ func (c *Cluster) Inject(ctx context.Context, p *Process, log string, paths []st
 	return tracer, nil
 }
 
+// Detach stops the process that Inject returned. strace hangs if the traced process exits just then, because it waits
+// for the first thread and reaps no other. The kernel releases them all when strace is killed.
+func (p *Process) Detach() {
+	p.Signal(syscall.SIGTERM)
+	select {
+	case <-p.Done():
+	case <-time.After(5 * time.Second):
+		p.Kill()
+	}
+}
+
 // traced reports whether every thread of a process is being traced.
 func traced(pid int) bool {
 	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid))

@@ -30,7 +30,7 @@ func (r *faultRun) inject(m *cluster.Member, lasting time.Duration, paths []stri
 	case <-m.Done():
 	case <-time.After(lasting):
 	}
-	tracer.Stop()
+	tracer.Detach()
 	if out, err := os.ReadFile(log); err != nil ||
 		!strings.Contains(string(out), "INJECTED") && !strings.Contains(string(out), "DELAYED") {
 		r.t.Errorf("nothing was injected: %v", err)

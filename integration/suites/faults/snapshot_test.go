@@ -47,7 +47,7 @@ func (r *faultRun) killAt(m *cluster.Member, fault string, trigger func()) (wher
 	case <-m.Done():
 	case <-time.After(20 * time.Second):
 		r.t.Errorf("%s: never reached", fault)
-		tracer.Stop()
+		tracer.Detach()
 		m.Kill()
 		return ""
 	}
