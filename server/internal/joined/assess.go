@@ -230,7 +230,7 @@ func (a *assessment) judgeAgents(in *installation, need demand) {
 		a.add(checkup.Notice,
 			fmt.Sprintf("only %d of its %d nodes have a connected agent", agents.Connected, need.nodes),
 			"nothing while nodes start or agents are replaced; otherwise "+todo)
-	case agents.LastSeen.IsZero() && !in.described: // it may be installed without agents
+	case agents.LastSeen.IsZero() && !in.described && a.facts.Sidecars(): // it may be installed without agents
 		a.add(checkup.Notice, "no agent of it has connected", "nothing if its pods use sidecars; otherwise "+todo)
 	case agents.LastSeen.IsZero() && need.unplaced && a.facts.Sidecars():
 		a.add(checkup.Notice, "none of its nodes is to run an agent, so its pods need sidecars",

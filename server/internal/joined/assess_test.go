@@ -121,7 +121,8 @@ func TestAClusterOfSidecarsNeedsNoAgent(t *testing.T) {
 		{"countersign-agent", noNodes, true, false},
 		{"countersign-agent", noNodes, false, true},
 		{"countersign-agent", oneNode, true, true},
-		{"countersign-joined", "<html>", false, false}, // it is unknown whether agents are installed
+		{"countersign-joined", "<html>", true, false}, // it is unknown whether agents are installed
+		{"countersign-joined", "<html>", false, true},
 	} {
 		w := newWorld(t)
 		w.join(t)
