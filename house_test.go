@@ -48,7 +48,8 @@ var house = map[string][]string{
 	"internal/distrust":           {"identity", "internal/durable", "internal/parse/input"},
 	"internal/testing/idptest":    {},
 	"internal/testing/acmetest":   {},
-	"internal/telemetry/health":   {},
+	"internal/telemetry/health":   {"internal/errtext"},
+	"internal/errtext":            {"identity"},
 	"internal/telemetry/stall":    {},
 	"internal/testing/manual":     {},
 	"internal/telemetry/metrics":  {},
@@ -293,7 +294,7 @@ var house = map[string][]string{
 	"internal/version":      {},
 	"cmd/internal/cli": {
 		"internal/version", "internal/telemetry/diagnostics", "identity", "config", "cmd/internal/configcheck",
-		"cmd/internal/exit", "internal/telemetry/loglevel", "internal/parse/typed",
+		"cmd/internal/exit", "internal/telemetry/loglevel", "internal/parse/typed", "internal/errtext",
 	},
 	"cmd/internal/admin":   {"*"},
 	"cmd/internal/node":    {"*"},
@@ -748,7 +749,7 @@ func TestHouseFormats(t *testing.T) {
 // cannot widen it.
 var lowLayers = map[string][]string{
 	"internal/parse":     {"internal/keys/fips", "internal/telemetry/redact"},
-	"internal/telemetry": {"internal/peercred"},
+	"internal/telemetry": {"internal/peercred", "internal/errtext"},
 	"internal/keys":      {"internal/parse", "api", "attestor"},
 }
 
