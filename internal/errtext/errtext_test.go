@@ -1,4 +1,4 @@
-package cli
+package errtext
 
 import "testing"
 
@@ -9,7 +9,7 @@ func TestOnePrefix(t *testing.T) {
 		"precondition failed: seal.key: invalid input: empty":         "precondition failed: seal.key: empty",
 		"unavailable: it is unavailable: wait":                        "unavailable: it is unavailable: wait",
 	} {
-		if got := onePrefix(line); got != want {
+		if got := OnePrefix(line); got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}

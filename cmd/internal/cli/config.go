@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/configcheck"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errtext"
 )
 
 // ConfigCommand returns the config command of a program that checks files by check, and by default the file usual.
@@ -34,7 +35,7 @@ running. FILE is ` + usual + ` by default.`,
 			return out.Print(cmd.OutOrStdout(), r, func() Table {
 				rows := [][]string{{identity.Printable(r.File + " is valid: " + r.Summary)}}
 				for _, w := range r.Warnings {
-					rows = append(rows, []string{identity.Printable("warning: " + onePrefix(w))})
+					rows = append(rows, []string{identity.Printable("warning: " + errtext.OnePrefix(w))})
 				}
 				for _, what := range r.NotChecked {
 					rows = append(rows, []string{"not checked: " + what})

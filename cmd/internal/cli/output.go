@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -14,6 +13,7 @@ import (
 	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errtext"
 	"countersign.io/countersign/internal/telemetry/loglevel"
 	"countersign.io/countersign/internal/telemetry/redact"
 )
@@ -150,27 +150,9 @@ func printError(w io.Writer, root *cobra.Command, args []string, err error) {
 	}
 	lines := strings.Split(strings.ReplaceAll(text, "\t", " "), "\n")
 	for i, line := range lines {
-		lines[i] = identity.Printable(onePrefix(line))
+		lines[i] = identity.Printable(errtext.OnePrefix(line))
 	}
 	fmt.Fprintf(w, "%s: %s\n", root.Name(), strings.Join(lines, "\n"))
-}
-
-// onePrefix names one kind of error, the outermost, however many layers have wrapped it or faults are listed.
-func onePrefix(line string) string {
-	kinds := []string{identity.ErrInvalid.Error(), identity.ErrPrecondition.Error(), identity.ErrUnavailable.Error()}
-	var kept []string
-	named := false
-	for fault := range strings.SplitAfterSeq(line, "; ") {
-		for part := range strings.SplitAfterSeq(fault, ": ") {
-			text, followed := strings.CutSuffix(part, ": ")
-			isKind := followed && slices.Contains(kinds, text)
-			if !isKind || !named {
-				kept = append(kept, part)
-			}
-			named = named || isKind
-		}
-	}
-	return strings.Join(kept, "")
 }
 
 func usage(c *cobra.Command, err error) error {

@@ -30,7 +30,7 @@ func Handler(ready func() error, metrics http.Handler, notes ...func() []string)
 	mux.Handle("GET /live", &liveness{probe: func() { statusOf(ready, notes) }})
 	mux.HandleFunc("GET /ready", func(w http.ResponseWriter, _ *http.Request) {
 		if err := ready(); err != nil {
-			http.Error(w, "not ready: "+err.Error(), http.StatusServiceUnavailable)
+			http.Error(w, notReady(err), http.StatusServiceUnavailable)
 			return
 		}
 		fmt.Fprintln(w, "ready")

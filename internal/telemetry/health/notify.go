@@ -6,6 +6,8 @@ import (
 	"net"
 	"strings"
 	"time"
+
+	"countersign.io/countersign/internal/errtext"
 )
 
 // Readiness also changes as time passes, without an event, so Watch asks as a probe of /ready does.
@@ -71,13 +73,15 @@ func (n *Notifier) Watch(ctx context.Context, ready func() error, notes ...func(
 // Ended leaves the reason of a failure in "systemctl status".
 func (n *Notifier) Ended(err error) {
 	if n != nil && err != nil {
-		_ = n.send(statusLine("failed: " + err.Error())) // standard error has it too
+		_ = n.send(statusLine("failed: " + errtext.OnePrefix(err.Error()))) // standard error has it too
 	}
 }
 
+func notReady(err error) string { return "not ready: " + errtext.OnePrefix(err.Error()) }
+
 func statusOf(ready func() error, notes []func() []string) (status string, ok bool) {
 	if err := ready(); err != nil {
-		return "not ready: " + err.Error(), false
+		return notReady(err), false
 	}
 	status = "ready"
 	for _, f := range notes {

@@ -25,7 +25,8 @@ func TestNotifier(t *testing.T) {
 		n.running = time.Millisecond
 		ctx, stop := context.WithCancel(t.Context())
 		waiting := errors.New("no leader\nREADY=1")
-		answers := []error{waiting, waiting, nil, nil, errors.New("stale"), nil}
+		stale := errors.New("unavailable: its key: precondition failed: stale")
+		answers := []error{waiting, waiting, nil, nil, stale, nil}
 		n.Watch(ctx, func() (err error) {
 			if len(answers) == 0 {
 				stop()
@@ -36,14 +37,14 @@ func TestNotifier(t *testing.T) {
 		}, func() []string { return []string{"no backup"} })
 		stop()
 		n.Ended(nil)
-		n.Ended(errors.New("the disk is full"))
+		n.Ended(errors.New("unavailable: writing: unavailable: the disk is full"))
 		for _, want := range []string{
 			"STATUS=not ready: no leader READY=1\n",
 			"STATUS=ready; degraded: no backup\nREADY=1\n",
-			"STATUS=not ready: stale\n",
+			"STATUS=not ready: unavailable: its key: stale\n",
 			"STATUS=ready; degraded: no backup\n",
 			"STATUS=stopping\nSTOPPING=1\n",
-			"STATUS=failed: the disk is full\n",
+			"STATUS=failed: unavailable: writing: the disk is full\n",
 		} {
 			buf := make([]byte, 4096)
 			if err := manager.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
