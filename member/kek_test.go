@@ -151,6 +151,12 @@ func TestKeyInVault(t *testing.T) {
 	}
 	m := launchHere(t, dir, "m1", more, often)
 	waits(m, "Vault is sealed")
+	m.stop()
+	if err := <-m.done; err != nil {
+		t.Errorf("a stop while it waits ended with %v, want no failure", err)
+	}
+	m = launchHere(t, dir, "m1", more, often)
+	waits(m, "Vault is sealed")
 	v.set(func() { v.sealed = false })
 	m.wait(t)
 	until(t, "the token is renewed", func() bool { return v.now(func() int { return v.renewed }) > 0 })

@@ -184,8 +184,15 @@ func newMember(c *config.Server, log *slog.Logger) *member {
 }
 
 func (m *member) serve(ctx context.Context, ready func()) (err error) {
-	c, log := m.c, m.log
-	defer func() { err = errors.Join(err, m.close()) }()
+	c, log, shutdown := m.c, m.log, ctx
+	defer func() {
+		// A start waits for its key and its cluster. To be stopped meanwhile is no failure.
+		if err != nil && m.serving.Load() == nil && errors.Is(shutdown.Err(), context.Canceled) {
+			log.Info("member stopped before it had started", "reason", err)
+			err = nil
+		}
+		err = errors.Join(err, m.close())
+	}()
 	if err := m.listen(); err != nil {
 		return err
 	}
@@ -220,7 +227,6 @@ func (m *member) serve(ctx context.Context, ready func()) (err error) {
 	}
 	m.run(context.WithoutCancel(ctx), m.public.Run)
 	m.serving.Store(m.server)
-	shutdown := ctx
 	ctx, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
 	g, ctx := errgroup.WithContext(ctx)
