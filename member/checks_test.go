@@ -155,27 +155,34 @@ func TestPreflightKnowsWhetherTheBuildHasPKCS11(t *testing.T) {
 }
 
 func TestPreflightReadsThePIN(t *testing.T) {
-	pin := filepath.Join(t.TempDir(), "pin")
-	if err := os.WriteFile(pin, []byte("1234"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	uri := "pkcs11:token=ca;object=key?module-path=/dev/null&pin-source=" + pin
-	settings := map[string]func(*config.Server){"ca.key": func(c *config.Server) { c.CA.Key = uri }}
+	settings := map[string]func(*config.Server, string){"ca.key": func(c *config.Server, uri string) { c.CA.Key = uri }}
 	if hsm.Available() == nil { // otherwise that is all that is said of these
-		settings["seal.key"] = func(c *config.Server) { c.Seal.Key = uri }
-		settings["backup.key"] = func(c *config.Server) { c.Backup.Key = uri }
+		settings["seal.key"] = func(c *config.Server, uri string) { c.Seal.Key = uri }
+		settings["backup.key"] = func(c *config.Server, uri string) { c.Backup.Key = uri }
 	}
-	for name, set := range settings {
-		for mode, refused := range map[os.FileMode]bool{0o600: false, 0o644: true} {
-			if err := os.Chmod(pin, mode); err != nil {
-				t.Fatal(err)
-			}
+	for _, token := range []struct {
+		pin, module string
+		mode        os.FileMode
+		want        error
+	}{
+		{"1234", "/dev/null", 0o600, nil},
+		{"1234", "/dev/null", 0o644, hsm.ErrPIN},
+		{"\n", "/dev/null", 0o600, hsm.ErrPIN},
+		{"1234", "/nonexistent.so", 0o600, os.ErrNotExist},
+	} {
+		pin := filepath.Join(t.TempDir(), "pin")
+		if err := errors.Join(os.WriteFile(pin, []byte(token.pin), 0o600), os.Chmod(pin, token.mode)); err != nil {
+			t.Fatal(err)
+		}
+		for name, set := range settings {
 			c := testConfig(t)
-			set(c)
+			set(c, "pkcs11:token=ca;object=key?module-path="+token.module+"&pin-source="+pin)
 			faults, doubts := Preflight(t.Context(), c, func(string) error { return nil })
 			found := errors.Join(append(faults, doubts...)...)
-			if errors.Is(found, hsm.ErrPIN) != refused {
-				t.Errorf("%s with mode %o: got %v, want the PIN's file refused: %t", name, mode, found, refused)
+			for _, kind := range []error{hsm.ErrPIN, os.ErrNotExist} {
+				if errors.Is(found, kind) != errors.Is(token.want, kind) {
+					t.Errorf("%s with %+v: got %v", name, token, found)
+				}
 			}
 		}
 	}

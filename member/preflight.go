@@ -82,10 +82,10 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 	note("seal.key", preflightKEK(ctx, c, writable))
 	if strings.HasPrefix(c.CA.Key, "pkcs11:") {
 		note("ca.key", hsm.Available())
-		doubt("ca.key", preflightPIN(c.CA.Key))
+		doubt("ca.key", preflightToken(c.CA.Key))
 	}
 	if c.Backup.Key != c.Seal.Key && strings.HasPrefix(c.Backup.Key, "pkcs11:") {
-		doubt("backup.key", cmp.Or(hsm.Available(), preflightPIN(c.Backup.Key)))
+		doubt("backup.key", cmp.Or(hsm.Available(), preflightToken(c.Backup.Key)))
 	}
 	isNil := func(err error) bool { return err == nil }
 	return slices.DeleteFunc(append(faults, m.close()), isNil), slices.DeleteFunc(doubts, isNil)
@@ -126,9 +126,12 @@ func preflightJoin(ctx context.Context, c *config.Server) error {
 	return err
 }
 
-// preflightPIN reads the PIN's file of a PKCS#11 URI as a login would.
-func preflightPIN(uri string) error {
+// preflightToken finds the module of a PKCS#11 URI, and reads its PIN as a login would.
+func preflightToken(uri string) error {
 	u, err := hsm.ParseURI(uri)
+	if err == nil && filepath.IsAbs(u.Module) {
+		_, err = os.Stat(u.Module)
+	}
 	if err != nil || u.PINSource == "" {
 		return err
 	}
@@ -140,14 +143,7 @@ func preflightPIN(uri string) error {
 // preflightKEK opens a key in a file. It does not log in to an HSM, which counts wrong PINs.
 func preflightKEK(ctx context.Context, c *config.Server, writable func(dir string) error) error {
 	if strings.HasPrefix(c.Seal.Key, "pkcs11:") {
-		if err := hsm.Available(); err != nil {
-			return err
-		}
-		u, err := hsm.ParseURI(c.Seal.Key)
-		if err == nil && filepath.IsAbs(u.Module) {
-			_, err = os.Stat(u.Module)
-		}
-		return cmp.Or(err, preflightPIN(c.Seal.Key))
+		return cmp.Or(hsm.Available(), preflightToken(c.Seal.Key))
 	}
 	if !strings.HasPrefix(c.Seal.Key, "file:") {
 		return nil

@@ -14,8 +14,6 @@ import (
 	"time"
 
 	"github.com/miekg/pkcs11"
-
-	"countersign.io/countersign/internal/parse/textfile"
 )
 
 // Available says why this build cannot load a module. With cgo it can.
@@ -165,16 +163,11 @@ func (s *session) login() error {
 		return fmt.Errorf("%w cannot be read: pin-source: %w", ErrPIN, err)
 	}
 	refuse := func(err error) error { return &refusal{err, s.uri.PINSource, file} }
-	raw, err := s.uri.ReadPIN()
+	pin, err := s.uri.ReadPIN()
 	if err != nil {
 		return err
 	}
-	defer clear(raw)
-	pin := pinOf(raw)
 	defer clear(pin)
-	if len(pin) == 0 {
-		return fmt.Errorf("%w is missing: %s is empty", ErrPIN, s.uri.PINSource)
-	}
 	sum := s.pinFingerprint(pin)
 	if was := s.refused.Load(); was != nil && *was == sum {
 		return refuse(fmt.Errorf("%w in %s was refused by %s, and is not tried again, or the token would lock itself: "+
@@ -198,18 +191,6 @@ func (s *session) login() error {
 		return fmt.Errorf("%w was never set: %s has only its officer's: set a user's PIN", ErrPIN, s.uri.token())
 	}
 	return fmt.Errorf("%w: logging in to %s: %w", ErrAway, s.uri.token(), err)
-}
-
-// pinOf returns the PIN in a file. It decodes only UTF-16, whose zero bytes no tool can have put into a PIN. Any other
-// byte may be a part of it, even a byte-order mark if the token was set up from the same file. There is no second
-// guess, because a token locks itself after a few wrong PINs.
-func pinOf(raw []byte) []byte {
-	if bytes.IndexByte(raw, 0) >= 0 {
-		if text, err := textfile.Decode(raw); err == nil {
-			raw = text
-		}
-	}
-	return bytes.TrimRight(raw, "\r\n")
 }
 
 // pinFingerprint returns a hash that changes whenever the PIN file is rewritten.
