@@ -78,7 +78,8 @@ func examineUnfollowed(x *checkup.Report, k *config.Kubernetes, managers iter.Se
 			if strings.HasPrefix(rest, k.Cluster+"/") {
 				x.Add(checkup.Warning, "kube cluster "+k.Cluster, "the members do not follow its resources, "+
 					"so records such as that of "+manager+" stay in force, even if the resource is changed or deleted",
-					"install again with resources=true; to do without resources, delete them before you turn it off")
+					"first apply all resources that you need, because the records of missing ones will be deleted; "+
+						"then install again with resources=true. To do without resources, delete them while it is on")
 				return
 			}
 		}
