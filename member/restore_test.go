@@ -176,7 +176,7 @@ func TestRestoreReusesNothing(t *testing.T) {
 		if s := res.Backup.State; s.Agents != 2 || s.Banned != 1 || s.JoinTokens != 2 || s.Entries != 20 {
 			t.Errorf("the report says %+v", s)
 		}
-		if steps := strings.Join(res.Next, "\n"); !strings.Contains(steps, "2 agents, 1 of them banned") ||
+		if steps := strings.Join(res.Next, "\n"); !strings.Contains(steps, "in the backup: 2, banned: 1") ||
 			!strings.Contains(steps, "token create --server") ||
 			!strings.Contains(steps, "no member of the lost cluster") {
 			t.Errorf("next steps: %s", steps)

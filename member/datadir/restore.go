@@ -260,7 +260,7 @@ func nextSteps(sum store.Summary, h backup.Header) []string {
 			"if the backup is days old, countersign status says how to confirm the time",
 		"let the others join anew, with empty folders: countersign token create --server",
 		fmt.Sprintf("repeat what was changed since %s: later bans, evictions, revocations, "+
-			"entries and rotations are lost (the backup has %d agents, %d of them banned)",
+			"entries and rotations are lost (agents in the backup: %d, banned: %d)",
 			at, sum.Agents, sum.Banned),
 		"remove again what was deleted since then, because it is back: entries, intentions, admins' roles, " +
 			"federations, secrets and their policies",
