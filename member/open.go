@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"net"
+	"strings"
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/ca"
@@ -233,7 +234,7 @@ func (m *member) replicate(ctx context.Context) error {
 			Holders: server.Holders{
 				ACMEFetchTime: c.ACMEServer.PublishAhead,
 				OIDCIssuer:    c.OIDC.Issuer, OIDCFetchTime: m.publishAhead(identity.AuthorityJWT),
-				Kubelets: m.requestingKubelets(),
+				Kubelets: m.requestingKubelets(), KeyInToken: strings.HasPrefix(c.CA.Key, "pkcs11:"),
 			},
 			Rotating: authority.Rotating{
 				Enabled: true, Manual: c.CA.Rotation == config.RotationManual, Quick: m.quickRotation,

@@ -64,6 +64,7 @@ type Settings struct {
 	OIDCIssuer    string        // empty: there is none
 	OIDCFetchTime time.Duration
 	Kubelets      string // the kube cluster whose kubelets request their pods' certificates; empty: there is none
+	KeyInToken    bool   // the next X.509 authority's key is in a PKCS#11 token
 }
 
 // Entries is the part of the replicated state that names the downstream clusters.

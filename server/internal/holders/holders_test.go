@@ -101,23 +101,22 @@ func TestDownstreamAfterARevocation(t *testing.T) {
 }
 
 func TestTaintNamesKubeletsAndTokens(t *testing.T) {
-	sealed := &identity.Authority{Kind: identity.AuthorityX509}
-	inToken := &identity.Authority{Kind: identity.AuthorityX509, KeyURI: "pkcs11:token=ca;object=root"}
-	inCloud := &identity.Authority{Kind: identity.AuthorityX509, KeyURI: "awskms:key-id=root"}
+	root, jwt := &identity.Authority{Kind: identity.AuthorityX509}, &identity.Authority{Kind: identity.AuthorityJWT}
+	kubelets, token := Settings{Kubelets: "main"}, Settings{KeyInToken: true}
 	for name, c := range map[string]struct {
-		kubelets string
+		settings Settings
 		r        Replacement
 		want     string
 	}{
-		"kubelets":              {"main", Replacement{Old: sealed, Tainted: true}, "main"},
-		"kubelets, no taint":    {"main", Replacement{Old: sealed}, ""},
-		"kubelets, the JWT key": {"main", Replacement{Old: &identity.Authority{Kind: identity.AuthorityJWT}}, ""},
-		"no kubelets":           {"", Replacement{Old: sealed, Tainted: true, Compromised: true}, ""},
-		"a token":               {"", Replacement{Old: inToken, Tainted: true, Compromised: true}, "of each member"},
-		"a token, with waiting": {"", Replacement{Old: inToken, Tainted: true}, ""},
-		"a cloud's key":         {"", Replacement{Old: inCloud, Tainted: true, Compromised: true}, ""},
+		"kubelets":              {kubelets, Replacement{Old: root, Tainted: true}, "main"},
+		"kubelets, no taint":    {kubelets, Replacement{Old: root}, ""},
+		"kubelets, the JWT key": {kubelets, Replacement{Old: jwt, Tainted: true}, ""},
+		"neither":               {Settings{}, Replacement{Old: root, Tainted: true, Compromised: true}, ""},
+		"into a token":          {token, Replacement{Old: root, Tainted: true, Compromised: true}, "of each member"},
+		"a token, with waiting": {token, Replacement{Old: root, Tainted: true}, ""},
+		"a token, the JWT key":  {token, Replacement{Old: jwt, Tainted: true, Compromised: true}, ""},
 	} {
-		l := List{Settings: Settings{Kubelets: c.kubelets}}
+		l := List{Settings: c.settings}
 		if got := names(l.Silent(&c.r)); got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}

@@ -5,7 +5,6 @@ import (
 	"crypto/x509"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"countersign.io/countersign/attestor/node"
@@ -99,12 +98,12 @@ func (l *List) Silent(r *Replacement) (all []Status) {
 			Todo: "once the new authority signs, restart the pods that have a podCertificate volume",
 		})
 	}
-	if r.Compromised && strings.HasPrefix(r.Old.KeyURI, "pkcs11:") {
+	if r.Compromised && l.KeyInToken {
 		all = append(all, Status{
 			Holder: Holder{Kind: HSM, Name: "of each member"}, State: CannotKnow,
 			Why: "a member that cannot use the new key stops issuing as soon as that key signs",
 			Todo: "if the members have separate tokens, copy the new key from the leader's to the others; " +
-				"countersign check names those that lack it",
+				"countersign check names those that lack it, which may need a restart to find the copy",
 		})
 	}
 	return all
