@@ -113,6 +113,7 @@ var house = map[string][]string{
 		"internal/mesh/kernel",
 		"internal/mesh/imports", "internal/telemetry/diagnostics", "internal/receipt", "internal/adapt",
 		"internal/acmetimer", "internal/lapse", "internal/stranded", "internal/patience", "internal/pages",
+		"internal/errtext",
 	},
 	"server/rpc": {
 		"identity", "api", "audit", "internal/adapt", "internal/authn", "internal/origins", "internal/peercred",

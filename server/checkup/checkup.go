@@ -13,6 +13,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errtext"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -45,7 +46,7 @@ func (x *Report) Add(severity, where, what, todo string) {
 		return
 	}
 	x.Findings = append(x.Findings, &adminv1.Finding{
-		Severity: severity, Check: x.Check, Where: where, What: what, Todo: todo,
+		Severity: severity, Check: x.Check, Where: where, What: errtext.OnePrefix(what), Todo: todo,
 	})
 }
 
