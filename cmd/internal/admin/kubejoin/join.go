@@ -219,8 +219,12 @@ func (c *Cluster) render(ctx context.Context, p *Plan, o *Options, values map[st
 	return nil
 }
 
-// withoutEffect warns of the values that only the members' own cluster follows.
+// withoutEffect warns of the values that a join does not follow.
 func withoutEffect(values map[string]any) (warnings []string) {
+	if agent, _ := values["agent"].(map[string]any); agent["enabled"] == false {
+		warnings = append(warnings, "agent.enabled=false has no effect, because a join always installs the agents: "+
+			"set it to true. For a cluster without agents, install the chart with joined=true, and add --register-only")
+	}
 	if values["podCertificates"] == true {
 		warnings = append(warnings, "podCertificates has no effect in a joined cluster: give its pods the CSI volume")
 	}

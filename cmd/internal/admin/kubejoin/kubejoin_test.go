@@ -96,6 +96,22 @@ func TestPlanKeepsWhatIsNotGiven(t *testing.T) {
 	}
 }
 
+func TestPlanWarnsThatAgentsCannotBeTurnedOff(t *testing.T) {
+	for _, on := range []any{nil, true, false} {
+		o := Options{CAPin: pin, Servers: []string{"a:1"}}
+		if on != nil {
+			o.Values = map[string]any{"agent": map[string]any{"enabled": on}}
+		}
+		p, err := clusterWith(t, nil).Plan(t.Context(), o, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if warns := strings.Contains(strings.Join(p.Warnings, "\n"), "agent.enabled=false"); warns != (on == false) {
+			t.Errorf("agent.enabled %v: warnings %q", on, p.Warnings)
+		}
+	}
+}
+
 // Leaving finds objects by their kind and label.
 func TestLeavingFindsAllThatAJoinMakes(t *testing.T) {
 	values, err := deploy.ReadValues(strings.NewReader(`{controller: {enabled: true}, secretSync: true, openshift: true,
