@@ -8,6 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -88,13 +90,14 @@ func (b *bothSides) leave(ctx context.Context, a *admin, cmd *cobra.Command, con
 }
 
 // membersReach reports whether a joined cluster's API server answers a member. The preview of a join finds that out.
+// For an admin who may not preview one, it assumes so.
 func (a *admin) membersReach(ctx context.Context, conn *grpc.ClientConn, k *adminv1.KubeCluster) bool {
 	ctx, cancel := a.oneCall(ctx)
 	defer cancel()
 	again := proto.CloneOf(k)
 	again.Replace, again.JoinAccount = true, "countersign/countersign-joined" // a preview uses no account
 	_, err := adminv1.NewPreviewClient(conn).AddKubeCluster(ctx, again)
-	return err == nil
+	return err == nil || status.Code(err) == codes.PermissionDenied
 }
 
 // planLeave changes nothing. isUp asks the members whether the registered cluster is still there.
@@ -122,7 +125,7 @@ func (b *bothSides) planLeave(ctx context.Context, old *adminv1.KubeCluster, for
 	case err != nil && (old == nil || errors.Is(err, identity.ErrPrecondition)):
 		return d, err
 	case errors.Is(err, kubejoin.ErrWrongContext) && !force && isUp():
-		return d, refuse(err, "the members reach it at "+old.ApiServer+", so name its context, or add --force")
+		return d, refuse(err, "it seems to be up at "+old.ApiServer+", so name its context, or add --force")
 	case errors.Is(err, kubejoin.ErrUnreachable):
 		d.left = []string{fmt.Sprintf("the agents and the members' account, if the cluster still exists: "+
 			"run this command again when kubectl reaches it (%v)", err)}
