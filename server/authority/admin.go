@@ -148,7 +148,7 @@ func (s *Service) mayPrepare(kind identity.AuthorityKind) error {
 		return nil
 	}
 	return fmt.Errorf("%w: the authority's key is at ca.key, and a new authority needs a new key: on every member, "+
-		"move the value of ca.key to ca.old_keys, name a new key in ca.key, and restart the member; then rotate",
+		"move the value of ca.key to ca.old_keys, name a new key in ca.key, and restart the member; then try again",
 		identity.ErrPrecondition)
 }
 
