@@ -233,6 +233,7 @@ func (m *member) info() []byte {
 	}
 	if s := m.serving.Load(); s != nil {
 		i.Kube, i.Home, i.Sidecars = s.KubeTroubles(), s.HomeTroubles(), s.HasSidecars()
+		i.SidecarClusters = s.SidecarClusters()
 		i.Disputed, i.SavedCopies = m.node.Agreement().Disputed, m.savedCopies()
 	}
 	i.KEKTrouble = strings.Join(m.sealTrouble(), "; ")

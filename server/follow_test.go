@@ -91,11 +91,14 @@ func TestFollow(t *testing.T) {
 	for _, p := range w.srv.push.Parties("x", 0, w.srv.cfg.Now()) {
 		t.Errorf("a rotation waits for %+v", p)
 	}
-	if !w.srv.HasSidecars() {
-		t.Error("the member does not report its sidecar")
+	if !w.srv.HasSidecars() || len(w.srv.SidecarClusters()) != 1 {
+		t.Errorf("the member does not report its sidecar, or has these clusters: %q", w.srv.SidecarClusters())
 	}
 	_ = stream.CloseSend()
 	servertest.Eventually(t, "the sidecar has left", func() bool { return !w.srv.HasSidecars() })
+	if left := w.srv.SidecarClusters(); len(left) > 0 {
+		t.Errorf("sidecars of %q are still reported", left)
+	}
 }
 
 func recvUntil(t *testing.T, stream followClient, what string, ok func(*nodev1.SyncResponse) bool) {

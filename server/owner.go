@@ -95,6 +95,9 @@ func (s *Server) KubeTroubles() []peers.KubeTrouble { return s.operator.KubeTrou
 // HasSidecars reports whether a pod without an agent is connected to this member.
 func (s *Server) HasSidecars() bool { return s.push.HasSidecars() }
 
+// SidecarClusters returns the kube clusters of those pods.
+func (s *Server) SidecarClusters() []string { return s.push.SidecarClusters() }
+
 // HomeTroubles lists what this member, as the leader, cannot do in its own kube cluster. It does not block.
 func (s *Server) HomeTroubles() []string { return s.home.Troubles() }
 

@@ -24,18 +24,16 @@ func (s *Service) assessJoined(ctx context.Context) map[string][]joined.Finding 
 	pin, _ := s.caPin() // without an authority no pin is judged, and another check reports that
 	return s.cfg.Joined.Assess(ctx, joined.Facts{
 		Agents: s.agentsByCluster(ctx), Pin: pin, Accepts: s.pinVerifies,
-		Sidecars: sync.OnceValue(func() bool { return s.servesSidecars(ctx) }),
+		Sidecars: sync.OnceValue(func() []string { return s.sidecarClusters(ctx) }),
 	})
 }
 
-func (s *Service) servesSidecars(ctx context.Context) bool {
+func (s *Service) sidecarClusters(ctx context.Context) (names []string) {
 	all, _ := s.cfg.Cluster.Health(ctx) // without an answer, none is known
 	for _, info := range peers.InfosOf(all) {
-		if info.Sidecars {
-			return true
-		}
+		names = append(names, info.SidecarClusters...)
 	}
-	return false
+	return names
 }
 
 // addJoined adds the findings about joined clusters to their statuses.

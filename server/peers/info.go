@@ -49,6 +49,8 @@ type MemberInfo struct {
 	Home []string          `json:"home,omitempty"` // see Troubles
 	// Sidecars says whether a pod without an agent is connected to it.
 	Sidecars bool `json:"sidecars,omitempty"`
+	// SidecarClusters are the kube clusters of those pods, as far as they fit.
+	SidecarClusters []string `json:"sidecar_clusters,omitempty"`
 	// Disputed says from which members its state differs, while no state has a majority.
 	Disputed    string      `json:"disputed,omitempty"`
 	SavedCopies []SavedCopy `json:"saved_copies,omitempty"`
@@ -84,6 +86,8 @@ func (i MemberInfo) Marshal() ([]byte, error) {
 		return raw, nil
 	}
 	switch { // an operator can also read the kube troubles at the member itself
+	case len(i.SidecarClusters) > 0:
+		i.SidecarClusters = i.SidecarClusters[:len(i.SidecarClusters)/2]
 	case len(i.Kube) > 0:
 		i.Kube = i.Kube[:len(i.Kube)-1]
 	case len(i.Home) > 0:

@@ -43,6 +43,7 @@ type hub struct {
 	displaced map[string][]displaced
 	// federating are the streams that get the bundle of a trust domain, see watch.federates
 	federating map[string]map[*Session]struct{}
+	sidecars   map[string]int // how many sessions are of pods without an agent, by kube cluster
 	line       line
 	flood      flood
 	provided   providedCount
@@ -104,7 +105,7 @@ func newHub(matching func([]identity.Selector) ([]*identity.Entry, bool), now fu
 		sessions: map[*Session]struct{}{}, byAgent: map[string][]*Session{}, postings: map[identity.Selector]*posting{},
 		holders: map[string]watchSet{}, expiries: map[string]*expiry{},
 		federating: map[string]map[*Session]struct{}{}, seen: map[string]departure{},
-		displaced: map[string][]displaced{},
+		displaced: map[string][]displaced{}, sidecars: map[string]int{},
 	}
 }
 
@@ -137,6 +138,7 @@ func (h *hub) addSession(s *Session) (*Session, error) {
 			return nil, errTooManyProvided
 		}
 		h.pods++
+		h.countSidecar(s, 1)
 	}
 	most := MaxSessions
 	if s.provider != "" {
@@ -178,6 +180,7 @@ func (h *hub) removeLocked(s *Session) {
 	delete(h.sessions, s)
 	if s.proven != nil {
 		h.pods--
+		h.countSidecar(s, -1)
 	}
 	if s.provider != "" {
 		h.provided.add(s.provider, -1)

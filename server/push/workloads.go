@@ -2,7 +2,10 @@ package push
 
 import (
 	"iter"
+	"maps"
+	"slices"
 
+	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -59,4 +62,20 @@ func (s *Service) HasSidecars() bool {
 	s.hub.mu.Lock()
 	defer s.hub.mu.Unlock()
 	return s.hub.pods > s.hub.provided.all
+}
+
+// SidecarClusters returns the kube clusters of which such a pod is connected, sorted.
+func (s *Service) SidecarClusters() []string {
+	s.hub.mu.Lock()
+	defer s.hub.mu.Unlock()
+	return slices.Sorted(maps.Keys(s.hub.sidecars))
+}
+
+// countSidecar needs h.mu.
+func (h *hub) countSidecar(s *Session, n int) {
+	cluster := origin.Value(s.proven, "k8s:cluster")
+	h.sidecars[cluster] += n
+	if cluster == "" || h.sidecars[cluster] == 0 {
+		delete(h.sidecars, cluster)
+	}
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -45,8 +46,8 @@ type Agents struct {
 // Facts are what Assess needs of the other services.
 type Facts struct {
 	Agents map[string]Agents // by cluster
-	// Sidecars asks whether any member serves a pod without an agent. The members do not say of which cluster.
-	Sidecars func() bool
+	// Sidecars asks the members for the clusters of which they serve a pod without an agent.
+	Sidecars func() []string
 	// Pin is that of the active root, and Accepts reports whether an agent with another can still verify the members.
 	Pin     string
 	Accepts func(pin string) bool
@@ -84,6 +85,8 @@ type assessment struct {
 	again    string // the usual cure
 	findings []Finding
 }
+
+func (a *assessment) usesSidecars() bool { return slices.Contains(a.facts.Sidecars(), a.k.Name) }
 
 func (a *assessment) add(severity, what, todo string) {
 	a.findings = append(a.findings, Finding{Severity: severity, What: what, Todo: todo})
@@ -230,9 +233,9 @@ func (a *assessment) judgeAgents(in *installation, need demand) {
 		a.add(checkup.Notice,
 			fmt.Sprintf("only %d of its %d nodes have a connected agent", agents.Connected, need.nodes),
 			"nothing while nodes start or agents are replaced; otherwise "+todo)
-	case agents.LastSeen.IsZero() && !in.described && a.facts.Sidecars(): // it may be installed without agents
+	case agents.LastSeen.IsZero() && !in.described && a.usesSidecars(): // it may be installed without agents
 		a.add(checkup.Notice, "no agent of it has connected", "nothing if its pods use sidecars; otherwise "+todo)
-	case agents.LastSeen.IsZero() && need.unplaced && a.facts.Sidecars():
+	case agents.LastSeen.IsZero() && need.unplaced && a.usesSidecars():
 		a.add(checkup.Notice, "none of its nodes is to run an agent, so its pods need sidecars",
 			"nothing if that is meant, as on Fargate; otherwise check the values agent.nodeSelector and agent.affinity")
 	case agents.LastSeen.IsZero():

@@ -115,18 +115,18 @@ func TestAssess(t *testing.T) {
 func TestAClusterOfSidecarsNeedsNoAgent(t *testing.T) {
 	const noNodes, oneNode = `{"status": {"observedGeneration": 1}}`, `{"status": {"desiredNumberScheduled": 1}}`
 	for _, tc := range []struct {
-		object, is       string
-		sidecars, blocks bool
+		object, is, sidecarIn string
+		blocks                bool
 	}{
-		{"countersign-agent", noNodes, true, false},
-		{"countersign-agent", noNodes, false, true},
-		{"countersign-agent", oneNode, true, true},
-		{"countersign-joined", "<html>", true, false}, // it is unknown whether agents are installed
-		{"countersign-joined", "<html>", false, true},
+		{"countersign-agent", noNodes, "edge", false},
+		{"countersign-agent", noNodes, "other", true},
+		{"countersign-agent", oneNode, "edge", true},
+		{"countersign-joined", "<html>", "edge", false}, // it is unknown whether agents are installed
+		{"countersign-joined", "<html>", "other", true},
 	} {
 		w := newWorld(t)
 		w.join(t)
-		w.facts.Agents, w.facts.Sidecars = nil, func() bool { return tc.sidecars }
+		w.facts.Agents, w.facts.Sidecars = nil, func() []string { return []string{tc.sidecarIn} }
 		w.set(func() { w.objects["pods"], w.objects[tc.object] = `{"items": [{}]}`, tc.is })
 		all := w.Assess(t.Context(), w.facts)["edge"]
 		if len(all) == 0 || all[len(all)-1].Blocks != tc.blocks {

@@ -51,7 +51,7 @@ func newWorld(t *testing.T) *world {
 	w.tokens = map[string]time.Time{firstToken: w.now.Add(10 * time.Minute)}
 	w.facts = Facts{
 		Agents: map[string]Agents{"edge": {Connected: 1}}, Pin: "new",
-		Accepts: func(pin string) bool { return pin == "old" }, Sidecars: func() bool { return false },
+		Accepts: func(pin string) bool { return pin == "old" }, Sidecars: func() []string { return nil },
 	}
 	w.install(`"tokenSeconds": "86400"`)
 	api := httptest.NewUnstartedServer(w)
