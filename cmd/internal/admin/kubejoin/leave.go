@@ -52,7 +52,7 @@ func (c *Cluster) PlanLeave(ctx context.Context, old *adminv1.KubeCluster) (Depa
 		err = fmt.Errorf("%w: %w", err, ErrWrongContext)
 	}
 	d := Departure{
-		Installed: found.values != nil || found.bound && !found.agents,
+		Installed: found.values != nil || (found.bound && !found.agents),
 		Foreign:   found.agents && found.values == nil, values: found.values,
 	}
 	if err != nil || !d.Installed {
