@@ -157,7 +157,7 @@ func TestPreflightKnowsWhetherTheBuildHasPKCS11(t *testing.T) {
 func TestPreflightReadsThePIN(t *testing.T) {
 	settings := map[string]func(*config.Server, string){"ca.key": func(c *config.Server, uri string) { c.CA.Key = uri }}
 	if hsm.Available() == nil { // otherwise that is all that is said of these
-		settings["seal.key"] = func(c *config.Server, uri string) { c.Seal.Key = uri }
+		settings["seal.key"] = func(c *config.Server, uri string) { c.Seal.Key, c.Backup.Key = uri, uri }
 		settings["backup.key"] = func(c *config.Server, uri string) { c.Backup.Key = uri }
 	}
 	for _, token := range []struct {
