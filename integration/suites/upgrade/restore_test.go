@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
@@ -60,6 +61,8 @@ func restoreWith(t *testing.T, last string, keepRevocations bool) {
 		w.Must(os.Mkdir(data, 0o700))
 		harness.WriteFile(t, filepath.Join(data, revocation.FileName), kept)
 	}
+	// A restore by 0.4.0 counts from the start of its second, so the lost marks must be from an earlier one.
+	harness.Pause(w.Ctx, time.Until(time.Now().Truncate(time.Second).Add(time.Second)))
 	w.Bin = last
 	_, err = m.Admin(w.Ctx, last, "backup", "restore", file, "-c", filepath.Join(m.Dir, "server.yaml"))
 	w.Must(err)
