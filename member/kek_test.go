@@ -240,7 +240,10 @@ func TestKeyInVault(t *testing.T) {
 
 // A running member has its key in memory. It warns if the file is gone, because the next start needs it.
 func TestKeyFileThatIsGone(t *testing.T) {
-	m := startHere(t, shortDir(t), "m1", "", func(m *member) { m.kekCheckInterval = 20 * time.Millisecond })
+	m := startHere(t, shortDir(t), "m1", "", func(m *member) {
+		m.kekCheckInterval = 20 * time.Millisecond
+		m.c.Backup.Dir = "" // a scheduled backup needs the key too, and its failure would be a second warning
+	})
 	if d := m.member.healthWarnings(); len(d) != 0 {
 		t.Fatalf("degraded: %q", d)
 	}
