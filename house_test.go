@@ -21,7 +21,8 @@ const module = "countersign.io/countersign"
 
 // house says for each package what of ours it may import. A package's subfolders live under the same rule and may
 // import each other. Every package may import internal/keys/fips, internal/telemetry/redact, internal/retry,
-// internal/revocation, internal/epoch, internal/idle, internal/parse/textfile and internal/telemetry/trace.
+// internal/revocation, internal/epoch, internal/idle, internal/task, internal/parse/textfile and
+// internal/telemetry/trace.
 var house = map[string][]string{
 	"identity":                    {},
 	"internal/durable":            {},
@@ -54,6 +55,7 @@ var house = map[string][]string{
 	"internal/testing/manual":     {},
 	"internal/telemetry/metrics":  {},
 	"internal/retry":              {},
+	"internal/task":               {},
 	"internal/idle":               {},
 	"internal/patience":           {},
 	"internal/lapse":              {},
@@ -427,7 +429,7 @@ func TestHouseImportsGoDown(t *testing.T) {
 			listed := slices.Contains(house[own], to) || slices.Contains(house[own], "*")
 			common := slices.Contains([]string{
 				"internal/keys/fips", "internal/telemetry/redact", "internal/retry", "internal/revocation",
-				"internal/epoch", "internal/parse/textfile", "internal/telemetry/trace", "internal/idle",
+				"internal/epoch", "internal/parse/textfile", "internal/telemetry/trace", "internal/idle", "internal/task",
 			}, to)
 			if !ok || to != own && !common && !listed && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])
@@ -754,7 +756,7 @@ var lowLayers = map[string][]string{
 	"internal/keys":      {"internal/parse", "api", "attestor"},
 }
 
-var lowest = []string{"identity", "internal/retry", "internal/durable"}
+var lowest = []string{"identity", "internal/retry", "internal/task", "internal/durable"}
 
 func under(pkg string, folders ...string) bool {
 	return slices.ContainsFunc(folders, func(folder string) bool { return strings.HasPrefix(pkg+"/", folder+"/") })
