@@ -1,0 +1,79 @@
+package task
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/internal/retry"
+)
+
+// state is what is known about one running task.
+type state struct {
+	task Task
+
+	mu      sync.Mutex
+	backoff retry.Backoff
+	since   time.Time // of the first failure since the task was last healthy; zero while it is healthy
+	last    string    // the latest error
+}
+
+func newState(t Task) *state {
+	t.Log = cmp.Or(t.Log, slog.New(slog.DiscardHandler))
+	t.Level = cmp.Or[slog.Leveler](t.Level, slog.LevelWarn)
+	t.Message = cmp.Or(t.Message, "a background task failed and will be retried")
+	backoff := retry.Backoff{Min: cmp.Or(t.Backoff.Min, time.Second), Max: cmp.Or(t.Backoff.Max, time.Minute)}
+	return &state{task: t, backoff: backoff}
+}
+
+// failed records a failure, and returns the delay before the next attempt.
+func (s *state) failed(err error) time.Duration {
+	s.mu.Lock()
+	isNew := s.since.IsZero() || err.Error() != s.last
+	if s.since.IsZero() {
+		s.since = time.Now()
+	}
+	s.last = err.Error()
+	delay := s.backoff.Next()
+	s.mu.Unlock()
+
+	if isNew {
+		s.task.Log.Log(context.Background(), s.task.Level.Level(), s.task.Message, "task", s.task.Name, "error", err)
+	}
+	if delayed, ok := errors.AsType[*delayedError](err); ok {
+		delay = delayed.delay
+	}
+	if s.task.Jitter {
+		return retry.Jitter(delay)
+	}
+	return delay
+}
+
+func (s *state) healthy() {
+	s.mu.Lock()
+	wasFailing := !s.since.IsZero()
+	s.since, s.last = time.Time{}, ""
+	s.backoff.Reset()
+	s.mu.Unlock()
+
+	if wasFailing {
+		level := min(s.task.Level.Level(), slog.LevelInfo)
+		s.task.Log.Log(context.Background(), level, "a background task works again", "task", s.task.Name)
+	}
+}
+
+// failure describes the task if it has been failing for at least ReportAfter.
+func (s *state) failure() (Failure, bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.since.IsZero() || time.Since(s.since) < ReportAfter {
+		return Failure{}, false
+	}
+	return Failure{
+		Name: s.task.Name, Subject: s.task.Subject, ReportedBy: s.task.ReportedBy,
+		For: time.Since(s.since), Error: s.last,
+	}, true
+}

@@ -1,0 +1,208 @@
+package task
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"countersign.io/countersign/internal/retry"
+)
+
+var errBroken = errors.New("10.1.2.3 refused the connection")
+
+func TestTaskStopsOnlyWhenFinished(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		results := []error{errBroken, nil, context.Canceled, errBroken, fmt.Errorf("all done: %w", ErrFinished)}
+		start := time.Now()
+		var starts []time.Duration
+		task := Task{Backoff: retry.Backoff{Min: time.Second, Max: 4 * time.Second}}
+		finished := task.Run(t.Context(), func(context.Context, func()) error {
+			starts = append(starts, time.Since(start)/time.Second)
+			return results[len(starts)-1]
+		})
+		if want := []time.Duration{0, 1, 3, 7, 11}; !finished || !slices.Equal(starts, want) {
+			t.Errorf("finished = %t after starts at the seconds %d, want true after %d", finished, starts, want)
+		}
+	})
+}
+
+func TestRepeatWaitsAsTheStepSays(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		results := []error{errBroken, errBroken, nil, errBroken, RetryAfter(30*time.Second, errBroken), ErrFinished}
+		start := time.Now()
+		var starts []time.Duration
+		Task{}.Every(t.Context(), 100*time.Second, func(context.Context) error {
+			starts = append(starts, time.Since(start)/time.Second)
+			return results[len(starts)-1]
+		})
+		if want := []time.Duration{0, 1, 3, 103, 104, 134}; !slices.Equal(starts, want) {
+			t.Errorf("the steps began at the seconds %d, want %d", starts, want)
+		}
+	})
+}
+
+func TestJitterSpreadsTheAttempts(t *testing.T) {
+	s := newState(Task{Backoff: retry.Backoff{Min: time.Minute, Max: time.Minute}, Jitter: true})
+	delays := make([]time.Duration, 20)
+	for i := range delays {
+		delays[i] = s.failed(errBroken)
+	}
+	least, most := slices.Min(delays), slices.Max(delays)
+	if least < 30*time.Second || most > time.Minute || least == most {
+		t.Errorf("the delays range from %v to %v, want different ones between 30s and 1m", least, most)
+	}
+}
+
+func TestWakeEndsEveryWait(t *testing.T) {
+	for _, result := range []error{nil, errBroken} {
+		synctest.Test(t, func(t *testing.T) {
+			wake := retry.NewSignal()
+			var steps atomic.Int32
+			go Task{Wake: wake}.Every(t.Context(), OnWake, func(context.Context) error {
+				steps.Add(1)
+				return result
+			})
+			synctest.Wait()
+			wake.Notify()
+			synctest.Wait()
+			if got := steps.Load(); got != 2 {
+				t.Errorf("a step that returns %v ran %d times, want 2", result, got)
+			}
+		})
+	}
+}
+
+func TestRetryReportsWhetherItSucceeded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+		defer cancel()
+		if !(Task{}).Retry(ctx, func(context.Context) error { return nil }) {
+			t.Error("Retry = false after a success, want true")
+		}
+		if (Task{}).Retry(ctx, func(context.Context) error { return errBroken }) {
+			t.Error("Retry = true although every attempt failed, want false")
+		}
+	})
+}
+
+func TestLogHasEachErrorOnceAndNoShutdown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var out bytes.Buffer
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		results := []error{errBroken, errBroken, errors.New("disk full"), nil, errBroken}
+		task := Task{Name: "sweep", Log: slog.New(slog.NewTextHandler(&out, nil)), Message: "cannot sweep"}
+		task.Every(ctx, time.Second, func(context.Context) error {
+			if len(results) == 0 {
+				cancel()
+				return ctx.Err()
+			}
+			err := results[0]
+			results = results[1:]
+			return err
+		})
+		var got []string
+		for line := range strings.Lines(out.String()) {
+			_, rest, _ := strings.Cut(strings.TrimSpace(line), " ")
+			got = append(got, rest)
+		}
+		want := []string{
+			`level=WARN msg="cannot sweep" task=sweep error="10.1.2.3 refused the connection"`,
+			`level=WARN msg="cannot sweep" task=sweep error="disk full"`,
+			`level=INFO msg="a background task works again" task=sweep`,
+			`level=WARN msg="cannot sweep" task=sweep error="10.1.2.3 refused the connection"`,
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("log = %q, want %q", got, want)
+		}
+	})
+}
+
+func TestFailureIsReportedOnlyWhileItLasts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var s Supervisor
+		var repaired atomic.Bool
+		ctx, cancel := context.WithCancel(s.Context(t.Context()))
+		defer cancel()
+		go Task{Name: "sweep", Subject: "west"}.Every(ctx, time.Second, func(context.Context) error {
+			if repaired.Load() {
+				return nil
+			}
+			return errBroken
+		})
+		expect := func(after time.Duration, when string, want ...Failure) {
+			t.Helper()
+			time.Sleep(after)
+			synctest.Wait()
+			if got := s.Failing(); !slices.Equal(got, want) {
+				t.Fatalf("failing tasks %s = %+v, want %+v", when, got, want)
+			}
+		}
+		failure := Failure{Name: "sweep", Subject: "west", For: ReportAfter, Error: errBroken.Error()}
+		expect(ReportAfter-time.Second, "during a short failure")
+		expect(time.Second, "during a long failure", failure)
+		repaired.Store(true)
+		expect(time.Minute, "after the repair")
+		repaired.Store(false)
+		expect(time.Second+ReportAfter, "during the next failure", failure)
+		cancel()
+		expect(0, "after the context has ended")
+	})
+}
+
+// A stream that hangs after a failure has achieved nothing, so running for long does not count as a recovery.
+func TestBlockedAttemptDoesNotHideAFailure(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var s Supervisor
+		attempts := 0
+		answer := make(chan struct{})
+		go Task{Name: "follow"}.Run(s.Context(t.Context()), func(ctx context.Context, healthy func()) error {
+			attempts++
+			if attempts == 1 {
+				return errBroken
+			}
+			<-answer
+			healthy()
+			<-ctx.Done()
+			return nil
+		})
+		time.Sleep(time.Hour)
+		if got := s.Failing(); len(got) != 1 {
+			t.Errorf("failing tasks before the first answer = %+v, want one", got)
+		}
+		close(answer)
+		synctest.Wait()
+		if got := s.Failing(); len(got) != 0 {
+			t.Errorf("failing tasks after the first answer = %+v, want none", got)
+		}
+	})
+}
+
+func TestNotesShowOnlyConstantNames(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var s Supervisor
+		for _, task := range []Task{
+			{Name: "renew a volume", Subject: "pod shop/till"},
+			{Name: "renew a volume", Subject: "pod shop/web"},
+			{Name: "save the state", ReportedBy: "the note on the state directory"},
+		} {
+			go task.Retry(s.Context(t.Context()), func(context.Context) error { return errBroken })
+		}
+		time.Sleep(ReportAfter)
+		want := []string{`the background task "renew a volume" keeps failing; the log has the error`}
+		if got := s.Notes(); !slices.Equal(got, want) {
+			t.Errorf("notes = %q, want %q", got, want)
+		}
+		if got := s.Failing(); len(got) != 3 {
+			t.Errorf("failing tasks = %+v, want all three, because the metric counts them", got)
+		}
+	})
+}
