@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/mesh/imports"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/lookup"
 	"countersign.io/countersign/proxy"
@@ -32,11 +33,9 @@ const endpointWait = 2 * time.Second
 
 // answer is what the directory said, in the form that each connection needs. Whatever it lacks fails closed.
 type answer struct {
-	to         *proxy.Destination // never nil
-	from       *meshv1.Source
-	paused     bool // of an export
-	permissive bool
-	ranges     ranges
+	to     *proxy.Destination // never nil
+	from   *meshv1.Source
+	paused bool // of an export
 }
 
 // Client implements proxy.Directory.
@@ -53,11 +52,9 @@ type Client struct {
 // New takes the source of the trust domain, which is known before the first answer comes.
 func New(trustDomain func() spiffeid.TrustDomain) *Client {
 	convert := func(a *meshv1.Answer) *answer {
-		ns := a.GetNamespace()
 		return &answer{
 			to: destinationOf(trustDomain(), a.GetDestination()), from: a.GetSource(),
-			paused:     a.GetDestination().GetPaused(),
-			permissive: ns != nil && !ns.GetStrict(), ranges: parseRanges(ns.GetRanges()),
+			paused: a.GetDestination().GetPaused(),
 		}
 	}
 	return &Client{
@@ -230,20 +227,27 @@ func (d *Client) WatchExport(name string, changed func()) (stop func()) {
 func (d *Client) KnowsExport(name string) bool { return d.cache.Answer(mesh.Key{Export: name}) != nil }
 
 // FollowNamespace takes the ranges, and passes the mode to setStrict, at every change until ctx ends.
+//
+// It waits for the cache's notification and not in Get, because Get gives up while a join has lapsed. If this loop ever
+// ended early, the proxy would go on accepting plaintext after its namespace has become strict.
 func (d *Client) FollowNamespace(ctx context.Context, namespace string, setStrict func(bool)) {
-	key := mesh.Key{Namespace: namespace}
-	defer d.cache.Watch(key, func() {})() // it must never be evicted
-	for last := (*answer)(nil); ctx.Err() == nil; {
-		a, err := d.cache.Get(ctx, key, func(a *answer) bool { return a != last })
-		if err != nil {
+	key, changed := mesh.Key{Namespace: namespace}, retry.NewSignal()
+	defer d.cache.Watch(key, changed.Notify)()
+	for hasMode := false; ; {
+		if a := d.cache.Answer(key); a != nil {
+			ns := a.GetNamespace()
+			d.ranges.Store(new(parseRanges(ns.GetRanges())))
+			strict := ns == nil || ns.GetStrict()
+			if was := d.strict.Swap(strict); !hasMode || was != strict {
+				setStrict(strict)
+			}
+			hasMode = true
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
 			return
 		}
-		d.ranges.Store(&a.ranges)
-		d.strict.Store(!a.permissive)
-		if last == nil || a.permissive != last.permissive {
-			setStrict(!a.permissive)
-		}
-		last = a
 	}
 }
 

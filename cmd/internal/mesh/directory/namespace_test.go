@@ -1,0 +1,84 @@
+package directory
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"google.golang.org/grpc"
+
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/internal/lapse"
+	"countersign.io/countersign/mesh"
+)
+
+// fakeAgent serves one stream of the directory, on which it sends whatever the test pushes.
+type fakeAgent struct {
+	grpc.ClientStream
+	ctx       context.Context
+	responses chan *meshv1.ResolveResponse
+}
+
+func (a *fakeAgent) Resolve(ctx context.Context, _ ...grpc.CallOption) (meshv1.Directory_ResolveClient, error) {
+	a.ctx = ctx
+	return a, nil
+}
+
+func (a *fakeAgent) Send(*meshv1.ResolveRequest) error { return nil }
+
+func (a *fakeAgent) Recv() (*meshv1.ResolveResponse, error) {
+	select {
+	case r := <-a.responses:
+		return r, nil
+	case <-a.ctx.Done():
+		return nil, a.ctx.Err()
+	}
+}
+
+func TestNamespaceIsFollowedAfterALapse(t *testing.T) {
+	const strict, permissive = true, false
+	for name, before := range map[string][]bool{"a running proxy": {permissive}, "a proxy that waits to start": nil} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				d := New(func() spiffeid.TrustDomain { return spiffeid.RequireTrustDomainFromString("example.org") })
+				agent := &fakeAgent{responses: make(chan *meshv1.ResolveResponse)}
+				var modes []bool
+				go d.FollowNamespace(t.Context(), "bakery", func(strict bool) { modes = append(modes, strict) })
+				go func() { _ = d.cache.Follow(t.Context(), agent) }()
+				synctest.Wait()
+				label := func(strict bool, ranges ...string) {
+					agent.responses <- &meshv1.ResolveResponse{Problem: new(""), Answers: []*meshv1.Answer{{
+						Key:   mesh.Key{Namespace: "bakery"}.String(),
+						About: &meshv1.Answer_Namespace{Namespace: &meshv1.Namespace{Strict: strict, Ranges: ranges}},
+					}}}
+					synctest.Wait()
+				}
+				expect := func(when string, more ...bool) {
+					t.Helper()
+					if want := slices.Concat(before, more); !slices.Equal(modes, want) {
+						t.Fatalf("%s, the proxy was told strict = %v, want %v", when, modes, want)
+					}
+				}
+				for _, mode := range before {
+					label(mode)
+				}
+
+				agent.responses <- &meshv1.ResolveResponse{Problem: new(lapse.Err.Error())}
+				time.Sleep(time.Hour)
+				synctest.Wait()
+				expect("during the lapse")
+
+				label(strict)
+				expect("after the label became strict", strict)
+				label(strict, "10.0.0.0/8")
+				expect("after only the ranges changed", strict)
+				time.Sleep(time.Minute) // the cache holds back a weaker answer at the start of a stream
+				label(permissive)
+				expect("after the label became permissive", strict, permissive)
+			})
+		})
+	}
+}
