@@ -15,10 +15,11 @@ import (
 type state struct {
 	task Task
 
-	mu      sync.Mutex
-	backoff retry.Backoff
-	since   time.Time // of the first failure since the task was last healthy; zero while it is healthy
-	last    string    // the latest error
+	mu         sync.Mutex
+	backoff    retry.Backoff
+	since      time.Time // of the first failure since the task was last healthy; zero while it is healthy
+	last       string    // the latest error
+	reportedBy string    // the check or note that reports the latest error, if any
 }
 
 func newState(t Task) *state {
@@ -37,6 +38,7 @@ func (s *state) failed(err error) time.Duration {
 		s.since = time.Now()
 	}
 	s.last = err.Error()
+	s.reportedBy = cmp.Or(reportedBy(err), s.task.ReportedBy)
 	delay := s.backoff.Next()
 	s.mu.Unlock()
 
@@ -73,7 +75,7 @@ func (s *state) failure() (Failure, bool) {
 		return Failure{}, false
 	}
 	return Failure{
-		Name: s.task.Name, Subject: s.task.Subject, ReportedBy: s.task.ReportedBy,
+		Name: s.task.Name, Subject: s.task.Subject, ReportedBy: s.reportedBy,
 		For: time.Since(s.since), Error: s.last,
 	}, true
 }

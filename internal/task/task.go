@@ -118,3 +118,31 @@ type delayedError struct {
 }
 
 func (e *delayedError) Unwrap() error { return e.error }
+
+// Reported is Task.ReportedBy for a single failure. It is for a task of which a check reports only some failures, such
+// as an unreachable peer but not a failed write. It returns nil if err is nil.
+//
+// The mark survives wrapping, but not errors.Join, because the other errors may be reported nowhere.
+func Reported(by string, err error) error {
+	if err == nil {
+		return nil
+	}
+	return &reportedError{error: err, by: by}
+}
+
+type reportedError struct {
+	error
+	by string
+}
+
+func (e *reportedError) Unwrap() error { return e.error }
+
+// reportedBy returns what Reported has marked err with, if anything.
+func reportedBy(err error) string {
+	for ; err != nil; err = errors.Unwrap(err) {
+		if reported, ok := err.(*reportedError); ok { //nolint:errorlint // errors.As would look into joined errors
+			return reported.by
+		}
+	}
+	return ""
+}

@@ -206,3 +206,32 @@ func TestNotesShowOnlyConstantNames(t *testing.T) {
 		}
 	})
 }
+
+func TestReportedMarksOnlyItsOwnFailure(t *testing.T) {
+	plain := errors.New("disk full")
+	marked := Reported("migration", errors.New("no answer"))
+	for _, row := range []struct {
+		name string
+		err  error
+		want string
+	}{
+		{"marked", marked, "migration"},
+		{"wrapped", RetryAfter(time.Second, fmt.Errorf("polling: %w", marked)), "migration"},
+		{"joined with another", errors.Join(marked, plain), ""},
+		{"not marked", plain, ""},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var s Supervisor
+			next := marked // an earlier failure must not leave its mark behind
+			go Task{Name: "poll"}.Retry(s.Context(t.Context()), func(context.Context) error {
+				err := next
+				next = row.err
+				return err
+			})
+			time.Sleep(ReportAfter + time.Second)
+			if got := s.Failing(); len(got) != 1 || got[0].ReportedBy != row.want {
+				t.Errorf("%s: failing = %+v, want one failure that is reported by %q", row.name, got, row.want)
+			}
+		})
+	}
+}
