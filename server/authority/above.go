@@ -144,11 +144,11 @@ func (u *upstreamLoop) followEnd(ctx context.Context, active *identity.Authority
 		AckDeadline: defaultAckDeadline,
 		Why:         "the authority above it, " + parent + ", ends",
 	}
-	// Back off, in case the same signer also signs the next authority.
-	u.earlyRenewals++
-	u.retryAt = u.cfg.Clock.Steady().Add(min(upstreamRetryFirst<<min(u.earlyRenewals, 12), earlyRenewalMax))
 	if _, err := u.putRotation(ctx, r, 0); err != nil {
 		return fmt.Errorf("following the cluster above: %w", err)
 	}
+	// Back off, in case the same signer also signs the next authority.
+	u.earlyRenewals++
+	u.retryAt = u.cfg.Clock.Steady().Add(min(upstreamRetryFirst<<min(u.earlyRenewals, 12), earlyRenewalMax))
 	return nil
 }

@@ -3,6 +3,7 @@ package authority
 import (
 	"context"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -127,18 +128,19 @@ func onGivenUp(all []identity.Authority, vouched [][]byte, now time.Time) []iden
 }
 
 // endGivenUp revokes the authorities that keep a withdrawn root in the bundle, once they are unused.
-func (u *upstreamLoop) endGivenUp(ctx context.Context) {
+func (u *upstreamLoop) endGivenUp(ctx context.Context) error {
 	u.mu.Lock()
 	vouched := u.latest
 	u.mu.Unlock()
 	if vouched == nil || !u.rotates() || u.cfg.Rotating.Manual || u.rotating(identity.AuthorityX509) {
-		return
+		return nil
 	}
 	given := onGivenUp(u.cfg.State.Authorities(), vouched.X509, u.cfg.Now())
 	now := u.cfg.Clock.Steady()
 	maps.DeleteFunc(u.givenUpAt, func(id string, _ time.Time) bool {
 		return !slices.ContainsFunc(given, func(a identity.Authority) bool { return a.ID == id })
 	})
+	var errs []error
 	for _, a := range given {
 		at, known := u.givenUpAt[a.ID]
 		if !known {
@@ -147,12 +149,14 @@ func (u *upstreamLoop) endGivenUp(ctx context.Context) {
 		if !known || now.Before(at) {
 			continue
 		}
-		u.givenUpAt[a.ID] = now.Add(givenUpPoll)
-		if err := u.endUnused(ctx, &a); err != nil && ctx.Err() == nil {
-			u.cfg.Log.Warn("cannot revoke an authority whose root the upstream has withdrawn: trying again",
-				"authority", a.ID, "error", err)
+		if err := u.endUnused(ctx, &a); err != nil { // it stays due, so the failure lasts until a step succeeds
+			errs = append(errs,
+				fmt.Errorf("revoking authority %s, whose root the upstream has withdrawn: %w", a.ID, err))
+			continue
 		}
+		u.givenUpAt[a.ID] = now.Add(givenUpPoll)
 	}
+	return errors.Join(errs...)
 }
 
 // endUnused revokes a retired authority unless it is still in use.

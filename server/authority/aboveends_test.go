@@ -74,7 +74,10 @@ func (r *rotor) leading(up Upstream, roots ...[]byte) (u *upstreamLoop, settle f
 		r.T.Helper()
 		var waits []time.Duration
 		for began := r.Now; len(waits) < 5000 && r.Now.Sub(began) < 2*time.Hour; {
-			wait := u.step(r.T.Context())
+			wait, err := u.step(r.T.Context())
+			if err != nil {
+				r.T.Fatalf("step = %v, want no error", err)
+			}
 			if wait >= upstreamPoll {
 				r.srv.LoadAuthorities()
 				return
@@ -310,7 +313,11 @@ func TestAboveEndedWhileAllWereOff(t *testing.T) {
 	}
 	r.Now = r.Now.Add(200 * day)
 	for range 20 { // tries in vain, each later than the one before
-		r.Now = r.Now.Add(u.step(t.Context()))
+		wait, err := u.step(t.Context())
+		if err != nil {
+			t.Fatalf("step = %v, want no error", err)
+		}
+		r.Now = r.Now.Add(wait)
 	}
 	r.srv.LoadAuthorities()
 	err = r.srv.CheckSigning()

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -21,6 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
@@ -376,9 +378,21 @@ func (s *Service) hasForeign(f identity.Foreign) bool {
 	return len(f.JWT) == 0
 }
 
+const endKeysRetry = 2 * time.Second
+
 // EndKeysBelow shortens the JWT keys of a cluster whose downstream entry is gone to the longest token lifetime. An
-// operator who deletes the entry does not want to trust the keys for another year.
+// operator who deletes the entry does not want to trust the keys for another year. After a failed write it
+// tries again until it succeeds or ctx ends.
 func (s *Service) EndKeysBelow(ctx context.Context) {
+	task.Task{
+		Name: "expire the JWT keys of former downstream clusters",
+		Log:  s.cfg.Log, Message: "cannot expire the JWT keys of a downstream cluster: trying again",
+		Backoff: retry.Backoff{Min: endKeysRetry, Max: endKeysRetry},
+	}.Retry(ctx, s.shortenKeysBelow)
+}
+
+func (s *Service) shortenKeysBelow(ctx context.Context) error {
+	var errs []error
 	for _, f := range s.cfg.State.Foreign() {
 		short, late := s.shortened(f, s.cfg.Now())
 		if late { // so far only by this member's clock
@@ -394,11 +408,11 @@ func (s *Service) EndKeysBelow(ctx context.Context) {
 		if err := s.cfg.State.PutForeign(ctx, short); err == nil {
 			s.cfg.Log.Info("no entry marks a cluster as downstream any longer: its JWT keys leave the bundle soon",
 				"cluster", f.Source)
-		} else if ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot expire the JWT keys of a downstream cluster: trying again",
-				"cluster", f.Source, "error", err)
+		} else {
+			errs = append(errs, fmt.Errorf("cluster %s: %w", f.Source, err))
 		}
 	}
+	return errors.Join(errs...)
 }
 
 // shortened caps the expiry of a cluster's keys if it has no downstream entry. late reports whether any key changed.

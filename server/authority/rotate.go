@@ -2,6 +2,7 @@ package authority
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -12,6 +13,7 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -47,13 +49,11 @@ type rotations struct {
 	waiting map[identity.AuthorityKind]int    // counts them, with those whose wait expires
 }
 
-// setProblem records why a rotation's step failed (empty: it did not), and reports whether the problem is new.
-func (r *rotations) setProblem(kind identity.AuthorityKind, problem string) bool {
+// setProblem records why a rotation's step failed (empty: it did not).
+func (r *rotations) setProblem(kind identity.AuthorityKind, problem string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	was := r.problem[kind]
 	r.problem[kind] = problem
-	return problem != "" && was != problem
 }
 
 func (r *rotations) problemOf(kind identity.AuthorityKind) string {
@@ -110,26 +110,27 @@ func (s *Service) LeadRotations(ctx context.Context) {
 		s.rotations.setWaiting(identity.AuthorityX509, gate{})
 		s.rotations.setWaiting(identity.AuthorityJWT, gate{})
 	}()
-	for {
+	// The check of rotations does not report every failure. It knows a problem only when it runs on the leader, and
+	// only once the rotation has begun.
+	task.Task{
+		Name: "rotate the authorities",
+		Log:  s.cfg.Log, Message: "a step of a rotation failed: trying again",
+		Backoff: retry.Backoff{Min: rotatePoll, Max: rotatePoll}, Wake: s.rotations.wake,
+	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		wait := rotateIdle
+		var errs []error
 		for _, kind := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
 			next, err := s.leadRotation(ctx, kind)
 			problem := ""
 			if err != nil {
-				if ctx.Err() != nil {
-					return
-				}
-				next, problem = rotatePoll, err.Error()
+				problem = err.Error()
+				errs = append(errs, fmt.Errorf("%s rotation: %w", kind, err))
 			}
-			if s.rotations.setProblem(kind, problem) {
-				s.cfg.Log.Warn("a step of a rotation failed: trying again", "kind", kind, "error", err)
-			}
+			s.rotations.setProblem(kind, problem)
 			wait = min(wait, next)
 		}
-		if !retry.SleepOrWake(ctx, wait, s.rotations.wake) {
-			return
-		}
-	}
+		return wait, errors.Join(errs...)
+	})
 }
 
 // leadRotation takes the next step and returns the delay until the next check.

@@ -10,12 +10,11 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -69,6 +68,8 @@ type upstreamLoop struct {
 	pending *identity.Above // the upstream's bundle, until it is stored; guarded by mu
 	latest  *identity.Above // the upstream's last bundle; guarded by mu
 	news    bool            // a bundle has arrived since the last step; guarded by mu
+
+	nextKeys chan identity.Below // of the latest Follow, which the next step takes as keys; guarded by mu
 }
 
 func (s *Service) newUpstreamLoop() *upstreamLoop {
@@ -90,60 +91,53 @@ func (s *Service) RunUpstream(ctx context.Context) error {
 		s.upstream.setSign(nil, time.Time{})
 		s.upstream.setStore(nil)
 	}()
-	g, ctx := errgroup.WithContext(ctx)
-	follow := make(chan chan identity.Below, 1)
-	g.Go(func() error { u.follow(ctx, follow); return nil })
-	g.Go(func() error {
-		for wait := time.Duration(0); ; {
-			timer := time.NewTimer(wait)
-			select {
-			case <-ctx.Done():
-				timer.Stop()
-				return nil
-			case u.keys = <-follow:
-				u.sent = nil
-			case <-s.upstreamWake:
-			case <-timer.C:
-			}
-			timer.Stop()
-			wait = u.step(ctx)
-		}
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { u.follow(ctx) })
+	task.Task{
+		Name: "renew the authority under the upstream",
+		Log:  s.cfg.Log, Message: "cannot maintain the authority under the upstream: trying again",
+		Wake: s.upstreamWake,
+	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
+		wait, err := u.step(ctx)
+		return wait, task.RetryAfter(wait, err)
 	})
-	return g.Wait()
+	return nil
 }
 
+const followFailed = "cannot fetch the upstream's roots: issuance continues with the known ones"
+
 // follow calls Follow repeatedly. Each call gets a new channel, because an unread report is stale.
-func (u *upstreamLoop) follow(ctx context.Context, started chan<- chan identity.Below) {
-	backoff := retry.Backoff{Min: upstreamRetryFirst, Max: upstreamRetryMost}
-	for {
+func (u *upstreamLoop) follow(ctx context.Context) {
+	task.Task{
+		Name: "follow the upstream's roots", ReportedBy: "issuing",
+		Log: u.cfg.Log.With("upstream", u.up.String()), Message: followFailed,
+		Backoff: retry.Backoff{Min: upstreamRetryFirst, Max: upstreamRetryMost},
+	}.Run(ctx, func(ctx context.Context, healthy func()) error {
 		keys := make(chan identity.Below, 1)
-		select {
-		case started <- keys:
-		case <-ctx.Done():
-			return
-		}
-		begun := u.cfg.Now()
-		err := u.up.Follow(ctx, keys, u.receive)
-		if ctx.Err() != nil {
-			return
-		}
+		u.mu.Lock()
+		u.nextKeys = keys
+		u.mu.Unlock()
+		u.WakeUpstream()
+		err := u.up.Follow(ctx, keys, func(f *identity.Above, err error) {
+			if err == nil {
+				healthy()
+			}
+			u.receive(f, err)
+		})
 		if err == nil {
 			err = errors.New("it ended by itself")
 		}
-		u.receive(nil, err)
-		if u.cfg.Now().Sub(begun) > upstreamRetryMost {
-			backoff.Reset()
+		if ctx.Err() == nil {
+			u.upstream.setFollow(err, u.cfg.Now())
 		}
-		if !backoff.Wait(ctx) {
-			return
-		}
-	}
+		return err
+	})
 }
 
 func (u *upstreamLoop) receive(f *identity.Above, err error) {
 	if u.upstream.setFollow(err, u.cfg.Now()) {
-		u.cfg.Log.Warn("cannot fetch the upstream's roots: issuance continues with the known ones",
-			"upstream", u.up.String(), "error", err)
+		u.cfg.Log.Warn(followFailed, "upstream", u.up.String(), "error", err)
 	}
 	if err != nil || f == nil {
 		return
@@ -155,11 +149,15 @@ func (u *upstreamLoop) receive(f *identity.Above, err error) {
 	u.WakeUpstream()
 }
 
-// step does what is due, and returns the time until something may be due again.
-func (u *upstreamLoop) step(ctx context.Context) time.Duration {
+// step does what is due, and returns the time until something may be due again, also with an error. A failure to
+// have an authority signed or to store the upstream's bundle is not returned, because upstreamHealth reports those.
+func (u *upstreamLoop) step(ctx context.Context) (time.Duration, error) {
 	u.mu.Lock()
 	news := u.news
 	u.news = false
+	if u.nextKeys != nil {
+		u.keys, u.sent, u.nextKeys = u.nextKeys, nil, nil
+	}
 	u.mu.Unlock()
 	if news && u.failures > 0 { // an operator may have just repaired the upstream, so retry at once
 		u.failures, u.retryAt = 0, time.Time{}
@@ -167,18 +165,18 @@ func (u *upstreamLoop) step(ctx context.Context) time.Duration {
 	u.storePending(ctx)
 	waits := u.acknowledge(ctx)
 	u.reportUpstream()
-	exposed, err := u.followTaint(ctx)
-	if err != nil && ctx.Err() == nil {
-		u.cfg.Log.Warn("cannot replace an authority below a tainted one: trying again", "error", err)
+	exposed, taintErr := u.followTaint(ctx)
+	if taintErr != nil {
+		taintErr = fmt.Errorf("replacing an authority below a tainted one: %w", taintErr)
 	}
-	wait := u.stepAuthority(ctx)
+	wait, err := u.stepAuthority(ctx)
 	if waits || exposed {
 		wait = min(wait, rotatePoll)
 	}
-	return wait
+	return wait, errors.Join(taintErr, err)
 }
 
-func (u *upstreamLoop) stepAuthority(ctx context.Context) time.Duration {
+func (u *upstreamLoop) stepAuthority(ctx context.Context) (time.Duration, error) {
 	now := u.cfg.Now()
 	var active, prepared *identity.Authority
 	for _, a := range u.cfg.State.Authorities() {
@@ -200,8 +198,9 @@ func (u *upstreamLoop) stepAuthority(ctx context.Context) time.Duration {
 		u.upstream.setSign(nil, now) // the authority exists, even if the last attempt reported an error
 		return u.advance(ctx, active, prepared, now)
 	}
-	if err := u.followEnd(ctx, active, now); err != nil && ctx.Err() == nil {
-		u.cfg.Log.Warn("cannot begin a rotation: trying again", "error", err)
+	endErr := u.followEnd(ctx, active, now)
+	if endErr != nil {
+		endErr = fmt.Errorf("beginning a rotation: %w", endErr)
 	}
 	wanted := false
 	if r, ok := u.rotation(identity.AuthorityX509); ok && r.Phase == identity.RotationPrepare {
@@ -210,9 +209,15 @@ func (u *upstreamLoop) stepAuthority(ctx context.Context) time.Duration {
 	due := active == nil || wanted || u.due(active, now)
 	if !due && !u.constrainedForNothing(active) {
 		u.upstream.setSign(nil, now) // the authority exists, even if the response was lost
-		u.endGivenUp(ctx)
-		return upstreamPoll
+		return upstreamPoll, errors.Join(endErr, u.endGivenUp(ctx))
 	}
+	return u.renewWithBackoff(ctx, active, now, wanted, due), endErr
+}
+
+// renewWithBackoff renews the authority unless an earlier attempt is too recent, and returns the time until the next
+// step. wanted says that a rotation waits for the authority. Unless due, it only tries to lose the name constraint.
+func (u *upstreamLoop) renewWithBackoff(ctx context.Context, active *identity.Authority, now time.Time,
+	wanted, due bool) time.Duration {
 	if left := u.retryAt.Sub(u.cfg.Clock.Steady()); left > 0 {
 		return min(left, upstreamPoll)
 	}
@@ -324,17 +329,17 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 }
 
 // advance activates the prepared authority once everyone who must trust its root had the time to learn it.
-func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.Authority, now time.Time) time.Duration {
+func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.Authority,
+	now time.Time) (time.Duration, error) {
 	if prepared.Upstream != u.up.String() || whyUnusable(prepared, now) != "" {
-		if err := u.cfg.State.DropAuthority(ctx, now, prepared.Kind, prepared.ID); err != nil && ctx.Err() == nil {
-			u.cfg.Log.Warn("cannot drop a prepared authority that is no longer usable: trying again",
-				"authority", prepared.ID, "error", err)
+		if err := u.cfg.State.DropAuthority(ctx, now, prepared.Kind, prepared.ID); err != nil {
+			return upstreamRetryFirst, fmt.Errorf("dropping the unusable prepared authority %s: %w", prepared.ID, err)
 		}
-		return upstreamRetryFirst
+		return upstreamRetryFirst, nil
 	}
 	// A rotation in its revoke phase activates nothing, and may wait longer than the active authority lasts.
 	if r, ok := u.rotation(identity.AuthorityX509); ok && !r.Ended() && r.Phase != identity.RotationRevoke {
-		return upstreamPoll // LeadRotations activates it
+		return upstreamPoll, nil // LeadRotations activates it
 	}
 	root := prepared.Anchor()
 	since, seen := u.since[string(root)]
@@ -348,7 +353,7 @@ func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.A
 		if g := u.cfg.Gates.ackGate(ctx, prepared); !g.open() && u.rotates() && active != nil &&
 			active.NotAfter.Sub(now) >= lastMoment && now.Sub(at) < defaultAckDeadline {
 			u.cfg.Log.Debug("the prepared authority waits", "authority", prepared.ID, "for", g.names())
-			return upstreamRetryFirst
+			return upstreamRetryFirst, nil
 		}
 	case active == nil || active.NotAfter.Sub(now) < lastMoment:
 		u.cfg.Log.Warn(
@@ -356,29 +361,25 @@ func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.A
 				"workloads that lack its root will refuse new SVIDs",
 			"authority", prepared.ID)
 	case !seen:
-		return upstreamRetryFirst // our own state is behind
+		return upstreamRetryFirst, nil // our own state is behind
 	default:
-		return min(left, upstreamPoll)
+		return min(left, upstreamPoll), nil
 	}
 	if active != nil { // the waits above relied on this member's clock
 		known, err := u.timeToActivate(ctx, active)
 		if err != nil {
-			return upstreamPoll
+			return upstreamPoll, nil
 		}
 		if known.Before(now) { // the clock was set back, so the step may not be due
-			return upstreamRetryFirst
+			return upstreamRetryFirst, nil
 		}
 	}
 	if err := u.activate(ctx, prepared, false); err != nil {
-		if ctx.Err() == nil {
-			u.cfg.Log.Warn("cannot activate the prepared authority: trying again",
-				"authority", prepared.ID, "error", err)
-		}
-		return upstreamRetryFirst
+		return upstreamRetryFirst, fmt.Errorf("activating the prepared authority %s: %w", prepared.ID, err)
 	}
 	u.cfg.Log.Info("activated an authority under the upstream",
 		"authority", prepared.ID, "not_after", prepared.NotAfter)
-	return 0
+	return 0, nil
 }
 
 // settle is how long a root must have been in the bundle before anything is signed below it.

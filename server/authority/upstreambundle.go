@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/peers"
 )
@@ -132,18 +133,19 @@ func (u *upstreamLoop) storePending(ctx context.Context) {
 // forgetUpstream removes the upstream's bundle once no upstream is configured. Roots that authorities still use stay,
 // because their records hold them.
 func (u *upstreamLoop) forgetUpstream(ctx context.Context) {
-	backoff := retry.Backoff{Min: peers.RetryFirst, Max: upstreamRetryMost}
-	for {
+	task.Task{
+		Name: "remove the former upstream's roots",
+		Log:  u.cfg.Log, Message: "cannot remove the former upstream's roots from the bundle: trying again",
+		Backoff: retry.Backoff{Min: peers.RetryFirst, Max: upstreamRetryMost},
+	}.Retry(ctx, func(ctx context.Context) error {
 		if !slices.ContainsFunc(u.cfg.State.Foreign(),
 			func(f identity.Foreign) bool { return f.Source == identity.SourceUpstream }) {
-			return
+			return nil
 		}
-		if err := u.cfg.State.PutForeign(ctx, identity.Foreign{Source: identity.SourceUpstream}); err == nil {
-			u.cfg.Log.Info("no upstream is configured any longer: what it vouched for is out of the bundle")
-			return
+		if err := u.cfg.State.PutForeign(ctx, identity.Foreign{Source: identity.SourceUpstream}); err != nil {
+			return err
 		}
-		if !backoff.Wait(ctx) {
-			return
-		}
-	}
+		u.cfg.Log.Info("no upstream is configured any longer: what it vouched for is out of the bundle")
+		return nil
+	})
 }
