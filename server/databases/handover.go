@@ -2,11 +2,13 @@ package databases
 
 import (
 	"context"
+	"log/slog"
 	"slices"
 	"time"
 
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secret"
 )
 
@@ -19,33 +21,36 @@ const handOverFirst, handOverMost = 2 * time.Second, 10 * time.Second
 // that can create nothing is looked at again only when a login is made or extended.
 func (s *Service) handOver(ctx context.Context, name string, wake <-chan struct{}) {
 	var settled uint64 // the leases up to this revision can create nothing
-	for ctx.Err() == nil {
+	task.Task{
+		Name: "hand over the objects of database logins", Subject: "database " + name,
+		// The login's end repeats the handover, and warns of a failure.
+		Log: s.cfg.Log.With("database", name), Level: slog.LevelDebug,
+		Message: "cannot hand over the objects of database logins",
+		Wake:    wake,
+	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		leases := slices.DeleteFunc(s.cfg.State.Leases(name), func(l *secret.Lease) bool { return l.Ending != "" })
 		var latest uint64
 		for _, l := range leases {
 			latest = max(latest, l.Revision)
 		}
 		if latest <= settled {
-			retry.SleepOrWake(ctx, never, wake)
-			continue
+			return task.OnWake, nil
 		}
 		if _, c, err := s.usable(name); err != nil || c.Engine != dbcreds.PostgreSQL {
 			retry.Sleep(ctx, handOverMost) // not every event is worth opening the settings
-			retry.SleepOrWake(ctx, never, wake)
-			continue
+			return task.OnWake, nil
 		}
 		newest := slices.MaxFunc(leases, func(a, b *secret.Lease) int { return a.CreatedAt.Compare(b.CreatedAt) })
 		pause := min(max(s.cfg.Now().Sub(newest.CreatedAt)/10, handOverFirst), handOverMost)
 		if !retry.Sleep(ctx, pause) {
-			return
+			return 0, ctx.Err()
 		}
 		canCreate, err := s.handOverOnce(ctx, name)
-		if err != nil { // the login's end repeats it, and reports a failure
-			s.cfg.Log.Debug("cannot hand over the objects of database logins", "database", name, "error", err)
-		} else if !canCreate {
+		if err == nil && !canCreate {
 			settled = latest
 		}
-	}
+		return 0, task.RetryAfter(0, err) // the next step begins with its own pause
+	})
 }
 
 func (s *Service) handOverOnce(ctx context.Context, name string) (canCreate bool, _ error) {

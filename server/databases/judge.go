@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secret"
 )
 
@@ -121,12 +122,20 @@ func (s *Service) RunLeader(ctx context.Context) {
 	j := &judge{Service: s, sweepers: map[string]*sweeper{}, asking: map[string]chan struct{}{}}
 	defer j.tasks.Wait()
 	defer s.takeDoubts(false)
-	for retry.SleepOrWake(ctx, j.look(ctx), s.wake) && retry.Sleep(ctx, lookPause) {
-	}
+	task.Task{
+		Name: "end database leases",
+		Log:  s.cfg.Log, Message: "cannot mark a lease as ending: trying again",
+		Backoff: retry.Backoff{Min: retryFirst, Max: retryFirst}, Wake: s.wake,
+	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
+		if j.leases != nil && !retry.Sleep(ctx, lookPause) { // a new leader's first look does not wait
+			return 0, ctx.Err()
+		}
+		return j.look(ctx)
+	})
 }
 
 // look marks the leases that must end, and returns when to look again.
-func (j *judge) look(ctx context.Context) time.Duration {
+func (j *judge) look(ctx context.Context) (time.Duration, error) {
 	events, next := j.takeDoubts(true), never
 	knownTime := sync.OnceValues(func() (time.Time, error) {
 		ctx, cancel := context.WithTimeout(ctx, askClocksFor)
@@ -162,14 +171,13 @@ func (j *judge) look(ctx context.Context) time.Duration {
 	j.assign(ctx, work)
 	for _, l := range leases {
 		if why := verdicts[l.Key()]; why != "" {
-			if err := j.end(ctx, l, why); err != nil && ctx.Err() == nil {
-				j.cfg.Log.Warn("cannot mark a lease as ending: trying again", "lease", l.Key(), "error", err)
-				return retryFirst
+			if err := j.end(ctx, l, why); err != nil {
+				return 0, fmt.Errorf("lease %s: %w", l.Key(), err)
 			}
 			signal(j.sweepers[l.Database].work) // at once, because thousands of marks may follow
 		}
 	}
-	return next
+	return next, nil
 }
 
 func (j *judge) watch(ctx context.Context, l *secret.Lease) *watched {

@@ -2,11 +2,13 @@ package databases
 
 import (
 	"context"
+	"log/slog"
 	"slices"
 	"time"
 
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 )
@@ -18,17 +20,21 @@ const leastLost = 2 * time.Second
 // to a backup or snapshot has lost extensions on which their holders rely, but PostgreSQL still has them. No leader
 // knows whether that has happened, so each one asks.
 func (w *sweeper) recoverExtensions(ctx context.Context) {
-	for backoff := (retry.Backoff{Min: retryFirst, Max: retryMost}); ; {
+	compared := task.Task{
+		Name: "compare database leases with their logins", Subject: "database " + w.name,
+		Log: w.cfg.Log.With("database", w.name), Level: slog.LevelDebug,
+		Message: "cannot compare the leases with their logins",
+		Backoff: retry.Backoff{Min: retryFirst, Max: retryMost},
+	}.Retry(ctx, func(ctx context.Context) error {
 		err := w.copyExpiries(ctx)
-		if err == nil {
-			w.compared.Store(true)
-			signal(w.wake)
-			return
+		if d, ok := w.cfg.State.Database(w.name); ok && d.Restored {
+			return task.Reported(checkName, err)
 		}
-		w.cfg.Log.Debug("cannot compare the leases with their logins", "database", w.name, "error", err)
-		if !backoff.Wait(ctx) {
-			return
-		}
+		return err
+	})
+	if compared {
+		w.compared.Store(true)
+		signal(w.wake)
 	}
 }
 

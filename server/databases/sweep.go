@@ -3,6 +3,7 @@ package databases
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -10,6 +11,7 @@ import (
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 )
@@ -22,6 +24,8 @@ const (
 	reportEvery = time.Minute
 	// definerRetryMost paces the search for a definer's objects, which only a person removes.
 	definerRetryMost = 5 * time.Minute
+	// checkName is the check that runs Examine.
+	checkName = "databases"
 )
 
 // sweeper ends the marked leases of one database, so that a dead database holds up no other.
@@ -47,19 +51,35 @@ type attempt struct {
 }
 
 func (w *sweeper) run(ctx context.Context) {
-	backoff := retry.Backoff{Min: retryFirst, Max: retryMost}
-	for {
-		next, err := w.sweep(ctx)
-		if ctx.Err() != nil {
-			return
+	// The task has no log, because report warns less often of an error whose text keeps changing. It has no Wake,
+	// because every event would then end the backoff from a database that is down.
+	task.Task{
+		Name: "end database logins", Subject: "database " + w.name,
+		Backoff: retry.Backoff{Min: retryFirst, Max: retryMost},
+	}.Run(ctx, func(ctx context.Context, healthy func()) error {
+		for {
+			next, err := w.sweep(ctx)
+			if ctx.Err() != nil {
+				return ctx.Err()
+			}
+			if unrecorded := w.report(ctx, err); unrecorded != nil {
+				return errors.Join(err, unrecorded)
+			}
+			if err != nil && w.hasStuckLogins() {
+				return task.Reported(checkName, err)
+			}
+			if err != nil {
+				return err
+			}
+			healthy()
+			retry.SleepOrWake(ctx, next, w.work)
 		}
-		if err = errors.Join(err, w.report(ctx, err)); err != nil {
-			backoff.Wait(ctx)
-			continue
-		}
-		backoff.Reset()
-		retry.SleepOrWake(ctx, next, w.work)
-	}
+	})
+}
+
+// hasStuckLogins reports whether Examine finds logins of the database that cannot be ended.
+func (w *sweeper) hasStuckLogins() bool {
+	return slices.ContainsFunc(w.cfg.State.Leases(w.name), func(l *secret.Lease) bool { return w.trouble(l) != "" })
 }
 
 // sweep ends a batch of logins, and returns when the next is due. An error is about the database as a whole.
