@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
@@ -37,28 +38,28 @@ const (
 
 // RunLeader looks after absent agents for as long as this member leads.
 func (s *Service) RunLeader(ctx context.Context) {
-	if s.cfg.ForgetAfter == 0 {
+	if s.cfg.ForgetAfter == 0 || !retry.Sleep(ctx, checkInterval) {
 		return
 	}
 	whole := false // every member answered the last check
-	for skip := 0; retry.Sleep(ctx, checkInterval); skip-- {
-		if skip > 0 {
-			continue
-		}
+	task.Task{
+		Name:    "remove absent agents",
+		Log:     s.cfg.Log,
+		Message: "cannot record which agents are connected: trying again. Until then, no absent agent is removed",
+		// An early retry forgets no agent early, because the check after an incomplete one forgets none.
+		Backoff: retry.Backoff{Min: time.Minute, Max: checkInterval},
+	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		all, err := s.checkAttendance(ctx, whole)
-		if err != nil && ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot record which agents are connected: trying again. Until then, "+
-				"no absent agent is removed",
-				"error", err)
-		}
+		next := checkInterval
 		switch {
 		case !all:
-			skip = checksPerDay / 4
+			next *= checksPerDay / 4
 		case whole:
-			skip = checksPerDay
+			next *= checksPerDay
 		}
 		whole = all
-	}
+		return next, err
+	})
 }
 
 // checkAttendance records which agents are connected, and reports whether every member answered. Only then, and with

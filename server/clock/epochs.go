@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -116,19 +117,20 @@ func (s *Service) watchResumption() {
 
 // leadSequence begins an epoch whenever one is due, until ctx ends.
 func (s *Service) leadSequence(ctx context.Context) {
-	for logged := false; s.cfg.Source.Keep != nil; {
+	if s.cfg.Source.Keep == nil {
+		return
+	}
+	task.Task{
+		Name: "raise the bundle's sequence",
+		Log:  s.cfg.Log, Message: "cannot raise the bundle's sequence after a start or a pause: trying again",
+		Backoff: retry.Backoff{Min: sequenceInterval, Max: sequenceInterval},
+	}.Every(ctx, sequenceInterval, func(ctx context.Context) error {
 		err := s.raiseSequence(ctx)
 		if errors.Is(err, errors.ErrUnsupported) {
-			return
+			return task.ErrFinished
 		}
-		if err != nil && !logged && ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot raise the bundle's sequence after a start or a pause: trying again", "error", err)
-		}
-		logged = err != nil
-		if !retry.Sleep(ctx, sequenceInterval) {
-			return
-		}
-	}
+		return err
+	})
 }
 
 // raiseSequence is a step of leadSequence.

@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )
@@ -303,25 +304,27 @@ func (s *Service) TimeInDoubt() bool { return len(s.Doubts()) > 0 }
 
 // Run watches this member's clock until ctx ends, and asks the other members when it is in doubt.
 func (s *Service) Run(ctx context.Context) error {
-	logged := ""
-	for {
-		err := s.checkpoint(ctx.Err() != nil)
-		if ctx.Err() != nil {
-			return nil // if saving failed, the time from a few minutes ago is on disk
-		}
+	var doubts string
+	var unsaved error
+	task.Task{
+		Name: "save the time for the next start",
+		Log:  s.cfg.Log, Message: "cannot save the time for the next start: trying again",
+		Backoff: retry.Backoff{Min: checkInterval, Max: checkInterval},
+	}.Every(ctx, checkInterval, func(ctx context.Context) error {
+		unsaved = s.checkpoint(unsaved != nil) // after a failure, it does not wait until the next save is due
 		s.watchResumption()
 		s.resolveDoubt(ctx)
 		s.reportJump()
-		text := strings.Join(s.Doubts(), "; ")
-		if err != nil {
-			text = err.Error()
+		// A doubt is something that this task has found out, and not a failure of it.
+		before := doubts
+		doubts = strings.Join(s.Doubts(), "; ")
+		if doubts != before && doubts != "" {
+			s.cfg.Log.Warn("this member's clock may be wrong: check NTP", "problem", doubts)
 		}
-		if text != logged && text != "" {
-			s.cfg.Log.Warn("this member's clock may be wrong: check NTP", "problem", text)
-		}
-		logged = text
-		retry.Sleep(ctx, checkInterval)
-	}
+		return unsaved
+	})
+	_ = s.checkpoint(true) // if saving fails, the time from a few minutes ago is on disk
+	return nil
 }
 
 // reportJump calls Config.Jumped after the clock was set. At the new time, signing may need a new authority.
@@ -346,11 +349,16 @@ func (s *Service) RunLeader(ctx context.Context) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	wg.Go(func() { s.leadSequence(ctx) })
-	for retry.Sleep(ctx, checkInterval) {
-		if err := s.CompareTime(ctx); err != nil && ctx.Err() == nil {
-			s.cfg.Log.Warn("this member's clock is wrong, and no other member leads: trying again", "error", err)
-		}
+	if !retry.Sleep(ctx, checkInterval) {
+		return
 	}
+	task.Task{
+		Name: "compare the members' clocks",
+		// The task fails only while this member's clock is far from the others'.
+		ReportedBy: "clock",
+		Log:        s.cfg.Log, Message: "this member's clock is wrong, and no other member leads: trying again",
+		Backoff: retry.Backoff{Min: checkInterval, Max: checkInterval},
+	}.Every(ctx, checkInterval, s.CompareTime)
 }
 
 // CompareTime is one step of RunLeader.

@@ -124,7 +124,7 @@ func (s *Service) Run(ctx context.Context) error {
 	defer wg.Wait()
 	for {
 		var idle <-chan time.Time
-		if wait := s.reconcile(&wg); wait > 0 {
+		if wait := s.reconcile(ctx, &wg); wait > 0 {
 			idle = time.After(wait)
 		}
 		select {
@@ -143,7 +143,7 @@ func (s *Service) Run(ctx context.Context) error {
 }
 
 // reconcile starts and ends views. It returns when the next one will have been idle for too long, or zero.
-func (s *Service) reconcile(wg *sync.WaitGroup) (wait time.Duration) {
+func (s *Service) reconcile(ctx context.Context, wg *sync.WaitGroup) (wait time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for name, l := range s.views {
@@ -164,10 +164,13 @@ func (s *Service) reconcile(wg *sync.WaitGroup) (wait time.Duration) {
 		if !l.running && l.kubeconfig != "" {
 			l.running = true
 			wg.Go(func() {
+				// The view's tasks end with its lease, but need Run's context to find their supervisor.
+				ctx, stop := context.WithCancel(ctx)
+				context.AfterFunc(l.ctx, stop)
 				l.loadAgents()
-				wg.Go(func() { l.followState(l.ctx) })
-				wg.Go(func() { s.followImports(l.ctx, l.view) })
-				s.cfg.Kube.Mirror(l.ctx, l.cluster, l.kubeconfig, l.view)
+				wg.Go(func() { l.followState(ctx) })
+				wg.Go(func() { s.followImports(ctx, l.view) })
+				s.cfg.Kube.Mirror(ctx, l.cluster, l.kubeconfig, l.view)
 			})
 		}
 	}

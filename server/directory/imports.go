@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/checkup"
 )
 
@@ -104,7 +105,11 @@ func (v *view) wakeImports(of func(imports.Source) bool) {
 
 // follow waits for each new catalog of a source until ctx ends.
 func (s *Service) follow(ctx context.Context, v *view, from imports.Source) {
-	backoff := retry.Backoff{Min: 250 * time.Millisecond, Max: 10 * time.Second}
+	following := task.Task{
+		Name: "follow the exports of another cluster", ReportedBy: "mesh",
+		Subject: fmt.Sprintf("imports from %s into Kubernetes cluster %s", from, v.cluster),
+		Backoff: retry.Backoff{Min: 250 * time.Millisecond, Max: 10 * time.Second},
+	}
 	var known source
 	for ctx.Err() == nil {
 		// A change of the records that name the source ends a round, wherever it waits.
@@ -117,20 +122,20 @@ func (s *Service) follow(ctx context.Context, v *view, from imports.Source) {
 			case <-round.Done():
 			}
 		}()
-		next := s.fetch(round, from, known)
-		if round.Err() == nil && next != known {
-			known = next
-			v.setSource(ctx, from, known)
-		}
-		switch {
-		case known.invalid:
-			<-round.Done()
-		case known.fault != nil:
-			backoff.Wait(round)
-		default:
-			backoff.Reset()
-			retry.SleepOrWake(round, catalogPause, nil)
-		}
+		following.Repeat(round, func(round context.Context) (time.Duration, error) {
+			next := s.fetch(round, from, known)
+			if round.Err() == nil && next != known {
+				known = next
+				v.setSource(ctx, from, known)
+			}
+			switch {
+			case known.invalid: // only a change of the records can help
+				return task.OnWake, nil
+			case known.fault != nil:
+				return 0, known.fault
+			}
+			return catalogPause, nil
+		})
 		end()
 	}
 }

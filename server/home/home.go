@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -161,35 +162,23 @@ func (s *Service) RunLeader(ctx context.Context) {
 		return
 	}
 	defer s.status.problem.Store(nil) // the next leader reports its own
-	logged := ""
-	backoff := retry.Backoff{Min: peers.RetryFirst, Max: homeRetryMost}
-	for {
+	task.Task{
+		Name: "register the members' Kubernetes cluster", ReportedBy: "kube-home",
+		Log:     s.cfg.Log.With("kube_cluster", s.cfg.Home.Cluster),
+		Message: "the leader cannot finish its tasks in its kube cluster: trying again",
+		Backoff: retry.Backoff{Min: peers.RetryFirst, Max: homeRetryMost},
+	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		err := errors.Join(s.publishBundle(ctx), s.Register(ctx))
-		if ctx.Err() != nil {
-			return
-		}
-		next := backoff.Next()
 		switch {
 		case err == nil:
 			s.status.problem.Store(nil)
-			backoff.Reset()
-			logged, next = "", homeEvery
 		case errors.Is(err, errNoRoots):
-			backoff.Reset()
-			next = peers.RetryFirst // this is brief, and Ready reports it
-		default:
-			text := err.Error()
-			s.status.problem.Store(&text)
-			if text != logged {
-				s.cfg.Log.Warn("the leader cannot finish its tasks in its kube cluster: trying again",
-					"kube_cluster", s.cfg.Home.Cluster, "error", err)
-			}
-			logged = text
+			return peers.RetryFirst, nil // this is brief, and Ready reports it
+		case ctx.Err() == nil:
+			s.status.problem.Store(new(err.Error()))
 		}
-		if !retry.Sleep(ctx, next) {
-			return
-		}
-	}
+		return homeEvery, err
+	})
 }
 
 var errNoRoots = fmt.Errorf("%w: the trust domain has no X.509 authority yet", identity.ErrUnavailable)

@@ -2,19 +2,24 @@ package insight
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -255,14 +260,17 @@ func (s *Service) toFollow() (out []followed) {
 // followLog tells of records once they are durable, which is when a reader finds them.
 func (s *Service) followLog(ctx context.Context) {
 	reads := rpc.Reads()
-	backoff := retry.Backoff{Min: time.Second, Max: time.Minute}
-	for {
+	task.Task{
+		Name: "follow the audit log for the console",
+		Log:  s.cfg.Log, Level: slog.LevelDebug, Message: "following the audit log ended",
+	}.Run(ctx, func(ctx context.Context, healthy func()) error {
 		started := false
 		err := s.cfg.Audit.Query(ctx, audit.Query{Tail: 1, Follow: true}, func(line []byte) error {
 			action, outcome := audit.KindOf(line)
 			switch {
 			case !started: // the watcher may have read before the following began
 				started = true
+				healthy()
 				s.watchers.tell(ofRefusals|ofTraffic|ofAudit, true)
 			case reads[action], strings.HasPrefix(string(action), "audit."):
 			default:
@@ -271,33 +279,39 @@ func (s *Service) followLog(ctx context.Context) {
 			}
 			return nil
 		})
-		if s.cfg.Log.Debug("following the audit log ended", "error", err); !backoff.Wait(ctx) {
-			return
+		if errors.Is(err, identity.ErrPrecondition) { // this member is configured to keep no audit files
+			return task.ErrFinished
 		}
-	}
+		return err
+	})
 }
 
 // followMember passes on another member's changes. That its stream begins or fails is news about the members.
 func (s *Service) followMember(ctx context.Context, m identity.Member) {
-	backoff := retry.Backoff{Min: 200 * time.Millisecond, Max: 5 * time.Second}
-	for failures := 0; ; {
+	failures := 0
+	task.Task{
+		Name: "follow another member for the console", Subject: "member " + m.ID,
+		Log: s.cfg.Log.With("member", m.ID), Level: slog.LevelDebug, Message: "watching a member ended",
+		Backoff: retry.Backoff{Min: 200 * time.Millisecond, Max: 5 * time.Second},
+	}.Run(ctx, func(ctx context.Context, healthy func()) error {
 		answered := false
 		err := s.watchMember(ctx, m, func(c *adminv1.Changes) {
 			// Whatever happened there between two streams is not known.
 			s.watchers.tell(kindsNamed(c.Kinds)|ofOwn.when(!answered)|
 				ofMembers.when(failures > 0), false)
 			answered, failures = true, 0
-			backoff.Reset()
+			healthy()
 		})
 		if !answered && ctx.Err() == nil {
 			// An election, and the others' opinion of the member, take some seconds. So this tells several times.
 			failures++
 			s.watchers.tell((ofMembers | ofOwn).when(failures <= 6), false)
 		}
-		if s.cfg.Log.Debug("watching a member ended", "member", m.ID, "error", err); !backoff.Wait(ctx) {
-			return
+		if api.Code(err) == codes.Unavailable {
+			return task.Reported("members", err)
 		}
-	}
+		return err
+	})
 }
 
 func (s *Service) watchMember(ctx context.Context, m identity.Member, each func(*adminv1.Changes)) error {

@@ -2,15 +2,32 @@ package membership
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"slices"
+	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
 )
 
+const registerRetry = 2 * time.Second
+
 // RegisterMembers makes the member list, from which agents learn addresses, match the consensus group. It adds the
-// first member and members whose admission was interrupted, updates addresses, and drops removed members.
+// first member and members whose admission was interrupted, updates addresses, and drops removed members. After a
+// failure it tries again until it succeeds or ctx ends.
 func (s *Service) RegisterMembers(ctx context.Context) {
+	task.Task{
+		Name: "update the member list",
+		Log:  s.cfg.Log, Message: "cannot update the member list: trying again",
+		Backoff: retry.Backoff{Min: registerRetry, Max: registerRetry},
+	}.Retry(ctx, s.registerMembers)
+}
+
+func (s *Service) registerMembers(ctx context.Context) error {
+	var errs []error
 	known := map[string]string{}
 	for _, m := range s.cfg.State.Members() {
 		known[m.ID] = m.Address
@@ -19,9 +36,8 @@ func (s *Service) RegisterMembers(ctx context.Context) {
 		if known[m.ID] == m.Address {
 			continue
 		}
-		if err := s.cfg.State.PutMember(ctx, identity.Member{ID: m.ID, Address: m.Address}); err != nil &&
-			ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot register a member: trying again", "member", m.ID, "error", err)
+		if err := s.cfg.State.PutMember(ctx, identity.Member{ID: m.ID, Address: m.Address}); err != nil {
+			errs = append(errs, fmt.Errorf("registering member %s: %w", m.ID, err))
 		}
 	}
 	// Read the group after the list, because a new member enters the group first.
@@ -30,8 +46,9 @@ func (s *Service) RegisterMembers(ctx context.Context) {
 		if len(members) == 0 || slices.ContainsFunc(members, func(m peers.MemberStatus) bool { return m.ID == id }) {
 			continue
 		}
-		if err := s.forgetMember(ctx, id); err != nil && ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot take a removed member off the list: trying again", "member", id, "error", err)
+		if err := s.forgetMember(ctx, id); err != nil {
+			errs = append(errs, fmt.Errorf("taking the removed member %s off the list: %w", id, err))
 		}
 	}
+	return errors.Join(errs...)
 }

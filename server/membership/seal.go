@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -118,32 +119,24 @@ func (s *Service) Run(ctx context.Context) error {
 	if !s.cfg.Sealing.enabled() {
 		return nil
 	}
-	var logged string
-	backoff := retry.Backoff{Min: 2 * peers.RetryFirst}
-	for {
+	// A retired key may be lost for good, so the others are asked for it less often.
+	slow := retry.Backoff{Min: 2 * peers.RetryFirst, Max: peers.IdleInterval}
+	task.Task{
+		Name: "synchronize the data keys",
+		Log:  s.cfg.Log, Message: "this member's data keys differ from the cluster's: trying again to fetch them",
+		Backoff: retry.Backoff{Min: 2 * peers.RetryFirst, Max: peers.RetryMost}, Wake: s.seal.member,
+	}.Every(ctx, task.OnWake, func(ctx context.Context) error {
 		urgent, err := s.syncTerms(ctx)
-		backoff.Max = peers.RetryMost
-		switch {
-		case err == nil: // there is nothing to do until the state changes
-			backoff.Reset()
-			logged = ""
-			select {
-			case <-ctx.Done():
-				return nil
-			case <-s.seal.member:
-				continue
-			}
-		case ctx.Err() == nil && err.Error() != logged:
-			logged = err.Error()
-			s.cfg.Log.Warn("this member's data keys differ from the cluster's: trying again to fetch them",
-				"error", err)
-		case !urgent: // a retired key may be lost for good, so ask the others less often
-			backoff.Max = peers.IdleInterval
+		if err != nil && !urgent {
+			return task.RetryAfter(slow.Next(), err)
 		}
-		if !retry.SleepOrWake(ctx, backoff.Next(), s.seal.member) {
-			return nil
+		slow.Reset()
+		if active, ok := s.activeTerm(); ok && !s.holdsTerm(&active) {
+			return task.Reported("seal", err)
 		}
-	}
+		return err
+	})
+	return nil
 }
 
 // syncTerms fetches missing keys, activates the active one, and acknowledges a pending one once it is on disk. A crash

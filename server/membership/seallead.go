@@ -9,6 +9,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -21,29 +22,18 @@ func (s *Service) LeadSeal(ctx context.Context) {
 	if !s.cfg.Sealing.enabled() {
 		return
 	}
-	var logged string
 	var orphan orphanWatch
-	backoff := retry.Backoff{Min: peers.RetryFirst, Max: peers.RetryMost}
-	for {
+	task.Task{
+		Name: "rotate the data key",
+		Log:  s.cfg.Log, Message: "a step of the data key's rotation failed: trying again",
+		Backoff: retry.Backoff{Min: peers.RetryFirst, Max: peers.RetryMost}, Wake: s.seal.leader,
+	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		again, err := s.leadSealStep(ctx, &orphan)
-		wait := peers.IdleInterval
-		if err != nil && ctx.Err() == nil {
-			if err.Error() != logged {
-				logged = err.Error()
-				s.cfg.Log.Warn("a step of the data key's rotation failed: trying again", "error", err)
-			}
-			wait = backoff.Next()
-		} else {
-			logged = ""
-			backoff.Reset()
-			if again {
-				wait = backoff.Next()
-			}
+		if again {
+			return peers.RetryFirst, err
 		}
-		if !retry.SleepOrWake(ctx, wait, s.seal.leader) {
-			return
-		}
-	}
+		return peers.IdleInterval, err
+	})
 }
 
 // orphanWatch records since when this leader has seen a pending key that no member holds.

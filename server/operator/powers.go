@@ -2,11 +2,14 @@ package operator
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -87,17 +90,28 @@ func (s *Service) beginSoon(ctx context.Context, kept identity.Entry) identity.E
 	}
 }
 
+const powersRetry = 2 * time.Second
+
 // BeginPowers starts each pending power as soon as that is safe. The leader calls it periodically. It does nothing
 // while the clock is in doubt, because a clock that is behind would date the power before the entry. Each power then
-// begins at its scheduled time.
+// begins at its scheduled time. After a failed write it tries again until it succeeds or ctx ends.
 func (s *Service) BeginPowers(ctx context.Context) {
+	task.Task{
+		Name: "activate the privileges of entries",
+		Log:  s.cfg.Log, Message: "cannot activate an entry's admin role or downstream right: trying again",
+		Backoff: retry.Backoff{Min: powersRetry, Max: powersRetry},
+	}.Retry(ctx, s.beginDuePowers)
+}
+
+func (s *Service) beginDuePowers(ctx context.Context) error {
 	if s.cfg.State.Level() < peers.LevelPowerSince || len(s.cfg.State.PendingPowers(s.cfg.Now())) == 0 {
-		return
+		return nil
 	}
 	now, err := s.cfg.Clock.TimeToAdd(ctx)
 	if err != nil {
-		return
+		return nil
 	}
+	var errs []error
 	all, err := s.cfg.Cluster.Health(ctx) // only once: asking a member that is down takes long
 	for _, e := range s.cfg.State.PendingPowers(now) {
 		if e.Expired(now) ||
@@ -109,9 +123,9 @@ func (s *Service) BeginPowers(ctx context.Context) {
 		if _, err := s.cfg.State.UpdateEntry(ctx, now, next, e.Revision); err == nil {
 			s.cfg.Log.Info("an entry's power begins: no member can give its ID to others any longer",
 				"entry", e.ID, "spiffe_id", e.SPIFFEID)
-		} else if ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot activate an entry's admin role or downstream right: trying again",
-				"entry", e.ID, "error", err)
+		} else {
+			errs = append(errs, fmt.Errorf("entry %s: %w", e.ID, err))
 		}
 	}
+	return errors.Join(errs...)
 }

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"strconv"
 	"time"
@@ -14,6 +15,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -35,9 +37,17 @@ func (s *Service) RunLeader(ctx context.Context) {
 	if !f.enabled() {
 		return
 	}
-	if err := f.Refresher.Run(ctx, s.cfg.State.Federations, s.StoreBundle); err != nil && ctx.Err() == nil {
-		s.cfg.Log.Error("federated bundles are no longer refreshed, because of an error", "error", err)
-	}
+	// A partner that cannot be read is not a failure of this task. The refresher records it for the federation check.
+	task.Task{
+		Name: "refresh the federated bundles",
+		Log:  s.cfg.Log, Level: slog.LevelError, Message: "cannot refresh the federated bundles: trying again",
+	}.Run(ctx, func(ctx context.Context, healthy func()) error {
+		return f.Refresher.Run(ctx, s.cfg.State.Federations,
+			func(ctx context.Context, partner identity.Federation, b *identity.Bundle) (string, error) {
+				healthy()
+				return s.StoreBundle(ctx, partner, b)
+			})
+	})
 }
 
 // StoreBundle writes a fetched bundle to the replicated state, whose change then notifies the agents. An unchanged or

@@ -4,12 +4,14 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"log/slog"
 	"slices"
 	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/anchor"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -34,25 +36,29 @@ func (s *Service) Run(ctx context.Context) {
 		return
 	}
 	// Files are most easily changed while the member is stopped, so a loss is looked for at once.
-	backoff := retry.Backoff{Min: peers.RetryFirst, Max: peers.RetryMost}
-	for {
-		if _, err := s.record(ctx, true); err == nil {
-			break
+	task.Task{
+		Name: "look for lost audit records",
+		// It fails at most starts, until there is a leader.
+		Log: s.cfg.Log, Level: slog.LevelDebug, Message: "cannot look for lost audit records: trying again",
+		Backoff: retry.Backoff{Min: peers.RetryFirst, Max: peers.RetryMost},
+	}.Retry(ctx, func(ctx context.Context) error {
+		_, err := s.record(ctx, true)
+		return err
+	})
+	task.Task{
+		Name: "record the head of the audit log",
+		Log:  s.cfg.Log, Message: "cannot record the head of the audit log: trying again in a minute",
+	}.Run(ctx, func(ctx context.Context, healthy func()) error {
+		for s.awaitRecords(ctx, recorded) && retry.Sleep(ctx, interval) {
+			head, err := s.record(ctx, false)
+			if err != nil {
+				return task.RetryAfter(0, err) // the next attempt begins with the interval
+			}
+			recorded = head
+			healthy()
 		}
-		if !backoff.Wait(ctx) {
-			return
-		}
-	}
-	for logged := ""; s.awaitRecords(ctx, recorded) && retry.Sleep(ctx, interval); {
-		head, err := s.record(ctx, false)
-		switch {
-		case err == nil:
-			recorded, logged = head, ""
-		case err.Error() != logged && ctx.Err() == nil:
-			logged = err.Error()
-			s.cfg.Log.Warn("cannot record the head of the audit log: trying again in a minute", "error", err)
-		}
-	}
+		return ctx.Err()
+	})
 }
 
 // awaitRecords waits until the log has gone beyond a head, and reports whether ctx lasted.

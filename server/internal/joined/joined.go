@@ -6,6 +6,7 @@ package joined
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"net/url"
@@ -16,7 +17,9 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/lapse"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )
@@ -25,6 +28,8 @@ const (
 	// interval is how often the leader looks at each cluster. An API server has no watch for its keys.
 	interval       = time.Minute
 	requestTimeout = 5 * time.Second
+	// checkName is the check that shows the findings of Assess.
+	checkName = "kube-clusters"
 )
 
 // Config is what a Service needs. All of it is required.
@@ -114,26 +119,47 @@ func (s *Service) newToken(ctx context.Context, api kube.Joined, account string)
 	return c, nil
 }
 
-// RunLeader keeps the credentials current for as long as this member leads.
+// RunLeader keeps the credentials current for as long as this member leads. s may be nil.
 func (s *Service) RunLeader(ctx context.Context) {
+	if s == nil {
+		return
+	}
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	var running sync.Map // the names of the clusters that have a task
 	for {
-		var wg sync.WaitGroup
 		for _, k := range s.cfg.State.KubeClusters() {
 			if len(k.Credential.SealedToken) == 0 {
 				continue
 			}
-			wg.Go(func() {
-				if err := s.refresh(ctx, &k); err != nil && ctx.Err() == nil {
-					s.cfg.Log.Warn("cannot renew the token or the keys of a joined kube cluster: trying again",
-						"kube_cluster", k.Name, "error", err)
-				}
-			})
+			if _, ok := running.LoadOrStore(k.Name, true); !ok {
+				wg.Go(func() {
+					defer running.Delete(k.Name)
+					s.keepCurrent(ctx, k.Name)
+				})
+			}
 		}
-		wg.Wait()
 		if !retry.Sleep(ctx, interval) {
 			return
 		}
 	}
+}
+
+// keepCurrent refreshes the credential of one cluster for as long as it has one.
+func (s *Service) keepCurrent(ctx context.Context, name string) {
+	task.Task{
+		Name: "renew the credentials for a joined Kubernetes cluster", Subject: "Kubernetes cluster " + name,
+		Log:     s.cfg.Log.With("kube_cluster", name),
+		Message: "cannot renew the token or the keys of a joined kube cluster: trying again",
+		Backoff: retry.Backoff{Min: interval, Max: interval},
+	}.Every(ctx, interval, func(ctx context.Context) error {
+		for _, k := range s.cfg.State.KubeClusters() {
+			if k.Name == name && len(k.Credential.SealedToken) > 0 {
+				return s.refresh(ctx, &k)
+			}
+		}
+		return task.ErrFinished
+	})
 }
 
 // refresh stores a new token if one is due, and the keys if they have changed. Either may fail alone. A token that is
@@ -155,8 +181,12 @@ func (s *Service) refresh(ctx context.Context, k *identity.KubeCluster) error {
 			next, changed = c, true
 		}
 	}
+	fault = task.Reported(checkName, fault) // Assess warns of a token that is overdue
 	if keys, err := api.Keys(actx); err != nil && fault == nil {
 		fault = err
+		if errors.Is(err, lapse.Err) || api.Reach(actx) != nil { // Assess finds that too, but it reads no keys
+			fault = task.Reported(checkName, err)
+		}
 	} else if err == nil && !bytes.Equal(keys, next.JWKS) {
 		next.JWKS, changed = keys, true
 	}

@@ -5,6 +5,7 @@
 package losses
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,10 +19,12 @@ import (
 	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/task"
 )
 
 const (
 	followPause = 10 * time.Minute
+	retryMost   = 10 * time.Second
 	// An agent is believed up to maxLead ahead of the clock, or maxJump ahead of the cluster.
 	maxLead = time.Hour
 	maxJump = 16 * identity.RecoveredBy
@@ -115,16 +118,21 @@ func (s *Service) Hear(agent string, hello *nodev1.Hello) {
 
 // Run settles the claims until ctx ends.
 func (s *Service) Run(ctx context.Context) {
-	for s != nil {
-		select {
-		case <-ctx.Done():
-			return
-		case <-s.wake:
+	settle := func(ctx context.Context) (time.Duration, error) {
+		err := s.settleAll(ctx)
+		if errors.Is(err, errPaused) { // the pause is deliberate, so it is no failure
+			return retryMost, nil
 		}
-		backoff := retry.Backoff{Min: 200 * time.Millisecond, Max: 10 * time.Second}
-		for err := s.settleAll(ctx); err != nil && backoff.Wait(ctx); err = s.settleAll(ctx) {
-			s.cfg.Log.Debug("cannot compare what agents have seen with the cluster: trying again", "error", err)
-		}
+		return 0, cmp.Or(err, task.ErrFinished)
+	}
+	// The signal is not the task's Wake, because agents could then end its backoff as often as they like.
+	for s != nil && retry.SleepOrWake(ctx, task.OnWake, s.wake) {
+		task.Task{
+			Name: "compare what agents have seen with the cluster",
+			Log:  s.cfg.Log, Level: slog.LevelDebug,
+			Message: "cannot compare what agents have seen with the cluster: trying again",
+			Backoff: retry.Backoff{Min: 200 * time.Millisecond, Max: retryMost},
+		}.Repeat(ctx, settle)
 	}
 }
 

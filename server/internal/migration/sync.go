@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -21,6 +21,9 @@ const (
 	// startGrace is how long the leader does not use its own SVID after a start, which is still appending our root.
 	startGrace = 5 * time.Second
 )
+
+// checkName is the check that runs Examine, which repeats the first step of a round.
+const checkName = "migration"
 
 // leader is what the leader's loop remembers. A new leader starts without it, and only waits longer.
 type leader struct {
@@ -38,18 +41,15 @@ func (s *Service) RunLeader(ctx context.Context) {
 	}
 	defer s.setTrouble(nil) // a former leader must not report an old status
 	l := &leader{Service: s}
-	for {
+	task.Task{
+		Name: "exchange keys with SPIRE",
+		Log:  s.cfg.Log, Message: "cannot exchange keys with SPIRE: its last keys stay trusted; trying again",
+		Wake: s.wake,
+	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		wait, err := l.round(ctx)
-		if ctx.Err() != nil {
-			return
-		}
-		if s.setTrouble(err) {
-			s.cfg.Log.Warn("cannot exchange keys with SPIRE: its last keys stay trusted; trying again", "error", err)
-		}
-		if !retry.SleepOrWake(ctx, wait, s.wake) {
-			return
-		}
-	}
+		s.setTrouble(err)
+		return wait, task.RetryAfter(wait, err)
+	})
 }
 
 // round polls once, and returns the delay until the next time.
@@ -63,11 +63,11 @@ func (l *leader) round(ctx context.Context) (time.Duration, error) {
 	// 1. Read SPIRE's bundle. That needs no SVID, so its rotations are followed even if it refuses ours.
 	theirs, err := l.readBundle(ctx, old)
 	if err != nil {
-		return bundlePoll, err
+		return bundlePoll, task.Reported(checkName, err)
 	}
 	m, missing, err := l.merge(old, theirs)
 	if err != nil {
-		return bundlePoll, err
+		return bundlePoll, task.Reported(checkName, err)
 	}
 	// 2. Mark our keys that SPIRE has served for long enough. Time during which it was down does not count.
 	wait := bundlePoll
@@ -169,15 +169,13 @@ func (s *Service) activeRoot() *identity.Authority {
 	return &identity.Authority{}
 }
 
-// setTrouble records the outcome of a round, and reports whether failures begin with it.
-func (s *Service) setTrouble(err error) bool {
+// setTrouble records the outcome of a round.
+func (s *Service) setTrouble(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	was := s.trouble
 	if s.trouble = ""; err != nil {
 		s.trouble = reason(err)
 	}
-	return err != nil && was == ""
 }
 
 // Troubles returns why the leader cannot exchange keys with SPIRE, if this member leads.

@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/internal/task"
 )
 
 const (
@@ -41,33 +42,33 @@ func (s *Service) RunLeader(ctx context.Context) {
 	if s.cfg.Connect == nil {
 		return
 	}
-	failing := false
-	for backoff := (retry.Backoff{Min: retryFirst, Max: retryRefused}); ; {
-		err := s.cfg.Connect(ctx, func(conn grpc.ClientConnInterface) error {
-			synced, err := s.follow(ctx, conn)
-			if synced { // the stream has ended with its SVID or its member
-				return nil
+	away := retry.Backoff{Min: retryFirst, Max: retryAway}
+	task.Task{
+		Name: "follow the upstream cluster's revocations", ReportedBy: "revocations",
+		Log: s.cfg.Log, Message: "cannot follow the upstream cluster's revocations: trying again",
+		Backoff: retry.Backoff{Min: retryFirst, Max: retryRefused},
+	}.Run(ctx, func(ctx context.Context, healthy func()) error {
+		for {
+			err := s.cfg.Connect(ctx, func(conn grpc.ClientConnInterface) error {
+				synced, err := s.follow(ctx, conn, healthy)
+				if synced { // the stream has ended with its SVID or its member
+					return nil
+				}
+				return err
+			})
+			if errors.Is(err, identity.ErrUnavailable) {
+				return task.RetryAfter(away.Next(), err)
 			}
-			return err
-		})
-		if err == nil {
-			backoff.Reset()
-		} else if !failing && ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot follow the upstream cluster's revocations: trying again", "error", err)
+			if err != nil || !retry.Sleep(ctx, retryFirst) {
+				return err
+			}
+			away.Reset()
 		}
-		failing = err != nil
-		pause := backoff.Next()
-		if errors.Is(err, identity.ErrUnavailable) {
-			pause = min(pause, retryAway)
-		}
-		if !retry.Sleep(ctx, pause) {
-			return
-		}
-	}
+	})
 }
 
-// follow serves one stream, and reports whether it has adopted a whole set.
-func (s *Service) follow(ctx context.Context, conn grpc.ClientConnInterface) (synced bool, _ error) {
+// follow serves one stream, and reports whether it has adopted a whole set. It calls adopted after each set.
+func (s *Service) follow(ctx context.Context, conn grpc.ClientConnInterface, adopted func()) (synced bool, _ error) {
 	var answering sync.WaitGroup
 	defer answering.Wait()
 	ctx, cancel := context.WithCancel(ctx)
@@ -108,6 +109,9 @@ func (s *Service) follow(ctx context.Context, conn grpc.ClientConnInterface) (sy
 			return false, fmt.Errorf("adopting its revocations: %w", err)
 		}
 		s.following.Store(synced)
+		if d != nil {
+			adopted()
+		}
 	}
 }
 
@@ -162,7 +166,11 @@ func (s *Service) spares(r *revocation.Record) revocation.Cluster {
 
 // spareAdmins keeps Upstream.Spares true to the admins, also while the upstream is away.
 func (s *Service) spareAdmins(ctx context.Context) {
-	for ctx.Err() == nil {
+	task.Task{
+		Name: "exempt the admins from the upstream's revocations",
+		Log:  s.cfg.Log, Message: "cannot exempt the admins from the upstream's revocations: trying again",
+		Backoff: retry.Backoff{Min: retryAway, Max: retryAway}, Wake: s.review,
+	}.Every(ctx, task.OnWake, func(ctx context.Context) error {
 		var outdated []revocation.Record
 		for r := range s.cfg.State.Revocations().All() {
 			if r.Upstream != nil && !r.Deleted && r.Upstream.Spares != s.spares(r) {
@@ -172,14 +180,6 @@ func (s *Service) spareAdmins(ctx context.Context) {
 				outdated = append(outdated, next)
 			}
 		}
-		if err := s.store(ctx, outdated); err != nil && ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot exempt the admins from the upstream's revocations: trying again", "error", err)
-			retry.Sleep(ctx, retryAway)
-			continue
-		}
-		select {
-		case <-s.review:
-		case <-ctx.Done():
-		}
-	}
+		return s.store(ctx, outdated)
+	})
 }
