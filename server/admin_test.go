@@ -352,8 +352,8 @@ func TestLeader(t *testing.T) {
 		return strings.Contains(w.log.String(), "trying again")
 	})
 	w.state.Log.Fail(nil)
-	servertest.Eventually(t, "the leader sweeps", func() bool {
-		return w.sweeps.Load() > 0
+	servertest.Eventually(t, "the leader sweeps and has made the authorities", func() bool {
+		return w.sweeps.Load() > 0 && len(w.state.Authorities()) == 2
 	})
 	go func() { done <- w.srv.RunLeader(ctx) }() // a second one for a moment
 	servertest.Eventually(t, "the second sweeps too", func() bool {

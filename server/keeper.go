@@ -5,13 +5,17 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 // keepAgain is the delay after a failed write.
 const keepAgain = 5 * time.Second
+
+const keepFailed = "cannot save the trusted authorities and members, so a restart would use outdated ones"
 
 // keeper saves the authorities and members for the next start; see Disk.Keep. Only run waits for the disk, so changes
 // of the state take effect meanwhile.
@@ -19,6 +23,8 @@ type keeper struct {
 	keep func() error
 	log  *slog.Logger
 	wake retry.Signal // there may be a change to save
+
+	unsaved atomic.Bool // a change has arrived since the last write began, or that write failed
 
 	mu  sync.Mutex // guards what follows
 	why error      // why the last try failed; nil: it did not
@@ -30,44 +36,41 @@ func newKeeper(keep func() error, log *slog.Logger) *keeper {
 
 // changed schedules a write.
 func (k *keeper) changed() {
+	k.unsaved.Store(true)
 	k.wake.Notify()
 }
 
 // run saves changes until ctx ends, and retries failed writes. It calls written after each success.
 func (k *keeper) run(ctx context.Context, written func()) error {
-	for {
-		var again <-chan time.Time
-		if len(k.troubles()) > 0 {
-			again = time.After(keepAgain)
-		}
-		select {
-		case <-ctx.Done():
-			if len(k.wake) > 0 { // a change arrived just before the shutdown
-				k.write()
-			}
+	task.Task{
+		Name: "save the trusted authorities and members", ReportedBy: "issuing",
+		Log: k.log, Level: slog.LevelError, Message: keepFailed + ": trying again",
+		Backoff: retry.Backoff{Min: keepAgain, Max: keepAgain}, Wake: k.wake,
+	}.Every(ctx, task.OnWake, func(context.Context) error {
+		if !k.unsaved.Swap(false) {
 			return nil
-		case <-k.wake:
-		case <-again:
 		}
-		if k.write() {
-			written()
+		if err := k.write(); err != nil {
+			k.unsaved.Store(true)
+			return err
+		}
+		written()
+		return nil
+	})
+	if k.unsaved.Load() { // a change may have arrived just before the shutdown
+		if err := k.write(); err != nil {
+			k.log.Error(keepFailed, "error", err)
 		}
 	}
+	return nil
 }
 
-func (k *keeper) write() bool {
+func (k *keeper) write() error {
 	err := k.keep()
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	switch {
-	case err != nil && k.why == nil:
-		k.log.Error("cannot save the trusted authorities and members, so a restart would use outdated ones: "+
-			"trying again", "error", err)
-	case err == nil && k.why != nil:
-		k.log.Info("it is kept for the next start again whom to trust")
-	}
 	k.why = err
-	return err == nil
+	return err
 }
 
 // troubles describes a failing write, for Degraded.

@@ -6,80 +6,99 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/peers"
 )
 
-const maintainInterval = 2 * time.Second
+const (
+	maintainInterval = 2 * time.Second
+	// memberKeysInterval is longer, because asking a member that is down takes long.
+	memberKeysInterval = 5 * maintainInterval
+)
 
-// RunLeader runs the leader's loops until ctx ends. Call it while this member leads. A brief overlap of two leaders
+// RunLeader runs the leader's tasks until ctx ends. Call it while this member leads. A brief overlap of two leaders
 // does no harm.
 func (s *Server) RunLeader(ctx context.Context) error {
 	var wg sync.WaitGroup
-	defer wg.Wait()
-	wg.Go(func() { s.maintain(ctx) })
-	wg.Go(func() { s.membership.LeadSeal(ctx) })
-	wg.Go(func() { s.partners.RunLeader(ctx) })
-	wg.Go(func() { s.migration.RunLeader(ctx) })
-	wg.Go(func() { s.sites.RunLeader(ctx) })
-	wg.Go(func() { s.home.RunLeader(ctx) })
-	if s.joined != nil {
-		wg.Go(func() { s.joined.RunLeader(ctx) })
+	for _, run := range []func(context.Context){
+		s.makeAuthorities,
+		s.raiseLevel,
+		s.recordMemberKeys,
+		s.cleanRegistrations,
+		s.removeExpired,
+		periodically(s.membership.RegisterMembers),
+		periodically(s.authority.EndKeysBelow),
+		periodically(s.operator.BeginPowers),
+		s.membership.LeadSeal,
+		s.authority.LeadRotations,
+		func(ctx context.Context) { _ = s.authority.RunUpstream(ctx) }, // it has no errors of its own
+		s.partners.RunLeader,
+		s.migration.RunLeader,
+		s.sites.RunLeader,
+		s.home.RunLeader,
+		s.joined.RunLeader,
+		s.census.RunLeader,
+		s.clock.RunLeader,
+		s.databases.RunLeader,
+	} {
+		wg.Go(func() { run(ctx) })
 	}
-	wg.Go(func() { _ = s.authority.RunUpstream(ctx) }) // it has no errors of its own
-	wg.Go(func() { s.authority.LeadRotations(ctx) })
-	wg.Go(func() { s.census.RunLeader(ctx) })
-	wg.Go(func() { s.clock.RunLeader(ctx) })
-	wg.Go(func() { s.databases.RunLeader(ctx) })
-	backoff := retry.Backoff{Min: peers.RetryFirst, Max: peers.RetryMost}
-	for {
-		err := s.authority.EnsureAuthorities(ctx)
-		if err == nil {
-			break
-		}
-		if ctx.Err() != nil {
-			return nil
-		}
-		s.cfg.Log.Warn("cannot make the trust domain's authorities: trying again", "error", err)
-		if !backoff.Wait(ctx) {
-			return nil
-		}
-	}
-	for logged := ""; ; {
-		err := s.clock.Sweep(ctx)
-		switch {
-		case err == nil:
-			logged = ""
-		case err.Error() != logged && ctx.Err() == nil:
-			logged = err.Error()
-			s.cfg.Log.Warn("cannot remove expired records: trying again", "error", err)
-		}
-		if !retry.Sleep(ctx, peers.IdleInterval) {
-			return nil
+	wg.Wait()
+	return nil
+}
+
+// periodically repeats a step that returns no error, because it retries its own failures as a task.
+func periodically(step func(context.Context)) func(context.Context) {
+	return func(ctx context.Context) {
+		step(ctx)
+		for retry.Sleep(ctx, maintainInterval) {
+			step(ctx)
 		}
 	}
 }
 
-// maintain runs the leader's short periodic tasks.
-func (s *Server) maintain(ctx context.Context) {
+func (s *Server) makeAuthorities(ctx context.Context) {
+	task.Task{
+		Name: "create the first authorities",
+		// The task fails only while an active authority is missing.
+		ReportedBy: "authorities",
+		Log:        s.cfg.Log, Message: "cannot make the trust domain's authorities: trying again",
+		Backoff: retry.Backoff{Min: peers.RetryFirst, Max: peers.RetryMost},
+	}.Retry(ctx, s.authority.EnsureAuthorities)
+}
+
+func (s *Server) raiseLevel(ctx context.Context) {
+	task.Task{
+		Name: "raise the feature level",
+		Log:  s.cfg.Log, Message: "cannot raise the cluster's level: trying again",
+		Backoff: retry.Backoff{Min: maintainInterval, Max: maintainInterval},
+	}.Every(ctx, maintainInterval, s.membership.RaiseLevel)
+}
+
+func (s *Server) recordMemberKeys(ctx context.Context) {
+	task.Task{
+		Name: "record the members' persistent keys",
+		Log:  s.cfg.Log, Message: "cannot record the members' lasting keys: trying again",
+		Backoff: retry.Backoff{Min: memberKeysInterval, Max: memberKeysInterval},
+		// A new cluster gets its first member and its level from other tasks, and should not wait for the interval.
+		Wake: s.membersOrLevel,
+	}.Every(ctx, memberKeysInterval, s.membership.RecordMemberKeys)
+}
+
+func (s *Server) cleanRegistrations(ctx context.Context) {
 	cleaner := providers.Cleaner{RPC: s.rpc, Providers: s.cfg.Providers.Store, State: s.cfg.State}
-	for n := 0; ; n++ {
-		s.membership.RegisterMembers(ctx)
-		s.authority.EndKeysBelow(ctx)
-		s.operator.BeginPowers(ctx)
-		if err := s.membership.RaiseLevel(ctx); err != nil && ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot raise the cluster's level: trying again", "error", err)
-		}
-		if err := cleaner.Clean(ctx); err != nil && ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot remove a private key from a stored registration: trying again", "error", err)
-		}
-		if n%5 == 0 { // asking a member that is down takes long
-			if err := s.membership.RecordMemberKeys(ctx); err != nil && ctx.Err() == nil {
-				s.cfg.Log.Warn("cannot record the members' lasting keys: trying again", "error", err)
-			}
-		}
-		if !retry.Sleep(ctx, maintainInterval) {
-			return
-		}
-	}
+	task.Task{
+		Name: "remove private keys from registrations",
+		Log:  s.cfg.Log, Message: "cannot remove a private key from a stored registration: trying again",
+		Backoff: retry.Backoff{Min: maintainInterval, Max: maintainInterval},
+	}.Every(ctx, maintainInterval, cleaner.Clean)
+}
+
+func (s *Server) removeExpired(ctx context.Context) {
+	task.Task{
+		Name: "remove expired records",
+		Log:  s.cfg.Log, Message: "cannot remove expired records: trying again",
+		Backoff: retry.Backoff{Min: peers.IdleInterval, Max: peers.IdleInterval},
+	}.Every(ctx, peers.IdleInterval, s.clock.Sweep)
 }

@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/mesh/imports"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/admission"
 	"countersign.io/countersign/server/authority"
@@ -107,6 +108,8 @@ type Server struct {
 	revived  atomic.Pointer[error] // see checkCompromised
 	caughtUp atomic.Bool           // see Ready
 	started  chan struct{}         // see readyAfterStart
+
+	membersOrLevel retry.Signal // the member list or the feature level has changed
 }
 
 // New checks the configuration and starts nothing.
@@ -122,6 +125,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	s := &Server{cfg: cfg, keeper: newKeeper(cfg.Keep, cfg.Log), health: health.NewServer()}
 	s.started = make(chan struct{})
+	s.membersOrLevel = retry.NewSignal()
 	s.whole = resolveState(cfg.State)
 	if err := s.makeServices(); err != nil {
 		return nil, fmt.Errorf("making the server: %w", err)
@@ -139,21 +143,12 @@ func (s *Server) Run(ctx context.Context) error {
 	s.checkCompromised()
 	outer := ctx // ends first, so a listener that the owner closes at shutdown is not an error
 	g, ctx := errgroup.WithContext(ctx)
+	// If one of these parts ends, the member stops.
 	g.Go(func() error { return ended(outer, s.cfg.State.Watch(ctx, s.applyChanges)) })
 	g.Go(func() error {
 		return ended(outer, s.cfg.Pods.Run(ctx, kube.Events{Gone: s.podGone, Changed: s.podChanged}))
 	})
-	g.Go(func() error { return s.directory.Run(ctx) })
-	g.Go(func() error { return s.insight.Run(ctx) })
-	g.Go(func() error { s.losses.Run(ctx); return nil })
-	g.Go(func() error { s.anchors.Run(ctx); return nil })
 	g.Go(func() error { return ended(outer, s.cfg.CA.Run(ctx)) })
-	g.Go(func() error { return s.watchReady(ctx) })
-	g.Go(func() error { endStart(ctx, s.Ready, s.started); return nil })
-	g.Go(func() error { return s.clock.Run(ctx) })
-	// the new file may no longer need an old data key
-	g.Go(func() error { return s.keeper.run(ctx, s.membership.WakeSeal) })
-	g.Go(func() error { return s.membership.Run(ctx) })
 	for _, x := range []struct {
 		srv rpc.GRPC
 		on  net.Listener
@@ -166,6 +161,17 @@ func (s *Server) Run(ctx context.Context) error {
 		}
 		g.Go(func() error { return ended(outer, x.srv.Serve(x.on)) })
 	}
+	// These parts retry their own failures as tasks, or cannot fail.
+	g.Go(func() error { return s.directory.Run(ctx) })
+	g.Go(func() error { return s.insight.Run(ctx) })
+	g.Go(func() error { return s.clock.Run(ctx) })
+	g.Go(func() error { return s.membership.Run(ctx) })
+	g.Go(func() error { return s.watchReady(ctx) })
+	// the new file may no longer need an old data key
+	g.Go(func() error { return s.keeper.run(ctx, s.membership.WakeSeal) })
+	g.Go(func() error { s.losses.Run(ctx); return nil })
+	g.Go(func() error { s.anchors.Run(ctx); return nil })
+	g.Go(func() error { endStart(ctx, s.Ready, s.started); return nil })
 	g.Go(func() error {
 		<-ctx.Done()
 		s.stop()
@@ -222,6 +228,9 @@ func (s *Server) applyChanges(changes []identity.Change) {
 		}
 		if c.Revocation != "" || c.Reset {
 			s.keeper.changed()
+		}
+		if c.Members || c.Level || c.Reset {
+			s.membersOrLevel.Notify()
 		}
 	}
 	if bundle || rotation {
