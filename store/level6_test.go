@@ -1,0 +1,46 @@
+package store
+
+import (
+	"testing"
+
+	"countersign.io/countersign/internal/epoch"
+)
+
+// TestLevel6Stays replays testdata/level6, which has commands of all six levels as release 0.5.0 applied them. If it
+// fails, members of two releases would build different states from one log. Make the change depend on a new level, and
+// leave the sample as it is.
+func TestLevel6Stays(t *testing.T) { sameAsBefore(t, "level6", 6) }
+
+// A member of 0.5.0 stops at a command or a kind of record that it does not know, and a replay cannot notice one that
+// was added. The sample has every command of that release.
+func TestLevel6GainsNothing(t *testing.T) {
+	released := map[string]bool{}
+	log, _ := writtenLog(t, "level6")
+	for _, e := range log {
+		released[must[command](t)(decodeCommand(e.Data)).Type] = true
+	}
+	for name, h := range handlers {
+		if h.level <= 6 && !released[name] {
+			t.Errorf("the new command %s has level %d, want level 7 or higher", name, h.level)
+		}
+	}
+	for _, tb := range tables {
+		if info := tb.info(); info.level <= 6 && info.kind > kindStranded {
+			t.Errorf("the new table %s has level %d, want level 7 or higher", info.bucket, info.level)
+		}
+	}
+}
+
+// The sample is too short to reach these limits, but all members must apply the same ones.
+func TestLevel6LimitsStay(t *testing.T) {
+	for name, limit := range map[string]struct{ got, want int }{
+		"maxTombstones":    {maxTombstones, 1152},
+		"keptTombstones":   {keptTombstones, 1024},
+		"maxRenewedTokens": {maxRenewedTokens, 2000},
+		"epoch.Max":        {epoch.Max, 256},
+	} {
+		if limit.got != limit.want {
+			t.Errorf("%s = %d, want %d as in 0.5.0: another limit needs a new level", name, limit.got, limit.want)
+		}
+	}
+}
