@@ -236,6 +236,10 @@ func TestGapHasAName(t *testing.T) {
 
 // TestMark covers a mark from another release, one from a lost log, and one that cannot be saved.
 func TestMark(t *testing.T) {
+	sample, err := os.ReadFile("testdata/sent.json")
+	if err != nil {
+		t.Fatal(err)
+	}
 	dir := privateDir(t)
 	for _, tc := range []struct {
 		raw    string
@@ -243,7 +247,7 @@ func TestMark(t *testing.T) {
 		want   uint64
 		fails  bool
 	}{
-		{"", 7, 7, false}, {`{"version":1,"seq":5}`, 7, 5, false}, {`{"version":1,"seq":9}`, 7, 7, false},
+		{"", 7, 7, false}, {string(sample), 7, 5, false}, {`{"version":1,"seq":9}`, 7, 7, false},
 		{`{"version":2,"seq":5}`, 7, 0, true}, {"{", 7, 0, true},
 	} {
 		path := markPath(dir, "x")

@@ -1,16 +1,21 @@
 package secretcopy
 
 import (
+	"os"
 	"testing"
 	"time"
 )
 
 // Receipts are stored in volumes and in the status of SecretSyncs.
 func TestStoredReceipt(t *testing.T) {
+	sample, err := os.ReadFile("testdata/receipt")
+	if err != nil {
+		t.Fatal(err)
+	}
 	for text, want := range map[string]Receipt{
-		"v1 ABC 7 9 0":    {ID: "ABC", Sequence: 7, Revision: 9},
-		"v1 ABC 7 9 1500": {ID: "ABC", Sequence: 7, Revision: 9, ExpiresAt: time.UnixMilli(1500)},
-		"v2 ABC 7 9 0":    {}, "v1 ABC 7 9": {}, "v1 ABC 7 9 0 more": {}, "v1 ABC -7 9 0": {}, "": {},
+		"v1 ABC 7 9 0": {ID: "ABC", Sequence: 7, Revision: 9},
+		string(sample): {ID: "ABC", Sequence: 7, Revision: 9, ExpiresAt: time.UnixMilli(1500)},
+		"v2 ABC 7 9 0": {}, "v1 ABC 7 9": {}, "v1 ABC 7 9 0 more": {}, "v1 ABC -7 9 0": {}, "": {},
 	} {
 		if got := ParseReceipt(text); got != want {
 			t.Errorf("ParseReceipt(%q) = %v, want %v", text, got, want)
