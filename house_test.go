@@ -21,8 +21,8 @@ const module = "countersign.io/countersign"
 
 // house says for each package what of ours it may import. A package's subfolders live under the same rule and may
 // import each other. Every package may import internal/keys/fips, internal/telemetry/redact, internal/retry,
-// internal/revocation, internal/epoch, internal/idle, internal/task, internal/parse/textfile and
-// internal/telemetry/trace.
+// internal/revocation, internal/epoch, internal/idle, internal/task, internal/parse/textfile,
+// internal/telemetry/trace and internal/featurelevel.
 var house = map[string][]string{
 	"identity":                    {},
 	"internal/durable":            {},
@@ -59,6 +59,7 @@ var house = map[string][]string{
 	"internal/idle":               {},
 	"internal/patience":           {},
 	"internal/lapse":              {},
+	"internal/featurelevel":       {},
 	"internal/fence":              {"internal/durable"},
 	"internal/parse/textfile":     {},
 	"internal/telemetry/trace":    {},
@@ -429,7 +430,8 @@ func TestHouseImportsGoDown(t *testing.T) {
 			listed := slices.Contains(house[own], to) || slices.Contains(house[own], "*")
 			common := slices.Contains([]string{
 				"internal/keys/fips", "internal/telemetry/redact", "internal/retry", "internal/revocation",
-				"internal/epoch", "internal/parse/textfile", "internal/telemetry/trace", "internal/idle", "internal/task",
+				"internal/epoch", "internal/parse/textfile", "internal/telemetry/trace", "internal/idle",
+				"internal/task", "internal/featurelevel",
 			}, to)
 			if !ok || to != own && !common && !listed && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])
