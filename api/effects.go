@@ -1,5 +1,7 @@
 package api
 
+import "countersign.io/countersign/internal/featurelevel"
+
 // With EffectsKey in its metadata, a call that changes an entry, intention, secret policy or agent asks who gains and
 // who loses. The member answers with an adminv1.PreviewResponse in the trailer EffectsTrailer.
 const (
@@ -12,5 +14,5 @@ const (
 	// the change, so send it only once the cluster has reached EffectsLevel.
 	EffectsStrict = "strict"
 	// EffectsLevel is the cluster's level from which every member knows EffectsKey.
-	EffectsLevel = 4
+	EffectsLevel = featurelevel.Effects
 )

@@ -9,14 +9,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 )
-
-// entryFieldsLevel is the cluster's level from which every member knows an entry's keep_default, common_name,
-// ip_addresses and allow_chosen_names.
-const entryFieldsLevel = 3
-
-// jwtFieldsLevel is the same for jwt_claims and jwt_unique.
-const jwtFieldsLevel = 4
 
 // Levels caches which features all members support. That is safe because a cluster's level only goes up.
 type Levels struct{ known atomic.Uint32 }
@@ -24,10 +18,10 @@ type Levels struct{ known atomic.Uint32 }
 // CheckEntry refuses an entry while a member may run a release that does not know one of its fields. That member would
 // silently ignore the field: pods would lose the very ID that they should keep, or get SVIDs without their names.
 func (l *Levels) CheckEntry(ctx context.Context, c adminv1.AdminClient, e *adminv1.Entry) error {
-	what, need := "", uint32(entryFieldsLevel)
+	what, need := "", uint32(featurelevel.EntryFields)
 	switch {
 	case len(e.JwtClaims) > 0 || e.JwtUnique:
-		what, need = "an entry with JWT claims or unique JWTs", jwtFieldsLevel
+		what, need = "an entry with JWT claims or unique JWTs", featurelevel.JWTOptions
 	case e.KeepDefault != "":
 		what = "an entry that keeps the default ID"
 	case e.CommonName != "" || len(e.IpAddresses) > 0 || e.AllowChosenNames:

@@ -11,17 +11,15 @@ import (
 
 	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/store"
 )
 
 const (
 	// kmsTimeout bounds a request to a KMS or HSM.
-	kmsTimeout = 30 * time.Second
-	// levelExactKey is the first level at which a record's key URI may differ from ca.key. The first release requires
-	// the same text.
-	levelExactKey = 3
-	pinInterval   = 10 * time.Second
+	kmsTimeout  = 30 * time.Second
+	pinInterval = 10 * time.Second
 )
 
 // x509Key returns a function that opens or creates ca.key and returns its exact URI. It returns nil without ca.key.
@@ -41,7 +39,7 @@ func (m *member) x509Key() func(context.Context) (crypto.Signer, string, error) 
 		if err != nil {
 			return nil, "", fmt.Errorf("opening ca.key: %w", err)
 		}
-		if m.store.Level() < levelExactKey {
+		if m.store.Level() < featurelevel.ExactKeyURI {
 			return watchedSigner{key.Signer, &m.keyCalls}, uri, nil // pinKeys follows
 		}
 		return watchedSigner{key.Signer, &m.keyCalls}, key.URI, nil
@@ -152,7 +150,7 @@ func (m *member) pinKeys(ctx context.Context, w *store.Writer) {
 }
 
 func (m *member) pinKeysOnce(ctx context.Context, w *store.Writer) (left bool, err error) {
-	if m.store.Level() < levelExactKey {
+	if m.store.Level() < featurelevel.ExactKeyURI {
 		return m.c.CA.Key != "", nil
 	}
 	var errs []error

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/idle"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/peers"
@@ -125,12 +126,12 @@ func (m *member) afterRebuild(ctx context.Context) error {
 		}
 		sequence = max(sequence, readReport(dir).CopySequence)
 	}
-	if err := m.loadSavedCopies(); err != nil || m.store.Level() < levelRecover {
+	if err := m.loadSavedCopies(); err != nil || m.store.Level() < featurelevel.RaiseSequence {
 		return err
 	}
 	// 3. Agents and proxies that followed this member refuse lower revisions, unless the sequence shows a new history.
 	w := m.store.Writer(m.node)
-	if m.store.Level() < epoch.Level {
+	if m.store.Level() < featurelevel.Epochs {
 		return m.beginHistory(ctx, w, sequence)
 	}
 	return w.BeginEpoch(ctx, epoch.Break{Cause: epoch.Rebuild, At: m.hooks.now(), Sequence: sequence})

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/store"
@@ -23,6 +23,6 @@ func (m *member) beginHistory(ctx context.Context, w *store.Writer, after uint64
 
 // justRestored reports whether agents may hold revocations that no member knows, so that every SVID needs a mark.
 func (m *member) justRestored(now time.Time) bool {
-	return m.store.Level() < epoch.Level &&
+	return m.store.Level() < featurelevel.Epochs &&
 		now.Before(revocation.MissedUntil(datadir.RestoredAt(m.store.Revision()), m.c.MaxStaleness))
 }

@@ -4,13 +4,10 @@ import (
 	"context"
 	"time"
 
-	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/store"
 )
-
-// levelRecover is the level from which on the sequence can be raised; a cluster of one gets there by itself.
-const levelRecover = 3
 
 // afterRecovery is called while this member leads.
 func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
@@ -19,7 +16,7 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 	}
 	for {
 		b := m.store.Bundle()
-		if m.store.Level() >= levelRecover && b.Sequence > 0 && !m.store.Behind() {
+		if m.store.Level() >= featurelevel.RaiseSequence && b.Sequence > 0 && !m.store.Behind() {
 			err := m.beginRecoveredEpoch(ctx, w, b.Sequence)
 			if err == nil {
 				err = m.data.FinishRecovery()
@@ -41,7 +38,7 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 
 // beginRecoveredEpoch returns once that epoch has begun, which the first write of any kind brings about.
 func (m *member) beginRecoveredEpoch(ctx context.Context, w *store.Writer, after uint64) error {
-	if m.store.Level() < epoch.Level {
+	if m.store.Level() < featurelevel.Epochs {
 		return m.beginHistory(ctx, w, after)
 	}
 	return m.beforeWrite(ctx)

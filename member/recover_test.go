@@ -11,6 +11,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/revocation"
 )
 
@@ -19,7 +20,7 @@ func TestRecoveredMarker(t *testing.T) {
 	t.Parallel()
 	c := testConfig(t)
 	first, _, stop := startMember(t, c)
-	until(t, "the cluster has revocations", func() bool { return first.store.Level() >= revocation.Level })
+	until(t, "the cluster has revocations", func() bool { return first.store.Level() >= featurelevel.Revocations })
 	stop()
 	marker := filepath.Join(c.DataDir, "recovered")
 	if err := os.WriteFile(marker, nil, 0o600); err != nil {
@@ -45,7 +46,7 @@ func TestSequenceAfterASnapshot(t *testing.T) {
 	t.Parallel()
 	c := testConfig(t)
 	first, _, stop := startMember(t, c)
-	until(t, "the cluster has its level", func() bool { return first.store.Level() >= revocation.Level })
+	until(t, "the cluster has its level", func() bool { return first.store.Level() >= featurelevel.Revocations })
 	stop()
 	snapshot := filepath.Join(t.TempDir(), "snapshot")
 	if err := os.Rename(c.DataDir, snapshot); err != nil {

@@ -8,6 +8,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
 )
@@ -77,7 +78,7 @@ var errPeopleByName = errors.New("until the upgrade is finished, other members k
 
 func (m *member) putBackRevocations(ctx context.Context) error {
 	writer, n := m.store.Writer(m.node), 0
-	storesPeople := m.store.Level() >= revocation.LevelPeople
+	storesPeople := m.store.Level() >= featurelevel.RevokedPeople
 	var unfinished error
 	for r := range m.store.Revocations().Unexpired(m.hooks.now()).All() {
 		if len(r.People) > 0 && !storesPeople {

@@ -19,7 +19,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -148,7 +148,7 @@ func TestBanFromBefore(t *testing.T) {
 		}
 	}
 	ban()
-	for _, level := range []uint32{2, peers.LevelLastingKeys} {
+	for _, level := range []uint32{2, featurelevel.LastingKeys} {
 		w.state.ForceLevel(level)
 		if err := renew(); err != nil {
 			t.Errorf("at level %d the other agent of the node is shut out: %v", level, err)

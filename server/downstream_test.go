@@ -25,8 +25,8 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/authority"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
@@ -222,7 +222,7 @@ func TestSVIDsFromBeforeGetNoAuthorityAtLevel4(t *testing.T) {
 	}
 }
 
-// Below peers.LevelPowerSince, no change of an entry gives power to earlier SVIDs.
+// Below featurelevel.PowerSince, no change of an entry gives power to earlier SVIDs.
 func TestNoPowerByAChangeWhileUpgrading(t *testing.T) {
 	w := newUpperCluster(t, atLevel(2))
 	ctx, admin := servertest.Context(t), w.admin(t)
@@ -246,7 +246,7 @@ func TestNoPowerByAChangeWhileUpgrading(t *testing.T) {
 	if _, err := admin.UpdateEntry(ctx, below); err != nil {
 		t.Error(err)
 	}
-	w.state.ForceLevel(peers.LevelPowerSince)
+	w.state.ForceLevel(featurelevel.PowerSince)
 	for _, e := range []*adminv1.Entry{ending, plain} {
 		if _, err := admin.UpdateEntry(ctx, e); err != nil {
 			t.Error(err)

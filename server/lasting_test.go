@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -222,9 +222,9 @@ func TestRenewRecordsLastingKey(t *testing.T) {
 		return svid
 	}
 	if got := renew(public); got.KeyOnRecord || got.KeyRefused != "" {
-		t.Errorf("below level %d: %v", peers.LevelLastingKeys, got)
+		t.Errorf("below level %d: %v", featurelevel.LastingKeys, got)
 	}
-	if err := w.state.SetLevel(servertest.Context(t), peers.LevelLastingKeys); err != nil {
+	if err := w.state.SetLevel(servertest.Context(t), featurelevel.LastingKeys); err != nil {
 		t.Fatal(err)
 	}
 	w.state.Log.Fail(fmt.Errorf("%w: no leader", identity.ErrUnavailable))
@@ -236,7 +236,7 @@ func TestRenewRecordsLastingKey(t *testing.T) {
 		t.Errorf("an older agent: %v", got)
 	}
 	if got := renew(public); !got.KeyOnRecord {
-		t.Errorf("at level %d: %v", peers.LevelLastingKeys, got)
+		t.Errorf("at level %d: %v", featurelevel.LastingKeys, got)
 	}
 	revision := w.state.Revision()
 	if got := renew(public); !got.KeyOnRecord || w.state.Revision() != revision {

@@ -13,7 +13,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 )
@@ -26,7 +26,7 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	say := func() []peers.MemberHealth {
 		return threeSay(func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Reachable = !away.Load() })
 	}
-	w := newWorld(t, atLevel(authn.LevelDigests-1), func(c *Config) {
+	w := newWorld(t, atLevel(featurelevel.Digests-1), func(c *Config) {
 		alone := c.Cluster.Members
 		c.Cluster.Members = func() (out []peers.MemberStatus) {
 			if !started.Load() {
@@ -147,7 +147,7 @@ func TestPowerWaitsForMembersThatLag(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	w := newWorld(t, atLevel(authn.LevelDigests-1), func(c *Config) {
+	w := newWorld(t, atLevel(featurelevel.Digests-1), func(c *Config) {
 		alone := c.Cluster.Members
 		c.Cluster.Members = func() []peers.MemberStatus {
 			if !started.Load() {

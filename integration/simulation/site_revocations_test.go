@@ -10,6 +10,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/revocation"
 )
 
@@ -23,7 +24,7 @@ const (
 // revokeAtHomeAndSite revokes an ID that both clusters issue: at the site and at home, at home alone, and at home and
 // the site. Home restarts first, which puts its marks far above the site's.
 func (w *world) revokeAtHomeAndSite() (undo func()) {
-	if w.level < revocation.LevelStamps {
+	if w.level < featurelevel.Stamps {
 		return nil
 	}
 	defer w.occupyAdmin()()

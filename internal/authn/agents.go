@@ -12,6 +12,7 @@ import (
 	attestor "countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/featurelevel"
 )
 
 // node keeps a banned machine from staying an admin until its SVID expires, and so from lifting its own ban.
@@ -112,7 +113,7 @@ func AgentDigests(a *identity.Agent) []byte {
 
 // recordedSince returns since when an agent of generation zero has been on record without a break.
 func (c *Checker) recordedSince(a *identity.Agent) time.Time {
-	if c.cfg.State.Level() < 2 { // level 2 records FirstAt
+	if c.cfg.State.Level() < featurelevel.AgentFirstAt {
 		return time.Time{}
 	}
 	if !a.FirstAt.IsZero() {

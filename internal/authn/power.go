@@ -9,6 +9,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/featurelevel"
 )
 
 // Power is an admin role, or the right to be a downstream CA. An entry gives it only to the SVIDs that carry the
@@ -111,12 +112,9 @@ func ExplainPending(e *identity.Entry) string {
 		"if it is gone for good, run countersign cluster remove NAME"
 }
 
-// LevelDigests is the cluster's level from which records have generations, and SVIDs that give power have digests.
-const LevelDigests = 5
-
 // Digests returns those that a workload's SVID must be issued with: none, unless it gives power.
 func (c *Checker) Digests(id spiffeid.ID, w origin.Workload) []byte {
-	if !w.Entry.Powerful() && c.cfg.AdminRoles[id] == "" || c.cfg.State.Level() < LevelDigests {
+	if !w.Entry.Powerful() && c.cfg.AdminRoles[id] == "" || c.cfg.State.Level() < featurelevel.Digests {
 		return nil
 	}
 	return w.Digests()
@@ -127,7 +125,7 @@ const maxMinted = 16
 
 // MintedDigests returns those of an SVID that an admin with the role security mints: the power of the ID's entries.
 func (c *Checker) MintedDigests(id string) []byte {
-	if c.cfg.State.Level() < LevelDigests {
+	if c.cfg.State.Level() < featurelevel.Digests {
 		return nil
 	}
 	admins := slices.Clone(c.cfg.State.AdminEntries(id))

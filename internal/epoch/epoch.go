@@ -15,12 +15,8 @@ import (
 	"countersign.io/countersign/internal/revocation"
 )
 
-const (
-	// Level is the cluster's level from which on there are epochs.
-	Level = 6
-	// Max is how many of the latest epochs the state keeps.
-	Max = 256
-)
+// Max is how many of the latest epochs the state keeps.
+const Max = 256
 
 // Position is a point in a history. A member must read the revision before the sequence: with a revision of a later
 // epoch, a position would look lost.
@@ -43,7 +39,7 @@ type Cause string
 
 // The causes.
 const (
-	First    Cause = "first" // the cluster has reached Level; this is no break, so the sequence stays
+	First    Cause = "first" // the cluster has reached featurelevel.Epochs; this is no break, so the sequence stays
 	Restart  Cause = "restart"
 	Pause    Cause = "pause"
 	Recovery Cause = "recovery"
@@ -99,7 +95,7 @@ func (b Break) Raise(sequence uint64, mark revocation.Mark) (uint64, revocation.
 type History struct {
 	Epochs []Epoch // the oldest first; nobody may change them
 	Now    Position
-	Mark   revocation.Mark // the present one; zero below Level
+	Mark   revocation.Mark // the present one; zero below featurelevel.Epochs
 }
 
 // Fate says what has become of a position.

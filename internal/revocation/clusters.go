@@ -92,5 +92,5 @@ func (r *Record) sharesTags(v *SVID) bool {
 	return r.Cluster == 0 || v.Stamp.Cluster == 0 || r.Cluster == v.Stamp.Cluster
 }
 
-// NamesCluster reports whether the record has one of the fields that need LevelStamps.
+// NamesCluster reports whether the record has one of the fields that need featurelevel.Stamps.
 func (r *Record) NamesCluster() bool { return r.Cluster != 0 || !r.At.IsZero() || r.Upstream != nil }

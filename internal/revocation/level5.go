@@ -7,6 +7,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 )
 
 // This file serves clusters below level 6, which have no epochs. Their marks are log indexes until a floor is stored.
@@ -21,7 +22,7 @@ type History interface {
 // returns the new sequence, which is at least the given one. The sequence rises last, because after that no agent
 // reports a rollback again.
 func BeginHistory(ctx context.Context, h History, level uint32, now time.Time, sequence uint64) (uint64, error) {
-	if level >= Level {
+	if level >= featurelevel.Revocations {
 		if _, err := h.Revoke(ctx, NewFloor(now)); err != nil {
 			return 0, err
 		}

@@ -8,9 +8,6 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Level is the cluster's level from which on there are revocations.
-const Level = 5
-
 // MaxMark leaves room to count on within the 63 bits that verifiers read.
 const MaxMark Mark = 1 << 62
 

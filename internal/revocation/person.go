@@ -7,9 +7,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 )
 
-// LevelPeople is the cluster's level from which on a record may have People.
-const LevelPeople = 6
-
 // PersonOf returns the part of a session's ID that no new name changes: PROVIDER/HASH, where the hash is that of the
 // subject. It is empty for any other ID.
 func PersonOf(session spiffeid.ID) string {
@@ -23,7 +20,7 @@ func PersonOf(session spiffeid.ID) string {
 	return ""
 }
 
-// AddsPeopleTo reports whether stored is this record as a state below LevelPeople has kept it.
+// AddsPeopleTo reports whether stored is this record as a state below featurelevel.RevokedPeople has kept it.
 func (r *Record) AddsPeopleTo(stored *Record) bool {
 	return stored.Revision == r.Revision && len(stored.People) == 0 && len(r.People) > 0
 }

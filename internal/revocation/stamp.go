@@ -12,9 +12,6 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// LevelStamps is the level from which a cluster has a name, and its SVIDs have stamps.
-const LevelStamps = 6
-
 // Cluster is the name of one cluster of a trust domain. Zero: it has none yet, or the issuer is no Countersign.
 type Cluster uint64
 

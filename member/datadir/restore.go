@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/member/backups"
 	"countersign.io/countersign/member/sealkey"
@@ -247,7 +247,7 @@ func nextSteps(sum store.Summary, h backup.Header) []string {
 	save := "if a secret and its policy or entry are both newer than the backup, " +
 		"save a workload's copy of it now: this member will withdraw it"
 	put := "put the secrets again that were written since then"
-	if h.Level < epoch.Level {
+	if h.Level < featurelevel.Epochs {
 		save = fmt.Sprintf("save a workload's copy of each secret that was written after the backup now: with a "+
 			"backup of level %d, this member will withdraw it or bring back the older value", h.Level)
 	} else {

@@ -5,12 +5,12 @@ import (
 	"testing"
 
 	"countersign.io/countersign/backup"
-	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/store"
 )
 
 func TestRestorePromisesCopiesOnlyWithEpochs(t *testing.T) {
-	for level, stay := range map[uint32]bool{epoch.Level - 1: false, epoch.Level: true} {
+	for level, stay := range map[uint32]bool{featurelevel.Epochs - 1: false, featurelevel.Epochs: true} {
 		steps := strings.Join(nextSteps(store.Summary{}, backup.Header{Level: level}), "\n")
 		if strings.Contains(steps, "workloads keep") != stay || strings.Contains(steps, "each secret") == stay {
 			t.Errorf("at level %d, want steps for copies that stay: %t, got\n%s", level, stay, steps)

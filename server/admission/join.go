@@ -6,8 +6,8 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -40,13 +40,13 @@ func (s *Service) attestJoin(ctx context.Context, r node.Request) (identity.Agen
 	if err := token.Admits(identity.JoinAgent, now); err != nil {
 		return identity.Agent{}, err
 	}
-	if level := s.cfg.State.Level(); level >= 2 {
+	if level := s.cfg.State.Level(); level >= featurelevel.AdmitAgent {
 		a, err := node.JoinAgent(s.cfg.TrustDomain, token, now)
 		if err != nil {
 			return identity.Agent{}, err
 		}
 		details := audit.Details{{Key: "join_token", Value: token.ID}}
-		if level >= peers.LevelLastingKeys && len(lasting) > 0 {
+		if level >= featurelevel.LastingKeys && len(lasting) > 0 {
 			a.Key = lasting
 			details = append(details, keyDetail(lasting))
 		}

@@ -10,8 +10,8 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -108,7 +108,7 @@ func (s *Service) recordKey(ctx context.Context, a *identity.Agent,
 		return true, "", nil
 	case len(a.Key) > 0:
 		return false, other, nil
-	case s.cfg.State.Level() < peers.LevelLastingKeys:
+	case s.cfg.State.Level() < featurelevel.LastingKeys:
 		return false, "", nil
 	}
 	e := s.cfg.RPC.Event(ctx, audit.KeepKey, audit.OK)

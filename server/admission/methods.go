@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -68,15 +69,12 @@ func (s *Service) verifiedBy(v node.Verifier) *method {
 
 // describe gives a new record its address, and the agent's own host name if the evidence has no name.
 func (s *Service) describe(ctx context.Context, a *identity.Agent, r node.Request) {
-	if s.cfg.State.Level() < levelAgentNames {
+	if s.cfg.State.Level() < featurelevel.AgentNames {
 		return
 	}
 	a.Name = identity.AgentName(a.Name, a.KubeNode, a.CommonName(), r.Begin.GetHostname())
 	a.Address = rpc.CallOf(ctx).IP()
 }
-
-// levelAgentNames is the level from which records have a name and an address.
-const levelAgentNames = 4
 
 func notConfigured(k node.Kind) *method {
 	return &method{attest: func(context.Context, node.Request) (identity.Agent, error) {

@@ -16,9 +16,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/internal/rollcall"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -36,7 +36,7 @@ func (s *Service) checkChangeable(ctx context.Context) error {
 	if !s.rotates() {
 		return fmt.Errorf("%w: this member changes no authorities", identity.ErrPrecondition)
 	}
-	if s.cfg.State.Level() < peers.LevelRotation {
+	if s.cfg.State.Level() < featurelevel.Rotation {
 		return fmt.Errorf("%w: authorities cannot be changed until every member runs this version: "+
 			"countersign cluster status shows versions", identity.ErrPrecondition)
 	}

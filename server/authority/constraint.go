@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/internal/featurelevel"
 )
 
 // Earlier versions constrained every authority to the trust domain's URIs, which many verifiers reject (see package
@@ -27,7 +27,7 @@ func (s *Service) constrained(a *identity.Authority) bool {
 // not have. It is false while members of an earlier version remain: one may lead next, and would add the constraint
 // again.
 func (u *upstreamLoop) constrainedForNothing(active *identity.Authority) bool {
-	if u.cfg.Keys.NameConstraint || u.cfg.Rotating.Manual || u.cfg.State.Level() < peers.LevelLastingKeys ||
+	if u.cfg.Keys.NameConstraint || u.cfg.Rotating.Manual || u.cfg.State.Level() < featurelevel.LastingKeys ||
 		u.constrains == active.ID {
 		return false
 	}
@@ -40,7 +40,7 @@ func (u *upstreamLoop) constrainedForNothing(active *identity.Authority) bool {
 // signsUnconstrained reports whether a downstream authority signed now would be free of our name constraint. Only then
 // should the downstream cluster replace its authority.
 func (s *Service) signsUnconstrained() bool {
-	if s.cfg.Keys.NameConstraint || s.cfg.State.Level() < peers.LevelLastingKeys {
+	if s.cfg.Keys.NameConstraint || s.cfg.State.Level() < featurelevel.LastingKeys {
 		return false
 	}
 	active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -24,16 +24,16 @@ func TestNameConstraintGoesOnce(t *testing.T) {
 		goes       bool
 		check      string // says this
 	}{
-		"upgraded": {peers.LevelLastingKeys, func(*Config) {}, false, 2, true, "notice: it is below a root of yours"},
+		"upgraded": {featurelevel.LastingKeys, func(*Config) {}, false, 2, true, "notice: it is below a root of yours"},
 		"mixed":    {2, func(*Config) {}, false, 1, false, "notice: it has a name constraint"},
-		"by hand": {peers.LevelLastingKeys, func(c *Config) {
+		"by hand": {featurelevel.LastingKeys, func(c *Config) {
 			c.Rotating.Manual = true
 		}, false, 1, false, "warning: it has a name constraint"},
-		"wanted": {peers.LevelLastingKeys, func(c *Config) {
+		"wanted": {featurelevel.LastingKeys, func(c *Config) {
 			c.Keys.NameConstraint = true
 		}, false, 1, false, "notice: ca.name_constraint is on"},
 		"an upstream that says wrong": {
-			peers.LevelLastingKeys, func(*Config) {}, true, 2, false, "notice: it has a name constraint",
+			featurelevel.LastingKeys, func(*Config) {}, true, 2, false, "notice: it has a name constraint",
 		},
 	} {
 		test := func(t *testing.T) {

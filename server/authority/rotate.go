@@ -12,9 +12,9 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
-	"countersign.io/countersign/server/peers"
 )
 
 const (
@@ -135,7 +135,7 @@ func (s *Service) LeadRotations(ctx context.Context) {
 
 // leadRotation takes the next step and returns the delay until the next check.
 func (s *Service) leadRotation(ctx context.Context, kind identity.AuthorityKind) (time.Duration, error) {
-	if s.cfg.State.Level() < peers.LevelRotation { // the commands need that level
+	if s.cfg.State.Level() < featurelevel.Rotation { // the commands need that level
 		return rotateIdle, nil
 	}
 	if revived, err := s.revive(ctx, kind); revived || err != nil {
@@ -324,12 +324,9 @@ func (s *Service) prepareNew(ctx context.Context, kind identity.AuthorityKind,
 	return a, nil
 }
 
-// levelStops is the level from which every leader keeps four cross-certificates beside their stops.
-const levelStops = 5
-
 // addStop has a new root sign the certificate that goes before its cross-certificate.
 func (s *Service) addStop(a *identity.Authority) error {
-	if s.cfg.State.Level() < levelStops {
+	if s.cfg.State.Level() < featurelevel.Stops {
 		return nil
 	}
 	key, err := s.cfg.Keys.Open(*a)

@@ -10,10 +10,10 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/clock"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -65,7 +65,7 @@ func (s *Service) RunLeader(ctx context.Context) {
 // checkAttendance records which agents are connected, and reports whether every member answered. Only then, and with
 // forget, it forgets the long-absent agents.
 func (s *Service) checkAttendance(ctx context.Context, forget bool) (all bool, err error) {
-	if s.cfg.State.Level() < peers.LevelLastingKeys {
+	if s.cfg.State.Level() < featurelevel.LastingKeys {
 		return false, nil
 	}
 	now, err := s.cfg.Clock.KnownTime(ctx)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/usage"
@@ -72,7 +73,7 @@ func TestFollowRollback(t *testing.T) {
 		"only this member is behind": {revisions: 1, barrier: errors.New("no leader")},
 	} {
 		r := newRotor(t, func(*Config) {})
-		r.State.ForceLevel(levelRaise)
+		r.State.ForceLevel(featurelevel.RaiseSequence)
 		r.srv.cfg.Cluster = withBarrier{r.srv.cfg.Cluster, func() error { return c.barrier }}
 		before := r.State.Bundle().Sequence
 		r.srv.FollowRollback(t.Context(), "a", r.State.Revision()+c.revisions, before+c.bundles)
@@ -87,7 +88,7 @@ func TestFollowRollback(t *testing.T) {
 
 func TestAgentThatLiesAboutARollback(t *testing.T) {
 	r := newRotor(t, func(*Config) {})
-	r.State.ForceLevel(levelRaise)
+	r.State.ForceLevel(featurelevel.RaiseSequence)
 	for range 3 {
 		r.srv.FollowRollback(t.Context(), "a", math.MaxUint64, math.MaxUint64)
 	}
@@ -99,7 +100,7 @@ func TestAgentThatLiesAboutARollback(t *testing.T) {
 
 func TestRollbackRaisesTheMarks(t *testing.T) {
 	r := newRotor(t, func(*Config) {})
-	r.State.ForceLevel(revocation.Level)
+	r.State.ForceLevel(featurelevel.Revocations)
 	for _, ahead := range []uint64{0, 1000} {
 		seen := r.State.Revision() + ahead
 		r.srv.FollowRollback(t.Context(), "a", seen, 0)
@@ -112,7 +113,7 @@ func TestRollbackRaisesTheMarks(t *testing.T) {
 // A restart raises the sequence before any agent connects. That must not hide a rollback, which is reported once.
 func TestRollbackAfterARestart(t *testing.T) {
 	r := newRotor(t, func(*Config) {})
-	r.State.ForceLevel(revocation.Level)
+	r.State.ForceLevel(featurelevel.Revocations)
 	r.srv.cfg.Cluster = withBarrier{r.srv.cfg.Cluster, func() error { return nil }}
 	reported := func(ahead, sequence uint64) bool {
 		r.srv.rollback.last.Store(nil) // as at another member

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/checkup"
 )
@@ -31,8 +32,6 @@ const (
 	rollbackShown = time.Hour
 	// maxLead is how far above this cluster's sequence and the clock's an agent's sequence is believed: an hour.
 	maxLead = uint64(time.Hour / time.Microsecond)
-	// levelRaise is the level from which on the sequence can be raised.
-	levelRaise = 3
 )
 
 type rollback struct {
@@ -60,7 +59,7 @@ func (s *Service) FollowRollback(ctx context.Context, agent string, revision, se
 		return lost || own < sequence
 	}
 	// Other agents need not wait: they get the new bundle by a push.
-	if !behind() || s.cfg.State.Level() < levelRaise || !r.asking.TryLock() {
+	if !behind() || s.cfg.State.Level() < featurelevel.RaiseSequence || !r.asking.TryLock() {
 		return
 	}
 	defer r.asking.Unlock()
@@ -93,7 +92,7 @@ func (s *Service) FollowRollback(ctx context.Context, agent string, revision, se
 // leaves a floor of revocations, and a sequence that is at least the floor's time.
 func (s *Service) jumpWasRoutine(sequence uint64) bool {
 	lost := s.cfg.State.Revocations().LostAt()
-	return s.cfg.State.Level() >= revocation.Level && sequence >= revocation.SequenceAt(lost)
+	return s.cfg.State.Level() >= featurelevel.Revocations && sequence >= revocation.SequenceAt(lost)
 }
 
 const rollbackAdvice = "repeat the changes that were lost, above all bans, deletions and revocations"

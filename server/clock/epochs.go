@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/task"
@@ -95,7 +96,7 @@ func (r *resumption) replace(old, next dueEpoch) {
 // due also returns what the state shows to be due, which another leader may have left undone.
 func (s *Service) due() dueEpoch {
 	due := s.resumed.observe(s.now, false)
-	if due.cause != "" || s.cfg.State.Level() < epoch.Level {
+	if due.cause != "" || s.cfg.State.Level() < featurelevel.Epochs {
 		return due
 	}
 	all := s.cfg.State.History().Epochs
@@ -179,7 +180,7 @@ func (s *Service) BeforeWrite(ctx context.Context) error {
 func (d dueEpoch) holdsWrites() bool { return d.cause != "" && !d.released }
 
 func (s *Service) canBegin() bool {
-	return s.cfg.State.Level() >= levelSequence && s.cfg.State.Bundle().Sequence > 0
+	return s.cfg.State.Level() >= featurelevel.MicrosecondSequence && s.cfg.State.Bundle().Sequence > 0
 }
 
 // turnKey marks the context of the writes that begin an epoch.
@@ -207,7 +208,7 @@ func (s *Service) begin(ctx context.Context, due dueEpoch, now time.Time) (err e
 	}
 	switch {
 	case now.IsZero() && (due.jumped || due.cause == epoch.First):
-	case s.cfg.State.Level() < epoch.Level:
+	case s.cfg.State.Level() < featurelevel.Epochs:
 		err = s.raiseAtLevel5(ctx, now)
 	default:
 		err = s.cfg.State.BeginEpoch(ctx, epoch.Break{Cause: due.cause, At: now})

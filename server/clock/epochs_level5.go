@@ -9,9 +9,6 @@ import (
 	"countersign.io/countersign/internal/revocation"
 )
 
-// levelSequence is the level from which on no member restores a backup with a sequence in seconds.
-const levelSequence = 5
-
 // raiseAtLevel5 does with two commands what an epoch does with one, and leaves no record. now may be zero.
 func (s *Service) raiseAtLevel5(ctx context.Context, now time.Time) error {
 	if !now.IsZero() {

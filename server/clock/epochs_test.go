@@ -9,10 +9,13 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/server/peers"
 )
+
+const levelSequence = featurelevel.MicrosecondSequence
 
 // started returns a member that was off for that long; zero: it starts for the first time.
 func started(t *testing.T, off time.Duration, level uint32) *rotor {
@@ -136,7 +139,7 @@ func (r *rotor) writeTwice(ctx context.Context) {
 }
 
 func TestEpochBeginsBeforeAWrite(t *testing.T) {
-	r := started(t, 0, epoch.Level)
+	r := started(t, 0, featurelevel.Epochs)
 	sequence := r.State.Bundle().Sequence
 	r.writeTwice(t.Context())
 	r.wantEpochs("at the first start", epoch.First)
@@ -149,7 +152,7 @@ func TestEpochBeginsBeforeAWrite(t *testing.T) {
 }
 
 func TestWritesDoNotWaitForTheTime(t *testing.T) {
-	r := started(t, time.Second, epoch.Level)
+	r := started(t, time.Second, featurelevel.Epochs)
 	r.Crowd(map[string]time.Duration{"m2": year}, "m3")
 	r.writeTwice(t.Context())
 	r.wantEpochs("while the clocks differ", epoch.Restart)

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/checkup"
@@ -415,7 +416,7 @@ func (s *Service) Sweep(ctx context.Context) error {
 // time, such an entry is not written. A sole voter refuses if it knows that its clock was set back. A clock that is
 // ahead only delays the power.
 func (s *Service) EntryTime(ctx context.Context, e *identity.Entry) (time.Time, error) {
-	if s.cfg.State.Level() < peers.LevelPowerSince || !e.Powerful() {
+	if s.cfg.State.Level() < featurelevel.PowerSince || !e.Powerful() {
 		return s.cfg.Now(), nil
 	}
 	if last := s.lastPoll(); last.err != nil && !last.differs {

@@ -9,6 +9,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/secret"
@@ -46,7 +47,7 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 	switch {
 	case unlessGone(err) != nil:
 		return nil, err
-	case c.MaxTTL != 0 && s.cfg.State.Level() < levelExtensions:
+	case c.MaxTTL != 0 && s.cfg.State.Level() < featurelevel.LeaseExtensions:
 		return nil, errLevel("--max-ttl")
 	case d == nil && len(s.cfg.State.Databases()) >= MaxDatabases:
 		return nil, fmt.Errorf("%w: there are %d databases: delete one first", identity.ErrExhausted, MaxDatabases)

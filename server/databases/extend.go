@@ -11,14 +11,13 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/secrets"
 )
 
 const (
-	// levelExtensions is the cluster's level from which leases are extended.
-	levelExtensions = 6
-	extendTime      = 8 * time.Second
+	extendTime = 8 * time.Second
 
 	// The first two characters of a lease's ID are its phase, which says how late it is replaced.
 	idDigits = "abcdefghijklmnopqrstuvwxyz234567"
@@ -79,7 +78,7 @@ func withinCredential(g secrets.Grant, expiry time.Time) time.Time {
 // nextStep returns when an agent's lease is due, and whether it is then extended or replaced.
 func (s *Service) nextStep(g secrets.Grant, l *secret.Lease) (at time.Time, extend bool) {
 	lastMoment := spread(l, termStart(l), l.ExpiresAt)
-	if !g.Extend || s.cfg.State.Level() < levelExtensions {
+	if !g.Extend || s.cfg.State.Level() < featurelevel.LeaseExtensions {
 		return lastMoment, false
 	}
 	c, err := s.load(l.Database)
@@ -148,7 +147,7 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 	switch {
 	case gain <= 0:
 		return nil, fmt.Errorf("%w: %w", identity.ErrPrecondition, errAtLimit)
-	case s.cfg.State.Level() < levelExtensions:
+	case s.cfg.State.Level() < featurelevel.LeaseExtensions:
 		return nil, errLevel("extending a lease")
 	case gain < term/10 && now.Before(l.RefreshAt()): // a client in a loop must not cause a write each time
 		return l, nil
@@ -185,5 +184,5 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 func errLevel(what string) error {
 	return fmt.Errorf("%w: %s needs the cluster at level %d: finish the upgrade of all members "+
 		"(countersign cluster status shows versions, and whether the level is held)",
-		identity.ErrPrecondition, what, levelExtensions)
+		identity.ErrPrecondition, what, featurelevel.LeaseExtensions)
 }

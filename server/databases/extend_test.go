@@ -9,6 +9,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/secrets"
 )
@@ -172,7 +173,7 @@ func TestMaxTTLIsChecked(t *testing.T) {
 			w.refused(w.setMaxTTL(bad), identity.ErrInvalid, "--max-ttl")
 		}
 	})
-	inWorldAt(t, levelExtensions-1, func(_ *testing.T, w *world) {
+	inWorldAt(t, featurelevel.LeaseExtensions-1, func(_ *testing.T, w *world) {
 		w.refused(w.setMaxTTL(2*time.Hour), identity.ErrPrecondition, "level 6")
 	})
 }

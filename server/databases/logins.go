@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/secrets"
 )
@@ -116,7 +116,7 @@ func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease)
 		Database: name, Identity: g.ID, Selectors: identity.WithoutFacts(g.Selectors),
 		Basis: g.Basis,
 	}
-	if s.cfg.State.Level() >= authn.LevelDigests {
+	if s.cfg.State.Level() >= featurelevel.Digests {
 		if l.Serial, l.Mark = g.Serial, g.Mark; len(g.Selectors) > 0 {
 			l.Mark = uint64(s.cfg.State.Revocations().MarkAt(g.Revision))
 		}

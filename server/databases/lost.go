@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secret"
@@ -47,7 +48,7 @@ func (w *sweeper) copyExpiries(ctx context.Context) error {
 	leases := slices.DeleteFunc(w.cfg.State.Leases(w.name), func(l *secret.Lease) bool {
 		return !l.Made || l.Ending != "" || !l.ExpiresAt.Before(l.CreatedAt.Add(c.maxAge()))
 	})
-	if len(leases) == 0 || c.Engine != dbcreds.PostgreSQL || w.cfg.State.Level() < levelExtensions {
+	if len(leases) == 0 || c.Engine != dbcreds.PostgreSQL || w.cfg.State.Level() < featurelevel.LeaseExtensions {
 		return nil
 	}
 	if _, _, err := w.usable(w.name); err != nil {

@@ -14,15 +14,13 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
 
 // An ACME order takes the steps of issue.go with other evidence. The port has verified the signature of an account's
 // client and the challenges (steps 2 to 4), and the account stands in for the entries (step 5).
-
-// clientTagLevel is the cluster's level from which every member accepts a certificate that names its client.
-const clientTagLevel = 5
 
 // Accounts connects a Service to ACME accounts. Every field is required.
 type Accounts struct {
@@ -113,7 +111,7 @@ func (s *Service) IssueACME(ctx context.Context, o ACMEOrder, key crypto.PublicK
 	}
 	now, authority := s.cfg.Now(), s.cfg.CA.Signs(identity.AuthorityX509)
 	tag := origin.AccountTag(a)
-	if s.cfg.State.Level() >= clientTagLevel {
+	if s.cfg.State.Level() >= featurelevel.ACMEClientTags {
 		tag = origin.ClientTag(a, a.Client(o.Client))
 	}
 	iss := identity.Issuance{

@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
@@ -33,7 +33,7 @@ func (s *Service) MintX509(ctx context.Context, req *adminv1.MintX509Request) (*
 		return nil, err
 	}
 	// An older member could take such an SVID for the certificate of a node (x509pop).
-	if (req.CommonName != "" || len(req.IpAddresses) > 0) && s.cfg.State.Level() < peers.LevelLastingKeys {
+	if (req.CommonName != "" || len(req.IpAddresses) > 0) && s.cfg.State.Level() < featurelevel.LastingKeys {
 		return nil, fmt.Errorf("%w: an SVID with a common name or IP addresses must wait until every member runs this "+
 			"version: countersign cluster status shows versions", identity.ErrPrecondition)
 	}

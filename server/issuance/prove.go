@@ -11,8 +11,8 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/telemetry/trace"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -148,7 +148,7 @@ var errNoPodSpecs = fmt.Errorf("%w: this member cannot look up pods", identity.E
 // repeats them to every member that it connects to, so there are none while an older member would refuse them.
 func (s *Service) proveContainer(ctx context.Context, pod *kube.Claims, id string) ([]identity.Selector, error) {
 	switch {
-	case id == "" || s.cfg.State.Level() < peers.LevelContainers:
+	case id == "" || s.cfg.State.Level() < featurelevel.Containers:
 		return nil, nil
 	case !identity.IsContainerID(id):
 		return nil, fmt.Errorf("%w: container ID %.80q: want 64 hexadecimal digits", identity.ErrInvalid, id)

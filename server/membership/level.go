@@ -9,16 +9,13 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )
 
-const (
-	// newClusterLevel is where every log begins. No release stays there, so there is nothing to hold.
-	newClusterLevel = 1
-	// holdReminder is the age from which check warns of a hold.
-	holdReminder = 7 * 24 * time.Hour
-)
+// holdReminder is the age from which check warns of a hold.
+const holdReminder = 7 * 24 * time.Hour
 
 // levelSurvey is what the members say about the cluster's level.
 type levelSurvey struct {
@@ -71,7 +68,7 @@ func (s *Service) RaiseLevel(ctx context.Context) error {
 		return err
 	}
 	v, have := s.surveyLevels(all), s.cfg.State.Level()
-	held := len(v.holders) > 0 && have > newClusterLevel
+	held := len(v.holders) > 0 && have > featurelevel.NewCluster
 	if held || len(v.silent) > 0 || v.lowest <= have {
 		return nil
 	}

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -14,7 +15,7 @@ const keyRecorded = "a member's lasting key is on record now"
 
 // registerMember puts a member that was admitted just now on the list, with its lasting key.
 func (s *Service) registerMember(ctx context.Context, m identity.Member) error {
-	if s.cfg.State.Level() < peers.LevelLastingKeys || len(m.Key) == 0 {
+	if s.cfg.State.Level() < featurelevel.LastingKeys || len(m.Key) == 0 {
 		m.Key = nil
 		if err := s.cfg.State.PutMember(ctx, m); err != nil {
 			s.cfg.Log.Warn("cannot tell the agents of a new member yet: the leader will", "member", m.ID, "error", err)
@@ -41,7 +42,7 @@ func (s *Service) registerMember(ctx context.Context, m identity.Member) error {
 // RecordMemberKeys stores the lasting keys of members that were admitted before level 3. Each member reports its own
 // key over an authenticated connection.
 func (s *Service) RecordMemberKeys(ctx context.Context) error {
-	if s.cfg.State.Level() < peers.LevelLastingKeys {
+	if s.cfg.State.Level() < featurelevel.LastingKeys {
 		return nil
 	}
 	if own, lost := s.lostKey(); lost && s.cfg.Clock.Alone() { // there is no other member to deceive

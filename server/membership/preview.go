@@ -7,6 +7,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )
@@ -43,7 +44,7 @@ func (s Previews) RotateSeal(ctx context.Context, _ *adminv1.Empty) (*adminv1.Pr
 	if !c.enabled() {
 		return nil, errNoSealing
 	}
-	if s.cfg.State.Level() < peers.LevelRotation {
+	if s.cfg.State.Level() < featurelevel.Rotation {
 		return nil, fmt.Errorf("%w: data keys cannot change until every member runs this version: "+
 			"countersign cluster status shows versions", identity.ErrPrecondition)
 	}

@@ -16,6 +16,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -98,7 +99,7 @@ func (s *Service) RotateSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 
 func (s *Service) beginRotation(ctx context.Context) (number uint32, detail string, err error) {
 	c := &s.cfg.Sealing
-	if s.cfg.State.Level() < peers.LevelRotation {
+	if s.cfg.State.Level() < featurelevel.Rotation {
 		return 0, "", fmt.Errorf("%w: data keys cannot change until every member runs this version: "+
 			"countersign cluster status shows versions", identity.ErrPrecondition)
 	}
@@ -233,7 +234,7 @@ func (s *Service) RewrapSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 		return err
 	}
 	n, err := 0, error(nil)
-	if s.cfg.State.Level() >= peers.LevelRotation {
+	if s.cfg.State.Level() >= featurelevel.Rotation {
 		n, err = s.reseal(ctx, func(done, total int) error {
 			return stream.Send(&adminv1.SealProgress{Phase: "reseal", Done: uint64(done), Total: uint64(total)})
 		})

@@ -9,7 +9,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/internal/featurelevel"
 )
 
 // keepTerms is how many data keys the cluster keeps at the most, if all members can be asked: the leader drops the
@@ -35,7 +35,7 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 	if !c.enabled() {
 		return nil, errNoSealing
 	}
-	if s.cfg.State.Level() < peers.LevelDropKeys {
+	if s.cfg.State.Level() < featurelevel.DropKeys {
 		return nil, fmt.Errorf(
 			"%w: they stay until every member runs this version: countersign cluster status shows versions",
 			identity.ErrPrecondition)

@@ -9,8 +9,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/seal"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -67,7 +67,7 @@ func TestSealDrop(t *testing.T) {
 		!strings.Contains(err.Error(), "every member runs this version") {
 		t.Errorf("at level 2: %v", err)
 	}
-	s.state.ForceLevel(peers.LevelDropKeys)
+	s.state.ForceLevel(featurelevel.DropKeys)
 	s.settle()
 	s.keeps(1, 2, 3)
 	// Something is still sealed under an old one.

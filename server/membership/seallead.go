@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
@@ -44,7 +45,7 @@ type orphanWatch struct {
 
 // leadSealStep takes the next step. It reports whether another may become due without a change of the state.
 func (s *Service) leadSealStep(ctx context.Context, orphan *orphanWatch) (again bool, err error) {
-	if s.cfg.State.Level() < peers.LevelRotation {
+	if s.cfg.State.Level() < featurelevel.Rotation {
 		return false, nil
 	}
 	terms := s.cfg.State.SealTerms()

@@ -8,9 +8,9 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
-	"countersign.io/countersign/server/peers"
 )
 
 // ListAgents lists agents by SPIFFE ID. It asks the other members about them if the request says so.
@@ -111,7 +111,7 @@ func (s *Service) BanAgent(ctx context.Context, req *adminv1.NameRequest) (*admi
 		return nil, err
 	}
 	s.cfg.Log.Info("agent banned", "agent", req.Name)
-	if s.cfg.State.Level() < peers.LevelLastingKeys {
+	if s.cfg.State.Level() < featurelevel.LastingKeys {
 		s.cfg.Log.Warn("other agents of its machine stay admitted: to ban those too, "+
 			"ban it again once every member runs this version", "agent", req.Name)
 	}

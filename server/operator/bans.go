@@ -9,8 +9,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/rpc"
@@ -18,7 +18,7 @@ import (
 
 // ban also has proxies refuse the SVIDs of all that the ban shuts out. Members need no revocation for that.
 func (s *Service) ban(ctx context.Context, a *identity.Agent) error {
-	if id, err := spiffeid.FromString(a.ID); err == nil && s.cfg.State.Level() >= revocation.LevelStamps {
+	if id, err := spiffeid.FromString(a.ID); err == nil && s.cfg.State.Level() >= featurelevel.Stamps {
 		if err := s.cfg.State.BanAndRevoke(ctx, s.revocationOf(ctx, id)); !errors.Is(err, errors.ErrUnsupported) {
 			return err
 		}
@@ -32,7 +32,7 @@ func (s *Service) ban(ctx context.Context, a *identity.Agent) error {
 // deleteKubeCluster also has proxies refuse the SVIDs of its pods, from level 6 on.
 func (s *Service) deleteKubeCluster(ctx context.Context, name string) error {
 	id, err := revocation.KubeClusterID(s.cfg.TrustDomain, name)
-	if err == nil && s.cfg.State.Level() >= revocation.LevelStamps {
+	if err == nil && s.cfg.State.Level() >= featurelevel.Stamps {
 		err := s.cfg.State.DeleteKubeClusterAndRevoke(ctx, s.revocationOf(ctx, id))
 		if !errors.Is(err, errors.ErrUnsupported) {
 			return err
@@ -44,7 +44,7 @@ func (s *Service) deleteKubeCluster(ctx context.Context, name string) error {
 // podsThatRemain says which SVIDs of a kube cluster proxies accept after its removal; empty: none.
 func (s *Service) podsThatRemain(k *identity.KubeCluster) string {
 	switch {
-	case s.cfg.State.Level() < revocation.LevelStamps:
+	case s.cfg.State.Level() < featurelevel.Stamps:
 		return "proxies accept the SVIDs of its pods until they expire, because the upgrade from 0.4.0 is not " +
 			"finished: revoke their IDs"
 	case s.cfg.State.History().AllStamped(s.cfg.Now(), s.cfg.State.Authorities()):
@@ -63,7 +63,7 @@ func (s *Service) revocationOf(ctx context.Context, id spiffeid.ID) revocation.R
 // revokeBanned is the second write of a ban at level 5. Banning again makes up for its failure.
 func (s *Service) revokeBanned(ctx context.Context, banned *identity.Agent) error {
 	id, err := spiffeid.FromString(banned.ID)
-	if err != nil || s.cfg.State.Level() < authn.LevelDigests {
+	if err != nil || s.cfg.State.Level() < featurelevel.Digests {
 		return nil
 	}
 	r := s.revocationOf(ctx, id)

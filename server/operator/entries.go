@@ -13,12 +13,12 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
-	"countersign.io/countersign/server/peers"
 )
 
 // Entries returns the kind of entries. An update requires the new record's Revision, unless that is 0.
@@ -225,9 +225,9 @@ func (s *Service) checkFactsAvailable(e *identity.Entry) error {
 	return nil
 }
 
-// checkPowerChange refuses, below peers.LevelPowerSince, a change whose new power would apply to earlier SVIDs.
+// checkPowerChange refuses, below featurelevel.PowerSince, a change whose new power would apply to earlier SVIDs.
 func (s *Service) checkPowerChange(old, e *identity.Entry) error {
-	if old == nil || s.cfg.State.Level() >= peers.LevelPowerSince || !e.Powerful() {
+	if old == nil || s.cfg.State.Level() >= featurelevel.PowerSince || !e.Powerful() {
 		return nil
 	}
 	const instead = "until every member runs this version (countersign cluster status), delete it and create it anew"

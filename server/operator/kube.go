@@ -12,13 +12,13 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/write"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -88,7 +88,7 @@ func (s *Service) planKube(ctx context.Context, r *effects.Report, options *admi
 		keys = keys.Replacing(pubkeys.OfKube(old))
 		k.CAPEM, k.JWKS = keys.CA, keys.JWKS
 	}
-	if old == nil || !kube.OtherKeys(old, &k) || s.cfg.State.Level() < peers.LevelLastingKeys {
+	if old == nil || !kube.OtherKeys(old, &k) || s.cfg.State.Level() < featurelevel.LastingKeys {
 		return func(ctx context.Context) (identity.KubeCluster, error) {
 			return s.cfg.State.PutKubeCluster(ctx, k, old != nil)
 		}, nil
@@ -205,7 +205,7 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 		s.cfg.Log.Warn("some entries select labels or owners of this kube cluster's pods, "+
 			"which members cannot read without a kubeconfig: those entries match nobody", "kube_cluster", k.Name)
 	}
-	if ok && kube.OtherKeys(old, &kept) && s.cfg.State.Level() < peers.LevelLastingKeys {
+	if ok && kube.OtherKeys(old, &kept) && s.cfg.State.Level() < featurelevel.LastingKeys {
 		s.cfg.Log.Warn("agents that attested under the cluster's previous keys stay admitted until every member runs "+
 			"this version and you replace the cluster again: evict them if you do not trust those keys",
 			"kube_cluster", k.Name)

@@ -10,14 +10,14 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/peers"
 )
 
 // An admin asks a member whose clock is behind. SVIDs that the other members issued earlier must not gain the power.
 func TestPowerBeginsByTheMajoritysClock(t *testing.T) {
 	r := newRotor(t)
-	r.State.ForceLevel(authn.LevelDigests - 1) // later, power goes by no clock
+	r.State.ForceLevel(featurelevel.Digests - 1) // later, power goes by no clock
 	r.Crowd(nil)
 	health := r.Cluster.Health
 	r.Cluster.Health = func(ctx context.Context) ([]peers.MemberHealth, error) {

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
@@ -30,7 +30,7 @@ const (
 // powerFrom returns the PowerSince for a change; zero: the change gives no new power. It is never "now", because even a
 // member in contact may lack the entry; see beginSoon. old is the replaced entry, or nil.
 func (s *Service) powerFrom(ctx context.Context, now time.Time, old, e *identity.Entry) time.Time {
-	if level := s.cfg.State.Level(); level < peers.LevelPowerSince || level >= authn.LevelDigests ||
+	if level := s.cfg.State.Level(); level < featurelevel.PowerSince || level >= featurelevel.Digests ||
 		!e.Begins(old, now) {
 		return time.Time{}
 	}
@@ -104,7 +104,7 @@ func (s *Service) BeginPowers(ctx context.Context) {
 }
 
 func (s *Service) beginDuePowers(ctx context.Context) error {
-	if s.cfg.State.Level() < peers.LevelPowerSince || len(s.cfg.State.PendingPowers(s.cfg.Now())) == 0 {
+	if s.cfg.State.Level() < featurelevel.PowerSince || len(s.cfg.State.PendingPowers(s.cfg.Now())) == 0 {
 		return nil
 	}
 	now, err := s.cfg.Clock.TimeToAdd(ctx)

@@ -16,6 +16,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/telemetry/loglevel"
 	"countersign.io/countersign/internal/telemetry/trace"
 	"countersign.io/countersign/server/internal/rollcall"
@@ -37,18 +38,19 @@ type Self struct {
 	Compromised  *distrust.List   // the keys that this member has seen revoked as compromised; nil: it keeps no list
 }
 
-// The cluster levels that features need; see docs/OPERATIONS.md.
+// The feature levels that features need. These names stay because they are released; internal/featurelevel explains
+// each, and new code uses that table.
 const (
-	LevelRoles       = 2 // downstream entries and admin roles
-	LevelRotation    = 2 // rotation of authorities and of data keys
-	LevelLastingKeys = 3 // members and agents have lasting keys on record
-	LevelPowerSince  = 3 // the state records when an entry's power begins, after any kind of change
-	LevelDropKeys    = 3 // the state refuses to drop a data key that still seals a value
-	LevelContainers  = 4 // selectors of containers and supplementary groups
-	LevelApply       = 4 // transactions, and records that belong to an owner of files
-	LevelOnCall      = 4 // entries with the role on-call
-	LevelJWTOptions  = 4 // entries with JWT claims or unique JWTs
-	LevelProviders   = 4 // identity providers
+	LevelRoles       = featurelevel.Roles
+	LevelRotation    = featurelevel.Rotation
+	LevelLastingKeys = featurelevel.LastingKeys
+	LevelPowerSince  = featurelevel.PowerSince
+	LevelDropKeys    = featurelevel.DropKeys
+	LevelContainers  = featurelevel.Containers
+	LevelApply       = featurelevel.Apply
+	LevelOnCall      = featurelevel.OnCall
+	LevelJWTOptions  = featurelevel.JWTOptions
+	LevelProviders   = featurelevel.Providers
 )
 
 const (

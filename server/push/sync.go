@@ -14,6 +14,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
@@ -234,9 +235,6 @@ func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 	return nil
 }
 
-// levelTerminating is the level from which every member serves a terminating pod without its token.
-const levelTerminating = 5
-
 // sendMail sends the pending notifications with the state at the time of sending.
 func (s *Service) sendMail(stream *channel, sess *Session) error {
 	m := sess.takeMail()
@@ -245,7 +243,7 @@ func (s *Service) sendMail(stream *channel, sess *Session) error {
 	if m.bundles || m.members || m.turn {
 		state := &nodev1.State{Holder: sess.agentID, TakesRereads: true, AgentTag: sess.agentTag}
 		state.SendsRevocations, state.GivesTurns, state.YourTurn = sess.takesRevocations, true, m.turn
-		state.TakesPods = s.cfg.ClusterLevel != nil && s.cfg.ClusterLevel() >= levelTerminating
+		state.TakesPods = s.cfg.ClusterLevel != nil && s.cfg.ClusterLevel() >= featurelevel.TerminatingPods
 		var with []string
 		if m.bundles {
 			bundle := s.cfg.State.Bundle()

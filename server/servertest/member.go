@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store/storetest"
@@ -115,7 +116,7 @@ func (r *Member) Node(name string) identity.Agent {
 func (r *Member) Instance(name string) identity.Agent {
 	r.T.Helper()
 	_, key := NewKey(r.T)
-	r.State.Must(r.State.SetLevel(r.T.Context(), max(4, r.State.Level())))
+	r.State.Must(r.State.SetLevel(r.T.Context(), max(featurelevel.AgentNames, r.State.Level())))
 	a, err := r.State.PutAgent(r.T.Context(), identity.Agent{
 		ID: r.TD.IDString() + "/countersign/agent/aws/" + name, Kind: node.KindAWS, AttestedAt: r.Now, Key: key,
 		Provider: "aws", ProviderSince: 1,

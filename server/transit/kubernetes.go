@@ -16,6 +16,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/secretcopy"
 	"countersign.io/countersign/secret"
@@ -29,12 +30,8 @@ import (
 // key is marked before its first such ciphertext. The mark is part of the key's record, so a change that did not see it
 // fails its compare-and-set.
 
-const (
-	// markLevel is the first level at which all members keep and obey the mark.
-	markLevel = 5
-	// podCAFile is where the kubelet gives a pod the CA certificates of its API server.
-	podCAFile = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt"
-)
+// podCAFile is where the kubelet gives a pod the CA certificates of its API server.
+const podCAFile = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt"
 
 // admitProvider refuses a KMS provider that must not depend on this member, and returns the key with its mark. Only
 // the first call for a key writes.
@@ -47,10 +44,10 @@ func (s *Service) admitProvider(ctx context.Context, g secrets.Grant, key openKe
 		return key, fmt.Errorf("%w: transit key %s is of type %s, which cannot encrypt: use a key of type %s",
 			identity.ErrInvalid, req.Key, key.Type(), transit.AES256GCM)
 	}
-	if level := s.cfg.State.Level(); level < markLevel {
+	if level := s.cfg.State.Level(); level < featurelevel.KubernetesKeys {
 		return key, fmt.Errorf("%w: a KMS provider must wait until every member runs this version (level %d; the "+
 			"cluster is at level %d): countersign cluster status shows versions",
-			identity.ErrPrecondition, markLevel, level)
+			identity.ErrPrecondition, featurelevel.KubernetesKeys, level)
 	}
 	_, err := s.cfg.Gate.Record(ctx, g, audit.UseTransit, audit.Detail{Key: "operation", Value: "mark_kubernetes"})
 	if err != nil {

@@ -17,6 +17,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/secret/transit"
 	"countersign.io/countersign/server/checkup"
@@ -83,9 +84,9 @@ func TestAProviderMarksItsKeyOnce(t *testing.T) {
 }
 
 func TestARefusedProviderMarksNothing(t *testing.T) {
-	w := newWorldAt(t, markLevel-1)
+	w := newWorldAt(t, featurelevel.KubernetesKeys-1)
 	w.use(byProvider(), identity.ErrPrecondition)
-	w.state.Must(w.state.SetLevel(t.Context(), markLevel))
+	w.state.Must(w.state.SetLevel(t.Context(), featurelevel.KubernetesKeys))
 	before := w.state.Revision()
 	w.recorded = func() error { return identity.ErrUnavailable }
 	w.use(byProvider(), identity.ErrUnavailable)

@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 )
 
 // startFakeMember is "fake-member SOCKET". It serves a fakeMember, and adds two commands to the script: "calls" prints
@@ -105,7 +106,7 @@ func (fakeMember) Status(context.Context, *adminv1.Empty) (*adminv1.StatusRespon
 }
 
 func (fakeMember) ClusterStatus(context.Context, *adminv1.Empty) (*adminv1.ClusterStatusResponse, error) {
-	return &adminv1.ClusterStatusResponse{Level: api.EffectsLevel - 1}, nil
+	return &adminv1.ClusterStatusResponse{Level: featurelevel.Effects - 1}, nil
 }
 
 func (fakeMember) GetEntry(ctx context.Context, r *adminv1.NameRequest) (*adminv1.Entry, error) {

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/grpc"
 
 	"countersign.io/countersign/cmd/internal/admin/client"
+	"countersign.io/countersign/internal/featurelevel"
 )
 
 // judge says who decides whether a change has warnings.
@@ -62,7 +63,7 @@ func withStrict(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn) 
 	case !callsStrictly(cmd), by == byCommand:
 		return ctx, nil
 	case by == byNewMember:
-		return client.StrictlyAt(ctx, conn, client.DatabasesLevel)
+		return client.StrictlyAt(ctx, conn, featurelevel.EffectsOfDatabases)
 	}
 	return client.Strictly(ctx, conn)
 }

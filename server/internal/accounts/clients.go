@@ -12,6 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/rpc"
 )
@@ -135,11 +136,9 @@ type Contacts interface {
 	SetACMEContact(ctx context.Context, name, client string, contact []string) error
 }
 
-const levelContacts = 6
-
 // KeepsContacts reports whether Join and SetContact can store a contact.
 func (s *Service) KeepsContacts() bool {
-	return s.cfg.Contacts != nil && s.cfg.Contacts.Level() >= levelContacts
+	return s.cfg.Contacts != nil && s.cfg.Contacts.Level() >= featurelevel.ACMEContacts
 }
 
 // SetContact replaces a client's contact at its own request. It decides nothing, so it has no audit record.

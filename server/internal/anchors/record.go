@@ -10,6 +10,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/anchor"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
@@ -19,8 +20,6 @@ const (
 	// interval is the least time between two heads of a member, and between its start and its first head. A write right
 	// at the start could raise the revision of a cluster that was rolled back before its agents report the rollback.
 	interval = time.Minute
-	// levelHeads is the level from which the state holds heads.
-	levelHeads = 5
 	// attemptTime bounds one comparison and its write.
 	attemptTime = 30 * time.Second
 )
@@ -88,7 +87,7 @@ func (s *Service) record(ctx context.Context, onlyLoss bool) (anchor.Head, error
 	registered := slices.ContainsFunc(s.cfg.State.Members(), func(m identity.Member) bool {
 		return m.ID == s.cfg.MemberID && len(m.Key) > 0 && bytes.Equal(m.Key, s.cfg.Key)
 	})
-	if !registered || s.cfg.State.Level() < levelHeads {
+	if !registered || s.cfg.State.Level() < featurelevel.AuditHeads {
 		return anchor.Head{}, nil
 	}
 	logs, err := s.cfg.State.AuditLogs()

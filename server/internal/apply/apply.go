@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/secret"
@@ -167,7 +168,7 @@ func (s *Service) serve(stream applyStream, dry bool) error {
 	if err != nil {
 		return err
 	}
-	if s.state.Level() < peers.LevelApply {
+	if s.state.Level() < featurelevel.Apply {
 		return fmt.Errorf("%w: diff and apply must wait until every member runs this version: "+
 			"countersign cluster status shows versions", identity.ErrPrecondition)
 	}

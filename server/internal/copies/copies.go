@@ -16,6 +16,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/secretcopy"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/secret"
@@ -106,7 +107,7 @@ func (s *Service) stateOf(name string, r secretcopy.Receipt) (secretv1.CopyState
 // Destroy withdraws the copies of a name that has no secret. It returns notFound unless a holder has reported one, so
 // that a misspelt name stays an error. It records the destruction even then, because a holder may be away.
 func (s *Service) Destroy(ctx context.Context, name string, notFound error) error {
-	if s == nil || s.cfg.State.Level() < epoch.Level {
+	if s == nil || s.cfg.State.Level() < featurelevel.Epochs {
 		return notFound
 	}
 	notFound = fmt.Errorf("%w (destroying it still withdraws copies from before a restore, but none is reported)",

@@ -5,15 +5,15 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/gather"
-	"countersign.io/countersign/server/peers"
 )
 
 func (p *plan) banAgent(a *identity.Agent) {
 	p.loseAgent(a, true)
-	if p.cfg.State.Level() < peers.LevelLastingKeys { // below that level, a ban covers only this agent
+	if p.cfg.State.Level() < featurelevel.LastingKeys { // below that level, a ban covers only this agent
 		return
 	}
 	var others []string

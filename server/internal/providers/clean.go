@@ -8,10 +8,10 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -30,7 +30,7 @@ type Cleaner struct {
 
 // Clean rewrites each such record, unless somebody changes it meanwhile. That condition needs level 4.
 func (c *Cleaner) Clean(ctx context.Context) error {
-	if c.State.Level() < peers.LevelApply {
+	if c.State.Level() < featurelevel.Apply {
 		return nil
 	}
 	var errs []error

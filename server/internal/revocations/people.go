@@ -15,6 +15,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/internal/warning"
@@ -71,7 +72,7 @@ type personSearch struct {
 func (s *Service) revokePerson(ctx context.Context, req *adminv1.CreateRevocationRequest,
 	next revocation.Record) (*adminv1.Revocation, error) {
 	search := &personSearch{name: req.Person}
-	if effects.JudgedAsAWhole(ctx) || s.cfg.State.Level() < revocation.LevelPeople {
+	if effects.JudgedAsAWhole(ctx) || s.cfg.State.Level() < featurelevel.RevokedPeople {
 		search.depth = promptLogs
 	}
 	out, err := s.commit(ctx, req, next, search)
@@ -122,7 +123,7 @@ func (s *Service) needsEvidence(ctx context.Context, r *revocation.Record, name 
 	switch {
 	case txn.InTrial(ctx):
 		return true
-	case s.cfg.State.Level() < revocation.LevelPeople && planByNameAlone(&effects.Report{}, r, named) != nil:
+	case s.cfg.State.Level() < featurelevel.RevokedPeople && planByNameAlone(&effects.Report{}, r, named) != nil:
 		return true
 	}
 	return effects.JudgedAsAWhole(ctx) && len(named) == 0 && isLossy(name) // see warnOfLossyName
@@ -159,7 +160,7 @@ func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *rev
 	if !known && len(named) == 0 && r.BlockUntil.After(r.CreatedAt) {
 		warnOfLossyName(report, name)
 	}
-	if s.cfg.State.Level() < revocation.LevelPeople {
+	if s.cfg.State.Level() < featurelevel.RevokedPeople {
 		return withGaps(planByNameAlone(report, r, named), search.gaps)
 	}
 	for _, p := range named {
@@ -257,7 +258,7 @@ func checkVerifiable(r *revocation.Record, name string) error {
 // blocksNameAlone reports whether a person's block could have subjects, and has none.
 func (s *Service) blocksNameAlone(r *revocation.Record) bool {
 	return kindOf(r) == ofPerson && len(r.People) == 0 && s.cfg.Now().Before(r.BlockUntil) &&
-		s.cfg.State.Level() >= revocation.LevelPeople
+		s.cfg.State.Level() >= featurelevel.RevokedPeople
 }
 
 // checkDeletionByName refuses a name that may mean somebody else than those whom the record covers. The name is the

@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/patience"
 )
 
@@ -27,22 +28,15 @@ func AskEffects(ctx context.Context, conn grpc.ClientConnInterface, strict bool)
 	if !strict {
 		return &Reporting{ClientConnInterface: conn, mode: api.EffectsReport}, nil
 	}
-	if err := needStrict(ctx, conn, api.EffectsLevel); err != nil {
+	if err := needStrict(ctx, conn, featurelevel.Effects); err != nil {
 		return nil, err
 	}
 	return &Reporting{ClientConnInterface: conn, mode: api.EffectsStrict}, nil
 }
 
-const (
-	// allKindsLevel is the level from which every member judges changes to all kinds of records.
-	allKindsLevel = 5
-	// DatabasesLevel is the level from which every member also judges a database's settings.
-	DatabasesLevel = 6
-)
-
 // Strictly returns a context in which the member refuses any change that has a warning.
 func Strictly(ctx context.Context, conn grpc.ClientConnInterface) (context.Context, error) {
-	return StrictlyAt(ctx, conn, allKindsLevel)
+	return StrictlyAt(ctx, conn, featurelevel.EffectsOfAllKinds)
 }
 
 // StrictlyAt is Strictly for a change that members judge only from a later level on.
