@@ -68,7 +68,8 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 	if key.epoch, err = a.cache.EpochOf(w); err != nil {
 		return nil, err
 	}
-	if got, ok := a.jwts.Get(key); ok && clock.Now().Before(got.until) && !a.hasRevoked(got) {
+	now := clock.Now()
+	if got, ok := a.jwts.Get(key); ok && now.Before(got.until) && !a.hasRevoked(got, now) {
 		return got.svids, got.err
 	}
 	if err := a.tokenNeeded(wl.Key, &wl.Evidence); err != nil {
@@ -122,7 +123,7 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 func (a *Agent) heldJWTs(w *cache.Workload, key jwtKey) []identity.JWTSVID {
 	old, ok := a.jwts.Get(key)
 	if now, err := a.cache.EpochOf(w); !ok || err != nil || now != key.epoch || !clock.Now().Before(old.ends) ||
-		a.hasRevoked(old) {
+		a.hasRevoked(old, clock.Now()) {
 		return nil
 	}
 	return old.svids
@@ -176,7 +177,7 @@ func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []s
 		out, err = verifyJWTs(a.bundles.Load().JWT, resp.Svids, audience, id, clock.Now())
 		step.End(err)
 		a.jwtsIssued.Add(uint64(len(out.svids)))
-		if a.hasRevoked(out) { // the member has not heard of the revocation
+		if a.hasRevoked(out, clock.Now()) { // the member has not heard of the revocation
 			out, at, verdict = jwtAnswer{}, s, link.ErrLags
 		}
 		return err

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
@@ -56,11 +57,11 @@ func (a *Agent) handleRevocations(s *syncStream, m *nodev1.SyncResponse) error {
 // isRevoked takes a leaf whose signature is verified.
 func (a *Agent) isRevoked(leaf *x509.Certificate) bool {
 	id, err := x509svid.IDFromCert(leaf)
-	return err == nil && a.revoked().Covers(new(revocation.OfCertificate(id, leaf))) != nil
+	return err == nil && a.revoked().Covers(new(revocation.OfCertificate(id, leaf)), clock.Now()) != nil
 }
 
 // hasRevoked reports whether a token of the answer is revoked.
-func (a *Agent) hasRevoked(answer jwtAnswer) bool {
+func (a *Agent) hasRevoked(answer jwtAnswer, now time.Time) bool {
 	set := a.revoked()
-	return slices.ContainsFunc(answer.facts, func(v revocation.SVID) bool { return set.Covers(&v) != nil })
+	return slices.ContainsFunc(answer.facts, func(v revocation.SVID) bool { return set.Covers(&v, now) != nil })
 }

@@ -164,7 +164,7 @@ func TestACMEIssuesNothingDuringABlock(t *testing.T) {
 	}
 	covered := func(leaf *x509.Certificate) bool {
 		svid := revocation.OfCertificate(spiffeid.RequireFromString(b.Account.SpiffeId), leaf)
-		return w.members[0].store.Revocations().Covers(&svid) != nil
+		return w.members[0].store.Revocations().Covers(&svid, time.Now()) != nil
 	}
 	stolen, ready := c.obtain("a.shop.test"), c.order("a.shop.test")
 	block(time.Hour)

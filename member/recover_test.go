@@ -66,7 +66,7 @@ func TestRevocationAfterASnapshot(t *testing.T) {
 	t.Parallel()
 	c := testConfig(t)
 	web := spiffeid.RequireFromPath(spiffeid.RequireTrustDomainFromString(c.TrustDomain), "/web")
-	lost := &revocation.SVID{ID: web}
+	lost := &revocation.SVID{ID: web, Own: true}
 	for _, restarted := range []bool{false, true} {
 		m, _, stop := startMember(t, c)
 		until(t, "the cluster has epochs", func() bool { return len(m.store.History().Epochs) > 0 })
@@ -78,11 +78,11 @@ func TestRevocationAfterASnapshot(t *testing.T) {
 			t.Fatal(err)
 		}
 		set := m.store.Revocations()
-		if covered := set.Covers(lost) != nil; covered != restarted {
+		if covered := set.Covers(lost, time.Now()) != nil; covered != restarted {
 			t.Errorf("restarted: %t; a higher mark is covered: %t", restarted, covered)
 		}
 		if mark, err := m.markSVID(web, identity.Basis{}); err != nil ||
-			set.Covers(&revocation.SVID{ID: web, Mark: revocation.Mark(mark)}) != nil {
+			set.Covers(&revocation.SVID{ID: web, Mark: revocation.Mark(mark), Own: true}, time.Now()) != nil {
 			t.Errorf("a new SVID is revoked: mark %d, %v", mark, err)
 		}
 		stop()

@@ -77,7 +77,8 @@ func TestRevocationOutlastsARestore(t *testing.T) {
 	refusesJustTheStolen := func() {
 		t.Helper()
 		set := m.store.Revocations()
-		if set.Covers(stolen) == nil || set.Covers(replacement) != nil || set.Covers(m.signFor(t, web)) != nil {
+		if set.Covers(stolen, time.Now()) == nil || set.Covers(replacement, time.Now()) != nil ||
+			set.Covers(m.signFor(t, web), time.Now()) != nil {
 			t.Error("the restored member does not refuse just the stolen SVID")
 		}
 	}
@@ -90,7 +91,7 @@ func TestRevocationOutlastsARestore(t *testing.T) {
 		t.Fatal(err)
 	}
 	m, _, _ = startMember(t, c)
-	if ofAgents.Covers(m.signFor(t, web)) != nil {
+	if ofAgents.Covers(m.signFor(t, web), time.Now()) != nil {
 		t.Error("agents that remember a lost revocation refuse new SVIDs")
 	}
 }

@@ -58,7 +58,7 @@ func (c *conn) decide(s *state, r *intention.Request, now time.Time) intention.D
 		if err := s.creds.stillTrusts(peer); err != nil {
 			return refusal(err.Error())
 		}
-		if s.revokes(peer) {
+		if s.revokes(peer, now) {
 			return refusal(reasonRevokedSVID)
 		}
 		if grace := c.p.cfg.Limits.PeerGrace; grace > 0 && now.Sub(peer.until) >= grace {

@@ -87,11 +87,11 @@ func (s *state) hasRules(now time.Time) bool {
 }
 
 // revokes reports whether the peer's SVID is revoked. It looks that up once for each change, not for each request.
-func (s *state) revokes(p *peer) bool {
+func (s *state) revokes(p *peer, now time.Time) bool {
 	if p.cleared.Load() == s.generation {
 		return false
 	}
-	if s.revocations.Covers(&p.svid) != nil {
+	if s.revocations.Covers(&p.svid, now) != nil {
 		return true
 	}
 	p.cleared.Store(s.generation)
@@ -163,7 +163,7 @@ func (p *Proxy) SetRevocations(set *revocation.Set) {
 // verifyUnrevoked is for a handshake whose connection is not decided afterwards, or must not be shown our certificate.
 func (p *Proxy) verifyUnrevoked(creds *credentials, chain []*x509.Certificate) (*peer, error) {
 	peer, err := creds.verify(chain)
-	if err == nil && p.state.Load().revokes(peer) {
+	if err == nil && p.state.Load().revokes(peer, p.cfg.Now()) {
 		return nil, errRevokedSVID
 	}
 	return peer, err

@@ -90,7 +90,7 @@ func (w *scopeWorld) wantCovered(svids []revocation.SVID, want bool) {
 		w.t.Fatalf("%d SVIDs", len(svids))
 	}
 	for _, s := range svids {
-		if got := w.state.Revocations().Covers(&s) != nil; got != want {
+		if got := w.state.Revocations().Covers(&s, time.Now()) != nil; got != want {
 			w.t.Errorf("%+v is covered: %v", s, got)
 		}
 	}

@@ -79,11 +79,11 @@ func TestBanCoversTheWholeMachine(t *testing.T) {
 				t.Errorf("banned = %v after %d writes, want it after one", a.Banned, s.Revision()-before)
 			}
 			set := s.Revocations()
-			if set.Covers(earlier) == nil || set.Covers(later) == nil || set.Covers(others) != nil {
+			if set.Covers(earlier, now) == nil || set.Covers(later, now) == nil || set.Covers(others, now) != nil {
 				t.Error("want the SVIDs from before and after the eviction covered, and no other machine's")
 			}
 			noErr(t, w.EndBan(t.Context(), banned.ID))
-			if set.Covers(attest(banned)) != nil {
+			if set.Covers(attest(banned), now) != nil {
 				t.Error("an SVID from after the ban is covered")
 			}
 			checkConsistent(t, s)
@@ -125,11 +125,11 @@ func TestRemovedKubeClusterCoversItsPodsOnly(t *testing.T) {
 		noErr(t, w.DeleteKubeClusterAndRevoke(t.Context(), r))
 		wantErr(t, w.DeleteKubeClusterAndRevoke(t.Context(), r), identity.ErrNotFound)
 		for name, c := range cases {
-			if got := s.Revocations().Covers(c.svid) != nil; got != c.want {
+			if got := s.Revocations().Covers(c.svid, now) != nil; got != c.want {
 				t.Errorf("kubeconfig %q, %s: covered = %v, want %v", kubeconfig, name, got, c.want)
 			}
 		}
-		if s.Revocations().Covers(pod(register("west"))) != nil {
+		if s.Revocations().Covers(pod(register("west")), now) != nil {
 			t.Errorf("kubeconfig %q: a pod of the next registration is covered", kubeconfig)
 		}
 		checkConsistent(t, s)

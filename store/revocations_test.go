@@ -25,7 +25,7 @@ func TestRevocations(t *testing.T) {
 	}
 	s, w, _ := newStoreAt(t, 1)
 	covered := func(mark revocation.Mark) bool {
-		return s.Revocations().Covers(&revocation.SVID{ID: web, Mark: mark}) != nil
+		return s.Revocations().Covers(&revocation.SVID{ID: web, Mark: mark, Own: true}, now) != nil
 	}
 	noErr(t, w.SetLevel(ctx, level4))
 	if _, err := w.Revoke(ctx, record(time.Hour, 1)); !errors.Is(err, identity.ErrPrecondition) {
@@ -104,7 +104,7 @@ func TestRevocationsAfterARollback(t *testing.T) {
 	noErr(t, w.SetLevel(ctx, level5))
 	revoke := func(r revocation.Record) revocation.Record { return must[revocation.Record](t)(w.Revoke(ctx, r)) }
 	covers := func(set *revocation.Set, mark revocation.Mark) bool {
-		return set.Covers(&revocation.SVID{ID: web, Mark: mark}) != nil
+		return set.Covers(&revocation.SVID{ID: web, Mark: mark, Own: true}, now) != nil
 	}
 	mark := func() revocation.Mark {
 		return must[revocation.Mark](t)(revocation.MarkFor(s, web, identity.Basis{}, now, false))

@@ -189,7 +189,7 @@ func (s *Server) checkRevoked(ctx context.Context, token revocation.SVID, to spi
 		return nil
 	}
 	set, err := s.revoked.Revocations(ctx)
-	if err != nil || set.Covers(&token) == nil {
+	if err != nil || set.Covers(&token, s.now()) == nil {
 		return err
 	}
 	s.logRevoked.Do(func() {

@@ -129,7 +129,7 @@ func (f *fleet) revoke(ctx context.Context, admin adminv1.RevocationsClient,
 func awaitRevoked(ctx context.Context, a *agent.Agent, svid *revocation.SVID) (time.Time, error) {
 	for {
 		held, changed := a.Relay().Revocations()
-		if held != nil && held.Set.Covers(svid) != nil {
+		if held != nil && held.Set.Covers(svid, time.Now()) != nil {
 			return time.Now(), nil
 		}
 		select {
@@ -183,7 +183,7 @@ func (b *bench) revokeDecide(context.Context, *stage) error {
 	}
 	begin := time.Now()
 	for range requests {
-		if set.Covers(new(revocation.OfCertificate(caller.ID, caller.Certificates[0]))) != nil {
+		if set.Covers(new(revocation.OfCertificate(caller.ID, caller.Certificates[0])), time.Now()) != nil {
 			return errors.New("the caller is revoked")
 		}
 	}

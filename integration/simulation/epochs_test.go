@@ -240,7 +240,7 @@ var errWrongVerdict = errors.New("a proxy misjudges an SVID")
 func (w *world) checkCopy(x *workload, svid *revocation.SVID, refused bool) error {
 	return w.askAgent(x, func(ctx context.Context, r *agentRun) error {
 		set, err := r.Revocations(ctx)
-		if err == nil && (set.Covers(svid) != nil) != refused {
+		if err == nil && (set.Covers(svid, time.Now()) != nil) != refused {
 			return fmt.Errorf("%w: at %s, %s with mark %d; want it refused: %t",
 				errWrongVerdict, x.name, svid.ID, svid.Mark, refused)
 		}

@@ -136,14 +136,15 @@ func (w *world) probeRevocations(x *workload, p period) (tooMuch, tooLittle erro
 		}
 		if why := w.revoked(l, p.from); why != "" {
 			w.seen["revoked SVIDs shown to a proxy"]++
-			if set.Covers(new(revocation.OfCertificate(spiffeid.RequireFromString(l.id), l.cert.Leaf))) == nil {
+			svid := revocation.OfCertificate(spiffeid.RequireFromString(l.id), l.cert.Leaf)
+			if set.Covers(&svid, time.Now()) == nil {
 				return fmt.Errorf("the proxy of %s accepts %s, despite the %s", x.name, l, why), nil
 			}
 		}
 	}
 	for _, peer := range w.peers(p) {
 		for _, s := range peer.svids() {
-			r := set.Covers(new(revocation.OfCertificate(s.ID, w.certificate(nil, s.Chain...).Leaf)))
+			r := set.Covers(new(revocation.OfCertificate(s.ID, w.certificate(nil, s.Chain...).Leaf)), time.Now())
 			if r != nil && w.model.mustHave(peer.subject, s.ID.String(), p) {
 				tooLittle = fmt.Errorf("the proxy of %s refuses the SVID of %s: %s", x.name, peer.name, r.Key())
 			}

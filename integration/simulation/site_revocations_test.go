@@ -75,7 +75,7 @@ func (w *world) showToProxy(x *workload, what string, leaf *x509.Certificate, re
 	svid := revocation.OfCertificate(spiffeid.RequireFromString(siteWorkloadID), leaf)
 	w.check(revocationReachesSite, w.askAgent(x, func(ctx context.Context, r *agentRun) error {
 		set, err := r.Revocations(ctx)
-		switch covered := set.Covers(&svid) != nil; {
+		switch covered := set.Covers(&svid, time.Now()) != nil; {
 		case err != nil || covered == revoked:
 			return err
 		case revoked:

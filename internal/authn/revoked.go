@@ -17,13 +17,15 @@ func (q *inquiry) revoked() error {
 	if set == nil || q.p.ID.IsZero() {
 		return nil
 	}
-	r := set.CoversDirectly(&revocation.SVID{ID: q.p.ID, Serial: q.p.Serial, Basis: q.p.Origin.Basis, Mark: q.p.Mark})
+	svid := revocation.SVID{ID: q.p.ID, Serial: q.p.Serial, Basis: q.p.Origin.Basis, Mark: q.p.Mark, Own: true}
+	r := set.CoversDirectly(&svid, q.now)
 	// A lease that was granted on evidence has no Basis to name its agent.
 	if agent, err := spiffeid.FromString(origin.Value(q.p.Selectors, "agent:id")); r == nil && err == nil {
-		r = set.Covers(&revocation.SVID{ID: agent, Mark: q.p.Mark})
+		r = set.Covers(&revocation.SVID{ID: agent, Mark: q.p.Mark, Own: true}, q.now)
 	}
 	if r == nil && q.door != AdminChange && q.door != AdminRead { // the upstream cannot lock this cluster's admins out
-		r = set.CoversByUpstream(&revocation.SVID{ID: q.p.ID, Serial: q.p.Serial, Mark: q.p.Mark, Issued: q.p.Issued})
+		svid.Issued = q.p.Issued
+		r = set.CoversByUpstream(&svid, q.now)
 	}
 	if r == nil {
 		return nil

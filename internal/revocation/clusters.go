@@ -12,19 +12,19 @@ import (
 // SVID is earlier than a record, whichever clusters they come from. docs/dev/REVOCATION.md gives the reasons.
 
 // follows reports whether the SVID was issued without knowledge of the revocation.
-func (r *Record) follows(v *SVID) bool {
+func (r *Record) follows(v *SVID, now time.Time) bool {
 	switch {
 	case r.Deleted || !v.Issued.Before(r.Before):
 		return false
-	case v.isOwn() && r.Upstream != nil:
+	case v.Own && r.Upstream != nil:
 		return v.Mark < r.AdoptedAt() && r.followsByTime(v)
-	case v.isOwn() || r.Cluster == 0 || r.Cluster == v.Stamp.Cluster:
+	case v.Own || r.Cluster == 0 || r.Cluster == v.Stamp.Cluster:
 		return v.Mark < r.threshold()
 	case v.Stamp.Cluster == 0:
 		// Nothing says whose mark this is. If it was signed later, this cluster may have gone back to level 5.
 		return v.Mark < r.threshold() || !v.Signed.After(r.At)
 	}
-	return r.blocksNow() || (v.markOf(r.Cluster) < r.threshold() && r.followsByTime(v))
+	return r.blocksAt(now) || (v.markOf(r.Cluster) < r.threshold() && r.followsByTime(v))
 }
 
 // followsByTime is for the SVIDs of other clusters, which may never hear of the revocation.
@@ -32,9 +32,10 @@ func (r *Record) followsByTime(v *SVID) bool {
 	return r.At.IsZero() || v.Issued.Before(r.At.Add(identity.Backdate)) || v.Issued.Before(r.BlockUntil)
 }
 
-// blocksNow is the rule's only use of the verifier's clock. Other clusters go on issuing during a block, and what they
-// have issued with knowledge of the revocation must count when the block is over.
-func (r *Record) blocksNow() bool { return !r.BlockUntil.IsZero() && time.Now().Before(r.BlockUntil) }
+// blocksAt is the rule's only use of the verifier's time. Other clusters go on issuing during a block, and what they
+// have issued with knowledge of the revocation must count when the block is over. The zero time lies within every
+// block, so a caller that forgets the time denies.
+func (r *Record) blocksAt(now time.Time) bool { return now.Before(r.BlockUntil) }
 
 // threshold is the lowest mark of the record's cluster that the record spares.
 func (r *Record) threshold() Mark {
@@ -43,9 +44,6 @@ func (r *Record) threshold() Mark {
 	}
 	return r.Revision
 }
-
-// isOwn reports whether a member asks about a credential that it knows to be of its own cluster.
-func (v *SVID) isOwn() bool { return v.Signed.IsZero() }
 
 // markOf returns the mark that the SVID has from a cluster, or zero.
 func (v *SVID) markOf(c Cluster) Mark {
@@ -59,7 +57,7 @@ func (v *SVID) markOf(c Cluster) Mark {
 }
 
 // byHolder returns a record that covers the SVID by its agent, machine or kube cluster.
-func (s *Set) byHolder(v *SVID) *Record {
+func (s *Set) byHolder(v *SVID, now time.Time) *Record {
 	if len(s.holders) == 0 {
 		return nil
 	}
@@ -72,7 +70,7 @@ func (s *Set) byHolder(v *SVID) *Record {
 	}
 	for _, tag := range tags {
 		for _, r := range s.holders[tag] {
-			if r.sharesTags(v) && r.follows(v) {
+			if r.sharesTags(v) && r.follows(v, now) {
 				return r
 			}
 		}
@@ -86,7 +84,7 @@ func (r *Record) sharesTags(v *SVID) bool {
 	switch {
 	case !strings.HasPrefix(r.ID, v.ID.TrustDomain().IDString()+"/"):
 		return false
-	case v.isOwn():
+	case v.Own:
 		return r.Upstream == nil
 	}
 	return r.Cluster == 0 || v.Stamp.Cluster == 0 || r.Cluster == v.Stamp.Cluster

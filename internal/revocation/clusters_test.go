@@ -40,7 +40,7 @@ func TestCoversAcrossClusters(t *testing.T) {
 	early, late := adopted(first, 10), adopted(first, 30)
 	deletedEarly, deletedLate, sparing, blocking, unblocked := early, late, adopted(first, 10), own, own
 	deletedEarly.Deleted, deletedLate.Deleted, sparing.Upstream.Spares = true, true, site
-	blocking.BlockUntil, unblocked.BlockUntil = time.Now().Add(time.Hour), time.Now().Add(-time.Hour)
+	blocking.BlockUntil, unblocked.BlockUntil = now.Add(time.Hour), now.Add(-time.Hour)
 	stolen, replacement := svid(mainCluster, 999, 0, 0), svid(mainCluster, 1000, 0, 0)
 	for name, c := range map[string]struct {
 		records []Record
@@ -56,8 +56,8 @@ func TestCoversAcrossClusters(t *testing.T) {
 		"adopted, main's copy":                      {[]Record{early}, stolen, true},
 		"adopted, main's replacement":               {[]Record{early}, replacement, false},
 		"adopted, the site's copy":                  {[]Record{early}, svid(site, 9, 0, 0), true},
-		"adopted, the site's copy at a door":        {[]Record{early}, SVID{ID: web, Mark: 9}, true},
-		"adopted, its replacement at a door":        {[]Record{early}, SVID{ID: web, Mark: 10}, false},
+		"adopted, the site's copy at a door":        {[]Record{early}, SVID{ID: web, Mark: 9, Own: true}, true},
+		"adopted, its replacement at a door":        {[]Record{early}, SVID{ID: web, Mark: 10, Own: true}, false},
 		"repeated, main's replacement":              {[]Record{early, own}, replacement, false},
 		"repeated, a sibling's replacement":         {[]Record{early, own}, svid(sibling, 1, 1000, 0), false},
 		"repeated, the site's first replacement":    {[]Record{early, own}, svid(site, 10, 1000, 0), true},
@@ -71,7 +71,68 @@ func TestCoversAcrossClusters(t *testing.T) {
 		"the site's admin":                          {[]Record{sparing}, svid(site, 9, 0, 0), false},
 		"main's copy with the ID of a site's admin": {[]Record{sparing}, stolen, true},
 	} {
-		if got := new(Set).With(c.records...).Covers(&c.svid) != nil; got != c.want {
+		if got := new(Set).With(c.records...).Covers(&c.svid, now) != nil; got != c.want {
+			t.Errorf("%s: covered = %v, want %v", name, got, c.want)
+		}
+	}
+}
+
+// Each SVID has a mark that would spare it, but only while it also has the field that the case then leaves out.
+func TestForgottenFieldDenies(t *testing.T) {
+	later := now.Add(time.Minute)
+	own := SVID{ID: web, Mark: 2000, Own: true}
+	unstamped := SVID{ID: web, Mark: 2000, Issued: later, Signed: later}
+	ofSibling := SVID{ID: web, Mark: 2000, Issued: later, Stamp: Stamp{Cluster: sibling}}
+	record := madeAt(mainCluster, 1000)
+	sparing := adopted(record, 3000)
+	sparing.Upstream.Spares = site
+	for name, c := range map[string]struct {
+		record Record
+		svid   SVID
+		forget func(*SVID)
+	}{
+		"Own":                         {record, own, func(v *SVID) { v.Own = false }},
+		"Own, with an adopted record": {adopted(record, 10), own, func(v *SVID) { v.Own = false }},
+		"Own, of a site's admin":      {sparing, own, func(v *SVID) { v.Own = false }},
+		"Mark":                        {record, own, func(v *SVID) { v.Mark = 0 }},
+		"Signed":                      {record, unstamped, func(v *SVID) { v.Signed = time.Time{} }},
+		"Issued":                      {record, ofSibling, func(v *SVID) { v.Issued = time.Time{} }},
+		"Stamp":                       {record, ofSibling, func(v *SVID) { v.Stamp = Stamp{} }},
+	} {
+		set := new(Set).With(c.record)
+		if r := set.Covers(&c.svid, later); r != nil {
+			t.Errorf("%s: the complete SVID is covered by %s, want it spared", name, r.Key())
+		}
+		c.forget(&c.svid)
+		if set.Covers(&c.svid, later) == nil {
+			t.Errorf("%s: the SVID is spared without that field, want it covered", name)
+		}
+	}
+}
+
+// The site goes on issuing during the main cluster's block. Its SVID knows of the revocation, so only the block covers
+// it.
+func TestBlockCoversOtherClusters(t *testing.T) {
+	issued, end := now.Add(time.Minute), now.Add(30*time.Minute)
+	record := madeAt(mainCluster, 1000)
+	record.BlockUntil = end
+	svid := SVID{
+		ID: web, Mark: 10, Issued: issued, Signed: issued,
+		Stamp: Stamp{Cluster: site, Upstream: mainCluster, UpstreamMark: 1000},
+	}
+	for name, c := range map[string]struct {
+		record Record
+		at     time.Time
+		want   bool
+	}{
+		"during the block":                 {record, end.Add(-time.Second), true},
+		"at its end":                       {record, end, false},
+		"with a forgotten time":            {record, time.Time{}, true},
+		"without a block":                  {madeAt(mainCluster, 1000), issued, false},
+		"adopted, during the block":        {adopted(record, 10), end.Add(-time.Second), true},
+		"adopted, at the end of the block": {adopted(record, 10), end, false},
+	} {
+		if got := new(Set).With(c.record).Covers(&svid, c.at) != nil; got != c.want {
 			t.Errorf("%s: covered = %v, want %v", name, got, c.want)
 		}
 	}
@@ -90,13 +151,13 @@ func TestUpstreamRevokesNoAgentOfASite(t *testing.T) {
 		svid SVID
 		want bool
 	}{
-		"the agent":              {SVID{ID: id, Serial: serial}, false},
-		"its workload at a door": {SVID{ID: db, Basis: through(agent)}, false},
+		"the agent":              {SVID{ID: id, Serial: serial, Own: true}, false},
+		"its workload at a door": {SVID{ID: db, Basis: through(agent), Own: true}, false},
 		"its workload":           {workloadOf(site), false},
 		"main's":                 {workloadOf(mainCluster), true},
-		"a workload's serial":    {SVID{ID: db, Serial: serial}, true},
+		"a workload's serial":    {SVID{ID: db, Serial: serial, Own: true}, true},
 	} {
-		if got := set.Covers(&c.svid) != nil; got != c.want {
+		if got := set.Covers(&c.svid, now) != nil; got != c.want {
 			t.Errorf("%s: covered = %v, want %v", name, got, c.want)
 		}
 	}

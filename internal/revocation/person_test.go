@@ -28,11 +28,11 @@ func TestPeopleAreCoveredUnderAnyName(t *testing.T) {
 		"corp/u18/0a": true, "other/Ann/0b": true, "corp/u17/0b": false, "other/u17/0a": false,
 	} {
 		v := &SVID{ID: id(session)}
-		covers, blocks := set.Covers(v) != nil, set.Blocks(v.ID, now) != nil
+		covers, blocks := set.Covers(v, now) != nil, set.Blocks(v.ID, now) != nil
 		if covers != want || blocks != want || set.NeedsMark(v.ID, identity.Basis{}) != want {
 			t.Errorf("%s: covered %t, blocked %t; want both and a mark: %t", session, covers, blocks, want)
 		}
-		if deleted.Covers(v) != nil || deleted.Blocks(v.ID, now) != nil || expired.Covers(v) != nil {
+		if deleted.Covers(v, now) != nil || deleted.Blocks(v.ID, now) != nil || expired.Covers(v, now) != nil {
 			t.Errorf("%s is still covered by a record that has ended", session)
 		}
 	}

@@ -57,10 +57,10 @@ func TestCovers(t *testing.T) {
 		"a partner's, of the same tag": {SVID{ID: partner, Basis: through(agent)}, ""},
 	} {
 		got := ""
-		if r := set.Covers(&c.svid); r != nil {
+		if r := set.Covers(&c.svid, now); r != nil {
 			got = r.Key()
 		}
-		if got != c.want || (*Set)(nil).Covers(&c.svid) != nil {
+		if got != c.want || (*Set)(nil).Covers(&c.svid, now) != nil {
 			t.Errorf("%s: covered by %q, want %q", name, got, c.want)
 		}
 	}
@@ -74,14 +74,14 @@ func TestTheNewestRecordWins(t *testing.T) {
 	made.BlockUntil, deleted.BlockUntil, deleted.Deleted = now.Add(time.Minute), now.Add(time.Minute), true
 	first := (*Set)(nil).With(made)
 	for _, s := range []*Set{first.With(deleted), (*Set)(nil).With(deleted, made)} {
-		if s.Covers(&SVID{ID: web}) != nil || s.Blocks(web, now) != nil || s.With(made) != s {
+		if s.Covers(&SVID{ID: web}, now) != nil || s.Blocks(web, now) != nil || s.With(made) != s {
 			t.Error("a deleted revocation is in force")
 		}
 		if !s.NeedsMark(web, identity.Basis{}) {
 			t.Error("a proxy that has missed the deletion would refuse new SVIDs")
 		}
 	}
-	if first.Covers(&SVID{ID: web}) == nil || first.Blocks(web, now) == nil {
+	if first.Covers(&SVID{ID: web}, now) == nil || first.Blocks(web, now) == nil {
 		t.Error("the earlier set has changed")
 	}
 	if first.Blocks(web, made.BlockUntil) != nil || first.Blocks(db, now) != nil {
@@ -113,7 +113,7 @@ func TestReadingSVIDs(t *testing.T) {
 		t.Errorf("a token: %+v", got)
 	}
 	got = OfClaims(web, map[string]any{"iat": "x", "basis": "x", MarkClaim: "-1", StampClaim: "x"})
-	if got != (SVID{ID: web, Signed: time.Unix(0, 0)}) {
+	if got != (SVID{ID: web}) {
 		t.Errorf("malformed claims: %+v", got)
 	}
 	if _, err := identity.ParseJWTClaims([]string{MarkClaim + "=99"}); err == nil {
@@ -158,7 +158,8 @@ func TestFileOfVersion1(t *testing.T) {
 		t.Fatal(err)
 	}
 	set, err := Decode(raw)
-	if err != nil || set.Covers(&SVID{ID: web}) == nil || set.Covers(&SVID{ID: db, Serial: Serial{19: 7}}) == nil {
+	if err != nil || set.Covers(&SVID{ID: web}, now) == nil ||
+		set.Covers(&SVID{ID: db, Serial: Serial{19: 7}}, now) == nil {
 		t.Fatalf("%+v, %v", set, err)
 	}
 	if again, err := set.Encode(); err != nil || !bytes.Equal(again, bytes.TrimSpace(raw)) {

@@ -82,10 +82,13 @@ func (s *Set) All() iter.Seq[*Record] {
 }
 
 // Covers returns a revocation that covers the SVID, or nil. Only for a person does its cost grow with the records.
-func (s *Set) Covers(v *SVID) *Record { return cmp.Or(s.CoversDirectly(v), s.CoversByUpstream(v)) }
+// now is the verifier's time, which decides only whether a block still covers the SVIDs of other clusters.
+func (s *Set) Covers(v *SVID, now time.Time) *Record {
+	return cmp.Or(s.CoversDirectly(v, now), s.CoversByUpstream(v, now))
+}
 
 // CoversDirectly is Covers without CoversByUpstream. Only this cluster's records cover its credentials that way.
-func (s *Set) CoversDirectly(v *SVID) *Record {
+func (s *Set) CoversDirectly(v *SVID, now time.Time) *Record {
 	if s == nil {
 		return nil
 	}
@@ -93,13 +96,13 @@ func (s *Set) CoversDirectly(v *SVID) *Record {
 	if r := s.bySerial(v.Serial); r != nil && !r.Deleted && identity.RoleOf(v.ID) != identity.RoleMember {
 		return r
 	}
-	if r := s.byID(KeyOf(v.ID)); r != nil && r.follows(v) && !s.replacedElsewhere(r, v) {
+	if r := s.byID(KeyOf(v.ID)); r != nil && r.follows(v, now) && !s.replacedElsewhere(r, v, now) {
 		return r
 	}
-	if r := s.ofPerson(v.ID, func(r *Record) bool { return r.follows(v) }); r != nil {
+	if r := s.ofPerson(v.ID, func(r *Record) bool { return r.follows(v, now) }); r != nil {
 		return r
 	}
-	return s.byHolder(v)
+	return s.byHolder(v, now)
 }
 
 // NeedsMark reports whether a new SVID needs a mark. A deleted record counts, for those who have missed the deletion.

@@ -31,8 +31,14 @@ type SVID struct {
 	Issued time.Time // NotBefore, or iat
 	Mark   Mark      // zero: none
 	Stamp  Stamp
-	// Signed is Issued without its backdating. A member leaves it and Stamp zero for a credential of its own cluster.
-	Signed time.Time
+	Signed time.Time // Issued without its backdating
+	// Own says that a member asks about a credential that it knows to be of its own cluster. The rule then believes
+	// Mark, and needs neither Stamp nor Signed.
+	//
+	// Each cluster counts its own marks, so a stolen SVID of another cluster may have a higher mark than the record
+	// that revokes it. That is why believing the mark must be asked for. An SVID with none of these three fields counts
+	// as one that an unknown cluster signed long ago, so a caller that forgets them denies.
+	Own bool
 }
 
 // OfCertificate reads an X.509-SVID's leaf, whose SPIFFE ID is id.
@@ -59,7 +65,7 @@ func OfCertificate(id spiffeid.ID, leaf *x509.Certificate) SVID {
 // OfClaims reads a JWT-SVID's claims as encoding/json decodes them. A claim that is missing or malformed counts as
 // zero, so that such a token is covered.
 func OfClaims(id spiffeid.ID, claims map[string]any) SVID {
-	s := SVID{ID: id, Stamp: stampOfClaims(claims), Signed: time.Unix(0, 0)}
+	s := SVID{ID: id, Stamp: stampOfClaims(claims)}
 	if iat, ok := claims["iat"].(float64); ok {
 		s.Issued = time.Unix(int64(iat), 0)
 		s.Signed = s.Issued

@@ -3,6 +3,7 @@ package revocation
 import (
 	"cmp"
 	"strings"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
@@ -113,7 +114,7 @@ func (s *Set) adoptedAt(id spiffeid.ID, kind, name string) *Record {
 func (s *Set) Adopted(id spiffeid.ID) *Record { return s.adoptedAt(id, adoptedID, id.Path()) }
 
 // CoversByUpstream is the part of Covers that goes by the IDs and serial numbers that the upstream has revoked.
-func (s *Set) CoversByUpstream(v *SVID) *Record {
+func (s *Set) CoversByUpstream(v *SVID, now time.Time) *Record {
 	if s == nil || s.adopted == 0 {
 		return nil
 	}
@@ -121,10 +122,10 @@ func (s *Set) CoversByUpstream(v *SVID) *Record {
 		return r
 	}
 	r := s.Adopted(v.ID)
-	if r == nil || !r.follows(v) {
+	if r == nil || !r.follows(v, now) {
 		return nil
 	}
-	if spared := r.Upstream.Spares; spared != 0 && (v.isOwn() || v.Stamp.Cluster == spared) {
+	if spared := r.Upstream.Spares; spared != 0 && (v.Own || v.Stamp.Cluster == spared) {
 		return nil
 	}
 	return r
@@ -142,7 +143,7 @@ func (s *Set) Repeated(own *Record, id spiffeid.ID) *Record {
 
 // replacedElsewhere reports whether another cluster has issued the SVID after the revocation that own repeats. That
 // cluster does not hear of own, so it would not replace the SVID a second time.
-func (s *Set) replacedElsewhere(own *Record, v *SVID) bool {
+func (s *Set) replacedElsewhere(own *Record, v *SVID, now time.Time) bool {
 	r := s.Repeated(own, v.ID)
-	return r != nil && v.Stamp.Cluster != own.Cluster && v.markOf(r.Cluster) >= r.threshold() && !own.blocksNow()
+	return r != nil && v.Stamp.Cluster != own.Cluster && v.markOf(r.Cluster) >= r.threshold() && !own.blocksAt(now)
 }

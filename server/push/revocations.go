@@ -53,7 +53,7 @@ func (s *Service) missedOwnRevocation(sess *Session, hello *nodev1.Hello) bool {
 	id, err := spiffeid.FromString(sess.agentID)
 	set := s.revocations.current()
 	return err == nil && !hello.GetTakesRevocations() &&
-		set.Covers(&revocation.SVID{ID: id, Mark: set.MarkAt(hello.GetRevision())}) != nil
+		set.Covers(&revocation.SVID{ID: id, Mark: set.MarkAt(hello.GetRevision()), Own: true}, s.cfg.Now()) != nil
 }
 
 // followRevocations acts on the records that have changed since its last call.

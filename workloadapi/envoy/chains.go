@@ -113,7 +113,7 @@ func chainRefusal(escaped string, by revoked) string {
 			}
 		}
 		if id, err := x509svid.IDFromCert(cert); err == nil && n == 1 &&
-			by.svids.Covers(new(revocation.OfCertificate(id, cert))) != nil {
+			by.svids.Covers(new(revocation.OfCertificate(id, cert)), time.Now()) != nil {
 			return proxy.ReasonRevokedSVID
 		}
 		block, rest = pem.Decode(rest)

@@ -54,7 +54,7 @@ func (h *held) look(u *identity.Update, revoked *revocation.Set, now time.Time) 
 	defer h.mu.Unlock()
 	bundle := u.Bundles[u.SVIDs[0].ID.TrustDomain()]
 	usable := now.Before(h.tokens.expires) &&
-		!slices.ContainsFunc(h.tokens.beside, func(v revocation.SVID) bool { return revoked.Covers(&v) != nil })
+		!slices.ContainsFunc(h.tokens.beside, func(v revocation.SVID) bool { return revoked.Covers(&v, now) != nil })
 	for _, id := range h.tokens.authorities {
 		usable = usable && bundle.JWT[id] != nil
 		for _, e := range bundle.Ending {

@@ -72,7 +72,7 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 	case res.Err == nil && res.Kept > 0 && w.fingerprints == nil: // keepNone came after the request
 		f.Err = errNotKept
 		c.schedule(w, now)
-	case res.Err == nil && c.anyRevoked(res.SVIDs):
+	case res.Err == nil && c.anyRevoked(res.SVIDs, now):
 		f.Err = errStillRevoked
 		c.askLater(w, f.Err, now)
 	case res.Err == nil && !c.cutToFit(w, res):

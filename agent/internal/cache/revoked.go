@@ -31,7 +31,7 @@ func (c *Cache) ReplaceRevoked(set *revocation.Set, now time.Time) (n int) {
 		if w.facts == nil {
 			w.facts = factsOf(w.svids)
 		}
-		if !c.covers(w.facts) && !c.covers(w.siblings) {
+		if !c.covers(w.facts, now) && !c.covers(w.siblings, now) {
 			continue
 		}
 		w.keepNone()
@@ -44,12 +44,12 @@ func (c *Cache) ReplaceRevoked(set *revocation.Set, now time.Time) (n int) {
 }
 
 // anyRevoked parses nothing while there are no revocations.
-func (c *Cache) anyRevoked(svids []identity.X509SVID) bool {
-	return c.revoked != nil && c.covers(factsOf(svids))
+func (c *Cache) anyRevoked(svids []identity.X509SVID, now time.Time) bool {
+	return c.revoked != nil && c.covers(factsOf(svids), now)
 }
 
-func (c *Cache) covers(facts []revocation.SVID) bool {
-	return slices.ContainsFunc(facts, func(v revocation.SVID) bool { return c.revoked.Covers(&v) != nil })
+func (c *Cache) covers(facts []revocation.SVID, now time.Time) bool {
+	return slices.ContainsFunc(facts, func(v revocation.SVID) bool { return c.revoked.Covers(&v, now) != nil })
 }
 
 func factsOf(svids []identity.X509SVID) (facts []revocation.SVID) {

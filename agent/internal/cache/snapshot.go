@@ -19,7 +19,7 @@ type Snapshot struct {
 func (c *Cache) Restore(s *Snapshot, now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.tombstones[s.Key] > 0 || c.anyRevoked(s.SVIDs) {
+	if c.tombstones[s.Key] > 0 || c.anyRevoked(s.SVIDs, now) {
 		c.markUnsaved(s.Key) // this removes its file
 		return
 	}

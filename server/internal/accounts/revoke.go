@@ -110,7 +110,8 @@ func (s *Service) Renewal(serial *big.Int) (authn.Renewal, bool) {
 	if set := s.cfg.Store.Revocations(); ok && !r.Replace && set.Len() > 0 {
 		r.Replace = slices.ContainsFunc(checker.AccountsOf(o), func(a *identity.ACMEAccount) bool {
 			id, _ := spiffeid.FromString(a.SPIFFEID) // it was checked when it was stored
-			by := set.Covers(&revocation.SVID{ID: id, Serial: revocation.SerialOf(serial), Issued: r.IssuedAt})
+			svid := revocation.SVID{ID: id, Serial: revocation.SerialOf(serial), Issued: r.IssuedAt, Own: true}
+			by := set.Covers(&svid, s.cfg.Now())
 			// A serial number does not show the mark, so the times must tell a replacement from what was revoked.
 			return by != nil && (!by.Serial.IsZero() || !r.IssuedAt.After(by.CreatedAt))
 		})

@@ -227,7 +227,7 @@ func TestSiteAdoptsAgainWhatItHasDeleted(t *testing.T) {
 func TestRepeatedSerialOutranksALostDeletion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		upstream, site, _, _ := nested(t, store.Level)
-		stolen := revocation.SVID{ID: web, Serial: revocation.Serial{1}}
+		stolen := revocation.SVID{ID: web, Serial: revocation.Serial{1}, Own: true}
 		revoke := func() revocation.Record {
 			r, err := upstream.Revoke(t.Context(), revocation.Record{
 				ID: web.String(), Serial: stolen.Serial, CreatedAt: time.Now(), ExpiresAt: time.Now().Add(time.Hour),
@@ -239,12 +239,12 @@ func TestRepeatedSerialOutranksALostDeletion(t *testing.T) {
 		lost := revoke()
 		lost.Deleted, lost.Revision = true, lost.Revision+1
 		site.Must(site.service.adopt(t.Context(), upstream.ClusterName(), upstream.Revocations().With(lost)))
-		if site.Revocations().Covers(&stolen) != nil {
+		if site.Revocations().Covers(&stolen, time.Now()) != nil {
 			t.Fatal("the site has not taken the deletion")
 		}
 		upstream.Must(upstream.BeginEpoch(t.Context(), epoch.Break{Cause: epoch.Restart, At: time.Now()}))
 		again := revoke()
-		if site.Revocations().Covers(&stolen) == nil {
+		if site.Revocations().Covers(&stolen, time.Now()) == nil {
 			t.Error("the site accepts the SVID after it was revoked again")
 		}
 		if revoke().Revision != again.Revision {
