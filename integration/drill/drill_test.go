@@ -60,7 +60,11 @@ func newDrill(ctx context.Context, t *testing.T, p plan, target *release) *drill
 		shared: filepath.Join(t.TempDir(), "shared"), machines: map[string]*machine{}, safe: map[string]string{},
 		secrets: map[string]string{}, round: round{procedure: procedure{name: "install"}}}
 	if p.beginsWithLastRelease() {
-		d.manual = loadRelease(t, harness.LastCommit)
+		before := harness.LastCommit
+		if target.commit == before { // a release cannot be upgraded to itself
+			before = harness.FourthCommit
+		}
+		d.manual = loadRelease(t, before)
 	}
 	d.must(os.CopyFS(d.shared, os.DirFS("testdata/drill")))
 	workload := harness.TextOf(t, filepath.Join(harness.Bin, "workload"))

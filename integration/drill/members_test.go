@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"countersign.io/countersign/integration/internal/harness"
 )
 
 func (d *drill) restartMember(m *machine) {
@@ -29,7 +31,7 @@ func (d *drill) restart() {
 
 // upgrade goes from the last release to the one under test, back, and forward for good. The partner stays behind.
 func (d *drill) upgrade() {
-	last := d.manual
+	last, levelBefore := d.manual, d.levels().Level
 	d.manual = d.target
 	d.saveBackup(d.member())
 	for _, m := range d.members() {
@@ -39,8 +41,10 @@ func (d *drill) upgrade() {
 	// The site has one member, whose level is not held, so it goes only forward.
 	nodes := []*machine{d.machines["web-1"], d.machines["api-1"]}
 	d.installOn(d.target, slices.Concat(d.shuffled(), nodes))
-	if status := d.member().follow("OPERATIONS: countersign cluster status"); !strings.Contains(status, "held by") {
-		d.fault("the level is not held:\n%s", status)
+	status, now := d.member().follow("OPERATIONS: countersign cluster status"), d.levels()
+	newLevel := slices.ContainsFunc(now.Members, func(m harness.ClusterMember) bool { return m.Level > levelBefore })
+	if now.Level != levelBefore || strings.Contains(status, "held by") != newLevel {
+		d.fault("want level %d, shown as held only if the members know a higher one:\n%s", levelBefore, status)
 	}
 	d.changeSecret()
 	d.installOn(last, slices.Concat(nodes, d.shuffled()))
@@ -54,6 +58,12 @@ func (d *drill) upgrade() {
 	d.installOn(d.target, slices.Concat(d.shuffled(), nodes))
 	d.member().follow("OPERATIONS: finish-upgrade")
 	d.interrupt("systemctl restart 'proxy-*'", nodes...)
+}
+
+// levels returns the cluster's status, which has its level and the highest one that each member knows.
+func (d *drill) levels() (status harness.ClusterStatus) {
+	harness.ParseJSON(d.t, d.member().query("countersign cluster status -o json"), &status)
+	return status
 }
 
 func (d *drill) installOn(r *release, machines []*machine) {

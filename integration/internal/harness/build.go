@@ -30,8 +30,14 @@ const SecondCommit = "457e2a63"
 // ThirdCommit is release 0.3.0. Its level is 4.
 const ThirdCommit = "8e56fc6e"
 
-// LastCommit is the newest release. Its level is 5.
-const LastCommit = "1db91e07"
+// FourthCommit is release 0.4.0. Its level is 5.
+const FourthCommit = "1db91e07"
+
+// LastCommit is the newest release, 0.5.0, and LastLevel is its level. The working tree may have the same level.
+const (
+	LastCommit = "6bdd17a5"
+	LastLevel  = 6
+)
 
 // buildOnce returns the directory of a variant of the programs, and builds it unless a suite of this run already has.
 func buildOnce(variant string, build func(dir string) error) (string, error) {
@@ -106,7 +112,8 @@ func BuildWithFaults() (string, error) {
 // BuildRelease builds a commit from the repository's history, and returns the directory of its programs.
 func BuildRelease(t *testing.T, commit string) string {
 	t.Helper()
-	if commit != LastCommit { // an older release has other dependencies, which take minutes to compile
+	// An older release has other dependencies, which take minutes to compile.
+	if commit != LastCommit && commit != FourthCommit {
 		Slow(t)
 	}
 	if err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").Run(); err != nil {

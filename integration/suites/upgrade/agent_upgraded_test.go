@@ -13,7 +13,9 @@ import (
 // keys, so the agent gets its key on record by itself. The reboot after that does not lock it out.
 func TestAgentUpgraded(t *testing.T) {
 	t.Parallel()
-	for _, commit := range []string{harness.OldCommit, harness.SecondCommit, harness.ThirdCommit, harness.LastCommit} {
+	for _, commit := range []string{
+		harness.OldCommit, harness.SecondCommit, harness.ThirdCommit, harness.FourthCommit, harness.LastCommit,
+	} {
 		t.Run(commit, func(t *testing.T) { agentUpgraded(t, harness.BuildRelease(t, commit)) })
 	}
 }

@@ -12,9 +12,10 @@ import (
 )
 
 // TestChangedEntriesBetweenReleases: all SVIDs are signed again unless both the member and the agent can keep some.
+// Those of 0.4.0 cannot.
 func TestChangedEntriesBetweenReleases(t *testing.T) {
 	t.Parallel()
-	old := harness.BuildRelease(t, harness.LastCommit)
+	old := harness.BuildRelease(t, harness.FourthCommit)
 	for name, c := range map[string]struct {
 		member, agent string
 		signed        float64
@@ -48,7 +49,7 @@ func TestChangedEntriesBetweenReleases(t *testing.T) {
 			if cluster.StateDir(w.Dir, a.Name) == "none" {
 				return
 			}
-			// The last release restores SVIDs with several keys.
+			// An agent of 0.4.0 restores SVIDs with several keys.
 			a.Stop()
 			w.Bin = old
 			if err := w.RestartAgent(w.Ctx, a); err != nil {

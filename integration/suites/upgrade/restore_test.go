@@ -16,23 +16,24 @@ import (
 	"countersign.io/countersign/store"
 )
 
-// TestRestoreWithTheLastRelease goes back after the level has risen. The upgraded agent and proxies hold a revocation
-// of the lost history, and nothing is done to them.
+// TestRestoreWithTheLastRelease goes back by a backup, as one must after the level has risen. The upgraded agent and
+// proxies hold a revocation of the lost history, and nothing is done to them.
 func TestRestoreWithTheLastRelease(t *testing.T) {
 	t.Parallel()
-	last := harness.BuildRelease(t, harness.LastCommit)
-	for name, keep := range map[string]bool{"with revocations": true, "without revocations": false} {
-		t.Run(name, func(t *testing.T) { restoreWith(t, last, keep) })
-	}
+	fromRecentReleases(t, func(t *testing.T, last string, lastLevel int) {
+		for name, keep := range map[string]bool{"with revocations": true, "without revocations": false} {
+			t.Run(name, func(t *testing.T) { restoreWith(t, last, lastLevel, keep) })
+		}
+	})
 }
 
-func restoreWith(t *testing.T, last string, keepRevocations bool) {
+func restoreWith(t *testing.T, last string, lastLevel int, keepRevocations bool) {
 	key, file, raw := filepath.Join(t.TempDir(), "key"), filepath.Join(t.TempDir(), "backup"), make([]byte, 32)
 	rand.Read(raw)
 	harness.WriteFile(t, key, raw)
 	w := harness.NewAccessWorld(t, 1, "backup: {key: 'file:"+key+"'}\n", func(c *cluster.Cluster) { c.Bin = last })
 	m, f := w.Members[0], &harness.Faults{World: w.World}
-	levelIs(f, m, last, store.Level-1)
+	levelIs(f, m, last, lastLevel)
 	w.Rule("web", "db", "--allow")
 	w.MustAdmin("backup", "save", file)
 

@@ -16,7 +16,7 @@ import (
 // TestSkewRevocationAtASite revokes at the main cluster. Its downstream cluster has an agent and a proxy of 0.4.0.
 func TestSkewRevocationAtASite(t *testing.T) {
 	t.Parallel()
-	old := harness.BuildRelease(t, harness.LastCommit)
+	old := harness.BuildRelease(t, harness.FourthCommit)
 	main := harness.NewAccessWorld(t, 3, "")
 	main.CreateEntry(append(main.OnlyAgent(), "--id", main.IDOf("site"), "--downstream")...)
 	w := harness.NewAccessWorld(t, 1, fmt.Sprintf("ca: {upstream: {countersign: {servers: ['%s'], socket: %s}}}\n",
@@ -52,7 +52,7 @@ func TestSkewRevocationAtASite(t *testing.T) {
 // TestSkewNestedMembers revokes while one of two nested clusters is of 0.4.0, and then upgrades that one.
 func TestSkewNestedMembers(t *testing.T) {
 	t.Parallel()
-	old := harness.BuildRelease(t, harness.LastCommit)
+	old := harness.BuildRelease(t, harness.FourthCommit)
 	for older, newer := range map[string]string{"main": "site", "site": "main"} {
 		t.Run("old "+older, func(t *testing.T) {
 			bin := map[string]string{older: old, newer: harness.Bin}

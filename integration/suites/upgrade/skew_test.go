@@ -19,6 +19,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/store"
 )
 
 // buildFuture builds this tree as if it knew one level more.
@@ -132,7 +133,7 @@ func TestSkew(t *testing.T) {
 		works(f, t, other)
 		// A new joiner at level 2, and the old leader goes last or not, as it happened.
 		f.Swap(t, c, harness.Bin)
-		levelIs(f, c, harness.Bin, 6)
+		levelIs(f, c, harness.Bin, store.Level)
 		works(f, t, other)
 		f.Load.Stop()
 		f.Load.Wg.Wait()
@@ -140,11 +141,11 @@ func TestSkew(t *testing.T) {
 		s, err := harness.ClusterStatusOf(f.World.Ctx, harness.Bin, a)
 		if err != nil || !s.Healthy || s.FailureTolerance != 1 ||
 			slices.ContainsFunc(s.Members, func(m harness.ClusterMember) bool {
-				return m.Level != 6
+				return m.Level != store.Level
 			}) {
 			t.Errorf("%+v, %v", s, err)
 		}
-		tooOld(f, t, old, "level 6", "knows level 2")
+		tooOld(f, t, old, fmt.Sprint("level ", store.Level), "knows level 2")
 
 		// After that, a downgraded member stops, says why, and damages nothing. If the leader has already recorded its
 		// lasting key, which the old version does not use, the others refuse it before it learns of the level.
@@ -161,7 +162,7 @@ func TestSkew(t *testing.T) {
 			case <-proc.Done():
 			default:
 				if strings.Count(out.String(), "tls: bad certificate") < 4 {
-					return fmt.Errorf("it goes on with a state of level 6: %s", out.String())
+					return fmt.Errorf("it goes on with a state of level %d: %s", store.Level, out.String())
 				}
 			}
 			return nil
@@ -200,7 +201,7 @@ func TestSkew(t *testing.T) {
 		c := &harness.Care{World: w}
 		c.Status(w.Members[1], "two versions are well together", func(s *harness.ClusterStatus) bool {
 			return s.Healthy && s.Level == 2 && len(s.Members) == 3 && s.Members[0].Level == 2 &&
-				s.Members[1].Level == 6
+				s.Members[1].Level == store.Level
 		})
 		c.Run(w.Members[1], 0, "cluster status", "level", "ca-1")
 	})
@@ -211,7 +212,7 @@ func TestSkew(t *testing.T) {
 		future := buildFuture(t)
 		f, other := skewed(t, harness.Bin, future)
 		for i, m := range f.Members {
-			levelIs(f, m, harness.Bin, 6)
+			levelIs(f, m, harness.Bin, store.Level)
 			f.Swap(t, m, future)
 			if i == 0 {
 				f.Swap(t, m, harness.Bin)
@@ -220,11 +221,11 @@ func TestSkew(t *testing.T) {
 			}
 			works(f, t, other)
 		}
-		levelIs(f, f.Members[0], harness.Bin, 7)
+		levelIs(f, f.Members[0], harness.Bin, store.Level+1)
 		f.Load.Stop()
 		f.Load.Wg.Wait()
 		works(f, t, other)
-		tooOld(f, t, harness.Bin, "level 7", "knows level 6")
+		tooOld(f, t, harness.Bin, fmt.Sprint("level ", store.Level+1), fmt.Sprint("knows level ", store.Level))
 	})
 }
 
@@ -232,7 +233,10 @@ func TestSkew(t *testing.T) {
 // the last member is upgraded, another can be rolled back, also after a kill.
 func TestSkewWithLastRelease(t *testing.T) {
 	t.Parallel()
-	last := harness.BuildRelease(t, harness.LastCommit)
+	fromRecentReleases(t, skewWith)
+}
+
+func skewWith(t *testing.T, last string, lastLevel int) {
 	f, other := skewed(t, last, harness.Bin)
 	a, b, c := f.Members[0], f.Members[1], f.Members[2]
 	worksUnder := func(leader *cluster.Member, level int) {
@@ -259,14 +263,14 @@ func TestSkewWithLastRelease(t *testing.T) {
 		f.Restart(t, m)
 	}
 	f.Swap(t, a, harness.Bin)
-	worksUnder(a, 5)
+	worksUnder(a, lastLevel)
 	killAndStart(b, harness.Bin)
-	worksUnder(c, 5)
+	worksUnder(c, lastLevel)
 	killAndStart(b, last)
-	worksUnder(b, 5)
+	worksUnder(b, lastLevel)
 	f.Swap(t, b, harness.Bin)
 	f.Swap(t, c, harness.Bin)
-	worksUnder(a, 6)
+	worksUnder(a, store.Level)
 	f.Load.Stop()
 	f.Load.Wg.Wait()
 	f.Check(t)

@@ -63,7 +63,11 @@ func (p *proxiedCalls) replace(bin string) {
 // release. Then it upgrades the members again, and finishes the upgrade.
 func TestWayBack(t *testing.T) {
 	t.Parallel()
-	last := harness.BuildRelease(t, harness.LastCommit)
+	fromRecentReleases(t, wayBack)
+}
+
+func wayBack(t *testing.T, last string, lastLevel int) {
+	newLevel := lastLevel < store.Level // otherwise there is nothing to hold or to finish
 	w := harness.NewAccessWorld(t, 3, "", func(c *cluster.Cluster) { c.Bin = last })
 	w.CreateEntry(append(harness.UIDSelectors(), "--id", "spiffe://"+harness.TrustDomain+"/me")...)
 	w.Rule("web", "db", "--allow")
@@ -97,12 +101,16 @@ func TestWayBack(t *testing.T) {
 	c.Env = append(c.Env, "COUNTERSIGN_HOLD_LEVEL=true") // on one member only, and also under the last release
 	f.Swap(t, a, harness.Bin)
 	f.Swap(t, b, harness.Bin)
-	says("cluster finish-upgrade", "an older release runs on ca-3")
+	if newLevel {
+		says("cluster finish-upgrade", "an older release runs on ca-3")
+	}
 	f.Swap(t, c, harness.Bin)
 	swapAgent(harness.Bin)
 	proxies.replace(harness.Bin)
-	says("cluster status", "ca-3, until countersign cluster finish-upgrade")
-	says("check", "held by ca-3")
+	if newLevel {
+		says("cluster status", "ca-3, until countersign cluster finish-upgrade")
+		says("check", "held by ca-3")
+	}
 	w.Rule("cron", "db", "--allow")
 	w.MustAdmin("revocation", "create", "--id", w.IDOf("stolen"))
 	f.Check(t)
@@ -115,7 +123,7 @@ func TestWayBack(t *testing.T) {
 	f.Swap(t, c, last)
 	swapAgent(last)
 	proxies.replace(last)
-	levelIs(f, a, last, store.Level-1)
+	levelIs(f, a, last, lastLevel)
 	says("revocation list", w.IDOf("stolen"))
 	f.Check(t)
 
@@ -128,7 +136,9 @@ func TestWayBack(t *testing.T) {
 	for _, m := range w.Members {
 		f.Swap(t, m, harness.Bin)
 	}
-	says("cluster finish-upgrade", "has moved from level")
+	if newLevel {
+		says("cluster finish-upgrade", "has moved from level")
+	}
 	levelIs(f, c, harness.Bin, store.Level)
 	says("cluster finish-upgrade", "already")
 	f.Progress()
