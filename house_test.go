@@ -44,6 +44,7 @@ var house = map[string][]string{
 	"internal/secretcopy":         {},
 	"internal/origins":            {},
 	"internal/resolve":            {},
+	"internal/failover":           {"identity", "internal/resolve"},
 	"internal/testing/simnet":     {},
 	"internal/simulated":          {"dbcreds", "server"},
 	"internal/distrust":           {"identity", "internal/durable", "internal/parse/input"},
@@ -96,6 +97,7 @@ var house = map[string][]string{
 	"ca/kmskey":    {"identity", "internal/keys/hsm"},
 	"ca/upstream": {
 		"identity", "api", "ca/kmskey", "internal/keys/vault", "internal/parse/certfile", "internal/resolve",
+		"internal/failover",
 	},
 	"audit":  {"identity", "internal/anchor", "internal/durable"},
 	"backup": {"identity", "seal", "internal/durable"},
@@ -125,7 +127,7 @@ var house = map[string][]string{
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
 	"agent": {
 		"identity", "api", "attestor", "internal/authn/origin", "internal/durable", "internal/distrust",
-		"internal/resolve", "internal/revocation/delta",
+		"internal/resolve", "internal/failover", "internal/revocation/delta",
 	},
 	"workloadapi": {
 		"identity", "attestor", "internal/durable", "internal/peercred", "mesh", "internal/bundledoc",
@@ -150,6 +152,7 @@ var house = map[string][]string{
 		"internal/telemetry/loglevel", "internal/backupkey", "internal/authn", "internal/authn/origin",
 		"internal/telemetry/stall", "internal/kubesettings", "internal/keys/tpm", "internal/distrust",
 		"internal/origins", "internal/resolve", "internal/simulated", "dbcreds", "internal/mesh/imports",
+		"internal/failover",
 		"internal/telemetry/diagnostics", "internal/receipt", "internal/adapt", "internal/fence", "internal/pages",
 		"internal/mesh/meshoff",
 	},
@@ -164,6 +167,8 @@ var house = map[string][]string{
 	},
 	"internal/revocation/delta": {"identity", "api"},
 	"internal/testing/newest":   {"server/servertest", "store"},
+
+	"internal/testing/failovertest": {"identity", "api", "attestor", "ca", "internal/resolve"},
 
 	"internal/telemetry/diagnostics": {"identity", "internal/peercred"},
 	"internal/receipt":               {"api"},
@@ -261,13 +266,13 @@ var house = map[string][]string{
 	},
 	"cmd/internal/admin/client": {
 		"identity", "api", "config", "internal/parse/certfile", "internal/durable", "internal/parse/input",
-		"cmd/internal/localsocket", "internal/distrust", "internal/peercred", "internal/resolve",
+		"cmd/internal/localsocket", "internal/distrust", "internal/peercred", "internal/resolve", "internal/failover",
 		"internal/parse/typed", "cmd/internal/admin/contexts", "internal/patience",
 	},
 	"cmd/internal/admin/contexts": {"identity", "internal/durable", "internal/parse/textfile"},
 	"cmd/internal/admin/login": {
 		"identity", "api", "attestor", "cmd/internal/admin/contexts", "internal/distrust", "internal/parse/input",
-		"internal/resolve",
+		"internal/resolve", "internal/failover",
 	},
 	"cmd/internal/admin/client/clienttest": {"identity", "api", "ca"},
 

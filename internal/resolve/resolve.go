@@ -31,6 +31,8 @@ type Dialer struct {
 	Lookup func(ctx context.Context, host string) ([]string, error)
 	// Connect connects to IP:PORT; nil: a net.Dialer with its defaults.
 	Connect func(ctx context.Context, network, address string) (net.Conn, error)
+	// HeadStart is how long an attempt of Race runs before the next begins; zero: 250 ms.
+	HeadStart time.Duration
 
 	mu      sync.Mutex
 	lookups map[string]*lookup // the running or last lookup of each host
@@ -145,6 +147,57 @@ func (d *Dialer) Ordered(ctx context.Context, addresses []string) iter.Seq[strin
 	}
 }
 
+// ConnectFunc connects to an address. It must return soon after ctx ends.
+type ConnectFunc func(ctx context.Context, address string) (net.Conn, error)
+
+// Race connects to the addresses with staggered starts, as Happy Eyeballs (RFC 8305) does. The next attempt begins when
+// one fails, or when the last has had its head start. Race returns the first success, cancels the other attempts and
+// closes their connections, if they have any. Until then it calls failed for each failure, on the caller's goroutine.
+// Once ctx has ended, it begins no attempt after the first.
+func (d *Dialer) Race(ctx context.Context, addresses []string, connect ConnectFunc,
+	failed func(address string, err error)) (winner string, conn net.Conn, ok bool) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	type result struct {
+		address string
+		conn    net.Conn
+		err     error
+	}
+	results, returned := make(chan result), make(chan struct{})
+	defer close(returned)
+	attempt := func(address string) {
+		conn, err := connect(ctx, address)
+		select {
+		case results <- result{address, conn, err}:
+		case <-returned:
+			if err == nil && conn != nil {
+				conn.Close()
+			}
+		}
+	}
+	for pending := 0; pending > 0 || len(addresses) > 0; {
+		var next <-chan time.Time
+		if len(addresses) > 0 {
+			go attempt(addresses[0])
+			addresses, pending = addresses[1:], pending+1
+			next = time.After(cmp.Or(d.HeadStart, headStart))
+		}
+		select {
+		case r := <-results:
+			if r.err == nil {
+				return r.address, r.conn, true
+			}
+			failed(r.address, r.err)
+			pending--
+		case <-next:
+		}
+		if ctx.Err() != nil {
+			addresses = nil
+		}
+	}
+	return "", nil, false
+}
+
 // Dial connects to host:port. It tries the host's IP addresses with staggered starts, so that a dead one does not use
 // up the caller's time.
 func (d *Dialer) Dial(ctx context.Context, address string) (net.Conn, error) {
@@ -160,40 +213,11 @@ func (d *Dialer) Dial(ctx context.Context, address string) (net.Conn, error) {
 	if connect == nil {
 		connect = new(net.Dialer).DialContext
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	type result struct {
-		conn net.Conn
-		err  error
-	}
-	results, returned := make(chan result), make(chan struct{})
-	defer close(returned)
-	attempt := func(ip string) {
-		conn, err := connect(ctx, "tcp", net.JoinHostPort(ip, port))
-		select {
-		case results <- result{conn, err}:
-		case <-returned:
-			if err == nil {
-				conn.Close()
-			}
-		}
-	}
-	for started, failed := 0, 0; failed < len(ips); {
-		var next <-chan time.Time
-		if started < len(ips) {
-			go attempt(ips[started])
-			started++
-			next = time.After(headStart)
-		}
-		select {
-		case r := <-results:
-			if r.err == nil {
-				return r.conn, nil
-			}
-			err = cmp.Or(err, r.err)
-			failed++
-		case <-next:
-		}
+	_, conn, ok := d.Race(ctx, ips, func(ctx context.Context, ip string) (net.Conn, error) {
+		return connect(ctx, "tcp", net.JoinHostPort(ip, port))
+	}, func(_ string, failure error) { err = cmp.Or(err, failure) })
+	if ok {
+		return conn, nil
 	}
 	return nil, cmp.Or[error](err, &net.DNSError{Name: host, Err: "no such host", IsNotFound: true})
 }
