@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -23,7 +22,9 @@ import (
 	"countersign.io/countersign/cmd/internal/localsocket"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/failover"
 	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/resolve"
 )
 
 // Target says which member to ask, and as whom. Its fields are the values of the flags that its errors name.
@@ -41,8 +42,8 @@ type Target struct {
 	// Relay is a command that runs the function Relay beside a member. It overrides all other fields.
 	Relay []string
 
-	selected  *selection    // nil: ContextName decides at each use
-	headStart time.Duration // replaces the constant, unless it is zero
+	selected *selection      // nil: ContextName decides at each use
+	dialer   *resolve.Dialer // nil, except in tests
 }
 
 // Remote returns the remote members to ask, or nil to use the local socket. A named socket overrides
@@ -73,7 +74,7 @@ type Link struct {
 	// expires is the expiry of the connection's SVID, if remote.
 	expires time.Time
 	failed  requestID
-	unused  atomic.Pointer[net.Conn] // until gRPC takes it
+	member  *failover.Conn // owns Conn, if remote
 	// relayFault is the message of a Target.Relay that has failed.
 	relayed    bool
 	relayFault atomic.Pointer[string]
@@ -84,11 +85,10 @@ func (l *Link) Expires() time.Time { return l.expires }
 
 // Close closes the connection.
 func (l *Link) Close() error {
-	err := l.Conn.Close()
-	if c := l.unused.Swap(nil); c != nil { // gRPC's dialer may take it concurrently
-		err = errors.Join(err, (*c).Close())
+	if l.member != nil {
+		return l.member.Close()
 	}
-	return err
+	return l.Conn.Close()
 }
 
 // Dial connects to a member: to a remote one, or to this machine's by its socket. With a context, it never

@@ -10,27 +10,23 @@ import (
 	"fmt"
 	"net"
 	"slices"
-	"strings"
-	"sync"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/failover"
 	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/resolve"
 )
 
-const (
-	// dialTime is how long one member may take to accept a connection.
-	dialTime = 5 * time.Second
-	// headStart is how long it has before the next is tried as well, so that one that hangs delays no ban.
-	headStart = 250 * time.Millisecond
-)
+// dialTime is how long one member may take to accept a connection.
+const dialTime = 5 * time.Second
+
+// errNoAdminProtocol means that a member has completed the handshake without agreeing on api.ALPNAdmin.
+var errNoAdminProtocol = errors.New("its version is older")
 
 // tls returns a configuration that presents the SVID and accepts only members of the caller's own cluster.
 func (s *identitySource) tls() *tls.Config {
@@ -67,10 +63,17 @@ func (s *identitySource) tls() *tls.Config {
 			// upstream.
 			return identity.CheckSameCluster(chains, s.svid.Certificates)
 		},
+		VerifyConnection: func(cs tls.ConnectionState) error {
+			if cs.NegotiatedProtocol != api.ALPNAdmin {
+				return errNoAdminProtocol
+			}
+			return nil
+		},
 	}
 }
 
-// reach connects to the first member that answers. The link records its address.
+// reach connects to the first member that answers. The link records its address, and stays with that member: a call
+// that has failed may still have made its change, so it is never repeated at another.
 func (t Target) reach(ctx context.Context, servers []string) (*Link, error) {
 	for _, server := range servers {
 		if err := typed.Address(server, config.DefaultPort); err != nil {
@@ -84,85 +87,37 @@ func (t Target) reach(ctx context.Context, servers []string) (*Link, error) {
 	if err != nil {
 		return nil, err
 	}
-	dialer, conf := new(resolve.Dialer), source.tls()
-	server, first, err := t.dialFirst(ctx, dialer, conf, servers)
+	l := &Link{remote: true, who: source.svid.ID.String(), expires: source.svid.Certificates[0].NotAfter}
+	l.member, err = failover.Members{
+		Addresses: servers, Dialer: cmp.Or(t.dialer, new(resolve.Dialer)), TLS: source.tls(), Timeout: dialTime,
+		Explain: explainHandshake, Options: l.failed.options(),
+	}.Dial(ctx)
 	if err != nil {
 		return nil, err
 	}
-	l := &Link{where: server, remote: true, who: source.svid.ID.String(), expires: source.svid.Certificates[0].NotAfter}
-	l.unused.Store(&first)
-	// the dialer does TLS, because gRPC would insist on its own ALPN protocol
-	l.Conn, err = l.failed.dial("passthrough:///"+server, insecure.NewCredentials(),
-		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
-			if c := l.unused.Swap(nil); c != nil {
-				return *c, nil
-			}
-			return dialOnce(ctx, dialer, conf, addr)
-		}))
-	if err != nil {
-		first.Close()
-		return nil, err
-	}
+	l.Conn, l.where = l.member.ClientConn, l.member.Address
 	return l, nil
 }
 
-// dialFirst tries the members with staggered starts, and returns the first connection, or else every member's error.
-func (t Target) dialFirst(ctx context.Context, d *resolve.Dialer, conf *tls.Config,
-	servers []string) (server string, conn net.Conn, _ error) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	var attempts sync.WaitGroup
-	var mu sync.Mutex // for server, conn and errs
-	errs := make([]error, len(servers))
-	for address := range d.Ordered(ctx, servers) {
-		failed := make(chan struct{})
-		attempts.Go(func() {
-			c, err := dialOnce(ctx, d, conf, address)
-			mu.Lock()
-			defer mu.Unlock()
-			switch {
-			case err != nil:
-				errs[slices.Index(servers, address)] = err
-				close(failed)
-			case conn != nil:
-				c.Close()
-			default:
-				server, conn = address, c
-				cancel()
-			}
-		})
-		select {
-		case <-failed:
-		case <-time.After(cmp.Or(t.headStart, headStart)):
-		case <-ctx.Done():
-		}
-		if ctx.Err() != nil {
-			break
-		}
-	}
-	attempts.Wait()
-	if conn == nil {
-		return "", nil, errors.Join(errs...)
-	}
-	return server, conn, nil
-}
-
-func dialOnce(ctx context.Context, d *resolve.Dialer, conf *tls.Config, server string) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(ctx, dialTime)
-	defer cancel()
-	c, err := d.DialTLS(ctx, server, conf)
+// explainHandshake words the failure to connect to a member.
+func explainHandshake(server string, err error) error {
 	switch {
-	case err == nil && c.(*tls.Conn).ConnectionState().NegotiatedProtocol != api.ALPNAdmin:
-		c.Close()
-		return nil, fmt.Errorf("%w: the member at %s does not take admins by SVID: its version is older",
-			identity.ErrPrecondition, server)
-	case err == nil:
-		return c, nil
 	case errors.Is(err, identity.ErrUnauthenticated), errors.Is(err, identity.ErrDenied):
-		return nil, fmt.Errorf("connecting to %s: %w", server, err)
-	case strings.Contains(err.Error(), "no application protocol"):
-		return nil, fmt.Errorf("%w: the member at %s does not take admins by SVID: "+
+		return fmt.Errorf("connecting to %s: %w", server, err)
+	case errors.Is(err, errNoAdminProtocol):
+		return fmt.Errorf("%w: the member at %s does not take admins by SVID: %w",
+			identity.ErrPrecondition, server, err)
+	case rejectsProtocol(err):
+		return fmt.Errorf("%w: the member at %s does not take admins by SVID: "+
 			"its version is older, or you have an agent's or a member's SVID", identity.ErrPrecondition, server)
 	}
-	return nil, fmt.Errorf("%w: connecting to the member at %s: %v", identity.ErrUnavailable, server, err)
+	return failover.Unreachable(server, err)
+}
+
+// rejectsProtocol reports whether the peer has sent the TLS alert no_application_protocol (RFC 7301, section 3.2).
+// crypto/tls gives a received alert an unexported type, so it is compared with that library's own text for the number.
+func rejectsProtocol(err error) bool {
+	const noApplicationProtocol = tls.AlertError(120)
+	op, ok := errors.AsType[*net.OpError](err)
+	return ok && op.Err != nil && op.Err.Error() == noApplicationProtocol.Error()
 }

@@ -22,6 +22,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/resolve"
 )
 
 // TestLasting checks that a long-running process always uses a valid SVID and an available member, and loses no call
@@ -47,7 +48,8 @@ func TestLasting(t *testing.T) {
 		return s.svid.Certificates[0].SerialNumber.Text(16)
 	}
 	first := renew()
-	l := NewRenewingConn(Target{Members: []string{one.Address, two.Address}, SVID: dir, headStart: dialTime},
+	patient := &resolve.Dialer{HeadStart: dialTime} // a slow machine must not let the second member win
+	l := NewRenewingConn(Target{Members: []string{one.Address, two.Address}, SVID: dir, dialer: patient},
 		20*time.Second, slog.New(slog.DiscardHandler))
 	defer l.Close()
 	var mu sync.Mutex

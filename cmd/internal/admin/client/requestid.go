@@ -27,7 +27,16 @@ const maxAnswer = 64 << 20
 // dial connects to a member.
 func (r *requestID) dial(target string, creds credentials.TransportCredentials,
 	more ...grpc.DialOption) (*grpc.ClientConn, error) {
-	conn, err := grpc.NewClient(target, append(more, grpc.WithTransportCredentials(creds),
+	conn, err := grpc.NewClient(target, append(r.options(), append(more, grpc.WithTransportCredentials(creds))...)...)
+	if err != nil {
+		return nil, fmt.Errorf("connecting to %s: %w", target, err)
+	}
+	return conn, nil
+}
+
+// options returns what every connection to a member needs.
+func (r *requestID) options() []grpc.DialOption {
+	return []grpc.DialOption{
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
 		grpc.WithUnaryInterceptor(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn,
 			next grpc.UnaryInvoker, opts ...grpc.CallOption) error {
@@ -46,11 +55,8 @@ func (r *requestID) dial(target string, creds credentials.TransportCredentials,
 			}
 			s, err := next(ctx, desc, cc, method, opts...)
 			return notedStream{s, r}, err
-		}))...)
-	if err != nil {
-		return nil, fmt.Errorf("connecting to %s: %w", target, err)
+		}),
 	}
-	return conn, nil
 }
 
 func (r *requestID) note(trailer metadata.MD, err error) {

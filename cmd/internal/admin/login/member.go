@@ -1,24 +1,21 @@
 package login
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/api"
@@ -26,9 +23,13 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/failover"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/resolve"
 )
+
+// connectTime is how long one member may take to accept a connection, if Config has no Timeout.
+const connectTime = 20 * time.Second
 
 // members calls a cluster without a client certificate.
 type members struct {
@@ -36,6 +37,7 @@ type members struct {
 	pins    []string // a member's chain must lead to one of these keys
 	revoked distrust.List
 	earlier []*x509.Certificate // the chain of the last session, if it is to identify the cluster
+	dialer  resolve.Dialer
 }
 
 // newMembers finds what the members are verified by. There is no trust on first use.
@@ -131,57 +133,51 @@ func (m *members) verify(certs []*x509.Certificate) error {
 // call runs f at the first member that can answer. Each call connects anew, because members close the idle connections
 // of strangers.
 func (m *members) call(ctx context.Context, f func(context.Context, adminv1.LoginClient) error) error {
-	var errs []error
-	dialer := new(resolve.Dialer)
-	for address := range dialer.Ordered(ctx, m.cfg.Context.Members) {
-		err := m.callOne(ctx, dialer, address, f)
-		if !errors.Is(err, identity.ErrUnavailable) {
-			return err
-		}
-		errs = append(errs, err)
+	conf := &tls.Config{
+		MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"},
+		InsecureSkipVerify: true, // SVIDs have no host names: VerifyConnection verifies
+		VerifyConnection: func(cs tls.ConnectionState) error {
+			if err := m.verify(cs.PeerCertificates); err != nil {
+				return unverifiedError{err}
+			}
+			return nil
+		},
 	}
-	return errors.Join(errs...)
+	movesOn := func(err error) bool { // the provider's token is new, so a refusal for its time blames a clock
+		return errors.Is(err, identity.ErrUnavailable) || errors.Is(err, identity.ErrWrongTime)
+	}
+	return failover.Members{
+		Addresses: m.cfg.Context.Members, Dialer: &m.dialer, TLS: conf, Timeout: cmp.Or(m.cfg.Timeout, connectTime),
+		Explain: explainHandshake,
+	}.Call(ctx, movesOn, func(conn *failover.Conn) error { return m.callOne(ctx, conn, f) })
 }
 
-func (m *members) callOne(ctx context.Context, dialer *resolve.Dialer, address string,
+// unverifiedError marks an error of verify among the errors of a handshake.
+type unverifiedError struct{ error }
+
+// explainHandshake words the failure to connect to a member.
+func explainHandshake(address string, err error) error {
+	if _, ok := errors.AsType[unverifiedError](err); ok {
+		return fmt.Errorf("%w: refusing the server at %s: %s", identity.ErrUnauthenticated, address, brief(err))
+	}
+	return failover.Unreachable(address, errors.New(brief(err)))
+}
+
+func (m *members) callOne(ctx context.Context, conn *failover.Conn,
 	f func(context.Context, adminv1.LoginClient) error) error {
 	if m.cfg.Timeout > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, m.cfg.Timeout)
 		defer cancel()
 	}
-	var refused atomic.Pointer[error] // gRPC keeps only the text of a dialer's error
-	conf := &tls.Config{
-		MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"},
-		InsecureSkipVerify: true, // SVIDs have no host names: VerifyConnection verifies
-		VerifyConnection: func(cs tls.ConnectionState) error {
-			err := m.verify(cs.PeerCertificates)
-			if err != nil {
-				refused.Store(&err)
-			}
-			return err
-		},
-	}
-	conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-			return dialer.DialTLS(ctx, address, conf)
-		}))
-	if err != nil {
-		return fmt.Errorf("%w: member %q: %v", identity.ErrInvalid, address, err)
-	}
-	defer conn.Close()
-	err = f(ctx, adminv1.NewLoginClient(conn))
-	switch code, why := status.Code(err), refused.Load(); {
-	case err == nil:
-		return nil
-	case why != nil:
-		return fmt.Errorf("%w: refusing the server at %s: %s", identity.ErrUnauthenticated, address, brief(*why))
+	err := f(ctx, adminv1.NewLoginClient(conn))
+	switch code := status.Code(err); {
 	case code == codes.Unimplemented:
 		return fmt.Errorf("%w: the member at %s runs a version without logins: upgrade it",
-			identity.ErrPrecondition, address)
+			identity.ErrPrecondition, conn.Address)
 	case code == codes.Unavailable, code == codes.DeadlineExceeded:
 		return fmt.Errorf("%w: asking the member at %s: %s",
-			identity.ErrUnavailable, address, identity.Printable(status.Convert(err).Message()))
+			identity.ErrUnavailable, conn.Address, identity.Printable(status.Convert(err).Message()))
 	}
 	return api.FromStatus(err)
 }
