@@ -2,10 +2,11 @@ package upstream
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	"google.golang.org/grpc"
+
+	"countersign.io/countersign/internal/failover"
 )
 
 // Connect calls use with a connection to each of the upstream's members in turn, until it returns nil. The connections
@@ -16,17 +17,10 @@ func (c *Countersign) Connect(ctx context.Context, use func(grpc.ClientConnInter
 		return err
 	}
 	defer source.Close()
-	var errs []error
-	for _, address := range c.servers() {
-		conn, err := c.dial(address, source)
-		if err == nil {
-			err = use(conn)
-			_ = conn.Close() // it fails only when it is repeated
+	return c.members(source).Call(ctx, failover.Always, func(conn *failover.Conn) error {
+		if err := use(conn); err != nil {
+			return fmt.Errorf("calling %s: %w", conn.Address, fromStatus(err))
 		}
-		if err == nil {
-			return nil
-		}
-		errs = append(errs, fmt.Errorf("calling %s: %w", address, fromStatus(err)))
-	}
-	return errors.Join(errs...)
+		return nil
+	})
 }

@@ -6,7 +6,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"net"
 	"slices"
 	"strings"
@@ -16,7 +15,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -24,6 +22,7 @@ import (
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/failover"
 	"countersign.io/countersign/internal/resolve"
 	"countersign.io/countersign/internal/retry"
 )
@@ -31,6 +30,7 @@ import (
 const (
 	sourceTime = 15 * time.Second // for an agent to give the member its SVID
 	signTime   = 20 * time.Second // for one upstream member to sign
+	dialTime   = 20 * time.Second // for one upstream member to accept a connection
 	// pause separates two rounds over the upstream's members after a successful one, as when a member restarts or our
 	// SVID is renewed.
 	pause     = time.Second
@@ -89,10 +89,11 @@ func (c *Countersign) source(ctx context.Context) (*workloadapi.X509Source, erro
 	return s, nil
 }
 
-// dial connects to one upstream member. It presents our SVID, and requires the peer to be a member of the trust domain.
-func (c *Countersign) dial(address string, source *workloadapi.X509Source) (*grpc.ClientConn, error) {
+// members returns the upstream's members in random order, to spread the load. A connection presents our SVID, and
+// requires the peer to be a member of the trust domain.
+func (c *Countersign) members(source *workloadapi.X509Source) failover.Members {
 	conf := &tls.Config{
-		MinVersion: tls.VersionTLS13,
+		MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			svid, err := source.GetX509SVID()
 			if err != nil {
@@ -133,20 +134,16 @@ func (c *Countersign) dial(address string, source *workloadapi.X509Source) (*grp
 			return nil
 		},
 	}
-	return grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(credentials.NewTLS(conf)),
-		grpc.WithContextDialer(c.dialer.Dial), // without a proxy, like the agent that supplies the SVID
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 20 * time.Second, Timeout: 10 * time.Second}))
+	return failover.Members{
+		Addresses: failover.Shuffled(c.cfg.Servers), Dialer: &c.dialer, TLS: conf, Timeout: dialTime,
+		Options: []grpc.DialOption{
+			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
+			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 20 * time.Second, Timeout: 10 * time.Second}),
+		},
+	}
 }
 
-// servers returns the addresses in random order, to spread the load.
-func (c *Countersign) servers() []string {
-	out := append([]string(nil), c.cfg.Servers...)
-	rand.Shuffle(len(out), func(i, j int) { out[i], out[j] = out[j], out[i] })
-	return out
-}
-
-// Sign asks the upstream's members in turn, until one signs or refuses.
+// Sign asks the upstream's members in turn, until one signs or finds the request invalid.
 func (c *Countersign) Sign(ctx context.Context, req *x509.CertificateRequest,
 	ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
 	pub, err := x509.MarshalPKIXPublicKey(req.PublicKey)
@@ -158,36 +155,27 @@ func (c *Countersign) Sign(ctx context.Context, req *x509.CertificateRequest,
 		return nil, nil, nil, err
 	}
 	defer source.Close()
-	var errs []error
-	for _, address := range c.servers() {
-		resp, err := c.signAt(ctx, address, source,
+	// A member that denies the request may not have our entry yet. All would find the same request invalid.
+	movesOn := func(err error) bool { return !errors.Is(err, identity.ErrInvalid) }
+	var resp *downstreamv1.SignResponse
+	var above *identity.Above
+	err = c.members(source).Call(ctx, movesOn, func(conn *failover.Conn) (err error) {
+		ctx, cancel := context.WithTimeout(ctx, signTime)
+		defer cancel()
+		resp, err = downstreamv1.NewDownstreamClient(conn).Sign(ctx,
 			&downstreamv1.SignRequest{PublicKey: pub, TtlSeconds: int64(ttl / time.Second)})
 		if err == nil {
-			f, err := c.convertBundle(resp.Bundle)
-			if err != nil {
-				return nil, nil, nil, fmt.Errorf("asking %s: %w", address, err)
-			}
-			return resp.Certificate, resp.Chain, f.X509, nil
+			above, err = c.convertBundle(resp.Bundle)
 		}
-		errs = append(errs, fmt.Errorf("asking %s: %w", address, err))
-		if errors.Is(err, identity.ErrInvalid) {
-			break // the others would say the same
+		if err != nil {
+			return fmt.Errorf("asking %s: %w", conn.Address, fromStatus(err))
 		}
-	}
-	return nil, nil, nil, errors.Join(errs...)
-}
-
-func (c *Countersign) signAt(ctx context.Context, address string, source *workloadapi.X509Source,
-	req *downstreamv1.SignRequest) (*downstreamv1.SignResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, signTime)
-	defer cancel()
-	conn, err := c.dial(address, source)
+		return nil
+	})
 	if err != nil {
-		return nil, err
+		return nil, nil, nil, err
 	}
-	defer conn.Close()
-	resp, err := downstreamv1.NewDownstreamClient(conn).Sign(ctx, req)
-	return resp, fromStatus(err)
+	return resp.Certificate, resp.Chain, above.X509, nil
 }
 
 // fromStatus is api.FromStatus, and also treats an exceeded deadline as an unavailable member.
@@ -235,23 +223,19 @@ func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below,
 		return nil
 	}
 	for {
-		var errs []error
-		reported := false
-		for _, address := range c.servers() {
-			err := c.syncAt(ctx, address, source, &last, keys, func(f *identity.Above) {
+		err := c.members(source).Call(ctx, failover.Always, func(conn *failover.Conn) error {
+			reported := false
+			err := c.syncAt(ctx, conn, &last, keys, func(f *identity.Above) {
 				reported = true
 				report(f, nil)
 			})
-			if ctx.Err() != nil {
+			if reported {
 				return nil
 			}
-			errs = append(errs, fmt.Errorf("following %s: %w", address, err))
-			if reported {
-				break
-			}
-		}
-		if !reported {
-			return errors.Join(errs...)
+			return fmt.Errorf("following %s: %w", conn.Address, err)
+		})
+		if err != nil && ctx.Err() == nil {
+			return err
 		}
 		if !retry.Sleep(ctx, pause) {
 			return nil
@@ -259,15 +243,10 @@ func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below,
 	}
 }
 
-func (c *Countersign) syncAt(ctx context.Context, address string, source *workloadapi.X509Source, last *identity.Below,
+func (c *Countersign) syncAt(ctx context.Context, conn grpc.ClientConnInterface, last *identity.Below,
 	keys <-chan identity.Below, report func(*identity.Above)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	conn, err := c.dial(address, source)
-	if err != nil {
-		return err
-	}
-	defer conn.Close()
 	stream, err := downstreamv1.NewDownstreamClient(conn).Sync(ctx)
 	if err != nil {
 		return fromStatus(err)
