@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"iter"
-	"slices"
 	"time"
 
 	"countersign.io/countersign/agent/internal/fault"
@@ -14,12 +12,12 @@ import (
 	"countersign.io/countersign/internal/retry"
 )
 
-// memberOrder yields the members to attest at. It is called after a join token has added its addresses.
-type memberOrder func(context.Context) iter.Seq[string]
+// memberOrder returns the members to attest at. It is called after a join token has added its addresses.
+type memberOrder func() []string
 
 // attest attests the node at any member.
 func (a *Agent) attest(ctx context.Context, timeout time.Duration) error {
-	return a.attestAmong(ctx, a.link.Resolved, timeout)
+	return a.attestAmong(ctx, a.link.Addresses, timeout)
 }
 
 // replaceRefusedSVID attests at once at the member that has ended the session, if it did so because the agent's SVID
@@ -30,7 +28,7 @@ func (a *Agent) replaceRefusedSVID(ctx context.Context, addr string, reason erro
 	if !refused || a.cfg.Pod != nil || !a.canReattest() {
 		return
 	}
-	thatMember := func(context.Context) iter.Seq[string] { return slices.Values([]string{addr}) }
+	thatMember := func() []string { return []string{addr} }
 	if err := a.attestAmong(ctx, thatMember, link.AttemptTimeout); err != nil {
 		a.log.Debug("cannot attest at the member that has refused the agent's SVID", "member", addr, "error", err)
 	}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
 	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/clock"
@@ -18,6 +19,7 @@ import (
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/failover"
 )
 
 // DirectConfig is for a workload that has no agent beside it and asks a member itself. Servers, Token and one of Pin,
@@ -41,7 +43,7 @@ type DirectConfig struct {
 func Direct(ctx context.Context, cfg DirectConfig) (*identity.Update, error) {
 	var out *identity.Update
 	err := direct(ctx, cfg, func(ctx context.Context, c workloadv1.WorkloadClient, kt KeyType,
-		seen trust.MemberSeen) error {
+		td spiffeid.TrustDomain) error {
 		key, err := kt.makePair()
 		if err != nil {
 			return err
@@ -61,7 +63,7 @@ func Direct(ctx context.Context, cfg DirectConfig) (*identity.Update, error) {
 			res, err := verifyResult(nil, resp.Results[0], nil, 0, key, cache.Held{}, time.Time{})
 			return errors.Join(err, res.Err)
 		}
-		t, err := trustFromAnswer(resp.Bundle, seen.TrustDomain(), resp.Federated...)
+		t, err := trustFromAnswer(resp.Bundle, td, resp.Federated...)
 		if err != nil {
 			return err
 		}
@@ -86,7 +88,7 @@ func DirectJWT(ctx context.Context, cfg DirectConfig, audience []string,
 	var out jwtAnswer
 	var bundle *identity.Bundle
 	err = direct(ctx, cfg, func(ctx context.Context, c workloadv1.WorkloadClient, _ KeyType,
-		seen trust.MemberSeen) error {
+		td spiffeid.TrustDomain) error {
 		req := &workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Token: string(cfg.Token)}, Audience: audience}
 		if !id.IsZero() {
 			req.SpiffeId = id.String()
@@ -95,7 +97,7 @@ func DirectJWT(ctx context.Context, cfg DirectConfig, audience []string,
 		if err != nil {
 			return api.FromStatus(err)
 		}
-		t, err := trustFromAnswer(resp.Bundle, seen.TrustDomain())
+		t, err := trustFromAnswer(resp.Bundle, td)
 		if err != nil {
 			return err
 		}
@@ -130,8 +132,8 @@ func trustFromAnswer(b *workloadv1.Bundle, td spiffeid.TrustDomain,
 	return t, nil
 }
 
-// question is one call to a member that seen has verified.
-type question func(ctx context.Context, c workloadv1.WorkloadClient, kt KeyType, seen trust.MemberSeen) error
+// question is one call to a verified member of the trust domain td.
+type question func(ctx context.Context, c workloadv1.WorkloadClient, kt KeyType, td spiffeid.TrustDomain) error
 
 func direct(ctx context.Context, cfg DirectConfig, ask question) error {
 	if len(cfg.Token) == 0 || len(cfg.Token) > identity.MaxTokenBytes {
@@ -147,36 +149,40 @@ func direct(ctx context.Context, cfg DirectConfig, ask question) error {
 	if err != nil {
 		return fmt.Errorf("asking a member directly: %w", err)
 	}
-	var errs []error
-	var wrongTime error // it may be that member's clock, so it counts only if no other member decides
-	for addr := range a.link.Resolved(ctx) {
-		err := a.askDirect(ctx, addr, ask)
+	return a.askDirect(ctx, cfg.Token, ask)
+}
+
+// askDirect asks the members until one gives an answer about the token.
+func (a *Agent) askDirect(ctx context.Context, token []byte, ask question) error {
+	// A refusal for the time may be the fault of that member's clock, so it counts only if no other member decides.
+	movesOn := func(err error) bool {
+		return fault.Transient(err) || (errors.Is(err, identity.ErrWrongTime) && mayBeInTime(token, clock.Now()))
+	}
+	var refusal error
+	members := a.link.WithoutSession(trust.ClientTLS(a.firstContact, nil))
+	err := members.Call(ctx, movesOn, func(conn *failover.Conn) error {
+		ctx, cancel := context.WithTimeout(ctx, link.CallTimeout)
+		defer cancel()
+		member, err := x509svid.IDFromCert(conn.Peer)
+		if err == nil {
+			err = ask(ctx, workloadv1.NewWorkloadClient(conn), a.cfg.KeyType, member.TrustDomain())
+		}
 		if err == nil {
 			return nil
 		}
-		err = fmt.Errorf("asking member %s: %w", addr, err)
-		switch {
-		case errors.Is(err, identity.ErrWrongTime) && mayBeInTime(cfg.Token, clock.Now()):
-			wrongTime = err
-		case !fault.Transient(err) || ctx.Err() != nil:
-			return err
+		err = fmt.Errorf("asking member %s: %w", conn.Address, err)
+		if !fault.Transient(err) {
+			refusal = err
 		}
-		errs = append(errs, err)
-	}
-	if wrongTime != nil {
-		return wrongTime
-	}
-	return fmt.Errorf("%w: %w", identity.ErrUnavailable, errors.Join(errs...))
-}
-
-func (a *Agent) askDirect(ctx context.Context, addr string, ask question) error {
-	ctx, cancel := context.WithTimeout(ctx, link.CallTimeout)
-	defer cancel()
-	seen := make(trust.MemberSeen, 1)
-	conn, err := a.link.Dial(addr, trust.ClientTLS(a.firstContact, nil, seen), link.AttemptTimeout, nil)
-	if err != nil {
+		return err
+	})
+	switch {
+	case err == nil:
+		return nil
+	case refusal != nil:
+		return refusal
+	case errors.Is(err, identity.ErrUnavailable):
 		return err
 	}
-	defer conn.Close()
-	return ask(ctx, workloadv1.NewWorkloadClient(conn), a.cfg.KeyType, seen)
+	return fmt.Errorf("%w: %w", identity.ErrUnavailable, err)
 }

@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/failover"
 )
 
 // live reports whether the agent can show an SVID now.
@@ -46,27 +47,32 @@ func (a *Agent) attestBy(ctx context.Context, members memberOrder, c Credential,
 	if err != nil {
 		return err
 	}
-	var errs []error
-	for addr := range members(ctx) {
+	// Even a refusal moves on, because that member may be behind or have a wrong clock.
+	var refusal error
+	err = failover.InTurn(ctx, a.link.Dialer(), members(), failover.Always, func(addr string) error {
 		err := a.attestAt(ctx, addr, c, key, lasting, timeout)
-		if err == nil {
-			return nil
-		}
-		if ctx.Err() != nil {
-			return ctx.Err()
+		if err == nil || ctx.Err() != nil {
+			return err
 		}
 		a.link.Demote(addr)
 		if errors.Is(err, errBusy) { // one member may be frozen, but a second is more likely overloaded too
 			timeout = min(3*timeout, link.MaxConnectTimeout)
 		}
-		errs = append(errs, fmt.Errorf("member %s: %w", addr, err))
-	}
-	for _, err := range errs {
-		if !fault.Transient(err) {
-			return fmt.Errorf("attesting this node with its %s: %w", c, err)
+		err = fmt.Errorf("member %s: %w", addr, err)
+		if refusal == nil && !fault.Transient(err) {
+			refusal = err
 		}
+		return err
+	})
+	switch {
+	case err == nil:
+		return nil
+	case ctx.Err() != nil:
+		return ctx.Err()
+	case refusal != nil:
+		return fmt.Errorf("attesting this node with its %s: %w", c, refusal)
 	}
-	return fmt.Errorf("attesting this node with its %s: %w: %w", c, identity.ErrUnavailable, errors.Join(errs...))
+	return fmt.Errorf("attesting this node with its %s: %w: %w", c, identity.ErrUnavailable, err)
 }
 
 func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key trust.KeyPair, lasting *state.LastingKey,

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -12,6 +13,7 @@ import (
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/failover"
 )
 
 // Call runs f against a member, and against the next one when that fails in a way that another may not.
@@ -149,20 +151,23 @@ func (l *Link) RetryTokenElsewhere(ctx context.Context, first *Session,
 	if paused {
 		return
 	}
-	tries := 0
-	for _, addr := range l.Addresses() {
-		if addr == first.Addr || tries == CallTries-1 || ctx.Err() != nil {
-			continue
-		}
-		tries++
+	others := slices.DeleteFunc(l.Addresses(), func(addr string) bool { return addr == first.Addr })
+	others = others[:min(len(others), CallTries-1)]
+	ctx, cancel := context.WithTimeout(ctx, (CallTries-1)*CallTimeout) // workloads wait meanwhile, also for slow DNS
+	defer cancel()
+	err := failover.InTurn(ctx, &l.dialer, others, failover.Always, func(addr string) error {
 		accepted, err := l.askAt(ctx, addr, ask)
 		if err != nil {
 			l.cfg.Log.Warn("could not ask another member whether a pod's token is good", "member", addr, "error", err)
 		}
-		if accepted {
-			l.Fail(first, errMemberClock)
-			return
+		if !accepted {
+			return identity.ErrWrongTime
 		}
+		return nil
+	})
+	if err == nil {
+		l.Fail(first, errMemberClock)
+		return
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()

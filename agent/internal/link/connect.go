@@ -185,7 +185,7 @@ func (l *Link) dialAs(addr string, own *trust.AgentSVID, timeout time.Duration,
 	if l.cfg.PodToken == nil {
 		present = func() *trust.AgentSVID { return own }
 	}
-	return l.Dial(addr, trust.ClientTLS(l.cfg.Anchors, present, nil), timeout, reached)
+	return l.Dial(addr, trust.ClientTLS(l.cfg.Anchors, present), timeout, reached)
 }
 
 // Dial returns a new connection. timeout bounds its handshake. reached, unless nil, is set once a host answers at
@@ -198,12 +198,8 @@ func (l *Link) Dial(addr string, tlsConfig *tls.Config, timeout time.Duration,
 type dialFunc = func(ctx context.Context, addr string) (net.Conn, error)
 
 func (l *Link) dialFunc(reached *atomic.Bool) dialFunc {
-	dial := l.cfg.Dial
-	if dial == nil {
-		dial = l.dialer.Dial
-	}
 	return func(ctx context.Context, addr string) (net.Conn, error) {
-		c, err := dial(ctx, addr)
+		c, err := l.dialer.Dial(ctx, addr)
 		if err == nil && reached != nil {
 			reached.Store(true)
 		}

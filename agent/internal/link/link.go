@@ -21,6 +21,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/failover"
 	"countersign.io/countersign/internal/resolve"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/telemetry/trace"
@@ -40,15 +41,15 @@ const (
 	// CallTries is how many members one call is tried at.
 	CallTries = 3
 
-	retryAddress   = time.Second            // before a failed member is tried again while others are pending
-	probeAfter     = 300 * time.Millisecond // a call that takes longer has its member probed
-	probeTimeout   = 500 * time.Millisecond
-	probeEvery     = time.Second
-	demoteFor      = time.Minute      // how long a member that failed is tried after the others
-	maxBackoff     = 10 * time.Second // between rounds over the members
-	servingBackoff = 2 * time.Second  // the same while the agent serves SVIDs, which a ban may have ended
-	smallFleet     = 1000             // up to so many agents may use servingBackoff
-	maxMembers     = 64
+	retryAddress    = time.Second            // before a failed member is tried again while others are pending
+	probeAfter      = 300 * time.Millisecond // a call that takes longer has its member probed
+	probeTimeout    = 500 * time.Millisecond
+	probeEvery      = time.Second
+	forgetHungAfter = time.Minute      // see probeTimeout
+	maxBackoff      = 10 * time.Second // between rounds over the members
+	servingBackoff  = 2 * time.Second  // the same while the agent serves SVIDs, which a ban may have ended
+	smallFleet      = 1000             // up to so many agents may use servingBackoff
+	maxMembers      = 64
 	// maxResponse has room for a full batch of workloads with 64 large SVIDs each, and the bundles of all partners.
 	maxResponse = 64 << 20
 )
@@ -83,6 +84,7 @@ type Config struct {
 type Link struct {
 	cfg    Config
 	dialer resolve.Dialer
+	order  failover.Order
 	slot   time.Time // a random moment before the start: see UntilNextRound
 
 	instance string // tells this process from others with the same key
@@ -94,16 +96,15 @@ type Link struct {
 
 	mu               sync.Mutex // guards what follows, and is never held while a function of cfg runs
 	sess             *Session
-	reason           error                // why there is none; nil until every member was tried
-	changed          retry.Broadcast      // fires whenever one of the above changes
-	revision         uint64               // the newest that a member has told
-	sequence         uint64               // of the newest bundle that was pushed
-	failed           map[string]time.Time // when a member last failed, by address
-	lastEnded        time.Time            // when the last session ended
-	hung             int                  // sessions in a row that ended because the member did not answer a probe
-	hungAt           time.Time            // the last of them
-	overloadEnds     time.Time            // see ExpectReconnectStorm
-	clocksAgreeUntil time.Time            // RetryTokenElsewhere does nothing before this time
+	reason           error           // why there is none; nil until every member was tried
+	changed          retry.Broadcast // fires whenever one of the above changes
+	revision         uint64          // the newest that a member has told
+	sequence         uint64          // of the newest bundle that was pushed
+	lastEnded        time.Time       // when the last session ended
+	hung             int             // sessions in a row that ended because the member did not answer a probe
+	hungAt           time.Time       // the last of them
+	overloadEnds     time.Time       // see ExpectReconnectStorm
+	clocksAgreeUntil time.Time       // RetryTokenElsewhere does nothing before this time
 }
 
 // New returns a link without a session. It starts nothing.
@@ -112,11 +113,19 @@ func New(cfg Config) *Link {
 	tcp := &net.Dialer{
 		KeepAliveConfig: net.KeepAliveConfig{Enable: true, Idle: 5 * time.Second, Interval: 2 * time.Second, Count: 3},
 	}
-	return &Link{
+	l := &Link{
 		cfg: cfg, dialer: resolve.Dialer{Connect: tcp.DialContext}, instance: rand.Text(),
-		slot: time.Now().Add(-pace.Spread(time.Hour)), failed: map[string]time.Time{},
+		slot: time.Now().Add(-pace.Spread(time.Hour)),
 	}
+	if cfg.Dial != nil { // it gets the addresses as they are, and resolves them itself
+		l.dialer.Lookup = func(_ context.Context, host string) ([]string, error) { return []string{host}, nil }
+		l.dialer.Connect = func(ctx context.Context, _, addr string) (net.Conn, error) { return cfg.Dial(ctx, addr) }
+	}
+	return l
 }
+
+// Dialer returns what the link resolves names and opens connections with.
+func (l *Link) Dialer() *resolve.Dialer { return &l.dialer }
 
 // Use makes s the session that serves calls. If s is nil, callers wait for the next session.
 func (l *Link) Use(s *Session) { l.set(s, nil) }

@@ -1,12 +1,13 @@
 package link
 
 import (
-	"context"
-	"iter"
-	"math/rand/v2"
+	"crypto/tls"
 	"net"
 	"slices"
-	"time"
+
+	"google.golang.org/grpc"
+
+	"countersign.io/countersign/internal/failover"
 )
 
 // Members returns the members that the cluster has named, or nil. The caller must not modify the result.
@@ -38,56 +39,22 @@ func (l *Link) SetMembers(addrs []string) bool {
 func (l *Link) SetSeeds(addrs []string) { l.seeds.Store(&addrs) }
 
 // Demote notes that a member failed, so that the others come first for a while.
-func (l *Link) Demote(addr string) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if len(l.failed) >= maxMembers {
-		clear(l.failed)
-	}
-	l.failed[addr] = time.Now()
-}
-
-// whenFailed is when a member last failed; zero if that is long ago.
-func (l *Link) whenFailed(addr string) time.Time {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if at := l.failed[addr]; time.Since(at) < demoteFor {
-		return at
-	}
-	return time.Time{}
-}
+func (l *Link) Demote(addr string) { l.order.Demote(addr) }
 
 // Addresses lists the members in the order to try them: first those that the cluster named, then the configured ones.
 // Each group is shuffled to spread the agents. Members that failed recently come last, in the order of their failures.
 func (l *Link) Addresses() []string {
-	var out []string
-	add := func(in []string) {
-		in = slices.Clone(in)
-		rand.Shuffle(len(in), func(i, j int) { in[i], in[j] = in[j], in[i] })
-		for _, s := range in {
-			if !slices.Contains(out, s) {
-				out = append(out, s)
-			}
-		}
+	var seeds []string
+	if s := l.seeds.Load(); s != nil {
+		seeds = *s
 	}
-	add(l.Members())
-	add(l.cfg.Servers)
-	if seeds := l.seeds.Load(); seeds != nil {
-		add(*seeds)
-	}
-	failed := make(map[string]time.Time, len(out))
-	for _, s := range out {
-		failed[s] = l.whenFailed(s)
-	}
-	slices.SortStableFunc(out, func(x, y string) int { return failed[x].Compare(failed[y]) })
-	return out
+	return l.order.Of(l.Members(), l.cfg.Servers, seeds)
 }
 
-// Resolved yields Addresses to a caller that tries one member after the other. Names that are slow to resolve come
-// last, once DNS has answered.
-func (l *Link) Resolved(ctx context.Context) iter.Seq[string] {
-	if l.cfg.Dial != nil {
-		return slices.Values(l.Addresses())
+// WithoutSession returns the members for a single call by a process that keeps no session.
+func (l *Link) WithoutSession(tlsConfig *tls.Config) failover.Members {
+	return failover.Members{
+		Addresses: l.Addresses(), Dialer: &l.dialer, TLS: tlsConfig, Timeout: AttemptTimeout,
+		Options: []grpc.DialOption{grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponse))},
 	}
-	return l.dialer.Ordered(ctx, l.Addresses())
 }

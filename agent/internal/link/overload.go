@@ -143,7 +143,7 @@ func (l *Link) Backoff(rounds int) time.Duration {
 func (l *Link) probeTimeout() time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if time.Since(l.hungAt) > demoteFor {
+	if time.Since(l.hungAt) > forgetHungAfter {
 		l.hung = 0
 	}
 	return min(CallTimeout, probeTimeout<<min(max(l.hung-1, 0), 10))

@@ -58,7 +58,7 @@ func TestProbeTimeout(t *testing.T) {
 	if l.hung != 7 {
 		t.Errorf("counted %d", l.hung)
 	}
-	l.hungAt = l.hungAt.Add(-demoteFor - time.Second)
+	l.hungAt = l.hungAt.Add(-forgetHungAfter - time.Second)
 	if got := l.probeTimeout(); got != probeTimeout {
 		t.Errorf("long after: %v", got)
 	}

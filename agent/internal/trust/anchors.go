@@ -174,28 +174,15 @@ func PinnedRoots(certs []*x509.Certificate, pin string, now time.Time) (*x509.Ce
 		"prints; a new join token has it too", pin)
 }
 
-// MemberSeen gets the ID of the first member verified on a connection; it has room for one.
-type MemberSeen chan spiffeid.ID
-
-// TrustDomain is that of the member; to be called once, after a call has succeeded on the connection.
-func (m MemberSeen) TrustDomain() spiffeid.TrustDomain { return (<-m).TrustDomain() }
-
-// ClientTLS verifies the member by c and shows what own returns, or no certificate if own is nil. seen may be nil.
-func ClientTLS(c func() Anchors, own func() *AgentSVID, seen MemberSeen) *tls.Config {
+// ClientTLS verifies the member by c and shows what own returns, or no certificate if own is nil.
+func ClientTLS(c func() Anchors, own func() *AgentSVID) *tls.Config {
 	return &tls.Config{
 		MinVersion:         tls.VersionTLS13,
 		NextProtos:         []string{"h2"},
 		InsecureSkipVerify: true, // the name is a SPIFFE ID: VerifyConnection checks chain and ID
 		VerifyConnection: func(cs tls.ConnectionState) error {
-			id, err := c().verify(cs.PeerCertificates, clock.Now())
-			if err != nil {
-				return err
-			}
-			select {
-			case seen <- id:
-			default: // seen is nil, or this is a reconnection
-			}
-			return nil
+			_, err := c().verify(cs.PeerCertificates, clock.Now())
+			return err
 		},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			if own == nil {
