@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/failover"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/resolve"
 	"countersign.io/countersign/internal/retry"
@@ -173,7 +174,7 @@ func (f *former) bootstrapOrRestore(ctx context.Context, d *datadir.Dir) (datadi
 			"%w: there is no ConfigMap %s yet: pod %s-0 makes it once it has begun the cluster",
 			identity.ErrUnavailable, f.home.ConfigMapName(), f.c.Kubernetes.StatefulSet)
 	}
-	for _, p := range f.probePeers(ctx, nil) {
+	for _, p := range f.probePeers(ctx) {
 		if p.err == nil {
 			return datadir.Origin{}, fmt.Errorf("%w: there is no ConfigMap %s, and yet %s answers at %s: "+
 				"this member has lost its volume, and does not begin a second cluster. The leader makes the "+
@@ -238,37 +239,49 @@ func (f *former) joinByPod(ctx context.Context, d *datadir.Dir, roots []*x509.Ce
 		return datadir.Origin{}, fmt.Errorf("reading kubernetes.join_token_path: %w", err)
 	}
 	defer clear(token)
-	conf := mtls.Roots(roots, d.TrustDomain)
-	var errs []error
-	members := 0
-	for _, p := range f.probePeers(ctx, conf) {
-		if p.err != nil {
-			errs = append(errs, p.err)
-			continue
-		}
-		members++
-		res, err := joinAt(ctx, &f.dialer, p.address, conf, &memberv1.JoinRequest{
+	addresses := f.addresses()
+	members := failover.Members{
+		Addresses: addresses, Dialer: &f.dialer, TLS: mtls.Roots(roots, d.TrustDomain), Timeout: peerTimeout,
+		Explain: func(address string, err error) error {
+			if isUnknownName(err) && address != addresses[0] { // most of the maxPeers pods do not exist
+				return nil
+			}
+			return fmt.Errorf("connecting to %s: %w", address, err)
+		},
+	}
+	// Another member may accept a token that this one could not verify, but it would repeat these answers.
+	undecided := func(err error) bool {
+		return !errors.Is(err, identity.ErrDenied) && !errors.Is(err, identity.ErrExists) &&
+			!errors.Is(err, identity.ErrPrecondition)
+	}
+	var res *memberv1.JoinResponse
+	reached := false
+	err = members.Call(ctx, undecided, func(conn *failover.Conn) (err error) {
+		reached = true
+		res, err = joinAt(ctx, conn, &memberv1.JoinRequest{
 			PodToken: strings.TrimSpace(string(token)), Id: f.c.Name, Address: f.c.Advertise, Version: f.version,
 			Level: store.Level, Key: d.MemberKey.Public,
 		})
-		if err == nil {
-			return acceptJoin(d, res)
-		}
-		errs = append(errs, fmt.Errorf("joining by %s: %w", p.address, err))
-		if errors.Is(err, identity.ErrDenied) || errors.Is(err, identity.ErrExists) ||
-			errors.Is(err, identity.ErrPrecondition) {
-			break // an answer: the others would say the same
-		}
+		return err
+	})
+	if err == nil {
+		return acceptJoin(d, res)
 	}
-	if members == 0 {
-		errs = append(errs, fmt.Errorf("%w: ConfigMap %s says that there is a cluster, and no member of it answers. "+
-			"It may be starting. If it is left over from an installation whose volumes are gone, "+
+	if !reached {
+		err = errors.Join(err, fmt.Errorf("%w: ConfigMap %s says that there is a cluster, and no member of it "+
+			"answers. It may be starting. If it is left over from an installation whose volumes are gone, "+
 			"delete it (kubectl -n %s delete configmap %s), and %s-0 begins a new cluster; "+
 			"if the volumes were lost and there is a backup, see docs/BACKUP.md",
 			identity.ErrUnavailable, f.home.ConfigMapName(), f.c.Kubernetes.Namespace, kube.BundleConfigMap,
 			f.c.Kubernetes.StatefulSet))
 	}
-	return datadir.Origin{}, errors.Join(errs...)
+	return datadir.Origin{}, err
+}
+
+// isUnknownName reports whether DNS has answered that a name does not exist.
+func isUnknownName(err error) bool {
+	dns, ok := errors.AsType[*net.DNSError](err)
+	return ok && dns.IsNotFound
 }
 
 // peer is the result of probing an address.
@@ -297,38 +310,34 @@ func (f *former) addresses() (out []string) {
 	return out
 }
 
-// probePeers probes all addresses concurrently and verifies the peers with conf. If conf is nil, it believes any peer
-// that claims to be a member of the trust domain. It omits names that do not resolve, unless none does.
-func (f *former) probePeers(ctx context.Context, conf *tls.Config) []peer {
+// probePeers probes all addresses concurrently. It omits names that do not resolve, unless none does.
+func (f *former) probePeers(ctx context.Context) []peer {
 	addresses := f.addresses()
 	all := make([]peer, len(addresses))
 	var wg sync.WaitGroup
 	for i, a := range addresses {
-		wg.Go(func() { all[i] = f.probePeer(ctx, a, conf) })
+		wg.Go(func() { all[i] = f.probePeer(ctx, a) })
 	}
 	wg.Wait()
-	known := slices.DeleteFunc(slices.Clone(all), func(p peer) bool {
-		var dns *net.DNSError
-		return errors.As(p.err, &dns) && dns.IsNotFound
-	})
+	known := slices.DeleteFunc(slices.Clone(all), func(p peer) bool { return isUnknownName(p.err) })
 	if len(known) == 0 && len(all) > 0 {
 		return all[:1]
 	}
 	return known
 }
 
-func (f *former) probePeer(ctx context.Context, address string, conf *tls.Config) peer {
+func (f *former) probePeer(ctx context.Context, address string) peer {
 	dial := f.dial
 	if dial == nil {
 		f.dialer.Await(ctx, address) // slow DNS must not make a running cluster look absent
 		dial = f.dialer.Dial
 	}
-	return probe(ctx, dial, f.td, address, conf)
+	return probe(ctx, dial, f.td, address)
 }
 
-// probe finds out which member of td is at an address. If conf is nil, the answer is not authenticated.
+// probe finds out which member of td is at an address. The answer is not authenticated.
 func probe(ctx context.Context, dial func(context.Context, string) (net.Conn, error), td spiffeid.TrustDomain,
-	address string, conf *tls.Config) peer {
+	address string) peer {
 	p := peer{address: address}
 	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
@@ -338,10 +347,7 @@ func probe(ctx context.Context, dial func(context.Context, string) (net.Conn, er
 		return p
 	}
 	defer raw.Close()
-	if conf == nil {
-		conf = &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"}, InsecureSkipVerify: true}
-	}
-	conf = conf.Clone()
+	conf := &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"}, InsecureSkipVerify: true}
 	conf.ServerName, _, _ = net.SplitHostPort(address) // a load balancer may route by it
 	c := tls.Client(raw, conf)
 	if err := c.HandshakeContext(ctx); err != nil {

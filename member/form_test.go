@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"crypto"
-	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
 	"errors"
@@ -341,7 +340,7 @@ func TestPeersOfAStatefulSet(t *testing.T) {
 		}
 		return nil, &net.OpError{Err: &net.DNSError{IsNotFound: true}}
 	}
-	if got := f.probePeers(context.Background(), &tls.Config{}); len(got) != 1 ||
+	if got := f.probePeers(context.Background()); len(got) != 1 ||
 		!strings.Contains(got[0].err.Error(), "countersign-0") {
 		t.Fatalf("%v", got)
 	}

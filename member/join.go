@@ -2,7 +2,6 @@ package member
 
 import (
 	"context"
-	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
 	"errors"
@@ -10,7 +9,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
 
 	"countersign.io/countersign/api"
 	memberv1 "countersign.io/countersign/api/member/v1"
@@ -18,9 +16,9 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/failover"
 	"countersign.io/countersign/internal/kubesettings"
 	"countersign.io/countersign/internal/parse/textfile"
-	"countersign.io/countersign/internal/resolve"
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/mtls"
@@ -86,59 +84,55 @@ func (m *member) joinByToken(ctx context.Context, d *datadir.Dir) (datadir.Origi
 	if err != nil {
 		return datadir.Origin{}, err
 	}
-	var errs []error
-	for addr := range m.dialer.Ordered(ctx, t.Addresses) {
-		res, err := joinAt(ctx, &m.dialer, addr, tlsConf, &memberv1.JoinRequest{
+	verify := tlsConf.VerifyPeerCertificate
+	tlsConf.VerifyPeerCertificate = func(raw [][]byte, chains [][]*x509.Certificate) error {
+		if err := verify(raw, chains); err != nil {
+			return fmt.Errorf("%w: %s", errWrongCluster, err.Error())
+		}
+		return nil
+	}
+	members := failover.Members{
+		Addresses: t.Addresses, Dialer: &m.dialer, TLS: tlsConf, Timeout: joinTimeout,
+		Explain: func(address string, err error) error {
+			if errors.Is(err, errWrongCluster) {
+				return fmt.Errorf("joining by %s: %w", address, err)
+			}
+			return fmt.Errorf("joining by %s: %w: %w", address, identity.ErrUnavailable, err)
+		},
+	}
+	// Any other error is an answer: the token is spent, expired or wrong, and the other members would say the same.
+	unanswered := func(err error) bool {
+		return errors.Is(err, identity.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)
+	}
+	var res *memberv1.JoinResponse
+	err = members.Call(ctx, unanswered, func(conn *failover.Conn) (err error) {
+		res, err = joinAt(ctx, conn, &memberv1.JoinRequest{
 			Secret: t.Secret, Id: c.Name, Address: c.Advertise, Version: m.version, Level: m.highestLevel,
 			Key: d.MemberKey.Public,
 		})
-		if err == nil {
-			return acceptJoin(d, res)
-		}
-		errs = append(errs, fmt.Errorf("joining by %s: %w", addr, err))
-		if !errors.Is(err, errWrongCluster) && !errors.Is(err, identity.ErrUnavailable) &&
-			!errors.Is(err, context.DeadlineExceeded) {
-			break // an answer: the token is spent, expired or wrong, and the others would say the same
-		}
+		return err
+	})
+	if err != nil {
+		return datadir.Origin{}, err
 	}
-	return datadir.Origin{}, errors.Join(errs...)
+	return acceptJoin(d, res)
 }
 
 // errWrongCluster means that the peer is not in the token's cluster. The secret was not sent to it.
 var errWrongCluster = fmt.Errorf("%w: not a member of the token's cluster", identity.ErrUnauthenticated)
 
-func joinAt(
-	ctx context.Context, dialer *resolve.Dialer, addr string, pinned *tls.Config, req *memberv1.JoinRequest,
-) (*memberv1.JoinResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
+// joinTimeout is how long one member may take to answer a request to join.
+const joinTimeout = 30 * time.Second
+
+func joinAt(ctx context.Context, conn *failover.Conn, req *memberv1.JoinRequest) (*memberv1.JoinResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
-	// gRPC reports a refused certificate as Unavailable, although a retry would not help.
-	stranger := make(chan error, 1)
-	conf := pinned.Clone()
-	conf.VerifyPeerCertificate = func(raw [][]byte, chains [][]*x509.Certificate) error {
-		err := pinned.VerifyPeerCertificate(raw, chains)
-		if err != nil {
-			select {
-			case stranger <- fmt.Errorf("%w: %v", errWrongCluster, err):
-			default:
-			}
-		}
-		return err
-	}
-	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(credentials.NewTLS(conf)),
-		grpc.WithContextDialer(dialer.Dial))
-	if err != nil {
-		return nil, err
-	}
-	defer conn.Close()
 	const maxAnswer = 256 << 20 // it has every authority that has not expired, also the revoked ones
 	res, err := memberv1.NewMemberClient(conn).Join(ctx, req, grpc.MaxCallRecvMsgSize(maxAnswer))
-	select {
-	case err := <-stranger:
-		return nil, err
-	default:
-		return res, api.FromStatus(err)
+	if err != nil {
+		return nil, fmt.Errorf("joining by %s: %w", conn.Address, api.FromStatus(err))
 	}
+	return res, nil
 }
 
 func acceptJoin(d *datadir.Dir, res *memberv1.JoinResponse) (datadir.Origin, error) {

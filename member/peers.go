@@ -23,7 +23,7 @@ func (m *member) checkNoCluster(ctx context.Context) error {
 		return err
 	}
 	f.dialer.Lookup = m.dialer.Lookup
-	for _, p := range f.probePeers(ctx, nil) {
+	for _, p := range f.probePeers(ctx) {
 		if p.err == nil {
 			return fmt.Errorf("%w: data_dir %s is empty, but %s answers at %s (cluster.peers), so this member does "+
 				"not begin a second cluster. If its disk is not mounted, mount it. If its data is lost, run "+
@@ -57,7 +57,7 @@ func (m *member) examinePeers(ctx context.Context, x *checkup.Report) {
 	found := make([]peer, len(addresses))
 	var wg sync.WaitGroup
 	for i, address := range addresses {
-		wg.Go(func() { found[i] = probe(ctx, m.dialer.Dial, m.td, address, nil) })
+		wg.Go(func() { found[i] = probe(ctx, m.dialer.Dial, m.td, address) })
 	}
 	wg.Wait()
 	verify := mtls.Member(m.tls, "").VerifyPeerCertificate

@@ -1,8 +1,6 @@
 package member
 
 import (
-	"crypto/tls"
-	"crypto/x509"
 	"net"
 	"os"
 	"os/exec"
@@ -10,9 +8,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/resolve"
 	"countersign.io/countersign/server/mtls"
 )
 
@@ -52,10 +48,8 @@ func TestMembersUseNoProxy(t *testing.T) {
 	t.Setenv("no_proxy", "")
 	other := "0.0.0.0:" + listen("the member") // a local address that is not exempt from proxies by default
 
-	conf := &tls.Config{
-		InsecureSkipVerify: true, VerifyPeerCertificate: func([][]byte, [][]*x509.Certificate) error { return nil },
-	}
-	if _, err := joinAt(t.Context(), new(resolve.Dialer), other, conf, &memberv1.JoinRequest{}); err == nil {
+	d, f, _ := newTestFormer(t, "countersign-1", &fakeFormHome{}, other)
+	if _, err := f.joinByPod(t.Context(), d, nil); err == nil {
 		t.Error("joined nobody")
 	}
 	if who := <-reached; who != "the member" {
