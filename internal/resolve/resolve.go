@@ -9,7 +9,6 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
-	"iter"
 	"net"
 	"net/netip"
 	"sync"
@@ -109,42 +108,6 @@ func (d *Dialer) resolve(ctx context.Context, host string) ([]string, error) {
 func (d *Dialer) Await(ctx context.Context, address string) {
 	host, _, _ := net.SplitHostPort(address)
 	_, _ = d.resolve(ctx, host) // Dial reports the errors
-}
-
-// Ordered resolves all addresses (host:port) concurrently and yields each once, in the given order, except that slow
-// names come last, as their lookups end. A caller that makes only one attempt per address uses it so that DNS takes
-// nothing from an attempt's timeout. Once ctx has ended, the rest is yielded without waiting.
-func (d *Dialer) Ordered(ctx context.Context, addresses []string) iter.Seq[string] {
-	return func(yield func(string) bool) {
-		lookups := make([]*lookup, len(addresses))
-		for i, address := range addresses {
-			host, _, _ := net.SplitHostPort(address) // Dial reports a malformed address
-			lookups[i] = d.start(host)
-		}
-		late, slow := make(chan string, len(addresses)), 0
-		for i, l := range lookups {
-			select {
-			case <-l.done:
-				if !yield(addresses[i]) {
-					return
-				}
-			case <-time.After(headStart):
-				slow++
-				go func() {
-					select {
-					case <-l.done:
-					case <-ctx.Done():
-					}
-					late <- addresses[i]
-				}()
-			}
-		}
-		for range slow {
-			if !yield(<-late) {
-				return
-			}
-		}
-	}
 }
 
 // ConnectFunc connects to an address. It must return soon after ctx ends.

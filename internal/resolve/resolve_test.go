@@ -4,8 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -69,24 +69,22 @@ func TestDial(t *testing.T) {
 	})
 }
 
-func TestOrdered(t *testing.T) {
+func TestRaceClosesALateConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		d := &Dialer{Connect: connect, Lookup: func(_ context.Context, host string) ([]string, error) {
-			delay, err := time.ParseDuration(host)
-			time.Sleep(delay)
-			return []string{"a"}, err
-		}}
-		var got []string
-		for address := range d.Ordered(t.Context(), []string{"20s:1", "6s:1", "10ms:1", "127.0.0.1:1"}) {
-			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-			if _, err := d.Dial(ctx, address); err == nil {
-				got = append(got, address)
-			}
-			cancel()
+		late, peer := net.Pipe()
+		winner, _, ok := new(Dialer).Race(t.Context(), []string{"slow", "quick"},
+			func(ctx context.Context, address string) (net.Conn, error) {
+				if address == "quick" {
+					return fakeConn{}, nil
+				}
+				<-ctx.Done() // it succeeds just as it is cancelled
+				return late, nil
+			}, func(address string, err error) { t.Errorf("%s failed with %v, want no failure", address, err) })
+		if winner != "quick" || !ok {
+			t.Errorf("Race = %q, %v; want quick", winner, ok)
 		}
-		if want := []string{"10ms:1", "127.0.0.1:1", "6s:1", "20s:1"}; !slices.Equal(got, want) {
-			t.Errorf("reached %v, want %v", got, want)
+		if _, err := peer.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
+			t.Errorf("the loser's peer read %v, want EOF", err)
 		}
-		time.Sleep(time.Minute) // lets the last lookups end
 	})
 }
