@@ -4,6 +4,7 @@ import (
 	"log/slog"
 
 	"countersign.io/countersign/agent"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/workloadapi/csi"
 	"countersign.io/countersign/workloadapi/envoy"
@@ -61,6 +62,10 @@ func metricsTable() []metrics.Def {
 				"a restart may not find their SVIDs. They are tried again.",
 		},
 		{
+			Name: "countersign_agent_tasks_failing",
+			Help: "Background tasks that have been failing for three minutes or longer.",
+		},
+		{
 			Name: "countersign_agent_rule_sets",
 			Help: "Identities whose rules the agent follows for proxies.",
 		},
@@ -102,7 +107,7 @@ func metricsTable() []metrics.Def {
 
 // newMetrics exports the metrics of the agent and of the optional CSI driver.
 func newMetrics(version string, a *agent.Agent, sds *envoy.SDS, authz *envoy.Authz, driver *csi.Driver,
-	first *firstSVIDs, ready func() error, log *slog.Logger) (*metrics.Metrics, error) {
+	first *firstSVIDs, tasks *task.Supervisor, ready func() error, log *slog.Logger) (*metrics.Metrics, error) {
 	return metrics.New(version, metricsTable(), func(set metrics.Sink) {
 		s := a.Status()
 		set("countersign_agent_ready", metrics.Bool(ready() == nil))
@@ -125,6 +130,7 @@ func newMetrics(version string, a *agent.Agent, sds *envoy.SDS, authz *envoy.Aut
 		set("countersign_agent_issue_failures_total", float64(s.Failed))
 		set("countersign_agent_denials_total", float64(s.Denied))
 		set("countersign_agent_unsaved_files", float64(s.Unsaved))
+		set("countersign_agent_tasks_failing", float64(len(tasks.Failing())))
 		set("countersign_agent_spans_dropped_total", float64(a.DroppedSpans()))
 		mesh := a.Relay().Stats()
 		set("countersign_agent_rule_sets", float64(mesh.Destinations))

@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/testutil/promlint"
 
 	"countersign.io/countersign/agent"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/metrics/metricstest"
 	"countersign.io/countersign/workloadapi/envoy"
 )
@@ -27,7 +28,8 @@ func TestMetricsBeforeReady(t *testing.T) {
 	}
 	first := newFirstSVIDs()
 	first.observe(time.Second)
-	m, err := newMetrics("v", a, new(envoy.SDS), new(envoy.Authz), nil, first, a.Ready, slog.New(slog.DiscardHandler))
+	m, err := newMetrics("v", a, new(envoy.SDS), new(envoy.Authz), nil, first, new(task.Supervisor), a.Ready,
+		slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}

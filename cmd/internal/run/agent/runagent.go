@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/internal/telemetry/loglevel"
@@ -129,7 +130,9 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		}
 		ready = func() error { return errors.Join(a.Ready(), api.Ready(), driver.Ready()) }
 	}
-	numbers, err := newMetrics(o.Version, a, sds, authz, driver, first, ready, o.Log)
+	tasks := new(task.Supervisor)
+	notes := []func() []string{a.Notes, api.Notes, directory.notes, tasks.Notes}
+	numbers, err := newMetrics(o.Version, a, sds, authz, driver, first, tasks, ready, o.Log)
 	if err != nil {
 		healthPort.Close()
 		return err
@@ -147,9 +150,9 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	}
 	defer diagnostics.ServeLocal(diagnostics.Source{
 		Program: "agent", Version: o.Version, Settings: o.Settings, Metrics: numbers.WriteText,
-		Ready: ready, Notes: []func() []string{a.Notes, api.Notes, directory.notes},
+		Ready: ready, Notes: notes,
 	}, o.Log)()
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := errgroup.WithContext(tasks.Context(ctx))
 	if driver != nil {
 		g.Go(func() error { return driver.Run(ctx) })
 	}
@@ -170,10 +173,8 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	g.Go(func() error { return authz.Run(ctx) })
 	g.Go(func() error { return programs.run(ctx) })
 	g.Go(func() error { return directory.run(ctx, a) })
-	g.Go(func() error {
-		return health.Serve(ctx, healthPort, ready, numbers, a.Notes, api.Notes, directory.notes)
-	})
-	g.Go(func() error { o.Notifier.Watch(ctx, ready, a.Notes, api.Notes, directory.notes); return nil })
+	g.Go(func() error { return health.Serve(ctx, healthPort, ready, numbers, notes...) })
+	g.Go(func() error { o.Notifier.Watch(ctx, ready, notes...); return nil })
 	if o.Ready != nil {
 		o.Ready()
 	}

@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/workloadapi"
@@ -82,15 +83,16 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 	sds := envoy.RegisterSDS(api, c.Log)
 	authz := envoy.RegisterAuthz(api, completeRelay(a.Relay()), c.Log)
 	ready := func() error { return errors.Join(a.Ready(), api.Ready()) }
-	numbers, err := newMetrics(c.Version, a, sds, authz, nil, first, ready, c.Log)
+	tasks := new(task.Supervisor)
+	numbers, err := newMetrics(c.Version, a, sds, authz, nil, first, tasks, ready, c.Log)
 	if err != nil {
 		return err
 	}
 	defer diagnostics.ServeLocal(diagnostics.Source{
 		Program: "sidecar", Version: c.Version, Settings: c.Settings, Metrics: numbers.WriteText,
-		Ready: ready, Notes: []func() []string{a.Notes},
+		Ready: ready, Notes: []func() []string{a.Notes, tasks.Notes},
 	}, c.Log)()
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := errgroup.WithContext(tasks.Context(ctx))
 	if !c.NoHealth {
 		healthPort, err := net.Listen("tcp", c.Health)
 		if err != nil {
@@ -98,7 +100,7 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 				"or name another port",
 				c.Health, err)
 		}
-		g.Go(func() error { return health.Serve(ctx, healthPort, ready, numbers, a.Notes) })
+		g.Go(func() error { return health.Serve(ctx, healthPort, ready, numbers, a.Notes, tasks.Notes) })
 	}
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return api.Run(ctx) })

@@ -15,6 +15,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/mesh/directory"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/internal/telemetry/metrics"
@@ -50,6 +51,7 @@ type Gateway struct {
 	metrics        *metrics.Metrics
 	debug          diagnostics.Source
 	draining       atomic.Bool
+	tasks          task.Supervisor
 }
 
 // NewGateway checks the flags and binds the listeners. A fault of the flags wraps identity.ErrInvalid. The caller must
@@ -104,7 +106,7 @@ func (g *Gateway) open(c *GatewayConfig) (err error) {
 	}
 	g.debug = diagnostics.Source{
 		Program: "gateway", Version: c.Version, Settings: c.Settings, Metrics: g.metrics.WriteText,
-		Ready: g.ready, Notes: []func() []string{g.directory.Notes},
+		Ready: g.ready, Notes: []func() []string{g.notes},
 	}
 	return nil
 }
@@ -141,7 +143,7 @@ func (g *Gateway) Run(ctx context.Context) error {
 	g.log.Info("listening", "listen", g.listen.Addr().String())
 	defer g.directory.WatchExport(readyName, func() {})()
 	defer diagnostics.ServeLocal(g.debug, g.log)()
-	group, ctx := errgroup.WithContext(ctx)
+	group, ctx := errgroup.WithContext(g.tasks.Context(ctx))
 	defer context.AfterFunc(ctx, func() { g.draining.Store(true) })()
 	serving, drained := context.WithCancel(context.WithoutCancel(ctx))
 	group.Go(func() error { defer drained(); return g.gateway.Run(ctx) })
@@ -150,7 +152,7 @@ func (g *Gateway) Run(ctx context.Context) error {
 		return nil
 	})
 	if g.health != nil {
-		group.Go(func() error { return health.Serve(serving, g.health, g.ready, g.metrics, g.directory.Notes) })
+		group.Go(func() error { return health.Serve(serving, g.health, g.ready, g.metrics, g.notes) })
 	}
 	return group.Wait()
 }
@@ -166,12 +168,15 @@ func (g *Gateway) ready() error {
 	return nil
 }
 
+func (g *Gateway) notes() []string { return append(g.directory.Notes(), g.tasks.Notes()...) }
+
 func gatewayTable() []metrics.Def {
 	return []metrics.Def{
 		{Name: gatewayPrefix + "ready", Help: "1 if the directory has answered since the start."},
 		{Name: gatewayPrefix + "open_connections", Help: "Connections that are open."},
 		{Name: gatewayPrefix + "connections_total", Help: "Connections that were passed on."},
 		{Name: gatewayPrefix + "cut_connections_total", Help: "Open connections whose export was withdrawn."},
+		{Name: gatewayPrefix + "tasks_failing", Help: tasksHelp},
 		{
 			Name: gatewayPrefix + "refused_connections_total",
 			Help: "Connections that were not passed on. lookup: the directory gave no answer.",
@@ -189,6 +194,7 @@ func (g *Gateway) readTotals(set metrics.Sink) {
 	set(gatewayPrefix+"open_connections", float64(st.Open))
 	set(gatewayPrefix+"connections_total", float64(st.Connections))
 	set(gatewayPrefix+"cut_connections_total", float64(st.Cut))
+	set(gatewayPrefix+"tasks_failing", float64(len(g.tasks.Failing())))
 	set(refused, float64(st.BadHellos), "bad_hello")
 	set(refused, float64(st.NotExported), "not_exported")
 	set(refused, float64(st.LookupFailures), "lookup")

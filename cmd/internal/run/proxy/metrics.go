@@ -19,6 +19,7 @@ const (
 	latencyHelp   = "Time until the head of the program's answer, where HTTP is parsed."
 	requestsName  = "requests_total"
 	requestsHelp  = "Requests by the class of their status, where HTTP is parsed."
+	tasksHelp     = "Background tasks that have been failing for three minutes or longer."
 )
 
 type stats = proxy.ServiceStats
@@ -63,6 +64,7 @@ func metricsTable() []metrics.Def {
 		{Name: totalPrefix + "rules", Help: "Rules that the proxy holds."},
 		{Name: totalPrefix + "rules_revision", Help: "Revision of the state that the rules were read from."},
 		{Name: totalPrefix + "unrecorded_total", Help: "Connections and requests whose report the agent refused."},
+		{Name: totalPrefix + "tasks_failing", Help: tasksHelp},
 		{
 			Name: totalPrefix + requestsName, Help: requestsHelp,
 			Labels: []metrics.Label{{Name: "class", Values: statusClasses}},
@@ -84,6 +86,7 @@ func (s *Service) readTotals(set metrics.Sink) {
 	set(totalPrefix+"rules", float64(st.RuleCount))
 	set(totalPrefix+"rules_revision", float64(st.Revision))
 	set(totalPrefix+"unrecorded_total", float64(s.reporter.Lost.Load()))
+	set(totalPrefix+"tasks_failing", float64(len(s.tasks.Failing())))
 	sum := func(outbound bool, value func(*stats) uint64) (n float64) {
 		for i := range rows {
 			if rows[i].Outbound == outbound {

@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/proxy"
 	"countersign.io/countersign/proxy/feed"
@@ -67,6 +68,7 @@ type Service struct {
 	closers  []io.Closer
 	draining atomic.Bool
 	debug    diagnostics.Source
+	tasks    task.Supervisor
 }
 
 // New checks the flags and binds all listeners. A fault of the flags wraps identity.ErrInvalid. The caller must call
@@ -184,7 +186,7 @@ func (s *Service) Run(ctx context.Context) error {
 			"target", r.target.String())
 	}
 	defer diagnostics.ServeLocal(s.debug, s.log)()
-	g, ctx := errgroup.WithContext(ctx)
+	g, ctx := errgroup.WithContext(s.tasks.Context(ctx))
 	defer context.AfterFunc(ctx, func() { s.draining.Store(true) })()
 	serving, drained := context.WithCancel(context.WithoutCancel(ctx))
 	// The streams keep the workload known to the agent, so they end after the last report.
@@ -276,12 +278,12 @@ func (s *Service) ready() error {
 	return err
 }
 
-// notes says why a ready proxy will not stay so.
-func (s *Service) notes() []string {
+// notes says why a ready proxy needs attention.
+func (s *Service) notes() (notes []string) {
 	if f := s.fault(); f.Reason != "" {
-		return []string{f.Reason + "; the last SVID and rules count until they end"}
+		notes = append(notes, f.Reason+"; the last SVID and rules count until they end")
 	}
-	return nil
+	return append(notes, s.tasks.Notes()...)
 }
 
 // completePlane makes the build fail if what package feed gets would take no revocations.
