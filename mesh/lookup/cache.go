@@ -3,6 +3,7 @@ package lookup
 import (
 	"container/list"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/netip"
@@ -13,6 +14,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/lapse"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/mesh"
 )
 
@@ -25,6 +27,7 @@ type Cache[T any] struct {
 	maxKeys int
 	convert func(*meshv1.Answer) T
 	wake    retry.Signal // there is something to send
+	recheck retry.Signal // tells LogProblems that the problem has changed
 	needed  chan struct{}
 	need    func() // closes needed
 
@@ -67,7 +70,7 @@ func (e *entry[T]) void() bool {
 func NewCache[T any](maxKeys int, convert func(*meshv1.Answer) T) *Cache[T] {
 	c := &Cache[T]{
 		maxKeys: maxKeys, convert: convert, wake: retry.NewSignal(), needed: make(chan struct{}),
-		entries: map[mesh.Key]*entry[T]{}, toAsk: map[*entry[T]]struct{}{},
+		entries: map[mesh.Key]*entry[T]{}, toAsk: map[*entry[T]]struct{}{}, recheck: retry.NewSignal(),
 	}
 	c.need = sync.OnceFunc(func() { close(c.needed) })
 	return c
@@ -98,26 +101,22 @@ func (c *Cache[T]) SetProblem(problem string) {
 	if problem != c.problem {
 		c.problem = problem
 		c.problemChanged.Notify()
+		c.recheck.Notify()
 	}
 }
 
-// LogProblems logs each change of the problem until ctx ends.
+// LogProblems logs each change of the problem until ctx ends. A problem that lasts counts as a failing task. Calls must
+// not overlap.
 func (c *Cache[T]) LogProblems(ctx context.Context, log *slog.Logger) {
-	for last := ""; ctx.Err() == nil; {
-		problem, changed := c.Problem()
-		switch problem {
-		case last:
-		case "":
-			log.Info("the mesh's directory answers again")
-		default:
-			log.Warn("the mesh's directory gives no new answers, so only known addresses work", "error", problem)
+	task.Task{
+		Name: "follow the mesh's directory", ReportedBy: "the note that the directory gives no new answers",
+		Log: log, Message: "the mesh's directory gives no new answers, so only known addresses work", Wake: c.recheck,
+	}.Every(ctx, task.OnWake, func(context.Context) error {
+		if problem, _ := c.Problem(); problem != "" {
+			return errors.New(problem)
 		}
-		last = problem
-		select {
-		case <-changed:
-		case <-ctx.Done():
-		}
-	}
+		return nil
+	})
 }
 
 // canonical returns the key as ParseKey would.

@@ -17,6 +17,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 // The agent's socket takes messages of 64 KiB, and 4,000 KiB a second from one caller. Reports use half of that rate at
@@ -25,6 +26,7 @@ const (
 	maxReportBytes = 48 << 10
 	partPause      = 25 * time.Millisecond  // between the reports of one batch
 	batchPause     = 250 * time.Millisecond // after a batch; the first count after a quiet time goes out at once
+	refusalPause   = 100 * time.Millisecond // before a refused report is sent again
 	reportTimeout  = 10 * time.Second
 	flushTimeout   = 3 * time.Second // for the last reports, at the exit
 	maxRefusals    = 3               // of one report, before it is given up
@@ -126,25 +128,34 @@ func (r *Reporter) sendQueue(ctx context.Context) {
 
 // send repeats a report until the agent has taken it or refused it for good. It returns false if ctx ends first.
 func (r *Reporter) send(ctx context.Context, req *meshv1.ReportRequest) bool {
-	delay := retry.Backoff{Min: 50 * time.Millisecond, Max: time.Second}
-	for refusals := 0; ; {
-		call, cancel := context.WithTimeout(withHeader(ctx), reportTimeout)
-		_, err := r.mesh.Report(call, req, grpc.WaitForReady(!req.Last))
-		cancel()
-		switch code := status.Code(err); {
-		case err == nil, req.Last: // the last report has no counts, so it is not worth delaying the exit
-			return true
-		case code != codes.Unavailable && code != codes.DeadlineExceeded && code != codes.Canceled:
+	refusals := 0
+	return task.Task{
+		Name: "report traffic to the agent", Jitter: true,
+		Backoff: retry.Backoff{Min: 50 * time.Millisecond, Max: time.Second},
+		Log:     r.log, Level: slog.LevelInfo, // every restart of the agent can cause this
+		Message: "the agent has not taken a report of traffic: trying again",
+	}.Retry(ctx, func(ctx context.Context) error {
+		for {
+			call, cancel := context.WithTimeout(withHeader(ctx), reportTimeout)
+			_, err := r.mesh.Report(call, req, grpc.WaitForReady(!req.Last))
+			cancel()
+			switch code := status.Code(err); {
+			case err == nil, req.Last: // the last report has no counts, so it is not worth delaying the exit
+				return nil
+			case code == codes.Unavailable, code == codes.DeadlineExceeded, code == codes.Canceled:
+				return err
+			}
+			// A refusal is not a failure of the task, which would log every refused report.
 			refusals++
+			if refusals == maxRefusals {
+				r.giveUp(occurrences(req), err)
+				return nil
+			}
+			if !retry.Sleep(ctx, retry.Jitter(refusalPause)) {
+				return err
+			}
 		}
-		if refusals == maxRefusals {
-			r.giveUp(occurrences(req), err)
-			return true
-		}
-		if !retry.Sleep(ctx, retry.Jitter(delay.Next())) {
-			return false
-		}
-	}
+	})
 }
 
 func (r *Reporter) giveUp(count uint64, err error) {

@@ -1,9 +1,11 @@
 package proxy
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/http"
 	"net/netip"
@@ -20,6 +22,7 @@ import (
 	"countersign.io/countersign/cmd/internal/mesh/directory"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/mesh"
@@ -82,6 +85,7 @@ func parseMesh(c *Config) (*pod, error) {
 	}
 	p := &pod{Pod: settings, namespace: c.Mesh.Namespace, test: capture.Test}
 	p.network.setStrict, p.network.realDestination = capture.SetStrict, capture.RealDestination
+	p.network.applied = retry.NewSignal()
 	p.network.service, _ = netip.ParseAddrPort(c.Mesh.APIServer) // some clusters give a DNS name, which shows nothing
 	p.request = func(ctx context.Context) (*capture.Queue, error) {
 		return capture.RequestQueue(ctx, path.Join(mesh.VolumePath, mesh.CaptureSocket), settings)
@@ -165,6 +169,7 @@ func (s *Service) runMesh(ctx, watching context.Context, g *errgroup.Group) {
 	p := s.pod
 	s.log.Info("listening", "outbound", p.OutboundPort(), "inbound", p.InboundPort(), "probes", p.ProbePort())
 	g.Go(func() error { s.capture(watching); return nil })
+	g.Go(func() error { p.network.keepMode(watching, s.log); return nil })
 	g.Go(func() error { return s.awaitOtherName(ctx) })
 	g.Go(func() error {
 		p.directory.Run(watching, s.client, s.log, func(st *feed.State) bool { return st.Identity == feed.Fault{} })
@@ -185,38 +190,55 @@ func (s *Service) runMesh(ctx, watching context.Context, g *errgroup.Group) {
 // the proxy, so a proxy that was restarted needs no agent for it. The queue ends with the agent, so the request is
 // then repeated.
 func (s *Service) capture(ctx context.Context) {
-	p := s.pod
-	delay := retry.Backoff{Min: 100 * time.Millisecond, Max: 2 * time.Second}
-	for logged := ""; ; {
-		limited, cancel := context.WithTimeout(ctx, captureTimeout)
-		queue, refused := p.request(limited)
-		cancel()
-		var err error
-		if refused == nil || !p.captured.Load() {
-			err = s.testCapture(ctx)
+	var queue *capture.Queue
+	var refused error
+	request := func(ctx context.Context) {
+		ctx, cancel := context.WithTimeout(ctx, captureTimeout)
+		defer cancel()
+		queue, refused = s.pod.request(ctx)
+	}
+	backoff := retry.Backoff{Min: 100 * time.Millisecond, Max: 2 * time.Second}
+	task.Task{
+		Name: "capture the pod's connections", ReportedBy: faultNoCapture, Backoff: backoff,
+		Log: s.log, Message: "the pod's connections are not captured yet, so its programs do not start",
+	}.Retry(ctx, func(ctx context.Context) error {
+		request(ctx)
+		err := s.testCapture(ctx)
+		if err == nil {
+			return nil
 		}
-		switch {
-		case queue != nil && err == nil:
-			queue.Serve(ctx, s.proxy.Predial)
-		case queue != nil:
+		if queue != nil {
 			queue.Close()
-		case refused == nil && err == nil:
+		}
+		return cmp.Or(refused, err)
+	})
+
+	answered := true // the first attempt uses the answer to the request above
+	task.Task{
+		Name: "hold back connections until their destination answers", Backoff: backoff,
+		Log: s.log, Level: slog.LevelInfo, // every restart of the agent causes this
+		Message: "cannot hold back new connections until their destination answers: asking the agent again",
+	}.Run(ctx, func(ctx context.Context, healthy func()) error {
+		if !answered {
+			request(ctx)
+			if refused == nil {
+				_ = s.testCapture(ctx) // it cannot fail once the connections are captured
+			}
+		}
+		answered = false
+		switch {
+		case refused != nil:
+			return refused
+		case queue == nil:
 			s.log.Warn("cannot hold back new connections until their destination answers: "+
 				"programs will see a reset in place of a refusal if it is down",
 				"hint", "see the agent's log, or upgrade the agent and then restart the pod")
-			return
+			return task.ErrFinished
 		}
-		if err != nil && refused != nil {
-			err = refused
-		}
-		if ctx.Err() == nil && err != nil && err.Error() != logged {
-			logged = err.Error()
-			s.log.Warn("the pod's connections are not captured yet, so its programs do not start", "error", err)
-		}
-		if !delay.Wait(ctx) {
-			return
-		}
-	}
+		healthy()
+		queue.Serve(ctx, s.proxy.Predial)
+		return errors.New("the agent has closed the queue")
+	})
 }
 
 // testCapture finds out what the pod's rules do, and returns nil once a test connection has come back.
