@@ -276,6 +276,7 @@ func (a *Agent) firstTrust() error {
 // Run does the agent's work until ctx ends, and then returns nil. Call it once. It returns an error at once if retrying
 // cannot help: the state dir is unusable, or a join token was refused and there is nothing to serve.
 func (a *Agent) Run(ctx context.Context) error {
+	a.relay.Start(ctx)
 	a.keyFile.Open()
 	defer a.keyFile.Close()
 	if a.dir != nil {
@@ -319,7 +320,9 @@ func (a *Agent) Run(ctx context.Context) error {
 		a.store.Flush() // before the streams end, so that a restart finds all SVIDs that are live now
 	}
 	a.keyFile.Save()
-	a.saveCompromised()
+	if err := a.saveCompromised(); err != nil {
+		a.log.Error(compromisedUnsaved, "error", err)
+	}
 	a.cache.EndStreams(stopped)
 	if err != nil && !errors.Is(err, context.Canceled) {
 		return fmt.Errorf("running the agent: %w", err)

@@ -3,6 +3,8 @@ package agent
 import (
 	"context"
 	"crypto/x509"
+	"errors"
+	"log/slog"
 	"path/filepath"
 	"time"
 
@@ -11,12 +13,16 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 // This file keeps the agent from trusting a compromised key again when its cluster is restored from an earlier backup.
 
 // compromisedRetry is the delay after a failed write of the list.
 const compromisedRetry = 30 * time.Second
+
+const compromisedUnsaved = "cannot save the list of compromised keys: after a restart this agent may not know them"
 
 // ownBundle converts the trust domain's bundle as a member sent it. It learns which keys are compromised, and removes
 // all such keys.
@@ -78,28 +84,15 @@ func (a *Agent) loadCompromised() {
 
 // runCompromised saves the list whenever it grows, until ctx ends.
 func (a *Agent) runCompromised(ctx context.Context) {
-	for {
-		var again <-chan time.Time
-		if !a.saveCompromised() {
-			again = time.After(compromisedRetry)
-		}
-		select {
-		case <-ctx.Done():
-			return
-		case <-a.newCompromise:
-		case <-again:
-		}
-	}
+	task.Task{
+		Name: "save the list of compromised keys", Log: a.log, Level: slog.LevelError, Message: compromisedUnsaved,
+		Backoff: retry.Backoff{Min: compromisedRetry, Max: compromisedRetry}, Wake: a.newCompromise,
+	}.Every(ctx, task.OnWake, func(context.Context) error { return a.saveCompromised() })
 }
 
-func (a *Agent) saveCompromised() (ok bool) {
-	ok = true
+func (a *Agent) saveCompromised() (err error) {
 	for _, path := range a.compromisedFiles() {
-		if err := a.compromised.Save(path); err != nil {
-			a.log.Error("cannot save the list of compromised keys: after a restart this agent may not know them",
-				"error", err)
-			ok = false
-		}
+		err = errors.Join(err, a.compromised.Save(path))
 	}
-	return ok
+	return err
 }

@@ -26,6 +26,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 const (
@@ -92,8 +93,23 @@ func New(cfg Config) *Relay {
 	}
 	r.holder.Store("")
 	r.revocations.old = map[string]int{}
-	r.ctx, r.cancel = context.WithCancel(context.Background())
+	r.Start(context.Background())
 	return r
+}
+
+// Start makes the relay's background work part of the process that ctx belongs to, which then reports a lasting
+// failure. The work ends with Stop, and not with ctx. Start is optional, and must precede every call that gives the
+// relay something to hold.
+func (r *Relay) Start(ctx context.Context) {
+	r.ctx, r.cancel = context.WithCancel(context.WithoutCancel(ctx))
+}
+
+// saveTask describes the writing of a file that all proxies share.
+func (r *Relay) saveTask(name, message string) task.Task {
+	return task.Task{
+		Name: name, Log: r.log, Level: slog.LevelError, Message: message,
+		Backoff: retry.Backoff{Min: maxRetry, Max: maxRetry},
+	}
 }
 
 // Stop refuses further calls and hands the waiting counts to the member, if one is connected and answers in time.

@@ -2,6 +2,7 @@ package relay
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"io/fs"
 	"maps"
@@ -16,6 +17,7 @@ import (
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/internal/task"
 )
 
 const (
@@ -160,19 +162,29 @@ func (r *Relay) CountStamplessProxy() (gone func()) {
 
 // saveRevocations writes the file until it is current. A failure leaves the old file, which is better than none.
 func (r *Relay) saveRevocations() {
-	v := &r.revocations
-	for again := true; again; {
-		set := v.set()
-		pause, err := time.Duration(set.Len())*savePerRecord, r.writeRevocations(set)
-		if err != nil {
-			r.log.Error("could not write the revocations to the state folder: trying again", "error", err)
-			pause = maxRetry
+	const failed = "could not write the revocations to the state folder"
+	v, save := &r.revocations, r.saveTask("save the revocations", failed+": trying again")
+	finished := save.Run(r.ctx, func(ctx context.Context, healthy func()) error {
+		for again := true; again; {
+			set := v.set()
+			if err := r.writeRevocations(set); err != nil {
+				return err
+			}
+			healthy()
+			retry.Sleep(ctx, time.Duration(set.Len())*savePerRecord)
+			v.mu.Lock()
+			again = v.set() != set
+			v.saving = again
+			v.mu.Unlock()
 		}
-		stopped := !retry.Sleep(r.ctx, pause)
-		v.mu.Lock()
-		again = v.set() != set || err != nil && !stopped
-		v.saving = again
-		v.mu.Unlock()
+		return task.ErrFinished
+	})
+	if finished {
+		return
+	}
+	// The agent is stopping, so this is the last chance to keep the revocations across the restart.
+	if err := r.writeRevocations(v.set()); err != nil {
+		r.log.Error(failed, "error", err)
 	}
 }
 

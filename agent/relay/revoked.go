@@ -2,6 +2,7 @@ package relay
 
 import (
 	"cmp"
+	"context"
 	"encoding/json"
 	"errors"
 	"io/fs"
@@ -9,7 +10,6 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/retry"
 )
 
 const revokedName = "revoked.json"
@@ -36,32 +36,28 @@ func (r *Relay) AddRevoked(answer api.Revoked) {
 	}
 	r.revokedChanged.Notify()
 	if r.files.dir != "" && !r.stopping.Load() {
-		r.running.Go(func() {
-			for !r.saveRevoked(list) && retry.Sleep(r.ctx, maxRetry) {
-			}
-		})
+		save := r.saveTask("save the revoked authorities",
+			"could not write the revoked authorities to the state folder: trying again")
+		r.running.Go(func() { save.Retry(r.ctx, func(context.Context) error { return r.saveRevoked(list) }) })
 	}
 }
 
-// saveRevoked reports whether the list is saved or outdated. A failure leaves the old file, which is better than none.
-func (r *Relay) saveRevoked(list *api.Revoked) bool {
+// saveRevoked writes the list unless it is outdated. A failure leaves the old file, which is better than none.
+func (r *Relay) saveRevoked(list *api.Revoked) error {
 	r.savingRevoked.Lock()
 	defer r.savingRevoked.Unlock()
 	if r.revoked.Load() != list {
-		return true
+		return nil
 	}
 	if len(list.IDs) == 0 {
 		r.files.remove(revokedName)
-		return true
+		return nil
 	}
 	data, err := json.Marshal(revokedFile{fileVersion, *list})
 	if err = cmp.Or(err, durable.PrivateDir(r.files.dir)); err == nil {
 		err = r.files.write(filepath.Join(r.files.dir, revokedName), data, 0o600)
 	}
-	if err != nil {
-		r.log.Error("could not write the revoked authorities to the state folder: trying again", "error", err)
-	}
-	return err == nil
+	return err
 }
 
 // restoreRevoked takes a missing file for an empty list. After an error the list is unknown, so new proxies wait for a

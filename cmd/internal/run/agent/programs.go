@@ -11,6 +11,8 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 const (
@@ -53,28 +55,28 @@ func (f *programsFile) run(ctx context.Context) error {
 	if f.path == "" {
 		return nil
 	}
-	tick := time.NewTicker(saveProgramsEvery)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			f.save()
-			return nil
-		case <-tick.C:
-			f.save()
-		}
+	const failed = "cannot save the list of the workloads' programs for the next restart"
+	log := f.log.With("path", f.path)
+	// The first write waits, because there is nothing new to save at the start.
+	retry.Sleep(ctx, saveProgramsEvery)
+	task.Task{
+		Name: "save the list of the workloads' programs", Log: log, Message: failed + ": trying again",
+		Backoff: retry.Backoff{Min: saveProgramsEvery, Max: saveProgramsEvery},
+	}.Every(ctx, saveProgramsEvery, func(context.Context) error { return f.save() })
+	if err := f.save(); err != nil {
+		log.Warn(failed, "error", err)
 	}
+	return nil
 }
 
-func (f *programsFile) save() {
+func (f *programsFile) save() error {
 	data, err := f.of.Programs()
-	if err == nil && !bytes.Equal(data, f.last) {
-		err = durable.WriteFile(f.path, data, 0o600)
+	if err != nil || bytes.Equal(data, f.last) {
+		return err
 	}
-	if err != nil {
-		f.log.Warn("cannot save the list of the workloads' programs for the next restart: trying again",
-			"path", f.path, "error", err)
-		return
+	if err := durable.WriteFile(f.path, data, 0o600); err != nil {
+		return err
 	}
 	f.last = data
+	return nil
 }
