@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"net"
 	"os"
 	"slices"
@@ -12,6 +13,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 // checkEvery is how often the files of all sockets are checked. Each check is one system call of a microsecond or two.
@@ -126,28 +129,24 @@ func (s *Server) Notes() (notes []string) {
 
 const maxNotes = 10
 
-// rebind recreates removed socket files until ctx ends.
-func (s *Server) rebind(ctx context.Context) {
-	tick := time.NewTicker(s.checkEvery)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-		}
+// rebind recreates removed socket files until ctx ends, and notifies recreated of each.
+func (s *Server) rebind(ctx context.Context, recreated retry.Signal) {
+	task.Task{
+		Name: "recreate removed sockets", ReportedBy: "Ready and Notes, which name each missing socket",
+		Log: s.log, Level: slog.LevelError, Message: "a Workload API socket was removed, and cannot be made again",
+		Backoff: retry.Backoff{Min: s.checkEvery, Max: s.checkEvery},
+	}.Every(ctx, s.checkEvery, func(context.Context) error {
+		var errs []error
 		for _, l := range append(s.otherSockets(), s.listener.socket) {
-			before := l.missing(false)
 			rebound, err := l.rebind()
-			switch {
-			case rebound:
+			if rebound {
 				s.log.Warn("a Workload API socket was removed: it has been created again",
 					"socket", l.path, "error", err)
-			case err != nil && (before == nil || before.Error() != err.Error()):
-				s.log.Error("a Workload API socket was removed, and cannot be made again",
-					"socket", l.path, "error", err)
+				recreated.Notify()
+			} else if err != nil && len(errs) < maxNotes {
+				errs = append(errs, err)
 			}
 		}
-		s.shareAgain()
-	}
+		return errors.Join(errs...)
+	})
 }

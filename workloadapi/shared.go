@@ -1,11 +1,16 @@
 package workloadapi
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"os"
 	"path/filepath"
+
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 // share hard-links the socket into an otherwise empty folder. Containers must mount a folder, because the mount of a
@@ -37,14 +42,19 @@ func (s *socket) share(path string) error {
 	return nil
 }
 
-// shareAgain restores the shared link if needed. It logs a repeated error only once.
-func (s *Server) shareAgain() {
+// share restores the shared link if one is configured and missing.
+func (s *Server) share() error {
 	if s.shared == "" {
-		return
+		return nil
 	}
-	err := s.listener.socket.share(s.shared)
-	if err != nil && (s.shareErr == nil || s.shareErr.Error() != err.Error()) {
-		s.log.Error("containers cannot reach the Workload API by the shared folder", "socket", s.shared, "error", err)
-	}
-	s.shareErr = err
+	return s.listener.socket.share(s.shared)
+}
+
+// keepShared checks the shared link at intervals and after a socket was bound again, until ctx ends.
+func (s *Server) keepShared(ctx context.Context, rebound retry.Signal) {
+	task.Task{
+		Name: "share the Workload API socket with containers", Log: s.log.With("socket", s.shared),
+		Level: slog.LevelError, Message: "containers cannot reach the Workload API by the shared folder",
+		Backoff: retry.Backoff{Min: s.checkEvery, Max: s.checkEvery}, Wake: rebound,
+	}.Every(ctx, s.checkEvery, func(context.Context) error { return s.share() })
 }

@@ -2,10 +2,13 @@ package workloadapi
 
 import (
 	"context"
+	"errors"
 	"net"
 	"os"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 // ListenWhenFree is Listen for a path that another program, such as SPIRE, may still be using. It never takes the path
@@ -37,17 +40,38 @@ func (s *Server) listenWhenFree(ctx context.Context, path string, mode os.FileMo
 }
 
 // ServeAlso serves the callers of a further socket exactly as those of Config.Path, once no other process listens
-// there. It returns when the Server stops.
+// there. It begins when Run does, and returns when the Server stops.
 func (s *Server) ServeAlso(path string) {
-	socket, err := s.listenWhenFree(s.stopping, path, 0o777, func(err error) {
-		s.log.Warn("a further Workload API socket cannot be opened yet: waiting", "socket", path, "error", err)
-	})
-	if err != nil {
+	select {
+	case <-s.started:
+	case <-s.stopping.Done():
 		return
 	}
-	s.log.Info("serving the Workload API on a further socket", "socket", path)
-	err = s.grpc.Serve(&listener{socket: socket, server: s, private: s.listener.private}) // which closes the socket
-	if err != nil && s.stopping.Err() == nil {
-		s.log.Error("a further Workload API socket ended", "socket", path, "error", err)
-	}
+	log := s.log.With("socket", path)
+	task.Task{
+		Name: "serve a further Workload API socket", Subject: path,
+		Log: log, Message: "cannot serve a further Workload API socket: trying again",
+		Backoff: retry.Backoff{Min: s.checkEvery, Max: s.checkEvery},
+	}.Run(s.background, func(ctx context.Context, healthy func()) error {
+		ctx, fail := context.WithCancelCause(ctx)
+		defer fail(nil)
+		socket, err := s.listenWhenFree(ctx, path, 0o777, func(err error) {
+			if !errors.Is(err, identity.ErrExists) {
+				fail(err)
+				return
+			}
+			healthy() // during a migration, the other program is expected to hold the path for a long time
+			log.Warn("a further Workload API socket cannot be opened yet: waiting", "error", err)
+		})
+		if err != nil {
+			return context.Cause(ctx)
+		}
+		healthy()
+		log.Info("serving the Workload API on a further socket")
+		err = s.grpc.Serve(&listener{socket: socket, server: s, private: s.listener.private}) // which closes the socket
+		if s.stopping.Err() != nil {
+			return task.ErrFinished
+		}
+		return err
+	})
 }

@@ -32,6 +32,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
@@ -106,12 +107,14 @@ type Server struct {
 	// stopping ends every stream; it is not a parent of the calls' contexts, which belong to gRPC.
 	stopping context.Context
 	stop     context.CancelFunc
+	// background ends with stopping, and has the values of Run's context. Run sets it, and then closes started.
+	background context.Context
+	started    chan struct{}
 
 	mu      sync.Mutex
 	sockets []*socket // all but the listener's; some may be closed
 
-	shared   string
-	shareErr error // why the shared link is missing; owned by New, then by rebind
+	shared string
 
 	// Only tests change these, to simulate many callers in one process and to shorten waits.
 	identify                                  func(*net.UnixConn) (caller, error)
@@ -178,7 +181,8 @@ func New(c Config) (*Server, error) {
 	s.shared, s.wit = c.Shared, c.WIT
 	s.revoked, _ = c.Source.(revocation.Source)
 	s.logRevoked.First, s.logRevoked.Interval = 5, 10*time.Second
-	s.shareAgain()
+	_ = s.share() // Run tries again at once, and reports a failure
+	s.started = make(chan struct{})
 	s.stopping, s.stop = context.WithCancel(context.Background())
 	s.grpc = s.grpcServer()
 	return s, nil
@@ -200,9 +204,17 @@ func (s *Server) Run(ctx context.Context) error {
 	g := s.grpc
 	failed := make(chan error, 1)
 	go func() { failed <- g.Serve(s.listener) }()
+	background, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	context.AfterFunc(s.stopping, cancel)
+	s.background = background
+	close(s.started)
 	var rebinding sync.WaitGroup
 	defer rebinding.Wait()
-	rebinding.Go(func() { s.rebind(s.stopping) })
+	rebound := retry.NewSignal()
+	rebinding.Go(func() { s.rebind(background, rebound) })
+	if s.shared != "" {
+		rebinding.Go(func() { s.keepShared(background, rebound) })
+	}
 	var err error
 	select {
 	case err = <-failed:

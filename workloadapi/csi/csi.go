@@ -85,6 +85,8 @@ type Driver struct {
 	csi    net.Listener
 	reg    net.Listener
 	caller func(net.Conn) (uint32, error)
+	// background has the values of Run's context, and never ends. Run sets it before there are volumes.
+	background context.Context
 
 	mu              sync.Mutex
 	volumes         map[string]*volume  // by ID
@@ -126,7 +128,7 @@ func newDriver(c Config, h hooks) (*Driver, error) {
 	}
 	d := &Driver{cfg: c, log: c.Log, volumes: map[string]*volume{}, busy: map[string]struct{}{}, mounts: h.mounts,
 		waitLimit: waitLimit, minRetry: retryFirst, clockEvery: checkClockEvery, now: time.Now,
-		step: func(string) error { return nil },
+		step: func(string) error { return nil }, background: context.Background(),
 		registrationErr: fmt.Errorf("%w: the kubelet has not registered the CSI driver yet: does it watch %s?",
 			identity.ErrUnavailable, c.RegistrationDir)}
 	if d.caller = h.caller; c.SPIRE {
@@ -201,6 +203,7 @@ func (d *Driver) listen() error {
 // stay mounted.
 func (d *Driver) Run(ctx context.Context) error {
 	defer d.Close()
+	d.background = context.WithoutCancel(ctx)
 	if err := d.restore(); err != nil {
 		return err
 	}
@@ -383,7 +386,7 @@ func (d *Driver) serve(v *volume) error {
 			v: v, dir: d.dir.volume(name), source: d.cfg.Source, log: d.log, now: d.now, minRetry: d.minRetry,
 			clockEvery: d.clockEvery,
 		}
-		v.files.start()
+		v.files.start(d.background)
 	}
 	if len(v.Secrets) > 0 {
 		v.secrets, err = d.keepSecrets(v)

@@ -18,6 +18,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/workloadapi"
 	"countersign.io/countersign/workloadapi/files"
 )
@@ -60,12 +61,18 @@ type keeper struct {
 }
 
 // start keeps the files until stop.
-func (k *keeper) start() {
-	ctx, cancel := context.WithCancel(context.Background())
-	k.cancel, k.first, k.wake, k.again = cancel, make(chan struct{}), retry.NewSignal(), retry.NewSignal()
-	k.wg.Go(func() { k.watch(ctx) })
+func (k *keeper) start(ctx context.Context) {
+	ctx, k.cancel = context.WithCancel(ctx)
+	k.log = k.log.With("namespace", k.v.Pod.Namespace, "pod", k.v.Pod.Name, "volume", k.v.Volume)
+	k.first, k.wake, k.again = make(chan struct{}), retry.NewSignal(), retry.NewSignal()
+	k.wg.Go(func() { k.watch(unreported(ctx)) })
 	k.wg.Go(func() { k.write(ctx) })
 }
+
+// unreported hides the tasks of ctx from the agent's supervisor. It is for following what a pod is given, which fails
+// for as long as the members deny that pod. Such a decision is no fault of the agent, and an outage shows in the
+// agent's readiness.
+func unreported(ctx context.Context) context.Context { return new(task.Supervisor).Context(ctx) }
 
 func (k *keeper) stop() { k.cancel(); k.wg.Wait() }
 
@@ -84,12 +91,12 @@ func (k *keeper) wait(ctx context.Context) error {
 	return fmt.Errorf("%w: the volume's files could not be written in time", identity.ErrUnavailable)
 }
 
-// recordFailure logs err and stores it in watchErr or writeErr.
-func (k *keeper) recordFailure(where *error, what string, err error) {
-	k.log.Warn(what, "namespace", k.v.Pod.Namespace, "pod", k.v.Pod.Name, "volume", k.v.Volume, "error", err)
+// record stores err in watchErr or writeErr, and returns it.
+func (k *keeper) record(where *error, err error) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	*where = err
+	return err
 }
 
 // retryNow repeats any failed step at once. It is called when a newer token arrives.
@@ -106,53 +113,38 @@ func (k *keeper) retryNow() {
 
 // watch follows the identity. It retries when the identity ends, because the pod may get a new one.
 func (k *keeper) watch(ctx context.Context) {
-	backoff := retry.Backoff{Min: k.minRetry, Max: retryAtMost}
-	for {
-		err := k.source.Updates(ctx, k.v.attest, func(u *identity.Update) error {
+	task.Task{
+		Name: "follow a volume's identity", Log: k.log,
+		Message: "the identity for a volume's files ended: asking again",
+		Backoff: retry.Backoff{Min: k.minRetry, Max: retryAtMost}, Wake: k.again,
+	}.Run(ctx, func(ctx context.Context, healthy func()) error {
+		return k.record(&k.watchErr, k.source.Updates(ctx, k.v.attest, func(u *identity.Update) error {
+			healthy()
 			k.mu.Lock()
 			defer k.mu.Unlock()
 			k.update, k.watchErr = u, nil
-			backoff.Reset()
 			k.wake.Notify()
 			return nil
-		})
-		if ctx.Err() != nil {
-			return
-		}
-		k.recordFailure(&k.watchErr, "the identity for a volume's files ended: asking again", err)
-		if !retry.SleepOrWake(ctx, backoff.Next(), k.again) || ctx.Err() != nil {
-			return
-		}
-	}
+		}))
+	})
 }
 
 // write writes the updates that watch receives, and renews the JWT-SVIDs.
 func (k *keeper) write(ctx context.Context) {
-	timer := time.NewTimer(time.Hour)
-	timer.Stop()
-	defer timer.Stop()
 	var held []identity.JWTSVID // indexed like the volume's JWTs; an empty element is missing
 	var beside []byte           // the X.509-SVID with which all of them were last fetched
 	var done bool
-	var due time.Time // when the first of them is to be renewed
-	backoff := retry.Backoff{Min: k.minRetry, Max: retryAtMost}
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-k.wake:
-		case <-timer.C:
-			if left := due.Sub(k.now()); left > 0 {
-				timer.Reset(min(left, k.clockEvery))
-				continue
-			}
-		}
+	task.Task{
+		Name: "renew a volume's files", Log: k.log, Message: "a volume's files could not be renewed: trying again",
+		Backoff: retry.Backoff{Min: k.minRetry, Max: retryAtMost}, Wake: k.wake,
+	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		k.mu.Lock()
 		u := k.update
 		k.mu.Unlock()
 		if u == nil || len(u.SVIDs) == 0 {
-			continue
+			return task.OnWake, nil
 		}
+		var due time.Time // when the first JWT-SVID is to be renewed
 		var err error
 		if len(k.v.JWTs) > 0 {
 			// A new X.509-SVID may replace a revoked one. If not, the agent answers with the same tokens.
@@ -169,23 +161,11 @@ func (k *keeper) write(ctx context.Context) {
 				close(k.first)
 			}
 		}
-		if ctx.Err() != nil {
-			return
+		if k.record(&k.writeErr, err) != nil || due.IsZero() {
+			return task.OnWake, err
 		}
-		if err != nil {
-			k.recordFailure(&k.writeErr, "a volume's files could not be renewed: trying again", err)
-			due = time.Time{}
-			timer.Reset(backoff.Next())
-			continue
-		}
-		backoff.Reset()
-		k.mu.Lock()
-		k.writeErr = nil
-		k.mu.Unlock()
-		if !due.IsZero() {
-			timer.Reset(min(max(due.Sub(k.now()), time.Second), k.clockEvery))
-		}
-	}
+		return min(max(due.Sub(k.now()), time.Second), k.clockEvery), nil
+	})
 }
 
 // renewJWTs fetches the ID's JWT-SVIDs that are past half of their lifetime, or all, and returns when the next one is

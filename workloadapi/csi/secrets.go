@@ -1,6 +1,7 @@
 package csi
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -14,6 +15,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/workloadapi/secrets"
 )
 
@@ -103,12 +105,12 @@ func (d *Driver) keepSecrets(v *volume) (*secretKeeper, error) {
 		return nil, fmt.Errorf("making the folder for the volume's secrets: %w", err)
 	}
 	folder.Restore()
-	ctx, cancel := context.WithCancel(context.Background())
+	ctx, cancel := context.WithCancel(d.background)
 	k := &secretKeeper{
 		log: d.log.With("namespace", v.Pod.Namespace, "pod", v.Pod.Name, "volume", v.Volume), cancel: cancel,
 		edited: retry.NewSignal(), again: retry.NewSignal(), folder: folder, problem: folder.Missing(),
 	}
-	k.wg.Go(func() { k.follow(ctx, d, v) })
+	k.wg.Go(func() { k.follow(unreported(ctx), d, v) })
 	k.wg.Go(func() { k.write(ctx) })
 	return k, nil
 }
@@ -124,16 +126,17 @@ func (k *secretKeeper) edit(change func(*secrets.Set)) {
 
 // follow feeds the Set. It retries when the identity ends, because the pod may get a new one.
 func (k *secretKeeper) follow(ctx context.Context, d *Driver, v *volume) {
-	backoff := retry.Backoff{Min: d.minRetry, Max: retryAtMost}
 	identities := func(ctx context.Context, send func(*identity.Update) error) error {
 		return d.cfg.Source.Updates(ctx, v.attest, send)
 	}
-	for {
+	task.Task{ // write logs what the volume lacks
+		Name: "follow a volume's secrets", Backoff: retry.Backoff{Min: d.minRetry, Max: retryAtMost}, Wake: k.again,
+	}.Run(ctx, func(ctx context.Context, healthy func()) error {
 		k.mu.Lock()
 		req := k.folder.Request()
 		k.mu.Unlock()
 		err := d.cfg.Secrets.Watch(ctx, v.attest, identities, req, func(changed []secrets.State) (lost error) {
-			backoff.Reset()
+			healthy()
 			k.edit(func(s *secrets.Set) {
 				for _, st := range changed {
 					// Only the volume had the password of a login that it has dropped, so it must ask anew.
@@ -144,42 +147,35 @@ func (k *secretKeeper) follow(ctx context.Context, d *Driver, v *volume) {
 			})
 			return lost
 		})
-		if ctx.Err() != nil {
-			return
+		if ctx.Err() == nil {
+			k.edit(func(s *secrets.Set) { s.Fail(err) })
 		}
-		k.edit(func(s *secrets.Set) { s.Fail(err) })
-		if !retry.SleepOrWake(ctx, backoff.Next(), k.again) || ctx.Err() != nil {
-			return
-		}
-	}
+		return err
+	})
 }
 
+// write keeps the files equal to the Set. Only a failed write is a failure of the agent, and a missing secret is not.
 func (k *secretKeeper) write(ctx context.Context) {
-	timer := time.NewTimer(0)
-	defer timer.Stop()
+	const lacking = "a volume lacks a secret"
 	var logged string
 	complete := false // until then the mount's error tells what is missing
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-k.edited:
-		case <-timer.C:
-		}
+	save := task.Task{Name: "write a volume's secrets", Log: k.log, Message: lacking, Wake: k.edited}
+	save.Repeat(ctx, func(context.Context) (time.Duration, error) {
 		k.mu.Lock()
 		wait, err := k.folder.Sync()
-		if err == nil {
-			err = k.folder.Missing()
-		}
-		k.problem = err
+		missing := k.folder.Missing()
+		k.problem = cmp.Or(err, missing)
 		k.mu.Unlock()
 		k.synced.Notify()
-		if err != nil && err.Error() != logged && (complete || !secrets.Passing(err)) {
-			k.log.Warn("a volume lacks a secret", "error", err)
+		if err != nil {
+			return 0, task.RetryAfter(wait, err)
 		}
-		logged, complete = fmt.Sprint(err), complete || err == nil
-		timer.Reset(wait)
-	}
+		if missing != nil && missing.Error() != logged && (complete || !secrets.Passing(missing)) {
+			k.log.Warn(lacking, "error", missing)
+		}
+		logged, complete = fmt.Sprint(missing), complete || missing == nil
+		return wait, nil
+	})
 }
 
 // wait returns once all files are there. It returns a refusal at once, and any other reason when ctx ends.
