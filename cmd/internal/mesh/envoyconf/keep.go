@@ -4,11 +4,13 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
 	"slices"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -16,6 +18,8 @@ import (
 	runproxy "countersign.io/countersign/cmd/internal/run/proxy"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 const (
@@ -101,28 +105,40 @@ func (x *exporter) keep(ctx context.Context, latest <-chan runproxy.Rules) error
 	if err := x.write(rules, true); err != nil {
 		return err
 	}
-	for failing := false; ; {
-		now, wait := time.Now(), checkClock
-		err := x.write(rules, true)
-		if err != nil {
-			if wait = writeAgain; !failing {
-				x.Log.Error("cannot update Envoy's rules, so it keeps outdated ones: trying again", "error", err)
-			}
+	task.Task{
+		Name: "update Envoy's rules", Backoff: retry.Backoff{Min: writeAgain, Max: writeAgain},
+		Log: x.Log.With("path", x.Out), Level: slog.LevelError,
+		Message: "cannot update Envoy's rules, so it keeps outdated ones: trying again",
+	}.Run(ctx, func(ctx context.Context, healthy func()) error {
+		select {
+		case rules = <-latest: // they came after the write that failed
+		default:
 		}
-		if failing = err != nil; rules.Set != nil {
-			for _, end := range []time.Time{rules.ValidUntil, rules.Set.NextExpiry(now)} {
-				if end.After(now) {
-					wait = min(wait, time.Until(end))
+		for {
+			now, wait := time.Now(), checkClock
+			if err := x.write(rules, true); err != nil {
+				if cause, ok := errors.AsType[syscall.Errno](err); ok {
+					return cause // err names a random temporary file, so it would be logged at every attempt
+				}
+				return err
+			}
+			healthy()
+			if rules.Set != nil {
+				for _, end := range []time.Time{rules.ValidUntil, rules.Set.NextExpiry(now)} {
+					if end.After(now) {
+						wait = min(wait, time.Until(end))
+					}
 				}
 			}
+			select {
+			case rules = <-latest:
+			case <-time.After(wait):
+			case <-ctx.Done():
+				return ctx.Err()
+			}
 		}
-		select {
-		case rules = <-latest:
-		case <-time.After(wait):
-		case <-ctx.Done():
-			return x.write(rules, false)
-		}
-	}
+	})
+	return x.write(rules, false)
 }
 
 // filter denies everything without valid rules. It logs the notes that are new.

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/workloadapi/files"
 )
 
@@ -53,37 +54,43 @@ type keeper struct {
 }
 
 // keep writes the files until ctx ends. With once it returns when they are complete.
-func (k *keeper) keep(ctx context.Context, once bool) error {
-	backoff := retry.Backoff{Min: k.minRetry, Max: retryAtMost}
-	for {
+func (k *keeper) keep(ctx context.Context, once bool) (fatal error) {
+	write := k.task("write the files", "the files are not current: trying again", k.wake)
+	write.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		err := k.update(ctx)
 		if ctx.Err() != nil && err != nil {
-			return nil
+			return 0, err
 		}
 		k.mu.Lock()
 		k.writeErr = err
 		never := k.writes == 0
 		k.mu.Unlock()
-		wait := time.Duration(1<<63 - 1)
+		wait := task.OnWake
 		switch {
 		case err == nil && once:
-			return nil
+			return 0, task.ErrFinished
 		case err == nil:
-			backoff.Reset()
 			for _, c := range k.made {
 				if !c.renewAt.IsZero() {
 					wait = min(wait, max(time.Until(c.renewAt), k.minRetry), clockEvery)
 				}
 			}
 		case never && (errors.Is(err, errWriting) || errors.Is(err, identity.ErrInvalid)):
-			return fmt.Errorf("%s: %w", k.label(), err) // waiting does not help what has never worked
+			fatal = fmt.Errorf("%s: %w", k.label(), err) // waiting does not help what has never worked
+			return 0, task.ErrFinished
 		case !errors.Is(err, errWaiting):
-			wait = backoff.Next()
-			k.log.Warn("the files are not current: trying again", "error", err)
+			return 0, err
 		}
-		if !retry.SleepOrWake(ctx, wait, k.wake) {
-			return nil
-		}
+		return wait, nil
+	})
+	return fatal
+}
+
+// task describes one of the keeper's two loops. Every failure of either makes /ready fail, so they need no notes.
+func (k *keeper) task(name, message string, wake retry.Signal) task.Task {
+	return task.Task{
+		Name: name, ReportedBy: "the folder's line at /ready", Log: k.log, Message: message,
+		Backoff: retry.Backoff{Min: k.minRetry, Max: retryAtMost}, Wake: wake,
 	}
 }
 
@@ -213,19 +220,16 @@ func (k *keeper) reload(ctx context.Context) {
 	if k.child != nil {
 		defer k.child.wait()
 	}
-	backoff := retry.Backoff{Min: k.minRetry, Max: retryAtMost}
 	var todo []Hook
 	var childDue bool
-	var again <-chan time.Time
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-k.changed:
-			todo, childDue = k.Reload, true
-			backoff.Reset()
-		case <-again:
+	seen := 0 // the writes that todo and childDue account for
+	hooks := k.task("reload the program", "a reload failed: trying again", k.changed)
+	hooks.Every(ctx, task.OnWake, func(ctx context.Context) error {
+		k.mu.Lock()
+		if k.writes != seen {
+			seen, todo, childDue = k.writes, k.Reload, true
 		}
+		k.mu.Unlock()
 		var err error
 		if k.child != nil && childDue {
 			err = k.child.renew(ctx, k.log)
@@ -236,17 +240,11 @@ func (k *keeper) reload(ctx context.Context) {
 				todo = todo[1:]
 			}
 		}
-		if ctx.Err() != nil {
-			return
-		}
 		k.mu.Lock()
+		defer k.mu.Unlock()
 		k.reloadErr = err
-		k.mu.Unlock()
-		if again = nil; err != nil {
-			k.log.Warn("a reload failed: trying again", "error", err)
-			again = time.After(backoff.Next())
-		}
-	}
+		return err
+	})
 }
 
 func (k *keeper) runHook(ctx context.Context, h *Hook) error {

@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/cmd/internal/run/secrets"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 const (
@@ -188,11 +189,13 @@ func (p *provider) startProbe() <-chan singleflight.Result {
 
 // probeUntilAnswered makes the log say whether the set-up works, before any API server depends on it.
 func (p *provider) probeUntilAnswered() {
-	for backoff := (retry.Backoff{Min: time.Second, Max: callTimeout}); ; {
-		if err := (<-p.startProbe()).Err; err == nil || isRefusal(err) || !backoff.Wait(p.life) {
-			return
+	first := task.Task{Name: "try the transit key", Backoff: retry.Backoff{Min: time.Second, Max: callTimeout}}
+	first.Retry(p.life, func(context.Context) error { // probe logs its outcome
+		if err := (<-p.startProbe()).Err; !isRefusal(err) {
+			return err
 		}
-	}
+		return nil
+	})
 }
 
 // probe tries the key, and notes the outcome.

@@ -5,14 +5,18 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"net"
 	"os"
 	"strings"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 
 	"countersign.io/countersign/internal/peercred"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/workloadapi"
 )
 
@@ -30,37 +34,40 @@ func listen(path string) (net.Listener, error) {
 // serve accepts connections until ctx ends. If the socket is removed, as with the runtime folder of a stopped agent,
 // it binds it again and keeps the open connections. A restart would forget the key ID, which an outage needs.
 func serve(ctx context.Context, server *grpc.Server, l net.Listener, c Config) error {
-	start := func() <-chan error {
-		ended := make(chan error, 1)
-		go func(l net.Listener) { ended <- server.Serve(l) }(l)
-		return ended
+	watching, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	var serving sync.WaitGroup
+	defer serving.Wait()
+	defer server.Stop()
+	start := func(l net.Listener) {
+		serving.Go(func() {
+			if err := server.Serve(l); !errors.Is(err, net.ErrClosed) { // a closed listener has been replaced
+				fail(err)
+			}
+		})
 	}
-	tick := time.NewTicker(checkEvery)
-	defer tick.Stop()
-	for ended, logged := start(), ""; ; {
-		select {
-		case <-ctx.Done():
-			server.Stop()
-			<-ended
-			return nil
-		case err := <-ended:
-			return fmt.Errorf("serving %s: %w", c.Socket, err)
-		case <-tick.C:
-		}
+	start(l)
+	task.Task{
+		Name: "recreate the KMS socket", Backoff: retry.Backoff{Min: checkEvery, Max: checkEvery}, Log: c.Log,
+		Level: slog.LevelError, Message: "the KMS socket was removed, so no API server can connect: trying again",
+	}.Every(watching, checkEvery, func(context.Context) error {
 		if _, err := os.Lstat(c.Socket); !errors.Is(err, fs.ErrNotExist) {
-			continue
+			return nil
 		}
-		switch next, err := listen(c.Socket); {
-		case err == nil:
-			l.Close()
-			l, logged = next, ""
-			ended = start()
-			c.Log.Warn("the KMS socket was removed: it has been created again", "socket", c.Socket)
-		case err.Error() != logged:
-			logged = err.Error()
-			c.Log.Error("the KMS socket was removed, so no API server can connect: trying again", "error", err)
+		next, err := listen(c.Socket)
+		if err != nil {
+			return err
 		}
+		l.Close()
+		l = next
+		start(l)
+		c.Log.Warn("the KMS socket was removed: it has been created again", "socket", c.Socket)
+		return nil
+	})
+	if ctx.Err() != nil {
+		return nil
 	}
+	return fmt.Errorf("serving %s: %w", c.Socket, context.Cause(watching))
 }
 
 // listenError calls the socket by its name here.

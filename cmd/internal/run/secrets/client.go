@@ -19,6 +19,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/workloadapi/secrets"
 )
@@ -79,29 +80,29 @@ func (c *Client) Follow(ctx context.Context, names []string, ownLogins bool, sen
 	return c.follow(ctx, request, held.track(send))
 }
 
-func (c *Client) follow(ctx context.Context, request func() *secretv1.WatchRequest, send func(secrets.State)) error {
+func (c *Client) follow(ctx context.Context, request func() *secretv1.WatchRequest,
+	send func(secrets.State)) (fatal error) {
 	logins := map[string]*secretv1.Secret{}
 	pause := retry.Backoff{Min: 100 * time.Millisecond, Max: 5 * time.Second}
-	for {
-		began := time.Now()
+	streams := task.Task{Name: "follow secrets", Backoff: pause, Jitter: true} // the caller logs what send gets
+	streams.Run(ctx, func(ctx context.Context, healthy func()) error {
+		// A stream may fail right after its first message, so only one that lasts resets the backoff.
+		defer time.AfterFunc(pause.Max, healthy).Stop()
 		req := request()
 		err := c.watch(ctx, req, logins, send)
 		if ctx.Err() != nil {
-			return nil
+			return err
 		}
 		if errors.Is(err, identity.ErrInvalid) {
-			return err
+			fatal = err
+			return task.ErrFinished
 		}
 		for _, name := range req.Names {
 			send(secrets.State{Name: name, Err: err})
 		}
-		if time.Since(began) > pause.Max {
-			pause.Reset()
-		}
-		if !retry.Sleep(ctx, retry.Jitter(pause.Next())) {
-			return nil
-		}
-	}
+		return err
+	})
+	return fatal
 }
 
 // watch follows one stream, and keeps logins up to date.
