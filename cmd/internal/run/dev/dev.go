@@ -5,11 +5,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"os"
 	"os/user"
 	"path/filepath"
 	"strconv"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"golang.org/x/sync/errgroup"
@@ -23,6 +25,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member"
 )
 
@@ -95,6 +98,12 @@ func (d *Domain) agent(ctx context.Context, dir string, server *config.Server, l
 	if err := d.prepare(ctx, server.AdminSocket, token); err != nil {
 		return err
 	}
+	// A laptop sleeps for longer than the agent's SVID lasts, and the token is spent by then. The agent returns with
+	// its persistent key, which members refuse after a ban or an eviction. Each start is a new agent with a new key.
+	key := filepath.Join(dir, "agent.key")
+	if err := os.Remove(key); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("removing the previous agent's key: %w", err)
+	}
 	// The token may still name the port of the last run, so the configuration names the member.
 	agent, err := config.ParseAgent("(countersign dev)", fmt.Appendf(nil, `version: 1
 trust_domain: %q
@@ -102,10 +111,10 @@ servers: [%q]
 attest: {join_token_file: %q}
 socket: %q
 state_dir: none
-key_file: none
+key_file: %q
 sds_without_header: true
 health: %q
-`, d.TrustDomain, server.Advertise, token, filepath.Join(dir, "agent.sock"), d.AgentHealth))
+`, d.TrustDomain, server.Advertise, token, filepath.Join(dir, "agent.sock"), key, d.AgentHealth))
 	if err != nil {
 		return err
 	}
@@ -122,6 +131,9 @@ func (d *Domain) prepare(ctx context.Context, socket, tokenFile string) error {
 	}
 	defer conn.Close()
 	c := adminv1.NewAdminClient(conn)
+	if err := awaitFirstLevel(ctx, c); err != nil {
+		return err
+	}
 	res, err := c.CreateToken(ctx, &adminv1.CreateTokenRequest{Purpose: identity.JoinAgent})
 	if err != nil {
 		return fmt.Errorf("making the agent's join token: %w", api.FromStatus(err))
@@ -143,4 +155,21 @@ func (d *Domain) prepare(ctx context.Context, socket, tokenFile string) error {
 		return fmt.Errorf("making your processes' entry: %w", err)
 	}
 	return nil
+}
+
+// awaitFirstLevel waits until a new cluster has left feature level 1, which it may do just after it begins to issue.
+// An agent that joined earlier would have its key recorded only at its first renewal, and a sleep may come before that.
+func awaitFirstLevel(ctx context.Context, c adminv1.AdminClient) error {
+	for {
+		status, err := c.ClusterStatus(ctx, &adminv1.Empty{})
+		if err != nil {
+			return fmt.Errorf("asking for the feature level: %w", api.FromStatus(err))
+		}
+		if status.Level > 1 {
+			return nil
+		}
+		if !retry.Sleep(ctx, 20*time.Millisecond) {
+			return ctx.Err()
+		}
+	}
 }

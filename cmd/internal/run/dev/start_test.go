@@ -121,7 +121,8 @@ func TestHealthyFirstStartLogsNoWarning(t *testing.T) {
 	n := newInstallation(t)
 	n.startDev()
 	for line := range strings.Lines(n.warnings()) {
-		if !overload.MatchString(line) {
+		keyInMemory := strings.Contains(line, "is on a tmpfs") // the temporary directory may be one
+		if !overload.MatchString(line) && !keyInMemory {
 			t.Error(line)
 		}
 	}
