@@ -77,6 +77,11 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 	if err := s.checkMove(name, old, c, req.Moved); err != nil { // the test took time
 		return nil, err
 	}
+	if old != nil {
+		c.Changed = old.Changed || old.stamp() != c.stamp()
+	} else { // the leases of an abandoned database with this name may still be there
+		c.Changed = len(s.cfg.State.Leases(name)) > 0
+	}
 	if d == nil {
 		if _, err := s.cfg.State.PutDatabase(ctx, secret.Database{Name: name}); err != nil {
 			return nil, err

@@ -144,6 +144,9 @@ type settings struct {
 	Connections int           `json:"connections"`
 	MaxLogins   int           `json:"max_logins"`
 	PerIdentity int           `json:"max_logins_per_identity"`
+	// Changed says that leases without a stamp may have been made with other settings: see outdates. A 0.5.0 member
+	// ignores it, and drops it when it writes the settings.
+	Changed bool `json:"changed,omitempty"`
 
 	version string // of the secret
 }

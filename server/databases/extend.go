@@ -29,8 +29,12 @@ const (
 var errAtLimit = errors.New("it is at its max_ttl, or ends with the token: " +
 	"renew it with a newer token, or read a new login before it ends")
 
-// newID returns the ID for a database's next lease. It has 120 random bits.
-func (s *Service) newID(database string) string {
+var errOutdated = errors.New("the database's settings have changed since this login was made: " +
+	"read a new login before it ends")
+
+// newID returns the ID for a database's next lease: its phase, 70 random bits, and the stamp of the settings.
+func (s *Service) newID(database string, c *settings) string {
+	rest := dbcreds.NewID()[2+stampLength:] + c.stamp()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	phase, ok := s.nextPhase[database]
@@ -38,7 +42,7 @@ func (s *Service) newID(database string) string {
 		phase = rand.N(phases)
 	}
 	s.nextPhase[database] = (phase + phaseStep) % phases
-	return fmt.Sprintf("%c%c%s", idDigits[phase/len(idDigits)], idDigits[phase%len(idDigits)], dbcreds.NewID()[2:])
+	return fmt.Sprintf("%c%c%s", idDigits[phase/len(idDigits)], idDigits[phase%len(idDigits)], rest)
 }
 
 // spread returns the lease's own moment in the last third of a period, so that replicas that started together do not
@@ -78,16 +82,17 @@ func withinCredential(g secrets.Grant, expiry time.Time) time.Time {
 // nextStep returns when an agent's lease is due, and whether it is then extended or replaced.
 func (s *Service) nextStep(g secrets.Grant, l *secret.Lease) (at time.Time, extend bool) {
 	lastMoment := spread(l, termStart(l), l.ExpiresAt)
-	if !g.Extend || s.cfg.State.Level() < featurelevel.LeaseExtensions {
-		return lastMoment, false
-	}
 	c, err := s.load(l.Database)
 	if err != nil { // the replacement reports it
 		return lastMoment, false
 	}
-	limit := l.CreatedAt.Add(c.maxAge())
+	limit, outdated := l.CreatedAt.Add(c.maxAge()), c.outdates(l)
 	replaceAt := spread(l, l.CreatedAt, limit)
 	switch {
+	case outdated && g.OneOff: // whoever reads now is about to connect, and the old address may be dead
+		return termStart(l), false
+	case outdated || !g.Extend || s.cfg.State.Level() < featurelevel.LeaseExtensions:
+		return lastMoment, false
 	case limit.Before(l.ExpiresAt) || replaceAt.Before(termStart(l)): // the maximum was lowered, for all at once
 		return lastMoment, false
 	case limit.Equal(l.ExpiresAt):
@@ -145,6 +150,8 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 	next.ExpiresAt = withinCredential(g, earlier(now.Add(c.TTL), limit))
 	term, gain := next.ExpiresAt.Sub(now), next.ExpiresAt.Sub(l.ExpiresAt)
 	switch {
+	case c.outdates(l):
+		return nil, fmt.Errorf("%w: %w", identity.ErrPrecondition, errOutdated)
 	case gain <= 0:
 		return nil, fmt.Errorf("%w: %w", identity.ErrPrecondition, errAtLimit)
 	case s.cfg.State.Level() < featurelevel.LeaseExtensions:

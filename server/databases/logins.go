@@ -133,7 +133,6 @@ func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease)
 		return nil, nil, err
 	}
 	defer release()
-	l.ID = s.newID(name)
 	password := dbcreds.NewPassword()
 	c, err := s.create(ctx, g, l, password, replacement)
 	if err != nil {
@@ -180,6 +179,7 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 	if err != nil {
 		return nil, err
 	}
+	l.ID = s.newID(l.Database, c)
 	// 1. Connect and claim the login. A database that is down thus costs no lease.
 	session, err := s.connect(ctx, l.Database, c)
 	if err != nil {

@@ -125,7 +125,8 @@ func (a *admin) databaseUpdate() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "update NAME", Short: "Change some settings of a database", Args: cobra.ExactArgs(1),
 		Long: `Test and store the settings that you name. The others and the broker's password stay, and existing logins
-keep their expiry and limits. --ttl and --max-ttl apply to their next extension.
+keep their expiry and limits. --ttl and --max-ttl apply to their next extension. After a change of --address,
+--ca-file, --no-tls or --connections, they are replaced within --ttl instead of being extended.
 
 A change of --address, --ca-file or --no-tls needs --password-file, because the stored password is used only with the
 server that it was given for. If it has been rotated, set a new one in the database first.`,

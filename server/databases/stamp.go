@@ -1,0 +1,50 @@
+package databases
+
+import (
+	"crypto/sha256"
+	"encoding/base32"
+	"encoding/json"
+	"strings"
+	"time"
+
+	"countersign.io/countersign/secret"
+)
+
+// A login is a copy of its database's settings: its value has the address and the CA, and its role has the limit of
+// connections. An extension changes none of that, so a login is extended only while those settings are still current.
+//
+// The end of a lease's ID is a stamp, which is a hash of the settings that the login was made with. The ID is the one
+// place that needs no new feature level, and that survives when a 0.5.0 member rewrites the lease or the settings. The
+// comparison also needs no clock.
+
+const (
+	// stampMark begins a stamp. One in a million of the random IDs of 0.5.0 has it too, and that login is replaced.
+	stampMark = "2set"
+	// stampLength includes the mark, which leaves 30 bits for the hash.
+	stampLength = 10
+)
+
+// stamp hashes the settings, except those that are known not to reach a login. A new setting therefore counts unless it
+// is cleared here. It needs omitempty, or an upgrade would change every stamp and so replace every login.
+func (c *settings) stamp() string {
+	login := *c
+	login.User, login.Password, login.Next, login.RotatedAt = "", "", "", time.Time{} // the management account
+	login.TTL, login.MaxTTL = 0, 0                                                    // each extension applies these
+	login.MaxLogins, login.PerIdentity, login.Changed = 0, 0, false
+	login.CA = certificatesOf(c.CA) // earlier releases stored other text too, which any update drops
+	raw, _ := json.Marshal(login)   // only a time could fail, and that is zero
+	sum := sha256.Sum256(raw)
+	return (stampMark + strings.ToLower(base32.StdEncoding.EncodeToString(sum[:])))[:stampLength]
+}
+
+// outdates reports whether the lease's login was made with other settings than these.
+//
+// The leases of 0.5.0 have no stamp. They count as current until this release changes the settings, because otherwise
+// an upgrade would take the login from every application that cannot read a new one.
+func (c *settings) outdates(l *secret.Lease) bool {
+	stamp := l.ID[len(l.ID)-stampLength:]
+	if !strings.HasPrefix(stamp, stampMark) {
+		return c.Changed
+	}
+	return stamp != c.stamp()
+}
