@@ -43,9 +43,10 @@ func numberedLevels(f *ast.File) (found []ast.Node) {
 }
 
 // The store is exempt, because it declares the highest level and the levels of its own schema.
+// So are the integration tests, which state the levels of earlier releases.
 func TestHouseLevelsAreInTheTable(t *testing.T) {
 	for _, s := range sources(t) {
-		if s.test || s.pkg == "internal/featurelevel" || s.pkg == "store" {
+		if s.test || under(s.pkg, "internal/featurelevel", "store", "integration") {
 			continue
 		}
 		for _, n := range numberedLevels(s.file) {
