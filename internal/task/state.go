@@ -11,6 +11,13 @@ import (
 	"countersign.io/countersign/internal/retry"
 )
 
+// Some errors differ at every attempt, for example because they name a port or a temporary file. So only the first few
+// errors of a failure are logged at once, and later ones at most once in logInterval.
+const (
+	loggedAtOnce = 5
+	logInterval  = time.Minute
+)
+
 // state is what is known about one running task.
 type state struct {
 	task Task
@@ -20,6 +27,10 @@ type state struct {
 	since      time.Time // of the first failure since the task was last healthy; zero while it is healthy
 	last       string    // the latest error
 	reportedBy string    // the check or note that reports the latest error, if any
+
+	logged   string // the last error that was logged during this failure
+	loggedAt time.Time
+	lines    int // how many errors were logged during this failure
 }
 
 func newState(t Task) *state {
@@ -33,16 +44,20 @@ func newState(t Task) *state {
 // failed records a failure, and returns the delay before the next attempt.
 func (s *state) failed(err error) time.Duration {
 	s.mu.Lock()
-	isNew := s.since.IsZero() || err.Error() != s.last
 	if s.since.IsZero() {
-		s.since = time.Now()
+		s.since, s.logged, s.lines = time.Now(), "", 0
 	}
 	s.last = err.Error()
+	shouldLog := s.last != s.logged && (s.lines < loggedAtOnce || time.Since(s.loggedAt) >= logInterval)
+	if shouldLog {
+		s.logged, s.loggedAt = s.last, time.Now()
+		s.lines++
+	}
 	s.reportedBy = cmp.Or(reportedBy(err), s.task.ReportedBy)
 	delay := s.backoff.Next()
 	s.mu.Unlock()
 
-	if isNew {
+	if shouldLog {
 		s.task.Log.Log(context.Background(), s.task.Level.Level(), s.task.Message, "task", s.task.Name, "error", err)
 	}
 	if delayed, ok := errors.AsType[*delayedError](err); ok {

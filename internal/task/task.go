@@ -40,7 +40,8 @@ type Task struct {
 	// reported twice. It is the name of a check on a member, and describes the note at /ready elsewhere.
 	ReportedBy string
 
-	// Log gets Message with the error when the task begins to fail, and again whenever the error changes.
+	// Log gets Message with the error when the task begins to fail, and again when the error changes. An error that
+	// keeps changing is logged once a minute.
 	Log     *slog.Logger
 	Message string
 	Level   slog.Leveler // of Message; the default is a warning

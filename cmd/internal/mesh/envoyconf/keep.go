@@ -4,13 +4,11 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"log/slog"
 	"slices"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -117,9 +115,6 @@ func (x *exporter) keep(ctx context.Context, latest <-chan runproxy.Rules) error
 		for {
 			now, wait := time.Now(), checkClock
 			if err := x.write(rules, true); err != nil {
-				if cause, ok := errors.AsType[syscall.Errno](err); ok {
-					return cause // err names a random temporary file, so it would be logged at every attempt
-				}
 				return err
 			}
 			healthy()
