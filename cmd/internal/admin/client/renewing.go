@@ -80,10 +80,12 @@ func (l *RenewingConn) Invoke(ctx context.Context, method string, args, reply an
 		l.log.Debug("a call of a member failed", "member", c.where, "method", method,
 			"request_id", strings.Join(trailer.Get(api.RequestIDKey), " "), "error", err)
 	}
-	another := errors.Is(err, identity.ErrUnavailable) || late || ctx.Err() != nil
+	// A member that does not accept the SVID may have a wrong clock.
+	another := errors.Is(err, identity.ErrUnavailable) || errors.Is(err, identity.ErrUnauthenticated) || late ||
+		ctx.Err() != nil
 	// A denied caller may have become an admin after its SVID was issued, and then needs a new SVID.
 	old := errors.Is(err, identity.ErrDenied) && l.now().Sub(c.made) >= renewDeniedAfter
-	l.releaseLink(c, another || errors.Is(err, identity.ErrUnauthenticated) || old, another)
+	l.releaseLink(c, another || old, another)
 	if l.KeepStatus {
 		return raw
 	}
@@ -99,8 +101,8 @@ func (l *RenewingConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, met
 	}
 	var once sync.Once // a stream that fails to open may or may not report its end
 	release := func(err error) {
-		another := status.Code(err) == codes.Unavailable
-		once.Do(func() { l.releaseLink(c, another || status.Code(err) == codes.Unauthenticated, another) })
+		another := status.Code(err) == codes.Unavailable || status.Code(err) == codes.Unauthenticated
+		once.Do(func() { l.releaseLink(c, another, another) })
 	}
 	// gRPC reports the end while it holds the stream's lock, and releasing may close the connection.
 	s, err := c.Conn.NewStream(ctx, desc, method, append(opts, grpc.OnFinish(func(err error) { go release(err) }))...)

@@ -133,6 +133,12 @@ func TestLasting(t *testing.T) {
 		m.Set(nil, nil, nil)
 		answers("after a member that is late", map[*clienttest.Member]string{one: "two ", two: "one "}[m]+third)
 	}
+	for _, m := range []*clienttest.Member{one, two} { // a member whose clock is wrong refuses a good SVID
+		m.Set(fmt.Errorf("%w: not valid yet", identity.ErrUnauthenticated), nil, nil)
+		fails("a member that refuses the SVID", identity.ErrUnauthenticated)
+		answers("after that refusal", map[*clienttest.Member]string{one: "two ", two: "one "}[m]+third)
+		m.Set(nil, nil, nil)
+	}
 	silent := make(chan struct{}, 1)
 	one.Set(nil, silent, nil)
 	l.Timeout = time.Second
