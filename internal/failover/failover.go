@@ -8,6 +8,7 @@
 package failover
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -58,7 +59,7 @@ func (m Members) Dial(ctx context.Context) (conn *Conn, err error) {
 // should name the member.
 //
 // The text of the returned error has every member's failure. If movesOn has rejected an error, only that one is
-// wrapped, so that a refusal is not mistaken for an outage. Otherwise all are.
+// wrapped, so that a refusal is not mistaken for an outage. Otherwise all are, and so is the error of ctx.
 func (m Members) Call(ctx context.Context, movesOn func(error) bool, request func(*Conn) error) error {
 	return m.try(ctx, m.connect, movesOn, func(address string, raw net.Conn) error {
 		conn, err := m.newConn(address, raw.(*tls.Conn))
@@ -126,8 +127,9 @@ func (m Members) try(ctx context.Context, connect resolve.ConnectFunc, movesOn f
 			break
 		}
 	}
-	if err := errors.Join(errs...); err != nil {
-		return err
+	err := cmp.Or(errors.Join(errs...), fmt.Errorf("%w: no member was found", identity.ErrUnavailable))
+	if ctx.Err() != nil { // Explain may have kept only its text, so it is wrapped without repeating that
+		return fmt.Errorf("%w%.0w", err, ctx.Err())
 	}
-	return fmt.Errorf("%w: no member was found", identity.ErrUnavailable)
+	return err
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"strings"
 	"testing"
@@ -55,6 +56,28 @@ func TestNoAttemptAfterTheContextHasEnded(t *testing.T) {
 	if attempts != 1 || !errors.Is(err, context.Canceled) {
 		t.Errorf("got %v after %d attempts, want context.Canceled after 1", err, attempts)
 	}
+}
+
+func TestAnEndedContextIsToldFromAMembersTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dead := &resolve.Dialer{Connect: func(ctx context.Context, _, _ string) (net.Conn, error) {
+			<-ctx.Done()
+			return nil, ctx.Err()
+		}}
+		members := Members{Addresses: []string{"127.0.0.1:1"}, Dialer: dead, Timeout: time.Minute}
+		want := Unreachable("127.0.0.1:1", context.DeadlineExceeded).Error()
+		for limit, ends := range map[time.Duration]bool{time.Second: true, time.Hour: false} {
+			ctx, cancel := context.WithTimeout(t.Context(), limit)
+			_, err := members.Dial(ctx)
+			cancel()
+			if !errors.Is(err, identity.ErrUnavailable) || err.Error() != want {
+				t.Errorf("with a limit of %v: got %v, want %s", limit, err, want)
+			}
+			if got := errors.Is(err, context.DeadlineExceeded); got != ends {
+				t.Errorf("with a limit of %v: the error wraps the context's: got %v, want %v", limit, got, ends)
+			}
+		}
+	})
 }
 
 func TestSlowNamesComeLast(t *testing.T) {
