@@ -2,13 +2,33 @@ package login
 
 import (
 	"context"
+	"fmt"
 	"testing"
 	"time"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/contexts"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/failover"
 	"countersign.io/countersign/internal/testing/failovertest"
 )
+
+func TestARefusalForTheTimeNamesTheMember(t *testing.T) {
+	const named = "asking the member at a.test:8443: "
+	m, conn := &members{cfg: new(Config)}, &failover.Conn{Address: "a.test:8443"}
+	wrongTime := fmt.Errorf("%w: %w", identity.ErrUnauthenticated, identity.ErrWrongTime)
+	for refusal, want := range map[error]string{
+		wrongTime: named + wrongTime.Error(), identity.ErrDenied: identity.ErrDenied.Error(),
+	} {
+		err := m.callOne(t.Context(), conn, func(context.Context, adminv1.LoginClient) error {
+			return api.ToStatus(refusal)
+		})
+		if err == nil || err.Error() != want {
+			t.Errorf("got %v, want %s", err, want)
+		}
+	}
+}
 
 func TestFailover(t *testing.T) {
 	failovertest.Run(t, failovertest.Caller{

@@ -179,7 +179,10 @@ func (m *members) callOne(ctx context.Context, conn *failover.Conn,
 		return fmt.Errorf("%w: asking the member at %s: %s",
 			identity.ErrUnavailable, conn.Address, identity.Printable(status.Convert(err).Message()))
 	}
-	return api.FromStatus(err)
+	if err = api.FromStatus(err); errors.Is(err, identity.ErrWrongTime) { // each member judges by its own clock
+		return fmt.Errorf("asking the member at %s: %w", conn.Address, err)
+	}
+	return err
 }
 
 // brief makes one short, printable line of an error that may quote another machine.
