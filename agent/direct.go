@@ -23,7 +23,8 @@ import (
 )
 
 // DirectConfig is for a workload that has no agent beside it and asks a member itself. Servers, Token and one of Pin,
-// Bundle and Roots are mandatory.
+// Bundle and Roots are mandatory. Its functions must be safe for concurrent use, because several members may be tried
+// at once.
 type DirectConfig struct {
 	TrustDomain spiffeid.TrustDomain // zero: that of the member that Pin or Bundle vouches for
 	Servers     []string             // host:port
