@@ -129,15 +129,16 @@ func (k *keeper) watch(ctx context.Context) {
 	})
 }
 
-// write writes the updates that watch receives, and renews the JWT-SVIDs.
+// write writes the updates that watch receives, and renews the JWT-SVIDs. Only a failed write is a failure of the
+// agent. A JWT-SVID that the pod does not get is not, for the reasons given at unreported.
 func (k *keeper) write(ctx context.Context) {
+	const failed = "a volume's files could not be renewed: trying again"
 	var held []identity.JWTSVID // indexed like the volume's JWTs; an empty element is missing
 	var beside []byte           // the X.509-SVID with which all of them were last fetched
 	var done bool
-	task.Task{
-		Name: "renew a volume's files", Log: k.log, Message: "a volume's files could not be renewed: trying again",
-		Backoff: retry.Backoff{Min: k.minRetry, Max: retryAtMost}, Wake: k.wake,
-	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
+	backoff := retry.Backoff{Min: k.minRetry, Max: retryAtMost}
+	save := task.Task{Name: "write a volume's files", Log: k.log, Message: failed, Backoff: backoff, Wake: k.wake}
+	save.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		k.mu.Lock()
 		u := k.update
 		k.mu.Unlock()
@@ -145,24 +146,32 @@ func (k *keeper) write(ctx context.Context) {
 			return task.OnWake, nil
 		}
 		var due time.Time // when the first JWT-SVID is to be renewed
-		var err error
+		var unfetched, unwritten error
 		if len(k.v.JWTs) > 0 {
 			// A new X.509-SVID may replace a revoked one. If not, the agent answers with the same tokens.
 			chain := slices.Concat(u.SVIDs[0].Chain...)
-			if held, due, err = k.renewJWTs(ctx, u.SVIDs[0].ID, held, !bytes.Equal(chain, beside)); err == nil {
+			held, due, unfetched = k.renewJWTs(ctx, u.SVIDs[0].ID, held, !bytes.Equal(chain, beside))
+			if unfetched == nil {
 				beside = chain
 			}
 		}
-		if err == nil || done { // the first write is all or nothing; later a failed JWT does not delay the rest
-			if werr := k.publish(u, held); werr != nil {
-				err = errors.Join(err, werr)
-			} else if err == nil && !done {
+		if unfetched == nil || done { // the first write is all or nothing; later a failed JWT does not delay the rest
+			if unwritten = k.publish(u, held); unwritten == nil && !done {
 				done = true
 				close(k.first)
 			}
 		}
-		if k.record(&k.writeErr, err) != nil || due.IsZero() {
-			return task.OnWake, err
+		err := k.record(&k.writeErr, errors.Join(unfetched, unwritten))
+		if unwritten != nil || ctx.Err() != nil {
+			return 0, err
+		}
+		if unfetched != nil {
+			k.log.Warn(failed, "error", unfetched)
+			return backoff.Next(), nil
+		}
+		backoff.Reset()
+		if due.IsZero() {
+			return task.OnWake, nil
 		}
 		return min(max(due.Sub(k.now()), time.Second), k.clockEvery), nil
 	})

@@ -3,12 +3,14 @@ package csi
 import (
 	"crypto/tls"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
@@ -16,6 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task"
 )
 
 // read returns a file of a volume, as a pod would.
@@ -283,4 +286,39 @@ func TestUnchangedFilesAreNotWrittenAgain(t *testing.T) {
 		}
 		last = now
 	}
+}
+
+func TestOnlyAFailedWriteIsAFailingTask(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		source := newSource()
+		v := newVolume(&wanted{ID: "v", Pod: pod{UID: "web"}, JWTs: []jwtFile{{Name: "db", Audience: "db"}}})
+		v.setToken([]byte("token"))
+		k := &keeper{
+			v: v, dir: t.TempDir(), source: source, log: slog.New(slog.DiscardHandler), now: time.Now,
+			minRetry: retryFirst, clockEvery: checkClockEvery,
+		}
+		var tasks task.Supervisor
+		k.start(tasks.Context(t.Context()))
+		defer k.stop()
+		expect := func(when string, refusal error, want int) {
+			t.Helper()
+			synctest.Wait()
+			source.mu.Lock()
+			source.jwtErr = refusal
+			source.mu.Unlock()
+			source.set("web", refusal)
+			time.Sleep(time.Hour)
+			if got := tasks.Failing(); len(got) != want {
+				t.Errorf("%s, the failing tasks are %v, want %d", when, got, want)
+			}
+		}
+		expect("while the members deny the pod", identity.ErrDenied, 0)
+		if err := os.RemoveAll(k.dir); err != nil {
+			t.Fatal(err)
+		}
+		if err := os.WriteFile(k.dir, nil, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		expect("while the volume cannot be written", nil, 1)
+	})
 }
