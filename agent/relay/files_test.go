@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/task"
 )
 
 func TestRestartHasTheLastRules(t *testing.T) {
@@ -94,6 +95,36 @@ func TestMeshFiles(t *testing.T) {
 					t.Errorf("%+v", r.Stats())
 				}
 			})
+		})
+	}
+}
+
+func TestUnsavedFilesAreFailingTasks(t *testing.T) {
+	for name, give := range map[string]func(*rig){
+		"save the rules for proxies":        func(r *rig) { r.wantRules(none); r.push(r.set(4, "allow")...) },
+		"save the counts for the audit log": func(r *rig) { r.CountReread(r.svid, "a", 1) },
+		"save the revocations":              func(r *rig) { _ = r.revoke(true, web) },
+	} {
+		withRig(t, func(t *testing.T, r *rig) {
+			var tasks task.Supervisor
+			r.Start(tasks.Context(t.Context()))
+			var repaired atomic.Bool
+			r.files.write = func(path string, data []byte, perm os.FileMode) error {
+				if !repaired.Load() {
+					return syscall.ENOSPC
+				}
+				return durable.WriteFile(path, data, perm)
+			}
+			give(r)
+			time.Sleep(task.ReportAfter + checkClockEvery)
+			if got := tasks.Failing(); len(got) != 1 || got[0].Name != name {
+				t.Errorf("with a full disk, the failing tasks are %v, want %q", got, name)
+			}
+			repaired.Store(true)
+			time.Sleep(2 * checkClockEvery)
+			if got := tasks.Failing(); len(got) != 0 {
+				t.Errorf("after the repair, the failing tasks are %v, want none", got)
+			}
 		})
 	}
 }

@@ -1,6 +1,7 @@
 package relay
 
 import (
+	"context"
 	"crypto/rand"
 	"slices"
 	"sync"
@@ -12,6 +13,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 const (
@@ -212,40 +214,51 @@ func (l *ledger) run() {
 	r, backoff := l.relay, newBackoff()
 	defer l.save()
 	var refusal string // of the last report, by a member
-	for r.ctx.Err() == nil && !l.removeIfEnded(refusal != "") {
-		stopping, k := r.stopping.Load(), r.link.Load()
-		m, wait := l.nextReport(k, stopping)
-		l.save() // before the report is sent, so that a restart sends it under the same ID
-		if m == nil {
-			if stopping {
-				return
+	// files.save logs the error. A member's refusal is not a failure, because it may concern only this destination.
+	keep := task.Task{Name: "save the counts for the audit log", Wake: l.wake}
+	keep.Run(r.ctx, func(ctx context.Context, healthy func()) error {
+		for ctx.Err() == nil && !l.removeIfEnded(refusal != "") {
+			stopping, k := r.stopping.Load(), r.link.Load()
+			m, wait := l.nextReport(k, stopping)
+			saved := l.save() // before the report is sent, so that a restart sends it under the same ID
+			if saved {
+				healthy()
 			}
-			retry.SleepOrWake(r.ctx, wait, l.wake)
-			continue
-		}
-		answer := k.deliver(r.ctx, m)
-		if answer == nil {
-			continue
-		}
-		if answer.Refused != "" && answer.Refused != refusal {
-			r.log.Warn("the member has not recorded a destination's traffic", "id", l.id,
-				"trying_again", !answer.Invalid, "error", identity.Printable(answer.Refused))
-		}
-		if refusal = answer.Refused; refusal != "" && !answer.Invalid {
-			if stopping {
-				return
+			if m == nil {
+				if stopping {
+					break
+				}
+				if !saved {
+					return task.RetryAfter(wait, errUnsaved)
+				}
+				retry.SleepOrWake(ctx, wait, l.wake)
+				continue
 			}
-			retry.SleepOrWake(r.ctx, retry.Jitter(backoff.Next()), k.closed)
-			continue
+			answer := k.deliver(ctx, m)
+			if answer == nil {
+				continue
+			}
+			if answer.Refused != "" && answer.Refused != refusal {
+				r.log.Warn("the member has not recorded a destination's traffic", "id", l.id,
+					"trying_again", !answer.Invalid, "error", identity.Printable(answer.Refused))
+			}
+			if refusal = answer.Refused; refusal != "" && !answer.Invalid {
+				if stopping {
+					break
+				}
+				retry.SleepOrWake(ctx, retry.Jitter(backoff.Next()), k.closed)
+				continue
+			}
+			if answer.Invalid {
+				r.lost.Add(uint64(len(m.Traffic)))
+			}
+			backoff.Reset()
+			l.mu.Lock()
+			l.pending, l.unsaved = nil, true
+			l.mu.Unlock()
 		}
-		if answer.Invalid {
-			r.lost.Add(uint64(len(m.Traffic)))
-		}
-		backoff.Reset()
-		l.mu.Lock()
-		l.pending, l.unsaved = nil, true
-		l.mu.Unlock()
-	}
+		return task.ErrFinished
+	})
 }
 
 // nextReport returns the report to send, or how long there will be none unless something happens.
@@ -359,9 +372,9 @@ func (l *ledger) fileName() string {
 }
 
 // save brings the ledger's file up to date. Concurrent callers share one write.
-func (l *ledger) save() {
+func (l *ledger) save() (saved bool) {
 	if l.relay.files.dir == "" {
-		return
+		return true
 	}
 	l.saving <- struct{}{}
 	defer func() { <-l.saving }()
@@ -369,7 +382,7 @@ func (l *ledger) save() {
 	unsaved := l.unsaved
 	l.mu.Unlock()
 	if !unsaved {
-		return
+		return true
 	}
 	if !l.relay.stopping.Load() {
 		time.Sleep(time.Until(l.nextSave))
@@ -387,10 +400,11 @@ func (l *ledger) save() {
 	}
 	l.unsaved = false
 	l.mu.Unlock()
-	if !l.relay.files.saveJSON(l.fileName(), f) {
+	if saved = l.relay.files.saveJSON(l.fileName(), f); !saved {
 		l.mu.Lock()
 		l.unsaved = true
 		l.mu.Unlock()
 	}
 	l.nextSave = time.Now().Add(time.Duration(len(f.Sums)+len(f.Denials)) * restPerCount)
+	return saved
 }

@@ -11,6 +11,7 @@ package relay
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -45,6 +46,7 @@ var (
 	errStopping = fmt.Errorf("%w: the agent is stopping: try again", identity.ErrUnavailable)
 	errTooMany  = fmt.Errorf("%w: this agent serves the proxies of %d identities already",
 		identity.ErrExhausted, api.MaxDestinations)
+	errUnsaved = errors.New("a file of the state folder could not be written")
 )
 
 // Config configures a Relay.

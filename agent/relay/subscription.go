@@ -2,6 +2,7 @@ package relay
 
 import (
 	"bytes"
+	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -13,6 +14,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 // The sets of more than largeSet bytes share maxLargeBytes. One team's rules can thus neither exhaust the agent's
@@ -109,17 +111,25 @@ func (r *Relay) lockSubscription(id string) (*subscription, error) {
 }
 
 func (s *subscription) run() {
-	for saved := true; !s.relay.stopping.Load() && !s.removeIfEnded(); {
+	saved := true
+	keep := task.Task{Name: "save the rules for proxies", Wake: s.wake} // files.save logs the error
+	keep.Repeat(s.relay.ctx, func(context.Context) (time.Duration, error) {
+		if s.relay.stopping.Load() || s.removeIfEnded() {
+			return 0, task.ErrFinished
+		}
 		s.subscribeIfDue()
 		saved = s.publish(!saved)
 		s.mu.Lock()
+		defer s.mu.Unlock()
 		wait := min(checkClockEvery, s.proofs.until().Sub(wall()))
 		if s.link.usable() && !s.due.IsZero() {
 			wait = min(wait, time.Until(s.due))
 		}
-		s.mu.Unlock()
-		retry.SleepOrWake(s.relay.ctx, wait, s.wake)
-	}
+		if !saved {
+			return 0, task.RetryAfter(wait, errUnsaved)
+		}
+		return wait, nil
+	})
 }
 
 // confirmed reports whether the rules last as long as the SVID that was offered last. The caller holds s.mu.
