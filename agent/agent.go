@@ -306,6 +306,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	g.Go(func() error { return a.runIssuer(ctx, a.renewals) })
 	g.Go(func() error { return a.keyFile.Run(ctx) })
 	g.Go(func() error { a.runCompromised(ctx); return nil })
+	g.Go(func() error { a.reportLateRenewal(ctx); return nil })
 	if a.dir != nil {
 		g.Go(func() error { return a.store.Run(ctx) })
 	}

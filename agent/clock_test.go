@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task"
 )
 
 // The tests here run whole agents and members, TLS and all, on synctest's clock.
@@ -354,6 +355,36 @@ func TestOwnSVIDIsRenewed(t *testing.T) {
 			}
 		})
 		w.quiet() // none of it concerns the workload
+	})
+}
+
+func TestLateRenewalOfOwnSVIDIsNoted(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		a := must(New(c.config()))
+		var tasks task.Supervisor
+		ctx, cancel := context.WithCancel(tasks.Context(t.Context()))
+		done := make(chan error)
+		go func() { done <- a.Run(ctx) }()
+		defer func() { cancel(); <-done }()
+		expect := func(when string, want int) {
+			t.Helper()
+			if notes, err := tasks.Notes(), a.Ready(); len(notes) != want || err != nil {
+				t.Errorf("%s, got the notes %q and the readiness %v, want %d and nil", when, notes, err, want)
+			}
+		}
+		for range 120 {
+			time.Sleep(time.Minute)
+			expect("while renewals work", 0)
+		}
+		c.locked(func() { c.renewErr = fmt.Errorf("%w: the member cannot sign", identity.ErrUnavailable) })
+		time.Sleep(time.Until(a.own.Load().RenewAt) + task.ReportAfter + 2*time.Minute)
+		expect("while renewals fail", 1)
+		c.locked(func() { c.renewErr = nil })
+		time.Sleep(10 * time.Minute)
+		expect("after renewals work again", 0)
 	})
 }
 

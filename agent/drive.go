@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 // runLink keeps the agent attested and connected.
@@ -234,6 +235,20 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 		s, covered = next, next.ConnectedAs
 		timer.Reset(a.untilRenewal())
 	}
+}
+
+// reportLateRenewal makes it visible when serve does not manage to renew the agent's own SVID, while the agent is still
+// ready. The renewal cannot be the task itself, because it is one step of using a session. serve logs the errors.
+func (a *Agent) reportLateRenewal(ctx context.Context) {
+	task.Task{Name: "renew the agent's own SVID"}.Every(ctx, time.Minute, func(context.Context) error {
+		if o := a.own.Load(); o == nil || clock.Now().Before(o.RenewAt) {
+			return nil
+		}
+		if err := a.Ready(); err != nil {
+			return task.Reported("the reason why the agent is not ready", err)
+		}
+		return errors.New("the renewal is overdue")
+	})
 }
 
 // untilRenewal returns how long serve waits before it checks the connection again.
