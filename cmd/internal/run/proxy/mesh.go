@@ -34,6 +34,8 @@ import (
 
 const captureTimeout = 10 * time.Second // of a request, and of a test
 
+var captureBackoff = retry.Backoff{Min: 100 * time.Millisecond, Max: 2 * time.Second}
+
 // Why a pod's proxy is not ready. Like the faults of the streams, they hold no names.
 const (
 	faultNoCapture = "waiting for the agent to capture the pod's connections: see the proxy's log"
@@ -190,46 +192,16 @@ func (s *Service) runMesh(ctx, watching context.Context, g *errgroup.Group) {
 // the proxy, so a proxy that was restarted needs no agent for it. The queue ends with the agent, so the request is
 // then repeated.
 func (s *Service) capture(ctx context.Context) {
-	var queue *capture.Queue
-	var refused error
-	request := func(ctx context.Context) {
-		ctx, cancel := context.WithTimeout(ctx, captureTimeout)
-		defer cancel()
-		queue, refused = s.pod.request(ctx)
-	}
-	backoff := retry.Backoff{Min: 100 * time.Millisecond, Max: 2 * time.Second}
 	task.Task{
-		Name: "capture the pod's connections", ReportedBy: faultNoCapture, Backoff: backoff,
-		Log: s.log, Message: "the pod's connections are not captured yet, so its programs do not start",
-	}.Retry(ctx, func(ctx context.Context) error {
-		request(ctx)
-		err := s.testCapture(ctx)
-		if err == nil {
-			return nil
-		}
-		if queue != nil {
-			queue.Close()
-		}
-		return cmp.Or(refused, err)
-	})
-
-	answered := true // the first attempt uses the answer to the request above
-	task.Task{
-		Name: "hold back connections until their destination answers", Backoff: backoff,
+		Name: "hold back connections until their destination answers", Backoff: captureBackoff,
 		Log: s.log, Level: slog.LevelInfo, // every restart of the agent causes this
 		Message: "cannot hold back new connections until their destination answers: asking the agent again",
 	}.Run(ctx, func(ctx context.Context, healthy func()) error {
-		if !answered {
-			request(ctx)
-			if refused == nil {
-				_ = s.testCapture(ctx) // it cannot fail once the connections are captured
-			}
+		queue, err := s.requestQueue(ctx)
+		if err != nil {
+			return err
 		}
-		answered = false
-		switch {
-		case refused != nil:
-			return refused
-		case queue == nil:
+		if queue == nil {
 			s.log.Warn("cannot hold back new connections until their destination answers: "+
 				"programs will see a reset in place of a refusal if it is down",
 				"hint", "see the agent's log, or upgrade the agent and then restart the pod")
@@ -239,6 +211,33 @@ func (s *Service) capture(ctx context.Context) {
 		queue.Serve(ctx, s.proxy.Predial)
 		return errors.New("the agent has closed the queue")
 	})
+}
+
+// requestQueue asks the agent until the pod's connections are captured, and returns its last answer. So after the
+// first call it asks only once.
+func (s *Service) requestQueue(ctx context.Context) (queue *capture.Queue, refused error) {
+	captured := task.Task{
+		Name: "capture the pod's connections", ReportedBy: faultNoCapture, Backoff: captureBackoff,
+		Log: s.log, Message: "the pod's connections are not captured yet, so its programs do not start",
+	}.Retry(ctx, func(ctx context.Context) error {
+		limited, cancel := context.WithTimeout(ctx, captureTimeout)
+		defer cancel()
+		if queue, refused = s.pod.request(limited); refused != nil && s.pod.captured.Load() {
+			return nil
+		}
+		err := s.testCapture(ctx)
+		if err == nil {
+			return nil
+		}
+		if queue != nil {
+			queue.Close()
+		}
+		return cmp.Or(refused, err)
+	})
+	if !captured {
+		return nil, ctx.Err()
+	}
+	return queue, refused
 }
 
 // testCapture finds out what the pod's rules do, and returns nil once a test connection has come back.
