@@ -1,6 +1,9 @@
 package databases
 
 import (
+	"bytes"
+	"encoding/json"
+	"os"
 	"testing"
 	"time"
 
@@ -162,6 +165,30 @@ O7Bi+SYjUZdLQVtHWhtTDQ==
 		}
 		if got := c.stamp(); (got == want) != same {
 			t.Errorf("with the CA %q the stamp is %s; want it to equal %s: %v", text, got, want, same)
+		}
+	}
+}
+
+// settings.json has the form that 0.5.0 stores. A field that is renamed or lost would not come back as it was read.
+func TestSettingsSamples(t *testing.T) {
+	unstamped := &secret.Lease{ID: "abcdefghijklmnopqrstuvwxyz"}
+	for file, outdated := range map[string]bool{"settings.json": false, "settings-changed.json": true} {
+		sample, err := os.ReadFile("testdata/" + file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var c settings
+		if err := json.Unmarshal(sample, &c); err != nil {
+			t.Fatalf("%s: %v", file, err)
+		}
+		if err := c.check(); err != nil {
+			t.Errorf("%s is refused: %v", file, err)
+		}
+		if again, err := json.Marshal(&c); err != nil || !bytes.Equal(again, bytes.TrimSpace(sample)) {
+			t.Errorf("%s is stored again as %s (%v), want %s", file, again, err, sample)
+		}
+		if got := c.outdates(unstamped); got != outdated {
+			t.Errorf("%s outdates a lease of 0.5.0: %v, want %v", file, got, outdated)
 		}
 	}
 }
