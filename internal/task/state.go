@@ -27,6 +27,7 @@ type state struct {
 	since      time.Time // of the first failure since the task was last healthy; zero while it is healthy
 	last       string    // the latest error
 	reportedBy string    // the check or note that reports the latest error, if any
+	expected   bool      // the latest error is a deliberate wait
 
 	logged   string // the last error that was logged during this failure
 	loggedAt time.Time
@@ -47,13 +48,17 @@ func (s *state) failed(err error) time.Duration {
 	if s.since.IsZero() {
 		s.since, s.logged, s.lines = time.Now(), "", 0
 	}
+	if s.expected { // the time of a deliberate wait does not count
+		s.since = time.Now()
+	}
 	s.last = err.Error()
+	s.reportedBy, s.expected = marks(err)
+	s.reportedBy = cmp.Or(s.reportedBy, s.task.ReportedBy)
 	shouldLog := s.last != s.logged && (s.lines < loggedAtOnce || time.Since(s.loggedAt) >= logInterval)
 	if shouldLog {
 		s.logged, s.loggedAt = s.last, time.Now()
 		s.lines++
 	}
-	s.reportedBy = cmp.Or(reportedBy(err), s.task.ReportedBy)
 	delay := s.backoff.Next()
 	s.mu.Unlock()
 
@@ -82,11 +87,16 @@ func (s *state) healthy() {
 	}
 }
 
+// lasts reports whether the task has been failing for at least ReportAfter. The caller holds mu.
+func (s *state) lasts() bool {
+	return !s.since.IsZero() && !s.expected && time.Since(s.since) >= ReportAfter
+}
+
 // failure describes the task if it has been failing for at least ReportAfter.
 func (s *state) failure() (Failure, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.since.IsZero() || time.Since(s.since) < ReportAfter {
+	if !s.lasts() {
 		return Failure{}, false
 	}
 	return Failure{

@@ -123,27 +123,49 @@ func (e *delayedError) Unwrap() error { return e.error }
 // Reported is Task.ReportedBy for a single failure. It is for a task of which a check reports only some failures, such
 // as an unreachable peer but not a failed write. It returns nil if err is nil.
 //
-// The mark survives wrapping, but not errors.Join, because the other errors may be reported nowhere.
+// The mark survives wrapping. It survives errors.Join only if every joined error has a mark, because the others may be
+// reported nowhere.
 func Reported(by string, err error) error {
 	if err == nil {
 		return nil
 	}
-	return &reportedError{error: err, by: by}
+	return &markedError{error: err, by: by}
 }
 
-type reportedError struct {
+// Expected marks an error that stands for a deliberate wait, which ends by itself. A task that returns it is logged and
+// retried as usual, but does not count as failing. It is for shared code whose other callers need the error. The mark
+// survives as that of Reported does.
+func Expected(err error) error {
+	if err == nil {
+		return nil
+	}
+	return &markedError{error: err, expected: true}
+}
+
+type markedError struct {
 	error
-	by string
+	by       string
+	expected bool
 }
 
-func (e *reportedError) Unwrap() error { return e.error }
+func (e *markedError) Unwrap() error { return e.error }
 
-// reportedBy returns what Reported has marked err with, if anything.
-func reportedBy(err error) string {
-	for ; err != nil; err = errors.Unwrap(err) {
-		if reported, ok := err.(*reportedError); ok { //nolint:errorlint // errors.As would look into joined errors
-			return reported.by
+// marks returns what Reported and Expected have marked err with.
+func marks(err error) (reportedBy string, expected bool) {
+	switch err := err.(type) { //nolint:errorlint // errors.As would be content with one of several joined errors
+	case *markedError:
+		reportedBy, expected = marks(err.error)
+		return cmp.Or(err.by, reportedBy), err.expected || expected
+	case interface{ Unwrap() error }:
+		return marks(err.Unwrap())
+	case interface{ Unwrap() []error }:
+		for i, part := range err.Unwrap() {
+			by, waits := marks(part)
+			if by == "" && !waits {
+				return "", false
+			}
+			reportedBy, expected = cmp.Or(reportedBy, by), waits && (expected || i == 0)
 		}
 	}
-	return ""
+	return reportedBy, expected
 }

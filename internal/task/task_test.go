@@ -231,6 +231,9 @@ func TestReportedMarksOnlyItsOwnFailure(t *testing.T) {
 		{"marked", marked, "migration"},
 		{"wrapped", RetryAfter(time.Second, fmt.Errorf("polling: %w", marked)), "migration"},
 		{"joined with another", errors.Join(marked, plain), ""},
+		{"joined with nothing", errors.Join(nil, marked), "migration"},
+		{"joined with a wait", errors.Join(Expected(plain), marked), "migration"},
+		{"a wait joined with another", errors.Join(plain, Expected(plain)), ""},
 		{"not marked", plain, ""},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -247,4 +250,26 @@ func TestReportedMarksOnlyItsOwnFailure(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestExpectedWaitIsNoFailure(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var s Supervisor
+		waitEnds := time.Now().Add(time.Hour)
+		go Task{Name: "poll"}.Retry(s.Context(t.Context()), func(context.Context) error {
+			if time.Now().Before(waitEnds) {
+				return errors.Join(Reported("rotation", fmt.Errorf("polling: %w", Expected(errBroken))))
+			}
+			return errBroken
+		})
+		for _, step := range []struct {
+			after time.Duration
+			want  int
+		}{{30 * time.Minute, 0}, {32 * time.Minute, 0}, {ReportAfter, 1}} {
+			time.Sleep(step.after)
+			if got := s.Failing(); len(got) != step.want {
+				t.Errorf("%v after the end of the wait, failing = %+v, want %d", time.Since(waitEnds), got, step.want)
+			}
+		}
+	})
 }

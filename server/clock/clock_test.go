@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -14,6 +16,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/servertest"
 )
@@ -104,7 +107,7 @@ func TestClocksOfMembers(t *testing.T) {
 			if strings.Join(wrong, " ") != c.wrong {
 				t.Errorf("wrong are %v, want %q", wrong, c.wrong)
 			}
-			o, _ := err.(*outvoted)
+			o, _ := errors.AsType[*outvoted](err)
 			if (o != nil) != (c.by != "") || o != nil && o.by[0] != c.by {
 				t.Errorf("outvoted: %+v", o)
 			}
@@ -390,5 +393,33 @@ func TestSavingTheTimeHoldsUpNobody(t *testing.T) {
 	}}, time.Now)
 	if err := errors.Join(k.checkpoint(true), k.confirm()); err != nil {
 		t.Error(err)
+	}
+}
+
+// A sole member that was off waits for an hour before it removes anything, and that is no fault.
+func TestTasksThatWaitForTheTime(t *testing.T) {
+	for off, want := range map[time.Duration][]string{time.Hour: nil, 2 * longestOff: {"clock"}} {
+		synctest.Test(t, func(t *testing.T) {
+			k := &timekeeper{
+				now: time.Now, uptime: func() time.Duration { return 0 },
+				right: time.Now().Add(-off), spare: longestOff,
+			}
+			var supervisor task.Supervisor
+			go task.Task{Name: "sweep"}.Retry(supervisor.Context(t.Context()), func(context.Context) error {
+				_, err := k.trustedNow()
+				if err == nil {
+					t.Errorf("off for %v: the clock is trusted, want an error", off)
+				}
+				return err
+			})
+			time.Sleep(task.ReportAfter + time.Minute)
+			var got []string
+			for _, f := range supervisor.Failing() {
+				got = append(got, f.ReportedBy)
+			}
+			if !slices.Equal(got, want) {
+				t.Errorf("off for %v: the failing tasks are reported by %q, want %q", off, got, want)
+			}
+		})
 	}
 }

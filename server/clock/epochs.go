@@ -238,7 +238,7 @@ func (s *Service) agreedTime(ctx context.Context) (time.Time, error) {
 		return time.Time{}, err
 	}
 	if c.trustedVoters() == nil {
-		return time.Time{}, errors.New("no majority of the members agrees on the time")
+		return time.Time{}, task.Reported("clock", errors.New("no majority of the members agrees on the time"))
 	}
 	return now.Add(c.ahead()), nil
 }

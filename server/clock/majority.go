@@ -156,9 +156,9 @@ func (c *Comparison) checkMajority() (differs bool, err error) {
 		}
 	}
 	if len(all) == 0 {
-		return false, fmt.Errorf(
+		return false, task.Reported("members", fmt.Errorf(
 			"%w: fewer than half of the voting members report their time, so timed steps wait for them",
-			identity.ErrUnavailable)
+			identity.ErrUnavailable))
 	}
 	err = fmt.Errorf("%w: the members' clocks are apart: %s. Correct the wrong ones (NTP): until then, "+
 		"no authority is rotated on schedule, and nothing that has expired is removed",
@@ -166,7 +166,7 @@ func (c *Comparison) checkMajority() (differs bool, err error) {
 	if by := c.trustedVoters(); by != nil {
 		err = &outvoted{err, by, c.ahead()}
 	}
-	return true, err
+	return true, task.Reported("clock", err)
 }
 
 // Alone reports whether this member is the only voter, so that no other clock counts.

@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task"
 )
 
 const (
@@ -156,12 +157,12 @@ func (k *timekeeper) trustedNow() (time.Time, error) {
 	now, doubt := k.checkDrift()
 	switch {
 	case doubt:
-		return now, k.doubtError(true)
+		return now, task.Reported("clock", k.doubtError(true))
 	case k.onProbation():
-		return now, fmt.Errorf("%w: this member was off for %v, or its clock was set: "+
+		return now, task.Expected(fmt.Errorf("%w: this member was off for %v, or its clock was set: "+
 			"nothing is removed as expired until the clock has run steadily for %v. To end that wait, "+
 			"run countersign cluster confirm-time DATE with today's date",
-			identity.ErrUnavailable, k.off.Abs().Round(time.Minute), SteadyTime)
+			identity.ErrUnavailable, k.off.Abs().Round(time.Minute), SteadyTime))
 	}
 	return now, nil
 }
