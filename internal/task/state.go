@@ -31,7 +31,8 @@ type state struct {
 
 	logged   string // the last error that was logged during this failure
 	loggedAt time.Time
-	lines    int // how many errors were logged during this failure
+	warned   bool // this failure was logged as a warning because it lasts
+	lines    int  // how many errors were logged during this failure
 }
 
 func newState(t Task) *state {
@@ -46,7 +47,7 @@ func newState(t Task) *state {
 func (s *state) failed(err error) time.Duration {
 	s.mu.Lock()
 	if s.since.IsZero() {
-		s.since, s.logged, s.lines = time.Now(), "", 0
+		s.since, s.logged, s.lines, s.warned = time.Now(), "", 0, false
 	}
 	if s.expected { // the time of a deliberate wait does not count
 		s.since = time.Now()
@@ -55,6 +56,10 @@ func (s *state) failed(err error) time.Duration {
 	s.reportedBy, s.expected = marks(err)
 	s.reportedBy = cmp.Or(s.reportedBy, s.task.ReportedBy)
 	shouldLog := s.last != s.logged && (s.lines < loggedAtOnce || time.Since(s.loggedAt) >= logInterval)
+	level := s.task.Level.Level()
+	if level < slog.LevelWarn && s.lasts() && s.reportedBy == "" { // the report sends its reader to the log
+		level, shouldLog, s.warned = slog.LevelWarn, shouldLog || !s.warned, true
+	}
 	if shouldLog {
 		s.logged, s.loggedAt = s.last, time.Now()
 		s.lines++
@@ -63,7 +68,7 @@ func (s *state) failed(err error) time.Duration {
 	s.mu.Unlock()
 
 	if shouldLog {
-		s.task.Log.Log(context.Background(), s.task.Level.Level(), s.task.Message, "task", s.task.Name, "error", err)
+		s.task.Log.Log(context.Background(), level, s.task.Message, "task", s.task.Name, "error", err)
 	}
 	if delayed, ok := errors.AsType[*delayedError](err); ok {
 		delay = delayed.delay
@@ -76,13 +81,16 @@ func (s *state) failed(err error) time.Duration {
 
 func (s *state) healthy() {
 	s.mu.Lock()
-	wasFailing := !s.since.IsZero()
+	wasFailing, warned := !s.since.IsZero(), s.warned
 	s.since, s.last = time.Time{}, ""
 	s.backoff.Reset()
 	s.mu.Unlock()
 
 	if wasFailing {
-		level := min(s.task.Level.Level(), slog.LevelInfo)
+		level := slog.LevelInfo
+		if !warned {
+			level = min(level, s.task.Level.Level())
+		}
 		s.task.Log.Log(context.Background(), level, "a background task works again", "task", s.task.Name)
 	}
 }

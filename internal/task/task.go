@@ -44,7 +44,7 @@ type Task struct {
 	// keeps changing is logged once a minute.
 	Log     *slog.Logger
 	Message string
-	Level   slog.Leveler // of Message; the default is a warning
+	Level   slog.Leveler // of Message; the default is a warning, as is the least once the failure is reported
 
 	// Backoff spaces out the attempts after a failure. The default grows from one second to one minute.
 	Backoff retry.Backoff

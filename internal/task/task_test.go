@@ -273,3 +273,28 @@ func TestExpectedWaitIsNoFailure(t *testing.T) {
 		}
 	})
 }
+
+func TestQuietTaskWarnsOnceItIsReported(t *testing.T) {
+	for _, row := range []struct {
+		failsFor   time.Duration
+		reportedBy string
+		want       int
+	}{{time.Hour, "", 1}, {time.Minute, "", 0}, {time.Hour, "seal", 0}} {
+		synctest.Test(t, func(t *testing.T) {
+			var out bytes.Buffer
+			repaired := time.Now().Add(row.failsFor)
+			Task{
+				ReportedBy: row.reportedBy, Log: slog.New(slog.NewTextHandler(&out, nil)), Level: slog.LevelDebug,
+			}.Retry(t.Context(), func(context.Context) error {
+				if time.Now().Before(repaired) {
+					return errBroken
+				}
+				return nil
+			})
+			log := out.String()
+			if strings.Count(log, errBroken.Error()) != row.want || strings.Count(log, "works again") != row.want {
+				t.Errorf("%+v: the log is %q, want the error and the recovery %d times", row, log, row.want)
+			}
+		})
+	}
+}
