@@ -294,7 +294,9 @@ func TestCareOfMembers(t *testing.T) {
 		return w.memberAddresses() == "m1=m1:8443 m2=moved:1"
 	})
 	c.set(func() { c.all = nil }) // an empty group means that the member has no information
-	w.srv.membership.RegisterMembers(servertest.Context(t))
+	if err := w.srv.membership.UpdateMemberList(servertest.Context(t)); err != nil {
+		t.Fatal(err)
+	}
 	if got := w.memberAddresses(); got != "m1=m1:8443 m2=moved:1" {
 		t.Errorf("the list is %s", got)
 	}

@@ -372,7 +372,9 @@ func TestKeysBelowEndAfterTheirEntry(t *testing.T) {
 	}
 	servertest.WantCode(t, b.end(), codes.PermissionDenied)
 	servertest.Eventually(t, "the long one ends soon", func() bool {
-		w.srv.authority.EndKeysBelow(context.Background())
+		if err := w.srv.authority.ShortenKeysBelow(context.Background()); err != nil {
+			t.Fatal(err)
+		}
 		for _, k := range w.state.Foreign()[0].JWT {
 			if k.NotAfter.After(time.Now().Add(identity.MaxJWTTL)) {
 				return false

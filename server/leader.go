@@ -20,16 +20,23 @@ const (
 // RunLeader runs the leader's tasks until ctx ends. Call it while this member leads. A brief overlap of two leaders
 // does no harm.
 func (s *Server) RunLeader(ctx context.Context) error {
+	cleaner := providers.Cleaner{RPC: s.rpc, Providers: s.cfg.Providers.Store, State: s.cfg.State}
 	var wg sync.WaitGroup
 	for _, run := range []func(context.Context){
 		s.makeAuthorities,
-		s.raiseLevel,
 		s.recordMemberKeys,
-		s.cleanRegistrations,
-		s.removeExpired,
-		periodically(s.membership.RegisterMembers),
-		periodically(s.authority.EndKeysBelow),
-		periodically(s.operator.BeginPowers),
+		s.every(maintainInterval, s.membership.UpdateMemberList,
+			"update the member list", "cannot update the member list"),
+		s.every(maintainInterval, s.membership.RaiseLevel,
+			"raise the feature level", "cannot raise the cluster's level"),
+		s.every(maintainInterval, s.authority.ShortenKeysBelow,
+			"expire the JWT keys of former downstream clusters", "cannot expire the JWT keys of a downstream cluster"),
+		s.every(maintainInterval, s.operator.BeginDuePowers,
+			"activate the privileges of entries", "cannot activate an entry's admin role or downstream right"),
+		s.every(maintainInterval, cleaner.Clean,
+			"remove private keys from registrations", "cannot remove a private key from a stored registration"),
+		s.every(peers.IdleInterval, s.clock.Sweep,
+			"remove expired records", "cannot remove expired records"),
 		s.membership.LeadSeal,
 		s.authority.LeadRotations,
 		func(ctx context.Context) { _ = s.authority.RunUpstream(ctx) }, // it has no errors of its own
@@ -48,13 +55,14 @@ func (s *Server) RunLeader(ctx context.Context) error {
 	return nil
 }
 
-// periodically repeats a step that returns no error, because it retries its own failures as a task.
-func periodically(step func(context.Context)) func(context.Context) {
+// every returns a task that repeats step at the same interval, whether or not it fails.
+func (s *Server) every(interval time.Duration, step func(context.Context) error,
+	name, failure string) func(context.Context) {
 	return func(ctx context.Context) {
-		step(ctx)
-		for retry.Sleep(ctx, maintainInterval) {
-			step(ctx)
-		}
+		task.Task{
+			Name: name, Log: s.cfg.Log, Message: failure + ": trying again",
+			Backoff: retry.Backoff{Min: interval, Max: interval},
+		}.Every(ctx, interval, step)
 	}
 }
 
@@ -68,14 +76,6 @@ func (s *Server) makeAuthorities(ctx context.Context) {
 	}.Retry(ctx, s.authority.EnsureAuthorities)
 }
 
-func (s *Server) raiseLevel(ctx context.Context) {
-	task.Task{
-		Name: "raise the feature level",
-		Log:  s.cfg.Log, Message: "cannot raise the cluster's level: trying again",
-		Backoff: retry.Backoff{Min: maintainInterval, Max: maintainInterval},
-	}.Every(ctx, maintainInterval, s.membership.RaiseLevel)
-}
-
 func (s *Server) recordMemberKeys(ctx context.Context) {
 	task.Task{
 		Name: "record the members' persistent keys",
@@ -84,21 +84,4 @@ func (s *Server) recordMemberKeys(ctx context.Context) {
 		// A new cluster gets its first member and its level from other tasks, and should not wait for the interval.
 		Wake: s.membersOrLevel,
 	}.Every(ctx, memberKeysInterval, s.membership.RecordMemberKeys)
-}
-
-func (s *Server) cleanRegistrations(ctx context.Context) {
-	cleaner := providers.Cleaner{RPC: s.rpc, Providers: s.cfg.Providers.Store, State: s.cfg.State}
-	task.Task{
-		Name: "remove private keys from registrations",
-		Log:  s.cfg.Log, Message: "cannot remove a private key from a stored registration: trying again",
-		Backoff: retry.Backoff{Min: maintainInterval, Max: maintainInterval},
-	}.Every(ctx, maintainInterval, cleaner.Clean)
-}
-
-func (s *Server) removeExpired(ctx context.Context) {
-	task.Task{
-		Name: "remove expired records",
-		Log:  s.cfg.Log, Message: "cannot remove expired records: trying again",
-		Backoff: retry.Backoff{Min: peers.IdleInterval, Max: peers.IdleInterval},
-	}.Every(ctx, peers.IdleInterval, s.clock.Sweep)
 }

@@ -69,7 +69,9 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	if len(e.Warnings) != 1 {
 		t.Errorf("it warns of %q", e.Warnings)
 	}
-	w.srv.operator.BeginPowers(ctx)
+	if err := w.srv.operator.BeginDuePowers(ctx); err != nil {
+		t.Fatal(err)
+	}
 	servertest.WantCode(t, status("/ops/boss"), codes.PermissionDenied, "a member is away")
 	// An unrelated change neither shortens nor extends the wait, and does not suspend an existing power.
 	since := w.state.PendingPowers(time.Now())[0].PowerSince
@@ -100,17 +102,23 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	}
 	gone := w.adminEntry(t, "/ops/gone", identity.AdminReader)
 	removed.Store(true)
-	w.srv.operator.BeginPowers(ctx)
+	if err := w.srv.operator.BeginDuePowers(ctx); err != nil {
+		t.Fatal(err)
+	}
 	if err := status("/ops/gone"); err != nil || len(gone.Warnings) != 1 {
 		t.Errorf("once the member is removed: %v, and before %q", err, gone.Warnings)
 	}
 	removed.Store(false)
 
 	e = w.adminEntry(t, "/ops/back", identity.AdminReader)
-	w.srv.operator.BeginPowers(ctx)
+	if err := w.srv.operator.BeginDuePowers(ctx); err != nil {
+		t.Fatal(err)
+	}
 	servertest.WantCode(t, status("/ops/back"), codes.PermissionDenied, "a member is away")
 	away.Store(false)
-	w.srv.operator.BeginPowers(ctx)
+	if err := w.srv.operator.BeginDuePowers(ctx); err != nil {
+		t.Fatal(err)
+	}
 	if err := status("/ops/back"); err != nil {
 		t.Errorf("entry %s: %v", e.Id, err)
 	}

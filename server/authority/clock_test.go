@@ -46,7 +46,9 @@ func TestLeaderAheadOfItsTime(t *testing.T) {
 					r.srv.LoadAuthorities()
 				}
 				_ = r.clock.Sweep(t.Context())
-				r.srv.EndKeysBelow(t.Context())
+				if err := r.srv.ShortenKeysBelow(t.Context()); err != nil {
+					t.Fatal(err)
+				}
 				r.Now = r.Now.Add(time.Minute)
 			}
 		}
@@ -213,7 +215,9 @@ func TestKeysBelowStay(t *testing.T) {
 	}
 	for _, d := range []time.Duration{year, -3 * year} {
 		r.Jump(d)
-		r.srv.EndKeysBelow(t.Context())
+		if err := r.srv.ShortenKeysBelow(t.Context()); err != nil {
+			t.Fatal(err)
+		}
 		if got := r.State.Foreign(); len(got) != 1 || !got[0].JWT[0].NotAfter.Equal(f.JWT[0].NotAfter) {
 			t.Errorf("%v: the leader has %+v, was %+v", d, got, f)
 		}
@@ -227,9 +231,13 @@ func TestKeysBelowStay(t *testing.T) {
 		t.Fatal(err)
 	}
 	r.Jump(-3 * year)
-	r.srv.EndKeysBelow(t.Context())
+	if err := r.srv.ShortenKeysBelow(t.Context()); err != nil {
+		t.Fatal(err)
+	}
 	r.Jump(3 * year)
-	r.srv.EndKeysBelow(t.Context())
+	if err := r.srv.ShortenKeysBelow(t.Context()); err != nil {
+		t.Fatal(err)
+	}
 	if got := r.State.Foreign(); len(got) != 1 ||
 		!got[0].JWT[0].NotAfter.Equal(r.Now.Add(identity.MaxJWTTL).UTC().Truncate(time.Second)) {
 		t.Errorf("its entry is gone, and it has %+v at %v", got, r.Now)

@@ -22,7 +22,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
@@ -378,20 +377,18 @@ func (s *Service) hasForeign(f identity.Foreign) bool {
 	return len(f.JWT) == 0
 }
 
-const endKeysRetry = 2 * time.Second
-
-// EndKeysBelow shortens the JWT keys of a cluster whose downstream entry is gone to the longest token lifetime. An
-// operator who deletes the entry does not want to trust the keys for another year. After a failed write it
-// tries again until it succeeds or ctx ends.
+// EndKeysBelow calls ShortenKeysBelow and logs its error.
+//
+// Deprecated: Use ShortenKeysBelow.
 func (s *Service) EndKeysBelow(ctx context.Context) {
-	task.Task{
-		Name: "expire the JWT keys of former downstream clusters",
-		Log:  s.cfg.Log, Message: "cannot expire the JWT keys of a downstream cluster: trying again",
-		Backoff: retry.Backoff{Min: endKeysRetry, Max: endKeysRetry},
-	}.Retry(ctx, s.shortenKeysBelow)
+	if err := s.ShortenKeysBelow(ctx); err != nil && ctx.Err() == nil {
+		s.cfg.Log.Warn("cannot expire the JWT keys of a downstream cluster", "error", err)
+	}
 }
 
-func (s *Service) shortenKeysBelow(ctx context.Context) error {
+// ShortenKeysBelow shortens the JWT keys of a cluster whose downstream entry is gone to the longest token lifetime. An
+// operator who deletes the entry does not want to trust the keys for another year.
+func (s *Service) ShortenKeysBelow(ctx context.Context) error {
 	var errs []error
 	for _, f := range s.cfg.State.Foreign() {
 		short, late := s.shortened(f, s.cfg.Now())

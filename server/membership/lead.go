@@ -5,28 +5,23 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
 )
 
-const registerRetry = 2 * time.Second
-
-// RegisterMembers makes the member list, from which agents learn addresses, match the consensus group. It adds the
-// first member and members whose admission was interrupted, updates addresses, and drops removed members. After a
-// failure it tries again until it succeeds or ctx ends.
+// RegisterMembers calls UpdateMemberList and logs its error.
+//
+// Deprecated: Use UpdateMemberList.
 func (s *Service) RegisterMembers(ctx context.Context) {
-	task.Task{
-		Name: "update the member list",
-		Log:  s.cfg.Log, Message: "cannot update the member list: trying again",
-		Backoff: retry.Backoff{Min: registerRetry, Max: registerRetry},
-	}.Retry(ctx, s.registerMembers)
+	if err := s.UpdateMemberList(ctx); err != nil && ctx.Err() == nil {
+		s.cfg.Log.Warn("cannot update the member list", "error", err)
+	}
 }
 
-func (s *Service) registerMembers(ctx context.Context) error {
+// UpdateMemberList makes the member list, from which agents learn addresses, match the consensus group. It adds the
+// first member and members whose admission was interrupted, updates addresses, and drops removed members.
+func (s *Service) UpdateMemberList(ctx context.Context) error {
 	var errs []error
 	known := map[string]string{}
 	for _, m := range s.cfg.State.Members() {

@@ -9,7 +9,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -90,20 +89,19 @@ func (s *Service) beginSoon(ctx context.Context, kept identity.Entry) identity.E
 	}
 }
 
-const powersRetry = 2 * time.Second
-
-// BeginPowers starts each pending power as soon as that is safe. The leader calls it periodically. It does nothing
-// while the clock is in doubt, because a clock that is behind would date the power before the entry. Each power then
-// begins at its scheduled time. After a failed write it tries again until it succeeds or ctx ends.
+// BeginPowers calls BeginDuePowers and logs its error.
+//
+// Deprecated: Use BeginDuePowers.
 func (s *Service) BeginPowers(ctx context.Context) {
-	task.Task{
-		Name: "activate the privileges of entries",
-		Log:  s.cfg.Log, Message: "cannot activate an entry's admin role or downstream right: trying again",
-		Backoff: retry.Backoff{Min: powersRetry, Max: powersRetry},
-	}.Retry(ctx, s.beginDuePowers)
+	if err := s.BeginDuePowers(ctx); err != nil && ctx.Err() == nil {
+		s.cfg.Log.Warn("cannot activate an entry's admin role or downstream right", "error", err)
+	}
 }
 
-func (s *Service) beginDuePowers(ctx context.Context) error {
+// BeginDuePowers starts each pending power as soon as that is safe. The leader calls it periodically. It does nothing
+// while the clock is in doubt, because a clock that is behind would date the power before the entry. Each power then
+// begins at its scheduled time.
+func (s *Service) BeginDuePowers(ctx context.Context) error {
 	if s.cfg.State.Level() < featurelevel.PowerSince || len(s.cfg.State.PendingPowers(s.cfg.Now())) == 0 {
 		return nil
 	}
