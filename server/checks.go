@@ -34,7 +34,7 @@ func (s *Server) checks() []checkup.Check {
 		{Name: "admins", Run: s.membership.ExamineAdmins},
 		{Name: "staleness", Run: s.membership.ExamineStaleness},
 		{Name: "settings", Run: examineSettings},
-		{Name: "rotation", Run: s.authority.ExamineRotations},
+		{Name: "rotation", AtEveryMember: true, Run: s.authority.ExamineRotations},
 		{Name: "revocations", Run: s.sites.Examine},
 		{Name: "federation", Run: s.partners.ExamineEndpoints},
 		{Name: "migration", Run: s.migration.Examine},

@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/rollcall"
 )
 
 const (
@@ -191,22 +192,29 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 	if !s.rotates() {
 		return
 	}
-	s.examineInstalledRoots(x)
-	s.examineTaintsAbove(x)
-	defer s.examineHolders(ctx, x) // last, because they may be many
-	s.examinePins(x)
+	// Only the leader knows that a rotation is stuck. The member that was asked finds everything else.
+	asked := !rollcall.IsAlone(ctx)
+	if asked {
+		s.examineInstalledRoots(x)
+		s.examineTaintsAbove(x)
+		defer s.examineHolders(ctx, x) // last, because they may be many
+		s.examinePins(x)
+	}
 	for _, kind := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
 		r, ok := s.rotation(kind)
 		if !ok || r.Ended() {
 			continue
 		}
 		where, age := string(kind)+" rotation", x.Now.Sub(r.PhaseAt)
-		w := s.rotationToWire(ctx, r)
-		if w.Problem != "" {
-			x.Add(checkup.Warning, where, "it is stuck: "+w.Problem,
+		if problem := s.rotations.problemOf(kind); problem != "" {
+			x.Add(checkup.Warning, where, "it is stuck: "+problem,
 				"fix that cause, and the rotation continues by itself; countersign bundle status shows its progress")
 			continue
 		}
+		if !asked {
+			continue
+		}
+		w := s.rotationToWire(ctx, r)
 		var who []string
 		for _, p := range w.GetGate().GetWaiting() {
 			if p.Until == nil {

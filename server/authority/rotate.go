@@ -110,8 +110,6 @@ func (s *Service) LeadRotations(ctx context.Context) {
 		s.rotations.setWaiting(identity.AuthorityX509, gate{})
 		s.rotations.setWaiting(identity.AuthorityJWT, gate{})
 	}()
-	// The check of rotations does not report every failure. It knows a problem only when it runs on the leader, and
-	// only once the rotation has begun.
 	task.Task{
 		Name: "rotate the authorities",
 		Log:  s.cfg.Log, Message: "a step of a rotation failed: trying again",
@@ -124,6 +122,9 @@ func (s *Service) LeadRotations(ctx context.Context) {
 			problem := ""
 			if err != nil {
 				problem = err.Error()
+				if r, ok := s.rotation(kind); ok && !r.Ended() { // the check knows nothing of one that cannot begin
+					err = task.Reported("rotation", err)
+				}
 				errs = append(errs, fmt.Errorf("%s rotation: %w", kind, err))
 			}
 			s.rotations.setProblem(kind, problem)

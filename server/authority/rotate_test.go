@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -18,7 +19,9 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/usage"
@@ -831,13 +834,14 @@ func TestExamineRotations(t *testing.T) {
 			ID: "next", Kind: identity.AuthorityX509, State: identity.AuthorityPrepared, Sequence: 50,
 		})
 	})
+	ctx := servertest.Context(t)
 	stuck := func(phase identity.RotationPhase, age time.Duration) (out []string) {
 		rotation = identity.Rotation{
 			Kind: identity.AuthorityX509, New: "next", Phase: phase, StartedAt: time.Now().Add(-age),
 			PhaseAt: time.Now().Add(-age),
 		}
 		x := &checkup.Report{Now: time.Now()}
-		w.srv.ExamineRotations(servertest.Context(t), x)
+		w.srv.ExamineRotations(ctx, x)
 		for _, f := range x.Findings {
 			out = append(out, f.Severity+" "+f.Where+": "+f.What)
 		}
@@ -849,6 +853,10 @@ func TestExamineRotations(t *testing.T) {
 	if got := stuck(identity.RotationActivate, 2*time.Hour); len(got) != 1 ||
 		!strings.Contains(got[0], "in phase activate it has waited 2h0m0s for m1") {
 		t.Errorf("an old one: %q", got)
+	}
+	ctx = rollcall.Alone(ctx) // another member was asked
+	if got := stuck(identity.RotationActivate, 2*time.Hour); len(got) != 0 {
+		t.Errorf("an old one, for another member: %q, want nothing", got)
 	}
 	w.srv.rotations.setProblem(identity.AuthorityX509, "the key cannot be made")
 	if got := stuck(identity.RotationActivate, time.Minute); len(got) != 1 ||
@@ -883,4 +891,18 @@ func TestQuickRotation(t *testing.T) {
 			t.Errorf("%+v: %+v", c, got)
 		}
 	}
+}
+
+func TestStuckRotationNamesItsCheck(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRotor(t)
+		r.begin(jwtKind)
+		r.Audit.Set(func() { r.Audit.Down = servertest.ErrAuditDown })
+		var supervisor task.Supervisor
+		go r.srv.LeadRotations(supervisor.Context(t.Context()))
+		time.Sleep(task.ReportAfter + time.Second)
+		if got := supervisor.Failing(); len(got) != 1 || got[0].ReportedBy != "rotation" {
+			t.Errorf("failing = %+v, want one task that the check rotation reports", got)
+		}
+	})
 }
