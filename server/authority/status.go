@@ -60,15 +60,26 @@ func (h *upstreamHealth) setFollow(err error, now time.Time) (began bool) {
 	return began
 }
 
-func (h *upstreamHealth) setSign(err error, now time.Time) (began bool) {
+func (h *upstreamHealth) setSign(err error, now time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	began = err != nil && h.sign == nil
-	if began {
+	if h.sign == nil {
 		h.signFailedAt = now
 	}
 	h.sign = err
-	return began
+}
+
+// failure returns why no authority is signed, or else why the upstream's bundle is not stored.
+func (h *upstreamHealth) failure() error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	switch {
+	case h.sign != nil:
+		return fmt.Errorf("the upstream did not sign an authority: %w", h.sign)
+	case h.store != nil:
+		return fmt.Errorf("storing the upstream's roots and keys: %w", h.store)
+	}
+	return nil
 }
 
 // troubles describes the errors for operators.

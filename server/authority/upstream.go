@@ -95,12 +95,13 @@ func (s *Service) RunUpstream(ctx context.Context) error {
 	defer wg.Wait()
 	wg.Go(func() { u.follow(ctx) })
 	task.Task{
-		Name: "renew the authority under the upstream",
-		Log:  s.cfg.Log, Message: "cannot maintain the authority under the upstream: trying again",
-		Wake: s.upstreamWake,
+		Name:    "renew the authority under the upstream",
+		Log:     s.cfg.Log.With("upstream", u.up.String()),
+		Message: "cannot maintain the authority under the upstream: trying again",
+		Wake:    s.upstreamWake,
 	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		wait, err := u.step(ctx)
-		return wait, task.RetryAfter(wait, err)
+		return wait, task.RetryAfter(wait, errors.Join(err, task.Reported("issuing", s.upstream.failure())))
 	})
 	return nil
 }
@@ -150,7 +151,7 @@ func (u *upstreamLoop) receive(f *identity.Above, err error) {
 }
 
 // step does what is due, and returns the time until something may be due again, also with an error. A failure to
-// have an authority signed or to store the upstream's bundle is not returned, because upstreamHealth reports those.
+// have an authority signed or to store the upstream's bundle outlasts the step, so upstreamHealth holds it instead.
 func (u *upstreamLoop) step(ctx context.Context) (time.Duration, error) {
 	u.mu.Lock()
 	news := u.news
@@ -233,10 +234,7 @@ func (u *upstreamLoop) renewWithBackoff(ctx context.Context, active *identity.Au
 		wait := min(upstreamRetryFirst<<min(u.failures, 10), upstreamRetryMost)
 		u.failures++
 		u.retryAt = u.cfg.Clock.Steady().Add(wait)
-		if u.upstream.setSign(err, now) {
-			u.cfg.Log.Warn("the upstream did not sign an authority: trying again",
-				"upstream", u.up.String(), "error", err)
-		}
+		u.upstream.setSign(err, now)
 		return min(wait, upstreamPoll)
 	}
 	u.failures, u.retryAt = 0, time.Time{}

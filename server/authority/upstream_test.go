@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/x509"
 	"errors"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -13,6 +14,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -294,4 +296,25 @@ func TestRestoredUpstreamRevivesNoKey(t *testing.T) {
 	if n := len(list.Learn(w.State.Authorities())); n != 2 {
 		t.Errorf("agents are told %d keys, want all but the root by which they verify the members", n)
 	}
+}
+
+func TestUpstreamThatDoesNotSignFailsTheTask(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, u := newUpperWorld(t)
+		u.Down = errors.New("it is sealed")
+		var supervisor task.Supervisor
+		go func() { _ = w.srv.RunUpstream(supervisor.Context(t.Context())) }()
+		time.Sleep(task.ReportAfter + time.Second)
+		if got := supervisor.Failing(); !slices.ContainsFunc(got, func(f task.Failure) bool {
+			return f.ReportedBy == "issuing" && strings.Contains(f.Error, "did not sign")
+		}) {
+			t.Errorf("failing = %+v, want the renewal, reported by the check issuing", got)
+		}
+		u.Set(func() { u.Down = nil })
+		u.Poke()
+		time.Sleep(2 * upstreamRetryMost)
+		if got := supervisor.Failing(); len(got) > 0 {
+			t.Errorf("failing after the repair = %+v, want none", got)
+		}
+	})
 }
