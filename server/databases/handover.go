@@ -49,7 +49,7 @@ func (s *Service) handOver(ctx context.Context, name string, wake <-chan struct{
 		if err == nil && !canCreate {
 			settled = latest
 		}
-		return 0, task.RetryAfter(0, err) // the next step begins with its own pause
+		return 0, task.RetryAfter(0, s.markReported(name, err)) // the next step begins with its own pause
 	})
 }
 

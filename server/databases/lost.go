@@ -27,11 +27,7 @@ func (w *sweeper) recoverExtensions(ctx context.Context) {
 		Message: "cannot compare the leases with their logins",
 		Backoff: retry.Backoff{Min: retryFirst, Max: retryMost},
 	}.Retry(ctx, func(ctx context.Context) error {
-		err := w.copyExpiries(ctx)
-		if d, ok := w.cfg.State.Database(w.name); ok && d.Restored {
-			return task.Reported(checkName, err)
-		}
-		return err
+		return w.markReported(w.name, w.copyExpiries(ctx))
 	})
 	if compared {
 		w.compared.Store(true)

@@ -1,6 +1,7 @@
 package databases
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -8,6 +9,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/task"
 )
 
 // The cluster is back at a snapshot with a lease of an hour. The database has what was granted afterwards.
@@ -74,5 +76,29 @@ func TestExtensionsThatMayBeLostAreReported(t *testing.T) {
 		if got := w.findings(); got != "[]" {
 			t.Errorf("a TTL after the loss, check finds %s, want nothing", got)
 		}
+	})
+}
+
+func TestDatabaseThatIsDownIsReportedOnce(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		var supervisor task.Supervisor
+		go w.state.Watch(t.Context(), w.Apply)
+		go w.RunLeader(supervisor.Context(t.Context()))
+		w.login("shop", "")
+		w.pass(45 * time.Minute)
+		w.login("shop", "") // it is still live when the first one must end
+		w.set(func() { w.servers["a:1"].down = true })
+		expect := func(when, reportedBy string) {
+			t.Helper()
+			failing := supervisor.Failing()
+			other := func(f task.Failure) bool { return f.ReportedBy != reportedBy }
+			if len(failing) == 0 || slices.ContainsFunc(failing, other) {
+				t.Errorf("%s, failing = %+v, want tasks that are reported by %q", when, failing, reportedBy)
+			}
+		}
+		w.pass(10 * time.Minute)
+		expect("before a login must end", "")
+		w.pass(30 * time.Minute)
+		expect("once a login cannot be ended", checkName)
 	})
 }

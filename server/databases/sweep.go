@@ -65,11 +65,8 @@ func (w *sweeper) run(ctx context.Context) {
 			if unrecorded := w.report(ctx, err); unrecorded != nil {
 				return errors.Join(err, unrecorded)
 			}
-			if err != nil && w.hasStuckLogins() {
-				return task.Reported(checkName, err)
-			}
 			if err != nil {
-				return err
+				return w.markReported(w.name, err)
 			}
 			healthy()
 			retry.SleepOrWake(ctx, next, w.work)
@@ -77,9 +74,15 @@ func (w *sweeper) run(ctx context.Context) {
 	})
 }
 
-// hasStuckLogins reports whether Examine finds logins of the database that cannot be ended.
-func (w *sweeper) hasStuckLogins() bool {
-	return slices.ContainsFunc(w.cfg.State.Leases(w.name), func(l *secret.Lease) bool { return w.trouble(l) != "" })
+// markReported marks a task's error if Examine already reports that the database cannot be used.
+func (s *Service) markReported(name string, err error) error {
+	if d, ok := s.cfg.State.Database(name); ok && err != nil {
+		stuck := func(l *secret.Lease) bool { return s.trouble(l) != "" }
+		if d.Restored || slices.ContainsFunc(s.cfg.State.Leases(name), stuck) {
+			return task.Reported(checkName, err)
+		}
+	}
+	return err
 }
 
 // sweep ends a batch of logins, and returns when the next is due. An error is about the database as a whole.
