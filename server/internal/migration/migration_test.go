@@ -621,3 +621,16 @@ func TestNoPowerInSPIRE(t *testing.T) {
 	w.State.Must(servertest.ErrOf(w.FinishMigration(t.Context(), &adminv1.EndMigrationRequest{Force: true})))
 	refuses("after the finish", false)
 }
+
+func TestRefusalBySPIREIsLeftToTheCheck(t *testing.T) {
+	w := newWorld(t).start()
+	failure := errors.New("the round has failed")
+	marked := func() bool { return errors.Unwrap(w.markReported(t.Context(), failure)) != nil }
+	if marked() {
+		t.Error("the failure is left to the check while the link works, want the task to report it")
+	}
+	w.spire.Edit(func(s *spiretest.State) { s.Entries = nil })
+	if found := w.findings(); !marked() || !strings.Contains(found, "keys cannot be exchanged") {
+		t.Errorf("marked = %t with the findings %q, want true with a broken link", marked(), found)
+	}
+}

@@ -22,7 +22,7 @@ const (
 	startGrace = 5 * time.Second
 )
 
-// checkName is the check that runs Examine, which repeats the first step of a round.
+// checkName is the check that runs Examine, which fails when checkLink does.
 const checkName = "migration"
 
 // leader is what the leader's loop remembers. A new leader starts without it, and only waits longer.
@@ -48,8 +48,18 @@ func (s *Service) RunLeader(ctx context.Context) {
 	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		wait, err := l.round(ctx)
 		s.setTrouble(err)
-		return wait, task.RetryAfter(wait, err)
+		return wait, task.RetryAfter(wait, s.markReported(ctx, err))
 	})
+}
+
+// markReported marks a round's error if Examine reports a broken link. A link that works leaves it to the task.
+func (s *Service) markReported(ctx context.Context, err error) error {
+	if m := s.cfg.Store.Migration(); err != nil && m.Active() {
+		if _, broken := s.checkLink(ctx, m); broken != nil {
+			return task.Reported(checkName, err)
+		}
+	}
+	return err
 }
 
 // round polls once, and returns the delay until the next time.
@@ -63,11 +73,11 @@ func (l *leader) round(ctx context.Context) (time.Duration, error) {
 	// 1. Read SPIRE's bundle. That needs no SVID, so its rotations are followed even if it refuses ours.
 	theirs, err := l.readBundle(ctx, old)
 	if err != nil {
-		return bundlePoll, task.Reported(checkName, err)
+		return bundlePoll, err
 	}
 	m, missing, err := l.merge(old, theirs)
 	if err != nil {
-		return bundlePoll, task.Reported(checkName, err)
+		return bundlePoll, err
 	}
 	// 2. Mark our keys that SPIRE has served for long enough. Time during which it was down does not count.
 	wait := bundlePoll
