@@ -132,6 +132,9 @@ func (s *Service) ExamineDisks(_ context.Context, x *checkup.Report) {
 	}
 }
 
+// pendingTooLong is the age from which a data key that is not active yet is reported.
+const pendingTooLong = 10 * time.Minute
+
 // ExamineSeal checks the data keys and that every member could open its keyring again.
 func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 	c := &s.cfg.Sealing
@@ -166,11 +169,12 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 		}
 	}
 	for _, t := range s.cfg.State.SealTerms() {
-		if age := x.Now.Sub(t.CreatedAt); t.State == identity.SealPending && age > 10*time.Minute {
+		if age := x.Now.Sub(t.CreatedAt); t.State == identity.SealPending && age > pendingTooLong {
 			x.Add(checkup.Warning, "data key "+strconv.FormatUint(uint64(t.Number), 10),
 				fmt.Sprintf("it is not active yet after %v, because some members lack it; only %s have it",
 					age.Round(time.Minute), strings.Join(t.Holders, ", ")),
-				"start the other members, or remove those that are lost for good; countersign seal status names them")
+				"start the other members, or remove those that are lost for good; countersign seal status names them. "+
+					"If such a member is running, its log says why it has not fetched the key")
 		}
 	}
 	if n := len(s.cfg.State.SealTerms()); n > keepTerms+1 {

@@ -131,12 +131,20 @@ func (s *Service) Run(ctx context.Context) error {
 			return task.RetryAfter(slow.Next(), err)
 		}
 		slow.Reset()
-		if active, ok := s.activeTerm(); ok && !s.holdsTerm(&active) {
+		if slices.ContainsFunc(s.cfg.State.SealTerms(), s.reportedMissing) {
 			return task.Reported("seal", err)
 		}
 		return err
 	})
 	return nil
+}
+
+// reportedMissing reports whether ExamineSeal finds that this member lacks the key.
+func (s *Service) reportedMissing(t identity.SealTerm) bool {
+	if t.State == identity.SealPending {
+		return !slices.Contains(t.Holders, s.cfg.MemberID) && s.cfg.Now().Sub(t.CreatedAt) > pendingTooLong
+	}
+	return t.State == identity.SealActive && !s.holdsTerm(&t)
 }
 
 // syncTerms fetches missing keys, activates the active one, and acknowledges a pending one once it is on disk. A crash

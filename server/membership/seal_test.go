@@ -381,3 +381,20 @@ type refusing struct{ sealProposer }
 func (refusing) PutSealTerm(context.Context, time.Time, uint32, []byte) error {
 	return fmt.Errorf("%w: another is pending", identity.ErrPrecondition)
 }
+
+func TestMissingPendingKeyIsLeftToTheCheckOnceThatReportsIt(t *testing.T) {
+	s := newSealSim(t)
+	m := s.members[0]
+	for _, row := range []struct {
+		age    time.Duration
+		holder string
+		want   bool
+	}{{5 * time.Minute, "m2", false}, {time.Hour, "m2", true}, {time.Hour, m.id, false}} {
+		term := identity.SealTerm{
+			Number: 2, State: identity.SealPending, CreatedAt: s.now.Add(-row.age), Holders: []string{row.holder},
+		}
+		if got := m.reportedMissing(term); got != row.want {
+			t.Errorf("%+v: reportedMissing = %t, want %t", row, got, row.want)
+		}
+	}
+}
