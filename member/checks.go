@@ -2,6 +2,7 @@ package member
 
 import (
 	"context"
+	"fmt"
 	"iter"
 	"maps"
 	"strings"
@@ -14,6 +15,7 @@ import (
 	"countersign.io/countersign/internal/keys/tpm"
 	"countersign.io/countersign/internal/mesh/meshoff"
 	"countersign.io/countersign/internal/pages"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 )
@@ -34,12 +36,33 @@ func (m *member) checks() []checkup.Check {
 		{Name: "disk-error", AtEveryMember: true, Run: func(_ context.Context, x *checkup.Report) {
 			examineDiskError(x, m.c.Name, m.data.File(diskErrorFile))
 		}},
+		{Name: "tasks", AtEveryMember: true, Run: func(_ context.Context, x *checkup.Report) {
+			examineTasks(x, m.c.Name, m.tasks.Failing())
+		}},
 		{Name: "resources-off", Run: func(_ context.Context, x *checkup.Report) {
 			examineUnfollowed(x, &m.c.Kubernetes, m.managers)
 		}},
 		{Name: "mesh-off", Run: func(ctx context.Context, x *checkup.Report) {
 			examineMeshLabels(ctx, x, &m.c.Kubernetes, m.home.Namespaces)
 		}},
+	}
+}
+
+// examineTasks reports the failing background tasks that no other check reports.
+func examineTasks(x *checkup.Report, member string, failing []task.Failure) {
+	for _, f := range failing {
+		if f.ReportedBy != "" {
+			continue
+		}
+		name := fmt.Sprintf("%q", f.Name)
+		if f.Subject != "" {
+			name += " (" + rpc.ShortText(f.Subject) + ")"
+		}
+		x.Add(checkup.Warning, "member "+member,
+			fmt.Sprintf("the background task %s has been failing for %v, most recently with this error: %s",
+				name, f.For.Round(time.Second), rpc.ShortText(f.Error)),
+			"fix the cause of the error, which the log of "+member+" shows in full. "+
+				"The member retries the task, so you do not need to restart it")
 	}
 }
 

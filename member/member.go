@@ -37,6 +37,7 @@ import (
 	"countersign.io/countersign/internal/resolve"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/simulated"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/internal/telemetry/loglevel"
@@ -82,6 +83,7 @@ type member struct {
 	backups   *backups.Schedule  // nil: none are configured
 	publisher *publish.Publisher // nil without oidc.publish
 	webhook   *webhook.Webhook   // nil: the mesh is off
+	tasks     task.Supervisor
 	closers   []io.Closer
 
 	quickRotation bool // Options.QuickRotation
@@ -184,6 +186,7 @@ func newMember(c *config.Server, log *slog.Logger) *member {
 }
 
 func (m *member) serve(ctx context.Context, ready func()) (err error) {
+	ctx = m.tasks.Context(ctx)
 	c, log, shutdown := m.c, m.log, ctx
 	defer func() {
 		// A start waits for its key and its cluster. To be stopped meanwhile is no failure.

@@ -14,6 +14,11 @@ func clusterMetrics() []metrics.Def {
 			Help: "Things that do not keep this member from issuing and that somebody should look after: " +
 				"countersign status names them.",
 		},
+		{
+			Name: "countersign_tasks_failing",
+			Help: "Background tasks of this member that have been failing for at least three minutes. " +
+				"countersign check shows their errors.",
+		},
 		{Name: "countersign_leader", Help: "1 on the member that leads."},
 		{Name: "countersign_leader_known", Help: "1 if this member knows one that leads."},
 		{Name: "countersign_leader_last_contact_seconds",

@@ -6,6 +6,7 @@ import (
 
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/store"
 )
 
@@ -14,26 +15,26 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 	if !m.data.RecoveryPending() {
 		return
 	}
-	for {
-		b := m.store.Bundle()
-		if m.store.Level() >= featurelevel.RaiseSequence && b.Sequence > 0 && !m.store.Behind() {
-			err := m.beginRecoveredEpoch(ctx, w, b.Sequence)
-			if err == nil {
-				err = m.data.FinishRecovery()
-			}
-			if err == nil {
-				m.log.Info("the bundle goes on above all that the lost members can have published",
-					"sequence", m.store.Bundle().Sequence)
-				return
-			}
-			m.log.Warn("cannot raise the bundle's sequence after the recovery, and agents refuse the bundle until "+
-				"then: trying again",
-				"error", err)
-		}
-		if !retry.Sleep(ctx, time.Second) {
-			return
-		}
+	raise := task.Task{
+		Name: "finish the recovery", Log: m.log, Backoff: retry.Backoff{Min: time.Second, Max: time.Second},
+		Message: "cannot raise the bundle's sequence after the recovery, and agents refuse the bundle until then: " +
+			"trying again",
 	}
+	raise.Every(ctx, time.Second, func(ctx context.Context) error {
+		b := m.store.Bundle()
+		if m.store.Level() < featurelevel.RaiseSequence || b.Sequence == 0 || m.store.Behind() {
+			return nil
+		}
+		if err := m.beginRecoveredEpoch(ctx, w, b.Sequence); err != nil {
+			return err
+		}
+		if err := m.data.FinishRecovery(); err != nil {
+			return err
+		}
+		m.log.Info("the bundle goes on above all that the lost members can have published",
+			"sequence", m.store.Bundle().Sequence)
+		return task.ErrFinished
+	})
 }
 
 // beginRecoveredEpoch returns once that epoch has begun, which the first write of any kind brings about.

@@ -94,6 +94,17 @@ func TestEveryMemberFindsTheSame(t *testing.T) {
 	})
 }
 
+// Members of adjacent releases have different checks. Neither a missing nor an unknown one is a finding.
+func TestCheckOfAnotherReleaseAddsNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		x := &checkup.Report{Check: "tasks"}
+		newCluster(t)[0].AskOthers(t.Context()).AddTo(x)
+		if len(x.Findings) > 0 {
+			t.Errorf("found %v, want nothing from members that run only other checks", x.Findings)
+		}
+	})
+}
+
 func TestEveryMemberCountsTheSame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, s := range newCluster(t) {

@@ -12,6 +12,7 @@ type Kind struct {
 var Kinds = []Kind{
 	{"members", "countersign cluster status", "members that are down or lag, no leader, or too few members"},
 	{"issuing", "countersign status", "why this member issues no SVIDs, or soon will not"},
+	{"tasks", "", "background tasks that have been failing for three minutes, unless another check reports them"},
 	{"disk", "countersign cluster status", "members with less than 10 % of their disk free"},
 	{"disk-error", "countersign cluster status", "members that started again after an I/O error of their disk"},
 	{"audit", "countersign audit verify", "audit logs that have lost records"},
