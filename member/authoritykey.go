@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/store"
 )
 
@@ -133,20 +134,18 @@ func (m *member) findExternalKey(ctx context.Context, a *identity.Authority) (*k
 // pinKeys records each authority's key version where the first release did not, so that members need not search once
 // the key has more versions. It runs on the leader until it is done or ctx ends.
 func (m *member) pinKeys(ctx context.Context, w *store.Writer) {
-	var logged string
-	for {
-		left, err := m.pinKeysOnce(ctx, w)
-		if err != nil && ctx.Err() == nil && err.Error() != logged {
-			logged = err.Error()
-			m.log.Warn("cannot record the version of an authority's key: trying again", "error", err)
-		}
-		if !left {
-			return
-		}
-		if !retry.Sleep(ctx, pinInterval) {
-			return
-		}
+	pin := task.Task{
+		Name: "record the versions of the authorities' keys", Log: m.log,
+		Message: "cannot record the version of an authority's key: trying again",
+		Backoff: retry.Backoff{Min: pinInterval, Max: pinInterval},
 	}
+	pin.Every(ctx, pinInterval, func(ctx context.Context) error {
+		left, err := m.pinKeysOnce(ctx, w)
+		if !left {
+			return task.ErrFinished
+		}
+		return err
+	})
 }
 
 func (m *member) pinKeysOnce(ctx context.Context, w *store.Writer) (left bool, err error) {

@@ -9,6 +9,7 @@ import (
 
 	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 // A member whose key-encryption key is in another service waits for it at the start, and warns early if the next start
@@ -45,21 +46,20 @@ type kekMonitor struct {
 }
 
 // probe tries the key once.
-func (w *kekMonitor) probe(ctx context.Context, now time.Time) (began, ended bool) {
+func (w *kekMonitor) probe(ctx context.Context, now time.Time) error {
 	ctx, cancel := context.WithTimeout(ctx, kekCheckTimeout)
 	defer cancel()
 	err := w.try(ctx)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if errors.Is(ctx.Err(), context.Canceled) {
-		return false, false
+		return ctx.Err()
 	}
-	began, ended = err != nil && w.err == nil, err == nil && w.err != nil
-	if began {
+	if err != nil && w.err == nil {
 		w.since = now
 	}
 	w.err = err
-	return began, ended
+	return err
 }
 
 // failing returns since when and why the probes fail. The error is nil if the last probe passed.
@@ -71,23 +71,17 @@ func (w *kekMonitor) failing() (since time.Time, why error) {
 
 // monitorKEK runs until ctx ends.
 func (m *member) monitorKEK(ctx context.Context) {
-	for wait := m.kekCheckInterval; retry.Sleep(ctx, wait); {
-		began, ended := m.kek.probe(ctx, m.hooks.now())
-		_, err := m.kek.failing()
-		wait = m.kekCheckInterval
-		if err != nil {
-			wait = min(kekRetryInterval, m.kekCheckInterval)
-		}
-		switch {
-		case began:
-			m.log.Warn(
-				"the key-encryption key no longer opens this member's keyring: the member keeps running, "+
-					"but do not restart it until that is fixed",
-				"seal_key", m.c.Seal.Key, "error", err)
-		case ended:
-			m.log.Info("the key-encryption key opens this member's keyring again")
-		}
+	if !retry.Sleep(ctx, m.kekCheckInterval) { // the start has just used the key
+		return
 	}
+	again := min(kekRetryInterval, m.kekCheckInterval)
+	monitor := task.Task{
+		Name: "test the key-encryption key", ReportedBy: "seal", Log: m.log.With("seal_key", m.c.Seal.Key),
+		Message: "the key-encryption key no longer opens this member's keyring: the member keeps running, " +
+			"but do not restart it until that is fixed",
+		Backoff: retry.Backoff{Min: again, Max: again},
+	}
+	monitor.Every(ctx, m.kekCheckInterval, func(ctx context.Context) error { return m.kek.probe(ctx, m.hooks.now()) })
 }
 
 // sealTrouble lists the problems that would prevent this member's next start, now or soon.

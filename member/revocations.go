@@ -3,6 +3,7 @@ package member
 import (
 	"context"
 	"errors"
+	"sync"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -11,6 +12,7 @@ import (
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/task"
 )
 
 // A restore takes the state back to before the newest revocations. So a member also keeps them in a file, enforces
@@ -55,23 +57,24 @@ func (m *member) restoreRevocations(ctx context.Context) {
 	if m.store.Revocations().Len() == 0 {
 		return
 	}
-	logged := ""
-	for backoff := (retry.Backoff{Min: 100 * time.Millisecond, Max: 5 * time.Second}); ; {
-		if m.node.ReadBarrier(ctx) == nil { // the lack of a leader is reported elsewhere
-			err := m.putBackRevocations(ctx)
-			if err == nil {
-				m.store.AssumeRevocations(nil)
-				return
-			}
-			if ctx.Err() == nil && err.Error() != logged {
-				logged = err.Error()
-				m.log.Warn("cannot put back the revocations that the state has lost: trying again", "error", err)
-			}
+	const message = "cannot put back the revocations that the state has lost: trying again"
+	waits := retry.Backoff{Min: 100 * time.Millisecond, Max: 5 * time.Second}
+	warnOfUpgrade := sync.OnceFunc(func() { m.log.Warn(message, "error", errPeopleByName) })
+	restore := task.Task{Name: "restore lost revocations", Log: m.log, Message: message, Backoff: waits}
+	restore.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
+		if m.node.ReadBarrier(ctx) != nil { // the lack of a leader is reported elsewhere
+			return waits.Next(), nil
 		}
-		if !backoff.Wait(ctx) {
-			return
+		switch err := m.putBackRevocations(ctx); {
+		case errors.Is(err, errPeopleByName): // an admin may hold the upgrade on purpose
+			warnOfUpgrade()
+			return waits.Next(), nil
+		case err != nil:
+			return 0, err
 		}
-	}
+		m.store.AssumeRevocations(nil)
+		return 0, task.ErrFinished
+	})
 }
 
 var errPeopleByName = errors.New("until the upgrade is finished, other members know revoked people only by their names")

@@ -25,6 +25,7 @@ import (
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/kubesettings"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/workloadapi"
 )
@@ -110,33 +111,33 @@ func (f *Faults) List() (out []string) {
 	return out
 }
 
-func (c Config) supervise(ctx context.Context, task string, run func(context.Context, func(string, error)) error) {
-	var parts sync.Map // that this has reported
-	report := func(part string, err error) {
-		parts.Store(cmp.Or(part, task), nil)
-		c.Faults.report(cmp.Or(part, task), err)
+// supervise runs a controller as a task. The controller reports nil for the part "" once it has started.
+func (c Config) supervise(ctx context.Context, work string, run func(context.Context, func(string, error)) error) {
+	controller := task.Task{
+		Name: "run a Kubernetes controller", Subject: work, ReportedBy: "kube-home",
+		Log:     c.Log.With("kube_cluster", c.Kubernetes.Cluster),
+		Message: work + " in the kube cluster has ended: trying again",
+		Backoff: retry.Backoff{Min: minRetry, Max: maxRetry},
 	}
-	backoff := retry.Backoff{Min: minRetry, Max: maxRetry}
-	for {
-		began := time.Now()
-		err := run(ctx, report)
+	var parts sync.Map // that this has reported
+	controller.Run(ctx, func(ctx context.Context, healthy func()) error {
+		err := run(ctx, func(part string, err error) {
+			if part == "" && err == nil {
+				healthy()
+			}
+			parts.Store(cmp.Or(part, work), nil)
+			c.Faults.report(cmp.Or(part, work), err)
+		})
 		if ctx.Err() != nil {
-			return
+			return ctx.Err()
 		}
 		parts.Range(func(part, _ any) bool { // the next run finds out anew
 			c.Faults.report(part.(string), nil)
 			return true
 		})
-		report("", err)
-		if time.Since(began) > maxRetry {
-			backoff.Reset()
-		}
-		c.Log.Warn(task+" in the kube cluster has ended: trying again",
-			"kube_cluster", c.Kubernetes.Cluster, "error", err)
-		if !backoff.Wait(ctx) {
-			return
-		}
-	}
+		c.Faults.report(work, err)
+		return err
+	})
 }
 
 // ParseNamespaces parses a selector of namespaces. It returns nil if none are chosen.

@@ -2,6 +2,7 @@ package control
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"maps"
 	"slices"
@@ -14,6 +15,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/inject"
 )
@@ -23,7 +25,7 @@ type clusterCache struct {
 	loaded func() // set before the first event
 
 	mu         sync.RWMutex
-	current    map[string]bool     // by resource; missing until its first list has ended or failed
+	faults     map[string]error    // by resource; missing until its first list has ended or failed
 	namespaces byNamespace[string] // their annotation, under the empty namespace
 	ranges     byNamespace[[]corev1.LimitRangeItem]
 	quotas     byNamespace[[]corev1.ResourceName]
@@ -64,7 +66,7 @@ func cachedResources() []string {
 
 func newClusterCache() *clusterCache {
 	return &clusterCache{
-		current: map[string]bool{}, namespaces: byNamespace[string]{}, ranges: byNamespace[[]corev1.LimitRangeItem]{},
+		faults: map[string]error{}, namespaces: byNamespace[string]{}, ranges: byNamespace[[]corev1.LimitRangeItem]{},
 		quotas: byNamespace[[]corev1.ResourceName]{}, services: byNamespace[*inject.Service]{},
 	}
 }
@@ -76,7 +78,22 @@ func (c *clusterCache) run(ctx context.Context, k config.Kubernetes, log *slog.L
 		log.Error("the mesh's webhook cannot watch the cluster", "error", err)
 		return
 	}
-	watcher.MirrorOf(ctx, k.Cluster, k.Kubeconfig, cachedResources(), c)
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	wg.Go(func() { watcher.MirrorOf(ctx, k.Cluster, k.Kubeconfig, cachedResources(), c) })
+	// The watches retry and log by themselves, but no check knows of these ones. The task makes their failure visible.
+	task.Task{Name: "watch the Kubernetes cluster for the mesh's webhook"}.Every(ctx, 10*time.Second, c.watchFault)
+}
+
+// watchFault returns the errors of the watches that fail now.
+func (c *clusterCache) watchFault(context.Context) error {
+	c.mu.RLock()
+	defer c.mu.RUnlock()
+	var all []error
+	for _, resource := range cachedResources() {
+		all = append(all, c.faults[resource])
+	}
+	return errors.Join(all...)
 }
 
 // Put implements kube.Mirror, as do the next three.
@@ -101,7 +118,8 @@ func (c *clusterCache) Listed(resource string, names map[types.NamespacedName]st
 func (c *clusterCache) Watching(resource string, fault error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.current[resource] = fault == nil; len(c.current) == len(cachedResources()) {
+	c.faults[resource] = fault
+	if len(c.faults) == len(cachedResources()) {
 		c.loaded()
 	}
 }
@@ -133,7 +151,10 @@ func (c *clusterCache) store(o metav1.Object, exists bool) {
 func (c *clusterCache) Namespace(name string) (_ *inject.Namespace, current bool) {
 	c.mu.RLock()
 	defer c.mu.RUnlock()
-	current = !slices.ContainsFunc(cachedResources(), func(resource string) bool { return !c.current[resource] })
+	current = !slices.ContainsFunc(cachedResources(), func(resource string) bool {
+		fault, known := c.faults[resource]
+		return !known || fault != nil
+	})
 	annotation, exists := c.namespaces[""][name]
 	if !exists {
 		return nil, current

@@ -41,11 +41,18 @@ func TestClusterCache(t *testing.T) {
 		t.Errorf("an unknown namespace is %+v", ns)
 	}
 
+	if err := c.watchFault(t.Context()); err != nil {
+		t.Errorf("the fault is %v while all watches work, want none", err)
+	}
+
 	c.Drop(quota)
 	c.Listed(kube.LimitRanges, nil)
 	c.Listed(kube.Services, nil)
 	c.Listed(kube.Namespaces, map[types.NamespacedName]struct{}{{Name: "shop"}: {}})
 	c.Watching(kube.Services, errors.New("forbidden"))
+	if err := c.watchFault(t.Context()); err == nil || err.Error() != "forbidden" {
+		t.Errorf("the fault is %v, want that of the watch of Services", err)
+	}
 	if ns, current := c.Namespace("shop"); current || len(ns.Ranges)+len(ns.Quota) > 0 || c.Service(service) != nil {
 		t.Errorf("after the deletions: %+v, %t", ns, current)
 	}

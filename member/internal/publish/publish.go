@@ -27,6 +27,7 @@ import (
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 const (
@@ -78,17 +79,18 @@ func (p *Publisher) Wake() { p.wake.Notify() }
 // Run publishes until ctx ends.
 func (p *Publisher) Run(ctx context.Context) {
 	backoff := retry.Backoff{Min: 500 * time.Millisecond, Max: 30 * time.Second}
-	for {
-		wait := checkEvery
-		if err := p.pass(ctx); err != nil {
-			wait = backoff.Next()
-		} else {
-			backoff.Reset()
-		}
-		if !retry.SleepOrWake(ctx, retry.Jitter(wait), p.wake) {
-			return
-		}
+	publish := task.Task{
+		Name: "publish the OIDC documents", ReportedBy: "issuing", Log: p.cfg.Log,
+		Message: "cannot publish the OIDC documents: trying again", Backoff: backoff, Jitter: true, Wake: p.wake,
 	}
+	publish.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
+		err := p.pass(ctx)
+		if errors.Is(err, errBehind) {
+			return retry.Jitter(backoff.Next()), nil
+		}
+		backoff.Reset()
+		return retry.Jitter(checkEvery), err
+	})
 }
 
 // Uploaded returns for how long the bucket has had a JWT key, or why it may not have it.
@@ -131,9 +133,6 @@ func (p *Publisher) pass(ctx context.Context) error {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if err != nil && p.fault == nil && ctx.Err() == nil {
-		p.cfg.Log.Warn("cannot publish the OIDC documents: trying again", "error", err)
-	}
 	if p.fault = err; err != nil {
 		return err
 	}
