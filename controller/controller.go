@@ -145,16 +145,13 @@ func Run(ctx context.Context, cfg Config) error {
 	cfg.REST.QPS = -1 // rely on the API server's own limits, which account for its other load
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	mgr, err := newManager(&cfg, cacheOptions(&cfg.Bundle))
+	mgr, err := newManager(ctx, &cfg, cacheOptions(&cfg.Bundle))
 	if err != nil {
 		return fmt.Errorf("%w: making the client of kube cluster %q: %v", identity.ErrUnavailable, cfg.Cluster, err)
 	}
 	changes := newFeed(cfg.Watch, cfg.Resync)
 	if cfg.Resources || cfg.Secrets != nil {
-		d := &definitions{
-			client: mgr.GetClient(), all: cfg.Definitions, log: cfg.Log, again: definitionsAgain,
-			logged: map[string]string{}, skip: cfg.ignores,
-		}
+		d := &definitions{client: mgr.GetClient(), all: cfg.Definitions, log: cfg.Log, skip: cfg.ignores}
 		var left bool
 		if left, err = d.update(ctx); err == nil && left {
 			err = mgr.Add(d)
@@ -211,7 +208,7 @@ func Scheme() *runtime.Scheme {
 	return s
 }
 
-func newManager(cfg *Config, cached cache.Options) (ctrl.Manager, error) {
+func newManager(ctx context.Context, cfg *Config, cached cache.Options) (ctrl.Manager, error) {
 	log := logr.FromSlogHandler(cfg.Log.Handler())
 	ctrllog.SetLogger(log) // the first one counts; without any, the library complains
 	yes := true
@@ -222,6 +219,8 @@ func newManager(cfg *Config, cached cache.Options) (ctrl.Manager, error) {
 		Controller:              config.Controller{SkipNameValidation: &yes, CacheSyncTimeout: 10 * time.Minute},
 		GracefulShutdownTimeout: &no,
 		Cache:                   cached,
+		// The runnables need the values of ctx, such as the supervisor of tasks. The manager itself stops them.
+		BaseContext: func() context.Context { return context.WithoutCancel(ctx) },
 	}
 	if cfg.LeaderElection != "" {
 		lock, err := leaseLock(cfg)

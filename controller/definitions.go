@@ -1,10 +1,13 @@
 package controller
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"strconv"
+	"sync"
 	"time"
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
@@ -13,6 +16,8 @@ import (
 	"sigs.k8s.io/yaml"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 // revisionAnnotation counts the changes of a CustomResourceDefinition, so that of two releases the newer one's stays.
@@ -28,13 +33,17 @@ type definitions struct {
 	client client.Client
 	all    [][]byte
 	log    *slog.Logger
-	again  time.Duration
-	logged map[string]string // the last logged error, by name
 	// skip, if set, names the definitions that this controller does not follow, and so has no right to.
 	skip func(name string) bool
+
+	left []*unstructured.Unstructured // those that update could not upgrade
 }
 
-// update upgrades the definitions and reports whether any is still out of date.
+// errMayNotRead means that nothing is known about a definition. It may be current, and be managed by somebody who has
+// withheld the permission on purpose.
+var errMayNotRead = errors.New("this account may not read the definition")
+
+// update upgrades the definitions and reports whether any may still be out of date. Start retries those.
 func (d *definitions) update(ctx context.Context) (left bool, err error) {
 	for _, raw := range d.all {
 		own := &unstructured.Unstructured{}
@@ -44,54 +53,64 @@ func (d *definitions) update(ctx context.Context) (left bool, err error) {
 		if d.skip != nil && d.skip(own.GetName()) {
 			continue
 		}
-		there := &unstructured.Unstructured{}
-		there.SetGroupVersionKind(own.GroupVersionKind())
-		err := d.client.Get(ctx, client.ObjectKeyFromObject(own), there)
-		if apierrors.IsNotFound(err) {
-			continue // checkKube says what to do
+		if d.upgrade(ctx, own) != nil {
+			d.left = append(d.left, own)
 		}
-		if err == nil {
-			if revisionOf(there) >= revisionOf(own) {
-				continue
-			}
-			err = d.client.Apply(ctx, client.ApplyConfigurationFromUnstructured(own), client.ForceOwnership,
-				client.FieldOwner("countersign"))
-		}
-		if ctx.Err() != nil {
-			return false, ctx.Err()
-		}
-		if err != nil {
-			left = true
-			if name := own.GetName(); d.logged[name] != err.Error() {
-				d.logged[name] = err.Error()
-				d.log.Warn("cannot update a CustomResourceDefinition, so the API server refuses the fields that this "+
-					"release adds: trying again every minute. To do it by hand, "+
-					"run kubectl apply --server-side --force-conflicts -f deploy/chart/crds",
-					"definition", name, "error", err)
-			}
-			continue
-		}
+	}
+	return len(d.left) > 0, ctx.Err()
+}
+
+// upgrade replaces the API server's definition if that is older.
+func (d *definitions) upgrade(ctx context.Context, own *unstructured.Unstructured) error {
+	there := &unstructured.Unstructured{}
+	there.SetGroupVersionKind(own.GroupVersionKind())
+	switch err := d.client.Get(ctx, client.ObjectKeyFromObject(own), there); {
+	case apierrors.IsNotFound(err):
+		return nil // checkKube says what to do
+	case apierrors.IsForbidden(err):
+		return fmt.Errorf("%w: %w", errMayNotRead, err)
+	case err != nil:
+		return err
+	case revisionOf(there) >= revisionOf(own):
+		return nil
+	}
+	err := d.client.Apply(ctx, client.ApplyConfigurationFromUnstructured(own), client.ForceOwnership,
+		client.FieldOwner("countersign"))
+	if err == nil {
 		d.log.Info("brought the definition of a resource up to date",
 			"definition", own.GetName(), "revision", revisionOf(own))
 	}
-	return left, nil
+	return err
 }
 
 // Start implements manager.Runnable. It retries the remaining upgrades, because the API server may have been busy, or a
 // permission may be granted later.
 func (d *definitions) Start(ctx context.Context) error {
-	t := time.NewTicker(d.again)
-	defer t.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-t.C:
-		}
-		if left, err := d.update(ctx); !left || err != nil {
-			return nil // unreadable definitions were reported at the start
-		}
+	var wg sync.WaitGroup
+	for _, own := range d.left {
+		wg.Go(func() { d.keepUpgrading(ctx, own) })
 	}
+	wg.Wait()
+	return nil
+}
+
+func (d *definitions) keepUpgrading(ctx context.Context, own *unstructured.Unstructured) {
+	upgrade := task.Task{
+		Name: "update a CustomResourceDefinition", Subject: own.GetName(), Log: d.log.With("definition", own.GetName()),
+		Message: "cannot update a CustomResourceDefinition, so the API server refuses the fields that this " +
+			"release adds: trying again every minute. To do it by hand, " +
+			"run kubectl apply --server-side --force-conflicts -f deploy/chart/crds",
+		Backoff: retry.Backoff{Min: definitionsAgain, Max: definitionsAgain},
+	}
+	var warn sync.Once
+	upgrade.Every(ctx, definitionsAgain, func(ctx context.Context) error {
+		err := d.upgrade(ctx, own)
+		if errors.Is(err, errMayNotRead) {
+			warn.Do(func() { upgrade.Log.Warn(upgrade.Message, "error", err) })
+			return nil
+		}
+		return cmp.Or(err, task.ErrFinished)
+	})
 }
 
 // revisionOf is 0 for a definition of the first release.

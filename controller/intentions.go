@@ -1,11 +1,13 @@
 package controller
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -19,6 +21,7 @@ import (
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 const (
@@ -71,25 +74,10 @@ func newIntentions(c client.Client, live client.Reader, recorder events.EventRec
 // start adds the controller to a running manager once the API server is ready for it. After an upgrade the definition
 // or the rights may be missing, which must not stop the other kinds.
 func (r *intentions) start(ctx context.Context, mgr ctrl.Manager, kick *kicker) error {
-	logged := ""
-	for backoff := (retry.Backoff{Min: time.Second, Max: retryMost}); ; {
-		err := r.checkAccess(ctx)
-		if err == nil {
-			break
-		}
-		if ctx.Err() == nil && err.Error() != logged {
-			logged = err.Error()
-			r.cfg.Log.Warn("Intention resources are not applied until this error is fixed; other resources still are",
-				"error", err)
-		}
-		if errors.Is(err, identity.ErrNotFound) {
-			err = nil // nobody can write an Intention, so none is ignored
-		}
-		if r.cfg.report(partIntentions, err); !backoff.Wait(ctx) {
-			return nil
-		}
+	r.awaitAccess(ctx)
+	if ctx.Err() != nil {
+		return nil
 	}
-	r.cfg.report(partIntentions, nil)
 	byNamespace := handler.EnqueueRequestsFromMapFunc(func(_ context.Context, o client.Object) []ctrl.Request {
 		return []ctrl.Request{requestFor(o.GetNamespace())}
 	})
@@ -99,6 +87,29 @@ func (r *intentions) start(ctx context.Context, mgr ctrl.Manager, kick *kicker) 
 		return nil
 	}
 	return err
+}
+
+// awaitAccess returns when checkAccess has passed, or ctx has ended.
+func (r *intentions) awaitAccess(ctx context.Context) {
+	waits := retry.Backoff{Min: time.Second, Max: retryMost}
+	start := task.Task{
+		Name: "start to follow Intention resources", ReportedBy: "kube-home", Log: r.cfg.Log, Backoff: waits,
+		Message: "Intention resources are not applied until this error is fixed; other resources still are",
+	}
+	var warn sync.Once
+	start.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
+		err := r.checkAccess(ctx)
+		if ctx.Err() != nil {
+			return 0, ctx.Err()
+		}
+		if errors.Is(err, identity.ErrNotFound) { // nobody can write an Intention, so none is ignored
+			warn.Do(func() { r.cfg.Log.Warn(start.Message, "error", err) })
+			r.cfg.report(partIntentions, nil)
+			return waits.Next(), nil
+		}
+		r.cfg.report(partIntentions, err)
+		return 0, cmp.Or(err, task.ErrFinished)
+	})
 }
 
 // checkAccess says why Intentions cannot be followed. It returns ErrNotFound if their definition is missing.

@@ -56,7 +56,7 @@ func SignPodCertificates(ctx context.Context, cfg Config, signer PodCertificateS
 	running, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
 	r := &podCertificates{cfg: &cfg, kind: kind, signer: signer}
-	mgr, err := newManager(&cfg, cache.Options{
+	mgr, err := newManager(ctx, &cfg, cache.Options{
 		DefaultFieldSelector: fields.OneTermEqualSelector("spec.signerName", identity.PodCertificateSigner),
 		DefaultTransform:     shrinkAnswered,
 		DefaultWatchErrorHandler: func(ctx context.Context, from *toolscache.Reflector, err error) {

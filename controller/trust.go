@@ -18,6 +18,7 @@ import (
 	"sigs.k8s.io/controller-runtime/pkg/client/apiutil"
 
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 // The signer that the ClusterTrustBundle speaks for.
@@ -65,57 +66,69 @@ func (t *trust) republish() { t.changed.Notify() }
 
 // Start implements manager.Runnable.
 func (t *trust) Start(ctx context.Context) error {
-	backoff := retry.Backoff{Min: watchRetry, Max: time.Minute}
-	for ctx.Err() == nil {
-		c, kind, err := t.connect()
-		if err == nil && kind != nil {
-			var good bool
-			if good, err = t.follow(ctx, c, *kind); good {
-				backoff.Reset()
-			}
-		}
-		pause := backoff.Next()
-		if err == nil && kind == nil {
-			pause = discoverKindEvery
-		}
-		if ctx.Err() == nil && (err != nil || kind == nil) {
+	publish := task.Task{
+		Name: "publish the ClusterTrustBundle", ReportedBy: "kube-home", Log: t.cfg.Log,
+		Message: "cannot publish the trust bundle as a ClusterTrustBundle; trying again",
+		Backoff: retry.Backoff{Min: watchRetry, Max: time.Minute},
+	}
+	publish.Run(ctx, func(ctx context.Context, healthy func()) error {
+		err := t.keepPublishing(ctx, func() {
+			healthy()
+			t.cfg.report(partTrust, nil)
+		})
+		if ctx.Err() == nil {
 			t.cfg.report(partTrust, err)
 		}
-		if err != nil && ctx.Err() == nil {
-			t.cfg.Log.Warn("cannot publish the trust bundle as a ClusterTrustBundle; trying again",
-				"error", err, "again_in", pause)
-		}
-		retry.Sleep(ctx, pause)
-	}
+		return err
+	})
 	return nil
 }
 
-// follow publishes the bundle until the watch ends, and again whenever the bundle or the published object changes. good
-// reports whether it published at least once.
-func (t *trust) follow(ctx context.Context, c client.WithWatch, kind schema.GroupVersionKind) (good bool, err error) {
+// keepPublishing follows one watch after another, until something fails. It calls healthy whenever the bundle is
+// published, or the API server has no such kind.
+func (t *trust) keepPublishing(ctx context.Context, healthy func()) error {
+	for {
+		c, kind, err := t.connect()
+		if err != nil {
+			return err
+		}
+		pause := watchRetry
+		if kind == nil {
+			healthy()
+			pause = discoverKindEvery
+		} else if err := t.follow(ctx, c, *kind, healthy); err != nil {
+			return err
+		}
+		if !retry.Sleep(ctx, pause) {
+			return ctx.Err()
+		}
+	}
+}
+
+// follow publishes the bundle until the watch ends, and again whenever the bundle or the published object changes.
+func (t *trust) follow(ctx context.Context, c client.WithWatch, kind schema.GroupVersionKind, healthy func()) error {
 	list := &unstructured.UnstructuredList{}
 	list.SetGroupVersionKind(kind.GroupVersion().WithKind(kind.Kind + "List"))
 	w, err := c.Watch(ctx, list, client.MatchingFields{"metadata.name": TrustBundleName(t.cfg.TrustDomain.Name())})
 	if err != nil {
-		return false, err
+		return err
 	}
 	defer w.Stop()
 	for {
 		if err := t.publish(ctx, c, kind); err != nil {
-			return good, err
+			return err
 		}
-		good = true
-		t.cfg.report(partTrust, nil)
+		healthy()
 		select {
 		case <-ctx.Done():
-			return good, nil
+			return nil
 		case <-t.changed:
 		case ev, ok := <-w.ResultChan():
 			if !ok {
-				return good, nil
+				return nil
 			}
 			if ev.Type == watch.Error {
-				return good, apierrors.FromObject(ev.Object)
+				return apierrors.FromObject(ev.Object)
 			}
 		}
 	}

@@ -2,6 +2,7 @@
 package controller
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -25,6 +26,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/kubesettings"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/member/control"
 )
 
@@ -125,21 +127,21 @@ func startController(ctx context.Context, version string, cfg controller.Config,
 // untilReached retries f while it fails with ErrUnavailable, because this process may start before the members, the
 // agent or the API server. It logs the error whenever that changes.
 func untilReached(ctx context.Context, log *slog.Logger, lacking string, f func() error) error {
-	logged := ""
-	backoff := retry.Backoff{Min: controlRetryFirst, Max: controlRetryMost}
-	for {
-		err := f()
-		if !errors.Is(err, identity.ErrUnavailable) || ctx.Err() != nil {
-			return err
-		}
-		if text := err.Error(); text != logged {
-			log.Warn(lacking+"; trying again", "error", err)
-			logged = text
-		}
-		if !backoff.Wait(ctx) {
-			return err
-		}
+	ctx, giveUp := context.WithCancel(ctx)
+	defer giveUp()
+	start := task.Task{
+		Name: "start the controller", Log: log, Message: lacking + "; trying again",
+		Backoff: retry.Backoff{Min: controlRetryFirst, Max: controlRetryMost},
 	}
+	var err error
+	start.Retry(ctx, func(ctx context.Context) error {
+		err = f()
+		if err != nil && !errors.Is(err, identity.ErrUnavailable) {
+			giveUp()
+		}
+		return cmp.Or(err, ctx.Err())
+	})
+	return err
 }
 
 func fetchTrustDomain(ctx context.Context, c adminv1.AdminClient) (spiffeid.TrustDomain, error) {
