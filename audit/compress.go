@@ -11,6 +11,9 @@ import (
 	"slices"
 	"syscall"
 	"time"
+
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 // This file contains the goroutine that compresses full files. It shares no lock with the writer during any work, and
@@ -30,21 +33,23 @@ func (l *Log) compress(ctx context.Context) {
 	if !l.cfg.Compress {
 		return
 	}
-	for atStart := true; ; {
+	compress := task.Task{
+		Name: "compress audit files", Log: l.cfg.Log, Message: "cannot compress an audit file: trying again",
+		// The delays are long, because the usual cause is a full disk, and each attempt needs room.
+		Backoff: retry.Backoff{Min: time.Minute, Max: time.Hour}, Wake: l.files.begun,
+	}
+	atStart := true
+	compress.Every(ctx, task.OnWake, func(ctx context.Context) error {
 		// While the current file is empty, the chain ends in the one before. That one stays plain, so that an older
 		// release can continue the chain.
-		if current, size := l.files.end(); size > 0 {
-			if err := l.compressBefore(ctx, current, atStart); err != nil && ctx.Err() == nil {
-				l.cfg.Log.Warn("cannot compress an audit file: trying again when the next one is full", "error", err)
-			}
-			atStart = false
+		current, size := l.files.end()
+		if size == 0 {
+			return nil
 		}
-		select {
-		case <-ctx.Done():
-			return
-		case <-l.files.begun:
-		}
-	}
+		err := l.compressBefore(ctx, current, atStart)
+		atStart = false
+		return err
+	})
 }
 
 // compressBefore compresses the files before the current one, and returns the first error. It begins with the newest,

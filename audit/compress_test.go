@@ -11,9 +11,13 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
+
+	"countersign.io/countersign/internal/task"
 )
 
 func compressing(c *Config) { c.Compress = true }
@@ -233,6 +237,35 @@ func (f lyingFile) WriteAt(p []byte, at int64) (int, error) {
 	p = slices.Clone(p)
 	p[len(p)/2] ^= 1
 	return f.disk.WriteAt(p, at)
+}
+
+// The failure must end with its cause, even if the log is too quiet to fill another file.
+func TestFailedCompressionIsRetried(t *testing.T) {
+	dir, _ := plainLog(t)
+	synctest.Test(t, func(t *testing.T) {
+		var repaired atomic.Bool
+		c := Config{Member: "m1", Dir: dir, Compress: true}
+		c.open = func(path string, flag int) (disk, error) {
+			if filepath.Base(path) == scratchName && !repaired.Load() {
+				return nil, syscall.EIO
+			}
+			return openOS(path, flag)
+		}
+		l := must(New(c))(t)
+		defer func() { _ = l.files.close() }()
+		var tasks task.Supervisor
+		go l.compress(tasks.Context(t.Context()))
+		time.Sleep(task.ReportAfter + time.Second)
+		if got := tasks.Failing(); len(got) != 1 {
+			t.Errorf("the failing tasks are %v, want the compression", got)
+		}
+		repaired.Store(true)
+		time.Sleep(time.Hour)
+		if _, compressed := forms(dir); compressed != 2 || len(tasks.Failing()) > 0 {
+			t.Errorf("after the repair, there are %d archives and the failing tasks %v, want 2 and none",
+				compressed, tasks.Failing())
+		}
+	})
 }
 
 func TestFailedCompressionLeavesThePlainFile(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 const (
@@ -192,20 +193,24 @@ func (o *output) trouble(deadline time.Duration) error {
 // run sends durable records until ctx ends.
 func (o *output) run(ctx context.Context) {
 	defer o.Sink.Close()
-	backoff := retry.Backoff{Min: firstWait, Max: o.l.cfg.maxWait}
-	for ctx.Err() == nil {
-		err := o.step(ctx)
-		if ctx.Err() != nil {
-			return
-		}
-		if err == nil {
-			backoff.Reset()
-			continue
-		}
-		o.rewind()
-		o.markFailed(err)
-		backoff.Wait(ctx)
+	send := task.Task{ // it needs no log, because markFailed logs and records each outage
+		Name: "send audit records", Subject: o.Name, ReportedBy: "issuing",
+		Backoff: retry.Backoff{Min: firstWait, Max: o.l.cfg.maxWait},
 	}
+	send.Run(ctx, func(ctx context.Context, healthy func()) error {
+		for {
+			err := o.step(ctx)
+			if ctx.Err() != nil {
+				return ctx.Err()
+			}
+			if err != nil {
+				o.rewind()
+				o.markFailed(err)
+				return err
+			}
+			healthy()
+		}
+	})
 }
 
 // step sends the next batch, or waits for one.
