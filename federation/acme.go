@@ -15,7 +15,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/crypto/acme"
@@ -25,6 +24,7 @@ import (
 	"countersign.io/countersign/internal/keys/fips"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 )
 
 // ACMEConfig configures certificates from an ACME CA (RFC 8555).
@@ -51,8 +51,8 @@ type ACMEConfig struct {
 type ACME struct {
 	cfg        ACMEConfig
 	m          *autocert.Manager
-	challenges http.Handler                     // nil: by tls-alpn-01 only
-	first      atomic.Pointer[x509.Certificate] // see FirstToEnd
+	challenges http.Handler // nil: by tls-alpn-01 only
+	leaves     sync.Map     // the *x509.Certificate of each host; see FirstToEnd
 }
 
 const (
@@ -145,7 +145,15 @@ func overdue(leaf *x509.Certificate, now time.Time) error {
 }
 
 // FirstToEnd returns the certificate that ends first, as of Run's last hourly check; nil: there is none yet.
-func (a *ACME) FirstToEnd() *x509.Certificate { return a.first.Load() }
+func (a *ACME) FirstToEnd() *x509.Certificate {
+	var first *x509.Certificate
+	for _, value := range a.leaves.Range {
+		if leaf := value.(*x509.Certificate); first == nil || leaf.NotAfter.Before(first.NotAfter) {
+			first = leaf
+		}
+	}
+	return first
+}
 
 // Challenges answers http-01, on plain HTTP, and nothing else.
 func (a *ACME) Challenges() http.Handler { return a.challenges }
@@ -153,42 +161,35 @@ func (a *ACME) Challenges() http.Handler { return a.challenges }
 // Run obtains the certificates at once, so that no first handshake has to wait. It logs failures and retries until ctx
 // ends.
 func (a *ACME) Run(ctx context.Context) error {
-	backoff := retry.Backoff{Min: acmeRetryFirst, Max: acmeRetryMost}
-	for {
-		wait := backoff.Next()
-		var failed error
-		var first *x509.Certificate
-		for _, host := range a.cfg.Hosts {
-			// Imitate a current browser, so that the manager chooses a P-256 key.
-			hello := &tls.ClientHelloInfo{
-				ServerName: host, SignatureSchemes: []tls.SignatureScheme{tls.ECDSAWithP256AndSHA256},
-				SupportedCurves: []tls.CurveID{tls.CurveP256},
-				CipherSuites:    []uint16{tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256},
-			}
-			c, err := a.m.GetCertificate(hello)
-			if err == nil {
-				err = overdue(c.Leaf, time.Now())
-				if first == nil || c.Leaf != nil && c.Leaf.NotAfter.Before(first.NotAfter) {
-					first = c.Leaf
-				}
-			}
-			if err != nil {
-				failed = err
-				a.cfg.Log.Error("cannot get a certificate from the ACME CA: trying again",
-					"host", host, "directory", a.cfg.Directory, "error", a.explain(err), "in", wait)
-			}
+	var wg sync.WaitGroup
+	for _, host := range a.cfg.Hosts {
+		obtain := task.Task{
+			Name: "get a certificate from the ACME CA", Subject: host,
+			Log:     a.cfg.Log.With("host", host, "directory", a.cfg.Directory),
+			Message: "cannot get a certificate from the ACME CA: trying again", Level: slog.LevelError,
+			Backoff: retry.Backoff{Min: acmeRetryFirst, Max: acmeRetryMost},
 		}
-		if first != nil {
-			a.first.Store(first)
-		}
-		if failed == nil {
-			backoff.Reset()
-			wait = acmeCheckEvery
-		}
-		if !retry.Sleep(ctx, wait) {
-			return nil
-		}
+		wg.Go(func() { obtain.Every(ctx, acmeCheckEvery, func(context.Context) error { return a.obtain(host) }) })
 	}
+	wg.Wait()
+	return nil
+}
+
+// obtain orders the host's certificate if there is none. It also fails if the renewal is overdue.
+func (a *ACME) obtain(host string) error {
+	// Imitate a current browser, so that the manager chooses a P-256 key.
+	c, err := a.m.GetCertificate(&tls.ClientHelloInfo{
+		ServerName: host, SignatureSchemes: []tls.SignatureScheme{tls.ECDSAWithP256AndSHA256},
+		SupportedCurves: []tls.CurveID{tls.CurveP256},
+		CipherSuites:    []uint16{tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256},
+	})
+	if err != nil {
+		return errors.New(a.explain(err))
+	}
+	if c.Leaf != nil {
+		a.leaves.Store(host, c.Leaf)
+	}
+	return overdue(c.Leaf, time.Now())
 }
 
 // explain adds what to do if the CA refuses the account for its binding.

@@ -10,11 +10,13 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"golang.org/x/crypto/acme/autocert"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task"
 )
 
 type noCache struct{}
@@ -42,6 +44,32 @@ func TestNewACMERefuses(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+}
+
+type brokenCache struct{ noCache }
+
+func (brokenCache) Get(context.Context, string) ([]byte, error) { return nil, errors.New("disk error") }
+
+func TestEachHostWithoutCertificateIsAFailingTask(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		hosts := []string{"a.example.org", "b.example.org"}
+		a, err := NewACME(ACMEConfig{
+			Directory: "https://ca.test/dir", Hosts: hosts, Cache: brokenCache{}, Log: quiet(),
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		var tasks task.Supervisor
+		go func() { _ = a.Run(tasks.Context(t.Context())) }()
+		time.Sleep(task.ReportAfter + time.Second)
+		got := tasks.Failing()
+		if len(got) != 2 || got[0].Subject != hosts[0] || got[1].Subject != hosts[1] || got[0].Error != "disk error" {
+			t.Errorf("the failing tasks are %v, want one with the cache's error for each of %q", got, hosts)
+		}
+		if first := a.FirstToEnd(); first != nil {
+			t.Errorf("FirstToEnd = %v, want nil", first.Subject)
+		}
+	})
 }
 
 // An overdue renewal is reported in time, whatever the certificate's lifetime.
