@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/freepages"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/store/secretdb"
 )
@@ -193,17 +194,19 @@ func (s *Store) Erasures() uint64 { return s.erasures.Load() }
 
 // keepWiping wipes after each call of erased, until ctx ends.
 func (s *Store) keepWiping(ctx context.Context) {
-	for {
+	wipe := task.Task{
+		Name: "wipe destroyed secrets from the disk", Log: s.log,
+		Message: "destroyed secrets remain, encrypted, in the state's file: trying again",
+		Backoff: retry.Backoff{Min: wipePause, Max: wipePause},
+	}
+	wipe.Every(ctx, wipePause, func(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
-			return
+			return ctx.Err()
 		case <-s.wipeDue:
+			return s.wipe(ctx)
 		}
-		if err := s.wipe(ctx); err != nil && ctx.Err() == nil {
-			s.log.Warn("destroyed secrets remain, encrypted, in the state's file: trying again", "error", err)
-		}
-		retry.SleepOrWake(ctx, wipePause, nil)
-	}
+	})
 }
 
 func (s *Store) wipe(ctx context.Context) error {
