@@ -21,7 +21,7 @@ import (
 
 	"k8s.io/client-go/rest"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/mesh/inject"
 )
 
@@ -87,9 +87,10 @@ func (w *Webhook) Run(ctx context.Context) error {
 		w.supervise(ctx, serving, w.serve)
 	})
 	wg.Go(func() {
-		w.supervise(ctx, publishing, func(ctx context.Context) error {
+		w.supervise(ctx, publishing, func(ctx context.Context, healthy func()) error {
 			api, now, err := connect(w.cfg.REST)
 			if err == nil {
+				healthy() // the keeper retries and reports its later faults itself
 				w.keeper.run(ctx, api, now)
 			}
 			return err
@@ -99,17 +100,16 @@ func (w *Webhook) Run(ctx context.Context) error {
 	return nil
 }
 
-func (w *Webhook) supervise(ctx context.Context, task string, run func(context.Context) error) {
-	for backoff := (retry.Backoff{Min: time.Second, Max: time.Minute}); ; {
-		err := run(ctx)
-		if ctx.Err() != nil {
-			return
+// supervise runs one part of the webhook as a task. The task needs no log, because report logs each fault.
+func (w *Webhook) supervise(ctx context.Context, part string, run func(ctx context.Context, healthy func()) error) {
+	t := task.Task{Name: "run the mesh's webhook", Subject: part, ReportedBy: "issuing"}
+	t.Run(ctx, func(ctx context.Context, healthy func()) error {
+		err := run(ctx, healthy)
+		if ctx.Err() == nil {
+			w.report(part, err)
 		}
-		w.report(task, err)
-		if !backoff.Wait(ctx) {
-			return
-		}
-	}
+		return err
+	})
 }
 
 // report records the state of a task, and logs changes.
@@ -139,7 +139,7 @@ func (w *Webhook) Faults() (out []string) {
 // Certificate returns the certificate that the webhook shows; nil until one has been published.
 func (w *Webhook) Certificate() *tls.Certificate { return w.keeper.current.Load() }
 
-func (w *Webhook) serve(ctx context.Context) error {
+func (w *Webhook) serve(ctx context.Context, healthy func()) error {
 	// An open port then means a working webhook, so a TCP probe can tell.
 	select {
 	case <-w.keeper.usable:
@@ -150,6 +150,7 @@ func (w *Webhook) serve(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("%w: stop the process that uses the port, or name another port", err)
 	}
+	healthy()
 	w.report(serving, nil)
 	w.cfg.Log.Info("the mesh's webhook listens", "address", l.Addr().String())
 	return w.serveOn(ctx, l)
