@@ -88,10 +88,17 @@ func (l *Log) compressFile(ctx context.Context, path string, atStart bool) error
 		if err := l.createArchive(ctx, plain, size, path+archiveSuffix); err != nil {
 			return err
 		}
-	} else if err != nil || !atStart {
-		return err // somebody may be unpacking the archive, and delete it afterwards
+	} else if err != nil {
+		return err
+	} else if !atStart { // somebody may be unpacking the archive, and delete it afterwards
+		return l.differing[path]
 	} else if err := compareArchive(ctx, path+archiveSuffix, plain, size); err != nil {
-		return fmt.Errorf("it exists both plain and compressed, and is read plain: delete the wrong one: %w", err)
+		err = fmt.Errorf("it exists both plain and compressed, and is read plain: delete the wrong one: %w", err)
+		if l.differing == nil {
+			l.differing = map[string]error{}
+		}
+		l.differing[path] = err
+		return err
 	}
 	// 4. Delete the plain file, once the archive's name is durable. A crash before this leaves both forms. Readers then
 	// use the plain one, and the next start compares them and continues here.

@@ -319,6 +319,12 @@ func TestFailedCompressionLeavesThePlainFile(t *testing.T) {
 	if plain, _ := forms(dir); plain != 3 || !bytes.Equal(must(os.ReadFile(path+archiveSuffix))(t), archive) {
 		t.Error("one of the forms is lost")
 	}
+	if err := l.compressFile(t.Context(), path, false); err == nil {
+		t.Error("the retry succeeded, want an error while both forms exist")
+	}
+	if err := errors.Join(os.Remove(path), l.compressFile(t.Context(), path, false)); err != nil {
+		t.Errorf("got %v, want no error once the wrong form is deleted", err)
+	}
 }
 
 func TestHungCompressionDelaysNoRecord(t *testing.T) {

@@ -102,6 +102,9 @@ type Log struct {
 	expected      int  // callers that are expected to record again shortly
 	gathering     bool // the writer is waiting for them, until a signal on complete
 
+	// Owned by the goroutine that compresses. It has the error of each file whose two forms differed at the start.
+	differing map[string]error
+
 	// Owned by the writer goroutine.
 	found        recovery
 	head         head
