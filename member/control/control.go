@@ -121,9 +121,15 @@ func (c Config) supervise(ctx context.Context, work string, run func(context.Con
 	}
 	var parts sync.Map // that this has reported
 	controller.Run(ctx, func(ctx context.Context, healthy func()) error {
+		running, ended := context.WithCancel(ctx)
+		defer ended()
 		err := run(ctx, func(part string, err error) {
 			if part == "" && err == nil {
-				healthy()
+				go func() { // a controller that fails soon after each start has achieved nothing
+					if retry.Sleep(running, maxRetry) {
+						healthy()
+					}
+				}()
 			}
 			parts.Store(cmp.Or(part, work), nil)
 			c.Faults.report(cmp.Or(part, work), err)

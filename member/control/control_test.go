@@ -5,10 +5,14 @@ import (
 	"fmt"
 	"log/slog"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task"
 )
 
 // someState has three entries, on pages of two.
@@ -107,4 +111,33 @@ func TestOwnRules(t *testing.T) {
 	if listed == nil || asked == nil {
 		t.Errorf("the member's errors are lost: %v, %v", listed, asked)
 	}
+}
+
+func TestControllerThatFailsAfterEachStartBacksOff(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var (
+			tasks    task.Supervisor
+			starts   atomic.Int32
+			repaired atomic.Bool
+		)
+		c := Config{Faults: &Faults{}, Log: slog.New(slog.DiscardHandler)}
+		ctx := tasks.Context(t.Context())
+		go c.supervise(ctx, "signing", func(ctx context.Context, report func(string, error)) error {
+			starts.Add(1)
+			report("", nil)
+			if repaired.Load() {
+				<-ctx.Done()
+			}
+			return identity.ErrDenied
+		})
+		time.Sleep(10 * time.Minute)
+		if starts.Load() > 20 || len(tasks.Failing()) != 1 {
+			t.Errorf("got %d starts and the failing tasks %v, want at most 20 and one", starts.Load(), tasks.Failing())
+		}
+		repaired.Store(true)
+		time.Sleep(3 * maxRetry)
+		if got := tasks.Failing(); len(got) > 0 {
+			t.Errorf("after the repair, the failing tasks are %v, want none", got)
+		}
+	})
 }
