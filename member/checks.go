@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/internal/mesh/meshoff"
 	"countersign.io/countersign/internal/pages"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/telemetry/redact"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 )
@@ -48,7 +49,8 @@ func (m *member) checks() []checkup.Check {
 	}
 }
 
-// examineTasks reports the failing background tasks that no other check reports.
+// examineTasks reports the failing background tasks that no other check reports. An error may quote the
+// answer of an outside service, so credentials are removed from it, as they are in the log.
 func examineTasks(x *checkup.Report, member string, failing []task.Failure) {
 	for _, f := range failing {
 		if f.ReportedBy != "" {
@@ -60,7 +62,7 @@ func examineTasks(x *checkup.Report, member string, failing []task.Failure) {
 		}
 		x.Add(checkup.Warning, "member "+member,
 			fmt.Sprintf("the background task %s has been failing for %v, most recently with this error: %s",
-				name, f.For.Round(time.Second), rpc.ShortText(f.Error)),
+				name, f.For.Round(time.Second), rpc.ShortText(redact.String(f.Error))),
 			"fix the cause of the error, which the log of "+member+" shows in full. "+
 				"The member retries the task, so you do not need to restart it")
 	}

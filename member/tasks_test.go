@@ -37,6 +37,10 @@ func TestTaskFindings(t *testing.T) {
 			task.Failure{Name: "sweep", Subject: "database shop", For: 200*time.Second + 1, Error: "no answer"},
 			`^warning, member ca-1: the background task "sweep" \(database shop\) .* 3m20s, .*: no answer$`,
 		},
+		"a credential": {
+			task.Failure{Name: "sweep", Error: "cannot reach https://me:hunter2@example.org"},
+			`https://me:\[redacted:password\]@example.org$`,
+		},
 		"a long error":            {task.Failure{Name: "sweep", Error: strings.Repeat("x", 9000)}, `: x{253}\.\.\.$`},
 		"control characters":      {task.Failure{Name: "sweep", Error: "a\x1b[2J\nb"}, `^[[:print:]]+$`},
 		"with a check of its own": {task.Failure{Name: "sweep", ReportedBy: "seal", Error: "no answer"}, `^$`},
