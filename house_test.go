@@ -22,7 +22,7 @@ const module = "countersign.io/countersign"
 // house says for each package what of ours it may import. A package's subfolders live under the same rule and may
 // import each other. Every package may import internal/keys/fips, internal/telemetry/redact, internal/retry,
 // internal/revocation, internal/epoch, internal/idle, internal/task, internal/parse/textfile,
-// internal/telemetry/trace and internal/featurelevel.
+// internal/telemetry/trace, internal/featurelevel and internal/errcode.
 var house = map[string][]string{
 	"identity":                    {},
 	"internal/durable":            {},
@@ -59,8 +59,9 @@ var house = map[string][]string{
 	"internal/task":               {},
 	"internal/idle":               {},
 	"internal/patience":           {},
-	"internal/lapse":              {},
 	"internal/featurelevel":       {},
+	"internal/errcode":            {},
+	"internal/testing/oldtext":    {},
 	"internal/fence":              {"internal/durable"},
 	"internal/parse/textfile":     {},
 	"internal/telemetry/trace":    {},
@@ -90,7 +91,7 @@ var house = map[string][]string{
 	"mesh/capture": {"identity", "attestor", "mesh", "internal/durable", "internal/mesh/kernel", "internal/sockopt"},
 	"mesh/gateway": {"identity", "api", "mesh"},
 	"mesh/inject":  {"identity", "mesh"},
-	"mesh/lookup":  {"identity", "api", "mesh", "internal/lapse"},
+	"mesh/lookup":  {"identity", "api", "mesh"},
 	"mesh/probe":   {"identity", "mesh"},
 	"mesh/webhook": {"identity", "mesh", "mesh/inject"},
 	"ca":           {"identity", "internal/authn/origin"},
@@ -102,7 +103,7 @@ var house = map[string][]string{
 	"audit":  {"identity", "internal/anchor", "internal/durable"},
 	"backup": {"identity", "seal", "internal/durable"},
 	"attestor": {
-		"identity", "api", "internal/peercred", "internal/parse/certfile", "internal/parse/pubkeys", "internal/lapse",
+		"identity", "api", "internal/peercred", "internal/parse/certfile", "internal/parse/pubkeys",
 	},
 	"internal/adapt": {
 		"identity", "attestor", "audit", "dbcreds", "secret", "internal/anchor", "internal/authn",
@@ -117,7 +118,7 @@ var house = map[string][]string{
 		"internal/overlap", "internal/precondition", "internal/manifest", "internal/txn", "internal/warning",
 		"internal/mesh/kernel",
 		"internal/mesh/imports", "internal/telemetry/diagnostics", "internal/receipt", "internal/adapt",
-		"internal/acmetimer", "internal/lapse", "internal/stranded", "internal/patience", "internal/pages",
+		"internal/acmetimer", "internal/stranded", "internal/patience", "internal/pages",
 		"internal/errtext",
 	},
 	"server/rpc": {
@@ -131,7 +132,7 @@ var house = map[string][]string{
 	},
 	"workloadapi": {
 		"identity", "attestor", "internal/durable", "internal/peercred", "mesh", "internal/bundledoc",
-		"internal/socketpath",
+		"internal/socketpath", "api",
 	},
 	"workloadapi/mesh": {
 		"identity", "api", "attestor", "intention", "mesh", "mesh/lookup", "workloadapi", "internal/revocation/delta",
@@ -215,7 +216,6 @@ var house = map[string][]string{
 	},
 	"cmd/internal/run/agent": {
 		"internal/revocation/delta",
-		"internal/lapse",
 		"identity", "agent", "api", "attestor", "config", "mesh/lookup", "workloadapi", "workloadapi/broker",
 		"workloadapi/csi", "workloadapi/envoy", "workloadapi/mesh", "workloadapi/secrets", "workloadapi/wit",
 		"internal/parse/certfile", "internal/durable", "internal/telemetry/health", "internal/parse/input",
@@ -319,7 +319,7 @@ var serverLayers = [][]string{
 	{"rpc"},
 	{"peers", "mtls", "usage"},
 	{"checkup", "servertest", "internal/nodenames", "internal/logsearch"},
-	{"access", "clock", "internal/holders", "internal/copies"},
+	{"access", "clock", "internal/finding", "internal/holders", "internal/copies"},
 	{"internal/view"},
 	{"internal/gather"},
 	{"census", "internal/losses", "internal/effects"},
@@ -436,7 +436,7 @@ func TestHouseImportsGoDown(t *testing.T) {
 			common := slices.Contains([]string{
 				"internal/keys/fips", "internal/telemetry/redact", "internal/retry", "internal/revocation",
 				"internal/epoch", "internal/parse/textfile", "internal/telemetry/trace", "internal/idle",
-				"internal/task", "internal/featurelevel",
+				"internal/task", "internal/featurelevel", "internal/errcode",
 			}, to)
 			if !ok || to != own && !common && !listed && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])
@@ -796,5 +796,32 @@ func TestHouseProgramsLinkNoTestCode(t *testing.T) {
 				t.Errorf("test code is linked: %s", via)
 			}
 		})
+	}
+}
+
+func TestHouseOldTextsAreGuarded(t *testing.T) {
+	const list = "internal/testing/oldtext"
+	var promised []string
+	used := map[string]bool{}
+	for _, s := range sources(t) {
+		ast.Inspect(s.file, func(n ast.Node) bool {
+			if d, ok := n.(*ast.GenDecl); ok && d.Tok == token.VAR && s.pkg == list && !s.test {
+				for _, spec := range d.Specs {
+					promised = append(promised, spec.(*ast.ValueSpec).Names[0].Name)
+				}
+			}
+			if e, ok := n.(*ast.SelectorExpr); ok && s.test {
+				used[name(e)] = true
+			}
+			return true
+		})
+	}
+	if len(promised) == 0 {
+		t.Fatalf("found no texts in %s", list)
+	}
+	for _, text := range promised {
+		if !used["oldtext."+text+".Check"] && !used["oldtext."+text+".Then"] {
+			t.Errorf("no test checks a message against oldtext.%s: add one beside the code that produces it", text)
+		}
 	}
 }

@@ -48,6 +48,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
@@ -311,7 +312,7 @@ func (a *Agent) Run(ctx context.Context) error {
 		g.Go(func() error { return a.store.Run(ctx) })
 	}
 	err := g.Wait()
-	stopped := fmt.Errorf("%w: the agent is stopping", identity.ErrUnavailable)
+	stopped := fmt.Errorf("%w: %w", identity.ErrUnavailable, errcode.ErrAgentStopping)
 	a.link.Down(stopped)
 	for _, r := range slices.Concat(a.callers.pods.Stop(), a.callers.processes.Stop(), a.renewals.pods.Stop(),
 		a.renewals.processes.Stop()) {

@@ -19,6 +19,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
 
@@ -72,7 +73,7 @@ func (a *Agent) launch(ctx context.Context, to queues, w *cache.Workload, f *cac
 		q = to.pods
 	}
 	if err == nil && !q.Put(r) {
-		err = fmt.Errorf("%w: the agent is stopping", identity.ErrUnavailable)
+		err = fmt.Errorf("%w: %w", identity.ErrUnavailable, errcode.ErrAgentStopping)
 	}
 	if err != nil {
 		a.finish(r, &cache.Result{Err: err}, nil)

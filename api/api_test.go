@@ -16,6 +16,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errcode"
 )
 
 func TestErrorsGoThereAndBack(t *testing.T) {
@@ -57,6 +58,30 @@ func TestWrongTimeGoesThereAndBack(t *testing.T) {
 			if !errors.Is(back, identity.ErrUnauthenticated) || errors.Is(back, identity.ErrWrongTime) != marked ||
 				back.Error() != "expired" {
 				t.Errorf("marked %t, by %s: %v", marked, way, back)
+			}
+		}
+	}
+}
+
+func TestReasonGoesThereAndBack(t *testing.T) {
+	reworded := errcode.Received(errcode.Of(errcode.ErrJoinLapsed), "other words")
+	lapse := fmt.Errorf("%w: %w", identity.ErrUnavailable, reworded)
+	for name, c := range map[string]struct {
+		there error
+		want  bool
+	}{
+		"with a reason":    {ToStatus(lapse), true},
+		"of an old member": {status.Error(codes.Unavailable, "unavailable: the join has lapsed: run"), true},
+		"another error":    {ToStatus(identity.ErrUnavailable), false},
+		"withheld":         {ToStatusSaying(lapse, "see the log"), false},
+	} {
+		for way, back := range map[string]error{
+			"status": FromStatus(c.there), "result": ErrorFromWire(ErrorToWire(c.there)),
+			"both": FromStatus(ToStatus(ErrorFromWire(ErrorToWire(c.there)))),
+		} {
+			if !errors.Is(back, identity.ErrUnavailable) || errors.Is(back, errcode.ErrJoinLapsed) != c.want {
+				t.Errorf("%s, by %s: got %v with the reason %q, want unavailable, and a lapse: %t",
+					name, way, back, errcode.Of(back), c.want)
 			}
 		}
 	}

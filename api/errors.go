@@ -5,6 +5,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,6 +16,7 @@ import (
 
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/telemetry/redact"
 )
 
@@ -62,18 +64,21 @@ func ToStatus(err error) error {
 	if err == nil {
 		return nil
 	}
-	return ToStatusSaying(err, err.Error())
+	return toStatus(err, err.Error(), errcode.Of(err))
 }
 
-// ToStatusSaying is ToStatus with a replacement text, for callers that may not read the error's own.
-func ToStatusSaying(err error, text string) error {
+// ToStatusSaying is ToStatus with a replacement text, for callers that may not read the error's own. It also withholds
+// the error's reason, which would reveal a part of that text.
+func ToStatusSaying(err error, text string) error { return toStatus(err, text, "") }
+
+func toStatus(err error, text, reason string) error {
 	code := Code(err)
 	if code == codes.Internal {
 		return status.Error(codes.Internal, "internal error: see the log of the process that answered")
 	}
 	st := status.New(code, redact.String(text))
-	if errors.Is(err, identity.ErrWrongTime) {
-		if marked, err := st.WithDetails(&workloadv1.Error{WrongTime: true}); err == nil {
+	if wrongTime := errors.Is(err, identity.ErrWrongTime); wrongTime || reason != "" {
+		if marked, err := st.WithDetails(&workloadv1.Error{WrongTime: wrongTime, Reason: reason}); err == nil {
 			st = marked
 		}
 	}
@@ -95,6 +100,7 @@ func errorOf(s *status.Status) *workloadv1.Error {
 	for _, d := range s.Details() {
 		if mark, ok := d.(*workloadv1.Error); ok {
 			e.WrongTime = e.WrongTime || mark.WrongTime
+			e.Reason = cmp.Or(e.Reason, mark.Reason)
 		}
 	}
 	return e
@@ -105,27 +111,26 @@ func ErrorToWire(err error) *workloadv1.Error { return errorOf(status.Convert(er
 
 // ErrorFromWire is the inverse of ErrorToWire, with the sentinel wrapped; nil for code OK.
 func ErrorFromWire(e *workloadv1.Error) error {
-	err := FromCode(codes.Code(e.Code), e.Message)
-	var r *remoteError
-	if errors.As(err, &r) {
-		r.wrongTime = e.WrongTime
+	code := codes.Code(e.Code)
+	if code == codes.OK {
+		return nil
 	}
-	return err
+	message := strings.ReplaceAll(e.Message, "\n", "; ")
+	for _, row := range table() {
+		if row.code == code {
+			return &remoteError{
+				sentinel: row.err, message: message, wrongTime: e.WrongTime,
+				reason: errcode.Received(e.Reason, message),
+			}
+		}
+	}
+	return fmt.Errorf("%s: %s", code, message)
 }
 
 // FromCode is the error for a code and its message; nil for OK. The text is one line, because a peer's message may
 // quote a name whose line break would forge a line of output.
 func FromCode(code codes.Code, message string) error {
-	if code == codes.OK {
-		return nil
-	}
-	message = strings.ReplaceAll(message, "\n", "; ")
-	for _, row := range table() {
-		if row.code == code {
-			return &remoteError{sentinel: row.err, message: message}
-		}
-	}
-	return fmt.Errorf("%s: %s", code, message)
+	return ErrorFromWire(&workloadv1.Error{Code: uint32(code), Message: message})
 }
 
 // remoteError wraps a sentinel without adding its text, which the peer's message already contains.
@@ -133,6 +138,7 @@ type remoteError struct {
 	sentinel  error
 	message   string
 	wrongTime bool
+	reason    error
 }
 
 func (e *remoteError) Error() string {
@@ -143,5 +149,8 @@ func (e *remoteError) Error() string {
 }
 func (e *remoteError) Unwrap() error { return e.sentinel }
 
-// Is matches identity.ErrWrongTime, which an error can carry in addition to its sentinel.
-func (e *remoteError) Is(target error) bool { return e.wrongTime && target == identity.ErrWrongTime }
+// Is matches what an error can carry in addition to its sentinel: identity.ErrWrongTime, and an error of package
+// errcode.
+func (e *remoteError) Is(target error) bool {
+	return (e.wrongTime && target == identity.ErrWrongTime) || errors.Is(e.reason, target)
+}

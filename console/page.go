@@ -4,14 +4,14 @@ import (
 	"context"
 	"errors"
 	"net/url"
-	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/errcode"
 )
 
 // A page is a heading, an optional form, and parts that load side by side.
@@ -99,7 +99,7 @@ func explain(err error) *failure {
 	switch codeOf(err) {
 	case codes.PermissionDenied:
 		f.Title, f.Todo = "Your role does not allow this", "Ask a security admin for the role."
-		if strings.Contains(f.Detail, scope.AllTeams) { // nothing is wrong, and a wider role is no cure
+		if errors.Is(api.FromStatus(err), errcode.ErrClusterWideCall) { // nothing is wrong, and a wider role is no cure
 			return &failure{Title: "This is outside your scope", Todo: "It concerns all teams."}
 		}
 	case codes.Unauthenticated:

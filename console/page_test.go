@@ -1,20 +1,29 @@
 package console
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/api"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/testing/oldtext"
 )
 
 func TestScopedReaderIsNotSentForAWiderRole(t *testing.T) {
 	const refusal = "ListAgents needs the role reader"
-	for text, asks := range map[string]bool{refusal: true, refusal + ": " + scope.AllTeams: false} {
-		if f := explain(status.Error(codes.PermissionDenied, text)); strings.Contains(f.Todo, "Ask") != asks {
-			t.Errorf("%s: %+v", text, f)
+	reworded := errcode.Received(errcode.Of(errcode.ErrClusterWideCall), "other words")
+	for err, asks := range map[error]bool{
+		status.Error(codes.PermissionDenied, refusal):                                    true,
+		status.Error(codes.PermissionDenied, refusal+": "+oldtext.ClusterWideCall.Words): false,
+		api.ToStatus(fmt.Errorf("%w: %w", identity.ErrDenied, reworded)):                 false,
+	} {
+		if f := explain(err); strings.Contains(f.Todo, "Ask") != asks {
+			t.Errorf("%v: got %+v, want the advice to ask for a role: %t", err, f, asks)
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/oldtext"
 )
 
 const web, db = "spiffe://a.org/ns/shop/sa/web", "spiffe://a.org/ns/shop/sa/db"
@@ -67,6 +68,14 @@ func queryOf(text string) Query {
 		q.Request = new(Normalize(r, ""))
 	}
 	return q
+}
+
+func TestDenialsKeepTheirReleasedReasons(t *testing.T) {
+	// TestDecide shows that decisions carry these constants.
+	oldtext.RuleDenies.Check(t, ReasonDenied)
+	oldtext.NoRule.Check(t, ReasonNoRule)
+	oldtext.NotHTTP.Check(t, ReasonNotHTTP)
+	oldtext.Ambiguous.Check(t, ReasonAmbiguous)
 }
 
 func TestDecide(t *testing.T) {

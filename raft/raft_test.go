@@ -12,6 +12,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"countersign.io/countersign/internal/testing/oldtext"
 )
 
 func TestProposeAnywhere(t *testing.T) {
@@ -246,6 +248,22 @@ func TestHandOverPassesOverMembersThatStop(t *testing.T) {
 	}
 	for _, m := range c.members {
 		m.crash() // they could not all hand over
+	}
+}
+
+func TestStoppingMemberKeepsItsReleasedRefusal(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 2, func(c *Config) { c.HeartbeatTimeout = 20 * time.Second })
+	c.propose(c.members[0], "before")
+	c.same("before")
+	leader := c.members[0]
+	to := leader.otherVoters()[0]
+	c.members[1].closing.Store(true)
+	err := leader.transport.TimeoutNow(hraft.ServerID(to.ID), hraft.ServerAddress(to.Address),
+		&hraft.TimeoutNowRequest{RPCHeader: leader.header()}, new(hraft.TimeoutNowResponse))
+	oldtext.MemberStopping.Check(t, fmt.Sprint(err))
+	for _, m := range c.members {
+		m.crash() // they could not hand over
 	}
 }
 

@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -71,7 +72,9 @@ func TestBanIsOfTheMachine(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if said := strings.Join(preview.Effects, "\n"); !strings.Contains(said, out[0].ID+" would be shut out too") ||
+	said := strings.Join(preview.Effects, "\n")
+	oldtext.BanSpreads.Check(t, said)
+	if !strings.Contains(said, out[0].ID+" would be shut out too") ||
 		strings.Contains(said, in[0].ID) {
 		t.Errorf("the preview says:\n%s", said)
 	}

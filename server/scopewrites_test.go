@@ -18,6 +18,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/servertest"
@@ -361,9 +362,17 @@ func TestScopedApply(t *testing.T) {
 		}
 	}
 	w.wantDenied(servertest.ErrOf(reader.send(next, pruning(), false)), "needs the role operator")
+	diff, err := reader.send(next, pruning(), true)
+	w.ok(diff, err)
+	for _, c := range diff.Changes {
+		oldtext.NeedsRole.Then(c.NeedsRole).Check(t, c.Refusal)
+		if !c.GetOnlyLacksRole() {
+			t.Errorf("a reader's diff in its scope has %v, want a change that lacks only the role", c)
+		}
+	}
 
 	if res, err := reader.send("entries:\n"+theirs, &applyOptions{}, true); err != nil ||
-		!strings.Contains(res.Changes[0].Refusal, "limited to scope shop") {
+		!strings.Contains(res.Changes[0].Refusal, "limited to scope shop") || res.Changes[0].GetOnlyLacksRole() {
 		t.Errorf("a reader's diff of another team's entry: %v, %v", res, err)
 	}
 

@@ -23,8 +23,11 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/testing/oldtext"
 )
 
 // raw is a client that speaks HTTP/2 as badly as it wants.
@@ -733,6 +736,10 @@ func TestShutdown(t *testing.T) {
 	}
 	_, err := stream.Recv()
 	wantCode(t, err, codes.Unavailable)
+	if got, want := api.ErrorToWire(err).Reason, errcode.Of(errcode.ErrAgentStopping); got != want {
+		t.Errorf("the stream ended with the reason %q, want %q", got, want)
+	}
+	oldtext.AgentStopping.Check(t, err.Error())
 	eventually(t, "nothing is counted", func() bool {
 		f.server.admit.mu.Lock()
 		defer f.server.admit.mu.Unlock()

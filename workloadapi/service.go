@@ -16,8 +16,10 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/structpb"
 
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/revocation"
 )
 
@@ -88,7 +90,7 @@ func watch[T any](s *Server, call context.Context, source func(context.Context, 
 	case call.Err() != nil:
 		return call.Err()
 	case s.stopping.Err() != nil:
-		return fmt.Errorf("%w: the agent is stopping: try again", identity.ErrUnavailable)
+		return fmt.Errorf("%w: %w: try again", identity.ErrUnavailable, errcode.ErrAgentStopping)
 	case err == nil:
 		return fmt.Errorf("%w: there are no updates at the moment: try again", identity.ErrUnavailable)
 	}
@@ -293,5 +295,8 @@ func (s *Server) status(method string, err error) error {
 		return status.Error(codes.Internal, "internal error: see the agent's log")
 	}
 	s.log.Debug("a Workload API call was refused", "method", method, "code", code.String(), "error", err)
+	if code == codes.Unavailable && errors.Is(err, errcode.ErrAgentStopping) {
+		return api.ToStatus(err) // adds the reason, by which a proxy tells this from an agent without a member
+	}
 	return status.Error(code, err.Error())
 }

@@ -10,6 +10,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/oldtext"
 )
 
 func TestDenialsAtOnceAndSumsByTheMinute(t *testing.T) {
@@ -32,6 +33,7 @@ func TestDenialsAtOnceAndSumsByTheMinute(t *testing.T) {
 		if r.Report(r.svid, "late", 1, nil, true) != errStopping {
 			t.Error("a stopped agent takes reports")
 		}
+		oldtext.AgentStopping.Check(t, errStopping.Error()) // it also ends a proxy's watch of its rules
 	})
 }
 

@@ -26,6 +26,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 )
@@ -43,7 +44,7 @@ const (
 )
 
 var (
-	errStopping = fmt.Errorf("%w: the agent is stopping: try again", identity.ErrUnavailable)
+	errStopping = fmt.Errorf("%w: %w: try again", identity.ErrUnavailable, errcode.ErrAgentStopping)
 	errTooMany  = fmt.Errorf("%w: this agent serves the proxies of %d identities already",
 		identity.ErrExhausted, api.MaxDestinations)
 	errUnsaved = errors.New("a file of the state folder could not be written")

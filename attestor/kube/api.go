@@ -22,7 +22,7 @@ import (
 	"k8s.io/client-go/rest"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/lapse"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/retry"
 )
 
@@ -387,13 +387,13 @@ func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret
 	switch {
 	case a.fixed != nil && apierrors.IsUnauthorized(err) && !a.keepsRefusing():
 		hint = "if that lasts, " + joinAgain(a.cluster)
-	case a.fixed != nil && (apierrors.IsUnauthorized(err) || errors.Is(err, lapse.Err)):
+	case a.fixed != nil && (apierrors.IsUnauthorized(err) || errors.Is(err, errcode.ErrJoinLapsed)):
 		why := "its API server refuses the members' token"
 		if !apierrors.IsUnauthorized(err) {
 			why = "the members' token has expired"
 		}
 		return fmt.Errorf("%w: kube cluster %q: %w: %s: %s",
-			identity.ErrUnavailable, a.cluster, lapse.Err, why, joinAgain(a.cluster))
+			identity.ErrUnavailable, a.cluster, errcode.ErrJoinLapsed, why, joinAgain(a.cluster))
 	case a.fixed != nil && apierrors.IsForbidden(err):
 		hint = "the members need " + right + ": " + joinAgain(a.cluster) + ", with the values that it is to have"
 	case a.fixed != nil:

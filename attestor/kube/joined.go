@@ -20,7 +20,7 @@ import (
 	"k8s.io/client-go/rest"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/lapse"
+	"countersign.io/countersign/internal/errcode"
 )
 
 // A joined cluster has no kubeconfig file. Its record has the API server's address and CA, and a sealed token.
@@ -113,7 +113,7 @@ func (a *apiServer) openToken() ([]byte, error) {
 		return nil, errors.New("the members have no token for it")
 	}
 	if end := k.Credential.ExpiresAt; !end.IsZero() && !a.cfg.Now().Before(end) {
-		return nil, lapse.Err
+		return nil, errcode.ErrJoinLapsed
 	}
 	return a.cfg.OpenToken(k)
 }
@@ -194,16 +194,22 @@ func (j Joined) explain(doing string, err error) error {
 	}
 	out := fmt.Errorf("%w: %s at %s: %s", identity.ErrUnavailable, doing, j.Cluster.APIServer,
 		scrub(err.Error(), string(j.Token)))
-	if apierrors.IsUnauthorized(err) {
-		return refusedToken{out}
+	if apierrors.IsUnauthorized(err) { // the words of a lapse would not fit a cluster that is only being joined
+		return withCause{out, errcode.ErrJoinLapsed}
+	}
+	if unknown, ok := errors.AsType[x509.UnknownAuthorityError](err); ok {
+		return withCause{out, unknown}
 	}
 	return out
 }
 
-// refusedToken is a lapse without its words, which would not fit a cluster that is only being joined.
-type refusedToken struct{ error }
+// withCause adds a cause for errors.Is and errors.As to an error, and leaves its text as it is.
+type withCause struct {
+	error
+	cause error
+}
 
-func (r refusedToken) Unwrap() []error { return []error{r.error, lapse.Err} }
+func (w withCause) Unwrap() []error { return []error{w.error, w.cause} }
 
 // Get reads the JSON at a path, which may have a query. It reports false if there is none, or the account may not read
 // it.

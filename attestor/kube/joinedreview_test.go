@@ -9,7 +9,8 @@ import (
 	authv1 "k8s.io/api/authentication/v1"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/lapse"
+	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/testing/oldtext"
 )
 
 func TestOnlyAVerdictOfAJoinedClusterRefusesAToken(t *testing.T) {
@@ -52,8 +53,10 @@ func TestAnExpiredOrRefusedTokenIsALapse(t *testing.T) {
 		_, _ = r.joinedAPI("edge").podExists(t.Context(), "prod", "web-0", testUID) // a refusal counts from here
 		c.add(lapseAfter)
 		_, err := r.joinedAPI("edge").podExists(t.Context(), "prod", "web-0", testUID)
-		if errors.Is(err, lapse.Err) != tc.lapsed || (err != nil) != tc.lapsed {
+		if errors.Is(err, errcode.ErrJoinLapsed) != tc.lapsed || (err != nil) != tc.lapsed {
 			t.Errorf("got %v, want a lapse: %v", err, tc.lapsed)
+		} else if tc.lapsed { // the directory ends an agent's stream with such an error
+			oldtext.JoinLapsed.Check(t, err.Error())
 		}
 	}
 }
@@ -70,7 +73,7 @@ func TestAPassingRefusalIsNoLapse(t *testing.T) {
 		f.setRefuse("get pods", step.status)
 		c.add(lapseAfter)
 		_, err := api.podExists(t.Context(), "prod", "web-0", testUID)
-		if errors.Is(err, lapse.Err) != step.lapsed || (err == nil) != (step.status == 0) {
+		if errors.Is(err, errcode.ErrJoinLapsed) != step.lapsed || (err == nil) != (step.status == 0) {
 			t.Errorf("step %d: got %v, want a lapse: %v", i, err, step.lapsed)
 		}
 	}

@@ -89,6 +89,8 @@ type missing struct {
 	as  error
 	why string
 	pod bool // it would come from the watch of pods, and not from the leader
+
+	reason error // an error of package errcode, or nil
 }
 
 func (m *missing) Error() string { return m.as.Error() + ": " + m.why }
@@ -97,7 +99,9 @@ func (m *missing) Unwrap() error { return m.as }
 // ErrPodGone is in the refusal of an SVID that meets every condition, except that its pod has ended.
 var ErrPodGone = errors.New("its pod is gone")
 
-func (m *missing) Is(target error) bool { return m.pod && errors.Is(ErrPodGone, target) }
+func (m *missing) Is(target error) bool {
+	return (m.pod && errors.Is(ErrPodGone, target)) || errors.Is(m.reason, target)
+}
 
 func (m *missing) unavailable() error {
 	return fmt.Errorf("%w: this member may be behind, so try again, or ask another member; as far as it knows, %s",

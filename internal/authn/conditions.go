@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/errcode"
 )
 
 // denied is the sentinel for a credential that no longer counts at this door.
@@ -66,11 +67,12 @@ func (q *inquiry) authority() error {
 	case q.p.isAgent(): // after a denial it would drop its workloads' SVIDs
 		return UnknownAuthorityError(q.p.ID.String())
 	}
-	why := fmt.Sprintf("the certificate of %s was not issued by a member of this cluster %s", q.p.ID, NotVouchedFor)
+	why := fmt.Sprintf("the certificate of %s was not issued by a member of this cluster "+
+		"under an authority that it vouches for", q.p.ID)
 	if identity.IsPerson(q.p.ID) {
 		why += ", so the session has ended: run countersign login"
 	}
-	return &missing{as: identity.ErrDenied, why: why}
+	return &missing{as: identity.ErrDenied, why: why, reason: errcode.ErrUntrustedAuthority}
 }
 
 // UnknownAuthorityError invites a retry, because this member may not know the SVID's authority yet.

@@ -12,7 +12,7 @@ import (
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/lapse"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/mesh"
@@ -35,7 +35,7 @@ type Cache[T any] struct {
 	entries        map[mesh.Key]*entry[T]
 	real           int       // entries that stand for something, watched or not
 	idle, idleVoid list.List // of the entries without watchers, the most recently used first
-	problem        string
+	problem        error
 	problemChanged retry.Broadcast
 
 	// The state of the stream.
@@ -88,17 +88,37 @@ func (c *Cache[T]) Len() int {
 
 // Problem implements Explainer.
 func (c *Cache[T]) Problem() (string, <-chan struct{}) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.problem, c.problemChanged.Changed()
+	changed, problem := c.Cause()
+	return textOf(problem), changed
 }
 
-// SetProblem says why there is no stream. The next stream replaces it.
-func (c *Cache[T]) SetProblem(problem string) {
-	problem = identity.Printable(fmt.Sprintf("%.1000s", problem))
+// Cause is Problem as an error, which is nil if there is no problem. The error keeps the code that it arrived with.
+func (c *Cache[T]) Cause() (changed <-chan struct{}, problem error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if problem != c.problem {
+	return c.problemChanged.Changed(), c.problem
+}
+
+func textOf(problem error) string {
+	if problem == nil {
+		return ""
+	}
+	return problem.Error()
+}
+
+func sameProblem(a, b error) bool { return textOf(a) == textOf(b) && errcode.Of(a) == errcode.Of(b) }
+
+// SetProblem says why there is no stream. The next stream replaces it.
+func (c *Cache[T]) SetProblem(problem string) { c.setProblem("", problem) }
+
+// SetCause is SetProblem for an error, whose code it keeps.
+func (c *Cache[T]) SetCause(problem error) { c.setProblem(errcode.Of(problem), textOf(problem)) }
+
+func (c *Cache[T]) setProblem(code, text string) {
+	problem := errcode.Received(code, identity.Printable(fmt.Sprintf("%.1000s", text)))
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !sameProblem(problem, c.problem) {
 		c.problem = problem
 		c.problemChanged.Notify()
 		c.recheck.Notify()
@@ -148,8 +168,8 @@ func (c *Cache[T]) Get(ctx context.Context, key mesh.Key, accept func(T) bool) (
 		if v, ok := c.read(key); ok && (accept == nil || accept(v)) {
 			return v, nil
 		}
-		problem, problemChanged := c.Problem()
-		if !lapse.In(problem) {
+		problemChanged, problem := c.Cause()
+		if !errors.Is(problem, errcode.ErrJoinLapsed) {
 			hopeless = nil
 		} else if hopeless == nil {
 			hopeless = time.After(lapseWait)
@@ -158,7 +178,7 @@ func (c *Cache[T]) Get(ctx context.Context, key mesh.Key, accept func(T) bool) (
 		case <-changed:
 		case <-problemChanged:
 		case <-hopeless:
-			return none, fmt.Errorf("%w: the directory has no answer: %s", identity.ErrUnavailable, problem)
+			return none, fmt.Errorf("%w: the directory has no answer: %w", identity.ErrUnavailable, problem)
 		case <-ctx.Done():
 			if problem, _ := c.Problem(); problem != "" {
 				return none, fmt.Errorf("waiting for the directory: %w: %s", ctx.Err(), problem)

@@ -64,7 +64,7 @@ func (c *Cache[T]) Follow(ctx context.Context, client meshv1.DirectoryClient) er
 				first, settled = false, time.After(settleTime)
 			}
 			if resp.Problem != nil {
-				c.SetProblem(resp.GetProblem())
+				c.setProblem(resp.GetProblemReason(), resp.GetProblem())
 			}
 			for _, a := range resp.GetAnswers() {
 				c.take(a, settled != nil)
@@ -207,7 +207,7 @@ func (c *Cache[T]) sweep() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, e := range c.entries {
-		if e.place != nil && !e.used && e.current && c.problem == "" {
+		if e.place != nil && !e.used && e.current && c.problem == nil {
 			c.drop(e)
 		}
 		e.used = false

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/mesh"
 )
@@ -47,6 +48,11 @@ type Explainer interface {
 	Problem() (string, <-chan struct{})
 }
 
+// causer is an Explainer whose problem is an error, so that Serve can send its code too. Serve prefers it.
+type causer interface {
+	Cause() (changed <-chan struct{}, problem error)
+}
+
 // served is a key that a stream watches.
 type served struct {
 	key  mesh.Key
@@ -59,7 +65,7 @@ type server struct {
 	source  Source
 	maxKeys int
 	keys    map[string]*served // owned by Serve's goroutine
-	problem *string            // likewise; as it was last sent
+	problem *error             // likewise; as it was last sent
 	wake    retry.Signal
 
 	mu    sync.Mutex
@@ -159,14 +165,20 @@ func (s *server) mark(name string) {
 
 // explain also begins a stream without a problem, because the client may have one from its last stream.
 func (s *server) explain() (changed <-chan struct{}, err error) {
-	e, ok := s.source.(Explainer)
-	if !ok {
+	var problem error
+	switch source := s.source.(type) {
+	case causer:
+		changed, problem = source.Cause()
+	case Explainer:
+		var text string
+		text, changed = source.Problem()
+		problem = errcode.Received("", text)
+	default:
 		return nil, nil
 	}
-	problem, changed := e.Problem()
-	if s.problem == nil || problem != *s.problem {
+	if s.problem == nil || !sameProblem(problem, *s.problem) {
 		s.problem = &problem
-		err = s.stream.Send(&meshv1.ResolveResponse{Problem: &problem})
+		err = s.stream.Send(&meshv1.ResolveResponse{Problem: new(textOf(problem)), ProblemReason: errcode.Of(problem)})
 	}
 	return changed, err
 }

@@ -171,6 +171,11 @@ func (c *Client) Await(ctx context.Context, ok func(*State) bool) bool {
 
 // KeepOpen runs stream again and again until ctx ends, and passes each of its errors to failed.
 func (c *Client) KeepOpen(ctx context.Context, stream func(context.Context) error, failed func(codes.Code, string)) {
+	c.keepOpen(ctx, stream, func(st *status.Status) { failed(st.Code(), identity.Printable(st.Message())) })
+}
+
+// keepOpen is KeepOpen for a caller that needs the details of the status.
+func (c *Client) keepOpen(ctx context.Context, stream func(context.Context) error, failed func(*status.Status)) {
 	delay := retry.Backoff{Min: 50 * time.Millisecond}
 	for {
 		began := time.Now()
@@ -180,7 +185,7 @@ func (c *Client) KeepOpen(ctx context.Context, stream func(context.Context) erro
 		if ctx.Err() != nil {
 			return
 		}
-		failed(st.Code(), identity.Printable(st.Message()))
+		failed(st)
 		if delay.Max = time.Second; st.Code() != codes.Unavailable {
 			delay.Max = 5 * time.Second // each refusal costs a member work and a record
 		}

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -19,6 +18,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/delta"
 )
@@ -94,9 +94,10 @@ type ruleKeeper struct {
 // WatchRules follows the rules of the proxy's identity.
 func (c *Client) WatchRules(ctx context.Context) {
 	k := &ruleKeeper{client: c}
-	c.KeepOpen(ctx, k.readStream, func(code codes.Code, detail string) {
+	c.keepOpen(ctx, k.readStream, func(st *status.Status) {
 		k.inStep = false
-		switch code {
+		detail := identity.Printable(st.Message())
+		switch st.Code() {
 		case codes.PermissionDenied:
 			k.withdraw(Fault{FaultNoRules, detail})
 		case codes.DataLoss, codes.ResourceExhausted:
@@ -108,7 +109,7 @@ func (c *Client) WatchRules(ctx context.Context) {
 			c.update(func(s *State) { s.Rules = Fault{FaultOldAgent, detail} })
 		default:
 			reason := FaultRulesDue
-			if strings.Contains(detail, "the agent is stopping") { // it has the code of an agent without a member
+			if errors.Is(api.FromStatus(st.Err()), errcode.ErrAgentStopping) {
 				reason = FaultAway
 			}
 			c.update(func(s *State) { s.Rules = Fault{reason, detail} })

@@ -2,7 +2,6 @@ package access
 
 import (
 	"context"
-	"fmt"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
@@ -99,8 +98,7 @@ func (s *Service) CheckAdmin(who rpc.Caller, method string, need identity.AdminR
 	}
 	v, err := s.check(who, door)
 	if err == nil && !v.Role.Includes(need) {
-		return fmt.Errorf("%w: %s needs the role %s, and %s has the role %s",
-			identity.RefusedNoRole, method, need, who.ID, v.Roles())
+		return &authn.RoleError{Call: method, Need: need, Caller: who.ID.String(), Has: v.Roles()}
 	}
 	return err
 }

@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/secret"
 )
 
@@ -38,6 +39,7 @@ func TestExpiredOwnerWaits(t *testing.T) {
 		if got := w.findings(); !w.hasRights(id) || !strings.Contains(got, id+" (it owns orders)") {
 			t.Errorf("want a login with its rights, which check names: %s", got)
 		}
+		w.set(func() { oldtext.LeaseWaits.Check(t, w.state.Leases("")[0].Trouble) })
 		w.login("shop", "")
 		w.set(func() { w.servers["a:1"].owner = "" })
 		w.pass(retryMost + time.Second)

@@ -17,7 +17,8 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/lapse"
+	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
@@ -142,17 +143,31 @@ func TestViewSaysWhyItIsNotCurrent(t *testing.T) {
 		{func() { w.Watching(kube.Pods, nil) }, "the member is still listing"},
 		{func() { load(w.view) }, "."},
 		{func() { w.Watching(kube.Pods, errors.New("private")) }, "the member has lost its watch"},
-		{func() { w.Watching(kube.Pods, fmt.Errorf("private: %w", lapse.Err)) }, "the join has lapsed: run"},
+		{func() { w.Watching(kube.Pods, fmt.Errorf("private: %w", errcode.ErrJoinLapsed)) }, "the join has lapsed"},
 		{func() { w.Watching(kube.Pods, nil); w.setReady(false) }, "the member is not ready"},
 		{func() { w.setReady(true) }, "."},
 	} {
-		_, changed := w.Problem()
+		changed, _ := w.Cause()
 		step.do()
 		<-changed
-		if got, _ := w.Problem(); !strings.HasPrefix(got+".", step.want) || strings.Contains(got, "private") {
+		got := ""
+		if _, problem := w.Cause(); problem != nil {
+			got = problem.Error()
+		}
+		if !strings.HasPrefix(got+".", step.want) || strings.Contains(got, "private") {
 			t.Errorf("%q, want %q", got, step.want)
 		}
 	}
+}
+
+func TestViewReportsALapseToOldAndNewAgents(t *testing.T) {
+	w := emptyWorld(t)
+	w.Watching(kube.Pods, errcode.ErrJoinLapsed)
+	_, problem := w.Cause()
+	if !errors.Is(problem, errcode.ErrJoinLapsed) {
+		t.Fatalf("got the problem %v, want a lapse", problem)
+	}
+	oldtext.JoinLapsed.Check(t, problem.Error())
 }
 
 func TestStreamsEnd(t *testing.T) {

@@ -16,7 +16,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/lapse"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/mesh"
@@ -25,7 +25,7 @@ import (
 // maxRanges bounds the ranges of a namespace's answer. Beyond it they become the whole address space.
 const maxRanges = 1024
 
-// view is what this member knows of one kube cluster. It is a kube.Mirror, a lookup.Source and an Explainer.
+// view is what this member knows of one kube cluster. It is a kube.Mirror and a lookup.Source.
 type view struct {
 	cfg                 *needs
 	cluster, kubeconfig string
@@ -202,23 +202,22 @@ func (v *view) state() (complete bool, faults []error) {
 	return v.complete(), faults
 }
 
-// Problem implements lookup.Explainer. Pods read it, so it has none of the API server's words.
-func (v *view) Problem() (string, <-chan struct{}) {
+// Cause tells lookup.Serve why answers are missing or stale. Pods read it, so it has none of the API server's words.
+func (v *view) Cause() (changed <-chan struct{}, problem error) {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
-	problem := ""
-	isLapse := func(fault error) bool { return errors.Is(fault, lapse.Err) }
+	isLapse := func(fault error) bool { return errors.Is(fault, errcode.ErrJoinLapsed) }
 	switch {
 	case len(v.faults) > 0 && slices.ContainsFunc(slices.Collect(maps.Values(v.faults)), isLapse):
-		problem = lapse.Err.Error() + ": run countersign kube join " + v.cluster + " again"
+		problem = fmt.Errorf("%w: run countersign kube join %s again", errcode.ErrJoinLapsed, v.cluster)
 	case !v.complete():
-		problem = "the member is still listing the kube cluster"
+		problem = errors.New("the member is still listing the kube cluster")
 	case len(v.faults) > 0:
-		problem = "the member has lost its watch of the API server: see its log"
+		problem = errors.New("the member has lost its watch of the API server: see its log")
 	case v.unready:
-		problem = "the member is not ready: see its log"
+		problem = errors.New("the member is not ready: see its log")
 	}
-	return problem, v.progress.Changed()
+	return v.progress.Changed(), problem
 }
 
 // unusable returns why the view has never answered, unless it is merely loading.

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -18,6 +19,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/usage"
@@ -94,6 +96,8 @@ func TestHeldSVIDsAreNotSignedAgain(t *testing.T) {
 	if got := ask(held); len(got.Svids) > 0 || !errors.Is(api.ErrorFromWire(got.Error), identity.ErrDenied) {
 		t.Errorf("another workload with those fingerprints gets %v, want a denial", got)
 	}
+	denied := ask(nil)
+	oldtext.NoEntry.Then(strings.Join(denied.Selectors, " ")+"]").Check(t, denied.Error.GetMessage())
 }
 
 func TestFingerprintCoversWhatAnSVIDSays(t *testing.T) {

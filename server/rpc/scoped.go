@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/errcode"
 )
 
 // This file serves the admins who have a method's role only in some scopes. It applies Config.Scoped.
@@ -20,14 +21,15 @@ func (s *Server) limitOf(v authn.Verdict, who Caller, method string, need identi
 	if v.Role.Includes(need) {
 		return nil, nil
 	}
-	set, why := v.ScopesFor(need), ""
+	set := v.ScopesFor(need)
 	if _, ok := s.cfg.Scoped[method]; ok && len(set) > 0 {
 		return set, nil
-	} else if len(set) > 0 {
-		why = ": " + scope.AllTeams
 	}
-	return nil, fmt.Errorf("%w: %s needs the role %s, and %s has the role %s%s",
-		identity.RefusedNoRole, path.Base(method), need, who.ID, v.Roles(), why)
+	var err error = &authn.RoleError{Call: path.Base(method), Need: need, Caller: who.ID.String(), Has: v.Roles()}
+	if len(set) > 0 {
+		err = fmt.Errorf("%w: %w", err, errcode.ErrClusterWideCall)
+	}
+	return nil, err
 }
 
 // ScopesOfPart is AuthorizePart for a change of a record. It also returns the scopes within which the change must lie,

@@ -20,6 +20,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
@@ -111,6 +112,11 @@ func TestTrafficOfAllMembers(t *testing.T) {
 	if err := w.ListTraffic(lastDay(), a); err != nil || len(a.all.Traffic) != 1 || a.all.Traffic[0].Count != 111 ||
 		len(a.all.Gaps) != len(want) {
 		t.Fatal(&a.all, err)
+	}
+	oldtext.LogStart.Check(t, a.all.Gaps[1])
+	_, start, _ := strings.Cut(a.all.Gaps[1], oldtext.LogStart.Words)
+	if _, err := time.Parse(time.RFC3339, start); err != nil {
+		t.Errorf("the gap ends with %q, want only a time in RFC 3339, which released programs parse", start)
 	}
 	for i, gap := range a.all.Gaps {
 		if !strings.Contains(gap, want[i]) {

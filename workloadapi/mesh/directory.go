@@ -14,6 +14,7 @@ import (
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/lookup"
 )
@@ -203,4 +204,13 @@ func (r *resolver) NoteCall(key mesh.Key, outcome uint32) {
 	}
 }
 
-func (r *resolver) Problem() (string, <-chan struct{}) { return r.answers.Problem() }
+// Cause gives lookup.Serve the problem of the answers, with its code if they keep one, as a lookup.Cache does.
+func (r *resolver) Cause() (changed <-chan struct{}, problem error) {
+	if cache, ok := r.answers.(interface {
+		Cause() (<-chan struct{}, error)
+	}); ok {
+		return cache.Cause()
+	}
+	text, changed := r.answers.Problem()
+	return changed, errcode.Received("", text)
+}

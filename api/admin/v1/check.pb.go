@@ -136,6 +136,7 @@ type Finding struct {
 	What          string                 `protobuf:"bytes,4,opt,name=what,proto3" json:"what,omitempty"`
 	Todo          string                 `protobuf:"bytes,5,opt,name=todo,proto3" json:"todo,omitempty"`
 	Command       string                 `protobuf:"bytes,6,opt,name=command,proto3" json:"command,omitempty"` // the next command to type, if it is special to this finding
+	Subject       *Finding_Subject       `protobuf:"bytes,7,opt,name=subject,proto3" json:"subject,omitempty"` // set in the checks entries, intentions and secrets, for those kinds of records
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -210,6 +211,13 @@ func (x *Finding) GetCommand() string {
 		return x.Command
 	}
 	return ""
+}
+
+func (x *Finding) GetSubject() *Finding_Subject {
+	if x != nil {
+		return x.Subject
+	}
+	return nil
 }
 
 type ClockRequest struct {
@@ -292,6 +300,59 @@ func (x *ClockResponse) GetNow() *timestamppb.Timestamp {
 	return nil
 }
 
+// Subject is the record that a finding is about.
+type Finding_Subject struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"` // entry, intention or secret_policy
+	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`   // the record's ID; for a secret policy, its prefix, a space and its SPIFFE ID
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Finding_Subject) Reset() {
+	*x = Finding_Subject{}
+	mi := &file_api_admin_v1_check_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Finding_Subject) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Finding_Subject) ProtoMessage() {}
+
+func (x *Finding_Subject) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_check_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Finding_Subject.ProtoReflect.Descriptor instead.
+func (*Finding_Subject) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_check_proto_rawDescGZIP(), []int{2, 0}
+}
+
+func (x *Finding_Subject) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *Finding_Subject) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
 var File_api_admin_v1_check_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_check_proto_rawDesc = "" +
@@ -302,14 +363,18 @@ const file_api_admin_v1_check_proto_rawDesc = "" +
 	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12!\n" +
 	"\ftrust_domain\x18\x02 \x01(\tR\vtrustDomain\x12\x1a\n" +
 	"\bexamined\x18\x03 \x03(\tR\bexamined\x129\n" +
-	"\bfindings\x18\x04 \x03(\v2\x1d.countersign.admin.v1.FindingR\bfindings\"\x93\x01\n" +
+	"\bfindings\x18\x04 \x03(\v2\x1d.countersign.admin.v1.FindingR\bfindings\"\x85\x02\n" +
 	"\aFinding\x12\x1a\n" +
 	"\bseverity\x18\x01 \x01(\tR\bseverity\x12\x14\n" +
 	"\x05check\x18\x02 \x01(\tR\x05check\x12\x14\n" +
 	"\x05where\x18\x03 \x01(\tR\x05where\x12\x12\n" +
 	"\x04what\x18\x04 \x01(\tR\x04what\x12\x12\n" +
 	"\x04todo\x18\x05 \x01(\tR\x04todo\x12\x18\n" +
-	"\acommand\x18\x06 \x01(\tR\acommand\"\x0e\n" +
+	"\acommand\x18\x06 \x01(\tR\acommand\x12?\n" +
+	"\asubject\x18\a \x01(\v2%.countersign.admin.v1.Finding.SubjectR\asubject\x1a/\n" +
+	"\aSubject\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\"\x0e\n" +
 	"\fClockRequest\"=\n" +
 	"\rClockResponse\x12,\n" +
 	"\x03now\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x03now2\xb3\x01\n" +
@@ -329,27 +394,29 @@ func file_api_admin_v1_check_proto_rawDescGZIP() []byte {
 	return file_api_admin_v1_check_proto_rawDescData
 }
 
-var file_api_admin_v1_check_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_api_admin_v1_check_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_api_admin_v1_check_proto_goTypes = []any{
 	(*ExamineRequest)(nil),        // 0: countersign.admin.v1.ExamineRequest
 	(*ExamineResponse)(nil),       // 1: countersign.admin.v1.ExamineResponse
 	(*Finding)(nil),               // 2: countersign.admin.v1.Finding
 	(*ClockRequest)(nil),          // 3: countersign.admin.v1.ClockRequest
 	(*ClockResponse)(nil),         // 4: countersign.admin.v1.ClockResponse
-	(*timestamppb.Timestamp)(nil), // 5: google.protobuf.Timestamp
+	(*Finding_Subject)(nil),       // 5: countersign.admin.v1.Finding.Subject
+	(*timestamppb.Timestamp)(nil), // 6: google.protobuf.Timestamp
 }
 var file_api_admin_v1_check_proto_depIdxs = []int32{
 	2, // 0: countersign.admin.v1.ExamineResponse.findings:type_name -> countersign.admin.v1.Finding
-	5, // 1: countersign.admin.v1.ClockResponse.now:type_name -> google.protobuf.Timestamp
-	0, // 2: countersign.admin.v1.Checkup.Examine:input_type -> countersign.admin.v1.ExamineRequest
-	3, // 3: countersign.admin.v1.Checkup.Clock:input_type -> countersign.admin.v1.ClockRequest
-	1, // 4: countersign.admin.v1.Checkup.Examine:output_type -> countersign.admin.v1.ExamineResponse
-	4, // 5: countersign.admin.v1.Checkup.Clock:output_type -> countersign.admin.v1.ClockResponse
-	4, // [4:6] is the sub-list for method output_type
-	2, // [2:4] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	5, // 1: countersign.admin.v1.Finding.subject:type_name -> countersign.admin.v1.Finding.Subject
+	6, // 2: countersign.admin.v1.ClockResponse.now:type_name -> google.protobuf.Timestamp
+	0, // 3: countersign.admin.v1.Checkup.Examine:input_type -> countersign.admin.v1.ExamineRequest
+	3, // 4: countersign.admin.v1.Checkup.Clock:input_type -> countersign.admin.v1.ClockRequest
+	1, // 5: countersign.admin.v1.Checkup.Examine:output_type -> countersign.admin.v1.ExamineResponse
+	4, // 6: countersign.admin.v1.Checkup.Clock:output_type -> countersign.admin.v1.ClockResponse
+	5, // [5:7] is the sub-list for method output_type
+	3, // [3:5] is the sub-list for method input_type
+	3, // [3:3] is the sub-list for extension type_name
+	3, // [3:3] is the sub-list for extension extendee
+	0, // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_check_proto_init() }
@@ -363,7 +430,7 @@ func file_api_admin_v1_check_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_admin_v1_check_proto_rawDesc), len(file_api_admin_v1_check_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

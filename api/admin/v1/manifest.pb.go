@@ -538,8 +538,10 @@ type RecordChange struct {
 	Warnings      []string               `protobuf:"bytes,9,rep,name=warnings,proto3" json:"warnings,omitempty"`                                 // without the accepted ones
 	NamedWarnings []*Warning             `protobuf:"bytes,10,rep,name=named_warnings,json=namedWarnings,proto3" json:"named_warnings,omitempty"` // all, with their names
 	// In a diff, these two are set if the caller could not apply the change.
-	NeedsRole     string `protobuf:"bytes,11,opt,name=needs_role,json=needsRole,proto3" json:"needs_role,omitempty"`
-	Refusal       string `protobuf:"bytes,12,opt,name=refusal,proto3" json:"refusal,omitempty"` // what Apply would say
+	NeedsRole string `protobuf:"bytes,11,opt,name=needs_role,json=needsRole,proto3" json:"needs_role,omitempty"`
+	Refusal   string `protobuf:"bytes,12,opt,name=refusal,proto3" json:"refusal,omitempty"` // what Apply would say
+	// Whether the refusal says no more than that needs_role is missing. Releases up to 0.5.0 leave it unset.
+	OnlyLacksRole *bool `protobuf:"varint,13,opt,name=only_lacks_role,json=onlyLacksRole,proto3,oneof" json:"only_lacks_role,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -658,6 +660,13 @@ func (x *RecordChange) GetRefusal() string {
 	return ""
 }
 
+func (x *RecordChange) GetOnlyLacksRole() bool {
+	if x != nil && x.OnlyLacksRole != nil {
+		return *x.OnlyLacksRole
+	}
+	return false
+}
+
 // FieldChange has its values as text for people. Empty stands for the default.
 type FieldChange struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -763,7 +772,7 @@ const file_api_admin_v1_manifest_proto_rawDesc = "" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\tR\x03key\x12\x14\n" +
-	"\x05owner\x18\x04 \x01(\tR\x05owner\"\xfa\x02\n" +
+	"\x05owner\x18\x04 \x01(\tR\x05owner\"\xbb\x03\n" +
 	"\fRecordChange\x12\x16\n" +
 	"\x06change\x18\x01 \x01(\tR\x06change\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x12\n" +
@@ -778,7 +787,9 @@ const file_api_admin_v1_manifest_proto_rawDesc = "" +
 	" \x03(\v2\x1d.countersign.admin.v1.WarningR\rnamedWarnings\x12\x1d\n" +
 	"\n" +
 	"needs_role\x18\v \x01(\tR\tneedsRole\x12\x18\n" +
-	"\arefusal\x18\f \x01(\tR\arefusal\"G\n" +
+	"\arefusal\x18\f \x01(\tR\arefusal\x12+\n" +
+	"\x0fonly_lacks_role\x18\r \x01(\bH\x00R\ronlyLacksRole\x88\x01\x01B\x12\n" +
+	"\x10_only_lacks_role\"G\n" +
 	"\vFieldChange\x12\x14\n" +
 	"\x05field\x18\x01 \x01(\tR\x05field\x12\x10\n" +
 	"\x03old\x18\x02 \x01(\tR\x03old\x12\x10\n" +
@@ -841,6 +852,7 @@ func file_api_admin_v1_manifest_proto_init() {
 		return
 	}
 	file_api_admin_v1_preview_proto_init()
+	file_api_admin_v1_manifest_proto_msgTypes[7].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -193,7 +193,9 @@ type ResolveResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Answers []*Answer              `protobuf:"bytes,1,rep,name=answers,proto3" json:"answers,omitempty"`
 	// Why answers are missing or stale, or empty. It is sent first, and whenever it changes.
-	Problem       *string `protobuf:"bytes,2,opt,name=problem,proto3,oneof" json:"problem,omitempty"`
+	Problem *string `protobuf:"bytes,2,opt,name=problem,proto3,oneof" json:"problem,omitempty"`
+	// Identifies the problem, like the reason of a workload.v1.Error. Releases up to 0.5.0 send none.
+	ProblemReason string `protobuf:"bytes,3,opt,name=problem_reason,json=problemReason,proto3" json:"problem_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -238,6 +240,13 @@ func (x *ResolveResponse) GetAnswers() []*Answer {
 func (x *ResolveResponse) GetProblem() string {
 	if x != nil && x.Problem != nil {
 		return *x.Problem
+	}
+	return ""
+}
+
+func (x *ResolveResponse) GetProblemReason() string {
+	if x != nil {
+		return x.ProblemReason
 	}
 	return ""
 }
@@ -663,10 +672,11 @@ const file_api_mesh_v1_directory_proto_rawDesc = "" +
 	"\n" +
 	"ImportCall\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x18\n" +
-	"\aoutcome\x18\x02 \x01(\rR\aoutcome\"s\n" +
+	"\aoutcome\x18\x02 \x01(\rR\aoutcome\"\x9a\x01\n" +
 	"\x0fResolveResponse\x125\n" +
 	"\aanswers\x18\x01 \x03(\v2\x1b.countersign.mesh.v1.AnswerR\aanswers\x12\x1d\n" +
-	"\aproblem\x18\x02 \x01(\tH\x00R\aproblem\x88\x01\x01B\n" +
+	"\aproblem\x18\x02 \x01(\tH\x00R\aproblem\x88\x01\x01\x12%\n" +
+	"\x0eproblem_reason\x18\x03 \x01(\tR\rproblemReasonB\n" +
 	"\n" +
 	"\b_problem\"\xf6\x01\n" +
 	"\x06Answer\x12\x10\n" +

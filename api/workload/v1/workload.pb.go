@@ -344,10 +344,12 @@ func (x *X509Result) GetSelectors() []string {
 }
 
 type Error struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Code          uint32                 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"` // a gRPC code
-	Message       string                 `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
-	WrongTime     bool                   `protobuf:"varint,3,opt,name=wrong_time,json=wrongTime,proto3" json:"wrong_time,omitempty"` // only the time speaks against the evidence, by this member's clock: what is held is not to be given up for it
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Code      uint32                 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"` // a gRPC code
+	Message   string                 `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
+	WrongTime bool                   `protobuf:"varint,3,opt,name=wrong_time,json=wrongTime,proto3" json:"wrong_time,omitempty"` // only the time speaks against the evidence, by this member's clock: what is held is not to be given up for it
+	// Identifies an error for which the gRPC code is too coarse, such as join_lapsed. Releases up to 0.5.0 send none.
+	Reason        string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -401,6 +403,13 @@ func (x *Error) GetWrongTime() bool {
 		return x.WrongTime
 	}
 	return false
+}
+
+func (x *Error) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
 }
 
 type X509SVID struct {
@@ -1374,12 +1383,13 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"X509Result\x124\n" +
 	"\x05error\x18\x01 \x01(\v2\x1e.countersign.workload.v1.ErrorR\x05error\x127\n" +
 	"\x05svids\x18\x02 \x03(\v2!.countersign.workload.v1.X509SVIDR\x05svids\x12\x1c\n" +
-	"\tselectors\x18\x03 \x03(\tR\tselectors\"T\n" +
+	"\tselectors\x18\x03 \x03(\tR\tselectors\"l\n" +
 	"\x05Error\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\rR\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1d\n" +
 	"\n" +
-	"wrong_time\x18\x03 \x01(\bR\twrongTime\"\xe2\x02\n" +
+	"wrong_time\x18\x03 \x01(\bR\twrongTime\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\"\xe2\x02\n" +
 	"\bX509SVID\x12\x19\n" +
 	"\bentry_id\x18\x01 \x01(\tR\aentryId\x12%\n" +
 	"\x0eentry_revision\x18\x02 \x01(\x04R\rentryRevision\x12\x1b\n" +

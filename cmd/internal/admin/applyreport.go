@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/manifest"
 )
 
@@ -152,7 +153,7 @@ func details(c *adminv1.RecordChange) (lines []string) {
 	for _, text := range c.Losses {
 		lines = append(lines, "loss: "+text)
 	}
-	if needs := "needs the role " + c.NeedsRole; strings.Contains(c.Refusal, needs) {
+	if needs := "needs the role " + c.NeedsRole; errcode.OnlyLacksRole(c.OnlyLacksRole, c.NeedsRole, c.Refusal) {
 		lines = append(lines, "it "+needs)
 	} else if c.NeedsRole != "" { // the role is not the whole reason, as for a record outside the caller's scope
 		lines = append(lines, "it "+needs+"; "+c.Refusal)

@@ -16,7 +16,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/retry"
 )
 
@@ -445,11 +445,10 @@ func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
 }
 
 // revokedUnderCaller reports whether a watch has ended because the rotation took its last step. That revokes the old
-// authority, and so the SVID with which a remote caller began to watch. The member then tells that caller nothing more,
-// and has no status code for this reason.
+// authority, and so the SVID with which a remote caller began to watch. The member then tells that caller nothing more.
 func revokedUnderCaller(last *adminv1.Rotation, err error) bool {
 	return last.GetKind() == "x509" && errors.Is(err, identity.ErrDenied) &&
-		strings.Contains(err.Error(), authn.NotVouchedFor)
+		errors.Is(err, errcode.ErrUntrustedAuthority)
 }
 
 func stoppedWatching(kind string) error {

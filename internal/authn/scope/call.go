@@ -35,6 +35,3 @@ func From(ctx context.Context) (set Set, limited bool) {
 	set, limited = ctx.Value(contextKey{}).(Set)
 	return set, limited
 }
-
-// AllTeams ends the refusal of a call that has no Rule. The console recognizes it.
-const AllTeams = "the call concerns all teams, so a role in a scope does not count"

@@ -15,6 +15,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/internal/warning"
@@ -194,6 +195,8 @@ func (x *run) authorize(ctx context.Context) error {
 			return err
 		case x.dry:
 			c.NeedsRole, c.Refusal = string(x.cfg.RPC.RoleOfPart(c.write.Call())), located("", manifest.Reason(err))
+			lack, ok := errors.AsType[*authn.RoleError](err)
+			c.OnlyLacksRole = new(ok && string(lack.Need) == c.NeedsRole)
 			allowed = append(allowed, c)
 		default:
 			if x.denied = true; len(x.faults) < manifest.MaxFaults {

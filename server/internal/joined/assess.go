@@ -12,7 +12,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/lapse"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/mesh/meshoff"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/checkup"
@@ -113,12 +113,12 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 		return
 	}
 	in, need, err := a.askCluster(ctx, s)
-	if errors.Is(err, lapse.Err) && retry.Sleep(ctx, refusalPause) {
+	if errors.Is(err, errcode.ErrJoinLapsed) && retry.Sleep(ctx, refusalPause) {
 		a.findings = nil
 		in, need, err = a.askCluster(ctx, s)
 	}
 	switch {
-	case errors.Is(err, lapse.Err):
+	case errors.Is(err, errcode.ErrJoinLapsed):
 		a.block(checkup.Error, "its API server refuses the members' token"+blind, a.again)
 		return
 	case err != nil:

@@ -6,18 +6,18 @@ package joined
 import (
 	"bytes"
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"net"
 	"net/url"
-	"strings"
 	"sync"
 	"time"
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/lapse"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/checkup"
@@ -88,7 +88,7 @@ func (s *Service) Admit(ctx context.Context, k *identity.KubeCluster, account st
 }
 
 func addressHint(server string, err error) string {
-	if strings.Contains(err.Error(), "unknown authority") {
+	if errors.As(err, new(x509.UnknownAuthorityError)) {
 		return "Give its present CA with --ca-file, or check the address (--api-server)"
 	}
 	const flags = "Give the address at which the members reach it with --api-server, " +
@@ -184,7 +184,7 @@ func (s *Service) refresh(ctx context.Context, k *identity.KubeCluster) error {
 	fault = task.Reported(checkName, fault) // Assess warns of a token that is overdue
 	if keys, err := api.Keys(actx); err != nil && fault == nil {
 		fault = err
-		if errors.Is(err, lapse.Err) || api.Reach(actx) != nil { // Assess finds that too, but it reads no keys
+		if errors.Is(err, errcode.ErrJoinLapsed) || api.Reach(actx) != nil { // Assess finds that too, but it reads no keys
 			fault = task.Reported(checkName, err)
 		}
 	} else if err == nil && !bytes.Equal(keys, next.JWKS) {

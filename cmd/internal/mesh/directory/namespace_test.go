@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/internal/lapse"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/mesh"
 )
 
@@ -66,7 +66,7 @@ func TestNamespaceIsFollowedAfterALapse(t *testing.T) {
 					label(mode)
 				}
 
-				agent.responses <- &meshv1.ResolveResponse{Problem: new(lapse.Err.Error())}
+				agent.responses <- &meshv1.ResolveResponse{Problem: new(errcode.ErrJoinLapsed.Error())}
 				time.Sleep(time.Hour)
 				synctest.Wait()
 				expect("during the lapse")

@@ -2,6 +2,8 @@ package agent
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"log/slog"
 	"sync"
 	"time"
@@ -11,8 +13,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/agent"
+	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/internal/lapse"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/mesh/lookup"
 )
@@ -50,7 +53,7 @@ func (d *directory) run(ctx context.Context, a *agent.Agent) error {
 
 // noteAway takes the failure to reach one member. A lapse concerns all of them, so it stays until a member answers.
 func (d *directory) noteAway(err error) {
-	if problem, _ := d.Problem(); !lapse.In(problem) {
+	if _, problem := d.Cause(); !errors.Is(problem, errcode.ErrJoinLapsed) {
 		d.SetProblem(err.Error())
 	}
 }
@@ -61,12 +64,12 @@ func (d *directory) follow(ctx context.Context, member meshv1.DirectoryClient) {
 	var watching sync.WaitGroup
 	watching.Go(func() { d.awaitLastingProblem(stream); leave() })
 	began := time.Now()
-	switch st := status.Convert(d.Follow(stream, member)); {
+	switch err := d.Follow(stream, member); {
 	case stream.Err() != nil:
-	case st.Code() == codes.Unimplemented:
+	case status.Code(err) == codes.Unimplemented:
 		d.SetProblem("the member is too old for the mesh: upgrade the members")
 	default:
-		d.SetProblem("the member does not answer: " + st.Message())
+		d.SetCause(fmt.Errorf("the member does not answer: %w", api.FromStatus(err)))
 	}
 	leave()
 	watching.Wait()

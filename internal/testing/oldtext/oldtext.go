@@ -1,0 +1,118 @@
+// Package oldtext lists the words in our messages by which released programs make a decision. Those programs cannot be
+// changed, so a message that loses its words breaks them silently when they talk to this release.
+//
+// Each text has a test that takes the message from the code that produces it, and passes it to Check. The words around
+// a text may change freely. An entry may be deleted when the programs that it names can no longer meet this release.
+package oldtext
+
+import (
+	"strings"
+	"testing"
+)
+
+// Text is one promise.
+type Text struct {
+	Words string
+	Match Match
+	By    string // the programs that look for the words
+	Why   string // what goes wrong if they do not find them
+}
+
+// Match says where in a message the words must be.
+type Match string
+
+// The ways to match.
+const (
+	Contains   Match = "contain"
+	BeginsWith Match = "begin with"
+	Equals     Match = "be exactly"
+)
+
+// Later releases read a code or a field instead of these texts, so only the programs up to 0.5.0 depend on them.
+var (
+	AgentStopping = Text{
+		"the agent is stopping", Contains, "proxies and programs with the SDK, up to 0.5.0",
+		"they report an agent that is shutting down as one that cannot reach a member",
+	}
+	JoinLapsed = Text{
+		"the join has lapsed", Contains, "agents and proxies up to 0.5.0",
+		"each call to a new address waits for its whole timeout while a joined cluster's token is expired",
+	}
+	ClusterWideCall = Text{
+		"the call concerns all teams, so a role in a scope does not count", Contains, "the console up to 0.5.0",
+		"it tells the admin of a scope to ask for a higher role, which would not help",
+	}
+	UntrustedAuthority = Text{
+		"under an authority that it vouches for", Contains, "the commands that watch a rotation, up to 0.5.0",
+		"they fail when the rotation succeeds, because its last step revokes the SVID of the remote admin",
+	}
+	// NeedsRole must be followed by the role.
+	NeedsRole = Text{
+		"needs the role ", Contains, "countersign diff up to 0.5.0",
+		"it names the missing role twice for each change",
+	}
+	SealWaitsFor = Text{
+		"waiting for", Contains, "countersign seal up to 0.5.0",
+		"it lists the members that lack the new data key twice",
+	}
+	// BanSpreads stands between the agent and the reason.
+	BanSpreads = Text{
+		" would be shut out too: ", Contains, "countersign agent ban of 0.2.0",
+		"it does not name the other agents that the ban affects",
+	}
+)
+
+// These texts are stored, or travel where there is no room for a code. They are formats, which this release reads too.
+var (
+	// NoEntry must be followed by the selectors and a closing bracket. Only "permission denied: " may precede it.
+	NoEntry = Text{
+		"permission denied: no entry matches the workload; it has [", BeginsWith,
+		"members, agents and the console, in errors and in stored audit records",
+		"countersign entry explain does not find the selectors of a workload that was denied",
+	}
+	// LogStart must be followed by a time in RFC 3339, and by nothing else.
+	LogStart = Text{
+		"its audit log reaches back only to ", Contains, "countersign mesh status and the console",
+		"they treat a young audit log as a member whose answer is missing",
+	}
+	LeaseWaits = Text{
+		"it is locked, and stays because ", BeginsWith, "members, in the replicated state",
+		"they count a database login that only waits for its objects as one that they fail to delete",
+	}
+	MemberStopping = Text{
+		"this member is stopping", Equals, "a leader that hands over its leadership",
+		"it reports an unknown outcome, and does not ask the next member",
+	}
+	RuleDenies = Text{"a rule denies it", Equals, trafficReaders, trafficMisread}
+	NoRule     = Text{"no rule allows it", Equals, trafficReaders, trafficMisread}
+	NotHTTP    = Text{"an HTTP rule applies, and this is not HTTP", Equals, trafficReaders, trafficMisread}
+	Ambiguous  = Text{"a path rule applies, and the path is ambiguous", Equals, trafficReaders, trafficMisread}
+)
+
+const (
+	trafficReaders = "countersign mesh status and the simulation of intentions, in the traffic that proxies report"
+	trafficMisread = "they take the denial for one that no intention can change"
+)
+
+// Check fails the test if the message breaks the promise.
+func (x Text) Check(t testing.TB, message string) {
+	t.Helper()
+	kept := message == x.Words
+	switch x.Match {
+	case Contains:
+		kept = strings.Contains(message, x.Words)
+	case BeginsWith:
+		kept = strings.HasPrefix(message, x.Words)
+	}
+	if !kept {
+		t.Errorf("got the message %q, but it must %s %q.\nThese words are matched by %s. Without them, %s.\n"+
+			"Put the words back, and leave the list in internal/testing/oldtext as it is.",
+			message, x.Match, x.Words, x.By, x.Why)
+	}
+}
+
+// Then returns the promise with the value that must follow its words.
+func (x Text) Then(value string) Text {
+	x.Words += value
+	return x
+}
