@@ -8,6 +8,7 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -29,6 +30,7 @@ func (s *Service) ExamineSurplus(ctx context.Context, x *checkup.Report) {
 			"this entry and newer ones give it nothing", rpc.MaxIdentities),
 			"delete some of the entries that match the workload, or narrow their selectors")
 		x.Command("countersign entry show " + id)
+		finding.SetSubject(x, finding.Entry, id)
 	}
 }
 

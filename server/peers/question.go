@@ -37,6 +37,8 @@ type Question[T any] struct {
 	Other func(c *grpc.ClientConn, last *T) (grpc.ServerStreamingClient[T], error)
 	// Unfinished reports whether an answer with this end needs another call; nil: never.
 	Unfinished func(last *T) bool
+	// Failed, if set, gets the ID of each member whose answer is missing or incomplete. Its calls do not overlap.
+	Failed func(member string)
 }
 
 // AskAll asks all members at once, and calls take with one part of an answer at a time. It names the members whose
@@ -71,6 +73,9 @@ func (q Question[T]) AskAll(ctx context.Context, self Self, cluster Asked,
 		mu.Lock()
 		defer mu.Unlock()
 		silent = append(silent, id+why)
+		if q.Failed != nil {
+			q.Failed(id)
+		}
 	}
 	for _, m := range cluster.Members() {
 		if m.ID != self.MemberID {

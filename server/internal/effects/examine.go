@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // maxFindings is how many findings of each severity one check lists. Together they stay below checkup.MaxFindings,
@@ -29,8 +30,9 @@ func (p *Planner) newFindings(ctx context.Context, x *checkup.Report) *findings 
 // skips reports whether a record is outside the caller's scopes.
 func (f *findings) skips(record any) bool { return f.scopes != nil && !f.scopes.Holds(record) }
 
-// flush reports the warnings of the record that was just examined. command shows that record.
-func (f *findings) flush(where, todo, command string) {
+// flush reports the warnings of the record that was just examined. kind and key identify that record, and command
+// shows it.
+func (f *findings) flush(kind, key, where, todo, command string) {
 	severity := checkup.Notice
 	for _, w := range f.Warnings {
 		if w.Kind != Caution {
@@ -40,6 +42,7 @@ func (f *findings) flush(where, todo, command string) {
 	if f.counts[severity]++; f.counts[severity] <= maxFindings {
 		f.report.Add(severity, where, strings.Join(f.Texts(), "; "), todo)
 		f.report.Command(command)
+		finding.SetSubject(f.report, kind, key)
 	}
 	f.Report = Report{}
 }
@@ -67,8 +70,9 @@ func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
 				continue
 			}
 			if f.examineEntry(e); len(f.Warnings) > 0 {
-				f.flush("entry "+e.ID, todo(e.ManagedBy, "correct it with countersign entry update ENTRY-ID, whose "+
-					"--add-selector and --remove-selector keep the other selectors, or delete it"),
+				f.flush(finding.Entry, e.ID, "entry "+e.ID,
+					todo(e.ManagedBy, "correct it with countersign entry update ENTRY-ID, whose "+
+						"--add-selector and --remove-selector keep the other selectors, or delete it"),
 					"countersign entry show "+e.ID)
 			}
 		}
@@ -90,8 +94,9 @@ func (p *Planner) ExamineRules(ctx context.Context, x *checkup.Report) {
 				continue
 			}
 			if f.examineRule(r); len(f.Warnings) > 0 {
-				f.flush("intention "+r.ID, todo(r.ManagedBy, "if that is not meant, update or delete it; "+
-					"--dry-run shows who gains by that"), "countersign intention show "+r.ID)
+				f.flush(finding.Intention, r.ID, "intention "+r.ID,
+					todo(r.ManagedBy, "if that is not meant, update or delete it; "+
+						"--dry-run shows who gains by that"), "countersign intention show "+r.ID)
 			}
 		}
 		after = next
@@ -113,8 +118,9 @@ func (p *Planner) ExaminePolicies(ctx context.Context, x *checkup.Report) {
 			continue
 		}
 		if f.examinePolicy(&policy); len(f.Warnings) > 0 {
-			f.flush("secret policy "+policy.Key(), "if that is not meant, set the right policy first, and then "+
-				"delete this one; --dry-run shows who gains by that",
+			f.flush(finding.SecretPolicy, policy.Key(), "secret policy "+policy.Key(),
+				"if that is not meant, set the right policy first, and then "+
+					"delete this one; --dry-run shows who gains by that",
 				"countersign secret policy list -- "+policy.Prefix)
 		}
 	}

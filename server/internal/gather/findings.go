@@ -4,7 +4,6 @@ import (
 	"context"
 	"maps"
 	"slices"
-	"strings"
 
 	"google.golang.org/grpc"
 
@@ -19,7 +18,7 @@ import (
 // Findings is what the other members have found.
 type Findings struct {
 	byMember map[string][]*memberv1.CheckFindings
-	silent   []string // as AskAll names them
+	silent   []string // the IDs of the members that did not answer
 	level    uint32   // that this version knows
 }
 
@@ -33,11 +32,12 @@ func (s *Service) AskOthers(ctx context.Context) Findings {
 	defer cancel()
 	type part = memberv1.CheckFindings
 	out := Findings{byMember: map[string][]*part{}, level: s.cfg.Level}
-	out.silent = peers.Question[part]{
+	peers.Question[part]{
 		Own: func(*part, func(*part) error) error { return nil }, // the caller runs all checks here
 		Other: func(c *grpc.ClientConn, _ *part) (grpc.ServerStreamingClient[part], error) {
 			return memberv1.NewGatherClient(c).OwnFindings(ctx, &memberv1.OwnFindingsRequest{})
 		},
+		Failed: func(member string) { out.silent = append(out.silent, member) },
 	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(member string, p *part) {
 		out.byMember[member] = append(out.byMember[member], p)
 	})
@@ -91,9 +91,8 @@ func merge(x *checkup.Report, part *memberv1.CheckFindings) {
 func (f Findings) addSilent(x *checkup.Report) {
 	const gap, todo = ", so troubles that only it knows may be missing here", "run countersign check at that member"
 	for _, h := range x.Healths {
-		silent := slices.ContainsFunc(f.silent, func(s string) bool { return strings.HasPrefix(s, h.ID+" (") })
 		switch {
-		case !silent, !h.Reachable:
+		case !slices.Contains(f.silent, h.ID), !h.Reachable:
 		case x.Infos[h.ID].Level < f.level:
 			x.Add(checkup.Notice, "member "+h.ID, "it runs an older version"+gap, todo)
 		case !h.Voter:

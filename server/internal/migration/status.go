@@ -64,7 +64,7 @@ func (s *Service) status(m *identity.Migration, u *usage, problem error, now tim
 	}
 	out := &adminv1.Migration{
 		Phase: string(m.Phase), Address: m.Address, StartedAt: api.TimeToWire(m.StartedAt),
-		EndedAt: api.TimeToWire(m.EndedAt), SpireKeys: spireKeys(m), Notes: s.notes(m),
+		EndedAt: api.TimeToWire(m.EndedAt), SpireKeys: spireKeys(m), Notes: s.taintNotes(m),
 	}
 	inUse, synced := map[string]bool{}, true
 	for _, k := range s.toGive() {
@@ -172,15 +172,13 @@ func (s *Service) agentNotes(ctx context.Context) (notes []string) {
 	return notes
 }
 
-const wasTainted = "was tainted here"
-
-// notes returns the risks that an operator should know.
-func (s *Service) notes(m *identity.Migration) (notes []string) {
+// taintNotes warns of each tainted authority that SPIRE still trusts.
+func (s *Service) taintNotes(m *identity.Migration) (notes []string) {
 	for _, a := range s.cfg.Store.Authorities() {
 		given := func(k identity.GivenKey) bool { return k.ID == a.ID && s.cfg.Now().Before(k.NotAfter) }
 		if m.Phase != identity.MigrationFinished && !a.TaintedAt.IsZero() && slices.ContainsFunc(m.Given, given) {
-			notes = append(notes, fmt.Sprintf("authority %s %s, but SPIRE trusts it until it expires: "+
-				"if its key has leaked, see \"A leaked key\" in docs/MIGRATING.md", a.ID, wasTainted))
+			notes = append(notes, fmt.Sprintf("authority %s was tainted here, but SPIRE trusts it until it expires: "+
+				"if its key has leaked, see \"A leaked key\" in docs/MIGRATING.md", a.ID))
 		}
 	}
 	return notes
@@ -199,9 +197,9 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		x.Add(severity, "SPIRE at "+m.Address, what, todo)
 		x.Command("countersign migrate spire status")
 	}
-	for _, note := range s.notes(m) {
+	for _, note := range s.taintNotes(m) {
 		severity := checkup.Warning
-		if strings.Contains(note, wasTainted) && m.Active() { // its key can add a root, which the leader would follow
+		if m.Active() { // its key can add a root, which the leader would follow
 			severity = checkup.Error
 		}
 		add(severity, note, "shut SPIRE down, or finish the migration, as soon as you can")

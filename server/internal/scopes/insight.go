@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // This file has the rules for the reads about running workloads, and for countersign check.
@@ -151,17 +152,18 @@ func (s *Service) limitFindings(set scope.Set, resp *adminv1.ExamineResponse) er
 		if f.Check == "scopes" { // ExamineStranded has limited them
 			return true
 		}
-		if id, ok := strings.CutPrefix(f.Where, "entry "); ok {
-			e, ok := s.cfg.State.Entry(id)
+		switch key := f.Subject.GetKey(); f.Subject.GetKind() {
+		case finding.Entry:
+			e, ok := s.cfg.State.Entry(key)
 			return ok && set.Holds(e)
-		}
-		if id, ok := strings.CutPrefix(f.Where, "intention "); ok {
-			r, ok := s.cfg.State.Intention(id)
+		case finding.Intention:
+			r, ok := s.cfg.State.Intention(key)
 			return ok && set.Holds(r)
+		case finding.SecretPolicy:
+			prefix, _, _ := strings.Cut(key, " ") // see secret.PolicyKey
+			return set.HasSecret(prefix)
 		}
-		key, ok := strings.CutPrefix(f.Where, "secret policy ")
-		prefix, _, _ := strings.Cut(key, " ")
-		return ok && set.HasSecret(prefix)
+		return false
 	})
 	return nil
 }

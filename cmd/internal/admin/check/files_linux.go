@@ -110,20 +110,20 @@ func (f fileCheck) stat(path string) (os.FileInfo, bool) {
 		return nil, false // the member reports a missing file if it needs it
 	}
 	f.reportOnce(Warning, "files", path, "its permissions cannot be read: "+err.Error(),
-		"only root and the member's user can examine it: use sudo")
+		"only root and the member's user can examine it: use sudo", "")
 	return nil, false
 }
 
-// reportOnce adds one finding for a path, even if several settings name that path.
-func (f fileCheck) reportOnce(severity, check, path, what, todo string) {
+// reportOnce adds one finding for a path, even if several settings name that path. command may be empty.
+func (f fileCheck) reportOnce(severity, check, path, what, todo, command string) {
 	for _, have := range f.r.Findings {
 		if have.Check == check && have.Where == path {
 			return
 		}
 	}
 	f.r.Add(severity, check, path, what, todo)
-	if strings.HasPrefix(todo, "chmod ") {
-		f.r.Findings[len(f.r.Findings)-1].Command = todo
+	if command != "" {
+		f.r.Findings[len(f.r.Findings)-1].Command = command
 	}
 }
 
@@ -134,8 +134,9 @@ func (f fileCheck) requirePrivate(path, why string) {
 		return
 	}
 	if mode := info.Mode().Perm(); mode&0o077 != 0 && !durable.HandedOver(path) {
+		chmod := "chmod go= " + shellword.Quote(path)
 		f.reportOnce(Error, "files", path, fmt.Sprintf("users other than its owner can open it (%#o): %s", mode, why),
-			"chmod go= "+shellword.Quote(path))
+			chmod, chmod)
 	}
 }
 
@@ -147,8 +148,9 @@ func (f fileCheck) writableByOthers(path, why string) {
 		return
 	}
 	if mode := info.Mode(); mode.Perm()&0o022 != 0 && mode&fs.ModeSticky == 0 {
+		chmod := "chmod go-w " + shellword.Quote(path)
 		f.reportOnce(Error, "files", path, fmt.Sprintf("other users can change it (%#o): %s", mode.Perm(), why),
-			"chmod go-w "+shellword.Quote(path))
+			chmod, chmod)
 	}
 }
 
@@ -162,5 +164,5 @@ func (f fileCheck) noteSharedDisk(key, data string) {
 	f.reportOnce(Notice, "kek-here", key,
 		"the key-encryption key is on the same file system as the data that it protects ("+data+"): "+
 			"whoever gets the disk can decrypt the data",
-		"move the key to another disk, or use an HSM, a KMS or Vault (docs/SEALING.md)")
+		"move the key to another disk, or use an HSM, a KMS or Vault (docs/SEALING.md)", "")
 }
