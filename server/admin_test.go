@@ -118,16 +118,25 @@ func TestKubeClustersByAdmin(t *testing.T) {
 		t.Fatalf("clusters %v, error %v", all, err)
 	}
 	k := all.KubeClusters[0]
+	wantNamedOnce := func(err error, name string) {
+		t.Helper()
+		if n := strings.Count(fmt.Sprint(err), fmt.Sprintf("kube cluster %q", name)); n != 1 {
+			t.Errorf("the error %q names cluster %s %d times, want once", err, name, n)
+		}
+	}
 	_, err = c.AddKubeCluster(ctx, k)
 	servertest.WantCode(t, err, codes.AlreadyExists)
+	wantNamedOnce(err, k.Name)
 	k.Replace, k.DefaultId, k.NoDefaultId = true, "", true
 	if got, err := c.AddKubeCluster(ctx, k); err != nil || got.DefaultId != "" || !got.NoDefaultId {
 		t.Fatalf("cluster %v, error %v", got, err)
 	}
 	_, err = c.AddKubeCluster(ctx, &adminv1.KubeCluster{Name: "x", Issuer: "i", Audience: "a"})
 	servertest.WantCode(t, err, codes.InvalidArgument, "no way to verify")
+	wantNamedOnce(err, "x")
 	_, err = c.AddKubeCluster(ctx, &adminv1.KubeCluster{Name: "x", Issuer: "i", Audience: "a", Jwks: []byte("{}")})
 	servertest.WantCode(t, err, codes.InvalidArgument)
+	wantNamedOnce(err, "x")
 	_, err = c.AddKubeCluster(ctx, &adminv1.KubeCluster{
 		Name: "x", Issuer: issuer, Audience: "a", Kubeconfig: "/nowhere", TokenReview: true,
 	})

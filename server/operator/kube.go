@@ -64,7 +64,7 @@ func (s *Service) planKube(ctx context.Context, r *effects.Report, options *admi
 		return nil, err
 	}
 	if err := cmp.Or(s.checkUsable(k), s.checkKubeconfigKept(old, &k)); err != nil {
-		return nil, err
+		return nil, namesCluster{err}
 	}
 	keys, leftOut, err := pubkeys.OfKube(&k).Accept()
 	if err != nil {
@@ -79,7 +79,7 @@ func (s *Service) planKube(ctx context.Context, r *effects.Report, options *admi
 	} else if options.Try && !write.Offline(ctx) {
 		troubles, err := s.tryKube(ctx, old, &k)
 		if err != nil {
-			return nil, err
+			return nil, namesCluster{err}
 		}
 		r.WarnAll(warning.Unreachable, troubles)
 	}
@@ -185,9 +185,11 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	old, ok := s.cfg.State.KubeCluster(k.Name)
 	err := identity.CheckKubeCluster(s.cfg.TrustDomain, k)
 	switch {
-	case err == nil && ok && !req.Replace:
+	case err != nil:
+		err = namesCluster{err}
+	case ok && !req.Replace:
 		err = fmt.Errorf("%w: ask for it to be replaced (--replace), or choose another name", identity.ErrExists)
-	case err == nil && req.DefaultId == "":
+	case req.DefaultId == "":
 		err = s.checkOwnDefault(k)
 	}
 	if ok {
@@ -239,13 +241,18 @@ func (s *Service) scratchVerifier() (*kube.Verifier, error) {
 	return kube.New(kube.Config{Log: s.cfg.Log, Now: s.cfg.Now})
 }
 
-// registrationError names the cluster once. The checks of its record name it too, because apply has other records.
+// namesCluster marks an error that says which cluster it is about. The checks of a record do so, because apply has
+// other records.
+type namesCluster struct{ error }
+
+func (e namesCluster) Unwrap() error { return e.error }
+
+// registrationError names the cluster once.
 func registrationError(name string, err error) error {
-	cluster := fmt.Sprintf("kube cluster %.100q", name)
-	if strings.Contains(err.Error(), cluster) {
+	if errors.As(err, new(namesCluster)) {
 		return err
 	}
-	return fmt.Errorf("registering %s: %w", cluster, err)
+	return fmt.Errorf("registering kube cluster %.100q: %w", name, err)
 }
 
 // checkUsable tries the registration on a scratch verifier, so that the operator learns at once of an unreadable JWKS
