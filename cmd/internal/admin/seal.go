@@ -176,11 +176,10 @@ func progressLine(p *adminv1.SealProgress) string {
 	case "reseal":
 		out = fmt.Sprintf("%d of %d values are sealed anew", p.Done, p.Total)
 	}
-	if p.Detail != "" {
+	if len(p.WaitingFor) > 0 { // the detail then only repeats this list
+		out += ": waiting for " + strings.Join(p.WaitingFor, ", ")
+	} else if p.Detail != "" {
 		out += ": " + p.Detail
-	}
-	if len(p.WaitingFor) > 0 && !strings.Contains(p.Detail, "waiting for") {
-		out += " (waiting for " + strings.Join(p.WaitingFor, ", ") + ")"
 	}
 	return out
 }

@@ -11,8 +11,8 @@ func TestSealTables(t *testing.T) {
 		t.Errorf("ranges: %q", got)
 	}
 	for want, p := range map[string]*adminv1.SealProgress{
-		"1 of 3 members have the new data key (waiting for b, c)": {
-			Phase: "distribute", Done: 1, Total: 3, WaitingFor: []string{"b", "c"},
+		"1 of 3 members have the new data key: waiting for a, c": {
+			Phase: "distribute", Done: 1, Total: 3, WaitingFor: []string{"a", "c"}, Detail: "a and c lack it",
 		},
 		"1 of 3 members have the new data key: waiting for b, c": {
 			Phase: "distribute", Done: 1, Total: 3, WaitingFor: []string{"b", "c"}, Detail: "waiting for b, c",

@@ -239,9 +239,7 @@ func (x *index) outsideObstacles(n *Namespace, calls []*Call) (out []Obstacle) {
 			What: name + " calls outside the mesh: " + strings.Join(firstFew(added), ", "),
 			Do:   "if it should, put this annotation in its pod template",
 		}
-		if strings.HasPrefix(added[0], "*") {
-			o.Do += " (a star is any address: name a range instead if you can)"
-		}
+		anyAddress := strings.HasPrefix(added[0], "*")
 		// The annotation replaces the one that is there. What one workload may reach must not spread to another.
 		if holders := x.holdersIn(n, id); len(holders) == 1 {
 			for _, text := range holders[0].Outside {
@@ -251,8 +249,10 @@ func (x *index) outsideObstacles(n *Namespace, calls []*Call) (out []Obstacle) {
 				}
 			}
 		} else {
-			o.Do = strings.Replace(o.Do, "put this annotation in its pod template",
-				"add this to the annotation of the workload that calls", 1)
+			o.Do = "if it should, add this to the annotation of the workload that calls"
+		}
+		if anyAddress {
+			o.Do += " (a star is any address: name a range instead if you can)"
 		}
 		o.Paste = fmt.Sprintf("%s: %q", mesh.AnnotationOutside, strings.Join(added, ","))
 		out = append(out, o)
