@@ -8,6 +8,7 @@ package errcode
 
 import (
 	"errors"
+	"fmt"
 	"strings"
 )
 
@@ -57,6 +58,17 @@ func Received(code, message string) error {
 		}
 	}
 	return &received{message, nil}
+}
+
+// Flatten returns an error with the same text and code that wraps nothing else. Use it with %w instead of %v where the
+// other sentinels of a cause must be hidden, because %v would lose the code too.
+func Flatten(err error) error {
+	for _, row := range table {
+		if errors.Is(err, row.err) {
+			return &received{err.Error(), row.err}
+		}
+	}
+	return errors.New(fmt.Sprint(err))
 }
 
 type received struct {

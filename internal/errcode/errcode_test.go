@@ -60,3 +60,13 @@ func TestOnlyLacksRole(t *testing.T) {
 		}
 	}
 }
+
+func TestFlattenKeepsOnlyTheCode(t *testing.T) {
+	hidden := errors.New("hidden")
+	for err, code := range map[error]string{hidden: "", errors.Join(hidden, ErrAgentStopping): "agent_stopping"} {
+		if got := Flatten(err); got.Error() != err.Error() || Of(got) != code || errors.Is(got, hidden) {
+			t.Errorf("Flatten(%q) = %q with the code %q, want the same text, the code %q and no other cause",
+				err, got, Of(got), code)
+		}
+	}
+}

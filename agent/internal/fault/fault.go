@@ -9,6 +9,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errcode"
 )
 
 // ErrBadResponse marks an invalid response from a member. The next member may give a valid one.
@@ -47,5 +48,5 @@ func Unavailable(err error) error {
 	if errors.Is(err, identity.ErrUnavailable) {
 		return err
 	}
-	return fmt.Errorf("%w: %v", identity.ErrUnavailable, err)
+	return fmt.Errorf("%w: %w", identity.ErrUnavailable, errcode.Flatten(err))
 }

@@ -21,6 +21,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/failover"
 	"countersign.io/countersign/internal/resolve"
 	"countersign.io/countersign/internal/retry"
@@ -167,7 +168,7 @@ func (l *Link) Outage() error {
 }
 
 func errNoMember(reason error) error {
-	return fmt.Errorf("%w: no member of the cluster can be used: %v", identity.ErrUnavailable, reason)
+	return fmt.Errorf("%w: no member of the cluster can be used: %w", identity.ErrUnavailable, errcode.Flatten(reason))
 }
 
 // Status returns the address of the connected member (empty: none), and the newest revision seen.

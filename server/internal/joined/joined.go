@@ -184,7 +184,8 @@ func (s *Service) refresh(ctx context.Context, k *identity.KubeCluster) error {
 	fault = task.Reported(checkName, fault) // Assess warns of a token that is overdue
 	if keys, err := api.Keys(actx); err != nil && fault == nil {
 		fault = err
-		if errors.Is(err, errcode.ErrJoinLapsed) || api.Reach(actx) != nil { // Assess finds that too, but it reads no keys
+		// Assess finds these faults too, but it reads no keys.
+		if errors.Is(err, errcode.ErrJoinLapsed) || api.Reach(actx) != nil {
 			fault = task.Reported(checkName, err)
 		}
 	} else if err == nil && !bytes.Equal(keys, next.JWKS) {
