@@ -54,7 +54,7 @@ func (d *directory) run(ctx context.Context, a *agent.Agent) error {
 // noteAway takes the failure to reach one member. A lapse concerns all of them, so it stays until a member answers.
 func (d *directory) noteAway(err error) {
 	if _, problem := d.Cause(); !errors.Is(problem, errcode.ErrJoinLapsed) {
-		d.SetProblem(err.Error())
+		d.SetCause(err)
 	}
 }
 

@@ -2,6 +2,7 @@ package agent
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"strings"
 	"testing"
@@ -13,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/internal/errcode"
 )
 
 // directoryMember is a member and its one stream. It fails at once, or passes on the problems that it is given.
@@ -77,4 +79,15 @@ func TestDirectoryLeavesAMemberWhoseProblemLasts(t *testing.T) {
 			t.Errorf("the problem is %q, and the last member had %v", problem, time.Since(began))
 		}
 	})
+}
+
+// An agent learns of a lapse also when a member refuses to attest it.
+func TestDirectoryKeepsTheCodeOfAFailedConnection(t *testing.T) {
+	for code, want := range map[string]bool{errcode.Of(errcode.ErrJoinLapsed): true, "": false} {
+		d := newDirectory(slog.Default())
+		d.noteAway(errcode.Received(code, "any words"))
+		if _, problem := d.Cause(); errors.Is(problem, errcode.ErrJoinLapsed) != want {
+			t.Errorf("with the code %q, the problem is %v, want a lapse: %t", code, problem, want)
+		}
+	}
 }
