@@ -26,6 +26,7 @@ const (
 	Contains   Match = "contain"
 	BeginsWith Match = "begin with"
 	Equals     Match = "be exactly"
+	Lacks      Match = "not contain"
 )
 
 // Later releases read a code or a field instead of these texts, so only the programs up to 0.5.0 depend on them.
@@ -61,6 +62,13 @@ var (
 		"it does not name the other agents that the ban affects",
 	}
 )
+
+// OwnerWithScope must not be followed by OWNER@SCOPE and a closing quote in an error of Apply. That is how members
+// without scopes refuse the option, and they send no code.
+var OwnerWithScope = Text{
+	`owner "`, Lacks, "countersign apply and countersign diff with --scope, also of this release",
+	"they replace the error with the claim that the member is too old for --scope",
+}
 
 // These texts are stored, or travel where there is no room for a code. They are formats, which this release reads too.
 var (
@@ -101,12 +109,14 @@ func (x Text) Check(t testing.TB, message string) {
 	switch x.Match {
 	case Contains:
 		kept = strings.Contains(message, x.Words)
+	case Lacks:
+		kept = !strings.Contains(message, x.Words)
 	case BeginsWith:
 		kept = strings.HasPrefix(message, x.Words)
 	}
 	if !kept {
-		t.Errorf("got the message %q, but it must %s %q.\nThese words are matched by %s. Without them, %s.\n"+
-			"Put the words back, and leave the list in internal/testing/oldtext as it is.",
+		t.Errorf("got the message %q, but it must %s %q.\nThese words are matched by %s. Otherwise, %s.\n"+
+			"Change the message back, and leave the list in internal/testing/oldtext as it is.",
 			message, x.Match, x.Words, x.By, x.Why)
 	}
 }

@@ -7,6 +7,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/oldtext"
 )
 
 // partial is a stream that announces a record, and ends without it.
@@ -39,4 +40,12 @@ func TestDiffsShareOneLimit(t *testing.T) {
 			t.Errorf("%+v: %v, and %d bytes are held", row, err, s.diffBytes.Load())
 		}
 	}
+}
+
+func TestInvalidOwnerIsQuotedWithoutItsScope(t *testing.T) {
+	err := checkOptions(&adminv1.ApplyOptions{Owner: "a/b@shop"})
+	if !errors.Is(err, identity.ErrInvalid) {
+		t.Fatalf("got %v, want an invalid owner", err)
+	}
+	oldtext.OwnerWithScope.Then(`a/b@shop"`).Check(t, err.Error())
 }
