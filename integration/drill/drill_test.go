@@ -6,10 +6,12 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -33,7 +35,8 @@ type drill struct {
 	target *release // the one under test, which differs before an upgrade
 
 	net      *cluster.Net
-	shared   string // every machine's /packages
+	names    atomic.Pointer[map[string][]netip.Addr] // the DNS server's goroutine reads them too
+	shared   string                                  // every machine's /packages
 	booted   int
 	machines map[string]*machine
 	agents   []*machine        // those with an agent of the main cluster
@@ -81,6 +84,7 @@ func newDrill(ctx context.Context, t *testing.T, p plan, target *release) *drill
 	d.net, err = cluster.NewNet(int(p.seed % 256))
 	d.must(err)
 	t.Cleanup(d.net.Close)
+	d.serveNames()
 	d.began = time.Now()
 	return d
 }

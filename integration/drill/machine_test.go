@@ -36,24 +36,9 @@ func (d *drill) boot(name string) *machine {
 	d.machines[name] = m
 	d.note("%s boots at %s, as process %d", name, m.ip, m.PID)
 	d.await(name+" has booted", m.succeeds("systemctl is-active multi-user.target"))
-	m.query(fmt.Sprintf("/packages/prepare %s %q", name, cluster.Tool("")))
+	m.query(fmt.Sprintf("/packages/prepare %s %q %s", name, cluster.Tool(""), d.net.IP("")))
 	d.publishNames()
 	return m
-}
-
-// publishNames stands in for DNS. ca.example.org and bundle.example.org lead to all members.
-func (d *drill) publishNames() {
-	hosts := "127.0.0.1 localhost\n" + d.net.IP("") + " " + providerName + "\n"
-	for _, m := range d.running() {
-		hosts += fmt.Sprintf("%s %s.example.org %[2]s\n", m.ip, m.name)
-		if strings.HasPrefix(m.name, "ca-") {
-			hosts += m.ip + " ca.example.org bundle.example.org\n"
-		}
-	}
-	for _, m := range d.running() {
-		m.write("/etc/hosts.new", hosts)
-		d.must(os.Rename(m.path("/etc/hosts.new"), m.path("/etc/hosts")))
-	}
 }
 
 func (d *drill) running() (all []*machine) {

@@ -9,9 +9,10 @@ import (
 	"strings"
 	"sync"
 
-	"golang.org/x/net/dns/dnsmessage"
 	corev1 "k8s.io/api/core/v1"
 	discoveryv1 "k8s.io/api/discovery/v1"
+
+	"countersign.io/countersign/integration/cluster"
 )
 
 // names answers for headless services as Kubernetes' DNS specification has it: SERVICE.NAMESPACE.svc.cluster.local with
@@ -64,18 +65,7 @@ func (n *Node) serveNames(ctx context.Context) error {
 			return false, nil
 		})
 	})
-	n.done.Go(func() {
-		buf := make([]byte, 1500)
-		for {
-			size, from, err := conn.ReadFrom(buf)
-			if err != nil {
-				return
-			}
-			if answer, err := s.answer(buf[:size]); err == nil {
-				_, _ = conn.WriteTo(answer, from)
-			}
-		}
-	})
+	n.done.Go(func() { cluster.ServeDNS(conn, s.lookup) })
 	context.AfterFunc(ctx, func() { conn.Close() })
 	return nil
 }
@@ -98,48 +88,6 @@ func (s *names) takeService(ev Event) (bool, error) {
 		}
 	}
 	return false, nil
-}
-
-func (s *names) answer(query []byte) ([]byte, error) {
-	var p dnsmessage.Parser
-	head, err := p.Start(query)
-	if err != nil {
-		return nil, err
-	}
-	q, err := p.Question()
-	if err != nil {
-		return nil, err
-	}
-	addrs, known := s.lookup(strings.ToLower(q.Name.String()))
-	reply := dnsmessage.Header{
-		ID: head.ID, Response: true, Authoritative: true, RecursionDesired: head.RecursionDesired,
-		RecursionAvailable: true,
-	}
-	if !known {
-		reply.RCode = dnsmessage.RCodeNameError
-	}
-	b := dnsmessage.NewBuilder(nil, reply)
-	if err := b.StartQuestions(); err != nil {
-		return nil, err
-	}
-	if err := b.Question(q); err != nil {
-		return nil, err
-	}
-	if err := b.StartAnswers(); err != nil {
-		return nil, err
-	}
-	for _, a := range addrs {
-		header := dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class, TTL: 1}
-		if q.Type == dnsmessage.TypeA && a.Is4() {
-			err = b.AResource(header, dnsmessage.AResource{A: a.As4()})
-		} else if q.Type == dnsmessage.TypeAAAA && a.Is6() {
-			err = b.AAAAResource(header, dnsmessage.AAAAResource{AAAA: a.As16()})
-		}
-		if err != nil {
-			return nil, err
-		}
-	}
-	return b.Finish()
 }
 
 // lookup gives the addresses under a name; known is true of a service that has none.
