@@ -7,6 +7,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"countersign.io/countersign/ca/kmskey"
@@ -34,7 +35,8 @@ func (m *member) x509Key() func(context.Context) (crypto.Signer, string, error) 
 		defer cancel()
 		defer m.keyCalls.Begin(callToCAKey)()
 		key, err := m.openSigner(ctx, uri, nil)
-		if errors.Is(err, identity.ErrNotFound) {
+		// Only a token can create a key. Asking a cloud's KMS again would give the same answer.
+		if errors.Is(err, identity.ErrNotFound) && strings.HasPrefix(uri, "pkcs11:") {
 			key, err = kmskey.OpenOrCreate(ctx, uri)
 		}
 		if err != nil {

@@ -36,7 +36,8 @@ func (f *fakeAWS) set(edit func()) {
 	edit()
 }
 
-// newFakeAWS replaces every AWS variable of the environment, so that the SDK's whole chain ends at the stand-in.
+// newFakeAWS replaces every AWS variable of the environment, so that the SDK's whole chain ends at the stand-in. The
+// metadata service stays disabled, unless a test calls serveMetadata.
 func newFakeAWS(t *testing.T) *fakeAWS {
 	f := &fakeAWS{}
 	s := httptest.NewServer(f)
@@ -48,13 +49,20 @@ func newFakeAWS(t *testing.T) *fakeAWS {
 		}
 	}
 	for name, value := range map[string]string{
-		"AWS_ENDPOINT_URL": s.URL, "AWS_EC2_METADATA_SERVICE_ENDPOINT": s.URL, "AWS_MAX_ATTEMPTS": "1",
+		"AWS_ENDPOINT_URL": s.URL, "AWS_MAX_ATTEMPTS": "1",
 		"AWS_ENDPOINT_URL_STS": s.URL, // the client that gets credentials ignores the general variable
 		"AWS_CONFIG_FILE":      os.DevNull, "AWS_SHARED_CREDENTIALS_FILE": os.DevNull,
+		"AWS_EC2_METADATA_DISABLED": "true",
 	} {
 		t.Setenv(name, value)
 	}
 	return f
+}
+
+// serveMetadata lets the SDK ask for the instance's role and region, and sends those requests to the stand-in.
+func (f *fakeAWS) serveMetadata(t *testing.T) {
+	t.Setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", f.url)
+	t.Setenv("AWS_EC2_METADATA_DISABLED", "false")
 }
 
 func (f *fakeAWS) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -135,6 +143,7 @@ func TestAWSFindsCredentialsAsItsToolsDo(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := newFakeAWS(t)
+			f.serveMetadata(t)
 			c.prepare(t)
 			k, err := OpenKEK(t.Context(), "awskms:alias/x"+c.query, Options{})
 			if err == nil {
@@ -151,6 +160,7 @@ func TestAWSFindsCredentialsAsItsToolsDo(t *testing.T) {
 
 func TestAWSPodNeverUsesTheNodesRole(t *testing.T) {
 	f := newFakeAWS(t)
+	f.serveMetadata(t)
 	podRole(t)
 	f.set(func() { f.stsFails = true })
 	_, err := OpenKEK(t.Context(), "awskms:alias/x?region=eu-west-1", Options{})
@@ -164,6 +174,7 @@ func TestAWSPodNeverUsesTheNodesRole(t *testing.T) {
 // The sample is what release 0.3.0 wrapped, with go-kms-wrapping's awskms, at this stand-in.
 func TestAWSOpensWhatWasReleased(t *testing.T) {
 	f := newFakeAWS(t)
+	podRole(t)
 	t.Setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1") // the URI's endpoint comes first
 	k, err := OpenKEK(t.Context(), "awskms:alias/x?region=eu-west-1&endpoint="+f.url, Options{})
 	if err != nil {
@@ -189,6 +200,7 @@ func TestAWSOpensWhatWasReleased(t *testing.T) {
 
 func TestAWSFailures(t *testing.T) {
 	f := newFakeAWS(t)
+	podRole(t)
 	k, err := OpenKEK(t.Context(), "awskms:alias/x?region=eu-west-1", Options{})
 	if err != nil {
 		t.Fatal(err)
