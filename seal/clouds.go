@@ -13,6 +13,8 @@ import (
 
 	wrapping "github.com/hashicorp/go-kms-wrapping/v2"
 	"google.golang.org/protobuf/proto"
+
+	_ "countersign.io/countersign/internal/keys/cloudguard" // keeps tests away from the real clouds
 )
 
 // cloudTime limits one call to a cloud, with its SDK's retries. Azure's takes 100 s to give up on a metadata service.

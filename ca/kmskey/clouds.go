@@ -9,6 +9,7 @@ import (
 	kmsapi "go.step.sm/crypto/kms/apiv1"
 
 	"countersign.io/countersign/identity"
+	_ "countersign.io/countersign/internal/keys/cloudguard" // keeps tests away from the real clouds
 )
 
 // signerOf asks a cloud's KMS for its signer of the key. The connection stays open for as long as the signer is used:

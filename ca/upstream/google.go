@@ -12,6 +12,7 @@ import (
 	"github.com/smallstep/certificates/cas/cloudcas"
 
 	"countersign.io/countersign/identity"
+	_ "countersign.io/countersign/internal/keys/cloudguard" // keeps tests away from the real clouds
 )
 
 // GoogleConfig names an authority of Google's Certificate Authority Service.
