@@ -15,7 +15,7 @@ func needsTag(t *testing.T, s source, tag string) bool {
 	}
 	expr, err := constraint.Parse(s.file.Comments[0].List[0].Text)
 	if err != nil {
-		t.Fatalf("%s: %v", s.path, err)
+		t.Fatalf("cannot parse the build constraint of %s: %v", s.path, err)
 	}
 	return expr.Eval(func(name string) bool { return name == tag }) && !expr.Eval(func(string) bool { return false })
 }

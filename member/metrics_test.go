@@ -87,7 +87,8 @@ func TestMetricsLimit(t *testing.T) {
 		}
 		all += n
 	}
-	if t.Logf("%d series", all); all > 310 {
+	t.Logf("%d series", all)
+	if all > 310 {
 		t.Errorf("a member can have %d series: at most 310", all)
 	}
 }

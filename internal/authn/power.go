@@ -114,7 +114,7 @@ func ExplainPending(e *identity.Entry) string {
 
 // Digests returns those that a workload's SVID must be issued with: none, unless it gives power.
 func (c *Checker) Digests(id spiffeid.ID, w origin.Workload) []byte {
-	if !w.Entry.Powerful() && c.cfg.AdminRoles[id] == "" || c.cfg.State.Level() < featurelevel.Digests {
+	if (!w.Entry.Powerful() && c.cfg.AdminRoles[id] == "") || c.cfg.State.Level() < featurelevel.Digests {
 		return nil
 	}
 	return w.Digests()

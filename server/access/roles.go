@@ -160,7 +160,7 @@ func (s *Service) CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.S
 
 // byController is identity.ByController. Below level 4, older members take every manager for a controller.
 func (s *Service) byController(e *identity.Entry) bool {
-	return identity.ByController(e.ManagedBy) || e.ManagedBy != "" && s.cfg.State.Level() < featurelevel.Apply
+	return identity.ByController(e.ManagedBy) || (e.ManagedBy != "" && s.cfg.State.Level() < featurelevel.Apply)
 }
 
 // predatesLevel3 reports whether a workload's kube cluster keys or agent were recorded before level 3. An x509pop agent

@@ -179,7 +179,7 @@ func TestSettingsSamples(t *testing.T) {
 		}
 		var c settings
 		if err := json.Unmarshal(sample, &c); err != nil {
-			t.Fatalf("%s: %v", file, err)
+			t.Fatalf("cannot parse %s: %v", file, err)
 		}
 		if err := c.check(); err != nil {
 			t.Errorf("%s is refused: %v", file, err)

@@ -153,7 +153,8 @@ func details(c *adminv1.RecordChange) (lines []string) {
 	for _, text := range c.Losses {
 		lines = append(lines, "loss: "+text)
 	}
-	if needs := "needs the role " + c.NeedsRole; errcode.OnlyLacksRole(c.OnlyLacksRole, c.NeedsRole, c.Refusal) {
+	needs := "needs the role " + c.NeedsRole
+	if errcode.OnlyLacksRole(c.OnlyLacksRole, c.NeedsRole, c.Refusal) {
 		lines = append(lines, "it "+needs)
 	} else if c.NeedsRole != "" { // the role is not the whole reason, as for a record outside the caller's scope
 		lines = append(lines, "it "+needs+"; "+c.Refusal)
