@@ -53,12 +53,12 @@ var (
 		"it names the missing role twice for each change",
 	}
 	SealWaitsFor = Text{
-		"waiting for", Contains, "countersign seal up to 0.5.0",
+		"waiting for", Contains, "the seal commands up to 0.5.0",
 		"it lists the members that lack the new data key twice",
 	}
 	// BanSpreads stands between the agent and the reason.
 	BanSpreads = Text{
-		" would be shut out too: ", Contains, "countersign agent ban of 0.2.0",
+		" would be shut out too: ", Contains, "the command that bans an agent, in 0.2.0",
 		"it does not name the other agents that the ban affects",
 	}
 )
