@@ -11,11 +11,12 @@ import (
 	"countersign.io/countersign/internal/retry"
 )
 
-// Some errors differ at every attempt, for example because they name a port or a temporary file. So only the first few
-// errors of a failure are logged at once, and later ones at most once in logInterval.
+// Some errors differ at every attempt, for example because they name a port or a temporary file. So only the first
+// errors of a failure are logged at once, and later ones at most once in logInterval. The limits are generous, because
+// the restart of a member alone goes through several errors, and the one that follows may be the real cause.
 const (
-	loggedAtOnce = 5
-	logInterval  = time.Minute
+	loggedAtOnce = 20
+	logInterval  = 10 * time.Second
 )
 
 // state is what is known about one running task.

@@ -41,7 +41,7 @@ type Task struct {
 	ReportedBy string
 
 	// Log gets Message with the error when the task begins to fail, and again when the error changes. An error that
-	// keeps changing is logged once a minute.
+	// keeps changing is logged less often.
 	Log     *slog.Logger
 	Message string
 	Level   slog.Leveler // of Message; the default is a warning, as is the least once the failure is reported

@@ -129,12 +129,12 @@ func TestLogHasEachErrorOnceAndNoShutdown(t *testing.T) {
 func TestErrorThatKeepsChangingDoesNotFloodTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
-		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute+30*time.Second)
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute+5*time.Second)
 		defer cancel()
 		task := Task{Log: slog.New(slog.NewTextHandler(&out, nil)), Backoff: retry.Backoff{Max: time.Second}}
 		task.Retry(ctx, func(context.Context) error { return fmt.Errorf("cannot write file %d", time.Now().Unix()) })
-		if got := strings.Count(out.String(), "\n"); got != 15 {
-			t.Errorf("the log has %d lines after ten minutes, want five at once and then one a minute", got)
+		if got := strings.Count(out.String(), "\n"); got != 30 {
+			t.Errorf("the log has %d lines after two minutes, want 20 at once and then one in ten seconds", got)
 		}
 	})
 }
