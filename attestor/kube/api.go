@@ -56,6 +56,8 @@ type apiServer struct {
 	// These are set for a joined cluster, whose address never changes. The record has its present token.
 	fixed  *apiClient
 	joined atomic.Pointer[identity.KubeCluster]
+	// newToken ends the backoff of the watches, because a join should repair a lapse at once.
+	newToken retry.Broadcast
 	// reviewFailed is when reviewJoined last got no answer.
 	reviewFailed atomic.Pointer[time.Time]
 	// refusedSince is when the present run of 401s began. It is nil after any other answer.

@@ -92,7 +92,10 @@ func (a *apiServer) keepsRefusing() bool {
 // joinedAPIServer returns old if the cluster is still at the same API server, so that a new token interrupts no watch.
 func (v *Verifier) joinedAPIServer(k *identity.KubeCluster, old *cluster) (*apiServer, error) {
 	if old != nil && old.api != nil && old.SameAPIServer(k) {
-		old.api.joined.Store(k)
+		before := old.api.joined.Swap(k)
+		if !bytes.Equal(before.Credential.SealedToken, k.Credential.SealedToken) {
+			old.api.newToken.Notify()
+		}
 		old.api.own.fallBackOn(k.Credential.JWKS)
 		return old.api, nil
 	}

@@ -187,7 +187,7 @@ func watchAll[T metav1.Object](ctx context.Context, a *apiServer, resource strin
 	backoff := retry.Backoff{Min: a.cfg.RetryInterval, Max: 32 * a.cfg.RetryInterval}
 	defer to.setState(false, nil)
 	for {
-		began := time.Now()
+		began, newToken := time.Now(), a.newToken.Changed()
 		progress, err := listAndWatch(ctx, a, resource, open, to)
 		if ctx.Err() != nil {
 			return
@@ -198,7 +198,7 @@ func watchAll[T metav1.Object](ctx context.Context, a *apiServer, resource strin
 		if progress || routine {
 			backoff.Reset()
 		}
-		if !routine && !retry.Sleep(ctx, retry.Jitter(backoff.Next())) {
+		if !routine && !retry.SleepOrWake(ctx, retry.Jitter(backoff.Next()), newToken) {
 			return
 		}
 	}

@@ -170,6 +170,24 @@ func TestViewReportsALapseToOldAndNewAgents(t *testing.T) {
 	oldtext.JoinLapsed.Check(t, problem.Error())
 }
 
+func TestOnlyALapseKeepsTheStreamOfAnUnlistedCluster(t *testing.T) {
+	for fault, wantOpen := range map[error]bool{errcode.ErrJoinLapsed: true, errors.New("forbidden"): false} {
+		synctest.Test(t, func(t *testing.T) {
+			s, _, _ := start(t, "", func(_ string, to kube.Mirror) { to.Watching(kube.Pods, fault) })
+			ctx := rpc.WithCall(t.Context(), rpc.Call{
+				Caller: rpc.Caller{Expires: time.Now().Add(time.Hour)},
+				Agent:  &identity.Agent{ID: "a", KubeCluster: "main"},
+			})
+			ended := make(chan error, 1)
+			go func() { ended <- s.Resolve(silentAgent{ctx: ctx}) }()
+			time.Sleep(time.Minute)
+			if open := len(ended) == 0; open != wantOpen {
+				t.Errorf("with the fault %q, the stream is open: %t, want %t", fault, open, wantOpen)
+			}
+		})
+	}
+}
+
 func TestStreamsEnd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, w, _ := start(t, "", func(_ string, to kube.Mirror) { load(to) })

@@ -2,12 +2,14 @@ package directory
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"google.golang.org/grpc"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/mesh/lookup"
 	"countersign.io/countersign/server/rpc"
 )
@@ -41,7 +43,9 @@ func (s *Service) Resolve(stream grpc.BidiStreamingServer[meshv1.ResolveRequest,
 		if _, err := s.cfg.Access.LiveAgent(who.Caller); err != nil {
 			return err
 		}
-		if err := l.unusable(); err != nil {
+		// A lapse concerns every member, so another would be no better. The stream stays open and carries the problem,
+		// and the agent then gets its answers as soon as the cluster is joined again.
+		if err := l.unusable(); err != nil && !errors.Is(err, errcode.ErrJoinLapsed) {
 			return err
 		}
 		if first {

@@ -38,7 +38,7 @@ func TestJoinedClusterRecoversFromALapse(t *testing.T) {
 	bakery := west.namespace("bakery", "permissive")
 	bakery.deploy(bakery.webApp("till", 1))
 	till := bakery.ready("till", 1)
-	const limit = 2 * time.Minute // the members' watches and the agent's stream each end a backoff first
+	const limit = 10 * time.Second // less than the backoffs of the members' watches and the agent's stream
 	followsLabel := func(pods ...*meshPod) {
 		t.Helper()
 		for _, mode := range []string{"strict", "permissive"} {
