@@ -19,8 +19,8 @@ func (d *drill) installKube() {
 	kube.write("/etc/encryption.yaml", d.manual.block("kubernetes/encryption: EncryptionConfiguration",
 		"- identity: {}", ""))
 	kube.serve("apiserver", "root", "/opt/tools/kubeapi/bin/kubeapi -bin /opt/tools/kubernetes/bin "+
-		"-dir /etc/kubernetes -bind 0.0.0.0 -address "+kube.ip+" -- --advertise-address="+kube.ip+
-		" --allow-privileged --encryption-provider-config=/etc/encryption.yaml")
+		"-dir /etc/kubernetes -bind 0.0.0.0 -address "+kube.ip+
+		" -- --allow-privileged --encryption-provider-config=/etc/encryption.yaml")
 	d.await("the API server is ready", kube.succeeds("kubectl get --raw /readyz"))
 	d.saveBackup(ca)
 	kube.serve("collector", "root", "/opt/tools/kubernetes/bin/kube-controller-manager --secure-port=0 "+

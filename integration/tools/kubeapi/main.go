@@ -86,6 +86,7 @@ func run(p place, bin, issuer string) error {
 	args := []string{
 		"--etcd-servers=unix://" + filepath.Join(p.dir, "localhost:1"),
 		"--bind-address=" + p.bind, fmt.Sprintf("--secure-port=%d", p.port),
+		"--advertise-address=" + p.address, // otherwise it looks for a default route, and a test has none
 		"--endpoint-reconciler-type=none",
 		"--tls-cert-file=" + file("apiserver.crt"), "--tls-private-key-file=" + file("apiserver.key"),
 		"--client-ca-file=" + file("ca.crt"),
@@ -99,7 +100,6 @@ func run(p place, bin, issuer string) error {
 	}
 	if p.node != "" {
 		args = append(args,
-			"--advertise-address="+p.address,
 			"--allow-privileged=true",
 			"--enable-admission-plugins=NodeRestriction",
 			"--kubelet-client-certificate="+file("admin.crt"), "--kubelet-client-key="+file("admin.key"),
