@@ -157,11 +157,12 @@ agent() {
   agent=$(found 'spiffe://[^"]+')
 }
 
-# certificate NAME writes NAME.pem and NAME.key for that common name and NAME.example.org, below the root ca.pem.
+# certificate NAME [ALIAS] writes NAME.pem and NAME.key for that common name, NAME.example.org and the alias, below the
+# root ca.pem.
 certificate() {
   local new=(openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30)
   [ -e ca.pem ] || "${new[@]}" -subj /CN=ca -keyout ca.key -out ca.pem 2>/dev/null
   "${new[@]}" -subj "/CN=$1" -keyout "$1.key" -out "$1.pem" -CA ca.pem -CAkey ca.key \
-    -addext basicConstraints=CA:FALSE -addext "subjectAltName=DNS:$1.example.org" 2>/dev/null
+    -addext basicConstraints=CA:FALSE -addext "subjectAltName=DNS:$1.example.org${2:+,DNS:$2}" 2>/dev/null
 }
 
