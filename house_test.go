@@ -22,7 +22,7 @@ const module = "countersign.io/countersign"
 // house says for each package what of ours it may import. A package's subfolders live under the same rule and may
 // import each other. Every package may import internal/keys/fips, internal/telemetry/redact, internal/retry,
 // internal/revocation, internal/epoch, internal/idle, internal/task, internal/parse/textfile,
-// internal/telemetry/trace, internal/featurelevel and internal/errcode.
+// internal/telemetry/trace, internal/featurelevel, internal/errcode, internal/prose and internal/shellword.
 var house = map[string][]string{
 	"identity":                    {},
 	"internal/durable":            {},
@@ -41,6 +41,8 @@ var house = map[string][]string{
 	"internal/keys/fips":          {},
 	"internal/keys/cloudguard":    {},
 	"internal/keys/tpm":           {"identity", "api", "attestor", "internal/parse/input"},
+	"internal/prose":              {},
+	"internal/shellword":          {},
 	"internal/acmetimer":          {},
 	"internal/secretcopy":         {},
 	"internal/origins":            {},
@@ -259,14 +261,13 @@ var house = map[string][]string{
 	"cmd/internal/service":     {"cmd/internal/exit"},
 	"internal/parse/hclfile":   {},
 	"internal/spireparent":     {"identity"},
-	"cmd/internal/shellword":   {},
 
 	"internal/kubesettings": {"identity", "config"},
 
 	"cmd/internal/admin/browser": {},
 	"cmd/internal/admin/check": {
 		"identity", "api", "config", "server", "internal/parse/certfile", "internal/durable", "internal/parse/input",
-		"internal/peercred", "cmd/internal/shellword",
+		"internal/peercred",
 	},
 	"cmd/internal/admin/client": {
 		"identity", "api", "config", "internal/parse/certfile", "internal/durable", "internal/parse/input",
@@ -440,7 +441,7 @@ func TestHouseImportsGoDown(t *testing.T) {
 			common := slices.Contains([]string{
 				"internal/keys/fips", "internal/telemetry/redact", "internal/retry", "internal/revocation",
 				"internal/epoch", "internal/parse/textfile", "internal/telemetry/trace", "internal/idle",
-				"internal/task", "internal/featurelevel", "internal/errcode",
+				"internal/task", "internal/featurelevel", "internal/errcode", "internal/prose", "internal/shellword",
 			}, to)
 			if !ok || to != own && !common && !listed && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])
@@ -768,7 +769,9 @@ var lowLayers = map[string][]string{
 	"internal/keys":      {"internal/parse", "api", "attestor"},
 }
 
-var lowest = []string{"identity", "internal/retry", "internal/task", "internal/durable"}
+var lowest = []string{
+	"identity", "internal/retry", "internal/task", "internal/durable", "internal/prose", "internal/shellword",
+}
 
 func under(pkg string, folders ...string) bool {
 	return slices.ContainsFunc(folders, func(folder string) bool { return strings.HasPrefix(pkg+"/", folder+"/") })

@@ -14,8 +14,8 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/run/dev"
-	"countersign.io/countersign/cmd/internal/shellword"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/shellword"
 )
 
 func devCommand() *cobra.Command {

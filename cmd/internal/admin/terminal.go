@@ -60,7 +60,7 @@ func oneLine(s string) string {
 
 func warn(cmd *cobra.Command, warnings ...string) {
 	for _, w := range warnings {
-		cli.Linef(cmd.ErrOrStderr(), "warning: %s", w)
+		cli.Messagef(cmd.ErrOrStderr(), "warning: %s", w)
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/errtext"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/telemetry/loglevel"
 	"countersign.io/countersign/internal/telemetry/redact"
 )
@@ -150,7 +151,7 @@ func printError(w io.Writer, root *cobra.Command, args []string, err error) {
 	}
 	lines := strings.Split(strings.ReplaceAll(text, "\t", " "), "\n")
 	for i, line := range lines {
-		lines[i] = identity.Printable(errtext.OnePrefix(line))
+		lines[i] = strings.Join(prose.Lines(identity.Printable(errtext.OnePrefix(line))), "\n")
 	}
 	fmt.Fprintf(w, "%s: %s\n", root.Name(), strings.Join(lines, "\n"))
 }

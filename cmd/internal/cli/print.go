@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 )
 
 // outputVariable sets the default of -o.
@@ -188,6 +189,13 @@ func (t Table) onlyNames() (out Table) {
 		}
 	}
 	return out
+}
+
+// Messagef prints a confirmation, note or warning. It is like Linef, but gives each suggested command its own line.
+func Messagef(w io.Writer, format string, args ...any) {
+	for _, line := range prose.Lines(fmt.Sprintf(format, args...)) {
+		Linef(w, "%s", line)
+	}
 }
 
 // Linef prints one line. Its arguments cannot add another line, drive the terminal or reorder the text.

@@ -12,10 +12,10 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"countersign.io/countersign/cmd/internal/shellword"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // localConfig is a member's configuration and where it was read from.

@@ -27,7 +27,7 @@ var frozenRefusals = []string{"store/acme.go", "store/acmeclients.go", "store/sc
 // command must take its arguments. A sentence that only names a command must have a placeholder for each too.
 func CheckAdvice(t *testing.T, root *cobra.Command) {
 	t.Helper()
-	call := regexp.MustCompile(`(?:^|[ "(])` + root.Name() + `((?: [a-z][a-z0-9-]*)+)`)
+	call := regexp.MustCompile(`(?:^|[ "(\x60])` + root.Name() + `((?: [a-z][a-z0-9-]*)+)`)
 	source, calls := os.DirFS("../../.."), 0
 	err := fs.WalkDir(source, ".", func(path string, _ fs.DirEntry, err error) error {
 		if path == "integration" {
@@ -44,6 +44,7 @@ func CheckAdvice(t *testing.T, root *cobra.Command) {
 		for _, text := range texts {
 			for _, at := range call.FindAllStringSubmatchIndex(text.value, -1) {
 				line, _, _ := strings.Cut(strings.ReplaceAll(text.value[at[2]:], "\\\n", ""), "\n")
+				line, _, _ = strings.Cut(line, "`")
 				cmd, rest, _ := root.Find(strings.Fields(text.value[at[2]:at[3]]))
 				if cmd == root { // the program's name in a sentence
 					continue
@@ -51,7 +52,8 @@ func CheckAdvice(t *testing.T, root *cobra.Command) {
 				calls++
 				lineBefore := text.value[strings.LastIndexByte(text.value[:at[0]+1], '\n')+1 : at[0]]
 				isExample := text.value[at[0]] == ' ' && lineBefore != "" && strings.TrimSpace(lineBefore) == ""
-				fault := judgeCall(cmd, rest, line, text.pasted || isExample)
+				isSuggested := strings.HasSuffix(text.value[:at[0]+1], ": `")
+				fault := judgeCall(cmd, rest, line, text.pasted || isExample || isSuggested)
 				if fault != "" && slices.Contains(frozenRefusals, path) {
 					fault = judgeCall(cmd, rest, strings.Replace(line, cmd.Name(), cmd.Name()+" NAME", 1), false)
 				}
