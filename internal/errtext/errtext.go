@@ -2,13 +2,15 @@
 package errtext
 
 import (
+	"regexp"
 	"slices"
 	"strings"
 
 	"countersign.io/countersign/identity"
 )
 
-// OnePrefix names one kind of error, the outermost, however many layers have wrapped it or faults are listed.
+// OnePrefix names one kind of error, the outermost, however many layers have wrapped it or faults are listed. It
+// also applies Reword.
 func OnePrefix(line string) string {
 	kinds := []string{identity.ErrInvalid.Error(), identity.ErrPrecondition.Error(), identity.ErrUnavailable.Error()}
 	var kept []string
@@ -23,5 +25,43 @@ func OnePrefix(line string) string {
 			named = named || isKind
 		}
 	}
-	return strings.Join(kept, "")
+	return Reword(strings.Join(kept, ""))
+}
+
+const (
+	quoted = `"(?:[^"\\]|\\.)*"`
+	// value matches what a verb has printed. Outside quotes it takes only characters that are safe in a shell, because
+	// some values become part of a suggested command. It leaves the punctuation that follows the value.
+	value = `(` + quoted + `|[\w./:@+-]*\w)`
+)
+
+// Reword replaces the frozen texts in a message with clearer ones, and leaves the rest as it is. A text is frozen if a
+// replicated command returns it, because every release must give the same result for the same log, or if released
+// programs match it. Call Reword only on text for people, never on an error that goes to another of our programs.
+func Reword(message string) string {
+	for _, r := range rewordings {
+		if hasWordsOf(message, r.frozen) {
+			message = replace(message, r.frozen, r.shown)
+		}
+	}
+	return message
+}
+
+// hasWordsOf is a cheap test that lets us compile a pattern only for a message that needs it.
+func hasWordsOf(message, frozen string) bool {
+	for words := range strings.SplitSeq(frozen, "%v") {
+		if !strings.Contains(message, words) {
+			return false
+		}
+	}
+	return true
+}
+
+// replace skips text in double quotes, because that is somebody's input, which must be shown as it was given.
+func replace(message, frozen, shown string) string {
+	pattern := strings.ReplaceAll(regexp.QuoteMeta(frozen), "%v", value)
+	exact := regexp.MustCompile("^" + pattern + "$")
+	return regexp.MustCompile(pattern+"|"+quoted).ReplaceAllStringFunc(message, func(found string) string {
+		return exact.ReplaceAllString(found, shown)
+	})
 }

@@ -1,0 +1,388 @@
+package errtext
+
+// rewordings lists the unclear texts that cannot be changed at their source, with what is shown instead. They are
+// applied in order.
+//
+// frozen is a format string of the source, or a part of one, with %v for each of its verbs. It must be specific enough
+// not to occur in an unrelated message. shown refers to the values as $1, $2 and so on.
+var rewordings = []struct{ frozen, shown string }{
+	// Released programs match these words. See package internal/testing/oldtext.
+	{
+		"the call concerns all teams, so a role in a scope does not count",
+		"this operation needs a cluster-wide role, but your role is limited to a scope",
+	},
+	{"under an authority that it vouches for", "under a CA that the cluster still trusts"},
+	{"no entry matches the workload; it has [", "no entry matches the workload. Its selectors are ["},
+	{"the join has lapsed", "the members' access to the Kubernetes cluster is no longer valid"},
+	{"it is locked, and stays because ", "the login is locked, but cannot be dropped yet because "},
+
+	// Feature levels.
+	{
+		"must wait until every member runs this version and the upgrade is finished (level %v; the cluster is at " +
+			"level %v): countersign cluster status shows versions, and whether the level is held",
+		"needs feature level $1, but the cluster is at level $2. Upgrade every member and finish the upgrade. To see " +
+			"what is missing, run: `countersign cluster status`",
+	},
+	{
+		"must wait until every member runs this version (level %v; the cluster is at level %v): countersign cluster " +
+			"status shows versions",
+		"needs feature level $1, but the cluster is at level $2. Upgrade every member first. To see their versions, " +
+			"run: `countersign cluster status`",
+	},
+	{
+		"the cluster is at level %v, and a level never goes down",
+		"the cluster is at feature level $1, which cannot be lowered",
+	},
+	{"an entry that gives power and has an owner", "a managed admin or downstream entry"},
+	{"a note of a stranded record", "tracking an orphaned record"},
+
+	// Concurrent changes.
+	{
+		"is at revision %v, not %v: somebody changed it meanwhile; read it again",
+		"was changed by someone else (its revision is $1, not $2). Review the change and try again",
+	},
+	{
+		"is at revision %v, not %v: read it again",
+		"was changed by someone else (its revision is $1, not $2). Review the change and try again",
+	},
+	{"meanwhile, so nothing was changed: try again", "at the same time, so your change was not made. Try again"},
+	{"somebody applied other files meanwhile", "another apply ran at the same time"},
+	{
+		"the migration was changed meanwhile: try again",
+		"someone else changed the migration at the same time. Try again",
+	},
+
+	// Entries and intentions.
+	{": choose another ID, or update that one", ". Choose another ID, or update the existing record"},
+	{
+		"has the same selectors and the same SPIFFE ID %v: update that one",
+		"has the same selectors and the same SPIFFE ID ($1). Update that entry instead",
+	},
+	{": list the entries to see which there are", ". To list the entries, run: `countersign entry list`"},
+	{": list the intentions to see which there are", ". To list the intentions, run: `countersign intention list`"},
+	{"intention %v says the same", "intention $1 already has the same effect"},
+	{": to change its note or expiry, update that one", ". To change the note or the expiry, update that intention"},
+	{" (an operator's deny may use a reserve)", " (an admin's deny intentions have higher limits)"},
+	{
+		": delete some, or replace many by one with a prefix",
+		". Delete some intentions, or combine several with a pattern that ends in /*",
+	},
+	{"a name of %v bytes: at the most %v", "the name is too long ($1 bytes, the limit is $2)"},
+	{", which a rule needs: write spiffe://", ". Use the full SPIFFE ID, spiffe://"},
+	{
+		"; want an ID (spiffe://example.org/web), whole segments and a star (spiffe://example.org/ns/shop/*)",
+		". Use a SPIFFE ID (spiffe://example.org/web), a prefix that ends in /* (spiffe://example.org/ns/shop/*)",
+	},
+	{
+		"managed_by of %v bytes: want at the most %v printable ones",
+		"managed_by ($1 bytes) must be at most $2 printable ASCII characters without spaces",
+	},
+
+	// Names in certificates.
+	{"it has %v characters: at the most 253", "the name is too long ($1 characters, the limit is 253)"},
+	{
+		"label %v has %v characters: at the most 63 between two dots",
+		"label $1 is too long ($2 characters, the limit is 63)",
+	},
+	{
+		"it has a dot at one end, or two in a row: want a name",
+		"the name begins or ends with a dot, or has two dots in a row. Use a name",
+	},
+	{"ends with a hyphen: want a name", "ends with a hyphen. Use a name"},
+	{"a star can only be the whole first label", "a wildcard (*) must be the whole first label"},
+	{
+		"want lower-case labels of letters, digits and hyphens",
+		"the name must consist of lower-case letters, digits, hyphens and dots",
+	},
+	{"common name %v has %v bytes: want 1 to %v", "common name $1 must be 1 to $3 bytes long, not $2"},
+	{"%v IP addresses: at the most %v", "too many IP addresses ($1, the limit is $2)"},
+	{": want one host's address, such as", " must be the address of a single host, such as"},
+
+	// Agents, join tokens and Kubernetes clusters.
+	{": list the agents to see which there are", ". To list the agents, run: `countersign agent list`"},
+	{"has another lasting key on record", "is already registered with a different persistent key"},
+	{"is banned: its record is what keeps it out", "is banned, and evicting the agent would lift the ban"},
+	{
+		"vouches for node %v of kube cluster %v, and agent %v is to speak for node %v of %v",
+		"is for node $1 of Kubernetes cluster $2, but agent $3 claims node $4 of cluster $5",
+	},
+	{
+		"join token %v admits one %v, not one %v",
+		"join token $1 was created with --$2. Create a token with --$3 instead",
+	},
+	{
+		"was used at %v: each admits once; make another one",
+		`was already used at $1, and works only once. Create a new token with "countersign token create"`,
+	},
+	{"was revoked at %v: make another one", `was revoked at $1. Create a new token with "countersign token create"`},
+	{"expired at %v: make another one", `expired at $1. Create a new token with "countersign token create"`},
+	{
+		"no such join token: it was not made here, or it expired long ago; make another one",
+		"unknown join token. It has expired, or this cluster did not create it. Create a new token with " +
+			`"countersign token create"`,
+	},
+	{": countersign token list shows which there are", ". To list the join tokens, run: `countersign token list`"},
+	{
+		"kube cluster %v: ask for it to be replaced, or choose another name",
+		"Kubernetes cluster $1. Use --replace, or choose another name",
+	},
+
+	// Identity providers, roles and scopes.
+	{
+		"has the same issuer, and a token must belong to one provider: for a further tenant, repeat --require there",
+		"has the same issuer, so a token could match both providers. To accept another tenant, add a --require to " +
+			"the existing provider",
+	},
+	{
+		"there are %v providers: delete one first",
+		"the limit of $1 identity providers is reached. Delete a provider first",
+	},
+	{": countersign idp list shows which there are", ". To list the identity providers, run: `countersign idp list`"},
+	{": countersign role list shows which there are", ". To list the role bindings, run: `countersign role list`"},
+	{": countersign scope list shows which there are", ". To list the scopes, run: `countersign scope list`"},
+	{
+		": use countersign scope update, or choose another name",
+		`. Change it with "countersign scope update", or choose another name`,
+	},
+	{
+		"there is no scope %v: create it first, with countersign scope create",
+		`scope $1 does not exist. Create it first with "countersign scope create"`,
+	},
+
+	// ACME.
+	{
+		": countersign acme account list shows which there are",
+		". To list the accounts, run: `countersign acme account list`",
+	},
+	{": countersign acme client list shows which there are", `. Use "countersign acme client list" to see the clients`},
+	{
+		"ACME account %v: update it, or choose another name; countersign acme account rekey --keep-clients makes a " +
+			"key for another client",
+		"ACME account $1. Update it, or choose another name. To get a binding key for another client, run: " +
+			"`countersign acme account rekey $1 --keep-clients`",
+	},
+	{
+		"has %v clients already: allow as many, or remove them all with countersign acme account rekey",
+		`has more clients than the new limit. Set --clients to at least $1, or remove all clients with "countersign ` +
+			`acme account rekey"`,
+	},
+	{
+		"; countersign acme client delete frees one place",
+		`. You can also remove a client with "countersign acme client delete"`,
+	},
+	{
+		"has no room for another client: first run countersign acme account update %v --clients %v",
+		"has reached its client limit. To raise the limit, run: `countersign acme account update $1 --clients $2`",
+	},
+	{
+		"has no room for another client: an operator can raise its --clients, or run countersign acme client delete",
+		`has reached its client limit. An admin can raise --clients, or remove a client with "countersign acme ` +
+			`client delete"`,
+	},
+	{
+		"another client has or had this account key: make a new one",
+		"another client has already used this ACME account key. Generate a new account key",
+	},
+	{
+		"the binding key is used up, or was replaced",
+		"the external account binding (EAB) key is used up or was replaced. Ask an admin for a new key",
+	},
+	{"a client has the new account key", "the new ACME account key is already in use"},
+	{
+		"the account has %v DNS names: give --dns from 1 to %v times, or only --ip",
+		"an ACME account needs at least one --dns or --ip, and can have at most $2 DNS names (got $1)",
+	},
+	{
+		": want some of http-01, dns-01 and tls-alpn-01, or none alone",
+		` must be one or more of http-01, dns-01 and tls-alpn-01, or only "none"`,
+	},
+
+	// Authorities and their rotation.
+	{
+		": only what signed before, and is not revoked, can sign again",
+		", and only a retiring or tainted authority can be reactivated",
+	},
+	{
+		": only a prepared one becomes active; prepare another one",
+		", and only a prepared authority can be activated. Prepare a new authority first",
+	},
+	{
+		": only a retiring one is tainted; activate another one first",
+		", and only a retiring authority can be tainted. Activate another authority first",
+	},
+	{
+		": only a retiring or tainted one is revoked; activate another one first",
+		", and only a retiring or tainted authority can be revoked. Activate another authority first",
+	},
+	{"a spread of %v: want 0 to %v", "the time over which SVID renewals are spread must be from 0 to $2, not $1"},
+	{"is to be prepared, and its state is", `must be in the state "prepared", not`},
+	{
+		"has no sealed key, or would have none: what is elsewhere is not sealed here",
+		"cannot be re-encrypted, because its key is not stored in the cluster or the new ciphertext is empty",
+	},
+	{"is %v until %v: what it signed counts until then", "is $1, and cannot be deleted before it expires at $2"},
+	{
+		"is sealed here, or would be nowhere",
+		"cannot be moved, because it is not in a KMS or HSM, or the new URI is empty",
+	},
+	{
+		"is under way since %v: wait for it, or roll it back",
+		"has been in progress since $1. Wait for it to finish, or roll it back. To see its progress, run: " +
+			"`countersign bundle status`",
+	},
+	{
+		"has moved on meanwhile: look at it again",
+		"changed during this request. To see its current step, run: `countersign bundle status`",
+	},
+	{
+		"%v names to ignore, at the most %v, sorted; %v bytes of why, at the most 4096",
+		"the ignore list must be sorted and have at most $2 names (got $1), and the reason must be at most 4096 " +
+			"bytes (got $3)",
+	},
+
+	// Federation, downstream clusters and SPIRE.
+	{"%v is the own trust domain", "$1 is this cluster's own trust domain"},
+	{
+		"there are %v federations already: delete one that is no more",
+		"the limit of $1 federated trust domains is reached. Delete a federation that you no longer need",
+	},
+	{
+		"went back from sequence %v to %v: if %v was set up anew, pin its new bundle (countersign federation update " +
+			"%v --bundle-file, or --invite)",
+		"is older than the stored bundle (sequence $2, was $1). If $3 was reinstalled, get its new bundle from its " +
+			"admins (or an invite, for --invite), and run: `countersign federation update $4 --bundle-file FILE`",
+	},
+	{
+		"%v clusters publish their keys here already: remove one that is no more",
+		"the limit of $1 clusters that publish their keys here is reached. Remove a downstream cluster that no " +
+			"longer exists",
+	},
+	{"is another key than the authority of that ID here", "has the same key ID as a different JWT key of this cluster"},
+	{
+		"is another key than the one that %v publishes under that ID",
+		"has the same key ID as a different key that $1 publishes",
+	},
+	{
+		"a cluster cannot be below an upstream during a migration from SPIRE, whose keys could chain to the same " +
+			"root: remove",
+		"an upstream CA cannot be used during a migration from SPIRE, because SPIRE's keys could chain to the same " +
+			"root. Remove",
+	},
+	{"it has ended, and still has SPIRE's keys", "a finished or aborted migration must not contain SPIRE's keys"},
+
+	// Revocations and audit logs.
+	{
+		": countersign revocation list shows which there are",
+		". To list the revocations, run: `countersign revocation list`",
+	},
+	{
+		"is a member, which cannot be revoked: remove it with countersign cluster remove NAME",
+		"is a member of the CA cluster, and cannot be revoked. To remove the member, run: `countersign cluster " +
+			"remove NAME`",
+	},
+	{
+		"the revocation of a serial number covers one certificate, and blocks nothing: revoke its ID instead",
+		"revoking a serial number affects only that certificate, and cannot block new SVIDs. Revoke the SPIFFE ID " +
+			"instead",
+	},
+	{"the revocation of %v lacks its times", "the revocation of $1 has no cut-off time or no expiry"},
+	{"lacks its cluster, or a key of its own", "is malformed (its cluster or record key is missing or invalid)"},
+	{"the revocation of %v is not the upstream's", "the revocation of $1 did not come from the upstream cluster"},
+	{"has recorded another head meanwhile", "recorded another checkpoint of its audit log at the same time"},
+	{
+		"the head of member %v would go back",
+		"the audit log checkpoint of member $1 is not newer than the recorded checkpoint",
+	},
+	{
+		"the cluster has the heads of %v audit logs: acknowledge the losses that countersign check reports",
+		`the cluster already tracks $1 audit logs. Acknowledge the lost logs that "countersign check" reports`,
+	},
+	{
+		"no loss of audit log %v is on record: countersign check names those that are",
+		"audit log $1 is not recorded as lost. To see the lost logs, run: `countersign check`",
+	},
+
+	// Data keys.
+	{
+		"seal term %v is pending: let it become active, or drop it",
+		"data key $1 is still pending. Wait until it is active, or drop it",
+	},
+	{
+		"seal term %v: there is a term %v already, and numbers only go up",
+		"the number of the new data key ($1) must be higher than that of data key $2",
+	},
+	{
+		"seal term %v has another key than the one that %v says it keeps",
+		"member $2 has a different data key $1 than the cluster",
+	},
+	{
+		"seal term %v is %v: only a pending one becomes active",
+		"data key $1 is $2, and only a pending data key can be activated",
+	},
+	{
+		"seal term %v waits for members to fetch its key",
+		"data key $1 cannot be activated until these members have fetched it",
+	},
+	{
+		"seal term %v is active: make another one active first",
+		"data key $1 is active, and cannot be dropped. To replace it, run: `countersign seal rotate`",
+	},
+	{
+		"the key is sealed under seal term %v, which is not there: seal it under the active one",
+		"the key was encrypted with data key $1, which the cluster does not have. Try again, so that the active data " +
+			"key is used",
+	},
+	{
+		"is sealed under seal term %v: seal it anew first",
+		"is still encrypted with data key $1, and must be re-encrypted first",
+	},
+	{
+		"the keys of %v secrets are sealed under seal term %v: seal them anew first",
+		"data key $2 still encrypts $1 of the secrets, which must be re-encrypted first",
+	},
+
+	// Secrets.
+	{
+		"is guarded: changing it needs the role security",
+		"is guarded, so only an admin with the role security can change it",
+	},
+	{
+		"there are %v policies for secrets: delete some, or use wider ones",
+		"there are already $1 secret policies. Delete some, or combine them under wider prefixes",
+	},
+	{"the policy allows nothing: name some of", "the policy has no capabilities. Specify one or more of"},
+	{"capability %v: use some of", "unknown capability $1. Use one or more of"},
+	{", which is about keys: set it on", ", which applies only to transit keys. Set the policy on"},
+	{
+		"; a prefix is like shop/, an exact name, or / for all",
+		". Use a prefix such as shop/, the exact name of a secret, or / for all secrets",
+	},
+	{
+		", which is not ASCII and may only look like it: type the name again",
+		", which is not an ASCII character. Type the name instead of pasting it",
+	},
+	{
+		"has an empty segment: remove the slash at its start or end, or the doubled one",
+		"has an empty segment. Remove the leading, trailing or doubled slash",
+	},
+	{
+		": keep large data elsewhere, and its key here",
+		". Store large data elsewhere in encrypted form, and keep only its encryption key as a secret",
+	},
+	{": its oldest is %v and its newest %v", ". The oldest version is $1, and the newest is $2"},
+	{
+		"has changed since version %v was prepared: read it again",
+		"changed while version $1 was being written. Review the change and try again",
+	},
+	{
+		"would be one more than the %v that a cluster keeps: destroy some first",
+		"cannot be created, because the limit of $1 secrets is reached. Destroy unused secrets first",
+	},
+	{
+		"is the newest of secret %v, and version %v would be delivered in its place: put",
+		"is the newest version of secret $1. If it were destroyed, workloads would get the older version $2. Put",
+	},
+	{"the put of secret %v does not come from the envelope", "the encrypted value of secret $1 is malformed"},
+	{"a database's name has 1 to 63", "a database name must have 1 to 63"},
+	{`"_" and "-", and begins with a letter or digit`, `"_" and "-", and must begin with a letter or digit`},
+}
