@@ -123,7 +123,7 @@ func New(cfg Config) (*Attestor, error) {
 		cfg.TokenPath = DefaultTokenPath
 	}
 	if !filepath.IsAbs(cfg.TokenPath) {
-		return nil, fmt.Errorf("%w: token path %q: want an absolute path, as pods see it",
+		return nil, fmt.Errorf("%w: the token path %q must be an absolute path inside the pod",
 			identity.ErrInvalid, cfg.TokenPath)
 	}
 	if cfg.MaxHashBytes == 0 {
@@ -133,7 +133,7 @@ func New(cfg Config) (*Attestor, error) {
 		cfg.Timeout = DefaultTimeout
 	}
 	if cfg.MaxHashBytes < 0 || cfg.Timeout < 0 {
-		return nil, fmt.Errorf("%w: attestor: hash limit %d, timeout %v: want positive values",
+		return nil, fmt.Errorf("%w: the attestor's hash limit (%d) and timeout (%v) must not be negative",
 			identity.ErrInvalid, cfg.MaxHashBytes, cfg.Timeout)
 	}
 	if cfg.Locate == nil {
@@ -180,7 +180,7 @@ func byCgroups(p *Peer) (Place, error) {
 		return Place{}, err
 	}
 	if gone {
-		return Place{}, fmt.Errorf("process %d: its first thread is exiting: %w", p.pid, ErrPeerChanged)
+		return Place{}, fmt.Errorf("the main thread of process %d is exiting: %w", p.pid, ErrPeerChanged)
 	}
 	return parseCgroups(data)
 }
@@ -235,7 +235,7 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 	if place.PodUID != "" {
 		uid, err := tokenPodUID(seen.token)
 		if err == nil && uid != place.PodUID {
-			err = fmt.Errorf("%w: the caller is in pod %s, but the token in its root is of pod %q",
+			err = fmt.Errorf("%w: the caller runs in pod %s, but its service account token belongs to pod %q",
 				identity.ErrUnauthenticated, place.PodUID, uid)
 		}
 		if err != nil {
@@ -265,7 +265,8 @@ func (a *Attestor) containerSelectors(ctx context.Context, p *Peer, place Place)
 	sel, err := a.engine.selectors(ctx, cgroups)
 	if err != nil { // no member hears of this caller, so the agent's log is the only record
 		a.warnings.Do(func() {
-			a.cfg.Log.Warn("a caller in a container's cgroup is refused", "pid", p.pid, "uid", p.uid, "error", err)
+			a.cfg.Log.Warn("rejected a caller because its container could not be verified",
+				"pid", p.pid, "uid", p.uid, "error", err)
 		})
 	}
 	return sel, err
@@ -281,7 +282,7 @@ func (a *Attestor) selectors(p *Peer, place Place, s findings) []identity.Select
 		}
 		sel, err := identity.ParseSelector(name + ":" + value)
 		if err != nil {
-			a.cfg.Log.Debug("what was seen of a process makes no selector",
+			a.cfg.Log.Debug("skipped a process attribute that is not a valid selector value",
 				"selector", name, "pid", p.pid, "error", err)
 			return
 		}

@@ -219,10 +219,10 @@ func TestAttestPodRefuses(t *testing.T) {
 		{"FIFO", func(root string) { makeNode(t, root+path, unix.S_IFIFO, 0) }, identity.ErrUnauthenticated, "FIFO"},
 		{"1 MiB", func(root string) {
 			writeFile(t, root+path, make([]byte, 1<<20))
-		}, identity.ErrUnauthenticated, "at the most"},
+		}, identity.ErrUnauthenticated, "too large"},
 		{"no token in it", func(root string) {
 			writeFile(t, root+path, []byte("secretcontent"))
-		}, identity.ErrUnauthenticated, "no service account token"},
+		}, identity.ErrUnauthenticated, "invalid service account token"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			var log bytes.Buffer

@@ -56,7 +56,7 @@ func parseCgroups(data []byte) (Place, error) {
 	for line := range bytes.Lines(data) {
 		parts := strings.SplitN(strings.TrimSuffix(string(line), "\n"), ":", 3)
 		if len(parts) != 3 || !strings.HasPrefix(parts[2], "/") {
-			return refuse("line %q: want ID:CONTROLLERS:PATH", line)
+			return refuse("invalid line %q (expected ID:CONTROLLERS:PATH)", line)
 		}
 		lines++
 		here, err := parseCgroupPath(parts[2])
@@ -68,7 +68,8 @@ func parseCgroups(data []byte) (Place, error) {
 		case place.PodUID == "":
 			place.PodUID, place.ContainerID = here.PodUID, here.ContainerID
 		case here.PodUID != place.PodUID || here.ContainerID != place.ContainerID:
-			return refuse("two hierarchies contradict each other: pod %s container %q, and pod %s container %q",
+			return refuse("one cgroup hierarchy places the caller in pod %s container %q, but another in pod %s "+
+				"container %q",
 				place.PodUID, place.ContainerID, here.PodUID, here.ContainerID)
 		}
 		// systemd's own hierarchy is name=systemd where there is one, else version 2. Where both are, a container
@@ -102,7 +103,7 @@ func parseCgroupPath(path string) (Place, error) {
 			continue
 		}
 		if !isPodUID.MatchString(uid) {
-			return Place{}, fmt.Errorf("%q looks like a pod's cgroup, but %q is no pod UID", path, uid)
+			return Place{}, fmt.Errorf("%q looks like a pod's cgroup, but %q is not a valid pod UID", path, uid)
 		}
 		place := Place{PodUID: uid}
 		if joined {
@@ -117,8 +118,8 @@ func parseCgroupPath(path string) (Place, error) {
 	}
 	if outside && len(names) > 0 && isContainer.MatchString(names[0]) {
 		return Place{}, fmt.Errorf(
-			"%q is a container in the agent's own pod or cgroup, and the agent cannot see its pod from this cgroup "+
-				"namespace: run the agent in the host's cgroup namespace, and workloads outside its pod", path)
+			"cannot identify the pod of container %q, because the container shares the agent's own pod or cgroup. "+
+				"Run the agent in the host's cgroup namespace, and run workloads outside the agent's pod", path)
 	}
 	return Place{Unit: unitOf(names)}, nil
 }

@@ -221,6 +221,7 @@ func TestParseCgroups(t *testing.T) {
 }
 
 func TestParseCgroupsRefuses(t *testing.T) {
+	const badUID = "not a valid pod UID"
 	for _, c := range []struct{ name, file, want string }{
 		{"empty", "", "empty"},
 		{"no path", "0:\n", "ID:CONTROLLERS:PATH"},
@@ -229,22 +230,22 @@ func TestParseCgroupsRefuses(t *testing.T) {
 		{
 			"two pods",
 			"2:memory:/kubepods/pod" + podA + "/" + ctrA + "\n1:name=systemd:/kubepods/pod" + podB + "/" + ctrA + "\n",
-			"contradict",
+			"but another in pod",
 		},
 		{
 			"two containers",
 			"2:memory:/kubepods/pod" + podA + "/" + ctrA + "\n1:name=systemd:/kubepods/pod" + podA + "/" + ctrB + "\n",
-			"contradict",
+			"but another in pod",
 		},
 		{
 			"versions 1 and 2 differ", v1("/kubepods/pod"+podA+"/"+ctrA) + v2("/kubepods/pod"+podB+"/"+ctrA),
-			"contradict",
+			"but another in pod",
 		},
-		{"bad UID systemd", v2("/kubepods.slice/kubepods-podx.slice/cri-containerd-" + ctrA + ".scope"), "no pod UID"},
-		{"bad UID cgroupfs", v2("/kubepods/podx/" + ctrA), "no pod UID"},
-		{"upper-case UID", v2("/kubepods/pod" + strings.ToUpper(podA) + "/" + ctrA), "no pod UID"},
-		{"an unreadable pod around a good one", v2("/kubepods/podx/kubepods/pod" + podB + "/" + ctrB), "no pod UID"},
-		{"unknown quality", v2("/kubepods.slice/kubepods-swappy-podx.slice"), "no pod UID"},
+		{"bad UID systemd", v2("/kubepods.slice/kubepods-podx.slice/cri-containerd-" + ctrA + ".scope"), badUID},
+		{"bad UID cgroupfs", v2("/kubepods/podx/" + ctrA), badUID},
+		{"upper-case UID", v2("/kubepods/pod" + strings.ToUpper(podA) + "/" + ctrA), badUID},
+		{"an unreadable pod around a good one", v2("/kubepods/podx/kubepods/pod" + podB + "/" + ctrB), badUID},
+		{"unknown quality", v2("/kubepods.slice/kubepods-swappy-podx.slice"), badUID},
 		{"container in the agent's own pod", v2("/../crio-" + ctrA + ".scope"), "agent's own"},
 		{"container in the agent's own pod, cgroupfs", v2("/../" + ctrA), "agent's own"},
 	} {

@@ -23,18 +23,18 @@ type Claims struct {
 // identity.ErrUnauthenticated and never quote the token.
 func ReadClaims(token []byte) (Claims, error) {
 	bad := func(why string) (Claims, error) {
-		return Claims{}, fmt.Errorf("%w: no service account token: %s", identity.ErrUnauthenticated, why)
+		return Claims{}, fmt.Errorf("%w: invalid service account token: %s", identity.ErrUnauthenticated, why)
 	}
 	if len(token) > identity.MaxTokenBytes {
-		return bad("too long")
+		return bad("the token is too long")
 	}
 	_, rest, ok := bytes.Cut(token, []byte{'.'})
 	payload, signature, ok2 := bytes.Cut(rest, []byte{'.'})
 	if !ok || !ok2 || bytes.IndexByte(signature, '.') >= 0 {
-		return bad("want three parts with dots between")
+		return bad("expected three parts separated by dots")
 	}
 	if !identity.IsCompact(token) {
-		return bad("a character that is not base64url")
+		return bad("the token contains a character that is not base64url")
 	}
 	decoded := make([]byte, base64.RawURLEncoding.DecodedLen(len(payload)))
 	defer clear(decoded)
@@ -56,7 +56,7 @@ func ReadClaims(token []byte) (Claims, error) {
 		}
 	}
 	if json.Unmarshal(top["kubernetes.io"], &kube) != nil {
-		return bad("it is not bound to a pod")
+		return bad("the token is not bound to a pod")
 	}
 	out.ExpiresAt, out.ValidFrom = timeOf(top["exp"]), timeOf(top["nbf"])
 	if iat := timeOf(top["iat"]); iat.After(out.ValidFrom) {
@@ -66,7 +66,7 @@ func ReadClaims(token []byte) (Claims, error) {
 	out.PodName, out.PodUID = objectOf(kube["pod"])
 	out.ServiceAccount, out.ServiceAccountUID = objectOf(kube["serviceaccount"])
 	if out.PodUID == "" {
-		return bad("it is not bound to a pod")
+		return bad("the token is not bound to a pod")
 	}
 	return out, nil
 }

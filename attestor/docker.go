@@ -90,7 +90,8 @@ func (e *engine) dial(ctx context.Context, _, _ string) (net.Conn, error) {
 	}
 	cred, err := peercred.Of(conn)
 	if err == nil && !e.trusts(cred.Uid) {
-		err = fmt.Errorf("user %d serves it, and could forge any label: name the socket of root's engine", cred.Uid)
+		err = fmt.Errorf("the container engine runs as user %d, who could forge container labels. Use the socket of "+
+			"an engine that runs as root", cred.Uid)
 	}
 	if err != nil {
 		conn.Close()
@@ -116,7 +117,7 @@ func (e *engine) selectors(ctx context.Context, cgroups []byte) ([]identity.Sele
 		}
 		if !maps.Equal(c.cgroups, cgroupsNamed(cgroups, id)) {
 			return nil, fmt.Errorf(
-				"%w: the caller's cgroup is named after container %.12s, but is not that container's",
+				"%w: the caller's cgroup is named after container %.12s, but does not belong to that container",
 				identity.ErrUnauthenticated, id)
 		}
 		return c.selectors, nil
@@ -132,7 +133,7 @@ func (e *engine) explain(id string, err error) error {
 		identity.ErrUnavailable, e.cfg.Socket, id, err)
 }
 
-var errNotInEngine = errors.New("the engine does not know it")
+var errNotInEngine = errors.New("not found in the container engine")
 
 // inspection is the part that we read of the Engine API's answers about a container or an image.
 type inspection struct {
@@ -156,12 +157,13 @@ func (e *engine) inspect(ctx context.Context, id string) (*container, error) {
 	var first []byte
 	if got.State.Pid > 0 {
 		if first, err = e.cgroupsOf(got.State.Pid); err != nil {
-			return nil, fmt.Errorf("reading the cgroups of its first process: %w", err)
+			return nil, fmt.Errorf("reading the cgroups of the container's main process: %w", err)
 		}
 	}
 	c := &container{cgroups: cgroupsNamed(first, id)}
 	if len(c.cgroups) == 0 {
-		return nil, errors.New("it is not running, or its first process is in no cgroup of its name")
+		return nil, errors.New("the container is not running, or its main process is not in a cgroup named after the " +
+			"container")
 	}
 	imageID := strings.TrimPrefix(got.Image, "sha256:")
 	if !identity.IsContainerID(imageID) { // Podman can run a folder instead of an image
@@ -179,7 +181,8 @@ func (e *engine) inspect(ctx context.Context, id string) (*container, error) {
 	for _, text := range all {
 		sel, err := identity.ParseSelector(text)
 		if err != nil { // the error would quote the value
-			e.log.Warn("a container's label or image name is too long or has control characters: it gives no selector",
+			e.log.Warn("skipped a container selector because the label or image name is too long or has control "+
+				"characters",
 				"container", id, "selector", identity.Selector(text).Name())
 			continue
 		}
@@ -199,18 +202,18 @@ func (e *engine) ownLabels(ctx context.Context, c *inspection, imageID string) (
 		image, err = e.get(ctx, "images", imageID)
 		// Docker's containerd store drops an image's record when its tag is rebuilt, while containers still run it.
 		if errors.Is(err, errNotInEngine) {
-			e.log.Warn("a container's image is gone, so its labels cannot be told from the image's and give no "+
-				"selectors: recreate the container", "container", c.ID, "labels", keys)
+			e.log.Warn("ignored a container's labels because its image was deleted and inherited labels cannot be "+
+				"detected; recreate the container", "container", c.ID, "labels", keys)
 			return nil, nil
 		}
 		if err != nil {
-			return nil, fmt.Errorf("inspecting its image: %w", err)
+			return nil, fmt.Errorf("inspecting the container's image: %w", err)
 		}
 	}
 	for _, key := range keys {
 		value := c.Config.Labels[key]
 		if inherited, ok := image.Config.Labels[key]; ok && inherited == value {
-			e.log.Warn("a container's label comes from its image, whose author chose it: it gives no selector",
+			e.log.Warn("ignored a container label because it is inherited from the image, whose author controls it",
 				"container", c.ID, "label", key)
 			continue
 		}
@@ -236,12 +239,12 @@ func (e *engine) get(ctx context.Context, kind, id string) (*inspection, error) 
 	default:
 		var refusal struct{ Message string }
 		_ = json.NewDecoder(io.LimitReader(resp.Body, maxEngineAnswer)).Decode(&refusal) // the status says enough
-		return nil, fmt.Errorf("it answers with status %d, %.300q: see the engine's log",
+		return nil, fmt.Errorf("the container engine returned status %d (%.300q). See the engine's log",
 			resp.StatusCode, refusal.Message)
 	}
 	out := new(inspection)
 	if err := json.NewDecoder(io.LimitReader(resp.Body, maxEngineAnswer)).Decode(out); err != nil {
-		return nil, fmt.Errorf("its answer is not that of Docker's API, or is larger than %d bytes: %w",
+		return nil, fmt.Errorf("the response is not a valid Docker API response, or is larger than %d bytes: %w",
 			maxEngineAnswer, err)
 	}
 	return out, nil

@@ -144,14 +144,14 @@ func TestDockerRefusals(t *testing.T) {
 		"named like its ID": {cgroups: genuine, answers: map[string]string{containerPath: webJSON(otherID, 7)}},
 		"an imitated cgroup": {
 			cgroups: "0::/system.slice/ci.service/docker/" + webID + "\n",
-			want:    identity.ErrUnauthenticated, says: "is not that container's",
+			want:    identity.ErrUnauthenticated, says: "does not belong to that container",
 		},
 		"imitated in one hierarchy": {
 			cgroups: "1:pids:/\n0::/docker/" + webID + "\n", want: identity.ErrUnauthenticated,
 		},
 		"a user's engine": {
 			cgroups: genuine, edit: func(e *engine) { e.trusts = func(uint32) bool { return false } },
-			want: identity.ErrUnavailable, says: "could forge any label",
+			want: identity.ErrUnavailable, says: "could forge container labels",
 		},
 		"no engine": {
 			cgroups: genuine, edit: func(e *engine) { e.cfg.Socket += ".gone" },
@@ -163,7 +163,8 @@ func TestDockerRefusals(t *testing.T) {
 		},
 		"an image that cannot be read": {
 			cgroups: genuine, answers: map[string]string{"/images/" + imageID + "/json": "broken"},
-			want: identity.ErrUnavailable, says: `its image: it answers with status 500, "layer does not exist"`,
+			want: identity.ErrUnavailable,
+			says: `image: the container engine returned status 500 ("layer does not exist"`,
 		},
 		"a redirect": {
 			cgroups: genuine, answers: map[string]string{containerPath: "redirect", "/elsewhere": webJSON(webID, 7)},

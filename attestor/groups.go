@@ -49,7 +49,8 @@ func parseStatusGroups(status []byte, uid, gid uint32) (groups []uint32, err err
 	nowUID, errUID := soleID(status, "Uid:")
 	nowGID, errGID := soleID(status, "Gid:")
 	if errUID != nil || errGID != nil || nowUID != uid || nowGID != gid {
-		return nil, errors.New("it runs a setuid or setgid program, or has changed its user since it connected")
+		return nil, errors.New("the process runs a setuid or setgid program, or has changed its user since it " +
+			"connected")
 	}
 	for line := range bytes.Lines(status) {
 		rest, ok := bytes.CutPrefix(line, []byte("Groups:"))
@@ -59,14 +60,15 @@ func parseStatusGroups(status []byte, uid, gid uint32) (groups []uint32, err err
 		for field := range bytes.FieldsSeq(rest) {
 			n, err := strconv.ParseUint(string(field), 10, 32)
 			if err != nil {
-				return nil, errors.New("its status has a group that is no number")
+				return nil, errors.New("/proc/PID/status contains a group ID that is not a number")
 			}
 			if len(groups) == maxGroups {
-				return groups, fmt.Errorf("it has more than %d: group %d and higher ones are left out", maxGroups, n)
+				return groups, fmt.Errorf("the process has more than %d supplementary groups, so group %d and higher "+
+					"ones are ignored", maxGroups, n)
 			}
 			groups = append(groups, uint32(n))
 		}
 		return groups, nil
 	}
-	return nil, errors.New("its status has no line Groups")
+	return nil, errors.New("/proc/PID/status has no Groups line")
 }

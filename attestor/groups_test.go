@@ -22,7 +22,7 @@ func TestParseStatusGroups(t *testing.T) {
 	}{
 		{plain, "4 27 ", []uint32{4, 27}, "<nil>"},
 		{plain, "", nil, "<nil>"},
-		{plain, "4 x", nil, "no number"},
+		{plain, "4 x", nil, "not a number"},
 		{plain, strings.Repeat("4 ", maxGroups), slices.Repeat([]uint32{4}, maxGroups), "<nil>"},
 		{plain, strings.Repeat("4 ", maxGroups) + "9", slices.Repeat([]uint32{4}, maxGroups), "group 9 and higher"},
 		{"7\t0\t0\t0", "0", nil, "setuid"},

@@ -32,7 +32,7 @@ func (a *Attestor) inspect(ctx context.Context, p *Peer, place Place, path strin
 		name = fmt.Sprintf("uid %d on %d:%d", p.uid, p.exe.major, p.exe.minor)
 	}
 	busy := func() (findings, error) {
-		return findings{}, fmt.Errorf("%w: looking into the caller's file system takes too long (%s): %w",
+		return findings{}, fmt.Errorf("%w: reading the caller's file system took too long (%s): %w",
 			identity.ErrUnavailable, name, context.Cause(ctx))
 	}
 	if a.gate.enter(ctx, name) != nil {
@@ -126,7 +126,7 @@ func (a *Attestor) executable(p *Peer, place Place, path string, exe int) (name,
 		}
 	}
 	if !known && place.PodUID == "" && !onHost(path, p.exe) {
-		a.cfg.Log.Debug("the host has another file at the path of a process's executable: no unix:path selector",
+		a.cfg.Log.Debug("skipped the unix:path selector because the host has a different file at the executable's path",
 			"pid", p.pid, "path", path)
 		k.path = ""
 	}
@@ -139,7 +139,7 @@ func (a *Attestor) executable(p *Peer, place Place, path string, exe int) (name,
 			a.cfg.Log.Warn("hashing an executable failed: its process gets no unix:sha256 selector",
 				"pid", p.pid, "error", err)
 		default: // the old hash is unsafe: the owner may have written to the file while no process ran it
-			return "", "", fmt.Errorf("%w: hashing the executable anew: %w", identity.ErrUnavailable, err)
+			return "", "", fmt.Errorf("%w: cannot hash the executable again: %w", identity.ErrUnavailable, err)
 		}
 		sum = k.sha256
 	}

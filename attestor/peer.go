@@ -17,7 +17,7 @@ import (
 // ErrPeerChanged says that the process at the other end of the connection has exited, or has executed
 // another program, since it connected. No later call on that connection can succeed: close it. A caller
 // that is still there connects again.
-var ErrPeerChanged = fmt.Errorf("%w: the caller is no longer the process that connected: connect again",
+var ErrPeerChanged = fmt.Errorf("%w: the calling process has exited or changed since it connected. Connect again",
 	identity.ErrDenied)
 
 // maxProcFile bounds what is read of one file below /proc/PID.
@@ -84,7 +84,7 @@ func pin(conn *net.UnixConn, pidfdOf func(fd int) (int, error)) (*Peer, error) {
 		p.pidfd = pidfd
 	case errors.Is(pidfdErr, unix.ENOPROTOOPT): // before 6.5
 	default: // ESRCH or EINVAL: there is no such process any more
-		return nil, fmt.Errorf("pinning process %d: %v: %w", p.pid, pidfdErr, ErrPeerChanged)
+		return nil, fmt.Errorf("cannot get a pidfd for process %d (%v): %w", p.pid, pidfdErr, ErrPeerChanged)
 	}
 	if err := p.open(); err != nil {
 		p.Close()
@@ -97,17 +97,18 @@ func pin(conn *net.UnixConn, pidfdOf func(fd int) (int, error)) (*Peer, error) {
 func (p *Peer) open() error {
 	if p.pid <= 0 {
 		return fmt.Errorf(
-			"%w: the caller's PID is not visible here: run the agent in the host's PID namespace (hostPID: true)",
+			"%w: the agent cannot see the caller's PID. Run the agent in the host's PID namespace (hostPID: true)",
 			identity.ErrUnavailable)
 	}
 	// A /proc of another PID namespace would show another process under this PID.
 	if self, err := os.Readlink("/proc/self"); err != nil || self != strconv.Itoa(os.Getpid()) {
-		return fmt.Errorf("%w: /proc is not of the agent's own PID namespace (/proc/self is %q): mount a fresh one",
+		return fmt.Errorf("%w: /proc does not belong to the agent's PID namespace (/proc/self is %q). Mount a new "+
+			"/proc in that namespace",
 			identity.ErrUnavailable, self)
 	}
 	dir, err := unix.Open("/proc/"+strconv.Itoa(p.pid), unix.O_PATH|unix.O_DIRECTORY|unix.O_CLOEXEC, 0)
 	if err != nil {
-		return p.procError("opening its /proc folder", err)
+		return p.procError("opening its /proc directory", err)
 	}
 	p.dir = dir
 	if p.pidfd < 0 {
@@ -230,7 +231,7 @@ func (p *Peer) Close() error {
 // process that nobody has reaped.
 func (p *Peer) alive() error {
 	if p.pidfd < 0 {
-		return fmt.Errorf("using a closed peer: %w", ErrPeerChanged)
+		return fmt.Errorf("the caller's process handle is already closed: %w", ErrPeerChanged)
 	}
 	fds := []unix.PollFd{{Fd: int32(p.pidfd), Events: unix.POLLIN}}
 	ready, err := unix.Poll(fds, 0)
@@ -282,7 +283,7 @@ func (p *Peer) handle(name string, flags int) (int, error) {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
 	if p.dir < 0 {
-		return -1, fmt.Errorf("using a closed peer: %w", ErrPeerChanged)
+		return -1, fmt.Errorf("the caller's process handle is already closed: %w", ErrPeerChanged)
 	}
 	fd, err := unix.Openat(p.dir, name, unix.O_PATH|unix.O_CLOEXEC|flags, 0)
 	if err != nil {
@@ -296,7 +297,7 @@ func (p *Peer) exePath() (string, error) {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
 	if p.dir < 0 {
-		return "", fmt.Errorf("using a closed peer: %w", ErrPeerChanged)
+		return "", fmt.Errorf("the caller's process handle is already closed: %w", ErrPeerChanged)
 	}
 	buf := make([]byte, unix.PathMax)
 	n, err := unix.Readlinkat(p.dir, "exe", buf)
@@ -348,7 +349,7 @@ func (p *Peer) lineage() (self process, parent int, err error) {
 // readFile reads a small file in /proc/PID. The caller holds mu.
 func (p *Peer) readFile(name string) ([]byte, error) {
 	if p.dir < 0 {
-		return nil, fmt.Errorf("using a closed peer: %w", ErrPeerChanged)
+		return nil, fmt.Errorf("the caller's process handle is already closed: %w", ErrPeerChanged)
 	}
 	fd, err := unix.Openat(p.dir, name, unix.O_RDONLY|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -359,7 +360,7 @@ func (p *Peer) readFile(name string) ([]byte, error) {
 	for {
 		if len(buf) == cap(buf) {
 			if len(buf) >= maxProcFile {
-				return nil, fmt.Errorf("%w: process %d: its %s is larger than %d bytes",
+				return nil, fmt.Errorf("%w: /proc/%d/%s is larger than %d bytes",
 					identity.ErrUnauthenticated, p.pid, name, maxProcFile)
 			}
 			buf = append(make([]byte, 0, 4*cap(buf)), buf...)
@@ -383,8 +384,8 @@ func (p *Peer) procError(doing string, err error) error {
 	case errors.Is(err, unix.ENOENT), errors.Is(err, unix.ESRCH):
 		return fmt.Errorf("process %d: %s: %v: %w", p.pid, doing, err, ErrPeerChanged)
 	case errors.Is(err, unix.EACCES), errors.Is(err, unix.EPERM):
-		return fmt.Errorf("%w: process %d of user %d: %s: %v: the agent must run as root, "+
-			"or as that user for a process that can be traced",
+		return fmt.Errorf("%w: cannot inspect process %d of user %d (%s: %v). The agent must run as root, or as the "+
+			"same user if the process allows ptrace",
 			identity.ErrUnavailable, p.pid, p.uid, doing, err)
 	}
 	return fmt.Errorf("%w: process %d: %s: %v", identity.ErrUnavailable, p.pid, doing, err)

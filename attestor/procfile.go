@@ -8,7 +8,7 @@ import (
 
 var (
 	errStat   = errors.New("parsing /proc/PID/stat: some fields are missing")
-	errStatus = errors.New("parsing /proc/PID/status: no user ID in it")
+	errStatus = errors.New("/proc/PID/status contains no user ID")
 )
 
 // parseStartTime gives field 22 of /proc/PID/stat (proc_pid_stat(5)): clock ticks between boot and the

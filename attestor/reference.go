@@ -39,7 +39,7 @@ func PeerFromPID(pid int) (*Peer, error) {
 func (p *Peer) SameUser() error {
 	uid, gid, err := p.user()
 	if errors.Is(err, identity.ErrDenied) || err == nil && (uid != p.uid || gid != p.gid) {
-		return fmt.Errorf("process %d has ended or changed its user: %w", p.pid, ErrPeerChanged)
+		return fmt.Errorf("process %d has exited or changed its user: %w", p.pid, ErrPeerChanged)
 	}
 	return err
 }
@@ -72,7 +72,7 @@ func soleID(status []byte, name string) (uint32, error) {
 			return uint32(n), nil
 		}
 	}
-	return 0, fmt.Errorf("%w: the process's status has no line %s", identity.ErrUnavailable, name)
+	return 0, fmt.Errorf("%w: /proc/PID/status has no valid %q line", identity.ErrUnavailable, name)
 }
 
 // Wait returns an error that wraps ErrPeerChanged as soon as the process exits, or ctx's error. It holds one more

@@ -56,7 +56,7 @@ func (a *Attestor) Programs() ([]byte, error) {
 	slices.SortFunc(out.Programs, func(a, b savedProgram) int { return cmp.Compare(a.PID, b.PID) })
 	data, err := json.Marshal(out)
 	if err != nil {
-		return nil, fmt.Errorf("writing down what processes run: %w", err)
+		return nil, fmt.Errorf("encoding the list of attested processes: %w", err)
 	}
 	return data, nil
 }
@@ -65,11 +65,11 @@ func (a *Attestor) Programs() ([]byte, error) {
 func (a *Attestor) Restore(data []byte) error {
 	var in saved
 	if err := json.Unmarshal(data, &in); err != nil {
-		return fmt.Errorf("%w: reading what processes run: %v", identity.ErrInvalid, err)
+		return fmt.Errorf("%w: cannot parse the saved list of attested processes: %v", identity.ErrInvalid, err)
 	}
 	if in.Version != savedVersion {
-		return fmt.Errorf("%w: reading what processes run: it has version %d, and this agent reads version %d: "+
-			"run the newer one that wrote it", identity.ErrInvalid, in.Version, savedVersion)
+		return fmt.Errorf("%w: the saved list of attested processes has format version %d, but this agent reads "+
+			"version %d. Run the newer agent that wrote it", identity.ErrInvalid, in.Version, savedVersion)
 	}
 	for _, s := range in.Programs {
 		a.programs.cache.Add(process{s.PID, s.Started},

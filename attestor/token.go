@@ -36,22 +36,23 @@ func readToken(root int, path string) ([]byte, error) {
 	})
 	switch {
 	case errors.Is(err, unix.ENOENT), errors.Is(err, unix.ENOTDIR):
-		return nil, fmt.Errorf("%w: the pod has no token at %s: give it a projected serviceAccountToken volume with "+
-			"the cluster's audience there (docs/kubernetes/pods.md#shared-socket shows the edit)",
+		return nil, fmt.Errorf("%w: the pod has no token at %s. Mount a projected serviceAccountToken volume with "+
+			"the cluster's audience there (see docs/kubernetes/pods.md#shared-socket)",
 			identity.ErrDenied, path)
 	case errors.Is(err, unix.ENOSYS), errors.Is(err, unix.EPERM):
-		return nil, fmt.Errorf("%w: opening %s in the caller's root: %v: openat2 is missing (needs Linux 5.6, "+
-			"and a seccomp profile that allows it)", identity.ErrUnavailable, path, err)
+		return nil, fmt.Errorf("%w: cannot open %s in the caller's file system, because openat2 is unavailable (%v). "+
+			"The agent needs Linux 5.6, and a seccomp profile that allows openat2", identity.ErrUnavailable, path, err)
 	case errors.Is(err, unix.EAGAIN): // a rename or mount happened meanwhile
-		return nil, fmt.Errorf("%w: opening %s in the caller's root: it changed meanwhile: try again",
+		return nil, fmt.Errorf("%w: %s in the caller's file system changed while it was being opened. Try again",
 			identity.ErrUnavailable, path)
 	case err != nil:
-		return nil, fmt.Errorf("%w: opening %s in the caller's root: %v", identity.ErrUnauthenticated, path, err)
+		return nil, fmt.Errorf("%w: cannot open %s in the caller's file system: %v",
+			identity.ErrUnauthenticated, path, err)
 	}
 	defer unix.Close(fd)
 	token, err := readRegular(fd, identity.MaxTokenBytes)
 	if err != nil {
-		return nil, fmt.Errorf("reading the token at %s in the caller's root: %w", path, err)
+		return nil, fmt.Errorf("reading the token at %s in the caller's file system: %w", path, err)
 	}
 	return token, nil
 }
@@ -66,11 +67,13 @@ func readRegular(handle, limit int) ([]byte, error) {
 	}
 	switch {
 	case before.Mode&unix.S_IFMT != unix.S_IFREG:
-		return nil, fmt.Errorf("%w: it is a %s, not a regular file", identity.ErrUnauthenticated, fileType(before.Mode))
+		return nil, fmt.Errorf("%w: the token path is a %s, not a regular file",
+			identity.ErrUnauthenticated, fileType(before.Mode))
 	case before.Size == 0:
-		return nil, fmt.Errorf("%w: it is empty", identity.ErrUnauthenticated)
+		return nil, fmt.Errorf("%w: the token file is empty", identity.ErrUnauthenticated)
 	case before.Size > int64(limit):
-		return nil, fmt.Errorf("%w: it has %d bytes: at the most %d", identity.ErrUnauthenticated, before.Size, limit)
+		return nil, fmt.Errorf("%w: the token file is too large (%d bytes, the limit is %d)",
+			identity.ErrUnauthenticated, before.Size, limit)
 	}
 	fd, err := reopen(handle)
 	if err != nil {
@@ -96,7 +99,7 @@ func readRegular(handle, limit int) ([]byte, error) {
 	if err := unix.Fstat(fd, &after); err != nil || int64(n) != before.Size || after.Size != before.Size ||
 		after.Mtim != before.Mtim {
 		clear(buf)
-		return nil, fmt.Errorf("%w: it changed while it was read: try again", identity.ErrUnavailable)
+		return nil, fmt.Errorf("%w: the token file changed while it was being read. Try again", identity.ErrUnavailable)
 	}
 	return buf[:n], nil
 }
@@ -125,7 +128,7 @@ func fileType(mode uint32) string {
 func tokenPodUID(token []byte) (string, error) {
 	c, err := ReadClaims(token)
 	if err != nil {
-		return "", fmt.Errorf("the file at the token's path: %w", err)
+		return "", fmt.Errorf("parsing the pod's token file: %w", err)
 	}
 	return c.PodUID, nil
 }

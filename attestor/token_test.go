@@ -72,13 +72,13 @@ func TestReadToken(t *testing.T) {
 		}, nil, identity.ErrUnauthenticated, "empty"},
 		{"over the limit", func(t *testing.T, root string) {
 			writeFile(t, root+tokenAt, bytes.Repeat([]byte("a"), identity.MaxTokenBytes+1))
-		}, nil, identity.ErrUnauthenticated, "at the most"},
+		}, nil, identity.ErrUnauthenticated, "too large"},
 		{"1 TiB with holes", func(t *testing.T, root string) {
 			writeFile(t, root+tokenAt, nil)
 			if err := os.Truncate(root+tokenAt, 1<<40); err != nil {
 				t.Skip(err)
 			}
-		}, nil, identity.ErrUnauthenticated, "at the most"},
+		}, nil, identity.ErrUnauthenticated, "too large"},
 		{"directory", func(t *testing.T, root string) {
 			if err := os.MkdirAll(root+tokenAt, 0o755); err != nil {
 				t.Fatal(err)

@@ -157,7 +157,7 @@ func (r *bundles) syncConfigMap(ctx context.Context, namespace string) error {
 }
 
 // errForeign means that the existing ConfigMap belongs to another trust domain.
-var errForeign = errors.New("it is another trust domain's")
+var errForeign = errors.New("the ConfigMap belongs to another trust domain")
 
 // wanted reports whether a namespace is to have the ConfigMap.
 func (r *bundles) wanted(ctx context.Context, namespace string) (bool, error) {
@@ -192,7 +192,8 @@ func (r *bundles) publish(ctx context.Context, namespace string, wanted bool, da
 		if !wanted {
 			return nil
 		}
-		return fmt.Errorf("%w (%s), and left as it is: delete it if that one is gone", errForeign, whose)
+		return fmt.Errorf("%w (%s), and was left unchanged. Delete the ConfigMap if that trust domain is no longer "+
+			"in use", errForeign, whose)
 	}
 	switch {
 	case !wanted && there && have.Labels[managedLabel] == managedValue && have.Annotations[domainAnnotation] == td:

@@ -87,7 +87,7 @@ func (c *census) Start(ctx context.Context) error {
 }
 
 // errMoreLabels ends a watch that does not keep all the labels that are needed now.
-var errMoreLabels = errors.New("more labels are asked for")
+var errMoreLabels = errors.New("the watch must restart to track more labels")
 
 // follow lists and watches one kind again and again until ctx ends.
 func (c *census) follow(ctx context.Context, kind string, once func(context.Context) (progress bool, err error)) {
@@ -102,7 +102,7 @@ func (c *census) follow(ctx context.Context, kind string, once func(context.Cont
 		if apierrors.IsForbidden(err) {
 			wait = c.every
 		}
-		c.log.Debug("watching for the numbers of pods ended", "kind", kind, "error", err, "again_in", wait)
+		c.log.Debug("the watch that counts matching pods ended", "kind", kind, "error", err, "again_in", wait)
 		retry.Sleep(ctx, wait)
 	}
 }

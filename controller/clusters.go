@@ -29,7 +29,7 @@ func kubeStates(admin adminv1.AdminClient, keep time.Duration) *cached[[]*adminv
 	return newCached(keep, func(ctx context.Context) ([]*adminv1.KubeClusterStatus, error) {
 		res, err := admin.ListKubeClusters(ctx, &adminv1.ListRequest{PageSize: 1000, Status: true})
 		if err != nil {
-			return nil, fmt.Errorf("asking how the kube clusters stand: %w", api.FromStatus(err))
+			return nil, fmt.Errorf("getting the status of the Kubernetes clusters: %w", api.FromStatus(err))
 		}
 		return res.Statuses, nil // empty from a member of the previous release
 	})
@@ -51,7 +51,7 @@ func kubeClusters(admin adminv1.AdminClient, keep time.Duration) *cached[[]*admi
 		for page := (&adminv1.ListRequest{PageSize: 1000}); ; {
 			res, err := admin.ListKubeClusters(ctx, page)
 			if err != nil {
-				return nil, fmt.Errorf("listing the kube clusters: %w", api.FromStatus(err))
+				return nil, fmt.Errorf("listing the Kubernetes clusters: %w", api.FromStatus(err))
 			}
 			out = append(out, res.KubeClusters...)
 			if page.PageToken = res.NextPageToken; page.PageToken == "" {
@@ -89,7 +89,7 @@ func (r *clusters) end(ctx context.Context, name string) error {
 	defer r.kube.forget()
 	_, err = r.cfg.Admin.DeleteKubeCluster(ctx, &adminv1.NameRequest{Name: name})
 	if err = api.FromStatus(err); err != nil && !errors.Is(err, identity.ErrNotFound) {
-		return fmt.Errorf("deleting kube cluster %s: %w", name, err)
+		return fmt.Errorf("deleting Kubernetes cluster %s: %w", name, err)
 	}
 	return nil
 }
@@ -106,11 +106,12 @@ func (r *clusters) put(ctx context.Context, k *v1alpha1.KubeCluster) (string, er
 	switch {
 	case i < 0 && len(all) > 0:
 		r.states.forget()
-		return "", fmt.Errorf("%w: no member has reported its state yet", identity.ErrUnavailable)
+		return "", fmt.Errorf("%w: no member has reported the status of this Kubernetes cluster yet",
+			identity.ErrUnavailable)
 	case i >= 0 && len(all[i].Problems) > 0:
-		return "", unverified{"its pods get nothing new: " + strings.Join(all[i].Problems, "; ")}
+		return "", unverified{"the cluster's pods cannot get new SVIDs: " + strings.Join(all[i].Problems, "; ")}
 	}
-	return "its pods' tokens are verified", nil
+	return "the members can verify the tokens of this cluster's pods", nil
 }
 
 func (r *clusters) register(ctx context.Context, k *v1alpha1.KubeCluster) error {
@@ -126,12 +127,12 @@ func (r *clusters) register(ctx context.Context, k *v1alpha1.KubeCluster) error 
 		return err
 	}
 	if found != nil && found.ManagedBy != want.ManagedBy {
-		who := "an operator registered it"
+		who := "was registered by an admin"
 		if found.ManagedBy != "" {
-			who = "it is of " + found.ManagedBy
+			who = "is managed by " + found.ManagedBy
 		}
 		return fmt.Errorf(
-			"%w: there is a kube cluster %s already, and %s: choose another name, or delete that one first",
+			"%w: Kubernetes cluster %s already exists, and %s. Choose another name, or delete that registration first",
 			errConflict, k.Name, who)
 	}
 	// Only an operator may let two clusters share identities (countersign kube add --default-id). A resource may not.
@@ -141,8 +142,8 @@ func (r *clusters) register(ctx context.Context, k *v1alpha1.KubeCluster) error 
 			return o.DefaultId != "" && (below(shape, other) || below(other, shape))
 		})
 		if i >= 0 {
-			return fmt.Errorf("%w: defaultID %s could give the IDs of pods of kube cluster %s, which have %s: "+
-				"begin it with something else", errConflict, s.DefaultID, others[i].Name, others[i].DefaultId)
+			return fmt.Errorf("%w: defaultID %s overlaps the default ID of Kubernetes cluster %s (%s). Use a "+
+				"different prefix", errConflict, s.DefaultID, others[i].Name, others[i].DefaultId)
 		}
 	}
 	if found != nil {
@@ -166,7 +167,7 @@ func (r *clusters) register(ctx context.Context, k *v1alpha1.KubeCluster) error 
 	defer r.kube.forget()
 	defer r.states.forget() // the cached status belongs to the old registration
 	if _, err := r.cfg.Admin.AddKubeCluster(ctx, want); err != nil {
-		return fmt.Errorf("registering it: %w", api.FromStatus(err))
+		return fmt.Errorf("registering the Kubernetes cluster: %w", api.FromStatus(err))
 	}
 	return nil
 }

@@ -147,7 +147,8 @@ func Run(ctx context.Context, cfg Config) error {
 	defer stop()
 	mgr, err := newManager(ctx, &cfg, cacheOptions(&cfg.Bundle))
 	if err != nil {
-		return fmt.Errorf("%w: making the client of kube cluster %q: %v", identity.ErrUnavailable, cfg.Cluster, err)
+		return fmt.Errorf("%w: creating a client for Kubernetes cluster %q: %v",
+			identity.ErrUnavailable, cfg.Cluster, err)
 	}
 	changes := newFeed(cfg.Watch, cfg.Resync)
 	if cfg.Resources || cfg.Secrets != nil {
@@ -179,19 +180,19 @@ func Run(ctx context.Context, cfg Config) error {
 		return nil
 	}
 	if err != nil {
-		return fmt.Errorf("starting the controllers of kube cluster %q: %w", cfg.Cluster, err)
+		return fmt.Errorf("starting the controllers of Kubernetes cluster %q: %w", cfg.Cluster, err)
 	}
 	go func() {
 		select {
 		case <-mgr.Elected():
 			cfg.report("", nil)
-			cfg.Log.Info("this controller works now",
+			cfg.Log.Info("this controller is now active",
 				"kube_cluster", cfg.Cluster, "resources", cfg.Resources, "lease", cfg.LeaderElection)
 		case <-ctx.Done():
 		}
 	}()
 	if err := mgr.Start(ctx); err != nil && !errors.Is(err, context.Canceled) {
-		return fmt.Errorf("running the controllers of kube cluster %q: %w", cfg.Cluster, err)
+		return fmt.Errorf("running the controllers of Kubernetes cluster %q: %w", cfg.Cluster, err)
 	}
 	return nil
 }

@@ -41,14 +41,14 @@ type definitions struct {
 
 // errMayNotRead means that nothing is known about a definition. It may be current, and be managed by somebody who has
 // withheld the permission on purpose.
-var errMayNotRead = errors.New("this account may not read the definition")
+var errMayNotRead = errors.New("the controller is not allowed to read the CustomResourceDefinition")
 
 // update upgrades the definitions and reports whether any may still be out of date. Start retries those.
 func (d *definitions) update(ctx context.Context) (left bool, err error) {
 	for _, raw := range d.all {
 		own := &unstructured.Unstructured{}
 		if err := yaml.Unmarshal(raw, &own.Object); err != nil {
-			return false, fmt.Errorf("%w: reading the definition of a resource: %v", identity.ErrInvalid, err)
+			return false, fmt.Errorf("%w: parsing a CustomResourceDefinition: %v", identity.ErrInvalid, err)
 		}
 		if d.skip != nil && d.skip(own.GetName()) {
 			continue
@@ -77,7 +77,7 @@ func (d *definitions) upgrade(ctx context.Context, own *unstructured.Unstructure
 	err := d.client.Apply(ctx, client.ApplyConfigurationFromUnstructured(own), client.ForceOwnership,
 		client.FieldOwner("countersign"))
 	if err == nil {
-		d.log.Info("brought the definition of a resource up to date",
+		d.log.Info("updated a CustomResourceDefinition",
 			"definition", own.GetName(), "revision", revisionOf(own))
 	}
 	return err
@@ -97,9 +97,9 @@ func (d *definitions) Start(ctx context.Context) error {
 func (d *definitions) keepUpgrading(ctx context.Context, own *unstructured.Unstructured) {
 	upgrade := task.Task{
 		Name: "update a CustomResourceDefinition", Subject: own.GetName(), Log: d.log.With("definition", own.GetName()),
-		Message: "cannot update a CustomResourceDefinition, so the API server refuses the fields that this " +
-			"release adds: trying again every minute. To do it by hand, " +
-			"run kubectl apply --server-side --force-conflicts -f deploy/chart/crds",
+		Message: "cannot update a CustomResourceDefinition, so the API server rejects the fields that this release " +
+			"adds; trying again every minute. To update it manually, run: `kubectl apply --server-side " +
+			"--force-conflicts -f deploy/chart/crds`",
 		Backoff: retry.Backoff{Min: definitionsAgain, Max: definitionsAgain},
 	}
 	var warn sync.Once

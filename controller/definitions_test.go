@@ -50,7 +50,7 @@ func TestUpdateDefinitions(t *testing.T) {
 	}{
 		"of the first release": {
 			[]client.Object{there("kubeclusters", ""), there("workloadidentities", "0")}, nil,
-			"kubeclusters.countersign.io workloadidentities.countersign.io", "up to date",
+			"kubeclusters.countersign.io workloadidentities.countersign.io", "updated a CustomResourceDefinition",
 		},
 		"of a newer one": {[]client.Object{there("kubeclusters", "1000")}, nil, "", ""},
 		"forbidden": {
@@ -121,7 +121,8 @@ func TestDefinitionsLater(t *testing.T) {
 				t.Fatal(err)
 			}
 			text := log.String()
-			if strings.Count(text, "kubectl apply") != 1 || !strings.Contains(text, "brought the definition") {
+			if strings.Count(text, "kubectl apply") != 1 ||
+				!strings.Contains(text, "updated a CustomResourceDefinition") {
 				t.Errorf("without %s, the log is %q, want one warning and then the update", refusedVerb, text)
 			}
 		})

@@ -129,7 +129,7 @@ func (r *intentions) ask(ctx context.Context, namespace string, due deliveries) 
 		req := &adminv1.IntentionStatusRequest{Ids: slices.Collect(maps.Keys(due))}
 		res, err := r.cfg.Intentions.IntentionStatus(call, req)
 		if err != nil && ctx.Err() == nil {
-			r.cfg.Log.Warn("cannot tell which agents have the rules of a namespace: trying again",
+			r.cfg.Log.Warn("cannot check which agents have received a namespace's intentions; trying again",
 				"namespace", namespace, "error", api.FromStatus(err))
 		}
 		done <- deliveryAnswer{due, res}
@@ -185,19 +185,20 @@ func deliveredCondition(s *adminv1.IntentionStatusResponse_Status, silent []stri
 	names := func(all []string) string { return strings.Join(slices.Sorted(slices.Values(all)), ", ") }
 	switch {
 	case s == nil:
-		c.Message = "the members have not said yet which agents have it"
+		c.Message = "the members have not reported yet which agents have this intention"
 	case s.Delivered < s.Agents:
 		c.Status, c.Reason = metav1.ConditionFalse, "Waiting"
-		c.Message = fmt.Sprintf("%d of %d agents have it; waiting for %s", s.Delivered, s.Agents, names(s.Waiting))
+		c.Message = fmt.Sprintf("%d of %d agents have this intention; waiting for %s",
+			s.Delivered, s.Agents, names(s.Waiting))
 	case len(silent) > 0:
-		c.Message = "these members do not answer, and their agents may lack it: " + names(silent)
+		c.Message = "these members do not answer, so their agents may not have this intention: " + names(silent)
 	case s.Agents == 0:
 		c.Status, c.Reason = metav1.ConditionTrue, "NoProxy"
-		c.Message = "no proxy of the destination was running when this was checked; one that starts has the rule " +
-			"before its first connection. Without a proxy nothing enforces it"
+		c.Message = "the destination had no running proxy at the last check, and only a proxy enforces intentions. A " +
+			"new proxy receives this intention before its first connection"
 	default:
 		c.Status, c.Reason = metav1.ConditionTrue, conditionDelivered
-		c.Message = fmt.Sprintf("%d of %d agents have it", s.Delivered, s.Agents)
+		c.Message = fmt.Sprintf("%d of %d agents have this intention", s.Delivered, s.Agents)
 	}
 	c.Message = cut(identity.Printable(c.Message))
 	return c

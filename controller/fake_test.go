@@ -481,7 +481,7 @@ func (w *kubeWorld) settles(obj client.Object, reason string, says ...string) {
 	}
 	// A temporary failure returns an error for a quick retry. Other failures wait for the next period, as do those that
 	// a member retries itself.
-	members := strings.Contains(c.Message, errStale.Error()) || strings.Contains(c.Message, "get nothing new")
+	members := strings.Contains(c.Message, errStale.Error()) || strings.Contains(c.Message, "cannot get new")
 	if again := reason == reasonFailed && !members; again != (err != nil) || !again && res.RequeueAfter == 0 {
 		w.t.Errorf("%s, %s: looked at again after %v, error %v", obj.GetName(), reason, res.RequeueAfter, err)
 	}

@@ -109,14 +109,14 @@ func (r *federations) put(ctx context.Context, f *v1alpha1.FederatedTrustDomain)
 	if changed {
 		r.pinned[f.Name] = f.Status.PinnedBundle
 	}
-	return "identities of " + f.Spec.TrustDomain + " are verified", r.copyRefreshStatus(f, got)
+	return "identities from " + f.Spec.TrustDomain + " can be verified", r.copyRefreshStatus(f, got)
 }
 
 // checkCurrent returns errBehind unless f is the version that the API server has.
 func (r *federations) checkCurrent(ctx context.Context, f *v1alpha1.FederatedTrustDomain) error {
 	var current v1alpha1.FederatedTrustDomain
 	if err := r.live.Get(ctx, client.ObjectKeyFromObject(f), &current); ignoreNotFound(err) != nil {
-		return fmt.Errorf("reading it from the API server, before pinning initialBundle: %w", err)
+		return fmt.Errorf("reading the FederatedTrustDomain from the API server before applying initialBundle: %w", err)
 	}
 	if current.ResourceVersion != f.ResourceVersion {
 		return errBehind
@@ -138,11 +138,11 @@ func (r *federations) federate(ctx context.Context, f *v1alpha1.FederatedTrustDo
 		return nil, err
 	}
 	if got != nil && got.ManagedBy != owner {
-		who := "an operator made it"
+		who := "was created by an admin"
 		if got.ManagedBy != "" {
-			who = "it is of " + got.ManagedBy
+			who = "is managed by " + got.ManagedBy
 		}
-		return nil, fmt.Errorf("%w: there is a federation with %s already, and %s: delete that one first",
+		return nil, fmt.Errorf("%w: a federation with %s already exists, and %s. Delete that federation first",
 			errConflict, s.TrustDomain, who)
 	}
 	pin := pinOf(s.InitialBundle)
@@ -202,7 +202,7 @@ func (r *federations) copyRefreshStatus(f *v1alpha1.FederatedTrustDomain, got *a
 		if !last.IsZero() {
 			since = " since " + last.UTC().Format(time.RFC3339)
 		}
-		return fmt.Errorf("%w: its bundle could not be refreshed%s: %s", errStale, since, st.LastError)
+		return fmt.Errorf("%w: the federated bundle could not be refreshed%s: %s", errStale, since, st.LastError)
 	}
 	return nil
 }

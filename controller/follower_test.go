@@ -116,9 +116,9 @@ func TestFollower(t *testing.T) {
 			// Deleted while nobody can undo it: it stays, and says why.
 			w.delete(obj)
 			w.member.fault = fmt.Errorf("%w: all members are away", identity.ErrUnavailable)
-			w.settles(obj, reasonFailed, "taking away what it made", "all members are away")
+			w.settles(obj, reasonFailed, "deleting the records that this resource created", "all members are away")
 			w.member.fault, w.member.denied = nil, fmt.Errorf("%w: the role was taken away", identity.ErrDenied)
-			w.settles(obj, reasonDenied, "taking away what it made")
+			w.settles(obj, reasonDenied, "deleting the records that this resource created")
 			if size() != before+1 || !w.there(obj) {
 				t.Error("it went, and what it made did not")
 			}
@@ -278,7 +278,7 @@ func TestIdentitiesNamedLikeServices(t *testing.T) {
 	check()
 	obj.Spec.DNSNames = []string{"example.org", "web.prod.svc"}
 	w.update(obj)
-	w.settles(obj, reasonRefused, "service in another namespace")
+	w.settles(obj, reasonRefused, "Service in another namespace")
 }
 
 // TestIdentitiesConflict: an ID that somebody else could have is not given to pods, whoever was first.
@@ -291,12 +291,12 @@ func TestIdentitiesConflict(t *testing.T) {
 		"an operator's": {
 			&adminv1.Entry{
 				SpiffeId: "spiffe://example.org/apps/shop/web", CreatedAt: api.TimeToWire(born().Add(-time.Hour)),
-			}, reasonConflict, "made by an operator",
+			}, reasonConflict, "created by an admin",
 		},
 		"an operator's template": {
 			&adminv1.Entry{
 				SpiffeId: "spiffe://example.org/apps/{k8s:ns}/web", CreatedAt: api.TimeToWire(born().Add(-time.Hour)),
-			}, reasonConflict, "choose another ID",
+			}, reasonConflict, "Choose another ID",
 		},
 		"a template that its selectors keep apart": {
 			&adminv1.Entry{
@@ -318,13 +318,13 @@ func TestIdentitiesConflict(t *testing.T) {
 			&adminv1.Entry{
 				SpiffeId: "spiffe://example.org/apps/shop/web", AdminRole: "reader",
 				CreatedAt: api.TimeToWire(born().Add(time.Hour)),
-			}, reasonConflict, "made by an operator",
+			}, reasonConflict, "created by an admin",
 		},
 		"a younger cluster's": {
 			&adminv1.Entry{
 				SpiffeId: "spiffe://example.org/apps/shop/web", Downstream: true,
 				CreatedAt: api.TimeToWire(born().Add(time.Hour)),
-			}, reasonConflict, "made by an operator",
+			}, reasonConflict, "created by an admin",
 		},
 		"another ID": {
 			&adminv1.Entry{
@@ -368,7 +368,7 @@ func TestIdentitiesConflict(t *testing.T) {
 	w.create(first)
 	w.create(second)
 	w.settles(second, reasonConflict,
-		"WorkloadIdentity a, which was made in the same second and whose name comes first")
+		"WorkloadIdentity a, which was created in the same second and whose name sorts first")
 	w.settles(first, reasonReady)
 	first.SetFinalizers(append(first.GetFinalizers(), "example.org/other")) // it stays while it goes
 	w.update(first)
@@ -428,7 +428,7 @@ func TestIdentitiesOfUnknownPartners(t *testing.T) {
 			t.Errorf("%d entries", n)
 		}
 	}
-	says("partner.org is not federated with")
+	says("no federation with partner.org")
 	w.fed.all["partner.org"] = &adminv1.FederationRelationship{TrustDomain: "partner.org"}
 	says("the bundle of partner.org was never fetched")
 	w.fed.all["partner.org"].TakenAt = api.TimeToWire(born()) // a bundle need not have a sequence number
@@ -618,7 +618,7 @@ func TestFederations(t *testing.T) {
 // TestFederationsConflict: an operator's federation stays untouched, even when the resource is deleted.
 func TestFederationsConflict(t *testing.T) {
 	for owner, says := range map[string]string{
-		"": "an operator made it", "federatedtrustdomain/west/partner": "it is of federatedtrustdomain/west/partner",
+		"": "created by an admin", "federatedtrustdomain/west/partner": "managed by federatedtrustdomain/west/partner",
 	} {
 		w := newKubeWorld(t)
 		w.fed.all["partner.org"] = &adminv1.FederationRelationship{
@@ -678,7 +678,7 @@ func TestClusters(t *testing.T) {
 		{Name: "main", Problems: []string{"x"}},
 		{Name: "east", Problems: []string{"ca-1: reading kubeconfig: it is not there"}, Issuer: "i"},
 	}
-	w.settles(obj, reasonFailed, "its pods get nothing new: ca-1: reading kubeconfig: it is not there")
+	w.settles(obj, reasonFailed, "pods cannot get new SVIDs: ca-1: reading kubeconfig: it is not there")
 	w.member.statuses = []*adminv1.KubeClusterStatus{{Name: "main"}} // as it was before this one was registered
 	w.settles(obj, reasonFailed, "no member has reported")
 	w.member.statuses = []*adminv1.KubeClusterStatus{
@@ -697,7 +697,7 @@ func TestClustersConflict(t *testing.T) {
 	taken := eastCluster()
 	taken.Name = "main"
 	w.create(taken)
-	w.settles(taken, reasonConflict, "an operator registered it")
+	w.settles(taken, reasonConflict, "registered by an admin")
 	w.delete(taken)
 	w.expectReleased(taken)
 	if w.member.clusters["main"].Issuer != "https://main" {
@@ -709,7 +709,7 @@ func TestClustersConflict(t *testing.T) {
 		thief := eastCluster()
 		thief.Spec.DefaultID = path
 		w.create(thief)
-		w.settles(thief, reasonConflict, "could give the IDs of pods of kube cluster main")
+		w.settles(thief, reasonConflict, "overlaps the default ID of Kubernetes cluster main")
 		w.delete(thief)
 		w.expectReleased(thief)
 	}
@@ -718,7 +718,7 @@ func TestClustersConflict(t *testing.T) {
 	}
 	obj := eastCluster()
 	w.create(obj)
-	w.settles(obj, reasonConflict, "it is of kubecluster/west/east")
+	w.settles(obj, reasonConflict, "managed by kubecluster/west/east")
 	w.delete(obj)
 	w.expectReleased(obj)
 	if len(w.member.clusters) != 2 || w.member.changes != 0 {

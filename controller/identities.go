@@ -21,6 +21,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 )
 
 // identities turns WorkloadIdentities into entries: one for each combination of label values, however many pods there
@@ -119,16 +120,17 @@ func (r *identities) put(ctx context.Context, w *v1alpha1.WorkloadIdentity) (str
 	} else if known {
 		w.Status.PodsMatched = n
 	}
-	good := fmt.Sprintf("pods that match have %s, by %d entries", w.Spec.SPIFFEIDTemplate, len(w.Status.Entries))
+	good := fmt.Sprintf("matching pods get %s (%s)",
+		w.Spec.SPIFFEIDTemplate, prose.Count(len(w.Status.Entries), "entry", "entries"))
 	good += besideDefault(w, kube.usual)
 	if left != nil {
-		good += ", without some of the DNS names: see condition " + conditionNames
+		good += ", without some of the DNS names (see condition " + conditionNames + ")"
 	}
 	if r.setSubjectCondition(w) {
-		good += ", without the common name or some IP addresses: see condition " + conditionSubject
+		good += ", without the common name or some IP addresses (see condition " + conditionSubject + ")"
 	}
 	if r.setPartnersCondition(ctx, w) {
-		good += ", without the bundles of some trust domains: see condition " + conditionPartners
+		good += ", without the bundles of some trust domains (see condition " + conditionPartners + ")"
 	}
 	return good, err
 }
@@ -161,9 +163,11 @@ func (r *identities) setPartnersCondition(ctx context.Context, w *v1alpha1.Workl
 			switch {
 			case i < 0:
 				lacking = append(lacking,
-					td+" is not federated with (make a FederatedTrustDomain for it, or correct the name)")
+					"there is no federation with "+td+" (create a FederatedTrustDomain for it, or correct the "+
+						"name)")
 			case !hasBundle(all[i]):
-				lacking = append(lacking, "the bundle of "+td+" was never fetched (countersign federation show "+td+")")
+				lacking = append(lacking, "the bundle of "+td+" was never fetched (see \"countersign federation "+
+					"show "+td+"\")")
 			}
 		}
 	}
@@ -209,9 +213,9 @@ func (r *identities) entriesOf(ctx context.Context, w *v1alpha1.WorkloadIdentity
 		return nil, nil, err
 	}
 	if !kube.sees && slices.ContainsFunc(sets, asksLabels) {
-		return nil, nil, fmt.Errorf("%w: the members cannot read the labels of this cluster's pods, "+
-			"so it would match none: kube cluster %s is registered without --kubeconfig (countersign kube add "+
-			"NAME --replace --kubeconfig), or select namespaces by %s alone",
+		return nil, nil, fmt.Errorf("%w: the members cannot read the labels of pods, because Kubernetes cluster %s "+
+			"is registered without --kubeconfig. Repeat \"countersign kube add\" with --replace --kubeconfig, or "+
+			"select only by the namespace label %s",
 			identity.ErrPrecondition, r.cfg.Cluster, nameLabel)
 	}
 	pinned := pinnedTo(all)
@@ -286,7 +290,7 @@ func shapesOf(cluster string, all []*adminv1.KubeCluster) (shapes, error) {
 	}
 	if !known {
 		return shapes{}, fmt.Errorf(
-			"%w: kube cluster %s, whose resource this is, is not registered (countersign kube add NAME)",
+			"%w: this resource's Kubernetes cluster %s is not registered. Register it with \"countersign kube add\"",
 			identity.ErrPrecondition, cluster)
 	}
 	return out, nil
@@ -332,14 +336,15 @@ func (r *identities) conflict(w *v1alpha1.WorkloadIdentity, own []string) error 
 		}
 		// a resource's time has whole seconds
 		if powerful || !harmless && !e.CreatedAt.After(w.CreationTimestamp.Time.Add(time.Second)) {
-			who := "made by an operator"
+			who := "created by an admin"
 			if e.ManagedBy != "" {
-				who = "of " + e.ManagedBy
+				who = "managed by " + e.ManagedBy
 			}
 			if !powerful && !e.CreatedAt.Before(w.CreationTimestamp.Time) {
-				who += " in the same second, so that it counts as the older one"
+				who += ", and treated as older because both were created in the same second"
 			}
-			return fmt.Errorf("%w: entry %s, %s, gives %s to others: choose another ID, or delete that entry",
+			return fmt.Errorf("%w: entry %s (%s) already gives %s to other workloads. Choose another ID, or delete "+
+				"that entry",
 				errConflict, e.ID, who, e.SPIFFEID)
 		}
 	}
@@ -349,9 +354,9 @@ func (r *identities) conflict(w *v1alpha1.WorkloadIdentity, own []string) error 
 	if o := r.claims.first(w); o != nil {
 		why := "which is older"
 		if o.created.Equal(&w.CreationTimestamp) {
-			why = "which was made in the same second and whose name comes first"
+			why = "which was created in the same second and whose name sorts first"
 		}
-		return fmt.Errorf("%w: WorkloadIdentity %s, %s, asks for %s: choose another ID, or delete that one",
+		return fmt.Errorf("%w: WorkloadIdentity %s, %s, already claims %s. Choose another ID, or delete that resource",
 			errConflict, o.name, why, o.template)
 	}
 	return nil
@@ -410,7 +415,8 @@ func (r *identities) names(ctx context.Context, all []string, pinned string) (go
 		if wrong == nil {
 			there, err := r.serviceExists(ctx, unless)
 			if err != nil {
-				return nil, nil, fmt.Errorf("%w: looking whether DNS name %q is of a service in another namespace: %v",
+				return nil, nil, fmt.Errorf("%w: cannot check whether DNS name %q belongs to a Service in another "+
+					"namespace: %v",
 					identity.ErrUnavailable, n, err)
 			}
 			if there {

@@ -38,7 +38,7 @@ func TestIntentionSharedLater(t *testing.T) {
 	w.apply("new", calls("allow", "eve", "db"))
 	for range 2 {
 		w.holds("allow job db", "allow web *", "allow web /db")
-		w.shows("all", "Allows Refused", "can give it to others", "last rule stays")
+		w.shows("all", "Allows Refused", "can give it to other workloads", "last applied version remains")
 		w.rests()
 		w.restart()
 	}
@@ -66,7 +66,7 @@ func TestIntentionRefusedDestinationHoldsAllows(t *testing.T) {
 	w.apply("d", calls("deny", "eve", "*"))
 	w.apply("a", calls("allow", "*", "db"))
 	w.apply("bank/d", calls("deny", "eve", "*")) // holds nothing of shop's
-	w.shows("a", "None Conflict", "waits for Intention d")
+	w.shows("a", "None Conflict", "on hold, because Intention d")
 	take()
 	w.holds("allow * db", "deny eve *")
 }

@@ -123,8 +123,8 @@ func (p *pass) collect(resources []v1alpha1.Intention) {
 	}
 	for _, w := range p.wishes {
 		if _, known := p.page.seen[w.name]; !known && w.unseen && w.find(denies) != nil {
-			p.cfg.Log.Warn("a deny has no Intention resource, and stays in force: apply the resource again, "+
-				"or remove the deny with countersign intention delete INTENTION-ID",
+			p.cfg.Log.Warn("a deny intention is still enforced although its Intention resource is missing; apply the "+
+				"resource again, or run: `countersign intention delete INTENTION-ID`",
 				"namespace", p.namespace, "name", w.name, "intention", w.find(denies).ID)
 		}
 		p.page.seen[w.name] = !w.unseen
@@ -200,8 +200,9 @@ func (p *pass) applyQuota() {
 	for _, w := range asking {
 		if used[denies(w.want)]++; used[denies(w.want)] > p.quota {
 			w.err = fmt.Errorf(
-				"%w: namespace %s has used up its quota of %d denies, or of as many other rules: delete "+
-					"an Intention, or join several by a prefix", identity.ErrInvalid, p.namespace, p.quota)
+				"%w: namespace %s has reached its quota of %d Intentions (denies are counted separately from the "+
+					"others). Delete an Intention, or combine several by using an ID prefix",
+				identity.ErrInvalid, p.namespace, p.quota)
 		}
 	}
 }

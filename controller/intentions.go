@@ -32,7 +32,7 @@ const (
 	// sweepRequest is in the queue beside the names of namespaces.
 	sweepRequest = "*"
 	// partIntentions is the part of the work for Config.Report.
-	partIntentions = "following Intentions"
+	partIntentions = "reconciling Intention resources"
 )
 
 // intentions turns Intentions into rules. Its unit of work is a namespace, because the rules of one namespace depend on
@@ -116,8 +116,8 @@ func (r *intentions) awaitAccess(ctx context.Context) {
 func (r *intentions) checkAccess(ctx context.Context) error {
 	err := r.live.List(ctx, &v1alpha1.IntentionList{}, client.Limit(1))
 	if meta.IsNoMatchError(err) || err != nil && ignoreNotFound(err) == nil {
-		return fmt.Errorf("%w: the API server does not know Intention, and Helm adds no definition in an upgrade: "+
-			"kubectl apply --server-side -f deploy/chart/crds/intentions.yaml", identity.ErrNotFound)
+		return fmt.Errorf("%w: the Intention CRD is not installed (Helm does not add CRDs in an upgrade). To install "+
+			"it, run: `kubectl apply --server-side -f deploy/chart/crds/intentions.yaml`", identity.ErrNotFound)
 	}
 	lacking, rerr := lackingOf(ctx, r.client, rightsToFollow("intentions"))
 	if len(lacking) > 0 {

@@ -35,7 +35,7 @@ func TestIntentionLife(t *testing.T) {
 	}
 	w.rests()
 	w.apply("a", calls("deny", "web", "db")+", shadow: true")
-	w.shows("a", "Shadow Ready Delivered", "enforces nothing; it would deny")
+	w.shows("a", "Shadow Ready Delivered", "not enforced): would deny")
 	w.apply("a", calls("deny", "web", "*"))
 	w.holds("deny web *")
 	w.apply("b", calls("allow", "web", "db"))
@@ -84,8 +84,8 @@ func TestIntentionInvalidEditFailsClosed(t *testing.T) {
 	w.apply("free", calls("allow", "bob", "api"))
 	for range 2 {
 		w.shows("a", "None Refused", "/a/../b", "no effect")
-		w.shows("d", "Denies Refused", "last rule stays: denies calls from ~/ns/shop/sa/eve")
-		w.shows("held", "None Conflict", "waits for Intention d")
+		w.shows("d", "Denies Refused", "last applied version remains: denies calls from ~/ns/shop/sa/eve")
+		w.shows("held", "None Conflict", "on hold, because Intention d")
 		w.holds("allow * db", "allow bob api", "deny eve db")
 		w.rests()
 		w.restart()
@@ -134,7 +134,7 @@ func TestIntentionOutageDeletesNothing(t *testing.T) {
 			w.apply("a", calls("allow", "web", "db"))
 			w.remove("d")
 			w.holds("allow * db", "allow web api", "deny eve db")
-			w.shows("a", "Allows Failed", "rule stays")
+			w.shows("a", "Allows Failed", "version remains")
 			w.shows("b", "Allows Ready Delivered")
 			w.shows("d", "Denies Failed")
 			w.rules.fault, w.rules.unlisted, w.member.fault, w.member.clusters = nil, nil, nil, clusters
@@ -323,7 +323,7 @@ func TestIntentionDelivery(t *testing.T) {
 	for _, name := range []string{"a", "b", "c"} {
 		w.apply(name, calls("allow", name, "db"))
 	}
-	w.shows("a", "Allows Ready Waiting", "1 of 2 agents have it; waiting for node-7")
+	w.shows("a", "Allows Ready Waiting", "1 of 2 agents have this intention; waiting for node-7")
 	patches := w.asked
 	for range 120 {
 		w.later(time.Second)
@@ -339,7 +339,7 @@ func TestIntentionDelivery(t *testing.T) {
 	w.shows("a", "Allows Ready Delivered")
 	w.rules.agents, w.rules.delivered = 0, 0
 	w.apply("a", calls("allow", "a", "api"))
-	w.shows("a", "Allows Ready NoProxy", "nothing enforces it")
+	w.shows("a", "Allows Ready NoProxy", "only a proxy enforces")
 	w.shows("b", "Allows Ready Delivered")
 	w.rests()
 }
@@ -389,7 +389,7 @@ func TestIntentionFollowsOwnership(t *testing.T) {
 	w.holds("deny web *")
 	w.member.clusters["spare"] = &adminv1.KubeCluster{Name: "spare", DefaultId: identity.DefaultKubeID}
 	w.feed(identity.Change{KubeCluster: "spare"})
-	w.shows("d", "Denies Ready Delivered", "also in kube cluster spare")
+	w.shows("d", "Denies Ready Delivered", "also in Kubernetes cluster spare")
 	w.member.clusters["main"].DefaultId = "/{k8s:cluster}/{k8s:ns}/{k8s:sa}"
 	w.feed(identity.Change{KubeCluster: "main"})
 	w.holds("deny /main/shop/web /main/shop/*")

@@ -32,10 +32,11 @@ func ruleOwner(cluster, namespace, name string) string {
 func (n *naming) destinationOf(o *v1alpha1.Intention) (identity.Pattern, error) {
 	to, err := n.patternOf(v1alpha1.Source{Workloads: o.Spec.To}, o.Namespace)
 	if err != nil {
-		return "", fmt.Errorf("%w: to: %v", identity.ErrInvalid, err)
+		return "", fmt.Errorf("%w: spec.to: %v", identity.ErrInvalid, err)
 	}
 	if len(pathOf(string(to))) > maxSegments {
-		return "", fmt.Errorf("%w: to: at the most %d path segments", identity.ErrInvalid, maxSegments)
+		return "", fmt.Errorf("%w: the ID in spec.to must have at most %d path segments",
+			identity.ErrInvalid, maxSegments)
 	}
 	return to, nil
 }
@@ -47,20 +48,21 @@ func (n *naming) patternOf(s v1alpha1.Source, home string) (identity.Pattern, er
 	case pods && s.SPIFFEID == "" && s.TrustDomain == "":
 		namespace := cmp.Or(s.Namespace, home)
 		if len(validation.IsDNS1123Label(namespace)) > 0 {
-			return "", fmt.Errorf("%.80q is not the name of a namespace", namespace)
+			return "", fmt.Errorf("%.80q is not a valid namespace name", namespace)
 		}
 		if s.ServiceAccount != "" && len(validation.IsDNS1123Subdomain(s.ServiceAccount)) > 0 {
-			return "", fmt.Errorf("%.80q is not the name of a service account", s.ServiceAccount)
+			return "", fmt.Errorf("%.80q is not a valid service account name", s.ServiceAccount)
 		}
 		return n.defaultIDs(cmp.Or(s.Cluster, n.cluster), namespace, s.ServiceAccount)
 	case pods, s.Cluster != "", (s.SPIFFEID == "") == (s.TrustDomain == ""):
-		return "", errors.New("name the workloads in exactly one way (kubectl explain intention.spec)")
+		return "", errors.New("select the workloads in exactly one way, such as by serviceAccount or by spiffeID. " +
+			"For the options, run: `kubectl explain intention.spec`")
 	case s.SPIFFEID != "":
 		return identity.ParsePattern(s.SPIFFEID)
 	}
 	td, err := spiffeid.TrustDomainFromString(s.TrustDomain)
 	if err != nil || td.Name() != s.TrustDomain { // the parser would widen a whole ID to its trust domain
-		return "", fmt.Errorf("trustDomain %.80q: want a name such as example.org", s.TrustDomain)
+		return "", fmt.Errorf("trustDomain %.80q: expected a name such as example.org", s.TrustDomain)
 	}
 	return identity.ParsePattern(td.IDString())
 }
@@ -70,7 +72,7 @@ func (n *naming) ruleOf(o *v1alpha1.Intention, to identity.Pattern) (*identity.I
 	s := &o.Spec
 	from, err := n.patternOf(s.From, o.Namespace)
 	if err != nil {
-		return nil, fmt.Errorf("%w: from: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: spec.from: %v", identity.ErrInvalid, err)
 	}
 	rule := identity.Intention{
 		From: from, To: to, Action: identity.Action(s.Action), Shadow: s.Shadow, Note: s.Note,
@@ -79,14 +81,14 @@ func (n *naming) ruleOf(o *v1alpha1.Intention, to identity.Pattern) (*identity.I
 	if s.ExpiresAt != "" {
 		at, err := time.Parse(time.RFC3339, strings.ToUpper(s.ExpiresAt))
 		if at = at.UTC(); err != nil || at.Year() < 1970 || at.Year() > 9999 { // the zero time would mean never
-			return nil, fmt.Errorf("%w: expiresAt %.40q: want a time such as 2030-01-31T18:00:00Z",
+			return nil, fmt.Errorf("%w: expiresAt %.40q: expected a time such as 2030-01-31T18:00:00Z",
 				identity.ErrInvalid, s.ExpiresAt)
 		}
 		rule.ExpiresAt = at.Truncate(time.Second)
 	}
 	for _, port := range s.Ports {
 		if port < 1 || port > math.MaxUint16 {
-			return nil, fmt.Errorf("%w: port %d: want 1 to 65535", identity.ErrInvalid, port)
+			return nil, fmt.Errorf("%w: port %d: expected 1 to 65535", identity.ErrInvalid, port)
 		}
 		rule.Ports = append(rule.Ports, uint16(port))
 	}
@@ -101,7 +103,8 @@ func (n *naming) ruleOf(o *v1alpha1.Intention, to identity.Pattern) (*identity.I
 		return nil, err
 	}
 	if raw, _ := json.Marshal(&rule); len(raw) > maxRuleBytes { // only a time could fail, and that is checked
-		return nil, fmt.Errorf("%w: its rule has %d bytes, at the most %d: split it into several Intentions",
+		return nil, fmt.Errorf("%w: the Intention is too large (%d bytes, the limit is %d). Split it into several "+
+			"Intentions",
 			identity.ErrInvalid, len(raw), maxRuleBytes)
 	}
 	return &rule, nil

@@ -123,16 +123,16 @@ func (p *pass) statusOf(w *wish, failure error, reword func() bool) v1alpha1.Int
 	var words string
 	switch {
 	case p.rules == nil:
-		words = "Any earlier rule stays"
+		words = "Any earlier version remains"
 	case rule == nil && !w.expired:
 		st = v1alpha1.IntentionStatus{Status: st.Status, Effect: effectNone}
-		words = "It has no rule, and no effect"
+		words = "This Intention has no effect"
 	default:
 		rule = cmp.Or(rule, w.want)
 		st.Rule, st.Revision = rule.ID, rule.Revision
 		st.From, st.To, st.BeatenBy = string(rule.From), string(rule.To), known.beatenBy
 		if st.Effect, words = p.describe(rule, known.beatenBy); w.err != nil || failure != nil {
-			words = "Its last rule stays: " + words
+			words = "The last applied version remains: " + words
 		}
 	}
 	err := cmp.Or(failure, w.err)
@@ -169,7 +169,7 @@ func (p *pass) describe(r *identity.Intention, beatenBy []string) (effect, words
 	}
 	ends := r.ExpiresAt.UTC().Format(time.RFC3339)
 	if r.Expired(p.began) {
-		return effectExpired, fmt.Sprintf("expired at %s: it does not %s %s any more", ends, r.Action, traffic)
+		return effectExpired, fmt.Sprintf("expired at %s, and does not %s %s any more", ends, r.Action, traffic)
 	}
 	if !r.ExpiresAt.IsZero() {
 		traffic += " until " + ends
@@ -177,18 +177,18 @@ func (p *pass) describe(r *identity.Intention, beatenBy []string) (effect, words
 	if p.names != nil {
 		for _, cluster := range slices.Sorted(maps.Keys(p.names.defaults)) {
 			if p.names.twin(cluster) {
-				traffic += "; also in kube cluster " + cluster + ", which has the same default IDs"
+				traffic += "; also in Kubernetes cluster " + cluster + ", which has the same default IDs"
 			}
 		}
 	}
 	switch {
 	case r.Shadow:
-		return effectShadow, fmt.Sprintf("shadow: it is counted and enforces nothing; it would %s %s",
+		return effectShadow, fmt.Sprintf("shadow mode (counted, but not enforced): would %s %s",
 			r.Action, traffic)
 	case denies(r):
 		return effectDenies, "denies " + traffic + p.uncovered(r)
 	case len(beatenBy) > 0:
-		winner := "rule " + beatenBy[0]
+		winner := "intention " + beatenBy[0]
 		if _, name, ours := p.book.resourceOf(p.rules[beatenBy[0]]); ours {
 			winner = "Intention " + name
 		}
@@ -208,7 +208,8 @@ func (p *pass) uncovered(deny *identity.Intention) string {
 	for _, w := range p.wishes {
 		r := w.find(allows)
 		if r != nil && intention.Overlap(r.From, deny.From) && !intention.Overlap(r.To, deny.To) {
-			return fmt.Sprintf("; it covers default IDs only, and not %s, which Intention %s opens", r.To, w.name)
+			return fmt.Sprintf("; this deny covers default IDs only, and not %s, to which Intention %s allows calls",
+				r.To, w.name)
 		}
 	}
 	return ""

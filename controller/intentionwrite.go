@@ -72,8 +72,8 @@ func (p *pass) holdAllows() {
 		missing[deny.to] = true
 		for _, w := range pending {
 			if w.err == nil && intention.Overlap(w.to, deny.to) {
-				w.err = fmt.Errorf("%w: it waits for Intention %s, a deny for the same destination that could not be "+
-					"made: correct or delete that one", errConflict, deny.name)
+				w.err = fmt.Errorf("%w: this allow is on hold, because Intention %s, a deny for the same "+
+					"destination, could not be applied. Correct or delete that deny", errConflict, deny.name)
 			}
 		}
 	}
@@ -144,11 +144,12 @@ func (p *pass) put(ctx context.Context, w *wish) error {
 	}
 	res, err := call(ctx, req)
 	if err != nil {
-		return fmt.Errorf("writing the rule of Intention %s: %w", w.name, api.FromStatus(err))
+		return fmt.Errorf("storing Intention %s: %w", w.name, api.FromStatus(err))
 	}
 	p.record(w, old, new(api.IntentionFromWire(res.Intention)))
 	if w.pending() {
-		return fmt.Errorf("the members stored another rule than Intention %s asks for: run the same release as they do",
+		return fmt.Errorf("the intention that the members stored differs from the resource %s. Run the same release "+
+			"on the controller and the members",
 			w.name)
 	}
 	return nil
@@ -166,10 +167,11 @@ func (p *pass) removeSurplus(ctx context.Context, deniesToo bool) error {
 			}
 			_, err := p.cfg.Intentions.DeleteIntention(ctx, &adminv1.IntentionRequest{Id: r.ID})
 			if err = api.FromStatus(err); err != nil && !errors.Is(err, identity.ErrNotFound) {
-				return sharedError(fmt.Errorf("deleting rule %s of Intention %s: %w", r.ID, w.name, err))
+				return sharedError(fmt.Errorf("deleting the stored intention %s of resource %s: %w", r.ID, w.name, err))
 			}
 			if p.record(w, r, nil); w.err != nil {
-				p.cfg.Log.Warn("an Intention is now refused, so its rule was deleted: see the resource's status",
+				p.cfg.Log.Warn("an Intention resource is now rejected, so its stored intention was deleted; see the "+
+					"resource's status",
 					"namespace", p.namespace, "name", w.name, "intention", r.ID, "error", w.err)
 			}
 		}

@@ -121,7 +121,7 @@ func (n *naming) judge(namespace string, to identity.Pattern) *verdict {
 	v := &verdict{names: n}
 	base := strings.TrimSuffix(string(to), "/*")
 	if _, err := identity.ParseWorkloadID(n.td, base); err != nil {
-		v.err = errNotOwn(to, namespace, "it names no workload of this trust domain, or all of them")
+		v.err = errNotOwn(to, namespace, "it is outside this trust domain's workloads, or covers all of them")
 		return v
 	}
 	var given [reaches][]string // templates
@@ -131,22 +131,22 @@ func (n *naming) judge(namespace string, to identity.Pattern) *verdict {
 	}
 	for name, path := range n.defaults {
 		if path != "" {
-			add(grant{"the default ID of kube cluster " + name, n.td.IDString() + path, name, ""})
+			add(grant{"the default ID of Kubernetes cluster " + name, n.td.IDString() + path, name, ""})
 		}
 	}
 	for _, e := range n.entries(to) {
 		add(grantOf(e))
 	}
-	why := "no default ID, WorkloadIdentity or entry gives it to pods there"
+	why := "no default ID, WorkloadIdentity or entry gives it to pods in that namespace"
 	switch other := cmp.Or(v.first[toNeighbour], v.first[toAnybody]); {
 	case other != "":
-		why = other + " can give it to others"
+		why = other + " can give it to other workloads"
 	case v.first[toOwn] != "":
 		return v
 	case v.first[toNamesakes] != "":
-		why = v.first[toNamesakes] + " applies to every kube cluster, for it has no selector k8s:cluster"
+		why = v.first[toNamesakes] + " has no k8s:cluster selector, and so applies to every Kubernetes cluster"
 	case v.first[toUnfenced] != "":
-		why = "a prefix must reach as far as the " + nsPart + " of an ID template"
+		why = "the prefix does not include the " + nsPart + " segment of an ID template"
 	}
 	own := slices.Concat(given[toOwn], given[toNamesakes])
 	v.err = errNotOwn(to, namespace, why)
@@ -177,8 +177,8 @@ func (v *verdict) outlasts(g grant, namespace string, to identity.Pattern) bool 
 
 func errNotOwn(to identity.Pattern, namespace, why string) error {
 	return fmt.Errorf(
-		"%w: to: %.300s does not belong to namespace %s: %s. Name a workload of this namespace, or ask an "+
-			"operator for the rule (countersign intention create)", identity.ErrInvalid, to, namespace, why)
+		"%w: spec.to: %.300s does not belong to namespace %s, because %s. Choose a workload in this namespace, or "+
+			"ask an admin to use \"countersign intention create\"", identity.ErrInvalid, to, namespace, why)
 }
 
 // yields reports whether a template may give the ID with that path or, for a prefix, one below it. When in doubt it
@@ -217,10 +217,11 @@ func yields(template, path []string, prefix bool) (namespace string, ok bool) {
 func (n *naming) defaultIDs(cluster, namespace, account string) (identity.Pattern, error) {
 	template, registered := n.defaults[cluster]
 	if !registered {
-		return "", fmt.Errorf("no kube cluster %q is registered (countersign kube list)", cluster)
+		return "", fmt.Errorf("Kubernetes cluster %q is not registered. To list the clusters, run: `countersign kube "+
+			"list`", cluster)
 	}
 	if template == "" {
-		return "", fmt.Errorf("pods of kube cluster %s have no default ID: use spiffeID", cluster)
+		return "", fmt.Errorf("pods of Kubernetes cluster %s have no default ID. Select them with spiffeID", cluster)
 	}
 	fill, what := strings.NewReplacer(nsPart, namespace), "namespace"
 	if account != "" {
@@ -235,8 +236,8 @@ func (n *naming) defaultIDs(cluster, namespace, account string) (identity.Patter
 		known += "/" + segment
 	}
 	if !strings.Contains(known, nsPart) || account != "" && !strings.Contains(known, saPart) {
-		return "", fmt.Errorf("pods of kube cluster %s have the default ID %s, so no ID or prefix stands for one %s: "+
-			"use spiffeID", cluster, template, what)
+		return "", fmt.Errorf("the default ID of Kubernetes cluster %s (%s) cannot be used to select a single %s. "+
+			"Use spiffeID instead", cluster, template, what)
 	}
 	return identity.ParsePattern(n.td.IDString() + fill.Replace(known))
 }

@@ -46,7 +46,8 @@ func expectPattern(t *testing.T, what any, got identity.Pattern, err error, want
 }
 
 func TestIntentionDestinations(t *testing.T) {
-	const db, all, others, nobody = "serviceAccount: db", "namespace: shop", "to others", "gives it to pods there"
+	const db, all = "serviceAccount: db", "namespace: shop"
+	const others, nobody = "to other workloads", "gives it to pods in that namespace"
 	const edge = "/edge/{ns}/{sa}"
 	for _, c := range []struct{ main, edge, entries, to, want string }{
 		{"", "", "", db, "/ns/shop/sa/db"},
@@ -57,27 +58,27 @@ func TestIntentionDestinations(t *testing.T) {
 		{"", "", "", "spiffeID: ~/ns/*", others},
 		{"", "", "", "spiffeID: ~/ns/shop*", "whole segments"},
 		{"", "", "", "spiffeID: ~/ns/shop/../bank/*", "dot segments"},
-		{"", "", "", "spiffeID: ~/*", "or all of them"},
+		{"", "", "", "spiffeID: ~/*", "covers all of them"},
 		{"", "", "", "spiffeID: ~/shop/db", nobody},
 		{"", "", "", "spiffeID: spiffe://partner.org/ns/shop/sa/db", "this trust domain"},
 		{"", "", "", "spiffeID: ~" + strings.Repeat("/a", 33), "32 path segments"},
-		{"", "", "", "serviceAccount: '*'", "not the name"},
+		{"", "", "", "serviceAccount: '*'", "is not a valid"},
 		{"", "", "", "", "exactly one way"},
 		// Other default IDs.
 		{"none", "", "", db, "no default ID"},
-		{"/sa/{sa}", "", "", db, "no ID or prefix"},
+		{"/sa/{sa}", "", "", db, "to select a single"},
 		{"/sa/{sa}", "", "", "spiffeID: ~/sa/shop", others},
 		{"/team/{ns}", "", "", all, "/team/shop"},
-		{"/team/{ns}", "", "", db, "no ID or prefix"},
+		{"/team/{ns}", "", "", db, "to select a single"},
 		{"/sa/{sa}/{ns}", "", "", db, "/sa/db/shop"},
-		{"/sa/{sa}/{ns}", "", "", all, "no ID or prefix"},
+		{"/sa/{sa}/{ns}", "", "", all, "to select a single"},
 		{"/sa/{sa}/{ns}", "", "", "spiffeID: ~/sa/shop/*", others},
 		{"/w/{ns}_{sa}", "", "", db, "/w/shop_db"},
-		{"/w/{ns}_{sa}", "", "", all, "no ID or prefix"},
+		{"/w/{ns}_{sa}", "", "", all, "to select a single"},
 		{"/w/{ns}_{sa}", "", "", "spiffeID: ~/w/bank_shop", others},
 		{"/w/{ns}-{sa}", "", "", db, others},
 		{"/w/t-{ns}/{sa}/{pod-name}", "", "", db, "/w/t-shop/db/*"},
-		{"/{sa}/{ns}", "", "", "serviceAccount: countersign", "names no workload"},
+		{"/{sa}/{ns}", "", "", "serviceAccount: countersign", "outside this trust domain's workloads"},
 		// Entries and WorkloadIdentities.
 		{"", "", "/apps/{ns}/db k8s:cluster:main", "spiffeID: ~/apps/shop/db", "/apps/shop/db"},
 		{"", "", "/apps/{ns}/db k8s:cluster:main", "spiffeID: ~/apps/shop2/db", others},
@@ -86,18 +87,18 @@ func TestIntentionDestinations(t *testing.T) {
 		{"", "", "/db k8s:ns:shop; /db2 k8s:ns:bank", "spiffeID: ~/db", "/db"},
 		{"", "", "/db k8s:ns-label:kubernetes.io/metadata.name:shop", "spiffeID: ~/db", "/db"},
 		{"", "", "/db k8s:ns:shop; /db unix:uid:0", "spiffeID: ~/db", "entry e1 can give"},
-		{"", "", "/apps/db k8s:ns:shop", "spiffeID: ~/apps/*", "a prefix must reach"},
+		{"", "", "/apps/db k8s:ns:shop", "spiffeID: ~/apps/*", "the prefix does not include"},
 		{"", "", "/ns/shop/sa/vault k8s:ns:bank", all, "entry e0 can give"},
 		{"", "", "/ns/shop/sa/vault k8s:ns:bank", db, "/ns/shop/sa/db"},
 		{"", "", "/ns/{ns}/sa/{sa} k8s:ns:bank", all, "/ns/shop/sa/*"},
 		// Several kube clusters.
 		{"", edge, "", db, "/ns/shop/sa/db"},
-		{"", edge, "", "spiffeID: ~/edge/shop/db", "kube cluster edge can give"},
-		{"/{ns}/{sa}", "/shop/{ns}/{sa}", "", all, "kube cluster edge can give"},
-		{"", "/ns/{ns}/edge/{sa}", "", "spiffeID: ~/ns/shop/*", "kube cluster edge can give"},
+		{"", edge, "", "spiffeID: ~/edge/shop/db", "Kubernetes cluster edge can give"},
+		{"/{ns}/{sa}", "/shop/{ns}/{sa}", "", all, "Kubernetes cluster edge can give"},
+		{"", "/ns/{ns}/edge/{sa}", "", "spiffeID: ~/ns/shop/*", "Kubernetes cluster edge can give"},
 		{"", "/ns/{ns}/sa/{sa}", "", db, "/ns/shop/sa/db"},
 		{"", edge, "/db k8s:ns:shop k8s:cluster:edge", "spiffeID: ~/db", others},
-		{"", edge, "/db k8s:ns:shop", "spiffeID: ~/db", "every kube cluster"},
+		{"", edge, "/db k8s:ns:shop", "spiffeID: ~/db", "every Kubernetes cluster"},
 		{"", edge, "/c/{cluster}/{ns} k8s:cluster:main", "spiffeID: ~/c/main/shop", "/c/main/shop"},
 		{"", edge, "/c/{cluster}/{ns} k8s:cluster:main", "spiffeID: ~/c/edge/shop", nobody},
 	} {
@@ -143,9 +144,9 @@ func TestIntentionSpecs(t *testing.T) {
 		{"from: {namespace: bank, cluster: edge}", "/edge/bank/*"},
 		{"from: {spiffeID: ~/vm/*}", "/vm/*"},
 		{"from: {trustDomain: partner.org}", "spiffe://partner.org/*"},
-		{"from: {trustDomain: ~/web}", "want a name"},
-		{"from: {namespace: bank, cluster: east}", "is registered"},
-		{"from: {namespace: a/b}", "not the name"},
+		{"from: {trustDomain: ~/web}", "expected a name"},
+		{"from: {namespace: bank, cluster: east}", "is not registered"},
+		{"from: {namespace: a/b}", "is not a valid"},
 		{"from: {namespace: bank, trustDomain: partner.org}", "exactly one way"},
 		{"from: {cluster: edge, spiffeID: ~/web}", "exactly one way"},
 		{"from: {}", "exactly one way"},
@@ -153,7 +154,7 @@ func TestIntentionSpecs(t *testing.T) {
 		{from + "expiresAt: '0001-01-01T00:00:00Z'", "expiresAt"},
 		{from + "expiresAt: soon", "expiresAt"},
 		{from + "http: [{headers: [{name: cookie, value: x}]}]", "not secret"},
-		{from + "http: [{path: /" + strings.Repeat("<", 700) + "}]", "at the most 4096"},
+		{from + "http: [{path: /" + strings.Repeat("<", 700) + "}]", "the limit is 4096"},
 	} {
 		o := named("a")
 		o.Spec = specOf(t, "action: allow, "+c[0])

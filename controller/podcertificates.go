@@ -67,7 +67,8 @@ func SignPodCertificates(ctx context.Context, cfg Config, signer PodCertificateS
 		},
 	})
 	if err != nil {
-		return fmt.Errorf("%w: making the client of kube cluster %q: %v", identity.ErrUnavailable, cfg.Cluster, err)
+		return fmt.Errorf("%w: creating a client for Kubernetes cluster %q: %v",
+			identity.ErrUnavailable, cfg.Cluster, err)
 	}
 	r.cache, r.client, r.events = mgr.GetCache(), mgr.GetClient(), mgr.GetEventRecorder("countersign")
 	if err := checkSignerAccess(running, r.client); err != nil {
@@ -97,8 +98,8 @@ func certificateRequestKind(cfg *rest.Config) (kind schema.GroupVersionKind, err
 	found, err := mapper.RESTMapping(schema.GroupKind{Group: certsv1.GroupName, Kind: "PodCertificateRequest"})
 	switch {
 	case meta.IsNoMatchError(err) || apierrors.IsNotFound(err):
-		return kind, fmt.Errorf("%w: the API server does not serve PodCertificateRequests: they need Kubernetes 1.37, "+
-			"or from 1.34 on a feature gate (docs/kubernetes/pods.md)", identity.ErrPrecondition)
+		return kind, fmt.Errorf("%w: the API server does not serve PodCertificateRequests. They need Kubernetes "+
+			"1.37, or 1.34 and later with a feature gate (docs/kubernetes/pods.md)", identity.ErrPrecondition)
 	case err != nil:
 		return kind, fmt.Errorf("%w: asking the API server for its resource types: %v", identity.ErrUnavailable, err)
 	}
@@ -115,8 +116,8 @@ func checkSignerAccess(ctx context.Context, c client.Client) error {
 		{verb: "sign", group: certsv1.GroupName, resource: "signers", name: identity.PodCertificateSigner},
 	})
 	if len(lacking) > 0 {
-		return fmt.Errorf("%w: at the API server the members' account may not: %s. The chart's value "+
-			"podCertificates gives that", identity.ErrDenied, strings.Join(lacking, "; "))
+		return fmt.Errorf("%w: the members' service account lacks these RBAC permissions: %s. Set the chart value "+
+			"podCertificates to grant them", identity.ErrDenied, strings.Join(lacking, "; "))
 	}
 	return err
 }

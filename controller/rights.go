@@ -67,8 +67,8 @@ func rightsToFollow(plural string) (out []right) {
 }
 
 func errLacking(lacking []string) error {
-	return fmt.Errorf("%w: at the API server the controller's account may not: %s. "+
-		"docs/kubernetes/clusters.md lists what it needs; the chart gives that",
+	return fmt.Errorf("%w: the controller's service account lacks these RBAC permissions: %s. The chart grants them, "+
+		"and docs/kubernetes/clusters.md lists them",
 		identity.ErrDenied, strings.Join(lacking, "; "))
 }
 
@@ -79,8 +79,8 @@ func checkKube(ctx context.Context, c client.Client, cfg *Config) error {
 		_, err := c.RESTMapper().RESTMapping(schema.GroupKind{Group: v1alpha1.Group, Kind: kind}, v1alpha1.Version)
 		switch {
 		case meta.IsNoMatchError(err):
-			return fmt.Errorf("%w: the API server does not know %s (%s/%s): apply the CustomResourceDefinitions "+
-				"first (deploy/chart/crds)", identity.ErrPrecondition, kind, v1alpha1.Group, v1alpha1.Version)
+			return fmt.Errorf("%w: the %s CRD (%s/%s) is not installed. Apply the CustomResourceDefinitions in "+
+				"deploy/chart/crds first", identity.ErrPrecondition, kind, v1alpha1.Group, v1alpha1.Version)
 		case err != nil:
 			return fmt.Errorf("%w: asking the API server for its resource types: %v", identity.ErrUnavailable, err)
 		}
@@ -112,7 +112,7 @@ func reportLacking(ctx context.Context, c client.Client, cfg *Config) {
 		all = append(all, right{verb, "", "configmaps", namespace, b.ConfigMap})
 	}
 	if lacking, err := lackingOf(ctx, c, all); err == nil && len(lacking) > 0 {
-		cfg.report(b.part(b.first()), fmt.Errorf("%w: at the API server this account may not: %s",
+		cfg.report(b.part(b.first()), fmt.Errorf("%w: the service account lacks these RBAC permissions: %s",
 			identity.ErrDenied, strings.Join(lacking, "; ")))
 	}
 }
@@ -131,7 +131,7 @@ func lackingOf(ctx context.Context, c client.Client, all []right) (lacking []str
 		if err := c.Create(ctx, ask); apierrors.IsForbidden(err) {
 			return nil, nil
 		} else if err != nil {
-			return nil, fmt.Errorf("%w: asking the API server for the controller's own rights: %v",
+			return nil, fmt.Errorf("%w: cannot check the controller's RBAC permissions: %v",
 				identity.ErrUnavailable, err)
 		}
 		if !ask.Status.Allowed {

@@ -78,7 +78,7 @@ func (b *ruleBook) list(ctx context.Context, prefix string, f func(*identity.Int
 	for page := (&adminv1.ListIntentionsRequest{ManagedBy: prefix, PageSize: 1000}); ; {
 		res, err := b.client.ListIntentions(ctx, page)
 		if err != nil {
-			return sharedError(fmt.Errorf("listing the rules: %w", api.FromStatus(err)))
+			return sharedError(fmt.Errorf("listing the intentions: %w", api.FromStatus(err)))
 		}
 		for _, w := range res.Intentions {
 			f(new(api.IntentionFromWire(w)))

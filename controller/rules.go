@@ -92,7 +92,7 @@ func checkShape(template, pinned string, own, others []string) error {
 	path := pathOf(template)
 	for _, shape := range others {
 		if below(path, pathOf("spiffe://x"+shape)) && !slices.Contains(own, shape) {
-			return fmt.Errorf("%w: the ID could be one of another kube cluster, whose pods have %s",
+			return fmt.Errorf("%w: the ID could collide with the default ID of pods in another Kubernetes cluster (%s)",
 				identity.ErrInvalid, shape)
 		}
 	}
@@ -103,14 +103,14 @@ func checkShape(template, pinned string, own, others []string) error {
 		}
 		for i := range s {
 			if path[i] != s[i] && (s[i] != nsPart || pinned == "" || path[i] != pinned) {
-				return fmt.Errorf("%w: the ID could be another account's, since pods have %s by default: "+
-					"write %q in place of %q there, or put the ID elsewhere", identity.ErrInvalid, shape, s[i], path[i])
+				return fmt.Errorf("%w: the ID could collide with another service account's default ID (%s). Write %q "+
+					"in place of %q, or use a different path prefix", identity.ErrInvalid, shape, s[i], path[i])
 			}
 		}
 	}
 	if pinned == "" && !slices.Contains(path, nsPart) {
-		return fmt.Errorf("%w: pods of several namespaces could have this ID: "+
-			"give it a path segment %s, or pin one namespace by the label %s", identity.ErrInvalid, nsPart, nameLabel)
+		return fmt.Errorf("%w: pods of several namespaces could get this ID. Add the path segment %s, or select one "+
+			"namespace by the label %s", identity.ErrInvalid, nsPart, nameLabel)
 	}
 	return nil
 }
@@ -139,8 +139,8 @@ func checkDNS(name, pinned string) (unless shortName, err error) {
 		return shortName{}, errForeignName(name)
 	}
 	if pinned == "" && !slices.ContainsFunc(labels, ours) {
-		return shortName{}, fmt.Errorf("%w: pods of several namespaces could have DNS name %q: "+
-			"give it a label %s, or pin one namespace by the label %s", identity.ErrInvalid, name, nsPart, nameLabel)
+		return shortName{}, fmt.Errorf("%w: pods of several namespaces could get the DNS name %q. Add %s as a part "+
+			"of the name, or select one namespace by the label %s", identity.ErrInvalid, name, nsPart, nameLabel)
 	}
 	if n := len(labels); !ours(last) && (n == 2 || n == 3 && last != "svc") {
 		unless = shortName{last, labels[n-2]}
@@ -161,8 +161,8 @@ func writtenForeign(name, pinned string) bool {
 }
 
 func errForeignName(name string) error {
-	return fmt.Errorf("%w: DNS name %q is of a service in another namespace, or could be: "+
-		"write SERVICE.%s.svc for one in the pod's own", identity.ErrInvalid, name, nsPart)
+	return fmt.Errorf("%w: DNS name %q could belong to a Service in another namespace. For a Service in the pod's "+
+		"own namespace, write SERVICE.%s.svc", identity.ErrInvalid, name, nsPart)
 }
 
 // term is one label that must be there, with one of the values, or with any.
@@ -192,7 +192,8 @@ func terms(label, key string, s *metav1.LabelSelector) ([]term, error) {
 			out = append(out, term{label, key, e.Key, nil})
 		default:
 			return nil, fmt.Errorf(
-				"%w: operator %s of label %q: want In or Exists; that a label is absent proves nothing",
+				"%w: operator %s is not supported for label %q, because entries cannot match on a missing label. Use "+
+					"In or Exists",
 				identity.ErrInvalid, e.Operator, e.Key)
 		}
 	}
@@ -213,8 +214,8 @@ func pinnedTo(all []term) string {
 // selectorSets are the entries' selectors: one set for each way to choose the values.
 func selectorSets(cluster string, all []term) ([][]identity.Selector, error) {
 	if len(all) == 0 {
-		return nil, fmt.Errorf("%w: it names no pods: give podSelector, namespaceSelector, or both; "+
-			"with neither it would match every pod of the cluster", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the resource has no selector, so it would match every pod of the cluster. Set "+
+			"podSelector, namespaceSelector, or both", identity.ErrInvalid)
 	}
 	sets := [][]identity.Selector{{identity.Selector("k8s:cluster:" + cluster)}}
 	for _, t := range all {
@@ -233,8 +234,8 @@ func selectorSets(cluster string, all []term) ([][]identity.Selector, error) {
 			}
 		}
 		if len(sets)*len(choices) > maxEntries {
-			return nil, fmt.Errorf("%w: its selectors come to more than %d entries, one for each choice of values: "+
-				"use fewer values, or several resources", identity.ErrInvalid, maxEntries)
+			return nil, fmt.Errorf("%w: the selectors would need more than %d entries, one for each combination of "+
+				"label values. Use fewer values, or several resources", identity.ErrInvalid, maxEntries)
 		}
 		var next [][]identity.Selector
 		for _, s := range sets {

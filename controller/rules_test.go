@@ -47,17 +47,17 @@ func TestCheckShape(t *testing.T) {
 		{"/web", "", "several namespaces"},
 		{"/apps/{k8s:sa}", "", "several namespaces"},
 		{"/apps/x-{k8s:ns}", "", "several namespaces"}, // a segment of its own: what else is in one is easily misread
-		{"/ns/shop/sa/{k8s:sa}", "", "another account"},
-		{"/ns/dev/sa/{k8s:sa}", "shop", "another account"},
-		{"/ns/shop/sa/web", "shop", "another account"},
-		{"/ns/{k8s:sa}/sa/{k8s:ns}", "", "another account"},
-		{"/ns/{k8s:ns}/sa/web", "", "another account"},
-		{"/ns/{k8s:ns}/sa/a-{k8s:sa}", "", "another account"},
-		{"/ns/{k8s:ns}/{k8s:pod-name}/{k8s:sa}", "", "another account"},
-		{"/k8s/main/{k8s:ns}/{k8s:sa}", "", "another account"}, // the name may be another cluster's
-		{"/west/{k8s:ns}/{k8s:sa}", "", "another kube cluster"},
-		{"/west/{k8s:ns}/web", "", "another kube cluster"},
-		{"/west/shop/web", "shop", "another kube cluster"},
+		{"/ns/shop/sa/{k8s:sa}", "", "another service account"},
+		{"/ns/dev/sa/{k8s:sa}", "shop", "another service account"},
+		{"/ns/shop/sa/web", "shop", "another service account"},
+		{"/ns/{k8s:sa}/sa/{k8s:ns}", "", "another service account"},
+		{"/ns/{k8s:ns}/sa/web", "", "another service account"},
+		{"/ns/{k8s:ns}/sa/a-{k8s:sa}", "", "another service account"},
+		{"/ns/{k8s:ns}/{k8s:pod-name}/{k8s:sa}", "", "another service account"},
+		{"/k8s/main/{k8s:ns}/{k8s:sa}", "", "another service account"}, // the name may be another cluster's
+		{"/west/{k8s:ns}/{k8s:sa}", "", "another Kubernetes cluster"},
+		{"/west/{k8s:ns}/web", "", "another Kubernetes cluster"},
+		{"/west/shop/web", "shop", "another Kubernetes cluster"},
 	} {
 		err := checkShape("spiffe://example.org"+tc.template, tc.pinned, own, others)
 		if tc.says == "" && err != nil ||

@@ -182,7 +182,8 @@ func (r *secretSyncs) selectors(ctx context.Context, s *v1alpha1.SecretSync) ([]
 func fieldOf(value []byte, field string) ([]byte, error) {
 	var object map[string]json.RawMessage
 	if json.Unmarshal(value, &object) != nil || object[field] == nil {
-		return nil, fmt.Errorf("%w: the value is no JSON object with the field %q", identity.ErrInvalid, field)
+		return nil, fmt.Errorf("%w: the secret's value is not a JSON object with the field %q",
+			identity.ErrInvalid, field)
 	}
 	var text string
 	if raw := object[field]; raw[0] != '"' || json.Unmarshal(raw, &text) != nil {

@@ -68,8 +68,9 @@ func namespaceMeta() *metav1.PartialObjectMetadata {
 func checkSyncAccess(ctx context.Context, c client.Client) error {
 	_, err := c.RESTMapper().RESTMapping(schema.GroupKind{Group: v1alpha1.Group, Kind: "SecretSync"}, v1alpha1.Version)
 	if meta.IsNoMatchError(err) {
-		return fmt.Errorf("%w: the API server does not know SecretSync, and Helm adds no definition in an upgrade: "+
-			"kubectl apply --server-side -f deploy/chart/crds/secretsyncs.yaml", identity.ErrPrecondition)
+		return fmt.Errorf("%w: the SecretSync CRD is not installed (Helm does not add CRDs in an upgrade). To "+
+			"install it, run: `kubectl apply --server-side -f deploy/chart/crds/secretsyncs.yaml`",
+			identity.ErrPrecondition)
 	} else if err != nil {
 		return fmt.Errorf("%w: asking the API server for its resource types: %v", identity.ErrUnavailable, err)
 	}

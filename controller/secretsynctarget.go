@@ -39,14 +39,15 @@ func typeOf(s *v1alpha1.SecretSync) corev1.SecretType {
 // checkTarget says what targetSecret leaves out.
 func checkTarget(s *v1alpha1.SecretSync) error {
 	if s.Spec.Type != "" && s.Spec.Type != string(typeOf(s)) {
-		return fmt.Errorf("%w: spec.type %.80q: want %s, %s or %s", identity.ErrInvalid, s.Spec.Type,
+		return fmt.Errorf("%w: spec.type %.80q: expected %s, %s or %s", identity.ErrInvalid, s.Spec.Type,
 			corev1.SecretTypeOpaque, corev1.SecretTypeDockerConfigJson, corev1.SecretTypeTLS)
 	}
 	faults := append(metavalidation.ValidateLabels(s.Spec.Labels, field.NewPath("spec", "labels")),
 		validation.ValidateAnnotations(s.Spec.Annotations, field.NewPath("spec", "annotations"))...)
 	if len(faults) > 0 { // they come in any order, and a changing text would be written to the status again and again
 		first := slices.MinFunc(faults, func(a, b *field.Error) int { return strings.Compare(a.Error(), b.Error()) })
-		return fmt.Errorf("%w: labels and annotations are left out: %v", identity.ErrInvalid, first)
+		return fmt.Errorf("%w: the labels and annotations were not applied to the Secret: %v",
+			identity.ErrInvalid, first)
 	}
 	return nil
 }
@@ -55,7 +56,8 @@ func checkTarget(s *v1alpha1.SecretSync) error {
 func checkSyncedValue(s *v1alpha1.SecretSync, key string, value []byte) error {
 	if typeOf(s) == corev1.SecretTypeDockerConfigJson && key == corev1.DockerConfigJsonKey &&
 		json.Unmarshal(value, &map[string]any{}) != nil {
-		return fmt.Errorf("%w: the value is no JSON object, as Docker's config.json is", identity.ErrInvalid)
+		return fmt.Errorf("%w: the secret's value must be a JSON object, like Docker's config.json",
+			identity.ErrInvalid)
 	}
 	return nil
 }

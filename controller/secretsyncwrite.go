@@ -189,7 +189,7 @@ func (r *secretSyncs) sync(ctx context.Context, s *v1alpha1.SecretSync, t *syncT
 	}
 	// A fault leaves the Secret as it is, unless a key must go. Then the keys that cannot be read go with it.
 	if fault != nil && got.mayKeep(ctx, r.now(), fault) {
-		return refusal, fmt.Errorf("%w (Secret %s stays as it is)", fault, s.Spec.Target)
+		return refusal, fmt.Errorf("%w (Secret %s was left unchanged)", fault, s.Spec.Target)
 	}
 	got.fetchValues(ctx)
 	refusal, fault = got.outcome()
@@ -269,8 +269,8 @@ func (r *secretSyncs) findTarget(ctx context.Context, s *v1alpha1.SecretSync, t 
 }
 
 func errTargetTaken(s *v1alpha1.SecretSync) error {
-	return fmt.Errorf("%w: Secret %s exists, and is not known as this resource's: delete it, or make a SecretSync "+
-		"with another target", errConflict, s.Spec.Target)
+	return fmt.Errorf("%w: Secret %s already exists, and is not managed by this SecretSync. Delete the Secret, or "+
+		"create a SecretSync with another target", errConflict, s.Spec.Target)
 }
 
 // createTarget creates the Secret once it can have all its keys, because pods wait only for one that does not exist.
@@ -281,7 +281,8 @@ func (r *secretSyncs) createTarget(ctx context.Context, s *v1alpha1.SecretSync, 
 		got.fetchValues(ctx)
 	}
 	if refusal, fault = got.outcome(); refusal != nil || fault != nil {
-		return errors.Join(refusal, fmt.Errorf("the Secret %s is created once it has all keys", s.Spec.Target)), fault
+		return errors.Join(refusal, fmt.Errorf("the Secret %s will be created once all its keys can be read",
+			s.Spec.Target)), fault
 	}
 	t.seen = time.Time{} // a call that fails may still have created it
 	if err := r.announce(ctx, s, t, got.usable()); err != nil {
@@ -301,8 +302,9 @@ var errWrite = errors.New("writing Secret")
 
 // writeError has only the reason, because an admission webhook's message may quote the values.
 func writeError(s *v1alpha1.SecretSync, err error) error {
-	return fmt.Errorf("%w %s failed (reason %q): it needs the right to update Secrets, and the Secret must keep its "+
-		"owner reference, and not be immutable or above 1 MiB", errWrite, s.Spec.Target, apierrors.ReasonForError(err))
+	return fmt.Errorf("%w %s failed (reason %q). Check that Countersign is allowed to update Secrets, and that the "+
+		"Secret still has its owner reference, is not immutable and fits in 1 MiB",
+		errWrite, s.Spec.Target, apierrors.ReasonForError(err))
 }
 
 // updateTarget replaces the Secret's keys.
@@ -314,13 +316,14 @@ func (r *secretSyncs) updateTarget(ctx context.Context, s *v1alpha1.SecretSync, 
 	if apierrors.IsInvalid(err) && filled.Type != corev1.SecretTypeOpaque {
 		// An earlier release may have made it without its type, which cannot change. Withdrawals must still reach it.
 		if filled.Type = corev1.SecretTypeOpaque; r.client.Update(ctx, filled) == nil {
-			return fmt.Errorf("%w: Secret %s is Opaque, and its type cannot change: delete it",
+			return fmt.Errorf("%w: Secret %s has the type Opaque, which cannot be changed. Delete the Secret so that "+
+				"it is recreated with the right type",
 				errConflict, filled.Name)
 		}
 	}
 	if isGone(err) {
 		t.uid, t.keys, t.seen = "", nil, time.Time{}
-		return fmt.Errorf("the Secret %s was deleted, and is made again", filled.Name)
+		return fmt.Errorf("the Secret %s was deleted, and will be recreated", filled.Name)
 	} else if err != nil {
 		return writeError(s, err)
 	}
@@ -340,7 +343,8 @@ func (r *secretSyncs) writeStatus(ctx context.Context, s *v1alpha1.SecretSync, t
 	}
 	slices.SortFunc(st.Synced, func(a, b v1alpha1.SyncedKey) int { return strings.Compare(a.Key, b.Key) })
 	reason, ready := outcome(err)
-	message := "Secret " + s.Spec.Target + " has all keys; it protects them less than the members do: see weaknesses"
+	message := "Secret " + s.Spec.Target + " has all keys. A Kubernetes Secret protects them less than Countersign " +
+		"does (see status.weaknesses)"
 	if err != nil {
 		message = cut(err.Error())
 		st.LastError = message

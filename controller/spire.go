@@ -43,7 +43,7 @@ type SPIREConfig struct {
 }
 
 const (
-	partSPIRE = "following SPIRE's resources"
+	partSPIRE = "reconciling SPIRE's resources"
 	// The requests that are no namespace's name.
 	requestSPIFFEIDs   = "/ids"
 	requestStatic      = "/static"
@@ -180,8 +180,9 @@ func (r *spireResources) follow(ctx context.Context, kind spireKind,
 			all = append(all, o)
 			continue
 		}
-		r.say(o, "", corev1.EventTypeNormal, "OtherClass", fmt.Sprintf("Countersign ignores it: its className is %q, "+
-			"and the chart's value spire.className is %q", class, r.cfg.SPIRE.ClassName))
+		r.say(o, "", corev1.EventTypeNormal, "OtherClass", fmt.Sprintf(
+			"Countersign ignores this resource, because its className is %q, and the chart's value spire.className "+
+				"is %q", class, r.cfg.SPIRE.ClassName))
 	}
 	slices.SortFunc(all, func(a, b *unstructured.Unstructured) int {
 		return cmp.Or(a.GetCreationTimestamp().Compare(b.GetCreationTimestamp().Time),
@@ -215,7 +216,8 @@ func (r *spireResources) putSPIFFEIDs(ctx context.Context, all []*unstructured.U
 			return err
 		}
 		read, names[o.GetName()] = append(read, s), true
-		r.sayOutcome(o, "Countersign gives its pods their identities", cmp.Or(s.fault, s.noBundle), s.reductions())
+		r.sayOutcome(o, "Countersign issues identities to the matching pods",
+			cmp.Or(s.fault, s.noBundle), s.reductions())
 	}
 	r.planner = &podPlanner{
 		td: r.cfg.TrustDomain, cluster: r.cfg.Cluster, sees: kube.sees, all: read, rivals: r.rivalsForPods(read),
@@ -387,9 +389,11 @@ func (r *spireResources) awaitsReplacement(owner string, failed bool) bool {
 func (r *spireResources) sayOutcome(o *unstructured.Unstructured, good string, fault error, less []string) {
 	switch {
 	case fault != nil:
-		r.say(o, "", corev1.EventTypeWarning, reasonRefused, "Countersign does not follow it: "+importer.Reason(fault))
+		r.say(o, "", corev1.EventTypeWarning, reasonRefused, "Countersign cannot apply this resource: "+
+			importer.Reason(fault))
 	case len(less) > 0:
-		r.say(o, "", corev1.EventTypeWarning, "Reduced", "Countersign follows it in part: "+strings.Join(less, "; "))
+		r.say(o, "", corev1.EventTypeWarning, "Reduced", "Countersign applies this resource only in part: "+
+			strings.Join(less, "; "))
 	default:
 		r.say(o, "", corev1.EventTypeNormal, "Followed", good)
 	}

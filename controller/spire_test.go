@@ -183,7 +183,7 @@ func TestSPIFFEIDFields(t *testing.T) {
 			"workload.pod_containers",
 		},
 		"process":          {fixed + `workloadSelectorTemplates: ["unix:uid:7"]`, web + " unix:uid:7", "never matches"},
-		"unknown selector": {fixed + `workloadSelectorTemplates: ["k8s:pod-image:a"]`, "", "no counterpart"},
+		"unknown selector": {fixed + `workloadSelectorTemplates: ["k8s:pod-image:a"]`, "", "not supported"},
 		"admin":            {fixed + `admin: true, downstream: true`, web, "--admin-role"},
 		"long lifetime":    {fixed + `ttl: 48h`, web, "shortened to 24h"},
 		"unknown field":    {fixed + `nodeSelector: {a: b}`, "", `unknown field "nodeSelector"`},
@@ -273,7 +273,7 @@ func TestStaticEntries(t *testing.T) {
 	said := w.has("/web k8s:ns:shop", pg)
 	for _, want := range []string{
 		"node alias", "--admin-role", "spire.parents", "store_svid", "below /spire", "spire.ignoreAgentAccount",
-		"change one of the hints",
+		"Change one of the hints",
 	} {
 		if !strings.Contains(said, want) {
 			t.Errorf("the events lack %q:\n%s", want, said)
@@ -305,7 +305,7 @@ func TestSPIREFederations(t *testing.T) {
 	w.fed.all["mine.org"] = &adminv1.FederationRelationship{TrustDomain: "mine.org"}
 	o := w.add(kindFederation, "b", spec("b.org"))
 	w.add(kindFederation, "mine", spec("mine.org"))
-	if said := check("at first", "b.org mine.org", 1); !strings.Contains(said, "an operator made it") {
+	if said := check("at first", "b.org mine.org", 1); !strings.Contains(said, "created by an admin") {
 		t.Errorf("events: %s", said)
 	}
 	w.restart()

@@ -56,9 +56,9 @@ func (r *spireResources) checkBundles(ctx context.Context, federatesWith []strin
 	if len(lacking) == 0 {
 		return nil, nil
 	}
-	return fmt.Errorf("federatesWith names %.400s, of which the members have no bundle: add a "+
-		"ClusterFederatedTrustDomain, or see countersign federation list. Until then, as in SPIRE, it keeps what it "+
-		"gave before and gives nothing new", strings.Join(lacking, ", ")), nil
+	return fmt.Errorf("federatesWith names %.400s, for which the members have no bundle. Add a "+
+		"ClusterFederatedTrustDomain, or check \"countersign federation list\". Until then, as in SPIRE, existing "+
+		"entries stay and no new ones are created", strings.Join(lacking, ", ")), nil
 }
 
 // keptForPod returns the settings that one of the resource's present entries gives to the pod, with the ID and the

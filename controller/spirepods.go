@@ -42,7 +42,7 @@ func readSPIFFEID(o *unstructured.Unstructured) *spiffeID {
 	s.pods, errPods = selectorOf(s.PodSelector)
 	s.spaces, errSpaces = selectorOf(s.NamespaceSelector)
 	if err := errors.Join(errPods, errSpaces); err != nil { // SPIRE ignores such a resource too
-		s.pods, s.spaces, s.fault = labels.Nothing(), labels.Nothing(), fmt.Errorf("a label selector: %w", err)
+		s.pods, s.spaces, s.fault = labels.Nothing(), labels.Nothing(), fmt.Errorf("invalid label selector: %w", err)
 	}
 	read := func(field string, texts ...string) (out []*spireTemplate) {
 		for _, text := range texts {
@@ -63,7 +63,8 @@ func (s *spiffeID) reductions() []string {
 	out := reductions(s.Admin, s.Downstream, s.WorkloadSelectorTemplates, s.TTL.Duration, s.JWTTTL.Duration)
 	for _, text := range s.WorkloadSelectorTemplates {
 		if ours, _, err := spire.Selector(text); err == nil && !ours.Proven() {
-			out = append(out, "selector "+ours.Name()+" is about a process, so it never matches through a volume")
+			out = append(out, "selector "+ours.Name()+" describes a process, so it never matches a pod that uses "+
+				"the CSI volume")
 		}
 	}
 	return out
@@ -214,7 +215,8 @@ func (p *podPlanner) addPod(plan *namespacePlan, pod *corev1.Pod, services []str
 		}
 		fail := func(err error) {
 			if plan.perPod[s] && plan.faults[s] == nil {
-				plan.faults[s] = fmt.Errorf("pod %s/%s gets no identity from it: %w", pod.Namespace, pod.Name, err)
+				plan.faults[s] = fmt.Errorf("pod %s/%s gets no identity from this resource: %w",
+					pod.Namespace, pod.Name, err)
 			}
 		}
 		if errors.Is(err, errNoID) { // for SPIRE too, so a fallback applies
@@ -380,11 +382,13 @@ func setDNSNames(e *identity.Entry, names []string) {
 // its server or for one of its agents.
 func checkSPIREEntry(td spiffeid.TrustDomain, e *identity.Entry) error {
 	if path := pathOf(e.SPIFFEID); len(path) > 0 && mayEqual(path[0], "spire") {
-		return fmt.Errorf("SPIFFE ID %.200q: paths below /spire are for SPIRE's server and agents", e.SPIFFEID)
+		return fmt.Errorf("SPIFFE ID %.200q is not allowed, because paths below /spire are reserved for SPIRE's "+
+			"server and agents", e.SPIFFEID)
 	}
 	for _, name := range e.DNSNames {
 		if hasReservedHyphens(name) {
-			return fmt.Errorf("DNS name %.200q: SPIRE refuses hyphens as a label's third and fourth character", name)
+			return fmt.Errorf("DNS name %.200q is invalid in SPIRE, because a label has hyphens as its third and "+
+				"fourth characters", name)
 		}
 	}
 	return identity.CheckEntry(td, e)
@@ -392,12 +396,12 @@ func checkSPIREEntry(td spiffeid.TrustDomain, e *identity.Entry) error {
 
 // reductions lists what the workloads of a resource get less than from SPIRE, apart from whole entries.
 func reductions(admin, downstream bool, selectors []string, lifetimes ...time.Duration) (out []string) {
-	const byHand = " is ignored, because a resource gives no power: if you mean it, create the entry yourself with "
+	const byHand = " is ignored, because a Kubernetes resource cannot grant privileges. To grant them, use "
 	if admin {
-		out = append(out, "admin"+byHand+"countersign entry create --admin-role ROLE")
+		out = append(out, "admin"+byHand+"\"countersign entry create --admin-role ROLE\"")
 	}
 	if downstream {
-		out = append(out, "downstream"+byHand+"countersign entry create --downstream")
+		out = append(out, "downstream"+byHand+"\"countersign entry create --downstream\"")
 	}
 	if slices.Max(lifetimes) > identity.MaxX509TTL {
 		out = append(out, "a lifetime is shortened to 24h, the longest that members issue")

@@ -98,10 +98,10 @@ func errRival(rival *identity.Entry) error {
 	if rival.ID == "" {
 		name = kindStatic.name + " " + rival.ManagedBy[strings.LastIndex(rival.ManagedBy, "/")+1:]
 	} else if rival.ManagedBy != "" {
-		name += " of " + rival.ManagedBy
+		name += " managed by " + rival.ManagedBy
 	}
-	return fmt.Errorf("%s has the same hint %.80q and may match too, and SPIRE serves one identity for each hint: "+
-		"change one of the hints, or make the selectors exclude each other", name, rival.Hint)
+	return fmt.Errorf("%s has the same hint %.80q and may match the same workload, but SPIRE serves only one "+
+		"identity per hint. Change one of the hints, or make the selectors exclude each other", name, rival.Hint)
 }
 
 // mayMask reports whether SPIRE takes the two resources' entries for duplicates where their IDs are equal.
@@ -117,8 +117,8 @@ func checkMasked(s *spiffeID, id string, refused []*spiffeID, data *templateData
 			continue
 		}
 		if other, _ := older.id.render(data); other == id {
-			return fmt.Errorf("the older %s gives the same ID and is refused here, and SPIRE uses only that one: "+
-				"correct or delete it", older.object.GetName())
+			return fmt.Errorf("the older resource %s gives the same ID and takes precedence, as in SPIRE, but "+
+				"Countersign rejected it. Correct or delete that resource", older.object.GetName())
 		}
 	}
 	return nil

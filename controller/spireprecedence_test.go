@@ -222,7 +222,7 @@ func (w *spireWorld) federate(domain string, bundle bool) {
 
 // TestUnknownTrustDomain follows a trust domain from before its federation until after it.
 func TestUnknownTrustDomain(t *testing.T) {
-	const pg, refusal = "/pg agent:label:role:db unix:uid:7", "federatesWith names b.org, of which"
+	const pg, refusal = "/pg agent:label:role:db unix:uid:7", "federatesWith names b.org, for which"
 	w := newSPIREWorld(t)
 	w.add(kindSPIFFEID, "fallback", `spiffeIDTemplate: "spiffe://example.org/fallback", fallback: true, `+
 		`namespaceSelector: {matchLabels: {team: red}}`)
@@ -231,7 +231,7 @@ func TestUnknownTrustDomain(t *testing.T) {
 	w.addStatic("nodes", "spire/server", "selectors: ['k8s_psat:cluster:Theirs'], federatesWith: [c.org]")
 	w.addStatic("below", "nodes", "selectors: ['k8s:ns:shop']")
 	said := w.has()
-	if wantEvents(t, said, "a ClusterStaticEntry above it"); strings.Count(said, refusal) != 2 {
+	if wantEvents(t, said, "a parent ClusterStaticEntry"); strings.Count(said, refusal) != 2 {
 		t.Errorf("events: %s", said)
 	}
 
@@ -272,7 +272,7 @@ func TestParentWithoutBundle(t *testing.T) {
 	w.has(child, grandchild)
 	delete(w.fed.all, "b.org")
 	w.addStatic("new", "nodes", "selectors: ['k8s:ns:c']")
-	wantEvents(t, w.has(child, grandchild), "a ClusterStaticEntry above it")
+	wantEvents(t, w.has(child, grandchild), "a parent ClusterStaticEntry")
 	w.federate("b.org", true)
 	w.has(child, grandchild, "/new k8s:ns:c")
 }

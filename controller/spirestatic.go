@@ -40,8 +40,8 @@ func (r *spireResources) readStaticEntries(ctx context.Context,
 		s.fault = readSpec(o, &s.staticEntrySpec)
 		key := fmt.Sprintf("%q %q %q", s.SPIFFEID, s.ParentID, slices.Sorted(slices.Values(s.Selectors)))
 		if older := first[key]; older != "" {
-			r.sayOutcome(o, "", cmp.Or(s.fault, fmt.Errorf("the older %s has the same spiffeID, parentID and "+
-				"selectors, and SPIRE uses only that one", older)), nil)
+			r.sayOutcome(o, "", cmp.Or(s.fault, fmt.Errorf("the older resource %s has the same spiffeID, parentID "+
+				"and selectors, and takes precedence, as in SPIRE", older)), nil)
 			continue
 		}
 		if s.noBundle, err = r.checkBundles(ctx, s.FederatesWith); err != nil {
@@ -91,8 +91,8 @@ func (r *spireResources) putStaticEntries(ctx context.Context, objects []*unstru
 	}
 	for i, s := range all {
 		if len(results[i].Entries) > len(allowed[i].Entries) {
-			results[i].LeftOut = append(results[i].LeftOut, "a ClusterStaticEntry above it has a trust domain "+
-				"without a bundle in federatesWith, so it gives nothing new through that parent")
+			results[i].LeftOut = append(results[i].LeftOut, "no new entries are created under a parent "+
+				"ClusterStaticEntry, because the parent's federatesWith lists a trust domain without a bundle")
 		}
 		r.sayStaticOutcome(s, &results[i], refused[s.owner])
 	}
@@ -158,9 +158,9 @@ func (r *spireResources) sayStaticOutcome(s *staticEntry, result *spire.Translat
 	} else if text != "" {
 		less = append(less, text)
 	}
-	good := "Countersign has its entries"
+	good := "Countersign has created the entries for this resource"
 	if result.Alias {
-		good = "Countersign folds this node alias into the entries below it"
+		good = "Countersign merges this node alias into its child entries"
 	}
 	r.sayOutcome(s.object, good, cmp.Or(fault, s.noBundle), less)
 }
@@ -186,9 +186,9 @@ func (r *spireResources) declaredBy(s *staticEntry) spire.Declared {
 func inChartTerms(text string) string {
 	return strings.NewReplacer("--parent", "the chart's value spire.parents:",
 		"give --ignore-agent-account", "set the chart's value spire.ignoreAgentAccount",
-		"let it get both with --shared-hints", "change one of the hints",
-		"an entry that cannot be read", "a ClusterStaticEntry that is refused",
-		"usable entry in the file", "ClusterStaticEntry that is followed").Replace(text)
+		"allow both identities with --shared-hints", "change one of the hints",
+		"an entry that cannot be read", "a rejected ClusterStaticEntry",
+		"usable entry in the file", "accepted ClusterStaticEntry").Replace(text)
 }
 
 // checkCaughtUp returns errBehind until the cached ClusterFederatedTrustDomains have once been those of the API server.

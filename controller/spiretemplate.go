@@ -61,16 +61,16 @@ func (d templateData) forPod(p *corev1.Pod) *templateData {
 
 func parseSPIRETemplate(text string) (*spireTemplate, error) {
 	if len(text) > maxTemplateBytes {
-		return nil, fmt.Errorf("it has %d bytes: at the most %d", len(text), maxTemplateBytes)
+		return nil, fmt.Errorf("the template is too long (%d bytes, the limit is %d)", len(text), maxTemplateBytes)
 	}
 	parsed, err := template.New("").Parse(text)
 	switch {
 	case err != nil:
 		return nil, err
 	case parsed.Tree == nil || len(parsed.Root.Nodes) == 0:
-		return nil, errors.New("it is empty")
+		return nil, errors.New("the template is empty")
 	case len(parsed.Templates()) > 1:
-		return nil, errors.New("define and block are not supported")
+		return nil, errors.New("the template actions define and block are not supported")
 	}
 	t := &spireTemplate{parsed: parsed}
 	if err := t.inspect(parsed.Root); err != nil {
@@ -89,7 +89,7 @@ func (t *spireTemplate) inspect(node parse.Node) error {
 		}
 	case *parse.TextNode:
 		if strings.ContainsAny(string(n.Text), "{}") { // an entry would take it for a placeholder
-			return fmt.Errorf("%.80q has a single brace", n.Text)
+			return fmt.Errorf("the template text %.80q contains a single brace, which is not allowed", n.Text)
 		}
 	case *parse.ActionNode:
 		below = []parse.Node{n.Pipe}
@@ -115,7 +115,8 @@ func (t *spireTemplate) inspect(node parse.Node) error {
 		}
 		t.perPod = t.perPod || perPod
 	default:
-		return fmt.Errorf("%.80q is not supported: use fields, if, and %s", node, strings.Join(templateFunctions, ", "))
+		return fmt.Errorf("%.80q is not supported in a template. Use only fields, \"if\", and the functions %s",
+			node, strings.Join(templateFunctions, ", "))
 	}
 	for _, n := range below {
 		if err := t.inspect(n); err != nil {

@@ -98,7 +98,8 @@ func (w *spireWatches) watch(ctx context.Context, kind client.Object) error {
 	ctx, cancel := context.WithTimeout(ctx, firstListTime)
 	defer cancel()
 	if !w.cache.WaitForCacheSync(ctx) {
-		return fmt.Errorf("%w: the API server has not answered a first list yet", identity.ErrUnavailable)
+		return fmt.Errorf("%w: still waiting for the initial list of resources from the API server",
+			identity.ErrUnavailable)
 	}
 	informer, err := w.cache.GetInformer(ctx, kind)
 	if err != nil {

@@ -17,15 +17,16 @@ import (
 // subjectOf returns the common name and the IP addresses of a resource that an operator has allowed. A common name is a
 // login elsewhere, so the right to write a resource is not enough. left says why the rest is left out.
 func (r *identities) subjectOf(w *v1alpha1.WorkloadIdentity) (commonName string, addresses []string, left error) {
-	const how = "an operator allows it with kubernetes.subjects (chart: subjects; controller run: --subjects)"
-	const pin = "select one namespace by " + nameLabel
+	const how = "An admin can allow it in kubernetes.subjects (the chart value subjects, or --subjects of " +
+		"\"countersign controller run\")"
+	const pin = "Select one namespace by the label " + nameLabel
 	pinned := pinnedBy(w) != ""
 	switch name := w.Spec.CommonName; {
 	case name == "":
 	case !slices.Contains(r.cfg.Subjects, name):
-		left = fmt.Errorf("common name %q is not allowed: %s", name, how)
+		left = fmt.Errorf("common name %q is not allowed. %s", name, how)
 	case !pinned && !strings.Contains(name, "{k8s:ns}"):
-		left = fmt.Errorf("pods of several namespaces would share the common name %q: %s", name, pin)
+		left = fmt.Errorf("pods of several namespaces would share the common name %q. %s", name, pin)
 	default:
 		commonName = name
 	}
@@ -35,9 +36,9 @@ func (r *identities) subjectOf(w *v1alpha1.WorkloadIdentity) (commonName string,
 		case err != nil:
 			left = errors.Join(left, err)
 		case !inRanges(r.cfg.Subjects, a[0]):
-			left = errors.Join(left, fmt.Errorf("IP address %s is not allowed: %s", s, how))
+			left = errors.Join(left, fmt.Errorf("IP address %s is not allowed. %s", s, how))
 		case !pinned:
-			left = errors.Join(left, fmt.Errorf("pods of several namespaces would share the IP address %s: %s", s, pin))
+			left = errors.Join(left, fmt.Errorf("pods of several namespaces would share the IP address %s. %s", s, pin))
 		default:
 			addresses = append(addresses, s)
 		}

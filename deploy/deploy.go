@@ -107,13 +107,13 @@ func Warnings(o Options) (out []string) {
 	}
 	m, _ := values["members"].(map[string]any)
 	if n, err := strconv.Atoi(fmt.Sprint(m["replicas"])); err == nil && n%2 == 0 && m["enabled"] == true {
-		out = append(out, fmt.Sprintf("members.replicas is %d: that many tolerate no more failures than %d do, "+
-			"and there is one more that can fail: take %d or %d", n, n-1, n-1, n+1))
+		out = append(out, fmt.Sprintf("members.replicas is %d, which tolerates no more failures than %d. Use an odd "+
+			"number, such as %d or %d", n, n-1, n-1, n+1))
 	}
 	if enabled(values, "mesh") && !enabled(values, "members") && !enabled(values, "controller") &&
 		!membersNearby(values) {
-		out = append(out, "without members or controller.enabled, nothing here serves the mesh's webhook: "+
-			`pods get a proxy only by "countersign inject"`)
+		out = append(out, "the mesh's webhook is not installed, because it needs members.enabled or "+
+			"controller.enabled. Pods get a proxy only through \"countersign inject\"")
 	}
 	return out
 }
@@ -166,7 +166,7 @@ func prepare(o *Options) (*chartFile, map[string]any, error) {
 	orDefault(&o.Release, "countersign")
 	orDefault(&o.Namespace, "countersign")
 	if !regexp.MustCompile(`^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$`).MatchString(o.Namespace) {
-		return nil, nil, fmt.Errorf("%w: %q does not have the form of a namespace", identity.ErrInvalid, o.Namespace)
+		return nil, nil, fmt.Errorf("%w: %q is not a valid namespace name", identity.ErrInvalid, o.Namespace)
 	}
 	var chart chartFile
 	if err := decode("Chart.yaml", &chart); err != nil {
@@ -177,11 +177,11 @@ func prepare(o *Options) (*chartFile, map[string]any, error) {
 	}
 	v, err := semver.NewVersion(o.KubeVersion)
 	if err != nil {
-		return nil, nil, fmt.Errorf("%w: %q does not have the form of a Kubernetes version, such as 1.37.2",
+		return nil, nil, fmt.Errorf("%w: %q is not a valid Kubernetes version (expected a version such as 1.37.2)",
 			identity.ErrInvalid, o.KubeVersion)
 	}
 	if c, err := semver.NewConstraint(chart.KubeVersion); err != nil || !c.Check(v) {
-		return nil, nil, fmt.Errorf("%w: Kubernetes %s: the chart is for %s",
+		return nil, nil, fmt.Errorf("%w: Kubernetes %s is not supported. The chart requires %s",
 			identity.ErrInvalid, o.KubeVersion, chart.KubeVersion)
 	}
 	o.KubeVersion = "v" + v.String()
@@ -375,16 +375,16 @@ func split(name, text string) ([]manifest, error) {
 			} `json:"metadata"`
 		}
 		if err := yaml.Unmarshal([]byte(doc), &head); err != nil {
-			return nil, fmt.Errorf("%w: what the values make of the chart's %s is not YAML: %v",
+			return nil, fmt.Errorf("%w: the chart template %s renders invalid YAML with these values: %v",
 				identity.ErrInvalid, name, err)
 		}
 		if head.Kind == "" {
-			return nil, fmt.Errorf("what the values make of the chart's %s has no kind: %w",
+			return nil, fmt.Errorf("the chart template %s renders an object without a kind: %w",
 				name, errors.ErrUnsupported)
 		}
 		hook := head.Metadata.Annotations["helm.sh/hook"]
 		if hook != "" && hook != "test" {
-			return nil, fmt.Errorf("the chart's %s is a hook %q, and no more than helm test is known: %w",
+			return nil, fmt.Errorf("the chart template %s uses the Helm hook %q, but only test hooks are supported: %w",
 				name, hook, errors.ErrUnsupported)
 		}
 		out = append(out, manifest{

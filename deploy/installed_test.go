@@ -184,10 +184,10 @@ func TestBackups(t *testing.T) {
 		t.Errorf("a bucket: the pods have %+v", pod.Volumes)
 	}
 	for text, want := range map[string]string{
-		"backup: {" + volume + ", keySecret: k, url: '" + url + "'}": "take one out",
+		"backup: {" + volume + ", keySecret: k, url: '" + url + "'}": "Choose one",
 		"backup: {url: '" + url +
 			"'}": "backup.keySecret is missing",
-		"backup: {keySecret: k, url: '" + url + "'}\nmembers: {config: {backup: {dir: /backup/x}}}": "take one out",
+		"backup: {keySecret: k, url: '" + url + "'}\nmembers: {config: {backup: {dir: /backup/x}}}": "Choose one",
 		"backup: {url: 'https://s3.example.org/b'}":                                                 "backup.url",
 		"backup: {" + volume +
 			"}": "backup.keySecret is missing",
@@ -198,8 +198,8 @@ func TestBackups(t *testing.T) {
 		"backup: {" + volume + ", keySecret: k}\nmembers: {config: {backup: {dir: " +
 			"/var/lib/countersign/backups}}}": "members.config.backup.dir is not on",
 		"backup: {" + volume +
-			", keySecret: k}\nmembers: {config: {backup: {key: 'file:/var/lib/countersign/data/kek'}}}": "two keys",
-		"backup: {restore: newest}": "begin a new cluster",
+			", keySecret: k}\nmembers: {config: {backup: {key: 'file:/var/lib/countersign/data/kek'}}}": "both set",
+		"backup: {restore: newest}": "start a new cluster",
 		"backup: {restore: ../x}":   "backup.restore",
 	} {
 		if _, err := deploy.Render(deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)}); err == nil ||
@@ -364,7 +364,7 @@ func TestNamespacesSelector(t *testing.T) {
 		_, err := deploy.Render(deploy.Options{Values: map[string]any{
 			"trustDomain": "example.org", "bundle": map[string]any{"namespaces": selector},
 		}})
-		if (err == nil) != (want == nil) || err != nil && !strings.Contains(err.Error(), "is no label selector") {
+		if (err == nil) != (want == nil) || err != nil && !strings.Contains(err.Error(), "must be a label selector") {
 			t.Errorf("%q: the chart says %v, and a member %v", selector, err, want)
 		}
 	}

@@ -29,7 +29,7 @@ func ReadValues(r io.Reader) (map[string]any, error) {
 		return nil, err
 	}
 	if len(raw) > maxValues {
-		return nil, fmt.Errorf("%w: it is larger than %d bytes", identity.ErrInvalid, maxValues)
+		return nil, fmt.Errorf("%w: the values file is larger than %d bytes", identity.ErrInvalid, maxValues)
 	}
 	if raw, err = textfile.Decode(raw); err != nil {
 		return nil, fmt.Errorf("%w: %v", identity.ErrInvalid, err)
@@ -38,7 +38,7 @@ func ReadValues(r io.Reader) (map[string]any, error) {
 	// The first finds repeated keys. The second reads as Helm does, and its strict form would refuse a key that
 	// overrides a merged one.
 	if err := cmp.Or(yamlv3.Unmarshal(raw, new(map[string]any)), yaml.Unmarshal(raw, &out)); err != nil {
-		return nil, fmt.Errorf("%w: it is not a YAML mapping: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: the values file is not a YAML mapping: %v", identity.ErrInvalid, err)
 	}
 	return out, nil
 }
@@ -66,7 +66,8 @@ func Set(values map[string]any, setting string) (map[string]any, error) {
 	key, text, ok := strings.Cut(setting, "=")
 	keys := strings.Split(key, ".")
 	if !ok || slices.Contains(keys, "") {
-		return nil, fmt.Errorf("%w: %q: want KEY.PATH=VALUE, such as members.replicas=5", identity.ErrInvalid, setting)
+		return nil, fmt.Errorf("%w: %q: expected KEY.PATH=VALUE, such as members.replicas=5",
+			identity.ErrInvalid, setting)
 	}
 	var v any
 	if err := yaml.UnmarshalStrict([]byte(text), &v); err != nil {
@@ -136,7 +137,8 @@ func checkValues(values map[string]any) error {
 	}
 	walk(fault)
 	if t, _ := values["trustDomain"].(string); t == "" {
-		return fmt.Errorf("%w: trustDomain is missing: name the trust domain, such as example.org", identity.ErrInvalid)
+		return fmt.Errorf("%w: trustDomain is missing. Set it to your trust domain, such as example.org",
+			identity.ErrInvalid)
 	}
 	return fmt.Errorf("%w: values: %s", identity.ErrInvalid, strings.Join(faults, "; "))
 }

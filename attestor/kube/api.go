@@ -120,7 +120,7 @@ func (a *apiServer) client() (*apiClient, error) {
 	c, err := newAPIClient(a.kubeconfig)
 	if err != nil {
 		a.current = nil
-		return nil, a.setFault(fmt.Errorf("%w: kube cluster %q: %v", identity.ErrUnavailable, a.cluster, err))
+		return nil, a.setFault(fmt.Errorf("%w: Kubernetes cluster %q: %v", identity.ErrUnavailable, a.cluster, err))
 	}
 	a.current, a.file = c, file
 	return c, a.setFault(nil)
@@ -146,8 +146,8 @@ func (a *apiServer) status() (watching bool, pods int, fault error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.lost {
-		fault = fmt.Errorf("kubeconfig %s is not there any more: this member uses its copy in memory until it "+
-			"restarts, so put the file back", a.kubeconfig)
+		fault = fmt.Errorf("kubeconfig %s no longer exists. This member uses a cached copy until it restarts. "+
+			"Restore the file before then", a.kubeconfig)
 	}
 	if a.fault != nil {
 		fault = a.fault
@@ -183,10 +183,10 @@ func serverConfig(kubeconfig string) (*rest.Config, error) {
 	host, _, err := rest.DefaultServerUrlFor(cfg)
 	switch {
 	case err != nil || host.Scheme != "https":
-		return nil, fmt.Errorf("kubeconfig %s: its server is not an https URL", kubeconfig)
+		return nil, fmt.Errorf("the server address in kubeconfig %s must be an https URL", kubeconfig)
 	case cfg.Insecure:
-		return nil, fmt.Errorf("kubeconfig %s: it has insecure-skip-tls-verify: "+
-			"give certificate-authority-data instead, since whoever answers decides which pods are real", kubeconfig)
+		return nil, fmt.Errorf("kubeconfig %s sets insecure-skip-tls-verify, which would let an attacker impersonate "+
+			"the API server. Use certificate-authority-data instead", kubeconfig)
 	}
 	return cfg, nil
 }
@@ -206,7 +206,7 @@ func newAPIClient(kubeconfig string) (*apiClient, error) {
 func clientFor(cfg *rest.Config) (*apiClient, error) {
 	host, _, err := rest.DefaultServerUrlFor(cfg)
 	if err != nil {
-		return nil, errors.New("its server is not an https URL")
+		return nil, errors.New("the API server address must be an https URL")
 	}
 	cfg.UserAgent = userAgent
 	cfg.WarningHandler = rest.NoWarnings{}
@@ -262,7 +262,7 @@ type limitedBody struct {
 
 func (b *limitedBody) Read(p []byte) (int, error) {
 	if b.left <= 0 {
-		return 0, fmt.Errorf("the answer is larger than %d bytes", maxAnswerBytes)
+		return 0, fmt.Errorf("the API server's response is larger than %d bytes", maxAnswerBytes)
 	}
 	n, err := b.ReadCloser.Read(p[:min(int64(len(p)), b.left)])
 	b.left -= int64(n)
@@ -332,11 +332,13 @@ func (c *cluster) checkReview(t *token, s *authv1.TokenReviewStatus) error {
 			why = " (" + scrub(s.Error, string(t.raw)) + ")"
 		}
 		return refused(reviewRefused,
-			"the API server of kube cluster %q does not accept it%s: its pod or service account may be gone",
+			"the API server of Kubernetes cluster %q rejected the token%s. The pod or its service account may have "+
+				"been deleted",
 			c.Name, why)
 	}
 	if !slices.Contains(s.Audiences, c.Audience) {
-		return refused(badAudience, "the API server of kube cluster %q does not confirm audience %q",
+		return refused(badAudience, "the API server of Kubernetes cluster %q did not confirm that the token is for "+
+			"audience %q",
 			c.Name, c.Audience)
 	}
 	k := &t.claims.Kubernetes
@@ -356,7 +358,8 @@ func (c *cluster) checkReview(t *token, s *authv1.TokenReviewStatus) error {
 		},
 	} {
 		if !f.optional && !slices.Equal(f.review, []string{f.claim}) {
-			return refused(reviewRefused, "the API server of kube cluster %q gives %s as its %s, the token %s",
+			return refused(reviewRefused, "the TokenReview of Kubernetes cluster %q returned %s as the %s, but the "+
+				"token says %s",
 				c.Name, short(strings.Join(f.review, " ")), f.what, short(f.claim))
 		}
 	}
@@ -385,31 +388,32 @@ func (a *apiServer) podExists(ctx context.Context, namespace, name, podUID strin
 // failure builds the error for a request that was refused or not answered. secret is a token that the response might
 // repeat.
 func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret string) error {
-	hint := "is the API server up, and do the kubeconfig's server and CA fit?"
+	hint := "Check that the API server is up, and that the kubeconfig has the right server and CA"
 	switch {
 	case a.fixed != nil && apierrors.IsUnauthorized(err) && !a.keepsRefusing():
-		hint = "if that lasts, " + joinAgain(a.cluster)
+		hint = "If this persists, " + joinAgain(a.cluster)
 	case a.fixed != nil && (apierrors.IsUnauthorized(err) || errors.Is(err, errcode.ErrJoinLapsed)):
-		why := "its API server refuses the members' token"
+		why := "the API server rejects the members' token"
 		if !apierrors.IsUnauthorized(err) {
 			why = "the members' token has expired"
 		}
-		return fmt.Errorf("%w: kube cluster %q: %w: %s: %s",
+		return fmt.Errorf("%w: Kubernetes cluster %q: %w, because %s. To restore access, %s",
 			identity.ErrUnavailable, a.cluster, errcode.ErrJoinLapsed, why, joinAgain(a.cluster))
 	case a.fixed != nil && apierrors.IsForbidden(err):
-		hint = "the members need " + right + ": " + joinAgain(a.cluster) + ", with the values that it is to have"
+		hint = "The members need the permission " + right + ". Using the chart values that you need, " +
+			joinAgain(a.cluster)
 	case a.fixed != nil:
-		hint = "if the API server is up, " + joinAgain(a.cluster)
+		hint = "If the API server is up, " + joinAgain(a.cluster)
 	case apierrors.IsUnauthorized(err):
-		hint = "the credentials of kubeconfig " + a.kubeconfig + " were refused: renew them"
+		hint = "The credentials in kubeconfig " + a.kubeconfig + " were rejected. Renew them"
 	case apierrors.IsForbidden(err):
-		hint = "allow the user of kubeconfig " + a.kubeconfig + ": " + right
+		hint = "Grant the user of kubeconfig " + a.kubeconfig + " this permission: " + right
 	}
 	if a.fixed != nil {
 		token, _ := a.openToken() // without one, there is nothing to withhold
 		secret += string(token)
 	}
-	out := fmt.Errorf("%s of kube cluster %q at %s: %w: %s: %s",
+	out := fmt.Errorf("%s in Kubernetes cluster %q at %s: %w: %s. %s",
 		doing, a.cluster, c.host.Host, identity.ErrUnavailable, scrub(err.Error(), secret), hint)
 	for _, is := range []error{context.DeadlineExceeded, context.Canceled} {
 		if errors.Is(err, is) {
@@ -427,7 +431,7 @@ func scrub(text, secret string) string {
 	}
 	for i := 0; i+piece <= len(text); i++ {
 		if strings.Contains(secret, text[i:i+piece]) {
-			return "its answer is withheld, because it repeats the token"
+			return "the response is withheld because it contains part of the token"
 		}
 	}
 	return strings.Map(func(r rune) rune {

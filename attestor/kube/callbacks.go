@@ -106,7 +106,7 @@ func (c *apiClient) listCallbacks(ctx context.Context, resource string) (out []C
 			return out, nil
 		}
 	}
-	return out, errors.New("the list does not end")
+	return out, errors.New("the API server returned too many pages for the list")
 }
 
 // appendTo adds the target if it is a Service, named directly or by its DNS name.

@@ -51,7 +51,7 @@ func TestCallbacks(t *testing.T) {
 	}
 	forbidden.Store(true)
 	if got, err := v.Callbacks(t.Context(), "main", kubeconfig); len(got) != 4 || err == nil ||
-		!strings.Contains(err.Error(), "allow the user") {
+		!strings.Contains(err.Error(), "Grant the user") {
 		t.Errorf("without one right: %v, %v", got, err)
 	}
 }

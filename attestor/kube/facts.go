@@ -306,7 +306,7 @@ func (v *Verifier) Facts(ctx context.Context, claims *Claims) ([]identity.Select
 		}
 		return c.api.facts(ctx, claims, client)
 	}
-	return nil, fmt.Errorf("%w: kube cluster %q is registered no longer", identity.ErrUnavailable, claims.Cluster)
+	return nil, fmt.Errorf("%w: Kubernetes cluster %q is no longer registered", identity.ErrUnavailable, claims.Cluster)
 }
 
 // facts uses only the cache if client is nil. An error then means that the facts are unknown.
@@ -315,7 +315,8 @@ func (a *apiServer) facts(ctx context.Context, c *Claims, client *apiClient) ([]
 	if want == nil {
 		// An entry needs facts, but SetInterest has not been called for it yet.
 		return nil, fmt.Errorf(
-			"%w: this member is still loading an entry that selects labels or owners: try again, or ask another member",
+			"%w: this member is still loading an entry that selects pods by label or owner. Try again, or use "+
+				"another member",
 			identity.ErrUnavailable)
 	}
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.RequestTimeout)
@@ -415,7 +416,7 @@ func (a *apiServer) factsError(client *apiClient, what, right string, err error)
 	if client == nil || client.fault != nil {
 		return err
 	}
-	return fmt.Errorf("an entry for labels or owners could match: %w",
+	return fmt.Errorf("cannot evaluate the entries that select pods by label or owner: %w",
 		a.failure(client, "asking for the labels or the owner of "+what, right, err, ""))
 }
 

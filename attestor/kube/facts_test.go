@@ -212,7 +212,7 @@ func TestFactsAreAskedFor(t *testing.T) {
 	for _, tc := range []struct{ what, refuse string }{{"the pod", "get pods"}, {"the namespace", "get namespaces"}} {
 		api.setRefuse(tc.refuse, 403)
 		if _, err := r.Facts(t.Context(), claimsOf(0)); !errors.Is(err, identity.ErrUnavailable) ||
-			!strings.Contains(err.Error(), "allow the user") {
+			!strings.Contains(err.Error(), "Grant the user") {
 			t.Errorf("%s cannot be asked for: %v", tc.what, err)
 		}
 		api.setRefuse(tc.refuse, 0)

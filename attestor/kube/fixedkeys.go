@@ -6,6 +6,8 @@ import (
 	"maps"
 	"slices"
 	"time"
+
+	"countersign.io/countersign/internal/shellword"
 )
 
 // A cluster that is registered with a JWKS stops working when it changes its signing key. Its old tokens are accepted
@@ -13,8 +15,8 @@ import (
 
 // followKeys is the cure for fixed keys that no longer fit.
 func followKeys(cluster string) string {
-	return "let the members follow its keys (countersign kube join " + cluster +
-		" --replace, or kube add --replace with --jwks-url), or register it again with the new ones"
+	return "register the cluster again with the new keys. To fetch keys automatically, use \"countersign kube add\" " +
+		"with --replace and --jwks-url, or run: `countersign kube join " + shellword.Quote(cluster) + " --replace`"
 }
 
 // noteUnknownKey records that an agent has shown a token of its own cluster's issuer, whose key is not among the fixed
@@ -39,7 +41,8 @@ func (c *cluster) outdatedKeys(now time.Time) error {
 	if c.api != nil {
 		for _, kid := range slices.Sorted(maps.Keys(c.api.own.current())) {
 			if len(c.keys.find(kid)) == 0 {
-				return fmt.Errorf("its API server publishes key %s, which its fixed keys lack: %s",
+				return fmt.Errorf("the API server publishes signing key %s, which is not in the cluster's registered "+
+					"JWKS. You need to %s",
 					short(kid), followKeys(c.Name))
 			}
 		}
@@ -50,5 +53,6 @@ func (c *cluster) outdatedKeys(now time.Time) error {
 	if at.IsZero() || now.Sub(at) > refusalTTL || len(c.keys.find(kid)) > 0 {
 		return nil
 	}
-	return fmt.Errorf("its agents show tokens of key %s, which its fixed keys lack: %s", short(kid), followKeys(c.Name))
+	return fmt.Errorf("agents present tokens signed by key %s, which is not in the cluster's registered JWKS. You "+
+		"need to %s", short(kid), followKeys(c.Name))
 }

@@ -63,8 +63,8 @@ func NewHome(cfg HomeConfig) (*Home, error) {
 	orDefault(&cfg.RequestTimeout, homeTimeout)
 	if cfg.Cluster == "" || cfg.Kubeconfig == "" || cfg.Now == nil ||
 		cfg.StatefulSet != "" && (cfg.Namespace == "" || cfg.OwnToken == nil) {
-		return nil, fmt.Errorf("%w: making the client of the members' kube cluster: Cluster, "+
-			"Kubeconfig and Now must be set, and with a StatefulSet Namespace and OwnToken", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the Kubernetes client needs Cluster, Kubeconfig and Now. If StatefulSet is set, "+
+			"it also needs Namespace and OwnToken", identity.ErrInvalid)
 	}
 	c := Config{Now: cfg.Now, RequestTimeout: cfg.RequestTimeout, RetryInterval: time.Second, MaxTombstones: 1}
 	return &Home{cfg: cfg, api: newAPIServer(c, cfg.Cluster, cfg.Kubeconfig)}, nil
@@ -91,8 +91,9 @@ var ordinalForm = regexp.MustCompile(`^(0|[1-9][0-9]{0,3})$`)
 // server does not answer.
 func (h *Home) VerifyMember(ctx context.Context, raw []byte, name string) (*Claims, error) {
 	if h.cfg.StatefulSet == "" {
-		return nil, fmt.Errorf("%w: this member admits no pods by their tokens: set kubernetes.stateful_set on all "+
-			"members, or make a join token (countersign token create --server)", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: this member is not configured to let new members join with a service account "+
+			"token. Set kubernetes.stateful_set on all members, or create a join token: `countersign token create "+
+			"--server`", identity.ErrPrecondition)
 	}
 	t, err := parseToken(raw)
 	if err != nil {
@@ -104,8 +105,9 @@ func (h *Home) VerifyMember(ctx context.Context, raw []byte, name string) (*Clai
 	// The token must have no other audience, because any other recipient could replay it here.
 	if !slices.Equal(t.claims.Audience, []string{MemberAudience}) {
 		return nil, refused(badAudience,
-			"it is for audience %s, not for %q alone: set the audience of the serviceAccountToken volume by "+
-				"which members join", short(strings.Join(t.claims.Audience, " ")), MemberAudience)
+			"the token is for audience %s, but its only audience must be %q. Set that audience on the "+
+				"serviceAccountToken volume that members use to join",
+			short(strings.Join(t.claims.Audience, " ")), MemberAudience)
 	}
 	own, err := h.own()
 	if err != nil {
@@ -121,13 +123,13 @@ func (h *Home) VerifyMember(ctx context.Context, raw []byte, name string) (*Clai
 		return nil, fmt.Errorf("%w: pod %s/%s is not in the members' namespace %s",
 			identity.ErrDenied, claims.Namespace, claims.PodName, h.cfg.Namespace)
 	case claims.ServiceAccount != own.ServiceAccount.Name:
-		return nil, fmt.Errorf("%w: pod %s/%s runs as service account %s, not as the members' %s",
+		return nil, fmt.Errorf("%w: pod %s/%s runs as service account %s, but members must run as %s",
 			identity.ErrDenied, claims.Namespace, claims.PodName, claims.ServiceAccount, own.ServiceAccount.Name)
 	case !ofSet:
-		return nil, fmt.Errorf("%w: pod %s/%s is not one of StatefulSet %s",
+		return nil, fmt.Errorf("%w: pod %s/%s does not belong to StatefulSet %s",
 			identity.ErrDenied, claims.Namespace, claims.PodName, h.cfg.StatefulSet)
 	case claims.PodName != name:
-		return nil, fmt.Errorf("%w: pod %s/%s asks to be member %s: a pod is admitted under its own name",
+		return nil, fmt.Errorf("%w: pod %s/%s cannot join as member %s, because the member name must be the pod name",
 			identity.ErrDenied, claims.Namespace, claims.PodName, short(name))
 	}
 	return claims, h.checkLive(ctx, claims)
@@ -150,7 +152,7 @@ func (h *Home) checkLive(ctx context.Context, claims *Claims) error {
 	case string(pod.UID) != claims.PodUID:
 		return errGone(claims)
 	case pod.DeletionTimestamp != nil:
-		return refused(podGone, "pod %s/%s (UID %s) of kube cluster %q is being deleted",
+		return refused(podGone, "pod %s/%s (UID %s) of Kubernetes cluster %q is being deleted",
 			claims.Namespace, claims.PodName, claims.PodUID, claims.Cluster)
 	}
 	return nil
@@ -167,13 +169,13 @@ func (h *Home) own() (*ownClaims, error) {
 	raw, err := h.cfg.OwnToken()
 	if err != nil {
 		return nil, fmt.Errorf(
-			"%w: this member cannot tell its own service account: reading kubernetes.join_token_path: %v",
+			"%w: this member cannot read its service account token from kubernetes.join_token_path: %v",
 			identity.ErrPrecondition, err)
 	}
 	defer clear(raw)
 	t, err := parseToken(raw)
 	if err != nil {
-		return nil, fmt.Errorf("%w: this member cannot tell its own service account: kubernetes.join_token_path: %v",
+		return nil, fmt.Errorf("%w: this member's service account token at kubernetes.join_token_path is invalid: %v",
 			identity.ErrPrecondition, err)
 	}
 	k := &t.claims.Kubernetes
@@ -187,10 +189,11 @@ func (h *Home) CheckOwn(name string) error {
 	case err != nil:
 		return err
 	case own.Namespace != h.cfg.Namespace:
-		return fmt.Errorf("%w: kubernetes.namespace is %q, and this pod, by its token, is in %q: "+
-			"leave kubernetes.namespace out, or correct it", identity.ErrPrecondition, h.cfg.Namespace, own.Namespace)
+		return fmt.Errorf("%w: kubernetes.namespace is %q, but this pod's token is for namespace %q. Correct or "+
+			"remove kubernetes.namespace", identity.ErrPrecondition, h.cfg.Namespace, own.Namespace)
 	case own.Pod.Name != name:
-		return fmt.Errorf("%w: name is %q, and this pod, by its token, is %q: leave name out, or correct it",
+		return fmt.Errorf("%w: the setting \"name\" is %q, but this pod's token is for pod %q. Correct or remove the "+
+			"setting",
 			identity.ErrPrecondition, name, own.Pod.Name)
 	}
 	return nil
@@ -206,8 +209,8 @@ func (h *Home) Issuer(ctx context.Context) (string, error) {
 	}
 	if doc.Issuer == "" || len(doc.Issuer) > 1<<10 {
 		return "", fmt.Errorf(
-			"%w: the API server of kube cluster %q names no issuer: register the cluster with "+
-				"countersign kube add NAME",
+			"%w: the API server of Kubernetes cluster %q did not report a token issuer. Register the cluster "+
+				"manually with \"countersign kube add\"",
 			identity.ErrUnavailable, h.cfg.Cluster)
 	}
 	return doc.Issuer, nil
@@ -232,7 +235,7 @@ func (h *Home) Ordinals(ctx context.Context) (first, end int, err error) {
 		return 0, 0, err
 	}
 	if set.DeletionTimestamp != nil {
-		return 0, 0, fmt.Errorf("reading StatefulSet %s: it is being deleted: %w",
+		return 0, 0, fmt.Errorf("StatefulSet %s is being deleted: %w",
 			h.cfg.StatefulSet, identity.ErrNotFound)
 	}
 	first, n := set.Spec.Ordinals.Start, 1
@@ -309,9 +312,9 @@ func (h *Home) do(ctx context.Context, method, path string, in, out any, doing, 
 	case err == nil:
 		return nil
 	case apierrors.IsNotFound(err) && method == http.MethodGet:
-		return fmt.Errorf("%s of kube cluster %q: %w", doing, h.cfg.Cluster, identity.ErrNotFound)
+		return fmt.Errorf("%s in Kubernetes cluster %q: %w", doing, h.cfg.Cluster, identity.ErrNotFound)
 	case apierrors.IsAlreadyExists(err):
-		return fmt.Errorf("%s of kube cluster %q: %w", doing, h.cfg.Cluster, identity.ErrExists)
+		return fmt.Errorf("%s in Kubernetes cluster %q: %w", doing, h.cfg.Cluster, identity.ErrExists)
 	}
 	return h.api.failure(client, doing, right, err, "")
 }
@@ -322,7 +325,7 @@ func (c *apiClient) call(ctx context.Context, method, path string, in, out any) 
 	if in != nil {
 		raw, err := json.Marshal(in)
 		if err != nil {
-			return fmt.Errorf("encoding what the API server is asked for: %w", err)
+			return fmt.Errorf("encoding the request to the API server: %w", err)
 		}
 		body = bytes.NewReader(raw)
 	}
@@ -346,7 +349,7 @@ func (c *apiClient) call(ctx context.Context, method, path string, in, out any) 
 		return fmt.Errorf("reading the answer: %w", err)
 	}
 	if len(raw) > maxCallBytes {
-		return fmt.Errorf("the answer is larger than %d bytes", maxCallBytes)
+		return fmt.Errorf("the API server's response is larger than %d bytes", maxCallBytes)
 	}
 	if resp.StatusCode < 200 || resp.StatusCode >= 300 {
 		var st metav1.Status
@@ -360,7 +363,7 @@ func (c *apiClient) call(ctx context.Context, method, path string, in, out any) 
 		return nil
 	}
 	if err := json.Unmarshal(raw, out); err != nil {
-		return errors.New("the answer is not the JSON that was asked for")
+		return errors.New("the API server's response is not the expected JSON")
 	}
 	return nil
 }

@@ -119,7 +119,7 @@ func TestVerifyMember(t *testing.T) {
 		"for two audiences": {
 			edits: []func(map[string]any){func(m map[string]any) { m["aud"] = []string{MemberAudience, "vault"} }},
 			is:    identity.ErrUnauthenticated,
-			says:  "alone",
+			says:  "its only audience",
 		},
 		"of a pod not of the set": {
 			edits: []func(map[string]any){forPod("cron-0", testUID)}, asks: "cron-0", is: identity.ErrDenied,
@@ -133,7 +133,7 @@ func TestVerifyMember(t *testing.T) {
 			edits: []func(map[string]any){forPod("web-x-0", testUID)}, asks: "web-x-0", is: identity.ErrDenied,
 			says: "StatefulSet web",
 		},
-		"for another member": {asks: "web-1", is: identity.ErrDenied, says: "its own name"},
+		"for another member": {asks: "web-1", is: identity.ErrDenied, says: "must be the pod name"},
 		"of the pod before": {
 			edits: []func(map[string]any){forPod("web-0", "uid-of-old")}, is: identity.ErrUnauthenticated,
 			says: "is gone",

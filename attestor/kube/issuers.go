@@ -39,8 +39,8 @@ func (v *Verifier) clusterOf(ctx context.Context, t *token) (*cluster, error) {
 	same := set.byIssuer[t.claims.Issuer]
 	t.noteUnknownKey(ctx, same, now)
 	if len(same) == 1 && same[0].isShownByAgent(ctx) {
-		same[0].outcomes.refuse(now, "their key %s is not one of those that it is registered with: "+
-			"if the cluster has new keys, %s", short(t.kid), followKeys(same[0].Name))
+		same[0].outcomes.refuse(now, "their signing key %s is not registered. If the cluster has new keys, %s",
+			short(t.kid), followKeys(same[0].Name))
 	}
 	return c, err
 }
@@ -96,7 +96,7 @@ func (set *clusterSet) findBySigner(ctx context.Context, t *token, now time.Time
 	}
 	err := fits[0].checkIssuer(ctx, t.claims.Issuer)
 	if errors.Is(err, identity.ErrUnauthenticated) {
-		fits[0].outcomes.refuse(now, "their issuer %s is not registered: name it as well (%s)", issuer, alsoIssuer)
+		fits[0].outcomes.refuse(now, "their issuer %s is not registered. To register it, %s", issuer, alsoIssuer)
 	}
 	return fits[0], err
 }
@@ -152,16 +152,15 @@ func (set *clusterSet) signedByOther(ctx context.Context, t *token, fit *cluster
 }
 
 func errAmbiguousKey(issuer string, a, b *cluster) error {
-	return fmt.Errorf("verifying service account token: %w: its issuer %s is not registered, "+
-		"and its key belongs to kube clusters %q and %q alike: register the issuer for the cluster that it belongs "+
-		"to (%s)",
+	return fmt.Errorf("verifying service account token: %w: the issuer %s is not registered, and Kubernetes clusters "+
+		"%q and %q both have the signing key. To register the issuer for the right cluster, %s",
 		identity.ErrPrecondition, issuer, a.Name, b.Name, alsoIssuer)
 }
 
 func errSignerUnknown(issuer string, c *cluster, fault error) error {
-	return fmt.Errorf("verifying service account token: %w: its issuer %s is not registered for the "+
-		"kube cluster whose key it has, and whether kube cluster %q has signed it cannot be told (%v): "+
-		"register the issuer where it belongs (%s)", identity.ErrUnavailable, issuer, c.Name, fault, alsoIssuer)
+	return fmt.Errorf("verifying service account token: %w: the issuer %s is not registered for the token's signing "+
+		"key, and the keys of Kubernetes cluster %q could not be checked (%v). To register the issuer for the right "+
+		"cluster, %s", identity.ErrUnavailable, issuer, c.Name, fault, alsoIssuer)
 }
 
 // belongsToOther reports whether the known keys attribute a token to another cluster than c, which has no registered
@@ -188,14 +187,15 @@ func (t *token) signedFor(candidates []*cluster) (out []*cluster) {
 }
 
 // alsoIssuer tells operators how to register a further issuer.
-const alsoIssuer = "countersign kube add NAME --replace with --issuer for each of the cluster's"
+const alsoIssuer = "repeat \"countersign kube add\" with --replace and one --issuer for each of the cluster's issuers"
 
 // checkIssuer decides on a token that the cluster signed, but whose issuer is not registered for it.
 func (c *cluster) checkIssuer(ctx context.Context, issuer string) error {
 	switch {
 	case c.api == nil:
 		return refused(badIssuer,
-			"kube cluster %q has signed it, and is registered without its issuer %s: register that as well (%s)",
+			"Kubernetes cluster %q signed the token, but the issuer %s is not registered for that cluster. To "+
+				"register it, %s",
 			c.Name, short(issuer), alsoIssuer)
 	case c.TokenReview: // the review checks the issuer of every token
 		return nil
@@ -203,11 +203,12 @@ func (c *cluster) checkIssuer(ctx context.Context, issuer string) error {
 	known, err := c.api.hasIssuer(ctx, issuer)
 	switch {
 	case err != nil:
-		return fmt.Errorf("verifying service account token: its issuer %s is not registered for kube cluster %q, "+
-			"which has signed it: %w", short(issuer), c.Name, err)
+		return fmt.Errorf("verifying service account token: the issuer %s is not registered for Kubernetes cluster "+
+			"%q, which signed the token, and could not be confirmed: %w", short(issuer), c.Name, err)
 	case !known:
 		return refused(badIssuer,
-			"kube cluster %q has signed it, but neither its registration nor its API server names issuer %s",
+			"Kubernetes cluster %q signed the token, but the issuer %s is neither registered nor reported by the API "+
+				"server",
 			c.Name, short(issuer))
 	}
 	return nil
@@ -244,7 +245,7 @@ func (a *apiServer) issuers() []string {
 // refreshIssuer asks the API server for its issuer (OpenID Connect Discovery 1.0, section 4). It returns the error of
 // the latest attempt.
 func (a *apiServer) refreshIssuer(ctx context.Context) error {
-	owner := fmt.Sprintf("kube cluster %q", a.cluster)
+	owner := fmt.Sprintf("Kubernetes cluster %q", a.cluster)
 	return a.issuerHistory.asked.do(ctx, &a.cfg, "issuer", owner, func(ctx context.Context) error {
 		issuer, err := a.discover(ctx)
 		n := &a.issuerHistory
@@ -275,7 +276,7 @@ func (a *apiServer) discover(ctx context.Context) (string, error) {
 		return "", a.failure(client, "asking for the issuer", discoveryRight, err, "")
 	}
 	if doc.Issuer = strings.TrimSpace(doc.Issuer); doc.Issuer == "" || len(doc.Issuer) > 1<<10 {
-		return "", fmt.Errorf("%w: the API server of kube cluster %q names no issuer",
+		return "", fmt.Errorf("%w: the API server of Kubernetes cluster %q did not report a token issuer",
 			identity.ErrUnavailable, a.cluster)
 	}
 	return doc.Issuer, nil

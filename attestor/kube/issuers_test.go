@@ -120,33 +120,33 @@ func TestIssuerOfNobody(t *testing.T) {
 		{"the one whose keys signed it, of two", both, func() {}, tok, nil, ""},
 		{
 			"nobody's key", both, func() {}, newIssuer(t, "key-3", time.Now).token(t, from(newIssuerURL)),
-			identity.ErrUnauthenticated, "not that of any of the 2",
+			identity.ErrUnauthenticated, "matches no Kubernetes cluster (2 registered)",
 		},
 		{"an API server that does not know the issuer", both, func() {
 			east.setReview(func(tr *authv1.TokenReview) { tr.Status.Error = "invalid bearer token" })
-		}, tok, identity.ErrUnauthenticated, "does not accept it"},
+		}, tok, identity.ErrUnauthenticated, "rejected the token"},
 		{"a second cluster that publishes the same key", both, func() {
 			west.publish(t, "https://west.example.org", signer)
-		}, tok, identity.ErrPrecondition, "alike"},
+		}, tok, identity.ErrPrecondition, "both have the signing key"},
 		{"a cluster that may have signed it and does not say", both, func() {
 			west.publish(t, "https://west.example.org", signer)
 			east.setRefuse("jwks", http.StatusForbidden)
-		}, tok, identity.ErrUnavailable, `"east" has signed it cannot be told`},
+		}, tok, identity.ErrUnavailable, `"east" could not be checked`},
 		{
 			"held keys without an API server", []identity.KubeCluster{offline("east", jwksOf(t, signer))}, func() {},
-			tok, identity.ErrUnauthenticated, "registered without its issuer",
+			tok, identity.ErrUnauthenticated, "not registered for that cluster",
 		},
 		{
 			"held keys, and an API server with another issuer",
 			[]identity.KubeCluster{{
 				Name: "east", Issuer: testIssuer, Audience: testAudience, JWKS: jwksOf(t, signer),
 				Kubeconfig: east.kubeconfig(t),
-			}}, func() {}, tok, identity.ErrUnauthenticated, "neither its registration nor its API server",
+			}}, func() {}, tok, identity.ErrUnauthenticated, "neither registered nor reported by the API server",
 		},
 		{
 			"another audience", both, func() {},
 			signer.token(t, from(newIssuerURL), func(c map[string]any) { c["aud"] = []string{"vault"} }),
-			identity.ErrUnauthenticated, "not that of any",
+			identity.ErrUnauthenticated, "matches no Kubernetes cluster",
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {

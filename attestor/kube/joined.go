@@ -21,6 +21,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // A joined cluster has no kubeconfig file. Its record has the API server's address and CA, and a sealed token.
@@ -37,7 +38,10 @@ const (
 )
 
 // joinAgain is the cure for a joined cluster whose token or rights are gone.
-func joinAgain(cluster string) string { return "run countersign kube join " + cluster + " again" }
+func joinAgain(cluster string) string {
+	return "join the cluster again: `countersign kube join " +
+		shellword.Quote(cluster) + "`"
+}
 
 // newJoinedClient returns a client for the record's API server and for no other. It calls token for each request,
 // and answered with the status of each answer.
@@ -105,7 +109,8 @@ func (v *Verifier) joinedAPIServer(k *identity.KubeCluster, old *cluster) (*apiS
 	a.own.fallBackOn(k.Credential.JWKS)
 	var err error
 	if a.fixed, err = newJoinedClient(k, a.openToken, a.noteAnswer); err != nil {
-		return nil, fmt.Errorf("%w: kube cluster %q: its API server: %v", identity.ErrInvalid, k.Name, err)
+		return nil, fmt.Errorf("%w: cannot create a client for the API server of Kubernetes cluster %q: %v",
+			identity.ErrInvalid, k.Name, err)
 	}
 	return a, nil
 }
@@ -113,7 +118,7 @@ func (v *Verifier) joinedAPIServer(k *identity.KubeCluster, old *cluster) (*apiS
 func (a *apiServer) openToken() ([]byte, error) {
 	k := a.joined.Load()
 	if len(k.Credential.SealedToken) == 0 || a.cfg.OpenToken == nil {
-		return nil, errors.New("the members have no token for it")
+		return nil, errors.New("the members have no access token for this Kubernetes cluster")
 	}
 	if end := k.Credential.ExpiresAt; !end.IsZero() && !a.cfg.Now().Before(end) {
 		return nil, errcode.ErrJoinLapsed
@@ -246,7 +251,8 @@ func (j Joined) NewTokenFor(ctx context.Context, account string,
 	namespace, name, _ := strings.Cut(account, "/")
 	if namespace == "" || name == "" || len(rest.IsValidPathSegmentName(namespace)) > 0 ||
 		len(rest.IsValidPathSegmentName(name)) > 0 {
-		return nil, expires, fmt.Errorf("%w: the token's account is not namespace/serviceaccount", identity.ErrInvalid)
+		return nil, expires, fmt.Errorf("%w: the token's service account must have the form namespace/serviceaccount",
+			identity.ErrInvalid)
 	}
 	seconds := int64(life / time.Second)
 	ask := &authv1.TokenRequest{
@@ -260,7 +266,7 @@ func (j Joined) NewTokenFor(ctx context.Context, account string,
 	}
 	s := &answer.Status
 	if s.Token == "" || len(s.Token) > identity.MaxTokenBytes || s.ExpirationTimestamp.IsZero() {
-		return nil, expires, fmt.Errorf("%w: the API server at %s gave no usable token",
+		return nil, expires, fmt.Errorf("%w: the API server at %s returned no usable token",
 			identity.ErrUnavailable, j.Cluster.APIServer)
 	}
 	return []byte(s.Token), s.ExpirationTimestamp.UTC(), nil
@@ -284,10 +290,10 @@ func (j Joined) Keys(ctx context.Context) ([]byte, error) {
 		raw, err = json.Marshal(set)
 	}
 	if err == nil && len(raw) > maxStoredJWKS {
-		err = fmt.Errorf("they are larger than %d bytes", maxStoredJWKS)
+		err = fmt.Errorf("the JWKS is larger than %d bytes", maxStoredJWKS)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: the keys of the API server at %s: %v",
+		return nil, fmt.Errorf("%w: cannot use the token signing keys of the API server at %s: %v",
 			identity.ErrUnavailable, j.Cluster.APIServer, err)
 	}
 	return raw, nil
@@ -305,11 +311,11 @@ func (j Joined) signingKeys(ctx context.Context, published keySet) (keySet, erro
 	}
 	keys, err := issuerKeys(ctx, j.Cluster)
 	if err == nil && len(keys[t.kid]) == 0 {
-		err = errors.New("it does not publish that key either")
+		err = errors.New("the issuer does not publish the signing key either")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("they lack key %s, with which it signs, so the members must get that from the issuer "+
-			"%s: %w", short(t.kid), short(j.Cluster.Issuer), err)
+		return nil, fmt.Errorf("the API server does not publish its signing key %s, and fetching the key from the "+
+			"issuer %s failed: %w", short(t.kid), short(j.Cluster.Issuer), err)
 	}
 	return keys, nil
 }
@@ -318,7 +324,7 @@ func (j Joined) signingKeys(ctx context.Context, published keySet) (keySet, erro
 // no token.
 func issuerKeys(ctx context.Context, k *identity.KubeCluster) (keySet, error) {
 	if !identity.IsHTTPS(k.Issuer) {
-		return nil, errors.New("it is no https URL")
+		return nil, errors.New("the issuer is not an https URL")
 	}
 	roots, err := x509.SystemCertPool()
 	if err != nil {

@@ -23,6 +23,6 @@ func (c *cluster) reviewJoined(ctx context.Context, t *token) error {
 	}
 	now := a.cfg.Now()
 	a.reviewFailed.Store(&now)
-	a.cfg.Log.Debug("cannot ask a kube cluster about a token; its keys decide", "cluster", c.Name, "error", err)
+	a.cfg.Log.Debug("TokenReview failed; relying on the token's signature", "cluster", c.Name, "error", err)
 	return nil
 }

@@ -114,7 +114,8 @@ func newKeySource(cfg Config, k *identity.KubeCluster, api *apiServer) (*keySour
 		keys, err := parseJWKS(k.JWKS)
 		if err != nil {
 			return nil, fmt.Errorf(
-				"%w: the JWKS of kube cluster %q: %v: give the output of kubectl get --raw /openid/v1/jwks",
+				"%w: the JWKS of Kubernetes cluster %q is invalid (%v). Use the output of: `kubectl get --raw "+
+					"/openid/v1/jwks`",
 				identity.ErrInvalid, k.Name, err)
 		}
 		s.url = ""
@@ -124,11 +125,13 @@ func newKeySource(cfg Config, k *identity.KubeCluster, api *apiServer) (*keySour
 	u, err := url.Parse(k.JWKSURL)
 	if err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil {
 		return nil, fmt.Errorf(
-			"%w: kube cluster %q: its JWKS URL is not of the form https://HOST/PATH without user and password",
+			"%w: the JWKS URL of Kubernetes cluster %q must have the form https://HOST/PATH, without a user or "+
+				"password",
 			identity.ErrInvalid, k.Name)
 	}
 	if s.http, err = newKeyClient(k.CAPEM); err != nil {
-		return nil, fmt.Errorf("%w: kube cluster %q: its CA for the JWKS URL: %v", identity.ErrInvalid, k.Name, err)
+		return nil, fmt.Errorf("%w: the CA for the JWKS URL of Kubernetes cluster %q is invalid: %v",
+			identity.ErrInvalid, k.Name, err)
 	}
 	return s, nil
 }
@@ -160,12 +163,12 @@ func (s *keySource) owner() string {
 	if s.ofProvider {
 		return fmt.Sprintf("provider %q", s.cluster)
 	}
-	return fmt.Sprintf("kube cluster %q", s.cluster)
+	return fmt.Sprintf("Kubernetes cluster %q", s.cluster)
 }
 
 // errForbidden means that an API server does not let this member read its keys.
-var errForbidden = errors.New("give the cluster a kubeconfig of this API server whose user has ClusterRole " +
-	"system:service-account-issuer-discovery, or use countersign kube join NAME")
+var errForbidden = errors.New("register the cluster with a kubeconfig for this API server whose user has ClusterRole " +
+	"system:service-account-issuer-discovery, or use \"countersign kube join\"")
 
 // refuseRedirect stops redirects: keys from another URL are not the cluster's, and credentials must not be sent there.
 func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
@@ -235,7 +238,7 @@ func (s *keySource) fetchKeys(ctx context.Context) error {
 		if s.http == nil && s.kubeconfig != identity.KubeconfigJoined { // the registration does not rely on these keys
 			level = slog.LevelDebug
 		}
-		message, key := "cannot fetch the keys of a kube cluster; those known stay in use", "cluster"
+		message, key := "cannot fetch the keys of a Kubernetes cluster; still using the cached keys", "cluster"
 		if s.ofProvider {
 			message, key = "cannot fetch the keys of an identity provider", "provider"
 		}
@@ -301,7 +304,7 @@ func (s *keySource) get(ctx context.Context, client *http.Client, from string) (
 	req.Header.Set("User-Agent", userAgent)
 	resp, err := client.Do(req)
 	if err != nil && s.kubeconfig == identity.KubeconfigJoined {
-		return nil, fmt.Errorf("%w: if the API server is up, %s", err, joinAgain(s.cluster))
+		return nil, fmt.Errorf("%w. If the API server is up, %s", err, joinAgain(s.cluster))
 	}
 	if err != nil {
 		return nil, err
@@ -310,13 +313,15 @@ func (s *keySource) get(ctx context.Context, client *http.Client, from string) (
 	refused := resp.StatusCode == http.StatusUnauthorized || resp.StatusCode == http.StatusForbidden
 	switch {
 	case resp.StatusCode >= 300 && resp.StatusCode < 400:
-		return nil, fmt.Errorf("%s redirects (%d), which is not followed: give the final URL", shown, resp.StatusCode)
+		return nil, fmt.Errorf("%s redirects (HTTP %d), and redirects are not followed. Use the final URL",
+			shown, resp.StatusCode)
 	case refused && s.kubeconfig == identity.KubeconfigJoined:
-		return nil, fmt.Errorf("%s answers %d: %s", shown, resp.StatusCode, joinAgain(s.cluster))
+		return nil, fmt.Errorf("%s returned HTTP %d. To restore access, %s",
+			shown, resp.StatusCode, joinAgain(s.cluster))
 	case refused && !s.ofProvider:
-		return nil, fmt.Errorf("%s answers %d: %w", shown, resp.StatusCode, errForbidden)
+		return nil, fmt.Errorf("%s returned HTTP %d. To get access, %w", shown, resp.StatusCode, errForbidden)
 	case resp.StatusCode != http.StatusOK:
-		return nil, fmt.Errorf("%s answers %d, not 200", shown, resp.StatusCode)
+		return nil, fmt.Errorf("%s returned HTTP %d (expected 200)", shown, resp.StatusCode)
 	}
 	b, err := io.ReadAll(io.LimitReader(resp.Body, maxJWKSBytes+1))
 	if err == nil {
@@ -357,16 +362,16 @@ func parseJWKS(b []byte) (keySet, error) {
 		Type any               `json:"kty"`
 	}
 	if err := json.Unmarshal(b, &raw); err != nil {
-		return nil, errors.New("it is not a JWKS (JSON with a list of keys)" + whyNoJSON(b, err))
+		return nil, errors.New("the document is not a JWKS (JSON with a list of keys)" + whyNoJSON(b, err))
 	}
 	switch {
 	case raw.Keys == nil && raw.URI != nil:
-		return nil, errors.New("it is a discovery document, not a JWKS: the keys are at its jwks_uri")
+		return nil, errors.New("this is an OIDC discovery document, not a JWKS. Use the document at its jwks_uri")
 	case raw.Keys == nil && raw.Type != nil:
-		return nil, errors.New(`it is one key, not a JWKS: put it into {"keys": [...]}`)
+		return nil, errors.New("this is one key, not a JWKS. Wrap the key in {\"keys\": [...]}")
 	}
 	if len(raw.Keys) > maxJWKSKeys {
-		return nil, fmt.Errorf("the JWKS has %d keys, at the most %d", len(raw.Keys), maxJWKSKeys)
+		return nil, fmt.Errorf("the JWKS has too many keys (%d, the limit is %d)", len(raw.Keys), maxJWKSKeys)
 	}
 	keys := make(keySet)
 	for i, r := range raw.Keys {
@@ -389,7 +394,7 @@ func parseJWKS(b []byte) (keySet, error) {
 	}
 	if len(keys) == 0 {
 		return nil, fmt.Errorf(
-			"none of the %d keys of the JWKS is usable: want RSA (%d bits or more) or ECDSA keys with a kid",
+			"the JWKS has no usable key (%d checked). Keys must be RSA (%d bits or more) or ECDSA, and have a kid",
 			len(raw.Keys), minRSABits)
 	}
 	return keys, nil
@@ -402,7 +407,7 @@ func whyNoJSON(b []byte, err error) string {
 	case bytes.Contains(b, []byte("-----BEGIN ")):
 		return ", but PEM"
 	case ok:
-		return fmt.Sprintf(": its JSON is broken at line %d", 1+bytes.Count(b[:max(0, syntax.Offset-1)], []byte("\n")))
+		return fmt.Sprintf(". The JSON is invalid at line %d", 1+bytes.Count(b[:max(0, syntax.Offset-1)], []byte("\n")))
 	}
 	return ""
 }

@@ -152,7 +152,7 @@ func TestHostileJWKSEndpoint(t *testing.T) {
 		"garbage": {
 			func(w http.ResponseWriter, r *http.Request) { w.Write([]byte("<html>hello</html>")) }, "not a JWKS",
 		},
-		"no keys": {func(w http.ResponseWriter, r *http.Request) { w.Write([]byte("{}")) }, "none of the 0 keys"},
+		"no keys": {func(w http.ResponseWriter, r *http.Request) { w.Write([]byte("{}")) }, "no usable key (0"},
 		"private": {func(w http.ResponseWriter, r *http.Request) {
 			w.Write([]byte(`{"keys":[{"kty":"oct","k":"AAAA","kid":"key-1"}]}`))
 		}, "private or symmetric"},

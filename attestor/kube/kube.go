@@ -105,11 +105,11 @@ type cluster struct {
 // New checks the configuration and starts nothing.
 func New(cfg Config) (*Verifier, error) {
 	if cfg.Log == nil || cfg.Now == nil {
-		return nil, errors.New("making kube verifier: Log and Now must be set")
+		return nil, errors.New("creating the Kubernetes token verifier: Log and Now must be set")
 	}
 	if cfg.MaxTombstones < 0 || cfg.FetchInterval < 0 || cfg.RefreshInterval < 0 || cfg.RequestTimeout < 0 ||
 		cfg.ListTimeout < 0 || cfg.WatchTime < 0 || cfg.RetryInterval < 0 {
-		return nil, errors.New("making kube verifier: a negative limit")
+		return nil, errors.New("creating the Kubernetes token verifier: limits and intervals must not be negative")
 	}
 	orDefault(&cfg.MaxTombstones, 16384)
 	orDefault(&cfg.FetchInterval, 10*time.Second)
@@ -150,7 +150,8 @@ func (v *Verifier) SetClusters(in []identity.KubeCluster) error {
 	for _, k := range in {
 		if seen[k.Name] {
 			errs = append(errs,
-				fmt.Errorf("%w: kube cluster %q is given twice: the first one counts", identity.ErrExists, k.Name))
+				fmt.Errorf("%w: Kubernetes cluster %q is listed twice, so only the first definition is used",
+					identity.ErrExists, k.Name))
 			continue
 		}
 		seen[k.Name] = true
@@ -199,12 +200,12 @@ func (v *Verifier) makeCluster(k identity.KubeCluster, old *cluster) (*cluster, 
 		}
 	}
 	if c.keys == nil && !k.TokenReview {
-		c.fault = fmt.Errorf("%w: kube cluster %q has no way to verify a token: "+
-			"give a JWKS, a JWKS URL, or a kubeconfig for TokenReview", identity.ErrInvalid, k.Name)
+		c.fault = fmt.Errorf("%w: tokens from Kubernetes cluster %q cannot be verified. Register the cluster with a "+
+			"JWKS, a JWKS URL, or a kubeconfig for TokenReview", identity.ErrInvalid, k.Name)
 		return c, c.fault
 	}
 	if k.TokenReview && c.api == nil {
-		c.fault = fmt.Errorf("%w: kube cluster %q: TokenReview needs a kubeconfig (a path on each member, or %s)",
+		c.fault = fmt.Errorf("%w: Kubernetes cluster %q: TokenReview needs a kubeconfig (a path on each member, or %s)",
 			identity.ErrInvalid, k.Name, inCluster)
 		return c, c.fault
 	}
@@ -225,8 +226,9 @@ func faultAmbiguous(same []*cluster) []error {
 	var errs []error
 	for _, c := range same {
 		if c.keys == nil && c.fault == nil {
-			c.fault = fmt.Errorf("%w: kube cluster %q has the same issuer as %s and no keys to tell their tokens "+
-				"apart: give each a JWKS or a JWKS URL", identity.ErrInvalid, c.Name, othersOf(same, c))
+			c.fault = fmt.Errorf("%w: Kubernetes cluster %q has the same issuer as %s, and no keys to tell their "+
+				"tokens apart. Register each cluster with a JWKS or a JWKS URL",
+				identity.ErrInvalid, c.Name, othersOf(same, c))
 			errs = append(errs, c.fault)
 		}
 	}
@@ -249,7 +251,8 @@ func CheckAgent(k *identity.KubeCluster, c *Claims) error {
 	account := c.Namespace + "/" + c.ServiceAccount
 	if k.Name != c.Cluster || !slices.Contains(k.AgentAccounts, account) {
 		return fmt.Errorf(
-			"%w: service account %s of kube cluster %q may not be a node agent: add it to the cluster's agent accounts",
+			"%w: service account %s of Kubernetes cluster %q is not allowed to run agents. Add it to the cluster's "+
+				"agent accounts (--agent-account)",
 			identity.ErrDenied, account, c.Cluster)
 	}
 	return nil

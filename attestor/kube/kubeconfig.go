@@ -20,6 +20,7 @@ import (
 
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // loadKubeconfig never quotes the file: a wrong path may lead to a secret.
@@ -27,8 +28,8 @@ func loadKubeconfig(path string) (*rest.Config, error) {
 	if path == inCluster {
 		cfg, err := rest.InClusterConfig()
 		if err != nil {
-			return nil, fmt.Errorf("taking in-cluster credentials: %w: "+
-				"give the path of a kubeconfig if this member does not run in a pod of that cluster", err)
+			return nil, fmt.Errorf("cannot load in-cluster credentials (%w). If this member does not run in a pod of "+
+				"that cluster, give the path of a kubeconfig", err)
 		}
 		// The address is internal to the cluster, so an outbound proxy cannot reach it.
 		cfg.Proxy = func(*http.Request) (*url.URL, error) { return nil, nil }
@@ -36,7 +37,8 @@ func loadKubeconfig(path string) (*rest.Config, error) {
 	}
 	raw, err := readSmall(path)
 	if err != nil {
-		return nil, fmt.Errorf("reading kubeconfig: %w: each member needs this file, readable by the server's user",
+		return nil, fmt.Errorf("cannot read the kubeconfig (%w). The file must exist on each member, and be readable "+
+			"by the server's user",
 			err)
 	}
 	cfg, err := parseKubeconfig(path, raw)
@@ -55,7 +57,7 @@ func readSmall(path string) ([]byte, error) {
 		return nil, err
 	}
 	if !info.Mode().IsRegular() || info.Size() > maxKubeconfigBytes {
-		return nil, fmt.Errorf("%s is not a regular file of at the most %d bytes", path, maxKubeconfigBytes)
+		return nil, fmt.Errorf("%s must be a regular file of at most %d bytes", path, maxKubeconfigBytes)
 	}
 	f, err := os.Open(path)
 	if err != nil {
@@ -76,17 +78,17 @@ func parseKubeconfig(path string, raw []byte) (*rest.Config, error) {
 	if err != nil {
 		where := ""
 		if m := yamlLine.FindStringSubmatch(err.Error()); m != nil {
-			where = " (its YAML is broken at " + m[1] + ")"
+			where = " (invalid YAML at " + m[1] + ")"
 		}
-		return nil, fmt.Errorf("it is not a valid kubeconfig%s: check it with kubectl --kubeconfig %s version",
-			where, path)
+		return nil, fmt.Errorf("the file is not a valid kubeconfig%s. To see why, run: `kubectl --kubeconfig %s "+
+			"version`", where, shellword.Quote(path))
 	}
 	switch {
 	case len(c.Clusters) == 0:
-		return nil, errors.New("it names no cluster")
+		return nil, errors.New("the kubeconfig defines no cluster")
 	case c.CurrentContext == "":
-		return nil, fmt.Errorf("it has no current-context: choose one with kubectl --kubeconfig %s config use-context",
-			path)
+		return nil, fmt.Errorf("the kubeconfig has no current-context. To select one, run: `kubectl --kubeconfig %s "+
+			"config use-context NAME`", shellword.Quote(path))
 	}
 	// Relative paths start at the kubeconfig's folder.
 	for _, cluster := range c.Clusters {
@@ -116,7 +118,7 @@ func takeRoots(cfg *rest.Config) error {
 		return err
 	}
 	if _, err := certfile.Pool(raw); err != nil {
-		return fmt.Errorf("its certificate-authority: %w", err)
+		return fmt.Errorf("invalid certificate-authority: %w", err)
 	}
 	if all, _ := certfile.Portable(raw); !bytes.Equal(all, raw) { // a damaged block costs only its own root
 		cfg.CAData, cfg.CAFile = all, ""
@@ -134,7 +136,7 @@ func takeCredentials(cfg *rest.Config) error {
 	if leaf == nil && cfg.BearerTokenFile != "" {
 		raw, err := readSmall(cfg.BearerTokenFile)
 		if err == nil && !bytes.Equal(textfile.Value(raw), bytes.TrimSpace(raw)) {
-			return fmt.Errorf("its tokenFile %s %s", cfg.BearerTokenFile, notPlain)
+			return fmt.Errorf("the tokenFile %s %s", cfg.BearerTokenFile, notPlain)
 		}
 	}
 	if leaf != nil && cfg.ExecProvider == nil && cfg.AuthProvider == nil { // a plugin needs the 401 to renew its token
@@ -153,10 +155,10 @@ func clientCertificate(c rest.TLSClientConfig) (*x509.Certificate, error) {
 	}
 	pair, err := certfile.KeyPair(cert, key)
 	if err != nil {
-		return nil, fmt.Errorf("its client-certificate and client-key: %w", err)
+		return nil, fmt.Errorf("invalid client-certificate or client-key: %w", err)
 	}
 	if _, err := tls.X509KeyPair(cert, key); err != nil {
-		return nil, errors.New("its client-certificate or client-key " + notPlain)
+		return nil, errors.New("the client-certificate or client-key " + notPlain)
 	}
 	return pair.Leaf, nil
 }
@@ -176,10 +178,10 @@ func (e explainRefusal) RoundTrip(req *http.Request) (*http.Response, error) {
 	if leaf, _ := clientCertificate(e.files); leaf != nil { // without one, the bare 401 stays
 		if err := certfile.CheckDates(leaf, time.Now()); err != nil {
 			res.Body.Close()
-			return nil, apierrors.NewUnauthorized("the kubeconfig's client-certificate is refused: " + err.Error())
+			return nil, apierrors.NewUnauthorized("the kubeconfig's client-certificate was rejected: " + err.Error())
 		}
 	}
 	return res, nil
 }
 
-const notPlain = "is not plain text as Kubernetes' client needs it: save it as UTF-8 without a byte-order mark"
+const notPlain = "has an encoding that the Kubernetes client cannot read. Save it as UTF-8 without a byte-order mark"

@@ -80,15 +80,15 @@ func TestKubeconfigNamesTheCause(t *testing.T) {
 	good := kubeconfigText(server, pair)
 	for says, changed := range map[string]map[string]string{
 		"":                                    {},
-		"YAML is broken at line 2":            {"config": "a: b\n\tsecret: c\n"},
+		"invalid YAML at line 2":              {"config": "a: b\n\tsecret: c\n"},
 		"no current-context":                  {"config": strings.Replace(good, "current-context: x", "", 1)},
-		"names no cluster":                    {"config": ""},
+		"defines no cluster":                  {"config": ""},
 		"UTF-16":                              {"config": "\xff\xfea"},
 		"certificate-authority: line 1":       {"ca.pem": cert[:90]},
 		"does not match":                      {"key": oldKey},
 		"is encrypted":                        {"key": strings.ReplaceAll(key, "EC PRIVATE", "ENCRYPTED PRIVATE")},
-		"client-key is not plain":             {"key": "\ufeff" + key},
-		"token is not plain text as Kubernet": {"config": kubeconfigText(server, "tokenFile: token")},
+		"client-key has an encoding":          {"key": "\ufeff" + key},
+		"token has an encoding that the Kube": {"config": kubeconfigText(server, "tokenFile: token")},
 	} {
 		files := map[string]string{"config": good, "ca.pem": cert, "cert": cert, "key": key, "token": "\ufeffsecret"}
 		for name, text := range changed {
@@ -149,8 +149,8 @@ func TestOnlyTheAPIServerRefusesAnExpiredCertificate(t *testing.T) {
 func TestJWKSNamesTheCause(t *testing.T) {
 	for says, text := range map[string]string{
 		"but PEM":            "-----BEGIN PUBLIC KEY-----\n",
-		"broken at line 3":   "{\n\"keys\": [\n}",
-		"broken at line 1":   "",
+		"invalid at line 3":  "{\n\"keys\": [\n}",
+		"invalid at line 1":  "",
 		"discovery document": `{"issuer": "https://a", "jwks_uri": "https://a/keys"}`,
 		"one key":            `{"kty": "EC"}`,
 	} {

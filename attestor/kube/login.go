@@ -55,14 +55,14 @@ func (v *Verifier) VerifyLogin(ctx context.Context, provider string, raw []byte,
 	bad := func(why reason) (*Person, error) { return nil, refuseProvided(why, "%s", why) }
 	p := v.providers.Load().byName[provider]
 	if p == nil || p.Login == nil {
-		return bad(reason(fmt.Sprintf("people cannot log in with a provider named %s", short(provider))))
+		return bad(reason(fmt.Sprintf("no identity provider named %s is configured for logins", short(provider))))
 	}
 	t, claims, err := v.readProvided(raw, maxLoginBytes)
 	if err != nil {
 		return nil, err
 	}
 	if t == nil || t.claims.Issuer != p.Issuer {
-		return bad("another issuer than the provider's made it")
+		return bad("the token's issuer is not the identity provider's issuer")
 	}
 	values, err := v.checkProvided(ctx, p, t, claims)
 	if err != nil {
@@ -70,18 +70,18 @@ func (v *Verifier) VerifyLogin(ctx context.Context, provider string, raw []byte,
 	}
 	std := &t.claims.Claims
 	if party, ok := claims["azp"]; (ok || len(std.Audience) > 1) && party != p.Audience {
-		return bad("it was issued to another client (azp)")
+		return bad("the token was issued to another client (azp)")
 	}
 	got, hasNonce := claims["nonce"]
 	if hasNonce && got != nonce {
-		return bad("its nonce is that of another login")
+		return bad("the token's nonce belongs to another login")
 	}
 	if std.IssuedAt == nil || v.cfg.Now().Sub(std.IssuedAt.Time()) > maxLoginAge {
-		return bad("it was not issued within the last ten minutes (iat), of which a provider may use five minutes " +
-			"to date it back: log in again, or compare the clocks of this member and the provider")
+		return bad("the token was not issued within the last ten minutes (iat; some providers backdate it by five " +
+			"minutes). Log in again, or compare the clocks of this member and the provider")
 	}
 	if unverified(values) && len(p.require["email"]) > 0 {
-		return bad("its provider requires an email address, and has not verified this one")
+		return bad("a verified email address is required, but the provider has not verified this one")
 	}
 	person := &Person{
 		Provider: &p.Provider, Subject: std.Subject, Claims: values, HasNonce: hasNonce,

@@ -38,7 +38,7 @@ func (v *Verifier) Container(ctx context.Context, claims *Claims, id string) ([]
 	if sel, ok := v.containers.Get(key); ok { // a container's name and image never change
 		return sel, nil
 	}
-	unlisted := fmt.Errorf("%w: the status of pod %s/%s does not list container %.12s as running yet: try again",
+	unlisted := fmt.Errorf("%w: the status of pod %s/%s does not list container %.12s as running yet. Try again",
 		identity.ErrUnavailable, claims.Namespace, claims.PodName, id)
 	ofPod := containerKey{cluster: claims.Cluster, podUID: claims.PodUID}
 	if at, ok := v.misses.Get(ofPod); ok && v.cfg.Now().Sub(at).Abs() < lookupPause {
@@ -78,7 +78,8 @@ func (v *Verifier) Container(ctx context.Context, claims *Claims, id string) ([]
 func (v *Verifier) VerifyCertificateRequest(ctx context.Context, r *identity.PodCertificateRequest) (*Claims, error) {
 	a, err := v.apiOf(r.Cluster)
 	if err == nil && a == nil {
-		err = fmt.Errorf("%w: kube cluster %q is registered without a kubeconfig, so its pods cannot be looked up",
+		err = fmt.Errorf("%w: Kubernetes cluster %q is registered without a kubeconfig, so its pods cannot be looked "+
+			"up",
 			identity.ErrUnavailable, r.Cluster)
 	}
 	if err != nil {
@@ -124,7 +125,7 @@ func (v *Verifier) apiOf(cluster string) (*apiServer, error) {
 			return c.api, nil
 		}
 	}
-	return nil, fmt.Errorf("%w: kube cluster %q is not registered", identity.ErrUnavailable, cluster)
+	return nil, fmt.Errorf("%w: Kubernetes cluster %q is not registered", identity.ErrUnavailable, cluster)
 }
 
 // wholePod requests the claims' pod, which must not have finished or be overdue to terminate. It lists, because members

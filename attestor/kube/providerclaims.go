@@ -42,10 +42,10 @@ func (r claimRules) values(claims map[string]any) (map[string][]string, error) {
 	for _, claim := range slices.Sorted(maps.Keys(r.require)) {
 		have := values[claim]
 		if len(have) == 0 {
-			return nil, fmt.Errorf("it lacks the claim %s, which its provider requires", claim)
+			return nil, fmt.Errorf("the token lacks the required claim %s", claim)
 		}
 		if !slices.ContainsFunc(have, func(v string) bool { return slices.Contains(r.require[claim], v) }) {
-			return nil, fmt.Errorf("its claim %s is %s, which its provider does not accept",
+			return nil, fmt.Errorf("the token's claim %s is %s, which is not an allowed value for this provider",
 				claim, short(strings.Join(have, " ")))
 		}
 	}
@@ -54,19 +54,21 @@ func (r claimRules) values(claims map[string]any) (map[string][]string, error) {
 
 // selectorsOfClaims never alters a value, because two different ones could then become the same.
 func selectorsOfClaims(values map[string][]string) ([]identity.Selector, error) {
-	const advice = "have the provider registered with --claim for each claim that entries need"
+	const advice = "To use only the claims that entries need, register the provider with --claim"
 	sel := make([]identity.Selector, 0, len(values)+2)
 	for claim, all := range values {
 		for _, v := range all {
 			s := identity.SelectorClaim + ":" + claim + ":" + v
 			switch {
 			case hasUnfit(v):
-				return nil, fmt.Errorf("its claim %s has control characters or is not UTF-8: %s", short(claim), advice)
+				return nil, fmt.Errorf("the token's claim %s has control characters or is not UTF-8. %s",
+					short(claim), advice)
 			case len(s) > identity.MaxSelectorBytes:
-				return nil, fmt.Errorf("its claim %s is too long for a selector of %d bytes: %s",
+				return nil, fmt.Errorf("the token's claim %s is too long for a selector (the limit is %d bytes). %s",
 					short(claim), identity.MaxSelectorBytes, advice)
 			case len(sel) == identity.MaxClaimValues:
-				return nil, fmt.Errorf("its claims have more than %d values: %s", identity.MaxClaimValues, advice)
+				return nil, fmt.Errorf("the token's claims have more than %d values. %s",
+					identity.MaxClaimValues, advice)
 			}
 			sel = append(sel, identity.Selector(s))
 		}

@@ -88,7 +88,7 @@ func newProviderKeys(cfg Config, p *identity.Provider) (_ *keySource, err error)
 	if len(p.JWKS) > 0 {
 		keys, err := parseJWKS(p.JWKS)
 		if err != nil {
-			return nil, fmt.Errorf("%w: the JWKS of provider %q: %v", identity.ErrInvalid, p.Name, err)
+			return nil, fmt.Errorf("%w: the JWKS of provider %q is invalid: %v", identity.ErrInvalid, p.Name, err)
 		}
 		s.url = ""
 		s.setKeys(keys)
@@ -98,7 +98,7 @@ func newProviderKeys(cfg Config, p *identity.Provider) (_ *keySource, err error)
 		s.issuer, s.url = p.Issuer, strings.TrimSuffix(p.Issuer, "/")+discoveryPath
 	}
 	if s.http, err = newKeyClient(p.CAPEM); err != nil {
-		return nil, fmt.Errorf("%w: the CA of provider %q: %v", identity.ErrInvalid, p.Name, err)
+		return nil, fmt.Errorf("%w: the CA of provider %q is invalid: %v", identity.ErrInvalid, p.Name, err)
 	}
 	return s, nil
 }
@@ -119,7 +119,7 @@ func (s *keySource) discovery(ctx context.Context, issuer string) (doc discovery
 	case len(b) > maxJWKSBytes || json.Unmarshal(b, &doc) != nil:
 		return doc, fmt.Errorf("%s is not a discovery document (JSON of at most %d bytes)", from, maxJWKSBytes)
 	case doc.Issuer != issuer:
-		return doc, fmt.Errorf("%s names the issuer %s, and the provider's is %q: they must be equal",
+		return doc, fmt.Errorf("%s reports the issuer %s, but the provider is registered with %q. They must be equal",
 			from, short(doc.Issuer), issuer)
 	}
 	return doc, nil
@@ -174,8 +174,9 @@ func (v *Verifier) VerifyProvided(ctx context.Context, raw []byte) (*Provided, e
 	std := &t.claims.Claims
 	p := set.byIssuer[std.Issuer]
 	if p == nil {
-		return nil, refuseProvided(badIssuer, "it is no token of a pod, and its issuer %s is that of none of the %d "+
-			"identity providers for workloads: compare with countersign idp list", short(std.Issuer), len(set.byIssuer))
+		return nil, refuseProvided(badIssuer, "the token is not a pod's token, and its issuer %s matches no identity "+
+			"provider for workloads (%d registered). To list them, run: `countersign idp list`",
+			short(std.Issuer), len(set.byIssuer))
 	}
 	values, err := v.checkProvided(ctx, p, t, claims)
 	if err != nil {
@@ -195,7 +196,7 @@ func (v *Verifier) checkProvided(ctx context.Context, p *provider, t *token,
 	claims map[string]any) (map[string][]string, error) {
 	std := &t.claims.Claims
 	if !std.Audience.Contains(p.Audience) {
-		return nil, refuseProvided(badAudience, "it is for audience %s, and provider %q needs %q",
+		return nil, refuseProvided(badAudience, "the token is for audience %s, but provider %q needs %q",
 			short(strings.Join(std.Audience, " ")), p.Name, p.Audience)
 	}
 	if err := p.checkSignature(ctx, t); err != nil {
@@ -210,7 +211,7 @@ func (v *Verifier) checkProvided(ctx context.Context, p *provider, t *token,
 		if errors.Is(err, jwt.ErrExpired) {
 			why, what = expired, "its exp is "+std.Expiry.Time().UTC().Format(time.RFC3339)
 		}
-		refusal := refuseProvided(why, "subject %s of provider %q: %s: %s", short(std.Subject), p.Name, why, what)
+		refusal := refuseProvided(why, "subject %s of provider %q: %s (%s)", short(std.Subject), p.Name, why, what)
 		return nil, &reasonError{refusal, why, true}
 	}
 	return values, nil
@@ -235,8 +236,8 @@ func (v *Verifier) readProvided(raw []byte, limit int) (*token, map[string]any, 
 		return nil, nil, &reasonError{fmt.Errorf("%w: %s", identity.ErrInvalid, noJWT), noJWT, false}
 	}
 	if n := len(bytes.TrimSpace(raw)); n > limit {
-		why := reason(fmt.Sprintf("it is too large, with %d bytes of at most %d: have its provider send fewer groups "+
-			"or claims", n, limit))
+		why := reason(fmt.Sprintf("the token is too large (%d bytes, the limit is %d). Configure the provider to "+
+			"send fewer groups or claims", n, limit))
 		return nil, nil, &reasonError{fmt.Errorf("%w: %s", identity.ErrInvalid, why), why, false}
 	}
 	t, err := newTokenUpTo(raw, limit)
@@ -247,7 +248,8 @@ func (v *Verifier) readProvided(raw []byte, limit int) (*token, map[string]any, 
 		return nil, nil, nil
 	}
 	if alg, ok := t.decodeHeader(); alg != "" {
-		return bad(reason("its algorithm " + alg + " is not accepted: want RS, ES or PS with 256, 384 or 512"))
+		return bad(reason("the token's algorithm " + alg + " is not accepted (expected RS, ES or PS with 256, 384 or " +
+			"512)"))
 	} else if !ok {
 		return malformed()
 	}
@@ -265,13 +267,13 @@ func (v *Verifier) readProvided(raw []byte, limit int) (*token, map[string]any, 
 	case json.Unmarshal(payload, std) != nil:
 		return malformed()
 	case t.kid == "":
-		return bad("it has no key ID (kid)")
+		return bad("the token has no key ID (kid)")
 	case std.Issuer == "":
-		return bad("it has no issuer (iss)")
+		return bad("the token has no issuer (iss)")
 	case std.Subject == "":
-		return bad("it has no subject (sub)")
+		return bad("the token has no subject (sub)")
 	case std.Expiry == nil:
-		return bad("it has no expiry (exp)")
+		return bad("the token has no expiry (exp)")
 	}
 	return t, claims, nil
 }
@@ -279,14 +281,14 @@ func (v *Verifier) readProvided(raw []byte, limit int) (*token, map[string]any, 
 // checkSignature waits only for this provider, and only if the token's key is unknown or too old.
 func (p *provider) checkSignature(ctx context.Context, t *token) error {
 	if p.fault != nil {
-		return fmt.Errorf("%w: provider %q cannot verify any token: %v", identity.ErrUnavailable, p.Name, p.fault)
+		return fmt.Errorf("%w: cannot verify any token from provider %q: %v", identity.ErrUnavailable, p.Name, p.fault)
 	}
 	usable := func() bool { return len(p.keys.find(t.kid)) > 0 && !p.keys.olderThan(maxKeyAge) }
 	if !usable() {
 		select {
 		case p.waiting <- struct{}{}:
 		default:
-			return fmt.Errorf("%w: %d tokens already wait for the keys of provider %q",
+			return fmt.Errorf("%w: too many requests (%d) are already waiting for the keys of provider %q",
 				identity.ErrUnavailable, maxWaiting, p.Name)
 		}
 		err := p.keys.refresh(ctx)
@@ -295,11 +297,12 @@ func (p *provider) checkSignature(ctx context.Context, t *token) error {
 			return fmt.Errorf("looking for key %s: %w", short(t.kid), err)
 		}
 		if !usable() {
-			return refuseProvided(badKey, "its key %s is not among those of provider %q", short(t.kid), p.Name)
+			return refuseProvided(badKey, "the token's key %s is not among the keys of provider %q",
+				short(t.kid), p.Name)
 		}
 	}
 	if !p.keys.signed(t) {
-		return refuseProvided(badKey, "it is not signed by key %s of provider %q", short(t.kid), p.Name)
+		return refuseProvided(badKey, "the token is not signed by key %s of provider %q", short(t.kid), p.Name)
 	}
 	return nil
 }

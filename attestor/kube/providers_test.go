@@ -128,7 +128,7 @@ func TestProviderKeysChange(t *testing.T) {
 	r.want(t, old, nil, "")
 	for range 200 { // a flood of unknown key IDs
 		r.ci.Rotate()
-		r.want(t, r.lasting(), identity.ErrUnauthenticated, "is not among those")
+		r.want(t, r.lasting(), identity.ErrUnauthenticated, "is not among the keys")
 	}
 	if n := r.ci.Fetches.Load(); n != 1 {
 		t.Errorf("%d fetches within one interval", n)
@@ -137,7 +137,7 @@ func TestProviderKeysChange(t *testing.T) {
 	r.ahead.Add(int64(time.Hour))
 	token := r.lasting()
 	r.want(t, token, nil, "")
-	r.want(t, old, identity.ErrUnauthenticated, "is not among those")
+	r.want(t, old, identity.ErrUnauthenticated, "is not among the keys")
 
 	// Known keys outlast an outage, but not for ever.
 	r.ci.ServeKeys(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusForbidden) })

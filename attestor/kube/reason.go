@@ -44,9 +44,9 @@ func Reason(err error) string {
 	case errors.Is(err, identity.ErrInvalid):
 		return string(badForm)
 	case errors.Is(err, identity.ErrUnavailable):
-		return "it cannot be verified at the moment: try again, or ask another member"
+		return "it cannot be verified at the moment. Try again, or ask another member"
 	case errors.Is(err, identity.ErrPrecondition):
-		return "it could belong to more than one kube cluster"
+		return "it could belong to more than one Kubernetes cluster"
 	}
 	return "it is not accepted"
 }

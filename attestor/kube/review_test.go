@@ -41,14 +41,16 @@ func TestTokenReview(t *testing.T) {
 		"pod deleted, and a webhook is down": {func(tr *authv1.TokenReview) {
 			tr.Status.Error = "[invalid bearer token, service account token has been invalidated, connection refused]"
 		}, "invalidated"},
-		"says nothing":            {func(tr *authv1.TokenReview) {}, "does not accept"},
-		"authenticated and error": {edit(func(tr *authv1.TokenReview) { tr.Status.Error = "odd" }), "does not accept"},
-		"not authenticated": {
-			edit(func(tr *authv1.TokenReview) { tr.Status.Authenticated = false }), "does not accept",
+		"says nothing": {func(tr *authv1.TokenReview) {}, "rejected the token"},
+		"authenticated and error": {
+			edit(func(tr *authv1.TokenReview) { tr.Status.Error = "odd" }), "rejected the token",
 		},
-		"ignores audiences": {edit(func(tr *authv1.TokenReview) { tr.Status.Audiences = nil }), "confirm audience"},
+		"not authenticated": {
+			edit(func(tr *authv1.TokenReview) { tr.Status.Authenticated = false }), "rejected the token",
+		},
+		"ignores audiences": {edit(func(tr *authv1.TokenReview) { tr.Status.Audiences = nil }), "did not confirm"},
 		"another audience": {
-			edit(func(tr *authv1.TokenReview) { tr.Status.Audiences = []string{"api"} }), "confirm audience",
+			edit(func(tr *authv1.TokenReview) { tr.Status.Audiences = []string{"api"} }), "did not confirm",
 		},
 		"another user": {
 			edit(func(tr *authv1.TokenReview) { tr.Status.User.Username = "system:serviceaccount:prod:admin" }),
@@ -72,7 +74,7 @@ func TestTokenReview(t *testing.T) {
 			func(tr *authv1.TokenReview) { tr.Status.Error = "bad token " + tr.Spec.Token[100:140] }, "withheld",
 		},
 		"long error": {
-			func(tr *authv1.TokenReview) { tr.Status.Error = strings.Repeat("no ", 100000) }, "does not accept",
+			func(tr *authv1.TokenReview) { tr.Status.Error = strings.Repeat("no ", 100000) }, "rejected the token",
 		},
 	} {
 		for _, source := range []string{"alone", "with JWKS"} {
@@ -137,7 +139,7 @@ func TestTokenReviewFails(t *testing.T) {
 		says    string
 	}{
 		"forbidden":    {func(f *fakeAPI) { f.setRefuse("review", 403) }, "system:auth-delegator"},
-		"unauthorized": {func(f *fakeAPI) { f.setRefuse("review", 401) }, "were refused: renew them"},
+		"unauthorized": {func(f *fakeAPI) { f.setRefuse("review", 401) }, "were rejected. Renew them"},
 		"not found":    {func(f *fakeAPI) { f.setRefuse("review", 404) }, "asking for a TokenReview"},
 		"throttled":    {func(f *fakeAPI) { f.setRefuse("review", 429) }, "refused review"},
 		"restarting":   {func(f *fakeAPI) { f.setRefuse("review", 503) }, "refused review"},
@@ -146,7 +148,7 @@ func TestTokenReviewFails(t *testing.T) {
 				tr.Status.Error = "[invalid bearer token, etcdserver: request timed out]"
 			})
 		}, "etcdserver"},
-		"down": {func(f *fakeAPI) { f.Close() }, "is the API server up"},
+		"down": {func(f *fakeAPI) { f.Close() }, "Check that the API server is up"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			api := newFakeAPI(t)
@@ -216,7 +218,7 @@ func TestKubeconfigHeals(t *testing.T) {
 	verify(identity.ErrUnavailable)
 	write([]byte(strings.Replace(string(good), api.token, "an-old-and-longer-credential", 1)))
 	verify(identity.ErrUnavailable)
-	if s := r.Status(); s[0].APIFault == nil || !strings.Contains(s[0].APIFault.Error(), "refused") {
+	if s := r.Status(); s[0].APIFault == nil || !strings.Contains(s[0].APIFault.Error(), "were rejected") {
 		t.Errorf("status %+v", s)
 	}
 	write(good)

@@ -41,9 +41,8 @@ func CheckSame(ctx context.Context, kubeconfig string, k identity.KubeCluster) e
 		return err
 	}
 	if !slices.Contains(k.Issuers(), doc.Issuer) {
-		return fmt.Errorf("%w: kube cluster %q is registered with issuer %q, but this API server has issuer %q, "+
-			"so it is another cluster's: use the name under which that cluster is registered, or, "+
-			"if the issuer has changed, register the new one as well (%s)",
+		return fmt.Errorf("%w: Kubernetes cluster %q is registered with issuer %q, but this API server has issuer "+
+			"%q. If this is another cluster, use its registered name. If the issuer has changed, %s",
 			identity.ErrPrecondition, k.Name, strings.Join(k.Issuers(), " "), doc.Issuer, alsoIssuer)
 	}
 	if len(k.JWKS) == 0 {
@@ -51,7 +50,7 @@ func CheckSame(ctx context.Context, kubeconfig string, k identity.KubeCluster) e
 	}
 	held, err := parseJWKS(k.JWKS)
 	if err != nil {
-		return fmt.Errorf("%w: kube cluster %q: the keys that it is registered with: %v",
+		return fmt.Errorf("%w: the registered keys of Kubernetes cluster %q are invalid: %v",
 			identity.ErrPrecondition, k.Name, err)
 	}
 	var raw json.RawMessage
@@ -60,12 +59,11 @@ func CheckSame(ctx context.Context, kubeconfig string, k identity.KubeCluster) e
 	}
 	served, err := parseJWKS(raw)
 	if err != nil {
-		return fmt.Errorf("%w: the API server's keys: %v", identity.ErrUnavailable, err)
+		return fmt.Errorf("%w: cannot parse the API server's keys: %v", identity.ErrUnavailable, err)
 	}
 	if !held.shares(served) {
-		return fmt.Errorf("%w: kube cluster %q is registered with other keys than this API server has: "+
-			"if it is another cluster's, use the name under which that one is registered; if its keys were replaced, "+
-			"register it again",
+		return fmt.Errorf("%w: the registered keys of Kubernetes cluster %q do not match this API server's keys. If "+
+			"this is another cluster, use its registered name. If the keys were replaced, register the cluster again",
 			identity.ErrPrecondition, k.Name)
 	}
 	return nil
@@ -135,14 +133,14 @@ func (c *apiClient) getDiscovery(ctx context.Context, path string, out any) erro
 	case err == nil:
 		return nil
 	case apierrors.IsUnauthorized(err):
-		return fmt.Errorf("%w: reading %s of the API server to identify it: %v: the kubeconfig needs new credentials",
+		return fmt.Errorf("%w: cannot read %s to identify the API server (%v). The kubeconfig needs new credentials",
 			identity.ErrDenied, path, err)
 	case apierrors.IsForbidden(err):
-		return fmt.Errorf("%w: reading %s of the API server to identify it: %v: "+
-			"its account needs get on that path (ClusterRole system:service-account-issuer-discovery)",
+		return fmt.Errorf("%w: cannot read %s to identify the API server (%v). The kubeconfig's user needs get on "+
+			"that path (ClusterRole system:service-account-issuer-discovery)",
 			identity.ErrDenied, path, err)
 	}
-	return fmt.Errorf("%w: reading %s of the API server to identify it: %v", identity.ErrUnavailable, path, err)
+	return fmt.Errorf("%w: cannot read %s to identify the API server: %v", identity.ErrUnavailable, path, err)
 }
 
 // shares reports whether the two sets have a key in common.

@@ -44,10 +44,11 @@ func TestCheckSame(t *testing.T) {
 	check("without keys", by(testIssuer, nil), nil, "")
 	check("by its keys", by(testIssuer, jwksOf(t, here)), nil, "")
 	check("by one of them, of several", by(testIssuer, jwksOf(t, newIssuer(t, "old", time.Now), other)), nil, "")
-	check("another issuer", by("https://elsewhere", jwksOf(t, here)), identity.ErrPrecondition, "another cluster's")
+	check("another issuer", by("https://elsewhere", jwksOf(t, here)), identity.ErrPrecondition,
+		"but this API server has issuer")
 	check("other keys", by(testIssuer, jwksOf(t, newIssuer(t, "new", time.Now))),
-		identity.ErrPrecondition, "other keys")
-	check("another key of the same name", by(testIssuer, jwksOf(t, twin)), identity.ErrPrecondition, "other keys")
+		identity.ErrPrecondition, "do not match")
+	check("another key of the same name", by(testIssuer, jwksOf(t, twin)), identity.ErrPrecondition, "do not match")
 	check("a registration that is garbage", by(testIssuer, []byte("{")), identity.ErrPrecondition, "keys")
 	served = "garbage"
 	check("an API server that serves garbage", by(testIssuer, jwksOf(t, here)), identity.ErrUnavailable, "JSON")
@@ -57,7 +58,7 @@ func TestCheckSame(t *testing.T) {
 	f.setRefuse("discovery", http.StatusForbidden)
 	check("no right to its issuer", by(testIssuer, nil), identity.ErrDenied, "/.well-known/openid-configuration")
 	f.setRefuse("discovery", http.StatusInternalServerError)
-	check("a broken one", by(testIssuer, nil), identity.ErrUnavailable, "to identify it")
+	check("a broken one", by(testIssuer, nil), identity.ErrUnavailable, "to identify the API server")
 	config = filepath.Join(t.TempDir(), "none")
 	check("no kubeconfig", by(testIssuer, nil), identity.ErrInvalid, "none")
 }

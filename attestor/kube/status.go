@@ -128,12 +128,12 @@ func (a *apiServer) checkReviewAccess(ctx context.Context) error {
 	case ctx.Err() != nil:
 		return nil
 	case known && !answer.Status.Allowed:
-		err = a.failure(client, "asking whether this member may ask for TokenReviews", reviewRight,
-			apierrors.NewForbidden(authzv1.Resource("tokenreviews"), "", errors.New("it may not")), "")
+		err = a.failure(client, "checking the permission to create TokenReviews", reviewRight,
+			apierrors.NewForbidden(authzv1.Resource("tokenreviews"), "", errors.New("the permission is missing")), "")
 	case apierrors.IsForbidden(err), apierrors.IsNotFound(err), apierrors.IsMethodNotSupported(err):
 		err = nil // access reviews are unavailable: the next TokenReview will tell
 	case err != nil:
-		err = a.failure(client, "asking whether this member may ask for TokenReviews", reviewRight, err, "")
+		err = a.failure(client, "checking the permission to create TokenReviews", reviewRight, err, "")
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -159,7 +159,8 @@ func (v *Verifier) Try(ctx context.Context, k identity.KubeCluster) (warnings []
 	case err != nil && (k.TokenReview || c.fault != nil):
 		return nil, err
 	case err != nil:
-		warn("its API server cannot be asked about pods, and signatures alone decide until it can: %v", err)
+		warn("pods cannot be looked up at the API server, so tokens are verified only by their signatures for now: %v",
+			err)
 	}
 	if c.keys != nil {
 		switch fault := c.keys.refresh(ctx); {
@@ -171,8 +172,8 @@ func (v *Verifier) Try(ctx context.Context, k identity.KubeCluster) (warnings []
 	}
 	if c.api != nil && err == nil && c.api.refreshIssuer(ctx) == nil {
 		if all := c.api.issuers(); !slices.Contains(k.Issuers(), all[len(all)-1]) {
-			warn("its API server names issuer %s, which is not among those given: if its issuer changes, name both; "+
-				"else correct it", all[len(all)-1])
+			warn("the API server reports issuer %s, which is not among the issuers that you gave. Correct the "+
+				"issuer, or give both if the cluster is changing its issuer", all[len(all)-1])
 		}
 	}
 	return warnings, nil
@@ -247,7 +248,8 @@ func (s *outcomes) mismatch(now time.Time) error {
 	if s.why == "" || now.Sub(s.bad) > refusalTTL || !s.good.IsZero() && s.bad.Sub(s.good) < acceptanceGrace {
 		return nil
 	}
-	return fmt.Errorf("its pods' tokens are refused, the last one at %s: %s", s.bad.UTC().Format(time.RFC3339), s.why)
+	return fmt.Errorf("tokens from this cluster's pods are rejected (most recently at %s), because %s",
+		s.bad.UTC().Format(time.RFC3339), s.why)
 }
 
 // noteAudience checks whether a candidate cluster signed a token with an unknown audience. If so, it records that the
@@ -261,8 +263,9 @@ func (t *token) noteAudience(ctx context.Context, candidates []*cluster, now tim
 		refreshMissing(ctx, []*keySource{k}, t.kid)
 		if k.signed(t) {
 			c.outcomes.refuse(now,
-				"they are for audience %s, and it is registered for %q: set the audience of its pods' tokens "+
-					"(the CSIDriver object's tokenRequests, serviceAccountToken volumes), or register it for theirs",
+				"they are for audience %s, but the cluster is registered for %q. Change the tokens' audience (in the "+
+					"CSIDriver's tokenRequests and in serviceAccountToken volumes), or register the cluster with "+
+					"their audience",
 				short(strings.Join(t.claims.Audience, " ")), c.Audience)
 		}
 	}

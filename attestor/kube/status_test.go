@@ -48,8 +48,8 @@ func TestStatusBeforeAnyToken(t *testing.T) {
 		says   string
 	}{
 		{"review", http.StatusForbidden, "system:auth-delegator"},
-		{"rights", http.StatusUnauthorized, "renew them"},
-		{"rights", http.StatusInternalServerError, "is the API server up"},
+		{"rights", http.StatusUnauthorized, "Renew them"},
+		{"rights", http.StatusInternalServerError, "Check that the API server is up"},
 	} {
 		api.setRefuse(c.refuse, c.code)
 		r.awaitUnverified(t, c.says)
@@ -73,7 +73,7 @@ func TestStatusBeforeAnyToken(t *testing.T) {
 		t.Error("a kubeconfig that is not there is no fault")
 	}
 	r.run(t)
-	r.awaitUnverified(t, "each member needs this file")
+	r.awaitUnverified(t, "must exist on each member")
 	raw, err := os.ReadFile(api.kubeconfig(t))
 	if err == nil {
 		err = os.WriteFile(path, raw, 0o600)
@@ -132,7 +132,7 @@ func TestStatusByTokens(t *testing.T) {
 	r.set(t, offline("east", jwksOf(t, newIssuer(t, "key-0", c.now)))) // the cluster's keys before a rotation
 	c.add(2 * time.Hour)
 	// an agent affects only its own cluster
-	for _, step := range []struct{ cluster, says string }{{"west", ""}, {"east", "if the cluster has new keys"}} {
+	for _, step := range []struct{ cluster, says string }{{"west", ""}, {"east", "If the cluster has new keys"}} {
 		if _, err := r.Verify(ShownByAgent(t.Context(), step.cluster),
 			signer.token(t)); !errors.Is(err, identity.ErrUnauthenticated) {
 			t.Fatal(err)
@@ -164,7 +164,7 @@ func TestTry(t *testing.T) {
 	}{
 		{name: "TokenReview", k: review},
 		{"TokenReview that it may not ask for", review, "review", 403, "auth-delegator", ""},
-		{"credentials that are refused", review, "list pods", 401, "renew them", ""},
+		{"credentials that are refused", review, "list pods", 401, "Renew them", ""},
 		{"an API server that says nothing of rights", review, "rights", 404, "", ""},
 		{"an account that may not list pods", review, "list pods", 403, "", ""},
 		{"what answers is no API server", review, "list pods", 404, "asking for a pod", ""},
@@ -173,7 +173,7 @@ func TestTry(t *testing.T) {
 			of(func(k *identity.KubeCluster) { k.TokenReview, k.Kubeconfig = true, absent }), "", 0, "absent", "",
 		},
 		{name: "held keys", k: held},
-		{"held keys, and an API server that is not up yet", held, "list pods", 500, "", "cannot be asked about pods"},
+		{"held keys, and an API server that is not up yet", held, "list pods", 500, "", "pods cannot be looked up"},
 		{
 			"held keys, and a kubeconfig that is not there yet",
 			of(func(k *identity.KubeCluster) { k.JWKS, k.Kubeconfig = jwksOf(t, signer), absent }), "", 0, "", "absent",
@@ -184,7 +184,7 @@ func TestTry(t *testing.T) {
 		},
 		{
 			"another issuer", of(func(k *identity.KubeCluster) { k.TokenReview, k.Issuer = true, newIssuerURL }), "", 0,
-			"", "names issuer " + testIssuer,
+			"", "reports issuer " + testIssuer,
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {

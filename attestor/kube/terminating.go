@@ -38,7 +38,7 @@ func (v *Verifier) VerifyTerminating(ctx context.Context, agent *identity.Agent,
 		return nil, refused(podGone, "the grace period of pod %s/%s (UID %s) has ended",
 			named.Namespace, named.PodName, named.PodUID)
 	case !watching:
-		return nil, fmt.Errorf("%w: this member cannot watch the pods of kube cluster %q now",
+		return nil, fmt.Errorf("%w: this member cannot watch the pods of Kubernetes cluster %q now",
 			identity.ErrUnavailable, named.Cluster)
 	}
 	claims, err := v.lookUpTerminating(ctx, named, agent.KubeNode)
@@ -59,7 +59,8 @@ func (v *Verifier) namedPod(ctx context.Context, cluster, pod string, expired []
 	if pod != "" {
 		parts := strings.SplitN(pod, "/", 3)
 		if len(parts) != 3 || !isDNSLabel(parts[0]) || !isDNSName(parts[1]) || !isUID(parts[2]) {
-			return nil, fmt.Errorf("%w: pod %s: want NAMESPACE/NAME/UID", identity.ErrInvalid, short(pod))
+			return nil, fmt.Errorf("%w: invalid pod reference %s (expected NAMESPACE/NAME/UID)",
+				identity.ErrInvalid, short(pod))
 		}
 		return &Claims{Cluster: cluster, Namespace: parts[0], PodName: parts[1], PodUID: parts[2]}, nil
 	}
@@ -86,7 +87,7 @@ func (v *Verifier) lookUpTerminating(ctx context.Context, named *Claims, node st
 		return Claims{}, err
 	}
 	if at, ok := v.misses.Get(byNode); a == nil || ok && v.cfg.Now().Sub(at).Abs() < lookupPause {
-		return Claims{}, fmt.Errorf("%w: pod %s/%s cannot be looked up now: try again",
+		return Claims{}, fmt.Errorf("%w: pod %s/%s cannot be looked up now. Try again",
 			identity.ErrUnavailable, named.Namespace, named.PodName)
 	}
 	pod, err := a.wholePod(ctx, named)

@@ -106,7 +106,7 @@ type ref struct {
 	UID  string `json:"uid"`
 }
 
-const bindHint = "use a token that the kubelet projects into the pod (a serviceAccountToken volume)"
+const bindHint = "Use a token that the kubelet projects into the pod (a serviceAccountToken volume)"
 
 func malformed(format string, args ...any) error {
 	return fmt.Errorf("reading service account token: %w: "+format, append([]any{identity.ErrInvalid}, args...)...)
@@ -136,11 +136,11 @@ func newTokenUpTo(in []byte, limit int) (*token, error) {
 	in = bytes.TrimSpace(in)
 	switch {
 	case len(in) == 0:
-		return nil, malformed("it is empty: %s", bindHint)
+		return nil, malformed("the token is empty. %s", bindHint)
 	case len(in) > limit:
-		return nil, malformed("it has %d bytes, at the most %d", len(in), limit)
+		return nil, malformed("the token is too large (%d bytes, the limit is %d)", len(in), limit)
 	case bytes.Count(in, []byte{'.'}) != 2:
-		return nil, malformed("it is not three parts with dots between: %s", bindHint)
+		return nil, malformed("the token is not a JWT (three parts separated by dots). %s", bindHint)
 	}
 	return &token{raw: in, sum: sha256.Sum256(in)}, nil
 }
@@ -179,17 +179,18 @@ func (t *token) decodeHeader() (refusedAlgorithm string, ok bool) {
 func (t *token) decode() error {
 	switch alg, ok := t.decodeHeader(); {
 	case alg != "":
-		return refused(badForm, "its algorithm %s is not accepted: want RS, ES or PS with 256, 384 or 512", alg)
+		return refused(badForm, "the token's algorithm %s is not accepted (expected RS, ES or PS with 256, 384 or 512)",
+			alg)
 	case !ok && !identity.IsCompact(t.raw):
-		return malformed("it has bytes that are not base64url: %s", bindHint)
+		return malformed("the token has bytes that are not base64url. %s", bindHint)
 	case !ok:
-		return malformed("it is not a compact JWS: %s", bindHint)
+		return malformed("the token is not a compact JWS. %s", bindHint)
 	}
 	if t.kid == "" {
-		return refused(badForm, "it has no key ID (kid): %s", bindHint)
+		return refused(badForm, "the token has no key ID (kid). %s", bindHint)
 	}
 	if err := json.Unmarshal(t.jws.UnsafePayloadWithoutVerification(), &t.claims); err != nil {
-		return malformed("its claims are not those of a service account token: %s", bindHint)
+		return malformed("the token does not have the claims of a service account token. %s", bindHint)
 	}
 	return nil
 }
@@ -210,17 +211,17 @@ func (c *tokenClaims) checkForm() error {
 	k := &c.Kubernetes
 	switch {
 	case c.Issuer == "":
-		return refused(badForm, "it has no issuer (iss): %s", bindHint)
+		return refused(badForm, "the token has no issuer (iss). %s", bindHint)
 	case c.Expiry == nil:
-		return refused(badForm, "it has no expiry (exp): %s", bindHint)
+		return refused(badForm, "the token has no expiry (exp). %s", bindHint)
 	case k.Namespace == "" || k.ServiceAccount.Name == "":
-		return refused(badForm, "it is not a service account token of Kubernetes (no kubernetes.io claim): %s",
+		return refused(badForm, "this is not a Kubernetes service account token (no kubernetes.io claim). %s",
 			bindHint)
 	case k.Pod == nil || k.Pod.Name == "" || k.Pod.UID == "":
-		return refused(notBound, "it is not bound to a pod: %s", bindHint)
+		return refused(notBound, "the token is not bound to a pod. %s", bindHint)
 	case k.Node == nil || k.Node.Name == "":
 		return refused(notBound,
-			"it does not name the pod's node: Kubernetes 1.30 or later puts the node into pod-bound tokens")
+			"the token does not name the pod's node. Only Kubernetes 1.30 or later puts the node into pod-bound tokens")
 	}
 	for _, f := range []struct {
 		what, value string
@@ -233,14 +234,15 @@ func (c *tokenClaims) checkForm() error {
 		{"node name", k.Node.Name, isDNSName},
 	} {
 		if !f.form(f.value) {
-			return refused(badForm, "its %s %s is malformed", f.what, short(f.value))
+			return refused(badForm, "the token's %s %s is malformed", f.what, short(f.value))
 		}
 	}
 	if k.Node.UID != "" && !isUID(k.Node.UID) {
-		return refused(badForm, "its node UID %s is malformed", short(k.Node.UID))
+		return refused(badForm, "the token's node UID %s is malformed", short(k.Node.UID))
 	}
 	if c.Subject != c.username() {
-		return refused(badForm, "its subject %s is not its service account %s", short(c.Subject), c.username())
+		return refused(badForm, "the token's subject %s does not match its service account %s",
+			short(c.Subject), c.username())
 	}
 	return nil
 }
@@ -253,17 +255,18 @@ func (c *tokenClaims) username() string {
 // checkTimes implements RFC 7519 sections 4.1.4 to 4.1.6.
 func (c *tokenClaims) checkTimes(now time.Time) error {
 	if exp := c.Expiry.Time(); !now.Before(exp.Add(leeway)) {
-		return refused(expired, "it expired at %s, %s ago: the kubelet normally renews it in time, "+
-			"so either the kubelet or its API server is down, the file is a copy, or a clock is wrong",
+		return refused(expired, "the token expired at %s, %s ago. The kubelet normally renews it, so check whether "+
+			"the kubelet or the API server is down, the file is a copy, or a clock is wrong",
 			exp.UTC().Format(time.RFC3339), now.Sub(exp).Round(time.Second))
 	}
 	if c.NotBefore != nil && now.Add(leeway).Before(c.NotBefore.Time()) {
-		return refused(notYetValid, "it is not valid before %s: compare the clocks of this member and the API server",
+		return refused(notYetValid, "the token is not valid before %s. Compare the clocks of this member and the API "+
+			"server",
 			c.NotBefore.Time().UTC().Format(time.RFC3339))
 	}
 	if c.IssuedAt != nil && now.Add(leeway).Before(c.IssuedAt.Time()) {
 		return refused(notYetValid,
-			"it was issued at %s, which is in the future: compare the clocks of this member and the API server",
+			"the token was issued at %s, which is in the future. Compare the clocks of this member and the API server",
 			c.IssuedAt.Time().UTC().Format(time.RFC3339))
 	}
 	return nil
@@ -275,7 +278,7 @@ func (c *tokenClaims) explainExpiry(refusal error, now time.Time) error {
 	var r *reasonError
 	if exp := c.Expiry.Time(); errors.As(refusal, &r) && r.why == reviewRefused && !now.Add(leeway).Before(exp) {
 		return &reasonError{
-			refused(expired, "it expires at %s, and its API server no longer accepts it",
+			refused(expired, "the API server no longer accepts the token, whose expiry time is %s",
 				exp.UTC().Format(time.RFC3339)),
 			expired, true,
 		}

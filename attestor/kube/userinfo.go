@@ -27,7 +27,7 @@ func (v *Verifier) AddUserInfo(ctx context.Context, person *Person, accessToken 
 		return nil
 	}
 	if person.accessHash != "" && person.accessHash != hashOfAccessToken(person.alg, accessToken) {
-		return bad("the access token was not issued together with it (at_hash)")
+		return bad("the access token does not belong to the ID token (at_hash mismatch)")
 	}
 	ctx, cancel := context.WithTimeout(ctx, v.cfg.RequestTimeout)
 	defer cancel()
@@ -47,7 +47,7 @@ func (v *Verifier) AddUserInfo(ctx context.Context, person *Person, accessToken 
 		return err
 	}
 	if textOf(claims["sub"]) != person.Subject { // section 5.3.2
-		return bad("the provider's UserInfo endpoint describes somebody else (sub)")
+		return bad("the provider's UserInfo endpoint returned a different subject (sub) than the ID token has")
 	}
 	more := map[string][]string{}
 	claimRules{}.collect(more, "", claims)
@@ -90,7 +90,7 @@ func askUserInfo(ctx context.Context, client *http.Client, endpoint, token strin
 	}
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, endpoint, nil)
 	if err != nil {
-		return fail(identity.ErrUnauthenticated, "is no URL", err)
+		return fail(identity.ErrUnauthenticated, "is not a valid URL", err)
 	}
 	req.Header.Set("Authorization", "Bearer "+token)
 	req.Header.Set("Accept", "application/json")
@@ -102,7 +102,7 @@ func askUserInfo(ctx context.Context, client *http.Client, endpoint, token strin
 	defer resp.Body.Close()
 	body, err := io.ReadAll(io.LimitReader(resp.Body, maxJWKSBytes+1))
 	if err = errors.Join(err, ctx.Err()); err != nil {
-		return fail(identity.ErrUnavailable, "broke off its answer", err)
+		return fail(identity.ErrUnavailable, "sent an incomplete response", err)
 	}
 	decoder := json.NewDecoder(bytes.NewReader(body))
 	decoder.SetNumberType(json.UnmarshalJSONNumber)
@@ -117,16 +117,16 @@ func askUserInfo(ctx context.Context, client *http.Client, endpoint, token strin
 	}, func(s string) bool { return s == "" })
 	switch code := resp.StatusCode; {
 	case code == http.StatusTooManyRequests || code >= http.StatusInternalServerError:
-		return fail(identity.ErrUnavailable, strings.Join(said, " ")+": try again later", nil)
+		return fail(identity.ErrUnavailable, strings.Join(said, " ")+". Try again later", nil)
 	case code != http.StatusOK:
-		return fail(identity.ErrUnauthenticated, strings.Join(said, " ")+
-			": have an admin compare the client's scopes with --scope", nil)
+		return fail(identity.ErrUnauthenticated, strings.Join(said, " ")+". Ask an admin to compare the OAuth "+
+			"client's scopes with the provider's --scope", nil)
 	case len(body) > maxJWKSBytes:
-		return fail(identity.ErrUnauthenticated, fmt.Sprintf("answers with more than %d bytes: have the provider "+
+		return fail(identity.ErrUnauthenticated, fmt.Sprintf("returned more than %d bytes. Configure the provider to "+
 			"send only the groups that have a role", maxJWKSBytes), nil)
 	case err != nil:
-		return fail(identity.ErrUnauthenticated, "does not answer in JSON: turn off signed UserInfo responses "+
-			"for the client", nil)
+		return fail(identity.ErrUnauthenticated, "did not return JSON. Turn off signed UserInfo responses for the "+
+			"OAuth client", nil)
 	}
 	return claims, nil
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 )
 
 // Verify checks a service account token and returns the claims that it proves. It checks, in this order:
@@ -48,7 +49,8 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 	}
 	if !live && c.keys == nil {
 		return nil, fmt.Errorf(
-			"verifying service account token: %w: an API server does not say who signed one that has expired",
+			"verifying service account token: %w: TokenReview cannot verify a token that has expired or is not valid "+
+				"yet",
 			identity.ErrUnavailable)
 	}
 	claims := t.claims.proven(c.Name)
@@ -94,7 +96,8 @@ func (set *clusterSet) findByIssuer(ctx context.Context, t *token, now time.Time
 	switch {
 	case len(registered) == 0:
 		return nil, refused(badIssuer,
-			"its issuer %s is not that of any of the %d registered kube clusters: compare with countersign kube list",
+			"the token's issuer %s matches no Kubernetes cluster (%d registered). To list them, run: `countersign "+
+				"kube list`",
 			short(t.claims.Issuer), len(set.all))
 	case len(candidates) == 0:
 		var wanted []string
@@ -104,7 +107,7 @@ func (set *clusterSet) findByIssuer(ctx context.Context, t *token, now time.Time
 		slices.Sort(wanted)
 		t.noteAudience(ctx, registered, now)
 		return nil, refused(badAudience,
-			"it is for audience %s, not for %s: set the audience of the pod's serviceAccountToken volume",
+			"the token is for audience %s, not for %s. Set the audience of the pod's serviceAccountToken volume",
 			short(strings.Join(t.claims.Audience, " ")), strings.Join(slices.Compact(wanted), " or "))
 	}
 	fits := t.matching(candidates)
@@ -124,12 +127,14 @@ func (set *clusterSet) findByIssuer(ctx context.Context, t *token, now time.Time
 	case 1:
 		if set.belongsToOther(t, fits[0]) {
 			return nil, refused(badKey,
-				"it names the issuer of kube cluster %q, but is signed with another cluster's key", fits[0].Name)
+				"the token has the issuer of Kubernetes cluster %q, but is signed with another cluster's key",
+				fits[0].Name)
 		}
 		return fits[0], nil
 	}
-	return nil, fmt.Errorf("verifying service account token: %w: its key belongs to kube clusters %q and %q alike: "+
-		"register a cluster once, or give each its own audience", identity.ErrPrecondition, fits[0].Name, fits[1].Name)
+	return nil, fmt.Errorf("verifying service account token: %w: Kubernetes clusters %q and %q both have the token's "+
+		"signing key. Register each cluster only once, or give each its own audience",
+		identity.ErrPrecondition, fits[0].Name, fits[1].Name)
 }
 
 // matching returns the candidates whose keys signed the token, or the one that has no keys and relies on TokenReview.
@@ -161,16 +166,17 @@ func (t *token) explainMismatch(ctx context.Context, candidates []*cluster) erro
 	var refusal error
 	for _, c := range candidates {
 		if c.fault != nil {
-			return fmt.Errorf("verifying service account token: %w: kube cluster %q cannot verify any: %v",
+			return fmt.Errorf("verifying service account token: %w: no token from Kubernetes cluster %q can be "+
+				"verified: %v",
 				identity.ErrUnavailable, c.Name, c.fault)
 		}
 		if len(c.keys.find(t.kid)) > 0 {
-			refusal = refused(badKey, "it is not signed by key %s of kube cluster %q: "+
-				"it was changed on the way, or is of another cluster with the same issuer", short(t.kid), c.Name)
+			refusal = refused(badKey, "the token is not signed by key %s of Kubernetes cluster %q. It was modified, "+
+				"or comes from another cluster with the same issuer", short(t.kid), c.Name)
 			continue
 		}
 		if ctx.Err() != nil {
-			return fmt.Errorf("verifying service account token: %w: waiting for the JWKS of kube cluster %q: %w",
+			return fmt.Errorf("verifying service account token: %w: waiting for the JWKS of Kubernetes cluster %q: %w",
 				identity.ErrUnavailable, c.Name, ctx.Err())
 		}
 		n, fault := c.keys.status()
@@ -178,11 +184,12 @@ func (t *token) explainMismatch(ctx context.Context, candidates []*cluster) erro
 		case fault != nil:
 			return fmt.Errorf("verifying service account token: key %s is not known yet: %w", short(t.kid), fault)
 		case refusal == nil && c.keys.url == "":
-			refusal = refused(badKey, "its key %s is not among the %d in the offline JWKS of kube cluster %q: "+
-				"if the cluster has new keys, register it again with them", short(t.kid), n, c.Name)
+			refusal = refused(badKey, "the token's key %s is not in the offline JWKS (%s) of Kubernetes cluster %q. "+
+				"If the cluster has new keys, register it again with them",
+				short(t.kid), prose.Count(n, "key", "keys"), c.Name)
 		case refusal == nil:
-			refusal = refused(badKey, "its key %s is not among the %d that kube cluster %q publishes",
-				short(t.kid), n, c.Name)
+			refusal = refused(badKey, "the token's key %s is not in the JWKS (%s) that Kubernetes cluster %q publishes",
+				short(t.kid), prose.Count(n, "key", "keys"), c.Name)
 		}
 	}
 	return refusal
@@ -197,7 +204,7 @@ func (c *cluster) checkGone(claims *Claims) error {
 }
 
 func errGone(claims *Claims) error {
-	return refused(podGone, "pod %s/%s (UID %s) of kube cluster %q is gone or has finished",
+	return refused(podGone, "pod %s/%s (UID %s) of Kubernetes cluster %q is gone or has finished",
 		claims.Namespace, claims.PodName, claims.PodUID, claims.Cluster)
 }
 
@@ -211,10 +218,11 @@ func (c *cluster) checkPod(ctx context.Context, claims *Claims) error {
 	exists, err := c.api.podExists(ctx, claims.Namespace, claims.PodName, claims.PodUID)
 	switch {
 	case err != nil && errors.Is(ctx.Err(), context.Canceled):
-		return fmt.Errorf("%w: asking kube cluster %q about pod %s/%s: %w",
+		return fmt.Errorf("%w: asking Kubernetes cluster %q about pod %s/%s: %w",
 			identity.ErrUnavailable, c.Name, claims.Namespace, claims.PodName, ctx.Err())
 	case err != nil:
-		c.api.cfg.Log.Debug("cannot ask a kube cluster about a pod; its token decides", "cluster", c.Name, "error", err)
+		c.api.cfg.Log.Debug("cannot look up a pod at the API server; relying on its token",
+			"cluster", c.Name, "error", err)
 		return nil
 	case !exists:
 		c.api.pods.remove(claims.PodUID) // so that its token costs one request, however often it is presented

@@ -45,10 +45,10 @@ type Events struct {
 // keeps fetched keys fresh. It follows SetClusters and SetInterest until ctx ends, and then returns nil.
 func (v *Verifier) Run(ctx context.Context, events Events) error {
 	if events.Gone == nil || events.Changed == nil {
-		return errors.New("running kube verifier: Gone and Changed must be set")
+		return errors.New("running the Kubernetes token verifier: Events.Gone and Events.Changed must be set")
 	}
 	if !v.running.CompareAndSwap(false, true) {
-		return errors.New("running kube verifier: it runs already")
+		return errors.New("the Kubernetes token verifier is already running")
 	}
 	defer v.running.Store(false)
 	var wg sync.WaitGroup
@@ -207,8 +207,8 @@ func watchAll[T metav1.Object](ctx context.Context, a *apiServer, resource strin
 // interrupted marks the table as stale, and logs a new fault. fault may be nil.
 func interrupted[T metav1.Object](a *apiServer, resource string, to tableOf[T], fault error) {
 	if to.setState(false, fault) {
-		a.cfg.Log.Warn("cannot watch the "+resource+
-			" of a kube cluster; what ends or changes there is noticed late", "cluster", a.cluster, "error", fault)
+		a.cfg.Log.Warn("cannot watch the "+resource+" of a Kubernetes cluster; changes and deletions will be "+
+			"noticed late", "cluster", a.cluster, "error", fault)
 	}
 }
 
@@ -267,7 +267,7 @@ func list[T metav1.Object](ctx context.Context, a *apiServer, from source, selec
 			}
 			n := to.len()
 			if n > maxPods {
-				return true, fmt.Errorf("the list does not end: it has more than %d objects", maxPods)
+				return true, fmt.Errorf("the API server's list is too long (more than %d objects)", maxPods)
 			}
 			return n > before, nil
 		})
@@ -299,7 +299,8 @@ func eachPage[T metav1.Object](ctx context.Context, from source, opts metav1.Lis
 			idle = 0
 		}
 		if idle > maxIdlePages || idle > 0 && page.GetContinue() == opts.Continue {
-			return "", errors.New("the list does not end: there is always one more page, and nothing new on it")
+			return "", errors.New("the list does not end, because the API server keeps returning pages with no new " +
+				"objects")
 		}
 		opts.Continue = page.GetContinue()
 	}
@@ -317,7 +318,7 @@ func readPage[T metav1.Object](ctx context.Context, from source,
 	err = meta.EachListItem(answer, func(o runtime.Object) error {
 		m, ok := o.(T)
 		if !ok {
-			return fmt.Errorf("a list with a %T", o)
+			return fmt.Errorf("the API server's list contains an object of unexpected type %T", o)
 		}
 		items = append(items, m)
 		return nil
@@ -348,7 +349,8 @@ func follow[T metav1.Object](ctx context.Context, a *apiServer, from source, sel
 		}
 		m, ok := ev.Object.(T)
 		if !ok {
-			return revision, fmt.Errorf("%w: a watch event with a %T", identity.ErrUnavailable, ev.Object)
+			return revision, fmt.Errorf("%w: a watch event contains an object of unexpected type %T",
+				identity.ErrUnavailable, ev.Object)
 		}
 		revision = m.GetResourceVersion()
 		switch ev.Type {

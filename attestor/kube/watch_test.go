@@ -402,7 +402,7 @@ func TestRunFollowsSetClusters(t *testing.T) {
 		api.mu.Unlock()
 	}
 	if _, err := r.Verify(t.Context(), i.token(t)); !errors.Is(err, identity.ErrUnauthenticated) ||
-		!strings.Contains(err.Error(), "any of the 0 registered") {
+		!strings.Contains(err.Error(), "(0 registered)") {
 		t.Errorf("a cluster no longer registered: %v", err)
 	}
 	// Keys are fetched ahead of the first token.

@@ -76,26 +76,26 @@ func (v InstanceVerifier) Kind() Kind { return kindNamed(v.Cloud) }
 func (v InstanceVerifier) Verify(ctx context.Context, r Request) (Facts, error) {
 	token, key := r.Begin.GetOther().GetData(), r.Begin.LastingKey
 	if len(token) == 0 || len(token) > identity.MaxTokenBytes {
-		return Facts{}, fmt.Errorf("%w: a token of %d bytes: want 1 to %d",
+		return Facts{}, fmt.Errorf("%w: the cloud instance's token has %d bytes (expected 1 to %d)",
 			identity.ErrInvalid, len(token), identity.MaxTokenBytes)
 	}
 	if _, err := identity.ParseLastingKey(key); err != nil {
-		return Facts{}, fmt.Errorf("the agent of a cloud instance needs a lasting key (key_file): %w", err)
+		return Facts{}, fmt.Errorf("the agent of a cloud instance needs a persistent key (key_file): %w", err)
 	}
 	p, selectors, err := v.VerifyToken(ctx, token)
 	switch {
 	case err != nil:
 		return Facts{}, err
 	case !p.Agents:
-		return Facts{}, fmt.Errorf("%w: provider %s admits no agents: repeat its countersign idp add with "+
-			"--replace --agents", identity.ErrDenied, p.Name)
+		return Facts{}, fmt.Errorf("%w: provider %s is not enabled for agent attestation. To enable it, repeat "+
+			"\"countersign idp add\" with --replace --agents", identity.ErrDenied, p.Name)
 	case p.Preset != v.Cloud:
-		return Facts{}, fmt.Errorf("%w: the token is from provider %s, whose preset is %s and not %s: "+
-			"see attest.cloud.platform of the agent", identity.ErrDenied, p.Name, p.Preset, v.Cloud)
+		return Facts{}, fmt.Errorf("%w: the token is from provider %s, whose preset is %s and not %s. Check the "+
+			"agent's setting attest.cloud.platform", identity.ErrDenied, p.Name, p.Preset, v.Cloud)
 	}
 	f, err := clouds[v.Cloud](claimsOf(selectors))
 	if err != nil {
-		return Facts{}, fmt.Errorf("%w: the token of provider %s identifies no virtual machine: %v",
+		return Facts{}, fmt.Errorf("%w: the token from provider %s does not identify a virtual machine: %v",
 			identity.ErrDenied, p.Name, err)
 	}
 	challenge := Challenge()
@@ -148,13 +148,14 @@ var (
 func awsFacts(c claims) (Facts, error) {
 	instance := ec2Instance.FindStringSubmatch(c[awsClaims+"ec2_source_instance_arn"])
 	if instance == nil {
-		return Facts{}, errors.New("it has no ec2_source_instance_arn of an EC2 instance: let the agent's AWS CLI " +
-			"use the instance profile, and no other credentials")
+		return Facts{}, errors.New("the token has no valid ec2_source_instance_arn claim. Make sure that the agent's " +
+			"AWS CLI uses the EC2 instance profile, and no other credentials")
 	}
 	region, account, id := instance[1], instance[2], instance[3]
 	role := iamRole.FindStringSubmatch(c["sub"])
 	if role == nil || role[1] != account || c[awsClaims+"aws_account"] != account {
-		return Facts{}, fmt.Errorf("its sub and aws_account are not of a role in the instance's account %s", account)
+		return Facts{}, fmt.Errorf("the token's sub and aws_account claims do not identify an IAM role in the "+
+			"instance's account %s", account)
 	}
 	return Facts{Name: []string{account, region, id}, Selectors: selectorsOf(
 		identity.SelectorAWSAccount, account, identity.SelectorAWSRegion, region,
@@ -168,8 +169,8 @@ func gcpFacts(c claims) (Facts, error) {
 	number, project, id := c[gceClaims+"project_number"], c[gceClaims+"project_id"], c[gceClaims+"instance_id"]
 	zone := gceZone.FindStringSubmatch(c[gceClaims+"zone"])
 	if !isDigits(number) || !isDigits(id) || project == "" || zone == nil {
-		return Facts{}, errors.New("it has no google.compute_engine with a project, a zone and an instance: " +
-			"only the metadata server of a Compute Engine instance gives that")
+		return Facts{}, errors.New("the token has no google.compute_engine claim with a project, a zone and an " +
+			"instance. Use a token from the metadata server of a Compute Engine instance")
 	}
 	return Facts{Name: []string{number, zone[0], id}, Hostname: c[gceClaims+"instance_name"], Selectors: selectorsOf(
 		identity.SelectorGCPProject, project, identity.SelectorGCPRegion, zone[1], identity.SelectorGCPZone, zone[0],
@@ -187,13 +188,14 @@ func azureFacts(c claims) (Facts, error) {
 		resource = c["xms_mirid"]
 	}
 	if resource == "" {
-		return Facts{}, errors.New("it has neither xms_az_rid nor xms_mirid. Azure names an identity's machine " +
-			"only in tokens for its own services: give the provider and the agent the audience " + AzureAudience)
+		return Facts{}, errors.New("the token has neither xms_az_rid nor xms_mirid. Azure adds these claims only to " +
+			"tokens for its own services, so give the provider and the agent the audience " + AzureAudience)
 	}
 	vm := azureVM.FindStringSubmatch(lowerASCII(resource))
 	if vm == nil || c["oid"] == "" {
-		return Facts{}, errors.New("it has no oid, or neither xms_az_rid nor xms_mirid names one virtual machine. " +
-			"The machines of a scale set with uniform orchestration share one name: use flexible orchestration")
+		return Facts{}, errors.New("the token has no oid, or its xms_az_rid or xms_mirid claim does not identify a " +
+			"single virtual machine. For a scale set, use flexible orchestration, because machines with uniform " +
+			"orchestration share one name")
 	}
 	subscription, group, instance := vm[1], vm[1]+"/"+vm[2], vm[1]+"/"+vm[2]+"/"+vm[3]
 	sum := sha256.Sum256([]byte(instance))
@@ -208,8 +210,9 @@ func azureFacts(c claims) (Facts, error) {
 func CheckSelectors(texts []string) error {
 	for _, s := range texts {
 		if strings.HasPrefix(s, "agent:azure-region:") || strings.HasPrefix(s, "agent:azure-location:") {
-			return fmt.Errorf("%w: selector %.100q: nothing that Azure signs for a machine names its region: keep "+
-				"each region's machines in a resource group of their own, and select %s:SUBSCRIPTION/GROUP",
+			return fmt.Errorf("%w: selector %.100q is not supported, because Azure's tokens do not include a "+
+				"machine's region. Put each region's machines in their own resource group, and select "+
+				"%s:SUBSCRIPTION/GROUP",
 				identity.ErrInvalid, s, identity.SelectorAzureResourceGroup)
 		}
 	}

@@ -63,7 +63,8 @@ func SecretMatches(secret string, hash []byte) bool {
 func CheckSecret(secret string) error {
 	b, err := base64.RawURLEncoding.Strict().DecodeString(secret)
 	if err != nil || len(b) != secretBytes {
-		return fmt.Errorf("%w: the join secret is not 43 characters of base64url: copy the whole token again",
+		return fmt.Errorf("%w: the join token's secret is malformed (expected 43 characters of base64url). Copy the "+
+			"whole token again",
 			identity.ErrInvalid)
 	}
 	clear(b)
@@ -100,7 +101,7 @@ func (t Token) LogValue() slog.Value { return slog.StringValue(t.String()) }
 
 // MarshalJSON refuses: FormatToken is the one way to write a secret.
 func (t Token) MarshalJSON() ([]byte, error) {
-	return nil, errors.New("encoding join token: use FormatToken")
+	return nil, errors.New("a join token cannot be encoded as JSON. Use FormatToken")
 }
 
 // FormatToken writes the token as one string, "cs1." and base64url of JSON, after the checks of ParseToken.
@@ -114,7 +115,7 @@ func FormatToken(t Token) (string, error) {
 	}
 	s := tokenPrefix + base64.RawURLEncoding.EncodeToString(b)
 	if len(s) > MaxTokenString {
-		return "", fmt.Errorf("making join token: %w: it has %d bytes, at the most %d: give fewer addresses",
+		return "", fmt.Errorf("%w: the join token would be too long (%d bytes, the limit is %d). Give fewer addresses",
 			identity.ErrInvalid, len(s), MaxTokenString)
 	}
 	return s, nil
@@ -125,30 +126,31 @@ func FormatToken(t Token) (string, error) {
 func ParseToken(s string) (Token, error) {
 	fail := func(what string) (Token, error) {
 		return Token{}, fmt.Errorf(
-			"%w: this is no join token: %s: copy the whole token that countersign token create printed",
+			"%w: the join token is malformed, because %s. Copy the whole token that \"countersign token create\" "+
+				"printed",
 			identity.ErrInvalid, what)
 	}
 	if len(s) > MaxTokenString+64 {
-		return fail(fmt.Sprintf("it has %d bytes, at the most %d", len(s), MaxTokenString))
+		return fail(fmt.Sprintf("it is too long (%d bytes, the limit is %d)", len(s), MaxTokenString))
 	}
 	s = strings.TrimSpace(s)
 	if len(s) > MaxTokenString {
-		return fail(fmt.Sprintf("it has %d bytes, at the most %d", len(s), MaxTokenString))
+		return fail(fmt.Sprintf("it is too long (%d bytes, the limit is %d)", len(s), MaxTokenString))
 	}
 	rest, ok := strings.CutPrefix(s, tokenPrefix)
 	if !ok {
-		return fail("it does not start with " + tokenPrefix + ", as those of this release do")
+		return fail("it does not start with \"" + tokenPrefix + "\"")
 	}
 	b, err := base64.RawURLEncoding.Strict().DecodeString(rest)
 	if err != nil {
-		return fail("it is not base64url: it was cut or changed")
+		return fail("it was truncated or changed (not base64url)")
 	}
 	defer clear(b)
 	var w tokenJSON
 	d := json.NewDecoder(bytes.NewReader(b))
 	d.DisallowUnknownFields()
 	if err := d.Decode(&w); err != nil { // err may quote the input
-		return fail("its content is not what a join token holds")
+		return fail("its content cannot be decoded")
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
 		return fail("it has trailing content")
@@ -162,11 +164,13 @@ func ParseToken(s string) (Token, error) {
 
 func checkToken(t Token) error {
 	if n := len(t.Addresses); n == 0 || n > MaxAddresses {
-		return fmt.Errorf("%w: %d addresses: want 1 to %d", identity.ErrInvalid, n, MaxAddresses)
+		return fmt.Errorf("%w: the join token has %d addresses (expected 1 to %d)",
+			identity.ErrInvalid, n, MaxAddresses)
 	}
 	for i, a := range t.Addresses {
 		if err := checkAddress(a); err != nil {
-			return fmt.Errorf("%w: address %d: want host:port, such as ca-1.example.org:8443", identity.ErrInvalid, i+1)
+			return fmt.Errorf("%w: address %d must be host:port, such as ca-1.example.org:8443",
+				identity.ErrInvalid, i+1)
 		}
 	}
 	if err := CheckPin(t.Pin); err != nil {
@@ -233,7 +237,8 @@ func CheckPin(pin string) error {
 	h, ok := strings.CutPrefix(pin, pinPrefix)
 	b, err := hex.DecodeString(h)
 	if !ok || err != nil || len(b) != sha256.Size || strings.ToLower(h) != h {
-		return fmt.Errorf("%w: the CA pin is not sha256: and 64 lower-case hexadecimal digits", identity.ErrInvalid)
+		return fmt.Errorf("%w: the CA pin must be \"sha256:\" followed by 64 lower-case hexadecimal digits",
+			identity.ErrInvalid)
 	}
 	return nil
 }
@@ -243,7 +248,8 @@ func CheckPin(pin string) error {
 func JoinAgent(td spiffeid.TrustDomain, t identity.JoinToken, now time.Time) (identity.Agent, error) {
 	if t.Purpose != identity.JoinAgent {
 		return identity.Agent{}, fmt.Errorf(
-			"%w: join token %q is for a %s, not for an agent: make one with countersign token create",
+			"%w: join token %q is for a %s, not for an agent. To create an agent token, run: `countersign token "+
+				"create --agent`",
 			identity.ErrDenied, t.ID, t.Purpose)
 	}
 	f := Facts{Name: []string{t.ID}, KubeCluster: t.KubeCluster, KubeNode: t.KubeNode, Hostname: t.Name}

@@ -105,8 +105,8 @@ func TestTokenRefuses(t *testing.T) {
 		"other version":       {"cs2." + whole[4:], "cs1."},
 		"cut":                 {whole[:len(whole)-5], "token"},
 		"one character wrong": {whole[:20] + "!" + whole[21:], "base64url"},
-		"1 MiB":               {"cs1." + strings.Repeat("A", 1<<20), "at the most 4096"},
-		"1 MiB of space":      {strings.Repeat(" ", 1<<20) + whole, "at the most 4096"},
+		"1 MiB":               {"cs1." + strings.Repeat("A", 1<<20), "the limit is 4096"},
+		"1 MiB of space":      {strings.Repeat(" ", 1<<20) + whole, "the limit is 4096"},
 		"not JSON":            {"cs1." + base64.RawURLEncoding.EncodeToString([]byte("hello")), "content"},
 		"a list":              {enc([]string{good.Secret}), "content"},
 		"unknown field": {

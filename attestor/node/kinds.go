@@ -89,11 +89,13 @@ func (k Kind) Agent(td spiffeid.TrustDomain, f Facts, now time.Time) (identity.A
 	}
 	id, err := identity.AgentID(td, k.Segment, f.Name...)
 	if err != nil {
-		return identity.Agent{}, fmt.Errorf("%w: naming the %s agent %q: %v", identity.ErrInvalid, k.Name, f.Name, err)
+		return identity.Agent{}, fmt.Errorf("%w: cannot build a SPIFFE ID for the %s agent %q: %v",
+			identity.ErrInvalid, k.Name, f.Name, err)
 	}
 	if (f.KubeCluster == "") != (f.KubeNode == "") {
 		return identity.Agent{}, fmt.Errorf(
-			"%w: naming the %s agent %s: kube cluster %q and node %q: give both or neither",
+			"%w: the %s agent %s must have both a Kubernetes cluster and a node, or neither (got cluster %q and node "+
+				"%q)",
 			identity.ErrInvalid, k.Name, id, f.KubeCluster, f.KubeNode)
 	}
 	raw := []string{"agent:id:" + id.String(), "agent:kind:" + k.Name}
@@ -102,12 +104,13 @@ func (k Kind) Agent(td spiffeid.TrustDomain, f Facts, now time.Time) (identity.A
 	}
 	for _, s := range f.Selectors {
 		if k.SelectorPrefix == "" || !strings.HasPrefix(s, k.SelectorPrefix) {
-			return identity.Agent{}, fmt.Errorf("%w: %s does not prove the selector %q", identity.ErrInvalid, k.Name, s)
+			return identity.Agent{}, fmt.Errorf("%w: %s attestation cannot produce the selector %q",
+				identity.ErrInvalid, k.Name, s)
 		}
 	}
 	selectors, err := identity.ParseSelectors(append(raw, f.Selectors...))
 	if err != nil {
-		return identity.Agent{}, fmt.Errorf("naming the %s agent %s: %w", k.Name, id, err)
+		return identity.Agent{}, fmt.Errorf("invalid selectors for the %s agent %s: %w", k.Name, id, err)
 	}
 	return identity.Agent{
 		ID: id.String(), Kind: k.Name, Selectors: selectors, AttestedAt: now,

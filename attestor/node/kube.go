@@ -19,7 +19,7 @@ type KubeProver struct {
 }
 
 func (p *KubeProver) String() string {
-	return fmt.Sprintf("service account token of kube cluster %q", p.Cluster)
+	return fmt.Sprintf("service account token of Kubernetes cluster %q", p.Cluster)
 }
 
 // Prove implements Prover.
@@ -29,7 +29,7 @@ func (p *KubeProver) Prove(context.Context, []byte) (*nodev1.AttestRequest_Begin
 		return nil, nil, fmt.Errorf("reading the agent pod's service account token: %w", err)
 	}
 	if len(token) == 0 || len(token) > identity.MaxTokenBytes {
-		return nil, nil, fmt.Errorf("%w: the agent pod's service account token has %d bytes: want 1 to %d",
+		return nil, nil, fmt.Errorf("%w: the agent pod's service account token has %d bytes (expected 1 to %d)",
 			identity.ErrInvalid, len(token), identity.MaxTokenBytes)
 	}
 	return &nodev1.AttestRequest_Begin{
@@ -52,7 +52,7 @@ func (KubeVerifier) Kind() Kind { return kindNamed(KindKube) }
 func (v KubeVerifier) Verify(ctx context.Context, r Request) (Facts, error) {
 	token := r.Begin.GetKubeToken()
 	if len(token) == 0 || len(token) > identity.MaxTokenBytes {
-		return Facts{}, fmt.Errorf("%w: a token of %d bytes: want 1 to %d",
+		return Facts{}, fmt.Errorf("%w: the service account token has %d bytes (expected 1 to %d)",
 			identity.ErrInvalid, len(token), identity.MaxTokenBytes)
 	}
 	cluster, kubeNode, account, err := v.VerifyToken(ctx, []byte(token))
@@ -60,15 +60,16 @@ func (v KubeVerifier) Verify(ctx context.Context, r Request) (Facts, error) {
 		return Facts{}, err
 	}
 	if claimed := r.Begin.KubeCluster; claimed != "" && claimed != cluster {
-		return Facts{}, fmt.Errorf("%w: the token is of kube cluster %q, not %q", identity.ErrDenied, cluster, claimed)
+		return Facts{}, fmt.Errorf("%w: the token is from Kubernetes cluster %q, but the agent is configured for %q",
+			identity.ErrDenied, cluster, claimed)
 	}
 	k, ok := v.Cluster(cluster)
 	if !ok {
-		return Facts{}, fmt.Errorf("%w: kube cluster %q is not registered", identity.ErrDenied, cluster)
+		return Facts{}, fmt.Errorf("%w: Kubernetes cluster %q is not registered", identity.ErrDenied, cluster)
 	}
 	if !slices.Contains(k.AgentAccounts, account) {
-		return Facts{}, fmt.Errorf("%w: pods of service account %s may not be agents of kube cluster %q: "+
-			"repeat its countersign kube add with --replace --agent-account %s",
+		return Facts{}, fmt.Errorf("%w: service account %s is not allowed to run agents in Kubernetes cluster %q. To "+
+			"allow it, repeat \"countersign kube add\" with --replace --agent-account %s",
 			identity.ErrDenied, account, k.Name, account)
 	}
 	return kubeFacts(cluster, kubeNode, account), nil

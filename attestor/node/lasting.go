@@ -35,13 +35,14 @@ func lastingMessage(challenge, publicKey []byte, name string) [sha256.Size]byte 
 func SignLasting(key *ecdsa.PrivateKey, challenge, publicKey []byte, name string) ([]byte, error) {
 	if len(challenge) != ChallengeBytes {
 		return nil, fmt.Errorf(
-			"proving the lasting key: %w: a challenge of %d bytes, not %d: is this a Countersign member?",
+			"%w: the challenge for the agent's persistent key has %d bytes (expected %d). Check that the server is a "+
+				"Countersign member",
 			identity.ErrInvalid, len(challenge), ChallengeBytes)
 	}
 	digest := lastingMessage(challenge, publicKey, name)
 	sig, err := ecdsa.SignASN1(rand.Reader, key, digest[:])
 	if err != nil {
-		return nil, fmt.Errorf("proving the lasting key: %w", err)
+		return nil, fmt.Errorf("signing the challenge with the agent's persistent key: %w", err)
 	}
 	return sig, nil
 }
@@ -52,17 +53,18 @@ func SignLasting(key *ecdsa.PrivateKey, challenge, publicKey []byte, name string
 func VerifyLasting(key, challenge, publicKey []byte, name string, signature []byte) error {
 	pub, err := identity.ParseLastingKey(key)
 	if err != nil {
-		return fmt.Errorf("verifying the proof of a lasting key: %w", err)
+		return fmt.Errorf("verifying the agent's persistent key: %w", err)
 	}
 	if len(challenge) != ChallengeBytes || len(publicKey) == 0 || len(publicKey) > identity.MaxPublicKeyBytes ||
 		name == "" || len(signature) == 0 || len(signature) > maxSignature {
-		return fmt.Errorf("verifying the proof of a lasting key: %w: challenge of %d, public key of %d, name of %d, "+
-			"signature of %d bytes", identity.ErrInvalid, len(challenge), len(publicKey), len(name), len(signature))
+		return fmt.Errorf("%w: the proof of possession for the agent's persistent key has a field of invalid length "+
+			"(challenge %d, public key %d, name %d, signature %d bytes)",
+			identity.ErrInvalid, len(challenge), len(publicKey), len(name), len(signature))
 	}
 	digest := lastingMessage(challenge, publicKey, name)
 	if !ecdsa.VerifyASN1(pub, digest[:], signature) {
-		return fmt.Errorf("verifying the proof of a lasting key: %w: "+
-			"the signature is not by this key over this challenge, public key and name", identity.ErrUnauthenticated)
+		return fmt.Errorf("%w: the signature on the challenge cannot be verified with the agent's persistent key",
+			identity.ErrUnauthenticated)
 	}
 	return nil
 }

@@ -138,11 +138,11 @@ func popMessage(challenge, publicKey []byte) []byte {
 func SignX509Pop(key crypto.Signer, challenge, publicKey []byte) ([]byte, error) {
 	if len(challenge) != ChallengeBytes {
 		return nil, fmt.Errorf(
-			"proving the x509pop key: %w: a challenge of %d bytes, not %d: is this a Countersign member?",
+			"%w: the x509pop challenge has %d bytes (expected %d). Check that the server is a Countersign member",
 			identity.ErrInvalid, len(challenge), ChallengeBytes)
 	}
 	if err := checkPopKey(key.Public()); err != nil {
-		return nil, fmt.Errorf("proving the x509pop key: %w", err)
+		return nil, fmt.Errorf("signing the x509pop challenge: %w", err)
 	}
 	m := popMessage(challenge, publicKey)
 	digest := sha256.Sum256(m)
@@ -158,7 +158,7 @@ func SignX509Pop(key crypto.Signer, challenge, publicKey []byte) ([]byte, error)
 		sig, err = key.Sign(rand.Reader, digest[:], crypto.SHA256)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("proving the x509pop key: %w", err)
+		return nil, fmt.Errorf("signing the x509pop challenge: %w", err)
 	}
 	return sig, nil
 }
@@ -169,12 +169,12 @@ func checkPopKey(pub crypto.PublicKey) error {
 		return nil
 	case *rsa.PublicKey:
 		if n := k.N.BitLen(); n < minRSABits || n > maxRSABits {
-			return fmt.Errorf("%w: its RSA key has %d bits: want %d to %d",
+			return fmt.Errorf("%w: the RSA key has %d bits (expected %d to %d)",
 				identity.ErrInvalid, n, minRSABits, maxRSABits)
 		}
 		return nil
 	}
-	return fmt.Errorf("%w: its key is a %T: want RSA, ECDSA or Ed25519", identity.ErrInvalid, pub)
+	return fmt.Errorf("%w: unsupported key type %T (expected RSA, ECDSA or Ed25519)", identity.ErrInvalid, pub)
 }
 
 // VerifyX509Pop is the member's half. The chain (DER, leaf first) must lead to one of the roots, be valid at now, and
@@ -196,7 +196,7 @@ func VerifyX509Pop(chain [][]byte, roots *x509.CertPool, challenge, publicKey, s
 	if len(challenge) != ChallengeBytes || len(publicKey) == 0 || len(publicKey) > identity.MaxPublicKeyBytes ||
 		len(signature) == 0 || len(signature) > maxSignature {
 		return "", "", fmt.Errorf(
-			"verifying x509pop proof: %w: challenge of %d, public key of %d, signature of %d bytes",
+			"%w: the x509pop proof has a field of invalid length (challenge %d, public key %d, signature %d bytes)",
 			identity.ErrInvalid, len(challenge), len(publicKey), len(signature))
 	}
 	m := popMessage(challenge, publicKey)
@@ -212,8 +212,8 @@ func VerifyX509Pop(chain [][]byte, roots *x509.CertPool, challenge, publicKey, s
 			&rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash}) == nil
 	}
 	if !ok {
-		return "", "", fmt.Errorf("verifying x509pop proof: %w: the signature is not by the key of the certificate "+
-			"of %q over this challenge and public key: does the agent's key file belong to its certificate?",
+		return "", "", fmt.Errorf("%w: the signature on the x509pop challenge does not match the certificate of %q. "+
+			"Check that the agent's key file belongs to its certificate",
 			identity.ErrUnauthenticated, leaf.Subject.CommonName)
 	}
 	h := sha256.Sum256(leaf.RawTBSCertificate)
@@ -224,41 +224,41 @@ func VerifyX509Pop(chain [][]byte, roots *x509.CertPool, challenge, publicKey, s
 // before it makes a challenge.
 func VerifyX509PopChain(chain [][]byte, roots *x509.CertPool, now time.Time) (*x509.Certificate, error) {
 	if roots == nil || roots.Equal(x509.NewCertPool()) {
-		return nil, fmt.Errorf("verifying x509pop certificate: %w: this member has no x509pop roots: "+
-			"add the CA of the nodes' certificates to its configuration", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: this member has no x509pop roots. Set x509pop.ca_file to the CA that issues the "+
+			"nodes' certificates", identity.ErrPrecondition)
 	}
 	if len(chain) == 0 || len(chain) > maxChain {
-		return nil, fmt.Errorf("verifying x509pop certificate: %w: a chain of %d certificates: want 1 to %d",
+		return nil, fmt.Errorf("%w: the x509pop chain has %d certificates (expected 1 to %d)",
 			identity.ErrInvalid, len(chain), maxChain)
 	}
 	certs := make([]*x509.Certificate, len(chain))
 	for i, der := range chain {
 		if len(der) > maxCertBytes {
-			return nil, fmt.Errorf("verifying x509pop certificate: %w: certificate %d has %d bytes: at the most %d",
+			return nil, fmt.Errorf("%w: certificate %d of the x509pop chain is too large (%d bytes, the limit is %d)",
 				identity.ErrInvalid, i+1, len(der), maxCertBytes)
 		}
 		c, err := x509.ParseCertificate(der)
 		if err != nil {
-			return nil, fmt.Errorf("verifying x509pop certificate: %w: certificate %d: %v",
+			return nil, fmt.Errorf("%w: cannot parse certificate %d of the x509pop chain: %v",
 				identity.ErrInvalid, i+1, err)
 		}
 		// Check every key before any signature, because verifying with an attacker's 100000-bit RSA key is slow.
 		if err := checkPopKey(c.PublicKey); err != nil {
-			return nil, fmt.Errorf("verifying x509pop certificate: certificate %d: %w", i+1, err)
+			return nil, fmt.Errorf("checking certificate %d of the x509pop chain: %w", i+1, err)
 		}
 		certs[i] = c
 	}
 	leaf := certs[0]
 	if leaf.IsCA || leaf.KeyUsage != 0 && leaf.KeyUsage&x509.KeyUsageDigitalSignature == 0 {
-		return nil, fmt.Errorf("verifying x509pop certificate: %w: "+
-			"the certificate of %q is a CA's or not for signatures: want a leaf with key usage digitalSignature",
+		return nil, fmt.Errorf("%w: the x509pop certificate of %q is a CA certificate or cannot be used for "+
+			"signatures. Use a leaf certificate with key usage digitalSignature",
 			identity.ErrUnauthenticated, leaf.Subject.CommonName)
 	}
 	// The nodes' roots may also be above a trust domain. An entry's common name must not make a workload a node.
 	isSVID := slices.ContainsFunc(leaf.URIs, func(u *url.URL) bool { return u.Scheme == "spiffe" })
 	if isSVID && leaf.Subject.CommonName != "" && slices.Contains(leaf.Issuer.Organization, "Countersign") {
-		return nil, fmt.Errorf("verifying x509pop certificate: %w: the certificate of %q is a workload's SVID: "+
-			"want one from the CA of the nodes", identity.ErrUnauthenticated, leaf.Subject.CommonName)
+		return nil, fmt.Errorf("%w: the x509pop certificate of %q is a workload's SVID. Use a certificate from the "+
+			"nodes' CA", identity.ErrUnauthenticated, leaf.Subject.CommonName)
 	}
 	pool := x509.NewCertPool()
 	for _, c := range certs[1:] {
@@ -267,8 +267,8 @@ func VerifyX509PopChain(chain [][]byte, roots *x509.CertPool, now time.Time) (*x
 	if _, err := leaf.Verify(x509.VerifyOptions{
 		Roots: roots, Intermediates: pool, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 	}); err != nil {
-		return nil, fmt.Errorf("verifying x509pop certificate: %w: the certificate of %q: %v: "+
-			"want one under the x509pop roots of this member, valid now, for client authentication",
+		return nil, fmt.Errorf("%w: cannot verify the x509pop certificate of %q (%v). It must chain to this member's "+
+			"x509pop roots, be valid now, and allow client authentication",
 			identity.ErrUnauthenticated, leaf.Subject.CommonName, err)
 	}
 	return leaf, nil

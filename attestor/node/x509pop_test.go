@@ -234,10 +234,11 @@ func TestX509PopRefusesCertificates(t *testing.T) {
 	}{
 		"under another CA": {
 			[][]byte{stranger.issue(t, key, "node-1", nil), strangerDER}, identity.ErrUnauthenticated,
-			"roots of this member",
+			"member's x509pop roots",
 		},
 		"self-signed": {
-			[][]byte{(*testCA)(nil).issue(t, key, "node-1", nil)}, identity.ErrUnauthenticated, "roots of this member",
+			[][]byte{(*testCA)(nil).issue(t, key, "node-1", nil)}, identity.ErrUnauthenticated,
+			"member's x509pop roots",
 		},
 		"the root itself": {[][]byte{rootDER}, identity.ErrUnauthenticated, "CA's"},
 		"a CA below it":   {[][]byte{root.issue(t, key, "sub", asCA)}, identity.ErrUnauthenticated, "CA's"},

@@ -137,7 +137,7 @@ func (s Section) Texts(key string) (texts []string) {
 		case hclfile.Word:
 			texts = append(texts, string(v))
 		default:
-			s.Fail(key, "want a text or a number")
+			s.Fail(key, "expected a string or a number")
 		}
 	}
 	return texts
@@ -147,7 +147,7 @@ func (s Section) Texts(key string) (texts []string) {
 func (s Section) Text(key string) string {
 	texts := s.Texts(key)
 	if len(texts) > 1 {
-		s.Fail(key, "want one value, not a list")
+		s.Fail(key, "expected one value, not a list")
 	}
 	return append(texts, "")[0]
 }
@@ -156,7 +156,7 @@ func (s Section) Text(key string) string {
 func (s Section) Bool(key string) bool {
 	word := strings.ToLower(s.Text(key))
 	if word != "" && word != "true" && word != "false" {
-		s.Fail(key, "want true or false")
+		s.Fail(key, "expected true or false")
 	}
 	return word == "true"
 }
@@ -167,7 +167,7 @@ func (s Section) Sections(key string) (sections []Section) {
 	for i, v := range list {
 		block, ok := v.(hclfile.Block)
 		if !ok {
-			s.Fail(key, "want a block of settings")
+			s.Fail(key, "expected a block of settings")
 		}
 		path := s.Name(key)
 		if len(list) > 1 {
@@ -182,7 +182,7 @@ func (s Section) Sections(key string) (sections []Section) {
 func (s Section) Section(key string) Section {
 	sections := s.Sections(key)
 	if len(sections) > 1 {
-		s.Fail(key, "want one block, not %d", len(sections))
+		s.Fail(key, "expected one block, not %d", len(sections))
 	}
 	return append(sections, Section{Path: s.Name(key), err: s.err})[0]
 }

@@ -29,7 +29,8 @@ func CheckNamespace(setting, name string) error {
 	if name == "" || len(validation.IsDNS1123Label(name)) == 0 {
 		return nil
 	}
-	return fmt.Errorf("%w: %s %.100q: want the name of a namespace: at most 63 lower-case letters, digits and -",
+	return fmt.Errorf("%w: %s %.100q is not a valid namespace name. Use at most 63 lower-case letters, digits and "+
+		"hyphens",
 		identity.ErrInvalid, setting, name)
 }
 
@@ -59,7 +60,7 @@ func Namespaces(selector string) (labels.Selector, error) {
 	s, err := labels.Parse(selector)
 	if err != nil {
 		return nil, fmt.Errorf(
-			"%w: kubernetes.bundle.namespaces %q is no label selector, such as countersign.io/bundle=true: %v",
+			"%w: kubernetes.bundle.namespaces %q must be a label selector, such as countersign.io/bundle=true: %v",
 			identity.ErrInvalid, selector, err)
 	}
 	return s, nil

@@ -31,7 +31,7 @@ func (in *Input) Check(td spiffeid.TrustDomain, now time.Time) {
 		}
 		for _, key := range keys {
 			if first := said[k.Name+"\n"+key]; first != "" {
-				in.Faults.Add(r.Place, "%s has the same %s: keep one of the two", first, k.Noun)
+				in.Faults.Add(r.Place, "%s defines the same %s. Remove one of the two", first, k.Noun)
 				break
 			}
 			said[k.Name+"\n"+key] = r.Place
@@ -72,7 +72,8 @@ func check(td spiffeid.TrustDomain, r Record, now time.Time) (keys []string, _ e
 	case *identity.ACMEAccount:
 		return []string{v.Name}, checkACMEAccount(td, *v)
 	}
-	return nil, fmt.Errorf("this release cannot check a %T", r.Value) // TestCheckAcceptsEveryKind finds such a kind
+	return nil, fmt.Errorf("this release cannot validate a record of type %T",
+		r.Value) // TestCheckAcceptsEveryKind finds such a kind
 }
 
 func checkIntention(td spiffeid.TrustDomain, given *identity.Intention, now time.Time) (keys []string, _ error) {

@@ -35,11 +35,11 @@ func TestCheck(t *testing.T) {
 		{"entries: {spiffe_id: " + id + ", selectors: ns:a}", "type:name:value"},
 		{"entries: {spiffe_id: " + id + ", selectors: unix:uid:1}", "an agent's word"},
 		{"entries: {spiffe_id: spiffe://other.org/a, selectors: k8s:ns:a}", "example.org"},
-		{"entries: [" + ab + ", " + ba + "]", "f:1:11 has the same entry"},
-		{"[{" + rule + ", ports: [1, 2]}, {" + rule + ", ports: [2, 1]}]", "has the same intention"},
+		{"entries: [" + ab + ", " + ba + "]", "f:1:11 defines the same entry"},
+		{"[{" + rule + ", ports: [1, 2]}, {" + rule + ", ports: [2, 1]}]", "defines the same intention"},
 		{"[{" + rule + ", ports: 1}, {" + rule + ", ports: 2}]", ""},
 		{"[{" + rule + "}, {" + rule + ", expires_at: 2001-01-01T00:00:00Z}]", ""},
-		{"{intentions: {id: a, " + rule + "}, delete: a}", "has the same intention"},
+		{"{intentions: {id: a, " + rule + "}, delete: a}", "defines the same intention"},
 		{"{from: web, to: " + id + ", action: allow}", `"web"`},
 		{"secret_policies: {prefix: a/, id: " + id + ", can: raed}", "raed"},
 		{"kube_clusters: {name: A B, issuer: a, default_id: none}", "A B"},
@@ -50,7 +50,7 @@ func TestCheck(t *testing.T) {
 		{"federations: {trust_domain: a.test, url: a, profile: https_web}", "https"},
 		{"acme_accounts: {name: a, spiffe_id: " + id + ", dns_names: a b}", "a b"},
 		{"{" + rule + ", accept: allow-widend}", "perhaps allow-widened"},
-		{"secret_policies: {prefix: a/, id: " + id + ", can: read, accept: [all]}", "no warning has the name"},
+		{"secret_policies: {prefix: a/, id: " + id + ", can: read, accept: [all]}", "unknown warning name"},
 	} {
 		var in Input
 		in.Read("f", []byte(c[0]))

@@ -76,8 +76,8 @@ func endOfStream(err error) error {
 	case errors.Is(err, io.EOF):
 		return nil
 	case status.Code(err) == codes.Unimplemented:
-		return fmt.Errorf("%w: this member runs an older version, which knows no files of configuration: "+
-			"countersign cluster status shows versions", identity.ErrPrecondition)
+		return fmt.Errorf("%w: this member runs an older version, which does not support apply, diff or export. To "+
+			"see the versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	return err
 }

@@ -53,7 +53,7 @@ func (r *pathReader) folder(dir string, above []fs.FileInfo) {
 		case err != nil:
 			r.fail(path, err)
 		case info.IsDir() && slices.ContainsFunc(above, func(o fs.FileInfo) bool { return os.SameFile(o, info) }):
-			r.in.Faults.Add(path, "it is a link to a folder above it")
+			r.in.Faults.Add(path, "this symbolic link points to one of its parent directories")
 		case info.IsDir():
 			r.folder(path, append(above, info))
 		case !isManifest(e.Name()):
@@ -88,7 +88,7 @@ func (r *pathReader) read(name string, from io.Reader) {
 		r.fail(name, err)
 	case len(data) > r.room:
 		r.room = 0
-		r.in.Faults.Add(name, "the files have more than %d MiB together", MaxBytes>>20)
+		r.in.Faults.Add(name, "the files are larger than %d MiB in total", MaxBytes>>20)
 	default:
 		r.room -= len(data)
 		r.in.Read(name, data)

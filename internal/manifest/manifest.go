@@ -114,8 +114,9 @@ var ownerName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._:-]*$`)
 // CheckOwner refuses a name that cannot be that of an owner, such as that of a controller's resource.
 func CheckOwner(name string) error {
 	if len(name) > 128 || !ownerName.MatchString(name) {
-		return fmt.Errorf("%w: owner %.80q: want up to 128 letters, digits and . _ : -, such as git or team-shop. "+
-			"Names with a slash belong to the controller", identity.ErrInvalid, name)
+		return fmt.Errorf("%w: owner %.80q is not a valid name. Use up to 128 letters, digits and the characters "+
+			"\"._:-\", such as git or team-shop. Names with a slash are reserved for the controller",
+			identity.ErrInvalid, name)
 	}
 	return nil
 }
@@ -153,12 +154,13 @@ func FromWire(w *adminv1.ManifestRecord) (Record, error) {
 		d := json.NewDecoder(bytes.NewReader(w.Json))
 		d.DisallowUnknownFields()
 		if err := d.Decode(value); err != nil {
-			return Record{}, fmt.Errorf("%w: a record in %s: %.200v: use the same release for the command and "+
-				"the members", identity.ErrInvalid, k.Name, err)
+			return Record{}, fmt.Errorf("%w: cannot decode a record in %s (%.200v). Use the same release for the "+
+				"command and the members", identity.ErrInvalid, k.Name, err)
 		}
 		return Record{value, w.Place, w.Delete, w.AcceptWarnings}, nil
 	}
-	return Record{}, fmt.Errorf("%w: records of the kind %.40q: use the same release for the command and the members",
+	return Record{}, fmt.Errorf("%w: unknown kind of record %.40q. Use the same release for the command and the "+
+		"members",
 		identity.ErrInvalid, w.GetKind())
 }
 

@@ -181,17 +181,17 @@ func TestFaults(t *testing.T) {
 	const entry = "entries:\n- spiffe_id: a\n  selectors: b\n"
 	for text, want := range map[string][]string{
 		"":                                      {"f: it is empty"},
-		"entries: a":                            {"f:1:10: want a mapping"},
+		"entries: a":                            {"f:1:10: expected a mapping"},
 		"entries: [\n":                          {"f: not YAML or JSON: line 1"},
 		"apiVersion: v1":                        {"f:1:1: this is a Kubernetes resource"},
 		"entrys: []":                            {`f:1:1: unknown field "entrys", perhaps entries`},
-		entry + "  x509_ttl: 60\n  admin: 2":    {"f:4:13: x509_ttl: ", "f:5:10: \"2\": want true or false"},
+		entry + "  x509_ttl: 60\n  admin: 2":    {"f:4:13: x509_ttl: ", "f:5:10: \"2\": expected true or false"},
 		entry + "  admin_role:\n- selectors: b": {"f:4:14: the value is empty", "f:5:3: this entry has no spiffe_id"},
 		entry + "  selectors: c":                {"f:4:3: field selectors is given twice"},
 		entry + "  id: x":                       {`f:4:3: unknown field "id"`},
-		"entries: &a [*a]":                      {"f:1:10: it is nested too deeply"},
+		"entries: &a [*a]":                      {"f:1:10: the YAML is nested too deeply"},
 		"secret_policies: {prefix: a, id: b, deny: true, can: []}": {"f:1:54: the list is empty"},
-		"identity_providers: {name: a, jwks: {keys: []}}":          {"f:1:37: jwks: want the content"},
+		"identity_providers: {name: a, jwks: {keys: []}}":          {"f:1:37: jwks must be the content"},
 		"identity_providers: {name: a, ca_pem: x}":                 {"f:1:39: ca_pem: "},
 		"kube_clusters: {name: a, issuer: b}":                      {"f:1:16: this kube cluster has no default_id"},
 	} {

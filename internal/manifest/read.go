@@ -42,7 +42,8 @@ type Input struct {
 func (in *Input) Read(name string, data []byte) {
 	in.Faults.Max = MaxFaults
 	if n := len(in.Records) + countRecords(data); n > MaxRecords {
-		in.Faults.Add(name, "more than %d records: the files have about %d", MaxRecords, n)
+		in.Faults.Add(name, "the files contain more than %d records, which is the limit (found about %d)",
+			MaxRecords, n)
 		return
 	}
 	p := &parser{
@@ -50,7 +51,7 @@ func (in *Input) Read(name string, data []byte) {
 		budget: min(aliasGrowth*len(data)+1<<20, 2*MaxBytes),
 	}
 	if p.Documents(data, p.document) && !in.AllowEmpty {
-		p.Add(name, "it is empty: if that is meant, give --allow-empty")
+		p.Add(name, "the file is empty. If that is intended, add --allow-empty")
 	}
 }
 
@@ -77,7 +78,8 @@ func (p *parser) document(n *yaml.Node) {
 	case n.Kind == yaml.SequenceNode, yamlfile.HasKey(n, "from"), yamlfile.HasKey(n, "to"):
 		each(&intentions)(n)
 	case yamlfile.HasKey(n, "apiVersion"):
-		p.Bad(n, "this is a Kubernetes resource: want records as countersign export prints them")
+		p.Bad(n, "this is a Kubernetes resource, which this command cannot read. Use the format that \"countersign "+
+			"export\" prints")
 	default:
 		lists := yamlfile.Fields{
 			"$schema": func(*yaml.Node) {}, // for editors
@@ -99,7 +101,7 @@ func (p *parser) deletion(n *yaml.Node) {
 
 func (p *parser) keep(n *yaml.Node, r Record) {
 	if r.Place = p.Place(n); len(p.in.Records) == MaxRecords {
-		p.Bad(n, "more than %d records", MaxRecords)
+		p.Bad(n, "the files contain more than %d records, which is the limit", MaxRecords)
 		return
 	}
 	p.in.Records = append(p.in.Records, r)
@@ -123,7 +125,7 @@ func (p *parser) charge(n *yaml.Node) bool {
 		return false
 	}
 	if walk(n, 0); p.budget < 0 {
-		p.Bad(n, "it is nested too deeply, or its aliases repeat too much")
+		p.Bad(n, "the YAML is nested too deeply, or its aliases expand to too much data")
 	}
 	return p.budget >= 0
 }
@@ -147,7 +149,7 @@ func (p *parser) record(k *Kind, n *yaml.Node) {
 	for _, f := range k.fields {
 		given := func(p yamlfile.Pair) bool { return p.Key.Value == f.name }
 		if f.required && err == nil && n.Kind == yaml.MappingNode && !slices.ContainsFunc(pairs, given) {
-			p.Bad(n, "this %s has no %s. %s", k.Noun, f.name, f.doc)
+			p.Bad(n, "this %s has no %s, which is required. %s", k.Noun, f.name, f.doc)
 		}
 	}
 	if len(p.Lines) == before && !p.Full() {
@@ -234,7 +236,7 @@ func (p *parser) text(f field, n *yaml.Node) string {
 func (p *parser) content(f field, n *yaml.Node) []byte {
 	var text string
 	if n.Kind != yaml.ScalarNode || n.Decode(&text) != nil || strings.TrimSpace(text) == "" {
-		p.Bad(n, "%s: want the content of the file as text, such as on the indented lines after %[1]s: |", f.name)
+		p.Bad(n, "%s must be the content of the file as text, for example on indented lines after \"%[1]s: |\"", f.name)
 		return nil
 	}
 	if f.name != caPEM.name {

@@ -59,9 +59,10 @@ func (p *Policy) Reached(limit Limit, origin netip.Addr) {
 	if !p.warnings.Allow() {
 		return
 	}
-	advice := "if it is a load balancer or a NAT gateway, add it to shared_addresses"
+	advice := "if the address is a load balancer or a NAT gateway, add it to shared_addresses"
 	if p.Factor(origin) > 1 {
-		advice = "it is in shared_addresses already: if this lasts, find the client behind it that causes the load"
+		advice = "the address is already in shared_addresses. If this persists, find the client behind it that " +
+			"causes the load"
 	}
 	p.log.Warn("one address has reached its limit for unauthenticated clients",
 		"address", origin, "limit", limit.String(), "total", total, "do", advice)

@@ -26,7 +26,8 @@ func Parse(text string) (Parent, error) {
 	id, list, ok := strings.Cut(text, "=")
 	pattern, err := identity.ParsePattern(id)
 	if !ok || err != nil {
-		return Parent{}, errors.New("want SPIFFE-ID=SELECTOR, such as spiffe://example.org/node=agent:label:role:web")
+		return Parent{}, errors.New("expected SPIFFE-ID=SELECTOR, such as " +
+			"spiffe://example.org/node=agent:label:role:web")
 	}
 	selectors, err := identity.ParseSelectors(strings.Split(selectorComma.ReplaceAllString(list, "\n$1"), "\n"))
 	if err != nil {
@@ -36,7 +37,8 @@ func Parse(text string) (Parent, error) {
 	for _, s := range selectors {
 		switch name := s.Name(); {
 		case name == "agent:id" && !strings.Contains(s.Value(), "/"+identity.ReservedPath+"/agent/"):
-			return Parent{}, errors.New("agent:id takes an ID from countersign agent list, not one of SPIRE")
+			return Parent{}, errors.New("agent:id needs an ID from \"countersign agent list\", not the ID of a SPIRE " +
+				"agent")
 		case strings.HasPrefix(name, "agent:"):
 			p.Selectors = append(p.Selectors, s)
 		case name == "k8s:cluster" && p.Cluster == "":
@@ -44,12 +46,13 @@ func Parse(text string) (Parent, error) {
 		case name == "k8s:node-name" && p.Node == "":
 			p.Node = s.Value()
 		default:
-			return Parent{}, fmt.Errorf("%s does not select machines: want agent:..., or one k8s:cluster "+
+			return Parent{}, fmt.Errorf("%s does not select machines. Use agent:... selectors, or one k8s:cluster "+
 				"and at most one k8s:node-name", name)
 		}
 	}
 	if p.Node != "" && p.Cluster == "" {
-		return Parent{}, errors.New("a node of that name may be in any kube cluster: add k8s:cluster:NAME")
+		return Parent{}, errors.New("k8s:node-name alone could match a node in any Kubernetes cluster. Add " +
+			"k8s:cluster:NAME")
 	}
 	return p, nil
 }

@@ -67,7 +67,7 @@ func refused(name, format string, args ...any) *meshv1.Destination {
 	return &meshv1.Destination{Kind: meshv1.Destination_KIND_REFUSED, Name: name, Reason: fmt.Sprintf(format, args...)}
 }
 
-const giveID = "create an entry that matches, or give the kube cluster a default ID"
+const giveID = "Create an entry that matches, or give the Kubernetes cluster a default ID"
 
 func (v *view) dialled(to netip.AddrPort) *meshv1.Destination {
 	if p := v.owner(to.Addr()); p != nil {
@@ -91,7 +91,7 @@ func (v *view) dialledPod(p *pod, to netip.AddrPort) *meshv1.Destination {
 	case !p.decided:
 		return nil
 	case len(p.ids) == 0:
-		return refused(name, "pod %s/%s has a proxy but no identity: %s", p.namespace, p.name, giveID)
+		return refused(name, "pod %s/%s has a proxy but no identity. %s", p.namespace, p.name, giveID)
 	}
 	return &meshv1.Destination{Kind: meshv1.Destination_KIND_MESH, Name: name, Ids: p.ids}
 }
@@ -272,7 +272,7 @@ func (v *view) dialledService(s *service, number uint16) *meshv1.Destination {
 	port, ok := s.port(number)
 	switch {
 	case s.imports != nil && s.fault != "":
-		return refused(name, "the import %s is wrong: %s", name, s.fault)
+		return refused(name, "the import %s is invalid: %s", name, s.fault)
 	case s.byName():
 		return v.dialledImport(s, number)
 	case !ok:
@@ -306,17 +306,18 @@ func (t tally) mutual(name string, port uint16) *meshv1.Destination {
 	}
 	switch {
 	case t.captured == 0 && t.unsure > 0:
-		return refused(name, "the EndpointSlices of Service %s refer only to pods that do not have those addresses: "+
-			"if that lasts, remove their targetRef", name)
+		return refused(name, "the addresses in the EndpointSlices of Service %s do not match the pods that they "+
+			"refer to. If this persists, remove their targetRef", name)
 	case t.captured == 0:
-		return refused(name, "Service %s has no pods for port %d: check its selector, its targetPort and its pods",
+		return refused(name, "Service %s has no pods for port %d. Check its selector, its targetPort and its pods",
 			name, port)
 	case size == 0 && t.undecided > 0:
 		return nil
 	case size == 0:
-		return refused(name, "the pods of Service %s have proxies but no identity: %s", name, giveID)
+		return refused(name, "the pods of Service %s have proxies but no identity. %s", name, giveID)
 	case size > maxIDBytes:
-		return refused(name, "the pods of Service %s have %d IDs, more than %d bytes in all: let them share one",
+		return refused(name, "the pods of Service %s have too many SPIFFE IDs (%d IDs, over the limit of %d bytes). "+
+			"Give the pods one shared ID",
 			name, len(t.ids), maxIDBytes)
 	}
 	return &meshv1.Destination{Kind: meshv1.Destination_KIND_MESH, Name: name, Ids: t.ids}
@@ -340,7 +341,7 @@ func (v *view) exported(service mesh.Service, number uint16) *meshv1.Destination
 	}
 	name, s := service.String(), v.service(service)
 	if s == nil || !v.isExported(s, number) {
-		return refused(name, "port %d of Service %s is not exported: see countersign mesh export SERVICE.NAMESPACE",
+		return refused(name, "port %d of Service %s is not exported. Export it with \"countersign mesh export\"",
 			number, name)
 	}
 	port, ok := s.port(number)
@@ -361,10 +362,11 @@ func (v *view) exported(service mesh.Service, number uint16) *meshv1.Destination
 		// A backend is unsure after each pod's end. If it is not ready, the ready ones get the connections.
 		unsure = unsure || b.unsure && b.ready
 	}
-	const notAll = "not every endpoint of Service %s is a pod with a proxy for port %d: see countersign mesh status"
+	const notAll = "not every endpoint of Service %s is a pod with a proxy for port %d. For details, run: " +
+		"`countersign mesh status`"
 	t := tallyOf(backends)
 	if foreign {
-		return refused(name, "Service %s has endpoints in another namespace, which it may not export", name)
+		return refused(name, "Service %s cannot be exported, because it has endpoints in another namespace", name)
 	} else if t.needsPlaintext() {
 		return refused(name, notAll, name, number)
 	}

@@ -259,7 +259,7 @@ func TestWrongImports(t *testing.T) {
 		func(s *corev1.Service) { s.Spec.Selector = map[string]string{"app": "web"} },
 	} {
 		w := newWorld(t, importOf(edit), sliceOf("web", "192.0.2.7"))
-		w.want("dialled/10.96.0.1:80", "REFUSED the import web.shop is wrong")
+		w.want("dialled/10.96.0.1:80", "REFUSED the import web.shop is invalid")
 		if s := w.describe("shop").Namespace.Services[0]; s.Fault == "" || s.ImportedFrom != "" {
 			t.Errorf("listed as %v", s)
 		}

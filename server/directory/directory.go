@@ -108,7 +108,7 @@ type lease struct {
 	searched bool      // only searches have asked for it, so its faults do not concern the mesh
 }
 
-var errStopping = fmt.Errorf("%w: this member is stopping: use another", identity.ErrUnavailable)
+var errStopping = fmt.Errorf("%w: this member is stopping. Use another member", identity.ErrUnavailable)
 
 // New starts nothing.
 func New(cfg Config) *Service {
@@ -150,7 +150,7 @@ func (s *Service) reconcile(ctx context.Context, wg *sync.WaitGroup) (wait time.
 		k, ok := s.cfg.State.KubeCluster(name)
 		idle, left := l.users == 0 && name != s.cfg.MeshCluster, idleTime-time.Since(l.lastUsed)
 		if !ok || k.Kubeconfig != l.kubeconfig || idle && left <= 0 {
-			l.end(fmt.Errorf("%w: the registration of kube cluster %q has changed: try again",
+			l.end(fmt.Errorf("%w: the registration of Kubernetes cluster %q has changed. Try again",
 				identity.ErrUnavailable, name))
 			delete(s.views, name)
 		} else if idle && (wait == 0 || left < wait) {
@@ -197,7 +197,8 @@ func (s *Service) use(cluster string) (l *lease, release func(), err error) {
 	case s.stopped:
 		return nil, nil, errStopping
 	case !ok:
-		return nil, nil, fmt.Errorf("%w: kube cluster %.100q is not registered: see countersign kube list",
+		return nil, nil, fmt.Errorf("%w: Kubernetes cluster %.100q is not registered. To list the clusters, run: "+
+			"`countersign kube list`",
 			identity.ErrNotFound, cluster)
 	}
 	l = s.leaseOf(k)
@@ -264,15 +265,15 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	s.mu.Unlock()
 	for _, name := range slices.Sorted(maps.Keys(views)) {
 		complete, faults := views[name].state()
-		effect := "gives the mesh no answers"
+		effect := "cannot answer the mesh's service lookups"
 		if complete {
-			effect = "gives the mesh stale answers"
+			effect = "answers the mesh's service lookups with stale data"
 		}
 		for _, fault := range faults {
 			x.Add(checkup.Warning, "kube cluster "+name,
 				fmt.Sprintf("member %s %s: %s", s.cfg.MemberID, effect, checkup.Reason(fault)),
-				"fix that cause; if the kube cluster does not use the mesh, "+
-					"this finding ends ten minutes after the last lookup")
+				"fix the reported error. If the Kubernetes cluster does not use the mesh, this finding clears ten "+
+					"minutes after the last lookup")
 		}
 		views[name].examineGateway(x)
 	}

@@ -103,8 +103,8 @@ func TestGaps(t *testing.T) {
 		})
 		listMesh(t, s, "", "")
 		for cluster, want := range map[string]string{
-			"far": "still being listed", "offline": "no kubeconfig",
-			"main": `out of date: allow watch on services kube cluster "main" has no namespace "shop"`,
+			"far": "still being loaded", "offline": "no kubeconfig",
+			"main": `out of date: allow watch on services Kubernetes cluster "main" has no namespace "shop"`,
 		} {
 			if got := fmt.Sprint(listMesh(t, s, cluster, "shop").gaps); !strings.Contains(got, want) {
 				t.Errorf("%s: %s, want %q", cluster, got, want)
@@ -140,7 +140,7 @@ func TestViewSaysWhyItIsNotCurrent(t *testing.T) {
 		do   func()
 		want string
 	}{
-		{func() { w.Watching(kube.Pods, nil) }, "the member is still listing"},
+		{func() { w.Watching(kube.Pods, nil) }, "the member is still loading"},
 		{func() { load(w.view) }, "."},
 		{func() { w.Watching(kube.Pods, errors.New("private")) }, "the member has lost its watch"},
 		{func() { w.Watching(kube.Pods, fmt.Errorf("private: %w", errcode.ErrJoinLapsed)) }, "the join has lapsed"},
@@ -246,7 +246,7 @@ func TestListMesh(t *testing.T) {
 			t.Fatalf("%v, %v", l.gaps, l.namespaces)
 		}
 		shop := l.namespaces[0]
-		want(shop.Workloads, `ids:"web"`, "pods:5", "skip_inbound:9090", "restart it", "hostNetwork", "Windows",
+		want(shop.Workloads, `ids:"web"`, "pods:5", "skip_inbound:9090", "Restart the pod", "hostNetwork", "Windows",
 			"opts out")
 		want(shop.Services[0], "db.data at gw.far.org:443")
 		want(shop.Services[1], "no such Service")

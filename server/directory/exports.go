@@ -51,7 +51,8 @@ func (s *Service) AwaitExports(ctx context.Context, cluster, partner, have strin
 		case catalog != nil && (catalog.Version != have || ctx.Err() != nil):
 			return catalog, nil
 		case ctx.Err() != nil:
-			return nil, fmt.Errorf("%w: kube cluster %q is still being listed", identity.ErrUnavailable, cluster)
+			return nil, fmt.Errorf("%w: the pods and Services of Kubernetes cluster %q are still being loaded",
+				identity.ErrUnavailable, cluster)
 		}
 		select {
 		case <-changed:
@@ -91,7 +92,8 @@ func (v *view) examineGateway(x *checkup.Report) {
 	defer v.mu.RUnlock()
 	if s := v.gatewayService(); s != nil && s.fault != "" {
 		x.Add(checkup.Warning, fmt.Sprintf("gateway %s in kube cluster %s", s.Service, v.cluster), s.fault,
-			"correct the annotation: until then, other clusters cannot import by name")
+			"correct the annotation. Until then, other clusters cannot discover this gateway's address for their "+
+				"imports")
 	}
 }
 
@@ -232,7 +234,8 @@ func (v *view) exportedPod(p *pod, number uint16) (_ *meshv1.Destination, ok boo
 	}
 	name, target := p.name+"."+p.namespace, port.targetIn(p)
 	if !p.captures(target) {
-		return refused(name, "pod %s has no proxy for port %d: see countersign mesh status", name, number), true
+		return refused(name, "pod %s has no proxy for port %d. For details, run: `countersign mesh status`",
+			name, number), true
 	}
 	var via []string
 	for _, slice := range v.namespaces[s.Namespace].slicesOf[s.Name] {

@@ -88,7 +88,7 @@ func (v *view) keepSources(followed, surplus []imports.Source) {
 		v.sources[from] = old[from]
 	}
 	tooMany := imports.Faultf("delete the imports that are not needed",
-		"the imports of kube cluster %s name more than %d sources", v.cluster, maxSources)
+		"Kubernetes cluster %s imports Services from more than %d clusters, which is the limit", v.cluster, maxSources)
 	for _, from := range surplus {
 		v.sources[from] = source{fault: tooMany, invalid: true}
 	}
@@ -150,13 +150,16 @@ func (s *Service) fetch(ctx context.Context, from imports.Source, known source) 
 	var err error
 	if from.Partner == "" || from.Partner == s.cfg.TrustDomain.Name() {
 		if catalog, err = s.AwaitExports(ctx, from.Cluster, "", have); errors.Is(err, identity.ErrNotFound) {
-			return source{invalid: true, fault: imports.Faultf("name one of countersign kube list, or that of a "+
-				"federated trust domain as TRUST_DOMAIN/CLUSTER", "kube cluster %s is not registered", from.Cluster)}
+			return source{invalid: true, fault: imports.Faultf("use a name from \"countersign kube list\", or "+
+				"TRUST_DOMAIN/CLUSTER for a cluster in a federated trust domain",
+				"Kubernetes cluster %s is not registered",
+				from.Cluster)}
 		}
 	} else if f, ok := s.federationWith(from.Partner); ok {
 		catalog, err = s.cfg.FetchExports(ctx, f, from.Cluster, have)
 	} else {
-		return source{invalid: true, fault: imports.Faultf("correct the name, or see countersign federation invite",
+		return source{invalid: true, fault: imports.Faultf("correct the name, or set up a federation with "+
+			"\"countersign federation invite\"",
 			"there is no federation with %s", from.Partner)}
 	}
 	switch {
@@ -171,7 +174,7 @@ func (s *Service) fetch(ctx context.Context, from imports.Source, known source) 
 	}
 	fault, ok := errors.AsType[*imports.Fault](err)
 	if !ok {
-		fault = &imports.Fault{Cause: checkup.Reason(err), Cure: "fix that cause"}
+		fault = &imports.Fault{Cause: checkup.Reason(err), Cure: "resolve the reported error"}
 	}
 	return source{catalog: known.catalog, fault: imports.Faultf(fault.Cure,
 		"member %s cannot read the exports of %s: %s", s.cfg.MemberID, from, fault.Cause)}
@@ -221,15 +224,17 @@ func (in *imported) offer(c *imports.Catalog) (gateways []string, ports []import
 	}
 	switch {
 	case len(ports) == 0 && c.Truncated:
-		return nil, nil, imports.Faultf("export less there, or name the gateway and the IDs in the import",
+		return nil, nil, imports.Faultf("export fewer Services from that cluster, or set the gateway and the SPIFFE "+
+			"IDs in the import",
 			"%s has too many exports to list them all, and %s is not listed", in.from, in.remote)
 	case len(ports) == 0:
-		return nil, nil, imports.Faultf("correct the name, or apply the output of "+
-			"countersign mesh export SERVICE.NAMESPACE there, for "+
-			"a pod with the name of its Service", "%s exports no Service or StatefulSet's pod %s", in.from, in.remote)
+		return nil, nil, imports.Faultf("correct the name, or apply the output of \"countersign mesh export "+
+			"SERVICE.NAMESPACE\" in that cluster. To export a pod, export its Service",
+			"%s exports no Service or StatefulSet pod named %s",
+			in.from, in.remote)
 	case len(gateways) == 0:
-		return nil, nil, imports.Faultf("set mesh.gateway.enabled there, and unless the Service "+
-			imports.GatewayService+" has a load balancer, annotate it with "+imports.AnnotationGatewayAddress+
+		return nil, nil, imports.Faultf("set mesh.gateway.enabled in that cluster. Unless the Service "+
+			imports.GatewayService+" has a load balancer, also annotate it with "+imports.AnnotationGatewayAddress+
 			"=HOST:PORT", "%s has no gateway with an address", in.from)
 	}
 	return gateways, ports, nil
@@ -242,7 +247,7 @@ func (v *view) dialledImport(s *service, number uint16) *meshv1.Destination {
 	case known.catalog == nil && known.fault == nil:
 		return nil
 	case known.catalog == nil: // pods read the reason, so it has none of the fault's words
-		return refused(name, "the exports of %s cannot be read: see countersign mesh status", in.from)
+		return refused(name, "the exports of %s cannot be read. To see why, run: `countersign mesh status`", in.from)
 	}
 	gateways, ports, fault := in.offer(known.catalog)
 	if fault != nil {
@@ -266,23 +271,24 @@ func (v *view) dialledImport(s *service, number uint16) *meshv1.Destination {
 // importFault returns what is known to be wrong with an import before anybody calls it, or nil.
 func (v *view) importFault(s *service) *imports.Fault {
 	if s.fault != "" {
-		return &imports.Fault{Cause: s.fault, Cure: "correct it, or apply the output of " +
-			"countersign mesh import SERVICE.NAMESPACE"}
+		return &imports.Fault{Cause: s.fault, Cure: "correct the import's Service, or apply the output of " +
+			"\"countersign mesh import SERVICE.NAMESPACE\""}
 	}
 	in, known := s.imports, v.sources[s.imports.from]
 	switch {
 	case known.catalog == nil:
 		return known.fault
 	case known.fault != nil:
-		return imports.Faultf(known.fault.Cure, "it follows no changes, because %s", known.fault.Cause)
+		return imports.Faultf(known.fault.Cure, "the import is not being updated, because %s", known.fault.Cause)
 	case known.stale:
-		return imports.Faultf("if that lasts, run countersign check there", "it follows no changes, because the "+
-			"member that lists the exports of %s is not ready, or has lost its watch of that kube cluster", in.from)
+		return imports.Faultf("check the exporting cluster if the problem persists: `countersign check`",
+			"the import is not being updated, because the member that lists the exports of %s is not ready, or "+
+				"cannot watch that Kubernetes cluster", in.from)
 	}
 	if own := in.from.Partner == "" || in.from.Partner == v.cfg.TrustDomain.Name(); own &&
 		in.from.Cluster == v.cluster && len(known.catalog.Exports[in.remote.String()]) == 0 {
-		return imports.Faultf("name the one that exports it, or that of a federated trust domain as "+
-			"TRUST_DOMAIN/CLUSTER", "%s is the importing kube cluster itself", in.from)
+		return imports.Faultf("import from the cluster that exports the Service. For a federated trust domain, write "+
+			"TRUST_DOMAIN/CLUSTER", "%s is the importing Kubernetes cluster itself", in.from)
 	}
 	_, ports, fault := in.offer(known.catalog)
 	mayWork := func(p imports.Port) bool { return p.Problem == "" || p.Problem == imports.Undecided }

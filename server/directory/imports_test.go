@@ -127,7 +127,7 @@ func (w *twoClusters) wantFault(want string) {
 	found := ""
 	for _, f := range report.Findings {
 		if f.Where == "import web.shop in kube cluster main" {
-			found = f.What + ": " + f.Todo
+			found = f.What + ". To fix this, " + f.Todo
 		}
 	}
 	for _, got := range []string{fault, found} {
@@ -218,13 +218,14 @@ func TestAnImportFollowsItsExport(t *testing.T) {
 		w.Put(exportOf("db"))
 		step("REFUSED db.shop has no ready pod", "has no ready pod")
 		w.Put(importFrom("main", annotate(mesh.AnnotationImport, "cart.shop")))
-		step("REFUSED main exports no Service", "main is the importing kube cluster itself: name the one")
+		step("REFUSED main exports no Service",
+			"main is the importing Kubernetes cluster itself. To fix this, import from")
 		w.Put(importFrom("east.org"))
 		step("REFUSED the exports of east.org cannot be read", "TRUST_DOMAIN/CLUSTER")
 		w.Put(importFrom("far", annotate(mesh.AnnotationImportIDs, "spiffe://far.org/db")))
-		step("REFUSED the import web.shop is wrong", "remove one of the two")
+		step("REFUSED the import web.shop is invalid", "Remove one of the two")
 		w.Put(importFrom("Far"))
-		step("REFUSED the import web.shop is wrong", "want a kube cluster's name")
+		step("REFUSED the import web.shop is invalid", "Use a Kubernetes cluster's name")
 	})
 }
 
@@ -245,20 +246,22 @@ func TestAnImportFromAPartner(t *testing.T) {
 
 		// This member has restarted while the partner is down. Its refusal must replace no agent's answer.
 		down := partnerAnswer{err: errors.New("connection refused")}
-		step(down, "REFUSED the exports of east.org/main cannot be read: see countersign mesh status stale.",
+		step(down, "REFUSED the exports of east.org/main cannot be read. "+
+			"To see why, run: `countersign mesh status` stale.",
 			"member m1 cannot read the exports of east.org/main: connection refused")
 		step(partnerAnswer{catalog: partnersCatalog()}, works+".", "")
 		w.want("dialled/10.96.0.2:80", "MESH local.")
-		step(down, works+" stale.", "it follows no changes")
+		step(down, works+" stale.", "the import is not being updated")
 		step(partnerAnswer{catalog: partnersCatalog()}, works+".", "")
 		step(partnerAnswer{}, works+".", "")
-		step(partnerAnswer{catalog: &imports.Catalog{Version: "2", Stale: true}}, works+" stale.", "lost its watch")
+		step(partnerAnswer{catalog: &imports.Catalog{Version: "2", Stale: true}}, works+" stale.", "cannot watch")
 		step(partnerAnswer{catalog: &imports.Catalog{Version: "3"}}, "REFUSED east.org/main exports no", "exports no")
 
 		// An import that was pointed elsewhere must not keep its old destination.
 		w.Put(importFrom("east.org/other"))
 		w.settle()
-		step(down, "REFUSED the exports of east.org/other cannot be read: see countersign mesh status.", "cannot read")
+		step(down, "REFUSED the exports of east.org/other cannot be read. "+
+			"To see why, run: `countersign mesh status`.", "cannot read")
 		step(partnerAnswer{catalog: partnersCatalog()}, works+".", "")
 		w.settle()
 		if w.reading["main"] != 0 || w.reading["other"] != 1 {
@@ -268,7 +271,8 @@ func TestAnImportFromAPartner(t *testing.T) {
 		w.locked(func() { w.partners = nil })
 		w.s.Apply([]identity.Change{{Federation: "east.org"}})
 		w.settle()
-		w.want(atImport, "REFUSED the exports of east.org/other cannot be read: see countersign mesh status.")
+		w.want(atImport, "REFUSED the exports of east.org/other cannot be read. "+
+			"To see why, run: `countersign mesh status`.")
 		w.wantFault("there is no federation with east.org")
 		w.locked(func() { w.partners = []identity.Federation{{TrustDomain: "east.org"}} })
 		w.s.Apply([]identity.Change{{Federation: "east.org"}})
@@ -391,7 +395,7 @@ func TestAStatefulSetsPodsAreExportedSingly(t *testing.T) {
 	if c, _ := w.catalogFor(""); c.Exports["db-0.shop"] == nil {
 		t.Errorf("the catalog is %v", c.Exports)
 	}
-	if got := fmt.Sprint(w.describe("shop")); !strings.Contains(got, "export the Service of its StatefulSet") {
+	if got := fmt.Sprint(w.describe("shop")); !strings.Contains(got, "export the Service of the pod's StatefulSet") {
 		t.Errorf("the status is %s", got)
 	}
 }
@@ -421,7 +425,7 @@ func TestAnImportWhoseCallsAllFail(t *testing.T) {
 		w.wantFault("")
 
 		call(imports.GatewayRefuses)
-		w.wantFault("does not pass them on")
+		w.wantFault("does not forward the calls")
 		w.Put(importOf(annotate(mesh.AnnotationImport, "right.data")))
 		w.wantFault("")
 
@@ -444,7 +448,8 @@ func TestCallsToAPortThatAnImportLacks(t *testing.T) {
 		call(80, imports.NoSuchPort) // by an older answer
 		w.wantFault("")
 		call(81, imports.NoSuchPort)
-		w.wantFault("all recent calls to port 81 have failed, the last 0s ago: the import has no such port")
+		w.wantFault("all recent calls to port 81 have failed, the last 0s ago: " +
+			"this port of the import is not available")
 		for port := range 2 * maxExceptions {
 			call(1000+port, imports.NoSuchPort)
 		}
@@ -493,7 +498,7 @@ func TestASilentPartnerDoesNotHideFailedCalls(t *testing.T) {
 		synctest.Wait()
 		w.NoteCall(w.key(atImport), uint32(imports.GatewayDown))
 		w.wantFault("all recent calls to port 80 have failed")
-		w.wantFault("it follows no changes")
+		w.wantFault("the import is not being updated")
 	})
 }
 

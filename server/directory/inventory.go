@@ -44,7 +44,7 @@ func (s *Service) Inventories(ctx context.Context) (all []*Inventory, gaps []str
 	for _, k := range s.cfg.State.KubeClusters() {
 		if k.Kubeconfig == "" {
 			gaps = append(gaps, fmt.Sprintf(
-				"kube cluster %q has no kubeconfig, so its pods and Services are not known", k.Name))
+				"Kubernetes cluster %q has no kubeconfig, so its pods and Services are not known", k.Name))
 			continue
 		}
 		s.mu.Lock()

@@ -45,7 +45,8 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 	}
 	if len(clusters) == 0 {
 		return stream.Send(&adminv1.ListMeshResponse{Gaps: []string{
-			"no kube cluster has a kubeconfig, which the mesh needs: see countersign kube add NAME --kubeconfig",
+			"no Kubernetes cluster is registered with a kubeconfig, which the mesh needs. Register one with " +
+				"\"countersign kube add NAME --kubeconfig\"",
 		}})
 	}
 	var views []*view
@@ -76,7 +77,7 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 		if complete {
 			if names = v.meshNamespaces(req.GetNamespace()); len(names) == 0 && req.GetNamespace() != "" {
 				gaps = append(gaps,
-					fmt.Sprintf("kube cluster %q has no namespace %.70q", v.cluster, req.GetNamespace()))
+					fmt.Sprintf("Kubernetes cluster %q has no namespace %.70q", v.cluster, req.GetNamespace()))
 			}
 		}
 		if len(gaps) > 0 && len(names) == 0 {
@@ -88,7 +89,7 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 		if req.GetCallbacks() && len(names) > 0 {
 			var err error
 			if callbacks, err = s.cfg.Kube.Callbacks(ctx, v.cluster, v.kubeconfig); err != nil {
-				gaps = append(gaps, "which Services the API server calls is not known: "+checkup.Reason(err))
+				gaps = append(gaps, "cannot determine which Services the API server calls: "+checkup.Reason(err))
 			}
 		}
 		for _, name := range names {
@@ -115,7 +116,7 @@ func (v *view) await(ctx context.Context) (complete bool, gaps []string) {
 			effect = "may be out of date"
 		}
 		for _, fault := range faults {
-			gaps = append(gaps, fmt.Sprintf("kube cluster %q %s: %s", v.cluster, effect, checkup.Reason(fault)))
+			gaps = append(gaps, fmt.Sprintf("Kubernetes cluster %q %s: %s", v.cluster, effect, checkup.Reason(fault)))
 		}
 		if complete || len(faults) > 0 {
 			return complete, gaps
@@ -123,7 +124,8 @@ func (v *view) await(ctx context.Context) (complete bool, gaps []string) {
 		select {
 		case <-progress:
 		case <-ctx.Done():
-			return false, []string{fmt.Sprintf("kube cluster %q is still being listed: try again", v.cluster)}
+			return false, []string{fmt.Sprintf("the pods and Services of Kubernetes cluster %q are still being "+
+				"loaded. Try again", v.cluster)}
 		}
 	}
 }
@@ -264,13 +266,13 @@ func (p *pod) whyUnready(now time.Time) string {
 	switch {
 	case p.terminating:
 	case p.decided && len(p.ids) == 0:
-		return "no entry gives it an identity: " + giveID
+		return "no entry gives the pod an identity. " + giveID
 	case p.proxyState == proxyFailing:
-		return "its proxy has lost its identity or its rules: if its ServiceAccount was deleted or created again, " +
-			"replace the pod; otherwise " + log + ", and run countersign check"
+		return "the pod's proxy has lost its identity or its intentions. If the ServiceAccount was deleted or " +
+			"recreated, replace the pod. Otherwise, " + log + ", and run \"countersign check\""
 	case p.proxyState == proxyStarting && now.Sub(time.Unix(p.created, 0)) > startTime:
-		return "its proxy does not become ready: " + log + " and the pod's events; if its ServiceAccount was " +
-			"deleted or created again, replace the pod"
+		return "the pod's proxy has not become ready. If the ServiceAccount was deleted or recreated, replace the " +
+			"pod. Otherwise, " + log + " and the pod's events"
 	}
 	return ""
 }
@@ -312,15 +314,17 @@ func (v *view) describeCallbacks(namespace string, all []kube.Callback) (out []*
 func (p *pod) whyUnmeshed(label string) string {
 	switch {
 	case p.hostNetwork:
-		return "it uses the host's network (hostNetwork), which the mesh never captures"
+		return "the pod uses the host's network (hostNetwork), which the mesh does not support"
 	case p.windows:
-		return "it runs on Windows, and the proxy needs Linux"
+		return "the pod runs on Windows, and the proxy needs Linux"
 	case p.optedOut:
-		return "it opts out by the annotation " + mesh.AnnotationInject + ": remove that to join"
+		return "the pod opts out with the annotation " + mesh.AnnotationInject + ". Remove the annotation to join " +
+			"the mesh"
 	case label == "":
-		return "its namespace is not labelled: set " + mesh.Label + "=" + mesh.Permissive + ", then restart it"
+		return "the namespace is not labelled. Add the label " + mesh.Label + "=" + mesh.Permissive + ", then " +
+			"restart the pod"
 	}
-	return "it was created before its namespace was labelled or the webhook was installed: restart it"
+	return "the pod was created before its namespace was labelled or the webhook was installed. Restart the pod"
 }
 
 // describeService returns nil for a sound export, which shows as a mark on the Service that it names.
@@ -364,15 +368,16 @@ func (v *view) describeService(ns *namespace, s *service) *adminv1.MeshService {
 func (v *view) exportFault(ns *namespace, by *service) string {
 	s := ns.services[by.exports]
 	if p := ns.pods[by.exports]; s == nil && p != nil && p.stateful {
-		return fmt.Sprintf("it exports %s, which is a pod: delete it, and export the Service of its StatefulSet",
+		return fmt.Sprintf("the export refers to %s, which is a pod. Delete the export, and export the Service of "+
+			"the pod's StatefulSet",
 			by.exports)
 	}
 	if s == nil || len(s.ports) == 0 {
-		return fmt.Sprintf("it exports %s, but the namespace has no such Service with a TCP port", by.exports)
+		return fmt.Sprintf("the export refers to %s, but the namespace has no such Service with a TCP port", by.exports)
 	}
 	for _, number := range by.exportPorts {
 		if _, ok := s.port(number); !ok {
-			return fmt.Sprintf("it exports port %d, which is no TCP port of Service %s", number, s)
+			return fmt.Sprintf("the exported port %d is not a TCP port of Service %s", number, s)
 		}
 	}
 	return ""

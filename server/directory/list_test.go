@@ -65,9 +65,9 @@ func TestUnreadyProxies(t *testing.T) {
 		"ready":        {podOf("web-0", "", proxy(true, true, time.Hour)), ""},
 		"starting":     {podOf("web-0", "", proxy(false, false, time.Second)), ""},
 		"ending":       {podOf("web-0", "", proxy(false, true, time.Hour), terminating), ""},
-		"lost its own": {podOf("web-0", "", proxy(false, true, time.Hour)), "created again, replace the pod"},
-		"stuck":        {podOf("web-0", "", proxy(false, false, time.Hour)), "does not become ready"},
-		"no entry":     {podOf("nobody-0", ""), "create an entry"},
+		"lost its own": {podOf("web-0", "", proxy(false, true, time.Hour)), "recreated, replace the pod"},
+		"stuck":        {podOf("web-0", "", proxy(false, false, time.Hour)), "has not become ready"},
+		"no entry":     {podOf("nobody-0", ""), "Create an entry"},
 	} {
 		got := newWorld(t, c.pod).describe("shop").Namespace.Workloads[0].Unready
 		if (len(got) == 0) != (c.want == "") || !strings.Contains(fmt.Sprint(got), c.want) {

@@ -37,15 +37,16 @@ func (s *Service) examineKernels(x *checkup.Report, views map[string]*lease) {
 		l := views[cluster]
 		inUse := cluster == s.cfg.MeshCluster || (l != nil && len(l.meshNamespaces("")) > 0)
 		for _, lacks := range slices.Sorted(maps.Keys(nodes[cluster])) {
-			const cure = "add the modules or use another node image, and restart the agents there"
+			const cure = "add the kernel modules or use another node image, and restart the agents on those nodes"
 			where := nodesText(nodes[cluster][lacks]) + " of kube cluster " + cluster
 			switch fatal := lacks&kernel.Required != 0; {
 			case inUse && fatal:
-				x.Add(checkup.Error, where, lacks.String(), cure+"; until then, keep the mesh's pods on other nodes")
+				x.Add(checkup.Error, where, lacks.String(), cure+". Until then, keep the mesh's pods on other nodes")
 			case inUse:
 				x.Add(checkup.Warning, where, lacks.String(), cure)
 			case fatal:
-				x.Add(checkup.Notice, where, lacks.String(), "before you use the mesh in this kube cluster, "+cure)
+				x.Add(checkup.Notice, where, lacks.String(), "before you use the mesh in this Kubernetes cluster, "+
+					cure)
 			}
 		}
 	}
@@ -72,7 +73,7 @@ func (s *Service) askEnforcements(ctx context.Context) (byCluster map[string]enf
 	}
 	all, silent := s.cfg.Enforcements(ctx)
 	for _, member := range silent {
-		gaps = append(gaps, "member "+member+" did not say which proxies enforce no revocations")
+		gaps = append(gaps, "member "+member+" did not report which proxies cannot enforce revocations")
 	}
 	byCluster = map[string]enforcements{}
 	for _, e := range all {
@@ -85,8 +86,8 @@ func (s *Service) askEnforcements(ctx context.Context) (byCluster map[string]enf
 		}
 		byCluster[a.KubeCluster][a.KubeNode] = append(byCluster[a.KubeCluster][a.KubeNode], e)
 		if len(e.OldProxies) >= delta.MaxOldProxies {
-			gaps = append(gaps, fmt.Sprintf("node %s of kube cluster %q names only the first %d IDs whose proxies "+
-				"enforce no revocations", a.KubeNode, a.KubeCluster, delta.MaxOldProxies))
+			gaps = append(gaps, fmt.Sprintf("node %s of Kubernetes cluster %q reports only the first %d IDs whose "+
+				"proxies cannot enforce revocations", a.KubeNode, a.KubeCluster, delta.MaxOldProxies))
 		}
 	}
 	return byCluster, gaps
@@ -98,10 +99,10 @@ func (all enforcements) whyOutdated(p *pod) string {
 	for _, e := range all[p.node] {
 		switch {
 		case e.TooOld:
-			return "its node's agent is of 0.3.0 or earlier: upgrade the agent, then replace the pod"
+			return "the agent on the pod's node runs 0.3.0 or earlier. Upgrade the agent, then replace the pod"
 		case slices.ContainsFunc(p.ids, func(id string) bool { return slices.Contains(e.OldProxies, id) }):
-			return "a proxy with its ID on its node is of 0.3.0 or earlier, or is an Envoy that cannot check them: " +
-				"replace the pod, which upgrades its proxy"
+			return "a proxy with this pod's ID on the same node runs 0.3.0 or earlier, or is an Envoy that cannot " +
+				"check revocations. Replace the pod to upgrade its proxy"
 		}
 	}
 	return ""

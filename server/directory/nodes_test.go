@@ -39,9 +39,9 @@ func TestCheckNamesWhatKernelsLack(t *testing.T) {
 	s.cfg.State = agentsByName{s.cfg.State}
 	s.Examine(t.Context(), report)
 	want := []string{
-		"error node a of kube cluster main: the kernel lacks nft_reject_inet, so no pod of the mesh starts",
+		"error node a of kube cluster main: the kernel lacks nft_reject_inet, so mesh pods cannot start",
 		"warning nodes b, c, d and 1 more of kube cluster main: the kernel lacks both nft_socket and",
-		"warning node f of kube cluster main: the kernel lacks a feature that a later release uses",
+		"warning node f of kube cluster main: the kernel lacks a feature that a newer agent uses",
 		"notice node a of kube cluster plain: the kernel lacks nft_reject_inet",
 	}
 	if len(report.Findings) != len(want) {
@@ -81,7 +81,7 @@ func TestOutdatedProxiesAreNamed(t *testing.T) {
 		if got, want := fmt.Sprint(named), "[db-1 web-0]"; got != want {
 			t.Errorf("outdated pods = %s, want %s", got, want)
 		}
-		if len(l.gaps) != 1 || !strings.Contains(l.gaps[0], "member m2 did not say") {
+		if len(l.gaps) != 1 || !strings.Contains(l.gaps[0], "member m2 did not report") {
 			t.Errorf("gaps = %q, want one about m2", l.gaps)
 		}
 	})

@@ -273,7 +273,8 @@ func (s *serviceSpec) readImport(annotations map[string]string) error {
 	if !byName {
 		s.imports.ids, faults[2] = readList(annotations[mesh.AnnotationImportIDs], "a workload's SPIFFE ID", isID)
 	} else if hasAny(annotations, mesh.AnnotationImportIDs) {
-		faults[2] = errors.New("the IDs follow from " + imports.AnnotationFrom + ": remove one of the two")
+		faults[2] = errors.New("cannot be combined with " + imports.AnnotationFrom + ", which discovers the IDs " +
+			"automatically. Remove one of the two annotations")
 	}
 	return errors.Join(annotationError(mesh.AnnotationImport, faults[0]),
 		annotationError(mesh.AnnotationImportGateway, faults[1]), annotationError(mesh.AnnotationImportIDs, faults[2]),
@@ -306,17 +307,17 @@ func (s *serviceSpec) readGateway(from *corev1.Service) error {
 
 func readList(list, want string, valid func(string) bool) (items []string, err error) {
 	if len(list) > maxAnswerPart {
-		return nil, fmt.Errorf("%d bytes: want at most %d", len(list), maxAnswerPart)
+		return nil, fmt.Errorf("the value is too long (%d bytes, the limit is %d)", len(list), maxAnswerPart)
 	}
 	err = mesh.EachListed(list, func(item string) error {
 		if !valid(item) {
-			return fmt.Errorf("%.100q: want %s", item, want)
+			return fmt.Errorf("%.100q: expected %s", item, want)
 		}
 		items = append(items, item)
 		return nil
 	})
 	if err == nil && len(items) == 0 {
-		err = fmt.Errorf("it is missing or empty: want %s, or several separated by commas", want)
+		err = fmt.Errorf("the value is missing or empty (expected %s, or several separated by commas)", want)
 	}
 	return items, err
 }
@@ -341,19 +342,19 @@ func (s *serviceSpec) readExport(annotations map[string]string) error {
 		return nil
 	}
 	if !s.alias {
-		return fmt.Errorf("annotation %s belongs on a Service of type ExternalName: see "+
-			"countersign mesh export SERVICE.NAMESPACE",
+		return fmt.Errorf("annotation %s must be on a Service of type ExternalName. To generate one, run: "+
+			"`countersign mesh export SERVICE.NAMESPACE`",
 			mesh.AnnotationExport)
 	}
 	name := strings.TrimSpace(annotations[mesh.AnnotationExport])
 	if len(validation.IsDNS1123Label(name)) > 0 {
-		return fmt.Errorf("annotation %s: %.70q: want the name of a Service in the same namespace",
+		return fmt.Errorf("annotation %s is %.70q, but must be the name of a Service in the same namespace",
 			mesh.AnnotationExport, name)
 	}
 	list, limited := annotations[mesh.AnnotationExportPorts]
 	ports, err := mesh.ParsePorts(list)
 	if err == nil && limited && len(ports) == 0 {
-		err = errors.New("it is empty: name ports, or remove it to export all")
+		err = errors.New("the port list is empty. List the ports, or remove the annotation to export all ports")
 	}
 	if err == nil {
 		s.exports, s.exportPorts = name, ports

@@ -22,8 +22,8 @@ const maxStreams = 4
 func (s *Service) Resolve(stream grpc.BidiStreamingServer[meshv1.ResolveRequest, meshv1.ResolveResponse]) error {
 	who := rpc.CallOf(stream.Context())
 	if who.Agent.KubeCluster == "" {
-		return fmt.Errorf("%w: agent %s was attested without a Kubernetes node, so it serves no mesh: attest it with "+
-			"its pod's own token (attest.kube)", identity.ErrDenied, who.Agent.ID)
+		return fmt.Errorf("%w: agent %s cannot serve the mesh, because it was not attested as a Kubernetes node. "+
+			"Configure it to attest with its pod's token (attest.kube)", identity.ErrDenied, who.Agent.ID)
 	}
 	l, release, err := s.use(who.Agent.KubeCluster)
 	if err != nil {
@@ -73,7 +73,8 @@ func (s *Service) countStream(agent string, end *context.CancelCauseFunc) (done 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if open := s.streams[agent]; len(open) == maxStreams {
-		(*open[0])(fmt.Errorf("%w: agent %s has opened more than %d streams to the directory, and this is the oldest",
+		(*open[0])(fmt.Errorf("%w: agent %s has opened more than %d service lookup streams, so the oldest one was "+
+			"closed",
 			identity.ErrExhausted, agent, maxStreams))
 		removeOne(s.streams, agent, open[0])
 	}

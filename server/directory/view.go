@@ -86,8 +86,8 @@ func newView(cfg *needs, cluster, kubeconfig string) *view {
 		imports: map[*service]struct{}{}, sources: map[imports.Source]source{}, importsChanged: retry.NewSignal(),
 	}
 	if kubeconfig == "" {
-		v.faults[kube.Pods] = fmt.Errorf("%w: kube cluster %q has no kubeconfig, "+
-			"so the mesh cannot tell which pod has an address: register it again with --kubeconfig",
+		v.faults[kube.Pods] = fmt.Errorf("%w: Kubernetes cluster %q has no kubeconfig, so the mesh cannot look up "+
+			"pods by address. Register the cluster again with --kubeconfig",
 			identity.ErrPrecondition, cluster)
 	}
 	return v
@@ -209,13 +209,14 @@ func (v *view) Cause() (changed <-chan struct{}, problem error) {
 	isLapse := func(fault error) bool { return errors.Is(fault, errcode.ErrJoinLapsed) }
 	switch {
 	case len(v.faults) > 0 && slices.ContainsFunc(slices.Collect(maps.Values(v.faults)), isLapse):
-		problem = fmt.Errorf("%w: run countersign kube join %s again", errcode.ErrJoinLapsed, v.cluster)
+		problem = fmt.Errorf("%w, so the members cannot access the Kubernetes API. Join the cluster again: "+
+			"`countersign kube join %s`", errcode.ErrJoinLapsed, v.cluster)
 	case !v.complete():
-		problem = errors.New("the member is still listing the kube cluster")
+		problem = errors.New("the member is still loading the Kubernetes cluster's pods and Services")
 	case len(v.faults) > 0:
-		problem = errors.New("the member has lost its watch of the API server: see its log")
+		problem = errors.New("the member has lost its watch of the API server. See the member's log")
 	case v.unready:
-		problem = errors.New("the member is not ready: see its log")
+		problem = errors.New("the member is not ready. See the member's log")
 	}
 	return v.progress.Changed(), problem
 }

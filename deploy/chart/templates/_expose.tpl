@@ -28,7 +28,7 @@ ports:
 {{- define "countersign.exposed" -}}
 {{- $type := .of.type | default "LoadBalancer" -}}
 {{- if and .of.nodePort (eq $type "ClusterIP") -}}
-{{- fail "a nodePort of expose needs the type NodePort or LoadBalancer" -}}
+{{- fail "a nodePort under expose needs the type NodePort or LoadBalancer" -}}
 {{- end -}}
 apiVersion: v1
 kind: Service

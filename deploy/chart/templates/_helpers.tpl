@@ -12,7 +12,7 @@
 {{- define "countersign.labelsWith" -}}
 {{- with .root -}}
 {{- if eq (toString .Values.enabled) "false" -}}
-{{- fail "enabled is false, which takes effect only as the condition of a dependency: name it there, or uninstall" -}}
+{{- fail "enabled is false, which works only as a dependency's condition in a parent chart. Add that condition to the parent's Chart.yaml, or uninstall this release" -}}
 {{- end -}}
 app.kubernetes.io/part-of: countersign
 app.kubernetes.io/instance: {{ .Release.Name }}
@@ -77,7 +77,7 @@ countersign.io/joined-as: {{ .Values.cluster | quote }}
 {{- if not (regexMatch (printf `^(\s*|%[1]s(,%[1]s)*)$` $term) $selector) -}}
 {{- $running := lookup "v1" "ConfigMap" (include "countersign.namespace" .) "countersign" | dig "data" "server.yaml" "{}" | fromYaml -}}
 {{- if ne $selector (dig "kubernetes" "bundle" "namespaces" "" $running | toString) -}}
-{{- fail (printf "bundle.namespaces %q is no label selector, such as countersign.io/bundle=true" $selector) -}}
+{{- fail (printf "bundle.namespaces %q must be a label selector, such as countersign.io/bundle=true" $selector) -}}
 {{- end -}}
 {{- end -}}
 {{- end }}
@@ -120,29 +120,29 @@ countersign.io/joined-as: {{ .Values.cluster | quote }}
 {{- $backup := dict "dir" (.url | default "/backup/countersign") "every" (.every | default "24h") "keep" (.keep | default 7) -}}
 {{- $said := ($.Values.members.config).backup | default dict -}}
 {{- if and .url (or .volume $said.dir) -}}
-{{- fail "backup.url is one place, and backup.volume or members.config.backup.dir another: take one out" -}}
+{{- fail "backup.url cannot be combined with backup.volume or members.config.backup.dir. Choose one destination for backups" -}}
 {{- end -}}
 {{- if and .url .credentialsSecret -}}
 {{- $backup = set $backup "credentials_file" "/etc/countersign-s3/credentials" -}}
 {{- end -}}
 {{- if and $said.dir (not (hasPrefix "/backup/" $said.dir)) -}}
-{{- fail "members.config.backup.dir is not on backup.volume, and counts: take it out, and copy the backups that are there into folder countersign of the volume" -}}
+{{- fail "members.config.backup.dir is not on backup.volume, so backups would not be written to the volume. Remove the setting, and copy the existing backups into the directory countersign on the volume" -}}
 {{- end -}}
 {{- if and $said.key .keySecret -}}
-{{- fail "backup.keySecret and members.config.backup.key name two keys: take one out" -}}
+{{- fail "backup.keySecret and members.config.backup.key are both set. Remove one of them" -}}
 {{- end -}}
 {{- $own := $said.key | default (($.Values.members.config).seal).key | default "" -}}
 {{- if .keySecret -}}
 {{- $backup = set $backup "key" "file:/etc/countersign-backup/key" -}}
 {{- else if or (not $own) (hasPrefix "file:/var/lib/countersign/" $own) (hasPrefix "file:/backup/" $own) -}}
-{{- fail "backup.keySecret is missing: backups would open with nothing but a key beside them, or on the volumes that they are to replace" -}}
+{{- fail "backup.keySecret is missing. Without it, the only key that decrypts the backups would be stored next to them, or be lost with the members' volumes. Set it to a Secret that holds a backup key" -}}
 {{- end -}}
 {{- if .restore -}}
 {{- $backup = set $backup "restore" .restore -}}
 {{- end -}}
 {{- $conf = set $conf "backup" $backup -}}
 {{- else if .restore -}}
-{{- fail "backup.restore without backup.volume or backup.url: the members would begin a new cluster" -}}
+{{- fail "backup.restore needs backup.volume or backup.url. Without a backup to restore, the members would start a new cluster" -}}
 {{- end -}}
 {{- end -}}
 {{- with include "countersign.traces.settings" . -}}

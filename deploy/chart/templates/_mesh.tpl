@@ -3,12 +3,12 @@
 {{- define "countersign.checkMesh" -}}
 {{- if not .Values.agent.enabled -}}
 {{- if not (or (include "countersign.agentNamespaces" .) .Values.controller.enabled) -}}
-{{- fail "the mesh needs agent.enabled, or members.agentAccounts with the agents of another namespace: a proxy needs its node's agent" -}}
+{{- fail "the mesh needs agent.enabled, or members.agentAccounts with the agents of another namespace, because a proxy needs its node's agent" -}}
 {{- end -}}
 {{- else if not .Values.agent.csi.enabled -}}
-{{- fail "the mesh needs agent.csi.enabled: a proxy reaches its node's agent through a CSI volume" -}}
+{{- fail "the mesh needs agent.csi.enabled, because a proxy reaches its node's agent through a CSI volume" -}}
 {{- else if and .Values.mesh.enabled (not .Values.agent.hostPID) -}}
-{{- fail "mesh.enabled needs agent.hostPID: the agent checks by a proxy's process whose network it is handed" -}}
+{{- fail "mesh.enabled needs agent.hostPID, because the agent inspects a proxy's process to verify its network namespace" -}}
 {{- end -}}
 {{- end }}
 

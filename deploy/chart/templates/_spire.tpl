@@ -10,7 +10,7 @@
 {{- $classes = append $classes (dig "spec" "className" "" .) | uniq -}}
 {{- end -}}
 {{- if gt (len $classes) 1 -}}
-{{- fail (printf "spire.className is not set, and the ClusterSPIFFEIDs have several classes (%s): set it to the className of SPIRE's controller manager, and spire.watchClassless to its watchClassless" (toJson $classes | abbrev 300)) -}}
+{{- fail (printf "spire.className is not set, and the ClusterSPIFFEIDs have several classes (%s). Set it to the className of SPIRE's controller manager, and spire.watchClassless to its watchClassless" (toJson $classes | abbrev 300)) -}}
 {{- end -}}
 {{ join "" $classes }}
 {{- end -}}

@@ -1,7 +1,7 @@
 {{- if ((.Values.mesh).gateway).enabled }}
 {{- include "countersign.checkMesh" . }}
 {{- if and .Values.members.enabled (not .Values.mesh.enabled) }}
-{{- fail "mesh.gateway.enabled needs mesh.enabled: without it the members may not watch Services" }}
+{{- fail "mesh.gateway.enabled needs mesh.enabled, which gives the members permission to watch Services" }}
 {{- end }}
 {{- $gateway := .Values.mesh.gateway }}
 {{- $pod := dict "root" . "part" $gateway "app" "countersign-gateway" "apart" "preferred" }}

@@ -1,6 +1,6 @@
 {{- if .Values.joined }}
 {{- if .Values.members.enabled }}
-{{- fail "joined is for a cluster whose members are elsewhere: set members.enabled=false" }}
+{{- fail "joined is only for a Kubernetes cluster that uses members in another cluster. Set members.enabled=false" }}
 {{- end }}
 # For members elsewhere. No pod has this account. Deleting it ends all of its tokens.
 apiVersion: v1

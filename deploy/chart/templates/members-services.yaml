@@ -52,7 +52,7 @@ spec:
   ports:
     {{- range $i, $port := (include "countersign.public.ports" $ | fromYaml).ports }}
     {{- if not .outer }}
-    {{- fail "expose.federation needs its url, and members.config.public.spiffe_listen its spiffe_url: partners are told these" }}
+    {{- fail "expose.federation needs its url, and members.config.public.spiffe_listen needs its spiffe_url. Set the URL at which federated trust domains reach each endpoint" }}
     {{- end }}
     - {name: {{ .name }}, port: {{ .outer }}, targetPort: {{ .name }}{{ if and $nodePort (eq $i 0) }}, nodePort: {{ $nodePort }}{{ end }}}
     {{- end }}

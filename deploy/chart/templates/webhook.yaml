@@ -4,7 +4,7 @@
 {{- $pod := dict "root" . "part" $part "app" "countersign-webhook" "apart" "required" }}
 {{- $port := include "countersign.webhook.port" . }}
 {{- if eq $port "10250" }}
-{{- fail "mesh.webhook.hostNetwork needs another mesh.webhook.port, such as 10260: the kubelet has 10250 on each node" }}
+{{- fail "mesh.webhook.hostNetwork needs another mesh.webhook.port, such as 10260, because the kubelet uses port 10250 on each node" }}
 {{- end }}
 apiVersion: v1
 kind: ServiceAccount

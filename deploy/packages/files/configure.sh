@@ -13,7 +13,7 @@ done
 
 bin=${COUNTERSIGN_BINDIR:-/usr/bin}
 if [ "$bin" = /usr/bin ] && [ -e /usr/local/bin/countersign ]; then
-  echo "countersign: /usr/local/bin/countersign hides the program of this package: remove it" >&2
+  echo "countersign: /usr/local/bin/countersign hides the program of this package on the PATH. Remove it" >&2
 fi
 
 # Earlier packages ran the agent as the member's user, with the right to read every file. The functions below move such
@@ -41,7 +41,7 @@ keep() {
     "$2" "$3" >"$dropins/$1.new"
   chmod 644 "$dropins/$1.new"
   mv "$dropins/$1.new" "$dropins/$1"
-  echo "countersign: the agent can still read a member's keys on this machine, because $2: see $dropins/$1" >&2
+  echo "countersign: the agent can still read a member's keys on this machine, because $2. See $dropins/$1" >&2
 }
 keep_user() { keep 10-shared-user.conf "$1" 'User=countersign\nGroup=countersign'; }
 keep_reading() {
@@ -70,7 +70,7 @@ migrate_files() {
   agent_files | while read -r file; do
     { echo /var/lib/countersign && echo /run/countersign/admin.sock && paths server.yaml; } | while read -r used; do
       case $used/ in "$file"/*) keep_user "the member uses $file too" ;; esac
-      case $file in "$used"/*) keep_user "$file is in a folder of the member" ;; esac
+      case $file in "$used"/*) keep_user "$file is in a directory of the member" ;; esac
     done
     # Anything else in the folder of such a file may be the member's, even if server.yaml does not name it.
     [ -d "$file" ] && ! paths agent.yaml | grep -qxF -- "$file" || continue
@@ -101,7 +101,7 @@ migrate_capabilities() {
   fi
   case $entries in *'"unix:sha256:'*) keep_reading "an entry selects a program by its hash" ;; esac
   printf '%s\n' "$entries" | sed -n 's/.*"unix:path:\([^"]*\)".*/\1/p' | while read -r program; do
-    [ ! -e "$program" ] || as_agent test -e "$program" || keep_reading "an entry names $program, in a private folder"
+    [ ! -e "$program" ] || as_agent test -e "$program" || keep_reading "an entry names $program, in a private directory"
   done
 }
 
@@ -125,9 +125,9 @@ restart() {
   policy=0
   [ ! -x /usr/sbin/policy-rc.d ] || /usr/sbin/policy-rc.d "$1" restart || policy=$?
   if [ "$policy" = 101 ]; then
-    echo "countersign: policy-rc.d forbids a restart, so $1 still runs the old release: systemctl restart $1" >&2
+    echo "countersign: policy-rc.d forbids a restart, so $1 still runs the old release. Run: systemctl restart $1" >&2
   elif [ -z "${start##*" /etc/countersign/$2 "*}" ] && ! "$bin/$1" config check "/etc/countersign/$2" >/dev/null; then
-    echo "countersign: $1 still runs the old release: mend /etc/countersign/$2, then: systemctl restart $1" >&2
+    echo "countersign: $1 still runs the old release. Fix /etc/countersign/$2, then run: systemctl restart $1" >&2
   else
     systemctl restart --no-block "$1.service" # a wait for the cluster must not hold up the package manager
   fi

@@ -10,8 +10,8 @@ cd "$(dirname "$0")"
 fail() { echo "install.sh: $*" >&2; exit 1; }
 
 case "$*" in "" | --remove) ;; *) fail "the only option is --remove" ;; esac
-[ "$(id -u)" = 0 ] || fail "run it as root, or use the programs where they are: $PWD/usr/bin"
-[ ! -e /usr/bin/countersign ] || fail "a package has installed /usr/bin/countersign: upgrade or remove that instead"
+[ "$(id -u)" = 0 ] || fail "run this script as root, or use the programs directly from $PWD/usr/bin"
+[ ! -e /usr/bin/countersign ] || fail "a package has installed /usr/bin/countersign. Upgrade or remove that package"
 
 if [ "$*" = --remove ]; then
   sh scripts/stop.sh remove
@@ -24,12 +24,12 @@ fi
 
 for program in usr/bin/*; do
   "$program" --version >/dev/null ||
-    fail "$program does not run on this machine ($(uname -m)): INSTALL.md says what each package needs"
+    fail "$program does not run on this machine ($(uname -m)). INSTALL.md says what each package needs"
 done
 # A member whose key is in an HSM could not start again.
 has_pkcs11() { "$1" version 2>/dev/null | grep -qw cgo; }
 if has_pkcs11 /usr/local/bin/countersign && ! has_pkcs11 usr/bin/countersign; then
-  fail "the installed program has PKCS#11, and this one has not: upgrade with countersign-pkcs11, or use --remove first"
+  fail "the installed program has PKCS#11, but this build does not. Upgrade with countersign-pkcs11, or use --remove first"
 fi
 rm -rf /usr/local/share/doc/countersign # pages that this release no longer has
 find usr -type f | while read -r file; do

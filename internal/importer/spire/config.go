@@ -56,7 +56,8 @@ func (c *settings) translate(data []byte) ([]byte, error) {
 	top := importer.NewSection(block)
 	isServer := top.Has("server")
 	if isServer == top.Has("agent") || !top.Has("plugins") {
-		return nil, errors.New("want SPIRE's server.conf or agent.conf, with a section server or agent, and plugins")
+		return nil, errors.New("this is not a SPIRE server.conf or agent.conf. The file must have a plugins section, " +
+			"and either a server or an agent section")
 	}
 	kind, main, plugin := "agent", c.agent, c.agentPlugin
 	if isServer {
@@ -87,7 +88,8 @@ func (c *settings) translate(data []byte) ([]byte, error) {
 		_, err = config.ParseAgent("for the agent", text.Bytes())
 	}
 	if err != nil && c.relative {
-		c.report.Leave("edit before use", "%s; or name SPIRE's working directory with --work-dir", importer.Reason(err))
+		c.report.Leave("edit before use", "%s. To resolve relative paths, give SPIRE's working directory with "+
+			"--work-dir", importer.Reason(err))
 	} else if err != nil {
 		c.report.Leave("edit before use", "%s", importer.Reason(err))
 	}
@@ -121,7 +123,7 @@ func (c *settings) set(setting string, value any) {
 // rest reports the settings that nothing has read.
 func (c *settings) rest(s importer.Section) {
 	for _, key := range s.Keys() {
-		c.report.Leave(s.Name(key), "it has no counterpart")
+		c.report.Leave(s.Name(key), "Countersign has no equivalent setting")
 	}
 }
 
@@ -138,15 +140,15 @@ func (c *settings) unneeded(s importer.Section, why string, keys ...string) {
 func (c *settings) common(s importer.Section) {
 	name := s.Text("trust_domain")
 	if name == "" {
-		s.Fail("trust_domain", "it is missing")
+		s.Fail("trust_domain", "the setting is missing")
 	} else if !c.TrustDomain.IsZero() && typed.TrustDomain(name) != c.TrustDomain.Name() {
-		s.Fail("trust_domain", "it is %.100q, not %s", name, c.TrustDomain)
+		s.Fail("trust_domain", "the value is %.100q, but %s was expected", name, c.TrustDomain)
 	}
 	c.set("trust_domain", name)
 	c.set("log.level", strings.ToLower(s.Text("log_level")))
 	c.set("log.format", strings.ToLower(s.Text("log_format")))
 	c.unneeded(s, "logs go to standard error", "log_file", "log_source_location")
-	c.unneeded(s, "not kept, because SPIRE's data must stay apart from ours", "data_dir")
+	c.unneeded(s, "not kept, because Countersign needs its own data directory", "data_dir")
 }
 
 func (c *settings) monitoring(top importer.Section) {
@@ -157,11 +159,13 @@ func (c *settings) monitoring(top importer.Section) {
 		c.rest(h)
 	}
 	for _, t := range top.Sections("telemetry") {
-		c.unneeded(t, "Prometheus reads /metrics at the address in health, under other names (docs/METRICS.md)",
+		c.unneeded(t, "metrics are served at /metrics on the \"health\" address, and their names differ from SPIRE's "+
+			"(docs/METRICS.md)",
 			"prometheus")
 		for _, key := range []string{"dogstatsd", "m3", "statsd"} {
 			if t.Has(key) {
-				c.report.Leave(t.Name(key), "metrics are not pushed: let a collector read /metrics (docs/METRICS.md)")
+				c.report.Leave(t.Name(key), "Countersign does not push metrics. Let a collector scrape /metrics "+
+					"(docs/METRICS.md)")
 				t.Skip(key)
 			}
 		}
@@ -185,11 +189,12 @@ func (c *settings) plugins(all importer.Section, translate func(name string, dat
 					data.Path = all.Name(kind + "." + name)
 					switch {
 					case p.Has("plugin_cmd"):
-						c.report.Leave(data.Path, "external plugins have no counterpart")
+						c.report.Leave(data.Path, "external plugins are not supported")
 					case p.Has("plugin_data_file"):
-						c.report.Leave(data.Path, "put the content of its plugin_data_file into plugin_data")
+						c.report.Leave(data.Path, "plugin_data_file is not read. Copy the file's content into "+
+							"plugin_data")
 					case !translate(kind+"."+name, data):
-						c.report.Leave(data.Path, "it has no counterpart")
+						c.report.Leave(data.Path, "Countersign has no equivalent of this plugin")
 					}
 				}
 			}
@@ -204,7 +209,7 @@ func (c *settings) lifetime(s importer.Section, key, ours string, limit time.Dur
 	}
 	d, err := time.ParseDuration(text)
 	if err != nil || d < 0 {
-		s.Fail(key, "want a duration such as 1h")
+		s.Fail(key, "expected a duration such as 1h")
 	} else if d > limit {
 		c.report.Note(s.Name(key), "shortened to 24h, the longest that members issue")
 	}
@@ -218,16 +223,17 @@ func (c *settings) server(s importer.Section) {
 	c.unneeded(s, "not kept, because the admin API differs from SPIRE's", "socket_path")
 	c.unneeded(experimental, "not kept, because the admin API differs from SPIRE's", "named_pipe_name")
 	c.unneeded(s, "the audit log is always on (docs/AUDIT.md)", "audit_log_enabled")
-	c.unneeded(s, "not kept: ca.ttl is the lifetime of a root, which signs short-lived issuers (docs/ROTATION.md)",
+	c.unneeded(s, "not kept, because Countersign's ca.ttl is the lifetime of the root, which signs short-lived "+
+		"intermediates (docs/ROTATION.md)",
 		"ca_ttl")
-	c.unneeded(s, "the subjects of authorities are fixed", "ca_subject")
+	c.unneeded(s, "the subject of CA certificates cannot be configured", "ca_subject")
 	c.lifetime(s, "default_svid_ttl", "x509_ttl", identity.MaxX509TTL)
 	c.lifetime(s, "default_x509_svid_ttl", "x509_ttl", identity.MaxX509TTL)
 	c.lifetime(s, "default_jwt_svid_ttl", "jwt_ttl", identity.MaxJWTTL)
 	c.set("oidc.issuer", s.Text("jwt_issuer"))
 	caKey := s.Text("ca_key_type")
 	if caKey != "" && caKey != "ec-p256" {
-		c.report.Note(s.Name("ca_key_type"), "the X.509 authorities that members make have P-256 keys")
+		c.report.Note(s.Name("ca_key_type"), "the CA certificates that members create have P-256 keys")
 	}
 	if jwtKey := cmp.Or(s.Text("jwt_key_type"), caKey); strings.HasPrefix(jwtKey, "rsa") {
 		c.set("ca.jwt_algorithm", "RS256")
@@ -239,7 +245,7 @@ func (c *settings) server(s importer.Section) {
 		admins = append(admins, map[string]string{"id": id, "role": string(c.AdminRole)})
 	}
 	if len(admins) > 0 && c.AdminRole == "" {
-		c.report.Leave(s.Name("admin_ids"), "it makes admins: choose their role with --admin-role")
+		c.report.Leave(s.Name("admin_ids"), "these admins need a role. Choose one with --admin-role")
 	} else if len(admins) > 0 {
 		c.set("admin.ids", admins)
 		c.report.Note(s.Name("admin_ids"), powerNote)
@@ -252,8 +258,8 @@ func (c *settings) federation(f importer.Section) {
 	for _, partners := range f.Sections("federates_with") {
 		for _, name := range partners.Keys() {
 			for _, partner := range partners.Sections(name) {
-				c.report.Leave(f.Name("federates_with."+name), "a federation is a record, not a setting: add it with "+
-					"countersign federation create %s", federationArguments(name, partner))
+				c.report.Leave(f.Name("federates_with."+name), "federations are not set in the configuration file. "+
+					"To add this one, run countersign federation create %s", federationArguments(name, partner))
 			}
 		}
 	}
@@ -266,13 +272,14 @@ func (c *settings) federation(f importer.Section) {
 		}
 		c.set("public.listen", hostPort(cmp.Or(e.Text("address"), "0.0.0.0"), port))
 		c.set("federation.refresh_hint", e.Text("refresh_hint"))
-		c.report.Note(e.Path, "partners need the new endpoint's URL and SPIFFE ID (docs/FEDERATION.md)")
+		c.report.Note(e.Path, "federated trust domains need the new endpoint's URL and SPIFFE ID (docs/FEDERATION.md)")
 		profile := e.Section("profile")
 		profile.Skip("https_spiffe")
 		web := profile.Section("https_web")
 		for _, acme := range append(e.Sections("acme"), web.Sections("acme")...) {
 			if !acme.Bool("tos_accepted") {
-				c.report.Leave(acme.Path, "tos_accepted is not set, and a member accepts the terms by using ACME")
+				c.report.Leave(acme.Path, "tos_accepted is not set, and enabling ACME on a member would accept the "+
+					"terms of service")
 				continue
 			}
 			c.set("public.tls.acme.hosts", acme.Texts("domain_name"))
@@ -315,21 +322,23 @@ var plainWord = regexp.MustCompile(`^\w[\w.:/-]*$`)
 
 func (c *settings) agent(s importer.Section) {
 	c.setPath("socket", cmp.Or(s.Text("socket_path"), "/tmp/spire-agent/public/api.sock"))
-	c.report.Note(s.Name("socket_path"), "kept, so that applications need no change: stop SPIRE's agent first")
+	c.report.Note(s.Name("socket_path"), "kept, so that applications need no change. Stop SPIRE's agent before you "+
+		"start Countersign's")
 	c.set("sds_without_header", true)
-	c.report.Note("sds_without_header", "set, because SPIRE serves Envoy so: remove it if you run none (docs/TRUST.md)")
+	c.report.Note("sds_without_header", "enabled, so that Envoy connects as it did to SPIRE. Remove the setting if "+
+		"you do not run Envoy (docs/TRUST.md)")
 	c.sds(s.Section("sds"))
 	c.set("key_type", s.Text("workload_x509_svid_key_type"))
 	if host := s.Text("server_address"); host != "" {
 		c.set("servers", []string{hostPort(host, memberPort)})
-		c.report.Note(s.Name("server_address"), "kept in servers, with port "+memberPort+": change it if the members "+
-			"run elsewhere")
+		c.report.Note(s.Name("server_address"), "kept in servers, with port "+memberPort+". Change it if the "+
+			"members run elsewhere")
 	}
 	s.Skip("server_port")
 	c.set("bundle_file", "/etc/countersign/bundle.pem")
-	c.unneeded(s, "not kept, because the agent must verify our members, not SPIRE", "trust_bundle_path",
+	c.unneeded(s, "not kept, because the agent must verify Countersign's members, not SPIRE", "trust_bundle_path",
 		"trust_bundle_url", "trust_bundle_format", "trust_bundle_unix_socket", "insecure_bootstrap")
-	c.unneeded(s, "SPIRE's tokens admit no agent here", "join_token", "join_token_file")
+	c.unneeded(s, "SPIRE's join tokens do not work with Countersign", "join_token", "join_token_file")
 	c.rest(s.Section("experimental"))
 }
 
@@ -339,7 +348,8 @@ func (c *settings) sds(s importer.Section) {
 	name := func(key, ours string, also ...string) string {
 		text := cmp.Or(s.Text(key), ours)
 		if text != ours && !slices.Contains(also, text) {
-			c.report.Leave(s.Name(key), "the name cannot be changed: see the names in docs/consumers/envoy.md")
+			c.report.Leave(s.Name(key), "SDS resource names cannot be changed. docs/consumers/envoy.md lists the "+
+				"fixed names")
 		}
 		return text
 	}

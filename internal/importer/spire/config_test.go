@@ -157,11 +157,11 @@ func TestConfigRefusesBadInput(t *testing.T) {
 	data := string(sample(t, "server.conf"))
 	o := Options{TrustDomain: spiffeid.RequireTrustDomainFromString("example.org")}
 	for text, want := range map[string]string{
-		"":                 "want SPIRE's server.conf",
+		"":                 "not a SPIRE server.conf",
 		data[:len(data)-3]: "missing at the end",
 		strings.Replace(data, `"example.org"`, `"other.org"`, 1): "not example.org",
-		strings.Replace(data, `"4h"`, `"4 hours"`, 1):            "server.default_x509_svid_ttl: want a duration",
-		strings.Replace(data, `"WARN"`, `{}`, 1):                 "server.log_level: want a text",
+		strings.Replace(data, `"4h"`, `"4 hours"`, 1):            "server.default_x509_svid_ttl: expected a duration",
+		strings.Replace(data, `"WARN"`, `{}`, 1):                 "server.log_level: expected a string",
 	} {
 		if _, _, err := Config("f", []byte(text), o); !errors.Is(err, identity.ErrInvalid) ||
 			!strings.Contains(err.Error(), want) {

@@ -74,7 +74,7 @@ func Translate(all []Declared, o Options) ([]Translated, error) {
 
 func (d *Declared) entry(td spiffeid.TrustDomain) (*entry, error) {
 	if len(d.Selectors) == 0 || d.X509TTL < 0 || d.JWTTTL < 0 {
-		return nil, errors.New("it has no selectors, or a negative lifetime")
+		return nil, errors.New("the entry has no selectors, or a negative lifetime")
 	}
 	e := &entry{
 		ID: d.Name, CreatedAt: number(d.Created.Unix()),
@@ -82,15 +82,15 @@ func (d *Declared) entry(td spiffeid.TrustDomain) (*entry, error) {
 		FederatesWith: d.FederatesWith, Hint: d.Hint, StoreSVID: d.StoreSVID,
 	}
 	if d.Refused {
-		e.fault = "it is refused"
+		e.fault = "the entry was rejected"
 	}
 	for _, field := range []struct {
 		text string
 		to   *id
 	}{{d.ID, &e.SPIFFEID}, {d.Parent, &e.Parent}} {
 		if strings.Contains(field.text, "${") {
-			return nil, fmt.Errorf("%.200q has a variable, which SPIRE expands only in files and not in a "+
-				"resource: write its value instead", redact(field.text))
+			return nil, fmt.Errorf("%.200q has a variable, which SPIRE expands only in files and not in a resource. "+
+				"Write its value instead", redact(field.text))
 		}
 		var err error
 		if field.to.ID, err = spiffeid.FromString(field.text); err != nil || !field.to.MemberOf(td) {

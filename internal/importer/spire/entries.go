@@ -70,17 +70,18 @@ func Entries(name string, data []byte, o Options) ([]*identity.Entry, *importer.
 		case e.fault != "":
 			t.report.Leave(e.name(), "%s", e.fault)
 		case e.SPIFFEID.Path() == "/"+identity.ReservedPath+"/migration":
-			t.report.Note(e.name(), "the cluster's own access to SPIRE, and so not imported")
+			t.report.Note(e.name(), "not imported, because this entry only gives Countersign access to SPIRE for the "+
+				"migration")
 		case e.isAlias():
-			t.report.Note(e.name(), "a node alias, which is folded into the entries below it")
+			t.report.Note(e.name(), "a node alias, which is merged into its child entries")
 		default:
 			if err := t.add(e); err != nil {
 				t.report.Leave(e.name(), "%s", importer.Reason(err))
 			}
 		}
 		if len(t.out) > maxEntries {
-			return nil, nil, importer.Invalid("%s makes more than %d entries: give each alias with many agents one "+
-				"--parent", name, maxEntries)
+			return nil, nil, importer.Invalid("importing %s would create more than %d entries. Use --parent to map "+
+				"each node alias with many agents to one selector", name, maxEntries)
 		}
 	}
 	return t.out, t.report, nil
@@ -94,8 +95,8 @@ func trustDomainOf(entries []*entry, want spiffeid.TrustDomain) (spiffeid.TrustD
 				want = i.TrustDomain()
 			}
 			if !i.IsZero() && i.TrustDomain() != want {
-				return want, fmt.Errorf("%s belongs to the trust domain %s, not to %s: import the export of one "+
-					"trust domain, into a cluster of the same name", e.name(), i.TrustDomain(), want)
+				return want, fmt.Errorf("%s belongs to the trust domain %s, not to %s. All entries in the export "+
+					"must be in the cluster's trust domain", e.name(), i.TrustDomain(), want)
 			}
 		}
 	}
@@ -148,21 +149,22 @@ func (t *translation) add(e *entry) error {
 	if reach.lacks != "" {
 		part := ""
 		if len(reach.scopes) > 0 {
-			part = "only some of its agents are covered: "
+			part = "imported for only some of its agents, because "
 		}
-		t.report.Leave(e.name(), "%sits parent %s: %sname the machines with --parent %s=SELECTOR",
+		t.report.Leave(e.name(), "%sits parent %s. To import it, %sselect the machines with --parent %s=SELECTOR",
 			part, reach.lacks, reach.remedy, parent)
 	}
 	if rival := t.rivals[e]; rival != nil && len(reach.scopes) > 0 {
-		return fmt.Errorf("the older %s has the same hint, and a workload that matches both got only that one from "+
-			"SPIRE: make their selectors exclude each other, or let it get both with --shared-hints", rival.name())
+		return fmt.Errorf("the older %s has the same hint, so SPIRE gave only that identity to a workload that "+
+			"matches both. Make their selectors exclude each other, or allow both identities with --shared-hints",
+			rival.name())
 	}
 	for _, s := range reach.scopes {
 		kind := s.agentKind()
 		if pods && slices.Contains([]string{"aws", "gcp", "azure", "tpm"}, kind) {
-			t.report.Leave(e.name(), "it is for pods, but its parent stands for agents of the kind %s, which serve "+
-				"none here: name the nodes with --parent %s=k8s:cluster:NAME,k8s:node-name:NODE (without the node, it "+
-				"covers all nodes)", kind, parent)
+			t.report.Leave(e.name(), "the entry is for pods, but its parent selects %s agents, which do not serve "+
+				"pods in Countersign. Select the nodes with --parent %s=k8s:cluster:NAME,k8s:node-name:NODE (omit "+
+				"the node to cover all nodes)", kind, parent)
 			continue
 		}
 		ours := base
@@ -181,7 +183,8 @@ func (t *translation) add(e *entry) error {
 		key := fmt.Sprintf("%s %q", ours.SPIFFEID, ours.Selectors)
 		if before := t.written[key]; before != nil {
 			if !reflect.DeepEqual(before, &ours) {
-				t.report.Leave(e.name(), "another entry has the same ID and selectors here, but other settings")
+				t.report.Leave(e.name(), "another entry translates to the same ID and selectors, but has different "+
+					"settings")
 			}
 			continue
 		}
@@ -190,7 +193,7 @@ func (t *translation) add(e *entry) error {
 			notes = append(notes, "its agents serve pods only if members have the setting x509pop.kube_cluster")
 		}
 		if s.cluster != "" && !pods {
-			notes = append(notes, "without a k8s: selector it matches the nodes' processes, and no pod")
+			notes = append(notes, "the entry has no k8s: selector, so it matches processes on the nodes, and no pod")
 		}
 		for _, text := range notes {
 			t.report.Note(e.name(), text)
@@ -199,17 +202,20 @@ func (t *translation) add(e *entry) error {
 	return nil
 }
 
-const powerNote = "during a migration, an ID that has power in SPIRE gets no X.509-SVID here (docs/MIGRATING.md)"
+const powerNote = "during a migration, Countersign issues no X.509-SVID for an ID that has privileges in SPIRE " +
+	"(docs/MIGRATING.md)"
 
 // fields translates everything except the parent.
 func (t *translation) fields(e *entry) (ours identity.Entry, notes []string, err error) {
 	switch {
 	case e.StoreSVID:
-		return ours, nil, errors.New("store_svid has no counterpart: agents write no SVID to a cloud's secret store")
+		return ours, nil, errors.New("store_svid is not supported, because Countersign agents do not write SVIDs to " +
+			"cloud secret stores")
 	case e.Admin && t.AdminRole == "":
-		return ours, nil, errors.New("it makes an admin: choose its role with --admin-role")
+		return ours, nil, errors.New("this admin entry needs a role. Choose one with --admin-role")
 	case e.Downstream && !t.Downstream:
-		return ours, nil, errors.New("it may have a certificate authority signed: accept that with --downstream")
+		return ours, nil, errors.New("this downstream entry lets a workload get a CA certificate. To import it, add " +
+			"--downstream")
 	}
 	ours = identity.Entry{
 		SPIFFEID: e.SPIFFEID.String(), Hint: e.Hint, Downstream: e.Downstream, ExpiresAt: e.expiry(),
@@ -227,22 +233,24 @@ func (t *translation) fields(e *entry) (ours identity.Entry, notes []string, err
 			return ours, nil, err
 		}
 		if e.selects("k8s:") && !ofPods(s) {
-			return ours, nil, fmt.Errorf("it is for pods, and here only processes outside pods have %s", s.Name())
+			return ours, nil, fmt.Errorf("the entry is for pods, but Countersign provides the selector %s only for "+
+				"processes outside pods", s.Name())
 		}
 		if ours.Selectors = append(ours.Selectors, s); setting != "" {
 			notes = append(notes, "agents need the setting "+setting)
 		}
 	}
 	if e.selects("k8s:") {
-		notes = append(notes, "a pod without an entry got no identity from SPIRE, but gets its kube cluster's default "+
-			"ID here: turn that off with default_id: none (docs/IMPORT.md)")
+		notes = append(notes, "unlike SPIRE, Countersign gives a default ID to pods without an entry. To turn that "+
+			"off, set \"default_id: none\" for the Kubernetes cluster (docs/IMPORT.md)")
 	}
 	if e.selects("k8s:") && e.selects("unix:") {
-		notes = append(notes, "it has unix: selectors, so its pods need the shared socket (docs/kubernetes/pods.md)")
+		notes = append(notes, "the entry has unix: selectors, so its pods need the shared socket "+
+			"(docs/kubernetes/pods.md)")
 	}
 	if e.selects("k8s:pod-uid:") {
-		notes = append(notes, "it is for one pod, and its successor will have no entry: select by namespace and "+
-			"service account instead")
+		notes = append(notes, "the entry selects one pod by UID, so it will not match a replacement pod. Select by "+
+			"namespace and service account instead")
 	}
 	lifetime := func(seconds number, limit time.Duration) time.Duration {
 		if seconds > number(limit/time.Second) {
@@ -262,7 +270,8 @@ func (t *translation) fields(e *entry) (ours identity.Entry, notes []string, err
 	if len(e.DNSNames) > 0 && identity.ParseCommonName(e.DNSNames[0]) == nil {
 		ours.CommonName = e.DNSNames[0]
 	} else if len(e.DNSNames) > 0 {
-		notes = append(notes, "it gets no common name: its first DNS name has a star or more than 64 characters")
+		notes = append(notes, "the entry gets no common name, because its first DNS name has a wildcard or more than "+
+			"64 characters")
 	}
 	for _, name := range e.FederatesWith {
 		partner, err := spiffeid.TrustDomainFromString(name)
@@ -273,8 +282,8 @@ func (t *translation) fields(e *entry) (ours identity.Entry, notes []string, err
 			continue // SPIRE accepts its own name, whose bundle every workload has
 		}
 		ours.FederatesWith = append(ours.FederatesWith, partner.Name())
-		notes = append(notes, "it needs a federation with "+partner.Name()+": see "+
-			"countersign federation create TRUST-DOMAIN")
+		notes = append(notes, "the entry needs a federation with "+partner.Name()+". Add one with \"countersign "+
+			"federation create\"")
 	}
 	return ours, notes, nil
 }

@@ -95,7 +95,7 @@ func TestEntriesSelectTheSameWorkloads(t *testing.T) {
 			want: []string{"/a k8s:cluster:east k8s:pod-uid:u"},
 		},
 		"one node is not the cluster": {
-			rows: []string{row("/a", "/spire/agent/k8s_psat/east/uid", "k8s:ns:shop")}, leftOut: "one agent of SPIRE",
+			rows: []string{row("/a", "/spire/agent/k8s_psat/east/uid", "k8s:ns:shop")}, leftOut: "is a SPIRE agent",
 		},
 		"unless the operator says so": {
 			rows:    []string{row("/a", "/spire/agent/k8s_psat/east/uid", "k8s:ns:shop")},
@@ -164,7 +164,7 @@ func TestEntriesSelectTheSameWorkloads(t *testing.T) {
 			rows: []string{db, row("/a", "/db1", "unix:uid:1", "docker:env:PASSWORD=secret-1")}, leftOut: "docker:env",
 		},
 		"a selector that only we know": {
-			rows: []string{east, row("/a", "/east", "k8s:cluster:east")}, leftOut: "no counterpart",
+			rows: []string{east, row("/a", "/east", "k8s:cluster:east")}, leftOut: "is not supported",
 		},
 		"wider owner": {
 			rows: []string{east, row("/a", "/east", "k8s:pod-owner:Deployment:web")}, leftOut: "ReplicaSets",
@@ -307,12 +307,12 @@ func TestEntriesRefuseBadInput(t *testing.T) {
 	refused(data, Options{TrustDomain: spiffeid.RequireTrustDomainFromString("other.org")}, "not to other.org")
 	refused([]byte(strings.Replace(string(data), "example.org", "other.org", 1)), Options{}, "trust domain")
 	for flag, want := range map[string]string{
-		"ops":                       "want SPIFFE-ID=SELECTOR",
+		"ops":                       "expected SPIFFE-ID=SELECTOR",
 		td + "/ops=":                "want type:name:value",
 		td + "/ops=unix:uid:0":      "does not select machines",
-		td + "/ops=k8s:node-name:n": "add k8s:cluster",
+		td + "/ops=k8s:node-name:n": "Add k8s:cluster",
 		td + "/opps=agent:kind:tpm": "no entry in the file has this parent",
-		td + "/ops=agent:id:" + td + "/spire/agent/x509pop/1": "not one of SPIRE",
+		td + "/ops=agent:id:" + td + "/spire/agent/x509pop/1": "not the ID of a SPIRE agent",
 	} {
 		refused(data, Options{Parents: []string{flag}}, want)
 	}

@@ -66,7 +66,7 @@ func (i *id) UnmarshalJSON(raw []byte) (err error) {
 			Path        string `json:"path"`
 		}
 		if json.Unmarshal(raw, &parts) != nil {
-			return errors.New("a SPIFFE ID is neither a text nor an object with trust_domain and path")
+			return errors.New("a SPIFFE ID must be a string, or an object with trust_domain and path")
 		}
 		text = "spiffe://" + parts.TrustDomain + parts.Path
 	}
@@ -118,7 +118,7 @@ func redact(text string) string {
 	return text
 }
 
-const wantExport = "want the output of spire-server entry show -output json"
+const wantExport = "Use the output of: `spire-server entry show -output json`"
 
 // readExport fails for a file that is not a whole export. An entry that it cannot read gets a fault instead.
 func readExport(data []byte) ([]*entry, error) {
@@ -128,7 +128,7 @@ func readExport(data []byte) ([]*entry, error) {
 	}
 	data = bytes.TrimRight(data, " \t\n")
 	if len(data) == 0 {
-		return nil, errors.New("it is empty: " + wantExport)
+		return nil, errors.New("the file is empty. " + wantExport)
 	}
 	type page struct {
 		Entries []json.RawMessage `json:"entries"`
@@ -144,15 +144,16 @@ func readExport(data []byte) ([]*entry, error) {
 		line := 1 + bytes.Count(data[:syntax.Offset], []byte("\n"))
 		err := json.NewDecoder(bytes.NewReader(data)).Decode(new(json.RawMessage))
 		if errors.Is(err, io.ErrUnexpectedEOF) {
-			return nil, fmt.Errorf("it is cut off in line %d: export the entries again", line)
+			return nil, fmt.Errorf("the file is cut off in line %d. Export the entries again", line)
 		}
-		return nil, fmt.Errorf("line %d is not JSON: %s", line, wantExport)
+		return nil, fmt.Errorf("line %d is not JSON. %s", line, wantExport)
 	}
 	if err != nil || len(pages) == 0 || len(pages[0].Entries) == 0 {
-		return nil, errors.New("it has no list of entries: " + wantExport)
+		return nil, errors.New("the file has no list of entries. " + wantExport)
 	}
 	if pages[len(pages)-1].Next != "" {
-		return nil, errors.New("it has a next_page_token, so it is only a part of the entries: " + wantExport)
+		return nil, errors.New("the file has a next_page_token, so it contains only a part of the entries. " +
+			wantExport)
 	}
 	var entries []*entry
 	for _, p := range pages {
@@ -173,9 +174,9 @@ func readEntry(raw []byte, position int) *entry {
 	} else if err != nil {
 		e.fault = fmt.Sprintf("%.400s", strings.TrimPrefix(err.Error(), "json: "))
 	} else if e.SPIFFEID.IsZero() || e.Parent.IsZero() || len(e.Selectors) == 0 {
-		e.fault = "it needs spiffe_id, parent_id and selectors"
+		e.fault = "the entry needs spiffe_id, parent_id and selectors"
 	} else if slices.ContainsFunc(e.Selectors, func(s selector) bool { return strings.Contains(s.Type, ":") }) {
-		e.fault = "a selector's type has a colon, which SPIRE refuses"
+		e.fault = "a selector's type contains a colon, which is invalid in SPIRE"
 	}
 	e.ID, e.ExpiresAt, e.X509TTL = cmp.Or(e.ID, e.EntryID), cmp.Or(e.ExpiresAt, e.Expiry), cmp.Or(e.X509TTL, e.TTL)
 	return e

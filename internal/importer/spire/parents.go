@@ -174,13 +174,13 @@ func (p *parents) resolve(parent spiffeid.ID) (r reach) {
 			}
 		}
 		if len(r.scopes) > maxScopes {
-			return reach{lacks: fmt.Sprintf("stands for more than %d groups of agents", maxScopes)}
+			return reach{lacks: fmt.Sprintf("expands to more than %d groups of agents", maxScopes)}
 		}
 	}
 	switch {
 	case len(r.scopes) > 0 || r.lacks != "":
 	case isAgent(parent):
-		r.lacks = "is one agent of SPIRE, and its ID does not say which machine"
+		r.lacks = "is a SPIRE agent whose ID does not identify the machine"
 	default:
 		r.lacks = "is not the ID of any usable entry in the file"
 	}
@@ -205,12 +205,13 @@ func (p *parents) alias(e *entry) reach {
 		case ofMachine:
 			s.selectors = append(s.selectors, ours)
 		case name != "" && !kubeClusterName.MatchString(s.cluster):
-			return reach{lacks: "names no cluster, or not by lower-case letters, digits, - and ."}
+			return reach{lacks: "has a missing or invalid cluster name (expected lower-case letters, digits, hyphens " +
+				"and dots)"}
 		case name == "cluster" && value == s.cluster:
 		case name == "agent_node_name" && value != "" && s.node == "":
 			s.node = value
 		case name != "agent_ns" && name != "agent_sa":
-			return reach{lacks: fmt.Sprintf("has the selector %.200q, which has no counterpart",
+			return reach{lacks: fmt.Sprintf("has the selector %.200q, which Countersign does not support",
 				redact(theirs.String()))}
 		case p.accounts[[2]string{s.cluster, name}] == "*":
 			return reach{lacks: "is one of several groups of agents in its cluster that differ by " + name}
@@ -220,7 +221,7 @@ func (p *parents) alias(e *entry) reach {
 	}
 	if account != "" && !p.ignoreAccount {
 		return reach{
-			lacks:  "selects agents by " + account + ", which has no counterpart",
+			lacks:  "selects agents by " + account + ", which Countersign does not support",
 			remedy: "give --ignore-agent-account if all of SPIRE's agents in that cluster match it, or ",
 		}
 	}

@@ -11,10 +11,11 @@ import (
 func (c *settings) serverPlugin(name string, data importer.Section) bool {
 	if strings.HasPrefix(name, "upstreamauthority.") && !c.KeepUpstream {
 		if c.OwnRoot {
-			c.report.Note(data.Path, "not kept: programs that trust only the upstream's root will refuse our SVIDs")
+			c.report.Note(data.Path, "not kept, so programs that trust only the upstream's root will reject "+
+				"Countersign's SVIDs")
 		} else {
-			c.report.Leave(data.Path, "a migration needs a cluster with a root of its own, which programs that trust "+
-				"only the upstream's root refuse: accept that with --own-root (docs/MIGRATING.md)")
+			c.report.Leave(data.Path, "a migration requires Countersign to have its own root, so programs that trust "+
+				"only the upstream's root will reject its SVIDs. To accept that, add --own-root (docs/MIGRATING.md)")
 		}
 		return true
 	}
@@ -22,17 +23,18 @@ func (c *settings) serverPlugin(name string, data importer.Section) bool {
 	case "datastore.sql":
 		c.report.Note(data.Path, "members replicate their own data, and need no database")
 	case "keymanager.disk", "keymanager.memory":
-		c.report.Note(data.Path, "members keep their keys sealed in their data (docs/SEALING.md)")
+		c.report.Note(data.Path, "members store their keys encrypted in their own data (docs/SEALING.md)")
 	case "keymanager.aws_kms", "keymanager.gcp_kms", "keymanager.azure_key_vault", "keymanager.hashicorp_vault":
-		c.report.Leave(data.Path, "name a key of yours in seal.key or ca.key (docs/SEALING.md)")
+		c.report.Leave(data.Path, "set seal.key or ca.key to a key in your KMS (docs/SEALING.md)")
 	case "nodeattestor.join_token":
-		c.report.Note(data.Path, "always on: see countersign token create")
+		c.report.Note(data.Path, "join tokens are always enabled. Create them with \"countersign token create\"")
 	case "nodeattestor.k8s_psat", "nodeattestor.k8s_sat":
 		c.kubeCluster(data)
 	case "nodeattestor.aws_iid", "nodeattestor.gcp_iit", "nodeattestor.azure_msi", "nodeattestor.azure_imds":
-		c.report.Leave(data.Path, "a cloud is a record, not a setting: use countersign idp add NAME --agents")
+		c.report.Leave(data.Path, "cloud attestation is not set in the configuration file. Use \"countersign idp add "+
+			"NAME --agents\"")
 	case "nodeattestor.tpm_devid":
-		c.report.Leave(data.Path, "members know a TPM by its endorsement key, not by a DevID: set tpm.keys_file")
+		c.report.Leave(data.Path, "members identify a TPM by its endorsement key, not by a DevID. Set tpm.keys_file")
 	case "nodeattestor.x509pop":
 		c.x509pop(data)
 	case "upstreamauthority.disk":
@@ -46,14 +48,16 @@ func (c *settings) serverPlugin(name string, data importer.Section) bool {
 	case "upstreamauthority.gcp_cas":
 		c.report.Leave(data.Path, "name the authority in ca.upstream.google.authority (docs/UPSTREAM.md)")
 	case "upstreamauthority.spire":
-		c.report.Leave(data.Path, "a cluster can run below another one of ours, but not below SPIRE (docs/UPSTREAM.md)")
+		c.report.Leave(data.Path, "SPIRE cannot be the upstream CA, but another Countersign cluster can "+
+			"(docs/UPSTREAM.md)")
 	case "notifier.k8sbundle", "bundlepublisher.k8s_configmap":
 		data.Skip("namespace", "config_map", "config_map_key")
 		if name == "notifier.k8sbundle" && c.out["kubernetes"] != nil && len(data.Keys()) == 0 {
-			c.report.Note(data.Path, "members in Kubernetes publish the ConfigMap countersign-bundle instead: "+
-				"change the pods that mount SPIRE's (docs/MIGRATING.md)")
+			c.report.Note(data.Path, "members in Kubernetes publish the ConfigMap countersign-bundle instead. Update "+
+				"the pods that mount SPIRE's ConfigMap (docs/MIGRATING.md)")
 		} else {
-			c.report.Leave(data.Path, "members in Kubernetes publish a ConfigMap by the settings in kubernetes.bundle")
+			c.report.Leave(data.Path, "to have members in Kubernetes publish the bundle as a ConfigMap, set "+
+				"kubernetes.bundle")
 		}
 	default:
 		return false
@@ -61,19 +65,19 @@ func (c *settings) serverPlugin(name string, data importer.Section) bool {
 	return true
 }
 
-const upstreamNote = "use the result only once SPIRE's last CA certificate has expired; the upstream authority must " +
-	"allow two more authorities below it (docs/UPSTREAM.md)"
+const upstreamNote = "use this configuration only after SPIRE's last CA certificate has expired. The upstream CA " +
+	"must allow two more levels of CAs below it (docs/UPSTREAM.md)"
 
 // kubeCluster translates a node attestor with a single cluster, which becomes the members' own. Like x509pop, it admits
 // agents only if it can translate every setting.
 func (c *settings) kubeCluster(data importer.Section) {
 	leave := func(why string) {
-		c.report.Leave(data.Path, "%s: add each cluster under its name in SPIRE, with "+
-			"countersign kube add NAME --no-default-id", why)
+		c.report.Leave(data.Path, "%s. Register each cluster under its SPIRE name, with \"countersign kube add NAME "+
+			"--no-default-id\"", why)
 	}
 	clusters := data.Sections("clusters")
 	if len(clusters) != 1 || len(clusters[0].Keys()) != 1 || c.out["kubernetes"] != nil {
-		leave("the configuration holds only one kube cluster")
+		leave("a member's configuration can describe only one Kubernetes cluster")
 		return
 	}
 	name := clusters[0].Keys()[0]
@@ -85,32 +89,34 @@ func (c *settings) kubeCluster(data importer.Section) {
 		}
 	}
 	kubeconfig := cluster.Text("kube_config_file")
-	c.unneeded(cluster, "not kept, so that a token for SPIRE admits no agent here", "audience")
+	c.unneeded(cluster, "not kept, so that a token meant for SPIRE cannot attest a Countersign agent", "audience")
 	c.unneeded(cluster, "there are no selectors for the labels of an agent's node or pod",
 		"allowed_node_label_keys", "allowed_pod_label_keys")
 	if unknown := append(data.Keys(), cluster.Keys()...); len(unknown) > 0 {
-		leave("without " + strings.Join(unknown, " and ") + " it could admit more agents")
+		leave("Countersign does not support " + strings.Join(unknown, " and ") + ", so it could admit more agents " +
+			"than SPIRE")
 		return
 	}
 	c.set("kubernetes.cluster", name)
 	c.set("kubernetes.agent_accounts", accounts)
 	c.set("kubernetes.default_id", "none")
 	c.setPath("kubernetes.kubeconfig", kubeconfig)
-	c.report.Note(data.Path, "members need the permissions that our chart gives them (docs/KUBERNETES.md)")
+	c.report.Note(data.Path, "members need the permissions that the Countersign chart gives them (docs/KUBERNETES.md)")
 }
 
 // x509pop admits agents only if it can translate every setting, because any other may restrict them.
 func (c *settings) x509pop(data importer.Section) {
 	files := append(data.Texts("ca_bundle_path"), data.Texts("ca_bundle_paths")...)
-	c.unneeded(data, "agents get IDs of ours: select them by agent:x509-cn", "agent_path_template")
+	c.unneeded(data, "Countersign assigns its own agent IDs. Select agents by agent:x509-cn", "agent_path_template")
 	switch mode := data.Text("mode"); {
 	case mode != "" && mode != "external_pki":
-		c.report.Leave(data.Path, "only the mode external_pki has a counterpart")
+		c.report.Leave(data.Path, "only the mode external_pki is supported")
 	case len(data.Keys()) > 0:
-		c.report.Leave(data.Path, "without %s it could admit more agents: set x509pop.ca_file if you accept that",
+		c.report.Leave(data.Path, "Countersign does not support %s, so it could admit more agents than SPIRE. If you "+
+			"accept that, set x509pop.ca_file",
 			strings.Join(data.Keys(), " and "))
 	case len(files) != 1:
-		c.report.Leave(data.Path, "put its certificates into one file, and name that in x509pop.ca_file")
+		c.report.Leave(data.Path, "put the CA certificates into one file, and set x509pop.ca_file to its path")
 	default:
 		c.setPath("x509pop.ca_file", files[0])
 	}
@@ -125,13 +131,13 @@ func (c *settings) vault(data importer.Section) {
 	c.report.Note(data.Path, upstreamNote)
 	for _, auth := range data.Sections("token_auth") {
 		c.set(ours+"token_file", "/etc/countersign/vault-token")
-		c.report.Leave(auth.Name("token"), "put it into /etc/countersign/vault-token")
+		c.report.Leave(auth.Name("token"), "save the token in /etc/countersign/vault-token")
 	}
 	for _, auth := range data.Sections("approle_auth") {
 		c.set(ours+"approle.mount", auth.Text("approle_auth_mount_point"))
 		c.set(ours+"approle.role_id", auth.Text("approle_id"))
 		c.set(ours+"approle.secret_id_file", "/etc/countersign/vault-secret-id")
-		c.report.Leave(auth.Name("approle_secret_id"), "put it into /etc/countersign/vault-secret-id")
+		c.report.Leave(auth.Name("approle_secret_id"), "save the secret ID in /etc/countersign/vault-secret-id")
 	}
 	for _, auth := range data.Sections("k8s_auth") {
 		c.set(ours+"kubernetes.mount", auth.Text("k8s_auth_mount_point"))
@@ -140,7 +146,8 @@ func (c *settings) vault(data importer.Section) {
 		c.rest(auth)
 	}
 	if data.Bool("insecure_skip_verify") {
-		c.report.Leave(data.Name("insecure_skip_verify"), "members always verify Vault: set %sca_file", ours)
+		c.report.Leave(data.Name("insecure_skip_verify"), "members always verify Vault's certificate. Set %sca_file",
+			ours)
 	}
 	c.rest(data)
 }
@@ -148,16 +155,18 @@ func (c *settings) vault(data importer.Section) {
 // agentPlugin reports whether it knows the plugin.
 func (c *settings) agentPlugin(name string, data importer.Section) bool {
 	if strings.HasPrefix(name, "nodeattestor.") && name != "nodeattestor.join_token" {
-		c.report.Note("bundle_file", "save the cluster's bundle there (countersign bundle show), or set ca_pin instead")
+		c.report.Note("bundle_file", "save the cluster's bundle in this file (see \"countersign bundle show\"), or "+
+			"set ca_pin instead")
 	}
 	switch name {
 	case "keymanager.disk", "keymanager.memory":
-		c.report.Note(data.Path, "the agent keeps its own keys, by key_file and state_dir")
+		c.report.Note(data.Path, "the agent manages its own keys (see the settings key_file and state_dir)")
 		return true
 	case "nodeattestor.join_token":
 		c.set("attest.join_token_file", "/etc/countersign/join-token")
 		delete(c.out, "bundle_file") // the token has the pin and the addresses
-		c.report.Note(data.Path, "save the output of countersign token create --agent as /etc/countersign/join-token")
+		c.report.Note(data.Path, "save the output of \"countersign token create --agent\" as "+
+			"/etc/countersign/join-token")
 	case "nodeattestor.x509pop":
 		c.setPath("attest.x509pop.cert_file", data.Text("certificate_path"))
 		c.setPath("attest.x509pop.key_file", data.Text("private_key_path"))
@@ -167,20 +176,21 @@ func (c *settings) agentPlugin(name string, data importer.Section) bool {
 	case "nodeattestor.k8s_psat", "nodeattestor.k8s_sat":
 		c.set("attest.kube.cluster", data.Text("cluster"))
 		data.Skip("token_path")
-		c.report.Note(data.Path, "the agent's pod needs a token for the audience countersign, which our chart mounts")
+		c.report.Note(data.Path, "the agent's pod needs a token for the audience countersign, which the Countersign "+
+			"chart mounts")
 	case "nodeattestor.aws_iid", "nodeattestor.gcp_iit", "nodeattestor.azure_msi", "nodeattestor.azure_imds":
 		platform, _, _ := strings.Cut(strings.TrimPrefix(name, "nodeattestor."), "_")
 		c.set("attest.cloud.platform", platform)
 	case "nodeattestor.tpm_devid":
 		c.set("attest.tpm.device", cmp.Or(data.Text("tpm_device_path"), "/dev/tpmrm0"))
-		c.unneeded(data, "members know a TPM by its endorsement key, not by a DevID",
+		c.unneeded(data, "members identify a TPM by its endorsement key, not by a DevID",
 			"devid_cert_path", "devid_priv_path", "devid_pub_path", "devid_password")
 	case "workloadattestor.unix":
 		hashes := !strings.HasPrefix(data.Text("workload_size_limit"), "-")
 		c.set("workload.sha256", data.Bool("discover_workload_path") && hashes)
 		c.set("workload.supplementary_groups", true)
 	case "workloadattestor.windows":
-		c.report.Leave(data.Path, "our agent runs only on Linux")
+		c.report.Leave(data.Path, "the Countersign agent runs only on Linux")
 		return true
 	case "workloadattestor.systemd":
 		c.set("workload.systemd", true)
@@ -192,8 +202,8 @@ func (c *settings) agentPlugin(name string, data importer.Section) bool {
 			"docker_version", "use_new_container_locator", "verbose_container_locator_logs")
 	case "workloadattestor.k8s":
 		c.set("workload.pod_containers", !data.Bool("disable_container_selectors"))
-		c.report.Note(data.Path, "each pod proves itself by its own token, so it needs our volume or a projected "+
-			"token (docs/kubernetes/pods.md)")
+		c.report.Note(data.Path, "each pod is attested by its own token, so it needs the Countersign CSI volume or a "+
+			"projected token (docs/kubernetes/pods.md)")
 		c.unneeded(data, "the agent does not ask the kubelet", "skip_kubelet_verification", "kubelet_read_only_port",
 			"kubelet_secure_port", "kubelet_ca_path", "token_path", "certificate_path", "private_key_path",
 			"use_anonymous_authentication", "node_name", "node_name_env", "use_new_container_locator",

@@ -35,14 +35,15 @@ func workloadSelector(s selector) (ours identity.Selector, setting string, err e
 		if slices.Contains([]string{"DaemonSet", "Job", "ReplicaSet", "StatefulSet"}, kind) {
 			return ours, "", nil
 		}
-		return "", "", fmt.Errorf("selector %.200q would also match the pods of that owner's ReplicaSets", s)
+		return "", "", fmt.Errorf("selector %.200q cannot be imported, because in Countersign it would also match "+
+			"the pods of that owner's ReplicaSets", s)
 	case "k8s:pod-image":
-		return "", "", fmt.Errorf("selector %.200q has no counterpart: k8s:container-image selects only the "+
-			"container with that image", s)
+		return "", "", fmt.Errorf("selector %.200q is not supported. The closest is k8s:container-image, which "+
+			"selects only the container with that image", s)
 	case "docker:env": // its value may be a password
-		return "", "", fmt.Errorf("selector %s has no counterpart: select by a label", ours.Name())
+		return "", "", fmt.Errorf("selector %s is not supported. Select by a label instead", ours.Name())
 	}
-	return "", "", fmt.Errorf("selector %.200q has no counterpart", redact(s.String()))
+	return "", "", fmt.Errorf("selector %.200q is not supported", redact(s.String()))
 }
 
 // ofPods reports whether a pod can have one of the selectors that workloadSelector returns.

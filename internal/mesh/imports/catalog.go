@@ -58,14 +58,15 @@ const (
 
 // Fault explains a problem of an export to the trust domain that imports it.
 func (p Problem) Fault(name mesh.Service, from Source, importer spiffeid.TrustDomain) *Fault {
-	look := "see countersign mesh status " + name.Namespace + " there"
+	look := "check the pods in the exporting cluster: `countersign mesh status " + name.Namespace + "`"
 	switch p {
 	case NotReady:
 		return Faultf(look, "%s has no ready pod with an identity in %s", name, from)
 	case NoProxy:
 		return Faultf(look, "not every pod of %s in %s has a proxy for the port", name, from)
 	case NotFederated:
-		return Faultf("there, "+HowToFederate, "the pods of %s in %s do not federate with %s", name, from, importer)
+		return Faultf("in the exporting trust domain, "+HowToFederate,
+			"the pods of %s in %s do not federate with %s", name, from, importer)
 	}
 	return Faultf(look, "%s cannot be called in %s", name, from)
 }
@@ -86,24 +87,25 @@ var (
 // ignores unknown fields, which later releases may add.
 func Decode(partner spiffeid.TrustDomain, data []byte) (*Catalog, error) {
 	if len(data) > MaxBytes {
-		return nil, fmt.Errorf("it has more than %d bytes", MaxBytes)
+		return nil, fmt.Errorf("the list of exported Services is larger than %d bytes", MaxBytes)
 	}
 	c := &Catalog{}
 	if json.Unmarshal(data, c) != nil || !version.MatchString(c.Version) {
-		return nil, errors.New("it is not a catalog of exports")
+		return nil, errors.New("the response is not a valid list of exported Services")
 	}
 	if err := CheckGateways(c.Gateways); err != nil {
 		return nil, err
 	}
 	for name, ports := range c.Exports {
 		if _, err := mesh.ParseService(name); err != nil {
-			return nil, fmt.Errorf("the export %w", err)
+			return nil, fmt.Errorf("invalid name of an exported Service: %w", err)
 		}
 		for _, port := range ports {
 			for _, text := range port.IDs {
 				id, err := spiffeid.FromString(text)
 				if err != nil || !id.MemberOf(partner) || id.Path() == "" || len(text) > maxIDBytes {
-					return nil, fmt.Errorf("the export %s claims %.200q, which is no workload's ID in %s",
+					return nil, fmt.Errorf("the exported Service %s claims the ID %.200q, which is not a valid "+
+						"workload ID in trust domain %s",
 						name, text, partner)
 				}
 			}
@@ -115,7 +117,7 @@ func Decode(partner spiffeid.TrustDomain, data []byte) (*Catalog, error) {
 // CheckGateways refuses what is not HOST:PORT, and addresses that would lead a caller to its own pod or link.
 func CheckGateways(addresses []string) error {
 	if len(addresses) > MaxGateways {
-		return fmt.Errorf("%d addresses of gateways: want at most %d", len(addresses), MaxGateways)
+		return fmt.Errorf("too many gateway addresses (%d, the limit is %d)", len(addresses), MaxGateways)
 	}
 	for _, address := range addresses {
 		host, port, err := net.SplitHostPort(address)
@@ -125,7 +127,7 @@ func CheckGateways(addresses []string) error {
 			remote = ip.Zone() == "" && ip.Unmap().IsGlobalUnicast()
 		}
 		if err != nil || portErr != nil || number == 0 || !remote {
-			return fmt.Errorf("the gateway %.300q: want a HOST:PORT that other clusters can reach", address)
+			return fmt.Errorf("the gateway address %.300q must be a HOST:PORT that other clusters can reach", address)
 		}
 	}
 	return nil

@@ -36,8 +36,8 @@ func ParseSource(text string) (Source, error) {
 		s, valid = Source{partner, cluster}, err == nil && len(partner) <= 255
 	}
 	if !valid || !clusterName.MatchString(s.Cluster) {
-		return Source{}, fmt.Errorf("%.330q: want a kube cluster's name, such as main, or for a federated trust "+
-			"domain TRUST_DOMAIN/CLUSTER, such as east.example.org/main", text)
+		return Source{}, fmt.Errorf("invalid source %.330q. Use a Kubernetes cluster's name, such as main. For a "+
+			"federated trust domain, use TRUST_DOMAIN/CLUSTER, such as east.example.org/main", text)
 	}
 	return s, nil
 }
@@ -50,8 +50,9 @@ func (s Source) String() string {
 }
 
 // HowToFederate is the cure for workloads that lack a partner's bundle. Pods have no entry at first.
-const HowToFederate = "list all partners in the workload's entry (countersign entry update ID --federates-with), " +
-	"or give pods with a default ID an entry for that ID (countersign entry create --federates-with)"
+const HowToFederate = "list all federated trust domains in the workload's entry (\"countersign entry update ID " +
+	"--federates-with\"). For pods with a default ID, create an entry for that ID (\"countersign entry create " +
+	"--federates-with\")"
 
 // Fault says why an import does not work, and what cures that.
 type Fault struct{ Cause, Cure string }
@@ -61,7 +62,7 @@ func Faultf(cure, format string, args ...any) *Fault {
 	return &Fault{Cause: fmt.Sprintf(format, args...), Cure: cure}
 }
 
-func (f *Fault) Error() string { return f.Cause + ": " + f.Cure }
+func (f *Fault) Error() string { return f.Cause + ". To fix this, " + f.Cure }
 
 // Outcome is how a call to an import has ended, as far as the caller's proxy can tell. The numbers are on the wire.
 type Outcome uint32
@@ -82,27 +83,31 @@ const (
 func (o Outcome) Fault() *Fault {
 	switch o {
 	case GatewayDown:
-		return &Fault{"the gateway cannot be reached", "check its address, that its pods run, and that firewalls " +
-			"and NetworkPolicies let the callers through"}
+		return &Fault{"the gateway cannot be reached", "check the gateway's address, that its pods are running, and " +
+			"that firewalls and NetworkPolicies let the callers through"}
 	case GatewayRefuses:
-		return &Fault{"the gateway does not pass them on", "export that Service and port in the other cluster " +
-			"(" +
-			"countersign mesh export SERVICE.NAMESPACE), and check that its pods are ready; " +
-			"the gateway's log has the reason"}
+		return &Fault{"the gateway does not forward the calls", "export that Service and port in the other cluster " +
+			"(\"countersign mesh export SERVICE.NAMESPACE\"), and check that its pods are ready. The gateway's log " +
+			"has the reason"}
 	case WrongName:
-		return &Fault{"the destination proves none of the import's IDs", "correct the IDs, or import by name " +
-			"(countersign mesh import NAME --from); the log of the caller's proxy has the ID that was shown"}
+		return &Fault{"the destination has no valid certificate for any of the import's SPIFFE IDs",
+			"correct the IDs, or import by name (\"countersign mesh import NAME --from\"). The log of the caller's " +
+				"proxy has the ID that the destination presented"}
 	case UnknownDomain:
 		return &Fault{"the callers do not federate with the destination's trust domain", HowToFederate}
 	case NotTrusted:
 		return &Fault{"the destination does not accept the callers' certificates",
-			"check both clocks, and if it is in another trust domain, there " + HowToFederate}
+			"check the clocks on both sides. If the destination is in another trust domain, go there and " +
+				HowToFederate}
 	case Refused:
-		return &Fault{"the destination closes them at once", "ask countersign intention explain in its trust " +
-			"domain whether a rule allows them, and check that its program listens"}
+		return &Fault{"the destination closes the connections immediately",
+			"check that the destination's application is listening, " +
+				"and that an intention allows the calls (use \"countersign intention explain\" in the destination's " +
+				"trust domain)"}
 	case NoSuchPort:
-		return &Fault{"the import has no such port that can be called", "dial another port, or export this one " +
-			"and see countersign mesh status there; the log of the caller's proxy has the reason"}
+		return &Fault{"this port of the import is not available",
+			"use another port, or export this port and check \"countersign mesh status\" in the exporting cluster. " +
+				"The log of the caller's proxy has the reason"}
 	}
 	return nil
 }

@@ -37,10 +37,10 @@ func TestDecode(t *testing.T) {
 		t.Fatalf("got %v, %v", c, err)
 	}
 	for _, row := range [][3]string{
-		{"east.org/db", "example.org/db", "no workload's ID in east.org"},
-		{"east.org/db", "east.org.example.org/db", "no workload's ID"},
-		{"east.org/db", "east.org", "no workload's ID"},
-		{"east.org/db", "east.org/" + strings.Repeat("x", maxIDBytes), "no workload's ID"},
+		{"east.org/db", "example.org/db", "not a valid workload ID in trust domain east.org"},
+		{"east.org/db", "east.org.example.org/db", "not a valid workload ID"},
+		{"east.org/db", "east.org", "not a valid workload ID"},
+		{"east.org/db", "east.org/" + strings.Repeat("x", maxIDBytes), "not a valid workload ID"},
 		{"db.shop", "db", "want SERVICE.NAMESPACE"},
 		{"gw.east.org:443", "gw.east.org", "HOST:PORT"},
 		{"gw.east.org", "LocalHost.", "HOST:PORT"},
@@ -48,10 +48,10 @@ func TestDecode(t *testing.T) {
 		{"gw.east.org", "a b", "HOST:PORT"},
 		{"2001:db8::1", "::ffff:127.0.0.1", "HOST:PORT"},
 		{"2001:db8::1", "fe80::1", "HOST:PORT"},
-		{`"gw.east.org:443",`, strings.Repeat(`"a:1",`, MaxGateways), "at most 16"},
-		{`"version":"1"`, `"version":""`, "not a catalog"},
-		{"80", "65536", "not a catalog"},
-		{`"later":1`, `"later":"` + strings.Repeat("x", MaxBytes) + `"`, "more than"},
+		{`"gw.east.org:443",`, strings.Repeat(`"a:1",`, MaxGateways), "the limit is 16"},
+		{`"version":"1"`, `"version":""`, "not a valid list"},
+		{"80", "65536", "not a valid list"},
+		{`"later":1`, `"later":"` + strings.Repeat("x", MaxBytes) + `"`, "larger than"},
 	} {
 		_, err := Decode(east, []byte(strings.Replace(sample, row[0], row[1], 1)))
 		if err == nil || !strings.Contains(err.Error(), row[2]) {

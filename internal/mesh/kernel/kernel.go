@@ -28,7 +28,7 @@ const (
 	Queue
 )
 
-const noStart = "no pod of the mesh starts"
+const noStart = "mesh pods cannot start"
 
 var descriptions = []struct {
 	feature       Features
@@ -43,10 +43,10 @@ var descriptions = []struct {
 	{SourceNAT, "nft_nat", "programs see their own pod's address as the caller's"},
 	{SocketLookup, "both nft_socket and its substitute, nft_compat with xt_socket",
 		"callers can connect to ports on which nothing listens"},
-	{Forwarding, "the nftables features of Linux 5.4", "containers inside a strict pod call around the proxy"},
-	{Balancing, "nft_redir", "a network plugin that balances inside connect goes unnoticed"},
+	{Forwarding, "the nftables features of Linux 5.4", "containers nested inside a strict pod can bypass the proxy"},
+	{Balancing, "nft_redir", "a CNI plugin that load-balances at the socket level cannot be detected"},
 	{Queue, "nft_limit, nfnetlink_queue, nf_conntrack_netlink, or both nft_queue and xt_NFQUEUE",
-		"connect succeeds before the destination is reached"},
+		"connect() succeeds before the destination is reached"},
 }
 
 // String says what a kernel without these features lacks, and with what effect.
@@ -59,7 +59,7 @@ func (f Features) String() string {
 		}
 	}
 	if f != 0 {
-		parts = append(parts, "the kernel lacks a feature that a later release uses, which the agent's log names")
+		parts = append(parts, "the kernel lacks a feature that a newer agent uses (see the agent's log for its name)")
 	}
 	return strings.Join(parts, "; ")
 }

@@ -68,15 +68,15 @@ func (p *planner) checkOrder() {
 			continue
 		}
 		if twin := held[content(s.New)]; twin != nil && twin != s.Old {
-			p.Add(s.Place, "intention %s says the same until this file changes it: "+
-				"leave that one as it is, and write its change here", twin.ID)
+			p.Add(s.Place, "this would duplicate intention %s, which this file changes later. Leave that intention "+
+				"unchanged, and write its new content here instead", twin.ID)
 		}
 		if s.Phase() != denyMoves {
 			continue
 		}
 		if i := slices.IndexFunc(closing, s.mayUncover); i >= 0 {
-			p.Add(s.Place, "changing deny %s could let traffic through until %s is applied: "+
-				"write this rule without id and revision, and list the old one under delete",
+			p.Add(s.Place, "changing deny %s could let traffic through until %s is applied. Write this intention "+
+				"without id and revision, and list the old one under \"delete\"",
 				s.Old.ID, closing[i].Place)
 		}
 	}

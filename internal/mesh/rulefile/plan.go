@@ -98,15 +98,15 @@ func (p *planner) leftBehind(current []*identity.Intention) (warnings []string) 
 		if old == nil || intention.Covers(s.New, old) || old.Action == identity.Allow && intention.Covers(old, s.New) {
 			continue
 		}
-		warnings = append(warnings, fmt.Sprintf("%s: intention %s has the same names and stays as it is: "+
-			"to replace it, give this rule its id", s.Place, old.ID))
+		warnings = append(warnings, fmt.Sprintf("%s: intention %s has the same source and destination, and is kept. "+
+			"To replace it, add its id to this intention", s.Place, old.ID))
 	}
 	return warnings
 }
 
 func (p *planner) claim(id, place string) {
 	if other := p.named[id]; other != "" && id != "" {
-		p.Add(place, "%s is about intention %.80s too: keep one of the two", other, id)
+		p.Add(place, "%s also refers to intention %.80s. Remove one of the two", other, id)
 	}
 	p.named[id] = place
 }
@@ -119,7 +119,7 @@ func (p *planner) put(r Rule) {
 	key := content(&r.Intention)
 	if other := p.said[key]; !r.Expired(p.now) {
 		if p.said[key] = r.Place; other != "" {
-			p.Add(r.Place, "%s says the same: keep one of the two", other)
+			p.Add(r.Place, "%s defines the same intention. Remove one of the two", other)
 			return
 		}
 	}
@@ -131,20 +131,23 @@ func (p *planner) put(r Rule) {
 	switch {
 	case old != nil && content(old) == key && old.Note == r.Note && old.ExpiresAt.Equal(r.ExpiresAt):
 	case r.Expired(p.now):
-		p.Add(r.Place, "it expired at %s: remove it, or give it a later expiry", r.ExpiresAt.Format(time.RFC3339))
+		p.Add(r.Place, "the intention expired at %s. Remove it, or give it a later expiry",
+			r.ExpiresAt.Format(time.RFC3339))
 	case old == nil && r.ID != "" && r.Revision != 0 && !p.replaceAll:
-		p.Add(r.Place, "intention %s was deleted since the file was written, or is of another cluster: "+
-			"remove the rule, or remove its revision to create it", r.ID)
+		p.Add(r.Place, "intention %s was deleted since the file was written, or belongs to another cluster. Remove "+
+			"it from the file, or remove its revision to create it", r.ID)
 	case old == nil:
 		r.CreatedAt, r.Revision = p.now, 0
 		p.steps = append(p.steps, Step{New: &r.Intention, Place: r.Place})
 	case twin != nil && !p.replaceAll:
-		p.Add(r.Place, "intention %s says the same: to change its note or expiry, give its id", twin.ID)
+		p.Add(r.Place, "this duplicates the existing intention %s. To change that intention's note or expiry, give "+
+			"its id", twin.ID)
 	case r.Revision != 0 && r.Revision != old.Revision && !p.replaceAll:
-		p.Add(r.Place, "intention %s is at revision %d, not %d: it was changed since the file was written; "+
-			"list it again, or remove the revision to overwrite it", r.ID, old.Revision, r.Revision)
+		p.Add(r.Place, "intention %s is at revision %d, not %d, so it was changed since the file was written. List "+
+			"it again, or remove the revision to overwrite it", r.ID, old.Revision, r.Revision)
 	case old.ManagedBy != "" && r.ManagedBy != old.ManagedBy:
-		p.Add(r.Place, "intention %s is managed by %s, and stays so: write a rule of your own", r.ID, old.ManagedBy)
+		p.Add(r.Place, "intention %s is managed by %s, and its manager cannot be changed. Create a separate "+
+			"intention instead", r.ID, old.ManagedBy)
 	default:
 		r.CreatedAt, r.Revision = old.CreatedAt, old.Revision
 		renews := old.Action == identity.Deny && old.Expired(p.now)

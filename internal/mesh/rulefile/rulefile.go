@@ -43,7 +43,7 @@ func Parse(td spiffeid.TrustDomain, name string, data []byte) (*File, error) {
 	p := &parser{td: td, Reader: &yamlfile.Reader{Name: name, Faults: &yamlfile.Faults{Max: maxFaults}}}
 	p.file.Accept = map[string][]string{}
 	if p.Documents(data, p.document) {
-		p.Add(name, `it is empty: for no rules, write "intentions: []"`)
+		p.Add(name, "the file is empty. For no intentions, write \"intentions: []\"")
 	}
 	if err := p.Err(); err != nil {
 		return nil, err
@@ -62,7 +62,8 @@ func (p *parser) document(n *yaml.Node) {
 	case n.Kind == yaml.SequenceNode:
 		p.List(n, maxRules, p.rule)
 	case yamlfile.HasKey(n, "apiVersion"):
-		p.Bad(n, "this is a Kubernetes resource: want rules as countersign intention list -o yaml prints them")
+		p.Bad(n, "this is a Kubernetes resource, which this command cannot read. Use the format that \"countersign "+
+			"intention list -o yaml\" prints")
 	case yamlfile.HasKey(n, "from") || yamlfile.HasKey(n, "to"):
 		p.rule(n)
 	default:
@@ -79,7 +80,7 @@ func (p *parser) deletion(n *yaml.Node) {
 
 func (p *parser) keep(list *[]Rule, r identity.Intention, n *yaml.Node) {
 	if *list = append(*list, Rule{r, p.Place(n)}); len(*list) > maxRules {
-		p.Bad(n, "more than %d rules", maxRules)
+		p.Bad(n, "the file has more than %d intentions, which is the limit", maxRules)
 	}
 }
 
@@ -91,11 +92,11 @@ func ReadAccept(p *yamlfile.Reader, n *yaml.Node) (names []string) {
 		if names = append(names, name); slices.Contains(known, name) {
 			return
 		}
-		advice := "diff shows the name in brackets after the warning"
+		advice := "\"countersign diff\" shows the name in brackets after each warning"
 		if near := typed.Nearest(name, known); len(near) > 0 {
 			advice = "perhaps " + typed.Or(near)
 		}
-		p.Bad(n, "no warning has the name %.40q: %s", name, advice)
+		p.Bad(n, "unknown warning name %.40q (%s)", name, advice)
 	})
 	return names
 }

@@ -37,7 +37,8 @@ func (d *Damage) Error() string {
 		return fmt.Sprintf("line %d: %s", d.Line, d.reason)
 	}
 	return fmt.Sprintf(
-		"line %d: a part of a PEM block is missing or damaged: copy it again, with its lines BEGIN and END", d.Line)
+		"line %d: a part of a PEM block is missing or damaged. Copy it again, including the BEGIN and END lines",
+		d.Line)
 }
 
 var (

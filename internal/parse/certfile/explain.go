@@ -21,11 +21,12 @@ func containerOf(raw []byte) string {
 	head := raw[:min(len(raw), 32)]
 	switch sequence := bytes.HasPrefix(head, []byte{0x30}); {
 	case sequence && bytes.Contains(head, []byte(oidSignedData)):
-		return "it is PKCS#7 (.p7b): convert it with openssl pkcs7 -inform der -print_certs -in FILE"
+		return "the file is PKCS#7 (.p7b). To convert it to PEM, run: `openssl pkcs7 -inform der -print_certs -in FILE`"
 	case sequence && bytes.Contains(head, []byte(oidData)):
-		return "it is PKCS#12 (.pfx, .p12): convert it with openssl pkcs12 -nodes -in FILE"
+		return "the file is PKCS#12 (.pfx, .p12). To convert it to PEM, run: `openssl pkcs12 -nodes -in FILE`"
 	case bytes.HasPrefix(head, []byte("\xfe\xed\xfe\xed")):
-		return "it is a Java key store: print its certificates with keytool -list -rfc -keystore FILE"
+		return "the file is a Java key store. To print its certificates as PEM, run: `keytool -list -rfc -keystore " +
+			"FILE`"
 	}
 	return ""
 }
@@ -35,9 +36,9 @@ func wrappingOf(text []byte) string {
 	line, _, _ := bytes.Cut(bytes.TrimSpace(text), []byte("\n"))
 	switch {
 	case bytes.HasPrefix(line, []byte("LS0tLS1CRUdJTi")):
-		return "it is PEM in base64, as Kubernetes stores it: decode it with base64 -d"
+		return "the file is PEM in base64, as Kubernetes stores it. Decode it with \"base64 -d\""
 	case bytes.Contains(line, []byte("-----BEGIN ")) && bytes.Contains(line, []byte("-----END ")):
-		return "a PEM block has lost its line breaks: copy it again, with BEGIN and END on lines of their own"
+		return "a PEM block has lost its line breaks. Copy it again, with BEGIN and END on lines of their own"
 	}
 	return ""
 }
@@ -45,9 +46,9 @@ func wrappingOf(text []byte) string {
 // conversions has the block types that hold certificates in a form that is not read. A TRUSTED CERTIFICATE may say
 // that it is distrusted, so it is not taken for a plain one.
 var conversions = map[string]string{
-	"TRUSTED CERTIFICATE": "a TRUSTED CERTIFICATE has trust settings that only OpenSSL reads: " +
-		"convert it with openssl x509 -in FILE",
-	"PKCS7": "the certificates are in PKCS#7 (.p7b): convert them with openssl pkcs7 -print_certs -in FILE",
+	"TRUSTED CERTIFICATE": "a TRUSTED CERTIFICATE has trust settings that only OpenSSL reads. To convert it, run: " +
+		"`openssl x509 -in FILE`",
+	"PKCS7": "the certificates are in PKCS#7 (.p7b). To convert them, run: `openssl pkcs7 -print_certs -in FILE`",
 }
 
 // whyNone explains a file that gave no certificate.
@@ -56,9 +57,9 @@ func whyNone(blocks []Block, damage error) error {
 	case damage != nil:
 		return damage
 	case len(blocks) > 0:
-		return fmt.Errorf("it holds no PEM certificate, but %s", kindOf(blocks[0]))
+		return fmt.Errorf("the file holds no PEM certificate (found %s)", kindOf(blocks[0]))
 	}
-	return errors.New("it holds no PEM certificate")
+	return errors.New("the file holds no PEM certificate")
 }
 
 // kindOf names a block in words. Its label would make scanners of logs report a leaked key.
@@ -69,7 +70,7 @@ func kindOf(b Block) string {
 	case strings.HasSuffix(b.Type, "PUBLIC KEY"):
 		return "a public key"
 	case strings.HasSuffix(b.Type, "CERTIFICATE REQUEST"):
-		return "a request for a certificate"
+		return "a certificate signing request"
 	case b.Type == "CERTIFICATE":
 		return "a certificate"
 	}
@@ -100,10 +101,10 @@ func Parse(raw []byte) ([]*x509.Certificate, error) {
 func CheckDates(c *x509.Certificate, now time.Time) error {
 	switch {
 	case now.After(c.NotAfter):
-		return fmt.Errorf("the certificate %q expired at %s: renew it", c.Subject,
+		return fmt.Errorf("the certificate %q expired at %s. Renew it", c.Subject,
 			c.NotAfter.UTC().Format(time.RFC3339))
 	case now.Before(c.NotBefore):
-		return fmt.Errorf("the certificate %q is not valid before %s: check this machine's clock", c.Subject,
+		return fmt.Errorf("the certificate %q is not valid before %s. Check this machine's clock", c.Subject,
 			c.NotBefore.UTC().Format(time.RFC3339))
 	}
 	return nil

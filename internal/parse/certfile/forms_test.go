@@ -138,7 +138,7 @@ func TestPrivateKeyNamesTheCause(t *testing.T) {
 		"encrypted, traditional": {traditional, "is encrypted"},
 		"OpenSSH":                {block("OPENSSH PRIVATE KEY", der), "OpenSSH"},
 		"a public key":           {block("PUBLIC KEY", der), "but a public key"},
-		"a certificate":          {certificates(t, 1)[0], "but a certificate"},
+		"a certificate":          {certificates(t, 1)[0], "found a certificate"},
 		"a line is missing":      {block("EC PRIVATE KEY", der[:48]), "a part of the key is missing"},
 		"cut off":                {block("EC PRIVATE KEY", der)[:100], "a part of a PEM block"},
 		"RSA-PSS":                {block("PRIVATE KEY", must(asn1.Marshal([]any{0, pss, der}))), "RSA-PSS"},
@@ -164,9 +164,9 @@ func TestKeyPairNamesTheCause(t *testing.T) {
 	own := block("CERTIFICATE", must(x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key)))
 	other := certificates(t, 1)[0]
 	for says, files := range map[string][2]string{
-		`certificate 2 ("CN=web"): put that one first`: {other + own, secret},
-		"does not match":    {other, secret},
-		"but a private key": {secret, own},
+		`certificate 2 ("CN=web") of the chain. Put that certificate first`: {other + own, secret},
+		"does not match":      {other, secret},
+		"found a private key": {secret, own},
 	} {
 		_, err := KeyPair([]byte(files[0]), []byte(files[1]))
 		wantSays(t, says, err, says)

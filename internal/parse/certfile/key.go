@@ -12,8 +12,8 @@ import (
 	"strings"
 )
 
-var errEncrypted = errors.New("the key is encrypted, and there is nobody to ask for the passphrase: " +
-	"decrypt it with openssl pkey -in FILE -out NEW")
+var errEncrypted = errors.New("the key is encrypted with a passphrase, which is not supported. To decrypt it, run: " +
+	"`openssl pkey -in FILE -out NEW`")
 
 // PrivateKey returns the first private key of a file: PKCS#8, PKCS#1 or SEC 1, as PEM or DER. Its errors quote nothing
 // of the key. The caller clears raw.
@@ -32,8 +32,8 @@ func PrivateKey(raw []byte) (crypto.Signer, error) {
 		case b.Type == "ENCRYPTED PRIVATE KEY" || strings.Contains(b.Headers["Proc-Type"], "ENCRYPTED"):
 			return nil, errEncrypted
 		case b.Type == "OPENSSH PRIVATE KEY":
-			return nil, errors.New("the key is in the format of OpenSSH: give the key that the certificate was made " +
-				"for, as PEM")
+			return nil, errors.New("the key is in OpenSSH format, which is not supported. Use the certificate's " +
+				"private key in PEM format")
 		case strings.HasSuffix(b.Type, "PRIVATE KEY"):
 			return parseKey(b.Bytes)
 		}
@@ -42,9 +42,9 @@ func PrivateKey(raw []byte) (crypto.Signer, error) {
 	case damage != nil:
 		return nil, damage
 	case len(blocks) > 0:
-		return nil, fmt.Errorf("it holds no PEM private key, but %s", kindOf(blocks[0]))
+		return nil, fmt.Errorf("the file holds no PEM private key (found %s)", kindOf(blocks[0]))
 	}
-	return nil, errors.New("it holds no PEM private key")
+	return nil, errors.New("the file holds no PEM private key")
 }
 
 // parseKey tries every encoding, because tools and people put the wrong label on a key.
@@ -53,7 +53,7 @@ func parseKey(der []byte) (crypto.Signer, error) {
 		if signer, ok := key.(crypto.Signer); ok {
 			return signer, nil
 		}
-		return nil, errors.New("the key cannot sign: want RSA, ECDSA or Ed25519")
+		return nil, errors.New("the key cannot sign. Use an RSA, ECDSA or Ed25519 key")
 	}
 	if key, err := x509.ParseECPrivateKey(der); err == nil {
 		return key, nil
@@ -72,13 +72,13 @@ func parseKey(der []byte) (crypto.Signer, error) {
 		return nil, errors.New(container)
 	}
 	if !whole(der) {
-		return nil, errors.New("a part of the key is missing: copy it again")
+		return nil, errors.New("a part of the key is missing. Copy the key again")
 	}
 	if bytes.Contains(der[:min(len(der), 32)], []byte(oidRSAPSS)) {
-		return nil, errors.New("the key's type is RSA-PSS, which is not supported: want plain RSA, ECDSA or Ed25519")
+		return nil, errors.New("the key's type is RSA-PSS, which is not supported. Use plain RSA, ECDSA or Ed25519")
 	}
-	return nil, errors.New("the key is damaged or of an unsupported type: " +
-		"want RSA, Ed25519, or ECDSA on a curve that is given by its name (P-256, P-384, P-521)")
+	return nil, errors.New("the key is damaged or of an unsupported type. Use RSA, Ed25519, or ECDSA with a named " +
+		"curve (P-256, P-384, P-521)")
 }
 
 // KeyPair returns a chain with its key. It skips damaged certificates of the chain, and does not look at dates.
@@ -91,30 +91,30 @@ func KeyPair(cert, key []byte) (tls.Certificate, error) {
 		}
 	}
 	if len(pair.Certificate) == 0 {
-		return tls.Certificate{}, fmt.Errorf("the certificate's file: %w", whyNone(blocks, damage))
+		return tls.Certificate{}, fmt.Errorf("reading the certificate: %w", whyNone(blocks, damage))
 	}
 	signer, err := PrivateKey(key)
 	if err != nil {
-		return tls.Certificate{}, fmt.Errorf("the key's file: %w", err)
+		return tls.Certificate{}, fmt.Errorf("reading the key: %w", err)
 	}
 	public := signer.Public().(interface{ Equal(crypto.PublicKey) bool }) // all of parseKey's types have it
 	for i, der := range pair.Certificate {
 		c, err := x509.ParseCertificate(der)
 		switch {
 		case err != nil && i == 0:
-			return tls.Certificate{}, fmt.Errorf("the certificate's file: certificate 1: %w", err)
+			return tls.Certificate{}, fmt.Errorf("cannot parse certificate 1 in the certificate file: %w", err)
 		case err != nil || !public.Equal(c.PublicKey):
 		case i > 0:
-			return tls.Certificate{}, fmt.Errorf("the key belongs to certificate %d (%q): put that one first, "+
-				"and its issuers after it", i+1, c.Subject)
+			return tls.Certificate{}, fmt.Errorf("the key belongs to certificate %d (%q) of the chain. Put that "+
+				"certificate first, and its issuers after it", i+1, c.Subject)
 		default:
 			pair.Leaf, pair.PrivateKey = c, signer
 			return pair, nil
 		}
 	}
-	err = errors.New("the key does not match the certificate: were both files replaced?")
+	err = errors.New("the key does not match the certificate. Check that both files were replaced")
 	if damage != nil { // it may be the key's own certificate that is missing
-		err = fmt.Errorf("%w (the certificate's file: %w)", err, damage)
+		err = fmt.Errorf("%w (the certificate file is also damaged: %w)", err, damage)
 	}
 	return tls.Certificate{}, err
 }

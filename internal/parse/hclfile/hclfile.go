@@ -45,11 +45,11 @@ type reader struct {
 func (r *reader) parse(data []byte) (top Block, err error) {
 	defer func() {
 		if recover() != nil { // the library panics on some malformed texts, such as "\777"
-			top, err = nil, errors.New("a text is malformed: check its backslashes, ${...} and << markers")
+			top, err = nil, errors.New("a string is malformed. Check its backslashes, ${...} and << markers")
 		}
 	}()
 	if bytes.Contains(data, []byte{0}) {
-		return nil, errors.New("the file has zero bytes: save it as UTF-8")
+		return nil, errors.New("the file contains NUL bytes. Save it as UTF-8")
 	}
 	if strict := strictJSON(data); bytes.HasPrefix(bytes.TrimSpace(strict), []byte("{")) {
 		return r.parseJSON(strict)
@@ -74,7 +74,8 @@ func prepareHCL(data []byte) error {
 		t := s.Scan()
 		switch line := t.Pos.Line; {
 		case fault != "":
-			return fmt.Errorf(`line %d: %s: a text needs straight double quotes, and \\ for a backslash`, line, fault)
+			return fmt.Errorf("line %d: %s. A string needs straight double quotes, and \\\\ for a backslash",
+				line, fault)
 		case t.Type == token.COMMENT:
 			continue
 		case last == token.ASSIGN && (t.Type == token.EOF || t.Type == token.RBRACE):
@@ -93,7 +94,7 @@ func prepareHCL(data []byte) error {
 			}
 		case t.Type == token.RBRACE || t.Type == token.RBRACK:
 			if depth--; depth < 0 {
-				return fmt.Errorf("line %d: this %s closes nothing", line, t.Text)
+				return fmt.Errorf("line %d: this %s has no matching opening bracket", line, t.Text)
 			}
 		}
 		last = t.Type
@@ -104,10 +105,10 @@ func prepareHCL(data []byte) error {
 func explainHCL(err error) error {
 	at, ok := errors.AsType[*parser.PosError](err)
 	if !ok {
-		return errors.New("its syntax is wrong: check the commas and braces")
+		return errors.New("the file has invalid HCL syntax. Check the commas and braces")
 	}
-	return fmt.Errorf("line %d, column %d: want key = value, where a value is a text in straight double quotes, "+
-		"a number, true or false, a [list, with, commas] or a {block}", at.Pos.Line, at.Pos.Column)
+	return fmt.Errorf("line %d, column %d: expected key = value, where a value is a string in straight double "+
+		"quotes, a number, true or false, a [list, with, commas] or a {block}", at.Pos.Line, at.Pos.Column)
 }
 
 func (r *reader) blockOf(list *ast.ObjectList) Block {

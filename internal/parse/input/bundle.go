@@ -71,7 +71,7 @@ func isJSON(raw []byte) bool { return bytes.HasPrefix(textfile.Value(raw), []byt
 // WarnOfDamage. Its errors wrap identity.ErrInvalid.
 func ParseRoots(raw []byte) ([][]byte, error) {
 	if len(raw) > MaxBundleBytes {
-		return nil, fmt.Errorf("%w: the bundle has %d bytes: at the most %d",
+		return nil, fmt.Errorf("%w: the bundle is too large (%d bytes, the limit is %d)",
 			identity.ErrInvalid, len(raw), MaxBundleBytes)
 	}
 	parse := rootsFromPEM
@@ -84,16 +84,19 @@ func ParseRoots(raw []byte) ([][]byte, error) {
 	}
 	if len(roots) == 0 || len(roots) > maxBundleRoots {
 		return nil, fmt.Errorf(
-			"%w: the bundle has %d X.509 authorities: want 1 to %d; countersign bundle show --format pem prints it",
+			"%w: the bundle has %d X.509 authorities (expected 1 to %d). To print the cluster's bundle, run: "+
+				"`countersign bundle show --format pem`",
 			identity.ErrInvalid, len(roots), maxBundleRoots)
 	}
 	for i, der := range roots {
 		c, err := x509.ParseCertificate(der)
 		if err != nil {
-			return nil, fmt.Errorf("%w: X.509 authority %d of the bundle: %v", identity.ErrInvalid, i+1, err)
+			return nil, fmt.Errorf("%w: cannot parse X.509 authority %d of the bundle: %v",
+				identity.ErrInvalid, i+1, err)
 		}
 		if !c.IsCA {
-			return nil, fmt.Errorf("%w: certificate %d of the bundle (%s) is no authority: give the CA's, not a leaf",
+			return nil, fmt.Errorf("%w: certificate %d of the bundle (%s) is not a CA certificate. Use the CA's "+
+				"certificate, not a leaf",
 				identity.ErrInvalid, i+1, c.Subject)
 		}
 	}
@@ -106,11 +109,11 @@ func rootsFromPEM(raw []byte) (roots [][]byte, err error) {
 		return nil, err
 	}
 	if len(blocks) == 0 && len(bytes.TrimSpace(raw)) > 0 {
-		return nil, fmt.Errorf("it is neither PEM nor SPIFFE JSON")
+		return nil, fmt.Errorf("the content is neither PEM nor SPIFFE JSON")
 	}
 	for _, b := range blocks {
 		if b.Type != "CERTIFICATE" {
-			return nil, fmt.Errorf("it holds a PEM block of type %q: want certificates alone", b.Type)
+			return nil, fmt.Errorf("found a PEM block of type %q, but a bundle must contain only certificates", b.Type)
 		}
 		roots = append(roots, b.Bytes)
 	}
@@ -122,7 +125,7 @@ func rootsFromSPIFFE(raw []byte) (roots [][]byte, err error) {
 		Keys []json.RawMessage `json:"keys"`
 	}
 	if err := json.Unmarshal(raw, &doc); err != nil {
-		return nil, fmt.Errorf("it is not a SPIFFE bundle (JSON with a list of keys)")
+		return nil, fmt.Errorf("the content is not a SPIFFE bundle (JSON with a list of keys)")
 	}
 	for i, r := range doc.Keys {
 		var use struct {
@@ -135,14 +138,14 @@ func rootsFromSPIFFE(raw []byte) (roots [][]byte, err error) {
 			Chain []string `json:"x5c"`
 		}
 		if err := json.Unmarshal(r, &k); err != nil {
-			return nil, fmt.Errorf("key %d of use x509-svid: x5c is not a list of certificates", i+1)
+			return nil, fmt.Errorf("the x5c field of key %d (x509-svid) is not a list of certificates", i+1)
 		}
 		if len(k.Chain) == 0 { // X509-SVID, section 6.2: ignore such a key, and all certificates but the first
 			continue
 		}
 		der, err := base64.StdEncoding.DecodeString(k.Chain[0])
 		if err != nil {
-			return nil, fmt.Errorf("key %d of use x509-svid: its certificate (x5c) is not base64", i+1)
+			return nil, fmt.Errorf("the certificate (x5c) of key %d (x509-svid) is not base64", i+1)
 		}
 		roots = append(roots, der)
 	}

@@ -93,14 +93,14 @@ func TestParseRoots(t *testing.T) {
 		"neither PEM":         "junk",
 		"line 10: a part of":  pemOf("CERTIFICATE", a, b)[:len(pemOf("CERTIFICATE", a, b))-99], // cut off
 		`type "PRIVATE KEY"`:  pemOf("CERTIFICATE", a) + pemOf("PRIVATE KEY", b),
-		"no authority":        pemOf("CERTIFICATE", a, leaf),
-		"is no authority":     spiffeOf(t, leaf),
+		"not a CA":            pemOf("CERTIFICATE", a, leaf),
+		"is not a CA":         spiffeOf(t, leaf),
 		"X.509 authority 2":   pemOf("CERTIFICATE", a, []byte{0x30, 0}),
-		"want 1 to":           pemOf("CERTIFICATE", many...),
+		"expected 1 to":       pemOf("CERTIFICATE", many...),
 		"not a SPIFFE bundle": `{"keys": 1}`,
-		"want 1 to 64":        `{"keys": []}`,
+		"expected 1 to 64":    `{"keys": []}`,
 		"is not base64":       `{"keys": [{"use": "x509-svid", "x5c": ["!"]}]}`,
-		"at the most 1048576": strings.Repeat("x", MaxBundleBytes+1),
+		"limit is 1048576":    strings.Repeat("x", MaxBundleBytes+1),
 	} {
 		if roots, err := ParseRoots([]byte(text)); !errors.Is(err, identity.ErrInvalid) ||
 			!strings.Contains(err.Error(), says) || roots != nil {

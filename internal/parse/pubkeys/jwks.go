@@ -18,7 +18,7 @@ var (
 
 // PrivateKeyError is the refusal of a key set. Its keys are counted from 1.
 func PrivateKeyError(key int) error {
-	return fmt.Errorf("key %d of the JWKS is private or symmetric: publish public keys only, and replace that one", key)
+	return fmt.Errorf("key %d of the JWKS is private or symmetric. Replace that key, and publish only public keys", key)
 }
 
 // PublicKey returns the public members of a JSON Web Key, and whether it has private ones. public is nil for a whole

@@ -27,7 +27,7 @@ const (
 )
 
 // KeyLeftOut is the warning for a CA file with a private key.
-const KeyLeftOut = "the CA file holds a private key, which was left out: give a file with only certificates"
+const KeyLeftOut = "the CA file holds a private key, which was left out. Use a file with only certificates"
 
 // Keys holds the fields of a provider or a kube cluster that come from files. Either may be empty.
 type Keys struct{ CA, JWKS []byte }
@@ -46,7 +46,7 @@ func (k Keys) Equal(o Keys) bool { return bytes.Equal(k.CA, o.CA) && bytes.Equal
 func (k Keys) Accept() (_ Keys, warnings []string, _ error) {
 	if len(k.CA) > 0 {
 		if _, err := certfile.Pool(k.CA); err != nil {
-			return Keys{}, nil, fmt.Errorf("%w: the CA file: %v", identity.ErrInvalid, err)
+			return Keys{}, nil, fmt.Errorf("%w: cannot use the CA file: %v", identity.ErrInvalid, err)
 		}
 	}
 	if _, private := publicSet(k.JWKS); private > 0 {

@@ -19,7 +19,7 @@ const mark = "\ufeff"
 // Decode never changes raw, and may return a part of it. Its errors quote nothing of the text, which may be a secret.
 func Decode(raw []byte) ([]byte, error) {
 	if bytes.HasPrefix(raw, []byte("\xff\xfe\x00\x00")) || bytes.HasPrefix(raw, []byte("\x00\x00\xfe\xff")) {
-		return nil, errors.New("it is saved as UTF-32: save it as UTF-8")
+		return nil, errors.New("the file is saved as UTF-32. Save it as UTF-8")
 	}
 	text := raw
 	if order := UTF16Order(raw); order != nil {
@@ -40,8 +40,8 @@ func Decode(raw []byte) ([]byte, error) {
 		}
 	}
 	if at := bytes.IndexByte(text, 0); at >= 0 {
-		return nil, fmt.Errorf("line %d has a zero byte, so the file is not text or joins parts in different "+
-			"encodings: save it as UTF-8", 1+bytes.Count(text[:at], []byte("\n")))
+		return nil, fmt.Errorf("line %d has a zero byte, so the file is not text or mixes encodings. Save it as UTF-8",
+			1+bytes.Count(text[:at], []byte("\n")))
 	}
 	return text, nil
 }
@@ -59,7 +59,8 @@ func UTF16Order(b []byte) binary.ByteOrder {
 }
 
 func fromUTF16(raw []byte, order binary.ByteOrder) ([]byte, error) {
-	damaged := errors.New("it begins as UTF-16, but is cut off or goes on in another encoding: save it as UTF-8")
+	damaged := errors.New("the file begins as UTF-16, but is cut off or continues in another encoding. Save it as " +
+		"UTF-8")
 	if len(raw)%2 != 0 {
 		return nil, damaged
 	}

@@ -25,9 +25,9 @@ func Duration(s string) (time.Duration, error) {
 		if seconds != fmt.Sprint(n, "s") {
 			seconds = fmt.Sprintf("%ds (%s)", n, seconds)
 		}
-		return 0, fmt.Errorf("the unit is missing: write %s if you mean seconds, or add m, h or d", seconds)
+		return 0, fmt.Errorf("the unit is missing. Write %s if you mean seconds, or add m, h or d", seconds)
 	}
-	malformed := errors.New("want a duration, such as 90s, 15m, 1h30m or 7d")
+	malformed := errors.New("expected a duration, such as 90s, 15m, 1h30m or 7d")
 	rest, negative := strings.CutPrefix(s, "-")
 	if rest == "" {
 		return 0, malformed
@@ -69,7 +69,7 @@ func leading(s string, class func(rune) bool) (head, rest string) {
 // unitOf returns zero for an unknown word. last is the unit before it.
 func unitOf(word string, last time.Duration) (time.Duration, error) {
 	if word == "M" && last != time.Hour {
-		return 0, errors.New("a capital M may mean minutes or months: write m for minutes, or days, such as 30d")
+		return 0, errors.New("a capital M may mean minutes or months. Write m for minutes, or use days, such as 30d")
 	}
 	switch lower(word) {
 	case "ms", "msec", "millisecond", "milliseconds":
@@ -85,7 +85,8 @@ func unitOf(word string, last time.Duration) (time.Duration, error) {
 	case "w", "week", "weeks":
 		return 7 * day, nil
 	case "mo", "mon", "month", "months", "y", "yr", "yrs", "year", "years":
-		return 0, errors.New("months and years differ in length: write days, such as 30d or 365d")
+		return 0, errors.New("months and years are not supported, because they differ in length. Use days, such as " +
+			"30d or 365d")
 	}
 	return 0, nil
 }

@@ -74,7 +74,7 @@ func Choice(s string, choices ...string) (string, error) {
 			return c, nil
 		}
 	}
-	return "", errors.New("want " + Or(choices))
+	return "", errors.New("expected " + Or(choices))
 }
 
 // Level reads a log level.

@@ -19,7 +19,7 @@ func Number(s string) (int64, error) {
 	n, err := strconv.ParseInt(s, 0, 64)
 	if digits := strings.TrimLeft(s, "+-"); len(digits) > 1 && digits[0] == '0' && isDigit(rune(digits[1])) {
 		if decimal, notDecimal := strconv.ParseInt(s, 10, 64); notDecimal == nil && (err != nil || n != decimal) {
-			return 0, fmt.Errorf("a leading zero may mean an octal number: write %d", decimal)
+			return 0, fmt.Errorf("a leading zero may mean an octal number. Write %d", decimal)
 		}
 	}
 	if err == nil {
@@ -31,7 +31,7 @@ func Number(s string) (int64, error) {
 	case errors.Is(err, strconv.ErrRange), notFloat == nil && math.Abs(f) >= 1<<53:
 		return 0, errors.New("the number is too large")
 	case notFloat != nil, f != math.Trunc(f), fraction == "000": // 1.000 is a thousand in many countries
-		return 0, errors.New("want a whole number without separators, such as 1000")
+		return 0, errors.New("expected a whole number without separators, such as 1000")
 	}
 	return int64(f), nil
 }
@@ -53,7 +53,8 @@ func Bytes(s string) (int64, error) {
 		switch shift := 10 * (1 + strings.IndexByte("kmgt", unit[0])); {
 		case shift == 0:
 		case len(unit) == 1:
-			return 0, fmt.Errorf("the unit may count in 1000s or in 1024s: write %d%siB, or the number of bytes",
+			return 0, fmt.Errorf("the unit is ambiguous (multiples of 1000 or 1024). Write %d%siB, or the number of "+
+				"bytes",
 				n, strings.ToUpper(unit))
 		case n > math.MaxInt64>>shift:
 			return 0, errors.New("the number is too large")
@@ -61,7 +62,7 @@ func Bytes(s string) (int64, error) {
 			return n << shift, nil
 		}
 	}
-	return 0, errors.New("want a whole number of bytes, KiB, MiB, GiB or TiB, such as 64MiB")
+	return 0, errors.New("expected a whole number of bytes, KiB, MiB, GiB or TiB, such as 64MiB")
 }
 
 // Ratio reads a decimal number or a percentage.
@@ -69,7 +70,7 @@ func Ratio(s string) (float64, error) {
 	number, percent := strings.CutSuffix(strings.TrimSpace(s), "%")
 	f, err := strconv.ParseFloat(strings.TrimSpace(number), 64)
 	if err != nil {
-		return 0, errors.New("want a number such as 0.05, or 5%")
+		return 0, errors.New("expected a number such as 0.05, or 5%")
 	}
 	if percent {
 		f /= 100
@@ -85,7 +86,7 @@ func Bool(s string) (bool, error) {
 	case "false", "no", "off", "f", "n", "0":
 		return false, nil
 	}
-	return false, errors.New("want true or false")
+	return false, errors.New("expected true or false")
 }
 
 // List splits text at commas and white space. It is for items that can contain neither, such as addresses.
@@ -98,20 +99,20 @@ func List(s string) []string {
 func Address(s, port string) error {
 	if _, rest, isURL := strings.Cut(s, "://"); isURL {
 		if rest, _, _ = strings.Cut(rest, "/"); Address(rest, port) == nil && !strings.Contains(rest, "@") {
-			return fmt.Errorf("want host:port, not a URL: write %s", rest)
+			return fmt.Errorf("expected host:port, not a URL. Write %s", rest)
 		}
-		return errors.New("want host:port, not a URL")
+		return errors.New("expected host:port, not a URL")
 	}
 	if _, _, err := net.SplitHostPort(s); err == nil {
 		return nil
 	}
 	if _, err := strconv.ParseUint(s, 10, 16); err == nil {
-		return fmt.Errorf("want host:port, such as 127.0.0.1:%s", s)
+		return fmt.Errorf("expected host:port, such as 127.0.0.1:%s", s)
 	}
 	if host := strings.Trim(s, "[]"); net.ParseIP(host) != nil || host != "" && !strings.ContainsAny(host, ":, ") {
-		return fmt.Errorf("want host:port, such as %s", net.JoinHostPort(host, port))
+		return fmt.Errorf("expected host:port, such as %s", net.JoinHostPort(host, port))
 	}
-	return fmt.Errorf("want host:port, such as ca-1.example.org:%s or [2001:db8::1]:%[1]s", port)
+	return fmt.Errorf("expected host:port, such as ca-1.example.org:%s or [2001:db8::1]:%[1]s", port)
 }
 
 func isDigit(r rune) bool { return '0' <= r && r <= '9' }

@@ -29,21 +29,22 @@ func TestDuration(t *testing.T) {
 		"1m", "1m0s", "0", "0s", "-1s", "-1s", "1d", "24h0m0s", "1.5d", "36h0m0s", "2 Weeks", "336h0m0s",
 		"1 hour", "1h0m0s", " 1H 30min ", "1h30m0s", "1H30M", "1h30m0s", "1d12h", "36h0m0s", "500 MS", "500ms",
 		"1\u00a0h", "1h0m0s", "-1d", "-24h0m0s",
-		"3600", "!write 3600s (1h) if you mean seconds", "30", "!write 30s if", "1M", "!minutes or months",
-		"1d1M", "!minutes or months", "1 month", "!write days", "1y", "!365d", "", "!want a duration",
-		"-", "!want a duration", "h", "!want a duration", "1h30", "!want a duration", "1,5h", "!want a duration",
-		"1 1h", "!want a duration", "1h 1d", "!want a duration", "1:30", "!want a duration", "1.2.3d", "!want a",
-		"never", "!want a duration", "106752d", "!too long", "106751d 24h", "!too long",
+		"3600", "!Write 3600s (1h) if you mean seconds", "30", "!Write 30s if", "1M", "!minutes or months",
+		"1d1M", "!minutes or months", "1 month", "!Use days", "1y", "!365d", "", "!expected a duration",
+		"-", "!expected a duration", "h", "!expected a duration", "1h30", "!expected a duration",
+		"1,5h", "!expected a duration", "1.2.3d", "!expected a",
+		"1 1h", "!expected a duration", "1h 1d", "!expected a duration", "1:30", "!expected a duration",
+		"never", "!expected a duration", "106752d", "!too long", "106751d 24h", "!too long",
 		"99999999999999999999w", "!too long")
 }
 
 func TestNumbers(t *testing.T) {
 	rows(t, Number, "7", "7", " 7", "7", "-1", "-1", "3.0", "3", "6.4e7", "64000000", "0x10", "16", "1_000", "1000",
-		"07", "7", "0443", "!write 443", "09", "!write 9", "7.5", "!whole", "1,000", "!separators",
+		"07", "7", "0443", "!Write 443", "09", "!Write 9", "7.5", "!whole", "1,000", "!separators",
 		"1.000", "!separators", "", "!whole", "NaN", "!whole", "1e99", "!too large",
 		"9223372036854775808", "!too large")
 	rows(t, Bytes, "1024", "1024", "64MiB", "67108864", "1 gi", "1073741824", "5B", "5", "0x1b", "27",
-		"64MB", "!write 64MiB", "1g", "!write 1GiB", "big", "!such as 64MiB", "1.5GiB", "!whole", "1XiB", "!such as",
+		"64MB", "!Write 64MiB", "1g", "!Write 1GiB", "big", "!such as 64MiB", "1.5GiB", "!whole", "1XiB", "!such as",
 		"-1MiB", "!such as", "9999999TiB", "!too large", "b", "!such as")
 	rows(t, Ratio, "0.5", "0.5", "10 %", "0.1", "0,5", "!such as 0.05")
 	rows(t, Bool, "Yes", "true", "OFF", "false", "1", "true", "", "!true or false", "enabled", "!true or false")
@@ -52,7 +53,7 @@ func TestNumbers(t *testing.T) {
 func TestAddress(t *testing.T) {
 	rows(t, func(s string) (string, error) { return "", Address(s, "8443") },
 		"ca-1:1", "", ":1", "", "[::1]:1", "", "ca-1", "!ca-1:8443", "9000", "!127.0.0.1:9000", "::1", "![::1]:8443",
-		"https://ca-1:9/", "!write ca-1:9", "a:1,b:2", "!ca-1.example.org:8443")
+		"https://ca-1:9/", "!Write ca-1:9", "a:1,b:2", "!ca-1.example.org:8443")
 	if err := Address("https://me:secret@ca-1", "1"); err == nil || strings.Contains(err.Error(), "secret") {
 		t.Error(err)
 	}
@@ -76,7 +77,7 @@ func TestIDsNeverWiden(t *testing.T) {
 }
 
 func TestNames(t *testing.T) {
-	rows(t, Level, "WARNING", "warn", "Info", "info", "verbose", "!want debug, info, warn or error")
+	rows(t, Level, "WARNING", "warn", "Info", "info", "verbose", "!expected debug, info, warn or error")
 	names := []string{"listen", "name", "x509_ttl", "jwt_ttl", "data_dir"}
 	rows(t, total(func(s string) string { return Or(Nearest(s, names)) }),
 		"listn", "listen", "nmae", "name", "ttl", "x509_ttl or jwt_ttl", "data_directory", "data_dir", "colour", "")

@@ -70,10 +70,11 @@ func (m *merger) add(n *yaml.Node) error {
 	}
 	for _, source := range sources {
 		if m.merges++; m.merges > maxMerges {
-			return errors.New("<< merges too many mappings, or a mapping into itself")
+			return errors.New("the YAML merge key << merges too many mappings, or a mapping into itself")
 		}
 		if source = Resolve(source); source.Kind != yaml.MappingNode {
-			return errors.New("<< needs a mapping to merge: write <<: *ANCHOR, or <<: [*FIRST, *SECOND]")
+			return errors.New("the YAML merge key << needs a mapping. Write \"<<: *ANCHOR\" or \"<<: [*FIRST, " +
+				"*SECOND]\"")
 		}
 		if err := m.add(source); err != nil {
 			return err

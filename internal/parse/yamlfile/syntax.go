@@ -100,16 +100,17 @@ func Slip(text string, keys map[string]bool) *Mistake {
 		switch {
 		case content == "":
 		case strings.HasPrefix(content, "```"):
-			why = "the line is the fence of a Markdown block: remove it"
+			why = "the line is a Markdown code fence. Remove it"
 		case strings.Contains(line[:len(line)-len(content)], "\t") && !strings.HasPrefix(text, "{"):
-			why = "the line is indented with a tab: YAML needs spaces"
+			why = "the line is indented with a tab, but YAML needs spaces"
 		case strings.ContainsFunc(line, IsInvisible):
-			why = "the line has a no-break space or an invisible character, as web pages have them: type it anew"
+			why = "the line has a no-break space or an invisible character, perhaps copied from a web page. Retype " +
+				"the line"
 		case !keys[key]: // other words may be a value that goes on, or a secret
 		case len(rest) > 1 && rest[0] == ':' && rest[1] != ' ' && rest[1] != '\t':
-			why = "a space is missing after the colon: write " + key + ": VALUE"
+			why = "a space is missing after the colon. Write \"" + key + ": VALUE\""
 		case strings.HasPrefix(strings.TrimSpace(rest), "="):
-			why = "YAML has a colon in place of =: write " + key + ": VALUE"
+			why = "YAML uses a colon instead of =. Write \"" + key + ": VALUE\""
 		}
 		if why != "" {
 			return &Mistake{number, why}

@@ -57,7 +57,8 @@ func CheckDensity(text []byte) error {
 		values += bytes.Count(text, []byte(separator))
 	}
 	if values > max(alwaysAllowed, len(text)/minBytesPerValue) {
-		return errors.New("it has over a million tiny values: if it is the right file, split it into several")
+		return errors.New("the file has too many values to parse (over a million). If it is the right file, split it " +
+			"into several")
 	}
 	return nil
 }
@@ -85,7 +86,7 @@ func (p *Reader) Documents(data []byte, each func(*yaml.Node)) (empty bool) {
 		if empty = false; mistake != nil {
 			p.syntax(text, mistake)
 		} else if n := withReplacement(doc, replaced); n != nil {
-			p.Bad(n, "this is not in UTF-8: save the file as UTF-8")
+			p.Bad(n, "this text is not valid UTF-8. Save the file as UTF-8")
 		} else {
 			each(doc.Content[0])
 		}
@@ -138,15 +139,15 @@ func (f Fields) String() string { return strings.Join(slices.Sorted(maps.Keys(f)
 // Mapping calls the function of each field. An unknown or repeated field is a fault.
 func (p *Reader) Mapping(n *yaml.Node, known Fields) {
 	if IsNull(n) {
-		p.Bad(n, "this is empty: remove it, or give it some of the fields %s", known)
+		p.Bad(n, "this item is empty. Remove it, or give it some of the fields %s", known)
 		return
 	} else if n.Kind != yaml.MappingNode {
-		p.Bad(n, "want a mapping with some of the fields %s", known)
+		p.Bad(n, "expected a mapping with some of the fields %s", known)
 		return
 	}
 	pairs, err := Pairs(n)
 	if err == nil && mergesTwice(n) { // other programs let the second win
-		err = errors.New("<< is given twice: write <<: [*FIRST, *SECOND]")
+		err = errors.New("the YAML merge key << is given twice. Write \"<<: [*FIRST, *SECOND]\"")
 	}
 	if err != nil {
 		p.Bad(n, "%v", err)
@@ -158,9 +159,9 @@ func (p *Reader) Mapping(n *yaml.Node, known Fields) {
 		case known[key.Value] == nil:
 			near := typed.Or(typed.Nearest(key.Value, slices.Sorted(maps.Keys(known))))
 			if near != "" {
-				near = ", perhaps " + near
+				near = " (perhaps " + near + ")"
 			}
-			p.Bad(key, "unknown field %.40q%s: want one of %s", key.Value, near, known)
+			p.Bad(key, "unknown field %.40q%s. The valid fields are %s", key.Value, near, known)
 		case slices.Contains(seen, key.Value):
 			p.Bad(key, "field %s is given twice", key.Value)
 		default:
@@ -187,7 +188,7 @@ func (p *Reader) List(n *yaml.Node, limit int, each func(*yaml.Node)) {
 	case n.Kind != yaml.SequenceNode:
 		each(n)
 	case len(n.Content) > limit:
-		p.Bad(n, "a list of %d: at the most %d", len(n.Content), limit)
+		p.Bad(n, "the list is too long (%d items, the limit is %d)", len(n.Content), limit)
 	default:
 		for i := 0; i < len(n.Content) && !p.Full(); i++ {
 			each(Resolve(n.Content[i]))
@@ -198,7 +199,7 @@ func (p *Reader) List(n *yaml.Node, limit int, each func(*yaml.Node)) {
 // Restriction reads a list that narrows a record. An empty one may mean "none" to its author, and would match all.
 func (p *Reader) Restriction(n *yaml.Node, limit int, each func(*yaml.Node)) {
 	if n.Tag == "!!null" || n.Kind != yaml.ScalarNode && len(n.Content) == 0 {
-		p.Bad(n, "the list is empty: fill it, or leave out the field to match all")
+		p.Bad(n, "the list is empty. Add items, or remove the field to match everything")
 		return
 	}
 	p.List(n, limit, each)
@@ -207,7 +208,7 @@ func (p *Reader) Restriction(n *yaml.Node, limit int, each func(*yaml.Node)) {
 // Text reads one value, without the line break that a block ends with.
 func (p *Reader) Text(n *yaml.Node) string {
 	if n.Kind != yaml.ScalarNode {
-		p.Bad(n, "want one value, not a list or mapping")
+		p.Bad(n, "expected one value, not a list or mapping")
 	}
 	if n.Tag == "!!null" {
 		return ""
@@ -219,7 +220,7 @@ func (p *Reader) Text(n *yaml.Node) string {
 func (p *Reader) Word(n *yaml.Node) string {
 	text := p.Text(n)
 	if strings.TrimSpace(text) == "" && n.Kind == yaml.ScalarNode {
-		p.Bad(n, "the value is empty: fill it, or leave out the field")
+		p.Bad(n, "the value is empty. Set a value, or remove the field")
 	}
 	return text
 }
@@ -228,7 +229,7 @@ func (p *Reader) Word(n *yaml.Node) string {
 func (p *Reader) Number(n *yaml.Node, bits int, want string) uint64 {
 	v, err := strconv.ParseUint(n.Value, 10, bits)
 	if err != nil {
-		p.Bad(n, "%.40q: want %s", n.Value, want)
+		p.Bad(n, "%.40q: expected %s", n.Value, want)
 	}
 	return v
 }
@@ -237,7 +238,7 @@ func (p *Reader) Number(n *yaml.Node, bits int, want string) uint64 {
 func (p *Reader) Bool(n *yaml.Node) bool {
 	v, err := typed.Bool(n.Value)
 	if err != nil {
-		p.Bad(n, "%.40q: want true or false", n.Value)
+		p.Bad(n, "%.40q: expected true or false", n.Value)
 	}
 	return v
 }
@@ -250,7 +251,7 @@ func (p *Reader) Time(n *yaml.Node) time.Time {
 		t, err = time.Parse("2006-01-02T15:04:05-0700", text)
 	}
 	if t = t.UTC(); err != nil || t.Year() < 1970 || t.Year() > 9999 {
-		p.Bad(n, "%.40q: want a time with its zone, such as 2027-01-31T12:00:00Z", n.Value)
+		p.Bad(n, "%.40q: expected a time with its zone, such as 2027-01-31T12:00:00Z", n.Value)
 	}
 	return t
 }

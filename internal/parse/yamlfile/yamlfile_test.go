@@ -64,11 +64,11 @@ func TestFaultsOfRules(t *testing.T) {
 		"{" + rule + ", <<: }":                      "needs a mapping",
 		"{" + rule + `, "<<": {ports: 1}}`:          `unknown field "<<"`,
 		"&a {" + rule + ", <<: [*a, *a]}":           "too ",
-		"intentions:\n-\n":                          "f:2:2: this is empty",
-		"{" + rule + ", note: caf\xe9}":             "not in UTF-8",
-		"```yaml\nintentions: []\n```\n":            "line 1: the line is the fence",
+		"intentions:\n-\n":                          "f:2:2: this item is empty",
+		"{" + rule + ", note: caf\xe9}":             "not valid UTF-8",
+		"```yaml\nintentions: []\n```\n":            "line 1: the line is a Markdown code fence",
 		"intentions:\n- from: a\n\tto: b\n":         "line 3: the line is indented with a tab",
-		"{" + rule + ", http: {headers: [~]}}":      "this is empty",
+		"{" + rule + ", http: {headers: [~]}}":      "this item is empty",
 		"{" + rule + ", http: {headers: , path: }}": "the list is empty",
 	} {
 		for name, read := range readers {

@@ -46,7 +46,7 @@ func privateFolder() (string, error) {
 func openBrowser(opener, link string) (remove func(), err error) {
 	dir, err := privateFolder()
 	if err != nil {
-		return nil, fmt.Errorf("making a folder for the link: %w", err)
+		return nil, fmt.Errorf("creating a temporary directory for the browser link: %w", err)
 	}
 	remove = func() { _ = os.RemoveAll(dir) } // the link in it is dead by then
 	file := filepath.Join(dir, "open.html")

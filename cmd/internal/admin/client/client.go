@@ -108,8 +108,8 @@ func (t Target) Dial(ctx context.Context) (*Link, error) {
 		return t.reach(ctx, servers)
 	}
 	if t.SVID != "" || t.Key != "" || t.Bundle != "" || t.As != "" {
-		return nil, fmt.Errorf("%w: --svid, --svid-key, --svid-bundle and --as say who you are towards a remote "+
-			"member: name it with --member", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: --svid, --svid-key, --svid-bundle and --as apply only to a remote member. Give "+
+			"its address with --member", identity.ErrInvalid)
 	}
 	path, err := AdminSocket(t.Socket)
 	if err != nil {
@@ -131,8 +131,9 @@ func (l *Link) Explain(err error) error {
 	// A command may have converted the status already.
 	late := api.Code(err) == codes.DeadlineExceeded
 	if err = l.translateError(err); late {
-		err = fmt.Errorf("%w: no answer from the member at %s within --timeout: %w; it may hang, be starting, or have "+
-			"no leader. If you asked for a change, it may still be made", identity.ErrUnavailable, l.where, err)
+		err = fmt.Errorf("%w: no answer from the member at %s within --timeout (%w). The member may be stuck, still "+
+			"starting, or without a leader. If you asked for a change, it may still be made",
+			identity.ErrUnavailable, l.where, err)
 	}
 	if id == "" {
 		return err
@@ -143,19 +144,20 @@ func (l *Link) Explain(err error) error {
 func (l *Link) translateError(err error) error {
 	if status.Code(err) == codes.Unimplemented {
 		return fmt.Errorf(
-			"%w: the member at %s runs a version that cannot do this: upgrade it, or ask one that can (%v)",
+			"%w: the member at %s runs a version that does not support this request. Upgrade it, or use a newer "+
+				"member (%v)",
 			identity.ErrPrecondition, l.where, identity.Printable(strings.ReplaceAll(err.Error(), "\n", "; ")))
 	}
 	text, broken := err.Error(), status.Code(err) == codes.Unavailable
 	err = api.FromStatus(err)
 	switch said := l.relayFault.Load(); {
 	case broken && said != nil:
-		return fmt.Errorf("%w: reaching the members by %s: %s", identity.ErrUnavailable, l.where, *said)
+		return fmt.Errorf("%w: cannot reach the members through %s: %s", identity.ErrUnavailable, l.where, *said)
 	case l.relayed:
 		return err
 	case l.remote && strings.Contains(text, "remote error: tls:"):
-		return fmt.Errorf("%w: the member at %s does not accept the certificate of %s: "+
-			"it may have expired, or be of another cluster (%v)", identity.ErrUnauthenticated, l.where, l.who, err)
+		return fmt.Errorf("%w: the member at %s does not accept the certificate of %s. The certificate may have "+
+			"expired, or belong to another cluster (%v)", identity.ErrUnauthenticated, l.where, l.who, err)
 	case l.remote && errors.Is(err, identity.ErrUnavailable):
 		return fmt.Errorf("asking the member at %s as %s: %w", l.where, l.who, err)
 	case errors.Is(err, identity.ErrUnavailable):
@@ -173,8 +175,8 @@ func AdminSocket(explicit string) (string, error) {
 		return filepath.Abs(strings.TrimPrefix(explicit, "unix://"))
 	}
 	if runtime.GOOS != "linux" {
-		return "", fmt.Errorf("%w: members run only on Linux: use countersign login, "+
-			"or name one with --member and your SVID with --svid", identity.ErrUnavailable)
+		return "", fmt.Errorf("%w: there is no local member, because members run only on Linux. Connect to a remote "+
+			"member with \"countersign login\", or with --member and --svid", identity.ErrUnavailable)
 	}
 	candidates := []string{config.DefaultAdminSocket}
 	if dir, err := localsocket.DevDir(); err == nil {
@@ -183,6 +185,7 @@ func AdminSocket(explicit string) (string, error) {
 	if found, ok := localsocket.Find(candidates); ok {
 		return found, nil
 	}
-	return "", fmt.Errorf("%w: found no member's socket at %s: start a member, or name its socket with --socket",
+	return "", fmt.Errorf("%w: no admin socket found at %s. Start a member, or give the path of its socket with "+
+		"--socket",
 		identity.ErrUnavailable, typed.Or(candidates))
 }

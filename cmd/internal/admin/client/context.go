@@ -42,12 +42,12 @@ func (t Target) ContextName() (string, error) {
 	case t.selected != nil:
 		return t.selected.name, t.selected.err
 	case t.Context != "" && named:
-		return "", fmt.Errorf("%w: --context says which members to ask: leave out --socket and --member",
+		return "", fmt.Errorf("%w: --context cannot be combined with --socket or --member",
 			identity.ErrInvalid)
 	case t.Context != "" || named:
 		return t.Context, nil
 	case env != "" && other != "":
-		return "", fmt.Errorf("%w: both $%s and $%s say which member to ask: unset one",
+		return "", fmt.Errorf("%w: $%s and $%s both select the member to connect to. Unset one of them",
 			identity.ErrInvalid, ContextVariable, other)
 	case env != "" || other != "":
 		return env, nil
@@ -75,10 +75,12 @@ func fromContext(c *contexts.Context) (*identitySource, error) {
 	defer clear(c.Key)
 	switch end := c.Expires(); {
 	case end.IsZero():
-		return nil, fmt.Errorf("%w: you are not logged in to context %s: run countersign login --context %[2]s",
+		return nil, fmt.Errorf("%w: you are not logged in to context %s. To log in, run: `countersign login "+
+			"--context %[2]s`",
 			identity.ErrUnauthenticated, c.Name)
 	case time.Now().After(end):
-		return nil, fmt.Errorf("%w: your session in context %s ended at %s: run countersign login --context %[2]s",
+		return nil, fmt.Errorf("%w: your session in context %s expired at %s. To log in again, run: `countersign "+
+			"login --context %[2]s`",
 			identity.ErrUnauthenticated, c.Name, end.UTC().Format(time.RFC3339))
 	}
 	svid, err := x509svid.ParseRaw(slices.Concat(c.Chain...), c.Key)
@@ -87,7 +89,8 @@ func fromContext(c *contexts.Context) (*identitySource, error) {
 		roots, err = x509.ParseCertificates(slices.Concat(c.Roots...))
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: context %s is damaged (%v): run countersign login --context %[2]s",
+		return nil, fmt.Errorf("%w: context %s is damaged (%v). To log in again, run: `countersign login --context "+
+			"%[2]s`",
 			identity.ErrInvalid, c.Name, err)
 	}
 	s := &identitySource{svid: svid, bundle: x509bundle.FromX509Authorities(svid.ID.TrustDomain(), roots)}

@@ -50,11 +50,11 @@ func needStrict(ctx context.Context, conn grpc.ClientConnInterface, level uint32
 	// the others, so one that is down delays no strict ban.
 	st, err := adminv1.NewAdminClient(conn).ClusterStatus(patience.With(ctx, 0), &adminv1.Empty{})
 	if err != nil {
-		return fmt.Errorf("asking whether every member knows --strict: %w", api.FromStatus(err))
+		return fmt.Errorf("checking whether every member supports --strict: %w", api.FromStatus(err))
 	}
 	if st.Level < level {
-		return fmt.Errorf("%w: --strict must wait until every member runs this version, so nothing was changed: "+
-			"countersign cluster status shows versions", identity.ErrPrecondition)
+		return fmt.Errorf("%w: --strict is not available until the upgrade of all members is finished. Nothing was "+
+			"changed. To see their versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	return nil
 }

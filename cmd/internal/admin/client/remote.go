@@ -26,7 +26,7 @@ import (
 const dialTime = 5 * time.Second
 
 // errNoAdminProtocol means that a member has completed the handshake without agreeing on api.ALPNAdmin.
-var errNoAdminProtocol = errors.New("its version is older")
+var errNoAdminProtocol = errors.New("the member's version is too old")
 
 // tls returns a configuration that presents the SVID and accepts only members of the caller's own cluster.
 func (s *identitySource) tls() *tls.Config {
@@ -48,7 +48,8 @@ func (s *identitySource) tls() *tls.Config {
 				return fmt.Errorf("%w: %v", identity.ErrUnauthenticated, err)
 			}
 			if id.TrustDomain() != s.svid.ID.TrustDomain() || identity.RoleOf(id) != identity.RoleMember {
-				return fmt.Errorf("%w: the other side is %s, which is not a member of trust domain %s",
+				return fmt.Errorf("%w: the server identifies as %s, which is not a Countersign member of trust "+
+					"domain %s",
 					identity.ErrUnauthenticated, id, s.svid.ID.TrustDomain().Name())
 			}
 			chains = slices.DeleteFunc(chains, func(chain []*x509.Certificate) bool {
@@ -105,11 +106,11 @@ func explainHandshake(server string, err error) error {
 	case errors.Is(err, identity.ErrUnauthenticated), errors.Is(err, identity.ErrDenied):
 		return fmt.Errorf("connecting to %s: %w", server, err)
 	case errors.Is(err, errNoAdminProtocol):
-		return fmt.Errorf("%w: the member at %s does not take admins by SVID: %w",
+		return fmt.Errorf("%w: the member at %s does not support admin access with an SVID: %w",
 			identity.ErrPrecondition, server, err)
 	case rejectsProtocol(err):
-		return fmt.Errorf("%w: the member at %s does not take admins by SVID: "+
-			"its version is older, or you have an agent's or a member's SVID", identity.ErrPrecondition, server)
+		return fmt.Errorf("%w: the member at %s rejected admin access with this SVID. Either the member's version is "+
+			"too old, or the SVID belongs to an agent or a member", identity.ErrPrecondition, server)
 	}
 	return failover.Unreachable(server, err)
 }

@@ -77,7 +77,7 @@ func (l *RenewingConn) Invoke(ctx context.Context, method string, args, reply an
 	if err = raw; err != nil {
 		late = status.Code(err) == codes.DeadlineExceeded // the member may report the deadline just before ctx expires
 		err = c.translateError(err)
-		l.log.Debug("a call of a member failed", "member", c.where, "method", method,
+		l.log.Debug("a request to a member failed", "member", c.where, "method", method,
 			"request_id", strings.Join(trailer.Get(api.RequestIDKey), " "), "error", err)
 	}
 	// A member that does not accept the SVID may have a wrong clock.
@@ -141,7 +141,7 @@ func (l *RenewingConn) acquireLink(ctx context.Context) (*countedLink, error) {
 		errors.Is(err, identity.ErrUnauthenticated):
 		return nil, err
 	default: // connecting worked before, so the fault is temporary, such as half-written SVID files
-		return nil, fmt.Errorf("%w: connecting anew: %v", identity.ErrUnavailable, err)
+		return nil, fmt.Errorf("%w: cannot reconnect: %v", identity.ErrUnavailable, err)
 	}
 	next.calls, next.used = next.calls+1, true
 	return next, nil

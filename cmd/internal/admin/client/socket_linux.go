@@ -41,11 +41,11 @@ func socketOptions(path string) []grpc.DialOption {
 func checkListener(path string, uid uint32) error {
 	var folder unix.Stat_t
 	if err := unix.Stat(filepath.Dir(path), &folder); err != nil {
-		return fmt.Errorf("looking at the folder of %s: %w", path, err)
+		return fmt.Errorf("checking the directory of %s: %w", path, err)
 	}
 	if folder.Mode&0o022 == 0 || uid == 0 || uid == folder.Uid || int64(uid) == int64(os.Geteuid()) {
 		return nil
 	}
-	return fmt.Errorf("user %d listens on %s, and is not the member's user, who owns that folder: find out which "+
-		"process that is, then restart the member", uid, path)
+	return fmt.Errorf("user %d listens on %s but does not own the socket's directory, so the process may be "+
+		"impersonating the member. Find out which process it is, then restart the member", uid, path)
 }

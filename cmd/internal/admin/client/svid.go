@@ -31,6 +31,7 @@ import (
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/prose"
 )
 
 // identitySource holds the caller's SVID and trust bundle.
@@ -48,14 +49,15 @@ func (t Target) source(ctx context.Context) (*identitySource, error) {
 	case err != nil:
 		return nil, err
 	case c != nil && t.SVID+t.Key+t.Bundle+t.As != "":
-		return nil, fmt.Errorf("%w: context %s has an SVID of its own: to use another, name a member with --member",
+		return nil, fmt.Errorf("%w: context %s has its own SVID. To use a different SVID, connect with --member "+
+			"instead of a context",
 			identity.ErrInvalid, c.Name)
 	case c != nil:
 		return fromContext(c)
 	}
 	if t.SVID == "" {
 		if t.Key != "" || t.Bundle != "" {
-			return nil, fmt.Errorf("%w: --svid-key and --svid-bundle go with --svid FILE", identity.ErrInvalid)
+			return nil, fmt.Errorf("%w: --svid-key and --svid-bundle require --svid FILE", identity.ErrInvalid)
 		}
 		return t.fromWorkloadAPI(ctx)
 	}
@@ -70,7 +72,8 @@ func (t Target) source(ctx context.Context) (*identitySource, error) {
 	}
 	if key == "" || bundle == "" {
 		return nil, fmt.Errorf(
-			"%w: --svid %s: name its key (--svid-key) and the trust bundle (--svid-bundle), or a folder with all three",
+			"%w: --svid %s also needs a key (--svid-key) and a trust bundle (--svid-bundle). Alternatively, give "+
+				"--svid a directory with all three files",
 			identity.ErrInvalid, cert)
 	}
 	return fromFiles(cert, key, bundle)
@@ -102,7 +105,7 @@ func fromFiles(cert, key, bundle string) (*identitySource, error) {
 		return nil, fmt.Errorf("%w: --svid-bundle %s: %v", identity.ErrInvalid, bundle, err)
 	}
 	if end := svid.Certificates[0].NotAfter; time.Now().After(end) {
-		return nil, fmt.Errorf("%w: the SVID in %s expired at %s: get a new one",
+		return nil, fmt.Errorf("%w: the SVID in %s expired at %s. Get a new SVID",
 			identity.ErrUnauthenticated, cert, end.UTC().Format(time.RFC3339))
 	}
 	if damage != nil {
@@ -114,8 +117,8 @@ func fromFiles(cert, key, bundle string) (*identitySource, error) {
 	}
 	s := &identitySource{svid: svid, bundle: memberRoots(b, svid), damage: damage}
 	if left := len(b.X509Authorities()) - len(s.bundle.X509Authorities()); left > 0 && damage == nil {
-		s.damage = fmt.Errorf("%d other roots in %s may be SPIRE's, and are not used: if the cluster's upstream has "+
-			"changed its root, get a new SVID", left, bundle)
+		s.damage = fmt.Errorf("%s in %s may belong to SPIRE, and cannot be used to verify members. If the cluster's "+
+			"upstream CA has changed its root, get a new SVID", prose.Count(left, "other root", "other roots"), bundle)
 	}
 	s.revokedKeys.Add(revoked...)
 	return s, nil
@@ -198,10 +201,12 @@ func (t Target) fromWorkloadAPI(ctx context.Context) (*identitySource, error) {
 		workloadapi.WithDialOptions(api.OwnRootsOnly()))
 	if err != nil {
 		if err = api.FromStatus(err); errors.Is(err, identity.ErrDenied) {
-			return nil, fmt.Errorf("the agent at %s gives you no SVID, so no member can know you: %w", addr, err)
+			return nil, fmt.Errorf("the agent at %s gave you no SVID, so you cannot authenticate to a member: %w",
+				addr, err)
 		}
 		return nil, fmt.Errorf(
-			"%w: getting your SVID from the Workload API at %s: %v: name it with --socket, or use --svid",
+			"%w: cannot get your SVID from the Workload API at %s (%v). Give the agent's socket with --socket, or "+
+				"use --svid",
 			identity.ErrUnavailable, addr, err)
 	}
 	svid := x.DefaultSVID()
@@ -215,7 +220,7 @@ func (t Target) fromWorkloadAPI(ctx context.Context) (*identitySource, error) {
 			}
 		}
 		if svid == nil {
-			return nil, fmt.Errorf("%w: --as %s: the Workload API gives you %s",
+			return nil, fmt.Errorf("%w: --as %s is not one of your identities. The Workload API gives you %s",
 				identity.ErrNotFound, t.As, strings.Join(have, ", "))
 		}
 	}
@@ -265,7 +270,7 @@ func WorkloadSocket(explicit string) (string, error) {
 	}
 	if explicit != "" {
 		if err := workloadapi.ValidateAddress(explicit); err != nil {
-			return "", fmt.Errorf("%w: Workload API socket %q: %v: want unix:///PATH or tcp://IP:PORT",
+			return "", fmt.Errorf("%w: invalid Workload API socket %q (%v). Use unix:///PATH or tcp://IP:PORT",
 				identity.ErrInvalid, explicit, err)
 		}
 		return explicit, nil
@@ -277,6 +282,6 @@ func WorkloadSocket(explicit string) (string, error) {
 	if found, ok := localsocket.Find(candidates); ok {
 		return "unix://" + found, nil
 	}
-	return "", fmt.Errorf("%w: an agent must tell who you are, but there is no socket at %s: "+
-		"name its socket with --socket, or use --svid", identity.ErrUnavailable, typed.Or(candidates))
+	return "", fmt.Errorf("%w: cannot get your SVID, because there is no agent socket at %s. Give the agent's socket "+
+		"with --socket, or use --svid", identity.ErrUnavailable, typed.Or(candidates))
 }

@@ -75,7 +75,7 @@ func Intentions(files []File, o Options) ([]*identity.Intention, *importer.Repor
 			return nil, nil, err
 		}
 		if len(entries) == 0 {
-			t.report.Note(f.Name, "it has no intentions")
+			t.report.Note(f.Name, "the file has no intentions")
 		}
 		for _, e := range entries {
 			if err := t.add(e, destinations); err != nil {
@@ -116,8 +116,8 @@ func (t *translation) readFlags() error {
 		name, domain, _ := strings.Cut(flag, "=")
 		td, err := spiffeid.TrustDomainFromString(domain)
 		if err != nil || name == "" || t.peers[name] != "" || slices.Contains(t.domains(), td.Name()) {
-			return importer.Invalid("--peer %.200q: want NAME=TRUST-DOMAIN, with a trust domain of its own for each "+
-				"name", flag)
+			return importer.Invalid("invalid --peer %.200q. Use NAME=TRUST-DOMAIN, with a different trust domain for "+
+				"each name", flag)
 		}
 		t.peers[name] = td.Name()
 	}
@@ -136,7 +136,8 @@ func (t *translation) readFlags() error {
 			err = t.learn(s)
 		}
 		if err != nil {
-			return importer.Invalid("--service %.200q: want NAME=SPIFFE-ID: %s", flag, importer.Reason(err))
+			return importer.Invalid("invalid --service %.200q (expected NAME=SPIFFE-ID): %s",
+				flag, importer.Reason(err))
 		}
 		t.ids[s] = id.String()
 	}
@@ -151,7 +152,7 @@ func (t *translation) learn(s service) error {
 		}
 	}
 	if s.namespace == wildcard && s.name != wildcard {
-		return fmt.Errorf("%.80s: a service with a name needs a namespace with a name", s)
+		return fmt.Errorf("service %.80s has a wildcard namespace, so its name must be a wildcard too", s)
 	}
 	for ; s.exactParts() > 0 && !t.known[s]; s = s.parent() {
 		t.known[s], t.below[s.parent()] = true, append(t.below[s.parent()], s)
@@ -166,7 +167,8 @@ func (t *translation) mapNamespace(namespace *string, local bool) error {
 	case *namespace == "default":
 		*namespace = cmp.Or(t.Namespace, "default")
 	case *namespace == t.Namespace:
-		return fmt.Errorf("it names Consul's namespace %.80s, which --namespace would merge with the default one",
+		return fmt.Errorf("the entry uses the Consul namespace %.80s, which --namespace would merge with the default "+
+			"namespace",
 			t.Namespace)
 	case local:
 		t.namespaced = true
@@ -182,15 +184,17 @@ func (t *translation) add(e *entry, destinations map[service]string) error {
 	namespace := cmp.Or(t.Namespace, "default")
 	switch {
 	case e.partition != "" && e.partition != t.Partition:
-		return fmt.Errorf("it is in the partition %.80s, not in %s: import each one by itself, with --partition",
+		return fmt.Errorf("the entry is in the partition %.80s, not in %s. Import each partition separately, with "+
+			"--partition",
 			e.partition, t.Partition)
 	case e.namespace != "":
 		namespace = e.namespace
 	case t.Mirror:
 		namespace = cmp.Or(e.kubeNamespace, namespace)
 	case t.Namespace == "" && cmp.Or(e.kubeNamespace, namespace) != namespace:
-		return fmt.Errorf("the resource is in the namespace %.80s: give --mirror-namespaces if Consul mirrors "+
-			"Kubernetes' namespaces, and otherwise --namespace with the one that the services run in", e.kubeNamespace)
+		return fmt.Errorf("the resource is in the namespace %.80s. If Consul mirrors Kubernetes namespaces, add "+
+			"--mirror-namespaces. Otherwise, set --namespace to the namespace that the services run in",
+			e.kubeNamespace)
 	}
 	to := service{t.TrustDomain.Name(), namespace, e.name}
 	if err := t.learn(to); err != nil {
@@ -218,15 +222,15 @@ func (t *translation) add(e *entry, destinations map[service]string) error {
 		}
 		switch {
 		case src.samenessGroup != "":
-			t.report.Leave(name, "sameness groups have no counterpart: write a source for each member of %.80s",
+			t.report.Leave(name, "sameness groups are not supported. Write a source for each member of %.80s",
 				src.samenessGroup)
 			if !src.allow {
 				unsure = append(unsure, from)
 			}
 			continue
 		case peer != "" && t.peers[peer] == "":
-			t.report.Leave(name, "the source is in the peer or partition %.80s: name its trust domain with --peer, or "+
-				"give --partition if it is the destination's own", peer)
+			t.report.Leave(name, "the source is in the peer or partition %.80s. Give its trust domain with --peer, "+
+				"or use --partition if the destination is in the same partition", peer)
 			if src.peer == "" && !src.allow { // the partition may be the destination's own
 				unsure = append(unsure, from)
 			}
@@ -235,7 +239,7 @@ func (t *translation) add(e *entry, destinations map[service]string) error {
 			from.domain, name = t.peers[peer], peer+"/"+name
 		}
 		if t.byCalls[calls{from, to}] != nil {
-			return fmt.Errorf("the source %.80s is there twice", from)
+			return fmt.Errorf("the source %.80s is listed twice", from)
 		}
 		r := &rule{calls: calls{from, to}, name: name, description: src.description, effect: t.effectOf(e, src, name)}
 		if err := t.addRule(r); err != nil {
@@ -269,7 +273,7 @@ func (t *translation) addRule(r *rule) error {
 
 func (t *translation) effectOf(e *entry, src source, name string) effect {
 	if e.jwt {
-		t.report.Leave(name, "the destination demands a JWT, which rules cannot check")
+		t.report.Leave(name, "the destination requires a JWT, which Countersign intentions cannot check")
 		return effect{}
 	}
 	if len(src.permissions) == 0 {
@@ -330,7 +334,8 @@ func (t *translation) checkIDs() error {
 	}) {
 		for _, pattern := range identity.PatternsOf(t.ids[s]) {
 			if other, ok := owners[pattern]; ok && !other.covers(s) {
-				return importer.Invalid("--service %s: rules could not tell %s from %s: give it an ID of its own",
+				return importer.Invalid("--service %s: the ID %s would also match the intentions for %s. Give the "+
+					"service an ID of its own",
 					s, t.ids[s], other)
 			}
 		}
@@ -353,7 +358,7 @@ func (t *translation) emit(r *rule, c calls, action identity.Action, http []iden
 			ours, err := identity.NormalizeIntention(t.TrustDomain,
 				identity.Intention{From: from, To: to, Action: action, HTTP: http, Note: note})
 			if err == nil && len(t.out) == maxRules {
-				err = fmt.Errorf("the result has more than %d rules", maxRules)
+				err = fmt.Errorf("the result has more than %d intentions", maxRules)
 			}
 			if err != nil {
 				t.err = cmp.Or(t.err, importer.Invalid("%s: %s", r.name, importer.Reason(err)))
@@ -365,7 +370,7 @@ func (t *translation) emit(r *rule, c calls, action identity.Action, http []iden
 		}
 	}
 	if action == identity.Deny && len(http) > 0 {
-		t.report.Note(r.name, "a deny also covers other spellings of its requests: another case, a path with or "+
+		t.report.Note(r.name, "a deny also matches variants of a request: upper or lower case, a path with or "+
 			"without its final slash, and HEAD for GET")
 	}
 }

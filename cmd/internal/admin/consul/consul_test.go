@@ -127,7 +127,7 @@ func TestIntentions(t *testing.T) {
 		},
 		"part of a segment": {
 			text: to("api", "name: web, permissions: [{action: allow, http: {pathPrefix: /v1}}]"),
-			want: []string{"allow default/web default/api [* /v1 * /v1/*]"}, leftOut: "whole segments",
+			want: []string{"allow default/web default/api [* /v1 * /v1/*]"}, leftOut: "whole path segments",
 		},
 		"a star is no wildcard": {
 			text:    to("api", "name: web, permissions: [{action: allow, http: {pathExact: /*}}]"),
@@ -138,7 +138,7 @@ func TestIntentions(t *testing.T) {
 			leftOut: "a JWT",
 		},
 		"token for all": {
-			text: to(`"*"`, anyone) + to("api, jwt: {providers: [{name: p}]}", web), leftOut: "demands a JWT",
+			text: to(`"*"`, anyone) + to("api, jwt: {providers: [{name: p}]}", web), leftOut: "requires a JWT",
 			want: []string{
 				"deny default/web default/api []", "deny default/* default/api []", "allow default/* default/* []",
 			},
@@ -198,26 +198,26 @@ func TestIntentionsRefuseBadInput(t *testing.T) {
 		asHCL + "\n" + asHCL:     "set twice",
 		good + good:              "keeps only one",
 		"kind: Service":          "have no ServiceIntentions",
-		"kind: ServiceIntention": "want ServiceIntentions",
-		to("api", "name: web"):   "want allow or deny",
+		"kind: ServiceIntention": "expected ServiceIntentions",
+		to("api", "name: web"):   "expected allow or deny",
 		to("api", "name: web, action: allow, port: 1"): "api.sources.port: unknown field",
 		to("api", "name: a/b, action: allow"):          "cannot be part of a SPIFFE ID",
 		to("api", "name: a, Name: b, action: allow"):   "set twice",
 		to("a, partition: p", "name: b, action: deny"): "--partition",
 
-		to("api", "name: a, action: allow", "name: a, action: deny"):               "there twice",
-		to("api", "name: web, permissions: [{action: allow}]"):                     "want a path, methods or headers",
+		to("api", "name: a, action: allow", "name: a, action: deny"):               "listed twice",
+		to("api", "name: web, permissions: [{action: allow}]"):                     "Add a path, methods or headers",
 		strings.Replace(asYAML, "{name: api}\nspec", "{namespace: shop}\nspec", 1): "--mirror-namespaces",
 	} {
 		refused(text, options(), want)
 	}
 	o := options()
 	o.Services = []string{"web=spiffe://example.org/ns/default/sa/api"}
-	refused(good, o, "could not tell")
+	refused(good, o, "would also match")
 	o.Services = []string{"web=spiffe://other.org/web"}
 	refused(good, o, "not of trust domain")
 	o.Services, o.Peers = nil, []string{"far=example.org"}
-	refused(good, o, "a trust domain of its own")
+	refused(good, o, "a different trust domain")
 	o.Peers, o.Namespace = nil, "shop"
 	refused(to("api, namespace: shop", "name: web, action: allow"), o, "would merge")
 }

@@ -172,7 +172,7 @@ func TestSameDecisionsAsConsul(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s: %v", data, err)
 		}
-		onlySplit := strings.Count(fmt.Sprint(report.LeftOut), "cannot make the exception") == len(report.LeftOut)
+		onlySplit := strings.Count(fmt.Sprint(report.LeftOut), "cannot express the exception") == len(report.LeftOut)
 		if report.LeftOut == nil {
 			exact++
 		} else if onlySplit {

@@ -98,10 +98,10 @@ func wholeSegments(list []permission) (whole []permission) {
 // matches returns our form of the set. Of a partial prefix it has only the whole segment.
 func (r requests) matches() ([]identity.HTTPMatch, error) {
 	if r.unknown != "" {
-		return nil, errors.New("rules cannot express " + r.unknown)
+		return nil, errors.New("intentions cannot express " + r.unknown)
 	}
 	if strings.ContainsAny(r.path, "*%") { // which would mean a wildcard and an escape
-		return nil, errors.New("rules cannot express a path with * or %")
+		return nil, errors.New("intentions cannot express a path with * or %")
 	}
 	paths := []string{r.path}
 	if r.partial() {
@@ -112,7 +112,7 @@ func (r requests) matches() ([]identity.HTTPMatch, error) {
 	var headers []identity.HeaderMatch
 	for _, name := range slices.Sorted(maps.Keys(r.headers)) {
 		if strings.TrimSpace(r.headers[name]) != r.headers[name] {
-			return nil, errors.New("rules cannot express spaces around a header's value")
+			return nil, errors.New("intentions cannot express spaces around a header's value")
 		}
 		headers = append(headers, identity.HeaderMatch{Name: name, Value: r.headers[name]})
 	}
@@ -149,11 +149,11 @@ func flatten(list []permission, defaultAllow bool) (e effect, lost []string) {
 		}
 		switch {
 		case err != nil:
-			lost = append(lost, fmt.Sprintf("the allow of %s: %s", p, importer.Reason(err)))
+			lost = append(lost, fmt.Sprintf("cannot import the allow of %s: %s", p, importer.Reason(err)))
 			continue
 		case p.partial():
-			lost = append(lost, fmt.Sprintf("rules match whole segments, so %.200[1]s and %.200[1]s/* are allowed, "+
-				"but not a path such as %.200[1]sx: accept that with --whole-segments", p.path))
+			lost = append(lost, fmt.Sprintf("Countersign matches whole path segments, so %.200[1]s and %.200[1]s/* "+
+				"are allowed, but not a path such as %.200[1]sx. To accept that, add --whole-segments", p.path))
 		case defaultAllow && i == len(list)-1:
 			e.all, allows = true, nil
 		}
@@ -175,16 +175,17 @@ func exceptions(before []permission, allow requests) (denies []identity.HTTPMatc
 		}
 		for _, first := range before[:i] {
 			if _, overlap := first.intersect(both); overlap && first.allow {
-				return nil, fmt.Errorf("it needs the deny of %s, which would win over the allow of %s", deny, first)
+				return nil, fmt.Errorf("this permission depends on the deny of %s, which in Countersign would "+
+					"override the earlier allow of %s", deny, first)
 			}
 		}
 		if both.partial() {
-			return nil, fmt.Errorf("it needs the deny of %s, but rules match whole segments: give --whole-segments "+
-				"if a path such as %.200sx need not be denied", deny, both.path)
+			return nil, fmt.Errorf("this permission depends on the deny of %s, but Countersign matches only whole "+
+				"path segments. If a path such as %.200sx need not be denied, add --whole-segments", deny, both.path)
 		}
 		matches, err := both.matches()
 		if err != nil {
-			return nil, fmt.Errorf("it needs the deny of %s, but %w", deny, err)
+			return nil, fmt.Errorf("this permission depends on the deny of %s, but %w", deny, err)
 		}
 		denies = append(denies, matches...)
 	}

@@ -108,8 +108,8 @@ func (t *translation) write(r *rule, area calls, higher []*rule) {
 		}
 	}
 	if !t.AllPods && r.precedence < maxPrecedence {
-		t.report.Leave(r.name, "here a wildcard allows every pod with a default ID, also one that was not in Consul's "+
-			"mesh: name the services instead, or accept that with --all-pods")
+		t.report.Leave(r.name, "in Countersign, a wildcard allows every pod with a default ID, including pods that "+
+			"were not in Consul's mesh. Name the services instead, or accept that with --all-pods")
 		return
 	}
 	var denied []calls
@@ -161,8 +161,8 @@ func (t *translation) split(r *rule, area calls, h *rule, conflict calls, higher
 	if conflict.from != area.from {
 		side, role = &area.from, "sources"
 	}
-	t.report.Leave(r.name, "rules cannot make the exception %s, so of the %s in %s only those that the files name "+
-		"are allowed", h.name, role, *side)
+	t.report.Leave(r.name, "Countersign cannot express the exception %s, so the %s in %s are allowed only if the "+
+		"files name them", h.name, role, *side)
 	for _, *side = range t.below[*side] {
 		if t.err == nil {
 			t.write(r, area, higher)

@@ -80,7 +80,7 @@ func parse(f File) (documents []any, err error) {
 		}
 		documents = append(documents, document)
 	}) {
-		r.Add(f.Name, "it is empty")
+		r.Add(f.Name, "the file is empty")
 	}
 	return documents, r.Err()
 }
@@ -141,16 +141,16 @@ func readDocument(s importer.Section) (entries []*entry) {
 		e.name, e.namespace, e.partition = s.Text("name"), s.Text("namespace"), s.Text("partition")
 		s.Skip("createindex", "modifyindex", "hash")
 	case "":
-		s.Fail("kind", "it is missing: want ServiceIntentions resources, or service-intentions entries")
+		s.Fail("kind", "the field is missing (expected ServiceIntentions or service-intentions)")
 		return nil
 	default:
 		if s.Has("sources") || strings.Contains(strings.ToLower(kind), "intention") {
-			s.Fail("kind", "%.40q: want ServiceIntentions or service-intentions", kind)
+			s.Fail("kind", "%.40q: expected ServiceIntentions or service-intentions", kind)
 		}
 		return nil
 	}
 	if e.name == "" {
-		s.Fail("name", "the destination has none")
+		s.Fail("name", "the destination's name is missing")
 	}
 	s.Path = fmt.Sprintf("%.80s", e.name)
 	e.jwt = len(s.Section("jwt").Keys()) > 0
@@ -158,7 +158,7 @@ func readDocument(s importer.Section) (entries []*entry) {
 		e.sources = append(e.sources, readSource(item))
 	}
 	if refuseRest(s); len(e.sources) == 0 {
-		s.Fail("sources", "there are none: is the file cut off?")
+		s.Fail("sources", "no sources are listed. Check whether the file is cut off")
 	}
 	return []*entry{e}
 }
@@ -173,7 +173,7 @@ func refuseRest(s importer.Section) {
 func readAction(s importer.Section) (allow bool) {
 	action := s.Text("action")
 	if action != "allow" && action != "deny" {
-		s.Fail("action", "%.40q: want allow or deny", action)
+		s.Fail("action", "%.40q: expected allow or deny", action)
 	}
 	return action == "allow"
 }
@@ -189,13 +189,13 @@ func readSource(s importer.Section) source {
 	}
 	switch {
 	case src.name == "":
-		s.Fail("name", "it is missing")
+		s.Fail("name", "the source's name is missing")
 	case len(src.permissions) > maxPermissions:
-		s.Fail("permissions", "more than %d, counting each method", maxPermissions)
+		s.Fail("permissions", "more than %d permissions (each method counts as one)", maxPermissions)
 	case len(src.permissions) == 0:
 		src.allow = readAction(s)
 	case s.Text("action") != "":
-		s.Fail("action", "a source has an action or permissions, not both")
+		s.Fail("action", "a source cannot have both an action and permissions")
 	}
 	refuseRest(s)
 	return src
@@ -212,7 +212,7 @@ func readPermission(s importer.Section) (list []permission) {
 	methods, headers := http.Texts("methods"), http.Sections("header")
 	switch path := exact + prefix; {
 	case exact != "" && prefix != "" || path != "" && regex != "":
-		http.Fail("", "want only one of PathExact, PathPrefix and PathRegex")
+		http.Fail("", "expected only one of PathExact, PathPrefix and PathRegex")
 	case path != "" && path[0] != '/':
 		http.Fail("", "a path must begin with /")
 	case path != "":
@@ -220,18 +220,18 @@ func readPermission(s importer.Section) (list []permission) {
 	case regex != "":
 		p.unknown = "a regular expression"
 	case len(methods) == 0 && len(headers) == 0 && p.unknown == "":
-		http.Fail("", "it is empty: want a path, methods or headers")
+		http.Fail("", "the HTTP match is empty. Add a path, methods or headers")
 	}
 	for _, h := range headers {
 		name, value, present := strings.ToLower(h.Text("name")), h.Text("exact"), h.Bool("present")
 		other := h.Text("prefix")+h.Text("suffix")+h.Text("contains")+h.Text("regex") != ""
 		invert, anyCase := h.Bool("invert"), h.Bool("ignorecase")
 		if name == "" || !other && !present && value == "" {
-			h.Fail("", "want a name and a condition")
+			h.Fail("", "a header match needs a name and a condition")
 		}
 		// Our rules compare a host without its case and port.
 		if _, twice := p.headers[name]; twice || other || invert || anyCase || name == "host" {
-			p.unknown = cmp.Or(p.unknown, fmt.Sprintf("its condition on the header %.80s", name))
+			p.unknown = cmp.Or(p.unknown, fmt.Sprintf("the condition on the header %.80s", name))
 		} else {
 			p.headers[name] = value
 		}
@@ -244,7 +244,7 @@ func readPermission(s importer.Section) (list []permission) {
 	}
 	for _, method := range methods {
 		if p.method = strings.ToUpper(method); !httpMethod.MatchString(p.method) {
-			http.Fail("methods", "%.40q: want a method such as GET", method)
+			http.Fail("methods", "%.40q: expected a method such as GET", method)
 		}
 		list = append(list, p)
 	}

@@ -62,8 +62,8 @@ var validName = regexp.MustCompile(`^[a-z0-9][a-z0-9._-]{0,199}$`)
 // CheckName refuses what cannot be the name of a context.
 func CheckName(name string) error {
 	if !validName.MatchString(name) {
-		return fmt.Errorf("%w: context name %.100q: want lower-case letters, digits, '.', '_' and '-', "+
-			"with a letter or digit first", identity.ErrInvalid, name)
+		return fmt.Errorf("%w: invalid context name %.100q. Use lower-case letters, digits, '.', '_' and '-', and "+
+			"start with a letter or digit", identity.ErrInvalid, name)
 	}
 	return nil
 }
@@ -72,7 +72,7 @@ func CheckName(name string) error {
 func pathOf(file string) (string, error) {
 	dir, err := os.UserConfigDir()
 	if err != nil {
-		return "", fmt.Errorf("%w: finding the folder for contexts: %v", identity.ErrPrecondition, err)
+		return "", fmt.Errorf("%w: finding the directory for contexts: %v", identity.ErrPrecondition, err)
 	}
 	return filepath.Join(dir, "countersign", "contexts", file), nil
 }
@@ -85,7 +85,8 @@ func pathOfContext(name string) (string, error) {
 }
 
 func notFound(name string) error {
-	return fmt.Errorf("%w: context %s: countersign context list shows which there are", identity.ErrNotFound, name)
+	return fmt.Errorf("%w: context %s does not exist. To list the contexts, run: `countersign context list`",
+		identity.ErrNotFound, name)
 }
 
 // Load reads a context. The error wraps identity.ErrNotFound if there is none of that name.
@@ -107,10 +108,11 @@ func Load(name string) (*Context, error) {
 		err = cmp.Or(durable.Newer(text, fileVersion), json.Unmarshal(text, c))
 	}
 	if err == nil && (c.Version != fileVersion || len(c.Members) == 0 || len(c.Roots) == 0) {
-		err = errors.New("it lacks its version, members or roots")
+		err = errors.New("the context file lacks a valid version, member addresses or root certificates")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: reading %s: %v; to start over, run countersign context delete %s and log in again",
+		return nil, fmt.Errorf("%w: cannot read %s (%v). Delete the context before you log in again: `countersign "+
+			"context delete %s`",
 			identity.ErrInvalid, path, err, name)
 	}
 	return c, nil
@@ -134,7 +136,7 @@ func Save(c *Context) error {
 func write(path string, data []byte) error {
 	dir := filepath.Dir(path)
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return fmt.Errorf("making the folder for contexts: %w", err)
+		return fmt.Errorf("creating the directory for contexts: %w", err)
 	}
 	// On Windows, the user's profile protects the folder.
 	if err := durable.PrivateDir(dir); err != nil && !errors.Is(err, errors.ErrUnsupported) {
@@ -191,12 +193,12 @@ func Current() (string, error) {
 	raw, err := durable.ReadPrivateFile(path, maxFile)
 	name := string(textfile.Value(raw))
 	if err == nil && CheckName(name) != nil {
-		err = errors.New("it holds no name of a context")
+		err = errors.New("the file does not contain a valid context name")
 	}
 	if err != nil {
 		return "",
-			fmt.Errorf("%w: reading the selected context in %s: %v; select one with countersign context use NAME, "+
-				"or name a local member with --socket", identity.ErrInvalid, path, err)
+			fmt.Errorf("%w: cannot read the selected context from %s (%v). Use --socket for a local member, or "+
+				"select a context: `countersign context use NAME`", identity.ErrInvalid, path, err)
 	}
 	return name, nil
 }

@@ -29,14 +29,14 @@ func Check(objects []byte) error {
 			return nil
 		}
 		if err != nil {
-			return fmt.Errorf("%w: what the values give is not YAML: %v", identity.ErrInvalid, err)
+			return fmt.Errorf("%w: the chart renders invalid YAML with these values: %v", identity.ErrInvalid, err)
 		}
 		if o.Kind != "ConfigMap" {
 			continue
 		}
 		// Pod and node names differ at run time, so one placeholder stands for all.
 		if text, ok := o.Data["server.yaml"]; ok {
-			err = checkFile("server.yaml, by the chart and members.config", text,
+			err = checkFile("server.yaml (generated from the chart and members.config)", text,
 				func(c map[string]any) { c["name"] = "countersign-0" }, func(name string, raw []byte) error {
 					c, err := config.ParseServer(name, raw)
 					if err == nil {
@@ -46,7 +46,7 @@ func Check(objects []byte) error {
 				})
 		}
 		if text, ok := o.Data["agent.yaml"]; ok {
-			err = checkFile("agent.yaml, by the chart and agent.config", text, func(c map[string]any) {
+			err = checkFile("agent.yaml (generated from the chart and agent.config)", text, func(c map[string]any) {
 				if csi, ok := c["csi"].(map[string]any); ok {
 					csi["node"] = "node"
 				}
@@ -82,7 +82,8 @@ func ServerVersion(text string) (string, error) {
 	}
 	_, after, ok := strings.Cut(text, "Server Version: ")
 	if !ok {
-		return "", fmt.Errorf("%w: --kube-version: kubectl names no server version, so it did not reach the API server",
+		return "", fmt.Errorf("%w: the kubectl output in --kube-version has no server version. Check that kubectl "+
+			"can reach the API server",
 			identity.ErrInvalid)
 	}
 	line, _, _ := strings.Cut(after, "\n")

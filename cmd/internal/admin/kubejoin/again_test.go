@@ -61,8 +61,8 @@ func TestOtherNamespacesAreSeen(t *testing.T) {
 		installed                         bool
 	}{
 		{members, "ca", "", "members run", false},
-		{agents, "other", "edge", "add -n other", false},
-		{account, "other", "far", "add -n other", false},
+		{agents, "other", "edge", "Add -n other", false},
+		{account, "other", "far", "Add -n other", false},
 		{agents, "countersign", "edge", "", true}, // its namespace was deleted
 		{agents, "countersign", "far", "", false},
 	} {

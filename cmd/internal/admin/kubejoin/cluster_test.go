@@ -143,12 +143,12 @@ func TestAwaitAgent(t *testing.T) {
 		{1, "", []string{"n1"}, false, ""},
 		{1, ready, []string{"n1"}, true, ""},
 		{2, running, []string{"n2"}, true, "with the new settings"},
-		{0, "", nil, false, "no node is to run one"},
+		{0, "", nil, false, "No node is eligible"},
 		{1, "", nil, false, "Pod Security"},
-		{1, fmt.Sprintf(waiting, "ImagePullBackOff"), nil, false, "the image x/agent cannot be pulled"},
-		{1, fmt.Sprintf(waiting, "CrashLoopBackOff"), nil, false, "they exit"},
+		{1, fmt.Sprintf(waiting, "ImagePullBackOff"), nil, false, "The image x/agent cannot be pulled"},
+		{1, fmt.Sprintf(waiting, "CrashLoopBackOff"), nil, false, "keep exiting"},
 		{1, fmt.Sprintf(waiting, "ContainerCreating"), nil, false, "have not started"},
-		{1, running, nil, false, "at localhost:1 (--server), and on a node a loopback address"},
+		{1, running, nil, false, "at localhost:1 (--server), but a loopback address"},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			c, began := joinedCluster(t), time.Now()

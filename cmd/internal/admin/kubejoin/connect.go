@@ -20,7 +20,7 @@ const (
 )
 
 // ErrUnreachable is wrapped if kubectl gets no answer from the cluster, which may be gone.
-var ErrUnreachable = errors.New("kubectl does not reach the cluster")
+var ErrUnreachable = errors.New("kubectl cannot reach the cluster")
 
 // ErrWrongContext is wrapped beside ErrUnreachable if the context cannot be read, or seems to be another cluster's.
 // That may be a mistake, or a tool has deleted the context together with its cluster.
@@ -114,8 +114,8 @@ func (c *Cluster) ownCA(ctx context.Context) ([]byte, error) {
 	err := c.read(ctx, &published, "get", "configmap", rootCA, "--namespace=default", "--ignore-not-found",
 		"--output=json")
 	if err == nil && published.Data["ca.crt"] == "" {
-		err = fmt.Errorf("%w: the context %s is a proxy's, so it lacks the CA of --api-server: "+
-			"give that with --ca-file", identity.ErrInvalid, c.Context)
+		err = fmt.Errorf("%w: kubectl context %s connects through a proxy, so the CA of --api-server is unknown. "+
+			"Give the CA with --ca-file", identity.ErrInvalid, c.Context)
 	}
 	return []byte(published.Data["ca.crt"]), err
 }
@@ -125,8 +125,8 @@ func (c *Cluster) readIssuer(ctx context.Context) (string, error) {
 	var discovery struct{ Issuer string }
 	err := c.readPath(ctx, &discovery, "/.well-known/openid-configuration")
 	if err != nil && strings.Contains(err.Error(), "(NotFound)") {
-		err = fmt.Errorf("%w: the API server publishes no token keys unless its first --service-account-issuer is "+
-			"an https URL: put one before the present issuer, such as https://kubernetes.default.svc", err)
+		err = fmt.Errorf("%w. The API server publishes its token keys only if its first --service-account-issuer is "+
+			"an https URL. Add one before the current issuer, such as https://kubernetes.default.svc", err)
 	}
 	return discovery.Issuer, err
 }

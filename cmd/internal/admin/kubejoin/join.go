@@ -71,11 +71,11 @@ func (c *Cluster) Plan(ctx context.Context, o Options, old *adminv1.KubeCluster)
 	case o.RegisterOnly:
 		return p, nil
 	case found.byHelm:
-		return nil, fmt.Errorf("%w: Helm has installed the agents of the context %s: "+
-			"upgrade that release with joined=true, and add --register-only", identity.ErrPrecondition, c.Context)
+		return nil, fmt.Errorf("%w: the agents in kubectl context %s were installed by Helm. Upgrade that release "+
+			"with joined=true, then repeat this command with --register-only", identity.ErrPrecondition, c.Context)
 	case found.agents && found.values == nil && len(o.Values) == 0:
-		return nil, fmt.Errorf("%w: the context %s has agents that no join has installed: give their values with "+
-			"-f or --set, or install them with joined=true and add --register-only",
+		return nil, fmt.Errorf("%w: kubectl context %s has agents that \"countersign kube join\" did not install. "+
+			"Give their chart values with -f or --set, or install them with joined=true and add --register-only",
 			identity.ErrPrecondition, c.Context)
 	}
 	if old != nil {
@@ -107,7 +107,7 @@ func (c *Cluster) registration(ctx context.Context, o *Options, old *adminv1.Kub
 	}
 	keys, _, err := pubkeys.Keys{CA: api.CA}.Accept()
 	if err != nil {
-		return nil, fmt.Errorf("reading the CA of the context %s: %w", c.Context, err)
+		return nil, fmt.Errorf("reading the CA of kubectl context %s: %w", c.Context, err)
 	}
 	k := &adminv1.KubeCluster{
 		Name: c.Name, Issuer: issuer, Audience: cmp.Or(old.GetAudience(), "countersign"),
@@ -121,8 +121,8 @@ func (c *Cluster) registration(ctx context.Context, o *Options, old *adminv1.Kub
 	if old != nil && !o.Replace {
 		sameCA := shareCA(k.CaPem, old.CaPem)
 		if old.Kubeconfig != identity.KubeconfigJoined || !found.agents && !sameCA {
-			return nil, fmt.Errorf("%w: kube cluster %s is registered, and not by a join of the context %s: "+
-				"add --replace, or choose another name", identity.ErrExists, c.Name, c.Context)
+			return nil, fmt.Errorf("%w: Kubernetes cluster %s is already registered, but was not joined from kubectl "+
+				"context %s. Add --replace, or choose another name", identity.ErrExists, c.Name, c.Context)
 		}
 		// The kubeconfig has the cluster's new CA, unless it is for a proxy that the members do not use.
 		if !sameCA && (len(k.CaPem) == 0 || k.ApiServer != old.ApiServer) {
@@ -139,8 +139,8 @@ func (c *Cluster) registration(ctx context.Context, o *Options, old *adminv1.Kub
 	if len(o.CA) > 0 {
 		k.CaPem = o.CA
 	} else if api.Insecure {
-		return nil, fmt.Errorf("%w: the context %s has insecure-skip-tls-verify, and the members must verify the "+
-			"API server: give its CA with --ca-file", identity.ErrInvalid, c.Context)
+		return nil, fmt.Errorf("%w: kubectl context %s sets insecure-skip-tls-verify, but the members must verify "+
+			"the API server. Give its CA with --ca-file", identity.ErrInvalid, c.Context)
 	}
 	if o.DefaultID != "" || o.NoDefaultID {
 		k.DefaultId, k.NoDefaultId = o.DefaultID, o.NoDefaultID
@@ -165,7 +165,7 @@ func (c *Cluster) render(ctx context.Context, p *Plan, o *Options, values map[st
 		p.servers = append(p.servers, fmt.Sprint(s))
 	}
 	if len(servers) == 0 {
-		return fmt.Errorf("%w: --server is needed: the HOST:PORT at which the cluster's nodes reach the members",
+		return fmt.Errorf("%w: --server is required. Give the HOST:PORT at which the cluster's nodes reach the members",
 			identity.ErrInvalid)
 	}
 	if o.TokenLife != 0 {
@@ -197,7 +197,7 @@ func (c *Cluster) render(ctx context.Context, p *Plan, o *Options, values map[st
 		return err
 	}
 	if isTerminating(namespace) { // only the cluster-wide objects would be created, among them a webhook without pods
-		return fmt.Errorf("%w: nothing can be installed in %s: join when it is gone, or choose another with -n",
+		return fmt.Errorf("%w: cannot install into %s. Wait until it is gone, or choose another namespace with -n",
 			identity.ErrPrecondition, describeTerminating(namespace))
 	}
 	if namespace.Name == "" {
@@ -222,16 +222,17 @@ func (c *Cluster) render(ctx context.Context, p *Plan, o *Options, values map[st
 // withoutEffect warns of the values that a join does not follow.
 func withoutEffect(values map[string]any) (warnings []string) {
 	if agent, _ := values["agent"].(map[string]any); agent["enabled"] == false {
-		warnings = append(warnings, "agent.enabled=false has no effect, because a join always installs the agents: "+
-			"set it to true. For a cluster without agents, install the chart with joined=true, and add --register-only")
+		warnings = append(warnings, "agent.enabled=false has no effect, because a join always installs the agents. "+
+			"Set it to true. For a cluster without agents, install the chart with joined=true, and add --register-only")
 	}
 	if values["podCertificates"] == true {
-		warnings = append(warnings, "podCertificates has no effect in a joined cluster: give its pods the CSI volume")
+		warnings = append(warnings, "podCertificates has no effect in a joined cluster. Give the pods the CSI volume "+
+			"instead")
 	}
 	bundle, _ := values["bundle"].(map[string]any)
 	if selector, _ := bundle["namespaces"].(string); selector != "" {
-		warnings = append(warnings, "bundle.namespaces has no effect in a joined cluster: give its sidecars and jobs "+
-			"the pin (docs/kubernetes/pods.md#in-a-joined-cluster)")
+		warnings = append(warnings, "bundle.namespaces has no effect in a joined cluster. Give sidecars and jobs the "+
+			"CA pin instead (docs/kubernetes/pods.md#in-a-joined-cluster)")
 	}
 	return warnings
 }
@@ -258,7 +259,8 @@ func (c *Cluster) Install(ctx context.Context, p *Plan) error {
 	}
 	token, err := c.ask(ctx, "create", "token", account, "--duration=10m")
 	if err != nil {
-		return fmt.Errorf("getting a token of the account that the chart's value joined makes: %w", err)
+		return fmt.Errorf("cannot get a token for the members' service account, which the chart creates with "+
+			"joined=true: %w", err)
 	}
 	p.Registration.JoinToken = bytes.TrimSpace(token)
 	return nil

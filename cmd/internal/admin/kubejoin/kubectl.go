@@ -187,11 +187,12 @@ func (c *Cluster) inspectBindings(ctx context.Context) (bound bool, _ error) {
 		switch m := &b.Metadata; {
 		case len(b.Subjects) == 0:
 		case m.Name == members:
-			return false, fmt.Errorf("%w: members run in the context %s, says its ClusterRoleBinding %s: "+
-				"name the other cluster with --kube-context", identity.ErrPrecondition, c.Context, members)
+			return false, fmt.Errorf("%w: kubectl context %s is a cluster in which members run (it has "+
+				"ClusterRoleBinding %s). Select the other cluster with --kube-context",
+				identity.ErrPrecondition, c.Context, members)
 		case b.Subjects[0].Namespace != c.Namespace:
-			return false, fmt.Errorf("%w: the context %s has its agents in namespace %s, says its ClusterRoleBinding "+
-				"%s: add -n %[3]s, or check --kube-context", identity.ErrPrecondition, c.Context,
+			return false, fmt.Errorf("%w: the agents in kubectl context %s are in namespace %s, according to "+
+				"ClusterRoleBinding %s. Add -n %[3]s, or check --kube-context", identity.ErrPrecondition, c.Context,
 				b.Subjects[0].Namespace, m.Name)
 		case m.Labels[label] == c.Name && m.Annotations[helmRelease] == "":
 			bound = true
@@ -236,16 +237,19 @@ func (c *Cluster) inspect(ctx context.Context) (found installation, err error) {
 			}
 			err = yaml.Unmarshal([]byte(m.Data["agent.yaml"]), &conf)
 			if name := conf.Attest.Kube.Cluster; err == nil && (conf.TrustDomain != c.TrustDomain || name != c.Name) {
-				return found, fmt.Errorf("%w: the context %s has the agents of kube cluster %q of trust domain %q: "+
-					"check the name, and --kube-context", identity.ErrPrecondition, c.Context, name, conf.TrustDomain)
+				return found, fmt.Errorf("%w: the agents in kubectl context %s are configured for Kubernetes cluster "+
+					"%q in trust domain %q. Check the cluster name and --kube-context",
+					identity.ErrPrecondition, c.Context, name, conf.TrustDomain)
 			}
 			found.agents, found.byHelm = true, m.Metadata.Annotations[helmRelease] != ""
 		default:
-			return found, fmt.Errorf("%w: members run in the context %s: name the other cluster with --kube-context",
+			return found, fmt.Errorf("%w: kubectl context %s is a cluster in which members run. Select the other "+
+				"cluster with --kube-context",
 				identity.ErrPrecondition, c.Context)
 		}
 		if err != nil {
-			return found, fmt.Errorf("%w: reading ConfigMap %s/%s of the context %s: %v: delete it, and try again",
+			return found, fmt.Errorf("%w: cannot parse ConfigMap %s/%s in kubectl context %s (%v). Delete the "+
+				"ConfigMap, and try again",
 				identity.ErrPrecondition, c.Namespace, m.Metadata.Name, c.Context, err)
 		}
 	}

@@ -29,7 +29,7 @@ var (
 const maxNamed = 20
 
 // ErrPodsUnknown is wrapped if the agents can be removed, but the pods that need them cannot be listed.
-var ErrPodsUnknown = errors.New("cannot tell whether pods have the agents' volume")
+var ErrPodsUnknown = errors.New("cannot check whether any pods mount the Countersign CSI volume")
 
 // Departure is what leaving would find in the cluster.
 type Departure struct {
@@ -96,7 +96,7 @@ func nameSome(names []string) string {
 
 // DescribePods says why these pods are an obstacle.
 func DescribePods(pods []string) string {
-	return "pods have the agents' volume, and cannot end without them (" + nameSome(pods) + ")"
+	return "pods mount the Countersign CSI volume, and cannot terminate without the agents (" + nameSome(pods) + ")"
 }
 
 // checkRegistered refuses a context that has neither the registration's address nor its CA. Its agents may have the
@@ -107,8 +107,9 @@ func (c *Cluster) checkRegistered(old *adminv1.KubeCluster, found installation) 
 		shareCA(api.CA, old.CaPem) || shareCA(found.rootCA, old.CaPem) {
 		return nil
 	}
-	return fmt.Errorf("%w: kube cluster %s is at %s, and the context %s has another address and another CA: "+
-		"check --kube-context. If it is that cluster, run countersign kube delete %[2]s, and then this command",
+	return fmt.Errorf("%w: Kubernetes cluster %s is registered at %s, but kubectl context %s has a different address "+
+		"and CA. Check --kube-context. If it is the same cluster, delete the registration before you try again: "+
+		"`countersign kube delete %[2]s`",
 		identity.ErrPrecondition, c.Name, old.ApiServer, c.Context)
 }
 
@@ -165,7 +166,7 @@ func (c *Cluster) Uninstall(ctx context.Context, d Departure, force bool) (left 
 	if isTerminating(namespace) {
 		left = append(left, describeTerminating(namespace))
 	} else if namespace.Name != "" {
-		left = append(left, "the namespace "+c.Namespace+", which was there before")
+		left = append(left, "the namespace "+c.Namespace+", which existed before the join")
 	}
 	if strings.Contains(definitions, ".countersign.io\n") {
 		left = append(left, "the CustomResourceDefinitions of countersign.io, which hold your resources")
@@ -199,6 +200,6 @@ func (c *Cluster) checkNoVolumes(ctx context.Context, d Departure) error {
 	if err != nil || len(pods) == 0 {
 		return err
 	}
-	return fmt.Errorf("%w: its agents are left, because new %s: delete those pods", identity.ErrPrecondition,
+	return fmt.Errorf("%w: the agents were not removed, because new %s. Delete those pods", identity.ErrPrecondition,
 		DescribePods(pods))
 }

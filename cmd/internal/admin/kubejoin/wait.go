@@ -12,6 +12,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // waitInterval is how often the members are asked. The admin API has no watch for agents.
@@ -37,23 +38,26 @@ func (c *Cluster) AwaitAgent(ctx context.Context, p *Plan, limit time.Duration,
 			continue
 		}
 		if err != nil {
-			return fmt.Sprintf("it is unknown whether an agent has connected, so see countersign kube list: %v", err)
+			return fmt.Sprintf("cannot check whether an agent has connected (%v). To check later, run: `countersign "+
+				"kube list`", err)
 		}
 		return c.explainAbsence(ctx, p, limit, len(nodes) > 0)
 	}
 }
 
 func (c *Cluster) explainAbsence(ctx context.Context, p *Plan, waited time.Duration, oldOnes bool) string {
-	what := fmt.Sprintf("no agent has connected within %v, so its pods get no identities yet", waited)
+	what := fmt.Sprintf("no agent has connected within %v, so the cluster's pods get no identities yet", waited)
 	if oldOnes {
-		what = fmt.Sprintf("no agent with the new settings has connected within %v, and the old ones stay", waited)
+		what = fmt.Sprintf("no agent with the new settings has connected within %v, and the old agents keep running",
+			waited)
 	}
-	kubectl := "kubectl --context " + c.Context + " -n " + c.Namespace
+	kubectl := "kubectl --context " + shellword.Quote(c.Context) + " -n " + c.Namespace
 	r, err := c.readRollout(ctx)
 	if err != nil {
-		return fmt.Sprintf("%s, and its pods cannot be read: %v", what, err)
+		return fmt.Sprintf("%s. The status of the agent pods cannot be read: %v", what, err)
 	}
-	return fmt.Sprintf("%s: %s. countersign kube list shows when that changes", what, r.likelyCause(kubectl, p.servers))
+	return fmt.Sprintf("%s. %s. To see when an agent connects, run: `countersign kube list`",
+		what, r.likelyCause(kubectl, p.servers))
 }
 
 // rollout is the agents' DaemonSet, and its pods that have the present template.
@@ -85,21 +89,21 @@ func (r *rollout) isConnected(nodes []string) bool {
 func (r *rollout) likelyCause(kubectl string, servers []string) string {
 	reach := "nodes must reach the members at " + strings.Join(servers, ", ") + " (--server)"
 	if slices.ContainsFunc(servers, isLoopback) {
-		reach += ", and on a node a loopback address is its own"
+		reach += ", but a loopback address leads only to the node itself"
 	}
-	logs := "see " + kubectl + " logs daemonset/" + agents
+	logs := "To see the agents' logs, run: `" + kubectl + " logs daemonset/" + agents + "`"
 	switch {
 	case len(r.pods) == 0 && r.set.Status.DesiredNumberScheduled == 0:
-		return "no node is to run one, so check that the cluster has Linux nodes that fit agent.nodeSelector and " +
-			"agent.tolerations. Its " + reach
+		return "No node is eligible to run an agent. Check that the cluster has Linux nodes that match " +
+			"agent.nodeSelector and agent.tolerations. The " + reach
 	case len(r.pods) == 0:
-		return "their pods are not created, as when Pod Security or a quota refuses them: see " + kubectl +
-			" describe daemonset " + agents
+		return "The agent pods were not created, possibly because of Pod Security or a quota. To see why, run: `" +
+			kubectl + " describe daemonset " + agents + "`"
 	}
 	for _, p := range r.pods {
 		if p.Status.Phase == corev1.PodRunning && !slices.ContainsFunc(p.Status.ContainerStatuses, isWaiting) {
-			return "they run, so a firewall, the address or a load balancer that ends TLS is the likely cause. The " +
-				reach + ": " + logs
+			return "The agents are running, so the likely cause is a firewall, a wrong address or a load balancer " +
+				"that terminates TLS. The " + reach + ". " + logs
 		}
 	}
 	p := &r.pods[0]
@@ -107,13 +111,14 @@ func (r *rollout) likelyCause(kubectl string, servers []string) string {
 		switch {
 		case !isWaiting(s):
 		case strings.Contains(s.State.Waiting.Reason, "Image"):
-			return fmt.Sprintf("the image %s cannot be pulled (%s): check the values image.registry and image.tag",
+			return fmt.Sprintf("The image %s cannot be pulled (%s). Check the values image.registry and image.tag",
 				s.Image, s.State.Waiting.Reason)
 		case s.State.Waiting.Reason == "CrashLoopBackOff":
-			return "they exit after their start. The " + reach + ": " + logs
+			return "The agents keep exiting after they start. The " + reach + ". " + logs
 		}
 	}
-	return "their pods have not started, which may only take longer: see " + kubectl + " describe pod " + p.Name
+	return "The agent pods have not started yet, and may only need more time. For details, run: `" + kubectl + " " +
+		"describe pod " + p.Name + "`"
 }
 
 func isWaiting(s corev1.ContainerStatus) bool { return s.State.Waiting != nil }

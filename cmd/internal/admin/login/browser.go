@@ -23,11 +23,13 @@ import (
 func byBrowser(ctx context.Context, cfg *Config, client *oauth2.Config, p *adminv1.LoginProvider,
 	nonce string) (*oauth2.Token, error) {
 	if !identity.IsHTTPS(client.Endpoint.AuthURL) { // the desktop would open any other scheme too
-		return nil, fmt.Errorf("%w: its authorization_endpoint is not an https URL", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: the provider's authorization_endpoint is not an https URL",
+			identity.ErrPrecondition)
 	}
 	l, err := net.Listen("tcp4", fmt.Sprint("127.0.0.1:", p.RedirectPort))
 	if err != nil {
-		return nil, fmt.Errorf("%w: %v: stop the process that uses the port, or use --device",
+		return nil, fmt.Errorf("%w: cannot listen for the login redirect (%v). Stop the process that uses the port, "+
+			"or use --device",
 			identity.ErrPrecondition, err)
 	}
 	state, verifier, answers := rand.Text(), oauth2.GenerateVerifier(), make(chan url.Values, 1)
@@ -45,13 +47,14 @@ func byBrowser(ctx context.Context, cfg *Config, client *oauth2.Config, p *admin
 	}
 	switch {
 	case answer.Has("iss") && answer.Get("iss") != p.Issuer: // RFC 9207
-		return nil, fmt.Errorf("%w: the answer came from another issuer", identity.ErrUnauthenticated)
+		return nil, fmt.Errorf("%w: the login response came from another issuer than the configured one",
+			identity.ErrUnauthenticated)
 	case answer.Get("error") != "":
 		return nil, &oauth2.RetrieveError{
 			ErrorCode: answer.Get("error"), ErrorDescription: answer.Get("error_description"),
 		}
 	case answer.Get("code") == "":
-		return nil, errors.New("its answer has no code")
+		return nil, errors.New("the provider's response has no authorization code")
 	}
 	return client.Exchange(ctx, answer.Get("code"), oauth2.VerifierOption(verifier))
 }
@@ -63,8 +66,11 @@ func callback(state string, answers chan<- url.Values, warn func(string)) http.H
 	mux.HandleFunc("GET /callback", func(w http.ResponseWriter, r *http.Request) {
 		query := r.URL.Query()
 		if subtle.ConstantTimeCompare([]byte(query.Get("state")), []byte(state)) != 1 {
-			warned.Do(func() { warn("ignoring an answer with the wrong state, which is not for this login") })
-			reply(w, http.StatusBadRequest, "This answer is not for the login that is waiting, and was ignored.")
+			warned.Do(func() {
+				warn("ignored a browser redirect with the wrong state parameter, because it is not " +
+					"for this login")
+			})
+			reply(w, http.StatusBadRequest, "This response does not belong to the login in progress, and was ignored.")
 			return
 		}
 		reply(w, http.StatusOK, "You can close this page. Your terminal shows whether you are logged in.")

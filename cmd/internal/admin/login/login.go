@@ -93,7 +93,7 @@ func Run(ctx context.Context, cfg Config) (*contexts.Context, *adminv1.LogInResp
 		return nil, nil, fmt.Errorf("encoding the private key: %w", err)
 	}
 	if _, err := x509svid.ParseRaw(slices.Concat(c.Chain...), c.Key); err != nil || len(c.Roots) == 0 {
-		return nil, nil, fmt.Errorf("%w: the member's answer lacks the roots, or an SVID for this key (%v)",
+		return nil, nil, fmt.Errorf("%w: the member's login response lacks the root certificates or a valid SVID (%v)",
 			identity.ErrUnavailable, err)
 	}
 	return &c, res, nil
@@ -101,9 +101,10 @@ func Run(ctx context.Context, cfg Config) (*contexts.Context, *adminv1.LogInResp
 
 func logIn(ctx context.Context, m *members, req *adminv1.LogInRequest) (res *adminv1.LogInResponse, err error) {
 	if n := len(req.IdToken) + len(req.AccessToken); n > maxTokenBytes {
-		return nil, fmt.Errorf("%w: the tokens from provider %s are too large, with %d bytes of at most %d, probably "+
-			"because you are in many groups: have its admin send only the groups that have a role here, or send them "+
-			"from its UserInfo endpoint instead", identity.ErrPrecondition, identity.Printable(req.Provider), n,
+		return nil, fmt.Errorf("%w: the tokens from provider %s are too large (%d bytes, the limit is %d), probably "+
+			"because you are in many groups. Ask the provider's admin to send only the groups that have a "+
+			"Countersign role, or to send groups from the UserInfo endpoint",
+			identity.ErrPrecondition, identity.Printable(req.Provider), n,
 			maxTokenBytes)
 	}
 	err = m.call(ctx, func(ctx context.Context, c adminv1.LoginClient) (err error) {

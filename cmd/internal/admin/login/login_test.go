@@ -127,7 +127,7 @@ func TestDeviceEndpointGetsTheClientSecret(t *testing.T) {
 
 func TestTokenTooLargeForAMember(t *testing.T) {
 	_, err := logIn(t.Context(), nil, &adminv1.LogInRequest{IdToken: strings.Repeat("x", maxTokenBytes+1)})
-	if !strings.Contains(fmt.Sprint(err), "only the groups that have a role") {
+	if !strings.Contains(fmt.Sprint(err), "only the groups that have a Countersign role") {
 		t.Errorf("got %v", err)
 	}
 }
@@ -140,7 +140,7 @@ func TestFaultyProviders(t *testing.T) {
 		says   string
 	}{
 		"a link to a file":     {`"authorization_endpoint":"file:///x"`, false, "not an https URL"},
-		"no device flow":       {`"x":1`, true, "leave out --device"},
+		"no device flow":       {`"x":1`, true, "without --device"},
 		"a plaintext endpoint": {`"device_authorization_endpoint":"http://HOST/device"`, true, "does not use https"},
 		"an endless document":  {`"x":"` + strings.Repeat("x", maxAnswer) + `"`, false, "too large"},
 		"down":                 {"", false, "the admin socket on a member still works"},
@@ -203,7 +203,7 @@ func TestVerifyMember(t *testing.T) {
 		says           string
 	}{
 		"a member":            {shown: own},
-		"another root":        {shown: signer{}.sign("root").sign(member).chain, says: "does not lead to the pin"},
+		"another root":        {shown: signer{}.sign("root").sign(member).chain, says: "does not chain to your CA pin"},
 		"a copy of the root":  {shown: append(signer{}.sign("root").sign(member).chain, root.chain...), says: "x509"},
 		"a workload":          {shown: root.sign("spiffe://example.org/web").chain, says: "not a member"},
 		"a revoked authority": {shown: revoked.sign("issuer").sign(member).chain, says: "revoked"},

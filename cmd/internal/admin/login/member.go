@@ -54,12 +54,12 @@ func newMembers(ctx context.Context, cfg *Config) (m *members, err error) {
 	roots := cfg.Context.Roots
 	if from := cfg.Context.BundleURL; from != "" {
 		if !identity.IsHTTPS(from) {
-			return nil, fmt.Errorf("%w: --bundle-url %q: want https://HOST/PATH",
+			return nil, fmt.Errorf("%w: --bundle-url %q must have the form https://HOST/PATH",
 				identity.ErrInvalid, identity.RedactURL(from))
 		}
 		if roots, err = fetchRoots(ctx, from, cfg.Timeout); err != nil {
-			return nil, fmt.Errorf("%w: cannot verify the cluster by its bundle at %s: %s: give --ca-pin with the pin "+
-				"that countersign bundle show prints on a member, or --bundle-url",
+			return nil, fmt.Errorf("%w: cannot fetch the bundle at %s to verify the cluster (%s). Give --bundle-url, "+
+				"or give --ca-pin with the CA pin that \"countersign bundle show\" prints on a member",
 				identity.ErrUnavailable, from, brief(err))
 		}
 	}
@@ -74,7 +74,8 @@ func newMembers(ctx context.Context, cfg *Config) (m *members, err error) {
 }
 
 func damaged(cfg *Config, err error) error {
-	return fmt.Errorf("%w: context %s is damaged (%v): run countersign context delete %[2]s, and log in again",
+	return fmt.Errorf("%w: context %s is damaged (%v). Delete it before you log in again: `countersign context "+
+		"delete %[2]s`",
 		identity.ErrInvalid, cfg.Context.Name, err)
 }
 
@@ -103,7 +104,7 @@ func fetchRoots(ctx context.Context, from string, timeout time.Duration) ([][]by
 func (m *members) verify(certs []*x509.Certificate) error {
 	id, err := x509svid.IDFromCert(certs[0])
 	if err != nil || identity.RoleOf(id) != identity.RoleMember {
-		return errors.New("it is not a member of a Countersign cluster")
+		return errors.New("the server is not a member of a Countersign cluster")
 	}
 	var anchors []*x509.Certificate
 	shown := slices.DeleteFunc(slices.Clone(certs[1:]), m.revoked.HasCertificate)
@@ -111,8 +112,8 @@ func (m *members) verify(certs []*x509.Certificate) error {
 		anchors = append(anchors, node.PinnedRoots(shown, pin, time.Now())...)
 	}
 	if len(anchors) == 0 {
-		return errors.New("its certificate does not lead to the pin or the roots that you trust: it is of another " +
-			"cluster, or the roots were replaced and you need the new --ca-pin")
+		return errors.New("the server's certificate does not chain to your CA pin or trusted roots. Either the " +
+			"server belongs to another cluster, or the roots were replaced and you need the new --ca-pin")
 	}
 	_, chains, err := x509svid.Verify(certs, x509bundle.FromX509Authorities(id.TrustDomain(), anchors))
 	if err == nil {
@@ -124,8 +125,8 @@ func (m *members) verify(certs []*x509.Certificate) error {
 	// A downstream cluster has its upstream's roots, and can sign a member's name. PinnedRoots trusts every CA below a
 	// pin, so a verified chain may end below the marked authority, and the check must cover all that was presented.
 	if identity.CheckSameCluster([][]*x509.Certificate{certs}, m.earlier) != nil {
-		return errors.New("it is of another cluster under the same roots: " +
-			"if you mean a cluster below another Countersign cluster, add --downstream")
+		return errors.New("the server belongs to another cluster under the same roots. To log in to a downstream " +
+			"cluster, add --downstream")
 	}
 	return nil
 }
@@ -158,7 +159,7 @@ type unverifiedError struct{ error }
 // explainHandshake words the failure to connect to a member.
 func explainHandshake(address string, err error) error {
 	if _, ok := errors.AsType[unverifiedError](err); ok {
-		return fmt.Errorf("%w: refusing the server at %s: %s", identity.ErrUnauthenticated, address, brief(err))
+		return fmt.Errorf("%w: cannot verify the server at %s: %s", identity.ErrUnauthenticated, address, brief(err))
 	}
 	return failover.Unreachable(address, errors.New(brief(err)))
 }
@@ -173,7 +174,7 @@ func (m *members) callOne(ctx context.Context, conn *failover.Conn,
 	err := f(ctx, adminv1.NewLoginClient(conn))
 	switch code := status.Code(err); {
 	case code == codes.Unimplemented:
-		return fmt.Errorf("%w: the member at %s runs a version without logins: upgrade it",
+		return fmt.Errorf("%w: the member at %s runs a version that does not support logins. Upgrade it",
 			identity.ErrPrecondition, conn.Address)
 	case code == codes.Unavailable, code == codes.DeadlineExceeded:
 		return fmt.Errorf("%w: asking the member at %s: %s",

@@ -55,7 +55,7 @@ func tokens(ctx context.Context, cfg *Config, p *adminv1.LoginProvider, nonce st
 		roots.AppendCertsFromPEM(p.CaPem) // the member has checked them, and an empty pool trusts nobody
 	}
 	ctx, cancel := context.WithTimeoutCause(oidc.ClientContext(ctx, newHTTPClient(roots, cfg.Timeout)), personTime,
-		fmt.Errorf("%w: nobody logged in within %v", identity.ErrUnauthenticated, personTime))
+		fmt.Errorf("%w: the login was not completed within %v", identity.ErrUnauthenticated, personTime))
 	defer cancel()
 	client, err := discover(ctx, p)
 	var token *oauth2.Token
@@ -74,7 +74,8 @@ func tokens(ctx context.Context, cfg *Config, p *adminv1.LoginProvider, nonce st
 	}
 	raw, _ := token.Extra("id_token").(string)
 	if raw == "" {
-		return "", "", explain(p, fmt.Errorf("%w: its answer has no ID token: allow the scope openid for the client",
+		return "", "", explain(p, fmt.Errorf("%w: the provider returned no ID token. Allow the scope openid for the "+
+			"OAuth client",
 			identity.ErrPrecondition))
 	}
 	return raw, token.AccessToken, nil
@@ -111,7 +112,8 @@ func discover(ctx context.Context, p *adminv1.LoginProvider) (*oauth2.Config, er
 func byDevice(ctx context.Context, cfg *Config, client *oauth2.Config, p *adminv1.LoginProvider,
 	nonce string) (*oauth2.Token, error) {
 	if client.Endpoint.DeviceAuthURL == "" {
-		return nil, fmt.Errorf("%w: it does not offer the device flow: leave out --device", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: the provider does not offer the device flow. Try again without --device",
+			identity.ErrPrecondition)
 	}
 	verifier := oauth2.GenerateVerifier() // Keycloak demands PKCE here too, if the client is set to use it
 	options := []oauth2.AuthCodeOption{oauth2.S256ChallengeOption(verifier)}
@@ -126,12 +128,13 @@ func byDevice(ctx context.Context, cfg *Config, client *oauth2.Config, p *adminv
 		return nil, err
 	}
 	if !identity.IsHTTPS(grant.VerificationURI) || grant.UserCode == "" {
-		return nil, fmt.Errorf("%w: its answer lacks an https link or a code", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: the provider's device flow response lacks an https link or a user code",
+			identity.ErrPrecondition)
 	}
 	cfg.Visit(grant.VerificationURI, grant.UserCode)
 	token, err := client.DeviceAccessToken(ctx, grant, oauth2.VerifierOption(verifier))
 	if err != nil && !grant.Expiry.IsZero() && !time.Now().Before(grant.Expiry) {
-		return nil, fmt.Errorf("%w: the code has expired: log in again", identity.ErrUnauthenticated)
+		return nil, fmt.Errorf("%w: the device code has expired. Log in again", identity.ErrUnauthenticated)
 	}
 	return token, err
 }
@@ -146,13 +149,15 @@ func explain(p *adminv1.LoginProvider, err error) error {
 		e.ErrorCode != "server_error" && e.ErrorCode != "temporarily_unavailable" {
 		advice := ""
 		if e.ErrorCode == "invalid_client" || strings.Contains(e.ErrorDescription, "client_secret") {
-			advice = ": have an admin make the client a public one, or at Google give idp add its --client-secret"
+			advice = ". Ask an admin to make the OAuth client public or, for Google, to pass --client-secret to " +
+				"\"countersign idp add\""
 		}
 		return fmt.Errorf("%w: %s refused the login: %s%s", identity.ErrUnauthenticated, where,
 			brief(errors.New(e.ErrorCode+" "+e.ErrorDescription)), advice)
 	} else if ok && e.Response != nil {
 		err = errors.New(e.Response.Status + " " + e.ErrorCode + " " + e.ErrorDescription)
 	}
-	return fmt.Errorf("%w: asking %s: %s; while it is down, the admin socket on a member still works",
+	return fmt.Errorf("%w: the request to %s failed (%s). While the provider is down, the admin socket on a member "+
+		"still works",
 		identity.ErrUnavailable, where, brief(err))
 }

@@ -19,7 +19,7 @@ const maxDepth = 100
 // decode returns a file's documents. JSON has its own decoder, because YAML's differs in escapes and long keys.
 func decode(data []byte) (documents []*yaml.Node, isJSON bool, err error) {
 	if data, err = textfile.Decode(data); err != nil || !utf8.Valid(data) {
-		return nil, false, errors.New("it is not text in UTF-8 or UTF-16: convert it to UTF-8")
+		return nil, false, errors.New("the file is not text in UTF-8 or UTF-16. Convert it to UTF-8")
 	}
 	if err := yamlfile.CheckDensity(data); err != nil {
 		return nil, false, err
@@ -45,7 +45,7 @@ func decodeYAML(data []byte) (documents []*yaml.Node, err error) {
 			if mistake.Line > 0 {
 				where = fmt.Sprint("near line ", mistake.Line)
 			}
-			return nil, fmt.Errorf("%s: this is not valid YAML: check the indentation, and quote the values", where)
+			return nil, fmt.Errorf("%s: this is not valid YAML. Check the indentation, and quote the values", where)
 		}
 		documents = append(documents, doc.Content...)
 	}

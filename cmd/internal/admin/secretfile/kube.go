@@ -50,13 +50,13 @@ func (p *parser) manifest(n *yaml.Node, kind string) {
 	metadata := field(n, "metadata")
 	switch {
 	case len(kind) > 63, !kubeKind.MatchString(kind), strings.HasPrefix(kind, "SECRET"):
-		p.bad(n, "the manifest has no valid kind: want kind: Secret")
+		p.bad(n, "the manifest has no valid kind (expected \"kind: Secret\")")
 		return
 	case kind != "Secret":
 		p.skip(n, "a "+kind, "it is not a Secret")
 		return
 	case field(n, "sops") != nil:
-		p.bad(n, "the Secret is encrypted with SOPS: pipe it through sops decrypt")
+		p.bad(n, "the Secret is encrypted with SOPS. Pipe it through \"sops decrypt\" first")
 		return
 	case isNull(metadata):
 		p.bad(n, "the Secret has no metadata")
@@ -75,7 +75,7 @@ func (p *parser) manifest(n *yaml.Node, kind string) {
 	case why != "":
 		p.skip(n, "Secret "+name, why)
 	case namespace == "": // policies go by it, so it is not guessed
-		p.bad(metadata, "Secret %s names no namespace: give one with --namespace", name)
+		p.bad(metadata, "Secret %s has no namespace. Give one with --namespace", name)
 	case !isKubeName(namespace):
 		p.bad(metadata, "Secret %s has no valid namespace", name)
 	default:
@@ -109,7 +109,7 @@ func (p *parser) values(n *yaml.Node, path string) {
 		switch key.Value {
 		case "apiVersion", "kind", "metadata", "type", "immutable", "data", "stringData":
 		default: // a misspelt or badly indented field would silently lose values
-			p.bad(key, "Secret %s has an unknown field here: want data or stringData, with the keys indented", path)
+			p.bad(key, "Secret %s has an unknown field here. Indent its keys under data or stringData", path)
 		}
 	}
 	seen := map[string]bool{}
@@ -136,11 +136,11 @@ func (p *parser) value(key, n *yaml.Node, path string, encoded bool) {
 	// A number counts as it was typed. A tag such as !vault means that the text is not the value.
 	tagged := n.Style&yaml.TaggedStyle != 0 && n.Tag != "!!str"
 	if n.Kind != yaml.ScalarNode || isNull(n) || tagged {
-		p.bad(key, "a value of Secret %s is missing or is not text: put it in quotes", path)
+		p.bad(key, "a value of Secret %s is missing or is not text. Put the value in quotes", path)
 		return
 	}
 	if !isKubeName(key.Value) {
-		p.bad(key, `a key of Secret %s is not valid: want letters, digits, ".", "_" and "-"`, path)
+		p.bad(key, "a key of Secret %s is not valid. Use only letters, digits, \".\", \"_\" and \"-\"", path)
 		return
 	}
 	name, ok := p.name(key, path+"/"+key.Value)
@@ -152,7 +152,7 @@ func (p *parser) value(key, n *yaml.Node, path string, encoded bool) {
 		var err error
 		// Folded YAML turns the line breaks of wrapped base64 into spaces.
 		if value, err = base64.StdEncoding.DecodeString(strings.Join(strings.Fields(n.Value), "")); err != nil {
-			p.bad(key, "the value of %s is not base64: encode it, or move it to stringData", name)
+			p.bad(key, "the value of %s is not base64. Encode it, or move it to stringData", name)
 			return
 		}
 	}

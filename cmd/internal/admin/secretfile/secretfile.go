@@ -76,8 +76,8 @@ func Parse(file string, data []byte, opts Options) (*File, error) {
 	case len(p.Secrets)+len(p.Skipped) == 0:
 		return nil, fmt.Errorf("%w: %s holds no secrets", identity.ErrInvalid, file)
 	case opts.Name != "" && !p.named:
-		return nil, fmt.Errorf("%w: --name is for a single output of vault kv get, and %s has names of its own: "+
-			"use --prefix", identity.ErrInvalid, file)
+		return nil, fmt.Errorf("%w: --name applies only to the output of a single \"vault kv get\", but %s already "+
+			"names its secrets. Use --prefix instead", identity.ErrInvalid, file)
 	}
 	slices.SortFunc(p.Secrets, func(a, b Secret) int { return strings.Compare(a.Name, b.Name) })
 	return &p.File, nil
@@ -95,7 +95,7 @@ func (p *parser) document(n *yaml.Node, isJSON bool) {
 	case isJSON && n.Kind == yaml.MappingNode:
 		p.export(n)
 	default:
-		p.bad(n, "this is neither a Kubernetes manifest, which has a kind, nor an export of Vault in JSON")
+		p.bad(n, "this is neither a Kubernetes manifest (it has no kind) nor a Vault export in JSON")
 	}
 }
 
@@ -119,7 +119,7 @@ func hasEntries(n *yaml.Node) bool { return n != nil && len(n.Content) > 0 }
 // spend reports whether the parser may go on after looking at so many more bytes.
 func (p *parser) spend(n *yaml.Node, bytes int) bool {
 	if p.budget >= 0 && p.budget < bytes {
-		p.bad(n, "aliases repeat too much of the file: write them out")
+		p.bad(n, "the YAML aliases expand to too much data. Replace them with their values")
 	}
 	p.budget -= bytes
 	return p.budget >= 0
@@ -130,10 +130,11 @@ func (p *parser) name(n *yaml.Node, path string) (string, bool) {
 	name := p.Prefix + path
 	switch {
 	case secret.CheckName(name) != nil:
-		p.bad(n, `this gives no valid name: want at most %d ASCII letters, digits, ".", "_" and "-", `+
-			`with single slashes between segments, and no segment "." or ".."`, secret.MaxNameBytes)
+		p.bad(n, "the resulting secret name is invalid. Use at most %d ASCII letters, digits, \".\", \"_\" and "+
+			"\"-\", with single slashes between segments, and no segment \".\" or \"..\"", secret.MaxNameBytes)
 	case secret.Reserved(name):
-		p.bad(n, "names below %s and %s are reserved: use --prefix", secret.DatabasePrefix, secret.TransitPrefix)
+		p.bad(n, "secret names under %s and %s are reserved. Use --prefix to import them elsewhere",
+			secret.DatabasePrefix, secret.TransitPrefix)
 	default:
 		return name, true
 	}
@@ -144,11 +145,11 @@ func (p *parser) add(n *yaml.Node, name string, value []byte, expires time.Time)
 	first, repeated := p.lines[name]
 	switch {
 	case repeated:
-		p.bad(n, "%s is also on line %d: remove one of them", name, first)
+		p.bad(n, "%s is also on line %d. Remove one of them", name, first)
 	case len(value) == 0:
 		p.skip(n, name, "it is empty")
 	case len(value) > secret.MaxValueBytes:
-		p.bad(n, "%s has %d bytes, and the limit is %d: take it out of the file",
+		p.bad(n, "%s is too large (%d bytes, the limit is %d). Remove it from the file",
 			name, len(value), secret.MaxValueBytes)
 	case len(p.Secrets) == secret.MaxSecrets:
 		p.bad(n, "the file has more than %d secrets", secret.MaxSecrets)
@@ -174,9 +175,10 @@ func (p *parser) mapping(n *yaml.Node, what string) bool {
 		switch key := pair.Key; {
 		case !p.spend(n, 1+len(key.Value)):
 		case key.Kind != yaml.ScalarNode:
-			p.bad(key, "%s has a template or another key that is not text: write it out", what)
+			p.bad(key, "%s has a key that is not text, such as an unrendered template. Replace it with plain text",
+				what)
 		case seen[key.Value]:
-			p.bad(key, "%s has this key twice: remove one of them", what)
+			p.bad(key, "%s has this key twice. Remove one of them", what)
 		default:
 			seen[key.Value] = true
 			continue

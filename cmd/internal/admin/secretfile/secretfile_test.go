@@ -69,7 +69,7 @@ func TestOptions(t *testing.T) {
 		{bare, Options{Prefix: "p/", Namespace: "n"}, "p/n/a/k=v 0"},
 		{bare, Options{}, "--namespace"},
 		{bare, Options{Prefix: "../"}, "--prefix"},
-		{bare, Options{Namespace: "n", Name: "a"}, "--name is for"},
+		{bare, Options{Namespace: "n", Name: "a"}, "--name applies only"},
 	} {
 		if got := summary(c.text, c.opts); !strings.Contains(got, c.want) {
 			t.Errorf("%+v: %s", c.opts, got)
@@ -90,7 +90,7 @@ var badFiles = map[string]string{
 	head + "stringData: {k: {{ s3cret }}}":    "not text",
 	head + "stringData: {s3cret!: a}":         "is not valid",
 	head + "stringData: {b/c: s3cret}":        "is not valid",
-	head + "stringData: {..: s3cret}":         "no valid name",
+	head + "stringData: {..: s3cret}":         "name is invalid",
 	head + "stringData: {k: s3cret, k: b}":    "twice",
 	head + "stringData: {<<: s3cret}":         "merge",
 	head + "stringData: s3cret":               "must be a mapping",
@@ -102,9 +102,9 @@ var badFiles = map[string]string{
 	`{"a": {"k": "s3cret"}}}`:          "not valid JSON",
 	`{"a": {"k": "s3cret", "k": 1}}`:   "twice",
 	`{"a": {}} {"a": {"k": "s3cret"}}`: "also on line 1",
-	`{"k": "s3cret"}`:                  "want a path",
-	`{"../s3cret": {}}`:                "no valid name",
-	`{"p\u0430y": {}}`:                 "no valid name",
+	`{"k": "s3cret"}`:                  "expected the output of",
+	`{"../s3cret": {}}`:                "name is invalid",
+	`{"p\u0430y": {}}`:                 "name is invalid",
 	`{"transit/a": {}}`:                "reserved",
 	strings.Repeat("[", 200):           "too deeply",
 
@@ -126,7 +126,7 @@ func TestAliasesCannotMultiplyAFile(t *testing.T) {
 	for i := range 100 {
 		text += fmt.Sprintf("  k%d: *v\n", i)
 	}
-	if got := summary(text, Options{}); !strings.Contains(got, "aliases repeat too much") {
+	if got := summary(text, Options{}); !strings.Contains(got, "aliases expand to too much") {
 		t.Errorf("%.100s", got)
 	}
 }

@@ -16,7 +16,7 @@ func (p *parser) export(n *yaml.Node) {
 	}
 	if _, isAnswer := dataOf(n); isAnswer {
 		if p.Name == "" {
-			p.bad(n, "this is one output of vault kv get, which does not hold its path: give one with --name")
+			p.bad(n, "the output of \"vault kv get\" does not include the secret's path. Give one with --name")
 			return
 		}
 		p.named = true
@@ -49,8 +49,8 @@ func dataOf(n *yaml.Node) (data *yaml.Node, isAnswer bool) {
 func (p *parser) path(at *yaml.Node, path string, n *yaml.Node) {
 	data, isAnswer := dataOf(n)
 	if data.Kind != yaml.MappingNode && !(isAnswer && isNull(data)) {
-		p.bad(at, "want a path with a JSON object, or an output of vault kv get; the data of one secret alone needs "+
-			`its path around it: {"PATH": {...}}`)
+		p.bad(at, "expected the output of \"vault kv get\", or paths that each map to a JSON object. Wrap the data "+
+			"of a single secret in its path: {\"PATH\": {...}}")
 		return
 	}
 	name, ok := p.name(at, path)

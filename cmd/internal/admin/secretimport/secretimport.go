@@ -106,7 +106,8 @@ func (im Importer) Plan(ctx context.Context, secrets []secretfile.Secret, replac
 		steps = append(steps, st)
 	}
 	if total > secret.MaxSecrets {
-		return nil, fmt.Errorf("%w: that makes at least %d secrets, and the limit is %d: nothing was written",
+		return nil, fmt.Errorf("%w: the import would result in at least %d secrets, and the limit is %d. Nothing was "+
+			"written",
 			identity.ErrExhausted, total, secret.MaxSecrets)
 	}
 	return steps, nil
@@ -119,7 +120,8 @@ func (im Importer) Write(ctx context.Context, steps []Step) error {
 		return err
 	})
 	if err != nil {
-		return within(err, fmt.Sprintf("at least %d of %d were written: repeat the import for the rest", done, all))
+		return within(err, fmt.Sprintf("at least %d of %d secrets were written (repeat the import for the rest)",
+			done, all))
 	}
 	return nil
 }

@@ -46,20 +46,22 @@ func (a *Answers) Run(ctx context.Context, stdin io.Reader, out, prompts io.Writ
 // complete asks for what is missing. Without a terminal q is nil, and a missing answer is an error.
 func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (err error) {
 	err = q.ask(ctx, &a.Role, "Is this machine the first member, a member that joins, or an agent (first, join, agent)",
-		"", "name the role: countersign init first, join or agent")
+		"", "the machine's role is required. Add first, join or agent after \"countersign init\"")
 	if err != nil {
 		return err
 	}
 	a.Role = strings.ToLower(a.Role)
 	if !slices.Contains([]string{RoleFirst, RoleJoin, RoleAgent}, a.Role) {
-		return fmt.Errorf("%w: the role is first, join or agent", identity.ErrInvalid)
+		return fmt.Errorf("%w: the role must be first, join or agent", identity.ErrInvalid)
 	}
 	switch {
 	case a.Role == RoleFirst && a.TokenFile != "":
-		return fmt.Errorf("%w: the first member needs no token: to join a cluster, use countersign init join",
+		return fmt.Errorf("%w: the first member needs no token. To join an existing cluster, use \"countersign init "+
+			"join\"",
 			identity.ErrInvalid)
 	case a.Role == RoleAgent && a.TrustDomain+a.Advertise+a.Name+a.DataDir != "":
-		return fmt.Errorf("%w: an agent needs only --token-file: the token names its cluster", identity.ErrInvalid)
+		return fmt.Errorf("%w: an agent needs only --token-file, because the token identifies its cluster. Remove "+
+			"the flags that are for members", identity.ErrInvalid)
 	}
 	if a.Dir, err = filepath.Abs(a.Dir); err != nil {
 		return fmt.Errorf("finding --dir: %w", err)
@@ -83,14 +85,14 @@ func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (
 	var pasted string
 	source := "countersign token create --" + a.purpose()
 	err = q.ask(ctx, &pasted, "Paste the token that \""+source+"\" prints on a member", "",
-		"--token-file is needed: "+source+" prints a token on a member")
+		"--token-file is required. To create a token, run this on a member: `"+source+"`")
 	a.token = []byte(pasted)
 	return err
 }
 
 func (a *Answers) completeMember(ctx context.Context, q *questions) error {
 	err := q.ask(ctx, &a.TrustDomain, "Trust domain, the first part of every identity, such as example.org", "",
-		"--trust-domain is needed, such as example.org: the first part of every identity")
+		"--trust-domain is required. It is the first part of every SPIFFE ID, such as example.org")
 	if err != nil {
 		return err
 	}
@@ -99,7 +101,8 @@ func (a *Answers) completeMember(ctx context.Context, q *questions) error {
 	if a.Name == "" {
 		a.Name = host
 	}
-	err = q.ask(ctx, &a.Advertise, "Address by which other machines reach this member", host, "--advertise is needed")
+	err = q.ask(ctx, &a.Advertise, "Address by which other machines reach this member", host,
+		"--advertise is required")
 	if _, _, noPort := net.SplitHostPort(a.Advertise); noPort != nil {
 		a.Advertise = net.JoinHostPort(strings.Trim(a.Advertise, "[]"), config.DefaultPort)
 	}
@@ -137,7 +140,7 @@ func (q *questions) ask(ctx context.Context, answer *string, question, usual, ne
 		}
 		if !ok {
 			fmt.Fprintln(q.out)
-			return fmt.Errorf("%w: the question has no answer: nothing was written", identity.ErrInvalid)
+			return fmt.Errorf("%w: the question was not answered, so nothing was written", identity.ErrInvalid)
 		}
 		*answer = strings.TrimSpace(q.in.Text())
 	}

@@ -115,11 +115,11 @@ func TestWrongAnswersWriteNothing(t *testing.T) {
 	secret := token(t, identity.JoinAgent)
 	for want, lines := range map[string][]string{
 		"first, join or agent":  {"leader"},
-		"has no answer":         {"first"},
+		"was not answered":      {"first"},
 		"trust_domain":          {"first", "an example", ""},
 		"unspecified":           {"first", "example.org", "0.0.0.0"},
 		"token create --server": {"join", "example.org", "", secret},
-		"copy the whole token":  {"agent", secret[:len(secret)-9]},
+		"Copy the whole token":  {"agent", secret[:len(secret)-9]},
 	} {
 		dir := t.TempDir()
 		_, err := typing(t.Context(), Answers{Dir: dir}.withData(dir, lines[0]), lines...)

@@ -69,7 +69,7 @@ func (a *Answers) checkUnused() error {
 	if info, err := os.Lstat(s.file); err == nil {
 		old, err := input.ReadFile(s.file, 1<<20)
 		if err != nil || !info.Mode().IsRegular() || string(old) != s.installed {
-			return fmt.Errorf("%w: %s is there, and init does not overwrite it: edit it, or move it away",
+			return fmt.Errorf("%w: init does not overwrite the existing file %s. Edit the file, or move it away",
 				identity.ErrExists, s.file)
 		}
 	}
@@ -79,8 +79,8 @@ func (a *Answers) checkUnused() error {
 	// With data a member ignores its join token, and stays in the cluster that it was in.
 	data := cmp.Or(a.DataDir, config.DefaultDataDir)
 	if _, err := os.Stat(filepath.Join(data, "member.json")); err == nil {
-		return fmt.Errorf("%w: %s holds the data of a member that has run. If that was a trial, stop it "+
-			"(systemctl stop %s), move the folder away, and run init again", identity.ErrExists, data, s.unit)
+		return fmt.Errorf("%w: %s already holds the data of a member. If that was only a trial, stop the member "+
+			"(\"systemctl stop %s\"), move the directory away, and run init again", identity.ErrExists, data, s.unit)
 	}
 	return nil
 }
@@ -89,7 +89,8 @@ func readToken(path string, stdin io.Reader) (raw []byte, err error) {
 	if path == "-" {
 		raw, err = io.ReadAll(io.LimitReader(stdin, maxTokenFile))
 	} else if _, mistake := node.ParseToken(path); mistake == nil {
-		return nil, fmt.Errorf("%w: --token-file takes a file or -, and not the token itself", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: --token-file takes a file name, or - for standard input, and not the token itself",
+			identity.ErrInvalid)
 	} else {
 		raw, err = input.ReadFile(path, maxTokenFile)
 	}
@@ -111,7 +112,8 @@ func (a *Answers) checkedToken(raw []byte) ([]byte, error) {
 		return nil, err
 	}
 	if t.Purpose != a.purpose() {
-		return nil, fmt.Errorf("%w: the token was made with --%s: this role needs countersign token create --%s",
+		return nil, fmt.Errorf("%w: the token was created with --%s, which does not match this machine's role. To "+
+			"create the right token, run this on a member: `countersign token create --%s`",
 			identity.ErrInvalid, t.Purpose, a.purpose())
 	}
 	return append(bytes.Clone(text), '\n'), nil
@@ -171,18 +173,18 @@ func (a *Answers) write(out io.Writer) (err error) {
 	}
 	defer func() {
 		if errors.Is(err, fs.ErrPermission) {
-			err = fmt.Errorf("%w: run init as root, or try Countersign without root by countersign dev", err)
+			err = fmt.Errorf("%w. Run init as root. To try Countersign without root, run: `countersign dev`", err)
 		}
 	}()
 	if err := durable.MakeDirs(a.Dir, 0o755); err != nil {
-		return fmt.Errorf("making the configuration's folder: %w", err)
+		return fmt.Errorf("creating the configuration directory: %w", err)
 	}
 	owner := a.packagedUser()
 	if token != nil {
 		if err := a.storeToken(token, owner); err != nil {
 			return err
 		}
-		fmt.Fprintln(out, "wrote", s.tokenFile)
+		fmt.Fprintln(out, "Wrote", s.tokenFile)
 	}
 	if err := a.checkUnused(); err != nil { // the questions may have taken long
 		return err
@@ -191,12 +193,12 @@ func (a *Answers) write(out io.Writer) (err error) {
 		return err
 	}
 	start := s.command + " -c " + s.file
-	fmt.Fprintln(out, "wrote", s.file)
+	fmt.Fprintln(out, "Wrote", s.file)
 	if owner != nil {
 		start = "systemctl enable --now " + s.unit
 		fmt.Fprint(out, unitNeeds(a.DataDir))
 	}
-	fmt.Fprintf(out, "\nStart it:\n\n  %s\n", start)
+	fmt.Fprintf(out, "\nTo start the service, run:\n\n  %s\n", start)
 	return nil
 }
 
@@ -208,11 +210,11 @@ func unitNeeds(dataDir string) string {
 		return ""
 	}
 	if slices.ContainsFunc([]string{"/home", "/root", "/run/user", "/tmp", "/var/tmp"}, below) {
-		return fmt.Sprintf("\nThe service cannot see %q. Set data_dir to another folder, such as %s.\n",
+		return fmt.Sprintf("\nThe service cannot see %q. Set data_dir to another directory, such as %s.\n",
 			dir, config.DefaultDataDir)
 	}
-	return fmt.Sprintf("\nThe service cannot write to %[1]q yet. Make that folder, with the owner %[2]s and the "+
-		"mode 0700.\nThen run systemctl edit countersign, and add:\n\n  [Service]\n  ReadWritePaths=%[3]q\n",
+	return fmt.Sprintf("\nThe service cannot write to %[1]q yet. Create that directory, with the owner %[2]s and the "+
+		"mode 0700.\nThen run \"systemctl edit countersign\", and add:\n\n  [Service]\n  ReadWritePaths=%[3]q\n",
 		dir, memberUser, strings.ReplaceAll(dir, "%", "%%"))
 }
 
@@ -231,7 +233,8 @@ func (a *Answers) storeToken(token []byte, owner *user.User) error {
 	if _, err := os.Lstat(path); err == nil {
 		old, _ := input.ReadFile(path, maxTokenFile) // what cannot be read is not the same
 		if old, _ = a.checkedToken(old); !bytes.Equal(old, token) {
-			return fmt.Errorf("%w: %s is there, and init does not overwrite it: delete it if its token is spent",
+			return fmt.Errorf("%w: init does not overwrite the existing token file %s. Delete the file if its token "+
+				"has been used",
 				identity.ErrExists, path)
 		}
 	}
@@ -243,7 +246,7 @@ func (a *Answers) storeToken(token []byte, owner *user.User) error {
 		err = os.Lchown(path, uid, -1)
 	}
 	if err != nil {
-		return fmt.Errorf("giving the token to user %s: %w", owner.Username, err)
+		return fmt.Errorf("changing the owner of the token file to %s: %w", owner.Username, err)
 	}
 	return nil
 }
