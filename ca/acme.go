@@ -59,7 +59,8 @@ func (c *CA) issuerLasting(now time.Time, ordinary *issuer, ttl time.Duration) *
 	if current && !long.issuer.Load().covers(now, ttl) && !now.Before(long.retryAt) {
 		if err := c.makeLongIssuer(now, ordinary, ttl); err != nil {
 			long.retryAt = c.cfg.Now().Add(maxRetry)
-			c.cfg.Log.Error("ACME certificates are shorter than their accounts allow", "error", err)
+			c.cfg.Log.Error("cannot create a long-lived issuing CA, so ACME certificates get a shorter lifetime than "+
+				"their accounts allow", "error", err)
 		}
 	}
 	if is := long.issuer.Load(); is != nil && !now.Before(is.cert.NotBefore) &&
@@ -77,9 +78,10 @@ func (c *CA) makeLongIssuer(now time.Time, ordinary *issuer, ttl time.Duration) 
 		_, err = c.makeOwn(now, is, nil) // proves its signatures; the certificate is not used
 	}
 	if err != nil {
-		return fmt.Errorf("making an issuer for certificates of %v under authority %s: %w", ttl, a.id, err)
+		return fmt.Errorf("creating an issuing CA for certificates with a lifetime of %v under authority %s: %w",
+			ttl, a.id, err)
 	}
-	c.cfg.Log.Info("issuer made", "authority", a.id, "not_after", is.cert.NotAfter)
+	c.cfg.Log.Info("created this member's issuing CA certificate", "authority", a.id, "not_after", is.cert.NotAfter)
 	ordinary.long.issuer.Store(is)
 	return nil
 }

@@ -42,11 +42,11 @@ func checkTrustDomain(td spiffeid.TrustDomain) error {
 	case td.IsZero():
 		return fmt.Errorf("%w: no trust domain", identity.ErrInvalid)
 	case net.ParseIP(name) != nil:
-		return fmt.Errorf("%w: trust domain %q is an IP address, which certificates cannot be constrained to: "+
-			"use a name such as example.org", identity.ErrInvalid, name)
+		return fmt.Errorf("%w: trust domain %q is an IP address, which X.509 name constraints do not support. Use a "+
+			"name such as example.org", identity.ErrInvalid, name)
 	case strings.HasPrefix(name, "."), strings.HasSuffix(name, "."), strings.Contains(name, ".."):
-		return fmt.Errorf("%w: trust domain %q has an empty label, which certificates cannot be constrained to: "+
-			"use a name such as example.org", identity.ErrInvalid, name)
+		return fmt.Errorf("%w: trust domain %q has an empty label (a leading, trailing or doubled dot), which X.509 "+
+			"name constraints do not support. Use a name such as example.org", identity.ErrInvalid, name)
 	}
 	return nil
 }
@@ -65,7 +65,7 @@ func NewX509AuthorityAt(td spiffeid.TrustDomain, signer crypto.Signer, uri strin
 	now time.Time) (identity.Authority, error) {
 	a, err := newX509AuthorityAt(td, signer, uri, ttl, now)
 	if err != nil {
-		return identity.Authority{}, fmt.Errorf("making an x509 authority with the key at %s: %w", uri, err)
+		return identity.Authority{}, fmt.Errorf("creating an X.509 authority with the key at %s: %w", uri, err)
 	}
 	return a, nil
 }
@@ -76,15 +76,16 @@ func newX509AuthorityAt(td spiffeid.TrustDomain, signer crypto.Signer, uri strin
 		return a, err
 	}
 	if uri == "" || signer == nil {
-		return a, fmt.Errorf("%w: no key, or no URI to find it by", identity.ErrInvalid)
+		return a, fmt.Errorf("%w: both a key and its URI are required", identity.ErrInvalid)
 	}
 	pub := signer.Public()
 	if !isEC(pub) {
-		return a, fmt.Errorf("%w: it is a %T that is not P-256 or P-384: make another key", identity.ErrInvalid, pub)
+		return a, fmt.Errorf("%w: the key (%T) is not an ECDSA P-256 or P-384 key. Create a key of one of those types",
+			identity.ErrInvalid, pub)
 	}
 	tmpl := rootTemplate(td, ttl, now)
 	if tmpl.SubjectKeyId, err = x509util.GenerateSubjectKeyID(pub); err != nil {
-		return a, fmt.Errorf("%w: identifying the key: %v", identity.ErrInvalid, err)
+		return a, fmt.Errorf("%w: computing the subject key ID: %v", identity.ErrInvalid, err)
 	}
 	// x509 verifies the signature, so that a KMS that signs with another key is found out here.
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, pub, signer)
@@ -93,7 +94,7 @@ func newX509AuthorityAt(td spiffeid.TrustDomain, signer crypto.Signer, uri strin
 	}
 	cert, err := x509.ParseCertificate(der)
 	if err != nil {
-		return a, fmt.Errorf("parsing what was signed: %w", err)
+		return a, fmt.Errorf("parsing the signed certificate: %w", err)
 	}
 	if err := asError(Lint(td, cert, KindRoot)); err != nil {
 		return a, err
@@ -101,7 +102,7 @@ func newX509AuthorityAt(td spiffeid.TrustDomain, signer crypto.Signer, uri strin
 	a = x509Record(cert)
 	a.KeyURI = uri
 	if a.PublicKey, err = x509.MarshalPKIXPublicKey(pub); err != nil {
-		return identity.Authority{}, fmt.Errorf("encoding its public key: %w", err)
+		return identity.Authority{}, fmt.Errorf("encoding the public key: %w", err)
 	}
 	return a, nil
 }
@@ -123,7 +124,7 @@ func checkAuthorityTTL(td spiffeid.TrustDomain, ttl time.Duration) error {
 		return err
 	}
 	if ttl < identity.MinTTL {
-		return fmt.Errorf("%w: TTL %v: at least %v", identity.ErrInvalid, ttl, identity.MinTTL)
+		return fmt.Errorf("%w: TTL %v must be at least %v", identity.ErrInvalid, ttl, identity.MinTTL)
 	}
 	return nil
 }
@@ -135,7 +136,7 @@ func rootTemplate(td spiffeid.TrustDomain, ttl time.Duration, now time.Time) *x5
 func newX509Authority(td spiffeid.TrustDomain, alg kmsapi.SignatureAlgorithm, ttl time.Duration,
 	now time.Time) (a identity.Authority, pkcs8 []byte, err error) {
 	if err := checkAuthorityTTL(td, ttl); err != nil {
-		return a, nil, fmt.Errorf("making an x509 authority: %w", err)
+		return a, nil, fmt.Errorf("creating an X.509 authority: %w", err)
 	}
 	tmpl := rootTemplate(td, ttl, now)
 	resp, err := createCA(&casapi.CreateCertificateAuthorityRequest{
@@ -143,12 +144,12 @@ func newX509Authority(td spiffeid.TrustDomain, alg kmsapi.SignatureAlgorithm, tt
 		CreateKey: &kmsapi.CreateKeyRequest{SignatureAlgorithm: alg},
 	})
 	if err != nil {
-		return a, nil, fmt.Errorf("making an x509 authority: %w", err)
+		return a, nil, fmt.Errorf("creating an X.509 authority: %w", err)
 	}
 	defer clearKey(resp.PrivateKey)
 	// Nobody trusts the key yet, so here the lint may come after the signature.
 	if err := asError(Lint(td, resp.Certificate, KindRoot)); err != nil {
-		return a, nil, fmt.Errorf("making an x509 authority: %w", err)
+		return a, nil, fmt.Errorf("creating an X.509 authority: %w", err)
 	}
 	return newAuthority(x509Record(resp.Certificate), resp.PublicKey, resp.PrivateKey)
 }
@@ -162,20 +163,20 @@ func NewJWTAuthority(alg string, ttl time.Duration, now time.Time) (a identity.A
 	case RS256:
 		req.SignatureAlgorithm, req.Bits = kmsapi.SHA256WithRSA, minRSABits
 	default:
-		return a, nil, fmt.Errorf("making a JWT authority: %w: algorithm %q: want %s or %s",
+		return a, nil, fmt.Errorf("creating a JWT authority: %w: algorithm %q must be %s or %s",
 			identity.ErrInvalid, alg, ES256, RS256)
 	}
 	if ttl < identity.MinTTL {
-		return a, nil, fmt.Errorf("making a JWT authority: %w: TTL %v: at least %v",
+		return a, nil, fmt.Errorf("creating a JWT authority: %w: TTL %v must be at least %v",
 			identity.ErrInvalid, ttl, identity.MinTTL)
 	}
 	keys, err := softkms.New(context.Background(), kmsapi.Options{})
 	if err != nil {
-		return a, nil, fmt.Errorf("making a JWT authority: %w", err)
+		return a, nil, fmt.Errorf("creating a JWT authority: %w", err)
 	}
 	resp, err := keys.CreateKey(req)
 	if err != nil {
-		return a, nil, fmt.Errorf("making a JWT authority: making its key: %w", err)
+		return a, nil, fmt.Errorf("generating the key of a JWT authority: %w", err)
 	}
 	defer clearKey(resp.PrivateKey)
 	return newAuthority(identity.Authority{
@@ -271,17 +272,18 @@ func createCA(req *casapi.CreateCertificateAuthorityRequest) (*casapi.CreateCert
 func openSigner(a *identity.Authority, pub crypto.PublicKey,
 	open func(identity.Authority) (crypto.Signer, error)) (crypto.Signer, error) {
 	if open == nil {
-		return nil, fmt.Errorf("%w: nothing can open its key", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: no function is configured to load the authority's private key", identity.ErrInvalid)
 	}
 	signer, err := open(*a)
 	if err != nil {
-		return nil, fmt.Errorf("opening its key: %w", err)
+		return nil, fmt.Errorf("loading the authority's private key: %w", err)
 	}
 	if signer == nil {
-		return nil, fmt.Errorf("%w: opening its key gave none", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: loading the authority's private key returned no key", identity.ErrInvalid)
 	}
 	if p, ok := signer.Public().(interface{ Equal(crypto.PublicKey) bool }); !ok || !p.Equal(pub) {
-		return nil, fmt.Errorf("%w: its key does not match its record", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the authority's private key does not match its stored public key",
+			identity.ErrInvalid)
 	}
 	return signer, nil
 }

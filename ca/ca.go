@@ -125,11 +125,11 @@ func New(cfg Config) (*CA, error) {
 	setDefault(&cfg.IssuerTTL, max(DefaultIssuerTTL, 2*cfg.X509TTL))
 	errs := []error{checkTrustDomain(cfg.TrustDomain)}
 	if cfg.X509TTL < identity.MinTTL || cfg.X509TTL > identity.MaxX509TTL {
-		errs = append(errs, fmt.Errorf("%w: X.509 TTL %v: it must be from %v to %v",
+		errs = append(errs, fmt.Errorf("%w: X.509 TTL %v must be from %v to %v",
 			identity.ErrInvalid, cfg.X509TTL, identity.MinTTL, identity.MaxX509TTL))
 	}
 	if cfg.JWTTTL < identity.MinTTL || cfg.JWTTTL > identity.MaxJWTTL {
-		errs = append(errs, fmt.Errorf("%w: JWT TTL %v: it must be from %v to %v",
+		errs = append(errs, fmt.Errorf("%w: JWT TTL %v must be from %v to %v",
 			identity.ErrInvalid, cfg.JWTTTL, identity.MinTTL, identity.MaxJWTTL))
 	}
 	if cfg.JWTIssuer != "" {
@@ -139,7 +139,7 @@ func New(cfg Config) (*CA, error) {
 	}
 	if cfg.IssuerTTL < 2*cfg.X509TTL {
 		errs = append(errs,
-			fmt.Errorf("%w: issuer TTL %v: it must be at least twice the X.509 TTL of %v, or leaves would be cut short",
+			fmt.Errorf("%w: issuer TTL %v must be at least twice the X.509 TTL of %v, or SVIDs would expire early",
 				identity.ErrInvalid, cfg.IssuerTTL, cfg.X509TTL))
 	}
 	if k := cfg.MemberKey; k != nil && k.Curve != elliptic.P256() {
@@ -262,13 +262,13 @@ func (c *CA) refreshX509(now time.Time, old *state) (*issuer, *memberCert, error
 func (c *CA) makeX509(now time.Time, a *identity.Authority) (*issuer, *memberCert, error) {
 	is, err := c.makeIssuer(now, a, c.cfg.IssuerTTL)
 	if err != nil {
-		return nil, nil, fmt.Errorf("making this member's issuer under authority %s: %w", a.ID, err)
+		return nil, nil, fmt.Errorf("creating this member's issuing CA under authority %s: %w", a.ID, err)
 	}
 	member, err := c.makeMember(now, is)
 	if err != nil {
-		return nil, nil, fmt.Errorf("making this member's certificate under authority %s: %w", a.ID, err)
+		return nil, nil, fmt.Errorf("creating this member's certificate under authority %s: %w", a.ID, err)
 	}
-	c.cfg.Log.Info("issuer made", "authority", a.ID, "not_after", is.cert.NotAfter)
+	c.cfg.Log.Info("created this member's issuing CA certificate", "authority", a.ID, "not_after", is.cert.NotAfter)
 	return is, member, nil
 }
 
@@ -309,7 +309,7 @@ func (c *CA) Run(ctx context.Context) error {
 			return nil
 		}
 		if err := c.renew(); err != nil {
-			c.cfg.Log.Error("cannot renew this member's issuer: trying again", "error", err)
+			c.cfg.Log.Error("cannot renew this member's issuing CA certificate; retrying", "error", err)
 		}
 	}
 }
@@ -404,9 +404,10 @@ func (c *CA) SigningCertificate() (*tls.Certificate, error) {
 // unavailable says why something cannot sign.
 func (s *state) unavailable(what, why string) error {
 	if s.problem != nil {
-		return fmt.Errorf("%w: this member cannot sign %s: %s: %v", identity.ErrUnavailable, what, why, s.problem)
+		return fmt.Errorf("%w: this member cannot sign %s, because %s: %v",
+			identity.ErrUnavailable, what, why, s.problem)
 	}
-	return fmt.Errorf("%w: this member cannot sign %s: %s", identity.ErrUnavailable, what, why)
+	return fmt.Errorf("%w: this member cannot sign %s, because %s", identity.ErrUnavailable, what, why)
 }
 
 func (s *state) x509(now time.Time) (*issuer, error) {
@@ -416,9 +417,10 @@ func (s *state) x509(now time.Time) (*issuer, error) {
 		return nil, s.unavailable(what, "it has no active x509 authority")
 	case now.Before(s.issuer.cert.NotBefore):
 		return nil, s.unavailable(what,
-			"its issuer is not valid before "+s.issuer.cert.NotBefore.String()+": check the clock")
+			"its issuing CA is not valid before "+s.issuer.cert.NotBefore.String()+" (check the clock)")
 	case now.Add(identity.MinTTL).After(s.issuer.cert.NotAfter):
-		return nil, s.unavailable(what, "its issuer ended, or is about to, at "+s.issuer.cert.NotAfter.String())
+		return nil, s.unavailable(what, "its issuing CA has expired or is about to expire, at "+
+			s.issuer.cert.NotAfter.String())
 	}
 	return s.issuer, nil
 }
@@ -430,9 +432,10 @@ func (s *state) jwtAt(now time.Time) (*jwtSigner, error) {
 		return nil, s.unavailable(what, "it has no active jwt authority")
 	case now.Before(s.jwt.notBefore):
 		return nil, s.unavailable(what,
-			"the jwt authority is not valid before "+s.jwt.notBefore.String()+": check the clock")
+			"the JWT authority is not valid before "+s.jwt.notBefore.String()+" (check the clock)")
 	case now.Add(identity.MinTTL).After(s.jwt.notAfter):
-		return nil, s.unavailable(what, "the jwt authority ended, or is about to, at "+s.jwt.notAfter.String())
+		return nil, s.unavailable(what, "the JWT authority has expired or is about to expire, at "+
+			s.jwt.notAfter.String())
 	}
 	return s.jwt, nil
 }
@@ -442,7 +445,8 @@ func (s *state) memberAt(now time.Time) (*memberCert, error) {
 	case s.member == nil:
 		return nil, s.unavailable("its own certificate", "it has no active x509 authority")
 	case !now.Before(s.member.tls.Leaf.NotAfter):
-		return nil, s.unavailable("its own certificate", "the last one ended at "+s.member.tls.Leaf.NotAfter.String())
+		return nil, s.unavailable("its own certificate", "its last certificate was not renewed, and expired at "+
+			s.member.tls.Leaf.NotAfter.String())
 	}
 	return s.member, nil
 }

@@ -31,7 +31,7 @@ import (
 func AddStop(a *identity.Authority, signer crypto.Signer) error {
 	der, err := signStop(a, signer)
 	if err != nil {
-		return fmt.Errorf("making the self-issued certificate of authority %s: %w", a.ID, err)
+		return fmt.Errorf("creating the self-issued certificate of authority %s: %w", a.ID, err)
 	}
 	a.Vouched = slices.Insert(a.Vouched, 0, der)
 	return nil
@@ -39,11 +39,11 @@ func AddStop(a *identity.Authority, signer crypto.Signer) error {
 
 func signStop(a *identity.Authority, signer crypto.Signer) ([]byte, error) {
 	if len(a.Vouched) == 0 {
-		return nil, fmt.Errorf("%w: it has no cross-certificate", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the authority has no cross-certificate", identity.ErrInvalid)
 	}
 	cross, err := x509.ParseCertificate(a.Vouched[0])
 	if err != nil {
-		return nil, fmt.Errorf("%w: parsing its cross-certificate: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: parsing the authority's cross-certificate: %v", identity.ErrInvalid, err)
 	}
 	const directoryName = 4 // of GeneralName
 	id, err := asn1.Marshal(struct {

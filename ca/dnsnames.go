@@ -144,7 +144,7 @@ func (r *nameRules) try(kind, name string, ip net.IP) error {
 	if !known {
 		leaf, err := r.sign(tmpl, -1)
 		if err != nil {
-			return fmt.Errorf("trying the %s %q: %w", kind, name, err)
+			return fmt.Errorf("checking the %s %q against the name constraints: %w", kind, name, err)
 		}
 		_, err = leaf.Verify(x509.VerifyOptions{
 			Roots: r.roots, Intermediates: r.intermediates, CurrentTime: r.now,
@@ -154,8 +154,8 @@ func (r *nameRules) try(kind, name string, ip net.IP) error {
 		r.verdicts.Add(key, good)
 	}
 	if !good {
-		return fmt.Errorf("%w: the authorities above this trust domain do not allow the %s %q, "+
-			"and verifiers would refuse a certificate with it: leave it out, or have them allow it (%s)",
+		return fmt.Errorf("%w: the name constraints of the upstream CA do not allow the %s %q, so clients would "+
+			"reject the certificate. Remove the name, or change the constraints (%s)",
 			identity.ErrInvalid, kind, name, strings.Join(r.constrained, "; "))
 	}
 	return nil

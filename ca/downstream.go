@@ -30,20 +30,20 @@ func (c *CA) SignDownstream(id spiffeid.ID, pub crypto.PublicKey,
 	ttl time.Duration) (cert []byte, chain [][]byte, err error) {
 	cert, chain, err = c.signDownstream(id, pub, ttl)
 	if err != nil {
-		return nil, nil, fmt.Errorf("signing an authority below: %w", err)
+		return nil, nil, fmt.Errorf("signing the CA certificate of a downstream cluster: %w", err)
 	}
 	return cert, chain, nil
 }
 
 func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Duration) ([]byte, [][]byte, error) {
 	if !isEC(pub) {
-		return nil, nil, fmt.Errorf("%w: a key that is not P-256 or P-384", identity.ErrInvalid)
+		return nil, nil, fmt.Errorf("%w: the key must be ECDSA P-256 or P-384", identity.ErrInvalid)
 	}
 	switch {
 	case ttl == 0:
 		ttl = DefaultDownstreamTTL
 	case ttl < minAuthorityLife:
-		return nil, nil, fmt.Errorf("%w: TTL %v: at least %v", identity.ErrInvalid, ttl, minAuthorityLife)
+		return nil, nil, fmt.Errorf("%w: TTL %v must be at least %v", identity.ErrInvalid, ttl, minAuthorityLife)
 	}
 	ttl = min(ttl, MaxDownstreamTTL)
 	c.mu.Lock()
@@ -58,18 +58,18 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 		return nil, nil, fmt.Errorf("using authority %s: %w", want.ID, err)
 	}
 	if above.end.Sub(now) < minAuthorityLife {
-		return nil, nil, fmt.Errorf("%w: authority %s is about to end, at %v",
+		return nil, nil, fmt.Errorf("%w: authority %s is about to expire, at %v",
 			identity.ErrUnavailable, want.ID, above.end)
 	}
 	if n := above.cert.MaxPathLen; n >= 0 && n < 2 && (n > 0 || above.cert.MaxPathLenZero) {
-		return nil, nil, fmt.Errorf("%w: this cluster's own authority has a path length of %d, "+
-			"and a downstream authority needs 2: put the downstream cluster under the same upstream instead",
+		return nil, nil, fmt.Errorf("%w: this cluster's CA certificate has a path length of %d, but needs at least 2 "+
+			"to sign a downstream CA. Put the downstream cluster directly under this cluster's upstream CA instead",
 			identity.ErrPrecondition, n)
 	}
 	// As for an issuer, rehearse with an untrusted key before opening the authority's key.
 	stand, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return nil, nil, fmt.Errorf("rehearsing: %w", err)
+		return nil, nil, fmt.Errorf("generating a test key: %w", err)
 	}
 	shadow := *above.cert
 	shadow.PublicKey = stand.Public()
@@ -78,7 +78,7 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 		return nil, nil, err
 	}
 	if _, err := c.signBelow(tmpl, &shadow, pub, stand); err != nil {
-		return nil, nil, fmt.Errorf("rehearsing: %w", err)
+		return nil, nil, fmt.Errorf("signing a test certificate: %w", err)
 	}
 	signer, err := openSigner(want, above.cert.PublicKey, open)
 	if err != nil {
@@ -88,7 +88,7 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 	if err != nil {
 		return nil, nil, err
 	}
-	c.cfg.Log.Info("signed an authority below",
+	c.cfg.Log.Info("signed the CA certificate of a downstream cluster",
 		"authority", want.ID, "serial", cert.SerialNumber.Text(16), "not_after", cert.NotAfter)
 	return cert.Raw, append([][]byte(nil), above.intermediates...), nil
 }
@@ -104,7 +104,7 @@ func (c *CA) downstreamTemplate(id spiffeid.ID, pub crypto.PublicKey, now time.T
 	}
 	var err error
 	if tmpl.SubjectKeyId, err = x509util.GenerateSubjectKeyID(pub); err != nil {
-		return nil, fmt.Errorf("%w: identifying the key: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: computing the subject key ID: %v", identity.ErrInvalid, err)
 	}
 	return tmpl, nil
 }
@@ -117,7 +117,7 @@ func (c *CA) signBelow(tmpl, parent *x509.Certificate, pub crypto.PublicKey,
 	}
 	cert, err := x509.ParseCertificate(der)
 	if err != nil {
-		return nil, fmt.Errorf("parsing what was signed: %w", err)
+		return nil, fmt.Errorf("parsing the signed certificate: %w", err)
 	}
 	if err := asError(append(Lint(c.cfg.TrustDomain, cert, KindAuthority),
 		lintDownstream(c.cfg.TrustDomain, cert)...)); err != nil {

@@ -59,7 +59,7 @@ func (c *CA) endpointCertificate(e *endpoint, host string) (*tls.Certificate, er
 	}
 	cert, err := c.makeEndpoint(now, is, host)
 	if err != nil {
-		return nil, fmt.Errorf("making the certificate of %s: %w", cmp.Or(host, "the bundle endpoint"), err)
+		return nil, fmt.Errorf("creating the certificate of %s: %w", cmp.Or(host, "the bundle endpoint"), err)
 	}
 	cert.Certificate = append(cert.Certificate, chainOf(cross)...)
 	e.under, e.tls, e.cross, e.renewAt = is, cert, len(cross), halfLife(now, cert.Leaf.NotAfter)
@@ -73,7 +73,7 @@ func (c *CA) makeEndpoint(now time.Time, is *issuer, host string) (*tls.Certific
 	}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return nil, fmt.Errorf("making its key: %w", err)
+		return nil, fmt.Errorf("generating the key: %w", err)
 	}
 	iss := identity.Issuance{ID: id, PublicKey: key.Public()}
 	if _, err := netip.ParseAddr(host); err == nil {
@@ -91,10 +91,10 @@ func (c *CA) makeEndpoint(now time.Time, is *issuer, host string) (*tls.Certific
 	}
 	leaf, err := x509.ParseCertificate(der)
 	if err != nil {
-		return nil, fmt.Errorf("parsing what was signed: %w", err)
+		return nil, fmt.Errorf("parsing the signed certificate: %w", err)
 	}
 	if err := is.authority.verifyLeaf(now, leaf, is.cert); err != nil {
-		return nil, fmt.Errorf("verifying what was signed: %w", err)
+		return nil, fmt.Errorf("verifying the signed certificate: %w", err)
 	}
 	return &tls.Certificate{Certificate: is.chain(der), PrivateKey: key, Leaf: leaf}, nil
 }

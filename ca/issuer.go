@@ -68,12 +68,12 @@ func (c *CA) makeIssuer(now time.Time, a *identity.Authority, ttl time.Duration)
 	// Rehearse with an untrusted key, so that the authority's key is not opened for a certificate that fails the lint.
 	stand, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return nil, fmt.Errorf("rehearsing: %w", err)
+		return nil, fmt.Errorf("generating a test key: %w", err)
 	}
 	shadow := *above.cert
 	shadow.PublicKey = stand.Public()
 	if _, _, err := c.signIssuer(now, ttl, &shadow, above.end, stand); err != nil {
-		return nil, fmt.Errorf("rehearsing: %w", err)
+		return nil, fmt.Errorf("signing a test certificate: %w", err)
 	}
 	signer, err := openSigner(a, above.cert.PublicKey, c.want.open)
 	if err != nil {
@@ -85,7 +85,7 @@ func (c *CA) makeIssuer(now time.Time, a *identity.Authority, ttl time.Duration)
 	}
 	rules, err := above.nameRules()
 	if err != nil {
-		return nil, fmt.Errorf("reading the name constraints above it: %w", err)
+		return nil, fmt.Errorf("reading the name constraints of the CA chain: %w", err)
 	}
 	return &issuer{
 		authority: above, cert: cert, key: key,
@@ -109,17 +109,17 @@ func (c *CA) signIssuer(now time.Time, ttl time.Duration, parent *x509.Certifica
 		Parent:    &casapi.CreateCertificateAuthorityResponse{Certificate: parent, Signer: signer},
 	})
 	if err != nil {
-		return nil, nil, fmt.Errorf("signing the issuer: %w", err)
+		return nil, nil, fmt.Errorf("signing the issuing CA certificate: %w", err)
 	}
 	key, ok := resp.PrivateKey.(*ecdsa.PrivateKey)
 	if !ok || key.Curve != elliptic.P256() {
-		return nil, nil, errors.New("signing the issuer: its key is not P-256")
+		return nil, nil, errors.New("the key generated for the issuing CA is not P-256")
 	}
 	if err := asError(Lint(c.cfg.TrustDomain, resp.Certificate, KindIssuer)); err != nil {
 		return nil, nil, err
 	}
 	if err := checkUnder(resp.Certificate, parent); err != nil {
-		return nil, nil, fmt.Errorf("signing the issuer: %w", err)
+		return nil, nil, fmt.Errorf("signing the issuing CA certificate: %w", err)
 	}
 	return resp.Certificate, key, nil
 }
@@ -157,7 +157,7 @@ func (c *CA) makeOwn(now time.Time, is *issuer, key *ecdsa.PrivateKey) (*tls.Cer
 	var err error
 	if key == nil {
 		if key, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader); err != nil {
-			return nil, fmt.Errorf("making its key: %w", err)
+			return nil, fmt.Errorf("generating the key: %w", err)
 		}
 	}
 	p, err := c.prepareX509(now, is, identity.Issuance{ID: c.member, PublicKey: key.Public()}, identity.MaxX509TTL)
@@ -170,13 +170,13 @@ func (c *CA) makeOwn(now time.Time, is *issuer, key *ecdsa.PrivateKey) (*tls.Cer
 	}
 	leaf, err := x509.ParseCertificate(der)
 	if err != nil {
-		return nil, fmt.Errorf("parsing what was signed: %w", err)
+		return nil, fmt.Errorf("parsing the signed certificate: %w", err)
 	}
 	if err := is.authority.verifyLeaf(now, leaf, is.cert); err != nil {
-		return nil, fmt.Errorf("verifying what was signed: %w", err)
+		return nil, fmt.Errorf("verifying the signed certificate: %w", err)
 	}
 	if !bytes.Equal(leaf.RawTBSCertificate, p.tbs) {
-		return nil, errors.New("verifying what was signed: it is not what was prepared")
+		return nil, errors.New("the signed certificate differs from the certificate that was prepared for signing")
 	}
 	return &tls.Certificate{
 		Certificate: append(is.chain(der), is.authority.pinChain()...),

@@ -37,10 +37,10 @@ type jwtSigner struct {
 func newJWTSigner(a *identity.Authority, open func(identity.Authority) (crypto.Signer, error)) (*jwtSigner, error) {
 	pub, err := x509.ParsePKIXPublicKey(a.PublicKey)
 	if err != nil {
-		return nil, fmt.Errorf("%w: parsing its public key: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: parsing the authority's public key: %v", identity.ErrInvalid, err)
 	}
 	if a.ID == "" {
-		return nil, fmt.Errorf("%w: it has no ID, which tokens carry as kid", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the authority has no ID to use as the kid of its tokens", identity.ErrInvalid)
 	}
 	alg, err := jwtAlgorithm(pub)
 	if err != nil {
@@ -104,10 +104,10 @@ func rawSignature(der []byte) ([]byte, error) {
 	var seq cryptobyte.String
 	if !in.ReadASN1(&seq, asn1.SEQUENCE) || !in.Empty() || !seq.ReadASN1Integer(&r) ||
 		!seq.ReadASN1Integer(&s) || !seq.Empty() {
-		return nil, errors.New("the key's signature is not ECDSA's")
+		return nil, errors.New("the signing key returned a malformed ECDSA signature")
 	}
 	if r[0] == 0 || s[0] == 0 || len(r) > 32 || len(s) > 32 {
-		return nil, errors.New("the key's signature is not one of P-256")
+		return nil, errors.New("the signing key returned a signature that is not valid for P-256")
 	}
 	out := make([]byte, 64)
 	copy(out[32-len(r):], r)
@@ -134,7 +134,8 @@ func jwtAlgorithm(pub crypto.PublicKey) (jose.SignatureAlgorithm, error) {
 	case *rsa.PublicKey:
 		return jose.RS256, nil
 	}
-	return "", fmt.Errorf("%w: its key is neither P-256 (%s) nor RSA (%s)", identity.ErrInvalid, ES256, RS256)
+	return "", fmt.Errorf("%w: the JWT signing key is neither P-256 (%s) nor RSA (%s)",
+		identity.ErrInvalid, ES256, RS256)
 }
 
 // claims of a JWT-SVID (section 3), and more: iss is for consumers that know nothing of SPIFFE, and the last three are
@@ -179,14 +180,15 @@ func (c *CA) PrepareJWT(id spiffeid.ID, audience []string, ttl time.Duration) (*
 // checkAudience requires at least one audience (JWT-SVID section 3.2).
 func checkAudience(audience []string) error {
 	if len(audience) == 0 {
-		return fmt.Errorf("%w: no audience: name who the token is for", identity.ErrInvalid)
+		return fmt.Errorf("%w: no audience was given. A JWT-SVID needs at least one audience", identity.ErrInvalid)
 	}
 	if len(audience) > identity.MaxAudiences {
-		return fmt.Errorf("%w: %d audiences: at the most %d", identity.ErrInvalid, len(audience), identity.MaxAudiences)
+		return fmt.Errorf("%w: too many audiences (%d, the limit is %d)",
+			identity.ErrInvalid, len(audience), identity.MaxAudiences)
 	}
 	for _, a := range audience {
 		if a == "" || len(a) > identity.MaxAudienceBytes || !utf8.ValidString(a) {
-			return fmt.Errorf("%w: audience %.50q: want 1 to %d bytes of UTF-8",
+			return fmt.Errorf("%w: audience %.50q must be 1 to %d bytes of UTF-8",
 				identity.ErrInvalid, a, identity.MaxAudienceBytes)
 		}
 	}
@@ -258,7 +260,7 @@ func (p *PreparedJWT) payload() (any, error) {
 // the compact serialization and no header but alg, kid and typ (JWT-SVID sections 1 and 2).
 func (p *PreparedJWT) Issue() (identity.JWTSVID, error) {
 	if p == nil || p.signer == nil {
-		return identity.JWTSVID{}, errors.New("issuing JWT-SVID: it was not prepared")
+		return identity.JWTSVID{}, errors.New("cannot issue a JWT-SVID that was not prepared with PrepareJWT")
 	}
 	payload, err := p.payload()
 	if err != nil {

@@ -25,12 +25,12 @@ const (
 // CheckPublicKey. The error wraps identity.ErrInvalid.
 func ParsePublicKey(der []byte) (crypto.PublicKey, error) {
 	if len(der) > identity.MaxPublicKeyBytes {
-		return nil, fmt.Errorf("%w: public key of %d bytes: at the most %d",
+		return nil, fmt.Errorf("%w: the public key is too large (%d bytes, the limit is %d)",
 			identity.ErrInvalid, len(der), identity.MaxPublicKeyBytes)
 	}
 	pub, err := x509.ParsePKIXPublicKey(der)
 	if err != nil {
-		return nil, fmt.Errorf("%w: parsing public key: want a PKIX SubjectPublicKeyInfo in DER: %v",
+		return nil, fmt.Errorf("%w: cannot parse the public key as a DER-encoded PKIX SubjectPublicKeyInfo: %v",
 			identity.ErrInvalid, err)
 	}
 	if err := CheckPublicKey(pub); err != nil {
@@ -48,7 +48,7 @@ func encodePublicKey(pub crypto.PublicKey) (der, id []byte, err error) {
 		return nil, nil, fmt.Errorf("%w: encoding the public key: %v", identity.ErrInvalid, err)
 	}
 	if id, err = x509util.GenerateSubjectKeyID(pub); err != nil {
-		return nil, nil, fmt.Errorf("%w: identifying the public key: %v", identity.ErrInvalid, err)
+		return nil, nil, fmt.Errorf("%w: computing the subject key ID: %v", identity.ErrInvalid, err)
 	}
 	return der, id, nil
 }
@@ -63,20 +63,21 @@ func CheckPublicKey(pub crypto.PublicKey) error {
 		}
 		//lint:ignore SA1019 only whether they are there: Bytes panics when they are not
 		if pub.X == nil || pub.Y == nil {
-			return fmt.Errorf("%w: public key: the ECDSA key has no point", identity.ErrInvalid)
+			return fmt.Errorf("%w: the ECDSA public key has no curve point", identity.ErrInvalid)
 		}
 		if _, err := pub.Bytes(); err != nil { // checks that the point is on the curve, and not infinity
 			return fmt.Errorf("%w: public key: %v", identity.ErrInvalid, err)
 		}
 	case ed25519.PublicKey:
 		if len(pub) != ed25519.PublicKeySize {
-			return fmt.Errorf("%w: public key: Ed25519 key of %d bytes, not %d",
+			return fmt.Errorf("%w: the Ed25519 public key has %d bytes, expected %d",
 				identity.ErrInvalid, len(pub), ed25519.PublicKeySize)
 		}
 	case *rsa.PublicKey:
 		return checkRSA(pub)
 	default:
-		return fmt.Errorf("%w: public key of type %T: use ECDSA P-256 (the default) or P-384, Ed25519, or RSA-2048",
+		return fmt.Errorf("%w: public key type %T is not supported. Use ECDSA P-256 (the default) or P-384, Ed25519, "+
+			"or RSA-2048",
 			identity.ErrInvalid, pub)
 	}
 	return nil
@@ -90,10 +91,10 @@ func checkRSA(pub *rsa.PublicKey) error {
 	case pub.N.Sign() <= 0 || pub.N.Bit(0) == 0:
 		return fmt.Errorf("%w: public key: the RSA modulus is not a positive odd number", identity.ErrInvalid)
 	case n < minRSABits || n > maxRSABits || n%8 != 0:
-		return fmt.Errorf("%w: public key: RSA of %d bits: want %d, 3072 or %d",
+		return fmt.Errorf("%w: an RSA public key of %d bits is not supported. Use %d, 3072 or %d bits",
 			identity.ErrInvalid, n, minRSABits, maxRSABits)
 	case pub.E < minRSAExponent || pub.E%2 == 0:
-		return fmt.Errorf("%w: public key: RSA exponent %d: want an odd one from %d up, such as 65537",
+		return fmt.Errorf("%w: the public key's RSA exponent %d must be odd and at least %d",
 			identity.ErrInvalid, pub.E, minRSAExponent)
 	}
 	return nil

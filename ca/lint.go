@@ -98,7 +98,7 @@ func (l *linter) person() {
 	}
 	if id, err := spiffeid.FromURI(l.cert.URIs[0]); err == nil && identity.IsPerson(id) {
 		mark := l.extension(identity.AdminOnlyOID()...)
-		l.require(mark != nil && mark.Critical, "house", "a person's SVID that is not marked as admin-only")
+		l.require(mark != nil && mark.Critical, "house", "a person's SVID must be marked as admin-only")
 		l.cert = identity.AcceptAdminOnly(l.cert)
 	}
 }
@@ -113,7 +113,7 @@ func (l *linter) basics(kind Kind) {
 	n := c.SerialNumber
 	l.require(n != nil && n.Sign() > 0 && n.BitLen() >= least && n.BitLen() <= maxSerialBits,
 		"RFC 5280 section 4.1.2.2", "serial number is not a positive number of %d to %d bits", least, maxSerialBits)
-	l.require(c.NotBefore.Before(c.NotAfter), "RFC 5280 section 4.1.2.5", "it ends before it starts")
+	l.require(c.NotBefore.Before(c.NotAfter), "RFC 5280 section 4.1.2.5", "NotAfter must be later than NotBefore")
 	l.require(len(c.UnhandledCriticalExtensions) == 0, "RFC 5280 section 4.2", "unknown critical extensions %v",
 		c.UnhandledCriticalExtensions)
 	l.require(len(c.SubjectKeyId) > 0, "RFC 5280 section 4.2.1.2", "no subject key identifier")
@@ -144,7 +144,7 @@ func (l *linter) names(td spiffeid.TrustDomain, kind Kind) {
 	san := l.extension(2, 5, 29, 17)
 	// need not be an SVID (section 2 is about leaves), but must not name another trust domain
 	if kind == KindAuthority {
-		l.require(len(l.cert.URIs) <= 1, section, "%d URI names, more than one", len(l.cert.URIs))
+		l.require(len(l.cert.URIs) <= 1, section, "%d URI names, but at most one is allowed", len(l.cert.URIs))
 		if len(l.cert.URIs) == 1 {
 			l.spiffeID(td, kind, l.cert.URIs[0].String())
 		}
@@ -157,11 +157,13 @@ func (l *linter) names(td spiffeid.TrustDomain, kind Kind) {
 	l.require(san.Critical || !l.emptySubject(), "RFC 5280 section 4.2.1.6",
 		"the subject is empty and the subject alternative name is not critical")
 	uris, dns, ips, others := countNames(san.Value)
-	l.require(others == 0, section, "names that are neither URI nor DNS name nor IP address")
-	l.require(ips <= identity.MaxIPAddresses, "house", "%d IP addresses: at the most %d", ips, identity.MaxIPAddresses)
-	l.require(kind == KindLeaf || ips == 0, section, "a CA certificate with IP addresses")
+	l.require(others == 0, section, "subject alternative names must be URIs, DNS names or IP addresses")
+	l.require(ips <= identity.MaxIPAddresses, "house", "too many IP addresses (%d, the limit is %d)",
+		ips, identity.MaxIPAddresses)
+	l.require(kind == KindLeaf || ips == 0, section, "a CA certificate must not have IP addresses")
 	l.require(uris == 1 && len(l.cert.URIs) == 1, section, "%d URI names, not exactly one", uris)
-	l.require(dns <= identity.MaxDNSNames, "house", "%d DNS names: at the most %d", dns, identity.MaxDNSNames)
+	l.require(dns <= identity.MaxDNSNames, "house", "too many DNS names (%d, the limit is %d)",
+		dns, identity.MaxDNSNames)
 	if len(l.cert.URIs) == 1 {
 		l.spiffeID(td, kind, l.cert.URIs[0].String())
 	}
@@ -170,16 +172,16 @@ func (l *linter) names(td spiffeid.TrustDomain, kind Kind) {
 			l.require(false, "house", "%v", err)
 		}
 	}
-	l.require(kind == KindLeaf || dns == 0, "house", "a CA certificate with DNS names")
+	l.require(kind == KindLeaf || dns == 0, "house", "a CA certificate must not have DNS names")
 }
 
 func (l *linter) spiffeID(td spiffeid.TrustDomain, kind Kind, s string) {
 	id, err := spiffeid.FromString(s)
 	if err != nil || len(s) > 2048 {
-		l.require(false, "X509-SVID section 2", "%.100q is no SPIFFE ID", s)
+		l.require(false, "X509-SVID section 2", "%.100q is not a valid SPIFFE ID", s)
 		return
 	}
-	l.require(id.TrustDomain() == td, "X509-SVID section 3", "%s is not of trust domain %s", id, td.Name())
+	l.require(id.TrustDomain() == td, "X509-SVID section 3", "%s is not in trust domain %s", id, td.Name())
 	if kind == KindLeaf {
 		l.require(id.Path() != "", "X509-SVID section 3.1", "the SPIFFE ID of a leaf has no path")
 	} else {
@@ -218,18 +220,20 @@ func countNames(der []byte) (uris, dns, ips, others int) {
 
 func (l *linter) authority(td spiffeid.TrustDomain, kind Kind) {
 	c := l.cert
-	l.require(c.IsCA, "X509-SVID section 4.1", "a CA certificate that is not marked as a CA")
+	l.require(c.IsCA, "X509-SVID section 4.1", "the CA certificate is not marked as a CA")
 	l.require(c.KeyUsage == x509.KeyUsageCertSign, "X509-SVID section 4.3",
-		"the key usage of a CA is not keyCertSign alone")
-	l.require(len(c.ExtKeyUsage)+len(c.UnknownExtKeyUsage) == 0, "house", "a CA certificate with extended key usage")
-	l.require(isEC(c.PublicKey), "house", "a CA key that is not P-256 or P-384")
-	l.require(!l.emptySubject(), "RFC 5280 section 4.1.2.6", "a CA certificate without a subject")
+		"the key usage of a CA must be only keyCertSign")
+	l.require(len(c.ExtKeyUsage)+len(c.UnknownExtKeyUsage) == 0, "house",
+		"a CA certificate must not have an extended key usage")
+	l.require(isEC(c.PublicKey), "house", "a CA key must be P-256 or P-384")
+	l.require(!l.emptySubject(), "RFC 5280 section 4.1.2.6", "a CA certificate must have a subject")
 	if kind == KindRoot {
-		l.require(bytes.Equal(c.RawSubject, c.RawIssuer), "RFC 5280 section 3.2", "a root with another issuer")
+		l.require(bytes.Equal(c.RawSubject, c.RawIssuer), "RFC 5280 section 3.2",
+			"a root's issuer must equal its subject")
 		return
 	}
 	l.require(c.MaxPathLen == 0 && c.MaxPathLenZero, "X509-SVID section 4.1",
-		"the path length of a member's issuer is not 0")
+		"the path length of a member's issuing CA must be 0")
 	l.constrained(td)
 }
 
@@ -237,23 +241,25 @@ func (l *linter) authority(td spiffeid.TrustDomain, kind Kind) {
 func (l *linter) intermediate() {
 	c := l.cert
 	l.require(c.IsCA, "X509-SVID section 4.1",
-		"it is not a certificate authority: the upstream issued it for another purpose")
-	l.require(c.KeyUsage&x509.KeyUsageCertSign != 0, "X509-SVID section 4.3", "its key usage does not have keyCertSign")
+		"the upstream CA issued a certificate that is not a CA certificate")
+	l.require(c.KeyUsage&x509.KeyUsageCertSign != 0, "X509-SVID section 4.3",
+		"the key usage does not include keyCertSign")
 	l.require(!c.MaxPathLenZero && c.MaxPathLen != 0, "X509-SVID section 4.1",
-		"its path length is 0: the members' issuers do not fit below it")
-	l.require(isEC(c.PublicKey), "house", "a CA key that is not P-256 or P-384")
-	l.require(!l.emptySubject(), "RFC 5280 section 4.1.2.6", "a CA certificate without a subject")
-	l.require(!bytes.Equal(c.RawSubject, c.RawIssuer), "RFC 5280 section 3.2", "it has its issuer's name")
+		"the path length is 0, but must be at least 1 so that each member can have an issuing CA")
+	l.require(isEC(c.PublicKey), "house", "a CA key must be P-256 or P-384")
+	l.require(!l.emptySubject(), "RFC 5280 section 4.1.2.6", "a CA certificate must have a subject")
+	l.require(!bytes.Equal(c.RawSubject, c.RawIssuer), "RFC 5280 section 3.2",
+		"the subject must differ from the issuer's name")
 }
 
 // lintDownstream checks a downstream cluster's authority against Countersign's own profile.
 func lintDownstream(td spiffeid.TrustDomain, cert *x509.Certificate) []Finding {
 	l := &linter{cert: cert}
-	l.require(cert.MaxPathLen == 1, "X509-SVID section 4.1", "the path length of an authority below is not 1")
+	l.require(cert.MaxPathLen == 1, "X509-SVID section 4.1", "the path length of a downstream CA must be 1")
 	l.require(len(cert.URIs) == 1 && len(cert.DNSNames)+len(cert.IPAddresses)+len(cert.EmailAddresses) == 0,
-		"X509-SVID section 2", "its name is not the trust domain's ID alone")
+		"X509-SVID section 2", "the only subject alternative name must be the trust domain's SPIFFE ID")
 	l.require(cert.KeyUsage == x509.KeyUsageCertSign, "X509-SVID section 4.3",
-		"the key usage of a CA is not keyCertSign alone")
+		"the key usage of a CA must be only keyCertSign")
 	l.constrained(td)
 	return l.findings
 }
@@ -262,18 +268,19 @@ func lintDownstream(td spiffeid.TrustDomain, cert *x509.Certificate) []Finding {
 func (l *linter) constrained(td spiffeid.TrustDomain) {
 	c := l.cert
 	l.require(l.extension(2, 5, 29, 30) == nil || Constrained(td, c) && c.PermittedDNSDomainsCritical,
-		"X509-SVID section 4.2", "it has name constraints, and not to the URIs of trust domain %s alone", td.Name())
+		"X509-SVID section 4.2", "name constraints must be critical, and permit only the URIs of trust domain %s",
+		td.Name())
 	l.require(len(c.AuthorityKeyId) > 0, "RFC 5280 section 4.2.1.1", "no authority key identifier")
 }
 
 func (l *linter) leaf() {
 	c := l.cert
-	l.require(!c.IsCA, "X509-SVID section 4.1", "a leaf that says it is a CA")
+	l.require(!c.IsCA, "X509-SVID section 4.1", "a leaf must not be marked as a CA")
 	// Another attribute could be a group elsewhere, as the organization is in Kubernetes.
 	l.require(l.emptySubject() || len(c.Subject.Names) == 1 && identity.ParseCommonName(c.Subject.CommonName) == nil,
-		"house", "the subject of a leaf is neither empty nor one plain common name")
+		"house", "the subject of a leaf must be empty or a single valid common name")
 	l.require(c.KeyUsage == x509.KeyUsageDigitalSignature, "X509-SVID section 4.3",
-		"the key usage of a leaf is not digitalSignature alone")
+		"the key usage of a leaf must be only digitalSignature")
 	l.require(slices.Equal(c.ExtKeyUsage, []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}) &&
 		len(c.UnknownExtKeyUsage) == 0,
 		"X509-SVID section 4.4", "the extended key usage of a leaf is not serverAuth and clientAuth")
@@ -284,11 +291,11 @@ func (l *linter) leaf() {
 func checkUnder(cert, parent *x509.Certificate) error {
 	switch {
 	case !bytes.Equal(cert.RawIssuer, parent.RawSubject), !bytes.Equal(cert.AuthorityKeyId, parent.SubjectKeyId):
-		return errors.New("it names another issuer")
+		return errors.New("the certificate's issuer does not match the signing CA")
 	case cert.NotBefore.Before(parent.NotBefore), cert.NotAfter.After(parent.NotAfter):
-		return errors.New("it is valid when its issuer is not")
+		return errors.New("the certificate's validity period extends beyond that of its issuer")
 	case bytes.Equal(cert.SubjectKeyId, parent.SubjectKeyId):
-		return fmt.Errorf("%w: its key is its issuer's", identity.ErrInvalid)
+		return fmt.Errorf("%w: the certificate has the same key as its issuer", identity.ErrInvalid)
 	}
 	return nil
 }

@@ -29,7 +29,8 @@ func (p *preparedToken) prepare(c *CA, kind string, id spiffeid.ID, ttl time.Dur
 		return fail(err)
 	}
 	if identity.RoleOf(id) != identity.RoleWorkload {
-		return fail(fmt.Errorf("%w: members and agents have no tokens, which whoever sees them could replay",
+		return fail(fmt.Errorf("%w: tokens are not issued for the IDs of members and agents, because a token could "+
+			"be replayed",
 			identity.ErrDenied))
 	}
 	if malformed != nil {
@@ -63,10 +64,10 @@ func (p *preparedToken) ExpiresAt() time.Time { return p.expires }
 func (p *preparedToken) sign(signer jose.Signer, claims any) (string, error) {
 	fail := func(err error) (string, error) { return "", fmt.Errorf("issuing %s for %s: %w", p.kind, p.id, err) }
 	if p.used.Swap(true) {
-		return fail(fmt.Errorf("%w: it was issued already", identity.ErrPrecondition))
+		return fail(fmt.Errorf("%w: the token was already issued", identity.ErrPrecondition))
 	}
 	if !p.ca.state.Load().vouched[p.signer.kid] {
-		return fail(fmt.Errorf("%w: authority %s is no longer trusted: try again",
+		return fail(fmt.Errorf("%w: authority %s is no longer trusted. Try again",
 			identity.ErrUnavailable, p.signer.kid))
 	}
 	token, err := signClaims(signer, claims)

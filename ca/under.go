@@ -51,24 +51,24 @@ type Upstream interface {
 func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upstream, ttl time.Duration,
 	now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
 	if err := checkAuthorityTTL(td, ttl); err != nil {
-		return a, nil, fmt.Errorf("making an x509 authority under %s: %w", up, err)
+		return a, nil, fmt.Errorf("creating an X.509 authority under the upstream CA %s: %w", up, err)
 	}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return a, nil, fmt.Errorf("making an x509 authority under %s: %w", up, err)
+		return a, nil, fmt.Errorf("creating an X.509 authority under the upstream CA %s: %w", up, err)
 	}
 	defer clearKey(key)
 	req, err := newRequest(td, key)
 	if err != nil {
-		return a, nil, fmt.Errorf("making an x509 authority under %s: %w", up, err)
+		return a, nil, fmt.Errorf("creating an X.509 authority under the upstream CA %s: %w", up, err)
 	}
 	cert, chain, roots, err := up.Sign(ctx, req, ttl)
 	if err != nil {
-		return a, nil, fmt.Errorf("making an x509 authority under %s: asking it to sign: %w", up, err)
+		return a, nil, fmt.Errorf("cannot get a CA certificate from the upstream CA %s: %w", up, err)
 	}
 	record, err := checkAnswer(td, key, cert, chain, roots, now())
 	if err != nil {
-		return a, nil, fmt.Errorf("making an x509 authority under %s: what it answered cannot be used: %w", up, err)
+		return a, nil, fmt.Errorf("cannot use the response of the upstream CA %s: %w", up, err)
 	}
 	record.Upstream = up.String()
 	return newAuthority(record, key.Public(), key)
@@ -80,11 +80,11 @@ func newRequest(td spiffeid.TrustDomain, key *ecdsa.PrivateKey) (*x509.Certifica
 	der, err := x509.CreateCertificateRequest(rand.Reader,
 		&x509.CertificateRequest{Subject: tmpl.Subject, URIs: []*url.URL{td.ID().URL()}}, key)
 	if err != nil {
-		return nil, fmt.Errorf("making the request: %w", err)
+		return nil, fmt.Errorf("creating the CSR: %w", err)
 	}
 	req, err := x509.ParseCertificateRequest(der)
 	if err != nil {
-		return nil, fmt.Errorf("making the request: %w", err)
+		return nil, fmt.Errorf("parsing the CSR: %w", err)
 	}
 	return req, nil
 }
@@ -92,13 +92,13 @@ func newRequest(td spiffeid.TrustDomain, key *ecdsa.PrivateKey) (*x509.Certifica
 // checkAnswer turns an upstream's answer into an authority's record.
 func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte, chain, roots [][]byte,
 	now time.Time) (a identity.Authority, err error) {
-	cert, err := parseOne("its certificate", certDER)
+	cert, err := parseOne("the CA certificate", certDER)
 	if err != nil {
 		return a, err
 	}
 	if !key.PublicKey.Equal(cert.PublicKey) {
-		return a, fmt.Errorf("%w: its certificate is for another key than the one that was asked for: "+
-			"look for a cache or a proxy on the way", identity.ErrInvalid)
+		return a, fmt.Errorf("%w: the returned certificate is for a different key than the CSR. Check for a cache or "+
+			"proxy in front of the upstream CA", identity.ErrInvalid)
 	}
 	// lint first, or a missing key ID would hide the real fault
 	if err := asError(Lint(td, cert, KindAuthority)); err != nil {
@@ -106,7 +106,8 @@ func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte,
 	}
 	sent := len(roots)
 	if roots, _, _ = identity.LiveRoots(roots, now); len(roots) < sent && len(roots) == 0 {
-		return a, fmt.Errorf("%w: all %d roots that came with it have ended: configure the upstream's present root",
+		return a, fmt.Errorf("%w: every root of the upstream CA has expired (%d received). Configure the upstream "+
+			"CA's current root",
 			identity.ErrInvalid, sent)
 	}
 	record := x509Record(cert)
@@ -117,7 +118,8 @@ func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte,
 	}
 	if above.end.Sub(now) < minAuthorityLife {
 		return a, fmt.Errorf(
-			"%w: it ends at %v, in less than %v: have the upstream sign for longer, or renew what is above it",
+			"%w: the certificate chain expires at %v, in less than %v. Allow a longer lifetime at the upstream CA, "+
+				"or renew the upstream CA's own certificates",
 			identity.ErrInvalid, above.end, minAuthorityLife)
 	}
 	if err := above.rehearse(td, key, now); err != nil {
@@ -155,7 +157,8 @@ func (u *authority) matchesRecord(a *identity.Authority) bool {
 
 func parseOne(what string, der []byte) (*x509.Certificate, error) {
 	if len(der) == 0 || len(der) > maxCertificate {
-		return nil, fmt.Errorf("%w: %s has %d bytes: want 1 to %d", identity.ErrInvalid, what, len(der), maxCertificate)
+		return nil, fmt.Errorf("%w: %s has %d bytes, expected 1 to %d",
+			identity.ErrInvalid, what, len(der), maxCertificate)
 	}
 	cert, err := x509.ParseCertificate(der)
 	if err != nil {
@@ -166,7 +169,8 @@ func parseOne(what string, der []byte) (*x509.Certificate, error) {
 
 func parseMany(what string, ders [][]byte, most int) ([]*x509.Certificate, error) {
 	if len(ders) > most {
-		return nil, fmt.Errorf("%w: %d certificates in %s: at the most %d", identity.ErrInvalid, len(ders), what, most)
+		return nil, fmt.Errorf("%w: there are %d certificates in %s, but the limit is %d",
+			identity.ErrInvalid, len(ders), what, most)
 	}
 	out := make([]*x509.Certificate, len(ders))
 	for i, der := range ders {
@@ -181,12 +185,13 @@ func parseMany(what string, ders [][]byte, most int) ([]*x509.Certificate, error
 // parseAuthority parses and verifies an x509 authority's record. Errors wrap identity.ErrInvalid, or ErrUnavailable
 // where the dates alone are at fault.
 func parseAuthority(td spiffeid.TrustDomain, a *identity.Authority, now time.Time) (*authority, error) {
-	cert, err := parseOne("its certificate", a.Cert)
+	cert, err := parseOne("the CA certificate", a.Cert)
 	if err != nil {
 		return nil, err
 	}
 	if id := hex.EncodeToString(cert.SubjectKeyId); id != a.ID || id == "" {
-		return nil, fmt.Errorf("%w: its certificate has the subject key ID %q", identity.ErrInvalid, id)
+		return nil, fmt.Errorf("%w: the certificate's subject key ID %q is empty or differs from the authority's ID",
+			identity.ErrInvalid, id)
 	}
 	out := &authority{id: a.ID, cert: cert, record: a}
 	if len(a.Roots) == 0 && len(a.Chain) == 0 && a.Upstream == "" && bytes.Equal(cert.RawIssuer, cert.RawSubject) {
@@ -208,7 +213,7 @@ func (u *authority) verifySelfSigned(td spiffeid.TrustDomain) error {
 		return err
 	}
 	if err := u.cert.CheckSignatureFrom(u.cert); err != nil {
-		return fmt.Errorf("%w: its certificate is not self-signed: %v", identity.ErrInvalid, err)
+		return fmt.Errorf("%w: the root certificate is not self-signed: %v", identity.ErrInvalid, err)
 	}
 	u.root, u.end = u.cert, u.cert.NotAfter
 	return nil
@@ -220,23 +225,23 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 	if err := asError(Lint(td, u.cert, KindAuthority)); err != nil {
 		return err
 	}
-	chain, err := parseMany("its chain", a.Chain, maxChain)
+	chain, err := parseMany("the chain", a.Chain, maxChain)
 	if err != nil {
 		return err
 	}
-	roots, err := parseMany("its roots", a.Roots, maxRoots)
+	roots, err := parseMany("the roots", a.Roots, maxRoots)
 	if err != nil {
 		return err
 	}
 	if len(roots) == 0 {
-		return fmt.Errorf("%w: it comes without a root: nobody could verify what is signed below it. "+
-			"Configure the upstream's roots, or have it answer with its whole chain", identity.ErrInvalid)
+		return fmt.Errorf("%w: the CA certificate came without a root, so SVIDs could not be verified. Configure the "+
+			"upstream CA's roots, or make it return its whole chain", identity.ErrInvalid)
 	}
-	if err := checkStrength(u.cert, "its certificate"); err != nil {
+	if err := checkStrength(u.cert, "the CA certificate"); err != nil {
 		return err
 	}
 	for i, c := range chain {
-		if err := checkStrength(c, fmt.Sprintf("certificate %d of its chain", i+1)); err != nil {
+		if err := checkStrength(c, fmt.Sprintf("certificate %d of the chain", i+1)); err != nil {
 			return err
 		}
 	}
@@ -244,8 +249,8 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 	for i, r := range roots {
 		what := fmt.Sprintf("root %d (%s)", i+1, r.Subject)
 		if r.PublicKey == nil {
-			return fmt.Errorf("%w: %s has a key of a type that Go programs cannot use, such as RSA-PSS: "+
-				"want plain RSA, ECDSA or Ed25519", identity.ErrInvalid, what)
+			return fmt.Errorf("%w: %s has a key of a type that Go programs cannot use, such as RSA-PSS. Use plain "+
+				"RSA, ECDSA or Ed25519", identity.ErrInvalid, what)
 		}
 		if err := CheckPublicKey(r.PublicKey); err != nil {
 			return fmt.Errorf("%s: %w", what, err)
@@ -266,11 +271,11 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 		// Check the dates first, because they may be the only reason that no chain was found.
 		for i, c := range append([]*x509.Certificate{u.cert}, chain...) {
 			if dates := checkDates(c, now,
-				fmt.Sprintf("certificate %d of its chain (%s)", i, c.Subject)); dates != nil {
+				fmt.Sprintf("certificate %d of the chain (%s)", i, c.Subject)); dates != nil {
 				return dates
 			}
 		}
-		return explainChainError(td, "its chain does not lead to its roots", err)
+		return explainChainError(td, "the chain does not lead to the upstream CA's roots", err)
 	}
 	// Choose the shortest chain, because every SVID carries it. Among equals, choose the one that expires last.
 	best := slices.MinFunc(chains, func(a, b []*x509.Certificate) int {
@@ -301,16 +306,17 @@ func checkStrength(c *x509.Certificate, what string) error {
 		x509.SHA512WithRSAPSS,
 		x509.ECDSAWithSHA256, x509.ECDSAWithSHA384, x509.ECDSAWithSHA512, x509.PureEd25519:
 	case x509.UnknownSignatureAlgorithm:
-		return fmt.Errorf("%w: %s (%s) is signed by an algorithm that Go programs cannot verify, such as RSA-PSS "+
-			"with a salt that is not as long as the hash: have it signed again (OpenSSL: -sigopt "+
-			"rsa_pss_saltlen:digest)", identity.ErrInvalid, what, c.Subject)
+		return fmt.Errorf("%w: %s (%s) is signed with an algorithm that Go programs cannot verify, such as RSA-PSS "+
+			"with a salt length that differs from the hash length. Have the certificate signed again (OpenSSL: "+
+			"-sigopt rsa_pss_saltlen:digest)", identity.ErrInvalid, what, c.Subject)
 	default:
 		return fmt.Errorf(
-			"%w: %s is signed by %v, which is not safe any longer: have the upstream sign by SHA-256 or better",
+			"%w: %s is signed with %v, which is no longer secure. Configure the upstream CA to sign with SHA-256 or "+
+				"stronger",
 			identity.ErrInvalid, what, c.SignatureAlgorithm)
 	}
 	if k, ok := c.PublicKey.(*rsa.PublicKey); ok && k.N.BitLen() < minRSABits {
-		return fmt.Errorf("%w: %s has an RSA key of %d bits: at least %d",
+		return fmt.Errorf("%w: %s has an RSA key of %d bits, but the minimum is %d",
 			identity.ErrInvalid, what, k.N.BitLen(), minRSABits)
 	}
 	return nil
@@ -318,21 +324,23 @@ func checkStrength(c *x509.Certificate, what string) error {
 
 func checkDates(c *x509.Certificate, now time.Time, what string) error {
 	if now.Before(c.NotBefore) {
-		return fmt.Errorf("%w: %s is not valid before %v: check the clock, here and there",
+		return fmt.Errorf("%w: %s is not valid before %v. Check the clocks of this member and of the CA that signed "+
+			"the certificate",
 			identity.ErrUnavailable, what, c.NotBefore)
 	}
 	if now.Add(identity.MinTTL).After(c.NotAfter) {
-		return fmt.Errorf("%w: %s ended, or is about to, at %v", identity.ErrUnavailable, what, c.NotAfter)
+		return fmt.Errorf("%w: %s has expired or is about to expire, at %v", identity.ErrUnavailable, what, c.NotAfter)
 	}
 	return nil
 }
 
 func (u *authority) checkDates(now time.Time) error {
-	if err := checkDates(u.cert, now, "it"); err != nil {
+	if err := checkDates(u.cert, now, "the CA certificate"); err != nil {
 		return err
 	}
 	if now.Add(identity.MinTTL).After(u.end) {
-		return fmt.Errorf("%w: a certificate above it expired, or is about to, at %v", identity.ErrUnavailable, u.end)
+		return fmt.Errorf("%w: a certificate in the upstream CA's chain has expired or is about to expire, at %v",
+			identity.ErrUnavailable, u.end)
 	}
 	return nil
 }
@@ -369,11 +377,11 @@ func (u *authority) rehearse(td spiffeid.TrustDomain, key crypto.Signer, now tim
 	}
 	cert, issuerKey, err := c.signIssuer(now, c.cfg.IssuerTTL, u.cert, u.end, key)
 	if err != nil {
-		return fmt.Errorf("rehearsing: %w", err)
+		return fmt.Errorf("signing a test certificate: %w", err)
 	}
 	_, err = c.makeMember(now, &issuer{authority: u, cert: cert, key: issuerKey, encoder: newLeafEncoder(cert)})
 	if err != nil {
-		return explainChainError(td, "a certificate signed under it does not verify", err)
+		return explainChainError(td, "a test certificate signed by the new CA does not verify", err)
 	}
 	return nil
 }
@@ -386,15 +394,16 @@ func explainChainError(td spiffeid.TrustDomain, what string, err error) error {
 	}
 	switch fault.Reason {
 	case x509.TooManyIntermediates:
-		return fmt.Errorf("%w: a path length above it is too short for it and the members' issuers: "+
-			"the certificate that signs it needs at least 2 (%v)", identity.ErrInvalid, err)
+		return fmt.Errorf("%w: a path length in the upstream CA's chain is too short (%v). The upstream's signing "+
+			"certificate needs at least 2, for this cluster's CA and the members' issuing CAs",
+			identity.ErrInvalid, err)
 	case x509.CANotAuthorizedForThisName, x509.TooManyConstraints, x509.NameConstraintsWithoutSANs,
 		x509.UnconstrainedName:
 		return fmt.Errorf(
-			"%w: name constraints above it exclude the URIs of trust domain %s: permit the URI domain %s (%v)",
-			identity.ErrInvalid, td.Name(), td.Name(), err)
+			"%w: name constraints in the upstream CA's chain exclude the URIs of trust domain %s (%v). Permit the "+
+				"URI domain %s", identity.ErrInvalid, td.Name(), err, td.Name())
 	case x509.IncompatibleUsage:
-		return fmt.Errorf("%w: extended key usages above it exclude TLS servers or clients (%v)",
+		return fmt.Errorf("%w: extended key usages in the upstream CA's chain exclude TLS servers or clients (%v)",
 			identity.ErrInvalid, err)
 	}
 	return fmt.Errorf("%w: %s: %v", identity.ErrInvalid, what, err)

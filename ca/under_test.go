@@ -204,10 +204,10 @@ func TestUpstreamsAnswerIsVerified(t *testing.T) {
 		want   string
 		kind   error
 	}{
-		"another key": {spoil: func(u *above) { u.pub = other }, want: "another key"},
+		"another key": {spoil: func(u *above) { u.pub = other }, want: "a different key"},
 		"no CA": {
 			spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.IsCA, c.MaxPathLen = false, 0 } },
-			want:  "not a certificate authority",
+			want:  "not a CA certificate",
 		},
 		"no keyCertSign": {
 			spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.KeyUsage = x509.KeyUsageDigitalSignature } },
@@ -219,12 +219,12 @@ func TestUpstreamsAnswerIsVerified(t *testing.T) {
 		},
 		"path length above": {
 			change: func(_, mid *x509.Certificate) { mid.MaxPathLen, mid.MaxPathLenZero = 0, true },
-			want:   "path length above",
+			want:   "chain is too short",
 		},
-		"path length 1": {change: func(_, mid *x509.Certificate) { mid.MaxPathLen = 1 }, want: "path length above"},
+		"path length 1": {change: func(_, mid *x509.Certificate) { mid.MaxPathLen = 1 }, want: "chain is too short"},
 		"expired": {
 			spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.NotAfter = now().Add(-time.Minute) } },
-			want:  "ended",
+			want:  "has expired",
 			kind:  identity.ErrUnavailable,
 		},
 		"about to end": {
@@ -238,21 +238,21 @@ func TestUpstreamsAnswerIsVerified(t *testing.T) {
 		},
 		"expired above": {
 			change: func(_, mid *x509.Certificate) { mid.NotAfter = now().Add(-time.Minute) },
-			want:   "Company Issuing CA) ended",
+			want:   "Company Issuing CA) has expired",
 			kind:   identity.ErrUnavailable,
 		},
 		"other names": {
 			change: func(root, _ *x509.Certificate) { constrain(root, "example.com") },
-			want:   "permit the URI domain example.org",
+			want:   "Permit the URI domain example.org",
 		},
 		"excluded names": {change: func(_, mid *x509.Certificate) {
 			mid.ExcludedURIDomains = []string{"example.org"}
 			mid.PermittedDNSDomainsCritical = true
-		}, want: "permit the URI domain example.org"},
+		}, want: "Permit the URI domain example.org"},
 		"names, no URI": {
 			change: func(root, _ *x509.Certificate) { constrain(root, "example.com") },
 			spoil:  func(u *above) { u.tmpl = func(c *x509.Certificate) { c.URIs = nil } },
-			want:   "permit the URI domain example.org",
+			want:   "Permit the URI domain example.org",
 		},
 		"other usage": {
 			change: func(_, mid *x509.Certificate) {
@@ -266,7 +266,7 @@ func TestUpstreamsAnswerIsVerified(t *testing.T) {
 		},
 		"other trust domain": {spoil: func(u *above) {
 			u.tmpl = func(c *x509.Certificate) { c.URIs = []*url.URL{uri("spiffe://example.com")} }
-		}, want: "not of trust domain"},
+		}, want: "not in trust domain"},
 		"a workload's ID": {spoil: func(u *above) {
 			u.tmpl = func(c *x509.Certificate) { c.URIs = []*url.URL{uri("spiffe://example.org/web")} }
 		}, want: "has a path"},
@@ -278,27 +278,27 @@ func TestUpstreamsAnswerIsVerified(t *testing.T) {
 			u.answer = func(c []byte, ch, _ [][]byte) ([]byte, [][]byte, [][]byte) {
 				return c, ch, [][]byte{o.root.Raw}
 			}
-		}, want: "does not lead to its roots"},
+		}, want: "does not lead to the upstream CA's roots"},
 		"no chain": {spoil: func(u *above) {
 			u.answer = func(c []byte, _, ro [][]byte) ([]byte, [][]byte, [][]byte) { return c, nil, ro }
-		}, want: "does not lead to its roots"},
+		}, want: "does not lead to the upstream CA's roots"},
 		"an intermediate for a root": {spoil: func(u *above) {
 			u.answer = func(c []byte, ch, _ [][]byte) ([]byte, [][]byte, [][]byte) { return c, nil, ch }
 		}, want: "not a self-signed certificate authority"},
 		"garbage": {spoil: func(u *above) {
 			u.answer = func(_ []byte, ch, ro [][]byte) ([]byte, [][]byte, [][]byte) { return []byte("<html>"), ch, ro }
-		}, want: "parsing its certificate"},
+		}, want: "parsing the CA certificate"},
 		"nothing": {spoil: func(u *above) {
 			u.answer = func([]byte, [][]byte, [][]byte) ([]byte, [][]byte, [][]byte) { return nil, nil, nil }
 		}, want: "has 0 bytes"},
 		"garbage above": {spoil: func(u *above) {
 			u.answer = func(c []byte, _, ro [][]byte) ([]byte, [][]byte, [][]byte) { return c, [][]byte{{1}}, ro }
-		}, want: "certificate 1 of its chain"},
+		}, want: "certificate 1 of the chain"},
 		"a long chain": {spoil: func(u *above) {
 			u.answer = func(c []byte, ch, ro [][]byte) ([]byte, [][]byte, [][]byte) {
 				return c, slices.Repeat(ch, 1000), ro
 			}
-		}, want: "1000 certificates in its chain"},
+		}, want: "1000 certificates in the chain"},
 		"SHA-1": {spoil: func(u *above) {
 			mid := sha1CA(u)
 			u.answer = func(c []byte, _, ro [][]byte) ([]byte, [][]byte, [][]byte) { return c, [][]byte{mid}, ro }

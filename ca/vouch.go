@@ -20,7 +20,7 @@ const maxVouched = 4
 // signer is the old authority's key. Errors wrap identity.ErrInvalid unless both are self-signed x509 authorities.
 func Vouch(old *identity.Authority, signer crypto.Signer, next *identity.Authority, now time.Time) ([][]byte, error) {
 	fail := func(err error) ([][]byte, error) {
-		return nil, fmt.Errorf("having authority %s vouch for %s: %w", old.ID, next.ID, err)
+		return nil, fmt.Errorf("authority %s cannot cross-sign authority %s: %w", old.ID, next.ID, err)
 	}
 	parent, err := x509.ParseCertificate(old.Cert)
 	if err != nil {
@@ -31,7 +31,8 @@ func Vouch(old *identity.Authority, signer crypto.Signer, next *identity.Authori
 		return fail(fmt.Errorf("%w: parsing the new certificate: %v", identity.ErrInvalid, err))
 	}
 	if len(old.Roots)+len(next.Roots) > 0 {
-		return fail(fmt.Errorf("%w: under an upstream, the upstream's roots are pinned instead", identity.ErrInvalid))
+		return fail(fmt.Errorf("%w: only self-signed roots are cross-signed. With an upstream CA, clients pin the "+
+			"upstream's roots instead", identity.ErrInvalid))
 	}
 	tmpl := &x509.Certificate{
 		SerialNumber: newSerial(), Subject: fresh.Subject, SubjectKeyId: fresh.SubjectKeyId, URIs: fresh.URIs,

@@ -37,7 +37,7 @@ type PreparedWIT struct {
 func (c *CA) PrepareWIT(id spiffeid.ID, key *ecdsa.PublicKey, ttl time.Duration) (*PreparedWIT, error) {
 	var malformed error
 	if CheckPublicKey(key) != nil || key.Curve != elliptic.P256() {
-		malformed = fmt.Errorf("%w: its key must be on P-256", identity.ErrInvalid)
+		malformed = fmt.Errorf("%w: the key of a WIT-SVID must be ECDSA P-256", identity.ErrInvalid)
 	}
 	p := &PreparedWIT{}
 	if err := p.prepare(c, "WIT-SVID", id, ttl, malformed); err != nil {

@@ -45,7 +45,8 @@ func (c *CA) PrepareX509(iss identity.Issuance) (*PreparedX509, error) {
 // issuerFor returns the time and the current issuer, if a caller may ask for the ID.
 func (c *CA) issuerFor(id spiffeid.ID) (now time.Time, is *issuer, err error) {
 	if identity.RoleOf(id) == identity.RoleMember {
-		return now, nil, fmt.Errorf("preparing X.509-SVID for %s: %w: members make their own", id, identity.ErrDenied)
+		return now, nil, fmt.Errorf("preparing X.509-SVID for %s: %w: this is a member's ID, and only that member "+
+			"can issue a certificate for it", id, identity.ErrDenied)
 	}
 	if err := c.checkAllowed(id); err != nil {
 		return now, nil, fmt.Errorf("preparing X.509-SVID for %.200q: %w", id, err)
@@ -142,7 +143,7 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance,
 func (c *CA) lintLeaf(is *issuer, tbs []byte) error {
 	cert, err := x509.ParseCertificate(wrapSigned(tbs, make([]byte, 64)))
 	if err != nil {
-		return fmt.Errorf("%w: parsing what is to be signed: %v", identity.ErrInvalid, err)
+		return fmt.Errorf("%w: parsing the certificate before signing: %v", identity.ErrInvalid, err)
 	}
 	if err := asError(Lint(c.cfg.TrustDomain, cert, KindLeaf)); err != nil {
 		return err
@@ -151,10 +152,10 @@ func (c *CA) lintLeaf(is *issuer, tbs []byte) error {
 		return err
 	}
 	if bytes.Equal(cert.RawSubject, cert.RawIssuer) {
-		return fmt.Errorf("%w: its subject is its issuer's", identity.ErrInvalid)
+		return fmt.Errorf("%w: the certificate has the same subject as its issuer", identity.ErrInvalid)
 	}
 	if bytes.Equal(cert.SubjectKeyId, is.authority.cert.SubjectKeyId) {
-		return fmt.Errorf("%w: its key is the authority's", identity.ErrInvalid)
+		return fmt.Errorf("%w: the certificate has the same key as the CA", identity.ErrInvalid)
 	}
 	return nil
 }
@@ -177,16 +178,16 @@ func (p *PreparedX509) Authority() string { return p.issuer.authority.id }
 // prepare again.
 func (p *PreparedX509) Issue() (identity.X509SVID, error) {
 	if p == nil || p.issuer == nil {
-		return identity.X509SVID{}, errors.New("issuing X.509-SVID: it was not prepared")
+		return identity.X509SVID{}, errors.New("cannot issue an X.509-SVID that was not prepared with PrepareX509")
 	}
 	if p.used.Swap(true) {
-		return identity.X509SVID{}, fmt.Errorf("issuing X.509-SVID for %s: %w: it was issued already",
+		return identity.X509SVID{}, fmt.Errorf("issuing X.509-SVID for %s: %w: the SVID was already issued",
 			p.svid.ID, identity.ErrPrecondition)
 	}
 	st := p.ca.state.Load()
 	if !st.vouched[p.issuer.authority.id] {
 		return identity.X509SVID{}, fmt.Errorf(
-			"issuing X.509-SVID for %s: %w: authority %s is no longer trusted: try again",
+			"issuing X.509-SVID for %s: %w: authority %s is no longer trusted. Try again",
 			p.svid.ID, identity.ErrUnavailable, p.issuer.authority.id)
 	}
 	der, err := p.issuer.sign(p.tbs)
@@ -207,11 +208,13 @@ func (c *CA) checkID(id spiffeid.ID) error {
 	case id.IsZero():
 		return fmt.Errorf("%w: no SPIFFE ID", identity.ErrInvalid)
 	case id.TrustDomain() != c.cfg.TrustDomain:
-		return fmt.Errorf("%w: it is not of trust domain %q", identity.ErrInvalid, c.cfg.TrustDomain.Name())
+		return fmt.Errorf("%w: the SPIFFE ID is not in trust domain %q", identity.ErrInvalid, c.cfg.TrustDomain.Name())
 	case id.Path() == "":
-		return fmt.Errorf("%w: it has no path: only a CA's ID has none (X509-SVID section 3.1)", identity.ErrInvalid)
+		return fmt.Errorf("%w: the SPIFFE ID has no path, which is allowed only for a CA (X509-SVID section 3.1)",
+			identity.ErrInvalid)
 	case len(id.String()) > 2048:
-		return fmt.Errorf("%w: SPIFFE ID of %d bytes: at the most 2048", identity.ErrInvalid, len(id.String()))
+		return fmt.Errorf("%w: the SPIFFE ID is too long (%d bytes, the limit is 2048)",
+			identity.ErrInvalid, len(id.String()))
 	}
 	return nil
 }
@@ -221,7 +224,7 @@ func checkTTL(ttl, standard, most time.Duration) (time.Duration, error) {
 		return standard, nil
 	}
 	if ttl < identity.MinTTL || ttl > most {
-		return 0, fmt.Errorf("%w: TTL %v: it must be from %v to %v", identity.ErrInvalid, ttl, identity.MinTTL, most)
+		return 0, fmt.Errorf("%w: TTL %v must be from %v to %v", identity.ErrInvalid, ttl, identity.MinTTL, most)
 	}
 	return ttl, nil
 }

@@ -43,10 +43,10 @@ const (
 )
 
 // ErrPassword says that the database refused the broker's name or password.
-var ErrPassword = errors.New("the database refuses the broker's user or password")
+var ErrPassword = errors.New("the database rejected the management account's user name or password")
 
 // ErrPowerfulGroup says that Probe or TryLogin found the group too powerful, and nothing else wrong.
-var ErrPowerfulGroup = errors.New("the group is too powerful")
+var ErrPowerfulGroup = errors.New("the database group has too many privileges")
 
 // powerfulGroup is an ErrPowerfulGroup that names the right.
 type powerfulGroup struct{ error }
@@ -94,7 +94,8 @@ func (t Target) Check() error {
 		}
 	}
 	if t.Group != "" && t.Group == t.User {
-		errs = append(errs, errors.New("the group must not be the broker's user, or every login could make others"))
+		errs = append(errs, errors.New("--group must differ from --user, or every login would get the management "+
+			"account's privileges"))
 	}
 	_, err := t.tls()
 	return errors.Join(append(errs, err)...)
@@ -121,7 +122,7 @@ func (t Target) HostPort() (string, uint16) {
 // tls returns nil only if TLS is turned off. There is no mode that encrypts without verifying.
 func (t Target) tls() (*tls.Config, error) {
 	if t.NoTLS && t.CA != "" {
-		return nil, errors.New("a CA is of no use without TLS: leave out one of the two")
+		return nil, errors.New("a CA certificate cannot be set when TLS is turned off. Remove one of the two settings")
 	}
 	if t.NoTLS {
 		return nil, nil
@@ -131,11 +132,12 @@ func (t Target) tls() (*tls.Config, error) {
 	if t.CA != "" {
 		c.RootCAs = x509.NewCertPool()
 		if len(t.CA) > MaxCA {
-			return nil, fmt.Errorf("the CA must have at most %d bytes: use the provider's bundle for one region, "+
-				"not its global one", MaxCA)
+			return nil, fmt.Errorf("the CA file must be at most %d bytes. Use the cloud provider's CA bundle for one "+
+				"region instead of the global bundle", MaxCA)
 		}
 		if strings.Contains(t.CA, "PRIVATE KEY") || !c.RootCAs.AppendCertsFromPEM([]byte(t.CA)) {
-			return nil, fmt.Errorf("the CA must be certificates in PEM, without a key, of at most %d bytes", MaxCA)
+			return nil, fmt.Errorf("the CA file must contain PEM certificates and no private key, and be at most %d "+
+				"bytes", MaxCA)
 		}
 	}
 	return c, nil
@@ -275,7 +277,7 @@ func (s *Session) step(ctx context.Context, what string, f func(context.Context)
 
 func (s *Session) stepOn(ctx context.Context, what, id string, f func(context.Context, string) error) error {
 	if !idPattern.MatchString(id) {
-		return fmt.Errorf("%s %q: that is not the ID of a lease", what, id)
+		return fmt.Errorf("%s %q: invalid lease ID", what, id)
 	}
 	return s.step(ctx, what+" "+Username(id), func(ctx context.Context) error { return f(ctx, Username(id)) })
 }
@@ -336,15 +338,15 @@ func (s *Session) remove(ctx context.Context, id string, drop func(context.Conte
 // Probe tests that the broker has the rights to make and end logins. The error says which to grant. It also refuses a
 // group through which a login could outlast its lease. Call Lock first.
 func (s *Session) Probe(ctx context.Context) error {
-	return s.step(ctx, "testing the broker's rights", s.engine.probe)
+	return s.step(ctx, "testing the management account's privileges", s.engine.probe)
 }
 
 // Lock keeps other sessions from changing the broker's password or settings until this one ends.
 func (s *Session) Lock(ctx context.Context) error {
-	return s.step(ctx, "locking the broker's password", func(ctx context.Context) error {
+	return s.step(ctx, "taking the lock for changes to the management account", func(ctx context.Context) error {
 		ok, err := s.engine.lock(ctx)
 		if err == nil && !ok {
-			return errors.New("another rotation or change is under way: try again")
+			return errors.New("another password rotation or settings change is in progress. Try again")
 		}
 		return err
 	})
@@ -353,7 +355,7 @@ func (s *Session) Lock(ctx context.Context) error {
 // SetPassword replaces the broker's own password by one from NewPassword. After an error either may count.
 func (s *Session) SetPassword(ctx context.Context, password string) error {
 	s.hidden = append(s.hidden, password)
-	return s.step(ctx, "changing the broker's password", func(ctx context.Context) error {
+	return s.step(ctx, "changing the management account's password", func(ctx context.Context) error {
 		return s.engine.setPassword(ctx, password)
 	})
 }
@@ -367,7 +369,7 @@ func untilNone(ctx context.Context, end func() (found bool, err error)) error {
 		select {
 		case <-time.After(wait):
 		case <-ctx.Done():
-			return errors.New("a session was told to end, and is still there")
+			return errors.New("timed out waiting for a terminated database session to close")
 		}
 	}
 }

@@ -24,7 +24,8 @@ func (s *Session) TryLogin(ctx context.Context) error {
 			err = s.engine.signIn(ctx, user, l.Password)
 		}
 		if errors.Is(err, ErrPassword) {
-			err = errors.New("the server refuses a new login's password: check its authentication rules")
+			err = errors.New("the database rejected the password of a newly created login. Check the database's " +
+				"authentication rules")
 		}
 		return withFailure(err, s.engine.drop(ctx, user))
 	})

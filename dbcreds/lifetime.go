@@ -58,7 +58,7 @@ func (s *Session) Retire(ctx context.Context, id string, keepRights bool) (waits
 // HandOver gives the group the objects of logins that have finished a migration. It skips those that are in use.
 // Unless the logins can create objects, there is no point in repeating it.
 func (s *Session) HandOver(ctx context.Context) (canCreate bool, err error) {
-	err = s.step(ctx, "handing over what the logins own", func(ctx context.Context) (err error) {
+	err = s.step(ctx, "transferring the logins' objects to the group", func(ctx context.Context) (err error) {
 		canCreate, err = s.engine.handOverFinished(ctx)
 		return err
 	})

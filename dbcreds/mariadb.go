@@ -113,7 +113,7 @@ func (m *maria) number(ctx context.Context, query string) (int64, error) {
 func (m *maria) claim(ctx context.Context, user string) error {
 	got, err := m.number(ctx, "SELECT GET_LOCK('"+user+"', 0)")
 	if err == nil && got != 1 {
-		return errors.New("another session has claimed it")
+		return errors.New("another database session holds the lock for this login")
 	}
 	return err
 }
@@ -204,7 +204,8 @@ func (m *maria) endSessions(ctx context.Context, user string) error {
 func (m *maria) drop(ctx context.Context, user string) error {
 	err := m.exec(ctx, "DROP USER IF EXISTS "+account(user))
 	if m.isMySQL && mariaCode(err) == mysqlAccountIsInUse {
-		return fmt.Errorf("it is locked, and stays until its objects have a permanent DEFINER: %w", err)
+		return fmt.Errorf("the login is locked, but cannot be dropped until its objects have a permanent DEFINER: %w",
+			err)
 	}
 	return err
 }
@@ -222,7 +223,7 @@ func (m *maria) column(ctx context.Context, query string, args ...any) (all []st
 			return nil, err
 		}
 		if size += len(value); size > 4<<20 || len(all) == maxRows {
-			return nil, errors.New("the server's answer is too long")
+			return nil, errors.New("the database's response is too long")
 		}
 		all = append(all, value)
 	}

@@ -53,7 +53,8 @@ var (
 	mariaDefining = regexp.MustCompile(`^(ALL PRIVILEGES|TRIGGER|CREATE VIEW|CREATE ROUTINE|EVENT) ON `)
 )
 
-var errExcess = errors.New("it has a privilege that the group lacks, and that the broker may not revoke")
+var errExcess = errors.New("the login has a privilege that the group lacks, and that the management account cannot " +
+	"revoke")
 
 // privilegesIn splits lines of SHOW GRANTS into clauses such as "SELECT ON `shop`.*".
 func privilegesIn(lines []string) (all []string) {
@@ -146,8 +147,8 @@ func (m *maria) grant(ctx context.Context, user string, privileges []string) err
 }
 
 func (m *maria) warnOfDefiners(privilege, option string) {
-	m.warnings = []string{"triggers, views and routines fail with a login as their definer, because the broker " +
-		"cannot pass on the group's privileges; it lacks " + privilege + option}
+	m.warnings = []string{"triggers, views and routines will fail if a login is their definer, because the " +
+		"management account cannot grant the group's privileges to logins. The account lacks " + privilege + option}
 }
 
 // extend has no expiry to move. Its statement changes nothing, and fails if the login is gone.
@@ -182,7 +183,7 @@ func (m *maria) retire(ctx context.Context, user string, keepRights bool) (strin
 	}
 	if m.definers == nil {
 		if err := m.inGroup(ctx, func() error { return m.findDefiners(ctx) }); err != nil {
-			return "", fmt.Errorf("looking for objects that have it as their definer: %w", err)
+			return "", fmt.Errorf("looking for objects whose definer is the login: %w", err)
 		}
 	}
 	objects, isDefiner := m.definers[user]

@@ -68,8 +68,8 @@ func (m *maria) checkGrants(ctx context.Context, query string) error {
 }
 
 func (m *maria) tooPowerful(grant string) error {
-	return fmt.Errorf("members of the role %s get %s, so a login could outlast its lease: "+
-		"grant it rights in its own database only", mariaQuote(m.target.Group), grant)
+	return fmt.Errorf("the role %s grants %s, so a login could keep access after its lease expires. Give the role "+
+		"privileges on its own database only", mariaQuote(m.target.Group), grant)
 }
 
 func (m *maria) probe(ctx context.Context) (err error) {
@@ -83,7 +83,7 @@ func (m *maria) probe(ctx context.Context) (err error) {
 	}
 	for _, right := range mariaKillers {
 		if err == nil && !slices.ContainsFunc(grants, right.MatchString) {
-			err = errors.New("the broker cannot end sessions")
+			err = errors.New("the management account cannot terminate sessions")
 		}
 	}
 	group, needs := mariaQuote(m.target.Group), "CONNECTION ADMIN ON *.*, SELECT and UPDATE"
@@ -96,7 +96,8 @@ func (m *maria) probe(ctx context.Context) (err error) {
 	case mariaCode(err) == 1227 && strings.Contains(err.Error(), "SYSTEM_USER"): // MySQL refused to grant the role
 		return m.tooPowerful("SYSTEM_USER")
 	case err != nil:
-		return fmt.Errorf("%w: it needs CREATE USER, PROCESS and %s ON mysql.*, and the role %s WITH ADMIN OPTION",
+		return fmt.Errorf("%w. The management account needs CREATE USER, PROCESS and %s ON mysql.*, and the role %s "+
+			"WITH ADMIN OPTION",
 			err, needs, group)
 	case m.isMySQL:
 		return m.checkGrants(ctx, "SHOW GRANTS FOR "+account(mariaProbe)+" USING "+group)
@@ -119,7 +120,7 @@ func (m *maria) members(ctx context.Context) ([]string, error) {
 	}
 	users, err := m.column(ctx, query, m.target.Group)
 	if code := mariaCode(err); code == mariaTableDenied || code == mariaColumnDenied {
-		return nil, errors.New("the broker lacks SELECT ON mysql.*")
+		return nil, errors.New("the management account lacks SELECT ON mysql.*")
 	}
 	return users, err
 }

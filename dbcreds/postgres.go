@@ -35,7 +35,8 @@ type postgres struct {
 func pgConfig(t Target, password string) (*pgconn.Config, error) {
 	c, err := pgconn.ParseConfig(pgBlank)
 	if err != nil { // a service is the one setting that cannot be overridden
-		return nil, errors.New("the member's environment names a PostgreSQL service: unset PGSERVICE")
+		return nil, errors.New("the member's environment names a PostgreSQL service, which is not supported. Unset " +
+			"PGSERVICE")
 	}
 	c.Host, c.Port = t.HostPort()
 	c.Database, c.User, c.Password, c.Fallbacks = t.Database, t.User, password, nil
@@ -314,7 +315,7 @@ func (p *postgres) dropWith(ctx context.Context, user string, first ...string) e
 		return err
 	}
 	if err := p.handOverDefaults(ctx, user); err != nil {
-		return fmt.Errorf("handing over its default privileges and settings: %w", err)
+		return fmt.Errorf("transferring the login's default privileges and settings to the group: %w", err)
 	}
 	others, err := p.column(ctx, `SELECT DISTINCT d.datname FROM pg_shdepend s
 		JOIN pg_database d ON d.oid = s.dbid JOIN pg_roles r ON r.oid = s.refobjid
@@ -325,7 +326,7 @@ func (p *postgres) dropWith(ctx context.Context, user string, first ...string) e
 	for _, name := range others {
 		err := p.inDatabase(ctx, name, func(other *postgres) error { return other.disown(ctx, user, first) })
 		if err != nil {
-			return fmt.Errorf("handing over what it owns in the database %q: %w", name, err)
+			return fmt.Errorf("transferring the login's objects in the database %q to the group: %w", name, err)
 		}
 	}
 	return p.disown(ctx, user, first, "DROP ROLE "+pgQuote(user))
@@ -334,7 +335,7 @@ func (p *postgres) dropWith(ctx context.Context, user string, first ...string) e
 // disown leaves the login nothing in this database, and runs the statements in last in the same transaction.
 func (p *postgres) disown(ctx context.Context, user string, first []string, last ...string) error {
 	if err := p.handOverPolicies(ctx, user, first...); err != nil {
-		return fmt.Errorf("handing over its row security policies: %w", err)
+		return fmt.Errorf("transferring the login's row security policies to the group: %w", err)
 	}
 	if err := p.handOverObjects(ctx, user, first...); err != nil {
 		return err
@@ -347,7 +348,8 @@ func (p *postgres) probe(ctx context.Context) error {
 	if exists, err := p.finds(ctx, "SELECT 1 FROM pg_roles WHERE rolname = $1", p.target.Group); err != nil {
 		return err
 	} else if !exists {
-		return fmt.Errorf("there is no role %s: CREATE ROLE %[1]s NOLOGIN, and grant it what the logins need", group)
+		return fmt.Errorf("the role %s does not exist. Create it (CREATE ROLE %[1]s NOLOGIN), and grant it the "+
+			"privileges that the logins need", group)
 	}
 	attributes, err := p.attributes(ctx)
 	if err != nil {
@@ -360,7 +362,8 @@ func (p *postgres) probe(ctx context.Context) error {
 	if err := p.exec(ctx, steps...); groupErr != nil {
 		return withFailure(groupErr, err)
 	} else if pgCode(err) == "42501" {
-		return fmt.Errorf("%w: it needs ALTER ROLE %s CREATEROLE INHERIT; GRANT %s TO %[2]s WITH ADMIN OPTION",
+		return fmt.Errorf("%w. To give the management account the privileges that it needs, run this SQL: `ALTER "+
+			"ROLE %s CREATEROLE INHERIT; GRANT %s TO %[2]s WITH ADMIN OPTION`",
 			err, broker, group)
 	} else if err != nil {
 		return err

@@ -42,11 +42,12 @@ func (p *postgres) attributes(ctx context.Context) (options string, err error) {
 		if slices.Contains(found, name) {
 			options += " " + name
 		} else if slices.Contains(found, name+" withheld") {
-			advice := "ALTER ROLE " + pgQuote(p.target.User) + " " + name + " lets the broker pass it on"
+			advice := "To let the management account grant it, run this SQL: `ALTER ROLE " + pgQuote(p.target.User) +
+				" " + name + "`"
 			if name == "BYPASSRLS" && !p.hasGrantOptions() {
-				advice = "give the group a row security policy that allows all rows instead"
+				advice = "Give the group a row security policy that allows all rows instead"
 			}
-			p.warnings = append(p.warnings, "logins do not get the group's "+name+": "+advice)
+			p.warnings = append(p.warnings, "logins do not get the group's "+name+" attribute. "+advice)
 		}
 	}
 	return options, err
@@ -67,8 +68,8 @@ func (p *postgres) checkGroup(ctx context.Context) error {
 		END AS power FROM pg_roles r WHERE pg_has_role($1::name, r.oid, 'MEMBER')) roles WHERE power IS NOT NULL`,
 		p.target.Group)
 	if len(found) > 0 {
-		return powerfulGroup{fmt.Errorf("a member of %s can act as %s, so a login could outlast its lease: "+
-			"use a group that has rights on its data only", pgQuote(p.target.Group), found[0])}
+		return powerfulGroup{fmt.Errorf("logins in the group %s can act as %s, so a login could keep access after "+
+			"its lease expires. Use a group that has privileges on its data only", pgQuote(p.target.Group), found[0])}
 	}
 	return err
 }
@@ -89,8 +90,9 @@ func (p *postgres) canEnd(ctx context.Context, users []string) error {
 	foreign, err := p.column(ctx, `SELECT rolname FROM pg_roles WHERE rolname = ANY (string_to_array($1, ','))
 		AND NOT pg_has_role(oid, 'USAGE WITH ADMIN OPTION')`, strings.Join(users, ","))
 	if len(foreign) > 0 {
-		return fmt.Errorf("the new broker cannot end %d of them, such as %s: GRANT the previous broker's role TO %s "+
-			"until they have ended, or each login WITH ADMIN OPTION", len(foreign), foreign[0], pgQuote(p.target.User))
+		return fmt.Errorf("the new management account cannot drop %d of the existing logins, such as %s. Until they "+
+			"are gone, GRANT the previous account's role TO %s, or grant it each login WITH ADMIN OPTION",
+			len(foreign), foreign[0], pgQuote(p.target.User))
 	}
 	return err
 }

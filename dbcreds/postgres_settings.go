@@ -180,12 +180,12 @@ func (p *postgres) warnOfSettings(ctx context.Context, user string, wanted []set
 		}) {
 			continue
 		}
-		advice := "from PostgreSQL 15 on, GRANT SET ON PARAMETER " + pgQuote(s.Name) + " TO " + pgQuote(p.target.User) +
-			" lets the broker pass it on"
+		advice := "To let the management account copy it (PostgreSQL 15 or later), run this SQL: `GRANT SET ON " +
+			"PARAMETER " + pgQuote(s.Name) + " TO " + pgQuote(p.target.User) + "`"
 		if s.switchesRole() {
-			advice = "a session would keep that role's rights after its login has ended"
+			advice = "With that setting, a session would keep the other role's privileges after its login is dropped"
 		}
-		p.warnings = append(p.warnings, "logins do not get the group's setting "+pgQuote(s.Name)+": "+advice)
+		p.warnings = append(p.warnings, "logins do not get the group's setting "+pgQuote(s.Name)+". "+advice)
 	}
 	return err
 }

@@ -138,7 +138,7 @@ func overdue(leaf *x509.Certificate, now time.Time) error {
 	}
 	life := leaf.NotAfter.Sub(leaf.NotBefore)
 	if left := leaf.NotAfter.Sub(now); left < min(life/6, 15*24*time.Hour) {
-		return fmt.Errorf("%w: the certificate of %v ends at %s and is not renewed",
+		return fmt.Errorf("%w: the certificate of %v expires at %s, and its renewal is overdue",
 			identity.ErrUnavailable, leaf.DNSNames, leaf.NotAfter.UTC().Format(time.RFC3339))
 	}
 	return nil
@@ -199,9 +199,9 @@ func (a *ACME) explain(err error) string {
 	switch {
 	case !ok:
 	case strings.HasSuffix(problem.ProblemType, ":externalAccountRequired"):
-		text += ": the CA demands external account binding: set eab_key_id and eab_key_file in public.tls.acme"
+		text += ". The CA requires external account binding, so set eab_key_id and eab_key_file in public.tls.acme"
 	case a.cfg.EABKeyID != "" && strings.HasSuffix(problem.ProblemType, ":unauthorized"):
-		text += ": compare eab_key_id and eab_key_file in public.tls.acme with what the CA gave you"
+		text += ". Compare eab_key_id and eab_key_file in public.tls.acme with the values that the CA gave you"
 	}
 	return text
 }

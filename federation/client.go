@@ -90,7 +90,7 @@ func (c *Client) get(ctx context.Context, from string, conf *tls.Config) ([]byte
 			return fmt.Errorf("%w: more than %d redirects", identity.ErrInvalid, maxRedirects)
 		}
 		if err := identity.CheckBundleURL(req.URL.String()); err != nil {
-			return fmt.Errorf("a redirect: %w", err)
+			return fmt.Errorf("cannot follow a redirect: %w", err)
 		}
 		return nil
 	}}
@@ -106,7 +106,7 @@ func (c *Client) get(ctx context.Context, from string, conf *tls.Config) ([]byte
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("%w: the endpoint answers %d %s",
+		return nil, fmt.Errorf("%w: the bundle endpoint returned HTTP %d %s",
 			identity.ErrUnavailable, resp.StatusCode, http.StatusText(resp.StatusCode))
 	}
 	raw, err := io.ReadAll(io.LimitReader(resp.Body, MaxDocument+1))
@@ -114,10 +114,11 @@ func (c *Client) get(ctx context.Context, from string, conf *tls.Config) ([]byte
 		err = ctx.Err() // a connection that the deadline closed may seem to end cleanly
 	}
 	if err != nil {
-		return nil, fmt.Errorf("reading the document: %w", classifyError(err))
+		return nil, fmt.Errorf("reading the bundle: %w", classifyError(err))
 	}
 	if len(raw) > MaxDocument {
-		return nil, fmt.Errorf("%w: the endpoint's document has more than %d bytes", identity.ErrInvalid, MaxDocument)
+		return nil, fmt.Errorf("%w: the bundle endpoint's response has more than %d bytes",
+			identity.ErrInvalid, MaxDocument)
 	}
 	return raw, nil
 }
@@ -172,8 +173,9 @@ func (c *Client) tls(td spiffeid.TrustDomain, f *identity.Federation) (*tls.Conf
 		return nil, nil, fmt.Errorf("%w: endpoint ID: %w", identity.ErrInvalid, err)
 	}
 	if f.Bundle == nil || len(f.Bundle.X509) == 0 {
-		return nil, nil, fmt.Errorf("%w: there is no X.509 authority of %q to verify its endpoint with: "+
-			"pin its bundle (countersign federation update %s --bundle-file)",
+		return nil, nil, fmt.Errorf("%w: cannot verify the bundle endpoint of %q, because no X.509 root of that "+
+			"trust domain is stored. Get the bundle from its admins, and run: `countersign federation update %s "+
+			"--bundle-file FILE`",
 			identity.ErrPrecondition, f.TrustDomain, f.TrustDomain)
 	}
 	roots := x509bundle.New(td)
@@ -194,7 +196,7 @@ func (c *Client) tls(td spiffeid.TrustDomain, f *identity.Federation) (*tls.Conf
 
 func verifyEndpoint(raw [][]byte, roots *x509bundle.Bundle, want spiffeid.ID, now time.Time) error {
 	if len(raw) == 0 {
-		return errors.New("the endpoint shows no certificate")
+		return errors.New("the bundle endpoint presented no certificate")
 	}
 	leaf, err := x509.ParseCertificate(raw[0])
 	if err != nil {
@@ -202,16 +204,16 @@ func verifyEndpoint(raw [][]byte, roots *x509bundle.Bundle, want spiffeid.ID, no
 	}
 	id, err := x509svid.IDFromCert(leaf)
 	if err != nil {
-		return fmt.Errorf("the endpoint's certificate is no SVID: %w", plain(err))
+		return fmt.Errorf("the bundle endpoint's certificate is not an SVID: %w", plain(err))
 	}
 	if id != want { // checked before the chain, because an operator can fix this
-		return fmt.Errorf("the endpoint is %s, not %s", cut(id.String(), 300), want)
+		return fmt.Errorf("the bundle endpoint has the SPIFFE ID %s, expected %s", cut(id.String(), 300), want)
 	}
 	if _, _, err := x509svid.ParseAndVerify(raw, roots, x509svid.WithTime(now)); err != nil {
 		name := want.TrustDomain().Name()
-		return fmt.Errorf("the endpoint's SVID does not verify by the bundle of %q that is held here: "+
-			"if its operators have replaced all of its roots, pin the bundle that they give you (countersign "+
-			"federation update %s --bundle-file, or --invite): %w",
+		return fmt.Errorf("the endpoint's SVID does not verify against the stored bundle of %q. If its admins "+
+			"replaced all roots, pass their new bundle to \"countersign federation update %s --bundle-file\" (or "+
+			"--invite). Cause: %w",
 			name, name, plain(err))
 	}
 	return nil

@@ -96,7 +96,7 @@ func TestConformance23NothingInferred(t *testing.T) {
 	f := p.relationship(identity.ProfileWeb, url)
 	f.TrustDomain = "other.org"
 	if _, err := p.client().Fetch(t.Context(), f); !errors.Is(err, identity.ErrInvalid) ||
-		!strings.Contains(err.Error(), "partner.org, not of trust domain \"other.org\"") {
+		!strings.Contains(err.Error(), "partner.org, not to trust domain \"other.org\"") {
 		t.Errorf("another trust domain's keys: %v", err)
 	}
 }
@@ -127,8 +127,8 @@ func TestConformance24Redirects(t *testing.T) {
 		for path, says := range map[string]string{
 			"/once": "", "/temporary": "", "/third": "", "/fourth": "more than 3 redirects",
 			"/loop":  "more than 3 redirects",
-			"/plain": "want https://", "/user": "user or a password", "/file": "want https://",
-			"/stranger": "certificate", "/namesake": "certificate", "/sibling": "the endpoint is",
+			"/plain": "the form https://", "/user": "user or a password", "/file": "the form https://",
+			"/stranger": "certificate", "/namesake": "certificate", "/sibling": "endpoint has the SPIFFE ID",
 		} {
 			if profile == identity.ProfileWeb && path == "/sibling" {
 				says = "" // for the web it is the same host
@@ -172,20 +172,20 @@ func TestConformance25ExactEndpointID(t *testing.T) {
 		"the endpoint": {p.svid(p.endpointID()), ""},
 		"a sibling": {
 			p.svid("spiffe://partner.org/countersign/bundle-endpoint2"),
-			"not spiffe://partner.org/countersign/bundle-endpoint",
+			"expected spiffe://partner.org/countersign/bundle-endpoint",
 		},
 		"below it": {
-			p.svid("spiffe://partner.org/countersign/bundle-endpoint/x"), "the endpoint is",
+			p.svid("spiffe://partner.org/countersign/bundle-endpoint/x"), "endpoint has the SPIFFE ID",
 		},
 		"the trust domain":              {p.svid("spiffe://partner.org"), ""},
 		"another trust domain":          {other.svid(other.endpointID()), "the endpoint is spiffe://other.org"},
 		"its name by another authority": {other.svid(p.endpointID()), "does not verify"},
 		"expired":                       {p.svid(p.endpointID(), expired), "does not verify"},
 		"no SVID, but a web certificate": {
-			p.svid(p.endpointID(), func(c *x509.Certificate) { c.URIs = nil }), "no SVID",
+			p.svid(p.endpointID(), func(c *x509.Certificate) { c.URIs = nil }), "not an SVID",
 		},
 		"two IDs": {
-			p.svid(p.endpointID(), func(c *x509.Certificate) { c.URIs = append(c.URIs, c.URIs[0]) }), "no SVID",
+			p.svid(p.endpointID(), func(c *x509.Certificate) { c.URIs = append(c.URIs, c.URIs[0]) }), "not an SVID",
 		},
 		"a CA": {p.svid(p.endpointID(), func(c *x509.Certificate) {
 			c.IsCA, c.BasicConstraintsValid, c.KeyUsage = true, true, x509.KeyUsageCertSign
@@ -194,7 +194,7 @@ func TestConformance25ExactEndpointID(t *testing.T) {
 		url := p.other(p.endpoint(time.Minute), c.cert)
 		_, err := p.client().Fetch(t.Context(), p.relationship(identity.ProfileSPIFFE, url+"/bundle"))
 		if name == "the trust domain" {
-			c.says = "the endpoint"
+			c.says = "the bundle endpoint"
 		}
 		switch {
 		case c.says == "" && err != nil:
@@ -213,7 +213,7 @@ func TestConformance25ExactEndpointID(t *testing.T) {
 	}
 	for _, f.Bundle = range []*identity.FederatedBundle{nil, {Sequence: 9}} {
 		if _, err := p.client().Fetch(t.Context(), f); !errors.Is(err, identity.ErrPrecondition) ||
-			!strings.Contains(err.Error(), "pin its bundle") {
+			!strings.Contains(err.Error(), "Get the bundle from its admins") {
 			t.Errorf("without an authority: %v", err)
 		}
 	}
@@ -268,10 +268,10 @@ func badPartners(t *testing.T, p *partner) map[string]struct{ url, says string }
 	gone.Close()
 	foreign, _ := p.newRoot("other.org")
 	return map[string]struct{ url, says string }{
-		"garbage":                     {answer(200, "\x00\x01\x02 garbage"), "no JSON Web Key Set"},
-		"a login page":                {answer(200, "<html>"), "no JSON Web Key Set"},
-		"nothing":                     {answer(200, ""), "no JSON Web Key Set"},
-		"half a document":             {answer(200, `{"keys":[{"kty":"EC","use":"x50`), "no JSON Web Key Set"},
+		"garbage":                     {answer(200, "\x00\x01\x02 garbage"), "not a JSON Web Key Set"},
+		"a login page":                {answer(200, "<html>"), "not a JSON Web Key Set"},
+		"nothing":                     {answer(200, ""), "not a JSON Web Key Set"},
+		"half a document":             {answer(200, `{"keys":[{"kty":"EC","use":"x50`), "not a JSON Web Key Set"},
 		"100 MiB":                     {p.other(endless, cert), "more than 1048576 bytes"},
 		"a slow body":                 {p.other(slow, cert), "unavailable"},
 		"silence after the handshake": {p.other(silent, cert), "unavailable"},

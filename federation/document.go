@@ -51,7 +51,7 @@ func marshal(b *identity.Bundle, hint time.Duration, wit map[string][]byte) ([]b
 	for i, der := range b.X509 {
 		c, err := x509.ParseCertificate(der)
 		if err != nil {
-			return nil, fmt.Errorf("writing the bundle's document: X.509 authority %d: %w", i+1, err)
+			return nil, fmt.Errorf("encoding X.509 authority %d of the bundle: %w", i+1, err)
 		}
 		doc.Keys = append(doc.Keys, jose.JSONWebKey{
 			Key: c.PublicKey, Certificates: []*x509.Certificate{c}, Use: useX509,
@@ -60,20 +60,20 @@ func marshal(b *identity.Bundle, hint time.Duration, wit map[string][]byte) ([]b
 	for _, kid := range slices.Sorted(maps.Keys(b.JWT)) {
 		key, err := x509.ParsePKIXPublicKey(b.JWT[kid])
 		if err != nil {
-			return nil, fmt.Errorf("writing the bundle's document: JWT authority %q: %w", kid, err)
+			return nil, fmt.Errorf("encoding JWT authority %q of the bundle: %w", kid, err)
 		}
 		doc.Keys = append(doc.Keys, jose.JSONWebKey{Key: key, KeyID: kid, Use: useJWT})
 	}
 	for _, kid := range slices.Sorted(maps.Keys(wit)) {
 		key, err := x509.ParsePKIXPublicKey(wit[kid])
 		if err != nil {
-			return nil, fmt.Errorf("writing the bundle's document: WIT authority %q: %w", kid, err)
+			return nil, fmt.Errorf("encoding WIT authority %q of the bundle: %w", kid, err)
 		}
 		doc.Keys = append(doc.Keys, jose.JSONWebKey{Key: key, KeyID: kid, Use: useWIT})
 	}
 	raw, err := fips.MarshalKeys(doc)
 	if err != nil {
-		return nil, fmt.Errorf("writing the bundle's document: %w", err)
+		return nil, fmt.Errorf("encoding the bundle: %w", err)
 	}
 	return raw, nil
 }
@@ -84,24 +84,24 @@ func marshal(b *identity.Bundle, hint time.Duration, wit map[string][]byte) ([]b
 func Parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 	b, err := parse(td, raw)
 	if err != nil {
-		return nil, fmt.Errorf("%w: the bundle's document: %w", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: cannot read the SPIFFE bundle: %w", identity.ErrInvalid, err)
 	}
 	return b, nil
 }
 
 func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 	if len(raw) > MaxDocument {
-		return nil, fmt.Errorf("it has more than %d bytes", MaxDocument)
+		return nil, fmt.Errorf("the document has more than %d bytes", MaxDocument)
 	}
 	if text, err := textfile.Decode(raw); err == nil { // otherwise one of the next checks fails
 		raw = text
 	}
 	if !utf8.Valid(raw) {
-		return nil, errors.New("it is not UTF-8")
+		return nil, errors.New("the document is not UTF-8")
 	}
 	if bytes.HasPrefix(bytes.TrimSpace(raw), []byte("-----BEGIN ")) {
-		return nil, errors.New("it is PEM, not the SPIFFE format: " +
-			"countersign bundle set TRUST-DOMAIN --format pem takes that")
+		return nil, errors.New("the document is PEM, not the SPIFFE format. To import PEM, run: `countersign bundle " +
+			"set " + td.Name() + " --format pem --file FILE`")
 	}
 	var doc struct {
 		Keys        *[]json.RawMessage `json:"keys"`
@@ -110,20 +110,20 @@ func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 	}
 	dec := json.NewDecoder(bytes.NewReader(raw))
 	if err := dec.Decode(&doc); err != nil {
-		return nil, fmt.Errorf("it is no JSON Web Key Set: %w", plain(err))
+		return nil, fmt.Errorf("the document is not a JSON Web Key Set: %w", plain(err))
 	}
 	if _, err := dec.Token(); err != io.EOF {
-		return nil, errors.New("there is something after its end")
+		return nil, errors.New("unexpected data after the end of the JSON document")
 	}
 	if doc.Keys == nil {
-		return nil, errors.New(`it has no "keys": a trust domain that revokes all of them says so with an empty list`)
+		return nil, errors.New("the document has no \"keys\" field, which is required even if the list is empty")
 	}
 	if len(*doc.Keys) > maxKeys {
-		return nil, fmt.Errorf("it has %d keys: at the most %d", len(*doc.Keys), maxKeys)
+		return nil, fmt.Errorf("the document has too many keys (%d, the limit is %d)", len(*doc.Keys), maxKeys)
 	}
 	if doc.Sequence == nil && doc.RefreshHint == nil && forOIDC(*doc.Keys) {
-		return nil, fmt.Errorf("it has keys for OIDC and none for SPIFFE: "+
-			"a Countersign serves those at %s, and its bundle at %s", KeysPath, EndpointPath)
+		return nil, fmt.Errorf("the document has keys for OIDC and none for SPIFFE. Countersign serves OIDC keys at "+
+			"%s, and the SPIFFE bundle at %s", KeysPath, EndpointPath)
 	}
 	b := &identity.Bundle{TrustDomain: td, JWT: map[string][]byte{}}
 	if doc.Sequence != nil {
@@ -131,7 +131,7 @@ func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 	}
 	if doc.RefreshHint != nil {
 		if *doc.RefreshHint < 0 || *doc.RefreshHint > maxHintSeconds {
-			return nil, fmt.Errorf("a refresh hint of %d s", *doc.RefreshHint)
+			return nil, fmt.Errorf("the refresh hint of %d seconds is out of range", *doc.RefreshHint)
 		}
 		b.RefreshHint = time.Duration(*doc.RefreshHint) * time.Second
 	}
@@ -172,7 +172,8 @@ func CheckBounds(b *identity.Bundle) error {
 	}
 	if len(b.X509) > identity.MaxFederatedX509 || len(b.JWT) > identity.MaxFederatedJWT ||
 		size > identity.MaxFederatedBytes {
-		return fmt.Errorf("it has %d X.509 and %d JWT authorities with %d bytes: at the most %d, %d and %d",
+		return fmt.Errorf("the bundle is too large (%d X.509 authorities, %d JWT authorities and %d bytes, the "+
+			"limits are %d, %d and %d)",
 			len(b.X509), len(b.JWT), size, identity.MaxFederatedX509, identity.MaxFederatedJWT,
 			identity.MaxFederatedBytes)
 	}
@@ -187,7 +188,7 @@ func addKey(b *identity.Bundle, raw json.RawMessage) error {
 		Chain []string `json:"x5c"`
 	}
 	if err := json.Unmarshal(raw, &k); err != nil {
-		return fmt.Errorf("it is no JSON Web Key: %w", plain(err))
+		return fmt.Errorf("not a JSON Web Key: %w", plain(err))
 	}
 	if k.Type != "EC" && k.Type != "RSA" && (k.Type != "OKP" || k.Use != useX509) ||
 		k.Use != useX509 && k.Use != useJWT {
@@ -201,7 +202,7 @@ func addKey(b *identity.Bundle, raw json.RawMessage) error {
 		return plain(err)
 	}
 	if !jwk.Valid() || !jwk.IsPublic() {
-		return errors.New("it is not a public key")
+		return errors.New("not a public key")
 	}
 	return addJWT(b, &jwk)
 }
@@ -215,22 +216,22 @@ func addX509(b *identity.Bundle, chain []string) error {
 	}
 	der, err := base64.StdEncoding.Strict().DecodeString(chain[0])
 	if err != nil {
-		return fmt.Errorf("its certificate: %w", err)
+		return fmt.Errorf("decoding the certificate: %w", err)
 	}
 	c, err := x509.ParseCertificate(der)
 	if err != nil {
-		return fmt.Errorf("its certificate: %w", err)
+		return fmt.Errorf("parsing the certificate: %w", err)
 	}
 	if !c.BasicConstraintsValid || !c.IsCA || c.KeyUsage != 0 && c.KeyUsage&x509.KeyUsageCertSign == 0 {
-		return errors.New("its certificate is not a CA's: trusted as it is, it would vouch for itself alone")
+		return errors.New("the certificate is not a CA certificate, so it cannot be a trusted root")
 	}
 	for _, u := range c.URIs {
 		if u.Scheme != "spiffe" {
 			continue
 		}
 		if id, err := spiffeid.FromURI(u); err != nil || id.TrustDomain() != b.TrustDomain {
-			return fmt.Errorf("its certificate is that of %s, not of trust domain %q: "+
-				"the keys of different trust domains are never mixed", cut(u.String(), 300), b.TrustDomain.Name())
+			return fmt.Errorf("the certificate belongs to %s, not to trust domain %q",
+				cut(u.String(), 300), b.TrustDomain.Name())
 		}
 	}
 	b.X509 = append(b.X509, der)
@@ -239,27 +240,28 @@ func addX509(b *identity.Bundle, chain []string) error {
 
 func addJWT(b *identity.Bundle, jwk *jose.JSONWebKey) error {
 	if jwk.KeyID == "" || len(jwk.KeyID) > identity.MaxFederatedKeyID {
-		return fmt.Errorf("a key for %s with a kid of %d bytes: want 1 to %d",
+		return fmt.Errorf("the kid of a %s key has %d bytes, expected 1 to %d",
 			useJWT, len(jwk.KeyID), identity.MaxFederatedKeyID)
 	}
 	switch key := jwk.Key.(type) {
 	case *ecdsa.PublicKey:
 		if key.Curve.Params().BitSize < 256 {
-			return fmt.Errorf("key %q: a curve of %d bits", cut(jwk.KeyID, 100), key.Curve.Params().BitSize)
+			return fmt.Errorf("the curve of key %q is too small (%d bits, the minimum is 256)",
+				cut(jwk.KeyID, 100), key.Curve.Params().BitSize)
 		}
 	case *rsa.PublicKey:
 		if n := key.N.BitLen(); n < 2048 || n > 8192 {
-			return fmt.Errorf("key %q: RSA of %d bits: want 2048 to 8192", cut(jwk.KeyID, 100), n)
+			return fmt.Errorf("RSA key %q has %d bits, expected 2048 to 8192", cut(jwk.KeyID, 100), n)
 		}
 	default:
-		return fmt.Errorf("key %q: a %T signs no JWT-SVID", cut(jwk.KeyID, 100), jwk.Key)
+		return fmt.Errorf("key %q has the type %T, which is not supported for JWT-SVIDs", cut(jwk.KeyID, 100), jwk.Key)
 	}
 	der, err := x509.MarshalPKIXPublicKey(jwk.Key)
 	if err != nil {
 		return fmt.Errorf("key %q: %w", cut(jwk.KeyID, 100), err)
 	}
 	if old, ok := b.JWT[jwk.KeyID]; ok && !bytes.Equal(old, der) {
-		return fmt.Errorf("two keys with the kid %q", cut(jwk.KeyID, 100))
+		return fmt.Errorf("two different keys have the kid %q", cut(jwk.KeyID, 100))
 	}
 	b.JWT[jwk.KeyID] = der
 	return nil

@@ -109,16 +109,16 @@ func TestParse(t *testing.T) {
 	for name, c := range map[string]struct{ doc, says string }{
 		"the keys for OIDC":            {keys(strings.Replace(good, "jwt-svid", "sig", 1)), "bundle at /bundle"},
 		"PEM":                          {"-----BEGIN CERTIFICATE-----\n", "--format pem"},
-		"nothing":                      {"", "no JSON Web Key Set"},
-		"garbage":                      {"\x00\x01garbage", "no JSON Web Key Set"},
-		"HTML":                         {"<html>login</html>", "no JSON Web Key Set"},
-		"a list":                       {"[]", "no JSON Web Key Set"},
+		"nothing":                      {"", "not a JSON Web Key Set"},
+		"garbage":                      {"\x00\x01garbage", "not a JSON Web Key Set"},
+		"HTML":                         {"<html>login</html>", "not a JSON Web Key Set"},
+		"a list":                       {"[]", "not a JSON Web Key Set"},
 		"no keys":                      {`{"spiffe_sequence":1}`, `no "keys"`},
 		"null keys":                    {`{"keys":null}`, `no "keys"`},
-		"keys of another type":         {`{"keys":{}}`, "no JSON Web Key Set"},
+		"keys of another type":         {`{"keys":{}}`, "not a JSON Web Key Set"},
 		"a key of another type":        {`{"keys":["x"]}`, "key 1"},
 		"not UTF-8":                    {"{\"keys\":[],\"x\":\"\xff\"}", "UTF-8"},
-		"something after it":           {`{"keys":[]}{"keys":[]}`, "after its end"},
+		"something after it":           {`{"keys":[]}{"keys":[]}`, "after the end"},
 		"negative sequence":            {`{"keys":[],"spiffe_sequence":-1}`, "spiffe_sequence"},
 		"broken sequence":              {`{"keys":[],"spiffe_sequence":1.5}`, "spiffe_sequence"},
 		"sequence beyond 64 bits":      {`{"keys":[],"spiffe_sequence":18446744073709551616}`, "spiffe_sequence"},
@@ -128,12 +128,12 @@ func TestParse(t *testing.T) {
 		"broken hint":                  {`{"keys":[],"spiffe_refresh_hint":0.5}`, "spiffe_refresh_hint"},
 		"x509 with broken base64":      {keys(`{"kty":"EC","use":"x509-svid","x5c":["*"]}`), "certificate"},
 		"x509 with no certificate":     {keys(x509Key([]byte("no certificate"))), "certificate"},
-		"x509 of a leaf":               {keys(x509Key(leaf.Raw)), "not a CA's"},
+		"x509 of a leaf":               {keys(x509Key(leaf.Raw)), "not a CA certificate"},
 		"x509 of another trust domain": {keys(x509Key(foreign.Raw)), "other.org"},
 		"jwt without kid":              {keys(jwk(t, jose.JSONWebKey{Key: ec.Public(), Use: "jwt-svid"})), "kid"},
 		"jwt with a huge kid": {
 			keys(jwk(t, jose.JSONWebKey{Key: ec.Public(), Use: "jwt-svid", KeyID: strings.Repeat("k", 300)})),
-			"kid of 300 bytes",
+			"kid of a jwt-svid key has 300 bytes",
 		},
 		"jwt with a private key": {
 			keys(jwk(t, jose.JSONWebKey{Key: ec, KeyID: "a", Use: "jwt-svid"})), "not a public key",
@@ -143,16 +143,17 @@ func TestParse(t *testing.T) {
 		},
 		"jwt with weak RSA": {keys(jwk(t, jose.JSONWebKey{Key: rsa1024, KeyID: "a", Use: "jwt-svid"})), "1024 bits"},
 		"two jwt keys of one kid": {
-			keys(good, jwk(t, jose.JSONWebKey{Key: newKey(t).Public(), KeyID: "a", Use: "jwt-svid"})), "two keys",
+			keys(good, jwk(t, jose.JSONWebKey{Key: newKey(t).Public(), KeyID: "a", Use: "jwt-svid"})),
+			"two different keys",
 		},
 		"a good one and a bad one": {keys(root, `{"kty":"EC","use":"x509-svid","x5c":["*"]}`), "key 2"},
 		"more keys than anybody's": {
-			keys(strings.Repeat(`{"kty":"x"},`, maxKeys) + `{"kty":"x"}`), "keys: at the most",
+			keys(strings.Repeat(`{"kty":"x"},`, maxKeys) + `{"kty":"x"}`), "too many keys",
 		},
 		"too large": {
 			`{"keys":[]` + strings.Repeat(" ", MaxDocument) + `}`, "more than 1048576 bytes",
 		},
-		"more certificates than agents": {keys(manyRoots(p)...), "at the most"},
+		"more certificates than agents": {keys(manyRoots(p)...), "bundle is too large"},
 	} {
 		b, err := Parse(p.td, []byte(c.doc))
 		if !errors.Is(err, identity.ErrInvalid) || b != nil && err == nil || err == nil ||

@@ -67,7 +67,7 @@ const freshShare = 5
 func (e *endpoint) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if r.Method != http.MethodGet && r.Method != http.MethodHead {
 		w.Header().Set("Allow", "GET, HEAD")
-		http.Error(w, "this is read with GET", http.StatusMethodNotAllowed)
+		http.Error(w, "method not allowed. Use GET or HEAD", http.StatusMethodNotAllowed)
 		return
 	}
 	doc, err := e.document()
@@ -76,7 +76,7 @@ func (e *endpoint) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	if doc == nil {
 		w.Header().Set("Retry-After", "5")
-		http.Error(w, "the trust domain's bundle is not there yet", http.StatusServiceUnavailable)
+		http.Error(w, "the trust domain's bundle is not available yet", http.StatusServiceUnavailable)
 		return
 	}
 	h := w.Header()

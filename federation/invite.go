@@ -56,7 +56,8 @@ func (i *Invite) Format() (string, error) {
 	}
 	out := invitePrefix + strictBase64().EncodeToString(raw)
 	if len(out) > MaxInvite {
-		return "", fmt.Errorf("%w: an invite of %d bytes: at the most %d", identity.ErrInvalid, len(out), MaxInvite)
+		return "", fmt.Errorf("%w: the invite is too large (%d bytes, the limit is %d)",
+			identity.ErrInvalid, len(out), MaxInvite)
 	}
 	return out, nil
 }
@@ -78,25 +79,29 @@ func (i *Invite) validate() error {
 // ParseInvite reads a token. It checks only that the token is well formed. Its errors wrap identity.ErrInvalid.
 func ParseInvite(token string) (*Invite, error) {
 	if len(token) > MaxInvite {
-		return nil, fmt.Errorf("%w: an invite of %d bytes: at the most %d", identity.ErrInvalid, len(token), MaxInvite)
+		return nil, fmt.Errorf("%w: the invite is too large (%d bytes, the limit is %d)",
+			identity.ErrInvalid, len(token), MaxInvite)
 	}
 	text, ok := strings.CutPrefix(token, invitePrefix)
 	if !ok {
-		return nil, fmt.Errorf("%w: this is no invite: one begins with %q (countersign federation invite makes it)",
+		return nil, fmt.Errorf("%w: this is not an invite, because it does not begin with %q. Ask an admin of the "+
+			"other trust domain for the output of \"countersign federation invite\"",
 			identity.ErrInvalid, invitePrefix)
 	}
 	raw, err := strictBase64().DecodeString(text)
 	if err != nil {
-		return nil, fmt.Errorf("%w: the invite is damaged: was all of it copied? %w", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: the invite is damaged (%w). Check that it was copied completely",
+			identity.ErrInvalid, err)
 	}
 	var j inviteJSON
 	dec := json.NewDecoder(bytes.NewReader(raw))
 	dec.DisallowUnknownFields()
 	if err := dec.Decode(&j); err != nil {
-		return nil, fmt.Errorf("%w: the invite is damaged, or of a newer release: %w", identity.ErrInvalid, plain(err))
+		return nil, fmt.Errorf("%w: the invite is damaged, or was created by a newer release: %w",
+			identity.ErrInvalid, plain(err))
 	}
 	if _, err := dec.Token(); err != io.EOF {
-		return nil, fmt.Errorf("%w: the invite is damaged: there is something after its end", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the invite is damaged (unexpected data after its end)", identity.ErrInvalid)
 	}
 	i := &Invite{TrustDomain: j.TrustDomain, URL: j.URL, Profile: j.Profile, EndpointID: j.EndpointID}
 	td, err := spiffeid.TrustDomainFromString(j.TrustDomain)

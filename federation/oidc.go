@@ -68,7 +68,7 @@ func OIDCDocuments(issuer string, b *identity.Bundle) (discovery, keys []byte, e
 
 func marshalDiscovery(issuer string) ([]byte, error) {
 	if err := identity.CheckIssuer(issuer); err != nil {
-		return nil, fmt.Errorf("making the discovery document: %w", err)
+		return nil, fmt.Errorf("creating the OIDC discovery document: %w", err)
 	}
 	raw, err := json.Marshal(struct {
 		Issuer        string   `json:"issuer"`
@@ -84,7 +84,7 @@ func marshalDiscovery(issuer string) ([]byte, error) {
 		[]string{"iss", "sub", "aud", "iat", "exp"},
 	})
 	if err != nil {
-		return nil, fmt.Errorf("making the discovery document: %w", err)
+		return nil, fmt.Errorf("creating the OIDC discovery document: %w", err)
 	}
 	return raw, nil
 }
@@ -92,7 +92,7 @@ func marshalDiscovery(issuer string) ([]byte, error) {
 // RefuseLogin is the handler of AuthorizePath. It never redirects, because no client is registered (RFC 6749, section
 // 4.2.2.1).
 func RefuseLogin(w http.ResponseWriter, _ *http.Request) {
-	http.Error(w, "Nobody logs in here: workloads get their tokens from the SPIFFE Workload API.",
+	http.Error(w, "This issuer has no interactive login. Workloads get their tokens from the SPIFFE Workload API.",
 		http.StatusBadRequest)
 }
 
@@ -107,7 +107,7 @@ func marshalKeys(b *identity.Bundle) ([]byte, error) {
 	for _, kid := range slices.Sorted(maps.Keys(b.JWT)) {
 		key, err := x509.ParsePKIXPublicKey(b.JWT[kid])
 		if err != nil {
-			return nil, fmt.Errorf("writing the keys: JWT authority %q: %w", kid, err)
+			return nil, fmt.Errorf("encoding JWT authority %q for the JWKS: %w", kid, err)
 		}
 		alg, ok := algorithmOf(key)
 		if !ok {
@@ -117,7 +117,7 @@ func marshalKeys(b *identity.Bundle) ([]byte, error) {
 	}
 	raw, err := json.Marshal(set)
 	if err != nil {
-		return nil, fmt.Errorf("writing the keys: %w", err)
+		return nil, fmt.Errorf("encoding the JWKS: %w", err)
 	}
 	return raw, nil
 }

@@ -66,13 +66,13 @@ func PartnerOf(r *http.Request, federated func(trustDomain string) *identity.Bun
 		return spiffeid.TrustDomain{}, fmt.Errorf("%w: %s", identity.ErrUnauthenticated, why)
 	}
 	if r.TLS == nil || len(r.TLS.PeerCertificates) == 0 {
-		return refuse("the client shows no certificate")
+		return refuse("the client presented no certificate")
 	}
 	chain := r.TLS.PeerCertificates
 	id, err := x509svid.IDFromCert(chain[0])
 	td := id.TrustDomain()
 	if want, _ := identity.BundleEndpointID(td); err != nil || id != want {
-		return refuse("the client's certificate is not that of a bundle endpoint")
+		return refuse("the client's certificate does not have the SPIFFE ID of a bundle endpoint")
 	}
 	bundle := federated(td.Name())
 	if bundle == nil {
@@ -86,7 +86,7 @@ func PartnerOf(r *http.Request, federated func(trustDomain string) *identity.Bun
 	}
 	chain = identity.Anchored(chain, roots.X509Authorities())
 	if _, _, err := x509svid.Verify(chain, roots, x509svid.WithTime(now)); err != nil {
-		return refuse("the client's certificate does not verify by the bundle of its trust domain")
+		return refuse("the client's certificate does not verify against the bundle of its trust domain")
 	}
 	return td, nil
 }

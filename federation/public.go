@@ -66,7 +66,8 @@ const (
 // NewPublic checks the configuration and takes over the listener.
 func NewPublic(cfg PublicConfig) (*Public, error) {
 	if cfg.TCP == nil || cfg.Certificate == nil || cfg.Log == nil {
-		return nil, fmt.Errorf("making the public port: %w: TCP, Certificate and Log are needed", identity.ErrInvalid)
+		return nil, fmt.Errorf("creating the public listener: %w: TCP, Certificate and Log must be set",
+			identity.ErrInvalid)
 	}
 	if cfg.MaxConns <= 0 {
 		cfg.MaxConns = 1024
@@ -125,7 +126,7 @@ func (p *Public) Run(ctx context.Context) error {
 type debugLines struct{ log *slog.Logger }
 
 func (d debugLines) Write(p []byte) (int, error) {
-	d.log.Debug("public port", "says", strings.TrimSpace(string(p)))
+	d.log.Debug("the HTTP server on the public port reported an error", "says", strings.TrimSpace(string(p)))
 	return len(p), nil
 }
 

@@ -175,7 +175,7 @@ func (r *Refresher) refresh(ctx context.Context, trustDomain string, source func
 	warning := ""
 	if err == nil {
 		if warning, err = store(ctx, f, b); err != nil {
-			err = fmt.Errorf("taking the bundle that was fetched: %w", err)
+			err = fmt.Errorf("storing the fetched bundle: %w", err)
 		}
 	}
 	now := time.Now()

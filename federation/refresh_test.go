@@ -224,7 +224,7 @@ func TestRefreshKeepsTheLastGood(t *testing.T) {
 		c.change(func() { c.down = fmt.Errorf("%w: no leader", identity.ErrUnavailable) })
 		time.Sleep(3 * time.Minute)
 		synctest.Wait()
-		if st, _ := r.Status("partner.org"); !strings.Contains(st.LastError, "taking the bundle that was fetched") ||
+		if st, _ := r.Status("partner.org"); !strings.Contains(st.LastError, "storing the fetched bundle") ||
 			!strings.Contains(st.LastError, "no leader") || c.bundle("partner.org").Sequence != 9 {
 			t.Errorf("%+v", st)
 		}

@@ -55,7 +55,7 @@ func ParseAdminRole(s string) (AdminRole, error) {
 	if r := AdminRole(s); r.rank() > 0 {
 		return r, nil
 	}
-	return "", fmt.Errorf("%w: role %q: want %s, %s, %s or %s",
+	return "", fmt.Errorf("%w: unknown role %q. Use %s, %s, %s or %s",
 		ErrInvalid, s, AdminReader, AdminOnCall, AdminOperator, AdminSecurity)
 }
 
@@ -123,16 +123,18 @@ func checkPower(e *Entry, bad func(format string, args ...any)) {
 		return
 	}
 	if e.Admin && e.AdminRole != "" && e.AdminRole != AdminSecurity {
-		bad("admin and the role %s: admin alone means %s, so leave one of the two out", e.AdminRole, AdminSecurity)
+		bad("the entry sets both admin and the role %s, but admin means the role %s. Set only one of them",
+			e.AdminRole, AdminSecurity)
 	}
 	if e.Power() == "" {
 		return
 	}
 	if e.AdminScope != "" && e.Downstream {
-		bad("a downstream cluster can sign any ID, so no scope limits it: leave out one of the two")
+		bad("a downstream entry cannot be limited to a scope, because a downstream cluster can sign any SPIFFE ID. " +
+			"Remove either the scope or the downstream option")
 	}
 	if t, err := ParseTemplate(e.SPIFFEID); err == nil && len(t.Names()) > 0 {
-		bad("SPIFFE ID %q of an admin entry has placeholders: one identity gets the power, so write its ID out",
+		bad("SPIFFE ID %q has placeholders, which an admin entry must not have. Use the exact ID of the admin",
 			e.SPIFFEID)
 	}
 }
@@ -171,20 +173,20 @@ func (e *Entry) Loose() string {
 	}
 	switch {
 	case pod:
-		return "its selectors name no kube cluster, so whoever may make that namespace in any registered cluster has " +
-			"the power: add k8s:cluster:NAME"
+		return "anyone who can create that namespace in any registered Kubernetes cluster could match the entry. Add " +
+			"the selector k8s:cluster:NAME"
 	case kubeAgent && kubeCluster:
 		return ""
 	case kubeAgent:
-		return "its selectors name no kube cluster, so whoever rules any registered cluster has the power: " +
-			"add agent:kube-cluster:NAME"
+		return "the administrator of any registered Kubernetes cluster could match the entry. Add the selector " +
+			"agent:kube-cluster:NAME"
 	case machines:
-		return "its selectors name no machine and no role, so whoever may start a machine that joins has the power: " +
-			"add a selector such as agent:aws-role:..., agent:gcp-instance:... or agent:tpm-key:..."
+		return "anyone who can start a machine that joins as an agent could match the entry. Select a machine or a " +
+			"cloud role, such as agent:aws-role:..., agent:gcp-instance:... or agent:tpm-key:..."
 	}
-	return "its selectors rest on a join token, so whoever may make tokens for agents has the power: " +
-		"name the agent (agent:id:...), a pod (k8s:cluster:... and k8s:ns:...), or agents that attest by other means " +
-		"(agent:kind:x509pop, or agent:kind:kube with agent:kube-cluster:...)"
+	return "anyone who can create join tokens could match the entry. Select one agent (agent:id:...), a pod " +
+		"(k8s:cluster:... and k8s:ns:...), or agents that attest without a join token (agent:kind:x509pop, or " +
+		"agent:kind:kube with agent:kube-cluster:...)"
 }
 
 // Extends reports whether the entry matches a workload that old did not, or grants another ID or more privileges. The

@@ -49,6 +49,7 @@ func CheckSameCluster(chains [][]*x509.Certificate, own ...[]*x509.Certificate) 
 			}
 		}
 	}
-	return fmt.Errorf("%w: its certificate was issued by another cluster of the trust domain, below this one or beside",
+	return fmt.Errorf("%w: the peer's certificate was issued by another cluster of the trust domain, such as a "+
+		"downstream cluster",
 		ErrDenied)
 }

@@ -22,7 +22,7 @@ func CheckChange(td spiffeid.TrustDomain, old, e *Entry) error {
 		errs = append(errs, fmt.Errorf("%w: "+format, append([]any{ErrInvalid}, args...)...))
 	}
 	if len(e.Selectors) == 0 {
-		bad("the entry has no selectors: it would match every workload; name at least one, such as k8s:ns:default")
+		bad("the entry has no selectors, so it would match every workload. Add at least one, such as k8s:ns:default")
 	}
 	raw := make([]string, len(e.Selectors))
 	proven := false
@@ -33,30 +33,29 @@ func CheckChange(td spiffeid.TrustDomain, old, e *Entry) error {
 	if _, err := ParseSelectors(raw); err != nil {
 		errs = append(errs, err)
 	} else if !proven && len(e.Selectors) > 0 {
-		bad("every selector is an agent's word (unix:, systemd:, docker:), so any agent of the trust domain could " +
-			"claim the identity: add a selector that says which agents may, such as agent:id:..., agent:kind:... " +
-			"or agent:kube-node:...")
+		bad("this entry does not say which nodes it applies to, so any agent could claim the identity. Add an agent " +
+			"selector, such as agent:label:role:web, agent:id:ID or agent:kube-node:NAME")
 	}
 	if slices.ContainsFunc(e.Selectors, Selector.Fact) && KubeClusterOf(e.Selectors) == "" {
-		bad("labels and owners say something within one kube cluster only: add the selector k8s:cluster:NAME, " +
-			"or whoever may label pods in any cluster that is registered has the identity")
+		bad("this entry selects by label or owner but names no Kubernetes cluster, so a pod in any registered " +
+			"cluster could match. Add the selector k8s:cluster:NAME")
 	}
 	errs = append(errs, checkIDTemplate(td, e.SPIFFEID))
 	if t, err := ParseTemplate(e.SPIFFEID); e.Downstream && err == nil && len(t.Names()) > 0 {
-		bad("SPIFFE ID %q of a downstream entry has placeholders: one identity gets a certificate authority, "+
-			"so write its ID out", e.SPIFFEID)
+		bad("SPIFFE ID %q has placeholders, which a downstream entry must not have. Use the exact ID of the "+
+			"downstream cluster", e.SPIFFEID)
 	}
 	checkPower(e, bad)
 	errs = append(errs, checkScopedRole(e.AdminRole, e.AdminScope))
 	checkProviderEntry(e, bad)
 	if why := e.Loose(); e.Powerful() && why != "" && len(e.Selectors) > 0 && (old == nil || e.Extends(old)) {
-		bad("the entry makes an admin, or an authority, and %s", why)
+		bad("the selectors are too broad for an admin or downstream entry, because %s", why)
 	}
 	if !slices.Contains([]string{"", DefaultFirst, DefaultLast}, e.KeepDefault) {
-		bad("keep_default %q: want %s or %s", e.KeepDefault, DefaultFirst, DefaultLast)
+		bad("keep_default %q must be %s or %s", e.KeepDefault, DefaultFirst, DefaultLast)
 	}
 	if len(e.DNSNames) > MaxDNSNames {
-		bad("%d DNS names: at the most %d", len(e.DNSNames), MaxDNSNames)
+		bad("too many DNS names (%d, the limit is %d)", len(e.DNSNames), MaxDNSNames)
 	}
 	for _, n := range e.DNSNames {
 		errs = append(errs, checkDNSTemplate(n))
@@ -71,22 +70,23 @@ func CheckChange(td spiffeid.TrustDomain, old, e *Entry) error {
 		max  time.Duration
 	}{{"x509_ttl", e.X509TTL, MaxX509TTL}, {"jwt_ttl", e.JWTTTL, MaxJWTTL}} {
 		if ttl.v != 0 && (ttl.v < MinTTL || ttl.v > ttl.max) {
-			bad("%s is %v: it must be from %v to %v", ttl.name, ttl.v, MinTTL, ttl.max)
+			bad("%s is %v, but must be from %v to %v", ttl.name, ttl.v, MinTTL, ttl.max)
 		}
 	}
 	checkManagedBy(e.ManagedBy, bad)
 	if ByController(e.ManagedBy) && e.Powerful() {
-		bad("an entry that is managed (by %s) gives no power: make one for admins and clusters below by hand",
+		bad("an entry that the controller manages (%s) cannot be an admin or downstream entry. Create such an entry "+
+			"with \"countersign entry create\"",
 			e.ManagedBy)
 	}
 	if len(e.Hint) > MaxHintBytes {
-		bad("hint of %d bytes: at the most %d", len(e.Hint), MaxHintBytes)
+		bad("the hint is too long (%d bytes, the limit is %d)", len(e.Hint), MaxHintBytes)
 	}
 	for _, f := range e.FederatesWith {
 		if ftd, err := spiffeid.TrustDomainFromString(f); err != nil {
 			bad("federates_with %q: %v", f, err)
 		} else if ftd == td {
-			bad("federates_with %q is the own trust domain", f)
+			bad("federates_with %q is this cluster's own trust domain", f)
 		}
 	}
 	return errors.Join(errs...)
@@ -135,8 +135,8 @@ func (t Template) checkSegments() error {
 			open = ""
 		case !strings.HasPrefix(p.name, "k8s:"):
 		case open != "":
-			return fmt.Errorf("%w: template %q: {%s} and {%s} are in one path segment with no '_' between them, "+
-				"so that different workloads could get the same ID: put '/' or '_' between them",
+			return fmt.Errorf("%w: template %q could give different workloads the same ID, because {%s} and {%s} are "+
+				"in one path segment. Put '/' or '_' between them",
 				ErrInvalid, t, open, p.name)
 		default:
 			open = p.name
@@ -222,39 +222,41 @@ func CheckKubeCluster(td spiffeid.TrustDomain, k *KubeCluster) error {
 		errs = append(errs, fmt.Errorf("%w: "+format, append([]any{ErrInvalid}, args...)...))
 	}
 	if !isKubeName(k.Name) {
-		bad("kube cluster name %q: want lower-case letters, digits, - and ., at the most 63, "+
-			"with a letter or digit at each end", k.Name)
+		bad("Kubernetes cluster name %q must be at most 63 lower-case letters, digits, hyphens and dots, with a "+
+			"letter or digit at each end", k.Name)
 	}
 	if k.Issuer == "" {
-		bad("kube cluster %q has no issuer: "+
-			"give the iss of its tokens (kubectl get --raw /.well-known/openid-configuration)", k.Name)
+		bad("Kubernetes cluster %q has no issuer. Specify the iss claim of its service account tokens. To find it, "+
+			"run: `kubectl get --raw /.well-known/openid-configuration`", k.Name)
 	}
 	if len(k.OtherIssuers) >= maxIssuers {
-		bad("kube cluster %q has %d issuers: at the most %d", k.Name, len(k.OtherIssuers)+1, maxIssuers)
+		bad("Kubernetes cluster %q has too many issuers (%d, the limit is %d)",
+			k.Name, len(k.OtherIssuers)+1, maxIssuers)
 	}
 	for i, issuer := range k.OtherIssuers {
 		if issuer == "" || slices.Contains(k.Issuers()[:i+1], issuer) {
-			bad("kube cluster %q: issuer %q is empty or there twice", k.Name, issuer)
+			bad("Kubernetes cluster %q has an empty or duplicate issuer %q", k.Name, issuer)
 		}
 	}
 	if k.Audience == "" {
-		bad("kube cluster %q has no audience", k.Name)
+		bad("Kubernetes cluster %q has no audience", k.Name)
 	}
 	if len(k.JWKS) > 0 && k.JWKSURL != "" {
-		bad("kube cluster %q has both a JWKS and a JWKS URL: give one", k.Name)
+		bad("Kubernetes cluster %q has both a JWKS and a JWKS URL. Specify only one of them", k.Name)
 	}
 	if k.JWKSURL != "" && !strings.HasPrefix(k.JWKSURL, "https://") {
-		bad("kube cluster %q: JWKS URL %q is not https", k.Name, RedactURL(k.JWKSURL))
+		bad("Kubernetes cluster %q: JWKS URL %q must use https", k.Name, RedactURL(k.JWKSURL))
 	}
 	if k.Kubeconfig != "" && k.Kubeconfig != "in-cluster" && !k.Joined() && !strings.HasPrefix(k.Kubeconfig, "/") {
-		bad("kube cluster %q: kubeconfig %q: want in-cluster, or an absolute path on each member",
+		bad("Kubernetes cluster %q: kubeconfig %q must be in-cluster, or an absolute path on each member",
 			k.Name, RedactURL(k.Kubeconfig))
 	}
 	if k.TokenReview && k.Kubeconfig == "" {
-		bad("kube cluster %q: TokenReview needs a kubeconfig (a path on each member, or in-cluster)", k.Name)
+		bad("Kubernetes cluster %q: TokenReview needs a kubeconfig (a path on each member, or in-cluster)", k.Name)
 	}
 	if len(k.JWKS) == 0 && k.JWKSURL == "" && !k.TokenReview && !k.Joined() {
-		bad("kube cluster %q has no way to verify a token: give a JWKS, a JWKS URL, or a kubeconfig for TokenReview",
+		bad("there is no way to verify the tokens of Kubernetes cluster %q. Specify a JWKS, a JWKS URL, or a "+
+			"kubeconfig for TokenReview",
 			k.Name)
 	}
 	checkJoined(k, bad)
@@ -262,14 +264,14 @@ func CheckKubeCluster(td spiffeid.TrustDomain, k *KubeCluster) error {
 	for _, a := range k.AgentAccounts {
 		ns, sa, ok := strings.Cut(a, "/")
 		if !ok || ns == "" || sa == "" || strings.Contains(sa, "/") {
-			bad("agent account %q: want namespace/serviceaccount", a)
+			bad("agent account %q must have the form namespace/serviceaccount", a)
 		}
 	}
 	if k.DefaultID != "" {
 		if !strings.HasPrefix(k.DefaultID, "/") {
-			bad("default ID %q: want a path template such as %s", k.DefaultID, DefaultKubeID)
+			bad("default ID %q must be a path template, such as %s", k.DefaultID, DefaultKubeID)
 		} else if strings.Contains(k.DefaultID, "{idp:") {
-			bad("default ID %q: a pod has no idp: selectors", k.DefaultID)
+			bad("default ID %q cannot use {idp:...} placeholders, because pods have no idp: selectors", k.DefaultID)
 		} else {
 			errs = append(errs, checkIDTemplate(td, td.IDString()+k.DefaultID))
 		}

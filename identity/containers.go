@@ -56,23 +56,23 @@ func checkContainerOrGroup(name, value string) error {
 		}
 	case SelectorDockerDigest:
 		if sum, ok := strings.CutPrefix(value, "sha256:"); !ok || !IsContainerID(sum) {
-			want = "the image's whole ID: sha256: and 64 hexadecimal digits in lower case"
+			want = "the full image ID (sha256: followed by 64 lower-case hexadecimal digits)"
 		}
 	case SelectorDockerImage, SelectorContainerImage:
 		if strings.ContainsAny(value, "*? ") {
-			want = "one image, such as docker.io/library/nginx:1.27; selectors have no wildcards"
+			want = "an exact image name without wildcards, such as docker.io/library/nginx:1.27"
 		}
 	case SelectorExtraGID:
 		if n, err := strconv.ParseUint(value, 10, 32); err != nil || strconv.FormatUint(n, 10) != value {
-			want = "a number; " + SelectorExtraGroup + " takes a name"
+			want = "a numeric group ID. For a group name, use " + SelectorExtraGroup
 		}
 	case SelectorContainerName:
 		if len(value) > 63 || strings.Contains(value, ".") || !labelPrefix.MatchString(value) {
-			want = "a container's name: up to 63 lower-case letters, digits and '-'"
+			want = "a container name of up to 63 lower-case letters, digits and hyphens"
 		}
 	}
 	if want != "" {
-		return fmt.Errorf("%w: want %s", ErrInvalid, want)
+		return fmt.Errorf("%w: expected %s", ErrInvalid, want)
 	}
 	return nil
 }

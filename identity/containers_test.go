@@ -24,11 +24,11 @@ func TestContainerAndGroupSelectors(t *testing.T) {
 		"docker:label::web":                       "KEY:VALUE",
 		"docker:label:app:a\nb":                   "control characters",
 		"docker:env:A=b":                          "unknown kind",
-		"docker:image_id:nginx:*":                 "no wildcards",
-		"docker:image_config_digest:abababababab": "whole ID",
-		"unix:supplementary_gid:sudo":             "a number",
-		"unix:supplementary_gid:027":              "a number",
-		"k8s:container-name:Web":                  "container's name",
+		"docker:image_id:nginx:*":                 "without wildcards",
+		"docker:image_config_digest:abababababab": "full image ID",
+		"unix:supplementary_gid:sudo":             "a numeric group ID",
+		"unix:supplementary_gid:027":              "a numeric group ID",
+		"k8s:container-name:Web":                  "a container name",
 	} {
 		sel, err := ParseSelector(text)
 		if want != "" {
@@ -49,7 +49,7 @@ func TestContainerAndGroupSelectors(t *testing.T) {
 func TestDockerEntryNamesItsAgents(t *testing.T) {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
 	e := &Entry{SPIFFEID: "spiffe://example.org/web", Selectors: []Selector{"docker:label:app:web"}}
-	if err := CheckEntry(td, e); err == nil || !strings.Contains(err.Error(), "which agents may") {
+	if err := CheckEntry(td, e); err == nil || !strings.Contains(err.Error(), "which nodes it applies to") {
 		t.Errorf("got %v", err)
 	}
 	e.Selectors = []Selector{"agent:kind:join_token", "docker:label:app:web"}

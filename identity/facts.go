@@ -51,7 +51,7 @@ func ParseLabelKey(s string) error {
 	}
 	if ok && (len(prefix) > 253 || !labelPrefix.MatchString(prefix)) || !isLabelName(name) {
 		return fmt.Errorf(
-			"%w: label key %q: want a name such as app, or with a domain before it, app.kubernetes.io/name",
+			"%w: label key %q must be a name with an optional DNS prefix, such as app or app.kubernetes.io/name",
 			ErrInvalid, s)
 	}
 	return nil
@@ -60,8 +60,8 @@ func ParseLabelKey(s string) error {
 // ParseLabelValue accepts the value of a label as Kubernetes does; it may be empty.
 func ParseLabelValue(s string) error {
 	if s != "" && !isLabelName(s) {
-		return fmt.Errorf("%w: label value %q: want at the most 63 letters, digits, '-', '_' and '.', "+
-			"beginning and ending with a letter or a digit", ErrInvalid, s)
+		return fmt.Errorf("%w: label value %q must be at most 63 letters, digits, '-', '_' and '.', with a letter or "+
+			"digit at each end", ErrInvalid, s)
 	}
 	return nil
 }
@@ -74,7 +74,7 @@ func checkFact(name, value string) error {
 	case SelectorPodLabel, SelectorNSLabel:
 		key, v, ok := strings.Cut(value, ":")
 		if !ok {
-			return fmt.Errorf("%w: want %s:KEY:VALUE, or %s-key:KEY for whatever value", ErrInvalid, name, name)
+			return fmt.Errorf("%w: expected %s:KEY:VALUE, or %s-key:KEY to match any value", ErrInvalid, name, name)
 		}
 		if err := ParseLabelKey(key); err != nil {
 			return err
@@ -83,7 +83,7 @@ func checkFact(name, value string) error {
 	case SelectorPodOwner:
 		kind, n, _ := strings.Cut(value, ":")
 		if !isOwnerKind(kind) || len(n) > 253 || !labelPrefix.MatchString(n) {
-			return fmt.Errorf("%w: want %s:KIND:NAME, such as %s:Deployment:web", ErrInvalid, name, name)
+			return fmt.Errorf("%w: expected %s:KIND:NAME, such as %s:Deployment:web", ErrInvalid, name, name)
 		}
 	}
 	return nil

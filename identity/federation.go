@@ -108,9 +108,9 @@ func CheckFederation(own spiffeid.TrustDomain, f *Federation) error {
 	case err != nil:
 		bad("trust domain %q: %v", f.TrustDomain, err)
 	case td.Name() != f.TrustDomain:
-		bad("trust domain %q: write the bare name %q", f.TrustDomain, td.Name())
+		bad("trust domain %q must be written as the bare name %q", f.TrustDomain, td.Name())
 	case td == own:
-		bad("%q is the own trust domain: it needs no federation", f.TrustDomain)
+		bad("cannot federate with %q, because it is this cluster's own trust domain", f.TrustDomain)
 	}
 	if err := CheckBundleURL(f.URL); err != nil {
 		errs = append(errs, err)
@@ -119,7 +119,8 @@ func CheckFederation(own spiffeid.TrustDomain, f *Federation) error {
 	switch f.Profile {
 	case ProfileWeb:
 		if f.EndpointID != "" {
-			bad("an endpoint ID (%q) is for profile %s: one of %s is known by its URL's host",
+			bad("an endpoint ID (%q) is only allowed with profile %s. Profile %s verifies the host name in the URL "+
+				"instead",
 				f.EndpointID, ProfileSPIFFE, ProfileWeb)
 		}
 	case ProfileSPIFFE:
@@ -128,11 +129,11 @@ func CheckFederation(own spiffeid.TrustDomain, f *Federation) error {
 		case err != nil:
 			bad("endpoint ID %q: %v", f.EndpointID, err)
 		case id.TrustDomain().Name() != f.TrustDomain || id.Path() == "":
-			bad("endpoint ID %q: want the ID of a workload of trust domain %q, whose bundle it serves",
+			bad("endpoint ID %q must be a SPIFFE ID with a path in the federated trust domain %q",
 				f.EndpointID, f.TrustDomain)
 		}
 	default:
-		bad("profile %q: want %s or %s", f.Profile, ProfileSPIFFE, ProfileWeb)
+		bad("profile %q must be %s or %s", f.Profile, ProfileSPIFFE, ProfileWeb)
 	}
 	return errors.Join(errs...)
 }
@@ -141,19 +142,19 @@ func CheckFederation(own spiffeid.TrustDomain, f *Federation) error {
 // 5.2.2).
 func CheckBundleURL(s string) error {
 	if len(s) > MaxFederatedURL {
-		return fmt.Errorf("%w: a URL of %d bytes: at the most %d", ErrInvalid, len(s), MaxFederatedURL)
+		return fmt.Errorf("%w: the URL is too long (%d bytes, the limit is %d)", ErrInvalid, len(s), MaxFederatedURL)
 	}
 	u, err := url.Parse(s)
 	switch {
 	case err != nil:
-		return fmt.Errorf("%w: URL %q: want https://host[:port]/path", ErrInvalid, RedactURL(s))
+		return fmt.Errorf("%w: URL %q must have the form https://host[:port]/path", ErrInvalid, RedactURL(s))
 	case u.User != nil:
-		return fmt.Errorf("%w: URL %q has a user or a password: an endpoint asks nobody who he is",
+		return fmt.Errorf("%w: URL %q must not contain a user or a password",
 			ErrInvalid, RedactURL(s))
 	case u.Scheme != "https" || u.Host == "" || u.Hostname() == "" || u.Opaque != "":
-		return fmt.Errorf("%w: URL %q: want https://host[:port]/path", ErrInvalid, RedactURL(s))
+		return fmt.Errorf("%w: URL %q must have the form https://host[:port]/path", ErrInvalid, RedactURL(s))
 	case u.Fragment != "":
-		return fmt.Errorf("%w: URL %q has a fragment, which no server sees: leave it out", ErrInvalid, RedactURL(s))
+		return fmt.Errorf("%w: URL %q must not contain a fragment (#...)", ErrInvalid, RedactURL(s))
 	}
 	return nil
 }
@@ -167,8 +168,8 @@ func CheckIssuer(s string) error {
 	u, err := url.Parse(s)
 	if err != nil || strings.ContainsAny(s, "?#") || strings.HasSuffix(s, "/") || u.String() != s ||
 		s != strings.ToLower(s[:len(s)-len(u.Path)])+u.Path {
-		return fmt.Errorf("%w: issuer %q: want https://host[:port][/path], the host in lower case, "+
-			"nothing behind it and no slash at its end", ErrInvalid, RedactURL(s))
+		return fmt.Errorf("%w: issuer %q must have the form https://host[:port][/path], with a lower-case host and "+
+			"no query, fragment or trailing slash", ErrInvalid, RedactURL(s))
 	}
 	if u.Path == "" {
 		return nil
@@ -176,7 +177,7 @@ func CheckIssuer(s string) error {
 	for _, segment := range strings.Split(u.Path[1:], "/") {
 		if segment == "" || segment == "." || segment == ".." ||
 			strings.Trim(segment, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-._~") != "" {
-			return fmt.Errorf("%w: issuer %q: path segment %q: want letters, digits, and - . _ ~",
+			return fmt.Errorf("%w: issuer %q has the invalid path segment %q. Use only letters, digits and - . _ ~",
 				ErrInvalid, s, segment)
 		}
 	}

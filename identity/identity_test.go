@@ -201,12 +201,12 @@ func TestCheckEntry(t *testing.T) {
 		"no selectors": {func(e *Entry) { e.Selectors = nil }, "no selectors"},
 		"bad selector": {func(e *Entry) { e.Selectors = []Selector{"x"} }, "type:name:value"},
 		"agent's word alone": {
-			func(e *Entry) { e.Selectors = []Selector{"unix:uid:0", "systemd:unit:x"} }, "an agent's word",
+			func(e *Entry) { e.Selectors = []Selector{"unix:uid:0", "systemd:unit:x"} }, "which nodes it applies to",
 		},
 		"bad ID":         {func(e *Entry) { e.SPIFFEID = "spiffe://example.org/a//b" }, "SPIFFE ID"},
 		"bad template":   {func(e *Entry) { e.SPIFFEID = "spiffe://example.org/{k8s:what}" }, "unknown placeholder"},
 		"no ID":          {func(e *Entry) { e.SPIFFEID = "" }, "SPIFFE ID"},
-		"reserved":       {func(e *Entry) { e.SPIFFEID = "spiffe://example.org/countersign/agent/x" }, "cluster's own"},
+		"reserved":       {func(e *Entry) { e.SPIFFEID = "spiffe://example.org/countersign/agent/x" }, "is reserved"},
 		"long ID":        {func(e *Entry) { e.SPIFFEID = "spiffe://example.org/" + strings.Repeat("x", 2048) }, "2048"},
 		"short TTL":      {func(e *Entry) { e.X509TTL = time.Second }, "x509_ttl"},
 		"long TTL":       {func(e *Entry) { e.JWTTTL = 25 * time.Hour }, "jwt_ttl"},
@@ -226,15 +226,15 @@ func TestCheckEntry(t *testing.T) {
 		}, "placeholders"},
 		"no role": {func(e *Entry) {
 			e.AdminRole, e.SPIFFEID = "root", "spiffe://example.org/admin"
-		}, "want reader, on-call, operator or security"},
+		}, "Use reader, on-call, operator or security"},
 		"two roles": {func(e *Entry) {
 			e.Admin, e.AdminRole, e.SPIFFEID = true, AdminReader, "spiffe://example.org/admin"
-		}, "leave one of the two out"},
+		}, "Set only one of them"},
 		"admin by token": {
-			func(e *Entry) { adminBy(e, "agent:kind:join_token", "unix:uid:0") }, "rest on a join token",
+			func(e *Entry) { adminBy(e, "agent:kind:join_token", "unix:uid:0") }, "can create join tokens",
 		},
 		"admin by node": {
-			func(e *Entry) { adminBy(e, "agent:kube-node:n", "agent:kube-cluster:c") }, "rest on a join token",
+			func(e *Entry) { adminBy(e, "agent:kube-node:n", "agent:kube-cluster:c") }, "can create join tokens",
 		},
 		"own federation": {func(e *Entry) { e.FederatesWith = []string{"example.org"} }, "own trust domain"},
 	} {
@@ -418,18 +418,18 @@ func TestCheckKubeCluster(t *testing.T) {
 		mend func(*KubeCluster)
 		want string
 	}{
-		"name":               {func(k *KubeCluster) { k.Name = "A/b" }, "kube cluster name"},
+		"name":               {func(k *KubeCluster) { k.Name = "A/b" }, "Kubernetes cluster name"},
 		"issuer":             {func(k *KubeCluster) { k.Issuer = "" }, "no issuer"},
 		"audience":           {func(k *KubeCluster) { k.Audience = "" }, "no audience"},
 		"two key sources":    {func(k *KubeCluster) { k.JWKSURL = "https://x" }, "both"},
-		"http":               {func(k *KubeCluster) { k.JWKS, k.JWKSURL = nil, "http://x" }, "not https"},
+		"http":               {func(k *KubeCluster) { k.JWKS, k.JWKSURL = nil, "http://x" }, "must use https"},
 		"no way to verify":   {func(k *KubeCluster) { k.JWKS = nil }, "no way to verify"},
 		"review without":     {func(k *KubeCluster) { k.TokenReview = true }, "needs a kubeconfig"},
 		"relative path":      {func(k *KubeCluster) { k.Kubeconfig = "x/y" }, "absolute"},
 		"account":            {func(k *KubeCluster) { k.AgentAccounts = []string{"agent"} }, "agent account"},
 		"default ID":         {func(k *KubeCluster) { k.DefaultID = "x" }, "path template"},
 		"default ID bad":     {func(k *KubeCluster) { k.DefaultID = "/a/../b" }, "SPIFFE ID"},
-		"default ID reserve": {func(k *KubeCluster) { k.DefaultID = "/countersign/member/{k8s:sa}" }, "cluster's own"},
+		"default ID reserve": {func(k *KubeCluster) { k.DefaultID = "/countersign/member/{k8s:sa}" }, "is reserved"},
 	} {
 		k := good
 		c.mend(&k)

@@ -60,7 +60,8 @@ var intentionID = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_-]*$`)
 // CheckIntentionID checks an ID that a caller chose. The error wraps ErrInvalid.
 func CheckIntentionID(id string) error {
 	if len(id) > 64 || !intentionID.MatchString(id) {
-		return fmt.Errorf("%w: intention ID %.80q: want a letter or digit, then up to 63 of those, - and _",
+		return fmt.Errorf("%w: intention ID %.80q must be 1 to 64 letters, digits, hyphens and underscores, and "+
+			"begin with a letter or digit",
 			ErrInvalid, id)
 	}
 	return nil
@@ -132,7 +133,7 @@ func ParseHTTPMatch(s string) (m HTTPMatch, err error) {
 	case len(words) == 1:
 		m.Method = words[0]
 	default:
-		return m, fmt.Errorf("%.80q: want a method, a path or both, such as 'GET /orders/*'", s)
+		return m, fmt.Errorf("%.80q must be an HTTP method, a path or both, such as 'GET /orders/*'", s)
 	}
 	return m.normalized()
 }
@@ -169,37 +170,41 @@ func (m HTTPMatch) normalized() (HTTPMatch, error) {
 		m.Method = ""
 	}
 	if m.Method != "" && !httpMethod.MatchString(m.Method) {
-		return m, fmt.Errorf("method %.40q: want one method such as GET, or * for any", m.Method)
+		return m, fmt.Errorf("method %.40q must be a single HTTP method such as GET, or * for any method", m.Method)
 	}
 	if m.Path != "" {
 		path, plain := DecodePath(m.Path)
 		if !plain {
-			return m, fmt.Errorf(`path %.80q: want one that starts with / and has no //, .., ;, %%2f, \, ? or #`,
+			return m, fmt.Errorf("path %.80q must start with / and must not contain //, .., ;, %%2f, \\, ? or #",
 				m.Path)
 		}
 		if stars := strings.Count(path, "*"); stars > 1 || stars == 1 && !strings.HasSuffix(m.Path, "/*") {
-			return m, fmt.Errorf("path %.80q: a star can only be the whole last segment, as in /orders/*", m.Path)
+			return m, fmt.Errorf("path %.80q can have a wildcard (*) only as its whole last segment, as in /orders/*",
+				m.Path)
 		}
 	}
 	if len(m.Headers) > MaxIntentionHeaders {
-		return m, fmt.Errorf("%d headers: at the most %d", len(m.Headers), MaxIntentionHeaders)
+		return m, fmt.Errorf("too many headers (%d, the limit is %d)", len(m.Headers), MaxIntentionHeaders)
 	}
 	var headers []HeaderMatch
 	for _, h := range m.Headers {
 		h.Name, h.Value = strings.ToLower(h.Name), strings.TrimSpace(h.Value)
 		switch {
 		case len(h.Name) > 128 || !headerName.MatchString(h.Name):
-			return m, fmt.Errorf("header %.40q: want a name such as x-tenant", h.Name)
+			return m, fmt.Errorf("header %.40q must be a valid header name, such as x-tenant", h.Name)
 		case !plainText(h.Value):
-			return m, fmt.Errorf("header %s: its value has control characters or is not UTF-8", h.Name)
+			return m, fmt.Errorf("the value of header %s has control characters or is not UTF-8", h.Name)
 		case slices.Contains(hopHeaders, h.Name):
-			return m, fmt.Errorf("header %s does not pass the proxy as it was sent: match another one", h.Name)
+			return m, fmt.Errorf("header %s cannot be matched, because the proxy changes or removes it. Match "+
+				"another header", h.Name)
 		case h.Name == "host" && h.Value != "" && HostName(h.Value) == "":
-			return m, fmt.Errorf("host %.80q: want one name without a star, such as db.shop or db.shop:8080", h.Value)
+			return m, fmt.Errorf("host %.80q must be a single host name without wildcards, such as db.shop or "+
+				"db.shop:8080", h.Value)
 		case h.Value != "" && slices.Contains(credentialHeaders, h.Name):
-			return m, fmt.Errorf("header %s: rules are not secret; leave out the value to match its presence", h.Name)
+			return m, fmt.Errorf("header %s carries credentials, and intentions are not secret. Omit the value to "+
+				"match on the header's presence", h.Name)
 		case slices.ContainsFunc(headers, func(o HeaderMatch) bool { return o.Name == h.Name }):
-			return m, fmt.Errorf("header %s is given twice: use one match for each value", h.Name)
+			return m, fmt.Errorf("header %s is given twice. Use a separate HTTP match for each value", h.Name)
 		}
 		headers = append(headers, h)
 	}
@@ -289,17 +294,18 @@ func NormalizeIntention(td spiffeid.TrustDomain, r Intention) (Intention, error)
 	if r.To, err = ParsePattern(string(r.To)); err != nil {
 		bad("to: %v", err)
 	} else if !strings.HasPrefix(string(r.To), td.IDString()+"/") {
-		bad("to: %s is outside %s: the destination decides, so write this rule in its trust domain", r.To, td)
+		bad("the destination %s is outside trust domain %s. Create this intention in the destination's trust domain",
+			r.To, td)
 	}
 	if r.Action != Allow && r.Action != Deny {
-		bad("action %.20q: want allow or deny", r.Action)
+		bad("action %.20q must be allow or deny", r.Action)
 	}
 	r.Ports = slices.Compact(slices.Sorted(slices.Values(r.Ports)))
 	if len(r.Ports) > MaxIntentionPorts || slices.Contains(r.Ports, 0) {
-		bad("ports: want at the most %d, each from 1 to 65535", MaxIntentionPorts)
+		bad("there can be at most %d ports, each from 1 to 65535", MaxIntentionPorts)
 	}
 	if len(r.HTTP) > MaxIntentionHTTP {
-		bad("%d HTTP matches: at the most %d in one rule", len(r.HTTP), MaxIntentionHTTP)
+		bad("too many HTTP matches (%d, the limit is %d per intention)", len(r.HTTP), MaxIntentionHTTP)
 		r.HTTP = nil
 	}
 	size := len(r.From) + len(r.To)
@@ -314,10 +320,11 @@ func NormalizeIntention(td spiffeid.TrustDomain, r Intention) (Intention, error)
 	slices.SortFunc(matches, compareMatches)
 	r.HTTP = slices.CompactFunc(matches, func(a, b HTTPMatch) bool { return compareMatches(a, b) == 0 })
 	if size > MaxIntentionBytes {
-		bad("names and HTTP matches of %d bytes: at the most %d in one rule", size, MaxIntentionBytes)
+		bad("the source, destination and HTTP matches are too long together (%d bytes, the limit is %d)",
+			size, MaxIntentionBytes)
 	}
 	if len(r.Note) > MaxIntentionNote || !plainText(r.Note) {
-		bad("note: want one line of UTF-8 text, at the most %d bytes", MaxIntentionNote)
+		bad("the note must be one line of UTF-8 text, at most %d bytes long", MaxIntentionNote)
 	}
 	checkManagedBy(r.ManagedBy, bad)
 	if len(faults) > 0 {

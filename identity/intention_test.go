@@ -88,19 +88,19 @@ func TestNormalizeIntention(t *testing.T) {
 	header := func(h ...HeaderMatch) []HTTPMatch { return []HTTPMatch{{Headers: h}} }
 	for message, spoil := range map[string]func(*Intention){
 		"from:":              func(r *Intention) { r.From = "" },
-		"is outside a.org":   func(r *Intention) { r.To = "spiffe://a.org.evil/db" },
-		"want allow or deny": func(r *Intention) { r.Action = "" },
+		"trust domain a.org": func(r *Intention) { r.To = "spiffe://a.org.evil/db" },
+		"be allow or deny":   func(r *Intention) { r.Action = "" },
 		"from 1 to 65535":    func(r *Intention) { r.Ports = []uint16{0} },
-		"17 HTTP matches":    func(r *Intention) { r.HTTP = make([]HTTPMatch, 17) },
-		"one method":         func(r *Intention) { r.HTTP = []HTTPMatch{{Method: "GET,PUT"}} },
-		"starts with /":      func(r *Intention) { r.HTTP = []HTTPMatch{{Path: "/a?b=c"}} },
+		"HTTP matches (17,":  func(r *Intention) { r.HTTP = make([]HTTPMatch, 17) },
+		"single HTTP method": func(r *Intention) { r.HTTP = []HTTPMatch{{Method: "GET,PUT"}} },
+		"start with /":       func(r *Intention) { r.HTTP = []HTTPMatch{{Path: "/a?b=c"}} },
 		"whole last segment": func(r *Intention) { r.HTTP = []HTTPMatch{{Path: "/a*"}} },
-		"at the most 8192":   func(r *Intention) { r.HTTP = []HTTPMatch{{Path: strings.Repeat("/a", 5000)}} },
+		"the limit is 8192":  func(r *Intention) { r.HTTP = []HTTPMatch{{Path: strings.Repeat("/a", 5000)}} },
 		"given twice":        func(r *Intention) { r.HTTP = header(HeaderMatch{"A", "1"}, HeaderMatch{"a", "2"}) },
 		"are not secret":     func(r *Intention) { r.HTTP = header(HeaderMatch{"Authorization", "s3cret"}) },
-		"does not pass":      func(r *Intention) { r.HTTP = header(HeaderMatch{"Transfer-Encoding", "chunked"}) },
-		"without a star":     func(r *Intention) { r.HTTP = header(HeaderMatch{"Host", "*.shop"}) },
-		"note:":              func(r *Intention) { r.Note = "a\x1b[2J" },
+		"cannot be matched":  func(r *Intention) { r.HTTP = header(HeaderMatch{"Transfer-Encoding", "chunked"}) },
+		"without wildcards":  func(r *Intention) { r.HTTP = header(HeaderMatch{"Host", "*.shop"}) },
+		"the note must be":   func(r *Intention) { r.Note = "a\x1b[2J" },
 	} {
 		r := good
 		spoil(&r)

@@ -28,7 +28,8 @@ var jwtClaimName = regexp.MustCompile(`^[A-Za-z0-9][-A-Za-z0-9_.:/@+]*$`)
 // any case, because Go's encoding/json, among others, would read "SUB" as "sub".
 func ParseJWTClaims(list []string) (map[string][]string, error) {
 	if size := len(strings.Join(list, "")); len(list) > MaxJWTClaims || size > MaxJWTClaimBytes {
-		return nil, fmt.Errorf("%w: %d JWT claims of %d bytes: at most %d, of %d bytes together",
+		return nil, fmt.Errorf("%w: the JWT claims are too many or too large (count %d, %d bytes). The limits are %d "+
+			"claims and %d bytes in total",
 			ErrInvalid, len(list), size, MaxJWTClaims, MaxJWTClaimBytes)
 	}
 	claims, spelling := map[string][]string{}, map[string]string{}
@@ -37,17 +38,18 @@ func ParseJWTClaims(list []string) (map[string][]string, error) {
 		lower, fault := strings.ToLower(name), ""
 		switch {
 		case value == "" || !jwtClaimName.MatchString(name):
-			fault = "want NAME=VALUE, such as team=shop, with letters, digits and - _ . : / @ + in the name"
+			fault = "expected NAME=VALUE, such as team=shop, with only letters, digits and - _ . : / @ + in the name"
 		case slices.Contains(reservedClaims, lower):
-			fault = "the claim " + lower + " is reserved: choose another name"
+			fault = "the claim " + lower + " is reserved. Choose another name"
 		case spelling[lower] != "" && spelling[lower] != name:
-			fault = "its name differs from " + spelling[lower] + " only in case, which some verifiers ignore"
+			fault = "the name differs from " + spelling[lower] + " only in case, so some verifiers would confuse the " +
+				"two claims"
 		case !utf8.ValidString(value) || Printable(value) != value:
 			fault = "the value must be UTF-8 without control characters"
 		case strings.ContainsAny(value, "{}"):
-			fault = "the value is fixed text, without placeholders or JSON objects: leave out { and }"
+			fault = "the value must not contain { or }, because placeholders and JSON objects are not supported"
 		case slices.Contains(claims[name], value):
-			fault = "it is given twice"
+			fault = "the claim is given twice with the same value"
 		}
 		if fault != "" {
 			return nil, fmt.Errorf("%w: JWT claim %.100q: %s", ErrInvalid, item, fault)

@@ -18,8 +18,8 @@ func TestParseJWTClaims(t *testing.T) {
 		"sub=x": "reserved", "SUB=x": "reserved", "Basis=x": "reserved", "azp=x": "reserved", "jti=1": "reserved",
 		"\u017fub=x": "NAME=VALUE", "sub =x": "NAME=VALUE", "team": "NAME=VALUE", "=x": "NAME=VALUE",
 		"a=1|A=2": "only in case", "a=1|a=1": "twice", "a=\n": "control", "a=\xff": "UTF-8",
-		"a={k8s:ns}": "placeholders", "a=" + strings.Repeat("x", MaxJWTClaimBytes): "at most",
-		strings.Repeat("a=1|", MaxJWTClaims): "at most",
+		"a={k8s:ns}": "placeholders", "a=" + strings.Repeat("x", MaxJWTClaimBytes): "too many or too large",
+		strings.Repeat("a=1|", MaxJWTClaims): "too many or too large",
 	} {
 		_, err := ParseJWTClaims(strings.Split(list, "|"))
 		if !errors.Is(err, ErrInvalid) || !strings.Contains(fmt.Sprint(err), says) {

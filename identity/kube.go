@@ -40,7 +40,8 @@ func (k *KubeCluster) SameAPIServer(o *KubeCluster) bool {
 func checkJoined(k *KubeCluster, bad func(format string, args ...any)) {
 	if !k.Joined() {
 		if k.APIServer != "" || k.APIServerName != "" {
-			bad("kube cluster %q: only one with kubeconfig %s has the address of an API server",
+			bad("Kubernetes cluster %q can have an API server address only if its kubeconfig is %q, which "+
+				"\"countersign kube join\" sets",
 				k.Name, KubeconfigJoined)
 		}
 		return
@@ -48,14 +49,15 @@ func checkJoined(k *KubeCluster, bad func(format string, args ...any)) {
 	const most = 1024
 	if u, err := url.Parse(k.APIServer); err != nil || u.Scheme != "https" || u.Hostname() == "" || u.User != nil ||
 		u.RawQuery != "" || u.Fragment != "" || len(k.APIServer) > most {
-		bad("kube cluster %q: API server %.200q: want https://HOST[:PORT], as countersign kube join NAME registers it",
+		bad("Kubernetes cluster %q: API server %.200q must have the form https://HOST[:PORT]. Use \"countersign kube "+
+			"join\" to register it",
 			k.Name, RedactURL(k.APIServer))
 	}
 	if len(k.APIServerName) > most || Printable(k.APIServerName) != k.APIServerName {
-		bad("kube cluster %q: the name of its API server is not a host name", k.Name)
+		bad("the API server name of Kubernetes cluster %q is not a valid host name", k.Name)
 	}
 	if len(k.JWKS) > 0 || k.JWKSURL != "" || k.TokenReview {
-		bad("kube cluster %q is joined, so the keys that its API server publishes verify its tokens: "+
-			"give no JWKS, JWKS URL or TokenReview", k.Name)
+		bad("Kubernetes cluster %q was added with \"countersign kube join\", so its signing keys come from its API "+
+			"server. Do not set a JWKS, JWKS URL or TokenReview", k.Name)
 	}
 }

@@ -17,18 +17,18 @@ import (
 // so that records can be compared by their bytes.
 func ParseLastingKey(der []byte) (*ecdsa.PublicKey, error) {
 	if len(der) > MaxPublicKeyBytes {
-		return nil, fmt.Errorf("%w: a lasting key of %d bytes", ErrInvalid, len(der))
+		return nil, fmt.Errorf("%w: the persistent key is too large (%d bytes)", ErrInvalid, len(der))
 	}
 	pub, err := x509.ParsePKIXPublicKey(der)
 	if err != nil {
-		return nil, fmt.Errorf("%w: a lasting key that cannot be parsed: %v", ErrInvalid, err)
+		return nil, fmt.Errorf("%w: cannot parse the persistent key: %v", ErrInvalid, err)
 	}
 	key, ok := pub.(*ecdsa.PublicKey)
 	if !ok || key.Curve != elliptic.P256() {
-		return nil, fmt.Errorf("%w: a lasting key that is not P-256 (%T)", ErrInvalid, pub)
+		return nil, fmt.Errorf("%w: the persistent key must be an ECDSA P-256 key (got %T)", ErrInvalid, pub)
 	}
 	if again, err := LastingKey(key); err != nil || string(again) != string(der) {
-		return nil, fmt.Errorf("%w: a lasting key in another encoding", ErrInvalid)
+		return nil, fmt.Errorf("%w: the persistent key is not in canonical PKIX DER encoding", ErrInvalid)
 	}
 	return key, nil
 }
@@ -37,7 +37,7 @@ func ParseLastingKey(der []byte) (*ecdsa.PublicKey, error) {
 func LastingKey(pub *ecdsa.PublicKey) ([]byte, error) {
 	der, err := x509.MarshalPKIXPublicKey(pub)
 	if err != nil {
-		return nil, fmt.Errorf("encoding a lasting key: %w", err)
+		return nil, fmt.Errorf("encoding a persistent key: %w", err)
 	}
 	return der, nil
 }

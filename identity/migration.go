@@ -205,6 +205,7 @@ func CheckNotFromSPIRE(leaf *x509.Certificate) error {
 	if slices.Contains(leaf.Issuer.Organization, Organization) {
 		return nil
 	}
-	return fmt.Errorf("%w: the SVID was issued by %q, not by a member: if it is from SPIRE, get one from this cluster",
+	return fmt.Errorf("%w: the SVID was issued by %q, not by Countersign. If it came from SPIRE, get an SVID from "+
+		"this cluster instead",
 		ErrUnauthenticated, leaf.Issuer.String())
 }

@@ -53,7 +53,7 @@ func (e *Entry) NamesMachine() bool {
 
 // checkMachineSelector checks the values that are easy to misspell, because those would never match.
 func checkMachineSelector(name, value string) error {
-	want := func(form string) error { return fmt.Errorf("%w: want %s:%s", ErrInvalid, name, form) }
+	want := func(form string) error { return fmt.Errorf("%w: expected %s:%s", ErrInvalid, name, form) }
 	switch name {
 	case SelectorAgentLabel:
 		key, v, _ := strings.Cut(value, ":")
@@ -63,7 +63,7 @@ func checkMachineSelector(name, value string) error {
 		return CheckTokenLabel(key, v)
 	case SelectorTPMKey:
 		if len(value) != 64 || strings.Trim(value, "0123456789abcdef") != "" {
-			return want("HASH, with the 64 digits that countersign-agent tpm-key prints")
+			return want("HASH, with the 64 hex digits that \"countersign-agent tpm-key\" prints")
 		}
 	case SelectorAWSRole:
 		if !strings.HasPrefix(value, "arn:") || !strings.Contains(value, ":role/") {
@@ -89,7 +89,7 @@ func CheckTokenLabel(key, value string) error {
 		return err
 	}
 	if value == "" {
-		return fmt.Errorf("%w: label %q has no value: want KEY=VALUE, such as role=web", ErrInvalid, key)
+		return fmt.Errorf("%w: label %q has no value. Use KEY=VALUE, such as role=web", ErrInvalid, key)
 	}
 	return ParseLabelValue(value)
 }
@@ -99,7 +99,8 @@ func CheckTokenLabel(key, value string) error {
 func CheckAgentName(name string) error {
 	odd := func(c rune) bool { return !isAlphanumeric(c) && !strings.ContainsRune("-_.", c) }
 	if name == "" || len(name) > 253 || name[0] == '-' || strings.ContainsFunc(name, odd) {
-		return fmt.Errorf("%w: name %.80q: want at most 253 letters, digits, '-', '_' and '.', such as web-1",
+		return fmt.Errorf("%w: name %.80q must be 1 to 253 letters, digits, '-', '_' and '.', such as web-1, and "+
+			"must not begin with '-'",
 			ErrInvalid, name)
 	}
 	return nil

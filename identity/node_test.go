@@ -23,21 +23,21 @@ func TestEntriesForMachines(t *testing.T) {
 		refusal   string
 	}{
 		{"agent:label:role:web unix:uid:0", Entry{}, ""},
-		{"agent:label:role:web", admin, "rest on a join token"},
-		{"agent:label:role:web agent:label:site:a agent:kind:join_token", below, "rest on a join token"},
+		{"agent:label:role:web", admin, "can create join tokens"},
+		{"agent:label:role:web agent:label:site:a agent:kind:join_token", below, "can create join tokens"},
 		{"agent:label:role", Entry{}, "KEY:VALUE"},
 		{"agent:label:role=web", Entry{}, "KEY:VALUE"},
 		{"agent:label:role:a/b", Entry{}, "label value"},
 		{"agent:aws-account:123456789012 unix:uid:0", Entry{}, ""},
-		{"agent:aws-account:123456789012 agent:aws-region:eu-north-1", admin, "no machine and no role"},
-		{"agent:kind:tpm", admin, "no machine and no role"},
+		{"agent:aws-account:123456789012 agent:aws-region:eu-north-1", admin, "a machine or a cloud role"},
+		{"agent:kind:tpm", admin, "a machine or a cloud role"},
 		{"agent:aws-role:arn:aws:iam::123456789012:role/web", admin, ""},
 		{"agent:aws-role:web", Entry{}, "ARN"},
 		{"agent:gcp-instance:1", below, ""},
 		{"agent:azure-resource-group:shop", Entry{}, "SUBSCRIPTION/GROUP"},
 		{"agent:azure-instance:1/Shop/web", Entry{}, "lower case"},
 		{"agent:tpm-key:" + strings.Repeat("a", 64), admin, ""},
-		{"agent:tpm-key:sha256:" + strings.Repeat("a", 64), Entry{}, "64 digits"},
+		{"agent:tpm-key:sha256:" + strings.Repeat("a", 64), Entry{}, "64 hex digits"},
 	} {
 		e := c.more
 		e.SPIFFEID = td.IDString() + "/a"

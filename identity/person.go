@@ -51,23 +51,24 @@ var (
 func checkLogin(p *Provider, bad func(format string, args ...any)) error {
 	l := p.Login
 	if !IsHTTPS(p.Issuer) || strings.ContainsAny(p.Issuer, "?#") {
-		bad("issuer %.100q: people can log in only at https://HOST or https://HOST/PATH", RedactURL(p.Issuer))
+		bad("issuer %.100q must have the form https://HOST or https://HOST/PATH for people to log in",
+			RedactURL(p.Issuer))
 	}
 	if p.Preset != "" || len(p.Claims) > 0 {
-		bad("--preset and --claim are for workloads: leave them out for a provider that people log in with")
+		bad("--preset and --claim are for workloads. Omit them for an identity provider that people log in with")
 	}
 	if l.SessionTTL < minSessionTTL || l.SessionTTL > MaxX509TTL {
-		bad("--session-ttl %v: want %v to %v", l.SessionTTL, minSessionTTL, MaxX509TTL)
+		bad("--session-ttl %v must be from %v to %v", l.SessionTTL, minSessionTTL, MaxX509TTL)
 	}
 	if l.ClientSecret != "" && !scopeToken.MatchString(l.ClientSecret) {
-		bad("--client-secret: want at most 256 characters without spaces or quotes")
+		bad("--client-secret must be at most 256 characters, without spaces or quotes")
 	}
 	if l.RedirectPort > 65535 {
-		bad("--redirect-port %d: want at most 65535", l.RedirectPort)
+		bad("--redirect-port %d must be at most 65535", l.RedirectPort)
 	}
 	if len(l.Scopes) > maxScopes ||
 		slices.ContainsFunc(l.Scopes, func(s string) bool { return !scopeToken.MatchString(s) }) {
-		bad("--scope: want at most %d words without spaces or quotes, such as groups", maxScopes)
+		bad("--scope accepts at most %d OAuth scopes, such as groups, each without spaces or quotes", maxScopes)
 	}
 	return errors.Join(checkClaimName(l.GroupsClaim), checkClaimName(l.NameClaim))
 }
@@ -100,22 +101,23 @@ func CheckRoleBinding(b *RoleBinding) error {
 		errs = append(errs, fmt.Errorf("%w: "+format, append([]any{ErrInvalid}, args...)...))
 	}
 	if !isKubeName(b.Name) {
-		bad("role binding name %.100q: want at most 63 lower-case letters, digits, - and ., "+
-			"with a letter or digit at each end", b.Name)
+		bad("role binding name %.100q must be at most 63 lower-case letters, digits, hyphens and dots, with a letter "+
+			"or digit at each end", b.Name)
 	}
 	switch local, domain, _ := strings.Cut(b.Email, "@"); {
 	case b.Group != "" && b.Domain+b.Email != "", b.Domain != "" && b.Email != "":
-		bad("a role binding has only one of a group, a domain and an address: make one binding for each")
+		bad("a role binding can have only one of a group, a domain and an email address. Create a separate binding " +
+			"for each")
 	case b.Domain != "":
 		if !hostedDomain.MatchString(b.Domain) {
-			bad("domain %.100q: want the name of a Google Workspace, such as example.org", b.Domain)
+			bad("domain %.100q must be a Google Workspace domain, such as example.org", b.Domain)
 		}
 	case b.Email != "":
 		if !mailbox.MatchString(local) || !hostedDomain.MatchString(domain) {
-			bad("address %.100q: want one address, such as alice@example.org", b.Email)
+			bad("address %.100q must be a single email address, such as alice@example.org", b.Email)
 		}
 	case b.Group == "" || len(b.Group) > maxGroupBytes || Printable(b.Group) != b.Group:
-		bad("group %.100q: want 1 to %d printable bytes, exactly as the provider's tokens have them",
+		bad("group %.100q must be 1 to %d printable bytes, spelled exactly as in the identity provider's tokens",
 			b.Group, maxGroupBytes)
 	}
 	checkManagedBy(b.ManagedBy, bad)

@@ -123,10 +123,10 @@ func IsTokenClaim(name string) bool {
 func checkClaimName(name string) error {
 	switch {
 	case len(name) > MaxSelectorBytes || !claimName.MatchString(name):
-		return fmt.Errorf("%w: claim name %.100q: want a name such as repository_id, with dots between the keys of "+
-			"nested objects, and %%3A or %%2E for a colon or dot within a key", ErrInvalid, name)
+		return fmt.Errorf("%w: claim name %.100q is not valid. Use a name such as repository_id. Separate nested "+
+			"keys with dots, and write a colon or dot within a key as %%3A or %%2E", ErrInvalid, name)
 	case IsTokenClaim(name):
-		return fmt.Errorf("%w: the claim %s describes the token and not the workload, so it cannot be selected",
+		return fmt.Errorf("%w: the claim %s cannot be used to select workloads, because it describes the token itself",
 			ErrInvalid, name)
 	}
 	return nil
@@ -140,7 +140,7 @@ func checkProviderSelector(name, value string) error {
 	case SelectorClaim:
 		claim, v, _ := strings.Cut(value, ":")
 		if v == "" {
-			return fmt.Errorf("%w: want %s:NAME:VALUE, such as %s:repository:acme/shop", ErrInvalid, name, name)
+			return fmt.Errorf("%w: expected %s:NAME:VALUE, such as %s:repository:acme/shop", ErrInvalid, name, name)
 		}
 		return checkClaimName(claim)
 	}
@@ -149,7 +149,7 @@ func checkProviderSelector(name, value string) error {
 
 func checkProviderName(name string) error {
 	if !isKubeName(name) {
-		return fmt.Errorf("%w: provider name %.100q: want at most 63 lower-case letters, digits, - and ., "+
+		return fmt.Errorf("%w: provider name %.100q must be at most 63 lower-case letters, digits, hyphens and dots, "+
 			"with a letter or digit at each end", ErrInvalid, name)
 	}
 	return nil
@@ -163,38 +163,39 @@ func CheckProvider(p *Provider) error {
 	}
 	switch discovery := len(p.JWKS) == 0 && p.JWKSURL == ""; {
 	case p.Issuer == "" || len(p.Issuer) > maxURLBytes || Printable(p.Issuer) != p.Issuer:
-		bad("--issuer: want the exact iss of the provider's tokens, such as https://ci.example.org")
+		bad("--issuer must be the exact iss claim of the provider's tokens, such as https://ci.example.org")
 	case discovery && (!IsHTTPS(p.Issuer) || strings.ContainsAny(p.Issuer, "?#")):
-		bad("issuer %q: discovery needs https://HOST or https://HOST/PATH; for any other issuer give --jwks-file",
+		bad("issuer %q must have the form https://HOST or https://HOST/PATH for OIDC discovery. For any other "+
+			"issuer, use --jwks-file",
 			RedactURL(p.Issuer))
 	}
 	if p.Audience == "" || len(p.Audience) > MaxAudienceBytes || Printable(p.Audience) != p.Audience {
-		bad("--audience: want the aud that the provider's tokens have for this cluster, such as countersign")
+		bad("--audience must be the aud claim that the provider's tokens have for this cluster, such as countersign")
 	}
 	if len(p.JWKS) > 0 && (p.JWKSURL != "" || len(p.CAPEM) > 0) {
-		bad("with --jwks-file nothing is fetched: leave out --jwks-url and --ca-file")
+		bad("--jwks-file cannot be combined with --jwks-url or --ca-file")
 	}
 	if p.JWKSURL != "" && !IsHTTPS(p.JWKSURL) {
-		bad("JWKS URL %q: want https://HOST/PATH without user and password", RedactURL(p.JWKSURL))
+		bad("JWKS URL %q must have the form https://HOST/PATH, without a user or password", RedactURL(p.JWKSURL))
 	}
 	if p.Agents && !slices.Contains([]string{"aws", "gcp", "azure"}, p.Preset) {
-		bad("--agents needs --preset aws, gcp or azure: only their tokens identify a machine")
+		bad("--agents needs --preset aws, gcp or azure, because only those providers' tokens identify a machine")
 	}
 	if p.Outlive < 0 || p.Outlive > MaxX509TTL {
-		bad("--outlive %v: want 0 to %v", p.Outlive, MaxX509TTL)
+		bad("--outlive %v must be from 0 to %v", p.Outlive, MaxX509TTL)
 	}
 	if p.Login != nil {
 		err := checkLogin(p, bad)
 		errs = append(errs, err)
 	}
 	if n := len(p.Require) + len(p.Claims); n > MaxClaimValues {
-		bad("%d conditions and claims: at most %d", n, MaxClaimValues)
+		bad("too many --require and --claim values (%d, the limit is %d)", n, MaxClaimValues)
 		return errors.Join(errs...)
 	}
 	for _, r := range p.Require {
 		claim, value, _ := strings.Cut(r, "=")
 		if value == "" {
-			bad("--require %.100q: want CLAIM=VALUE, such as repository_owner_id=4711", r)
+			bad("--require %.100q must have the form CLAIM=VALUE, such as repository_owner_id=4711", r)
 		} else if err := checkClaimName(claim); err != nil {
 			errs = append(errs, err)
 		} else {
@@ -221,14 +222,16 @@ func checkProviderEntry(e *Entry, bad func(format string, args ...any)) {
 		if s.Name() == SelectorProvider {
 			providers++
 		} else if provided && !s.OfProvider() {
-			bad("a provider's token proves only idp: selectors, so an entry that also has %s can never match", s)
+			bad("idp: selectors cannot be combined with %s, because an identity provider's token can never match "+
+				"that selector", s)
 		}
 	}
 	if provided && providers != 1 {
-		bad("every provider can make any claim: name exactly one, with the selector %s:NAME", SelectorProvider)
+		bad("an entry with idp: selectors must name exactly one identity provider, with the selector %s:NAME",
+			SelectorProvider)
 	}
 	if provided && (e.Downstream || e.KeepDefault != "") {
-		bad("a provider's token has no default ID to keep, and cannot prove a downstream cluster")
+		bad("an entry with idp: selectors cannot be a downstream entry or set keep_default")
 	}
 	for i, text := range append([]string{e.SPIFFEID, e.CommonName}, e.DNSNames...) {
 		t, _ := ParseTemplate(text) // other checks report its error
@@ -240,12 +243,13 @@ func checkProviderEntry(e *Entry, bad func(format string, args ...any)) {
 					open = ""
 				}
 			case Selector(p.name).OfProvider() != provided:
-				bad("template %q: no workload that the selectors match has a value for {%s}", text, p.name)
+				bad("template %q uses {%s}, but the workloads that match this entry have no such selector",
+					text, p.name)
 			case !strings.HasPrefix(p.name, SelectorClaim+":"):
 			case open != "":
 				// A claim may hold every other character of an ID, so only a slash keeps two apart.
-				bad("template %q: different values of {%s} and {%s} could give the same name: "+
-					"in an ID put '/' between them, and in other names use only one", text, open, p.name)
+				bad("template %q could give the same name for different values of {%s} and {%s}. In a SPIFFE ID, put "+
+					"'/' between the placeholders. In other names, use only one of them", text, open, p.name)
 			default:
 				open = p.name
 			}
@@ -259,7 +263,7 @@ func (e *Entry) looseProvider() string {
 	if slices.ContainsFunc(e.Selectors, func(s Selector) bool { return s.Name() == SelectorClaim }) {
 		return ""
 	}
-	return "its selectors name no claim, so every token of the provider has the power: add idp:claim:NAME:VALUE"
+	return "every token of the identity provider would match the entry. Add the selector idp:claim:NAME:VALUE"
 }
 
 // placeholder returns the name by which templates refer to the selector, and the value that it gives them.

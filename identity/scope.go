@@ -48,9 +48,10 @@ func checkScopedRole(role AdminRole, scope string) error {
 	switch {
 	case scope == "":
 	case !isKubeName(scope):
-		return fmt.Errorf("%w: scope %.100q: want a name that countersign scope list shows", ErrInvalid, scope)
+		return fmt.Errorf("%w: scope %.100q is not a valid name. To list the scopes, run: `countersign scope list`",
+			ErrInvalid, scope)
 	case role != AdminReader && role != AdminOperator:
-		return fmt.Errorf("%w: the role %q cannot be limited to scope %s: give the role %s or %s",
+		return fmt.Errorf("%w: the role %q cannot be limited to scope %s. Use the role %s or %s",
 			ErrInvalid, role, scope, AdminReader, AdminOperator)
 	}
 	return nil

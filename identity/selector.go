@@ -51,14 +51,16 @@ func commonSelectorNames() []string {
 // entry that never matches.
 func ParseSelector(s string) (Selector, error) {
 	if len(s) > MaxSelectorBytes {
-		return "", fmt.Errorf("%w: selector of %d bytes: at the most %d", ErrInvalid, len(s), MaxSelectorBytes)
+		return "", fmt.Errorf("%w: the selector is too long (%d bytes, the limit is %d)",
+			ErrInvalid, len(s), MaxSelectorBytes)
 	}
 	name, value, ok := Selector(s).cut()
 	if !ok {
-		return "", fmt.Errorf("%w: selector %q: want type:name:value, such as k8s:ns:default", ErrInvalid, s)
+		return "", fmt.Errorf("%w: selector %q must have the form type:name:value, such as k8s:ns:default",
+			ErrInvalid, s)
 	}
 	if _, known := selectorProven(name); !known {
-		return "", fmt.Errorf("%w: selector %q: unknown kind %q: known are %s",
+		return "", fmt.Errorf("%w: selector %q has the unknown kind %q. The supported kinds are %s",
 			ErrInvalid, s, name, strings.Join(SelectorNames(), ", "))
 	}
 	if value == "" {
@@ -99,7 +101,7 @@ func (s Selector) Proven() bool { p, _ := selectorProven(s.Name()); return p }
 // ParseSelectors checks, sorts and removes duplicates.
 func ParseSelectors(in []string) ([]Selector, error) {
 	if len(in) > MaxSelectors {
-		return nil, fmt.Errorf("%w: %d selectors: at the most %d", ErrInvalid, len(in), MaxSelectors)
+		return nil, fmt.Errorf("%w: too many selectors (%d, the limit is %d)", ErrInvalid, len(in), MaxSelectors)
 	}
 	out := make([]Selector, 0, len(in))
 	for _, s := range in {

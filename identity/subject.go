@@ -119,7 +119,7 @@ func checkSubject(e *Entry) error {
 		return err
 	}
 	if why := e.chosen(t); why != "" {
-		return fmt.Errorf("%w: %s; or accept that with --allow-chosen-names", ErrInvalid, why)
+		return fmt.Errorf("%w: %s. To accept the risk instead, use --allow-chosen-names", ErrInvalid, why)
 	}
 	return nil
 }
@@ -139,17 +139,18 @@ func (e *Entry) chosen(commonName Template) string {
 		}
 	}
 	if len(open) > 0 && !strings.ContainsFunc(between[0]+text, isAlphanumeric) {
-		return fmt.Sprintf("whoever chooses {%s} chooses the common name, even postgres or root: select one value "+
-			"of it, or begin the name with fixed text, such as app_%s", open[0], commonName)
+		return fmt.Sprintf("anyone who controls {%s} could get any common name, even postgres or root. Add a "+
+			"selector that fixes this value, or begin the name with fixed text, such as app_%s", open[0], commonName)
 	}
 	// A namespace's labels are not its tenant's to set, so they select namespaces as its name does.
 	if e.ProcessesOnly() || e.NamesProvider() ||
 		e.selects("k8s:ns", "k8s:pod-uid", SelectorNSLabel, SelectorNSLabelKey) {
 		return ""
 	}
-	const anyNamespace = "a pod of any namespace can match the entry and have "
+	const anyNamespace = "a pod in any namespace could match this entry and get "
 	if len(e.IPAddresses) > 0 {
-		return anyNamespace + "its IP addresses: add a selector k8s:ns:NAME, or unix:user:NAME for a process"
+		return anyNamespace + "a certificate for its IP addresses. Add the selector k8s:ns:NAME, or unix:user:NAME " +
+			"for a process"
 	}
 	// A namespace's name has only letters, digits and hyphens, so any other character ends it.
 	apart := func(s string) bool { return strings.ContainsAny(s, "._:@") }
@@ -158,8 +159,8 @@ func (e *Entry) chosen(commonName Template) string {
 	case last >= 0 && open[0] == "k8s:ns" && (last == 0 || apart(between[1])):
 	case last > 0 && open[last] == "k8s:ns" && apart(between[last]):
 	default:
-		return anyNamespace + "another's common name: add a selector k8s:ns:NAME, or unix:user:NAME for a process, " +
-			"or set the namespace apart in the name, as in app_{k8s:ns}_{k8s:sa}"
+		return anyNamespace + "another workload's common name. Add the selector k8s:ns:NAME (unix:user:NAME for a " +
+			"process), or make the namespace a separate part of the name, as in app_{k8s:ns}_{k8s:sa}"
 	}
 	return ""
 }
@@ -173,7 +174,8 @@ func CheckAllowedSubjects(list []string) error {
 			continue
 		}
 		if _, err := netip.ParseAddr(s); err == nil || s == "" || strings.Contains(s, "/") {
-			errs = append(errs, fmt.Errorf("%w: %.80q: want a common name template, or a range such as 10.0.0.7/32",
+			errs = append(errs, fmt.Errorf("%w: %.80q must be a common name template or a CIDR range, such as "+
+				"10.0.0.7/32",
 				ErrInvalid, s))
 			continue
 		}

@@ -10,7 +10,7 @@ import (
 )
 
 func TestEntrySubject(t *testing.T) {
-	const chosen, anyNamespace = "chooses the common name", "a pod of any namespace"
+	const chosen, anyNamespace = "could get any common name", "a pod in any namespace"
 	for _, c := range []struct{ selectors, name, addresses, refusal string }{
 		{"k8s:ns:shop", "postgres", "10.0.0.7 fd00::7", ""},
 		{"k8s:ns:shop k8s:sa:web", "{k8s:sa}", "", ""},
@@ -41,7 +41,7 @@ func TestEntrySubject(t *testing.T) {
 		{"k8s:ns:shop", " ", "", "' '"},
 		{"k8s:ns:shop", "*.shop", "", "'*'"},
 		{"k8s:ns:shop", "{k8s:pod-label}", "", "unknown placeholder"},
-		{"agent:kind:join_token unix:path:/bin/db", "{unix:path}", "", "cannot be part"},
+		{"agent:kind:join_token unix:path:/bin/db", "{unix:path}", "", "not valid in a SPIFFE ID"},
 		{"k8s:ns:shop", "", "10.0.0.0/8", "one host's address"},
 		{"k8s:ns:shop", "", "0.0.0.0", "one host's address"},
 		{"k8s:ns:shop", "", "fe80::1%eth0", "one host's address"},

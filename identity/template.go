@@ -20,7 +20,7 @@ type part struct{ literal, name string } // one of the two
 func ParseTemplate(s string) (Template, error) {
 	var t Template
 	if len(s) > 2048 {
-		return t, fmt.Errorf("%w: template of %d bytes: at the most 2048", ErrInvalid, len(s))
+		return t, fmt.Errorf("%w: the template is too long (%d bytes, the limit is 2048)", ErrInvalid, len(s))
 	}
 	for rest := s; rest != ""; {
 		open := strings.IndexByte(rest, '{')
@@ -29,7 +29,7 @@ func ParseTemplate(s string) (Template, error) {
 		}
 		if lit := rest[:open]; lit != "" {
 			if strings.IndexByte(lit, '}') >= 0 {
-				return Template{}, fmt.Errorf("%w: template %q: } without {", ErrInvalid, s)
+				return Template{}, fmt.Errorf("%w: template %q has a } without a matching {", ErrInvalid, s)
 			}
 			t.parts = append(t.parts, part{literal: lit})
 		}
@@ -38,16 +38,18 @@ func ParseTemplate(s string) (Template, error) {
 		}
 		end := strings.IndexByte(rest[open:], '}')
 		if end < 0 {
-			return Template{}, fmt.Errorf("%w: template %q: { without }", ErrInvalid, s)
+			return Template{}, fmt.Errorf("%w: template %q has a { without a matching }", ErrInvalid, s)
 		}
 		name := rest[open+1 : open+end]
 		if claim, ok := strings.CutPrefix(name+":", SelectorClaim+":"); ok {
 			if err := checkClaimName(strings.TrimSuffix(claim, ":")); err != nil {
-				return Template{}, fmt.Errorf("template %q: want {%s:NAME}: %w", s, SelectorClaim, err)
+				return Template{}, fmt.Errorf("template %q has an invalid {%s:NAME} placeholder: %w",
+					s, SelectorClaim, err)
 			}
 		} else if _, known := selectorProven(name); !known || noPlaceholder(name) {
 			names := slices.DeleteFunc(SelectorNames(), noPlaceholder)
-			return Template{}, fmt.Errorf("%w: template %q: unknown placeholder {%s}: known are %s",
+			return Template{}, fmt.Errorf("%w: template %q has the unknown placeholder {%s}. The supported "+
+				"placeholders are %s",
 				ErrInvalid, s, name, strings.Join(names, ", "))
 		}
 		t.parts = append(t.parts, part{name: name})
@@ -101,11 +103,13 @@ func (t Template) Expand(sel []Selector) (string, error) {
 			}
 		}
 		if n != 1 {
-			return "", fmt.Errorf("%w: template %q: the workload has %d values for {%s}, not one",
+			return "", fmt.Errorf("%w: cannot fill in template %q, because the workload has %d values for {%s} "+
+				"instead of exactly one",
 				ErrInvalid, t, n, p.name)
 		}
 		if err := spiffeid.ValidatePathSegment(value); err != nil {
-			return "", fmt.Errorf("%w: template %q: {%s} is %q, which cannot be part of an ID: %v",
+			return "", fmt.Errorf("%w: cannot fill in template %q, because {%s} is %q, which is not valid in a "+
+				"SPIFFE ID: %v",
 				ErrInvalid, t, p.name, value, err)
 		}
 		b.WriteString(value)
@@ -126,22 +130,25 @@ func (t Template) ExpandID(td spiffeid.TrustDomain, sel []Selector) (spiffeid.ID
 // ParseWorkloadID accepts the SPIFFE IDs that a workload of the trust domain may have.
 func ParseWorkloadID(td spiffeid.TrustDomain, s string) (spiffeid.ID, error) {
 	if len(s) > 2048 { // SPIFFE-ID section 2.3
-		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID of %d bytes: at the most 2048", ErrInvalid, len(s))
+		return spiffeid.ID{}, fmt.Errorf("%w: the SPIFFE ID is too long (%d bytes, the limit is 2048)",
+			ErrInvalid, len(s))
 	}
 	id, err := spiffeid.FromString(s)
 	switch {
 	case err != nil && !strings.Contains(s, "://"):
-		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q: %v: want the whole ID, such as %s/web",
+		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q: %v. Use the full ID, such as %s/web",
 			ErrInvalid, s, err, td.IDString())
 	case err != nil:
 		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q: %v", ErrInvalid, s, err)
 	case id.TrustDomain() != td:
-		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q is not of trust domain %q", ErrInvalid, s, td.Name())
+		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q is not in trust domain %q", ErrInvalid, s, td.Name())
 	case id.Path() == "":
-		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q has no path: a workload needs one (X509-SVID section 3.1)",
+		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q has no path. A workload's ID needs a path, such as /web "+
+			"(X509-SVID section 3.1)",
 			ErrInvalid, s)
 	case id.Path() == "/"+ReservedPath || strings.HasPrefix(id.Path(), "/"+ReservedPath+"/"):
-		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q: paths below /%s are the cluster's own",
+		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q is under /%s, which is reserved for Countersign itself. "+
+			"Choose another path",
 			ErrInvalid, s, ReservedPath)
 	}
 	return id, nil

@@ -110,7 +110,8 @@ func NormalizeTraffic(t Traffic, latest time.Time) (Traffic, error) {
 func NormalizeReread(t Traffic, latest time.Time) (Traffic, error) {
 	only := Flow{Kind: TrafficReread, To: t.To, Secret: t.Secret, Version: t.Version}
 	if t.Flow != only || t.Address != "" || t.Count == 0 || t.Secret == "" || len(t.Secret) > maxPatternBytes {
-		return Traffic{}, fmt.Errorf("%w: rereads of %.200q: want only a secret's name, its version and a count",
+		return Traffic{}, fmt.Errorf("%w: the report of repeated secret reads by %.200q must contain only a secret "+
+			"name, a version and a count",
 			ErrInvalid, t.To)
 	}
 	return t.clamped(latest), nil
@@ -157,24 +158,24 @@ func (t *Traffic) fault() string {
 	_, addressErr := netip.ParseAddrPort(t.Address)
 	switch {
 	case !slices.Contains(kinds, t.Kind):
-		return fmt.Sprintf("kind %.20q: want connection, request, open, cut or outside", t.Kind)
+		return fmt.Sprintf("kind %.20q must be connection, request, open, cut or outside", t.Kind)
 	case t.Secret != "" || t.Version != 0:
-		return "only a reread names a secret"
+		return "a traffic record must not name a secret"
 	case !isID(t.To):
 		return "the destination is not a SPIFFE ID"
 	case t.From != "" && t.From != Folded && !isID(t.From):
 		return "the source is not a SPIFFE ID"
 	case t.From != "" && t.Peer != "":
-		return "a plaintext connection has a peer, and no source"
+		return "the record has both a source SPIFFE ID and a plaintext peer"
 	case t.Port == 0 && t.From != Folded && t.Peer != Folded:
-		return "want a port from 1 to 65535"
+		return "the port must be from 1 to 65535"
 	case t.Count == 0:
 		return "the count is zero"
 	case max(len(t.Rule), len(t.ShadowRule)) > 64 ||
 		!trafficRule.MatchString(t.Rule) || !trafficRule.MatchString(t.ShadowRule):
-		return "a rule is not an intention's ID"
+		return "the record has an invalid intention ID"
 	case !shortText(t.Reason):
-		return fmt.Sprintf("want a reason of at the most %d printable bytes", maxTrafficText)
+		return fmt.Sprintf("the reason must be at most %d printable bytes", maxTrafficText)
 	case t.Address != "" && (addressErr != nil || !shortText(t.Address)):
 		return "the client's address is not ip:port"
 	}

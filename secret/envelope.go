@@ -51,7 +51,7 @@ func (e Envelope) Seal(current *Secret, name string, value []byte, now, expiresA
 		return Put{}, err
 	}
 	if p.Expired(now) {
-		return Put{}, fmt.Errorf("%w: secret %s would expire at %s, which is past: give it a later expiry, or none",
+		return Put{}, fmt.Errorf("%w: secret %s would expire at %s, which is in the past. Set a later expiry, or none",
 			identity.ErrInvalid, name, p.ExpiresAt.Format(time.RFC3339))
 	}
 	var key []byte
@@ -88,7 +88,8 @@ func (e Envelope) Open(s *Sealed) ([]byte, error) {
 	}
 	value, err := aead.Open(nil, nil, s.Ciphertext, e.valueAD(s))
 	if err != nil {
-		return nil, fmt.Errorf("version %d of secret %s does not open, so its record was altered: put it again",
+		return nil, fmt.Errorf("cannot decrypt version %d of secret %s, because its stored record was altered. Store "+
+			"the value again with \"countersign secret put\"",
 			s.Number, s.Name)
 	}
 	return value, nil
@@ -96,7 +97,7 @@ func (e Envelope) Open(s *Sealed) ([]byte, error) {
 
 func newAEAD(key []byte) (cipher.AEAD, error) {
 	if len(key) != dataKeyBytes {
-		return nil, fmt.Errorf("it has %d bytes, not %d", len(key), dataKeyBytes)
+		return nil, fmt.Errorf("the key has %d bytes, expected %d", len(key), dataKeyBytes)
 	}
 	block, err := aes.NewCipher(key)
 	if err != nil {

@@ -111,7 +111,7 @@ func (s *Store) Agents(after string, limit int) (page []*identity.Agent, next st
 func (w *Writer) checkAgent(a *identity.Agent) error {
 	id, err := spiffeid.FromString(a.ID)
 	if err != nil || id.TrustDomain() != w.store.td || identity.RoleOf(id) != identity.RoleAgent {
-		return fmt.Errorf("%w: agent ID %q: want one of trust domain %q below /%s/agent/",
+		return fmt.Errorf("%w: agent ID %q must be in trust domain %q, with a path that starts with /%s/agent/",
 			identity.ErrInvalid, a.ID, w.store.td.Name(), identity.ReservedPath)
 	}
 	if a.Kind == "" {
@@ -128,7 +128,7 @@ func (w *Writer) checkAgent(a *identity.Agent) error {
 	if _, err := identity.ParseLastingKey(a.Key); err != nil {
 		return err
 	}
-	return w.needLevel(level3, "an agent's lasting key")
+	return w.needLevel(level3, "an agent's persistent key")
 }
 
 // PutAgent records an attested agent, new or again. It returns ErrDenied if the agent is banned, and ErrExists for a

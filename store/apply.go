@@ -155,7 +155,7 @@ func newApplier(tx *bbolt.Tx, td spiffeid.TrustDomain, rules ruleindex.Index) (*
 	a := &applier{state: state{tx}, td: td, rules: rules}
 	var err error
 	if a.level, err = a.state.level(); err != nil {
-		return nil, fmt.Errorf("reading the cluster's level: %w", err)
+		return nil, fmt.Errorf("reading the cluster's feature level: %w", err)
 	}
 	return a, nil
 }

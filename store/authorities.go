@@ -48,10 +48,11 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 			bad("no certificate")
 		}
 		if (len(a.Roots) > 0) != (a.Upstream != "") || len(a.Chain) > 0 && len(a.Roots) == 0 {
-			bad("roots, chain and upstream go together: an authority below an upstream has its roots and its name")
+			bad("an authority signed by an upstream CA needs both the upstream's name and its roots, and a " +
+				"self-signed authority must not have a chain")
 		}
 		for what, certs := range map[string][][]byte{
-			"chain": a.Chain, "root": a.Roots, "certificate that vouches for it": a.Vouched,
+			"chain": a.Chain, "root": a.Roots, "cross-certificate": a.Vouched,
 		} {
 			if err := checkCAs(certs); err != nil {
 				bad(fmt.Sprintf("%s: %v", what, err))
@@ -59,7 +60,7 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 		}
 	case identity.AuthorityJWT:
 		if len(a.Cert)+len(a.Chain)+len(a.Roots)+len(a.Upstream) > 0 {
-			bad("a JWT authority has no certificate")
+			bad("a JWT authority must not have a certificate, a chain, roots or an upstream CA")
 		}
 	default:
 		bad("unknown kind")
@@ -73,24 +74,25 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 		bad("no public key")
 	}
 	if (len(a.SealedKey) == 0) == (a.KeyURI == "") {
-		bad("want a sealed private key, or the URI of one")
+		bad("exactly one of an encrypted private key and a key URI is required")
 	}
 	if strings.Contains(strings.ToLower(a.KeyURI), "pin-value") {
-		bad("the key's URI has a PIN in it: every member would store it; " +
-			"name a file of each member instead (pin-source)")
+		bad("the key URI contains a PIN, which every member would store. Use pin-source with a file on each member " +
+			"instead of pin-value")
 	}
 	if len(a.KeyURI) > maxURIBytes || len(a.Upstream) > maxURIBytes {
-		bad(fmt.Sprintf("a URI of %d bytes: at the most %d", max(len(a.KeyURI), len(a.Upstream)), maxURIBytes))
+		bad(fmt.Sprintf("the URI is too long (%d bytes, the limit is %d)",
+			max(len(a.KeyURI), len(a.Upstream)), maxURIBytes))
 	}
 	if err := errors.Join(errs...); err != nil {
 		return err
 	}
-	return w.needLevel(levelOfAuthority(a), "an authority below an upstream, or with its key elsewhere,")
+	return w.needLevel(levelOfAuthority(a), "an authority with an upstream CA or an external key")
 }
 
 func checkCAs(certs [][]byte) error {
 	if len(certs) > maxCerts {
-		return fmt.Errorf("%d certificates: at the most %d", len(certs), maxCerts)
+		return fmt.Errorf("too many certificates (%d, the limit is %d)", len(certs), maxCerts)
 	}
 	for i, der := range certs {
 		if err := checkCA(der); err != nil {
@@ -102,21 +104,21 @@ func checkCAs(certs [][]byte) error {
 
 func checkCA(der []byte) error {
 	if len(der) > maxCertBytes {
-		return fmt.Errorf("%d bytes: at the most %d", len(der), maxCertBytes)
+		return fmt.Errorf("the certificate is too large (%d bytes, the limit is %d)", len(der), maxCertBytes)
 	}
 	c, err := x509.ParseCertificate(der)
 	if err != nil {
 		return err
 	}
 	if !c.BasicConstraintsValid || !c.IsCA || c.KeyUsage != 0 && c.KeyUsage&x509.KeyUsageCertSign == 0 {
-		return errors.New("it is not a CA's")
+		return errors.New("not a CA certificate")
 	}
 	return nil
 }
 
 func checkPublicKey(der []byte) error {
 	if len(der) > maxPublicKey {
-		return fmt.Errorf("%d bytes: at the most %d", len(der), maxPublicKey)
+		return fmt.Errorf("the public key is too large (%d bytes, the limit is %d)", len(der), maxPublicKey)
 	}
 	pub, err := x509.ParsePKIXPublicKey(der)
 	if err != nil {
@@ -127,14 +129,15 @@ func checkPublicKey(der []byte) error {
 		if k.Curve.Params().BitSize >= minECBits {
 			return nil
 		}
-		return fmt.Errorf("an elliptic curve of %d bits: want %d or more", k.Curve.Params().BitSize, minECBits)
+		return fmt.Errorf("the elliptic curve is too small (%d bits, the minimum is %d)",
+			k.Curve.Params().BitSize, minECBits)
 	case *rsa.PublicKey:
 		if k.N.BitLen() >= minRSABits {
 			return nil
 		}
-		return fmt.Errorf("RSA of %d bits: want %d or more", k.N.BitLen(), minRSABits)
+		return fmt.Errorf("the RSA key is too small (%d bits, the minimum is %d)", k.N.BitLen(), minRSABits)
 	}
-	return fmt.Errorf("a %T signs no JWT-SVID", pub)
+	return fmt.Errorf("key type %T is not supported for JWT-SVIDs", pub)
 }
 
 // CreateAuthority stores an authority, its key already sealed, and returns the one to use: the active one of that
@@ -162,7 +165,7 @@ func (w *Writer) PrepareAuthority(ctx context.Context, now time.Time,
 		return identity.Authority{}, err
 	}
 	if a.State != identity.AuthorityPrepared {
-		return identity.Authority{}, fmt.Errorf("%w: authority %s: state %q, want %q",
+		return identity.Authority{}, fmt.Errorf("%w: authority %s has the state %q, expected %q",
 			identity.ErrInvalid, a.ID, a.State, identity.AuthorityPrepared)
 	}
 	if err := w.needLevel(level2, prepareAuthority); err != nil {
@@ -205,7 +208,8 @@ func (w *Writer) DropAuthority(ctx context.Context, now time.Time, kind identity
 func (w *Writer) MoveAuthorityKey(ctx context.Context, kind identity.AuthorityKind, id, uri string,
 	ifRevision uint64) error {
 	if uri == "" || len(uri) > maxURIBytes {
-		return fmt.Errorf("%w: a key's URI of %d bytes: want 1 to %d", identity.ErrInvalid, len(uri), maxURIBytes)
+		return fmt.Errorf("%w: the key URI is %d bytes long, but must be 1 to %d bytes",
+			identity.ErrInvalid, len(uri), maxURIBytes)
 	}
 	return w.doAtLevel(ctx, moveAuthorityKey, time.Time{},
 		moveAuthorityKeyData{Kind: kind, ID: id, KeyURI: uri, IfRevision: ifRevision})

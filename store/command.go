@@ -30,7 +30,7 @@ type keyData struct {
 
 // errUnknownCommand means that this version cannot apply a log entry.
 var errUnknownCommand = errors.New(
-	"a command that this version does not understand: upgrade this member to the version of the others")
+	"a command that this version does not understand. Upgrade this member to the version that the other members run")
 
 func encodeCommand(typ string, now time.Time, data any) ([]byte, error) {
 	raw, err := json.Marshal(data)
@@ -42,7 +42,7 @@ func encodeCommand(typ string, now time.Time, data any) ([]byte, error) {
 		return nil, fmt.Errorf("%w: encoding %s: %v", identity.ErrInvalid, typ, err)
 	}
 	if len(raw) >= maxCommandBytes {
-		return nil, fmt.Errorf("%w: %s of %d bytes: at the most %d",
+		return nil, fmt.Errorf("%w: the %s command is too large (%d bytes, the limit is %d)",
 			identity.ErrInvalid, typ, len(raw), maxCommandBytes)
 	}
 	return append([]byte{commandVersion}, raw...), nil
@@ -51,10 +51,10 @@ func encodeCommand(typ string, now time.Time, data any) ([]byte, error) {
 func decodeCommand(raw []byte) (command, error) {
 	var c command
 	if len(raw) == 0 {
-		return c, fmt.Errorf("%w (it is empty)", errUnknownCommand)
+		return c, fmt.Errorf("%w (the command is empty)", errUnknownCommand)
 	}
 	if raw[0] != commandVersion {
-		return c, fmt.Errorf("%w (command version %d, known is %d)", errUnknownCommand, raw[0], commandVersion)
+		return c, fmt.Errorf("%w (command version %d, expected %d)", errUnknownCommand, raw[0], commandVersion)
 	}
 	if err := decodeStrict(raw[1:], &c); err != nil {
 		return c, fmt.Errorf("%w (%v)", errUnknownCommand, err)
@@ -71,7 +71,7 @@ func decodeStrict(raw []byte, v any) error {
 		return err
 	}
 	if _, err := d.Token(); err != io.EOF {
-		return errors.New("data after the JSON value")
+		return errors.New("unexpected data after the JSON value")
 	}
 	return nil
 }

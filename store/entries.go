@@ -179,7 +179,7 @@ func (w *Writer) CreateEntry(ctx context.Context, now time.Time, e identity.Entr
 		return identity.Entry{}, err
 	}
 	if e.Expired(now) {
-		return identity.Entry{}, fmt.Errorf("%w: the entry expires at %s, which is past",
+		return identity.Entry{}, fmt.Errorf("%w: the entry's expiry time %s is in the past",
 			identity.ErrInvalid, e.ExpiresAt.Format(time.RFC3339))
 	}
 	return propose[identity.Entry](ctx, w, createEntry, now, &e)

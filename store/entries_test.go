@@ -91,7 +91,7 @@ func TestEntryRefused(t *testing.T) {
 		},
 		{"update of none", update(entryFor("none", "/c", "k8s:ns:c"), 0), identity.ErrNotFound, []string{"none"}},
 		{"already expired", create(expired), identity.ErrInvalid, []string{"past"}},
-		{"several faults", create(bad), identity.ErrInvalid, []string{"b@d", "other.org", "agent's word"}},
+		{"several faults", create(bad), identity.ErrInvalid, []string{"b@d", "other.org", "which nodes"}},
 		{"no ID", create(entryFor("", "/c", "k8s:ns:c")), identity.ErrInvalid, []string{"entry ID"}},
 		{"ID of a pseudo entry", create(entryFor("default:x", "/c", "k8s:ns:c")), identity.ErrInvalid, nil},
 		{"bad template", create(entryFor("t", "/{k8s:nope}", "k8s:ns:c")), identity.ErrInvalid, []string{"k8s:nope"}},
@@ -253,7 +253,7 @@ func TestProposeErrors(t *testing.T) {
 	k := cluster("big")
 	k.JWKS = make([]byte, maxCommandBytes)
 	_, err = w.PutKubeCluster(t.Context(), k, false)
-	wantErr(t, err, identity.ErrInvalid, "at the most")
+	wantErr(t, err, identity.ErrInvalid, "the limit is")
 	e := entryFor("late", "/late", "k8s:ns:x")
 	e.ExpiresAt = time.Date(12000, 1, 1, 0, 0, 0, 0, time.UTC)
 	_, err = w.CreateEntry(t.Context(), now, e)

@@ -202,12 +202,12 @@ func checkFederatedBundle(td string, b *identity.FederatedBundle) error {
 		errs = append(errs, fmt.Errorf("%w: bundle of %q: "+format, append([]any{identity.ErrInvalid, td}, args...)...))
 	}
 	if len(b.X509) > identity.MaxFederatedX509 || len(b.JWT) > identity.MaxFederatedJWT {
-		bad("%d X.509 and %d JWT authorities: at the most %d and %d",
+		bad("too many authorities (%d X.509 and %d JWT, the limits are %d and %d)",
 			len(b.X509), len(b.JWT), identity.MaxFederatedX509, identity.MaxFederatedJWT)
 		return errors.Join(errs...)
 	}
 	if b.RefreshHint < 0 || b.RefreshHint > math.MaxInt64/2 {
-		bad("a refresh hint of %v", b.RefreshHint)
+		bad("the refresh hint %v is out of range", b.RefreshHint)
 	}
 	b.X509 = slices.SortedFunc(slices.Values(b.X509), bytes.Compare)
 	b.X509 = slices.CompactFunc(b.X509, bytes.Equal)
@@ -221,14 +221,14 @@ func checkFederatedBundle(td string, b *identity.FederatedBundle) error {
 	for kid, der := range b.JWT {
 		size += len(kid) + len(der)
 		if kid == "" || len(kid) > identity.MaxFederatedKeyID || !utf8.ValidString(kid) {
-			bad("a key ID of %d bytes: want 1 to %d, in UTF-8", len(kid), identity.MaxFederatedKeyID)
+			bad("invalid key ID of %d bytes (expected 1 to %d bytes of UTF-8)", len(kid), identity.MaxFederatedKeyID)
 		}
 		if err := checkPublicKey(der); err != nil {
 			bad("key %q: %v", kid, err)
 		}
 	}
 	if size > identity.MaxFederatedBytes {
-		bad("%d bytes: at the most %d", size, identity.MaxFederatedBytes)
+		bad("the bundle is too large (%d bytes, the limit is %d)", size, identity.MaxFederatedBytes)
 	}
 	return errors.Join(errs...)
 }

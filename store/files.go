@@ -47,21 +47,23 @@ func checkHeader(dir string, td spiffeid.TrustDomain) error {
 	}
 	var have header
 	if err := json.Unmarshal(raw, &have); err != nil {
-		return fmt.Errorf("%w: %s is damaged (%v): remove the folder's contents to have them rebuilt from the raft log",
+		return fmt.Errorf("%w: %s is damaged (%v). Empty the directory that contains this file, and the member will "+
+			"rebuild its state from the Raft log",
 			identity.ErrInvalid, path, err)
 	}
 	switch {
 	case have.TrustDomain != want.TrustDomain:
-		return fmt.Errorf("%w: %s is the state of trust domain %q, says its %s, and this member is of %q: "+
-			"give it another data folder, or correct trust_domain",
+		return fmt.Errorf("%w: %s belongs to trust domain %q according to its %s, but this member is configured for "+
+			"%q. Use another data directory, or correct trust_domain",
 			identity.ErrInvalid, dir, have.TrustDomain, headerFile, want.TrustDomain)
 	case have.Format > formatVersion:
-		return fmt.Errorf("%w: %s has format %d, and this version reads up to %d: run the newer version that wrote it",
+		return fmt.Errorf("%w: %s has format %d, but this version only reads formats up to %d. Run the newer version "+
+			"that wrote the file",
 			identity.ErrInvalid, path, have.Format, formatVersion)
 	}
 	if same, err := canonical(raw, have); err != nil || !same || have.Format < formatVersion {
-		return errors.Join(err, fmt.Errorf("%w: %s is damaged: it does not read as it was written; "+
-			"remove the folder's contents to have them rebuilt from the raft log", identity.ErrInvalid, path))
+		return errors.Join(err, fmt.Errorf("%w: %s is damaged or was edited. Empty the directory that contains this "+
+			"file, and the member will rebuild its state from the Raft log", identity.ErrInvalid, path))
 	}
 	return nil
 }
@@ -90,31 +92,32 @@ type marker struct {
 func verifyMarker(dir string) (ok bool, why string) {
 	raw, err := durable.ReadPrivateFile(filepath.Join(dir, markerFile), 4096)
 	if errors.Is(err, os.ErrNotExist) {
-		return false, "it was not closed cleanly"
+		return false, "the state file was not closed cleanly"
 	}
 	if err != nil {
-		return false, "its clean-shutdown marker cannot be read: " + err.Error()
+		return false, "the clean-shutdown marker cannot be read: " + err.Error()
 	}
 	var want marker
 	if err := json.Unmarshal(raw, &want); err != nil {
-		return false, "its clean-shutdown marker is damaged"
+		return false, "the clean-shutdown marker is damaged"
 	}
 	if want.Format < 1 || want.Format > Level {
-		return false, fmt.Sprintf("it has format %d, and this version knows 1 to %d: "+
-			"a newer version wrote it, or its clean-shutdown marker is damaged", want.Format, Level)
+		return false, fmt.Sprintf("the state file has format %d, but this version supports 1 to %d. Either a newer "+
+			"version wrote it, or the clean-shutdown marker is damaged", want.Format, Level)
 	}
 	if same, err := canonical(raw, want); err != nil || !same {
-		return false, "its clean-shutdown marker is damaged"
+		return false, "the clean-shutdown marker is damaged"
 	}
 	have, err := measure(filepath.Join(dir, dbFile), want.Format)
 	switch {
 	case err != nil:
-		return false, "it cannot be read: " + err.Error()
+		return false, "the state file cannot be read: " + err.Error()
 	case want.Size != have.Size:
-		return false, fmt.Sprintf("it is %d bytes long, not %d: it, or its clean-shutdown marker, is damaged",
+		return false, fmt.Sprintf("the state file is %d bytes long, not %d, so the file or its clean-shutdown marker "+
+			"is damaged",
 			have.Size, want.Size)
 	case want.CRC32C != have.CRC32C:
-		return false, "its checksum does not match: it, or its clean-shutdown marker, is damaged"
+		return false, "the state file's checksum does not match, so the file or its clean-shutdown marker is damaged"
 	}
 	return true, ""
 }

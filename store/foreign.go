@@ -108,15 +108,17 @@ func (w *Writer) checkForeign(f *identity.Foreign) error {
 	if f.Source != identity.SourceUpstream {
 		maxKeys = maxForeignKeys
 		if len(f.X509) > 0 {
-			bad("roots of a cluster below: its certificates come from ours")
+			bad("a downstream cluster cannot publish its own roots, because its certificates chain to this cluster's " +
+				"roots")
 		}
 		if id, err := spiffeid.FromString(f.Source); err != nil || id.TrustDomain() != w.store.td || id.Path() == "" ||
 			len(f.Source) > maxSourceBytes {
-			bad("want %q, or a SPIFFE ID of trust domain %q", identity.SourceUpstream, w.store.td.Name())
+			bad("the source must be %q or a SPIFFE ID in trust domain %q", identity.SourceUpstream, w.store.td.Name())
 		}
 	}
 	if len(f.X509) > maxCerts || len(f.JWT) > maxKeys {
-		bad("%d roots and %d JWT keys: at the most %d and %d", len(f.X509), len(f.JWT), maxCerts, maxKeys)
+		bad("too many keys (%d roots and %d JWT keys, the limits are %d and %d)",
+			len(f.X509), len(f.JWT), maxCerts, maxKeys)
 		return errors.Join(errs...)
 	}
 	for i, der := range f.X509 {
@@ -129,13 +131,13 @@ func (w *Writer) checkForeign(f *identity.Foreign) error {
 	f.JWT = slices.SortedFunc(slices.Values(f.JWT), func(a, b identity.JWTKey) int { return cmp.Compare(a.ID, b.ID) })
 	for i, k := range f.JWT {
 		if k.ID == "" || len(k.ID) > maxKeyIDBytes || !utf8.ValidString(k.ID) {
-			bad("a key ID of %d bytes: want 1 to %d, in UTF-8", len(k.ID), maxKeyIDBytes)
+			bad("invalid key ID of %d bytes (expected 1 to %d bytes of UTF-8)", len(k.ID), maxKeyIDBytes)
 		}
 		if i > 0 && k.ID == f.JWT[i-1].ID {
-			bad("two keys %q", k.ID)
+			bad("duplicate key ID %q", k.ID)
 		}
 		if k.NotAfter.IsZero() {
-			bad("key %q never expires: give it an end", k.ID)
+			bad("key %q must have an expiry time", k.ID)
 		}
 		if err := checkPublicKey(k.PublicKey); err != nil {
 			bad("key %q: %v", k.ID, err)

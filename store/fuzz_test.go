@@ -154,7 +154,8 @@ func fuzzInspect(t *testing.T, raw []byte) {
 	}
 	s := openAt(t, stateDir(t))
 	if err := s.Restore(bytes.NewReader(out.Bytes())); err != nil &&
-		!strings.Contains(err.Error(), "duplicates entry") && !strings.Contains(err.Error(), "two join tokens") {
+		!strings.Contains(err.Error(), "duplicates entry") &&
+		!strings.Contains(err.Error(), "duplicate join token ID") {
 		t.Fatalf("%q: %v", raw, err)
 	}
 	err = s.db.View(func(tx *bbolt.Tx) error {

@@ -106,7 +106,8 @@ func Rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 
 func rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 	if o.Now.Unix() <= 0 || storable(o.Now.UTC()) != nil {
-		return Summary{}, fmt.Errorf("%w: the time of the restore is %s: set this machine's clock",
+		return Summary{}, fmt.Errorf("%w: the current time %s is not plausible. Set this machine's clock before you "+
+			"restore",
 			identity.ErrInvalid, o.Now.Format(time.RFC3339))
 	}
 	in := newSnapshotReader(r)
@@ -115,15 +116,16 @@ func rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 		return Summary{}, err
 	}
 	if !o.TrustDomain.IsZero() && h.trustDomain != o.TrustDomain.Name() {
-		return Summary{}, fmt.Errorf("%w: the snapshot is of trust domain %q, not %q",
+		return Summary{}, fmt.Errorf("%w: the snapshot belongs to trust domain %q, not %q",
 			identity.ErrInvalid, h.trustDomain, o.TrustDomain.Name())
 	}
 	if o.Revision != 0 && o.Revision < h.revision {
-		return Summary{}, fmt.Errorf("%w: revision %d is below the snapshot's own, %d",
+		return Summary{}, fmt.Errorf("%w: revision %d is lower than the snapshot's revision %d",
 			identity.ErrInvalid, o.Revision, h.revision)
 	}
 	if h.sequence == math.MaxUint64 {
-		return Summary{}, fmt.Errorf("%w: the snapshot has the last bundle sequence there is", identity.ErrInvalid)
+		return Summary{}, fmt.Errorf("%w: the snapshot's bundle sequence number is at its maximum and cannot be "+
+			"increased", identity.ErrInvalid)
 	}
 	s := newSummarizer(h) // checks records by the old revision
 	restored := epoch.Epoch{Cause: epoch.Restore, At: o.Now.UTC(), Previous: h.position()}
@@ -182,7 +184,8 @@ func (s *summarizer) add(k kind, key string, value []byte) (anyRecord, error) {
 		return nil, err
 	}
 	if revision := v.summarize(&s.Summary); revision > s.Revision {
-		return nil, fmt.Errorf("a record of revision %d in a state of revision %d", revision, s.Revision)
+		return nil, fmt.Errorf("a record has revision %d, which is newer than the snapshot's revision %d",
+			revision, s.Revision)
 	}
 	return v, nil
 }

@@ -95,7 +95,7 @@ func TestInspectFindsDamage(t *testing.T) {
 	_, err = Inspect(bytes.NewReader(writeSnapshot(record{kindMember, "m", `{"id":"n","address":"h:1"}`})))
 	wantErr(t, err, identity.ErrInvalid, `has the key "m"`, "damaged at offset ")
 	_, err = Inspect(bytes.NewReader(writeSnapshot(record{kindAgent, "a", `{"id":"a","kind":"kube","revision":8}`})))
-	wantErr(t, err, identity.ErrInvalid, "revision 8 in a state of revision 7")
+	wantErr(t, err, identity.ErrInvalid, "revision 8, which is newer than the snapshot's revision 7")
 	if _, err := Inspect(iotest.TimeoutReader(bytes.NewReader(good))); !errors.Is(err, iotest.ErrTimeout) {
 		t.Errorf("a reader's error came back as %v", err)
 	}
@@ -211,11 +211,11 @@ func TestRewriteRefuses(t *testing.T) {
 		},
 		{
 			"a revision that was there", raw, RewriteOptions{Now: restoreTime, Revision: sum.Revision - 1},
-			"below the snapshot's own",
+			"lower than the snapshot's revision",
 		},
 		{"no clock", raw, RewriteOptions{}, "clock"},
 		{"a clock beyond time", raw, RewriteOptions{Now: time.Unix(1<<40, 0)}, "clock"},
-		{"the last sequence", last.Bytes(), RewriteOptions{Now: restoreTime}, "last bundle sequence"},
+		{"the last sequence", last.Bytes(), RewriteOptions{Now: restoreTime}, "sequence number is at its maximum"},
 		{
 			"level 1 with more", writeSnapshot(record{kindForeign, "upstream", `{"source":"upstream"}`}),
 			RewriteOptions{Now: restoreTime}, "level 1",

@@ -156,7 +156,7 @@ func (w *Writer) prepareIntention(now time.Time, r identity.Intention) (identity
 	case err != nil:
 		return r, err
 	case r.Expired(now):
-		return r, fmt.Errorf("%w: the intention expires at %s, which is past: give it a later expiry, or none",
+		return r, fmt.Errorf("%w: the intention's expiry time %s is in the past. Set a later expiry, or none",
 			identity.ErrInvalid, r.ExpiresAt.UTC().Format(time.RFC3339))
 	}
 	r.CreatedAt, r.Revision = time.Time{}, 0

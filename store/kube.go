@@ -49,7 +49,7 @@ func (w *Writer) ReplaceKubeCluster(ctx context.Context, k identity.KubeCluster)
 	if err := identity.CheckKubeCluster(w.store.td, &k); err != nil {
 		return identity.KubeCluster{}, err
 	}
-	if err := w.needLevel(max(level3, levelOfKube(&k)), "a kube cluster with other keys"); err != nil {
+	if err := w.needLevel(max(level3, levelOfKube(&k)), "replacing the keys of a Kubernetes cluster"); err != nil {
 		return identity.KubeCluster{}, err
 	}
 	return propose[identity.KubeCluster](ctx, w, putKubeCluster, time.Time{},

@@ -47,8 +47,8 @@ const clusterKey = "cluster"
 
 func (c *clusterRecord) check() error {
 	if c.Level < level2 || c.Level > Level {
-		return fmt.Errorf("%w: the state has level %d, and this version knows up to %d: "+
-			"upgrade this member to the version of the others", identity.ErrInvalid, c.Level, Level)
+		return fmt.Errorf("%w: the stored state has feature level %d, but this version supports up to level %d. "+
+			"Upgrade this member to the version that the other members run", identity.ErrInvalid, c.Level, Level)
 	}
 	return nil
 }
@@ -105,7 +105,8 @@ func (s *Store) Level() uint32 {
 // have checked that every member knows the level, because any other member stops at this command.
 func (w *Writer) SetLevel(ctx context.Context, level uint32) error {
 	if level < 1 || level > Level {
-		return fmt.Errorf("%w: level %d: this version knows 1 to %d", identity.ErrInvalid, level, Level)
+		return fmt.Errorf("%w: unknown feature level %d (this version supports 1 to %d)",
+			identity.ErrInvalid, level, Level)
 	}
 	if level == w.store.Level() {
 		return nil
@@ -120,7 +121,7 @@ type setLevelData struct {
 // known fails for a level above this version's, which stops the member.
 func (d *setLevelData) known() error {
 	if d.Level > Level {
-		return fmt.Errorf("level %d, known is %d", d.Level, Level)
+		return fmt.Errorf("feature level %d is higher than the supported level %d", d.Level, Level)
 	}
 	return nil
 }

@@ -71,7 +71,7 @@ func TestMemberKey(t *testing.T) {
 	}
 	is("c:1", second)
 	wantErr(t, w.AdmitMember(ctx, identity.Member{ID: "m", Address: "c:1", Key: []byte("x")}),
-		identity.ErrInvalid, "lasting key")
+		identity.ErrInvalid, "persistent key")
 	checkConsistent(t, s)
 }
 

@@ -147,12 +147,12 @@ func TestHigherLevelStops(t *testing.T) {
 		t.Errorf("Check says %v", err)
 	}
 	if _, err := l.Propose(t.Context(), cmd); err == nil || !errors.Is(s.Err(), errUnknownCommand) ||
-		!strings.Contains(s.Err().Error(), "upgrade") {
+		!strings.Contains(s.Err().Error(), "Upgrade") {
 		t.Errorf("%v; the store says %v", err, s.Err())
 	}
 	fresh := openAt(t, stateDir(t))
 	wantErr(t, fresh.Restore(bytes.NewReader(writeSnapshot(record{kindCluster, clusterKey, `{"level":7}`}))),
-		identity.ErrInvalid, "level 7", "up to 6", "upgrade")
+		identity.ErrInvalid, "level 7", "up to level 6", "Upgrade")
 	if fresh.Level() != 1 {
 		t.Error("it took the level over")
 	}
@@ -177,7 +177,7 @@ func TestSnapshotNeedsItsLevel(t *testing.T) {
 	level := record{kindCluster, clusterKey, `{"level":2}`}
 	for i, r := range []record{entry, authority, term, foreign, federation} {
 		s := openAt(t, stateDir(t))
-		wantErr(t, s.Restore(bytes.NewReader(writeSnapshot(r))), identity.ErrInvalid, "level 1", "level 2 brought")
+		wantErr(t, s.Restore(bytes.NewReader(writeSnapshot(r))), identity.ErrInvalid, "level 1", "need level 2")
 		both := []record{r, level}
 		if r.kind > kindCluster {
 			both = []record{level, r}
@@ -225,7 +225,7 @@ func TestCheck(t *testing.T) {
 		"no data": "\x01" + `{"type":"sweep"}`,
 		"huge":    "\x01" + `{"type":"sweep","data":{"limit":1}}` + strings.Repeat(" ", maxCommandBytes),
 	} {
-		if err := Check([]byte(raw)); !errors.Is(err, errUnknownCommand) || !strings.Contains(err.Error(), "upgrade") {
+		if err := Check([]byte(raw)); !errors.Is(err, errUnknownCommand) || !strings.Contains(err.Error(), "Upgrade") {
 			t.Errorf("%s: got %v", name, err)
 		}
 	}

@@ -121,7 +121,7 @@ func TestOpenRefuses(t *testing.T) {
 				os.Remove(filepath.Join(dir, markerFile))
 			}
 			wantErr(t, open(dir, spiffeid.RequireTrustDomainFromString("other.org")), identity.ErrInvalid,
-				`of trust domain "example.org"`, `of "other.org"`, "another data folder")
+				`belongs to trust domain "example.org"`, `configured for "other.org"`, "another data directory")
 			if s := openAt(t, dir); !crashed && s.Revision() != 1 {
 				t.Error("the refusal cost the state")
 			}

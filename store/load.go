@@ -56,7 +56,7 @@ func (c *recordChecker) decode(k kind, key string, value []byte) (anyRecord, err
 	}
 	tb := tableOf(k)
 	if tb == nil {
-		return nil, fmt.Errorf("unknown kind of record %d: it may be a newer version's", k)
+		return nil, fmt.Errorf("unknown kind of record %d, possibly written by a newer version", k)
 	}
 	r, err := tb.parse(key, value)
 	if err != nil {
@@ -72,7 +72,7 @@ func (c *recordChecker) decode(k kind, key string, value []byte) (anyRecord, err
 // end is called after the last record.
 func (c *recordChecker) end() error {
 	if have := max(c.level, 1); c.needed > have {
-		return fmt.Errorf("%w: the snapshot has level %d, and records in it that level %d brought",
+		return fmt.Errorf("%w: the snapshot has feature level %d, but contains records that need level %d",
 			identity.ErrInvalid, have, c.needed)
 	}
 	return nil

@@ -24,11 +24,12 @@ func (w *Writer) checkMember(m *identity.Member) error {
 	errs := []error{checkName("member ID", m.ID)}
 	if m.Address == "" || len(m.Address) > 512 {
 		errs = append(errs,
-			fmt.Errorf("%w: member %s: address of %d bytes: want host:port", identity.ErrInvalid, m.ID, len(m.Address)))
+			fmt.Errorf("%w: the address of member %s is empty or too long (%d bytes). Use HOST:PORT",
+				identity.ErrInvalid, m.ID, len(m.Address)))
 	}
 	if len(m.Key) > 0 {
 		_, err := identity.ParseLastingKey(m.Key)
-		errs = append(errs, err, w.needLevel(level3, "a member's lasting key"))
+		errs = append(errs, err, w.needLevel(level3, "a member's persistent key"))
 	}
 	return errors.Join(errs...)
 }

@@ -58,7 +58,7 @@ func (s *Store) restore(r io.Reader) (err error) {
 		return err
 	}
 	if h.trustDomain != s.td.Name() {
-		return fmt.Errorf("%w: the snapshot is of trust domain %q, and this member is of %q",
+		return fmt.Errorf("%w: the snapshot belongs to trust domain %q, but this member is configured for %q",
 			identity.ErrInvalid, h.trustDomain, s.td.Name())
 	}
 	l, staging, hadSecrets := newLoader(state{}), secretdb.NewStaging(s.db), false
@@ -235,11 +235,11 @@ func (in *snapshotReader) header() (snapshotHeader, error) {
 		return snapshotHeader{}, err
 	}
 	if string(p[:len(snapshotMagic)]) != snapshotMagic {
-		return snapshotHeader{}, in.bad("this is not a snapshot of the state")
+		return snapshotHeader{}, in.bad("this is not a snapshot of a Countersign cluster")
 	}
 	if v := binary.BigEndian.Uint32(p[len(snapshotMagic):]); v != snapshotVersion {
-		return snapshotHeader{}, fmt.Errorf("%w: the snapshot has format %d, and this version reads %d: "+
-			"upgrade this member to the version of the others", identity.ErrInvalid, v, snapshotVersion)
+		return snapshotHeader{}, fmt.Errorf("%w: the snapshot has format %d, but this version reads format %d. "+
+			"Upgrade this member to the version that the other members run", identity.ErrInvalid, v, snapshotVersion)
 	}
 	in.begin()
 	if p, err = in.read(4); err != nil {
@@ -247,7 +247,7 @@ func (in *snapshotReader) header() (snapshotHeader, error) {
 	}
 	n := binary.BigEndian.Uint32(p)
 	if n > 255 { // SPIFFE-ID section 2.1
-		return snapshotHeader{}, in.bad("trust domain of %d bytes", n)
+		return snapshotHeader{}, in.bad("the trust domain name is too long (%d bytes)", n)
 	}
 	if p, err = in.read(int(n) + 16); err != nil {
 		return snapshotHeader{}, err
@@ -266,7 +266,7 @@ func (in *snapshotReader) record() (key string, value []byte, err error) {
 	}
 	klen, vlen := binary.BigEndian.Uint16(p), binary.BigEndian.Uint32(p[2:])
 	if klen == 0 || klen > maxKeyBytes || vlen > maxValueBytes {
-		return "", nil, in.bad("a record with a key of %d and a value of %d bytes", klen, vlen)
+		return "", nil, in.bad("a record has an invalid size (key: %d bytes, value: %d bytes)", klen, vlen)
 	}
 	p, err = in.read(int(klen) + int(vlen))
 	if err != nil {
@@ -282,13 +282,13 @@ func (in *snapshotReader) trailer() error {
 		return err
 	}
 	if !bytes.Equal(have, want) {
-		return in.bad("the SHA-256 of what comes before does not match")
+		return in.bad("the snapshot's SHA-256 checksum does not match")
 	}
 	switch _, err := io.ReadFull(in.r, make([]byte, 1)); err {
 	case io.EOF:
 		return nil
 	case nil:
-		return in.bad("data after the end")
+		return in.bad("unexpected data after the end of the snapshot")
 	default:
 		return fmt.Errorf("reading at offset %d: %w", in.off, err)
 	}

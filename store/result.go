@@ -65,7 +65,7 @@ func success(data any) ([]byte, error) {
 func decodeResult(raw []byte, data any) error {
 	var r result
 	if err := json.Unmarshal(raw, &r); err != nil {
-		return fmt.Errorf("%w: decoding the answer to a command: %v", identity.ErrUnavailable, err)
+		return fmt.Errorf("%w: cannot decode the result of a Raft command: %v", identity.ErrUnavailable, err)
 	}
 	if r.Code != "" {
 		for _, c := range codes() {
@@ -73,13 +73,13 @@ func decodeResult(raw []byte, data any) error {
 				return &commandError{sentinel: c.err, message: r.Message}
 			}
 		}
-		return fmt.Errorf("%w: the command was refused (%s): %s", identity.ErrPrecondition, r.Code, r.Message)
+		return fmt.Errorf("%w: the change was rejected (%s): %s", identity.ErrPrecondition, r.Code, r.Message)
 	}
 	if data == nil {
 		return nil
 	}
 	if err := json.Unmarshal(r.Data, data); err != nil {
-		return fmt.Errorf("%w: decoding the answer to a command: %v", identity.ErrUnavailable, err)
+		return fmt.Errorf("%w: cannot decode the result of a Raft command: %v", identity.ErrUnavailable, err)
 	}
 	return nil
 }

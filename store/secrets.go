@@ -196,7 +196,7 @@ func (s *Store) Erasures() uint64 { return s.erasures.Load() }
 func (s *Store) keepWiping(ctx context.Context) {
 	wipe := task.Task{
 		Name: "wipe destroyed secrets from the disk", Log: s.log,
-		Message: "destroyed secrets remain, encrypted, in the state's file: trying again",
+		Message: "cannot wipe destroyed secrets, which remain encrypted in the state file; retrying",
 		Backoff: retry.Backoff{Min: wipePause, Max: wipePause},
 	}
 	wipe.Every(ctx, wipePause, func(ctx context.Context) error {

@@ -64,7 +64,7 @@ func TestSnapshotFaults(t *testing.T) {
 		{"more at the end", append(bytes.Clone(good), 0), "data after the end"},
 		{
 			"newer format", edit(func(b []byte) []byte { b[11]++; return b }),
-			"format 2, and this version reads 1: upgrade",
+			"format 2, but this version reads format 1. Upgrade",
 		},
 		{
 			"another trust domain", edit(func(b []byte) []byte { b[16] = 'f'; return fix(b) }),
@@ -169,12 +169,12 @@ func TestSnapshotRecordFaults(t *testing.T) {
 			[]record{{kindEntry, "a", `{"created":1,"id":"a","selectors":["k8s:ns:x","agent:id:x"],"spiffe_id":"x"}`}},
 			"sorted set",
 		},
-		{"same token ID twice", []record{token("A", "t"), token("B", "t")}, "two join tokens t"},
+		{"same token ID twice", []record{token("A", "t"), token("B", "t")}, "duplicate join token ID t"},
 		{
 			"token without hash",
 			[]record{
 				{kindJoinToken, "t", `{"id":"t","hash":"AA==","purpose":"agent","expires_at":"2026-01-01T00:00:00Z"}`},
-			}, "hash of 1 bytes",
+			}, "has 1 bytes, expected 32",
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -259,7 +259,7 @@ func TestUnknownCommandStops(t *testing.T) {
 				t.Fatal("it went on")
 			}
 			if err := s.Run(t.Context()); !errors.Is(err, errUnknownCommand) ||
-				!strings.Contains(err.Error(), "log entry 4") || !strings.Contains(err.Error(), "upgrade") {
+				!strings.Contains(err.Error(), "log entry 4") || !strings.Contains(err.Error(), "Upgrade") {
 				t.Fatalf("Run says %v", err)
 			}
 			if _, err := s.Snapshot(); !errors.Is(err, errUnknownCommand) {

@@ -91,7 +91,7 @@ type Store struct {
 // folder of another trust domain or of a newer version is an error.
 func Open(c Config) (*Store, error) {
 	if c.Dir == "" || c.TrustDomain.IsZero() {
-		return nil, fmt.Errorf("%w: the store needs a folder and a trust domain", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the store needs a directory and a trust domain", identity.ErrInvalid)
 	}
 	s := &Store{
 		dir: c.Dir, td: c.TrustDomain, log: c.Log, wipeDue: retry.NewSignal(),
@@ -101,11 +101,11 @@ func Open(c Config) (*Store, error) {
 		s.log = slog.New(slog.DiscardHandler)
 	}
 	if err := durable.PrivateDir(c.Dir); err != nil {
-		return nil, fmt.Errorf("opening the state folder: %w", err)
+		return nil, fmt.Errorf("opening the state directory: %w", err)
 	}
 	lock, err := durable.Lock(filepath.Join(c.Dir, "lock"))
 	if err != nil {
-		return nil, fmt.Errorf("opening the state folder: %w", err)
+		return nil, fmt.Errorf("opening the state directory: %w", err)
 	}
 	s.lock = lock
 	if err := s.open(); err != nil {
@@ -129,7 +129,7 @@ func (s *Store) open() error {
 	clean, why := verifyMarker(s.dir)
 	if !clean {
 		if _, err := os.Lstat(path); err == nil {
-			s.log.Warn("discarding the state: it will be rebuilt from the snapshot and the log",
+			s.log.Warn("discarding the state file and rebuilding it from the Raft snapshot and log",
 				"file", path, "reason", why)
 		}
 		if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
@@ -153,7 +153,8 @@ func (s *Store) open() error {
 		db, err = bbolt.Open(path, 0o600, options)
 	}
 	if err != nil {
-		return fmt.Errorf("opening %s: %w; remove the folder's contents to have them rebuilt from the raft log",
+		return fmt.Errorf("cannot open %s (%w). Empty the directory that contains this file, and the member will "+
+			"rebuild its state from the Raft log",
 			path, err)
 	}
 	s.db = db
@@ -163,7 +164,8 @@ func (s *Store) open() error {
 	return db.View(func(tx *bbolt.Tx) error {
 		v, err := loadView(tx, s.td)
 		if err != nil {
-			return fmt.Errorf("loading %s: %w; remove the folder's contents to have them rebuilt from the raft log",
+			return fmt.Errorf("cannot load %s (%w). Empty the directory that contains this file, and the member will "+
+				"rebuild its state from the Raft log",
 				path, err)
 		}
 		s.view, s.applied = v, v.revision
@@ -201,9 +203,9 @@ func (s *Store) stop(err error) {
 	if s.fault != nil {
 		return
 	}
-	s.fault = fmt.Errorf("the store has stopped applying: %w", err)
+	s.fault = fmt.Errorf("the store has stopped applying changes: %w", err)
 	close(s.stopped)
-	s.log.Error("cannot apply a change to the state, so this member stops: mend the cause, and start it again",
+	s.log.Error("this member is stopping because it cannot apply a change to its state; fix the cause and restart it",
 		"error", err)
 }
 

@@ -26,7 +26,7 @@ func (s *Store) Stranded() (map[string]stranded.Note, error) {
 		return strandedTable.each(state{tx}, func(r *stranded.Note) { all[r.Record] = *r })
 	})
 	if err != nil {
-		return nil, fmt.Errorf("reading the stranded records: %w", err)
+		return nil, fmt.Errorf("reading the orphaned records: %w", err)
 	}
 	return all, nil
 }

@@ -98,7 +98,7 @@ func (a *applier) sweep(d *sweepData) (any, error) {
 			return a.removeEntry(r)
 		case kindIntention:
 			if _, err := a.deleteIntention(&keyData{key}); err != nil {
-				return fmt.Errorf("sweeping an intention: %v", err)
+				return fmt.Errorf("deleting an expired intention: %v", err)
 			}
 			return nil
 		case kindRevokedTokens:

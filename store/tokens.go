@@ -75,15 +75,15 @@ func levelOfToken(j *identity.JoinToken) uint32 {
 func checkNewToken(t *identity.JoinToken) error {
 	errs := []error{checkName("join token ID", t.ID)}
 	if len(t.Hash) != sha256.Size {
-		errs = append(errs, fmt.Errorf("%w: join token %s: hash of %d bytes, not %d",
+		errs = append(errs, fmt.Errorf("%w: the hash of join token %s has %d bytes, expected %d",
 			identity.ErrInvalid, t.ID, len(t.Hash), sha256.Size))
 	}
 	if t.Purpose != identity.JoinAgent && t.Purpose != identity.JoinServer {
-		errs = append(errs, fmt.Errorf("%w: join token purpose %q: want %s or %s",
+		errs = append(errs, fmt.Errorf("%w: join token purpose %q must be %s or %s",
 			identity.ErrInvalid, t.Purpose, identity.JoinAgent, identity.JoinServer))
 	}
 	if t.ExpiresAt.IsZero() {
-		errs = append(errs, fmt.Errorf("%w: join token %s never expires: give it an end", identity.ErrInvalid, t.ID))
+		errs = append(errs, fmt.Errorf("%w: join token %s must have an expiry time", identity.ErrInvalid, t.ID))
 	}
 	return errors.Join(errs...)
 }
@@ -211,7 +211,7 @@ func (a *applier) spendToken(hash []byte, purpose string) (*identity.JoinToken, 
 
 func (l *loader) reindexToken(r *identity.JoinToken) error {
 	if _, ok := l.tokenIDs[r.ID]; ok {
-		return fmt.Errorf("two join tokens %s", r.ID)
+		return fmt.Errorf("duplicate join token ID %s", r.ID)
 	}
 	l.tokenIDs[r.ID] = string(r.Hash)
 	l.expiry[string(tokenExpiryKey(r))] = ""

@@ -31,7 +31,8 @@ func addStep(t *txn.Txn, d conditionalData, now time.Time, data any) error {
 	case err != nil:
 		return fmt.Errorf("%w: encoding %s: %v", identity.ErrInvalid, typ, err)
 	case len(raw) > partBytes:
-		return fmt.Errorf("%w: %s of %d bytes: at the most %d", identity.ErrInvalid, typ, len(raw), partBytes)
+		return fmt.Errorf("%w: the %s command is too large (%d bytes, the limit is %d)",
+			identity.ErrInvalid, typ, len(raw), partBytes)
 	}
 	t.Steps = append(t.Steps, raw)
 	return nil
@@ -50,7 +51,8 @@ func (w *Writer) split(t *txn.Txn) (parts [][]json.RawMessage, _ error) {
 		size, total = size+len(s), total+len(s)
 	}
 	if len(t.Steps) > txn.MaxSteps || total > txn.MaxBytes {
-		return nil, fmt.Errorf("%w: %d changes of %d MiB at once, and the limits are %d and %d MiB: make them in parts",
+		return nil, fmt.Errorf("%w: too much to apply at once (%d changes and %d MiB, the limits are %d changes and "+
+			"%d MiB). Apply the changes in smaller parts",
 			identity.ErrInvalid, len(t.Steps), total>>20, txn.MaxSteps, txn.MaxBytes>>20)
 	}
 	return append(parts, t.Steps[start:]), nil

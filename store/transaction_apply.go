@@ -145,7 +145,7 @@ func (a *applier) applyTransaction(d *transactionPart) (any, error) {
 func (a *applier) beginAnew(end func() error) error {
 	db := a.tx.DB()
 	if err := end(); err != nil {
-		return fmt.Errorf("ending the file's transaction: %w", err)
+		return fmt.Errorf("closing a transaction on the state file: %w", err)
 	}
 	tx, err := db.Begin(true)
 	if err != nil {
@@ -172,7 +172,7 @@ func (a *applier) runSteps(since uint64, steps []step) (res txn.Result, _ error)
 	for i, s := range steps {
 		h, ok := handlerOf(s.Type)
 		if !ok || nests(s.Type) {
-			return res, fmt.Errorf("a staged step has the command %q", s.Type)
+			return res, fmt.Errorf("the command %q is not allowed in a transaction", s.Type)
 		}
 		a.now = s.Time.UTC()
 		if _, err = a.applyInner(h, &s.conditionalData); err == nil {

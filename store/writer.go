@@ -53,12 +53,12 @@ func propose[T any](ctx context.Context, w *Writer, typ string, now time.Time, d
 	raw, err := w.log.Propose(ctx, cmd)
 	if err != nil {
 		if errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
-			return out, fmt.Errorf("proposing %s: %w", typ, err)
+			return out, fmt.Errorf("replicating the change (%s): %w", typ, err)
 		}
 		if errors.Is(err, raft.ErrRefused) { // the leader runs an older version: see Check
-			return out, fmt.Errorf("%w: proposing %s: %w", identity.ErrPrecondition, typ, err)
+			return out, fmt.Errorf("%w: replicating the change (%s): %w", identity.ErrPrecondition, typ, err)
 		}
-		return out, fmt.Errorf("%w: proposing %s: %w", identity.ErrUnavailable, typ, err)
+		return out, fmt.Errorf("%w: replicating the change (%s): %w", identity.ErrUnavailable, typ, err)
 	}
 	if _, none := any(out).(nothing); none {
 		return out, decodeResult(raw, nil)
@@ -74,10 +74,11 @@ func (w *Writer) do(ctx context.Context, typ string, now time.Time, data any) er
 
 func checkName(what, s string) error {
 	if len(s) > maxNameBytes {
-		return fmt.Errorf("%w: %s of %d bytes: at the most %d", identity.ErrInvalid, what, len(s), maxNameBytes)
+		return fmt.Errorf("%w: the %s is too long (%d bytes, the limit is %d)",
+			identity.ErrInvalid, what, len(s), maxNameBytes)
 	}
 	if err := spiffeid.ValidatePathSegment(s); err != nil {
-		return fmt.Errorf("%w: %s %q: want letters, digits, dots, hyphens and underscores",
+		return fmt.Errorf("%w: %s %q must consist of letters, digits, dots, hyphens and underscores",
 			identity.ErrInvalid, what, s)
 	}
 	return nil

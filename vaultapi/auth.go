@@ -88,7 +88,7 @@ func (h *Handler) admit(r *request, c credential) error {
 	if c.PodToken == "" {
 		if !slices.ContainsFunc(h.cfg.Authorities(),
 			func(a identity.Authority) bool { return a.ID == c.Authority && authn.Vault.Trusts(a) }) {
-			return fmt.Errorf("%w: the SVID of %s is under authority %s, which is tainted or revoked",
+			return fmt.Errorf("%w: the SVID of %s was signed by authority %s, which is tainted or revoked",
 				identity.ErrUnauthenticated, c.ID, c.Authority)
 		}
 		id, err := spiffeid.FromString(c.ID)
@@ -104,7 +104,8 @@ func (h *Handler) admit(r *request, c credential) error {
 }
 
 func (h *Handler) openToken(token string) (c credential, err error) {
-	errToken := fmt.Errorf("%w: the token is not of this cluster, or its data key was dropped",
+	errToken := fmt.Errorf("%w: cannot decrypt the token. This cluster did not issue it, or has dropped the data key "+
+		"that encrypted it",
 		identity.ErrUnauthenticated)
 	sealed, err := base64.RawURLEncoding.Strict().DecodeString(strings.TrimPrefix(token, tokenPrefix))
 	if err != nil {
@@ -133,7 +134,7 @@ func (h *Handler) sealToken(c credential) (string, error) {
 	defer clear(plain)
 	sealed, err := h.cfg.Seal(plain, h.tokenAD())
 	if err != nil {
-		return "", fmt.Errorf("sealing a token: %w", err)
+		return "", fmt.Errorf("encrypting a token: %w", err)
 	}
 	return tokenPrefix + base64.RawURLEncoding.EncodeToString(sealed), nil
 }

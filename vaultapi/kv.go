@@ -25,12 +25,13 @@ func (h *Handler) kv(r *request, path string) (*envelope, error) {
 	switch {
 	case r.verb != http.MethodGet && r.verb != "LIST":
 		return nil, refusal{http.StatusForbidden,
-			"permission denied: this API only reads, and writes are not supported; use countersign secret put NAME"}
+			"permission denied: this API is read-only, so writes are not supported. Use \"countersign secret put\" " +
+				"instead"}
 	case kind == "metadata" && r.verb == "LIST":
 		return h.list(r, name)
 	case kind == "subkeys", kind == "config" && name == "":
 		return nil, refusal{http.StatusBadRequest,
-			"unsupported path: of the KV engine only data/NAME and metadata/NAME are supported"}
+			"unsupported path: the KV engine supports only data/NAME and metadata/NAME"}
 	case kind != "data" && kind != "metadata":
 		return nil, refusal{http.StatusNotFound, fmt.Sprintf(
 			"invalid path for a versioned K/V secrets engine: use %s/data/NAME or %[1]s/metadata/NAME", h.cfg.KVMount)}
@@ -48,7 +49,7 @@ func (h *Handler) kv(r *request, path string) (*envelope, error) {
 	if v := r.URL.Query().Get("version"); v != "" {
 		var err error
 		if version, err = strconv.ParseUint(v, 10, 64); err != nil {
-			return nil, refusal{http.StatusBadRequest, "version: want a whole number, or 0 for the newest"}
+			return nil, refusal{http.StatusBadRequest, "version must be a whole number, or 0 for the newest"}
 		}
 	}
 	s, err := h.cfg.Service.Read(r.Context(), r.caller, name, version)
@@ -128,7 +129,8 @@ func (h *Handler) list(r *request, folder string) (*envelope, error) {
 			break
 		}
 		if walked += max(1, len(names)); walked > maxListed || r.Context().Err() != nil {
-			return nil, refusal{http.StatusBadRequest, "the folder has too many secrets: list one below it"}
+			return nil, refusal{http.StatusBadRequest, "there are too many secrets under this path. List a more " +
+				"specific path"}
 		}
 	}
 	if len(keys) == 0 {
@@ -142,8 +144,8 @@ func (h *Handler) list(r *request, folder string) (*envelope, error) {
 func (h *Handler) database(r *request, path string) (*envelope, error) {
 	name, ok := strings.CutPrefix(path, "creds/")
 	if !ok {
-		return nil, refusal{http.StatusBadRequest, "unsupported path: of the database engine only creds/NAME is " +
-			"supported; countersign database manages the databases"}
+		return nil, refusal{http.StatusBadRequest, "unsupported path: the database engine supports only creds/NAME. " +
+			"Manage databases with \"countersign database\""}
 	}
 	if err := r.only(http.MethodGet); err != nil {
 		return nil, err
@@ -151,13 +153,14 @@ func (h *Handler) database(r *request, path string) (*envelope, error) {
 	r.explain = true // another member would not help if the database is down or full
 	s, err := h.cfg.Service.Read(r.Context(), r.caller, secret.DatabasePrefix+name, 0)
 	if errors.Is(err, identity.ErrNotFound) {
-		return nil, refusal{http.StatusBadRequest, "unknown role: countersign database list shows the databases"}
+		return nil, refusal{http.StatusBadRequest, "unknown role: use the name of a database, as shown by " +
+			"\"countersign database list\""}
 	} else if err != nil {
 		return nil, err
 	}
 	defer clear(s.Value)
 	if s.Expires.IsZero() {
-		return nil, fmt.Errorf("the login of database %q has no end", name)
+		return nil, fmt.Errorf("the login for database %q has no expiry time", name)
 	}
 	return &envelope{
 		LeaseID: h.leasePrefix() + name + "/" + s.ID, LeaseDuration: h.secondsUntil(s.Expires), Data: dataOf(s.Value),

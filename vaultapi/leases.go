@@ -35,7 +35,7 @@ func (h *Handler) lease(r *request, call, inPath string) (any, error) {
 	rest, ours := strings.CutPrefix(full, h.leasePrefix())
 	database, id, _ := strings.Cut(rest, "/")
 	if !ours || id == "" {
-		return nil, refusal{http.StatusBadRequest, "invalid lease ID: want " + h.leasePrefix() + "NAME/ID"}
+		return nil, refusal{http.StatusBadRequest, "invalid lease ID: expected " + h.leasePrefix() + "NAME/ID"}
 	}
 	if call == "revoke" {
 		return noContent{}, h.cfg.Leases.Revoke(r.Context(), r.caller, database, id)
@@ -43,7 +43,8 @@ func (h *Handler) lease(r *request, call, inPath string) (any, error) {
 	var l Version
 	var err error
 	renewable := h.cfg.Renewals != nil
-	warnings := []string{"the lease is at its max_ttl and was not extended: read a new login before it ends"}
+	warnings := []string{"the lease is at its max_ttl and was not extended. Request a new login before this one " +
+		"expires"}
 	if call == "renew" && renewable {
 		l, warnings, err = h.renewLease(r, database, id)
 	} else {

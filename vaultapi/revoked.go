@@ -72,11 +72,12 @@ func (h *Handler) revoke(r *request) (any, error) {
 	warn := func(did string) (any, error) {
 		until := time.Unix(c.token().Until, 0).UTC().Format(time.RFC3339)
 		return &envelope{Warnings: []string{
-			did + " it is valid until " + until + "; a policy that denies " + c.ID + " stops it everywhere",
+			did + " is valid until " + until + ". To block access on all members, add a secret policy that denies " +
+				c.ID,
 		}}, nil
 	}
 	if c.sum == [sha256.Size]byte{} {
-		return warn("nothing was revoked, because this is an SVID and no token of a login:")
+		return warn("nothing was revoked, because the request used an SVID instead of a login token. The SVID")
 	}
 	why := "not every member is upgraded"
 	if h.cfg.Revocations != nil {
@@ -89,7 +90,8 @@ func (h *Handler) revoke(r *request) (any, error) {
 		}
 	}
 	if !h.revoked.add(c, h.cfg.Now()) {
-		return warn("nothing was revoked, because this member remembers too many revoked tokens:")
+		return warn("nothing was revoked, because this member already tracks too many revoked tokens. The token")
 	}
-	return warn("revoked at this member only, until it restarts, because " + why + ": elsewhere")
+	return warn("the token is revoked at this member only, until the member restarts, because " + why + ". On other " +
+		"members, the token")
 }

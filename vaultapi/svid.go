@@ -124,22 +124,23 @@ func (h *Handler) fromJWT(r *request, token string) (credential, error) {
 // for a minute after its end. The parser's errors are dropped, because they may quote the token.
 func (h *Handler) verifyJWT(token string) (credential, error) {
 	if len(token) > identity.MaxTokenBytes || !identity.IsCompact(token) {
-		return credential{}, errors.New("it is no JWT")
+		return credential{}, errors.New("the token is not a JWT")
 	}
 	parsed, err := fips.ParseToken(jwt.ParseSigned, token, jwtAlgorithms)
 	if err != nil {
-		return credential{}, errors.New("it is no JWT that is signed with ES256 or RS256")
+		return credential{}, errors.New("the token is not a JWT signed with ES256 or RS256")
 	}
 	header := parsed.Headers[0]
 	if typ, ok := header.ExtraHeaders[jose.HeaderType]; ok && typ != "JWT" && typ != "JOSE" {
-		return credential{}, errors.New("its type is neither JWT nor JOSE")
+		return credential{}, errors.New("the token's typ header is neither JWT nor JOSE")
 	}
 	all := h.cfg.Authorities()
 	i := slices.IndexFunc(all, func(a identity.Authority) bool {
 		return a.Kind == identity.AuthorityJWT && a.ID == header.KeyID && authn.Vault.Trusts(a)
 	})
 	if i < 0 {
-		return credential{}, errors.New("its key is not of this cluster, or is tainted or revoked")
+		return credential{}, errors.New("the token's signing key does not belong to this cluster, or is tainted or " +
+			"revoked")
 	}
 	key, err := x509.ParsePKIXPublicKey(all[i].PublicKey)
 	if err != nil {
@@ -151,11 +152,11 @@ func (h *Handler) verifyJWT(token string) (credential, error) {
 		Mark  uint64         `json:"_revision,string"` // revocation.MarkClaim
 	}
 	if parsed.Claims(key, &claims) != nil || claims.Expiry == nil {
-		return credential{}, errors.New("its signature or its claims are not valid")
+		return credential{}, errors.New("the token's signature or claims are not valid")
 	}
 	// Each further audience is a party that could show the token here.
 	if len(claims.Audience) != 1 || claims.Audience[0] != h.cfg.Audience {
-		return credential{}, fmt.Errorf("its only audience must be %q", h.cfg.Audience)
+		return credential{}, fmt.Errorf("the token's only audience must be %q", h.cfg.Audience)
 	}
 	c := credential{Method: "jwt", ID: claims.Subject, Authority: all[i].ID, Until: claims.Expiry.Time().Unix()}
 	if claims.IssuedAt != nil {

@@ -84,12 +84,13 @@ func (h *Handler) sys(r *request, path string) (any, error) {
 	case under("leases/renew"), under("renew"):
 		return nil, refusal{http.StatusBadRequest, "lease is not renewable"}
 	case under("leases/revoke"), under("revoke"):
-		return nil, refusal{http.StatusForbidden, "permission denied: a login ends with its lease or its identity"}
+		return nil, refusal{http.StatusForbidden, "permission denied: this way of revoking leases is not supported. " +
+			"A database login is dropped when its lease expires or its workload loses access"}
 	case under("wrapping"):
 		return nil, refusal{http.StatusBadRequest, "wrapping token is not valid or does not exist"}
 	case under("namespaces"):
 		return nil, refusal{http.StatusNotFound, "unsupported path"}
 	}
-	return nil, refusal{http.StatusForbidden, "permission denied: this path is not supported; below sys/ only " +
-		"health, seal-status, leader and a lease's lookup, renew and revoke are"}
+	return nil, refusal{http.StatusForbidden, "permission denied: this path is not supported. The supported paths " +
+		"under sys/ are health, seal-status, leader, and lookup, renew and revoke for leases"}
 }

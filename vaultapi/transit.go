@@ -50,8 +50,8 @@ func (h *Handler) transit(r *request, path string) (*envelope, error) {
 	operation, key, _ := strings.Cut(path, "/")
 	fields, known := transitFields[operation]
 	if !known {
-		return nil, refusal{http.StatusBadRequest, "unsupported path: of the transit engine only encrypt, decrypt, " +
-			"sign, verify and hmac are supported; countersign transit manages the keys"}
+		return nil, refusal{http.StatusBadRequest, "unsupported path: the transit engine supports only encrypt, " +
+			"decrypt, sign, verify and hmac. Manage keys with \"countersign transit\""}
 	}
 	if h.cfg.Transit == nil {
 		return nil, identity.ErrDenied

@@ -128,7 +128,8 @@ func New(cfg Config) (*Handler, error) {
 	if cfg.TrustDomain.IsZero() || cfg.Audience == "" || cfg.TokenTTL <= 0 || cfg.Service == nil ||
 		cfg.Authorities == nil || cfg.Seal == nil || cfg.Open == nil || cfg.Ready == nil || cfg.Now == nil ||
 		cfg.Log == nil {
-		return nil, fmt.Errorf("making the API for Vault's clients: %w: a field is not set", identity.ErrInvalid)
+		return nil, fmt.Errorf("creating the Vault-compatible API: %w: a required field of Config is not set",
+			identity.ErrInvalid)
 	}
 	cfg.KVMount = strings.TrimSuffix(cmp.Or(cfg.KVMount, "secret"), "/")
 	cfg.DatabaseMount = strings.TrimSuffix(cmp.Or(cfg.DatabaseMount, "database"), "/")
@@ -222,10 +223,11 @@ func (h *Handler) route(r *request) (any, error) {
 	}
 	// A client that asks for wrapping may pass the answer through hands that must not see a secret.
 	if !noWrapping(r.Header.Values("X-Vault-Wrap-TTL")) {
-		return nil, refusal{http.StatusBadRequest, "response wrapping is not supported: ask without X-Vault-Wrap-TTL"}
+		return nil, refusal{http.StatusBadRequest, "response wrapping is not supported. Remove the X-Vault-Wrap-TTL " +
+			"header"}
 	}
 	if ns := strings.Trim(r.Header.Get("X-Vault-Namespace"), "/"); ns != "" && ns != "root" {
-		return nil, refusal{http.StatusNotFound, "namespace not found: there are no namespaces here"}
+		return nil, refusal{http.StatusNotFound, "namespace not found: Countersign does not support Vault namespaces"}
 	}
 	switch r.path {
 	case "sys/health":
@@ -238,7 +240,7 @@ func (h *Handler) route(r *request) (any, error) {
 	// A member that is behind may not know that an authority was revoked.
 	if err := h.cfg.Ready(); err != nil {
 		return nil, refusal{http.StatusServiceUnavailable,
-			"this member cannot serve now: try again, or ask another member"}
+			"this member is temporarily unavailable. Try again, or use another member"}
 	}
 	switch r.path {
 	case "auth/cert/login", "auth/jwt/login", "auth/kubernetes/login":
@@ -266,8 +268,8 @@ func (h *Handler) route(r *request) (any, error) {
 	}
 	if rest, ok := below(r.path, "auth/token"); ok {
 		if rest != "lookup-self" && rest != "renew-self" && rest != "revoke-self" {
-			return nil, refusal{http.StatusForbidden, "permission denied: this path is not supported; " +
-				"below auth/token/ only lookup-self, renew-self and revoke-self are"}
+			return nil, refusal{http.StatusForbidden, "permission denied: this path is not supported. The supported " +
+				"paths under auth/token/ are lookup-self, renew-self and revoke-self"}
 		}
 		return h.token(r, rest)
 	}
@@ -325,7 +327,7 @@ func (h *Handler) report(r *request, err error) (int, object) {
 		status, texts[0] = own.status, own.text
 	case errors.Is(err, identity.ErrUnavailable), r.Context().Err() != nil:
 		status, texts[0] = http.StatusServiceUnavailable,
-			"this member cannot serve now: try again, or ask another member"
+			"this member is temporarily unavailable. Try again, or use another member"
 	case errors.Is(err, identity.ErrExhausted):
 		status, texts[0] = http.StatusTooManyRequests, "rate limit quota exceeded"
 	case errors.Is(err, identity.ErrUnauthenticated) && r.byToken:
@@ -344,7 +346,7 @@ func (h *Handler) report(r *request, err error) (int, object) {
 		level = slog.LevelWarn
 	}
 	// The path stays out of the log: some of Vault's paths hold a token.
-	h.cfg.Log.Log(r.Context(), level, "request of a Vault client refused",
+	h.cfg.Log.Log(r.Context(), level, "rejected a request from a Vault client",
 		"request", r.caller.Request, "from", r.caller.Addr, "status", status, "error", err)
 	for i := range texts {
 		texts[i] = redact.String(texts[i])

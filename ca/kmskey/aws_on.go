@@ -50,7 +50,7 @@ func openAWS(ctx context.Context, uri string, public crypto.PublicKey) (crypto.S
 func keepAliasCase(s string) (string, error) {
 	u, err := kmsuri.ParseWithScheme("awskms", s)
 	if err != nil {
-		return "", fmt.Errorf("%w: want awskms:key-id=K;region=R", identity.ErrInvalid)
+		return "", fmt.Errorf("%w: the key URI must have the form awskms:key-id=K;region=R", identity.ErrInvalid)
 	}
 	id := u.Get("key-id")
 	if !strings.Contains(id, "alias/") || id == strings.ToLower(id) {

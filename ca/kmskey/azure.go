@@ -20,7 +20,8 @@ type azureRef struct {
 func parseAzure(s string) (azureRef, error) {
 	u, err := uri.ParseWithScheme("azurekms", s)
 	if err != nil {
-		return azureRef{}, fmt.Errorf("%w: want azurekms:name=K;vault=V?version=N", identity.ErrInvalid)
+		return azureRef{}, fmt.Errorf("%w: the key URI must have the form azurekms:name=K;vault=V?version=N",
+			identity.ErrInvalid)
 	}
 	r := azureRef{
 		vault: u.Get("vault"), name: u.Get("name"), version: u.Get("version"),
@@ -30,7 +31,8 @@ func parseAzure(s string) (azureRef, error) {
 		return !(c >= '0' && c <= '9' || c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c == '-')
 	}
 	if r.vault == "" || r.name == "" || strings.ContainsFunc(r.vault+r.name+r.version+r.environment, odd) {
-		return azureRef{}, fmt.Errorf("%w: want azurekms:name=K;vault=V?version=N, each of letters, digits and hyphens",
+		return azureRef{}, fmt.Errorf("%w: the key URI must have the form azurekms:name=K;vault=V?version=N, with "+
+			"only letters, digits and hyphens in each value",
 			identity.ErrInvalid)
 	}
 	return r, nil

@@ -57,7 +57,7 @@ func azureClient(ref azureRef) (*azkeys.Client, error) {
 	case "CHINA", "AZURECHINACLOUD":
 		conf, suffix = cloud.AzureChina, "vault.azure.cn"
 	default:
-		return nil, fmt.Errorf("environment %q is unknown: want public, usgov or china", ref.environment)
+		return nil, fmt.Errorf("unknown Azure environment %q. Use public, usgov or china", ref.environment)
 	}
 	if host := ref.uri.Get("aad-endpoint"); host != "" {
 		conf.ActiveDirectoryAuthorityHost = host
@@ -99,9 +99,9 @@ func openAzureBy(ctx context.Context, client *azkeys.Client, ref azureRef, publi
 	for pager := client.NewListKeyPropertiesVersionsPager(ref.name, nil); pager.More(); {
 		page, err := pager.NextPage(ctx)
 		if err != nil {
-			return nil, fmt.Errorf("the newest version of the key is another one, "+
-				"and the others cannot be listed (the member needs the permission to list keys, "+
-				"or the version in the URI): %w", azureError(err))
+			return nil, fmt.Errorf("the newest version of the key does not match the expected public key, and the "+
+				"older versions cannot be listed (%w). Give the member permission to list keys, or put the version "+
+				"in the URI", azureError(err))
 		}
 		for _, p := range page.Value {
 			if p == nil || p.KID == nil {
@@ -117,7 +117,8 @@ func openAzureBy(ctx context.Context, client *azkeys.Client, ref azureRef, publi
 		}
 	}
 	return nil, fmt.Errorf(
-		"%w: none of the key's %d versions that can be read is the one that is wanted: restore it, or enable it",
+		"%w: no readable version of the key matches the expected public key (%d checked). Restore or enable the "+
+			"right version in Azure Key Vault",
 		identity.ErrNotFound, looked)
 }
 
@@ -129,14 +130,14 @@ func getAzure(ctx context.Context, client *azkeys.Client, ref azureRef) (*azureK
 	}
 	k := res.Key
 	if k == nil || k.KID == nil || k.KID.Version() == "" {
-		return nil, fmt.Errorf("%w: the vault did not say which version the key has", identity.ErrUnavailable)
+		return nil, fmt.Errorf("%w: Azure Key Vault did not return the key's version", identity.ErrUnavailable)
 	}
 	if k.Crv == nil || *k.Crv != azkeys.CurveNameP256 || len(k.X) != 32 || len(k.Y) != 32 {
-		return nil, fmt.Errorf("%w: it is not an ECDSA key on P-256", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the key is not an ECDSA key on P-256", identity.ErrInvalid)
 	}
 	pub, err := ecdsa.ParseUncompressedPublicKey(elliptic.P256(), append(append([]byte{4}, k.X...), k.Y...))
 	if err != nil {
-		return nil, fmt.Errorf("%w: its public half: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: parsing the public key: %v", identity.ErrInvalid, err)
 	}
 	ref.version = k.KID.Version()
 	return &azureKey{client, ref, pub}, nil
@@ -157,7 +158,8 @@ func azureError(err error) error {
 		body, _ := runtime.Payload(e.RawResponse)
 		_ = json.Unmarshal(body, &said) // the status and the code remain
 	}
-	return fmt.Errorf("%w: the vault answered with HTTP status %d (%s), %.400q: check the key and the member's rights",
+	return fmt.Errorf("%w: Azure Key Vault answered with HTTP status %d (%s), %.400q. Check the key and the member's "+
+		"permissions",
 		kind, e.StatusCode, e.ErrorCode, said.Error.Message)
 }
 
@@ -167,7 +169,7 @@ func (k *azureKey) Public() crypto.PublicKey { return k.pub }
 // Sign signs a SHA-256 digest in the vault.
 func (k *azureKey) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, error) {
 	if opts == nil || opts.HashFunc() != crypto.SHA256 || len(digest) != crypto.SHA256.Size() {
-		return nil, errors.New("signing in Azure Key Vault: want a SHA-256 digest")
+		return nil, errors.New("signing in Azure Key Vault requires a SHA-256 digest")
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), azureTime)
 	defer cancel()
@@ -178,7 +180,7 @@ func (k *azureKey) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]b
 		return nil, fmt.Errorf("signing with %s: %w", k.ref, azureError(err))
 	}
 	if len(res.Result) != 64 {
-		return nil, fmt.Errorf("signing with %s: a signature of %d bytes, not 64", k.ref, len(res.Result))
+		return nil, fmt.Errorf("signing with %s returned a signature of %d bytes, expected 64", k.ref, len(res.Result))
 	}
 	return asn1.Marshal(struct{ R, S *big.Int }{
 		new(big.Int).SetBytes(res.Result[:32]), new(big.Int).SetBytes(res.Result[32:]),

@@ -209,7 +209,7 @@ func TestAzureVersions(t *testing.T) {
 	}
 	v.versions[0] = nil
 	if _, err := v.open(t, bare, first); !errors.Is(err, identity.ErrNotFound) ||
-		!strings.Contains(err.Error(), "enable it") {
+		!strings.Contains(err.Error(), "enable the right version") {
 		t.Errorf("the wanted one is disabled: %v", err)
 	}
 	if _, err := v.open(t, "azurekms:name=other;vault=kv", nil); !errors.Is(err, identity.ErrNotFound) {

@@ -44,7 +44,7 @@ func Open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 		return nil, fmt.Errorf("opening the key at %s: %w", show(uri), err)
 	}
 	if pub, ok := s.Public().(*ecdsa.PublicKey); !ok || pub.Curve != elliptic.P256() {
-		return nil, fmt.Errorf("opening the key at %s: %w: it is not an ECDSA key on P-256",
+		return nil, fmt.Errorf("opening the key at %s: %w: the key is not an ECDSA key on P-256",
 			show(uri), identity.ErrInvalid)
 	}
 	return s, nil
@@ -55,16 +55,17 @@ func Open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 func Create(_ context.Context, uri string) (*Key, error) {
 	scheme, _, _ := strings.Cut(uri, ":")
 	if scheme != "pkcs11" {
-		return nil, fmt.Errorf("making a key at %s: %w: make it with the cloud's own tools (ECDSA on P-256, "+
-			"to sign), let every member use it, and name it here", show(uri), identity.ErrInvalid)
+		return nil, fmt.Errorf("creating a key at %s: %w: Countersign can only create PKCS#11 keys. Create an ECDSA "+
+			"P-256 signing key with the cloud's own tools, allow every member to use it, and configure its URI",
+			show(uri), identity.ErrInvalid)
 	}
 	u, err := hsm.ParseURI(uri)
 	if err != nil {
-		return nil, fmt.Errorf("making a key at %s: %w", show(uri), sentinel(err))
+		return nil, fmt.Errorf("creating a key at %s: %w", show(uri), sentinel(err))
 	}
 	s, err := hsm.CreateSigner(u)
 	if err != nil {
-		return nil, fmt.Errorf("making a key at %s: %w", show(uri), sentinel(err))
+		return nil, fmt.Errorf("creating a key at %s: %w", show(uri), sentinel(err))
 	}
 	return &Key{s, uri}, nil
 }
@@ -91,8 +92,9 @@ func Match(own, theirs string) (uri string, err error) {
 			return own, nil
 		}
 	}
-	return "", fmt.Errorf("%w: %q is not the key at %q: the URIs must be equal, those of tokens in token, serial, "+
-		"object and id, those of Azure in vault, name and version", identity.ErrPrecondition, show(own), show(theirs))
+	return "", fmt.Errorf("%w: the configured key %q differs from the authority's key %q. The URIs must match (for "+
+		"PKCS#11 in token, serial, object and id, and for Azure in vault, name and version)",
+		identity.ErrPrecondition, show(own), show(theirs))
 }
 
 // LacksVersion reports whether a URI names a versioned key without a version, so that it may later resolve to another
@@ -131,7 +133,7 @@ func open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 		s, err = openAWS(ctx, uri, public)
 	case "cloudkms":
 		if !strings.Contains(uri, "/cryptoKeyVersions/") { // Google requires a version
-			return nil, fmt.Errorf("%w: it names no version of the key: append /cryptoKeyVersions/N",
+			return nil, fmt.Errorf("%w: the URI has no key version. Append /cryptoKeyVersions/N",
 				identity.ErrInvalid)
 		}
 		s, err = openGCP(ctx, uri)
@@ -142,7 +144,7 @@ func open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 		}
 		return openAzure(ctx, ref, public)
 	default:
-		err = fmt.Errorf("%w: keys of the kind %q are unknown: use pkcs11, awskms, cloudkms or azurekms",
+		err = fmt.Errorf("%w: unknown key URI scheme %q. Use pkcs11, awskms, cloudkms or azurekms",
 			identity.ErrInvalid, scheme)
 	}
 	if err != nil {
@@ -179,5 +181,6 @@ func show(uri string) string {
 
 // untagged is the error of a kind of key that this build leaves out.
 func untagged(kind, tag string) error {
-	return fmt.Errorf("%w: this build has no %s: keys: build it with -tags %s", identity.ErrInvalid, kind, tag)
+	return fmt.Errorf("%w: this build does not support %s keys. Build Countersign with -tags %s",
+		identity.ErrInvalid, kind, tag)
 }

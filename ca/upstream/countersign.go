@@ -58,7 +58,8 @@ type Countersign struct {
 // NewCountersign checks the configuration. It does not connect.
 func NewCountersign(cfg CountersignConfig) (*Countersign, error) {
 	if cfg.TrustDomain.IsZero() || len(cfg.Servers) == 0 || cfg.Socket == "" {
-		return nil, fmt.Errorf("%w: the cluster above needs a trust domain, servers and an agent's socket",
+		return nil, fmt.Errorf("%w: the settings for the upstream cluster need a trust domain, servers and an agent "+
+			"socket",
 			identity.ErrInvalid)
 	}
 	return &Countersign{cfg: cfg, dialer: resolve.Dialer{Connect: cfg.Dial}}, nil
@@ -83,7 +84,7 @@ func (c *Countersign) source(ctx context.Context) (*workloadapi.X509Source, erro
 		workloadapi.WithClientOptions(workloadapi.WithAddr("unix://"+c.cfg.Socket),
 			workloadapi.WithDialOptions(options...)))
 	if err != nil {
-		return nil, fmt.Errorf("%w: getting this member's SVID in the cluster above from its agent at %s: %v",
+		return nil, fmt.Errorf("%w: cannot get this member's SVID from the upstream cluster's agent at %s: %v",
 			identity.ErrUnavailable, c.cfg.Socket, err)
 	}
 	return s, nil
@@ -128,7 +129,7 @@ func (c *Countersign) members(source *workloadapi.X509Source) failover.Members {
 				return err
 			}
 			if id.TrustDomain() != c.cfg.TrustDomain || identity.RoleOf(id) != identity.RoleMember {
-				return fmt.Errorf("the other side is %s, which is not a member of trust domain %s",
+				return fmt.Errorf("the upstream server has the SPIFFE ID %s, which is not a member of trust domain %s",
 					id, c.cfg.TrustDomain.Name())
 			}
 			return nil
@@ -194,7 +195,8 @@ func (c *Countersign) convertBundle(w *workloadv1.Bundle) (*identity.Above, erro
 		return nil, err
 	}
 	if b.TrustDomain != c.cfg.TrustDomain {
-		return nil, fmt.Errorf("%w: the cluster above is of trust domain %q, this one of %q",
+		return nil, fmt.Errorf("%w: the upstream cluster has trust domain %q, but this cluster has %q. They must be "+
+			"the same",
 			identity.ErrInvalid, b.TrustDomain.Name(), c.cfg.TrustDomain.Name())
 	}
 	f := &identity.Above{
@@ -232,7 +234,7 @@ func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below,
 			if reported {
 				return nil
 			}
-			return fmt.Errorf("following %s: %w", conn.Address, err)
+			return fmt.Errorf("syncing with the upstream member %s: %w", conn.Address, err)
 		})
 		if err != nil && ctx.Err() == nil {
 			return err

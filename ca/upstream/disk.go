@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // settleTime is how long the files must be quiet before they are read, because several files are replaced one by one.
@@ -43,10 +44,10 @@ type Disk struct{ cfg DiskConfig }
 // valid.
 func NewDisk(cfg DiskConfig) (*Disk, error) {
 	if cfg.CertFile == "" || cfg.KeyFile == "" {
-		return nil, fmt.Errorf("%w: the upstream on disk needs a certificate file and a key", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: ca.upstream.disk needs both cert_file and key_file", identity.ErrInvalid)
 	}
 	if isURI(cfg.KeyFile) && cfg.OpenKey == nil {
-		return nil, fmt.Errorf("%w: the upstream's key %s: this build opens no keys by URI",
+		return nil, fmt.Errorf("%w: the upstream CA's key %s is a URI, but this build supports only key files",
 			identity.ErrInvalid, cfg.KeyFile)
 	}
 	if cfg.Now == nil {
@@ -87,12 +88,12 @@ func (d *Disk) readFiles() (*diskCA, error) {
 	out := &diskCA{cert: certs[0]}
 	if !out.cert.IsCA {
 		return nil, fmt.Errorf(
-			"%w: the first certificate of %s (%s) is not a certificate authority's: put the one that signs first",
+			"%w: the first certificate of %s (%s) is not a CA certificate. Put the signing CA's certificate first",
 			identity.ErrInvalid, d.cfg.CertFile, out.cert.Subject)
 	}
 	if out.cert.PublicKey == nil {
 		return nil, fmt.Errorf("%w: the first certificate of %s (%s) has a key of an unsupported type, such as "+
-			"RSA-PSS: want plain RSA, ECDSA or Ed25519", identity.ErrInvalid, d.cfg.CertFile, out.cert.Subject)
+			"RSA-PSS. Use plain RSA, ECDSA or Ed25519", identity.ErrInvalid, d.cfg.CertFile, out.cert.Subject)
 	}
 	out.chain, out.roots = split(certs)
 	if d.cfg.RootsFile != "" {
@@ -109,7 +110,7 @@ func (d *Disk) readFiles() (*diskCA, error) {
 		}
 	}
 	if len(out.roots) == 0 {
-		return nil, fmt.Errorf("%w: %s does not end with a self-signed root: append it, or set roots_file",
+		return nil, fmt.Errorf("%w: %s does not end with a self-signed root. Append the root, or set roots_file",
 			identity.ErrInvalid, d.cfg.CertFile)
 	}
 	return out, nil
@@ -140,7 +141,8 @@ func (d *Disk) openKey(ctx context.Context, c *diskCA) (crypto.Signer, error) {
 	if pub, ok := key.Public().(interface{ Equal(crypto.PublicKey) bool }); !ok || !pub.Equal(c.cert.PublicKey) {
 		closeSigner(key)
 		return nil, fmt.Errorf(
-			"%w: ca.upstream.disk: the key at %s is not the one of the certificate in %s: were both replaced?",
+			"%w: ca.upstream.disk: the key at %s does not match the certificate in %s. If you replaced one of them, "+
+				"replace the other too",
 			identity.ErrInvalid, d.cfg.KeyFile, d.cfg.CertFile)
 	}
 	return key, nil
@@ -165,13 +167,14 @@ func (d *Disk) Sign(ctx context.Context, req *x509.CertificateRequest,
 	length := pathLength
 	if n := c.cert.MaxPathLen; n > 0 || c.cert.MaxPathLenZero {
 		if n < 2 {
-			return nil, nil, nil, fmt.Errorf("%w: the certificate in %s has a path length of %d, "+
-				"and an authority below it with its members' issuers needs 2", identity.ErrInvalid, d.cfg.CertFile, n)
+			return nil, nil, nil, fmt.Errorf("%w: the certificate in %s has a path length of %d, but needs at least "+
+				"2, for this cluster's CA and the members' issuing CAs", identity.ErrInvalid, d.cfg.CertFile, n)
 		}
 		length = min(n-1, pathLength)
 	}
 	if len(req.URIs) != 1 {
-		return nil, nil, nil, fmt.Errorf("%w: the request names %d URIs, not the trust domain alone",
+		return nil, nil, nil, fmt.Errorf("%w: the CSR has %d URIs, but must have exactly one, the trust domain's "+
+			"SPIFFE ID",
 			identity.ErrInvalid, len(req.URIs))
 	}
 	key, err := d.openKey(ctx, c)
@@ -248,7 +251,7 @@ func (d *Disk) Follow(ctx context.Context, _ <-chan identity.Below, report func(
 		}
 		seen[dir] = true
 		if err := watcher.Add(dir); err != nil {
-			return fmt.Errorf("watching the folder of the upstream's files: %s: %w", dir, err)
+			return fmt.Errorf("watching the upstream CA's directory %s: %w", dir, err)
 		}
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -280,7 +283,7 @@ func watchFiles(ctx context.Context, watcher *fsnotify.Watcher, wake retry.Signa
 			return nil
 		case _, ok := <-watcher.Events:
 			if !ok {
-				return fmt.Errorf("watching the upstream's files ended")
+				return fmt.Errorf("the watch on the upstream CA's files stopped unexpectedly")
 			}
 			quiet.Reset(settleTime)
 		case err := <-watcher.Errors:
@@ -302,8 +305,8 @@ func readFile(path string, secret bool) ([]byte, error) {
 		return nil, fmt.Errorf("%w: %s is not a regular file", identity.ErrInvalid, path)
 	}
 	if secret && st.Mode().Perm()&0o027 != 0 {
-		return nil, fmt.Errorf("%w: %s can be read or changed by others (mode %04o): chmod 0600",
-			identity.ErrInvalid, path, st.Mode().Perm())
+		return nil, fmt.Errorf("%w: %s can be read or changed by other users (mode %04o). To fix that, run: `chmod "+
+			"0600 %s`", identity.ErrInvalid, path, st.Mode().Perm(), shellword.Quote(path))
 	}
 	f, err := os.Open(path)
 	if err != nil {

@@ -33,7 +33,7 @@ type Google struct {
 func NewGoogle(ctx context.Context, cfg GoogleConfig) (*Google, error) {
 	cas, err := cloudcas.New(ctx, casapi.Options{CertificateAuthority: cfg.Authority, CredentialsFile: cfg.Credentials})
 	if err != nil {
-		return nil, fmt.Errorf("%w: making the client of Google's Certificate Authority Service: %v",
+		return nil, fmt.Errorf("%w: creating the client for Google's Certificate Authority Service: %v",
 			identity.ErrInvalid, err)
 	}
 	return &Google{cfg: cfg, cas: cas}, nil
@@ -59,8 +59,8 @@ func (g *Google) Sign(ctx context.Context, req *x509.CertificateRequest,
 	go func() { // the client takes no context; it has deadlines of its own
 		resp, err := g.cas.CreateCertificate(&casapi.CreateCertificateRequest{Template: tmpl, CSR: req, Lifetime: ttl})
 		if err != nil {
-			done <- answer{err: fmt.Errorf("%w: %v: check the service account's rights and the pool's issuance "+
-				"policy (docs/UPSTREAM.md)", identity.ErrUnavailable, err)}
+			done <- answer{err: fmt.Errorf("%w: %v. Check the service account's permissions and the CA pool's "+
+				"issuance policy (docs/UPSTREAM.md)", identity.ErrUnavailable, err)}
 			return
 		}
 		done <- answer{cert: resp.Certificate, chain: resp.CertificateChain}

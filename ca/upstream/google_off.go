@@ -24,7 +24,7 @@ type Google struct{}
 
 // NewGoogle fails, because this build has no Google client.
 func NewGoogle(context.Context, GoogleConfig) (*Google, error) {
-	return nil, fmt.Errorf("%w: ca.upstream.google: this build has no Google client: build it with -tags gcp",
+	return nil, fmt.Errorf("%w: this build does not support ca.upstream.google. Build Countersign with -tags gcp",
 		identity.ErrPrecondition)
 }
 

@@ -45,7 +45,8 @@ func parsePEM(what string, raw []byte) ([]*x509.Certificate, error) {
 	var out []*x509.Certificate
 	for _, block := range blocks {
 		if block.Type != "CERTIFICATE" {
-			return nil, fmt.Errorf("%w: %s holds a %q: certificates only", identity.ErrInvalid, what, block.Type)
+			return nil, fmt.Errorf("%w: %s contains a %q block, but must contain only certificates",
+				identity.ErrInvalid, what, block.Type)
 		}
 		c, err := x509.ParseCertificate(block.Bytes)
 		if err != nil {
@@ -99,7 +100,7 @@ func poll(ctx context.Context, wake <-chan struct{}, roots func(context.Context)
 			return
 		}
 		if err == nil && len(got) == 0 {
-			err = fmt.Errorf("%w: it tells no root", identity.ErrInvalid)
+			err = fmt.Errorf("%w: the upstream CA returned no root certificate", identity.ErrInvalid)
 		}
 		switch {
 		case err != nil:

@@ -185,9 +185,9 @@ func TestDiskTakesSHA1FromRootsAlone(t *testing.T) {
 		"the chain's root":      {folder(t, pemOf(mid, old), mid.keyPEM(t), nil), ""},
 		"in both files":         {folder(t, pemOf(mid, old), mid.keyPEM(t), pemOf(old)), ""},
 		"a root that signs":     {folder(t, pemOf(old), old.keyPEM(t), nil), ""},
-		"an intermediate":       {folder(t, pemOf(weak, old), weak.keyPEM(t), nil), "SHA-256 or better"},
+		"an intermediate":       {folder(t, pemOf(weak, old), weak.keyPEM(t), nil), "SHA-256 or stronger"},
 		"the root's next key":   {folder(t, pemOf(under, rolled), under.keyPEM(t), nil), "set roots_file"},
-		"and the root below it": {folder(t, pemOf(under, rolled, old), under.keyPEM(t), nil), "SHA-256 or better"},
+		"and the root below it": {folder(t, pemOf(under, rolled, old), under.keyPEM(t), nil), "SHA-256 or stronger"},
 	} {
 		if _, err := newAuthority(disk(t, row.cfg)); (err == nil) != (row.want == "") ||
 			err != nil && !strings.Contains(err.Error(), row.want) {
@@ -233,12 +233,14 @@ func TestDiskRefuses(t *testing.T) {
 		cfg  DiskConfig
 		want string
 	}{
-		"another's key":    {folder(t, pemOf(mid, root), other.keyPEM(t), nil), "is not the one of the certificate"},
-		"no root":          {folder(t, pemOf(mid), mid.keyPEM(t), nil), "set roots_file"},
-		"another's root":   {folder(t, pemOf(mid), mid.keyPEM(t), pemOf(other)), "does not lead to its roots"},
+		"another's key": {folder(t, pemOf(mid, root), other.keyPEM(t), nil), "does not match the certificate"},
+		"no root":       {folder(t, pemOf(mid), mid.keyPEM(t), nil), "set roots_file"},
+		"another's root": {
+			folder(t, pemOf(mid), mid.keyPEM(t), pemOf(other)), "does not lead to the upstream CA's roots",
+		},
 		"path length 1":    {folder(t, pemOf(short, root), short.keyPEM(t), nil), "path length of 1"},
 		"no PEM":           {folder(t, []byte("hello"), mid.keyPEM(t), nil), "no PEM certificate"},
-		"a key among them": {folder(t, append(pemOf(mid), leaf...), mid.keyPEM(t), nil), "certificates only"},
+		"a key among them": {folder(t, append(pemOf(mid), leaf...), mid.keyPEM(t), nil), "only certificates"},
 		"nothing":          {folder(t, nil, mid.keyPEM(t), nil), "no PEM certificate"},
 		"a root cut off": {
 			folder(t, pemOf(mid), mid.keyPEM(t), pemOf(root, other)[:len(pemOf(root))+99]), "roots.pem: line ",
@@ -342,7 +344,7 @@ func TestDiskFollowsAnExchangedFolder(t *testing.T) {
 	until(t, ch, "the root, at once", func(h heard) bool { return has(h, one) })
 	swap("..2", two, one)
 	until(t, ch, "a certificate without its key", func(h heard) bool {
-		return h.err != nil && strings.Contains(h.err.Error(), "is not the one")
+		return h.err != nil && strings.Contains(h.err.Error(), "does not match the certificate")
 	})
 	swap("..3", two, two)
 	until(t, ch, "the new root", func(h heard) bool { return has(h, two) })
@@ -463,15 +465,15 @@ func TestVaultSigns(t *testing.T) {
 		}, all, ""},
 		"no root anywhere": {func(csr *vaultRequest) map[string]any {
 			return map[string]any{"certificate": mid.sign(t, csr, csr.PublicKey), "issuing_ca": string(pemOf(mid))}
-		}, func() []byte { return pemOf(mid) }, "import the root into the engine"},
+		}, func() []byte { return pemOf(mid) }, "Import the root into the PKI engine"},
 		"another key": {func(csr *vaultRequest) map[string]any {
 			return map[string]any{
 				"certificate": mid.sign(t, csr, other.key.Public()), "ca_chain": string(pemOf(mid, root)),
 			}
-		}, all, "another key"},
+		}, all, "a different key"},
 		"another authority's chain": {func(csr *vaultRequest) map[string]any {
 			return map[string]any{"certificate": mid.sign(t, csr, csr.PublicKey), "ca_chain": string(pemOf(other))}
-		}, all, "does not lead to its roots"},
+		}, all, "does not lead to the upstream CA's roots"},
 		"garbage": {func(*vaultRequest) map[string]any {
 			return map[string]any{"certificate": "<html>"}
 		}, all, "no PEM certificate"},
@@ -516,7 +518,8 @@ func TestCountersignWithoutItsAgent(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 200*time.Millisecond)
 	defer cancel()
 	_, _, _, err = c.Sign(ctx, &x509.CertificateRequest{PublicKey: newCA(t, "x", 0, nil).key.Public()}, time.Hour)
-	if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "from its agent at") {
+	if !errors.Is(err, identity.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "from the upstream cluster's agent at") {
 		t.Errorf("got %v", err)
 	}
 }

@@ -29,7 +29,8 @@ type Vault struct {
 func NewVault(client *vault.Client, pki string) (*Vault, error) {
 	pki = strings.Trim(pki, "/")
 	if client == nil || pki == "" || strings.Contains(pki, "..") || strings.ContainsAny(pki, "?# ") {
-		return nil, fmt.Errorf("%w: the upstream in Vault needs a client and the mount of a PKI engine, such as pki",
+		return nil, fmt.Errorf("%w: a Vault upstream CA needs a Vault client and the mount path of a PKI engine, "+
+			"such as pki",
 			identity.ErrInvalid)
 	}
 	return &Vault{client: client, pki: pki}, nil
@@ -84,7 +85,7 @@ func (v *Vault) Sign(ctx context.Context, req *x509.CertificateRequest,
 		if s == "" {
 			continue
 		}
-		more, err := parsePEM("the chain that Vault answered", []byte(s))
+		more, err := parsePEM("the chain that Vault returned", []byte(s))
 		if err != nil {
 			return nil, nil, nil, err
 		}
@@ -118,8 +119,8 @@ func (v *Vault) roots(ctx context.Context) ([][]byte, error) {
 	}
 	_, roots := split(certs)
 	if len(roots) == 0 {
-		return nil, fmt.Errorf("%w: Vault's %s/cert/ca_chain does not end with a self-signed root: import the root "+
-			"into the engine (%s/config/ca, or %s/issuers/import/cert)", identity.ErrInvalid, v.pki, v.pki, v.pki)
+		return nil, fmt.Errorf("%w: Vault's %s/cert/ca_chain does not end with a self-signed root. Import the root "+
+			"into the PKI engine (%s/config/ca, or %s/issuers/import/cert)", identity.ErrInvalid, v.pki, v.pki, v.pki)
 	}
 	return roots, nil
 }

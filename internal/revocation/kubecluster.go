@@ -22,5 +22,6 @@ func (r *Record) KubeCluster() (name string, ok bool) {
 }
 
 // PodsThatRemain tells an operator which SVIDs such a record misses: those with neither a stamp nor one of its tags.
-const PodsThatRemain = "proxies may accept a pod's SVID from before the end of the upgrade from 0.4.0, which lasts a " +
-	"day at most, unless it came through one of the kube cluster's present agents: revoke the IDs of such pods"
+const PodsThatRemain = "proxies may still accept pod SVIDs that were issued before the upgrade from 0.4.0 finished, " +
+	"unless they came through one of the Kubernetes cluster's current agents. Such SVIDs expire within a day. To " +
+	"stop them sooner, revoke the SPIFFE IDs of those pods"

@@ -67,10 +67,11 @@ var ErrRevoked = errors.New("was revoked")
 
 // BlockError refuses a new SVID. The record's reason is for admins, and is left out.
 func (r *Record) BlockError(id spiffeid.ID) error {
-	who := "an operator"
+	who := "an admin"
 	if r.Upstream != nil {
-		who = "an operator of the upstream cluster"
+		who = "an admin of the upstream cluster"
 	}
-	return fmt.Errorf("%w: %s is revoked, and gets no new SVID until %s: %s can end that with "+
-		"countersign revocation create --block 0", identity.ErrDenied, id, r.BlockUntil.UTC().Format(time.RFC3339), who)
+	return fmt.Errorf("%w: %s is revoked, and gets no new SVID until %s. To lift the block, %s can repeat "+
+		"\"countersign revocation create\" with --block 0",
+		identity.ErrDenied, id, r.BlockUntil.UTC().Format(time.RFC3339), who)
 }

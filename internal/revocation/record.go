@@ -150,8 +150,8 @@ func ParseSerial(text string) (Serial, error) {
 			return s, nil
 		}
 	}
-	return Serial{}, fmt.Errorf("%w: serial number %.100q: want up to 40 hex digits, as openssl x509 -noout -serial "+
-		"prints them", identity.ErrInvalid, text)
+	return Serial{}, fmt.Errorf("%w: serial number %.100q must be up to 40 hex digits, as printed by \"openssl x509 "+
+		"-noout -serial\"", identity.ErrInvalid, text)
 }
 
 // IsZero reports whether there is no serial number.

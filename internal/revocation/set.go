@@ -161,13 +161,14 @@ func Decode(raw []byte) (*Set, error) {
 	var f file
 	err := json.Unmarshal(raw, &f)
 	if f.Version > fileVersion {
-		return nil, fmt.Errorf("it has version %d, and this release reads %d: upgrade", f.Version, fileVersion)
+		return nil, fmt.Errorf("the revocation file has version %d, but this release reads version %d. Upgrade to a "+
+			"newer release", f.Version, fileVersion)
 	}
 	if err != nil {
 		return nil, err
 	}
 	if f.Version != fileVersion {
-		return nil, fmt.Errorf("%w: it has no version", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the revocation file has no version", identity.ErrInvalid)
 	}
 	for i := range f.Records {
 		if err := f.Records[i].Check(); err != nil {

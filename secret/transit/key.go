@@ -23,6 +23,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // The types of keys. All of them make HMACs.
@@ -66,7 +67,8 @@ type version struct {
 // CheckType refuses an unknown type of key.
 func CheckType(typ string) error {
 	if !slices.Contains(Types(), typ) {
-		return fmt.Errorf("%w: type %.32q: want %s, %s or %s", identity.ErrInvalid, typ, AES256GCM, Ed25519, ECDSAP256)
+		return fmt.Errorf("%w: key type %.32q must be %s, %s or %s",
+			identity.ErrInvalid, typ, AES256GCM, Ed25519, ECDSAP256)
 	}
 	return nil
 }
@@ -80,7 +82,7 @@ func New(trustDomain, name, typ string, now time.Time) (*Key, error) {
 }
 
 // errDamaged hides the decoder's error, which may quote key material.
-var errDamaged = errors.New("its stored form is damaged, or is of a newer version of Countersign")
+var errDamaged = errors.New("the stored key is damaged, or was written by a newer version of Countersign")
 
 // Parse reads what Marshal wrote.
 func Parse(trustDomain, name string, data []byte) (*Key, error) {
@@ -124,9 +126,9 @@ func (k *Key) Rotate(now time.Time) (*Key, error) {
 	s := *k.stored
 	if len(s.Versions) == MaxVersions {
 		if s.Min == s.First {
-			return nil, fmt.Errorf("%w: transit key %s has %d versions in use: raise its minimum version "+
-				"(countersign transit update NAME --min-version N), so that the oldest can be dropped",
-				identity.ErrExhausted, k.name, MaxVersions)
+			return nil, fmt.Errorf("%w: transit key %s has reached the limit of %d versions. To let the oldest be "+
+				"dropped, raise the minimum version: `countersign transit update %s --min-version N`",
+				identity.ErrExhausted, k.name, MaxVersions, shellword.Quote(k.name))
 		}
 		s.First, s.Versions = s.First+1, s.Versions[1:]
 	}
@@ -148,7 +150,8 @@ func (k *Key) Rotate(now time.Time) (*Key, error) {
 func (k *Key) WithMinimum(minimum uint32) (*Key, error) {
 	s := *k.stored
 	if minimum < s.First || minimum > k.Newest() {
-		return nil, fmt.Errorf("%w: minimum version %d: transit key %s has the versions %d to %d",
+		return nil, fmt.Errorf("%w: minimum version %d is out of range, because transit key %s has the versions %d "+
+			"to %d",
 			identity.ErrInvalid, minimum, k.name, s.First, k.Newest())
 	}
 	s.Min = minimum

@@ -39,7 +39,8 @@ const (
 // Random returns n random bytes.
 func Random(n uint32) ([]byte, error) {
 	if n == 0 || n > MaxRandom {
-		return nil, fmt.Errorf("%w: %d random bytes: ask for 1 to %d", identity.ErrInvalid, n, MaxRandom)
+		return nil, fmt.Errorf("%w: cannot generate %d random bytes. Ask for 1 to %d",
+			identity.ErrInvalid, n, MaxRandom)
 	}
 	return randomBytes(int(n)), nil
 }
@@ -64,7 +65,8 @@ func (k *Key) Decrypt(ciphertext string, context []byte) ([]byte, uint32, error)
 	}
 	kind, n, raw, ok := parse(ciphertext)
 	if !ok || kind != kindCiphertext || len(raw) < saltBytes {
-		return nil, 0, fmt.Errorf("%w: the input is not a ciphertext: want cs:enc:vN:..., as encrypt returned it",
+		return nil, 0, fmt.Errorf("%w: the input is not a ciphertext. Pass the output of encrypt, which has the form "+
+			"cs:enc:vN:BASE64",
 			identity.ErrInvalid)
 	}
 	if err := k.checkVersion(n); err != nil {
@@ -76,8 +78,8 @@ func (k *Key) Decrypt(ciphertext string, context []byte) ([]byte, uint32, error)
 	}
 	plaintext, err := aead.Open(nil, nil, raw[saltBytes:], k.associated(n, context))
 	if err != nil {
-		return nil, 0, fmt.Errorf("%w: transit key %s does not decrypt this: it was altered, or made with another "+
-			"key or another context", identity.ErrInvalid, k.name)
+		return nil, 0, fmt.Errorf("%w: transit key %s cannot decrypt the ciphertext. It was altered, or was "+
+			"encrypted with another key or context", identity.ErrInvalid, k.name)
 	}
 	return plaintext, n, nil
 }
@@ -150,7 +152,7 @@ func (k *Key) Verify(input []byte, proof string) (bool, uint32, error) {
 	kind, n, raw, ok := parse(proof)
 	if !ok || kind != kindSignature && kind != kindHMAC {
 		return false, 0, fmt.Errorf(
-			"%w: that is neither a signature nor an HMAC: want cs:sig:vN:BASE64 or cs:hmac:vN:BASE64",
+			"%w: the value to verify is neither a signature (cs:sig:vN:BASE64) nor an HMAC (cs:hmac:vN:BASE64)",
 			identity.ErrInvalid)
 	}
 	if err := k.check("verify signatures", kind == kindHMAC || k.signers != nil, input, nil); err != nil {
@@ -178,7 +180,8 @@ func (k *Key) check(operation string, able bool, input, context []byte) error {
 		return fmt.Errorf("%w: transit key %s is of type %s, which cannot %s",
 			identity.ErrInvalid, k.name, k.Type(), operation)
 	case len(input) > MaxInput:
-		return fmt.Errorf("%w: the input has %d bytes, and the limit is %d: encrypt a data key, or sign a digest",
+		return fmt.Errorf("%w: the input is too large (%d bytes, the limit is %d). For large data, encrypt a data "+
+			"key or sign a digest instead",
 			identity.ErrInvalid, len(input), MaxInput)
 	case len(context) > MaxContext:
 		return fmt.Errorf("%w: the context has %d bytes, and the limit is %d",
@@ -190,10 +193,11 @@ func (k *Key) check(operation string, able bool, input, context []byte) error {
 func (k *Key) checkVersion(n uint32) error {
 	switch {
 	case n < k.Minimum():
-		return fmt.Errorf("%w: this was made by version %d of transit key %s, whose minimum version is %d",
+		return fmt.Errorf("%w: the input was created with version %d of transit key %s, but the key's minimum "+
+			"version is %d",
 			identity.ErrPrecondition, n, k.name, k.Minimum())
 	case n > k.Newest():
-		return fmt.Errorf("%w: transit key %s has no version %d here: its newest is %d",
+		return fmt.Errorf("%w: transit key %s has no version %d on this member. The newest version is %d",
 			identity.ErrNotFound, k.name, n, k.Newest())
 	}
 	return nil

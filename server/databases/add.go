@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/parse/pubkeys"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/effects"
@@ -50,9 +51,10 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 	case c.MaxTTL != 0 && s.cfg.State.Level() < featurelevel.LeaseExtensions:
 		return nil, errLevel("--max-ttl")
 	case d == nil && len(s.cfg.State.Databases()) >= MaxDatabases:
-		return nil, fmt.Errorf("%w: there are %d databases: delete one first", identity.ErrExhausted, MaxDatabases)
+		return nil, fmt.Errorf("%w: the limit of %d databases is reached. Delete a database first",
+			identity.ErrExhausted, MaxDatabases)
 	case old != nil && !req.Replace && len(req.Update) == 0:
-		return nil, fmt.Errorf("%w: database %s: --replace replaces its settings", identity.ErrExists, name)
+		return nil, fmt.Errorf("%w: database %s. Use --replace to replace its settings", identity.ErrExists, name)
 	case old != nil:
 		c.version = old.version
 	}
@@ -132,8 +134,9 @@ func (c *settings) updated(in *settings, fields []string) (*settings, error) {
 		out.Password, out.Next, out.RotatedAt = in.Password, "", time.Time{}
 	case out.Address != c.Address || certificatesOf(out.CA) != certificatesOf(c.CA) || out.NoTLS != c.NoTLS:
 		// Another server could ask for the password in cleartext, or relay the exchange and keep the session.
-		return nil, fmt.Errorf("%w: the stored password is not used with another address, CA or TLS mode: "+
-			"give --password-file; after a rotation, set a new one in the database first", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: changing the address, CA or TLS mode requires the management account's password "+
+			"again. Pass it with --password-file. If Countersign has rotated the password, set a new one in the "+
+			"database first", identity.ErrPrecondition)
 	}
 	return &out, nil
 }
@@ -165,7 +168,8 @@ func (s *Service) test(ctx context.Context, session fullSession, req *adminv1.Ad
 	}
 	if !req.SkipLoginTest {
 		if err := tolerate(session.TryLogin(ctx)); err != nil {
-			return nil, fmt.Errorf("%w (if only the workloads' addresses may log in, give --skip-login-test)", err)
+			return nil, fmt.Errorf("%w. If the database accepts logins only from the workloads' addresses, use "+
+				"--skip-login-test", err)
 		}
 	}
 	warnings = append(warnings, session.Warnings()...)
@@ -186,12 +190,13 @@ func (s *Service) checkMove(name string, old, c *settings, moved bool) error {
 	switch {
 	case old == nil || n == 0:
 	case c.Engine != old.Engine || c.Database != old.Database || c.Group != old.Group:
-		return fmt.Errorf("%w: database %s has %d leases, so its engine, database and group must stay: "+
-			"add it under another name, or delete it first", identity.ErrPrecondition, name, n)
+		return fmt.Errorf("%w: database %s has %s, so its engine, database and group cannot be changed. Add the "+
+			"database under another name, or delete it first",
+			identity.ErrPrecondition, name, prose.Count(n, "lease", "leases"))
 	case c.Address != old.Address && !moved:
-		return fmt.Errorf("%w: database %s has %d logins at %s: if %s is the same server, say --moved; "+
-			"else add it under another name, or delete it first",
-			identity.ErrPrecondition, name, n, old.Address, c.Address)
+		return fmt.Errorf("%w: database %s has %s at %s. If %s is the same server, use --moved. Otherwise, add the "+
+			"database under another name, or delete it first",
+			identity.ErrPrecondition, name, prose.Count(n, "login", "logins"), old.Address, c.Address)
 	}
 	return nil
 }

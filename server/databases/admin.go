@@ -13,6 +13,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 )
@@ -31,7 +33,7 @@ func (s *Service) DeleteDatabase(ctx context.Context, req *adminv1.DeleteDatabas
 		return out, s.forget(ctx, req.Name)
 	}
 	if d.Restored {
-		return nil, fmt.Errorf("%w: %s; --abandon forgets it without touching it",
+		return nil, fmt.Errorf("%w: %s. To delete the database's settings without dropping its logins, use --abandon",
 			identity.ErrPrecondition, restoredText(req.Name))
 	}
 	if err := s.change(ctx, req.Name, func(d *secret.Database) { d.Deleting = true }); err != nil {
@@ -154,15 +156,18 @@ func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 		now := s.describe(d.Name)
 		switch now.State {
 		case "restored":
-			x.Add(checkup.Error, where, "no login is made or ended, because this cluster was restored from a backup",
-				"once the original cluster has stopped for good: countersign database resume "+d.Name)
+			x.Add(checkup.Error, where, "no logins are created or dropped in this database, because this cluster was "+
+				"restored from a backup",
+				"once the original cluster has stopped permanently, run: `countersign database resume "+
+					shellword.Quote(d.Name)+"`")
 			continue
 		case "incomplete":
 			x.Add(checkup.Error, where, now.Trouble,
-				"correct it with countersign database add "+d.Name+" --replace, or delete it")
+				"set all of the database's settings again with \"countersign database add "+d.Name+" "+
+					"--replace\", or delete the database")
 		case "rotating":
-			x.Add(checkup.Warning, where, "a rotation of the broker's password has not finished",
-				"countersign database rotate "+d.Name)
+			x.Add(checkup.Warning, where, "a rotation of the management account's password has not finished",
+				"rotate the password again to finish")
 			x.Command("countersign database rotate " + d.Name)
 		}
 		for _, l := range s.cfg.State.Leases(d.Name) {
@@ -174,8 +179,9 @@ func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 		s.examineLostExtensions(x, d.Name)
 		if stuck > 0 {
 			x.Add(checkup.Error, where,
-				fmt.Sprintf("%d of its logins cannot be ended, and may still work: %s", stuck, why),
-				"remove the cause; the leader keeps trying. countersign database leases "+d.Name+" lists them")
+				fmt.Sprintf("%s cannot be dropped, and may still work: %s", prose.Count(stuck, "login", "logins"), why),
+				"fix the cause, and the leader will drop the logins at its next attempt. The list of leases shows "+
+					"which logins are affected")
 			x.Command("countersign database leases " + d.Name)
 		}
 	}
@@ -195,26 +201,27 @@ func (s *Service) examineWaiting(x *checkup.Report, d *adminv1.Database) {
 			broken = append(broken, line)
 		}
 	}
-	list, advice := "countersign database leases "+d.Name, "let the transactions that hold the locks end"
+	list, advice := "countersign database leases "+d.Name, "wait for the transactions that hold the locks to finish"
 	switch d.Engine {
 	case dbcreds.MariaDB:
 		advice = "review those objects, and create them again with DEFINER=CURRENT_ROLE"
 	case dbcreds.MySQL:
 		advice = "review those objects, and create them again with a permanent account"
 	}
-	advice += "; the leader then drops the logins. " + list + " lists them"
+	advice += ". The leader will then drop the logins. The list of leases shows which logins are affected"
 	describe := func(logins []string, state string) string {
-		return fmt.Sprintf("%d of its logins %s, among them %s", len(logins), state,
-			strings.Join(logins[:min(len(logins), 3)], ", "))
+		return fmt.Sprintf("%s %s. This includes %s",
+			prose.Count(len(logins), "login", "logins"), state, strings.Join(logins[:min(len(logins), 3)], ", "))
 	}
 	if len(working) > 0 {
 		x.Add(checkup.Warning, "database "+d.Name,
-			describe(working, "have ended and are locked, but stay for their objects"), advice)
+			describe(working, "can no longer connect, but cannot be dropped because of dependent database "+
+				"objects"), advice)
 		x.Command(list)
 	}
 	if len(broken) > 0 {
 		x.Add(checkup.Error, "database "+d.Name,
-			describe(broken, "were withdrawn and have no rights, so their objects fail"), advice)
+			describe(broken, "lost access and all privileges, so dependent database objects no longer work"), advice)
 		x.Command(list)
 	}
 }

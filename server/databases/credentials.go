@@ -14,7 +14,7 @@ import (
 // checkHolder is Config.CheckHolder for a Config that has the earlier two functions in its place.
 func (c *Config) checkHolder(p authn.Principal, _ authn.Door) error {
 	if c.CheckServed == nil || c.CheckSVID == nil {
-		return errors.New("nothing is configured to check its holder")
+		return errors.New("no check is configured for the credential of the lease's holder")
 	}
 	switch agent := origin.Value(p.Selectors, "agent:id"); {
 	case p.Origin.Basis != identity.Basis{} && p.ID != spiffeid.ID{}:

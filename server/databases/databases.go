@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/secrets"
@@ -169,10 +170,11 @@ func (c *settings) check() error {
 	}
 	need(c.TTL >= minTTL && c.TTL <= maxTTL, "the TTL must be from %v to %v", minTTL, maxTTL)
 	need(c.MaxTTL == 0 || (c.MaxTTL >= c.TTL && c.MaxTTL <= longestAge),
-		"--max-ttl is %v, and must be from --ttl (%v) to %v", c.MaxTTL, c.TTL, longestAge)
-	need(c.Connections > 0 && c.Connections <= maxConnections, "a login has 1 to %d connections", maxConnections)
-	need(c.MaxLogins > 0 && c.MaxLogins <= maxLogins, "a database has 1 to %d logins", maxLogins)
-	need(c.PerIdentity > 0 && c.PerIdentity <= c.MaxLogins, "an identity has from 1 login to as many as the database")
+		"--max-ttl is %v, but must be from --ttl (%v) to %v", c.MaxTTL, c.TTL, longestAge)
+	need(c.Connections > 0 && c.Connections <= maxConnections, "--connections must be from 1 to %d", maxConnections)
+	need(c.MaxLogins > 0 && c.MaxLogins <= maxLogins, "--max-logins must be from 1 to %d", maxLogins)
+	need(c.PerIdentity > 0 && c.PerIdentity <= c.MaxLogins, "--max-logins-per-identity must be from 1 to the value "+
+		"of --max-logins")
 	if err := errors.Join(append(errs, dbcreds.CheckPassword(c.Password))...); err != nil {
 		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}
@@ -182,7 +184,7 @@ func (c *settings) check() error {
 func (s *Service) load(name string) (*settings, error) {
 	raw, version, err := s.cfg.Secrets.LoadInternal(secret.DatabasePrefix + name)
 	if errors.Is(err, identity.ErrNotFound) {
-		return nil, fmt.Errorf("%w: database %s has no settings: repeat countersign database add NAME",
+		return nil, fmt.Errorf("%w: database %s has no settings. Add it again with \"countersign database add\"",
 			identity.ErrNotFound, name)
 	} else if err != nil {
 		return nil, err
@@ -212,15 +214,15 @@ func (s *Service) record(name string) (*secret.Database, error) {
 	}
 	d, ok := s.cfg.State.Database(name)
 	if !ok {
-		return nil, fmt.Errorf("%w: database %s: countersign database list names those that were added",
+		return nil, fmt.Errorf("%w: database %s. To list the databases, run: `countersign database list`",
 			identity.ErrNotFound, name)
 	}
 	return d, nil
 }
 
 func restoredText(name string) string {
-	return "this cluster was restored from a backup, and does not touch database " + name + " while the original " +
-		"may still run: once that has stopped for good, type countersign database resume " + name
+	return "database " + name + " is paused, because this cluster was restored from a backup. Once the original " +
+		"cluster has stopped permanently, run: `countersign database resume " + shellword.Quote(name) + "`"
 }
 
 // usable returns the settings of a database that may be touched.
@@ -257,7 +259,7 @@ func (s *Service) tryPassword(ctx context.Context, t dbcreds.Target, password st
 func (s *Service) connect(ctx context.Context, name string, c *settings) (fullSession, error) {
 	session, err := s.open(ctx, c)
 	if errors.Is(err, dbcreds.ErrPassword) {
-		err = fmt.Errorf("%w: give the right one with countersign database add %s --replace", err, name)
+		err = fmt.Errorf("%w. Set the correct password with \"countersign database add %s --replace\"", err, name)
 	}
 	if err != nil {
 		return nil, failed(name, err)

@@ -380,9 +380,9 @@ func TestPowerfulGroupIsToleratedOnlyWhereInUse(t *testing.T) {
 			})
 		}
 		w.must(replace("shop", "a:1", "g"))
-		w.refused(replace("new", "a:1", "g"), identity.ErrPrecondition, "too powerful")
-		w.refused(replace("shop", "b:1", "g"), identity.ErrPrecondition, "too powerful")
-		w.refused(replace("shop", "a:1", "h"), identity.ErrPrecondition, "too powerful")
+		w.refused(replace("new", "a:1", "g"), identity.ErrPrecondition, "too many privileges")
+		w.refused(replace("shop", "b:1", "g"), identity.ErrPrecondition, "too many privileges")
+		w.refused(replace("shop", "a:1", "h"), identity.ErrPrecondition, "too many privileges")
 		faults["probe"] = errors.New("no rights")
 		w.refused(replace("shop", "a:1", "g"), identity.ErrPrecondition, "no rights")
 	})

@@ -90,7 +90,7 @@ func TestWithdrawalReachesAWaitingLogin(t *testing.T) {
 					w.set(func() { w.denied = true })
 					w.Reconsider()
 					w.pass(time.Second)
-					if got := w.findings(); w.hasRights(id) || !strings.Contains(got, "withdrawn") {
+					if got := w.findings(); w.hasRights(id) || !strings.Contains(got, "lost access") {
 						t.Errorf("want a login without rights, which check names: %s", got)
 					}
 					_, err := w.DeleteDatabase(t.Context(), &adminv1.DeleteDatabaseRequest{Name: "shop"})

@@ -26,11 +26,11 @@ const (
 	phaseStep = 633
 )
 
-var errAtLimit = errors.New("it is at its max_ttl, or ends with the token: " +
-	"renew it with a newer token, or read a new login before it ends")
+var errAtLimit = errors.New("the lease has reached its max_ttl, or the expiry of the token. Renew it with a newer " +
+	"token, or request a new login before it expires")
 
-var errOutdated = errors.New("the database's settings have changed since this login was made: " +
-	"read a new login before it ends")
+var errOutdated = errors.New("the database's settings have changed since this login was created. Request a new login " +
+	"before this one expires")
 
 // newID returns the ID for a database's next lease: its phase, 70 random bits, and the stamp of the settings.
 func (s *Service) newID(database string, c *settings) string {
@@ -189,7 +189,7 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 }
 
 func errLevel(what string) error {
-	return fmt.Errorf("%w: %s needs the cluster at level %d: finish the upgrade of all members "+
-		"(countersign cluster status shows versions, and whether the level is held)",
+	return fmt.Errorf("%w: %s needs feature level %d. Upgrade every member and finish the upgrade. To see what is "+
+		"missing, run: `countersign cluster status`",
 		identity.ErrPrecondition, what, featurelevel.LeaseExtensions)
 }

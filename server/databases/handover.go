@@ -25,7 +25,7 @@ func (s *Service) handOver(ctx context.Context, name string, wake <-chan struct{
 		Name: "hand over the objects of database logins", Subject: "database " + name,
 		// The login's end repeats the handover, and warns of a failure.
 		Log: s.cfg.Log.With("database", name), Level: slog.LevelDebug,
-		Message: "cannot hand over the objects of database logins",
+		Message: "cannot transfer the objects of database logins to their group",
 		Wake:    wake,
 	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		leases := slices.DeleteFunc(s.cfg.State.Leases(name), func(l *secret.Lease) bool { return l.Ending != "" })

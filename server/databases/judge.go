@@ -124,7 +124,7 @@ func (s *Service) RunLeader(ctx context.Context) {
 	defer s.takeDoubts(false)
 	task.Task{
 		Name: "end database leases",
-		Log:  s.cfg.Log, Message: "cannot mark a lease as ending: trying again",
+		Log:  s.cfg.Log, Message: "cannot mark a database lease for removal; retrying",
 		Backoff: retry.Backoff{Min: retryFirst, Max: retryFirst}, Wake: s.wake,
 	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		if j.leases != nil && !retry.Sleep(ctx, lookPause) { // a new leader's first look does not wait

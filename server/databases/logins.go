@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/secrets"
 )
@@ -159,7 +160,7 @@ func (s *Service) takeSlot(ctx context.Context, name string) (release func(), _ 
 	case slots <- struct{}{}:
 		return func() { <-slots }, nil
 	case <-ctx.Done():
-		return nil, failed(name, fmt.Errorf("other logins are being made: %w", ctx.Err()))
+		return nil, failed(name, fmt.Errorf("gave up waiting for other logins to be created: %w", ctx.Err()))
 	}
 }
 
@@ -192,7 +193,8 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 	l.CreatedAt = s.cfg.Now().UTC()
 	l.ExpiresAt = withinCredential(g, l.CreatedAt.Add(c.TTL))
 	if l.Life() < time.Second {
-		return nil, fmt.Errorf("%w: the SVID or token ends before a login could be used: renew it",
+		return nil, fmt.Errorf("%w: the caller's SVID or token expires too soon to get a database login. Renew the "+
+			"SVID or token",
 			identity.ErrUnauthenticated)
 	}
 	if _, err := s.cfg.Secrets.Record(ctx, g, audit.ReadSecret,
@@ -207,7 +209,7 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 	// 3. Check again, because this member now has every write before the lease. Then make the login.
 	now, err := s.admit(l, replacement)
 	if err == nil && now.Target != c.Target {
-		err = fmt.Errorf("%w: the settings of database %s have just changed: try again",
+		err = fmt.Errorf("%w: the settings of database %s have just changed. Try again",
 			identity.ErrUnavailable, l.Database)
 	}
 	if err == nil {
@@ -236,7 +238,8 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 func (s *Service) logWarnings(name string, session fullSession) {
 	for _, warning := range session.Warnings() {
 		if _, logged := s.warned.LoadOrStore([2]string{name, warning}, true); !logged {
-			s.cfg.Log.Warn("database logins lack a right of their group", "database", name, "reason", warning)
+			s.cfg.Log.Warn("database logins lack a privilege or setting of their group",
+				"database", name, "reason", warning)
 		}
 	}
 }
@@ -272,16 +275,19 @@ func (s *Service) admit(l *secret.Lease, replacement bool) (*settings, error) {
 	if replacement {
 		room = 2
 	}
-	const advice = "keep a login for its life, or have the limit raised; countersign database leases lists them"
+	const advice = "Reuse each login until it expires, or ask an admin to raise the limit. \"countersign database " +
+		"leases\" lists the logins"
 	switch {
 	case ofIdentity >= room*c.PerIdentity:
-		return nil, fmt.Errorf("%w: %s has %d logins in database %s, and --max-logins-per-identity is %d: %s",
-			identity.ErrExhausted, l.Identity, ofIdentity, d.Name, c.PerIdentity, advice)
+		return nil, fmt.Errorf("%w: %s has %s in database %s, and --max-logins-per-identity is %d. %s",
+			identity.ErrExhausted, l.Identity, prose.Count(ofIdentity, "login", "logins"),
+			d.Name, c.PerIdentity, advice)
 	case ofDatabase >= room*c.MaxLogins:
-		return nil, fmt.Errorf("%w: database %s has %d logins, and --max-logins is %d: %s",
-			identity.ErrExhausted, d.Name, ofDatabase, c.MaxLogins, advice)
+		return nil, fmt.Errorf("%w: database %s has %s, and --max-logins is %d. %s",
+			identity.ErrExhausted, d.Name, prose.Count(ofDatabase, "login", "logins"), c.MaxLogins, advice)
 	case all >= room*MaxLeases:
-		return nil, fmt.Errorf("%w: all databases together have %d logins, and the limit is %d: shorten their TTLs",
+		return nil, fmt.Errorf("%w: all databases together have %d logins, and the limit is %d. Shorten the "+
+			"databases' TTLs",
 			identity.ErrExhausted, all, MaxLeases)
 	}
 	return c, nil

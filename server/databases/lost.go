@@ -75,7 +75,7 @@ func (w *sweeper) copyExpiries(ctx context.Context) error {
 		if _, err := w.cfg.State.PutLease(ctx, next); err != nil { // it fails if the lease has changed meanwhile
 			return err
 		}
-		w.cfg.Log.Info("a login lasts longer than its lease says: extending the lease",
+		w.cfg.Log.Info("extended a lease to match the later expiry of its login in the database",
 			"lease", l.Key(), "until", next.ExpiresAt)
 	}
 	return nil
@@ -91,10 +91,10 @@ func (s *Service) examineLostExtensions(x *checkup.Report, name string) {
 	for _, e := range slices.Backward(s.cfg.State.History().Epochs) {
 		if end := e.Loss.At.Add(c.TTL); e.Loss.Agent != "" && s.cfg.Now().Before(end) {
 			x.Add(checkup.Notice, "database "+name,
-				"the cluster has lost changes, and only PostgreSQL remembers the extensions of logins, so a login "+
-					"here may end sooner than its holder was told",
-				"restart the programs that renew such a login at Vault's port. This notice ends at "+
-					end.UTC().Format(time.RFC3339))
+				"the cluster has lost recent changes, which may include lease renewals. Those can only be recovered "+
+					"from PostgreSQL, so a login in this database may expire earlier than its workload expects",
+				"restart the programs that renew their logins through the Vault-compatible API. This notice "+
+					"disappears at "+end.UTC().Format(time.RFC3339))
 			return
 		}
 	}

@@ -9,6 +9,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 )
@@ -30,26 +32,30 @@ func (s *Service) ResumeDatabase(ctx context.Context, req *adminv1.DatabaseReque
 			err = s.adopt(ctx, name, unknown)
 		}
 		if err != nil {
-			return nil, fmt.Errorf("%w; the database is resumed, but its unknown logins may still work", err)
+			return nil, fmt.Errorf("%w. The database was resumed, but logins that have no lease in this cluster may "+
+				"still work", err)
 		}
 		// The command relies on this warning, even for 0, to detect an older member that ignores EndUnknown.
 		out := s.describe(name)
-		out.Warnings = append(out.Warnings, fmt.Sprintf("%d logins without a lease are being ended", len(unknown)))
+		out.Warnings = append(out.Warnings, fmt.Sprintf("%s being dropped",
+			prose.Count(len(unknown), "login without a lease is", "logins without a lease are")))
 		return out, nil
 	}
 	out := s.describe(name)
 	if err != nil {
-		out.Warnings = append(out.Warnings, "logins that were made after the backup may still work, and cannot be "+
-			"listed: "+checkup.Reason(err)+"; fix that, and resume again")
+		out.Warnings = append(out.Warnings, "logins that were created after the backup may still work, and cannot be "+
+			"listed ("+checkup.Reason(err)+"). Fix that, and then run: `countersign database resume "+
+			shellword.Quote(name)+"`")
 	}
 	if len(unknown) > 0 {
 		var users []string
 		for _, id := range unknown[:min(len(unknown), maxNamed)] {
 			users = append(users, dbcreds.Username(id))
 		}
-		out.Warnings = append(out.Warnings, fmt.Sprintf("%d of the group's logins have no lease here and may still "+
-			"work, among them %s. Unless another cluster uses this group, end them: "+
-			"countersign database resume %s --end-unknown", len(unknown), strings.Join(users, ", "), name))
+		out.Warnings = append(out.Warnings, fmt.Sprintf("%s no lease in this cluster and may still work, including "+
+			"%s. Unless another cluster uses the same database group, drop such logins: `countersign database resume "+
+			"%s --end-unknown`",
+			prose.Count(len(unknown), "login has", "logins have"), strings.Join(users, ", "), shellword.Quote(name)))
 	}
 	return out, nil
 }
@@ -90,7 +96,8 @@ func (s *Service) adopt(ctx context.Context, name string, ids []string) error {
 	now := s.cfg.Now().UTC()
 	for i, id := range ids {
 		if i == maxLogins {
-			return failed(name, fmt.Errorf("%d logins are being ended: repeat this for the rest", i))
+			return failed(name, fmt.Errorf("only the first %d logins are being dropped. Repeat the command for the "+
+				"rest", i))
 		}
 		_, err := s.cfg.State.PutLease(ctx, secret.Lease{
 			ID: id, Database: name, Identity: "unknown", CreatedAt: now, ExpiresAt: now.Add(time.Second), Made: true,

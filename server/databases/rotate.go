@@ -8,6 +8,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 )
 
@@ -42,15 +43,17 @@ func (s *Service) RotateDatabase(ctx context.Context, req *adminv1.DatabaseReque
 	} else if session.Lock(ctx) == nil && s.tryPassword(ctx, c.Target, c.Password) == nil {
 		// The session still answers, so the statement is over, and it has changed nothing.
 		if c.Next = ""; s.save(ctx, name, c) == nil {
-			return nil, failed(name, fmt.Errorf("%w; the rotation is cancelled, and the password is unchanged", err))
+			return nil, failed(name, fmt.Errorf("%w. The rotation was cancelled, and the password is unchanged", err))
 		}
 	}
 	if err != nil {
-		return nil, failed(name, fmt.Errorf("%w; both passwords are kept and tried: rotate again to finish", err))
+		return nil, failed(name, fmt.Errorf("%w. Members will try both the old and the new password. To finish the "+
+			"rotation, run: `countersign database rotate %s`", err, shellword.Quote(name)))
 	}
 	c.Password, c.Next, c.RotatedAt = c.Next, "", s.cfg.Now()
 	if err := s.save(ctx, name, c); err != nil {
-		return nil, fmt.Errorf("%w; both passwords are kept and tried: rotate again to finish", err)
+		return nil, fmt.Errorf("%w. Members will try both the old and the new password. To finish the rotation, run: "+
+			"`countersign database rotate %s`", err, shellword.Quote(name))
 	}
 	return s.describe(name), nil
 }
@@ -68,13 +71,14 @@ func (s *Service) checkSoleUser(ctx context.Context, session fullSession, name s
 		same := o.Address == c.Address
 		if !same && (o.Password == c.Password || o.Password == c.Next || o.Next == c.Password) {
 			if same, err = s.sameServer(ctx, session, d.Name); err != nil {
-				return fmt.Errorf("%w: database %s has the same user and password, and may be on the same server: %s",
+				return fmt.Errorf("%w: the rotation could lock out database %s, which has the same user and "+
+					"password. Checking whether it is on the same server failed: %s",
 					identity.ErrPrecondition, d.Name, checkup.Reason(err))
 			}
 		}
 		if same {
-			return fmt.Errorf("%w: database %s has the same broker, and would be locked out: "+
-				"give each a user of its own", identity.ErrPrecondition, d.Name)
+			return fmt.Errorf("%w: database %s uses the same management account, and would be locked out by the "+
+				"rotation. Give each database its own account", identity.ErrPrecondition, d.Name)
 		}
 	}
 	return nil

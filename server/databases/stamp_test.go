@@ -123,7 +123,7 @@ func TestChangeByAnOlderMemberIsNotHidden(t *testing.T) {
 		w.must(w.save(t.Context(), "shop", c))
 		w.pass(10 * time.Minute)
 		after, err := w.Extend(t.Context(), g, id)
-		w.refused(err, identity.ErrPrecondition, "read a new login")
+		w.refused(err, identity.ErrPrecondition, "Request a new login")
 		if after == nil || !after.ExpiresAt.Equal(before.ExpiresAt) {
 			t.Errorf("lease = %+v, want it to stand until %v", after, before.ExpiresAt)
 		}

@@ -224,7 +224,7 @@ func (w *sweeper) postpone(ctx context.Context, l *secret.Lease, trouble string,
 		return
 	}
 	if !noted.Waits() {
-		w.cfg.Log.Warn("cannot end a database login, which may still work: trying again",
+		w.cfg.Log.Warn("cannot drop a database login, which may still work; retrying",
 			"database", w.name, "error", trouble)
 	}
 	a.reported = now
@@ -242,7 +242,7 @@ func (w *sweeper) report(ctx context.Context, cause error) error {
 		return nil
 	}
 	if cause != nil {
-		w.cfg.Log.Warn("cannot end database logins, which may still work: trying again",
+		w.cfg.Log.Warn("cannot drop database logins, which may still work; retrying",
 			"database", w.name, "error", cause)
 	}
 	noted := *d

@@ -36,7 +36,7 @@ func (s *Server) WaitForVerification(ctx context.Context) (release func(), err e
 		return func() { <-s.verifying }, nil
 	case <-limit.C:
 		return nil, fmt.Errorf(
-			"%w: too many tokens of callers without a certificate are being verified: try again, or ask another member",
+			"%w: this member is busy verifying the tokens of other callers. Try again, or use another member",
 			identity.ErrUnavailable)
 	case <-ctx.Done():
 		return nil, ctx.Err()

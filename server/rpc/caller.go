@@ -42,7 +42,7 @@ func (k Kind) String() string {
 	case Agent:
 		return "an agent"
 	case Local:
-		return "a local operator"
+		return "a local admin"
 	case Remote:
 		return "a remote admin"
 	}

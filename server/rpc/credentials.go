@@ -28,7 +28,7 @@ func (handshaken) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, e
 
 // ClientHandshake is not for servers.
 func (handshaken) ClientHandshake(context.Context, string, net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, errors.New("not a client")
+	return nil, nil, errors.New("server credentials cannot be used for a client handshake")
 }
 
 // Info names the protocol.

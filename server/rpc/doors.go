@@ -78,7 +78,8 @@ func (s *Server) whileAdmitted(ctx context.Context, row *Row, who Caller, method
 			}
 			_, set, err := s.admit(ctx, who, door, method, row.Role)
 			if err == nil && limited != (set != nil) {
-				err = fmt.Errorf("%w: the roles of %s have changed: call again", identity.RefusedNoRole, who.ID)
+				err = fmt.Errorf("%w: the roles of %s changed during the request. Try again",
+					identity.RefusedNoRole, who.ID)
 			}
 			if err != nil {
 				end(err)

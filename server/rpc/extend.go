@@ -17,8 +17,8 @@ import (
 const maxExtensions = 15
 
 // ErrExpired ends a stream, or refuses a call, that has outlasted its connection's SVID.
-var ErrExpired = fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a "+
-	"renewed one", identity.ErrUnauthenticated)
+var ErrExpired = fmt.Errorf("%w: the SVID that authenticated this connection has expired. Reconnect with a renewed "+
+	"SVID", identity.ErrUnauthenticated)
 
 // ServedUntil returns when the connection's calls are refused: at Expires, or later after Extend.
 func (c Caller) ServedUntil() time.Time {

@@ -128,7 +128,7 @@ func (s *Server) authorize(ctx context.Context, row *Row, who Caller, method str
 	case who.Kind == Guest && row.By&Agent != 0:
 		return Call{}, fmt.Errorf("%w: %s needs the SVID of an agent", identity.ErrUnauthenticated, method)
 	default:
-		return Call{}, fmt.Errorf("%w: %s is not for %s%s",
+		return Call{}, fmt.Errorf("%w: %s cannot be called by %s%s",
 			identity.RefusedWrongCaller, method, who.Kind, idSuffix(who))
 	}
 	var err error
@@ -161,11 +161,12 @@ func (s *Server) confirmState(ctx context.Context, when confirmation) error {
 			return nil
 		}
 		if err := s.cfg.ReadBarrier(ctx); err != nil {
-			return fmt.Errorf("confirming with the leader that this member is up to date (--stale skips that): %w", err)
+			return fmt.Errorf("cannot confirm with the leader that this member is up to date (use --stale to read "+
+				"its data anyway): %w", err)
 		}
 	case confirmAlways:
 		if err := s.cfg.ReadBarrier(ctx); err != nil {
-			return fmt.Errorf("confirming with the leader that this member is up to date: %w", err)
+			return fmt.Errorf("cannot confirm with the leader that this member is up to date: %w", err)
 		}
 	case confirmIfPossible:
 		ctx, cancel := context.WithTimeout(ctx, statusWait)
@@ -181,7 +182,7 @@ func (s *Server) checkMessage(ctx context.Context, a *callRecord, who Caller, me
 	req any) (scope.Set, error) {
 	if m := a.row.Mode; m == AuditChange || m == AuditByHandler {
 		if err := s.cfg.ReadBarrier(ctx); err != nil {
-			return nil, fmt.Errorf("asking the leader who is an admin: %w", err)
+			return nil, fmt.Errorf("cannot confirm the caller's admin role with the leader: %w", err)
 		}
 	}
 	set, byMessage, err := s.checkRole(ctx, who, &a.row, method, req)
@@ -209,7 +210,7 @@ func (s *Server) checkRole(ctx context.Context, who Caller, row *Row, method str
 		return set, false, err
 	}
 	if v.Role == "" { // the reason may name another team's record
-		why = "it concerns an admin, an authority, JWT claims or a guarded policy"
+		why = "the change affects an admin, an authority, JWT claims or a guarded policy"
 	}
 	return nil, true, fmt.Errorf("%w (%s)", err, why)
 }

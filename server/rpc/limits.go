@@ -55,7 +55,7 @@ type limits struct {
 func newLimits(cfg Limits) (*limits, error) {
 	if cfg.GuestRate < 0 || cfg.GuestBurst < 0 || cfg.TotalRate < 0 || cfg.TotalBurst < 0 ||
 		cfg.AgentRate < 0 || cfg.AgentBurst < 0 || cfg.AdminRate < 0 || cfg.AdminBurst < 0 {
-		return nil, fmt.Errorf("%w: negative limits for callers", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: rate limits must not be negative", identity.ErrInvalid)
 	}
 	cfg.GuestRate = cmp.Or(cfg.GuestRate, 20)
 	cfg.GuestBurst = cmp.Or(cfg.GuestBurst, 100)
@@ -110,7 +110,7 @@ func takeTurn(ctx context.Context, own *rate.Limiter, n int, id string) error {
 	wait := turn.Delay()
 	if wait > longestTurn {
 		turn.Cancel()
-		return fmt.Errorf("%w: too many calls of %s: at the most %v a second",
+		return fmt.Errorf("%w: too many calls from %s (the limit is %v per second)",
 			identity.RefusedRate, id, float64(own.Limit())/float64(n))
 	}
 	if wait <= 0 {
@@ -133,7 +133,8 @@ func (s *Server) CountSVIDs(who Call, n int) error {
 	}
 	own := limiterOf(l.byAgent, who.Agent.ID, l.cfg.AgentRate, l.cfg.AgentBurst)
 	if !own.AllowN(time.Now(), n) {
-		return fmt.Errorf("%w: agent %s asks for too many SVIDs: at the most %v a second, %d at once; try again",
+		return fmt.Errorf("%w: agent %s requested too many SVIDs (the limit is %v per second, with a burst of %d). "+
+			"Try again",
 			identity.RefusedRate, who.Agent.ID, l.cfg.AgentRate, l.cfg.AgentBurst)
 	}
 	return nil
@@ -145,11 +146,12 @@ func (l *limits) allow(addr netip.Addr) error {
 	// The address's limit comes first, so that its excess calls do not use up the total.
 	if !own.Allow() {
 		l.cfg.Origins.Reached(origins.Calls, addr)
-		return fmt.Errorf("%w: too many calls without an agent's certificate from %s: at the most %v a second",
+		return fmt.Errorf("%w: too many calls without an agent's certificate from %s (the limit is %v per second)",
 			identity.RefusedRate, addr, float64(own.Limit()))
 	}
 	if !l.total.Allow() {
-		return fmt.Errorf("%w: too many calls without an agent's certificate: try again, or ask another member",
+		return fmt.Errorf("%w: this member is receiving too many calls without an agent's certificate. Try again, or "+
+			"use another member",
 			identity.ErrUnavailable)
 	}
 	return nil

@@ -116,7 +116,7 @@ func (c *conn) Close() error {
 // NewListener checks the configuration and takes over the TCP listener.
 func NewListener(cfg ListenConfig) (*Listener, error) {
 	if cfg.TCP == nil || cfg.TLS == nil || cfg.Log == nil {
-		return nil, errors.New("making the TLS listener: TCP, TLS and Log are needed")
+		return nil, errors.New("creating the TLS listener: TCP, TLS and Log must be set")
 	}
 	if cfg.HandshakeTimeout <= 0 {
 		cfg.HandshakeTimeout = 10 * time.Second
@@ -254,7 +254,8 @@ func (l *Listener) oldestIdle(addr netip.Addr) *stranger {
 // evict closes a connection to make room for another. The caller holds mu.
 func (l *Listener) evict(s *stranger) {
 	l.forgetLocked(s)
-	l.cfg.Log.Debug("too many strangers: an earlier connection gives way", "address", s.addr)
+	l.cfg.Log.Debug("closed an older connection because there are too many unauthenticated connections",
+		"address", s.addr)
 	s.tcp.Close()
 }
 
@@ -264,7 +265,7 @@ func (l *Listener) forget(s *stranger) {
 	l.forgetLocked(s)
 }
 
-var errCrowd = errors.New("too many newcomers: try again")
+var errCrowd = errors.New("too many new connections. Try again")
 
 // queue puts a stranger in line for its turn.
 func (l *Listener) queue(s *stranger) error {
@@ -354,13 +355,13 @@ func (l *Listener) handshake(ctx context.Context, s *stranger) {
 		return
 	}
 	if c.caller, err = tlsCaller(st.PeerCertificates, s.addr); err != nil {
-		l.cfg.Log.Debug("refused a certificate", "address", s.addr, "error", err)
+		l.cfg.Log.Debug("rejected a client certificate", "address", s.addr, "error", err)
 		c.Close()
 		return
 	}
 	to := l.route(st.NegotiatedProtocol, c.caller)
 	if to == nil {
-		l.cfg.Log.Debug("refused a connection: its ALPN protocol is not for this caller",
+		l.cfg.Log.Debug("rejected a connection because this caller may not use its ALPN protocol",
 			"address", s.addr, "alpn", st.NegotiatedProtocol, "caller", c.caller.Kind)
 		c.Close()
 		return
@@ -395,7 +396,7 @@ func (l *Listener) enlist(c Caller) (forget func()) {
 	l.mu.Unlock()
 	if !room {
 		if leftOut, ok := l.crowds.allow(time.Now()); ok {
-			l.cfg.Log.Warn("too many connections of one agent or admin",
+			l.cfg.Log.Warn("too many connections from one agent or admin",
 				"caller", id, "address", c.Addr, "left_out_before", leftOut)
 		}
 		return nil

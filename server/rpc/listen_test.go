@@ -152,7 +152,7 @@ func TestOneAgentHasAShare(t *testing.T) {
 	for range 3 {
 		wantCode(t, checkHealth(t, w.dial(t, cert)), codes.Unavailable)
 	}
-	if n := strings.Count(w.log.String(), "too many connections of one agent"); n != 1 {
+	if n := strings.Count(w.log.String(), "too many connections from one agent"); n != 1 {
 		t.Errorf("%d lines say so, want what the limit allows", n)
 	}
 	if err := checkHealth(t, w.dial(t, other)); err != nil {
@@ -190,7 +190,7 @@ func TestListenAdmin(t *testing.T) {
 		t.Fatalf("mode %v, error %v: want 0600", st.Mode(), err)
 	}
 	if _, err := ListenAdmin(path); !errors.Is(err, identity.ErrExists) ||
-		!strings.Contains(err.Error(), "running already") {
+		!strings.Contains(err.Error(), "already running") {
 		t.Fatalf("error %v: a socket in use must not be taken", err)
 	}
 	l.(*net.UnixListener).SetUnlinkOnClose(false)

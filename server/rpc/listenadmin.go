@@ -48,10 +48,11 @@ func removeStale(path string) error {
 	c, err := net.DialTimeout("unix", path, 5*time.Second)
 	if err == nil {
 		c.Close()
-		return fmt.Errorf("%w: another process serves %s: is the server running already?", identity.ErrExists, path)
+		return fmt.Errorf("%w: another process is listening on %s. Check whether the server is already running",
+			identity.ErrExists, path)
 	}
 	if !errors.Is(err, unix.ECONNREFUSED) {
-		return fmt.Errorf("asking whether anybody serves %s: %w", path, err)
+		return fmt.Errorf("checking whether another process is listening on %s: %w", path, err)
 	}
 	return os.Remove(path)
 }

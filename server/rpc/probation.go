@@ -36,8 +36,8 @@ import (
 const probationTime = firstFrame + AttestTime
 
 var (
-	errAttestingKey    = errors.New("an agent that attests shows one certificate, with a P-256 key")
-	errLongAttestation = errors.New("it has sent more than an attestation needs")
+	errAttestingKey    = errors.New("an attesting agent must present exactly one certificate, with a P-256 key")
+	errLongAttestation = errors.New("the agent sent too much data during attestation")
 )
 
 // forAttesting returns the configuration for api.ALPNAttest. It negotiates no other protocol, because it verifies no
@@ -113,7 +113,8 @@ func (p *probation) mayRead(n int) bool {
 func onlyAttest(ctx context.Context, info *tap.Info) (context.Context, error) {
 	p := callerOf(ctx).probation
 	if p != nil && (info.FullMethodName != nodev1.Node_Attest_FullMethodName || p.called.Swap(true)) {
-		return ctx, status.Error(codes.Unavailable, "this connection may only attest, and only once: make a new one")
+		return ctx, status.Error(codes.Unavailable, "this connection is limited to a single attestation call. Open a "+
+			"new connection")
 	}
 	return ctx, nil
 }

@@ -32,7 +32,7 @@ func TestWhereTheReasonIs(t *testing.T) {
 			t.Fatalf("at level info: %s", got)
 		}
 	}
-	if got := refuse(); !strings.Contains(got, "too many such lines") {
+	if got := refuse(); !strings.Contains(got, "rate-limiting such log lines") {
 		t.Errorf("in a flood: %s", got)
 	}
 }

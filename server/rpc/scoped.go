@@ -37,7 +37,8 @@ func (s *Server) limitOf(v authn.Verdict, who Caller, method string, need identi
 func (s *Server) ScopesOfPart(ctx context.Context, method string, req any) (scope.Set, error) {
 	who, row := CallOf(ctx).Caller, RowOf(method)
 	if who.Kind&row.By&(Local|Remote) == 0 {
-		return nil, fmt.Errorf("%w: %s is not for %s%s", identity.RefusedWrongCaller, method, who.Kind, idSuffix(who))
+		return nil, fmt.Errorf("%w: %s cannot be called by %s%s",
+			identity.RefusedWrongCaller, method, who.Kind, idSuffix(who))
 	}
 	if who.Kind == Local {
 		return nil, nil

@@ -33,7 +33,7 @@ const maxWait = 20 * time.Second
 // maxHello bounds a ClientHello, because thousands are in memory while they wait. Real ones have 2 KiB.
 const maxHello = 16 << 10
 
-var errLongHello = errors.New("its first message is too long")
+var errLongHello = errors.New("the client's first TLS message is too long")
 
 // newTurns allows enough handshakes to keep the processors busy.
 func newTurns() *turns {
@@ -48,7 +48,7 @@ const startingRate, startingBurst = 10, 100
 var errStarting = errors.New("this member is starting, and has too many requests waiting")
 
 // errLeft means that the client hung up while it waited.
-var errLeft = errors.New("it hung up before its turn")
+var errLeft = errors.New("the client disconnected while waiting for its TLS handshake")
 
 // turn is a connection that holds a turn from its ClientHello until the answer is made, and again while it works on
 // what the client sends next. So a slow client delays nobody. Only the handshake's goroutine changes it.

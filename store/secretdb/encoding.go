@@ -56,7 +56,7 @@ func parseHead(name string, raw []byte) (*secret.Secret, []byte, error) {
 		})
 	}
 	if r.failed || format != headFormat || n == 0 || n > secret.MaxVersions {
-		return nil, nil, fmt.Errorf("the record of secret %+.256q is damaged, or of a newer version", name)
+		return nil, nil, fmt.Errorf("the record of secret %+.256q is damaged, or was written by a newer version", name)
 	}
 	return s, r.rest, nil
 }
@@ -132,7 +132,7 @@ func Parse(name string, raw []byte) (Record, error) {
 	}
 	if int64(len(rest)) != size(s.Versions)+int64(len(s.Versions))*secret.Overhead ||
 		!bytes.Equal(appendHead(nil, s), raw[:len(raw)-len(rest)]) {
-		return Record{}, fmt.Errorf("the record of secret %s does not read as it was written", name)
+		return Record{}, fmt.Errorf("the record of secret %s is damaged (unexpected length or encoding)", name)
 	}
 	return Record{s, rest}, nil
 }

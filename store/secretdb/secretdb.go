@@ -119,7 +119,7 @@ func (d DB) Sealed(name string, number uint64) (*secret.Sealed, error) {
 func (d DB) value(name string, v secret.Version) ([]byte, error) {
 	raw := d.values.Get(valueKey(name, v.Number))
 	if len(raw) != v.Size+secret.Overhead {
-		return nil, fmt.Errorf("version %d of secret %s is damaged in the state's file", v.Number, name)
+		return nil, fmt.Errorf("version %d of secret %s is damaged in the state file", v.Number, name)
 	}
 	return raw, nil
 }

@@ -91,7 +91,7 @@ func fromWire(w *meshv1.Revocation) (revocation.Record, error) {
 		}
 	}
 	if n := len(w.GetSerial()); n != 0 && n != len(r.Serial) {
-		return r, fmt.Errorf("a serial number of %d bytes: want %d", n, len(r.Serial))
+		return r, fmt.Errorf("the serial number has %d bytes, expected %d", n, len(r.Serial))
 	}
 	copy(r.Serial[:], w.GetSerial())
 	return r, r.Check()
@@ -113,7 +113,7 @@ type Delta struct {
 // Add returns a delta once its last part has come. After an error the stream must end.
 func (r *Receiver) Add(part *meshv1.Revocations, now time.Time) (*Delta, error) {
 	if r.bytes += proto.Size(part); r.bytes > maxBytes {
-		return nil, errors.New("the revocations are too large")
+		return nil, errors.New("the revocation list is too large")
 	}
 	for _, w := range part.GetRecords() {
 		record, err := fromWire(w)

@@ -12,7 +12,8 @@ import (
 // awaitTime is how long a decision waits for an agent's first revocations, which follow its first contact at once.
 const awaitTime = 2 * time.Second
 
-var errUnknown = fmt.Errorf("%w: no member has sent the revocations yet: check that the agent reaches one",
+var errUnknown = fmt.Errorf("%w: the agent has not received the revocation list yet. Check that the agent can reach "+
+	"a member",
 	identity.ErrUnavailable)
 
 // Held is what an agent knows. It is immutable.
