@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // node keeps a banned machine from staying an admin until its SVID expires, and so from lifting its own ban.
@@ -66,7 +67,8 @@ func (q *inquiry) nodeOfEvidence() error {
 func (c *Checker) CheckPodsOfNode(cluster, name string) error {
 	if c.cfg.State.NodeBanned(cluster, name) {
 		return fmt.Errorf(
-			"%w: the agent of node %q of kube cluster %q is banned, and so are the node's pods without an agent",
+			"%w: the agent on node %q of Kubernetes cluster %q is banned. The ban also covers the node's pods that "+
+				"connect without an agent",
 			identity.RefusedBanned, name, cluster)
 	}
 	return nil
@@ -87,7 +89,8 @@ func (q *inquiry) ownRecord() error {
 	}
 	earlier := func() *missing {
 		return &missing{
-			as: identity.ErrUnauthenticated, why: "this SVID is from before agent " + id + " was evicted: attest anew",
+			as: identity.ErrUnauthenticated, why: "this SVID was issued before agent " + id + " was evicted. The " +
+				"agent must attest again",
 		}
 	}
 	if a.Generation != 0 || q.p.Origin.HasDigests() {
@@ -133,8 +136,8 @@ func (c *Checker) CheckAgent(a *identity.Agent) error {
 	}
 	if a.Provider != "" {
 		if p, ok := c.cfg.Providers.Provider(a.Provider); !ok || !p.Agents || p.Since != a.ProviderSince {
-			return fmt.Errorf("%w: agent %s was attested by provider %s, which was deleted or changed since: "+
-				"it must attest again", identity.ErrDenied, a.ID, a.Provider)
+			return fmt.Errorf("%w: agent %s must attest again, because its identity provider %s was deleted or changed",
+				identity.ErrDenied, a.ID, a.Provider)
 		}
 	}
 	return c.accountAllowed(a)
@@ -146,12 +149,13 @@ func (c *Checker) CheckAgent(a *identity.Agent) error {
 func CheckProvided(td spiffeid.TrustDomain, p *identity.Provider, since uint64, sel []identity.Selector,
 	agent func(id string) (*identity.Agent, bool)) error {
 	if p == nil || p.Since != since {
-		return fmt.Errorf("%w: the workload's identity provider was deleted, or has another issuer, audience or "+
-			"conditions now", identity.ErrDenied)
+		return fmt.Errorf("%w: the workload's identity provider was deleted, or its issuer, audience or conditions "+
+			"have changed", identity.ErrDenied)
 	}
 	if id, ok := attestor.InstanceAgent(td, p.Preset, sel); ok {
 		if a, ok := agent(id.String()); ok && a.Banned {
-			return fmt.Errorf("%w: agent %s is banned, and so are the instance's workloads without an agent",
+			return fmt.Errorf("%w: agent %s is banned. The ban also covers the instance's workloads that connect "+
+				"without an agent",
 				identity.RefusedBanned, id)
 		}
 	}
@@ -167,8 +171,8 @@ func (c *Checker) accountAllowed(a *identity.Agent) error {
 	if k, ok := c.cfg.State.KubeCluster(a.KubeCluster); ok && slices.Contains(k.AgentAccounts, a.KubeAccount) {
 		return nil
 	}
-	return fmt.Errorf("%w: agent %s was attested as service account %s, whose pods may no longer be "+
-		"agents of kube cluster %q: repeat its countersign kube add with --replace --agent-account %s",
+	return fmt.Errorf("%w: agent %s was attested as service account %s, which may no longer run agents in Kubernetes "+
+		"cluster %q. To allow the account, repeat \"countersign kube add\" with --replace --agent-account %s",
 		identity.ErrDenied, a.ID, a.KubeAccount, a.KubeCluster, a.KubeAccount)
 }
 
@@ -176,7 +180,7 @@ func (c *Checker) accountAllowed(a *identity.Agent) error {
 func NewTokenAdvice(a *identity.Agent) string {
 	command := "countersign token create --agent"
 	if a != nil && a.KubeNode != "" {
-		command += " --kube-node " + a.KubeCluster + "/" + a.KubeNode
+		command += " --kube-node " + shellword.Quote(a.KubeCluster+"/"+a.KubeNode)
 	}
 	if a != nil {
 		for _, s := range a.Selectors {
@@ -185,19 +189,18 @@ func NewTokenAdvice(a *identity.Agent) string {
 			}
 		}
 	}
-	return "make a new join token (" + command +
-		") and write it to the file that join_token_file names on the agent's node"
+	return "write a new join token to the agent's join_token_file. To create the token, run: `" + command + "`"
 }
 
 // GoneError tells a banned or evicted agent why it is refused, and its operator what to do. An evicted agent needs only
 // its ID set.
 func GoneError(a *identity.Agent) error {
 	if a.Banned && (attestor.IsCloud(a.Kind) || a.Kind == attestor.KindTPM) {
-		return fmt.Errorf("%w: agent %s is banned. If its machine is to be trusted again, "+
-			"run countersign agent evict --banned %s", identity.RefusedBanned, a.ID, a.ID)
+		return fmt.Errorf("%w: agent %s is banned. If you trust its machine again, run: `countersign agent evict "+
+			"--banned %s`", identity.RefusedBanned, a.ID, a.ID)
 	}
 	if a.Banned {
-		return fmt.Errorf("%w: agent %s is banned, for good. If its node is to be trusted again, %s",
+		return fmt.Errorf("%w: agent %s is banned permanently. If you trust its node again, %s",
 			identity.RefusedBanned, a.ID, NewTokenAdvice(a))
 	}
 	return fmt.Errorf("%w: %s", identity.RefusedAgentGone, goneAdvice(a.ID))
@@ -206,21 +209,21 @@ func GoneError(a *identity.Agent) error {
 func goneAdvice(agent string) string {
 	by := ""
 	if id, err := spiffeid.FromString(agent); err == nil && attestor.KeepsKey(attestor.KindOf(id)) {
-		by = ". It joined by a token: " + NewTokenAdvice(nil)
+		by = ". Because it joined with a token, " + NewTokenAdvice(nil)
 	}
-	return "agent " + agent + " is not on record any more: it was evicted, or was away for too long. " +
-		"It must attest again" + by
+	return "agent " + agent + " is no longer registered, because it was evicted or was offline for too long. It must " +
+		"attest again" + by
 }
 
 // BannedWithError tells an agent that another agent's ban covers it.
 func BannedWithError(a *identity.Agent, other string) error {
 	if a.KubeNode != "" {
-		return fmt.Errorf("%w: agent %s of node %q of kube cluster %q is banned, and so is every other of that node. "+
-			"If the node is to be trusted again, %s",
+		return fmt.Errorf("%w: agent %s on node %q of Kubernetes cluster %q is banned, and the ban covers every "+
+			"agent on that node. If you trust the node again, %s",
 			identity.RefusedBanned, other, a.KubeNode, a.KubeCluster, NewTokenAdvice(a))
 	}
-	return fmt.Errorf("%w: agent %s, whose certificate has the common name %q too, is banned. "+
-		"If this machine is to be trusted, %s, or give it a certificate of another name",
+	return fmt.Errorf("%w: agent %s is banned, and this agent's certificate has the same common name %q. If you "+
+		"trust this machine, give it a certificate with a different name, or %s",
 		identity.RefusedBanned, other, a.CommonName(), NewTokenAdvice(a))
 }
 

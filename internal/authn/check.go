@@ -60,7 +60,7 @@ type inquiry struct {
 // judge applies the door's conditions to this member's state as it is.
 func (c *Checker) judge(p *Principal, d Door) (Verdict, error) {
 	if d == 0 || d >= doorCount {
-		return Verdict{}, fmt.Errorf("%w: the call has no rule for credentials", identity.ErrDenied)
+		return Verdict{}, fmt.Errorf("%w: no authentication rule is defined for this call", identity.ErrDenied)
 	}
 	q := &inquiry{Checker: c, p: p, door: d, now: c.cfg.Now()}
 	for cond := range conditionCount {
@@ -104,7 +104,7 @@ func (m *missing) Is(target error) bool {
 }
 
 func (m *missing) unavailable() error {
-	return fmt.Errorf("%w: this member may be behind, so try again, or ask another member; as far as it knows, %s",
+	return fmt.Errorf("%w: this member may be out of date, so try again or ask another member. As far as it knows, %s",
 		identity.ErrUnavailable, m.why)
 }
 
@@ -138,7 +138,8 @@ func (c *Checker) Confirm(ctx context.Context, p Principal, d Door) (Verdict, er
 		ctx, cancel := context.WithTimeout(ctx, leaderLimit)
 		defer cancel()
 		if err := c.cfg.Cluster.ReadBarrier(ctx); err != nil {
-			return Verdict{}, fmt.Errorf("%w: making sure who is a member: %w", identity.ErrUnavailable, err)
+			return Verdict{}, fmt.Errorf("%w: cannot confirm the list of members with the leader: %w",
+				identity.ErrUnavailable, err)
 		}
 	}
 	v, err := c.judge(&p, d)

@@ -24,7 +24,7 @@ func (q *inquiry) denied() error {
 
 // lacks refuses an SVID because this member has no record that it rests on.
 func (q *inquiry) lacks(why string) *missing {
-	return &missing{as: q.denied(), why: fmt.Sprintf("the SVID of %s counts no more: %s", q.p.ID, why)}
+	return &missing{as: q.denied(), why: fmt.Sprintf("the SVID of %s is no longer accepted, because %s", q.p.ID, why)}
 }
 
 func (q *inquiry) lifetime() error {
@@ -35,7 +35,7 @@ func (q *inquiry) lifetime() error {
 	if q.p.isAgent() { // this member's clock may be ahead, and the agent should then try another
 		as = fmt.Errorf("%w: %w", as, identity.ErrWrongTime)
 	}
-	return fmt.Errorf("%w: the SVID that this connection was made with expired at %s: connect anew with a renewed one",
+	return fmt.Errorf("%w: the SVID of this connection expired at %s. Reconnect with a renewed SVID",
 		as, q.p.Expires.UTC().Format(time.RFC3339))
 }
 
@@ -44,8 +44,8 @@ func (q *inquiry) contact() error {
 	if q.cfg.Cluster.Staleness() <= q.cfg.MaxStaleness {
 		return nil
 	}
-	return fmt.Errorf("%w: this member has not heard from a leader for longer than max_staleness (%v), "+
-		"so it cannot tell who is an admin: ask another member, or this one by its admin socket",
+	return fmt.Errorf("%w: this member has not heard from a leader for longer than max_staleness (%v), so it cannot "+
+		"check admin roles. Use its local admin socket, or ask another member",
 		identity.RefusedStale, q.cfg.MaxStaleness)
 }
 
@@ -70,15 +70,15 @@ func (q *inquiry) authority() error {
 	why := fmt.Sprintf("the certificate of %s was not issued by a member of this cluster "+
 		"under an authority that it vouches for", q.p.ID)
 	if identity.IsPerson(q.p.ID) {
-		why += ", so the session has ended: run countersign login"
+		why += ", so the session has ended. To log in again, run: `countersign login`"
 	}
 	return &missing{as: identity.ErrDenied, why: why, reason: errcode.ErrUntrustedAuthority}
 }
 
 // UnknownAuthorityError invites a retry, because this member may not know the SVID's authority yet.
 func UnknownAuthorityError(id string) error {
-	return fmt.Errorf("%w: the certificate of %s is under no authority of this cluster that this member knows and "+
-		"still trusts: try another member, or connect with a new SVID", identity.ErrUnavailable, id)
+	return fmt.Errorf("%w: the certificate of %s was signed by an authority that this member does not know or no "+
+		"longer trusts. Try another member, or connect with a new SVID", identity.ErrUnavailable, id)
 }
 
 // taint keeps whoever has stolen an authority's key from turning it into something that outlasts the revocation.
@@ -86,8 +86,8 @@ func (q *inquiry) taint() error {
 	if q.isUnder(q.door.Trusts) {
 		return nil
 	}
-	return fmt.Errorf("%w: the SVID of %s is under authority %s, which is tainted: connect anew with a new SVID, "+
-		"or after countersign login", identity.ErrUnauthenticated, q.p.ID, q.p.Authority)
+	return fmt.Errorf("%w: the SVID of %s was signed by authority %s, which is tainted. Reconnect with a new SVID, "+
+		"or log in again with \"countersign login\"", identity.ErrUnauthenticated, q.p.ID, q.p.Authority)
 }
 
 // MemberName returns the name in a member's ID.
@@ -110,13 +110,14 @@ func (q *inquiry) membership() error {
 		}
 		// A removed member's certificate must not pass for a later member with the same name.
 		if len(m.Key) > 0 && !bytes.Equal(m.Key, q.p.Key) {
-			return fmt.Errorf("%w: %s has another lasting key than the one on record: it is an earlier member "+
-				"of that name, or has lost its member.key; remove it (countersign cluster remove %s) and join it again",
+			return fmt.Errorf("%w: the persistent key of %s differs from the registered one. It is an earlier member "+
+				"with that name, or has lost its member.key. Remove the member and join it again. To remove it, run: "+
+				"`countersign cluster remove %s`",
 				identity.ErrDenied, q.p.ID, name)
 		}
 		return nil
 	}
-	return fmt.Errorf("%w: %s is not on the list of members: it was removed, or is not registered yet",
+	return fmt.Errorf("%w: %s is not on the list of members. It was removed, or is not registered yet",
 		identity.ErrDenied, q.p.ID)
 }
 
@@ -140,7 +141,7 @@ func (q *inquiry) binding() error {
 		return nil
 	}
 	return &missing{as: q.denied(), why: fmt.Sprintf("the session of %s has ended, because its role binding or "+
-		"provider was removed or changed: run countersign login", q.p.ID)}
+		"provider was removed or changed. To log in again, run: `countersign login`", q.p.ID)}
 }
 
 func (q *inquiry) provider() error {
@@ -171,7 +172,7 @@ func (q *inquiry) account() error {
 	if q.accountStands(q.p.Origin, q.p.ID.String()) {
 		return nil
 	}
-	return q.lacks("its ACME account was deleted, has a new key, has lost this client, or may no longer give this ID")
+	return q.lacks("its ACME account was deleted or rekeyed, no longer has this client, or may no longer use this ID")
 }
 
 // accountStands reports whether a certificate's account still has its client. id may be empty.
@@ -223,13 +224,13 @@ func (q *inquiry) outlived(generation uint64) bool {
 func (q *inquiry) cluster() error {
 	if name := origin.Value(q.p.Selectors, "k8s:cluster"); name != "" {
 		if k, ok := q.cfg.State.KubeCluster(name); !ok || q.outlived(k.Generation) {
-			return fmt.Errorf("%w: kube cluster %q is not registered", identity.ErrDenied, name)
+			return fmt.Errorf("%w: Kubernetes cluster %q is not registered", identity.ErrDenied, name)
 		}
 	}
 	if !q.p.Origin.InCluster() || len(q.clusters()) > 0 {
 		return nil
 	}
-	return q.lacks("its kube cluster is removed")
+	return q.lacks("its Kubernetes cluster was removed")
 }
 
 // clusters returns the kube clusters that the SVID's pod may be of.

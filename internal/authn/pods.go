@@ -34,7 +34,7 @@ func (q *inquiry) pod() error {
 	}
 	gone := q.lacks(ErrPodGone.Error())
 	if len(t.of[tag]) > 0 {
-		return fmt.Errorf("%w: the SVID of %s counts no more: %w", gone.as, q.p.ID, ErrPodGone)
+		return fmt.Errorf("%w: the SVID of %s is no longer accepted, because %w", gone.as, q.p.ID, ErrPodGone)
 	}
 	if slices.ContainsFunc(clusters, func(k identity.KubeCluster) bool { return t.incomplete[k.Name] }) {
 		return nil

@@ -52,7 +52,7 @@ func (q *inquiry) power() error {
 	}
 	// Members can differ in admin.ids, so one of them may have signed an order for an ID that another lists.
 	if q.p.Origin.IsACME() {
-		return fmt.Errorf("%w: the certificate of %s was ordered by ACME, and such a certificate gives no role",
+		return fmt.Errorf("%w: the certificate of %s was issued through ACME, so it cannot be used for admin access",
 			identity.RefusedNoRole, q.p.ID)
 	}
 	if q.hasRole() {
@@ -61,22 +61,24 @@ func (q *inquiry) power() error {
 	if q.endedScope != "" {
 		return q.scopeEnded()
 	}
-	return q.powerless(identity.RefusedNoRole, entries, "an admin", fmt.Sprintf("%s is no admin: no entry gives it a "+
-		"role (countersign entry create --admin-role ... --id %[1]s), nor does admin.ids of this member", q.p.ID))
+	return q.powerless(identity.RefusedNoRole, entries, "an admin", fmt.Sprintf(
+		"%s is not an admin. Give it a role with \"countersign entry create --admin-role ... --id %[1]s\", or list "+
+			"it in this member's admin.ids", q.p.ID))
 }
 
 func (q *inquiry) downstream() error {
 	entries := q.cfg.State.DownstreamEntries(q.p.ID.String())
 	if q.p.Origin.IsACME() {
-		return fmt.Errorf("%w: a certificate that was ordered by ACME gets no authority: use the SVID that a "+
-			"downstream entry gives", identity.ErrDenied)
+		return fmt.Errorf("%w: a certificate issued through ACME cannot be used to request a downstream CA. Use an "+
+			"SVID from a downstream entry", identity.ErrDenied)
 	}
 	if i := slices.IndexFunc(entries, q.empowers); i >= 0 {
 		q.Downstream = entries[i]
 		return nil
 	}
 	return q.powerless(identity.ErrDenied, entries, "the ID of a downstream cluster", fmt.Sprintf(
-		"no entry marks %s as downstream: countersign entry create --downstream --id %[1]s", q.p.ID))
+		"no entry marks %s as downstream. To create one, run: `countersign entry create --downstream --id %[1]s -s "+
+			"SELECTOR`", q.p.ID))
 }
 
 // powerless explains why none of the entries for the SVID's ID empowers it. made is what they make of that ID, and none
@@ -91,8 +93,8 @@ func (q *inquiry) powerless(as error, entries []*identity.Entry, made, none stri
 			refusal.why = fmt.Sprintf("entry %s, which makes %s %s, %s", e.ID, q.p.ID, made, ExplainPending(e))
 			break
 		}
-		refusal.why = fmt.Sprintf("this connection's SVID for %s, issued at %s, comes from an entry that has ended, "+
-			"or from before %[1]s was made %[3]s: get a new one",
+		refusal.why = fmt.Sprintf("this connection's SVID for %s (issued at %s) is from before that ID became %s, "+
+			"or from an entry that no longer applies. Get a new SVID",
 			q.p.ID, q.p.Issued.Add(identity.Backdate).UTC().Format(time.RFC3339), made)
 	}
 	if q.p.Origin.HasDigests() { // they may be of an entry that is on its way here
@@ -106,10 +108,10 @@ func finalError(m *missing) error { return fmt.Errorf("%w: %s", m.as, m.why) }
 
 // ExplainPending explains why an entry from before level 5 gives no power yet.
 func ExplainPending(e *identity.Entry) string {
-	return "gives no power yet: a member is away, and could still give " + e.SPIFFEID + " to its previous holders. " +
-		"The entry takes effect once all members have received it, " +
-		"at the latest at " + e.PowerSince.UTC().Format(time.RFC3339) + ". countersign check names that member; " +
-		"if it is gone for good, run countersign cluster remove NAME"
+	return "grants no privileges yet, because an unreachable member could still issue " + e.SPIFFEID + " to its " +
+		"previous holders. The entry takes effect once all members have received it, or by " +
+		e.PowerSince.UTC().Format(time.RFC3339) + " at the latest. \"countersign check\" names the member. If it is " +
+		"gone permanently, run: `countersign cluster remove NAME`"
 }
 
 // Digests returns those that a workload's SVID must be issued with: none, unless it gives power.

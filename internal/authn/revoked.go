@@ -30,11 +30,11 @@ func (q *inquiry) revoked() error {
 	if r == nil {
 		return nil
 	}
-	advice := "connect anew with a new SVID"
+	advice := "Reconnect with a new SVID"
 	if q.p.isAgent() {
-		advice = "attest anew"
+		advice = "The agent must attest again"
 	} else if identity.IsPerson(q.p.ID) {
-		advice = "run countersign login"
+		advice = "To log in again, run: `countersign login`"
 	}
-	return fmt.Errorf("%w: this SVID of %s %w: %s", identity.ErrUnauthenticated, q.p.ID, revocation.ErrRevoked, advice)
+	return fmt.Errorf("%w: this SVID of %s %w. %s", identity.ErrUnauthenticated, q.p.ID, revocation.ErrRevoked, advice)
 }

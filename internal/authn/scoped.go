@@ -69,6 +69,6 @@ func (q *inquiry) hasRole() bool { return q.Role != "" || len(q.Scoped) > 0 }
 
 // scopeEnded is final: a role is stored only after its scope, so this member is not merely behind.
 func (q *inquiry) scopeEnded() error {
-	return finalError(&missing{as: identity.RefusedNoRole, why: "the role of " + q.p.ID.String() + " has ended, " +
-		"because scope " + q.endedScope + " was deleted: it takes a new entry or role binding to get one again"})
+	return finalError(&missing{as: identity.RefusedNoRole, why: q.p.ID.String() + " no longer has a role, because " +
+		"scope " + q.endedScope + " was deleted. Ask an admin for a new entry or role binding"})
 }

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // Whoever gets the binding key of an ACME account gets its ID, as if they had minted it. So an account never gives a
@@ -19,12 +20,12 @@ type ACMEAccounts interface {
 // CheckACMEAccount holds whatever the order in which the account, the admin and the guard were made.
 func (s *Service) CheckACMEAccount(a *identity.ACMEAccount) error {
 	if s.isPrivileged(a.SPIFFEID) {
-		return fmt.Errorf("%w: %s is the ID of an admin, or of a downstream cluster, "+
-			"and no ACME account gives such an ID",
+		return fmt.Errorf("%w: an ACME account cannot use the ID %s, because that ID belongs to an admin or a "+
+			"downstream cluster",
 			identity.ErrDenied, a.SPIFFEID)
 	}
 	if keyedByOthers(a) && s.isGuarded(a.SPIFFEID) {
-		return fmt.Errorf("%w: a guarded policy for secrets names %s, and %s",
+		return fmt.Errorf("%w: %s is protected by a guarded secret policy, but %s",
 			identity.ErrDenied, a.SPIFFEID, rekeyAdvice(a))
 	}
 	return nil
@@ -33,8 +34,8 @@ func (s *Service) CheckACMEAccount(a *identity.ACMEAccount) error {
 func keyedByOthers(a *identity.ACMEAccount) bool { return a.KeyID != "" && !a.BySecurity }
 
 func rekeyAdvice(a *identity.ACMEAccount) string {
-	return fmt.Sprintf("the key of ACME account %s went to an admin without the role security: "+
-		"with that role, run countersign acme account rekey %s", a.Name, a.Name)
+	return fmt.Sprintf("the key of ACME account %s was given to an admin without the role security. To replace the "+
+		"key, run with that role: `countersign acme account rekey %s`", a.Name, shellword.Quote(a.Name))
 }
 
 // checkGuardOfAccounts refuses a guard that would take the ID from the clients of an account.
@@ -44,7 +45,8 @@ func (s *Service) checkGuardOfAccounts(p identity.Pattern) error {
 	}
 	for _, a := range s.cfg.ACME.ACMEAccounts() {
 		if keyedByOthers(&a) && slices.Contains(identity.PatternsOf(a.SPIFFEID), p) {
-			return fmt.Errorf("%w: %s cannot be guarded, because %s", identity.ErrPrecondition, p, rekeyAdvice(&a))
+			return fmt.Errorf("%w: cannot add a guarded secret policy for %s, because %s",
+				identity.ErrPrecondition, p, rekeyAdvice(&a))
 		}
 	}
 	return nil

@@ -7,7 +7,8 @@ import (
 )
 
 // ErrNoToken refuses an unknown token without a write, which strangers could otherwise cause at will.
-var ErrNoToken = fmt.Errorf("%w: no such join token: it was not made here, or it expired long ago; make another one",
+var ErrNoToken = fmt.Errorf("%w: no such join token. The token was not created in this cluster, or it expired long "+
+	"ago. Create a new one",
 	identity.RefusedJoinToken)
 
 // ActiveAgents returns the recorded agents that no ban covers.

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 )
 
@@ -21,10 +22,11 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 			continue
 		}
 		x.Add(checkup.Notice, "entry "+e.ID, fmt.Sprintf(
-			"it gives no power yet, because some members have not received it (%s). "+
-				"It waits for them until %s at the latest",
+			"the entry's admin or downstream privileges are not active yet, because some members have not received "+
+				"the entry (%s). They become active by %s at the latest",
 			strings.Join(ids, ", "), e.PowerSince.UTC().Format(time.RFC3339)),
-			"start those members; if one is gone for good, run countersign cluster remove "+ids[0])
+			"start those members. If "+ids[0]+" is gone permanently, run: `countersign cluster remove "+
+				shellword.Quote(ids[0])+"`")
 	}
 	configured := map[string]bool{}
 	for id := range s.cfg.AdminRoles {
@@ -35,8 +37,10 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 		for _, e := range page {
 			if !e.Powerful() && !configured[e.SPIFFEID] { // nearly all, so this must be cheap
 				if e.NamesProvider() && !e.Expired(x.Now) && s.checkGuardedEntry(e) != nil {
-					x.Add(checkup.Error, "entry "+e.ID, "it gives no ID that a guarded policy names, because "+
-						s.openToOthers(e), "narrow it with countersign entry update ID --add-selector, or delete it")
+					x.Add(checkup.Error, "entry "+e.ID, "the entry cannot issue IDs that a guarded secret policy "+
+						"protects, because "+s.openToOthers(e),
+						"delete the entry, or narrow it: `countersign entry update "+
+							shellword.Quote(e.ID)+" --add-selector SELECTOR`")
 				}
 				continue
 			}
@@ -45,13 +49,14 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 				continue
 			}
 			if e.NamesProvider() {
-				x.Add(checkup.Error, "entry "+e.ID, "it gives no identity, because it would make an admin, and "+why,
-					"narrow it with countersign entry update ID --add-selector, or delete it")
+				x.Add(checkup.Error, "entry "+e.ID, "this admin entry issues no SVIDs, because "+why,
+					"delete the entry, or narrow it: `countersign entry update "+shellword.Quote(e.ID)+" "+
+						"--add-selector SELECTOR`")
 				continue
 			}
-			x.Add(checkup.Error, "entry "+e.ID, fmt.Sprintf("it makes an admin, or a downstream cluster, "+
-				"of whoever has %s, and %s. It counts only for kube clusters and agents that were there before the "+
-				"upgrade",
+			x.Add(checkup.Error, "entry "+e.ID, fmt.Sprintf("the entry issues %s, which has admin or downstream "+
+				"privileges, but %s. The entry works only for Kubernetes clusters and agents that were registered "+
+				"before the upgrade",
 				e.SPIFFEID, why), s.tighteningAdvice(e))
 		}
 		if after = next; after == "" {
@@ -80,7 +85,7 @@ func (s *Service) tighteningAdvice(e *identity.Entry) string {
 	if e.Downstream {
 		rest += " --downstream"
 	}
-	what, add, names := "kube cluster", " -s k8s:cluster:", []string(nil)
+	what, add, names := "Kubernetes cluster", " -s k8s:cluster:", []string(nil)
 	switch {
 	case pod || kubeAgent:
 		for _, k := range s.cfg.State.KubeClusters() {
@@ -99,7 +104,7 @@ func (s *Service) tighteningAdvice(e *identity.Entry) string {
 	}
 	update := "countersign entry update " + e.ID + " --add-selector" + strings.TrimPrefix(add, " -s")
 	if len(names) == 1 {
-		return update + names[0]
+		return "limit the entry to its " + what + ": `" + update + shellword.Quote(names[0]) + "`"
 	}
 	slices.Sort(names)
 	some := strings.Join(names[:min(len(names), 3)], ", ")
@@ -107,9 +112,9 @@ func (s *Service) tighteningAdvice(e *identity.Entry) string {
 		some += fmt.Sprintf(" and %d more", len(names)-3)
 	}
 	if some == "" {
-		some = "there is none now"
+		some = "none is registered now"
 	}
 	return fmt.Sprintf(
-		"%sNAME, with the %s that is meant (%s); for each further one countersign entry create%s%sNAME%s",
-		update, what, some, selectors, add, rest)
+		"limit the entry to the intended %s (%s): `%sNAME`. For each additional one, run: `countersign entry "+
+			"create%s%sNAME%s`", what, some, update, selectors, add, rest)
 }

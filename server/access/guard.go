@@ -90,7 +90,7 @@ func (s *Service) guardRole(t touched, old *identity.Entry) (why string) {
 	case t.secret != "" && s.GuardsName(t.secret):
 		return "a guarded policy covers " + t.secret
 	case t.id != "" && len(t.id) <= maxIDBytes && s.isGuarded(t.id):
-		return "a guarded policy for secrets names " + t.id
+		return "a guarded secret policy protects " + t.id
 	case t.policy != nil:
 		return s.policyRole(t.policy)
 	case t.next != nil:
@@ -112,7 +112,7 @@ func (s *Service) policyRole(r *adminv1.SecretPolicy) (why string) {
 	}
 	for _, p := range s.cfg.State.GuardedSecretPolicies() {
 		if secret.Covers(p.Prefix, r.GetPrefix()) || secret.Covers(r.GetPrefix(), p.Prefix) {
-			return "it overlaps the guarded policy " + p.Key()
+			return "the policy overlaps the guarded policy " + p.Key()
 		}
 	}
 	return ""
@@ -128,13 +128,13 @@ func (s *Service) entryRole(old, e *identity.Entry) (why string) {
 	}
 	for _, x := range []*identity.Entry{old, e} {
 		if x != nil && s.mayGiveGuarded(x.SPIFFEID, x.Selectors) {
-			return "the entry can give an ID that a guarded policy for secrets names"
+			return "the entry can issue an ID that a guarded secret policy protects"
 		}
 	}
 	releases := old != nil &&
 		(e == nil || !slices.Equal(old.Selectors, e.Selectors) || !old.ExpiresAt.Equal(e.ExpiresAt))
 	if releases && s.defaultGuarded(old) || e != nil && e.KeepDefault != "" && s.defaultGuarded(e) {
-		return "the entry's pods could get their default ID, which a guarded policy for secrets names"
+		return "the entry's pods could get their default ID, which a guarded secret policy protects"
 	}
 	return ""
 }
@@ -164,8 +164,8 @@ func namesPods(e *identity.Entry) bool {
 // cluster's default has no selectors.
 func (s *Service) openToOthers(e *identity.Entry) string {
 	if s.byController(e) {
-		return "it is managed by " + e.ManagedBy + ", so whoever may write that resource has the power: " +
-			"use the pods' default ID, or countersign entry create"
+		return "the entry is managed by " + e.ManagedBy + ", so anyone who can edit that resource could obtain the " +
+			"ID. Use the pods' default ID, or create the entry with \"countersign entry create\""
 	}
 	if len(e.Selectors) == 0 || namesPods(e) {
 		return ""
@@ -179,7 +179,7 @@ func (s *Service) checkGuardedGrant(e *identity.Entry, id string) error {
 		return nil
 	}
 	if why := s.openToOthers(e); why != "" {
-		return fmt.Errorf("%w: a guarded policy for secrets names %s, and this entry does not give it: %s",
+		return fmt.Errorf("%w: this entry cannot issue %s, which a guarded secret policy protects, because %s",
 			identity.ErrDenied, id, why)
 	}
 	return nil
@@ -188,7 +188,7 @@ func (s *Service) checkGuardedGrant(e *identity.Entry, id string) error {
 // checkGuardedEntry refuses an entry that checkGuardedGrant would make useless.
 func (s *Service) checkGuardedEntry(e *identity.Entry) error {
 	if why := s.openToOthers(e); why != "" && s.mayGiveGuarded(e.SPIFFEID, e.Selectors) {
-		return fmt.Errorf("%w: the entry can give an ID that a guarded policy for secrets names, and %s",
+		return fmt.Errorf("%w: the entry can issue an ID that a guarded secret policy protects, but %s",
 			identity.ErrInvalid, why)
 	}
 	return nil
@@ -209,7 +209,8 @@ func (s *Service) CheckGuard(p identity.Pattern) (entries []string, err error) {
 				continue
 			}
 			if why := s.openToOthers(e); why != "" {
-				return nil, fmt.Errorf("%w: %s cannot be guarded while entry %s can give such an ID, because %s",
+				return nil, fmt.Errorf("%w: cannot add a guarded secret policy for %s while entry %s can issue a "+
+					"matching ID, because %s",
 					identity.ErrPrecondition, p, e.ID, why)
 			}
 			entries = append(entries, e.ID)

@@ -45,7 +45,7 @@ func (s *Service) RoleFor(method string, req any) (need identity.AdminRole, why 
 		t, ok = declared(req)
 	}
 	if !ok {
-		return identity.AdminSecurity, "the call does not declare what it touches"
+		return identity.AdminSecurity, "the call does not declare which records it affects"
 	}
 	var old *identity.Entry
 	if t.entry != "" {
@@ -55,10 +55,10 @@ func (s *Service) RoleFor(method string, req any) (need identity.AdminRole, why 
 		return identity.AdminSecurity, why
 	}
 	if t.liftBan {
-		return identity.AdminOperator, "the end of a ban lets a machine obtain its workloads' identities again"
+		return identity.AdminOperator, "lifting a ban lets the machine obtain its workloads' identities again"
 	}
 	if t.blocks {
-		return identity.AdminOperator, "a block also cuts off the real holder"
+		return identity.AdminOperator, "a block also stops the legitimate workload from getting SVIDs"
 	}
 	return "", ""
 }
@@ -68,14 +68,14 @@ func (s *Service) revocationRole(t touched) (why string) {
 	if t.lifted != "" {
 		if r, ok := s.cfg.State.Revocation(t.lifted); ok {
 			if r.Upstream != nil {
-				return "the upstream cluster has made this revocation, so it is unknown what it covers"
+				return "this revocation comes from the upstream cluster, so it may cover an admin"
 			}
 			t.revoked, t.unknown = r.ID, r.ID == ""
 		}
 	}
 	switch id, _ := spiffeid.FromString(t.revoked); {
 	case t.unknown || identity.IsPerson(id):
-		return "it concerns a person, or a certificate that may be an admin's"
+		return "the revocation covers a person, or a certificate that may belong to an admin"
 	case s.isPrivileged(t.revoked):
 		return t.revoked + " is the ID of an admin, or of a downstream cluster"
 	}
@@ -86,7 +86,7 @@ func (s *Service) revocationRole(t touched) (why string) {
 // is the stored entry that it touches, or nil.
 func (s *Service) powerRole(t touched, old *identity.Entry) (why string) {
 	if old != nil && old.Powerful() || t.next.GetAdmin() || t.next.GetAdminRole() != "" || t.next.GetDownstream() {
-		return "the entry makes an admin, or an authority"
+		return "the entry grants admin or downstream CA privileges"
 	}
 	ids := []string{t.id, t.next.GetSpiffeId()}
 	if old != nil {
@@ -97,9 +97,9 @@ func (s *Service) powerRole(t touched, old *identity.Entry) (why string) {
 	}
 	switch {
 	case t.member:
-		return "the token admits a member, which can open the seal"
+		return "the token admits a member, which can decrypt the CA's keys"
 	case len(t.next.GetJwtClaims()) > 0:
-		return "the entry has JWT claims, by which a verifier may grant anything"
+		return "the entry has custom JWT claims, which other services may use to grant access"
 	case s.isInstance(t.evicted):
 		return "after the eviction, any process of the cloud instance can become its agent"
 	}
@@ -132,26 +132,27 @@ func (s *Service) isPrivileged(raw string) bool {
 // whose selectors are too loose for its power, except for kube clusters and agents that predate this rule.
 func (s *Service) CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.Selector) error {
 	if role := s.roleBeyond(id, e.Power()); role != "" {
-		return fmt.Errorf("%w: %s is the ID of an admin (%s), which only an admin entry of that role gives",
+		return fmt.Errorf("%w: %s is the ID of an admin (%s), so only an entry with that admin role can issue it",
 			identity.ErrDenied, id, role)
 	}
 	if s.cfg.AdminRoles[id] != "" && s.byController(e) {
-		return fmt.Errorf("%w: %s is in admin.ids of this member, and no managed entry (%s) gives it",
+		return fmt.Errorf("%w: %s is listed in this member's admin.ids, so an entry managed by %s cannot issue it",
 			identity.ErrDenied, id, e.ManagedBy)
 	}
 	if s.cfg.AdminRoles[id] != "" && e.SPIFFEID != id.String() {
 		return fmt.Errorf(
-			"%w: %s is in admin.ids of this member: only an entry that spells it out gives it, and no template",
+			"%w: %s is listed in this member's admin.ids, so an ID template cannot issue it. Use an entry with that "+
+				"exact ID",
 			identity.ErrDenied, id)
 	}
 	if e.Powerful() || s.cfg.AdminRoles[id] != "" {
 		if why := s.loose(e); why != "" && e.NamesProvider() {
-			return fmt.Errorf("%w: %s is the ID of an admin, and the entry does not give it: %s",
+			return fmt.Errorf("%w: the entry cannot issue the admin ID %s, because %s",
 				identity.ErrDenied, id, why)
 		} else if why != "" && !s.predatesLevel3(sel) {
-			return fmt.Errorf("%w: %s is the ID of an admin, or of a downstream cluster, and %s; "+
-				"such an entry counts only for kube clusters and agents that were there before this was refused "+
-				"(countersign check)",
+			return fmt.Errorf("%w: the entry cannot issue %s, the ID of an admin or a downstream cluster, because "+
+				"%s. Such an entry works only for Kubernetes clusters and agents that were registered before the "+
+				"upgrade. For details, run: `countersign check`",
 				identity.ErrDenied, id, why)
 		}
 	}
@@ -190,14 +191,15 @@ func (s *Service) CheckAdminSelectors(old, e *identity.Entry) error {
 		return err
 	}
 	if why := s.loose(e); why != "" && e.Powerful() && e.NamesProvider() {
-		return fmt.Errorf("%w: the entry makes an admin, and %s", identity.ErrInvalid, why)
+		return fmt.Errorf("%w: the entry grants an admin role, but %s", identity.ErrInvalid, why)
 	}
 	id, err := spiffeid.FromString(e.SPIFFEID)
 	if err != nil || s.cfg.AdminRoles[id] == "" || old != nil && !e.Extends(old) {
 		return nil
 	}
 	if why := s.loose(e); why != "" {
-		return fmt.Errorf("%w: %s is in admin.ids of this member, and %s", identity.ErrInvalid, id, why)
+		return fmt.Errorf("%w: %s is an admin (listed in this member's admin.ids), but %s",
+			identity.ErrInvalid, id, why)
 	}
 	return nil
 }
@@ -206,7 +208,7 @@ func (s *Service) CheckAdminSelectors(old, e *identity.Entry) error {
 func (c *Config) checkAdmins() error {
 	for id, role := range c.AdminRoles {
 		if _, err := identity.ParseWorkloadID(c.TrustDomain, id.String()); err != nil {
-			return fmt.Errorf("an admin by configuration: %w", err)
+			return fmt.Errorf("invalid ID in admin.ids: %w", err)
 		}
 		if _, err := identity.ParseAdminRole(string(role)); err != nil {
 			return fmt.Errorf("admin %s: %w", id, err)

@@ -41,12 +41,12 @@ func (s *Service) coveredRole(r *revocation.Record, revives bool) (why string) {
 	case identity.RoleOf(id) == identity.RoleAgent || len(r.Holders) > 0:
 		return s.machineRole(r.ID, revives)
 	case s.isGuarded(r.ID):
-		return "a guarded policy for secrets names " + r.ID
+		return "a guarded secret policy protects " + r.ID
 	}
 	if e := s.findEntry(func(e *identity.Entry) bool {
 		return len(e.JWTClaims) > 0 && r.Serial.IsZero() && MayGive(e.SPIFFEID, e.Selectors, identity.Pattern(r.ID))
 	}); e != nil {
-		return "entry " + e.ID + " gives this ID with JWT claims, by which a verifier may grant anything"
+		return "entry " + e.ID + " issues this ID with custom JWT claims, which other services may use to grant access"
 	}
 	return ""
 }
@@ -67,14 +67,15 @@ func (s *Service) machineRole(agent string, revives bool) (why string) {
 		counts := revives || slices.ContainsFunc(e.Selectors, selectsAgents)
 		return counts && !e.NamesProvider() && serves(e.Selectors) && s.isReserved(e)
 	}); e != nil {
-		return "entry " + e.ID + " may apply on that machine, and gives an admin's or a downstream cluster's ID, " +
-			"a guarded ID, or JWT claims"
+		return "entry " + e.ID + " may apply on that machine, and issues an admin ID, a downstream cluster's ID, a " +
+			"guarded ID or custom JWT claims"
 	}
 	for _, k := range s.cfg.State.KubeClusters() {
 		pods := []identity.Selector{identity.Selector("k8s:cluster:" + k.Name)}
 		if revives && k.DefaultID != "" && serves(pods) &&
 			s.mayGiveGuarded(s.cfg.TrustDomain.IDString()+k.DefaultID, pods) {
-			return "pods of kube cluster " + k.Name + " may have a default ID that a guarded policy for secrets names"
+			return "pods of Kubernetes cluster " + k.Name + " may have a default ID that a guarded secret policy " +
+				"protects"
 		}
 	}
 	return ""

@@ -44,7 +44,7 @@ func (s *Service) Attest(stream grpc.BidiStreamingServer[nodev1.AttestRequest, n
 	}
 	begin := req.GetBegin()
 	if begin == nil {
-		return fmt.Errorf("%w: an Attest stream starts with Begin", identity.ErrInvalid)
+		return fmt.Errorf("%w: the first message of an Attest stream must be Begin", identity.ErrInvalid)
 	}
 	kind := node.EvidenceKind(begin)
 	m, err := s.method(kind)
@@ -131,7 +131,7 @@ func (s *Service) recordAgent(ctx context.Context, a identity.Agent) (revision u
 		}
 		if a.KubeNode != "" && s.cfg.State.NodeBanned(a.KubeCluster, a.KubeNode) { // a ban made below level 3
 			return 0, fmt.Errorf(
-				"%w: an agent of node %q of kube cluster %q is banned. If the node is to be trusted again, %s",
+				"%w: an agent on node %q of Kubernetes cluster %q is banned. If you trust the node again, %s",
 				identity.ErrDenied, a.KubeNode, a.KubeCluster, access.NewTokenAdvice(&a))
 		}
 	}
@@ -146,7 +146,7 @@ func (s *Service) recordAgent(ctx context.Context, a identity.Agent) (revision u
 	}
 	stored, err := s.cfg.State.PutAgent(ctx, a)
 	if err != nil && known && rpc.NoLeader(err) {
-		s.cfg.Log.Warn("there is no leader to record an agent's attestation: its earlier record stays in use",
+		s.cfg.Log.Warn("cannot store an agent's attestation without a leader; using its earlier record",
 			"agent", a.ID, "error", err)
 		return 0, nil
 	}
@@ -158,9 +158,10 @@ func (s *Service) recordAgent(ctx context.Context, a identity.Agent) (revision u
 
 // instanceTakenError refuses a valid token of a cloud instance whose agent has another key.
 func instanceTakenError(id string) error {
-	return fmt.Errorf("%w: agent %s is on record with another lasting key. Either the agent has lost its key_file, or "+
-		"another process has shown this instance's token. If the key was lost, run countersign agent evict %s "+
-		"with the role security, and the agent joins again by itself. Otherwise ban the agent and replace the instance",
+	return fmt.Errorf("%w: agent %s is already registered with a different persistent key. Either the agent lost its "+
+		"key_file, or another process used this instance's token. If the key was not lost, ban the agent and replace "+
+		"the instance. If it was lost, evict the agent (with the role security) so that it can rejoin: `countersign "+
+		"agent evict %s`",
 		identity.ErrDenied, id, id)
 }
 
@@ -175,7 +176,8 @@ func (s *Service) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.
 	}
 	who := rpc.CallOf(ctx)
 	if a := who.Agent; a.Provider != "" && s.cfg.Now().Sub(a.AttestedAt) > instanceTokenAge {
-		return nil, fmt.Errorf("%w: agent %s last showed its cloud's token at %s: it must attest again",
+		return nil, fmt.Errorf("%w: agent %s must attest again, because it last presented its cloud instance token "+
+			"at %s",
 			identity.ErrPrecondition, a.ID, a.AttestedAt.Format(time.RFC3339))
 	}
 	onRecord, refused, err := s.recordKey(ctx, who.Agent, req.LastingKey)

@@ -19,8 +19,8 @@ import (
 // recorded at admission, or at the first renewal after an upgrade.
 
 // errNotKnown is the only answer to a caller without an agent's key. It does not reveal whether the agent exists.
-var errNotKnown = fmt.Errorf("%w: no agent is on record by this name and lasting key. "+
-	"It was evicted, or was away for longer than the cluster remembers agents, or its key never got on record: %s",
+var errNotKnown = fmt.Errorf("%w: no agent is registered with this ID and persistent key. The agent was evicted or "+
+	"offline for too long, or its key was never registered. To admit it again, %s",
 	identity.ErrUnauthenticated, access.NewTokenAdvice(nil))
 
 // attestLasting lets in an agent that is on record with its key. It writes nothing: the record stays as it is.
@@ -56,7 +56,7 @@ func (s *Service) attestLasting(ctx context.Context, r node.Request) (identity.A
 	// A cloud instance must show its token too, or a snapshot of its disk would be enough.
 	case ok && a.Provider == "" && len(a.Key) > 0 && bytes.Equal(a.Key, e.Key):
 	case behind != nil: // the same answer for every name
-		return none, fmt.Errorf("%w: this member cannot make sure that it knows all agents: %v",
+		return none, fmt.Errorf("%w: this member cannot confirm that its list of agents is up to date: %v",
 			identity.ErrUnavailable, behind)
 	default:
 		return none, errNotKnown
@@ -92,9 +92,9 @@ func (s *Service) recordKey(ctx context.Context, a *identity.Agent,
 	if _, err := identity.ParseLastingKey(key); err != nil {
 		return false, "", err
 	}
-	other := fmt.Sprintf("another lasting key is on record for agent %s: its disk was replaced, or somebody "+
-		"else has had its SVID. To let it in by its present one, %s, and then run countersign agent evict %s; "+
-		"countersign agent ban ID if the SVID was stolen",
+	other := fmt.Sprintf("agent %s is already registered with a different persistent key. Either its disk was "+
+		"replaced or its SVID was stolen. If the SVID was stolen, ban the agent with \"countersign agent ban\". "+
+		"Otherwise, %s. Then run: `countersign agent evict %s`",
 		a.ID, access.NewTokenAdvice(a), a.ID)
 	switch {
 	case a.Provider != "" && bytes.Equal(a.Key, key):
@@ -102,7 +102,7 @@ func (s *Service) recordKey(ctx context.Context, a *identity.Agent,
 	case a.Provider != "":
 		return false, instanceTakenError(a.ID).Error(), nil
 	case !node.KeepsKey(a.Kind):
-		return false, fmt.Sprintf("agents of kind %s prove themselves anew and have no lasting key on record",
+		return false, fmt.Sprintf("agents of kind %s attest again each time, so they cannot register a persistent key",
 			a.Kind), nil
 	case bytes.Equal(a.Key, key):
 		return true, "", nil
@@ -120,7 +120,7 @@ func (s *Service) recordKey(ctx context.Context, a *identity.Agent,
 	defer cancel()
 	err = s.cfg.State.PutAgentKey(ctx, a.ID, key)
 	if err == nil {
-		s.cfg.Log.Info("an agent's lasting key is on record", "agent", a.ID)
+		s.cfg.Log.Info("agent's persistent key registered", "agent", a.ID)
 		return true, "", nil
 	}
 	s.cfg.RPC.RecordFailure(e, err)
@@ -131,7 +131,7 @@ func (s *Service) recordKey(ctx context.Context, a *identity.Agent,
 		return false, "", nil
 	}
 	// it was banned or evicted, and this member had yet to hear of it
-	return false, "", fmt.Errorf("recording the agent's lasting key: %w", err)
+	return false, "", fmt.Errorf("registering the agent's persistent key: %w", err)
 }
 
 // keyDetail names a lasting key in a record.

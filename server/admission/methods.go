@@ -42,11 +42,13 @@ func (s *Service) newMethods() map[string]*method {
 
 func (s *Service) method(kind string) (*method, error) {
 	if kind == "" {
-		return nil, fmt.Errorf("%w: no evidence: see the setting attest of the agent", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the agent sent no attestation evidence. Check the attest section of its "+
+			"configuration", identity.ErrInvalid)
 	}
 	m, ok := s.methods[kind]
 	if !ok {
-		return nil, fmt.Errorf("%w: this member does not know node attestation by %.40q: upgrade the members",
+		return nil, fmt.Errorf("%w: this member does not support the node attestation method %.40q. Upgrade the "+
+			"members",
 			identity.ErrPrecondition, kind)
 	}
 	return m, nil
@@ -78,7 +80,8 @@ func (s *Service) describe(ctx context.Context, a *identity.Agent, r node.Reques
 
 func notConfigured(k node.Kind) *method {
 	return &method{attest: func(context.Context, node.Request) (identity.Agent, error) {
-		return identity.Agent{}, fmt.Errorf("%w: this member is not configured for %s: set %s",
+		return identity.Agent{}, fmt.Errorf("%w: this member is not configured for %s attestation. Set %s in its "+
+			"configuration",
 			identity.ErrPrecondition, k.Name, k.Setting)
 	}}
 }

@@ -30,7 +30,8 @@ type logPart = memberv1.ReadLogResponse
 
 func (s *Service) parseQuery(req *adminv1.AuditQuery) (audit.Query, error) {
 	if n := len(req.GetActions()); n > 64 {
-		return audit.Query{}, fmt.Errorf("%w: %d actions: at the most 64", identity.ErrInvalid, n)
+		return audit.Query{}, fmt.Errorf("%w: the audit query has too many actions (%d, the limit is 64)",
+			identity.ErrInvalid, n)
 	}
 	q := audit.Query{
 		Filter: audit.Filter{Outcome: audit.Outcome(req.GetOutcome()), Who: req.GetWho(), Subject: req.GetSubject()},

@@ -23,13 +23,13 @@ const (
 // SaveBackup streams a sealed backup of the state as it is now. Writes go on meanwhile.
 func (s *Service) SaveBackup(_ *adminv1.Empty, stream grpc.ServerStreamingServer[adminv1.BackupChunk]) error {
 	if s.cfg.Backup == nil {
-		return fmt.Errorf("%w: this member makes no backups", identity.ErrPrecondition)
+		return fmt.Errorf("%w: backups are not available on this member", identity.ErrPrecondition)
 	}
 	select {
 	case s.backups <- struct{}{}:
 		defer func() { <-s.backups }()
 	default:
-		return fmt.Errorf("%w: %d backups are being made already: wait for one to end",
+		return fmt.Errorf("%w: %d backups are already in progress. Wait for one to finish",
 			identity.ErrExhausted, MaxBackups)
 	}
 	ctx, cancel := context.WithCancelCause(stream.Context())
@@ -50,7 +50,7 @@ func (s *Service) SaveBackup(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 		case err := <-sending:
 			return err
 		case <-time.After(s.backupStall):
-			return fmt.Errorf("%w: for %v: %w", identity.ErrUnavailable, s.backupStall, ErrStalled)
+			return fmt.Errorf("%w: the backup stalled for %v: %w", identity.ErrUnavailable, s.backupStall, ErrStalled)
 		}
 	case err := <-sending:
 		cancel(err)
@@ -101,7 +101,7 @@ type chunkWriter struct {
 	n      int64
 }
 
-var ErrStalled = errors.New("the client takes nothing any more")
+var ErrStalled = errors.New("the client stopped reading")
 
 func (w *chunkWriter) Write(p []byte) (int, error) {
 	w.n += int64(len(p))
@@ -131,6 +131,6 @@ func (w *chunkWriter) hand(b []byte) error {
 	case <-w.ctx.Done():
 		return context.Cause(w.ctx)
 	case <-t.C:
-		return fmt.Errorf("%w: for %v: %w", identity.ErrUnavailable, w.stall, ErrStalled)
+		return fmt.Errorf("%w: the backup stalled for %v: %w", identity.ErrUnavailable, w.stall, ErrStalled)
 	}
 }

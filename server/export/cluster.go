@@ -183,10 +183,10 @@ func (s *Service) callOther(ctx context.Context, r *remoteLog) (progress bool, e
 func (r *remoteLog) take(ctx context.Context, part *logPart) error {
 	if r.missing {
 		r.missing = false
-		r.src.warn(ctx, "it answers again, and what it recorded meanwhile follows")
+		r.src.warn(ctx, "it is reachable again, and the audit records that it wrote in the meantime follow")
 	}
 	if part.ReadTo < r.ask.After {
-		r.src.warn(ctx, "its audit log has begun anew, so the end of its old one may be missing")
+		r.src.warn(ctx, "it started a new audit log, so the last records of the old log may be missing")
 	}
 	r.ask.After = part.ReadTo
 	return r.src.deliver(ctx, part)
@@ -203,7 +203,7 @@ func (r *remoteLog) gap(err error) string {
 	}
 	switch st := status.Convert(err); st.Code() {
 	case codes.Unimplemented:
-		return what + "it runs an older version; run this command at that member"
+		return what + "it runs an older version. Run this command on that member"
 	case codes.Unavailable:
 		return what + "it did not answer (" + rpc.ShortText(st.Message()) + ")"
 	default:

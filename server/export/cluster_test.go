@@ -301,9 +301,9 @@ func TestFollowOutlastsMembersAndConnections(t *testing.T) {
 		c.mint("b4 c4 d1")
 		after(time.Minute, "c4", "member b: its records after number")
 		c.start("b")
-		after(time.Minute, "b4", "member b: it answers again")
+		after(time.Minute, "b4", "member b: it is reachable again")
 		c.start("d")
-		after(time.Minute, "d1", "member d: it answers again")
+		after(time.Minute, "d1", "member d: it is reachable again")
 		c.add("e")
 		c.mint("e1")
 		after(time.Minute, "e1")
@@ -311,7 +311,7 @@ func TestFollowOutlastsMembersAndConnections(t *testing.T) {
 		after(time.Minute, "", "member b: its records after number")
 		c.add("b") // with an empty disk
 		c.mint("b5")
-		after(time.Minute, "b5", "member b: it answers again", "member b: its audit log has begun anew")
+		after(time.Minute, "b5", "member b: it is reachable again", "member b: it started a new audit log")
 	})
 }
 

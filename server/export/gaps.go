@@ -83,7 +83,7 @@ func lateStart(q *adminv1.AuditQuery, firstLine func() (string, error)) string {
 	}
 	line, err := firstLine()
 	if err != nil {
-		return "it did not say where its audit log begins: " + rpc.ShortText(err.Error())
+		return "cannot find out where its audit log begins: " + rpc.ShortText(err.Error())
 	}
 	r, err := audit.Parse([]byte(line))
 	if err != nil || r.Seq <= 1 || !q.Since.AsTime().Before(r.Time) { // damage has its own warning

@@ -71,7 +71,8 @@ func (s *source) post(ctx context.Context, u update) {
 func (s *source) deliver(ctx context.Context, part *logPart) error {
 	if part.Damaged && !s.damaged {
 		s.damaged = true
-		s.warn(ctx, "its audit log is damaged, so records may be missing: run countersign audit verify there")
+		s.warn(ctx, "its audit log is damaged, so records may be missing. On that member, run: `countersign audit "+
+			"verify`")
 	}
 	u, cost := update{state: new(reading)}, int64(0)
 	if part.Live {

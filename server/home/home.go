@@ -124,7 +124,8 @@ func (h *Settings) validate() error {
 		return nil
 	}
 	if h.Cluster == "" || h.Kubeconfig == "" || h.Forms && h.Data == nil {
-		return fmt.Errorf("%w: Home is not whole", identity.ErrInvalid)
+		return fmt.Errorf("%w: the Home settings need Cluster and Kubeconfig, and also Data if Forms is set",
+			identity.ErrInvalid)
 	}
 	return nil
 }
@@ -148,12 +149,12 @@ func (s *Service) CheckClaimed() error {
 	if u := s.cfg.Home.Unclaimed; u == nil || !u() {
 		return nil
 	}
-	why := "it is about to publish its bundle"
+	why := "the trust bundle is about to be published"
 	if p := s.status.problem.Load(); p != nil {
 		why = *p
 	}
-	return fmt.Errorf("%w: this member has begun a cluster, and serves nobody until it has confirmed that no other "+
-		"member did the same: %s", identity.ErrUnavailable, why)
+	return fmt.Errorf("%w: this member bootstrapped a new cluster, and will not serve requests until it has "+
+		"confirmed that no other member did the same: %s", identity.ErrUnavailable, why)
 }
 
 // RunLeader registers the kube cluster, and keeps its ConfigMap there, for as long as this member leads.
@@ -165,7 +166,7 @@ func (s *Service) RunLeader(ctx context.Context) {
 	task.Task{
 		Name: "register the members' Kubernetes cluster", ReportedBy: "kube-home",
 		Log:     s.cfg.Log.With("kube_cluster", s.cfg.Home.Cluster),
-		Message: "the leader cannot finish its tasks in its kube cluster: trying again",
+		Message: "cannot finish setting up the members' own Kubernetes cluster; trying again",
 		Backoff: retry.Backoff{Min: peers.RetryFirst, Max: homeRetryMost},
 	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		err := errors.Join(s.publishBundle(ctx), s.Register(ctx))
@@ -207,10 +208,10 @@ func (s *Service) publishBundle(ctx context.Context) error {
 	}
 	if err := s.checkSameCluster(own, found); err != nil {
 		if h.Unclaimed != nil && h.Unclaimed() {
-			err = fmt.Errorf("%w: another cluster was begun before this member's, which has served nobody. "+
-				"To keep the other one, delete this member's volume and its pod, and it joins; "+
-				"if the ConfigMap is left over from an installation that is gone, "+
-				"delete the ConfigMap (kubectl -n %s delete configmap %s) and start this member again",
+			err = fmt.Errorf("%w. Another CA cluster was bootstrapped first, and this member has not served any "+
+				"requests. To join the other cluster, delete this member's volume and pod. If the ConfigMap is left "+
+				"over from a removed installation, delete it and then restart this member: `kubectl -n %s delete "+
+				"configmap %s`",
 				err, namespaceOf(h.API.ConfigMapName()), kube.BundleConfigMap)
 			h.Rival(err)
 		}
@@ -222,7 +223,7 @@ func (s *Service) publishBundle(ctx context.Context) error {
 	if err := h.Claim(); err != nil {
 		return fmt.Errorf("recording that this cluster has claimed the namespace: %w", err)
 	}
-	s.cfg.Log.Info("the cluster that this member began is published: others may join",
+	s.cfg.Log.Info("new cluster published; other members can now join",
 		"config_map", h.API.ConfigMapName())
 	return nil
 }
@@ -249,7 +250,7 @@ func (s *Service) createConfigMap(ctx context.Context, own *identity.Bundle) (*k
 func (s *Service) checkSameCluster(own *identity.Bundle, found *kube.PublishedBundle) error {
 	name := s.cfg.Home.API.ConfigMapName()
 	if td := found.TrustDomain; td != "" && td != s.cfg.TrustDomain.Name() {
-		return fmt.Errorf("%w: ConfigMap %s is of trust domain %q, not of %q",
+		return fmt.Errorf("%w: ConfigMap %s belongs to trust domain %q, not %q",
 			identity.ErrExists, name, td, s.cfg.TrustDomain.Name())
 	}
 	for rest := []byte(found.Data[kube.BundlePEM]); ; {
@@ -261,8 +262,8 @@ func (s *Service) checkSameCluster(own *identity.Bundle, found *kube.PublishedBu
 			return nil
 		}
 	}
-	return fmt.Errorf("%w: ConfigMap %s holds no X.509 authority of this cluster: "+
-		"it is another cluster's, or older than its last rotation", identity.ErrExists, name)
+	return fmt.Errorf("%w: ConfigMap %s contains none of this cluster's root certificates. It belongs to another "+
+		"cluster, or predates the last root rotation", identity.ErrExists, name)
 }
 
 // NoDefaultID is the value of Settings.DefaultID by which a pod without an entry has no identity.
@@ -274,22 +275,21 @@ func (s *Service) Register(ctx context.Context) error {
 	h := &s.cfg.Home
 	if _, ok := s.cfg.State.KubeCluster(h.Cluster); !ok {
 		if err := s.cfg.ReadBarrier(ctx); err != nil { // this member's state may be behind
-			return fmt.Errorf("registering kube cluster %q: %w", h.Cluster, err)
+			return fmt.Errorf("registering Kubernetes cluster %q: %w", h.Cluster, err)
 		}
 	}
 	if k, ok := s.cfg.State.KubeCluster(h.Cluster); ok {
 		s.status.warn.Do(func() {
 			if h.Audience != "" && h.Audience != k.Audience {
-				s.cfg.Log.Warn("tokens for kubernetes.audience are refused, "+
-					"because the kube cluster is registered with another audience: "+
-					"repeat its countersign kube add with --replace --audience",
+				s.cfg.Log.Warn("tokens for kubernetes.audience are rejected, because the Kubernetes cluster is "+
+					"registered with a different audience; repeat its countersign kube add with --replace --audience",
 					"kube_cluster", h.Cluster, "audience", h.Audience, "registered", k.Audience)
 			}
 			for _, a := range h.AgentAccounts {
 				if !slices.Contains(k.AgentAccounts, a) {
-					s.cfg.Log.Warn("a service account in kubernetes.agent_accounts cannot run agents, "+
-						"because the kube cluster is registered without it: "+
-						"repeat its countersign kube add with --replace --agent-account",
+					s.cfg.Log.Warn("a service account in kubernetes.agent_accounts cannot run agents, because the "+
+						"Kubernetes cluster is registered without it; repeat its countersign kube add with --replace "+
+						"--agent-account",
 						"kube_cluster", h.Cluster, "account", a)
 				}
 			}
@@ -302,7 +302,7 @@ func (s *Service) Register(ctx context.Context) error {
 	}
 	issuer, err := h.API.Issuer(ctx)
 	if err != nil {
-		return fmt.Errorf("registering kube cluster %q: %w", h.Cluster, err)
+		return fmt.Errorf("registering Kubernetes cluster %q: %w", h.Cluster, err)
 	}
 	req := &adminv1.KubeCluster{
 		Name: h.Cluster, Issuer: issuer, Audience: audience, JwksUrl: homeKeys, Kubeconfig: h.Kubeconfig,
@@ -322,16 +322,17 @@ func (s *Service) endDefaultID(ctx context.Context, k *identity.KubeCluster) err
 	case k.DefaultID == "":
 		return nil
 	case h.DefaultID == "" && h.LikeSPIRE:
-		return fmt.Errorf("kube cluster %s gives a default ID to pods that SPIRE gives none: set "+
-			"kubernetes.default_id (chart: members.defaultID) to none, or to %s to keep it", k.Name, k.DefaultID)
+		return fmt.Errorf("pods without an entry get a default ID in Kubernetes cluster %s, unlike with SPIRE. Set "+
+			"kubernetes.default_id (chart: members.defaultID) to none, or to %s to keep the default ID",
+			k.Name, k.DefaultID)
 	case h.DefaultID != NoDefaultID:
 		return nil
 	case k.ManagedBy != "":
-		return fmt.Errorf("kubernetes.default_id is none, but kube cluster %s has a default ID and is managed by %s: "+
-			"turn it off there", k.Name, k.ManagedBy)
+		return fmt.Errorf("kubernetes.default_id is none, but Kubernetes cluster %s has a default ID and is managed "+
+			"by %s. Turn off the default ID there", k.Name, k.ManagedBy)
 	}
 	if err := s.cfg.ReadBarrier(ctx); err != nil { // so as not to undo a recent change
-		return fmt.Errorf("turning off the default ID of kube cluster %q: %w", k.Name, err)
+		return fmt.Errorf("turning off the default ID of Kubernetes cluster %q: %w", k.Name, err)
 	}
 	current, ok := s.cfg.State.KubeCluster(k.Name)
 	if !ok {
@@ -353,8 +354,9 @@ func (s *Service) addKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 // and gets no details until its token is authenticated.
 func (s *Service) VerifyPod(ctx context.Context, token []byte, name string) (*kube.Claims, error) {
 	if s.cfg.Home.API == nil || !s.cfg.Home.Forms {
-		return nil, fmt.Errorf("%w: this member admits no pods by their tokens: set kubernetes.stateful_set on all "+
-			"members, or make a join token (countersign token create --server)", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: new members cannot join with a service account token. Set "+
+			"kubernetes.stateful_set on all members, or create a join token: `countersign token create --server`",
+			identity.ErrPrecondition)
 	}
 	release, err := s.cfg.RPC.WaitForVerification(ctx)
 	if err != nil {
@@ -381,7 +383,7 @@ func (s *Service) Troubles() []string {
 func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 	for _, id := range slices.Sorted(maps.Keys(x.Infos)) {
 		for _, what := range x.Infos[id].Home {
-			x.Add(checkup.Warning, "member "+id, what, "fix that cause; the member's log has the details")
+			x.Add(checkup.Warning, "member "+id, what, "see the member's log for details, and fix the cause")
 		}
 	}
 }

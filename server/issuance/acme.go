@@ -71,19 +71,19 @@ func (s *Service) CheckACME(o ACMEOrder) (*identity.ACMEAccount, error) {
 	}
 	for _, name := range o.Names {
 		if identity.ParseDNSName(name) != nil || !identity.MatchesDNS(a.DNSNames, name) {
-			return nil, fmt.Errorf("%w: ACME account %s may not order the name %.300q: an operator can add it with "+
-				"countersign acme account update NAME", identity.ErrInvalid, a.Name, name)
+			return nil, fmt.Errorf("%w: ACME account %s may not order the name %.300q. An operator can add the name "+
+				"with \"countersign acme account update\"", identity.ErrInvalid, a.Name, name)
 		}
 	}
 	for _, address := range o.Addresses {
 		if !slices.Contains(a.IPAddresses, address) {
-			return nil, fmt.Errorf("%w: ACME account %s may not order the address %.80q: an operator can add it with "+
-				"countersign acme account update NAME --ip", identity.ErrInvalid, a.Name, address)
+			return nil, fmt.Errorf("%w: ACME account %s may not order the address %.80q. An operator can add the "+
+				"address with \"countersign acme account update NAME --ip\"", identity.ErrInvalid, a.Name, address)
 		}
 	}
 	for _, proof := range o.Proofs {
 		if !slices.Contains(a.Challenges, proof) {
-			return nil, fmt.Errorf("%w: ACME account %s no longer allows the challenge %s: place a new order",
+			return nil, fmt.Errorf("%w: ACME account %s no longer allows the challenge %s. Place a new order",
 				identity.ErrDenied, a.Name, proof)
 		}
 	}

@@ -56,7 +56,8 @@ func (s *Service) entitledIfUnblocked(sel []identity.Selector, now time.Time) (g
 // maxReads bounds Entitled, which also runs under the lock of package push.
 const maxReads = 16
 
-var errUnsettled = fmt.Errorf("%w: the workload's entries keep changing: try again", identity.ErrUnavailable)
+var errUnsettled = fmt.Errorf("%w: the workload's entries kept changing during the request. Try again",
+	identity.ErrUnavailable)
 
 func sameSource(a, b grant) bool {
 	return a.entry.ID == b.entry.ID && a.entry.Revision == b.entry.Revision
@@ -65,7 +66,7 @@ func sameSource(a, b grant) bool {
 func (s *Service) readGrants(sel []identity.Selector, now time.Time) (grants []grant, unusable, err error) {
 	cluster, known := s.clusterOf(sel)
 	if !known {
-		return nil, nil, fmt.Errorf("%w: kube cluster %q is not registered", identity.ErrDenied, cluster)
+		return nil, nil, fmt.Errorf("%w: Kubernetes cluster %q is not registered", identity.ErrDenied, cluster)
 	}
 	if err := s.checkProvided(sel); err != nil {
 		return nil, nil, err
@@ -112,8 +113,8 @@ type surplusError struct {
 }
 
 func (e *surplusError) Error() string {
-	return fmt.Sprintf("%v: %d entries match the workload, which can have %d identities: entry %s and newer ones "+
-		"give nothing", identity.ErrPrecondition, e.matching, rpc.MaxIdentities, e.entry)
+	return fmt.Sprintf("%v: %d entries match the workload, but the limit is %d identities. Entry %s and newer "+
+		"entries are ignored", identity.ErrPrecondition, e.matching, rpc.MaxIdentities, e.entry)
 }
 
 func (e *surplusError) Unwrap() error { return identity.ErrPrecondition }
@@ -186,8 +187,8 @@ func (s *Service) checkID(e *identity.Entry, id spiffeid.ID, sel []identity.Sele
 	// The holder of a downstream ID can have a CA signed, so no template or ordinary entry may give that ID.
 	if !e.Downstream {
 		if d, ok := s.cfg.State.Downstream(id.String()); ok {
-			return fmt.Errorf("%w: %s is the ID of a downstream cluster (entry %s), "+
-				"which only a downstream entry gives",
+			return fmt.Errorf("%w: %s is the ID of a downstream cluster (entry %s), so only a downstream entry can "+
+				"issue it",
 				identity.ErrDenied, id, d.ID)
 		}
 	}
@@ -293,7 +294,7 @@ func (s *Service) certifiable(grants []grant) (can []grant, outside error) {
 	for _, g := range grants {
 		if err := s.cfg.CA.CheckNames(g.issuance()); err != nil {
 			outside = errors.Join(outside,
-				fmt.Errorf("%w: %s by entry %s: %v", identity.ErrDenied, g.ID, g.entry.ID, err))
+				fmt.Errorf("%w: cannot issue %s for entry %s: %v", identity.ErrDenied, g.ID, g.entry.ID, err))
 			continue
 		}
 		can = append(can, g)

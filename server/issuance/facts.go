@@ -31,8 +31,8 @@ func (s *Service) withFacts(ctx context.Context, who rpc.Call, pod *kube.Claims,
 	facts, err := s.cfg.Pods.Facts(ctx, pod)
 	span.End(err)
 	if err != nil && who.Kind != rpc.Agent {
-		err = rpc.Withhold(err, "an entry that selects labels or owners could match the pod, "+
-			"and this member cannot look them up now: ask its operators")
+		err = rpc.Withhold(err, "this member cannot look up the pod's labels and owners right now, and an entry may "+
+			"depend on them. Contact the Countersign operators")
 	}
 	if err != nil {
 		return nil, err

@@ -164,7 +164,8 @@ func (s *Service) issueBatch(ctx context.Context, who rpc.Call,
 	return results, chain, mixed
 }
 
-var errRenewed = fmt.Errorf("%w: this member's issuer is being renewed: try again", identity.ErrUnavailable)
+var errRenewed = fmt.Errorf("%w: this member's issuing certificate is being renewed. Try again",
+	identity.ErrUnavailable)
 
 // walk is one request of a batch in progress: one workload, one public key, and all its identities or none.
 type walk struct {
@@ -211,7 +212,7 @@ func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1
 		return w
 	}
 	if len(w.held) > rpc.MaxIdentities {
-		return fail(fmt.Errorf("%w: %d held SVIDs: at the most %d",
+		return fail(fmt.Errorf("%w: the request lists too many existing SVIDs (%d, the limit is %d)",
 			identity.ErrInvalid, len(w.held), rpc.MaxIdentities))
 	}
 	key, err := ca.ParsePublicKey(req.GetPublicKey())
@@ -344,11 +345,12 @@ func (s *Service) signX509(ctx context.Context, w *walk) {
 func checkBatch(n int, who rpc.Call) error {
 	switch {
 	case n == 0:
-		return fmt.Errorf("%w: no requests", identity.ErrInvalid)
+		return fmt.Errorf("%w: the batch has no requests", identity.ErrInvalid)
 	case n > identity.MaxBatch:
-		return fmt.Errorf("%w: %d requests: at the most %d in one call", identity.ErrInvalid, n, identity.MaxBatch)
+		return fmt.Errorf("%w: too many requests in one call (%d, the limit is %d)",
+			identity.ErrInvalid, n, identity.MaxBatch)
 	case n > 1 && who.Kind == rpc.Guest:
-		return fmt.Errorf("%w: %d requests: a caller without a certificate asks for itself only, with exactly one",
+		return fmt.Errorf("%w: the call has %d requests, but a caller without a client certificate may send only one",
 			identity.ErrInvalid, n)
 	}
 	return nil
@@ -356,11 +358,12 @@ func checkBatch(n int, who rpc.Call) error {
 
 func checkAudience(aud []string) error {
 	if len(aud) == 0 || len(aud) > identity.MaxAudiences {
-		return fmt.Errorf("%w: %d audiences: want 1 to %d", identity.ErrInvalid, len(aud), identity.MaxAudiences)
+		return fmt.Errorf("%w: the request has %d audiences, expected 1 to %d",
+			identity.ErrInvalid, len(aud), identity.MaxAudiences)
 	}
 	for _, a := range aud {
 		if a == "" || len(a) > identity.MaxAudienceBytes {
-			return fmt.Errorf("%w: an audience of %d bytes: want 1 to %d",
+			return fmt.Errorf("%w: an audience is %d bytes long, expected 1 to %d",
 				identity.ErrInvalid, len(a), identity.MaxAudienceBytes)
 		}
 	}

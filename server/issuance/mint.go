@@ -34,8 +34,8 @@ func (s *Service) MintX509(ctx context.Context, req *adminv1.MintX509Request) (*
 	}
 	// An older member could take such an SVID for the certificate of a node (x509pop).
 	if (req.CommonName != "" || len(req.IpAddresses) > 0) && s.cfg.State.Level() < featurelevel.LastingKeys {
-		return nil, fmt.Errorf("%w: an SVID with a common name or IP addresses must wait until every member runs this "+
-			"version: countersign cluster status shows versions", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: cannot mint an SVID with a common name or IP addresses until every member runs "+
+			"this version. To see the versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	key, err := ca.ParsePublicKey(req.PublicKey)
 	if err != nil {
@@ -156,7 +156,7 @@ func (s *Service) MintJWT(ctx context.Context, req *adminv1.MintJWTRequest) (*ad
 
 func checkMintTTL(ttl, most time.Duration) error {
 	if ttl != 0 && (ttl < identity.MinTTL || ttl > most) {
-		return fmt.Errorf("%w: TTL %v: want from %v to %v", identity.ErrInvalid, ttl, identity.MinTTL, most)
+		return fmt.Errorf("%w: TTL %v must be between %v and %v", identity.ErrInvalid, ttl, identity.MinTTL, most)
 	}
 	return nil
 }

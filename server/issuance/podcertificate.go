@@ -57,12 +57,12 @@ func (s *Service) preparePodCertificate(ctx context.Context, who rpc.Call, w *wa
 	key, err := ca.ParsePublicKey(req.PublicKey)
 	if err != nil {
 		return &identity.PodCertificateDenial{Reason: "UnsupportedKeyType",
-			Err: fmt.Errorf("%w: set the volume's keyType to ECDSAP256", err)}
+			Err: fmt.Errorf("%w. Set the volume's keyType to ECDSAP256", err)}
 	}
 	for name := range req.Annotations {
 		if name != identity.PodCertificateIDKey {
 			return &identity.PodCertificateDenial{Reason: "InvalidUnverifiedUserAnnotations", Err: fmt.Errorf(
-				"%w: unknown user annotation %.100q: the only one is %s",
+				"%w: unknown user annotation %.100q. Only %s is supported",
 				identity.ErrInvalid, name, identity.PodCertificateIDKey)}
 		}
 	}
@@ -76,8 +76,8 @@ func (s *Service) preparePodCertificate(ctx context.Context, who rpc.Call, w *wa
 	ttl := cmp.Or(clampTTL(g.entry.X509TTL, s.cfg.X509TTL, g.entry, time.Time{}, now), s.cfg.X509TTL)
 	ttl = min(ttl, req.MaxLife-identity.Backdate)
 	if ttl+identity.Backdate < identity.MinPodCertificateLife {
-		return fmt.Errorf("%w: entry %s gives SVIDs of %v, and Kubernetes accepts no certificate of less than "+
-			"an hour: raise the entry's lifetime or x509_ttl, or use the CSI volume",
+		return fmt.Errorf("%w: SVIDs of entry %s are valid for %v, but Kubernetes requires at least an hour. Raise "+
+			"the entry's lifetime or x509_ttl, or use the CSI volume",
 			identity.ErrPrecondition, g.entry.ID, ttl.Truncate(time.Second))
 	}
 	ttlOf := func(*identity.Entry) time.Duration { return ttl }
@@ -85,8 +85,9 @@ func (s *Service) preparePodCertificate(ctx context.Context, who rpc.Call, w *wa
 		return err
 	}
 	if p := w.prepared[0]; p.NotAfter().Sub(p.NotBefore()) < identity.MinPodCertificateLife {
-		return fmt.Errorf("%w: this member's issuer ends within an hour, and Kubernetes accepts no shorter "+
-			"certificate: see countersign bundle show", identity.RefusedCannotSign)
+		return fmt.Errorf("%w: this member's issuing certificate expires within an hour, but Kubernetes requires pod "+
+			"certificates to last at least an hour. To check the authorities, run: `countersign bundle show`",
+			identity.RefusedCannotSign)
 	}
 	return nil
 }
@@ -122,7 +123,8 @@ func (s *Service) chooseGrant(ctx context.Context, sel []identity.Selector, id s
 	i := slices.IndexFunc(grants, func(g grant) bool { return id == "" || g.ID.String() == id })
 	if i < 0 {
 		ids, _ := idsOf(grants)
-		return grant{}, fmt.Errorf("%w: no entry gives the pod %.300q, which its annotation %s names; it has %v",
+		return grant{}, fmt.Errorf("%w: no entry gives the pod the ID %.300q, which its annotation %s requests. The "+
+			"pod's IDs are %v",
 			identity.RefusedNoEntry, id, identity.PodCertificateIDKey, ids)
 	}
 	return grants[i], nil

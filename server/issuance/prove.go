@@ -53,16 +53,19 @@ func (s *Service) prove(ctx context.Context, who rpc.Call, ev *workloadv1.Eviden
 	if who.Kind == rpc.Guest {
 		if len(seen) > 0 || token == "" || ev.GetContainerId() != "" || ev.GetPod() != "" {
 			return nil, fmt.Errorf(
-				"%w: a caller without a certificate shows its pod's service account token and nothing else",
+				"%w: a caller without a client certificate must send its pod's service account token and no other "+
+					"evidence",
 				identity.ErrUnauthenticated)
 		}
 	} else if len(seen) == 0 && token == "" && ev.GetPod() == "" {
-		return nil, fmt.Errorf("%w: no evidence: neither selectors nor a token", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the request has neither selectors nor a token to identify the workload",
+			identity.ErrInvalid)
 	}
 	for _, sel := range seen {
 		if sel.Proven() {
 			return nil, fmt.Errorf(
-				"%w: selector %q cannot be asserted, only proven: agents only say unix:, systemd: and docker: ones",
+				"%w: an agent cannot assert the selector %q. Agents may only send unix:, systemd: and docker: "+
+					"selectors",
 				identity.ErrDenied, sel)
 		}
 	}
@@ -95,14 +98,14 @@ func (s *Service) prove(ctx context.Context, who rpc.Call, ev *workloadv1.Eviden
 	return s.withFacts(ctx, who, pod, seen)
 }
 
-var errNoPodToken = fmt.Errorf("%w: the kubelet has not handed over the pod's token since its agent started: "+
-	"that can take about two minutes", identity.ErrPrecondition)
+var errNoPodToken = fmt.Errorf("%w: the kubelet has not delivered the pod's token since the agent started. This can "+
+	"take about two minutes", identity.ErrPrecondition)
 
 // provePod returns the claims of the evidence's pod. Only an agent can do without a valid token, for a terminating pod.
 func (s *Service) provePod(ctx context.Context, who rpc.Call, ev *workloadv1.Evidence) (*kube.Claims, error) {
 	token := []byte(ev.GetToken())
 	if len(token) > identity.MaxTokenBytes {
-		return nil, fmt.Errorf("%w: a token of %d bytes: at the most %d",
+		return nil, fmt.Errorf("%w: the token is too long (%d bytes, the limit is %d)",
 			identity.ErrInvalid, len(token), identity.MaxTokenBytes)
 	}
 	if who.Agent != nil {
@@ -136,7 +139,8 @@ func (s *Service) provePod(ctx context.Context, who rpc.Call, ev *workloadv1.Evi
 func (s *Service) checkNodeOf(pod *kube.Claims) error {
 	if s.cfg.State.NodeBanned(pod.Cluster, pod.NodeName) {
 		return fmt.Errorf(
-			"%w: the agent of node %q of kube cluster %q is banned, and so are the node's pods without an agent",
+			"%w: the agent on node %q of Kubernetes cluster %q is banned. The ban also covers the node's pods that "+
+				"connect without an agent",
 			identity.RefusedBanned, pod.NodeName, pod.Cluster)
 	}
 	return nil
@@ -151,7 +155,7 @@ func (s *Service) proveContainer(ctx context.Context, pod *kube.Claims, id strin
 	case id == "" || s.cfg.State.Level() < featurelevel.Containers:
 		return nil, nil
 	case !identity.IsContainerID(id):
-		return nil, fmt.Errorf("%w: container ID %.80q: want 64 hexadecimal digits", identity.ErrInvalid, id)
+		return nil, fmt.Errorf("%w: container ID %.80q must be 64 hexadecimal digits", identity.ErrInvalid, id)
 	case s.cfg.PodSpecs == nil:
 		return nil, errNoPodSpecs
 	}
@@ -176,7 +180,8 @@ func (s *Service) VerifyToken(ctx context.Context, who rpc.Kind, token []byte) (
 	span.End(err)
 	if err != nil && !s.VerifierCurrent() {
 		return nil, fmt.Errorf(
-			"%w: this member is still loading a change of the kube clusters: try again, or ask another member",
+			"%w: this member is still loading a change to the registered Kubernetes clusters. Try again, or ask "+
+				"another member",
 			identity.ErrUnavailable)
 	}
 	if err != nil && who != rpc.Agent {
@@ -201,13 +206,14 @@ func markToken(err error) error {
 // sameNode keeps a token from being used anywhere but on the node that its pod runs on: promise 1.
 func sameNode(a *identity.Agent, cluster, node, namespace, pod string) error {
 	if a.KubeNode == "" {
-		return fmt.Errorf("%w: agent %s was attested without a Kubernetes node, so it cannot speak for pods: "+
-			"attest it with its pod's own token (attest.kube), or make its join token with the node (countersign "+
-			"token create --agent --kube-node %s/NODE)", identity.RefusedWrongNode, a.ID, cluster)
+		return fmt.Errorf("%w: agent %s cannot serve pods, because it was attested without a Kubernetes node. Attest "+
+			"it with its pod's own token (attest.kube), or with a join token for the node: `countersign token create "+
+			"--agent --kube-node %s/NODE`", identity.RefusedWrongNode, a.ID, cluster)
 	}
 	if a.KubeCluster != cluster || a.KubeNode != node {
 		return fmt.Errorf(
-			"%w: pod %s/%s runs on node %q of kube cluster %q, but agent %s speaks for node %q of kube cluster %q",
+			"%w: pod %s/%s runs on node %q of Kubernetes cluster %q, but agent %s is attested for node %q of "+
+				"Kubernetes cluster %q",
 			identity.RefusedWrongNode, namespace, pod, node, cluster, a.ID, a.KubeNode, a.KubeCluster)
 	}
 	return nil
@@ -217,7 +223,7 @@ func sameNode(a *identity.Agent, cluster, node, namespace, pod string) error {
 func (s *Service) LoadClusters() {
 	all := s.cfg.State.KubeClusters()
 	if err := s.cfg.Pods.SetClusters(all); err != nil {
-		s.cfg.Log.Error("a kube cluster cannot be used as registered", "error", err)
+		s.cfg.Log.Error("a Kubernetes cluster cannot be used as registered", "error", err)
 	}
 	taken := make(map[string]uint64, len(all))
 	for _, k := range all {

@@ -28,7 +28,8 @@ func (s *Service) WIT(on bool) *WIT { return &WIT{s, on} }
 // IssueWIT signs a WIT-SVID for each identity of one workload. It takes the steps of issue.go.
 func (w *WIT) IssueWIT(ctx context.Context, req *workloadv1.IssueWITRequest) (*workloadv1.IssueWITResponse, error) {
 	if !w.on {
-		return nil, rpc.Reported(status.Error(codes.Unimplemented, "this member has WIT-SVIDs off: see drafts.wit"))
+		return nil, rpc.Reported(status.Error(codes.Unimplemented, "WIT-SVIDs are disabled on this member. See the "+
+			"setting drafts.wit"))
 	}
 	s, who := w.service, rpc.CallOf(ctx)
 	if err := s.accept(ctx, who, 1, nil); err != nil {
@@ -68,7 +69,8 @@ func provenKey(req *workloadv1.IssueWITRequest) (*ecdsa.PublicKey, error) {
 	key, ok := parsed.(*ecdsa.PublicKey)
 	digest := identity.WITProofDigest(req.PublicKey, req.Evidence.GetToken(), req.Evidence.GetSelectors())
 	if !ok || !ecdsa.VerifyASN1(key, digest, req.Proof) {
-		return nil, fmt.Errorf("%w: the proof is no ECDSA signature of this key over this evidence",
+		return nil, fmt.Errorf("%w: the proof of possession is not a valid ECDSA signature for the request's key and "+
+			"evidence",
 			identity.ErrInvalid)
 	}
 	return key, nil

@@ -22,7 +22,8 @@ type Service struct {
 	Switch *loglevel.Switch // nil: the level is fixed
 }
 
-var errFixed = fmt.Errorf("%w: this member's log level is fixed: restart it with another", identity.ErrPrecondition)
+var errFixed = fmt.Errorf("%w: this member's log level cannot be changed while it runs. Restart the member with the "+
+	"new level", identity.ErrPrecondition)
 
 // GetLogLevel returns the level that applies now.
 func (s Service) GetLogLevel(context.Context, *adminv1.GetLogLevelRequest) (*adminv1.LogLevel, error) {

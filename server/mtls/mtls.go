@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -90,7 +91,7 @@ func (c Config) verify(certs []*x509.Certificate, roots x509bundle.Source) (spif
 		return id, err
 	}
 	if chains, err = c.unrevoked(chains); err != nil {
-		return id, fmt.Errorf("%w: the certificate of %s", err, id)
+		return id, fmt.Errorf("%w, so the certificate of %s is rejected", err, id)
 	}
 	own, err := c.lineages()
 	if err != nil {
@@ -235,16 +236,17 @@ func (c Config) unknownMember(name string, err error) error {
 	keys, strict := c.MemberKeys(name)
 	switch {
 	case len(keys) == 0:
-		return fmt.Errorf("%w; its certificate does not count, and it has no lasting key on record: "+
-			"if it was away while its authority was replaced, remove it (countersign cluster remove %s), "+
-			"empty its data_dir, and join it with a new token", err, name)
+		return fmt.Errorf("%w. The peer member's certificate is not trusted, and it has no registered persistent "+
+			"key. If it was offline during a CA rotation, remove it, empty its data_dir, and join it with a new "+
+			"token. To remove it, run: `countersign cluster remove %s`", err, shellword.Quote(name))
 	case !strict:
-		return fmt.Errorf("%w; this member does not know its lasting key: if it joined while this member was down, "+
-			"that resolves itself in a moment", err)
+		return fmt.Errorf("%w. This member does not know the peer's persistent key. If the peer joined while this "+
+			"member was down, this resolves itself in a moment", err)
 	}
-	return fmt.Errorf("%w has another lasting key than the one on record: "+
-		"an earlier member of that name, a folder that was made anew, or another program has its address. "+
-		"If it lost its member.key, remove it (countersign cluster remove %s) and join it with a new token", err, name)
+	return fmt.Errorf("%w. The peer's persistent key differs from the registered one. The peer may be an earlier "+
+		"member with that name, a member with a recreated data directory, or another program at that address. If the "+
+		"member lost its member.key, remove it and join it with a new token. To remove it, run: `countersign cluster "+
+		"remove %s`", err, shellword.Quote(name))
 }
 
 // Pinned is for a newcomer's first contact: it accepts a member of any trust domain whose chain leads to the
@@ -274,7 +276,8 @@ func Roots(roots []*x509.Certificate, td spiffeid.TrustDomain) *tls.Config {
 		VerifyPeerCertificate: func(raw [][]byte, _ [][]*x509.Certificate) error {
 			id, _, err := x509svid.ParseAndVerify(raw, source)
 			if err != nil {
-				return fmt.Errorf("%w: it is not of this cluster, or the roots are older than its last rotation", err)
+				return fmt.Errorf("%w. The server belongs to another cluster, or the trusted roots predate its last "+
+					"root rotation", err)
 			}
 			return checkMember(id, "")
 		},
@@ -283,7 +286,7 @@ func Roots(roots []*x509.Certificate, td spiffeid.TrustDomain) *tls.Config {
 
 func verifyPinned(raw [][]byte, pin string, td spiffeid.TrustDomain) error {
 	if len(raw) == 0 {
-		return errors.New("the server shows no certificate")
+		return errors.New("the server presented no certificate")
 	}
 	leaf, err := x509.ParseCertificate(raw[0])
 	if err != nil {
@@ -294,7 +297,7 @@ func verifyPinned(raw [][]byte, pin string, td spiffeid.TrustDomain) error {
 		return err
 	}
 	if !td.IsZero() && id.TrustDomain() != td {
-		return fmt.Errorf("the server is of trust domain %q, not %q", id.TrustDomain(), td)
+		return fmt.Errorf("the server belongs to trust domain %q, not %q", id.TrustDomain(), td)
 	}
 	var shown []*x509.Certificate
 	for _, der := range raw[1:] {
@@ -311,19 +314,19 @@ func verifyPinned(raw [][]byte, pin string, td spiffeid.TrustDomain) error {
 		}
 		return checkMember(id, "")
 	}
-	return fmt.Errorf("no certificate of the server's chain has the CA pin %s: the token is of another cluster, "+
-		"or this is not the cluster that made it", pin)
+	return fmt.Errorf("no certificate in the server's chain matches the CA pin %s. Check that the join token and the "+
+		"server address are for the same cluster", pin)
 }
 
 func checkMember(id spiffeid.ID, want string) error {
 	if identity.RoleOf(id) != identity.RoleMember {
-		return fmt.Errorf("the other side is %s, which is not a member", id)
+		return fmt.Errorf("the peer is %s, which is not a member", id)
 	}
 	if want == "" {
 		return nil
 	}
 	if m, err := identity.MemberID(id.TrustDomain(), want); err != nil || m != id {
-		return fmt.Errorf("the other side is %s, not the member %q", id, want)
+		return fmt.Errorf("the peer is %s, not the member %q", id, want)
 	}
 	return nil
 }
@@ -343,7 +346,7 @@ type parsedBundle struct {
 // GetX509BundleForTrustDomain is x509bundle.Source. It knows the own trust domain only (X509-SVID section 5.1).
 func (s *bundleSource) GetX509BundleForTrustDomain(td spiffeid.TrustDomain) (*x509bundle.Bundle, error) {
 	if td != s.td {
-		return nil, fmt.Errorf("trust domain %q is not ours (%q)", td, s.td)
+		return nil, fmt.Errorf("trust domain %q is not this cluster's trust domain (%q)", td, s.td)
 	}
 	now := s.current()
 	if p := s.parsed.Load(); p != nil && p.of == now {

@@ -96,7 +96,7 @@ func (s *Service) CreateToken(ctx context.Context,
 		ttl = defaultTokenTTL
 	}
 	if ttl < time.Second || ttl > maxTokenTTL {
-		return nil, fmt.Errorf("%w: token TTL %v: want 1s to %v", identity.ErrInvalid, ttl, maxTokenTTL)
+		return nil, fmt.Errorf("%w: token TTL %v must be between 1s and %v", identity.ErrInvalid, ttl, maxTokenTTL)
 	}
 	if err := cmp.Or(s.checkTokenNode(req), checkTokenLabels(req)); err != nil {
 		return nil, err
@@ -131,20 +131,20 @@ func (s *Service) CreateToken(ctx context.Context,
 
 func (s *Service) checkTokenNode(req *adminv1.CreateTokenRequest) error {
 	if req.Purpose != identity.JoinAgent && req.Purpose != identity.JoinServer {
-		return fmt.Errorf("%w: token purpose %q: want %s or %s",
+		return fmt.Errorf("%w: unknown token purpose %q, expected %s or %s",
 			identity.ErrInvalid, req.Purpose, identity.JoinAgent, identity.JoinServer)
 	}
 	if req.KubeCluster == "" && req.KubeNode == "" {
 		return nil
 	}
 	if req.Purpose != identity.JoinAgent {
-		return fmt.Errorf("%w: a Kubernetes node is for an agent's token only", identity.ErrInvalid)
+		return fmt.Errorf("%w: only an agent's join token can name a Kubernetes node", identity.ErrInvalid)
 	}
 	if req.KubeCluster == "" || req.KubeNode == "" {
-		return fmt.Errorf("%w: name both the kube cluster and the node, or neither", identity.ErrInvalid)
+		return fmt.Errorf("%w: specify both the Kubernetes cluster and the node, or neither", identity.ErrInvalid)
 	}
 	if _, ok := s.cfg.State.KubeCluster(req.KubeCluster); !ok {
-		return fmt.Errorf("%w: kube cluster %q: register it first (countersign kube add NAME)",
+		return fmt.Errorf("%w: Kubernetes cluster %q. Register it first with \"countersign kube add\"",
 			identity.ErrNotFound, req.KubeCluster)
 	}
 	return nil
@@ -175,7 +175,7 @@ func (s *Service) caPin() (string, error) {
 		}
 		return node.Pin(key), nil
 	}
-	return "", fmt.Errorf("%w: the trust domain has no x509 authority yet: try again in a moment",
+	return "", fmt.Errorf("%w: the trust domain has no X.509 authority yet. Try again in a moment",
 		identity.ErrUnavailable)
 }
 
@@ -187,7 +187,7 @@ func pageSize(req *adminv1.ListRequest) (int, error) {
 	case n == 0:
 		return defaultPage, nil
 	case n > maxPage:
-		return 0, fmt.Errorf("%w: page size %d: at the most %d", identity.ErrInvalid, n, maxPage)
+		return 0, fmt.Errorf("%w: page size %d is too large (the limit is %d)", identity.ErrInvalid, n, maxPage)
 	default:
 		return int(n), nil
 	}

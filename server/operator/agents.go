@@ -67,18 +67,18 @@ func (s *Service) agents(endBan bool) *write.Kind[identity.Agent] {
 		Plan: func(_ context.Context, r *effects.Report, old, next *agent) (write.Write[agent], error) {
 			switch {
 			case next != nil:
-				if r.Summarize("agent %s would be shut out for good: it cannot attest again", old.ID); old.Banned {
-					r.Summarize("it is banned already")
+				if r.Summarize("agent %s would be banned, and could not attest again", old.ID); old.Banned {
+					r.Summarize("the agent is already banned")
 				}
 				return func(ctx context.Context) (agent, error) { return agent{}, s.ban(ctx, old) }, nil
 			case old.Banned && !endBan:
-				return nil, fmt.Errorf("%w: agent %s is banned: removing its record would end the ban; "+
-					"if you mean that, run countersign agent evict --banned %s",
+				return nil, fmt.Errorf("%w: agent %s is banned, and evicting it would lift the ban. If that is "+
+					"intended, run: `countersign agent evict --banned %s`",
 					identity.ErrPrecondition, old.ID, old.ID)
 			case old.Banned:
 				r.Summarize("agent %s would not be banned any more", old.ID)
 			default:
-				r.Summarize("agent %s would be forgotten: it must attest again", old.ID)
+				r.Summarize("agent %s would be evicted, and would have to attest again", old.ID)
 			}
 			if endBan {
 				return write.ByKey[agent](s.cfg.State.EndBan, old.ID), s.checkOwnBan(old)
@@ -112,8 +112,8 @@ func (s *Service) BanAgent(ctx context.Context, req *adminv1.NameRequest) (*admi
 	}
 	s.cfg.Log.Info("agent banned", "agent", req.Name)
 	if s.cfg.State.Level() < featurelevel.LastingKeys {
-		s.cfg.Log.Warn("other agents of its machine stay admitted: to ban those too, "+
-			"ban it again once every member runs this version", "agent", req.Name)
+		s.cfg.Log.Warn("other agents on the same machine are not banned; to ban them too, repeat the ban once every "+
+			"member runs this version", "agent", req.Name)
 	}
 	return &adminv1.Empty{}, nil
 }
@@ -122,7 +122,7 @@ func (s *Service) BanAgent(ctx context.Context, req *adminv1.NameRequest) (*admi
 func (s *Service) EvictAgent(ctx context.Context, req *adminv1.NameRequest) (*adminv1.Empty, error) {
 	doing, done := "evicting", "agent evicted"
 	if req.Banned {
-		doing, done = "ending the ban of", "agent evicted, and not banned any more"
+		doing, done = "lifting the ban of", "agent evicted, and not banned any more"
 	}
 	if err := s.changeAgent(ctx, doing, req, false); err != nil {
 		return nil, err
@@ -134,8 +134,8 @@ func (s *Service) EvictAgent(ctx context.Context, req *adminv1.NameRequest) (*ad
 // checkOwnBan refuses to unban an agent that is shut out by another agent's ban.
 func (s *Service) checkOwnBan(a *identity.Agent) error {
 	if other, with := s.cfg.State.BannedWith(a); with && !a.Banned {
-		return fmt.Errorf("%w: agent %s is shut out with agent %s of the same machine: "+
-			"end that one's ban (countersign agent evict --banned %s)", identity.ErrPrecondition, a.ID, other, other)
+		return fmt.Errorf("%w: agent %s is covered by the ban of agent %s on the same machine. To lift that ban, "+
+			"run: `countersign agent evict --banned %s`", identity.ErrPrecondition, a.ID, other, other)
 	}
 	return nil
 }

@@ -45,8 +45,8 @@ func (s *Service) deleteKubeCluster(ctx context.Context, name string) error {
 func (s *Service) podsThatRemain(k *identity.KubeCluster) string {
 	switch {
 	case s.cfg.State.Level() < featurelevel.Stamps:
-		return "proxies accept the SVIDs of its pods until they expire, because the upgrade from 0.4.0 is not " +
-			"finished: revoke their IDs"
+		return "proxies accept the SVIDs of the cluster's pods until they expire, because the upgrade from 0.4.0 is " +
+			"not finished. Revoke their IDs"
 	case s.cfg.State.History().AllStamped(s.cfg.Now(), s.cfg.State.Authorities()):
 	case k.Kubeconfig != "": // otherwise even the SVIDs of 0.4.0 have the cluster's whole tag
 		return revocation.PodsThatRemain
@@ -81,7 +81,8 @@ func (s *Service) revokeBanned(ctx context.Context, banned *identity.Agent) erro
 		}
 	}
 	if _, err := s.cfg.State.Revoke(ctx, r); err != nil && !errors.Is(err, errors.ErrUnsupported) {
-		return fmt.Errorf("it is banned, but proxies may still accept its earlier SVIDs, so ban it again: %w", err)
+		return fmt.Errorf("the agent is banned, but revoking its SVIDs failed (%w), so proxies may still accept "+
+			"them. Ban the agent again", err)
 	}
 	return nil
 }

@@ -72,7 +72,8 @@ func (p Planned) CheckEntry(ctx context.Context, old, e *identity.Entry) (time.T
 // CreateEntry creates an entry and generates its ID.
 func (s *Service) CreateEntry(ctx context.Context, req *adminv1.Entry) (*adminv1.Entry, error) {
 	if req.Id != "" {
-		return nil, fmt.Errorf("%w: entry ID %q: leave it out, the server makes it", identity.ErrInvalid, req.Id)
+		return nil, fmt.Errorf("%w: cannot set the ID %q on a new entry. Leave it out, because entry IDs are generated",
+			identity.ErrInvalid, req.Id)
 	}
 	e, err := entryFromWire(req)
 	if err != nil {
@@ -103,8 +104,8 @@ func (s *Service) findEntry(ctx context.Context, doing, id string) (*identity.En
 
 // missing is the answer to a change of something that is not there.
 func missing(doing, kind, plural, name string) error {
-	return fmt.Errorf("%s %s %q: %w: %s %s: list the %s to see which there are",
-		doing, kind, name, identity.ErrNotFound, kind, name, plural)
+	return fmt.Errorf("%s %s %q: %w. To list the %s, run: `countersign %s list`",
+		doing, kind, name, identity.ErrNotFound, plural, kind)
 }
 
 // newEntryID returns an ID that begins with the time, in steps of 64 ms, and ends with 90 random bits. New entries thus
@@ -121,7 +122,7 @@ func newEntryID(now time.Time) string {
 // UpdateEntry replaces an entry.
 func (s *Service) UpdateEntry(ctx context.Context, req *adminv1.Entry) (*adminv1.Entry, error) {
 	if req.Id == "" {
-		return nil, fmt.Errorf("%w: which entry? give its ID", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the entry ID is required", identity.ErrInvalid)
 	}
 	e, err := entryFromWire(req)
 	if err != nil {
@@ -139,7 +140,7 @@ func (s *Service) UpdateEntry(ctx context.Context, req *adminv1.Entry) (*adminv1
 func (s *Service) entryToWire(e *identity.Entry, warnings []string) *adminv1.Entry {
 	out, always := api.EntryToWire(e), s.cfg.Partners.EntryWarnings(e)
 	if e.PowerSince.After(s.cfg.Now()) {
-		always = append(always, "it "+access.ExplainPending(e))
+		always = append(always, "this entry "+access.ExplainPending(e))
 	}
 	if e.ManagedBy != "" {
 		always = append(always, effects.ManagedWarning(e.ManagedBy))
@@ -170,7 +171,7 @@ func (s *Service) checkEntry(old, e *identity.Entry) error {
 		return err
 	}
 	if e.Expired(s.cfg.Now()) {
-		return fmt.Errorf("%w: the entry would have expired at %s already",
+		return fmt.Errorf("%w: the entry's expiry time %s is in the past",
 			identity.ErrInvalid, e.ExpiresAt.UTC().Format(time.RFC3339))
 	}
 	return s.cfg.CA.CheckNames(plainNames(e))
@@ -218,9 +219,9 @@ func (s *Service) checkFactsAvailable(e *identity.Entry) error {
 		return nil
 	}
 	if k, ok := s.cfg.State.KubeCluster(identity.KubeClusterOf(e.Selectors)); ok && k.Kubeconfig == "" {
-		return fmt.Errorf("%w: the entry selects labels or owners of pods, which members cannot read in kube cluster "+
-			"%q, because it is registered without a kubeconfig: register it with one (countersign kube add NAME "+
-			"--replace --kubeconfig), or leave those selectors out", identity.ErrPrecondition, k.Name)
+		return fmt.Errorf("%w: the entry selects pod labels or owners, but members cannot read those because "+
+			"Kubernetes cluster %q is registered without a kubeconfig. Repeat \"countersign kube add\" with "+
+			"--replace --kubeconfig, or remove those selectors", identity.ErrPrecondition, k.Name)
 	}
 	return nil
 }
@@ -230,13 +231,15 @@ func (s *Service) checkPowerChange(old, e *identity.Entry) error {
 	if old == nil || s.cfg.State.Level() >= featurelevel.PowerSince || !e.Powerful() {
 		return nil
 	}
-	const instead = "until every member runs this version (countersign cluster status), delete it and create it anew"
+	const instead = "Until every member runs this version (see \"countersign cluster status\"), delete the entry and " +
+		"create a new one instead"
 	if old.Expired(s.cfg.Now()) {
-		return fmt.Errorf("%w: entry %s has ended, and SVIDs from after its end would have its power again: %s",
+		return fmt.Errorf("%w: entry %s has expired, and updating it would give its privileges to SVIDs issued since "+
+			"then. %s",
 			identity.ErrPrecondition, old.ID, instead)
 	}
 	if e.Downstream && (!old.Downstream || old.SPIFFEID != e.SPIFFEID) {
-		return fmt.Errorf("%w: entry %s would make a downstream cluster of whoever had %s before: %s",
+		return fmt.Errorf("%w: updating entry %s would give downstream CA privileges to existing SVIDs for %s. %s",
 			identity.ErrPrecondition, old.ID, e.SPIFFEID, instead)
 	}
 	return nil

@@ -2,9 +2,9 @@ package operator
 
 import (
 	"context"
-	"fmt"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/rollcall"
@@ -35,8 +35,8 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 		if x.Omitted > 0 {
 			out.Findings = append(out.Findings, &adminv1.Finding{
 				Severity: checkup.Warning, Check: c.Name, Where: "cluster",
-				What: fmt.Sprintf("%d more of the same", x.Omitted), Todo: "fix the listed ones first: " +
-					"the others are then shown",
+				What: prose.Count(x.Omitted, "similar finding is", "similar findings are") + " not shown",
+				Todo: "fix the listed findings, then check again to see the others",
 			})
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/parse/pubkeys"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/effects"
@@ -44,8 +45,8 @@ func (p Planned) KubeClusters(options *adminv1.KubeCluster) *write.Kind[identity
 			if next != nil {
 				return p.after.planKube(ctx, r, options, old, *next)
 			}
-			r.Summarize("kube cluster %s would be forgotten%s", old.Name, p.present.describePods(ctx, old))
-			r.Lose("the pods and agents of kube cluster %s lose their SVIDs at once", old.Name)
+			r.Summarize("Kubernetes cluster %s would be removed%s", old.Name, p.present.describePods(ctx, old))
+			r.Lose("the pods and agents of Kubernetes cluster %s lose their SVIDs at once", old.Name)
 			switch rest := p.present.podsThatRemain(old); {
 			case rest == "":
 			case p.present == p.after:
@@ -93,7 +94,7 @@ func (s *Service) planKube(ctx context.Context, r *effects.Report, options *admi
 			return s.cfg.State.PutKubeCluster(ctx, k, old != nil)
 		}, nil
 	}
-	r.Lose("its keys are new, so its agents must attest again, which they do by themselves")
+	r.Lose("the cluster's signing keys changed, so its agents must attest again, which they do automatically")
 	return func(ctx context.Context) (identity.KubeCluster, error) {
 		return s.cfg.State.ReplaceKubeCluster(ctx, k)
 	}, nil
@@ -104,25 +105,27 @@ func (s *Service) planJoin(ctx context.Context, r *effects.Report, options *admi
 	old, k *identity.KubeCluster) error {
 	switch joining := options.JoinAccount != ""; {
 	case !k.Joined() || !joining && len(options.JoinToken) > 0:
-		return fmt.Errorf("%w: a token needs its account, and the kubeconfig %s",
+		return fmt.Errorf("%w: to join a cluster, the request must name the token's service account and set the "+
+			"kubeconfig to %q",
 			identity.ErrInvalid, identity.KubeconfigJoined)
 	case s.cfg.Joined == nil:
-		return fmt.Errorf("%w: this member cannot keep the token of a joined cluster", identity.ErrPrecondition)
+		return fmt.Errorf("%w: this member does not support joining Kubernetes clusters", identity.ErrPrecondition)
 	case !joining:
 		if old == nil || !old.SameAPIServer(k) {
-			r.Warn(warning.Unreachable, "the members have no token for the API server of kube cluster %s, "+
-				"so its pods get no identities until you run countersign kube join %[1]s", k.Name)
+			r.Warn(warning.Unreachable, "the members have no token for the API server of Kubernetes cluster %s, so "+
+				"its pods get no identities until you run: `countersign kube join %[1]s`", k.Name)
 		}
 		return nil
 	case identity.ByController(k.ManagedBy):
-		return fmt.Errorf("%w: it is managed by %s, which would undo the join: delete that resource first",
+		return fmt.Errorf("%w: the cluster's registration is managed by %s, which would undo the join. Delete that "+
+			"resource first",
 			identity.ErrPrecondition, k.ManagedBy)
 	case write.Offline(ctx):
 		return nil
 	case txn.InTrial(ctx):
 		return s.cfg.Joined.Admit(ctx, k, options.JoinAccount, nil)
 	case len(options.JoinToken) == 0:
-		return fmt.Errorf("%w: a join needs a token of its account", identity.ErrInvalid)
+		return fmt.Errorf("%w: a service account token is required to join a Kubernetes cluster", identity.ErrInvalid)
 	}
 	return s.cfg.Joined.Admit(ctx, k, options.JoinAccount, options.JoinToken)
 }
@@ -131,12 +134,12 @@ func (s *Service) describeKube(r *effects.Report, old, k *identity.KubeCluster) 
 	td := s.cfg.TrustDomain.IDString()
 	if old == nil {
 		old = &identity.KubeCluster{}
-		r.Summarize("kube cluster %s would be registered", k.Name)
+		r.Summarize("Kubernetes cluster %s would be registered", k.Name)
 	} else {
-		r.Summarize("kube cluster %s would be replaced", k.Name)
+		r.Summarize("Kubernetes cluster %s would be replaced", k.Name)
 	}
 	if k.Kubeconfig == "" && !s.cfg.State.Interests()[k.Name].Empty() {
-		r.Summarize("there are entries for labels or owners of its pods, which match nobody without a kubeconfig")
+		r.Summarize("some entries select pod labels or owners in this cluster, and cannot match without a kubeconfig")
 	}
 	if k.DefaultID == "" {
 		r.Summarize("a pod without an entry has no identity")
@@ -144,18 +147,18 @@ func (s *Service) describeKube(r *effects.Report, old, k *identity.KubeCluster) 
 	if !slices.Equal(old.Issuers(), k.Issuers()) || old.Audience != k.Audience || old.JWKSURL != k.JWKSURL ||
 		!pubkeys.OfKube(old).Public().Equal(pubkeys.OfKube(k)) || old.Kubeconfig != k.Kubeconfig ||
 		old.TokenReview != k.TokenReview || k.Joined() && !k.SameAPIServer(old) {
-		r.Gain("tokens that %s signs are accepted for the pods of kube cluster %s",
+		r.Gain("tokens that %s signs are accepted for the pods of Kubernetes cluster %s",
 			rpc.IssuersOf(api.KubeClusterToWire(k)), k.Name)
 	}
 	if old.Joined() && !k.Joined() {
-		r.Lose("the members forget their token for its API server")
+		r.Lose("the members delete their token for the cluster's API server")
 	}
 	if old.DefaultID != k.DefaultID && k.DefaultID != "" {
-		r.Gain("its pods without an entry get %s%s", td, k.DefaultID)
+		r.Gain("the cluster's pods without an entry get %s%s", td, k.DefaultID)
 	}
 	if old.DefaultID != k.DefaultID && old.DefaultID != "" {
-		r.Lose("its pods without an entry lose %s%s", td, old.DefaultID)
-		r.Warn(warning.DefaultIdentity, "the default identity of its pods changes from %s to %s",
+		r.Lose("the cluster's pods without an entry lose %s%s", td, old.DefaultID)
+		r.Warn(warning.DefaultIdentity, "the default identity of the cluster's pods changes from %s to %s",
 			old.DefaultID, cmp.Or(k.DefaultID, "none"))
 	}
 	for _, account := range k.AgentAccounts {
@@ -165,7 +168,7 @@ func (s *Service) describeKube(r *effects.Report, old, k *identity.KubeCluster) 
 	}
 	for _, account := range old.AgentAccounts {
 		if !slices.Contains(k.AgentAccounts, account) {
-			r.Lose("the agents of service account %s end", account)
+			r.Lose("agents that run as service account %s are no longer accepted", account)
 		}
 	}
 }
@@ -188,7 +191,7 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	case err != nil:
 		err = namesCluster{err}
 	case ok && !req.Replace:
-		err = fmt.Errorf("%w: ask for it to be replaced (--replace), or choose another name", identity.ErrExists)
+		err = fmt.Errorf("%w. Use --replace to replace the registration, or choose another name", identity.ErrExists)
 	case req.DefaultId == "":
 		err = s.checkOwnDefault(k)
 	}
@@ -204,15 +207,15 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 		return nil, registrationError(k.Name, err)
 	}
 	if k.Kubeconfig == "" && !s.cfg.State.Interests()[k.Name].Empty() {
-		s.cfg.Log.Warn("some entries select labels or owners of this kube cluster's pods, "+
-			"which members cannot read without a kubeconfig: those entries match nobody", "kube_cluster", k.Name)
+		s.cfg.Log.Warn("entries that select pod labels or owners cannot match in this Kubernetes cluster, because it "+
+			"is registered without a kubeconfig", "kube_cluster", k.Name)
 	}
 	if ok && kube.OtherKeys(old, &kept) && s.cfg.State.Level() < featurelevel.LastingKeys {
 		s.cfg.Log.Warn("agents that attested under the cluster's previous keys stay admitted until every member runs "+
-			"this version and you replace the cluster again: evict them if you do not trust those keys",
+			"this version and you replace the cluster again; evict them if you do not trust those keys",
 			"kube_cluster", k.Name)
 	}
-	s.cfg.Log.Info("kube cluster registered",
+	s.cfg.Log.Info("registered a Kubernetes cluster",
 		"kube_cluster", k.Name, "issuer", rpc.IssuersOf(req), "replaced", req.Replace)
 	out := api.KubeClusterToWire(&kept)
 	out.Warnings = warnings
@@ -227,9 +230,9 @@ func (s *Service) checkOwnDefault(k *identity.KubeCluster) error {
 	}
 	for _, o := range s.cfg.State.KubeClusters() {
 		if o.Name != k.Name && o.DefaultID == k.DefaultID {
-			return fmt.Errorf("%w: kube cluster %q has the usual default ID (%s) already: "+
-				"the pods of %q would get the same identities. Give it IDs of its own, such as --default-id '/%s%s', "+
-				"or none (--no-default-id); if the two are to be one, say --default-id '%s'",
+			return fmt.Errorf("%w: Kubernetes cluster %q already uses the default ID %s, so the pods of %q would get "+
+				"the same identities. Choose a different one, such as --default-id '/%s%s', or use --no-default-id. "+
+				"To share identities on purpose, use --default-id '%s'",
 				identity.ErrPrecondition, o.Name, o.DefaultID, k.Name, k.Name, k.DefaultID, k.DefaultID)
 		}
 	}
@@ -252,7 +255,7 @@ func registrationError(name string, err error) error {
 	if errors.As(err, new(namesCluster)) {
 		return err
 	}
-	return fmt.Errorf("registering kube cluster %.100q: %w", name, err)
+	return fmt.Errorf("registering Kubernetes cluster %.100q: %w", name, err)
 }
 
 // checkUsable tries the registration on a scratch verifier, so that the operator learns at once of an unreadable JWKS
@@ -300,12 +303,12 @@ func (s *Service) DeleteKubeCluster(ctx context.Context, req *adminv1.NameReques
 	if old != nil {
 		_, _, err = write.Commit(ctx, s.cfg.Writes, s.alone().KubeClusters(&adminv1.KubeCluster{}), old, nil)
 	} else if err == nil {
-		err = fmt.Errorf("%w: kube cluster %s", identity.ErrNotFound, req.Name)
+		err = fmt.Errorf("%w. To list the clusters, run: `countersign kube list`", identity.ErrNotFound)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("deleting kube cluster %q: %w", req.Name, err)
+		return nil, fmt.Errorf("deleting Kubernetes cluster %q: %w", req.Name, err)
 	}
-	s.cfg.Log.Info("kube cluster deleted", "kube_cluster", req.Name)
+	s.cfg.Log.Info("deleted a Kubernetes cluster", "kube_cluster", req.Name)
 	return &adminv1.Empty{}, nil
 }
 
@@ -328,9 +331,9 @@ func (s *Service) checkKubeconfigKept(old, k *identity.KubeCluster) error {
 		return nil
 	}
 	which := strings.Join(need[:min(len(need), 5)], ", ")
-	return fmt.Errorf("%w: without a kubeconfig members cannot read the labels and owners of pods of kube cluster "+
-		"%q, and %d entries for them would match nobody any more (%s): say --kubeconfig again, "+
-		"or delete those entries first", identity.ErrPrecondition, k.Name, len(need), which)
+	return fmt.Errorf("%w: without a kubeconfig, members cannot read pod labels and owners in Kubernetes cluster %q, "+
+		"so %s would no longer match (%s). Pass --kubeconfig again, or delete those entries first",
+		identity.ErrPrecondition, k.Name, prose.Count(len(need), "entry", "entries"), which)
 }
 
 // tryKube tests a registration against its API server. If the same kubeconfig worked before, an unreachable API server
@@ -347,8 +350,9 @@ func (s *Service) tryKube(ctx context.Context, old, k *identity.KubeCluster) (wa
 	if old != nil && old.TokenReview && old.Kubeconfig == k.Kubeconfig {
 		return []string{trimKubeError(err, k.Name)}, nil
 	}
-	return nil, fmt.Errorf("%w: no token of kube cluster %q could be verified: %s. If its API server is not up yet, "+
-		"or the kubeconfig not there, say --untried", identity.ErrPrecondition, k.Name, trimKubeError(err, k.Name))
+	return nil, fmt.Errorf("%w: cannot verify tokens of Kubernetes cluster %q: %s. If the API server or the "+
+		"kubeconfig is not available yet, add --untried to skip this test",
+		identity.ErrPrecondition, k.Name, trimKubeError(err, k.Name))
 }
 
 // describePods counts a kube cluster's running workloads for a dry run. The removal itself waits for no other member.
@@ -358,8 +362,8 @@ func (s *Service) describePods(ctx context.Context, k *identity.KubeCluster) str
 	}
 	pods := []identity.Selector{identity.Selector("k8s:cluster:" + k.Name)}
 	if s.cfg.Gather == nil {
-		return fmt.Sprintf(": %d of its workloads are served at this member now", s.cfg.Push.CountWorkloads(pods))
+		return fmt.Sprintf(". This member currently serves %d of its workloads", s.cfg.Push.CountWorkloads(pods))
 	}
 	c := s.cfg.Gather.Count(ctx, gather.Query{Selectors: pods})
-	return fmt.Sprintf(": %d of its workloads are served by agents now%s", c.Matches, c.Gap())
+	return fmt.Sprintf(". Agents currently serve %d of its workloads%s", c.Matches, c.Gap())
 }

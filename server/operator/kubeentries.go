@@ -6,6 +6,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/pages"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/effects"
 )
@@ -28,9 +29,9 @@ func (p Planned) warnOfSharedEntries(r *effects.Report, added string) {
 		count++
 	}
 	if count > 0 {
-		r.Warn(warning.SelectorsWidened, "entries that name no kube cluster also match the pods of %s: %d, such as %s "+
-			"for %s. Unless that is meant, give each a cluster: countersign entry update %[3]s --add-selector "+
-			"k8s:cluster:NAME", added, count, first.ID, first.SPIFFEID)
+		r.Warn(warning.SelectorsWidened, "the pods of %s can also match %s without a cluster selector, such as %s "+
+			"for %s. If that is not intended, limit each entry to a cluster: `countersign entry update %[3]s "+
+			"--add-selector k8s:cluster:NAME`", added, prose.Count(count, "entry", "entries"), first.ID, first.SPIFFEID)
 	}
 }
 

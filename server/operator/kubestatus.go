@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )
@@ -105,14 +106,16 @@ func (s *Service) KubeStates(ctx context.Context) ([]*adminv1.KubeClusterStatus,
 // ExamineKubeClusters checks that the members accept the tokens of pods, and that joined clusters work.
 func (s *Service) ExamineKubeClusters(ctx context.Context, x *checkup.Report) {
 	for _, st := range s.kubeStates(x.Infos) {
-		where, todo := "kube cluster "+st.name, "fix that cause; countersign kube list shows the cluster's state"
+		where, todo := "kube cluster "+st.name, "fix the cause. To see the cluster's state, run: `countersign kube "+
+			"list`"
 		severity := checkup.Warning
 		if st.nowhere {
 			severity = checkup.Error
 		}
 		for _, what := range slices.Sorted(maps.Keys(st.problems)) {
 			x.Add(severity, where,
-				fmt.Sprintf("its pods get nothing new from %s: %s", strings.Join(st.problems[what], ", "), what), todo)
+				fmt.Sprintf("the cluster's pods get no new SVIDs from %s: %s",
+					strings.Join(st.problems[what], ", "), what), todo)
 		}
 		for _, what := range describeByMember(st.warnings) {
 			x.Add(checkup.Warning, where, what, todo)
@@ -132,7 +135,7 @@ func (s *Service) examineTerminating(x *checkup.Report) {
 	for _, info := range x.Infos {
 		if info.Sidecars {
 			x.Add(checkup.Notice, "pods with a sidecar",
-				"they use no node agent, so a terminating one gets no SVID after its last token has expired",
+				"these pods use no node agent, so a terminating pod gets no SVID after its last token has expired",
 				"if such a pod takes minutes to stop, give it the CSI volume instead, or a token whose "+
 					"expirationSeconds is five times its grace period")
 			break
@@ -141,8 +144,10 @@ func (s *Service) examineTerminating(x *checkup.Report) {
 	for _, k := range s.cfg.State.KubeClusters() {
 		if k.Kubeconfig == "" {
 			x.Add(checkup.Notice, "kube cluster "+k.Name,
-				"the members do not watch its pods, so a terminating pod gets no SVID after its last token has expired",
-				"if its pods take minutes to stop, join it: countersign kube join "+k.Name+" --replace")
+				"the members do not watch this cluster's pods, so a terminating pod gets no SVID after its last "+
+					"token has expired",
+				"if pods take minutes to stop, join the cluster: `countersign kube join "+shellword.Quote(k.Name)+
+					" --replace`")
 		}
 	}
 }

@@ -119,7 +119,7 @@ func (s *Service) BeginDuePowers(ctx context.Context) error {
 		next := *e
 		next.PowerSince = time.Time{}
 		if _, err := s.cfg.State.UpdateEntry(ctx, now, next, e.Revision); err == nil {
-			s.cfg.Log.Info("an entry's power begins: no member can give its ID to others any longer",
+			s.cfg.Log.Info("entry's admin or downstream privileges activated",
 				"entry", e.ID, "spiffe_id", e.SPIFFEID)
 		} else {
 			errs = append(errs, fmt.Errorf("entry %s: %w", e.ID, err))

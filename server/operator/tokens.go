@@ -13,6 +13,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -38,9 +39,9 @@ func checkTokenLabels(req *adminv1.CreateTokenRequest) error {
 	}
 	switch n := len(req.Labels); {
 	case n > 0 && req.Purpose != identity.JoinAgent:
-		return fmt.Errorf("%w: labels are for an agent's token only", identity.ErrInvalid)
+		return fmt.Errorf("%w: only an agent's join token can have labels", identity.ErrInvalid)
 	case n > identity.MaxTokenLabels:
-		return fmt.Errorf("%w: %d labels: at most %d", identity.ErrInvalid, n, identity.MaxTokenLabels)
+		return fmt.Errorf("%w: too many labels (%d, the limit is %d)", identity.ErrInvalid, n, identity.MaxTokenLabels)
 	}
 	for _, key := range slices.Sorted(maps.Keys(req.Labels)) {
 		errs = append(errs, identity.CheckTokenLabel(key, req.Labels[key]))
@@ -72,7 +73,7 @@ func (t Tokens) RevokeJoinToken(ctx context.Context, req *adminv1.RevokeJoinToke
 	revoked, err := t.Store.RevokeJoinToken(ctx, t.Service.cfg.Now(), found.ID)
 	if errors.Is(err, identity.ErrPrecondition) {
 		if now, _ := t.find(found.ID); !now.UsedAt.IsZero() {
-			err = fmt.Errorf("%w: %s", err, t.adviceForUsed(now))
+			err = fmt.Errorf("%w. %s", err, t.adviceForUsed(now))
 		}
 	}
 	if err != nil {
@@ -84,9 +85,9 @@ func (t Tokens) RevokeJoinToken(ctx context.Context, req *adminv1.RevokeJoinToke
 
 func (t Tokens) adviceForUsed(j identity.JoinToken) string {
 	if agent := t.toWire(j).Agent; agent != "" {
-		return "to shut its agent out, run countersign agent ban " + agent
+		return "To ban the agent that used it, run: `countersign agent ban " + shellword.Quote(agent) + "`"
 	}
-	return "countersign cluster status lists the members"
+	return "To see which members have joined, run: `countersign cluster status`"
 }
 
 // find returns the token with an ID or a name. Names repeat when machines are rebuilt, so an unused token comes first.
@@ -115,7 +116,8 @@ func (t Tokens) find(name string) (none identity.JoinToken, _ error) {
 	}
 	switch len(named) {
 	case 0: // the text may be a whole token, so it is not quoted
-		return none, fmt.Errorf("%w: no join token has this ID or name: countersign token list shows which there are",
+		return none, fmt.Errorf("%w: no join token has this ID or name. To list the tokens, run: `countersign token "+
+			"list`",
 			identity.ErrNotFound)
 	case 1:
 		return named[0], nil
@@ -124,7 +126,7 @@ func (t Tokens) find(name string) (none identity.JoinToken, _ error) {
 	for _, j := range named[:min(len(named), 10)] {
 		ids = append(ids, j.ID)
 	}
-	return none, fmt.Errorf("%w: %d join tokens have the name %s: give an ID, such as %s",
+	return none, fmt.Errorf("%w: %d join tokens have the name %s. Specify an ID instead, such as %s",
 		identity.ErrInvalid, len(named), name, strings.Join(ids, " or "))
 }
 

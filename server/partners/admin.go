@@ -23,7 +23,7 @@ import (
 func (s *Service) CreateFederation(ctx context.Context,
 	req *adminv1.PutFederationRequest) (*adminv1.FederationRelationship, error) {
 	if req.Revision != 0 {
-		return nil, fmt.Errorf("%w: a revision is for an update", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: a revision can only be set when updating a federation", identity.ErrInvalid)
 	}
 	return s.putFederation(ctx, req, false)
 }
@@ -52,7 +52,7 @@ func (s *Service) putFederation(ctx context.Context, req *adminv1.PutFederationR
 	case err != nil:
 		return nil, err
 	case old != nil && !replace:
-		return nil, fmt.Errorf("%w: federation with %q: update it, or delete it first",
+		return nil, fmt.Errorf("%w: federation with %q. Update it, or delete it first",
 			identity.ErrExists, f.TrustDomain)
 	case old == nil && replace:
 		return nil, fmt.Errorf("%w: no federation with %q", identity.ErrNotFound, f.TrustDomain)
@@ -71,7 +71,7 @@ func (s *Service) putFederation(ctx context.Context, req *adminv1.PutFederationR
 	} else if err != nil {
 		return nil, fmt.Errorf("federating with %q: %w", f.TrustDomain, err)
 	}
-	s.cfg.Log.Info("federation put", "trust_domain", kept.TrustDomain, "url", identity.RedactURL(kept.URL),
+	s.cfg.Log.Info("federation saved", "trust_domain", kept.TrustDomain, "url", identity.RedactURL(kept.URL),
 		"profile", kept.Profile, "endpoint_id", kept.EndpointID, "pinned", f.Bundle != nil)
 	return s.relationshipToWire(&kept, true), nil
 }
@@ -94,7 +94,7 @@ func (s *Service) relationshipFromWire(req *adminv1.PutFederationRequest) (ident
 	}
 	if b.TrustDomain.Name() != f.TrustDomain {
 		return f, fmt.Errorf(
-			"%w: the bundle is of trust domain %q, not %q: bundles of different trust domains are never mixed",
+			"%w: the bundle belongs to trust domain %q, not %q",
 			identity.ErrInvalid, b.TrustDomain.Name(), f.TrustDomain)
 	}
 	f.Bundle = &identity.FederatedBundle{Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT}
@@ -128,7 +128,7 @@ func (s *Service) DeleteFederation(ctx context.Context,
 	if _, _, err := write.Commit(ctx, s.cfg.Writes, Planned{s}.Federations(), old, nil); errors.Is(err, txn.ErrTried) {
 		return resp, nil
 	} else if err != nil {
-		return nil, fmt.Errorf("ending the federation with %q: %w", req.TrustDomain, err)
+		return nil, fmt.Errorf("deleting the federation with %q: %w", req.TrustDomain, err)
 	}
 	s.cfg.Log.Info("federation deleted", "trust_domain", req.TrustDomain, "entries", resp.Entries)
 	return resp, nil
@@ -190,11 +190,11 @@ func (s *Service) GetFederation(ctx context.Context,
 func withStatus(r *adminv1.FederationRelationship, known map[string]*adminv1.RefreshStatus, err error) {
 	switch st := known[r.TrustDomain]; {
 	case err != nil:
-		r.StatusUnknownBecause = "asking the member that leads: " + rpc.ShortText(err.Error())
+		r.StatusUnknownBecause = "asking the leader: " + rpc.ShortText(err.Error())
 	case st != nil:
 		r.Status = st
 	default:
-		r.StatusUnknownBecause = "the leader has not fetched it yet"
+		r.StatusUnknownBecause = "the leader has not fetched the bundle yet"
 	}
 }
 
@@ -244,15 +244,15 @@ func (s *Service) DescribeEndpoint(_ context.Context,
 	switch {
 	case len(all) == 0:
 		return nil, fmt.Errorf(
-			"%w: this member does not serve the bundle: set public.listen and public.url on every member",
+			"%w: this member has no bundle endpoint. Set public.listen and public.url on every member",
 			identity.ErrPrecondition)
 	case i < 0:
-		return nil, fmt.Errorf("%w: this member does not serve the bundle by profile %q: it serves %s",
+		return nil, fmt.Errorf("%w: this member has no bundle endpoint with profile %q. It serves %s",
 			identity.ErrPrecondition, rpc.ShortText(profile), all[0].Profile)
 	}
 	b := s.cfg.State.Bundle().ForWorkloads() // as the endpoint serves it
 	if b.Sequence == 0 {
-		return nil, fmt.Errorf("%w: the trust domain has no bundle yet: try again in a moment", identity.ErrUnavailable)
+		return nil, fmt.Errorf("%w: the trust domain has no bundle yet. Try again in a moment", identity.ErrUnavailable)
 	}
 	out := &adminv1.BundleEndpoint{
 		TrustDomain: s.cfg.TrustDomain.Name(), Url: all[i].URL, Profile: profile, Bundle: api.BundleToWire(b),

@@ -15,6 +15,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -56,7 +57,8 @@ func (s *Service) StoreBundle(ctx context.Context, f identity.Federation,
 	b *identity.Bundle) (warning string, err error) {
 	next := identity.FederatedBundle{Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT}
 	if err := f.CheckNext(next.Sequence); err != nil {
-		return "", fmt.Errorf("%w. Do the same if its operators confirm that it was put back to a snapshot", err)
+		return "", fmt.Errorf("%w. Do the same if the operators of that trust domain confirm that it was restored "+
+			"from a snapshot", err)
 	}
 	// Any partner can publish another's public keys. Refusing a bundle for that would let one partner keep the revoked
 	// keys of another trusted, so it is only a warning, unless it points to a wrong URL.
@@ -83,13 +85,13 @@ func (s *Service) StoreBundle(ctx context.Context, f identity.Federation,
 		Details: rpc.BundleDetails(&next),
 	}
 	if err := s.cfg.RPC.Record(ctx, e); err != nil {
-		return "", fmt.Errorf("recording it: %w", err)
+		return "", fmt.Errorf("writing the bundle update to the audit log: %w", err)
 	}
 	if err := s.cfg.State.PutFederatedBundle(ctx, s.cfg.Now(), f.TrustDomain, f.Revision, next); err != nil {
 		s.cfg.RPC.RecordFailure(e, err)
 		return "", err
 	}
-	s.cfg.Log.Info("a federated bundle was taken", "trust_domain", f.TrustDomain, "sequence", next.Sequence,
+	s.cfg.Log.Info("federated bundle updated", "trust_domain", f.TrustDomain, "sequence", next.Sequence,
 		"x509_authorities", len(next.X509), "jwt_authorities", len(next.JWT))
 	return warning, nil
 }
@@ -126,8 +128,8 @@ func sharedKey(td string, b *identity.FederatedBundle, otherName string, other *
 	if other == nil {
 		return ""
 	}
-	const format = "the bundle of %q has %s that is one of %q: " +
-		"is the URL right? Whoever signs for both could take the names of either"
+	const format = "the bundle of %q contains %s that also belongs to %q, so either trust domain could impersonate " +
+		"the other. Check the endpoint URL"
 	for _, der := range b.X509 {
 		if slices.ContainsFunc(other.X509, func(x []byte) bool { return bytes.Equal(x, der) }) {
 			return fmt.Sprintf(format, td, "an X.509 authority (sha256 "+rpc.Fingerprint(der)+")", otherName)
@@ -204,12 +206,14 @@ func (s *Service) EntryWarnings(e *identity.Entry) []string {
 		if s.cfg.State.Federated(td) != nil {
 			continue
 		}
-		what := "there is no federation with it (countersign federation accept TOKEN, or create)"
+		what := "there is no federation with that trust domain. Add one with \"countersign federation accept\" or " +
+			"\"countersign federation create\""
 		if slices.ContainsFunc(s.cfg.State.Federations(),
 			func(f identity.Federation) bool { return f.TrustDomain == td }) {
-			what = "its bundle was never fetched (countersign federation show " + td + ")"
+			what = "its bundle was never fetched. To see why, run: `countersign federation show " +
+				shellword.Quote(td) + "`"
 		}
-		out = append(out, fmt.Sprintf("federates_with %s has no effect yet: %s", td, what))
+		out = append(out, fmt.Sprintf("federates_with %s has no effect yet, because %s", td, what))
 	}
 	return out
 }
@@ -227,7 +231,7 @@ func (s *Service) FederatedToWire(tds []string) (out []*workloadv1.Bundle, of []
 	return out, of
 }
 
-var errNoFederation = fmt.Errorf("%w: this member does no federation", identity.ErrUnavailable)
+var errNoFederation = fmt.Errorf("%w: federation is not enabled on this member", identity.ErrUnavailable)
 
 // leader is the member that leads, and whether that is this one.
 func (s *Service) leader() (m peers.MemberStatus, self bool, err error) {
@@ -236,5 +240,5 @@ func (s *Service) leader() (m peers.MemberStatus, self bool, err error) {
 			return m, m.ID == s.cfg.MemberID, nil
 		}
 	}
-	return peers.MemberStatus{}, false, errors.Join(identity.ErrUnavailable, errors.New("no member leads"))
+	return peers.MemberStatus{}, false, errors.Join(identity.ErrUnavailable, errors.New("the cluster has no leader"))
 }

@@ -9,6 +9,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 )
@@ -33,15 +35,19 @@ func (s *Service) examinePartnerRoots(x *checkup.Report, where, name string, roo
 	if last == nil {
 		return
 	}
-	refresh := "countersign federation refresh " + name + "; if that brings no newer root, ask its operators for one"
+	refresh := "fetch the bundle again: `countersign federation refresh " + shellword.Quote(name) + "`. If it has no " +
+		"newer root, ask the trust domain's operators for one"
 	switch what, ended := checkup.Ending(last, x.Now); {
 	case ended:
-		x.Add(checkup.Error, where, "its last root "+what+": none of its SVIDs is trusted", refresh)
+		x.Add(checkup.Error, where, "the trust domain's last root "+what+", so none of its SVIDs is trusted",
+			refresh)
 	case what != "":
-		x.Add(checkup.Warning, where, "its last root "+what+": after that, none of its SVIDs is trusted", refresh)
+		x.Add(checkup.Warning, where, "the trust domain's last root "+what+". After that, none of its SVIDs is "+
+			"trusted", refresh)
 	case gone > 0:
-		x.Add(checkup.Notice, where, fmt.Sprintf("%d of its roots have ended: workloads are not given them", gone),
-			"ask its operators to remove them from their bundle")
+		x.Add(checkup.Notice, where, fmt.Sprintf("the trust domain's bundle has %s, which workloads do not receive",
+			prose.Count(gone, "expired root", "expired roots")),
+			"ask the trust domain's operators to remove expired roots from their bundle")
 	}
 }
 
@@ -59,15 +65,16 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 	known, err := s.refreshStates(ctx)
 	if err != nil {
 		x.Add(checkup.Warning, "cluster",
-			"the state of the partners' endpoints is unknown: "+rpc.ShortText(err.Error()),
+			"cannot get the status of the federated bundle endpoints: "+rpc.ShortText(err.Error()),
 			"make sure that the cluster has a leader, and that this member can reach it")
 	}
 	for _, f := range all {
 		where := "trust domain " + f.TrustDomain
 		held := s.cfg.State.Federated(f.TrustDomain)
 		if held == nil {
-			x.Add(checkup.Error, where, "there is no bundle of it, so none of its SVIDs is trusted",
-				"countersign federation refresh "+f.TrustDomain+" says why")
+			x.Add(checkup.Error, where, "this cluster has no bundle for the trust domain, so none of its SVIDs is "+
+				"trusted",
+				"fetch the bundle now to see why")
 			x.Command("countersign federation refresh " + f.TrustDomain)
 		}
 		st := known[f.TrustDomain]
@@ -80,12 +87,13 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 				severity = checkup.Notice // the next attempt may succeed
 			}
 			x.Add(severity, where, unreadable(st),
-				"make sure that its URL is right and reachable from every member (countersign federation show "+
-					f.TrustDomain+"), and ask its operators")
+				"make sure that the endpoint URL is correct and reachable from every member, and contact the trust "+
+					"domain's operators")
 			x.Command("countersign federation show " + f.TrustDomain)
 		}
 		if st.Warning != "" {
-			x.Add(checkup.Warning, where, "its published bundle has a problem: "+st.Warning, "ask its operators")
+			x.Add(checkup.Warning, where, "the trust domain's published bundle has a problem: "+st.Warning,
+				"contact the trust domain's operators")
 		}
 	}
 }
@@ -101,8 +109,9 @@ func examineOwnBundle(x *checkup.Report, b *identity.Bundle) {
 	}
 	if len(b.X509) > identity.MaxFederatedX509 || len(b.JWT) > identity.MaxFederatedJWT ||
 		size > identity.MaxFederatedBytes {
-		x.Add(checkup.Warning, "cluster", fmt.Sprintf("the bundle has %d roots and %d JWT keys with %d bytes, and "+
-			"partners that run Countersign take at most %d, %d and %d: they keep an earlier one", len(b.X509),
+		x.Add(checkup.Warning, "cluster", fmt.Sprintf("this cluster's bundle is too large (roots: %d, JWT keys: %d, "+
+			"bytes: %d). Federated trust domains that run Countersign accept at most %d roots, %d JWT keys and %d "+
+			"bytes, so they keep an earlier bundle", len(b.X509),
 			len(b.JWT), size, identity.MaxFederatedX509, identity.MaxFederatedJWT, identity.MaxFederatedBytes),
 			"before the next rotation, revoke retired authorities, or detach downstream clusters")
 		x.Command("countersign bundle status")
@@ -112,10 +121,10 @@ func examineOwnBundle(x *checkup.Report, b *identity.Bundle) {
 func unreadable(st *adminv1.RefreshStatus) string {
 	since := "the current leader has not read it yet"
 	if at := api.TimeFromWire(st.LastSuccess); !at.IsZero() {
-		since = "it was read last at " + at.UTC().Format(time.RFC3339)
+		since = "last read at " + at.UTC().Format(time.RFC3339)
 	}
-	return fmt.Sprintf("its bundle endpoint cannot be read, %d times in a row (%s): %s",
-		st.Failures, since, st.LastError)
+	return fmt.Sprintf("cannot read the bundle endpoint (%s, %s): %s",
+		prose.Count(st.Failures, "failure", "failures in a row"), since, st.LastError)
 }
 
 // ToleratedFailures is how many attempts in a row may fail before that is more than a notice.

@@ -116,7 +116,7 @@ func (f *Settings) enabled() bool { return f.Refresher != nil }
 
 func (f *Settings) validate() error {
 	if f.enabled() && f.DialMember == nil {
-		return fmt.Errorf("%w: Federation: a Refresher needs DialMember", identity.ErrInvalid)
+		return fmt.Errorf("%w: Federation.DialMember must be set when Federation.Refresher is set", identity.ErrInvalid)
 	}
 	return nil
 }

@@ -56,7 +56,7 @@ func TestPartnerCannotFreezeAnother(t *testing.T) {
 	m.State.Must(err)
 
 	for range 2 { // the warning outlasts the change
-		if warning, err := fetched("b.org", 2, next); err != nil || !strings.Contains(warning, `one of "a.org"`) {
+		if warning, err := fetched("b.org", 2, next); err != nil || !strings.Contains(warning, `belongs to "a.org"`) {
 			t.Errorf("a new root that another partner published first: warning %q, error %v", warning, err)
 		}
 	}

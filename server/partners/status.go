@@ -26,7 +26,7 @@ func (s *Service) checkLeaderCall(ctx context.Context) error {
 		return errNoFederation
 	}
 	if _, self, err := s.leader(); err != nil || !self {
-		return fmt.Errorf("%w: this member does not lead", identity.ErrUnavailable)
+		return fmt.Errorf("%w: this member is not the leader", identity.ErrUnavailable)
 	}
 	return nil
 }
@@ -111,7 +111,8 @@ func longUnread(states map[string]*adminv1.RefreshStatus) (out []string) {
 	for _, td := range slices.Sorted(maps.Keys(states)) {
 		if st := states[td]; st.Failures >= ToleratedFailures {
 			out = append(out,
-				fmt.Sprintf("federation with %s: %s: countersign federation show %s", td, unreadable(st), td))
+				fmt.Sprintf("federation with %s: %s. For details, run: `countersign federation show %s`",
+					td, unreadable(st), td))
 		}
 	}
 	return out

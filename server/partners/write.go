@@ -95,8 +95,9 @@ func (s *Service) checkRelationship(f *identity.Federation, kept *identity.Feder
 	case f.Bundle != nil:
 		return s.checkDistinctAuthorities(f.TrustDomain, f.Bundle, anyPartner)
 	case needsRoots && (kept == nil || len(kept.X509) == 0):
-		return fmt.Errorf("%w: profile %s needs the partner's current bundle to verify its endpoint: "+
-			"pin it (--bundle-file), or use its invite (countersign federation accept TOKEN)",
+		return fmt.Errorf("%w: profile %s needs the other trust domain's current bundle to verify its endpoint. Pass "+
+			"the bundle with --bundle-file, or accept an invite from that trust domain: `countersign federation "+
+			"accept TOKEN`",
 			identity.ErrInvalid, identity.ProfileSPIFFE)
 	}
 	return nil

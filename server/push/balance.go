@@ -29,7 +29,8 @@ const (
 	redirectsKept = time.Minute
 )
 
-var errCrowded = fmt.Errorf("%w: this member serves more than its share of the agents: try another, or try again",
+var errCrowded = fmt.Errorf("%w: this member serves more than its share of the agents. Try another member, or try "+
+	"again",
 	identity.ErrUnavailable)
 
 // redirects holds the agents that were sent to another member. It is guarded by hub.mu.

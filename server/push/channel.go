@@ -26,7 +26,8 @@ const (
 	maxIDBytes  = 2048 // SPIFFE ID standard, section 2.3
 )
 
-var errLags = fmt.Errorf("%w: this member lags behind the one that sent the agent's rules", identity.ErrUnavailable)
+var errLags = fmt.Errorf("%w: this member's intentions are older than those that the agent already has",
+	identity.ErrUnavailable)
 
 // channel is a Sync or Follow stream that several goroutines send on. It has no goroutine of its own while idle.
 type channel struct {
@@ -106,7 +107,8 @@ func (c *channel) close() {
 func (c *channel) handleSubscribe(m *nodev1.Subscribe) error {
 	s, id := c.service, m.GetSpiffeId()
 	if len(id) > maxIDBytes || len(m.GetDigest()) > sha256.Size {
-		return fmt.Errorf("%w: a Subscribe with an ID of %d bytes and a digest of %d: at the most %d and %d",
+		return fmt.Errorf("%w: the Subscribe message is too large (ID: %d bytes, digest: %d bytes, the limits are %d "+
+			"and %d)",
 			identity.ErrInvalid, len(id), len(m.GetDigest()), maxIDBytes, sha256.Size)
 	}
 	h := s.rules.holderOf(c)

@@ -29,11 +29,12 @@ const (
 )
 
 var (
-	errTooManyPods = fmt.Errorf("%w: this member serves %d pods without an agent already: use another",
+	errTooManyPods = fmt.Errorf("%w: this member already serves %d pods without an agent. Use another member",
 		identity.ErrUnavailable, maxPodSessions)
-	errTooManyProvided = fmt.Errorf("%w: this member serves too many workloads of identity providers: use another",
+	errTooManyProvided = fmt.Errorf("%w: this member serves too many workloads that use identity provider tokens. "+
+		"Use another member",
 		identity.ErrUnavailable)
-	errTooManyOfPod = fmt.Errorf("%w: a pod follows at the most %d workloads: its own",
+	errTooManyOfPod = fmt.Errorf("%w: a pod without an agent can watch at most %d workloads",
 		identity.ErrExhausted, MaxPodWatches)
 )
 
@@ -91,9 +92,9 @@ func (s *Service) Follow(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nod
 		who.Proven() // the pod no longer competes with strangers for connections
 	}
 	s.catchUp(stream.Context(), hello)
-	s.cfg.Log.Debug("a pod without an agent follows",
+	s.cfg.Log.Debug("pod connected without an agent",
 		"pod", sess.agentID, "version", hello.Version, "address", who.Addr)
 	end := s.cfg.Now().Add(followTime)
 	return s.serveStream(stream, sess, func() time.Time { return end },
-		fmt.Errorf("%w: show the pod's token again", identity.ErrUnavailable))
+		fmt.Errorf("%w: the stream reached its time limit. Reconnect with the pod's token", identity.ErrUnavailable))
 }

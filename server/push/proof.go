@@ -26,7 +26,8 @@ const (
 	clockSkew = time.Minute
 )
 
-var errAuthority = fmt.Errorf("%w: the SVID is under no authority that this member knows and still trusts",
+var errAuthority = fmt.Errorf("%w: the SVID was signed by an authority that this member does not know or no longer "+
+	"trusts",
 	identity.ErrDenied)
 
 // grant is a verified proof: an agent has the key of a workload's SVID.
@@ -43,7 +44,8 @@ type grant struct {
 func (s *Service) verifyProofs(sess *Session, h *holder, id string, proofs []*nodev1.Proof,
 	since time.Time) (grants []grant, until time.Time, err error) {
 	if len(proofs) == 0 || len(proofs) > api.MaxProofs {
-		return nil, until, fmt.Errorf("%w: %d proofs: want 1 to %d", identity.ErrDenied, len(proofs), api.MaxProofs)
+		return nil, until, fmt.Errorf("%w: the request has %d proofs of SVID possession, expected 1 to %d",
+			identity.ErrDenied, len(proofs), api.MaxProofs)
 	}
 	known := s.rules.grantsOf(h, id)
 	var refusal error
@@ -69,15 +71,16 @@ func (s *Service) verifyProof(sess *Session, h *holder, want string, p *nodev1.P
 		return grant{}, fmt.Errorf("%w: %s", identity.ErrDenied, fmt.Sprintf(format, args...))
 	}
 	if !h.proofs.Allow() {
-		return grant{}, fmt.Errorf("%w: too many proofs of this agent: try again later", identity.ErrExhausted)
+		return grant{}, fmt.Errorf("%w: this agent sent too many proofs of SVID possession. Try again later",
+			identity.ErrExhausted)
 	}
 	if len(p.GetLeaf())+len(p.GetIssuer())+len(p.GetSignature()) > maxProofBytes {
-		return refuse("a proof has more than %d bytes", maxProofBytes)
+		return refuse("the proof of SVID possession is larger than %d bytes", maxProofBytes)
 	}
 	leaf, leafErr := x509.ParseCertificate(p.GetLeaf())
 	issuer, issuerErr := x509.ParseCertificate(p.GetIssuer())
 	if leafErr != nil || issuerErr != nil {
-		return refuse("a certificate of the proof cannot be parsed")
+		return refuse("cannot parse a certificate in the proof of SVID possession")
 	}
 	a, ok := s.countingAuthority(hex.EncodeToString(issuer.AuthorityKeyId))
 	if !ok {
@@ -93,9 +96,9 @@ func (s *Service) verifyProof(sess *Session, h *holder, want string, p *nodev1.P
 	switch {
 	case err != nil || !id.MemberOf(s.cfg.TrustDomain) ||
 		strings.HasPrefix(id.Path()+"/", "/"+identity.ReservedPath+"/"):
-		return refuse("the SVID is not that of a workload of %s", s.cfg.TrustDomain)
+		return refuse("the SVID does not belong to a workload of %s", s.cfg.TrustDomain)
 	case id.String() != want:
-		return refuse("the SVID is that of %s", id)
+		return refuse("the SVID is for a different ID (%s)", id)
 	case leaf.NotBefore.After(s.cfg.Now().Add(clockSkew)):
 		return refuse("the SVID is not valid yet by this member's clock")
 	}
@@ -148,7 +151,7 @@ func (s *Service) grantedUntil(grants []grant, since time.Time) (until time.Time
 	case until.IsZero():
 		err = errAuthority
 	case !until.After(since):
-		err = fmt.Errorf("%w: the SVID ended at %s, which is past by this member's clock",
+		err = fmt.Errorf("%w: the SVID expired at %s, according to this member's clock",
 			identity.ErrDenied, until.UTC().Format(time.RFC3339))
 	}
 	return until, err

@@ -61,7 +61,8 @@ func (c *channel) handleReport(m *nodev1.Report) error {
 	}
 	h := c.service.rules.holderOf(c)
 	if h == nil || c.reporting.Swap(true) {
-		return c.Send(answer(fmt.Errorf("%w: the previous report is not answered yet", identity.ErrUnavailable)))
+		return c.Send(answer(fmt.Errorf("%w: the agent's previous traffic report is still being processed",
+			identity.ErrUnavailable)))
 	}
 	go func() {
 		err := c.service.recordReport(c.Context(), c.session, h, m)
@@ -150,7 +151,8 @@ func (s *Service) checkReport(sess *Session, h *holder, m *nodev1.Report) ([]ide
 	}
 	for i, w := range m.Traffic {
 		if w.GetTo() != to {
-			return nil, fmt.Errorf("%w: the report of %s has traffic to another destination", identity.ErrInvalid, to)
+			return nil, fmt.Errorf("%w: the traffic report for %s contains traffic to another destination",
+				identity.ErrInvalid, to)
 		}
 		if traffic[i], err = normalize(api.TrafficFromWire(w), latest); err != nil {
 			return nil, err

@@ -34,7 +34,7 @@ func TestReportsAreCheckedAndCountOnce(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
 		p, log := r.connect("a"), r.member.Audit
 		proofs, end := p.proofs(db), time.Now().Add(time.Hour)
-		wantRefused(t, p.report(reportOf(1, p.proofs(web))), "is that of")
+		wantRefused(t, p.report(reportOf(1, p.proofs(web))), "for a different ID")
 		wantRefused(t, p.report(reportOf(1, nil)), "0 proofs")
 		m := reportOf(2, proofs)
 		m.Traffic[1].To = web
@@ -60,7 +60,7 @@ func TestReportsAreCheckedAndCountOnce(t *testing.T) {
 			t.Errorf("traffic at %v by an SVID that ended at %v", traffic.Last, end)
 		}
 		time.Sleep(identity.MaxTrafficAge)
-		wantRefused(t, p.report(reportOf(1, proofs)), "ended at")
+		wantRefused(t, p.report(reportOf(1, proofs)), "expired at")
 		if p.report(reportOf(api.MaxReportTraffic+1, proofs)); p.ctx.Err() == nil {
 			t.Error("the stream outlives an oversized report")
 		}
@@ -78,7 +78,7 @@ func TestReportsBeyondTheBudgetWait(t *testing.T) {
 		if a := loud.report(reportOf(100, proofs)); a != nil || r.RecordStats().Waiting != 100 {
 			t.Fatalf("beyond the budget: %v, %+v", a, r.RecordStats())
 		}
-		wantRefused(t, loud.report(reportOf(1, proofs)), "not answered yet")
+		wantRefused(t, loud.report(reportOf(1, proofs)), "still being processed")
 		wantSet(t, loud.subscribe(db, nil), 0)
 		wantRecorded(t, quiet.report(reportOf(1, quiet.proofs(db))))
 		wantRecorded(t, (<-loud.out).GetRecorded())

@@ -45,8 +45,8 @@ func (s *Service) RefusedKeys() (out []string) {
 			continue
 		}
 		if _, err := s.cfg.Access.LiveAgent(agent); err == nil {
-			out = append(out, fmt.Sprintf("agent %s refuses %s authority %s, which it has seen revoked as "+
-				"compromised: if this cluster was restored or recovered since, revoke it again (%s)",
+			out = append(out, fmt.Sprintf("agent %s rejects %s authority %s, because it saw that authority revoked "+
+				"as compromised. If this cluster was restored or recovered since then, revoke the authority again (%s)",
 				agent.ID, a.Kind, a.ID, distrust.Advice(a)))
 		}
 	}

@@ -50,14 +50,14 @@ func TestSubscriptionNeedsProof(t *testing.T) {
 			id, why string
 			proof   *nodev1.Proof
 		}{
-			{web, "is that of " + db, good},
+			{web, "different ID (" + db, good},
 			{db, "has not signed", proofBy(r.member, db, "another agent")},
 			{db, "has not signed", &nodev1.Proof{Leaf: good.Leaf, Issuer: good.Issuer}},
-			{db, "ended at", ended},
-			{db, "no authority", foreign},
+			{db, "expired at", ended},
+			{db, "does not know or no longer trusts", foreign},
 			{db, "no member", &nodev1.Proof{Leaf: foreign.Leaf, Issuer: good.Issuer, Signature: foreign.Signature}},
-			{reserved, "not that of a workload", proofBy(r.member, reserved, "a")},
-			{db, "cannot be parsed", &nodev1.Proof{}},
+			{reserved, "does not belong to a workload", proofBy(r.member, reserved, "a")},
+			{db, "cannot parse", &nodev1.Proof{}},
 			{db, "bytes", &nodev1.Proof{Leaf: make([]byte, maxProofBytes+1)}},
 		} {
 			wantRefused(t, p.subscribe(c.id, nil, c.proof), c.why)
@@ -71,8 +71,8 @@ func TestSubscriptionNeedsProof(t *testing.T) {
 
 		r.member.State.EditAuthorities(func(a *identity.Authority) { a.State = identity.AuthorityRevoked })
 		r.add(db)
-		wantRefused(t, p.next().GetRules(), "no authority")
-		wantRefused(t, p.subscribe(db, nil, good), "no authority")
+		wantRefused(t, p.next().GetRules(), "does not know or no longer trusts")
+		wantRefused(t, p.subscribe(db, nil, good), "does not know or no longer trusts")
 	})
 }
 
@@ -124,19 +124,19 @@ func TestRenewalConfirmsAndLagRefuses(t *testing.T) {
 			t.Fatalf("the renewal: %v", m)
 		}
 		has.Digest, has.Revision = nil, has.Revision+1
-		wantRefused(t, p.subscribe(db, has), "lags")
+		wantRefused(t, p.subscribe(db, has), "intentions are older")
 		r.add(web)
 		wantSet(t, p.subscribe(db, has), 1)
 
 		has.Revision = 1000
-		wantRefused(t, p.subscribe(db, has), "lags")
+		wantRefused(t, p.subscribe(db, has), "intentions are older")
 		r.member.State.Install(func(s *storetest.Snapshot) { s.Sequence += identity.RecoveredBy })
 		r.Apply([]identity.Change{{Bundle: true}})
 		wantSet(t, p.nextRules(), 1)
 
 		time.Sleep(time.Hour)
 		r.add(db)
-		wantRefused(t, p.next().GetRules(), "ended at")
+		wantRefused(t, p.next().GetRules(), "expired at")
 	})
 }
 
@@ -205,7 +205,7 @@ func TestSubscriptionsAreBounded(t *testing.T) {
 			wantSet(t, p.subscribe(fmt.Sprint(db, i), nil), 0)
 		}
 		p = r.connect(p.name)
-		wantRefused(t, p.subscribe(db, nil), "destinations already")
+		wantRefused(t, p.subscribe(db, nil), "already subscribes")
 		for range rpc.MaxIdentities {
 			p.subscribe(db, nil, &nodev1.Proof{})
 		}

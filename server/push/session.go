@@ -15,10 +15,10 @@ import (
 )
 
 var (
-	errReplaced = fmt.Errorf("%w: the agent has too many streams: newer ones have replaced this one",
+	errReplaced = fmt.Errorf("%w: this stream was closed, because the agent opened too many newer streams",
 		identity.ErrExhausted)
 	errGone           = fmt.Errorf("%w: the stream has ended", identity.ErrUnavailable)
-	errTooManyWatches = fmt.Errorf("%w: an agent may serve at the most %d workloads, with %d MiB of selectors",
+	errTooManyWatches = fmt.Errorf("%w: an agent can serve at most %d workloads, with %d MiB of selectors in total",
 		identity.ErrExhausted, maxWatches, maxWeight>>20)
 )
 

@@ -145,7 +145,7 @@ func (x *ruleIndex) interestIn(h *holder, id string) (*interest, error) {
 	}
 	if len(h.interests) >= h.maxInterests {
 		if x.dropEnded(h); len(h.interests) >= h.maxInterests {
-			return nil, fmt.Errorf("%w: this agent follows the rules of %d destinations already",
+			return nil, fmt.Errorf("%w: this agent already subscribes to the intentions of %d destinations",
 				identity.ErrExhausted, h.maxInterests)
 		}
 	}

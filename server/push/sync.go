@@ -39,7 +39,7 @@ func (s *Service) receiveHello(stream grpc.BidiStreamingServer[nodev1.SyncReques
 	}
 	hello := first.GetHello()
 	if hello == nil || len(hello.Version) > rpc.MaxVersion {
-		return nil, fmt.Errorf("%w: a %s stream starts with Hello, with a version of at the most %d bytes",
+		return nil, fmt.Errorf("%w: the first message of a %s stream must be Hello, with a version of at most %d bytes",
 			identity.ErrInvalid, name, rpc.MaxVersion)
 	}
 	return hello, nil
@@ -145,8 +145,7 @@ func (s *Service) receiveLoop(stream *channel, sess *Session) error {
 		case *nodev1.SyncRequest_RevocationsAck:
 			err = s.handleRevocationsAck(sess, m.RevocationsAck)
 		default:
-			err = fmt.Errorf("%w: unexpected message on a Sync stream: after Hello come Watch and Ack, "+
-				"and those about rules and traffic", identity.ErrInvalid)
+			err = fmt.Errorf("%w: unexpected message type on a Sync stream after Hello", identity.ErrInvalid)
 		}
 		if err != nil {
 			return err
@@ -157,7 +156,7 @@ func (s *Service) receiveLoop(stream *channel, sess *Session) error {
 // HandleAck records which bundle an agent has and which authorities it uses.
 func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 	if len(a.GetUses()) > usage.MaxUses {
-		return fmt.Errorf("%w: an Ack with %d authorities: at the most %d",
+		return fmt.Errorf("%w: the Ack message lists too many authorities (%d, the limit is %d)",
 			identity.ErrInvalid, len(a.GetUses()), usage.MaxUses)
 	}
 	u := uses{
@@ -165,7 +164,7 @@ func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 	}
 	for _, x := range a.GetUses() {
 		if len(x.GetAuthority()) > rpc.MaxKeyID {
-			return fmt.Errorf("%w: an Ack with an authority's ID of %d bytes: at the most %d",
+			return fmt.Errorf("%w: an authority ID in the Ack message is too long (%d bytes, the limit is %d)",
 				identity.ErrInvalid, len(x.GetAuthority()), rpc.MaxKeyID)
 		}
 		u.by[x.GetAuthority()] = use{svids: x.GetSvids(), until: api.TimeFromWire(x.GetUntil())}
@@ -205,7 +204,7 @@ func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 	}
 	for _, wl := range w.GetSet() {
 		if len(wl.Selectors) > MaxWatchSelectors || len(wl.Entries) > rpc.MaxIdentities {
-			return fmt.Errorf("%w: workload %d has %d selectors and %d entries: at the most %d and %d",
+			return fmt.Errorf("%w: workload %d has too many selectors (%d) or entries (%d). The limits are %d and %d",
 				identity.ErrInvalid, wl.Handle, len(wl.Selectors), len(wl.Entries), MaxWatchSelectors,
 				rpc.MaxIdentities)
 		}
@@ -222,7 +221,7 @@ func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 		holds := make([]held, len(wl.Entries))
 		for i, e := range wl.Entries {
 			if len(e.GetId()) > MaxEntryID {
-				return fmt.Errorf("%w: workload %d has an entry ID of %d bytes: at the most %d",
+				return fmt.Errorf("%w: an entry ID of workload %d is too long (%d bytes, the limit is %d)",
 					identity.ErrInvalid, wl.Handle, len(e.GetId()), MaxEntryID)
 			}
 			holds[i] = held{id: e.GetId(), revision: e.GetRevision()}

@@ -80,32 +80,34 @@ func countEnforcers(agents map[string]*memberv1.DeliveriesResponse_Agent) (out u
 		}
 		switch {
 		case a == nil:
-			behind(usage.Laggard{Kind: kind, Name: id, Why: "it is away, and gets the revocation when it returns"})
+			behind(usage.Laggard{Kind: kind, Name: id, Why: "it is disconnected, and gets the revocation when it " +
+				"reconnects"})
 		case a.TooOld:
-			behind(usage.Laggard{Kind: kind, Name: id, Why: "its release knows no revocations: upgrade it"})
+			behind(usage.Laggard{Kind: kind, Name: id, Why: "its version does not support revocations. Upgrade it"})
 		case !a.Has:
-			behind(usage.Laggard{Kind: kind, Name: id, Why: "it is connected, and has not confirmed it yet"})
+			behind(usage.Laggard{Kind: kind, Name: id, Why: "it is connected, but has not confirmed the revocation " +
+				"yet"})
 		default:
 			out.Agents, out.Proxies = out.Agents+1, out.Proxies+int(a.Proxies)
 			countStampless(&out, kind, a)
 		}
 		for _, proxy := range a.GetOldProxies() {
 			behind(usage.Laggard{Kind: "proxy", Name: proxy, Agent: id,
-				Why: "it is of 0.3.0 or earlier, or an Envoy with RBAC or without include_peer_certificate"})
+				Why: "it runs 0.3.0 or earlier, or is an Envoy with RBAC or without include_peer_certificate"})
 		}
 	}
 	return out
 }
 
 func countStampless(out *usage.Enforcers, kind string, a *memberv1.DeliveriesResponse_Agent) {
-	why := "it is of 0.4.0, and may miss some of these SVIDs: upgrade it and its proxies"
+	why := "it runs 0.4.0, and may still accept some of these SVIDs. Upgrade it and its proxies"
 	switch {
 	case a.Stampless:
 		out.StamplessAgents++
 		out.StamplessProxies += int(a.Proxies)
 	case a.StamplessProxies > 0:
 		out.StamplessProxies += int(a.StamplessProxies)
-		why = "it has proxies of 0.4.0, which may miss some of these SVIDs: upgrade them"
+		why = "it has proxies that run 0.4.0, which may still accept some of these SVIDs. Upgrade them"
 	default:
 		return
 	}

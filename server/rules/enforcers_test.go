@@ -17,7 +17,7 @@ func TestCountEnforcers(t *testing.T) {
 	if got.Agents != 1 || got.Proxies != 2 || got.BehindCount != 4 {
 		t.Fatalf("got %+v", got)
 	}
-	for i, want := range []string{"agent a  it is away", "agent b  its release", "agent c  it is conn", "proxy web d"} {
+	for i, want := range []string{"agent a  it is disc", "agent b  its version", "agent c  it is conn", "proxy web d"} {
 		if !strings.HasPrefix(fmt.Sprint(got.Behind[i]), "{"+want) {
 			t.Errorf("got %v, want %s", got.Behind[i], want)
 		}

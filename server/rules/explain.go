@@ -69,8 +69,8 @@ func (s *Service) ExplainIntention(ctx context.Context,
 	d, considered := set.Explain(q, now)
 	considered = append(considered, ignored...)
 	if outside && d.Rule == nil {
-		resp.Warnings = append(resp.Warnings, "without a rule, a strict pod may still reach this Service on port 53, "+
-			"or if its annotation "+mesh.AnnotationOutside+" names it")
+		resp.Warnings = append(resp.Warnings, "even without an intention, a pod in strict mode may reach this "+
+			"Service on port 53, or if the pod's annotation "+mesh.AnnotationOutside+" names the Service")
 	}
 	if d.Rule == nil && resp.Decision.Verdict != perPort {
 		considered = append(considered, s.nearMisses(q, now)...)
@@ -91,7 +91,7 @@ func (s *Service) parseQuery(req *adminv1.ExplainIntentionRequest) (intention.Qu
 	q := intention.Query{From: req.From, To: req.To, Port: uint16(req.Port)}
 	for _, name := range [][2]string{{"from", q.From}, {"to", q.To}} {
 		if p, err := identity.ParsePattern(name[1]); err != nil || strings.HasSuffix(string(p), "*") {
-			return q, fmt.Errorf("%s %.200q: want the SPIFFE ID of one workload, such as %s/web",
+			return q, fmt.Errorf("%s %.200q must be the SPIFFE ID of one workload, such as %s/web",
 				name[0], name[1], s.cfg.TrustDomain.IDString())
 		}
 	}
@@ -102,12 +102,14 @@ func (s *Service) parseQuery(req *adminv1.ExplainIntentionRequest) (intention.Qu
 	}
 	switch {
 	case !strings.HasPrefix(q.To, s.cfg.TrustDomain.IDString()+"/"):
-		return q, fmt.Errorf("to: %s is outside %s: the destination decides, so ask in its trust domain",
+		return q, fmt.Errorf("the destination %s is outside trust domain %s. Intentions are enforced at the "+
+			"destination, so check them in its trust domain",
 			q.To, s.cfg.TrustDomain)
 	case req.Port > math.MaxUint16:
-		return q, fmt.Errorf("port %d: want 1 to 65535", req.Port)
+		return q, fmt.Errorf("port %d must be between 1 and 65535", req.Port)
 	case size > maxQueryBytes || len(req.Headers) > maxQueryHeaders:
-		return q, fmt.Errorf("a request may have at the most %d headers and %d bytes", maxQueryHeaders, maxQueryBytes)
+		return q, fmt.Errorf("the HTTP request is too large (the limits are %d headers and %d bytes)",
+			maxQueryHeaders, maxQueryBytes)
 	case size == 0:
 		return q, nil
 	case req.Method == "" || !strings.HasPrefix(req.Path, "/"):
@@ -135,7 +137,7 @@ func decideOnPorts(ctx context.Context, set *intention.Set, q intention.Query, p
 		if other := set.Decide(q, now); other.Verdict != d.Verdict || ctx.Err() != nil {
 			return &adminv1.ExplainIntentionResponse_Decision{
 				Verdict: perPort,
-				Reason: fmt.Sprintf("%s on port %d, and %s on ports that no rule names",
+				Reason: fmt.Sprintf("%s on port %d, and %s on ports that no intention names",
 					other.Verdict, q.Port, d.Verdict),
 			}
 		}

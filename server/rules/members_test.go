@@ -183,7 +183,7 @@ func TestTrafficLimitsItsCallers(t *testing.T) {
 		defer cancel()
 		a := &answer{ctx: ctx}
 		if err := w.ListTraffic(lastDay(), a); err != nil || ctx.Err() != nil ||
-			!strings.Contains(a.all.Gaps[0], "no time") {
+			!strings.Contains(a.all.Gaps[0], "timed out") {
 			t.Error(&a.all, err)
 		}
 	})

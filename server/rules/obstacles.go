@@ -24,11 +24,11 @@ func (s *Service) addObstacles(resp *adminv1.ExplainIntentionResponse, q intenti
 	case td == s.cfg.TrustDomain.Name():
 	case s.cfg.State.Federated(td) == nil:
 		add("there is no federation with "+td,
-			"there is no federation with %s, so proxies refuse its certificates whatever the rules say", td)
+			"there is no federation with %s, so proxies reject its certificates regardless of intentions", td)
 	case s.cfg.Entries == nil, mesh.IsOutside(q.To):
 	case !imports.Federating(s.cfg.Entries, []string{q.To}, td, now)[q.To]:
-		add("the destination does not federate with "+td, "no entry that gives %s federates with %s, so its proxy "+
-			"refuses the caller's certificate whatever the rules say: %s", q.To, td, imports.HowToFederate)
+		add("the destination does not federate with "+td, "no entry for %s federates with %s, so its proxy rejects "+
+			"the caller's certificate regardless of intentions. To fix this, %s", q.To, td, imports.HowToFederate)
 	}
 	for _, end := range [][2]string{{"caller", q.From}, {"destination", q.To}} {
 		id, err := spiffeid.FromString(end[1])
@@ -36,8 +36,9 @@ func (s *Service) addObstacles(resp *adminv1.ExplainIntentionResponse, q intenti
 			continue
 		}
 		if r := s.cfg.State.Revocations().Blocks(id, now); r != nil {
-			add("a revocation blocks the "+end[0], "%s is revoked, and gets no SVID until %s, so the call fails "+
-				"whatever the rules say: see countersign revocation list", id, r.BlockUntil.UTC().Format(time.RFC3339))
+			add("a revocation blocks the "+end[0], "%s is revoked and gets no SVID until %s, so the call fails "+
+				"regardless of intentions. For details, run: `countersign revocation list`",
+				id, r.BlockUntil.UTC().Format(time.RFC3339))
 		}
 	}
 	if len(obstacles) > 0 && resp.Decision.Verdict != intention.Denied.String() {

@@ -30,7 +30,7 @@ func TestExplainKnowsWhoFederates(t *testing.T) {
 	w, allow := newWorld(t), rule("a allow web db")
 	allow.Intention.From = caller
 	w.create(allow)
-	w.wantObstacle(caller, "there is no federation with partner.org", "refuse its certificates")
+	w.wantObstacle(caller, "there is no federation with partner.org", "reject its certificates")
 	_, err := w.state.PutFederation(t.Context(), w.now, identity.Federation{
 		TrustDomain: "partner.org", URL: "https://partner.test/bundle", Profile: identity.ProfileWeb,
 		Bundle: &identity.FederatedBundle{X509: [][]byte{servertest.RootUntil(t, w.now.Add(time.Hour))}},

@@ -38,7 +38,7 @@ func (p Previews) ChangeIntentions(
 			return err
 		}
 		if size += proto.Size(m); size > maxPlanBytes || len(changes) == maxPlanChanges {
-			return fmt.Errorf("%w: more than %d changes or %d MiB: make them in parts",
+			return fmt.Errorf("%w: the request has more than %d changes or %d MiB. Split it into smaller parts",
 				identity.ErrInvalid, maxPlanChanges, maxPlanBytes>>20)
 		}
 		old, _ := s.cfg.State.Intention(m.DeleteId)

@@ -129,7 +129,7 @@ func (s *Service) UpdateIntention(ctx context.Context,
 // find returns the rule that a call changes.
 func (s *Service) find(ctx context.Context, id string) (*identity.Intention, error) {
 	if id == "" {
-		return nil, fmt.Errorf("%w: which intention? give its ID", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the intention ID is required", identity.ErrInvalid)
 	}
 	old, err := write.Find(ctx, s.cfg.Writes, id, s.cfg.State.Intention)
 	if old == nil {
@@ -139,7 +139,8 @@ func (s *Service) find(ctx context.Context, id string) (*identity.Intention, err
 }
 
 func notFound(id string) error {
-	return fmt.Errorf("%w: intention %.80q: list the intentions to see which there are", identity.ErrNotFound, id)
+	return fmt.Errorf("%w: intention %.80q. To list the intentions, run: `countersign intention list`",
+		identity.ErrNotFound, id)
 }
 
 func (s *Service) kind() *write.Kind[identity.Intention] {
@@ -230,7 +231,7 @@ func (s *Service) ListIntentions(ctx context.Context,
 		return nil, err
 	}
 	if req.PageSize < 0 || req.PageSize > maxPage {
-		return nil, fmt.Errorf("%w: page size %d: want 0 to %d", identity.ErrInvalid, req.PageSize, maxPage)
+		return nil, fmt.Errorf("%w: page size %d must be between 0 and %d", identity.ErrInvalid, req.PageSize, maxPage)
 	}
 	resp, limit, size := &adminv1.ListIntentionsResponse{}, cmp.Or(int(req.PageSize), defaultPage), 0
 	for after := req.PageToken; ctx.Err() == nil; {
@@ -277,8 +278,10 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	s.cfg.Planner.ExamineRules(ctx, x)
 	if count, share := s.cfg.State.IntentionUsage(); share >= 0.9 {
 		x.Add(checkup.Warning, "cluster",
-			fmt.Sprintf("%d intentions use %.0f%% of the limit; at 100%% only operators' denies can be added",
+			fmt.Sprintf("%d intentions use %.0f%% of the limit. At 100%%, only deny intentions from operators can be "+
+				"added",
 				count, 100*share),
-			"delete some (countersign intention list), or replace many by one with a prefix")
+			"delete unused intentions, or replace several with one that matches a prefix. To list them, run: "+
+				"`countersign intention list`")
 	}
 }

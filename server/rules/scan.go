@@ -44,15 +44,16 @@ func (s *Service) ScanLog(ctx context.Context, q Scan) (gaps []string, more *mem
 	case errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil:
 		more = &memberv1.LogPosition{Sequence: cursor.Sequence, Time: api.TimeToWire(reached)}
 	case errors.Is(err, context.DeadlineExceeded):
-		gaps = append(gaps, "it had no time to read its audit log beyond "+reached.UTC().Format(time.RFC3339)+
-			": give a longer --timeout or a shorter --since")
+		gaps = append(gaps, "reading its audit log timed out after the records up to "+
+			reached.UTC().Format(time.RFC3339)+". Use a longer --timeout or a shorter --since")
 	case errors.Is(err, identity.ErrPrecondition):
-		gaps = append(gaps, "it keeps no audit files (audit.file.off), so what its agents reported is missing")
+		gaps = append(gaps, "it keeps no audit files (audit.file.off), so its agents' reports are missing")
 	case err != nil:
 		gaps = append(gaps, "it cannot read all of its audit log: "+err.Error())
 	}
 	if cursor.Damaged {
-		gaps = append(gaps, "its audit log is damaged, so "+q.What+" may be missing: run countersign audit verify")
+		gaps = append(gaps, "its audit log is damaged, so "+q.What+" may be missing. On that member, run: "+
+			"`countersign audit verify`")
 	}
 	return gaps, more
 }

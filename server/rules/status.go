@@ -118,7 +118,7 @@ func (s *Service) IntentionStatus(ctx context.Context,
 
 func checkStatusCount(n int) error {
 	if n > maxStatuses {
-		return fmt.Errorf("%w: the status of %d intentions: at the most %d in one call",
+		return fmt.Errorf("%w: status requested for too many intentions in one call (%d, the limit is %d)",
 			identity.ErrInvalid, n, maxStatuses)
 	}
 	return nil

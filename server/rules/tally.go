@@ -7,6 +7,7 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 )
 
 // tallyBytes bounds the allowed flows of a tally, about 50,000 of them. Denied flows have the same room of their own,
@@ -67,8 +68,9 @@ func (t *tally) send(gaps []string, f func(part []*meshv1.Traffic, gaps []string
 		}
 	}
 	if t.omitted > 0 {
-		gaps = append(gaps, fmt.Sprintf("%d connections or requests are left out, because there are too many "+
-			"different ones: narrow the question with --to, --from or --since", t.omitted))
+		gaps = append(gaps, fmt.Sprintf("%s left out, because there are too many different ones. Narrow the query "+
+			"with --to, --from or --since",
+			prose.Count(t.omitted, "connection or request is", "connections or requests are")))
 	}
 	return f(part, gaps)
 }

@@ -43,7 +43,7 @@ func (s *Service) ListTraffic(req *adminv1.ListTrafficRequest,
 	case s.collections <- struct{}{}:
 		defer func() { <-s.collections }()
 	default:
-		return fmt.Errorf("%w: this member is collecting traffic for %d callers: try again, or ask another member",
+		return fmt.Errorf("%w: this member is already running %d traffic queries. Try again, or ask another member",
 			identity.ErrUnavailable, maxCollections)
 	}
 	all, gaps := s.collectTraffic(stream.Context(), ask)
@@ -58,7 +58,8 @@ func (s *Service) ListTraffic(req *adminv1.ListTrafficRequest,
 	case err := <-sent:
 		return err
 	case <-time.After(sendTime):
-		return fmt.Errorf("%w: the caller did not read the traffic within %v", identity.ErrUnavailable, sendTime)
+		return fmt.Errorf("%w: the client did not read the traffic results within %v",
+			identity.ErrUnavailable, sendTime)
 	}
 }
 
@@ -86,7 +87,7 @@ func (s *Service) collectTraffic(ctx context.Context, ask *memberv1.SeenTrafficR
 		}
 	})
 	for _, member := range silent {
-		gaps = append(gaps, "member "+member+": what its agents reported is missing")
+		gaps = append(gaps, "member "+member+": its agents' traffic reports are missing")
 	}
 	slices.Sort(gaps)
 	return all, slices.Compact(gaps)
@@ -94,7 +95,8 @@ func (s *Service) collectTraffic(ctx context.Context, ask *memberv1.SeenTrafficR
 
 func parseTrafficRequest(req *memberv1.SeenTrafficRequest) (filter, error) {
 	if d := req.Since.AsDuration(); d <= 0 {
-		return filter{}, fmt.Errorf("%w: since %v: want how far to look back, such as 24h", identity.ErrInvalid, d)
+		return filter{}, fmt.Errorf("%w: since is %v, but must be a positive duration, such as 24h",
+			identity.ErrInvalid, d)
 	}
 	return parseFilter(req.From, req.To)
 }

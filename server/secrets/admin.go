@@ -43,7 +43,7 @@ func (s *Service) GetSecret(ctx context.Context, req *secretv1.GetRequest) (*sec
 	}
 	// A guard may have arrived since the role was checked, and with it a value that is meant to be guarded.
 	if s.guarded(req.Name) && !s.mayGuard(ctx) {
-		return nil, fmt.Errorf("%w: a guarded policy covers %s, so it needs the role %s",
+		return nil, fmt.Errorf("%w: a guarded policy covers %s, so reading the secret needs the role %s",
 			identity.ErrDenied, req.Name, identity.AdminSecurity)
 	}
 	e.Subjects, e.Details = []string{req.Name}, audit.Details{versionDetail(sealed.Number)}
@@ -70,7 +70,7 @@ func (s *Service) ListSecrets(_ context.Context,
 		return nil, err
 	}
 	if req.PageSize < 0 || req.PageSize > listPage {
-		return nil, fmt.Errorf("%w: page size %d: want 1 to %d", identity.ErrInvalid, req.PageSize, listPage)
+		return nil, fmt.Errorf("%w: page size %d must be between 1 and %d", identity.ErrInvalid, req.PageSize, listPage)
 	}
 	page, next, err := s.cfg.State.Secrets(prefix, req.PageToken, cmp.Or(int(req.PageSize), listPage))
 	if err != nil {
@@ -152,8 +152,8 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		if float64(l.used) >= nearlyFull*float64(l.most) {
 			x.Add(checkup.Warning, "secrets",
 				fmt.Sprintf("there are %d %s, and the limit is %d", l.used, l.what, l.most),
-				"remove what is no longer needed (countersign secret destroy NAME, "+
-					"countersign secret policy delete PREFIX --id ID)")
+				"remove unused secrets with \"countersign secret destroy\", and unused policies with \"countersign "+
+					"secret policy delete\"")
 		}
 	}
 	s.cfg.Planner.ExaminePolicies(ctx, x)
@@ -161,7 +161,8 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	for after, more := "", u.Secrets > 0; more && ctx.Err() == nil; more = after != "" {
 		page, next, err := s.cfg.State.Secrets(secret.Root, after, listPage)
 		if err != nil {
-			x.Add(checkup.Error, "secrets", "this member cannot read them: "+err.Error(), "see its log and its disk")
+			x.Add(checkup.Error, "secrets", "this member cannot read the secrets: "+err.Error(),
+				"check the member's log and disk")
 			return
 		}
 		for _, found := range page {

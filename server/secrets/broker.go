@@ -152,7 +152,8 @@ func (s *Service) ListSecretNames(ctx context.Context,
 // UseTransit passes a workload's operation on to Reserved.Transit.
 func (s *Service) UseTransit(ctx context.Context, req *secretv1.UseTransitRequest) (*secretv1.TransitResponse, error) {
 	if s.cfg.Reserved.Transit == nil || req.Transit == nil {
-		return nil, fmt.Errorf("%w: the request has no operation that this member performs", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the request has no transit operation that this member supports",
+			identity.ErrInvalid)
 	}
 	p, err := s.principalOf(ctx, req.Evidence, readCost)
 	if err != nil {

@@ -70,7 +70,7 @@ func (s *Service) Changes(stream changesStream) error {
 		select {
 		case <-expiry.C:
 			if expiry.Reached() {
-				return fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew",
+				return fmt.Errorf("%w: the SVID of this connection has expired. Reconnect with a renewed SVID",
 					identity.ErrUnavailable)
 			}
 		case <-ctx.Done():
@@ -131,7 +131,8 @@ func (x *watchers) add(w *watcher) error {
 	id := w.caller.ID.String()
 	all := append(x.byAgent[id], w)
 	for _, old := range all[:max(len(all)-maxStreams, 0)] {
-		old.end(fmt.Errorf("%w: the agent has opened newer streams", identity.ErrUnavailable))
+		old.end(fmt.Errorf("%w: this stream was closed, because the agent opened too many newer streams",
+			identity.ErrUnavailable))
 	}
 	x.byAgent[id] = all
 	return nil

@@ -23,7 +23,8 @@ func (s *Service) judgeCopies(ctx context.Context, p Principal, name string,
 	}
 	defer func() { s.recordRefusal(ctx, &p, audit.ReadSecret, name, err) }()
 	if len(all) > secretcopy.MaxCopies {
-		return nil, fmt.Errorf("%w: a read names at most %d copies", identity.ErrExhausted, secretcopy.MaxCopies)
+		return nil, fmt.Errorf("%w: a read request can list at most %d cached copies of a secret",
+			identity.ErrExhausted, secretcopy.MaxCopies)
 	}
 	g, err := s.Authorize(p, name, secret.Read)
 	if err != nil {
@@ -74,10 +75,12 @@ func (s *Service) readForResource(ctx context.Context, p Principal, name string,
 		case err != nil:
 			return nil, err
 		case states[0] == secretv1.CopyState_COPY_STATE_LOST:
-			return nil, fmt.Errorf("%w: the members have lost the version of %s that the Secret has, as by a restore: "+
-				"put it again, or destroy the secret", identity.ErrUnavailable, name)
+			return nil, fmt.Errorf("%w: the members no longer have the version of %s that is in the Kubernetes "+
+				"Secret, for example after a restore. Put the value again, or destroy the secret",
+				identity.ErrUnavailable, name)
 		case have.Keep && states[0] == secretv1.CopyState_COPY_STATE_ENDED:
-			return nil, fmt.Errorf("%w: the version of %s that the Secret had is destroyed or has expired",
+			return nil, fmt.Errorf("%w: the version of %s that was in the Kubernetes Secret was destroyed or has "+
+				"expired",
 				identity.ErrNotFound, name)
 		case have.Keep:
 			return &secretv1.Secret{Name: name, Receipt: have.Receipt}, nil

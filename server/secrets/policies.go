@@ -143,11 +143,12 @@ func (s *Service) CheckSecretAccess(_ context.Context,
 		return nil, err
 	}
 	if len(req.Ids) == 0 || len(req.Ids) > rpc.MaxIdentities {
-		return nil, fmt.Errorf("%w: %d IDs: want 1 to %d", identity.ErrInvalid, len(req.Ids), rpc.MaxIdentities)
+		return nil, fmt.Errorf("%w: the request has %d IDs, expected 1 to %d",
+			identity.ErrInvalid, len(req.Ids), rpc.MaxIdentities)
 	}
 	for _, id := range req.Ids {
 		if _, err := spiffeid.FromString(id); err != nil || len(id) > 2048 {
-			return nil, fmt.Errorf("%w: %.200q: want the SPIFFE ID of one workload, such as %s/web",
+			return nil, fmt.Errorf("%w: %.200q must be the SPIFFE ID of one workload, such as %s/web",
 				identity.ErrInvalid, id, s.cfg.TrustDomain.IDString())
 		}
 	}
@@ -161,7 +162,7 @@ func (s *Service) CheckSecretAccess(_ context.Context,
 	case d.Policy != nil:
 		resp.Reason, resp.Policy = "policy "+d.Policy.Key()+" denies it, and deny wins", write.PolicyToWire(d.Policy)
 	case d.Guarded:
-		resp.Reason = "the name is guarded, and no guarded policy allows it"
+		resp.Reason = "only a guarded policy can allow access to this name, and none does"
 	}
 	return resp, nil
 }

@@ -15,6 +15,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/rpc"
@@ -57,7 +58,8 @@ func (s *Service) Read(ctx context.Context, p Principal, name string, version ui
 	}
 	if strings.HasPrefix(name, secret.DatabasePrefix) && s.cfg.Reserved.Logins != nil {
 		if version != 0 {
-			return nil, false, fmt.Errorf("%w: the logins of %s have no versions", identity.ErrInvalid, name)
+			return nil, false, fmt.Errorf("%w: cannot read a specific version of %s, because database logins have no "+
+				"versions", identity.ErrInvalid, name)
 		}
 		return s.cfg.Reserved.Logins(ctx, g, have)
 	}
@@ -89,7 +91,7 @@ func (s *Service) Authorize(p Principal, name string, c secret.Capability) (Gran
 		return Grant{}, err
 	}
 	if s.passed(p.Until) {
-		return Grant{}, fmt.Errorf("%w: the identity of %s ended at %s", identity.ErrDenied, nameIDs(p.IDs),
+		return Grant{}, fmt.Errorf("%w: the identity of %s expired at %s", identity.ErrDenied, nameIDs(p.IDs),
 			p.Until.UTC().Format(time.RFC3339))
 	}
 	d := s.decide(p.IDs, name, c)
@@ -107,8 +109,8 @@ func (s *Service) Authorize(p Principal, name string, c secret.Capability) (Gran
 				but.ID, c, name)
 		}
 		// The same words for a denial and for no policy, because a denial would hint at what exists.
-		return Grant{}, fmt.Errorf("%w: no policy lets %s %s %s: countersign secret policy check NAME --id ID says why",
-			identity.RefusedNoPolicy, nameIDs(p.IDs), c, name)
+		return Grant{}, fmt.Errorf("%w: no policy allows %s to %s %s. To see why, run: `%s`",
+			identity.RefusedNoPolicy, nameIDs(p.IDs), c, name, checkCommand(p.IDs, name, c))
 	}
 	return Grant{Principal: p, Name: name, Capability: c, ID: d.ID, Policy: d.Policy.Key(), Revision: d.Revision}, nil
 }
@@ -139,6 +141,26 @@ func (s *Service) askPolicies(ids []string, name string, c secret.Capability) se
 		return secret.Decision{Guarded: d.Guarded, Revision: d.Revision}
 	}
 	return d
+}
+
+// checkCommand returns the command that explains a denial. Any one of the IDs may be the cause, so a list that is too
+// long to show is left to the reader instead of being cut short.
+func checkCommand(ids []string, name string, c secret.Capability) string {
+	if len(ids) == 0 || len(ids) > maxNamed {
+		ids = []string{"ID"}
+	}
+	flags := ""
+	for _, id := range ids {
+		flags += " --id " + shellword.Quote(id)
+	}
+	if c != secret.Read {
+		flags += " --can " + string(c)
+	}
+	const command = "countersign secret policy check"
+	if strings.HasPrefix(name, "-") {
+		return command + flags + " -- " + shellword.Quote(name)
+	}
+	return command + " " + shellword.Quote(name) + flags
 }
 
 func nameIDs(ids []string) string {
@@ -179,7 +201,7 @@ func (s *Service) recheck(g Grant) (err error) {
 	}
 	again, err := s.Authorize(p, g.Name, g.Capability)
 	if err == nil && again.ID != g.ID { // the record names the wrong identity
-		return fmt.Errorf("%w: the workload's identities or policies just changed: try again", identity.ErrUnavailable)
+		return fmt.Errorf("%w: the workload's identities or policies just changed. Try again", identity.ErrUnavailable)
 	}
 	return err
 }
@@ -217,8 +239,9 @@ func checkStatic(name string) error {
 		return err
 	}
 	if secret.Reserved(name) {
-		return fmt.Errorf("%w: %s is no secret: names under %s and %s belong to countersign database and "+
-			"countersign transit", identity.ErrInvalid, name, secret.DatabasePrefix, secret.TransitPrefix)
+		return fmt.Errorf("%w: the name %s is reserved. Manage names under %s with \"countersign database\", and "+
+			"names under %s with \"countersign transit\"",
+			identity.ErrInvalid, name, secret.DatabasePrefix, secret.TransitPrefix)
 	}
 	return nil
 }
@@ -237,7 +260,7 @@ func (s *Service) current(name string, version uint64) (*secret.Sealed, error) {
 
 func (s *Service) checkExpiry(v *secret.Sealed) error {
 	if s.passed(v.ExpiresAt) {
-		return fmt.Errorf("%w: version %d of secret %s expired at %s: put a new one",
+		return fmt.Errorf("%w: version %d of secret %s expired at %s. Put a new version",
 			identity.ErrNotFound, v.Number, v.Name, v.ExpiresAt.UTC().Format(time.RFC3339))
 	}
 	return nil
@@ -253,7 +276,7 @@ func (s *Service) open(ctx context.Context, sealed *secret.Sealed, e audit.Event
 	if s.cfg.State.Revision() != e.Revision {
 		again, err := s.cfg.State.SealedSecret(sealed.Name, sealed.Number)
 		if errors.Is(err, identity.ErrNotFound) || err == nil && again.ID != sealed.ID {
-			return nil, fmt.Errorf("%w: version %d of secret %s was just destroyed: try again",
+			return nil, fmt.Errorf("%w: version %d of secret %s was just destroyed. Try again",
 				identity.ErrUnavailable, sealed.Number, sealed.Name)
 		} else if err != nil {
 			return nil, err

@@ -17,6 +17,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -85,7 +86,8 @@ func (c *collection) result() (uses []*adminv1.SecretUse, gaps []string) {
 	}
 	c.reads.omitted += c.rereads.omitted
 	if uses, gaps = c.reads.result(); len(c.reports) == maxReports {
-		gaps = append(gaps, "there are so many records that a few rereads may count twice: give a shorter --since")
+		gaps = append(gaps, "there are so many records that a few repeated reads may be counted twice. Use a shorter "+
+			"--since")
 	}
 	return uses, gaps
 }
@@ -116,8 +118,8 @@ func (t *tally) add(u *adminv1.SecretUse) {
 // result returns the most recent use first.
 func (t *tally) result() (uses []*adminv1.SecretUse, gaps []string) {
 	if t.omitted > 0 {
-		gaps = []string{fmt.Sprintf("%d reads are left out, because there are too many readers: give a shorter --since",
-			t.omitted)}
+		gaps = []string{fmt.Sprintf("%s left out, because there are too many readers. Use a shorter --since",
+			prose.Count(t.omitted, "read is", "reads are"))}
 	}
 	return slices.SortedFunc(maps.Values(t.uses), func(a, b *adminv1.SecretUse) int {
 		return cmp.Or(b.Last.AsTime().Compare(a.Last.AsTime()), cmp.Compare(a.Reader, b.Reader))
@@ -126,7 +128,7 @@ func (t *tally) result() (uses []*adminv1.SecretUse, gaps []string) {
 
 func checkUses(req *adminv1.ListSecretUsesRequest) error {
 	if d := req.GetSince().AsDuration(); d <= 0 {
-		return fmt.Errorf("%w: since %v: want how far to look back, such as 24h", identity.ErrInvalid, d)
+		return fmt.Errorf("%w: since is %v, but must be a positive duration, such as 24h", identity.ErrInvalid, d)
 	}
 	return secret.CheckName(req.Name)
 }
@@ -142,7 +144,8 @@ func (s *Service) ListSecretUses(ctx context.Context,
 	case s.collections <- struct{}{}:
 		defer func() { <-s.collections }()
 	default:
-		return nil, fmt.Errorf("%w: this member is collecting uses for %d callers: try again, or ask another member",
+		return nil, fmt.Errorf("%w: this member is already running %d queries for secret usage. Try again, or ask "+
+			"another member",
 			identity.ErrUnavailable, maxCollections)
 	}
 	ctx, cancel := peers.WithinDeadline(ctx, usesTime)

@@ -68,7 +68,8 @@ func checkPut(req *secretv1.PutRequest) error {
 		return err
 	}
 	if req.TtlSeconds < 0 || req.TtlSeconds > maxTTLSeconds {
-		return fmt.Errorf("%w: a TTL of %d seconds: want up to 100 years, or 0 for a value that does not expire",
+		return fmt.Errorf("%w: a TTL of %d seconds is out of range. Use up to 100 years, or 0 for a value that does "+
+			"not expire",
 			identity.ErrInvalid, req.TtlSeconds)
 	}
 	return secret.CheckValue(req.Name, len(req.Value))
@@ -95,7 +96,8 @@ func (s *Service) put(ctx context.Context, req *secretv1.PutRequest, by string) 
 type otherVersionError struct{ newest, expected uint64 }
 
 func (e otherVersionError) Error() string {
-	return fmt.Sprintf("%v: the newest version is %d, not %d: read it, and decide again", secret.ErrConflict, e.newest,
+	return fmt.Sprintf("%v: the newest version is %d, not %d. Read the newest version before you try again",
+		secret.ErrConflict, e.newest,
 		e.expected)
 }
 

@@ -9,6 +9,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/secret/transit"
 )
@@ -28,8 +29,8 @@ func (s *Service) CreateTransitKey(ctx context.Context,
 	}
 	err = s.store(ctx, req.Name, key, "")
 	if errors.Is(err, secret.ErrConflict) {
-		return nil, fmt.Errorf("%w: transit key %s: countersign transit rotate NAME adds a version to it",
-			identity.ErrExists, req.Name)
+		return nil, fmt.Errorf("%w: transit key %s. To add a version to it, run: `countersign transit rotate %s`",
+			identity.ErrExists, req.Name, shellword.Quote(req.Name))
 	}
 	if err != nil {
 		return nil, err
@@ -52,7 +53,7 @@ func (s *Service) RotateTransitKey(ctx context.Context, req *adminv1.TransitKeyR
 	return s.change(ctx, req.Name, func(k *transit.Key) (*transit.Key, error) {
 		next, err := k.Rotate(s.cfg.Now())
 		if err == nil && next.Oldest() > k.Oldest() && k.Kubernetes() && !req.KubernetesRewritten {
-			return nil, errInUse(req.Name, fmt.Sprintf("this rotation deletes version %d for good", k.Oldest()))
+			return nil, errInUse(req.Name, fmt.Sprintf("this rotation permanently deletes version %d", k.Oldest()))
 		}
 		return next, err
 	})
@@ -112,7 +113,7 @@ func (s *Service) DeleteTransitKey(ctx context.Context,
 			return nil, explain(req.Name, err)
 		}
 		if err := s.cfg.ReadBarrier(ctx); err != nil {
-			return nil, fmt.Errorf("asking the leader for news of transit key %s: %w", req.Name, err)
+			return nil, fmt.Errorf("asking the leader for the newest state of transit key %s: %w", req.Name, err)
 		}
 	}
 }

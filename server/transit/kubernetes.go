@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/secretcopy"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/secret/transit"
@@ -41,12 +42,12 @@ func (s *Service) admitProvider(ctx context.Context, g secrets.Grant, key openKe
 		return key, err
 	}
 	if key.Type() != transit.AES256GCM {
-		return key, fmt.Errorf("%w: transit key %s is of type %s, which cannot encrypt: use a key of type %s",
+		return key, fmt.Errorf("%w: transit key %s is of type %s, which cannot encrypt. Use a key of type %s",
 			identity.ErrInvalid, req.Key, key.Type(), transit.AES256GCM)
 	}
 	if level := s.cfg.State.Level(); level < featurelevel.KubernetesKeys {
-		return key, fmt.Errorf("%w: a KMS provider must wait until every member runs this version (level %d; the "+
-			"cluster is at level %d): countersign cluster status shows versions",
+		return key, fmt.Errorf("%w: a KMS provider cannot be used until every member runs this version (it needs "+
+			"feature level %d, and the cluster is at %d). To see the versions, run: `countersign cluster status`",
 			identity.ErrPrecondition, featurelevel.KubernetesKeys, level)
 	}
 	_, err := s.cfg.Gate.Record(ctx, g, audit.UseTransit, audit.Detail{Key: "operation", Value: "mark_kubernetes"})
@@ -80,14 +81,16 @@ func (s *Service) checkOutside(clusterCAs [][]byte) error {
 			identity.ErrUnavailable, s.podCA, err)
 	}
 	if len(clusterCAs) == 0 {
-		return fmt.Errorf("%w: the members run in Kubernetes, and must not unlock their own cluster: "+
-			"give countersign-agent kms the API server's CA certificate with --cluster-ca", identity.ErrPrecondition)
+		return fmt.Errorf("%w: the members run in Kubernetes, and must check that they are not the KMS for their own "+
+			"cluster. Pass the API server's CA certificate to \"countersign-agent kms\" with --cluster-ca",
+			identity.ErrPrecondition)
 	}
 	for _, c := range own {
 		sum := sha256.Sum256(c.RawSubjectPublicKeyInfo)
 		if slices.ContainsFunc(clusterCAs, func(ca []byte) bool { return bytes.Equal(ca, sum[:]) }) {
-			return fmt.Errorf("%w: the members run in the Kubernetes cluster that they would unlock, so after a "+
-				"restart each would wait for the other: use members outside this cluster", identity.ErrPrecondition)
+			return fmt.Errorf("%w: the members cannot be the KMS for the Kubernetes cluster that they run in, "+
+				"because after a restart each would wait for the other. Use members outside this cluster",
+				identity.ErrPrecondition)
 		}
 	}
 	return nil
@@ -127,20 +130,20 @@ func (s *Service) reportLost(ctx context.Context, g secrets.Grant, key *transit.
 	if lost == nil || (err != nil && !errors.Is(err, identity.ErrNotFound)) {
 		return
 	}
-	danger := "an API server already fails to read them"
+	danger := "An API server already fails to read them"
 	if lost.CreatedAt != nil { // no seed is older than its version
-		danger = "API servers may forget their seeds from " +
+		danger = "API servers may drop their cached keys from " +
 			lost.CreatedAt.AsTime().Add(secretcopy.SeedTime).Format(time.RFC3339) + " on"
 	}
 	s.cfg.Copies.NoteLostKey(req.Key, copies.Holder(g.ID, g.Agent), fmt.Sprintf(
-		"the members have lost version %d (%.16x), under which Kubernetes may have Secrets: %s",
+		"the members have lost version %d (%.16x), which may encrypt Kubernetes Secrets. %s",
 		lost.Version, lost.Fingerprint, danger))
 }
 
 // errInUse refuses a change that takes versions from a marked key.
 func errInUse(name, loss string) error {
-	return fmt.Errorf("%w: transit key %s encrypts the Secrets of a Kubernetes cluster, and %s: write all of them "+
-		"again (docs/kubernetes/encryption.md), then add --kubernetes-rewritten", identity.ErrPrecondition, name, loss)
+	return fmt.Errorf("%w: transit key %s encrypts the Secrets of a Kubernetes cluster, and %s. Rewrite all Secrets "+
+		"first (docs/kubernetes/encryption.md), then add --kubernetes-rewritten", identity.ErrPrecondition, name, loss)
 }
 
 // checkDeletion returns the ID that the key's record must still have when it is deleted, or nothing if any will do.
@@ -152,7 +155,7 @@ func (s *Service) checkDeletion(req *adminv1.TransitKeyRequest) (ifID string, _ 
 	case errors.Is(err, identity.ErrNotFound):
 		return "", err
 	case err != nil:
-		return "", fmt.Errorf("%w: this member cannot tell whether a Kubernetes cluster needs the key (%v): if none "+
+		return "", fmt.Errorf("%w: this member cannot tell whether a Kubernetes cluster needs the key (%v). If none "+
 			"does, add --kubernetes-rewritten", identity.ErrPrecondition, err)
 	case key.Kubernetes():
 		return "", errInUse(req.Name, "without the key they are lost")
@@ -189,7 +192,8 @@ func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
 	for after, more := "", true; more && ctx.Err() == nil; more = after != "" {
 		names, next, err := s.cfg.State.SecretNames(secret.TransitPrefix, after, listPage)
 		if err != nil {
-			x.Add(checkup.Warning, "transit keys", "they cannot be listed: "+checkup.Reason(err), "check again")
+			x.Add(checkup.Warning, "transit keys", "cannot list the transit keys: "+checkup.Reason(err),
+				"check again")
 			return
 		}
 		for _, name := range names {
@@ -209,15 +213,16 @@ func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
 		after = next
 	}
 	if saved > 0 && len(others) > 0 {
-		x.Add(checkup.Notice, "transit keys", fmt.Sprintf("%d changed since the newest backup, such as %s: a restore "+
-			"would lose the data that their new versions have encrypted", len(others), others[0]), "save a backup")
+		x.Add(checkup.Notice, "transit keys", fmt.Sprintf("%s changed since the newest backup, such as %s. After a "+
+			"restore, data encrypted with the new versions would be lost",
+			prose.Count(len(others), "key", "keys"), others[0]), "save a backup")
 		x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", newest))
 	}
 }
 
 func reportUnsaved(x *checkup.Report, name string, version uint32, revision uint64) {
-	x.Add(checkup.Warning, "transit key "+name, fmt.Sprintf("it encrypts the Secrets of a Kubernetes cluster with "+
-		"version %d, and no member reports a backup since the key last changed", version),
+	x.Add(checkup.Warning, "transit key "+name, fmt.Sprintf("version %d of this key encrypts the Secrets of a "+
+		"Kubernetes cluster, but no member reports a backup since the key last changed", version),
 		"save a backup, and keep it outside that cluster")
 	x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", revision)) // no earlier backup has that name
 }

@@ -128,14 +128,16 @@ func (s *Service) load(name string) (openKey, error) {
 
 func checkName(name string) error {
 	if name == "" || strings.HasPrefix(name, secret.TransitPrefix) {
-		return fmt.Errorf("%w: name the key, without %s", identity.ErrInvalid, secret.TransitPrefix)
+		return fmt.Errorf("%w: the key name must not be empty or start with %s",
+			identity.ErrInvalid, secret.TransitPrefix)
 	}
 	return secret.CheckName(secret.TransitPrefix + name)
 }
 
 func explain(name string, err error) error {
 	if errors.Is(err, identity.ErrNotFound) {
-		return fmt.Errorf("%w: there is no transit key %s: see countersign transit list", identity.ErrNotFound, name)
+		return fmt.Errorf("%w: there is no transit key %s. To list the keys, run: `countersign transit list`",
+			identity.ErrNotFound, name)
 	}
 	return err
 }
@@ -193,7 +195,8 @@ func (s *Service) Use(ctx context.Context, p secrets.Principal,
 			return perform(key.Key, req)
 		}
 	}
-	return nil, fmt.Errorf("%w: transit key %s keeps changing: try again", identity.ErrUnavailable, req.Key)
+	return nil, fmt.Errorf("%w: transit key %s kept changing during the request. Try again",
+		identity.ErrUnavailable, req.Key)
 }
 
 // random is the only operation that is not a capability.
@@ -207,7 +210,7 @@ func checkRequest(req *secretv1.TransitRequest) error {
 	switch c {
 	case secret.Encrypt, secret.Decrypt, secret.Sign, secret.Verify, secret.HMAC, random:
 	default:
-		return fmt.Errorf("%w: unknown operation: want encrypt, decrypt, sign, verify, hmac or random",
+		return fmt.Errorf("%w: unknown operation, expected encrypt, decrypt, sign, verify, hmac or random",
 			identity.ErrInvalid)
 	}
 	switch {
@@ -224,7 +227,7 @@ func checkRequest(req *secretv1.TransitRequest) error {
 	default:
 		return checkName(req.Key)
 	}
-	return fmt.Errorf("%w: %s takes no %s", identity.ErrInvalid, c, fault)
+	return fmt.Errorf("%w: the operation %s takes no %s", identity.ErrInvalid, c, fault)
 }
 
 // namedVersion is the version that the request's ciphertext or proof names, or 0.

@@ -123,8 +123,8 @@ func (l *Ledger) RecordIssued(authority string, notAfter, now time.Time) error {
 	next[authority] = notAfter.Add(min(MaxAhead, notAfter.Sub(now))).UTC()
 	if l.cfg.Keep != nil {
 		if err := l.cfg.Keep(next); err != nil {
-			return fmt.Errorf("%w: this member does not sign, because it cannot save the expiry of what it signs "+
-				"(check its disk): %v",
+			return fmt.Errorf("%w: this member cannot sign SVIDs, because it cannot save their expiry times (%v). "+
+				"Check its disk",
 				identity.ErrUnavailable, err)
 		}
 	}

@@ -28,7 +28,7 @@ func (set Set) CheckChange(old, next any, d Defaults) error {
 	}
 	if old != nil {
 		if !set.Holds(old) {
-			return set.refusal("it changes a record that is outside")
+			return set.refusal("the existing record is outside your scope")
 		}
 		if err := set.check(func(s *identity.Scope) string {
 			return cmp.Or(whyOutside(s, old), whyDefaultOutside(s, old, d))
@@ -44,8 +44,8 @@ func (set Set) CheckChange(old, next any, d Defaults) error {
 			return why
 		}
 		if owner := ownerOf(next); owner != ownerOf(old) && !mayClaim(s, owner) {
-			return fmt.Sprintf("the owner %.100q is a Kubernetes resource, which takes a scope with the selector "+
-				"k8s:cluster of that resource's cluster", owner)
+			return fmt.Sprintf("the owner %.100q is a Kubernetes resource, so the scope needs a k8s:cluster selector "+
+				"for that resource's cluster", owner)
 		}
 		return whyDefaultOutside(s, next, d)
 	})
@@ -108,7 +108,7 @@ func whyOutside(s *identity.Scope, record any) string {
 		return whyEntry(s, r)
 	case *identity.Intention:
 		if !hasID(s, string(r.To)) {
-			return fmt.Sprintf("the destination %.300q is not within its IDs (%s)", r.To, list(s.IDs))
+			return fmt.Sprintf("the destination %.300q is not within the scope's IDs (%s)", r.To, list(s.IDs))
 		}
 		return ""
 	case *secret.Policy:
@@ -128,7 +128,7 @@ func whyOutside(s *identity.Scope, record any) string {
 		id, _ := spiffeid.FromString(r.ID)
 		if reserved := identity.RoleOf(id) != identity.RoleWorkload || identity.IsPerson(id); reserved ||
 			!hasID(s, r.ID) { // the answer must not tell whose a serial number is
-			return fmt.Sprintf("%.300q is not within its IDs (%s)", r.Key(), list(s.IDs))
+			return fmt.Sprintf("%.300q is not within the scope's IDs (%s)", r.Key(), list(s.IDs))
 		}
 		return ""
 	}
@@ -139,19 +139,19 @@ func whySecret(s *identity.Scope, name string) string {
 	if hasSecret(s, name) {
 		return ""
 	}
-	return fmt.Sprintf("%.300q is not within its secrets (%s)", name, list(s.Secrets))
+	return fmt.Sprintf("%.300q is not within the scope's secrets (%s)", name, list(s.Secrets))
 }
 
 func whyEntry(s *identity.Scope, e *identity.Entry) string {
 	switch {
 	case e.Powerful():
-		return "an entry that makes an admin or an authority needs the role security"
+		return "an admin or downstream entry needs the role security"
 	case len(e.JWTClaims) > 0:
 		return "an entry with JWT claims needs the role security"
 	case len(s.Selectors) == 0:
-		return "that has no selectors, and so no workloads"
+		return "the scope has no selectors, so it cannot have entries"
 	case !hasWorkloads(s, e.Selectors):
-		return "the entry could match workloads outside it: give the entry the selectors " + list(s.Selectors)
+		return "the entry could match workloads outside the scope. Give the entry the selectors " + list(s.Selectors)
 	}
 	return whyNames(s, e.SPIFFEID, e.DNSNames, e.CommonName, e.IPAddresses, e.Selectors)
 }
@@ -166,19 +166,20 @@ func whyNames(s *identity.Scope, id string, dnsNames []string, commonName string
 		return "is not"
 	}
 	if !givesOwnIDs(s, id, sel) {
-		return fmt.Sprintf("the ID %.300q %s within its IDs (%s)", id, verb(id), list(s.IDs))
+		return fmt.Sprintf("the ID %.300q %s within the scope's IDs (%s)", id, verb(id), list(s.IDs))
 	}
 	for _, name := range dnsNames {
 		if !givesOwnNames(s, name, sel) {
-			return fmt.Sprintf("the DNS name %.300q %s within its DNS names (%s)", name, verb(name), list(s.DNSNames))
+			return fmt.Sprintf("the DNS name %.300q %s within the scope's DNS names (%s)",
+				name, verb(name), list(s.DNSNames))
 		}
 	}
 	if commonName != "" && !givesOwnNames(s, commonName, sel) {
-		return fmt.Sprintf("the common name %.300q, which may be another team's host or user, %s within its DNS "+
-			"names (%s)", commonName, verb(commonName), list(s.DNSNames))
+		return fmt.Sprintf("the common name %.300q %s within the scope's DNS names (%s), so it may be another team's "+
+			"host or user", commonName, verb(commonName), list(s.DNSNames))
 	}
 	if len(addresses) > 0 {
-		return "no scope has IP addresses: leave them out, or ask an operator without a scope"
+		return "a scope cannot include IP addresses. Leave them out, or ask an operator with a cluster-wide role"
 	}
 	return ""
 }
@@ -192,9 +193,9 @@ func whyDefaultOutside(s *identity.Scope, record any, d Defaults) string {
 	}
 	for _, k := range d.Clusters {
 		if !hasDefaultIDs(s, e.Selectors, &k, d.TrustDomain) {
-			return fmt.Sprintf("the entry decides whether pods of kube cluster %s have their default ID (%s), which "+
-				"is not within its IDs (%s): select another kube cluster or host processes only, or have that ID "+
-				"added to the scope", k.Name, k.DefaultID, list(s.IDs))
+			return fmt.Sprintf("the entry affects the default ID of pods in Kubernetes cluster %s (%s), which is not "+
+				"within the scope's IDs (%s). Select another Kubernetes cluster or only host processes, or ask for "+
+				"that ID to be added to the scope", k.Name, k.DefaultID, list(s.IDs))
 		}
 	}
 	return ""

@@ -48,16 +48,17 @@ func Normalize(td spiffeid.TrustDomain, in identity.Scope) (identity.Scope, erro
 		errs = append(errs, fmt.Errorf("%w: "+format, append([]any{identity.ErrInvalid}, args...)...))
 	}
 	if n := max(len(in.IDs), len(in.Selectors), len(in.Secrets), len(in.DNSNames)); n > maxItems {
-		return in, fmt.Errorf("%w: a list of %d items in a scope: at most %d", identity.ErrInvalid, n, maxItems)
+		return in, fmt.Errorf("%w: the scope has too many IDs, selectors, secrets or DNS names (%d, the limit for "+
+			"each is %d)", identity.ErrInvalid, n, maxItems)
 	}
 	if len(in.Name) > 63 || !validName.MatchString(in.Name) {
-		bad("scope name %.100q: want at most 63 lower-case letters, digits, - and ., "+
-			"with a letter or digit at each end", in.Name)
+		bad("scope name %.100q must have at most 63 lower-case letters, digits, hyphens and dots, and must start and "+
+			"end with a letter or digit", in.Name)
 	}
 	if len(in.IDs)+len(in.Secrets) == 0 {
-		bad("the scope holds nothing: give it IDs (--id) or secrets (--secrets)")
+		bad("the scope is empty. Give it IDs (--id) or secrets (--secrets)")
 	} else if len(in.IDs) == 0 && len(in.Selectors)+len(in.DNSNames) > 0 {
-		bad("selectors and DNS names are of no use without IDs: add --id")
+		bad("a scope with selectors or DNS names also needs IDs. Add --id")
 	}
 	s := identity.Scope{
 		Name: in.Name, ManagedBy: in.ManagedBy,
@@ -71,7 +72,7 @@ func Normalize(td spiffeid.TrustDomain, in identity.Scope) (identity.Scope, erro
 	errs = append(errs, checkSelectors(s.Selectors))
 	for _, prefix := range s.Secrets {
 		if errs = append(errs, secret.CheckPrefix(prefix)); prefix == secret.Root {
-			bad("a scope cannot hold all secrets: name a folder, such as %s/", s.Name)
+			bad("a scope cannot include all secrets. Use a prefix, such as %s/", s.Name)
 		}
 	}
 	for _, name := range s.DNSNames {
@@ -90,7 +91,7 @@ func parseIDs(td spiffeid.TrustDomain, raw string) (identity.Pattern, error) {
 	}
 	base := strings.TrimSuffix(string(p), "/*")
 	if base == td.IDString() {
-		return "", fmt.Errorf("%w: a scope cannot hold the whole trust domain: name a path, such as %s/ns/shop/*",
+		return "", fmt.Errorf("%w: a scope cannot include the whole trust domain. Use a path, such as %s/ns/shop/*",
 			identity.ErrInvalid, base)
 	}
 	_, err = identity.ParseWorkloadID(td, base)
@@ -104,13 +105,13 @@ func checkSelectors(sel []identity.Selector) error {
 		}
 		single := slices.Contains([]string{"k8s:cluster", "k8s:ns", "k8s:sa", "agent:id"}, s.Name())
 		if single && i > 0 && sel[i-1].Name() == s.Name() {
-			return fmt.Errorf("%w: a workload must have all selectors of a scope, and none has both %s and %s: "+
-				"make a scope for each", identity.ErrInvalid, sel[i-1], s)
+			return fmt.Errorf("%w: no workload can have both %s and %s, and a workload must match all selectors of a "+
+				"scope. Create a separate scope for each", identity.ErrInvalid, sel[i-1], s)
 		}
 	}
 	if len(sel) > 0 && !slices.ContainsFunc(sel, identity.Selector.Proven) {
-		return fmt.Errorf("%w: the selectors would fit processes on every team's machines: add one that says which "+
-			"agents are the scope's, such as agent:label:team:shop", identity.ErrInvalid)
+		return fmt.Errorf("%w: the scope's selectors would match processes on every node. Add an agent selector, "+
+			"such as agent:label:team:shop", identity.ErrInvalid)
 	}
 	return nil
 }

@@ -71,8 +71,8 @@ func TestRecords(t *testing.T) {
 		{entry("k8s:ns:shop k8s:sa:shop k8s:sa:pay", "/ns/{k8s:sa}/x"), "can yield"},
 		{entry("k8s:ns:shop", "/ns/shop{k8s:sa}/x"), "can yield"},
 		{entry("k8s:ns:shop", "/ns/shop/{"), "can yield"},
-		{entry("k8s:ns:shop", "/ns/shop"), "not within its IDs"},
-		{entry("k8s:ns:shop", "/ns/shopping/x"), "not within its IDs"},
+		{entry("k8s:ns:shop", "/ns/shop"), "not within the scope's IDs"},
+		{entry("k8s:ns:shop", "/ns/shopping/x"), "not within the scope's IDs"},
 		{entry("k8s:sa:web", "/ns/shop/web"), "workloads outside"},
 		{entry("k8s:ns:pay", "/ns/shop/web"), "workloads outside"},
 		{web(func(e *identity.Entry) { e.FederatesWith, e.KeepDefault = []string{"partner.org"}, "first" }), ""},
@@ -119,7 +119,7 @@ func TestRecords(t *testing.T) {
 		shop := Set{team("shop")}
 		want(t, c.record, shop.CheckChange(nil, c.record, usual), c.why)
 		if held, deleted := shop.Holds(c.record), shop.CheckChange(c.record, nil, usual); held != (c.why == "") ||
-			held != (deleted == nil) || !held && !strings.HasSuffix(deleted.Error(), "a record that is outside") {
+			held != (deleted == nil) || (!held && !strings.HasSuffix(deleted.Error(), "record is outside your scope")) {
 			t.Errorf("%+v: held is %v, and its deletion gives %v", c.record, held, deleted)
 		}
 		if Set(nil).CheckChange(nil, c.record, usual) == nil {
@@ -156,9 +156,9 @@ func TestDefaultIDs(t *testing.T) {
 	}
 	first := func(e *identity.Entry) { e.KeepDefault = identity.DefaultFirst }
 	for e, why := range map[*identity.Entry]string{
-		entry("k8s:ns:shop", "/ns/shop/a"):                         "kube cluster edge",
-		entry("k8s:ns:shop", "/ns/shop/a", first):                  "kube cluster edge",
-		entry("k8s:ns:shop k8s:cluster:edge", "/ns/shop/a"):        "kube cluster edge",
+		entry("k8s:ns:shop", "/ns/shop/a"):                         "Kubernetes cluster edge",
+		entry("k8s:ns:shop", "/ns/shop/a", first):                  "Kubernetes cluster edge",
+		entry("k8s:ns:shop k8s:cluster:edge", "/ns/shop/a"):        "Kubernetes cluster edge",
 		entry("k8s:ns:shop k8s:cluster:main", "/ns/shop/a"):        "",
 		entry("k8s:ns:shop k8s:cluster:bare", "/ns/shop/a"):        "",
 		entry("k8s:ns:shop agent:kube-cluster:main", "/ns/shop/a"): "",
@@ -175,7 +175,7 @@ func TestDefaultIDs(t *testing.T) {
 	want(t, "processes", hosts.CheckChange(nil, entry("agent:label:team:a unix:uid:0", "/host/a"), d), "")
 	want(t, "their pods", hosts.CheckChange(nil, entry("agent:label:team:a", "/host/a"), d), "default ID")
 	hosts[0].Selectors = nil
-	want(t, "no selectors", hosts.CheckChange(nil, entry("agent:id:a unix:uid:0", "/host/a"), d), "no workloads")
+	want(t, "no selectors", hosts.CheckChange(nil, entry("agent:id:a unix:uid:0", "/host/a"), d), "has no selectors")
 }
 
 func TestScopesDoNotAddUp(t *testing.T) {
@@ -211,19 +211,19 @@ func TestNormalize(t *testing.T) {
 	}
 	for why, edit := range map[string]func(*identity.Scope){
 		"scope name":          func(s *identity.Scope) { s.Name = "a@b" },
-		"holds nothing":       func(s *identity.Scope) { s.IDs, s.Secrets = nil, nil },
-		"without IDs":         func(s *identity.Scope) { s.IDs = nil },
+		"scope is empty":      func(s *identity.Scope) { s.IDs, s.Secrets = nil, nil },
+		"also needs IDs":      func(s *identity.Scope) { s.IDs = nil },
 		"whole trust domain":  func(s *identity.Scope) { s.IDs[0] = td },
 		"cluster's own":       func(s *identity.Scope) { s.IDs[0] = td + "/countersign/*" },
 		"not of trust domain": func(s *identity.Scope) { s.IDs[0] = "spiffe://partner.org/a/*" },
 		"whole segments":      func(s *identity.Scope) { s.IDs[0] = td + "/shop*" },
-		"a scope for each":    func(s *identity.Scope) { s.Selectors = selectors("k8s:ns:a k8s:ns:b") },
-		"every team's":        func(s *identity.Scope) { s.Selectors = selectors("unix:uid:1000") },
+		"a separate scope":    func(s *identity.Scope) { s.Selectors = selectors("k8s:ns:a k8s:ns:b") },
+		"on every node":       func(s *identity.Scope) { s.Selectors = selectors("unix:uid:1000") },
 		"unknown kind":        func(s *identity.Scope) { s.Selectors = selectors("k8s:namespace:a") },
 		"all secrets":         func(s *identity.Scope) { s.Secrets[0] = "/" },
 		"traversal":           func(s *identity.Scope) { s.Secrets[0] = "shop/../" },
 		"DNS name":            func(s *identity.Scope) { s.DNSNames[0] = "*shop.example.org" },
-		"at most 64":          func(s *identity.Scope) { s.Secrets = make([]string, maxItems+1) },
+		"for each is 64":      func(s *identity.Scope) { s.Secrets = make([]string, maxItems+1) },
 	} {
 		s := team("shop")
 		edit(s)

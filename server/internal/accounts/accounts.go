@@ -115,7 +115,8 @@ func (s *Service) lookUp(ctx context.Context, find func() *identity.ACMEAccount)
 		return nil, fmt.Errorf("%w: too many requests for unknown accounts", identity.ErrExhausted)
 	}
 	if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
-		return nil, fmt.Errorf("%w: this member does not know the account, and cannot ask a leader",
+		return nil, fmt.Errorf("%w: the ACME account was not found on this member, which cannot reach the leader to "+
+			"confirm that",
 			identity.ErrUnavailable)
 	}
 	if a := find(); a != nil {
@@ -147,14 +148,14 @@ func (s *Service) BindingKey(ctx context.Context, keyID string) ([]byte, error) 
 		return nil
 	})
 	if errors.Is(err, identity.ErrNotFound) {
-		return nil, fmt.Errorf("%w: the binding key is unknown, replaced or used up: an operator can make another "+
-			"with countersign acme account rekey NAME --keep-clients", identity.ErrDenied)
+		return nil, fmt.Errorf("%w: the external account binding key is unknown, replaced or used up. An operator "+
+			"can create a new key: `countersign acme account rekey NAME --keep-clients`", identity.ErrDenied)
 	} else if err != nil {
 		return nil, err
 	}
 	key, err := s.cfg.Open(a.SealedKey, identity.ACMEKeyAD(s.cfg.TrustDomain, a.Name))
 	if err != nil {
-		return nil, fmt.Errorf("%w: opening the binding key: %v", identity.ErrUnavailable, err)
+		return nil, fmt.Errorf("%w: cannot decrypt the external account binding key: %v", identity.ErrUnavailable, err)
 	}
 	return key, nil
 }

@@ -68,7 +68,7 @@ func (s *Service) toWire(a *identity.ACMEAccount) *adminv1.ACMEAccount {
 	out := Request(a)
 	out.Revision, out.KeyUsable, out.ClientCount = a.Revision, len(a.SealedKey) > 0, uint32(a.ActiveClients())
 	if err := s.cfg.Access.CheckACMEAccount(a); err != nil {
-		out.Warnings = append(out.Warnings, "it gives no certificates: "+err.Error())
+		out.Warnings = append(out.Warnings, "the account cannot get certificates: "+err.Error())
 	}
 	return out
 }
@@ -81,11 +81,11 @@ func (s *Service) examine(r *effects.Report, a *identity.ACMEAccount) {
 		names.DNSNames = append(names.DNSNames, strings.Replace(name, "**", "*", 1))
 	}
 	if err := s.cfg.Issuer.CheckNames(names); err != nil {
-		r.Warn(warning.NamesRefused, "some orders will be refused: %v", err)
+		r.Warn(warning.NamesRefused, "some orders will be rejected: %v", err)
 	}
 	if u, err := url.Parse(s.cfg.Directory); err == nil && mayPoseAs(a, u.Hostname()) {
-		r.Warn(warning.NamesACMEPort, "the account's names include %s, so its clients could pose as the ACME port and "+
-			"give other hosts false roots: narrow the names, or move acme_server.url", u.Hostname())
+		r.Warn(warning.NamesACMEPort, "the account's names include %s, so its clients could impersonate the ACME "+
+			"server and give other hosts false roots. Narrow the names, or change acme_server.url", u.Hostname())
 	}
 }
 
@@ -118,8 +118,8 @@ func (s *Service) binding(a *identity.ACMEAccount, key string) *adminv1.ACMEBind
 	s.examine(&r, a)
 	out.Warnings = r.Texts()
 	if out.Directory == "" {
-		out.Warnings = append(out.Warnings, fmt.Sprintf("member %s serves no ACME: set acme_server.listen and "+
-			"acme_server.url on every member (docs/ACME.md)", s.cfg.MemberID))
+		out.Warnings = append(out.Warnings, fmt.Sprintf("ACME is not enabled on member %s. Set acme_server.listen "+
+			"and acme_server.url on every member (docs/ACME.md)", s.cfg.MemberID))
 	}
 	return out
 }
@@ -167,7 +167,7 @@ func (s *Service) UpdateACMEAccount(ctx context.Context, req *adminv1.ACMEAccoun
 func (s *Service) account(name string) (*identity.ACMEAccount, error) {
 	a, ok := s.cfg.Store.ACMEAccount(name)
 	if !ok {
-		return nil, fmt.Errorf("%w: ACME account %.100q: countersign acme account list shows which there are",
+		return nil, fmt.Errorf("%w: ACME account %.100q. To list the accounts, run: `countersign acme account list`",
 			identity.ErrNotFound, name)
 	}
 	return a, nil

@@ -122,7 +122,7 @@ func (s *Service) Deactivate(ctx context.Context, account, client string) error 
 // ChangeKey is store.Writer.ChangeACMEClientKey, for a client that has signed with both keys.
 func (s *Service) ChangeKey(ctx context.Context, account, oldKey string, c identity.ACMEClient) error {
 	if !s.rollovers.Allow() {
-		return fmt.Errorf("%w: too many account keys are being changed", identity.ErrExhausted)
+		return fmt.Errorf("%w: too many ACME account key changes. Try again later", identity.ErrExhausted)
 	}
 	details := audit.Details{{Key: "key", Value: c.ChangedKey}}
 	return s.change(ctx, audit.ChangeACMEKey, account, c.ID, details, func() error {
@@ -144,7 +144,7 @@ func (s *Service) KeepsContacts() bool {
 // SetContact replaces a client's contact at its own request. It decides nothing, so it has no audit record.
 func (s *Service) SetContact(ctx context.Context, account, client string, contact []string) error {
 	if !s.rollovers.Allow() {
-		return fmt.Errorf("%w: too many accounts are being changed", identity.ErrExhausted)
+		return fmt.Errorf("%w: too many ACME account updates. Try again later", identity.ErrExhausted)
 	}
 	return s.cfg.Contacts.SetACMEContact(ctx, account, client, contact)
 }
@@ -189,7 +189,7 @@ func (s *Service) see(ctx context.Context, account, client string) {
 	defer cancel()
 	err := s.cfg.Store.SeeACMEClient(ctx, account, client, now)
 	if err != nil && !errors.Is(err, identity.ErrPrecondition) { // as below level 5
-		s.cfg.Log.Debug("cannot record that an ACME client renews", "client", name, "error", err)
+		s.cfg.Log.Debug("cannot record an ACME client's renewal", "client", name, "error", err)
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
@@ -110,7 +111,8 @@ func (v *survey) warnings() []string {
 	if len(v.silent) == 0 {
 		return nil
 	}
-	return []string{"the certificates that these members signed are not counted: " + strings.Join(v.silent, ", ")}
+	return []string{"certificates signed by these members are not counted, because the members did not answer: " +
+		strings.Join(v.silent, ", ")}
 }
 
 // latest returns the certificate that each holder of an account has fetched last, the first to expire first.
@@ -163,8 +165,8 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	}
 	for i := range all {
 		if err := s.cfg.Access.CheckACMEAccount(&all[i]); err != nil {
-			x.Add(checkup.Error, "ACME account "+all[i].Name, "it gives no certificates: "+err.Error(),
-				"fix that cause, or move its clients to an account with another ID")
+			x.Add(checkup.Error, "ACME account "+all[i].Name, "the account cannot get certificates: "+err.Error(),
+				"fix the cause, or move the clients to an account with a different ID")
 		}
 	}
 	v := s.survey(ctx, "")
@@ -177,15 +179,17 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		if !v.now.Before(late[0].NotAfter) {
 			ends = "expired"
 		}
-		what := fmt.Sprintf("certificates are not being renewed (%d): the one for %s %s at %s",
-			len(late), late[0].FirstName, ends, late[0].NotAfter.UTC().Format(time.RFC3339))
+		what := fmt.Sprintf("%s not being renewed. The certificate for %s %s at %s",
+			prose.Count(len(late), "certificate is", "certificates are"),
+			late[0].FirstName, ends, late[0].NotAfter.UTC().Format(time.RFC3339))
 		if len(v.silent) > 0 || !slices.ContainsFunc(late,
 			func(h usage.Holding) bool { return h.Fetched.After(v.since) }) {
 			severity = checkup.Notice
 			what += ". A member that does not answer, or has lost its list of certificates, may have renewed them"
 		}
-		x.Add(severity, "ACME account "+name, what, "read the log of the ACME client on that host; "+
-			"if the host is gone, run countersign acme client delete NAME, or this finding ends a day after the expiry")
+		x.Add(severity, "ACME account "+name, what, "check the log of the ACME client on that host. If the host is "+
+			"gone, remove the client with \"countersign acme client delete\", or wait until this finding clears a "+
+			"day after the expiry")
 		x.Command("countersign acme account show " + name)
 	}
 }

@@ -43,7 +43,7 @@ func (s *Service) ownPort() (Port, error) {
 	if p := s.port.Load(); p != nil {
 		return *p, nil
 	}
-	return nil, fmt.Errorf("%w: this member serves no ACME", identity.ErrUnavailable)
+	return nil, fmt.Errorf("%w: ACME is not enabled on this member", identity.ErrUnavailable)
 }
 
 // Forward serves a request that another member has received.
@@ -110,7 +110,7 @@ func (s *Service) call(ctx context.Context, to link, limit time.Duration,
 		}
 		s.drop(to, conn)
 	}
-	s.cfg.Log.Debug("a member did not answer for an ACME client", "member", to.member, "error", err)
+	s.cfg.Log.Debug("a member did not answer a forwarded ACME request", "member", to.member, "error", err)
 	return err
 }
 

@@ -37,8 +37,8 @@ func (s *Service) Revoke(ctx context.Context, account, client string, leaf *x509
 	}
 	if authn.AuthorityOf(origin.ChainOf(leaf), s.cfg.Store.Authorities(), now) == "" || !o.IsACME() ||
 		len(leaf.URIs) != 1 {
-		return fmt.Errorf("%w: the certificate was not ordered here, or is from an earlier release or a revoked "+
-			"authority: ask an operator to revoke its serial number", identity.ErrDenied)
+		return fmt.Errorf("%w: the certificate was not ordered from this ACME server, or was issued by an earlier "+
+			"release or a revoked authority. Ask an operator to revoke its serial number", identity.ErrDenied)
 	}
 	r := revocation.Record{
 		Serial: revocation.SerialOf(leaf.SerialNumber), ID: leaf.URIs[0].String(), Reason: reason, CreatedAt: now,
@@ -53,7 +53,7 @@ func (s *Service) Revoke(ctx context.Context, account, client string, leaf *x509
 	}
 	if account != "" {
 		if len(accounts) == 0 {
-			return fmt.Errorf("%w: the certificate does not name this client: sign the request with the "+
+			return fmt.Errorf("%w: the certificate was not issued to this ACME client. Sign the request with the "+
 				"certificate's key, or with the account key that ordered it", identity.ErrDenied)
 		}
 		r.By = "acme:" + clientName(account, client)
@@ -96,9 +96,9 @@ func checkRoom(set *revocation.Set, r *revocation.Record) error {
 		}
 	}
 	if own >= revocation.MaxPerAccount || all >= revocation.MaxACME {
-		return fmt.Errorf("%w: ACME account %s has revoked %d certificates that have not expired, and all accounts "+
-			"%d, and the limits are %d and %d: ask an operator to revoke this one", identity.ErrExhausted,
-			r.Account, own, all, revocation.MaxPerAccount, revocation.MaxACME)
+		return fmt.Errorf("%w: too many unexpired certificates have been revoked through ACME (account %s: %d of %d, "+
+			"all accounts: %d of %d). Ask an operator to revoke this certificate",
+			identity.ErrExhausted, r.Account, own, revocation.MaxPerAccount, all, revocation.MaxACME)
 	}
 	return nil
 }

@@ -34,7 +34,8 @@ func (s *Service) Kind(st Store, after *access.Service) *write.Kind[account] {
 		},
 		Plan: func(_ context.Context, r *effects.Report, old, next *account) (write.Write[account], error) {
 			if next == nil {
-				r.Lose("its clients get no more certificates for %s, and those that they have give no secrets",
+				r.Lose("the account's clients get no more certificates for %s, and cannot read secrets with their "+
+					"existing ones",
 					old.SPIFFEID)
 				return func(ctx context.Context) (none account, _ error) {
 					return none, st.DeleteACMEAccount(ctx, old.Name, 0)
@@ -85,23 +86,23 @@ func describeChange(r *effects.Report, old, next *account) {
 	was := cmp.Or(old, &account{})
 	had, names := slices.Concat(was.DNSNames, was.IPAddresses), slices.Concat(next.DNSNames, next.IPAddresses)
 	if !slices.Equal(had, names) || !slices.Equal(was.Challenges, next.Challenges) {
-		r.Gain("its clients can order certificates for %s with the names %s, by the challenges %s",
+		r.Gain("the account's clients can order certificates for %s with the names %s, using the challenges %s",
 			next.SPIFFEID, strings.Join(names, ", "), strings.Join(next.Challenges, ", "))
 	}
 	if next.CommonName != was.CommonName && next.CommonName != "" {
-		r.Gain("its certificates have the common name %s", next.CommonName)
+		r.Gain("the account's certificates have the common name %s", next.CommonName)
 	}
 	if name := strings.ToLower(was.CommonName); name != "" && was.ActiveClients() > 0 &&
 		!strings.EqualFold(name, next.CommonName) && !identity.MatchesDNS(next.DNSNames, name) {
-		r.Warn(warning.NamesRefused, "certbot, lego and Traefik order the earlier common name %s when they renew, "+
-			"which will be refused: delete their certificates on the hosts, and order new ones", was.CommonName)
+		r.Warn(warning.NamesRefused, "renewals by certbot, lego and Traefik will be rejected, because they request "+
+			"the previous common name %s. Delete their certificates on the hosts, and order new ones", was.CommonName)
 	}
 	if old == nil && next.KeyID == "" {
-		r.Gain("a client can join once you have made a key: countersign acme account rekey %s", next.Name)
+		r.Gain("clients can register once you create a key: `countersign acme account rekey %s`", next.Name)
 	}
 	for _, name := range had {
 		if !identity.MatchesDNS(next.DNSNames, name) && !slices.Contains(next.IPAddresses, name) {
-			r.Lose("its clients can no longer order %s", name)
+			r.Lose("the account's clients can no longer order %s", name)
 		}
 	}
 }

@@ -85,7 +85,7 @@ func (s *Service) GetAnchors(context.Context, *adminv1.Empty) (*adminv1.AnchorSe
 	set.Roots, set.Compromised = distinct(set.Roots), distinct(set.Compromised)
 	logs, err := s.cfg.State.AuditLogs()
 	if err != nil {
-		return nil, fmt.Errorf("reading the heads: %w", err)
+		return nil, fmt.Errorf("reading the recorded heads of the audit logs: %w", err)
 	}
 	set.Logs = append([]anchor.Log{}, logs...)
 	for _, m := range s.cfg.State.Members() {
@@ -121,19 +121,20 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	if s == nil {
 		return
 	}
-	const todo = "keep a copy of its audit folder, and find out who had access to its disk; a collector may have the " +
-		"lost records (docs/AUDIT.md#when-a-log-has-lost-records)"
+	const todo = "keep a copy of the member's audit directory, and find out who had access to its disk. A log " +
+		"collector may have the lost records (docs/AUDIT.md#when-a-log-has-lost-records)"
 	own := "member " + s.cfg.MemberID
 	logs, err := s.cfg.State.AuditLogs()
 	if err != nil {
-		x.Add(checkup.Warning, own, "it cannot read the heads of the audit logs: "+checkup.Reason(err),
-			"see to its disk")
+		x.Add(checkup.Warning, own, "cannot read the recorded heads (latest positions) of the audit logs: "+
+			checkup.Reason(err),
+			"check the member's disk")
 		return
 	}
 	for _, l := range logs {
 		if l.Alarms() {
 			x.Add(checkup.Error, "member "+l.Member, l.DescribeLoss(),
-				todo+". Then end this alarm by "+l.AcknowledgeCommand()+" --reason TEXT")
+				todo+". Then clear this alarm: `"+l.AcknowledgeCommand()+" --reason TEXT`")
 		}
 	}
 	last := anchor.Current(logs, s.cfg.MemberID, anchor.KeyName(s.cfg.Key)).Last()
@@ -144,10 +145,11 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	if held, err := s.cfg.Files.Holds(ctx, last); err != nil {
-		x.Add(checkup.Warning, own, "it cannot compare its audit log with the recorded head: "+checkup.Reason(err),
-			"run countersign audit verify there")
+		x.Add(checkup.Warning, own, "cannot check the member's audit log for lost records: "+checkup.Reason(err),
+			"on that member, run: `countersign audit verify`")
 	} else if !held {
-		x.Add(checkup.Error, own, fmt.Sprintf("its audit log lacks record %d, which the cluster has on record: "+
-			"the log was cut off, replaced or put back to an earlier copy", last.Seq), todo)
+		x.Add(checkup.Error, own, fmt.Sprintf("record %d is missing from the member's audit log, although the "+
+			"cluster knows that it was written. The log was truncated, replaced or restored from an earlier copy",
+			last.Seq), todo)
 	}
 }

@@ -107,7 +107,7 @@ func (s *Service) record(ctx context.Context, onlyLoss bool) (anchor.Head, error
 		return last, nil
 	}
 	if lost {
-		s.cfg.Log.Error("the audit log has lost records that the cluster has on record: run countersign check",
+		s.cfg.Log.Error("the audit log has lost records; run countersign check",
 			"record", last.Seq, "recorded", last.Time)
 	}
 	return head, s.cfg.State.RecordAuditHead(ctx, s.cfg.MemberID, key, last, head, lost)

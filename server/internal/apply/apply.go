@@ -161,7 +161,7 @@ func (s *Service) serve(stream applyStream, dry bool) error {
 			return nil
 		}
 		if held += n; s.diffBytes.Add(n) > maxRequestBytes {
-			return fmt.Errorf("%w: this member is busy with other large diffs: try again", identity.ErrUnavailable)
+			return fmt.Errorf("%w: this member is busy with other large diffs. Try again", identity.ErrUnavailable)
 		}
 		return nil
 	})
@@ -169,8 +169,8 @@ func (s *Service) serve(stream applyStream, dry bool) error {
 		return err
 	}
 	if s.state.Level() < featurelevel.Apply {
-		return fmt.Errorf("%w: diff and apply must wait until every member runs this version: "+
-			"countersign cluster status shows versions", identity.ErrPrecondition)
+		return fmt.Errorf("%w: diff and apply are not available until every member runs this version. To see the "+
+			"versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	answer, err := s.runInTurn(stream.Context(), options, records, dry)
 	if answer == nil {
@@ -225,7 +225,8 @@ func receive(stream applyStream,
 		}
 		n := proto.Size(m)
 		if size += n; size > maxRequestBytes || len(records)+len(m.Records) > manifest.MaxRecords {
-			return nil, nil, fmt.Errorf("%w: more than %d records or %d MiB: divide them among several owners",
+			return nil, nil, fmt.Errorf("%w: the files have more than %d records or %d MiB. Split them, and apply "+
+				"each part with its own --owner",
 				identity.ErrInvalid, manifest.MaxRecords, maxRequestBytes>>20)
 		}
 		if err := hold(int64(n)); err != nil {
@@ -241,7 +242,8 @@ func receive(stream applyStream,
 		}
 	}
 	if options == nil || int(options.Records) != len(records) {
-		return nil, nil, fmt.Errorf("%w: want the options first, and then as many records as they announce",
+		return nil, nil, fmt.Errorf("%w: an apply request must send the options first, followed by the number of "+
+			"records that the options declare",
 			identity.ErrInvalid)
 	}
 	return options, records, checkOptions(options)
@@ -268,7 +270,7 @@ func checkOptions(o *adminv1.ApplyOptions) (err error) {
 	case owner == "" && (o.Prune || o.TakeFrom != ""):
 		return fmt.Errorf("%w: --prune and --take-from need --owner, such as --owner git", identity.ErrInvalid)
 	case owner != "" && o.IgnoreOwners:
-		return fmt.Errorf("%w: an owner, and ignore_owners", identity.ErrInvalid)
+		return fmt.Errorf("%w: owner and ignore_owners cannot be used together", identity.ErrInvalid)
 	}
 	return err
 }

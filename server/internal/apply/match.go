@@ -54,7 +54,7 @@ func (k *kind[T]) match(x *run, records []manifest.Record) {
 		}
 	}
 	if k.most > 0 && len(changes) > k.most {
-		x.faultf("", "%d %s would change, and the limit is %d at once: apply them in parts, without --prune",
+		x.faultf("", "%d %s would change, but the limit is %d at once. Apply the files in parts, without --prune",
 			len(changes), k.file().Name, k.most)
 	}
 	if x.changes = append(x.changes, changes...); len(keyless) > 0 {
@@ -94,7 +94,7 @@ func (m *matcher[T]) byKeys(records []manifest.Record) {
 		p := &pairing[T]{place: r.Place, revision: manifest.Revision(value), accepts: r.Accept}
 		for _, name := range r.Accept {
 			if !slices.Contains(warning.Names(), warning.Name(name)) {
-				x.faultf(r.Place, "this member knows no warning %.80q: docs/WARNINGS.md lists the names", name)
+				x.faultf(r.Place, "unknown warning name %.80q. See docs/WARNINGS.md for the names", name)
 			}
 		}
 		if !r.Delete {
@@ -108,7 +108,7 @@ func (m *matcher[T]) byKeys(records []manifest.Record) {
 			names = append(names, m.contentOf(value, *manifest.Owner(value)))
 		}
 		if i := slices.IndexFunc(names, func(name string) bool { return said[name] != "" }); i >= 0 {
-			x.faultf(r.Place, "%s has the same %s: keep one of the two", said[names[i]], m.file().Noun)
+			x.faultf(r.Place, "%s defines the same %s. Remove one of the two", said[names[i]], m.file().Noun)
 			continue
 		}
 		for _, name := range names {
@@ -119,7 +119,8 @@ func (m *matcher[T]) byKeys(records []manifest.Record) {
 		if p.old = m.byKey[m.key(value)]; p.old != nil && !x.sees(p.old) {
 			x.denied = true
 			x.faultf(r.Place,
-				"the name of %s %.80q is taken, outside your scopes: choose another", m.file().Noun, m.key(value))
+				"the name of %s %.80q is already used outside your scopes. Choose another name",
+				m.file().Noun, m.key(value))
 			continue
 		} else if p.old != nil {
 			m.claimed[p.old] = r.Place
@@ -140,7 +141,7 @@ func (m *matcher[T]) desired(value *T, place string) *T {
 		x.skipped++
 		return nil
 	case x.options.Owner != "" && named != "" && named != x.options.Owner && named != x.options.TakeFrom:
-		x.faultf(place, "its managed_by is %.80q, and --owner is %s: remove that field, or the record",
+		x.faultf(place, "the record's managed_by is %.80q, but --owner is %s. Remove that field or the record",
 			named, x.options.Owner)
 		return nil
 	}
@@ -243,8 +244,8 @@ func (m *matcher[T]) leftOver() {
 			p.old, m.claimed[olds[0]] = olds[0], p.place
 		} else if r := staysLike[like]; r != nil {
 			p.warnings = []effects.Warning{{Name: warning.SimilarStays, Text: located("", fmt.Sprintf(
-				"%s %s, which is %s, stays beside this new one: if this is to replace it, delete it, "+
-					"or give both an --owner and use --prune", m.file().Noun, m.key(r), m.name(r)))}}
+				"the similar %s %s (%s) is kept beside this new one. If you meant to replace it, delete it, or give "+
+					"both an --owner and use --prune", m.file().Noun, m.key(r), m.name(r)))}}
 		}
 	}
 	for _, r := range pruned {
@@ -266,15 +267,15 @@ func (m *matcher[T]) settle(p *pairing[T]) bool {
 	x, noun := m.x, m.file().Noun
 	if p.next != nil && manifest.Expired(p.next, x.now) {
 		x.warnf(warning.Expired, p.place, p.accepts,
-			"this %s has expired, so it counts as absent: remove it from the file", noun)
+			"this %s has expired, so it is treated as absent. Remove it from the file", noun)
 		if p.next = nil; p.old == nil || manifest.Expired(p.old, x.now) {
 			return false
 		}
 	}
 	if p.old == nil {
 		if p.revision != 0 {
-			x.faultf(p.place, "this %s was deleted since the file was written, or is of another cluster: "+
-				"remove it, or remove its revision to create it", noun)
+			x.faultf(p.place, "this %s was deleted after the file was written, or comes from another cluster. Remove "+
+				"it from the file, or remove its revision to create it", noun)
 		}
 		return p.revision == 0
 	}
@@ -291,15 +292,16 @@ func (m *matcher[T]) settle(p *pairing[T]) bool {
 	}
 	switch revision := manifest.Revision(p.old); {
 	case p.revision != 0 && p.revision != revision:
-		x.faultf(p.place, "%s %s is at revision %d, not %d: it was changed since the file was written; "+
-			"list it again, or remove the revision to overwrite it", noun, m.key(p.old), revision, p.revision)
+		x.faultf(p.place, "%s %s was changed after the file was written (it is at revision %d, not %d). List it "+
+			"again to update the file, or remove the revision to overwrite the change",
+			noun, m.key(p.old), revision, p.revision)
 	case has == "" || x.options.IgnoreOwners:
 		return true
 	case identity.ByController(has):
-		x.faultf(p.place, "%s %s is managed by %s: change that resource instead", noun, m.key(p.old), has)
+		x.faultf(p.place, "%s %s is managed by %s. Change that resource instead", noun, m.key(p.old), has)
 	case has != asked && has != x.options.TakeFrom:
-		x.faultf(p.place, "%s %s belongs to %s: change it in that owner's files, with --owner %[3]s, "+
-			"or take it over with --take-from %[3]s", noun, m.key(p.old), has)
+		x.faultf(p.place, "%s %s belongs to %s. Change it in that owner's files and apply with --owner %[3]s, or "+
+			"take it over with --take-from %[3]s", noun, m.key(p.old), has)
 	default:
 		return true
 	}

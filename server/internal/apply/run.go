@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/view"
@@ -33,7 +34,8 @@ const (
 	maxFaultBytes = 2000
 )
 
-var errConflict = fmt.Errorf("%w: nothing was changed: try again", identity.ErrUnavailable)
+var errConflict = fmt.Errorf("%w: nothing was changed, because of a concurrent change. Try again",
+	identity.ErrUnavailable)
 
 // run is one attempt of a Diff or Apply.
 type run struct {
@@ -142,10 +144,10 @@ func (x *run) warnf(name warning.Name, place string, accepts []string, format st
 func (x *run) checkExtent(records int) {
 	if x.skipped > 0 {
 		x.warnf(warning.ControllerRecords, "", nil,
-			"%d records are left out, because resources of Kubernetes manage them", x.skipped)
+			"skipped %s that Kubernetes resources manage", prose.Count(x.skipped, "record", "records"))
 	}
 	if records == x.skipped && !x.options.AllowEmpty {
-		x.faultf("", "the files have no records: if that is meant, give --allow-empty")
+		x.faultf("", "the files have no records. If that is intended, add --allow-empty")
 	}
 	if len(x.faults) > 0 { // a record with a fault is not meant to be pruned
 		x.changes = slices.DeleteFunc(x.changes, func(c *change) bool { return c.Change == deletion && c.Place == "" })
@@ -154,7 +156,8 @@ func (x *run) checkExtent(records int) {
 	if x.options.AllowMassDelete || x.pruned <= fewRecords || (x.pruned <= manyRecords && 2*x.pruned <= len(x.owned)) {
 		return
 	}
-	const format = "--prune would delete %d of the %d records of %s: if that is meant, apply needs --allow-mass-delete"
+	const format = "--prune would delete %d of the %d records of %s. If that is intended, apply with " +
+		"--allow-mass-delete"
 	if x.dry { // a diff is how to see what would go
 		x.warnf(warning.MassDelete, "", nil, format, x.pruned, len(x.owned), x.options.Owner)
 	} else {
@@ -256,7 +259,8 @@ func (x *run) refusal() error {
 	case x.denied:
 		return fmt.Errorf("%w: nothing was changed, because you may not make some of the changes", identity.ErrDenied)
 	case len(x.faults) > 0:
-		return fmt.Errorf("%w: nothing was changed, because of faults (%d)", identity.ErrInvalid, len(x.faults))
+		return fmt.Errorf("%w: nothing was changed, because of %s",
+			identity.ErrInvalid, prose.Count(len(x.faults), "error", "errors"))
 	case !x.options.Strict || len(x.changes) == 0:
 		return nil
 	}
@@ -264,9 +268,9 @@ func (x *run) refusal() error {
 	if n == 0 {
 		return nil
 	}
-	return fmt.Errorf("%w: --strict refuses a change with warnings (%d), so nothing was changed: "+
-		"if the change is meant, accept them in the files by their names, or make it without --strict",
-		identity.ErrPrecondition, n)
+	return fmt.Errorf("%w: nothing was changed, because --strict is set and the change has %s. If the change is "+
+		"intended, accept each warning by name in the files, or apply without --strict",
+		identity.ErrPrecondition, prose.Count(n, "warning", "warnings"))
 }
 
 // commit gives each change the two audit records of its single call. If the member crashes in between, there are

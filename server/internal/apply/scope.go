@@ -15,11 +15,11 @@ func (x *run) chooseScope(ctx context.Context) error {
 		return nil
 	}
 	if set, limited := scope.From(ctx); limited && !set.HasName(x.scope) {
-		return fmt.Errorf("%w: your role is limited to %s, and --scope is %.80q", identity.RefusedNoRole, set, x.scope)
+		return fmt.Errorf("%w: your role is limited to %s, but --scope is %.80q", identity.RefusedNoRole, set, x.scope)
 	}
 	s, ok := x.state.Scope(x.scope)
 	if !ok {
-		return fmt.Errorf("%w: scope %.80q: countersign scope list shows which there are",
+		return fmt.Errorf("%w: scope %.80q. To list the scopes, run: `countersign scope list`",
 			identity.ErrNotFound, x.scope)
 	}
 	x.sees = x.visible(scope.With(ctx, scope.Set{s}))
@@ -32,7 +32,7 @@ func (x *run) checkOneScope(ctx context.Context) {
 	if x.scope != "" {
 		for _, c := range x.changes {
 			if c.records.New != nil && !x.sees(c.records.New) {
-				x.faultf(c.Place, "%s is outside scope %s: move it to other files", c.Name, x.scope)
+				x.faultf(c.Place, "%s is outside scope %s. Move it to files that you apply separately", c.Name, x.scope)
 			}
 		}
 		return
@@ -50,7 +50,8 @@ func (x *run) checkOneScope(ctx context.Context) {
 		}
 	}
 	if !fits || ambiguous {
-		x.faultf("", "--prune covers one scope, and you have a role in %s: name the scope of these files with --scope",
+		x.faultf("", "--prune works on one scope at a time, but you have a role in %s. Name the scope of these files "+
+			"with --scope",
 			set)
 	}
 }

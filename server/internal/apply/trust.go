@@ -94,8 +94,8 @@ func federations() *kind[identity.Federation] {
 			}
 			if p.next.Bundle != nil && p.next.Bundle.Sequence > p.old.Bundle.Sequence {
 				x.warnf(warning.BundleKept, p.place, p.accepts,
-					"the cluster keeps its bundle of %s, although this one is newer: to replace it, use "+
-						"countersign federation update %[1]s --bundle-file FILE", p.old.TrustDomain)
+					"the file has a newer bundle for %s, but apply keeps the stored bundle. To replace it, run: "+
+						"`countersign federation update %[1]s --bundle-file FILE`", p.old.TrustDomain)
 			}
 			p.next.Bundle = p.old.Bundle
 		},

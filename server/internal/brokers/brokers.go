@@ -107,7 +107,8 @@ func (s *Service) WatchBroker(req *nodev1.WatchBrokerRequest,
 }
 
 func (s *Service) principalOf(req *nodev1.WatchBrokerRequest) (authn.Principal, error) {
-	errChain := fmt.Errorf("%w: want a broker's X.509-SVID and its issuer", identity.ErrInvalid)
+	errChain := fmt.Errorf("%w: the request must contain the broker's X.509-SVID and its issuer certificate",
+		identity.ErrInvalid)
 	var chain []*x509.Certificate
 	for _, der := range [][]byte{req.GetLeaf(), req.GetIssuer()} {
 		if len(der) > maxCertBytes {

@@ -87,7 +87,7 @@ func (w *world) do(steps string) {
 			}
 			if err := w.Destroy(call, name, identity.ErrNotFound); !errors.Is(err, identity.ErrNotFound) {
 				w.t.Errorf("%s: got %v, want not found", step, err)
-			} else if !strings.Contains(err.Error(), "still withdraws") {
+			} else if !strings.Contains(err.Error(), "still withdrawn") {
 				w.t.Errorf("%s: got %v, want it to say whether copies are withdrawn", step, err)
 			}
 		case "destroy-many-others":
@@ -154,7 +154,7 @@ func TestCheckSaysWhyACopyStays(t *testing.T) {
 	w := newWorld(t)
 	w.do("read-ahead restart")
 	w.want(lost)
-	w.wantFinding("its copy is kept by web")
+	w.wantFinding("A copy is still held by web")
 	w.state.Must(w.Destroy(t.Context(), name, identity.ErrNotFound))
 	w.Apply([]identity.Change{{Secret: name}})
 	w.want(ended)
@@ -163,7 +163,7 @@ func TestCheckSaysWhyACopyStays(t *testing.T) {
 	w.wantFinding("")
 	w.copy.Fault = "no such\x1b field"
 	w.want(valid)
-	w.wantFinding("the last good value is kept by web: no such? field")
+	w.wantFinding("the last good value is still in use by web: no such? field")
 	w.do("wait")
 	w.wantFinding("")
 }

@@ -135,14 +135,15 @@ func addFinding(x *checkup.Report, all []*memberv1.CopyReport) {
 	switch key, isKey := strings.CutPrefix(r.Name, secret.TransitPrefix); {
 	case isKey:
 		x.Add(checkup.Error, "transit key "+key, r.Detail+" (reported by "+holders+")",
-			"do not restart the API servers: write all Secrets again (docs/kubernetes/encryption.md), and then "+
-				"restart the providers, which ends this finding")
+			"do not restart the API servers. Rewrite all Secrets (docs/kubernetes/encryption.md), and then restart "+
+				"the KMS providers to clear this finding")
 	case r.Lost:
 		x.Add(checkup.Warning, "secret "+r.Name,
-			"the members have lost a version, as by a restore, and its copy is kept by "+holders,
-			"put the right value again before the copy is gone, or destroy the secret to withdraw it")
+			"the members have lost a version of this secret, for example in a restore. A copy is still held by "+
+				holders,
+			"put the correct value again before the copy is gone, or destroy the secret to withdraw the copy")
 	default:
-		x.Add(checkup.Warning, "secret "+r.Name, "the last good value is kept by "+holders+": "+r.Detail,
-			"correct that, usually by putting a new version")
+		x.Add(checkup.Warning, "secret "+r.Name, "the last good value is still in use by "+holders+": "+r.Detail,
+			"fix the cause, usually by putting a new version of the secret")
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/gather"
@@ -31,27 +32,28 @@ func (p *plan) banAgent(a *identity.Agent) {
 		}
 	}
 	p.warnOf(LocksOut, warning.BanSpreads,
-		"the ban also shuts out the agents with the same node or certificate name: %s", others)
+		"the ban also covers these agents, which have the same node or certificate name: %s", others)
 }
 
 func (p *plan) evictAgent(a *identity.Agent) {
 	switch {
 	case a.Banned:
-		p.gain("agent %s may attest again, and so may whoever was shut out with it, "+
-			"unless another agent of the machine is banned too", a.ID)
-		p.warn(Widens, warning.BanLifted, "it ends the ban of agent %s and of its machine", a.ID)
+		p.gain("agent %s and the other agents that its ban covered may attest again, unless another agent of the "+
+			"machine is banned too", a.ID)
+		p.warn(Widens, warning.BanLifted, "this lifts the ban of agent %s and of its machine", a.ID)
 	case node.KeepsKey(a.Kind):
 		p.loseAgent(a, true)
 		p.warn(LocksOut, warning.CannotRejoin,
-			"the agent joined by a token, so it cannot attest again by itself: to let it back in, %s",
+			"the agent joined with a token, so it cannot attest again by itself. To let it back in, %s",
 			access.NewTokenAdvice(a))
 		if n := p.index.EntriesNamingAgent(a.ID); n > 0 {
-			p.warn(LocksOut, warning.CannotRejoin, "%d entries select this agent by its ID, and a new token gives it "+
-				"another ID: countersign check lists them after the eviction", n)
+			p.warn(LocksOut, warning.CannotRejoin, "%s this agent by its ID, but a new token gives the agent a "+
+				"different ID. To list the affected entries after the eviction, run: `countersign check`",
+				prose.Count(n, "entry selects", "entries select"))
 		}
 	case a.Provider != "":
 		p.loseAgent(a, false)
-		p.gain("the next process that shows this instance's token becomes its agent, whatever its key")
+		p.gain("the next process that presents this instance's token becomes its agent, with any key")
 	default:
 		p.loseAgent(a, false)
 	}
@@ -68,21 +70,23 @@ func (p *plan) loseAgent(a *identity.Agent, lasting bool) {
 		return
 	}
 	if n := p.index.EntriesNamingAgent(a.ID); n > 0 && lasting {
-		p.lose("%d entries select it by its ID, and match nobody without it", n)
+		p.lose("%s this agent by its ID, and will no longer match any workload",
+			prose.Count(n, "entry selects", "entries select"))
 	}
 	if a.KubeNode != "" {
-		p.lose("it speaks for node %s of kube cluster %s", a.KubeNode, a.KubeCluster)
+		p.lose("the agent serves node %s of Kubernetes cluster %s", a.KubeNode, a.KubeCluster)
 	}
 	if !p.dryRun {
-		p.lose("its workloads get no new SVIDs meanwhile")
+		p.lose("the agent's workloads get no new SVIDs until it is admitted again")
 		return
 	}
 	if c := p.count(gather.Query{Agent: a.ID}); len(c.ConnectedTo) > 0 {
-		p.lose("it is connected to %s and serves %d workloads, which get no new SVIDs meanwhile",
-			Some(c.ConnectedTo), c.Served)
+		p.lose("the agent is connected to %s and serves %s, which will get no new SVIDs until it is admitted again",
+			Some(c.ConnectedTo), prose.Count(c.Served, "workload", "workloads"))
 	} else if len(c.Silent) > 0 {
-		p.lose("it may be connected to %s, and its workloads get no new SVIDs meanwhile", Some(c.Silent))
+		p.lose("the agent may be connected to %s, and its workloads get no new SVIDs until it is admitted again",
+			Some(c.Silent))
 	} else {
-		p.lose("it is not connected, and its workloads get no new SVIDs meanwhile")
+		p.lose("the agent is not connected, and its workloads get no new SVIDs until it is admitted again")
 	}
 }

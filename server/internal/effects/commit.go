@@ -70,7 +70,7 @@ func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, writ
 	strict := isStrict(ctx)
 	switch {
 	case p == nil && strict:
-		return fmt.Errorf("%w: this member cannot judge a strict change", identity.ErrPrecondition)
+		return fmt.Errorf("%w: this member does not support --strict for this change", identity.ErrPrecondition)
 	case p == nil:
 		return write(ctx)
 	case mode == "" && !tried && managed(v.Changes[0]): // nobody reads the warnings of a controller
@@ -103,7 +103,7 @@ func RefuseIfStrict(ctx context.Context, warnings []string) error {
 	if len(warnings) == 0 || !isStrict(ctx) {
 		return nil
 	}
-	return fmt.Errorf("%w: nothing was changed, because the change is strict and has warnings: %s",
+	return fmt.Errorf("%w: nothing was changed, because --strict is set and the change has warnings: %s",
 		identity.ErrPrecondition, strings.Join(warnings, "; "))
 }
 

@@ -52,13 +52,14 @@ func (p *plan) surplus(e *identity.Entry) []*identity.Entry {
 // examineCrowd warns if an entry's workloads match more entries than they can get identities from, and names those that
 // lose.
 func (p *plan) examineCrowd(e *identity.Entry) {
-	const crowded = "its workloads would have more than %d identities, so %s: delete entries, or narrow their selectors"
+	const crowded = "this entry's workloads would have more than %d identities, so %s. Delete entries, or narrow " +
+		"their selectors"
 	var names []string
 	for _, o := range p.surplus(e) {
 		switch {
 		case o == e:
 			p.warn(NoEffect, warning.TooManyIdentities, crowded, rpc.MaxIdentities,
-				"it gives them nothing, since the oldest entries count")
+				"this entry is ignored for them (the oldest entries are used)")
 			return
 		case p.surplusNamed != nil && (p.surplusNamed[o.ID] || slices.Equal(o.Selectors, e.Selectors)):
 			// It has a finding already, or gets its own.
@@ -73,6 +74,6 @@ func (p *plan) examineCrowd(e *identity.Entry) {
 	}
 	if len(names) > 0 {
 		p.warn(NoEffect, warning.TooManyIdentities, crowded, rpc.MaxIdentities,
-			"the newer entry "+Some(names)+" gives them nothing")
+			"the newer entry "+Some(names)+" is ignored for them")
 	}
 }

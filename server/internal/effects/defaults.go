@@ -39,7 +39,7 @@ func (p *plan) compareDefaults(old, e *identity.Entry) {
 // defaultOf returns the entry that decides the default identity among a workload's entries, and that identity.
 func defaultOf(entries []*identity.Entry) (by *identity.Entry, id string) {
 	if i := slices.IndexFunc(entries, keepsFirst); i >= 0 {
-		return entries[i], "their kube cluster's default ID"
+		return entries[i], "their Kubernetes cluster's default ID"
 	}
 	return entries[0], entries[0].SPIFFEID
 }
@@ -117,8 +117,9 @@ func (p *plan) compareScopeDefaults(old, k *identity.KubeCluster) {
 			names = append(names, s.Name)
 		}
 	}
-	p.warnOf(LocksOut, warning.ScopeDefaults, "its default IDs lie outside these scopes, whose operators then cannot "+
-		"manage entries that match its pods: %s. Add those IDs, or a selector k8s:cluster, to the scopes", names)
+	p.warnOf(LocksOut, warning.ScopeDefaults, "the cluster's default IDs are outside these scopes, so their "+
+		"operators cannot manage entries that match its pods: %s. Add those IDs or a k8s:cluster selector to the "+
+		"scopes", names)
 	if len(affected) == 0 || (old != nil && old.DefaultID == k.DefaultID) {
 		return
 	}

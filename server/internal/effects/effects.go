@@ -184,7 +184,8 @@ func endsBefore(a, b time.Time) bool { return !a.IsZero() && (b.IsZero() || a.Be
 
 func date(t time.Time) string { return t.UTC().Format(time.RFC3339) }
 
-// ManagedWarning says that a change by hand will not last.
+// ManagedWarning says that a change by hand will not last. Released commands compare this text with their own
+// copy, so that --strict does not stop at it. It must therefore stay as it is.
 func ManagedWarning(manager string) string {
 	return "it is managed by " + manager + ", which puts it back as it was: change that instead"
 }

@@ -45,14 +45,14 @@ func TestEntryChanges(t *testing.T) {
 		{web, "entry e db k8s:ns:a,k8s:sa:b", "in place of"},
 		{alice, "entry e alice agent:id:@join/a,unix:uid:7 reader", "admin role reader"},
 		{alice + " operator", "entry e alice agent:id:@join/a,unix:uid:7 reader", ""},
-		{alice, "entry e alice agent:id:@join/a,unix:uid:7 downstream", "certificate authority"},
-		{web + " 1h", web, "was to expire"},
+		{alice, "entry e alice agent:id:@join/a,unix:uid:7 downstream", "downstream CA certificate"},
+		{web + " 1h", web, "was set to expire"},
 		{web, web + " 1h", ""},
 		{web + " a.example", web + " b.example", "lose the DNS names a.example"},
 		{web + " a.example", web + " a.example b.example", ""},
 		{web, "-entry e", ""},
 		{web + "; entry wide web k8s:ns:a", "-entry e", "entry wide gives it to them too"},
-		{"entry wide web k8s:ns:a", web, "restrict nothing"},
+		{"entry wide web k8s:ns:a", web, "do not restrict"},
 		{"entry wide other k8s:ns:a", web, ""},
 		{alice + " security", "-entry e", "no other entry gives the role security"},
 		{alice + " security; entry f bob agent:id:@join/b security", "-entry e", ""},
@@ -73,8 +73,8 @@ func TestDefaultIdentity(t *testing.T) {
 		{nested, "-entry e", moved},
 		{"entry e till k8s:ns:a", "-entry e; entry g checkout k8s:ns:a", "to " + home + "checkout"},
 		{"entry e stats k8s:ns:b; entry f till k8s:ns:a", "entry e stats k8s:ns:a", moved},
-		{two, "entry g counts k8s:ns:a first", "till to their kube cluster's default ID"},
-		{two, "entry e till k8s:ns:a first", "till to their kube cluster's default ID"},
+		{two, "entry g counts k8s:ns:a first", "till to their Kubernetes cluster's default ID"},
+		{two, "entry e till k8s:ns:a first", "till to their Kubernetes cluster's default ID"},
 		{two + " first", "-entry f", "default ID to " + home + "till"},
 		{two + " first", "-entry e", ""},
 		{"", "entry e till k8s:ns:a first", ""},
@@ -108,10 +108,10 @@ func TestOnlyWhatAChangeCausesBlocks(t *testing.T) {
 	const beaten = "rule d deny * db; rule a allow web db"
 	wantWarnings(t, [][3]string{
 		{"rule d deny * db 80 /admin", "rule a allow web db", "(inherited partly-denied)"},
-		{"rule d deny * db", "rule a allow web db", "it allows nothing"},
+		{"rule d deny * db", "rule a allow web db", "this intention allows nothing"},
 		{beaten, "rule a allow web db 1h", "(inherited allow-overridden)"},
 		{beaten, "rule d deny * db", "(inherited deny-overrides)"},
-		{"rule d deny lab db; rule a allow web db", "rule d deny * db", "denies all that is allowed by a"},
+		{"rule d deny lab db; rule a allow web db", "rule d deny * db", "denies every call that is allowed by a"},
 		{"entry e a k8s:ns:Prod", "entry e a k8s:ns:Prod 1h", "(inherited never-matches)"},
 		{"entry e a k8s:ns:a", "entry e a k8s:ns:a,k8s:sa:B", "never match"},
 		{"policy / * deny read", "policy / * deny read,write", "(inherited denies-everybody)"},
@@ -155,7 +155,7 @@ func TestSelectorsThatNeverMatch(t *testing.T) {
 			k8s:container-name:a,k8s:container-name:b k8s:ns:a,unix:supplementary_gid:4
 			k8s:ns:a,unix:user:app k8s:ns:a,systemd:unit:a.service agent:kind:kube,agent:id:@join/a
 			agent:kind:join_token,agent:x509-cn:a k8s:node-name:a,agent:kube-node:b`,
-		"matches nobody": `k8s:cluster:nowhere agent:id:@join/gone agent:id:@join/a,k8s:ns:a
+		"matches no workload": `k8s:cluster:nowhere agent:id:@join/gone agent:id:@join/a,k8s:ns:a
 			agent:id:@join/a,agent:kube-node:n`,
 		"": `unix:uid:0 unix:user:www-data unix:group:Staff unix:path:/usr/bin/app systemd:unit:a-b.service
 			docker:label:a:b,docker:label:b:b unix:supplementary_gid:4,unix:supplementary_gid:5
@@ -197,11 +197,11 @@ func TestRuleChanges(t *testing.T) {
 		{"", "rule a allow web db 443", ""},
 		{"rule a allow web db 443", "rule a allow web db", "allows more than before"},
 		{"rule a allow web db", "rule a allow * db", "allows more than before"},
-		{"rule a allow web db shadow", "rule a allow web db", "was a shadow rule"},
+		{"rule a allow web db shadow", "rule a allow web db", "was a shadow intention"},
 		{"rule a deny web db", "rule a allow web db", "was a deny"},
-		{"rule a allow web db 1h", "rule a allow web db", "for good"},
+		{"rule a allow web db 1h", "rule a allow web db", "never expires"},
 		{"rule a allow web db", "rule a allow web db 443", ""},
-		{"rule a allow web db", "rule b allow web db 443", "wider allow a stays"},
+		{"rule a allow web db", "rule b allow web db 443", "wider allow a exists"},
 		{"rule a allow web db", "rule b allow web db 443; -rule a", ""},
 		{"rule a allow web db; rule b allow * db", "-rule a", "also allowed by b"},
 		{"rule a allow web db", "-rule a", ""},
@@ -218,8 +218,8 @@ func TestRuleChanges(t *testing.T) {
 		{"rule a allow shop/web shop/db; rule d deny shop/* shop/*", "-rule d", "may be allowed by a"},
 		{"rule d deny web db", "-rule d", ""},
 
-		{"", "rule d deny * *", "overrides every allow"},
-		{"rule a allow web db", "rule d deny * db", "denies all that is allowed by a"},
+		{"", "rule d deny * *", "overrides every current and future allow"},
+		{"rule a allow web db", "rule d deny * db", "denies every call that is allowed by a"},
 		{"rule a allow web db", "rule d deny lab/* db", ""},
 		{"", "rule d deny spiffe://exmaple.org/web db", "no federation with exmaple.org"},
 		{"entry e shop/web k8s:ns:a", "rule d deny shop db", "write " + home + "shop/*"},
@@ -229,8 +229,8 @@ func TestRuleChanges(t *testing.T) {
 		{"entry e web k8s:ns:a; entry f web/v2 k8s:ns:a", "rule d deny web db", ""},
 		{"rule a allow shop/web db", "rule d deny shop db", "an allow names"},
 		{"rule a allow web db", "rule d deny wbe db", "an allow names"},
-		{"entry e web k8s:ns:a; rule a allow * db", "rule d deny wbe db", "perhaps " + home + "web"},
-		{"entry e shop/web k8s:ns:a; rule a allow * db", "rule d deny shpo/* db", "perhaps " + home + "shop/*"},
+		{"entry e web k8s:ns:a; rule a allow * db", "rule d deny wbe db", "Did you mean " + home + "web"},
+		{"entry e shop/web k8s:ns:a; rule a allow * db", "rule d deny shpo/* db", "Did you mean " + home + "shop/*"},
 		{"entry e web k8s:ns:a; rule a allow * db", "rule d deny lab/web db", ""},
 		{"rule a allow web1 db", "rule d deny web2 db", ""},
 		{"rule a allow web db 5432", "rule d deny web db 5342", "other ports"},
@@ -249,29 +249,29 @@ func TestPolicyChanges(t *testing.T) {
 		{shop, "policy shop/ user/* allow read,write,list", "also allows list"},
 		{shop, "policy shop/ user/* allow list", "also allowed read, write"},
 		{shop, "policy shop/ user/* deny write", "also allowed read"},
-		{shop, "policy shop/pay/ user/a allow read", "restricts nothing"},
-		{shop + "; policy shop/pay/ user/a allow read", "-policy shop/pay/ user/a", "takes no access away"},
+		{shop, "policy shop/pay/ user/a allow read", "does not restrict"},
+		{shop + "; policy shop/pay/ user/a allow read", "-policy shop/pay/ user/a", "removes no access"},
 		{shop, "-policy shop/ user/*", ""},
 
 		{held, "policy shop/pay/ user/* deny write", "read is no longer denied"},
 		{held, "policy shop/pay/ user/* deny read,write", ""},
-		{held, "policy shop/pay/ user/* allow list", "replaces a denial"},
-		{held, "-policy shop/pay/ user/*", "lifts a denial"},
+		{held, "policy shop/pay/ user/* allow list", "replaces a deny policy"},
+		{held, "-policy shop/pay/ user/*", "lifts a deny"},
 		{held + "; policy / user/* deny read", "-policy shop/pay/ user/*", ""},
-		{"policy shop/ a allow read guarded", "-policy shop/ a", "no guard covers"},
+		{"policy shop/ a allow read guarded", "-policy shop/ a", "no guarded policy covers"},
 		{"policy shop/ a allow read guarded; policy shop/ b allow read guarded", "-policy shop/ a", ""},
 
 		{shop, "policy / * deny read", "locks every workload out"},
 		{shop, "policy shop user/* deny read", "write shop/"},
 		{"policy shop/ user/* allow read", "policy shop user/* deny read", "write shop/"},
 		{shop + "; secret shop", "policy shop user/* deny read", ""},
-		{shop, "policy shop/pay/key/ user/* deny read", "write shop/pay/key for"},
+		{shop, "policy shop/pay/key/ user/* deny read", "the secret itself, write shop/pay/key"},
 		{shop, "policy database user/* deny read", "write database/"},
 		{shop, "policy Shop/ user/* deny read", "case-sensitive"},
-		{shop, "policy shpo/ user/* deny read", "covers no secret"},
+		{shop, "policy shpo/ user/* deny read", "matches no secret"},
 		{shop, "policy shop/ user deny read", "an allow names"},
 		{shop, "policy shop/ spiffe://exmaple.org/* deny read", "no federation"},
-		{shop, "policy shop/pay/ user/* deny decrypt", "only to keys"},
+		{shop, "policy shop/pay/ user/* deny decrypt", "only to transit keys"},
 	})
 }
 
@@ -279,11 +279,11 @@ func TestAgentChanges(t *testing.T) {
 	const node = "agent kube kube/a n1; agent kube kube/other n2"
 	wantWarnings(t, [][3]string{
 		{"agent join_token join/a", "evict @join/a", "new join token"},
-		{"agent join_token join/a; entry e web agent:id:@join/a", "evict @join/a", "1 entries select"},
+		{"agent join_token join/a; entry e web agent:id:@join/a", "evict @join/a", "1 entry selects"},
 		{node, "evict @kube/a", ""},
 		{node, "ban @kube/a", ""},
 		{node + "; agent join_token join/b n1", "ban @kube/a", "certificate name: " + agents + "join/b"},
-		{node + "; ban @kube/a", "unban @kube/a", "ends the ban"},
+		{node + "; ban @kube/a", "unban @kube/a", "lifts the ban"},
 	})
 }
 
@@ -501,7 +501,7 @@ func TestEntryThatLosesIsNamed(t *testing.T) {
 	}
 	w := crowd("k8s:ns:a")
 	if got := fmt.Sprint(w.reports(t.Context(), w.change("entry a oldest k8s:ns:a"))[0].Texts()); !strings.Contains(got,
-		"entry newest ("+home+"loser) gives them nothing") {
+		"entry newest ("+home+"loser) is ignored for them") {
 		t.Errorf("an old entry joins the crowd: %s", got)
 	}
 	w.store("entry z last k8s:ns:a")
@@ -511,7 +511,7 @@ func TestEntryThatLosesIsNamed(t *testing.T) {
 	// The entry that loses has more workloads, and the others of them are below the limit.
 	w = crowd("k8s:ns:a,k8s:sa:b")
 	w.store("entry z last k8s:ns:a")
-	if got := findings(w); len(got) != 1 || !strings.Contains(got[0], "entry z ("+home+"last) gives them nothing") {
+	if got := findings(w); len(got) != 1 || !strings.Contains(got[0], "entry z ("+home+"last) is ignored for them") {
 		t.Errorf("want one finding, which names entry z: %q", got)
 	}
 }

@@ -52,14 +52,15 @@ func (p *plan) describeEntry(e *identity.Entry) {
 	}
 	p.describeRights(&identity.Entry{}, e)
 	if namesPods(e) && e.KeepDefault == "" {
-		p.lose("pods that it matches do not get their default ID, unless another entry keeps it")
+		p.lose("matching pods do not get their default ID, unless another entry keeps it")
 	}
 }
 
 // describeRights says what e gives beyond its ID, and old did not.
 func (p *plan) describeRights(old, e *identity.Entry) {
 	if e.CommonName != "" && e.CommonName != old.CommonName {
-		p.gain("its workloads can log in as %s wherever a common name from this trust domain is a user name",
+		p.gain("matching workloads can log in as %s to services that use the certificate's common name as the user "+
+			"name",
 			cmp.Or(e.FixedCommonName(), e.CommonName))
 	}
 	p.compareList("DNS names", old.DNSNames, e.DNSNames)
@@ -67,16 +68,16 @@ func (p *plan) describeRights(old, e *identity.Entry) {
 	p.compareList("JWT claims", old.JWTClaims, e.JWTClaims)
 	p.compareList("bundles of", old.FederatesWith, e.FederatesWith)
 	if role := e.Power(); role != "" && role != old.Power() {
-		p.gain("whoever has %s becomes an admin with the role %s, with the next SVID", e.SPIFFEID, role)
+		p.gain("workloads with the ID %s get the admin role %s with their next SVID", e.SPIFFEID, role)
 	}
 	if e.Downstream && !old.Downstream {
-		p.gain("whoever has %s may have a certificate authority signed", e.SPIFFEID)
+		p.gain("workloads with the ID %s can request a downstream CA certificate", e.SPIFFEID)
 	}
 	switch {
 	case endsBefore(e.ExpiresAt, old.ExpiresAt):
-		p.lose("it ends at %s", date(e.ExpiresAt))
+		p.lose("the entry expires at %s", date(e.ExpiresAt))
 	case endsBefore(old.ExpiresAt, e.ExpiresAt):
-		p.gain("its workloads keep the ID beyond %s", date(old.ExpiresAt))
+		p.gain("matching workloads keep the ID beyond %s", date(old.ExpiresAt))
 	}
 }
 
@@ -84,14 +85,15 @@ func (p *plan) describeRights(old, e *identity.Entry) {
 func (p *plan) compareList(what string, old, now []string) {
 	added, dropped := without(now, old), without(old, now)
 	if len(added) > 0 {
-		p.gain("its workloads get the %s %s", what, Some(added))
+		p.gain("matching workloads get the %s %s", what, Some(added))
 	}
 	if len(dropped) > 0 {
-		p.lose("its workloads lose the %s %s", what, Some(dropped))
+		p.lose("matching workloads lose the %s %s", what, Some(dropped))
 	}
 	if len(added) > 0 && len(dropped) > 0 {
 		p.warn(LocksOut, warning.ListReplaced,
-			"the new list replaces the old one, so its workloads lose the %s %s: name them too to keep them", what,
+			"the new list replaces the old one, so matching workloads lose the %s %s. To keep them, include them in "+
+				"the new list", what,
 			Some(dropped))
 	}
 }
@@ -103,25 +105,26 @@ func (p *plan) updateEntry(old, e *identity.Entry) {
 		p.moveEntry(old, e)
 	}
 	if role := e.Power(); role != "" && !old.Power().Includes(role) {
-		p.warn(Widens, warning.RoleRaised, "it gives the admin role %s to its workloads, which did not have it", role)
+		p.warn(Widens, warning.RoleRaised, "this entry now gives the admin role %s to its workloads", role)
 	}
 	if e.Downstream && !old.Downstream {
 		p.warn(Widens, warning.GivesAuthority,
-			"it lets its workloads have a certificate authority signed, which they could not before")
+			"this entry now lets its workloads request a downstream CA certificate")
 	}
 	if old.Expired(p.now) || !old.ExpiresAt.IsZero() && e.ExpiresAt.IsZero() {
-		p.warn(Widens, warning.ExpiryExtended, "it was to expire at %s, and now gives its ID for longer",
+		p.warn(Widens, warning.ExpiryExtended, "this entry was set to expire at %s, and now issues its ID for longer",
 			date(old.ExpiresAt))
 	}
 	if e.AllowChosenNames && !old.AllowChosenNames {
 		p.warn(Widens, warning.ChosenNames,
-			"it now lets the owners of workloads choose the common name, or obtain the addresses")
+			"this entry now lets the owners of workloads choose the common name, or obtain certificates for its IP "+
+				"addresses")
 	}
 	if (old.KeepDefault == "") != (e.KeepDefault == "") && !e.ProcessesOnly() {
 		if e.KeepDefault == "" {
-			p.lose("its pods lose their default ID, unless another entry keeps it")
+			p.lose("matching pods lose their default ID, unless another entry keeps it")
 		} else {
-			p.gain("its pods get their default ID too")
+			p.gain("matching pods get their default ID too")
 		}
 	}
 }
@@ -144,15 +147,17 @@ func (p *plan) moveEntry(old, e *identity.Entry) {
 	}
 	switch {
 	case len(dropped) > 0 && !p.followsAgent(dropped, added):
-		p.warn(Widens, warning.SelectorsWidened, "it no longer requires %s, so workloads that did not match it can "+
-			"get %s (the new list replaces all selectors: repeat those that should stay)",
+		p.warn(Widens, warning.SelectorsWidened, "this entry no longer requires %s, so more workloads can get %s. "+
+			"The new list replaces all selectors, so repeat those that should stay",
 			Some(dropped), what)
 	case toPods:
-		p.warn(Widens, warning.SelectorsWidened, "it matched only host processes, and now gives %s to pods", what)
+		p.warn(Widens, warning.SelectorsWidened, "this entry matched only host processes, and now gives %s to pods",
+			what)
 	}
 	if old.SPIFFEID != e.SPIFFEID {
 		p.warn(Widens, warning.IDChanged,
-			"its workloads get %s in place of %s, and with it all that rules and policies allow that ID", what,
+			"matching workloads get %s in place of %s, with all the access that intentions and policies give the new "+
+				"ID", what,
 			old.SPIFFEID)
 	}
 	if !p.detailed {
@@ -225,15 +230,17 @@ func (p *plan) deleteEntry(old *identity.Entry) {
 		}
 	}
 	if old.Downstream {
-		p.lose("the downstream cluster that has %s gets no new authority; its current one lasts until it expires",
+		p.lose("the downstream cluster %s cannot renew its CA certificate. The current one stays valid until it "+
+			"expires",
 			old.SPIFFEID)
 	}
 	if namesPods(old) && old.KeepDefault == "" {
-		p.gain("its pods get their kube cluster's default ID, unless another entry matches them")
+		p.gain("the entry's pods get their Kubernetes cluster's default ID, unless another entry matches them")
 	}
 	p.keepKubernetesEntry(old)
 	// An entry that the same plan puts is meant to take the place of this one.
-	p.warnOf(NoEffect, warning.AccessRemains, "its workloads keep the ID, because entry %s gives it to them too",
+	p.warnOf(NoEffect, warning.AccessRemains, "the entry's workloads keep the ID, because entry %s gives it to them "+
+		"too",
 		widerEntries(old, slices.DeleteFunc(p.sharing(old), p.view.EntryChanged)))
 }
 
@@ -244,7 +251,7 @@ func (p *plan) loseRole(old, e *identity.Entry) {
 	if role == "" || old.Expired(p.now) || keeps && e.SPIFFEID == old.SPIFFEID {
 		return
 	}
-	p.lose("whoever has %s no longer gets the admin role %s from this entry", old.SPIFFEID, role)
+	p.lose("%s no longer gets the admin role %s from this entry", old.SPIFFEID, role)
 	remains := func(entries []*identity.Entry) bool {
 		for _, o := range entries {
 			if o.ID != old.ID && !o.Expired(p.now) && o.Power().Includes(role) {
@@ -261,7 +268,8 @@ func (p *plan) loseRole(old, e *identity.Entry) {
 	}
 	if role == identity.AdminSecurity && !keeps && !remains(p.view.AllAdminEntries()) {
 		p.warn(LocksOut, warning.LastSecurityEntry,
-			"no other entry gives the role security: only the members' admin sockets and admin.ids have it")
+			"no other entry gives the role security. Make sure that you can get it another way, such as a member's "+
+				"admin socket or admin.ids")
 	}
 }
 
@@ -282,18 +290,21 @@ func (p *plan) examineEntry(e *identity.Entry) {
 	for _, o := range p.view.AdminEntries(e.SPIFFEID) {
 		if o.ID != e.ID && !o.Expired(p.now) && !e.Power().Includes(o.Power()) {
 			p.warn(NoEffect, warning.ReservedID,
-				"it gives nothing: entry %s makes %s an admin, and only entries with the role %s give that ID", o.ID,
+				"this entry has no effect, because entry %s makes %s an admin, and only entries with the role %s can "+
+					"issue that ID", o.ID,
 				e.SPIFFEID, o.Power())
 			break
 		}
 	}
 	if o, ok := p.view.Downstream(e.SPIFFEID); ok && o.ID != e.ID && !e.Downstream {
 		p.warn(NoEffect, warning.ReservedID,
-			"it gives nothing: entry %s makes %s a downstream cluster, and only downstream entries give that ID", o.ID,
+			"this entry has no effect, because entry %s makes %s a downstream cluster, and only downstream entries "+
+				"can issue that ID", o.ID,
 			e.SPIFFEID)
 	}
 	p.warnOf(Caution, warning.Redundant,
-		"its selectors restrict nothing: entry %s gives the same ID to these workloads and to more",
+		"this entry's selectors do not restrict who gets the ID, because entry %s gives the same ID to a wider set "+
+			"of workloads",
 		widerEntries(e, p.sharing(e)))
 	for _, text := range p.cfg.Federation(e) {
 		p.warn(Caution, warning.NoFederation, "%s", text)

@@ -50,8 +50,8 @@ func (f *findings) flush(kind, key, where, todo, command string) {
 func (f *findings) summarize(plural string) {
 	for _, severity := range []string{checkup.Warning, checkup.Notice} {
 		if more := f.counts[severity] - maxFindings; more > 0 {
-			f.report.Add(severity, "cluster", fmt.Sprintf("%d more %s have such findings", more, plural),
-				"fix the listed ones first: the others are then shown")
+			f.report.Add(severity, "cluster", fmt.Sprintf("more %s have similar findings (%d not shown)", plural, more),
+				"fix the listed findings, then check again to see the others")
 		}
 	}
 }
@@ -71,8 +71,8 @@ func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
 			}
 			if f.examineEntry(e); len(f.Warnings) > 0 {
 				f.flush(finding.Entry, e.ID, "entry "+e.ID,
-					todo(e.ManagedBy, "correct it with countersign entry update ENTRY-ID, whose "+
-						"--add-selector and --remove-selector keep the other selectors, or delete it"),
+					todo(e.ManagedBy, "delete the entry, or correct it with \"countersign entry update\". The flags "+
+						"--add-selector and --remove-selector keep the other selectors"),
 					"countersign entry show "+e.ID)
 			}
 		}
@@ -95,8 +95,8 @@ func (p *Planner) ExamineRules(ctx context.Context, x *checkup.Report) {
 			}
 			if f.examineRule(r); len(f.Warnings) > 0 {
 				f.flush(finding.Intention, r.ID, "intention "+r.ID,
-					todo(r.ManagedBy, "if that is not meant, update or delete it; "+
-						"--dry-run shows who gains by that"), "countersign intention show "+r.ID)
+					todo(r.ManagedBy, "if that is not intended, update or delete the intention. Use --dry-run to see "+
+						"who would gain access"), "countersign intention show "+r.ID)
 			}
 		}
 		after = next
@@ -119,8 +119,8 @@ func (p *Planner) ExaminePolicies(ctx context.Context, x *checkup.Report) {
 		}
 		if f.examinePolicy(&policy); len(f.Warnings) > 0 {
 			f.flush(finding.SecretPolicy, policy.Key(), "secret policy "+policy.Key(),
-				"if that is not meant, set the right policy first, and then "+
-					"delete this one; --dry-run shows who gains by that",
+				"if that is not intended, set the correct policy first, and then delete this one. Use --dry-run to "+
+					"see who would gain access",
 				"countersign secret policy list -- "+policy.Prefix)
 		}
 	}
@@ -129,7 +129,7 @@ func (p *Planner) ExaminePolicies(ctx context.Context, x *checkup.Report) {
 
 func todo(manager, otherwise string) string {
 	if manager != "" {
-		return "if that is not meant, change " + manager + ", which manages it"
+		return "if that is not intended, change " + manager + ", which manages this record"
 	}
 	return otherwise
 }

@@ -58,7 +58,7 @@ func (p *plan) warnOfKubernetesKeys(prefix, id string) {
 		return
 	}
 	for _, key := range p.cfg.KubernetesKeys(prefix) {
-		p.warn(LocksOut, warning.KubernetesKey, "transit key %s encrypts the Secrets of a Kubernetes cluster: if its "+
-			"provider runs as %s, the API servers stop being ready", key, id)
+		p.warn(LocksOut, warning.KubernetesKey, "transit key %s encrypts the Secrets of a Kubernetes cluster. If the "+
+			"KMS provider runs as %s, this change makes the API servers unready", key, id)
 	}
 }

@@ -44,7 +44,8 @@ func (p *plan) examineName(name identity.Pattern, deny bool, consequence string)
 	case p.view.Federated(td) != nil:
 	case deny:
 		p.warn(kind, warning.NoFederation,
-			"it denies nothing: there is no federation with %s, and this trust domain is %s", td, p.cfg.TrustDomain)
+			"this deny has no effect, because there is no federation with %s (this trust domain is %s)",
+			td, p.cfg.TrustDomain)
 	default:
 		p.warn(kind, warning.NoFederation, "there is no federation with %s, so %s", td, consequence)
 	}
@@ -57,11 +58,13 @@ func (p *plan) misplacedStar(name identity.Pattern) string {
 	switch {
 	case name == p.everybody() || p.given(name):
 	case !below && p.given(name+"/*"):
-		return fmt.Sprintf("%s is one exact ID, which no entry gives: write %[1]s/* for the IDs below it", name)
+		return fmt.Sprintf("%s matches one exact ID, which no entry issues. To match the IDs below it, write %[1]s/*",
+			name)
 	case below && p.given(identity.Pattern(base)):
-		return fmt.Sprintf("%s covers only IDs below %s, and no entry gives one: leave out /* for that ID", name, base)
+		return fmt.Sprintf("%s matches only IDs below %s, and no entry issues such an ID. To match that ID itself, "+
+			"leave out /*", name, base)
 	case lower != name && p.given(lower):
-		return fmt.Sprintf("no entry gives %s, and IDs are case-sensitive: perhaps %s", name, lower)
+		return fmt.Sprintf("no entry issues %s, and IDs are case-sensitive. Did you mean %s?", name, lower)
 	}
 	return ""
 }
@@ -84,7 +87,7 @@ func (p *plan) examineUnknown(name identity.Pattern) {
 			id = strings.Join(parts[:min(segments, len(parts)-1)], "/") + "/*"
 		}
 		if similar(string(name), id) && p.maySee(id) {
-			p.warn(Caution, warning.Misspelled, "no entry gives %s: perhaps %s", name, id)
+			p.warn(Caution, warning.Misspelled, "no entry issues %s. Did you mean %s?", name, id)
 			return
 		}
 	}
@@ -130,7 +133,8 @@ func (p *plan) examineSpelling(name identity.Pattern, allowed []identity.Pattern
 	for _, other := range allowed {
 		if !below && strings.HasPrefix(string(other), base+"/") || below && string(other) == base ||
 			similar(string(name), string(other)) {
-			p.warn(Caution, warning.Misspelled, "it denies nothing that is allowed: it names %s, and an allow names %s",
+			p.warn(Caution, warning.Misspelled, "this deny blocks nothing that is allowed. It names %s, but an allow "+
+				"names %s, so check the spelling",
 				name, other)
 			return
 		}

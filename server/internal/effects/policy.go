@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/precondition"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/secret"
 )
@@ -26,7 +27,8 @@ func (p *plan) changePolicy(stored, n *secret.Policy) {
 	if added := without(allowed(n), allowed(old)); len(added) > 0 {
 		p.gain("%s may %s %s, unless a policy denies it", key.ID, Some(added), key.Prefix)
 		if existed && !old.Deny {
-			p.warn(Widens, warning.AllowWidened, "it replaces the policy for this prefix and ID, and also allows %s",
+			p.warn(Widens, warning.AllowWidened, "this replaces the existing policy for this prefix and ID, and also "+
+				"allows %s",
 				Some(added))
 		}
 	}
@@ -47,9 +49,8 @@ func (p *plan) changePolicy(stored, n *secret.Policy) {
 		return
 	}
 	if n.Guarded && !n.Deny && (!old.Guarded || old.Deny) {
-		p.warn(Caution, warning.GuardAdded, "the guard does not apply to the past: "+
-			"SVIDs that were issued or minted earlier count until they expire, "+
-			"and operators may have read the current values")
+		p.warn(Caution, warning.GuardAdded, "guarding is not retroactive. SVIDs that were issued or minted earlier "+
+			"are accepted until they expire, and operators may already have read the current values")
 	}
 	Examine(&p.Report, stored, n, p.examinePolicy)
 }
@@ -90,16 +91,18 @@ func (p *plan) widerAllowances(x *secret.Policy, related []*secret.Policy, can [
 }
 
 func (p *plan) endAllowance(old, n *secret.Policy, dropped []secret.Capability) {
-	p.lose("%s may no longer %s %s by this policy", old.ID, Some(dropped), old.Prefix)
+	p.lose("this policy no longer allows %s to %s %s", old.ID, Some(dropped), old.Prefix)
 	// If the policy also gains a capability or becomes a denial, its author probably meant to add to it.
 	unnamed := without(dropped, denied(n))
 	if n != nil && len(unnamed) > 0 && (n.Deny || len(without(n.Can, old.Can)) > 0) {
-		p.warn(LocksOut, warning.ListReplaced, "it replaces the policy for this prefix and ID, which also allowed %s",
+		p.warn(LocksOut, warning.ListReplaced, "this replaces the existing policy for this prefix and ID, which also "+
+			"allowed %s",
 			Some(unnamed))
 	}
 	if n == nil || !n.Deny {
 		related, _ := p.policiesOverlapping(old.Prefix, old.ID)
-		p.warnOf(NoEffect, warning.AccessRemains, "it takes no access away, because these allow the same: %s",
+		p.warnOf(NoEffect, warning.AccessRemains, "this change removes no access, because these policies allow the "+
+			"same: %s",
 			p.widerAllowances(old, related, dropped))
 	}
 }
@@ -109,11 +112,11 @@ func (p *plan) liftDenial(old, n *secret.Policy, lifted []secret.Capability) {
 	switch {
 	case n != nil && n.Deny:
 		for _, c := range lifted {
-			p.warn(Widens, warning.DenyLifted, "it replaces the denial for this prefix and ID, so %s is no longer "+
-				"denied: add it to --can to keep that", c)
+			p.warn(Widens, warning.DenyLifted, "this replaces the deny policy for this prefix and ID, so %s is no "+
+				"longer denied. To keep denying it, add it to --can", c)
 		}
 	case n != nil:
-		p.warn(Widens, warning.DenyLifted, "it replaces a denial")
+		p.warn(Widens, warning.DenyLifted, "this policy replaces a deny policy")
 	}
 	related, complete := p.policiesOverlapping(old.Prefix, old.ID)
 	denials := slices.DeleteFunc(slices.Clone(related), func(o *secret.Policy) bool { return !o.Deny })
@@ -140,17 +143,19 @@ func (p *plan) liftDenial(old, n *secret.Policy, lifted []secret.Capability) {
 			p.gain("%s may %s %s by the policy %s", id, Some(can), prefix, allow.Key())
 		}
 	}
-	p.warnOf(Widens, warning.DenyLifted, "it lifts a denial, so these allow what it denied: %s", opened)
+	p.warnOf(Widens, warning.DenyLifted, "this change lifts a deny, so these policies now allow access that was "+
+		"denied: %s", opened)
 	if len(opened) == 0 && !complete {
 		p.warn(Widens, warning.DenyLifted,
-			"it lifts a denial that overlaps more than %d policies, some of which may allow what it denied",
+			"this change lifts a deny that overlaps more than %d policies, some of which may now allow access that "+
+				"was denied",
 			maxCompared)
 	}
 }
 
 func (p *plan) endGuard(old, n *secret.Policy) {
 	if n != nil {
-		p.warn(Widens, warning.GuardRemoved, "it replaces a guarded policy, and is not guarded")
+		p.warn(Widens, warning.GuardRemoved, "this policy is not guarded, but replaces a guarded policy")
 	}
 	related, _ := p.policiesOverlapping(old.Prefix, anybody)
 	for _, o := range related {
@@ -162,8 +167,9 @@ func (p *plan) endGuard(old, n *secret.Policy) {
 			return
 		}
 	}
-	p.gain("operators, and policies that are not guarded, reach %s", old.Prefix)
-	p.warn(Widens, warning.GuardRemoved, "no guard covers %s any more, so operators can read its secrets", old.Prefix)
+	p.gain("operators can access %s, and policies that are not guarded apply there", old.Prefix)
+	p.warn(Widens, warning.GuardRemoved, "no guarded policy covers %s any more, so operators can read its secrets",
+		old.Prefix)
 }
 
 // examinePolicy says where a policy, as it stands, does not do what it seems to.
@@ -185,14 +191,17 @@ func (p *plan) examinePolicy(x *secret.Policy) {
 		if x.Prefix == secret.Root {
 			kind = LocksOut
 		}
-		p.warn(kind, warning.DeniesEverybody, "it locks every workload out of %s, because deny wins. Admins are not "+
-			"subject to policies: countersign secret policy delete PREFIX --id ID undoes it", x.Prefix)
+		p.warn(kind, warning.DeniesEverybody, "this policy locks every workload out of %s, because a deny overrides "+
+			"every allow. Admins are not subject to policies. To undo this, run: `countersign secret policy delete "+
+			"--id %s -- %s`", x.Prefix, shellword.Quote(string(x.ID)), shellword.Quote(x.Prefix))
 	}
-	p.warnOf(Caution, warning.DenyOverrides, "it denies all that these allow, because deny wins: %s", beats)
-	p.warnOf(Caution, warning.AllowOverridden, "it allows nothing, because deny wins: %s", beatenBy)
+	p.warnOf(Caution, warning.DenyOverrides, "this deny policy completely overrides these allow policies: %s", beats)
+	p.warnOf(Caution, warning.AllowOverridden, "this policy allows nothing, because these deny policies override it: "+
+		"%s", beatenBy)
 	p.examineGuard(x)
 	if !x.Deny && !p.guarded(x.Prefix) {
-		p.warnOf(Caution, warning.Redundant, "it restricts nothing while these wider policies stay: %s",
+		p.warnOf(Caution, warning.Redundant, "this policy does not restrict access while these wider policies exist: "+
+			"%s",
 			p.widerAllowances(x, related, x.Can))
 	}
 	p.examinePrefix(x)
@@ -221,11 +230,13 @@ func (p *plan) examineGuard(x *secret.Policy) {
 			closed = append(closed, o.Key())
 		case !x.Guarded && o.Guarded && secret.Covers(o.Prefix, x.Prefix):
 			p.warn(Caution, warning.AllowOverridden,
-				"it allows nothing: a guarded policy covers %s, and only guarded policies allow anything there",
+				"this policy allows nothing, because a guarded policy covers %s, and only guarded policies can allow "+
+					"access there",
 				x.Prefix)
 		}
 	}
-	p.warnOf(Caution, warning.DenyOverrides, "these are not guarded, so they allow nothing where the guard applies: %s",
+	p.warnOf(Caution, warning.DenyOverrides, "these policies are not guarded, so they allow nothing where this "+
+		"guarded policy applies: %s",
 		closed)
 }
 
@@ -243,7 +254,8 @@ func (p *plan) examinePrefix(x *secret.Policy) {
 	}
 	aboutKeys := len(without([]secret.Capability{secret.Read, secret.Write, secret.List}, x.Can)) == 3
 	if aboutKeys && x.Prefix != secret.Root && !strings.HasPrefix(x.Prefix, secret.TransitPrefix) {
-		p.warn(kind, warning.DeniesNothing, "it denies nothing: %s applies only to keys, which are below %s",
+		p.warn(kind, warning.DeniesNothing, "this policy denies nothing, because %s applies only to transit keys, "+
+			"which are below %s",
 			Some(x.Can), secret.TransitPrefix)
 	}
 	if x.Prefix == secret.Root || p.holds(x.Prefix) {
@@ -254,15 +266,18 @@ func (p *plan) examinePrefix(x *secret.Policy) {
 	switch {
 	case !folder && (p.holds(name+"/") || secret.Reserved(name+"/") && !secret.Reserved(name) || p.namedBelow(x)):
 		p.warn(kind, warning.Misspelled,
-			"%s is one exact name, and no secret has it: write %[1]s/ for the names below it", name)
+			"%s matches one exact name, and no secret has that name. To match the names below it, write %[1]s/", name)
 	case folder && p.holds(name):
 		p.warn(kind, warning.Misspelled,
-			"%s covers only the names below it, and there are none: write %s for that secret", x.Prefix, name)
+			"%s matches only the names below it, and there are none. To match the secret itself, write %s",
+			x.Prefix, name)
 	case lower != x.Prefix && p.holds(lower):
-		p.warn(kind, warning.Misspelled, "%s covers no secret, and names are case-sensitive: perhaps %s", x.Prefix,
+		p.warn(kind, warning.Misspelled, "%s matches no secret, and names are case-sensitive. Did you mean %s?",
+			x.Prefix,
 			lower)
 	case x.Deny && p.holds(secret.Root):
-		p.warn(Caution, warning.DeniesNothing, "it denies nothing yet: %s covers no secret (countersign secret list)",
+		p.warn(Caution, warning.DeniesNothing, "this policy denies nothing yet, because %s matches no secret. To "+
+			"list the secrets, run: `countersign secret list`",
 			x.Prefix)
 	}
 }

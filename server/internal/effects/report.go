@@ -69,7 +69,7 @@ func sentence(format string, args ...any) string {
 	return strings.ToValidUTF8(text[:kept]+"..."+text[len(text)-kept:], "")
 }
 
-const omitted = "more is left out"
+const omitted = "further items are not shown"
 
 func appendBounded(list []string, next string) []string {
 	switch {
@@ -117,8 +117,8 @@ func (r *Report) WarnStranded(records []string) {
 			part = records[:min(len(records), maxNamed)]
 		}
 		records = records[len(part):]
-		r.Warn(warning.ScopeStrands, "these records stay in force, but no team can manage them any more: %s. "+
-			"Delete those that are not meant to stay", Some(part))
+		r.Warn(warning.ScopeStrands, "these records stay in effect, but no scope manages them any more: %s. Delete "+
+			"those that you no longer need", Some(part))
 	}
 }
 

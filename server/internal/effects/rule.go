@@ -88,22 +88,24 @@ func (p *plan) changeRule(old, r *identity.Intention) {
 		}
 	}
 	if p.exceeds(r, old, identity.Allow) {
-		p.gain("%s are allowed, unless a rule denies them", traffic(r))
+		p.gain("%s are allowed, unless an intention denies them", traffic(r))
 		if old != nil {
-			p.warn(Widens, warning.AllowWidened, "it allows more than before: %s, where it was %s", traffic(r),
+			p.warn(Widens, warning.AllowWidened, "this intention allows more than before. It now allows %s, and "+
+				"previously was %s", traffic(r),
 				p.summary(old))
 		}
 	} else if p.enforces(r, identity.Allow) && endsBefore(old.ExpiresAt, r.ExpiresAt) {
 		p.gain("%s stay allowed beyond %s", traffic(r), date(old.ExpiresAt))
 		if r.ExpiresAt.IsZero() {
-			p.warn(Widens, warning.ExpiryExtended, "it was to end at %s, and now allows for good", date(old.ExpiresAt))
+			p.warn(Widens, warning.ExpiryExtended, "this intention was set to expire at %s, and now never expires",
+				date(old.ExpiresAt))
 		}
 	}
 	if p.exceeds(old, r, identity.Allow) {
 		p.endAllow(old, r)
 	}
 	if p.exceeds(r, old, identity.Deny) {
-		p.lose("%s are denied, whatever other rules allow", traffic(r))
+		p.lose("%s are denied, even if other intentions allow them", traffic(r))
 	}
 	if p.enforces(old, identity.Deny) && !(p.enforces(r, identity.Deny) && outlasts(r, old)) {
 		p.liftDeny(old, r)
@@ -116,7 +118,7 @@ func (p *plan) summary(r *identity.Intention) string {
 	case r.Expired(p.now):
 		return "expired"
 	case r.Shadow:
-		return "a shadow rule"
+		return "a shadow intention"
 	case r.Action == identity.Deny:
 		return "a deny"
 	}
@@ -126,10 +128,10 @@ func (p *plan) summary(r *identity.Intention) string {
 // endAllow judges an allow that is deleted (r is nil), or that no longer allows all that it did.
 func (p *plan) endAllow(old, r *identity.Intention) {
 	if p.enforces(r, identity.Allow) {
-		p.lose("it allowed %s, and now allows only %s", traffic(old), traffic(r))
+		p.lose("this intention allowed %s, and now allows only %s", traffic(old), traffic(r))
 		return
 	}
-	p.lose("%s are no longer allowed by it", traffic(old))
+	p.lose("%s are no longer allowed by this intention", traffic(old))
 	var others []string
 	for _, o := range p.rulesCovering(old) {
 		// A rule that the same plan puts is meant to take the place of this one.
@@ -138,7 +140,8 @@ func (p *plan) endAllow(old, r *identity.Intention) {
 		}
 	}
 	if !p.enforces(r, identity.Deny) {
-		p.warnOf(NoEffect, warning.AccessRemains, "it takes no access away: all that it allowed is also allowed by %s",
+		p.warnOf(NoEffect, warning.AccessRemains, "this change removes no access, because the same calls are also "+
+			"allowed by %s",
 			others)
 	}
 }
@@ -170,11 +173,13 @@ func (p *plan) liftDeny(old, r *identity.Intention) {
 			p.gain("%s may be allowed by %s%s", traffic(held), ruleName(allow), when)
 		}
 	}
-	p.warnOf(Widens, warning.DenyLifted, "it lifts a deny"+when+", so calls that it denied may be allowed by %s",
+	p.warnOf(Widens, warning.DenyLifted, "this change lifts a deny"+when+", so calls that were denied may be "+
+		"allowed by %s",
 		opened)
 	if len(opened) == 0 && !complete {
 		p.warn(Widens, warning.DenyLifted,
-			"it lifts a deny%s that overlaps more than %d rules, some of which may allow what it denied", when,
+			"this change lifts a deny%s that overlaps more than %d intentions, some of which may allow calls that "+
+				"were denied", when,
 			maxCompared)
 	}
 }
@@ -207,7 +212,7 @@ func narrower(a, b identity.Pattern) identity.Pattern {
 // examineRule says where a rule, as it stands, does not do what it seems to.
 func (p *plan) examineRule(r *identity.Intention) {
 	if r.Expired(p.now) {
-		p.warn(Caution, warning.Expired, "it has expired and decides nothing")
+		p.warn(Caution, warning.Expired, "this intention has expired and has no effect")
 		return
 	}
 	if r.Action == identity.Allow {
@@ -215,7 +220,7 @@ func (p *plan) examineRule(r *identity.Intention) {
 	} else {
 		p.examineDeny(r)
 	}
-	p.examineName(r.From, r.Action == identity.Deny, "proxies refuse its certificates whatever the rules say")
+	p.examineName(r.From, r.Action == identity.Deny, "proxies reject its certificates regardless of intentions")
 	p.examineName(r.To, r.Action == identity.Deny, "")
 	p.examineRequests(r)
 }
@@ -259,13 +264,16 @@ func (p *plan) examineAllow(r *identity.Intention) {
 			coveredBy = append(coveredBy, name)
 		}
 	}
-	p.warnOf(Caution, warning.AllowOverridden, "it allows nothing: all that it matches is denied by %s, and deny wins",
+	p.warnOf(Caution, warning.AllowOverridden, "this intention allows nothing, because every call that it matches is "+
+		"denied by %s",
 		beatenBy)
-	p.warnOf(Caution, warning.PartlyDenied, "a part of what it matches is denied by %s, and deny wins", limitedBy)
-	p.warnOf(Caution, warning.Redundant, "it restricts nothing where whole connections are allowed by %s: delete or "+
-		"narrow that to allow only these requests", openedBy)
+	p.warnOf(Caution, warning.PartlyDenied, "some calls that this intention matches are denied by %s, and a deny "+
+		"overrides an allow", limitedBy)
+	p.warnOf(Caution, warning.Redundant, "this intention does not restrict requests, because whole connections are "+
+		"allowed by %s. To allow only these requests, delete or narrow the wider intention", openedBy)
 	p.warnOf(Caution, warning.Redundant,
-		"it restricts nothing while the wider allow %s stays: delete or narrow that to allow only these calls",
+		"this intention does not restrict access while the wider allow %s exists. To allow only these calls, delete "+
+			"or narrow the wider intention",
 		coveredBy)
 }
 
@@ -275,8 +283,9 @@ func (p *plan) examineDeny(r *identity.Intention) {
 		when, kind = "once enforced, ", Caution
 	}
 	if all := p.everybody(); r.From == all && r.To == all && len(r.HTTP) == 0 {
-		p.warn(kind, warning.DeniesEverybody, "%sit overrides every allow, now and later: all %s are denied. Calls "+
-			"that no rule allows are denied anyway, so a default deny needs no rule", when, traffic(r))
+		p.warn(kind, warning.DeniesEverybody, "%sthis intention overrides every current and future allow, so all %s "+
+			"are denied. You do not need a default deny, because calls that no intention allows are already denied",
+			when, traffic(r))
 	}
 	related, _ := p.rulesOverlapping(r.From, r.To)
 	var beats, onOtherPorts []string
@@ -292,15 +301,17 @@ func (p *plan) examineDeny(r *identity.Intention) {
 			bites = true
 		}
 	}
-	p.warnOf(Caution, warning.DenyOverrides, when+"it denies all that is allowed by %s, because deny wins", beats)
+	p.warnOf(Caution, warning.DenyOverrides, when+"this intention denies every call that is allowed by %s, because "+
+		"a deny overrides an allow", beats)
 	if len(r.HTTP) > 0 && len(r.Ports) == 0 {
-		p.warn(Caution, warning.DeniesAllPorts, "an HTTP deny also denies whatever is not HTTP, and this one applies "+
-			"to every port, such as a database's: name the HTTP ports")
+		p.warn(Caution, warning.DeniesAllPorts, "this HTTP deny applies to every port, and also denies traffic that "+
+			"is not HTTP, such as database connections. Limit it to the HTTP ports")
 	}
 	if bites {
 		return
 	}
-	p.warnOf(Caution, warning.DeniesNothing, "it denies nothing that is allowed: %s is for other ports", onOtherPorts)
+	p.warnOf(Caution, warning.DeniesNothing, "this intention denies nothing that is allowed, because %s is for other "+
+		"ports", onOtherPorts)
 	p.examineSpelling(r.From, p.allowedNames(anybody, r.To, func(o *identity.Intention) identity.Pattern {
 		return o.From
 	}))
@@ -332,14 +343,15 @@ func (p *plan) examineRequests(r *identity.Intention) {
 	for _, m := range r.HTTP {
 		if !slices.Contains(usualMethods, m.Method) {
 			p.warn(Caution, warning.LiteralMatch,
-				"%s is no usual method, and matches only itself: leave it out to match any", m.Method)
+				"%s is not a common HTTP method, and is matched literally. To match any method, leave it out", m.Method)
 		}
 		if strings.Contains(m.Path, "{") || strings.Contains(m.Path, "/:") {
-			p.warn(kind, warning.LiteralMatch, "path %.80q is taken literally: the only wildcard is a final /*", m.Path)
+			p.warn(kind, warning.LiteralMatch, "path %.80q is matched literally. The only wildcard is a final /*",
+				m.Path)
 		}
 		if slices.ContainsFunc(m.Headers, func(h identity.HeaderMatch) bool { return strings.Contains(h.Value, "*") }) {
 			p.warn(kind, warning.LiteralMatch,
-				"a star in a header's value is taken literally: leave out the value to match any")
+				"a * in a header value is matched literally. To match any value, leave the value out")
 		}
 	}
 }

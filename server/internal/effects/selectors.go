@@ -43,9 +43,9 @@ var forms = map[string]form{
 	"k8s:pod-name":       {isKubeName, "one pod's name in lower case, without its namespace"},
 	"k8s:pod-uid":        {dnsLabel.MatchString, "a pod's UID in lower case"},
 	"k8s:node-name":      {isKubeName, "one node's name in lower case"},
-	"k8s:cluster":        {isSegment, "the name of one kube cluster"},
+	"k8s:cluster":        {isSegment, "the name of one Kubernetes cluster"},
 	"agent:kube-node":    {isKubeName, "one node's name in lower case, without its cluster"},
-	"agent:kube-cluster": {isSegment, "the name of one kube cluster"},
+	"agent:kube-cluster": {isSegment, "the name of one Kubernetes cluster"},
 	"agent:kind":         {isAgentKind, "a kind of attestation, such as join_token, kube or x509pop"},
 	"agent:id":           {isAgentID, "an agent's whole SPIFFE ID, as countersign agent list shows it"},
 	"agent:x509-cn":      {func(string) bool { return true }, ""},
@@ -116,7 +116,7 @@ func slot(s identity.Selector) string {
 }
 
 func (p *plan) never(format string, args ...any) {
-	p.warn(NoEffect, warning.NeverMatches, "it can never match: "+format, args...)
+	p.warn(NoEffect, warning.NeverMatches, "this entry can never match, because "+format, args...)
 }
 
 func (p *plan) examineSelectors(e *identity.Entry) {
@@ -125,13 +125,13 @@ func (p *plan) examineSelectors(e *identity.Entry) {
 		if f, ok := forms[s.Name()]; ok && !f.valid(s.Value()) {
 			hint := ""
 			if strings.ContainsAny(s.Value(), "*?") {
-				hint = "; selectors have no wildcards"
+				hint = ". Selectors have no wildcards"
 			}
-			p.never("no workload has %q: want %s%s", s, f.want, hint)
+			p.never("no workload has %q. The value must be %s%s", s, f.want, hint)
 		}
 		// The selectors are sorted, so those with the same slot are adjacent.
 		if i > 0 && slot(s) != "" && slot(s) == slot(e.Selectors[i-1]) {
-			p.never("a workload must have all selectors, and none has both %s and %s: create an entry for each",
+			p.never("a workload must have all selectors, and none has both %s and %s. Create an entry for each",
 				e.Selectors[i-1], s)
 		}
 		if pods && slices.Contains(hostOnly, s.Name()) {
@@ -167,22 +167,26 @@ func (p *plan) examinePlaceholders(e *identity.Entry, pods bool) {
 			switch {
 			case name == identity.SelectorAgentLabel:
 				p.warn(NoEffect, warning.BadPlaceholder,
-					"it gives nothing: a label cannot fill a placeholder: create an entry for each value")
+					"this entry issues no SVIDs, because an agent label cannot fill a placeholder. Create an entry "+
+						"for each value")
 			case slices.Contains([]string{
 				"unix:path", "agent:id", identity.SelectorAWSRole, identity.SelectorAzureResourceGroup,
 				identity.SelectorAzureInstance,
 			}, name):
 				p.warn(NoEffect, warning.BadPlaceholder,
-					"it gives nothing: the value of {%s} has slashes, which a placeholder cannot hold", name)
+					"this entry issues no SVIDs, because the value of {%s} has slashes, which are not allowed in a "+
+						"placeholder", name)
 			case name == identity.SelectorGCPServiceAccount:
 				p.warn(NoEffect, warning.BadPlaceholder,
-					"it gives nothing: the value of {%s} has an @, which a placeholder cannot hold", name)
+					"this entry issues no SVIDs, because the value of {%s} has an @, which is not allowed in a "+
+						"placeholder", name)
 			case pods && slices.Contains(hostOnly, name):
 				p.warn(NoEffect, warning.BadPlaceholder,
-					"it gives nothing: its selectors are for pods, which have no value for {%s}", name)
+					"this entry issues no SVIDs, because its selectors are for pods, which have no value for {%s}",
+					name)
 			case e.ProcessesOnly() && strings.HasPrefix(name, "k8s:"):
-				p.warn(NoEffect, warning.BadPlaceholder, "it gives nothing: without a k8s selector it matches only "+
-					"host processes, which have no value for {%s}", name)
+				p.warn(NoEffect, warning.BadPlaceholder, "this entry issues no SVIDs. Without a k8s selector it "+
+					"matches only host processes, which have no value for {%s}", name)
 			}
 		}
 	}
@@ -228,7 +232,8 @@ func (p *plan) examineReferences(e *identity.Entry) {
 	for _, name := range []string{valueOf(e.Selectors, "k8s:cluster"), valueOf(e.Selectors, "agent:kube-cluster")} {
 		if _, ok := p.view.KubeCluster(name); !ok && name != "" {
 			p.warn(Caution, warning.MatchesNobody,
-				"it matches nobody yet: no kube cluster %s is registered (countersign kube list)", name)
+				"this entry matches no workload yet, because Kubernetes cluster %s is not registered. To list the "+
+					"clusters, run: `countersign kube list`", name)
 		}
 	}
 	id := valueOf(e.Selectors, "agent:id")
@@ -238,21 +243,23 @@ func (p *plan) examineReferences(e *identity.Entry) {
 	a, ok := p.cfg.State.Agent(id)
 	switch {
 	case !strings.HasPrefix(id, p.cfg.TrustDomain.IDString()+"/"):
-		p.never("agent %s is not of trust domain %s", id, p.cfg.TrustDomain)
+		p.never("agent %s is not in trust domain %s", id, p.cfg.TrustDomain)
 	case !ok:
-		p.warn(Caution, warning.MatchesNobody, "it matches nobody now: there is no agent %s (countersign agent list)",
+		p.warn(Caution, warning.MatchesNobody, "this entry matches no workload now, because there is no agent %s. To "+
+			"list the agents, run: `countersign agent list`",
 			id)
 	case a.Banned:
-		p.warn(Caution, warning.MatchesNobody, "it matches nobody now: agent %s is banned", id)
+		p.warn(Caution, warning.MatchesNobody, "this entry matches no workload now, because agent %s is banned", id)
 	default:
 		for _, s := range e.Selectors {
 			if strings.HasPrefix(string(s), "agent:") && s.Name() != "agent:id" && !slices.Contains(a.Selectors, s) {
-				p.warn(NoEffect, warning.MatchesNobody, "it matches nobody: agent %s does not have %s", id, s)
+				p.warn(NoEffect, warning.MatchesNobody, "this entry matches no workload, because agent %s does not "+
+					"have %s", id, s)
 			}
 		}
 		if namesPods(e) && a.KubeNode == "" {
 			p.warn(NoEffect, warning.MatchesNobody,
-				"it matches nobody: agent %s has no Kubernetes node, so it serves no pods", id)
+				"this entry matches no workload, because agent %s has no Kubernetes node, so it serves no pods", id)
 		}
 	}
 }

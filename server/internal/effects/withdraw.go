@@ -17,27 +17,27 @@ func WithdrawalAdds(before view.State, team *identity.Scope, e *identity.Entry, 
 	blocked bool) string {
 	lost, own := scope.PatternOf(e), scope.Set{team}
 	if policySinglesOut(before, true, lost, identity.Pattern(d.TrustDomain.IDString()+"/*")) {
-		return "a policy denies secrets to its ID"
+		return "a secret policy denies access to the entry's ID"
 	}
 	ourWorkloads := len(team.Selectors) > 0 && !disjoint(team.Selectors, e.Selectors)
 	// The team can put any of its IDs in the place of another's, in this change or the next.
 	escapes := func(id identity.Pattern) bool { return ruleSinglesOut(before, identity.Deny, lost, id) }
 	if own.OwnerOfIDs(e) == nil && slices.ContainsFunc(team.IDs, escapes) {
-		return "an intention denies calls of its ID, and not of the scope's IDs"
+		return "an intention denies calls for the entry's ID, but not for the scope's IDs"
 	}
 	for _, other := range append(d.Entries(e), successors(before, e)...) {
 		id := scope.PatternOf(other)
 		isNew := other.IsDefault() && e.KeepDefault == "" && other.SPIFFEID != e.SPIFFEID
 		switch {
 		case escapes(id):
-			return "an intention denies calls of its ID, and not of the one that would take its place"
+			return "an intention denies calls for the entry's ID, but not for the ID that would replace it"
 		case own.HasWorkload(e.Selectors) && own.HasID(string(id)): // the team may give that ID anyway
 		case isNew && ourWorkloads:
-			return "its pods would get a default ID outside the scope"
+			return "the entry's pods would get a default ID outside the scope"
 		case isNew && blocked:
-			return "its ID is blocked, and its pods would get a default ID instead"
+			return "the entry's ID is blocked, and its pods would get a default ID instead"
 		case ruleSinglesOut(before, identity.Allow, id, lost), isNew && policySinglesOut(before, false, id, lost):
-			return "the ID that would take its place is allowed more"
+			return "the ID that would replace the entry's ID has more access"
 		}
 	}
 	return ""

@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/mesh/meshoff"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 )
 
@@ -65,7 +66,7 @@ func (s *Service) Assess(ctx context.Context, facts Facts) map[string][]Finding 
 			continue
 		}
 		wg.Go(func() {
-			again := "run countersign kube join " + k.Name + " again"
+			again := "join the cluster again: `countersign kube join " + shellword.Quote(k.Name) + "`"
 			a := assessment{k: &k, facts: &facts, now: s.cfg.Now(), again: again}
 			a.run(ctx, s)
 			mu.Lock()
@@ -97,19 +98,19 @@ func (a *assessment) block(severity, what, todo string) {
 }
 
 // blind is what follows from a lapse.
-const blind = ", so its mesh fails for new pods and addresses, the members see no labels and no ends of its pods, " +
-	"and they will refuse all of them once its keys change"
+const blind = ". The mesh fails for new pods and addresses, and the members cannot see pod labels or deleted pods. " +
+	"All of the cluster's pods will be rejected once its signing keys change"
 
 func (a *assessment) run(ctx context.Context, s *Service) {
 	c := &a.k.Credential
 	end := c.ExpiresAt.Format(time.RFC3339)
 	switch {
 	case len(c.SealedToken) == 0:
-		a.block(checkup.Error, "the members have no token for its API server, so its pods get no identities",
-			"run countersign kube join "+a.k.Name)
+		a.block(checkup.Error, "the members have no token for the cluster's API server, so its pods get no identities",
+			"run: `countersign kube join "+shellword.Quote(a.k.Name)+"`")
 		return
 	case !a.now.Before(c.ExpiresAt):
-		a.block(checkup.Error, "the members' token for its API server expired at "+end+blind, a.again)
+		a.block(checkup.Error, "the members' token for the cluster's API server expired at "+end+blind, a.again)
 		return
 	}
 	in, need, err := a.askCluster(ctx, s)
@@ -119,15 +120,16 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 	}
 	switch {
 	case errors.Is(err, errcode.ErrJoinLapsed):
-		a.block(checkup.Error, "its API server refuses the members' token"+blind, a.again)
+		a.block(checkup.Error, "the cluster's API server rejects the members' token"+blind, a.again)
 		return
 	case err != nil:
-		a.add(checkup.Warning, "its pin and its mesh were not checked: "+checkup.Reason(err),
-			"nothing if the cluster is switched off and comes back before "+end+"; otherwise fix that cause")
+		a.add(checkup.Warning, "cannot check the cluster's CA pin and mesh: "+checkup.Reason(err),
+			"fix the cause. No action is needed if the cluster is switched off and comes back before "+end)
 	}
 	if a.now.Sub(c.IssuedAt) >= overdueAfter(c) {
-		a.add(checkup.Warning, "the leader cannot renew the members' token for its API server, which expires at "+end,
-			"the leader's log says why; if the account or its rights are gone, "+a.again)
+		a.add(checkup.Warning, "the leader cannot renew the members' token for the cluster's API server. The token "+
+			"expires at "+end,
+			"see the leader's log for the reason. If the service account or its permissions were removed, "+a.again)
 	}
 	if in.agents || !in.described {
 		a.judgeAgents(&in, need)
@@ -138,7 +140,7 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 func (a *assessment) askCluster(ctx context.Context, s *Service) (in installation, need demand, _ error) {
 	token, err := s.cfg.Open(a.k.Credential.SealedToken, a.k.TokenAD(s.cfg.TrustDomain))
 	if err != nil {
-		return in, need, fmt.Errorf("opening the token: %w", err)
+		return in, need, fmt.Errorf("decrypting the token: %w", err)
 	}
 	defer clear(token)
 	api := kube.Joined{Cluster: a.k, Token: token}
@@ -146,9 +148,10 @@ func (a *assessment) askCluster(ctx context.Context, s *Service) (in installatio
 		return in, need, err
 	}
 	if !in.described {
-		a.add(checkup.Notice, "the members cannot read its ConfigMap countersign-joined, as after a join by 0.4.0, so "+
-			"they check neither its pin nor its mesh, and may not notice deleted service accounts",
-			a.again+", or upgrade the chart there")
+		a.add(checkup.Notice, "the members cannot read the cluster's ConfigMap countersign-joined, for example "+
+			"because it was joined with 0.4.0. They cannot check its CA pin or mesh, and may not notice deleted "+
+			"service accounts",
+			"upgrade the chart in that cluster, or "+a.again)
 		return in, need, nil
 	}
 	if !in.changed.After(a.k.Credential.IssuedAt) { // otherwise the members may have asked for another lifetime
@@ -167,10 +170,10 @@ func (a *assessment) askCluster(ctx context.Context, s *Service) (in installatio
 func (a *assessment) judgeLife(wanted time.Duration) {
 	const skew = 5 * time.Minute // the expiry is by the API server's clock
 	if life := lifeOf(&a.k.Credential); life < wanted-skew {
-		a.add(checkup.Notice, fmt.Sprintf("its API server has shortened the members' token from %s to %s, so it "+
-			"must be joined again after a longer outage", inWords(wanted), inWords(life)),
-			"raise the API server's --service-account-max-token-expiration; where you cannot, as on EKS, accept the "+
-				"limit with countersign kube join "+a.k.Name+" --token-ttl "+inWords(life))
+		a.add(checkup.Notice, fmt.Sprintf("the API server shortened the lifetime of the members' token from %s to "+
+			"%s. After an outage longer than that, the cluster must be joined again", inWords(wanted), inWords(life)),
+			"raise the API server's --service-account-max-token-expiration. If you cannot, as on EKS, accept the "+
+				"limit: `countersign kube join "+shellword.Quote(a.k.Name)+" --token-ttl "+inWords(life)+"`")
 	}
 }
 
@@ -183,13 +186,16 @@ func inWords(d time.Duration) string {
 }
 
 func (a *assessment) judgePin(pin string) {
-	todo := a.again + "; if Helm or a GitOps tool installs its agents, set agent.caPin to " + a.facts.Pin
+	todo := "if Helm or a GitOps tool installs the agents, set agent.caPin to " + a.facts.Pin + ". Otherwise, " +
+		a.again
 	switch {
 	case pin == "", a.facts.Pin == "", pin == a.facts.Pin:
 	case a.facts.Accepts(pin):
-		a.add(checkup.Notice, "its agents pin an earlier root, and a pin survives only three rotations", todo)
+		a.add(checkup.Notice, "the agents' CA pin is for an earlier root, and a CA pin survives only three root "+
+			"rotations", todo)
 	default:
-		a.block(checkup.Error, "its agents' pin does not fit the members' root, so an agent on a new node refuses them",
+		a.block(checkup.Error, "the agents' CA pin does not match the members' root, so agents on new nodes cannot "+
+			"connect",
 			todo)
 	}
 }
@@ -200,11 +206,12 @@ func (a *assessment) judgeMesh(ctx context.Context, api kube.Joined, in *install
 	case err != nil:
 		return err
 	case !allowed:
-		a.block(checkup.Error, "the members may not list its endpoints, so its mesh fails", a.again)
+		a.block(checkup.Error, "the members are not allowed to list the cluster's endpoints, so its mesh does not work",
+			a.again)
 	case in.webhook && !served && !need.idle:
-		a.block(checkup.Error, "no pod serves its mesh's webhook, so no pod can be created in the mesh's namespaces",
-			"see kubectl -n "+in.namespace+" get pods there; the controller needs an agent, and an entry with an "+
-				"admin role (docs/kubernetes/clusters.md)")
+		a.block(checkup.Error, "no pod serves the mesh webhook, so pods cannot be created in the mesh's namespaces",
+			"the controller needs an agent and an entry with an admin role (docs/kubernetes/clusters.md). Check its "+
+				"pods in that cluster: `kubectl -n "+shellword.Quote(in.namespace)+" get pods`")
 	}
 	return nil
 }
@@ -220,32 +227,39 @@ func (a *assessment) judgeMeshLabels(ctx context.Context, api kube.Joined) error
 
 func (a *assessment) judgeAgents(in *installation, need demand) {
 	agents := a.facts.Agents[a.k.Name]
-	todo := "see kubectl -n " + in.namespace + " logs daemonset/countersign-agent there"
+	todo := "check the agent logs in that cluster: `kubectl -n " + shellword.Quote(in.namespace) + " logs " +
+		"daemonset/countersign-agent`"
 	if in.described {
-		todo += "; its nodes must reach the members at " + in.servers + " (--server of countersign kube join NAME)"
+		todo += ". The nodes must be able to reach the members at " + in.servers + " (set by --server of " +
+			"\"countersign kube join\")"
 	}
 	switch {
 	case agents.Connected > 0 && agents.Connected >= need.nodes:
 	case agents.Partial && agents.Connected > 0: // another check reports the member
 	case agents.Partial:
-		a.add(checkup.Notice, "no agent of it is connected to the members that answered", todo)
+		a.add(checkup.Notice, "none of the cluster's agents is connected to the members that answered", todo)
 	case agents.Connected > 0:
 		a.add(checkup.Notice,
-			fmt.Sprintf("only %d of its %d nodes have a connected agent", agents.Connected, need.nodes),
-			"nothing while nodes start or agents are replaced; otherwise "+todo)
+			fmt.Sprintf("an agent is connected on only %d of the cluster's %d nodes", agents.Connected, need.nodes),
+			"no action is needed while nodes start or agents are replaced. Otherwise, "+todo)
 	case agents.LastSeen.IsZero() && !in.described && a.usesSidecars(): // it may be installed without agents
-		a.add(checkup.Notice, "no agent of it has connected", "nothing if its pods use sidecars; otherwise "+todo)
+		a.add(checkup.Notice, "none of the cluster's agents has connected",
+			"no action is needed if the pods use sidecars. "+
+				"Otherwise, "+todo)
 	case agents.LastSeen.IsZero() && need.unplaced && a.usesSidecars():
-		a.add(checkup.Notice, "none of its nodes is to run an agent, so its pods need sidecars",
-			"nothing if that is meant, as on Fargate; otherwise check the values agent.nodeSelector and agent.affinity")
+		a.add(checkup.Notice, "no agent is scheduled on any of the cluster's nodes, so its pods need sidecars",
+			"no action is needed if that is intended, as on Fargate. Otherwise, check the chart values "+
+				"agent.nodeSelector and agent.affinity")
 	case agents.LastSeen.IsZero():
-		a.block(checkup.Error, "no agent of it has connected", todo)
+		a.block(checkup.Error, "none of the cluster's agents has connected", todo)
 	case need.idle:
-		a.block(checkup.Notice, "it runs no pod, and has no node for an agent", "nothing if it is scaled to zero")
+		a.block(checkup.Notice, "the cluster runs no pods, and has no node for an agent",
+			"no action is needed if the cluster is scaled to zero")
 	case a.now.Sub(agents.LastSeen) < reconnectTime:
-		a.block(checkup.Notice, "no agent of it is connected at the moment", "if that lasts, "+todo)
+		a.block(checkup.Notice, "none of the cluster's agents is connected at the moment", "if this continues, "+todo)
 	default:
 		a.block(checkup.Error,
-			"no agent of it is connected, at least since "+agents.LastSeen.UTC().Format(time.RFC3339), todo)
+			"none of the cluster's agents has been connected since at least "+
+				agents.LastSeen.UTC().Format(time.RFC3339), todo)
 	}
 }

@@ -62,7 +62,7 @@ func (s *Service) Admit(ctx context.Context, k *identity.KubeCluster, account st
 	defer cancel()
 	api := kube.Joined{Cluster: k, Token: token}
 	if err := api.Reach(ctx); err != nil {
-		return fmt.Errorf("%w: member %s does not reach its API server: %s. %s",
+		return fmt.Errorf("%w: member %s cannot reach the Kubernetes API server: %s. %s",
 			identity.ErrPrecondition, s.cfg.MemberID, checkup.Reason(err), addressHint(k.APIServer, err))
 	}
 	if len(token) == 0 {
@@ -70,29 +70,30 @@ func (s *Service) Admit(ctx context.Context, k *identity.KubeCluster, account st
 	}
 	c, err := s.newToken(ctx, api, account)
 	if err != nil {
-		return fmt.Errorf("%w: member %s cannot use the token: %s. If that address is another cluster's, or a proxy "+
-			"with its own logins, give the API server's own with --api-server. Rancher passes the token on only with "+
-			"JWT Authentication turned on for the cluster",
+		return fmt.Errorf("%w: member %s cannot use the service account token: %s. If the address belongs to another "+
+			"cluster or an authenticating proxy, set --api-server to the API server's own address. With Rancher, "+
+			"turn on JWT Authentication for the cluster",
 			identity.ErrPrecondition, s.cfg.MemberID, checkup.Reason(err))
 	}
 	if c.JWKS, err = api.Keys(ctx); err != nil {
-		return fmt.Errorf("%w: member %s could verify none of its tokens: %s",
+		return fmt.Errorf("%w: member %s cannot fetch the keys that verify the cluster's service account tokens: %s",
 			identity.ErrPrecondition, s.cfg.MemberID, checkup.Reason(err))
 	}
 	k.Credential = c
 	if other := s.cfg.SameKeys(k); other != "" {
-		return fmt.Errorf("%w: it has the signing key of kube cluster %q, so their tokens cannot be told apart: "+
-			"if it is that cluster, join it under that name", identity.ErrPrecondition, other)
+		return fmt.Errorf("%w: this cluster has the same signing key as Kubernetes cluster %q, so their tokens "+
+			"cannot be told apart. If they are the same cluster, join it under that name",
+			identity.ErrPrecondition, other)
 	}
 	return nil
 }
 
 func addressHint(server string, err error) string {
 	if errors.As(err, new(x509.UnknownAuthorityError)) {
-		return "Give its present CA with --ca-file, or check the address (--api-server)"
+		return "Pass the API server's current CA certificate with --ca-file, or check the address (--api-server)"
 	}
-	const flags = "Give the address at which the members reach it with --api-server, " +
-		"and --api-server-name if its certificate has another name"
+	const flags = "Set --api-server to an address that the members can reach, and --api-server-name if the " +
+		"certificate has a different name"
 	if u, err := url.Parse(server); err == nil &&
 		(u.Hostname() == "localhost" || net.ParseIP(u.Hostname()).IsLoopback()) {
 		return "That address works only on the cluster's own machine. " + flags
@@ -114,7 +115,7 @@ func (s *Service) newToken(ctx context.Context, api kube.Joined, account string)
 	defer clear(token)
 	c.ExpiresAt = c.IssuedAt.Add(min(expires.Sub(c.IssuedAt), in.tokenLife))
 	if c.SealedToken, err = s.cfg.Seal(token, api.Cluster.TokenAD(s.cfg.TrustDomain)); err != nil {
-		return c, fmt.Errorf("sealing the token: %w", err)
+		return c, fmt.Errorf("encrypting the token: %w", err)
 	}
 	return c, nil
 }
@@ -150,7 +151,7 @@ func (s *Service) keepCurrent(ctx context.Context, name string) {
 	task.Task{
 		Name: "renew the credentials for a joined Kubernetes cluster", Subject: "Kubernetes cluster " + name,
 		Log:     s.cfg.Log.With("kube_cluster", name),
-		Message: "cannot renew the token or the keys of a joined kube cluster: trying again",
+		Message: "cannot renew the token or the keys of a joined Kubernetes cluster: trying again",
 		Backoff: retry.Backoff{Min: interval, Max: interval},
 	}.Every(ctx, interval, func(ctx context.Context) error {
 		for _, k := range s.cfg.State.KubeClusters() {
@@ -167,7 +168,7 @@ func (s *Service) keepCurrent(ctx context.Context, name string) {
 func (s *Service) refresh(ctx context.Context, k *identity.KubeCluster) error {
 	token, err := s.cfg.Open(k.Credential.SealedToken, k.TokenAD(s.cfg.TrustDomain))
 	if err != nil {
-		return fmt.Errorf("opening the token: %w", err)
+		return fmt.Errorf("decrypting the token: %w", err)
 	}
 	defer clear(token)
 	actx, cancel := context.WithTimeout(ctx, 2*requestTimeout)

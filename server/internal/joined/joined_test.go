@@ -187,7 +187,7 @@ func TestRenewalRotationAndLapse(t *testing.T) {
 		if err := refresh(); err == nil || strings.Contains(err.Error(), "a-token-of") || !stored() {
 			t.Errorf("after a lapse: %v, and the keys are %s", err, w.k.Credential.JWKS)
 		}
-		finds("error: the members' token for its API server expired")
+		finds("error: the members' token for the cluster's API server expired")
 	}
 }
 
@@ -196,12 +196,12 @@ func TestAdmitRefuses(t *testing.T) {
 		edit                 func(*world)
 		account, token, want string
 	}{
-		{func(w *world) { w.k.CAPEM = nil }, "ns/sa", "", "its present CA with --ca-file"},
+		{func(w *world) { w.k.CAPEM = nil }, "ns/sa", "", "current CA certificate with --ca-file"},
 		{func(w *world) { w.k.APIServerName = "other.test" }, "ns/sa", "", "works only on the cluster's own machine"},
 		{func(w *world) { w.k.APIServerName = "other.test" }, "ns/sa", firstToken, "--api-server-name"},
-		{func(*world) {}, "ns/sa", "the-token-of-another-cluster", "cannot use the token"},
+		{func(*world) {}, "ns/sa", "the-token-of-another-cluster", "cannot use the service account token"},
 		{func(*world) {}, "ns/../sa", firstToken, "namespace/serviceaccount"},
-		{func(w *world) { w.twin = "hub" }, "ns/sa", firstToken, `the signing key of kube cluster "hub"`},
+		{func(w *world) { w.twin = "hub" }, "ns/sa", firstToken, `same signing key as Kubernetes cluster "hub"`},
 	} {
 		w := newWorld(t)
 		tc.edit(w)

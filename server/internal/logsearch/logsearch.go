@@ -20,7 +20,7 @@ import (
 // searchTime bounds one search. It is longer than a search waits for a silent member.
 const searchTime = 8 * time.Second
 
-const outOfTime = "there was no time to search the whole audit log: use countersign audit query"
+const outOfTime = "the search of the audit log timed out. Use \"countersign audit query\" to search all of it"
 
 // Logs are the audit logs of a cluster. All fields are required.
 type Logs struct {

@@ -149,8 +149,8 @@ func (l *Logs) Aliases(ctx context.Context, who, subject string) (a Aliases) {
 	}
 	a.Who, a.Subject = idsOf(who), idsOf(subject)
 	if !whole {
-		a.Gaps = []string{"not all logins were searched, so a person's records under another name may be missing: " +
-			"search for the last part of the person's ID, with its slash"}
+		a.Gaps = []string{"not all logins were searched, so a person's records under another name may be missing. " +
+			"Search for the last segment of the person's SPIFFE ID, including the slash"}
 	}
 	return a
 }

@@ -14,18 +14,19 @@ const (
 	warnFor = time.Hour
 	showFor = 7 * 24 * time.Hour
 
-	advice = "repeat the changes that were lost, above all bans, deletions and revocations"
+	advice = "repeat the changes that were lost, especially bans, deletions and revocations"
 )
 
 func describe(e epoch.Epoch) string {
-	return fmt.Sprintf("agent %s has seen revision %d and bundle %d, and the cluster was at %d and %d (%s, %s)",
+	return fmt.Sprintf("agent %s has seen revision %d and bundle %d, but the cluster was at revision %d and bundle "+
+		"%d (%s, %s)",
 		e.Loss.Agent, e.Loss.Seen.Revision, e.Loss.Seen.Sequence, e.Previous.Revision, e.Previous.Sequence, e.Cause,
 		e.Loss.At.UTC().Format(time.RFC3339))
 }
 
 func (s *Service) log(e epoch.Epoch) {
 	if !e.Cause.Discards() {
-		s.cfg.Log.Error("the cluster was put back to an earlier state, and its agents follow: "+advice,
+		s.cfg.Log.Error("the cluster was rolled back to an earlier state, which its agents now use; "+advice,
 			"reason", describe(e))
 	}
 }
@@ -40,12 +41,12 @@ func (s *Service) Examine(x *checkup.Report) {
 		if e.Loss.Agent == "" || age >= showFor {
 			continue
 		}
-		what := "it was put back to an earlier state: " + describe(e)
+		what := "the cluster was rolled back to an earlier state: " + describe(e)
 		if e.Cause.Discards() || age >= warnFor {
-			x.Add(checkup.Notice, "cluster", what, advice+". This notice ends after a week")
+			x.Add(checkup.Notice, "cluster", what, advice+". This notice clears after a week")
 		} else {
 			x.Add(checkup.Warning, "cluster", what,
-				advice+"; if nobody has restored anything, ban that agent. This warning ends after an hour")
+				advice+". If nobody restored anything, ban that agent. This warning clears after an hour")
 		}
 	}
 }

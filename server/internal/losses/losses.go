@@ -30,7 +30,7 @@ const (
 	maxJump = 16 * identity.RecoveredBy
 )
 
-var errPaused = errors.New("this member has just followed another agent")
+var errPaused = errors.New("waiting, because this member has just handled a rollback that another agent reported")
 
 // State is the part of the replicated state that this package uses.
 type State interface {
@@ -128,9 +128,9 @@ func (s *Service) Run(ctx context.Context) {
 	// The signal is not the task's Wake, because agents could then end its backoff as often as they like.
 	for s != nil && retry.SleepOrWake(ctx, task.OnWake, s.wake) {
 		task.Task{
-			Name: "compare what agents have seen with the cluster",
+			Name: "check agent reports for a rollback of the cluster",
 			Log:  s.cfg.Log, Level: slog.LevelDebug,
-			Message: "cannot compare what agents have seen with the cluster: trying again",
+			Message: "cannot check agent reports for a rollback of the cluster: trying again",
 			Backoff: retry.Backoff{Min: 200 * time.Millisecond, Max: retryMost},
 		}.Repeat(ctx, settle)
 	}
@@ -172,7 +172,7 @@ func (s *Service) settle(ctx context.Context, agent string, c claim) error {
 	// 1. Report it. Like any write, this makes the leader begin an epoch that is due, which may settle the rest.
 	loss := epoch.Loss{Agent: agent, Seen: p.seen, At: s.cfg.Now()}
 	if err := s.cfg.State.ReportLoss(ctx, loss); err != nil {
-		return fmt.Errorf("reporting a loss: %w", err)
+		return fmt.Errorf("recording a rollback of the cluster's state: %w", err)
 	}
 	h := s.cfg.State.History()
 	if identity.Recovered(before.Now.Sequence, h.Now.Sequence) {

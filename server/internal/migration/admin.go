@@ -17,6 +17,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/clock"
 	agentuse "countersign.io/countersign/server/usage"
 )
@@ -74,7 +75,8 @@ func (s *Service) StartMigration(ctx context.Context, req *adminv1.StartMigratio
 	}
 	// 3. Append our keys. After a crash before this, the status says to repeat the call.
 	if err := c.give(ctx, missing); err != nil {
-		return nil, fmt.Errorf("%w; SPIRE's keys are stored, but it may lack ours: repeat this command", err)
+		return nil, fmt.Errorf("%w. SPIRE's keys are stored, but SPIRE may not have this cluster's keys yet. Repeat "+
+			"this command", err)
 	}
 	return out, nil
 }
@@ -92,13 +94,13 @@ func (s *Service) requested(req *adminv1.StartMigrationRequest, now time.Time) (
 	host, port, err := net.SplitHostPort(req.Address)
 	if n, _ := strconv.ParseUint(port, 10, 32); err != nil || host == "" || n == 0 || n > 65535 ||
 		len(req.Address) > maxAddress || strings.ContainsAny(host, "/@?# ") || identity.Printable(host) != host {
-		return nil, fmt.Errorf("%w: SPIRE's address %.100q: want HOST:PORT, as in its agents' server_address and "+
-			"server_port", identity.ErrInvalid, identity.RedactURL(req.Address))
+		return nil, fmt.Errorf("%w: the SPIRE server address %.100q must be HOST:PORT, as in the SPIRE agents' "+
+			"server_address and server_port", identity.ErrInvalid, identity.RedactURL(req.Address))
 	}
 	if req.SyncTime != nil {
 		if m.SyncTime = req.SyncTime.AsDuration(); m.SyncTime < time.Second {
-			return nil, fmt.Errorf("%w: a sync time of %v: want at least 1s, and more than the sync_interval of "+
-				"SPIRE's agents", identity.ErrInvalid, m.SyncTime)
+			return nil, fmt.Errorf("%w: the sync time %v is too short. It must be at least 1s, and longer than the "+
+				"sync_interval of SPIRE's agents", identity.ErrInvalid, m.SyncTime)
 		}
 	}
 	if req.LongestTtl != nil { // what SPIRE shows raises it again
@@ -109,7 +111,7 @@ func (s *Service) requested(req *adminv1.StartMigrationRequest, now time.Time) (
 	}
 	for _, admin := range req.AdminIds {
 		if _, err := spiffeid.FromString(admin); err != nil || len(admin) > 2048 {
-			return nil, fmt.Errorf("%w: admin ID %.100q: want a SPIFFE ID from SPIRE's admin_ids",
+			return nil, fmt.Errorf("%w: admin ID %.100q is not a valid SPIFFE ID. Use an ID from SPIRE's admin_ids",
 				identity.ErrInvalid, admin)
 		}
 	}
@@ -123,7 +125,7 @@ func (s *Service) requested(req *adminv1.StartMigrationRequest, now time.Time) (
 func (s *Service) readMinted(req *adminv1.StartMigrationRequest, m *identity.Migration) (*tls.Certificate, error) {
 	defer clear(req.Key)
 	bad := func(format string, args ...any) (*tls.Certificate, error) {
-		return nil, fmt.Errorf("%w: %s; get a new one with spire-server x509 mint -spiffeID %s -write FOLDER",
+		return nil, fmt.Errorf("%w: %s. To get a new SVID, run: `spire-server x509 mint -spiffeID %s -write DIRECTORY`",
 			identity.ErrInvalid, fmt.Sprintf(format, args...), s.ownID())
 	}
 	if len(req.Svid)+len(req.Key)+len(req.Bundle) > maxMintedBytes {
@@ -134,11 +136,11 @@ func (s *Service) readMinted(req *adminv1.StartMigrationRequest, m *identity.Mig
 	case err != nil:
 		return bad("reading the SVID from SPIRE: %v", err)
 	case !svid.ID.MemberOf(td):
-		return nil, fmt.Errorf("%w: that SPIRE is of trust domain %q, and this cluster of %q: a migration needs a "+
-			"cluster of the same trust domain; to trust another one, federate (docs/FEDERATION.md)",
+		return nil, fmt.Errorf("%w: SPIRE has the trust domain %q, but this cluster has %q. A migration requires the "+
+			"same trust domain. To trust a different one, use federation (docs/FEDERATION.md)",
 			identity.ErrInvalid, svid.ID.TrustDomain().Name(), td.Name())
 	case svid.ID != s.ownID():
-		return bad("the SVID from SPIRE is for %s", svid.ID)
+		return bad("the SVID from SPIRE has the wrong ID (%s)", svid.ID)
 	case s.cfg.Now().After(svid.Certificates[0].NotAfter):
 		return bad("the SVID from SPIRE expired at %s", svid.Certificates[0].NotAfter.UTC().Format(time.RFC3339))
 	}
@@ -150,7 +152,7 @@ func (s *Service) readMinted(req *adminv1.StartMigrationRequest, m *identity.Mig
 		s.addRoot(m, root, false)
 	}
 	if len(m.Roots) == 0 {
-		return bad("the bundle of the SVID has no root of SPIRE")
+		return bad("the SVID's bundle contains no SPIRE root certificate")
 	}
 	cert := &tls.Certificate{PrivateKey: svid.PrivateKey}
 	for _, c := range svid.Certificates {
@@ -176,7 +178,8 @@ func (s *Service) FinishMigration(ctx context.Context, req *adminv1.EndMigration
 	}
 	m, u, err := s.readUsage(ctx, old)
 	if err != nil {
-		return nil, fmt.Errorf("%w: what still uses SPIRE is unknown: %s. If SPIRE is gone for good, use --force",
+		return nil, fmt.Errorf("%w: cannot check whether SPIRE is still in use: %s. If SPIRE is permanently shut "+
+			"down, use --force",
 			identity.ErrPrecondition, reason(err))
 	}
 	waits := finishWaits(m, u, now)
@@ -192,7 +195,8 @@ func (s *Service) FinishMigration(ctx context.Context, req *adminv1.EndMigration
 		strings.Join(waits, "; "))
 }
 
-var errNotActive = fmt.Errorf("%w: no migration is under way: countersign migrate spire status shows the last one",
+var errNotActive = fmt.Errorf("%w: no migration is under way. To see the last one, run: `countersign migrate spire "+
+	"status`",
 	identity.ErrPrecondition)
 
 // AbortMigration drops SPIRE's keys once no workload gets its bundle from this cluster. Our SVIDs stay valid for
@@ -246,19 +250,20 @@ func (s *Service) abortWaits(ctx context.Context) (waits []string, err error) {
 		return nil, err
 	}
 	if agents := s.cfg.Agents(); len(agents) > 0 {
-		waits = append(waits, fmt.Sprintf("it has agents (%d, such as %s): move each node back, and run "+
-			"countersign agent evict ID for it", len(agents), agents[0].ID))
+		waits = append(waits, fmt.Sprintf("this cluster has %s, such as %s (move each node back to SPIRE, then use "+
+			"\"countersign agent evict\")", prose.Count(len(agents), "agent", "agents"), agents[0].ID))
 	}
 	if len(accounts) > 0 {
-		waits = append(waits, fmt.Sprintf("ACME clients have valid certificates (such as those of account %s): move "+
-			"them back, and run countersign acme account delete NAME", slices.Min(accounts)))
+		waits = append(waits, fmt.Sprintf("ACME clients have valid certificates, such as those of account %s (move "+
+			"them back, then use \"countersign acme account delete\")", slices.Min(accounts)))
 	}
 	if until.Sub(now) > agentuse.AnswerTime { // a ledger also counts an SVID for an agent, but only for this long
-		waits = append(waits, "SVIDs that no agent tracks (of sidecars, pod certificates, x509 mint or logins) may be "+
-			"valid until "+until.UTC().Format(time.RFC3339)+": move those pods back, and wait")
+		waits = append(waits, "SVIDs of sidecars, pod certificates, x509 mint or logins may be valid until "+
+			until.UTC().Format(time.RFC3339)+" (move those pods back to SPIRE, and wait)")
 	}
 	if len(silent) > 0 {
-		waits = append(waits, fmt.Sprintf("member %s has not reported what it signed: see countersign cluster status",
+		waits = append(waits, fmt.Sprintf("member %s has not reported which SVIDs it signed (see \"countersign "+
+			"cluster status\")",
 			slices.Min(silent)))
 	}
 	return waits, nil

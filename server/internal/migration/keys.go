@@ -64,9 +64,10 @@ func (s *Service) checkNoUpstream() error {
 	for _, der := range s.cfg.Store.Bundle().X509 {
 		made := func(a identity.Authority) bool { return len(a.Roots) == 0 && bytes.Equal(a.Cert, der) }
 		if !slices.ContainsFunc(authorities, made) {
-			return fmt.Errorf("%w: the bundle has an upstream's root, and if SPIRE's keys chained to it, they could "+
-				"pose as a member. Migrate to a cluster without ca.upstream, or give this one a root of its own: see "+
-				"\"If you use an upstream CA\" in docs/MIGRATING.md", identity.ErrPrecondition)
+			return fmt.Errorf("%w: cannot migrate while the bundle contains an upstream CA's root, because SPIRE "+
+				"keys under that root could impersonate a member. Migrate to a cluster without ca.upstream, or give "+
+				"this cluster its own root. See \"If you use an upstream CA\" in docs/MIGRATING.md",
+				identity.ErrPrecondition)
 		}
 	}
 	return nil
@@ -109,7 +110,7 @@ func (s *Service) merge(old *identity.Migration, theirs *published) (*identity.M
 		}
 	}
 	if len(m.Roots) == 0 { // keeping the last ones is safer than never verifying the server again
-		return nil, nil, fmt.Errorf("%w: the bundle of SPIRE at %s has no root of its own",
+		return nil, nil, fmt.Errorf("%w: the bundle from the SPIRE server at %s contains no SPIRE root certificate",
 			identity.ErrPrecondition, m.Address)
 	}
 	slices.SortFunc(m.Roots, func(a, b identity.SPIRERoot) int { return bytes.Compare(a.Cert, b.Cert) })
@@ -189,8 +190,8 @@ func (s *Service) Lacks(a *identity.Authority) string {
 	if !m.Active() || !lacks(m, a) {
 		return ""
 	}
-	return fmt.Sprintf("SPIRE must serve the new key for %v, so that its agents have it: "+
-		"see countersign migrate spire status", m.SyncTime)
+	return fmt.Sprintf("SPIRE must serve the new key for %v, so that its agents receive it (see \"countersign "+
+		"migrate spire status\")", m.SyncTime)
 }
 
 // lacks reports whether SPIRE's agents may not have the key that verifies what an authority signs.

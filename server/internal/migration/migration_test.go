@@ -201,8 +201,9 @@ func TestStart(t *testing.T) {
 		"older":   {Connected: true, Version: "0.1"},
 		"slow":    {Connected: true, Version: w.Self.Version, Sequence: sequence},
 	}
-	if notes := w.get().Notes; len(notes) != 2 || !strings.Contains(notes[0], "(1, such as older)") ||
-		!strings.Contains(notes[1], "(1, such as slow)") {
+	if notes := w.get().Notes; len(notes) != 2 ||
+		!strings.Contains(notes[0], "1 agent runs a different version than this member, such as older") ||
+		!strings.Contains(notes[1], "1 agent has not acknowledged the current bundle yet, such as slow") {
 		t.Error(notes)
 	}
 }
@@ -211,27 +212,29 @@ func TestStartRefused(t *testing.T) {
 	type request = adminv1.StartMigrationRequest
 	shows := func(w *world, c *tls.Certificate) { w.spire.Edit(func(s *spiretest.State) { s.Shows = c }) }
 	for want, edit := range map[string]func(*world, *request){
-		`is of trust domain "other.org"`: func(w *world, r *request) {
+		`SPIRE has the trust domain "other.org"`: func(w *world, r *request) {
 			r.Svid, r.Key, r.Bundle = spiretest.New(t, "other.org").Mint(identity.MigrationPath)
 		},
 		"is for [spiffe://other.org/spire/server]": func(_ *world, r *request) {
 			r.Address = spiretest.New(t, "other.org").Address
 		},
-		"no root of SPIRE that this cluster knows": func(_ *world, r *request) {
+		"any known SPIRE root": func(_ *world, r *request) {
 			r.Address = spiretest.New(t, "example.org").Address
 		},
 		"is for [spiffe://example.org/web]": func(w *world, _ *request) { shows(w, w.spire.Active().SVID("/web")) },
-		"is for spiffe://example.org/web":   func(w *world, r *request) { r.Svid, r.Key, _ = w.spire.Mint("/web") },
+		"wrong ID (spiffe://example.org/web)": func(w *world, r *request) {
+			r.Svid, r.Key, _ = w.spire.Mint("/web")
+		},
 		"as an admin": func(w *world, _ *request) {
 			w.spire.Edit(func(s *spiretest.State) { s.Entries = nil })
 		},
-		"calling SPIRE":        func(w *world, _ *request) { w.spire.Edit(func(s *spiretest.State) { s.Down = true }) },
-		"expired at":           func(w *world, _ *request) { w.Now = w.Now.Add(2 * spiretest.SVIDTTL) },
-		"reading the SVID":     func(_ *world, r *request) { r.Svid = r.Svid[:100] },
-		"has no root of SPIRE": func(_ *world, r *request) { r.Bundle = nil },
-		"want HOST:PORT":       func(_ *world, r *request) { r.Address = "https://" + r.Address },
-		"a sync time of 0s":    func(_ *world, r *request) { r.SyncTime = durationpb.New(0) },
-		"want a SPIFFE ID":     func(_ *world, r *request) { r.AdminIds = []string{"admin"} },
+		"calling SPIRE":      func(w *world, _ *request) { w.spire.Edit(func(s *spiretest.State) { s.Down = true }) },
+		"expired at":         func(w *world, _ *request) { w.Now = w.Now.Add(2 * spiretest.SVIDTTL) },
+		"reading the SVID":   func(_ *world, r *request) { r.Svid = r.Svid[:100] },
+		"no SPIRE root cert": func(_ *world, r *request) { r.Bundle = nil },
+		"must be HOST:PORT":  func(_ *world, r *request) { r.Address = "https://" + r.Address },
+		"the sync time 0s":   func(_ *world, r *request) { r.SyncTime = durationpb.New(0) },
+		"not a valid SPIFFE": func(_ *world, r *request) { r.AdminIds = []string{"admin"} },
 	} {
 		w := newWorld(t)
 		req := w.request()
@@ -249,10 +252,10 @@ func TestStartRefused(t *testing.T) {
 func TestStartInterrupted(t *testing.T) {
 	w := newWorld(t)
 	w.spire.Edit(func(s *spiretest.State) { s.FailAppend = true })
-	wantError(t, servertest.ErrOf(w.StartMigration(t.Context(), w.request())), identity.ErrPrecondition, "repeat")
+	wantError(t, servertest.ErrOf(w.StartMigration(t.Context(), w.request())), identity.ErrPrecondition, "Repeat")
 	w.spire.Edit(func(s *spiretest.State) { s.FailAppend = false })
 	w.newLeader()
-	if m := w.get(); m.Ready || !strings.Contains(m.Problem, "repeat countersign migrate spire start") {
+	if m := w.get(); m.Ready || !strings.Contains(m.Problem, `Repeat "countersign migrate spire start"`) {
 		t.Fatal(m)
 	}
 	if m := w.start().get(); !m.Ready || m.Problem != "" {
@@ -275,7 +278,7 @@ func TestFollowsSPIRE(t *testing.T) {
 	// Workloads trust a tainted root until it is revoked, but whoever has its key cannot pose as the server.
 	w.State.Must(step(func(s *spiretest.State) { s.Active, s.Bundle.X509Authorities[0].Tainted = next, true }))
 	w.trusts(first, next)
-	wantError(t, step(func(s *spiretest.State) { s.Shows = first.SVID(serverPath) }), errCall, "no root of SPIRE")
+	wantError(t, step(func(s *spiretest.State) { s.Shows = first.SVID(serverPath) }), errCall, "known SPIRE root")
 
 	// Nor can a certificate under our own root, although SPIRE's bundle has that.
 	key, _ := servertest.NewKey(t)
@@ -285,14 +288,14 @@ func TestFollowsSPIRE(t *testing.T) {
 	svid, err := p.Issue()
 	w.State.Must(err)
 	ours := &tls.Certificate{Certificate: svid.Chain, PrivateKey: key}
-	wantError(t, step(func(s *spiretest.State) { s.Shows = ours }), errCall, "no root of SPIRE")
+	wantError(t, step(func(s *spiretest.State) { s.Shows = ours }), errCall, "known SPIRE root")
 	w.trusts(first, next)
 
 	// Revocations are followed even if SPIRE no longer accepts us.
 	wantError(t, step(func(s *spiretest.State) { s.Shows, s.Entries = nil, nil; s.Revoke(first) }),
 		identity.ErrPrecondition, "as an admin")
 	w.trusts(next)
-	if got := w.findings(); !strings.HasPrefix(got, "warning: keys cannot be exchanged") {
+	if got := w.findings(); !strings.HasPrefix(got, "warning: cannot exchange keys") {
 		t.Error(got)
 	}
 }
@@ -430,7 +433,7 @@ func TestNoUpstream(t *testing.T) {
 	} {
 		w := newWorld(t)
 		w.State.Must(add(w))
-		wantError(t, servertest.ErrOf(w.StartMigration(ctx, w.request())), identity.ErrPrecondition, "root of its own")
+		wantError(t, servertest.ErrOf(w.StartMigration(ctx, w.request())), identity.ErrPrecondition, "its own root")
 		// The upstream may also arrive while a start is talking to SPIRE.
 		wantError(t, w.put(ctx, &identity.Migration{Phase: identity.MigrationActive}), identity.ErrPrecondition,
 			"remove ca.upstream")
@@ -455,7 +458,7 @@ func TestFormerUpstream(t *testing.T) {
 	old, err := w.State.PrepareAuthority(ctx, w.Now, w.below())
 	w.State.Must(errors.Join(err, w.State.ActivateAuthority(ctx, w.Now, old.Kind, old.ID, false),
 		w.State.ActivateAuthority(ctx, w.Now, own.Kind, own.ID, true)))
-	wantError(t, servertest.ErrOf(w.StartMigration(ctx, w.request())), identity.ErrPrecondition, "root of its own")
+	wantError(t, servertest.ErrOf(w.StartMigration(ctx, w.request())), identity.ErrPrecondition, "its own root")
 	w.State.Must(w.State.RevokeAuthority(ctx, w.Now, old.Kind, old.ID))
 	w.start().trusts(w.spire.Active())
 }
@@ -504,7 +507,7 @@ func TestFinish(t *testing.T) {
 	}
 	refused("such as spiffe://example.org/spire/agent/live")
 	w.spire.Edit(func(s *spiretest.State) { s.Agents = s.Agents[:2] })
-	refused("downstream entries")
+	refused("downstream entry")
 	w.spire.Edit(func(s *spiretest.State) { s.Entries = s.Entries[:1] })
 	until := w.Now.Add(5 * time.Hour) // the deleted entry still counts
 	refused("valid until " + until.UTC().Format(time.RFC3339))
@@ -630,7 +633,7 @@ func TestRefusalBySPIREIsLeftToTheCheck(t *testing.T) {
 		t.Error("the failure is left to the check while the link works, want the task to report it")
 	}
 	w.spire.Edit(func(s *spiretest.State) { s.Entries = nil })
-	if found := w.findings(); !marked() || !strings.Contains(found, "keys cannot be exchanged") {
+	if found := w.findings(); !marked() || !strings.Contains(found, "cannot exchange keys") {
 		t.Errorf("marked = %t with the findings %q, want true with a broken link", marked(), found)
 	}
 }

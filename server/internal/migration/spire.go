@@ -57,12 +57,13 @@ func (s *Service) dial(m *identity.Migration, svid *tls.Certificate) (*spire, er
 		VerifyConnection: func(cs tls.ConnectionState) error {
 			leaf := cs.PeerCertificates[0]
 			if id, err := x509svid.IDFromCert(leaf); err != nil || !id.MemberOf(td) || id.Path() != serverPath {
-				return fmt.Errorf("its certificate is for %v, not for %s%s", leaf.URIs, td.IDString(), serverPath)
+				return fmt.Errorf("the SPIRE server's certificate is for %v, expected %s%s",
+					leaf.URIs, td.IDString(), serverPath)
 			}
 			chain := identity.Anchored(cs.PeerCertificates, roots.X509Authorities())
 			if _, _, err := x509svid.Verify(chain, roots, x509svid.WithTime(s.cfg.Now())); err != nil {
-				return fmt.Errorf("no root of SPIRE that this cluster knows verifies it (if SPIRE has replaced them "+
-					"all, repeat countersign migrate spire start): %w", err)
+				return fmt.Errorf("cannot verify the SPIRE server's certificate with any known SPIRE root (%w). If "+
+					"SPIRE has replaced all of its roots, repeat \"countersign migrate spire start\"", err)
 			}
 			c.leaf.Store(leaf)
 			return nil
@@ -89,7 +90,8 @@ func (c *spire) call(ctx context.Context, method string, req, resp any, conn *gr
 	case codes.OK:
 		return nil
 	case codes.PermissionDenied:
-		return fmt.Errorf("%w: SPIRE at %s does not accept %s as an admin: create its entry there (docs/MIGRATING.md)",
+		return fmt.Errorf("%w: SPIRE at %s does not accept %s as an admin. Create an admin entry for that ID in "+
+			"SPIRE (docs/MIGRATING.md)",
 			identity.ErrPrecondition, c.address, c.admin)
 	default:
 		return fmt.Errorf("%w at %s: %s", errCall, c.address, rpc.ShortText(status.Convert(err).Message()))
@@ -195,7 +197,7 @@ func (c *spire) usage(ctx context.Context, now time.Time) (*usage, error) {
 			}
 		}
 		if len(u.admins) > identity.MaxSPIREAdmins {
-			return "", fmt.Errorf("%w: SPIRE has more than %d admin and downstream IDs: remove those that are unused",
+			return "", fmt.Errorf("%w: SPIRE has more than %d admin and downstream IDs. Remove the unused ones",
 				identity.ErrPrecondition, identity.MaxSPIREAdmins)
 		}
 		return page.GetNextPageToken(), err

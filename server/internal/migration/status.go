@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/checkup"
 )
 
@@ -87,11 +88,11 @@ func (s *Service) status(m *identity.Migration, u *usage, problem error, now tim
 	}
 	out.RefusedIds = slices.Concat(m.EntryAdmins, m.ConfiguredAdmins)
 	if problem != nil {
-		out.Problem, out.FinishWaitsFor = reason(problem), []string{"SPIRE cannot be asked what still uses it"}
+		out.Problem, out.FinishWaitsFor = reason(problem), []string{"cannot check whether SPIRE is still in use"}
 		return out
 	}
 	if out.Ready = synced; u == nil {
-		out.FinishWaitsFor = []string{"SPIRE was not asked what still uses it"}
+		out.FinishWaitsFor = []string{"SPIRE was not checked for remaining agents and entries"}
 		return out
 	}
 	out.SpireAgentCount, out.SpireAgents = uint32(u.agents), u.named
@@ -137,12 +138,12 @@ func validUntil(m *identity.Migration) time.Time {
 // finishWaits returns why SPIRE's keys must stay.
 func finishWaits(m *identity.Migration, u *usage, now time.Time) (waits []string) {
 	if u.agents > 0 {
-		waits = append(waits, fmt.Sprintf("SPIRE has agents (%d, such as %s): move their nodes, then run "+
-			"spire-server agent evict or let them expire", u.agents, u.named[0]))
+		waits = append(waits, fmt.Sprintf("SPIRE still has %s, such as %s (move each node, then use \"spire-server "+
+			"agent evict\" or let its agent expire)", prose.Count(u.agents, "agent", "agents"), u.named[0]))
 	}
 	if u.downstreams > 0 {
-		waits = append(waits, fmt.Sprintf("SPIRE has downstream entries (%d): delete them once the nested servers "+
-			"have no agents", u.downstreams))
+		waits = append(waits, fmt.Sprintf("SPIRE still has %s (delete each once its nested server has no agents)",
+			prose.Count(u.downstreams, "downstream entry", "downstream entries")))
 	}
 	if until := validUntil(m); now.Before(until) {
 		waits = append(waits, "SPIRE's last SVIDs may be valid until "+until.UTC().Format(time.RFC3339))
@@ -162,12 +163,13 @@ func (s *Service) agentNotes(ctx context.Context) (notes []string) {
 		}
 	}
 	if len(other) > 0 {
-		notes = append(notes, fmt.Sprintf("agents run another version than this member (%d, such as %s): one that "+
-			"predates this command does not give its workloads SPIRE's keys", len(other), slices.Min(other)))
+		notes = append(notes, fmt.Sprintf("%s a different version than this member, such as %s. Agents that are too "+
+			"old to support migration do not give SPIRE's keys to their workloads",
+			prose.Count(len(other), "agent runs", "agents run"), slices.Min(other)))
 	}
 	if len(behind) > 0 {
-		notes = append(notes, fmt.Sprintf("agents have not acknowledged the current bundle yet (%d, such as %s)",
-			len(behind), slices.Min(behind)))
+		notes = append(notes, fmt.Sprintf("%s not acknowledged the current bundle yet, such as %s",
+			prose.Count(len(behind), "agent has", "agents have"), slices.Min(behind)))
 	}
 	return notes
 }
@@ -177,8 +179,8 @@ func (s *Service) taintNotes(m *identity.Migration) (notes []string) {
 	for _, a := range s.cfg.Store.Authorities() {
 		given := func(k identity.GivenKey) bool { return k.ID == a.ID && s.cfg.Now().Before(k.NotAfter) }
 		if m.Phase != identity.MigrationFinished && !a.TaintedAt.IsZero() && slices.ContainsFunc(m.Given, given) {
-			notes = append(notes, fmt.Sprintf("authority %s was tainted here, but SPIRE trusts it until it expires: "+
-				"if its key has leaked, see \"A leaked key\" in docs/MIGRATING.md", a.ID))
+			notes = append(notes, fmt.Sprintf("authority %s was tainted here, but SPIRE trusts it until it expires. "+
+				"If its key has leaked, see \"A leaked key\" in docs/MIGRATING.md", a.ID))
 		}
 	}
 	return notes
@@ -210,12 +212,13 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	ctx, cancel := context.WithTimeout(ctx, s.examineTime)
 	defer cancel()
 	if _, err := s.checkLink(ctx, m); err != nil {
-		add(checkup.Warning, "keys cannot be exchanged, so calls will fail after SPIRE's next rotation: "+reason(err),
-			"repair the link; if SPIRE is gone for good, finish the migration with --force")
+		add(checkup.Warning, "cannot exchange keys with SPIRE, so calls will fail after SPIRE's next rotation: "+
+			reason(err),
+			"restore the connection to SPIRE. If SPIRE is permanently shut down, finish the migration with --force")
 		return
 	}
-	add(checkup.Notice, "a migration is under way: workloads also trust whatever SPIRE signs",
-		"finish it once all nodes have moved")
+	add(checkup.Notice, "a migration is under way, so workloads also trust SVIDs that SPIRE signs",
+		"finish the migration once all nodes have moved")
 }
 
 // reason returns an error's text without the name of its kind.

@@ -164,7 +164,7 @@ func (s *Service) asAdmin(ctx context.Context, m *identity.Migration, call func(
 	}
 	defer c.Close()
 	if err = call(c); errors.Is(err, errCall) && lacks(m, s.activeRoot()) {
-		return fmt.Errorf("%w; SPIRE may lack this cluster's root: repeat countersign migrate spire start", err)
+		return fmt.Errorf("%w. SPIRE may not have this cluster's root. Repeat \"countersign migrate spire start\"", err)
 	}
 	return err
 }

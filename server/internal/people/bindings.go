@@ -51,7 +51,8 @@ func (s *Service) PutRoleBinding(ctx context.Context,
 		}
 	}
 	if kept.ManagedBy != in.GetManagedBy() {
-		out.Warnings = append(out.Warnings, "it is managed by "+kept.ManagedBy+", which may undo this change")
+		out.Warnings = append(out.Warnings, "this role binding is managed by "+kept.ManagedBy+", which may undo "+
+			"this change")
 	}
 	return out, nil
 }
@@ -83,7 +84,7 @@ func (s *Service) DeleteRoleBinding(ctx context.Context,
 	if old != nil {
 		_, out.Warnings, err = write.Commit(ctx, s.cfg.Writes, s.Kind(s.cfg.Providers), old, nil)
 	} else if err == nil {
-		err = fmt.Errorf("%w: role binding %.100q: countersign role list shows which there are",
+		err = fmt.Errorf("%w: role binding %.100q. To list the role bindings, run: `countersign role list`",
 			identity.ErrNotFound, req.Name)
 	}
 	if err != nil {
@@ -120,8 +121,8 @@ func (s *Service) describe(b *identity.RoleBinding) *adminv1.RoleBinding {
 	out := toWire(b)
 	out.Warnings = r.Texts()
 	if !s.scopeStands(b) {
-		out.Warnings = append(out.Warnings, fmt.Sprintf("role binding %s gives nobody a role, because its scope %s "+
-			"was deleted: remove the binding, and add it again if the scope is back", b.Name, b.Scope))
+		out.Warnings = append(out.Warnings, fmt.Sprintf("role binding %s has no effect, because its scope %s was "+
+			"deleted. Remove the binding, and add it again if the scope was recreated", b.Name, b.Scope))
 	}
 	return out
 }

@@ -42,10 +42,10 @@ func (s *Service) DescribeLogin(_ context.Context, req *adminv1.DescribeLoginReq
 	}
 	switch {
 	case len(names) == 0:
-		return nil, fmt.Errorf("%w: this cluster has no provider that people log in with: an admin adds one with "+
-			"countersign idp add NAME --client-id", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: this cluster has no identity provider for logins. An admin can add one with "+
+			"\"countersign idp add NAME --client-id\"", identity.ErrPrecondition)
 	case len(found) != 1:
-		return nil, fmt.Errorf("%w: choose the provider with --idp: %.500s",
+		return nil, fmt.Errorf("%w: choose an identity provider with --idp (available: %.500s)",
 			identity.ErrInvalid, strings.Join(names, ", "))
 	}
 	p := found[0]
@@ -116,7 +116,7 @@ func (s *Service) LogIn(ctx context.Context, req *adminv1.LogInRequest) (*adminv
 	p := person.Provider
 	id, err := identity.PersonID(s.cfg.TrustDomain, p.Name, person.Name, person.Subject)
 	if err != nil {
-		return nil, fmt.Errorf("naming the person: %w", err)
+		return nil, fmt.Errorf("building the person's SPIFFE ID: %w", err)
 	}
 	details := audit.Details{
 		{Key: "provider", Value: p.Name}, {Key: "sub", Value: rpc.ShortText(person.Subject)},

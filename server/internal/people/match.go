@@ -97,31 +97,31 @@ func (s *Service) bindingsOf(person *kube.Person) (all []*identity.RoleBinding, 
 		all = slices.Insert(all, 0, best)
 	}
 	if len(all) > maxBindings {
-		return nil, fmt.Errorf("%w: %d role bindings select %.100q, and a session holds %d: an admin can give a role "+
-			"without a scope instead", identity.ErrExhausted, len(all), person.Name, maxBindings)
+		return nil, fmt.Errorf("%w: %d role bindings match %.100q, but the limit for a session is %d. Ask an admin "+
+			"for a cluster-wide role instead", identity.ErrExhausted, len(all), person.Name, maxBindings)
 	} else if len(all) > 0 {
 		return all, nil
 	}
 	address := ""
 	if byAddress {
-		address = fmt.Sprintf("; neither has the domain (hd: %.100q) or the address (email: %.100q, email_verified: "+
-			"%.10q)", person.Claims["hd"], person.Claims["email"], person.Claims["email_verified"])
+		address = fmt.Sprintf(". No role binding matches the domain (hd: %.100q) or the address (email: %.100q, "+
+			"email_verified: %.10q)", person.Claims["hd"], person.Claims["email"], person.Claims["email_verified"])
 	}
 	switch {
 	case len(person.Groups) > 0:
-		return nil, fmt.Errorf("%w: no group of %.100q at provider %s has a role (%.500s)%s: an admin gives one with "+
-			"countersign role bind NAME", identity.RefusedNoRole, person.Name, p.Name,
+		return nil, fmt.Errorf("%w: no group of %.100q at provider %s has a role (groups: %.500s)%s. An admin can "+
+			"grant a role with \"countersign role bind\"", identity.RefusedNoRole, person.Name, p.Name,
 			strings.Join(person.Groups, ", "), address)
 	case groupsWithheld(person):
 		return nil, fmt.Errorf("%w: %.100q is in too many groups, so provider %s left them all out of the ID token "+
-			"(Entra ID does above 200): have its admin send only the groups that are assigned to the application, "+
-			"or use app roles and --groups-claim roles", identity.RefusedNoRole, person.Name, p.Name)
+			"(Entra ID does this above 200). Configure the provider to send only the groups that are assigned to the "+
+			"application, or use app roles and --groups-claim roles", identity.RefusedNoRole, person.Name, p.Name)
 	case byAddress:
-		return nil, fmt.Errorf("%w: %.100q has no groups at provider %s, and so no role by them%s: an admin gives "+
-			"one with countersign role bind NAME", identity.RefusedNoRole, person.Name, p.Name, address)
+		return nil, fmt.Errorf("%w: %.100q has no role, and no groups at provider %s%s. An admin can grant a role "+
+			"with \"countersign role bind\"", identity.RefusedNoRole, person.Name, p.Name, address)
 	}
-	return nil, fmt.Errorf("%w: the ID token of %.100q has no groups in its claim %s: have provider %s send them, "+
-		"there or from its UserInfo endpoint, or an admin change its --scope or --groups-claim. For a provider "+
-		"without groups, countersign role bind has --domain and --email",
+	return nil, fmt.Errorf("%w: the ID token of %.100q has no groups in its claim %s. Configure provider %s to send "+
+		"groups in the token or from its UserInfo endpoint, or ask an admin to change the provider's --scope or "+
+		"--groups-claim. If the provider has no groups, use \"countersign role bind\" with --domain or --email",
 		identity.RefusedNoRole, person.Name, p.Login.GroupsClaim, p.Name)
 }

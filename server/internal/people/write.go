@@ -44,22 +44,22 @@ func (s *Service) describeChange(ctx context.Context, r *effects.Report, old, ne
 	if old != nil {
 		r.Lose("%s of provider %s no longer gets the role %s from this binding", Whom(old), old.Provider, old.Power())
 		if own := s.ownBinding(ctx); own != nil && own.Name == old.Name && !samePeople {
-			r.Warn(warning.OwnRoleLost, "your own session rests on it, and ends: if none of your other groups has a "+
-				"role, use the admin socket on a member")
+			r.Warn(warning.OwnRoleLost, "this change ends your own session, which depends on this role binding. If "+
+				"none of your other groups has a role, use the admin socket on a member")
 		}
 	}
 	if next != nil {
 		r.Gain("%s of provider %s has the role %s", Whom(next), next.Provider, next.Power())
 	}
 	if old != nil && next != nil && !old.Power().Includes(next.Power()) {
-		r.Warn(warning.RoleRaised, "it raises the role from %s to %s", old.Power(), next.Power())
+		r.Warn(warning.RoleRaised, "this change raises the role from %s to %s", old.Power(), next.Power())
 	}
 }
 
 // examine warns if a binding can give nobody a role.
 func examine(r *effects.Report, providers Providers, b *identity.RoleBinding) {
 	if p, ok := providers.Provider(b.Provider); !ok || p.Login == nil {
-		r.Warn(warning.NoLogin, "role binding %s gives nobody a role until people can log in with provider %s "+
-			"(countersign idp add NAME --client-id)", b.Name, b.Provider)
+		r.Warn(warning.NoLogin, "role binding %s has no effect until provider %s is set up for logins with "+
+			"\"countersign idp add NAME --client-id\"", b.Name, b.Provider)
 	}
 }

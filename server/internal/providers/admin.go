@@ -88,7 +88,7 @@ func parse(in *adminv1.Provider) (*identity.Provider, error) {
 		}
 	}
 	if n := len(p.JWKS) + len(p.CAPEM); n > maxHeldBytes {
-		return nil, fmt.Errorf("%w: --jwks-file or --ca-file has %d bytes: at most %d",
+		return nil, fmt.Errorf("%w: --jwks-file or --ca-file is too large (%d bytes, the limit is %d)",
 			identity.ErrInvalid, n, maxHeldBytes)
 	}
 	if err := complete(p); err != nil {
@@ -144,7 +144,7 @@ func (s *Service) ListProviders(context.Context,
 func (s *Service) GetProvider(_ context.Context, req *adminv1.ProviderRequest) (*adminv1.Provider, error) {
 	p, ok := s.cfg.Store.Provider(req.Name)
 	if !ok {
-		return nil, fmt.Errorf("%w: provider %.100q: countersign idp list shows which there are",
+		return nil, fmt.Errorf("%w: provider %.100q. To list the identity providers, run: `countersign idp list`",
 			identity.ErrNotFound, req.Name)
 	}
 	return s.describe(p), nil
@@ -158,7 +158,7 @@ func (s *Service) DeleteProvider(ctx context.Context,
 	if old != nil {
 		_, warnings, err = write.Commit(ctx, s.cfg.Writes, s.kind(s, &trial{}), old, nil)
 	} else if err == nil {
-		err = fmt.Errorf("%w: provider %.100s: countersign idp list shows which there are",
+		err = fmt.Errorf("%w: provider %.100s. To list the identity providers, run: `countersign idp list`",
 			identity.ErrNotFound, identity.Printable(req.Name))
 	}
 	if err != nil {
@@ -204,11 +204,12 @@ func (s *Service) EntryWarnings(e *identity.Entry) (warnings []string) {
 	}
 	p, ok := s.cfg.Store.Provider(name)
 	if !ok {
-		return []string{fmt.Sprintf("it matches nothing until provider %s is added (countersign idp add NAME)", name)}
+		return []string{fmt.Sprintf("this entry matches nothing until provider %s is added with \"countersign idp "+
+			"add\"", name)}
 	}
 	if p.Login != nil {
-		return []string{fmt.Sprintf("it matches nothing, because provider %s is for people, who get their roles "+
-			"from countersign role bind NAME", name)}
+		return []string{fmt.Sprintf("this entry matches nothing, because provider %s is for people's logins. Give "+
+			"people roles with \"countersign role bind\"", name)}
 	}
 	t, _ := identity.ParseTemplate(e.SPIFFEID)
 	used := t.Names()
@@ -220,8 +221,9 @@ func (s *Service) EntryWarnings(e *identity.Entry) (warnings []string) {
 		claim, _, _ := strings.Cut(rest, ":")
 		if isClaim && len(p.Claims) > 0 && claim != "sub" && !slices.Contains(p.Claims, claim) &&
 			len(required(p, claim)) == 0 {
-			warnings = append(warnings, fmt.Sprintf("it gives no identity, because provider %s does not pass on the "+
-				"claim %s: see countersign idp show %s", name, claim, name))
+			warnings = append(warnings, fmt.Sprintf("this entry issues no SVIDs, because provider %s is not "+
+				"configured to pass on the claim %s. To see its claims, run: `countersign idp show %s`",
+				name, claim, name))
 		}
 	}
 	return warnings
@@ -237,7 +239,8 @@ func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 	for _, p := range s.cfg.Store.Providers() {
 		if d := s.describe(&p); d.Problem != "" {
 			x.Add(checkup.Warning, "provider "+p.Name, d.Problem+" (at member "+s.cfg.MemberID+")",
-				"let every member reach the provider: keys that were fetched earlier stay in use for 24 hours")
+				"make sure that every member can reach the provider. Keys that were fetched earlier stay in use for "+
+					"24 hours")
 		}
 	}
 }

@@ -9,8 +9,8 @@ import (
 
 // VerifyInstance is node.InstanceVerifier's VerifyToken. A nil Service has no providers.
 func (s *Service) VerifyInstance(ctx context.Context, token []byte) (*identity.Provider, []identity.Selector, error) {
-	unknown := fmt.Errorf("%w: the token is of no identity provider: register the cloud with countersign idp add "+
-		"NAME --preset CLOUD --agents", identity.RefusedToken)
+	unknown := fmt.Errorf("%w: the token is not from a registered identity provider. Register the cloud with "+
+		"\"countersign idp add NAME --preset CLOUD --agents\"", identity.RefusedToken)
 	if s == nil {
 		return nil, nil, unknown
 	}

@@ -70,11 +70,11 @@ func (c *Cleaner) Clean(ctx context.Context) error {
 // examineExposed reports the private keys that were stored.
 func (s *Service) examineExposed(x *checkup.Report) {
 	report := func(where, readers, group string) {
-		x.Add(checkup.Error, where, "a private key was stored with its certificates or public keys. It is no longer "+
-			"served, but "+readers+" could read it, and exports, backups and data folders may hold it: "+
-			"the key must be replaced",
-			"replace the key where it is used, and revoke its certificate. Then repeat countersign "+group+
-				" add with --replace --key-replaced")
+		x.Add(checkup.Error, where, "a private key was stored with the certificates or public keys, and must be "+
+			"replaced. The key is no longer served, but "+readers+" could read it, and exports, backups and data "+
+			"directories may contain it",
+			"replace the key where it is used, and revoke its certificate. Then repeat \"countersign "+group+" "+
+				"add\" with --replace --key-replaced")
 	}
 	for _, k := range s.cfg.State.KubeClusters() {
 		if pubkeys.OfKube(&k).Exposed() {
@@ -84,7 +84,7 @@ func (s *Service) examineExposed(x *checkup.Report) {
 	for _, p := range s.cfg.Store.Providers() {
 		readers := "every admin"
 		if p.Login != nil {
-			readers = "everybody who reaches a member"
+			readers = "anyone who can reach a member"
 		}
 		if pubkeys.OfProvider(&p).Exposed() {
 			report("provider "+p.Name, readers, "idp")

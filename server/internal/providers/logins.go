@@ -45,13 +45,13 @@ func (s *Service) VerifyLogin(ctx context.Context, provider string, token []byte
 		return person, nil
 	}
 	if i := slices.IndexFunc(jobClaims, func(claim string) bool { return len(person.Claims[claim]) > 0 }); i >= 0 {
-		return nil, fmt.Errorf("%w: the token has the claim %s and no nonce, so it is a job's and no login: "+
-			"a job gets its role from an entry (docs/PROVIDERS.md)", identity.RefusedToken, jobClaims[i])
+		return nil, fmt.Errorf("%w: cannot log in with a CI job's token (it has the claim %s and no nonce). Give the "+
+			"job its role with an entry instead (docs/PROVIDERS.md)", identity.RefusedToken, jobClaims[i])
 	}
 	if why := s.whyNonce(person.Provider); why != "" {
-		return nil, fmt.Errorf("%w: the ID token has no nonce, which provider %s needs because %s: log in without "+
-			"--device. If no job can get a token for this client ID, an admin can repeat countersign idp add with "+
-			"--replace --allow-no-nonce", identity.RefusedToken, provider, why)
+		return nil, fmt.Errorf("%w: the ID token has no nonce, which is required for provider %s because %s. Log in "+
+			"without --device. If no job can get a token for this client ID, an admin can repeat \"countersign idp "+
+			"add\" with --replace --allow-no-nonce", identity.RefusedToken, provider, why)
 	}
 	return person, nil
 }
@@ -66,8 +66,8 @@ func (s *Service) AddUserInfo(ctx context.Context, person *kube.Person, accessTo
 
 // loginWarnings says what a registration means for logins, be it for people or for workloads of the same issuer.
 func (s *Service) loginWarnings(p *identity.Provider) (warnings []string) {
-	const device = "the logins of provider %s need a nonce, because %s: login --device fails unless the provider " +
-		"sends one there (see --allow-no-nonce)"
+	const device = "logins with provider %s need a nonce, because %s. \"countersign login --device\" fails unless " +
+		"the provider sends a nonce in the device flow (see --allow-no-nonce)"
 	if p.Login == nil {
 		for _, o := range s.cfg.Store.Providers() {
 			if o.Login != nil && o.Name != p.Name && o.Issuer == p.Issuer && !o.Login.AllowNoNonce {
@@ -84,8 +84,8 @@ func (s *Service) loginWarnings(p *identity.Provider) (warnings []string) {
 			"audience "+p.Audience+" can log in as a person")
 	}
 	if p.Login.ClientSecret != "" {
-		warnings = append(warnings, "members give the client secret to everybody who asks: use it only for a client "+
-			"of the desktop type, whose secret protects nothing")
+		warnings = append(warnings, "members give the client secret to anyone who asks. Use it only for an OAuth "+
+			"client of the desktop type, whose secret is not confidential")
 	}
 	return warnings
 }

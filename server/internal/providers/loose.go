@@ -44,8 +44,8 @@ func (s *Service) Loose(e *identity.Entry) string {
 	if known.subjectKeys != nil {
 		sub = "a sub that names the repository"
 	}
-	return "it selects only claims that every job or machine of the tenant can have, or that provider " + name +
-		" requires anyway: add a selector for " + claims + " or " + sub
+	return "the entry selects only claims that any job or machine of the tenant can have, or that provider " + name +
+		" already requires. Add a selector for " + claims + " or " + sub
 }
 
 // singlesOut reports whether a selector of the entry tells apart the workloads of one of the provider's tenants. Each

@@ -82,7 +82,7 @@ func complete(p *identity.Provider) error {
 	if p.Preset != "" {
 		known, ok := presets[p.Preset]
 		if !ok {
-			return fmt.Errorf("%w: --preset %.100q: want one of %s", identity.ErrInvalid, p.Preset,
+			return fmt.Errorf("%w: unknown --preset %.100q, expected one of %s", identity.ErrInvalid, p.Preset,
 				strings.Join(slices.Sorted(maps.Keys(presets)), ", "))
 		}
 		p.Issuer, p.Claims = cmp.Or(p.Issuer, known.issuer), slices.Concat(p.Claims, known.claims)
@@ -90,9 +90,9 @@ func complete(p *identity.Provider) error {
 	if p.Preset == "azure" {
 		tenants := required(p, "tid")
 		if p.Audience == "" || len(tenants) != 1 {
-			return fmt.Errorf("%w: --preset azure needs one --require tid=TENANT-ID, and --audience. With --agents "+
-				"that is %s. Otherwise it is the ID URI of the application that you registered for this cluster, or "+
-				"its client ID for version 2 tokens", identity.ErrInvalid, node.AzureAudience)
+			return fmt.Errorf("%w: --preset azure needs --audience and exactly one --require tid=TENANT-ID. With "+
+				"--agents, the audience is %s. Otherwise, use the ID URI of the application that you registered for "+
+				"this cluster, or its client ID for version 2 tokens", identity.ErrInvalid, node.AzureAudience)
 		}
 		p.Issuer = cmp.Or(p.Issuer, "https://sts.windows.net/"+tenants[0]+"/")
 	}
@@ -108,11 +108,11 @@ func azureWarning(p *identity.Provider) string {
 	switch {
 	case p.Preset != "azure":
 	case strings.HasPrefix(p.Audience, "https://management."):
-		return "its tokens also work at Azure Resource Manager, and members see them: " +
-			"use managed identities that have no Azure role"
+		return "tokens for this audience also work at Azure Resource Manager, and members see them. Use managed " +
+			"identities that have no Azure role"
 	case p.Agents:
-		return "Azure names the machine only in tokens for its own services, so no agent can join if the audience " +
-			"is an application of yours: use --audience " + node.AzureAudience
+		return "agents cannot join if the audience is your own application, because Azure identifies the machine " +
+			"only in tokens for Azure services. Use --audience " + node.AzureAudience
 	}
 	return ""
 }
@@ -131,7 +131,8 @@ func required(p *identity.Provider, claim string) (values []string) {
 func checkTenant(p *identity.Provider) error {
 	host, path := hostOf(p.Issuer)
 	if slices.Contains(required(p, "tid"), personalTenant) || strings.Contains(path, personalTenant) {
-		return fmt.Errorf("%w: tid=%s is the tenant of all personal Microsoft accounts: give your organization's",
+		return fmt.Errorf("%w: tid=%s is the tenant of all personal Microsoft accounts. Use your organization's "+
+			"tenant ID",
 			identity.ErrInvalid, personalTenant)
 	}
 	// People get nothing without a role binding, and at these issuers that names what only one customer has: a hosted
@@ -142,8 +143,8 @@ func checkTenant(p *identity.Provider) error {
 	for _, known := range presets {
 		if slices.Contains(known.shared, host) &&
 			!slices.ContainsFunc(known.tenant, func(claim string) bool { return len(required(p, claim)) > 0 }) {
-			return fmt.Errorf("%w: %s issues tokens to everybody, for any audience: add --require %s=ID. "+
-				"Only a condition on %s identifies you, because a name can pass to somebody else",
+			return fmt.Errorf("%w: %s issues tokens to anyone, for any audience. Add --require %s=ID to accept only "+
+				"your own tokens. The condition must be on %s, because names can change owners",
 				identity.ErrInvalid, host, known.tenant[0], strings.Join(known.tenant, " or "))
 		}
 	}

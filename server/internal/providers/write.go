@@ -12,6 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/pubkeys"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
@@ -51,7 +52,8 @@ func (s *Service) kind(after *Service, t *trial) *write.Kind[identity.Provider] 
 		},
 		Plan: func(ctx context.Context, r *effects.Report, old, next *provider) (write.Write[provider], error) {
 			if old != nil && (next == nil || !next.Continues(old)) {
-				r.Lose("the SVIDs, database logins and admin roles that rest on provider %s end", old.Name)
+				r.Lose("members no longer honour the SVIDs, database logins and admin roles obtained through "+
+					"provider %s", old.Name)
 			}
 			if next == nil {
 				after.describeDeletion(r, old)
@@ -78,7 +80,8 @@ func (s *Service) kind(after *Service, t *trial) *write.Kind[identity.Provider] 
 func (s *Service) try(ctx context.Context, r *effects.Report, p *identity.Provider, t *trial) error {
 	for _, k := range s.cfg.State.KubeClusters() {
 		if slices.Contains(k.Issuers(), p.Issuer) {
-			return fmt.Errorf("%w: kube cluster %s has the same issuer: select its pods with k8s: selectors",
+			return fmt.Errorf("%w: Kubernetes cluster %s has the same issuer. Select its pods with k8s: selectors "+
+				"instead of adding a provider",
 				identity.ErrExists, k.Name)
 		}
 	}
@@ -103,7 +106,8 @@ func (s *Service) examine(r *effects.Report, p *identity.Provider) {
 	}
 	if len(p.Require) == 0 && p.Preset != "aws" && p.Preset != "nomad" {
 		r.Warn(warning.AnyTenant,
-			"it has no --require: if its issuer also serves others, their tokens are accepted too")
+			"the provider has no --require condition. If its issuer also serves other organizations, their tokens "+
+				"are accepted too")
 	}
 	if text := azureWarning(p); text != "" {
 		r.Warn(warning.AnyTenant, "%s", text)
@@ -123,33 +127,37 @@ func (s *Service) describeChange(r *effects.Report, old, p *identity.Provider, t
 	describeTrust(r, old, p)
 	if p.Login != nil {
 		if ends {
-			r.Warn(warning.CredentialsEnd, "its issuer, client ID, conditions or groups claim changed, "+
-				"or --allow-no-nonce ended, so everybody must log in again")
+			r.Warn(warning.CredentialsEnd, "everybody must log in again, because the provider's issuer, client ID, "+
+				"conditions or groups claim changed, or --allow-no-nonce was removed")
 		}
 		if n := s.countBindings(p.Name); n > 0 && (old.Issuer != p.Issuer || old.Login == nil) {
-			r.Warn(warning.NameInUse, "role bindings that already name %s now give roles to its people: %d", p.Name, n)
+			r.Warn(warning.NameInUse, "people who log in with provider %s now get roles from %s",
+				p.Name, prose.Count(n, "existing role binding", "existing role bindings"))
 		}
 		return
 	}
 	if old.Login != nil {
 		r.Warn(warning.CredentialsEnd,
-			"people can no longer log in with it, and their sessions have ended: that needs --client-id")
+			"people can no longer log in with this provider, and their sessions have ended. To allow logins, add "+
+				"--client-id")
 	}
 	if ends {
-		r.Warn(warning.CredentialsEnd, "its issuer, audience or conditions changed, so its workloads must show their "+
-			"tokens again, and their database logins end")
+		r.Warn(warning.CredentialsEnd, "the provider's issuer, audience or conditions changed, so its workloads must "+
+			"present their tokens again, and their database logins are revoked")
 	}
 	if old.Agents && !p.Agents {
-		r.Warn(warning.CredentialsEnd, "it admits no agents any more, so those of its instances lose their "+
-			"identities: to keep them, repeat this command with --agents")
+		r.Warn(warning.CredentialsEnd, "the provider no longer admits agents, so the agents on its instances lose "+
+			"their identities. To keep them, repeat this command with --agents")
 	}
 	if old.Issuer != p.Issuer && len(entries) > 0 {
-		r.Warn(warning.NameInUse, "entries that already name %s now match its tokens: %d", p.Name, len(entries))
+		r.Warn(warning.NameInUse, "tokens of provider %s can now match %s",
+			p.Name, prose.Count(len(entries), "existing entry", "existing entries"))
 	}
 	loose := slices.DeleteFunc(entries, func(e *identity.Entry) bool { return singlesOut(p, e) || !singlesOut(old, e) })
 	if len(loose) > 0 {
-		r.Warn(warning.LooseEntries, "entries that select only what it now requires give no admin's ID and no "+
-			"guarded ID: %d, such as %s", len(loose), loose[0].ID)
+		r.Warn(warning.LooseEntries, "%s (such as %s) can no longer issue admin IDs or guarded IDs, because the "+
+			"provider now requires the selected claims of every token",
+			prose.Count(len(loose), "entry", "entries"), loose[0].ID)
 	}
 }
 
@@ -168,9 +176,9 @@ func describeTrust(r *effects.Report, old, p *identity.Provider) {
 		r.Gain("tokens of %s%s match the %s for provider %s", identity.RedactURL(p.Issuer), conditions, what, p.Name)
 	}
 	if p.Agents && !old.Agents {
-		r.Gain("the machines that have its tokens may join as agents")
+		r.Gain("machines with this provider's tokens may join as agents")
 	} else if old.Agents && !p.Agents {
-		r.Lose("the agents that joined by its tokens lose their identities")
+		r.Lose("agents that joined with this provider's tokens lose their identities")
 	}
 }
 
@@ -180,16 +188,16 @@ func (s *Service) describeDeletion(r *effects.Report, p *identity.Provider) {
 		r.Summarize("the sessions of the people who logged in with it would end")
 	}
 	if p.Agents {
-		r.Summarize("the agents of its instances would be refused")
+		r.Summarize("the agents on the provider's instances would be rejected")
 	}
 	entries := s.entriesOf(p.Name)
 	if listEntries(r, entries, "would no longer get"); len(entries) > 0 {
-		r.Warn(warning.NameInUse, "entries that still name %s, and would match the tokens of a new provider with "+
-			"that name: %d", p.Name, len(entries))
+		r.Warn(warning.NameInUse, "%s to %s, and would match the tokens of a new provider with that name",
+			prose.Count(len(entries), "entry still refers", "entries still refer"), p.Name)
 	}
 	if n := s.countBindings(p.Name); n > 0 {
-		r.Warn(warning.NameInUse, "role bindings that still name %s, and would give roles to the people of a new "+
-			"provider with that name: %d", p.Name, n)
+		r.Warn(warning.NameInUse, "%s to %s, and would give roles to the people of a new provider with that name",
+			prose.Count(n, "role binding still refers", "role bindings still refer"), p.Name)
 	}
 }
 
@@ -202,6 +210,6 @@ func listEntries(r *effects.Report, entries []*identity.Entry, verb string) {
 		r.Summarize("tokens that match entry %s %s %s%s", e.ID, verb, e.SPIFFEID, role)
 	}
 	if len(entries) > maxListed {
-		r.Summarize("%d more entries name the provider", len(entries)-maxListed)
+		r.Summarize("%s the provider", prose.Count(len(entries)-maxListed, "more entry names", "more entries name"))
 	}
 }

@@ -9,7 +9,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/usage"
 )
@@ -31,18 +33,22 @@ func (s *Service) trustHolders(ctx context.Context, r *revocation.Record, named 
 		}
 		switch e, connected := answers[id]; {
 		case !passesOn:
-			site.Why = "this cluster passes revocations on once its upgrade from 0.4.0 is finished"
+			site.Why = "this cluster does not forward revocations until its upgrade from 0.4.0 is finished"
 		case !connected:
 			site.State = holders.CannotKnow
-			site.Why = "it is away, or has not finished its upgrade from 0.4.0, and gets the revocation afterwards"
+			site.Why = "it is disconnected, or has not finished its upgrade from 0.4.0. It gets the revocation " +
+				"afterwards"
 		case e == nil:
-			site.Why, site.Todo = "it is connected, and has not confirmed it yet", "show this report again"
+			site.Why, site.Todo = "it is connected, but has not confirmed the revocation yet",
+				"check this report again in a moment"
 		case e.Behind > 0:
-			site.Why = fmt.Sprintf("some of its members, agents and proxies do not enforce it (%d)", e.Behind)
-			site.Todo = "to see which, run there: countersign revocation show " + r.Key()
+			site.Why = fmt.Sprintf("the revocation is not enforced by %d of its members, agents and proxies", e.Behind)
+			site.Todo = "to see which, run in that cluster: `countersign revocation show " + shellword.Quote(r.Key()) +
+				"`"
 		default:
 			site.State, site.Todo = holders.HasIt, ""
-			site.Why = fmt.Sprintf("its members, agents (%d) and proxies (%d) enforce it", e.Agents, e.Proxies)
+			site.Why = fmt.Sprintf("its members, %s and %s enforce the revocation",
+				prose.Count(e.Agents, "agent", "agents"), prose.Count(e.Proxies, "proxy", "proxies"))
 		}
 		if !named {
 			site.Name = fmt.Sprintf("%d of %d", i+1, len(ids))
@@ -59,9 +65,9 @@ func (s *Service) trustHolders(ctx context.Context, r *revocation.Record, named 
 // below level 6 may miss the SVIDs of other clusters.
 func byHand(r *revocation.Record) string {
 	if kindOf(r) == ofSerial {
-		return "until then, run there: countersign revocation create --force --serial " + r.Key()
+		return "until then, run in that cluster: `countersign revocation create --force --serial " + r.Key() + "`"
 	}
-	return "until then, revoke the serial numbers there, or deny the IDs by intentions (docs/STOLEN.md)"
+	return "until then, revoke the serial numbers in that cluster, or deny the IDs with intentions (docs/STOLEN.md)"
 }
 
 // withoutStampless counts agents and proxies of 0.4.0 as behind if only a stamp shows that r covers some SVIDs.
@@ -81,29 +87,30 @@ func (s *Service) limits(r *revocation.Record) (warnings []string) {
 	allStamped := s.cfg.State.History().AllStamped(s.cfg.Now(), s.cfg.State.Authorities())
 	switch kind := kindOf(r); {
 	case r.Upstream != nil && r.Upstream.Spares != 0:
-		add("%s is an admin here, so the SVIDs that this cluster has issued stay valid: revoke it here to end them",
+		add("%s is an admin of this cluster, so the upstream's revocation does not cover the SVIDs that this cluster "+
+			"issued. To revoke those, revoke the ID here too",
 			r.ID)
 	case r.Upstream != nil, kind == ofPerson:
 		return nil
 	case kind == ofKubeCluster && !allStamped:
 		add("%s", revocation.PodsThatRemain)
 	case kind == ofBan && !allStamped:
-		add("if this machine was evicted in the last day, proxies may accept its SVIDs from before the end of the " +
-			"upgrade from 0.4.0: revoke their IDs")
+		add("if this machine was evicted in the last day, proxies may accept SVIDs that it got before the upgrade " +
+			"from 0.4.0 finished. Revoke their IDs")
 	case kind == ofID && r.Cluster == 0 && s.hasOtherIssuers():
-		add("this revocation may miss the SVIDs of other clusters: revoke their serial numbers, or repeat it when " +
-			"the upgrade from 0.4.0 is finished")
+		add("this revocation may miss SVIDs that other clusters issued. Revoke their serial numbers, or repeat the " +
+			"revocation when the upgrade from 0.4.0 is finished")
 	case kind == ofID && !s.cfg.Now().Before(r.BlockUntil):
 		if first := s.cfg.State.Revocations().Repeated(r, idOf(r)); first != nil {
-			add("the upstream's revocation of this ID arrived at %s. What other clusters have issued since stays "+
-				"valid: if that was stolen too, revoke again at the upstream, or add --block",
+			add("the upstream's revocation of this ID arrived at %s. SVIDs that other clusters issued since then "+
+				"stay valid. If those were stolen too, revoke again at the upstream, or add --block",
 				first.CreatedAt.Format(time.RFC3339))
 		}
 	}
 	if r.Upstream == nil && s.hasUpstreamCluster() {
-		add("the upstream cluster and its other downstream clusters do not hear of this revocation: " +
-			"revoke at the upstream too, unless you have. Until then, their rightful holders of these SVIDs are " +
-			"refused here too")
+		add("the upstream cluster and its other downstream clusters do not receive this revocation. Revoke at the " +
+			"upstream too, if you have not already. Until then, their legitimate workloads with these SVIDs are also " +
+			"rejected here")
 	}
 	return warnings
 }

@@ -84,13 +84,13 @@ func (s *Service) parse(ctx context.Context, req *adminv1.CreateRevocationReques
 		func(text string) bool { return text == "" })
 	switch {
 	case len(named) != 1:
-		return r, fmt.Errorf("%w: name what to revoke with one of --serial, --id, --agent and --person",
+		return r, fmt.Errorf("%w: specify what to revoke with exactly one of --serial, --id, --agent and --person",
 			identity.ErrInvalid)
 	case req.Block != nil && req.Serial != "":
-		return r, fmt.Errorf("%w: a serial number cannot be blocked: use --block with --id", identity.ErrInvalid)
+		return r, fmt.Errorf("%w: --block cannot be used with --serial. Use --block with --id", identity.ErrInvalid)
 	case req.Block != nil && block != 0 && (block < time.Second || block > maxBlock):
-		return r, fmt.Errorf("%w: --block %v: want 1s to 30d, or 0 to end a block; to end an identity for good, "+
-			"delete its entry", identity.ErrInvalid, block)
+		return r, fmt.Errorf("%w: --block %v is out of range. Use 1s to 30d, or 0 to lift a block. To remove an "+
+			"identity permanently, delete its entry", identity.ErrInvalid, block)
 	case req.Force && req.Serial == "":
 		return r, fmt.Errorf("%w: --force is only for --serial", identity.ErrInvalid)
 	case req.Serial != "":
@@ -106,13 +106,13 @@ func (s *Service) parse(ctx context.Context, req *adminv1.CreateRevocationReques
 		id, err = s.personKey(req.Person)
 	case req.Agent != "":
 		if set, limited := scope.From(ctx); limited { // nor may it learn which agents there are
-			return r, fmt.Errorf("%w: your role is limited to %s, and an agent serves all teams",
+			return r, fmt.Errorf("%w: your role is limited to %s, but revoking an agent needs a cluster-wide role",
 				identity.RefusedNoRole, set)
 		}
 		a, ok := s.cfg.State.Agent(req.Agent)
 		if !ok {
-			return r, fmt.Errorf("%w: agent %.200q: countersign agent list shows which there are; for an evicted "+
-				"one, revoke the IDs of its workloads", identity.ErrNotFound, req.Agent)
+			return r, fmt.Errorf("%w: agent %.200q. If the agent was evicted, revoke the IDs of its workloads. To "+
+				"list the agents, run: `countersign agent list`", identity.ErrNotFound, req.Agent)
 		}
 		id, err = spiffeid.FromString(a.ID)
 		holders = []uint32{origin.AgentTag(a)}
@@ -142,13 +142,13 @@ func (s *Service) parseID(text string) (spiffeid.ID, error) {
 	advice := ""
 	switch id, _ := spiffeid.FromString(text); {
 	case identity.RoleOf(id) == identity.RoleMember:
-		advice = "is a member, which cannot be revoked: remove it with countersign cluster remove NAME"
+		advice = "is a member, which cannot be revoked. To remove the member, run: `countersign cluster remove NAME`"
 	case identity.RoleOf(id) == identity.RoleAgent:
-		advice = "is an agent: use --agent"
+		advice = "is an agent. Use --agent instead of --id"
 	case identity.IsPerson(id):
-		advice = "is a person's session: use --person with the address"
+		advice = "is a person's session. Use --person with the email address"
 	case strings.Contains(text, "*"):
-		advice = "is a pattern: revoke each ID by itself"
+		advice = "is a pattern. Revoke each ID separately"
 	default:
 		return identity.ParseWorkloadID(s.cfg.TrustDomain, text)
 	}
@@ -268,7 +268,7 @@ func covered(r *revocation.Record) string {
 		return "the earlier sessions of " + r.ID
 	case ofKubeCluster:
 		name, _ := r.KubeCluster()
-		return "the earlier SVIDs of the pods of kube cluster " + name
+		return "the earlier SVIDs of the pods of Kubernetes cluster " + name
 	case ofID:
 		return "the earlier SVIDs of " + r.ID
 	}
@@ -277,16 +277,16 @@ func covered(r *revocation.Record) string {
 
 func (s *Service) planDeletion(report *effects.Report, old *revocation.Record) error {
 	if a, ok := s.cfg.State.Agent(old.ID); ok && a.Banned && old.Ban {
-		return fmt.Errorf("%w: this revocation is part of the ban of agent %s: end that first, with "+
-			"countersign agent evict --banned %s", identity.ErrPrecondition, a.ID, a.ID)
+		return fmt.Errorf("%w: this revocation is part of the ban of agent %s. Lift the ban first: `countersign "+
+			"agent evict --banned %s`", identity.ErrPrecondition, a.ID, a.ID)
 	}
-	report.Warn(warning.RevocationLifted, "whoever has a copy of %s can use it again until it expires",
+	report.Warn(warning.RevocationLifted, "anyone with a copy of %s can use it again until it expires",
 		covered(old.Subject()))
 	return nil
 }
 
 func (s *Service) planCreation(ctx context.Context, report *effects.Report, r *revocation.Record) {
-	report.Lose("%s would be refused", covered(r))
+	report.Lose("%s would be rejected", covered(r))
 	blocks, kind := r.BlockUntil.After(r.CreatedAt), kindOf(r)
 	if blocks {
 		report.Lose("%s would get no new SVID until %s", r.ID, r.BlockUntil.Format(time.RFC3339))
@@ -295,28 +295,30 @@ func (s *Service) planCreation(ctx context.Context, report *effects.Report, r *r
 		blocks = old.BlockUntil.After(r.CreatedAt) // the store keeps it
 	}
 	if own := rpc.CallOf(ctx).ID; kind != ofSerial && isOf(r, own.String()) {
-		report.Warn(warning.OwnRoleLost, "this covers your own SVID: until you have a new one, use another admin's, "+
-			"or the admin socket on a member")
+		report.Warn(warning.OwnRoleLost, "this revocation covers your own SVID. Until you have a new one, use "+
+			"another admin's SVID, or the admin socket on a member")
 	}
 	_, downstream := s.cfg.State.Downstream(r.ID)
 	switch {
 	case kind == ofSerial && r.ID == "":
 		report.Warn(warning.MatchesNobody,
-			"no audit log that could be read has serial number %s, so it may be mistyped", r.Key())
+			"serial number %s is not in any audit log that could be read, so it may be mistyped", r.Key())
 	case kind == ofSerial && identity.RoleOf(idOf(r)) == identity.RoleAgent:
-		report.Warn(warning.AccessRemains, "a thief may have renewed this agent's SVID already: use --agent")
+		report.Warn(warning.AccessRemains, "an attacker may already have renewed this agent's SVID. Use --agent to "+
+			"revoke all of its SVIDs")
 	case kind == ofAgent && !blocks:
-		report.Warn(warning.AccessRemains, "the agent attests anew, and so can whoever has its machine or its "+
-			"lasting key: in that case, run countersign agent ban %s", r.ID)
+		report.Warn(warning.AccessRemains, "the agent can attest again, and so can an attacker who has its machine "+
+			"or its persistent key. If either is compromised, run: `countersign agent ban %s`", r.ID)
 	case kind == ofPerson && !blocks:
-		report.Warn(warning.AccessRemains, "the person can log in again, and so can whoever has the account at the "+
-			"identity provider: in that case, add --block and lock that account")
+		report.Warn(warning.AccessRemains, "the person can log in again, and so can an attacker who has their "+
+			"account at the identity provider. If the account is compromised, add --block and lock the account")
 	case downstream:
-		report.Warn(warning.AccessRemains, "an authority that was already signed for this ID stays valid: "+
-			"see docs/UPSTREAM.md")
+		report.Warn(warning.AccessRemains, "a downstream CA certificate that was already signed for this ID stays "+
+			"valid. See docs/UPSTREAM.md")
 	case kind == ofID && s.hasUnreachedIssuers():
-		report.Warn(warning.AccessRemains, "other clusters or SPIRE issue in this trust domain too, and their agents "+
-			"do not hear of this revocation. Proxies here refuse their SVIDs for this ID that begin before %s",
+		report.Warn(warning.AccessRemains, "other clusters or SPIRE also issue SVIDs in this trust domain, and their "+
+			"agents do not receive this revocation. This cluster's proxies reject their SVIDs for this ID whose "+
+			"validity starts before %s",
 			r.Before.Format(time.RFC3339))
 	}
 	if txn.InTrial(ctx) && kind != ofSerial { // a real revocation must not wait for this, and its report says the same

@@ -83,7 +83,8 @@ func (s *Service) revokePerson(ctx context.Context, req *adminv1.CreateRevocatio
 	for search.depth == noLogs || (search.depth == promptLogs && len(search.gaps) > 0) {
 		search.depth++
 		if out, err = s.commit(ctx, req, next, search); err != nil {
-			return nil, fmt.Errorf("the sessions under this name are revoked, but not yet those under others: %w", err)
+			return nil, fmt.Errorf("the sessions under this name are revoked, but revoking those under the person's "+
+				"other names failed: %w", err)
 		}
 	}
 	if len(search.gaps) > 0 {
@@ -150,12 +151,13 @@ func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *rev
 		named = slices.DeleteFunc(named, func(p *logsearch.Person) bool { return !p.LoggedIn })
 	}
 	if len(named) > maxListed {
-		return fmt.Errorf("%w: %d people have had the name %.100q: give an address or a subject",
+		return fmt.Errorf("%w: %d people have used the name %.100q. Specify an email address or an OIDC subject "+
+			"instead",
 			identity.ErrInvalid, len(named), name)
 	}
 	if len(search.gaps) > 0 && search.depth == allLogs { // otherwise another search follows the write
-		report.Warn(warning.AccessRemains, "sessions under another name may go on, so repeat this once all audit logs "+
-			"can be read: %s", effects.Some(search.gaps))
+		report.Warn(warning.AccessRemains, "the person's sessions under another name may still be valid. Repeat this "+
+			"command once all audit logs can be read (%s)", effects.Some(search.gaps))
 	}
 	if !known && len(named) == 0 && r.BlockUntil.After(r.CreatedAt) {
 		warnOfLossyName(report, name)
@@ -169,8 +171,9 @@ func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *rev
 	}
 	for _, other := range s.recordsOf(named) {
 		if other.ID != r.ID && s.shortensBlock(other, r) {
-			report.Warn(warning.MatchesNobody, "another revocation blocks this person until %s: to end that, run "+
-				"countersign revocation create --person %s --block 0", other.BlockUntil.Format(time.RFC3339), other.ID)
+			report.Warn(warning.MatchesNobody, "another revocation blocks this person until %s. To lift that block, "+
+				"run: `countersign revocation create --person %s --block 0`",
+				other.BlockUntil.Format(time.RFC3339), other.ID)
 		}
 	}
 	return nil
@@ -179,8 +182,9 @@ func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *rev
 // warnOfLossyName is for a block without people. Logins are not compared with a full name that an ID cannot spell.
 func warnOfLossyName(report *effects.Report, name string) {
 	if isLossy(name) {
-		report.Warn(warning.AccessRemains, "if %.100q is a full name, this blocks nobody, because no recorded login "+
-			"has it and it is not all ASCII: repeat this with the person's address or subject", name)
+		report.Warn(warning.AccessRemains, "if %.100q is a full name, this blocks nobody, because the name has "+
+			"non-ASCII characters and matches no recorded login. Repeat this command with the person's email address "+
+			"or OIDC subject", name)
 	}
 }
 
@@ -188,7 +192,8 @@ func isLossy(name string) bool { return !logsearch.FitsID(name) && !strings.Cont
 
 // planByNameAlone is for a cluster that cannot store people yet.
 func planByNameAlone(report *effects.Report, r *revocation.Record, named []*logsearch.Person) error {
-	const limit = "until the cluster is at level 6, a revocation covers only the name that a person logs in under"
+	const limit = "until the cluster is at feature level 6, a revocation covers only the name that a person logs in " +
+		"with"
 	var others []string
 	covers := false
 	for _, p := range named {
@@ -203,11 +208,11 @@ func planByNameAlone(report *effects.Report, r *revocation.Record, named []*logs
 	slices.Sort(others)
 	switch {
 	case len(others) > 0 && !covers:
-		return fmt.Errorf("%w: %s: revoke %s instead", identity.ErrPrecondition, limit, strings.Join(others, " and "))
+		return fmt.Errorf("%w: %s. Revoke %s instead", identity.ErrPrecondition, limit, strings.Join(others, " and "))
 	case len(others) > 0:
-		report.Warn(warning.AccessRemains, "%s: revoke %s too", limit, strings.Join(others, " and "))
+		report.Warn(warning.AccessRemains, "%s. Revoke %s too", limit, strings.Join(others, " and "))
 	case r.BlockUntil.After(r.CreatedAt):
-		report.Warn(warning.AccessRemains, "%s, so a new username ends the block", limit)
+		report.Warn(warning.AccessRemains, "%s, so the person can evade the block with a new username", limit)
 	}
 	return nil
 }
@@ -230,8 +235,9 @@ func checkNotPastName(r *revocation.Record, name string, people []*logsearch.Per
 	if owner < 0 || other == "" {
 		return nil
 	}
-	return fmt.Errorf("%w: %.100q is now %s, but this would also let in %s. If that person must stay out, first block "+
-		"their subject with --person. Then repeat this with %s as the name",
+	return fmt.Errorf("%w: the name %.100q now belongs to %s, but lifting this revocation would also restore access "+
+		"for %s. If that person must stay blocked, first block their OIDC subject with --person. Then repeat this "+
+		"command with %s as the name",
 		identity.ErrPrecondition, name, people[owner], other, r.ID)
 }
 
@@ -241,8 +247,8 @@ func checkNotOtherName(r *revocation.Record, name string, people []*logsearch.Pe
 	if len(r.People) == 0 || logsearch.FitsID(name) || slices.ContainsFunc(people, hasHad) {
 		return nil
 	}
-	return fmt.Errorf("%w: %.100q is spelled %s in an ID, and that revocation is of somebody else: give an address "+
-		"or a subject", identity.ErrPrecondition, name, r.ID)
+	return fmt.Errorf("%w: the name %.100q maps to revocation %s, which is for a different person. Specify an email "+
+		"address or an OIDC subject instead", identity.ErrPrecondition, name, r.ID)
 }
 
 // checkVerifiable refuses to undo a record without people by a name whose key other names share.
@@ -250,8 +256,8 @@ func checkVerifiable(r *revocation.Record, name string) error {
 	if len(r.People) > 0 || logsearch.FitsID(name) {
 		return nil
 	}
-	return fmt.Errorf("%w: other names have the same spelling in an ID as %.100q, so that revocation may be of "+
-		"somebody else. If it is the one that you mean, repeat this with %s as the name",
+	return fmt.Errorf("%w: the name %.100q is ambiguous, so the matching revocation may be for a different person. "+
+		"If it is the right one, repeat this command with %s as the name",
 		identity.ErrPrecondition, name, r.ID)
 }
 

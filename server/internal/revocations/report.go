@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/internal/effects"
 )
@@ -55,22 +56,25 @@ func (s *Service) report(ctx context.Context, r *revocation.Record) (*adminv1.Re
 	}
 	warnings := append(h.unknown(r), s.limits(r)...)
 	if s.blocksNameAlone(r) {
-		warnings = append(warnings, "this block has only the name that was given, so a new username may end it: "+
-			"repeat it once the audit log has a login or a refusal of the person, or give the subject")
+		warnings = append(warnings, "this block matches only the name that you gave, so the person may evade it with "+
+			"a new username. Block their OIDC subject, or repeat the block once the audit log has a login attempt by "+
+			"the person")
 	}
 	if others := exposed.otherIDs; len(others) > 0 {
 		which := effects.Some(others)
 		if limited {
 			which = "other IDs"
 		}
-		warnings = append(warnings, "the same workloads also have SVIDs for "+which+", usually with the same keys: "+
-			"revoke those too, unless you have")
+		warnings = append(warnings, "the same workloads also have SVIDs for "+which+", usually with the same "+
+			"keys. Revoke those too, if you have not already")
 	}
 	if n := len(secrets) - len(out.Secrets); n > 0 {
-		warnings = append(warnings, fmt.Sprintf("secrets outside your scopes were read too (%d): tell an operator", n))
+		warnings = append(warnings, fmt.Sprintf("%s outside your scopes %s read too. Tell an operator with a "+
+			"cluster-wide role", prose.Count(n, "secret", "secrets"), prose.Plural(n, "was", "were")))
 	}
 	if len(secrets) == maxListed || len(h.holders) == maxListed {
-		gaps = append(gaps, fmt.Sprintf("a list ends at %d: use countersign audit query", maxListed))
+		gaps = append(gaps, fmt.Sprintf("a list was cut off at %d items. Use \"countersign audit query\" to see the "+
+			"rest", maxListed))
 	}
 	for _, gap := range slices.Compact(slices.Sorted(slices.Values(append(gaps, h.gaps...)))) {
 		warnings = append(warnings, "the report may be incomplete: "+gap)
@@ -194,7 +198,7 @@ func (h *history) unknown(r *revocation.Record) []string {
 	if kind := kindOf(r); h.seen || len(r.People) > 0 || r.Upstream != nil || (kind != ofID && kind != ofPerson) {
 		return nil
 	}
-	text := fmt.Sprintf("the audit log has no SVID for %s in the preceding %.0f hours: check the spelling",
+	text := fmt.Sprintf("the audit log has no SVID for %s in the preceding %.0f hours. Check the spelling",
 		r.ID, r.CreatedAt.Sub(h.from).Hours())
 	if len(h.gaps) > 0 {
 		text += ". The search was incomplete: " + effects.Some(h.gaps)

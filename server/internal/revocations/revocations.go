@@ -117,10 +117,10 @@ func (s *Service) find(ctx context.Context, name string, toShow bool) (*revocati
 		for _, r := range others {
 			names = append(names, r.ID)
 		}
-		return nil, fmt.Errorf("%w: revocation of %.200q: whoever has had that name is revoked as %s",
+		return nil, fmt.Errorf("%w: revocation of %.200q. People who have used that name are revoked as %s",
 			identity.ErrNotFound, name, strings.Join(names, " and "))
 	}
-	return nil, fmt.Errorf("%w: revocation of %.200q: countersign revocation list shows which there are",
+	return nil, fmt.Errorf("%w: revocation of %.200q. To list the revocations, run: `countersign revocation list`",
 		identity.ErrNotFound, name)
 }
 
@@ -139,8 +139,8 @@ func (s *Service) DeleteRevocation(ctx context.Context,
 	}
 	rpc.About(ctx, old.ID)
 	if old.Upstream != nil && s.hasUpstreamCluster() {
-		return nil, fmt.Errorf("%w: the upstream cluster has revoked %s: delete the revocation there. If a restore "+
-			"has lost it there, create it again first",
+		return nil, fmt.Errorf("%w: %s was revoked by the upstream cluster, so delete the revocation there. If the "+
+			"upstream lost the revocation in a restore, create it there again and then delete it",
 			identity.ErrPrecondition, old.Subject().Key())
 	}
 	var gaps []string
@@ -154,7 +154,7 @@ func (s *Service) DeleteRevocation(ctx context.Context,
 		return nil, fmt.Errorf("deleting the revocation: %w", err)
 	}
 	if len(gaps) > 0 {
-		warnings = append(warnings, "somebody else may have this name now, because not all logins could be searched: "+
+		warnings = append(warnings, "this name may now belong to somebody else. Not all logins could be searched: "+
 			effects.Some(gaps))
 	}
 	return &adminv1.DeleteRevocationResponse{Warnings: warnings}, nil

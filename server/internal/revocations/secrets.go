@@ -108,7 +108,7 @@ func (s *Service) exposure(ctx context.Context, r *revocation.Record, h *history
 		gaps = append(gaps, s.cfg.Logs.Search(ctx, take, q)...)
 	}
 	if len(ids) == maxServed || len(h.workloads.keys) == maxServed {
-		gaps = append(gaps, "there are too many workloads to tell apart: use countersign audit query")
+		gaps = append(gaps, "there are too many workloads to list. Use \"countersign audit query\"")
 	}
 	out.secrets, out.gaps = slices.Sorted(maps.Keys(names)), gaps
 	if len(agents) == 0 {
@@ -124,7 +124,7 @@ func ever() time.Time { return time.Unix(1, 0) }
 func (s *Service) agentsOf(r *revocation.Record) (ids, gaps []string) {
 	if identity.RoleOf(idOf(r)) != identity.RoleAgent {
 		if len(r.Holders) > 0 {
-			gaps = []string{"it lacks the secrets of the pods: replace all that their policies allow"}
+			gaps = []string{"secrets that the pods read are not listed. Replace all secrets that their policies allow"}
 		}
 		return nil, gaps
 	}
@@ -139,8 +139,8 @@ func (s *Service) agentsOf(r *revocation.Record) (ids, gaps []string) {
 		}
 	}
 	if !known || a.KubeNode != "" || a.CommonName() != "" {
-		gaps = []string{"it lacks any secrets that the machine got without an agent, or through an evicted agent " +
-			"with another ID"}
+		gaps = []string{"secrets that the machine read without an agent, or through an evicted agent with another " +
+			"ID, are not listed"}
 	}
 	return ids, gaps
 }

@@ -45,8 +45,8 @@ func (s *Service) checkScopeMayUndo(ctx context.Context, old, next *revocation.R
 			return nil
 		}
 	}
-	refusal := fmt.Errorf("%w: your role is limited to %s, and SVIDs of %s may have names or addresses outside it: "+
-		"ask an operator without a scope", identity.RefusedNoRole, set, old.ID)
+	refusal := fmt.Errorf("%w: your role is limited to %s, and SVIDs of %s may have DNS names or IP addresses "+
+		"outside your scope. Ask an operator with a cluster-wide role", identity.RefusedNoRole, set, old.ID)
 	for _, a := range s.cfg.State.ACMEAccounts() {
 		if a.SPIFFEID == old.ID && !set.Holds(&a) {
 			return refusal

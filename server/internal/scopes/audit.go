@@ -118,7 +118,7 @@ func listEvents(set scope.Set, req *adminv1.ListEventsRequest,
 	const usual, full, rounds = 50, 500, 8
 	limit := int(cmp.Or(req.Limit, usual))
 	if limit > full {
-		return nil, fmt.Errorf("%w: a limit of %d: at most %d", identity.ErrInvalid, limit, full)
+		return nil, fmt.Errorf("%w: too many events requested (%d, the limit is %d)", identity.ErrInvalid, limit, full)
 	}
 	sees := func(e *adminv1.Event) bool { return seesEvent(set, e) }
 	var found []*adminv1.Event

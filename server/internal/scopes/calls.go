@@ -83,8 +83,8 @@ func byRequest() map[string]scope.Rule {
 		}),
 		// No label or node confines an agent: it gets the identities of every entry that does not ask for one.
 		adminv1.Admin_CreateToken_FullMethodName: asks(func(set scope.Set, _ *adminv1.CreateTokenRequest) error {
-			return fmt.Errorf("%w: your role is limited to %s, and whoever has a join token can claim to run other "+
-				"teams' workloads: ask an operator without a scope", identity.RefusedNoRole, set)
+			return fmt.Errorf("%w: your role is limited to %s, but a join token would let its holder impersonate "+
+				"workloads of other scopes. Ask an operator with a cluster-wide role", identity.RefusedNoRole, set)
 		}),
 
 		adminv1.Secrets_PutSecret_FullMethodName:     onSecret[secretv1.PutRequest](""),

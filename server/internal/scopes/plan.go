@@ -67,9 +67,9 @@ func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 
 func describeDeletion(r *effects.Report, state Reader, old *identity.Scope) {
 	if admins, _ := adminsOf(state, old); len(admins) > 0 {
-		r.Lose("these roles end: %s", effects.Some(admins))
-		r.Warn(warning.ScopeRolesEnd, "the roles in scope %s end for good, even if its name comes back, so delete "+
-			"what gave them: %s", old.Name, effects.Some(admins))
+		r.Lose("these no longer grant a role: %s", effects.Some(admins))
+		r.Warn(warning.ScopeRolesEnd, "the roles in scope %s are removed permanently, even if you recreate the "+
+			"scope. Delete the records that granted them: %s", old.Name, effects.Some(admins))
 	}
 }
 
@@ -108,17 +108,18 @@ func examine(r *effects.Report, td spiffeid.TrustDomain, state Reader, s *identi
 		if other := &all[i]; other.Name != s.Name && overlaps < maxOverlaps {
 			if shared := scope.Overlap(s, other); shared != "" {
 				overlaps++
-				r.Warn(warning.ScopeOverlaps, "it shares %s with scope %s, so the admins of both manage them",
+				r.Warn(warning.ScopeOverlaps, "this scope shares %s with scope %s, so the admins of both can manage "+
+					"them",
 					shared, other.Name)
 			}
 		}
 	}
 	if len(s.IDs) > 0 && len(s.Selectors) == 0 {
-		r.Warn(warning.ScopeNoWorkloads, "it has no selectors, and so no workloads: its operators can create no "+
-			"entry until you add one, such as k8s:ns:%[1]s or agent:label:team:%[1]s", s.Name)
+		r.Warn(warning.ScopeNoWorkloads, "this scope has no selectors, so its operators cannot create entries. Add a "+
+			"selector, such as k8s:ns:%[1]s or agent:label:team:%[1]s", s.Name)
 	} else if len(s.Selectors) > 0 && !slices.ContainsFunc(s.Selectors, marksTeam) {
-		r.Warn(warning.ScopeAllWorkloads, "its selectors fit other teams' workloads too, to which its operators can "+
-			"then give identities: add one that says which are the scope's, such as k8s:ns:%[1]s or "+
+		r.Warn(warning.ScopeAllWorkloads, "this scope's selectors also match other teams' workloads, so its "+
+			"operators could give identities to those. Add a narrower selector, such as k8s:ns:%[1]s or "+
 			"agent:label:team:%[1]s", s.Name)
 	}
 	ofPods := slices.ContainsFunc(s.Selectors, func(x identity.Selector) bool {
@@ -126,13 +127,13 @@ func examine(r *effects.Report, td spiffeid.TrustDomain, state Reader, s *identi
 	})
 	names := scope.ForeignDefaults(s, scope.Defaults{TrustDomain: td, Clusters: state.KubeClusters()})
 	if ofPods && len(names) > 0 {
-		r.Warn(warning.ScopeDefaults, "its pods in kube cluster %s have default IDs outside the scope, so its "+
-			"operators cannot manage their entries: add those IDs, or a selector k8s:cluster, to the scope, or give "+
-			"that cluster another default ID", effects.Some(names))
+		r.Warn(warning.ScopeDefaults, "this scope's pods in Kubernetes cluster %s have default IDs outside the "+
+			"scope, so its operators cannot manage their entries. Add those IDs or a k8s:cluster selector to the "+
+			"scope, or change that cluster's default ID", effects.Some(names))
 	}
 	if _, ended := adminsOf(state, s); len(ended) > 0 {
-		r.Warn(warning.ScopeRolesEnd, "these were for an earlier scope of this name, and give no role until they are "+
-			"deleted and created again: %s", effects.Some(ended))
+		r.Warn(warning.ScopeRolesEnd, "these records belong to an earlier scope with this name, and grant no role "+
+			"until they are deleted and created again: %s", effects.Some(ended))
 	}
 }
 
@@ -152,8 +153,9 @@ func (s *Service) ExamineRoles(_ context.Context, x *checkup.Report) {
 	}
 	report := func(name string, since uint64, where, command string) {
 		if found, _ := s.cfg.State.Scope(name); name != "" && !scope.Stands(found, since) {
-			x.Add(checkup.Warning, where, "it gives no role, because its scope "+name+" was deleted",
-				"delete it with "+command+", and create it again if the scope is back")
+			x.Add(checkup.Warning, where, "this record grants no role, because its scope "+name+" was deleted",
+				"delete the record, and create it again if the scope was recreated. To delete it, run: `"+command+
+					"`")
 		}
 	}
 	for _, b := range s.cfg.State.RoleBindings() {

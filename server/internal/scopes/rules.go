@@ -19,7 +19,7 @@ func asks[Req any](check func(scope.Set, *Req) error) scope.Rule {
 	return scope.Rule{Ask: func(set scope.Set, req any) error {
 		r, ok := req.(*Req)
 		if !ok {
-			return fmt.Errorf("%w: the request is not one of its method", identity.ErrDenied)
+			return fmt.Errorf("%w: the request has the wrong type for this method", identity.ErrDenied)
 		}
 		return check(set, r)
 	}}
@@ -59,7 +59,7 @@ func only[T any](items *[]T, keep func(T) bool) {
 
 // outside refuses a read.
 func outside(set scope.Set, format string, args ...any) error {
-	return fmt.Errorf("%w: your role is limited to %s, and %s is outside", identity.RefusedNoRole, set,
+	return fmt.Errorf("%w: your role is limited to %s, and %s is outside your scope", identity.RefusedNoRole, set,
 		fmt.Sprintf(format, args...))
 }
 

@@ -121,7 +121,7 @@ func (s *Service) find(ctx context.Context, name string) (*identity.Scope, error
 }
 
 func notFound(name string) error {
-	return fmt.Errorf("%w: scope %.100q: countersign scope list shows which there are", identity.ErrNotFound, name)
+	return fmt.Errorf("%w: scope %.100q. To list the scopes, run: `countersign scope list`", identity.ErrNotFound, name)
 }
 
 // GetScope returns a scope with its admins.

@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/stranded"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/secret"
@@ -105,7 +106,7 @@ func (in *inventory) strand(r *effects.Report, old, next *identity.Scope) {
 	}
 	r.WarnStranded(lost)
 	if len(handedOver) > 0 {
-		r.Warn(warning.ScopeStrands, "these records pass to another scope, and stay in force, so scope %s keeps its "+
+		r.Warn(warning.ScopeStrands, "these records move to another scope and stay in effect, so scope %s keeps its "+
 			"access until they are deleted: %s", old.Name, effects.Some(handedOver))
 	}
 }
@@ -128,7 +129,7 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 	}
 	notes, err := s.cfg.State.Stranded()
 	if err != nil {
-		x.Add(checkup.Warning, "cluster", "stranded records may be missing here: "+err.Error(), "see the member's log")
+		x.Add(checkup.Warning, "cluster", "cannot list all orphaned records: "+err.Error(), "see the member's log")
 	}
 	if len(notes) == 0 && len(s.cfg.State.Scopes()) == 0 {
 		return
@@ -158,14 +159,15 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 		}
 		counts[severity]++
 		if counts[severity] <= maxStrandedFindings {
-			x.Add(severity, name, effects.Describe(record)+" stays in force, and no team manages it: "+why,
-				"delete it, or change it or a scope so that it fits")
+			x.Add(severity, name, effects.Describe(record)+" is still in effect, but no scope manages it: "+why,
+				"delete the record, or change the record or a scope so that one scope covers it")
 		}
 	}
 	for _, severity := range []string{checkup.Warning, checkup.Notice} {
 		if more := counts[severity] - maxStrandedFindings; more > 0 {
-			x.Add(severity, "cluster", fmt.Sprintf("%d more records are stranded", more),
-				"fix the listed ones first: the others are then shown")
+			x.Add(severity, "cluster", fmt.Sprintf("%s orphaned",
+				prose.Count(more, "more record is", "more records are")),
+				"fix the listed findings, then check again to see the others")
 		}
 	}
 }

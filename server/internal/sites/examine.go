@@ -43,12 +43,12 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	open, silent := s.askMembers(ctx, onlyStreams)
 	unless := ""
 	if len(silent) > 0 {
-		unless = ", unless through " + strings.Join(silent, ", ")
+		unless = ", unless the connection is on a member that did not answer (" + strings.Join(silent, ", ") + ")"
 	}
 	if _, ok := open[identity.SourceUpstream]; !ok && s.cfg.Connect != nil {
-		x.Add(checkup.Warning, "upstream cluster", "this cluster does not get its revocations"+unless,
-			"finish the upstream's upgrade from 0.4.0, or else see this cluster's leader's log for the reason. "+
-				"Until then, repeat its revocations here")
+		x.Add(checkup.Warning, "upstream cluster", "this cluster does not receive the upstream's revocations"+unless,
+			"finish the upstream's upgrade from 0.4.0, or look for the reason in the log of this cluster's leader. "+
+				"Until then, repeat the upstream's revocations here")
 	}
 	severity := checkup.Notice // a site has nothing to miss
 	for r := range s.cfg.State.Revocations().All() {
@@ -59,8 +59,10 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	}
 	for _, id := range sites {
 		if _, ok := open[id]; !ok {
-			x.Add(severity, "downstream cluster "+id, "it does not get this cluster's revocations"+unless,
-				"reconnect it, or finish its upgrade from 0.4.0. If it is gone, delete its entries")
+			x.Add(severity, "downstream cluster "+id, "the downstream cluster does not receive this cluster's "+
+				"revocations"+unless,
+				"reconnect the downstream cluster, or finish its upgrade from 0.4.0. If it no longer exists, delete "+
+					"its entries")
 		}
 	}
 }

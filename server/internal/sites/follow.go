@@ -106,7 +106,7 @@ func (s *Service) follow(ctx context.Context, conn grpc.ClientConnInterface, ado
 			synced, err = true, s.adopt(ctx, revocation.Cluster(m.Cluster), d.Apply(nil))
 		}
 		if err != nil {
-			return false, fmt.Errorf("adopting its revocations: %w", err)
+			return false, fmt.Errorf("applying the upstream cluster's revocations: %w", err)
 		}
 		s.following.Store(synced)
 		if d != nil {
@@ -146,7 +146,7 @@ func (s *Service) store(ctx context.Context, records []revocation.Record) error 
 			})
 		}
 		if err := s.cfg.Record(ctx, events...); err != nil {
-			return fmt.Errorf("recording them: %w", err)
+			return fmt.Errorf("writing the revocations to the audit log: %w", err)
 		}
 		if err := s.cfg.State.AdoptRevocations(ctx, batch); err != nil {
 			return err

@@ -47,7 +47,7 @@ func (s *Service) Follow(stream downstreamv1.Revocations_FollowServer) error {
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	case <-s.stopped:
-		return fmt.Errorf("%w: this member is stopping: use another", identity.ErrUnavailable)
+		return fmt.Errorf("%w: this member is stopping. Use another member", identity.ErrUnavailable)
 	}
 }
 
@@ -102,7 +102,8 @@ func (k *link) receive(stream downstreamv1.Revocations_FollowServer) error {
 			return err
 		}
 		if e.Question <= k.answer.Load().GetQuestion() || e.Question > k.wanted.Load() {
-			return fmt.Errorf("%w: an answer to question %d, which is not open", identity.ErrInvalid, e.Question)
+			return fmt.Errorf("%w: the downstream cluster answered status request %d, which is not pending",
+				identity.ErrInvalid, e.Question)
 		}
 		e.ProtoReflect().SetUnknown(nil) // it is passed on to other members
 		k.answer.Store(e)
@@ -131,7 +132,8 @@ func (s *Service) addLink(id string, k *link) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.links[id]) >= maxLinks {
-		return fmt.Errorf("%w: %s has %d streams here already", identity.ErrExhausted, id, maxLinks)
+		return fmt.Errorf("%w: downstream cluster %s already has %d revocation streams open to this member",
+			identity.ErrExhausted, id, maxLinks)
 	}
 	s.links[id] = append(s.links[id], k)
 	return nil

@@ -38,14 +38,15 @@ type Service struct {
 func (s Service) ReadForSync(ctx context.Context,
 	req *adminv1.ReadForSyncRequest) (*adminv1.ReadForSyncResponse, error) {
 	if !strings.HasPrefix(req.Resource, resourcePrefix) || len(req.Selectors) > maxSelectors {
-		return nil, fmt.Errorf("%w: want a resource as %q, and at most %d selectors", identity.ErrInvalid,
+		return nil, fmt.Errorf("%w: the request must name a resource in the form %q, and have at most %d selectors",
+			identity.ErrInvalid,
 			resourcePrefix+"CLUSTER/NAMESPACE/NAME", maxSelectors)
 	}
 	var sel []identity.Selector
 	for _, text := range req.Selectors {
 		// They are only compared, and ParseSelector is stricter than Kubernetes is about labels.
 		if !strings.HasPrefix(text, "k8s:") || len(text) > identity.MaxSelectorBytes {
-			return nil, fmt.Errorf("%w: %+.80q is no selector of a pod", identity.ErrInvalid, text)
+			return nil, fmt.Errorf("%w: %+.80q is not a valid k8s: selector", identity.ErrInvalid, text)
 		}
 		sel = append(sel, identity.Selector(text))
 	}

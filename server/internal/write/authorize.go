@@ -22,8 +22,8 @@ const scopeTable = "scopes"
 
 // Either of these is a fault in the program.
 var (
-	errNoCaller = fmt.Errorf("%w: the change names no caller", identity.ErrDenied)
-	errNoPath   = fmt.Errorf("%w: the service has no way to authorize a change", identity.ErrDenied)
+	errNoCaller = fmt.Errorf("%w: cannot authorize the change, because the caller is unknown", identity.ErrDenied)
+	errNoPath   = fmt.Errorf("%w: this service is not configured to authorize changes", identity.ErrDenied)
 )
 
 // authorize is the one place that decides whether the caller may make a change. It runs before the change is checked,
@@ -94,8 +94,8 @@ func (p *Path) checkWithdrawal(v *view.View, c *Change, set scope.Set, d scope.D
 		if gain == "" {
 			return scope.Set{s}, nil
 		}
-		refusal = fmt.Errorf("%w: your role is limited to %s, and taking this entry from a workload could add access, "+
-			"because %s: ask an operator without a scope", identity.RefusedNoRole, set, gain)
+		refusal = fmt.Errorf("%w: your role is limited to %s, and a workload could gain access by losing this entry, "+
+			"because %s. Ask an operator with a cluster-wide role", identity.RefusedNoRole, set, gain)
 	}
 	return nil, refusal
 }

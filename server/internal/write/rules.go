@@ -119,7 +119,8 @@ func checkGuard(r *effects.Report, guard Guard, old, next *secret.Policy) error 
 	}
 	entries, err := guard.CheckGuard(next.ID)
 	if len(entries) > 0 && (old == nil || !old.Guarded || old.Deny) {
-		r.Warn(warning.GuardAdded, "these entries already give such IDs, so check who can match them: %s",
+		r.Warn(warning.GuardAdded, "these entries already issue IDs that the policy covers, so check which workloads "+
+			"can match them: %s",
 			effects.Some(entries))
 	}
 	return err
