@@ -39,7 +39,7 @@ func (s *Service) KubeTroubles() (out []peers.KubeTrouble) {
 
 // trimKubeError removes the sentinel and the cluster's name from an error, because the surrounding text gives both.
 func trimKubeError(err error, cluster string) string {
-	return strings.TrimPrefix(checkup.Reason(err), fmt.Sprintf("kube cluster %q: ", cluster))
+	return strings.TrimPrefix(checkup.Reason(err), fmt.Sprintf("Kubernetes cluster %q: ", cluster))
 }
 
 // kubeState is one cluster's status across the members that answered.
