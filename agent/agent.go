@@ -155,25 +155,28 @@ func New(cfg Config) (*Agent, error) {
 	}
 	before, pin := cfg.completeFromKeyFile()
 	if len(cfg.Servers) == 0 {
-		bad("no servers: give at least one member's host:port")
+		bad("no servers are configured. Give the host:port of at least one member of the CA cluster")
 	}
 	for _, s := range cfg.Servers {
 		if _, _, err := net.SplitHostPort(s); err != nil {
-			bad("server %q: want host:port: %v", s, err)
+			bad("server %q must have the form host:port: %v", s, err)
 		}
 	}
 	switch {
 	case cfg.Pod != nil && (cfg.Credential != nil || cfg.StateDir != "" || cfg.TrustDomain.IsZero()):
-		bad("a pod that asks for itself has a trust domain, and neither another credential nor a state folder")
+		bad("an agent that runs as a pod's sidecar must have a trust domain, and cannot have a node credential or a " +
+			"state directory")
 	case cfg.Credential == nil && cfg.Pod == nil:
-		bad("no credential: give a join token, a Kubernetes token or a certificate")
+		bad("no credential is configured for node attestation. Give a join token, a Kubernetes token or a certificate")
 	}
 	_, join := cfg.Credential.(*joinToken)
 	switch {
 	case cfg.needsKey() && cfg.KeyFile == "":
-		bad("a cloud instance needs a key file: the key tells its agent from its other processes")
+		bad("a cloud instance needs a key file, because members use the key to distinguish the agent from other " +
+			"processes on the instance. Set key_file")
 	case cfg.KeyFile != "" && !join && !cfg.needsKey():
-		bad("a key file is only for agents that join by a token: the others attest again at each start")
+		bad("a key file cannot be used with this attestation method, because the agent attests again at each start. " +
+			"Remove key_file")
 	}
 	if cfg.KeyType == "" {
 		cfg.KeyType = KeyP256
@@ -254,7 +257,8 @@ func (a *Agent) CountReread(reader *identity.X509SVID, name string, version uint
 // firstTrust checks the pin and the bundle that verify members at first contact.
 func (a *Agent) firstTrust() error {
 	if a.cfg.Pin == "" && a.cfg.Bundle == nil && a.cfg.Roots == nil {
-		return fmt.Errorf("%w: the agent cannot verify members: give a CA pin or a bundle", identity.ErrInvalid)
+		return fmt.Errorf("%w: the agent cannot verify the members' certificates. Configure a CA pin or a trust bundle",
+			identity.ErrInvalid)
 	}
 	if a.cfg.Pin != "" {
 		if err := node.CheckPin(a.cfg.Pin); err != nil {
@@ -403,7 +407,7 @@ func (a *Agent) Ready() error {
 		if err := a.link.NotReady(); err != nil {
 			return err
 		}
-		return fmt.Errorf("%w: the agent has no live SVID of its own yet", identity.ErrUnavailable)
+		return fmt.Errorf("%w: the agent has no valid SVID of its own yet", identity.ErrUnavailable)
 	}
 	return a.link.NotReady()
 }

@@ -66,7 +66,7 @@ func (a *Agent) checkRootExpiry(last *trust.Served, now time.Time) *trust.Served
 			continue
 		}
 		if left := len(t.All[td].X509) - n; left > 0 {
-			a.log.Info("roots of a bundle have ended: programs are told of the others",
+			a.log.Info("some roots of a trust bundle have expired, so workloads now receive only the remaining roots",
 				"trust_domain", td.Name(), "ended", n, "left", left)
 		} else {
 			a.log.Warn("every root of a bundle has expired: no SVID of that trust domain can be verified until a new "+

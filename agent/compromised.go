@@ -22,7 +22,7 @@ import (
 // compromisedRetry is the delay after a failed write of the list.
 const compromisedRetry = 30 * time.Second
 
-const compromisedUnsaved = "cannot save the list of compromised keys: after a restart this agent may not know them"
+const compromisedUnsaved = "cannot save the list of compromised keys, so the agent may forget them at its next restart"
 
 // ownBundle converts the trust domain's bundle as a member sent it. It learns which keys are compromised, and removes
 // all such keys.
@@ -37,8 +37,8 @@ func (a *Agent) ownBundle(w *workloadv1.Bundle) (*identity.Bundle, error) {
 	}
 	clean := a.compromised.Filter(b)
 	if held := a.bundles.Load(); clean != b && (held == nil || held.Own.Sequence < b.Sequence) {
-		a.log.Error("the cluster trusts a key that this agent has seen revoked as compromised, and the agent " +
-			"refuses it: if the cluster was restored, revoke the key again (countersign check names it)")
+		a.log.Error("the cluster trusts a key that was revoked as compromised, and this agent rejects that key. If " +
+			"the cluster was restored from a backup, revoke the key again. To find the key, run: `countersign check`")
 	}
 	return clean, nil
 }
@@ -67,7 +67,8 @@ func (a *Agent) compromisedFiles() (paths []string) {
 func (a *Agent) loadCompromised() {
 	for _, path := range a.compromisedFiles() {
 		if err := a.compromised.Load(path); err != nil {
-			a.log.Error("a saved list of compromised keys cannot be read: members will send theirs", "error", err)
+			a.log.Error("cannot read the saved list of compromised keys, so the agent relies on the list that "+
+				"members send", "error", err)
 		}
 	}
 	configured := a.bundles.Load()

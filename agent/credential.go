@@ -114,7 +114,7 @@ type keyCredential struct {
 
 func (c *keyCredential) reusable() bool   { return true }
 func (c *keyCredential) needsKey() bool   { return false }
-func (c *keyCredential) String() string   { return "lasting key" }
+func (c *keyCredential) String() string   { return "persistent key" }
 func (c *keyCredential) GoString() string { return c.String() }
 
 func (c *keyCredential) begin(_ context.Context, public []byte,

@@ -58,7 +58,7 @@ func Direct(ctx context.Context, cfg DirectConfig) (*identity.Update, error) {
 			return api.FromStatus(err)
 		}
 		if len(resp.Results) != 1 {
-			return fmt.Errorf("%w: %d results for one request", fault.ErrBadResponse, len(resp.Results))
+			return fmt.Errorf("%w: expected 1 result, got %d", fault.ErrBadResponse, len(resp.Results))
 		}
 		if e := resp.Results[0].GetError(); e != nil && e.Code != 0 { // a refusal counts even without a bundle
 			res, err := verifyResult(nil, resp.Results[0], nil, 0, key, cache.Held{}, time.Time{})
@@ -138,7 +138,7 @@ type question func(ctx context.Context, c workloadv1.WorkloadClient, kt KeyType,
 
 func direct(ctx context.Context, cfg DirectConfig, ask question) error {
 	if len(cfg.Token) == 0 || len(cfg.Token) > identity.MaxTokenBytes {
-		return fmt.Errorf("asking a member directly: %w: the token has %d bytes: want 1 to %d",
+		return fmt.Errorf("asking a member directly: %w: the token is empty or too long (%d bytes, the limit is %d)",
 			identity.ErrInvalid, len(cfg.Token), identity.MaxTokenBytes)
 	}
 	// An agent that is never run provides the configuration checks, the dialling and the verification of members.

@@ -77,7 +77,7 @@ func (a *Agent) runLink(ctx context.Context) error {
 		}
 		if err != nil && ctx.Err() == nil {
 			a.link.Down(err)
-			a.log.Error("no member of the cluster can be used: trying again", "error", err)
+			a.log.Error("cannot connect to any member of the CA cluster: trying again", "error", err)
 			a.pause(ctx, err, rounds) // callers keep getting the reason, through the next round too
 		}
 	}
@@ -138,14 +138,17 @@ func (a *Agent) notConnected(ctx context.Context, err error, rounds int, dismiss
 
 // noteRefusal keeps only the text of err, because the code for a spent token would hide the denial from a caller.
 func (a *Agent) noteRefusal(err error) {
-	a.refusal.Store(new(fmt.Errorf("%w: the cluster refuses this node's agent: %v", identity.ErrDenied, err)))
+	a.refusal.Store(new(fmt.Errorf("%w: the CA cluster denies access to this node's agent: %v",
+		identity.ErrDenied, err)))
 }
 
 // DropAll enforces a ban: it stops serving every identity that this agent obtained.
 func (a *Agent) dropAll(err error) {
 	a.noteRefusal(err)
-	if n := a.cache.DropAll(fault.Denied(fmt.Errorf("the cluster refuses this node's agent: %w", err))); n > 0 {
-		a.log.Error("the cluster refuses this agent, so it has dropped all its workloads' identities",
+	if n := a.cache.DropAll(fault.Denied(fmt.Errorf("the CA cluster denies access to this node's agent: %w",
+		err))); n > 0 {
+		a.log.Error("the CA cluster denies access to this agent, so the agent has stopped serving the SVIDs of all "+
+			"its workloads",
 			"workloads", n, "error", err)
 	}
 }

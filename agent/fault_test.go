@@ -129,7 +129,7 @@ func TestFirstContact(t *testing.T) {
 		"pin":           {func(*Config) {}, true, ""},
 		"pin and name":  {func(cfg *Config) { cfg.TrustDomain = td }, true, ""},
 		"bundle":        {func(cfg *Config) { cfg.Pin, cfg.Bundle = "", c.bundle }, true, ""},
-		"another's pin": {func(cfg *Config) { cfg.Pin = agenttest.NewCA().Pin() }, false, "pinned key"},
+		"another's pin": {func(cfg *Config) { cfg.Pin = agenttest.NewCA().Pin() }, false, "matches the CA pin"},
 		"the issuer's pin does": {
 			func(cfg *Config) { cfg.Pin = node.Pin(c.ca.Issuer.RawSubjectPublicKeyInfo) }, true, "",
 		},

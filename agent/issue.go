@@ -120,7 +120,8 @@ func (a *Agent) finish(r *issueRequest, res *cache.Result, err error) {
 	r.f.Renewal.End(res.Err)
 	a.cache.FinishFlight(r.w, r.f, r.cacheKey, res, clock.Now())
 	if res.LeftOut != nil {
-		a.log.Warn("a workload keeps its identities, but gets none from its new entries", "error", res.LeftOut)
+		a.log.Warn("could not issue SVIDs for a workload's new entries, so the workload keeps only its existing "+
+			"identities", "error", res.LeftOut)
 	}
 	a.logLateTokens(res.Err)
 }
@@ -201,7 +202,8 @@ func (a *Agent) issueAt(ctx context.Context, s *link.Session, batch []*issueRequ
 	step := trace.Step(ctx, "agent.verify")
 	defer func() { step.End(err) }()
 	if len(resp.Results) != len(batch) {
-		return nil, fmt.Errorf("asking for X.509-SVIDs: %w: %d results for %d requests",
+		return nil, fmt.Errorf("asking for X.509-SVIDs: %w: the number of results (%d) does not match the number of "+
+			"requests (%d)",
 			fault.ErrBadResponse, len(resp.Results), len(batch))
 	}
 	a.link.ObserveRevision(s, resp.Revision, 0)
@@ -239,8 +241,8 @@ func cloneEvidence(ev identity.Evidence) identity.Evidence {
 // checkEvidence rejects evidence that would make a member refuse the whole batch.
 func checkEvidence(ev *identity.Evidence) error {
 	if len(ev.Token) > identity.MaxTokenBytes || len(ev.Selectors) > identity.MaxSelectors {
-		return fmt.Errorf("%w: the caller's evidence is too large: "+
-			"a token of %d bytes (at the most %d) and %d selectors (at the most %d)",
+		return fmt.Errorf("%w: the caller's attestation data is too large. The token has %d bytes (the limit is %d), "+
+			"and the number of selectors is %d (the limit is %d)",
 			identity.ErrDenied, len(ev.Token), identity.MaxTokenBytes, len(ev.Selectors), identity.MaxSelectors)
 	}
 	return nil
@@ -253,12 +255,12 @@ func verifyResult(t *trust.Bundles, r *workloadv1.X509Result, issuer [][]byte, r
 	out := cache.Result{Revision: revision, Selectors: cache.PackSelectors(r.GetSelectors())}
 	if e := r.GetError(); e != nil {
 		if out.Err = api.ErrorFromWire(e); out.Err == nil {
-			return out, fmt.Errorf("%w: an error without a code", fault.ErrBadResponse)
+			return out, fmt.Errorf("%w: the response reports an error without an error code", fault.ErrBadResponse)
 		}
 		return out, nil
 	}
 	if len(r.GetSvids()) == 0 {
-		out.Err = fmt.Errorf("%w: the member answered with no identity", identity.ErrDenied)
+		out.Err = fmt.Errorf("%w: the member returned no SVID for this workload", identity.ErrDenied)
 		return out, nil
 	}
 	for _, s := range r.Svids {
@@ -267,7 +269,8 @@ func verifyResult(t *trust.Bundles, r *workloadv1.X509Result, issuer [][]byte, r
 			old := held.Find(s.Fingerprint)
 			if old == nil || old.EntryID != s.EntryId || old.EntryRevision != s.EntryRevision ||
 				old.ID.String() != s.SpiffeId {
-				return out, fmt.Errorf("%w: it confirms an SVID of %.200q that the request did not hold",
+				return out, fmt.Errorf("%w: the member told the agent to keep an SVID for %.200q, but the agent does "+
+					"not have that SVID",
 					fault.ErrBadResponse, s.SpiffeId)
 			}
 			out.SVIDs, out.Kept = append(out.SVIDs, *old), out.Kept+1

@@ -132,11 +132,12 @@ func (a *Agent) heldJWTs(w *cache.Workload, key jwtKey) []identity.JWTSVID {
 // checkAudience returns the audience sorted, without duplicates.
 func checkAudience(in []string) ([]string, error) {
 	if len(in) == 0 || len(in) > identity.MaxAudiences {
-		return nil, fmt.Errorf("%w: %d audiences: want 1 to %d", identity.ErrInvalid, len(in), identity.MaxAudiences)
+		return nil, fmt.Errorf("%w: the request has %d audiences, expected 1 to %d",
+			identity.ErrInvalid, len(in), identity.MaxAudiences)
 	}
 	for i, a := range in {
 		if a == "" || len(a) > identity.MaxAudienceBytes || strings.ContainsRune(a, 0) {
-			return nil, fmt.Errorf("%w: audience %d is empty, has a NUL, or more than %d bytes",
+			return nil, fmt.Errorf("%w: audience %d is empty, contains a NUL byte, or is longer than %d bytes",
 				identity.ErrInvalid, i+1, identity.MaxAudienceBytes)
 		}
 	}
@@ -216,18 +217,19 @@ func verifyJWTs(bundle *jwtbundle.Bundle, svids []*workloadv1.JWTSVID, audience 
 			append([]any{fault.ErrBadResponse}, args...)...)
 	}
 	if len(svids) == 0 {
-		return fail("no SVID in it")
+		return fail("the response contains no SVID")
 	}
 	for _, s := range svids {
 		if !identity.IsCompact(s.Token) {
-			return fail("a token with characters that are not base64url")
+			return fail("a token contains characters that are not base64url")
 		}
 		got, err := jwtsvid.ParseAndValidate(s.Token, bundle, audience[:1])
 		if err != nil {
 			return fail("%v", err)
 		}
 		if got.ID.String() != s.SpiffeId || !id.IsZero() && got.ID != id {
-			return fail("a token of %s was announced as one of %q (asked for: %q)", got.ID, s.SpiffeId, id)
+			return fail("the token is for %s, but the response names %q and the request named %q",
+				got.ID, s.SpiffeId, id)
 		}
 		if _, err := identity.ParseWorkloadID(bundle.TrustDomain(), got.ID.String()); err != nil {
 			return fail("%v", err)
@@ -238,7 +240,7 @@ func verifyJWTs(bundle *jwtbundle.Bundle, svids []*workloadv1.JWTSVID, audience 
 			}
 		}
 		if !now.Before(got.Expiry) || len(s.Hint) > identity.MaxHintBytes {
-			return fail("the token of %s has expired, or its hint has %d bytes", got.ID, len(s.Hint))
+			return fail("the token of %s has expired, or its hint is too long (%d bytes)", got.ID, len(s.Hint))
 		}
 		out.svids = append(out.svids, identity.JWTSVID{
 			ID: got.ID, Token: s.Token, Hint: s.Hint, IssuedAt: api.TimeFromWire(s.IssuedAt), ExpiresAt: got.Expiry,

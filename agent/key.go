@@ -30,7 +30,7 @@ func (t KeyType) validate() error {
 	case KeyP256, KeyP384, KeyEd25519, KeyRSA2048:
 		return nil
 	}
-	return fmt.Errorf("%w: key type %q: want %s, %s, %s or %s",
+	return fmt.Errorf("%w: unknown key type %q. Use %s, %s, %s or %s",
 		identity.ErrInvalid, string(t), KeyP256, KeyP384, KeyEd25519, KeyRSA2048)
 }
 
@@ -53,7 +53,7 @@ func keysAtOnce() int { return max(1, runtime.GOMAXPROCS(0)-1) }
 func (t KeyType) makePair() (trust.KeyPair, error) {
 	key, err := t.make()
 	if err != nil {
-		return trust.KeyPair{}, fmt.Errorf("making a %s key: %w", t, err)
+		return trust.KeyPair{}, fmt.Errorf("creating a %s key: %w", t, err)
 	}
 	return trust.EncodeKey(key)
 }

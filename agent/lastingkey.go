@@ -53,7 +53,7 @@ func (a *Agent) lastingCredential(secret string) Credential {
 // resume combines the key file with the state folder. It runs after both were read, and before anything else.
 func (a *Agent) resume(now time.Time) {
 	if err := a.keyFile.CheckOwner(); err != nil {
-		a.log.Warn("the agent has no lasting key, so it may need a new join token after a reboot: check key_file",
+		a.log.Warn("the agent has no persistent key, so it may need a new join token after a reboot. Check key_file",
 			"error", err)
 	}
 	id, members := a.keyFile.LastRun()

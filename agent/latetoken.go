@@ -58,7 +58,7 @@ func (a *Agent) logLateTokens(err error) {
 		a.log.Warn("a pod's token has expired or is not valid yet: the pod keeps its SVID until that expires, "+
 			"and gets a new one as soon as it has a valid token", "error", err)
 	case n == 0 && a.lateLogged.CompareAndSwap(true, false):
-		a.log.Info("pods' tokens are good again")
+		a.log.Info("the pods' service account tokens are valid again")
 	}
 }
 
@@ -68,8 +68,8 @@ func (a *Agent) tokenNeeded(who string, ev *identity.Evidence) error {
 	if !attestor.IsVolume(who) || len(ev.Token) > 0 || ev.Pod != "" && a.takesPods.Load() {
 		return nil
 	}
-	return fmt.Errorf("%w: the kubelet has not handed over the pod's token since this agent started: "+
-		"that can take about two minutes", identity.ErrUnavailable)
+	return fmt.Errorf("%w: the kubelet has not sent the pod's service account token since this agent started. This "+
+		"can take about two minutes", identity.ErrUnavailable)
 }
 
 // awaitsToken turns a member's answer that a pod without a token is not terminating into a failure that passes.

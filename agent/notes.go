@@ -2,6 +2,8 @@ package agent
 
 import (
 	"fmt"
+
+	"countersign.io/countersign/internal/prose"
 )
 
 // Notes say what an operator should know though the agent is ready.
@@ -11,13 +13,13 @@ func (a *Agent) Notes() (notes []string) {
 		notes = append(notes, n)
 	}
 	if files, why := a.store.Failures(); files > 0 {
-		notes = append(notes, fmt.Sprintf("%d files of the state folder could not be written, and are tried again: "+
-			"until then, a restart may lose its SVIDs: %v", files, why))
+		notes = append(notes, fmt.Sprintf("%s in the state directory could not be written (%v). The agent keeps "+
+			"trying, but may lose SVIDs if it restarts now", prose.Count(files, "file", "files"), why))
 	}
 	if n, why := a.cache.LateTokens(); n > 0 {
-		notes = append(notes, fmt.Sprintf("%d pods' SVIDs cannot be renewed, "+
-			"because the pods' tokens have expired or are not valid yet. They are served until they expire: "+
-			"check this node's kubelet and its API server. %s", n, why))
+		notes = append(notes, fmt.Sprintf("cannot renew the SVIDs of %s whose service account token has expired or "+
+			"is not valid yet. The current SVIDs are served until they expire. Check this node's kubelet and its API "+
+			"server. Cause: %s", prose.Count(n, "pod", "pods"), why))
 	}
 	return notes
 }

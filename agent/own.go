@@ -32,7 +32,8 @@ func (a *Agent) live() bool {
 	return o != nil && now.Before(o.NotAfter) && !clock.InFuture(o.TLS.Leaf.NotBefore, now)
 }
 
-var errBusy = fmt.Errorf("%w: its host answers, but it did not complete the handshake", identity.ErrUnavailable)
+var errBusy = fmt.Errorf("%w: the member's host is reachable, but the member did not complete the handshake",
+	identity.ErrUnavailable)
 
 // attestBy proves the node to one member after the other until one gives an SVID. The error is a definite refusal if
 // any member refused (wrapping identity.ErrDenied, ErrUnauthenticated, ErrPrecondition or ErrInvalid), else
@@ -137,7 +138,7 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key tru
 	}
 	a.skew.Observe(a.own.Load().TLS.Leaf.NotBefore, asked, clock.Now())
 	a.link.AdmittedAfter(time.Since(begun))
-	a.log.Info("agent is attested", "credential", c.String())
+	a.log.Info("node attestation succeeded", "credential", c.String())
 	if kept = answer.GetSvid().GetKeepsConnection() && contact.MayKeep(a.sessionAnchors()); kept {
 		a.link.Keep(conn)
 	}
@@ -194,7 +195,7 @@ func (a *Agent) trustDomain() spiffeid.TrustDomain {
 // contact. Otherwise it cannot be older than the current one.
 func (a *Agent) installOwn(s *nodev1.AgentSVID, key trust.KeyPair, td spiffeid.TrustDomain, afresh bool) error {
 	if s == nil {
-		return fmt.Errorf("%w: no SVID in it", fault.ErrBadResponse)
+		return fmt.Errorf("%w: the response contains no SVID", fault.ErrBadResponse)
 	}
 	a.trustMu.Lock()
 	defer a.trustMu.Unlock()
@@ -229,9 +230,9 @@ func (a *Agent) installOwn(s *nodev1.AgentSVID, key trust.KeyPair, td spiffeid.T
 	a.setTrust(t)
 	a.cache.OwnChanged()
 	a.store.OwnChanged()
-	a.log.Info("agent has an SVID", "id", o.ID, "expires", o.NotAfter)
+	a.log.Info("agent received its own SVID", "id", o.ID, "expires", o.NotAfter)
 	if a.keyFile.RecordResponse(s); s.KeyRefused != "" {
-		a.log.Warn("the member did not record the agent's lasting key, so the agent cannot rejoin with it",
+		a.log.Warn("the member did not record the agent's persistent key, so the agent cannot rejoin with it",
 			"error", s.KeyRefused)
 	}
 	return nil
@@ -264,7 +265,7 @@ func (a *Agent) renewOwn(ctx context.Context, s *link.Session) (kept bool, _ err
 	}
 	old := a.own.Load()
 	if answer.SpiffeId != old.ID.String() {
-		return false, fmt.Errorf("renewing the agent's SVID: %w: it is for %q, not for %s",
+		return false, fmt.Errorf("renewing the agent's SVID: %w: the new SVID is for %q, expected %s",
 			fault.ErrBadResponse, answer.SpiffeId, old.ID)
 	}
 	if err := a.installOwn(answer, key, a.trustDomain(), false); err != nil {

@@ -34,7 +34,7 @@ func (a *Agent) podToken() (string, error) {
 	defer clear(raw)
 	token := strings.TrimSpace(string(raw))
 	if len(token) == 0 || len(token) > identity.MaxTokenBytes {
-		return "", fmt.Errorf("%w: the pod's token has %d bytes: want 1 to %d",
+		return "", fmt.Errorf("%w: the pod's token is empty or too long (%d bytes, the limit is %d)",
 			identity.ErrUnavailable, len(token), identity.MaxTokenBytes)
 	}
 	return token, nil

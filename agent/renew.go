@@ -24,7 +24,8 @@ func (a *Agent) renew(ctx context.Context, w *cache.Workload) {
 		case ctx.Err() != nil:
 			return
 		case err != nil && fault.Transient(err):
-			a.log.Warn("could not attest a caller again: trying another caller of the same workload, or again later",
+			a.log.Warn("could not re-attest a process to renew its SVID: trying another process of the same "+
+				"workload, or retrying later",
 				"error", err)
 			continue
 		case err != nil:
@@ -56,6 +57,7 @@ func (a *Agent) renew(ctx context.Context, w *cache.Workload) {
 // errMoved ends the stream of a caller that is another workload now, such as a process that has executed another
 // program.
 func errMoved() error {
-	return fmt.Errorf("%w: the caller is no longer the workload that opened this stream: connect again",
+	return fmt.Errorf("%w: the calling process now attests as a different workload than when it opened this stream. "+
+		"Reconnect to the Workload API",
 		identity.ErrUnavailable)
 }

@@ -29,11 +29,11 @@ func (a *Agent) restore(now time.Time) {
 // acceptSaved rejects saved bundles that do not belong to the configured cluster.
 func (a *Agent) acceptSaved(t *trust.Bundles, anchor string) error {
 	if anchor != a.anchor() && !a.vouched(t) {
-		return fmt.Errorf("%w: the configured pin or bundle has changed, and does not verify the saved state: "+
+		return fmt.Errorf("%w: the configured CA pin or bundle has changed and does not match the saved state, so "+
 			"the agent discards that state", identity.ErrInvalid)
 	}
 	if !a.cfg.TrustDomain.IsZero() && t.Domain != a.cfg.TrustDomain {
-		return fmt.Errorf("%w: it is of trust domain %q, the agent is configured for %q",
+		return fmt.Errorf("%w: the saved state is for trust domain %q, but the agent is configured for %q",
 			identity.ErrInvalid, t.Domain, a.cfg.TrustDomain)
 	}
 	return nil

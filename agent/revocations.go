@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/internal/revocation/delta"
 )
 
-var errRevoked = errors.New("it is revoked")
+var errRevoked = errors.New("the SVID is revoked")
 
 // Revocations returns the revoked SVIDs, for packages workloadapi and wit. It waits briefly while they are unknown, and
 // then returns an error that wraps identity.ErrUnavailable.

@@ -85,7 +85,8 @@ func identify(ctx context.Context, attest attestor.Func) (*attestor.Workload, er
 		return nil, fmt.Errorf("attesting the caller: %w", err)
 	}
 	if wl == nil || wl.Key == "" {
-		return nil, fmt.Errorf("attesting the caller: %w: nothing is known of it", identity.ErrDenied)
+		return nil, fmt.Errorf("attesting the caller: %w: the calling process could not be identified",
+			identity.ErrDenied)
 	}
 	return wl, nil
 }

@@ -211,7 +211,7 @@ func TestDamagedState(t *testing.T) {
 				if len(u.SVIDs) != 1 || !bytes.Equal(u.Bundles[td].X509[0], c.ca.Root.Raw) {
 					t.Errorf("got %+v", u)
 				}
-				if !strings.Contains(log.String(), "ignoring a file of the agent's state") {
+				if !strings.Contains(log.String(), "ignoring an unusable file in the agent's state") {
 					t.Errorf("the log does not say: %s", log.String())
 				}
 				if name == "svid" && asked(c, "web") != n+1 {

@@ -51,7 +51,7 @@ func (a *Agent) receive(s *syncStream) error {
 			apply = a.handleRevocations
 		}
 		if err := apply(s, m); err != nil {
-			return fmt.Errorf("applying a push: %w", err)
+			return fmt.Errorf("applying an update from the member: %w", err)
 		}
 	}
 }
@@ -77,7 +77,7 @@ func (a *Agent) handle(s *syncStream, m *nodev1.SyncResponse) error {
 			}
 			// also long after the first push: a recovered cluster's sequence is raised once it has a leader
 			if a.link.IsNewHistory(m) {
-				a.log.Warn("the cluster was recovered or restored: the agent follows its new history",
+				a.log.Warn("the cluster was recovered or restored, so the agent is resynchronizing with it",
 					"member", s.Addr, "revision", m.Revision)
 				a.beginHistory(m.Revision)
 			}
@@ -180,7 +180,8 @@ func (a *Agent) boundChange(s *link.Session, handles []uint64) {
 	}
 	time.AfterFunc(confirmTimeout, func() {
 		if a.cache.Unconfirmed(handles, clock.Now().Add(-confirmTimeout)) {
-			a.link.Fail(s, fmt.Errorf("%w: the member has not confirmed a change within %v", identity.ErrUnavailable,
+			a.link.Fail(s, fmt.Errorf("%w: registration entries changed, and the member did not confirm the affected "+
+				"workloads' identities within %v", identity.ErrUnavailable,
 				confirmTimeout))
 		}
 	})

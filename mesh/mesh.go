@@ -79,7 +79,7 @@ type Service struct{ Name, Namespace string }
 func ParseService(s string) (Service, error) {
 	name, namespace, _ := strings.Cut(s, ".")
 	if !IsLabel(name) || !IsLabel(namespace) {
-		return Service{}, fmt.Errorf("%.140q: want SERVICE.NAMESPACE, such as db.shop", s)
+		return Service{}, fmt.Errorf("%.140q must have the form SERVICE.NAMESPACE, such as db.shop", s)
 	}
 	return Service{name, namespace}, nil
 }
@@ -134,7 +134,7 @@ func IsLabel(s string) bool {
 func parsePort(s string) (uint16, error) {
 	n, err := strconv.ParseUint(s, 10, 16)
 	if err != nil || n == 0 {
-		return 0, fmt.Errorf("%.20q: want a port from 1 to 65535", s)
+		return 0, fmt.Errorf("%.20q must be a port from 1 to 65535", s)
 	}
 	return uint16(n), nil
 }

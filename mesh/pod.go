@@ -62,7 +62,8 @@ func (p *Pod) Uncaptured() []uint16 {
 // CheckMetrics says why a pod with MetricsReaders cannot have a MetricsPort.
 func (p *Pod) CheckMetrics() error {
 	if len(p.MetricsReaders) > 0 && (p.MetricsPort() < p.Port || len(p.Uncaptured()) > maxListed) {
-		return fmt.Errorf("the proxy's metrics need a fourth port: want %s below 65533, and fewer than %d ports in %s",
+		return fmt.Errorf("cannot reserve a fourth port for the proxy's metrics. Set %s below 65533, and list fewer "+
+			"than %d ports in %s",
 			AnnotationProxyPort, maxListed, AnnotationSkipInbound)
 	}
 	return nil
@@ -114,7 +115,8 @@ func DecodePod(text string) (*Pod, error) {
 
 func checkProxyPort(port uint16) error {
 	if port < 1024 || port > 65533 {
-		return fmt.Errorf("port %d: want the first of three free ports, from 1024 to 65533", port)
+		return fmt.Errorf("port %d must be between 1024 and 65533, because the proxy uses three consecutive "+
+			"unprivileged ports", port)
 	}
 	return nil
 }
@@ -155,7 +157,7 @@ func (p *Pod) addProtocol(item string) error {
 	number, protocol, _ := strings.Cut(item, "=")
 	port, err := parsePort(number)
 	if err != nil || !slices.Contains([]string{ProtocolTCP, ProtocolHTTP, ProtocolServerFirst}, protocol) {
-		return fmt.Errorf("%.40q: want PORT=tcp, PORT=http (also for HTTP/2 and gRPC) or PORT=server-first", item)
+		return fmt.Errorf("%.40q must be PORT=tcp, PORT=http (also for HTTP/2 and gRPC) or PORT=server-first", item)
 	}
 	if p.Protocols[port] != "" {
 		return fmt.Errorf("port %d is named twice", port)
@@ -171,7 +173,7 @@ func (p *Pod) addProtocol(item string) error {
 func EachListed(list string, visit func(item string) error) error {
 	items := strings.Fields(strings.ReplaceAll(list, ",", " "))
 	if len(items) > maxListed {
-		return fmt.Errorf("%d items: want at most %d", len(items), maxListed)
+		return fmt.Errorf("too many items (%d, the limit is %d)", len(items), maxListed)
 	}
 	for _, item := range items {
 		if err := visit(item); err != nil {
@@ -209,17 +211,17 @@ func (o Outside) Matches(to netip.AddrPort, services []Service) bool {
 // Ineffective says why the entry can open nothing, and what to write instead, or returns "". exists reports whether
 // the Service's namespace exists, and alias whether the Service is of type ExternalName.
 func (o Outside) Ineffective(exists, alias bool) string {
-	const instead = "the proxy sees no DNS names, so name the host's addresses, their range, or *:PORT"
+	const instead = "The proxy cannot match DNS names, so list the host's IP addresses, their CIDR range, or *:PORT"
 	switch addr := o.Range.Addr(); {
 	case o.Range.IsSingleIP() && addr.IsUnspecified():
-		return "no connection goes to that address: write * for any address"
+		return "no connection goes to that address. Write * for any address"
 	case addr.IsLoopback() && o.Range.Bits() >= 8:
-		return "connections over loopback never pass the proxy: remove it"
+		return "loopback connections never go through the proxy. Remove this item"
 	case o.Service == Service{}:
 	case !exists:
-		return "it is read as SERVICE.NAMESPACE, and there is no namespace " + o.Service.Namespace + "; " + instead
+		return "it is read as SERVICE.NAMESPACE, and there is no namespace " + o.Service.Namespace + ". " + instead
 	case alias:
-		return "a Service of type ExternalName is only a DNS name; " + instead
+		return "a Service of type ExternalName is only a DNS name. " + instead
 	}
 	return ""
 }
@@ -245,8 +247,8 @@ func (o *Outside) UnmarshalText(text []byte) (err error) {
 	}
 	// Digits alone, such as 10.1, are a mistyped address.
 	if err != nil || strings.Trim(host, "0123456789") == "." {
-		return fmt.Errorf("%.140q: want SERVICE.NAMESPACE, an address, a range or *, each with an optional :PORT, "+
-			"such as db.legacy, 10.1.0.0/16:5432 or *:443; the proxy sees no DNS names", text)
+		return fmt.Errorf("%.140q must be SERVICE.NAMESPACE, an IP address, a CIDR range or *, each with an optional "+
+			":PORT, such as db.legacy, 10.1.0.0/16:5432 or *:443. The proxy cannot match DNS names", text)
 	}
 	return nil
 }

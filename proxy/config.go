@@ -71,7 +71,7 @@ func ParseProtocol(s string) (Protocol, error) {
 	case ProtocolAuto, ProtocolTCP, ProtocolHTTP1, ProtocolHTTP2:
 		return p, nil
 	}
-	return "", fmt.Errorf("protocol %.20q: want auto, tcp, http1 or http2", s)
+	return "", fmt.Errorf("protocol %.20q must be auto, tcp, http1 or http2", s)
 }
 
 // offer returns the ALPN offer of an outbound connection.
@@ -132,12 +132,12 @@ func (c *Config) check() error {
 	bad := func(format string, args ...any) { faults = append(faults, fmt.Errorf(format, args...)) }
 	checkRoute := func(direction string, l net.Listener, target string) {
 		if portOf(target) == 0 {
-			bad("%s target %q: want host:port, such as 127.0.0.1:8080", direction, target)
+			bad("%s target %q must have the form host:port, such as 127.0.0.1:8080", direction, target)
 		}
 		if l == nil {
 			bad("%s target %q has no listener", direction, target)
 		} else if l.Addr().String() == target {
-			bad("%s target %q is the listener itself: use two different ports", direction, target)
+			bad("%s target %q is the listener itself. Use two different ports", direction, target)
 		}
 	}
 	for _, in := range c.Inbound {
@@ -152,18 +152,18 @@ func (c *Config) check() error {
 			bad("outbound target %q: %w", out.Target, err)
 		}
 		if out.ID.Path() == "" {
-			bad("outbound target %q: want the SPIFFE ID that it must prove, such as spiffe://example.org/db",
+			bad("outbound target %q needs the SPIFFE ID that the server must present, such as spiffe://example.org/db",
 				out.Target)
 		}
 	}
 	if m := c.Mesh; m != nil && (m.Pod == nil || m.Directory == nil) {
-		bad("the mesh needs a pod's settings and a directory")
+		bad("the proxy's configuration must set both Mesh.Pod and Mesh.Directory")
 	} else if m != nil && slices.Contains(slices.Concat(m.Inbound, m.Outbound), nil) {
 		bad("a listener of the mesh is nil")
 	}
 	if l := c.Limits; min(l.Connections, l.PerSource, l.Handshakes, l.HeaderBytes) < 0 || l.Memory < 0 ||
 		min(l.HandshakeTimeout, l.DialTimeout, l.HeaderTimeout, l.HalfCloseTimeout, l.PeerGrace) < 0 {
-		bad("a limit or timeout is negative: leave it out for its default")
+		bad("a limit or timeout is negative. Omit it to use the default")
 	}
 	return errors.Join(faults...)
 }

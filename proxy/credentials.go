@@ -85,7 +85,7 @@ func newCredentials(svid *x509svid.SVID, bundles *x509bundle.Set, revoked map[st
 // name.
 func (c *credentials) verify(chain []*x509.Certificate) (*peer, error) {
 	if len(chain) == 0 || len(chain) > maxChain {
-		return nil, fmt.Errorf("%w: a chain of %d certificates", errBadSVID, len(chain))
+		return nil, fmt.Errorf("%w: the chain is empty or too long (%d certificates)", errBadSVID, len(chain))
 	}
 	var key [sha256.Size]byte
 	h := sha256.New()
@@ -220,7 +220,7 @@ func (c *credentials) clientConfig(own *Proxy, to destination) *tls.Config {
 		VerifyConnection: func(s tls.ConnectionState) error {
 			p, err := own.verifyUnrevoked(c, s.PeerCertificates)
 			if err == nil && !slices.Contains(to.ids, p.id.String()) {
-				return fmt.Errorf("the destination shows the name %s, not %s", p.id, to.names())
+				return fmt.Errorf("the destination presented the SPIFFE ID %s, expected %s", p.id, to.names())
 			}
 			return err
 		},

@@ -46,7 +46,7 @@ func (p *Proxy) Accept(raw net.Conn, protocol Protocol) (*tls.Conn, error) {
 	c := &conn{p: p, client: &socket{streamConn: resetter{raw}}, route: r, service: Service{Port: r.port}}
 	if r.port == 0 { // a deny that names a port would not match
 		raw.Close()
-		return nil, fmt.Errorf("the listener's address %q has no port: listen on TCP", local)
+		return nil, fmt.Errorf("the listener's address %q has no port. Listen on TCP", local)
 	}
 	a := &Accepted{Conn: raw, conn: c}
 	p.addPending(c.client)
@@ -177,7 +177,7 @@ func (p *Proxy) ClientTLS(ids []string) *tls.Config {
 			}
 			server, err := p.verifyUnrevoked(creds, s.PeerCertificates)
 			if err == nil && !slices.Contains(ids, server.id.String()) {
-				return fmt.Errorf("the server shows the name %s, not one of %q", server.id, ids)
+				return fmt.Errorf("the server presented the SPIFFE ID %s, expected one of %q", server.id, ids)
 			}
 			return err
 		},

@@ -22,7 +22,7 @@ import (
 // keeps the text that the parser has consumed, and forwards that.
 
 var (
-	errAmbiguous = errors.New("servers differ in how they read this request")
+	errAmbiguous = errors.New("the HTTP request is ambiguous, so servers could parse it in different ways")
 	errCoding    = errors.New("the only supported transfer coding is chunked")
 	errChunk     = errors.New("a chunk is malformed")
 )

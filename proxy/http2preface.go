@@ -11,7 +11,7 @@ import (
 // prefaceWait is how long a program may be silent before it is taken to wait for a request.
 const prefaceWait = 200 * time.Millisecond
 
-var errNoPreface = errors.New("the program has not shown that it speaks HTTP/2")
+var errNoPreface = errors.New("the program did not send an HTTP/2 connection preface")
 
 // requestLine matches what a lenient HTTP/1 server could take for the start of a request. A client can choose a header
 // value whose Huffman code is such a line.

@@ -254,7 +254,7 @@ func (h *http2Relay) cutStream(s *http2Stream) {
 		if s.answered {
 			h.client.injectReset(s.id, http2.ErrCodeInternal)
 		} else {
-			h.respond(s, http.StatusForbidden, "the rules have changed")
+			h.respond(s, http.StatusForbidden, "the intentions have changed")
 		}
 	})
 }

@@ -168,13 +168,13 @@ func (c *conn) programFailed(err error) {
 	}
 	c.row.add(func(s *ServiceStats) { s.TargetFailures++ })
 	// The errors of net/http can quote a request or an answer, which may hold secrets.
-	text := "it closed the connection, or does not speak the client's version of HTTP"
+	text := "the program closed the connection, or does not speak the client's version of HTTP"
 	if network, ok := errors.AsType[*net.OpError](err); ok {
 		text = printable(network)
 	}
 	hint := "check that the program runs and listens on this address"
 	if c.route.captured && errors.Is(err, syscall.ECONNREFUSED) {
-		hint = "the program does not run, or listens on localhost only: it must listen on the pod's address"
+		hint = "the program is not running, or listens on localhost only. It must listen on the pod's address"
 	}
 	c.row.log.warn(c.p.cfg.Log, "the program does not answer", "target", c.route.target, "error", text, "hint", hint)
 }

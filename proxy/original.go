@@ -8,7 +8,7 @@ import (
 	"slices"
 )
 
-var errNotRedirected = errors.New("the client dialled a port of the proxy itself")
+var errNotRedirected = errors.New("the client connected directly to the proxy's own port")
 
 func addrPort(a net.Addr) netip.AddrPort {
 	tcp, _ := a.(*net.TCPAddr)
@@ -63,7 +63,7 @@ func isOwnAddress(addr netip.Addr) bool {
 func (p *Proxy) refuseStray(s *socket, outbound bool, err error) {
 	row := p.rows.ofCaptured(Service{Outbound: outbound})
 	row.add(func(s *ServiceStats) { s.DeniedConnections++ })
-	row.log.warn(p.cfg.Log, "refused a connection that was not meant for a program",
+	row.log.warn(p.cfg.Log, "refused a connection that was not addressed to an application port",
 		"address", s.RemoteAddr().String(), "error", printable(err),
 		"hint", "dial the program's own port, at the address of its pod or Service")
 	s.reset()

@@ -98,15 +98,18 @@ func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached 
 	if err != nil {
 		to.call.handshakeFailed(err)
 		c.row.add(func(s *ServiceStats) { s.HandshakeFailures++ })
-		hint := "check that this address is the inbound proxy of that name, and that it is ready"
+		hint := "check that this address is the inbound proxy for the expected SPIFFE ID, and that the proxy is ready"
 		if errors.Is(err, errRevokedSVID) {
-			hint = "the real service gets a new SVID at once; if this goes on, a copy answers at that address"
+			hint = "the real service replaces a revoked SVID at once. If this continues, someone is using a copy of " +
+				"the SVID at that address"
 		} else if to.serverName == mesh.ServerName {
-			hint = "the address may have a new owner, or its pod's proxy is not ready: run countersign mesh status"
+			hint = "the address may now belong to another pod, or that pod's proxy is not ready. To check, run: " +
+				"`countersign mesh status`"
 		} else if to.serverName != "" {
-			hint = "check the import's IDs, and that the other cluster exports this port: see its gateway's log"
+			hint = "check the SPIFFE IDs of the imported Service, and that the other cluster exports this port. See " +
+				"the log of that cluster's gateway"
 		}
-		c.logOutbound("the destination did not prove its name", to, err, hint)
+		c.logOutbound("could not verify the destination's identity", to, err, hint)
 		if c.forget(s) {
 			s.reset()
 		}
@@ -118,9 +121,10 @@ func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached 
 
 func (c *conn) destinationFailed(to destination, err error) {
 	c.row.add(func(s *ServiceStats) { s.TargetFailures++ })
-	hint := "check the address, and that its proxy runs"
+	hint := "check the address, and that the destination's proxy is running"
 	if to.serverName == mesh.ServerName {
-		hint = "check that its proxy runs, and that its program listens on the pod's address, not only on localhost"
+		hint = "check that the destination's proxy is running, and that its program listens on the pod's address, " +
+			"not only on localhost"
 	}
 	c.logOutbound("cannot reach the destination", to, err, hint)
 }
@@ -131,17 +135,18 @@ func (c *conn) explainEnd(to destination, heard bool, err error) {
 	if err == nil || err == io.EOF || errors.Is(err, net.ErrClosed) {
 		return
 	}
-	explain := fmt.Sprintf("see its proxy's log, or run: countersign intention explain --from %s --to %s "+
-		"--port PORT_OF_ITS_PROGRAM", c.own, c.peer.Load().id)
+	explain := fmt.Sprintf("See the log of the destination's proxy, or run: `countersign intention explain --from %s "+
+		"--to %s --port PORT_OF_ITS_PROGRAM`", c.own, c.peer.Load().id)
 	if heard {
-		c.logOutbound("the destination broke off a connection", to, err,
-			"a rule changed, or its program or proxy ended; "+explain)
+		c.logOutbound("the destination aborted a connection", to, err,
+			"an intention changed, or the destination's program or proxy stopped. "+explain)
 		return
 	}
 	c.row.add(func(s *ServiceStats) { s.TargetFailures++ })
-	hint := "no rule allows it, or its program is down; " + explain
+	hint := "no intention allows the connection, or the destination's program is down. " + explain
 	if alert, ok := errors.AsType[*net.OpError](err); ok && alert.Op == "remote error" {
-		hint = "it does not accept this proxy's SVID: check that it federates with this trust domain, and both clocks"
+		hint = "the destination does not accept this proxy's SVID. Check that it federates with this trust domain, " +
+			"and that both clocks are correct"
 	}
 	c.logOutbound("the destination refused the connection", to, err, hint)
 }

@@ -28,8 +28,8 @@ const (
 	sourceWait       = 250 * time.Millisecond // for the name of a client's address
 	maxSourceLookups = 256                    // that wait at a time
 
-	strictHint = "the namespace is strict: add the caller to the mesh, or the port to the pod's annotation " +
-		mesh.AnnotationPermissive
+	strictHint = "the namespace is strict, so it requires mutual TLS. Add the caller to the mesh, or add the port to " +
+		"the pod's annotation " + mesh.AnnotationPermissive
 )
 
 // plain describes the other end of a captured connection without mutual TLS.

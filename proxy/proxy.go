@@ -188,7 +188,7 @@ func (p *Proxy) accept(l net.Listener, start func(*socket)) error {
 			return fmt.Errorf("accepting on %s: %w", l.Addr(), err)
 		}
 		logged.warn(p.cfg.Log, "cannot accept a connection", "listener", l.Addr().String(), "error", err,
-			"hint", "each connection takes two file descriptors: check ulimit -n")
+			"hint", "each connection takes two file descriptors. Check ulimit -n")
 		if outOfFiles(err) && p.pending.evict() {
 			continue
 		}

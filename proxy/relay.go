@@ -120,7 +120,7 @@ func (in *input) parse(limit int64, copyTo io.Writer, parser func(*bufio.Reader)
 	err := parser(r)
 	// A parser asks for more only when it needs all that it has, so what is left came from the current buffer.
 	if err = cmp.Or(in.err, err); err == nil && r.Buffered() > in.pos-in.copied {
-		err = errors.New("the parser has read beyond its message")
+		err = errors.New("internal error: the HTTP parser read past the end of the message")
 	} else if err == nil {
 		in.pos -= r.Buffered()
 		in.copyConsumed()

@@ -19,7 +19,7 @@ const (
 )
 
 var (
-	errTruncated      = errors.New("the peer closed the connection without ending TLS")
+	errTruncated      = errors.New("the peer closed the connection without a TLS close_notify")
 	errLargeHandshake = errors.New("the handshake is larger than 64 KiB")
 )
 

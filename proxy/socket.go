@@ -61,7 +61,7 @@ func (all *sockets) wrap(c net.Conn) (*socket, error) {
 	stream, ok := c.(streamConn)
 	if !ok {
 		c.Close()
-		return nil, fmt.Errorf("a connection of type %T: want TCP or a Unix stream", c)
+		return nil, fmt.Errorf("unsupported connection type %T, expected TCP or a Unix stream", c)
 	}
 	raw, err := stream.SyscallConn()
 	if err != nil {

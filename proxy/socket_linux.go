@@ -142,7 +142,7 @@ func originalDestination(c net.Conn) (netip.AddrPort, error) {
 	if err != nil {
 		return netip.AddrPort{}, err
 	} else if errno != 0 {
-		return netip.AddrPort{}, fmt.Errorf("reading its original destination: %w", errno)
+		return netip.AddrPort{}, fmt.Errorf("reading the connection's original destination: %w", errno)
 	}
 	addr := netip.AddrFrom16([16]byte(sockaddr[8:]))
 	if is4 {

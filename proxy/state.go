@@ -198,17 +198,20 @@ func (p *Proxy) Ready() error {
 	case p.life.Err() != nil:
 		return errors.New(reasonStopping)
 	case s.creds == nil:
-		return errors.New("no SVID: check that the agent runs and gives this process an identity")
+		return errors.New("no SVID is available. Check that the agent is running and gives this process an identity")
 	case s.held:
-		return errors.New("no list of revoked authorities yet: check that the agent reaches a member")
+		return errors.New("the list of revoked authorities has not arrived yet. Check that the agent can reach a " +
+			"member")
 	case !s.hasIdentity(now):
-		return fmt.Errorf("the SVID ended at %s: check the agent and this machine's clock", s.credsEnd)
+		return fmt.Errorf("the SVID expired at %s. Check the agent and this machine's clock", s.credsEnd)
 	case p.cfg.Mesh != nil && !s.hasMode:
-		return errors.New("no mode of the namespace yet: check that the agent reaches a member with the mesh on")
+		return errors.New("the namespace's mode (strict or permissive) is not known yet. Check that the agent can " +
+			"reach a member that has the mesh enabled")
 	case len(p.cfg.Inbound) == 0 && p.cfg.Mesh == nil || s.hasRules(now):
 		return nil
 	case s.rules == nil || s.rulesFor != s.name:
-		return errors.New("no rules yet: check that the agent reaches a member, and that both support intentions")
+		return errors.New("the intentions have not arrived yet. Check that the agent can reach a member, and that " +
+			"both support intentions")
 	}
-	return fmt.Errorf("the rules ended at %s: check that the agent reaches a member", s.rulesEnd)
+	return fmt.Errorf("the cached intentions expired at %s. Check that the agent can reach a member", s.rulesEnd)
 }

@@ -73,7 +73,8 @@ func TestOutboundSaysWhy(t *testing.T) {
 	stranger.SetIdentity(foreign.issue("spiffe://partner.org/web"), bundles(w.ca, foreign))
 	denied.SetIdentity(w.ca.issue(other), bundles(w.ca))
 	for out, want := range map[*running]string{
-		wrong: "shows the name " + db + ", not " + other, stranger: "federates", denied: "explain --from " + other,
+		wrong:    "presented the SPIFFE ID " + db + ", expected " + other,
+		stranger: "federates", denied: "explain --from " + other,
 	} {
 		if out.wantRefusal(nil); out.logged(want) != 1 {
 			t.Errorf("want %q in the log", want)
@@ -129,18 +130,18 @@ func TestChangesCloseConnections(t *testing.T) {
 			w.setRules(r)
 		}},
 		{"HTTP rule", reasonNeedsHTTP, "", func(w *world) { w.setRules(allow(guest), deny(guest, "/admin")) }},
-		{"rules end", reasonNoRules, "rules ended", func(w *world) { w.setRulesFor(soon, allow(guest)) }},
-		{"SVID ends", reasonNoIdentity, "SVID ended", func(w *world) {
+		{"rules end", reasonNoRules, "intentions expired", func(w *world) { w.setRulesFor(soon, allow(guest)) }},
+		{"SVID ends", reasonNoIdentity, "SVID expired", func(w *world) {
 			svid := w.ca.issue(db)
 			svid.Certificates[0].NotAfter = time.Now().Add(soon)
 			w.SetIdentity(svid, bundles(w.ca, partner))
 		}},
-		{"clock jumps", reasonNoIdentity, "SVID ended", func(w *world) {
+		{"clock jumps", reasonNoIdentity, "SVID expired", func(w *world) {
 			w.ahead.Store(int64(5 * time.Hour))
 			w.alarm.set(time.Now()) // as the kernel does
 		}},
 		{"SVID withdrawn", reasonNoIdentity, "no SVID", func(w *world) { w.SetIdentity(nil, nil) }},
-		{"renamed", reasonNoIdentity, "no rules", func(w *world) {
+		{"renamed", reasonNoIdentity, "intentions have not arrived", func(w *world) {
 			w.SetIdentity(w.ca.issue(other), bundles(w.ca, partner))
 		}},
 		{"federation ends", reasonNotFederated, "", func(w *world) { w.SetIdentity(w.ca.issue(db), bundles(w.ca)) }},

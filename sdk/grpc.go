@@ -61,7 +61,7 @@ func (transport) Info() credentials.ProtocolInfo {
 func (t transport) Clone() credentials.TransportCredentials { return t }
 func (transport) OverrideServerName(string) error           { return nil }
 
-var errCut = errors.New("countersign: denied: the rules have changed")
+var errCut = errors.New("countersign: denied: the intentions have changed")
 
 // cutStatus returns an error if the context of begin has ended for a denial.
 func cutStatus(ctx context.Context) error {

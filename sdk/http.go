@@ -44,7 +44,8 @@ func (w *Workload) Middleware(s *http.Server, l net.Listener) (guard func(http.H
 		return nil, nil, errors.New("sdk: each listener needs an http.Server of its own, without a TLSConfig")
 	}
 	if a := l.Addr(); a.Network() != "tcp" {
-		return nil, nil, fmt.Errorf("sdk: intentions are about ports, and %s has none: listen on TCP", a)
+		return nil, nil, fmt.Errorf("sdk: the listener %s has no port, so intentions cannot be applied to it. Listen "+
+			"on TCP", a)
 	}
 	own := &listener{
 		Listener: l, proxy: w.proxy, protocol: proxy.ProtocolHTTP2,

@@ -56,7 +56,8 @@ func (r *rules) await(ctx context.Context, agent *feed.Client, c *Config) error 
 		return nil
 	}
 	if len(c.AcceptWithoutIntentions) == 0 {
-		return errors.New("it has no intentions: list the callers in Config.AcceptWithoutIntentions, or set ClientOnly")
+		return errors.New("the agent does not support intentions. List the allowed callers in " +
+			"Config.AcceptWithoutIntentions, or set ClientOnly")
 	}
 	return r.accept(s.ID, c)
 }
@@ -75,7 +76,8 @@ func (r *rules) accept(own spiffeid.ID, c *Config) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !r.spoken {
-		c.Log.Info("the agent has no intentions, so the program's list counts", "accept", c.AcceptWithoutIntentions)
+		c.Log.Info("the agent does not support intentions, so Config.AcceptWithoutIntentions decides who may call",
+			"accept", c.AcceptWithoutIntentions)
 		r.Proxy.SetRules(own, intention.NewSet(list), time.Now().AddDate(100, 0, 0))
 	}
 	return nil

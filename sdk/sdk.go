@@ -74,7 +74,7 @@ func Connect(ctx context.Context, c Config) (*Workload, error) {
 	agent, err := feed.New(endpoint, id, completePlane(rules), !c.ClientOnly, log)
 	if err != nil {
 		p.Close()
-		return nil, fmt.Errorf("sdk: making the agent's client: %w", err)
+		return nil, fmt.Errorf("sdk: creating the Workload API client: %w", err)
 	}
 	w := &Workload{proxy: p, stop: start(agent, rules, log)}
 	if err := rules.await(ctx, agent, &c); err != nil {
@@ -90,7 +90,8 @@ func (c *Config) check() (id spiffeid.ID, err error) {
 	c.Socket = cmp.Or(c.Socket, os.Getenv("SPIFFE_ENDPOINT_SOCKET"))
 	u, err := url.Parse(c.Socket)
 	if err != nil || !(u.Scheme == "unix" && u.Host == "" && u.Path != "" || u.Scheme == "tcp" && u.Port() != "") {
-		return id, fmt.Errorf("the agent's address is %q: set SPIFFE_ENDPOINT_SOCKET or Config.Socket to unix:///PATH",
+		return id, fmt.Errorf("the agent's address %q is empty or invalid. Set SPIFFE_ENDPOINT_SOCKET or "+
+			"Config.Socket to unix:///PATH",
 			c.Socket)
 	}
 	if c.ID != "" {
@@ -99,7 +100,7 @@ func (c *Config) check() (id spiffeid.ID, err error) {
 		}
 	}
 	if c.ClientOnly && len(c.AcceptWithoutIntentions) > 0 {
-		return id, errors.New("a ClientOnly program accepts nobody: leave out AcceptWithoutIntentions")
+		return id, errors.New("a ClientOnly program accepts no connections. Remove AcceptWithoutIntentions")
 	}
 	for _, from := range c.AcceptWithoutIntentions { // at every agent, so that a mistake shows early
 		if _, err := identity.ParsePattern(from); err != nil {
@@ -155,7 +156,7 @@ func (w *Workload) ServerTLS(clientIDs ...string) *tls.Config {
 	clientIDs = slices.Clone(clientIDs)
 	outer := w.proxy.ServerTLS(func(id spiffeid.ID) error {
 		if !slices.Contains(clientIDs, id.String()) {
-			return fmt.Errorf("the client shows the name %s, not one of %q", id, clientIDs)
+			return fmt.Errorf("the client presented the SPIFFE ID %s, expected one of %q", id, clientIDs)
 		}
 		return nil
 	})

@@ -74,7 +74,7 @@ func TestAgentWithOnlyTheStandardAPI(t *testing.T) {
 	a := startAgent()
 	defer a.stop()
 	for want, c := range map[string]sdk.Config{
-		"it has no intentions":   {Socket: a.socket},
+		"not support intentions": {Socket: a.socket},
 		"reading Config.Accept":  {Socket: a.socket, AcceptWithoutIntentions: []string{"web"}},
 		"reading Config.ID":      {Socket: a.socket, ID: "web"},
 		"SPIFFE_ENDPOINT_SOCKET": {Socket: "agent.sock"},
@@ -89,7 +89,7 @@ func TestAgentWithOnlyTheStandardAPI(t *testing.T) {
 	url, web := serve(t, me), httpClient(clientTLS(t, webID, apiID), true)
 	expect(t, "a listed caller", get(web, url), "200 "+webID)
 	expect(t, "another", get(httpClient(clientTLS(t, otherID, apiID), true), url), "failed")
-	if got := get(httpClient(clientTLS(t, webID, otherID), true), url); !strings.Contains(got, "shows the name") {
+	if got := get(httpClient(clientTLS(t, webID, otherID), true), url); !strings.Contains(got, "presented the") {
 		t.Errorf("the wrong server: %s", got)
 	}
 	client, stop := connect(apiID, sdk.Config{ClientOnly: true})

@@ -183,7 +183,7 @@ func TestConformance15SubjectAudienceExpiry(t *testing.T) {
 		"no exp":           {id, map[string]any{"exp": nil}, "exp"},
 		"exp in the past":  {id, map[string]any{"exp": now.Add(-time.Second).Unix()}, "expired"},
 		"exp a string":     {id, map[string]any{"exp": "tomorrow"}, "verifying"},
-		"nbf to come":      {id, map[string]any{"nbf": now.Add(time.Hour).Unix()}, "holds from"},
+		"nbf to come":      {id, map[string]any{"nbf": now.Add(time.Hour).Unix()}, "not valid before"},
 		"nbf just to come": {id, map[string]any{"nbf": now.Add(3 * time.Second).Unix()}, ""},
 	} {
 		resp, err := client.ValidateJWTSVID(f.ctx(),

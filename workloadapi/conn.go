@@ -205,7 +205,8 @@ func (authInfo) AuthType() string { return "unix-peer" }
 func (peerCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	c, ok := raw.(*conn)
 	if !ok {
-		return nil, nil, fmt.Errorf("%w: not a connection of the Workload API socket", identity.ErrInvalid)
+		return nil, nil, fmt.Errorf("%w: the connection did not come through the Workload API socket",
+			identity.ErrInvalid)
 	}
 	info := authInfo{credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}, c}
 	if c.private != nil { // the socket identifies the caller
@@ -213,7 +214,7 @@ func (peerCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.Auth
 	}
 	p, err := attestor.PeerFromConn(c.UnixConn)
 	if err != nil {
-		c.server.log.Debug("a caller of the Workload API could not be pinned", "error", err)
+		c.server.log.Debug("could not identify the process that connected to the Workload API", "error", err)
 		return nil, nil, err
 	}
 	c.peer.Store(p)
@@ -227,7 +228,7 @@ func (peerCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.Auth
 }
 
 func (peerCredentials) ClientHandshake(context.Context, string, net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, fmt.Errorf("%w: these credentials are a server's", identity.ErrInvalid)
+	return nil, nil, fmt.Errorf("%w: these gRPC credentials can only be used by a server", identity.ErrInvalid)
 }
 
 func (peerCredentials) Info() credentials.ProtocolInfo {

@@ -194,7 +194,8 @@ func (v *views) jwtBundles(u *identity.Update) (*message, error) {
 func authorities(u *identity.Update, td spiffeid.TrustDomain) ([]byte, error) {
 	b := u.Bundles[td]
 	if b == nil || len(b.X509) == 0 {
-		return nil, fmt.Errorf("%w: the bundle of trust domain %q has not arrived", identity.ErrUnavailable, td.Name())
+		return nil, fmt.Errorf("%w: the agent has not received the bundle of trust domain %q yet",
+			identity.ErrUnavailable, td.Name())
 	}
 	return bytes.Join(b.X509, nil), nil
 }
@@ -203,18 +204,18 @@ func authorities(u *identity.Update, td spiffeid.TrustDomain) ([]byte, error) {
 // shows here and not in every workload.
 func checkSVID(s *identity.X509SVID) error {
 	if len(s.Chain) == 0 || len(s.Key) == 0 {
-		return errors.New("it has no certificate or no key")
+		return errors.New("the SVID has no certificate or no key")
 	}
 	leaf, err := x509.ParseCertificate(s.Chain[0])
 	switch {
 	case err != nil:
 		return fmt.Errorf("parsing its certificate: %w", err)
 	case len(leaf.URIs) != 1:
-		return fmt.Errorf("its certificate has %d URI SANs, not one", len(leaf.URIs))
+		return fmt.Errorf("the certificate has %d URI SANs, expected exactly one", len(leaf.URIs))
 	case leaf.URIs[0].String() != s.ID.String():
 		return fmt.Errorf("its certificate is for %q", leaf.URIs[0])
 	case leaf.IsCA || leaf.KeyUsage&(x509.KeyUsageCertSign|x509.KeyUsageCRLSign) != 0:
-		return errors.New("its certificate is an authority's")
+		return errors.New("the certificate is a CA certificate, not a leaf")
 	}
 	return nil
 }

@@ -89,7 +89,7 @@ func (s *Server) attest(ctx context.Context) (attestor.Func, error) {
 	}
 	c, ok := connOf(ctx)
 	if !ok {
-		return nil, fmt.Errorf("%w: the call has no caller", identity.ErrUnauthenticated)
+		return nil, fmt.Errorf("%w: cannot identify the calling process", identity.ErrUnauthenticated)
 	}
 	if c.private != nil { // its evidence is cheap, so always use the newest
 		return c.collect, nil
@@ -120,7 +120,7 @@ func sameCaller(ctx context.Context) error {
 	}
 	c, ok := connOf(ctx)
 	if !ok {
-		return fmt.Errorf("%w: the call has no caller", identity.ErrUnauthenticated)
+		return fmt.Errorf("%w: cannot identify the calling process", identity.ErrUnauthenticated)
 	}
 	return c.unchanged()
 }
@@ -134,7 +134,7 @@ func (c *conn) ensureAttested(ctx context.Context) error {
 	case c.evidence.collecting <- struct{}{}:
 		defer func() { <-c.evidence.collecting }()
 	case <-ctx.Done():
-		return fmt.Errorf("%w: waiting for an attestation under way: %v", identity.ErrUnavailable, ctx.Err())
+		return fmt.Errorf("%w: waiting for the caller's attestation to finish: %v", identity.ErrUnavailable, ctx.Err())
 	}
 	if c.evidence.has() { // an earlier call collected it meanwhile
 		return c.unchanged()

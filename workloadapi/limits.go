@@ -80,7 +80,7 @@ func (l Limits) withDefaults() (Limits, error) {
 		{&l.CallsPerSecond, d.CallsPerSecond},
 	} {
 		if *f.v < 0 {
-			return l, fmt.Errorf("%w: a Workload API limit is %d: it must not be negative", identity.ErrInvalid, *f.v)
+			return l, fmt.Errorf("%w: a Workload API limit is %d, but must not be negative", identity.ErrInvalid, *f.v)
 		}
 		if *f.v == 0 {
 			*f.v = f.def
@@ -232,7 +232,7 @@ func (a *admission) count(f func() error) error {
 // overLimit returns the error for shed load. It maps to Unavailable (Workload Endpoint section 6), so that clients
 // retry.
 func overLimit(s *account, what string) error {
-	return fmt.Errorf("%w: too many %s of %s at the Workload API: close some, or try again later",
+	return fmt.Errorf("%w: too many %s from %s on the Workload API. Close some, or try again later",
 		identity.ErrUnavailable, what, s.key)
 }
 

@@ -31,7 +31,8 @@ type Private struct {
 // Errors are those of New.
 func (s *Server) Open(path string, mode os.FileMode, who string, attest attestor.Func) (*Private, error) {
 	if attest == nil || who == "" {
-		return nil, fmt.Errorf("%w: a private Workload API socket needs a name and an attestation", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: a private Workload API socket needs a workload name and an attestation function",
+			identity.ErrInvalid)
 	}
 	if mode == 0 {
 		mode = 0o777
@@ -72,7 +73,7 @@ func (p *Private) collect(ctx context.Context) (*attestor.Workload, error) {
 		return nil, err
 	}
 	if w == nil {
-		return nil, fmt.Errorf("%w: nothing is known of this socket's workload", identity.ErrUnavailable)
+		return nil, fmt.Errorf("%w: cannot identify the workload that owns this socket", identity.ErrUnavailable)
 	}
 	return w, nil
 }

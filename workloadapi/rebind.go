@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 )
@@ -36,7 +37,7 @@ func (s *socket) rebind() (rebound bool, err error) {
 	}
 	l, file, err := bind(s.path, s.file.Mode().Perm(), s.folder)
 	if err != nil {
-		s.lost = fmt.Errorf("%w: the Workload API socket %s was removed, and cannot be made again: %w",
+		s.lost = fmt.Errorf("%w: the Workload API socket %s was removed, and cannot be recreated: %w",
 			identity.ErrUnavailable, s.path, err)
 		return false, s.lost
 	}
@@ -48,7 +49,7 @@ func (s *socket) rebind() (rebound bool, err error) {
 	}
 	s.bound, s.file, s.lost = l, file, nil
 	if !s.fileIntact() { // this also records mode and owner
-		err = errors.Join(err, errors.New("it was removed again at once"))
+		err = errors.Join(err, errors.New("the socket was removed again right after it was recreated"))
 	}
 	return true, errors.Join(err, old.Close())
 }
@@ -73,7 +74,7 @@ func (s *socket) missing(now bool) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.lost == nil && now && !s.closed && !s.fileIntact() {
-		return fmt.Errorf("%w: the Workload API socket %s was removed: it is made again within %v",
+		return fmt.Errorf("%w: the Workload API socket %s was removed. The agent will recreate it within %v",
 			identity.ErrUnavailable, s.path, checkEvery)
 	}
 	return s.lost
@@ -122,7 +123,8 @@ func (s *Server) Notes() (notes []string) {
 		}
 	}
 	if n := len(notes); n > maxNotes {
-		notes = append(notes[:maxNotes], fmt.Sprintf("%d more sockets likewise", n-maxNotes))
+		notes = append(notes[:maxNotes], fmt.Sprintf("%s missing",
+			prose.Count(n-maxNotes, "more socket is", "more sockets are")))
 	}
 	return notes
 }
@@ -133,7 +135,7 @@ const maxNotes = 10
 func (s *Server) rebind(ctx context.Context, recreated retry.Signal) {
 	task.Task{
 		Name: "recreate removed sockets", ReportedBy: "Ready and Notes, which name each missing socket",
-		Log: s.log, Level: slog.LevelError, Message: "a Workload API socket was removed, and cannot be made again",
+		Log: s.log, Level: slog.LevelError, Message: "a Workload API socket was removed, and cannot be recreated",
 		Backoff: retry.Backoff{Min: s.checkEvery, Max: s.checkEvery},
 	}.Every(ctx, s.checkEvery, func(context.Context) error {
 		var errs []error

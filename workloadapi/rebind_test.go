@@ -146,7 +146,7 @@ func TestSocketInTheWay(t *testing.T) {
 				return ""
 			}
 			eventually(t, name+" is told", func() bool {
-				return strings.Contains(said(), s.path) && strings.Contains(said(), "cannot be made again")
+				return strings.Contains(said(), s.path) && strings.Contains(said(), "cannot be recreated")
 			})
 			if now, err := os.Lstat(s.path); err != nil || !os.SameFile(now, before) || now.Mode() != before.Mode() {
 				t.Errorf("%s was touched: %v, %v", name, now, err)

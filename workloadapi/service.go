@@ -92,7 +92,7 @@ func watch[T any](s *Server, call context.Context, source func(context.Context, 
 	case s.stopping.Err() != nil:
 		return fmt.Errorf("%w: %w: try again", identity.ErrUnavailable, errcode.ErrAgentStopping)
 	case err == nil:
-		return fmt.Errorf("%w: there are no updates at the moment: try again", identity.ErrUnavailable)
+		return fmt.Errorf("%w: the agent closed the stream of updates. Try again", identity.ErrUnavailable)
 	}
 	return sourceError{err}
 }
@@ -103,7 +103,8 @@ type sourceError struct{ error }
 func (e sourceError) Unwrap() error { return e.error }
 
 func errNoIdentity() error {
-	return fmt.Errorf("%w: no identity is issued for this workload: is there an entry that its selectors match?",
+	return fmt.Errorf("%w: no identity is issued for this workload. Check that a registration entry matches its "+
+		"selectors",
 		identity.ErrDenied)
 }
 
@@ -120,7 +121,8 @@ func (s *Server) FetchJWTSVID(ctx context.Context, req *workload.JWTSVIDRequest)
 	case n == 0:
 		return nil, checkAudience("")
 	case n > identity.MaxAudiences:
-		return nil, fmt.Errorf("%w: %d audiences: at the most %d", identity.ErrInvalid, n, identity.MaxAudiences)
+		return nil, fmt.Errorf("%w: too many audiences (%d, the limit is %d)",
+			identity.ErrInvalid, n, identity.MaxAudiences)
 	}
 	for _, aud := range req.Audience {
 		if err := checkAudience(aud); err != nil {
@@ -142,7 +144,7 @@ func (s *Server) FetchJWTSVID(ctx context.Context, req *workload.JWTSVIDRequest)
 	hints := uniqueHints{}
 	for i := range svids {
 		if !id.IsZero() && svids[i].ID != id {
-			return nil, fmt.Errorf("fetching a JWT-SVID for %s: the source answered with one for %s", id, svids[i].ID)
+			return nil, fmt.Errorf("requested a JWT-SVID for %s, but received a JWT-SVID for %s", id, svids[i].ID)
 		}
 		resp.Svids[i] = &workload.JWTSVID{
 			SpiffeId: svids[i].ID.String(), Svid: svids[i].Token, Hint: hints.claimHint(svids[i].Hint),
@@ -180,7 +182,7 @@ func (s *Server) ValidateJWTSVID(ctx context.Context,
 	}
 	fields, err := structpb.NewStruct(claims)
 	if err != nil {
-		return nil, fmt.Errorf("%w: JWT-SVID not valid: its claims: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: JWT-SVID not valid: cannot convert its claims: %v", identity.ErrInvalid, err)
 	}
 	return &workload.ValidateJWTSVIDResponse{SpiffeId: id.String(), Claims: fields}, nil
 }
@@ -260,13 +262,13 @@ func (s *Server) begin(ctx context.Context, method string) (holder, error) {
 		if !strings.HasPrefix(method, "/envoy.service.secret.v3.SecretDiscoveryService/") {
 			return holder{}, err
 		} else if !s.sdsWithoutHeader {
-			return holder{}, fmt.Errorf("%w: add it as initial_metadata, or set sds_without_header: true in "+
+			return holder{}, fmt.Errorf("%w. Add it to Envoy's initial_metadata, or set sds_without_header: true in "+
 				"agent.yaml (for a sidecar, --sds-without-header)", err)
 		}
 	}
 	c, ok := connOf(ctx)
 	if !ok {
-		return holder{}, fmt.Errorf("%w: the call has no caller", identity.ErrUnauthenticated)
+		return holder{}, fmt.Errorf("%w: cannot identify the calling process", identity.ErrUnauthenticated)
 	}
 	return s.admit.hold(c, streams)
 }

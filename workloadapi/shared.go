@@ -54,7 +54,7 @@ func (s *Server) share() error {
 func (s *Server) keepShared(ctx context.Context, rebound retry.Signal) {
 	task.Task{
 		Name: "share the Workload API socket with containers", Log: s.log.With("socket", s.shared),
-		Level: slog.LevelError, Message: "containers cannot reach the Workload API by the shared folder",
+		Level: slog.LevelError, Message: "containers cannot reach the Workload API through the shared directory",
 		Backoff: retry.Backoff{Min: s.checkEvery, Max: s.checkEvery}, Wake: rebound,
 	}.Every(ctx, s.checkEvery, func(context.Context) error { return s.share() })
 }

@@ -131,11 +131,11 @@ func checkPath(path string, folder os.FileMode) error {
 	dir := filepath.Dir(path)
 	if folder != 0 {
 		if err := durable.MakeDirs(dir, folder); err != nil {
-			return fmt.Errorf("making the folder of the Workload API socket: %w", err)
+			return fmt.Errorf("creating the directory of the Workload API socket: %w", err)
 		}
 	}
 	if _, err := os.Stat(dir); err != nil {
-		return fmt.Errorf("looking at the folder of the Workload API socket: %w", err)
+		return fmt.Errorf("inspecting the directory of the Workload API socket: %w", err)
 	}
 	if err := socketpath.CheckFolder(path); err != nil {
 		return fmt.Errorf("%w: Workload API socket %q: %v", identity.ErrInvalid, path, err)
@@ -150,7 +150,7 @@ func clearStale(path string) error {
 		return nil
 	}
 	if err != nil {
-		return fmt.Errorf("looking at the Workload API socket: %w", err)
+		return fmt.Errorf("inspecting the Workload API socket: %w", err)
 	}
 	if err := socketpath.CheckType(path); err != nil {
 		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
@@ -158,12 +158,13 @@ func clearStale(path string) error {
 	c, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: path, Net: "unix"})
 	if err == nil {
 		c.Close()
-		return fmt.Errorf("%w: another process listens on the Workload API socket %s: stop it or choose another path",
+		return fmt.Errorf("%w: another process listens on the Workload API socket %s. Stop it or choose another path",
 			identity.ErrExists, path)
 	}
 	if !errors.Is(err, unix.ECONNREFUSED) { // a full queue, another type of socket, no permission: not ours to remove
 		return fmt.Errorf(
-			"%w: the Workload API socket %s seems to be in use: %v: stop that process, or choose another path",
+			"%w: the Workload API socket %s seems to be in use (%v). Stop the process that uses it, or choose "+
+				"another path",
 			identity.ErrExists, path, err)
 	}
 	if err := os.Remove(path); err != nil {

@@ -50,7 +50,7 @@ func (s *Server) ServeAlso(path string) {
 	log := s.log.With("socket", path)
 	task.Task{
 		Name: "serve a further Workload API socket", Subject: path,
-		Log: log, Message: "cannot serve a further Workload API socket: trying again",
+		Log: log, Message: "cannot serve an additional Workload API socket: trying again",
 		Backoff: retry.Backoff{Min: s.checkEvery, Max: s.checkEvery},
 	}.Run(s.background, func(ctx context.Context, healthy func()) error {
 		ctx, fail := context.WithCancelCause(ctx)
@@ -61,13 +61,13 @@ func (s *Server) ServeAlso(path string) {
 				return
 			}
 			healthy() // during a migration, the other program is expected to hold the path for a long time
-			log.Warn("a further Workload API socket cannot be opened yet: waiting", "error", err)
+			log.Warn("an additional Workload API socket cannot be opened yet: waiting", "error", err)
 		})
 		if err != nil {
 			return context.Cause(ctx)
 		}
 		healthy()
-		log.Info("serving the Workload API on a further socket")
+		log.Info("serving the Workload API on an additional socket")
 		err = s.grpc.Serve(&listener{socket: socket, server: s, private: s.listener.private}) // which closes the socket
 		if s.stopping.Err() != nil {
 			return task.ErrFinished

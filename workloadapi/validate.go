@@ -22,25 +22,28 @@ const clockSkew = 10 * time.Second
 // parseID accepts a SPIFFE ID (SPIFFE-ID sections 2 to 2.3).
 func parseID(s string) (spiffeid.ID, error) {
 	if len(s) > 2048 {
-		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID of %d bytes: at the most 2048", identity.ErrInvalid, len(s))
+		return spiffeid.ID{}, fmt.Errorf("%w: the SPIFFE ID is too long (%d bytes, the limit is 2048)",
+			identity.ErrInvalid, len(s))
 	}
 	id, err := spiffeid.FromString(s)
 	if err != nil {
 		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q: %v", identity.ErrInvalid, s, err)
 	}
 	if n := len(id.TrustDomain().Name()); n > 255 {
-		return spiffeid.ID{}, fmt.Errorf("%w: trust domain name of %d bytes: at the most 255", identity.ErrInvalid, n)
+		return spiffeid.ID{}, fmt.Errorf("%w: the trust domain name is too long (%d bytes, the limit is 255)",
+			identity.ErrInvalid, n)
 	}
 	return id, nil
 }
 
 func checkAudience(aud string) error {
 	if aud == "" {
-		return fmt.Errorf("%w: the audience is empty: name who is to accept the token (Workload API section 4.5)",
+		return fmt.Errorf("%w: the audience is empty. Name the service that will receive the token (Workload API "+
+			"section 4.5)",
 			identity.ErrInvalid)
 	}
 	if len(aud) > identity.MaxAudienceBytes {
-		return fmt.Errorf("%w: audience of %d bytes: at the most %d",
+		return fmt.Errorf("%w: the audience is too long (%d bytes, the limit is %d)",
 			identity.ErrInvalid, len(aud), identity.MaxAudienceBytes)
 	}
 	return nil
@@ -61,11 +64,12 @@ func validate(token, audience string, now time.Time,
 	keys func(spiffeid.TrustDomain) map[string]crypto.PublicKey) (spiffeid.ID, map[string]any, error) {
 	var none spiffeid.ID
 	if len(token) > identity.MaxTokenBytes {
-		return none, nil, fmt.Errorf("it has %d bytes: at the most %d", len(token), identity.MaxTokenBytes)
+		return none, nil, fmt.Errorf("the token is too long (%d bytes, the limit is %d)",
+			len(token), identity.MaxTokenBytes)
 	}
 	if !identity.IsCompact(token) {
 		return none, nil, fmt.Errorf(
-			"it has characters that are not base64url, such as line breaks: it must be in compact serialization")
+			"the token has characters that are not base64url, such as line breaks. It must be in compact serialization")
 	}
 	if err := checkHeader(token); err != nil {
 		return none, nil, err
@@ -74,7 +78,7 @@ func validate(token, audience string, now time.Time,
 	tok, err := jwt.ParseSigned(token, []jose.SignatureAlgorithm{jose.RS256, jose.RS384, jose.RS512,
 		jose.ES256, jose.ES384, jose.ES512, jose.PS256, jose.PS384, jose.PS512})
 	if err != nil {
-		return none, nil, fmt.Errorf("parsing it: %v", err)
+		return none, nil, fmt.Errorf("parsing the token: %v", err)
 	}
 	var unverified struct {
 		Subject string `json:"sub"`
@@ -84,36 +88,37 @@ func validate(token, audience string, now time.Time,
 	}
 	id, err := parseID(unverified.Subject) // it only chooses the keys until the signature is verified
 	if err != nil {
-		return none, nil, fmt.Errorf("its sub: %v", err)
+		return none, nil, fmt.Errorf("invalid sub claim: %v", err)
 	}
 	of := keys(id.TrustDomain())
 	if of == nil {
-		return none, nil, fmt.Errorf("there is no bundle for its trust domain %q", id.TrustDomain().Name())
+		return none, nil, fmt.Errorf("there is no bundle for the token's trust domain %q", id.TrustDomain().Name())
 	}
 	kid := tok.Headers[0].KeyID
 	if kid == "" {
-		return none, nil, fmt.Errorf("it has no kid")
+		return none, nil, fmt.Errorf("the token has no kid header")
 	}
 	key, ok := of[kid]
 	if !ok {
 		return none, nil, fmt.Errorf(
-			"its kid is not of a key of trust domain %q: it may be signed with a key that was revoked",
+			"the token's kid matches no key of trust domain %q. The signing key may have been revoked",
 			id.TrustDomain().Name())
 	}
 	var claims jwt.Claims
 	all := map[string]any{}
 	if err := tok.Claims(key, &claims, &all); err != nil {
-		return none, nil, fmt.Errorf("verifying it: %v", err)
+		return none, nil, fmt.Errorf("verifying the token: %v", err)
 	}
 	switch {
 	case !slices.Contains(claims.Audience, audience): // section 3.2
-		return none, nil, fmt.Errorf("it is for another audience than %q", audience)
+		return none, nil, fmt.Errorf("the token's audience does not include %q", audience)
 	case claims.Expiry == nil: // section 3.3
-		return none, nil, fmt.Errorf("it has no exp")
+		return none, nil, fmt.Errorf("the token has no exp claim")
 	case !now.Before(claims.Expiry.Time()):
-		return none, nil, fmt.Errorf("it expired at %s", claims.Expiry.Time().UTC().Format(time.RFC3339))
+		return none, nil, fmt.Errorf("the token expired at %s", claims.Expiry.Time().UTC().Format(time.RFC3339))
 	case claims.NotBefore != nil && now.Add(clockSkew).Before(claims.NotBefore.Time()):
-		return none, nil, fmt.Errorf("it holds from %s only", claims.NotBefore.Time().UTC().Format(time.RFC3339))
+		return none, nil, fmt.Errorf("the token is not valid before %s",
+			claims.NotBefore.Time().UTC().Format(time.RFC3339))
 	}
 	return id, all, nil
 }
@@ -123,19 +128,19 @@ func checkHeader(token string) error {
 	first, _, _ := strings.Cut(token, ".")
 	raw, err := base64.RawURLEncoding.DecodeString(first)
 	if err != nil {
-		return fmt.Errorf("its header is not base64url: it must be in compact serialization")
+		return fmt.Errorf("the token's header is not base64url. The token must be in compact serialization")
 	}
 	var header map[string]json.RawMessage
 	if err := json.Unmarshal(raw, &header); err != nil {
-		return fmt.Errorf("its header is not a JSON object")
+		return fmt.Errorf("the token's header is not a JSON object")
 	}
 	for name := range header {
 		if name != "alg" && name != "kid" && name != "typ" {
-			return fmt.Errorf("its header has %q: only alg, kid and typ are allowed", name)
+			return fmt.Errorf("the token's header has %q, but only alg, kid and typ are allowed", name)
 		}
 	}
 	if typ, ok := header["typ"]; ok && string(typ) != `"JWT"` && string(typ) != `"JOSE"` {
-		return fmt.Errorf("its typ is neither JWT nor JOSE")
+		return fmt.Errorf("the token's typ is neither JWT nor JOSE")
 	}
 	return nil
 }

@@ -25,7 +25,8 @@ type WITSource interface {
 }
 
 func errNoWIT() error {
-	return status.Error(codes.Unimplemented, "this agent has WIT-SVIDs off: see drafts.wit")
+	return status.Error(codes.Unimplemented, "WIT-SVIDs (preview) are disabled on this agent. To enable them, set "+
+		"drafts.wit")
 }
 
 // FetchWITSVID streams the caller's WIT-SVIDs with their keys (Workload API section 7.2.1).

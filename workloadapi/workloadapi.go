@@ -140,7 +140,7 @@ const (
 func New(c Config) (*Server, error) {
 	if c.Source == nil || (c.Attestor == nil) == (c.Pod == nil) {
 		return nil, fmt.Errorf(
-			"%w: the Workload API needs a source and an attestor, or the one pod that all its callers belong to",
+			"%w: the Workload API's configuration must set Source, and exactly one of Attestor and Pod",
 			identity.ErrInvalid)
 	}
 	if c.Log == nil {

@@ -95,8 +95,8 @@ func (f *files) save(name string, data []byte, err error) bool {
 	if failed := f.failing.Swap(err != nil); err != nil {
 		f.remove(name)
 		if !failed {
-			f.log.Error("could not write rules or counts to the state folder: trying again. Until then, "+
-				"a restart loses them", "error", err)
+			f.log.Error("could not write intentions or audit counts to the state directory: trying again. Until "+
+				"then, a restart loses them", "error", err)
 		}
 	}
 	return err == nil
@@ -107,7 +107,8 @@ func (f *files) remove(name string) {
 		return
 	}
 	if err := os.Remove(filepath.Join(f.dir, name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		f.log.Error("could not remove an outdated file of the state folder: remove it before a restart", "error", err)
+		f.log.Error("could not remove an outdated file from the state directory. Remove the file before you restart "+
+			"the agent", "error", err)
 	}
 }
 
@@ -146,7 +147,7 @@ func (f *files) removeRules(id string, digest []byte) {
 func (r *Relay) Restore(sameCluster bool) {
 	entries, err := os.ReadDir(r.files.dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		r.log.Warn("cannot read the rules and counts of the state folder", "error", err)
+		r.log.Warn("cannot read the saved intentions and audit counts from the state directory", "error", err)
 	}
 	used := map[string]bool{revokedName: sameCluster, revocation.FileName: sameCluster}
 	if sameCluster {
@@ -172,7 +173,8 @@ func (r *Relay) Restore(sameCluster bool) {
 			continue
 		}
 		if used[e.Name()], used[parts] = err == nil, err == nil; err != nil {
-			r.log.Warn("ignoring a file of the agent's state", "path", filepath.Join(r.files.dir, e.Name()),
+			r.log.Warn("ignoring an unusable file in the agent's state directory",
+				"path", filepath.Join(r.files.dir, e.Name()),
 				"error", err)
 		}
 	}
@@ -193,7 +195,8 @@ func (r *Relay) readJSON(name, suffix string, v any, h *header) error {
 		return err
 	}
 	if h.Version != fileVersion || name != stem(h.ID)+suffix || len(h.Proofs) == 0 {
-		return errors.New("it lacks its version or a proof, or is not under the name of its destination")
+		return errors.New("the state file has an unsupported version, lacks its proof of identity, or has a name " +
+			"that does not match its SPIFFE ID")
 	}
 	r.holder.CompareAndSwap("", h.Proofs[len(h.Proofs)-1].Holder)
 	return nil
@@ -218,7 +221,7 @@ func (r *Relay) restoreRules(name string) (string, error) {
 		set.Parts, data = append(set.Parts, data[:n:n]), data[n:]
 	}
 	if !bytes.Equal(sum.Sum(nil), f.Digest) {
-		return "", errors.New("its rules are damaged")
+		return "", errors.New("the saved intentions are damaged (checksum mismatch)")
 	}
 	s, err := r.lockSubscription(f.ID)
 	if err != nil {
@@ -249,7 +252,7 @@ func (r *Relay) restoreCounts(name, suffix string,
 	for _, t := range all {
 		if normal, err := normalize(t, t.Last); err != nil || normal.Flow != t.Flow ||
 			normal.Count != t.Count || t.To != f.ID {
-			return errors.New("its counts are damaged")
+			return errors.New("the saved audit counts are damaged")
 		}
 	}
 	l, _, err := r.lockLedger(f.ID, suffix == rereadsSuffix, true)

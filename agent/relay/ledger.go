@@ -239,7 +239,7 @@ func (l *ledger) run() {
 				continue
 			}
 			if answer.Refused != "" && answer.Refused != refusal {
-				r.log.Warn("the member has not recorded a destination's traffic", "id", l.id,
+				r.log.Warn("the member rejected a workload's traffic report for the audit log", "id", l.id,
 					"trying_again", !answer.Invalid, "error", identity.Printable(answer.Refused))
 			}
 			if refusal = answer.Refused; refusal != "" && !answer.Invalid {

@@ -45,9 +45,9 @@ const (
 
 var (
 	errStopping = fmt.Errorf("%w: %w: try again", identity.ErrUnavailable, errcode.ErrAgentStopping)
-	errTooMany  = fmt.Errorf("%w: this agent serves the proxies of %d identities already",
+	errTooMany  = fmt.Errorf("%w: this agent already serves proxies for %d identities, which is the limit",
 		identity.ErrExhausted, api.MaxDestinations)
-	errUnsaved = errors.New("a file of the state folder could not be written")
+	errUnsaved = errors.New("a file of the state directory could not be written")
 )
 
 // Config configures a Relay.
@@ -125,7 +125,7 @@ func (r *Relay) Stop() {
 	defer time.AfterFunc(drainTime, r.cancel).Stop()
 	r.running.Wait()
 	if n := r.Stats().Waiting; n > 0 {
-		r.log.Warn("stopping with counts of traffic that no member has recorded: the audit log may lack them",
+		r.log.Warn("stopping before all traffic counts were sent to a member, so the audit log may lack them",
 			"counts", n,
 			"kept_in_state_folder", r.files.dir != "")
 	}

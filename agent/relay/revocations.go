@@ -26,7 +26,8 @@ const (
 	savePerRecord = 50 * time.Microsecond
 )
 
-var errAnew = errors.New("the cluster was made anew, so the agent connects again for all of its revocations")
+var errAnew = errors.New("the CA cluster was recreated, so the agent is reconnecting to fetch the full list of " +
+	"revocations")
 
 // revocations holds the revoked SVIDs for the agent and its proxies.
 type revocations struct {
@@ -162,7 +163,7 @@ func (r *Relay) CountStamplessProxy() (gone func()) {
 
 // saveRevocations writes the file until it is current. A failure leaves the old file, which is better than none.
 func (r *Relay) saveRevocations() {
-	const failed = "could not write the revocations to the state folder"
+	const failed = "could not write the revocations to the state directory"
 	v, save := &r.revocations, r.saveTask("save the revocations", failed+": trying again")
 	finished := save.Run(r.ctx, func(ctx context.Context, healthy func()) error {
 		for again := true; again; {

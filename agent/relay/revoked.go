@@ -37,7 +37,7 @@ func (r *Relay) AddRevoked(answer api.Revoked) {
 	r.revokedChanged.Notify()
 	if r.files.dir != "" && !r.stopping.Load() {
 		save := r.saveTask("save the revoked authorities",
-			"could not write the revoked authorities to the state folder: trying again")
+			"could not write the revoked authorities to the state directory: trying again")
 		r.running.Go(func() { save.Retry(r.ctx, func(context.Context) error { return r.saveRevoked(list) }) })
 	}
 }
@@ -77,7 +77,7 @@ func (r *Relay) restoreRevoked() error {
 		return err
 	}
 	if f.Version != fileVersion || len(f.IDs) == 0 {
-		return errors.New("it lacks its version or its authorities")
+		return errors.New("the file of revoked CAs is empty or has an unsupported version")
 	}
 	r.revoked.Store(&f.Revoked)
 	return nil

@@ -25,10 +25,12 @@ const (
 )
 
 var (
-	errOldMember = fmt.Errorf("%w: the agent's member runs a release without intentions: upgrade the members",
+	errOldMember = fmt.Errorf("%w: the member that this agent is connected to is too old to support intentions. "+
+		"Upgrade the members",
 		identity.ErrUnavailable)
-	errTooLarge = fmt.Errorf("the rules of this node's destinations exceed %d MiB, so this one's proxies refuse "+
-		"every caller: replace rules by prefixes, or move workloads", maxLargeBytes>>20)
+	errTooLarge = fmt.Errorf("the intentions for this node's workloads exceed %d MiB, so this workload's proxies "+
+		"deny every caller. Combine intentions by using SPIFFE ID prefixes, or move workloads to other nodes",
+		maxLargeBytes>>20)
 )
 
 // subscription follows the rules of one destination until the last of its SVIDs ends.
@@ -65,7 +67,7 @@ type partialSet struct {
 func (r *Relay) Rules(svid *identity.X509SVID) (*api.Rules, <-chan struct{}, error) {
 	now := wall()
 	if !now.Before(svid.NotAfter) {
-		return nil, nil, fmt.Errorf("%w: the SVID of %s has ended", identity.ErrUnavailable, svid.ID)
+		return nil, nil, fmt.Errorf("%w: the SVID of %s has expired", identity.ErrUnavailable, svid.ID)
 	}
 	// Counts that wait under a revoked authority's SVID need the new one, even if no more traffic comes.
 	if l, _, _ := r.lockLedger(svid.ID.String(), false, false); l != nil {
@@ -210,7 +212,7 @@ func (s *subscription) receive(k *Link, m *nodev1.Rules) {
 	case err != nil:
 		if why := identity.Printable(err.Error()); why != s.refused {
 			s.refused = why
-			s.relay.log.Warn("did not get the rules of a destination: asking again", "id", s.id, "error", why)
+			s.relay.log.Warn("could not fetch a workload's intentions: trying again", "id", s.id, "error", why)
 		}
 		if m.Refused == "" { // a refused renewal does not end a transfer
 			s.dropPartial()
@@ -245,7 +247,7 @@ func (s *subscription) retryLater() {
 // assemble returns the set that the message completes or confirms, or nil if more must follow.
 func (s *subscription) assemble(m *nodev1.Rules) (*api.Rules, error) {
 	if m.Refused != "" {
-		return nil, fmt.Errorf("the member refuses: %.300s", m.Refused)
+		return nil, fmt.Errorf("the member refused to send the intentions: %.300s", m.Refused)
 	}
 	set := &api.Rules{
 		Position: api.Position{Revision: m.Revision, Sequence: m.BundleSequence}, Digest: m.Digest,
@@ -257,9 +259,10 @@ func (s *subscription) assemble(m *nodev1.Rules) (*api.Rules, error) {
 	}
 	switch {
 	case len(m.Digest) != sha256.Size:
-		return nil, errors.New("the member sent a set without a digest")
+		return nil, errors.New("the member sent intentions without a valid checksum")
 	case m.Unchanged && !bytes.Equal(m.Digest, old.Digest):
-		return nil, errors.New("the member confirms another set than the agent has")
+		return nil, errors.New("the member reports that the intentions are unchanged, but their checksum does not " +
+			"match the agent's copy")
 	case m.Unchanged:
 		if set.Parts = old.Parts; set.Before(old.Position) {
 			set.Position = old.Position
@@ -268,7 +271,8 @@ func (s *subscription) assemble(m *nodev1.Rules) (*api.Rules, error) {
 	case m.Offset > 0 && s.partial == nil && !s.due.IsZero():
 		return nil, nil // the rest of a set that was turned down
 	case set.Before(old.Position):
-		return nil, fmt.Errorf("the member lags: it is at revision %d, the agent at %d", m.Revision, old.Revision)
+		return nil, fmt.Errorf("the member lags behind. Its intentions are at revision %d, and the agent already has "+
+			"revision %d", m.Revision, old.Revision)
 	case m.Offset == 0:
 		if m.Size > maxLargeBytes || !s.reserve(max(int64(m.Size), sizeOf(old))) {
 			s.withdraw(set)
@@ -279,7 +283,7 @@ func (s *subscription) assemble(m *nodev1.Rules) (*api.Rules, error) {
 	p, n := s.partial, uint64(len(m.Part))
 	if p == nil || m.Offset != p.received || !bytes.Equal(m.Digest, p.digest) || n > p.size-p.received ||
 		n == 0 && p.size > 0 {
-		return nil, errors.New("the member sent parts that do not fit together")
+		return nil, errors.New("the member sent the intentions in chunks with inconsistent offsets, sizes or checksums")
 	}
 	if p.parts, p.received = append(p.parts, m.Part), p.received+n; p.received < p.size {
 		return nil, nil

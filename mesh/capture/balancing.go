@@ -42,7 +42,7 @@ func RealDestination(ctx context.Context, service netip.AddrPort) (netip.AddrPor
 	defer cancel()
 	conn, err := traceDialer(service).DialContext(ctx, "tcp", service.String())
 	if err != nil {
-		return netip.AddrPort{}, fmt.Errorf("finding out where a connection to %s leads: %w", service, err)
+		return netip.AddrPort{}, fmt.Errorf("finding the real destination of a connection to %s: %w", service, err)
 	}
 	defer conn.Close()
 	return trackedDestination(conn.(*net.TCPConn), service.Addr().Is4())

@@ -31,33 +31,34 @@ func identify(dir int, path string) (fileID, error) {
 func (s *Server) checkNamespace(fd int, peer *attestor.Peer) error {
 	own, err := identify(unix.AT_FDCWD, ownPath)
 	if err != nil {
-		return fmt.Errorf("looking at the agent's network namespace: %w", err)
+		return fmt.Errorf("inspecting the agent's network namespace: %w", err)
 	}
 	host, err := identify(unix.AT_FDCWD, s.hostPath)
 	if err != nil {
-		return fmt.Errorf("looking at the host's network namespace: %w: the agent must be privileged, "+
-			"with hostPID: true", err)
+		return fmt.Errorf("cannot inspect the host's network namespace (%w). The agent must be privileged, with "+
+			"hostPID: true", err)
 	}
 	// The device comes first: on any other file, the ioctl would go to a driver or server of the caller's choice.
 	got, err := identify(fd, "")
 	if err != nil || got.device != own.device {
-		return errors.New("the descriptor is not a namespace")
+		return errors.New("the file descriptor that the proxy sent is not a namespace")
 	}
 	if kind, err := unix.IoctlRetInt(fd, unix.NS_GET_NSTYPE); err != nil || kind != unix.CLONE_NEWNET {
-		return errors.New("the descriptor is not a network namespace")
+		return errors.New("the file descriptor that the proxy sent is not a network namespace")
 	}
 	switch got {
 	case host:
-		return errors.New("the network namespace is the host's: a pod with hostNetwork: true cannot be in the mesh")
+		return errors.New("the pod uses the host's network namespace. A pod with hostNetwork: true cannot be in the " +
+			"mesh")
 	case own:
-		return errors.New("the network namespace is the agent's own")
+		return errors.New("cannot redirect connections in the agent's own network namespace")
 	}
 	device, inode, err := peer.NetworkNamespace()
 	if err != nil {
 		return err
 	}
 	if got != (fileID{device, inode}) {
-		return errors.New("the network namespace is not the caller's own")
+		return errors.New("the caller sent a network namespace that is not its own")
 	}
 	return nil
 }
@@ -94,7 +95,7 @@ func visit(enter, do func() error) (returned bool, err error) {
 	}
 	defer unix.Close(own)
 	if err := enter(); err != nil {
-		return true, fmt.Errorf("entering the pod's network namespace: %w: the agent must be privileged", err)
+		return true, fmt.Errorf("cannot enter the pod's network namespace (%w). The agent must be privileged", err)
 	}
 	err = do()
 	return unix.Setns(own, unix.CLONE_NEWNET) == nil, err

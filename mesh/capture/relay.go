@@ -41,8 +41,8 @@ func (r *relay) open() (err error) {
 	defer func() {
 		if err != nil {
 			r.stop()
-			err = fmt.Errorf("connect succeeds before the destination is reached: "+
-				"the kernel needs nfnetlink_queue and nf_conntrack_netlink: %w", err)
+			err = fmt.Errorf("cannot open the packet queue (%w), so a program's connect() succeeds even if the "+
+				"destination is down. The kernel needs nfnetlink_queue and nf_conntrack_netlink", err)
 		}
 	}()
 	if r.kernel, err = netlink.Dial(unix.NETLINK_NETFILTER, nil); err != nil {

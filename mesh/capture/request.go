@@ -60,15 +60,15 @@ type reply struct {
 func (r *request) validate() error {
 	switch {
 	case r.UID == 0 || r.UID == math.MaxUint32:
-		return fmt.Errorf("the proxy runs as user %d, and all of that user's connections would pass uncaptured: "+
-			"set runAsUser: %d", r.UID, mesh.ProxyUser)
+		return fmt.Errorf("the proxy cannot run as user %d, because all of that user's connections would bypass the "+
+			"mesh. Set runAsUser: %d", r.UID, mesh.ProxyUser)
 	case min(r.Outbound, r.Inbound, r.Probe) < 1024 ||
 		r.Outbound == r.Inbound || r.Outbound == r.Probe || r.Inbound == r.Probe:
-		return fmt.Errorf("the proxy's ports are %d, %d and %d: want three different ones from 1024",
+		return fmt.Errorf("the proxy's ports (%d, %d and %d) must all be different, and at least 1024",
 			r.Outbound, r.Inbound, r.Probe)
 	case max(len(r.SkipInbound), len(r.SkipOutbound)) > maxSkipped ||
 		slices.Contains(r.SkipInbound, 0) || slices.Contains(r.SkipOutbound, 0):
-		return fmt.Errorf("skipped ports: want at most %d in each direction, each from 1 to 65535", maxSkipped)
+		return fmt.Errorf("skipped ports must be between 1 and 65535, with at most %d in each direction", maxSkipped)
 	}
 	return nil
 }
@@ -79,8 +79,8 @@ func parseRequest(data []byte) (*request, error) {
 		return nil, fmt.Errorf("reading the request: %.200v", err)
 	}
 	if head.Version != version {
-		return nil, fmt.Errorf("the request has version %d, and this agent knows version %d: "+
-			"run the same release as agent and as proxy", head.Version, version)
+		return nil, fmt.Errorf("the proxy's request has version %d, but this agent supports version %d. Use the same "+
+			"release for the agent and the proxy", head.Version, version)
 	}
 	var r request
 	d := json.NewDecoder(bytes.NewReader(data))
@@ -117,8 +117,8 @@ func RequestQueue(ctx context.Context, socketPath string, pod *mesh.Pod) (*Queue
 	}
 	ns, err := os.Open("/proc/self/ns/net")
 	if err != nil {
-		return nil, fmt.Errorf("opening the pod's network namespace: %w: "+
-			"the mesh does not work in a sandbox such as gVisor", err)
+		return nil, fmt.Errorf("cannot open the pod's network namespace (%w). The mesh does not work in a sandbox "+
+			"such as gVisor", err)
 	}
 	defer ns.Close()
 	data, _ := json.Marshal(r) // no field can fail
@@ -130,8 +130,8 @@ func exchange(ctx context.Context, socketPath string, data []byte, fds ...int) (
 	defer cancel()
 	c, err := new(net.Dialer).DialContext(ctx, "unix", socketPath)
 	if err != nil {
-		return nil, fmt.Errorf("asking the node agent to capture the pod's connections: %w: "+
-			"is the agent running, and has the volume the attribute %s: \"true\"?", err, mesh.VolumeAttribute)
+		return nil, fmt.Errorf("cannot ask the node agent to redirect the pod's connections (%w). Check that the "+
+			"agent is running, and that the CSI volume has the attribute %s: \"true\"", err, mesh.VolumeAttribute)
 	}
 	conn := c.(*net.UnixConn)
 	defer conn.Close()
@@ -149,11 +149,11 @@ func exchange(ctx context.Context, socketPath string, data []byte, fds ...int) (
 			Decode(&answer)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("waiting for the node agent to capture the pod's connections: %w",
+		return nil, fmt.Errorf("waiting for the node agent to redirect the pod's connections to the proxy: %w",
 			errors.Join(ctx.Err(), sendErr, err))
 	}
 	if !answer.Captured {
-		return nil, fmt.Errorf("the node agent did not capture the pod's connections: %s", answer.Error)
+		return nil, fmt.Errorf("the node agent did not redirect the pod's connections to the proxy: %s", answer.Error)
 	}
 	if len(m.fds) == 0 {
 		return nil, nil
@@ -180,8 +180,8 @@ func Test(ctx context.Context) error {
 		}
 		to := netip.AddrPortFrom(addr, mesh.CapturedPort)
 		if err := testAddress(ctx, to); err != nil {
-			return fmt.Errorf("the test connection to %s was not captured: %w: "+
-				"the pod must use the node's kernel (not gVisor or Kata), and nothing may remove its nftables rules",
+			return fmt.Errorf("the test connection to %s was not redirected to the proxy (%w). Check that the pod "+
+				"uses the node's kernel (not gVisor or Kata), and that nothing removes its nftables rules",
 				to, err)
 		}
 	}
@@ -204,7 +204,7 @@ func testAddress(ctx context.Context, to netip.AddrPort) error {
 		return errors.Join(ctx.Err(), err)
 	}
 	if string(got) != mesh.Captured {
-		return errors.New("another program than the proxy answered")
+		return errors.New("a program other than the proxy answered")
 	}
 	return nil
 }

@@ -124,7 +124,7 @@ func inboundChain(r *request, d dialect) chain {
 	}
 }
 
-var errOtherPod = errors.New("the network namespace has been captured for another pod")
+var errOtherPod = errors.New("the network namespace already has the mesh's redirect rules for another pod")
 
 // writeRules creates or replaces the rules in the thread's namespace, in one transaction.
 //
@@ -152,9 +152,9 @@ func writeRules(r *request, podUID string, all []dialect) error {
 		return err
 	})
 	if err != nil && !errors.Is(err, errOtherPod) {
-		return fmt.Errorf("writing the nftables rules: %.200v: the node's kernel needs nf_tables for the family inet, "+
-			"with nft_chain_nat, nft_redir, nft_ct, nft_reject_inet, and nft_fib_inet or nft_compat with xt_addrtype; "+
-			"countersign check names what it lacks", err)
+		return fmt.Errorf("cannot write the nftables rules (%.200v). The node's kernel needs nf_tables for the "+
+			"family inet, with nft_chain_nat, nft_redir, nft_ct, nft_reject_inet, and nft_fib_inet or nft_compat "+
+			"with xt_addrtype. To see what is missing, run: `countersign check`", err)
 	}
 	return err
 }

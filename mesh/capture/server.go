@@ -62,12 +62,12 @@ func (s *Server) Open(path, podUID, name string) (io.Closer, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.pods[podUID] {
-		return nil, fmt.Errorf("%w: the pod has a volume for the mesh already: remove the one that was added by hand",
+		return nil, fmt.Errorf("%w: the pod has more than one mesh volume. Remove the volume that was added by hand",
 			identity.ErrInvalid)
 	}
 	if s.serving >= maxSockets {
-		return nil, fmt.Errorf("%w: %d present or former pods of the mesh hold sockets of this agent: "+
-			"restart the agent", identity.ErrExhausted, s.serving)
+		return nil, fmt.Errorf("%w: this agent has reached its limit of mesh sockets (%d, held by current or deleted "+
+			"pods). Restart the agent", identity.ErrExhausted, s.serving)
 	}
 	l, err := listen(path)
 	if err != nil {
@@ -108,7 +108,7 @@ func remove(path string) error {
 
 func listen(path string) (*net.UnixListener, error) {
 	if limit := len(unix.RawSockaddrUnix{}.Path) - 1; len(path) > limit {
-		return nil, fmt.Errorf("%w: %s is longer than %d bytes: choose a shorter csi.dir",
+		return nil, fmt.Errorf("%w: %s is longer than %d bytes. Choose a shorter csi.dir",
 			identity.ErrInvalid, path, limit)
 	}
 	if err := remove(path); err != nil {
@@ -133,14 +133,14 @@ func (s *Server) serve(ctx context.Context, l *net.UnixListener, podUID string, 
 		conn, err := l.AcceptUnix()
 		if err != nil {
 			if ctx.Err() == nil {
-				log.Warn("accepting a request for capture failed", "error", err)
+				log.Warn("could not accept a proxy's request to redirect its pod's connections", "error", err)
 			}
 			continue
 		}
 		var m message
 		answer := reply{Captured: true}
 		if err := s.capture(conn, &m, &current, podUID, log); err != nil {
-			log.Warn("a pod's connections were not captured", "error", err)
+			log.Warn("could not redirect a pod's connections to its proxy", "error", err)
 			answer = reply{Error: fmt.Sprintf("%.600v", err)}
 		}
 		_ = conn.SetWriteDeadline(time.Now().Add(s.readTimeout))
@@ -162,7 +162,7 @@ func (s *Server) capture(conn *net.UnixConn, m *message, current *relay, podUID 
 	if uid, err := s.podOf(peer); err != nil {
 		return fmt.Errorf("identifying the caller's pod: %w", err)
 	} else if uid != podUID {
-		return errors.New("the caller's cgroup is not that of the pod that has this volume")
+		return errors.New("the caller's cgroup does not belong to the pod that owns this volume")
 	}
 	if err := conn.SetReadDeadline(time.Now().Add(s.readTimeout)); err != nil {
 		return err
@@ -182,16 +182,17 @@ func (s *Server) capture(conn *net.UnixConn, m *message, current *relay, podUID 
 			return err
 		}
 		if err := tuneTracking(); err != nil {
-			log.Warn("connection tracking keeps its defaults in a pod: under load, a few connections may be refused",
+			log.Warn("could not tune connection tracking in a pod, so a few connections may be refused under load",
 				"error", err)
 		}
 		current.stop()
 		_, extrasErr := writeExtras(r, dialects())
 		if err := errors.Join(extrasErr, current.open()); err != nil {
-			log.Warn("a pod runs in the mesh without some optional capture rules: give the node's kernel what the "+
-				"error names", "error", err)
+			log.Warn("a pod runs in the mesh without some optional redirect rules. Enable the kernel features that "+
+				"the error names on this node", "error", err)
 		}
-		log.Info("captured a pod's connections", "skip_inbound", r.SkipInbound, "skip_outbound", r.SkipOutbound)
+		log.Info("redirected a pod's connections to its proxy",
+			"skip_inbound", r.SkipInbound, "skip_outbound", r.SkipOutbound)
 		return nil
 	})
 }
@@ -214,7 +215,8 @@ func (m *message) read(conn *net.UnixConn) error {
 		m.addDescriptors(control[:controlBytes])
 		switch {
 		case len(m.fds) > 1 || flags&unix.MSG_CTRUNC != 0 || n == 0 && len(m.fds) == 0:
-			return errors.New("the request must come with exactly one descriptor, which the agent may receive")
+			return errors.New("the request must pass exactly one file descriptor, and the agent must be allowed to " +
+				"receive it")
 		case len(m.data) > maxMessage:
 			return fmt.Errorf("the request is longer than %d bytes", maxMessage)
 		case n == 0:

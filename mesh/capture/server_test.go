@@ -38,13 +38,13 @@ func TestHandover(t *testing.T) {
 	restarted, _ := openSocket(t, newAgent(podA, host.path()), podA)
 	wantText(t, "after a restart", pod.play("request", restarted), "")
 	other, _ := openSocket(t, newAgent(podB, host.path()), podB)
-	wantText(t, "another pod in the namespace", pod.play("request", other), "captured for another pod")
+	wantText(t, "another pod in the namespace", pod.play("request", other), "redirect rules for another pod")
 	wantText(t, "the test afterwards", pod.play("test", ""), "")
 
 	pod.run("ip", "addr del ::1/128 dev lo", "-batch", "-")
 	wantText(t, "without IPv6", pod.play("test", ""), "")
 	stop()
-	wantText(t, "without the proxy", pod.play("test", ""), "was not captured")
+	wantText(t, "without the proxy", pod.play("test", ""), "was not redirected")
 
 	inside := must(identify(int(pod.file.Fd()), ""))
 	for _, task := range must(filepath.Glob("/proc/self/task/*/ns/net")) {
@@ -58,16 +58,16 @@ func TestForeignNamespaces(t *testing.T) {
 	pod, other, host := newSpace(t), newSpace(t), newSpace(t)
 	agent := newAgent(podA, host.path())
 	socket, _ := openSocket(t, agent, podA)
-	wantText(t, "hostNetwork", host.play("request", socket), "is the host's")
-	wantText(t, "the host's", pod.play("hand over", socket, host.file), "is the host's")
-	wantText(t, "another pod's", pod.play("hand over", socket, other.file), "not the caller's own")
+	wantText(t, "hostNetwork", host.play("request", socket), "uses the host's")
+	wantText(t, "the host's", pod.play("hand over", socket, host.file), "uses the host's")
+	wantText(t, "another pod's", pod.play("hand over", socket, other.file), "not its own")
 	uts := must(os.Open("/proc/self/ns/uts"))
 	defer uts.Close()
 	wantText(t, "another kind", pod.play("hand over", socket, uts), "not a network namespace")
 	wantText(t, "the agent's", other.as(0, func() error { return agent.checkNamespace(int(other.file.Fd()), nil) }),
 		"the agent's own")
 	foreign, _ := openSocket(t, agent, podB)
-	wantText(t, "another pod's volume", pod.play("request", foreign), "cgroup is not that of the pod")
+	wantText(t, "another pod's volume", pod.play("request", foreign), "cgroup does not belong to the pod")
 	blind, _ := openSocket(t, newAgent(podA, filepath.Join(t.TempDir(), "absent")), podA)
 	wantText(t, "the host's is not visible", pod.play("request", blind), "hostPID: true")
 	for _, s := range []*space{pod, other, host} {
@@ -85,17 +85,17 @@ func TestBadRequests(t *testing.T) {
 		want        string
 	}{
 		"no namespace":     {valid, 1, "not a namespace"},
-		"no descriptor":    {valid, 0, "exactly one descriptor"},
-		"two descriptors":  {valid, 2, "exactly one descriptor"},
-		"many descriptors": {valid, 200, "exactly one descriptor"},
+		"no descriptor":    {valid, 0, "exactly one file descriptor"},
+		"two descriptors":  {valid, 2, "exactly one file descriptor"},
+		"many descriptors": {valid, 200, "exactly one file descriptor"},
 		"too long":         {valid + strings.Repeat(" ", maxMessage), 1, "longer than"},
 		"no JSON":          {"GET /", 1, "reading the request"},
 		"two requests":     {valid + valid, 1, "reading the request"},
 		"a newer version":  {edit(`"version":1`, `"version":2,"new":1`), 1, "same release"},
 		"an unknown field": {edit(`"version":1`, `"version":1,"new":1`), 1, "unknown field"},
 		"root":             {edit("48100", "0"), 1, "runs as user 0"},
-		"one port twice":   {edit("4811", "4812"), 1, "three different"},
-		"a low port":       {edit("4811", "22"), 1, "three different"},
+		"one port twice":   {edit("4811", "4812"), 1, "must all be different"},
+		"a low port":       {edit("4811", "22"), 1, "must all be different"},
 		"port 0 skipped":   {edit("[81]", "[0]"), 1, "skipped ports"},
 		"too many skipped": {edit("[81]", "["+strings.Repeat("1,", maxSkipped)+"1]"), 1, "skipped ports"},
 	} {
@@ -155,11 +155,11 @@ func TestHeldRequestStallsNobodyElse(t *testing.T) {
 	defer must(net.Dial("unix", stalled)).Close()
 	<-entered
 	other, _ := openSocket(t, agent, podB)
-	wantText(t, "another pod", send(t.Context(), other, []byte("{}")), "exactly one descriptor")
+	wantText(t, "another pod", send(t.Context(), other, []byte("{}")), "exactly one file descriptor")
 	if err := socket.Close(); err != nil {
 		t.Error(err)
 	}
-	wantText(t, "after Close", send(t.Context(), stalled, []byte("{}")), "is the agent running")
+	wantText(t, "after Close", send(t.Context(), stalled, []byte("{}")), "that the agent is running")
 }
 
 func TestOpenLimits(t *testing.T) {
@@ -176,7 +176,7 @@ func TestOpenLimits(t *testing.T) {
 	}
 	defer must(agent.Open(path, podA, "")).Close()
 	first.Close()
-	wantText(t, "opened again", send(t.Context(), path, []byte("{}")), "exactly one descriptor")
+	wantText(t, "opened again", send(t.Context(), path, []byte("{}")), "exactly one file descriptor")
 
 	full := newAgent(podA, "")
 	full.serving = maxSockets

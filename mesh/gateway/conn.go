@@ -23,7 +23,7 @@ const (
 	lastWords  = 5 * time.Second
 )
 
-var errNoAnswer = errors.New("the directory gave no answer")
+var errNoAnswer = errors.New("the service discovery lookup got no answer")
 
 // conn is one client, from its arrival to its end.
 type conn struct {
@@ -88,7 +88,7 @@ func (c *conn) serve() {
 	}
 	if !g.admit(c) {
 		c.fail(&g.stats.Limited, "refused a connection: too many connections",
-			"hint", "raise the limit, or run more gateways")
+			"hint", "raise --max-connections, or run more gateways")
 		return
 	}
 	defer g.cfg.Watch(name, func() { go c.review(name) })()
@@ -116,7 +116,8 @@ func (c *conn) readHello() (name string, hello []byte, ok bool) {
 	_ = c.client.SetReadDeadline(time.Time{})
 	// A client that sends nothing is a load balancer's probe.
 	if _, _, ok = mesh.ParseGatewayName(name); !ok && len(hello) > 0 {
-		c.fail(&c.g.stats.BadHellos, "refused a connection: the client did not ask for an export",
+		c.fail(&c.g.stats.BadHellos, "refused a connection: the client did not send the TLS server name of an "+
+			"exported Service",
 			"hint", "only proxies of the mesh can call a gateway, through an imported Service")
 	}
 	return name, hello, ok
@@ -143,7 +144,8 @@ func (c *conn) lookUp(name string) []string {
 	end, ok := g.lookups.begin(c.origin, name, time.Now())
 	g.mu.Unlock()
 	if !ok {
-		c.fail(&g.stats.Limited, "refused a connection: its address asks for too many names that are not exported")
+		c.fail(&g.stats.Limited, "refused a connection: the client's address has requested too many Services that "+
+			"are not exported")
 		return nil
 	}
 	addresses, err := c.route(name)
@@ -154,7 +156,8 @@ func (c *conn) lookUp(name string) []string {
 	case err == nil:
 		return addresses
 	case errors.Is(err, errNoAnswer):
-		c.fail(&g.stats.LookupFailures, "refused a connection: the directory gave no answer", "server_name", name,
+		c.fail(&g.stats.LookupFailures, "refused a connection: the service discovery lookup got no answer",
+			"server_name", name,
 			"error", printable(err), "hint", "check that the node's agent runs and reaches a member")
 	case errors.Is(err, ErrPaused):
 		c.unreachable(name, err)
@@ -168,7 +171,7 @@ func (c *conn) lookUp(name string) []string {
 // review closes the connection if its export is withdrawn. Without an answer, the last one still counts.
 func (c *conn) review(name string) {
 	if _, err := c.route(name); err != nil && !errors.Is(err, errNoAnswer) && !errors.Is(err, ErrPaused) {
-		c.fail(&c.g.stats.Cut, "closed an open connection: the export is withdrawn", "server_name", name,
+		c.fail(&c.g.stats.Cut, "closed an open connection: the Service is no longer exported", "server_name", name,
 			"error", printable(err))
 	}
 }
@@ -230,7 +233,7 @@ func (c *conn) passFirstByte(server *net.TCPConn) error {
 	var first [1]byte
 	_, err := io.ReadFull(server, first[:])
 	if err == nil && first[0] != alertRecord && first[0] != handshakeRecord {
-		err = errors.New("its first byte starts no TLS record")
+		err = errors.New("the response does not start with a TLS record")
 	}
 	if err != nil {
 		return err

@@ -22,7 +22,7 @@ import (
 const logEvery = 10 * time.Second
 
 // ErrPaused means that an export stands, but that its pods cannot be called just now. Open connections stay.
-var ErrPaused = errors.New("the export takes no new connections")
+var ErrPaused = errors.New("the exported Service is not accepting new connections")
 
 // Config describes a gateway.
 type Config struct {
@@ -68,11 +68,11 @@ type Gateway struct {
 func New(cfg Config) (*Gateway, error) {
 	switch {
 	case cfg.Listener == nil || cfg.Route == nil || cfg.Watch == nil:
-		return nil, errors.New("a gateway needs a listener and a directory")
+		return nil, errors.New("the gateway's configuration must set Listener, Route and Watch")
 	case cfg.Listener.Addr().Network() != "tcp":
-		return nil, fmt.Errorf("listener %s: want TCP", cfg.Listener.Addr())
+		return nil, fmt.Errorf("listener %s must use TCP", cfg.Listener.Addr())
 	case cfg.MaxConnections < 0:
-		return nil, errors.New("the limit of connections is negative: leave it out for its default")
+		return nil, errors.New("the connection limit must not be negative. Omit it to use the default")
 	}
 	cfg.MaxConnections, cfg.Drain = cmp.Or(cfg.MaxConnections, 8192), cmp.Or(cfg.Drain, 20*time.Second)
 	if cfg.Log == nil {
@@ -113,14 +113,14 @@ func (g *Gateway) accept(ctx context.Context, start func(*net.TCPConn)) error {
 		switch {
 		case err == nil:
 			c.Close()
-			return fmt.Errorf("a connection of type %T: want TCP", c)
+			return fmt.Errorf("unsupported connection type %T, expected TCP", c)
 		case ctx.Err() != nil:
 			return nil
 		case errors.Is(err, net.ErrClosed):
 			return fmt.Errorf("accepting on %s: %w", g.cfg.Listener.Addr(), err)
 		}
 		g.warn("cannot accept a connection", "error", err,
-			"hint", "each connection takes up to six file descriptors: check ulimit -n")
+			"hint", "each connection takes up to six file descriptors. Check ulimit -n")
 		backoff.Wait(ctx)
 	}
 }

@@ -14,29 +14,30 @@ var podAnnotations = []string{
 	mesh.AnnotationOutside, mesh.AnnotationProxyPort, mesh.AnnotationPermissive, mesh.AnnotationResources,
 }
 
-const optOut = "to keep a pod out of the mesh, give it the annotation " + mesh.AnnotationInject + `: "false"`
+const optOut = "To keep a pod out of the mesh, give it the annotation " + mesh.AnnotationInject + ": \"false\""
 
 // readAnnotations returns nil if it cannot tell the pod's settings.
 func (in *injection) readAnnotations() *mesh.Pod {
 	annotations, labels := in.Metadata.Annotations, in.Metadata.Labels
 	if value, ok := annotations[mesh.AnnotationInject]; ok && value != "true" {
-		in.refuse(`annotation %s: %.40q: want "true" or "false"`, mesh.AnnotationInject, value)
+		in.refuse("annotation %s is %.40q, but must be \"true\" or \"false\"", mesh.AnnotationInject, value)
 	}
 	if _, ok := annotations[mesh.Label]; ok {
-		in.refuse("annotation %s: that is a label of namespaces: remove it; %s", mesh.Label, optOut)
+		in.refuse("%s is a namespace label, not a pod annotation. Remove the annotation. %s", mesh.Label, optOut)
 	}
 	if value, ok := labels[mesh.Label]; ok && !isMode(value) {
-		in.refuse("label %s: %.70q: it counts only on a namespace, as %s or %s: remove it; %s",
+		in.refuse("label %s: %.70q has no effect on a pod, so remove it. The label belongs on a namespace, with the "+
+			"value %s or %s. %s",
 			mesh.Label, value, mesh.Permissive, mesh.Strict, optOut)
 	}
 	for _, name := range podAnnotations {
 		if _, ok := labels[name]; ok {
-			in.refuse("label %s has no effect: move it to the pod's annotations", name)
+			in.refuse("label %s has no effect. Move it to the pod's annotations", name)
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(annotations)) {
 		if meant := misspelt(name); meant != "" {
-			in.refuse("annotation %.80q is unknown: write %s, or remove it", name, meant)
+			in.refuse("annotation %.80q is unknown. Correct it to %s, or remove it", name, meant)
 		}
 	}
 	settings, err := mesh.ParseAnnotations(annotations)
@@ -99,7 +100,8 @@ func (in *injection) check(settings *mesh.Pod) {
 	for _, port := range settings.Permissive {
 		in.checkPort(settings, int(port), "annotation "+mesh.AnnotationPermissive)
 		if slices.Contains(settings.SkipInbound, port) {
-			in.refuse("port %d is in the annotations %s and %s: remove it from one; a skipped port has no mutual TLS",
+			in.refuse("port %d cannot be in both annotations %s and %s. Remove it from one of them. Note that a "+
+				"skipped port has no mutual TLS",
 				port, mesh.AnnotationPermissive, mesh.AnnotationSkipInbound)
 		}
 	}
@@ -111,17 +113,17 @@ func (in *injection) check(settings *mesh.Pod) {
 		}
 		user := cmp.Or(c.SecurityContext.RunAsUser, in.Spec.SecurityContext.RunAsUser)
 		if user != nil && *user == mesh.ProxyUser {
-			in.refuse("container %.63s runs as user %d, which is the proxy's, so its connections would bypass the "+
-				"mesh: choose another runAsUser", c.Name, mesh.ProxyUser)
+			in.refuse("container %.63s runs as user %d, which is reserved for the proxy, so its connections would "+
+				"bypass the mesh. Choose another runAsUser", c.Name, mesh.ProxyUser)
 		}
 		if slices.Contains(c.VolumeMounts, named{mesh.Volume}) {
-			in.refuse("container %.63s mounts volume %s, which is for the proxy alone: for the Workload API, add a "+
-				"volume of driver %s under another name", c.Name, mesh.Volume, driver)
+			in.refuse("container %.63s mounts volume %s, which is reserved for the proxy. To use the Workload API, "+
+				"add a separate volume with the CSI driver %s", c.Name, mesh.Volume, driver)
 		}
 	}
 	for _, v := range in.Spec.Volumes {
 		if v.Name != mesh.Volume && v.CSI.Driver == driver && v.CSI.Attributes[mesh.VolumeAttribute] == "true" {
-			in.refuse("volume %.63s has the attribute %s, which is for the proxy alone: remove the attribute",
+			in.refuse("volume %.63s has the attribute %s, which is reserved for the proxy. Remove the attribute",
 				v.Name, mesh.VolumeAttribute)
 		}
 	}
@@ -142,14 +144,15 @@ func (in *injection) checkOutside(settings *mesh.Pod, cluster Cluster) {
 		}
 		switch why := o.Ineffective(ns != nil || !current, current && service != nil && service.Alias); {
 		case why != "":
-			in.refuse("%s opens nothing: %s", where, why)
+			in.refuse("%s has no effect, because %s", where, why)
 		case !current && slices.Contains([]string{"com", "net", "org", "io"}, o.Service.Namespace):
-			in.warn("%s is read as SERVICE.NAMESPACE, and opens nothing if it is a DNS name", where)
+			in.warn("%s is read as SERVICE.NAMESPACE, and has no effect if you meant a DNS name", where)
 		case !current:
 		case service == nil:
-			in.warn("%s opens nothing until namespace %s has a Service %s", where, o.Service.Namespace, o.Service.Name)
+			in.warn("%s has no effect until namespace %s has a Service %s", where, o.Service.Namespace, o.Service.Name)
 		case o.Port != 0 && len(service.Ports) > 0 && !slices.Contains(service.Ports, o.Port):
-			in.warn("%s opens only the addresses of its pods, because the Service has no port %d", where, o.Port)
+			in.warn("%s allows only direct connections to the Service's pods, because the Service has no port %d",
+				where, o.Port)
 		}
 	}
 }
@@ -160,7 +163,7 @@ func (in *injection) checkPort(settings *mesh.Pod, port int, where string) {
 		last, count = int(settings.MetricsPort()), "four"
 	}
 	if first <= port && port <= last {
-		in.refuse("%.100s uses port %d, and the proxy needs %d to %d: name the first of %s free ports in the "+
-			"annotation %s", where, port, first, last, count, mesh.AnnotationProxyPort)
+		in.refuse("%.100s uses port %d, but the proxy needs ports %d to %d. To move the proxy, give the first of %s "+
+			"consecutive free ports in the annotation %s", where, port, first, last, count, mesh.AnnotationProxyPort)
 	}
 }

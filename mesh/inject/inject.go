@@ -183,7 +183,7 @@ func read(data []byte) (*injection, error) {
 		return nil, explainType(err)
 	}
 	if len(in.Spec.Containers) == 0 {
-		return nil, errors.New("the pod has no spec.containers: give a whole pod, not a patch")
+		return nil, errors.New("the pod has no spec.containers. Give a whole pod, not a patch")
 	}
 	in.spec = child(whole, "spec")
 	for _, key := range []string{"initContainers", "containers"} {
@@ -195,11 +195,12 @@ func read(data []byte) (*injection, error) {
 			c.fields, _ = items(in.spec, key)[i].(object)
 			switch {
 			case c.Name == "":
-				return nil, fmt.Errorf("spec.%s[%d] has no name: give it one", key, i)
+				return nil, fmt.Errorf("spec.%s[%d] has no name. Give the container a name", key, i)
 			case c.Name != mesh.Container:
 				in.programs = append(in.programs, c)
 			case key == "containers":
-				return nil, fmt.Errorf("spec.containers[%d]: the name %s is the mesh's: rename it", i, c.Name)
+				return nil, fmt.Errorf("spec.containers[%d] has the name %s, which is reserved for the mesh's proxy. "+
+					"Rename the container", i, c.Name)
 			default:
 				in.earlier = c
 			}
@@ -215,10 +216,10 @@ func explainType(err error) error {
 		return err
 	}
 	want := map[reflect.Kind]string{
-		reflect.String: `text, so a value such as "false" or "8080" needs quotes`, reflect.Slice: "a list",
+		reflect.String: "a string, so a value such as \"false\" or \"8080\" needs quotes", reflect.Slice: "a list",
 		reflect.Bool: "true or false without quotes", reflect.Map: "a mapping", reflect.Struct: "a mapping",
 	}[e.Type.Kind()]
-	return fmt.Errorf("%.200s has a value of type %.40s: want %s",
+	return fmt.Errorf("%.200s has a value of type %.40s, but must be %s",
 		e.Field, e.Value, cmp.Or(want, "a whole number without quotes"))
 }
 
@@ -229,7 +230,7 @@ func (in *injection) skipReason() string {
 	case in.Metadata.Annotations[mesh.AnnotationInject] == "false":
 		return "it has the annotation " + mesh.AnnotationInject + `: "false"`
 	case in.Spec.HostNetwork:
-		return "with hostNetwork, its connections are the node's"
+		return "it uses hostNetwork"
 	case in.Spec.OS.Name == "windows" || in.Spec.NodeSelector["kubernetes.io/os"] == "windows":
 		return "it runs on Windows"
 	case mirror:
@@ -241,7 +242,8 @@ func (in *injection) skipReason() string {
 func (in *injection) addProxy(settings *mesh.Pod, s Settings) {
 	encoded := settings.Encode()
 	if len(encoded) > maxSettingsBytes {
-		in.refuse("the pod's probes and hooks take %d bytes, and the proxy accepts %d: shorten their paths and headers",
+		in.refuse("the pod's probes and lifecycle hooks are too large for the proxy (%d bytes, the limit is %d). "+
+			"Shorten their paths and headers",
 			len(encoded), maxSettingsBytes)
 	}
 	field := func(name, path string) object {

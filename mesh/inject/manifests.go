@@ -44,11 +44,11 @@ type manifests struct {
 func Manifests(data []byte, s Settings) (out []byte, warnings []string, err error) {
 	data, err = textfile.Decode(data)
 	if err != nil || !utf8.Valid(data) {
-		return nil, nil, fmt.Errorf("%w: it is not text: save it as UTF-8", identity.ErrInvalid)
+		return nil, nil, fmt.Errorf("%w: the manifest is not valid text. Save it as UTF-8", identity.ErrInvalid)
 	}
 	text := string(data)
 	if strings.TrimSpace(text) == "" {
-		return nil, nil, fmt.Errorf("%w: it is empty", identity.ErrInvalid)
+		return nil, nil, fmt.Errorf("%w: the manifest is empty", identity.ErrInvalid)
 	}
 	m := &manifests{settings: s}
 	if documents := splitJSON(text); documents != nil {
@@ -60,7 +60,7 @@ func Manifests(data []byte, s Settings) (out []byte, warnings []string, err erro
 		return nil, nil, fmt.Errorf("%w: %s", identity.ErrInvalid, identity.Printable(err.Error()))
 	}
 	if m.pods == 0 {
-		m.warn("the input", "it has no pod and no built-in kind with a pod template")
+		m.warn("the input", "nothing was injected, because there is no pod and no built-in kind with a pod template")
 	}
 	return out, m.warnings, nil
 }
@@ -133,7 +133,8 @@ func toJSON(document []byte) ([]byte, error) {
 		return nil, errors.New(strings.Join(strings.Fields(err.Error()), " "))
 	}
 	if err := dec.Decode(new(any)); !errors.Is(err, io.EOF) {
-		return nil, errors.New("more follows the end of the document: put --- on a line of its own between documents")
+		return nil, errors.New("unexpected content after the end of the YAML document. Separate documents with --- " +
+			"on a line of its own")
 	}
 	return yaml.YAMLToJSON(document)
 }
@@ -142,7 +143,7 @@ func toJSON(document []byte) ([]byte, error) {
 func (m *manifests) injectDocument(data []byte, where string) (object, error) {
 	var o object
 	if kubejson.Unmarshal(data, &o) != nil {
-		return nil, fmt.Errorf("%s: want an object of Kubernetes, with apiVersion and kind", where)
+		return nil, fmt.Errorf("%s must be a Kubernetes object, with apiVersion and kind", where)
 	}
 	if changed, err := m.injectObject(o, nil, where); !changed {
 		return nil, err
@@ -157,11 +158,12 @@ func (m *manifests) injectObject(o, list object, where string) (changed bool, er
 		kind, version = strings.TrimSuffix(text(list, "kind"), "List"), text(list, "apiVersion")
 	}
 	if kind == "" || version == "" {
-		return false, fmt.Errorf("%s: apiVersion or kind is missing: want an object of Kubernetes", where)
+		return false, fmt.Errorf("%s is not a Kubernetes object, because apiVersion or kind is missing", where)
 	}
 	if strings.HasSuffix(kind, "List") && items(o, "items") != nil {
 		if list != nil {
-			return false, fmt.Errorf("%s is a list within a list: move its items to the outer one", where)
+			return false, fmt.Errorf("%s is a list within a list, which is not supported. Move its items to the "+
+				"outer list", where)
 		}
 		for i, v := range items(o, "items") {
 			item, _ := v.(object)
@@ -187,7 +189,8 @@ func (m *manifests) injectObject(o, list object, where string) (changed bool, er
 		}
 		for _, name := range podAnnotations {
 			if child(metadata, "annotations")[name] != nil {
-				m.warn(where, "annotation "+name+" has no effect there: move it to "+path+".metadata")
+				m.warn(where, "annotation "+name+" has no effect outside the pod template. Move it to "+path+
+					".metadata")
 			}
 		}
 		where += ", " + path
@@ -202,8 +205,8 @@ func (m *manifests) injectObject(o, list object, where string) (changed bool, er
 		return false, fmt.Errorf("%s: %w", where, err)
 	}
 	if result.random {
-		m.warn(where, "its HTTP hooks get another secret path in each run, so each apply replaces its pods: "+
-			"give --hook-key to keep the paths")
+		m.warn(where, "HTTP lifecycle hooks get a new random path each time you inject, so each apply replaces the "+
+			"pods. Give --hook-key to keep the paths stable")
 	}
 	for _, warning := range result.Warnings {
 		m.warn(where, warning)
@@ -218,12 +221,13 @@ func (m *manifests) injectObject(o, list object, where string) (changed bool, er
 func (m *manifests) checkOther(o object, kind, where string) error {
 	labels := child(child(o, "metadata"), "labels")
 	if value, ok := labels[mesh.Label]; ok && kind == "/Namespace" && !isMode(text(labels, mesh.Label)) {
-		return fmt.Errorf("%s: label %s is %.70q: want %s or %s, or remove the label",
+		return fmt.Errorf("%s: label %s is %.70q. Set it to %s or %s, or remove the label",
 			where, mesh.Label, fmt.Sprint(value), mesh.Permissive, mesh.Strict)
 	}
 	spec := child(o, "spec")
 	if spec["containers"] != nil || child(child(spec, "template"), "spec")["containers"] != nil {
-		m.warn(where, "it stays as it is, because it is of no built-in kind: only the webhook gives its pods a proxy")
+		m.warn(where, "not injected, because this is not a built-in workload kind. Only the webhook can add a proxy "+
+			"to its pods")
 	}
 	return nil
 }

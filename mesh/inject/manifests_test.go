@@ -41,8 +41,8 @@ func TestManifests(t *testing.T) {
 		{kind("v1", "PodList", "items: [{"+podSpec+"}]"), 1, ""},
 		{podJSON + podJSON, 2, ""},
 		{podJSON + "\n---\n" + podJSON, 2, ""},
-		{kind("example.org/v1", "Job", template), 0, "no built-in kind"},
-		{kind("batch/v1", "Job", "metadata: {annotations: {countersign.io/inject: 'false'}}\n"+template), 1, "move it"},
+		{kind("example.org/v1", "Job", template), 0, "not a built-in workload kind"},
+		{kind("batch/v1", "Job", "metadata: {annotations: {countersign.io/inject: 'false'}}\n"+template), 1, "Move it"},
 		{service, 0, "no pod"},
 	} {
 		out, warnings, err := Manifests([]byte(c.text), settings)
@@ -99,7 +99,7 @@ func TestBadManifests(t *testing.T) {
 	for text, want := range map[string]string{
 		" \n":                         "empty",
 		"a: \xff":                     "UTF-8",
-		"- a":                         "document 1 (line 1): want an object",
+		"- a":                         "document 1 (line 1) must be a Kubernetes object",
 		"replicas: 3":                 "apiVersion or kind is missing",
 		service + "---\na: 1\n\tb: 2": "document 2 (line 6): yaml: line 7",
 		onePod + onePod:               "already defined",

@@ -140,11 +140,13 @@ func (in *injection) readAction(h handler, key string, settings *mesh.Pod) (p me
 	}
 	port := h.container.resolve(a.Port)
 	if port < 1 || port > 65535 {
-		in.warn("%.100s stays as it is: the container has no port %.20q", h, a.Port.String())
+		in.warn("%.100s was not rewritten to go through the proxy, because the container has no port %.20q",
+			h, a.Port.String())
 		return p, false
 	}
 	if port == int(settings.ProbePort()) && strings.HasPrefix(a.Path, "/probe/") {
-		in.refuse("%.100s points at a proxy that the pod no longer has: put the program's own back", h)
+		in.refuse("%.100s points at a mesh proxy that the pod no longer has. Restore the container's original probe "+
+			"or hook", h)
 		return p, false
 	}
 	in.checkPort(settings, port, h.String())
@@ -152,8 +154,8 @@ func (in *injection) readAction(h handler, key string, settings *mesh.Pod) (p me
 		return p, false
 	}
 	if name := unknownField(child(h.fields, key)); name != "" {
-		in.warn("%.100s stays as it is, because the proxy does not know its field %.40q: a strict namespace refuses "+
-			"it unless %s lists port %d", h, name, mesh.AnnotationPermissive, port)
+		in.warn("%.100s was not rewritten to go through the proxy, which does not support the field %.40q. In a "+
+			"strict namespace it will fail unless %s lists port %d", h, name, mesh.AnnotationPermissive, port)
 		return p, false
 	}
 	p.Port = uint16(port)
@@ -164,7 +166,7 @@ func (in *injection) readAction(h handler, key string, settings *mesh.Pod) (p me
 		p.Kind, p.Path = "grpc", a.Service
 	default:
 		if !slices.Contains([]string{"", "HTTP", "HTTPS"}, a.Scheme) {
-			in.refuse("%.100s: scheme %.20q: want HTTP or HTTPS", h, a.Scheme)
+			in.refuse("%.100s: scheme %.20q must be HTTP or HTTPS", h, a.Scheme)
 		}
 		p.Kind, p.Path = "http", "/"+strings.TrimPrefix(a.Path, "/")
 		if a.Scheme == "HTTPS" {

@@ -72,14 +72,14 @@ func parseResources(text string) (map[string]allowance, error) {
 		field := map[string]*amount{"requests": &a.request, "limits": &a.limit}[kind]
 		switch {
 		case field == nil || !slices.Contains(resourceNames, name) || !set.isSet():
-			return fmt.Errorf("%.60q: want requests.NAME=QUANTITY or limits.NAME=QUANTITY for cpu, memory or "+
-				"ephemeral-storage, such as requests.cpu=200m,limits.memory=512Mi", item)
+			return fmt.Errorf("%.60q must have the form requests.NAME=QUANTITY or limits.NAME=QUANTITY, where NAME "+
+				"is cpu, memory or ephemeral-storage. For example: requests.cpu=200m,limits.memory=512Mi", item)
 		case field.isSet():
 			return fmt.Errorf("%s is named twice", key)
 		case key == "limits.memory" && set.value < parseAmount(leastMemory).value:
 			return fmt.Errorf("%s: the proxy needs at least %s", item, leastMemory)
 		case kind == "limits" && set.value == 0:
-			return fmt.Errorf("%s: want a limit above zero", item)
+			return fmt.Errorf("%s: the limit must be above zero", item)
 		}
 		*field, field.chosen = set, true
 		if out[name] = a; a.limit.isSet() && a.request.value > a.limit.value {
@@ -226,7 +226,7 @@ func (in *injection) namespace(s Settings) *Namespace {
 	ns, current := s.Cluster.Namespace(s.Namespace)
 	if !current {
 		in.warn("the proxy's resources may not follow the namespace's annotation, LimitRanges and ResourceQuotas, " +
-			"because the webhook cannot watch them: see its log")
+			"because the webhook cannot watch them. See the webhook's log")
 	}
 	if ns == nil {
 		return &Namespace{}

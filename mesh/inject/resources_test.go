@@ -78,9 +78,9 @@ func TestResources(t *testing.T) {
 
 func TestWrongResources(t *testing.T) {
 	for value, want := range map[string]string{
-		"cpu=1": "want requests.NAME", "requests.gpu=1": "want requests.NAME", "requests.cpu": "want requests.NAME",
-		"requests.cpu=-1": "want requests.NAME", "limits.memory=1e999999999": "want requests.NAME",
-		"limits.memory=512MB": "want requests.NAME", "limits.memory=512m": "at least 32Mi",
+		"cpu=1": "form requests.NAME", "requests.gpu=1": "form requests.NAME", "requests.cpu": "form requests.NAME",
+		"requests.cpu=-1": "form requests.NAME", "limits.memory=1e999999999": "form requests.NAME",
+		"limits.memory=512MB": "form requests.NAME", "limits.memory=512m": "at least 32Mi",
 		"limits.cpu=0": "above zero", "limits.cpu=1,requests.cpu=2": "above limits.cpu",
 		"limits.cpu=1 limits.cpu=2": "twice",
 	} {
@@ -117,12 +117,12 @@ func TestOutsideThatOpensNothing(t *testing.T) {
 		{"db.shop:5432,db.shop,10.0.0.0/8,0.0.0.0/0,::/0,*:443", &shop{}, "", ""},
 		{"example.com:8099", &shop{}, "there is no namespace com", ""},
 		{"alias.shop", &shop{}, "ExternalName", ""},
-		{"0.0.0.0:443", nil, "write *", ""},
+		{"0.0.0.0:443", nil, "Write *", ""},
 		{"127.0.0.1", nil, "loopback", ""},
 		{"later.shop", &shop{}, "", "until namespace shop has a Service later"},
 		{"db.shop:80", &shop{}, "", "no port 80"},
 		{"db.legacy", nil, "", ""},
-		{"example.com", nil, "", "if it is a DNS name"},
+		{"example.com", nil, "", "if you meant a DNS name"},
 		{"db.legacy", &shop{stale: true}, "", "cannot watch"},
 	} {
 		r, err := Pod(fromYAML(t, small("annotations: {"+mesh.AnnotationOutside+": '"+c.value+"'}", "", "")),

@@ -130,7 +130,8 @@ func (c *Cache[T]) setProblem(code, text string) {
 func (c *Cache[T]) LogProblems(ctx context.Context, log *slog.Logger) {
 	task.Task{
 		Name: "follow the mesh's directory", ReportedBy: "the note that the directory gives no new answers",
-		Log: log, Message: "the mesh's directory gives no new answers, so only known addresses work", Wake: c.recheck,
+		Log: log, Message: "the mesh's directory (service discovery) is not being updated, so only cached addresses " +
+			"work", Wake: c.recheck,
 	}.Every(ctx, task.OnWake, func(context.Context) error {
 		if problem, _ := c.Problem(); problem != "" {
 			return errors.New(problem)
@@ -178,12 +179,12 @@ func (c *Cache[T]) Get(ctx context.Context, key mesh.Key, accept func(T) bool) (
 		case <-changed:
 		case <-problemChanged:
 		case <-hopeless:
-			return none, fmt.Errorf("%w: the directory has no answer: %w", identity.ErrUnavailable, problem)
+			return none, fmt.Errorf("%w: the service discovery lookup failed: %w", identity.ErrUnavailable, problem)
 		case <-ctx.Done():
 			if problem, _ := c.Problem(); problem != "" {
-				return none, fmt.Errorf("waiting for the directory: %w: %s", ctx.Err(), problem)
+				return none, fmt.Errorf("waiting for service discovery: %w: %s", ctx.Err(), problem)
 			}
-			return none, fmt.Errorf("waiting for the directory: %w", ctx.Err())
+			return none, fmt.Errorf("waiting for service discovery: %w", ctx.Err())
 		}
 	}
 }

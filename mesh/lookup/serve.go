@@ -142,7 +142,8 @@ func (s *server) take(req *meshv1.ResolveRequest) error {
 		} else if key, err := mesh.ParseKey(name); err != nil {
 			return status.Error(codes.InvalidArgument, err.Error())
 		} else if len(s.keys) >= s.maxKeys {
-			return status.Errorf(codes.ResourceExhausted, "a stream may watch at most %d keys: forget some first",
+			return status.Errorf(codes.ResourceExhausted, "a stream may watch at most %d service discovery keys. "+
+				"Stop watching some keys first",
 				s.maxKeys)
 		} else {
 			s.keys[name] = &served{key: key, stop: s.source.Watch(key, func() { s.mark(name) })}
@@ -235,8 +236,8 @@ func fit(a *meshv1.Answer) *meshv1.Answer {
 	default:
 		a.About = &meshv1.Answer_Destination{Destination: &meshv1.Destination{
 			Kind: meshv1.Destination_KIND_REFUSED,
-			Reason: fmt.Sprintf("the directory's answer has %d bytes, more than %d: give the Service fewer "+
-				"identities or rules", size, maxAnswerBytes),
+			Reason: fmt.Sprintf("the service discovery response is too large (%d bytes, the limit is %d). Give the "+
+				"Service fewer identities or intentions", size, maxAnswerBytes),
 		}}
 	}
 	return a

@@ -41,7 +41,7 @@ func newCheck(p mesh.Probe, to netip.AddrPort) (check, error) {
 	case "grpc":
 		return func(ctx context.Context, dial dialer) error { return checkGRPC(ctx, dial, to, p.Path) }, nil
 	}
-	return nil, fmt.Errorf("kind %.20q: want http, https, tcp or grpc", p.Kind)
+	return nil, fmt.Errorf("kind %.20q must be http, https, tcp or grpc", p.Kind)
 }
 
 // reason replaces an error, which may quote the program's answer or the probe's query, with a constant text.
@@ -55,9 +55,9 @@ func reason(ctx context.Context, err error) error {
 	case errors.Is(err, errRedirects):
 		return errors.New(failed + ": too many redirects")
 	case errors.Is(err, http.ErrSchemeMismatch):
-		return errors.New(failed + ": it does not speak TLS")
+		return errors.New(failed + ": the program does not speak TLS")
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, syscall.ECONNRESET):
-		return errors.New(failed + ": it closed without a whole answer")
+		return errors.New(failed + ": the program closed it before sending a complete response")
 	}
 	return errors.New(failed)
 }
@@ -147,7 +147,7 @@ func newRequest(p mesh.Probe, to netip.AddrPort) (*http.Request, error) {
 	u.Scheme, u.Host = p.Kind, to.String()
 	r, err := http.NewRequest(http.MethodGet, u.String(), nil)
 	if err != nil {
-		return nil, errors.New("its path does not make a URL") // err would quote the query
+		return nil, errors.New("the probe's path is not valid in a URL") // err would quote the query
 	}
 	for _, pair := range p.Headers {
 		if len(pair) != 2 {

@@ -68,13 +68,14 @@ func Handler(probes []mesh.Probe, podIP netip.Addr) (http.Handler, error) {
 // HandlerFrom is Handler for a program that should see the kubelet's address. With a nil dial it sees the pod's.
 func HandlerFrom(probes []mesh.Probe, podIP netip.Addr, dial DialFrom) (http.Handler, error) {
 	if len(probes) > 0 && (!podIP.IsValid() || podIP.IsUnspecified()) {
-		return nil, fmt.Errorf("the probes need the pod's address: set %s from status.podIP", mesh.EnvPodIP)
+		return nil, fmt.Errorf("the probes need the pod's address. Set %s from status.podIP", mesh.EnvPodIP)
 	}
 	var all routes
 	seen := map[string]bool{}
 	for i, p := range probes {
 		if !strings.HasPrefix(p.At, "/probe/") || seen[p.At] || p.Port == 0 || p.Timeout < 0 {
-			return nil, fmt.Errorf("probe %d: want its own path below /probe/, a port, and no negative timeout", i+1)
+			return nil, fmt.Errorf("probe %d must have a unique path under /probe/, a port, and a timeout that is "+
+				"not negative", i+1)
 		}
 		seen[p.At] = true
 		c, err := newCheck(p, netip.AddrPortFrom(podIP.Unmap(), p.Port))

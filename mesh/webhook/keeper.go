@@ -48,7 +48,7 @@ func connect(load func() (*rest.Config, error)) (configurations, func() time.Tim
 	rc.Wrap(func(next http.RoundTripper) http.RoundTripper { clock.next = next; return clock })
 	client, err := dynamic.NewForConfig(rc)
 	if err != nil {
-		return nil, nil, fmt.Errorf("making a client of the API server: %w", err)
+		return nil, nil, fmt.Errorf("creating a client of the API server: %w", err)
 	}
 	resource := admissionregistrationv1.SchemeGroupVersion.WithResource("mutatingwebhookconfigurations")
 	return client.Resource(resource), clock.now, nil
@@ -164,10 +164,11 @@ func (k *keeper) follow(outer context.Context) {
 func (k *keeper) explain(err error) error {
 	switch {
 	case apierrors.IsNotFound(err):
-		return fmt.Errorf("there is no MutatingWebhookConfiguration %s, and until there is, pods get no proxy: "+
-			"apply the chart with mesh.enabled", k.cfg.Configuration)
+		return fmt.Errorf("MutatingWebhookConfiguration %s was not found, so new pods get no proxy. Apply the Helm "+
+			"chart with mesh.enabled", k.cfg.Configuration)
 	case apierrors.IsForbidden(err):
-		return fmt.Errorf("%w: it needs get, list, watch and update, which the chart grants with mesh.enabled", err)
+		return fmt.Errorf("%w. The webhook needs get, list, watch and update on its MutatingWebhookConfiguration, "+
+			"which the Helm chart grants with mesh.enabled", err)
 	}
 	return err
 }
@@ -226,13 +227,14 @@ func (k *keeper) publish(ctx context.Context) error {
 		}
 	}
 	if !found {
-		return fmt.Errorf("MutatingWebhookConfiguration %s has no webhook: apply the chart again", k.cfg.Configuration)
+		return fmt.Errorf("MutatingWebhookConfiguration %s has no webhook. Apply the chart again", k.cfg.Configuration)
 	}
 	if !changed {
 		return nil
 	}
 	if err := k.writes.Wait(ctx); err != nil {
-		return fmt.Errorf("others keep changing MutatingWebhookConfiguration %s: %w", k.cfg.Configuration, err)
+		return fmt.Errorf("cannot update MutatingWebhookConfiguration %s, because another client keeps changing it: %w",
+			k.cfg.Configuration, err)
 	}
 	_, err = k.api.Update(ctx, object, metav1.UpdateOptions{FieldManager: "countersign-webhook"})
 	return err

@@ -43,7 +43,7 @@ func newReviewer(s inject.Settings, tokens inject.TokenSettings) *reviewer {
 
 func (v *reviewer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if r.URL.Path != Path && r.URL.Path != TokenPath || r.Method != http.MethodPost {
-		http.Error(w, "want POST "+Path, http.StatusNotFound)
+		http.Error(w, "expected POST "+Path, http.StatusNotFound)
 		return
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), requestTimeout)
@@ -66,7 +66,7 @@ func (v *reviewer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
 	if err != nil {
-		http.Error(w, "the review is cut short, or larger than 2 MiB", http.StatusRequestEntityTooLarge)
+		http.Error(w, "the AdmissionReview is truncated, or larger than 2 MiB", http.StatusRequestEntityTooLarge)
 		return
 	}
 	release := take(v.working)
@@ -78,7 +78,7 @@ func (v *reviewer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return v.answer(r.URL.Path, body)
 	}()
 	if answer == nil {
-		http.Error(w, "want an AdmissionReview of admission.k8s.io/v1 with a request", http.StatusBadRequest)
+		http.Error(w, "expected an AdmissionReview of admission.k8s.io/v1 with a request", http.StatusBadRequest)
 		return
 	}
 	if large { // a caller that does not read its answer must not keep the slot either

@@ -122,7 +122,7 @@ func (w *Webhook) report(task string, err error) {
 		w.cfg.Log.Info("the mesh's webhook has recovered", "task", task)
 	} else if err != nil && err.Error() != before {
 		w.faults[task] = err.Error()
-		w.cfg.Log.Warn("the mesh's webhook has a fault: trying again", "task", task, "error", err)
+		w.cfg.Log.Warn("the mesh's webhook failed: trying again", "task", task, "error", err)
 	}
 }
 
@@ -148,11 +148,11 @@ func (w *Webhook) serve(ctx context.Context, healthy func()) error {
 	}
 	l, err := net.Listen("tcp", w.cfg.Listen)
 	if err != nil {
-		return fmt.Errorf("%w: stop the process that uses the port, or name another port", err)
+		return fmt.Errorf("%w. Stop the process that uses the port, or choose another port", err)
 	}
 	healthy()
 	w.report(serving, nil)
-	w.cfg.Log.Info("the mesh's webhook listens", "address", l.Addr().String())
+	w.cfg.Log.Info("the mesh's webhook is listening", "address", l.Addr().String())
 	return w.serveOn(ctx, l)
 }
 

@@ -141,14 +141,14 @@ func (c *Client) update(change func(*State)) {
 	switch s.Identity.Reason {
 	case was.Identity.Reason:
 	case "":
-		c.log.Info("the proxy has its identity", "id", s.ID.String(), "until", s.SVIDEnds)
+		c.log.Info("the proxy received its SVID", "id", s.ID.String(), "until", s.SVIDEnds)
 	default:
 		c.log.Warn(s.Identity.Reason, "stream", "identity", "error", s.Identity.Detail)
 	}
 	switch {
 	case s.Rules.Reason == was.Rules.Reason, !c.Inbound:
 	case s.Rules.Reason == "":
-		c.log.Info("the proxy has its rules", "rules", s.RuleCount, "revision", s.Revision)
+		c.log.Info("the proxy received its intentions", "rules", s.RuleCount, "revision", s.Revision)
 	default:
 		c.log.Warn(s.Rules.Reason, "stream", "rules", "error", s.Rules.Detail)
 	}
@@ -235,13 +235,14 @@ func (c *Client) takeIdentity(res *workload.X509SVIDResponse) error {
 	want := c.state.Load().ID.String()
 	if want == "" && len(ids) > 0 {
 		if want = ids[0]; len(ids) > 1 {
-			c.log.Warn("this process has several identities, and the proxy takes the first: choose one with --id",
+			c.log.Warn("this process has several identities, and the proxy uses the first. Choose an identity with "+
+				"--id",
 				"ids", ids)
 		}
 	}
 	i := slices.Index(ids, want)
 	if i < 0 {
-		c.withdrawIdentity(Fault{FaultOtherID, fmt.Sprintf("want %s, have %q", want, ids)})
+		c.withdrawIdentity(Fault{FaultOtherID, fmt.Sprintf("expected %s, got %q", want, ids)})
 		return nil
 	}
 	svid, err := x509svid.ParseRaw(res.Svids[i].X509Svid, res.Svids[i].X509SvidKey)
@@ -274,7 +275,7 @@ func (c *Client) federatedBundles(res *workload.X509SVIDResponse) *x509bundle.Se
 			b, err = x509bundle.ParseRaw(td, der)
 		}
 		if err != nil {
-			c.log.Warn("a federated bundle cannot be read, so its services are refused",
+			c.log.Warn("cannot parse a federated bundle, so peers in that trust domain are rejected",
 				"trust_domain", name, "error", err)
 			continue
 		}

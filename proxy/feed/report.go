@@ -79,7 +79,8 @@ func (r *Reporter) Run(ctx context.Context) {
 	r.sendQueue(ctx)
 	if n := occurrences(r.queue...); n > 0 {
 		r.Lost.Add(n)
-		r.log.Error("the agent is away at the proxy's exit, so the audit log may lack connections", "count", n)
+		r.log.Error("the proxy is exiting and cannot reach the agent, so the audit log may lack connections",
+			"count", n)
 	}
 }
 
@@ -133,7 +134,7 @@ func (r *Reporter) send(ctx context.Context, req *meshv1.ReportRequest) bool {
 		Name: "report traffic to the agent", Jitter: true,
 		Backoff: retry.Backoff{Min: 50 * time.Millisecond, Max: time.Second},
 		Log:     r.log, Level: slog.LevelInfo, // every restart of the agent can cause this
-		Message: "the agent has not taken a report of traffic: trying again",
+		Message: "could not send a traffic report to the agent: trying again",
 	}.Retry(ctx, func(ctx context.Context) error {
 		for {
 			call, cancel := context.WithTimeout(withHeader(ctx), reportTimeout)
@@ -161,7 +162,7 @@ func (r *Reporter) send(ctx context.Context, req *meshv1.ReportRequest) bool {
 func (r *Reporter) giveUp(count uint64, err error) {
 	total := r.Lost.Add(count)
 	r.logLimit.Do(func() {
-		r.log.Error("a report was refused, so the audit log lacks connections", "total", total, "error", err)
+		r.log.Error("a traffic report was rejected, so the audit log lacks connections", "total", total, "error", err)
 	})
 }
 

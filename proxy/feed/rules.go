@@ -44,12 +44,14 @@ type assembly struct {
 // add returns a set once its last part has come. It rejects a set with a rule that it cannot read, which may be a deny.
 func (a *assembly) add(part *meshv1.RuleSet) (*ruleSet, error) {
 	if a.bytes += proto.Size(part); a.bytes > maxSetBytes {
-		return nil, fmt.Errorf("the rules have more than %d MiB: delete some", maxSetBytes>>20)
+		return nil, fmt.Errorf("the intentions for this workload exceed %d MiB. Delete some intentions",
+			maxSetBytes>>20)
 	}
 	for _, w := range part.Rules {
 		r, err := api.ReadRule(a.id.TrustDomain(), w)
 		if err != nil {
-			return nil, fmt.Errorf("rule %.64q: %w: delete it, or upgrade the proxy", w.GetId(), err)
+			return nil, fmt.Errorf("cannot read intention %.64q (%w). Delete the intention, or upgrade the proxy",
+				w.GetId(), err)
 		}
 		a.parts = append(a.parts, r)
 	}
@@ -57,11 +59,11 @@ func (a *assembly) add(part *meshv1.RuleSet) (*ruleSet, error) {
 	case part.More:
 		return nil, nil
 	case part.SpiffeId != a.id.String():
-		return nil, fmt.Errorf("the agent sent the rules of %.200q", part.SpiffeId)
+		return nil, fmt.Errorf("the agent sent the intentions of a different SPIFFE ID, %.200q", part.SpiffeId)
 	case !part.Unchanged:
 		a.last = ruleSet{digest: digestOf(a.parts), rules: intention.NewSet(a.parts)}
 	case a.last.rules == nil || len(a.parts) > 0:
-		return nil, errors.New("the agent confirmed rules that it has not sent")
+		return nil, errors.New("the agent reported the intentions as unchanged, but has not sent them before")
 	}
 	a.parts, a.bytes = nil, 0
 	set := a.last
@@ -154,7 +156,8 @@ func (k *ruleKeeper) readStream(ctx context.Context) error {
 			return status.Error(codes.DataLoss, err.Error())
 		}
 		if set != nil && !k.offer(*set) {
-			return status.Errorf(codes.Aborted, "the agent has revision %d, the proxy %d",
+			return status.Errorf(codes.Aborted, "the agent's intentions (revision %d) are older than the proxy's "+
+				"(revision %d)",
 				set.Revision, k.held.Revision)
 		}
 	}

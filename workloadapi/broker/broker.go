@@ -137,7 +137,8 @@ func (s *Server) admit(ctx context.Context, call func() error) error {
 	}
 	defer s.calls.Add(-1)
 	if s.calls.Add(1) > maxCalls || !s.rate.Allow() {
-		return status.Errorf(codes.Unavailable, "brokers may have %d calls open, and begin %d a second: try again",
+		return status.Errorf(codes.Unavailable, "too many Broker API calls (the limits are %d open calls and %d new "+
+			"calls per second). Try again later",
 			maxCalls, callsPerSecond)
 	}
 	return call()

@@ -92,7 +92,8 @@ func (c *conn) check() error {
 	_, bundle := c.server.cfg.Own()
 	if _, err := c.verify(bundle); err != nil {
 		c.Close()
-		return status.Errorf(codes.Unavailable, "the broker's SVID is no longer valid: connect again: %v", err)
+		return status.Errorf(codes.Unavailable, "the broker's SVID is no longer valid (%v). Reconnect with a new SVID",
+			err)
 	}
 	return nil
 }

@@ -30,25 +30,25 @@ const maxName = 253
 // parseReference follows Broker API section 3.1.3. Its errors wrap identity.ErrInvalid.
 func parseReference(in *brokerpb.WorkloadReference) (reference, error) {
 	bad := func(why string) (reference, error) {
-		return reference{}, fmt.Errorf("%w: the workload reference: %s", identity.ErrInvalid, why)
+		return reference{}, fmt.Errorf("%w: bad workload reference: %s", identity.ErrInvalid, why)
 	}
 	var process brokerpb.WorkloadPIDReference
 	var object brokerpb.KubernetesObjectReference
 	switch packed := in.GetReference(); {
 	case packed == nil:
-		return bad("it is missing")
+		return bad("the reference is missing")
 	case packed.UnmarshalTo(&process) == nil:
 		if process.Pid <= 0 {
 			return bad("the PID must be positive")
 		}
 		return reference{pid: int(process.Pid)}, nil
 	case packed.UnmarshalTo(&object) != nil:
-		return bad("want a WorkloadPIDReference or a KubernetesObjectReference")
+		return bad("expected a WorkloadPIDReference or a KubernetesObjectReference")
 	}
 	r := reference{namespace: object.Key.GetNamespace(), name: object.Key.GetName(), uid: object.Uid}
 	switch {
 	case object.Type.GetPlural() != "pods" || object.Type.GetGroup() != "core":
-		return bad(`the only type of object that the agent resolves is plural "pods" of group "core"`)
+		return bad("the agent only supports objects with plural \"pods\" and group \"core\"")
 	case object.Key == nil && r.uid == "":
 		return bad("give the pod's key, its UID, or both")
 	case object.Key != nil && (r.namespace == "" || r.name == ""):
@@ -73,7 +73,8 @@ func (s *Server) resolve(c *conn, r reference) (referent, error) {
 	}
 	if !c.sharesPIDs { // its PID would name another process here (section 3.1.2)
 		return referent{}, fmt.Errorf("%w: the broker is not in the agent's PID namespace, or the agent may not "+
-			"inspect it: run it there (hostPID: true), or refer to pods", identity.ErrInvalid)
+			"inspect the broker. Run the broker in that namespace (hostPID: true), or use pod references instead of "+
+			"PIDs", identity.ErrInvalid)
 	}
 	gone := func(err error) error {
 		if errors.Is(err, attestor.ErrPeerChanged) {
@@ -99,7 +100,8 @@ func (s *Server) resolve(c *conn, r reference) (referent, error) {
 
 func (s *Server) resolvePod(r reference) (referent, error) {
 	if s.cfg.FindPod == nil {
-		return referent{}, fmt.Errorf("%w: this agent has no CSI driver, and so knows no pods: refer to a process",
+		return referent{}, fmt.Errorf("%w: this agent has no CSI driver, so it cannot look up pods. Use a PID "+
+			"reference instead",
 			identity.ErrInvalid)
 	}
 	attest, err := s.cfg.FindPod(r.namespace, r.name, r.uid)

@@ -91,7 +91,8 @@ func (s *Server) serve(ctx context.Context, in *brokerpb.WorkloadReference, call
 		return s.status(method, err, errors.Is(err, identity.ErrNotFound))
 	}
 	// The members' audit log names only the agent, so this line is the record of who asked.
-	s.cfg.Log.Info("a broker asks for a workload", "broker", c.id, "method", method, "workload", ref.String())
+	s.cfg.Log.Info("a broker made a request on behalf of a workload",
+		"broker", c.id, "method", method, "workload", ref.String())
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	if w.process != nil {

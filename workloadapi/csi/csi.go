@@ -129,13 +129,14 @@ func newDriver(c Config, h hooks) (*Driver, error) {
 	d := &Driver{cfg: c, log: c.Log, volumes: map[string]*volume{}, busy: map[string]struct{}{}, mounts: h.mounts,
 		waitLimit: waitLimit, minRetry: retryFirst, clockEvery: checkClockEvery, now: time.Now,
 		step: func(string) error { return nil }, background: context.Background(),
-		registrationErr: fmt.Errorf("%w: the kubelet has not registered the CSI driver yet: does it watch %s?",
+		registrationErr: fmt.Errorf("%w: the kubelet has not registered the CSI driver yet. Check that %s is the "+
+			"kubelet's plugin registration directory",
 			identity.ErrUnavailable, c.RegistrationDir)}
 	if d.caller = h.caller; c.SPIRE {
 		d.spireErr = errSPIREUnregistered
 	}
 	if c.Source == nil || c.API == nil {
-		return nil, fmt.Errorf("%w: the CSI driver needs a source and a Workload API server", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the CSI driver's configuration must set Source and API", identity.ErrInvalid)
 	}
 	if err := c.CheckSettings(); err != nil {
 		return nil, err
@@ -162,21 +163,22 @@ func (c Config) CheckSettings() error {
 		{"csi.dir", c.Dir},
 	} {
 		if !filepath.IsAbs(f.path) || filepath.Clean(f.path) != f.path {
-			return fmt.Errorf("%w: %s %q: want an absolute path, written plainly: without .., // or a final slash",
+			return fmt.Errorf("%w: %s %q must be an absolute path without \"..\", \"//\" or a final slash",
 				identity.ErrInvalid, f.name, f.path)
 		}
 	}
 	if len(c.Dir) > maxDirBytes {
 		return fmt.Errorf(
-			"%w: csi.dir %s has %d bytes, and the addresses of sockets in it allow %d: choose a shorter one",
+			"%w: csi.dir %s is too long for Unix socket paths (%d bytes, the limit is %d). Choose a shorter path",
 			identity.ErrInvalid, c.Dir, len(c.Dir), maxDirBytes)
 	}
 	if !isName(c.Node) {
-		return fmt.Errorf("%w: csi.node %q: want the node's name, such as from the environment variable NODE_NAME",
+		return fmt.Errorf("%w: csi.node %q must be the node's name, for example from the environment variable "+
+			"NODE_NAME",
 			identity.ErrInvalid, c.Node)
 	}
 	if c.Audience == "" || len(c.Audience) > identity.MaxAudienceBytes {
-		return fmt.Errorf("%w: csi.audience %q: want 1 to %d bytes",
+		return fmt.Errorf("%w: csi.audience %q must be 1 to %d bytes long",
 			identity.ErrInvalid, c.Audience, identity.MaxAudienceBytes)
 	}
 	return nil
@@ -185,7 +187,7 @@ func (c Config) CheckSettings() error {
 // listen binds the sockets: the kubelet calls as soon as it sees the second.
 func (d *Driver) listen() error {
 	if err := ownFolder(filepath.Dir(d.cfg.Socket)); err != nil {
-		return fmt.Errorf("opening the folder of csi.socket: %w", err)
+		return fmt.Errorf("opening the directory of csi.socket: %w", err)
 	}
 	l, err := d.cfg.API.Listen(d.cfg.Socket, 0o600)
 	if err != nil {
@@ -295,7 +297,8 @@ func (d *Driver) Volumes() int {
 // restore serves the volumes of an earlier process that are still mounted, and removes the rest.
 func (d *Driver) restore() error {
 	kept := func(path string, err error) {
-		d.log.Error("a volume's record cannot be read: its pod has no identity until the kubelet asks again",
+		d.log.Error("cannot read a volume's saved state, so its pod has no identity until the kubelet republishes "+
+			"the volume",
 			"path", path, "error", err)
 	}
 	all, err := d.dir.read(kept)
@@ -306,7 +309,8 @@ func (d *Driver) restore() error {
 		name := nameOf(w.ID)
 		at, err := d.mounts.mountedAt(d.dir.volume(name), w.place())
 		if err != nil { // when in doubt, take nothing from a pod that may be running
-			d.log.Error("cannot see whether a volume is mounted: serving it", "volume", w.ID, "error", err)
+			d.log.Error("cannot check whether a volume is still mounted, so the agent keeps serving it",
+				"volume", w.ID, "error", err)
 			at = ours
 		}
 		if at != ours {
@@ -317,7 +321,8 @@ func (d *Driver) restore() error {
 		}
 		v := newVolume(w)
 		if err := d.serve(v); err != nil {
-			d.log.Error("could not restore a volume: its pod has no identity until the kubelet asks again",
+			d.log.Error("could not restore a volume, so its pod has no identity until the kubelet republishes the "+
+				"volume",
 				"volume", w.ID, "error", err)
 			_ = v.close()
 			continue
@@ -332,11 +337,12 @@ func (d *Driver) restore() error {
 	}
 	for _, name := range orphans {
 		if err := d.dir.remove(name); err != nil {
-			d.log.Error("could not remove a folder that belongs to no volume", "path", d.dir.volume(name), "error", err)
+			d.log.Error("could not remove a directory that belongs to no volume",
+				"path", d.dir.volume(name), "error", err)
 		}
 	}
 	if n := d.Volumes(); n > 0 {
-		d.log.Info("took up the volumes from before the restart", "volumes", n)
+		d.log.Info("restored the volumes from before the restart", "volumes", n)
 	}
 	return nil
 }
@@ -354,7 +360,8 @@ func (d *Driver) serve(v *volume) error {
 	}
 	// pods need no label under permissive SELinux or a custom policy
 	if err := labelForPods(d.dir.volume(name)); err != nil {
-		d.log.Warn("where SELinux enforces, the pod may not be able to open its volume",
+		d.log.Warn("cannot set the SELinux label of a volume, so the pod may be unable to open it if SELinux is "+
+			"enforcing",
 			"pod", v.Pod.Namespace+"/"+v.Pod.Name, "error", err)
 	}
 	if err := d.step("folder"); err != nil {
@@ -362,7 +369,7 @@ func (d *Driver) serve(v *volume) error {
 	}
 	if v.Mesh {
 		if d.cfg.Capture == nil {
-			return fmt.Errorf("%w: volume attribute %s: this agent captures no connections",
+			return fmt.Errorf("%w: volume attribute %s cannot be used, because this agent does not support the mesh",
 				identity.ErrInvalid, mesh.VolumeAttribute)
 		}
 		var err error

@@ -90,7 +90,7 @@ func TestTokenInSecrets(t *testing.T) {
 	}
 	n.wantID(r, 1)
 	r.Secrets["password"] = "hunter2"
-	wantCode(t, n.publish(r), codes.InvalidArgument, "no secrets", "password")
+	wantCode(t, n.publish(r), codes.InvalidArgument, "does not accept Kubernetes Secrets", "password")
 }
 
 func TestRefusals(t *testing.T) {
@@ -119,10 +119,10 @@ func TestRefusals(t *testing.T) {
 	}{
 		"no volume ID": {func(r *request) { r.VolumeId = "" }, codes.InvalidArgument, "volume ID is missing"},
 		"volume ID with a path": {
-			func(r *request) { r.VolumeId = "../../etc" }, codes.InvalidArgument, "not well formed",
+			func(r *request) { r.VolumeId = "../../etc" }, codes.InvalidArgument, "1 to 128 letters",
 		},
 		"volume ID too long": {
-			func(r *request) { r.VolumeId = strings.Repeat("a", 129) }, codes.InvalidArgument, "not well formed",
+			func(r *request) { r.VolumeId = strings.Repeat("a", 129) }, codes.InvalidArgument, "1 to 128 letters",
 		},
 		"no target":        {func(r *request) { r.TargetPath = "" }, codes.InvalidArgument, "target path is missing"},
 		"target elsewhere": {func(r *request) { r.TargetPath = "/etc" + in }, codes.InvalidArgument, "target path"},
@@ -145,7 +145,7 @@ func TestRefusals(t *testing.T) {
 		},
 		"target of another pod": {
 			target("/pods/" + uidOf(2) + "/volumes/kubernetes.io~csi/identity/mount"), codes.InvalidArgument,
-			"target path is of pod",
+			"target path belongs to pod",
 		},
 		"target of a bad pod": {
 			target("/pods/x/volumes/kubernetes.io~csi/identity/mount"), codes.InvalidArgument, "target path",
@@ -171,15 +171,15 @@ func TestRefusals(t *testing.T) {
 		},
 		"a group by name": {
 			mount(func(m *csispec.VolumeCapability_MountVolume) { m.VolumeMountGroup = "wheel" }),
-			codes.InvalidArgument, "no group's number",
+			codes.InvalidArgument, "not a valid numeric group ID",
 		},
 		"a group below zero": {
 			mount(func(m *csispec.VolumeCapability_MountVolume) { m.VolumeMountGroup = "-1" }), codes.InvalidArgument,
-			"no group's number",
+			"not a valid numeric group ID",
 		},
 		"a group too high": {
 			mount(func(m *csispec.VolumeCapability_MountVolume) { m.VolumeMountGroup = "4294967295" }),
-			codes.InvalidArgument, "no group's number",
+			codes.InvalidArgument, "not a valid numeric group ID",
 		},
 		"a staging path": {func(r *request) { r.StagingTargetPath = "/x" }, codes.InvalidArgument, "persistent volume"},
 		"a publish context": {func(r *request) {
@@ -215,7 +215,7 @@ func TestRefusals(t *testing.T) {
 		"an empty token": {context(tokensKey, ""), codes.InvalidArgument, "not a JSON object"},
 		"another audience's": {
 			context(tokensKey, tokens("vault", token(uidOf(1), "x"))), codes.InvalidArgument,
-			`for "vault", and none is for "countersign"`,
+			`for "vault", but none for the audience "countersign"`,
 		},
 		"an audience in the name": {
 			context(tokensKey, tokens("countersign", token(uidOf(1), "x", func(c map[string]any) {
@@ -230,7 +230,7 @@ func TestRefusals(t *testing.T) {
 		},
 		"another name's": {
 			claims(func(k map[string]any) { k["pod"].(map[string]any)["name"] = "db" }), codes.Unauthenticated,
-			"another pod's: its pod is",
+			"another pod. Its pod is",
 		},
 		"another namespace's": {
 			claims(func(k map[string]any) { k["namespace"] = "bank" }), codes.Unauthenticated, "namespace",
@@ -246,7 +246,7 @@ func TestRefusals(t *testing.T) {
 			for i := range 65 {
 				r.VolumeContext[fmt.Sprint(i)] = ""
 			}
-		}, codes.InvalidArgument, "at the most 64"},
+		}, codes.InvalidArgument, "the limit is 64"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := w.request(1)
@@ -271,7 +271,7 @@ func TestRefusals(t *testing.T) {
 	other := w.request(2)
 	other.VolumeId = w.request(1).VolumeId
 	wantCode(t, n.publish(other), codes.AlreadyExists)
-	wantCode(t, n.unpublish(other), codes.InvalidArgument, "elsewhere")
+	wantCode(t, n.unpublish(other), codes.InvalidArgument, "different target path")
 	n.wantID(w.request(1), 1)
 	for _, r := range []*request{{}, {VolumeId: "x"}, {VolumeId: "x", TargetPath: "/etc"}} {
 		wantCode(t, n.unpublish(r), codes.InvalidArgument)

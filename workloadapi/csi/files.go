@@ -86,7 +86,7 @@ func (k *keeper) wait(ctx context.Context) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if err := errors.Join(k.watchErr, k.writeErr); err != nil {
-		return fmt.Errorf("%w: the volume's files: %w", identity.ErrUnavailable, err)
+		return fmt.Errorf("%w: cannot write the volume's files: %w", identity.ErrUnavailable, err)
 	}
 	return fmt.Errorf("%w: the volume's files could not be written in time", identity.ErrUnavailable)
 }
@@ -115,7 +115,7 @@ func (k *keeper) retryNow() {
 func (k *keeper) watch(ctx context.Context) {
 	task.Task{
 		Name: "follow a volume's identity", Log: k.log,
-		Message: "the identity for a volume's files ended: asking again",
+		Message: "cannot get the SVID for a volume's files: trying again",
 		Backoff: retry.Backoff{Min: k.minRetry, Max: retryAtMost}, Wake: k.again,
 	}.Run(ctx, func(ctx context.Context, healthy func()) error {
 		return k.record(&k.watchErr, k.source.Updates(ctx, k.v.attest, func(u *identity.Update) error {

@@ -19,14 +19,15 @@ func (d *Driver) FindPod(namespace, name, uid string) (attestor.Func, error) {
 		case uid == "" && name == "", uid != "" && v.Pod.UID != uid:
 		case name != "" && (v.Pod.Name != name || v.Pod.Namespace != namespace):
 		case found != nil && found.Pod.UID != v.Pod.UID:
-			return nil, fmt.Errorf("%w: two pods on this node have that name at the moment: give the UID too",
+			return nil, fmt.Errorf("%w: two pods on this node currently have that name. Give the pod's UID too",
 				identity.ErrUnavailable)
 		case found == nil || v.ID < found.ID:
 			found = v
 		}
 	}
 	if found == nil {
-		return nil, fmt.Errorf("%w: no such pod has a volume of Countersign's on this node", identity.ErrNotFound)
+		return nil, fmt.Errorf("%w: the pod is not on this node, or has no Countersign CSI volume",
+			identity.ErrNotFound)
 	}
 	return found.attest, nil
 }

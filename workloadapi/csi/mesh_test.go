@@ -33,7 +33,7 @@ func TestMeshVolume(t *testing.T) {
 	meshed.VolumeContext[mesh.VolumeAttribute] = "true"
 
 	n := w.start()
-	if err := n.publish(meshed); err == nil || !strings.Contains(err.Error(), "captures no connections") {
+	if err := n.publish(meshed); err == nil || !strings.Contains(err.Error(), "does not support the mesh") {
 		t.Errorf("without the hook: %v", err)
 	}
 	serves := func(r *csispec.NodePublishVolumeRequest) bool {

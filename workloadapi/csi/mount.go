@@ -54,7 +54,7 @@ func (k kernel) parent(p place) (int, error) {
 	// An administrator may have made the kubelet's own folder a symlink.
 	base, err := unix.Open(k.kubeletDir, unix.O_PATH|unix.O_DIRECTORY|unix.O_CLOEXEC, 0)
 	if err != nil {
-		return -1, fmt.Errorf("opening the kubelet's folder %s: %w", k.kubeletDir, err)
+		return -1, fmt.Errorf("opening the kubelet's directory %s: %w", k.kubeletDir, err)
 	}
 	defer unix.Close(base)
 	return openFolder(base, p.parent())
@@ -71,11 +71,12 @@ func openFolder(base int, path string) (int, error) {
 		case errors.Is(err, unix.EAGAIN) && try < 10: // something was renamed meanwhile
 			continue
 		case errors.Is(err, unix.ELOOP):
-			return -1, fmt.Errorf("%w: there is a symlink on the way to %s, and none belongs there: %w",
+			return -1, fmt.Errorf("%w: the path %s contains a symlink, which is not allowed: %w",
 				identity.ErrInvalid, path, err)
 		case errors.Is(err, unix.ENOSYS):
 			return -1, fmt.Errorf(
-				"%w: opening %s: openat2 is missing: this needs Linux 5.12, and a seccomp profile that allows it: %w",
+				"%w: cannot open %s, because openat2 is unavailable (%w). The CSI driver needs Linux 5.12 or later, "+
+					"and a seccomp profile that allows openat2",
 				identity.ErrUnavailable, path, err)
 		case err != nil:
 			return -1, fmt.Errorf("opening %s: %w", path, err)
@@ -128,10 +129,11 @@ type file struct {
 func stat(fd int, path string) (file, bool, error) {
 	var st unix.Statx_t
 	if err := unix.Statx(fd, path, unix.AT_EMPTY_PATH|unix.AT_SYMLINK_NOFOLLOW, unix.STATX_INO, &st); err != nil {
-		return file{}, false, fmt.Errorf("looking at the volume: %w", err)
+		return file{}, false, fmt.Errorf("inspecting the volume: %w", err)
 	}
 	if st.Attributes_mask&unix.STATX_ATTR_MOUNT_ROOT == 0 {
-		return file{}, false, fmt.Errorf("%w: the kernel does not say what is a mount: this needs Linux 5.12",
+		return file{}, false, fmt.Errorf("%w: the kernel is too old to report mount points through statx. The CSI "+
+			"driver needs Linux 5.12 or later",
 			identity.ErrUnavailable)
 	}
 	return file{st.Dev_major, st.Dev_minor, st.Ino}, st.Attributes&unix.STATX_ATTR_MOUNT_ROOT != 0, nil
@@ -151,7 +153,7 @@ func (k kernel) bind(folder string, p place) (err error) {
 			}
 		}()
 	} else if !errors.Is(err, unix.EEXIST) {
-		return fmt.Errorf("making the target folder: %w", err)
+		return fmt.Errorf("creating the target directory: %w", err)
 	}
 	target, err := openFolder(parent, mountName)
 	if err != nil {
@@ -161,7 +163,7 @@ func (k kernel) bind(folder string, p place) (err error) {
 	source, err := unix.OpenTree(unix.AT_FDCWD, folder,
 		unix.OPEN_TREE_CLONE|unix.OPEN_TREE_CLOEXEC|unix.AT_SYMLINK_NOFOLLOW)
 	if err != nil {
-		return mountError("taking the volume's folder", err)
+		return mountError("creating a bind mount of the volume's directory", err)
 	}
 	defer unix.Close(source)
 	// Set the flags before the mount becomes reachable.
@@ -182,10 +184,11 @@ func (k kernel) bind(folder string, p place) (err error) {
 func mountError(what string, err error) error {
 	switch {
 	case errors.Is(err, unix.EPERM):
-		return fmt.Errorf("%w: %s: the agent needs CAP_SYS_ADMIN (a privileged container), "+
-			"and the kubelet's folder with mountPropagation Bidirectional: %w", identity.ErrUnavailable, what, err)
+		return fmt.Errorf("%w: %s failed (%w). The agent needs CAP_SYS_ADMIN (a privileged container), and must "+
+			"mount the kubelet's directory with mountPropagation Bidirectional", identity.ErrUnavailable, what, err)
 	case errors.Is(err, unix.ENOSYS):
-		return fmt.Errorf("%w: %s: this needs Linux 5.12, and a seccomp profile that allows it: %w",
+		return fmt.Errorf("%w: %s failed (%w). The CSI driver needs Linux 5.12 or later, and a seccomp profile that "+
+			"allows the mount system calls",
 			identity.ErrUnavailable, what, err)
 	}
 	return fmt.Errorf("%s: %w", what, err)
@@ -207,12 +210,13 @@ func (k kernel) unbind(p place) error {
 		}
 		if !more {
 			if err := unix.Unlinkat(parent, mountName, unix.AT_REMOVEDIR); err != nil && !errors.Is(err, unix.ENOENT) {
-				return fmt.Errorf("removing the target folder: %w", err)
+				return fmt.Errorf("removing the target directory: %w", err)
 			}
 			return nil
 		}
 	}
-	return fmt.Errorf("%w: more than %d mounts at the target: somebody keeps mounting there",
+	return fmt.Errorf("%w: the target path has more than %d stacked mounts. Check whether another process keeps "+
+		"mounting there",
 		identity.ErrUnavailable, maxStacked)
 }
 

@@ -48,7 +48,7 @@ func (d *Driver) lockVolume(id string) (done func(), err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if _, busy := d.busy[id]; busy {
-		return nil, status.Errorf(codes.Aborted, "a call about volume %s is under way: try again", id)
+		return nil, status.Errorf(codes.Aborted, "another operation on volume %s is in progress. Try again", id)
 	}
 	d.busy[id] = struct{}{}
 	return func() {
@@ -80,7 +80,7 @@ func (d *Driver) publish(ctx context.Context, w *wanted, token []byte) error {
 	} else {
 		if n >= maxVolumes {
 			clear(token)
-			return fmt.Errorf("%w: %d volumes are mounted on this node: that is the limit", identity.ErrExhausted, n)
+			return fmt.Errorf("%w: this node has reached the limit of %d Countersign volumes", identity.ErrExhausted, n)
 		}
 		v = newVolume(w)
 		v.setToken(token)
@@ -196,13 +196,14 @@ func (d *Driver) awaitIdentity(ctx context.Context, v *volume) error {
 		}
 		ended := ctx.Err() != nil
 		if !ended && !errors.Is(err, identity.ErrUnavailable) && !errors.Is(err, identity.ErrExhausted) {
-			return fmt.Errorf("the pod is given no identity: %w", err)
+			return fmt.Errorf("cannot get an identity for the pod: %w", err)
 		}
 		if !ended || last == nil {
 			last = err
 		}
 		if ended || !backoff.Wait(ctx) {
-			return fmt.Errorf("%w: the pod has no identity yet: %w (wait: \"false\" would start it anyway)",
+			return fmt.Errorf("%w: the pod has no identity yet (%w). To start the pod without waiting, set the "+
+				"volume attribute wait: \"false\"",
 				identity.ErrUnavailable, last)
 		}
 	}
@@ -242,7 +243,7 @@ func (d *Driver) NodeUnpublishVolume(_ context.Context,
 	v := d.volumes[id]
 	if v != nil && v.place() != at {
 		d.mu.Unlock()
-		return nil, fmt.Errorf("%w: volume %s is mounted elsewhere than at that target path", identity.ErrInvalid, id)
+		return nil, fmt.Errorf("%w: volume %s is mounted at a different target path", identity.ErrInvalid, id)
 	}
 	delete(d.volumes, id)
 	d.mu.Unlock()

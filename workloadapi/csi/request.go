@@ -72,7 +72,7 @@ func (p pod) validate() error {
 		{podAccountKey, p.ServiceAccount, isName},
 	} {
 		if f.value == "" {
-			return fmt.Errorf("%w: the volume context has no %s: the CSIDriver object must have podInfoOnMount: true",
+			return fmt.Errorf("%w: the volume context has no %s. The CSIDriver object must have podInfoOnMount: true",
 				identity.ErrInvalid, f.key)
 		}
 		if !f.form(f.value) {
@@ -140,12 +140,13 @@ func (w *wanted) validate() error {
 		return fmt.Errorf("%w: the volume's name %s is not well formed", identity.ErrInvalid, quote(w.Volume))
 	}
 	if len(w.JWTs) > maxJWTs || len(w.JWTs) > 0 && !w.Files {
-		return fmt.Errorf("%w: %d JWT-SVIDs: at the most %d, and only with files",
+		return fmt.Errorf("%w: invalid number of JWT-SVID files in the volume (%d). The limit is %d, and they "+
+			"require the attribute files: \"true\"",
 			identity.ErrInvalid, len(w.JWTs), maxJWTs)
 	}
 	for _, j := range w.JWTs {
 		if !isJWTName(j.Name) || !isAudience(j.Audience) {
-			return fmt.Errorf("%w: file %s for audience %s: not well formed",
+			return fmt.Errorf("%w: the JWT-SVID file name %s or its audience %s is not well formed",
 				identity.ErrInvalid, quote(j.Name), quote(j.Audience))
 		}
 	}
@@ -158,7 +159,7 @@ func checkVolumeID(id string) error {
 		return fmt.Errorf("%w: the volume ID is missing", identity.ErrInvalid)
 	}
 	if !isVolumeID(id) {
-		return fmt.Errorf("%w: the volume ID %s is not well formed: want 1 to 128 letters, digits, '.', '_' and '-'",
+		return fmt.Errorf("%w: the volume ID %s must consist of 1 to 128 letters, digits, '.', '_' and '-'",
 			identity.ErrInvalid, quote(id))
 	}
 	return nil
@@ -179,12 +180,12 @@ func (d *Driver) parsePublish(req *csispec.NodePublishVolumeRequest) (*wanted, [
 	}
 	values := req.GetVolumeContext()
 	if len(values) > maxContextValues {
-		return nil, nil, fmt.Errorf("%w: the volume context has %d values: at the most %d",
+		return nil, nil, fmt.Errorf("%w: the volume context has too many values (%d, the limit is %d)",
 			identity.ErrInvalid, len(values), maxContextValues)
 	}
 	if values[ephemeralKey] != "true" {
-		return nil, nil, fmt.Errorf("%w: only inline volumes of a pod (spec.volumes[].csi) are served: the volume "+
-			"context's %s is %s, not \"true\"", identity.ErrInvalid, ephemeralKey, quote(values[ephemeralKey]))
+		return nil, nil, fmt.Errorf("%w: only inline volumes (spec.volumes[].csi) are supported. The volume "+
+			"context's %s is %s, expected \"true\"", identity.ErrInvalid, ephemeralKey, quote(values[ephemeralKey]))
 	}
 	w.Pod = pod{
 		UID: values[podUIDKey], Name: values[podNameKey], Namespace: values[podNamespaceKey],
@@ -194,7 +195,7 @@ func (d *Driver) parsePublish(req *csispec.NodePublishVolumeRequest) (*wanted, [
 		return nil, nil, err
 	}
 	if at.podUID != w.Pod.UID {
-		return nil, nil, fmt.Errorf("%w: the target path is of pod %s, and the volume context's %s is %s",
+		return nil, nil, fmt.Errorf("%w: the target path belongs to pod %s, but the volume context's %s is %s",
 			identity.ErrInvalid, at.podUID, podUIDKey, w.Pod.UID)
 	}
 	w.Volume = at.volume
@@ -210,8 +211,8 @@ func (d *Driver) parseTarget(path string) (place, error) {
 	if path == "" {
 		return place{}, fmt.Errorf("%w: the target path is missing", identity.ErrInvalid)
 	}
-	bad := fmt.Errorf("%w: the target path %s is not %s/pods/UID/volumes/kubernetes.io~csi/NAME/mount (is "+
-		"csi.kubelet_dir the kubelet's --root-dir?)", identity.ErrInvalid, quote(path), d.cfg.KubeletDir)
+	bad := fmt.Errorf("%w: the target path %s is not %s/pods/UID/volumes/kubernetes.io~csi/NAME/mount. Check that "+
+		"csi.kubelet_dir matches the kubelet's --root-dir", identity.ErrInvalid, quote(path), d.cfg.KubeletDir)
 	rest, ok := strings.CutPrefix(path, filepath.Join(d.cfg.KubeletDir, "pods")+"/")
 	if !ok {
 		return place{}, bad
@@ -236,11 +237,12 @@ func checkCapability(req *csispec.NodePublishVolumeRequest) (*int, error) {
 	case c.GetMount() == nil:
 		return bad("the volume's access type must be mount")
 	case c.GetMount().GetFsType() != "":
-		return bad("fsType %s: the volume has no file system of its own: leave it out", quote(c.GetMount().GetFsType()))
+		return bad("fsType %s is not supported. Remove fsType from the volume", quote(c.GetMount().GetFsType()))
 	case len(c.GetMount().GetMountFlags()) > 0:
-		return bad("mount flags are not taken: leave them out")
+		return bad("mount flags are not supported. Remove them from the volume")
 	case req.GetStagingTargetPath() != "" || len(req.GetPublishContext()) > 0:
-		return bad("a staging path or publish context belongs to a persistent volume, and only inline ones are served")
+		return bad("the request has the staging path or publish context of a persistent volume, but only inline " +
+			"volumes are supported")
 	}
 	switch c.GetAccessMode().GetMode() {
 	case csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER,
@@ -248,7 +250,7 @@ func checkCapability(req *csispec.NodePublishVolumeRequest) (*int, error) {
 		csispec.VolumeCapability_AccessMode_SINGLE_NODE_SINGLE_WRITER,
 		csispec.VolumeCapability_AccessMode_SINGLE_NODE_MULTI_WRITER:
 	default:
-		return bad("access mode %s: want a single node's", c.GetAccessMode().GetMode())
+		return bad("access mode %s is not supported. Use a single-node access mode", c.GetAccessMode().GetMode())
 	}
 	if !req.GetReadonly() {
 		return bad("the volume must be readOnly: true (spec.volumes[].csi.readOnly)")
@@ -259,7 +261,7 @@ func checkCapability(req *csispec.NodePublishVolumeRequest) (*int, error) {
 	}
 	n, err := strconv.ParseUint(group, 10, 32)
 	if err != nil || strconv.FormatUint(n, 10) != group || n >= 1<<31-1 {
-		return bad("the volume mount group %s is no group's number", quote(group))
+		return bad("the volume mount group %s is not a valid numeric group ID", quote(group))
 	}
 	gid := int(n)
 	return &gid, nil
@@ -270,7 +272,7 @@ func checkCapability(req *csispec.NodePublishVolumeRequest) (*int, error) {
 func (w *wanted) parseAttributes(values map[string]string) error {
 	flag := func(key, value string) (bool, error) {
 		if value != "true" && value != "false" {
-			return false, fmt.Errorf("%w: volume attribute %s is %s: want \"true\" or \"false\"",
+			return false, fmt.Errorf("%w: volume attribute %s is %s, but must be \"true\" or \"false\"",
 				identity.ErrInvalid, key, quote(value))
 		}
 		return value == "true", nil
@@ -300,11 +302,11 @@ func (w *wanted) parseAttributes(values map[string]string) error {
 		}
 	}
 	if len(unknown) > 0 {
-		return fmt.Errorf("%w: unknown volume attributes %s: want %s, %s, %s or %s", identity.ErrInvalid,
+		return fmt.Errorf("%w: unknown volume attributes %s. Use %s, %s, %s or %s", identity.ErrInvalid,
 			strings.Join(unknown, ", "), filesAttribute, jwtAttribute, secretsAttribute, waitAttribute)
 	}
 	if len(w.JWTs) > 0 && !w.Files {
-		return fmt.Errorf("%w: volume attribute %s needs %s: \"true\": it names files",
+		return fmt.Errorf("%w: volume attribute %s needs %s: \"true\", because the tokens are delivered as files",
 			identity.ErrInvalid, jwtAttribute, filesAttribute)
 	}
 	return nil
@@ -315,7 +317,7 @@ func (w *wanted) parseAttributes(values map[string]string) error {
 func parseJWTs(value string) ([]jwtFile, error) {
 	items := strings.Split(value, ",")
 	if len(items) > maxJWTs {
-		return nil, fmt.Errorf("%w: volume attribute %s names %d audiences: at the most %d",
+		return nil, fmt.Errorf("%w: volume attribute %s has too many audiences (%d, the limit is %d)",
 			identity.ErrInvalid, jwtAttribute, len(items), maxJWTs)
 	}
 	var out []jwtFile
@@ -325,8 +327,9 @@ func parseJWTs(value string) ([]jwtFile, error) {
 			audience = name
 		}
 		if !isJWTName(name) || !isAudience(audience) {
-			return nil, fmt.Errorf("%w: volume attribute %s: %s: want AUDIENCE or NAME=AUDIENCE, "+
-				"the name of at the most 63 letters, digits, '.', '_' and '-', the audience without spaces and commas",
+			return nil, fmt.Errorf("%w: volume attribute %s has the invalid item %s. Write AUDIENCE or "+
+				"NAME=AUDIENCE. NAME may have up to 63 letters, digits, '.', '_' and '-', and AUDIENCE must not "+
+				"contain spaces or commas",
 				identity.ErrInvalid, jwtAttribute, quote(item))
 		}
 		if slices.ContainsFunc(out, func(j jwtFile) bool { return j.Name == name }) {
@@ -343,7 +346,8 @@ func parseJWTs(value string) ([]jwtFile, error) {
 func (d *Driver) tokenOf(p pod, values, secrets map[string]string) ([]byte, error) {
 	for _, key := range slices.Sorted(maps.Keys(secrets)) {
 		if key != tokensKey {
-			return nil, fmt.Errorf("%w: the volume takes no secrets (%s): leave nodePublishSecretRef out",
+			return nil, fmt.Errorf("%w: the volume does not accept Kubernetes Secrets (got the key %s). Remove "+
+				"nodePublishSecretRef",
 				identity.ErrInvalid, quote(key))
 		}
 	}
@@ -351,12 +355,14 @@ func (d *Driver) tokenOf(p pod, values, secrets map[string]string) ([]byte, erro
 	fromSecrets, inSecrets := secrets[tokensKey]
 	if inContext && inSecrets {
 		return nil, fmt.Errorf(
-			"%w: tokens both in the volume context and in the secrets: a pod must not name the attribute %s",
+			"%w: the request has service account tokens both in the volume context and in the secrets. Remove the "+
+				"attribute %s from the pod's volume",
 			identity.ErrInvalid, tokensKey)
 	}
 	if !inContext && !inSecrets {
 		return nil, fmt.Errorf(
-			"%w: the kubelet handed over no token: the CSIDriver object must have tokenRequests with the audience %q",
+			"%w: the kubelet sent no service account token. The CSIDriver object must have tokenRequests with the "+
+				"audience %q",
 			identity.ErrInvalid, d.cfg.Audience)
 	}
 	token, err := parseTokens(fromContext+fromSecrets, d.cfg.Audience)
@@ -377,7 +383,7 @@ func (d *Driver) tokenOf(p pod, values, secrets map[string]string) ([]byte, erro
 // checkClaims returns an error for the first claim that does not match the pod or the audience.
 func checkClaims(c attestor.Claims, p pod, audience string) error {
 	if !slices.Contains(c.Audience, audience) {
-		return fmt.Errorf("%w: the token that was handed over is not for the audience %q",
+		return fmt.Errorf("%w: the service account token from the kubelet is not for the audience %q",
 			identity.ErrUnauthenticated, audience)
 	}
 	for _, f := range []struct{ what, token, pod string }{
@@ -385,7 +391,8 @@ func checkClaims(c attestor.Claims, p pod, audience string) error {
 		{"service account", c.ServiceAccount, p.ServiceAccount},
 	} {
 		if f.token != f.pod {
-			return fmt.Errorf("%w: the token that was handed over is another pod's: its %s is %s, the volume's %s",
+			return fmt.Errorf("%w: the service account token from the kubelet belongs to another pod. Its %s is %s, "+
+				"expected %s",
 				identity.ErrUnauthenticated, f.what, quote(f.token), quote(f.pod))
 		}
 	}

@@ -247,10 +247,10 @@ func TestFolderRefused(t *testing.T) {
 		"a link":              {func(c *Config) { c.Dir = filepath.Join(w.dir, "link") }, memory, "not a folder"},
 		"too long":            {func(c *Config) { c.Dir = "/" + strings.Repeat("a", 60) }, memory, "shorter"},
 		"relative":            {func(c *Config) { c.Dir = "x" }, memory, "absolute"},
-		"a kubelet's with ..": {func(c *Config) { c.KubeletDir = "/var/lib/../kubelet" }, memory, "plainly"},
+		"a kubelet's with ..": {func(c *Config) { c.KubeletDir = "/var/lib/../kubelet" }, memory, `without ".."`},
 		"no node":             {func(c *Config) { c.Node = "" }, memory, "NODE_NAME"},
 		"no audience":         {func(c *Config) { c.Audience = "" }, memory, "audience"},
-		"no source":           {func(c *Config) { c.Source = nil }, memory, "source"},
+		"no source":           {func(c *Config) { c.Source = nil }, memory, "Source"},
 		"socket in a loose": {func(c *Config) {
 			c.Dir = filepath.Join(w.dir, "y")
 			c.Socket = filepath.Join(loose, "csi.sock")

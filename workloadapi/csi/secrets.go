@@ -59,12 +59,14 @@ func secretItems(list []secretFile) (items []secrets.Item, _ error) {
 			return nil, fmt.Errorf("volume attribute %s: %w", secretsAttribute, err)
 		}
 		if !isVolumeID(f.File) || strings.HasSuffix(f.File, ".next") { // the suffix of a link that is being replaced
-			return nil, fmt.Errorf("%w: volume attribute %s: file %s: want NAME=FILE, the file of at most 128 "+
-				"letters, digits, '.', '_' and '-', beginning with a letter or digit and not ending in .next",
+			return nil, fmt.Errorf("%w: volume attribute %s has the invalid file name %s. Write NAME=FILE. FILE may "+
+				"have up to 128 letters, digits, '.', '_' and '-', must begin with a letter or digit, and must not "+
+				"end in .next",
 				identity.ErrInvalid, secretsAttribute, quote(f.File))
 		}
 		if slices.ContainsFunc(items, func(it secrets.Item) bool { return it.Key == f.File }) {
-			return nil, fmt.Errorf("%w: volume attribute %s names the file %s twice: choose another by NAME=FILE",
+			return nil, fmt.Errorf("%w: volume attribute %s names the file %s twice. Choose another file name with "+
+				"NAME=FILE",
 				identity.ErrInvalid, secretsAttribute, quote(f.File))
 		}
 		items = append(items, secrets.Item{Selector: sel, Key: f.File})
@@ -93,7 +95,7 @@ func (d *Driver) keepSecrets(v *volume) (*secretKeeper, error) {
 		return nil, err
 	}
 	if d.cfg.Secrets == nil {
-		return nil, fmt.Errorf("%w: volume attribute %s: this agent delivers none",
+		return nil, fmt.Errorf("%w: volume attribute %s cannot be used, because this agent does not deliver secrets",
 			identity.ErrInvalid, secretsAttribute)
 	}
 	folder := &secrets.Folder{Set: secrets.NewSet(items), Dir: filepath.Join(d.dir.volume(nameOf(v.ID)), secretsDir)}
@@ -102,7 +104,7 @@ func (d *Driver) keepSecrets(v *volume) (*secretKeeper, error) {
 		err = os.Chmod(folder.Dir, 0o755) // whatever the umask
 	}
 	if err != nil {
-		return nil, fmt.Errorf("making the folder for the volume's secrets: %w", err)
+		return nil, fmt.Errorf("creating the directory for the volume's secrets: %w", err)
 	}
 	folder.Restore()
 	ctx, cancel := context.WithCancel(d.background)
@@ -189,7 +191,7 @@ func (k *secretKeeper) wait(ctx context.Context) error {
 			return nil
 		}
 		if !secrets.Passing(err) || ctx.Err() != nil {
-			return fmt.Errorf("the pod is not given its secrets: %w", err)
+			return fmt.Errorf("cannot get the pod's secrets: %w", err)
 		}
 		select {
 		case <-synced:

@@ -42,7 +42,7 @@ func (d spireDriver) run(ctx context.Context) error {
 	path := filepath.Join(d.cfg.RegistrationDir, SPIREName+"-reg.sock")
 	reg, err := d.cfg.API.ListenWhenFree(ctx, path, 0o600, func(err error) {
 		if errors.Is(err, identity.ErrExists) {
-			err = fmt.Errorf("%w: SPIRE's CSI driver still runs on this node: remove it from the node, or keep this "+
+			err = fmt.Errorf("%w: SPIRE's CSI driver still runs on this node. Remove it from the node, or keep this "+
 				"agent off the node (docs/MIGRATING-KUBERNETES.md)", identity.ErrUnavailable)
 		}
 		d.log.Warn("waiting to register as "+SPIREName, "error", err)
@@ -103,7 +103,7 @@ func (d spireDriver) NodePublishVolume(ctx context.Context,
 func linkSPIRENames(folder string) error {
 	for _, name := range spireSocketNames {
 		if err := os.Symlink(socketName, filepath.Join(folder, name)); err != nil && !errors.Is(err, fs.ErrExist) {
-			return fmt.Errorf("naming the volume's socket: %w", err)
+			return fmt.Errorf("creating SPIRE-compatible links to the volume's socket: %w", err)
 		}
 	}
 	return nil

@@ -19,11 +19,11 @@ const (
 // each with a token. The result is the caller's to wipe. No part of a token is in an error.
 func parseTokens(value, audience string) ([]byte, error) {
 	bad := func(format string, args ...any) ([]byte, error) {
-		return nil, fmt.Errorf("%w: the tokens that the kubelet handed over: "+format,
+		return nil, fmt.Errorf("%w: cannot use the service account tokens from the kubelet: "+format,
 			append([]any{identity.ErrInvalid}, args...)...)
 	}
 	if len(value) > maxTokensBytes {
-		return bad("%d bytes: at the most %d", len(value), maxTokensBytes)
+		return bad("the token data is too large (%d bytes, the limit is %d)", len(value), maxTokensBytes)
 	}
 	data := []byte(value)
 	defer clear(data)
@@ -37,7 +37,7 @@ func parseTokens(value, audience string) ([]byte, error) {
 		return bad("not a JSON object")
 	}
 	if len(byAudience) > maxAudiences {
-		return bad("%d audiences: at the most %d", len(byAudience), maxAudiences)
+		return bad("too many audiences (%d, the limit is %d)", len(byAudience), maxAudiences)
 	}
 	raw, ok := byAudience[audience]
 	if !ok {
@@ -45,12 +45,12 @@ func parseTokens(value, audience string) ([]byte, error) {
 		for _, n := range slices.Sorted(maps.Keys(byAudience)) {
 			names = append(names, quote(n))
 		}
-		return bad("they are for %s, and none is for %q: set tokenRequests of the CSIDriver object, "+
-			"or csi.audience of the agent", strings.Join(names, ", "), audience)
+		return bad("there are tokens for %s, but none for the audience %q. Make tokenRequests of the CSIDriver "+
+			"object match the agent's csi.audience", strings.Join(names, ", "), audience)
 	}
 	var one map[string]json.RawMessage
 	if json.Unmarshal(raw, &one) != nil {
-		return bad("the one for %q is not a JSON object", audience)
+		return bad("the item for audience %q is not a JSON object", audience)
 	}
 	defer func() {
 		for _, raw := range one {
@@ -60,11 +60,12 @@ func parseTokens(value, audience string) ([]byte, error) {
 	// Use the raw JSON, so that the token is never copied into a string. A token needs no escapes.
 	t := one["token"]
 	if len(t) < 3 || t[0] != '"' || t[len(t)-1] != '"' {
-		return bad("the one for %q has no token", audience)
+		return bad("the item for audience %q has no token", audience)
 	}
 	t = t[1 : len(t)-1]
 	if len(t) > identity.MaxTokenBytes {
-		return bad("the one for %q has %d bytes: at the most %d", audience, len(t), identity.MaxTokenBytes)
+		return bad("the token for audience %q is too long (%d bytes, the limit is %d)",
+			audience, len(t), identity.MaxTokenBytes)
 	}
 	return slices.Clone(t), nil
 }

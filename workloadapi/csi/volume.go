@@ -137,7 +137,8 @@ func openDir(path string, memory func(string) (bool, error)) (*folder, error) {
 	}
 	if !ok {
 		return nil, fmt.Errorf(
-			"opening csi.dir: %w: %s is not on a tmpfs, and keys are not written to a disk: use a folder below /run",
+			"%w: csi.dir %s is not on a tmpfs, and private keys must not be written to disk. Use a directory under "+
+				"/run",
 			identity.ErrInvalid, path)
 	}
 	d := &folder{path}
@@ -200,11 +201,12 @@ func parseRecord(data []byte) (*wanted, error) {
 		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, secretsVersion), err))
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
-		return nil, fmt.Errorf("%w: there is more after its end", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the file has unexpected data after the JSON value", identity.ErrInvalid)
 	}
 	if r.Version != r.version() {
 		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid,
-			cmp.Or(durable.Newer(data, secretsVersion), fmt.Errorf("it has version %d", r.Version)))
+			cmp.Or(durable.Newer(data, secretsVersion), fmt.Errorf("the file has unsupported format version %d",
+				r.Version)))
 	}
 	if err := r.validate(); err != nil {
 		return nil, err
@@ -239,7 +241,8 @@ func (d *folder) read(bad func(path string, err error)) ([]*wanted, error) {
 		}
 		w, err := parseRecord(data)
 		if err == nil && nameOf(w.ID) != name {
-			err = fmt.Errorf("%w: it is not under the name of its volume", identity.ErrInvalid)
+			err = fmt.Errorf("%w: the name of the state file does not match the volume saved in it",
+				identity.ErrInvalid)
 		}
 		if err != nil {
 			bad(path, err)
@@ -273,11 +276,11 @@ func (d *folder) make(name string) error {
 	} else if errors.Is(err, fs.ErrExist) {
 		var info fs.FileInfo
 		if info, err = os.Lstat(d.volume(name)); err == nil && !info.IsDir() {
-			err = fmt.Errorf("%w: it is not a folder", identity.ErrInvalid)
+			err = fmt.Errorf("%w: the path exists and is not a directory", identity.ErrInvalid)
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("making the volume's folder: %w", err)
+		return fmt.Errorf("creating the volume's directory: %w", err)
 	}
 	return nil
 }

@@ -147,7 +147,10 @@ func (a *Authz) rulesFor(ctx context.Context, to *destination, svid *identity.X5
 		svids, err = delta.Await(ctx, a.revoked)
 	}
 	if err != nil {
-		a.logLimit.Do(func() { a.log.Warn("ext_authz has no rules", "id", svid.ID.String(), "error", err) })
+		a.logLimit.Do(func() {
+			a.log.Warn("ext_authz cannot get a workload's intentions, so it denies calls",
+				"id", svid.ID.String(), "error", err)
+		})
 		return nil, proxy.ReasonNoRules
 	}
 	return rules, to.chains.refusal(client, revoked{authorities, svids})
@@ -187,4 +190,5 @@ func allow(r *http.Request, names []string) *envoyv1.CheckResponse {
 	return res
 }
 
-var errNoPort = fmt.Errorf("the check does not name the program's port: add the initial_metadata %s", PortKey)
+var errNoPort = fmt.Errorf("the ext_authz request does not give the program's port. Add the initial_metadata %s to "+
+	"Envoy's configuration", PortKey)

@@ -46,7 +46,7 @@ func clientOf(source *envoyv1.AttributeContext_Peer) net.Addr {
 	return net.TCPAddrFromAddrPort(netip.AddrPortFrom(ip.WithZone(""), uint16(address.GetPortValue())))
 }
 
-var errHeaderMap = errors.New("the check's header_map is malformed")
+var errHeaderMap = errors.New("the header_map of the ext_authz request is malformed")
 
 // headersOf returns a request's headers. With encode_raw_headers, Envoy sends them line by line in header_map.
 func headersOf(h *envoyv1.AttributeContext_HttpRequest) ([]*envoyv1.HeaderValue, error) {

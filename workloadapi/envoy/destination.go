@@ -29,8 +29,8 @@ const (
 )
 
 var (
-	errRulesDue = errors.New("no member has sent them: check that the agent reaches one")
-	errNoRoom   = errors.New("the agent has no room for them")
+	errRulesDue = errors.New("no member has sent the intentions yet. Check that the agent can reach a member")
+	errNoRoom   = errors.New("the intentions exceed the agent's size limit")
 )
 
 // destination is an identity that Envoy has asked about.
@@ -121,12 +121,13 @@ func readSet(svid *identity.X509SVID, parts [][]byte) (*intention.Set, error) {
 	for _, part := range parts {
 		var m meshv1.RuleSet
 		if err := proto.Unmarshal(part, &m); err != nil {
-			return nil, fmt.Errorf("reading the rules: %w", err)
+			return nil, fmt.Errorf("reading the intentions: %w", err)
 		}
 		for _, w := range m.Rules {
 			r, err := api.ReadRule(svid.ID.TrustDomain(), w)
 			if err != nil {
-				return nil, fmt.Errorf("rule %.64q: %w: delete it, or upgrade the agent", w.GetId(), err)
+				return nil, fmt.Errorf("cannot read intention %.64q (%w). Delete the intention, or upgrade the agent",
+					w.GetId(), err)
 			}
 			rules = append(rules, r)
 		}
@@ -179,7 +180,8 @@ func (a *Authz) report() int {
 			lost = errors.Join(lost, a.source.Report(svid, a.reporter, a.sequence, traffic, false))
 		}
 		if lost != nil {
-			a.log.Error("the audit log lacks decisions of ext_authz", "id", svid.ID.String(), "error", lost)
+			a.log.Error("could not report ext_authz decisions, so the audit log lacks them",
+				"id", svid.ID.String(), "error", lost)
 		}
 	}
 	return len(all)

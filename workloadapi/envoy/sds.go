@@ -124,7 +124,7 @@ func (s *SDS) fetch(ctx context.Context, req *envoyv1.DiscoveryRequest) (proto.M
 		}
 		if one == nil {
 			s.unknown.Add(1)
-			return nil, fmt.Errorf("%w: this workload has no secret named %q: %s", identity.ErrDenied, shorten(name),
+			return nil, fmt.Errorf("%w: this workload has no secret named %q. %s", identity.ErrDenied, shorten(name),
 				namesHint)
 		}
 		found = append(found, one)
@@ -137,7 +137,8 @@ func (s *SDS) fetch(ctx context.Context, req *envoyv1.DiscoveryRequest) (proto.M
 	return resp, nil
 }
 
-const namesHint = "use default, one of its SPIFFE IDs, ROOTCA, ALL, or the ID of a trust domain that it federates with"
+const namesHint = "Use \"default\", one of the workload's SPIFFE IDs, \"ROOTCA\", \"ALL\", or the ID of a trust " +
+	"domain that it federates with"
 
 func checkType(url string) error {
 	if url != "" && url != secretType { // the service implies the type

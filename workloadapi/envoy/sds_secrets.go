@@ -90,7 +90,8 @@ func secretOf(u *identity.Update, name string, plain bool) (*envoyv1.Secret, err
 	}
 	own := u.SVIDs[0].ID.TrustDomain()
 	if b := u.Bundles[own]; b == nil || len(b.X509) == 0 {
-		return nil, fmt.Errorf("%w: the bundle of trust domain %q has not arrived", identity.ErrUnavailable, own.Name())
+		return nil, fmt.Errorf("%w: the agent has not received the bundle of trust domain %q yet",
+			identity.ErrUnavailable, own.Name())
 	}
 	var domains []spiffeid.TrustDomain
 	for td, b := range u.Bundles {
@@ -190,13 +191,13 @@ func (s *standIns) of(name string) (*secret, error) {
 func expiredCertificate(commonName string) (cert, key []byte, err error) {
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return nil, nil, fmt.Errorf("making a stand-in's key: %w", err)
+		return nil, nil, fmt.Errorf("generating the key of a placeholder certificate: %w", err)
 	}
 	template := &x509.Certificate{
 		Subject: pkix.Name{CommonName: commonName}, NotBefore: time.Unix(0, 0), NotAfter: time.Unix(1, 0),
 	}
 	if cert, err = x509.CreateCertificate(rand.Reader, template, template, private.Public(), private); err != nil {
-		return nil, nil, fmt.Errorf("making a stand-in's certificate: %w", err)
+		return nil, nil, fmt.Errorf("creating a placeholder certificate: %w", err)
 	}
 	key, err = x509.MarshalPKCS8PrivateKey(private)
 	return cert, key, err

@@ -213,7 +213,7 @@ func (st *sdsStream) replaceMissing(name string, sub *subscription) (*secret, er
 	if !st.ended && !sub.implied {
 		st.sds.unknown.Add(1)
 		st.sds.logUnknown.Do(func() {
-			st.sds.log.Warn("an SDS client wants a secret that its workload does not have: "+namesHint,
+			st.sds.log.Warn("an SDS client requested a secret that its workload does not have. "+namesHint,
 				"workload", st.update.SVIDs[0].ID.String(), "node", st.node, "name", shorten(name))
 		})
 	}

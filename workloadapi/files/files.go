@@ -61,13 +61,13 @@ func IsName(name string) bool {
 func Publish(dir string, files []File) error {
 	root, err := openFolder(dir, true)
 	if err != nil {
-		return fmt.Errorf("making the folder: %w", err)
+		return fmt.Errorf("creating the directory: %w", err)
 	}
 	defer root.Close()
 	for _, f := range files { // never replace a file that someone else put there
 		if info, err := root.Lstat(f.Name); err == nil && info.Mode().Type() != fs.ModeSymlink {
-			return fmt.Errorf("%w: %s exists and is not a link that Countersign made: move it away, "+
-				"or name another folder",
+			return fmt.Errorf("%w: %s exists and is not a symlink that Countersign created. Move the file away, or "+
+				"choose another directory",
 				identity.ErrExists, filepath.Join(dir, f.Name))
 		}
 	}
@@ -93,7 +93,7 @@ func Publish(dir string, files []File) error {
 
 func writeGeneration(root *os.Root, name, before string, files []File) error {
 	if err := root.Mkdir(name, 0o700); err != nil {
-		return fmt.Errorf("making a folder for the files: %w", err)
+		return fmt.Errorf("creating a directory for the files: %w", err)
 	}
 	at, err := root.OpenRoot(name + "/.")
 	if err != nil {
@@ -106,7 +106,7 @@ func writeGeneration(root *os.Root, name, before string, files []File) error {
 	}
 	defer d.Close()
 	if _, err := d.ReadDir(1); !errors.Is(err, io.EOF) { // the chmod below must not open up some other folder
-		return fmt.Errorf("the new folder %s was replaced by another", name)
+		return fmt.Errorf("another process replaced the new directory %s before the files were written", name)
 	}
 	for _, f := range files {
 		if old := filepath.Join(before, f.Name); f.Carry && holds(root, old, f) &&
@@ -143,7 +143,7 @@ func create(root *os.Root, name string, f File) error {
 	inherited := f.Inherit || f.InheritOwner
 	if f.GID != 0 {
 		if err := out.Chown(-1, f.GID); err != nil && !inherited {
-			return fmt.Errorf("giving %s to its group: %w", f.Name, err)
+			return fmt.Errorf("setting the group of %s: %w", f.Name, err)
 		} else if err != nil {
 			f.Mode &^= 0o070 // those rights were meant for another group
 		}
@@ -152,7 +152,7 @@ func create(root *os.Root, name string, f File) error {
 		return fmt.Errorf("setting the mode of %s: %w", f.Name, err)
 	}
 	if err := out.Chown(cmp.Or(f.UID, -1), -1); err != nil && f.UID != 0 && !inherited {
-		return fmt.Errorf("giving %s to its owner, which needs root: %w", f.Name, err)
+		return fmt.Errorf("setting the owner of %s, which needs root: %w", f.Name, err)
 	}
 	if err := out.Sync(); err != nil {
 		return fmt.Errorf("writing %s: %w", f.Name, err)
@@ -165,7 +165,7 @@ func create(root *os.Root, name string, f File) error {
 func Replace(dir string, files []File) error {
 	root, err := openFolder(dir, true)
 	if err != nil {
-		return fmt.Errorf("making the folder: %w", err)
+		return fmt.Errorf("creating the directory: %w", err)
 	}
 	defer root.Close()
 	removeNext := func() {
@@ -178,7 +178,7 @@ func Replace(dir string, files []File) error {
 	for _, f := range files {
 		info, err := root.Lstat(f.Name)
 		if err == nil && info.IsDir() {
-			return fmt.Errorf("%w: %s is a folder: move it away", identity.ErrExists, filepath.Join(dir, f.Name))
+			return fmt.Errorf("%w: %s is a directory. Move it away", identity.ErrExists, filepath.Join(dir, f.Name))
 		}
 		if err == nil && (f.Inherit || f.InheritOwner) && info.Mode().IsRegular() && !mayBePlanted(root, info) {
 			st := info.Sys().(*syscall.Stat_t)

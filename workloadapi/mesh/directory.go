@@ -23,14 +23,18 @@ import (
 const maxPodStreams = 4
 
 var (
-	errNoPod = fmt.Errorf("%w: only pods may ask the mesh's directory", identity.ErrDenied)
-	errKeys  = fmt.Errorf("%w: a pod may watch at most %d keys of the directory", identity.ErrExhausted,
+	errNoPod = fmt.Errorf("%w: only pods may use the mesh's service discovery", identity.ErrDenied)
+	errKeys  = fmt.Errorf("%w: a pod may watch at most %d destinations in the mesh's service discovery",
+		identity.ErrExhausted,
 		lookup.MaxPodKeys)
-	errStreams = fmt.Errorf("%w: a pod may have at most %d streams to the directory", identity.ErrExhausted,
+	errStreams = fmt.Errorf("%w: a pod may have at most %d streams open to the mesh's service discovery",
+		identity.ErrExhausted,
 		maxPodStreams)
-	errMostKeys = fmt.Errorf("%w: the node's pods watch more than %d keys of the directory, and this pod has the most",
+	errMostKeys = fmt.Errorf("%w: the node's pods watch more than %d destinations in the mesh's service discovery. "+
+		"This pod watches the most, so its stream was closed",
 		identity.ErrExhausted, lookup.MaxAgentKeys)
-	errAnswersNotRead = fmt.Errorf("%w: the caller has not read its answers within %v", identity.ErrUnavailable,
+	errAnswersNotRead = fmt.Errorf("%w: the caller did not read its service discovery responses within %v",
+		identity.ErrUnavailable,
 		sendTime)
 )
 

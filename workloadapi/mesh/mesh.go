@@ -31,7 +31,8 @@ const (
 	reportGrace = time.Minute
 )
 
-var errNotRead = fmt.Errorf("%w: the proxy has not read its rules within %v", identity.ErrUnavailable, sendTime)
+var errNotRead = fmt.Errorf("%w: the proxy did not read the intentions that the agent sent within %v",
+	identity.ErrUnavailable, sendTime)
 
 // Sockets identifies callers. *workloadapi.Server implements it, and describes the methods.
 type Sockets interface {
@@ -96,7 +97,8 @@ func svidOf(u *identity.Update, id string) (best *identity.X509SVID, err error) 
 		}
 	}
 	if best == nil {
-		return nil, fmt.Errorf("%w: %.200q is not an identity of this workload: is there an entry that gives it?",
+		return nil, fmt.Errorf("%w: %.200q is not an identity of this workload. Check that a registration entry "+
+			"gives the workload this SPIFFE ID",
 			identity.ErrDenied, id)
 	}
 	return best, nil
@@ -259,7 +261,8 @@ func (w *watcher) send(ctx context.Context, svid *identity.X509SVID, set *api.Ru
 // Report checks the whole request before it takes any of it.
 func (s *service) Report(ctx context.Context, req *meshv1.ReportRequest) (*meshv1.ReportResponse, error) {
 	if req.Reporter == "" || len(req.Reporter) > maxReporter || req.Sequence == 0 {
-		return nil, fmt.Errorf("%w: a report needs a reporter of 1 to %d bytes and a sequence number from 1",
+		return nil, fmt.Errorf("%w: a traffic report must have a reporter name of 1 to %d bytes, and a sequence "+
+			"number of at least 1",
 			identity.ErrInvalid, maxReporter)
 	}
 	u, err := s.reportingAs(ctx)

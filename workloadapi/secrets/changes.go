@@ -47,7 +47,7 @@ func (s *Store) Run(ctx context.Context) error {
 			pause.Reset()
 		}
 		// A member that refuses the stream may still answer reads.
-		s.log.Debug("no member tells of changed secrets: asking for them instead", "error", api.FromStatus(err))
+		s.log.Debug("cannot watch a member for changed secrets: polling instead", "error", api.FromStatus(err))
 		if retry.Sleep(ctx, retry.Jitter(pause.Next())) {
 			s.changed(s.followedNames(), false)
 		}

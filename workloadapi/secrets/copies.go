@@ -44,7 +44,7 @@ func (h *holding) unusable(s *secretv1.Secret) error {
 			return err
 		}
 		if use.Variable && bytes.IndexByte(value, 0) >= 0 {
-			return fmt.Errorf("%s has a NUL byte, which no variable can hold", sel)
+			return fmt.Errorf("%s has a NUL byte, so it cannot be put in an environment variable", sel)
 		}
 	}
 	return nil
@@ -70,17 +70,19 @@ func (h *holding) admit(now State, e *entry) State {
 	}
 	switch {
 	case h.pinned && judged && state == secretv1.CopyState_COPY_STATE_ENDED && now.Secret != nil:
-		now.Secret, now.Err = nil, fmt.Errorf("%w: this version is destroyed or has expired", identity.ErrNotFound)
+		now.Secret, now.Err = nil, fmt.Errorf("%w: this version of the secret was destroyed or has expired",
+			identity.ErrNotFound)
 	case h.pinned && now.Secret != nil:
-		now.Secret, now.Err = nil, fmt.Errorf("%w: there is a newer version", identity.ErrUnavailable)
+		now.Secret, now.Err = nil, fmt.Errorf("%w: the secret has a newer version", identity.ErrUnavailable)
 	case !judged && e.failure != nil && now.Secret != nil: // the follower came after the last answer
 		now.Secret, now.Err = nil, fmt.Errorf("%w: %v", identity.ErrUnavailable, e.failure)
 	case state == secretv1.CopyState_COPY_STATE_LOST:
-		now.Secret, now.Err = nil, fmt.Errorf("%w: the members have lost this version, so its copy stays",
+		now.Secret, now.Err = nil, fmt.Errorf("%w: the CA cluster has lost this version of the secret, so the "+
+			"workload keeps its current copy",
 			identity.ErrUnavailable)
 	case fault != nil && state == secretv1.CopyState_COPY_STATE_VALID:
 		h.fault = fmt.Sprintf("version %d cannot be used: %v", now.Secret.Version, fault)
-		now.Secret, now.Err = nil, fmt.Errorf("%w: the last good value stays, because %s",
+		now.Secret, now.Err = nil, fmt.Errorf("%w: the workload keeps the last good value of the secret, because %s",
 			identity.ErrUnavailable, h.fault)
 	case fault != nil:
 		h.receipt = secretcopy.Receipt{}

@@ -102,7 +102,7 @@ func (f *follower) finish(call context.Context, until time.Time, send func([]Sta
 	}
 	var all []State
 	for _, n := range f.names {
-		all = append(all, State{Name: n.name, Err: fmt.Errorf("%w: the workload's identity has ended: %v",
+		all = append(all, State{Name: n.name, Err: fmt.Errorf("%w: the workload no longer has an identity: %v",
 			identity.ErrDenied, err)})
 	}
 	_ = send(all) // err says more

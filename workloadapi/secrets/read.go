@@ -27,9 +27,9 @@ const (
 )
 
 var (
-	errOldMembers = fmt.Errorf("%w: the members run a release without secrets: upgrade all members",
+	errOldMembers = fmt.Errorf("%w: the members are too old to support secrets. Upgrade all members",
 		identity.ErrUnavailable)
-	errAnswer = fmt.Errorf("%w: the member's answer does not fit the question", identity.ErrUnavailable)
+	errAnswer = fmt.Errorf("%w: the member's response does not match the secret request", identity.ErrUnavailable)
 )
 
 type question func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (revision uint64, err error)
@@ -50,7 +50,8 @@ func (s *Store) ask(ctx context.Context, c caller, since uint64, once bool, slow
 		case a.calls <- struct{}{}:
 			defer func() { <-a.calls }()
 		case <-ctx.Done():
-			return fmt.Errorf("%w: waiting behind other calls of %s: %v", identity.ErrUnavailable, a.id, ctx.Err())
+			return fmt.Errorf("%w: waiting for earlier secret requests of %s to finish: %v",
+				identity.ErrUnavailable, a.id, ctx.Err())
 		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, readLimit)
@@ -135,7 +136,8 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 	}
 	e.ended, e.failure = e.begun, err
 	if err != nil && e.secret != nil && e.lostIdentity(c) {
-		s.set(e, nil, fmt.Errorf("%w: an identity with which %s was read has ended", identity.ErrDenied, e.name))
+		s.set(e, nil, fmt.Errorf("%w: the workload no longer has an identity that it used to read %s",
+			identity.ErrDenied, e.name))
 	}
 	e.wake()
 	// The member that told of a change may be ahead of another that answered. And by this node's clock a fresh answer

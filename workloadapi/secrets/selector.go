@@ -25,8 +25,8 @@ func ParseSelector(s string) (Selector, error) {
 	}
 	if has && (field == "" || len(field) > maxFieldBytes || !utf8.ValidString(field) ||
 		strings.ContainsFunc(field, func(r rune) bool { return !unicode.IsPrint(r) })) {
-		return Selector{}, fmt.Errorf("%w: the field after %s#: want 1 to %d bytes of printable text; "+
-			"percent-encode other characters", identity.ErrInvalid, name, maxFieldBytes)
+		return Selector{}, fmt.Errorf("%w: the field name after %s# must be 1 to %d bytes of printable text. "+
+			"Percent-encode other characters", identity.ErrInvalid, name, maxFieldBytes)
 	}
 	return Selector{name, field}, nil
 }
@@ -46,14 +46,16 @@ func (s Selector) Pick(value []byte) ([]byte, error) {
 	}
 	var fields map[string]json.RawMessage
 	if json.Unmarshal(value, &fields) != nil || fields == nil { // the parser's error would quote the value
-		return nil, fmt.Errorf("%w: %s: the value is no JSON object: leave out #%s", identity.ErrNotFound, s, s.Field)
+		return nil, fmt.Errorf("%w: cannot select %s, because the secret's value is not a JSON object. Remove #%s",
+			identity.ErrNotFound, s, s.Field)
 	}
 	raw := fields[s.Field]
 	if decoded, err := url.PathUnescape(s.Field); raw == nil && err == nil {
 		raw = fields[decoded]
 	}
 	if raw == nil || string(raw) == "null" {
-		return nil, fmt.Errorf("%w: %s: the value has no such field", identity.ErrNotFound, s)
+		return nil, fmt.Errorf("%w: cannot select %s, because the secret's value has no such field",
+			identity.ErrNotFound, s)
 	}
 	var text string
 	if json.Unmarshal(raw, &text) == nil {

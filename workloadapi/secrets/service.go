@@ -112,10 +112,12 @@ func withValue(s *secretv1.Secret, value []byte) *secretv1.Secret {
 // Watch sends the fields of one name one after the other, all of one version.
 func (s *service) Watch(req *secretv1.WatchRequest, stream grpc.ServerStreamingServer[secretv1.Update]) error {
 	if len(req.Names) == 0 || len(req.Names) > MaxNames {
-		return fmt.Errorf("%w: %d names to watch: want 1 to %d", identity.ErrInvalid, len(req.Names), MaxNames)
+		return fmt.Errorf("%w: the request watches %d secrets, expected 1 to %d",
+			identity.ErrInvalid, len(req.Names), MaxNames)
 	}
 	if len(req.Uses) > MaxNames {
-		return fmt.Errorf("%w: %d uses: want at most %d", identity.ErrInvalid, len(req.Uses), MaxNames)
+		return fmt.Errorf("%w: the request's field \"uses\" has too many items (%d, the limit is %d)",
+			identity.ErrInvalid, len(req.Uses), MaxNames)
 	}
 	for _, use := range req.Uses {
 		if _, err := ParseSelector(Selector{use.Name, use.Field}.String()); err != nil {

@@ -77,7 +77,8 @@ func (s *Set) Apply(st State) {
 	}
 	if st.confirms() {
 		if s.leases[st.Name] != st.Secret.Id {
-			s.withdraw(st.Name, fmt.Errorf("%w: the login was dropped, and needs a new watch", identity.ErrUnavailable))
+			s.withdraw(st.Name, fmt.Errorf("%w: the workload no longer holds this database login. Watch the secret "+
+				"again to get a new login", identity.ErrUnavailable))
 		} else if end := api.TimeFromWire(st.Secret.ExpiresAt); end.After(s.expires[st.Name].wall) { // it was extended
 			s.expires[st.Name] = At(end)
 			s.edits++
@@ -145,7 +146,7 @@ func (s *Set) Expire() time.Duration {
 		case end.Passed():
 			s.withdraw(name, Expired(name, end.wall))
 		case s.until.Passed():
-			s.withdraw(name, fmt.Errorf("%w: the workload's last SVID has ended", identity.ErrDenied))
+			s.withdraw(name, fmt.Errorf("%w: the workload's last SVID has expired", identity.ErrDenied))
 		default:
 			wait = min(wait, end.Wait(), s.until.Wait())
 		}

@@ -201,7 +201,8 @@ func (s *Store) makeRoom(own *account, entries, bytes int) error {
 				}
 			}
 			if oldest == nil {
-				return fmt.Errorf("%w: the agent holds at most %d secrets and %d MiB for %s: watch fewer",
+				return fmt.Errorf("%w: the agent has reached its limit of %d secrets or %d MiB for %s. Watch fewer "+
+					"secrets",
 					identity.ErrExhausted, a.limit.entries, a.limit.bytes>>20, a.id)
 			}
 			s.drop(oldest)

@@ -29,7 +29,7 @@ import (
 func (s *Source) issue(ctx context.Context, u *identity.Update, w *attestor.Workload) (tokens, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return tokens{}, fmt.Errorf("making a WIT-SVID's key: %w", err)
+		return tokens{}, fmt.Errorf("creating a WIT-SVID's key: %w", err)
 	}
 	public, err := x509.MarshalPKIXPublicKey(&key.PublicKey)
 	if err != nil {
@@ -48,7 +48,7 @@ func (s *Source) issue(ctx context.Context, u *identity.Update, w *attestor.Work
 		})
 	if api.Code(err) == codes.Unimplemented {
 		return tokens{}, status.Error(codes.Unimplemented,
-			"the members sign no WIT-SVIDs: upgrade them, and set drafts.wit on each")
+			"the members do not issue WIT-SVIDs. Upgrade the members, and set drafts.wit on each")
 	}
 	var got tokens
 	if err = api.FromStatus(err); err == nil {
@@ -115,7 +115,7 @@ func verify(u *identity.Update, answer []*workloadv1.WITSVID, key *ecdsa.Private
 		}
 	}
 	if len(out.svids) == 0 {
-		return tokens{}, errors.New("the answer has none of the workload's identities")
+		return tokens{}, errors.New("the member's response has no WIT-SVID for any of the workload's identities")
 	}
 	return out, nil
 }

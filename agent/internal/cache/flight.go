@@ -66,7 +66,8 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 		f.Err = w.gone
 	case res.Revision != 0 && res.Revision < w.knownRevision() && (res.Err == nil || !fault.Transient(res.Err)):
 		// The response predates a reported change, or comes from a lagging member, so it may be out of date.
-		f.Err = fmt.Errorf("%w: the entries have changed, and the member that answered has not caught up yet",
+		f.Err = fmt.Errorf("%w: the workload's registration entries have changed, and the member that answered has "+
+			"not caught up yet. Try again",
 			identity.ErrUnavailable)
 		c.askLater(w, f.Err, now)
 	case res.Err == nil && res.Kept > 0 && w.fingerprints == nil: // keepNone came after the request

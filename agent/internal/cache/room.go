@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 )
 
 // A member ends a stream that reports more workloads than it watches, and all of them need that stream. So the cache
@@ -78,7 +79,7 @@ func (c *Cache) cutToFit(w *Workload, res *Result) bool {
 }
 
 func (c *Cache) errFull() error {
-	return fault.Unavailable(fmt.Errorf("this agent serves %d workloads with %d MiB of selectors and entry IDs, "+
-		"and the limits are %d and %d MiB: stop some, or spread them over more nodes",
-		c.load.workloads, c.load.weight>>20, c.limit().workloads, maxWeight>>20))
+	return fault.Unavailable(fmt.Errorf("this agent is at capacity, with %s and %d MiB of selectors and entry IDs "+
+		"(the limits are %d workloads and %d MiB). Stop some workloads, or spread them over more nodes",
+		prose.Count(c.load.workloads, "workload", "workloads"), c.load.weight>>20, c.limit().workloads, maxWeight>>20))
 }

@@ -100,10 +100,12 @@ func (c *Cache) expire(now time.Time) (renew []*Workload) {
 		}
 		switch {
 		case !w.changedAt.IsZero() && !now.Before(w.changedAt.Add(ChangedGrace)):
-			c.drop(w, fmt.Errorf("%w: its entries have changed and no member could confirm its identity for %v",
+			c.drop(w, fmt.Errorf("%w: the workload's registration entries have changed, and no member could confirm "+
+				"its identity within %v",
 				identity.ErrUnavailable, ChangedGrace))
 		case !w.changedAt.IsZero() && len(w.streams) == 0 && w.flight == nil:
-			c.drop(w, fmt.Errorf("%w: its entries have changed: ask again", identity.ErrUnavailable))
+			c.drop(w, fmt.Errorf("%w: the workload's registration entries have changed. Request the SVID again",
+				identity.ErrUnavailable))
 		case w.flight != nil: // FinishFlight sets the next timer
 			c.schedule(w, now.Add(checkFlightEvery))
 		case len(w.streams) == 0: // no renewal: the next caller makes a new request
@@ -129,7 +131,7 @@ func (c *Cache) Run(ctx context.Context, log *slog.Logger, expect func(int),
 	var steps clock.StepDetector
 	for {
 		if steps.SteppedBack() {
-			log.Warn("the clock was set back: looking at all SVIDs again")
+			log.Warn("the clock was set back: rescheduling the renewal of all SVIDs")
 			c.rescheduleAll(clock.Now())
 		}
 		due := c.expire(clock.Now())

@@ -228,7 +228,8 @@ func (c *Cache) ReplaceDistrusted(t *trust.Bundles, now time.Time, stretch int) 
 		w.keepNone()
 		// no renewal: earlier callers may keep using it, and new ones make a request
 		if len(w.streams) == 0 && w.flight == nil {
-			c.drop(w, fmt.Errorf("%w: the authority that signed it was withdrawn: ask again", identity.ErrUnavailable))
+			c.drop(w, fmt.Errorf("%w: the CA that signed this SVID was tainted or revoked. Request a new SVID",
+				identity.ErrUnavailable))
 			continue
 		}
 		at := now

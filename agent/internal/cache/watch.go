@@ -124,7 +124,8 @@ func (c *Cache) change(w *Workload, revision uint64, now time.Time) {
 	c.newEpoch(w)
 	if len(w.streams) == 0 && w.flight == nil {
 		c.recordEnd(w.key, revision)
-		c.drop(w, fmt.Errorf("%w: its entries have changed: ask again", identity.ErrUnavailable))
+		c.drop(w, fmt.Errorf("%w: the workload's registration entries have changed. Request the SVID again",
+			identity.ErrUnavailable))
 		return
 	}
 	w.minRevision = max(w.minRevision, revision)

@@ -22,7 +22,7 @@ func Hint(c *x509.Certificate, now time.Time) string {
 		return fmt.Sprintf(" (this node's clock is at least %v behind the issuer's)",
 			c.NotBefore.Sub(now).Round(time.Second))
 	case !now.Before(c.NotAfter):
-		return fmt.Sprintf(" (it ended %v ago by this node's clock: is that right?)",
+		return fmt.Sprintf(" (the certificate expired %v ago by this node's clock, so check that the clock is correct)",
 			now.Sub(c.NotAfter).Round(time.Second))
 	}
 	return ""
@@ -64,7 +64,7 @@ func (m *Skew) Note() string {
 	if off < 0 {
 		how = "ahead of"
 	}
-	return fmt.Sprintf("this node's clock is about %v %s the member's: run NTP on both. "+
-		"With a difference of more than %v, certificates are refused as expired or not yet valid",
+	return fmt.Sprintf("this node's clock is about %v %s the member's clock. With a difference of more than %v, "+
+		"certificates are rejected as expired or not yet valid. Run NTP on both machines",
 		off.Abs().Round(time.Second), how, maxSkew)
 }

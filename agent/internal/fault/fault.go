@@ -13,7 +13,7 @@ import (
 )
 
 // ErrBadResponse marks an invalid response from a member. The next member may give a valid one.
-var ErrBadResponse = errors.New("the member's answer does not verify")
+var ErrBadResponse = errors.New("invalid response from the member")
 
 // Transient reports whether an error is independent of the caller and the request, so that the same call may succeed
 // later or at another member.

@@ -18,7 +18,7 @@ type Attesting struct {
 	patient bool // see Session
 }
 
-var errNoRedial = errors.New("the connection on which the agent attested has ended")
+var errNoRedial = errors.New("the connection that the agent used for node attestation was closed")
 
 // DialToAttest is like Dial, but the handshake may take up to limit. gRPC does not connect again when the connection
 // breaks: the new one would not be an agent's, and its member would be verified only as at first contact.

@@ -41,7 +41,7 @@ func (l *Link) Call(ctx context.Context, slack func() time.Duration, f func(cont
 			return err
 		}
 		last = fmt.Errorf("member %s: %w", s.Addr, err)
-		l.cfg.Log.Warn("member did not serve a call: trying the next", "member", s.Addr, "error", err)
+		l.cfg.Log.Warn("a call to a member failed: trying the next member", "member", s.Addr, "error", err)
 		l.Fail(s, err)
 	}
 	return fmt.Errorf("%w: %w", identity.ErrUnavailable, last)
@@ -137,7 +137,8 @@ const clocksAgreeFor = time.Minute
 
 // errMemberClock ends the session with a member whose clock disagrees with the others.
 var errMemberClock = fmt.Errorf(
-	"%w: another member accepts a token that this one considers expired or not yet valid: one of their clocks is wrong",
+	"%w: this member rejects a token as expired or not yet valid, but another member accepts the token. Check the "+
+		"clocks of the members",
 	identity.ErrUnavailable)
 
 // RetryTokenElsewhere retries a token that one member refused for its time, although it is valid by this node's clock.
@@ -158,7 +159,7 @@ func (l *Link) RetryTokenElsewhere(ctx context.Context, first *Session,
 	err := failover.InTurn(ctx, &l.dialer, others, failover.Always, func(addr string) error {
 		accepted, err := l.askAt(ctx, addr, ask)
 		if err != nil {
-			l.cfg.Log.Warn("could not ask another member whether a pod's token is good", "member", addr, "error", err)
+			l.cfg.Log.Warn("could not ask another member whether a pod's token is valid", "member", addr, "error", err)
 		}
 		if !accepted {
 			return identity.ErrWrongTime

@@ -154,7 +154,7 @@ func (l *Link) NotReady() error {
 	case l.reason != nil:
 		return errNoMember(l.reason)
 	}
-	return fmt.Errorf("%w: connecting to a member of the cluster", identity.ErrUnavailable)
+	return fmt.Errorf("%w: the agent is still connecting to a member of the CA cluster", identity.ErrUnavailable)
 }
 
 // Outage is like NotReady, but also returns nil during the first round over the members.
@@ -168,7 +168,8 @@ func (l *Link) Outage() error {
 }
 
 func errNoMember(reason error) error {
-	return fmt.Errorf("%w: no member of the cluster can be used: %w", identity.ErrUnavailable, errcode.Flatten(reason))
+	return fmt.Errorf("%w: cannot connect to any member of the CA cluster: %w",
+		identity.ErrUnavailable, errcode.Flatten(reason))
 }
 
 // Status returns the address of the connected member (empty: none), and the newest revision seen.

@@ -14,7 +14,8 @@ import (
 // refusals and its view of newer entries.
 
 // ErrLags replaces a refusal by a lagging member.
-var ErrLags = fmt.Errorf("%w: the only member that can be used lags behind the others", identity.ErrUnavailable)
+var ErrLags = fmt.Errorf("%w: the only reachable member lags behind the rest of the CA cluster",
+	identity.ErrUnavailable)
 
 // RecordRevision records a revision that a member reported, and the sequence of any bundle that came with it.
 func (l *Link) RecordRevision(revision, sequence uint64) {
@@ -60,7 +61,7 @@ func (l *Link) ObserveRevision(s *Session, revision, sequence uint64) {
 // SoftenRefusal turns a lagging member's refusal of a workload into a temporary error.
 func (s *Session) SoftenRefusal(err error) error {
 	if err != nil && s.lags.Load() && !fault.Transient(err) {
-		return fmt.Errorf("%w: it says: %v", ErrLags, err)
+		return fmt.Errorf("%w, so its answer may be out of date: %v", ErrLags, err)
 	}
 	return err
 }

@@ -23,7 +23,7 @@ import (
 )
 
 // errHung ends a call to a member that does not even answer a probe.
-var errHung = fmt.Errorf("%w: the member hangs: it did not answer a probe", identity.ErrUnavailable)
+var errHung = fmt.Errorf("%w: the member is not responding (a health probe got no answer)", identity.ErrUnavailable)
 
 // Session is one connection to one member with its Sync stream.
 type Session struct {
@@ -81,7 +81,8 @@ func (s *Session) hello(ctx context.Context) (*nodev1.SyncResponse, error) {
 		return nil, api.FromStatus(err)
 	}
 	if m.GetState().GetBundles() == nil || m.GetState().GetMembers() == nil {
-		return nil, fmt.Errorf("%w: its first message is not the full state", fault.ErrBadResponse)
+		return nil, fmt.Errorf("%w: the first message lacks the trust bundles or the list of members",
+			fault.ErrBadResponse)
 	}
 	known, _ := l.known()
 	s.lags.Store(m.Revision < known && !l.IsNewHistory(m))
@@ -114,7 +115,7 @@ func (s *Session) WorthKeeping() bool { return !s.patient && !s.Lags() }
 func (s *Session) end(err error) {
 	s.once.Do(func() {
 		if err == nil {
-			err = fmt.Errorf("%w: the stream has ended", identity.ErrUnavailable)
+			err = fmt.Errorf("%w: the stream of updates from the member was closed", identity.ErrUnavailable)
 		}
 		s.why = err
 		s.cancel(err)

@@ -45,19 +45,19 @@ type Dir struct {
 func OpenDir(path string, memory func(string) (bool, error)) (*Dir, error) {
 	// By default the parent also holds the Workload API socket, which every user must reach.
 	if err := durable.MakeDirs(filepath.Dir(path), 0o755); err != nil {
-		return nil, fmt.Errorf("opening the agent's state folder (state_dir): %w: %w", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("opening the agent's state directory (state_dir): %w: %w", identity.ErrInvalid, err)
 	}
 	for _, p := range []string{path, filepath.Join(path, "svid")} {
 		if err := durable.PrivateDir(p); err != nil {
-			return nil, fmt.Errorf("opening the agent's state folder: %w: %w", identity.ErrInvalid, err)
+			return nil, fmt.Errorf("opening the agent's state directory: %w: %w", identity.ErrInvalid, err)
 		}
 		ok, err := memory(p)
 		if err != nil {
-			return nil, fmt.Errorf("opening the agent's state folder: %w", err)
+			return nil, fmt.Errorf("opening the agent's state directory: %w", err)
 		}
 		if !ok {
-			return nil, fmt.Errorf("opening the agent's state folder: %w: %s is not on a tmpfs, "+
-				"and keys are not written to a disk: use a folder below /run, or none", identity.ErrInvalid, p)
+			return nil, fmt.Errorf("%w: the agent's state directory %s is not on a tmpfs, and private keys must not "+
+				"be written to disk. Set state_dir to a directory under /run, or to \"none\"", identity.ErrInvalid, p)
 		}
 	}
 	return &Dir{path: path, Write: durable.WriteInMemory}, nil
@@ -86,7 +86,7 @@ func (d *Dir) Files() (whole, torn []string, err error) {
 	dir := filepath.Join(d.path, "svid")
 	entries, err := os.ReadDir(dir)
 	if err != nil {
-		return nil, nil, fmt.Errorf("reading the agent's state folder: %w", err)
+		return nil, nil, fmt.Errorf("reading the agent's state directory: %w", err)
 	}
 	for _, e := range entries {
 		path := filepath.Join(dir, e.Name())

@@ -77,11 +77,12 @@ func decode[T any](data []byte, out *T, version func(*T) int) error {
 		return fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, stateVersion), err))
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
-		return fmt.Errorf("%w: there is more after its end", identity.ErrInvalid)
+		return fmt.Errorf("%w: the file has unexpected data after the JSON value", identity.ErrInvalid)
 	}
 	if v := version(out); v != stateVersion {
 		return fmt.Errorf("%w: %w",
-			identity.ErrInvalid, cmp.Or(durable.Newer(data, stateVersion), fmt.Errorf("it has version %d", v)))
+			identity.ErrInvalid, cmp.Or(durable.Newer(data, stateVersion), fmt.Errorf(
+				"the file has unsupported format version %d", v)))
 	}
 	return nil
 }
@@ -181,15 +182,16 @@ func parseOwn(data []byte, t *trust.Bundles, now time.Time) (*trust.AgentSVID, e
 func pairOf(private []byte) (trust.KeyPair, error) {
 	key, err := x509.ParsePKCS8PrivateKey(private)
 	if err != nil {
-		return trust.KeyPair{}, fmt.Errorf("%w: its key cannot be parsed", identity.ErrInvalid)
+		return trust.KeyPair{}, fmt.Errorf("%w: cannot parse the saved private key", identity.ErrInvalid)
 	}
 	signer, ok := key.(interface{ Public() crypto.PublicKey })
 	if !ok {
-		return trust.KeyPair{}, fmt.Errorf("%w: its key cannot sign", identity.ErrInvalid)
+		return trust.KeyPair{}, fmt.Errorf("%w: the saved private key is not a signing key", identity.ErrInvalid)
 	}
 	public, err := x509.MarshalPKIXPublicKey(signer.Public())
 	if err != nil {
-		return trust.KeyPair{}, fmt.Errorf("%w: its key has no public half", identity.ErrInvalid)
+		return trust.KeyPair{}, fmt.Errorf("%w: cannot derive the public key from the saved private key",
+			identity.ErrInvalid)
 	}
 	return trust.KeyPair{Private: private, Public: public}, nil
 }
@@ -218,7 +220,8 @@ func parseWorkload(data []byte, t *trust.Bundles, now time.Time) (*cache.Snapsho
 		return nil, err
 	}
 	if f.Key == "" || len(f.SVIDs) == 0 || len(f.Selectors) > 2*identity.MaxSelectors {
-		return nil, fmt.Errorf("%w: no workload, no SVID, or %d selectors", identity.ErrInvalid, len(f.Selectors))
+		return nil, fmt.Errorf("%w: the saved file lacks the workload or its SVIDs, or has too many selectors (%d)",
+			identity.ErrInvalid, len(f.Selectors))
 	}
 	w := &cache.Snapshot{Key: f.Key, Selectors: f.Selectors}
 	var key trust.KeyPair

@@ -97,7 +97,7 @@ func (k *KeyFile) tryOpen() error {
 	defer k.mu.Unlock()
 	if err != nil {
 		return k.disableKey(
-			"Name a file on a disk that its user can write, and no other agent uses (key_file), or none", err)
+			"Set key_file to a path on disk that the agent's user can write and no other agent uses, or to none", err)
 	}
 	if k.public, err = identity.LastingKey(&key.PublicKey); err != nil {
 		return err
@@ -112,18 +112,18 @@ func (k *KeyFile) tryOpen() error {
 // disableKey makes the agent continue without a lasting key. The caller holds mu.
 func (k *KeyFile) disableKey(do string, why error) error {
 	k.key, k.public, k.next = nil, nil, nil
-	effect := "after a reboot, or an outage that is longer than its SVID's life, it will need a new join token"
+	effect := "it will need a new join token after a reboot, or after an outage that outlasts its SVID"
 	if k.cfg.Instance {
-		effect, do = "it cannot attest", strings.TrimSuffix(do, ", or none")
+		effect, do = "it cannot attest", strings.TrimSuffix(do, ", or to none")
 	}
-	k.keyProblem = fmt.Sprintf("this agent has no lasting key: %s. %s. %v", effect, do, why)
+	k.keyProblem = fmt.Sprintf("this agent has no persistent key, so %s. %s. Cause: %v", effect, do, why)
 	return errors.New(k.keyProblem)
 }
 
 // remedy is what the agent needs after it has lost its key.
 func (k *KeyFile) remedy() string {
 	if k.cfg.Instance {
-		return "countersign agent evict ID"
+		return "to be evicted with \"countersign agent evict ID\""
 	}
 	return "a new join token"
 }
@@ -150,7 +150,8 @@ func (k *KeyFile) loadFile() (*KeyRecord, *ecdsa.PrivateKey, error) {
 		f, key, err = makeKeyFile(k.cfg.Path)
 	}
 	if err != nil { // never overwrite an unreadable file
-		return nil, nil, fmt.Errorf("the key file %s: %w (move it away if no agent needs it)", k.cfg.Path, err)
+		return nil, nil, fmt.Errorf("cannot use the key file %s (%w). If no agent needs that file, move it away",
+			k.cfg.Path, err)
 	}
 	return f, key, nil
 }
@@ -290,11 +291,12 @@ func (k *KeyFile) Credential(secret string) (key *LastingKey, name string) {
 // Open opens the key file. If that fails, the agent continues without a lasting key.
 func (k *KeyFile) Open() {
 	if err := k.tryOpen(); err != nil {
-		k.cfg.Log.Warn("the agent has no lasting key, so it may need a new join token after a reboot: check key_file",
+		k.cfg.Log.Warn("the agent has no persistent key, so it may need a new join token after a reboot. Check "+
+			"key_file",
 			"error", err)
 	} else if memory, err := durable.OnMemory(filepath.Dir(k.cfg.Path)); err == nil && memory && k.cfg.Path != "" {
-		k.cfg.Log.Warn("the agent's lasting key is on a tmpfs: it will be gone after a reboot, "+
-			"and the agent will then need "+k.remedy(), "key_file", k.cfg.Path)
+		k.cfg.Log.Warn("the agent's persistent key is on a tmpfs and will be lost at a reboot. The agent will then "+
+			"need "+k.remedy(), "key_file", k.cfg.Path)
 	}
 }
 
@@ -313,7 +315,7 @@ func (k *KeyFile) Run(ctx context.Context) error {
 		case <-k.wake:
 		case <-again.C:
 			if !k.opened() && k.tryOpen() == nil && k.CheckOwner() == nil {
-				k.cfg.Log.Info("the agent's lasting key can be kept now")
+				k.cfg.Log.Info("the key file is now usable, so the agent has a persistent key")
 				k.cfg.KeyAdded()
 			}
 		}
@@ -353,8 +355,8 @@ func (k *KeyFile) Save() bool {
 		k.cfg.Log.Error("could not write the agent's key file: trying again. Until then, "+
 			"a reboot may lock the agent out",
 			"path", k.cfg.Path, "error", err)
-		k.writeProblem = fmt.Sprintf("the agent's key file could not be written: "+
-			"after a reboot it may need %s. It is tried again each minute: %v", k.remedy(), err)
+		k.writeProblem = fmt.Sprintf("the agent's key file could not be written, so after a reboot the agent may "+
+			"need %s. The write is retried every minute. Cause: %v", k.remedy(), err)
 	}
 	return err == nil
 }

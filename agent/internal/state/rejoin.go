@@ -23,7 +23,8 @@ type nextKey struct {
 
 func (n *nextKey) parse() (*LastingKey, error) {
 	if len(n.Token) != sha256.Size {
-		return nil, fmt.Errorf("%w: its next key belongs to no join token", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the key file is damaged (its replacement key has an invalid join token hash)",
+			identity.ErrInvalid)
 	}
 	return parseLasting(n.Key)
 }
@@ -90,14 +91,14 @@ func (k *KeyFile) makeNext() {
 	defer k.tried.Notify()
 	pair, err := trust.NewP256Key()
 	if err != nil {
-		k.cfg.Log.Error("could not make a lasting key: the agent may need a new join token after a reboot",
+		k.cfg.Log.Error("could not generate a persistent key, so the agent may need a new join token after a reboot",
 			"error", err)
 		return
 	}
 	n := &nextKey{Key: pair.Private, Token: token}
 	key, err := n.parse()
 	if err != nil {
-		k.cfg.Log.Error("could not make a lasting key: the agent may need a new join token after a reboot",
+		k.cfg.Log.Error("could not generate a persistent key, so the agent may need a new join token after a reboot",
 			"error", err)
 		return
 	}
@@ -130,6 +131,7 @@ func (k *KeyFile) CheckOwner() error {
 	}
 	k.lock.Close()
 	k.lock = nil
-	return k.disableKey("Name a file of its own (key_file), or remove this one if no other agent uses it",
+	return k.disableKey("Set key_file to a separate file for this agent, or remove the current file if no other "+
+		"agent uses it",
 		fmt.Errorf("the key file %s belongs to %s, but this agent is %s", k.cfg.Path, k.file.SPIFFEID, o.ID))
 }

@@ -59,7 +59,7 @@ func (s *Store) Restore(now time.Time, accept func(t *trust.Bundles, anchor stri
 		}
 		if err == nil {
 			r.Own = o
-			s.cfg.Log.Info("agent has an SVID from before its restart", "id", o.ID, "expires", o.NotAfter)
+			s.cfg.Log.Info("restored the agent's own SVID from before the restart", "id", o.ID, "expires", o.NotAfter)
 		}
 		clear(data)
 	}
@@ -76,8 +76,8 @@ func (s *Store) Restore(now time.Time, accept func(t *trust.Bundles, anchor stri
 	}
 	if len(paths) > maxRestored {
 		s.cfg.Cache.MarkUsesUnknown(now)
-		s.cfg.Log.Warn("the state folder has too many files: restoring only some, "+
-			"and the other workloads get new SVIDs", "files", len(paths), "limit", maxRestored)
+		s.cfg.Log.Warn("the state directory has too many files: restoring only some, and the other workloads get new "+
+			"SVIDs", "files", len(paths), "limit", maxRestored)
 		paths = paths[:maxRestored]
 	}
 	var g errgroup.Group
@@ -108,7 +108,8 @@ func (s *Store) restoreUses(now time.Time, bare bool) error {
 		if bare {
 			return nil
 		}
-		err = fmt.Errorf("%w: it is not there: an older version ran before, or it could not be written",
+		err = fmt.Errorf("%w: the state file is missing. Either the previous agent was an older release, or it could "+
+			"not write the file",
 			identity.ErrInvalid)
 	}
 	var detached map[string]time.Time
@@ -138,7 +139,7 @@ func (s *Store) restoreWorkload(path string, t *trust.Bundles, now time.Time) er
 		}
 	}
 	if s.cfg.Dir.SVIDPath(w.Key) != path {
-		return fmt.Errorf("%w: its file name does not match its workload", identity.ErrInvalid)
+		return fmt.Errorf("%w: the name of the state file does not match the workload saved in it", identity.ErrInvalid)
 	}
 	for i := range w.SVIDs {
 		chain := w.SVIDs[i].Chain
@@ -179,13 +180,13 @@ func (s *Store) notRestored(path string, err error) {
 }
 
 func (s *Store) ignoreFile(path string, err error) {
-	s.cfg.Log.Warn("ignoring a file of the agent's state", "path", path, "error", err)
+	s.cfg.Log.Warn("ignoring an unusable file in the agent's state directory", "path", path, "error", err)
 }
 
 // checkChain refuses a chain with a compromised key. Below an upstream such a chain still leads to a trusted root.
 func (s *Store) checkChain(chain [][]byte) error {
 	if len(s.cfg.Compromised.Roots(chain)) < len(chain) {
-		return fmt.Errorf("%w: its authority was revoked as compromised", identity.ErrInvalid)
+		return fmt.Errorf("%w: the CA that signed the saved SVID was revoked as compromised", identity.ErrInvalid)
 	}
 	return nil
 }

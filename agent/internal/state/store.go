@@ -266,7 +266,7 @@ func (s *Store) recordResult(path string, err error, mark func(*unsaved)) {
 	if s.faults == nil {
 		s.faults = map[string]failedWrite{}
 	}
-	s.faults[path] = failedWrite{fmt.Errorf("the agent's state: %w", err), mark}
+	s.faults[path] = failedWrite{fmt.Errorf("saving the agent's state: %w", err), mark}
 }
 
 // reportFaults schedules a retry of the failed files and logs the problem once. retried says that this pass was a
@@ -277,7 +277,7 @@ func (s *Store) reportFaults(retried bool) {
 		s.backoff.Reset()
 		if s.again = nil; before != nil {
 			s.summary.Store(nil)
-			s.cfg.Log.Info("the agent's state is written again")
+			s.cfg.Log.Info("the agent can write its state again")
 		}
 		return
 	}

@@ -40,17 +40,18 @@ type Anchors struct {
 func (c Anchors) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, error) {
 	var none spiffeid.ID
 	if len(certs) == 0 {
-		return none, fmt.Errorf("%w: the server shows no certificate", identity.ErrUnauthenticated)
+		return none, fmt.Errorf("%w: the server presented no certificate", identity.ErrUnauthenticated)
 	}
 	id, err := x509svid.IDFromCert(certs[0])
 	if err != nil {
 		return none, fmt.Errorf("%w: the server's certificate: %v", identity.ErrUnauthenticated, err)
 	}
 	if identity.RoleOf(id) != identity.RoleMember {
-		return none, fmt.Errorf("%w: the server is %s: not a member of a CA cluster", identity.ErrUnauthenticated, id)
+		return none, fmt.Errorf("%w: the server has the SPIFFE ID %s, so it is not a member of a CA cluster. Check "+
+			"the server's address", identity.ErrUnauthenticated, id)
 	}
 	if !c.Domain.IsZero() && id.TrustDomain() != c.Domain {
-		return none, fmt.Errorf("%w: the server is %s: not of trust domain %q",
+		return none, fmt.Errorf("%w: the server has the SPIFFE ID %s, which is not in trust domain %q",
 			identity.ErrUnauthenticated, id, c.Domain)
 	}
 	if c.Revoked != nil {
@@ -71,7 +72,7 @@ func (c Anchors) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, 
 	opts := x509.VerifyOptions{
 		Intermediates: PoolOf(certs[1:]), CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 	}
-	why := errors.New("the agent has no pin or bundle to verify it with")
+	why := errors.New("the agent has no CA pin or trust bundle to verify the server's certificate")
 	if c.Bundles != nil {
 		opts.Roots = c.Bundles.roots
 		if why = c.verifyChain(certs[0], opts); why == nil {
@@ -100,17 +101,19 @@ func (c Anchors) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, 
 	if len(certs) < len(shown) {
 		why = errCompromised
 	} else if _, unknown := errors.AsType[x509.UnknownAuthorityError](why); unknown {
-		why = fmt.Errorf("%w: %s", why, newPinAdvice)
+		why = fmt.Errorf("%w. %s", why, newPinAdvice)
 	}
-	return none, fmt.Errorf("%w: the server %s: %v%s", identity.ErrUnauthenticated, id, why, clock.Hint(certs[0], now))
+	return none, fmt.Errorf("%w: cannot verify the server %s: %v%s",
+		identity.ErrUnauthenticated, id, why, clock.Hint(certs[0], now))
 }
 
-const newPinAdvice = "if the cluster replaced a compromised root, or was made anew, while this agent was away, " +
-	"give the agent the pin that countersign bundle show prints, or a new join token"
+const newPinAdvice = "The cluster may have replaced a compromised root, or been recreated, while this agent was " +
+	"offline. If so, give the agent a new join token, or the CA pin that \"countersign bundle show\" prints"
 
-var errCompromised = errors.New("its chain has a key that was revoked as compromised, or below an upstream: if the " +
-	"cluster was restored, revoke that key again; without an upstream, then give this agent the pin that " +
-	"countersign bundle show prints (docs/BACKUP.md)")
+var errCompromised = errors.New("the certificate chain contains a CA key that was revoked as compromised, or a " +
+	"revoked intermediate of an upstream CA. If the cluster was restored from a backup, revoke that key again " +
+	"(docs/BACKUP.md). Then, unless you use an upstream CA, give this agent the CA pin that \"countersign bundle " +
+	"show\" prints")
 
 // verifyChain requires a chain without a compromised key.
 func (c Anchors) verifyChain(leaf *x509.Certificate, opts x509.VerifyOptions) error {
@@ -152,12 +155,13 @@ func publishedRoots(read func() ([][]byte, error)) (*x509.CertPool, error) {
 	}
 	certs, err := ParseChain(ders)
 	if err != nil || len(certs) == 0 {
-		return nil, fmt.Errorf("%w: the published bundle has no X.509 authority, or one that cannot be read (%v)",
+		return nil, fmt.Errorf("%w: the published bundle has no CA certificate, or has a certificate that cannot be "+
+			"parsed (%v)",
 			identity.ErrInvalid, err)
 	}
 	for _, c := range certs {
 		if !c.IsCA {
-			return nil, fmt.Errorf("%w: the published bundle has a certificate that is no authority (%s)",
+			return nil, fmt.Errorf("%w: the published bundle has a certificate that is not a CA certificate (%s)",
 				identity.ErrInvalid, c.Subject)
 		}
 	}
@@ -169,9 +173,9 @@ func PinnedRoots(certs []*x509.Certificate, pin string, now time.Time) (*x509.Ce
 	if trusted := node.PinnedRoots(certs, pin, now); len(trusted) > 0 {
 		return PoolOf(trusted), nil
 	}
-	return nil, fmt.Errorf("none of its CA certificates has the pinned key %s: it belongs to another cluster, "+
-		"the pin was mistyped, or that authority was given up. Set ca_pin to the pin that countersign bundle show "+
-		"prints; a new join token has it too", pin)
+	return nil, fmt.Errorf("none of the server's CA certificates matches the CA pin %s. The server belongs to "+
+		"another cluster, the pin was mistyped, or that CA was retired. Set ca_pin to the pin that \"countersign "+
+		"bundle show\" prints, or use a new join token, which includes the pin", pin)
 }
 
 // ClientTLS verifies the member by c and shows what own returns, or no certificate if own is nil.

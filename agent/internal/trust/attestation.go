@@ -62,12 +62,12 @@ func (a *Attestation) selfSigned() (*tls.Certificate, error) {
 	}
 	key, ok := parsed.(*ecdsa.PrivateKey)
 	if !ok {
-		return nil, fmt.Errorf("the agent's new key is a %T: want ECDSA", parsed)
+		return nil, fmt.Errorf("the agent's new key has type %T, expected ECDSA", parsed)
 	}
 	var blank x509.Certificate
 	der, err := x509.CreateCertificate(rand.Reader, &blank, &blank, key.Public(), key)
 	if err != nil {
-		return nil, fmt.Errorf("making a certificate for the agent's new key: %w", err)
+		return nil, fmt.Errorf("creating a certificate for the agent's new key: %w", err)
 	}
 	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}, nil
 }

@@ -39,7 +39,7 @@ type Bundles struct {
 func NewBundles(old *Bundles, td spiffeid.TrustDomain, own *identity.Bundle,
 	federated []*identity.Bundle) (*Bundles, error) {
 	if own.TrustDomain != td {
-		return nil, fmt.Errorf("%w: the bundle is of trust domain %q, not of %q",
+		return nil, fmt.Errorf("%w: the bundle is for trust domain %q, expected %q",
 			identity.ErrInvalid, own.TrustDomain, td)
 	}
 	if old != nil && (own.Sequence < old.Own.Sequence || sameBundle(own, old.Own)) {
@@ -56,7 +56,7 @@ func NewBundles(old *Bundles, td spiffeid.TrustDomain, own *identity.Bundle,
 	same := old != nil && own == old.Own && len(old.All) == len(federated)+1
 	for _, b := range federated {
 		if b.TrustDomain == td || t.All[b.TrustDomain] != nil {
-			return nil, fmt.Errorf("%w: two bundles of trust domain %q", identity.ErrInvalid, b.TrustDomain)
+			return nil, fmt.Errorf("%w: received two bundles for trust domain %q", identity.ErrInvalid, b.TrustDomain)
 		}
 		if old != nil && old.All[b.TrustDomain] != nil && sameBundle(b, old.All[b.TrustDomain]) {
 			b = old.All[b.TrustDomain]
@@ -69,7 +69,7 @@ func NewBundles(old *Bundles, td spiffeid.TrustDomain, own *identity.Bundle,
 		return old, nil
 	}
 	if len(own.X509) == 0 {
-		return nil, fmt.Errorf("%w: the bundle of %q has no X.509 authority: no member could be verified by it",
+		return nil, fmt.Errorf("%w: the bundle of %q has no X.509 authority, so it cannot be used to verify members",
 			identity.ErrInvalid, td)
 	}
 	for i, der := range own.X509 {
@@ -84,7 +84,8 @@ func NewBundles(old *Bundles, td spiffeid.TrustDomain, own *identity.Bundle,
 	for kid, der := range own.JWT {
 		k, err := x509.ParsePKIXPublicKey(der)
 		if err != nil || kid == "" {
-			return nil, fmt.Errorf("%w: JWT authority %q of the bundle of %q: %v", identity.ErrInvalid, kid, td, err)
+			return nil, fmt.Errorf("%w: JWT authority %q in the bundle of %q has an empty key ID or an invalid key: %v",
+				identity.ErrInvalid, kid, td, err)
 		}
 		keys[kid] = k
 	}

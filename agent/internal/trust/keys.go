@@ -27,7 +27,7 @@ type KeyPair struct {
 func NewP256Key() (KeyPair, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return KeyPair{}, fmt.Errorf("making a key: %w", err)
+		return KeyPair{}, fmt.Errorf("creating a key: %w", err)
 	}
 	return EncodeKey(key)
 }
@@ -64,7 +64,8 @@ func NewAgentSVID(t *Bundles, id string, chain [][]byte, key KeyPair, reattestab
 	}
 	got, leaf := svid.id, svid.leaf
 	if got.String() != id || identity.RoleOf(got) != identity.RoleAgent {
-		return nil, fmt.Errorf("checking the agent's SVID: %w: it is for %s, announced as %q: want an agent's ID",
+		return nil, fmt.Errorf("checking the agent's SVID: %w: the certificate is for %s and the response names %q, "+
+			"but both must be the same agent ID",
 			fault.ErrBadResponse, got, id)
 	}
 	signer, err := x509.ParsePKCS8PrivateKey(key.Private)

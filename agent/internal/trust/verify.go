@@ -48,18 +48,18 @@ func (t *Bundles) verifySVID(chain [][]byte, public []byte, now time.Time) (veri
 		return none, fmt.Errorf("%w: parsing the leaf: %v", fault.ErrBadResponse, err)
 	}
 	if !bytes.Equal(leaf.RawSubjectPublicKeyInfo, public) {
-		return none, fmt.Errorf("%w: the certificate is for another key", fault.ErrBadResponse)
+		return none, fmt.Errorf("%w: the certificate does not match the private key", fault.ErrBadResponse)
 	}
 	id, err := x509svid.IDFromCert(leaf)
 	if err != nil {
 		return none, fmt.Errorf("%w: %v", fault.ErrBadResponse, err)
 	}
 	if id.TrustDomain() != t.Domain {
-		return none, fmt.Errorf("%w: %s is not of trust domain %q", fault.ErrBadResponse, id, t.Domain)
+		return none, fmt.Errorf("%w: %s is not in trust domain %q", fault.ErrBadResponse, id, t.Domain)
 	}
 	if leaf.IsCA || leaf.KeyUsage&(x509.KeyUsageCertSign|x509.KeyUsageCRLSign) != 0 ||
 		leaf.KeyUsage&x509.KeyUsageDigitalSignature == 0 {
-		return none, fmt.Errorf("%w: the certificate of %s does not have the key usage of a leaf",
+		return none, fmt.Errorf("%w: the certificate of %s is a CA certificate, or has the wrong key usage for an SVID",
 			fault.ErrBadResponse, id)
 	}
 	if clock.InFuture(leaf.NotBefore, now) {
@@ -89,13 +89,14 @@ func (t *Bundles) VerifyWorkload(s *identity.X509SVID, key KeyPair, now time.Tim
 		return err
 	}
 	if got.id != s.ID {
-		return fmt.Errorf("%w: a certificate of %s was announced as one of %s", fault.ErrBadResponse, got.id, s.ID)
+		return fmt.Errorf("%w: the certificate is for %s, but the response names %s",
+			fault.ErrBadResponse, got.id, s.ID)
 	}
 	if _, err := identity.ParseWorkloadID(t.Domain, got.id.String()); err != nil {
 		return fmt.Errorf("%w: %w", fault.ErrBadResponse, err)
 	}
 	if len(s.Hint) > identity.MaxHintBytes {
-		return fmt.Errorf("%w: a hint of %d bytes", fault.ErrBadResponse, len(s.Hint))
+		return fmt.Errorf("%w: the SVID's hint is too long (%d bytes)", fault.ErrBadResponse, len(s.Hint))
 	}
 	s.Key, s.NotBefore, s.NotAfter, s.Authority = key.Private, got.leaf.NotBefore, got.leaf.NotAfter, got.authority
 	return nil

@@ -25,7 +25,7 @@ func cloudCommand() *cobra.Command {
 	cmd := &cobra.Command{Use: "cloud", Short: "Use a JWT-SVID to log in to AWS, Google Cloud or Azure"}
 	c.connectionFlags(cmd)
 	c.direct.flags(cmd, cmd.PersistentFlags())
-	cmd.PersistentFlags().StringVar(&c.id, "id", "", "the SPIFFE ID to use (default the caller's first)")
+	cmd.PersistentFlags().StringVar(&c.id, "id", "", "the SPIFFE ID to use (default the caller's first identity)")
 	_ = cmd.RegisterFlagCompletionFunc("id", c.completeIDs)
 	cmd.AddCommand(c.aws(), c.google(), c.azure())
 	return cmd
@@ -33,14 +33,15 @@ func cloudCommand() *cobra.Command {
 
 func (c *cloudFlags) token(ctx context.Context, audience string) (cloud.Token, error) {
 	if audience == "" {
-		return cloud.Token{}, fmt.Errorf("%w: --audience is needed: who is to accept the token", identity.ErrInvalid)
+		return cloud.Token{}, fmt.Errorf("%w: --audience is required. Set it to the audience that the cloud provider "+
+			"expects", identity.ErrInvalid)
 	}
 	rows, err := c.jwts(ctx, &c.direct, []string{audience}, c.id)
 	if err != nil {
 		return cloud.Token{}, err
 	}
 	if len(rows) == 0 {
-		return cloud.Token{}, fmt.Errorf("%w: the answer has no JWT-SVID", identity.ErrUnavailable)
+		return cloud.Token{}, fmt.Errorf("%w: the response contains no JWT-SVID", identity.ErrUnavailable)
 	}
 	return cloud.Parse(rows[0].Token)
 }
@@ -51,8 +52,8 @@ func (c *cloudFlags) aws() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "aws --role-arn ARN", Short: "Print temporary AWS credentials, as a credential_process",
 		Args: cobra.NoArgs,
-		Long: `Exchange a JWT-SVID for the temporary credentials of an IAM role, and print them as the AWS CLI and SDKs expect of a
-credential_process. docs/CLOUDS.md is the guide.`,
+		Long: `Exchange a JWT-SVID for the temporary credentials of an IAM role, and print them in the format that the
+AWS CLI and SDKs expect from a credential_process. docs/CLOUDS.md is the guide.`,
 		Example: "  countersign-agent cloud aws --role-arn arn:aws:iam::123456789012:role/shop --region eu-central-1",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			role.Region = cmp.Or(role.Region, os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION"))
@@ -88,8 +89,8 @@ func (c *cloudFlags) google() *cobra.Command {
 	var audience string
 	cmd := &cobra.Command{
 		Use: "google", Short: "Print a JWT-SVID as Google Cloud's executable-sourced credential", Args: cobra.NoArgs,
-		Long: `Print a JWT-SVID as gcloud and Google's client libraries expect of an executable-sourced credential. They run this
-command, and exchange the token. docs/CLOUDS.md is the guide.`,
+		Long: `Print a JWT-SVID in the format that gcloud and Google's client libraries expect from an
+executable-sourced credential. They run this command, and exchange the token. docs/CLOUDS.md is the guide.`,
 		Example: "  countersign-agent cloud google --audience " +
 			"//iam.googleapis.com/projects/123456/locations/global/workloadIdentityPools/spiffe/providers/countersign",
 		RunE: func(cmd *cobra.Command, _ []string) error {

@@ -11,7 +11,7 @@ import (
 
 // preflight adds what the agent's start would find to a report.
 func preflight(ctx context.Context, r *configcheck.Report) error {
-	r.NotChecked = append(r.NotChecked, "whether the members accept the agent's evidence")
+	r.NotChecked = append(r.NotChecked, "whether the members accept the agent's attestation credential")
 	home := ""
 	if filepath.IsAbs(r.Agent.KeyFile) {
 		home = filepath.Dir(r.Agent.KeyFile)

@@ -38,7 +38,7 @@ user, on its machine or in its container.
 	}
 	out.Flag(cmd)
 	d.Flags(cmd)
-	cmd.Flags().IntVar(&pid, "pid", 0, "the process, if several run here")
+	cmd.Flags().IntVar(&pid, "pid", 0, "ID of the process to profile, if several are running")
 	cmd.Flags().DurationVar(&timeout, "timeout", 15*time.Second, "how long to wait for the process, beyond --duration")
 	return cmd
 }

@@ -76,7 +76,7 @@ type direct struct {
 // flags adds the flags to f, which is cmd's own set or the one that its subcommands inherit.
 func (d *direct) flags(cmd *cobra.Command, f *pflag.FlagSet) {
 	f.BoolVar(&d.on, "direct", false, "call a member directly, without an agent, using this workload's own token")
-	f.StringSliceVar(&d.servers, "server", nil, "with --direct: a member, host:port (repeatable)")
+	f.StringSliceVar(&d.servers, "server", nil, "with --direct: host:port of a member of the CA cluster (repeatable)")
 	f.StringVar(&d.pin, "ca-pin", "", "with --direct: sha256:HEX of the CA's public key (countersign bundle show)")
 	f.StringVar(&d.bundle, "bundle-file", "", "with --direct, instead of --ca-pin: "+
 		"file with the trust domain's X.509 authorities (PEM) or its bundle (SPIFFE JSON)")

@@ -15,7 +15,7 @@ import (
 )
 
 func envoyCommand() *cobra.Command {
-	cmd := &cobra.Command{Use: "envoy", Short: "Configure Envoy to use the agent and apply the intentions"}
+	cmd := &cobra.Command{Use: "envoy", Short: "Configure Envoy to get SVIDs from the agent and enforce intentions"}
 	cmd.AddCommand(envoyBootstrapCommand(), envoyRBACCommand())
 	return cmd
 }
@@ -24,13 +24,14 @@ func envoyBootstrapCommand() *cobra.Command {
 	var b envoyconf.Bootstrap
 	var at string
 	cmd := &cobra.Command{
-		Use: "bootstrap", Short: "Print a configuration that makes Envoy do the proxy's job", Args: cobra.NoArgs,
-		Long: `Print a complete bootstrap, with certificates by SDS and decisions by ext_authz. It needs no running agent.
-docs/consumers/envoy-access.md is the guide.
+		Use: "bootstrap", Short: "Print an Envoy configuration that replaces the built-in proxy", Args: cobra.NoArgs,
+		Long: `Print a complete bootstrap, in which Envoy gets certificates through SDS and authorizes calls through
+ext_authz. This command needs no running agent. docs/consumers/envoy-access.md is the guide.
 
-The routes are those of countersign-agent proxy. An inbound route carries TCP, where the client must speak first, unless
-it has one of the options protocol=http1, protocol=http2 and xfcc. Only then can HTTP rules allow a call. With the option
-rbac=FILE, Envoy decides by the file of countersign-agent envoy rbac, and does not ask the agent.
+--inbound and --outbound work as in "countersign-agent proxy". An inbound route carries TCP, where the client must
+speak first, unless it has one of the options protocol=http1, protocol=http2 and xfcc. Only then can HTTP intentions
+allow a call. With the option rbac=FILE, Envoy enforces the file that "countersign-agent envoy rbac" writes, and does
+not ask the agent.
 
 If the program trusts 127.0.0.1, add the option source=127.0.0.6, or else every allowed caller gets that trust.`,
 		Example: `  countersign-agent envoy bootstrap --inbound :8443=127.0.0.1:8080,protocol=http1 > envoy.yaml
@@ -62,7 +63,7 @@ If the program trusts 127.0.0.1, add the option source=127.0.0.6, or else every 
 		"allow outbound listeners on non-loopback addresses: anyone who can connect then uses your identity")
 	f.StringVar(&at, "endpoint", "",
 		"the agent's socket as Envoy sees it, unix:///PATH (default as for other commands)")
-	f.StringVar(&b.ID, "id", "", "the SPIFFE ID to use (default the first that the agent names)")
+	f.StringVar(&b.ID, "id", "", "the SPIFFE ID to use (default the workload's first identity)")
 	f.StringVar(&b.Admin, "admin", "", "`unix:/PATH` of Envoy's admin interface (default off)")
 	return cmd
 }
@@ -71,13 +72,13 @@ func envoyRBACCommand() *cobra.Command {
 	var c envoyconf.RBAC
 	var at string
 	cmd := &cobra.Command{
-		Use: "rbac", Short: "Export this workload's intentions as an RBAC filter of Envoy", Args: cobra.NoArgs,
-		Long: `Print the filters that go before Envoy's TCP proxy or, with --http, before its router. Run it with the identity of the
-program that Envoy guards. The filters never allow what the rules deny. What RBAC cannot express is denied, and named on
-standard error. Envoy's decisions are not counted.
+		Use: "rbac", Short: "Export this workload's intentions as an Envoy RBAC filter", Args: cobra.NoArgs,
+		Long: `Print the filters that go before Envoy's TCP proxy or, with --http, before its router. Run it with the
+identity of the program that Envoy guards. The filters never allow a call that the intentions deny. Anything that RBAC
+cannot express is denied, and reported on standard error. Envoy's decisions are not recorded in the audit log.
 
---out writes a file for the option rbac=FILE of countersign-agent envoy bootstrap. --watch keeps that file current, and
-makes it deny everything while there are no valid rules.`,
+--out writes a file for the option rbac=FILE of countersign-agent envoy bootstrap. --watch keeps that file current,
+and makes it deny everything while there are no valid intentions.`,
 		Example: `  countersign-agent envoy rbac --port 5432
   countersign-agent envoy rbac --port 8080 --http --out /etc/envoy/rbac.json --watch`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -86,17 +87,23 @@ makes it deny everything while there are no valid rules.`,
 				return err
 			}
 			c.Log = cli.Logger(cmd.ErrOrStderr(), config.Log{Level: "warn", Format: "text"})
-			return c.Run(cmd.Context(), cmd.OutOrStdout())
+			if err := c.Run(cmd.Context(), cmd.OutOrStdout()); err != nil {
+				return err
+			}
+			if c.Out != "" && !c.Watch {
+				cli.Linef(cmd.ErrOrStderr(), "Wrote the RBAC filter to %s", c.Out)
+			}
+			return nil
 		},
 	}
 	f := cmd.Flags()
-	f.Uint16Var(&c.Port, "port", 0, "the program's own port, which rules are about")
+	f.Uint16Var(&c.Port, "port", 0, "the port that the program listens on, as named in intentions")
 	f.BoolVar(&c.HTTP, "http", false, "make the HTTP filter, not the network filter")
 	f.StringVar(&c.Out, "out", "", "write this `FILE` for Envoy to watch")
-	f.BoolVar(&c.Watch, "watch", false, "keep --out current")
-	f.DurationVar(&c.Timeout, "timeout", 10*time.Second, "how long to wait for the first rules")
+	f.BoolVar(&c.Watch, "watch", false, "keep running, and update --out when the intentions change")
+	f.DurationVar(&c.Timeout, "timeout", 10*time.Second, "how long to wait for the intentions at startup")
 	f.StringVar(&at, "endpoint", "", endpointHelp)
-	f.StringVar(&c.ID, "id", "", "the destination's SPIFFE ID (default the first that the agent names)")
+	f.StringVar(&c.ID, "id", "", "the destination's SPIFFE ID (default the workload's first identity)")
 	cli.Service(cmd)
 	return cmd
 }

@@ -21,8 +21,9 @@ func explainCommand(w *workload) *cobra.Command {
 		Long: `Show the selectors that this process presents, and the identities that it gets for them. Run it as the workload's
 user, in its unit or in its pod. Selectors of the program itself, such as unix:path, are those of countersign-agent.
 
-The exit code is 4 if the process is refused, and 5 if no member can decide now. The output says nothing about other
-entries: countersign entry explain shows an operator the nearest ones, and the selector that fails in each.`,
+The exit code is 4 if the process is denied an identity, and 5 if no member can answer now. The output does not show
+other entries. An admin can run "countersign entry explain" to see the closest entries, and the selector that fails in
+each.`,
 		Example: "  countersign-agent explain\n  countersign-agent explain -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			ctx, cancel := context.WithTimeout(cmd.Context(), w.timeout)
@@ -54,13 +55,14 @@ func (w *workload) explain(ctx context.Context) (*workloadv1.Explanation, error)
 	x, err := workloadv1.NewDiagnosisClient(client.Conn()).Explain(runsecrets.Header(ctx), &workloadv1.ExplainRequest{})
 	switch api.Code(err) {
 	case codes.Unimplemented:
-		return nil, fmt.Errorf("%w: the agent at %s is too old to explain: upgrade it, or read the selectors in the "+
-			"error of countersign-agent fetch x509", identity.ErrPrecondition, addr)
+		return nil, fmt.Errorf("%w: the agent at %s is too old for this command. Upgrade the agent, or read the "+
+			"selectors in the error that this command prints: `countersign-agent fetch x509`",
+			identity.ErrPrecondition, addr)
 	case codes.Unavailable:
 		return nil, localsocket.Explain("agent", addr, "", api.FromStatus(err))
 	case codes.DeadlineExceeded:
-		return nil, fmt.Errorf("%w: the agent at %s did not answer within --timeout: countersign-agent health says "+
-			"whether it reaches a member", identity.ErrUnavailable, addr)
+		return nil, fmt.Errorf("%w: the agent at %s did not answer within --timeout. To see whether the agent can "+
+			"reach a member, run: `countersign-agent health`", identity.ErrUnavailable, addr)
 	}
 	return x, api.FromStatus(err)
 }
@@ -72,7 +74,8 @@ func explanationTable(x *workloadv1.Explanation) (t cli.Table) {
 		add("selector", s)
 	}
 	if !x.Confirmed {
-		add("note", "these are only what the agent observes: a member adds those of the agent and of the pod's token")
+		add("note", "This list has only the selectors that the agent observes. A member adds selectors for the agent "+
+			"and for the pod's token.")
 	}
 	for _, id := range x.SpiffeIds {
 		add("identity", id)
@@ -89,12 +92,13 @@ func refusalOf(x *workloadv1.Explanation) error {
 	case why == "":
 		return nil
 	case x.Temporary:
-		return fmt.Errorf("%w: no member can decide now, and countersign-agent health says more (%s)",
+		return fmt.Errorf("%w: no member can check this process's identity right now (%s). For details, run: "+
+			"`countersign-agent health`",
 			identity.ErrUnavailable, why)
 	case len(listed) > 0:
-		return fmt.Errorf("%w: no entry matches these selectors: an operator sees the nearest entries with "+
-			"countersign entry explain", identity.ErrDenied)
+		return fmt.Errorf("%w: no entry matches these selectors. An admin can find the closest registration entries "+
+			"with \"countersign entry explain\"", identity.ErrDenied)
 	default:
-		return fmt.Errorf("%w: the process gets no identity (%s)", identity.ErrDenied, why)
+		return fmt.Errorf("%w: this process was denied an identity (%s)", identity.ErrDenied, why)
 	}
 }

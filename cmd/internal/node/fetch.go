@@ -75,6 +75,7 @@ func fetchX509(w *workload) *cobra.Command {
 					if err := writeX509(dir, x); err != nil {
 						return err
 					}
+					cli.Linef(cmd.ErrOrStderr(), "Wrote the SVID, key and bundle of %s to %s", x.DefaultSVID().ID, dir)
 				}
 				rows := x509Rows(x.SVIDs)
 				return w.out.Print(cmd.OutOrStdout(), rows, func() cli.Table { return x509Table(rows) })
@@ -98,7 +99,7 @@ func fetchX509(w *workload) *cobra.Command {
 		},
 	}
 	cmd.Flags().StringVar(&dir, "write", "",
-		"write svid.pem, key.pem and bundle.pem of the default identity into this folder")
+		"write svid.pem, key.pem and bundle.pem of the default identity into this directory")
 	d.flags(cmd, cmd.Flags())
 	return cmd
 }
@@ -113,7 +114,8 @@ func fetchJWT(w *workload) *cobra.Command {
   countersign-agent fetch jwt --audience reports -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if len(audience) == 0 {
-				return fmt.Errorf("%w: --audience is needed: who is to accept the token", identity.ErrInvalid)
+				return fmt.Errorf("%w: --audience is required. Set it to the name of the service that will receive "+
+					"the token", identity.ErrInvalid)
 			}
 			rows, err := w.jwts(cmd.Context(), &d, audience, id)
 			if err != nil {
@@ -226,7 +228,7 @@ func writeX509(dir string, x *workloadapi.X509Context) error {
 	}
 	defer clear(files[0].Data) // the key
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return fmt.Errorf("making the folder: %w", err)
+		return fmt.Errorf("creating the directory: %w", err)
 	}
 	for _, f := range files {
 		if err := durable.WriteFile(filepath.Join(dir, f.Name), f.Data, f.Mode); err != nil {

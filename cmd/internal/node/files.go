@@ -33,7 +33,8 @@ and is repeated until it works. FILE is YAML, as in docs/consumers/files.md, or 
   countersign-agent files -c helper.conf --once`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if path == "" {
-				return fmt.Errorf("%w: --config is needed: the file that says what to write", identity.ErrInvalid)
+				return fmt.Errorf("%w: --config is required. Give the configuration file that lists the files to write",
+					identity.ErrInvalid)
 			}
 			c, err := runfiles.Load(path)
 			if err != nil {
@@ -55,7 +56,7 @@ and is repeated until it works. FILE is YAML, as in docs/consumers/files.md, or 
 		},
 	}
 	cmd.Flags().StringVarP(&path, "config", "c", "", "the configuration file")
-	cmd.Flags().BoolVar(&once, "once", false, "write the files, run no reload, and exit")
+	cmd.Flags().BoolVar(&once, "once", false, "write the files once and exit, without reloading any program")
 	cmd.Flags().StringVar(&w.endpoint, "endpoint", "", endpointHelp)
 	cmd.Flags().DurationVar(&w.timeout, "timeout", time.Minute, "how long --once waits for the identity")
 	cli.Service(cmd)
@@ -105,6 +106,6 @@ func (p *publisher) OnX509ContextUpdate(x *workloadapi.X509Context) {
 func (p *publisher) OnX509ContextWatchError(err error) {
 	p.wmu.Lock()
 	defer p.wmu.Unlock()
-	cli.Linef(p.errOut, "%s  %v (trying again; the files stay)",
+	cli.Linef(p.errOut, "%s  %v (trying again; the existing files are kept)",
 		time.Now().Format("15:04:05.000"), api.FromStatus(err))
 }

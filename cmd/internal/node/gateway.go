@@ -17,14 +17,14 @@ func gatewayCommand() *cobra.Command {
 	var socket string
 	var log config.Log
 	cmd := &cobra.Command{
-		Use: "gateway", Short: "Pass the mesh's connections from other clusters on to exported Services",
+		Use: "gateway", Short: "Forward mesh connections from other clusters to exported Services",
 		Args: cobra.NoArgs,
-		Long: `Read the TLS server name of each connection, ask the node's agent whether it names an exported Service, and copy the
-bytes to one of that Service's pods. The gateway never fetches an SVID and cannot read the traffic. The proxy of the
-destination authenticates the caller and applies the rules. docs/MESH.md is the guide.
+		Long: `Read the TLS server name of each connection, ask the node's agent whether it names an exported Service,
+and copy the bytes to one of that Service's pods. The gateway never fetches an SVID and cannot read the traffic. The
+proxy of the destination authenticates the caller and enforces the intentions. docs/MESH.md is the guide.
 
-The gateway must run in a pod that has an identity. Without the agent, the exports that it knows go on working. SIGTERM
-or SIGINT closes the listener and lets open connections finish for --drain.`,
+The gateway must run in a pod that has an identity. If the agent is down, the exported Services that the gateway
+already knows keep working. SIGTERM or SIGINT closes the listener and lets open connections finish for --drain.`,
 		Example: `  countersign-agent gateway --listen :8443 --health :8082
   countersign-agent gateway --endpoint unix:///run/countersign/agent.sock --drain 1m`,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
@@ -51,15 +51,15 @@ or SIGINT closes the listener and lets open connections finish for --drain.`,
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&c.Listen, "listen", ":8443", "ip:port for the proxies of other clusters")
+	f.StringVar(&c.Listen, "listen", ":8443", "ip:port on which to accept connections from other clusters")
 	f.StringVar(&c.Health, "health", "",
 		"ip:port for /live, /ready and /metrics (without service names), over plain HTTP")
 	f.StringVar(&socket, "endpoint", "", endpointHelp)
 	f.IntVar(&c.MaxConnections, "max-connections", 8192, "maximum number of open connections")
 	f.DurationVar(&c.Drain, "drain", 20*time.Second,
 		"how long open connections may continue at shutdown; 0 closes them at once")
-	f.StringVar(&log.Level, "log", "info", "debug, info, warn or error")
-	f.StringVar(&log.Format, "log-format", "text", "text or json")
+	f.StringVar(&log.Level, "log", "info", "log level: debug, info, warn or error")
+	f.StringVar(&log.Format, "log-format", "text", "log format: text or json")
 	cli.Service(cmd)
 	return cmd
 }

@@ -32,7 +32,7 @@ and the provider's own user can connect to it. docs/kubernetes/encryption.md has
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
 			if c.Key == "" || strings.HasPrefix(c.Key, secret.TransitPrefix) {
-				return fmt.Errorf("%w: --key is needed: the name of a transit key, without %s",
+				return fmt.Errorf("%w: --key must be the name of a transit key, without the prefix %s",
 					identity.ErrInvalid, secret.TransitPrefix)
 			}
 			if err := secret.CheckName(secret.TransitPrefix + c.Key); err != nil {
@@ -40,7 +40,8 @@ and the provider's own user can connect to it. docs/kubernetes/encryption.md has
 			}
 			u, err := url.Parse(listen)
 			if err != nil || u.Scheme != "unix" || localsocket.CheckEndpoint(listen) != nil {
-				return fmt.Errorf("%w: --listen %q: want unix:///absolute/path, as in the EncryptionConfiguration",
+				return fmt.Errorf("%w: --listen %q must have the form unix:///absolute/path, as in the "+
+					"EncryptionConfiguration",
 					identity.ErrInvalid, listen)
 			}
 			if c.ClusterCAs, err = runkms.ReadClusterCAs(clusterCA, !cmd.Flags().Changed("cluster-ca")); err != nil {
@@ -60,7 +61,7 @@ and the provider's own user can connect to it. docs/kubernetes/encryption.md has
 	f.StringVar(&listen, "listen", "", "the socket for the API server: unix:///PATH")
 	f.StringVar(&agent, "endpoint", "", endpointHelp)
 	f.StringVar(&clusterCA, "cluster-ca", kubeadmCA,
-		"the API server's CA certificate, by which members that are pods check that it is not their own cluster")
+		"the API server's CA certificate; members use it to check that they do not run in the cluster being encrypted")
 	cli.Service(cmd)
 	return cmd
 }

@@ -16,9 +16,10 @@ func logLevelCommand() *cobra.Command {
 	var out cli.Output
 	var d time.Duration
 	cmd := &cobra.Command{
-		Use: "log-level [LEVEL]", Short: "Show the running agent's log level, or change it for a time",
-		Long: `Show the running agent's log level, or set it to debug, info, warn or error. The configured level returns after --for,
-at a restart, or when you name it. Only root and the agent's user can ask, through a socket in state_dir.`,
+		Use: "log-level [LEVEL]", Short: "Show the running agent's log level, or change it temporarily",
+		Long: `Show the running agent's log level, or set it to debug, info, warn or error. The configured level
+returns after --for, at a restart, or when you set that level again. Only root and the agent's user can run this
+command, which uses a socket in state_dir.`,
 		Example: `  countersign-agent log-level debug --for 10m
   kubectl -n countersign exec countersign-agent-x7k2p -- countersign-agent log-level debug`,
 		Args: cobra.MaximumNArgs(1), ValidArgs: []string{"debug", "info", "warn", "error"},
@@ -38,6 +39,9 @@ at a restart, or when you name it. Only root and the agent's user can ask, throu
 			if err != nil {
 				return err
 			}
+			if level != "" {
+				cli.Linef(cmd.ErrOrStderr(), "Set the agent's log level to %s", level)
+			}
 			return out.Print(cmd.OutOrStdout(), state, func() cli.Table {
 				return cli.Table{Rows: [][]string{{"The agent " + state.String() + "."}}}
 			})
@@ -45,6 +49,6 @@ at a restart, or when you name it. Only root and the agent's user can ask, throu
 	}
 	out.Flag(cmd)
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/agent.yaml", "the agent's configuration file")
-	cmd.Flags().DurationVar(&d, "for", loglevel.DefaultFor, "how long the level applies, at the most 24h")
+	cmd.Flags().DurationVar(&d, "for", loglevel.DefaultFor, "how long the level applies, at most 24h")
 	return cmd
 }

@@ -36,10 +36,10 @@ func proxyCommand() *cobra.Command {
 		Long: `Run a mutual TLS proxy beside a program, with the identity that the agent gives this process.
 docs/ACCESS.md is the guide.
 
---inbound accepts mutual TLS, decides by the intentions, and forwards plaintext to the program. Rules see the target's
-port. Let the program listen on loopback only, or callers can go around the proxy. Options follow after commas: xfcc
-puts the caller's name into X-Forwarded-Client-Cert (HTTP only), proxy-protocol puts it into a PROXY v2 header, and
-protocol=tcp, http1 or http2 says what the program speaks, for TLS clients that ask.
+--inbound accepts mutual TLS, enforces the intentions, and forwards plaintext to the program. Intentions match on the
+target's port. Make the program listen on loopback only, or callers can bypass the proxy. Options follow after commas:
+xfcc puts the caller's SPIFFE ID into X-Forwarded-Client-Cert (HTTP only), proxy-protocol puts it into a PROXY v2
+header, and protocol=tcp, http1 or http2 says what the program speaks, for TLS clients that use ALPN.
 
 The program sees every caller as 127.0.0.1. If it trusts 127.0.0.1, as PostgreSQL's pg_hba.conf often does, every allowed
 caller gets that trust, and needs no password. The option source=127.0.0.6 calls the program from another address.
@@ -48,8 +48,9 @@ caller gets that trust, and needs no password. The option source=127.0.0.6 calls
 reaches this listener uses your identity. On a shared machine add --same-user, or listen on unix:/PATH, which has mode
 0600 unless an option such as mode=0660 follows. Add protocol=http2 for a gRPC server that does its own TLS.
 
-The proxy waits for the agent to start. If the agent goes away, the last SVID and rules apply until the SVID expires.
-SIGTERM or SIGINT closes the listeners and lets open connections finish for --drain; a second signal closes them.
+The proxy waits for the agent to start. If the agent becomes unavailable, the last SVID and intentions apply until the
+SVID expires. SIGTERM or SIGINT closes the listeners and lets open connections finish for --drain; a second signal
+closes them.
 
 --mesh is for the container that the mesh adds to a pod (docs/MESH.md). It replaces --inbound, --outbound and --health:
 the agent redirects the pod's connections to the proxy. --drain is then 2s unless it is given.
@@ -71,7 +72,7 @@ The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment
 					p.Limits.Drain = meshDrain
 				}
 			} else if len(p.Inbound)+len(p.Outbound) == 0 {
-				return fmt.Errorf("%w: --inbound or --outbound is needed: see %s --help",
+				return fmt.Errorf("%w: --inbound or --outbound is required. For examples, run: `%s --help`",
 					identity.ErrInvalid, cmd.CommandPath())
 			}
 			s, err := p.open(cmd)
@@ -84,7 +85,7 @@ The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment
 			defer context.AfterFunc(cmd.Context(), func() {
 				again, stop := signal.NotifyContext(running, syscall.SIGINT, syscall.SIGTERM)
 				defer stop()
-				p.Log.Info("draining: a second signal closes the open connections")
+				p.Log.Info("draining connections before exit. Send a second signal to close them at once")
 				<-again.Done()
 				s.EndDrain()
 			})()
@@ -92,7 +93,7 @@ The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment
 		},
 	}
 	p.flags(cmd, "info")
-	cmd.Flags().StringVar(&p.Mesh.Pod, "mesh", "", "the pod's settings as `JSON`, which the mesh's injection writes")
+	cmd.Flags().StringVar(&p.Mesh.Pod, "mesh", "", "the pod's settings as `JSON` (set by sidecar injection)")
 	cli.Service(cmd)
 	return cmd
 }
@@ -106,29 +107,32 @@ func execCommand() *cobra.Command {
 		Use: "exec [flags] -- COMMAND [ARG...]", Short: "Run a program with a proxy and its environment set up",
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 || cmd.ArgsLenAtDash() != 0 {
-				return errors.New("want the flags, then --, then the program")
+				return errors.New("expected the program to run after \"--\", as in \"countersign-agent exec -- ./app\"")
 			}
 			return nil
 		},
-		Long: `Start a proxy as countersign-agent proxy does, wait until it is ready, and run the program. Without listeners, only wait
-for the identity. The agent attests countersign-agent, so the entry must select a user, unit or pod, not the program's path.
-With --direct no agent is needed: this process shows the workload's token to a member, and serves the Workload API itself.
+		Long: `Start a proxy as countersign-agent proxy does, wait until it is ready, and run the program. Without
+listeners, only wait for the identity. The agent attests countersign-agent, so the entry must select a user, unit or
+pod, not the program's path. With --direct no agent is needed: this process presents the workload's token to a member,
+and serves the Workload API itself.
 
 The program gets SPIFFE_ENDPOINT_SOCKET and COUNTERSIGN_SPIFFE_ID. COUNTERSIGN_OUTBOUND_1 is the address of the first
 --outbound, COUNTERSIGN_OUTBOUND_1_HOST and COUNTERSIGN_OUTBOUND_1_PORT are its parts, and so on. The option name=DB
 replaces the number, and port 0 picks a free port.
 
-The program starts only with all its secrets. The files of --secret-file have mode 0600, are kept up to date, and are
-removed at exit. Environment variables cannot be updated. --on-change exit stops the program after a change (SIGTERM,
-and SIGKILL after 30s) and exits with code 5, so that its supervisor restarts it. Use that for a database login in the
-environment: the restart then comes while the old login still works. Otherwise the program is stopped when that login
-expires or is refused, unless --on-change is none. Each run gets a new login, and keeps it when the agent restarts.
+The program starts only when all its secrets are available. The files of --secret-file have mode 0600, are kept up to
+date, and are removed at exit. Environment variables cannot be updated. --on-change exit stops the program after a
+change (SIGTERM, and SIGKILL after 30s) and exits with code 5, so that its supervisor restarts it. Use that for a
+database login in the environment: the restart then comes while the old login still works. Otherwise the program is
+stopped when that login expires or is refused, unless --on-change is none. Each run gets a new login, and keeps it
+when the agent restarts.
 
-All replicas of a service learn of a new version at the same moment. --spread makes each wait a random part of that time
-before it stops or signals its program. The old value must keep working for so long. A withdrawal acts at once.
+All replicas of a service learn of a new version at the same moment. --spread makes each wait a random part of that
+time before it stops or signals its program. The old value must keep working during that time. If a secret is
+withdrawn, there is no delay.
 
-Type=notify, the watchdog and socket activation of systemd reach the program: docs/SECRETS.md has a unit. If the program
-trusts 127.0.0.1, give --inbound the option source=127.0.0.6, or else every allowed caller gets that trust.
+The program can use systemd's Type=notify, watchdog and socket activation. docs/SECRETS.md has an example unit. If the
+program trusts 127.0.0.1, give --inbound the option source=127.0.0.6, or else every allowed caller gets that trust.
 
 The program gets the terminal and the signals, writes no core files, and is killed if this process is. When it exits,
 the proxy drains its connections. The exit code is the program's: 128+N after signal N, 126 if it cannot be run, 127 if
@@ -166,13 +170,13 @@ it is not found.`,
 	}
 	p.flags(cmd, "warn") // standard error is the program's too
 	d.flags(cmd, cmd.Flags())
-	cmd.Flags().DurationVar(&wait, "wait", 30*time.Second, "how long to wait for the identity, the rules and secrets")
+	cmd.Flags().DurationVar(&wait, "wait", 30*time.Second, "how long to wait for the identity, intentions and secrets")
 	cmd.Flags().StringArrayVar(&wanted.Env, "secret", nil,
 		"`NAME=VARIABLE`: put a secret, or NAME#FIELD of it, into the environment (repeatable)")
 	cmd.Flags().StringArrayVar(&wanted.Files, "secret-file", nil,
 		"`NAME=VARIABLE`: keep a secret in a file, and put its path into the environment (repeatable)")
 	cmd.Flags().StringVar(&wanted.Dir, "secret-dir", "",
-		"a tmpfs for the folder of --secret-file (default $XDG_RUNTIME_DIR, /dev/shm or $TMPDIR)")
+		"a tmpfs directory for --secret-file (default $XDG_RUNTIME_DIR, /dev/shm or $TMPDIR)")
 	cmd.Flags().StringVar(&wanted.OnChange, "on-change", "warn",
 		"when a secret changes or is withdrawn: warn, exit, none, or a signal as in signal:HUP")
 	cmd.Flags().DurationVar(&wanted.Spread, "spread", 0,
@@ -194,7 +198,7 @@ func (p *proxyFlags) flags(cmd *cobra.Command, logLevel string) {
 	f.StringArrayVar(&p.Outbound, "outbound", nil,
 		"`LISTEN=TARGET,ID`[,OPTION...]: accept plaintext, forward over mutual TLS to that SPIFFE ID only (repeatable)")
 	f.StringVar(&p.endpoint, "endpoint", "", endpointHelp)
-	f.StringVar(&p.ID, "id", "", "the SPIFFE ID to use (default the first that the agent names; it never changes)")
+	f.StringVar(&p.ID, "id", "", "the SPIFFE ID to use (default the workload's first identity at startup)")
 	_ = cmd.RegisterFlagCompletionFunc("id",
 		func(c *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
 			return (&workload{endpoint: p.endpoint}).completeIDs(c, nil, "")
@@ -226,8 +230,8 @@ func (p *proxyFlags) flags(cmd *cobra.Command, logLevel string) {
 			"renewed it (default never)")
 	f.DurationVar(&l.Drain, "drain", def.Drain,
 		"how long open connections may continue at shutdown; 0 closes them at once")
-	f.StringVar(&p.log.Level, "log", logLevel, "debug, info, warn or error")
-	f.StringVar(&p.log.Format, "log-format", "text", "text or json")
+	f.StringVar(&p.log.Level, "log", logLevel, "log level: debug, info, warn or error")
+	f.StringVar(&p.log.Format, "log-format", "text", "log format: text or json")
 }
 
 func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
@@ -259,7 +263,7 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 
 func flagLogger(cmd *cobra.Command, c config.Log) (*slog.Logger, error) {
 	if new(slog.Level).UnmarshalText([]byte(c.Level)) != nil || c.Format != "text" && c.Format != "json" {
-		return nil, fmt.Errorf("%w: want --log debug, info, warn or error, and --log-format text or json",
+		return nil, fmt.Errorf("%w: --log must be debug, info, warn or error, and --log-format must be text or json",
 			identity.ErrInvalid)
 	}
 	return cli.Logger(cmd.ErrOrStderr(), c), nil
@@ -273,7 +277,8 @@ func checkLimits(flags *pflag.FlagSet) (err error) {
 		}
 		v, mayBeZero := f.Value.String(), f.Name == "drain" || f.Name == "spread"
 		if v[0] == '-' || (v[0] == '0' && !mayBeZero) {
-			err = fmt.Errorf("%w: --%s %s: want more than 0, or leave it out", identity.ErrInvalid, f.Name, v)
+			err = fmt.Errorf("%w: --%s %s is too small. Give a value above 0, or omit the flag",
+				identity.ErrInvalid, f.Name, v)
 		}
 	})
 	return err

@@ -18,8 +18,8 @@ func runCommand() *cobra.Command {
 	var file, devPods string
 	cmd := &cobra.Command{
 		Use: "run -c FILE", Short: "Run the node agent", Args: cobra.NoArgs,
-		Long: `Run the node agent until it is interrupted: it attests its node to a member, and serves the SPIFFE Workload API on a Unix
-socket. docs/CONFIG.md lists the settings.`,
+		Long: `Run the node agent until it is interrupted. The agent attests its node to a member (a server of
+the CA cluster), and serves the SPIFFE Workload API on a Unix socket. docs/CONFIG.md lists the settings.`,
 		Example: `  countersign-agent run -c /etc/countersign/agent.yaml
 
   # agent.yaml
@@ -47,7 +47,7 @@ socket. docs/CONFIG.md lists the settings.`,
 	}
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/agent.yaml", "configuration file")
 	cmd.Flags().StringVar(&devPods, "insecure-dev-pods", "",
-		"development only: folder of pod tokens; a process counts as the pod that its COUNTERSIGN_DEV_POD names")
+		"development only: directory of pod tokens; a process acts as the pod whose token $COUNTERSIGN_DEV_POD names")
 	cli.Service(cmd)
 	return cmd
 }

@@ -74,9 +74,9 @@ func secretGetCommand(w *workload) *cobra.Command {
 		ValidArgsFunction: w.completeSecrets,
 		Long: `Print a secret's value as it is, without adding a newline. With -o json the value is in base64, beside its version and times.
 
-NAME#FIELD picks a top-level field of a JSON value. database/NAME is a login with the fields username, password, host,
-port, database, url and, if one is set, ca. A login may be replaced between two calls, so take fields that belong
-together from one call.`,
+NAME#FIELD picks a top-level field of a JSON value. database/NAME is a database login with the fields username,
+password, host, port, database, url and, if one is set, ca. A login may be replaced between two calls, so take fields
+that belong together from one call.`,
 		Example: `  countersign-agent secret get shop/db-password
   countersign-agent secret get shop/db-password --version 3 -o json
   countersign-agent secret get 'database/shop#url'`,
@@ -213,7 +213,8 @@ func secretPutCommand(w *workload) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "put NAME", Short: "Write a new version of a secret, from standard input or a file",
 		Args: cobra.ExactArgs(1), ValidArgsFunction: w.completeSecrets,
-		Long: `Write a new version of a secret. The value is taken as it is, with any newline at its end, and has at most 64 KiB.`,
+		Long: "Write a new version of a secret. The value is stored unchanged, including any final newline. The " +
+			"limit is 64 KiB.",
 		Example: `  printf s3cret | countersign-agent secret put shop/session-key --ttl 24h
   countersign-agent secret put shop/tls-key --file key.pem --if-version 0`,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
@@ -222,7 +223,7 @@ func secretPutCommand(w *workload) *cobra.Command {
 				return err
 			}
 			if ttl != 0 && ttl < time.Second {
-				return fmt.Errorf("%w: --ttl %v: want 1s or more", identity.ErrInvalid, ttl)
+				return fmt.Errorf("%w: --ttl %v must be at least 1s", identity.ErrInvalid, ttl)
 			}
 			if cmd.Flags().Changed("if-version") {
 				req.IfVersion = &ifVersion
@@ -238,6 +239,7 @@ func secretPutCommand(w *workload) *cobra.Command {
 				if err != nil {
 					return err
 				}
+				cli.Linef(cmd.ErrOrStderr(), "Wrote version %d of secret %s", resp.Version, req.Name)
 				return w.out.Print(cmd.OutOrStdout(), resp, func() cli.Table {
 					return cli.Table{Rows: [][]string{{req.Name, "version " + strconv.FormatUint(resp.Version, 10)}}}
 				})
@@ -245,8 +247,9 @@ func secretPutCommand(w *workload) *cobra.Command {
 		},
 	}
 	cmd.Flags().StringVar(&file, "file", "", "read the value from this file (default standard input)")
-	cmd.Flags().DurationVar(&ttl, "ttl", 0, "how long the version may be read (default for ever)")
-	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0, "write only if this is the newest version; 0: if there is none")
+	cmd.Flags().DurationVar(&ttl, "ttl", 0, "how long until the version expires (default never)")
+	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0, "write only if this is the newest version; with 0, only if "+
+		"the secret has no version")
 	return cmd
 }
 

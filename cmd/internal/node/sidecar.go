@@ -36,7 +36,7 @@ Outside Kubernetes, it serves one job or machine, using a token from an identity
 			}
 			if len(c.Servers) == 0 || c.TrustDomain == "" {
 				return fmt.Errorf("%w: --servers (or $COUNTERSIGN_SERVERS) and --trust-domain (or "+
-					"$COUNTERSIGN_TRUST_DOMAIN) are needed", identity.ErrInvalid)
+					"$COUNTERSIGN_TRUST_DOMAIN) are required", identity.ErrInvalid)
 			}
 			var err error
 			if c.Token, err = token.reader(cmd.Context()); err != nil {
@@ -52,7 +52,7 @@ Outside Kubernetes, it serves one job or machine, using a token from an identity
 		"host:port of members, separated by commas; the other members are discovered")
 	f.StringVar(&c.TrustDomain, "trust-domain", "", "trust domain, such as example.org")
 	f.StringVar(&c.BundleFile, "bundle-file", "", "file with the trust domain's X.509 authorities (PEM) or its "+
-		"bundle (SPIFFE JSON), read again at each first contact")
+		"bundle (SPIFFE JSON); reread whenever trust is bootstrapped")
 	f.StringVar(&c.CAPin, "ca-pin", "",
 		"in place of --bundle-file: sha256:HEX of the CA's public key (countersign bundle show)")
 	token.flags(cmd, f, "")
@@ -61,8 +61,8 @@ Outside Kubernetes, it serves one job or machine, using a token from an identity
 	f.StringVar(&c.KeyType, "key-type", "ec-p256", "type of the pod's keys: ec-p256, ec-p384, ed25519 or rsa-2048")
 	f.BoolVar(&c.SDSWithoutHeader, "sds-without-header", false,
 		"serve Envoy's SDS also to clients that do not send the metadata workload.spiffe.io")
-	f.StringVar(&level, "log", "info", "debug, info, warn or error")
-	f.StringVar(&format, "log-format", "text", "text or json")
+	f.StringVar(&level, "log", "info", "log level: debug, info, warn or error")
+	f.StringVar(&format, "log-format", "text", "log format: text or json")
 	cli.Service(cmd)
 	return cmd
 }

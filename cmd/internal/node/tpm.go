@@ -12,9 +12,10 @@ func tpmKeyCommand() *cobra.Command {
 	var out cli.Output
 	prover := &tpm.Prover{}
 	cmd := &cobra.Command{
-		Use: "tpm-key", Short: "Print the hash of this machine's TPM endorsement key", Args: cobra.NoArgs,
-		Long: `Print the SHA-256 of the public endorsement key of this machine's TPM. Add it to the members' tpm.keys_file to let the
-machine join, and select the machine with agent:tpm-key:HASH. docs/NODES.md is the guide.`,
+		Use: "tpm-key", Short: "Print the hash of this machine's TPM endorsement key (preview)", Args: cobra.NoArgs,
+		Long: `Print the SHA-256 of the public endorsement key of this machine's TPM (preview). Add the hash to the
+members' tpm.keys_file to let the machine join, and select the machine with agent:tpm-key:HASH. docs/NODES.md is the
+guide.`,
 		Example: "  countersign-agent tpm-key",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			hash, err := prover.KeyHash()

@@ -43,7 +43,7 @@ func transitCommand(w *workload) *cobra.Command {
 		Example: "  countersign-agent transit random --bytes 16",
 		RunE:    func(cmd *cobra.Command, _ []string) error { return w.transit(cmd, req) },
 	}
-	random.Flags().Uint32Var(&req.Length, "bytes", 32, "how many")
+	random.Flags().Uint32Var(&req.Length, "bytes", 32, "number of random bytes")
 	cmd.AddCommand(cli.BareValue(random))
 	return cmd
 }
@@ -59,7 +59,7 @@ func transitKeyCommand(w *workload, operation string) *cobra.Command {
 				return err
 			}
 			if operation == "verify" && req.Proof == "" {
-				return fmt.Errorf("%w: --proof is needed: the signature or the HMAC", identity.ErrInvalid)
+				return fmt.Errorf("%w: --proof is required. Give the signature or HMAC to verify", identity.ErrInvalid)
 			}
 			if operation == "decrypt" {
 				req.Input, err = readInput(cmd, file, maxCiphertext)
@@ -76,7 +76,7 @@ func transitKeyCommand(w *workload, operation string) *cobra.Command {
 	cmd.Flags().StringVar(&file, "file", "", "read the input from this file (default standard input)")
 	switch operation {
 	case "encrypt", "decrypt":
-		cmd.Flags().StringVar(&bound, "context", "", "associated data: decrypt needs the same as encrypt had")
+		cmd.Flags().StringVar(&bound, "context", "", "associated data, which must be the same for encrypt and decrypt")
 	case "verify":
 		cmd.Flags().StringVar(&req.Proof, "proof", "", "the signature or the HMAC")
 	}
@@ -91,7 +91,7 @@ func (w *workload) transit(cmd *cobra.Command, req *secretv1.TransitRequest) err
 		}
 		switch out := cmd.OutOrStdout(); {
 		case req.Operation == "verify" && !resp.Valid:
-			return errors.New("the proof is not valid for this input and key")
+			return errors.New("the signature or HMAC is not valid for this input and key")
 		case w.out.JSON():
 			err = w.out.Print(out, resp, nil)
 		case req.Operation == "verify":

@@ -1,10 +1,12 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
 	"net/http"
+	"net/url"
 	"os"
 	"strings"
 	"sync"
@@ -15,6 +17,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/cmd/internal/cli"
+	runagent "countersign.io/countersign/cmd/internal/run/agent"
 	"countersign.io/countersign/cmd/internal/run/files/reload"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/textfile"
@@ -31,7 +34,7 @@ func watchCommand(w *workload) *cobra.Command {
 
 --write keeps the default identity in files: svid.pem, key.pem (0600), bundle.pem, and bundle-DOMAIN.pem for each
 federated trust domain. The files change together, because they are symbolic links through the link ..data. --files
-instead watches a folder that something else keeps up to date, such as a file volume of the CSI driver.
+instead watches a directory that something else keeps up to date, such as a file volume of the CSI driver.
 
 To reload a server after each change, use --signal with --pid-file, or --run, which needs a shell.`,
 		Example: `  countersign-agent watch
@@ -40,8 +43,8 @@ To reload a server after each change, use --signal with --pid-file, or --run, wh
   countersign-agent watch --write /run/web --run 'systemctl reload postgresql'`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if dir != "" && follow != "" {
-				return fmt.Errorf("%w: --write writes the files itself, "+
-					"and --files watches those of another program: give only one",
+				return fmt.Errorf("%w: --write and --files cannot be combined. Use --write to write the files, or "+
+					"--files to watch files that another program writes",
 					identity.ErrInvalid)
 			}
 			if err := re.Check(dir != "" || follow != ""); err != nil {
@@ -79,9 +82,9 @@ To reload a server after each change, use --signal with --pid-file, or --run, wh
 	}
 	w.flags(cmd)
 	cmd.Flags().StringVar(&dir, "write", "",
-		"keep svid.pem, key.pem and bundle.pem of the default identity in this folder")
+		"keep svid.pem, key.pem and bundle.pem of the default identity in this directory")
 	cmd.Flags().StringVar(&follow, "files", "",
-		"watch the files that another program keeps in this folder, instead of the Workload API")
+		"watch the files that another program keeps in this directory, instead of the Workload API")
 	cmd.Flags().StringVar(&re.Run, "run", "", "run this shell command after each change of the files")
 	cmd.Flags().StringVar(&re.Signal, "signal", "", "send this signal, such as HUP, after each change of the files")
 	cmd.Flags().StringVar(&re.PIDFile, "pid-file", "", "PID file of the process that gets the signal")
@@ -124,7 +127,8 @@ func validateCommand(w *workload) *cobra.Command {
 			"validate --audience me",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if audience == "" {
-				return fmt.Errorf("%w: --audience is needed: whom the token must be for", identity.ErrInvalid)
+				return fmt.Errorf("%w: --audience is required. Give the audience that the token must have",
+					identity.ErrInvalid)
 			}
 			in := cmd.InOrStdin()
 			if len(args) == 1 && args[0] != "-" {
@@ -171,13 +175,17 @@ func validateCommand(w *workload) *cobra.Command {
 func healthCommand() *cobra.Command {
 	var addr string
 	cmd := &cobra.Command{
-		Use: "health", Short: "Ask the local agent whether it is ready; exit code 0 if so", Args: cobra.NoArgs,
+		Use: "health", Short: "Check whether the local agent is ready (exit code 0 if it is)", Args: cobra.NoArgs,
 		Example: "  countersign-agent health",
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if !cmd.Flags().Changed("address") {
+				addr = cmp.Or(devHealthAddress(), addr)
+			}
 			client := http.Client{Timeout: 5 * time.Second}
 			res, err := client.Get("http://" + addr + "/ready")
 			if err != nil {
-				return fmt.Errorf("%w: no agent answers at %s: %v", identity.ErrUnavailable, addr, err)
+				return fmt.Errorf("%w: no agent answers at %s (%v). Check that the agent is running, or give its "+
+					"health address with --address", identity.ErrUnavailable, addr, err)
 			}
 			defer res.Body.Close()
 			body, err := io.ReadAll(io.LimitReader(res.Body, 4096))
@@ -193,6 +201,25 @@ func healthCommand() *cobra.Command {
 			return nil
 		},
 	}
-	cmd.Flags().StringVar(&addr, "address", "127.0.0.1:8081", "the agent's health address")
+	cmd.Flags().StringVar(&addr, "address", "127.0.0.1:8081", "the agent's health address; if omitted, the agent of "+
+		"\"countersign dev\" is also found")
 	return cmd
+}
+
+// devHealthAddress returns the health address of the agent that the other commands would use, if that is the agent of
+// countersign dev. Otherwise it returns "".
+func devHealthAddress() string {
+	at, err := endpoint("")
+	if err != nil {
+		return ""
+	}
+	u, err := url.Parse(at)
+	if err != nil || u.Scheme != "unix" {
+		return ""
+	}
+	addr, err := os.ReadFile(runagent.HealthFile(u.Path))
+	if err != nil {
+		return ""
+	}
+	return string(addr)
 }

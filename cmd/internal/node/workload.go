@@ -103,6 +103,7 @@ func endpoint(explicit string) (string, error) {
 		return "unix://" + found, nil
 	}
 	return "", fmt.Errorf(
-		"%w: found no agent's socket at %s: set SPIFFE_ENDPOINT_SOCKET=unix:///PATH or start countersign dev",
+		"%w: no agent socket found at %s. Set SPIFFE_ENDPOINT_SOCKET=unix:///PATH, or start a development agent: "+
+			"`countersign dev`",
 		identity.ErrUnavailable, strings.Join(candidates, " or "))
 }

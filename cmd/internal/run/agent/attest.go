@@ -108,7 +108,8 @@ func readToken(ctx context.Context, path string) (node.Token, error) {
 	}
 	if t.Purpose != identity.JoinAgent {
 		return node.Token{}, fmt.Errorf(
-			"%w: the token in %s admits a %s: make one with countersign token create --agent",
+			"%w: the join token in %s is for a %s, not for an agent. To create an agent token, run: `countersign "+
+				"token create --agent`",
 			identity.ErrInvalid, path, t.Purpose)
 	}
 	return t, nil

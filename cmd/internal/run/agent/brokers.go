@@ -29,7 +29,8 @@ const (
 	maxVerdicts = 1024
 )
 
-var errNoVerdict = fmt.Errorf("%w: no member has confirmed the broker's SVID yet: try again when the agent reaches one",
+var errNoVerdict = fmt.Errorf("%w: no member has confirmed the broker's SVID yet. Try again when the agent is "+
+	"connected to a member",
 	identity.ErrUnavailable)
 
 // brokerVerdicts asks the members whether brokers' SVIDs count.

@@ -63,7 +63,7 @@ func podUID(path string) (string, error) {
 func parsePodUID(token []byte) (string, error) {
 	parts := bytes.Split(bytes.TrimSpace(token), []byte("."))
 	if len(parts) != 3 {
-		return "", fmt.Errorf("%w: it is not a JWT", identity.ErrUnauthenticated)
+		return "", fmt.Errorf("%w: the token is not a JWT", identity.ErrUnauthenticated)
 	}
 	var claims struct {
 		Kube struct {
@@ -74,7 +74,7 @@ func parsePodUID(token []byte) (string, error) {
 	}
 	payload, err := base64.RawURLEncoding.DecodeString(string(parts[1]))
 	if err != nil || json.Unmarshal(payload, &claims) != nil || claims.Kube.Pod.UID == "" {
-		return "", fmt.Errorf("%w: it names no pod", identity.ErrUnauthenticated)
+		return "", fmt.Errorf("%w: the token has no pod UID claim", identity.ErrUnauthenticated)
 	}
 	return claims.Kube.Pod.UID, nil
 }

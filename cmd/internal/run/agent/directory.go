@@ -67,7 +67,7 @@ func (d *directory) follow(ctx context.Context, member meshv1.DirectoryClient) {
 	switch err := d.Follow(stream, member); {
 	case stream.Err() != nil:
 	case status.Code(err) == codes.Unimplemented:
-		d.SetProblem("the member is too old for the mesh: upgrade the members")
+		d.SetProblem("the member is too old for the mesh. Upgrade the members")
 	default:
 		d.SetCause(fmt.Errorf("the member does not answer: %w", api.FromStatus(err)))
 	}
@@ -103,7 +103,7 @@ func (d *directory) awaitLastingProblem(ctx context.Context) {
 // notes names no detail, because any local process can read it.
 func (d *directory) notes() []string {
 	if problem, _ := d.Problem(); problem != "" {
-		return []string{"the mesh's directory gives no new answers: see the agent's log"}
+		return []string{"the mesh's directory (service discovery) is not being updated. See the agent's log"}
 	}
 	return nil
 }

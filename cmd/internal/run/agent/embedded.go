@@ -12,7 +12,8 @@ import (
 func StartSidecar(ctx context.Context, c Sidecar) (endpoint string, stop func(), err error) {
 	dir, err := os.MkdirTemp("", "countersign-")
 	if err != nil {
-		return "", nil, fmt.Errorf("making a folder for the Workload API socket: %w: set $TMPDIR", err)
+		return "", nil, fmt.Errorf("cannot create a directory for the Workload API socket (%w). Set $TMPDIR to a "+
+			"writable directory", err)
 	}
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	ready, ended := make(chan struct{}), make(chan struct{})

@@ -82,7 +82,8 @@ func serveLevel(ctx context.Context, l *net.UnixListener, level *loglevel.Switch
 func answerLevel(c *net.UnixConn, level *loglevel.Switch, self int) (loglevel.State, error) {
 	var req levelRequest
 	if json.NewDecoder(io.LimitReader(c, maxLevelText)).Decode(&req) != nil {
-		return loglevel.State{}, errors.New("this is not a request of countersign-agent log-level")
+		return loglevel.State{}, errors.New("malformed request. This socket only serves \"countersign-agent " +
+			"log-level\"")
 	}
 	cred, err := peercred.Of(c)
 	if err != nil {
@@ -103,17 +104,18 @@ func isOperator(uid, self int) bool { return uid == 0 || uid == self }
 // AskLevel returns the log level of the agent that uses stateDir. Unless level is empty, it first sets it for a time.
 func AskLevel(ctx context.Context, stateDir, level string, d time.Duration) (loglevel.State, error) {
 	if stateDir == "none" {
-		return loglevel.State{}, fmt.Errorf("%w: an agent with state_dir: none has no socket for its operator: "+
-			"set log.level and restart it", identity.ErrPrecondition)
+		return loglevel.State{}, fmt.Errorf("%w: cannot read or change the log level of a running agent whose "+
+			"state_dir is none. Set log.level and restart the agent", identity.ErrPrecondition)
 	}
 	path := filepath.Join(stateDir, levelSocket)
 	c, err := (&net.Dialer{Timeout: levelTimeout}).DialContext(ctx, "unix", path)
 	if errors.Is(err, os.ErrPermission) {
-		return loglevel.State{}, fmt.Errorf("%w: opening %s: run this as root or as the agent's user",
+		return loglevel.State{}, fmt.Errorf("%w: cannot open %s. Run this command as root or as the agent's user",
 			identity.ErrDenied, path)
 	}
 	if err != nil {
-		return loglevel.State{}, fmt.Errorf("%w: no agent answers: %v: is it running, with this configuration?",
+		return loglevel.State{}, fmt.Errorf("%w: no agent answers (%v). Check that the agent is running with this "+
+			"configuration file",
 			identity.ErrUnavailable, err)
 	}
 	defer c.Close()
@@ -126,7 +128,7 @@ func AskLevel(ctx context.Context, stateDir, level string, d time.Duration) (log
 		return loglevel.State{}, fmt.Errorf("%w: asking the agent at %s: %v", identity.ErrUnavailable, path, err)
 	}
 	if answer.Error != "" {
-		return loglevel.State{}, fmt.Errorf("%w: the agent answers: %s", identity.ErrDenied, answer.Error)
+		return loglevel.State{}, fmt.Errorf("%w: the agent rejected the request: %s", identity.ErrDenied, answer.Error)
 	}
 	return answer.State, nil
 }

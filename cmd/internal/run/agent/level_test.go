@@ -51,7 +51,7 @@ func TestLevelSocket(t *testing.T) {
 	}
 	defer c.Close()
 	_, _ = io.WriteString(c, `{"level":"`+strings.Repeat("x", 2*maxLevelText))
-	if answer, _ := io.ReadAll(c); !strings.Contains(string(answer), "not a request") {
+	if answer, _ := io.ReadAll(c); !strings.Contains(string(answer), "malformed request") {
 		t.Errorf("a long request: %s", answer)
 	}
 	if _, err := AskLevel(ctx, dir, "debug", 0); err == nil {

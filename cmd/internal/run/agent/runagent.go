@@ -82,7 +82,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		attest.Docker = &attestor.DockerConfig{Socket: d.Socket, Labels: d.Labels}
 	}
 	if o.DevPods != "" {
-		o.Log.Warn("development only: any process of this user may be any pod whose token lies in this folder",
+		o.Log.Warn("development only: any process of this user can act as any pod whose token is in this directory",
 			"folder", o.DevPods)
 		attest.Locate = devPods(o.DevPods)
 	}
@@ -113,8 +113,8 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	mesh.RegisterDirectory(api, directory)
 	healthPort, err := net.Listen("tcp", c.Health)
 	if err != nil {
-		return fmt.Errorf("listening for health (health: %s): %w: stop the process that uses the port, "+
-			"or name another port",
+		return fmt.Errorf("cannot listen on the health address %s (%w). Stop the process that uses the port, or "+
+			"change the setting \"health\"",
 			c.Health, err)
 	}
 	ready := func() error { return errors.Join(a.Ready(), api.Ready()) }
@@ -144,7 +144,8 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	}
 	if shared != "" {
 		if err := errors.Join(csi.LabelSocket(c.Socket), csi.LabelSocket(shared)); err != nil {
-			o.Log.Warn("where SELinux enforces, pods may not be able to open the node's shared socket",
+			o.Log.Warn("cannot set the SELinux label of the node's shared socket, so pods may be unable to open it "+
+				"if SELinux is enforcing",
 				"socket", shared, "error", err)
 		}
 	}

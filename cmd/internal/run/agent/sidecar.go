@@ -96,8 +96,8 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 	if !c.NoHealth {
 		healthPort, err := net.Listen("tcp", c.Health)
 		if err != nil {
-			return fmt.Errorf("listening for health (--health %s): %w: stop the process that uses the port, "+
-				"or name another port",
+			return fmt.Errorf("cannot listen on the health address %s (%w). Stop the process that uses the port, or "+
+				"change --health",
 				c.Health, err)
 		}
 		g.Go(func() error { return health.Serve(ctx, healthPort, ready, numbers, a.Notes, tasks.Notes) })
@@ -121,8 +121,8 @@ func (c *Sidecar) agentConfig() (agent.Config, error) {
 		return conf, fmt.Errorf("%w: --trust-domain: %v", identity.ErrInvalid, err)
 	}
 	if (c.CAPin == "") == (c.BundleFile == "") {
-		return conf, fmt.Errorf("%w: name what verifies the members: --bundle-file (or $COUNTERSIGN_BUNDLE_FILE), "+
-			"or --ca-pin ($COUNTERSIGN_CA_PIN), one of the two", identity.ErrInvalid)
+		return conf, fmt.Errorf("%w: exactly one of --bundle-file (or $COUNTERSIGN_BUNDLE_FILE) and --ca-pin (or "+
+			"$COUNTERSIGN_CA_PIN) is required to verify the members", identity.ErrInvalid)
 	}
 	if c.BundleFile != "" {
 		conf.Roots = func() ([][]byte, error) { return input.ReadBundle(c.BundleFile) }

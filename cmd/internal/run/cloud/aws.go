@@ -58,20 +58,21 @@ func (r AWSRole) Endpoint() (string, error) {
 	arn := roleARN.FindStringSubmatch(r.ARN)
 	switch n := len(r.SessionName); {
 	case arn == nil:
-		return bad("--role-arn %.100q: want arn:aws:iam::ACCOUNT:role/NAME", r.ARN)
+		return bad("--role-arn %.100q must have the form arn:aws:iam::ACCOUNT:role/NAME", r.ARN)
 	case n == 1 || n > maxSessionName || notInSession.MatchString(r.SessionName):
-		return bad("--session-name %.100q: want 2 to 64 letters, digits and _ + = , . @ -", r.SessionName)
+		return bad("--session-name %.100q must consist of 2 to 64 letters, digits and _ + = , . @ -", r.SessionName)
 	case r.Duration != 0 && (r.Duration < 15*time.Minute || r.Duration > 12*time.Hour):
-		return bad("--duration %v: want 15m to 12h", r.Duration)
+		return bad("--duration %v must be between 15m and 12h", r.Duration)
 	case r.URL != "":
 		if !identity.IsHTTPS(r.URL) && !isLoopback(r.URL) {
-			return bad("the URL of STS, %q, gets the token: want https://HOST", identity.RedactURL(r.URL))
+			return bad("the STS URL %q must have the form https://HOST, because the token is sent there",
+				identity.RedactURL(r.URL))
 		}
 		return r.URL, nil
 	case r.Region == "" && arn[1] == "aws":
 		return "https://sts.amazonaws.com/", nil
 	case !regionName.MatchString(r.Region):
-		return bad("region %.100q: give --region, such as eu-central-1", r.Region)
+		return bad("the AWS region %.100q is empty or invalid. Give --region, such as eu-central-1", r.Region)
 	case arn[1] == "aws" || arn[1] == "aws-us-gov":
 		return "https://sts." + r.Region + ".amazonaws.com/", nil
 	case arn[1] == "aws-cn":
@@ -79,7 +80,7 @@ func (r AWSRole) Endpoint() (string, error) {
 	case arn[1] == "aws-eusc":
 		return "https://sts." + r.Region + ".amazonaws.eu/", nil
 	}
-	return bad("the address of STS in the partition %s is not known: give --sts-url", arn[1])
+	return bad("the STS endpoint of the AWS partition %s is unknown. Give --sts-url", arn[1])
 }
 
 func isLoopback(raw string) bool {
@@ -143,7 +144,8 @@ func (r AWSRole) assumeOnce(ctx context.Context, t Token) (*AWSCredentials, erro
 		return nil, fmt.Errorf("%w: %s answers %.400s%s", kind, shown, identity.Printable(said), advice)
 	case err != nil || resp.StatusCode != http.StatusOK || c.AccessKeyID == "" || c.SecretAccessKey == "" ||
 		c.SessionToken == "" || c.Expiration.IsZero(): // an SDK would keep credentials without an expiry for ever
-		return nil, fmt.Errorf("%w: %s answers %d without credentials: check that it is STS",
+		return nil, fmt.Errorf("%w: %s returned HTTP status %d without credentials. Check that the URL is an STS "+
+			"endpoint",
 			identity.ErrUnavailable, shown, resp.StatusCode)
 	}
 	c.Version, c.Expiration = 1, c.Expiration.UTC().Truncate(time.Second)
@@ -157,8 +159,8 @@ func (r AWSRole) explain(code string, status int, t Token) (advice string, kind 
 		return "; check that " + r.ARN + " exists, and that its trust policy allows the subject " + t.subject,
 			identity.ErrDenied
 	case code == "InvalidIdentityToken":
-		return "; check that IAM has an OIDC provider with this issuer and audience, " +
-			"and that anybody can read the issuer's documents", errToken
+		return "; check that IAM has an OIDC provider with this issuer and audience, and that the issuer's discovery " +
+			"document and JWKS are public", errToken
 	case code == "ValidationError" && r.Duration > time.Hour:
 		return "; check that --duration is within the role's maximum session duration", identity.ErrDenied
 	case code == "RegionDisabledException":
@@ -166,7 +168,7 @@ func (r AWSRole) explain(code string, status int, t Token) (advice string, kind 
 	case code == "ExpiredTokenException":
 		return "; check the clocks of this machine and of the members", identity.ErrDenied
 	case code == "IDPCommunicationError":
-		return "; check that AWS can reach the issuer's documents", identity.ErrUnavailable
+		return "; check that AWS can reach the issuer's discovery document and JWKS", identity.ErrUnavailable
 	// The SDKs' DefaultThrottleErrorCodes, as far as STS sends them.
 	case strings.HasPrefix(code, "Throttl"), code == "RequestLimitExceeded", status == http.StatusTooManyRequests,
 		status >= http.StatusInternalServerError:

@@ -32,11 +32,12 @@ func Parse(raw string) (Token, error) {
 	var claims jwt.Claims
 	parsed, err := jwt.ParseSigned(raw, []jose.SignatureAlgorithm{jose.ES256, jose.RS256})
 	if err != nil || parsed.UnsafeClaimsWithoutVerification(&claims) != nil {
-		return Token{}, fmt.Errorf("%w: the JWT-SVID is not a JWT with ES256 or RS256", identity.ErrInvalid)
+		return Token{}, fmt.Errorf("%w: the JWT-SVID is malformed, or is not signed with ES256 or RS256",
+			identity.ErrInvalid)
 	}
 	if claims.Issuer == "" {
-		return Token{}, fmt.Errorf("%w: the JWT-SVID has no issuer, so no cloud can find its key: "+
-			"set oidc.issuer on every member (docs/CLOUDS.md)", identity.ErrPrecondition)
+		return Token{}, fmt.Errorf("%w: the JWT-SVID has no issuer claim, so cloud providers cannot verify it. Set "+
+			"oidc.issuer on every member (docs/CLOUDS.md)", identity.ErrPrecondition)
 	}
 	return Token{raw, claims.Subject, parsed.Headers[0].Algorithm, claims.Expiry.Time()}, nil
 }
@@ -46,7 +47,7 @@ func (t Token) CheckAzure() error {
 	if t.algorithm == string(jose.RS256) {
 		return nil
 	}
-	return fmt.Errorf("%w: Azure supports only RS256, and the trust domain signs with %s: set ca.jwt_algorithm to "+
+	return fmt.Errorf("%w: Azure supports only RS256, and the trust domain signs with %s. Set ca.jwt_algorithm to "+
 		"RS256 on every member, restart them, and rotate the JWT key (docs/CLOUDS.md)",
 		identity.ErrPrecondition, t.algorithm)
 }

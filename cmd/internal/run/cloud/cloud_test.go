@@ -116,7 +116,7 @@ func TestAssumeWithABadAnswer(t *testing.T) {
 		status     int
 		body, says string
 	}{
-		{http.StatusTemporaryRedirect, "", "answers 307"},
+		{http.StatusTemporaryRedirect, "", "returned HTTP status 307"},
 		{http.StatusOK, partial, "without credentials"},
 		{http.StatusOK, "<R>" + strings.Repeat(" ", 2*maxAnswer) + "</R>", "without credentials"},
 		{http.StatusBadGateway, "<R><Error><Code>X</Code><Message>a\n" + token.Raw + "</Message></Error></R>", "X: a"},
@@ -158,10 +158,10 @@ func TestEndpoint(t *testing.T) {
 		"--role-arn":      {ARN: "shop"},
 		"--session-name":  {ARN: arn("aws"), SessionName: "a/b"},
 		"--duration":      {ARN: arn("aws"), Duration: time.Minute},
-		"want https":      {ARN: arn("aws"), URL: "http://sts.example"},
+		"the form https":  {ARN: arn("aws"), URL: "http://sts.example"},
 		`region "a-b.c/"`: {ARN: arn("aws"), Region: "a-b.c/"},
 		`region ""`:       {ARN: arn("aws-cn")},
-		"give --sts-url":  {ARN: arn("aws-iso"), Region: "us-iso-east-1"},
+		"Give --sts-url":  {ARN: arn("aws-iso"), Region: "us-iso-east-1"},
 	} {
 		_, err := r.Endpoint()
 		wantError(t, err, identity.ErrInvalid, says)
@@ -176,6 +176,6 @@ func TestTokensThatACloudWouldRefuse(t *testing.T) {
 	_, err := Parse(i.Token(map[string]any{"iss": nil}))
 	wantError(t, err, identity.ErrPrecondition, "oidc.issuer")
 	_, err = Parse("a.b.c")
-	wantError(t, err, identity.ErrInvalid, "not a JWT")
+	wantError(t, err, identity.ErrInvalid, "is malformed")
 	wantError(t, tokenOf(t, i, "sub", shop).CheckAzure(), identity.ErrPrecondition, "ca.jwt_algorithm")
 }

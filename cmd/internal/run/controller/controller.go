@@ -98,13 +98,14 @@ func Run(ctx context.Context, conn grpc.ClientConnInterface, c Config) error {
 func startController(ctx context.Context, version string, cfg controller.Config,
 	check func(context.Context, identity.KubeCluster) error, run func(context.Context, controller.Config) error) error {
 	err := untilReached(ctx, cfg.Log,
-		"no member can be asked: check that --member names running members, and that an agent runs on this machine",
+		"cannot reach any member. Check that --member names running members, and that an agent runs on this machine",
 		func() (err error) {
 			cfg.TrustDomain, err = fetchTrustDomain(ctx, cfg.Admin)
 			return err
 		})
 	if err == nil {
-		err = untilReached(ctx, cfg.Log, "cannot verify that this API server belongs to the kube cluster of that name",
+		err = untilReached(ctx, cfg.Log, "cannot verify that this API server belongs to the Kubernetes cluster that "+
+			"--cluster names",
 			func() error {
 				return checkRegistered(ctx, cfg.Admin, cfg.Cluster, check)
 			})
@@ -117,7 +118,7 @@ func startController(ctx context.Context, version string, cfg controller.Config,
 	}
 	cfg.Log.Info("controller started", "kube_cluster", cfg.Cluster, "trust_domain", cfg.TrustDomain.Name(),
 		"version", version)
-	err = untilReached(ctx, cfg.Log, "the API server cannot be asked", func() error { return run(ctx, cfg) })
+	err = untilReached(ctx, cfg.Log, "cannot reach the Kubernetes API server", func() error { return run(ctx, cfg) })
 	if ctx.Err() != nil && errors.Is(err, identity.ErrUnavailable) {
 		return nil
 	}
@@ -175,7 +176,7 @@ func checkRegistered(ctx context.Context, c adminv1.AdminClient, name string,
 	for page := (&adminv1.ListRequest{Status: true}); ; {
 		res, err := c.ListKubeClusters(ctx, page)
 		if err != nil {
-			return fmt.Errorf("listing the kube clusters: %w", api.FromStatus(err))
+			return fmt.Errorf("listing the Kubernetes clusters: %w", api.FromStatus(err))
 		}
 		for _, k := range res.KubeClusters {
 			if names = append(names, k.Name); k.Name == name {
@@ -190,8 +191,9 @@ func checkRegistered(ctx context.Context, c adminv1.AdminClient, name string,
 		}
 	}
 	slices.Sort(names)
-	return fmt.Errorf("%w: --cluster %s: no kube cluster of that name is registered (there are: %s): correct it, "+
-		"or register it first (countersign kube add %s)", identity.ErrNotFound, name, strings.Join(names, ", "), name)
+	return fmt.Errorf("%w: no Kubernetes cluster named %s is registered (registered clusters: %s). Correct "+
+		"--cluster, or register the cluster first with \"countersign kube add %s\"",
+		identity.ErrNotFound, name, strings.Join(names, ", "), name)
 }
 
 // These bound the backoff of a controller that cannot start. The API server may be down for a long time.
@@ -228,7 +230,8 @@ func startWebhook(ctx context.Context, settings, kubeconfig, namespace string, l
 		return func() {}, nil
 	}
 	if namespace == "" {
-		return nil, fmt.Errorf("%w: --mesh needs --leader-election, whose namespace has the webhook's Service",
+		return nil, fmt.Errorf("%w: --mesh needs --leader-election, because the webhook's Service is looked up in "+
+			"the leader election namespace",
 			identity.ErrInvalid)
 	}
 	k := config.Kubernetes{Kubeconfig: kubeconfig, Namespace: namespace}
@@ -237,7 +240,7 @@ func startWebhook(ctx context.Context, settings, kubeconfig, namespace string, l
 	}
 	name, err := os.Hostname()
 	if err != nil {
-		return nil, fmt.Errorf("reading the host's name, which marks the webhook's certificate: %w", err)
+		return nil, fmt.Errorf("reading the hostname for the webhook's certificate: %w", err)
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	done := make(chan error, 1)

@@ -74,8 +74,8 @@ func TestControllerWaits(t *testing.T) {
 	away, other := fmt.Errorf("%w: nobody is there", identity.ErrUnavailable),
 		fmt.Errorf("%w: no leader", identity.ErrUnavailable)
 	for what, says := range map[string]string{
-		"status": "no member can be asked", "list": "verify that this API server",
-		"same": "verify that this API server", "run": "the API server cannot be asked",
+		"status": "cannot reach any member", "list": "verify that this API server",
+		"same": "verify that this API server", "run": "cannot reach the Kubernetes API server",
 	} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -52,10 +52,10 @@ func (d *Domain) Run(ctx context.Context, log *slog.Logger) error {
 		return fmt.Errorf("finding --data: %w", err)
 	}
 	if err := os.MkdirAll(filepath.Dir(dir), 0o700); err != nil {
-		return fmt.Errorf("making the data folder: %w", err)
+		return fmt.Errorf("creating the data directory: %w", err)
 	}
 	if err := durable.PrivateDir(dir); err != nil {
-		return fmt.Errorf("making the data folder: %w", err)
+		return fmt.Errorf("creating the data directory: %w", err)
 	}
 	// Every rotation here taints the old authority, after which check wants a new backup. With a backup.dir the member
 	// makes that itself.
@@ -118,6 +118,11 @@ health: %q
 	if err != nil {
 		return err
 	}
+	healthFile := runagent.HealthFile(agent.Socket)
+	if err := durable.WriteFile(healthFile, []byte(agent.Health), 0o600); err != nil {
+		return fmt.Errorf("saving the agent's health address: %w", err)
+	}
+	defer func() { _ = os.Remove(healthFile) }() // the next start replaces a file that is left
 	return runagent.Run(ctx, agent, runagent.Options{Version: d.Version, Log: log, Ready: func() {
 		d.Ready(dir, server.AdminSocket, agent.Socket)
 	}})
@@ -136,7 +141,7 @@ func (d *Domain) prepare(ctx context.Context, socket, tokenFile string) error {
 	}
 	res, err := c.CreateToken(ctx, &adminv1.CreateTokenRequest{Purpose: identity.JoinAgent})
 	if err != nil {
-		return fmt.Errorf("making the agent's join token: %w", api.FromStatus(err))
+		return fmt.Errorf("creating the agent's join token: %w", api.FromStatus(err))
 	}
 	if err := durable.WriteFile(tokenFile, []byte(res.Token), 0o600); err != nil {
 		return fmt.Errorf("saving the agent's join token: %w", err)
@@ -152,7 +157,7 @@ func (d *Domain) prepare(ctx context.Context, socket, tokenFile string) error {
 		Selectors: []string{"unix:uid:" + strconv.Itoa(os.Getuid()), "agent:kind:join_token"},
 	})
 	if err = api.FromStatus(err); err != nil && !errors.Is(err, identity.ErrExists) {
-		return fmt.Errorf("making your processes' entry: %w", err)
+		return fmt.Errorf("creating the registration entry for your user: %w", err)
 	}
 	return nil
 }

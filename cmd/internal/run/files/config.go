@@ -88,7 +88,8 @@ func Load(path string) (*Config, error) {
 	}
 	c, err := parse(data)
 	if before, _, found := strings.Cut(string(data), "\u00a0"); err != nil && found {
-		err = fmt.Errorf("%w\nline %d has a no-break space: type a plain one", err, 1+strings.Count(before, "\n"))
+		err = fmt.Errorf("%w\nline %d has a no-break space. Replace it with a normal space",
+			err, 1+strings.Count(before, "\n"))
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: configuration %s:\n%v", identity.ErrInvalid, path, err)
@@ -113,13 +114,13 @@ func (f *faults) add(format string, args ...any) {
 // oneOf checks a setting. An empty one becomes the first choice.
 func (f *faults) oneOf(key string, value *string, choices ...string) {
 	if *value = cmp.Or(*value, choices[0]); !slices.Contains(choices, *value) {
-		f.add("%s %q: want one of %s", key, *value, strings.Join(choices, ", "))
+		f.add("%s %q must be one of %s", key, *value, strings.Join(choices, ", "))
 	}
 }
 
 func (f *faults) absolute(key, path string) {
 	if !filepath.IsAbs(path) {
-		f.add("%s %q: want an absolute path", key, path)
+		f.add("%s %q must be an absolute path", key, path)
 	}
 }
 
@@ -130,13 +131,13 @@ func parseYAML(data []byte) (*Config, error) {
 	}
 	var f faults
 	if c.Version != 1 {
-		f.add("version is %d: this release reads version: 1", c.Version)
+		f.add("version %d is not supported. Set version: 1", c.Version)
 	}
 	if _, _, err := net.SplitHostPort(c.Health); c.Health != "" && err != nil {
-		f.add("health %q: want host:port", c.Health)
+		f.add("health %q must have the form host:port", c.Health)
 	}
 	if len(c.Folders) == 0 {
-		f.add("folders is missing: name at least one")
+		f.add("folders is missing. List at least one directory to write to")
 	}
 	for i := range c.Folders {
 		d := &c.Folders[i]
@@ -144,7 +145,7 @@ func parseYAML(data []byte) (*Config, error) {
 		f.absolute("path", d.Path)
 		d.Path = filepath.Clean(d.Path)
 		if slices.ContainsFunc(c.Folders[:i], func(o folder) bool { return o.Path == d.Path }) {
-			f.add("path %s is named twice: give each item its own folder", d.Path)
+			f.add("path %s is used twice. Give each item its own directory", d.Path)
 		}
 		d.complete(&f)
 	}
@@ -153,7 +154,7 @@ func parseYAML(data []byte) (*Config, error) {
 
 func (d *folder) complete(f *faults) {
 	if _, err := spiffeid.FromString(d.Identity); d.Identity != "" && err != nil {
-		f.add("identity %q: want a SPIFFE ID: %v", d.Identity, err)
+		f.add("identity %q is not a valid SPIFFE ID: %v", d.Identity, err)
 	}
 	if d.Identity != "" && d.Hint != "" {
 		f.add("give identity or hint, not both")
@@ -169,7 +170,7 @@ func (d *folder) complete(f *faults) {
 	}
 	d.uid, d.gid = f.number("owner", owner), f.number("group", group)
 	if len(d.Files) == 0 {
-		f.add("files is missing: name at least one")
+		f.add("files is missing. List at least one file to write")
 	}
 	within := strings.TrimSuffix(f.where, ": ")
 	for i := range d.Files {
@@ -188,14 +189,14 @@ func (d *folder) complete(f *faults) {
 func (f *faults) number(key, text string) int {
 	n, err := strconv.ParseUint(cmp.Or(text, "0"), 10, 31)
 	if err != nil {
-		f.add("%s %q is not known on this machine: give a name that is, or a number", key, text)
+		f.add("%s %q was not found on this machine. Give an existing name or a numeric ID", key, text)
 	}
 	return int(n)
 }
 
 func (o *file) complete(f *faults) {
 	if !files.IsName(o.Name) {
-		f.add("name %q: want a file's name without a slash, which does not begin with .. or end in .next", o.Name)
+		f.add("name %q must be a file name without a slash, and must not begin with \"..\" or end in \".next\"", o.Name)
 	}
 	f.oneOf("format", &o.Format, "pem", "pkcs12", "jks", "jwt", "jwks", "bundle_map")
 	if err := fips.Refuse("format jks, which uses SHA-1"); err != nil && o.Format == "jks" {
@@ -208,30 +209,31 @@ func (o *file) complete(f *faults) {
 	}{
 		{"key_form", "a PEM file that holds the key", o.KeyForm != "", o.Format == "pem" && o.holds("key")},
 		{"password_file", "format pkcs12 or jks", o.PasswordFile != "", o.isStore()},
-		{"alias", "a store that holds the key", o.Alias != "", o.isStore() && o.holds("key")},
+		{"alias", "a keystore that holds the key", o.Alias != "", o.isStore() && o.holds("key")},
 		{"audience", "format jwt", len(o.Audience) > 0, o.Format == "jwt"},
 		{"trust_domain", "holds: [bundle]", o.TrustDomain != "", o.holds("bundle") && !o.holds("federated")},
 	} {
 		if k.set && !k.fits {
-			f.add("%s goes only with %s", k.key, k.with)
+			f.add("%s can only be used with %s", k.key, k.with)
 		}
 	}
 	f.oneOf("key_form", &o.KeyForm, "pkcs8", "sec1", "pkcs1")
 	if td, err := spiffeid.TrustDomainFromString(o.TrustDomain); o.TrustDomain != "" &&
 		(err != nil || td.Name() != o.TrustDomain) {
-		f.add("trust_domain %q: want a bare name such as example.org", o.TrustDomain)
+		f.add("trust_domain %q must be a bare name such as example.org", o.TrustDomain)
 	}
 	if o.Format == "jwt" && (len(o.Audience) == 0 || slices.Contains(o.Audience, "")) {
-		f.add("audience is missing or empty: list who is to accept the token")
+		f.add("audience is missing or empty. List the services that will receive the token")
 	}
 	if o.PasswordFile != "" {
 		f.absolute("password_file", o.PasswordFile)
 	} else if o.isStore() && o.holds("key") {
-		f.add("password_file is missing: a store with a key needs one")
+		f.add("password_file is required for a keystore that holds a private key")
 	}
 	if o.Alias = cmp.Or(o.Alias, "svid"); len(o.Alias) > 200 || !isPrintable(o.Alias) ||
 		o.Alias != strings.ToLower(o.Alias) {
-		f.add("alias %q: want up to 200 ASCII characters in lower case, which is how Java looks for it", o.Alias)
+		f.add("alias %q must be at most 200 ASCII characters, in lower case because Java looks up aliases in lower "+
+			"case", o.Alias)
 	}
 	if o.mode = 0o644; o.isSecret() {
 		o.mode = 0o600
@@ -239,9 +241,9 @@ func (o *file) complete(f *faults) {
 	if o.Mode != "" {
 		n, err := strconv.ParseUint(strings.TrimPrefix(o.Mode, "0o"), 8, 9)
 		if o.mode = fs.FileMode(n); err != nil || n&0o400 == 0 {
-			f.add("mode %q: want an octal mode that lets the owner read, such as 0640", o.Mode)
+			f.add("mode %q must be an octal mode that lets the owner read, such as 0640", o.Mode)
 		} else if o.isSecret() && n&0o007 != 0 {
-			f.add("mode %s opens a key or token to every user: set owner or group instead", o.Mode)
+			f.add("mode %s gives every user access to a private key or token. Set owner or group instead", o.Mode)
 		}
 	}
 }
@@ -251,7 +253,7 @@ func (o *file) completeHolds(f *faults) {
 	switch {
 	case o.Format == "jwt":
 		if len(o.Holds) > 0 {
-			f.add("holds does not go with format jwt")
+			f.add("the setting \"holds\" cannot be used with format jwt")
 		}
 		return
 	case o.Format == "pem":
@@ -259,7 +261,7 @@ func (o *file) completeHolds(f *faults) {
 	case o.isStore():
 		parts = append(parts, "key", "chain")
 		if o.holds("key") != o.holds("chain") {
-			f.add("a store holds key and chain together")
+			f.add("for a keystore, the setting \"holds\" must list both key and chain, or neither")
 		}
 	case len(o.Holds) == 0 && o.Format == "jwks":
 		o.Holds = []string{"bundle"}
@@ -267,11 +269,12 @@ func (o *file) completeHolds(f *faults) {
 		o.Holds = parts
 	}
 	if len(o.Holds) == 0 {
-		f.add("holds is missing: list any of %s", strings.Join(parts, ", "))
+		f.add("the setting \"holds\" is missing. List what the file should contain, from %s", strings.Join(parts, ", "))
 	}
 	for i, part := range o.Holds {
 		if !slices.Contains(parts, part) || slices.Contains(o.Holds[:i], part) {
-			f.add("holds %q: format %s takes any of %s, each once", part, o.Format, strings.Join(parts, ", "))
+			f.add("the setting \"holds\" has an unknown or repeated value %q. Format %s supports %s",
+				part, o.Format, strings.Join(parts, ", "))
 		}
 	}
 }

@@ -48,16 +48,16 @@ certs/a.token 640 [] [a b c] web 0
 func TestYAMLFaults(t *testing.T) {
 	for item, says := range map[string]string{
 		`files: [{name: a/b, holds: [key]}]`:                         "without a slash",
-		`files: [{name: a}]`:                                         "holds is missing",
+		`files: [{name: a}]`:                                         `"holds" is missing`,
 		`files: [{name: a, holds: [key], mode: 0644}]`:               "every user",
 		`files: [{name: a, holds: [key], mode: 0680}]`:               "octal",
-		`files: [{name: a, holds: [key], format: jwks}]`:             `holds "key"`,
-		`files: [{name: a, holds: [key, chain], format: jks}]`:       "password_file is missing",
-		`files: [{name: a, holds: [chain], key_form: sec1}]`:         "goes only with",
+		`files: [{name: a, holds: [key], format: jwks}]`:             `repeated value "key"`,
+		`files: [{name: a, holds: [key, chain], format: jks}]`:       "password_file is required",
+		`files: [{name: a, holds: [chain], key_form: sec1}]`:         "can only be used with",
 		`files: [{name: a, format: jwt}]`:                            "audience",
 		`files: [{name: a, format: jwks}, {name: a, format: jwks}]`:  "twice",
 		`files: [{name: a, password: x}]`:                            "password_file",
-		`owner: no-such-user`:                                        "not known",
+		`owner: no-such-user`:                                        "not found",
 		`hint: ""`:                                                   "hint is empty",
 		`identity: web`:                                              "SPIFFE ID",
 		`reload: [{signal: HUP}]`:                                    "pid_file",
@@ -73,9 +73,9 @@ func TestYAMLFaults(t *testing.T) {
 
 func TestHelperFaults(t *testing.T) {
 	for text, says := range map[string]string{
-		``:                                    "names no file",
+		``:                                    "no output file",
 		`svid_file_name = "a"`:                "all or none",
-		`certDir = "a"`:                       "no key of",
+		`certDir = "a"`:                       "not a known spiffe-helper setting",
 		`jwt_svids = [{jwt_audience = "a"}]`:  "needs jwt_audience and",
 		`pid_file_name = "a"`:                 "needs renew_signal",
 		`key_file_mode = 600`:                 "leading 0",

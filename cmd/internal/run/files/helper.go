@@ -32,7 +32,8 @@ const helperJWKS = "helper_jwks"
 func parseHelper(data []byte) (*Config, error) {
 	top, err := hclfile.Parse(data)
 	if err != nil {
-		return nil, fmt.Errorf("reading it as spiffe-helper's, because its name does not end in .yaml: %w", err)
+		return nil, fmt.Errorf("cannot parse the file as a spiffe-helper configuration (a YAML file's name must end "+
+			"in .yaml): %w", err)
 	}
 	f := &faults{}
 	s := settings{top, f}
@@ -84,7 +85,8 @@ func parseHelper(data []byte) (*Config, error) {
 	}
 	s.refuseRest()
 	if len(c.Folders) == 0 {
-		f.add("it names no file: set svid_file_name and its two companions, jwt_svids, or jwt_bundle_file_name")
+		f.add("no output file is configured. Set jwt_svids, jwt_bundle_file_name, or all of svid_file_name, " +
+			"svid_key_file_name and svid_bundle_file_name")
 	}
 	return c, errors.Join(f.errs...)
 }
@@ -119,11 +121,11 @@ func (s settings) reloads(once bool) (hooks []Hook, program *child) {
 	signal, pidFile := s.text("renew_signal"), s.text("pid_file_name")
 	name, args := s.text("cmd"), s.text("cmd_args")
 	if signal != "" && SignalNumber(signal) == 0 && !once {
-		s.add("renew_signal %q: want a name such as SIGHUP", signal)
+		s.add("renew_signal %q must be a signal name such as SIGHUP", signal)
 	}
 	if pidFile != "" {
 		if signal == "" || once {
-			s.add("pid_file_name needs renew_signal, and does not go with daemon_mode = false")
+			s.add("pid_file_name needs renew_signal, and cannot be used with daemon_mode = false")
 		}
 		hooks = []Hook{{Signal: signal, PIDFile: pidFile}}
 	}
@@ -153,13 +155,13 @@ func take[T any](s settings, key, want string) (value T, found bool) {
 	delete(s.block, key)
 	value, ok := v.(T)
 	if found && !ok {
-		s.add("%s: want %s", key, want)
+		s.add("%s must be %s", key, want)
 	}
 	return value, ok
 }
 
 func (s settings) text(key string) string {
-	v, _ := take[string](s, key, "a text in double quotes")
+	v, _ := take[string](s, key, "a string in double quotes")
 	return v
 }
 
@@ -171,7 +173,7 @@ func (s settings) flag(key string, otherwise bool) bool {
 		return true
 	case "false", "0":
 	default:
-		s.add("%s: want true or false", key)
+		s.add("%s must be true or false", key)
 	}
 	return false
 }
@@ -188,7 +190,7 @@ func (s settings) scalar(key string) string {
 func (s settings) number(key string, most int64) int64 {
 	n, err := strconv.ParseInt(cmp.Or(s.scalar(key), "0"), 0, 64)
 	if err != nil || n < 0 || n > most {
-		s.add("%s: want a number from 0 to %d (%#o in octal, which needs the leading 0)", key, most, most)
+		s.add("%s must be a number from 0 to %d (%#o in octal, which needs the leading 0)", key, most, most)
 	}
 	return n
 }
@@ -203,7 +205,7 @@ func (s settings) texts(key string) (out []string) {
 	for _, v := range list {
 		text, ok := v.(string)
 		if !ok {
-			s.add("%s: want a list of texts in double quotes", key)
+			s.add("%s must be a list of strings in double quotes", key)
 		}
 		out = append(out, text)
 	}
@@ -216,7 +218,7 @@ func (s settings) blocks(key string) (out []settings) {
 		if block, ok := v.(hclfile.Block); ok {
 			out = append(out, settings{block, s.faults})
 		} else {
-			s.add("%s: want blocks in braces", key)
+			s.add("%s must contain only blocks in braces", key)
 		}
 	}
 	return out
@@ -224,7 +226,7 @@ func (s settings) blocks(key string) (out []settings) {
 
 func (s settings) refuseRest() {
 	for _, key := range slices.Sorted(maps.Keys(s.block)) {
-		s.add("%q is no key of spiffe-helper's", key)
+		s.add("%q is not a known spiffe-helper setting", key)
 	}
 }
 
@@ -259,7 +261,7 @@ func (c *child) renew(ctx context.Context, log *slog.Logger) error {
 	go func() {
 		defer close(ended)
 		if err := cmd.Wait(); err != nil && ctx.Err() == nil {
-			log.Warn("cmd has failed: it starts again at the next renewal", "error", err)
+			log.Warn("the program in cmd failed, and will be started again at the next renewal", "error", err)
 		}
 	}()
 	return nil

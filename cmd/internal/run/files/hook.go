@@ -47,7 +47,7 @@ func (h *Hook) complete(f *faults) {
 		kinds++
 		f.absolute("pid_file", h.PIDFile)
 		if SignalNumber(h.Signal) == 0 {
-			f.add("signal %q: want a name such as HUP or USR1", h.Signal)
+			f.add("signal %q must be a signal name such as HUP or USR1", h.Signal)
 		}
 	}
 	if len(h.Command) > 0 {
@@ -59,7 +59,7 @@ func (h *Hook) complete(f *faults) {
 	if h.URL != "" || h.Method != "" {
 		kinds++
 		if u, err := url.Parse(h.URL); err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" {
-			f.add("url: want http://HOST/PATH or https://HOST/PATH") // not quoted, because it may hold a token
+			f.add("url must be http://HOST/PATH or https://HOST/PATH") // not quoted, because it may hold a token
 		}
 		f.oneOf("method", &h.Method, "POST", "PUT", "GET", "PATCH")
 	}
@@ -107,7 +107,7 @@ func (h *Hook) RunCommand(ctx context.Context, out io.Writer) error {
 	case err == nil || errors.Is(err, exec.ErrWaitDelay):
 		return nil
 	case errors.Is(ctx.Err(), context.DeadlineExceeded):
-		return fmt.Errorf("it was killed after %v", h.Timeout)
+		return fmt.Errorf("the command timed out and was killed after %v", h.Timeout)
 	default:
 		return err
 	}
@@ -126,11 +126,12 @@ func (h *Hook) request(ctx context.Context) error {
 	}
 	res, err := client.Do(req)
 	if err != nil {
-		return fmt.Errorf("asking %s: %w", req.URL.Host, errors.Unwrap(err)) // the outer error quotes the URL
+		return fmt.Errorf("sending the reload request to %s: %w",
+			req.URL.Host, errors.Unwrap(err)) // the outer error quotes the URL
 	}
 	res.Body.Close()
 	if res.StatusCode/100 != 2 {
-		return fmt.Errorf("asking %s: it answered with status %d", req.URL.Host, res.StatusCode)
+		return fmt.Errorf("the reload request to %s failed with status %d", req.URL.Host, res.StatusCode)
 	}
 	return nil
 }
@@ -146,10 +147,10 @@ func (h *Hook) SendSignal() error {
 	pid := int(n)
 	switch {
 	case err != nil || pid <= 0:
-		return fmt.Errorf("sending %s: %s does not hold the number of a process", h.Signal, h.PIDFile)
+		return fmt.Errorf("cannot send %s, because %s does not contain a process ID", h.Signal, h.PIDFile)
 	case pid == os.Getpid():
-		return fmt.Errorf("sending %s: %s names process %d, which is this one: containers of a pod know each other's "+
-			"processes with shareProcessNamespace: true", h.Signal, h.PIDFile, pid)
+		return fmt.Errorf("cannot send %s, because %s contains PID %d, which is countersign-agent itself. To signal "+
+			"a process in another container, set shareProcessNamespace: true on the pod", h.Signal, h.PIDFile, pid)
 	}
 	p, err := os.FindProcess(pid) // it holds a pidfd, so the process that is checked is the one that is signalled
 	if err != nil {
@@ -158,17 +159,18 @@ func (h *Hook) SendSignal() error {
 	defer p.Release()
 	owner := info.Sys().(*syscall.Stat_t).Uid
 	if err = p.Signal(syscall.Signal(0)); err == nil && os.Geteuid() == 0 && owner != 0 && !runsAs(pid, owner) {
-		return fmt.Errorf("sending %s: %s belongs to user %d, and process %d does not: "+
-			"give the file to root or to the program's user", h.Signal, h.PIDFile, owner, pid)
+		return fmt.Errorf("did not send %s, because the PID file %s belongs to user %d but process %d runs as "+
+			"another user. Make root or the program's user the owner of the file", h.Signal, h.PIDFile, owner, pid)
 	}
 	if err == nil {
 		err = p.Signal(SignalNumber(h.Signal))
 	}
 	switch {
 	case errors.Is(err, os.ErrProcessDone):
-		return fmt.Errorf("sending %s: %w %d, which %s names", h.Signal, errNoProcess, pid, h.PIDFile)
+		return fmt.Errorf("sending %s: %w %d (read from %s)", h.Signal, errNoProcess, pid, h.PIDFile)
 	case errors.Is(err, syscall.EPERM):
-		return fmt.Errorf("sending %s to process %d: it is another user's: run both as the same one", h.Signal, pid)
+		return fmt.Errorf("cannot send %s to process %d, which belongs to another user. Run countersign-agent and "+
+			"the program as the same user", h.Signal, pid)
 	case err != nil:
 		return fmt.Errorf("sending %s to process %d: %w", h.Signal, pid, err)
 	}

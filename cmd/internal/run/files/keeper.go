@@ -55,7 +55,7 @@ type keeper struct {
 
 // keep writes the files until ctx ends. With once it returns when they are complete.
 func (k *keeper) keep(ctx context.Context, once bool) (fatal error) {
-	write := k.task("write the files", "the files are not current: trying again", k.wake)
+	write := k.task("write the files", "could not update the files: trying again", k.wake)
 	write.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		err := k.update(ctx)
 		if ctx.Err() != nil && err != nil {
@@ -112,10 +112,10 @@ func (k *keeper) update(ctx context.Context) error {
 		if f.Format == "jwt" {
 			c, err = k.token(ctx, f, m, last)
 		} else if c, err = f.render(m, last); err != nil {
-			return fmt.Errorf("making %s: %w", f.Name, err)
+			return fmt.Errorf("creating %s: %w", f.Name, err)
 		}
 		if err != nil {
-			errs = append(errs, fmt.Errorf("making %s: %w", f.Name, err))
+			errs = append(errs, fmt.Errorf("creating %s: %w", f.Name, err))
 			continue
 		}
 		errs = append(errs, f.missingBundle(m))
@@ -253,7 +253,7 @@ func (k *keeper) runHook(ctx context.Context, h *Hook) error {
 	k.mu.Unlock()
 	err := h.run(ctx)
 	if err == nil {
-		k.log.Info("a reload worked")
+		k.log.Info("reloaded the program")
 	} else if first && h.findsNobody(err) { // the program reads the files when it starts
 		return nil
 	}
@@ -266,7 +266,7 @@ func (k *keeper) problem() string {
 	defer k.mu.Unlock()
 	switch {
 	case errors.Is(k.writeErr, errEnded):
-		return "this process does not have the identity"
+		return "this process does not have the requested identity"
 	case k.writes == 0:
 		return "the files are not written yet"
 	case !k.endsAt.IsZero() && time.Now().After(k.endsAt):

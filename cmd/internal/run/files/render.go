@@ -25,6 +25,7 @@ import (
 	"countersign.io/countersign/cmd/internal/run/files/keystore"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/fips"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/workloadapi/files"
 )
 
@@ -96,7 +97,8 @@ func (f *file) missingBundle(m material) error {
 	if f.TrustDomain == "" || len(chosen(f, m, "bundle", m.x509.Bundles())) > 0 {
 		return nil
 	}
-	return fmt.Errorf("%s has no roots: the entry of %s does not federate with %s", f.Name, m.svid.ID, f.TrustDomain)
+	return fmt.Errorf("%s has no roots, because the entry of %s does not federate with %s",
+		f.Name, m.svid.ID, f.TrustDomain)
 }
 
 func (f *file) certificates(m material, part string) (certs []*x509.Certificate) {
@@ -139,15 +141,15 @@ func keyBlock(key crypto.Signer, form string) (*pem.Block, error) {
 		if k, ok := key.(*rsa.PrivateKey); ok {
 			return &pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(k)}, nil
 		}
-		return nil, fmt.Errorf("%w: key_form pkcs1 needs an RSA key, and the agent made another kind: "+
-			"set key_type: rsa-2048 in the agent's configuration, or use pkcs8", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: key_form pkcs1 needs an RSA key, but the SVID has another key type. Set "+
+			"key_type: rsa-2048 in the agent's configuration, or use pkcs8", identity.ErrInvalid)
 	case "sec1":
 		if k, ok := key.(*ecdsa.PrivateKey); ok {
 			der, err := x509.MarshalECPrivateKey(k)
 			return &pem.Block{Type: "EC PRIVATE KEY", Bytes: der}, err
 		}
-		return nil, fmt.Errorf("%w: key_form sec1 needs an EC key, and the agent made another kind: "+
-			"set key_type: ec-p256 in the agent's configuration, or use pkcs8", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: key_form sec1 needs an EC key, but the SVID has another key type. Set key_type: "+
+			"ec-p256 in the agent's configuration, or use pkcs8", identity.ErrInvalid)
 	}
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	return &pem.Block{Type: "PRIVATE KEY", Bytes: der}, err
@@ -201,12 +203,13 @@ func (f *file) password() (string, error) {
 		return "", fmt.Errorf("%w: password_file: %v", identity.ErrInvalid, err)
 	}
 	if mode := info.Mode().Perm(); mode&0o006 != 0 {
-		return "", fmt.Errorf("%w: password_file %s has mode %04o, which lets every user in: run chmod o-rw on it, "+
-			"or set defaultMode: 0440 on a Secret's volume", identity.ErrInvalid, f.PasswordFile, mode)
+		return "", fmt.Errorf("%w: password_file %s has mode %04o, which gives every user access. For a Secret "+
+			"volume, set defaultMode: 0440. Otherwise, run: `chmod o-rw %s`",
+			identity.ErrInvalid, f.PasswordFile, mode, shellword.Quote(f.PasswordFile))
 	}
 	password := strings.TrimRight(string(data), "\r\n")
 	if password == "" || !isPrintable(password) { // Java refuses other passwords for PKCS#12
-		return "", fmt.Errorf("%w: password_file %s: want one line of printable ASCII", identity.ErrInvalid,
+		return "", fmt.Errorf("%w: password_file %s must contain one line of printable ASCII", identity.ErrInvalid,
 			f.PasswordFile)
 	}
 	return password, nil
@@ -242,7 +245,7 @@ func keySet(keys []jose.JSONWebKey) jose.JSONWebKeySet {
 }
 
 // errEnded means that the agent has said that this process does not have the identity.
-var errEnded = errors.New("this process does not have the identity")
+var errEnded = errors.New("this process does not have the requested identity")
 
 // choose returns the folder's SVID.
 func (d *folder) choose(svids []*x509svid.SVID) (*x509svid.SVID, error) {
@@ -253,7 +256,7 @@ func (d *folder) choose(svids []*x509svid.SVID) (*x509svid.SVID, error) {
 		}
 		has = append(has, fmt.Sprintf("%s (hint %q)", s.ID, s.Hint))
 	}
-	return nil, fmt.Errorf("%w: %w %s: it has %s", identity.ErrDenied, errEnded,
+	return nil, fmt.Errorf("%w: %w %s. Its identities are %s", identity.ErrDenied, errEnded,
 		cmp.Or(d.Identity, "with the hint "+d.Hint), strings.Join(has, ", "))
 }
 

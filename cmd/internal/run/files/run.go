@@ -102,13 +102,13 @@ func (r *runner) run(ctx context.Context) error {
 	var errs []error
 	for _, k := range r.keepers {
 		if r.Once && k.writeErr != nil {
-			errs = append(errs, fmt.Errorf("%s is not complete: %w", k.label(), k.writeErr))
+			errs = append(errs, fmt.Errorf("could not write all files in %s: %w", k.label(), k.writeErr))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-var errGaveUp = errors.New("the Workload API refused the request for good")
+var errGaveUp = errors.New("the Workload API rejected the request with a permanent error")
 
 func (d *folder) needsJWTBundles() bool {
 	return slices.ContainsFunc(d.Files, func(f file) bool { return f.isJWTBundle() })

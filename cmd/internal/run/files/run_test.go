@@ -194,7 +194,7 @@ func TestIdentityEnds(t *testing.T) {
 			t.Errorf("an agent that is away ends the identity: %v", err)
 		}
 		r.feed.OnX509ContextWatchError(status.Error(codes.PermissionDenied, "no identity"))
-		r.untilHealth(503, "does not have the identity")
+		r.untilHealth(503, "does not have the requested identity")
 		if kept := r.read("key") != ""; kept != (choice == "keep") || r.read("cert") == "" {
 			t.Errorf("%s: the key is kept: %v", choice, kept)
 		}
@@ -296,8 +296,8 @@ func TestRefusesAtTheStart(t *testing.T) {
 	const store = "{name: s, format: pkcs12, holds: [key, chain], password_file: DIR/"
 	for item, says := range map[string]string{
 		"{name: k, holds: [key], key_form: pkcs1}": "key_type: rsa-2048",
-		"{name: open, holds: [key]}":               "is not a link that",
-		store + "open}":                            "lets every user in",
+		"{name: open, holds: [key]}":               "is not a symlink that",
+		store + "open}":                            "gives every user access",
 		store + "lines}":                           "one line",
 		store + "none}":                            "no such file",
 	} {

@@ -56,7 +56,8 @@ func (p *provider) retryFailure() {
 
 func (p *provider) healthz() string {
 	if last := p.currentFailure(); last != nil {
-		return fmt.Sprintf("this API server cannot read some Secrets, because decrypting a seed failed: %v", last.err)
+		return fmt.Sprintf("this API server cannot read some Secrets, because the seed of their data encryption keys "+
+			"could not be decrypted: %v", last.err)
 	}
 	return "ok"
 }

@@ -184,7 +184,7 @@ func TestStatusOutlastsAnOutageButNoRefusal(t *testing.T) {
 		}
 		m.old = true
 		_, err = statusOf(t, p)
-		wantError(t, err, codes.FailedPrecondition, "upgrade all members")
+		wantError(t, err, codes.FailedPrecondition, "Upgrade all members")
 	})
 }
 
@@ -202,7 +202,7 @@ func TestDecryptSaysWhatIsWrong(t *testing.T) {
 	refused([]byte("vault:v1:AAAA"), "1", codes.InvalidArgument, "another kind of KMS provider")
 	refused(first.Ciphertext, "countersign:other:v1:00", codes.PermissionDenied, `transit key "other": correct --key`)
 	refused([]byte(ordinary), second.KeyId, codes.InvalidArgument, "another context")
-	refused(first.Ciphertext, second.KeyId, codes.InvalidArgument, "but is stored with")
+	refused(first.Ciphertext, second.KeyId, codes.InvalidArgument, "but the API server stored it with")
 	m.key = newKey()
 	refused(first.Ciphertext, first.KeyId, codes.InvalidArgument, "restore a backup")
 	refused(second.Ciphertext, second.KeyId, codes.NotFound, "restore a backup")

@@ -79,7 +79,7 @@ func (p *provider) transit(ctx context.Context, operation, key string,
 		return nil, secrets.Explain(err)
 	}
 	if len(res.KeyFingerprint) == 0 { // such a member has not marked the key either
-		return nil, fmt.Errorf("%w: the member is of a release without KMS providers: upgrade all members",
+		return nil, fmt.Errorf("%w: the member is too old to support KMS providers. Upgrade all members",
 			identity.ErrPrecondition)
 	}
 	if key == p.key {
@@ -113,25 +113,27 @@ func (p *provider) Decrypt(ctx context.Context, req *kmsv2.DecryptRequest) (*kms
 func (p *provider) decrypt(ctx context.Context, req *kmsv2.DecryptRequest) ([]byte, error) {
 	rest, ours := strings.CutPrefix(req.KeyId, keyIDPrefix)
 	if !ours {
-		return nil, fmt.Errorf("%w: another kind of KMS provider encrypted this, under the key ID %+.80q: keep that "+
-			"provider in the EncryptionConfiguration, and give this one another name", identity.ErrInvalid, req.KeyId)
+		return nil, fmt.Errorf("%w: this data was encrypted by another kind of KMS provider (key ID %+.80q). Keep "+
+			"that provider in the EncryptionConfiguration, and give the Countersign provider a different name",
+			identity.ErrInvalid, req.KeyId)
 	}
 	// After a change of --key, etcd holds ciphertexts of both keys, and the API server needs all of them to start.
 	key, _, _ := strings.Cut(rest, ":")
 	res, err := p.transit(ctx, "decrypt", key, req.Ciphertext)
 	switch {
 	case key != p.key && errors.Is(err, identity.ErrDenied):
-		return nil, fmt.Errorf("%w (this was encrypted with transit key %+.80q: correct --key, or let the provider "+
-			"decrypt with both keys)", err, key)
+		return nil, fmt.Errorf("%w. The data was encrypted with a different transit key, %+.80q. Correct --key, or "+
+			"allow the provider to decrypt with both keys", err, key)
 	case errors.Is(err, identity.ErrInvalid), errors.Is(err, identity.ErrNotFound):
 		p.noteNeeded(req.KeyId)
-		return nil, fmt.Errorf("%w (it needs the key ID %+.400q: if that version is lost, "+
-			"restore a backup that has it)", err, req.KeyId)
+		return nil, fmt.Errorf("%w. Decrypting this data needs the key ID %+.400q. If that key version is lost, "+
+			"restore a backup that has it", err, req.KeyId)
 	case err != nil:
 		return nil, err
 	case keyID(key, res) != req.KeyId:
 		clear(res.Output)
-		return nil, fmt.Errorf("%w: this was encrypted under the key ID %s, but is stored with %+.400q",
+		return nil, fmt.Errorf("%w: the data was encrypted with key ID %s, but the API server stored it with key ID "+
+			"%+.400q",
 			identity.ErrInvalid, keyID(key, res), req.KeyId)
 	}
 	return res.Output, nil
@@ -139,7 +141,7 @@ func (p *provider) decrypt(ctx context.Context, req *kmsv2.DecryptRequest) ([]by
 
 // failed logs an error under the API server's ID for the call, and returns it as a status with its whole text.
 func (p *provider) failed(what, uid string, err error) error {
-	p.log.Warn("a call of the API server failed", "call", what, "uid", identity.Printable(uid), "error", err)
+	p.log.Warn("a request from the API server failed", "call", what, "uid", identity.Printable(uid), "error", err)
 	return status.Errorf(api.Code(err), "%s with transit key %s: %v", what, p.key, err)
 }
 
@@ -220,8 +222,8 @@ func (p *provider) probe() error {
 		return err
 	}
 	if p.fault = err.Error(); p.keyID != "" {
-		p.log.Warn("no member answers: the API server works until it needs a seed, so do not restart it or "+
-			"this provider", "error", err)
+		p.log.Warn("no member answers. The API server keeps working with its cached encryption keys, so do not "+
+			"restart the API server or this provider", "error", err)
 	} else {
 		p.log.Error("the transit key cannot be used, so the API server is not ready", "key", p.key, "error", err)
 	}
@@ -237,7 +239,8 @@ func (p *provider) roundTrip() (*secretv1.TransitResponse, error) {
 	}
 	opened, err := p.transit(p.life, "decrypt", p.key, sealed.Output)
 	if err == nil && !bytes.Equal(opened.Output, text) {
-		err = fmt.Errorf("%w: the member decrypts to another text than it encrypted", identity.ErrPrecondition)
+		err = fmt.Errorf("%w: the transit key failed its self-test, because the decrypted data differs from the "+
+			"original", identity.ErrPrecondition)
 	}
 	return sealed, err
 }

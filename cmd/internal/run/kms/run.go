@@ -51,7 +51,8 @@ func ReadClusterCAs(path string, optional bool) (hashes [][]byte, _ error) {
 		}
 	}
 	if len(hashes) == 0 { // the API server's own certificate would pass for another cluster
-		return nil, fmt.Errorf("%w: --cluster-ca %s has no CA certificate: give the one that kubeconfigs trust",
+		return nil, fmt.Errorf("%w: --cluster-ca %s has no CA certificate. Give the cluster's CA certificate, as "+
+			"used in kubeconfig files",
 			identity.ErrInvalid, path)
 	}
 	return hashes, nil

@@ -28,20 +28,21 @@ func (s *Source) aws(ctx context.Context) ([]byte, error) {
 	out, err := cmd.Output()
 	switch {
 	case errors.Is(err, exec.ErrNotFound):
-		return nil, fmt.Errorf("%w: there is no program aws in $PATH: install the AWS CLI, or use --token-path",
+		return nil, fmt.Errorf("%w: the program \"aws\" was not found in $PATH. Install the AWS CLI, or use "+
+			"--token-path",
 			identity.ErrInvalid)
 	// As a container's first process, exec collects every child, so the exit status is lost.
 	case err == nil, errors.Is(err, syscall.ECHILD) && len(out) > 0:
 		return out, nil
 	case ctx.Err() != nil:
-		return nil, fmt.Errorf("%w: aws sts get-web-identity-token did not end in %v: check that STS is reachable",
+		return nil, fmt.Errorf("%w: \"aws sts get-web-identity-token\" timed out after %v. Check that STS is reachable",
 			identity.ErrUnavailable, cliTime)
 	case strings.Contains(strings.ToLower(stderr.String()), "invalid choice"):
-		return nil, fmt.Errorf("%w: the AWS CLI is too old for sts get-web-identity-token (invalid choice): "+
-			"install one from 2025-11-19 or later", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the AWS CLI is too old for \"sts get-web-identity-token\" (invalid choice). "+
+			"Install a release from 2025-11-19 or later", identity.ErrInvalid)
 	}
-	return nil, fmt.Errorf("%w: aws sts get-web-identity-token: %v: %s: check $AWS_REGION, that the role may call "+
-		"sts:GetWebIdentityToken, and that the account has outbound identity federation enabled",
+	return nil, fmt.Errorf("%w: \"aws sts get-web-identity-token\" failed (%v: %s). Check $AWS_REGION, that the role "+
+		"may call sts:GetWebIdentityToken, and that the account has outbound identity federation enabled",
 		identity.ErrUnavailable, err, quote(causeIn(stderr.String()), ""))
 }
 

@@ -58,7 +58,7 @@ type Source struct {
 // New fetches nothing. Every address and path comes from getenv, and only metadata services have a default.
 func New(name, audience string, getenv func(string) string) (*Source, error) {
 	if fetchers[name] == nil {
-		return nil, fmt.Errorf("%w: --platform %q: want one of %s", identity.ErrInvalid, name,
+		return nil, fmt.Errorf("%w: --platform %q must be one of %s", identity.ErrInvalid, name,
 			strings.Join(Names(), ", "))
 	}
 	return &Source{name: name, audience: audience, getenv: getenv, pause: time.Second}, nil
@@ -130,34 +130,35 @@ func (s *Source) fetch(ctx context.Context) ([]byte, error) {
 	}
 	token = bytes.TrimSpace(token)
 	if len(token) > identity.MaxTokenBytes || !identity.IsCompact(token) || bytes.Count(token, []byte(".")) != 2 {
-		return nil, fmt.Errorf("%w: what it gave is not a JSON Web Token of at most %d bytes",
+		return nil, fmt.Errorf("%w: the platform's token is not a JSON Web Token, or is longer than %d bytes",
 			identity.ErrInvalid, identity.MaxTokenBytes)
 	}
 	return token, nil
 }
 
 func unset(variable, advice string) error {
-	return fmt.Errorf("%w: $%s is not set: %s", identity.ErrInvalid, variable, advice)
+	return fmt.Errorf("%w: $%s is not set. %s", identity.ErrInvalid, variable, advice)
 }
 
 func (s *Source) github(ctx context.Context) ([]byte, error) {
 	const urlVariable, tokenVariable = "ACTIONS_ID_TOKEN_REQUEST_URL", "ACTIONS_ID_TOKEN_REQUEST_TOKEN"
 	for _, variable := range []string{urlVariable, tokenVariable} {
 		if s.getenv(variable) == "" {
-			return nil, unset(variable, "give the job the permission id-token: write")
+			return nil, unset(variable, "Give the job the permission id-token: write")
 		}
 	}
 	return s.get(ctx, request{
 		url: s.getenv(urlVariable), query: url.Values{"audience": {s.audience}}, proxy: http.ProxyFromEnvironment,
 		header: "Authorization", value: "Bearer " + s.getenv(tokenVariable), field: "value",
-		secret: s.getenv(tokenVariable), advice: "check the job's permission id-token: write",
+		secret: s.getenv(tokenVariable), advice: "Check that the job has the permission id-token: write",
 	})
 }
 
 func (s *Source) gitlab(context.Context) ([]byte, error) {
 	const variable = "COUNTERSIGN_ID_TOKEN"
 	if s.getenv(variable) == "" {
-		return nil, unset(variable, "name it under id_tokens in the job, with the provider's audience as aud")
+		return nil, unset(variable, "Add this variable under id_tokens in the job, and set aud to the identity "+
+			"provider's audience")
 	}
 	return []byte(s.getenv(variable)), nil
 }
@@ -165,12 +166,12 @@ func (s *Source) gitlab(context.Context) ([]byte, error) {
 func (s *Source) nomad(context.Context) ([]byte, error) {
 	const variable = "NOMAD_SECRETS_DIR"
 	if s.getenv(variable) == "" {
-		return nil, unset(variable, "this is not a task of Nomad")
+		return nil, unset(variable, "Use --platform nomad only inside a Nomad task")
 	}
 	token, err := input.ReadToken(filepath.Join(s.getenv(variable), "nomad_countersign.jwt"))
 	if err != nil {
-		return nil, fmt.Errorf(`%w: %v: give the task an identity with name = "countersign", file = true, an aud `+
-			"and a ttl", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: cannot read the Nomad task's token (%v). Give the task an identity block with "+
+			"name = \"countersign\", file = true, an aud and a ttl", identity.ErrInvalid, err)
 	}
 	return token, nil
 }
@@ -181,7 +182,7 @@ func (s *Source) gcp(ctx context.Context) ([]byte, error) {
 		url:    "http://" + host + "/computeMetadata/v1/instance/service-accounts/default/identity",
 		query:  url.Values{"audience": {s.audience}, "format": {"full"}}, // full adds the project and the instance
 		header: "Metadata-Flavor", value: "Google",
-		advice: "check that this is Google Cloud, and that the workload has a service account",
+		advice: "Check that the workload runs on Google Cloud and has a service account",
 	})
 }
 
@@ -191,8 +192,8 @@ func (s *Source) azure(ctx context.Context) ([]byte, error) {
 		url:    strings.TrimSuffix(host, "/") + "/metadata/identity/oauth2/token",
 		query:  url.Values{"resource": {s.audience}, "api-version": {"2018-02-01"}},
 		header: "Metadata", value: "true", field: "access_token", updates: true,
-		advice: "check that this is Azure, that the workload has a managed identity, which $AZURE_CLIENT_ID must " +
-			"name if there are several, and that the tenant knows the audience",
+		advice: "Check that the workload runs on Azure with a managed identity, and that the audience is registered " +
+			"in the tenant. If there are several managed identities, choose one with $AZURE_CLIENT_ID",
 	}
 	// App Service, Functions and Container Apps have a service of their own.
 	if at, secret := s.getenv("IDENTITY_ENDPOINT"), s.getenv("IDENTITY_HEADER"); at != "" && secret != "" {

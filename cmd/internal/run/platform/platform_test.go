@@ -88,17 +88,17 @@ func TestServices(t *testing.T) {
 			fmt.Fprintf(w, c.out, token)
 		}))
 		for says, serve := range map[string]http.HandlerFunc{
-			"answers 302": func(w http.ResponseWriter, r *http.Request) {
+			"returned 302": func(w http.ResponseWriter, r *http.Request) {
 				http.Redirect(w, r, "/other", http.StatusFound)
 			},
-			"answers 400 (refused": func(w http.ResponseWriter, r *http.Request) {
+			"returned 400 (refused": func(w http.ResponseWriter, r *http.Request) {
 				http.Error(w, "refused "+r.Header.Get(c.header)+" and eyJhbGciOi.s3cret.c2ln", 400)
 			},
-			"answers 403: check": func(w http.ResponseWriter, _ *http.Request) {
+			"returned 403. Check": func(w http.ResponseWriter, _ *http.Request) {
 				http.Error(w, "<p>s3cret", http.StatusForbidden)
 			},
 			"not a JSON Web Token": func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "<html>s3cret") },
-			"at most": func(w http.ResponseWriter, _ *http.Request) {
+			"is longer than": func(w http.ResponseWriter, _ *http.Request) {
 				fmt.Fprintf(w, c.out, token+strings.Repeat("a", 1<<20))
 			},
 		} {
@@ -148,7 +148,7 @@ func TestLocalSources(t *testing.T) {
 	wantError(t, source(t, "github", nil, nil), "id-token: write")
 	wantError(t, source(t, "gitlab", nil, nil), "id_tokens")
 	wantError(t, source(t, "nomad", env, nil), "file = true")
-	wantError(t, source(t, "aws", nil, nil), "install the AWS CLI")
+	wantError(t, source(t, "aws", nil, nil), "Install the AWS CLI")
 	write("aws", "#!/bin/sh\necho AccessDenied >&2; exit 254\n")
 	wantError(t, source(t, "aws", nil, nil), "AccessDenied")
 	// The CLI prints its usage first. After an unknown command, it lists all that it knows.
@@ -243,7 +243,7 @@ func TestCallerThatGivesUpLearnsTheReason(t *testing.T) {
 		giveUp()
 		<-t.Context().Done()
 	})
-	if _, err := s.Token(ctx); !strings.Contains(fmt.Sprint(err), "answers 410 (updating)") {
+	if _, err := s.Token(ctx); !strings.Contains(fmt.Sprint(err), "returned 410 (updating)") {
 		t.Errorf("got %v, want the last answer", err)
 	}
 }

@@ -106,7 +106,7 @@ func (r request) send(ctx context.Context) ([]byte, error) {
 
 // unanswered is the error of a connection. A name that does not exist, or a bad certificate, does not pass.
 func (r request) unanswered(shown string, cause error) error {
-	err := fmt.Errorf("%w: asking %s: %v: %s", identity.ErrUnavailable, shown, cause, r.advice)
+	err := fmt.Errorf("%w: the request to %s failed (%v). %s", identity.ErrUnavailable, shown, cause, r.advice)
 	if name, ok := errors.AsType[*net.DNSError](cause); ok && name.IsNotFound {
 		return err
 	}
@@ -128,9 +128,9 @@ func (r request) refused(shown string, resp *http.Response, body []byte) error {
 	outage := status == http.StatusRequestTimeout || status == http.StatusTooManyRequests ||
 		status >= http.StatusInternalServerError || r.updates && status == http.StatusGone
 	if outage {
-		advice = "try again later"
+		advice = "Try again later"
 	}
-	err := fmt.Errorf("%w: %s answers %s: %s", identity.ErrUnavailable, shown, answer, advice)
+	err := fmt.Errorf("%w: %s returned %s. %s", identity.ErrUnavailable, shown, answer, advice)
 	if !outage && (!r.updates || status != http.StatusNotFound) {
 		return err
 	}

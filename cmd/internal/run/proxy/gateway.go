@@ -68,14 +68,14 @@ func NewGateway(c GatewayConfig) (*Gateway, error) {
 func bindFlag(flag, value string) (net.Listener, error) {
 	a, err := parseListen(value)
 	if err == nil && a.path != "" {
-		err = errors.New("want ip:port")
+		err = errors.New("expected ip:port")
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s: %v", identity.ErrInvalid, flag, err)
 	}
 	l, err := listen(a, 0)
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w: free that address, or name another", flag, err)
+		return nil, fmt.Errorf("cannot listen on %s (%w). Free that address, or choose another", flag, err)
 	}
 	return l, nil
 }
@@ -90,7 +90,7 @@ func (g *Gateway) open(c *GatewayConfig) (err error) {
 		}
 	}
 	if g.client, err = feed.New(c.Endpoint, spiffeid.ID{}, nil, false, c.Log); err != nil {
-		return fmt.Errorf("making the agent's client: %w", err)
+		return fmt.Errorf("creating the Workload API client: %w", err)
 	}
 	g.gateway, err = gateway.New(gateway.Config{
 		Listener: g.listen, Route: g.route, Log: c.Log, MaxConnections: c.MaxConnections, Drain: c.Drain,
@@ -163,7 +163,7 @@ func (g *Gateway) ready() error {
 	case g.draining.Load():
 		return errors.New("the gateway is stopping")
 	case !g.directory.KnowsExport(readyName):
-		return errors.New("waiting for the directory's first answer: see the gateway's log")
+		return errors.New("waiting for the first service discovery response from the agent. See the gateway's log")
 	}
 	return nil
 }

@@ -76,7 +76,7 @@ func (l *userListener) Accept() (net.Conn, error) {
 			return c, nil
 		}
 		if err == nil {
-			err = fmt.Errorf("its uid is %d, not %d", uid, l.uid)
+			err = fmt.Errorf("the caller has uid %d, expected %d", uid, l.uid)
 		}
 		l.logLimit.Do(func() { l.log.Warn("--same-user refused a caller", "listen", l.Addr().String(), "error", err) })
 		c.Close()
@@ -129,11 +129,13 @@ func socketOwner(from, to *net.TCPAddr) (uint32, error) {
 	binary.BigEndian.PutUint16(req.Socket.ToPort[:], uint16(to.Port))
 	answer, err := askSockDiag(&req)
 	if err != nil {
-		return 0, fmt.Errorf("asking the kernel for the caller's user: %w; a unix: listener works everywhere", err)
+		return 0, fmt.Errorf("cannot look up the caller's user in the kernel (%w). Listen on unix:/PATH instead of TCP",
+			err)
 	}
 	// Without an exact match the kernel answers with a listener on that port. It gives a closed socket to root.
 	if answer.Socket.ToPort != req.Socket.ToPort || answer.Inode == 0 {
-		return 0, errors.New("it closed its socket before its user was known; a unix: listener has no such limit")
+		return 0, errors.New("the caller closed its socket before the proxy could look up its user. To avoid this, " +
+			"listen on unix:/PATH instead of TCP")
 	}
 	return answer.UID, nil
 }

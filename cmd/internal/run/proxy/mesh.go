@@ -38,8 +38,8 @@ var captureBackoff = retry.Backoff{Min: 100 * time.Millisecond, Max: 2 * time.Se
 
 // Why a pod's proxy is not ready. Like the faults of the streams, they hold no names.
 const (
-	faultNoCapture = "waiting for the agent to capture the pod's connections: see the proxy's log"
-	faultNoMode    = "waiting for the directory to tell the namespace's mode: see the proxy's log"
+	faultNoCapture = "waiting for the agent to redirect the pod's connections to the proxy. See the proxy's log"
+	faultNoMode    = "waiting to learn the namespace's mode (strict or permissive). See the proxy's log"
 )
 
 // Mesh holds what the injection gives a pod's proxy, as it was given.
@@ -67,20 +67,23 @@ type pod struct {
 
 func parseMesh(c *Config) (*pod, error) {
 	if len(c.Inbound)+len(c.Outbound) > 0 || c.ID != "" || c.SameUser || c.RemoteCallers || c.Monitoring.Health != "" {
-		return nil, errors.New("--mesh excludes --inbound, --outbound, --id, --same-user, --allow-remote-callers " +
-			"and --health: the pod's annotations configure this proxy")
+		return nil, errors.New("--mesh cannot be combined with --inbound, --outbound, --id, --same-user, " +
+			"--allow-remote-callers or --health. Configure a mesh proxy through the pod's annotations")
 	}
 	settings, err := mesh.DecodePod(c.Mesh.Pod)
 	if err != nil {
-		return nil, fmt.Errorf("--mesh: %w: let the webhook or countersign inject write it", err)
+		return nil, fmt.Errorf("--mesh has an invalid value (%w). Let the webhook or \"countersign inject\" set this "+
+			"flag", err)
 	}
 	if _, err := mesh.ParseKey(mesh.Key{Namespace: c.Mesh.Namespace}.String()); err != nil {
-		return nil, fmt.Errorf("%s is %.80q: --mesh needs the pod's namespace there", mesh.EnvNamespace,
+		return nil, fmt.Errorf("%s is %.80q, but with --mesh this variable must be the pod's namespace",
+			mesh.EnvNamespace,
 			c.Mesh.Namespace)
 	}
 	ip, err := netip.ParseAddr(c.Mesh.PodIP)
 	if err != nil {
-		return nil, fmt.Errorf("%s is %.80q: --mesh needs the pod's address there", mesh.EnvPodIP, c.Mesh.PodIP)
+		return nil, fmt.Errorf("%s is %.80q, but with --mesh this variable must be the pod's IP address",
+			mesh.EnvPodIP, c.Mesh.PodIP)
 	}
 	if len(settings.MetricsReaders) > 0 {
 		c.Monitoring.Metrics, c.Monitoring.Readers = fmt.Sprint(":", settings.MetricsPort()), settings.MetricsReaders
@@ -103,8 +106,9 @@ func (s *Service) bindPod(host string, port uint16) (net.Listener, error) {
 	plain.SetMultipathTCP(false) // such a socket does not tell the original destination
 	l, err := plain.Listen(context.Background(), "tcp", net.JoinHostPort(host, strconv.Itoa(int(port))))
 	if err != nil {
-		return nil, fmt.Errorf("%w: the proxy needs the ports %d to %d: give the pod the annotation %s with the "+
-			"first of three free ports", err, s.pod.OutboundPort(), s.pod.ProbePort(), mesh.AnnotationProxyPort)
+		return nil, fmt.Errorf("%w. The proxy needs the ports %d to %d. To use other ports, set the pod annotation "+
+			"%s to the first of three consecutive free ports",
+			err, s.pod.OutboundPort(), s.pod.ProbePort(), mesh.AnnotationProxyPort)
 	}
 	s.closers = append(s.closers, l)
 	return l, nil
@@ -182,7 +186,7 @@ func (s *Service) runMesh(ctx, watching context.Context, g *errgroup.Group) {
 			s.proxy.SetStrict(strict)
 			p.network.setMode(watching, strict, s.log)
 			p.hasMode.Store(true)
-			s.log.Info("the proxy has its namespace's mode", "strict", strict)
+			s.log.Info("the proxy received its namespace's mode", "strict", strict)
 		})
 		return nil
 	})
@@ -195,21 +199,22 @@ func (s *Service) capture(ctx context.Context) {
 	task.Task{
 		Name: "hold back connections until their destination answers", Backoff: captureBackoff,
 		Log: s.log, Level: slog.LevelInfo, // every restart of the agent causes this
-		Message: "cannot hold back new connections until their destination answers: asking the agent again",
+		Message: "the agent's packet queue is unavailable, so connections to a destination that is down are reset " +
+			"instead of refused: trying again",
 	}.Run(ctx, func(ctx context.Context, healthy func()) error {
 		queue, err := s.requestQueue(ctx)
 		if err != nil {
 			return err
 		}
 		if queue == nil {
-			s.log.Warn("cannot hold back new connections until their destination answers: "+
-				"programs will see a reset in place of a refusal if it is down",
+			s.log.Warn("the agent provides no packet queue, so connections to a destination that is down are reset "+
+				"instead of refused",
 				"hint", "see the agent's log, or upgrade the agent and then restart the pod")
 			return task.ErrFinished
 		}
 		healthy()
 		queue.Serve(ctx, s.proxy.Predial)
-		return errors.New("the agent has closed the queue")
+		return errors.New("the agent has closed the packet queue")
 	})
 }
 
@@ -218,7 +223,8 @@ func (s *Service) capture(ctx context.Context) {
 func (s *Service) requestQueue(ctx context.Context) (queue *capture.Queue, refused error) {
 	captured := task.Task{
 		Name: "capture the pod's connections", ReportedBy: faultNoCapture, Backoff: captureBackoff,
-		Log: s.log, Message: "the pod's connections are not captured yet, so its programs do not start",
+		Log: s.log, Message: "the pod's connections are not redirected to the proxy yet, so its other containers " +
+			"cannot start",
 	}.Retry(ctx, func(ctx context.Context) error {
 		limited, cancel := context.WithTimeout(ctx, captureTimeout)
 		defer cancel()
@@ -255,11 +261,12 @@ func (s *Service) testCapture(ctx context.Context) error {
 	}
 	p.network.rulesWritten(ctx, s.log)
 	if noSource != nil {
-		s.log.Warn("programs will see the pod's own address as their caller's", "error", noSource,
+		s.log.Warn("cannot preserve client IP addresses, so programs will see connections as coming from the pod's "+
+			"own address", "error", noSource,
 			"hint", "see the agent's log, or upgrade the agent and then restart the pod")
 	}
 	p.captured.Store(true)
-	s.log.Info("the pod's connections are captured")
+	s.log.Info("the pod's connections are redirected to the proxy")
 	return nil
 }
 
@@ -270,7 +277,7 @@ func (s *Service) awaitOtherName(ctx context.Context) error {
 	if !s.client.Await(ctx, func(st *feed.State) bool { f = st.Identity; return f.Reason == feed.FaultOtherID }) {
 		return nil
 	}
-	return fmt.Errorf("%w: the pod's identity has changed (%s): the proxy exits, so that the kubelet restarts it",
+	return fmt.Errorf("%w: the pod's identity has changed (%s). The proxy is exiting so that the kubelet restarts it",
 		identity.ErrUnavailable, f.Detail)
 }
 

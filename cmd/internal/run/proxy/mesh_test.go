@@ -205,9 +205,9 @@ func TestPodMetricsAreForReaders(t *testing.T) {
 
 func TestMeshFlags(t *testing.T) {
 	for want, change := range map[string]func(*Config){
-		"--mesh excludes":  func(c *Config) { c.Inbound = []string{"127.0.0.1:0=127.0.0.1:1"} },
+		"--mesh cannot be": func(c *Config) { c.Inbound = []string{"127.0.0.1:0=127.0.0.1:1"} },
 		"mesh settings":    func(c *Config) { c.Mesh.Pod = "{" },
-		"three free ports": func(c *Config) { c.Mesh.Pod = `{"port":65535}` },
+		"1024 and 65533":   func(c *Config) { c.Mesh.Pod = `{"port":65535}` },
 		mesh.EnvNamespace:  func(c *Config) { c.Mesh.Namespace = "" },
 		mesh.EnvPodIP:      func(c *Config) { c.Mesh.PodIP = "$(POD_IP)" },
 	} {
@@ -243,7 +243,7 @@ func TestGateway(t *testing.T) {
 		}
 		g.Close()
 	})
-	awaitPage(t, g.health.Addr().String(), "/ready", "first answer")
+	awaitPage(t, g.health.Addr().String(), "/ready", "first service discovery response")
 	r.startAgent(false)
 	r.directory.set(mesh.Key{Export: readyName}, destination(meshv1.Destination_KIND_REFUSED))
 	awaitPage(t, g.health.Addr().String(), "/metrics", gatewayPrefix+"ready 1")

@@ -33,7 +33,8 @@ type Monitoring struct {
 func (m *Monitoring) parse() (err error) {
 	if (m.Metrics == "") != (len(m.Readers) == 0) {
 		return errors.New(
-			"--metrics and --metrics-reader need each other; --health has metrics without names for anyone")
+			"--metrics and --metrics-reader must be used together. For unauthenticated metrics without service " +
+				"names, use --health")
 	}
 	if m.health, err = parseListen(m.Health); err != nil && m.Health != "" {
 		return fmt.Errorf("--health: %w", err)
@@ -53,7 +54,7 @@ func (m *Monitoring) parse() (err error) {
 
 func (m *Monitoring) authorize(id spiffeid.ID) error {
 	if !slices.ContainsFunc(m.readers, func(p identity.Pattern) bool { return p.Matches(id.String()) }) {
-		return fmt.Errorf("%s is no --metrics-reader", id)
+		return fmt.Errorf("%s is not allowed by --metrics-reader", id)
 	}
 	return nil
 }
@@ -105,7 +106,7 @@ func (s *Service) debugSource(c *Config) diagnostics.Source {
 func (s *Service) serveByService(ctx context.Context, l net.Listener) error {
 	registry := prometheus.NewRegistry()
 	if err := registry.Register(prometheus.CollectorFunc(s.collectByService)); err != nil {
-		return fmt.Errorf("making the table of metrics: %w", err)
+		return fmt.Errorf("registering the metrics: %w", err)
 	}
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, _ *http.Request) {

@@ -12,8 +12,9 @@ import (
 )
 
 const (
-	balancingFault = "the network plugin balances Services inside connect, so imported Services cannot be reached"
-	balancingHint  = "with Cilium set socketLB.hostNamespaceOnly=true, with Calico bpfConnectTimeLoadBalancing: " +
+	balancingFault = "the network plugin uses socket-level load balancing for Services, so imported Services cannot " +
+		"be reached"
+	balancingHint = "with Cilium set socketLB.hostNamespaceOnly=true, with Calico bpfConnectTimeLoadBalancing: " +
 		"Disabled, and then restart the pod"
 )
 
@@ -55,8 +56,8 @@ func (n *podNetwork) keepMode(ctx context.Context, log *slog.Logger) {
 	task.Task{
 		Name: "apply the namespace's mode to forwarded connections", Wake: n.applied,
 		Log: log.With("hint", "see the agent's log, or upgrade the agent"),
-		Message: "cannot apply the namespace's mode: in strict mode, " +
-			"containers inside this pod can call around the proxy",
+		Message: "cannot apply the namespace's mode to forwarded connections, so containers nested in this pod may " +
+			"bypass the proxy even in strict mode",
 	}.Every(ctx, task.OnWake, func(ctx context.Context) error {
 		n.mu.Lock()
 		defer n.mu.Unlock()
@@ -85,7 +86,8 @@ func (n *podNetwork) apply(ctx context.Context, log *slog.Logger) {
 	n.traced = true
 	to, err := n.realDestination(ctx, n.service)
 	if err != nil {
-		log.Info("it is unknown whether the network plugin balances Services inside connect", "error", err)
+		log.Info("could not detect whether the network plugin uses socket-level load balancing for Services",
+			"error", err)
 	} else if to != n.service {
 		n.balances.Store(true)
 		log.Warn(balancingFault, "dialled", n.service.String(), "reached", to.String(), "hint", balancingHint)

@@ -47,7 +47,8 @@ func parseAddress(s string) (address, error) {
 	n, badPort := strconv.ParseUint(port, 10, 16)
 	if _, notIP := netip.ParseAddr(host); err != nil || badPort != nil || len(host) > 254 ||
 		notIP != nil && !hostName.MatchString(host) {
-		return address{}, fmt.Errorf("address %.80q: want host:port, such as 127.0.0.1:8080 or [::1]:8080", s)
+		return address{}, fmt.Errorf("address %.80q must have the form host:port, such as 127.0.0.1:8080 or [::1]:8080",
+			s)
 	}
 	return address{host: host, port: uint16(n)}, nil
 }
@@ -59,7 +60,7 @@ func parseListen(s string) (address, error) {
 		a.host = "127.0.0.1"
 	}
 	if _, notIP := netip.ParseAddr(a.host); a.host != "" && notIP != nil {
-		return a, fmt.Errorf("address %.80q: want an IP address to listen on, or only :port", s)
+		return a, fmt.Errorf("address %.80q has a hostname, but a listener needs IP:PORT or :PORT", s)
 	}
 	return a, err
 }
@@ -91,7 +92,7 @@ func parseRoute(s string, outbound bool) (*route, error) {
 	parts := strings.Split(s, ",")
 	listen, target, ok := strings.Cut(parts[0], "=")
 	if !ok || outbound && len(parts) < 2 {
-		return nil, fmt.Errorf("%s: want %s", r.flag, want)
+		return nil, fmt.Errorf("%s must have the form %s", r.flag, want)
 	}
 	if err := r.parse(listen, target, parts[1:]); err != nil {
 		return nil, fmt.Errorf("%s: %w", r.flag, err)
@@ -103,7 +104,8 @@ func (r *route) parse(listen, target string, options []string) (err error) {
 	if path, ok := strings.CutPrefix(listen, "unix:"); ok && r.outbound {
 		r.listen.path = filepath.Clean(path)
 		if !filepath.IsAbs(path) || len(r.listen.path) > maxSocketPath {
-			return fmt.Errorf("want an absolute path of at most %d bytes, such as unix:/run/web/db.sock", maxSocketPath)
+			return fmt.Errorf("the socket must have an absolute path of at most %d bytes, such as "+
+				"unix:/run/web/db.sock", maxSocketPath)
 		}
 	} else if r.listen, err = parseListen(listen); err != nil {
 		return err
@@ -132,7 +134,7 @@ func (r *route) parse(listen, target string, options []string) (err error) {
 func parseID(s string) (spiffeid.ID, error) {
 	id, err := spiffeid.FromString(s)
 	if err != nil || id.Path() == "" {
-		return id, fmt.Errorf("%.200q: want one exact SPIFFE ID, such as spiffe://example.org/db", s)
+		return id, fmt.Errorf("%.200q must be one exact SPIFFE ID, such as spiffe://example.org/db", s)
 	}
 	return id, nil
 }
@@ -148,8 +150,8 @@ func (r *route) setInboundOption(option string) (err error) {
 	case key == "source":
 		r.in.Source, err = parseSource(value, r.target)
 	default:
-		err = fmt.Errorf("option %.40q: want xfcc, proxy-protocol, protocol=NAME or source=IP; "+
-			"repeat the flag for another port", option)
+		err = fmt.Errorf("unknown option %.40q. Use xfcc, proxy-protocol, protocol=NAME or source=IP. To add another "+
+			"port, repeat the flag", option)
 	}
 	return err
 }
@@ -158,10 +160,10 @@ func parseSource(value string, target address) (netip.Addr, error) {
 	source, err := netip.ParseAddr(value)
 	source = source.Unmap()
 	if err != nil || source.IsUnspecified() || source.IsMulticast() {
-		return source, fmt.Errorf("source %.80q: want an IP address of this machine, such as 127.0.0.6", value)
+		return source, fmt.Errorf("source %.80q must be an IP address of this machine, such as 127.0.0.6", value)
 	}
 	if ip, err := netip.ParseAddr(target.host); err == nil && ip.Unmap().Is4() != source.Is4() {
-		return source, fmt.Errorf("source %s cannot call %s: want both in IPv4, or both in IPv6", source, ip)
+		return source, fmt.Errorf("source %s and target %s must both be IPv4 or both be IPv6", source, ip)
 	}
 	return source, nil
 }
@@ -173,7 +175,8 @@ func (r *route) checkSource() error {
 	}
 	probe, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(netip.AddrPortFrom(r.in.Source, 0)))
 	if err != nil {
-		return fmt.Errorf("%w: %s: want a source that this machine has, such as 127.0.0.6: %v",
+		return fmt.Errorf("%w: cannot use the source address of %s (%v). Choose an address of this machine, such as "+
+			"127.0.0.6",
 			identity.ErrInvalid, r.flag, err)
 	}
 	return probe.Close()
@@ -184,21 +187,23 @@ func (r *route) setOutboundOption(option string) error {
 	case "protocol":
 		protocol, err := proxy.ParseProtocol(value)
 		if err != nil || protocol == proxy.ProtocolAuto {
-			return fmt.Errorf("protocol %.20q: want tcp, http1 or http2", value)
+			return fmt.Errorf("protocol %.20q must be tcp, http1 or http2", value)
 		}
 		r.protocol = protocol
 	case "name":
 		if r.name = strings.ToUpper(value); !routeName.MatchString(r.name) {
-			return fmt.Errorf("name %.40q: want a letter, then up to 31 letters and digits", value)
+			return fmt.Errorf("name %.40q must be a letter followed by up to 31 letters and digits", value)
 		}
 	case "mode":
 		mode, err := strconv.ParseUint(value, 8, 9)
 		if err != nil || r.listen.path == "" {
-			return fmt.Errorf("mode %.40q: want the permissions of a unix: listener, such as 0660", value)
+			return fmt.Errorf("mode %.40q must be octal permissions such as 0660, and can only be set on a "+
+				"unix:/PATH listener", value)
 		}
 		r.mode = fs.FileMode(mode)
 	default:
-		return fmt.Errorf("option %.40q: want name=NAME, mode=OCTAL or protocol=NAME; repeat the flag for another port",
+		return fmt.Errorf("unknown option %.40q. Use name=NAME, mode=OCTAL or protocol=NAME. To add another port, "+
+			"repeat the flag",
 			option)
 	}
 	return nil
@@ -216,15 +221,15 @@ func parseRoutes(ctx context.Context, c *Config) ([]*route, error) {
 			r.name = strconv.Itoa(i - len(c.Inbound) + 1)
 		}
 		if r.outbound && !r.listen.local() && !c.RemoteCallers {
-			return nil, fmt.Errorf("%s: whoever reaches this address would act under your name: listen on 127.0.0.1, "+
-				"[::1] or unix:/PATH, or add --allow-remote-callers", r.flag)
+			return nil, fmt.Errorf("%s listens on a non-loopback address, so anyone who can connect could use your "+
+				"identity. Listen on 127.0.0.1, [::1] or unix:/PATH, or add --allow-remote-callers", r.flag)
 		}
 		for _, o := range routes {
 			if o.listen == r.listen && (r.listen.port != 0 || r.listen.path != "") {
-				return nil, fmt.Errorf("%s and %s listen on the same address: give each its own", o.flag, r.flag)
+				return nil, fmt.Errorf("%s and %s listen on the same address. Use different addresses", o.flag, r.flag)
 			}
 			if r.outbound && o.name == r.name {
-				return nil, fmt.Errorf("%s and %s have the same name: give each its own", o.flag, r.flag)
+				return nil, fmt.Errorf("%s and %s have the same name. Use different names", o.flag, r.flag)
 			}
 		}
 		routes = append(routes, r)
@@ -253,7 +258,8 @@ func refuseLoops(ctx context.Context, routes []*route) error {
 		}
 		if follow(start) {
 			return fmt.Errorf(
-				"%s: its target leads back to its listener: the proxy and the program need different ports",
+				"%s forms a loop, because its target leads back to its listener. Use different ports for the proxy "+
+					"and the program",
 				start.flag)
 		}
 	}

@@ -93,7 +93,7 @@ func (s *Service) parse(ctx context.Context, c *Config) (id spiffeid.ID, err err
 		}
 	}
 	if c.SameUser && c.RemoteCallers {
-		return id, errors.New("--same-user refuses the callers that --allow-remote-callers lets in: give one")
+		return id, errors.New("--same-user and --allow-remote-callers cannot be combined")
 	}
 	if c.ID != "" {
 		if id, err = parseID(c.ID); err != nil {
@@ -140,7 +140,7 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 	}
 	s.client, err = feed.New(c.Endpoint, id, completePlane(s.proxy), len(c.Inbound) > 0 || s.pod != nil, c.Log)
 	if err != nil {
-		return fmt.Errorf("making the agent's client: %w", err)
+		return fmt.Errorf("creating the Workload API client: %w", err)
 	}
 	s.closers = append(s.closers, s.client.Conn)
 	s.reporter = feed.NewReporter(meshv1.NewMeshClient(s.client.Conn), s.proxy, c.Log)
@@ -157,7 +157,7 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 func (s *Service) bind(r *route) (net.Listener, error) {
 	l, err := listen(r.listen, r.mode)
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w: free that address, or name another", r.flag, err)
+		return nil, fmt.Errorf("cannot listen on %s (%w). Free that address, or choose another", r.flag, err)
 	}
 	s.closers = append(s.closers, l)
 	if a, ok := l.Addr().(*net.TCPAddr); ok {
@@ -227,8 +227,8 @@ func (s *Service) sayWaiting(ctx context.Context) {
 		}
 		attrs := []any{"waited", time.Since(began).Round(time.Second), "reason", err}
 		if s.fault().Reason == feed.FaultNoIdentity {
-			attrs = append(attrs, "hint", "countersign-agent explain shows this process's selectors, "+
-				"and countersign entry explain the nearest entries")
+			attrs = append(attrs, "hint", "\"countersign-agent explain\" shows this process's selectors, and "+
+				"\"countersign entry explain\" shows the closest entries")
 		}
 		s.log.Warn("still waiting to become ready", attrs...)
 	}
@@ -281,7 +281,7 @@ func (s *Service) ready() error {
 // notes says why a ready proxy needs attention.
 func (s *Service) notes() (notes []string) {
 	if f := s.fault(); f.Reason != "" {
-		notes = append(notes, f.Reason+"; the last SVID and rules count until they end")
+		notes = append(notes, f.Reason+". The proxy uses its last SVID and intentions until they expire")
 	}
 	return append(notes, s.tasks.Notes()...)
 }

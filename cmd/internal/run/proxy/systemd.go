@@ -119,7 +119,7 @@ func (r *notifyRelay) run(program int) {
 		ofService := sender == program || inOurCgroup(sender) // anybody can send to an abstract name
 		if ofService && flags&(unix.MSG_TRUNC|unix.MSG_CTRUNC) == 0 {
 			if err := r.send(r.manager, withoutMainPID(text[:n]), files); err != nil {
-				r.log.Warn("a message of the program did not reach the service manager", "error", err)
+				r.log.Warn("could not forward the program's sd_notify message to the service manager", "error", err)
 			}
 		}
 		for _, fd := range files {

@@ -61,9 +61,9 @@ func Header(ctx context.Context) context.Context {
 func Explain(err error) error {
 	switch api.Code(err) {
 	case codes.Unimplemented:
-		return fmt.Errorf("%w: the agent runs a release without secrets: upgrade it", identity.ErrPrecondition)
+		return fmt.Errorf("%w: the agent is too old to support secrets. Upgrade the agent", identity.ErrPrecondition)
 	case codes.DeadlineExceeded:
-		return fmt.Errorf("%w: no answer in time", identity.ErrUnavailable)
+		return fmt.Errorf("%w: the request timed out", identity.ErrUnavailable)
 	}
 	return api.FromStatus(err)
 }
@@ -128,7 +128,8 @@ func (c *Client) watch(ctx context.Context, req *secretv1.WatchRequest, logins m
 			}
 		case u.Unchanged:
 			if st.Secret = logins[u.Name]; st.Secret == nil || st.Secret.Id != u.Secret.GetId() {
-				return fmt.Errorf("%w: the agent confirms a login that was not named", identity.ErrUnavailable)
+				return fmt.Errorf("%w: the agent reported a database login as unchanged, but this client does not "+
+					"have that login", identity.ErrUnavailable)
 			}
 			u.Secret.Value, st.Secret = st.Secret.Value, u.Secret // it may have been extended
 		case u.Secret != nil && strings.HasPrefix(u.Name, secret.DatabasePrefix):

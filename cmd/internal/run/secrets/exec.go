@@ -77,7 +77,7 @@ func New(f Flags) (*Supply, error) {
 func parse(f Flags) (*Supply, error) {
 	s := &Supply{flags: f, orders: make(chan os.Signal, 4), leases: map[string]lease{}, cancel: func() {}}
 	if n := len(f.Env) + len(f.Files); n > secrets.MaxNames {
-		return nil, fmt.Errorf("%w: %d secrets: at the most %d", identity.ErrInvalid, n, secrets.MaxNames)
+		return nil, fmt.Errorf("%w: too many secrets (%d, the limit is %d)", identity.ErrInvalid, n, secrets.MaxNames)
 	}
 	var all []secrets.Item
 	for _, text := range slices.Concat(f.Env, f.Files) {
@@ -88,11 +88,12 @@ func parse(f Flags) (*Supply, error) {
 		}
 		// What follows the name is not shown, in case somebody typed the value there.
 		if len(variable) > 128 || !isVariable.MatchString(variable) {
-			return nil, fmt.Errorf("%w: secret %s: want NAME=VARIABLE, the variable of letters, digits and '_'",
+			return nil, fmt.Errorf("%w: secret %s needs a valid environment variable. Write NAME=VARIABLE, using "+
+				"letters, digits and '_' in VARIABLE",
 				identity.ErrInvalid, sel)
 		}
 		if slices.ContainsFunc(all, func(it secrets.Item) bool { return it.Key == variable }) {
-			return nil, fmt.Errorf("%w: two secrets are to go into the variable %s", identity.ErrInvalid, variable)
+			return nil, fmt.Errorf("%w: two secrets are assigned to the variable %s", identity.ErrInvalid, variable)
 		}
 		all = append(all, secrets.Item{Selector: sel, Key: variable})
 	}
@@ -101,15 +102,16 @@ func parse(f Flags) (*Supply, error) {
 		s.signal = unix.SignalNum("SIG" + strings.TrimPrefix(strings.ToUpper(name), "SIG"))
 	}
 	if s.signal == 0 && !slices.Contains([]string{"warn", "exit", "none"}, f.OnChange) {
-		return nil, fmt.Errorf("%w: --on-change %q: want warn, exit, none, or a signal as in signal:HUP",
+		return nil, fmt.Errorf("%w: --on-change %q must be warn, exit, none, or a signal such as signal:HUP",
 			identity.ErrInvalid, f.OnChange)
 	}
 	if len(all) == 0 && f.OnChange != "warn" || len(f.Files) == 0 && f.Dir != "" {
-		return nil, fmt.Errorf("%w: --on-change goes with --secret or --secret-file, and --secret-dir with the latter",
+		return nil, fmt.Errorf("%w: --on-change requires --secret or --secret-file, and --secret-dir requires "+
+			"--secret-file",
 			identity.ErrInvalid)
 	}
 	if f.Spread != 0 && s.signal == 0 && f.OnChange != "exit" {
-		return nil, fmt.Errorf("%w: --spread goes with --on-change exit or a signal", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: --spread requires --on-change exit or --on-change signal:NAME", identity.ErrInvalid)
 	}
 	s.spread, s.replacedEnded = newSpreader(f), make(chan string)
 	s.env, s.folder = secrets.NewSet(s.inEnv), &secrets.Folder{Set: secrets.NewSet(s.inFiles), Mode: 0o600}
@@ -123,7 +125,8 @@ func (s *Supply) warnOfFixedLogin(log *slog.Logger) {
 	})
 	if i >= 0 && s.flags.OnChange == "warn" {
 		log.Warn("the program will lose its database login at the database's --max-ttl, by default within an hour, "+
-			"because a variable cannot change: add --on-change exit, or --on-change none for a short job",
+			"because environment variables cannot be updated. Add --on-change exit, or --on-change none for a short "+
+			"job",
 			"secret", s.inEnv[i].Name, "variable", s.inEnv[i].Key)
 	}
 }
@@ -139,8 +142,8 @@ func memoryDir(named string) (string, error) {
 			return filepath.Abs(dir)
 		}
 	}
-	return "", fmt.Errorf("%w: secrets are not written to a disk, and there is no writable tmpfs at %s: "+
-		"name one with --secret-dir", identity.ErrInvalid, strings.Join(places, " or "))
+	return "", fmt.Errorf("%w: there is no writable tmpfs at %s, and secrets must not be written to disk. Give a "+
+		"tmpfs directory with --secret-dir", identity.ErrInvalid, strings.Join(places, " or "))
 }
 
 // Orders delivers the signals that the program is to get.
@@ -223,12 +226,13 @@ func (s *Supply) environment() (env []string, err error) {
 	values := s.env.Values()
 	for _, it := range s.inEnv {
 		if bytes.IndexByte(values[it.Key], 0) >= 0 {
-			return nil, fmt.Errorf("%w: secret %s has a NUL byte, which no variable can hold: use --secret-file",
+			return nil, fmt.Errorf("%w: secret %s has a NUL byte, so it cannot be put in an environment variable. "+
+				"Use --secret-file",
 				identity.ErrInvalid, it.Selector)
 		}
 		if len(it.Key)+len("=")+len(values[it.Key]) >= 32*os.Getpagesize() { // the kernel's MAX_ARG_STRLEN
-			return nil, fmt.Errorf("%w: secret %s has %d bytes, which no variable can hold: use --secret-file, "+
-				"or pick a field such as #url", identity.ErrInvalid, it.Selector, len(values[it.Key]))
+			return nil, fmt.Errorf("%w: secret %s is too large for an environment variable (%d bytes). Use "+
+				"--secret-file, or pick a field such as #url", identity.ErrInvalid, it.Selector, len(values[it.Key]))
 		}
 		env = append(env, it.Key+"="+string(values[it.Key]))
 	}
@@ -291,7 +295,7 @@ func (s *Supply) keep(ctx context.Context, states <-chan secrets.State) {
 		if s.login != "" && s.flags.OnChange != "none" && s.stopped == nil {
 			wait = min(wait, s.ends.Wait())
 			if s.ends.Passed() || errors.Is(s.env.Why(s.login), identity.ErrDenied) {
-				s.stop("the login " + s.login + " in its environment has ended")
+				s.stop("the login " + s.login + " in its environment has expired or was revoked")
 			}
 		}
 		timer.Reset(wait)
@@ -323,8 +327,8 @@ func (s *Supply) react(ctx context.Context) {
 			s.log.Warn("a secret was withdrawn, and its file removed",
 				"variable", it.Key, "reason", s.folder.Why(it.Name))
 		case inEnv && s.flags.OnChange != "exit":
-			s.log.Warn("a secret has changed, but the program's environment has the old value: restart it, "+
-				"or use --secret-file or --on-change exit", "secret", it.Name, "variable", it.Key)
+			s.log.Warn("a secret has changed, but the program's environment has the old value. Restart it, or use "+
+				"--secret-file or --on-change exit", "secret", it.Name, "variable", it.Key)
 		}
 	}
 	if due, ok := s.spread.next(); changed != "" || (ok && !time.Now().Before(due)) {
@@ -352,7 +356,8 @@ func (s *Supply) order(sig os.Signal) {
 
 func (s *Supply) stop(why string) {
 	if s.stopped == nil {
-		s.stopped = fmt.Errorf("%w: the program was stopped, because %s: start it again", identity.ErrUnavailable, why)
+		s.stopped = fmt.Errorf("%w: the program was stopped, because %s. Start the program again",
+			identity.ErrUnavailable, why)
 		s.order(unix.SIGTERM)
 		time.AfterFunc(stopTime, func() { s.order(unix.SIGKILL) })
 	}

@@ -17,7 +17,7 @@ import (
 
 const folderPrefix = "countersign-secrets-"
 
-var errNotOurs = errors.New("it is another user's, or was just removed")
+var errNotOurs = errors.New("the directory belongs to another user, or was just removed")
 
 // makeFolder makes a folder of mode 0700 in dir. It is safe from sweeps until the result is closed.
 func makeFolder(dir string) (lock *os.File, err error) {
@@ -31,7 +31,7 @@ func makeFolder(dir string) (lock *os.File, err error) {
 		}
 		_ = os.Remove(path)
 	}
-	return nil, fmt.Errorf("making the secrets' folder: %w", err)
+	return nil, fmt.Errorf("creating the secrets' directory: %w", err)
 }
 
 // lockFolder takes the lock of one of this user's folders. It follows no link, because others can write to /dev/shm.

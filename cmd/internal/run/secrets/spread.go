@@ -102,7 +102,8 @@ func (s *Supply) postpone(ctx context.Context, name string) {
 		return
 	}
 	for other, err := range p.failing {
-		s.log.Warn("the restart for a new version waits, because the program could not start again",
+		s.log.Warn("postponing the restart for a new secret version, because a secret that the program needs to "+
+			"start is unavailable",
 			"secret", name, "waits_for", other, "reason", err)
 	}
 	ctx, p.watches[name] = context.WithCancel(ctx)

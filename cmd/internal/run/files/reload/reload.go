@@ -43,14 +43,14 @@ type Reloader struct {
 func (r *Reloader) Check(with bool) error {
 	switch {
 	case !with && (r.Run != "" || r.Signal != "" || r.PIDFile != ""):
-		return fmt.Errorf("%w: --run and --signal go with --write or --files", identity.ErrInvalid)
+		return fmt.Errorf("%w: --run and --signal require --write or --files", identity.ErrInvalid)
 	case (r.Signal == "") != (r.PIDFile == ""):
-		return fmt.Errorf("%w: --signal and --pid-file go together", identity.ErrInvalid)
+		return fmt.Errorf("%w: --signal and --pid-file must be used together", identity.ErrInvalid)
 	case r.Signal == "":
 		return nil
 	}
 	if r.number = runfiles.SignalNumber(r.Signal); r.number == 0 {
-		return fmt.Errorf("%w: --signal %q: want a name such as HUP or USR1", identity.ErrInvalid, r.Signal)
+		return fmt.Errorf("%w: --signal %q must be a signal name such as HUP or USR1", identity.ErrInvalid, r.Signal)
 	}
 	return nil
 }
@@ -110,7 +110,8 @@ func (r *Reloader) Follow(ctx context.Context, dir string, out io.Writer) error 
 	link := filepath.Join(dir, "..data")
 	last, err := os.Readlink(link)
 	if err != nil {
-		return fmt.Errorf("%w: --files %s: it has no link ..data, so its files are not replaced together: %v",
+		return fmt.Errorf("%w: cannot watch --files %s, because the directory has no \"..data\" symlink through "+
+			"which its files change atomically: %v",
 			identity.ErrInvalid, dir, err)
 	}
 	r.Changed(ctx, true)

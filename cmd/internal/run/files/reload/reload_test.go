@@ -107,7 +107,7 @@ func TestReloadRefuses(t *testing.T) {
 		t.Fatal(err)
 	}
 	for text, says := range map[string]string{
-		"": "does not hold", "-1": "does not hold", "0": "does not hold", "x": "does not hold",
+		"": "does not contain", "-1": "does not contain", "0": "does not contain", "x": "does not contain",
 		strconv.Itoa(os.Getpid()): "shareProcessNamespace", "4194999": "no process",
 	} {
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
