@@ -27,7 +27,7 @@ var house = map[string][]string{
 	"identity":                    {},
 	"internal/durable":            {},
 	"internal/anchor":             {"identity"},
-	"internal/auditwords":         {"identity", "api", "audit"},
+	"internal/auditwords":         {"identity", "api", "audit", "intention", "internal/errtext"},
 	"internal/keys/hsm":           {"internal/durable"},
 	"internal/parse/certfile":     {},
 	"internal/authn/origin":       {"identity"},
@@ -149,7 +149,7 @@ var house = map[string][]string{
 		"identity", "api", "intention", "internal/importer", "internal/parse/pubkeys", "internal/secretcopy",
 	},
 	"deploy":  {"identity"},
-	"console": {"identity", "api", "internal/auditwords", "internal/authn", "internal/parse/typed"},
+	"console": {"identity", "api", "internal/auditwords", "internal/authn", "internal/parse/typed", "internal/errtext"},
 	"member": {
 		"internal/secretcopy", "internal/keys/hsm",
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
@@ -216,7 +216,7 @@ var house = map[string][]string{
 	"internal/mesh/meshoff":    {"mesh"},
 	"internal/sockopt":         {},
 	"internal/mesh/imports":    {"identity", "mesh"},
-	"cmd/internal/mesh/status": {"identity", "api", "intention", "mesh"},
+	"cmd/internal/mesh/status": {"identity", "api", "intention", "mesh", "internal/auditwords"},
 	"cmd/internal/mesh/envoyconf": {
 		"identity", "intention", "proxy", "workloadapi/envoy", "internal/durable", "cmd/internal/run/proxy",
 	},

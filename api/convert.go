@@ -99,11 +99,12 @@ const maxEnding = 64
 // BundleFromWire converts a bundle; a malformed trust domain is refused.
 func BundleFromWire(b *workloadv1.Bundle) (*identity.Bundle, error) {
 	if b == nil {
-		return nil, fmt.Errorf("%w: no bundle in the message", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the response contains no trust bundle", identity.ErrInvalid)
 	}
 	td, err := spiffeid.TrustDomainFromString(b.TrustDomain)
 	if err != nil {
-		return nil, fmt.Errorf("%w: bundle of trust domain %q: %v", identity.ErrInvalid, b.TrustDomain, err)
+		return nil, fmt.Errorf("%w: the bundle has the invalid trust domain name %q: %v",
+			identity.ErrInvalid, b.TrustDomain, err)
 	}
 	out := &identity.Bundle{
 		TrustDomain: td,
@@ -122,7 +123,8 @@ func BundleFromWire(b *workloadv1.Bundle) (*identity.Bundle, error) {
 		}
 	}
 	if len(b.Ending) > maxEnding {
-		return nil, fmt.Errorf("%w: bundle of trust domain %q: %d authorities that end: at the most %d",
+		return nil, fmt.Errorf("%w: the bundle of trust domain %q lists too many expiring authorities (%d, the limit "+
+			"is %d)",
 			identity.ErrInvalid, b.TrustDomain, len(b.Ending), maxEnding)
 	}
 	for _, e := range b.Ending {
@@ -146,7 +148,8 @@ func X509SVIDFromWire(s *workloadv1.X509SVID, issuer [][]byte) (identity.X509SVI
 	for _, f := range s.FederatesWith {
 		td, err := spiffeid.TrustDomainFromString(f)
 		if err != nil {
-			return identity.X509SVID{}, fmt.Errorf("%w: SVID %s federates with %q: %v", identity.ErrInvalid, id, f, err)
+			return identity.X509SVID{}, fmt.Errorf("%w: SVID %s federates with %q, which is not a valid trust domain "+
+				"name: %v", identity.ErrInvalid, id, f, err)
 		}
 		out.FederatesWith = append(out.FederatesWith, td)
 	}

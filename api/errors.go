@@ -74,7 +74,8 @@ func ToStatusSaying(err error, text string) error { return toStatus(err, text, "
 func toStatus(err error, text, reason string) error {
 	code := Code(err)
 	if code == codes.Internal {
-		return status.Error(codes.Internal, "internal error: see the log of the process that answered")
+		return status.Error(codes.Internal, "internal error: see the log of the member or agent that handled the "+
+			"request")
 	}
 	st := status.New(code, redact.String(text))
 	if wrongTime := errors.Is(err, identity.ErrWrongTime); wrongTime || reason != "" {

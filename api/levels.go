@@ -34,11 +34,11 @@ func (l *Levels) CheckEntry(ctx context.Context, c adminv1.AdminClient, e *admin
 	}
 	st, err := c.ClusterStatus(ctx, &adminv1.Empty{})
 	if err != nil {
-		return fmt.Errorf("asking whether every member can store %s: %w", what, FromStatus(err))
+		return fmt.Errorf("cannot check whether all members support %s: %w", what, FromStatus(err))
 	}
 	if st.Level < need {
-		return fmt.Errorf("%w: %s must wait until every member runs this version: "+
-			"countersign cluster status shows versions", identity.ErrPrecondition, what)
+		return fmt.Errorf("%w: %s cannot be stored until all members are upgraded to this version. To see their "+
+			"versions, run: `countersign cluster status`", identity.ErrPrecondition, what)
 	}
 	l.known.Store(st.Level)
 	return nil
@@ -48,15 +48,16 @@ func (l *Levels) CheckEntry(ctx context.Context, c adminv1.AdminClient, e *admin
 // previous release ignores those fields.
 func CheckMinted(req *adminv1.MintX509Request, res *adminv1.MintX509Response) error {
 	if len(res.Chain) == 0 {
-		return errors.New("the member answered without a certificate")
+		return errors.New("the member's response contains no certificate")
 	}
 	leaf, err := x509.ParseCertificate(res.Chain[0])
 	if err != nil {
 		return fmt.Errorf("parsing the minted certificate: %w", err)
 	}
 	if leaf.Subject.CommonName != req.CommonName || len(req.IpAddresses) > 0 && len(leaf.IPAddresses) == 0 {
-		return fmt.Errorf("%w: the member left out the common name or the IP addresses: ask one that runs this "+
-			"version (countersign cluster status shows versions)", identity.ErrPrecondition)
+		return fmt.Errorf("%w: the minted certificate lacks the requested common name or IP addresses, which older "+
+			"members do not support. Connect to an upgraded member. To see the versions, run: `countersign cluster "+
+			"status`", identity.ErrPrecondition)
 	}
 	return nil
 }

@@ -55,7 +55,8 @@ func NewProof(svid *identity.X509SVID, holder string) (*nodev1.Proof, error) {
 	key, err := x509.ParsePKCS8PrivateKey(svid.Key)
 	signer, ok := key.(crypto.Signer)
 	if err != nil || !ok || len(svid.Chain) < 2 {
-		return nil, fmt.Errorf("%w: the SVID of %s lacks a signing key or an issuer", identity.ErrInvalid, svid.ID)
+		return nil, fmt.Errorf("%w: the SVID of %s has no usable private key or no issuer certificate",
+			identity.ErrInvalid, svid.ID)
 	}
 	var opts crypto.SignerOpts = crypto.SHA256
 	switch key.(type) {
@@ -78,7 +79,8 @@ var proofAlgorithms = map[x509.PublicKeyAlgorithm]x509.SignatureAlgorithm{
 // CheckProof verifies the signature of a Proof. It does not verify the certificate.
 func CheckProof(leaf *x509.Certificate, holder string, signature []byte) error {
 	if leaf.CheckSignature(proofAlgorithms[leaf.PublicKeyAlgorithm], proofText(holder, leaf.Raw), signature) != nil {
-		return fmt.Errorf("%w: the SVID's key has not signed a proof for %s", identity.ErrDenied, holder)
+		return fmt.Errorf("%w: the proof of possession for %s is not signed with the SVID's private key",
+			identity.ErrDenied, holder)
 	}
 	return nil
 }
@@ -96,7 +98,7 @@ var reportID = regexp.MustCompile(`^[A-Za-z0-9]{16,32}$`)
 // CheckReport checks the ID of an agent's report and the number of its counts.
 func CheckReport(id string, counts int) error {
 	if !reportID.MatchString(id) || counts == 0 || counts > MaxReportTraffic {
-		return fmt.Errorf("%w: a report needs an ID of 16 to 32 letters and digits, and 1 to %d counts",
+		return fmt.Errorf("%w: a traffic report must have an ID of 16 to 32 letters and digits, and 1 to %d records",
 			identity.ErrInvalid, MaxReportTraffic)
 	}
 	return nil

@@ -109,14 +109,14 @@ func TestBadArchives(t *testing.T) {
 		raw  []byte
 		want string
 	}{
-		"empty":                 {nil, "does not end in an index"},
-		"cut off":               {good[:len(good)-1], "does not end in an index"},
-		"newer":                 {with(8, 2), "has format 2, and this release reads format 1"},
+		"empty":                 {nil, "no index at its end"},
+		"cut off":               {good[:len(good)-1], "no index at its end"},
+		"newer":                 {with(8, 2), "has format 2, but this release only reads format 1"},
 		"too many blocks":       {with(12, 1<<31), "index is damaged"},
 		"something in front":    {slices.Concat(good, good), "index is damaged"},
 		"huge":                  {forge(t, len(huge), huge), "index is damaged"},
-		"huge, and denies it":   {forge(t, 2, huge), "unpacks to more than 262144 bytes"},
-		"longer than it says":   {forge(t, 2, "a\nb\n"), "it has 4 bytes, and the index says 2"},
+		"huge, and denies it":   {forge(t, 2, huge), "exceeds the limit of 262144 bytes"},
+		"longer than it says":   {forge(t, 2, "a\nb\n"), "has 4 bytes, but the file's index says 2"},
 		"a line in two blocks":  {forge(t, 3, "a\nb", "c\n"), "ends in the middle of a line"},
 		"a start of a line":     {forge(t, 1, "b", "c\n"), "ends in the middle of a line"},
 		"a changed first frame": {slices.Concat([]byte("x"), good[1:]), "the block at byte 0 is damaged"},

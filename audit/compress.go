@@ -34,7 +34,7 @@ func (l *Log) compress(ctx context.Context) {
 		return
 	}
 	compress := task.Task{
-		Name: "compress audit files", Log: l.cfg.Log, Message: "cannot compress an audit file: trying again",
+		Name: "compress audit files", Log: l.cfg.Log, Message: "cannot compress an audit file; retrying",
 		// The delays are long, because the usual cause is a full disk, and each attempt needs room.
 		Backoff: retry.Backoff{Min: time.Minute, Max: time.Hour}, Wake: l.files.begun,
 	}
@@ -93,7 +93,8 @@ func (l *Log) compressFile(ctx context.Context, path string, atStart bool) error
 	} else if !atStart { // somebody may be unpacking the archive, and delete it afterwards
 		return l.differing[path]
 	} else if err := compareArchive(ctx, path+archiveSuffix, plain, size); err != nil {
-		err = fmt.Errorf("it exists both plain and compressed, and is read plain: delete the wrong one: %w", err)
+		err = fmt.Errorf("the audit file also has a compressed copy that cannot be confirmed as identical (%w). The "+
+			"uncompressed file is used. Compare the two, and delete the wrong one", err)
 		if l.differing == nil {
 			l.differing = map[string]error{}
 		}
@@ -161,7 +162,7 @@ func (l *Log) createArchive(ctx context.Context, plain *logFile, size int64, pat
 	}
 	// 2. Read it back as any reader will.
 	if err := compareArchive(ctx, scratch, plain, size); err != nil {
-		return fmt.Errorf("reading its archive back: %w", err)
+		return fmt.Errorf("verifying the compressed copy: %w", err)
 	}
 	// 3. Give it its name.
 	return os.Rename(scratch, path)
@@ -174,7 +175,7 @@ func compareArchive(ctx context.Context, path string, plain *logFile, size int64
 		return err
 	}
 	defer f.Close()
-	differ := errors.New("the two differ")
+	differ := errors.New("the compressed and uncompressed files differ")
 	if f.archive.size() != size {
 		return differ
 	}

@@ -21,11 +21,11 @@ func (l *Log) leaveDisplacedFile() error {
 	}
 	old := s.path(s.first)
 	if err := s.beginAnew(l.head.seq + 1); err != nil {
-		return fmt.Errorf("%s was removed or replaced, and no new file can be made (%w): "+
-			"put the folder back, or restart the member", old, err)
+		return fmt.Errorf("audit file %s was removed or replaced, and a new file cannot be created (%w). Restore the "+
+			"audit directory, or restart the member", old, err)
 	}
-	l.cfg.Log.Error("the current audit file was removed, replaced or cut off, so the log goes on in a new one: "+
-		"run countersign audit verify", "file", old)
+	l.cfg.Log.Error("the current audit file was removed, replaced or truncated, so the log continues in a new file. "+
+		"To see what is missing, run: `countersign audit verify`", "file", old)
 	return nil
 }
 

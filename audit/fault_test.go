@@ -366,7 +366,7 @@ func TestRemovedIsNotDropped(t *testing.T) {
 		t.Fatal(err)
 	}
 	rep, err := VerifyDir(dir, VerifyConfig{})
-	if err != nil || len(rep.Faults) != 1 || !strings.Contains(rep.Faults[0].Detail, "older records remain") {
+	if err != nil || len(rep.Faults) != 1 || !strings.Contains(rep.Faults[0].Detail, "records still exist") {
 		t.Errorf("with an older file: %+v, %v", rep.Faults, err)
 	}
 	if err := os.Remove(filepath.Join(dir, fileName(1))); err != nil {

@@ -116,7 +116,7 @@ func openOS(path string, flag int) (disk, error) {
 	}
 	info, err := f.Stat()
 	if err == nil && (!info.Mode().IsRegular() || info.Mode().Perm()&0o077 != 0) {
-		err = fmt.Errorf("%s: it must be a regular file that its owner alone can read (chmod 0600): %w",
+		err = fmt.Errorf("%s must be a regular file that only its owner can access (chmod 0600): %w",
 			path, durable.ErrLoose)
 	}
 	if err != nil {
@@ -434,7 +434,7 @@ func (s *files) allocateReserve() error {
 	}
 	if err != nil {
 		os.Remove(path)
-		return fmt.Errorf("holding back %d bytes: %w", s.reserve, err)
+		return fmt.Errorf("cannot reserve %d bytes of disk space for the audit log: %w", s.reserve, err)
 	}
 	return nil
 }

@@ -177,7 +177,8 @@ func New(c Config) (*Log, error) {
 	for _, o := range c.Outputs {
 		required = required || o.Required
 		if o.Sink == nil || o.Name == "" {
-			return nil, fmt.Errorf("opening the audit log: %w: an output without a name or a sink", identity.ErrInvalid)
+			return nil, fmt.Errorf("opening the audit log: %w: every output must have a name and a sink",
+				identity.ErrInvalid)
 		}
 	}
 	switch {
@@ -185,11 +186,13 @@ func New(c Config) (*Log, error) {
 		return nil, fmt.Errorf("opening the audit log: %w: the member has no name", identity.ErrInvalid)
 	case !required:
 		return nil, fmt.Errorf(
-			"opening the audit log: %w: none of its outputs is marked as required, and at least one must be",
+			"opening the audit log: %w: audit files are turned off, so at least one other output must be marked as "+
+				"required",
 			identity.ErrInvalid)
 	case c.MaxSize < MaxLine || c.KeepBytes < 0 || c.Reserve < MaxLine || c.Keep < 0 || c.Deadline < 0:
 		return nil, fmt.Errorf(
-			"opening the audit log: %w: max_size and reserve must be at least %d bytes, and nothing negative",
+			"opening the audit log: %w: max_size and reserve must be at least %d bytes, and no size or duration may "+
+				"be negative",
 			identity.ErrInvalid, MaxLine)
 	}
 	l := &Log{
@@ -205,7 +208,7 @@ func New(c Config) (*Log, error) {
 		l.head = l.found.head
 		if _, _, err := c.space(c.Dir); err != nil {
 			l.files.close()
-			return nil, fmt.Errorf("opening the audit log: how large its file system is: %w", err)
+			return nil, fmt.Errorf("cannot read the size of the audit log's file system: %w", err)
 		}
 	}
 	for _, o := range c.Outputs {
@@ -239,17 +242,17 @@ func (l *Log) Record(ctx context.Context, events ...Event) error {
 	case <-c.done:
 		return c.err
 	case <-t.C:
-		return l.abandon(c, fmt.Sprintf("no sink had it within %v", l.cfg.Deadline))
+		return l.abandon(c, fmt.Sprintf("the write timed out after %v", l.cfg.Deadline))
 	case <-ctx.Done():
-		return l.abandon(c, "the caller gave up")
+		return l.abandon(c, "the caller stopped waiting")
 	}
 }
 
 // errNotOpened is the problem until Run has recorded the start. Calls wait for that as for any write.
-var errNotOpened = errors.New("it has not been opened yet")
+var errNotOpened = errors.New("the audit log is not open yet")
 
 func unrecorded(why any) error {
-	return fmt.Errorf("%w: the call is refused, because this member's audit log cannot record it: %v",
+	return fmt.Errorf("%w: the request was rejected because this member cannot write it to the audit log: %v",
 		identity.RefusedUnrecorded, why)
 }
 
@@ -306,7 +309,7 @@ func (l *Log) enqueue(c *call) error {
 		most, bytes = maxQueue/2, maxBytes/2 // notes leave room for callers that wait
 	}
 	if len(l.queue) >= most || l.bytes+len(c.buf) > bytes {
-		return unrecorded("too many records wait to be written")
+		return unrecorded("too many records are waiting to be written")
 	}
 	l.queue = append(l.queue, c)
 	l.bytes += len(c.buf)
@@ -368,7 +371,7 @@ func (l *Log) Ready() error {
 	l.mu.Unlock()
 	if problem == nil && !busy.IsZero() {
 		if d := time.Since(busy); d > l.cfg.Deadline {
-			problem = fmt.Errorf("a write to %s has hung for %v", l.cfg.Dir, d.Round(time.Second))
+			problem = fmt.Errorf("a write to %s has been blocked for %v", l.cfg.Dir, d.Round(time.Second))
 		}
 	}
 	for _, o := range l.outputs {
@@ -377,7 +380,7 @@ func (l *Log) Ready() error {
 		}
 	}
 	if problem != nil {
-		return fmt.Errorf("%w: this member's audit log cannot record decisions: %v",
+		return fmt.Errorf("%w: this member cannot write to its audit log: %v",
 			identity.RefusedUnrecorded, problem)
 	}
 	return nil
@@ -422,7 +425,8 @@ func (l *Log) Run(ctx context.Context) error {
 	case <-wrote:
 	case <-end.Done():
 		l.refuseAll(errors.New("the member has stopped"))
-		return fmt.Errorf("%w: closing the audit log: a write to %s hangs", identity.ErrUnavailable, l.cfg.Dir)
+		return fmt.Errorf("%w: cannot close the audit log, because a write to %s is blocked",
+			identity.ErrUnavailable, l.cfg.Dir)
 	}
 	for _, o := range l.outputs {
 		o.drain(end)

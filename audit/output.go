@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 )
@@ -115,7 +116,7 @@ func newOutput(l *Log, c Output) *output {
 		seq, err := loadMark(l.files.dir, c.Mark, l.head.seq)
 		if err != nil {
 			l.cfg.Log.Warn(
-				"cannot read or save an audit sink's position: it may get some records twice",
+				"cannot read or save which records an audit sink has received, so it may get duplicates",
 				"sink", c.Name, "error", err)
 		}
 		o.sent, o.acked = seq, seq
@@ -163,7 +164,7 @@ func (l *Log) failMissed(calls []*call, name string) {
 		if c.done == nil || c.ended {
 			continue
 		}
-		l.settle(c, unrecorded(name+" is too far behind"))
+		l.settle(c, unrecorded("audit sink "+name+" is too far behind"))
 		l.withdraw(c)
 	}
 }
@@ -184,8 +185,8 @@ func (o *output) trouble(deadline time.Duration) error {
 		return o.problem
 	}
 	if d := time.Since(o.waitingSince); o.sent < o.last && d > deadline {
-		return fmt.Errorf("%s has not taken a record for %v: %d wait for it",
-			o.Name, d.Round(time.Second), o.last-o.sent)
+		return fmt.Errorf("audit sink %s has not accepted a record for %v (%s waiting)",
+			o.Name, d.Round(time.Second), prose.Count(o.last-o.sent, "record is", "records are"))
 	}
 	return nil
 }
@@ -298,7 +299,7 @@ func (o *output) markAcked(ctx context.Context) error {
 	o.mu.Unlock()
 	if o.replay != nil && o.Mark != "" {
 		if err := saveMark(o.l.files.dir, o.Mark, seq); err != nil {
-			o.l.cfg.Log.Warn("cannot save an audit sink's position: it may get some records twice",
+			o.l.cfg.Log.Warn("cannot save which records an audit sink has received, so it may get duplicates",
 				"sink", o.Name, "error", err)
 		}
 	}
@@ -370,7 +371,7 @@ func (o *output) nextBatch() (*batch, error) {
 	}
 	b, err := o.replay.read(from, to)
 	if err != nil {
-		return nil, fmt.Errorf("reading the records that it has not received: %w", err)
+		return nil, fmt.Errorf("cannot read the audit records that must be resent: %w", err)
 	}
 	if b.first > from {
 		o.mu.Lock()
@@ -409,7 +410,7 @@ func (o *output) markSent(b *batch) {
 	o.problem = nil
 	o.mu.Unlock()
 	if again {
-		o.l.cfg.Log.Info("an audit sink takes records again",
+		o.l.cfg.Log.Info("an audit sink accepts records again",
 			"sink", o.Name, "missed_from", lost.first, "missed_to", lost.last)
 	}
 	if o.Required {
@@ -436,7 +437,7 @@ func (o *output) noteRecovery(was error, lost span) {
 
 // markFailed notes why a batch could not be handed over, once.
 func (o *output) markFailed(err error) {
-	err = fmt.Errorf("%s does not take records: %w", o.Name, err)
+	err = fmt.Errorf("cannot send audit records to %s: %w", o.Name, err)
 	o.mu.Lock()
 	first := o.problem == nil
 	o.problem = err

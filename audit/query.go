@@ -35,7 +35,8 @@ type Cursor struct {
 	Damaged  bool   // among the lines that were read, one was changed, unreadable or missing
 }
 
-var errNoFiles = fmt.Errorf("%w: this member keeps no audit files (audit.file.off): ask where its records are sent",
+var errNoFiles = fmt.Errorf("%w: this member keeps no audit files, because audit.file.off is set. Search the system "+
+	"that collects its audit records instead",
 	identity.ErrPrecondition)
 
 // MaxTail bounds Query.Tail.
@@ -58,7 +59,8 @@ func (l *Log) Query(ctx context.Context, q Query, f func(line []byte) error) err
 		return errNoFiles
 	}
 	if q.Tail < 0 || q.Tail > MaxTail {
-		return fmt.Errorf("%w: the newest %d records: at the most %d", identity.ErrInvalid, q.Tail, MaxTail)
+		return fmt.Errorf("%w: cannot show the newest %d audit records (the limit is %d)",
+			identity.ErrInvalid, q.Tail, MaxTail)
 	}
 	r := l.newReader(ctx, &q.Filter)
 	r.cursor, r.onProgress = q.Cursor, q.Progress
@@ -328,7 +330,8 @@ func (r *reader) searchBlock(file *logFile, e extent, f func([]byte) error) (int
 }
 
 func errLongLine(file *logFile) error {
-	return fmt.Errorf("%w: %s holds a line that is no record: run countersign audit verify", identity.ErrInvalid,
+	return fmt.Errorf("%w: audit file %s contains a line that is too long to be a record. To check the log, run: "+
+		"`countersign audit verify`", identity.ErrInvalid,
 		file.name())
 }
 

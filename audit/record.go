@@ -19,7 +19,8 @@ import (
 func Parse(line []byte) (*Record, error) {
 	line = bytes.TrimSuffix(line, []byte{'\n'})
 	if len(line) >= MaxLine {
-		return nil, fmt.Errorf("%w: a line of %d bytes: at the most %d", identity.ErrInvalid, len(line), MaxLine)
+		return nil, fmt.Errorf("%w: the line is too long for an audit record (%d bytes, must be less than %d)",
+			identity.ErrInvalid, len(line), MaxLine)
 	}
 	var v struct {
 		Version int `json:"v"`
@@ -29,28 +30,30 @@ func Parse(line []byte) (*Record, error) {
 	var r Record
 	if err := dec.Decode(&r); err != nil {
 		if json.Unmarshal(line, &v) == nil && v.Version > Version {
-			return nil, fmt.Errorf("%w: a record of format %d, and this release reads format %d: "+
-				"use the release that wrote it, or a newer one", identity.ErrInvalid, v.Version, Version)
+			return nil, fmt.Errorf("%w: the audit record has format %d, but this release only reads format %d. Use "+
+				"the release that wrote it, or a newer one", identity.ErrInvalid, v.Version, Version)
 		}
-		return nil, fmt.Errorf("%w: it is not a record: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: the line is not an audit record: %v", identity.ErrInvalid, err)
 	}
 	if _, err := dec.Token(); !errors.Is(err, io.EOF) {
-		return nil, fmt.Errorf("%w: there is more after the record", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the line has extra data after the audit record", identity.ErrInvalid)
 	}
 	if r.Version != Version {
-		return nil, fmt.Errorf("%w: a record of format %d, and this release reads format %d: "+
-			"use the release that wrote it, or a newer one", identity.ErrInvalid, r.Version, Version)
+		return nil, fmt.Errorf("%w: the audit record has format %d, but this release only reads format %d. Use the "+
+			"release that wrote it, or a newer one", identity.ErrInvalid, r.Version, Version)
 	}
 	prev, err := parseHash(r.Prev)
 	if err != nil || r.Seq == 0 || r.Action == "" || r.Outcome == "" {
-		return nil, fmt.Errorf("%w: it is not a record: seq, prev, action or outcome are missing", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the audit record lacks a valid seq, prev, action or outcome field",
+			identity.ErrInvalid)
 	}
 	if r.Seq == math.MaxUint64 { // the next number would wrap around, and a later record would look like a gap
-		return nil, fmt.Errorf("%w: it is not a record: seq is too large", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the audit record's sequence number (seq) is too large", identity.ErrInvalid)
 	}
 	again := appendBody(appendPrefix(make([]byte, 0, len(line)), r.Seq, &prev), r.Member, &r.Event, r.Checkpoint)
 	if !bytes.Equal(again, line) {
-		return nil, fmt.Errorf("%w: it is not written as records are", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the audit record is not in the canonical encoding, so it may have been edited or "+
+			"reformatted", identity.ErrInvalid)
 	}
 	return &r, nil
 }

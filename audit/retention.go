@@ -71,7 +71,7 @@ func (l *Log) applyRetention(x expiry) {
 			for _, form := range []string{n, n + archiveSuffix} { // compressFile relies on this order
 				err := l.cfg.remove(filepath.Join(l.cfg.Dir, form))
 				if err != nil && !errors.Is(err, fs.ErrNotExist) {
-					l.cfg.Log.Warn("cannot take away an old audit file", "file", form, "error", err)
+					l.cfg.Log.Warn("cannot delete an old audit file", "file", form, "error", err)
 				}
 			}
 		}
@@ -101,7 +101,7 @@ func (l *Log) applyRetention(x expiry) {
 	l.deleting <- struct{}{}
 	go func() {
 		remove(names...)
-		l.cfg.Log.Info("took away old audit files", "files", e.Subjects, "up_to", upTo)
+		l.cfg.Log.Info("deleted old audit files", "files", e.Subjects, "up_to", upTo)
 		<-l.deleting
 	}()
 }

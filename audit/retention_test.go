@@ -62,7 +62,7 @@ func TestRotationThatHangsIsReported(t *testing.T) {
 		for l.Record(t.Context(), Event{Action: IssueJWT, Outcome: OK, Reason: strings.Repeat("a", 200)}) == nil {
 		}
 		time.Sleep(time.Second)
-		if err := l.Ready(); err == nil || !strings.Contains(err.Error(), "has hung") {
+		if err := l.Ready(); err == nil || !strings.Contains(err.Error(), "has been blocked") {
 			t.Errorf("while a new file cannot be made: %v", err)
 		}
 		hangs.Store(false)

@@ -41,7 +41,8 @@ const (
 func Syslog(c SyslogConfig) (Sink, error) {
 	host, _, err := net.SplitHostPort(c.Address)
 	if err != nil || c.TLS == nil || c.Member == "" {
-		return nil, fmt.Errorf("making the syslog sink: address %q: want host:port, with TLS", c.Address)
+		return nil, fmt.Errorf("cannot send audit records to syslog at %q: a HOST:PORT address, TLS settings and a "+
+			"member name are required", c.Address)
 	}
 	c.TLS = c.TLS.Clone()
 	c.TLS.MinVersion = max(c.TLS.MinVersion, tls.VersionTLS12)
@@ -80,7 +81,7 @@ func (s *syslog) Write(ctx context.Context, lines []Line) error {
 	select {
 	case <-s.end.gone: // a write would not fail at once
 		s.Close()
-		return fmt.Errorf("sending to %s: it has hung up: %w", s.c.Address, s.end.why)
+		return fmt.Errorf("syslog server %s closed the connection: %w", s.c.Address, s.end.why)
 	default:
 	}
 	if len(lines) == 0 {
@@ -139,10 +140,11 @@ func (s *syslog) connect(ctx context.Context) error {
 // hungUp returns the error for a closed connection, with advice if the collector has never accepted a record.
 func (s *syslog) hungUp() error {
 	if s.answers {
-		return fmt.Errorf("it has hung up: %w", s.end.why)
+		return fmt.Errorf("the syslog server closed the connection: %w", s.end.why)
 	}
 	return fmt.Errorf(
-		"it has hung up: does it accept this member's certificate, if it asks for one, and its address? %w", s.end.why)
+		"the syslog server closed the connection (%w). Check that it accepts this member's address and, if it "+
+			"requires one, the client certificate", s.end.why)
 }
 
 // Lost is closed once the collector has hung up.
@@ -160,7 +162,7 @@ func (s *syslog) Confirm(ctx context.Context) error {
 	}
 	defer s.Close()
 	unsure := func(why error) error {
-		return fmt.Errorf("%s may not have read what it was sent: %w", s.c.Address, why)
+		return fmt.Errorf("syslog server %s may not have received all audit records: %w", s.c.Address, why)
 	}
 	select {
 	case <-s.end.gone:
@@ -189,8 +191,9 @@ func (s *syslog) Confirm(ctx context.Context) error {
 			}
 		case <-t.C:
 			if s.answers || !peerAcked(tcp) {
-				return unsure(fmt.Errorf("it has not ended the connection for %v: is it overloaded or stuck? "+
-					"If another program has taken its place, restart this member", s.c.answer))
+				return unsure(fmt.Errorf("the syslog server did not confirm delivery by closing the connection "+
+					"within %v. Check whether it is overloaded or stuck. If it was replaced with different software, "+
+					"restart this member", s.c.answer))
 			}
 			s.mute = true // the collector kept the connection open until the timeout
 			return nil

@@ -61,12 +61,12 @@ func (f Fault) String() string {
 		s += ": " + f.Detail
 	}
 	if f.Covered > 0 {
-		return s + fmt.Sprintf(" (checkpoint %d covers it)", f.Covered)
+		return s + fmt.Sprintf(" (covered by signed checkpoint %d)", f.Covered)
 	}
 	if f.File == "" {
 		return s
 	}
-	return s + " (no checkpoint covers it)"
+	return s + " (not covered by a signed checkpoint)"
 }
 
 // Report is what a Verifier found.
@@ -231,7 +231,7 @@ func (v *Verifier) Line(file string, n int, line []byte) {
 	if r.Member != v.r.Member {
 		v.fault(Fault{
 			File: file, Line: n, Seq: r.Seq, Kind: Foreign,
-			Detail: fmt.Sprintf("it is from member %q, but the log belongs to %q", r.Member, v.r.Member),
+			Detail: fmt.Sprintf("the record is from member %q, but the log belongs to %q", r.Member, v.r.Member),
 		})
 	}
 	if !v.follows(at, prev, hash) {
@@ -268,34 +268,35 @@ func (v *Verifier) follows(at place, prev, hash [sha256.Size]byte) bool {
 			v.r.First = at.seq - 1
 		}
 		if at.seq == 1 && prev != zero {
-			here.Kind, here.Detail = Altered, "the first record follows another"
+			here.Kind, here.Detail = Altered, "the first record has the hash of a previous record, but should have none"
 			v.fault(here)
 		}
 	case at.seq+1 == v.r.First && at.seq < next:
-		here.Kind, here.Detail = Reordered, fmt.Sprintf("record %d is before it", v.last.seq)
+		here.Kind, here.Detail = Reordered, fmt.Sprintf("found after record %d", v.last.seq)
 		v.r.First = at.seq
 		v.fault(here)
 		return false
 	case at.seq == 1 && prev == zero && hash != v.hash:
 		v.restartComparison()
 		if !v.c.Collected {
-			here.Kind, here.Detail = Restarted, fmt.Sprintf("the log begins anew behind record %d", v.last.seq)
+			here.Kind, here.Detail = Restarted, fmt.Sprintf("the log starts again from record 1 after record %d",
+				v.last.seq)
 			v.fault(here)
 		}
 	case v.junk && (at.seq == next || at.seq == next+1): // the line in between is already reported
 	case at.seq == next && prev == v.hash:
 	case at.seq == next && doubt >= 0:
 		f := &v.r.Faults[doubt]
-		f.To, f.Detail = v.last.seq, "one of these was altered, or both"
+		f.To, f.Detail = v.last.seq, "at least one of these records was altered"
 	case at.seq == next:
 		v.undecided = v.fault(Fault{
 			File: v.last.file, Line: v.last.line, Seq: v.last.seq, Kind: Altered,
-			Detail: "the next record has another hash of it",
+			Detail: "its hash does not match the hash stored in the next record",
 		})
 	case at.seq > next:
 		f := v.fault(Fault{
 			File: at.file, Line: at.line, Seq: next, To: at.seq - 1, Kind: Dropped,
-			Detail: fmt.Sprintf("record %d is here", at.seq),
+			Detail: fmt.Sprintf("the log skips to record %d", at.seq),
 		})
 		if len(v.gaps) < maxFaults {
 			v.gaps = append(v.gaps, gap{span: span{next, at.seq - 1}, fault: f})
@@ -313,7 +314,7 @@ func (v *Verifier) reportLate(f Fault) {
 		if f.Seq < g.first || f.Seq > g.last {
 			continue
 		}
-		f.Kind, f.Detail = Reordered, fmt.Sprintf("record %d is before it", v.last.seq)
+		f.Kind, f.Detail = Reordered, fmt.Sprintf("found after record %d", v.last.seq)
 		if g.fault >= 0 && g.first == g.last {
 			v.r.Faults[g.fault] = f // it is not missing, then
 			v.gaps = slices.Delete(v.gaps, i, i+1)
@@ -322,7 +323,7 @@ func (v *Verifier) reportLate(f Fault) {
 		}
 		return
 	}
-	f.Kind, f.Detail = Inserted, fmt.Sprintf("record %d is before it", v.last.seq)
+	f.Kind, f.Detail = Inserted, fmt.Sprintf("found after record %d", v.last.seq)
 	v.fault(f)
 }
 
@@ -336,15 +337,14 @@ func (v *Verifier) checkpoint(at place, r *Record) {
 	f := Fault{File: at.file, Line: at.line, Seq: at.seq, Kind: BadSigning}
 	switch {
 	case unknown:
-		f.Detail = err.Error() + ": the bundle lacks the root of that time, or the checkpoint is forged"
+		f.Detail = err.Error() + ". Either the bundle lacks the root that was in use then, or the checkpoint is forged"
 		if v.c.Anchors == nil || v.c.Anchors.Pinned {
 			v.fault(f)
 		} else {
 			v.rootless = append(v.rootless, f)
 		}
 	case err != nil:
-		f.Detail = err.Error() +
-			": something since the checkpoint before was altered and chained anew, or this checkpoint was"
+		f.Detail = err.Error() + ". Either this checkpoint or a record since the previous checkpoint was altered"
 		v.fault(f)
 	case v.distrusted(chains):
 		v.compromised = append(v.compromised, at.seq)
@@ -368,7 +368,7 @@ func (v *Verifier) signature(r *Record) ([][]*x509.Certificate, error) {
 	for i, der := range r.Checkpoint.Chain {
 		c, err := x509.ParseCertificate(der)
 		if err != nil {
-			return nil, fmt.Errorf("its chain cannot be read: %v", err)
+			return nil, fmt.Errorf("cannot parse the audit checkpoint's certificate chain: %v", err)
 		}
 		certs = append(certs, c)
 		if i > 0 {
@@ -376,7 +376,7 @@ func (v *Verifier) signature(r *Record) ([][]*x509.Certificate, error) {
 		}
 	}
 	if len(certs) == 0 {
-		return nil, errors.New("it has no chain")
+		return nil, errors.New("the audit checkpoint has no certificate chain")
 	}
 	leaf := certs[0]
 	id, err := x509svid.IDFromCert(leaf)
@@ -385,21 +385,22 @@ func (v *Verifier) signature(r *Record) ([][]*x509.Certificate, error) {
 	}
 	want, err := identity.MemberID(id.TrustDomain(), r.Member)
 	if err != nil || id != want || !v.c.TrustDomain.IsZero() && id.TrustDomain() != v.c.TrustDomain {
-		return nil, fmt.Errorf("it is signed by %s, not by member %q of the trust domain", id, r.Member)
+		return nil, fmt.Errorf("the audit checkpoint is signed by %s, not by member %q of this trust domain",
+			id, r.Member)
 	}
 	alg := x509.ECDSAWithSHA256
 	if leaf.PublicKeyAlgorithm == x509.RSA {
 		alg = x509.SHA256WithRSA
 	}
 	if err := leaf.CheckSignature(alg, SignedBytes(r.Member, r.Seq, r.Prev), r.Checkpoint.Signature); err != nil {
-		return nil, errors.New("the signature is not of what is before it")
+		return nil, errors.New("the audit checkpoint's signature does not match the records before it")
 	}
 	chains, err := leaf.Verify(x509.VerifyOptions{
 		Roots: v.c.Roots, Intermediates: between, CurrentTime: r.Time,
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	})
 	if err != nil {
-		return nil, fmt.Errorf("its chain does not lead to the trust bundle: %w", err)
+		return nil, fmt.Errorf("cannot verify the audit checkpoint's certificate against the trust bundle: %w", err)
 	}
 	return chains, nil
 }
@@ -418,8 +419,8 @@ func (v *Verifier) AllowRetention(oldest func() (uint64, error)) error {
 			return err
 		}
 		if v.gaps[i].excused = first > g.last; !v.gaps[i].excused {
-			v.r.Faults[g.fault].Detail = "the log says that retention took them away, but older records remain, " +
-				"which no later checkpoint vouches for"
+			v.r.Faults[g.fault].Detail = "the log says that retention deleted these records, but older records still " +
+				"exist, and no later checkpoint can confirm those"
 		}
 	}
 	return nil
@@ -437,7 +438,7 @@ func (v *Verifier) Done() Report {
 	if v.c.Whole && v.begun && r.First > 1 && r.Removed < r.First-1 {
 		f := Fault{
 			Line: 1, Seq: r.Removed + 1, To: r.First - 1, Kind: Dropped,
-			Detail: "the log does not say that its retention took them away",
+			Detail: "the log does not say that retention deleted these records",
 		}
 		r.Faults = append([]Fault{f}, r.Faults...)
 	}

@@ -52,7 +52,8 @@ func VerifyDir(dir string, c VerifyConfig) (Report, error) {
 		for _, n := range names {
 			if strings.HasSuffix(n.Name(), fileSuffix+damagedSuffix) ||
 				strings.HasSuffix(n.Name(), fileSuffix+archiveSuffix+damagedSuffix) {
-				v.fault(Fault{File: n.Name(), Kind: Unreadable, Detail: "the member found it damaged and set it aside"})
+				v.fault(Fault{File: n.Name(), Kind: Unreadable, Detail: "the member found this file damaged and " +
+					"renamed it"})
 			}
 		}
 	}
@@ -114,7 +115,7 @@ func (v *Verifier) file(path string, at readPosition, last bool) (readPosition, 
 	if v.r.Torn > 0 && !last {
 		v.fault(Fault{
 			File: name, Seq: v.last.seq + 1, Kind: Altered,
-			Detail: "the file ends in the middle of a line, and there is another behind it",
+			Detail: "the file ends in the middle of a line, although it is not the newest file",
 		})
 		v.junk = true
 	}

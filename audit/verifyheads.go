@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/anchor"
+	"countersign.io/countersign/internal/prose"
 )
 
 // This file compares a log with the heads that the cluster has recorded.
@@ -100,7 +101,7 @@ func (v *Verifier) compareLogs(r *Report) {
 		members = append(slices.Clone(members), a.Member)
 	}
 	if len(members) == 0 && v.c.Whole {
-		r.addFault(Fault{Seq: 1, Kind: Dropped, Detail: "the folder holds no record"})
+		r.addFault(Fault{Seq: 1, Kind: Dropped, Detail: "the directory contains no audit records"})
 	}
 	headless := false // the last member has yet to record its first head
 	for _, member := range members {
@@ -111,7 +112,7 @@ func (v *Verifier) compareLogs(r *Report) {
 			}
 		}
 		if headless = len(logs) > 0 && len(logs[len(logs)-1].Heads) == 0; len(logs) == 0 {
-			r.note("the cluster has no head of a member named %q", member)
+			r.note("the cluster has stored no hash of the audit log of a member named %q", member)
 			continue
 		}
 		v.compareMember(r, logs)
@@ -125,28 +126,28 @@ func (v *Verifier) compareLogs(r *Report) {
 		}
 	}
 	if v.excused > 0 {
-		r.note("%d checkpoints lead to a root from before the cluster kept its roots: a later head confirms them",
-			v.excused)
+		r.note("%s signed under a root that is older than the cluster's root history, but confirmed by a later hash "+
+			"that the cluster stored", prose.Count(v.excused, "checkpoint is", "checkpoints are"))
 	}
 	if unconfirmed == 0 {
 		return
 	}
-	const why = "lead to a root that is compromised or gone, and no recorded head confirms them"
+	const why = "signed under a compromised or unknown root, and not confirmed by a hash that the cluster stored"
 	if r.Checkpoints == 0 && r.Confirmed == 0 && !a.Live {
 		r.addFault(Fault{
 			Seq: r.First, To: r.Last, Kind: BadSigning,
-			Detail: "nothing vouches for these records: all checkpoints " + why,
+			Detail: "these records cannot be verified, because all checkpoints are " + why,
 		})
 		return
 	}
-	r.note("some checkpoints (%d) do not count: they %s", unconfirmed, why)
+	r.note("ignored %s %s", prose.Count(unconfirmed, "checkpoint that is", "checkpoints that are"), why)
 }
 
 // compareMember takes the logs of one name, oldest first.
 func (v *Verifier) compareMember(r *Report, logs []*anchor.Log) {
 	chosen := v.chooseLog(logs)
 	if chosen < len(logs)-1 && len(logs[chosen+1].Heads) > 0 {
-		r.note("this is not the present log of member %s, which has had another since %s",
+		r.note("this is not the current log of member %s, which has had a new log since %s",
 			logs[chosen].Member, logs[chosen+1].Heads[0].Time.UTC().Format(time.RFC3339))
 	}
 	v.compareHeads(r, logs[chosen])
@@ -154,10 +155,11 @@ func (v *Verifier) compareMember(r *Report, logs []*anchor.Log) {
 		if l.Alarms() {
 			r.addFault(Fault{
 				Seq: l.Last().Seq, Kind: Dropped,
-				Detail: l.DescribeLoss() + "; once you know why, run " + l.AcknowledgeCommand() + " --reason TEXT",
+				Detail: l.DescribeLoss() + ". Once you know the cause, run: `" + l.AcknowledgeCommand() + " --reason " +
+					"TEXT`",
 			})
 		} else if l.Loss != nil {
-			r.note("%s; %s has acknowledged that: %q", l.DescribeLoss(), l.Loss.AcknowledgedBy, l.Loss.Reason)
+			r.note("%s. Acknowledged by %s: %q", l.DescribeLoss(), l.Loss.AcknowledgedBy, l.Loss.Reason)
 		}
 	}
 }
@@ -209,8 +211,8 @@ func (v *Verifier) compareHeads(r *Report, l *anchor.Log) {
 		} else if seen {
 			r.addFault(Fault{
 				Seq: from, To: h.Seq, Kind: Altered,
-				Detail: fmt.Sprintf("the cluster recorded another hash of record %d at %s: the log was written anew, "+
-					"or went on from an earlier copy", h.Seq, h.Time.UTC().Format(time.RFC3339)),
+				Detail: fmt.Sprintf("the cluster stored a different hash of record %d at %s, so the log was "+
+					"rewritten or continued from an older copy", h.Seq, h.Time.UTC().Format(time.RFC3339)),
 			})
 			return
 		}
@@ -223,10 +225,10 @@ func (v *Verifier) compareHeads(r *Report, l *anchor.Log) {
 	case v.c.Whole:
 		r.addFault(Fault{
 			Seq: end + 1, To: last.Seq, Kind: Dropped,
-			Detail: reached + ": it was cut off, or put back to an earlier copy",
+			Detail: reached + ", so the log was truncated or replaced with an older copy",
 		})
 	default:
-		r.note("this copy ends early: %s", reached)
+		r.note("this copy lacks the newest records: %s", reached)
 	}
 }
 

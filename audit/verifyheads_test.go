@@ -62,25 +62,25 @@ func TestVerifyAgainstHeads(t *testing.T) {
 	}{
 		{name: "untouched", lines: good, logs: []anchor.Log{own}},
 		{name: "only the tail after the head is gone", lines: good[:n-1], logs: []anchor.Log{own}},
-		{name: "cut off", lines: good[:n-2], logs: []anchor.Log{own}, fault: "cut off"},
-		{name: "cut before every head", lines: good[:2], logs: []anchor.Log{own}, fault: "cut off"},
-		{name: "emptied", logs: []anchor.Log{own}, fault: "no record"},
-		{name: "emptied, at the member", logs: []anchor.Log{own}, live: true, fault: "cut off"},
+		{name: "cut off", lines: good[:n-2], logs: []anchor.Log{own}, fault: "truncated"},
+		{name: "cut before every head", lines: good[:2], logs: []anchor.Log{own}, fault: "truncated"},
+		{name: "emptied", logs: []anchor.Log{own}, fault: "no audit records"},
+		{name: "emptied, at the member", logs: []anchor.Log{own}, live: true, fault: "truncated"},
 		{name: "chained anew", lines: rewritten, logs: []anchor.Log{own}, fault: "records 4 to"},
-		{name: "begun anew", lines: later, logs: []anchor.Log{own}, fault: "another hash"},
-		{name: "a copy of the start", lines: good[:6], logs: []anchor.Log{own}, part: true, note: "ends early"},
-		{name: "an altered copy", lines: rewritten, logs: []anchor.Log{own}, part: true, fault: "another hash"},
-		{name: "no heads", lines: good, note: "no head of a member"},
+		{name: "begun anew", lines: later, logs: []anchor.Log{own}, fault: "different hash"},
+		{name: "a copy of the start", lines: good[:6], logs: []anchor.Log{own}, part: true, note: "lacks the newest"},
+		{name: "an altered copy", lines: rewritten, logs: []anchor.Log{own}, part: true, fault: "different hash"},
+		{name: "no heads", lines: good, note: "no hash of the audit log"},
 		{name: "a replaced member", lines: good, logs: []anchor.Log{headsOf(t, former, 9), own}},
 		{name: "before its first head", lines: later, logs: []anchor.Log{own, headless}},
-		{name: "its predecessor", lines: former, logs: []anchor.Log{headsOf(t, former, 9), own}, note: "present log"},
+		{name: "its predecessor", lines: former, logs: []anchor.Log{headsOf(t, former, 9), own}, note: "current log"},
 		{
 			name: "its predecessor's, at the member", lines: former, logs: []anchor.Log{headsOf(t, former, 9), own},
-			live: true, fault: "another hash",
+			live: true, fault: "different hash",
 		},
-		{name: "its predecessor, cut off", lines: good[:2], logs: []anchor.Log{own, headless}, fault: "cut off"},
+		{name: "its predecessor, cut off", lines: good[:2], logs: []anchor.Log{own, headless}, fault: "truncated"},
 		{name: "after a loss", lines: good, logs: []anchor.Log{lost, own}, fault: "acknowledge --log 7"},
-		{name: "the lost log itself", lines: former, logs: []anchor.Log{lost, own}, note: "present log"},
+		{name: "the lost log itself", lines: former, logs: []anchor.Log{lost, own}, note: "current log"},
 		{name: "after an acknowledged loss", lines: good, logs: []anchor.Log{settled, own}, note: "a snapshot"},
 	} {
 		rules := rulesOf(c.logs...)
@@ -99,7 +99,7 @@ func TestHeadFromAWrongClock(t *testing.T) {
 	rules.Time = must(Parse(later[len(later)-1]))(t).Time
 	rule := VerifyConfig{Whole: true, Anchors: rules}
 	wantResult(t, "the successor", verify(t, later, rule), "", "")
-	wantResult(t, "the predecessor, cut off", verify(t, former[:2], rule), "cut off", "")
+	wantResult(t, "the predecessor, cut off", verify(t, former[:2], rule), "truncated", "")
 }
 
 // Heads whose records retention has removed raise no alarm.
@@ -159,15 +159,16 @@ func TestRootsThatProveNothing(t *testing.T) {
 		t.Errorf("%+v", r)
 	}
 	r = check(s.roots, stolen, headsOf(t, good, n-2))
-	if wantResult(t, "compromised after the head", r, "", "do not count"); r.Signed > uint64(n-2) || r.Unsigned == 0 {
+	wantResult(t, "compromised after the head", r, "", "compromised or unknown")
+	if r.Signed > uint64(n-2) || r.Unsigned == 0 {
 		t.Errorf("the compromised root vouches beyond the head: %+v", r)
 	}
-	wantResult(t, "compromised, without a head", check(s.roots, stolen), "nothing vouches", "no head")
+	wantResult(t, "compromised, without a head", check(s.roots, stolen), "cannot be verified", "stored no hash")
 
 	none := x509.NewCertPool()
-	wantResult(t, "gone before the first head", check(none, asItIs, headsOf(t, good, n)), "", "before the cluster kept")
+	wantResult(t, "gone before the first head", check(none, asItIs, headsOf(t, good, n)), "", "root history")
 	live := func(r *anchor.Rules) { r.Live = true }
-	wantResult(t, "gone, and no head yet", check(none, live, anchor.Log{Member: "m1"}), "", "do not count")
+	wantResult(t, "gone, and no head yet", check(none, live, anchor.Log{Member: "m1"}), "", "compromised or unknown")
 	for name, r := range map[string]Report{
 		"unknown after the first head": check(none, asItIs, headsOf(t, good, 1, n)),
 		"not among the user's roots":   check(none, func(r *anchor.Rules) { r.Pinned = true }, headsOf(t, good, n)),

@@ -334,11 +334,12 @@ func (l *Log) markBroken(err error, calls []*call) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.full = l.full || isFull(err); l.full {
-		err = errors.New("the disk with " + l.cfg.Dir + " is full: make room, and it goes on by itself")
+		err = errors.New("the disk that holds " + l.cfg.Dir + " is full. Free some space, and the audit log resumes " +
+			"automatically")
 	}
 	if !l.problemLogged {
 		l.problemLogged = true
-		l.cfg.Log.Error("the audit log cannot be written, so this member refuses every call that must be recorded: "+
+		l.cfg.Log.Error("cannot write the audit log, so this member rejects every request that must be audited; "+
 			"check its disk", "error", err)
 	}
 	l.problem = err
@@ -434,7 +435,7 @@ func (l *Log) rotate(group int64) {
 	l.setWriting(time.Now())
 	defer l.setWriting(time.Time{})
 	if err := l.files.rotate(l.head.seq + 1); err != nil {
-		l.cfg.Log.Warn("cannot start a new audit file: still writing to the old one", "error", err)
+		l.cfg.Log.Warn("cannot start a new audit file; still writing to the old one", "error", err)
 		return
 	}
 	l.swept = time.Time{} // run retention at the next tick
@@ -468,7 +469,7 @@ func (l *Log) newCheckpoint() *call {
 		size += len(der)
 	}
 	if err == nil && (len(sig) == 0 || len(chain) == 0 || size > MaxLine/2) {
-		err = errors.New("no signature, no chain, or a chain too long")
+		err = errors.New("the audit checkpoint's signature or certificate chain is missing or too large")
 	}
 	now := l.cfg.Now()
 	if err == nil {
@@ -476,7 +477,7 @@ func (l *Log) newCheckpoint() *call {
 	}
 	if err != nil {
 		if !l.unsignable {
-			l.cfg.Log.Warn("cannot sign a checkpoint of the audit log: trying again", "error", err)
+			l.cfg.Log.Warn("cannot sign a checkpoint of the audit log; retrying", "error", err)
 		}
 		l.unsignable = true
 		l.checked = l.checked.Add(5*time.Second - l.cfg.CheckpointEvery) // retry in 5 s
@@ -499,7 +500,8 @@ func checkValidAt(chain [][]byte, now time.Time) error {
 			return fmt.Errorf("reading the signer's certificate: %w", err)
 		}
 		if now.Before(c.NotBefore) || now.After(c.NotAfter) {
-			return fmt.Errorf("the signer's certificate is valid from %s to %s, which is not now: check the clock",
+			return fmt.Errorf("the certificate that signs the audit log is only valid from %s to %s. Check this "+
+				"machine's clock",
 				c.NotBefore.Format(time.RFC3339), c.NotAfter.Format(time.RFC3339))
 		}
 	}

@@ -11,6 +11,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 )
 
 // Outside follows the name of a destination without a proxy.
@@ -64,7 +65,7 @@ func Privileges(e *adminv1.Entry) (out []string) {
 func Mismatch(m *adminv1.ExplainEntriesResponse_Mismatch) string {
 	switch {
 	case m.Unknown:
-		return "and it is not known now whether the workload has that"
+		return "but that selector cannot be checked right now"
 	case len(m.Has) == 0:
 		return "but the workload has no " + identity.Selector(m.Selector).Name() + " selector"
 	}
@@ -76,13 +77,13 @@ func FederationState(f *adminv1.FederationRelationship) string {
 	st := f.Status
 	switch {
 	case st == nil:
-		return "not known: " + f.StatusUnknownBecause
+		return "unknown: " + f.StatusUnknownBecause
 	case st.LastError != "":
-		return fmt.Sprintf("%d failures: %s", st.Failures, st.LastError)
+		return fmt.Sprintf("%s: %s", prose.Count(st.Failures, "failure", "failures"), st.LastError)
 	case st.Warning != "":
 		return "warning: " + st.Warning
 	case st.LastSuccess == nil:
-		return "not asked yet"
+		return "not fetched yet"
 	}
 	return "ok"
 }
@@ -102,9 +103,9 @@ func TrafficEnds(f *identity.Flow) (from, to string) {
 	case f.Kind == identity.TrafficOutside:
 		return f.To, f.Peer + Outside
 	case f.Peer != "":
-		return f.Peer + " (plain)", f.To
+		return f.Peer + " (plaintext)", f.To
 	}
-	return cmp.Or(f.From, "(no name)"), f.To
+	return cmp.Or(f.From, "(no identity)"), f.To
 }
 
 // TrafficPort returns the port, or a star for ports that were not recorded apart.

@@ -40,7 +40,7 @@ var groups = []group{
 		"a person [logs in](LOGIN.md)", "SPIFFE ID, provider, names, address, `sub`, role binding, group, role",
 	},
 	{
-		[]action{{audit.IssueDownstream, "get an authority for"}, {audit.PublishKeys, "publish the keys of"}},
+		[]action{{audit.IssueDownstream, "get a CA certificate for"}, {audit.PublishKeys, "publish the keys of"}},
 		"a downstream cluster gets its authority, or publishes its keys", "entry, serial number, key IDs",
 	},
 	{
@@ -73,11 +73,11 @@ var groups = []group{
 		"SPIFFE ID; the token's expiry, or the database and lease",
 	},
 	{
-		[]action{{"database.extend", "extend a login of"}},
+		[]action{{"database.extend", "extend a database login for"}},
 		"a database login is extended", "database, SPIFFE ID, user name, the new expiry, policy",
 	},
 	{
-		[]action{{audit.LoginEnd, "drop a login of"}},
+		[]action{{audit.LoginEnd, "remove access for a database login of"}},
 		"the leader has dropped a database login, or locked one that stays for its objects",
 		"database, SPIFFE ID, user name, the reason, what it waits for",
 	},
@@ -96,8 +96,8 @@ var groups = []group{
 		"an agent joins, or renews its SVID", "agent, serial number; for a join, the node and the evidence",
 	},
 	{
-		[]action{{audit.KeepKey, "register its lasting key"}, {audit.ForgetAgent, "forget"}},
-		"an agent registers its lasting key, or its record is deleted", "agent",
+		[]action{{audit.KeepKey, "register its persistent key"}, {audit.ForgetAgent, "delete inactive agent"}},
+		"an agent registers its persistent key, or its record is deleted", "agent",
 	},
 	{
 		[]action{{audit.Connect, ""}},
@@ -126,17 +126,20 @@ var groups = []group{
 	},
 	{
 		[]action{
-			{audit.BundleChange, "see the authorities as"}, {audit.MemberChange, "see the members as"},
-			{audit.SealChange, "see the data keys as"},
+			{audit.BundleChange, "see the authorities change to"}, {audit.MemberChange, "see the members change to"},
+			{audit.SealChange, "see the data keys change to"},
 		},
 		"a member sees such a change", "authorities and their states; members; data keys by number",
 	},
 	{
-		[]action{{"kube.renew", "renew the token for kube cluster"}},
-		"the leader stores a new token or new keys of a joined kube cluster", "the token's expiry",
+		[]action{{"kube.renew", "renew the token for Kubernetes cluster"}},
+		"the leader stores a new token or new keys of a joined Kubernetes cluster", "the token's expiry",
 	},
 	{
-		[]action{{audit.FederationTake, "take the bundle of"}, {audit.FederationChange, "see a change of partner"}},
+		[]action{
+			{audit.FederationTake, "store the bundle of"},
+			{audit.FederationChange, "see a change to federated trust domain"},
+		},
 		"a partner's bundle or settings change", "the roots' SHA-256 and JWT key IDs; the settings",
 	},
 	{
@@ -145,20 +148,20 @@ var groups = []group{
 		"the phase and the keys; serial number",
 	},
 	{
-		[]action{{"backup.make", "save backup"}, {"state.rebuild", "rebuild its state, with a copy in"}},
-		"a member makes a scheduled backup, or has replaced its diverged state", "the file or folder",
+		[]action{{"backup.make", "save backup"}, {"state.rebuild", "rebuild its state, keeping the old state in"}},
+		"a member makes a scheduled backup, or has replaced its diverged state", "the file or directory",
 	},
 	{
 		[]action{
-			{audit.LogOpened, "open its log"}, {audit.LogClosed, "close its log"},
-			{audit.LogCheckpoint, "sign its log"}, {audit.LogRemoved, "remove old files"},
+			{audit.LogOpened, "open its audit log"}, {audit.LogClosed, "close its audit log"},
+			{audit.LogCheckpoint, "sign its audit log"}, {audit.LogRemoved, "delete old audit files"},
 		},
 		"the log's own starts, stops, checkpoints and retention", "",
 	},
 	{
 		[]action{
-			{audit.LogFull, "write to its disk"}, {audit.LogFailed, "send records to a sink"},
-			{audit.LogRecovered, "resume recording"}, {audit.LogWithdrawn, "record a request in time"},
+			{audit.LogFull, "write its audit log"}, {audit.LogFailed, "send audit records to a sink"},
+			{audit.LogRecovered, "resume audit logging"}, {audit.LogWithdrawn, "record a request in time"},
 		},
 		"the log's own faults", "`audit.withdrawn` names records that were written after their request had timed out",
 	},

@@ -99,7 +99,7 @@ func TestEveryActionIsKnown(t *testing.T) {
 		t.Errorf("found only %d actions", n)
 	}
 	for _, name := range known {
-		if verb, _, _ := strings.Cut(listedPhrase(audit.Action(name)), " "); verb != "" && pastTense[verb] == "" {
+		if verb, _, _ := strings.Cut(phraseOf(audit.Action(name)), " "); verb != "" && pastTense[verb] == "" {
 			t.Errorf("%s: add %q to pastTense", name, verb)
 		}
 	}
@@ -142,11 +142,13 @@ func TestSentences(t *testing.T) {
 		"person corp/alice/0a logged in":                event(guest, audit.IssuePerson, audit.OK, alice.ID),
 		"a local admin (uid 0) banned agent node web-1": event(operator, "admin.ban_agent", audit.OK, node),
 		"a local admin (uid 0) read the cluster status": event(operator, "admin.cluster_status", audit.OK),
-		"person corp/alice/0a (operator) set out to create entry " + web: event(alice, "admin.create_entry",
+		"person corp/alice/0a (operator) started to create entry " + web: event(alice, "admin.create_entry",
 			audit.Attempted, web),
 		"a local admin (uid 0) listed the versions of secret pw": event(operator, "admin.show_secret", audit.OK, "pw"),
 		"a local admin (uid 0) described transit key k": event(operator, "admin.get_transit_key", audit.OK,
 			"k"),
+		"a local admin (uid 0) started to apply files": event(operator, "admin.apply", audit.Attempted, "files"),
+		"a local admin (uid 0) wrote secret files":     event(operator, "admin.put_secret", audit.OK, "files"),
 		// These have no phrase.
 		"a local admin (uid 0) created widget w":              event(operator, "admin.create_widget", audit.OK, "w"),
 		"a local admin (uid 0) made the call admin.zap for w": event(operator, "admin.zap", audit.OK, "w"),
@@ -199,15 +201,15 @@ func TestResolveTakesPeoplesWords(t *testing.T) {
 func TestResolveWarns(t *testing.T) {
 	now := time.Now()
 	for want, f := range map[string]Filter{
-		"secret.read":   {Actions: []string{"connect", "secret.raed"}},
-		"one of acme":   {Actions: []string{"secrt."}},
-		"put_secret":    {Actions: []string{"secret.write"}},
-		"no outcome":    {Outcome: "refuzed"},
-		"ok or refused": {Actions: []string{"connect"}, Outcome: "failed"},
-		"no wildcard":   {On: "shop/*"},
-		"no SPIFFE ID":  {Who: "spiffe://Example.org/web"},
-		"not after":     {Since: now.Add(-time.Hour), Until: now.Add(-2 * time.Hour)},
-		"in the future": {Since: now.Add(time.Hour)},
+		"secret.read":       {Actions: []string{"connect", "secret.raed"}},
+		"one of acme":       {Actions: []string{"secrt."}},
+		"put_secret":        {Actions: []string{"secret.write"}},
+		"unknown outcome":   {Outcome: "refuzed"},
+		"ok or refused":     {Actions: []string{"connect"}, Outcome: "failed"},
+		"wildcards are not": {On: "shop/*"},
+		"no SPIFFE ID":      {Who: "spiffe://Example.org/web"},
+		"not after":         {Since: now.Add(-time.Hour), Until: now.Add(-2 * time.Hour)},
+		"in the future":     {Since: now.Add(time.Hour)},
 	} {
 		if _, got := f.Resolve(now); len(got) != 1 || !strings.Contains(got[0], want) {
 			t.Errorf("%+v: want a warning with %q, got %q", f, want, got)

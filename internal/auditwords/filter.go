@@ -64,7 +64,7 @@ func (f Filter) Resolve(now time.Time) (_ Filter, warnings []string) {
 		found := known.actionsFor(text)
 		if len(found) == 0 {
 			found = []string{text}
-			warn("no action is called %.60q, so it matches no record: %s", text, known.actionAdvice(text))
+			warn("unknown action %.60q matches no record. %s", text, known.actionAdvice(text))
 		}
 		f.Actions = append(f.Actions, found...)
 	}
@@ -72,31 +72,31 @@ func (f Filter) Resolve(now time.Time) (_ Filter, warnings []string) {
 	f.Actions = slices.Compact(f.Actions)
 	if slices.Contains(f.Actions, string(audit.WriteSecret)) && !slices.Contains(f.Actions, adminsWrite) &&
 		!slices.Contains(f.Actions, "admin.") {
-		warn("secret.write is only what workloads write: for admins too, add the action %s", adminsWrite)
+		warn("secret.write matches only writes by workloads. To include admins, add the action %s", adminsWrite)
 	}
 	if outcome, ok := outcomeFor(f.Outcome); ok {
 		f.Outcome = outcome
 	} else {
-		warn("no outcome is called %.60q, so it matches no record: use ok, refused, failed or attempted", f.Outcome)
+		warn("unknown outcome %.60q matches no record. Use ok, refused, failed or attempted", f.Outcome)
 	}
 	undecided := f.Outcome == string(audit.Attempted) || f.Outcome == string(audit.Failed)
 	if undecided && slices.Equal(f.Actions, []string{string(audit.Connect)}) {
-		warn("a proxy's records are ok or refused, so the outcome %s matches none of them", f.Outcome)
+		warn("connect records are always ok or refused, so the outcome %s matches none of them", f.Outcome)
 	}
 	f.Who, f.On = nameFor(f.Who), nameFor(f.On)
 	for _, name := range []string{f.Who, f.On} {
 		if strings.ContainsAny(name, "*?") {
-			warn("%.60q is no wildcard, and matches only itself: give just a part of the name", name)
+			warn("wildcards are not supported, so %.60q is matched literally. Give part of the name instead", name)
 		} else if strings.HasPrefix(strings.ToLower(name), "spiffe:") && !idStart.MatchString(name) {
-			warn("no SPIFFE ID begins with %.60q: write spiffe://, the trust domain in lower case, and the path", name)
+			warn("no SPIFFE ID begins with %.60q. Use spiffe://TRUST_DOMAIN/PATH, with a lower-case domain", name)
 		}
 	}
 	switch {
 	case !f.Until.IsZero() && !f.Since.Before(f.Until):
-		warn("the period ends at %s, which is not after its start, so it holds no record",
+		warn("the period ends at %s, which is not after its start, so no record matches",
 			f.Until.UTC().Format(time.RFC3339))
 	case f.Since.After(now):
-		warn("the period starts in the future, at %s, so it holds no record", f.Since.UTC().Format(time.RFC3339))
+		warn("the period starts in the future, at %s, so no record matches", f.Since.UTC().Format(time.RFC3339))
 	}
 	return f, warnings
 }
@@ -182,9 +182,9 @@ func (known catalogue) actionAdvice(text string) string {
 		}
 	}
 	if len(near) == 0 || len(near) > most {
-		return "use a word of its name, such as entry or ban, or one of " + strings.Join(slices.Compact(starts), ", ")
+		return "Use a keyword such as entry or ban, or one of " + strings.Join(slices.Compact(starts), ", ")
 	}
-	return "use one of " + strings.Join(near, ", ")
+	return "Use one of " + strings.Join(near, ", ")
 }
 
 var (

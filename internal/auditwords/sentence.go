@@ -22,7 +22,8 @@ var pastTense = map[string]string{
 	"apply": "applied", "ban": "banned", "change": "changed", "check": "checked", "close": "closed",
 	"confirm": "confirmed", "count": "counted", "create": "created", "delete": "deleted", "describe": "described",
 	"destroy": "destroyed", "drop": "dropped", "evict": "evicted", "explain": "explained", "extend": "extended",
-	"finish": "finished",
+	"finish": "finished", "compare": "compared", "export": "exported", "roll": "rolled", "run": "ran",
+	"begin": "began", "request": "requested", "search": "searched", "store": "stored",
 	"forget": "forgot", "get": "got", "join": "joined", "leave": "left", "list": "listed", "log": "logged",
 	"make": "made", "mint": "minted", "open": "opened", "prepare": "prepared", "preview": "previewed",
 	"publish": "published", "put": "put", "query": "queried", "read": "read", "rebuild": "rebuilt",
@@ -55,7 +56,7 @@ func (n Names) Sentence(e *audit.Event) string {
 	}
 	phrase := phraseOf(e.Action)
 	if len(objects) == 0 {
-		for _, dangling := range []string{" for", " of", " as"} {
+		for _, dangling := range []string{" for", " of", " as", " to"} {
 			phrase = strings.TrimSuffix(phrase, dangling)
 		}
 	} else if strings.HasSuffix(phrase, "SVID") {
@@ -69,7 +70,7 @@ func (n Names) Sentence(e *audit.Event) string {
 	case audit.Failed:
 		phrase = "failed to " + phrase
 	default:
-		phrase = "set out to " + phrase
+		phrase = "started to " + phrase
 	}
 	if len(objects) > 0 {
 		phrase += " " + list(objects, n.object)
@@ -111,6 +112,7 @@ func splitSubjects(e *audit.Event) (actors, objects []string) {
 		// A caller chooses the name of a secret, which comes first.
 		isName := i == 0 && showsName && e.Action != audit.VaultLogin && e.Action != audit.VaultLogout
 		switch {
+		case IsPlaceholder(string(e.Action), s):
 		case s == e.Who.ID && (group == "agent" || len(e.Subjects) == 1 && e.Outcome != audit.OK):
 		case !byAdmin && (getsName || showsName) && !isName && strings.HasPrefix(s, scheme):
 			actors = append(actors, s)
@@ -121,6 +123,57 @@ func splitSubjects(e *audit.Event) (actors, objects []string) {
 	return actors, objects
 }
 
+// adminPhrases has the admins' actions whose names do not make a clear phrase.
+var adminPhrases = map[string]string{
+	// Neither gives a value or a key, so they must not read as if they did.
+	"show_secret":     "list the versions of secret",
+	"get_transit_key": "describe transit key",
+
+	"abort_migration":   "abort the migration from SPIRE",
+	"acknowledge_loss":  "acknowledge the loss of audit records",
+	"clock":             "read the member's clock",
+	"confirm_backup":    "confirm a backup",
+	"confirm_time":      "confirm the time",
+	"count_holders":     "count the workloads of entries",
+	"create_token":      "create a join token for",
+	"diff":              "compare files with the cluster",
+	"drop_seal":         "drop old data keys",
+	"examine":           "run the health checks",
+	"finish_migration":  "finish the migration from SPIRE",
+	"finish_upgrade":    "finish the upgrade",
+	"list_events":       "search the audit log",
+	"list_mesh":         "read the mesh status",
+	"put_role_binding":  "set role binding",
+	"put_secret":        "write secret",
+	"query_audit":       "search the audit log",
+	"read_for_sync":     "read a value to sync from secret",
+	"revoke_token":      "revoke join token",
+	"rewrap_seal":       "rewrap the data keys",
+	"rollback_rotation": "roll back the rotation of",
+	"rotate":            "request a rotation of",
+	"rotate_seal":       "rotate the data key",
+	"save_backup":       "save a backup",
+	"start_migration":   "begin a migration from SPIRE",
+	"transfer_leader":   "transfer leadership to",
+	"whoami":            "read their own identity and role",
+}
+
+// placeholders has the subjects that members record for calls that name no object.
+var placeholders = map[string]string{
+	"admin.apply": "files", "admin.diff": "files", "admin.create_token": "join token",
+	"admin.finish_upgrade": "cluster", "admin.transfer_leader": "leadership", "admin.confirm_time": "clock",
+	"admin.rotate_seal": "seal", "admin.rewrap_seal": "seal", "admin.drop_seal": "seal",
+	"admin.save_backup": "backup", "admin.confirm_backup": "backup", "admin.set_log_level": "log level",
+	"admin.start_migration": "spire", "admin.finish_migration": "spire", "admin.abort_migration": "spire",
+}
+
+// IsPlaceholder reports whether a subject only repeats what the action says, as "files" does for admin.apply.
+func IsPlaceholder(action, subject string) bool {
+	return subject != "" && placeholders[action] == subject
+}
+
+var nouns = strings.NewReplacer("_", " ", "kube", "Kubernetes", "acme", "ACME")
+
 // phraseOf makes the phrase of an admin's action from its name.
 func phraseOf(a audit.Action) string {
 	if phrase := listedPhrase(a); phrase != "" {
@@ -128,12 +181,11 @@ func phraseOf(a audit.Action) string {
 	}
 	name, byAdmin := strings.CutPrefix(string(a), "admin.")
 	verb, noun, _ := strings.Cut(name, "_")
-	switch noun = strings.ReplaceAll(noun, "_", " "); {
+	noun = nouns.Replace(noun)
+	switch {
 	case !byAdmin || Quote(name) != name:
-	case name == "show_secret": // neither gives a value or a key, so they must not read as if they did
-		return "list the versions of secret"
-	case name == "get_transit_key":
-		return "describe transit key"
+	case adminPhrases[name] != "":
+		return adminPhrases[name]
 	case verb == "get" || verb == "show":
 		return "read " + noun
 	case strings.HasSuffix(name, "status"):
@@ -153,7 +205,7 @@ func (n Names) traffic(t *identity.Traffic) string {
 	case t.Kind == identity.TrafficOpen:
 		did = "was still connected to " + to
 	case t.Kind == identity.TrafficCut:
-		did = "was cut off from " + to
+		did = "was disconnected from " + to
 	case t.Denied:
 		did = "was not allowed to call " + to
 	case t.Parsed: // its requests are the calls

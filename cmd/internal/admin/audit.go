@@ -23,10 +23,10 @@ import (
 
 func auditCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "audit", Short: "See what the members decided, and check that nobody changed the record of it",
-		Long: `Every decision of a member is in its audit log before it takes effect. Each member has its own log.
-tail and query merge the logs of all members by time, and warn of any member whose records are missing.
-That changes the exit code only with --require-all. docs/AUDIT.md describes the records.`,
+		Use: "audit", Short: "Search the audit log, and check it for tampering",
+		Long: `Each member writes every decision to its own audit log before the decision takes effect.
+"audit tail" and "audit query" merge the logs of all members by time, and warn if a member's records are missing.
+Missing records change the exit code only with --require-all. docs/AUDIT.md describes the records.`,
 	}
 	a.flags(cmd)
 	cmd.AddCommand(a.auditTail(), a.auditQuery(), a.auditVerify(), a.auditAnchors(), a.auditAcknowledge())
@@ -45,21 +45,22 @@ type auditFilter struct {
 func (f *auditFilter) flags(cmd *cobra.Command) {
 	fl := cmd.Flags()
 	fl.StringSliceVar(&f.actions, "action", nil,
-		"only these actions: a name, a group such as secret., or words of names such as ban (repeatable)")
+		"only these actions: a full name, a prefix such as \"secret.\", or a keyword such as \"ban\" (repeatable)")
 	fl.Var(f.single("outcome", &f.outcome), "outcome",
 		"only this outcome: attempted, ok (allowed), refused (denied) or failed")
 	fl.Var(f.single("who", &f.who), "who",
-		"only what this did, whoever reported it: a part of a SPIFFE ID, pod, uid or address, or a node or person")
+		"only actions by this caller: a node, a person, or part of a SPIFFE ID, pod name, uid or address")
 	fl.Var(f.single("on", &f.on), "on",
-		"only what concerns this: a part of a SPIFFE ID, entry, secret, workload, serial number or request ID")
-	fl.BoolVar(&f.local, "local", false, "only the records of the member that is asked")
+		"only records about this object: part of a SPIFFE ID, entry, secret, workload, serial number or request ID")
+	fl.BoolVar(&f.local, "local", false, "only the records of the member that you connect to")
 	fl.BoolVar(&f.requireAll, "require-all", false, "fail with exit code 5 if records of a member may be missing")
 }
 
 // query also returns warnings about the parts that can match nothing.
 func (f *auditFilter) query(now time.Time) (*adminv1.AuditQuery, []string, error) {
 	if f.local && f.requireAll {
-		return nil, nil, fmt.Errorf("%w: --local asks one member, and --require-all wants all: give one of them",
+		return nil, nil, fmt.Errorf("%w: --local and --require-all cannot be used together, because --local reads "+
+			"only one member's log",
 			identity.ErrInvalid)
 	}
 	q := &adminv1.AuditQuery{}
@@ -77,7 +78,8 @@ func (f *auditFilter) query(now time.Time) (*adminv1.AuditQuery, []string, error
 		}
 		t, err := time.Parse(time.RFC3339, x.value)
 		if err != nil {
-			return nil, nil, fmt.Errorf("%w: %s %q: want a time such as 2027-01-31T12:00:00Z, or how long ago (%v)",
+			return nil, nil, fmt.Errorf("%w: %s %q must be a time such as 2027-01-31T12:00:00Z, or a duration such "+
+				"as 2h (%v)",
 				identity.ErrInvalid, x.name, x.value, notAgo)
 		}
 		*x.to = timestamppb.New(t)
@@ -95,7 +97,7 @@ func (a *admin) auditTail() *cobra.Command {
 	n := uint32(20)
 	follow := false
 	cmd := &cobra.Command{
-		Use: "tail", Short: "Show the newest records, and with -f those to come", Args: cobra.NoArgs,
+		Use: "tail", Short: "Show the newest audit records, or follow the log with -f", Args: cobra.NoArgs,
 		Example: `  countersign audit tail -f
   countersign audit tail -f --outcome refused
   countersign audit tail -n 100 --action admin. -o json`,
@@ -117,19 +119,19 @@ func (a *admin) auditTail() *cobra.Command {
 		},
 	}
 	f.flags(cmd)
-	cmd.Flags().Uint32VarP(&n, "lines", "n", n, "how many")
-	cmd.Flags().BoolVarP(&follow, "follow", "f", false, "go on with what is recorded from now on")
+	cmd.Flags().Uint32VarP(&n, "lines", "n", n, "number of records to show")
+	cmd.Flags().BoolVarP(&follow, "follow", "f", false, "keep printing new records as they are written")
 	return cmd
 }
 
 func (a *admin) auditQuery() *cobra.Command {
 	f := &auditFilter{}
 	cmd := &cobra.Command{
-		Use: "query", Short: "Show the records of a time, of somebody, or about something", Args: cobra.NoArgs,
+		Use: "query", Short: "Search the audit log by time, caller, action or object", Args: cobra.NoArgs,
 		Example: `  countersign audit query --since 24h --on spiffe://example.org/ns/prod/sa/web
   countersign audit query --action connect --outcome refused --since 10m
   countersign audit query --local --action audit.
-  countersign audit query --on 7cd1a05e        # which request got the certificate whose serial number ends so?
+  countersign audit query --on 7cd1a05e        # find a certificate by part of its serial number
   countersign audit query --since 2027-01-31T00:00:00Z --until 2027-02-01T00:00:00Z --action admin. -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			q, warnings, err := f.query(time.Now())
@@ -141,8 +143,9 @@ func (a *admin) auditQuery() *cobra.Command {
 		},
 	}
 	f.flags(cmd)
-	cmd.Flags().StringVar(&f.since, "since", "", "from this time on, or from so long ago")
-	cmd.Flags().StringVar(&f.until, "until", "", "before this time, or before so long ago")
+	cmd.Flags().StringVar(&f.since, "since", "", "start of the period: an RFC 3339 time, or how long ago, such as 2h")
+	cmd.Flags().StringVar(&f.until, "until", "", "end of the period (exclusive): an RFC 3339 time, or how long ago, "+
+		"such as 2h")
 	return cmd
 }
 
@@ -153,7 +156,7 @@ func (a *admin) printRecords(cmd *cobra.Command, q *adminv1.AuditQuery, f *audit
 	var incomplete error // with --require-all
 	missing := func(warnings ...string) {
 		if warn(cmd, warnings...); f.requireAll && len(warnings) > 0 {
-			incomplete = fmt.Errorf("%w: the answer may lack records, and --require-all is set",
+			incomplete = fmt.Errorf("%w: some audit records may be missing, and --require-all is set",
 				identity.ErrUnavailable)
 		}
 	}
@@ -177,7 +180,8 @@ func (a *admin) printRecords(cmd *cobra.Command, q *adminv1.AuditQuery, f *audit
 			})
 		}
 		if status.Code(err) == codes.Unimplemented {
-			missing("the member runs an older version, and shows only its own records: ask the other members too")
+			missing("the member runs an older version that shows only its own audit records. Query the other members " +
+				"too")
 			if q.Follow && incomplete != nil {
 				return incomplete
 			}

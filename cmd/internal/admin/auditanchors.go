@@ -23,15 +23,17 @@ import (
 // maxAnchorBytes is room for the roots of a rotation every hour for ten years.
 const maxAnchorBytes = 128 << 20
 
-var errNoAnchors = errors.New("the member runs an older version, which keeps neither earlier roots nor heads: " +
-	"use countersign bundle show --format pem")
+var errNoAnchors = errors.New("the member runs an older version that does not keep past roots or audit log hashes. " +
+	"To get the current roots instead, run: `countersign bundle show --format pem`")
 
 func (a *admin) auditAnchors() *cobra.Command {
 	return &cobra.Command{
-		Use: "anchors", Short: "Print the cluster's roots and the heads of its logs, for a check without a member",
-		Long: `Anchors prints, as JSON, every root that the cluster has had, the keys that were compromised, and the heads that the members
-have recorded of their audit logs. It holds no secret. Keep it where the members' machines cannot change it, and give it to
-"countersign audit verify --anchors". Export it before you copy a log, or the copy may end before its head.`,
+		Use: "anchors", Short: "Export the roots and hashes needed to verify an audit log offline",
+		Long: `Print, as JSON, all past and current roots, the compromised keys, and the heads of the audit logs.
+A head is the number and hash of a log's newest record, which each member regularly stores in the cluster.
+
+The output contains no secrets. Keep it where the members' machines cannot change it, and pass it to
+"countersign audit verify --anchors". Export it before you copy a log, or the copy may look truncated.`,
 		Example: "  countersign audit anchors > anchors.json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			set, err := a.fetchAnchors(cmd)
@@ -87,21 +89,22 @@ func readAnchors(path string) (*anchor.Set, error) {
 func (a *admin) auditAcknowledge() *cobra.Command {
 	req := &adminv1.AcknowledgeLossRequest{}
 	cmd := &cobra.Command{
-		Use: "acknowledge", Short: "End the alarm about an audit log that has lost records", Args: cobra.NoArgs,
-		Long: `Acknowledge ends one alarm of "countersign check" and "countersign audit verify", which give the log's number. It erases nothing:
-the lost head, your name and your reason stay on record, and verify shows them. A later loss raises a new alarm.
-It needs the role security.`,
-		Example: `  countersign audit acknowledge --log 2 --reason "ca-2 was put back to Monday's snapshot"`,
+		Use: "acknowledge", Short: "Clear the alarm about an audit log that has lost records", Args: cobra.NoArgs,
+		Long: `Clear an alarm about lost audit records. "countersign check" and "countersign audit verify" show the
+log's number. The evidence of the loss, your name and your reason are kept, and "audit verify" shows them.
+A later loss raises a new alarm. This command needs the role security.`,
+		Example: `  countersign audit acknowledge --log 2 --reason "ca-2 was restored from Monday's snapshot"`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				loss, err := adminv1.NewAnchorsClient(conn).AcknowledgeLoss(ctx, req)
 				if err != nil {
 					return err
 				}
+				cli.Linef(cmd.ErrOrStderr(), "Cleared the alarm for audit log %d of member %s", loss.Log, loss.Member)
 				return a.out.Print(cmd.OutOrStdout(), loss, func() cli.Table {
 					return cli.Table{Rows: [][]string{
-						{"member", loss.Member}, {"lost record", strconv.FormatUint(loss.Record, 10)},
-						{"acknowledged by", loss.AcknowledgedBy}, {"reason", loss.Reason},
+						{"Member:", loss.Member}, {"Lost record:", strconv.FormatUint(loss.Record, 10)},
+						{"Acknowledged by:", loss.AcknowledgedBy}, {"Reason:", loss.Reason},
 					}}
 				})
 			})

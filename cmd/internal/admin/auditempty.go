@@ -10,6 +10,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // This file warns where an empty answer may not mean that nothing happened.
@@ -31,7 +32,7 @@ func (s *singleFlag) String() string { return *s.value }
 func (s *singleFlag) Set(text string) error {
 	if old := *s.value; old != "" && old != text {
 		*s.warnings = append(*s.warnings,
-			fmt.Sprintf("--%s takes one value, so %.60q is ignored: search for it separately", s.name, old))
+			fmt.Sprintf("--%s takes one value, so %.60q is ignored. Search for it separately", s.name, old))
 	}
 	*s.value = text
 	return nil
@@ -47,18 +48,20 @@ func doubtsAboutNames(ctx context.Context, conn grpc.ClientConnInterface, q *adm
 		}
 		if strings.HasSuffix(path, "/") {
 			warnings = append(warnings,
-				fmt.Sprintf("%.200q finds only the IDs below it: leave out the last slash for the ID itself", name))
+				fmt.Sprintf("%.200q ends with a slash, so it matches only the IDs under that path. To match the ID "+
+					"itself, remove the slash", name))
 		}
 		if own := trustDomainOf(ctx, conn); own != "" && own != domain {
 			warnings = append(warnings,
-				fmt.Sprintf("this cluster's trust domain is %q: check the spelling of %.200q, unless it is a partner",
+				fmt.Sprintf("this cluster's trust domain is %q. Check the spelling of %.200q, unless it is a "+
+					"federated trust domain",
 					own, domain))
 		}
 	}
 	if q.Who != "" && !strings.Contains(q.Who, "/") && isAbsentNode(ctx, conn, q.Who) {
-		warnings = append(warnings, fmt.Sprintf("a join token was made for %.60[1]q, but no node has that name now. "+
-			"An evicted node is known only by its ID: see countersign audit query --action create_token --on %.60[1]q",
-			q.Who))
+		warnings = append(warnings, fmt.Sprintf("a join token was created for %.60q, but no node has that name now. "+
+			"If the node was evicted, search by its agent ID. To find the ID, run: `countersign audit query --action "+
+			"create_token --on %s`", q.Who, shellword.Quote(q.Who)))
 	}
 	return warnings
 }

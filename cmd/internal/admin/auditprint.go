@@ -44,7 +44,7 @@ func (p *recordPrinter) format(line string) string {
 	}
 	r, err := audit.Parse([]byte(line))
 	if err != nil {
-		return fmt.Sprintf("%q is damaged: run countersign audit verify", line)
+		return fmt.Sprintf("Damaged record %q. Check the log with \"countersign audit verify\".", line)
 	}
 	text := recordLine(r, p.names)
 	if p.withMember {
@@ -74,7 +74,7 @@ func recordLine(r *audit.Record, names auditwords.Names) string {
 		}
 	}
 	if r.Reason != "" {
-		fmt.Fprintf(&b, "  %q", r.Reason)
+		fmt.Fprintf(&b, "  %q", auditwords.Reason(r.Reason))
 	}
 	if r.RequestID != "" {
 		fmt.Fprintf(&b, "  [%s]", auditwords.Quote(r.RequestID))

@@ -20,19 +20,22 @@ import (
 	"countersign.io/countersign/internal/anchor"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/prose"
 )
 
 func (a *admin) auditVerify() *cobra.Command {
 	var bundle, anchors string
 	var collected, unsigned bool
 	cmd := &cobra.Command{
-		Use: "verify [FOLDER | FILE]", Short: "Name the first record that was altered, dropped or moved, if any",
-		Long: `Verify checks the chain of a member's records and the signatures of its checkpoints, and compares its end with the head
-that the cluster has recorded. It fails if anything is wrong. Without an argument it checks the log of the member that it asks.
-A folder or a file needs no running member, but the output of "countersign audit anchors". With only --bundle, it cannot
-notice a log that was cut off. Of a compressed file (.jsonl.zst) it also checks the index by which searches skip records.
+		Use: "verify [DIRECTORY | FILE]", Short: "Check an audit log for altered, missing or reordered records",
+		Long: `Check the hash chain of a member's audit log, and its checkpoints (records that sign the log so far).
+The log is also compared with the hashes that the cluster has stored, to detect truncation. Any fault fails the command.
 
-Whoever owns the disk could have changed the records after the last checkpoint and the last head.`,
+Without an argument, the command checks the log of the member that it connects to. To check a directory or file offline,
+pass the output of "countersign audit anchors" with --anchors. With only --bundle, truncation cannot be detected.
+For a compressed file (.jsonl.zst), the search index is checked too.
+
+Changes to records that are newer than both the last checkpoint and the last stored hash cannot be detected.`,
 		Example: `  countersign audit verify
   countersign audit anchors > anchors.json
   countersign audit verify --anchors anchors.json /var/lib/countersign/audit
@@ -46,8 +49,9 @@ Whoever owns the disk could have changed the records after the last checkpoint a
 					return err
 				}
 			} else if len(args) > 0 && !unsigned && anchors == "" {
-				return fmt.Errorf("%w: give --anchors FILE, from countersign audit anchors, or the roots as --bundle "+
-					"FILE, or say --no-signatures to check the chain alone", identity.ErrInvalid)
+				return fmt.Errorf("%w: verifying a file or directory requires trusted roots. Pass --anchors FILE "+
+					"(the output of \"countersign audit anchors\") or --bundle FILE. To check only the hash chain, "+
+					"pass --no-signatures", identity.ErrInvalid)
 			}
 			if anchors != "" {
 				set, err := readAnchors(anchors)
@@ -64,24 +68,28 @@ Whoever owns the disk could have changed the records after the last checkpoint a
 				return err
 			}
 			if len(args) > 0 && rep.Records == 0 && len(rep.Faults) == 0 {
-				rep.Faults = []audit.Fault{{File: args[0], Seq: 1, Kind: audit.Dropped, Detail: "it holds no record"}}
+				rep.Faults = []audit.Fault{{File: args[0], Seq: 1, Kind: audit.Dropped, Detail: "no audit records " +
+					"found"}}
 			}
 			if err := a.out.Print(cmd.OutOrStdout(), &rep,
 				func() cli.Table { return verifyTable(&rep, unsigned) }); err != nil {
 				return err
 			}
 			if n := uint64(len(rep.Faults)) + rep.More; n > 0 {
-				return fmt.Errorf("the audit log is not what was written: %d faults, the first: %s", n, rep.Faults[0])
+				return fmt.Errorf("the audit log failed verification with %s. First fault: %s",
+					prose.Count(n, "fault", "faults"), rep.Faults[0])
 			}
 			return nil
 		},
 	}
-	cmd.Flags().StringVar(&anchors, "anchors", "", "the cluster's roots and heads, from countersign audit anchors")
+	cmd.Flags().StringVar(&anchors, "anchors", "", "file with the cluster's roots and audit log hashes, from "+
+		"\"countersign audit anchors\"")
 	cmd.Flags().StringVar(&bundle, "bundle", "",
-		"PEM certificates that the checkpoints' signatures must lead to, besides those of --anchors")
+		"PEM file with roots to trust for checkpoint signatures, in addition to those in --anchors")
 	cmd.Flags().BoolVar(&unsigned, "no-signatures", false, "do not check signatures")
 	cmd.Flags().BoolVar(&collected, "collected", false,
-		"the lines are from a collector: some may be there twice, and a member without files begins anew at each start")
+		"the file is from a log collector: allow duplicate records, and restarts of the chain by a member without "+
+			"audit files")
 	return cmd
 }
 
@@ -103,11 +111,12 @@ func readAuditRoots(cmd *cobra.Command, path string) (*x509.CertPool, error) {
 	pool, mixed := x509.NewCertPool(), slices.ContainsFunc(roots, identity.NamedAsOurs)
 	for _, root := range roots {
 		if madeBySPIRE(root) {
-			warn(fmt.Sprintf("%q is a root of SPIRE, and is not used", root.Subject))
+			warn(fmt.Sprintf("ignoring %q, because it is a SPIRE root", root.Subject))
 			continue
 		}
 		if mixed && !identity.NamedAsOurs(root) { // an upstream's root does not show whose upstream it was
-			warn(fmt.Sprintf("%q is trusted too: remove it unless it was this cluster's upstream", root.Subject))
+			warn(fmt.Sprintf("%q is not a Countersign root, but is trusted too. Remove it unless it was this "+
+				"cluster's upstream CA", root.Subject))
 		}
 		pool.AddCert(root)
 	}
@@ -208,47 +217,49 @@ func verifyTable(r *audit.Report, unsigned bool) cli.Table {
 	}
 	signed := fmt.Sprintf("record %d, which is the last", r.Signed)
 	if r.Unsigned > 0 {
-		signed = fmt.Sprintf("record %d; a running member signs the rest (%d) within a minute", r.Signed, r.Unsigned)
+		signed = fmt.Sprintf("record %d (a running member signs the remaining %d within a minute)",
+			r.Signed, r.Unsigned)
 	}
 	t := cli.Table{Rows: [][]string{
-		{"member", orDash(r.Member)}, {"records", fmt.Sprintf("%d (%d to %d)", r.Records, r.First, r.Last)},
-		{"time", r.Begins.UTC().Format(time.RFC3339) + " to " + r.Ends.UTC().Format(time.RFC3339)},
-		{"checkpoints", checkpoints},
-		{"signed up to", signed},
+		{"Member:", orDash(r.Member)}, {"Records:", fmt.Sprintf("%d (%d to %d)", r.Records, r.First, r.Last)},
+		{"Time:", r.Begins.UTC().Format(time.RFC3339) + " to " + r.Ends.UTC().Format(time.RFC3339)},
+		{"Checkpoints:", checkpoints},
+		{"Signed up to:", signed},
 	}}
-	confirmed := "nothing, so a missing end would not show: the cluster records a new log's end after some " +
-		"minutes, and files need --anchors"
+	confirmed := "none, so truncation cannot be detected. The cluster first stores a new log's hash after a few " +
+		"minutes. For files, pass --anchors"
 	if r.Confirmed > 0 {
-		confirmed = fmt.Sprintf("record %d, by the head that the cluster recorded at %s", r.Confirmed,
+		confirmed = fmt.Sprintf("record %d matches the hash that the cluster stored at %s", r.Confirmed,
 			r.ConfirmedAt.UTC().Format(time.RFC3339))
 	}
 	if r.Confirmed > 0 || len(r.Faults) == 0 {
-		t.Rows = append(t.Rows, []string{"confirmed", confirmed})
+		t.Rows = append(t.Rows, []string{"Confirmed:", confirmed})
 	}
 	for _, note := range r.Notes {
-		t.Rows = append(t.Rows, []string{"note", note})
+		t.Rows = append(t.Rows, []string{"Note:", note})
 	}
 	if r.Removed > 0 {
-		t.Rows = append(t.Rows, []string{"retention", fmt.Sprintf("took away the records up to %d", r.Removed)})
+		t.Rows = append(t.Rows, []string{"Retention:", fmt.Sprintf("deleted the records up to %d", r.Removed)})
 	}
 	if r.Resaved {
 		t.Rows = append(t.Rows, []string{
-			"saved anew", "the encoding or the line ends are not the member's: a search may miss records",
+			"Converted:", "the file's encoding or line endings were changed, so a search may miss records",
 		})
 	}
 	if r.Torn > 0 {
 		t.Rows = append(t.Rows, []string{
-			"torn", fmt.Sprintf("the last line has no end (%d bytes): a write under way, or a crash", r.Torn),
+			"Incomplete:", fmt.Sprintf("the last line is incomplete (%s), because of a write in progress or a crash",
+				prose.Count(r.Torn, "byte", "bytes")),
 		})
 	}
 	if len(r.Faults) == 0 {
-		t.Rows = append(t.Rows, []string{"result", "nothing altered, dropped or moved"})
+		t.Rows = append(t.Rows, []string{"Result:", "nothing altered, dropped or moved"})
 	}
 	for _, f := range r.Faults {
-		t.Rows = append(t.Rows, []string{"FAULT", f.String()})
+		t.Rows = append(t.Rows, []string{"FAULT:", f.String()})
 	}
 	if r.More > 0 {
-		t.Rows = append(t.Rows, []string{"FAULT", fmt.Sprintf("and %d more", r.More)})
+		t.Rows = append(t.Rows, []string{"FAULT:", fmt.Sprintf("and %d more", r.More)})
 	}
 	return t
 }

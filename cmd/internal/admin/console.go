@@ -27,11 +27,11 @@ func consoleCommand(a *admin) *cobra.Command {
 	var noOpen bool
 	var ignore []string
 	cmd := &cobra.Command{
-		Use: "console", Short: "See the installation in your browser, live", Args: cobra.NoArgs,
+		Use: "console", Short: "Open the read-only web console in your browser", Args: cobra.NoArgs,
 		Long: `Serve the console on 127.0.0.1, print a link to it, and open the link if this machine has a desktop.
 
-The link works once, within 5 minutes. The console only reads, and uses your credentials: roles and the audit log apply
-as they do to every command. It runs until you interrupt it, until it was not used for 30 minutes, or for 12 hours.`,
+The link works once, within 5 minutes. The console is read-only and uses your credentials, so roles and the audit log
+apply as for any command. It stops when you interrupt it, after 30 idle minutes, or after 12 hours.`,
 		Example: `  countersign console
   countersign console --member ca-1.example.org:8443,ca-2.example.org:8443
   countersign console --port 8200 --no-open`,
@@ -46,7 +46,8 @@ as they do to every command. It runs until you interrupt it, until it was not us
 			}
 			l, err := net.Listen("tcp4", "127.0.0.1:"+strconv.Itoa(int(port)))
 			if err != nil {
-				return fmt.Errorf("%w: %v: name another --port, or none", identity.ErrPrecondition, err)
+				return fmt.Errorf("%w: cannot start the console (%v). Choose another --port, or omit it to use a "+
+					"free port", identity.ErrPrecondition, err)
 			}
 			defer l.Close()
 			conn := a.consoleConn()
@@ -70,13 +71,13 @@ as they do to every command. It runs until you interrupt it, until it was not us
 
 // serveConsole prints the link alone on standard output, for scripts.
 func serveConsole(ctx context.Context, cmd *cobra.Command, c *console.Console, open bool) error {
-	fmt.Fprintf(cmd.ErrOrStderr(), "This link works once, within %.0f minutes. Ctrl-C ends the console.\n",
+	fmt.Fprintf(cmd.ErrOrStderr(), "This link works once, within %.0f minutes. Press Ctrl-C to stop the console.\n",
 		console.LinkLife.Minutes())
 	fmt.Fprintln(cmd.OutOrStdout(), c.Link())
 	if open {
 		remove, err := browser.Open(c.Link())
 		if err != nil {
-			fmt.Fprintf(cmd.ErrOrStderr(), "Open the link yourself: %v\n", err)
+			fmt.Fprintf(cmd.ErrOrStderr(), "Cannot open a browser (%v). Open the link yourself.\n", err)
 		} else {
 			defer remove()
 		}
@@ -106,8 +107,9 @@ func (a *admin) consoleCheck(conn grpc.ClientConnInterface,
 		r.SortAndFilter(ignore)
 		res := &adminv1.ExamineResponse{Examined: r.Examined}
 		for _, f := range r.Findings {
-			res.Findings = append(res.Findings,
-				&adminv1.Finding{Severity: f.Severity, Check: f.Check, Where: f.Where, What: f.What, Todo: f.Todo})
+			res.Findings = append(res.Findings, &adminv1.Finding{
+				Severity: f.Severity, Check: f.Check, Where: f.Where, What: f.What, Todo: f.Todo, Command: f.Command,
+			})
 		}
 		return res, err
 	}

@@ -76,12 +76,13 @@ func intentionTraffic(a *admin) *cobra.Command {
 	var f trafficFlags
 	var denied bool
 	cmd := &cobra.Command{
-		Use: "traffic", Short: "Show who called whom, and what the rules decided", Args: cobra.NoArgs,
+		Use: "traffic", Short: "Show recorded calls between workloads, and whether they were allowed",
+		Args: cobra.NoArgs,
 		Long: `Summarize the traffic that the proxies have reported. Denials arrive at once, and the rest within two minutes.
 A row counts new connections, requests, connections that were still open (once an hour), or connections that were cut.
-The requests of a parsed connection have rows of their own.
-SHADOW is what a shadow rule would have decided. A * stands for several values that were counted together.
-In the mesh, (plain) marks a caller without a proxy, and (outside) a destination without one.`,
+If a connection is parsed as HTTP, its requests have their own rows.
+SHADOW is what a shadow intention would have decided. A * stands for several values that were counted together.
+In the mesh, (plaintext) marks a caller without a proxy, and (outside) a destination without one.`,
 		Example: `  countersign intention traffic --to spiffe://example.org/db
   countersign intention traffic --denied --since 10m`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -104,18 +105,19 @@ In the mesh, (plain) marks a caller without a proxy, and (outside) a destination
 		},
 	}
 	f.add(a, cmd)
-	cmd.Flags().BoolVar(&denied, "denied", false, "only what was denied, or what a shadow rule or strict would deny")
+	cmd.Flags().BoolVar(&denied, "denied", false, "only calls that were denied, or that a shadow intention or strict "+
+		"mode would deny")
 	return cmd
 }
 
 func intentionSimulate(a *admin) *cobra.Command {
 	var f trafficFlags
 	cmd := &cobra.Command{
-		Use: "simulate", Short: "Show how a file of rules would change the decisions on recorded traffic",
+		Use: "simulate", Short: "Show how a file of intentions would affect the recorded traffic",
 		Args: cobra.NoArgs,
-		Long: `Evaluate the recorded traffic against the current rules and against the rules as the file would change them.
+		Long: `Evaluate the recorded traffic against the intentions, with and without the changes in the file.
 Print the decisions that differ, and those that the records have too little detail for.
-Nothing is changed: create -f applies the same file.
+This command changes nothing. To apply the file, use "countersign intention create -f".
 
 ` + ruleFileHelp,
 		Example: `  countersign intention simulate -f change.yaml
@@ -124,7 +126,7 @@ Nothing is changed: create -f applies the same file.
 	f.add(a, cmd)
 	path := ruleFileFlag(cmd)
 	replaceAll := cmd.Flags().Bool("replace-all", false,
-		"the file holds all rules: those that it lacks count as deleted")
+		"treat intentions that are not in the file as deleted")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		return a.withRulePlan(cmd, *path, *replaceAll,
 			func(ctx context.Context, conn *grpc.ClientConn, p rulePlan) error {
@@ -138,7 +140,8 @@ Nothing is changed: create -f applies the same file.
 				}
 				if slices.ContainsFunc(p.steps, func(s rulefile.Step) bool { return s.Place == "" }) {
 					warn(cmd,
-						"create -f keeps the rules that the file lacks: list them under delete to get this result")
+						"\"intention create -f\" keeps intentions that are not in the file. To get the simulated "+
+							"result, list them under \"delete\" in the file")
 				}
 				return a.out.Print(cmd.OutOrStdout(), report, func() cli.Table { return simulationTable(&report) })
 			})
@@ -148,14 +151,14 @@ Nothing is changed: create -f applies the same file.
 
 func simulationTable(r *simulate.Report) cli.Table {
 	rows := [][]string{
-		cells(fmt.Sprintf("rules: %d added, %d replaced, %d deleted", r.Added, r.Replaced, r.Deleted)),
+		cells(fmt.Sprintf("Intentions: %d added, %d replaced, %d deleted", r.Added, r.Replaced, r.Deleted)),
 	}
 	rows = append(rows, simulationRows(&r.Result)...)
 	if len(r.Changes)+len(r.Unknown) == 0 {
-		rows = append(rows, nil, cells("nothing on record would change"))
+		rows = append(rows, nil, cells("No recorded call would be affected."))
 	}
-	rows = append(rows, nil, cells(fmt.Sprintf("unchanged: %d connections and requests", r.Unchanged)),
-		cells("not covered:"))
+	rows = append(rows, nil, cells(fmt.Sprintf("Unchanged connections and requests: %d", r.Unchanged)),
+		cells("Not covered:"))
 	for _, gap := range r.Gaps {
 		rows = append(rows, cells("  - "+gap))
 	}

@@ -9,6 +9,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/mesh/simulate"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/auditwords"
 )
 
 // trafficTable has a row for each count.
@@ -22,15 +23,15 @@ func trafficTable(all []identity.Traffic) cli.Table {
 		from, to := words.TrafficEnds(&t.Flow)
 		table.Rows = append(table.Rows,
 			cells(from, to, words.TrafficPort(t.Port), what,
-				fmt.Sprint(t.Count), t.Last.UTC().Format(time.RFC3339), verdictText(t.Denied, t.Rule, t.Reason),
-				shadowText(&t.Flow)))
+				fmt.Sprint(t.Count), t.Last.UTC().Format(time.RFC3339),
+				auditwords.Verdict(t.Denied, t.Rule, t.Reason), shadowText(&t.Flow)))
 	}
 	return table
 }
 
 // trafficVerdict follows the sentence of a connect record in the audit log.
 func trafficVerdict(t *identity.Traffic) string {
-	line := verdictText(t.Denied, t.Rule, t.Reason)
+	line := auditwords.Verdict(t.Denied, t.Rule, t.Reason)
 	if shadow := shadowText(&t.Flow); shadow != "" {
 		line += "  shadow: " + shadow
 	}
@@ -38,17 +39,6 @@ func trafficVerdict(t *identity.Traffic) string {
 		line += "  client " + t.Address
 	}
 	return identity.Printable(line + "  last at " + t.Last.UTC().Format(time.RFC3339))
-}
-
-func verdictText(denied bool, rule, reason string) string {
-	text := "allowed"
-	if denied {
-		text = "denied"
-	}
-	if text = withRule(text, rule); reason != "" {
-		text += ": " + reason
-	}
-	return text
 }
 
 func withRule(verdict, rule string) string {
@@ -63,9 +53,9 @@ func shadowText(f *identity.Flow) string {
 		return ""
 	}
 	if f.ShadowRule == "" && f.Kind == identity.TrafficOutside {
-		return "denied when strict"
+		return "Denied in strict mode"
 	}
-	return verdictText(f.ShadowDenied, f.ShadowRule, "")
+	return auditwords.Verdict(f.ShadowDenied, f.ShadowRule, "")
 }
 
 // simulationRows lists what a simulation would change, and what it cannot tell.
@@ -86,8 +76,8 @@ func simulationRows(r *simulate.Result) (rows [][]string) {
 			rows = append(rows, row[:len(header)])
 		}
 	}
-	section("would change:", r.Changes)
-	section("cannot tell:", r.Unknown, "WHY")
+	section("Would change:", r.Changes)
+	section("Cannot tell:", r.Unknown, "WHY")
 	return rows
 }
 

@@ -74,7 +74,8 @@ func destinationOf(td spiffeid.TrustDomain, w *meshv1.Destination) *proxy.Destin
 	case meshv1.Destination_KIND_REFUSED:
 		d.Reason = w.GetReason()
 	default:
-		d.Reason = fmt.Sprintf("the directory's answer is of the unknown kind %d: upgrade the proxy", w.GetKind())
+		d.Reason = fmt.Sprintf("service discovery returned a destination of unknown kind %d. Upgrade the proxy",
+			w.GetKind())
 	}
 	read := func(s *meshv1.OutsideService) (outside proxy.OutsideService) {
 		if name, err := mesh.ParseService(s.GetName()); err == nil {
@@ -254,7 +255,8 @@ func (d *Client) FollowNamespace(ctx context.Context, namespace string, setStric
 // Notes says why a ready proxy or gateway may refuse connections. The reason may hold names, so only the log has it.
 func (d *Client) Notes() []string {
 	if problem, _ := d.cache.Problem(); problem != "" {
-		return []string{"the mesh's directory gives no new answers, so only known addresses work: see the log"}
+		return []string{"the mesh's service discovery is unavailable, so only cached addresses work. The log has the " +
+			"cause"}
 	}
 	return nil
 }
@@ -271,7 +273,7 @@ func (d *Client) Run(ctx context.Context, c *feed.Client, log *slog.Logger, mayA
 		return d.cache.Follow(ctx, meshv1.NewDirectoryClient(c.Conn))
 	}, func(code codes.Code, detail string) {
 		if code == codes.Unimplemented {
-			d.cache.SetProblem("the agent is too old for the mesh: upgrade the agent")
+			d.cache.SetProblem("the agent's version does not support the mesh. Upgrade the agent")
 		} else {
 			d.cache.SetProblem("the agent does not answer: " + detail)
 		}

@@ -42,13 +42,15 @@ func (b Bootstrap) YAML(ctx context.Context) (string, error) {
 	admin, onSocket := strings.CutPrefix(b.Admin, "unix:")
 	switch id, err := spiffeid.FromString(b.ID); {
 	case len(b.Inbound)+len(b.Outbound) == 0:
-		return "", invalid("--inbound or --outbound is needed")
+		return "", invalid("--inbound or --outbound is required")
 	case b.ID != "" && (err != nil || id.Path() == ""):
-		return "", invalid("--id %.200q: want one exact SPIFFE ID, such as spiffe://example.org/db", b.ID)
+		return "", invalid("--id %.200q must be an exact SPIFFE ID, such as spiffe://example.org/db", b.ID)
 	case !isSocketPath(b.Socket):
-		return "", invalid("endpoint %.200q: want unix:///PATH, of at most %d bytes", b.Socket, maxSocketPath)
+		return "", invalid("the Workload API endpoint %.200q must be unix:///PATH, with a path of at most %d bytes",
+			b.Socket, maxSocketPath)
 	case b.Admin != "" && (!onSocket || !isSocketPath(admin)):
-		return "", invalid("--admin %.200q: want unix:/PATH, because whoever reaches it controls Envoy", b.Admin)
+		return "", invalid("--admin %.200q must be a Unix socket (unix:/PATH), because anyone who can connect to it "+
+			"controls Envoy", b.Admin)
 	}
 	inbound, files, err := cutRBAC(b.Inbound)
 	if err != nil {
@@ -64,11 +66,13 @@ func (b Bootstrap) YAML(ctx context.Context) (string, error) {
 	for i, r := range routes {
 		switch {
 		case r.Options.ProxyProtocol:
-			return "", invalid("%s: Envoy's bootstrap has no option proxy-protocol: use xfcc", r.Flag)
+			return "", invalid("%s: the option proxy-protocol is not supported with Envoy. Use the option xfcc instead",
+				r.Flag)
 		case r.Options.XFCC && r.Options.Protocol == proxy.ProtocolTCP:
-			return "", invalid("%s: xfcc needs HTTP: leave out protocol=tcp", r.Flag)
+			return "", invalid("%s: the option xfcc needs HTTP. Remove protocol=tcp", r.Flag)
 		case r.Listen.Path == "" && r.Listen.Port == 0, r.Listen.Path != "" && !isSocketPath(r.Listen.Path):
-			return "", invalid("%s: want a port from 1 to 65535, or a path in UTF-8, to listen on", r.Flag)
+			return "", invalid("%s: the listen address must have a port from 1 to 65535, or be a valid socket path "+
+				"in UTF-8", r.Flag)
 		case r.Outbound:
 			name := fmt.Sprint("outbound_", i+1-len(inbound))
 			listeners.WriteString(fill(outboundListener, "NAME", name, "ADDRESS", address(r.Listen, r.Mode),
@@ -108,7 +112,8 @@ func cutRBAC(flags []string) (routes, files []string, _ error) {
 		parts, file := strings.Split(flag, ","), ""
 		if i := slices.IndexFunc(parts[1:], func(s string) bool { return strings.HasPrefix(s, "rbac=") }); i >= 0 {
 			if file = strings.TrimPrefix(parts[i+1], "rbac="); !isPath(file) || slices.Contains(files, file) {
-				return nil, nil, invalid("--inbound %.200q: want rbac=/PATH, with a file for each route", flag)
+				return nil, nil, invalid("--inbound %.200q: rbac= must be an absolute path, and each route needs its "+
+					"own file", flag)
 			}
 			parts = slices.Delete(parts, i+1, i+2)
 		}

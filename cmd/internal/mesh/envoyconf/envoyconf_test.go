@@ -41,11 +41,11 @@ func TestBootstrapQuotes(t *testing.T) {
 func TestBootstrapRefuses(t *testing.T) {
 	in := func(options string) []string { return []string{":1=127.0.0.1:2" + options} }
 	for says, b := range map[string]Bootstrap{
-		"is needed":            {},
+		"is required":          {},
 		"controls Envoy":       {Inbound: in(""), Admin: "127.0.0.1:9901"},
 		"exact SPIFFE ID":      {Inbound: in(""), ID: "web"},
 		"proxy-protocol":       {Inbound: in(",proxy-protocol")},
-		"rbac=/PATH":           {Inbound: in(",rbac=file")},
+		"rbac= must be":        {Inbound: in(",rbac=file")},
 		"xfcc needs HTTP":      {Inbound: in(",xfcc,protocol=tcp")},
 		"allow-remote-callers": {Outbound: []string{":1=db:2,spiffe://a/b"}},
 	} {

@@ -41,9 +41,10 @@ func (c RBAC) Run(ctx context.Context, stdout io.Writer) error {
 	id, err := spiffeid.FromString(c.ID)
 	switch {
 	case c.ID != "" && (err != nil || id.Path() == ""):
-		return invalid("--id %.200q: want one exact SPIFFE ID, such as spiffe://example.org/db", c.ID)
+		return invalid("--id %.200q must be an exact SPIFFE ID, such as spiffe://example.org/db", c.ID)
 	case c.Port == 0:
-		return invalid("--port is needed: the program's own, which rules are about")
+		return invalid("--port is required. Use the port that your application listens on, because intentions refer " +
+			"to that port")
 	case c.Watch && c.Out == "":
 		return invalid("--watch needs --out")
 	}
@@ -76,8 +77,8 @@ func (c RBAC) Run(ctx context.Context, stdout io.Writer) error {
 			}
 			return x.print(stdout, r)
 		case <-timeout:
-			return fmt.Errorf("%w: no rules within %v: check that the agent runs, gives this process an identity, "+
-				"and reaches a member", identity.ErrUnavailable, c.Timeout)
+			return fmt.Errorf("%w: the agent sent no intentions within %v. Check that the agent is running, gives "+
+				"this process an identity, and can reach a member", identity.ErrUnavailable, c.Timeout)
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
@@ -106,7 +107,7 @@ func (x *exporter) keep(ctx context.Context, latest <-chan runproxy.Rules) error
 	task.Task{
 		Name: "update Envoy's rules", Backoff: retry.Backoff{Min: writeAgain, Max: writeAgain},
 		Log: x.Log.With("path", x.Out), Level: slog.LevelError,
-		Message: "cannot update Envoy's rules, so it keeps outdated ones: trying again",
+		Message: "cannot update Envoy's RBAC file, so Envoy enforces outdated intentions; retrying",
 	}.Run(ctx, func(ctx context.Context, healthy func()) error {
 		select {
 		case rules = <-latest: // they came after the write that failed
@@ -146,15 +147,16 @@ func (x *exporter) filter(r runproxy.Rules, kept bool) object {
 	}
 	config, notes := Export{To: r.To.String(), Port: x.Port, HTTP: x.HTTP, Kept: kept}.Filter(rules, now)
 	if !valid {
-		notes = append(notes, "there are no valid rules, so everything is denied")
+		notes = append(notes, "no valid intentions are available, so all traffic is denied")
 	}
 	if r.Revoked > 0 {
-		notes = append(notes, "RBAC cannot refuse a revoked authority below an upstream: deny the IDs at risk")
+		notes = append(notes, "Envoy RBAC cannot reject SVIDs from a revoked intermediate CA under an upstream CA. "+
+			"Create deny intentions for the SPIFFE IDs at risk")
 	}
 	slices.Sort(notes)
 	for _, note := range notes {
 		if _, said := slices.BinarySearch(x.notes, note); !said {
-			x.Log.Warn("Envoy's RBAC cannot enforce the rules exactly as the proxy does", "note", note)
+			x.Log.Warn("Envoy RBAC cannot enforce the intentions exactly as the Countersign proxy does", "note", note)
 		}
 	}
 	x.notes = notes

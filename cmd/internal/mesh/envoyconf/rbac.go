@@ -50,25 +50,25 @@ func (e Export) Filter(rules []*identity.Intention, now time.Time) (config map[s
 			continue
 		}
 		note := func(format string, args ...any) {
-			notes = append(notes, "rule "+r.ID+": "+fmt.Sprintf(format, args...))
+			notes = append(notes, "intention "+r.ID+": "+fmt.Sprintf(format, args...))
 		}
 		from, allow := source(r.From), r.Action == identity.Allow
 		switch ends := !r.ExpiresAt.IsZero() && !e.Kept; {
 		case ends && allow:
-			note("left out, because RBAC has no clock to end it by: use --watch")
+			note("left out, because Envoy RBAC cannot enforce its expiry. Use --watch")
 			continue
 		case ends:
-			note("denies beyond its end, because RBAC has no clock: use --watch")
+			note("still denies after it expires, because Envoy RBAC cannot enforce an expiry. Use --watch")
 		}
 		switch {
 		case allow && len(r.HTTP) == 0:
 			tcpAllows = append(tcpAllows, entry(r.ID, "ALLOW", from))
 		case allow && !e.HTTP:
-			note("left out, because the network filter does not see requests: use --http")
+			note("left out, because Envoy's network filter does not see HTTP requests. Use --http")
 		case len(r.HTTP) == 0:
 			denies = append(denies, entry(r.ID, "DENY", from))
 		case !e.HTTP:
-			note("denies whole connections, because the network filter does not see requests: use --http")
+			note("denies whole connections, because Envoy's network filter does not see HTTP requests. Use --http")
 			denies = append(denies, entry(r.ID, "DENY", from))
 		case allow:
 			for _, m := range r.HTTP {
@@ -107,7 +107,8 @@ func (e Export) Filter(rules []*identity.Intention, now time.Time) (config map[s
 	}
 	if len(httpDenied)+len(httpAllows)+len(pathAllows) > 0 {
 		notes = append(notes,
-			"HTTP rules refuse requests with an override, and path rules those with an escape in a named segment")
+			"where HTTP intentions apply, requests that have an override header are denied. Where an intention "+
+				"names a path segment, requests that percent-encode that segment are denied")
 	}
 	config = object{
 		"@type":   types + "filters.http.rbac.v3.RBAC",
@@ -187,7 +188,7 @@ func allowed(m identity.HTTPMatch) (parts []object, why string) {
 		raw, prefix := strings.CutSuffix(m.Path, "*")
 		path, _ := identity.DecodePath(raw)
 		if plain, _ := regexp.MatchString("^"+plainPath+"$", path); !plain {
-			return nil, "RBAC cannot decode the path"
+			return nil, "Envoy RBAC cannot decode the path"
 		}
 		if prefix {
 			parts = append(parts, header(":path", object{"prefix": path}))
@@ -202,9 +203,9 @@ func allowed(m identity.HTTPMatch) (parts []object, why string) {
 		case h.Name == "host":
 			parts = append(parts, host(h.Value), not(oddHost()))
 		case h.Name != dashed(h.Name), h.Name == "x-forwarded-client-cert":
-			return nil, "the header " + h.Name + " does not reach the rules"
+			return nil, "the header " + h.Name + " is removed or replaced before Envoy RBAC sees it"
 		case strings.Contains(h.Value, ","):
-			return nil, "RBAC cannot tell a comma from two lines"
+			return nil, "Envoy RBAC cannot tell a comma in a header value from a repeated header"
 		case h.Value == "":
 			parts = append(parts, present(h.Name))
 		default:

@@ -56,8 +56,8 @@ func Manifest(name string, portList []string) ([]byte, error) {
 		}
 		annotations[mesh.AnnotationExportPorts] = strings.Join(texts, ",")
 	}
-	comment := fmt.Sprintf(`Lets other clusters reach %[1]s through the gateway. The rules decide who may call it.
-In the other cluster, with this one's name from "countersign kube list":
+	comment := fmt.Sprintf(`Lets other clusters reach %[1]s through the gateway. Intentions decide who may call it.
+In the other cluster, with this cluster's name from "countersign kube list":
   countersign mesh import %[1]s --from [TRUST_DOMAIN/]CLUSTER | kubectl apply -f -`, s)
 	return manifest(comment, mesh.Service{Name: exportName(s.Name), Namespace: s.Namespace}, annotations,
 		object{"type": "ExternalName", "externalName": s.String() + ".svc.cluster.local"})
@@ -83,7 +83,7 @@ func ImportManifest(name string, f Import) ([]byte, error) {
 	describe := f.byHand
 	if f.From != "" || len(f.Gateways)+len(f.IDs)+len(f.Ports) == 0 {
 		describe = f.byName
-		comment += "\nEvery exported port works. The one below is there because Kubernetes wants one."
+		comment += "\nEvery exported port works. The port below is a placeholder, because Kubernetes requires one."
 	}
 	annotations, ports, err := describe()
 	if err := errors.Join(nameErr, asErr, err); err != nil {
@@ -98,12 +98,13 @@ func (f Import) byName() (annotations object, ports []object, _ error) {
 	var faults [3]error
 	from, err := imports.ParseSource(f.From)
 	if f.From == "" {
-		faults[0] = errors.New("--from needs a value: name the kube cluster that exports it")
+		faults[0] = errors.New("--from is required. Give the name of the Kubernetes cluster that exports the Service")
 	} else if err != nil {
 		faults[0] = fmt.Errorf("--from %w", err)
 	}
 	if len(f.IDs)+len(f.Ports) > 0 {
-		faults[1] = errors.New("with --from, the IDs and ports are those of the export: leave out --id and --port")
+		faults[1] = errors.New("--id and --port cannot be used with --from, which takes the IDs and ports from the " +
+			"exported Service")
 	}
 	annotations = object{imports.AnnotationFrom: from.String()}
 	if len(f.Gateways) > 0 {
@@ -159,14 +160,15 @@ func checkGateway(address string) error {
 	addr, addrErr := netip.ParseAddr(host)
 	if err != nil || portErr != nil || len(ports) != 1 || addr.Zone() != "" ||
 		addrErr != nil && (len(host) > 253 || !hostName.MatchString(host)) {
-		return fmt.Errorf("%.300q: want HOST:PORT, such as gateway.example.org:8443 or [2001:db8::1]:8443", address)
+		return fmt.Errorf("%.300q must be HOST:PORT, such as gateway.example.org:8443 or [2001:db8::1]:8443", address)
 	}
 	return nil
 }
 
 func checkID(text string) error {
 	if id, err := spiffeid.FromString(text); err != nil || id.Path() == "" {
-		return fmt.Errorf("%.300q: want the whole ID of the Service's pods, such as spiffe://example.org/db", text)
+		return fmt.Errorf("%.300q must be the full SPIFFE ID of the Service's pods, such as spiffe://example.org/db",
+			text)
 	}
 	return nil
 }

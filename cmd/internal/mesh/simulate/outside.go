@@ -12,8 +12,8 @@ import (
 // Why the records of a connection to the outside cannot tell.
 const (
 	whyService    = "the record does not say which Services the destination belongs to"
-	whyMode       = "this holds only while the caller's namespace is strict"
-	whyAnnotation = "without a rule, the caller's annotation " + mesh.AnnotationOutside + " decides"
+	whyMode       = "this applies only while the caller's namespace is in strict mode"
+	whyAnnotation = "without an intention, the caller's annotation " + mesh.AnnotationOutside + " decides"
 )
 
 const dnsPort = 53 // needs no annotation

@@ -35,21 +35,22 @@ func Plan(ctx context.Context, current []*identity.Intention, steps []rulefile.S
 	r.Added, r.Deleted = len(steps)-len(change.Removed), len(steps)-len(change.Added)
 	r.Replaced = len(steps) - r.Added - r.Deleted
 	r.Gaps = append(gaps,
-		"the last two minutes, what agents could not report yet, the records of removed members, "+
-			"and calls that passed no proxy",
-		"requests and streams that began before --since; with less than 1h, such connections too")
+		"the last two minutes, traffic that agents have not reported yet, the records of removed members, and calls "+
+			"that did not go through a proxy",
+		"requests and streams that began before --since (also connections, if --since is less than 1h)")
 	if slices.ContainsFunc(traffic, func(t identity.Traffic) bool { return t.Peer != "" }) {
-		r.Gaps = append(r.Gaps, "plaintext callers, and connections to addresses of no Service, count as unchanged: "+
-			"rules do not decide them (see countersign mesh status)")
+		r.Gaps = append(r.Gaps, "plaintext callers and connections to addresses without a Service count as "+
+			"unchanged, because intentions do not apply to them (see \"countersign mesh status\")")
 	}
 	if len(traffic) == 0 {
-		r.Gaps = append(r.Gaps, "no traffic is on record for this time, so this result says nothing about the file")
+		r.Gaps = append(r.Gaps, "no traffic was recorded in this period, so this result says nothing about the file")
 	}
 	if slices.ContainsFunc(change.Added, func(r *identity.Intention) bool { return r.Shadow }) {
-		r.Gaps = append(r.Gaps, "the file's shadow rules enforce nothing: remove the field shadow to see their effect")
+		r.Gaps = append(r.Gaps, "the file's shadow intentions are not enforced. To see their effect, remove the "+
+			"field \"shadow\"")
 	}
 	if slices.ContainsFunc(change.Added, func(r *identity.Intention) bool { return !r.ExpiresAt.IsZero() }) {
-		r.Gaps = append(r.Gaps, "what changes when the file's rules expire: simulate their deletion to see it")
+		r.Gaps = append(r.Gaps, "the expiry of the file's intentions. To see its effect, simulate deleting them")
 	}
 	r.Result, err = Run(ctx, change, traffic, time.Now())
 	return r, err

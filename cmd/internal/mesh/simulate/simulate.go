@@ -14,8 +14,8 @@ import (
 
 // Why the records cannot tell.
 const (
-	whySource   = "the sources were too many to record apart"
-	whyUnparsed = "these connections were not parsed, so it is not known whether they carry HTTP, or which requests"
+	whySource   = "there were too many sources to record separately"
+	whyUnparsed = "the proxy did not parse these connections as HTTP, so their requests are unknown"
 	whyHeaders  = "headers are not recorded"
 	whyPattern  = "the record has only a pattern of the method or path"
 )

@@ -7,6 +7,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/mesh"
 )
 
@@ -74,7 +75,7 @@ func (x *index) podObstacles(n *Namespace) (out []Obstacle) {
 	for _, w := range n.Workloads {
 		describe := func(u Unmeshed, fault string) Obstacle {
 			return Obstacle{Do: u.Reason, What: fmt.Sprintf("%s/%s has %s %s (%s)", n.Name, w.Name,
-				counted(uint64(u.Count), "pod"), fault, strings.Join(firstFew(u.Pods), ", "))}
+				prose.Count(u.Count, "pod", "pods"), fault, strings.Join(firstFew(u.Pods), ", "))}
 		}
 		for _, u := range w.Unready {
 			out = append(out, describe(u, "whose proxy has no identity or is not ready"))
@@ -82,8 +83,8 @@ func (x *index) podObstacles(n *Namespace) (out []Obstacle) {
 		for _, u := range w.Unmeshed {
 			o := describe(u, "without the proxy")
 			if n.Mode == mesh.Strict {
-				o.Do += "; with the proxy it is strict at once, so first give its callers a rule or a permissive " +
-					"port, and name what it calls outside the mesh"
+				o.Do += ". Strict mode applies as soon as a pod has the proxy, so first allow its callers with an " +
+					"intention or a permissive port, and allow its destinations outside the mesh"
 			}
 			out = append(out, o)
 		}
@@ -127,7 +128,7 @@ func (x *index) plainObstacles(n *Namespace, calls []*Call) (out []Obstacle) {
 	}
 	var needs []portNeed
 	for _, c := range order {
-		what := fmt.Sprintf("port %s of %s is called plainly from %s", portText(c.Port), c.To,
+		what := fmt.Sprintf("port %s of %s is called in plaintext from %s", portText(c.Port), c.To,
 			strings.Join(firstFew(slices.Compact(strangers[target{c.ToID, c.Port}])), ", "))
 		need := portNeed{what: what, workload: c.To, port: uint32(c.Port)}
 		if servers := slices.DeleteFunc(x.servers(n, c.ToID, c.Port), func(h holder) bool {
@@ -167,10 +168,10 @@ func (x *index) portObstacles(n *Namespace, needs []portNeed) (out []Obstacle) {
 		}
 	}
 	for _, need := range needs {
-		o := Obstacle{What: need.what, Do: "if anybody may call the port, keep it permissive by "}
+		o := Obstacle{What: need.what, Do: "if anyone may call the port, keep it permissive by "}
 		list := slices.Clone(ports[need.workload])
 		if need.known {
-			o.Do += "this annotation in the pod template of " + need.workload
+			o.Do += "setting this annotation in the pod template of " + need.workload
 			list = append(list, x.workload(n.Cluster, need.workload).GetPermissive()...)
 		} else {
 			o.Do += "adding it to the annotation of each workload among " + need.workload + " that serves it"
@@ -185,7 +186,7 @@ func (x *index) portObstacles(n *Namespace, needs []portNeed) (out []Obstacle) {
 
 // callerObstacle says how a pod's plaintext call can join the mesh.
 func (x *index) callerObstacle(n *Namespace, c *Call) Obstacle {
-	o := Obstacle{What: fmt.Sprintf("%s calls %s on port %s plainly", c.From, c.To, portText(c.Port))}
+	o := Obstacle{What: fmt.Sprintf("%s calls %s on port %s in plaintext", c.From, c.To, portText(c.Port))}
 	namespace, name, _ := strings.Cut(c.From, "/")
 	w := x.workload(n.Cluster, c.From)
 	for _, id := range w.GetIds() {
@@ -193,19 +194,20 @@ func (x *index) callerObstacle(n *Namespace, c *Call) Obstacle {
 	}
 	switch {
 	case x.namespaces[place{n.Cluster, namespace}].GetLabel() == "":
-		o.Do = "add the port to the destination's annotation " + mesh.AnnotationPermissive + "; or allow the calls " +
-			"from and to the caller's namespace by rules, turn the mesh on there, and restart its pods"
+		o.Do = "add the port to the destination's annotation " + mesh.AnnotationPermissive + ". Or create intentions " +
+			"for the calls from and to the caller's namespace, turn the mesh on there, and restart its pods"
 		x.allowNamespace(n, namespace, c)
 		o.Paste = labelCommand(namespace, mesh.Permissive)
 	case allMeshed(w) && len(w.SkipOutbound) > 0:
-		o.Do = "allow the call by a rule, and take the port out of the caller's annotation " +
+		o.Do = "allow the call with an intention, and remove the port from the caller's annotation " +
 			mesh.AnnotationSkipOutbound
 	case allMeshed(w):
-		o.Do = "the caller has the proxy, so allow the call by a rule, and let it dial the Service's own name, and " +
-			"no node port or load balancer; if these calls have ended with a slow rollout, leave them out by --since"
+		o.Do = "the caller already has the proxy. Allow the call with an intention, and make the caller use the " +
+			"Service's DNS name instead of a node port or load balancer. If these calls only happened during a " +
+			"rollout, exclude them with a shorter --since"
 	default:
-		o.Do = "allow the call by a rule, and give the caller's pods the proxy; if it must stay outside, " +
-			"add the port to the destination's annotation " + mesh.AnnotationPermissive
+		o.Do = "allow the call with an intention, and add the proxy to the caller's pods. If the caller must stay " +
+			"outside the mesh, add the port to the destination's annotation " + mesh.AnnotationPermissive
 		x.allowJoining(n, namespace, name, w.GetIds())
 	}
 	return o

@@ -73,7 +73,7 @@ func (x *index) notePlain(traffic []identity.Traffic) {
 func (x *index) name(id string) string {
 	holders := x.holders[id]
 	if len(holders) == 0 || x.names[id] != "" {
-		return cmp.Or(x.names[id], id, "(no name)")
+		return cmp.Or(x.names[id], id, "(no identity)")
 	}
 	var names []string
 	for _, h := range holders {
@@ -167,7 +167,7 @@ func (x *index) sharedIDs(n *Namespace) (notes []string) {
 				names = append(names, name)
 			}
 			slices.Sort(names)
-			notes = append(notes, fmt.Sprintf("%s share %s: rules and records cannot tell them apart",
+			notes = append(notes, fmt.Sprintf("%s share %s, so intentions and traffic records cannot tell them apart",
 				strings.Join(firstFew(names), ", "), id))
 		}
 	}

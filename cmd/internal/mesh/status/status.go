@@ -12,6 +12,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/mesh"
 )
 
@@ -20,7 +21,7 @@ const Help = `Show for each namespace in the mesh which pods have the proxy, who
 still plaintext, and whether it is ready for strict mode. Denials show at once, and other calls within two minutes.
 COUNT is connections, unless it says requests. A * stands for several values that were counted together.
 
-The verdict is only as good as the records: let --since cover your rarest job, or only the time since a fix.
+The verdict is based on recorded traffic. Set --since to include your least frequent job, or only the time since a fix.
 With -o json or yaml the verdict is off, ready, blocked, unknown or strict. The exit code does not depend on it.`
 
 // Input is what the members have answered.
@@ -174,26 +175,27 @@ func newNamespace(w *adminv1.MeshNamespace) *Namespace {
 	}
 	if mesh.IsStrict(w.Label) {
 		if n.Mode = mesh.Strict; w.Label != mesh.Strict {
-			n.Notes = append(n.Notes, "the label's value "+w.Label+" counts as strict: want permissive or strict")
+			n.Notes = append(n.Notes, "the mesh label has the unknown value "+w.Label+", which counts as strict. "+
+				"Set it to permissive or strict")
 		}
 	}
 	for _, l := range w.Workloads {
 		n.Workloads = append(n.Workloads, newWorkload(l))
 		for _, u := range l.Outdated {
 			n.Notes = append(n.Notes, fmt.Sprintf("%s/%s has %s whose proxy still accepts revoked SVIDs (%s): %s",
-				w.Name, l.Name, counted(uint64(u.Count), "pod"), strings.Join(u.Pods, ", "), u.Reason))
+				w.Name, l.Name, prose.Count(u.Count, "pod", "pods"), strings.Join(u.Pods, ", "), u.Reason))
 		}
 		for _, item := range slices.Sorted(maps.Keys(l.Ineffective)) {
-			n.Notes = append(n.Notes, fmt.Sprintf("%s in the annotation %s of %s opens nothing, and new pods with it "+
-				"are refused: %s", item, mesh.AnnotationOutside, l.Name, l.Ineffective[item]))
+			n.Notes = append(n.Notes, fmt.Sprintf("%s in the annotation %s of %s has no effect, and new pods with "+
+				"this value are rejected: %s", item, mesh.AnnotationOutside, l.Name, l.Ineffective[item]))
 		}
 	}
 	for _, v := range w.Services {
 		n.Services = append(n.Services,
 			Service{v.Name, v.Workloads, v.Pods, v.Meshed, v.Exported, v.ImportedFrom, v.Fault})
 		if n.Mode != mesh.Strict && 0 < v.Meshed && v.Meshed < v.Pods {
-			n.Notes = append(n.Notes, "Service "+v.Name+" has pods with and without the proxy: while one without is "+
-				"ready, calls to the Service use plaintext")
+			n.Notes = append(n.Notes, "Service "+v.Name+" has pods with and without the proxy. Calls to the "+
+				"Service use plaintext as long as a pod without the proxy is ready")
 		}
 	}
 	slices.SortFunc(n.Workloads, func(a, b Workload) int { return cmp.Compare(a.Name, b.Name) })

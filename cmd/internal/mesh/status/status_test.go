@@ -134,18 +134,18 @@ func TestVerdicts(t *testing.T) {
 		"no label":          {func(w *world) { w.shop.Label = "" }, Off, "mesh=permissive"},
 		"mistyped label":    {func(w *world) { w.shop.Label = "permisive" }, mesh.Strict, "counts as strict"},
 		"no records":        {func(w *world) { w.Traffic = nil }, Unknown, "within two minutes"},
-		"young records":     {func(w *world) { w.Now = w.Traffic[0].First.Add(time.Minute) }, Unknown, "too young"},
+		"young records":     {func(w *world) { w.Now = w.Traffic[0].First.Add(time.Minute) }, Unknown, "just started"},
 		"short window":      {func(w *world) { w.Since = time.Minute }, Unknown, "below 1h"},
 		"silent member":     {func(w *world) { w.Gaps = []string{"member ca-2 is away"} }, Unknown, "ca-2 is away"},
 		"young member":      {logOf(time.Hour), Ready, "records that begin 60m ago"},
-		"member's log lost": {logOf(time.Second), Unknown, "too young"},
+		"member's log lost": {logOf(time.Second), Unknown, "just started"},
 		"plain caller":      {func(w *world) { w.plain("old/cron") }, Blocked, "label namespace old "},
 		"folded callers":    {func(w *world) { w.plain(identity.Folded) }, Blocked, `permissive-ports: "80"`},
 		"caller has joined": {func(w *world) { w.plain("data/db") }, Ready, "has the proxy now"},
 		"its pool is plain": {func(w *world) { w.plain("data/db") }, Ready, "data/db may still hold plain"},
 		"system caller":     {func(w *world) { w.plain("kube-system/metrics") }, Blocked, "permissive-ports"},
 		"caller goes around the mesh": {
-			func(w *world) { w.plain("shop/web") }, Blocked, "no node port",
+			func(w *world) { w.plain("shop/web") }, Blocked, "instead of a node port",
 		},
 		"both were rolled at once": {
 			func(w *world) { w.saw(175*time.Minute, flow{Peer: "shop/web", To: id("shop", "api")}) },
@@ -155,7 +155,7 @@ func TestVerdicts(t *testing.T) {
 			func(w *world) { twin(w); w.plain("shop/job") }, Ready, "has the proxy now",
 		},
 		"caller skips the port": {
-			func(w *world) { w.plain("shop/web"); w.web.SkipOutbound = []uint32{8080} }, Blocked, "take the port out",
+			func(w *world) { w.plain("shop/web"); w.web.SkipOutbound = []uint32{8080} }, Blocked, "remove the port",
 		},
 		"port is skipped": {
 			func(w *world) { w.plain("192.0.2.1"); w.api.SkipInbound = []uint32{80} }, Ready, "skipped now",
@@ -182,7 +182,7 @@ func TestVerdicts(t *testing.T) {
 		"a webhook that was never called": {
 			func(w *world) { w.shop.Callbacks = hook("api") }, Blocked, "calls port 9443 of shop/api for a webhook",
 		},
-		"a webhook without pods": {func(w *world) { w.shop.Callbacks = hook("") }, Unknown, "it has no pods"},
+		"a webhook without pods": {func(w *world) { w.shop.Callbacks = hook("") }, Unknown, "the Service has no pods"},
 		"a proxy without an identity": {func(w *world) {
 			w.api.Unready = []*adminv1.MeshWorkload_Unmeshed{{Reason: "replace the pod", Count: 1}}
 		}, Blocked, "2 of 2, 1 NOT WORKING"},
@@ -197,16 +197,16 @@ func TestVerdicts(t *testing.T) {
 		"outside, allowed since": {func(w *world) {
 			w.outside("db.old")
 			w.saw(0, flow{Kind: identity.TrafficOutside, To: id("shop", "web"), Peer: "db.old", Rule: "r"})
-		}, Ready, "allowed since"},
+		}, Ready, "later calls were allowed"},
 		"outside has joined": {func(w *world) { w.outside("pg.data") }, Ready, "in the mesh now"},
 		"outside, denied by a rule": {func(w *world) {
 			w.outside("db.old")
 			w.Traffic[1].ShadowRule, w.web.Outside = "no-old", []string{"*"}
-		}, Blocked, "the rule that denies it: no-old"},
+		}, Blocked, "the intention that denies the call: no-old"},
 		"outside, behind a shadow rule": {func(w *world) {
 			w.outside("db.old")
 			w.Traffic[1].ShadowRule, w.Traffic[1].ShadowDenied = "trial", false
-		}, Unknown, "a shadow rule"},
+		}, Unknown, "a shadow intention"},
 		"many addresses": {func(w *world) {
 			for i := range 100 {
 				w.outside(fmt.Sprint("192.0.2.", i))

@@ -9,6 +9,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/auditwords"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/mesh"
 )
 
@@ -52,7 +54,7 @@ func (p *page) list(depth int, title string, lines []string) {
 
 func (p *page) more(n int) {
 	if n > maxRows {
-		p.row(2, fmt.Sprintf("and %d more: see -o yaml", n-maxRows))
+		p.row(2, fmt.Sprintf("and %d more (use -o yaml to see all)", n-maxRows))
 	}
 }
 
@@ -67,11 +69,12 @@ func (s *Status) Rows() [][]string {
 	for _, n := range s.Namespaces {
 		p.heading(0, fmt.Sprintf("Namespace %s in cluster %s: %s", n.Name, n.Cluster, n.Mode))
 		p.workloads(n)
-		p.calls("Calls", n.Calls, "RULE", func(c *Call) string { return strings.Join(firstFew(c.Rules), ", ") })
+		p.calls("Calls", n.Calls, "INTENTION",
+			func(c *Call) string { return strings.Join(firstFew(c.Rules), ", ") })
 		p.calls("Denied", n.Denied, "WHY", denialText)
 		p.commands(n.Denied)
-		p.calls("Plain callers", n.Plain, "RESULT", plainText)
-		p.calls("To the outside", n.Outside, "RESULT", outsideText)
+		p.calls("Plaintext callers", n.Plain, "RESULT", plainText)
+		p.calls("Calls that leave the mesh", n.Outside, "RESULT", outsideText)
 		p.list(1, "Across clusters", acrossClusters(n))
 		p.list(1, "Notes", n.Notes)
 		p.verdict(n)
@@ -82,7 +85,7 @@ func (s *Status) Rows() [][]string {
 
 func (p *page) workloads(n *Namespace) {
 	if len(n.Workloads) == 0 {
-		p.heading(1, "It has no pods.")
+		p.heading(1, "The namespace has no pods.")
 		return
 	}
 	services, header := map[string][]string{}, []string{"WORKLOAD", "PODS WITH PROXY", "SERVICES"}
@@ -150,7 +153,7 @@ func (p *page) calls(title string, calls []*Call, column string, result func(*Ca
 	for _, c := range calls[:min(len(calls), maxRows)] {
 		text := result(c)
 		if c.Settled != "" {
-			text += "; " + c.Settled
+			text += "; " + settledText(c.Settled)
 		}
 		p.row(2, c.From, strings.TrimSpace(c.To+" "+c.HTTP), portText(c.Port), countText(c), p.ago(c.Last),
 			cmp.Or(text, "-"))
@@ -176,7 +179,7 @@ func (p *page) commands(denied []*Call) {
 func countText(c *Call) string {
 	switch {
 	case c.Requests > 0:
-		return counted(c.Requests, "request")
+		return prose.Count(c.Requests, "request", "requests")
 	case c.Connections > 0:
 		return fmt.Sprint(c.Connections)
 	}
@@ -186,18 +189,27 @@ func countText(c *Call) string {
 func denialText(c *Call) string {
 	switch {
 	case len(c.Rules) > 0 && c.Reason == intention.ReasonDenied:
-		return "rule " + strings.Join(firstFew(c.Rules), ", ")
+		return "intention " + strings.Join(firstFew(c.Rules), ", ")
 	case len(c.Rules) > 0:
-		return "rule " + strings.Join(firstFew(c.Rules), ", ") + ": " + c.Reason
-	case c.Reason == intention.ReasonNoRule:
-		return "no rule"
+		return "intention " + strings.Join(firstFew(c.Rules), ", ") + ": " + auditwords.Reason(c.Reason)
 	}
-	return c.Reason
+	return auditwords.Reason(c.Reason)
+}
+
+// settledText rewords the values of Call.Settled, which scripts may compare.
+func settledText(settled string) string {
+	switch settled {
+	case allowedSince:
+		return "later calls were allowed"
+	case deniedInAnyMode:
+		return "an intention denies the call in every mode"
+	}
+	return settled
 }
 
 func plainText(c *Call) string {
 	if c.Denied {
-		return "refused"
+		return "denied"
 	}
 	return "accepted"
 }
@@ -205,12 +217,12 @@ func plainText(c *Call) string {
 func outsideText(c *Call) string {
 	text := "allowed"
 	if c.Denied {
-		text = "refused"
+		text = "denied"
 	} else if c.StrictDenies {
-		text = "strict would refuse"
+		text = "would be denied in strict mode"
 	}
 	if len(c.Rules) > 0 {
-		text += " by rule " + strings.Join(firstFew(c.Rules), ", ")
+		text += " by intention " + strings.Join(firstFew(c.Rules), ", ")
 	}
 	return text
 }
@@ -235,8 +247,8 @@ func acrossClusters(n *Namespace) (lines []string) {
 
 func (p *page) verdict(n *Namespace) {
 	if len(n.First) > 0 {
-		p.heading(1, "Calls between pods with the proxy need a rule. Before you follow the advice below, create those "+
-			"that you lack:")
+		p.heading(1, "Calls between pods with the proxy need an intention. Before you follow the advice below, "+
+			"create any of these that are missing:")
 		for _, command := range n.First[:min(len(n.First), maxRows)] {
 			p.row(2, command)
 		}
@@ -246,15 +258,15 @@ func (p *page) verdict(n *Namespace) {
 	case Off:
 		p.heading(1, "The mesh is off here. Turn it on, and then restart the pods:")
 	case Ready:
-		p.heading(1, "Ready for strict, by the records that begin "+p.ago(n.RecordsSince)+
-			". A call that is rarer than that does not show.")
+		p.heading(1, "Ready for strict mode, based on traffic records that begin "+p.ago(n.RecordsSince)+". "+
+			"Calls that happen less often may be missing.")
 	case Blocked:
-		p.heading(1, "Not ready for strict:")
+		p.heading(1, "Not ready for strict mode:")
 	case Unknown:
-		p.heading(1, "Cannot tell yet whether it is ready for strict:")
+		p.heading(1, "Cannot tell yet whether the namespace is ready for strict mode:")
 	default:
 		if len(n.Obstacles) > 0 {
-			p.heading(1, "Strict mode refuses, or does not protect:")
+			p.heading(1, "Denied or not protected in strict mode:")
 		}
 	}
 	if n.Command != "" {
@@ -263,7 +275,9 @@ func (p *page) verdict(n *Namespace) {
 	for _, o := range n.Obstacles[:min(len(n.Obstacles), maxRows)] {
 		p.row(2, "- "+o.What)
 		if o.Paste == "" {
-			p.row(3, o.Do)
+			for _, line := range prose.Lines(o.Do) {
+				p.row(3, line)
+			}
 		} else {
 			p.row(3, o.Do+":")
 			p.row(4, o.Paste)
@@ -271,7 +285,7 @@ func (p *page) verdict(n *Namespace) {
 	}
 	p.more(len(n.Obstacles))
 	if n.Verdict == Blocked && len(n.Doubts) > 0 {
-		p.row(1, "There may be more:")
+		p.row(1, "This list may be incomplete:")
 	}
 	for _, doubt := range n.Doubts {
 		p.row(2, "- "+doubt)
@@ -287,13 +301,6 @@ func (p *page) ago(t time.Time) string {
 	default:
 		return fmt.Sprintf("%dh ago", d/time.Hour)
 	}
-}
-
-func counted(n uint64, noun string) string {
-	if n != 1 {
-		noun += "s"
-	}
-	return fmt.Sprint(n, " ", noun)
 }
 
 func portText(port uint16) string {

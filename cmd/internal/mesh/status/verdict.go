@@ -17,14 +17,15 @@ import (
 const (
 	recordDelay = 2 * time.Minute // within which allowed calls are on record
 	// maxAddresses is how many addresses of one port a suggested annotation lists, before it has a star instead.
-	maxAddresses = 8
-	hasProxyNow  = "has the proxy now"
+	maxAddresses    = 8
+	hasProxyNow     = "has the proxy now"
+	deniedInAnyMode = "a rule denies it in any mode"
 )
 
 // settledPlain says why a plaintext caller will not call plainly again, if that is known.
 func (x *index) settledPlain(n *Namespace, c *Call) string {
 	if c.Denied && c.Reason == intention.ReasonDenied {
-		return "a rule denies it in any mode"
+		return deniedInAnyMode
 	}
 	if w := x.workload(n.Cluster, c.From); allMeshed(w) && len(w.SkipOutbound) == 0 && !x.goesAround(w, c) {
 		return hasProxyNow
@@ -150,8 +151,8 @@ func leftovers(n *Namespace) []string {
 	if slices.Sort(callers); len(callers) == 0 {
 		return nil
 	}
-	return []string{strings.Join(firstFew(slices.Compact(callers)), ", ") + " may still hold plain connections " +
-		"from the rollout, which strict mode closes: restart a caller first if it does not reconnect"}
+	return []string{strings.Join(firstFew(slices.Compact(callers)), ", ") + " may still hold plaintext connections " +
+		"from the rollout, which strict mode closes. If a caller does not reconnect automatically, restart it first"}
 }
 
 // readGaps returns since when all members have records, and whether anything else is missing.
@@ -167,29 +168,29 @@ func readGaps(gaps []string) (since time.Time, missing bool) {
 
 func doubts(n *Namespace, in *Input, strays []string) (out []string) {
 	if n.RecordsSince.IsZero() {
-		out = append(out, "its proxies have reported no traffic: allowed calls show within two minutes")
+		out = append(out, "the namespace's proxies have reported no traffic. Allowed calls appear within two minutes")
 	} else if in.Now.Sub(n.RecordsSince) < recordDelay {
-		out = append(out, "its records are too young: allowed calls show within two minutes")
+		out = append(out, "traffic recording has only just started. Allowed calls appear within two minutes")
 	}
 	if in.Since < time.Hour {
 		out = append(out, "with --since below 1h, connections that stay open may be missing")
 	}
 	if _, missing := readGaps(in.Gaps); missing {
-		out = append(out, "the members' answers have gaps, which are listed at the end")
+		out = append(out, "some data from the members is missing (see \"Gaps\" below)")
 	}
 	if i := slices.IndexFunc(n.Outside, func(c *Call) bool { return c.unsure }); i >= 0 {
-		out = append(out, "a shadow rule or too many destinations hide whether strict mode would let "+
-			n.Outside[i].From+" reach the outside")
+		out = append(out, "cannot tell whether strict mode would let "+n.Outside[i].From+" call outside the "+
+			"mesh, because a shadow intention applies or there were too many destinations to record")
 	}
 	for _, c := range n.callbacks {
 		if c.Workload == "" {
-			out = append(out, fmt.Sprintf("the API server calls Service %s for %s, and it has no pods: they will need "+
-				"the annotation %s", c.Service, c.Purpose, mesh.AnnotationPermissive))
+			out = append(out, fmt.Sprintf("the API server calls Service %s for %s, but the Service has no pods. Its "+
+				"pods will need the annotation %s", c.Service, c.Purpose, mesh.AnnotationPermissive))
 		}
 	}
 	if len(strays) > 0 {
-		out = append(out, "pods of an unknown namespace had plain connections: see countersign intention traffic for "+
-			strings.Join(firstFew(strays), ", "))
+		out = append(out, "pods of an unknown namespace had plaintext connections. In \"countersign intention "+
+			"traffic\", look for "+strings.Join(firstFew(strays), ", "))
 	}
 	return out
 }
@@ -217,7 +218,7 @@ func (x *index) outsideObstacles(n *Namespace, calls []*Call) (out []Obstacle) {
 		switch services := x.servicesOf(n.Cluster, c.To); {
 		case len(c.Rules) > 0:
 			rules := strings.Join(c.Rules, ", ")
-			out = append(out, Obstacle{What: what, Do: "change the rule that denies it: " + rules})
+			out = append(out, Obstacle{What: what, Do: "change the intention that denies the call: " + rules})
 			continue
 		case len(services) > 0:
 			need.Service = services[0]
@@ -237,7 +238,7 @@ func (x *index) outsideObstacles(n *Namespace, calls []*Call) (out []Obstacle) {
 		added, name := outsideTexts(needs[id]), x.name(id)
 		o := Obstacle{
 			What: name + " calls outside the mesh: " + strings.Join(firstFew(added), ", "),
-			Do:   "if it should, put this annotation in its pod template",
+			Do:   "to allow these calls, set this annotation in the caller's pod template",
 		}
 		anyAddress := strings.HasPrefix(added[0], "*")
 		// The annotation replaces the one that is there. What one workload may reach must not spread to another.
@@ -249,10 +250,10 @@ func (x *index) outsideObstacles(n *Namespace, calls []*Call) (out []Obstacle) {
 				}
 			}
 		} else {
-			o.Do = "if it should, add this to the annotation of the workload that calls"
+			o.Do = "to allow these calls, add this to the annotation of the calling workload"
 		}
 		if anyAddress {
-			o.Do += " (a star is any address: name a range instead if you can)"
+			o.Do += " (* means any address, so use a CIDR range instead if you can)"
 		}
 		o.Paste = fmt.Sprintf("%s: %q", mesh.AnnotationOutside, strings.Join(added, ","))
 		out = append(out, o)
