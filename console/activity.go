@@ -33,7 +33,7 @@ func loadOverviewActivity(ctx context.Context, r request) (any, error) {
 	res, err := adminv1.NewLiveClient(r.conn).GetActivity(ctx, &adminv1.GetActivityRequest{})
 	return overviewActivity{res, []chart{
 		newChart("issued", "SVIDs issued", res.GetMinutes(), (*adminv1.Activity_Minute).GetIssued),
-		newChart("refused", "Refusals", res.GetMinutes(), (*adminv1.Activity_Minute).GetRefused),
+		newChart("refused", "Denied or rejected requests", res.GetMinutes(), (*adminv1.Activity_Minute).GetRefused),
 	}}, err
 }
 

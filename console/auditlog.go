@@ -66,7 +66,7 @@ func loadAudit(ctx context.Context, r request) (any, error) {
 			t = time.Now().Add(-d)
 		} else if err != nil {
 			return nil, fmt.Errorf(
-				"%w: %s %.40q: want a time such as 2027-01-31T12:00:00Z, or how long ago, such as 2h",
+				"%w: %s %.40q must be a time such as 2027-01-31T12:00:00Z, or how long ago, such as 2h",
 				identity.ErrInvalid, bound.key, text)
 		}
 		*bound.to, flags = timestamppb.New(t), append(flags, "--"+bound.key, text)

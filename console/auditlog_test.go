@@ -26,7 +26,7 @@ func TestAuditPageSpeaksPeoplesWords(t *testing.T) {
 	view := pageViewer(t)
 	for query, want := range map[string]string{
 		"outcome=denied&action=secret": "shop/web could not read secret <b>pw</b> through node web-1",
-		"action=secrt":                 `no action is called "secrt"`,
+		"action=secrt":                 `unknown action "secrt"`,
 	} {
 		if got := view(api, "audit?"+query).text(); !strings.Contains(got, want) {
 			t.Errorf("%s: want %q in %s", query, want, got)

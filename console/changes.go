@@ -23,7 +23,7 @@ const (
 	maxKinds = 64
 )
 
-var errDisplaced = errors.New("newer tabs have taken this one's place")
+var errDisplaced = errors.New("live updates are paused, because too many console tabs are open")
 
 // liveness is what a tab is told about the member's stream. The zero value means that it is being opened.
 type liveness struct {

@@ -166,6 +166,6 @@ func TestAgentListsItsWorkloads(t *testing.T) {
 		}
 		return nil
 	}, "agent?id=a")
-	wantTexts(t, got.text(), "app of uid 7", "refused Explain", "pod shop/web-0", serviceID(1), "default")
+	wantTexts(t, got.text(), "app of uid 7", "denied Explain", "pod shop/web-0", serviceID(1), "default")
 	wantTexts(t, got.raw, "explain?selector=unix%3Apath%3A%2Fbin%2Fapp&amp;selector=unix%3Auid%3A7", "skip=2")
 }

@@ -41,6 +41,7 @@ func withoutNames(sentence string) string {
 type refusalGroup struct {
 	*adminv1.Event        // the newest
 	Times          uint64 // among the records that were read
+	Caller         string // Who, or the name of that agent
 }
 
 // groupRefusals takes events that are sorted newest first.
@@ -51,7 +52,7 @@ func groupRefusals(events []*adminv1.Event, most int) (groups []*refusalGroup) {
 		if e.Action == "connect" { // the caller is only the agent that reported it
 			who = ""
 		}
-		key := fmt.Sprintf("%q", []any{e.Action, e.Reason, who, e.Subjects, e.Workload})
+		key := fmt.Sprintf("%q", []any{e.Action, reason(e), who, e.Subjects, e.Workload})
 		if byKey[key] == nil {
 			byKey[key] = &refusalGroup{Event: e}
 			groups = append(groups, byKey[key])

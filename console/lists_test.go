@@ -96,7 +96,7 @@ func TestGraphIsBoundedAndFocuses(t *testing.T) {
 		"services":                                          {graphArrows - 2, 1, 1},
 		link("services", "name", serviceID(5)):              {2, 0, 0},
 		link("services", "name", "main/shop/db"):            {1, 1, 1},
-		link("services", "name", "shop/cron (plain)"):       {0, 0, 1},
+		link("services", "name", "shop/cron (plaintext)"):   {0, 0, 1},
 		link("services", "name", "spiffe://b.test"):         {},
 		"services?show=rules&name=spiffe://a.test/s0001":    {1, 0, 0},
 		"services?show=rules&name=spiffe://other.test/none": {},

@@ -31,7 +31,7 @@ func TestPartsFailAlone(t *testing.T) {
 				t.Errorf("no %q in\n%s", want, body)
 			}
 		}
-		if strings.Contains(body, "noscript") || strings.Contains(body, "Nothing is wrong") {
+		if strings.Contains(body, "noscript") || strings.Contains(body, "Healthy:") {
 			t.Error(body)
 		}
 	})

@@ -147,7 +147,7 @@ func (l *loader) share(s source, pause time.Duration, usable func(*load) bool) *
 	case l.queue <- ld:
 		l.newest[key] = ld
 	default:
-		l.finish(ld, status.Error(codes.Aborted, "too many parts are waiting for the member"))
+		l.finish(ld, status.Error(codes.Aborted, "the console has too many requests waiting for the member"))
 	}
 	return ld
 }

@@ -71,10 +71,10 @@ func nameOf(data any) string {
 
 // Says returns a decision in words, with the name of its rule.
 func (e explanation) Says(d *adminv1.ExplainIntentionResponse_Decision) string {
-	text := words.Decision(d)
+	text := auditwords.Decision(d)
 	for _, r := range e.Answer.Rules {
 		if id := r.Intention.GetId(); id == d.GetRule() && id != "" {
-			return strings.ReplaceAll(text, id, ruleName(r.Intention))
+			return strings.ReplaceAll(text, "intention "+id, "intention "+auditwords.Quote(ruleName(r.Intention)))
 		}
 	}
 	return text

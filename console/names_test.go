@@ -47,7 +47,7 @@ func TestPagesShowNamesInPlaceOfIDs(t *testing.T) {
 	const ruleLink, agentLink = ">deny all calls from /a to /b</a>", ">web-1</a>"
 	for address, want := range map[string][]string{
 		"revocations": {agentLink}, "rule?id=r": {ruleLink, agentLink},
-		"rules?from=spiffe://example.org/a&to=spiffe://example.org/b": {"(deny all calls from /a to /b)"},
+		"rules?from=spiffe://example.org/a&to=spiffe://example.org/b": {"intention &#34;deny all calls from /a to /b"},
 	} {
 		got := pageViewer(t)(api, address).raw
 		for _, text := range want {
@@ -84,7 +84,7 @@ func TestAuditRowsCallRulesByTheirEnds(t *testing.T) {
 	got := pageViewer(t)(api, "audit").raw
 	for _, want := range []string{
 		"created intention from spiffe://example.org/a to spiffe://example.org/b<",
-		"deleted intention from spiffe://example.org/a to spiffe://example.org/b<", someRule + `">the rule</a>`,
+		"deleted intention from spiffe://example.org/a to spiffe://example.org/b<", someRule + `">` + someRule,
 	} {
 		if !strings.Contains(got, want) {
 			t.Errorf("the audit page shows %s, want %s", got, want)

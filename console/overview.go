@@ -1,9 +1,10 @@
 package console
 
 import (
+	"cmp"
 	"context"
-	"maps"
 	"slices"
+	"strings"
 	"sync"
 
 	"google.golang.org/grpc/codes"
@@ -20,28 +21,28 @@ const refusalRecords = 200
 
 func overviewPage(check func(context.Context) (*adminv1.ExamineResponse, error)) page {
 	return page{path: "overview", title: "Overview", parts: []part{
-		{name: "overview-status", title: "Status", on: []kind{onMembers, onAgents, onTime}, load: loadOverviewStatus},
 		{
-			name: "overview-activity", title: "Activity", costly: true, load: loadOverviewActivity,
-			on: []kind{onAudit, onRefusals, onAgents, onTime},
-		},
-		{
-			name: "overview-findings", title: "Findings", costly: true,
+			name: "overview-findings", title: "Health", costly: true,
 			on: []kind{onMembers, onAuthorities, onAgents, onKube, onFederation, onSeal, onDatabases, onTime},
 			load: func(ctx context.Context, _ request) (any, error) {
 				res, err := check(ctx)
 				if err != nil && len(res.GetFindings()) == 0 {
 					return nil, err
 				}
-				return overviewFindings{res, groupFindings(res.GetFindings()), explain(err)}, nil
+				return newHealth(res, err), nil
 			},
+		},
+		{name: "overview-status", title: "Status", on: []kind{onMembers, onAgents, onTime}, load: loadOverviewStatus},
+		{
+			name: "overview-activity", title: "Activity", costly: true, load: loadOverviewActivity,
+			on: []kind{onAudit, onRefusals, onAgents, onTime},
 		},
 		{
 			name: "overview-members", title: "Members", half: true, on: []kind{onMembers, onTime},
 			load: loadOverviewMembers,
 		},
 		{
-			name: "overview-lagging", title: "Agents that lag", half: true,
+			name: "overview-lagging", title: "Disconnected or outdated agents", half: true,
 			on: []kind{onAgents, onAuthorities, onMembers, onTime}, load: loadOverviewLagging,
 		},
 		{
@@ -49,16 +50,10 @@ func overviewPage(check func(context.Context) (*adminv1.ExamineResponse, error))
 			load: loadOverviewAuthorities, outdated: awaitRotation,
 		},
 		{
-			name: "overview-refusals", title: "Newest refusals", half: true, on: []kind{onRefusals, onTime},
+			name: "overview-refusals", title: "Recent denials", half: true, on: []kind{onRefusals, onTime},
 			load: loadOverviewRefusals,
 		},
 	}}
-}
-
-type overviewFindings struct {
-	*adminv1.ExamineResponse
-	Groups  []*findingGroup
-	Failure *failure // the member did not answer, so the findings are only those of this machine
 }
 
 // overviewStatus is the status of the member that answers, and the health of all members.
@@ -100,23 +95,40 @@ func loadOverviewLagging(ctx context.Context, r request) (any, error) {
 
 type overviewRefusals struct {
 	*adminv1.ListEventsResponse
-	Groups []*refusalGroup
-	Names  map[string]string // of agents, by ID
+	Workloads, Admins []*refusalGroup
 }
 
 func loadOverviewRefusals(ctx context.Context, r request) (any, error) {
 	res, err := adminv1.NewInsightClient(r.conn).ListEvents(ctx,
 		&adminv1.ListEventsRequest{Outcome: "refused", Limit: refusalRecords})
-	groups := groupRefusals(res.GetEvents(), overviewRows)
-	names := map[string]string{}
+	var workloads, admins []*adminv1.Event
+	for _, e := range res.GetEvents() {
+		if isAdminCommand(e) {
+			admins = append(admins, e)
+		} else {
+			workloads = append(workloads, e)
+		}
+	}
+	out := overviewRefusals{res, groupRefusals(workloads, overviewRows), groupRefusals(admins, overviewRows)}
+	groups := slices.Concat(out.Workloads, out.Admins)
 	var unnamed []string
 	for _, g := range groups {
-		if names[g.Who] = g.NodeNames[g.Who]; names[g.Who] == "" {
+		if g.NodeNames[g.Who] == "" {
 			unnamed = append(unnamed, g.Who)
 		}
 	}
-	maps.Copy(names, r.agentNames(ctx, unnamed))
-	return overviewRefusals{res, groups, names}, err
+	names := r.agentNames(ctx, unnamed)
+	for _, g := range groups {
+		g.Caller = cmp.Or(g.NodeNames[g.Who], names[g.Who], g.Who)
+	}
+	return out, err
+}
+
+// isAdminCommand also looks at the caller, because an admin who reads a secret has the same action as a workload.
+func isAdminCommand(e *adminv1.Event) bool {
+	group, _, _ := strings.Cut(e.Action, ".")
+	return group == "admin" || group == "mint" || e.Action == "issue.person" ||
+		e.WhoKind == "operator" || e.WhoKind == "admin"
 }
 
 type overviewAuthorities struct {

@@ -82,9 +82,9 @@ const (
 type navItem struct{ Path, Title string }
 
 var navigation = []navItem{
-	{"overview", "Overview"}, {"search", "Identities"}, {"agents", "Agents"}, {"services", "Services"},
-	{"rules", "Rules"}, {"secrets", "Secrets"}, {"federation", "Federation"}, {"acme", "ACME"},
-	{"revocations", "Revocations"}, {"teams", "Teams"}, {"audit", "Audit"},
+	{"overview", "Overview"}, {"search", "Identities"}, {"entries", "Entries"}, {"agents", "Agents"},
+	{"services", "Services"}, {"rules", "Intentions"}, {"secrets", "Secrets"}, {"federation", "Federation"},
+	{"acme", "ACME"}, {"revocations", "Revocations"}, {"teams", "Scopes"}, {"audit", "Audit"},
 }
 
 // A failure is what the template "failure" shows in place of a part.
@@ -100,24 +100,27 @@ func explain(err error) *failure {
 	case codes.PermissionDenied:
 		f.Title, f.Todo = "Your role does not allow this", "Ask a security admin for the role."
 		if errors.Is(api.FromStatus(err), errcode.ErrClusterWideCall) { // nothing is wrong, and a wider role is no cure
-			return &failure{Title: "This is outside your scope", Todo: "It concerns all teams."}
+			return &failure{Title: "This is outside your scope", Todo: "It needs a cluster-wide role."}
 		}
 	case codes.Unauthenticated:
 		f.Title, f.Todo = "The member does not accept your credentials", "Start countersign console with valid ones."
 	case codes.Unimplemented:
-		f.Title, f.Todo = "This member is too old for this part", "Upgrade it, or name a newer one with --member."
+		f.Title, f.Todo = "The member's version is too old for this section",
+			"Upgrade the member, or connect to a newer one "+
+				"with --member."
 	case codes.Unavailable:
-		f.Title, f.Todo = "The member cannot answer", "The console keeps trying. Without a leader, use --stale."
+		f.Title, f.Todo = "The member cannot answer", "The console keeps trying. If the cluster has no leader, "+
+			"restart the console with --stale."
 	case codes.DeadlineExceeded:
 		f.Title, f.Todo = "The member did not answer in time", "Reload the page, or allow more time with --timeout."
 	case codes.ResourceExhausted:
-		f.Title, f.Todo = "The member is limiting your calls", "Reload the page in a moment."
+		f.Title, f.Todo = "The member is rate limiting your requests", "Reload the page in a moment."
 	case codes.NotFound:
 		f.Title = "Not found"
 	case codes.InvalidArgument:
 		f.Title = "This request is not valid"
 	default:
-		f.Title, f.Todo = "This part could not be loaded", "Reload the page."
+		f.Title, f.Todo = "This section could not be loaded", "Reload the page."
 	}
 	return f
 }

@@ -27,19 +27,19 @@ func otherPages() []page {
 	}
 	return []page{
 		{path: "identity", title: "Identity", nav: "search", subject: "id", parts: []part{{
-			name: "identity", title: "Where it comes from, and what it may do", load: loadIdentity,
+			name: "identity", title: "Sources and permissions", load: loadIdentity,
 			on: []kind{onEntries, onKube, onRules, onSecrets, onRefusals, onRevocations, onTime},
 		}}},
-		{path: "entries", title: "Entries", nav: "search", parts: []part{
-			{name: "entry-list", title: "Who gets which name", on: []kind{onEntries, onTime}, load: loadEntries},
+		{path: "entries", title: "Entries", parts: []part{
+			{name: "entry-list", title: "Registration entries", on: []kind{onEntries, onTime}, load: loadEntries},
 		}},
-		{path: "explain", title: "Why has it no identity?", nav: "search", form: "explain-form", parts: []part{{
-			name: "nearest-entries", title: "The nearest entries", on: []kind{onEntries, onKube, onRevocations, onTime},
+		{path: "explain", title: "Explain a missing identity", nav: "search", form: "explain-form", parts: []part{{
+			name: "nearest-entries", title: "Closest entries", on: []kind{onEntries, onKube, onRevocations, onTime},
 			load: loadNearestEntries,
 		}}},
-		{path: "entry", title: "Entry", nav: "search", subject: "id", parts: []part{
-			{name: "entry", title: "What it grants", on: []kind{onEntries}, load: loadEntry},
-			fromLog("entry-events", "Its use and its changes", loadEntryEvents, onEntries),
+		{path: "entry", title: "Entry", nav: "entries", subject: "id", parts: []part{
+			{name: "entry", title: "Details", on: []kind{onEntries}, load: loadEntry},
+			fromLog("entry-events", "Issued SVIDs and changes", loadEntryEvents, onEntries),
 		}},
 		{path: "agents", title: "Agents", parts: []part{
 			{name: "agent-list", title: "All agents", on: []kind{onAgents, onTime}, load: loadAgents},
@@ -50,24 +50,24 @@ func otherPages() []page {
 				name: "agent-workloads", title: "Workloads", costly: true, on: []kind{onAgents, onTime},
 				load: loadAgentWorkloads,
 			},
-			fromLog("agent-events", "What its workloads asked for", loadAgentEvents),
+			fromLog("agent-events", "SVID requests", loadAgentEvents),
 		}},
 		{path: "services", title: "Services", subject: "name", form: "services-form", parts: []part{
 			fromLog("service-graph", "Who calls whom", loadServices, onRules),
 		}},
-		{path: "rules", title: "Rules", form: "rules-form", parts: []part{
+		{path: "rules", title: "Intentions", form: "rules-form", parts: []part{
 			{name: "rule-verdict", title: "Explanation", on: []kind{onRules, onRevocations, onTime}, load: loadVerdict},
 			{name: "rule-list", title: "Who may call whom", on: []kind{onRules}, load: loadRules},
 		}},
-		{path: "rule", title: "Rule", nav: "rules", subject: "id", named: true, parts: []part{
-			{name: "rule", title: "What it says", half: true, on: []kind{onRules}, load: loadRule},
+		{path: "rule", title: "Intention", nav: "rules", subject: "id", named: true, parts: []part{
+			{name: "rule", title: "Details", half: true, on: []kind{onRules}, load: loadRule},
 			{
-				name: "rule-delivery", title: "Who enforces it", half: true, load: loadRuleDelivery,
+				name: "rule-delivery", title: "Delivery to agents", half: true, load: loadRuleDelivery,
 				on: []kind{onRules, onAgents, onTime},
 			},
 		}},
 		{path: "secrets", title: "Secrets", subject: "path", form: "secrets-form", parts: []part{
-			{name: "policy-list", title: "Who may do what", on: []kind{onSecrets}, load: loadPolicies},
+			{name: "policy-list", title: "Policies", on: []kind{onSecrets}, load: loadPolicies},
 			{name: "secret-list", title: "Names", on: []kind{onSecrets}, load: loadSecrets},
 		}},
 		{path: "secret", title: "Secret", nav: "secrets", subject: "name", form: "secret-form", parts: []part{
@@ -75,24 +75,24 @@ func otherPages() []page {
 				name: "secret", title: "Permissions and versions", load: loadSecret,
 				on: []kind{onSecrets, onRevocations, onTime},
 			},
-			fromLog("secret-uses", "Who read it", loadSecretUses),
+			fromLog("secret-uses", "Reads", loadSecretUses),
 		}},
 		{path: "federation", title: "Federation", parts: []part{{
-			name: "federation-list", title: "Other trust domains", load: loadFederations,
+			name: "federation-list", title: "Federated trust domains", load: loadFederations,
 			on: []kind{onFederation, onTime},
 		}}},
 		{path: "acme", title: "ACME", parts: []part{{
 			name: "acme-list", title: "Accounts", load: loadACMEAccounts, costly: true, on: []kind{onTime},
 		}}},
 		{path: "revocations", title: "Revocations", parts: []part{
-			{name: "revocation-list", title: "What is revoked", on: []kind{onRevocations}, load: loadRevocations},
+			{name: "revocation-list", title: "Current revocations", on: []kind{onRevocations}, load: loadRevocations},
 		}},
-		{path: "teams", title: "Teams", parts: []part{
+		{path: "teams", title: "Scopes and roles", parts: []part{
 			{name: "scope-list", title: "Scopes", on: []kind{onRoles}, load: loadScopes},
 			{name: "binding-list", title: "Role bindings", on: []kind{onRoles}, load: loadRoleBindings},
 		}},
 		{path: "audit", title: "Audit log", form: "audit-form", parts: []part{
-			fromLog("audit-events", "Records, newest first", loadAudit, onAudit, onRefusals),
+			fromLog("audit-events", "Events, newest first", loadAudit, onAudit, onRefusals),
 		}},
 	}
 }
@@ -105,7 +105,7 @@ func pageFuncs() template.FuncMap {
 		"shortDuration": shortDuration, "mismatch": words.Mismatch, "workloadName": workloadName,
 		"explainLink": explainLink, "ruleText": ruleText, "withoutScheme": withoutScheme, "unmatched": unmatched,
 		"ruleName": ruleName, "agentName": agentName,
-		"sentence": sentence, "changedRule": changedRule,
+		"sentence": sentence, "changedRule": changedRule, "eventRows": eventRows, "reason": reason,
 		"isDefaultEntry": func(id string) bool { return (&identity.Entry{ID: id}).IsDefault() },
 		"nameLink":       nameLink, "commandOn": commandOn, "list": func(s ...string) []string { return s },
 	}
@@ -186,7 +186,7 @@ func (r request) lookBack(byDefault time.Duration) (time.Duration, error) {
 	}
 	d, err := typed.Duration(text)
 	if err != nil || d <= 0 {
-		return 0, fmt.Errorf("%w: since %.40q: want how far to look back, such as 24h", identity.ErrInvalid, text)
+		return 0, fmt.Errorf("%w: since %.40q must be a positive duration, such as 24h", identity.ErrInvalid, text)
 	}
 	return d, nil
 }
@@ -196,5 +196,6 @@ func (r request) named(key string) (string, error) {
 	if name := r.field(key); name != "" {
 		return name, nil
 	}
-	return "", fmt.Errorf("%w: the address lacks %s=: use the search box", identity.ErrInvalid, key)
+	return "", fmt.Errorf("%w: the URL lacks the parameter %q. Use the search box to find the page",
+		identity.ErrInvalid, key)
 }

@@ -351,10 +351,11 @@ func TestOnlyTheUnfilteredLogLeavesOutReads(t *testing.T) {
 func TestPagesRefuseBadQueries(t *testing.T) {
 	view := pageViewer(t)
 	for address, want := range map[string]string{
-		"identity": "lacks id=", "agent": "lacks id=", "entry": "lacks id=", "rule": "lacks id=",
-		"secret":             "lacks name=",
-		"audit?since=monday": "how long ago", "services?since=-1h": "how far to look back",
-		"rules?from=spiffe://a/b&to=spiffe://a/c&port=65536": "want 1 to 65535",
+		"identity": `lacks the parameter "id"`, "agent": `lacks the parameter "id"`,
+		"entry": `lacks the parameter "id"`, "rule": `lacks the parameter "id"`,
+		"secret":             `lacks the parameter "name"`,
+		"audit?since=monday": "how long ago", "services?since=-1h": "must be a positive duration",
+		"rules?from=spiffe://a/b&to=spiffe://a/c&port=65536": "from 1 to 65535",
 	} {
 		got := view(func(string, proto.Message, proto.Message) error { return nil }, address).text()
 		if !strings.Contains(got, "not valid") || !strings.Contains(got, want) {

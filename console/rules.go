@@ -81,7 +81,7 @@ func loadVerdict(ctx context.Context, r request) (any, error) {
 	if text := r.field("port"); text != "" {
 		port, err := strconv.ParseUint(text, 10, 16)
 		if err != nil || port == 0 {
-			return nil, fmt.Errorf("%w: port %.20q: want 1 to 65535", identity.ErrInvalid, text)
+			return nil, fmt.Errorf("%w: port %.20q must be a number from 1 to 65535", identity.ErrInvalid, text)
 		}
 		req.Port, ask = uint32(port), append(ask, "--port", text)
 	}

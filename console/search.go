@@ -56,7 +56,8 @@ type searchHit struct{ Name, Detail, Link string }
 func loadSearch(ctx context.Context, r request) (any, error) {
 	out := searchResults{Text: strings.TrimSpace(r.query.Get("q"))}
 	if len(out.Text) > maxSearchBytes || !utf8.ValidString(out.Text) {
-		return nil, fmt.Errorf("%w: search for at most %d bytes of UTF-8", identity.ErrInvalid, maxSearchBytes)
+		return nil, fmt.Errorf("%w: the search text must be valid UTF-8 of at most %d bytes",
+			identity.ErrInvalid, maxSearchBytes)
 	}
 	if out.Text == "" {
 		res, err := adminv1.NewLiveClient(r.conn).ListIdentities(ctx,

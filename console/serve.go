@@ -49,7 +49,7 @@ func (c *Console) serve(w http.ResponseWriter, r *http.Request) {
 			&failure{"Wrong address", "The console answers only as " + c.host + ".", "Use the link as it was printed."})
 	case r.Method != http.MethodGet || r.ContentLength != 0:
 		w.Header().Set("Allow", http.MethodGet)
-		c.refuse(w, http.StatusMethodNotAllowed, &failure{Title: "The console only reads"})
+		c.refuse(w, http.StatusMethodNotAllowed, &failure{Title: "The console is read-only"})
 	case strings.HasPrefix(r.URL.Path, enterPath):
 		c.serveLink(w, r, rest)
 	case c.foreign(r):

@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/console/graph"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/auditwords"
 )
 
 const (
@@ -100,7 +101,7 @@ func loadServices(ctx context.Context, r request) (_ any, err error) {
 		return nil, err
 	}
 	if g.full {
-		g.Gaps = append(g.Gaps, "There is too much to add up, so some arrows are missing. Focus on one service.")
+		g.Gaps = append(g.Gaps, "The graph is too large, so some arrows are missing. Focus on one service.")
 	}
 	// What needs attention comes first, so the first picture shows it.
 	order := []string{arrowDeny, arrowPlain, arrowAllow}
@@ -119,7 +120,7 @@ func loadServices(ctx context.Context, r request) (_ any, err error) {
 	g.Total, g.Pager, g.Services = len(all), r.pager("services", "skip", next), g.serviceRows(time.Now())
 	g.all, g.byDestination = nil, nil
 	if err := g.findRuleTexts(ctx, adminv1.NewIntentionsClient(r.conn)); err != nil {
-		g.Gaps = append(g.Gaps, "Rules appear by their IDs. "+explain(err).Title+".")
+		g.Gaps = append(g.Gaps, "Intentions are shown by their IDs. "+explain(err).Title+".")
 	}
 	g.draw()
 	return g, nil
@@ -245,7 +246,7 @@ func (g *serviceGraph) addCall(t identity.Traffic) {
 	}
 	g.byDestination[key.To].add(&t)
 	if t.Last.After(a.Last) {
-		a.Last, a.Reason, a.method, a.path = t.Last, t.Reason, "", ""
+		a.Last, a.Reason, a.method, a.path = t.Last, auditwords.Reason(t.Reason), "", ""
 		if t.Method != "" && t.Path != "" && !strings.Contains(t.Method+t.Path, identity.Folded) {
 			a.method, a.path = t.Method, t.Path
 		}

@@ -54,8 +54,8 @@ func (s *session) enter(link string) (*http.Cookie, *failure) {
 	case !same(link, s.link):
 		return nil, &failure{"This link is not valid", "It is incomplete, or belongs to an earlier console.", newLink}
 	case s.entered:
-		return nil, &failure{"This link has been used", "It works once. For another tab, open a link of the first " +
-			"tab. If it was not you who used it, stop the console now.", newLink}
+		return nil, &failure{"This link has been used", "The link works only once. To get a second tab, open any " +
+			"link from the first tab. If you did not use the link yourself, stop the console now.", newLink}
 	case wallClock().Sub(s.made) >= LinkLife:
 		return nil, &failure{"This link has expired", "It was valid for " + duration(LinkLife) + ".", newLink}
 	}
@@ -98,7 +98,7 @@ func (s *session) wait(ctx context.Context) error {
 		left := s.left()
 		s.mu.Unlock()
 		if left <= 0 {
-			return fmt.Errorf("%w: it lasts %s without use, and %s at most",
+			return fmt.Errorf("%w. A console session expires after %s without use, or %s after it starts",
 				ErrSessionEnded, duration(idleLife), duration(maxLife))
 		}
 		if !retry.Sleep(ctx, left) {

@@ -57,7 +57,7 @@ func TestRequestsAreChecked(t *testing.T) {
 		for _, page := range []string{"overview", "events/overview"} {
 			url := r.base + page
 			r.expect(421, "Wrong address", url, "Host", "localhost:8200")
-			r.expect(405, "only reads", url, "Method", "POST")
+			r.expect(405, "is read-only", url, "Method", "POST")
 			r.expect(403, "Another site", url, "Sec-Fetch-Site", "same-site")
 			r.expect(403, "Another site", url, "Sec-Fetch-Site", "cross-site")
 			r.expect(403, "Another site", url, "Origin", "http://127.0.0.1:8201")

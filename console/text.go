@@ -14,6 +14,9 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"countersign.io/countersign/internal/errtext"
+	"countersign.io/countersign/internal/prose"
 )
 
 //go:embed templates static
@@ -30,6 +33,8 @@ func parseTemplates(now func() time.Time) (*template.Template, error) {
 		"link":     link,                                                   // href="{{link "identity" "id" .ID}}"
 		"command":  command,                                                // {{command "agent ban" .ID}}
 		"join":     strings.Join,
+		"reword":   errtext.Reword,
+		"message":  message,
 	}).ParseFS(files, "templates/*.html")
 }
 
@@ -135,7 +140,23 @@ func command(words string, args ...string) template.HTML {
 	for _, a := range args {
 		line += " " + shellQuote(a)
 	}
-	return template.HTML(`<code class="command">` + template.HTMLEscapeString(line) + `</code>`)
+	return commandLine(line)
+}
+
+func commandLine(line string) template.HTML {
+	return template.HTML(`<code class="command">` + template.HTMLEscapeString(visible(line)) + `</code>`)
+}
+
+// message shows a member's message, with each command that it suggests on its own line. Notes, hints and the reasons in
+// records must use "text" instead. Others write those, and must not be able to pass a command off as our advice.
+func message(s string) (out template.HTML) {
+	for _, part := range prose.Split(errtext.Reword(s)) {
+		out += template.HTML(template.HTMLEscapeString(visible(part.Text)))
+		if part.Command != "" {
+			out += commandLine(part.Command)
+		}
+	}
+	return out
 }
 
 var shellSafe = regexp.MustCompile(`^[A-Za-z0-9_@%+:,./-][A-Za-z0-9_@%+=:,./-]*$`)

@@ -96,7 +96,7 @@ async function everyPage(page, input) {
   const agent = await page.locator("main tr:has-text('node-1') a[href^='agent?']").first().getAttribute("href");
   const markup = "<img src=x";
   const pages = [
-    ["overview", "overview", ["may fail", "is being rotated", "It waits for", "1 of 2 agents", "stray", markup,
+    ["overview", "overview", ["may fail", "is being rotated", "Waiting for", "1 of 2 agents", "stray", markup,
       "Live workloads", "SVIDs issued", "no entry matches"]],
     ["identities", "search", [input.web, " live", "unused"]],
     ["explain", query("explain", { pod: "shop/web-0" }), [input.web, "all match", "needs"]],
@@ -114,6 +114,7 @@ async function everyPage(page, input) {
     ["federation", "federation", ["partner.test"]],
     ["acme", "acme", ["acme account create"]],
     ["audit", query("audit", { outcome: "refused" }), [markup, "\\u202e", "stray"]],
+    ["changes", query("audit", { action: "create,put,rotate,attest" }), ["created entry"]],
     ["hostile search", query("search", { q: input.hostile }), [markup, "\\u202e"]],
     ["hostile identity", query("identity", { id: input.hostile }), [markup, "not valid"]],
   ];
@@ -129,6 +130,29 @@ async function everyPage(page, input) {
     await inspect(page, name, input.everyPage);
     if (input.slow || ["overview", "services", "rules"].includes(name)) await tabThrough(page, name);
   }
+}
+
+async function overviewSortsDenials(page) {
+  await open(page, "overview");
+  await shows(page, ".part:first-child .verdict", /Healthy|Needs attention/);
+  await shows(page, "#denied-workloads", "Denied by intention");
+  await shows(page, "#rejected-commands", "admin.get_entry");
+  const workloads = await page.locator("#denied-workloads").textContent();
+  want(!workloads.includes("admin."), `an admin's command is among the denied workloads: ${workloads}`);
+}
+
+async function entryAndItsChange(page, input) {
+  await page.locator("nav a", { hasText: "Entries" }).click();
+  await page.locator("main a", { hasText: input.entry }).click();
+  await shows(page, "#entry", "Selectors");
+  await open(page, query("audit", { action: "admin.create_entry", on: "legacy" }));
+  const rows = await page.locator(".events tbody tr").count();
+  want(rows === 1, `creating an entry has ${rows} rows in the audit page, want 1`);
+  const visible = () => page.locator(".record:visible").count();
+  want((await visible()) === 0, "the records of a change are visible before a click");
+  await page.locator(".events summary").click();
+  want((await visible()) === 2, "a click does not show both the attempt and the outcome");
+  await inspect(page, "opened change", input.everyPage);
 }
 
 async function byKeyboard(page, input) {
@@ -203,6 +227,7 @@ async function membersDown(page, input) {
   await shows(page, "#overview-members tr:has(.bad)", input.down);
   await shows(page, "#overview-members", "No member may fail");
   await shows(page, "#overview-refusals", `member ${input.down} (no answer)`);
+  await shows(page, ".verdict", "Needs attention");
   await inspect(page, "member down", input.everyPage);
   await ask("kill the console's member");
   await shows(page, "#live", "Not live since");
@@ -228,9 +253,9 @@ async function main() {
     const page = await (await newContext(browser, input.link)).newPage();
     await page.goto(input.link);
     input.home = page.url();
-    const steps = [[everyPage, page], [byKeyboard, page], [liveUpdates, page], [refusedLinks, browser],
-      [withoutRole, browser], [membersDown, page]];
-    if (input.slow) steps.splice(3, 0, [idlePage, page]);
+    const steps = [[everyPage, page], [overviewSortsDenials, page], [entryAndItsChange, page], [byKeyboard, page],
+      [liveUpdates, page], [refusedLinks, browser], [withoutRole, browser], [membersDown, page]];
+    if (input.slow) steps.splice(5, 0, [idlePage, page]);
     if (input.slow) steps.push([expiredLink, browser]);
     if (input.pictures) steps.unshift([takePictures, page]);
     for (const [step, on] of steps) {

@@ -1,0 +1,98 @@
+package console
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+)
+
+func between(s, from, to string) string {
+	_, s, _ = strings.Cut(s, from)
+	s, _, _ = strings.Cut(s, to)
+	return s
+}
+
+func TestOverviewStartsWithOneVerdict(t *testing.T) {
+	report := func(check string, severities ...string) *adminv1.ExamineResponse {
+		res := &adminv1.ExamineResponse{Examined: []string{check}}
+		for _, s := range severities {
+			res.Findings = append(res.Findings, &adminv1.Finding{Severity: s})
+		}
+		return res
+	}
+	for want, answer := range map[string]any{
+		"Healthy:":                             report("members", "notice"),
+		"Needs attention: 1 warning<":          report("members", "warning", "notice"),
+		"Needs attention: 2 errors, 1 warning": report("members", "error", "error", "warning"),
+		"Needs attention: 1 error<":            report("members", "a newer severity"),
+		"No problems in your scope":            report("entries"),
+		"Only your scope was checked":          report("entries", "warning"),
+		"The member cannot answer":             status.Error(codes.Unavailable, "down"),
+	} {
+		withRig(t, func(r *rig) {
+			r.member.set("Examine", answer)
+			got := between(r.enter(), "<section", "</section>")
+			if !strings.Contains(got, want) || strings.Contains(got, "Healthy") != (want == "Healthy:") {
+				t.Errorf("the first section is %s, want only the verdict %q", got, want)
+			}
+		})
+	}
+	withRig(t, func(r *rig) {
+		local := newHealth(report("files", "notice"), status.Error(codes.Unavailable, "down"))
+		got, err := r.render("overview-findings", local)
+		if err != nil || !strings.Contains(string(got), "Health unknown") || strings.Contains(string(got), "scope") {
+			t.Errorf("with only local findings got %s, %v, want an unknown health", got, err)
+		}
+	})
+}
+
+func TestOverviewSeparatesWorkloadsFromAdmins(t *testing.T) {
+	withRig(t, func(r *rig) {
+		events := []*adminv1.Event{{Action: "secret.read", WhoKind: "operator", Reason: "typo in a secret"}}
+		for i := range overviewRows { // these must not push the workloads off the page
+			events = append(events, &adminv1.Event{Action: "admin.get_entry", Reason: "typo in " + serviceID(i)})
+		}
+		events = append(events, &adminv1.Event{Action: "secret.read", WhoKind: "agent", Reason: "no policy"},
+			&adminv1.Event{
+				Action: "connect", Outcome: "refused", Reason: "a rule denies it",
+				Details: map[string]string{"rule": "block-web"},
+			})
+		r.member.set("ListEvents", &adminv1.ListEventsResponse{Events: events})
+		body := r.enter()
+		workloads, admins := between(body, "denied-workloads", "</ul>"), between(body, "rejected-commands", "</ul>")
+		wantTexts(t, workloads, "no policy", "Denied by intention block-web")
+		wantTexts(t, admins, "typo in a secret", "typo in "+serviceID(0))
+		if strings.Contains(workloads, "typo") || strings.Contains(admins, "no policy") {
+			t.Errorf("got the workloads %s and the admins %s, want each record in one list", workloads, admins)
+		}
+	})
+}
+
+func TestOnlyOurAdviceBecomesACommand(t *testing.T) {
+	withRig(t, func(r *rig) {
+		r.member.set("Examine", &adminv1.ExamineResponse{Findings: []*adminv1.Finding{{
+			What: "the hint \"run: `evil` now\" is <b>", Todo: "run: `countersign entry show '<b>'`",
+			Command: "countersign agent show '<b>'",
+		}}})
+		r.member.set("ListEvents", refusal("run: `evil`"))
+		got := r.enter() + r.expect(http.StatusOK, "run: `evil`", r.base+"audit")
+		wantTexts(t, got, `"command">countersign entry show &#39;&lt;b&gt;&#39;<`, `"command">countersign agent show`)
+		if strings.Contains(got, `"command">evil`) || strings.Contains(got, "<b>") {
+			t.Errorf("got %s, want the users' text as text", got)
+		}
+	})
+}
+
+func TestEntriesAreInTheNavigation(t *testing.T) {
+	withRig(t, func(r *rig) {
+		wantTexts(t, r.enter(), `<a href="entries">Entries`)
+		for _, page := range []string{"entries", "entry?id=A"} {
+			r.expect(http.StatusOK, `<a href="entries" aria-current="page">`, r.base+page)
+		}
+	})
+}

@@ -1,0 +1,35 @@
+package console
+
+import (
+	"slices"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+)
+
+// health is the verdict with which the overview starts. It is good only if "countersign check" would succeed.
+type health struct {
+	Errors, Warnings, Notices int
+	Problems, Advice          []*findingGroup // Advice has the notices
+	Examined                  []string
+	Failure                   *failure // the member did not answer, so the findings are only those of this machine
+	// OnlyScope says that the cluster itself was not checked. A member leaves those checks out for a role in a scope,
+	// and their absence must not read as a healthy cluster.
+	OnlyScope bool
+}
+
+func newHealth(res *adminv1.ExamineResponse, err error) health {
+	h := health{Examined: res.GetExamined(), Failure: explain(err)}
+	h.OnlyScope = err == nil && !slices.Contains(h.Examined, "members")
+	for _, g := range groupFindings(res.GetFindings()) {
+		n := 1 + len(g.Others)
+		switch g.Severity {
+		case "notice":
+			h.Notices, h.Advice = h.Notices+n, append(h.Advice, g)
+		case "warning":
+			h.Warnings, h.Problems = h.Warnings+n, append(h.Problems, g)
+		default: // also a severity that only a newer member knows
+			h.Errors, h.Problems = h.Errors+n, append(h.Problems, g)
+		}
+	}
+	return h
+}
