@@ -77,17 +77,17 @@ func (h *Header) validate() error {
 	td, err := spiffeid.TrustDomainFromString(h.TrustDomain)
 	switch {
 	case err != nil || td.Name() != h.TrustDomain:
-		return fmt.Errorf("trust_domain %q is none", h.TrustDomain)
+		return fmt.Errorf("trust_domain %q is not a valid trust domain name", h.TrustDomain)
 	case h.Member == "" || len(h.Member) > 255:
-		return fmt.Errorf("member has %d bytes", len(h.Member))
+		return fmt.Errorf("the member name has %d bytes, expected 1 to 255", len(h.Member))
 	case len(h.Version) > 255:
-		return fmt.Errorf("version has %d bytes", len(h.Version))
+		return fmt.Errorf("the version is too long (%d bytes, the limit is 255)", len(h.Version))
 	case h.CreatedAt.IsZero():
 		return errors.New("created_at is missing")
 	case h.Size < 5 || h.Size > 1<<50:
-		return fmt.Errorf("size is %d", h.Size)
+		return fmt.Errorf("the size %d is out of range", h.Size)
 	case h.Key == "" || len(h.Key) > 4096:
-		return fmt.Errorf("key has %d bytes", len(h.Key))
+		return fmt.Errorf("the key URI has %d bytes, expected 1 to 4096", len(h.Key))
 	}
 	return nil
 }
@@ -102,9 +102,9 @@ type DamageError struct {
 // Error names the bytes.
 func (e *DamageError) Error() string {
 	if e.To > e.From+1 {
-		return fmt.Sprintf("the backup is damaged in bytes %d to %d: %s: take another one", e.From, e.To-1, e.Reason)
+		return fmt.Sprintf("the backup is damaged in bytes %d to %d: %s. Use another backup", e.From, e.To-1, e.Reason)
 	}
-	return fmt.Sprintf("the backup is damaged at byte %d: %s: take another one", e.From, e.Reason)
+	return fmt.Sprintf("the backup is damaged at byte %d: %s. Use another backup", e.From, e.Reason)
 }
 
 // Unwrap makes it an identity.ErrInvalid.
@@ -161,7 +161,8 @@ func Open(ctx context.Context, r io.Reader, kek seal.KEK, td spiffeid.TrustDomai
 	}
 	if !td.IsZero() && p.header.TrustDomain != td.Name() {
 		return nil, fmt.Errorf(
-			"%w: the backup is of trust domain %q, not %q: take one of this trust domain, or correct trust_domain",
+			"%w: the backup belongs to trust domain %q, not %q. Use a backup of this trust domain, or correct "+
+				"trust_domain in the configuration",
 			identity.ErrPrecondition, p.header.TrustDomain, td.Name())
 	}
 	body, err := p.open(ctx, in, kek)
@@ -187,7 +188,8 @@ func readKeyring(body *reader) ([]byte, error) {
 	}
 	length := binary.BigEndian.Uint32(n[:])
 	if length > maxKeyring {
-		return nil, fmt.Errorf("%w: the backup's keyring has %d bytes, more than %d: a newer release made it",
+		return nil, fmt.Errorf("%w: the backup's keyring is too large for this release (%d bytes, the limit is %d). "+
+			"Use the release that made the backup",
 			identity.ErrInvalid, length, maxKeyring)
 	}
 	plain := make([]byte, length)
@@ -200,7 +202,8 @@ func readKeyring(body *reader) ([]byte, error) {
 // shortPayloadError returns the error for a payload that is authentic but too short.
 func shortPayloadError(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return fmt.Errorf("%w: the backup's payload ends within the keyring: it was made wrongly", identity.ErrInvalid)
+		return fmt.Errorf("%w: the backup was written incorrectly, and its keyring is incomplete. Use another backup",
+			identity.ErrInvalid)
 	}
 	return err
 }

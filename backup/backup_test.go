@@ -297,7 +297,7 @@ func TestOpenRefuses(t *testing.T) {
 	}
 	down := errors.New("the PIN is missing")
 	if _, err := Open(ctx, bytes.NewReader(file), failingKEK{k, down}, spiffeid.TrustDomain{}); !errors.Is(err, down) ||
-		errors.Is(err, seal.ErrOpen) || strings.Contains(err.Error(), "does not open it") {
+		errors.Is(err, seal.ErrOpen) || strings.Contains(err.Error(), "cannot be decrypted with") {
 		t.Errorf("a key that cannot be used: %v", err)
 	}
 	for name, b := range map[string][]byte{

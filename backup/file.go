@@ -24,19 +24,19 @@ type File struct {
 func Create(path string, replace bool) (*File, error) {
 	if _, err := os.Lstat(path); !replace && !errors.Is(err, fs.ErrNotExist) {
 		if err != nil {
-			return nil, fmt.Errorf("making %s: %w", path, err)
+			return nil, fmt.Errorf("creating %s: %w", path, err)
 		}
 		return nil, exists(path)
 	}
 	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*.tmp") // 0600
 	if err != nil {
-		return nil, fmt.Errorf("making %s: %w", path, err)
+		return nil, fmt.Errorf("creating %s: %w", path, err)
 	}
 	return &File{File: f, path: path, replace: replace}, nil
 }
 
 func exists(path string) error {
-	return fmt.Errorf("%w: %s: name another file, or say --force to replace it", identity.ErrExists, path)
+	return fmt.Errorf("%w: %s. Choose another file name, or use --force to replace it", identity.ErrExists, path)
 }
 
 // Abort removes an unfinished file; after Commit it does nothing.
@@ -78,7 +78,7 @@ func (f *File) rename() error {
 		return exists(f.path)
 	}
 	if err != nil {
-		return fmt.Errorf("naming %s: %w", f.path, err)
+		return fmt.Errorf("renaming the temporary file to %s: %w", f.path, err)
 	}
 	return nil
 }

@@ -62,10 +62,11 @@ func newWriter(ctx context.Context, w io.Writer, kek seal.KEK, h Header) (*write
 	wrapped, err := seal.WrapChecked(ctx, kek, key, wrapAD(&h, raw))
 	// a member that writes backups need not have permission to decrypt them
 	if err != nil && !errors.Is(err, seal.ErrDenied) {
-		return nil, fmt.Errorf("wrapping the file key under %s: %w", kek.URI(), err)
+		return nil, fmt.Errorf("encrypting the backup's key with %s: %w", kek.URI(), err)
 	}
 	if len(raw) > maxHeader || len(wrapped) > maxWrapped {
-		return nil, fmt.Errorf("%w: a header of %d and a wrapped key of %d bytes: want at the most %d each",
+		return nil, fmt.Errorf("%w: the backup's header (%d bytes) or encrypted key (%d bytes) is too large. The "+
+			"limit is %d bytes each",
 			identity.ErrInvalid, len(raw), len(wrapped), maxHeader)
 	}
 	out := append([]byte(magic), binary.BigEndian.AppendUint32(nil, uint32(len(raw)))...)
@@ -91,7 +92,7 @@ func readPreamble(in *countingReader) (*preamble, error) {
 	if i := firstDifference(all, []byte(magic)); i < len(all) {
 		return nil, &DamageError{
 			From: int64(i), To: int64(i) + 1,
-			Reason: fmt.Sprintf("a backup begins with %q, and this file does not", magic),
+			Reason: fmt.Sprintf("the file does not start with %q, so it may not be a backup at all", magic),
 		}
 	}
 	if err != nil {
@@ -103,7 +104,8 @@ func readPreamble(in *countingReader) (*preamble, error) {
 	n := binary.BigEndian.Uint32(all[len(magic):])
 	if n > maxHeader {
 		return nil, &DamageError{
-			From: int64(len(magic)), To: in.n, Reason: fmt.Sprintf("a header of %d bytes, more than %d", n, maxHeader),
+			From: int64(len(magic)), To: in.n, Reason: fmt.Sprintf("the header is too large (%d bytes, the limit is "+
+				"%d)", n, maxHeader),
 		}
 	}
 	if all, err = readMore(in, all, int(n)); err != nil {
@@ -135,25 +137,25 @@ func (p *preamble) parse() error {
 		return &DamageError{From: from, To: from + int64(len(p.raw)), Reason: "the header is not JSON: " + err.Error()}
 	}
 	if any.Format > formatFIPS {
-		return fmt.Errorf("%w: the backup has format %d, and this release reads up to %d: "+
-			"use the release that made it, or a newer one", identity.ErrPrecondition, any.Format, formatFIPS)
+		return fmt.Errorf("%w: the backup has format %d, but this release only reads formats up to %d. Use the "+
+			"release that made the backup, or a newer one", identity.ErrPrecondition, any.Format, formatFIPS)
 	}
 	d := json.NewDecoder(bytes.NewReader(p.raw))
 	d.DisallowUnknownFields()
 	err := d.Decode(&p.header)
 	if err == nil {
 		if _, more := d.Token(); !errors.Is(more, io.EOF) {
-			err = errors.New("something follows it")
+			err = errors.New("unexpected data after the JSON object")
 		}
 	}
 	if err == nil && p.header.Format < Format {
-		err = fmt.Errorf("format is %d", p.header.Format)
+		err = fmt.Errorf("unknown format %d", p.header.Format)
 	}
 	if err == nil {
 		err = p.header.validate()
 	}
 	if err != nil {
-		return &DamageError{From: from, To: from + int64(len(p.raw)), Reason: "the header: " + err.Error()}
+		return &DamageError{From: from, To: from + int64(len(p.raw)), Reason: "invalid header: " + err.Error()}
 	}
 	return nil
 }
@@ -167,7 +169,8 @@ func (p *preamble) readWrapped(in *countingReader, all []byte) error {
 	n := int(binary.BigEndian.Uint16(all[from:]))
 	if n > maxWrapped {
 		return &DamageError{
-			From: int64(from), To: in.n, Reason: fmt.Sprintf("a wrapped key of %d bytes, more than %d", n, maxWrapped),
+			From: int64(from), To: in.n, Reason: fmt.Sprintf("the wrapped key is too large (%d bytes, the limit is %d)",
+				n, maxWrapped),
 		}
 	}
 	if all, err = readMore(in, all, n); err != nil {
@@ -189,15 +192,16 @@ func (p *preamble) readWrapped(in *countingReader, all []byte) error {
 func (p *preamble) open(ctx context.Context, in *countingReader, kek seal.KEK) (*reader, error) {
 	key, err := kek.Unwrap(ctx, p.wrapped, wrapAD(&p.header, p.raw))
 	if err != nil && !errors.Is(err, seal.ErrOpen) {
-		return nil, fmt.Errorf("opening the backup with %s: %w", kek.URI(), err)
+		return nil, fmt.Errorf("decrypting the backup with %s: %w", kek.URI(), err)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: opening the backup: it was sealed under %s, and %s does not open it: name that "+
-			"key (--key), or one that is its copy: %w", identity.ErrPrecondition, p.header.Key, kek.URI(), err)
+		return nil, fmt.Errorf("%w: the backup was encrypted with the key %s, and cannot be decrypted with %s (%w). "+
+			"Pass the original key, or a copy of it, with --key",
+			identity.ErrPrecondition, p.header.Key, kek.URI(), err)
 	}
 	defer clear(key)
 	if len(key) != keyBytes {
-		return nil, fmt.Errorf("%w: the backup's file key has %d bytes, not %d",
+		return nil, fmt.Errorf("%w: the backup's encryption key has %d bytes, expected %d",
 			identity.ErrInvalid, len(key), keyBytes)
 	}
 	aead, err := newAEAD(key, cipher.NewGCMWithRandomNonce)
@@ -221,7 +225,7 @@ func readMore(in *countingReader, all []byte, n int) ([]byte, error) {
 		if in.n == 0 {
 			return all[:at+got], &DamageError{Reason: "the file is empty"}
 		}
-		return all[:at+got], &DamageError{From: in.n, To: in.n, Reason: "the file ends here, within its header"}
+		return all[:at+got], &DamageError{From: in.n, To: in.n, Reason: "the file is truncated within its header"}
 	case err != nil:
 		return all[:at+got], fmt.Errorf("reading the backup at byte %d: %w", in.n, err)
 	}

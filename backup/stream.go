@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"io"
 	"slices"
+
+	"countersign.io/countersign/internal/prose"
 )
 
 const (
@@ -158,7 +160,7 @@ func (r *reader) next() error {
 	case errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF):
 		return &DamageError{
 			From: from + int64(got), To: from + int64(got),
-			Reason: fmt.Sprintf("the file ends here, and lacks the %d bytes that follow", r.size-from-int64(got)),
+			Reason: fmt.Sprintf("the file is truncated by %s", prose.Count(r.size-from-int64(got), "byte", "bytes")),
 		}
 	case err != nil:
 		return fmt.Errorf("reading the backup at byte %d: %w", r.in.n, err)

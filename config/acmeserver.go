@@ -52,7 +52,7 @@ func (a *ACMEServer) validate(f *faults) {
 	if a.Listen == "" {
 		if a.URL+a.CertFile+a.KeyFile+a.Resolver != "" || a.HTTPPort != 0 || a.TLSPort != 0 ||
 			a.PublishAhead != 0 || len(a.RedirectHosts) > 0 {
-			f.add("acme_server without acme_server.listen")
+			f.add("acme_server has settings, but acme_server.listen is missing")
 		}
 		return
 	}
@@ -61,8 +61,8 @@ func (a *ACMEServer) validate(f *faults) {
 	_, notIP := netip.ParseAddr(a.HostName())
 	if err != nil || u.Scheme != "https" || u.Host != a.Host() || strings.Contains(u.Host, "*") ||
 		notIP != nil && identity.ParseDNSName(a.HostName()) != nil {
-		f.add("acme_server.url %q: want https:// and the lower-case host that clients dial, without a path, "+
-			"such as https://ca.example.org:9443", identity.RedactURL(a.URL))
+		f.add("acme_server.url %q: must be https:// followed by the lower-case host that clients connect to, without "+
+			"a path, such as https://ca.example.org:9443", identity.RedactURL(a.URL))
 	}
 	if (a.CertFile == "") != (a.KeyFile == "") {
 		f.add("acme_server.cert_file and acme_server.key_file: set both, or neither")
@@ -72,17 +72,17 @@ func (a *ACMEServer) validate(f *faults) {
 	}
 	f.ttl("acme_server.publish_ahead", a.PublishAhead, 0, 24*time.Hour)
 	if _, err := netip.ParseAddrPort(a.Resolver); err != nil && a.Resolver != "" {
-		f.add("acme_server.resolver %q: want an IP address and a port, such as 10.0.0.2:53", a.Resolver)
+		f.add("acme_server.resolver %q: expected an IP address and a port, such as 10.0.0.2:53", a.Resolver)
 	}
 	if a.HTTPPort < 1 || a.HTTPPort > 65535 {
-		f.add("acme_server.http_port %d: want a port from 1 to 65535", a.HTTPPort)
+		f.add("acme_server.http_port %d: expected a port from 1 to 65535", a.HTTPPort)
 	}
 	if a.TLSPort < 1 || a.TLSPort > 65535 {
-		f.add("acme_server.tls_port %d: want a port from 1 to 65535", a.TLSPort)
+		f.add("acme_server.tls_port %d: expected a port from 1 to 65535", a.TLSPort)
 	}
 	for _, host := range a.RedirectHosts {
 		if identity.ParseDNSName(host) != nil {
-			f.add("acme_server.redirect_hosts %q: want a lower-case DNS name, such as acme.example.org or "+
+			f.add("acme_server.redirect_hosts %q: expected a lower-case DNS name, such as acme.example.org or "+
 				"*.example.org", host)
 		}
 	}

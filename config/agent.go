@@ -112,14 +112,15 @@ func (c *AgentCloud) validate(f *faults, keyFile string) {
 	case "aws", "gcp":
 	case "azure":
 		if c.Audience == "" {
-			f.add("attest.cloud.audience is missing: set https://management.azure.com/, once you have read in " +
-				"docs/NODES.md what such a token can do")
+			f.add("attest.cloud.audience is missing. For Azure, set it to https://management.azure.com/, but first " +
+				"read in docs/NODES.md what access a token with that audience grants")
 		}
 	default:
-		f.value("attest.cloud.platform %q: want aws, gcp or azure", c.Platform)
+		f.value("attest.cloud.platform %q: expected aws, gcp or azure", c.Platform)
 	}
 	if keyFile == "none" {
-		f.add("key_file: a cloud instance needs one, because the key tells its agent from its other processes")
+		f.add("key_file cannot be \"none\" with attest.cloud, because the key distinguishes the agent from other " +
+			"processes on the instance. Set it to a file path")
 	} else {
 		f.absolute("key_file", keyFile)
 	}
@@ -146,18 +147,19 @@ type AgentDocker struct {
 
 func (d *AgentDocker) validate(f *faults) {
 	if d.Socket == "" {
-		f.add("workload.docker.socket is missing: name the engine's socket, such as /run/docker.sock or " +
-			"/run/podman/podman.sock")
+		f.add("workload.docker.socket is missing. Set it to the container engine's socket, such as /run/docker.sock " +
+			"or /run/podman/podman.sock")
 	} else {
 		f.absolute("workload.docker.socket", d.Socket)
 	}
 	if len(d.Labels) > identity.MaxDockerLabels {
-		f.add("workload.docker.labels has %d keys: at the most %d", len(d.Labels), identity.MaxDockerLabels)
+		f.add("workload.docker.labels has %d keys, but the limit is %d", len(d.Labels), identity.MaxDockerLabels)
 	}
 	for _, key := range d.Labels {
 		// With a colon in a key, two different labels could give the same selector.
 		if key == "" || strings.ContainsAny(key, ":=* ") {
-			f.add("workload.docker.labels: %q: want one label's key, without its value, colons or wildcards", key)
+			f.add("workload.docker.labels: %q must be a label key only, without a value, colons, spaces or wildcards",
+				key)
 		}
 	}
 }
@@ -192,7 +194,7 @@ func (c *AgentCSI) validate(f *faults) {
 	f.absolute("csi.kubelet_dir", c.KubeletDir)
 	f.absolute("csi.dir", c.Dir)
 	if c.Node == "" {
-		f.add("csi.node is missing: the name of this node, or set the environment variable NODE_NAME to it")
+		f.add("csi.node is missing. Set it, or the environment variable NODE_NAME, to the name of this Kubernetes node")
 	}
 }
 
@@ -245,13 +247,14 @@ func (c *Agent) check() *faults {
 		}
 	}
 	if kinds != 1 {
-		f.add("attest: name exactly one of %s (%d are set)", strings.Join(settings, ", "), kinds)
+		f.add("attest: set exactly one of %s (%d are set)", strings.Join(settings, ", "), kinds)
 	}
 	// Without a kind it is open whether a join token will bring the trust domain, the members and the pin.
 	join = join || kinds == 0
 	f.trustDomain(c.TrustDomain, !join)
 	if k := c.Attest.Kube; k != nil && k.Cluster == "" {
-		f.add("attest.kube.cluster is missing: the name given to countersign kube add NAME")
+		f.add("attest.kube.cluster is missing. Set it to the name under which the Kubernetes cluster was registered " +
+			"with \"countersign kube add NAME\"")
 	}
 	if x := c.Attest.X509Pop; x != nil && (x.CertFile == "" || x.KeyFile == "") {
 		f.add("attest.x509pop: cert_file and key_file are both needed")
@@ -260,18 +263,20 @@ func (c *Agent) check() *faults {
 		f.absolute("attest.tpm.device", c.Attest.TPM.Device)
 	}
 	if !join && len(c.Servers) == 0 {
-		f.add("servers is empty: name at least one member, host:port")
+		f.add("servers is empty. Add the host:port of at least one member of the CA cluster")
 	}
 	for _, s := range c.Servers {
 		f.address("servers", s)
 	}
 	switch {
 	case !join && c.CAPin == "" && c.BundleFile == "":
-		f.add("ca_pin is missing: countersign bundle show prints it; or name a file with the bundle (bundle_file)")
+		f.add("ca_pin is missing. Set it to the CA pin (the root key's fingerprint) that \"countersign bundle show\" " +
+			"prints, or set bundle_file to a file with the trust bundle")
 	case c.BundleFile != "" && c.CAPin != "":
-		f.add("ca_pin and bundle_file: leave one of the two out")
+		f.add("ca_pin and bundle_file cannot both be set. Remove one of them")
 	case c.BundleFile != "" && join && kinds == 1:
-		f.add("bundle_file: the join token has the CA pin: leave bundle_file out")
+		f.add("bundle_file cannot be used with a join token, because the token already identifies the CA to trust. " +
+			"Remove bundle_file")
 	case c.BundleFile != "":
 		f.absolute("bundle_file", c.BundleFile)
 	}
@@ -286,8 +291,8 @@ func (c *Agent) check() *faults {
 	case c.Attest.Cloud != nil:
 		c.Attest.Cloud.validate(&f, c.KeyFile)
 	case !join && c.KeyFile != "" && c.KeyFile != "none":
-		f.add("key_file: only an agent that joins by a token, or as a cloud instance, keeps a lasting key: " +
-			"the others need none, so remove the setting")
+		f.add("key_file is only used by agents that attest with a join token or as a cloud instance. Remove the " +
+			"setting")
 	case join && c.KeyFile != "none" && kinds > 0:
 		f.absolute("key_file", c.KeyFile)
 	}
@@ -295,7 +300,7 @@ func (c *Agent) check() *faults {
 	switch c.KeyType {
 	case "ec-p256", "ec-p384", "ed25519", "rsa-2048":
 	default:
-		f.value("key_type %q: want ec-p256, ec-p384, ed25519 or rsa-2048", c.KeyType)
+		f.value("key_type %q: expected ec-p256, ec-p384, ed25519 or rsa-2048", c.KeyType)
 	}
 	f.absolute("workload.token_path", c.Workload.TokenPath)
 	if c.Workload.Docker != nil {

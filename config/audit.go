@@ -57,24 +57,25 @@ func (a *Audit) complete(dataDir string) {
 func (a *Audit) validate(f *faults) {
 	f.ttl("audit.deadline", a.Deadline, 100*time.Millisecond, time.Minute)
 	if a.File.Off && !a.Stdout && a.Syslog == nil {
-		f.add("audit: file.off leaves no sink, and a member refuses what it cannot record: set stdout or syslog")
+		f.add("audit: file.off is set, but there is no other destination for the audit log, so every audited request " +
+			"would fail. Set audit.stdout or audit.syslog")
 	}
 	if !a.File.Off {
 		f.absolute("audit.file.dir", a.File.Dir)
 		if a.File.MaxSize < 1<<20 || a.File.MaxSize > 1<<40 {
-			f.add("audit.file.max_size is %d bytes: it must be from 1MiB to 1TiB", a.File.MaxSize)
+			f.add("audit.file.max_size is %d bytes, but must be from 1MiB to 1TiB", a.File.MaxSize)
 		} else if a.File.KeepBytes != 0 && a.File.KeepBytes < 2*a.File.MaxSize {
-			f.add("audit.file.keep_bytes is %d: it must be 0, or at least twice max_size", a.File.KeepBytes)
+			f.add("audit.file.keep_bytes is %d, but must be 0 or at least twice max_size", a.File.KeepBytes)
 		}
 		if a.File.Reserve < 1<<16 {
-			f.add("audit.file.reserve is %d bytes: it must be at least 64KiB", a.File.Reserve)
+			f.add("audit.file.reserve is %d bytes, but must be at least 64KiB", a.File.Reserve)
 		}
 		f.ttl("audit.file.keep", a.File.Keep, time.Hour, 100*365*24*time.Hour)
 	}
 	if s := a.Syslog; s != nil {
 		f.address("audit.syslog.address", s.Address)
 		if (s.CertFile == "") != (s.KeyFile == "") {
-			f.add("audit.syslog: cert_file and key_file go together")
+			f.add("audit.syslog: cert_file and key_file must be set together")
 		}
 	}
 }

@@ -35,41 +35,42 @@ func IsBucket(where string) bool { return strings.HasPrefix(where, bucketScheme)
 func ParseBucket(raw string) (Bucket, error) {
 	u, err := url.Parse(raw)
 	if err != nil || !IsBucket(raw) {
-		return Bucket{}, fmt.Errorf("want s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION")
+		return Bucket{}, fmt.Errorf("expected s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION")
 	}
 	if u.User != nil || u.Fragment != "" {
 		return Bucket{}, fmt.Errorf(
-			"the URL of a bucket has no credentials: put them into a file and name that by backup.credentials_file")
+			"the bucket URL must not contain credentials or a fragment. Put the credentials in a file, and set " +
+				"backup.credentials_file to its path")
 	}
 	b := Bucket{Name: u.Host, Prefix: strings.Trim(u.Path, "/"), query: u.RawQuery}
 	if len(b.Name) > 63 || !bucketName.MatchString(b.Name) {
-		return Bucket{}, fmt.Errorf("%q is no name of a bucket", b.Name)
+		return Bucket{}, fmt.Errorf("%q is not a valid bucket name", b.Name)
 	}
 	if b.Prefix != "" && path.Clean("/"+b.Prefix) != "/"+b.Prefix ||
 		strings.ContainsFunc(b.Prefix, func(r rune) bool { return r < ' ' || r == 0x7f }) {
-		return Bucket{}, fmt.Errorf("%q is no prefix of a bucket's: want names with single slashes between", b.Prefix)
+		return Bucket{}, fmt.Errorf("%q is not a valid bucket prefix. Use names separated by single slashes", b.Prefix)
 	}
 	q, err := url.ParseQuery(u.RawQuery)
 	if err != nil {
 		return Bucket{}, fmt.Errorf(
-			"what follows the ? of a bucket's URL cannot be read: want endpoint=https://HOST&region=REGION")
+			"the bucket URL has an invalid query string, expected ?endpoint=https://HOST&region=REGION")
 	}
 	for name, values := range q {
 		switch {
 		case name != "endpoint" && name != "region" && name != "insecure":
-			return Bucket{}, fmt.Errorf("the URL of a bucket has a parameter %.40q: want endpoint, "+
-				"region or insecure; credentials belong in a file (backup.credentials_file)", name)
+			return Bucket{}, fmt.Errorf("the bucket URL has an unknown parameter %.40q, expected endpoint, region or "+
+				"insecure. For credentials, use backup.credentials_file", name)
 		case len(values) > 1:
-			return Bucket{}, fmt.Errorf("the URL of a bucket says %s twice", name)
+			return Bucket{}, fmt.Errorf("the bucket URL sets %s more than once", name)
 		}
 	}
 	b.Endpoint, b.Region = q.Get("endpoint"), q.Get("region")
 	switch {
 	case len(b.Region) > 64 || b.Region != "" && !bucketRegion.MatchString(b.Region):
-		return Bucket{}, fmt.Errorf("region %.70q is none", b.Region)
+		return Bucket{}, fmt.Errorf("region %.70q is not a valid region name", b.Region)
 	case b.Endpoint == "" && b.Region == "":
 		return Bucket{}, fmt.Errorf(
-			"the URL of a bucket needs endpoint=https://HOST, or, for Amazon's own, region=REGION")
+			"the bucket URL needs region=REGION (for Amazon S3) or endpoint=https://HOST (for other services)")
 	case b.Endpoint == "":
 		b.Endpoint = "https://s3." + b.Region + ".amazonaws.com"
 	case b.Region == "":
@@ -83,15 +84,15 @@ func (b Bucket) checkEndpoint(insecure string) error {
 	e, err := url.Parse(b.Endpoint)
 	if err != nil || e.Host == "" || e.User != nil || strings.Trim(e.Path, "/") != "" || e.RawQuery != "" ||
 		e.Fragment != "" || e.Scheme != "https" && e.Scheme != "http" {
-		return fmt.Errorf("endpoint: want https://HOST or https://HOST:PORT, and nothing after that")
+		return fmt.Errorf("the endpoint in the bucket URL must be https://HOST or https://HOST:PORT, without a path")
 	}
 	if insecure != "" && insecure != "true" {
-		return fmt.Errorf("insecure is true, or left out")
+		return fmt.Errorf("the insecure parameter of the bucket URL must be \"true\" or omitted")
 	}
 	ip := net.ParseIP(e.Hostname())
 	if e.Scheme == "http" && insecure == "" && e.Hostname() != "localhost" && (ip == nil || !ip.IsLoopback()) {
-		return fmt.Errorf("endpoint %s: want https. insecure=true allows http, which is unsafe: "+
-			"anybody on the network path could drop backups, or return old ones", b.Endpoint)
+		return fmt.Errorf("endpoint %s must use https. You can allow http with insecure=true, but an attacker on the "+
+			"network could then drop backups or return old ones", b.Endpoint)
 	}
 	return nil
 }

@@ -27,22 +27,22 @@ func TestParseBucket(t *testing.T) {
 		}
 	}
 	for raw, says := range map[string]string{
-		"s3://":                                                   "no name of a bucket",
-		"s3://B_/x?region=eu-1":                                   "no name of a bucket",
-		"s3://backups/x":                                          "needs endpoint",
-		"s3://backups/a//b?region=eu-1":                           "no prefix",
-		"s3://backups/a/../b?region=eu-1":                         "no prefix",
-		"s3://backups?region=eu-1&region=eu-2":                    "twice",
-		"s3://backups?region=eu.example.org/":                     "is none",
-		"s3://backups?endpoint=http://s3.example.org":             "want https",
-		"s3://backups?endpoint=http://s3.example.org&insecure=no": "insecure is true",
-		"s3://backups?endpoint=https://s3.example.org/path":       "nothing after",
-		"s3://backups?endpoint=s3.example.org":                    "want https://HOST",
-		"s3://id:secret@backups?region=eu-1":                      "no credentials",
-		"s3://backups?region=eu-1&secret_key=secret":              "credentials belong in a file",
-		"s3://backups?endpoint=https://id:secret@s3.example.org":  "nothing after",
-		"s3://backups?region=eu-1&secret=%zz":                     "cannot be read",
-		"s3://id:secret@backups:x?region=eu-1":                    "want s3://",
+		"s3://":                                                   "not a valid bucket name",
+		"s3://B_/x?region=eu-1":                                   "not a valid bucket name",
+		"s3://backups/x":                                          "needs region=REGION (for Amazon S3) or endpoint",
+		"s3://backups/a//b?region=eu-1":                           "not a valid bucket prefix",
+		"s3://backups/a/../b?region=eu-1":                         "not a valid bucket prefix",
+		"s3://backups?region=eu-1&region=eu-2":                    "more than once",
+		"s3://backups?region=eu.example.org/":                     "not a valid region",
+		"s3://backups?endpoint=http://s3.example.org":             "must use https",
+		"s3://backups?endpoint=http://s3.example.org&insecure=no": `must be "true" or omitted`,
+		"s3://backups?endpoint=https://s3.example.org/path":       "without a path",
+		"s3://backups?endpoint=s3.example.org":                    "must be https://HOST",
+		"s3://id:secret@backups?region=eu-1":                      "must not contain credentials",
+		"s3://backups?region=eu-1&secret_key=secret":              "use backup.credentials_file",
+		"s3://backups?endpoint=https://id:secret@s3.example.org":  "without a path",
+		"s3://backups?region=eu-1&secret=%zz":                     "invalid query string",
+		"s3://id:secret@backups:x?region=eu-1":                    "expected s3://",
 	} {
 		_, err := ParseBucket(raw)
 		if err == nil || !strings.Contains(err.Error(), says) || strings.Contains(err.Error(), "=secret") ||

@@ -88,7 +88,8 @@ func read(path string) ([]byte, error) {
 func ParseServer(name string, data []byte) (*Server, error) {
 	var c Server
 	d := decode(data, &c)
-	d.blameFile(c.Version, reflect.TypeFor[Agent](), "an agent: this looks like a file for countersign-agent run")
+	d.blameFile(c.Version, reflect.TypeFor[Agent](), "an agent. This file looks like a configuration for "+
+		"\"countersign-agent run\"")
 	c.complete()
 	return &c, d.report(name, c.check())
 }
@@ -97,7 +98,8 @@ func ParseServer(name string, data []byte) (*Server, error) {
 func ParseAgent(name string, data []byte) (*Agent, error) {
 	var c Agent
 	d := decode(data, &c)
-	d.blameFile(c.Version, reflect.TypeFor[Server](), "a member: this looks like a file for countersign server run")
+	d.blameFile(c.Version, reflect.TypeFor[Server](), "a member. This file looks like a configuration for "+
+		"\"countersign server run\"")
 	c.complete()
 	return &c, d.report(name, c.check())
 }
@@ -119,25 +121,27 @@ func defDuration(d *time.Duration, v time.Duration) {
 func (f *faults) version(v int) {
 	switch {
 	case v == 0:
-		f.add("version is missing: write version: %d", Version)
+		f.add("version is missing. Add the line \"version: %d\"", Version)
 	case v > Version:
-		f.add("version %d is newer than this release reads (%d): upgrade it, or write the older format", v, Version)
+		f.add("version %d is newer than this release supports (%d). Upgrade Countersign, or use the older "+
+			"configuration format", v, Version)
 	case v < 0:
-		f.add("version %d: write version: %d", v, Version)
+		f.add("version %d is invalid. Use \"version: %d\"", v, Version)
 	}
 }
 
 func (f *faults) trustDomain(s string, required bool) {
 	if s == "" {
 		if required {
-			f.add("trust_domain is missing: such as example.org")
+			f.add("trust_domain is missing. Set it to a name such as example.org")
 		}
 		return
 	}
 	if td, err := spiffeid.TrustDomainFromString(s); err != nil {
-		f.value("trust_domain %q: want a name of letters, digits, dots, dashes and underscores, such as example.org", s)
+		f.value("trust_domain %q: expected a name of letters, digits, dots, dashes and underscores, such as "+
+			"example.org", s)
 	} else if td.Name() != s {
-		f.value("trust_domain %q: write the bare name %q", s, td.Name())
+		f.value("trust_domain %q: use only the name, %q", s, td.Name())
 	}
 }
 
@@ -145,17 +149,17 @@ func (f *faults) absolute(field, path string) {
 	switch {
 	case strings.HasPrefix(path, "/"): // a Linux path, on whichever system the file is checked
 	case path == "":
-		f.add("%s is missing: want an absolute path", field)
+		f.add("%s is missing. Set it to an absolute path", field)
 	case path[0] == '~' || path[0] == '$':
-		f.value("%s %q: want an absolute path: ~ and variables are not expanded in this file", field, path)
+		f.value("%s %q: expected an absolute path (~ and variables are not expanded in this file)", field, path)
 	default:
-		f.value("%s %q: want an absolute path, which begins with /", field, path)
+		f.value("%s %q: expected an absolute path, which begins with /", field, path)
 	}
 }
 
 func (f *faults) address(field, addr string) {
 	if addr == "" {
-		f.add("%s is missing: want host:port", field)
+		f.add("%s is missing. Set it to an address of the form host:port", field)
 		return
 	}
 	if err := typed.Address(addr, usualPort(field)); err != nil {
@@ -164,9 +168,9 @@ func (f *faults) address(field, addr string) {
 	}
 	host, port, _ := net.SplitHostPort(addr)
 	if n, err := net.LookupPort("tcp", port); err != nil || n < 0 {
-		f.value("%s %q: bad port %q: want a number up to 65535", field, addr, port)
+		f.value("%s %q: invalid port %q, expected a number up to 65535", field, addr, port)
 	} else if host == "" && field != "listen" {
-		f.value("%s %q has no host: want host:port, such as 127.0.0.1:%s", field, addr, port)
+		f.value("%s %q has no host. Use host:port, such as 127.0.0.1:%s", field, addr, port)
 	}
 }
 
@@ -193,7 +197,7 @@ func usualPort(field string) string {
 
 func (f *faults) ttl(field string, v, min, max time.Duration) {
 	if v < min || v > max {
-		f.value("%s is %s: it must be from %s to %s", field, typed.Format(v), typed.Format(min), typed.Format(max))
+		f.value("%s is %s, but must be from %s to %s", field, typed.Format(v), typed.Format(min), typed.Format(max))
 	}
 }
 
@@ -201,9 +205,9 @@ func (f *faults) log(l Log) {
 	switch l.Level {
 	case "debug", "info", "warn", "error":
 	default:
-		f.value("log.level %q: want debug, info, warn or error", l.Level)
+		f.value("log.level %q: expected debug, info, warn or error", l.Level)
 	}
 	if l.Format != "text" && l.Format != "json" {
-		f.value("log.format %q: want text or json", l.Format)
+		f.value("log.format %q: expected text or json", l.Format)
 	}
 }

@@ -122,26 +122,26 @@ func TestServerFaults(t *testing.T) {
 		"admins": {goodServer + "admin: {ids: [{id: spiffe://example.org/countersign/agent/x, role: " +
 			"root}, {id: spiffe://other.org/a, role: reader}, {id: spiffe://example.org/a, role: reader}, {id: " +
 			"spiffe://example.org/a, role: security}]}\n",
-			[]string{"cluster's own", `role "root"`, "other.org", "spiffe://example.org/a is there twice"}},
-		"second document": {goodServer + "---\nversion: 1\n", []string{"after the first document"}},
+			[]string{"cluster's own", `role "root"`, "other.org", "spiffe://example.org/a is listed twice"}},
+		"second document": {goodServer + "---\nversion: 1\n", []string{"more than one YAML document"}},
 		"not yaml":        {"\t{", []string{"invalid input"}},
 		"wrong type":      {goodServer + "x509_ttl: [1]\n", []string{"line 4"}},
 		"trust domain":    {strings.Replace(goodServer, "example.org", "Example.org/x", 1), []string{"trust_domain"}},
 		"trust domain as ID": {
-			strings.Replace(goodServer, "example.org", "spiffe://example.org/a", 1), []string{"write the bare name"},
+			strings.Replace(goodServer, "example.org", "spiffe://example.org/a", 1), []string{"use only the name"},
 		},
 		"name":                  {strings.Replace(goodServer, "ca-1", "a/b", 1), []string{"name \"a/b\""}},
 		"relative folder":       {goodServer + "data_dir: x\n", []string{"data_dir", "absolute"}},
-		"bad port":              {goodServer + "listen: 1.2.3.4:99999\n", []string{"bad port"}},
+		"bad port":              {goodServer + "listen: 1.2.3.4:99999\n", []string{"invalid port"}},
 		"no port":               {goodServer + "listen: 1.2.3.4\n", []string{"want host:port"}},
-		"unspecified advertise": {goodServer + "advertise: 0.0.0.0:1\n", []string{"advertise", "unspecified"}},
+		"unspecified advertise": {goodServer + "advertise: 0.0.0.0:1\n", []string{"advertise", "wildcard"}},
 		"jwt algorithm":         {goodServer + "ca: {jwt_algorithm: none}\n", []string{"ES256 or RS256"}},
 		"ttl beyond a day":      {goodServer + "x509_ttl: 25h\n", []string{"x509_ttl is 25h"}},
 		"log": {
 			goodServer + "log: {level: loud, format: xml}\n", []string{"log.level", "log.format"},
 		},
 		"ACME URL alone": {
-			goodServer + "acme_server: {url: 'https://x.org'}\n", []string{"without acme_server.listen"},
+			goodServer + "acme_server: {url: 'https://x.org'}\n", []string{"acme_server.listen is missing"},
 		},
 		"ACME port": {
 			goodServer + "acme_server: {listen: ':9443', url: 'https://x.org/acme', cert_file: /a, " +
@@ -152,14 +152,14 @@ func TestServerFaults(t *testing.T) {
 			},
 		},
 		"public URL alone": {
-			goodServer + "public: {url: 'https://x.org'}\n", []string{"public.url without public.listen"},
+			goodServer + "public: {url: 'https://x.org'}\n", []string{"public.url requires public.listen"},
 		},
 		"public URLs": {
 			goodServer + "public: {listen: ':443', url: 'http://u:secret@x.org', spiffe_listen: " +
 				"':444', spiffe_url: 'https://x.org/path'}\n",
 			[]string{
-				"public.url", "public.spiffe_url", "paths of its own",
-				"public.spiffe_listen: public.listen already serves the SVID",
+				"public.url", "public.spiffe_url", "without a path or query",
+				"public.spiffe_listen is redundant, because public.listen already uses an SVID",
 			},
 		},
 		"public certificates": {
@@ -176,16 +176,16 @@ func TestServerFaults(t *testing.T) {
 		"oidc issuer": {goodServer + "oidc: {issuer: 'https://x.org/'}\n", []string{"no slash at its end"}},
 		"oidc publish": {
 			goodServer + "oidc: {publish: {bucket: 'https://b', credentials_file: key}}\n",
-			[]string{"oidc.publish.bucket: want s3://", "without oidc.issuer", "oidc.publish.credentials_file"},
+			[]string{"oidc.publish.bucket: expected s3://", "requires oidc.issuer", "oidc.publish.credentials_file"},
 		},
 		"oidc publish without a bucket": {
 			goodServer + "oidc: {publish: {ca_file: /a}}\n", []string{"oidc.publish.bucket is missing"},
 		},
 		"oidc off with issuer": {
-			goodServer + "oidc: {off: true, issuer: 'https://x.org'}\n", []string{"oidc.issuer with oidc.off"},
+			goodServer + "oidc: {off: true, issuer: 'https://x.org'}\n", []string{"oidc.issuer and oidc.off"},
 		},
 		"half a certificate": {
-			goodServer + "public: {tls: {cert_file: /a}}\n", []string{"go together", "without public.listen"},
+			goodServer + "public: {tls: {cert_file: /a}}\n", []string{"must be set together", "requires public.listen"},
 		},
 		"agents away too soon": {
 			goodServer + "cluster: {forget_agents_after: 24h}\n",
@@ -226,17 +226,17 @@ func TestAgentFaults(t *testing.T) {
 			strings.Replace(goodAgent, "{kube: {cluster: prod}}", "{x509pop: {cert_file: /x}}", 1), "both needed",
 		},
 		"relative socket": {goodAgent + "socket: x\n", "socket"},
-		"a key file":      {goodAgent + "key_file: /x\n", "key_file: only an agent that joins by a token"},
+		"a key file":      {goodAgent + "key_file: /x\n", "key_file is only used by agents that attest with a join"},
 		"relative key": {
 			strings.Replace(goodAgent, "{kube: {cluster: prod}}", "{join_token_file: /x}", 1) + "key_file: x\n",
-			"key_file \"x\": want an absolute path",
+			"key_file \"x\": expected an absolute path",
 		},
 		"docker, no socket": {goodAgent + "workload: {docker: {labels: [a]}}\n", "workload.docker.socket is missing"},
-		"docker, a URL":     {goodAgent + "workload: {docker: {socket: 'unix:///x'}}\n", "want an absolute path"},
-		"docker, a value":   {goodAgent + "workload: {docker: {socket: /x, labels: [a=b]}}\n", "one label's key"},
+		"docker, a URL":     {goodAgent + "workload: {docker: {socket: 'unix:///x'}}\n", "expected an absolute path"},
+		"docker, a value":   {goodAgent + "workload: {docker: {socket: /x, labels: [a=b]}}\n", "a label key only"},
 		"docker, many labels": {
 			goodAgent + "workload: {docker: {socket: /x, labels: [" + strings.Repeat("a,", 33) + "]}}\n",
-			"at the most 32",
+			"the limit is 32",
 		},
 		"csi, no node":    {goodAgent + "csi: {}\n", "csi.node is missing"},
 		"csi, relative":   {goodAgent + "csi: {node: n, dir: x}\n", "csi.dir"},

@@ -52,7 +52,8 @@ func decode(data []byte, into any) *decoder {
 	}
 	d.section(root, v, "")
 	if d.steps > maxSteps {
-		d.faults = append(d.faults, fault{text: "the rest is not read: the file has too many faults, items or aliases"})
+		d.faults = append(d.faults, fault{text: "the file has too many errors, items or YAML aliases, so the rest of " +
+			"it was not checked"})
 	} else if len(d.faults) > 0 {
 		f := slip(text)
 		if f != nil && slices.ContainsFunc(d.faults, func(other fault) bool { return other.line == f.line }) {
@@ -77,7 +78,8 @@ func (d *decoder) value(n *yaml.Node, v reflect.Value, path string) {
 	case v.Kind() == reflect.Slice:
 		d.list(n, v, path)
 	case n.Kind != yaml.ScalarNode:
-		d.bad(n, path, "%s: want one value, not a list or a section; put quotes around text that begins with [ or {",
+		d.bad(n, path, "%s: expected one value, not a list or a section. Put quotes around text that begins with [ "+
+			"or {",
 			path)
 	default:
 		if why := strange(n); why != "" {
@@ -105,7 +107,7 @@ func (d *decoder) section(n *yaml.Node, v reflect.Value, path string) {
 	}
 	if n.Kind != yaml.MappingNode {
 		// The message does not quote the text, which may be a token.
-		d.bad(n, path, "%s is a section: want lines of key: value below it, with the keys %s",
+		d.bad(n, path, "%s is a section, so it needs indented \"key: value\" lines below it. Use the keys %s",
 			path, typed.Or(keysOf(v.Type())))
 		return
 	}
@@ -135,9 +137,9 @@ func (d *decoder) setting(key, value *yaml.Node, name string, v reflect.Value, p
 		d.setting(key, value, rest, allocate(v), path, merged)
 	case written && merged:
 	case written:
-		d.bad(key, path, "%s is set in line %d already: keep one of the two", path, before)
+		d.bad(key, path, "%s is already set in line %d. Remove one of the two", path, before)
 	case fields[i].ifEmpty != "" && value.Kind == yaml.ScalarNode && (value.Value == "" || yamlfile.IsNull(value)):
-		d.bad(key, path, "%s is empty: give it a value, or %s", path, fields[i].ifEmpty)
+		d.bad(key, path, "%s is empty. Give it a value, or %s", path, fields[i].ifEmpty)
 	default:
 		d.lines[path] = key.Line
 		d.value(value, v, path)
@@ -166,7 +168,7 @@ func (d *decoder) advice(name string, section reflect.Type, path string) string 
 	case len(near) > 0:
 		return "perhaps " + typed.Or(near)
 	}
-	return "want " + typed.Or(keysOf(section))
+	return "expected " + typed.Or(keysOf(section))
 }
 
 // list also accepts one item in place of a list.
@@ -182,7 +184,8 @@ func (d *decoder) list(n *yaml.Node, v reflect.Value, path string) {
 			items = append(items, &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Value: word, Line: n.Line})
 		}
 	case len(typed.List(n.Value)) != 1:
-		d.bad(n, path, `%s: this text may be one item or several: write a list, such as ["a", "b"]`, path)
+		d.bad(n, path, "%s: cannot tell whether the value is one item or several. Write it as a list, such as "+
+			"[\"a\", \"b\"]", path)
 		return
 	}
 	v.Set(reflect.MakeSlice(v.Type(), 0, len(items)))
@@ -208,7 +211,7 @@ func setScalar(n *yaml.Node, v reflect.Value, path string) error {
 	case v.Kind() == reflect.String:
 		text := n.Value
 		if n.ShortTag() == "!!binary" && n.Decode(&text) != nil {
-			return errors.New("want base64 after !!binary")
+			return errors.New("expected base64 after !!binary")
 		}
 		v.SetString(spell(path, text))
 		return nil

@@ -27,10 +27,10 @@ type AgentBroker struct {
 func (c *AgentBroker) validate(f *faults, agent *Agent) {
 	f.absolute("drafts.broker.socket", c.Socket)
 	if c.Socket == agent.Socket {
-		f.add("drafts.broker.socket is the Workload API's socket: name another")
+		f.add("drafts.broker.socket is the same as the Workload API's socket. Choose another path")
 	}
 	if len(c.Allow) == 0 {
-		f.add("drafts.broker.allow is empty: name the SPIFFE ID of each broker")
+		f.add("drafts.broker.allow is empty. List the SPIFFE ID of each broker that may connect")
 	}
 	for _, s := range c.Allow {
 		id, err := spiffeid.FromString(s)

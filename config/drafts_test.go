@@ -10,7 +10,7 @@ func TestBrokerFaults(t *testing.T) {
 		`{socket: /b, allow: ["spiffe://example.org/b"]}`: "",
 		`{socket: /b}`:                                                              "allow is empty",
 		`{allow: ["spiffe://example.org/b"]}`:                                       "drafts.broker.socket",
-		`{socket: /a, allow: ["spiffe://example.org/b"]}`:                           "name another",
+		`{socket: /a, allow: ["spiffe://example.org/b"]}`:                           "Choose another",
 		`{socket: /b, allow: ["spiffe://example.org/*"]}`:                           "exact SPIFFE ID",
 		`{socket: /b, allow: ["spiffe://example.org"]}`:                             "exact SPIFFE ID",
 		`{socket: /b, allow: ["spiffe://example.org/countersign/agent/x509pop/a"]}`: "exact SPIFFE ID",

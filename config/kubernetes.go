@@ -132,25 +132,25 @@ func (k *Kubernetes) validate(f *faults, name, joinTokenFile string) {
 			k.Audience != "" || len(k.AgentAccounts) > 0 || k.DefaultID != "" || k.Bundle != (Bundle{}) ||
 			k.Resources || len(k.Subjects) > 0 || k.SecretSync || k.PodCertificates || k.Mesh.isSet() ||
 			k.SPIRE.isSet() {
-			f.add("kubernetes.cluster is missing: the other kubernetes settings need the name under which the kube " +
-				"cluster is registered")
+			f.add("kubernetes.cluster is missing, but other kubernetes settings need it. Set it to the name under " +
+				"which the Kubernetes cluster is registered")
 		}
 		return
 	}
 	if !isClusterName(k.Cluster) {
-		f.add("kubernetes.cluster %q: want lower-case letters, digits, - and ., at the most 63, "+
-			"with a letter or digit at each end", k.Cluster)
+		f.add("kubernetes.cluster %q: must be at most 63 lower-case letters, digits, dashes and dots, and start and "+
+			"end with a letter or digit", k.Cluster)
 	}
 	if k.Kubeconfig != "in-cluster" && !path.IsAbs(k.Kubeconfig) {
-		f.add("kubernetes.kubeconfig %q: want in-cluster or an absolute path", k.Kubeconfig)
+		f.add("kubernetes.kubeconfig %q: expected in-cluster or an absolute path", k.Kubeconfig)
 	}
 	for _, a := range k.AgentAccounts {
 		if !isKubeAccount(a) {
-			f.add("kubernetes.agent_accounts: %q: want namespace/name", a)
+			f.add("kubernetes.agent_accounts: %q: expected namespace/name", a)
 		}
 	}
 	if len(k.Audience) > identity.MaxAudienceBytes {
-		f.add("kubernetes.audience %q: want at the most %d bytes", k.Audience, identity.MaxAudienceBytes)
+		f.add("kubernetes.audience %q is too long (the limit is %d bytes)", k.Audience, identity.MaxAudienceBytes)
 	}
 	if err := identity.CheckAllowedSubjects(k.Subjects); err != nil {
 		f.add("kubernetes.subjects: %v", err)
@@ -163,7 +163,8 @@ func (k *Kubernetes) validate(f *faults, name, joinTokenFile string) {
 	}
 	switch {
 	case k.Namespace == "":
-		f.add("kubernetes.namespace is missing, and there is no %s to take it from: name the members' namespace",
+		f.add("kubernetes.namespace is missing, and cannot be read from %s. Set it to the namespace in which the "+
+			"members run",
 			namespaceFile)
 	case !isKubeLabel(k.Namespace):
 		f.add("kubernetes.namespace %q is not a valid name", k.Namespace)
@@ -171,31 +172,33 @@ func (k *Kubernetes) validate(f *faults, name, joinTokenFile string) {
 	if !isKubeLabel(k.StatefulSet) {
 		f.add("kubernetes.stateful_set %q is not a valid name", k.StatefulSet)
 	} else if n, ok := strings.CutPrefix(name, k.StatefulSet+"-"); !ok || !ordinal.MatchString(n) {
-		f.add("name %q: with kubernetes.stateful_set it is the pod's: %s-0 and so on; leave name out in the pod",
+		f.add("name %q: must be the pod's name, such as %s-0, because kubernetes.stateful_set is set. Remove the "+
+			"name setting to use the pod's name",
 			name, k.StatefulSet)
 	}
 	f.absolute("kubernetes.join_token_path", k.JoinTokenPath)
 	if joinTokenFile != "" {
-		f.add("join_token_file: with kubernetes.stateful_set the members join by their pods' tokens: " +
-			"leave one of the two out")
+		f.add("join_token_file cannot be used with kubernetes.stateful_set, whose pods join with their service " +
+			"account tokens. Remove one of the two settings")
 	}
 }
 
 func (b *Bundle) validate(f *faults, k *Kubernetes) {
 	if b.ClusterTrustBundle != BundleAuto && b.ClusterTrustBundle != BundleOff {
-		f.add("kubernetes.bundle.cluster_trust_bundle %q: want %s or %s", b.ClusterTrustBundle, BundleAuto, BundleOff)
+		f.add("kubernetes.bundle.cluster_trust_bundle %q: expected %s or %s",
+			b.ClusterTrustBundle, BundleAuto, BundleOff)
 	}
 	switch {
 	case k.Forms() && b.ConfigMap != bundleName:
-		f.add("kubernetes.bundle.config_map %q: with kubernetes.stateful_set it is %s, "+
-			"by which members and agents find the cluster", b.ConfigMap, bundleName)
+		f.add("kubernetes.bundle.config_map %q: must be %s when kubernetes.stateful_set is set, because members and "+
+			"agents look for that name", b.ConfigMap, bundleName)
 	case b.ConfigMap == BundleOff && b.Namespaces != "":
-		f.add("kubernetes.bundle.namespaces: there is no ConfigMap for them: " +
-			"leave it out, or kubernetes.bundle.config_map")
+		f.add("kubernetes.bundle.namespaces cannot be used while kubernetes.bundle.config_map is turned off. Remove " +
+			"one of the two settings")
 	case b.ConfigMap != BundleOff && !isClusterName(b.ConfigMap):
-		f.add("kubernetes.bundle.config_map %q does not have the form of a name", b.ConfigMap)
+		f.add("kubernetes.bundle.config_map %q is not a valid name", b.ConfigMap)
 	case b.ConfigMap != BundleOff && k.Namespace == "" && !k.Forms():
-		f.add("kubernetes.namespace is missing, and there is no %s to take it from: "+
-			"name the namespace that is to have ConfigMap %s", namespaceFile, b.ConfigMap)
+		f.add("kubernetes.namespace is missing, and cannot be read from %s. Set it to the namespace in which to "+
+			"publish ConfigMap %s", namespaceFile, b.ConfigMap)
 	}
 }

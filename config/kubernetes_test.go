@@ -36,11 +36,11 @@ func TestKubernetes(t *testing.T) {
 		"bad set": {
 			strings.Replace(set, "stateful_set: countersign", "stateful_set: a/b", 1), "kubernetes.stateful_set",
 		},
-		"not a pod's name": {strings.Replace(set, "name: countersign-0", "name: ca-1", 1), "countersign-0 and so on"},
+		"not a pod's name": {strings.Replace(set, "name: countersign-0", "name: ca-1", 1), "such as countersign-0"},
 		"no ordinal": {
-			strings.Replace(set, "name: countersign-0", "name: countersign-00", 1), "countersign-0 and so on",
+			strings.Replace(set, "name: countersign-0", "name: countersign-00", 1), "such as countersign-0",
 		},
-		"two ways to join": {set + "join_token_file: /x\n", "leave one of the two out"},
+		"two ways to join": {set + "join_token_file: /x\n", "Remove one of the two"},
 		"relative join path": {
 			strings.Replace(set, "stateful_set", "join_token_path: x, stateful_set", 1), "kubernetes.join_token_path",
 		},
@@ -57,10 +57,10 @@ func TestBundleFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	for says, yaml := range map[string]string{
-		"leave one of the two out":    good + "ca_pin: sha256:00\n",
-		"bundle_file \"x\"":           strings.Replace(good, "/run/bundle.pem", "x", 1),
-		"the join token has the CA":   strings.Replace(good, "kube: {cluster: prod}", "join_token_file: /x", 1),
-		"or name a file with the bun": strings.Replace(good, "bundle_file: /run/bundle.pem\n", "", 1),
+		"cannot both be set":           good + "ca_pin: sha256:00\n",
+		"bundle_file \"x\"":            strings.Replace(good, "/run/bundle.pem", "x", 1),
+		"already identifies the CA":    strings.Replace(good, "kube: {cluster: prod}", "join_token_file: /x", 1),
+		"or set bundle_file to a file": strings.Replace(good, "bundle_file: /run/bundle.pem\n", "", 1),
 	} {
 		if _, err := ParseAgent("x", []byte(yaml)); err == nil || !strings.Contains(err.Error(), says) {
 			t.Errorf("%s: %v", says, err)

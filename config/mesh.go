@@ -100,8 +100,8 @@ func (m *Mesh) complete() {
 func (m *Mesh) validate(f *faults, namespace string) {
 	if m.Listen == "" {
 		if m.isSet() {
-			f.add("kubernetes.mesh.listen is missing: the other mesh settings need the webhook's address, " +
-				"such as :10250")
+			f.add("kubernetes.mesh.listen is missing, but other mesh settings need it. Set it to the webhook's " +
+				"listen address, such as :10250")
 		}
 		return
 	}
@@ -111,23 +111,24 @@ func (m *Mesh) validate(f *faults, namespace string) {
 		f.address("kubernetes.mesh.listen", m.Listen)
 	}
 	if !isKubeLabel(namespace) {
-		f.add("kubernetes.namespace %q: name the namespace of Service %s, for kubernetes.mesh", namespace, m.Service)
+		f.add("kubernetes.namespace %q is not a valid namespace. Set it to the namespace of Service %s, which "+
+			"kubernetes.mesh uses", namespace, m.Service)
 	}
 	if !isKubeLabel(m.Service) {
-		f.add("kubernetes.mesh.service %q does not have the form of a name", m.Service)
+		f.add("kubernetes.mesh.service %q is not a valid name", m.Service)
 	}
 	if !isClusterName(m.Configuration) {
-		f.add("kubernetes.mesh.configuration %q does not have the form of a name", m.Configuration)
+		f.add("kubernetes.mesh.configuration %q is not a valid name", m.Configuration)
 	}
 	if !IsImage(m.Image) {
-		f.add("kubernetes.mesh.image %q: want the agent's image, such as REGISTRY/countersign-agent:TAG", m.Image)
+		f.add("kubernetes.mesh.image %q: expected the agent's image, such as REGISTRY/countersign-agent:TAG", m.Image)
 	}
 	if !slices.Contains([]string{"", "Always", "IfNotPresent", "Never"}, m.PullPolicy) {
-		f.add("kubernetes.mesh.pull_policy %q: want Always, IfNotPresent or Never", m.PullPolicy)
+		f.add("kubernetes.mesh.pull_policy %q: expected Always, IfNotPresent or Never", m.PullPolicy)
 	}
 	for _, name := range m.PullSecrets {
 		if !nameForm.MatchString(name) {
-			f.add("kubernetes.mesh.pull_secrets: %q does not have the form of a name", name)
+			f.add("kubernetes.mesh.pull_secrets: %q is not a valid name", name)
 		}
 	}
 	for _, reader := range m.MetricsReaders {
@@ -145,7 +146,7 @@ func (m *Mesh) validate(f *faults, namespace string) {
 func (q Quantities) validate(f *faults, kind string) {
 	for _, value := range []string{q.CPU, q.Memory, q.Storage} {
 		if value != "" && !quantityForm.MatchString(value) {
-			f.add("kubernetes.mesh.resources.%s: %q: want a quantity, such as 100m or 64Mi", kind, value)
+			f.add("kubernetes.mesh.resources.%s: %q: expected a quantity, such as 100m or 64Mi", kind, value)
 		}
 	}
 }

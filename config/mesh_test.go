@@ -17,7 +17,7 @@ func TestMesh(t *testing.T) {
 		on + ", metrics_readers: [prometheus]":      "metrics_readers",
 		on + ", pull_secrets: [A]":                  "pull_secrets",
 		on + ", service: a.b":                       "kubernetes.mesh.service",
-		on + ", resources: {limits: {memory: 1GB}}": "want a quantity",
+		on + ", resources: {limits: {memory: 1GB}}": "expected a quantity",
 		on + ", imag: a":                            "imag",
 	} {
 		_, inFile := ParseServer("x", []byte(goodServer+"kubernetes: {cluster: a, namespace: b, mesh: {"+text+"}}"))

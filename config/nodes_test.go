@@ -20,10 +20,10 @@ func TestCloudAndTPMAgents(t *testing.T) {
 		"attest: {cloud: {platform: AWS}}":                           "",
 		"attest: {cloud: {platform: azure, audience: 'https://a/'}}": "",
 		"attest: {cloud: {platform: azure}}":                         "audience is missing",
-		"attest: {cloud: {platform: github}}":                        "want aws, gcp or azure",
-		"attest: {cloud: {platform: gcp}}\nkey_file: none":           "needs one",
+		"attest: {cloud: {platform: github}}":                        "expected aws, gcp or azure",
+		"attest: {cloud: {platform: gcp}}\nkey_file: none":           `cannot be "none"`,
 		"attest: {tpm: {}}":                                          "",
-		"attest: {tpm: {}}\nkey_file: /key":                          "need none",
+		"attest: {tpm: {}}\nkey_file: /key":                          "key_file is only used by",
 		"attest: {tpm: {}, cloud: {platform: gcp}}":                  "exactly one",
 	} {
 		c, err := ParseAgent("agent.yaml", []byte(base+text))
@@ -40,8 +40,8 @@ func TestTPMNeedsAListOrAPrivateCA(t *testing.T) {
 		"tpm: {keys_file: /keys}":                   "",
 		"tpm: {keys_file: /keys, ca_file: /ca.pem}": "",
 		"tpm: {ca_file: /ca.pem, private_ca: true}": "",
-		"tpm: {ca_file: /ca.pem}":                   "admits strangers",
-		"tpm: {private_ca: true}":                   "without tpm.ca_file",
+		"tpm: {ca_file: /ca.pem}":                   "other people's machines",
+		"tpm: {private_ca: true}":                   "requires tpm.ca_file",
 	} {
 		_, err := ParseServer("server.yaml", []byte("version: 1\ntrust_domain: example.org\nname: ca\n"+text))
 		wantFault(t, text, err, says)

@@ -43,7 +43,7 @@ func (o *OIDC) validate(f *faults) {
 	switch {
 	case o.Issuer == "":
 	case o.Off:
-		f.add("oidc.issuer with oidc.off: name one of them")
+		f.add("oidc.issuer and oidc.off cannot both be set. Remove one of them")
 	default:
 		if err := identity.CheckIssuer(o.Issuer); err != nil {
 			f.add("oidc.issuer: %v", strings.TrimPrefix(err.Error(), identity.ErrInvalid.Error()+": "))
@@ -54,7 +54,7 @@ func (o *OIDC) validate(f *faults) {
 func (p *OIDCPublish) validate(f *faults, issuer string) {
 	if p.Bucket == "" {
 		if *p != (OIDCPublish{}) {
-			f.add("oidc.publish.bucket is missing: name it, or leave out oidc.publish")
+			f.add("oidc.publish.bucket is missing. Set it, or remove the oidc.publish section")
 		}
 		return
 	}
@@ -62,7 +62,8 @@ func (p *OIDCPublish) validate(f *faults, issuer string) {
 		f.add("oidc.publish.bucket: %v", strings.ReplaceAll(err.Error(), "backup.", "oidc.publish."))
 	}
 	if issuer == "" {
-		f.add("oidc.publish.bucket without oidc.issuer: set that to the https URL at which the bucket's files are read")
+		f.add("oidc.publish.bucket requires oidc.issuer. Set the issuer to the https URL at which the bucket's files " +
+			"are served")
 	}
 	if p.CredentialsFile != "" {
 		f.absolute("oidc.publish.credentials_file", p.CredentialsFile)

@@ -94,7 +94,7 @@ func (p *Public) validate(f *faults) {
 	} {
 		if x.listen == "" {
 			if x.url != "" {
-				f.add("public.%surl without public.%slisten", x.name, x.name)
+				f.add("public.%surl requires public.%slisten", x.name, x.name)
 			}
 			continue
 		}
@@ -102,27 +102,27 @@ func (p *Public) validate(f *faults) {
 		if err := identity.CheckBundleURL(x.url); err != nil {
 			f.add("public.%surl: %v", x.name, strings.TrimPrefix(err.Error(), identity.ErrInvalid.Error()+": "))
 		} else if u, err := url.Parse(x.url); err != nil || u.Path != "" || u.RawQuery != "" {
-			f.add("public.%surl %q: want https://host[:port] alone: what is served there has paths of its own",
+			f.add("public.%surl %q: expected https://host[:port], without a path or query",
 				x.name, x.url)
 		}
 	}
 	t := p.TLS
 	switch {
 	case (t.CertFile == "") != (t.KeyFile == ""):
-		f.add("public.tls: cert_file and key_file go together")
+		f.add("public.tls: cert_file and key_file must be set together")
 	case t.CertFile != "" && t.ACME != nil:
-		f.add("public.tls: name cert_file and key_file, or acme, not both")
+		f.add("public.tls: set either cert_file and key_file, or acme, not both")
 	}
 	if t.CertFile != "" && t.KeyFile != "" {
 		f.absolute("public.tls.cert_file", t.CertFile)
 		f.absolute("public.tls.key_file", t.KeyFile)
 	}
 	if p.Listen == "" && (t.CertFile != "" || t.ACME != nil) {
-		f.add("public.tls without public.listen")
+		f.add("public.tls requires public.listen")
 	}
 	if p.SPIFFEListen != "" && t.CertFile == "" && t.ACME == nil {
-		f.add("public.spiffe_listen: public.listen already serves the SVID: " +
-			"give that port a web certificate (public.tls), or leave out public.spiffe_listen")
+		f.add("public.spiffe_listen is redundant, because public.listen already uses an SVID as its TLS certificate. " +
+			"Set a web certificate in public.tls, or remove public.spiffe_listen")
 	}
 	if a := t.ACME; a != nil {
 		a.validate(f)
@@ -135,7 +135,7 @@ func (a *PublicACME) validate(f *faults) {
 	}
 	for _, h := range a.Hosts {
 		if net.ParseIP(h) != nil || strings.HasPrefix(h, "*") {
-			f.add("public.tls.acme.hosts %q: want a host name, not an IP address or a wildcard", h)
+			f.add("public.tls.acme.hosts %q: expected a host name, not an IP address or a wildcard", h)
 		} else if err := identity.ParseDNSName(h); err != nil {
 			f.add("public.tls.acme.hosts: %v", err)
 		}
@@ -144,7 +144,7 @@ func (a *PublicACME) validate(f *faults) {
 		f.absolute("public.tls.acme.ca_file", a.CAFile)
 	}
 	if (a.EABKeyID == "") != (a.EABKeyFile == "") {
-		f.add("public.tls.acme: eab_key_id and eab_key_file go together")
+		f.add("public.tls.acme: eab_key_id and eab_key_file must be set together")
 	}
 	if a.EABKeyFile != "" {
 		f.absolute("public.tls.acme.eab_key_file", a.EABKeyFile)

@@ -171,10 +171,11 @@ func (c TPM) validate(f *faults) {
 	}
 	switch {
 	case c.CAFile == "" && c.PrivateCA:
-		f.add("tpm.private_ca without tpm.ca_file")
+		f.add("tpm.private_ca requires tpm.ca_file")
 	case c.CAFile != "" && c.KeysFile == "" && !c.PrivateCA:
-		f.add("tpm.ca_file alone admits every TPM that this CA has signed, so a manufacturer's admits strangers: " +
-			"list your machines in tpm.keys_file, or set tpm.private_ca if the CA signs only yours")
+		f.add("tpm.ca_file alone admits every TPM that this CA has certified. With a manufacturer's CA, that " +
+			"includes other people's machines. List your machines in tpm.keys_file, or set tpm.private_ca if the CA " +
+			"certifies only your own")
 	}
 }
 
@@ -238,7 +239,7 @@ func (c *Server) check() *faults {
 	f.version(c.Version)
 	f.trustDomain(c.TrustDomain, true)
 	if err := spiffeid.ValidatePathSegment(c.Name); err != nil {
-		f.value("name %q: a member's name is part of its SPIFFE ID: %v", c.Name, err)
+		f.value("name %q cannot be used in the member's SPIFFE ID: %v", c.Name, err)
 	}
 	f.absolute("data_dir", c.DataDir)
 	f.absolute("admin_socket", c.AdminSocket)
@@ -246,13 +247,14 @@ func (c *Server) check() *faults {
 	f.address("advertise", c.Advertise)
 	if h, _, err := net.SplitHostPort(c.Advertise); err == nil {
 		if ip := net.ParseIP(h); ip != nil && ip.IsUnspecified() {
-			f.add("advertise %q: the others cannot reach an unspecified address; name one", c.Advertise)
+			f.add("advertise %q is a wildcard address. Use an address at which other members and agents can reach "+
+				"this member", c.Advertise)
 		}
 	}
 	f.address("health", c.Health)
 	for i, a := range c.SharedAddresses {
 		if !parsePrefix(a).IsValid() {
-			f.add("shared_addresses[%d] %q: want an IP address or a CIDR range, such as 10.0.0.0/24", i, a)
+			f.add("shared_addresses[%d] %q: expected an IP address or a CIDR range, such as 10.0.0.0/24", i, a)
 		}
 	}
 	f.ttl("x509_ttl", c.X509TTL, identity.MinTTL, identity.MaxX509TTL)
@@ -261,32 +263,32 @@ func (c *Server) check() *faults {
 	f.ttl("ca.settle", c.CA.Settle, 5*time.Second, 10*time.Minute)
 	f.ttl("ca.ttl", c.CA.TTL, time.Hour, 10*365*24*time.Hour)
 	if c.CA.JWTAlgorithm != "ES256" && c.CA.JWTAlgorithm != "RS256" {
-		f.value("ca.jwt_algorithm %q: want ES256 or RS256", c.CA.JWTAlgorithm)
+		f.value("ca.jwt_algorithm %q: expected ES256 or RS256", c.CA.JWTAlgorithm)
 	}
 	c.CA.Upstream.validate(&f, c.CA.Key)
 	c.Admin.validate(&f, c.TrustDomain)
 	if c.CA.Rotation != RotationAuto && c.CA.Rotation != RotationManual {
-		f.value("ca.rotation %q: want auto or manual", c.CA.Rotation)
+		f.value("ca.rotation %q: expected auto or manual", c.CA.Rotation)
 	}
 	for i, uri := range c.CA.OldKeys {
 		f.uri(fmt.Sprintf("ca.old_keys[%d]", i), uri)
 	}
 	if len(c.CA.OldKeys) > 0 && c.CA.Key == "" {
-		f.add("ca.old_keys: without ca.key there is no key to rotate to: name it")
+		f.add("ca.old_keys requires ca.key. Set ca.key to the key that you are rotating to")
 	}
 	c.Seal.validate(&f)
 	for _, p := range c.Cluster.Peers {
 		f.address("cluster.peers", p)
 	}
 	if _, err := holdFromEnvironment(); err != nil {
-		f.add("$%s is %.40q: want true or false", holdVariable, os.Getenv(holdVariable))
+		f.add("$%s is %.40q: expected true or false", holdVariable, os.Getenv(holdVariable))
 	}
 	if d := c.Cluster.RemoveDeadAfter; d > 0 && d < time.Minute {
-		f.add("cluster.remove_dead_after is %s: it must be at least 1m, or never", typed.Format(d))
+		f.add("cluster.remove_dead_after is %s, but must be at least 1m, or \"never\"", typed.Format(d))
 	}
 	if d := c.Cluster.ForgetAgentsAfter; d > 0 && d < 14*24*time.Hour {
-		f.add("cluster.forget_agents_after is %s: it must be at least 14d (336h), or never: "+
-			"the cluster itself may be off for a week", typed.Format(d))
+		f.add("cluster.forget_agents_after is %s, but must be at least 14d (336h), or \"never\", so that a long "+
+			"outage of the cluster does not delete agents", typed.Format(d))
 	}
 	c.Kubernetes.validate(&f, c.Name, c.JoinTokenFile)
 	c.Audit.validate(&f)
@@ -308,19 +310,19 @@ func (c *Server) check() *faults {
 		f.ttl("backup.every", c.Backup.Every, time.Minute, 365*24*time.Hour)
 	}
 	if c.Backup.Keep < 1 || c.Backup.Keep > 10000 {
-		f.add("backup.keep is %d: it must be from 1 to 10000", c.Backup.Keep)
+		f.add("backup.keep is %d, but must be from 1 to 10000", c.Backup.Keep)
 	}
 	f.uri("backup.key", c.Backup.Key)
 	switch r := c.Backup.Restore; {
 	case r == "":
 	case c.Backup.Dir == "" || !c.Kubernetes.Forms():
-		f.add("backup.restore is for the pods of kubernetes.stateful_set, with a backup.dir: " +
-			"elsewhere use countersign backup restore FILE")
+		f.add("backup.restore requires kubernetes.stateful_set and backup.dir. To restore outside a StatefulSet, " +
+			"run: `countersign backup restore FILE`")
 	case r != path.Base(r) || strings.HasPrefix(r, "."):
-		f.add("backup.restore %q: want newest, or the name of a file in backup.dir", r)
+		f.add("backup.restore %q: expected newest, or the name of a file in backup.dir", r)
 	}
 	if c.X509Pop.CAFile == "" && c.X509Pop.KubeCluster != "" {
-		f.add("x509pop.kube_cluster without x509pop.ca_file")
+		f.add("x509pop.kube_cluster requires x509pop.ca_file")
 	}
 	c.TPM.validate(&f)
 	c.Public.validate(&f)
@@ -361,11 +363,12 @@ func (f *faults) uri(field, uri string) {
 	scheme, rest, ok := strings.Cut(uri, ":")
 	switch {
 	case !ok || scheme == "" || rest == "":
-		f.add("%s %q: want the URI of a key, such as file:/etc/countersign/kek or pkcs11:token=...", field, uri)
+		f.add("%s %q: expected the URI of a key, such as file:/etc/countersign/kek or pkcs11:token=...", field, uri)
 	case scheme == "file" && !path.IsAbs(rest):
 		f.add("%s %q: the path must be absolute", field, uri)
 	case strings.Contains(uri, "pin-value="):
-		f.add("%s holds a PIN: put it into a file (0600) and name that as pin-source=/path", field)
+		f.add("%s must not contain a PIN. Put the PIN in a file with mode 0600, and use pin-source=/path in the URI",
+			field)
 	}
 }
 
@@ -382,7 +385,7 @@ func (a *Admins) validate(f *faults, trustDomain string) {
 			f.add("admin.ids: %s: %v", x.ID, err)
 		}
 		if seen[x.ID] {
-			f.add("admin.ids: %s is there twice", x.ID)
+			f.add("admin.ids: %s is listed twice", x.ID)
 		}
 		seen[x.ID] = true
 	}

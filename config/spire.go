@@ -58,7 +58,7 @@ func (s *SPIRE) validate(f *faults) {
 		f.add("kubernetes.spire.cluster_domain: %v", err)
 	}
 	if strings.ContainsAny(s.ClusterName, "{}") {
-		f.add("kubernetes.spire.cluster_name %q: want a name without braces", s.ClusterName)
+		f.add("kubernetes.spire.cluster_name %q: expected a name without braces", s.ClusterName)
 	}
 	for _, text := range s.IgnoreNamespaces {
 		if _, err := regexp.Compile(text); err != nil {

@@ -22,18 +22,19 @@ func parse(data []byte) (string, *yaml.Node, *fault) {
 	for doc, mistake := range yamlfile.Documents(data) {
 		switch {
 		case mistake != nil:
-			return "", nil, cmp.Or(slip(text), &fault{line: mistake.Line, text: "this is not YAML (" + mistake.Text +
-				"): check the indentation, quotes and brackets in and near this line"})
+			return "", nil, cmp.Or(slip(text), &fault{line: mistake.Line, text: "invalid YAML (" + mistake.Text +
+				"). Check the indentation, quotes and brackets in and near this line"})
 		case root != nil:
-			return "", nil, &fault{line: doc.Line, text: "there is something after the first document: remove the ---"}
+			return "", nil, &fault{line: doc.Line, text: "the file has more than one YAML document. Remove the " +
+				"\"---\" separator"}
 		case doc.Content[0].Kind != yaml.MappingNode:
 			return "", nil, cmp.Or(slip(text),
-				&fault{text: "this is no file of settings: want YAML, with lines such as version: 1"})
+				&fault{text: "the file is not a YAML mapping. Expected settings such as \"version: 1\""})
 		}
 		root = doc.Content[0]
 	}
 	if root == nil {
-		return "", nil, &fault{text: "the file is empty: it needs at least version: 1"}
+		return "", nil, &fault{text: "the file is empty. It needs at least the line \"version: 1\""}
 	}
 	return text, root, nil
 }
@@ -59,12 +60,13 @@ func strange(n *yaml.Node) string {
 	first, _ := utf8.DecodeRuneInString(n.Value)
 	switch {
 	case strings.ContainsRune(n.Value, utf8.RuneError):
-		return "is not in UTF-8: save the file as UTF-8"
+		return "is not valid UTF-8. Save the file as UTF-8"
 	case n.Style != 0: // quoted on purpose
 	case strings.ContainsRune("“”„‘’‚«", first):
-		return `has typographic quotes: type " or '`
+		return "has typographic quotes. Replace them with \" or '"
 	case strings.TrimFunc(n.Value, yamlfile.IsInvisible) != n.Value:
-		return "has a no-break space or an invisible character at one end: type it anew, or quote it if that is meant"
+		return "starts or ends with a no-break space or an invisible character. Retype the value, or quote it if the " +
+			"character is intended"
 	}
 	return ""
 }

@@ -24,7 +24,7 @@ func (t Traces) Ratio() float64 {
 
 func (t Traces) validate(f *faults) {
 	if r := t.Ratio(); !(r >= 0 && r <= 1) {
-		f.add("traces.sample_ratio is %v: it must be from 0 to 1", r)
+		f.add("traces.sample_ratio is %v, but must be from 0 to 1", r)
 	}
 	if t.CAFile != "" {
 		f.absolute("traces.ca_file", t.CAFile)
@@ -38,10 +38,12 @@ func (t Traces) validate(f *faults) {
 	// The messages do not quote the URL, which may hold a password.
 	switch u, err := url.Parse(t.Endpoint); {
 	case err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "":
-		f.add("traces.endpoint: want the URL of a collector's OTLP/HTTP port, such as https://otel.example.org:4318")
+		f.add("traces.endpoint: expected the URL of a collector's OTLP/HTTP port, such as " +
+			"https://otel.example.org:4318")
 	case u.User != nil || u.RawQuery != "" || u.Fragment != "":
-		f.add("traces.endpoint has a user, a query or a fragment: put credentials into traces.headers_file")
+		f.add("traces.endpoint must not contain a user name, a query or a fragment. Put credentials in " +
+			"traces.headers_file")
 	case u.Scheme == "http" && t.CAFile != "":
-		f.add("traces.ca_file is set, but traces.endpoint is plain http: write https")
+		f.add("traces.ca_file is set, but traces.endpoint is plain http. Use an https URL")
 	}
 }

@@ -9,10 +9,10 @@ func TestTraces(t *testing.T) {
 	for settings, want := range map[string]string{
 		`{}`: "",
 		`{endpoint: "https://c:4318/otlp", sample_ratio: 0, ca_file: /ca, headers_file: /h}`: "",
-		`{endpoint: "c:4317"}`:                "want the URL",
+		`{endpoint: "c:4317"}`:                "expected the URL",
 		`{endpoint: "https://u:hunter2@c"}`:   "headers_file",
 		`{endpoint: "https://c?key=hunter2"}`: "headers_file",
-		`{endpoint: "http://c", ca_file: /c}`: "write https",
+		`{endpoint: "http://c", ca_file: /c}`: "Use an https URL",
 		`{sample_ratio: 1.5}`:                 "from 0 to 1",
 		`{sample_ratio: NaN}`:                 "from 0 to 1",
 		`{headers_file: h}`:                   "absolute",

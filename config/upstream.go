@@ -72,17 +72,17 @@ func (u *Upstream) validate(f *faults, key string) {
 		}
 	}
 	if kinds > 1 {
-		f.add("ca.upstream: name at the most one of disk, vault, countersign, google (%d are set)", kinds)
+		f.add("ca.upstream: set at most one of disk, vault, countersign, google (%d are set)", kinds)
 	}
 	if key != "" && kinds > 0 {
-		f.add("ca.key: with ca.upstream the cluster makes the authority's key, and keeps it sealed: " +
-			"leave one of the two out")
+		f.add("ca.key cannot be used with ca.upstream, because the cluster then generates its own signing key. " +
+			"Remove one of the two settings")
 	}
 	if key != "" {
 		f.uri("ca.key", key)
 		if strings.HasPrefix(key, "file:") {
-			f.add("ca.key %q: a key file is not supported here: leave ca.key out to have the cluster seal its own "+
-				"key, or name a KMS or HSM", key)
+			f.add("ca.key %q: key files are not supported. Use a key in a KMS or HSM, or remove ca.key so that the "+
+				"cluster generates its own key and stores it encrypted", key)
 		}
 	}
 	if d := u.Disk; d != nil {
@@ -100,14 +100,16 @@ func (u *Upstream) validate(f *faults, key string) {
 	if c := u.Countersign; c != nil {
 		f.absolute("ca.upstream.countersign.socket", c.Socket)
 		if len(c.Servers) == 0 {
-			f.add("ca.upstream.countersign.servers is empty: name at least one member of the cluster above, host:port")
+			f.add("ca.upstream.countersign.servers is empty. Add the host:port of at least one member of the " +
+				"upstream cluster")
 		}
 		for _, a := range c.Servers {
 			f.address("ca.upstream.countersign.servers", a)
 		}
 	}
 	if g := u.Google; g != nil && g.Authority == "" {
-		f.add("ca.upstream.google.authority is missing: projects/P/locations/L/caPools/C/certificateAuthorities/A")
+		f.add("ca.upstream.google.authority is missing. Use the form " +
+			"projects/P/locations/L/caPools/C/certificateAuthorities/A")
 	}
 }
 
@@ -126,7 +128,7 @@ func (v *Vault) complete() {
 
 func (v *Vault) validate(f *faults, field string) {
 	if !strings.HasPrefix(v.Address, "https://") {
-		f.add("%s.address %q: want https://host:port", field, v.Address)
+		f.add("%s.address %q: expected https://host:port", field, v.Address)
 	}
 	ways := 0
 	for _, set := range []bool{v.TokenFile != "", v.AppRole != nil, v.Kubernetes != nil} {
@@ -135,7 +137,7 @@ func (v *Vault) validate(f *faults, field string) {
 		}
 	}
 	if ways != 1 {
-		f.add("%s: name exactly one of token_file, approle, kubernetes (%d are set)", field, ways)
+		f.add("%s: set exactly one of token_file, approle, kubernetes (%d are set)", field, ways)
 	}
 	if v.TokenFile != "" {
 		f.absolute(field+".token_file", v.TokenFile)

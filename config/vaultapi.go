@@ -45,20 +45,20 @@ func (v *VaultAPI) complete(trustDomain string) {
 func (v *VaultAPI) validate(f *faults) {
 	if v.Listen == "" {
 		if *v != (VaultAPI{}) {
-			f.add("vault_api without vault_api.listen")
+			f.add("vault_api has settings, but vault_api.listen is missing")
 		}
 		return
 	}
 	f.listenAddress("vault_api.listen", v.Listen)
 	if v.CertFile == "" || v.KeyFile == "" {
-		f.add("vault_api.listen needs vault_api.cert_file and vault_api.key_file: " +
-			"Vault's clients verify a host name, which an SVID does not have")
+		f.add("vault_api.listen needs vault_api.cert_file and vault_api.key_file, because Vault clients verify a " +
+			"host name and the member's SVID has none")
 	} else {
 		f.absolute("vault_api.cert_file", v.CertFile)
 		f.absolute("vault_api.key_file", v.KeyFile)
 	}
 	if len(v.Audience) > 255 || strings.ContainsFunc(v.Audience, func(r rune) bool { return r <= ' ' || r > '~' }) {
-		f.add("vault_api.audience %q: want at most 255 printable ASCII characters without spaces", v.Audience)
+		f.add("vault_api.audience %q: expected at most 255 printable ASCII characters without spaces", v.Audience)
 	}
 	f.ttl("vault_api.token_ttl", v.TokenTTL, 5*time.Second, 24*time.Hour)
 	if v.TokenMaxTTL != 0 {
@@ -71,11 +71,11 @@ func (v *VaultAPI) validate(f *faults) {
 		}
 		path := strings.TrimSuffix(m[1], "/") + "/"
 		if !mountPattern.MatchString(path) {
-			f.add("vault_api.%s_mount %q: want a path such as kv or team/kv", m[0], m[1])
+			f.add("vault_api.%s_mount %q: expected a path such as kv or team/kv", m[0], m[1])
 		}
 		for _, other := range taken {
 			if strings.HasPrefix(path, other) || strings.HasPrefix(other, path) {
-				f.add("vault_api.%s_mount %q overlaps %s: choose another path", m[0], m[1], other)
+				f.add("vault_api.%s_mount %q overlaps %s. Choose another path", m[0], m[1], other)
 			}
 		}
 		taken = append(taken, path)

@@ -10,10 +10,10 @@ func TestVaultAPI(t *testing.T) {
 	good := VaultAPI{Listen: ":8200", CertFile: "/tls.crt", KeyFile: "/tls.key"}
 	for want, edit := range map[string]func(*VaultAPI){
 		"":                          func(*VaultAPI) {},
-		"without vault_api.listen":  func(v *VaultAPI) { v.Listen = "" },
+		"but vault_api.listen is":   func(v *VaultAPI) { v.Listen = "" },
 		"needs vault_api.cert_file": func(v *VaultAPI) { v.KeyFile = "" },
 		"vault_api.key_file":        func(v *VaultAPI) { v.KeyFile = "tls.key" },
-		"want a path":               func(v *VaultAPI) { v.KVMount = "../kv" },
+		"expected a path":           func(v *VaultAPI) { v.KVMount = "../kv" },
 		"overlaps sys/":             func(v *VaultAPI) { v.KVMount = "sys/kv" },
 		"overlaps secret/":          func(v *VaultAPI) { v.TransitMount = "secret/" },
 		"vault_api.audience":        func(v *VaultAPI) { v.Audience = "a b" },

@@ -63,7 +63,8 @@ func (m *member) acmeCertificate(*tls.ClientHelloInfo) (*tls.Certificate, error)
 func (m *member) acmeTrouble() []string {
 	if c := m.c.ACMEServer; c.Listen != "" && c.CertFile == "" {
 		if _, err := m.acmeCertificate(nil); errors.Is(err, identity.ErrInvalid) {
-			return []string{"acme_server has no certificate: set its cert_file, or another url: " + err.Error()}
+			return []string{"the ACME server has no TLS certificate (" + err.Error() + "). Set " +
+				"acme_server.cert_file, or change acme_server.url"}
 		}
 	}
 	return nil

@@ -92,7 +92,7 @@ func TestACMEBehindABalancer(t *testing.T) {
 	w.stop(2)
 	w.use(0, 1)
 	_, err = c.GetOrder(ctx, lost.URI)
-	wantProblem(t, err, 404, "unauthorized", "place a new order")
+	wantProblem(t, err, 404, "unauthorized", "Place a new order")
 	c.prove(kept, identity.ChallengeHTTP)
 	_, err = c.finalize(kept)
 	w.must(err)
@@ -129,7 +129,7 @@ func TestACMERefusesBadInput(t *testing.T) {
 			t.Errorf("a second registration gives %q, %v", again.KID, err)
 		}
 		wrong := &adminv1.ACMEBinding{KeyId: unused.KeyId, HmacKey: used.HmacKey}
-		wantProblem(t, w.client().register(wrong), 401, "unauthorized", "not signed with its HMAC key")
+		wantProblem(t, w.client().register(wrong), 401, "unauthorized", "not signed with the correct HMAC key")
 
 		// A binding that was made for one key is replayed with another.
 		key, _ := base64.RawURLEncoding.DecodeString(unused.HmacKey)
@@ -169,7 +169,7 @@ func TestACMERefusesBadInput(t *testing.T) {
 			{url, unsigned, 400, "badSignatureAlgorithm", ""},
 			{url, "junk", 400, "malformed", ""},
 			{url, strings.Repeat("x", 33<<10), 413, "malformed", "longer than"},
-			{acmeBase + "nothing", "", 404, "malformed", "no such resource"},
+			{acmeBase + "nothing", "", 404, "malformed", "resource not found"},
 			{acmeBase + "key-change", string(shop.signed(acmeBase+"key-change", 1)), 400, "malformed", "inner JWS"},
 		} {
 			_, err := w.post(row.url, []byte(row.body))
@@ -204,7 +204,7 @@ func TestACMERefusesBadInput(t *testing.T) {
 		_, err4 := free.finalize(o)
 		_, err5 := free.FetchCert(ctx, strings.Replace(o.URI, "/order/", "/certificate/", 1), true)
 		for _, err := range []error{err1, err2, err3, err4, err5} {
-			wantProblem(t, err, 403, "unauthorized", "another account's")
+			wantProblem(t, err, 403, "unauthorized", "belongs to another account")
 		}
 		// Looking at a challenge does not use up its one attempt.
 		if ch, err := shop.GetChallenge(ctx, ch.URI); err != nil || ch.Status != acme.StatusPending {
@@ -277,7 +277,7 @@ func TestACMERefusesBadInput(t *testing.T) {
 			"allowed": {target: redirect("https://allowed.test/")},
 			"host":    {redirect("http://other.test/"), "connection", "redirect_hosts"},
 			"address": {redirect(elsewhere.URL), "connection", "redirect_hosts"},
-			"port":    {redirect("http://port.shop.test:" + port), "connection", "another port"},
+			"port":    {redirect("http://port.shop.test:" + port), "connection", "non-standard port"},
 			"loop":    {redirect("/"), "connection", "more than 5 times"},
 			"absent":  {http.NotFound, "connection", "status 404"},
 			"wrong":   {private, "incorrectResponse", ""},

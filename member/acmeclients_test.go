@@ -251,7 +251,7 @@ func TestACMECommonNameInAnOrder(t *testing.T) {
 			t.Errorf("the certificate of %v is for %v and %v", leaf.Subject, leaf.DNSNames, leaf.IPAddresses)
 		}
 		_, err = c.AuthorizeOrder(ctx, ids[:1])
-		wantProblem(t, err, 400, "rejectedIdentifier", "only the common name")
+		wantProblem(t, err, 400, "rejectedIdentifier", "the common name of ACME account")
 		_, err = c.AuthorizeOrder(ctx, acme.DomainIDs("postgres", "a.shop.test"))
 		wantProblem(t, err, 400, "rejectedIdentifier", "may not order")
 

@@ -397,6 +397,6 @@ func TestRFC8555(t *testing.T) {
 		}
 		c.ask(ch.URI, jsonMap{}, nil).want(t, 404, "unauthorized")
 		_, err := c.finalize(o)
-		wantProblem(t, err, 404, "unauthorized", "place a new order")
+		wantProblem(t, err, 404, "unauthorized", "Place a new order")
 	})
 }

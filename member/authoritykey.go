@@ -82,7 +82,8 @@ func (m *member) keyURIs(a *identity.Authority) (uris []string, err error) {
 		}
 	}
 	if len(uris) == 0 {
-		return nil, fmt.Errorf("opening the key of %s authority %s: ca.key, ca.old_keys: %w", a.Kind, a.ID, err)
+		return nil, fmt.Errorf("the key of %s authority %s matches neither ca.key nor ca.old_keys: %w",
+			a.Kind, a.ID, err)
 	}
 	return uris, nil
 }
@@ -100,9 +101,9 @@ func (m *member) openExternalKey(a identity.Authority) (crypto.Signer, error) {
 
 func (m *member) findExternalKey(ctx context.Context, a *identity.Authority) (*kmskey.Key, error) {
 	if m.c.CA.Key == "" {
-		return nil, fmt.Errorf("%w: the key of %s authority %s is in a KMS or HSM: "+
-			"set ca.key to what the other members have there (countersign authority list shows where it is), "+
-			"with this machine's module and PIN file",
+		return nil, fmt.Errorf("%w: the key of %s authority %s is in a KMS or HSM, but ca.key is not set. Set ca.key "+
+			"as on the other members, with this machine's module and PIN file. To find the key, run: `countersign "+
+			"authority list`",
 			identity.ErrPrecondition, a.Kind, a.ID)
 	}
 	uris, err := m.keyURIs(a)
@@ -127,7 +128,8 @@ func (m *member) findExternalKey(ctx context.Context, a *identity.Authority) (*k
 			return key, nil
 		}
 		errs = append(errs, fmt.Errorf(
-			"%w: the key at ca.key is not the one of %s authority %s: its name or alias now refers to another key",
+			"%w: ca.key does not match the public key of %s authority %s. The name or alias in the KMS or HSM now "+
+				"refers to another key",
 			identity.ErrPrecondition, a.Kind, a.ID))
 	}
 	return nil, errors.Join(errs...)
@@ -138,7 +140,7 @@ func (m *member) findExternalKey(ctx context.Context, a *identity.Authority) (*k
 func (m *member) pinKeys(ctx context.Context, w *store.Writer) {
 	pin := task.Task{
 		Name: "record the versions of the authorities' keys", Log: m.log,
-		Message: "cannot record the version of an authority's key: trying again",
+		Message: "cannot record the version of an authority's key; trying again",
 		Backoff: retry.Backoff{Min: pinInterval, Max: pinInterval},
 	}
 	pin.Every(ctx, pinInterval, func(ctx context.Context) error {
@@ -167,7 +169,7 @@ func (m *member) pinKeysOnce(ctx context.Context, w *store.Writer) (left bool, e
 			errs = append(errs, err)
 			continue
 		}
-		m.log.Info("it is on record now which version an authority's key has",
+		m.log.Info("recorded the KMS key version of an authority",
 			"kind", a.Kind, "authority", a.ID, "key", key.URI)
 	}
 	return len(errs) > 0, errors.Join(errs...)

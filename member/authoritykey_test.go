@@ -165,7 +165,7 @@ func TestOpenKeyAtTrustsOnlyItsOwnFile(t *testing.T) {
 	}
 	loaded := "pkcs11:token=t;object=ca?module-path=/tmp/evil.so&pin-source=/tmp/evil-pin"
 	for own, want := range map[string]string{
-		"": "set ca.key",
+		"": "Set ca.key",
 		"pkcs11:token=t;object=other?module-path=/none/m.so": "is not the key at",
 		"awskms:key-id=k;region=r":                           "is not the key at",
 		// The same key: opened by our module, which is not there.

@@ -44,7 +44,7 @@ func (m *member) noteBackup(revision uint64) {
 	}
 	m.backedUp.Store(revision)
 	if err := m.data.SaveBackupRevision(revision); err != nil {
-		m.log.Warn("the backup is complete, but this member could not note that it was made", "error", err)
+		m.log.Warn("the backup is complete, but its revision could not be recorded in the data directory", "error", err)
 	}
 }
 
@@ -135,9 +135,9 @@ func (m *member) checkStateComplete(ctx context.Context) (confirmed bool, err er
 	defer cancel()
 	if err := m.node.ReadBarrier(ctx); err != nil {
 		if missing := m.node.WaitComplete(ctx); missing != nil {
-			return false, fmt.Errorf("%w: no leader answers, and the state of this member, %s, is not whole: "+
-				"%w: start the other members and save again; if they are lost for good, "+
-				"make this member the cluster first (countersign cluster recover)",
+			return false, fmt.Errorf("%w: cannot make a backup, because no leader is reachable and member %s may be "+
+				"missing data (%w). Start the other members and try again. If they are permanently lost, first use "+
+				"\"countersign cluster recover\" on this member",
 				identity.ErrUnavailable, m.c.Name, missing)
 		}
 		m.log.Warn("no leader confirmed this member's state, so the backup may lack the newest changes", "error", err)
@@ -146,8 +146,8 @@ func (m *member) checkStateComplete(ctx context.Context) (confirmed bool, err er
 	}
 	for len(m.store.Authorities()) == 0 || m.store.Behind() {
 		if !retry.Sleep(ctx, 50*time.Millisecond) {
-			return false, fmt.Errorf("%w: the state of this member, %s, has no authority yet, "+
-				"and nothing could be restored from it: save again once countersign status says that it issues",
+			return false, fmt.Errorf("%w: member %s has not loaded the CA's data yet, so a backup would be unusable. "+
+				"Try again when \"countersign status\" shows that the member is issuing",
 				identity.ErrUnavailable, m.c.Name)
 		}
 	}
@@ -179,7 +179,8 @@ func (m *member) snapshotWithKeyring() (raft.Snapshot, *seal.Keyring, error) {
 		clear(after)
 		snap.Release()
 	}
-	return nil, nil, fmt.Errorf("%w: the data keys kept changing during the backup: try again", identity.ErrUnavailable)
+	return nil, nil, fmt.Errorf("%w: the data encryption keys kept changing during the backup. Try again",
+		identity.ErrUnavailable)
 }
 
 // contextWriter is a writer that fails once ctx has ended.

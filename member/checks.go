@@ -101,10 +101,12 @@ func examineUnfollowed(x *checkup.Report, k *config.Kubernetes, managers iter.Se
 		switch kind, rest, _ := strings.Cut(manager, "/"); kind {
 		case "workloadidentity", "intention", "federatedtrustdomain", "kubecluster":
 			if strings.HasPrefix(rest, k.Cluster+"/") {
-				x.Add(checkup.Warning, "kube cluster "+k.Cluster, "the members do not follow its resources, "+
-					"so records such as that of "+manager+" stay in force, even if the resource is changed or deleted",
-					"first apply all resources that you need, because the records of missing ones will be deleted; "+
-						"then install again with resources=true. To do without resources, delete them while it is on")
+				x.Add(checkup.Warning, "kube cluster "+k.Cluster, "the members no longer watch this cluster's custom "+
+					"resources. Records created from them, such as "+manager+", stay in effect even if you "+
+					"change or delete the resource",
+					"first apply all custom resources that you need, because records without a resource will be "+
+						"deleted. Then install again with resources=true. To stop using custom resources, delete "+
+						"them before you turn that value off")
 				return
 			}
 		}
@@ -123,8 +125,8 @@ func examineMeshLabels(ctx context.Context, x *checkup.Report, k *config.Kuberne
 	where := "kube cluster " + k.Cluster
 	labelled, err := namespaces(ctx, meshoff.Query)
 	if err != nil {
-		x.Add(checkup.Notice, where, "its namespaces were not checked for the mesh's label: "+checkup.Reason(err),
-			"fix that cause, and check again")
+		x.Add(checkup.Notice, where, "cannot check which namespaces have the mesh label: "+checkup.Reason(err),
+			"fix the error, and run the check again")
 	} else if what := meshoff.Describe(&labelled); what != "" {
 		x.Add(checkup.Warning, where, what, meshoff.Cure)
 	}
@@ -133,8 +135,9 @@ func examineMeshLabels(ctx context.Context, x *checkup.Report, k *config.Kuberne
 // examineFirstMember finds a member that would take an empty data_dir for a new installation, although it has peers.
 func examineFirstMember(x *checkup.Report, c *config.Server, members int) {
 	if members > 1 && c.JoinTokenFile == "" && len(c.Cluster.Peers) == 0 && c.Kubernetes.StatefulSet == "" {
-		x.Add(checkup.Notice, "member "+c.Name, "if its data_dir is lost or not mounted, it starts a second CA",
-			"list the other members' addresses in cluster.peers of its server.yaml, and restart it")
+		x.Add(checkup.Notice, "member "+c.Name, "this member would start a second, separate CA if its data_dir were "+
+			"lost or not mounted",
+			"list the other members' addresses in cluster.peers in this member's server.yaml, and restart the member")
 	}
 }
 
@@ -145,15 +148,16 @@ func examineTPMAgents(x *checkup.Report, keysFile string, agents func(string, in
 	}
 	v, err := tpm.NewVerifier(keysFile, "")
 	if err != nil {
-		x.Add(checkup.Warning, "tpm.keys_file", "no machine can join by its TPM: "+err.Error(), "correct the file")
+		x.Add(checkup.Warning, "tpm.keys_file", "no machine can join with TPM attestation: "+err.Error(),
+			"correct the file")
 		return
 	}
 	for a := range pages.All(agents) {
 		for _, s := range a.Selectors {
 			if !a.Banned && s.Name() == identity.SelectorTPMKey && v.Unlisted(s.Value()) {
 				x.Add(checkup.Warning, "agent "+a.ID,
-					"its key is not in tpm.keys_file, but it still gets identities",
-					"ban the agent, or list the key again on every member")
+					"the agent's TPM key is not in tpm.keys_file, but the agent still receives SVIDs",
+					"ban the agent, or add its key back to tpm.keys_file on every member")
 				x.Command("countersign agent ban " + a.ID + " --dry-run")
 			}
 		}

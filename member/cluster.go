@@ -65,7 +65,7 @@ func (h *peerConn) Read(p []byte) (int, error) {
 		var op *net.OpError
 		refused := n == 0 && errors.As(err, &op) && op.Op == "remote error"
 		if h.refusals.record(h.id, refused) && !h.hasLeaderContact() {
-			h.log.Error("another member refuses this member's certificate",
+			h.log.Error("another member rejects this member's certificate",
 				"member", h.id, "error", err, "do", h.refusals.advice())
 		}
 	})
@@ -94,10 +94,10 @@ func (r *refusals) record(id string, refused bool) bool {
 }
 
 func (r *refusals) advice() string {
-	return fmt.Sprintf("it was removed, or it was away while its authority was replaced and has no lasting key on "+
-		"record. On another member: countersign cluster remove %s. Then empty data_dir here, "+
-		"and join with a new token. If there is no leader because all members were off until their root expired, "+
-		"run countersign cluster recover on one of them, and join the others to it",
+	return fmt.Sprintf("this member was removed, or missed a root rotation and has no registered persistent key. Run "+
+		"\"countersign cluster remove %s\" on another member, then empty data_dir here and join with a new token. If "+
+		"there is no leader because all members were down until their root expired, run \"countersign cluster "+
+		"recover\" on one member and join the others to it",
 		r.self)
 }
 
@@ -108,7 +108,7 @@ func (r *refusals) explain() string {
 	if len(r.by) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("%s refuse this member's certificate: %s",
+	return fmt.Sprintf("this member's certificate is rejected by %s, because %s",
 		strings.Join(slices.Sorted(maps.Keys(r.by)), ", "), r.advice())
 }
 
@@ -139,8 +139,8 @@ func (m *member) checkNotCloned(ctx context.Context) error {
 			return nil
 		}
 		_, _ = m.node.Health(ctx) // shows the leader both processes, so that check reports them
-		return fence.Set(m.data.File("raft"), fmt.Errorf("%w: a member named %q runs at %s already, with the same "+
-			"keys: data_dir %s is a copy of its folder. Two copies of one member could corrupt the cluster",
+		return fence.Set(m.data.File("raft"), fmt.Errorf("%w: member %q is already running at %s, and data_dir %s is "+
+			"a copy of its data directory. Two instances of one member could corrupt the cluster",
 			identity.ErrPrecondition, x.ID, x.Address, m.c.DataDir))
 	}
 	return nil

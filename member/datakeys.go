@@ -35,7 +35,8 @@ func (m *member) sealForAll(plaintext, ad []byte) ([]byte, error) {
 			continue
 		}
 		if err := m.data.Keyring.Activate(t.Number); err != nil {
-			return nil, fmt.Errorf("%w: %w: this member has yet to fetch it", identity.ErrUnavailable, err)
+			return nil, fmt.Errorf("%w: this member has not yet fetched the active data key from the other members: %w",
+				identity.ErrUnavailable, err)
 		}
 	}
 	return m.data.Keyring.Seal(plaintext, ad)

@@ -22,14 +22,15 @@ func noteDiskError(file string, cause error) error {
 		return cause
 	}
 	if err := os.WriteFile(file, nil, 0o600); err != nil { // without a sync, which would fail again
-		return fmt.Errorf("%w; countersign check may not report this: %v", cause, err)
+		return fmt.Errorf("%w. This disk error could not be recorded, so \"countersign check\" may not report it: %v",
+			cause, err)
 	}
 	return cause
 }
 
 func examineDiskError(x *checkup.Report, member, file string) {
 	if info, err := os.Stat(file); err == nil {
-		x.Add(checkup.Warning, "member "+member, "an I/O error of its disk stopped it at "+
+		x.Add(checkup.Warning, "member "+member, "a disk I/O error stopped this member at "+
 			info.ModTime().UTC().Format(time.RFC3339)+", so it may have lost data without noticing",
 			"check the disk, and replace the member (docs/OPERATIONS.md#a-members-disk-has-failed)")
 	}

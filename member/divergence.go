@@ -153,10 +153,11 @@ func (m *member) reportCopy(dir string) error {
 		return err
 	}
 	summary, _ := r.summary()
-	m.log.Error("this member's diverged state was replaced by the cluster's: review the report",
+	m.log.Error("this member's diverged state was replaced with the cluster's state; review the report for lost "+
+		"changes",
 		"report", filepath.Join(dir, reportFile), "summary", summary)
 	for _, d := range r.Differences[:min(len(r.Differences), 100)] { // a container may have no tool to read the file
-		m.log.Warn("a record of the diverged state differed",
+		m.log.Warn("a record on this member differed from the cluster's",
 			"table", d.Table, "name", d.Name, "in", d.In, "newer", d.Newer, "lost", d.Lost)
 	}
 	e := audit.Event{

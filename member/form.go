@@ -107,7 +107,7 @@ func (f *former) form(ctx context.Context, d *datadir.Dir) (datadir.Origin, erro
 		f.why.Store(&text)
 		level := formLevel(err, time.Since(f.began))
 		if text != logged || level != loggedLevel {
-			f.log.Log(ctx, level, "this member cannot begin or join the cluster yet: trying again", "error", err)
+			f.log.Log(ctx, level, "this member cannot create or join the cluster yet; trying again", "error", err)
 		}
 		logged, loggedLevel = text, level
 		if !backoff.Wait(ctx) {
@@ -137,9 +137,9 @@ func (f *former) formOnce(ctx context.Context, d *datadir.Dir) (datadir.Origin, 
 	case err != nil:
 		return datadir.Origin{}, err
 	case published.TrustDomain != "" && published.TrustDomain != f.td.Name():
-		return datadir.Origin{}, fmt.Errorf("%w: ConfigMap %s is of trust domain %q, and trust_domain here is %q: "+
-			"each trust domain's members need a namespace of their own; if that installation is gone, "+
-			"delete the ConfigMap",
+		return datadir.Origin{}, fmt.Errorf("%w: ConfigMap %s belongs to trust domain %q, but trust_domain is %q. "+
+			"Install each trust domain in its own namespace, or delete the ConfigMap if the other installation no "+
+			"longer exists",
 			identity.ErrPrecondition, f.home.ConfigMapName(), published.TrustDomain, f.td.Name())
 	}
 	roots, err := f.roots(published)
@@ -171,14 +171,14 @@ func (f *former) roots(b *kube.PublishedBundle) ([]*x509.Certificate, error) {
 func (f *former) bootstrapOrRestore(ctx context.Context, d *datadir.Dir) (datadir.Origin, error) {
 	if n, _ := kube.Ordinal(f.c.Kubernetes.StatefulSet, f.c.Name); n != 0 {
 		return datadir.Origin{}, fmt.Errorf(
-			"%w: there is no ConfigMap %s yet: pod %s-0 makes it once it has begun the cluster",
+			"%w: ConfigMap %s does not exist yet. Waiting for pod %s-0 to bootstrap the cluster and create it",
 			identity.ErrUnavailable, f.home.ConfigMapName(), f.c.Kubernetes.StatefulSet)
 	}
 	for _, p := range f.probePeers(ctx) {
 		if p.err == nil {
-			return datadir.Origin{}, fmt.Errorf("%w: there is no ConfigMap %s, and yet %s answers at %s: "+
-				"this member has lost its volume, and does not begin a second cluster. The leader makes the "+
-				"ConfigMap again within a minute or so; where it does not, its log and its status say why",
+			return datadir.Origin{}, fmt.Errorf("%w: this member has an empty volume, and cannot join because "+
+				"ConfigMap %s is missing. It will not create a second cluster, because %s is running at %s. The "+
+				"leader should recreate the ConfigMap in about a minute. If not, check the leader's log and status",
 				identity.ErrPrecondition, f.home.ConfigMapName(), p.id, p.address)
 		}
 	}
@@ -190,11 +190,12 @@ func (f *former) bootstrapOrRestore(ctx context.Context, d *datadir.Dir) (datadi
 		// authorities.
 		if left := f.quiet - time.Since(f.began); left > 0 {
 			return datadir.Origin{}, fmt.Errorf(
-				"%w: a backup is restored once no member of the lost cluster has answered for %v",
+				"%w: waiting %v before restoring the backup, to make sure that no member of the old cluster is still "+
+					"running",
 				identity.ErrUnavailable, f.quiet)
 		}
 		if err := f.restoreBackup(ctx, d); err != nil {
-			return datadir.Origin{}, fmt.Errorf("restoring a backup, as backup.restore wants it: %w", err)
+			return datadir.Origin{}, fmt.Errorf("restoring the backup selected by backup.restore: %w", err)
 		}
 		return datadir.Origin{Restored: true}, nil
 	}
@@ -202,7 +203,7 @@ func (f *former) bootstrapOrRestore(ctx context.Context, d *datadir.Dir) (datadi
 	if err != nil {
 		return datadir.Origin{}, err
 	}
-	f.log.Info("no bundle is published in this namespace: beginning a new cluster",
+	f.log.Info("creating a new cluster, because no trust bundle is published in this namespace",
 		"config_map", f.home.ConfigMapName())
 	origin.Unclaimed = true
 	return origin, nil
@@ -225,8 +226,8 @@ func (f *former) restoreBackup(ctx context.Context, d *datadir.Dir) error {
 		return err
 	}
 	h, s := res.Backup.Header, res.State
-	f.log.Warn("this member has restored the cluster from a backup: repeat what was changed since, "+
-		"above all bans, evictions and revocations of compromised authorities",
+	f.log.Warn("restored the cluster from a backup; repeat all later changes, especially bans, evictions and "+
+		"revocations of compromised authorities",
 		"file", path, "made", h.CreatedAt, "by", h.Member, "entries", s.Entries, "agents", s.Agents,
 		"banned_agents", s.Banned, "trusted_authorities", res.Trusted)
 	return nil
@@ -268,12 +269,12 @@ func (f *former) joinByPod(ctx context.Context, d *datadir.Dir, roots []*x509.Ce
 		return acceptJoin(d, res)
 	}
 	if !reached {
-		err = errors.Join(err, fmt.Errorf("%w: ConfigMap %s says that there is a cluster, and no member of it "+
-			"answers. It may be starting. If it is left over from an installation whose volumes are gone, "+
-			"delete it (kubectl -n %s delete configmap %s), and %s-0 begins a new cluster; "+
-			"if the volumes were lost and there is a backup, see docs/BACKUP.md",
-			identity.ErrUnavailable, f.home.ConfigMapName(), f.c.Kubernetes.Namespace, kube.BundleConfigMap,
-			f.c.Kubernetes.StatefulSet))
+		err = errors.Join(err, fmt.Errorf("%w: ConfigMap %s shows that a cluster exists, but none of its members "+
+			"answers. They may still be starting. If their volumes were lost and you have a backup, see "+
+			"docs/BACKUP.md. If the ConfigMap is left over from an installation whose volumes are gone, delete it so "+
+			"that %s-0 creates a new cluster: `kubectl -n %s delete configmap %s`",
+			identity.ErrUnavailable, f.home.ConfigMapName(), f.c.Kubernetes.StatefulSet,
+			f.c.Kubernetes.Namespace, kube.BundleConfigMap))
 	}
 	return datadir.Origin{}, err
 }
@@ -343,7 +344,7 @@ func probe(ctx context.Context, dial func(context.Context, string) (net.Conn, er
 	defer cancel()
 	raw, err := dial(ctx, address)
 	if err != nil {
-		p.err = fmt.Errorf("asking who is at %s: %w", address, err)
+		p.err = fmt.Errorf("looking for a member at %s: %w", address, err)
 		return p
 	}
 	defer raw.Close()
@@ -351,7 +352,7 @@ func probe(ctx context.Context, dial func(context.Context, string) (net.Conn, er
 	conf.ServerName, _, _ = net.SplitHostPort(address) // a load balancer may route by it
 	c := tls.Client(raw, conf)
 	if err := c.HandshakeContext(ctx); err != nil {
-		p.err = fmt.Errorf("asking who is at %s: %w", address, err)
+		p.err = fmt.Errorf("looking for a member at %s: %w", address, err)
 		return p
 	}
 	for _, cert := range c.ConnectionState().PeerCertificates {
@@ -359,10 +360,11 @@ func probe(ctx context.Context, dial func(context.Context, string) (net.Conn, er
 	}
 	if p.id, err = x509svid.IDFromCert(c.ConnectionState().PeerCertificates[0]); err == nil &&
 		(p.id.TrustDomain() != td || identity.RoleOf(p.id) != identity.RoleMember) {
-		err = fmt.Errorf("%w: it is %s, no member of %s", identity.ErrUnauthenticated, p.id, td)
+		err = fmt.Errorf("%w: the server identifies as %s, which is not a CA member of trust domain %s",
+			identity.ErrUnauthenticated, p.id, td)
 	}
 	if err != nil {
-		p.err = fmt.Errorf("asking who is at %s: %w", address, err)
+		p.err = fmt.Errorf("looking for a member at %s: %w", address, err)
 	}
 	return p
 }

@@ -203,7 +203,7 @@ func TestFormWaits(t *testing.T) {
 		says   []string
 	}{
 		"another pod, before pod 0 has begun": {
-			"countersign-1", &fakeFormHome{}, nil, []string{"pod countersign-0 makes it"},
+			"countersign-1", &fakeFormHome{}, nil, []string{"Waiting for pod countersign-0"},
 		},
 		"pod 0, where a member answers": {
 			"countersign-0", &fakeFormHome{}, []string{"127.0.0.1:1", m.address},
@@ -361,7 +361,7 @@ func TestFormRestores(t *testing.T) {
 	d, f, log := newTestFormer(t, "countersign-0", home)
 	f.c.Backup.Dir, f.c.Backup.Key, f.c.Backup.Restore = dir, lost.Backup.Key, config.RestoreNewest
 	if _, err := f.formOnce(t.Context(), d); err == nil ||
-		!strings.Contains(err.Error(), "once no member of the lost cluster has answered") {
+		!strings.Contains(err.Error(), "no member of the old cluster is still running") {
 		t.Errorf("it does not wait for others that start: %v", err)
 	}
 	<-home.asked
@@ -374,7 +374,8 @@ func TestFormRestores(t *testing.T) {
 	<-home.asked
 	<-home.asked // the first answer has been said
 	cancel()
-	if err := <-done; err == nil || exists(d.File("member.json")) || !strings.Contains(log.String(), "none is intact") {
+	if err := <-done; err == nil || exists(d.File("member.json")) ||
+		!strings.Contains(log.String(), "no intact backup") {
 		t.Fatalf("%v; it says %s", err, log)
 	}
 

@@ -43,7 +43,7 @@ func (m *member) openDataDir(ctx context.Context, f *former) (*datadir.Dir, erro
 }
 
 // errCannotBootstrap marks a fault in the configuration, which retrying cannot mend.
-var errCannotBootstrap = errors.New("a new cluster is not begun")
+var errCannotBootstrap = errors.New("cannot create a new cluster")
 
 // newCluster makes the keyring of a new cluster, unless the configuration is invalid. An existing cluster runs with
 // such a configuration and reports itself as degraded.
@@ -67,7 +67,8 @@ func readJoinToken(ctx context.Context, c *config.Server) (node.Token, error) {
 	}
 	if t.Purpose != identity.JoinServer {
 		return node.Token{}, fmt.Errorf(
-			"%w: the token in %s admits an %s: make one with countersign token create --server",
+			"%w: the join token in %s is for an %s, not a member. To create a member token, run: `countersign token "+
+				"create --server`",
 			identity.ErrInvalid, c.JoinTokenFile, t.Purpose)
 	}
 	return t, nil
@@ -95,9 +96,9 @@ func (m *member) joinByToken(ctx context.Context, d *datadir.Dir) (datadir.Origi
 		Addresses: t.Addresses, Dialer: &m.dialer, TLS: tlsConf, Timeout: joinTimeout,
 		Explain: func(address string, err error) error {
 			if errors.Is(err, errWrongCluster) {
-				return fmt.Errorf("joining by %s: %w", address, err)
+				return fmt.Errorf("joining the cluster at %s: %w", address, err)
 			}
-			return fmt.Errorf("joining by %s: %w: %w", address, identity.ErrUnavailable, err)
+			return fmt.Errorf("joining the cluster at %s: %w: %w", address, identity.ErrUnavailable, err)
 		},
 	}
 	// Any other error is an answer: the token is spent, expired or wrong, and the other members would say the same.
@@ -119,7 +120,8 @@ func (m *member) joinByToken(ctx context.Context, d *datadir.Dir) (datadir.Origi
 }
 
 // errWrongCluster means that the peer is not in the token's cluster. The secret was not sent to it.
-var errWrongCluster = fmt.Errorf("%w: not a member of the token's cluster", identity.ErrUnauthenticated)
+var errWrongCluster = fmt.Errorf("%w: the server is not a member of the cluster that created the join token",
+	identity.ErrUnauthenticated)
 
 // joinTimeout is how long one member may take to answer a request to join.
 const joinTimeout = 30 * time.Second
@@ -130,7 +132,7 @@ func joinAt(ctx context.Context, conn *failover.Conn, req *memberv1.JoinRequest)
 	const maxAnswer = 256 << 20 // it has every authority that has not expired, also the revoked ones
 	res, err := memberv1.NewMemberClient(conn).Join(ctx, req, grpc.MaxCallRecvMsgSize(maxAnswer))
 	if err != nil {
-		return nil, fmt.Errorf("joining by %s: %w", conn.Address, api.FromStatus(err))
+		return nil, fmt.Errorf("joining the cluster at %s: %w", conn.Address, api.FromStatus(err))
 	}
 	return res, nil
 }
@@ -138,7 +140,8 @@ func joinAt(ctx context.Context, conn *failover.Conn, req *memberv1.JoinRequest)
 func acceptJoin(d *datadir.Dir, res *memberv1.JoinResponse) (datadir.Origin, error) {
 	defer clear(res.Keyring)
 	if res.TrustDomain != d.TrustDomain.Name() {
-		return datadir.Origin{}, fmt.Errorf("%w: the cluster's trust domain is %q, the configuration's %q",
+		return datadir.Origin{}, fmt.Errorf("%w: the cluster's trust domain is %q, but trust_domain in this member's "+
+			"configuration is %q",
 			identity.ErrInvalid, res.TrustDomain, d.TrustDomain.Name())
 	}
 	var authorities []identity.Authority

@@ -31,7 +31,7 @@ func (m *member) reportKEKWait(err error) {
 	}
 	text := err.Error()
 	if was := m.kekWait.Swap(&text); was == nil || *was != text {
-		m.log.Warn("waiting for the key-encryption key, without which this member cannot start: trying again",
+		m.log.Warn("waiting for the key-encryption key (seal.key), which this member needs to start",
 			"seal_key", m.c.Seal.Key, "error", err)
 	}
 }
@@ -77,8 +77,8 @@ func (m *member) monitorKEK(ctx context.Context) {
 	again := min(kekRetryInterval, m.kekCheckInterval)
 	monitor := task.Task{
 		Name: "test the key-encryption key", ReportedBy: "seal", Log: m.log.With("seal_key", m.c.Seal.Key),
-		Message: "the key-encryption key no longer opens this member's keyring: the member keeps running, " +
-			"but do not restart it until that is fixed",
+		Message: "the key-encryption key can no longer decrypt this member's keyring; the member keeps running, but " +
+			"do not restart it until that is fixed",
 		Backoff: retry.Backoff{Min: again, Max: again},
 	}
 	monitor.Every(ctx, m.kekCheckInterval, func(ctx context.Context) error { return m.kek.probe(ctx, m.hooks.now()) })
@@ -88,8 +88,8 @@ func (m *member) monitorKEK(ctx context.Context) {
 func (m *member) sealTrouble() []string {
 	var out []string
 	if since, err := m.kek.failing(); err != nil {
-		out = append(out, fmt.Sprintf("the key-encryption key has not opened this member's keyring since %s: "+
-			"it keeps running, but do not restart it until that is fixed: %v",
+		out = append(out, fmt.Sprintf("the key-encryption key has failed to decrypt this member's keyring since %s. "+
+			"The member keeps running, but do not restart it until this is fixed: %v",
 			since.UTC().Format(time.RFC3339), err))
 	}
 	if s := tokenExpiryWarning("seal.vault", m.data.Vault); s != "" {
@@ -107,7 +107,7 @@ func tokenExpiryWarning(setting string, client *vault.Client) string {
 	if end.IsZero() {
 		return ""
 	}
-	return fmt.Sprintf("the token in %s.token_file lasts until %s, and Vault does not renew it any longer: "+
-		"write a new one into the file",
+	return fmt.Sprintf("the Vault token in %s.token_file expires at %s and can no longer be renewed. Write a new "+
+		"token to the file",
 		setting, end.UTC().Format(time.RFC3339))
 }

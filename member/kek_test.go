@@ -146,7 +146,8 @@ func TestKeyInVault(t *testing.T) {
 		until(t, "it says what it waits for", func() bool {
 			err := m.member.ready()
 			return errors.Is(err, identity.ErrUnavailable) &&
-				strings.Contains(err.Error(), "waits for its key-encryption key") && strings.Contains(err.Error(), says)
+				strings.Contains(err.Error(), "waiting for its key-encryption key") &&
+				strings.Contains(err.Error(), says)
 		})
 	}
 	m := launchHere(t, dir, "m1", more, often)

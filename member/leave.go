@@ -62,13 +62,13 @@ func (m *member) leave(ctx context.Context) {
 	defer cancel()
 	isSurplus, err := surplus(ctx, m.home, m.c.Kubernetes.StatefulSet)
 	if err != nil {
-		m.log.Info("cannot tell whether this member is to leave the cluster before it ends: it stays a member",
+		m.log.Info("cannot tell whether the StatefulSet was scaled down; stopping without leaving the cluster",
 			"error", err)
 	}
 	if !isSurplus(m.c.Name) || m.node.Superseded() {
 		return
 	}
-	m.log.Info("the StatefulSet has no place for this member any more: it leaves the cluster")
+	m.log.Info("leaving the cluster, because the StatefulSet was scaled down")
 	backoff := retry.Backoff{Min: 250 * time.Millisecond, Max: 2 * time.Second}
 	for {
 		err := m.server.Leave(ctx)
@@ -84,8 +84,8 @@ func (m *member) leave(ctx context.Context) {
 			m.removeUnreachable(ctx, isSurplus)
 		}
 		if !backoff.Wait(ctx) {
-			m.log.Error("this member stops without having left the cluster, which still counts its vote: "+
-				"raise the replicas to start it again, or remove it with countersign cluster remove NAME",
+			m.log.Error("this member could not leave the cluster before stopping, and still counts towards the "+
+				"quorum; scale the StatefulSet up again, or remove the member with countersign cluster remove NAME",
 				"error", err)
 			return
 		}
@@ -94,7 +94,8 @@ func (m *member) leave(ctx context.Context) {
 		return
 	}
 	if err := m.data.MarkLeft(); err != nil {
-		m.log.Warn("cannot record that this member has left: delete its volume before it joins again", "error", err)
+		m.log.Warn("cannot record that this member has left the cluster; delete its volume before it joins again",
+			"error", err)
 	}
 }
 
@@ -104,8 +105,8 @@ func (m *member) keepsDivergedState() bool {
 	a := m.node.Agreement()
 	reason := cmp.Or(a.Diverged, a.Conflict, a.Disputed)
 	if reason != "" {
-		m.log.Error("this member was removed, but keeps its data because it differs from the cluster's: "+
-			"copy what you need from the volume, then delete its claim and the pod",
+		m.log.Error("this member was removed, but keeps its data because it differs from the cluster's; copy what "+
+			"you need from the volume, then delete the PersistentVolumeClaim and the pod",
 			"claim", "data-"+m.c.Name, "reason", reason)
 	}
 	return reason != ""
@@ -123,7 +124,7 @@ func (m *member) removeUnreachable(ctx context.Context, isSurplus func(pod strin
 			continue
 		}
 		if err := m.server.Release(ctx, x.ID); err != nil {
-			m.log.Info("cannot take out a member that is down, and that the StatefulSet has no place for: trying again",
+			m.log.Info("cannot remove an unreachable member after the StatefulSet was scaled down; trying again",
 				"member", x.ID, "error", err)
 		}
 	}
@@ -143,9 +144,8 @@ func (m *member) rejoinIfRemoved(ctx context.Context) error {
 	case <-m.node.Removed():
 	}
 	if m.node.Superseded() {
-		m.log.Error("the cluster was restored or recovered without this member, "+
-			"whose volume still has the earlier state: if nobody needs that state, "+
-			"delete the volume's claim and the pod, and it joins again",
+		m.log.Error("the cluster was restored or recovered without this member, whose volume still has the old data; "+
+			"if you do not need that data, delete the PersistentVolumeClaim and the pod so that the member joins again",
 			"claim", "data-"+m.c.Name)
 		return nil
 	}
@@ -156,6 +156,6 @@ func (m *member) rejoinIfRemoved(ctx context.Context) error {
 		return err
 	}
 	return fmt.Errorf(
-		"%w: this member was removed from the cluster while it was down: it joins anew when it is started again",
+		"%w: this member was removed from the cluster while it was down. It will join again when it restarts",
 		identity.ErrUnavailable)
 }

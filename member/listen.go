@@ -28,7 +28,7 @@ func (m *member) listen() error {
 		return err
 	}
 	if err := durable.MakeDirs(filepath.Dir(c.AdminSocket), 0o755); err != nil {
-		return fmt.Errorf("making the folder of admin_socket: %w", err)
+		return fmt.Errorf("creating the directory of admin_socket: %w", err)
 	}
 	if m.admin, err = m.bindAdmin(c.AdminSocket); err != nil {
 		return err
@@ -40,13 +40,14 @@ func (m *member) listen() error {
 func (m *member) listenTCP() (err error) {
 	c := m.c
 	if m.tcp, err = m.bind("tcp", c.Listen); err != nil {
-		return fmt.Errorf("listening (listen: %s): %w: stop the process that uses the port, or name another port",
+		return fmt.Errorf("cannot open the port (listen: %s): %w. Stop the process that uses the port, or choose "+
+			"another port",
 			c.Listen, err)
 	}
 	m.closers = append(m.closers, ignoreClosed(m.tcp))
 	if m.health, err = m.bind("tcp", c.Health); err != nil {
-		return fmt.Errorf("listening for health (health: %s): %w: stop the process that uses the port, "+
-			"or name another port",
+		return fmt.Errorf("cannot open the port (health: %s): %w. Stop the process that uses the port, or choose "+
+			"another port",
 			c.Health, err)
 	}
 	m.closers = append(m.closers, ignoreClosed(m.health))

@@ -191,7 +191,7 @@ func (m *member) serve(ctx context.Context, ready func()) (err error) {
 	defer func() {
 		// A start waits for its key and its cluster. To be stopped meanwhile is no failure.
 		if err != nil && m.serving.Load() == nil && errors.Is(shutdown.Err(), context.Canceled) {
-			log.Info("member stopped before it had started", "reason", err)
+			log.Info("member stopped during startup", "reason", err)
 			err = nil
 		}
 		err = errors.Join(err, m.close())

@@ -101,7 +101,7 @@ func (m *member) loadKnown() error {
 	}
 	if all := m.store.Authorities(); len(all) > 0 {
 		if err := m.ca.SetAuthorities(all, m.openKey); err != nil { // /ready says so, too
-			m.log.Warn("this member starts without a usable authority, and cannot sign yet: trying again",
+			m.log.Warn("this member starts without a usable authority, and cannot sign yet; trying again",
 				"error", err)
 		}
 	}
@@ -162,7 +162,8 @@ func (m *member) replicate(ctx context.Context) error {
 	m.holdsLevelSince, err = levelhold.Since(m.data.File("hold.json"), c.Cluster.HoldLevel,
 		levelhold.Program{Release: m.version, Level: m.highestLevel}, m.hooks.now().UTC())
 	if err != nil {
-		m.log.Warn("cannot record since when the level is held: check may remind of it at the wrong time", "error", err)
+		m.log.Warn("cannot record when cluster.hold_level took effect; the reminder to finish the upgrade may come "+
+			"at the wrong time", "error", err)
 	}
 	m.node, err = raft.Open(raft.Config{
 		ID: c.Name, Address: c.Advertise, Dir: m.data.File("raft"), Machine: m.store, Listener: m.port.Raft(),

@@ -25,10 +25,11 @@ func (m *member) checkNoCluster(ctx context.Context) error {
 	f.dialer.Lookup = m.dialer.Lookup
 	for _, p := range f.probePeers(ctx) {
 		if p.err == nil {
-			return fmt.Errorf("%w: data_dir %s is empty, but %s answers at %s (cluster.peers), so this member does "+
-				"not begin a second cluster. If its disk is not mounted, mount it. If its data is lost, run "+
-				"countersign cluster remove %s and countersign token create --server on another member, and set "+
-				"join_token_file here", identity.ErrPrecondition, m.c.DataDir, p.id, p.address, m.c.Name)
+			return fmt.Errorf("%w: data_dir %s is empty, but %s is already running at %s (cluster.peers), so this "+
+				"member will not create a second cluster. If the data disk is not mounted, mount it. If the data is "+
+				"lost, run \"countersign cluster remove %s\" and \"countersign token create --server\" on another "+
+				"member, and set join_token_file here",
+				identity.ErrPrecondition, m.c.DataDir, p.id, p.address, m.c.Name)
 		}
 		m.log.Info("no member answers at an address of cluster.peers", "error", p.err)
 	}
@@ -67,10 +68,11 @@ func (m *member) examinePeers(ctx context.Context, x *checkup.Report) {
 		}
 		if err := verify(p.chain, nil); err != nil {
 			x.Add(checkup.Error, "peer "+p.address,
-				fmt.Sprintf("%s answers there, and belongs to another cluster or was removed from this one: %v",
+				fmt.Sprintf("the server at this address (%s) belongs to another cluster or was removed from this "+
+					"one: %v",
 					p.id, err),
-				"compare countersign bundle show on both sides with what the agents trust; stop the member that is "+
-					"wrong, move its data_dir away and join it again (docs/OPERATIONS.md)")
+				"run \"countersign bundle show\" on both servers to see which has the root that your agents trust. "+
+					"Stop the other server, move its data_dir away and join it again (see docs/OPERATIONS.md)")
 		}
 	}
 }
@@ -78,7 +80,8 @@ func (m *member) examinePeers(ctx context.Context, x *checkup.Report) {
 func (m *member) examineDuplicates(x *checkup.Report) {
 	found := m.node.Duplicates()
 	for _, id := range slices.Sorted(maps.Keys(found)) {
-		x.Add(checkup.Error, "member "+id, found[id], "disable the service on the machine that is not meant to "+
-			"stay; if that is the running one, the other's log says how to go on; this finding ends after ten minutes")
+		x.Add(checkup.Error, "member "+id, found[id], "disable the service on the machine that you do not want to "+
+			"keep. To keep the instance that was stopped, follow the steps in its log. This finding clears after ten "+
+			"minutes")
 	}
 }

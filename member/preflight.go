@@ -174,7 +174,8 @@ func preflightKEK(ctx context.Context, c *config.Server, writable func(dir strin
 		err = writable(filepath.Dir(u.Path))
 	}
 	if err != nil {
-		return fmt.Errorf("the member cannot create %s (docs/SEALING.md shows how to): %w", u.Path, err)
+		return fmt.Errorf("the member cannot create the key file %s (%w). To create it yourself, see docs/SEALING.md",
+			u.Path, err)
 	}
 	return nil
 }

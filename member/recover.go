@@ -17,8 +17,8 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 	}
 	raise := task.Task{
 		Name: "finish the recovery", Log: m.log, Backoff: retry.Backoff{Min: time.Second, Max: time.Second},
-		Message: "cannot raise the bundle's sequence after the recovery, and agents refuse the bundle until then: " +
-			"trying again",
+		Message: "cannot raise the trust bundle's sequence number after the recovery, so agents reject the bundle " +
+			"for now; trying again",
 	}
 	raise.Every(ctx, time.Second, func(ctx context.Context) error {
 		b := m.store.Bundle()
@@ -31,7 +31,7 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 		if err := m.data.FinishRecovery(); err != nil {
 			return err
 		}
-		m.log.Info("the bundle goes on above all that the lost members can have published",
+		m.log.Info("recovery finished; raised the trust bundle's sequence number so that agents accept the bundle",
 			"sequence", m.store.Bundle().Sequence)
 		return task.ErrFinished
 	})

@@ -94,7 +94,8 @@ func Rehearse(ctx context.Context, c *config.Server, path string, p backups.Prog
 	ctx, cancel := context.WithTimeout(ctx, rehearsalTimeout)
 	defer cancel()
 	if err := newMember(own, slog.New(slog.DiscardHandler)).signAlone(ctx, tcp); err != nil {
-		return nil, fmt.Errorf("%s is intact, but the member restored from it does not issue: %w", path, err)
+		return nil, fmt.Errorf("the backup %s is intact, but a test member restored from it cannot issue "+
+			"certificates: %w", path, err)
 	}
 	return &Rehearsal{
 		Backup: res.Backup, Age: began.Sub(res.Backup.Header.CreatedAt).Seconds(), Seconds: time.Since(began).Seconds(),
@@ -119,9 +120,9 @@ func checkMemory(cgroup string) error {
 	for line := range strings.Lines(string(stat)) {
 		text, ok := strings.CutPrefix(line, "anon ")
 		if used, err := strconv.ParseUint(strings.TrimSpace(text), 10, 64); ok && err == nil && used > limit/2 {
-			return fmt.Errorf("%w: %d of the %d MiB that this container may have are in use, "+
-				"and a rehearsal needs as much again: the running member could be killed; "+
-				"raise the limit (members.resources), or rehearse elsewhere",
+			return fmt.Errorf("%w: not enough memory for a test restore. This container uses %d of its %d MiB, and "+
+				"the test would double that, so the running member could be killed. Raise the limit "+
+				"(members.resources), or run the rehearsal elsewhere",
 				identity.ErrPrecondition, used>>20, limit>>20)
 		}
 	}
@@ -134,7 +135,7 @@ func makeRehearsalDir(c *config.Server, room uint64) (dir string, release func()
 	for _, at := range []string{filepath.Dir(filepath.Clean(c.DataDir)), os.TempDir()} {
 		var fs unix.Statfs_t
 		if err := unix.Statfs(at, &fs); err == nil && fs.Bavail*uint64(fs.Bsize) < room {
-			errs = append(errs, fmt.Errorf("%s has %d MiB free, and a rehearsal of this backup needs %d",
+			errs = append(errs, fmt.Errorf("%s has %d MiB free, but a test restore of this backup needs %d MiB",
 				at, fs.Bavail*uint64(fs.Bsize)>>20, room>>20+1))
 			continue
 		}
@@ -145,7 +146,7 @@ func makeRehearsalDir(c *config.Server, room uint64) (dir string, release func()
 		}
 		lock, err := durable.Lock(filepath.Join(dir, "lock"))
 		if err != nil {
-			return "", nil, fmt.Errorf("another rehearsal is under way: %w", err)
+			return "", nil, fmt.Errorf("another backup rehearsal is running: %w", err)
 		}
 		empty := func() error {
 			return errors.Join(os.RemoveAll(filepath.Join(dir, "data")), os.RemoveAll(filepath.Join(dir, "audit")))
@@ -157,7 +158,7 @@ func makeRehearsalDir(c *config.Server, room uint64) (dir string, release func()
 			return errors.Join(empty(), os.Remove(filepath.Join(dir, "lock")), os.Remove(dir), lock.Close())
 		}, nil
 	}
-	return "", nil, fmt.Errorf("making a folder to restore into: %w", errors.Join(errs...))
+	return "", nil, fmt.Errorf("creating a directory to restore into: %w", errors.Join(errs...))
 }
 
 // signAlone starts a member's state and authorities, and returns once it has signed by them.
@@ -188,7 +189,8 @@ func (m *member) signAlone(ctx context.Context, tcp net.Listener) (err error) {
 	return g.Wait()
 }
 
-var errAlone = fmt.Errorf("%w: a rehearsal speaks to nobody", identity.ErrUnavailable)
+var errAlone = fmt.Errorf("%w: connections to other members are disabled during a backup rehearsal",
+	identity.ErrUnavailable)
 
 func (m *member) checkSigning(ctx context.Context) error {
 	for { // until it leads itself
@@ -197,7 +199,7 @@ func (m *member) checkSigning(ctx context.Context) error {
 			break
 		}
 		if !retry.Sleep(ctx, 50*time.Millisecond) {
-			return fmt.Errorf("it does not lead itself: %w", err)
+			return fmt.Errorf("the restored member did not become the leader: %w", err)
 		}
 	}
 	all := m.store.Authorities()
@@ -213,7 +215,8 @@ func (m *member) checkSigning(ctx context.Context) error {
 	}
 	if id, err := identity.MemberID(m.td, m.c.Name); err != nil || len(c.Leaf.URIs) != 1 ||
 		c.Leaf.URIs[0].String() != id.String() {
-		return fmt.Errorf("%w: what it signed is not for %s", identity.ErrUnavailable, id)
+		return fmt.Errorf("%w: the restored member's test certificate does not have the expected SPIFFE ID %s",
+			identity.ErrUnavailable, id)
 	}
 	return nil
 }

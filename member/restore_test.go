@@ -178,7 +178,7 @@ func TestRestoreReusesNothing(t *testing.T) {
 		}
 		if steps := strings.Join(res.Next, "\n"); !strings.Contains(steps, "in the backup: 2, banned: 1") ||
 			!strings.Contains(steps, "token create --server") ||
-			!strings.Contains(steps, "no member of the lost cluster") {
+			!strings.Contains(steps, "no member of the old cluster") {
 			t.Errorf("next steps: %s", steps)
 		}
 		m, w, stop = startMember(t, c)
@@ -334,19 +334,20 @@ func TestRestoreRefuses(t *testing.T) {
 		words []string
 	}{
 		"a flipped byte": {
-			flipped(good, len(good)-100), nil, identity.ErrInvalid, []string{"damaged in bytes", "take another one"},
+			flipped(good, len(good)-100), nil, identity.ErrInvalid, []string{"damaged in bytes", "Use another backup"},
 		},
 		"a flipped byte of header": {flipped(good, 60), nil, identity.ErrInvalid, []string{"damaged in bytes 19 to "}},
 		"cut off": {
 			good[:len(good)-1], nil, identity.ErrInvalid,
-			[]string{fmt.Sprintf("at byte %d", len(good)-1), "lacks the 1 bytes"},
+			[]string{fmt.Sprintf("at byte %d", len(good)-1), "truncated by 1 byte."},
 		},
 		"with more behind": {
 			append(bytes.Clone(good), 0), nil, identity.ErrInvalid, []string{fmt.Sprintf("at byte %d", len(good))},
 		},
 		"empty": {nil, nil, identity.ErrInvalid, []string{"at byte 0", "empty"}},
 		"not a backup": {
-			[]byte("SQLite format 3\x00 and so on"), nil, identity.ErrInvalid, []string{"at byte 0", "begins with"},
+			[]byte("SQLite format 3\x00 and so on"), nil, identity.ErrInvalid,
+			[]string{"at byte 0", "does not start with"},
 		},
 		"another trust domain": {good, func(c *config.Server) {
 			c.TrustDomain = "other.org"
@@ -361,7 +362,7 @@ func TestRestoreRefuses(t *testing.T) {
 		},
 		"of a member without its state": {
 			made(backup.Header{TrustDomain: "example.org"}, emptyState(t, "example.org")), nil, identity.ErrInvalid,
-			[]string{"holds no authority", "take another one"},
+			[]string{"contains no certificate authority", "Use another backup"},
 		},
 		"no state": {
 			made(backup.Header{TrustDomain: "example.org"}, "this is no state"), nil, identity.ErrInvalid,
@@ -592,7 +593,7 @@ func TestRestoreCrashes(t *testing.T) {
 			continue
 		default:
 			if !errors.Is(err, identity.ErrPrecondition) ||
-				!strings.Contains(err.Error(), "a restore of a backup broke off") {
+				!strings.Contains(err.Error(), "was interrupted. Empty the directory, or repeat the restore") {
 				t.Errorf("after %v a member starts with %v", done, err)
 			}
 		}

@@ -57,7 +57,7 @@ func (m *member) restoreRevocations(ctx context.Context) {
 	if m.store.Revocations().Len() == 0 {
 		return
 	}
-	const message = "cannot put back the revocations that the state has lost: trying again"
+	const message = "cannot restore the revocations that are missing from the cluster's state; trying again"
 	waits := retry.Backoff{Min: 100 * time.Millisecond, Max: 5 * time.Second}
 	warnOfUpgrade := sync.OnceFunc(func() { m.log.Warn(message, "error", errPeopleByName) })
 	restore := task.Task{Name: "restore lost revocations", Log: m.log, Message: message, Backoff: waits}
@@ -77,7 +77,7 @@ func (m *member) restoreRevocations(ctx context.Context) {
 	})
 }
 
-var errPeopleByName = errors.New("until the upgrade is finished, other members know revoked people only by their names")
+var errPeopleByName = errors.New("until the upgrade is finished, other members match revoked users by name only")
 
 func (m *member) putBackRevocations(ctx context.Context) error {
 	writer, n := m.store.Writer(m.node), 0
@@ -98,7 +98,7 @@ func (m *member) putBackRevocations(ctx context.Context) error {
 		n++
 	}
 	if n > 0 {
-		m.log.Info("this member has put back revocations that the state had lost", "revocations", n)
+		m.log.Info("restored revocations that were missing from the cluster's state", "revocations", n)
 	}
 	return unfinished
 }

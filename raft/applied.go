@@ -33,7 +33,7 @@ type lastRun struct {
 func (n *Node) loadApplied() lastRun {
 	r, err := n.folder.ReadApplied()
 	if err != nil && !errors.Is(err, fs.ErrNotExist) { // a new folder has none, nor has that of an older release
-		n.log.Warn("cannot read how far the log was applied: this member waits for a leader to tell it",
+		n.log.Warn("cannot read the last applied Raft index; this member needs a leader to catch up",
 			"file", n.folder.AppliedPath(), "error", err)
 	}
 	last, _ := n.logs.LastIndex()
@@ -45,9 +45,9 @@ func (n *Node) loadApplied() lastRun {
 	case n.inSnapshot(r):
 		return lastRun{last: last}
 	}
-	n.log.Error("the log lacks an entry that this member had applied: it is an older copy, or another's; "+
-		"this member does not vote until it has caught up with a leader. If none can be elected, run "+
-		"countersign cluster recover on the member with the newest data, or restore a backup",
+	n.log.Error("the Raft log lacks an entry that this member had applied, so it is an older copy or belongs to "+
+		"another member. This member does not vote until it has caught up with a leader. If no leader can be "+
+		"elected, run countersign cluster recover on the member with the newest data, or restore a backup",
 		"entry", r.Index, "log_ends_at", last)
 	return lastRun{had: r.Index, last: last}
 }
@@ -72,7 +72,7 @@ func (n *Node) readWitness() (r disk.Applied) {
 		r, err = disk.ParseApplied(raw)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		n.log.Warn("cannot tell whether the raft folder is an older copy: this member takes it as it is",
+		n.log.Warn("cannot check whether the raft directory is an older copy; using it as it is",
 			"file", n.cfg.Witness, "error", err)
 	}
 	return r
@@ -103,7 +103,7 @@ func (n *Node) hadBefore() uint64 {
 	return 0
 }
 
-var errLostEntries = errors.New("this member has lost part of its log, and does not vote until it has caught up")
+var errLostEntries = errors.New("this member has lost part of its Raft log, and does not vote until it has caught up")
 
 // lostEntries reports whether this member may lack entries that it acknowledged. Its vote could then elect a leader
 // that lacks them too.
@@ -135,8 +135,8 @@ func (n *Node) persistApplied() {
 		at = time.Now()
 		err := n.saveApplied(applied)
 		if err != nil && !failing {
-			n.log.Warn("cannot save how far the log was applied: after a crash, "+
-				"this member will need a leader to catch up",
+			n.log.Warn("cannot save the last applied Raft index; after a crash, this member will need a leader to "+
+				"catch up",
 				"error", err)
 		}
 		if failing = err != nil; failing {
@@ -159,7 +159,7 @@ func (n *Node) replay() {
 		at, err = n.fsm.replay(n.logs, at, n.lastRun.had)
 	}
 	if err != nil {
-		n.log.Warn("cannot replay the local log: this member waits for a leader to catch up", "error", err)
+		n.log.Warn("cannot replay the local Raft log; this member needs a leader to catch up", "error", err)
 	}
 }
 
@@ -180,6 +180,7 @@ func (n *Node) WaitComplete(ctx context.Context) error {
 	if n.fsm.wait(ctx, n.ctx.Done(), need) {
 		return nil
 	}
-	return fmt.Errorf("the state ends at entry %d, and this member may have had up to entry %d before it was restarted",
+	return fmt.Errorf("this member has applied the Raft log only up to entry %d, but may have reached entry %d "+
+		"before its restart",
 		n.fsm.appliedIndex(), need)
 }

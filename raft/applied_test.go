@@ -126,29 +126,29 @@ func TestCrashAroundTheRecord(t *testing.T) {
 	}{
 		"written": {file: last, has: abc},
 		"before the last write": {
-			file: first, has: abc[:1], says: fmt.Sprintf("may have had up to entry %d", r.Index),
+			file: first, has: abc[:1], says: fmt.Sprintf("may have reached entry %d", r.Index),
 		},
-		"before the first write":       {has: nil, says: "may have had up to"},
+		"before the first write":       {has: nil, says: "may have reached"},
 		"a clean end":                  {file: last, kept: 3, has: abc},
 		"a clean end of an older one":  {kept: 3, has: abc},
 		"a clean end after a crash":    {file: last, kept: 1, has: abc},
-		"the same of an older release": {kept: 1, has: abc[:1], says: "may have had up to"},
+		"the same of an older release": {kept: 1, has: abc[:1], says: "may have reached"},
 		"written half": {
-			file: last[:len(last)/2], says: "may have had up to", log: "cannot read how far",
+			file: last[:len(last)/2], says: "may have reached", log: "cannot read the last applied",
 		},
-		"empty":         {file: []byte{}, says: "may have had up to", log: "cannot read how far"},
-		"a flipped bit": {file: flipped, says: "may have had up to", log: "cannot read how far"},
+		"empty":         {file: []byte{}, says: "may have reached", log: "cannot read the last applied"},
+		"a flipped bit": {file: flipped, says: "may have reached", log: "cannot read the last applied"},
 		"of a newer release": {
-			file: bytes.Replace(last, []byte("version 1"), []byte("version 2"), 1), says: "may have had up to",
-			log: "cannot read how far",
+			file: bytes.Replace(last, []byte("version 1"), []byte("version 2"), 1), says: "may have reached",
+			log: "cannot read the last applied",
 		},
 		"of another log": {
-			file: disk.Applied{Index: r.Index, Sum: r.Sum + 1}.Marshal(), says: "may have had up to",
-			log: "the log lacks an entry",
+			file: disk.Applied{Index: r.Index, Sum: r.Sum + 1}.Marshal(), says: "may have reached",
+			log: "Raft log lacks an entry",
 		},
 		"of a log that went on longer": {
 			file: disk.Applied{Index: r.Index + 7, Sum: r.Sum}.Marshal(),
-			says: fmt.Sprintf("may have had up to entry %d", r.Index+7), log: "the log lacks an entry",
+			says: fmt.Sprintf("may have reached entry %d", r.Index+7), log: "Raft log lacks an entry",
 		},
 	} {
 		t.Run(name, func(t *testing.T) { // sequentially, because they reuse the addresses
@@ -197,7 +197,7 @@ func TestCrashAroundTheRecord(t *testing.T) {
 				}
 			}
 			if said := logged.String(); !strings.Contains(said, tc.log) ||
-				tc.log == "" && strings.Contains(said, "how far") {
+				tc.log == "" && strings.Contains(said, "last applied Raft index") {
 				t.Errorf("it logs %s", said)
 			}
 			for _, o := range twins.others(alone) {

@@ -144,7 +144,7 @@ func (c *pilot) readdress(id hraft.ServerID, address string) {
 		n.log.Info("member has a new address", "member", id, "address", address)
 		delete(c.unmoved, id)
 	case c.unmoved[id] != address:
-		n.log.Warn("cannot record a member's new address: trying again",
+		n.log.Warn("cannot record a member's new address; trying again",
 			"member", id, "address", address, "error", err)
 		c.unmoved[id] = address
 	}
@@ -173,7 +173,7 @@ func (c *pilot) recordRound(
 		switch answered := stats[id] != nil && stats[id].LastContact != math.MaxInt64; {
 		case answered:
 			if k.down {
-				c.n.log.Info("member answers again", "member", id)
+				c.n.log.Info("member is reachable again", "member", id)
 			}
 			k.failing, k.failed, k.down = time.Time{}, time.Time{}, false
 		case k.failing.IsZero() || gap:
@@ -182,8 +182,8 @@ func (c *pilot) recordRound(
 			k.failed = now
 			if !k.down && k.failed.Sub(k.failing) > 4*c.n.cfg.HeartbeatTimeout {
 				k.down = true
-				c.n.log.Warn("member does not answer, so the cluster can survive one failure less: "+
-					"start it, or check the network to it", "member", id, "address", s.Address)
+				c.n.log.Warn("member is unreachable, which reduces the cluster's fault tolerance; start the member, "+
+					"or check the network to it", "member", id, "address", s.Address)
 			}
 		}
 	}
@@ -256,7 +256,7 @@ func (c *pilot) RemoveFailedServer(s *autopilot.Server) {
 		n.log.Warn("cannot remove a member that has been unreachable for too long", "member", s.ID, "error", err)
 		return
 	}
-	n.log.Warn("member did not answer for too long and was removed; to join again it needs an empty data folder",
+	n.log.Warn("removed a member that was unreachable for too long; it needs an empty data directory to join again",
 		"member", s.ID, "address", s.Address, "after", n.cfg.RemoveDeadAfter)
 }
 

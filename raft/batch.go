@@ -60,7 +60,7 @@ func (n *Node) enqueue(ctx context.Context, cmd []byte) (<-chan outcome, error) 
 	case <-n.ctx.Done():
 	}
 	n.inflight.done()
-	return nil, fmt.Errorf("%w: too many commands are waiting", errNotExecuted)
+	return nil, fmt.Errorf("%w: too many writes are queued", errNotExecuted)
 }
 
 // runBatches gives raft the commands that came while the batch before was being committed. A batch costs every member
@@ -135,7 +135,7 @@ func answerOf(f hraft.ApplyFuture) (answer, error) {
 		return answer{}, classify(err)
 	}
 	if err, stopped := f.Response().(error); stopped {
-		return answer{}, fmt.Errorf("%w: the command is in the log, but %w", ErrUnknownOutcome, err)
+		return answer{}, fmt.Errorf("%w: the change was written to the Raft log, but %w", ErrUnknownOutcome, err)
 	}
 	result, _ := f.Response().([]byte)
 	return answer{index: f.Index(), result: result}, nil

@@ -184,7 +184,8 @@ func (n *Node) compare() (conclusive bool) {
 	case t.isMajority(t.otherHistory):
 		n.diverge(fmt.Sprintf("%s; the majority (%s) follows that leader", before.Conflict, joinSorted(t.otherHistory)))
 	case t.otherState != nil:
-		n.diverge(fmt.Sprintf("at entry %d it differs from the majority (%s)", index, joinSorted(t.otherState)))
+		n.diverge(fmt.Sprintf("this member differs from the majority (%s) at Raft entry %d",
+			joinSorted(t.otherState), index))
 	case t.isMajority(t.witnesses[own]) || t.isMajority(t.same) && len(t.differing) == 0:
 		n.confirm(index, t.isMajority(t.witnesses[own]) || len(t.same) == t.voters)
 	default:
@@ -193,7 +194,7 @@ func (n *Node) compare() (conclusive bool) {
 	}
 	if q.Conflict && n.Agreement().Diverged == "" && index >= before.conflictAt.Index &&
 		slices.Contains(q.Voters, n.cfg.ID) && n.raft.CurrentTerm() == q.Term {
-		n.log.Warn("a majority shares this member's history and the leader does not; starting an election")
+		n.log.Warn("the leader's Raft log conflicts with that of the majority; starting an election")
 		n.campaign()
 	}
 	return true
@@ -240,7 +241,8 @@ func (n *Node) pollVoters(members []Member, q *digestQuestion, own Digest) *tall
 		if st.ID == leader {
 			awaitLeader = false
 			if a.LeaderLast != 0 && a.LeaderLast < q.Index {
-				n.conflict(q.Term, q.Index, fmt.Sprintf("it has applied entry %d, but the log of leader %s ends at %d",
+				n.conflict(q.Term, q.Index, fmt.Sprintf("this member has applied entry %d, but the log of leader %s "+
+					"ends at %d",
 					q.Index, leader, a.LeaderLast))
 			}
 		}
@@ -285,7 +287,7 @@ func (n *Node) confirm(index uint64, beyondDoubt bool) {
 				d.Snapshot = 0
 			}
 		}); err != nil {
-			n.log.Warn("recording that the installed snapshot is confirmed failed", "error", err)
+			n.log.Warn("cannot record that the installed snapshot matches the other members", "error", err)
 		}
 	}
 	n.updateAgreement(func(a *Agreement) { a.Disputed, a.ConfirmedAt = "", time.Now() })
@@ -297,11 +299,12 @@ func (n *Node) dispute(index uint64, differing []string) {
 		return
 	}
 	if n.Agreement().Disputed == "" {
-		n.log.Error("members hold different states, and none has a majority; "+seeRunbook,
+		n.log.Error("the members have different data, and no majority agrees; "+seeRunbook,
 			"entry", index, "differs_from", differing)
 	}
 	n.updateAgreement(func(a *Agreement) {
-		a.Disputed = fmt.Sprintf("its state at entry %d differs from that of %s, and no state has a majority",
+		a.Disputed = fmt.Sprintf("this member's state at Raft entry %d differs from that of %s, and no majority of "+
+			"members agrees",
 			index, joinSorted(differing))
 	})
 }

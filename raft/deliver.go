@@ -95,7 +95,7 @@ func (t *transport) deliver(conn *trackedConn, rpc hraft.RPC) hraft.RPCResponse 
 	switch req := rpc.Command.(type) {
 	case *hraft.AppendEntriesRequest:
 		if err := t.n.noteJoining(req); err != nil {
-			t.n.log.Warn("refusing the leader's entries", "error", err)
+			t.n.log.Warn("rejecting the leader's log entries", "error", err)
 			return hraft.RPCResponse{Error: err}
 		}
 		// The library would commit up to the end of this member's log, which may have entries that the leader lacks.
@@ -131,7 +131,7 @@ func (t *transport) installSnapshot(
 		return t.call(rpc, conn.done)
 	}
 	if err := t.n.saveDoubts(func(d *disk.Doubts) { d.Snapshot = req.LastLogIndex }); err != nil {
-		t.n.log.Warn("refusing the leader's snapshot, because this member cannot record its arrival: check the disk",
+		t.n.log.Warn("rejecting the leader's snapshot, because a write to the data directory failed; check the disk",
 			"error", err)
 		conn.Close() // the unread snapshot is in the way of the next request
 		return hraft.RPCResponse{Error: err}

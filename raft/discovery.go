@@ -93,7 +93,7 @@ func (n *Node) askHint(ctx context.Context, address string) {
 	}
 	st, err := parseStatus(a.result)
 	if err != nil {
-		n.log.Warn("cannot decode the status from a member's address, so it is ignored: check what listens there",
+		n.log.Warn("ignoring an invalid status response; check which process listens at this member address",
 			"address", address, "error", err)
 		return
 	}
@@ -149,11 +149,11 @@ type bookEntry struct {
 func marshalBook(entries []bookEntry) ([]byte, error) {
 	raw, err := json.Marshal(entries)
 	if err != nil {
-		return nil, fmt.Errorf("encoding the book of addresses: %w", err)
+		return nil, fmt.Errorf("encoding the members' addresses: %w", err)
 	}
 	b, err := json.Marshal(bookFile{bookVersion, disk.Checksum(raw), raw})
 	if err != nil {
-		return nil, fmt.Errorf("encoding the book of addresses: %w", err)
+		return nil, fmt.Errorf("encoding the members' addresses: %w", err)
 	}
 	return b, nil
 }
@@ -168,19 +168,20 @@ func parseBook(b []byte) ([]bookEntry, error) {
 		return nil, fmt.Errorf("the checksum does not match: %w", disk.ErrCorrupt)
 	}
 	if f.Version != bookVersion {
-		return nil, fmt.Errorf("version %d, this program reads version %d", f.Version, bookVersion)
+		return nil, fmt.Errorf("the file has format version %d, but this release reads version %d",
+			f.Version, bookVersion)
 	}
 	var entries []bookEntry
 	if err := json.Unmarshal(f.Entries, &entries); err != nil {
 		return nil, fmt.Errorf("%w: %w", err, disk.ErrCorrupt)
 	}
 	if again, err := marshalBook(entries); err != nil || !bytes.Equal(again, b) {
-		return nil, fmt.Errorf("it is not as it was written: %w", disk.ErrCorrupt)
+		return nil, fmt.Errorf("the file of member addresses was modified after it was written: %w", disk.ErrCorrupt)
 	}
 	for _, e := range entries {
 		for _, a := range e.Addresses {
 			if !validAddress(e.ID, a) {
-				return nil, fmt.Errorf("member %.64q at address %.64q: %w", e.ID, a, disk.ErrCorrupt)
+				return nil, fmt.Errorf("invalid member name %.64q or address %.64q: %w", e.ID, a, disk.ErrCorrupt)
 			}
 		}
 	}

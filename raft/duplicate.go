@@ -21,7 +21,7 @@ const (
 	duplicateFor = 10 * time.Minute
 )
 
-var errDuplicate = errors.New("two processes run as one member")
+var errDuplicate = errors.New("two processes are running as the same member")
 
 // duplicate says that two processes ran as one member, because its folder was copied.
 type duplicate struct {
@@ -105,7 +105,7 @@ func (d *duplicates) answered(st status) {
 	d.learn(st)
 	if st.Incumbent != "" {
 		n.fail(fence.Set(n.cfg.Dir, fmt.Errorf(
-			"%w: a member named %q runs at %s already, says %s, and %s is a copy of its folder",
+			"%w: member %q is already running at %s (reported by %s), and %s is a copy of its data",
 			errDuplicate, n.cfg.ID, st.Incumbent, st.ID, n.cfg.Dir)))
 	}
 }
@@ -128,7 +128,7 @@ func (d *duplicates) record(x duplicate) {
 	}
 	d.found[x.ID] = x
 	if !had || former.Stopped != x.Stopped {
-		d.n.log.Error("two processes ran as one member, and the second was told to stop: disable one of them",
+		d.n.log.Error("two processes ran as the same member, and the second was told to stop; disable one of them",
 			"member", x.ID, "kept", x.Kept, "stopped", x.Stopped)
 	}
 }
@@ -148,8 +148,8 @@ func (d *duplicates) recent() []duplicate {
 func (n *Node) Duplicates() map[string]string {
 	out := map[string]string{}
 	for _, x := range n.duplicates.recent() {
-		out[x.ID] = fmt.Sprintf("two processes ran as this member at %s, one with a copy of the other's folder: "+
-			"the cluster works with the one at %s, and told the one at %s to stop",
+		out[x.ID] = fmt.Sprintf("two processes ran as this member at %s, one with a copy of the other's data "+
+			"directory. The cluster kept the process at %s, and told the process at %s to stop",
 			x.At.UTC().Format(time.RFC3339), x.Kept, x.Stopped)
 	}
 	return out

@@ -27,7 +27,7 @@ func TestPeersFile(t *testing.T) {
 		t.Errorf("peers.json is written as %s, %v", again, err)
 	}
 	if _, err := parseBook(bytes.Replace(book, []byte(`"version":1`), []byte(`"version":2`), 1)); err == nil ||
-		!strings.Contains(err.Error(), "version 2, this program reads version 1") {
+		!strings.Contains(err.Error(), "version 2, but this release reads version 1") {
 		t.Errorf("a newer peers.json: %v", err)
 	}
 }

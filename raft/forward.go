@@ -203,7 +203,7 @@ func (l *link) ask(ctx context.Context, req request) (answer, error) {
 	case f := <-reply:
 		return l.outcome(f)
 	default:
-		return answer{}, fmt.Errorf("%w: the connection to the leader at %s ended before its answer: %w",
+		return answer{}, fmt.Errorf("%w: the connection to the leader at %s closed before the leader answered: %w",
 			ErrUnknownOutcome, l.to.Address, l.err)
 	}
 }
@@ -264,7 +264,8 @@ func (l *link) read() {
 		f, err := readFrame(r)
 		if err != nil {
 			if errors.Is(err, errFrame) {
-				l.n.log.Warn("cannot decode the leader's answer, and reconnecting: compare the members' versions",
+				l.n.log.Warn("cannot decode the leader's response, so reconnecting; check that the members run "+
+					"compatible versions",
 					"address", l.to.Address, "error", err)
 			}
 			l.fail(err)

@@ -46,15 +46,15 @@ func TestGarbageToServer(t *testing.T) {
 		hang bool // half-close instead of waiting for the member to close
 		log  string
 	}{
-		"unknown first byte": {send: []byte("X"), log: "unknown byte"},
-		"http":               {send: []byte("GET / HTTP/1.1\r\n\r\n"), log: "unknown byte"},
+		"unknown first byte": {send: []byte("X"), log: "unknown protocol"},
+		"http":               {send: []byte("GET / HTTP/1.1\r\n\r\n"), log: "unknown protocol"},
 		"raft garbage":       {send: []byte("R\xffgarbage"), log: "raft: "},
-		"bad version":        {send: append([]byte("F"), header(9, 1, 1, 0)...), log: "frame version 9"},
+		"bad version":        {send: append([]byte("F"), header(9, 1, 1, 0)...), log: "protocol version 9"},
 		"bad kind":           {send: append([]byte("F"), header(1, 99, 1, 0)...), log: "frame kind 0x63"},
 		"an answer": {
 			send: append([]byte("F"), header(1, 0x81, 1, 0)...), log: "an answer instead of a request",
 		},
-		"oversize": {send: append([]byte("F"), header(1, 1, 1, 1<<31)...), log: "frame payload of 2147483648 bytes"},
+		"oversize": {send: append([]byte("F"), header(1, 1, 1, 1<<31)...), log: "too large (2147483648 bytes"},
 		"truncated header": {
 			send: append([]byte("F"), header(1, 1, 1, 0)[:6]...), hang: true, log: "reading frame header",
 		},

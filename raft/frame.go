@@ -63,7 +63,8 @@ func (k frameKind) known() bool {
 // appendFrame encodes a frame.
 func appendFrame(b []byte, f frame) ([]byte, error) {
 	if len(f.payload) > maxPayload {
-		return nil, fmt.Errorf("payload of %d bytes, the limit is %d: %w", len(f.payload), maxPayload, errFrame)
+		return nil, fmt.Errorf("the message is too large (%d bytes, the limit is %d): %w",
+			len(f.payload), maxPayload, errFrame)
 	}
 	b = append(b, frameVersion, byte(f.kind))
 	b = binary.BigEndian.AppendUint64(b, f.id)
@@ -82,15 +83,17 @@ func readFrame(r io.Reader) (frame, error) {
 		return frame{}, fmt.Errorf("reading frame header: %w", err)
 	}
 	if h[0] != frameVersion {
-		return frame{}, fmt.Errorf("frame version %d, this program speaks version %d: %w", h[0], frameVersion, errFrame)
+		return frame{}, fmt.Errorf("the other member uses protocol version %d, but this release uses version %d: %w",
+			h[0], frameVersion, errFrame)
 	}
 	f := frame{kind: frameKind(h[1]), id: binary.BigEndian.Uint64(h[2:10])}
 	if !f.kind.known() {
-		return frame{}, fmt.Errorf("frame kind %#x: %w", h[1], errFrame)
+		return frame{}, fmt.Errorf("unknown frame kind %#x: %w", h[1], errFrame)
 	}
 	n := binary.BigEndian.Uint32(h[10:14])
 	if n > maxPayload {
-		return frame{}, fmt.Errorf("frame payload of %d bytes, the limit is %d: %w", n, maxPayload, errFrame)
+		return frame{}, fmt.Errorf("the received message is too large (%d bytes, the limit is %d): %w",
+			n, maxPayload, errFrame)
 	}
 	// The buffer grows with the bytes received, not with the length that the header claims.
 	for have := 0; have < int(n); have = len(f.payload) {
@@ -118,7 +121,7 @@ func (a answer) payload() []byte {
 
 func parseAnswer(b []byte) (answer, error) {
 	if len(b) < 8 {
-		return answer{}, fmt.Errorf("answer of %d bytes: %w", len(b), errFrame)
+		return answer{}, fmt.Errorf("the response is too short (%d bytes): %w", len(b), errFrame)
 	}
 	a := answer{index: binary.BigEndian.Uint64(b)}
 	if len(b) > 8 {

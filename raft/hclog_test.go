@@ -58,7 +58,7 @@ func TestLossOfTheLeaderIsLoggedOnce(t *testing.T) {
 		want    string
 	}{
 		{"", 20, ""}, {"m1", 1, ""}, {"", 3, ""}, {"m2", 1, ""}, // a start, and a failover
-		{"", 100, "reaches no leader"}, {"m3", 100, "a leader again"},
+		{"", 100, "cannot reach a leader"}, {"m3", 100, "a leader again"},
 	} {
 		text.Reset()
 		for range c.seconds {

@@ -46,7 +46,7 @@ func (n *Node) Health(ctx context.Context) ([]MemberHealth, error) {
 // are not Reachable, and have no Problem while they are awaited.
 func (n *Node) HealthUntil(ctx context.Context, enough func([]MemberHealth) bool) ([]MemberHealth, error) {
 	if n.closing.Load() {
-		return nil, fmt.Errorf("asking the members: %w", ErrClosed)
+		return nil, fmt.Errorf("getting the members' status: %w", ErrClosed)
 	}
 	members := n.Members()
 	out, statuses := make([]MemberHealth, len(members)), make([]status, len(members))
@@ -59,7 +59,7 @@ func (n *Node) HealthUntil(ctx context.Context, enough func([]MemberHealth) bool
 	ask := func(i int) {
 		h, st := n.healthOf(asking, members[i])
 		if !h.Reachable && asking.Err() != nil {
-			h.Problem = "it had not answered when the others had"
+			h.Problem = "the member had not answered by the time the others had"
 		}
 		mu.Lock()
 		defer mu.Unlock()
@@ -83,7 +83,7 @@ func (n *Node) HealthUntil(ctx context.Context, enough func([]MemberHealth) bool
 	}
 	wg.Wait()
 	if err := ctx.Err(); err != nil {
-		return nil, fmt.Errorf("asking the members: %w", err)
+		return nil, fmt.Errorf("getting the members' status: %w", err)
 	}
 	markLeader(out, statuses, n.cfg.ID)
 	return out, nil
@@ -114,7 +114,7 @@ func (n *Node) healthOf(ctx context.Context, m Member) (MemberHealth, status) {
 	h.Applied, h.Last, h.Commit = st.Applied, st.Last, st.Commit
 	h.Problem, h.Impaired = st.Stalled, st.Impaired
 	if h.Problem == "" && st.Behind {
-		h.Problem = "it knows a leader, but has not caught up with it"
+		h.Problem = "the member has not caught up with the leader"
 	}
 	return h, st
 }
@@ -153,7 +153,8 @@ func markLeader(all []MemberHealth, statuses []status, self string) {
 			silence = healthWait
 		}
 		if i != leader && all[leader].Reachable && h.Voter && h.Problem == "" && h.LastContact > silence {
-			all[i].Problem = "it has not heard from the leader, " + all[leader].ID + ": can that connect to it?"
+			all[i].Problem = "the member has not heard from the leader, " + all[leader].ID + ". Check that the " +
+				"leader can connect to it"
 		}
 	}
 }
@@ -186,7 +187,7 @@ func (n *Node) ReadBarrier(ctx context.Context) error {
 				err = fmt.Errorf("%w: %w", err, ctx.Err())
 			}
 		}
-		return fmt.Errorf("making sure that a read is up to date: %w", err)
+		return fmt.Errorf("cannot confirm that this member's data is up to date: %w", err)
 	}
 	return n.WaitApplied(ctx, a.index)
 }
@@ -202,7 +203,7 @@ func (n *Node) readIndex() (answer, error) {
 	}
 	commit := n.raft.CommitIndex()
 	if !n.confirmTerm(n.ctx, term) {
-		return answer{}, fmt.Errorf("%w: a quorum did not confirm that this member leads", errNotExecuted)
+		return answer{}, fmt.Errorf("%w: a quorum did not confirm that this member is the leader", errNotExecuted)
 	}
 	if !n.leadsIn(term) {
 		return answer{}, fmt.Errorf("%w: %w", errNotExecuted, hraft.ErrNotLeader)

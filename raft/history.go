@@ -68,7 +68,7 @@ func (h *termHistory) withTerms(req *hraft.InstallSnapshotRequest) *hraft.Instal
 func (n *Node) loadTerms() {
 	starts, err := n.folder.ReadTerms()
 	if err != nil {
-		n.log.Warn("continuing without the history of terms", "error", err)
+		n.log.Warn("cannot read the history of Raft terms; continuing without it", "error", err)
 	}
 	n.terms.add(starts)
 }
@@ -76,7 +76,7 @@ func (n *Node) loadTerms() {
 func (n *Node) rememberTerms(starts []disk.Position) {
 	if all, changed := n.terms.add(starts); changed {
 		if err := n.folder.WriteTerms(all); err != nil {
-			n.log.Warn("saving the history of terms failed", "error", err)
+			n.log.Warn("cannot save the history of Raft terms", "error", err)
 		}
 	}
 }
@@ -109,7 +109,8 @@ func (n *Node) conflict(term, index uint64, reason string) {
 		}
 	})
 	if first {
-		n.log.Error("the leader's log contradicts this member's: it stops deciding and asks the voters; "+seeRunbook,
+		n.log.Error("the leader's Raft log conflicts with this member's, so this member stops serving requests while "+
+			"it compares with the others; "+seeRunbook,
 			"reason", reason)
 		n.agreement.conflicted.Notify()
 	}
@@ -120,8 +121,8 @@ func (n *Node) checkHistory(command any) {
 	h := n.committedHistory()
 	term := n.raft.CurrentTerm() // read after the end, so a leader of this term must have all entries up to there
 	conflict := func(leader []byte, term, index uint64) {
-		n.conflict(term, index, fmt.Sprintf("it has committed up to entry %d, but leader %s has a different entry %d; "+
-			"a member's disk was probably rolled back", h.end, leader, index))
+		n.conflict(term, index, fmt.Sprintf("this member has committed up to entry %d, but leader %s has a different "+
+			"entry %d; a member's disk was probably rolled back", h.end, leader, index))
 	}
 	switch c := command.(type) {
 	case *hraft.AppendEntriesRequest:

@@ -43,7 +43,7 @@ func (i *inbound) Addr() net.Addr { return i.conn.LocalAddr() }
 
 // Dial implements hraft.StreamLayer.
 func (i *inbound) Dial(hraft.ServerAddress, time.Duration) (net.Conn, error) {
-	return nil, errors.New("this transport only answers")
+	return nil, errors.New("this transport only accepts incoming connections")
 }
 
 // serve reads raft's requests from a connection until it ends, and passes them on.
@@ -96,7 +96,7 @@ func (t *transport) checkRPC(conn *trackedConn, rpc hraft.RPC) error {
 	}
 	if h, ok := rpc.Command.(hraft.WithRPCHeader); conn.peer != "" {
 		if !ok || string(h.GetRPCHeader().ID) != conn.peer {
-			return errors.New("it sends requests in another member's name")
+			return errors.New("the peer sent a Raft request under another member's name")
 		}
 	}
 	var term uint64
@@ -115,8 +115,8 @@ func (t *transport) checkRPC(conn *trackedConn, rpc hraft.RPC) error {
 		return nil
 	}
 	if own := t.n.raft.CurrentTerm(); eraOf(term) < eraOf(own) {
-		return fmt.Errorf("its term %d is of the cluster from before a recovery or restore, "+
-			"and this one is at term %d; stop that member, and join it again with an empty data folder",
+		return fmt.Errorf("the other member still has data from before the cluster was recovered or restored (Raft "+
+			"term %d, now %d). Stop that member, and join it again with an empty data directory",
 			term, own)
 	}
 	return nil

@@ -13,7 +13,7 @@ import (
 // before, it has a vote in some of them, and the first or a recovered member has the only one. It would elect itself
 // and begin a second history. So it does not campaign until its log has what the leader had committed when it joined.
 
-var errJoining = errors.New("this member has joined, and does not campaign until it has caught up")
+var errJoining = errors.New("this member has just joined, and cannot become the leader until it has caught up")
 
 // noteJoining records on disk how far an empty log has to get, before the append adds to it.
 func (n *Node) noteJoining(a *hraft.AppendEntriesRequest) error {

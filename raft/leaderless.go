@@ -31,8 +31,8 @@ func (l *leaderless) observe(leader string, now time.Time) {
 	case !l.warned && !now.Before(l.due):
 		l.warned = true
 		l.spawn(func() {
-			l.log.Warn("this member reaches no leader, so changes fail, and it stops issuing after max_staleness: " +
-				"start the other members, or check the network to them (countersign cluster status)")
+			l.log.Warn("this member cannot reach a leader, so changes fail, and it stops issuing after " +
+				"max_staleness; start the other members, or check the network to them (see countersign cluster status)")
 		})
 	}
 }

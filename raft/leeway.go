@@ -122,7 +122,8 @@ func (n *Node) followLeeway() {
 			continue
 		}
 		if timeout == n.leeway.most && given < timeout {
-			n.log.Info("heartbeats come late, so elections wait longer; look after the members' CPU and network",
+			n.log.Info("raised the election timeout, because heartbeats are arriving late; check the members' CPU "+
+				"load and network",
 				"timeout", timeout)
 		}
 		given = timeout

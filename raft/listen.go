@@ -106,7 +106,7 @@ func (m *mux) dispatch(conn *trackedConn) {
 	case connForward:
 		m.n.serve(conn)
 	default:
-		m.n.log.Warn("closing a connection that starts with an unknown byte; is the other member's program newer?",
+		m.n.log.Warn("closing a connection that uses an unknown protocol; the other member may run a newer release",
 			"remote", conn.RemoteAddr(), "byte", first[0])
 		conn.Close()
 	}
@@ -133,7 +133,7 @@ func (m *mux) dialOnce(ctx context.Context, id, address string, kind byte) (*tra
 	got := m.n.peer(conn)
 	if id != "" && got != "" && got != id {
 		conn.Close()
-		return nil, fmt.Errorf("member %q answers there: %w", got, errOther)
+		return nil, fmt.Errorf("the address belongs to member %q: %w", got, errOther)
 	}
 	conn.SetWriteDeadline(time.Now().Add(m.n.cfg.RPCTimeout))
 	if _, err := conn.Write([]byte{kind}); err != nil {
@@ -156,7 +156,7 @@ func (m *mux) dialOnce(ctx context.Context, id, address string, kind byte) (*tra
 var errDialing = errors.New("dialing member")
 
 // errOther means that a different member answered at the address.
-var errOther = errors.New("another member than the one dialed")
+var errOther = errors.New("connected to the wrong member")
 
 // peer is the authenticated member at the other end of a connection, "" if that is not known.
 func (n *Node) peer(conn net.Conn) string {
@@ -225,7 +225,7 @@ func (m *mux) track(t *trackedConn) (*trackedConn, error) {
 	}
 	if t.accepted && len(m.conns) >= maxConns {
 		defer m.mu.Unlock()
-		return nil, fmt.Errorf("%d connections are open", len(m.conns))
+		return nil, fmt.Errorf("too many open connections (%d)", len(m.conns))
 	}
 	m.conns[t] = struct{}{}
 	m.mu.Unlock()
@@ -265,7 +265,7 @@ func (m *mux) limitConns(t *trackedConn) {
 		return
 	}
 	if m.shouldWarn(t.peer) {
-		m.n.log.Warn("a member has too many connections to this one; ending the oldest",
+		m.n.log.Warn("another member has too many open connections; closing the oldest",
 			"member", t.peer, "limit", maxPeerConns)
 	}
 	oldest.Close()

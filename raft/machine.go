@@ -60,7 +60,7 @@ type Snapshot interface {
 }
 
 // errStopped is what entries get once the state machine cannot go on.
-var errStopped = errors.New("the state machine stopped applying")
+var errStopped = errors.New("the state machine stopped applying changes")
 
 // fsm lets hashicorp/raft drive a StateMachine, and knows how far it got.
 type fsm struct {
@@ -171,7 +171,8 @@ func (f *fsm) applyLocked(logs []*hraft.Log) []any {
 		f.mu.Lock()
 		f.stopped = true
 		f.mu.Unlock()
-		f.fail(fmt.Errorf("applying entry %d: %w; update this member or see the state machine's own error",
+		f.fail(fmt.Errorf("cannot apply Raft entry %d (%w). Look for the cause in this member's log, or upgrade the "+
+			"member if it runs an older release",
 			entries[done].Index, errStopped))
 	}
 	return answers
@@ -258,7 +259,8 @@ func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) {
 		return nil, fmt.Errorf("reading the state machine's index: %w", err)
 	}
 	if has < applied {
-		return nil, fmt.Errorf("the state machine is at entry %d but has answered entry %d; keeping the log",
+		return nil, fmt.Errorf("cannot take a Raft snapshot, because the stored state is at entry %d although entry "+
+			"%d was already applied",
 			has, applied)
 	}
 	f.mu.Lock()

@@ -42,7 +42,8 @@ func (n *Node) Members() []Member {
 // costs the cluster nothing. It can be called on any member; errors are those of Propose and ErrRefused.
 func (n *Node) AddMember(ctx context.Context, id, address string) error {
 	if id == "" || address == "" || bytes.IndexByte([]byte(id), 0) >= 0 || len(id)+len(address) > 1024 {
-		return fmt.Errorf("adding member %q at %q: id and address are needed, at most 1 KiB together: %w",
+		return fmt.Errorf("cannot add member %q at %q, because the name or address is empty, invalid or too long "+
+			"(the limit is 1 KiB in total): %w",
 			id, address, ErrRefused)
 	}
 	if _, err := n.ask(ctx, request{kindAdd, []byte(id + "\x00" + address)}); err != nil {
@@ -57,7 +58,7 @@ func (n *Node) AddMember(ctx context.Context, id, address string) error {
 // The removed member is not stopped: it hears no more of the cluster, and its staleness grows.
 func (n *Node) RemoveMember(ctx context.Context, id string) error {
 	if id == "" || len(id) > 1024 {
-		return fmt.Errorf("removing member %q: an id of at most 1 KiB is needed: %w", id, ErrRefused)
+		return fmt.Errorf("cannot remove member %q, because the name is empty or longer than 1 KiB: %w", id, ErrRefused)
 	}
 	if _, err := n.ask(ctx, request{kindRemove, []byte(id)}); err != nil {
 		return fmt.Errorf("removing member %s: %w", id, err)
@@ -93,9 +94,9 @@ func (n *Node) giveVote(m Member) error {
 	}
 	f := n.raft.AddVoter(hraft.ServerID(m.ID), hraft.ServerAddress(m.Address), 0, n.cfg.RPCTimeout)
 	if err := n.await(f); err != nil {
-		return fmt.Errorf("giving member %s its vote: %w", m.ID, err)
+		return fmt.Errorf("promoting member %s to voter: %w", m.ID, err)
 	}
-	n.log.Info("member has caught up and votes now", "member", m.ID, "address", m.Address)
+	n.log.Info("member has caught up and is now a voter", "member", m.ID, "address", m.Address)
 	return nil
 }
 
@@ -107,7 +108,7 @@ func (n *Node) removeNow(payload []byte) (answer, error) {
 		if _, err := n.transferNow(""); errors.Is(err, ErrRefused) {
 			return answer{}, err
 		}
-		return answer{}, fmt.Errorf("%w: the leader hands over before it is removed", errNotExecuted)
+		return answer{}, fmt.Errorf("%w: the leader must transfer leadership before it can be removed", errNotExecuted)
 	}
 	n.changing.lock()
 	defer n.changing.unlock()

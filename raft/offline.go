@@ -48,7 +48,7 @@ type Recovery struct {
 // the folder is another member's, disk.ErrCorrupt when it is damaged, fs.ErrNotExist when there is no log in it.
 func Recover(cfg RecoverConfig) error {
 	if err := recoverFolder(cfg, func(string) error { return nil }); err != nil {
-		return fmt.Errorf("recovering raft folder %s: %w", cfg.Dir, err)
+		return fmt.Errorf("recovering raft directory %s: %w", cfg.Dir, err)
 	}
 	return nil
 }
@@ -56,7 +56,8 @@ func Recover(cfg RecoverConfig) error {
 // recoverFolder implements Recover. It calls step after each step; tests fail it to simulate a crash.
 func recoverFolder(cfg RecoverConfig, step func(string) error) (err error) {
 	if !validAddress(cfg.ID, cfg.Address) {
-		return fmt.Errorf("id %q and address %q: both are needed, at most 1 KiB together, in printable characters",
+		return fmt.Errorf("invalid member name %q or address %q. Both are required, must be printable, and must not "+
+			"exceed 1 KiB in total",
 			cfg.ID, cfg.Address)
 	}
 	folder, err := disk.OpenOffline(cfg.Dir, cfg.ID)
@@ -68,8 +69,8 @@ func recoverFolder(cfg RecoverConfig, step func(string) error) (err error) {
 		return err
 	}
 	if rebuild, err := folder.ReadRebuild(); err != nil || rebuild != nil {
-		return cmp.Or(err, fmt.Errorf("%w, and its rebuild has not finished: recover another member, "+
-			"or restore a backup; %s", ErrDiverged, seeRunbook))
+		return cmp.Or(err, fmt.Errorf("%w, and its rebuild has not finished. Recover another member, or restore a "+
+			"backup; %s", ErrDiverged, seeRunbook))
 	}
 	found, err := folder.Summarize()
 	if err != nil {
@@ -133,8 +134,8 @@ func restoreFolder(
 	dir, id, address string, index, term uint64, write func(io.Writer) error, step func(string) error,
 ) error {
 	if !validAddress(id, address) || index == 0 || term == 0 {
-		return fmt.Errorf("id %q, address %q, index %d, term %d: "+
-			"all are needed, the first two at most 1 KiB together, in printable characters",
+		return fmt.Errorf("invalid member name %q, address %q, Raft index %d or term %d. All are required, and the "+
+			"name and address must be printable and at most 1 KiB in total",
 			id, address, index, term)
 	}
 	if err := disk.CheckVacant(dir); err != nil {

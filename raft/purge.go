@@ -46,7 +46,8 @@ func (n *Node) noteErasures() {
 	if !p.noted {
 		err := n.folder.SetPurgeDue(true)
 		if p.noted = err == nil; err != nil {
-			n.log.Warn("cannot note that destroyed secrets are in the raft log: a restart may leave them", "error", err)
+			n.log.Warn("cannot record that destroyed secrets must be purged from the raft log; they may remain there "+
+				"if this member restarts first", "error", err)
 		}
 	}
 }
@@ -78,7 +79,8 @@ func (n *Node) keepPurging(due bool) {
 				break
 			}
 			if time.Since(began) > n.cfg.LeaderWait && n.ctx.Err() == nil {
-				n.log.Warn("destroyed secrets remain, encrypted, in the raft log: trying again", "error", err)
+				n.log.Warn("cannot purge destroyed secrets from the raft log, where they remain encrypted; trying "+
+					"again", "error", err)
 			}
 			if !backoff.Wait(n.ctx) {
 				return
@@ -143,7 +145,8 @@ func (n *Node) takeSpare(index uint64) {
 		return
 	}
 	if err := n.await(n.raft.Snapshot()); err != nil && n.ctx.Err() == nil {
-		n.log.Warn("cannot take a spare snapshot: until the next one, there is none to fall back on", "error", err)
+		n.log.Warn("cannot take a spare snapshot; there is no fallback if the current snapshot is damaged",
+			"error", err)
 	}
 }
 

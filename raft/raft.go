@@ -165,7 +165,7 @@ func Open(cfg Config) (_ *Node, err error) {
 	n.purges.wake, n.purges.noted, n.fsm.onChanged = retry.NewSignal(), n.folder.PurgeDue(), n.noteErasures
 	restore, err := n.checkStart()
 	if err != nil {
-		return nil, fmt.Errorf("checking raft folder %s: %w", cfg.Dir, err)
+		return nil, fmt.Errorf("checking raft directory %s: %w", cfg.Dir, err)
 	}
 	n.lastRun = n.loadApplied()
 	n.mux = newMux(n)
@@ -204,7 +204,7 @@ func awaitFuture(ctx context.Context, f hraft.Future) error {
 // fail records why the node cannot go on; Run returns it.
 func (n *Node) fail(err error) {
 	n.failOnce.Do(func() {
-		n.log.Error("raft node stops, and this member with it: mend the cause, and start the member again",
+		n.log.Error("this member is stopping because of a Raft error; fix the cause, and start the member again",
 			"error", err)
 		n.failure = err
 		close(n.failed)
@@ -263,7 +263,7 @@ func (n *Node) handOver() {
 		return
 	}
 	if _, err := n.transferNow(""); err != nil {
-		n.log.Warn("handing over leadership failed: the other members will elect a leader", "error", err)
+		n.log.Warn("leadership transfer failed; the other members will elect a leader", "error", err)
 	}
 }
 

@@ -42,11 +42,11 @@ type Agreement struct {
 func (a Agreement) Err() error {
 	switch {
 	case a.Blocked != "":
-		return fmt.Errorf("%w, and it cannot rebuild: %s; %s", ErrDiverged, a.Blocked, seeRunbook)
+		return fmt.Errorf("%w, and cannot be rebuilt: %s; %s", ErrDiverged, a.Blocked, seeRunbook)
 	case a.Diverged != "":
 		return fmt.Errorf("%w: %s; %s", ErrDiverged, a.Diverged, seeRunbook)
 	case a.Conflict != "":
-		return fmt.Errorf("%w, or the leader's has: %s; %s", ErrDiverged, a.Conflict, seeRunbook)
+		return fmt.Errorf("%w (or the leader has diverged): %s; %s", ErrDiverged, a.Conflict, seeRunbook)
 	case a.Rebuilding:
 		return fmt.Errorf("%w, and is being rebuilt from the leader; %s", ErrDiverged, seeRunbook)
 	}
@@ -131,7 +131,8 @@ func (n *Node) diverge(reason string) {
 		}
 	})
 	if first {
-		n.log.Error("this member's state has diverged: it stops deciding, saves a copy and rebuilds; "+seeRunbook,
+		n.log.Error("this member's state has diverged, so it stops serving requests, saves a copy, and rebuilds the "+
+			"state from the leader; "+seeRunbook,
 			"reason", reason)
 		n.agreement.cancel()
 	}
@@ -158,7 +159,8 @@ func (n *Node) prepareRebuild(reason string) {
 			return
 		}
 		if n.Agreement().Blocked == "" {
-			n.log.Error("cannot save the diverged state, so the rebuild waits: trying again", "error", err)
+			n.log.Error("cannot save a copy of the diverged state, which delays the rebuild; trying again",
+				"error", err)
 		}
 		n.updateAgreement(func(a *Agreement) { a.Blocked = err.Error() })
 		if !backoff.Wait(n.ctx) {
@@ -226,7 +228,7 @@ func (n *Node) finishRebuild(ctx context.Context) {
 		}
 		n.updateAgreement(func(a *Agreement) { a.Rebuilding = err != nil })
 		if err != nil {
-			n.log.Warn("finishing the rebuild failed: trying again", "error", err)
+			n.log.Warn("finishing the rebuild failed; trying again", "error", err)
 		}
 	}
 }

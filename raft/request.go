@@ -77,15 +77,16 @@ func (n *Node) Propose(ctx context.Context, cmd []byte) (_ []byte, err error) {
 		defer func(start time.Time) { n.cfg.Proposed(time.Since(start), err) }(time.Now())
 	}
 	if len(cmd) > MaxCommand {
-		return nil, fmt.Errorf("proposing a command of %d bytes, the limit is %d: %w",
+		return nil, fmt.Errorf("cannot replicate a change of %d bytes (the limit is %d): %w",
 			len(cmd), MaxCommand, ErrTooLarge)
 	}
 	a, err := n.ask(ctx, request{kind: kindPropose, payload: cmd})
 	if err != nil {
-		return nil, fmt.Errorf("proposing: %w", err)
+		return nil, fmt.Errorf("replicating the change: %w", err)
 	}
 	if !n.fsm.wait(ctx, n.ctx.Done(), a.index) {
-		return nil, fmt.Errorf("proposing: entry %d is committed but not yet applied here: %w", a.index, n.unknown(ctx))
+		return nil, fmt.Errorf("the change was committed as Raft entry %d, but this member has not applied it yet: %w",
+			a.index, n.unknown(ctx))
 	}
 	return a.result, nil
 }
@@ -169,7 +170,7 @@ func (n *Node) askOnce(ctx, wait context.Context, req request) (answer, error) {
 }
 
 func (n *Node) noLeader(ctx context.Context, last error) error {
-	err := fmt.Errorf("%w was elected in time: a quorum of members must be up and connected", ErrNoLeader)
+	err := fmt.Errorf("%w was elected in time. A quorum of members must be up and connected", ErrNoLeader)
 	if last != nil {
 		err = fmt.Errorf("%w (last attempt: %v)", err, last)
 	}
@@ -233,7 +234,7 @@ func (n *Node) execute(req request) (answer, error) {
 	case kindRemove:
 		return n.removeNow(req.payload)
 	default:
-		return answer{}, fmt.Errorf("%w: no such request: %d", ErrRefused, req.kind)
+		return answer{}, fmt.Errorf("%w: unknown request type %d", ErrRefused, req.kind)
 	}
 }
 

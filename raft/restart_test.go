@@ -251,7 +251,7 @@ func TestDamage(t *testing.T) {
 		{"a record gone from the middle", false, func(t *testing.T, m *member) {
 			m.machine = &machine{}
 			edit(t, m, func(b *bolt.Bucket, _ *bolt.Tx) error { return b.Delete(indexKey(5)) })
-		}, disk.ErrCorrupt, "the log starts at entry 6"},
+		}, disk.ErrCorrupt, "The log starts at entry 6"},
 		{"a strange key", false, func(t *testing.T, m *member) {
 			edit(t, m, func(b *bolt.Bucket, _ *bolt.Tx) error { return b.Put([]byte("zz"), []byte("x")) })
 		}, disk.ErrCorrupt, "log key 7a7a"},
@@ -269,12 +269,12 @@ func TestDamage(t *testing.T) {
 				v[0] = 2
 				return b.Put(k, resum(k, v))
 			})
-		}, nil, "run the newer program"},
+		}, nil, "Use the newer release"},
 		{"a log of a newer program", false, func(t *testing.T, m *member) {
 			edit(t, m, func(_ *bolt.Bucket, tx *bolt.Tx) error {
 				return tx.Bucket([]byte("meta")).Put([]byte("format"), []byte("3"))
 			})
-		}, nil, "run the newer program"},
+		}, nil, "Use the newer release"},
 		{"the file truncated", false, func(t *testing.T, m *member) {
 			if err := os.Truncate(filepath.Join(m.dir, "log.db"), 8192); err != nil {
 				t.Fatal(err)
@@ -288,12 +288,12 @@ func TestDamage(t *testing.T) {
 		}, nil, "log.db"},
 		{"another member's folder", false, func(t *testing.T, m *member) {
 			m.name = "m7"
-		}, disk.ErrForeign, `member "m1", this is member "m7"`},
+		}, disk.ErrForeign, `member "m1", but this is member "m7"`},
 		{"the log gone, the state there", false, func(t *testing.T, m *member) {
 			if err := os.Remove(filepath.Join(m.dir, "log.db")); err != nil {
 				t.Fatal(err)
 			}
-		}, disk.ErrCorrupt, "the state machine has entry"},
+		}, disk.ErrCorrupt, "member has applied entry"},
 		{"the snapshot gone", true, func(t *testing.T, m *member) {
 			m.machine = &machine{}
 			if err := os.RemoveAll(filepath.Join(m.dir, "snapshots")); err != nil {
@@ -502,7 +502,7 @@ func TestFlippedFolder(t *testing.T) {
 			if err := c.tryStart(twin, false); err != nil {
 				refused++
 				if !errors.Is(err, disk.ErrCorrupt) && !errors.Is(err, disk.ErrForeign) &&
-					!strings.Contains(err.Error(), "newer program") || !namesFile(err, relative) {
+					!strings.Contains(err.Error(), "newer release") || !namesFile(err, relative) {
 					t.Errorf("%s, byte %d: %v", relative, at, err)
 				}
 				continue
@@ -556,7 +556,7 @@ func TestFailStopMember(t *testing.T) {
 		})
 		select {
 		case err := <-failed:
-			if !contains(err, "check its disk") {
+			if !contains(err, "Check its disk") {
 				t.Errorf("leader %v: %v", leads, err)
 			}
 		case <-within(t).Done():

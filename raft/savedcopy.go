@@ -46,7 +46,8 @@ func (n *Node) saveCopy(reason string) error {
 		return err
 	}
 	if len(copies) >= maxCopies {
-		return fmt.Errorf("%s already holds %d copies: review them and move them away", dir, len(copies))
+		return fmt.Errorf("%s already holds %d copies of diverged state. Review them and move them away",
+			dir, len(copies))
 	}
 	// The copy must have all that is known to be committed, which after a crash is still being replayed.
 	need, err := n.logs.CommandUpTo(n.raft.CommitIndex())

@@ -55,7 +55,8 @@ func (n *Node) serve(conn net.Conn) {
 		f, err := readFrame(r)
 		if err != nil {
 			if errors.Is(err, errFrame) || errors.Is(err, io.ErrUnexpectedEOF) {
-				n.log.Warn("cannot decode a member's request, and closing its connection: compare the versions",
+				n.log.Warn("cannot decode a member's request, so closing its connection; check that the members run "+
+					"compatible versions",
 					"remote", conn.RemoteAddr(), "error", err)
 			}
 			return
@@ -124,7 +125,7 @@ func (s *served) handle(ctx context.Context, f frame) {
 	case s.n.Agreement().Diverged != "" && f.kind != kindTransfer:
 		err = fmt.Errorf("%w: %w", errNotExecuted, ErrDiverged)
 	case s.n.isNonMember(s.peer):
-		err = fmt.Errorf("%w: %q is not a member of this cluster, or no longer", ErrRefused, s.peer)
+		err = fmt.Errorf("%w: %q is not a member of this cluster. It may have been removed", ErrRefused, s.peer)
 	default:
 		a, err = s.n.carryOut(ctx, request{f.kind, f.payload})
 	}
@@ -138,7 +139,8 @@ func answerFrame(id uint64, a answer, err error) frame {
 	switch {
 	case err == nil && len(a.result) > MaxCommand:
 		out.kind, out.payload = kindUnknown, fmt.Appendf(nil,
-			"it was carried out as entry %d; its result of %d bytes is too large to send", a.index, len(a.result))
+			"the change was applied as Raft entry %d, but its result is too large to send (%d bytes)",
+			a.index, len(a.result))
 	case err == nil:
 		out.kind, out.payload = kindOK, a.payload()
 	case errors.Is(err, errNotExecuted):

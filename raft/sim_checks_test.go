@@ -307,10 +307,10 @@ type logRecorder struct {
 
 // countedMessages are the log messages that show a mechanism at work.
 var countedMessages = map[string]string{
-	"the leader's process has ended; starting an election":                     "fast succession",
+	"the leader's process has exited; starting an election":                    "fast succession",
 	"a majority cannot read or write through the leader; starting an election": "useless leader replaced",
 
-	"handed leadership over, because this member could not do a leader's work: mend the cause": "sick leader replaced",
+	"transferred leadership, because this member is unhealthy; fix the cause": "sick leader replaced",
 
 	"raft: clearing log suffix": "log truncated",
 }

@@ -99,7 +99,8 @@ func (n *Node) checkSnapshots() {
 	if damage == nil || n.ctx.Err() != nil {
 		return
 	}
-	n.log.Error("a snapshot is damaged on disk: the state is intact, and a new snapshot is taken. Check the disk",
+	n.log.Error("a snapshot is damaged on disk, but the state is intact and a new snapshot will replace it; check "+
+		"the disk",
 		"error", damage)
 	if !n.insistOnSnapshot() {
 		return

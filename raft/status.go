@@ -20,7 +20,7 @@ const (
 )
 
 // errStatus is wrapped by every error about another member's status.
-var errStatus = errors.New("bad status of a member")
+var errStatus = errors.New("invalid member status")
 
 // status describes a member and the addresses that it knows. Each status request and each answer carries one. Unknown
 // fields are ignored, because a newer member may send more.
@@ -77,24 +77,27 @@ func (st status) leads() bool { return st.ID != "" && st.Contact == 0 }
 func parseStatus(b []byte) (status, error) {
 	var st status
 	if len(b) > maxStatus {
-		return status{}, fmt.Errorf("%d bytes, the limit is %d: %w", len(b), maxStatus, errStatus)
+		return status{}, fmt.Errorf("the status is too large (%d bytes, the limit is %d): %w",
+			len(b), maxStatus, errStatus)
 	}
 	if err := json.Unmarshal(b, &st); err != nil {
 		return status{}, fmt.Errorf("%w: %w", errStatus, err)
 	}
 	switch {
 	case !validAddress(st.ID, st.Address):
-		return status{}, fmt.Errorf("id %.64q at address %.64q: %w", st.ID, st.Address, errStatus)
+		return status{}, fmt.Errorf("invalid member name %.64q or address %.64q: %w", st.ID, st.Address, errStatus)
 	case len(st.Info) > MaxInfo:
-		return status{}, fmt.Errorf("info of %d bytes, the limit is %d: %w", len(st.Info), MaxInfo, errStatus)
+		return status{}, fmt.Errorf("the status details are too large (%d bytes, the limit is %d): %w",
+			len(st.Info), MaxInfo, errStatus)
 	case len(st.Peers) > maxBook:
-		return status{}, fmt.Errorf("%d members, the limit is %d: %w", len(st.Peers), maxBook, errStatus)
+		return status{}, fmt.Errorf("the status lists too many members (%d, the limit is %d): %w",
+			len(st.Peers), maxBook, errStatus)
 	case st.Contact < 0:
-		return status{}, fmt.Errorf("last contact %v ago: %w", st.Contact, errStatus)
+		return status{}, fmt.Errorf("the time since the last contact is negative (%v): %w", st.Contact, errStatus)
 	}
 	for _, p := range st.Peers {
 		if !validAddress(p.ID, p.Address) {
-			return status{}, fmt.Errorf("member %.64q at address %.64q: %w", p.ID, p.Address, errStatus)
+			return status{}, fmt.Errorf("invalid peer name %.64q or address %.64q: %w", p.ID, p.Address, errStatus)
 		}
 	}
 	return st, nil
@@ -149,7 +152,7 @@ func (n *Node) answerStatus(ctx context.Context, peer string, payload []byte) an
 	asker, err := parseStatus(payload)
 	var incumbent string
 	if err != nil {
-		n.log.Warn("cannot decode a member's status, so it is ignored: compare the members' versions",
+		n.log.Warn("ignoring a member's status that cannot be decoded; check that the members run compatible versions",
 			"member", peer, "error", err)
 	} else if _, isMember := n.member(peer); isMember && asker.ID == peer {
 		incumbent = n.duplicates.check(ctx, asker)
@@ -190,7 +193,7 @@ func (n *Node) askStatusWith(ctx context.Context, m Member, q *digestQuestion) (
 		return status{}, fmt.Errorf("asking member %s: %w", m.ID, err)
 	}
 	if st.ID != m.ID {
-		return status{}, fmt.Errorf("asking member %s: %q answers: %w", m.ID, st.ID, errOther)
+		return status{}, fmt.Errorf("expected member %s, but %q answered: %w", m.ID, st.ID, errOther)
 	}
 	n.learnAddresses(m.ID, st)
 	n.checkRemoval(m.ID, st)

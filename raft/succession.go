@@ -55,7 +55,7 @@ func (n *Node) succeed() {
 			n.succession.lost.Store(term)
 		}
 		if n.succession.lost.Load() == term && n.isSuccessor(ctx, string(leader), term) && orphaned() {
-			n.log.Info("the leader's process has ended; starting an election", "leader", leader, "term", term)
+			n.log.Info("the leader's process has exited; starting an election", "leader", leader, "term", term)
 			n.campaign()
 			return
 		}

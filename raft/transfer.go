@@ -20,12 +20,13 @@ import (
 // is no other voter or the target does not answer in time.
 func (n *Node) TransferLeader(ctx context.Context, id string) error {
 	if len(id) > 1024 {
-		return fmt.Errorf("handing over leadership: an id of %d bytes: %w", len(id), ErrRefused)
+		return fmt.Errorf("cannot transfer leadership, because the member name is too long (%d bytes): %w",
+			len(id), ErrRefused)
 	}
 	former, _ := n.Leader()
 	a, err := n.ask(ctx, request{kindTransfer, []byte(id)})
 	if err != nil {
-		return fmt.Errorf("handing over leadership: %w", err)
+		return fmt.Errorf("transferring leadership: %w", err)
 	}
 	if now, _ := n.Leader(); id != "" && now == id && len(a.result) == 0 { // it was leading already
 		return nil
@@ -33,7 +34,7 @@ func (n *Node) TransferLeader(ctx context.Context, id string) error {
 	wait, cancel := context.WithTimeout(ctx, n.cfg.LeaderWait)
 	defer cancel()
 	if !n.awaitSuccessor(wait, cmp.Or(string(a.result), former)) {
-		return fmt.Errorf("handing over leadership: %w", n.noLeader(ctx, nil))
+		return fmt.Errorf("transferring leadership: %w", n.noLeader(ctx, nil))
 	}
 	return nil
 }
@@ -68,12 +69,13 @@ func (n *Node) transferNow(id string) (answer, error) {
 	}
 	voters := n.otherVoters()
 	if len(voters) == 0 {
-		return answer{}, fmt.Errorf("%w: no other member has a vote", ErrRefused)
+		return answer{}, fmt.Errorf("%w: there is no other voting member", ErrRefused)
 	}
 	if voters = slices.DeleteFunc(voters, func(m Member) bool { return id != "" && m.ID != id }); len(voters) == 0 {
-		return answer{}, fmt.Errorf("%w: %q is not a member with a vote", ErrRefused, id)
+		return answer{}, fmt.Errorf("%w: %q is not a voting member", ErrRefused, id)
 	}
-	err := fmt.Errorf("%w: %s is unreachable, or its disk hangs", ErrRefused, cmp.Or(id, "every other voter"))
+	err := fmt.Errorf("%w: %s is unreachable, or its disk is not responding",
+		ErrRefused, cmp.Or(id, "every other voter"))
 	for _, h := range n.rank(voters) {
 		if err = n.transferTo(h.Member, term); !errors.Is(err, ErrRefused) {
 			break
@@ -175,7 +177,8 @@ func (n *Node) startElection(to Member, term uint64) error {
 	case err != nil:
 		return fmt.Errorf("%w: asking %s to lead: %w", ErrUnknownOutcome, to.ID, err)
 	case !n.awaitLeadershipChange(func() bool { return !n.leadsIn(term) }):
-		return fmt.Errorf("%w: %s was asked to lead, and has not started an election yet", ErrUnknownOutcome, to.ID)
+		return fmt.Errorf("%w: %s was asked to take over as leader, but has not started an election yet",
+			ErrUnknownOutcome, to.ID)
 	}
 	return nil
 }

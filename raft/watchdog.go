@@ -107,11 +107,11 @@ func (n *Node) runWatchdog() {
 		// The process's own log may be on the disk that hangs, so the watchdog does not wait for it.
 		if why != "" && reported == "" {
 			n.spawn(func() {
-				n.log.Error("this member is not fit to lead: if it leads, another takes over. "+
-					"Mend the cause, or replace the member", "reason", why)
+				n.log.Error("this member is too unhealthy to be the leader, and will try to hand over if it leads; "+
+					"fix the cause, or replace the member", "reason", why)
 			})
 		} else if why == "" && reported != "" {
-			n.spawn(func() { n.log.Info("this member is fit to lead again") })
+			n.spawn(func() { n.log.Info("this member has recovered and can be the leader again") })
 		}
 		if reported = why; why != "" && n.leadsIn(n.raft.CurrentTerm()) {
 			n.stepAside(c)
@@ -145,7 +145,7 @@ func (n *Node) stepAside(own condition) {
 	}
 	if err == nil {
 		n.spawn(func() {
-			n.log.Warn("handed leadership over, because this member could not do a leader's work: mend the cause",
+			n.log.Warn("transferred leadership, because this member is unhealthy; fix the cause",
 				"to", heirs[0].ID, "reason", cmp.Or(own.Stalled, own.Impaired))
 		})
 	}

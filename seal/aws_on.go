@@ -38,7 +38,7 @@ type awsKMS struct {
 func openAWS(ctx context.Context, rest string) (KEK, error) {
 	key, attrs, err := splitURI(rest, "region", "endpoint")
 	if err != nil {
-		return nil, fmt.Errorf("awskms:%s: %w: want awskms:KEY?region=R", rest, err)
+		return nil, fmt.Errorf("awskms:%s: %w. Use the form awskms:KEY?region=R", rest, err)
 	}
 	w := &awsKMS{key: key, region: attrs["region"], endpoint: attrs["endpoint"]}
 	if w.endpoint != "" && !strings.Contains(w.endpoint, "://") {
@@ -103,7 +103,7 @@ func (w *awsKMS) Encrypt(ctx context.Context, plaintext []byte, o ...wrapping.Op
 // Decrypt names no key. KMS finds it in the ciphertext, which therefore still opens after an alias has moved.
 func (w *awsKMS) Decrypt(ctx context.Context, in *wrapping.BlobInfo, o ...wrapping.Option) ([]byte, error) {
 	if in.KeyInfo.Mechanism != awsEnvelope {
-		return nil, errors.New("it is no envelope of AWS KMS")
+		return nil, errors.New("the data was not encrypted with AWS KMS envelope encryption")
 	}
 	out, err := w.client.Decrypt(ctx, &kms.DecryptInput{CiphertextBlob: in.KeyInfo.WrappedKey})
 	if err != nil {

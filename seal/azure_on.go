@@ -21,7 +21,7 @@ func openAzure(ctx context.Context, rest string) (KEK, error) {
 	name, config, err := splitURI(rest, "environment")
 	vault, key, ok := strings.Cut(name, "/")
 	if err != nil || !ok || vault == "" || key == "" || strings.Contains(key, "/") {
-		return nil, fmt.Errorf("azurekeyvault:%s: want azurekeyvault:VAULT/KEY", rest)
+		return nil, fmt.Errorf("azurekeyvault:%s: expected azurekeyvault:VAULT/KEY", rest)
 	}
 	// These variables would override the URI. The wrapper still needs the other variables, which hold the credentials.
 	for _, env := range []string{
@@ -29,7 +29,8 @@ func openAzure(ctx context.Context, rest string) (KEK, error) {
 		azurekeyvault.EnvAzureKeyVaultWrapperKeyName, azurekeyvault.EnvVaultAzureKeyVaultKeyName,
 	} {
 		if os.Getenv(env) != "" {
-			return nil, fmt.Errorf("azurekeyvault:%s: the environment variable %s would name another key: unset it",
+			return nil, fmt.Errorf("azurekeyvault:%s: the environment variable %s would override the key in this "+
+				"URI. Unset the variable",
 				rest, env)
 		}
 	}

@@ -58,7 +58,8 @@ func openCloud(ctx context.Context, uri string, w cloudWrapper, denied, busy fun
 	case k.isAway(err):
 		return nil, fmt.Errorf("opening %s: %w: %w", uri, ErrAway, err)
 	case err != nil:
-		return nil, fmt.Errorf("opening %s: %w: check the key's name and the member's rights (docs/SEALING.md)",
+		return nil, fmt.Errorf("cannot access the key %s (%w). Check the key's name and the member's permissions "+
+			"(see docs/SEALING.md)",
 			uri, err)
 	}
 	return k, nil
@@ -106,7 +107,7 @@ func (k *cloudKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) (_ []byte,
 	blob := &wrapping.BlobInfo{}
 	if err := proto.Unmarshal(ciphertext, blob); err != nil || blob.KeyInfo == nil ||
 		len(blob.KeyInfo.WrappedKey) == 0 {
-		return nil, fmt.Errorf("unwrapping with %s: no ciphertext of a cloud's: %w", k.uri, ErrOpen)
+		return nil, fmt.Errorf("unwrapping with %s: the data was not encrypted by a cloud KMS: %w", k.uri, ErrOpen)
 	}
 	ctx, cancel := context.WithTimeout(ctx, cloudTime)
 	defer cancel()
@@ -147,7 +148,7 @@ func splitURI(rest string, allowed ...string) (name string, attrs map[string]str
 			known = known || a == k
 		}
 		if !known || len(v) != 1 {
-			return "", nil, fmt.Errorf("%q in the URI is not understood, or there twice: it may have %v", k, allowed)
+			return "", nil, fmt.Errorf("the URI parameter %q is unknown or repeated (allowed: %v)", k, allowed)
 		}
 		attrs[k] = v[0]
 	}

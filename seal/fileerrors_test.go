@@ -11,8 +11,8 @@ import (
 
 // TestKeyFileErrorHasOneCause checks that no layer repeats the cause, and that nothing follows a command to copy.
 func TestKeyFileErrorHasOneCause(t *testing.T) {
-	const wrongLength = "PATH does not hold the 32 bytes of a key (raw, not hex or base64): restore it from its " +
-		"copy, or if it has never been used, make one with head -c 32 /dev/urandom"
+	const wrongLength = "the key file PATH must contain exactly 32 raw bytes (not hex or base64). Restore it from " +
+		`your copy. If the key has never been used, you can generate one with "head -c 32 /dev/urandom"`
 	for name, c := range map[string]struct {
 		size int
 		mode fs.FileMode
@@ -20,7 +20,7 @@ func TestKeyFileErrorHasOneCause(t *testing.T) {
 	}{
 		"hex":      {65, 0o600, wrongLength},
 		"empty":    {0, 0o600, wrongLength},
-		"readable": {32, 0o644, "PATH: mode 0644 lets other users in; run: chmod 0600 PATH"},
+		"readable": {32, 0o644, "PATH is accessible to other users (mode 0644). To fix that, run: `chmod 0600 PATH`"},
 	} {
 		path := filepath.Join(t.TempDir(), "kek")
 		err := os.WriteFile(path, []byte(strings.Repeat("a", c.size)), c.mode)

@@ -42,8 +42,9 @@ func openFileKEK(path string, mustExist bool) (KEK, error) {
 		return nil, err // it names the file
 	}
 	if len(key) != keyBytes {
-		return nil, fmt.Errorf("%s does not hold the %d bytes of a key (raw, not hex or base64): restore it from its "+
-			"copy, or if it has never been used, make one with head -c %[2]d /dev/urandom", abs, keyBytes)
+		return nil, fmt.Errorf("the key file %s must contain exactly %d raw bytes (not hex or base64). Restore it "+
+			"from your copy. If the key has never been used, you can generate one with \"head -c %[2]d /dev/urandom\"",
+			abs, keyBytes)
 	}
 	aead, err := newAEAD(key)
 	if err != nil {

@@ -22,7 +22,7 @@ func openGCP(ctx context.Context, rest string) (KEK, error) {
 	p := strings.Split(key, "/")
 	if err != nil || len(p) != 8 || p[0] != "projects" || p[2] != "locations" || p[4] != "keyRings" ||
 		p[6] != "cryptoKeys" {
-		return nil, fmt.Errorf("gcpkms:%s: want gcpkms:projects/P/locations/L/keyRings/R/cryptoKeys/K", rest)
+		return nil, fmt.Errorf("gcpkms:%s: expected gcpkms:projects/P/locations/L/keyRings/R/cryptoKeys/K", rest)
 	}
 	config["project"], config["region"], config["key_ring"], config["crypto_key"] = p[1], p[3], p[5], p[7]
 	return openCloud(ctx, "gcpkms:"+rest, gcpWrapper{gcpckms.NewWrapper(), key}, gcpDenied, gcpBusy, config,

@@ -40,7 +40,7 @@ type Keyring struct {
 func NewKeyring() (*Keyring, error) {
 	t, err := newTerm(1)
 	if err != nil {
-		return nil, fmt.Errorf("making a keyring: %w", err)
+		return nil, fmt.Errorf("creating a keyring: %w", err)
 	}
 	return &Keyring{terms: []*term{t}, active: 1}, nil
 }
@@ -60,17 +60,18 @@ func newTerm(number uint32) (*term, error) {
 func ParseKeyring(plain []byte) (*Keyring, error) {
 	body, ok := cutPrefix(plain, keyringMagic)
 	if !ok {
-		return nil, errors.New("parsing keyring: not a keyring of a format that this version knows")
+		return nil, errors.New("the data is not a keyring, or has a format that this release does not support")
 	}
 	if len(body) == 0 || len(body)%termBytes != 0 || len(body)/termBytes > maxTerms {
-		return nil, fmt.Errorf("parsing keyring: %d bytes are not 1 to %d keys: it is truncated or damaged",
+		return nil, fmt.Errorf("the keyring is truncated or damaged (%d bytes is not a valid size for 1 to %d keys)",
 			len(body), maxTerms)
 	}
 	k := &Keyring{}
 	for last := uint32(0); len(body) > 0; body = body[termBytes:] {
 		t := &term{number: binary.BigEndian.Uint32(body)}
 		if t.number <= last {
-			return nil, fmt.Errorf("parsing keyring: key %d after key %d: it is damaged", t.number, last)
+			return nil, fmt.Errorf("the keyring is damaged, because its keys are out of order (key %d after key %d)",
+				t.number, last)
 		}
 		last = t.number
 		copy(t.key[:], body[4:termBytes])
@@ -118,23 +119,23 @@ func (k *Keyring) Seal(plaintext, ad []byte) ([]byte, error) {
 // Open decrypts a result of Seal with the same ad. The error wraps ErrOpen and names the key that was needed.
 func (k *Keyring) Open(ciphertext, ad []byte) ([]byte, error) {
 	if len(ciphertext) < sealedMinimum {
-		return nil, fmt.Errorf("opening sealed data: %d bytes are too few: %w", len(ciphertext), ErrOpen)
+		return nil, fmt.Errorf("the encrypted data is too short (%d bytes): %w", len(ciphertext), ErrOpen)
 	}
 	header, body := ciphertext[:sealedHeader], ciphertext[sealedHeader:]
 	number, ok := TermOf(ciphertext)
 	if !ok {
-		return nil, fmt.Errorf("opening sealed data: format %d is unknown to this version (upgrade this member to "+
-			"the version of the others): %w", header[0], ErrOpen)
+		return nil, fmt.Errorf("this release does not support encryption format %d (%w). Upgrade this member to the "+
+			"release that the other members run", header[0], ErrOpen)
 	}
 	k.mu.RLock()
 	t := k.find(number)
 	k.mu.RUnlock()
 	if t == nil {
-		return nil, fmt.Errorf("opening sealed data: the keyring has no key %d: %w", number, ErrOpen)
+		return nil, fmt.Errorf("the keyring has no key %d, which this data was encrypted with: %w", number, ErrOpen)
 	}
 	plain, err := t.aead.Open(nil, nil, body, bind(header, ad))
 	if err != nil {
-		return nil, fmt.Errorf("opening sealed data under key %d: %w", number, ErrOpen)
+		return nil, fmt.Errorf("data key %d: %w", number, ErrOpen)
 	}
 	return plain, nil
 }

@@ -39,7 +39,7 @@ func SaveKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDom
 	defer clear(plain)
 	wrapped, err := WrapChecked(ctx, kek, plain, keyringAD(td))
 	if err != nil {
-		return fmt.Errorf("saving keyring %s: wrapping it under %s: %w", path, kek.URI(), err)
+		return fmt.Errorf("cannot encrypt the keyring %s with %s: %w", path, kek.URI(), err)
 	}
 	data, err := json.Marshal(keyringFile{
 		Format: keyringFileFormat, TrustDomain: td.Name(), KEK: kek.URI(), Wrapped: wrapped,
@@ -69,14 +69,14 @@ func LoadKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDom
 	}
 	if f.TrustDomain != td.Name() {
 		return nil, nil, fmt.Errorf(
-			"loading keyring %s: it belongs to trust domain %q, not %q: use that trust domain or another data folder",
+			"the keyring %s belongs to trust domain %q, not %q. Correct trust_domain, or use another data directory",
 			path, f.TrustDomain, td.Name())
 	}
 	var errs []error
 	for _, by := range append([]KEK{kek}, old...) {
 		plain, err := by.Unwrap(ctx, f.Wrapped, keyringAD(td))
 		if err != nil {
-			errs = append(errs, fmt.Errorf("%s does not open it: %w", by.URI(), err))
+			errs = append(errs, fmt.Errorf("tried %s: %w", by.URI(), err))
 			continue
 		}
 		k, err := ParseKeyring(plain)
@@ -87,12 +87,13 @@ func LoadKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDom
 		return k, by, nil
 	}
 	all := errors.Join(errs...)
-	advice := "Leave the data folder as it is: once the key can be used again, the member starts"
+	advice := "Do not change the data directory. The member can start as soon as the key is usable again"
 	if (errors.Is(all, ErrOpen) || errors.Is(all, hsm.ErrNoKey)) && !errors.Is(all, ErrAway) &&
 		!errors.Is(all, ErrDenied) {
-		advice = "Restore that key, or name it in seal.old_keys. " + IfLost
+		advice = "Restore the original key, or add it to seal.old_keys. " + IfLost
 	}
-	return nil, nil, fmt.Errorf("loading keyring %s: it was wrapped under %s: %w. %s", path, f.KEK, all, advice)
+	return nil, nil, fmt.Errorf("cannot decrypt the keyring %s, which was encrypted with %s (%w). %s",
+		path, f.KEK, all, advice)
 }
 
 // IfLost is the advice for a key-encryption key that is lost without a copy.
@@ -108,13 +109,13 @@ func parseKeyringFile(data []byte) (*keyringFile, error) {
 	d.DisallowUnknownFields()
 	var f keyringFile
 	if err := d.Decode(&f); err != nil {
-		return nil, fmt.Errorf("reading it as JSON: it is truncated or damaged: %w", err)
+		return nil, fmt.Errorf("the keyring file is truncated or damaged (invalid JSON): %w", err)
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
-		return nil, errors.New("data follows its end: it is damaged")
+		return nil, errors.New("the keyring file is damaged (unexpected data after the JSON object)")
 	}
 	if f.Format != keyringFileFormat {
-		return nil, fmt.Errorf("its format is %d, not %d: it is damaged", f.Format, keyringFileFormat)
+		return nil, fmt.Errorf("the keyring file is damaged (format %d, expected %d)", f.Format, keyringFileFormat)
 	}
 	return &f, nil
 }

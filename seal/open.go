@@ -44,12 +44,12 @@ type Options struct {
 func OpenKEK(ctx context.Context, uri string, o Options) (KEK, error) {
 	scheme, rest, ok := strings.Cut(uri, ":")
 	if !ok {
-		return nil, fmt.Errorf("opening %q: %w: want a URI such as file:/path, pkcs11:... or transit:MOUNT/KEY",
-			uri, ErrKEK)
+		return nil, fmt.Errorf("%w: %q is not a key URI such as file:/path, pkcs11:... or transit:MOUNT/KEY",
+			ErrKEK, uri)
 	}
 	if scheme == "awskms" || scheme == "gcpkms" || scheme == "azurekeyvault" {
-		if err := fips.Refuse("a key of the kind " + scheme + ", whose library makes its own GCM nonces"); err != nil {
-			return nil, fmt.Errorf("%w: %w: use pkcs11, transit or file", ErrKEK, err)
+		if err := fips.Refuse("the key type " + scheme + ", whose library generates its own GCM nonces"); err != nil {
+			return nil, fmt.Errorf("%w: %w. Use a pkcs11, transit or file key", ErrKEK, err)
 		}
 	}
 	var k KEK
@@ -68,8 +68,8 @@ func OpenKEK(ctx context.Context, uri string, o Options) (KEK, error) {
 	case "azurekeyvault":
 		k, err = openAzure(ctx, rest)
 	default:
-		return nil, fmt.Errorf("%w: keys of the kind %q are unknown: "+
-			"use file, pkcs11, transit, awskms, gcpkms or azurekeyvault", ErrKEK, scheme)
+		return nil, fmt.Errorf("%w: unknown key type %q. Use file, pkcs11, transit, awskms, gcpkms or azurekeyvault",
+			ErrKEK, scheme)
 	}
 	if err != nil {
 		return nil, serviceError(fmt.Errorf("%w: %w", ErrKEK, err))
@@ -80,12 +80,12 @@ func OpenKEK(ctx context.Context, uri string, o Options) (KEK, error) {
 func openFileURI(uri string, mustExist bool) (KEK, error) {
 	u, err := url.Parse(uri)
 	if err != nil || u.Host != "" || u.RawQuery != "" || u.Fragment != "" || !filepath.IsAbs(u.Path) {
-		return nil, fmt.Errorf("%q: want file:/absolute/path", uri)
+		return nil, fmt.Errorf("%q: expected file:/absolute/path", uri)
 	}
 	return openFileKEK(u.Path, mustExist)
 }
 
 // untagged is the error of a kind of key that this build leaves out.
 func untagged(kind, tag string) error {
-	return fmt.Errorf("this build has no %s: keys: build it with -tags %s", kind, tag)
+	return fmt.Errorf("this build does not support %s keys. Build it with -tags %s", kind, tag)
 }

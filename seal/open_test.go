@@ -31,8 +31,8 @@ func TestMain(m *testing.M) {
 func TestOpenKEKRefuses(t *testing.T) {
 	dir := t.TempDir()
 	for uri, says := range map[string]string{
-		"":                              "want a URI",
-		"/path":                         "want a URI",
+		"":                              "not a key URI",
+		"/path":                         "not a key URI",
 		"ftp:x":                         "unknown",
 		"file:relative":                 "absolute",
 		"file://host/x":                 "absolute",

@@ -22,13 +22,13 @@ import (
 
 // ErrOpen says that a ciphertext does not open: it was made under another key, belongs to another place, or was
 // altered. These cases are indistinguishable.
-var ErrOpen = errors.New("the ciphertext does not open with this key in this place")
+var ErrOpen = errors.New("cannot decrypt (wrong key or context, or damaged data)")
 
 // ErrDenied says that permission to decrypt with the key is missing, whatever the ciphertext.
-var ErrDenied = errors.New("the key may not be used to open anything")
+var ErrDenied = errors.New("no permission to decrypt with the key")
 
 // ErrAway says that a key's service is temporarily unavailable. The caller should retry.
-var ErrAway = fmt.Errorf("%w: the key's service cannot be reached now", identity.ErrUnavailable)
+var ErrAway = fmt.Errorf("%w: the KMS, HSM or Vault that holds the key cannot be reached", identity.ErrUnavailable)
 
 // classified is an error that also matches a sentinel of package identity, which decides status and exit codes.
 type classified struct {
@@ -71,11 +71,11 @@ func WrapChecked(ctx context.Context, kek KEK, plaintext, ad []byte) ([]byte, er
 	defer clear(opened)
 	switch {
 	case errors.Is(err, ErrDenied):
-		return wrapped, fmt.Errorf("opening what %s has just wrapped: %w", kek.URI(), err)
+		return wrapped, fmt.Errorf("testing decryption with %s: %w", kek.URI(), err)
 	case err != nil:
-		return nil, fmt.Errorf("%s does not open what it has just wrapped, so that is not used: %w", kek.URI(), err)
+		return nil, fmt.Errorf("the key %s cannot decrypt the data that it just encrypted: %w", kek.URI(), err)
 	case !bytes.Equal(opened, plaintext):
-		return nil, fmt.Errorf("%s opens what it has just wrapped to something else, so that is not used: %w",
+		return nil, fmt.Errorf("the key %s returned different data when it decrypted what it had just encrypted: %w",
 			kek.URI(), ErrOpen)
 	}
 	return wrapped, nil
@@ -86,7 +86,7 @@ const keyBytes = 32 // AES-256
 // newAEAD is AES-256-GCM that draws a nonce for each Seal and puts it in front of the ciphertext.
 func newAEAD(key []byte) (cipher.AEAD, error) {
 	if len(key) != keyBytes {
-		return nil, fmt.Errorf("key of %d bytes: want %d", len(key), keyBytes)
+		return nil, fmt.Errorf("the key has %d bytes, expected %d", len(key), keyBytes)
 	}
 	block, err := aes.NewCipher(key)
 	if err != nil {

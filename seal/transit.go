@@ -25,10 +25,10 @@ type transitKEK struct {
 func openTransit(rest string, v Vault) (KEK, error) {
 	i := strings.LastIndexByte(rest, '/')
 	if i <= 0 || !transitName.MatchString(rest) || strings.Contains(rest, "..") {
-		return nil, fmt.Errorf("%q: want transit:MOUNT/KEY, such as transit:transit/countersign", "transit:"+rest)
+		return nil, fmt.Errorf("%q: expected transit:MOUNT/KEY, such as transit:transit/countersign", "transit:"+rest)
 	}
 	if v == nil {
-		return nil, fmt.Errorf("transit:%s: how to reach Vault is not configured: set seal.vault", rest)
+		return nil, fmt.Errorf("the key transit:%s needs a connection to Vault. Configure seal.vault", rest)
 	}
 	return &transitKEK{vault: v, mount: rest[:i], key: rest[i+1:]}, nil
 }
@@ -50,7 +50,8 @@ func (k *transitKEK) Wrap(ctx context.Context, plaintext, ad []byte) (_ []byte, 
 		return nil, fmt.Errorf("wrapping with %s: %w", k.URI(), transitError(err))
 	}
 	if !strings.HasPrefix(out.Ciphertext, "vault:") {
-		return nil, fmt.Errorf("wrapping with %s: Vault answered without a ciphertext: is %s a transit engine?",
+		return nil, fmt.Errorf("cannot encrypt with %s, because Vault returned no ciphertext. Check that %s is a "+
+			"transit engine",
 			k.URI(), k.mount)
 	}
 	return []byte(out.Ciphertext), nil
@@ -60,7 +61,7 @@ func (k *transitKEK) Wrap(ctx context.Context, plaintext, ad []byte) (_ []byte, 
 func (k *transitKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) (_ []byte, err error) {
 	defer func() { err = serviceError(err) }()
 	if !strings.HasPrefix(string(ciphertext), "vault:") {
-		return nil, fmt.Errorf("unwrapping with %s: no ciphertext of Vault's: %w", k.URI(), ErrOpen)
+		return nil, fmt.Errorf("unwrapping with %s: the data was not encrypted by Vault: %w", k.URI(), ErrOpen)
 	}
 	var out struct {
 		Plaintext string `json:"plaintext"`

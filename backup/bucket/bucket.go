@@ -64,7 +64,7 @@ type Bucket struct {
 func New(c Config) (*Bucket, error) {
 	u, err := url.Parse(c.Endpoint)
 	if err != nil || u.Host == "" {
-		return nil, fmt.Errorf("%w: the endpoint of bucket %s is no URL", identity.ErrInvalid, c.Name)
+		return nil, fmt.Errorf("%w: the endpoint of bucket %s is not a valid URL", identity.ErrInvalid, c.Name)
 	}
 	dial := &net.Dialer{Timeout: 10 * time.Second, KeepAlive: 30 * time.Second}
 	transport := &http.Transport{
@@ -135,7 +135,7 @@ func (b *Bucket) List(ctx context.Context) ([]string, error) {
 			return nil, b.wrapError("listing "+b.path(""), o.Err)
 		}
 		if n++; n > maxNames {
-			return nil, fmt.Errorf("%w: %s has more than %d objects: name a prefix for backups alone",
+			return nil, fmt.Errorf("%w: %s has more than %d objects. Use a bucket prefix that contains only backups",
 				identity.ErrExhausted, b.path(""), maxNames)
 		}
 		if name, ok := strings.CutPrefix(o.Key, b.cfg.Prefix); ok && name != "" && !strings.Contains(name, "/") {
@@ -169,14 +169,14 @@ func (b *Bucket) Tidy(ctx context.Context, ours func(name string) bool) error {
 			}
 			err := b.core.AbortMultipartUpload(ctx, b.cfg.Name, u.Key, u.UploadID)
 			if err != nil && minio.ToErrorResponse(err).Code != minio.NoSuchUpload { // a lifecycle rule came first
-				return b.wrapError("giving up an unfinished upload of "+b.path(name), err)
+				return b.wrapError("aborting an unfinished upload of "+b.path(name), err)
 			}
 		}
 		if !page.IsTruncated {
 			return nil
 		}
 	}
-	return fmt.Errorf("%w: %s has too many unfinished uploads: name a prefix for backups alone",
+	return fmt.Errorf("%w: %s has too many unfinished uploads. Use a bucket prefix that contains only backups",
 		identity.ErrExhausted, b.path(""))
 }
 
@@ -206,7 +206,7 @@ func (b *Bucket) wrapError(doing string, err error) error {
 	case minio.NoSuchBucket, "InvalidObjectState":
 		kind = identity.ErrPrecondition
 	case minio.AccessDenied, "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken":
-		kind, advice = identity.ErrDenied, " (check the credentials, and what they may do in the bucket)"
+		kind, advice = identity.ErrDenied, " (check the credentials and their permissions on the bucket)"
 	case "PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationConstraintException":
 		advice = " (check region= in the bucket's URL)"
 		if refused.Region != "" {

@@ -231,7 +231,7 @@ func TestFindKey(t *testing.T) {
 			"", map[string]string{"AWS_SHARED_CREDENTIALS_FILE": file, "AWS_PROFILE": "half"}, Key{}, "below [half]",
 		},
 		"one that others read": {open, nil, Key{}, "chmod 0600"},
-		"a folder":             {dir, nil, Key{}, "is no file"},
+		"a folder":             {dir, nil, Key{}, "is not a regular file"},
 	} {
 		got, err := FindKey(c.file, func(name string) string { return c.env[name] })
 		if got != c.want || (err != nil) != (c.says != "") ||

@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/fips"
 	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // maxKeyFile is how long a file with credentials may be: it may have many profiles.
@@ -37,9 +38,9 @@ func FindKey(file string, env func(string) string) (Key, error) {
 			file = filepath.Join(env("HOME"), ".aws", "credentials")
 		}
 		if _, err := os.Stat(file); errors.Is(err, fs.ErrNotExist) {
-			return Key{}, fmt.Errorf("%w: there are no credentials for the bucket: name a file by "+
-				"backup.credentials_file or oidc.publish.credentials_file, whichever bucket it is, "+
-				"or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY", identity.ErrInvalid)
+			return Key{}, fmt.Errorf("%w: no credentials found for the S3 bucket. Set backup.credentials_file (for "+
+				"backups) or oidc.publish.credentials_file (for OIDC documents), or set AWS_ACCESS_KEY_ID and "+
+				"AWS_SECRET_ACCESS_KEY", identity.ErrInvalid)
 		}
 	} else {
 		profile = ""
@@ -52,10 +53,11 @@ func FindKey(file string, env func(string) string) (Key, error) {
 	case err != nil:
 		return Key{}, fmt.Errorf("%w: reading the credentials for the bucket: %w", identity.ErrInvalid, err)
 	case !info.Mode().IsRegular() || info.Size() > maxKeyFile:
-		return Key{}, fmt.Errorf("%w: %s is no file with credentials for a bucket", identity.ErrInvalid, file)
+		return Key{}, fmt.Errorf("%w: the S3 credentials file %s is too large or is not a regular file",
+			identity.ErrInvalid, file)
 	case info.Mode().Perm()&0o027 != 0:
-		return Key{}, fmt.Errorf("%w: %s holds a secret, and others can read or change it (mode %04o): chmod 0600",
-			identity.ErrInvalid, file, info.Mode().Perm())
+		return Key{}, fmt.Errorf("%w: other users can read or change the credentials file %s (mode %04o). To fix "+
+			"that, run: `chmod 0600 %s`", identity.ErrInvalid, file, info.Mode().Perm(), shellword.Quote(file))
 	}
 	raw, err := os.ReadFile(file)
 	if err != nil {
@@ -66,7 +68,7 @@ func FindKey(file string, env func(string) string) (Key, error) {
 	defer clear(text)
 	k := parseKey(text, profile)
 	if k.ID == "" || k.Secret == "" {
-		return Key{}, fmt.Errorf("%w: %s has no aws_access_key_id and aws_secret_access_key below [%s]",
+		return Key{}, fmt.Errorf("%w: %s must set aws_access_key_id and aws_secret_access_key in the profile [%s]",
 			identity.ErrInvalid, file, profile)
 	}
 	return k, nil

@@ -16,7 +16,7 @@ const firstBytes = 64 << 10
 
 // errHungUp differs from io.ErrUnexpectedEOF, which would mark the file as damaged, so that an older backup would be
 // chosen as the newest.
-var errHungUp = errors.New("the answer ends early")
+var errHungUp = errors.New("the S3 server's response is truncated")
 
 // Object is a seekable file. It is read in ranges, and an interrupted range is resumed.
 type Object struct {
@@ -99,7 +99,8 @@ func (o *Object) requestRange() error {
 		return err
 	}
 	if header.Get("Content-Range") == "" && o.off > 0 {
-		return errors.Join(fmt.Errorf("%w: the server sends whole objects only", identity.ErrInvalid), body.Close())
+		return errors.Join(fmt.Errorf("%w: the S3 server does not support range requests",
+			identity.ErrInvalid), body.Close())
 	}
 	o.body, o.end = body, end
 	return nil

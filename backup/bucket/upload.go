@@ -46,7 +46,7 @@ func (b *Bucket) Create(ctx context.Context, name string, replace bool) (*Upload
 				return nil, b.wrapError("writing "+b.path(name), o.Err)
 			}
 			if o.Key == b.cfg.Prefix+name {
-				return nil, fmt.Errorf("%w: %s: name another, or say --force to replace it",
+				return nil, fmt.Errorf("%w: %s. Choose another name, or use --force to replace it",
 					identity.ErrExists, b.path(name))
 			}
 			break // an exact match sorts first
@@ -138,8 +138,9 @@ func (u *Upload) Commit() error {
 func (u *Upload) checkStored() error {
 	there, err := u.b.Open(u.ctx, u.name)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && there.size != u.size {
-		return fmt.Errorf("%w: writing %s: %s reports success, but does not have the %d bytes: check the service, "+
-			"and any proxy before it", identity.ErrUnavailable, u.b.path(u.name), u.b.cfg.Endpoint, u.size)
+		return fmt.Errorf("%w: the upload of %s to %s was reported as successful, but the object is missing or does "+
+			"not have the expected %d bytes. Check the storage service and any proxy in front of it",
+			identity.ErrUnavailable, u.b.path(u.name), u.b.cfg.Endpoint, u.size)
 	}
 	return nil
 }

@@ -45,7 +45,7 @@ func (s *stage) showAccess(ctx context.Context, iss *issuer.Issuer) error {
 	}
 	if c, err := greeted(web); err == nil {
 		c.Close()
-		return errors.New("web reached db without a rule")
+		return errors.New("web reached db although no intention allows it")
 	}
 	if err := rule("web", "--allow"); err != nil {
 		return err
@@ -55,17 +55,17 @@ func (s *stage) showAccess(ctx context.Context, iss *issuer.Issuer) error {
 		c, err = greeted(web)
 	}
 	if err != nil {
-		return fmt.Errorf("calling db with a rule: %w", err)
+		return fmt.Errorf("calling db after an intention allowed it: %w", err)
 	}
 	defer c.Close()
 	if err := rule("*", "--deny"); err != nil {
 		return err
 	}
 	if _, err := io.ReadAll(c); os.IsTimeout(err) {
-		return errors.New("a connection outlived a deny")
+		return errors.New("a connection stayed open after an intention denied it")
 	}
-	s.say("who may call whom",
-		"web -> db, plain programs behind proxies: refused without a rule, through with one, cut by a deny")
+	s.say("access control",
+		"web -> db through proxies: denied by default, allowed by an intention, then disconnected by a deny intention")
 	return nil
 }
 

@@ -19,6 +19,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/issuer"
+	"countersign.io/countersign/internal/prose"
 )
 
 const (
@@ -33,7 +34,7 @@ func main() {
 	err := run(ctx)
 	stop()
 	if err != nil {
-		fmt.Fprintln(os.Stderr, "\nthe demo failed:", err)
+		fmt.Fprintln(os.Stderr, "\nThe demo failed:", err)
 		os.Exit(1)
 	}
 }
@@ -56,11 +57,11 @@ func run(ctx context.Context) error {
 	}
 	bin := filepath.Dir(self)
 	if _, err := os.Stat(filepath.Join(bin, "countersign")); err != nil {
-		return fmt.Errorf("%w: make demo builds the programs", err)
+		return fmt.Errorf("%w. To build the programs, run: `make demo`", err)
 	}
 	dir, err := os.MkdirTemp("", "cs-demo-")
 	if err != nil {
-		return fmt.Errorf("making a folder: %w", err)
+		return fmt.Errorf("creating a temporary directory: %w", err)
 	}
 	defer os.RemoveAll(dir)
 	fmt.Println("Countersign demo: three CA members, one node agent, two pods, all on this machine.")
@@ -101,7 +102,7 @@ func (s *stage) play(ctx context.Context) error {
 		return err
 	}
 	s.say("token issuer",
-		"DEVELOPMENT ONLY: stands in for a kube API server; its keys are registered as kube cluster \"demo\"")
+		"DEVELOPMENT ONLY: simulates a Kubernetes API server, registered as Kubernetes cluster \"demo\"")
 	a, err := s.c.StartAgent(ctx, kubeNode, "--insecure-dev-pods", iss.Tokens)
 	if err != nil {
 		return err
@@ -167,19 +168,21 @@ func (s *stage) startPods(ctx context.Context, iss *issuer.Issuer, a *cluster.Ag
 	if err := client.wait(ctx, func() bool { return client.handshakes() > 0 }); err != nil {
 		return err
 	}
-	s.say("mutual TLS", "frontend -> backend: each has proved its name to the other; now 20 handshakes a second")
+	s.say("mutual TLS", "frontend -> backend: each verified the other's SPIFFE ID; continuing at 20 handshakes a "+
+		"second")
 	return nil
 }
 
 // rotateRoot replaces the key that everybody trusts, under load.
 func (s *stage) rotateRoot(ctx context.Context) error {
 	s.say("bundle rotate",
-		"a new root of trust: published, acknowledged by everyone, then it signs; what the old one signed is replaced")
+		"rotating the root CA: distribute the new root, start signing with it, then replace all SVIDs from the old "+
+			"root")
 	began, before := time.Now(), s.pods[1].handshakes()
 	if _, err := s.c.Admin(ctx, "bundle", "rotate", "--taint", "--watch"); err != nil {
 		return err
 	}
-	s.say("old root revoked", "after %.1f s, nothing was left under it; %d handshakes in the meantime",
+	s.say("old root revoked", "after %.1f s, when all its SVIDs had been replaced; %d handshakes in the meantime",
 		time.Since(began).Seconds(), s.pods[1].handshakes()-before)
 	return nil
 }
@@ -220,11 +223,11 @@ func (s *stage) until(ctx context.Context, d time.Duration, what string) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	case <-s.pods[0].Done():
-		return fmt.Errorf("%s: the backend ended", what)
+		return fmt.Errorf("%s: the backend exited", what)
 	case <-s.pods[1].Done():
-		return fmt.Errorf("%s: the frontend ended", what)
+		return fmt.Errorf("%s: the frontend exited", what)
 	case <-s.c.Agents[0].Done():
-		return fmt.Errorf("%s: the agent ended", what)
+		return fmt.Errorf("%s: the agent exited", what)
 	case <-t.C:
 		return nil
 	}
@@ -232,20 +235,20 @@ func (s *stage) until(ctx context.Context, d time.Duration, what string) error {
 
 func (s *stage) sum(failover time.Duration) error {
 	ok, failed := s.pods[1].handshakes(), s.pods[1].failures()
-	fmt.Printf("\n  handshakes          %d, failed %d\n", ok, failed)
+	fmt.Printf("\n  Handshakes:       %d succeeded, %d failed\n", ok, failed)
 	for _, p := range s.pods {
-		fmt.Printf("  rotations           %s: %d, each with a new key\n", p.name, p.rotations())
+		fmt.Printf("  SVID rotations:   %d for %s, each with a new key\n", p.rotations(), p.name)
 	}
-	fmt.Printf("  leader lost         new one seen after %.1f s\n", failover.Seconds())
+	fmt.Printf("  Leader failover:  %.1f s\n", failover.Seconds())
 	switch {
 	case failed > 0:
-		return fmt.Errorf("%d handshakes failed, none should", failed)
+		return fmt.Errorf("%s failed, expected none", prose.Count(failed, "handshake", "handshakes"))
 	case ok < 100:
-		return fmt.Errorf("only %d handshakes", ok)
+		return fmt.Errorf("too few handshakes succeeded (%d, expected at least 100)", ok)
 	case s.pods[0].rotations() < 2 || s.pods[1].rotations() < 2:
 		return errors.New("fewer than two rotations were seen")
 	}
-	fmt.Println("\nAll well: no handshake failed, through every rotation, a new root of trust, and the leader's death.")
+	fmt.Println("\nSuccess: no handshake failed during the SVID rotations, the root rotation or the leader failover.")
 	return nil
 }
 

@@ -60,7 +60,7 @@ func (p *pod) line(line []byte) {
 		p.svids++
 		what := "rotated: "
 		if p.svids == 1 {
-			what = "is " + e.ID + ", "
+			what = "received " + e.ID + ", "
 		}
 		p.stage.say("pod "+p.name, "%sserial ...%s", what, e.Serial[max(0, len(e.Serial)-12):]) // the start stays
 	case "first":
@@ -94,9 +94,9 @@ func (p *pod) wait(ctx context.Context, done func() bool) error {
 		select {
 		case <-changed:
 		case <-p.Done():
-			return fmt.Errorf("pod %s ended", p.name)
+			return fmt.Errorf("pod %s exited", p.name)
 		case <-deadline.C:
-			return fmt.Errorf("pod %s has nothing to show after 15 s", p.name)
+			return fmt.Errorf("timed out after 15 s waiting for pod %s", p.name)
 		case <-ctx.Done():
 			return ctx.Err()
 		}

@@ -38,12 +38,12 @@ func (s *stage) showSecret(ctx context.Context, iss *issuer.Issuer) error {
 	}
 	for !reads("backend") { // the agent's member may be a moment behind
 		if !retry.Sleep(ctx, 20*time.Millisecond) {
-			return errors.New("backend is not given its secret")
+			return errors.New("backend could not read its secret")
 		}
 	}
 	if reads("frontend") {
-		return errors.New("frontend is given a secret without a policy")
+		return errors.New("frontend read a secret although no policy allows it")
 	}
-	s.say("secret", "%s: backend reads it by its identity, on record; frontend is refused", name)
+	s.say("secret", "%s: backend can read it (the read is audited); frontend is denied", name)
 	return nil
 }

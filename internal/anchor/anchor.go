@@ -75,9 +75,9 @@ func (l *Log) Alarms() bool { return l.Loss != nil && l.Loss.AcknowledgedBy == "
 
 // DescribeLoss needs a log with a loss.
 func (l *Log) DescribeLoss() string {
-	return fmt.Sprintf("at %s the member found that its audit log had lost record %d, which it held at %s: "+
-		"the log was cut off, replaced or put back to an earlier copy",
-		l.Loss.FoundAt.UTC().Format(time.RFC3339), l.Last().Seq, l.Last().Time.UTC().Format(time.RFC3339))
+	return fmt.Sprintf("the member's audit log was truncated, replaced or restored from an older copy. Record %d "+
+		"existed at %s, but was missing at %s",
+		l.Last().Seq, l.Last().Time.UTC().Format(time.RFC3339), l.Loss.FoundAt.UTC().Format(time.RFC3339))
 }
 
 // AcknowledgeCommand returns the command that ends the alarm of a loss, without its reason.
@@ -157,13 +157,15 @@ func Parse(raw []byte) (*Set, error) {
 	err := json.Unmarshal(raw, s)
 	switch {
 	case s.Version > Version:
-		return nil, fmt.Errorf("%w: it has format %d, and this release reads format %d: use a newer release",
+		return nil, fmt.Errorf("%w: the audit anchors have format %d, but this release reads format %d. Use a newer "+
+			"release",
 			identity.ErrInvalid, s.Version, Version)
 	case err == nil && (s.Version != Version || s.TrustDomain == "" || s.Logs == nil):
-		err = errors.New("it lacks the version, the trust domain or the logs")
+		err = errors.New("the version, the trust domain or the list of logs is missing")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: it is not the output of countersign audit anchors: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: the input is not the output of \"countersign audit anchors\": %v",
+			identity.ErrInvalid, err)
 	}
 	for i, der := range s.Roots {
 		if _, err := x509.ParseCertificate(der); err != nil {

@@ -198,8 +198,8 @@ func (l *List) Load(path string) error {
 		hashes, err = decode(raw)
 	}
 	if err != nil {
-		return fmt.Errorf("reading the compromised keys in %s: %w; give the file to this user with mode 0600, "+
-			"or replace it with a copy from another member or agent", path, err)
+		return fmt.Errorf("cannot read the list of compromised keys in %s (%w). Make sure that this user owns the "+
+			"file and that its mode is 0600, or replace it with a copy from another member or agent", path, err)
 	}
 	l.Add(hashes...)
 	return nil
@@ -211,7 +211,7 @@ func decode(raw []byte) ([][]byte, error) {
 		return nil, err
 	}
 	if f.Version != fileVersion {
-		return nil, errors.New("it has no version")
+		return nil, errors.New("the file has no version")
 	}
 	return f.Hashes, nil
 }
@@ -235,15 +235,16 @@ func ReadBeside(bundleFile string) ([][]byte, error) {
 		hashes, err = decode(textfile.Value(raw))
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: reading the revoked keys in %s: %v; get it again from where the bundle came",
+		return nil, fmt.Errorf("%w: cannot read the list of revoked keys in %s (%v). Copy the file again from the "+
+			"same source as the trust bundle",
 			identity.ErrInvalid, path, err)
 	}
 	return hashes, nil
 }
 
 // ErrRevoked says that a member's certificate depends on a key of the list.
-var ErrRevoked = errors.New("its chain has the key of a revoked authority: if the cluster was restored from a " +
-	"backup, replace that authority again (docs/BACKUP.md)")
+var ErrRevoked = errors.New("the certificate chain contains the key of a revoked authority. If the cluster was " +
+	"restored from a backup, replace that authority again (see docs/BACKUP.md)")
 
 // CheckChains returns ErrRevoked unless one of a peer's verified chains has no key of the list.
 func (l *List) CheckChains(chains [][]*x509.Certificate) error {

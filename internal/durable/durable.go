@@ -87,7 +87,8 @@ func Newer(data []byte, reads int) error {
 	if err := json.Unmarshal(data, &f); err != nil || max(f.Version, f.Format) <= reads {
 		return nil
 	}
-	return fmt.Errorf("it has version %d, and this release reads version %d: run the newer release that wrote it",
+	return fmt.Errorf("the file has format version %d, but this release reads version %d. Use the newer release that "+
+		"wrote it",
 		max(f.Version, f.Format), reads)
 }
 
@@ -98,7 +99,7 @@ func readAtMost(f io.Reader, path string, max int64) ([]byte, error) {
 	}
 	if int64(len(data)) > max {
 		clear(data)
-		return nil, refuse(ErrTooLarge, "%s has more than %d bytes: check that it is the right file", path, max)
+		return nil, refuse(ErrTooLarge, "%s has more than %d bytes. Check that it is the right file", path, max)
 	}
 	return data, nil
 }

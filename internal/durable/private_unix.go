@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 
 	"golang.org/x/sys/unix"
+
+	"countersign.io/countersign/internal/shellword"
 )
 
 // NoFollow is the flag of os.OpenFile that refuses a symbolic link.
@@ -20,11 +22,11 @@ const NoFollow = unix.O_NOFOLLOW
 func SyncDir(dir string) error {
 	d, err := os.Open(dir)
 	if err != nil {
-		return fmt.Errorf("syncing folder %s: %w", dir, err)
+		return fmt.Errorf("syncing directory %s: %w", dir, err)
 	}
 	defer d.Close()
 	if err := d.Sync(); err != nil {
-		return fmt.Errorf("syncing folder %s: %w", dir, err)
+		return fmt.Errorf("syncing directory %s: %w", dir, err)
 	}
 	return nil
 }
@@ -38,14 +40,14 @@ func PrivateDir(path string) error {
 	case err == nil:
 		return SyncDir(filepath.Dir(path))
 	case !errors.Is(err, fs.ErrExist):
-		return fmt.Errorf("making private folder: %w", err)
+		return fmt.Errorf("creating private directory: %w", err)
 	}
 	var st unix.Stat_t
 	if err := unix.Lstat(path, &st); err != nil {
-		return fmt.Errorf("checking private folder %s: %w", path, err)
+		return fmt.Errorf("checking private directory %s: %w", path, err)
 	}
 	if st.Mode&unix.S_IFMT != unix.S_IFDIR {
-		return fmt.Errorf("checking private folder %s: it is not a folder; move it away: %w", path, fs.ErrInvalid)
+		return fmt.Errorf("%s is not a directory (%w). Move it away, or choose another path", path, fs.ErrInvalid)
 	}
 	return checkPrivate(path, &st, "chmod 0700")
 }
@@ -67,14 +69,16 @@ func ofOwnGroup(st *unix.Stat_t, user, group int) bool {
 func checkPrivate(path string, st *unix.Stat_t, fix string) error {
 	if uid := os.Geteuid(); st.Uid != 0 && int64(st.Uid) != int64(uid) {
 		if uid == 0 { // a chown would lock out the service that owns it
-			return refuse(ErrLoose, "%s belongs to uid %d, not to this process's uid 0; run this as that user "+
-				"or, only if no service uses it, run: chown 0 %s", path, st.Uid, path)
+			return refuse(ErrLoose, "%s belongs to uid %d, but this process runs as root. Run the command as that "+
+				"user instead. Only if no service uses this path, change its owner: `chown 0 %s`",
+				path, st.Uid, shellword.Quote(path))
 		}
-		return refuse(ErrLoose, "%s belongs to uid %d, not to this process's uid %d; run: chown %d %s",
-			path, st.Uid, uid, uid, path)
+		return refuse(ErrLoose, "%s belongs to uid %d, but this process runs as uid %d. To change the owner, run: "+
+			"`chown %d %s`", path, st.Uid, uid, uid, shellword.Quote(path))
 	}
 	if mode := st.Mode & 0o777; mode&0o077 != 0 {
-		return refuse(ErrLoose, "%s: mode %04o lets other users in; run: %s %s", path, mode, fix, path)
+		return refuse(ErrLoose, "%s is accessible to other users (mode %04o). To fix that, run: `%s %s`",
+			path, mode, fix, shellword.Quote(path))
 	}
 	return nil
 }
@@ -118,8 +122,8 @@ func Lock(path string) (io.Closer, error) {
 	err = unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
 	if errors.Is(err, unix.EWOULDBLOCK) {
 		f.Close()
-		return nil, fmt.Errorf("taking lock %s: another process uses folder %s; stop it first: %w",
-			path, filepath.Dir(path), ErrLocked)
+		return nil, fmt.Errorf("%s is %w. Stop the process that uses the directory %s first",
+			path, ErrLocked, filepath.Dir(path))
 	}
 	if err != nil {
 		f.Close()

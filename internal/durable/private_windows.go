@@ -18,7 +18,7 @@ func SyncDir(string) error { return nil }
 
 // PrivateDir is not supported.
 func PrivateDir(path string) error {
-	return &fs.PathError{Op: "making private folder", Path: path, Err: errors.ErrUnsupported}
+	return &fs.PathError{Op: "creating private directory", Path: path, Err: errors.ErrUnsupported}
 }
 
 // OfOwnGroup is always false.

@@ -25,7 +25,7 @@ func ChmodSocket(path string, mode fs.FileMode) error {
 		return err
 	}
 	if info.Mode().Type() != fs.ModeSocket {
-		return fmt.Errorf("%s was replaced by something that is no socket", path)
+		return fmt.Errorf("%s was replaced by a file that is not a socket", path)
 	}
 	err = os.Chmod("/proc/self/fd/"+strconv.Itoa(int(f.Fd())), mode)
 	if errors.Is(err, fs.ErrNotExist) { // there is no /proc

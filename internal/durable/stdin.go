@@ -24,7 +24,7 @@ func ReadPrivate(ctx context.Context, path string, max int64) ([]byte, error) {
 // readStdin refuses a terminal, which would show the secret, and would stop a process in the background.
 func readStdin(ctx context.Context, in *os.File, max int64) ([]byte, error) {
 	if term.IsTerminal(int(in.Fd())) {
-		return nil, errors.New("standard input is a terminal: pipe the token in")
+		return nil, errors.New("standard input is a terminal. Pass the token through a pipe")
 	}
 	type result struct {
 		data []byte
@@ -43,7 +43,7 @@ func readStdin(ctx context.Context, in *os.File, max int64) ([]byte, error) {
 		case r.err != nil:
 			return nil, r.err
 		case len(r.data) == 0:
-			return nil, errors.New("standard input is empty: pipe the token in")
+			return nil, errors.New("standard input is empty. Pass the token through a pipe")
 		case int64(len(r.data)) > max:
 			clear(r.data)
 			return nil, refuse(ErrTooLarge, "standard input has more than %d bytes", max)

@@ -35,7 +35,7 @@ func WriteInMemory(path string, data []byte, perm os.FileMode) error {
 func OnMemory(path string) (bool, error) {
 	var st unix.Statfs_t
 	if err := unix.Statfs(path, &st); err != nil {
-		return false, fmt.Errorf("asking for the file system of %s: %w", path, err)
+		return false, fmt.Errorf("checking the file system type of %s: %w", path, err)
 	}
 	return st.Type == unix.TMPFS_MAGIC || st.Type == unix.RAMFS_MAGIC, nil
 }

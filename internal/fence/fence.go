@@ -16,13 +16,15 @@ import (
 const file = "fenced"
 
 // ErrFenced is wrapped by the error of Check for a fenced folder.
-var ErrFenced = errors.New("this folder was refused earlier, because the member ran elsewhere with another copy of it")
+var ErrFenced = errors.New("this data directory is blocked, because the same member was found running elsewhere with " +
+	"a copy of it")
 
 // Set fences the raft folder dir. It returns reason, followed by what the operator should do.
 func Set(dir string, reason error) error {
 	path := filepath.Join(dir, file)
 	if err := durable.WriteFile(path, nil, 0o600); err != nil {
-		return fmt.Errorf("%w. Disable this one's service now, because nothing keeps it from starting again: %w",
+		return fmt.Errorf("%w. Disable the service on this machine now, because the file that blocks a restart could "+
+			"not be written: %w",
 			reason, err)
 	}
 	return withAdvice(reason, path)
@@ -36,14 +38,14 @@ func Check(dir string) error {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
 	case err != nil:
-		return fmt.Errorf("checking whether this folder was refused earlier: %w", err)
+		return fmt.Errorf("checking whether the data directory is blocked as a duplicate: %w", err)
 	}
 	return withAdvice(ErrFenced, path)
 }
 
 // withAdvice covers both choices, because only the operator knows which of the two machines is meant to stay.
 func withAdvice(reason error, path string) error {
-	return fmt.Errorf("%w. To keep the other one, disable this one's service, or let it join under another name with "+
-		"a new data_dir. To keep this one, disable the other, make sure that the remaining members are healthy, "+
-		"and remove the file %s", reason, path)
+	return fmt.Errorf("%w. To keep the other instance, disable the service here, or join this machine under another "+
+		"name with a new data_dir. To keep this instance, disable the other one, make sure that the remaining "+
+		"members are healthy, and remove the file %s", reason, path)
 }

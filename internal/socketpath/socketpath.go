@@ -7,6 +7,8 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+
+	"countersign.io/countersign/internal/shellword"
 )
 
 // MaxBytes is what sockaddr_un holds besides the final zero (unix(7)).
@@ -15,10 +17,11 @@ const MaxBytes = 107
 // CheckForm refuses a path that no machine can bind.
 func CheckForm(path string) error {
 	if _, name := filepath.Split(path); name == "" || name == "." || name == ".." {
-		return fmt.Errorf("%s names a folder: end the path with the socket's file name", path)
+		return fmt.Errorf("%s is a directory path. End the path with the socket's file name", path)
 	}
 	if len(path) > MaxBytes {
-		return fmt.Errorf("the path has %d bytes, and Unix sockets allow %d: choose a shorter one", len(path), MaxBytes)
+		return fmt.Errorf("the path is too long for a Unix socket (%d bytes, the limit is %d). Choose a shorter path",
+			len(path), MaxBytes)
 	}
 	return nil
 }
@@ -29,8 +32,8 @@ func CheckFolder(path string) error {
 	dir := filepath.Dir(path)
 	info, err := os.Stat(dir)
 	if err == nil && info.Mode().Perm()&0o022 != 0 && info.Mode()&fs.ModeSticky == 0 {
-		return fmt.Errorf("folder %s can be written to by others, who could put their own socket there: chmod go-w %s",
-			dir, dir)
+		return fmt.Errorf("other users can write to the directory %s, so they could replace the socket. To fix that, "+
+			"run: `chmod go-w %s`", dir, shellword.Quote(dir))
 	}
 	return nil
 }
@@ -38,7 +41,7 @@ func CheckFolder(path string) error {
 // CheckType refuses a path at which there is anything but a socket. A start removes nothing else.
 func CheckType(path string) error {
 	if info, err := os.Lstat(path); err == nil && info.Mode().Type() != fs.ModeSocket {
-		return fmt.Errorf("%s is there and is not a socket: move it away, or choose another path", path)
+		return fmt.Errorf("%s already exists and is not a socket. Move it away, or choose another path", path)
 	}
 	return nil
 }

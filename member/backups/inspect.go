@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/seal"
 )
@@ -57,15 +58,16 @@ func explainMissingKey(err error, uri string) error {
 	if !ok || !errors.Is(missing, fs.ErrNotExist) || !errors.Is(err, seal.ErrKEK) || !strings.HasPrefix(uri, "file:") {
 		return err
 	}
-	return fmt.Errorf("%w: the backup's key encryption key is missing (%w): "+
-		"pass your saved copy of it with --key file:/PATH/TO/COPY", identity.ErrPrecondition, missing)
+	return fmt.Errorf("%w: the key that decrypts the backup was not found (%w). Pass your saved copy of the key with "+
+		"--key file:/PATH/TO/COPY", identity.ErrPrecondition, missing)
 }
 
 // ExpectEOF checks that r is at its end. Only the end proves that a backup is complete.
 func ExpectEOF(r io.Reader) error {
 	n, err := io.Copy(io.Discard, r)
 	if err == nil && n > 0 {
-		err = fmt.Errorf("%w: %d bytes follow the state", identity.ErrInvalid, n)
+		err = fmt.Errorf("%w: the backup has %s of unexpected data at its end",
+			identity.ErrInvalid, prose.Count(n, "byte", "bytes"))
 	}
 	return err
 }
@@ -75,8 +77,8 @@ func CheckRestorable(authorities int) error {
 	if authorities > 0 {
 		return nil
 	}
-	return fmt.Errorf("%w: the backup holds no authority, because the member had not received the state yet, "+
-		"so there is nothing to restore: take another one",
+	return fmt.Errorf("%w: the backup contains no certificate authority, because it was saved before the member had "+
+		"received the cluster's data. Use another backup",
 		identity.ErrInvalid)
 }
 
@@ -99,7 +101,7 @@ func checkLength(have, want int64) error {
 	case have < want:
 		return &backup.DamageError{
 			From: have, To: have,
-			Reason: fmt.Sprintf("the file ends here, and lacks the %d bytes that follow", want-have),
+			Reason: fmt.Sprintf("the file is truncated by %s", prose.Count(want-have, "byte", "bytes")),
 		}
 	case have > want:
 		return &backup.DamageError{
@@ -143,13 +145,13 @@ func CheckReplace(ctx context.Context, at Source, name string, by backup.Header)
 	case !there.Confirmed:
 		return nil
 	case err != nil:
-		return fmt.Errorf("%w: no leader confirmed the new backup, so it does not replace %s, "+
-			"which may be a confirmed one: name another file: %w",
+		return fmt.Errorf("%w: %s was not replaced. The new backup may lack recent changes because no leader "+
+			"confirmed it, and the existing backup cannot be checked (%w). Choose another file name",
 			identity.ErrPrecondition, path, err)
 	}
 	return fmt.Errorf(
-		"%w: no leader confirmed the new backup, so it does not replace %s, which is a confirmed one: "+
-			"name another file",
+		"%w: %s was not replaced. It is a complete backup, while the new one may lack recent changes because no "+
+			"leader confirmed it. Choose another file name",
 		identity.ErrPrecondition, path)
 }
 
@@ -167,7 +169,8 @@ func sizeOf(f io.Seeker) (int64, error) {
 // earlier cluster. So if the times contradict the revisions, the operator must choose.
 func Newest(ctx context.Context, c *config.Server) (string, error) {
 	if c.Backup.Dir == "" {
-		return "", fmt.Errorf("%w: there is no backup.dir: name a backup", identity.ErrInvalid)
+		return "", fmt.Errorf("%w: cannot look for the newest backup, because backup.dir is not set. Specify a "+
+			"backup file", identity.ErrInvalid)
 	}
 	at, err := Locate(c.Backup)
 	if err != nil {
@@ -188,8 +191,8 @@ func Newest(ctx context.Context, c *config.Server) (string, error) {
 		case errors.Is(err, fs.ErrNotExist): // its member has just made another
 			continue
 		case err != nil:
-			return "", fmt.Errorf("%s may be the newest backup, and cannot be read: "+
-				"name the one that you mean, or move that one away: %w",
+			return "", fmt.Errorf("cannot read %s, which may be the newest backup (%w). Specify the backup to use, "+
+				"or move the unreadable file away",
 				at.Path(name), err)
 		case h.TrustDomain != c.TrustDomain:
 			continue // damaged, or of another trust domain
@@ -204,13 +207,13 @@ func Newest(ctx context.Context, c *config.Server) (string, error) {
 		}
 	}
 	if newest == "" {
-		return "", fmt.Errorf("%w: of the %d backups in %s (backup.dir) none is intact and belongs to trust domain %s",
-			identity.ErrNotFound, len(names), at.Path(""), c.TrustDomain)
+		return "", fmt.Errorf("%w: %s (backup.dir) has no intact backup of trust domain %s (%s checked)",
+			identity.ErrNotFound, at.Path(""), c.TrustDomain, prose.Count(len(names), "backup", "backups"))
 	}
 	if last.Revision < best.Revision && last.CreatedAt.After(best.CreatedAt.Add(maxClockSkew)) {
-		return "", fmt.Errorf("%w: cannot tell which backup is the newest: %s has the higher revision (%d, made %s), "+
-			"but %s was made later (%d, %s), so they may be from two clusters: name the one that you mean, "+
-			"or move the other cluster's backups away",
+		return "", fmt.Errorf("%w: cannot tell which backup is the newest. %s has the higher revision (%d, made %s), "+
+			"but %s was made later (revision %d, made %s), so they may be from two clusters. Specify the backup to "+
+			"use, or move the other cluster's backups away",
 			identity.ErrPrecondition, at.Path(newest), best.Revision, best.CreatedAt.UTC().Format(time.RFC3339),
 			at.Path(latest), last.Revision, last.CreatedAt.UTC().Format(time.RFC3339))
 	}

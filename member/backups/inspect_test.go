@@ -102,11 +102,11 @@ func TestMayReplace(t *testing.T) {
 		says  string // empty: it may
 	}{
 		"nothing":            {nil, ""},
-		"a confirmed one":    {confirmed, "which is a confirmed one"},
+		"a confirmed one":    {confirmed, "It is a complete backup"},
 		"an unconfirmed one": {backupOf(t, kek, backup.Header{TrustDomain: "example.org"}, "state"), ""},
 		"one cut off":        {confirmed[:len(confirmed)-1], ""},
 		"another file":       {[]byte("notes"), ""},
-		"a newer release's":  {newer, "which may be a confirmed one"},
+		"a newer release's":  {newer, "the existing backup cannot be checked"},
 	} {
 		path := filepath.Join(t.TempDir(), "backup")
 		if c.there != nil {

@@ -74,7 +74,8 @@ func LocateFile(c config.Backup, path string) (Location, string, error) {
 	}
 	b, name := b.Split()
 	if name == "" {
-		return nil, "", fmt.Errorf("%w: %s is a bucket: name a backup in it", identity.ErrInvalid, path)
+		return nil, "", fmt.Errorf("%w: %s is a bucket, not a backup. Add the backup's file name to the URL",
+			identity.ErrInvalid, path)
 	}
 	return newBucketLocation(b, c), name, nil
 }
@@ -116,7 +117,7 @@ func (f folder) open(_ context.Context, name string) (io.ReadSeekCloser, error) 
 	info, err := file.Stat()
 	if err != nil || !info.Mode().IsRegular() {
 		file.Close()
-		return nil, errors.Join(fmt.Errorf("%w: %s is not a regular file: copy the backup into one",
+		return nil, errors.Join(fmt.Errorf("%w: %s is not a regular file. Copy the backup to a regular file first",
 			identity.ErrInvalid, path), err)
 	}
 	return file, nil

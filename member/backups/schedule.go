@@ -103,7 +103,7 @@ func (s *Schedule) Run(ctx context.Context) error {
 		s.record(s.at.Path(s.name(at)), err)
 		if err != nil {
 			wait = backoff.Next()
-			s.log.Error("a scheduled backup failed: earlier ones are kept",
+			s.log.Error("a scheduled backup failed; earlier backups are kept",
 				"dir", s.at.Path(""), "error", err, "again_in", wait)
 			continue
 		}
@@ -181,12 +181,13 @@ func (s *Schedule) Health() error {
 		if s.since.IsZero() || s.now().Sub(s.since) < s.limit/4 {
 			return nil
 		}
-		return fmt.Errorf("the scheduled backup is slow: running since %s, it will be given up if it stalls for %v",
+		return fmt.Errorf("the scheduled backup is slow. It has been running since %s, and will be aborted if it "+
+			"makes no progress for %v",
 			s.since.UTC().Format(time.RFC3339), s.limit)
 	}
-	newest := "there is none"
+	newest := "there is no earlier backup"
 	if !s.newest.IsZero() {
-		newest = "the newest is of " + s.newest.UTC().Format(time.RFC3339)
+		newest = "the newest backup is from " + s.newest.UTC().Format(time.RFC3339)
 	}
 	return fmt.Errorf("the last scheduled backup failed (%s): %w", newest, s.fault)
 }
@@ -201,11 +202,12 @@ func (s *Schedule) attempt(ctx context.Context, at time.Time) error {
 	}
 	s.mu.Unlock()
 	if !hangs.IsZero() {
-		return fmt.Errorf("%w: the backup that started at %s hangs: check the file system of %s",
+		return fmt.Errorf("%w: the backup that started at %s is stuck. Check the file system of %s",
 			identity.ErrUnavailable, hangs.UTC().Format(time.RFC3339), s.at.Path(""))
 	}
 	ctx, cancel := idle.WithTimeout(ctx, s.limit,
-		fmt.Errorf("%w: it made no progress for %v: is %s slow?", identity.ErrUnavailable, s.limit, s.at.Path("")))
+		fmt.Errorf("%w: the backup made no progress for %v. Check the storage at %s",
+			identity.ErrUnavailable, s.limit, s.at.Path("")))
 	defer cancel()
 	r, w := io.Pipe()
 	stop := context.AfterFunc(ctx, func() { r.CloseWithError(context.Cause(ctx)) })
@@ -236,7 +238,7 @@ func (s *Schedule) attempt(ctx context.Context, at time.Time) error {
 	case err := <-done:
 		return err
 	case <-t.C:
-		return fmt.Errorf("%w, and it hangs", context.Cause(ctx))
+		return fmt.Errorf("%w (the write is stuck and could not be cancelled)", context.Cause(ctx))
 	}
 }
 
@@ -327,7 +329,8 @@ func (s *Schedule) retain(ctx context.Context, made string) error {
 	at, _ := s.timeOf(made)
 	headers, err := s.headers(ctx, list)
 	if err != nil {
-		s.log.Warn("some backups cannot be read, so no old ones were deleted: the next backup tries again",
+		s.log.Warn("some backups cannot be read, so no old backups were deleted; cleanup is retried after the next "+
+			"backup",
 			"error", err)
 		return nil
 	}
@@ -349,8 +352,8 @@ func (s *Schedule) retain(ctx context.Context, made string) error {
 		}
 	}
 	if len(lost) > 0 {
-		s.log.Warn("earlier backups have a newer state than this member, and are kept until it has caught up: "+
-			"check whether its data folder was rolled back",
+		s.log.Warn("earlier backups have newer data than this member, and are kept until it catches up; check "+
+			"whether its data directory was rolled back",
 			"newest", s.at.Path(lost[len(lost)-1].name))
 	}
 	room := max(s.keep-len(kinds[true]), 0)

@@ -267,7 +267,7 @@ func TestScheduleFails(t *testing.T) {
 		t.Errorf("%v became %v", before, after)
 	}
 	if err := s.Health(); !errors.Is(err, unix.ENOSPC) ||
-		!strings.Contains(err.Error(), "the newest is of 2027-01-02T04:04:05Z") {
+		!strings.Contains(err.Error(), "the newest backup is from 2027-01-02T04:04:05Z") {
 		t.Errorf("health: %v", err)
 	}
 	if len(s.record) != 6 || s.record[1] != before[1]+" <nil>" || !strings.Contains(s.record[5], "no space left") {
@@ -362,7 +362,7 @@ func testScheduleGivesUp(t *testing.T) {
 	begun := s.clock
 	err := s.attempt(context.Background(), begun)
 	if err == nil || !strings.Contains(err.Error(), "no progress for 50ms") ||
-		!strings.Contains(err.Error(), "hangs") || released != 1 {
+		!strings.Contains(err.Error(), "is stuck") || released != 1 {
 		t.Fatalf("%v, let go of %d", err, released)
 	}
 	s.clock = begun.Add(time.Hour)
@@ -383,7 +383,7 @@ func testScheduleGivesUp(t *testing.T) {
 		return err
 	}, s.at.Create, time.Minute
 	for err = s.attempt(context.Background(), s.clock); err != nil &&
-		strings.Contains(err.Error(), "hangs"); err = s.attempt(context.Background(), s.clock) {
+		strings.Contains(err.Error(), "is stuck"); err = s.attempt(context.Background(), s.clock) {
 		time.Sleep(time.Millisecond) // until the old one has gone
 	}
 	if got := s.names(t); err != nil || len(got) != 1 {

@@ -47,7 +47,7 @@ func VerifyKeys(
 			return fmt.Errorf("reading the state in the backup: %w", err)
 		}
 		if sum.TrustDomain != b.Header.TrustDomain {
-			return fmt.Errorf("%w: the backup says that it is of trust domain %q, and its state of %q",
+			return fmt.Errorf("%w: the backup's header is for trust domain %q, but its contents are for %q",
 				identity.ErrInvalid, b.Header.TrustDomain, sum.TrustDomain)
 		}
 		return nil

@@ -65,13 +65,13 @@ func Run(ctx context.Context, c Config) {
 		wg.Go(func() { c.supervise(ctx, "publishing the bundle in other namespaces", c.publishBundleElsewhere) })
 	}
 	if k.Resources {
-		wg.Go(func() { c.supervise(ctx, "following custom resources", c.followResources) })
+		wg.Go(func() { c.supervise(ctx, "watching custom resources", c.followResources) })
 	}
 	if k.SPIRE.Enabled {
-		wg.Go(func() { c.supervise(ctx, "starting to follow SPIRE's resources", c.followSPIRE) })
+		wg.Go(func() { c.supervise(ctx, "starting to watch SPIRE's resources", c.followSPIRE) })
 	}
 	if k.SecretSync {
-		wg.Go(func() { c.supervise(ctx, "following SecretSyncs", c.followSecretSyncs) })
+		wg.Go(func() { c.supervise(ctx, "watching SecretSyncs", c.followSecretSyncs) })
 	}
 	if k.PodCertificates {
 		wg.Go(func() { c.supervise(ctx, "signing pods' certificates", c.signPodCertificates) })
@@ -106,7 +106,7 @@ func (f *Faults) List() (out []string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, part := range slices.Sorted(maps.Keys(f.faults)) {
-		out = append(out, part+" fails, and is tried again: "+f.faults[part])
+		out = append(out, part+" failed and will be retried: "+f.faults[part])
 	}
 	return out
 }
@@ -116,7 +116,7 @@ func (c Config) supervise(ctx context.Context, work string, run func(context.Con
 	controller := task.Task{
 		Name: "run a Kubernetes controller", Subject: work, ReportedBy: "kube-home",
 		Log:     c.Log.With("kube_cluster", c.Kubernetes.Cluster),
-		Message: work + " in the kube cluster has ended: trying again",
+		Message: work + " in the Kubernetes cluster stopped; trying again",
 		Backoff: retry.Backoff{Min: minRetry, Max: maxRetry},
 	}
 	var parts sync.Map // that this has reported

@@ -78,7 +78,7 @@ func TestFailingTask(t *testing.T) {
 	c.supervise(ctx, "publishing the bundle in other namespaces",
 		func(_ context.Context, report func(string, error)) error {
 			if said := c.Faults.List(); len(said) > 0 { // the second time
-				if len(said) != 1 || !strings.Contains(said[0], "in other namespaces fails, and is tried again: ") ||
+				if len(said) != 1 || !strings.Contains(said[0], "in other namespaces failed and will be retried: ") ||
 					!strings.Contains(said[0], "kubernetes.bundle.namespaces") {
 					t.Errorf("%q", said)
 				}

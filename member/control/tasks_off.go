@@ -14,7 +14,8 @@ type (
 	podCertificateSigner = any
 )
 
-var errNoController = errors.New("this program was built for the demo, without the controller: use make build")
+var errNoController = errors.New("this binary was built for the demo, without the Kubernetes controller. For a full " +
+	"build, run: `make build`")
 
 func (Config) publishBundle(context.Context, func(string, error)) error { return errNoController }
 func (Config) publishBundleElsewhere(context.Context, func(string, error)) error {

@@ -159,24 +159,25 @@ func (d *Dir) loadMember(raw []byte, c *config.Server) error {
 	dec.DisallowUnknownFields()
 	err := dec.Decode(&d.member)
 	if _, more := dec.Token(); err == nil && !errors.Is(more, io.EOF) {
-		err = errors.New("there is more after its end")
+		err = errors.New("unexpected data after the JSON object")
 	}
 	if err == nil && d.member.Version != 1 {
-		err = fmt.Errorf("it has version %d", d.member.Version)
+		err = fmt.Errorf("unknown format version %d", d.member.Version)
 	}
 	if err != nil {
-		return fmt.Errorf("%w: %s is damaged: %v: restore it from a copy of this folder",
+		return fmt.Errorf("%w: %s is damaged (%v). Restore the file from a copy of this data directory",
 			identity.ErrInvalid, d.File("member.json"), err)
 	}
 	m := d.member
 	switch {
 	case m.TrustDomain != c.TrustDomain:
-		return fmt.Errorf("%w: data_dir %s holds the state of trust domain %q, not %q, says its member.json: "+
-			"name another folder, or correct trust_domain",
+		return fmt.Errorf("%w: data_dir %s belongs to trust domain %q, not %q, according to its member.json. Correct "+
+			"data_dir or trust_domain in the configuration",
 			identity.ErrPrecondition, d.path, m.TrustDomain, c.TrustDomain)
 	case m.Name != c.Name:
 		return fmt.Errorf(
-			"%w: data_dir %s belongs to member %q, not %q, says its member.json: name another folder, or correct name",
+			"%w: data_dir %s belongs to member %q, not %q, according to its member.json. Correct data_dir or name in "+
+				"the configuration",
 			identity.ErrPrecondition, d.path, m.Name, c.Name)
 	}
 	return d.checkLog()
@@ -198,9 +199,10 @@ func (d *Dir) checkLog() error {
 	if !ran {
 		return nil
 	}
-	return fmt.Errorf("%w: %s is missing or empty, and this member has run: "+
-		"remove this member and join it again with an empty folder. If the other members are not a majority, "+
-		"run countersign cluster recover on one of them first. If there are none, use countersign backup restore FILE",
+	return fmt.Errorf("%w: the Raft log %s is missing or empty, although this member has run before. Remove this "+
+		"member from the cluster and join it again with an empty data directory. If the other members have no "+
+		"quorum, first run \"countersign cluster recover\" on one of them. If there are no other members, use "+
+		"\"countersign backup restore FILE\"",
 		identity.ErrInvalid, path)
 }
 
@@ -227,20 +229,21 @@ func (d *Dir) initialize(ctx context.Context, c *config.Server, o Options, kek s
 	}
 	if _, err := os.Stat(d.File(restoringFile)); err == nil {
 		return fmt.Errorf(
-			"%w: a restore of a backup broke off in %s: run countersign backup restore FILE again, or empty the folder",
+			"%w: a restore into %s was interrupted. Empty the directory, or repeat the restore: `countersign backup "+
+				"restore FILE`",
 			identity.ErrPrecondition, d.path)
 	}
 	for _, name := range []string{"raft", "state"} {
 		if _, err := os.Stat(d.File(name)); err == nil {
-			return fmt.Errorf("%w: %s exists but member.json does not: this folder is incomplete; "+
-				"restore it, or start with an empty one",
+			return fmt.Errorf("%w: the data directory is incomplete, because %s exists but member.json does not. "+
+				"Restore the directory, or start with an empty one",
 				identity.ErrPrecondition, d.File(name))
 		}
 	}
 	// An interrupted join, or a folder that was not emptied completely, may have left files of another cluster.
 	for _, name := range []string{"authorities.json", "keyring", "applied"} {
 		if err := os.Remove(d.File(name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return fmt.Errorf("removing what an earlier start left: %w", err)
+			return fmt.Errorf("removing files left by an earlier start: %w", err)
 		}
 	}
 	// A join token works only once, so the key is tested before the token is spent.

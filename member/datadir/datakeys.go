@@ -67,7 +67,7 @@ func (k *DataKeys) Generate(ctx context.Context) (number uint32, keyID []byte, e
 		_, err = k.ring.Merge(made)
 	}
 	if err != nil {
-		return 0, nil, fmt.Errorf("making a data key: %w", err)
+		return 0, nil, fmt.Errorf("creating a data key: %w", err)
 	}
 	return number, keyID, nil
 }
@@ -103,7 +103,7 @@ func (k *DataKeys) Take(ctx context.Context, plain []byte, number uint32, keyID 
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if err := k.change(ctx, replace); err != nil {
-		return false, fmt.Errorf("keeping data key %d: %w", number, err)
+		return false, fmt.Errorf("saving data key %d: %w", number, err)
 	}
 	return true, replace(k.ring)
 }
@@ -117,7 +117,7 @@ func (k *DataKeys) Forget(ctx context.Context, number uint32, keyID []byte) erro
 		return nil
 	}
 	if err := k.change(ctx, func(c *seal.Keyring) error { return c.Drop(number) }); err != nil {
-		return fmt.Errorf("forgetting data key %d: %w", number, err)
+		return fmt.Errorf("deleting data key %d: %w", number, err)
 	}
 	return k.ring.Drop(number)
 }
@@ -132,7 +132,7 @@ func (k *DataKeys) Retain(ctx context.Context, keep func(number uint32) bool) er
 	}
 	if k.reseal != nil {
 		if err := k.reseal(ctx); err != nil {
-			return fmt.Errorf("resealing the values under data keys %v: %w", gone, err)
+			return fmt.Errorf("re-encrypting the values that use data keys %v: %w", gone, err)
 		}
 	}
 	drop := func(r *seal.Keyring) error {
@@ -163,11 +163,11 @@ func (d *Dir) RetainKeys(ctx context.Context, keep func(number uint32) bool) err
 	}
 	raw, err := durable.ReadPrivateFile(d.File("authorities.json"), maxKnownFile)
 	if err != nil {
-		return fmt.Errorf("finding out which data keys the next start needs: %w", err)
+		return fmt.Errorf("cannot determine which data keys are still in use: %w", err)
 	}
 	known, err := parseKnown(raw)
 	if err != nil {
-		return fmt.Errorf("finding out which data keys the next start needs: %s: %w", d.File("authorities.json"), err)
+		return fmt.Errorf("cannot determine which data keys are still in use: %s: %w", d.File("authorities.json"), err)
 	}
 	return d.DataKeys.Retain(ctx, func(n uint32) bool {
 		return keep(n) || slices.ContainsFunc(known.Authorities, func(a identity.Authority) bool {
@@ -181,7 +181,7 @@ func (d *Dir) RetainKeys(ctx context.Context, keep func(number uint32) bool) err
 func (d *Dir) OpenAuthorityKey(a identity.Authority) (crypto.Signer, error) {
 	der, err := d.Keyring.Open(a.SealedKey, identity.AuthorityAD(d.TrustDomain, a.Kind, a.ID))
 	if err != nil {
-		return nil, fmt.Errorf("opening the key of %s authority %s: %w", a.Kind, a.ID, err)
+		return nil, fmt.Errorf("decrypting the key of %s authority %s: %w", a.Kind, a.ID, err)
 	}
 	defer clear(der)
 	key, err := x509.ParsePKCS8PrivateKey(der)

@@ -251,7 +251,7 @@ func TestOpenKEKs(t *testing.T) {
 		!strings.Contains(err.Error(), "gone") {
 		t.Errorf("an absent old key that was needed: %v", err)
 	}
-	for uri, says := range map[string]string{"transit:transit/kek": "seal.vault", "nothing": "want a URI"} {
+	for uri, says := range map[string]string{"transit:transit/kek": "seal.vault", "nothing": "not a key URI"} {
 		if err := open(conf(uri)); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), says) {
 			t.Errorf("%s: %v; want it to say %q", uri, err, says)
 		}

@@ -119,7 +119,7 @@ func TestNewerDataFiles(t *testing.T) {
 			said := fmt.Sprint(err, log.String())
 			if optional != (err == nil) || !strings.Contains(said, path) ||
 				!strings.Contains(said,
-					"it has version 2, and this release reads version 1: run the newer release that wrote it") {
+					"has format version 2, but this release reads version 1. Use the newer release that wrote it") {
 				t.Errorf("%v, log %s", err, log.String())
 			}
 			if now, err := os.ReadFile(path); err != nil || string(now) != newer {

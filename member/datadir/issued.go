@@ -51,7 +51,7 @@ func (d *Dir) loadIssued() (map[string]time.Time, error) {
 	switch {
 	case err != nil:
 	case f.Version != 1:
-		err = fmt.Errorf("it has version %d", f.Version)
+		err = fmt.Errorf("unknown format version %d", f.Version)
 	case f.CRC32C != crc32.Checksum(f.Until, crc32.MakeTable(crc32.Castagnoli)):
 		err = errors.New("its checksum does not match")
 	default:
@@ -68,8 +68,8 @@ func (d *Dir) loadIssued() (map[string]time.Time, error) {
 func (d *Dir) IssuedUntil(log *slog.Logger) map[string]time.Time {
 	until, err := d.loadIssued()
 	if err != nil {
-		log.Warn("the expiry of the SVIDs that this member signed is unknown, "+
-			"so a rotation waits for the longest possible lifetime",
+		log.Warn("no record of when this member's issued SVIDs expire (normal after a restore); a root rotation will "+
+			"wait for the longest possible SVID lifetime",
 			"error", err)
 	}
 	return until

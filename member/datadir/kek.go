@@ -38,8 +38,8 @@ func (d *Dir) openKEKs(ctx context.Context, c *config.Server) (seal.KEK, []seal.
 	// With other kinds of keys, a missing file is a module or a credential, and the key is not lost.
 	if exists && strings.HasPrefix(current, "file:") && errors.Is(err, fs.ErrNotExist) {
 		return nil, nil, fmt.Errorf(
-			"%w: seal.key: %w: the keyring needs the key that it was wrapped under: "+
-				"restore that key, or name it in seal.key if it is elsewhere. %s",
+			"%w: seal.key: %w. This member cannot decrypt its data without that key. Restore the key file, or "+
+				"correct seal.key if the file has moved. %s",
 			identity.ErrPrecondition, err, seal.IfLost)
 	}
 	if err != nil {
@@ -97,7 +97,8 @@ func (d *Dir) openKeyring(ctx context.Context, kek seal.KEK, old []seal.KEK) err
 		return nil
 	}
 	if err := d.DataKeys.Rewrap(ctx); err != nil {
-		return fmt.Errorf("wrapping the keyring, which %s opened, under seal.key: %w", by.URI(), err)
+		return fmt.Errorf("the keyring was decrypted with the old key %s, but cannot be re-encrypted with seal.key: %w",
+			by.URI(), err)
 	}
 	return nil
 }

@@ -50,7 +50,7 @@ func (d *Dir) SaveKnown(k store.Known) error {
 	k.Authorities = nil
 	rest, err := json.Marshal(k)
 	if err != nil {
-		return fmt.Errorf("encoding what this member knows: %w", err)
+		return fmt.Errorf("encoding authorities.json: %w", err)
 	}
 	raw, err := json.Marshal(authoritiesFile{
 		Version: 1, Authorities: authorities, CRC32C: castagnoli(authorities), Known: rest,
@@ -83,9 +83,9 @@ func (d *Dir) LoadKnown(warn func(msg string, args ...any)) (store.Known, error)
 	k, err := parseKnown(raw)
 	if err != nil {
 		aside := d.File(damagedAuthorities)
-		warn("authorities.json cannot be read: this member goes on without it", "moved_to", aside, "error", err)
+		warn("authorities.json cannot be read; continuing without it", "moved_to", aside, "error", err)
 		if err := os.Rename(path, aside); err != nil {
-			return store.Known{}, fmt.Errorf("putting a damaged authorities.json aside: %w", err)
+			return store.Known{}, fmt.Errorf("renaming the damaged authorities.json: %w", err)
 		}
 	}
 	return k, nil
@@ -97,7 +97,7 @@ func parseKnown(raw []byte) (store.Known, error) {
 		return store.Known{}, err
 	}
 	if f.Version != 1 {
-		return store.Known{}, fmt.Errorf("it has version %d", f.Version)
+		return store.Known{}, fmt.Errorf("unknown format version %d", f.Version)
 	}
 	if f.CRC32C == nil || *f.CRC32C != *castagnoli(f.Authorities) ||
 		f.KnownCRC32C != nil && *f.KnownCRC32C != *castagnoli(f.Known) {

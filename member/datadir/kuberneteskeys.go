@@ -15,12 +15,13 @@ import (
 // and so are their seeds, which gives the deadline.
 func kubernetesRescue(made, now time.Time) string {
 	deadline := made.Add(secretcopy.SeedTime).UTC()
-	when := "before " + deadline.Format(time.RFC3339) + ", 24 hours after the backup, when they may begin"
+	when := "before " + deadline.Format(time.RFC3339) + ". From that time (24 hours after the backup), they may start"
 	if !now.Before(deadline) {
-		when = "at once: at " + deadline.Format(time.RFC3339) + ", 24 hours after the backup, they may have begun"
+		when = "immediately. At " + deadline.Format(time.RFC3339) + " (24 hours after the backup), they may have " +
+			"started"
 	}
-	return "do not restart those API servers, and write all Secrets again " + when +
-		" to forget their seeds (docs/kubernetes/encryption.md)"
+	return "do not restart the Kubernetes API servers, and rewrite all Secrets " + when + " to discard their cached " +
+		"decryption keys (see docs/kubernetes/encryption.md)"
 }
 
 // kubernetesSteps warns of a backup's transit key, unless Kubernetes does not use it.
@@ -34,11 +35,11 @@ func (d *Dir) kubernetesSteps(sealed *secret.Sealed, keyring *seal.Keyring, resc
 	}
 	switch {
 	case err != nil:
-		return []string{fmt.Sprintf("transit key %s cannot be opened (%v): if it encrypts Kubernetes' Secrets, "+
-			"do not restart those API servers, and restore another backup", name, err)}
+		return []string{fmt.Sprintf("Transit key %s cannot be decrypted (%v). If it encrypts Kubernetes Secrets, do "+
+			"not restart the Kubernetes API servers, and restore another backup", name, err)}
 	case key.Kubernetes():
-		return []string{fmt.Sprintf("transit key %s encrypts Kubernetes' Secrets, and is back at version %d: "+
-			"if it was rotated after this backup, %s", name, key.Newest(), rescue)}
+		return []string{fmt.Sprintf("Transit key %s encrypts Kubernetes Secrets, and is back at version %d. If it "+
+			"was rotated after this backup, %s", name, key.Newest(), rescue)}
 	}
 	return nil
 }

@@ -26,7 +26,7 @@ func (d *Dir) clearIfLeft() error {
 	for _, name := range []string{"member.json", "raft", "state", "keyring", "member.key", "authorities.json",
 		damagedAuthorities, "issued.json", "clock.json", "backup.json", "acme.journal", "applied", leftFile} {
 		if err := os.RemoveAll(d.File(name)); err != nil {
-			return fmt.Errorf("emptying the folder of a member that had left the cluster: %w", err)
+			return fmt.Errorf("emptying the data directory after this member left the cluster: %w", err)
 		}
 	}
 	return nil

@@ -46,7 +46,7 @@ func (d *Dir) memberKeyAD() []byte {
 }
 
 // errDamagedKey means that reading the file again would not help.
-var errDamagedKey = errors.New("it is damaged")
+var errDamagedKey = errors.New("the key file is damaged")
 
 // OpenMemberKey reads or creates the member's lasting key. It moves a damaged file aside; the member's new key then
 // differs from the recorded one, and the member says what to do. Any other read error stops the start and leaves the
@@ -58,17 +58,17 @@ func (d *Dir) OpenMemberKey(log *slog.Logger) error {
 	scalar, err := d.readMemberKey()
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		if !errors.Is(err, errDamagedKey) {
-			return fmt.Errorf("reading this member's lasting key: %w", err)
+			return fmt.Errorf("reading this member's persistent key: %w", err)
 		}
 		aside := d.File(memberKeyName + ".damaged")
 		if exists(aside) { // the earlier file may be the less damaged one
 			aside += "-" + time.Now().UTC().Format("20060102T150405Z")
 		}
-		log.Error("this member's lasting key cannot be read, so it makes a new one: "+
-			"countersign status says whether it must join again",
+		log.Error("cannot read this member's persistent key, so a new one is generated; countersign status shows "+
+			"whether the member must join again",
 			"file", d.File(memberKeyName), "moved_to", aside, "error", err)
 		if err := os.Rename(d.File(memberKeyName), aside); err != nil {
-			return fmt.Errorf("putting a damaged %s aside: %w", memberKeyName, err)
+			return fmt.Errorf("renaming the damaged %s: %w", memberKeyName, err)
 		}
 	}
 	if err != nil {
@@ -80,7 +80,7 @@ func (d *Dir) OpenMemberKey(log *slog.Logger) error {
 	defer clear(scalar)
 	key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), scalar)
 	if err != nil {
-		return fmt.Errorf("reading this member's lasting key: %w", err)
+		return fmt.Errorf("reading this member's persistent key: %w", err)
 	}
 	d.MemberKey, err = newMemberKey(d, key)
 	return err
@@ -89,7 +89,7 @@ func (d *Dir) OpenMemberKey(log *slog.Logger) error {
 func (d *Dir) makeMemberKey() error {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return fmt.Errorf("making this member's lasting key: %w", err)
+		return fmt.Errorf("creating this member's persistent key: %w", err)
 	}
 	d.MemberKey, err = newMemberKey(d, key)
 	return err
@@ -120,19 +120,19 @@ func (d *Dir) readMemberKey() ([]byte, error) {
 func (d *Dir) saveMemberKey(keyring *seal.Keyring) error {
 	scalar, err := d.MemberKey.Private.Bytes()
 	if err != nil {
-		return fmt.Errorf("encoding this member's lasting key: %w", err)
+		return fmt.Errorf("encoding this member's persistent key: %w", err)
 	}
 	defer clear(scalar)
 	sealed, err := keyring.Seal(scalar, d.memberKeyAD())
 	if err != nil {
-		return fmt.Errorf("sealing this member's lasting key: %w", err)
+		return fmt.Errorf("sealing this member's persistent key: %w", err)
 	}
 	raw, err := json.Marshal(memberKeyFile{Version: 1, Sealed: sealed})
 	if err != nil {
-		return fmt.Errorf("encoding this member's lasting key: %w", err)
+		return fmt.Errorf("encoding this member's persistent key: %w", err)
 	}
 	if err := durable.WriteFile(d.File(memberKeyName), append(raw, '\n'), 0o600); err != nil {
-		return fmt.Errorf("saving this member's lasting key: %w", err)
+		return fmt.Errorf("saving this member's persistent key: %w", err)
 	}
 	return nil
 }
@@ -141,7 +141,7 @@ func (d *Dir) saveMemberKey(keyring *seal.Keyring) error {
 func (d *Dir) resealMemberKey(context.Context) error {
 	raw, err := durable.ReadPrivateFile(d.File(memberKeyName), maxMemberKeyFile)
 	if err != nil {
-		return fmt.Errorf("sealing this member's lasting key anew: %w", err)
+		return fmt.Errorf("re-encrypting this member's persistent key: %w", err)
 	}
 	var f memberKeyFile
 	if err := json.Unmarshal(raw, &f); err == nil {
@@ -170,11 +170,11 @@ func newMemberKey(d *Dir, key *ecdsa.PrivateKey) (*MemberKey, error) {
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, &key.PublicKey, key)
 	if err != nil {
-		return nil, fmt.Errorf("making this member's bare certificate: %w", err)
+		return nil, fmt.Errorf("creating this member's self-signed certificate: %w", err)
 	}
 	leaf, err := x509.ParseCertificate(der)
 	if err != nil {
-		return nil, fmt.Errorf("making this member's bare certificate: %w", err)
+		return nil, fmt.Errorf("creating this member's self-signed certificate: %w", err)
 	}
 	return &MemberKey{
 		Private: key, Public: public, SelfSigned: &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key,

@@ -21,7 +21,8 @@ const recoveredFile = "recovered"
 func (d *Dir) Recover(c *config.Server, confirm func(raft.Recovery) error) (err error) {
 	raw, err := durable.ReadPrivateFile(d.File("member.json"), maxStateFile)
 	if errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("%w: data_dir %s holds no member: name the configuration of the one to recover",
+		return fmt.Errorf("%w: data_dir %s contains no member data. Use the configuration file of the member that "+
+			"you want to recover",
 			identity.ErrPrecondition, c.DataDir)
 	}
 	if err != nil {
@@ -31,7 +32,7 @@ func (d *Dir) Recover(c *config.Server, confirm func(raft.Recovery) error) (err 
 		return err
 	}
 	if d.lock, err = durable.Lock(d.File("lock")); err != nil {
-		return fmt.Errorf("opening data_dir: the member is running: %w", err)
+		return fmt.Errorf("cannot lock data_dir, probably because the member is running: %w", err)
 	}
 	defer func() { err = errors.Join(err, d.lock.Close()) }()
 	return raft.Recover(raft.RecoverConfig{Dir: d.File("raft"), ID: c.Name, Address: c.Advertise,
@@ -42,7 +43,7 @@ func (d *Dir) Recover(c *config.Server, confirm func(raft.Recovery) error) (err 
 			if err := durable.WriteFile(d.File(recoveredFile),
 				[]byte("This member was made a cluster of its own, and has yet to publish a bundle that counts.\n"),
 				0o600); err != nil {
-				return fmt.Errorf("noting the recovery: %w", err)
+				return fmt.Errorf("recording the recovery: %w", err)
 			}
 			return d.SaveBackupRevision(0) // earlier backups may hold revisions that will be used again
 		}})

@@ -64,13 +64,13 @@ func (d *Dir) Restore(
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	if h.TrustDomain != d.TrustDomain.Name() {
-		return nil, fmt.Errorf("%w: %s is of trust domain %q, and the configuration is of %q: "+
-			"take a backup of this trust domain, or correct trust_domain",
+		return nil, fmt.Errorf("%w: the backup %s belongs to trust domain %q, but the configuration is for %q. Use a "+
+			"backup of this trust domain, or correct trust_domain",
 			identity.ErrPrecondition, path, h.TrustDomain, d.TrustDomain.Name())
 	}
 	if h.Level > store.Level {
-		return nil, fmt.Errorf("%w: %s is of a cluster at level %d, and this release knows up to %d: "+
-			"use release %s, which made it, or a newer one",
+		return nil, fmt.Errorf("%w: the backup %s needs feature level %d, but this release only supports up to %d. "+
+			"Use release %s, which made the backup, or a newer one",
 			identity.ErrPrecondition, path, h.Level, store.Level, h.Version)
 	}
 	if err := d.checkEmpty(); err != nil {
@@ -103,18 +103,19 @@ func (d *Dir) Restore(
 	}
 	res.State = backups.ReportState(out)
 	res.Next = append(nextSteps(sum, h), keySteps...)
-	res.Next = append(res.Next, "if Kubernetes began to use a transit key after this backup, set it up again, "+rescue)
+	res.Next = append(res.Next, "If Kubernetes began to use a transit key after this backup, set that key up again, "+
+		rescue)
 	for _, a := range authorities {
 		if a.State.Vouched() {
 			res.Trusted = append(res.Trusted, string(a.Kind)+" "+a.ID)
-			res.Next = append(res.Next, fmt.Sprintf("%s authority %s (%s) is trusted again: if it was revoked as "+
-				"compromised after this backup, revoke it again at once: %s",
+			res.Next = append(res.Next, fmt.Sprintf("The %s authority %s (%s) is trusted again. If it was revoked as "+
+				"compromised after this backup, revoke it again immediately: %s",
 				a.Kind, a.ID, a.State, distrust.Advice(a)))
 		}
 		if a.State == identity.AuthorityActive && len(a.Roots) > 0 {
-			res.Next = append(res.Next, "if a rotation revoked x509 authority "+a.ID+" after this backup, agents "+
-				"refuse the members until you rotate again: "+
-				"countersign bundle rotate --kind x509 --ack-deadline 10s --use-deadline 10s")
+			res.Next = append(res.Next, "If a rotation revoked x509 authority "+a.ID+" after this backup, agents "+
+				"will reject the members until you rotate again: `countersign bundle rotate --kind x509 "+
+				"--ack-deadline 10s --use-deadline 10s`")
 		}
 	}
 	return res, nil
@@ -141,8 +142,8 @@ func (d *Dir) checkEmpty() error {
 		return n == "kek" || n == "lock" || n == "lost+found" || n == distrust.FileName || n == revocation.FileName
 	})
 	if len(names) > 0 {
-		return fmt.Errorf("%w: data_dir %s is not empty (%s): restoring replaces no state: "+
-			"move what is there away, or name another folder",
+		return fmt.Errorf("%w: data_dir %s is not empty (%s), and a restore never overwrites existing data. Move the "+
+			"contents away, or use another directory",
 			identity.ErrPrecondition, d.path, strings.Join(names[:min(len(names), 5)], ", "))
 	}
 	return nil
@@ -207,7 +208,7 @@ func (d *Dir) DiscardRestore() error {
 		return nil
 	}
 	if err := errors.Join(d.removeRestored(), os.Remove(d.File(restoringFile))); err != nil {
-		return fmt.Errorf("removing what a restore that broke off has left: %w", err)
+		return fmt.Errorf("removing the files of an interrupted restore: %w", err)
 	}
 	return nil
 }
@@ -244,29 +245,30 @@ func (d *Dir) restoreState(
 // nextSteps lists the steps that are left to the operator.
 func nextSteps(sum store.Summary, h backup.Header) []string {
 	at := h.CreatedAt.UTC().Format(time.RFC3339)
-	save := "if a secret and its policy or entry are both newer than the backup, " +
-		"save a workload's copy of it now: this member will withdraw it"
-	put := "put the secrets again that were written since then"
+	save := "If a secret and its policy or entry are both newer than the backup, save the secret from a workload " +
+		"now. Workloads lose that secret once this member starts"
+	put := "Store again any secrets that were written after the backup"
 	if h.Level < featurelevel.Epochs {
-		save = fmt.Sprintf("save a workload's copy of each secret that was written after the backup now: with a "+
-			"backup of level %d, this member will withdraw it or bring back the older value", h.Level)
+		save = fmt.Sprintf("If a secret was written after the backup, save it from a workload now. The backup has "+
+			"feature level %d, so workloads lose that secret or get its older value once this member starts", h.Level)
 	} else {
-		put += ": countersign check names the copies that workloads keep"
+		put += ". To see which of them workloads still have, run: `countersign check`"
 	}
 	return []string{
-		"make sure that no member of the lost cluster runs, or can come back with its old folder",
+		"Make sure that no member of the old cluster is running, or can restart with its old data directory",
 		save,
-		"start this member: countersign server run (it is the whole cluster now); " +
-			"if the backup is days old, countersign status says how to confirm the time",
-		"let the others join anew, with empty folders: countersign token create --server",
-		fmt.Sprintf("repeat what was changed since %s: later bans, evictions, revocations, "+
-			"entries and rotations are lost (agents in the backup: %d, banned: %d)",
+		"Start this member, which is now the only one in the cluster: `countersign server run`. If the backup is " +
+			"days old, \"countersign status\" explains how to confirm that the clock is correct",
+		"Join the other members again, with empty data directories. Create a token for each: `countersign token " +
+			"create --server`",
+		fmt.Sprintf("Repeat the changes made since %s. Later bans, evictions, revocations, entries and rotations are "+
+			"lost (agents in the backup: %d, banned: %d)",
 			at, sum.Agents, sum.Banned),
-		"remove again what was deleted since then, because it is back: entries, intentions, admins' roles, " +
-			"federations, secrets and their policies",
-		"replace any join tokens that you have handed out: all earlier ones are now spent",
-		"check the agents: those in the backup continue once this member has an address that they know, " +
-			"and the others must attest again",
+		"Delete again anything that was deleted after the backup: entries, intentions, admin roles, federations, " +
+			"secrets and secret policies",
+		"Replace any join tokens that you have handed out, because the restore invalidated all of them",
+		"Check the agents. Those in the backup reconnect if this member is at an address that they know. Newer " +
+			"agents must attest again",
 		put,
 	}
 }

@@ -12,7 +12,8 @@ import (
 func TestRestorePromisesCopiesOnlyWithEpochs(t *testing.T) {
 	for level, stay := range map[uint32]bool{featurelevel.Epochs - 1: false, featurelevel.Epochs: true} {
 		steps := strings.Join(nextSteps(store.Summary{}, backup.Header{Level: level}), "\n")
-		if strings.Contains(steps, "workloads keep") != stay || strings.Contains(steps, "each secret") == stay {
+		if strings.Contains(steps, "workloads still have") != stay ||
+			strings.Contains(steps, "get its older value") == stay {
 			t.Errorf("at level %d, want steps for copies that stay: %t, got\n%s", level, stay, steps)
 		}
 	}

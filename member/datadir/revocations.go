@@ -21,8 +21,9 @@ func (d *Dir) LoadRevocations() (set *revocation.Set, _ error) {
 		set, err = revocation.Decode(raw)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("reading the revocations in %s: %w; give the file to this user with mode 0600, replace "+
-			"it with another member's, or delete it unless you are restoring a backup", path, err)
+		return nil, fmt.Errorf("cannot read the revocations in %s (%w). Make sure that this user owns the file and "+
+			"that its mode is 0600, or replace it with another member's copy. Unless you are restoring a backup, you "+
+			"can also delete it", path, err)
 	}
 	return set, nil
 }

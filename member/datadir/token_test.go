@@ -46,7 +46,7 @@ func TestStartWaitsForTheRightPIN(t *testing.T) {
 	if len(reasons) != 2 {
 		t.Fatalf("it waited for %q, want two reasons", reasons)
 	}
-	if text := reasons[0].Error(); !strings.Contains(text, "is refused by token") || strings.Contains(text, wrong) {
+	if text := reasons[0].Error(); !strings.Contains(text, "was rejected by token") || strings.Contains(text, wrong) {
 		t.Errorf("it waited for %q, want a refusal without the PIN", text)
 	}
 	if !errors.Is(reasons[1], reasons[0]) {

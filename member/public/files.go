@@ -87,8 +87,8 @@ func readEABKey(path string) ([]byte, error) {
 	text := strings.NewReplacer("+", "-", "/", "_", "=", "").Replace(string(textfile.Value(raw)))
 	key, err := base64.RawURLEncoding.DecodeString(text)
 	if err != nil || len(key) == 0 {
-		return nil, fmt.Errorf("%s holds no key in base64: write the HMAC key that the CA gave you into it, "+
-			"and nothing else", path)
+		return nil, fmt.Errorf("%s does not contain a base64 key. The file must contain only the HMAC key that the "+
+			"ACME CA gave you", path)
 	}
 	return key, nil
 }

@@ -145,14 +145,15 @@ func (p *Ports) unlessStale(keys http.Handler) http.Handler {
 		}
 		w.Header().Set("Cache-Control", "no-store")
 		http.Error(w, "this member has not heard from a leader within max_staleness, and may have missed a "+
-			"revocation: ask another member", http.StatusServiceUnavailable)
+			"revocation. Try another member", http.StatusServiceUnavailable)
 	})
 }
 
 func (p *Ports) openPort(field, address string, c federation.PublicConfig) error {
 	l, err := p.c.Listen("tcp", address)
 	if err != nil {
-		return fmt.Errorf("listening (%s: %s): %w: stop the process that uses the port, or name another port",
+		return fmt.Errorf("cannot open the port (%s: %s): %w. Stop the process that uses the port, or choose another "+
+			"port",
 			field, address, err)
 	}
 	p.listeners = append(p.listeners, l)
@@ -268,8 +269,8 @@ func (p *Ports) openACME() (*federation.ACME, error) {
 		l, err := p.c.Listen("tcp", c.HTTPListen)
 		if err != nil {
 			return nil, fmt.Errorf(
-				"listening (public.tls.acme.http_listen: %s): %w: stop the process that uses the port, "+
-					"or name another port",
+				"cannot open the port (public.tls.acme.http_listen: %s): %w. Stop the process that uses the port, or "+
+					"choose another port",
 				c.HTTPListen, err)
 		}
 		p.listeners = append(p.listeners, l)

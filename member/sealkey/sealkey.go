@@ -41,7 +41,7 @@ func OpenBackup(ctx context.Context, c *config.Server) (_ seal.KEK, closeKEK fun
 	o.MustExist = true
 	kek, err := seal.OpenKEK(ctx, c.Backup.Key, o)
 	if err != nil {
-		return nil, nil, fmt.Errorf("%w: opening the key of backups (backup.key, or --key): %w",
+		return nil, nil, fmt.Errorf("%w: cannot load the backup encryption key (backup.key, or --key): %w",
 			identity.ErrPrecondition, err)
 	}
 	return kek, closer(kek, client), nil

@@ -18,7 +18,7 @@ func TestAppliedFile(t *testing.T) {
 		t.Errorf("applied: %+v, %v", a, err)
 	}
 	if _, err := ParseApplied(bytes.Replace(applied, []byte("version 1"), []byte("version 2, new"), 1)); err == nil ||
-		!strings.Contains(err.Error(), "version 2, this program reads version 1") {
+		!strings.Contains(err.Error(), "version 2, but this release reads version 1") {
 		t.Errorf("a newer applied: %v", err)
 	}
 }

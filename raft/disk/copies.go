@@ -44,7 +44,8 @@ func (s *Snapshots) setCopiesAside() error {
 			}
 		}
 		if err != nil && s.has(name) { // else another snapshot has moved it
-			return fmt.Errorf("%s is a copy of a snapshot; move it out of that folder: %w", from, err)
+			return fmt.Errorf("%s is a copy of a snapshot, and cannot be moved automatically (%w). Move it out of "+
+				"the snapshots directory", from, err)
 		}
 	}
 	if all, err = os.ReadDir(dir); err != nil {
@@ -52,7 +53,8 @@ func (s *Snapshots) setCopiesAside() error {
 	}
 	for _, e := range all {
 		if strings.HasPrefix(e.Name(), asidePrefix) {
-			s.log.Warn("a copy of a snapshot was set aside; it may hold destroyed secrets, so delete or move it",
+			s.log.Warn("a copy of a snapshot was moved out of the snapshots directory; it may contain destroyed "+
+				"secrets, so delete it or store it elsewhere",
 				"folder", filepath.Join(dir, e.Name()))
 		}
 	}

@@ -29,13 +29,14 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/prose"
 )
 
 var (
 	// ErrCorrupt is wrapped when a file does not hold what was written to it.
 	ErrCorrupt = errors.New("damaged on disk")
 	// ErrForeign is wrapped when a folder holds another member's log.
-	ErrForeign = errors.New("folder of another member")
+	ErrForeign = errors.New("the directory belongs to another member")
 )
 
 // LogFile is the name of the log in a folder.
@@ -44,7 +45,7 @@ const LogFile = "log.db"
 const lockFile = "lock"
 
 // rejoin is the advice in errors about damage that the member cannot get over by itself.
-const rejoin = "remove this member and join it again with an empty folder"
+const rejoin = "remove this member from the cluster and join it again with an empty data directory"
 
 // Folder is a member's open and locked folder.
 type Folder struct {
@@ -60,10 +61,10 @@ type Folder struct {
 func Open(dir, member string, log hclog.Logger) (_ *Folder, err error) {
 	f := &Folder{dir: dir}
 	if err := durable.PrivateDir(dir); err != nil {
-		return nil, fmt.Errorf("opening raft folder: %w", err)
+		return nil, fmt.Errorf("opening raft directory: %w", err)
 	}
 	if f.lock, err = durable.Lock(filepath.Join(dir, lockFile)); err != nil {
-		return nil, fmt.Errorf("opening raft folder: %w", err)
+		return nil, fmt.Errorf("opening raft directory: %w", err)
 	}
 	if f.Log, err = OpenLog(filepath.Join(dir, LogFile), member); err != nil {
 		return nil, errors.Join(fmt.Errorf("opening raft log: %w", err), f.lock.Close())
@@ -79,7 +80,7 @@ func Open(dir, member string, log hclog.Logger) (_ *Folder, err error) {
 func OpenOffline(dir, member string) (_ *Folder, err error) {
 	f := &Folder{dir: dir}
 	if _, err := os.Stat(filepath.Join(dir, LogFile)); err != nil {
-		return nil, fmt.Errorf("this is no raft folder: %w", err)
+		return nil, fmt.Errorf("cannot find a Raft log in the directory: %w", err)
 	}
 	if err := durable.PrivateDir(dir); err != nil {
 		return nil, err
@@ -99,7 +100,7 @@ func OpenOffline(dir, member string) (_ *Folder, err error) {
 func lockOffline(dir string) (io.Closer, error) {
 	lock, err := durable.Lock(filepath.Join(dir, lockFile))
 	if err != nil {
-		return nil, fmt.Errorf("%w; end the member first", err)
+		return nil, fmt.Errorf("the member must be stopped first: %w", err)
 	}
 	return lock, nil
 }
@@ -125,8 +126,8 @@ func CheckVacant(dir string) error {
 		}
 		lock.Close()
 	}
-	return fmt.Errorf("the folder holds %d files or folders, %s among them; move it away first: %w",
-		len(entries), entries[0].Name(), fs.ErrExist)
+	return fmt.Errorf("%w: the directory is not empty (%s, including %s). Move it away first",
+		fs.ErrExist, prose.Count(len(entries), "item", "items"), entries[0].Name())
 }
 
 func syncDir(path string) error {

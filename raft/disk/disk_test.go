@@ -65,7 +65,7 @@ func TestCheckStart(t *testing.T) {
 		"empty machine":           {0, 7, []uint64{6}, "", true, ""},
 		"machine behind":          {5, 7, []uint64{6}, "", true, ""},
 		"machine at the snapshot": {6, 7, []uint64{6}, "", false, ""},
-		"machine ahead":           {10, 7, []uint64{6}, "", false, "the state machine has entry 10"},
+		"machine ahead":           {10, 7, []uint64{6}, "", false, "member has applied entry 10"},
 		"gap":                     {9, 8, []uint64{6}, "", false, "entries are missing"},
 		"older snapshot":          {0, 4, []uint64{3, 6}, "state.bin", true, ""},
 		"older snapshot, gap":     {0, 5, []uint64{3, 6}, "state.bin", false, "entries are missing"},

@@ -12,7 +12,7 @@ import (
 )
 
 // errLogBroken is what raft gets once a write has failed.
-var errLogBroken = errors.New("the log takes no more writes")
+var errLogBroken = errors.New("the Raft log accepts no more writes after a failed write")
 
 // FailStop wraps the log for a running raft. After one failed write it refuses all writes, and the node stops.
 // Continuing would be unsafe. The failed transaction may be in bbolt's file although raft believes otherwise, so raft
@@ -59,9 +59,9 @@ func (s *FailStop) write(f func() error) error {
 		s.mu.Lock()
 		s.broken = true
 		s.mu.Unlock()
-		s.fail(fmt.Errorf("writing the log: %w: this member stops, and the others continue; check its disk. "+
-			"Unless that was only full, replace the member even if it starts again "+
-			"(docs/OPERATIONS.md#a-members-disk-has-failed)", err))
+		s.fail(fmt.Errorf("this member is stopping, because it cannot write the Raft log (%w). Check its disk. "+
+			"Unless the disk was only full, replace the member even if it starts again (see "+
+			"docs/OPERATIONS.md#a-members-disk-has-failed)", err))
 	}
 	return err
 }

@@ -36,7 +36,7 @@ func TestFailStop(t *testing.T) {
 			t.Errorf("%s after a failure: %v", name, err)
 		}
 	}
-	if len(failures) != 1 || !contains(failures[0], "check its disk") || !contains(failures[0], "replace") {
+	if len(failures) != 1 || !contains(failures[0], "Check its disk") || !contains(failures[0], "replace") {
 		t.Errorf("failures: %v, want one that advises to check the disk and to replace the member", failures)
 	}
 	s.MarkRunning()

@@ -144,10 +144,10 @@ func named(err error) bool {
 		return true
 	}
 	for _, what := range []string{
-		"page ", "log entry ", "raft's \"", "log key ", "meta key ", "format", "bucket", "cut off",
+		"page ", "log entry ", "Raft value \"", "log key ", "meta key ", "format", "bucket", "truncated",
 	} {
 		if strings.Contains(err.Error(), what) {
-			return errors.Is(err, ErrCorrupt) || strings.Contains(err.Error(), "run the newer program")
+			return errors.Is(err, ErrCorrupt) || strings.Contains(err.Error(), "Use the newer release")
 		}
 	}
 	return false

@@ -102,7 +102,7 @@ func (s *Log) load(member string) error {
 	err = s.db.View(func(tx *bolt.Tx) error {
 		err := tx.Bucket(bucketLog()).ForEach(func(k, v []byte) error {
 			if len(k) != 8 {
-				return fmt.Errorf("log key %x: %w", k, ErrCorrupt)
+				return fmt.Errorf("invalid log key %x: %w", k, ErrCorrupt)
 			}
 			return s.noteRecord(binary.BigEndian.Uint64(k), v)
 		})
@@ -137,7 +137,7 @@ func (s *Log) noteRecord(index uint64, record []byte) error {
 func checkMeta(meta *bolt.Bucket, member string) error {
 	err := meta.ForEach(func(k, _ []byte) error {
 		if string(k) != "format" && string(k) != "member" {
-			return fmt.Errorf("meta key %q: %w", k, ErrCorrupt)
+			return fmt.Errorf("unknown meta key %q: %w", k, ErrCorrupt)
 		}
 		return nil
 	})
@@ -153,12 +153,13 @@ func checkMeta(meta *bolt.Bucket, member string) error {
 			}
 		case string(got) == f.want, f.key == "format" && string(got) == tailFormat:
 		case f.key == "format":
-			return fmt.Errorf("the log has format %q, this program reads up to format %s; run the newer program",
+			return fmt.Errorf("the Raft log has format %q, but this release only reads formats up to %s. Use the "+
+				"newer release that wrote it",
 				got, tailFormat)
 		default:
 			return fmt.Errorf(
-				"the log is that of member %q, this is member %q; give each member its own data folder: %w",
-				got, member, ErrForeign)
+				"%w: the Raft log was written by member %q, but this is member %q. Give each member its own data "+
+					"directory", ErrForeign, got, member)
 		}
 	}
 	return nil

@@ -41,7 +41,7 @@ func checkTree(tx *bolt.Tx) error {
 	}
 	want := []string{string(bucketLog()), string(bucketMeta()), string(bucketStable())}
 	if len(names) > 0 && !slices.Equal(names, want) {
-		return fmt.Errorf("it has the buckets %q instead of %q: %w", names, want, ErrCorrupt)
+		return fmt.Errorf("the Raft database has the buckets %q instead of %q: %w", names, want, ErrCorrupt)
 	}
 	return nil
 }
@@ -104,7 +104,7 @@ func (p *pages) walk(fileSize uint64) error {
 		return err
 	}
 	if m.end > fileSize/p.size {
-		return fmt.Errorf("the file has %d bytes, its pages need %d: it was cut off", fileSize, m.end*p.size)
+		return fmt.Errorf("the file is truncated (%d bytes, expected at least %d)", fileSize, m.end*p.size)
 	}
 	p.end, p.used = m.end, make([]bool, m.end)
 	p.used[0], p.used[1] = true, true
@@ -121,7 +121,7 @@ func (p *pages) metas(fileSize uint64) (metaPage, error) {
 		return metaPage{}, err
 	}
 	if p.size = first.pageSize; p.size < 512 || p.size > 1<<16 || p.size&(p.size-1) != 0 || fileSize < 4*p.size {
-		return metaPage{}, bad(0, "pages of %d bytes in a file of %d", p.size, fileSize)
+		return metaPage{}, bad(0, "invalid page size of %d bytes for a file of %d bytes", p.size, fileSize)
 	}
 	second, err := p.meta(1, p.size)
 	if err != nil {
@@ -132,10 +132,10 @@ func (p *pages) metas(fileSize uint64) (metaPage, error) {
 		older, newer = newer, older
 	}
 	if second.pageSize != p.size || newer.txid != older.txid+1 || first.txid%2 != 0 {
-		return metaPage{}, bad(1, "the transactions %d and %d do not follow each other", first.txid, second.txid)
+		return metaPage{}, bad(1, "the meta pages have inconsistent transaction IDs %d and %d", first.txid, second.txid)
 	}
 	if newer.end < 4 {
-		return metaPage{}, bad(newer.txid%2, "the file has %d pages", newer.end)
+		return metaPage{}, bad(newer.txid%2, "the file has too few pages (%d)", newer.end)
 	}
 	return newer, nil
 }
@@ -145,11 +145,11 @@ func (p *pages) metas(fileSize uint64) (metaPage, error) {
 func (p *pages) meta(id, at uint64) (metaPage, error) {
 	b := make([]byte, pageHeader+metaSize)
 	if _, err := p.r.ReadAt(b, int64(at)); err != nil {
-		return metaPage{}, bad(id, "reading it: %v", err)
+		return metaPage{}, bad(id, "cannot read the page: %v", err)
 	}
 	u32, u64 := binary.NativeEndian.Uint32, binary.NativeEndian.Uint64
 	if u64(b) != id || binary.NativeEndian.Uint16(b[8:]) != pageMeta {
-		return metaPage{}, bad(id, "it is not the meta page that belongs there")
+		return metaPage{}, bad(id, "the meta page has the wrong page number or type")
 	}
 	b = b[pageHeader:]
 	h := fnv.New64a()
@@ -165,28 +165,28 @@ func (p *pages) meta(id, at uint64) (metaPage, error) {
 // readPage reads a page with its overflow. It refuses to read a page twice, which rules out cycles.
 func (p *pages) readPage(id uint64) ([]byte, error) {
 	if id < 2 || id >= p.end {
-		return nil, bad(id, "the file has pages 2 to %d", p.end-1)
+		return nil, bad(id, "the page number is outside the valid range of 2 to %d", p.end-1)
 	}
 	var h [pageHeader]byte
 	if _, err := p.r.ReadAt(h[:], int64(id*p.size)); err != nil {
-		return nil, bad(id, "reading it: %v", err)
+		return nil, bad(id, "cannot read the page: %v", err)
 	}
 	if got := binary.NativeEndian.Uint64(h[:]); got != id {
-		return nil, bad(id, "it says that it is page %d", got)
+		return nil, bad(id, "the page header has the wrong page number %d", got)
 	}
 	n := uint64(binary.NativeEndian.Uint32(h[12:])) + 1
 	if n > p.end-id {
-		return nil, bad(id, "it goes on for %d pages, beyond the end of the file", n)
+		return nil, bad(id, "the page's data spans %d pages, which extends past the end of the file", n)
 	}
 	for i := id; i < id+n; i++ {
 		if p.used[i] {
-			return nil, bad(i, "two places lead to it")
+			return nil, bad(i, "the page is referenced twice")
 		}
 		p.used[i] = true
 	}
 	b := make([]byte, n*p.size)
 	if _, err := p.r.ReadAt(b, int64(id*p.size)); err != nil {
-		return nil, bad(id, "reading it: %v", err)
+		return nil, bad(id, "cannot read the page: %v", err)
 	}
 	return b, nil
 }
@@ -197,19 +197,19 @@ func (p *pages) checkFreelist(id uint64) error {
 		return err
 	}
 	if flags := binary.NativeEndian.Uint16(b[8:]); flags != pageFreelist {
-		return bad(id, "flags %#x where the list of free pages belongs", flags)
+		return bad(id, "expected the list of free pages, but found page type %#x", flags)
 	}
 	n, b := uint64(binary.NativeEndian.Uint16(b[10:])), b[pageHeader:]
 	if n == 0xFFFF {
 		n, b = binary.NativeEndian.Uint64(b), b[8:]
 	}
 	if n > uint64(len(b)/8) {
-		return bad(id, "%d free pages do not fit into the list", n)
+		return bad(id, "the list of free pages claims %d items, more than it has room for", n)
 	}
 	for i := range n {
 		free := binary.NativeEndian.Uint64(b[8*i:])
 		if free >= p.end || p.used[free] {
-			return bad(free, "it is in use, or outside of the file, and on the list of free pages")
+			return bad(free, "the page is listed as free, but is in use or outside the file")
 		}
 		p.used[free] = true
 	}
@@ -224,7 +224,7 @@ func (p *pages) checkSubtree(id uint64, top bool) error {
 	}
 	end, err := p.checkElements(id, b, top)
 	if err == nil && end == pageHeader && !top { // bbolt stores an empty bucket inline
-		return bad(id, "no entries")
+		return bad(id, "the page has no entries")
 	}
 	return err
 }
@@ -235,10 +235,10 @@ func (p *pages) checkElements(id uint64, b []byte, top bool) (end uint64, err er
 	u32 := func(at uint64) uint64 { return uint64(binary.NativeEndian.Uint32(b[at:])) }
 	flags, n := binary.NativeEndian.Uint16(b[8:]), uint64(binary.NativeEndian.Uint16(b[10:]))
 	if flags != pageLeaf && flags != pageBranch {
-		return 0, bad(id, "flags %#x where entries belong", flags)
+		return 0, bad(id, "expected a leaf or branch page, but found page type %#x", flags)
 	}
 	if end = pageHeader + n*pageElement; end > uint64(len(b)) || flags == pageBranch && n == 0 {
-		return 0, bad(id, "%d entries", n)
+		return 0, bad(id, "invalid number of entries (%d)", n)
 	}
 	for i := uint64(0); i < n && err == nil; i++ {
 		e := pageHeader + i*pageElement
@@ -247,7 +247,7 @@ func (p *pages) checkElements(id uint64, b []byte, top bool) (end uint64, err er
 			pos, ksize, vsize = u32(e+4), u32(e+8), u32(e+12)
 		}
 		if e+pos != end || ksize == 0 || end+ksize+vsize > uint64(len(b)) {
-			return 0, bad(id, "entry %d of %d is not where it belongs", i, n)
+			return 0, bad(id, "entry %d of %d has an invalid offset or size", i, n)
 		}
 		key, value := b[end:][:ksize], b[end+ksize:][:vsize]
 		end += ksize + vsize
@@ -272,11 +272,11 @@ func (p *pages) checkBucket(id uint64, value []byte) error {
 		return p.checkSubtree(root, false)
 	}
 	if root != 0 || len(inline) < pageHeader || binary.NativeEndian.Uint16(inline[8:]) != pageLeaf {
-		return bad(id, "a bucket of %d bytes", len(value))
+		return bad(id, "invalid bucket of %d bytes", len(value))
 	}
 	end, err := p.checkElements(id, inline, false)
 	if err == nil && end != uint64(len(inline)) {
-		return bad(id, "a bucket in it has %d bytes, and uses %d", len(inline), end)
+		return bad(id, "an inline bucket has a size of %d bytes, but its entries take %d", len(inline), end)
 	}
 	return err
 }

@@ -36,13 +36,13 @@ func TestPageDamage(t *testing.T) {
 		damage func()
 		want   string
 	}{
-		"offset":   {func() { ne.PutUint32(last, 1<<30) }, "not where it belongs"},
-		"child":    {func() { ne.PutUint64(last[8:], 1<<30) }, "the file has pages"},
-		"cycle":    {func() { ne.PutUint64(last[8:], root) }, "two places lead to it"},
-		"overflow": {func() { ne.PutUint32(leaf[12:], 1<<31) }, "beyond the end"},
+		"offset":   {func() { ne.PutUint32(last, 1<<30) }, "invalid offset or size"},
+		"child":    {func() { ne.PutUint64(last[8:], 1<<30) }, "outside the valid range"},
+		"cycle":    {func() { ne.PutUint64(last[8:], root) }, "referenced twice"},
+		"overflow": {func() { ne.PutUint32(leaf[12:], 1<<31) }, "past the end"},
 		"meta":     {func() { meta[metaSize-1] ^= 1 }, "checksum of the meta page"},
-		"count":    {func() { addCount(leaf, -1) }, "not where it belongs"},
-		"free":     {func() { addCount(freelist, 1) }, "on the list of free pages"},
+		"count":    {func() { addCount(leaf, -1) }, "invalid offset or size"},
+		"free":     {func() { addCount(freelist, 1) }, "listed as free"},
 
 		"order": {func() { last[ne.Uint32(last)] = 0xff }, "the page tree is inconsistent"},
 		"leak":  {func() { addCount(freelist, -1) }, "the page tree is inconsistent"},

@@ -44,7 +44,8 @@ func indexKey(index uint64) []byte {
 // marshalRecord encodes an entry for the place of its index.
 func marshalRecord(l *hraft.Log) ([]byte, error) {
 	if uint64(len(l.Extensions)) > math.MaxUint32 {
-		return nil, fmt.Errorf("encoding log entry %d: extensions of %d bytes", l.Index, len(l.Extensions))
+		return nil, fmt.Errorf("cannot encode Raft log entry %d, because its extensions are too large (%d bytes)",
+			l.Index, len(l.Extensions))
 	}
 	b := make([]byte, 0, recordFixed+len(l.Extensions)+len(l.Data)+recordSum)
 	b = append(b, recordVersion, byte(l.Type))
@@ -63,7 +64,7 @@ func marshalRecord(l *hraft.Log) ([]byte, error) {
 // parseRecord decodes the record found at index into l. The bytes are copied: b may be a page of bbolt.
 func parseRecord(index uint64, b []byte, l *hraft.Log) error {
 	if len(b) < recordFixed+recordSum {
-		return fmt.Errorf("log entry %d: %d bytes are too few for a record: %w", index, len(b), ErrCorrupt)
+		return fmt.Errorf("log entry %d is too short (%d bytes): %w", index, len(b), ErrCorrupt)
 	}
 	body, tail := b[:len(b)-recordSum], b[len(b)-recordSum:]
 	if sum(indexKey(index), body) != binary.BigEndian.Uint32(tail) {
@@ -71,12 +72,14 @@ func parseRecord(index uint64, b []byte, l *hraft.Log) error {
 	}
 	// The sum holds, so from here on a mismatch is a newer writer, not damage.
 	if body[0] != recordVersion {
-		return fmt.Errorf("log entry %d: record version %d, this program reads version %d; run the newer program",
+		return fmt.Errorf("log entry %d has format version %d, but this release reads version %d. Use the newer "+
+			"release that wrote it",
 			index, body[0], recordVersion)
 	}
 	ext := uint64(binary.BigEndian.Uint32(body[18:22]))
 	if ext > uint64(len(body)-recordFixed) {
-		return fmt.Errorf("log entry %d: extensions of %d bytes in a record of %d: %w", index, ext, len(b), ErrCorrupt)
+		return fmt.Errorf("log entry %d claims %d bytes of extensions, but is only %d bytes long: %w",
+			index, ext, len(b), ErrCorrupt)
 	}
 	*l = hraft.Log{Index: index, Term: binary.BigEndian.Uint64(body[2:10]), Type: hraft.LogType(body[1])}
 	if at := int64(binary.BigEndian.Uint64(body[10:18])); at != 0 {
@@ -102,10 +105,11 @@ func marshalStable(key, val []byte) []byte {
 
 func parseStable(key, b []byte) ([]byte, error) {
 	if len(b) < 1+recordSum || sum(key, b[:len(b)-recordSum]) != binary.BigEndian.Uint32(b[len(b)-recordSum:]) {
-		return nil, fmt.Errorf("raft's %q: its checksum does not match: %w", key, ErrCorrupt)
+		return nil, fmt.Errorf("the checksum of the stored Raft value %q does not match: %w", key, ErrCorrupt)
 	}
 	if b[0] != recordVersion {
-		return nil, fmt.Errorf("raft's %q: record version %d, this program reads version %d; run the newer program",
+		return nil, fmt.Errorf("the stored Raft value %q has format version %d, but this release reads version %d. "+
+			"Use the newer release that wrote it",
 			key, b[0], recordVersion)
 	}
 	return append([]byte(nil), b[1:len(b)-recordSum]...), nil

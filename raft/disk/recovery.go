@@ -53,7 +53,7 @@ func (f *Folder) Summarize() (found Summary, err error) {
 		found.Configuration = c
 	}
 	if found.Last == 0 || len(found.Configuration.Servers) == 0 {
-		return found, errors.New("the folder holds nothing of a cluster: this member never joined one")
+		return found, errors.New("the directory contains no cluster data, because this member never joined a cluster")
 	}
 	return found, nil
 }

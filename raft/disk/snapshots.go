@@ -92,7 +92,7 @@ func (s *Snapshots) checkMeta(name string) error {
 		return fmt.Errorf("meta.json: %w: %w", err, ErrCorrupt)
 	}
 	if m.ID != name || !strings.HasPrefix(name, fmt.Sprintf("%d-%d-", m.Term, m.Index)) {
-		return fmt.Errorf("meta.json is that of snapshot %q, of entry %d in term %d: %w",
+		return fmt.Errorf("meta.json describes a different snapshot (%q, entry %d, term %d): %w",
 			m.ID, m.Index, m.Term, ErrCorrupt)
 	}
 	sum, err := readFile(filepath.Join(s.path, name, "meta.sum"), 64)
@@ -201,8 +201,8 @@ func (k *snapshotSink) Cancel() error {
 func (k *snapshotSink) Close() error {
 	if !k.cancelled && !k.closed { // hraft is about to choose the two that it keeps
 		if err := k.s.setCopiesAside(); err != nil {
-			k.s.log.Warn("cannot move a copied snapshot out of the snapshots folder, so it may displace "+
-				"the spare snapshot: move it elsewhere", "error", err)
+			k.s.log.Warn("cannot move a copied snapshot out of the snapshots directory; move it yourself, or Raft "+
+				"may delete a real snapshot in its place", "error", err)
 		}
 	}
 	if err := k.SnapshotSink.Close(); err != nil || k.cancelled || k.closed {

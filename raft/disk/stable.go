@@ -61,7 +61,7 @@ func (s *Log) GetUint64(key []byte) (uint64, error) {
 	}
 	n, err := strconv.ParseUint(string(v), 10, 64)
 	if err != nil {
-		return 0, fmt.Errorf("raft's %q is %q, not a number: %w", key, v, ErrCorrupt)
+		return 0, fmt.Errorf("the stored Raft value %q is %q, not a number: %w", key, v, ErrCorrupt)
 	}
 	return n, nil
 }

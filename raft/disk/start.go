@@ -36,16 +36,16 @@ func (f *Folder) CheckStart(applied uint64) (restore bool, err error) {
 		return false, err
 	}
 	if applied > max(newest, last) {
-		return false, fmt.Errorf("the state machine has entry %d, the log ends at %d: "+
-			"the raft folder was emptied or is an older copy; restore both from one backup, or "+rejoin+": %w",
-			applied, max(newest, last), ErrCorrupt)
+		return false, fmt.Errorf("%w: this member has applied entry %d, but its Raft log ends at %d, so the raft "+
+			"directory was emptied or is an older copy. Restore the raft and state directories from the same backup, "+
+			"or "+rejoin, ErrCorrupt, applied, max(newest, last))
 	}
 	if applied > 0 && applied >= newest {
 		return false, f.Log.checkContinues(newest)
 	}
 	if len(list) == 0 {
 		if damage := f.Snapshots.damage(); damage != nil && (last == 0 || f.Log.runFrom > 1) {
-			return false, fmt.Errorf("no snapshot can be read; "+rejoin+": %w", ErrCorrupt)
+			return false, fmt.Errorf("%w: no snapshot can be read; "+rejoin, ErrCorrupt)
 		}
 		return false, f.Log.checkContinues(0)
 	}
@@ -60,7 +60,7 @@ func (f *Folder) CheckStart(applied uint64) (restore bool, err error) {
 		}
 		errs = append(errs, fmt.Errorf("snapshot %s: %w", meta.ID, err))
 	}
-	return false, fmt.Errorf("%w; "+rejoin+": %w", errors.Join(errs...), ErrCorrupt)
+	return false, fmt.Errorf("%w: %w; "+rejoin, errors.Join(errs...), ErrCorrupt)
 }
 
 // checkContinues checks that the log holds everything after the given index, as far as it goes.
@@ -68,7 +68,6 @@ func (s *Log) checkContinues(index uint64) error {
 	if last, _ := s.LastIndex(); last <= index || s.runFrom <= index+1 {
 		return nil
 	}
-	return fmt.Errorf("the log starts at entry %d, but the snapshot before it ends at %d: entries are missing; "+
-		rejoin+": %w",
-		s.runFrom, index, ErrCorrupt)
+	return fmt.Errorf("%w: Raft log entries are missing. The log starts at entry %d, but the snapshot before it ends "+
+		"at %d; "+rejoin, ErrCorrupt, s.runFrom, index)
 }

@@ -55,11 +55,12 @@ func (s *Log) recoverTail(format string) error {
 	case format != tailFormat && name == nil:
 		return os.RemoveAll(path) // if it is there, a crash came before its first round or after its last
 	case format != tailFormat || len(name) != len(round{}):
-		return fmt.Errorf("its format %q does not fit its %s: %w; "+rejoin, format, keyRound, ErrCorrupt)
+		return fmt.Errorf("the Raft log's format %q is inconsistent with its stored %s value (%w); "+rejoin,
+			format, keyRound, ErrCorrupt)
 	}
 	file, err := durable.ReadPrivateFile(path, 2*tailSize)
 	if errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("%s is missing, which has the newest entries: %w; "+rejoin, path, ErrCorrupt)
+		return fmt.Errorf("the write-ahead log %s is missing (%w); "+rejoin, path, ErrCorrupt)
 	} else if err != nil {
 		return err
 	}
@@ -68,7 +69,8 @@ func (s *Log) recoverTail(format string) error {
 		return fmt.Errorf("%s: %w; "+rejoin, path, err)
 	}
 	if len(records) > 0 && first != s.last+1 {
-		return fmt.Errorf("%s begins with entry %d, and the log before it ends with %d: %w; "+rejoin,
+		return fmt.Errorf("the write-ahead log %s begins with entry %d, but the main Raft log ends with %d (%w); "+
+			rejoin,
 			path, first, s.last, ErrCorrupt)
 	}
 	for i, r := range records {

@@ -65,11 +65,11 @@ func parseHead(file []byte, r round, at int) (first uint64, body int, ok bool) {
 // whole. That frame was torn by a crash, and never acknowledged, unless a head follows it: then it had been synced.
 func parseTail(file []byte, r round) (first uint64, records [][]byte, err error) {
 	if len(file) != tailSize {
-		return 0, nil, fmt.Errorf("it has %d bytes instead of %d: %w", len(file), tailSize, ErrCorrupt)
+		return 0, nil, fmt.Errorf("the write-ahead log has %d bytes instead of %d: %w", len(file), tailSize, ErrCorrupt)
 	}
 	before, now := round(file[len(tailMagic):]), round(file[len(tailMagic)+len(r):])
 	if !bytes.HasPrefix(file, marshalLabel(before, now)) || r != before && r != now {
-		return 0, nil, fmt.Errorf("its label is not that of this log: %w", ErrCorrupt)
+		return 0, nil, fmt.Errorf("the header of the write-ahead log does not match this Raft log: %w", ErrCorrupt)
 	}
 	at := tailBlock
 	for at < tailSize {
@@ -87,7 +87,8 @@ func parseTail(file []byte, r round) (first uint64, records [][]byte, err error)
 		}
 		for body := file[at+frameHead : end]; len(body) > 0; {
 			if len(body) < 4 || uint64(binary.BigEndian.Uint32(body)) > uint64(len(body)-4) {
-				return 0, nil, fmt.Errorf("a record exceeds the frame at byte %d: %w", at, ErrCorrupt)
+				return 0, nil, fmt.Errorf("the write-ahead log has an invalid record length in the frame at byte %d: "+
+					"%w", at, ErrCorrupt)
 			}
 			n := 4 + int(binary.BigEndian.Uint32(body))
 			records, body = append(records, body[4:n]), body[n:]
@@ -96,11 +97,12 @@ func parseTail(file []byte, r round) (first uint64, records [][]byte, err error)
 	}
 	// Only a round with entries is ended. If they are gone, the next round has begun, which log.db would name.
 	if r != now && len(records) == 0 {
-		return 0, nil, fmt.Errorf("its first entries are gone, as when %s is an older copy: %w", LogFile, ErrCorrupt)
+		return 0, nil, fmt.Errorf("the write-ahead log lacks the expected entries, possibly because %s is an older "+
+			"copy: %w", LogFile, ErrCorrupt)
 	}
 	for later := at + tailBlock; later < tailSize; later += tailBlock {
 		if next, _, ok := parseHead(file, r, later); ok {
-			return 0, nil, fmt.Errorf("a log entry before %d, from byte %d on: its checksum does not match: %w",
+			return 0, nil, fmt.Errorf("the checksum of a log entry before %d does not match (at byte %d): %w",
 				next, at, ErrCorrupt)
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/patience"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -37,7 +38,7 @@ func (s *Service) ClusterStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1
 	began := s.cfg.Clock.Uptime()
 	all, err := health(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("asking the members: %w", err)
+		return nil, fmt.Errorf("getting the members' status: %w", err)
 	}
 	clocks := s.cfg.Clock.Compare(all, s.cfg.Now(), s.cfg.Clock.Uptime()-began)
 	resp := &adminv1.ClusterStatusResponse{
@@ -96,25 +97,26 @@ func unhealthy(h peers.MemberHealth, info peers.MemberInfo, lag uint64) string {
 	known := len(h.Info) > 0
 	switch {
 	case !h.Reachable && h.Problem == "":
-		return "it cannot be reached"
+		return "the member cannot be reached"
 	case !h.Reachable:
-		return "it cannot be reached: " + rpc.ShortText(h.Problem)
+		return "the member cannot be reached: " + rpc.ShortText(h.Problem)
 	case h.Problem != "":
 		return rpc.ShortText(h.Problem)
 	case info.Disputed != "":
 		return info.Disputed
 	case known && !info.Issuing:
-		return "it does not issue: " + info.NotIssuingBecause
+		return "the member is not issuing SVIDs: " + info.NotIssuingBecause
 	case h.Impaired != "":
-		return "it cannot lead: " + rpc.ShortText(h.Impaired)
+		return "the member cannot be the leader: " + rpc.ShortText(h.Impaired)
 	case known && !h.Leader && h.LastContact > maxSilence:
-		return fmt.Sprintf("it has not heard from a leader for %v", h.LastContact.Round(time.Second))
+		return fmt.Sprintf("the member has not heard from a leader for %v", h.LastContact.Round(time.Second))
 	case lag > maxLag:
-		return fmt.Sprintf("it is %d log entries behind", lag)
+		return fmt.Sprintf("the member is %d log entries behind", lag)
 	case !h.Voter:
-		return "it has no vote yet: it gets one once it has caught up and is stable"
+		return "the member is not a voter yet. It is promoted once it has caught up and is stable"
 	case info.DiskTotal > 0 && info.DiskFree < minDisk:
-		return fmt.Sprintf("its disk has %d MiB free, less than %d", info.DiskFree>>20, minDisk>>20)
+		return fmt.Sprintf("the member's disk has only %d MiB free (the minimum is %d MiB)",
+			info.DiskFree>>20, minDisk>>20)
 	}
 	return ""
 }
@@ -169,7 +171,7 @@ func (s *Service) prepareRemoval(ctx context.Context, name string) (*peers.Membe
 	}
 	all, err := s.cfg.Cluster.Health(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("removing member %q: asking the members: %w", name, err)
+		return nil, fmt.Errorf("removing member %q: getting the members' status: %w", name, err)
 	}
 	target, err := checkRemovable(all, name)
 	if err != nil {
@@ -177,7 +179,8 @@ func (s *Service) prepareRemoval(ctx context.Context, name string) (*peers.Membe
 	}
 	if target.Leader { // an orderly handover avoids an election
 		if err := s.cfg.Cluster.TransferLeader(ctx, ""); err != nil {
-			return nil, fmt.Errorf("removing member %q: it leads, and handing that over failed: %w", name, err)
+			return nil, fmt.Errorf("cannot remove member %q, because it is the leader and the leadership transfer "+
+				"failed: %w", name, err)
 		}
 	}
 	return target, nil
@@ -203,7 +206,7 @@ func (s *Service) forgetMember(ctx context.Context, id string) error {
 	// Only the removed member knew what it signed for callers other than agents. This member now reports that as
 	// unknown.
 	if err := s.cfg.Ledger.MarkUnknown(s.cfg.Now()); err != nil {
-		return fmt.Errorf("recording that the expiry of its SVIDs is unknown: %w", err)
+		return fmt.Errorf("cannot record that the removed member's SVIDs may still be valid: %w", err)
 	}
 	if err := s.cfg.State.RemoveMember(ctx, id); err != nil && !errors.Is(err, identity.ErrNotFound) {
 		return err
@@ -215,7 +218,8 @@ func (s *Service) forgetMember(ctx context.Context, id string) error {
 func checkRemovable(all []peers.MemberHealth, id string) (*peers.MemberHealth, error) {
 	i := slices.IndexFunc(all, func(h peers.MemberHealth) bool { return h.ID == id })
 	if i < 0 {
-		return nil, fmt.Errorf("%w: the members are %s", identity.ErrNotFound, memberNames(all))
+		return nil, fmt.Errorf("%w: no member has this name. The members are %s",
+			identity.ErrNotFound, memberNames(all))
 	}
 	if !all[i].Voter {
 		return &all[i], nil
@@ -227,7 +231,7 @@ func checkRemovable(all []peers.MemberHealth, id string) (*peers.MemberHealth, e
 		}
 	}
 	if len(rest) == 0 {
-		return nil, fmt.Errorf("%w: it is the last member with a vote: let another join first",
+		return nil, fmt.Errorf("%w: the last voting member cannot be removed. Add another member first",
 			identity.ErrPrecondition)
 	}
 	up, why := 0, []string(nil)
@@ -239,10 +243,11 @@ func checkRemovable(all []peers.MemberHealth, id string) (*peers.MemberHealth, e
 		}
 	}
 	if need := peers.Quorum(len(rest)); up < need {
-		return nil, fmt.Errorf("%w: of the %d members that would be left, %d must be up to decide anything, "+
-			"and %d are (%s cannot be reached or cannot commit): start or remove those first, "+
-			"or if they are lost for good see countersign cluster recover",
-			identity.ErrPrecondition, len(rest), need, up, strings.Join(why, ", "))
+		return nil, fmt.Errorf("%w: the cluster would lose its quorum. It would have %s and need %d available, but "+
+			"has only %d (%s cannot be reached or cannot commit). Start or remove the unavailable members first. If "+
+			"they are permanently lost, see \"countersign cluster recover --help\"",
+			identity.ErrPrecondition, prose.Count(len(rest), "voting member", "voting members"), need, up,
+			strings.Join(why, ", "))
 	}
 	return &all[i], nil
 }
@@ -266,20 +271,22 @@ func (s *Service) TransferLeader(ctx context.Context, req *adminv1.NameRequest) 
 			for i, m := range members {
 				names[i] = m.ID
 			}
-			return nil, fmt.Errorf("%w: member %q: the members are %s",
+			return nil, fmt.Errorf("%w: there is no member %q. The members are %s",
 				identity.ErrNotFound, req.Name, strings.Join(names, ", "))
 		case !members[i].Voter:
-			return nil, fmt.Errorf("%w: member %q has no vote yet: it cannot lead", identity.ErrPrecondition, req.Name)
+			return nil, fmt.Errorf("%w: member %q is not a voter yet, so it cannot become the leader",
+				identity.ErrPrecondition, req.Name)
 		case members[i].Leader:
 			return &adminv1.Empty{}, nil
 		}
 	} else if others := slices.DeleteFunc(slices.Clone(members),
 		func(m peers.MemberStatus) bool { return !m.Voter || m.Leader }); len(others) == 0 {
-		return nil, fmt.Errorf("%w: there is no other member with a vote", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: there is no other voting member to transfer leadership to",
+			identity.ErrPrecondition)
 	}
 	if err := s.cfg.Cluster.TransferLeader(ctx, req.Name); err != nil {
-		return nil, fmt.Errorf("handing over leadership: %w", err)
+		return nil, fmt.Errorf("transferring leadership: %w", err)
 	}
-	s.cfg.Log.Info("leadership handed over", "to", req.Name)
+	s.cfg.Log.Info("leadership transferred", "to", req.Name)
 	return &adminv1.Empty{}, nil
 }

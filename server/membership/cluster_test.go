@@ -83,18 +83,18 @@ func TestUnhealthy(t *testing.T) {
 	}{
 		"well":              {func(*peers.MemberHealth) {}, 5, ""},
 		"of an old version": {func(h *peers.MemberHealth) { h.Info = nil }, 0, ""},
-		"down":              {servertest.Down, 0, "it cannot be reached: connection refused"},
+		"down":              {servertest.Down, 0, "the member cannot be reached: connection refused"},
 		"down, without why": {
-			func(h *peers.MemberHealth) { servertest.Down(h); h.Problem = "" }, 0, "it cannot be reached",
+			func(h *peers.MemberHealth) { servertest.Down(h); h.Problem = "" }, 0, "the member cannot be reached",
 		},
 		"not issuing": {func(h *peers.MemberHealth) {
 			h.Info = servertest.Info(func(i *peers.MemberInfo) { i.Issuing, i.NotIssuingBecause = false, "no leader" })
-		}, 0, "it does not issue: no leader"},
+		}, 0, "the member is not issuing SVIDs: no leader"},
 		"out of contact": {
 			func(h *peers.MemberHealth) { h.LastContact = time.Minute }, 0, "has not heard from a leader for 1m0s",
 		},
 		"behind":         {func(*peers.MemberHealth) {}, maxLag + 1, "2049 log entries behind"},
-		"without a vote": {func(h *peers.MemberHealth) { h.Voter = false }, 0, "no vote yet"},
+		"without a vote": {func(h *peers.MemberHealth) { h.Voter = false }, 0, "not a voter yet"},
 		"with a full disk": {func(h *peers.MemberHealth) {
 			h.Info = servertest.Info(func(i *peers.MemberInfo) { i.DiskFree = 5 << 20 })
 		}, 0, "5 MiB free"},
@@ -130,11 +130,11 @@ func TestMayRemove(t *testing.T) {
 			identity.ErrPrecondition, "m3 cannot be reached",
 		},
 		"nobody":   {servertest.ThreeMembers(nil), "m4", identity.ErrNotFound, "m1, m2, m3"},
-		"the last": {servertest.ThreeMembers(nil)[:1], "m1", identity.ErrPrecondition, "last member with a vote"},
+		"the last": {servertest.ThreeMembers(nil)[:1], "m1", identity.ErrPrecondition, "last voting member"},
 		"the last but a newcomer": {
 			servertest.ThreeMembers(map[string]func(*peers.MemberHealth){
 				"m2": func(h *peers.MemberHealth) { h.Voter = false },
-			})[:2], "m1", identity.ErrPrecondition, "last member with a vote",
+			})[:2], "m1", identity.ErrPrecondition, "last voting member",
 		},
 		"a newcomer, whatever else is down": {
 			servertest.ThreeMembers(map[string]func(*peers.MemberHealth){

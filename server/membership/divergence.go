@@ -17,7 +17,8 @@ func (s *Service) ExamineDivergence(_ context.Context, x *checkup.Report) {
 		info := x.Infos[id]
 		if info.Disputed != "" {
 			x.Add(checkup.Error, "member "+id, info.Disputed,
-				"start and upgrade all members, so that a majority can decide; otherwise see "+runbook)
+				"start and upgrade all members, so that a majority can agree on the correct state. If that does not "+
+					"help, see "+runbook)
 		}
 		for _, c := range info.SavedCopies {
 			severity := checkup.Warning
@@ -25,8 +26,10 @@ func (s *Service) ExamineDivergence(_ context.Context, x *checkup.Report) {
 				severity = checkup.Error
 			}
 			x.Add(severity, "member "+id,
-				fmt.Sprintf("its state had diverged, and a copy is in %s (%s)", c.Path, c.Summary),
-				"read report.json there, repeat the changes that were lost, and then remove the folder: "+runbook)
+				fmt.Sprintf("this member's state had diverged from the cluster's. A copy of the diverged state is in "+
+					"%s (%s)", c.Path, c.Summary),
+				"read report.json in that directory, repeat the changes that were lost, and then delete the "+
+					"directory. See "+runbook)
 		}
 	}
 }

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )
@@ -23,8 +25,8 @@ const (
 // ExamineMembers checks each member's health, the leader, and how many failures the cluster survives.
 func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 	if x.HealthErr != nil {
-		x.Add(checkup.Error, "cluster", "the members cannot be asked: "+x.HealthErr.Error(),
-			"see countersign cluster status")
+		x.Add(checkup.Error, "cluster", "cannot get the status of the members: "+x.HealthErr.Error(),
+			"for details, run: `countersign cluster status`")
 		return
 	}
 	agreed, leader, voters, up := agreedIndex(x.Healths), false, 0, 0
@@ -46,9 +48,10 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 			if h.Reachable && !h.Voter {
 				severity = checkup.Notice
 			}
-			todo := "see its log and countersign cluster status"
+			todo := "check the member's log and \"countersign cluster status\""
 			if !h.Reachable && !cutOff { // one that answers is not lost, and a member that is cut off cannot tell
-				todo += "; only if it is lost for good, run countersign cluster remove " + h.ID
+				todo += ". Only if the member is permanently lost, remove it: `countersign cluster remove " +
+					shellword.Quote(h.ID) + "`"
 			}
 			x.Add(severity, "member "+h.ID, why, todo)
 		}
@@ -56,29 +59,32 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 	switch {
 	case !leader && cutOff:
 		x.Add(checkup.Error, "cluster",
-			"no member leads, as far as this one can tell, which reaches no majority: nothing can be changed here, "+
-				"and it issues only until max_staleness",
-			"ask the other members, which may work without it, and start those that are down; "+
-				"only if a majority is lost for good, see countersign cluster recover --help")
+			"this member cannot reach a leader or a majority of the members. It accepts no changes, and stops "+
+				"issuing SVIDs after max_staleness",
+			"run this check on the other members, which may still have a quorum, and start those that are down. Only "+
+				"if a majority is permanently lost, see \"countersign cluster recover --help\"")
 	case !leader:
 		x.Add(checkup.Error, "cluster",
-			"no member leads: nothing can be changed, and issuance ends after max_staleness",
-			"a majority answers: if this lasts, see their logs, and make sure that each can connect to the others; "+
-				"only if most have lost their data, see countersign cluster recover --help")
+			"the cluster has no leader. It accepts no changes, and stops issuing SVIDs after max_staleness",
+			"a majority of the members is reachable, so they should elect a leader. If they do not, check their logs "+
+				"and that they can connect to each other. Only if most have lost their data, see \"countersign "+
+				"cluster recover --help\"")
 	case voters == 1:
-		x.Add(checkup.Notice, "cluster", "there is one member: if it is down, nothing is issued",
-			"let two more join: "+s.joinBy())
+		x.Add(checkup.Notice, "cluster", "the cluster has only one voting member, so no SVIDs can be issued while "+
+			"that member is down",
+			"add two more members. "+s.joinBy())
 		if !s.cfg.Home.Forms() {
-			x.Command(s.joinBy())
+			x.Command("countersign token create --server")
 		}
 	case voters%2 == 0:
-		x.Add(checkup.Notice, "cluster", fmt.Sprintf("%d members tolerate no more failures than %d would",
+		x.Add(checkup.Notice, "cluster", fmt.Sprintf("the cluster has an even number of voters, and %d members "+
+			"tolerate no more failures than %d would",
 			voters, voters-1),
-			"let one more join, or remove one")
+			"add or remove one member")
 	case up-peers.Quorum(voters) == 0:
 		x.Add(checkup.Warning, "cluster",
-			"no further member may fail: the cluster would lose its majority, and accept no changes",
-			"start or repair the members that are named")
+			"if one more member fails, the cluster will lose its quorum and accept no changes",
+			"start or repair the unhealthy members")
 	}
 }
 
@@ -97,9 +103,9 @@ func reachesMajority(all []peers.MemberHealth) bool {
 // joinBy tells an operator how to add members.
 func (s *Service) joinBy() string {
 	if s.cfg.Home.Forms() {
-		return "raise the StatefulSet's replicas (chart: members.replicas), if there are nodes for them"
+		return "Raise the StatefulSet's replicas (chart value members.replicas), if you have enough nodes"
 	}
-	return "countersign token create --server"
+	return "Each needs its own join token"
 }
 
 // ExamineVersions checks that all members run one version and that the cluster has its level.
@@ -116,7 +122,7 @@ func (s *Service) ExamineVersions(_ context.Context, x *checkup.Report) {
 		}
 		slices.Sort(all)
 		x.Add(checkup.Warning, "cluster", "members run different versions: "+strings.Join(all, "; "),
-			"upgrade all to the newest, one at a time (docs/UPGRADING.md)")
+			"upgrade all members to the newest version, one at a time (see docs/UPGRADING.md)")
 	}
 	s.examineLevel(x)
 }
@@ -126,8 +132,9 @@ func (s *Service) ExamineDisks(_ context.Context, x *checkup.Report) {
 	for id, info := range x.Infos {
 		if info.DiskTotal > 0 && float64(info.DiskFree) < diskWarn*float64(info.DiskTotal) {
 			x.Add(checkup.Warning, "member "+id,
-				fmt.Sprintf("its disk has %d%% free (%d MiB)", info.DiskFree*100/info.DiskTotal, info.DiskFree>>20),
-				"free some space: a member with a full disk cannot write its audit log, and stops issuing")
+				fmt.Sprintf("the member's disk has only %d%% free (%d MiB)",
+					info.DiskFree*100/info.DiskTotal, info.DiskFree>>20),
+				"free some disk space. A member with a full disk cannot write its audit log, and stops issuing SVIDs")
 		}
 	}
 }
@@ -147,7 +154,7 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 	for id, what := range trouble {
 		if what != "" {
 			x.Add(checkup.Warning, "member "+id, what,
-				"fix this before that member restarts, and leave its data folder as it is (docs/SEALING.md)")
+				"fix this before the member restarts, and do not change its data directory (see docs/SEALING.md)")
 		}
 	}
 	if !c.enabled() {
@@ -163,30 +170,32 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 			}
 		}
 		if old > 0 {
-			x.Add(checkup.Warning, "cluster", fmt.Sprintf("%d keys are sealed under an old data key", old),
-				"countersign seal rewrap")
+			x.Add(checkup.Warning, "cluster", fmt.Sprintf("%s still encrypted with an old data key",
+				prose.Count(old, "key is", "keys are")),
+				"re-encrypt everything with the active data key")
 			x.Command("countersign seal rewrap")
 		}
 	}
 	for _, t := range s.cfg.State.SealTerms() {
 		if age := x.Now.Sub(t.CreatedAt); t.State == identity.SealPending && age > pendingTooLong {
 			x.Add(checkup.Warning, "data key "+strconv.FormatUint(uint64(t.Number), 10),
-				fmt.Sprintf("it is not active yet after %v, because some members lack it; only %s have it",
-					age.Round(time.Minute), strings.Join(t.Holders, ", ")),
-				"start the other members, or remove those that are lost for good; countersign seal status names them. "+
-					"If such a member is running, its log says why it has not fetched the key")
+				fmt.Sprintf("the new data key is still not active after %s, because some members do not have it "+
+					"(received by: %s)", prose.Duration(age), strings.Join(t.Holders, ", ")),
+				"start the members that lack the key, or remove them if they are permanently lost. If such a member "+
+					"is running, its log says why it has not fetched the key. To list them, run: `countersign seal "+
+					"status`")
 		}
 	}
 	if n := len(s.cfg.State.SealTerms()); n > keepTerms+1 {
 		x.Add(checkup.Warning, "cluster",
-			fmt.Sprintf("there are %d data keys: the old ones cannot be dropped while a member is away", n),
-			"start every member, or remove those that are lost for good; countersign seal drop then says what else "+
-				"is in the way")
+			fmt.Sprintf("%d data keys have accumulated. Old keys cannot be dropped while a member is unreachable", n),
+			"start every member, or remove those that are permanently lost. \"countersign seal drop\" then drops the "+
+				"old keys, or explains why it cannot")
 	}
 	for _, m := range s.sealReportsOf(x.Healths, x.HealthErr) {
 		if m.Problem == "" && ok && !slices.Contains(m.Terms, active.Number) {
-			x.Add(checkup.Error, "member "+m.Id, fmt.Sprintf("it does not have data key %d, which is active",
-				active.Number), "see its log for why it has not fetched the key")
+			x.Add(checkup.Error, "member "+m.Id, fmt.Sprintf("the member does not have the active data key (number %d)",
+				active.Number), "check the member's log to see why it has not fetched the key")
 		}
 	}
 }
@@ -196,9 +205,10 @@ func (s *Service) ExamineKEKs(_ context.Context, x *checkup.Report) {
 	for id, info := range x.Infos {
 		if strings.HasPrefix(info.KEK, "file:") {
 			x.Add(checkup.Notice, "member "+id,
-				"its key-encryption key is a file on its machine ("+info.KEK+"): if the data is on the same disk, "+
-					"whoever gets the disk can decrypt it",
-				"name an HSM, a KMS, or Vault in seal.key, or put the file on another disk (docs/SEALING.md)")
+				"the member's key-encryption key is a local file ("+info.KEK+"). If the data is on the same "+
+					"disk, anyone who obtains the disk can decrypt it",
+				"set seal.key to a key in an HSM, a KMS or Vault, or put the file on another disk (see "+
+					"docs/SEALING.md)")
 		}
 	}
 }
@@ -215,17 +225,19 @@ func (s *Service) ExamineBackups(_ context.Context, x *checkup.Report) {
 		switch age := x.Now.Sub(info.BackupAt); {
 		case info.BackupAt.IsZero() && x.Now.Sub(info.StartedAt) > oldBackups*every:
 			x.Add(checkup.Error, "member "+id,
-				"it has made no backup, although it should make one every "+every.String(),
-				"see its log, and countersign status there")
+				"the member has made no backup, although one is scheduled every "+every.String(),
+				"check the member's log, and run \"countersign status\" on that member")
 		case !info.BackupAt.IsZero() && age > oldBackups*every+time.Minute:
 			x.Add(checkup.Error, "member "+id,
-				fmt.Sprintf("its newest backup is %v old, and it should make one every %v",
-					age.Round(time.Second), every), "see its log, and countersign status there")
+				fmt.Sprintf("the member's newest backup is %s old, although one is scheduled every %v",
+					prose.Duration(age), every), "check the member's log, and run \"countersign status\" on that "+
+					"member")
 		}
 	}
 	if !some && len(x.Infos) > 0 {
-		x.Add(checkup.Notice, "cluster", "no member makes backups by itself", "set backup.dir on one or more "+
-			"members, or call countersign backup save FILE from a timer (then --ignore backups)")
+		x.Add(checkup.Notice, "cluster", "no member has scheduled backups",
+			"set backup.dir on one or more members. If you save backups from your own scheduled job instead, hide "+
+				"this notice with --ignore backups")
 		x.Command("countersign backup save ca.backup")
 	}
 }
@@ -238,8 +250,9 @@ func (s *Service) ExamineAdmins(_ context.Context, x *checkup.Report) {
 	}
 	for id, info := range x.Infos {
 		if info.Admins != own.Admins && info.Level >= own.Level {
-			x.Add(checkup.Warning, "member "+id, "admin.ids of its configuration differ from those of "+s.cfg.MemberID,
-				"set the same admin.ids on every member: one that does not know an admin may issue that ID to others")
+			x.Add(checkup.Warning, "member "+id, "admin.ids differs between this member and "+s.cfg.MemberID,
+				"set the same admin.ids on every member. A member that does not list an admin's SPIFFE ID may issue "+
+					"that ID to others")
 		}
 	}
 }
@@ -253,11 +266,11 @@ func (s *Service) ExamineStaleness(_ context.Context, x *checkup.Report) {
 	}
 	for id, info := range x.Infos {
 		if info.MaxStaleness != 0 && info.MaxStaleness != own.MaxStaleness {
-			x.Add(checkup.Warning, "member "+id, fmt.Sprintf("max_staleness of its configuration is %v, and %v on %s",
+			x.Add(checkup.Warning, "member "+id, fmt.Sprintf("max_staleness is %v on this member, but %v on %s",
 				time.Duration(info.MaxStaleness)*time.Second, time.Duration(own.MaxStaleness)*time.Second,
 				s.cfg.MemberID),
-				"set the same max_staleness on every member: the others rely on it to know when a member that is cut "+
-					"off stops issuing")
+				"set the same max_staleness on every member. Members rely on it to know when a disconnected member "+
+					"has stopped issuing")
 		}
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/rpc"
 )
@@ -24,7 +25,8 @@ func (s *Service) Join(ctx context.Context, req *memberv1.JoinRequest) (*memberv
 		return nil, err
 	}
 	if req.PodToken != "" && req.Secret != "" {
-		return nil, fmt.Errorf("%w: both a join token's secret and a pod's token: give one", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the join request has both a join token and a pod's service account token. Send "+
+			"only one", identity.ErrInvalid)
 	}
 	if req.PodToken == "" {
 		if err := node.CheckSecret(req.Secret); err != nil {
@@ -32,7 +34,7 @@ func (s *Service) Join(ctx context.Context, req *memberv1.JoinRequest) (*memberv
 		}
 	}
 	if _, err := identity.MemberID(s.cfg.TrustDomain, req.Id); err != nil {
-		return nil, fmt.Errorf("%w: member name %q: it is part of a SPIFFE ID: %v", identity.ErrInvalid, req.Id, err)
+		return nil, fmt.Errorf("%w: member name %q cannot be used in a SPIFFE ID: %v", identity.ErrInvalid, req.Id, err)
 	}
 	if err := checkAddress(req.Address); err != nil {
 		return nil, err
@@ -43,7 +45,7 @@ func (s *Service) Join(ctx context.Context, req *memberv1.JoinRequest) (*memberv
 		}
 	}
 	if len(req.Version) > rpc.MaxVersion {
-		return nil, fmt.Errorf("%w: a version of %d bytes: at the most %d",
+		return nil, fmt.Errorf("%w: the version string is too long (%d bytes, the limit is %d)",
 			identity.ErrInvalid, len(req.Version), rpc.MaxVersion)
 	}
 	pod, err := s.admit(ctx, req)
@@ -70,7 +72,7 @@ func (s *Service) Join(ctx context.Context, req *memberv1.JoinRequest) (*memberv
 	for _, m := range s.cfg.State.Members() {
 		resp.Members = append(resp.Members, &memberv1.Peer{Id: m.ID, Address: m.Address})
 	}
-	s.cfg.Log.Info("member joins", "member", req.Id, "address", req.Address, "version", req.Version)
+	s.cfg.Log.Info("member joined", "member", req.Id, "address", req.Address, "version", req.Version)
 	return resp, nil
 }
 
@@ -109,16 +111,15 @@ func (s *Service) admit(ctx context.Context, req *memberv1.JoinRequest) (pod *ku
 	there := false
 	for _, m := range s.cfg.Cluster.Members() {
 		if m.ID == req.Id && (m.Voter || m.Address != req.Address) && pod != nil {
-			return nil, fmt.Errorf("%w: a member of this name exists at %s, and this pod's volume is blank: "+
-				"if the old volume is lost for good, remove the member (countersign cluster remove %s), "+
-				"and the pod joins by itself; otherwise give the pod its volume back",
+			return nil, fmt.Errorf("%w: a member with this name exists at %s, but this pod's volume is empty. "+
+				"Reattach the old volume. If it is permanently lost, remove the member so that the pod can rejoin: "+
+				"`countersign cluster remove %s`",
 				identity.ErrExists, m.Address, req.Id)
 		}
 		if m.ID == req.Id && (m.Voter || m.Address != req.Address) {
 			return nil, fmt.Errorf(
-				"%w: a member of this name exists at %s: choose another name, "+
-					"or remove that one first (countersign cluster remove NAME)",
-				identity.ErrExists, m.Address)
+				"%w: a member with this name exists at %s. Choose another name, or remove the existing member first: "+
+					"`countersign cluster remove %s`", identity.ErrExists, m.Address, shellword.Quote(req.Id))
 		}
 		there = there || m.ID == req.Id
 	}
@@ -137,8 +138,8 @@ func (s *Service) admit(ctx context.Context, req *memberv1.JoinRequest) (pod *ku
 	// Undo the admission after a lost race for the token. A write with an unknown outcome may have succeeded.
 	if err != nil && !there && !errors.Is(err, identity.ErrUnavailable) && ctx.Err() == nil {
 		if rerr := s.cfg.Cluster.RemoveMember(ctx, req.Id); rerr != nil {
-			s.cfg.Log.Warn("a member's join failed, and its admission cannot be undone: "+
-				"remove it with countersign cluster remove NAME",
+			s.cfg.Log.Warn("a member failed to join, but is still listed in the cluster; remove it with countersign "+
+				"cluster remove NAME",
 				"member", req.Id, "error", rerr)
 		}
 	}
@@ -164,8 +165,8 @@ func joinEvent(req *memberv1.JoinRequest, pod *kube.Claims, outcome audit.Outcom
 // checkLevel refuses a version that could not read the log.
 func (s *Service) checkLevel(req *memberv1.JoinRequest) error {
 	if level := s.cfg.State.Level(); max(req.Level, 1) < level {
-		return fmt.Errorf("%w: the cluster is at level %d, and version %q of the new member knows level %d: "+
-			"install the version that the members run (%s) and start it again",
+		return fmt.Errorf("%w: the new member is too old. The cluster is at feature level %d, but version %q only "+
+			"supports level %d. Install the version that the other members run (%s), and start the member again",
 			identity.ErrPrecondition, level, rpc.ShortText(req.Version), max(req.Level, 1), s.cfg.Version)
 	}
 	return nil
@@ -174,11 +175,13 @@ func (s *Service) checkLevel(req *memberv1.JoinRequest) error {
 func checkAddress(a string) error {
 	host, port, err := net.SplitHostPort(a)
 	if err != nil || host == "" || port == "" || port == "0" || len(a) > 261 {
-		return fmt.Errorf("%w: address %q: want host:port by which the other members and the agents reach it",
+		return fmt.Errorf("%w: address %q must be a host:port at which other members and agents can reach the new "+
+			"member",
 			identity.ErrInvalid, a)
 	}
 	if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() {
-		return fmt.Errorf("%w: address %q is unspecified: others cannot reach it; name one", identity.ErrInvalid, a)
+		return fmt.Errorf("%w: address %q is a wildcard address. Set advertise to an address that other members can "+
+			"reach", identity.ErrInvalid, a)
 	}
 	return nil
 }

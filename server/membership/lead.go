@@ -42,7 +42,7 @@ func (s *Service) UpdateMemberList(ctx context.Context) error {
 			continue
 		}
 		if err := s.forgetMember(ctx, id); err != nil {
-			errs = append(errs, fmt.Errorf("taking the removed member %s off the list: %w", id, err))
+			errs = append(errs, fmt.Errorf("deleting the removed member %s from the member list: %w", id, err))
 		}
 	}
 	return errors.Join(errs...)

@@ -81,7 +81,7 @@ func (s *Service) FinishUpgrade(
 ) (*adminv1.FinishUpgradeResponse, error) {
 	all, err := s.cfg.Cluster.Health(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("finishing the upgrade: asking the members: %w", err)
+		return nil, fmt.Errorf("finishing the upgrade: getting the members' status: %w", err)
 	}
 	// After the barrier a follower, too, knows the current level and any member that has joined meanwhile.
 	if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
@@ -92,12 +92,13 @@ func (s *Service) FinishUpgrade(
 	case have >= v.highest:
 		return &adminv1.FinishUpgradeResponse{PreviousLevel: have, Level: have}, nil
 	case len(v.silent) > 0:
-		return nil, fmt.Errorf("%w: the cluster stays at level %d, because there is no answer from %s: "+
-			"start every member, or remove those that are lost for good",
-			identity.ErrPrecondition, have, strings.Join(v.silent, ", "))
+		return nil, fmt.Errorf("%w: cannot finish the upgrade, because there is no answer from %s. The cluster stays "+
+			"at feature level %d. Start every member, or remove those that are permanently lost",
+			identity.ErrPrecondition, strings.Join(v.silent, ", "), have)
 	case v.lowest < v.highest:
-		return nil, fmt.Errorf("%w: the cluster stays at level %d, because an older release runs on %s: "+
-			"upgrade every member first", identity.ErrPrecondition, have, strings.Join(v.older, ", "))
+		return nil, fmt.Errorf("%w: cannot finish the upgrade, because an older release runs on %s. The cluster "+
+			"stays at feature level %d. Upgrade every member first",
+			identity.ErrPrecondition, strings.Join(v.older, ", "), have)
 	}
 	if err := s.setLevel(ctx, v.lowest); err != nil {
 		return nil, fmt.Errorf("finishing the upgrade: %w", err)
@@ -109,7 +110,7 @@ func (s *Service) setLevel(ctx context.Context, level uint32) error {
 	if err := s.cfg.State.SetLevel(ctx, level); err != nil {
 		return err
 	}
-	s.cfg.Log.Info("every member knows what this version does: older versions can no longer join", "level", level)
+	s.cfg.Log.Info("feature level raised; older releases can no longer join", "level", level)
 	return nil
 }
 
@@ -119,7 +120,8 @@ func (s *Service) examineLevel(x *checkup.Report) {
 	if have >= s.cfg.Level {
 		return
 	}
-	what := fmt.Sprintf("the cluster works at level %d, and this version knows %d, so its newest features are off",
+	what := fmt.Sprintf("the newest features are disabled, because the cluster is at feature level %d and this "+
+		"release supports level %d",
 		have, s.cfg.Level)
 	v := s.surveyLevels(x.Healths)
 	if len(v.holders) == 0 || len(v.older) > 0 {
@@ -130,7 +132,7 @@ func (s *Service) examineLevel(x *checkup.Report) {
 	if x.Now.Sub(v.heldSince) >= holdReminder {
 		severity = checkup.Warning
 	}
-	x.Add(severity, "cluster", fmt.Sprintf("%s: the level has been held by %s since %s",
+	x.Add(severity, "cluster", fmt.Sprintf("%s. The level has been held by cluster.hold_level on %s since %s",
 		what, strings.Join(v.holders, ", "), v.heldSince.UTC().Format(time.DateOnly)),
-		"once you are sure that you will not roll back, run countersign cluster finish-upgrade")
+		"once you are sure that you will not roll back, run: `countersign cluster finish-upgrade`")
 }

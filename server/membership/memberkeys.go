@@ -11,14 +11,15 @@ import (
 	"countersign.io/countersign/server/peers"
 )
 
-const keyRecorded = "a member's lasting key is on record now"
+const keyRecorded = "registered a member's persistent key"
 
 // registerMember puts a member that was admitted just now on the list, with its lasting key.
 func (s *Service) registerMember(ctx context.Context, m identity.Member) error {
 	if s.cfg.State.Level() < featurelevel.LastingKeys || len(m.Key) == 0 {
 		m.Key = nil
 		if err := s.cfg.State.PutMember(ctx, m); err != nil {
-			s.cfg.Log.Warn("cannot tell the agents of a new member yet: the leader will", "member", m.ID, "error", err)
+			s.cfg.Log.Warn("cannot announce a new member to the agents yet; the leader will do so later",
+				"member", m.ID, "error", err)
 		}
 		return nil
 	}
@@ -30,11 +31,12 @@ func (s *Service) registerMember(ctx context.Context, m identity.Member) error {
 	for _, old := range s.cfg.State.Members() {
 		// the leader would not replace the old key
 		if old.ID == m.ID && len(old.Key) > 0 && !bytes.Equal(old.Key, m.Key) {
-			return fmt.Errorf("registering the new member in the place of an earlier one of its name: %w; "+
-				"remove it (countersign cluster remove %s) and join with another token", err, m.ID)
+			return fmt.Errorf("cannot replace the earlier member with the same name (%w). Remove that member, then "+
+				"join with a new token. To remove it, run: `countersign cluster remove %s`", err, m.ID)
 		}
 	}
-	s.cfg.Log.Warn("cannot record a new member's key yet: the join goes on, and the leader records it later",
+	s.cfg.Log.Warn("cannot register a new member's key yet; the join continues, and the leader will register the key "+
+		"later",
 		"member", m.ID, "error", err)
 	return nil
 }
@@ -93,8 +95,8 @@ func (s *Service) KeyTrouble() []string {
 		return nil
 	}
 	return []string{
-		fmt.Sprintf("this member has lost its lasting key (member.key) and made another, "+
-			"by which the others do not know it. On another member: countersign cluster remove %s; "+
-			"then empty data_dir here and join it with a new token", own.ID),
+		fmt.Sprintf("this member has lost its persistent key (member.key), and the other members do not recognize "+
+			"its new key. Run \"countersign cluster remove %s\" on another member, then empty data_dir here and join "+
+			"with a new token", own.ID),
 	}
 }

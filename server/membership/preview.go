@@ -8,6 +8,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )
@@ -22,7 +23,7 @@ func (s *Service) Previews() Previews { return Previews{s} }
 func (s Previews) RemoveMember(ctx context.Context, req *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
 	all, err := s.cfg.Cluster.Health(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("removing member %q: asking the members: %w", req.Name, err)
+		return nil, fmt.Errorf("removing member %q: getting the members' status: %w", req.Name, err)
 	}
 	m, err := checkRemovable(all, req.Name)
 	if err != nil {
@@ -30,11 +31,12 @@ func (s Previews) RemoveMember(ctx context.Context, req *adminv1.NameRequest) (*
 	}
 	rest := slices.DeleteFunc(slices.Clone(all), func(h peers.MemberHealth) bool { return h.ID == m.ID })
 	var out checkup.Effects
-	out.Addf("member %s at %s would be removed for good", m.ID, m.Address)
+	out.Addf("Member %s at %s would be removed permanently", m.ID, m.Address)
 	if m.Leader {
-		out.Addf("it leads: another would first")
+		out.Addf("The member is the leader, so leadership would be transferred first")
 	}
-	out.Addf("of the %d that are left, %d could fail and there would still be a leader", len(rest), tolerance(rest))
+	out.Addf("The cluster would have %s left, and would tolerate %s",
+		prose.Count(len(rest), "member", "members"), prose.Count(tolerance(rest), "failure", "failures"))
 	return out.Response()
 }
 
@@ -45,12 +47,12 @@ func (s Previews) RotateSeal(ctx context.Context, _ *adminv1.Empty) (*adminv1.Pr
 		return nil, errNoSealing
 	}
 	if s.cfg.State.Level() < featurelevel.Rotation {
-		return nil, fmt.Errorf("%w: data keys cannot change until every member runs this version: "+
-			"countersign cluster status shows versions", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: data keys cannot be rotated until every member runs this version. To see the "+
+			"members' versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	active, ok := s.activeTerm()
 	if !ok {
-		return nil, fmt.Errorf("%w: the first data key is not on record yet: try again shortly",
+		return nil, fmt.Errorf("%w: the cluster has not registered its first data key yet. Try again shortly",
 			identity.ErrUnavailable)
 	}
 	var out checkup.Effects
@@ -58,17 +60,17 @@ func (s Previews) RotateSeal(ctx context.Context, _ *adminv1.Empty) (*adminv1.Pr
 	for _, t := range s.cfg.State.SealTerms() {
 		next = max(next, t.Number+1)
 		if t.State == identity.SealPending {
-			out.Addf("data key %d is already being distributed: the command would wait for it", t.Number)
+			out.Addf("Data key %d is already being distributed, so the command would wait for that rotation", t.Number)
 			next = t.Number
 		}
 	}
 	if len(out) == 0 {
-		out.Addf("data key %d would be made, given to every member, and everything sealed anew under it; "+
-			"data key %d stays, to open what is old", next, active.Number)
+		out.Addf("Data key %d would be created, sent to every member, and used to re-encrypt the stored keys. Data "+
+			"key %d would be kept to decrypt older data", next, active.Number)
 	}
 	for _, m := range s.sealReports(ctx) {
 		if m.Problem != "" {
-			out.Addf("member %s would be waited for: %s", m.Id, m.Problem)
+			out.Addf("The rotation would wait for member %s: %s", m.Id, m.Problem)
 		}
 	}
 	return out.Response()
@@ -82,10 +84,10 @@ func (s Previews) DropSeal(ctx context.Context, _ *adminv1.Empty) (*adminv1.Prev
 	}
 	var out checkup.Effects
 	for _, n := range retired {
-		out.Addf("data key %d would be dropped on every member: nothing in the state is sealed under it", n)
+		out.Addf("Data key %d would be dropped on every member. No current data is encrypted with it", n)
 	}
 	if len(retired) == 0 {
-		out.Addf("there is no retired data key: nothing would change")
+		out.Addf("There is no retired data key, so nothing would change")
 	}
 	return out.Response()
 }

@@ -72,7 +72,7 @@ func (c *Sealing) validate() error {
 		c.Active != nil && c.TermOf != nil && c.Open != nil && c.Retain != nil && c.Rewrap != nil && c.Fetch != nil {
 		return nil
 	}
-	return fmt.Errorf("%w: Sealing is set in part only", identity.ErrInvalid)
+	return fmt.Errorf("%w: the Sealing configuration is incomplete", identity.ErrInvalid)
 }
 
 // sealSignals wakes the two data key loops.
@@ -110,7 +110,7 @@ func (s *Service) Keyring(ctx context.Context, _ *memberv1.KeyringRequest) (*mem
 		return nil, fmt.Errorf("reading the keyring: %w", err)
 	}
 	rpc.WipeAfter(ctx, plain)
-	s.cfg.Log.Info("data keys given to a member", "member", name)
+	s.cfg.Log.Info("sent the data keys to a member", "member", name)
 	return &memberv1.KeyringResponse{Keyring: plain}, nil
 }
 
@@ -123,7 +123,7 @@ func (s *Service) Run(ctx context.Context) error {
 	slow := retry.Backoff{Min: 2 * peers.RetryFirst, Max: peers.IdleInterval}
 	task.Task{
 		Name: "synchronize the data keys",
-		Log:  s.cfg.Log, Message: "this member's data keys differ from the cluster's: trying again to fetch them",
+		Log:  s.cfg.Log, Message: "this member's data keys differ from the cluster's; trying again to fetch them",
 		Backoff: retry.Backoff{Min: 2 * peers.RetryFirst, Max: peers.RetryMost}, Wake: s.seal.member,
 	}.Every(ctx, task.OnWake, func(ctx context.Context) error {
 		urgent, err := s.syncTerms(ctx)
@@ -200,7 +200,8 @@ func (s *Service) fetchTerm(ctx context.Context, t identity.SealTerm) error {
 		// Either the local key with this number was never accepted by the cluster, or this member's state is stale and
 		// the key may have been dropped. The number of a once active key is never reused, so the current state decides.
 		if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
-			return fmt.Errorf("data key %d (%s) is missing or different on this member: asking the leader: %w",
+			return fmt.Errorf("data key %d (%s) is missing or different on this member, and checking with the leader "+
+				"failed: %w",
 				t.Number, t.State, err)
 		}
 		if !slices.ContainsFunc(s.cfg.State.SealTerms(), func(n identity.SealTerm) bool {
@@ -224,7 +225,8 @@ func (s *Service) fetchTerm(ctx context.Context, t identity.SealTerm) error {
 			errs = append(errs, fmt.Errorf("from %s: %w", m.ID, err))
 		}
 	}
-	return fmt.Errorf("%w: data key %d (%s) is not here, and no other member gave it: %w",
+	return fmt.Errorf("%w: this member does not have data key %d (%s), and could not fetch it from any other member: "+
+		"%w",
 		identity.ErrUnavailable, t.Number, t.State, errors.Join(errs...))
 }
 

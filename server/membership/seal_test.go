@@ -328,7 +328,7 @@ func TestSealOrphanIsDropped(t *testing.T) {
 	}
 	s.settle()
 	if _, err := s.members[0].rotationProgress(2); !errors.Is(err, identity.ErrUnavailable) ||
-		!strings.Contains(err.Error(), "given up") {
+		!strings.Contains(err.Error(), "was discarded") {
 		t.Errorf("the watcher is told %v", err)
 	}
 	s.check(1)

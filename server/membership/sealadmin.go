@@ -17,13 +17,14 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/peers"
 )
 
 // sealPoll is how often a rotation's progress is checked.
 const sealPoll = 100 * time.Millisecond
 
-var errNoSealing = fmt.Errorf("%w: this member's seal does not change", identity.ErrPrecondition)
+var errNoSealing = fmt.Errorf("%w: this member does not support changing its data keys", identity.ErrPrecondition)
 
 // SealStatus says which data keys there are, what is sealed under each, and what every member has.
 func (s *Service) SealStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1.SealStatusResponse, error) {
@@ -64,13 +65,13 @@ func (s *Service) sealReportsOf(healths []peers.MemberHealth, err error) []*admi
 		if h.Reachable && parseErr == nil {
 			out.Kek, out.Terms = info.KEK, info.SealTerms
 		} else if out.Problem == "" {
-			out.Problem = "it cannot be asked"
+			out.Problem = "cannot get the member's status"
 		}
 		byID[h.ID] = out
 	}
 	for _, m := range s.cfg.State.Members() {
 		if byID[m.ID] == nil {
-			byID[m.ID] = &adminv1.SealStatusResponse_Member{Id: m.ID, Problem: "it cannot be asked"}
+			byID[m.ID] = &adminv1.SealStatusResponse_Member{Id: m.ID, Problem: "cannot get the member's status"}
 			if err != nil {
 				byID[m.ID].Problem = err.Error()
 			}
@@ -89,10 +90,10 @@ func (s *Service) RotateSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 	}
 	number, detail, err := s.beginRotation(stream.Context())
 	if err != nil {
-		return fmt.Errorf("rotating the seal: %w", err)
+		return fmt.Errorf("rotating the data key: %w", err)
 	}
 	if err := s.followRotation(stream.Context(), number, detail, stream.Send); err != nil {
-		return fmt.Errorf("rotating the seal to data key %d: %w", number, err)
+		return fmt.Errorf("rotating to data key %d: %w", number, err)
 	}
 	return nil
 }
@@ -100,20 +101,21 @@ func (s *Service) RotateSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 func (s *Service) beginRotation(ctx context.Context) (number uint32, detail string, err error) {
 	c := &s.cfg.Sealing
 	if s.cfg.State.Level() < featurelevel.Rotation {
-		return 0, "", fmt.Errorf("%w: data keys cannot change until every member runs this version: "+
-			"countersign cluster status shows versions", identity.ErrPrecondition)
+		return 0, "", fmt.Errorf("%w: data keys cannot be rotated until every member runs this version. To see the "+
+			"members' versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	terms := s.cfg.State.SealTerms()
 	if _, ok := s.activeTerm(); !ok {
-		return 0, "", fmt.Errorf("%w: the first data key is not on record yet: try again shortly",
+		return 0, "", fmt.Errorf("%w: the cluster has not registered its first data key yet. Try again shortly",
 			identity.ErrUnavailable)
 	}
 	for _, t := range terms {
 		if t.State == identity.SealPending {
-			return t.Number, fmt.Sprintf("data key %d was on its way already", t.Number), nil
+			return t.Number, fmt.Sprintf("data key %d is already being distributed", t.Number), nil
 		}
 		if !s.holdsTerm(&t) {
-			return 0, "", fmt.Errorf("%w: this member has yet to fetch data key %d: try again, or ask another member",
+			return 0, "", fmt.Errorf("%w: this member has not fetched data key %d yet. Try again, or run the command "+
+				"on another member",
 				identity.ErrUnavailable, t.Number)
 		}
 	}
@@ -129,8 +131,8 @@ func (s *Service) beginRotation(ctx context.Context) (number uint32, detail stri
 	if err != nil {
 		return 0, "", fmt.Errorf("proposing data key %d: %w", number, err)
 	}
-	s.cfg.Log.Info("data key made", "term", number)
-	return number, fmt.Sprintf("data key %d made", number), nil
+	s.cfg.Log.Info("data key created", "term", number)
+	return number, fmt.Sprintf("data key %d created", number), nil
 }
 
 // followRotation sends progress until every value is sealed under the key.
@@ -158,7 +160,8 @@ func (s *Service) followRotation(ctx context.Context, number uint32, detail stri
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("%w: the change continues by itself (countersign seal status shows its progress): %w",
+			return fmt.Errorf("%w: stopped waiting (%w), but the data key rotation continues in the background. To "+
+				"see its progress, run: `countersign seal status`",
 				identity.ErrUnavailable, context.Cause(ctx))
 		case <-tick.C:
 		}
@@ -175,8 +178,9 @@ func (s *Service) rotationProgress(number uint32) (*adminv1.SealProgress, error)
 	terms := s.cfg.State.SealTerms()
 	i := slices.IndexFunc(terms, func(t identity.SealTerm) bool { return t.Number == number })
 	if i < 0 {
-		return nil, fmt.Errorf("%w: the new key was given up, because the member that made it was lost before "+
-			"another had a copy: nothing changed, so rotate again", identity.ErrUnavailable)
+		return nil, fmt.Errorf("%w: the new data key was discarded, because the member that created it became "+
+			"unreachable before sharing it. Nothing changed. To try again, run: `countersign seal rotate`",
+			identity.ErrUnavailable)
 	}
 	t := terms[i]
 	if t.State == identity.SealPending {
@@ -194,7 +198,7 @@ func (s *Service) rotationProgress(number uint32) (*adminv1.SealProgress, error)
 	}
 	if t.State == identity.SealRetired {
 		return &adminv1.SealProgress{
-			Phase: "done", Detail: fmt.Sprintf("data key %d has a successor already", number),
+			Phase: "done", Detail: fmt.Sprintf("data key %d has already been replaced by a newer key", number),
 		}, nil
 	}
 	under, total, err := s.countSealed()
@@ -204,13 +208,13 @@ func (s *Service) rotationProgress(number uint32) (*adminv1.SealProgress, error)
 	done := under[number]
 	if done < total {
 		return &adminv1.SealProgress{
-			Phase: "reseal", Done: done, Total: total, Detail: fmt.Sprintf("data key %d seals from now on", number),
+			Phase: "reseal", Done: done, Total: total, Detail: fmt.Sprintf("data key %d is now active", number),
 		}, nil
 	}
 	return &adminv1.SealProgress{
 		Phase: "done", Done: done, Total: total,
 		Detail: fmt.Sprintf(
-			"everything is sealed under data key %d; the ones before open what is in old logs, snapshots and backups",
+			"everything is encrypted with data key %d; older keys are kept to decrypt old logs, snapshots and backups",
 			number),
 	}, nil
 }
@@ -226,10 +230,10 @@ func (s *Service) RewrapSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 	if err := c.Rewrap(ctx); err != nil {
 		return fmt.Errorf("wrapping this member's keyring: %w", err)
 	}
-	s.cfg.Log.Info("keyring wrapped anew")
+	s.cfg.Log.Info("keyring re-encrypted")
 	if err := stream.Send(&adminv1.SealProgress{
 		Phase: "rewrap", Done: 1, Total: 1,
-		Detail: "this member's keyring is wrapped under its present key-encryption key",
+		Detail: "this member's keyring is encrypted with its current key-encryption key",
 	}); err != nil {
 		return err
 	}
@@ -240,10 +244,10 @@ func (s *Service) RewrapSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 		})
 	}
 	if err != nil {
-		return fmt.Errorf("sealing anew: %w", err)
+		return fmt.Errorf("re-encrypting with the active data key: %w", err)
 	}
 	return stream.Send(&adminv1.SealProgress{
 		Phase: "done", Done: uint64(n), Total: uint64(n),
-		Detail: fmt.Sprintf("%d values were under an older data key", n),
+		Detail: fmt.Sprintf("re-encrypted %s that used an older data key", prose.Count(n, "value", "values")),
 	})
 }

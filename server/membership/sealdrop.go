@@ -10,6 +10,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/prose"
 )
 
 // keepTerms is how many data keys the cluster keeps at the most, if all members can be asked: the leader drops the
@@ -37,7 +38,8 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 	}
 	if s.cfg.State.Level() < featurelevel.DropKeys {
 		return nil, fmt.Errorf(
-			"%w: they stay until every member runs this version: countersign cluster status shows versions",
+			"%w: data keys cannot be dropped until every member runs this version. To see the members' versions, "+
+				"run: `countersign cluster status`",
 			identity.ErrPrecondition)
 	}
 	var retired []uint32
@@ -51,8 +53,8 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 	}
 	for _, v := range s.cfg.State.SealedValues() {
 		if n, ok := c.TermOf(v.Ciphertext); ok && slices.Contains(retired, n) {
-			return nil, fmt.Errorf("%w: the %s is still sealed under data key %d: "+
-				"the leader seals it anew by itself; try again, or see its log", identity.ErrPrecondition, v.Name, n)
+			return nil, fmt.Errorf("%w: the %s is still encrypted with data key %d. The leader re-encrypts it "+
+				"automatically, so try again later or check the leader's log", identity.ErrPrecondition, v.Name, n)
 		}
 	}
 	secrets, err := s.cfg.State.CountSecrets()
@@ -61,8 +63,9 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 	}
 	for _, n := range retired {
 		if secrets.ByTerm[n] > 0 {
-			return nil, fmt.Errorf("%w: the keys of %d secrets are still sealed under data key %d: the leader seals "+
-				"them anew by itself; try again, or see its log", identity.ErrPrecondition, secrets.ByTerm[n], n)
+			return nil, fmt.Errorf("%w: data key %d is still used by %s. The leader re-encrypts secrets "+
+				"automatically, so try again later or check the leader's log",
+				identity.ErrPrecondition, n, prose.Count(secrets.ByTerm[n], "secret", "secrets"))
 		}
 	}
 	active, _ := s.activeTerm()
@@ -72,12 +75,12 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 		case m.Problem != "":
 			away = append(away, m.Id+" ("+m.Problem+")")
 		case !slices.Contains(m.Terms, active.Number):
-			away = append(away, fmt.Sprintf("%s (it has yet to fetch data key %d)", m.Id, active.Number))
+			away = append(away, fmt.Sprintf("%s (has not fetched data key %d yet)", m.Id, active.Number))
 		}
 	}
 	if len(away) > 0 {
-		return nil, fmt.Errorf("%w: every member must be up, because one that is down may need an old data key to "+
-			"start; missing: %s: start them, or remove those that are lost for good",
+		return nil, fmt.Errorf("%w: every member must be up and have the active data key, or it may need an old key "+
+			"to start. Not ready: %s. Start these members, or remove those that are permanently lost",
 			identity.ErrPrecondition, strings.Join(away, ", "))
 	}
 	return retired, nil

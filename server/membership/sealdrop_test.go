@@ -70,7 +70,7 @@ func TestSealDrop(t *testing.T) {
 	s.state.ForceLevel(featurelevel.DropKeys)
 	s.settle()
 	s.keeps(1, 2, 3)
-	// Something is still sealed under an old one.
+	// Something is still encrypted with an old one.
 	ad := identity.AuthorityAD(s.td, identity.AuthorityX509, "a0")
 	now := s.state.Authorities()[0].SealedKey
 	ring, err := seal.ParseKeyring(s.members[0].Disk) // its first key seals
@@ -83,7 +83,7 @@ func TestSealDrop(t *testing.T) {
 	}
 	s.state.Must(s.state.ResealAuthority(t.Context(), identity.AuthorityX509, "a0", old, 0))
 	if _, err := s.drop(0); !errors.Is(err, identity.ErrPrecondition) ||
-		!strings.Contains(err.Error(), "authority a0 is still sealed under data key 1") {
+		!strings.Contains(err.Error(), "authority a0 is still encrypted with data key 1") {
 		t.Errorf("with a value under an old data key: %v", err)
 	}
 	s.state.Must(s.state.ResealAuthority(t.Context(), identity.AuthorityX509, "a0", now, 0))

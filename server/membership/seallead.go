@@ -26,7 +26,7 @@ func (s *Service) LeadSeal(ctx context.Context) {
 	var orphan orphanWatch
 	task.Task{
 		Name: "rotate the data key",
-		Log:  s.cfg.Log, Message: "a step of the data key's rotation failed: trying again",
+		Log:  s.cfg.Log, Message: "a step of the data key's rotation failed; trying again",
 		Backoff: retry.Backoff{Min: peers.RetryFirst, Max: peers.RetryMost}, Wake: s.seal.leader,
 	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		again, err := s.leadSealStep(ctx, &orphan)
@@ -84,7 +84,7 @@ func (s *Service) settleTerm(ctx context.Context, t identity.SealTerm, orphan *o
 		if err := s.cfg.State.ActivateSealTerm(ctx, t.Number); err != nil {
 			return fmt.Errorf("activating data key %d: %w", t.Number, err)
 		}
-		s.cfg.Log.Info("data key active", "term", t.Number)
+		s.cfg.Log.Info("data key activated", "term", t.Number)
 		return nil
 	}
 	if len(t.Holders) > 0 || s.holdsTerm(&t) {
@@ -105,8 +105,8 @@ func (s *Service) settleTerm(ctx context.Context, t identity.SealTerm, orphan *o
 	if err := s.cfg.State.DropSealTerms(ctx, t.Number); err != nil {
 		return fmt.Errorf("dropping data key %d, which no member has: %w", t.Number, err)
 	}
-	s.cfg.Log.Warn("a new data key was dropped, because the member that made it was lost before another had a copy: "+
-		"run countersign seal rotate again",
+	s.cfg.Log.Warn("a new data key was dropped, because the member that created it became unreachable before sharing "+
+		"it; run countersign seal rotate again",
 		"term", t.Number)
 	return nil
 }
@@ -135,7 +135,7 @@ func (s *Service) reseal(ctx context.Context, progress func(done, total int) err
 		return 0, nil
 	}
 	if !s.holdsTerm(&active) {
-		return 0, fmt.Errorf("%w: data key %d is not here yet", identity.ErrUnavailable, active.Number)
+		return 0, fmt.Errorf("%w: this member has not fetched data key %d yet", identity.ErrUnavailable, active.Number)
 	}
 	if err := c.Keys.Activate(active.Number); err != nil {
 		return 0, err
@@ -172,7 +172,7 @@ func (s *Service) reseal(ctx context.Context, progress func(done, total int) err
 		errs = append(errs, s.rewrapSecrets(ctx, active.Number, report))
 	}
 	if done > 0 {
-		s.cfg.Log.Info("sealed anew", "values", done, "term", active.Number)
+		s.cfg.Log.Info("re-encrypted values with the active data key", "values", done, "term", active.Number)
 	}
 	return done, errors.Join(errs...)
 }
@@ -180,12 +180,12 @@ func (s *Service) reseal(ctx context.Context, progress func(done, total int) err
 func (s *Service) resealValue(ctx context.Context, v identity.SealedValue) error {
 	plain, err := s.cfg.Sealing.Open(v.Ciphertext, v.AD)
 	if err != nil {
-		return fmt.Errorf("opening the %s: %w", v.Name, err)
+		return fmt.Errorf("decrypting the %s: %w", v.Name, err)
 	}
 	defer clear(plain)
 	sealed, err := s.cfg.Sealing.Seal(plain, v.AD)
 	if err != nil {
-		return fmt.Errorf("sealing the %s: %w", v.Name, err)
+		return fmt.Errorf("encrypting the %s: %w", v.Name, err)
 	}
 	err = s.cfg.State.Reseal(ctx, v, sealed)
 	if errors.Is(err, identity.ErrPrecondition) || errors.Is(err, identity.ErrNotFound) {

@@ -89,13 +89,13 @@ func (s *Service) rewrapKey(k secret.WrappedKey) (secret.Rewrap, error) {
 	ad := secret.KeyAD(s.cfg.TrustDomain, k.Name)
 	plain, err := s.cfg.Sealing.Open(k.Key, ad)
 	if err != nil {
-		return secret.Rewrap{}, fmt.Errorf("opening the key of secret %s: %w; if that lasts, destroy the secret and "+
-			"put it again", k.Name, err)
+		return secret.Rewrap{}, fmt.Errorf("cannot decrypt the key of secret %s (%w). If the error persists, destroy "+
+			"the secret and store it again", k.Name, err)
 	}
 	defer clear(plain)
 	wrapped, err := s.cfg.Sealing.Seal(plain, ad)
 	if err != nil {
-		return secret.Rewrap{}, fmt.Errorf("sealing the key of secret %s: %w", k.Name, err)
+		return secret.Rewrap{}, fmt.Errorf("encrypting the key of secret %s: %w", k.Name, err)
 	}
 	old := sha256.Sum256(k.Key)
 	return secret.Rewrap{Name: k.Name, Old: old[:], New: wrapped}, nil

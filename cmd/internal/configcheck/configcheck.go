@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/internal/socketpath"
 )
 
@@ -48,14 +49,14 @@ func (r *Report) Judge(faults, doubts []error, exact bool) error {
 	}
 	for _, err := range doubts {
 		if !slices.Contains(r.Warnings, err.Error()) {
-			r.Warnings = append(r.Warnings, "fix this before a start here: "+err.Error())
+			r.Warnings = append(r.Warnings, "fix this before starting on this machine: "+err.Error())
 		}
 	}
 	if len(certain) == 0 {
 		return nil
 	}
 	lines := append([]string{errors.Join(certain...).Error()}, r.Warnings...)
-	return fmt.Errorf("%w: a start with %s would fail:\n%s", identity.ErrInvalid, r.File,
+	return fmt.Errorf("%w: starting with the configuration %s would fail:\n%s", identity.ErrInvalid, r.File,
 		strings.Join(lines, "\nwarning: "))
 }
 
@@ -135,10 +136,10 @@ func Agent(path string) (*Report, error) {
 		}
 	}
 	if c.StateDir != "none" {
-		r.needMemory("state_dir", c.StateDir, "use a folder below /run, or none")
+		r.needMemory("state_dir", c.StateDir, "Use a directory under /run, or set it to \"none\"")
 	}
 	if c.CSI != nil {
-		r.needMemory("csi.dir", c.CSI.Dir, "use a folder below /run")
+		r.needMemory("csi.dir", c.CSI.Dir, "Use a directory under /run")
 	}
 	r.Summary = fmt.Sprintf("an agent that attests by %s, and serves %s", c.Attest.Evidence(), c.Socket)
 	return r, nil
@@ -151,8 +152,8 @@ func refuseSPIRE(path string) error {
 	if text, _ := textfile.Decode(raw); !section.Match(text) {
 		return nil
 	}
-	return fmt.Errorf("%w: %s is a configuration of SPIRE: translate it with countersign import spire --config FILE "+
-		"(docs/IMPORT.md)", identity.ErrInvalid, path)
+	return fmt.Errorf("%w: %s is a SPIRE configuration file (see docs/IMPORT.md). To convert it, run: `countersign "+
+		"import spire --config %s`", identity.ErrInvalid, path, shellword.Quote(path))
 }
 
 func (r *Report) readCertificates(setting, path string) {
@@ -164,7 +165,7 @@ func (r *Report) readCertificates(setting, path string) {
 // need warns of a missing file. It does not open the file, which holds a secret.
 func (r *Report) need(setting, path string) {
 	if path != "" && missing(path) {
-		r.Warnings = append(r.Warnings, fmt.Sprintf("%s: %s is not on this machine", setting, path))
+		r.Warnings = append(r.Warnings, fmt.Sprintf("%s: %s does not exist on this machine", setting, path))
 	}
 }
 
@@ -172,7 +173,7 @@ func (r *Report) need(setting, path string) {
 func (r *Report) needAgentSockets(c *config.Agent) error {
 	for _, path := range c.MoreSockets {
 		if err := socketpath.CheckForm(path); err != nil {
-			r.Warnings = append(r.Warnings, "more_sockets: the agent cannot serve one of them: "+err.Error())
+			r.Warnings = append(r.Warnings, "more_sockets has a path that the agent cannot listen on: "+err.Error())
 		}
 	}
 	type socket struct{ setting, path string }
@@ -190,7 +191,7 @@ func (r *Report) needAgentSockets(c *config.Agent) error {
 		}
 		path := filepath.Clean(s.path)
 		if other, taken := settingOf[path]; taken {
-			twice := fmt.Errorf("%s and %s are both %s: give each its own path", other, s.setting, path)
+			twice := fmt.Errorf("%s and %s are both %s. Give each socket its own path", other, s.setting, path)
 			return r.Judge([]error{twice}, nil, false)
 		}
 		settingOf[path] = s.setting

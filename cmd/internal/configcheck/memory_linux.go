@@ -15,6 +15,6 @@ func (r *Report) needMemory(setting, path, advice string) {
 	}
 	if memory, err := durable.OnMemory(existing); err == nil && !memory {
 		r.Warnings = append(r.Warnings, fmt.Sprintf(
-			"%s: %s is not on a tmpfs on this machine, so the agent would not start here: %s", setting, path, advice))
+			"%s: %s is not on a tmpfs on this machine, so the agent would not start here. %s", setting, path, advice))
 	}
 }

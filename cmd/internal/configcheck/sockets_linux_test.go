@@ -16,15 +16,15 @@ func TestSocketsThatNoStartCanBind(t *testing.T) {
 	long := "/" + strings.Repeat("x", 107)
 	for _, c := range []struct{ settings, refusal, warning string }{
 		{settings: "socket: /nowhere/a\n" + broker("/nowhere/b") + csi("/nowhere/c/c")},
-		{settings: "socket: /nowhere/a/\n", refusal: "socket: /nowhere/a/ names a folder"},
-		{settings: "socket: /nowhere/a/..\n", refusal: "names a folder"},
-		{settings: broker("/nowhere/b/"), refusal: "drafts.broker.socket: /nowhere/b/ names a folder"},
+		{settings: "socket: /nowhere/a/\n", refusal: "socket: /nowhere/a/ is a directory path"},
+		{settings: "socket: /nowhere/a/..\n", refusal: "is a directory path"},
+		{settings: broker("/nowhere/b/"), refusal: "drafts.broker.socket: /nowhere/b/ is a directory path"},
 		{settings: broker(long), refusal: "drafts.broker.socket: the path has 108 bytes"},
 		{settings: csi(long), refusal: "csi.socket: the path has 108 bytes"},
 		{settings: "socket: /nowhere/a\n" + broker("/nowhere//a"), refusal: "socket and drafts.broker.socket are both"},
 		{settings: "socket: /nowhere/a\n" + csi("/nowhere/a"), refusal: "socket and csi.socket are both"},
 		{settings: broker("/nowhere/b") + csi("/nowhere/b"), refusal: "csi.socket and drafts.broker.socket are both"},
-		{settings: "more_sockets: [/nowhere/spire/]\n", warning: "more_sockets: the agent cannot serve"},
+		{settings: "more_sockets: [/nowhere/spire/]\n", warning: "more_sockets has a path that the agent cannot"},
 	} {
 		file := filepath.Join(t.TempDir(), "agent.yaml")
 		text := "version: 1\ntrust_domain: example.org\n" + kube + c.settings

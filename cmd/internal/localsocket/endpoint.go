@@ -18,7 +18,7 @@ import (
 func CheckEndpoint(s string) error {
 	u, err := url.Parse(s)
 	bad := func(why string) error {
-		return fmt.Errorf("%w: endpoint %q: %s: want unix:///absolute/path or tcp://IP:port",
+		return fmt.Errorf("%w: endpoint %q: %s. Use unix:///absolute/path or tcp://IP:port",
 			identity.ErrInvalid, s, why)
 	}
 	if err != nil {
@@ -31,24 +31,24 @@ func CheckEndpoint(s string) error {
 	switch u.Scheme {
 	case "unix":
 		if u.Host != "" {
-			return bad("a unix endpoint has no authority")
+			return bad("a unix endpoint must not have a host")
 		}
 		if !filepath.IsAbs(u.Path) || u.Path == "/" {
 			return bad("the path is not absolute")
 		}
 		if strings.ContainsRune(u.Path, 0) {
-			return bad("no path holds a zero byte")
+			return bad("the path contains a zero byte")
 		}
 	case "tcp":
 		host, port, err := net.SplitHostPort(u.Host)
 		if n, badPort := strconv.ParseUint(port, 10, 16); err != nil || badPort != nil || n == 0 {
-			return bad("no port")
+			return bad("the port is missing or invalid")
 		}
 		if net.ParseIP(host) == nil {
 			return bad("the host is not an IP address")
 		}
 		if u.Path != "" {
-			return bad("a tcp endpoint has no path")
+			return bad("a tcp endpoint must not have a path")
 		}
 	default:
 		return bad("unknown scheme")
@@ -60,7 +60,7 @@ func CheckEndpoint(s string) error {
 func DevDir() (string, error) {
 	home, err := os.UserHomeDir()
 	if err != nil {
-		return "", fmt.Errorf("finding the home folder: %w", err)
+		return "", fmt.Errorf("finding the home directory: %w", err)
 	}
 	return filepath.Join(home, ".countersign", "dev"), nil
 }

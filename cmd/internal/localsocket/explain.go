@@ -20,7 +20,8 @@ func Explain(what, socket, hint string, err error) error {
 	}
 	conn, dialErr := net.DialTimeout("unix", strings.TrimPrefix(strings.TrimPrefix(socket, "unix:"), "//"), time.Second)
 	if errors.Is(dialErr, fs.ErrPermission) { // scripts rely on one exit code for every socket that does not answer
-		return fmt.Errorf("%w: your user may not open the %s's socket %s: run this with sudo, or as the %[2]s's user",
+		return fmt.Errorf("%w: your user may not open the %s's socket %s. Run this command with sudo, or as the "+
+			"%[2]s's user",
 			identity.ErrUnavailable, what, socket)
 	}
 	if dialErr != nil {

@@ -80,7 +80,8 @@ func Start(c config.Traces, s Service, log *slog.Logger) (t *trace.Tracer, stop 
 		return nil, nil, err
 	}
 	if c.HeadersFile != "" && u.Scheme == "http" {
-		log.Warn("the headers of traces.headers_file travel unencrypted: use https if they hold a credential")
+		log.Warn("the headers in traces.headers_file are sent unencrypted; use an https endpoint if they contain a " +
+			"credential")
 	}
 	e := &exporter{
 		tracer: trace.New(c.Ratio()), service: s, url: u.String(), headersFile: c.HeadersFile, log: log,
@@ -123,7 +124,7 @@ func (e *exporter) run(ctx context.Context, stopping <-chan struct{}) {
 			e.tracer.Drop(len(batch))
 		}
 		if n := e.tracer.Dropped(); n > e.reported && time.Since(e.warned) >= warnEvery {
-			why := "the collector is too slow: lower traces.sample_ratio"
+			why := "the collector is too slow. Lower traces.sample_ratio"
 			if err != nil {
 				why = err.Error()
 			}
@@ -168,13 +169,14 @@ func (e *exporter) export(ctx context.Context, batch []*trace.Record) error {
 	req.Header.Set("Content-Type", "application/x-protobuf")
 	resp, err := e.client.Do(req)
 	if err != nil {
-		return fmt.Errorf("%w: traces.endpoint must be a port for OTLP over HTTP, usually 4318", err)
+		return fmt.Errorf("%w. Check that traces.endpoint is the collector's OTLP/HTTP port, usually 4318", err)
 	}
 	defer resp.Body.Close()
 	// The answer is read so that the connection can be used again. It is not logged, because it may repeat the headers.
 	_, _ = io.Copy(io.Discard, io.LimitReader(resp.Body, maxAnswer))
 	if resp.StatusCode/100 != 2 {
-		return fmt.Errorf("the collector answered %d %s: see its log, traces.endpoint and traces.headers_file",
+		return fmt.Errorf("the trace collector answered %d %s. Check the collector's log, traces.endpoint and "+
+			"traces.headers_file",
 			resp.StatusCode, http.StatusText(resp.StatusCode))
 	}
 	return nil
@@ -207,7 +209,7 @@ func parseHeaders(text string) (http.Header, error) {
 		}
 		name, value, ok := strings.Cut(line, ":")
 		if !ok || !httpguts.ValidHeaderFieldName(name) || !httpguts.ValidHeaderFieldValue(value) {
-			return nil, fmt.Errorf(`%w: line %d: want "Name: value"`, identity.ErrInvalid, i+1)
+			return nil, fmt.Errorf("%w: line %d: expected \"Name: value\"", identity.ErrInvalid, i+1)
 		}
 		h.Add(name, strings.TrimSpace(value))
 	}

@@ -60,7 +60,8 @@ func (u unit) writable(dir string) error {
 		return u.writable(target)
 	}
 	if u["ProtectSystem"] == "strict" && !u.lists("ReadWritePaths", "/", dir) && !strings.HasPrefix(dir, "/dev/") {
-		return fmt.Errorf("%s is on a %w for the service: run systemctl edit %s, and add it to ReadWritePaths",
+		return fmt.Errorf("%s is on a %w for the systemd service. To add the directory to ReadWritePaths, run: "+
+			"`systemctl edit %s`",
 			dir, unix.EROFS, u["Id"])
 	}
 	for at := dir; ; at = filepath.Dir(at) {

@@ -82,7 +82,7 @@ func (k *AES) generateKey(s *session) (pkcs11.ObjectHandle, error) {
 	// Another member may have generated the key concurrently. Two keys with one name would block both members
 	// permanently, so destroy ours, even if the other member does the same.
 	if _, err := k.find(s); err != nil {
-		return 0, fmt.Errorf("making key %s in %s: somebody else did at the same time: %w",
+		return 0, fmt.Errorf("cannot create key %s in %s, because another process created it at the same time: %w",
 			s.uri.key(), s.uri.token(), errors.Join(err, s.ctx.DestroyObject(s.handle, h)))
 	}
 	return h, nil
@@ -112,7 +112,7 @@ func (k *AES) Encrypt(plaintext, ad []byte) ([]byte, error) {
 func (k *AES) Decrypt(ciphertext, ad []byte) ([]byte, error) {
 	if len(ciphertext) < 2 || ciphertext[0] != aesFormat || ciphertext[1] == 0 ||
 		len(ciphertext) < 2+int(ciphertext[1])+tagBytes {
-		return nil, fmt.Errorf("%w: it is none of a token's", ErrOpen)
+		return nil, fmt.Errorf("%w: the data was not encrypted by a PKCS#11 token", ErrOpen)
 	}
 	nonce, body := ciphertext[2:2+int(ciphertext[1])], ciphertext[2+int(ciphertext[1]):]
 	return withTimeout(k.m, func(s *session) ([]byte, error) {

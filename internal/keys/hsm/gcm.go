@@ -37,7 +37,7 @@ func (s *session) encrypt(h pkcs11.ObjectHandle, plaintext, ad []byte) (nonce, b
 			return nonce, body, nil
 		}
 		if hasCode(err, pkcs11.CKR_KEY_TYPE_INCONSISTENT) || hasCode(err, pkcs11.CKR_KEY_FUNCTION_NOT_PERMITTED) {
-			return nil, nil, fmt.Errorf("%w: key %s of %s may not be used by AES-GCM: %w",
+			return nil, nil, fmt.Errorf("%w: key %s of %s cannot be used for AES-GCM: %w",
 				ErrKeyType, s.uri.key(), s.uri.token(), err)
 		}
 		if len(errs) == 0 || errs[len(errs)-1].Error() != err.Error() {
@@ -45,7 +45,7 @@ func (s *session) encrypt(h pkcs11.ObjectHandle, plaintext, ad []byte) (nonce, b
 		}
 	}
 	return nil, nil, fmt.Errorf(
-		"%w: encrypting in %s, with a nonce of ours, with zeros in its place, and with none: %w",
+		"%w: AES-GCM encryption in %s failed with a random nonce, a zero nonce and no nonce: %w",
 		ErrToken, s.uri.token(), errors.Join(errs...))
 }
 
@@ -72,7 +72,7 @@ func (s *session) encryptWith(h pkcs11.ObjectHandle, ours, plaintext, ad []byte)
 		// A token that uses our zeros as the nonce would reuse it, which reveals the plaintext and GCM's authentication
 		// key.
 		if len(bytes.Trim(f.nonce, "\x00")) == 0 {
-			last = errors.New("it does not say which nonce it took, or took zeros")
+			last = errors.New("the PKCS#11 token did not return the AES-GCM nonce, or used an all-zero nonce")
 			continue
 		}
 		plain, err := s.decrypt(h, f.nonce, f.body, ad)
@@ -81,7 +81,7 @@ func (s *session) encryptWith(h pkcs11.ObjectHandle, ours, plaintext, ad []byte)
 		if err == nil && same || errors.Is(err, ErrDenied) && len(found) == 1 {
 			return f.nonce, f.body, nil
 		}
-		last = fmt.Errorf("it does not open what it made: %w", err)
+		last = fmt.Errorf("the PKCS#11 token cannot decrypt the data that it just encrypted: %w", err)
 	}
 	return nil, nil, last
 }

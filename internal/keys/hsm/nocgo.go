@@ -9,8 +9,8 @@ import (
 
 // Available fails: this build has no cgo.
 func Available() error {
-	return fmt.Errorf("%w: this build has no PKCS#11: install the package countersign-pkcs11, "+
-		"or build with CGO_ENABLED=1", ErrToken)
+	return fmt.Errorf("%w: this build has no PKCS#11 support. Install the package countersign-pkcs11, or build with "+
+		"CGO_ENABLED=1", ErrToken)
 }
 
 // AES is an AES-256 key in a token; this build has none.

@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"github.com/miekg/pkcs11"
+
+	"countersign.io/countersign/internal/prose"
 )
 
 // Available says why this build cannot load a module. With cgo it can.
@@ -30,11 +32,13 @@ type module struct {
 func load(u URI) (*module, error) {
 	// The loader's own message is lost in pkcs11.New.
 	if _, err := os.Stat(u.Module); err != nil {
-		return nil, fmt.Errorf("%w: its module: %w: install it, or correct module-path", ErrToken, err)
+		return nil, fmt.Errorf("%w: cannot access the PKCS#11 module (%w). Install it, or correct module-path in the "+
+			"key URI", ErrToken, err)
 	}
 	ctx := pkcs11.New(u.Module)
 	if ctx == nil {
-		return nil, fmt.Errorf("%w: %s is not a PKCS#11 module of this machine's kind", ErrToken, u.Module)
+		return nil, fmt.Errorf("%w: cannot load %s. Check that it is a PKCS#11 module built for this machine's "+
+			"architecture", ErrToken, u.Module)
 	}
 	return &module{ctx: ctx, uri: u, timeout: operationTimeout}, nil
 }
@@ -137,23 +141,24 @@ func (m *module) findToken() (uint, error) {
 			kind = ErrToken
 		}
 		return 0, fmt.Errorf(
-			"%w: %s shows no %s (in %d slots): is it plugged in and initialised, and may this user see and write it? "+
-				"Some modules find a new token only after this program restarts",
-			kind, m.uri.Module, m.uri.token(), len(slots))
+			"%w: module %s cannot find %s (%s checked). Check that the token is connected and initialised, and that "+
+				"this user has read and write access. Some modules find a new token only after this program restarts",
+			kind, m.uri.Module, m.uri.token(), prose.Count(len(slots), "slot", "slots"))
 	}
-	return 0, fmt.Errorf("%w: %s shows %d tokens like %s: name one by its serial",
+	return 0, fmt.Errorf("%w: module %s has %d tokens that match %s. Select one with serial= in the key URI",
 		ErrToken, m.uri.Module, len(found), m.uri.token())
 }
 
 func (s *session) login() error {
 	info, err := s.ctx.GetTokenInfo(s.slot)
 	if err != nil {
-		return fmt.Errorf("%w: reading about %s: %w", ErrAway, s.uri.token(), err)
+		return fmt.Errorf("%w: reading information about %s: %w", ErrAway, s.uri.token(), err)
 	}
 	if s.uri.PINSource == "" {
 		if info.Flags&pkcs11.CKF_LOGIN_REQUIRED != 0 {
 			return fmt.Errorf(
-				"%w is missing: %s wants one: put it into a file (0600) and add pin-source=/path to the URI",
+				"%w is missing, and %s requires a login. Put the PIN in a file with mode 0600, and add "+
+					"pin-source=/path to the key URI",
 				ErrPIN, s.uri.token())
 		}
 		return nil
@@ -170,25 +175,27 @@ func (s *session) login() error {
 	defer clear(pin)
 	sum := s.pinFingerprint(pin)
 	if was := s.refused.Load(); was != nil && *was == sum {
-		return refuse(fmt.Errorf("%w in %s was refused by %s, and is not tried again, or the token would lock itself: "+
-			"write the right one into the file", ErrPIN, s.uri.PINSource, s.uri.token()))
+		return refuse(fmt.Errorf("%w in %s already failed on %s, and is not tried again to avoid locking the token. "+
+			"Write the correct PIN to the file", ErrPIN, s.uri.PINSource, s.uri.token()))
 	}
 	err = s.ctx.Login(s.handle, pkcs11.CKU_USER, string(pin))
 	switch {
 	case err == nil || hasCode(err, pkcs11.CKR_USER_ALREADY_LOGGED_IN):
 		return nil
 	case hasCode(err, pkcs11.CKR_PIN_LOCKED):
-		return fmt.Errorf("%w is locked, after too many wrong ones: unlock %s with its tools", ErrPIN, s.uri.token())
+		return fmt.Errorf("%w is locked after too many failed logins. Unlock %s with the vendor's tools",
+			ErrPIN, s.uri.token())
 	case hasCode(err, pkcs11.CKR_PIN_INCORRECT), hasCode(err, pkcs11.CKR_PIN_INVALID),
 		hasCode(err, pkcs11.CKR_PIN_LEN_RANGE), hasCode(err, pkcs11.CKR_PIN_EXPIRED):
 		s.refused.Store(&sum)
 		if bytes.HasPrefix(pin, []byte("\ufeff")) {
-			err = fmt.Errorf("%w: the file begins with a byte-order mark: save it without one", err)
+			err = fmt.Errorf("%w; the file begins with a byte-order mark, so save it without one", err)
 		}
-		return refuse(fmt.Errorf("%w in %s is refused by %s: %w: write the right one into the file",
+		return refuse(fmt.Errorf("%w in %s was rejected by %s (%w). Write the correct PIN to the file",
 			ErrPIN, s.uri.PINSource, s.uri.token(), err))
 	case hasCode(err, pkcs11.CKR_USER_PIN_NOT_INITIALIZED):
-		return fmt.Errorf("%w was never set: %s has only its officer's: set a user's PIN", ErrPIN, s.uri.token())
+		return fmt.Errorf("%w was never set, so %s has only a security officer PIN. Set a user PIN with the vendor's "+
+			"tools", ErrPIN, s.uri.token())
 	}
 	return fmt.Errorf("%w: logging in to %s: %w", ErrAway, s.uri.token(), err)
 }
@@ -234,7 +241,7 @@ func (s *session) findOne(class uint) (pkcs11.ObjectHandle, error) {
 	case len(found) == 1:
 		return found[0], nil
 	case len(found) > 1:
-		return 0, fmt.Errorf("%w: %s has %d keys %s: add id=... to the URI, or remove all but one",
+		return 0, fmt.Errorf("%w: %s has %d keys that match %s. Add id=... to the key URI, or remove the duplicates",
 			ErrKeyType, s.uri.token(), len(found), s.uri.key())
 	}
 	for _, other := range []uint{
@@ -244,7 +251,8 @@ func (s *session) findOne(class uint) (pkcs11.ObjectHandle, error) {
 			return 0, fmt.Errorf("%w: key %s of %s is %s", ErrKeyType, s.uri.key(), s.uri.token(), className(other))
 		}
 	}
-	return 0, fmt.Errorf("%w: key %s of %s: restore it from the token's backup, or correct the URI",
+	return 0, fmt.Errorf("%w: key %s was not found in %s. Correct the key URI, or restore the key from the token's "+
+		"backup",
 		ErrNoKey, s.uri.key(), s.uri.token())
 }
 

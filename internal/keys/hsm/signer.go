@@ -45,7 +45,8 @@ func CreateSigner(u URI) (crypto.Signer, error) {
 	}
 	pub, err := withTimeout(m, func(s *session) (*ecdsa.PublicKey, error) {
 		if _, err := s.findOne(pkcs11.CKO_PRIVATE_KEY); err == nil {
-			return nil, fmt.Errorf("%w: %s of %s: choose another label, or open it", ErrExists, u.key(), u.token())
+			return nil, fmt.Errorf("%w: key %s exists in %s. Choose another label, or use the existing key",
+				ErrExists, u.key(), u.token())
 		} else if !errors.Is(err, ErrNoKey) {
 			return nil, err
 		}
@@ -98,9 +99,9 @@ func findPair(s *session) (*ecdsa.PublicKey, error) {
 	}
 	public, err := s.findOne(pkcs11.CKO_PUBLIC_KEY)
 	if err != nil {
-		return nil, fmt.Errorf("reading the public half: %w", err)
+		return nil, fmt.Errorf("reading the public key: %w", err)
 	}
-	wrong := fmt.Errorf("%w: key %s of %s is not on P-256", ErrKeyType, s.uri.key(), s.uri.token())
+	wrong := fmt.Errorf("%w: key %s of %s is not an ECDSA P-256 key", ErrKeyType, s.uri.key(), s.uri.token())
 	if kind, ok := s.number(private, pkcs11.CKA_KEY_TYPE); !ok || kind != pkcs11.CKK_EC {
 		return nil, wrong
 	}
@@ -132,7 +133,7 @@ func (k *signer) Public() crypto.PublicKey { return k.pub }
 // Sign signs a digest inside the token, and gives out no signature that does not verify.
 func (k *signer) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, error) {
 	if opts == nil || opts.HashFunc() == 0 || opts.HashFunc().Size() != len(digest) {
-		return nil, errors.New("signing in a token: want a digest and what made it")
+		return nil, errors.New("signing with a PKCS#11 token requires a digest and the matching hash algorithm")
 	}
 	digest = bytes.Clone(digest)
 	raw, err := withTimeout(k.m, func(s *session) ([]byte, error) {
@@ -155,14 +156,14 @@ func (k *signer) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byt
 		return nil, err
 	}
 	if len(raw) != 64 {
-		return nil, fmt.Errorf("%w: it gave a signature of %d bytes, not 64", ErrToken, len(raw))
+		return nil, fmt.Errorf("%w: the token returned a signature of %d bytes, expected 64", ErrToken, len(raw))
 	}
 	sig, err := asn1.Marshal(struct{ R, S *big.Int }{new(big.Int).SetBytes(raw[:32]), new(big.Int).SetBytes(raw[32:])})
 	if err != nil {
 		return nil, err
 	}
 	if !ecdsa.VerifyASN1(k.pub, digest, sig) {
-		return nil, fmt.Errorf("%w: key %s of %s signs with another key than its public half says",
+		return nil, fmt.Errorf("%w: the private key %s in %s does not match its public key",
 			ErrKeyType, k.m.uri.key(), k.m.uri.token())
 	}
 	return sig, nil

@@ -142,14 +142,14 @@ func TestTokenFaults(t *testing.T) {
 		"no PIN file":    {strings.Replace(tok.URI("kek"), tok.PINFile, filepath.Join(dir, "none"), 1), ErrPIN, "none"},
 		"others read it": {pin("open", tok.PIN, 0o644), ErrPIN, "chmod"},
 		"empty PIN file": {pin("empty", "\n", 0o600), ErrPIN, "empty"},
-		"wrong PIN":      {pin("wrong", "1234-wrong", 0o600), ErrPIN, "refused"},
+		"wrong PIN":      {pin("wrong", "1234-wrong", 0o600), ErrPIN, "rejected"},
 		"absent token":   {strings.Replace(tok.URI("kek"), tok.Label, "nobody", 1), ErrToken, "nobody"},
 		"absent module": {
 			strings.Replace(tok.URI("kek"), tok.Module, "/nonexistent/module.so", 1), ErrToken,
 			"/nonexistent/module.so",
 		},
 		"no module": {
-			strings.Replace(tok.URI("kek"), tok.Module, tok.PINFile, 1), ErrToken, "not a PKCS#11 module",
+			strings.Replace(tok.URI("kek"), tok.Module, tok.PINFile, 1), ErrToken, "that it is a PKCS#11 module",
 		},
 		"a key pair":      {tok.URI("pair"), ErrKeyType, "a key pair"},
 		"AES of 128 bits": {tok.URI("small"), ErrKeyType, "AES-256"},
@@ -331,7 +331,7 @@ func TestRefusedPINIsTriedOnce(t *testing.T) {
 		}
 	}
 	t.Cleanup(func() { file(tok.PIN, 0) })
-	for i, says := range []string{"is refused by", "is not tried again", "is not tried again", "is refused by"} {
+	for i, says := range []string{"was rejected by", "is not tried again", "is not tried again", "was rejected by"} {
 		if i == 0 || i == 3 { // the last time it is written anew
 			file("1234-wrong", time.Duration(10-i)*time.Minute)
 		}

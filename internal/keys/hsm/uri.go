@@ -25,13 +25,13 @@ var (
 	// ErrNoKey: the token is there, the key is not.
 	ErrNoKey = errors.New("the token has no such key")
 	// ErrKeyType: the named object is not a key of the required type.
-	ErrKeyType = errors.New("the token's key is of another kind")
+	ErrKeyType = errors.New("unsuitable key in the PKCS#11 token")
 	// ErrExists: the key to be created already exists.
 	ErrExists = errors.New("the token has the key already")
 	// ErrOpen: the token refused a ciphertext.
-	ErrOpen = errors.New("the ciphertext does not open with the token's key")
+	ErrOpen = errors.New("the PKCS#11 token cannot decrypt the data")
 	// ErrDenied: the token's key may not be used to decrypt.
-	ErrDenied = errors.New("the token's key may not decrypt")
+	ErrDenied = errors.New("the PKCS#11 token does not permit decryption with this key")
 	// ErrPIN: the PIN is missing, or the token refused it. No error contains the PIN.
 	ErrPIN = errors.New("the token's PIN")
 	// ErrToken: the module or the token is not there, or failed.
@@ -70,8 +70,8 @@ func parseURI(s string) (URI, error) {
 	rest, ok := strings.CutPrefix(s, "pkcs11:")
 	if !ok || len(s) > maxURI {
 		return u, fmt.Errorf(
-			"want pkcs11:token=TOKEN;object=KEY?module-path=/path/of/module.so&pin-source=/path/of/pin, "+
-				"at the most %d bytes", maxURI)
+			"expected pkcs11:token=TOKEN;object=KEY?module-path=/path/of/module.so&pin-source=/path/of/pin, at most "+
+				"%d bytes long", maxURI)
 	}
 	path, query, _ := strings.Cut(rest, "?")
 	seen := map[string]bool{}
@@ -83,14 +83,14 @@ func parseURI(s string) (URI, error) {
 		}
 		name, raw, ok := strings.Cut(attr, "=")
 		if !ok {
-			return u, errors.New("an attribute without a value")
+			return u, errors.New("an attribute has no value")
 		}
 		value, err := url.PathUnescape(raw)
 		if err != nil || strings.ContainsRune(value, 0) && name != "id" {
 			return u, fmt.Errorf("the value of %q is not percent-encoded text", clip(name))
 		}
 		if seen[name] {
-			return u, fmt.Errorf("%q is there twice", clip(name))
+			return u, fmt.Errorf("attribute %q is set twice", clip(name))
 		}
 		seen[name] = true
 		if err := u.set(name, value); err != nil {
@@ -123,14 +123,15 @@ func (u *URI) set(name, value string) error {
 		u.PINSource = strings.TrimPrefix(value, "file:")
 	case "pin-value":
 		return errors.New(
-			"a PIN (pin-value) does not belong in a URI: put it into a file (0600) and name that as pin-source=/path")
+			"the URI must not contain a PIN (pin-value). Put the PIN in a file with mode 0600, and use " +
+				"pin-source=/path")
 	case "type":
 		if value != "secret-key" && value != "private" {
-			return fmt.Errorf("type %q: want secret-key or private, or leave it out", clip(value))
+			return fmt.Errorf("type %q: expected secret-key or private, or leave it out", clip(value))
 		}
 	default:
 		return fmt.Errorf(
-			"attribute %q is not understood: use token, serial, slot-id, object, id, module-path, pin-source",
+			"unknown attribute %q, expected token, serial, slot-id, object, id, module-path or pin-source",
 			clip(name))
 	}
 	return nil
@@ -149,13 +150,13 @@ func (u *URI) validate() error {
 	switch {
 	case u.Module == "":
 		return errors.New(
-			"module-path is missing: name the token's PKCS#11 module, such as /usr/lib/softhsm/libsofthsm2.so")
+			"module-path is missing. Set it to the token's PKCS#11 module, such as /usr/lib/softhsm/libsofthsm2.so")
 	case !filepath.IsAbs(u.Module):
 		return fmt.Errorf("module-path %q is not absolute", clip(u.Module))
 	case tokens != 1:
-		return errors.New("name the token by exactly one of token, serial and slot-id")
+		return errors.New("the URI must have exactly one of the attributes token, serial and slot-id")
 	case u.Object == "" && len(u.ID) == 0:
-		return errors.New("name the key, as object=LABEL")
+		return errors.New("the URI does not select a key. Add object=LABEL")
 	case u.PINSource != "" && !filepath.IsAbs(u.PINSource):
 		return errors.New("pin-source is not an absolute path")
 	}

@@ -77,7 +77,7 @@ func (e *endorsement) load(rw io.ReadWriter) (_ tpmutil.Handle, release func(), 
 	public, ok := key.(*rsa.PublicKey)
 	if !ok {
 		flush(rw, h)
-		return 0, nil, fmt.Errorf("its endorsement key is a %T: want RSA", key)
+		return 0, nil, fmt.Errorf("the TPM's endorsement key has type %T, expected RSA", key)
 	}
 	e.public = public
 	e.saved, _ = tpm2.ContextSave(rw, h) // or else it is derived again
@@ -157,7 +157,7 @@ func describeAK(rw io.ReadWriter, template tpm2.Public, e *evidence) error {
 	h, public, data, hash, ticket, _, err := tpm2.CreatePrimaryEx(rw, tpm2.HandleEndorsement, tpm2.PCRSelection{},
 		"", "", template)
 	if err != nil {
-		return fmt.Errorf("making an attestation key, %s: %w", needsNoPassword, err)
+		return fmt.Errorf("creating an attestation key, %s: %w", needsNoPassword, err)
 	}
 	defer flush(rw, h)
 	e.AKPublic, e.AKCreateData = public, data
@@ -178,7 +178,7 @@ func (e *endorsement) activate(rw io.ReadWriter, template tpm2.Public, c challen
 	defer release()
 	ak, _, err := tpm2.CreatePrimary(rw, tpm2.HandleEndorsement, tpm2.PCRSelection{}, "", "", template)
 	if err != nil {
-		return nil, fmt.Errorf("making the attestation key again: %w", err)
+		return nil, fmt.Errorf("creating the attestation key again: %w", err)
 	}
 	defer flush(rw, ak)
 	session, _, err := tpm2.StartAuthSession(rw, tpm2.HandleNull, tpm2.HandleNull, make([]byte, 16), nil,

@@ -66,11 +66,13 @@ func parseKeys(raw []byte) (map[string]string, error) {
 		}
 		hash, name := strings.TrimPrefix(strings.ToLower(fields[0]), "sha256:"), strings.Join(fields[1:], " ")
 		if _, err := identity.ParseSelector(identity.SelectorTPMKey + ":" + hash); err != nil {
-			return nil, fmt.Errorf("line %d does not begin with the 64 digits that countersign-agent tpm-key prints",
+			return nil, fmt.Errorf("line %d does not begin with a key hash (the 64 hex digits that "+
+				"\"countersign-agent tpm-key\" prints)",
 				number)
 		}
 		if name != "" && identity.CheckAgentName(name) != nil {
-			return nil, fmt.Errorf("line %d: after the hash, want one name of letters, digits, '-', '_' and '.'",
+			return nil, fmt.Errorf("line %d: the machine name after the hash must be one word of letters, digits, "+
+				"'-', '_' and '.'",
 				number)
 		}
 		names[hash] = cmp.Or(names[hash], name)

@@ -63,7 +63,7 @@ func (p *Prover) Prove(_ context.Context, publicKey []byte) (*nodev1.AttestReque
 func (p *Prover) respond(ak tpm2.Public, raw, publicKey []byte) (response []byte, err error) {
 	var c challenge
 	if len(raw) > maxMessage || json.Unmarshal(raw, &c) != nil || len(c.Credential) < 2 || len(c.Secret) < 2 {
-		return nil, fmt.Errorf("%w: the member's answer is no challenge for a TPM", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the member's response is not a valid TPM challenge", identity.ErrInvalid)
 	}
 	err = p.use(func(rw io.ReadWriter) error {
 		secret, err := p.ek.activate(rw, ak, c)
@@ -95,11 +95,11 @@ func (p *Prover) describeEK(rw io.ReadWriter, e *evidence) (err error) {
 func (p *Prover) use(f func(io.ReadWriter) error) error {
 	device, err := tpmutil.OpenTPM(p.Device)
 	if err != nil {
-		advice := "name the device of a TPM 2.0, such as /dev/tpmrm0"
+		advice := "Use the path of a TPM 2.0 device, such as /dev/tpmrm0"
 		if errors.Is(err, fs.ErrPermission) || errors.Is(err, fs.ErrNotExist) {
-			advice += ", and let this process open it (docs/NODES.md)"
+			advice += ", and give this process permission to open it (see docs/NODES.md)"
 		}
-		return fmt.Errorf("%w: opening the TPM %s: %v: %s", identity.ErrInvalid, p.Device, err, advice)
+		return fmt.Errorf("%w: cannot open the TPM %s (%v). %s", identity.ErrInvalid, p.Device, err, advice)
 	}
 	defer device.Close()
 	if err := f(device); err != nil {

@@ -49,7 +49,7 @@ func verify(v *Verifier, data []byte, now time.Time) error {
 }
 
 // reachedProof is the refusal of evidence that has passed every check before the challenge.
-const reachedProof = "the proof is not by TPM"
+const reachedProof = "failed the attestation challenge"
 
 func TestEvidence(t *testing.T) {
 	good, _ := sample(t)
@@ -90,23 +90,23 @@ func TestEvidence(t *testing.T) {
 	}
 	later := now.Add(time.Hour)
 	for says, edit := range map[string]func(*evidence){
-		reachedProof:        func(*evidence) {},
-		"not RSA":           func(e *evidence) { e.EK, _ = x509.MarshalPKIXPublicKey(caKey.Public()) },
-		"has none":          func(e *evidence) { e.Certificate = nil },
-		"malformed":         func(e *evidence) { e.Certificate = e.Certificate[:100] },
-		"for another key":   func(e *evidence) { e.Certificate = certify(leaf(later), caKey.Public(), caKey) },
-		"unknown authority": func(e *evidence) { e.Certificate = certify(leaf(later), ek.PublicKey, strangeKey) },
-		"expired":           func(e *evidence) { e.Certificate = certify(leaf(ek.NotBefore), ek.PublicKey, caKey) },
-		"another purpose": func(e *evidence) {
+		reachedProof:         func(*evidence) {},
+		"not RSA":            func(e *evidence) { e.EK, _ = x509.MarshalPKIXPublicKey(caKey.Public()) },
+		"has no endorsement": func(e *evidence) { e.Certificate = nil },
+		"malformed":          func(e *evidence) { e.Certificate = e.Certificate[:100] },
+		"not match the TPM":  func(e *evidence) { e.Certificate = certify(leaf(later), caKey.Public(), caKey) },
+		"unknown authority":  func(e *evidence) { e.Certificate = certify(leaf(later), ek.PublicKey, strangeKey) },
+		"expired":            func(e *evidence) { e.Certificate = certify(leaf(ek.NotBefore), ek.PublicKey, caKey) },
+		"wrong key usage": func(e *evidence) {
 			e.Certificate = certify(leaf(later, x509.ExtKeyUsageClientAuth), ek.PublicKey, caKey)
 		},
 		"exportable": func(e *evidence) {
 			e.AKPublic = editAK(func(p *tpm2.Public) { p.Attributes &^= tpm2.FlagFixedTPM })
 		},
 		"attestation key": func(e *evidence) { e.AKCreateSignature[len(e.AKCreateSignature)-1]++ },
-		"at most":         func(e *evidence) { e.AKCreateData = make([]byte, maxMessage) },
+		"larger than":     func(e *evidence) { e.AKCreateData = make([]byte, maxMessage) },
 		// go-attestation panics at this one.
-		"not a TPM's signing key": func(e *evidence) {
+		"not a valid TPM signing key": func(e *evidence) {
 			e.AKPublic = editAK(func(p *tpm2.Public) { p.ECCParameters.Sign = nil })
 			public, _ := tpm2.DecodePublic(e.AKPublic)
 			created, _ := tpm2.DecodeAttestationData(e.AKCreateAttestation)
@@ -136,7 +136,7 @@ func TestKeysFileIsReadAgain(t *testing.T) {
 		{hash + " web-1\n", reachedProof},
 		{hash + " web-1\nnonsense\n", "line 2"},
 		{"\ufeff# rack 1\r\n\r\n  SHA256:" + strings.ToUpper(hash) + "\tweb-1 # spare\r\n", reachedProof},
-		{hash + " web 1", "one name"},
+		{hash + " web 1", "one word"},
 		{"# " + hash, "is not in"},
 	} {
 		writeFile(t, path, c.text)

@@ -64,7 +64,7 @@ func (v *Verifier) Verify(_ context.Context, r node.Request) (node.Facts, error)
 	var none node.Facts
 	var e evidence
 	if data := r.Begin.GetOther().GetData(); len(data) > maxMessage || json.Unmarshal(data, &e) != nil {
-		return none, fmt.Errorf("%w: the TPM's evidence is not JSON of at most %d bytes",
+		return none, fmt.Errorf("%w: the TPM attestation data is not valid JSON, or is larger than %d bytes",
 			identity.ErrInvalid, maxMessage)
 	}
 	ek, hash, err := parseEK(e.EK)
@@ -78,13 +78,13 @@ func (v *Verifier) Verify(_ context.Context, r node.Request) (node.Facts, error)
 	}
 	if v.roots != nil {
 		if err := v.checkCertificate(&e, ek, r.Now()); err != nil {
-			return none, fmt.Errorf("%w: the endorsement certificate of TPM %s: %v",
+			return none, fmt.Errorf("%w: cannot verify the endorsement certificate of TPM %s: %v",
 				identity.ErrUnauthenticated, hash, err)
 		}
 	}
 	secret, sent, err := newChallenge(ek, e.ak())
 	if err != nil {
-		return none, fmt.Errorf("%w: the attestation key of TPM %s: %v", identity.ErrInvalid, hash, err)
+		return none, fmt.Errorf("%w: cannot use the attestation key of TPM %s: %v", identity.ErrInvalid, hash, err)
 	}
 	defer clear(secret)
 	response, err := r.Challenge(sent)
@@ -92,7 +92,8 @@ func (v *Verifier) Verify(_ context.Context, r node.Request) (node.Facts, error)
 		return none, err
 	}
 	if !hmac.Equal(response, proof(secret, r.Begin.PublicKey)) {
-		return none, fmt.Errorf("%w: the proof is not by TPM %s for this challenge and public key",
+		return none, fmt.Errorf("%w: TPM %s failed the attestation challenge, because the response does not match "+
+			"the challenge and the agent's public key",
 			identity.ErrUnauthenticated, hash)
 	}
 	return node.Facts{
@@ -120,13 +121,13 @@ func (v *Verifier) checkListed(hash string) (string, error) {
 	}
 	names, err := v.keys.read()
 	if err != nil {
-		return "", fmt.Errorf("%w: this member admits no TPM until its file is corrected: %v",
+		return "", fmt.Errorf("%w: TPM attestation fails on this member until its tpm.keys_file is fixed: %v",
 			identity.ErrUnavailable, err)
 	}
 	name, ok := names[hash]
 	if !ok {
-		return "", fmt.Errorf("%w: the endorsement key %s is not in this member's tpm.keys_file: if "+
-			"countersign-agent tpm-key prints it on a machine of yours, add it on every member",
+		return "", fmt.Errorf("%w: the endorsement key %s is not in this member's tpm.keys_file. If "+
+			"\"countersign-agent tpm-key\" prints this key on your machine, add it on every member",
 			identity.ErrDenied, hash)
 	}
 	return name, nil
@@ -140,17 +141,18 @@ var (
 // checkCertificate follows the TCG's EK Credential Profile.
 func (v *Verifier) checkCertificate(e *evidence, ek *rsa.PublicKey, now time.Time) error {
 	if len(e.Certificate) == 0 {
-		return errors.New("the TPM has none, and this member has tpm.ca_file: for such TPMs use tpm.keys_file alone")
+		return errors.New("the TPM has no endorsement certificate, but tpm.ca_file requires one. For such TPMs, use " +
+			"tpm.keys_file alone")
 	}
 	c, err := x509.ParseCertificate(e.Certificate)
 	switch {
 	case err != nil:
 		return err
 	case !ek.Equal(c.PublicKey):
-		return errors.New("it is for another key")
+		return errors.New("the certificate does not match the TPM's endorsement key")
 	// The same CA may sign for TLS, and those keys are in no TPM. crypto/x509 does not know the usage of an EK.
 	case c.IsCA || len(c.ExtKeyUsage) > 0 || c.KeyUsage&x509.KeyUsageKeyEncipherment == 0:
-		return errors.New("it is a certificate for another purpose")
+		return errors.New("the certificate is a CA certificate, or has the wrong key usage for an endorsement key")
 	}
 	// Its critical alternative name holds the TPM's model as a directory name, which crypto/x509 does not read.
 	c.UnhandledCriticalExtensions = slices.DeleteFunc(c.UnhandledCriticalExtensions, oidSubjectAltName.Equal)
@@ -158,7 +160,7 @@ func (v *Verifier) checkCertificate(e *evidence, ek *rsa.PublicKey, now time.Tim
 		Roots: v.roots, Intermediates: v.intermediates(e), CurrentTime: now,
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	}); err != nil {
-		return fmt.Errorf("%w: want one that a certificate in tpm.ca_file has signed; its issuer is %.200q",
+		return fmt.Errorf("%w. The certificate must chain to a CA in tpm.ca_file, and its issuer is %.200q",
 			err, c.Issuer)
 	}
 	return nil
@@ -182,7 +184,7 @@ func (v *Verifier) intermediates(e *evidence) *x509.CertPool {
 func newChallenge(ek *rsa.PublicKey, ak attest.AttestationParameters) (secret, encoded []byte, err error) {
 	defer func() { // the library panics at some well-formed keys, such as one without a signature scheme
 		if recover() != nil {
-			err = errors.New("it is not a TPM's signing key")
+			err = errors.New("the key is not a valid TPM signing key")
 		}
 	}()
 	secret, c, err := (&attest.ActivationParameters{EK: ek, AK: ak}).Generate()

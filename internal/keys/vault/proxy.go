@@ -73,7 +73,7 @@ func (p *routes) RoundTrip(req *http.Request) (*http.Response, error) {
 		if byProxy {
 			err, other = other, err
 		}
-		return nil, fmt.Errorf("neither directly (%w) nor by the proxy of HTTPS_PROXY (%w)", err, other)
+		return nil, fmt.Errorf("cannot connect directly (%w) or through the proxy in HTTPS_PROXY (%w)", err, other)
 	}
 	p.byProxy.Store(!byProxy)
 	return res, other

@@ -307,7 +307,7 @@ func (c *Client) exchange(ctx context.Context, now time.Time, mount string, in m
 		return session{}, fmt.Errorf("at auth/%s/login: %w", mount, err)
 	}
 	if a.Auth == nil || a.Auth.ClientToken == "" {
-		return session{}, fmt.Errorf("%w: at auth/%s/login: the answer has no token", ErrInvalid, mount)
+		return session{}, fmt.Errorf("%w: Vault's response to auth/%s/login has no token", ErrInvalid, mount)
 	}
 	s := newSession(now, *a.Auth)
 	s.own = true

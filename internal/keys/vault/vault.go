@@ -24,6 +24,7 @@ import (
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/textfile"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // The sentinel errors.
@@ -138,7 +139,7 @@ func (c *Config) validate() (*url.URL, error) {
 	if err != nil || base.Scheme != "https" || base.Host == "" || base.User != nil || base.RawQuery != "" ||
 		base.Fragment != "" || strings.Trim(base.Path, "/") != "" {
 		// Do not quote the address, which might hold a password.
-		fault("the address must be https://host:port and no more")
+		fault("the address must be https://host:port, without a path, query or credentials")
 	}
 	ways := 0
 	for _, set := range []bool{c.TokenFile != "", c.AppRole != nil, c.Kubernetes != nil} {
@@ -147,13 +148,13 @@ func (c *Config) validate() (*url.URL, error) {
 		}
 	}
 	if ways != 1 {
-		fault("name exactly one way to log in, a token file, AppRole or Kubernetes (%d are set)", ways)
+		fault("set exactly one login method: a token file, AppRole or Kubernetes (%d are set)", ways)
 	}
 	if a := c.AppRole; a != nil && (a.RoleID == "" || a.SecretIDFile == "") {
 		fault("AppRole needs a role ID and a secret ID file")
 	}
 	if k := c.Kubernetes; k != nil && (k.Role == "" || k.TokenPath == "") {
-		fault("Kubernetes needs a role and a token path")
+		fault("the Kubernetes login method needs a role and a token path")
 	}
 	return base, errors.Join(errs...)
 }
@@ -257,7 +258,7 @@ func (c *Client) call(ctx context.Context, method, path, token string, in any, o
 		return fmt.Errorf("%w: reading the answer: %s", ErrUnavailable, redact(err.Error(), token))
 	}
 	if len(raw) > maxAnswer {
-		return fmt.Errorf("%w: an answer of more than %d bytes", ErrInvalid, maxAnswer)
+		return fmt.Errorf("%w: Vault's response is larger than %d bytes", ErrInvalid, maxAnswer)
 	}
 	if resp.StatusCode >= 300 {
 		return statusError(resp.StatusCode, raw, token, secretsOf(in))
@@ -267,7 +268,8 @@ func (c *Client) call(ctx context.Context, method, path, token string, in any, o
 	}
 	// The decoder's errors may quote the answer, which may hold a secret: they are not passed on.
 	if err := json.Unmarshal(raw, out); err != nil {
-		return fmt.Errorf("%w: the answer is not the JSON that the API promises: is this Vault?", ErrInvalid)
+		return fmt.Errorf("%w: the response is not valid Vault API JSON. Check that the address belongs to a Vault "+
+			"server", ErrInvalid)
 	}
 	return nil
 }
@@ -298,14 +300,14 @@ func statusError(code int, raw []byte, secrets ...any) error {
 	kind, hint := ErrInvalid, ""
 	switch {
 	case code < 400:
-		return fmt.Errorf("%w: it answers with a redirect (%d), which is not followed: "+
-			"name the address of the active server, or of a load balancer that finds it", ErrUnavailable, code)
+		return fmt.Errorf("%w: Vault answered with a redirect (%d), and redirects are not followed. Use the address "+
+			"of the active Vault server, or of a load balancer that routes to it", ErrUnavailable, code)
 	case code == http.StatusForbidden || code == http.StatusUnauthorized:
 		kind = ErrDenied
 	case code == http.StatusNotFound:
 		kind = ErrNotFound
 	case code == http.StatusServiceUnavailable:
-		kind, hint = ErrUnavailable, " (is it sealed?)"
+		kind, hint = ErrUnavailable, " (is Vault sealed?)"
 	case code >= 500 || code == http.StatusTooManyRequests || code == http.StatusPreconditionFailed:
 		kind = ErrUnavailable
 	}
@@ -350,8 +352,8 @@ func secretsOf(in any) []string {
 // access for the group is allowed, because Kubernetes gives secrets to non-root users that way.
 func readSecret(path string, private bool) (string, error) {
 	if st, err := os.Stat(path); err == nil && private && st.Mode().Perm()&0o027 != 0 {
-		return "", fmt.Errorf("%w: %s can be read or changed by others (mode %04o): chmod 0600",
-			ErrInvalid, path, st.Mode().Perm())
+		return "", fmt.Errorf("%w: other users can read or change %s (mode %04o). To fix that, run: `chmod 0600 %s`",
+			ErrInvalid, path, st.Mode().Perm(), shellword.Quote(path))
 	}
 	raw, err := readFile(path, maxSecret)
 	if err != nil {
@@ -360,7 +362,8 @@ func readSecret(path string, private bool) (string, error) {
 	defer clear(raw)
 	s := string(textfile.Value(raw))
 	if s == "" || strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r >= 0x7f }) {
-		return "", fmt.Errorf("%w: %s does not hold one token", ErrInvalid, path)
+		return "", fmt.Errorf("%w: %s must contain exactly one token, in printable ASCII without spaces",
+			ErrInvalid, path)
 	}
 	return s, nil
 }

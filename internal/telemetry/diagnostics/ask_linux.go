@@ -50,17 +50,20 @@ func choose(all []process, pid int) ([]process, error) {
 	}
 	switch {
 	case len(all) == 0:
-		return nil, fmt.Errorf("%w: no agent or proxy runs here, or only one of 0.3.0 or older: run the command "+
-			"on its machine, or in its container", identity.ErrUnavailable)
+		return nil, fmt.Errorf("%w: no running agent or proxy found (releases up to 0.3.0 do not support this "+
+			"command). Run the command on the same machine or in the same container as the agent or proxy",
+			identity.ErrUnavailable)
 	case pid == 0 && all[0].pid != all[len(all)-1].pid:
-		return nil, fmt.Errorf("%w: several processes run here: name one with --pid: %s", identity.ErrInvalid,
+		return nil, fmt.Errorf("%w: several agents or proxies are running here. Select one with --pid: %s",
+			identity.ErrInvalid,
 			strings.Join(names, ", "))
 	case pid == 0:
 		return all, nil
 	}
 	chosen := slices.DeleteFunc(slices.Clone(all), func(p process) bool { return p.pid != pid })
 	if len(chosen) == 0 {
-		return nil, fmt.Errorf("%w: process %d is no agent or proxy here, or one of 0.3.0 or older: --pid can be %s",
+		return nil, fmt.Errorf("%w: process %d is not an agent or proxy, or runs release 0.3.0 or older. Use --pid "+
+			"with one of these: %s",
 			identity.ErrUnavailable, pid, strings.Join(names, ", "))
 	}
 	return chosen, nil
@@ -79,7 +82,7 @@ func dial(ctx context.Context, claims []process) (net.Conn, error) {
 			return conn, nil
 		}
 		conn.Close()
-		cause = errors.New("another process has opened a socket in its name")
+		cause = errors.New("the debug socket for this PID belongs to a different process")
 	}
 	return nil, fmt.Errorf("%w: connecting to process %d: %v", identity.ErrUnavailable, claims[0].pid, cause)
 }
@@ -116,7 +119,7 @@ func ask(ctx context.Context, conn net.Conn, d time.Duration, add func(Part) err
 		err := messages.Decode(&m)
 		switch {
 		case err != nil:
-			return fmt.Errorf("%w: the process has stopped answering: %v: see its log", identity.ErrUnavailable, err)
+			return fmt.Errorf("%w: the process has stopped answering (%v). Check its log", identity.ErrUnavailable, err)
 		case m.Denied != "":
 			return fmt.Errorf("%w: %s", identity.ErrDenied, m.Denied)
 		case m.Error != "":

@@ -85,7 +85,7 @@ func NewCollector(s Source, log *slog.Logger) *Collector { return &Collector{sou
 // CheckDuration refuses a duration that a capture cannot have.
 func CheckDuration(d time.Duration) error {
 	if d < MinDuration || d > MaxDuration {
-		return fmt.Errorf("%w: the duration is %v: want 1s to 10m", identity.ErrInvalid, d)
+		return fmt.Errorf("%w: the duration is %v, but must be from 1s to 10m", identity.ErrInvalid, d)
 	}
 	return nil
 }
@@ -128,7 +128,7 @@ func (c *Collector) begin(d time.Duration) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.until.IsZero() {
-		return fmt.Errorf("%w: another capture is running: try again in %v", identity.ErrPrecondition,
+		return fmt.Errorf("%w: another capture is running. Try again in %v", identity.ErrPrecondition,
 			max(time.Until(c.until), time.Second).Round(time.Second))
 	}
 	c.until = time.Now().Add(d)
@@ -190,7 +190,8 @@ func unlessStuck(write func(io.Writer) error) collectFunc {
 			}
 			return err
 		case <-time.After(stuckAfter):
-			return fmt.Errorf("no answer within %v: %s shows what the process waits for", stuckAfter, goroutineFile)
+			return fmt.Errorf("the process did not answer within %v. To see where it is blocked, read %s",
+				stuckAfter, goroutineFile)
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -207,7 +208,7 @@ func goroutineProfile(_ context.Context, w io.Writer) error {
 
 func heapProfile(_ context.Context, w io.Writer) error {
 	if runtime.MemProfileRate == 0 {
-		return errors.New("the heap is not sampled: remove memprofilerate=0 from GODEBUG")
+		return errors.New("heap profiling is disabled. Remove memprofilerate=0 from GODEBUG")
 	}
 	runtime.GC() // the profile is as of the last collection, which may be minutes old
 	return pprof.Lookup("heap").WriteTo(w, protobufFormat)

@@ -143,7 +143,7 @@ func TestStuckPartIsGivenUp(t *testing.T) {
 		release := make(chan struct{})
 		defer close(release)
 		p := step{metricsFile, unlessStuck(func(io.Writer) error { <-release; return nil })}.run(t.Context())
-		if !strings.Contains(p.Error, "no answer within") {
+		if !strings.Contains(p.Error, "did not answer within") {
 			t.Errorf("got %+v", p)
 		}
 	})

@@ -68,7 +68,7 @@ func ServeLocal(s Source, log *slog.Logger) (stop func()) {
 		l, err = net.Listen("unix", fmt.Sprintf("%s%d/%s/%s", prefix, os.Getpid(), s.Program, rand.Text()))
 	}
 	if err != nil {
-		log.Warn("countersign-agent debug cannot reach this process", "error", err)
+		log.Warn("cannot open the debug socket, so countersign-agent debug cannot reach this process", "error", err)
 		return func() {}
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -111,7 +111,7 @@ func (c *Collector) serve(ctx context.Context, l net.Listener, admit func(unix.U
 				<-slots
 			})
 		default:
-			refuse(conn, message{Error: "too many debug commands are connected: end the others"})
+			refuse(conn, message{Error: "too many debug commands are connected. Stop the others and try again"})
 		}
 	}
 }
@@ -159,7 +159,8 @@ func admit(caller unix.Ucred, self int, readFile func(string) ([]byte, error)) e
 	if caller.Uid != 0 && int(caller.Uid) != self {
 		return fmt.Errorf("uid %d is neither root nor the user of this process", caller.Uid)
 	}
-	elsewhere := errors.New("the caller is in another PID namespace: run the command in this process's container")
+	elsewhere := errors.New("the caller is in another PID namespace. Run the command in the same container as the " +
+		"agent or proxy")
 	if caller.Pid == 0 { // the kernel has no number for it here
 		return elsewhere
 	}
@@ -167,7 +168,8 @@ func admit(caller unix.Ucred, self int, readFile func(string) ([]byte, error)) e
 	own, ownErr := readFile("/proc/self/status")
 	other, err := readFile(fmt.Sprintf("/proc/%d/status", caller.Pid))
 	if err := errors.Join(ownErr, err); err != nil {
-		return fmt.Errorf("this process cannot see the caller: %w: run the command as uid %d", err, self)
+		return fmt.Errorf("the agent or proxy cannot inspect the calling process (%w). Run the command as uid %d",
+			err, self)
 	}
 	if countPIDs(own) != countPIDs(other) {
 		return elsewhere

@@ -24,7 +24,7 @@ func TestLocalCapture(t *testing.T) {
 		t.Errorf("%v, with the gaps %v", err, missing)
 	}
 	if err := AskLocal(t.Context(), os.Getpid(), MaxDuration+1, nil); err == nil ||
-		!strings.Contains(err.Error(), "want 1s to 10m") {
+		!strings.Contains(err.Error(), "must be from 1s to 10m") {
 		t.Errorf("too long a capture: %v", err)
 	}
 	// The process stops during a capture, and does not wait for its end.
@@ -98,7 +98,7 @@ func TestRefusedCallerGetsNothing(t *testing.T) {
 
 func TestSocketInAnothersNameIsRefused(t *testing.T) {
 	_, err := dial(t.Context(), []process{{pid: os.Getpid() + 1, socket: listen(t).Addr().String()}})
-	if err == nil || !strings.Contains(err.Error(), "in its name") {
+	if err == nil || !strings.Contains(err.Error(), "belongs to a different process") {
 		t.Errorf("got %v", err)
 	}
 }

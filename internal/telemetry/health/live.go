@@ -30,8 +30,8 @@ func (l *liveness) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
 	case <-done:
 	case <-time.After(probeWait):
 		if age := time.Since(began); age > deadlockAfter {
-			http.Error(w, fmt.Sprintf("deadlocked for %v: send SIGQUIT, which ends the process and logs its stacks, "+
-				"and report them", age.Round(time.Second)), http.StatusServiceUnavailable)
+			http.Error(w, fmt.Sprintf("deadlocked for %v. Send SIGQUIT to stop the process and log its stack traces, "+
+				"and include them in a bug report", age.Round(time.Second)), http.StatusServiceUnavailable)
 			return
 		}
 	}

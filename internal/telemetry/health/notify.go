@@ -54,7 +54,7 @@ func (n *Notifier) Watch(ctx context.Context, ready func() error, notes ...func(
 				shown, started = status, started || ok
 			} else if !warned {
 				warned = true
-				n.log.Warn("the service manager cannot be told whether this process is ready", "error", err)
+				n.log.Warn("cannot send the readiness notification to systemd", "error", err)
 			}
 		}
 		pause := n.running

@@ -72,7 +72,7 @@ func TestNotifierWithoutManager(t *testing.T) {
 		}
 		return nil
 	})
-	if strings.Count(log.String(), "cannot be told") != 1 {
+	if strings.Count(log.String(), "cannot send the readiness notification") != 1 {
 		t.Errorf("want one warning: %s", &log)
 	}
 }

@@ -76,14 +76,15 @@ func (s *Switch) Degraded() []string {
 	if _, lasting := s.queue.drops(); !lasting {
 		return nil
 	}
-	return []string{"log lines are dropped, because standard error is not read: " +
-		"check journald or the container runtime"}
+	return []string{"log lines are dropped, because nothing is reading standard error. Check journald or the " +
+		"container runtime"}
 }
 
 // Check returns the level of a name, or an error that wraps identity.ErrInvalid if Set would refuse the arguments.
 func Check(name string, d time.Duration) (slog.Level, error) {
 	if d < time.Second || d > MaxFor {
-		return 0, fmt.Errorf("%w: a log level for %v: want 1s to 24h; to change it for good, set log.level",
+		return 0, fmt.Errorf("%w: the duration of a temporary log level must be from 1s to 24h, not %v. For a "+
+			"permanent change, set log.level in the configuration",
 			identity.ErrInvalid, d)
 	}
 	for _, l := range []slog.Level{slog.LevelDebug, slog.LevelInfo, slog.LevelWarn, slog.LevelError} {
@@ -91,7 +92,7 @@ func Check(name string, d time.Duration) (slog.Level, error) {
 			return l, nil
 		}
 	}
-	return 0, fmt.Errorf("%w: log level %.20q: want debug, info, warn or error", identity.ErrInvalid, name)
+	return 0, fmt.Errorf("%w: log level %.20q: expected debug, info, warn or error", identity.ErrInvalid, name)
 }
 
 func nameOf(l slog.Level) string { return strings.ToLower(l.String()) }

@@ -63,7 +63,7 @@ func New(version string, table []Def, read func(Sink), log *slog.Logger,
 	for _, d := range table {
 		if !strings.HasPrefix(d.Name, "countersign_") || d.Help == "" || c.defs[d.Name] != nil {
 			return nil, fmt.Errorf(
-				"making the table of metrics: %q: want a name that begins with countersign_, once, and a help text",
+				"invalid metric %q: it needs a unique name that begins with countersign_, and a help text",
 				d.Name)
 		}
 		names := make([]string, len(d.Labels))
@@ -105,7 +105,7 @@ func droppedLines(log *slog.Logger) uint64 {
 func (m *Metrics) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if r.Method != http.MethodGet {
 		w.Header().Set("Allow", http.MethodGet)
-		http.Error(w, "want GET", http.StatusMethodNotAllowed)
+		http.Error(w, "only GET is allowed", http.StatusMethodNotAllowed)
 		return
 	}
 	families, err := m.Gather()
@@ -143,7 +143,7 @@ func (m *Metrics) Gather() ([]*dto.MetricFamily, error) {
 	families, err := m.registry.Gather()
 	if err != nil {
 		m.log.Error("cannot collect the metrics", "error", err)
-		return nil, errors.New("the metrics could not be read: see the log")
+		return nil, errors.New("cannot collect the metrics. See the log of this process")
 	}
 	return families, nil
 }
@@ -205,7 +205,7 @@ func (d *described) metric(value float64, labels []string) (prometheus.Metric, e
 	}
 	for i, l := range d.def.Labels {
 		if !slices.Contains(l.Values, labels[i]) {
-			return nil, fmt.Errorf("metric %s: its label %s has a value that is not in the table", d.def.Name, l.Name)
+			return nil, fmt.Errorf("metric %s has an undeclared value for the label %s", d.def.Name, l.Name)
 		}
 	}
 	t := prometheus.GaugeValue

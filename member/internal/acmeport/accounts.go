@@ -65,7 +65,7 @@ func (r *request) GetAccount(ctx context.Context, id string) (*acme.Account, err
 	}
 	// smallstep would apply an update to the signer's account, whichever the path names.
 	if rest, ok := strings.CutPrefix(r.path, prefix+"account/"); ok && strings.TrimSuffix(rest, "/orders") != id {
-		return nil, problem(acme.ErrorUnauthorizedType, http.StatusForbidden, "the URL is another account's")
+		return nil, problem(acme.ErrorUnauthorizedType, http.StatusForbidden, "the URL belongs to another account")
 	}
 	a, err := r.cfg.Accounts.AccountOf(ctx, name, client)
 	if err != nil {
@@ -109,7 +109,7 @@ func (r *request) checkContact(acc *acme.Account) error {
 		acc.Contact = nil
 	}
 	if len(strings.Join(acc.Contact, ",")) > maxContactBytes {
-		return invalidContact("the contacts have more than %d bytes together: give fewer", maxContactBytes)
+		return invalidContact("the contacts are too long (the limit is %d bytes in total)", maxContactBytes)
 	}
 	return nil
 }
@@ -122,7 +122,7 @@ func (r *request) CreateAccount(ctx context.Context, acc *acme.Account) error {
 	c := identity.ACMEClient{ID: acc.Key.KeyID, Contact: acc.Contact} // smallstep has put the thumbprint into KeyID
 	var err error
 	if c.PublicKey, err = x509.MarshalPKIXPublicKey(acc.Key.Key); err != nil {
-		return problem(acme.ErrorBadPublicKeyType, 0, "want an RSA, ECDSA or Ed25519 key")
+		return problem(acme.ErrorBadPublicKeyType, 0, "the account key must be an RSA, ECDSA or Ed25519 key")
 	}
 	name, err := r.cfg.Accounts.Join(ctx, r.keyID, c)
 	if err != nil {
@@ -147,7 +147,7 @@ func (r *request) deactivate(ctx context.Context, acc *acme.Account) error {
 
 func (r *request) updateContact(ctx context.Context, acc *acme.Account, contact []string) error {
 	if slices.Contains(contact, "") {
-		return invalidContact("a contact is empty: leave it out")
+		return invalidContact("a contact must not be empty")
 	}
 	stored := acc.Contact
 	acc.Contact = contact

@@ -118,8 +118,8 @@ func New(cfg Config) (*Port, error) {
 		return nil, fmt.Errorf("making the ACME port: %w", err)
 	}
 	acmeapi.Route(routes{p.router})
-	p.router.NotFound(refuse(http.StatusNotFound, "there is no such resource: begin at "+DirectoryPath))
-	p.router.MethodNotAllowed(refuse(http.StatusMethodNotAllowed, "this resource does not take that method"))
+	p.router.NotFound(refuse(http.StatusNotFound, "resource not found. The ACME directory is at "+DirectoryPath))
+	p.router.MethodNotAllowed(refuse(http.StatusMethodNotAllowed, "the HTTP method is not allowed for this resource"))
 	return p, nil
 }
 
@@ -169,7 +169,7 @@ func (p *Port) answer(r *http.Request) *memberv1.ACMEResponse {
 	}
 	if r.Method == http.MethodPost && r.URL.RawQuery != "" { // smallstep compares the header url only with the path
 		return p.serve(r.Context(), r.Method, "", req, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			render.Error(w, r, problem(acme.ErrorUnauthorizedType, 0, "no URL of this server has a query"))
+			render.Error(w, r, problem(acme.ErrorUnauthorizedType, 0, "the request URL must not have a query string"))
 		}))
 	}
 	// An order of a member that is not listed is unknown here too, and is refused as such.
@@ -181,7 +181,7 @@ func (p *Port) answer(r *http.Request) *memberv1.ACMEResponse {
 		}
 		p.lost.Add(1)
 		return p.serve(r.Context(), r.Method, "", req, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			render.Error(w, r, errLostOrder("the member that has this order does not answer"))
+			render.Error(w, r, errLostOrder("the CA server that holds this order is unreachable"))
 		}))
 	}
 	return p.serve(r.Context(), r.Method, r.UserAgent(), req, p.router)

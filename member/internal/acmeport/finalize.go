@@ -40,7 +40,7 @@ func (r *request) finalize(ctx context.Context, o *order, payload []byte) error 
 		// A client that has lost the answer may ask again. One with another key could not use the certificate.
 		if sha256.Sum256(csr.RawSubjectPublicKeyInfo) != o.keyHash {
 			return problem(acme.ErrorOrderNotReadyType, http.StatusForbidden,
-				"the order has a certificate for another key: place a new order")
+				"the order was already finalized with another key. Place a new order")
 		}
 		return nil
 	case acme.StatusReady:
@@ -51,7 +51,8 @@ func (r *request) finalize(ctx context.Context, o *order, payload []byte) error 
 		// It compares the CSR's names with the order's.
 		return described.Finalize(ctx, r, csr, &signer{request: r, order: o}, r.provisioner)
 	default:
-		return problem(acme.ErrorOrderNotReadyType, http.StatusForbidden, "the order is %s", described.Status)
+		return problem(acme.ErrorOrderNotReadyType, http.StatusForbidden,
+			"the order cannot be finalized, because it is %s", described.Status)
 	}
 }
 
@@ -68,11 +69,12 @@ type signer struct {
 func (s *signer) SignWithContext(ctx context.Context, csr *x509.CertificateRequest, _ provisioner.SignOptions,
 	_ ...provisioner.SignOption) ([]*x509.Certificate, error) {
 	if asksForCA(csr) {
-		return nil, problem(acme.ErrorBadCSRType, 0, "the CSR asks for the extensions of a CA")
+		return nil, problem(acme.ErrorBadCSRType, 0, "the CSR must not request a CA certificate")
 	}
 	thumbprint, _ := acme.KeyToID(&jose.JSONWebKey{Key: csr.PublicKey}) // no account has a key without one
 	if owner, _ := s.cfg.Accounts.KeyOwner(thumbprint); owner != nil {
-		return nil, problem(acme.ErrorBadCSRType, 0, "the CSR has an account's key: use another")
+		return nil, problem(acme.ErrorBadCSRType, 0, "the CSR uses the key of an ACME account. Use a separate key "+
+			"for the certificate")
 	}
 	o := s.order
 	asked := o.asked()

@@ -64,10 +64,10 @@ func (r *request) changeKey(w http.ResponseWriter, req *http.Request) error {
 	}
 	// 6, 7, 8. It is for this URL, this account and its present key.
 	if url, _ := header.ExtraHeaders["url"].(string); url != r.GetLink(ctx, acme.KeyChangeLinkType) {
-		return malformed("has another url than the request")
+		return malformed("must have the same url header as the outer JWS")
 	}
 	if asked.Account != r.GetLink(ctx, acme.AccountLinkType, accountID(r.account, r.client)) {
-		return malformed("names another account than the one that has signed the request")
+		return malformed("must name the account that signed the request")
 	}
 	if old, err := acme.KeyToID(asked.OldKey); err != nil || old != r.thumbprint {
 		return malformed("has an oldKey that is not the account's key")
@@ -78,7 +78,7 @@ func (r *request) changeKey(w http.ResponseWriter, req *http.Request) error {
 		next.ChangedKey, err = acme.KeyToID(key)
 	}
 	if err != nil {
-		return problem(acme.ErrorBadPublicKeyType, 0, "want an RSA, ECDSA or Ed25519 key")
+		return problem(acme.ErrorBadPublicKeyType, 0, "the new key must be an RSA, ECDSA or Ed25519 key")
 	}
 	switch a, c, err := r.cfg.Accounts.ConfirmKeyOwner(ctx, next.ChangedKey); {
 	case err == nil:
@@ -99,5 +99,6 @@ func (r *request) changeKey(w http.ResponseWriter, req *http.Request) error {
 }
 
 func errKeyInUse() error {
-	return problem(acme.ErrorMalformedType, http.StatusConflict, "an account has the new key already: make another")
+	return problem(acme.ErrorMalformedType, http.StatusConflict, "the new key is already used by an account. "+
+		"Generate another key")
 }

@@ -32,9 +32,10 @@ func (r *request) newOrder(w http.ResponseWriter, req *http.Request) error {
 	case err != nil:
 		return problem(acme.ErrorMalformedType, 0, "%v", err)
 	case len(asked.Replaces) > maxCertID:
-		return problem(acme.ErrorMalformedType, 0, "replaces is not the identifier of a certificate")
+		return problem(acme.ErrorMalformedType, 0, "the \"replaces\" field is not a valid certificate identifier")
 	case !asked.NotBefore.IsZero() || !asked.NotAfter.IsZero():
-		return problem(acme.ErrorMalformedType, 0, "the account sets the lifetime: leave out notBefore and notAfter")
+		return problem(acme.ErrorMalformedType, 0, "notBefore and notAfter are not supported, because the ACME "+
+			"account determines the certificate's lifetime. Remove them from the order")
 	}
 	account, err := r.cfg.Accounts.AccountOf(ctx, r.account, r.client)
 	if err != nil {
@@ -89,7 +90,8 @@ func (o *order) addNames(account *identity.ACMEAccount) error {
 		return problem(acme.ErrorRejectedIdentifierType, 0, "an order may have at most %d names", identity.MaxDNSNames)
 	case len(ids) == 0 && len(o.identifiers) > 0:
 		return problem(acme.ErrorRejectedIdentifierType, 0,
-			"%s is only the common name of ACME account %s: also order one of its names", account.CommonName, o.account)
+			"the order contains only %s, the common name of ACME account %s. Add a DNS name or IP address that the "+
+				"account allows", account.CommonName, o.account)
 	case slices.ContainsFunc(ids, func(id acme.Identifier) bool { return id.Type != acme.DNS && id.Type != acme.IP }):
 		return problem(acme.ErrorUnsupportedIdentifierType, 0, "only DNS names and IP addresses can be ordered")
 	}
@@ -105,7 +107,8 @@ func (o *order) addNames(account *identity.ACMEAccount) error {
 			a.name = address.String()
 			o.addresses = append(o.addresses, a.name)
 		case err == nil:
-			return problem(acme.ErrorRejectedIdentifierType, 0, "%s is no DNS name: order it with the type ip", address)
+			return problem(acme.ErrorRejectedIdentifierType, 0, "%s is an IP address, not a DNS name. Order it with "+
+				"the identifier type \"ip\"", address)
 		default:
 			o.names = append(o.names, name)
 		}

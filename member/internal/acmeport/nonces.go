@@ -108,5 +108,6 @@ func (r *request) DeleteNonce(ctx context.Context, nonce acme.Nonce) error {
 	if m := r.otherMember(text); m == "" && r.nonces.redeem(text) || m != "" && r.cfg.Members.RedeemAt(ctx, m, text) {
 		return nil
 	}
-	return problem(acme.ErrorBadNonceType, 0, "the nonce is used, unknown or of a lost member: use the new one")
+	return problem(acme.ErrorBadNonceType, 0, "the nonce was already used, is unknown, or came from an unreachable "+
+		"server. Retry with the new nonce")
 }

@@ -49,7 +49,7 @@ func (r *request) describe(o *order) *acme.Order {
 
 // errLostOrder has the type on which clients drop an order soonest: see docs/dev/ACME.md.
 func errLostOrder(why string) *acme.Error {
-	return problem(acme.ErrorUnauthorizedType, http.StatusNotFound, "%s: place a new order", why)
+	return problem(acme.ErrorUnauthorizedType, http.StatusNotFound, "%s. Place a new order", why)
 }
 
 // find returns an order of the client that has signed the request, and the request's payload.
@@ -63,9 +63,10 @@ func (r *request) find(ctx context.Context, id string) (*order, []byte, error) {
 	}
 	switch o := r.found; {
 	case o == nil:
-		return nil, nil, errLostOrder("the order has expired, or its member was restarted or removed")
+		return nil, nil, errLostOrder("the order has expired, or the CA server that held it was restarted or removed")
 	case o.account != r.account || o.client != r.client:
-		return nil, nil, problem(acme.ErrorUnauthorizedType, http.StatusForbidden, "the order is another account's")
+		return nil, nil, problem(acme.ErrorUnauthorizedType, http.StatusForbidden,
+			"the order belongs to another account")
 	}
 	return r.found, payload, nil
 }
@@ -173,7 +174,8 @@ func (r *request) GetChallenge(ctx context.Context, id, authorizationID string) 
 		return nil, problem(acme.ErrorMalformedType, http.StatusNotFound, "the authorization has no such challenge")
 	}
 	if len(payload) > 0 && json.Unmarshal(payload, &struct{}{}) != nil { // RFC 8555, section 7.5.1
-		return nil, problem(acme.ErrorMalformedType, 0, "answer a challenge with the payload {}")
+		return nil, problem(acme.ErrorMalformedType, 0, "the payload of a challenge response must be the JSON object "+
+			"{}")
 	}
 	t := r.orders
 	t.mu.Lock()
@@ -182,7 +184,7 @@ func (r *request) GetChallenge(ctx context.Context, id, authorizationID string) 
 	switch {
 	case a.status == acme.StatusDeactivated:
 		return nil, problem(acme.ErrorUnauthorizedType, http.StatusForbidden,
-			"the authorization is deactivated: place a new order")
+			"the authorization is deactivated. Place a new order")
 	case len(payload) == 0 || a.tried != "":
 		r.shown, ch.Status = ch.Status, statusProcessing
 	case t.validating >= maxValidations || t.validations[r.account] >= maxAccountValidations:

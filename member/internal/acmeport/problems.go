@@ -41,10 +41,11 @@ func (r *request) problemOf(err error, invalid acme.ProblemType) *acme.Error {
 		r.header.Set("Retry-After", "1")
 		r.cfg.Log.Debug("an ACME request cannot be served now", "error", err)
 		return problem(acme.ErrorServerInternalType, http.StatusServiceUnavailable,
-			"member %s cannot serve this now: try again, and ask an operator to run countersign check", r.cfg.Member)
+			"CA member %s is temporarily unable to serve this request. Try again, and if the error persists, ask an "+
+				"admin to run \"countersign check\"", r.cfg.Member)
 	}
 	r.cfg.Log.Error("an ACME request failed", "error", err)
-	return problem(acme.ErrorServerInternalType, 0, "see the log of member %s", r.cfg.Member)
+	return problem(acme.ErrorServerInternalType, 0, "internal error. See the log of member %s", r.cfg.Member)
 }
 
 // explain corrects a problem before smallstep sends it, and reports it. The library sends only a general sentence for
@@ -59,21 +60,24 @@ func (r *request) explain(_ http.ResponseWriter, req *http.Request, err error) {
 	case r.fault:
 	case says(e, "expected content-type"):
 		*e = *problem(acme.ErrorMalformedType, http.StatusUnsupportedMediaType,
-			"want the Content-Type application/jose+json")
+			"the Content-Type must be application/jose+json")
 	case algorithm, isOf(e, acme.ErrorBadSignatureAlgorithmType):
-		*e, r.algorithms = *problem(acme.ErrorBadSignatureAlgorithmType, 0, "sign with one of %s",
+		*e, r.algorithms = *problem(acme.ErrorBadSignatureAlgorithmType, 0,
+			"unsupported signature algorithm. Use one of %s",
 			strings.Join(algorithmNames(), ", ")), true
 	case says(e, "url header in JWS"):
 		*e = *problem(acme.ErrorUnauthorizedType, 0, "%s", e.Error())
 	case says(e, "rsa keys must be at least"):
 		*e = *problem(acme.ErrorBadPublicKeyType, 0, "%s", e.Error())
 	case says(e, "contact cannot be empty"):
-		*e = *invalidContact("a contact is empty: leave it out")
+		*e = *invalidContact("a contact must not be empty")
 	case says(e, "error verifying jws") && r.keyChanged(req.Context()):
 		// The key was changed at another member a moment ago. Every client repeats a request after this type.
-		*e = *problem(acme.ErrorBadNonceType, 0, "this member was behind: use the new nonce")
+		*e = *problem(acme.ErrorBadNonceType, 0, "this server had not yet seen the account's key change. Retry with "+
+			"the new nonce")
 	case e.Status == http.StatusInternalServerError && r.keyID != "":
-		*e = *problem(acme.ErrorUnauthorizedType, 0, "the external account binding is not signed with its HMAC key")
+		*e = *problem(acme.ErrorUnauthorizedType, 0, "the external account binding is not signed with the correct "+
+			"HMAC key")
 	case e.Status == http.StatusInternalServerError && r.path == joinPath:
 		*e = *problem(acme.ErrorMalformedType, 0, "%s", e.Error())
 	case e.Status == http.StatusInternalServerError:

@@ -27,8 +27,8 @@ func (p *Port) renewalInfo(w http.ResponseWriter, r *http.Request, id string) {
 	_, badIssuer := base64.RawURLEncoding.DecodeString(issuer)
 	raw, err := base64.RawURLEncoding.DecodeString(serial)
 	if badIssuer != nil || err != nil || issuer == "" || serial == "" || len(id) > maxCertID {
-		refuse(http.StatusBadRequest, "want the authority key identifier and the serial number in base64url, "+
-			"with a dot between them")(w, r)
+		refuse(http.StatusBadRequest, "invalid certificate ID, expected the authority key identifier and the serial "+
+			"number in base64url, separated by a dot")(w, r)
 		return
 	}
 	c, ok := p.cfg.Issuer.Renewal(new(big.Int).SetBytes(raw))

@@ -139,7 +139,7 @@ func withField(object []byte, name string, value any) []byte {
 // checkForm refuses the forms of a JWS that RFC 8555, section 6.2, forbids and that smallstep accepts.
 func (r *request) checkForm(jws *jose.JSONWebSignature) error {
 	if !bytes.HasPrefix(bytes.TrimSpace(r.body), []byte("{")) || bytes.Contains(r.body, []byte(`"signatures"`)) {
-		return problem(acme.ErrorMalformedType, 0, "want a JWS in the flattened JSON serialization")
+		return problem(acme.ErrorMalformedType, 0, "the JWS must use the flattened JSON serialization")
 	}
 	if _, unencoded := jws.Signatures[0].Protected.ExtraHeaders["b64"]; unencoded {
 		return problem(acme.ErrorMalformedType, 0, "the header b64 must not be used")

@@ -46,18 +46,19 @@ func (r *request) revoke(_ http.ResponseWriter, req *http.Request) error {
 	der, badText := base64.RawURLEncoding.DecodeString(asked.Certificate)
 	leaf, err := x509.ParseCertificate(der)
 	if badText != nil || err != nil {
-		return problem(acme.ErrorMalformedType, 0, "want one certificate, as DER in base64url")
+		return problem(acme.ErrorMalformedType, 0, "the \"certificate\" field must be one DER certificate in base64url")
 	}
 	if ownKey != nil {
 		if key, ok := leaf.PublicKey.(interface{ Equal(crypto.PublicKey) bool }); !ok || !key.Equal(ownKey.Key) {
 			return problem(acme.ErrorUnauthorizedType, http.StatusForbidden,
-				"the header jwk is not the certificate's key: sign with that, or as an account with the header kid")
+				"the jwk header does not match the certificate's key. Sign the request with the certificate's key, "+
+					"or with an account key and the kid header")
 		}
 	}
 	reason, ok := reasons[asked.Reason]
 	if !ok {
-		return problem(acme.ErrorBadRevocationReasonType, 0, "want the reason 0 (unspecified), 1 (keyCompromise), "+
-			"3 (affiliationChanged), 4 (superseded) or 5 (cessationOfOperation)")
+		return problem(acme.ErrorBadRevocationReasonType, 0, "the revocation reason must be 0 (unspecified), 1 "+
+			"(keyCompromise), 3 (affiliationChanged), 4 (superseded) or 5 (cessationOfOperation)")
 	}
 	switch err := r.cfg.Issuer.Revoke(ctx, r.account, r.client, leaf, reason); {
 	case err == nil:

@@ -123,7 +123,8 @@ func (t *orders) add(o *order, now time.Time) error {
 		}
 	}
 	if len(t.byAccount[o.account]) >= maxAccountOrders && !t.evict(o.account) {
-		return fmt.Errorf("%w: ACME account %s has %d open orders at this member: finish some, or wait up to an hour",
+		return fmt.Errorf("%w: ACME account %s has reached the limit of %d open orders on this member. Finish some, "+
+			"or wait up to an hour for them to expire",
 			identity.ErrExhausted, o.account, maxAccountOrders)
 	}
 	for account := range t.byAccount {
@@ -132,7 +133,8 @@ func (t *orders) add(o *order, now time.Time) error {
 		}
 	}
 	if len(t.byID) >= maxOrders {
-		return fmt.Errorf("%w: this member has %d open orders: try again later", identity.ErrExhausted, maxOrders)
+		return fmt.Errorf("%w: this member has reached the limit of %d open ACME orders. Try again later",
+			identity.ErrExhausted, maxOrders)
 	}
 	t.byID[o.id], t.byAccount[o.account] = o, append(t.byAccount[o.account], o)
 	return nil

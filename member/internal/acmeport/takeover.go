@@ -69,7 +69,7 @@ func (r *request) postAsGet(w http.ResponseWriter, req *http.Request) error {
 	case err != nil:
 		return err
 	case len(payload) > 0:
-		return problem(acme.ErrorMalformedType, 0, "want POST-as-GET, with an empty payload")
+		return problem(acme.ErrorMalformedType, 0, "the request must be a POST-as-GET, with an empty payload")
 	case r.path == DirectoryPath:
 		r.directory(w, req)
 	default:
@@ -97,7 +97,8 @@ func (r *request) deactivateAuthorization(w http.ResponseWriter, req *http.Reque
 	if yes, err := r.deactivates(ctx); err != nil {
 		return err
 	} else if !yes {
-		return problem(acme.ErrorMalformedType, 0, "want POST-as-GET, or the status deactivated")
+		return problem(acme.ErrorMalformedType, 0, "the request must be a POST-as-GET, or set the status to "+
+			"\"deactivated\"")
 	}
 	a, _, err := r.findAuthorization(ctx, id)
 	if err != nil {

@@ -79,7 +79,8 @@ func checkAddress(address string) error {
 	at, err := netip.ParseAddrPort(address)
 	if a := at.Addr().Unmap(); err != nil || !a.IsGlobalUnicast() && !a.IsLoopback() ||
 		slices.ContainsFunc(metadataRanges, func(p netip.Prefix) bool { return p.Contains(a) }) {
-		return errors.New("link-local, multicast, unspecified and cloud metadata addresses are not validated")
+		return errors.New("ACME challenges cannot be validated at link-local, multicast, unspecified or cloud " +
+			"metadata addresses")
 	}
 	return nil
 }
@@ -116,7 +117,8 @@ func (n *Network) checkRedirect(name string, to *url.URL) error {
 	usual := to.Scheme == "http" && (port == "" || port == "80" || port == strconv.Itoa(n.HTTPPort)) ||
 		to.Scheme == "https" && (port == "" || port == "443" || port == strconv.Itoa(n.TLSPort))
 	if !usual || host != name && !identity.MatchesDNS(n.RedirectHosts, host) {
-		return told{errors.New("it redirects to another port, or to a host that is not in acme_server.redirect_hosts")}
+		return told{errors.New("the challenge URL redirects to a non-standard port, or to a host that is not in " +
+			"acme_server.redirect_hosts")}
 	}
 	return nil
 }
@@ -144,7 +146,7 @@ func (r *request) Get(address string) (*http.Response, error) {
 		},
 		CheckRedirect: func(next *http.Request, via []*http.Request) error {
 			if len(via) > maxRedirects {
-				return told{fmt.Errorf("it redirects more than %d times", maxRedirects)}
+				return told{fmt.Errorf("the challenge URL redirects more than %d times", maxRedirects)}
 			}
 			return n.checkRedirect(r.proving.name, next.URL)
 		},
@@ -159,7 +161,7 @@ func (r *request) Get(address string) (*http.Response, error) {
 	}
 	defer res.Body.Close()
 	if res.StatusCode != http.StatusOK {
-		return nil, told{fmt.Errorf("it answers with status %d", res.StatusCode)}
+		return nil, told{fmt.Errorf("the challenge URL returned HTTP status %d", res.StatusCode)}
 	}
 	body, err := io.ReadAll(io.LimitReader(res.Body, maxAnswer))
 	return &http.Response{StatusCode: res.StatusCode, Body: io.NopCloser(bytes.NewReader(body))}, err
@@ -197,11 +199,11 @@ func challengeProblem(ch *acme.Challenge) *acme.Error {
 	}
 	switch {
 	case errors.Is(err, context.DeadlineExceeded):
-		return fail(acme.ErrorConnectionType, "it did not answer in time")
+		return fail(acme.ErrorConnectionType, "the host did not answer in time")
 	case strings.HasSuffix(ch.Error.Type, acme.ErrorConnectionType.String()):
-		return fail(acme.ErrorConnectionType, "it closed the connection, or speaks another protocol")
+		return fail(acme.ErrorConnectionType, "the host closed the connection, or uses another protocol")
 	}
-	e := fail(acme.ErrorIncorrectResponseType, "the answer is not the key authorization of this challenge")
+	e := fail(acme.ErrorIncorrectResponseType, "the response does not match the key authorization of this challenge")
 	e.Type = "urn:ietf:params:acme:error:incorrectResponse" // smallstep has no name for this type
 	return e
 }

@@ -48,7 +48,7 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Cache-Control", "no-store")
 	if r.Method != http.MethodGet {
 		w.Header().Set("Allow", http.MethodGet)
-		http.Error(w, "this is read with GET", http.StatusMethodNotAllowed)
+		http.Error(w, "only GET is allowed", http.StatusMethodNotAllowed)
 		return
 	}
 	partner, ok := h.admit(w, r)
@@ -64,10 +64,11 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	switch {
 	case errors.Is(err, identity.ErrNotFound):
-		http.Error(w, "no such kube cluster is registered", statusNoCluster)
+		http.Error(w, "no such Kubernetes cluster is registered", statusNoCluster)
 	case err != nil:
-		h.Log.Debug("cannot tell a partner the mesh's exports", "trust_domain", partner, "error", err)
-		http.Error(w, "this member cannot watch that kube cluster", http.StatusServiceUnavailable)
+		h.Log.Debug("cannot send the list of exported services to a federated trust domain",
+			"trust_domain", partner, "error", err)
+		http.Error(w, "this member cannot watch that Kubernetes cluster", http.StatusServiceUnavailable)
 	case catalog.Version == have:
 		w.WriteHeader(http.StatusNoContent)
 	default:
@@ -83,7 +84,7 @@ func (h *Handler) admit(w http.ResponseWriter, r *http.Request) (partner string,
 		_, err = h.Credentials().Check(authn.FromPartner(td, r.TLS.PeerCertificates[0]), authn.Partner)
 	}
 	if err != nil {
-		h.Log.Debug("refused to tell the mesh's exports", "address", r.RemoteAddr, "error", err)
+		h.Log.Debug("denied a request for the list of exported services", "address", r.RemoteAddr, "error", err)
 		http.Error(w, "only the members of federated trust domains may read this", http.StatusForbidden)
 	}
 	return td.Name(), err == nil
@@ -93,11 +94,12 @@ func (h *Handler) admit(w http.ResponseWriter, r *http.Request) (partner string,
 // while. own is the SVID of our bundle endpoint. What the partner or the network causes is an *imports.Fault.
 func Fetch(ctx context.Context, client *federation.Client, own *tls.Certificate, f identity.Federation,
 	cluster, have string) (*imports.Catalog, error) {
-	const byHand = "name the gateway and the IDs in the import (countersign mesh import NAME --gateway)"
+	const byHand = "set the gateway and the SPIFFE IDs yourself with \"countersign mesh import NAME --gateway\""
 	base, ok := strings.CutSuffix(f.URL, federation.EndpointPath)
 	if !ok {
-		return nil, imports.Faultf("federate with the address of its members, or "+byHand,
-			"its bundle's URL does not end in %s, so it is not that of Countersign's members", federation.EndpointPath)
+		return nil, imports.Faultf("federate with the address of the partner's members, or "+byHand,
+			"the partner's bundle URL does not end in %s, so it does not point to a Countersign member",
+			federation.EndpointPath)
 	}
 	asPartner, err := client.AsPartner(f, own)
 	if err != nil {
@@ -121,16 +123,20 @@ func Fetch(ctx context.Context, client *federation.Client, own *tls.Certificate,
 			return nil, nil
 		}
 	case http.StatusNotFound:
-		return nil, imports.Faultf("upgrade its members, or "+byHand,
-			"it lists no exports, so it runs 0.3.0 or older, or is not Countersign")
+		return nil, imports.Faultf("upgrade the partner's members, or "+byHand,
+			"the partner does not publish a list of exported services, so it runs 0.3.0 or older, or is not "+
+				"Countersign")
 	case http.StatusForbidden:
-		return nil, imports.Faultf("let it federate with this trust domain too, and pass its bundle endpoint's port "+
-			"on without ending TLS", "it does not accept this member's certificate")
+		return nil, imports.Faultf("make sure that the partner federates with this trust domain too, and that no "+
+			"proxy terminates TLS in front of its bundle endpoint",
+			"the partner does not accept this member's certificate")
 	case statusNoCluster:
-		return nil, imports.Faultf("name one that countersign kube list shows there; the chart's default is main",
-			"it has no kube cluster %s", cluster)
+		return nil, imports.Faultf("use a name that \"countersign kube list\" shows in the partner's trust domain "+
+			"(the chart's default is main)",
+			"the partner has no Kubernetes cluster %s", cluster)
 	}
-	return nil, imports.Faultf("run countersign check there", "it answers with the status %d", resp.StatusCode)
+	return nil, imports.Faultf("run \"countersign check\" in the partner's trust domain",
+		"the partner returned HTTP status %d", resp.StatusCode)
 }
 
 func read(partner string, body io.Reader) (*imports.Catalog, error) {
@@ -144,7 +150,8 @@ func read(partner string, body io.Reader) (*imports.Catalog, error) {
 	}
 	catalog, err := imports.Decode(td, data)
 	if err != nil {
-		return nil, imports.Faultf("tell its operators", "its answer is refused: %v", err)
+		return nil, imports.Faultf("report this to the partner's admins",
+			"the partner's list of exported services is invalid: %v", err)
 	}
 	return catalog, nil
 }
@@ -153,6 +160,7 @@ func unreachable(err error) error {
 	if of, ok := errors.AsType[*url.Error](err); ok {
 		err = of.Err
 	}
-	return imports.Faultf("check that its members run, and that each of ours reaches its bundle endpoint",
+	return imports.Faultf("check that the partner's members are running, and that every member here can reach the "+
+		"partner's bundle endpoint",
 		"%s", identity.Printable(fmt.Sprintf("%.300s", err)))
 }

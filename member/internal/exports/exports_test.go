@@ -132,7 +132,7 @@ func TestAPartnerReadsTheExports(t *testing.T) {
 	if c, err := w.fetch(w.member(), "main", c.Version); c != nil || err != nil {
 		t.Errorf("without a change: got %v, %v", c, err)
 	}
-	w.wantFault(w.member(), "nosuch", "it has no kube cluster nosuch")
+	w.wantFault(w.member(), "nosuch", "partner has no Kubernetes cluster nosuch")
 	w.wantFault(w.member(), "broken", "status 503")
 	w.wantFault(w.member(), "liar", "no workload's ID in east.org")
 }

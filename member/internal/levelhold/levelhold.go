@@ -39,7 +39,7 @@ func Since(path string, hold bool, p Program, now time.Time) (time.Time, error) 
 	}
 	raw, err = json.Marshal(file{Version: 1, Program: p, Since: now})
 	if err != nil {
-		return now, fmt.Errorf("encoding the hold: %w", err)
+		return now, fmt.Errorf("encoding the start time of cluster.hold_level: %w", err)
 	}
 	return now, durable.WriteFile(path, raw, 0o600)
 }

@@ -38,7 +38,7 @@ const (
 )
 
 // errBehind means that the bucket may be newer than this member's state.
-var errBehind = errors.New("this member's bundle is not confirmed as the newest")
+var errBehind = errors.New("cannot confirm that this member has the latest trust bundle")
 
 // Config is what a Publisher needs. OIDC must have passed the configuration's checks, and name a bucket.
 type Config struct {
@@ -81,7 +81,7 @@ func (p *Publisher) Run(ctx context.Context) {
 	backoff := retry.Backoff{Min: 500 * time.Millisecond, Max: 30 * time.Second}
 	publish := task.Task{
 		Name: "publish the OIDC documents", ReportedBy: "issuing", Log: p.cfg.Log,
-		Message: "cannot publish the OIDC documents: trying again", Backoff: backoff, Jitter: true, Wake: p.wake,
+		Message: "cannot publish the OIDC documents; trying again", Backoff: backoff, Jitter: true, Wake: p.wake,
 	}
 	publish.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		err := p.pass(ctx)
@@ -103,7 +103,7 @@ func (p *Publisher) Uploaded(keyID string) (time.Duration, error) {
 	if p.fault != nil {
 		return 0, p.fault
 	}
-	return 0, errors.New("this member has not uploaded it yet")
+	return 0, errors.New("this member has not uploaded the JWT key to the OIDC bucket yet")
 }
 
 // Degraded explains why the bucket may be out of date. A nil Publisher has nothing to explain.
@@ -191,11 +191,11 @@ func (p *Publisher) ensure(ctx context.Context, b *identity.Bundle, path string,
 		return err
 	}
 	if have, err = p.read(ctx, name); err != nil {
-		return fmt.Errorf("reading back what was written: %w", err)
+		return fmt.Errorf("reading back the uploaded document: %w", err)
 	}
 	if !bytes.Equal(have, want) {
-		return fmt.Errorf("%s changed right after it was written: give every member the same oidc settings, "+
-			"and each cluster its own prefix", name)
+		return fmt.Errorf("%s was overwritten in the bucket right after this member uploaded it. Use the same oidc "+
+			"settings on every member, and a separate bucket prefix for each cluster", name)
 	}
 	p.cfg.Log.Info("published an OIDC document", "name", name)
 	return nil
