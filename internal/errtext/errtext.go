@@ -57,11 +57,12 @@ func hasWordsOf(message, frozen string) bool {
 	return true
 }
 
-// replace skips text in double quotes, because that is somebody's input, which must be shown as it was given.
+// replace skips text in double quotes, because that is somebody's input, which must be shown as it was given. The
+// closing quote is optional, because a long message may have been truncated.
 func replace(message, frozen, shown string) string {
 	pattern := strings.ReplaceAll(regexp.QuoteMeta(frozen), "%v", value)
 	exact := regexp.MustCompile("^" + pattern + "$")
-	return regexp.MustCompile(pattern+"|"+quoted).ReplaceAllStringFunc(message, func(found string) string {
+	return regexp.MustCompile(pattern+"|"+quoted+"?").ReplaceAllStringFunc(message, func(found string) string {
 		return exact.ReplaceAllString(found, shown)
 	})
 }

@@ -15,6 +15,10 @@ var rewordings = []struct{ frozen, shown string }{
 	{"no entry matches the workload; it has [", "no entry matches the workload. Its selectors are ["},
 	{"the join has lapsed", "the members' access to the Kubernetes cluster is no longer valid"},
 	{"it is locked, and stays because ", "the login is locked, but cannot be dropped yet because "},
+	{
+		"it is managed by %v, which puts it back as it was: change that instead",
+		"this record is managed by $1. The next apply or sync will undo your change, so edit the source instead",
+	},
 
 	// Feature levels.
 	{
@@ -35,6 +39,15 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{"an entry that gives power and has an owner", "a managed admin or downstream entry"},
 	{"a note of a stranded record", "tracking an orphaned record"},
+	{
+		"an authority below an upstream, or with its key elsewhere,",
+		"an authority with an upstream CA or an external key",
+	},
+	{"a kube cluster with other keys", "replacing the keys of a Kubernetes cluster"},
+	{
+		"a kube cluster that is managed, or has several issuers,",
+		"a Kubernetes cluster that is managed or has several issuers",
+	},
 
 	// Concurrent changes.
 	{
@@ -51,6 +64,7 @@ var rewordings = []struct{ frozen, shown string }{
 		"the migration was changed meanwhile: try again",
 		"someone else changed the migration at the same time. Try again",
 	},
+	{"another large change began meanwhile", "another large change was started at the same time"},
 
 	// Entries and intentions.
 	{": choose another ID, or update that one", ". Choose another ID, or update the existing record"},
@@ -77,6 +91,8 @@ var rewordings = []struct{ frozen, shown string }{
 		"managed_by of %v bytes: want at the most %v printable ones",
 		"managed_by ($1 bytes) must be at most $2 printable ASCII characters without spaces",
 	},
+	{": its selectors are not a sorted set", " has unsorted or duplicate selectors"},
+	{": want a source, a destination and an action", " must have a source, a destination and an action"},
 
 	// Names in certificates.
 	{"it has %v characters: at the most 253", "the name is too long ($1 characters, the limit is 253)"},
@@ -148,6 +164,11 @@ var rewordings = []struct{ frozen, shown string }{
 		"there is no scope %v: create it first, with countersign scope create",
 		`scope $1 does not exist. Create it first with "countersign scope create"`,
 	},
+	{
+		"there are %v role bindings: remove one first",
+		"the limit of $1 role bindings is reached. Remove a binding first",
+	},
+	{"there are %v scopes: delete one first", "the limit of $1 scopes is reached. Delete a scope first"},
 
 	// ACME.
 	{
@@ -195,6 +216,10 @@ var rewordings = []struct{ frozen, shown string }{
 	{
 		": want some of http-01, dns-01 and tls-alpn-01, or none alone",
 		` must be one or more of http-01, dns-01 and tls-alpn-01, or only "none"`,
+	},
+	{
+		"there are %v ACME accounts: delete one first",
+		"the limit of $1 ACME accounts is reached. Delete an account first",
 	},
 
 	// Authorities and their rotation.
@@ -301,6 +326,8 @@ var rewordings = []struct{ frozen, shown string }{
 		"no loss of audit log %v is on record: countersign check names those that are",
 		"audit log $1 is not recorded as lost. To see the lost logs, run: `countersign check`",
 	},
+	{": want a serial number, or a SPIFFE ID with a path", " must name a serial number, or a SPIFFE ID with a path"},
+	{"reason %v: want one line of at most %v bytes", "the reason $1 must be one line of at most $2 bytes"},
 
 	// Data keys.
 	{
@@ -340,6 +367,15 @@ var rewordings = []struct{ frozen, shown string }{
 		"the keys of %v secrets are sealed under seal term %v: seal them anew first",
 		"data key $2 still encrypts $1 of the secrets, which must be re-encrypted first",
 	},
+	{
+		"seal term %v with a key ID of %v bytes: want a number from 1 on, and %v bytes",
+		"data key $1 is invalid. Its number must be at least 1, and its key ID must have $3 bytes (got $2)",
+	},
+	{
+		": want a sealed field and a ciphertext",
+		" failed, because the field is not an encrypted field or the ciphertext is empty",
+	},
+	{"%v keys in one batch: at the most %v", "too many keys in one batch ($1, the limit is $2)"},
 
 	// Secrets.
 	{
@@ -385,4 +421,10 @@ var rewordings = []struct{ frozen, shown string }{
 	{"the put of secret %v does not come from the envelope", "the encrypted value of secret $1 is malformed"},
 	{"a database's name has 1 to 63", "a database name must have 1 to 63"},
 	{`"_" and "-", and begins with a letter or digit`, `"_" and "-", and must begin with a letter or digit`},
+	{
+		"with this value of %v all secrets would take more than %v GiB: destroy",
+		"cannot store $1, because all secrets together would exceed the limit of $2 GiB. Destroy",
+	},
+	{"has a new version: read it again", "got a new version during this request. Review the change and try again"},
+	{"is not wrapped by the keyring", "is not encrypted with one of the cluster's data keys"},
 }

@@ -10,13 +10,14 @@ import (
 )
 
 // frozenSource returns the code of the packages with frozen texts, in the form that the table uses: without comments,
-// with the parts of each string joined, and with %v for every verb.
+// with the parts of each string joined, and with %v for every verb and concatenated variable.
 func frozenSource(t *testing.T) string {
 	t.Helper()
 	var code []byte
 	root := os.DirFS("../..")
 	for _, dir := range []string{
 		"store", "store/secretdb", "identity", "secret", "internal/anchor", "internal/errcode", "internal/revocation",
+		"server/internal/effects",
 	} {
 		files, err := fs.Glob(root, dir+"/*.go")
 		if err != nil || len(files) == 0 {
@@ -33,6 +34,7 @@ func frozenSource(t *testing.T) string {
 		}
 	}
 	code = regexp.MustCompile("\\s// .*|[\"`] ?\\+\\s*[\"`]").ReplaceAll(code, nil)
+	code = regexp.MustCompile(`" \+ \w+ \+ "`).ReplaceAll(code, []byte("%v"))
 	return regexp.MustCompile(`%[+.\d]*[a-zA-Z]`).ReplaceAllString(string(code), "%v")
 }
 
@@ -80,6 +82,7 @@ func TestRewordLeavesOtherText(t *testing.T) {
 	for _, message := range []string{
 		"not found: secret shop/key",
 		`invalid input: the note "the join has lapsed" is too long`,
+		`invalid input: the note "the join has lapsed, and this text was cut sh...`,
 		"a has no room for another client: first run countersign acme account update $(id) --clients 2",
 	} {
 		if got := Reword(message); got != message {

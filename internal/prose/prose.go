@@ -46,8 +46,9 @@ func Duration(d time.Duration) string {
 
 // suggestion matches a suggested command, which is its first group. A backtick within the shell's single quotes does
 // not end the command. The first alternative skips a value in double quotes, because someone else may have chosen that
-// value, and must not be able to make it look like our advice.
-var suggestion = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|: \x60((?:'[^']*'|\\.|[^\x60'\\])+)\x60[.;,:]?(?: |$)`)
+// value, and must not be able to make it look like our advice. Its closing quote is optional, because a long
+// message may have been truncated inside the value.
+var suggestion = regexp.MustCompile(`"(?:[^"\\]|\\.)*"?|: \x60((?:'[^']*'|\\.|[^\x60'\\])+)\x60[.;,:]?(?: |$)`)
 
 // Part is a piece of a message: some text, and the command that it introduces, if any.
 type Part struct{ Text, Command string }

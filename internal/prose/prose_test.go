@@ -41,6 +41,7 @@ func TestLines(t *testing.T) {
 		"the agent's file is gone":          {"the agent's file is gone"},
 		"`check` lists them":                {"`check` lists them"},
 		"Run: `ls":                          {"Run: `ls"},
+		"bad name \"x. Run: `id` aa...":     {"bad name \"x. Run: `id` aa..."},
 		"Run: `ls -l`":                      {"Run:", "  ls -l"},
 		"Run: `ls \"$a\"`. Then run: `id`.": {"Run:", `  ls "$a"`, "Then run:", "  id"},
 		"Run: `ls`. It changes nothing.":    {"Run:", "  ls", "It changes nothing."},

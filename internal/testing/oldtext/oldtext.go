@@ -70,6 +70,14 @@ var OwnerWithScope = Text{
 	"they replace the error with the claim that the member is too old for --scope",
 }
 
+// Managed is the warning about a change to a record whose manager is "shop". The command line builds the same text, and
+// compares it with the member's.
+var Managed = Text{
+	"it is managed by shop, which puts it back as it was: change that instead", Equals,
+	"the intention commands, also of this release",
+	"--strict rejects a file that changes the intentions that it manages",
+}
+
 // These texts are stored, or travel where there is no room for a code. They are formats, which this release reads too.
 var (
 	// NoEntry must be followed by the selectors and a closing bracket. Only "permission denied: " may precede it.
