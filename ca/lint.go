@@ -161,7 +161,7 @@ func (l *linter) names(td spiffeid.TrustDomain, kind Kind) {
 	l.require(ips <= identity.MaxIPAddresses, "house", "too many IP addresses (%d, the limit is %d)",
 		ips, identity.MaxIPAddresses)
 	l.require(kind == KindLeaf || ips == 0, section, "a CA certificate must not have IP addresses")
-	l.require(uris == 1 && len(l.cert.URIs) == 1, section, "%d URI names, not exactly one", uris)
+	l.require(uris == 1 && len(l.cert.URIs) == 1, section, "expected one URI name, got %d", uris)
 	l.require(dns <= identity.MaxDNSNames, "house", "too many DNS names (%d, the limit is %d)",
 		dns, identity.MaxDNSNames)
 	if len(l.cert.URIs) == 1 {

@@ -69,7 +69,7 @@ func NewACME(cfg ACMEConfig) (*ACME, error) {
 		return nil, fmt.Errorf("ACME directory: %w", err)
 	}
 	if len(cfg.Hosts) == 0 || cfg.Cache == nil || cfg.Log == nil {
-		return nil, fmt.Errorf("%w: ACME needs hosts, a cache and a log", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the ACME client needs host names, a cache and a logger", identity.ErrInvalid)
 	}
 	if (cfg.EABKeyID == "") != (len(cfg.EABKey) == 0) {
 		return nil, fmt.Errorf("%w: external account binding needs a key and its ID", identity.ErrInvalid)
@@ -166,7 +166,7 @@ func (a *ACME) Run(ctx context.Context) error {
 		obtain := task.Task{
 			Name: "get a certificate from the ACME CA", Subject: host,
 			Log:     a.cfg.Log.With("host", host, "directory", a.cfg.Directory),
-			Message: "cannot get a certificate from the ACME CA: trying again", Level: slog.LevelError,
+			Message: "cannot get a certificate from the ACME CA; retrying", Level: slog.LevelError,
 			Backoff: retry.Backoff{Min: acmeRetryFirst, Max: acmeRetryMost},
 		}
 		wg.Go(func() { obtain.Every(ctx, acmeCheckEvery, func(context.Context) error { return a.obtain(host) }) })

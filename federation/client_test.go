@@ -96,7 +96,7 @@ func TestConformance23NothingInferred(t *testing.T) {
 	f := p.relationship(identity.ProfileWeb, url)
 	f.TrustDomain = "other.org"
 	if _, err := p.client().Fetch(t.Context(), f); !errors.Is(err, identity.ErrInvalid) ||
-		!strings.Contains(err.Error(), "partner.org, not to trust domain \"other.org\"") {
+		!strings.Contains(err.Error(), "partner.org\", not to trust domain \"other.org\"") {
 		t.Errorf("another trust domain's keys: %v", err)
 	}
 }

@@ -100,8 +100,8 @@ func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 		return nil, errors.New("the document is not UTF-8")
 	}
 	if bytes.HasPrefix(bytes.TrimSpace(raw), []byte("-----BEGIN ")) {
-		return nil, errors.New("the document is PEM, not the SPIFFE format. To import PEM, run: `countersign bundle " +
-			"set " + td.Name() + " --format pem --file FILE`")
+		return nil, errors.New("the document is PEM, not the SPIFFE format. To import PEM into an existing " +
+			"federation, run: `countersign bundle set " + td.Name() + " --format pem --file FILE`")
 	}
 	var doc struct {
 		Keys        *[]json.RawMessage `json:"keys"`
@@ -230,7 +230,7 @@ func addX509(b *identity.Bundle, chain []string) error {
 			continue
 		}
 		if id, err := spiffeid.FromURI(u); err != nil || id.TrustDomain() != b.TrustDomain {
-			return fmt.Errorf("the certificate belongs to %s, not to trust domain %q",
+			return fmt.Errorf("the certificate belongs to %q, not to trust domain %q",
 				cut(u.String(), 300), b.TrustDomain.Name())
 		}
 	}

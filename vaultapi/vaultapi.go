@@ -308,7 +308,7 @@ func (r *request) decode(into any, limit int) error {
 	body, err := io.ReadAll(io.LimitReader(r.Body, int64(limit)+1))
 	defer clear(body)
 	if _, tooLong := errors.AsType[*http.MaxBytesError](err); tooLong || len(body) > limit {
-		return refusal{http.StatusRequestEntityTooLarge, fmt.Sprintf("the body has more than %d bytes", limit)}
+		return refusal{http.StatusRequestEntityTooLarge, fmt.Sprintf("the request body has more than %d bytes", limit)}
 	}
 	if err != nil || len(body) > 0 && json.Unmarshal(body, into) != nil { // the parser's error may quote a token
 		return refusal{http.StatusBadRequest, "failed to parse JSON input"}

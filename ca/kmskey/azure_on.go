@@ -112,7 +112,7 @@ func openAzureBy(ctx context.Context, client *azkeys.Client, ref azureRef, publi
 			if k, err := getAzure(ctx, client, ref); err == nil && k.pub.Equal(public) {
 				return &Key{k, k.ref.String()}, nil
 			} else if ctx.Err() != nil {
-				return nil, fmt.Errorf("%w: looking through the key's versions: %w", identity.ErrUnavailable, ctx.Err())
+				return nil, fmt.Errorf("%w: listing the key's versions: %w", identity.ErrUnavailable, ctx.Err())
 			}
 		}
 	}

@@ -91,8 +91,8 @@ func (s *Service) examineLostExtensions(x *checkup.Report, name string) {
 	for _, e := range slices.Backward(s.cfg.State.History().Epochs) {
 		if end := e.Loss.At.Add(c.TTL); e.Loss.Agent != "" && s.cfg.Now().Before(end) {
 			x.Add(checkup.Notice, "database "+name,
-				"the cluster has lost recent changes, which may include lease renewals. Those can only be recovered "+
-					"from PostgreSQL, so a login in this database may expire earlier than its workload expects",
+				"the cluster has lost recent changes, which may include lease renewals. MariaDB and MySQL keep no "+
+					"record of renewals, so a login in this database may expire earlier than its workload expects",
 				"restart the programs that renew their logins through the Vault-compatible API. This notice "+
 					"disappears at "+end.UTC().Format(time.RFC3339))
 			return

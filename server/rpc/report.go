@@ -81,8 +81,9 @@ func (s *Server) Report(c Caller, method string, err error) error {
 	at := s.cfg.Now().UTC().Format("2006-01-02T15:04:05.000Z07:00")
 	where := "see the member's log, request at " + at
 	if !s.cfg.Log.Enabled(context.Background(), level) {
-		where = "the reason was not logged at the member's current log level. Before you try again, ask an admin to " +
-			"run: `countersign server log-level " + strings.ToLower(level.String()) + "`"
+		where = "the reason was not logged at the member's current log level. Before you try again, " +
+			"ask an admin to run this on that member: `countersign server log-level " +
+			strings.ToLower(level.String()) + "`"
 	} else if !s.logRefusal(c, level, append(attrs, "request_at", at)...) {
 		where = "the reason was not logged, because the member is rate-limiting such log lines. Try again"
 	}
