@@ -40,6 +40,7 @@ var house = map[string][]string{
 	"internal/parse/input":        {"identity", "internal/parse/certfile"},
 	"internal/keys/fips":          {},
 	"internal/keys/cloudguard":    {},
+	"internal/keys/lostkey":       {},
 	"internal/keys/tpm":           {"identity", "api", "attestor", "internal/parse/input"},
 	"internal/prose":              {},
 	"internal/shellword":          {},
@@ -71,6 +72,7 @@ var house = map[string][]string{
 	"internal/telemetry/loglevel": {"identity"},
 	"seal": {
 		"identity", "internal/durable", "internal/keys/hsm", "internal/keys/vault", "internal/keys/cloudguard",
+		"internal/keys/lostkey",
 	},
 	"raft": {
 		"raft/disk", "internal/durable", "internal/retry", "internal/telemetry/stall", "internal/fence",
@@ -162,6 +164,7 @@ var house = map[string][]string{
 		"internal/failover",
 		"internal/telemetry/diagnostics", "internal/receipt", "internal/adapt", "internal/fence", "internal/pages",
 		"internal/mesh/meshoff",
+		"internal/keys/lostkey",
 	},
 	"workloadapi/envoy": {
 		"identity", "api", "intention", "proxy", "workloadapi", "workloadapi/mesh", "internal/revocation/delta",

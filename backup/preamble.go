@@ -50,7 +50,7 @@ func wrapAD(h *Header, raw []byte) []byte {
 // newWriter draws a file key and writes the preamble.
 func newWriter(ctx context.Context, w io.Writer, kek seal.KEK, h Header) (*writer, error) {
 	if err := h.validate(); err != nil {
-		return nil, fmt.Errorf("%w: header: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: invalid backup header: %v", identity.ErrInvalid, err)
 	}
 	raw, err := json.Marshal(h)
 	if err != nil {

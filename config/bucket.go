@@ -84,7 +84,8 @@ func (b Bucket) checkEndpoint(insecure string) error {
 	e, err := url.Parse(b.Endpoint)
 	if err != nil || e.Host == "" || e.User != nil || strings.Trim(e.Path, "/") != "" || e.RawQuery != "" ||
 		e.Fragment != "" || e.Scheme != "https" && e.Scheme != "http" {
-		return fmt.Errorf("the endpoint in the bucket URL must be https://HOST or https://HOST:PORT, without a path")
+		return fmt.Errorf("the endpoint in the bucket URL must be https://HOST or https://HOST:PORT, without a path, " +
+			"query or credentials")
 	}
 	if insecure != "" && insecure != "true" {
 		return fmt.Errorf("the insecure parameter of the bucket URL must be \"true\" or omitted")

@@ -122,7 +122,7 @@ func TestServerFaults(t *testing.T) {
 		"admins": {goodServer + "admin: {ids: [{id: spiffe://example.org/countersign/agent/x, role: " +
 			"root}, {id: spiffe://other.org/a, role: reader}, {id: spiffe://example.org/a, role: reader}, {id: " +
 			"spiffe://example.org/a, role: security}]}\n",
-			[]string{"cluster's own", `role "root"`, "other.org", "spiffe://example.org/a is listed twice"}},
+			[]string{"is reserved", `role "root"`, "other.org", "spiffe://example.org/a is listed twice"}},
 		"second document": {goodServer + "---\nversion: 1\n", []string{"more than one YAML document"}},
 		"not yaml":        {"\t{", []string{"invalid input"}},
 		"wrong type":      {goodServer + "x509_ttl: [1]\n", []string{"line 4"}},
@@ -133,7 +133,7 @@ func TestServerFaults(t *testing.T) {
 		"name":                  {strings.Replace(goodServer, "ca-1", "a/b", 1), []string{"name \"a/b\""}},
 		"relative folder":       {goodServer + "data_dir: x\n", []string{"data_dir", "absolute"}},
 		"bad port":              {goodServer + "listen: 1.2.3.4:99999\n", []string{"invalid port"}},
-		"no port":               {goodServer + "listen: 1.2.3.4\n", []string{"want host:port"}},
+		"no port":               {goodServer + "listen: 1.2.3.4\n", []string{"expected host:port"}},
 		"unspecified advertise": {goodServer + "advertise: 0.0.0.0:1\n", []string{"advertise", "wildcard"}},
 		"jwt algorithm":         {goodServer + "ca: {jwt_algorithm: none}\n", []string{"ES256 or RS256"}},
 		"ttl beyond a day":      {goodServer + "x509_ttl: 25h\n", []string{"x509_ttl is 25h"}},
@@ -173,7 +173,7 @@ func TestServerFaults(t *testing.T) {
 			goodServer + "oidc: {issuer: 'http://x.org', max_age: 1ms}\n",
 			[]string{"oidc.issuer", "oidc.max_age is 1ms"},
 		},
-		"oidc issuer": {goodServer + "oidc: {issuer: 'https://x.org/'}\n", []string{"no slash at its end"}},
+		"oidc issuer": {goodServer + "oidc: {issuer: 'https://x.org/'}\n", []string{"trailing slash"}},
 		"oidc publish": {
 			goodServer + "oidc: {publish: {bucket: 'https://b', credentials_file: key}}\n",
 			[]string{"oidc.publish.bucket: expected s3://", "requires oidc.issuer", "oidc.publish.credentials_file"},

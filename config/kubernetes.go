@@ -142,7 +142,7 @@ func (k *Kubernetes) validate(f *faults, name, joinTokenFile string) {
 			"end with a letter or digit", k.Cluster)
 	}
 	if k.Kubeconfig != "in-cluster" && !path.IsAbs(k.Kubeconfig) {
-		f.add("kubernetes.kubeconfig %q: expected in-cluster or an absolute path", k.Kubeconfig)
+		f.add("kubernetes.kubeconfig %q: expected \"in-cluster\" or an absolute path", k.Kubeconfig)
 	}
 	for _, a := range k.AgentAccounts {
 		if !isKubeAccount(a) {

@@ -12,7 +12,7 @@ func TestMesh(t *testing.T) {
 
 		"image: a":                                  "kubernetes.mesh.listen is missing",
 		"listen: ':10250'":                          "kubernetes.mesh.image",
-		"listen: '10250', image: a":                 "want host:port",
+		"listen: '10250', image: a":                 "expected host:port",
 		on + ", pull_policy: seldom":                "pull_policy",
 		on + ", metrics_readers: [prometheus]":      "metrics_readers",
 		on + ", pull_secrets: [A]":                  "pull_secrets",

@@ -319,7 +319,7 @@ func (c *Server) check() *faults {
 		f.add("backup.restore requires kubernetes.stateful_set and backup.dir. To restore outside a StatefulSet, " +
 			"run: `countersign backup restore FILE`")
 	case r != path.Base(r) || strings.HasPrefix(r, "."):
-		f.add("backup.restore %q: expected newest, or the name of a file in backup.dir", r)
+		f.add("backup.restore %q: expected \"newest\", or the name of a file in backup.dir", r)
 	}
 	if c.X509Pop.CAFile == "" && c.X509Pop.KubeCluster != "" {
 		f.add("x509pop.kube_cluster requires x509pop.ca_file")

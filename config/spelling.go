@@ -87,7 +87,7 @@ func duration(n *yaml.Node, path string) (time.Duration, error) {
 	case mayBeNever && typed.Word(n.Value) == "never":
 		return -time.Second, nil
 	case mayBeNever && n.ShortTag() == "!!int" && (n.Value == "0" || n.Value == "-1"):
-		return 0, errors.New("expected never, or a duration such as 30d")
+		return 0, errors.New("expected \"never\", or a duration such as 30d")
 	case n.ShortTag() == "!!int" && n.Value == "0": // it would select the default
 		return 0, errors.New("0 does not disable this setting. Use a duration such as 1h, or remove the line to get " +
 			"the default")

@@ -12,9 +12,9 @@ func TestBadSPIRE(t *testing.T) {
 		"cluster_name: '{k8s:sa}'":                "braces",
 		"parents: ['spiffe://example.org/abc']":   "item 1",
 		"parents: ['spiffe://a/b=unix:uid:7']":    "parents: item 1: unix:uid does not select machines",
-		"parents: ['spiffe://a/b=role:db']":       "want type:name:value",
+		"parents: ['spiffe://a/b=role:db']":       "the form type:name:value",
 		"parents: ['spiffe://a/b=agent:kin:a']":   "unknown kind",
-		"parents: ['spiffe://a=k8s:node-name:n']": "add k8s:cluster",
+		"parents: ['spiffe://a=k8s:node-name:n']": "Add k8s:cluster",
 		"classes: a": "classes",
 	} {
 		if _, err := ParseSPIRE("x", []byte("{enabled: true, "+text+"}")); err == nil ||

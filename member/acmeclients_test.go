@@ -197,7 +197,8 @@ func TestACMENames(t *testing.T) {
 	}
 
 	for i, rules := range []*adminv1.ACMEAccount{{DnsNames: []string{"**.test"}}, {CommonName: "CA.test"}} {
-		if b := w.createWith(fmt.Sprint("poses", i), rules); !strings.Contains(fmt.Sprint(b.Warnings), "pose as") {
+		b := w.createWith(fmt.Sprint("poses", i), rules)
+		if !strings.Contains(fmt.Sprint(b.Warnings), "impersonate") {
 			t.Errorf("%v has the warnings %q", rules, b.Warnings)
 		}
 	}
@@ -258,7 +259,7 @@ func TestACMECommonNameInAnOrder(t *testing.T) {
 		b.Account.Revision, b.Account.CommonName = 0, "another"
 		a, err := w.admin.UpdateACMEAccount(ctx, b.Account)
 		w.must(err)
-		if !strings.Contains(fmt.Sprint(a.Warnings), "earlier common name "+row.commonName) {
+		if !strings.Contains(fmt.Sprint(a.Warnings), "previous common name "+row.commonName) {
 			t.Errorf("a change of the common name has the warnings %q", a.Warnings)
 		}
 	}

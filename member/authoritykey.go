@@ -112,7 +112,8 @@ func (m *member) findExternalKey(ctx context.Context, a *identity.Authority) (*k
 	}
 	public, err := x509.ParsePKIXPublicKey(a.PublicKey)
 	if err != nil {
-		return nil, fmt.Errorf("%w: the public key of %s authority %s: %v", identity.ErrInvalid, a.Kind, a.ID, err)
+		return nil, fmt.Errorf("%w: cannot parse the public key of %s authority %s: %v",
+			identity.ErrInvalid, a.Kind, a.ID, err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, kmsTimeout)
 	defer cancel()

@@ -166,8 +166,8 @@ func TestOpenKeyAtTrustsOnlyItsOwnFile(t *testing.T) {
 	loaded := "pkcs11:token=t;object=ca?module-path=/tmp/evil.so&pin-source=/tmp/evil-pin"
 	for own, want := range map[string]string{
 		"": "Set ca.key",
-		"pkcs11:token=t;object=other?module-path=/none/m.so": "is not the key at",
-		"awskms:key-id=k;region=r":                           "is not the key at",
+		"pkcs11:token=t;object=other?module-path=/none/m.so": "differs from the authority's key",
+		"awskms:key-id=k;region=r":                           "differs from the authority's key",
 		// The same key: opened by our module, which is not there.
 		"pkcs11:token=t;object=ca?module-path=/none/m.so&pin-source=/none/pin": "opening ca.key",
 	} {

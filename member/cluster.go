@@ -94,10 +94,10 @@ func (r *refusals) record(id string, refused bool) bool {
 }
 
 func (r *refusals) advice() string {
-	return fmt.Sprintf("this member was removed, or missed a root rotation and has no registered persistent key. Run "+
-		"\"countersign cluster remove %s\" on another member, then empty data_dir here and join with a new token. If "+
-		"there is no leader because all members were down until their root expired, run \"countersign cluster "+
-		"recover\" on one member and join the others to it",
+	return fmt.Sprintf("this member was removed, or was offline during a root rotation and has no persistent key "+
+		"registered. Run \"countersign cluster remove %s\" on another member, then empty data_dir here and join with "+
+		"a new token. If there is no leader because all members were down until their root expired, run "+
+		"\"countersign cluster recover\" on one member and join the others to it",
 		r.self)
 }
 
@@ -108,7 +108,7 @@ func (r *refusals) explain() string {
 	if len(r.by) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("this member's certificate is rejected by %s, because %s",
+	return fmt.Sprintf("this member's certificate is rejected by %s, probably because %s",
 		strings.Join(slices.Sorted(maps.Keys(r.by)), ", "), r.advice())
 }
 

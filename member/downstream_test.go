@@ -80,7 +80,7 @@ func TestEntryBecomesDownstream(t *testing.T) {
 	entry.Downstream = true
 	update()
 	if err := sign(early); status.Code(err) != codes.PermissionDenied ||
-		!strings.Contains(err.Error(), "get a new one") {
+		!strings.Contains(err.Error(), "Get a new SVID") {
 		t.Errorf("by an SVID from before: %v", err)
 	}
 	later := minted()

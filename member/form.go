@@ -272,7 +272,7 @@ func (f *former) joinByPod(ctx context.Context, d *datadir.Dir, roots []*x509.Ce
 		err = errors.Join(err, fmt.Errorf("%w: ConfigMap %s shows that a cluster exists, but none of its members "+
 			"answers. They may still be starting. If their volumes were lost and you have a backup, see "+
 			"docs/BACKUP.md. If the ConfigMap is left over from an installation whose volumes are gone, delete it so "+
-			"that %s-0 creates a new cluster: `kubectl -n %s delete configmap %s`",
+			"that %s-0 creates a new cluster with a new CA: `kubectl -n %s delete configmap %s`",
 			identity.ErrUnavailable, f.home.ConfigMapName(), f.c.Kubernetes.StatefulSet,
 			f.c.Kubernetes.Namespace, kube.BundleConfigMap))
 	}

@@ -219,7 +219,7 @@ func TestFormWaits(t *testing.T) {
 		},
 		"a ConfigMap of another cluster": {
 			"countersign-1", &fakeFormHome{published: ours}, []string{denies.address},
-			[]string{"left over", "older than its last rotation"},
+			[]string{"left over", "predate its last root rotation"},
 		},
 		"another trust domain's": {
 			"countersign-1", &fakeFormHome{published: publishedBy(t, elsewhere)}, []string{elsewhere.address},

@@ -88,8 +88,8 @@ func (m *member) monitorKEK(ctx context.Context) {
 func (m *member) sealTrouble() []string {
 	var out []string
 	if since, err := m.kek.failing(); err != nil {
-		out = append(out, fmt.Sprintf("the key-encryption key has failed to decrypt this member's keyring since %s. "+
-			"The member keeps running, but do not restart it until this is fixed: %v",
+		out = append(out, fmt.Sprintf("the key-encryption key cannot decrypt the keyring (since %s). The member "+
+			"still runs, but do not restart it until this is fixed: %v",
 			since.UTC().Format(time.RFC3339), err))
 	}
 	if s := tokenExpiryWarning("seal.vault", m.data.Vault); s != "" {

@@ -593,7 +593,7 @@ func TestRestoreCrashes(t *testing.T) {
 			continue
 		default:
 			if !errors.Is(err, identity.ErrPrecondition) ||
-				!strings.Contains(err.Error(), "was interrupted. Empty the directory, or repeat the restore") {
+				!strings.Contains(err.Error(), "was interrupted. Repeat the restore") {
 				t.Errorf("after %v a member starts with %v", done, err)
 			}
 		}

@@ -114,7 +114,7 @@ func (n *Node) saveAddresses(path string) {
 		n.addresses.retain(ids)
 	}
 	if err := n.addresses.save(path); err != nil {
-		n.log.Warn("cannot save the members' addresses: they will be learned again after a restart", "error", err)
+		n.log.Warn("cannot save the members' addresses; they will be learned again after a restart", "error", err)
 	}
 }
 
@@ -123,7 +123,7 @@ func (n *Node) addressesPath() string { return filepath.Join(n.cfg.Dir, "peers.j
 // loadAddresses takes the addresses of the last run, before raft starts.
 func (n *Node) loadAddresses() {
 	if err := n.addresses.load(n.addressesPath()); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		n.log.Warn("cannot read the members' saved addresses: they will be learned again",
+		n.log.Warn("cannot read the members' saved addresses; they will be learned again",
 			"error", err)
 	}
 }

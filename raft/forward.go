@@ -158,7 +158,7 @@ func (l *link) awaitPong(ctx context.Context, k frameKind) error {
 	select {
 	case <-l.greeted:
 	case <-l.done:
-		return fmt.Errorf("%w: the connection to %s ended", errNotExecuted, l.to.Address)
+		return fmt.Errorf("%w: the connection to %s was closed", errNotExecuted, l.to.Address)
 	case <-ctx.Done():
 		return fmt.Errorf("%w: %w", errNotExecuted, ctx.Err())
 	}
@@ -174,7 +174,7 @@ func (l *link) ask(ctx context.Context, req request) (answer, error) {
 	l.mu.Lock()
 	if l.err != nil || l.retired {
 		l.mu.Unlock()
-		return answer{}, fmt.Errorf("%w: the connection to %s ended", errNotExecuted, l.to.Address)
+		return answer{}, fmt.Errorf("%w: the connection to %s was closed", errNotExecuted, l.to.Address)
 	}
 	l.next++
 	id := l.next
@@ -264,8 +264,8 @@ func (l *link) read() {
 		f, err := readFrame(r)
 		if err != nil {
 			if errors.Is(err, errFrame) {
-				l.n.log.Warn("cannot decode the leader's response, so reconnecting; check that the members run "+
-					"compatible versions",
+				l.n.log.Warn("cannot decode the leader's response, so the connection is reopened; check that the "+
+					"members run compatible versions",
 					"address", l.to.Address, "error", err)
 			}
 			l.fail(err)

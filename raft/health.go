@@ -59,7 +59,7 @@ func (n *Node) HealthUntil(ctx context.Context, enough func([]MemberHealth) bool
 	ask := func(i int) {
 		h, st := n.healthOf(asking, members[i])
 		if !h.Reachable && asking.Err() != nil {
-			h.Problem = "the member had not answered by the time the others had"
+			h.Problem = "the member was slower to answer than the others, so its status is unknown"
 		}
 		mu.Lock()
 		defer mu.Unlock()

@@ -96,7 +96,7 @@ func (m *mux) dispatch(conn *trackedConn) {
 		if m.n.refusesPeer(conn.peer) {
 			if m.shouldWarn(conn.peer) {
 				m.n.log.Warn(
-					"refusing a raft connection from a member that is not in this cluster: stop that member",
+					"refusing a raft connection from a member that is not in this cluster; stop that member",
 					"member", conn.peer, "remote", conn.RemoteAddr())
 			}
 			conn.Close()

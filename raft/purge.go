@@ -158,7 +158,7 @@ func (n *Node) checkCovered(index uint64) error {
 	}
 	at, _ := strconv.ParseUint(n.raft.Stats()["last_snapshot_index"], 10, 64)
 	if at < index || len(list) == 0 || list[0].Index < index {
-		return fmt.Errorf("no snapshot has entry %d yet", index)
+		return fmt.Errorf("no Raft snapshot includes entry %d yet", index)
 	}
 	return n.folder.Snapshots.Verify(list[0].ID)
 }

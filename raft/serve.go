@@ -55,8 +55,8 @@ func (n *Node) serve(conn net.Conn) {
 		f, err := readFrame(r)
 		if err != nil {
 			if errors.Is(err, errFrame) || errors.Is(err, io.ErrUnexpectedEOF) {
-				n.log.Warn("cannot decode a member's request, so closing its connection; check that the members run "+
-					"compatible versions",
+				n.log.Warn("cannot decode a member's request, so its connection is closed; check that the members "+
+					"run compatible versions",
 					"remote", conn.RemoteAddr(), "error", err)
 			}
 			return
@@ -77,7 +77,7 @@ func (n *Node) serve(conn net.Conn) {
 				})
 			default:
 				// Never block here: pings behind this request would go unanswered.
-				err = s.out.send(frame{kindNotExecuted, f.id, []byte("too many requests are under way")})
+				err = s.out.send(frame{kindNotExecuted, f.id, []byte("too many requests are in progress")})
 			}
 		default:
 			n.log.Warn("closing a member's connection: it sent an answer instead of a request",
@@ -117,7 +117,7 @@ func (s *served) handle(ctx context.Context, f frame) {
 	ctx, cancel := context.WithTimeout(ctx, serveWithin)
 	defer cancel()
 	var a answer
-	err := fmt.Errorf("%w: this member is closing", errNotExecuted)
+	err := fmt.Errorf("%w: this member is shutting down", errNotExecuted)
 	switch {
 	case f.kind == kindStatus:
 		a, err = s.n.answerStatus(ctx, s.peer, f.payload), nil

@@ -135,7 +135,7 @@ func splitURI(rest string, allowed ...string) (name string, attrs map[string]str
 		name = u.Path
 	}
 	if name, err = url.PathUnescape(name); err != nil || name == "" {
-		return "", nil, fmt.Errorf("the URI names no key")
+		return "", nil, fmt.Errorf("the URI does not specify a key")
 	}
 	attrs = map[string]string{}
 	query, err := url.ParseQuery(u.RawQuery)

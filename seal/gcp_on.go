@@ -55,7 +55,7 @@ func checkGCPKey(ctx context.Context, client *kms.KeyManagementClient, key strin
 	granted, err := client.ResourceIAM(key).TestPermissions(ctx,
 		[]string{"cloudkms.cryptoKeyVersions.useToEncrypt", "cloudkms.cryptoKeyVersions.useToDecrypt"})
 	if err != nil {
-		return fmt.Errorf("asking for the permissions on the key: %w", err)
+		return fmt.Errorf("checking the permissions on the key: %w", err)
 	}
 	if len(granted) == 0 {
 		return errors.New("the member lacks roles/cloudkms.cryptoKeyEncrypterDecrypter")

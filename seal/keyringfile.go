@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/keys/hsm"
+	"countersign.io/countersign/internal/keys/lostkey"
 )
 
 const (
@@ -90,13 +91,15 @@ func LoadKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDom
 	advice := "Do not change the data directory. The member can start as soon as the key is usable again"
 	if (errors.Is(all, ErrOpen) || errors.Is(all, hsm.ErrNoKey)) && !errors.Is(all, ErrAway) &&
 		!errors.Is(all, ErrDenied) {
-		advice = "Restore the original key, or add it to seal.old_keys. " + IfLost
+		advice = "Restore the original key, or add it to seal.old_keys. " + lostkey.Advice
 	}
 	return nil, nil, fmt.Errorf("cannot decrypt the keyring %s, which was encrypted with %s (%w). %s",
 		path, f.KEK, all, advice)
 }
 
 // IfLost is the advice for a key-encryption key that is lost without a copy.
+//
+// Deprecated: Errors give this advice in other words, so do not look for this text in them.
 const IfLost = "If there is no copy of it anywhere, and other members run: " +
 	"remove this member (countersign cluster remove NAME, on one of them), empty its data folder and join it again. " +
 	"Never do so on all members: the certificate authority would be lost, and only a backup would bring it back"

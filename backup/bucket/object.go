@@ -115,7 +115,7 @@ func (o *Object) Seek(offset int64, whence int) (int64, error) {
 		offset += o.size
 	}
 	if offset < 0 {
-		return 0, fmt.Errorf("%w: seeking to before the beginning of %s", identity.ErrInvalid, o.b.path(o.name))
+		return 0, fmt.Errorf("%w: cannot seek to a negative offset in %s", identity.ErrInvalid, o.b.path(o.name))
 	}
 	if offset != o.off {
 		o.Close()

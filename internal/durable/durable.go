@@ -43,7 +43,7 @@ func WriteFile(path string, data []byte, perm os.FileMode) (err error) {
 	// CreateTemp makes the file 0600: a secret is never readable by others, not even before the chmod.
 	tmp, err := os.CreateTemp(dir, "."+filepath.Base(path)+".*.tmp")
 	if err != nil {
-		return fmt.Errorf("writing %s: making a temporary file: %w", path, err)
+		return fmt.Errorf("writing %s: creating a temporary file: %w", path, err)
 	}
 	defer func() {
 		if err != nil {

@@ -16,7 +16,7 @@ func WriteInMemory(path string, data []byte, perm os.FileMode) error {
 	tmp := dir + "." + name + ".0.tmp"
 	fd, err := unix.Open(tmp, unix.O_WRONLY|unix.O_CREAT|unix.O_TRUNC|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0o600)
 	if err != nil {
-		return fmt.Errorf("writing %s: making a temporary file: %w", path, err)
+		return fmt.Errorf("writing %s: creating a temporary file: %w", path, err)
 	}
 	for n := 0; len(data) > 0 && err == nil; data = data[max(n, 0):] {
 		n, err = unix.Write(fd, data)

@@ -229,14 +229,15 @@ func (d *Dir) initialize(ctx context.Context, c *config.Server, o Options, kek s
 	}
 	if _, err := os.Stat(d.File(restoringFile)); err == nil {
 		return fmt.Errorf(
-			"%w: a restore into %s was interrupted. Empty the directory, or repeat the restore: `countersign backup "+
-				"restore FILE`",
+			"%w: a restore into %s was interrupted. Repeat the restore: `countersign backup restore FILE`. To start "+
+				"without the backup instead, move the directory away. Do not delete it, because it may contain the "+
+				"key that decrypts your backups",
 			identity.ErrPrecondition, d.path)
 	}
 	for _, name := range []string{"raft", "state"} {
 		if _, err := os.Stat(d.File(name)); err == nil {
 			return fmt.Errorf("%w: the data directory is incomplete, because %s exists but member.json does not. "+
-				"Restore the directory, or start with an empty one",
+				"Restore the directory from a copy. To start without its data instead, move the directory away",
 				identity.ErrPrecondition, d.File(name))
 		}
 	}

@@ -53,7 +53,7 @@ func (d *Dir) loadIssued() (map[string]time.Time, error) {
 	case f.Version != 1:
 		err = fmt.Errorf("unknown format version %d", f.Version)
 	case f.CRC32C != crc32.Checksum(f.Until, crc32.MakeTable(crc32.Castagnoli)):
-		err = errors.New("its checksum does not match")
+		err = errors.New("the checksum does not match")
 	default:
 		err = json.Unmarshal(f.Until, &until)
 	}

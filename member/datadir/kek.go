@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/hsm"
+	"countersign.io/countersign/internal/keys/lostkey"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/seal"
@@ -40,7 +41,7 @@ func (d *Dir) openKEKs(ctx context.Context, c *config.Server) (seal.KEK, []seal.
 		return nil, nil, fmt.Errorf(
 			"%w: seal.key: %w. This member cannot decrypt its data without that key. Restore the key file, or "+
 				"correct seal.key if the file has moved. %s",
-			identity.ErrPrecondition, err, seal.IfLost)
+			identity.ErrPrecondition, err, lostkey.Advice)
 	}
 	if err != nil {
 		return nil, nil, fmt.Errorf("%w: seal.key: %w", identity.ErrPrecondition, err)

@@ -101,7 +101,7 @@ func parseKnown(raw []byte) (store.Known, error) {
 	}
 	if f.CRC32C == nil || *f.CRC32C != *castagnoli(f.Authorities) ||
 		f.KnownCRC32C != nil && *f.KnownCRC32C != *castagnoli(f.Known) {
-		return store.Known{}, errors.New("its checksum does not match")
+		return store.Known{}, errors.New("the checksum does not match")
 	}
 	var authorities []identity.Authority
 	if err := json.Unmarshal(f.Authorities, &authorities); err != nil {

@@ -15,13 +15,15 @@ import (
 // and so are their seeds, which gives the deadline.
 func kubernetesRescue(made, now time.Time) string {
 	deadline := made.Add(secretcopy.SeedTime).UTC()
-	when := "before " + deadline.Format(time.RFC3339) + ". From that time (24 hours after the backup), they may start"
+	when := "before " + deadline.Format(time.RFC3339) + ". From that time (24 hours after the backup), the API " +
+		"servers may start"
 	if !now.Before(deadline) {
-		when = "immediately. At " + deadline.Format(time.RFC3339) + " (24 hours after the backup), they may have " +
-			"started"
+		when = "immediately. At " + deadline.Format(time.RFC3339) + " (24 hours after the backup), the API servers " +
+			"may have started"
 	}
 	return "do not restart the Kubernetes API servers, and rewrite all Secrets " + when + " to discard their cached " +
-		"decryption keys (see docs/kubernetes/encryption.md)"
+		"decryption keys. If that time is near or past, save a copy of all Secrets before you write any (see " +
+		"docs/kubernetes/encryption.md)"
 }
 
 // kubernetesSteps warns of a backup's transit key, unless Kubernetes does not use it.

@@ -103,8 +103,8 @@ func (d *Dir) Restore(
 	}
 	res.State = backups.ReportState(out)
 	res.Next = append(nextSteps(sum, h), keySteps...)
-	res.Next = append(res.Next, "If Kubernetes began to use a transit key after this backup, set that key up again, "+
-		rescue)
+	res.Next = append(res.Next, "If Kubernetes began to use a transit key after this backup, create that key again. "+
+		"In that case, "+rescue)
 	for _, a := range authorities {
 		if a.State.Vouched() {
 			res.Trusted = append(res.Trusted, string(a.Kind)+" "+a.ID)
@@ -142,9 +142,10 @@ func (d *Dir) checkEmpty() error {
 		return n == "kek" || n == "lock" || n == "lost+found" || n == distrust.FileName || n == revocation.FileName
 	})
 	if len(names) > 0 {
-		return fmt.Errorf("%w: data_dir %s is not empty (%s), and a restore never overwrites existing data. Move the "+
-			"contents away, or use another directory",
-			identity.ErrPrecondition, d.path, strings.Join(names[:min(len(names), 5)], ", "))
+		return fmt.Errorf("%w: data_dir %s is not empty (%s), and a restore never overwrites existing data. Use "+
+			"another directory, or move everything away except %s, %s and kek, which the restore uses if they exist",
+			identity.ErrPrecondition, d.path, strings.Join(names[:min(len(names), 5)], ", "),
+			distrust.FileName, revocation.FileName)
 	}
 	return nil
 }
@@ -264,8 +265,8 @@ func nextSteps(sum store.Summary, h backup.Header) []string {
 		fmt.Sprintf("Repeat the changes made since %s. Later bans, evictions, revocations, entries and rotations are "+
 			"lost (agents in the backup: %d, banned: %d)",
 			at, sum.Agents, sum.Banned),
-		"Delete again anything that was deleted after the backup: entries, intentions, admin roles, federations, " +
-			"secrets and secret policies",
+		"Anything that was deleted after the backup is back, so delete it again: entries, intentions, admin roles, " +
+			"federations, secrets and secret policies",
 		"Replace any join tokens that you have handed out, because the restore invalidated all of them",
 		"Check the agents. Those in the backup reconnect if this member is at an address that they know. Newer " +
 			"agents must attest again",

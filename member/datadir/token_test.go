@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/internal/keys/hsm/hsmtest"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/internal/keys/lostkey"
 )
 
 func TestMain(m *testing.M) { os.Exit(hsmtest.Run(m)) }
@@ -64,7 +64,8 @@ func TestMissingFileOfATokenIsNoLostKey(t *testing.T) {
 	for _, file := range []string{tok.Module, tok.PINFile} {
 		c.Seal.Key = strings.Replace(tok.URI("kek"), file, "/nonexistent", 1)
 		err := openClose(t, c)
-		if err == nil || !strings.Contains(err.Error(), "/nonexistent") || strings.Contains(err.Error(), seal.IfLost) {
+		if err == nil || !strings.Contains(err.Error(), "/nonexistent") ||
+			strings.Contains(err.Error(), lostkey.Advice) {
 			t.Errorf("without %s: %v; want the missing file, and no advice to empty the folder", file, err)
 		}
 	}

@@ -218,7 +218,7 @@ func (p *Ports) fromFiles(field, cert, key string) (func(*tls.ClientHelloInfo) (
 	p.files[field] = func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 		c, err := files.load(time.Now())
 		if err != nil {
-			p.c.Log.Error("cannot use the changed "+field+": still serving the previous certificate", "error", err)
+			p.c.Log.Error("cannot use the changed "+field+"; still serving the previous certificate", "error", err)
 		}
 		return c, nil
 	}

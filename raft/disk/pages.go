@@ -259,7 +259,7 @@ func (p *pages) checkElements(id uint64, b []byte, top bool) (end uint64, err er
 		case top:
 			err = p.checkBucket(id, value)
 		case u32(e) != 0:
-			err = bad(id, "entry %x has flags %#x", key, u32(e))
+			err = bad(id, "entry %x has unexpected flags %#x", key, u32(e))
 		}
 	}
 	return end, err

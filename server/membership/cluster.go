@@ -155,7 +155,7 @@ func (s *Service) RemoveMember(ctx context.Context, req *adminv1.NameRequest) (*
 	}
 	if !self {
 		if err := s.forgetMember(ctx, target.ID); err != nil {
-			s.cfg.Log.Warn("cannot tell the agents that a member was removed: the leader will do so",
+			s.cfg.Log.Warn("cannot tell the agents that a member was removed; the leader will do so later",
 				"member", target.ID, "error", err)
 		}
 	}
@@ -206,7 +206,7 @@ func (s *Service) forgetMember(ctx context.Context, id string) error {
 	// Only the removed member knew what it signed for callers other than agents. This member now reports that as
 	// unknown.
 	if err := s.cfg.Ledger.MarkUnknown(s.cfg.Now()); err != nil {
-		return fmt.Errorf("cannot record that the removed member's SVIDs may still be valid: %w", err)
+		return fmt.Errorf("cannot record that SVIDs signed by the removed member may still be valid: %w", err)
 	}
 	if err := s.cfg.State.RemoveMember(ctx, id); err != nil && !errors.Is(err, identity.ErrNotFound) {
 		return err

@@ -118,8 +118,9 @@ func (s *Service) admit(ctx context.Context, req *memberv1.JoinRequest) (pod *ku
 		}
 		if m.ID == req.Id && (m.Voter || m.Address != req.Address) {
 			return nil, fmt.Errorf(
-				"%w: a member with this name exists at %s. Choose another name, or remove the existing member first: "+
-					"`countersign cluster remove %s`", identity.ErrExists, m.Address, shellword.Quote(req.Id))
+				"%w: a member with this name exists at %s. Choose another name. Only if the new member replaces the "+
+					"existing one, remove that member first: `countersign cluster remove %s`",
+				identity.ErrExists, m.Address, shellword.Quote(req.Id))
 		}
 		there = there || m.ID == req.Id
 	}

@@ -178,8 +178,8 @@ func (s *Service) rotationProgress(number uint32) (*adminv1.SealProgress, error)
 	terms := s.cfg.State.SealTerms()
 	i := slices.IndexFunc(terms, func(t identity.SealTerm) bool { return t.Number == number })
 	if i < 0 {
-		return nil, fmt.Errorf("%w: the new data key was discarded, because the member that created it became "+
-			"unreachable before sharing it. Nothing changed. To try again, run: `countersign seal rotate`",
+		return nil, fmt.Errorf("%w: the new data key was discarded, because the member that created it was lost "+
+			"before sharing it. Nothing changed. To try again, run: `countersign seal rotate`",
 			identity.ErrUnavailable)
 	}
 	t := terms[i]
@@ -228,7 +228,7 @@ func (s *Service) RewrapSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 	}
 	ctx := stream.Context()
 	if err := c.Rewrap(ctx); err != nil {
-		return fmt.Errorf("wrapping this member's keyring: %w", err)
+		return fmt.Errorf("re-encrypting this member's keyring: %w", err)
 	}
 	s.cfg.Log.Info("keyring re-encrypted")
 	if err := stream.Send(&adminv1.SealProgress{

@@ -105,8 +105,8 @@ func (s *Service) settleTerm(ctx context.Context, t identity.SealTerm, orphan *o
 	if err := s.cfg.State.DropSealTerms(ctx, t.Number); err != nil {
 		return fmt.Errorf("dropping data key %d, which no member has: %w", t.Number, err)
 	}
-	s.cfg.Log.Warn("a new data key was dropped, because the member that created it became unreachable before sharing "+
-		"it; run countersign seal rotate again",
+	s.cfg.Log.Warn("a new data key was dropped, because the member that created it was lost before sharing it; run "+
+		"countersign seal rotate again",
 		"term", t.Number)
 	return nil
 }
@@ -192,7 +192,7 @@ func (s *Service) resealValue(ctx context.Context, v identity.SealedValue) error
 		return nil // it was resealed or removed meanwhile; the next round checks again
 	}
 	if err != nil {
-		return fmt.Errorf("replacing the sealed %s: %w", v.Name, err)
+		return fmt.Errorf("storing the re-encrypted %s: %w", v.Name, err)
 	}
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/secret"
 )
 
@@ -77,7 +78,8 @@ func (s *Service) rewrapSecrets(ctx context.Context, active uint32, report func(
 		}
 		n, err := s.cfg.State.RewrapSecrets(ctx, batch)
 		if err != nil {
-			return fmt.Errorf("replacing the wrapped keys of %d secrets: %w", len(batch), err)
+			return fmt.Errorf("storing the re-encrypted keys of %s: %w",
+				prose.Count(len(batch), "secret", "secrets"), err)
 		}
 		if err := report(n); err != nil {
 			return err
@@ -89,8 +91,8 @@ func (s *Service) rewrapKey(k secret.WrappedKey) (secret.Rewrap, error) {
 	ad := secret.KeyAD(s.cfg.TrustDomain, k.Name)
 	plain, err := s.cfg.Sealing.Open(k.Key, ad)
 	if err != nil {
-		return secret.Rewrap{}, fmt.Errorf("cannot decrypt the key of secret %s (%w). If the error persists, destroy "+
-			"the secret and store it again", k.Name, err)
+		return secret.Rewrap{}, fmt.Errorf("cannot decrypt the key of secret %s (%w). If the error persists and you "+
+			"have a copy of the value, destroy the secret and store it again", k.Name, err)
 	}
 	defer clear(plain)
 	wrapped, err := s.cfg.Sealing.Seal(plain, ad)

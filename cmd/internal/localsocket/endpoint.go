@@ -26,7 +26,7 @@ func CheckEndpoint(s string) error {
 	}
 	if u.User != nil || u.RawQuery != "" || u.ForceQuery || u.Fragment != "" || strings.Contains(s, "#") ||
 		u.Opaque != "" {
-		return bad("user information, query, fragment and opaque parts are not allowed")
+		return bad("the URI must not have user information, a query, a fragment or an opaque part")
 	}
 	switch u.Scheme {
 	case "unix":

@@ -54,7 +54,7 @@ func as(who *syscall.Credential, f func() error) error {
 	}
 	err = errors.Join(err, syscall.Seteuid(0), syscall.Setegid(ownGroup), syscall.Setgroups(ownGroups))
 	if err != nil {
-		return fmt.Errorf("acting as the service's user, uid %d: %w", who.Uid, err)
+		return fmt.Errorf("switching to the service's user, uid %d: %w", who.Uid, err)
 	}
 	return result
 }

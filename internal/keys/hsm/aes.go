@@ -77,7 +77,7 @@ func (k *AES) generateKey(s *session) (pkcs11.ObjectHandle, error) {
 			pkcs11.NewAttribute(pkcs11.CKA_UNWRAP, false),
 		})
 	if err != nil {
-		return 0, fmt.Errorf("%w: making AES key %s in %s: %w", ErrToken, s.uri.key(), s.uri.token(), err)
+		return 0, fmt.Errorf("%w: creating AES key %s in %s: %w", ErrToken, s.uri.key(), s.uri.token(), err)
 	}
 	// Another member may have generated the key concurrently. Two keys with one name would block both members
 	// permanently, so destroy ours, even if the other member does the same.

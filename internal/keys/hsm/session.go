@@ -241,7 +241,7 @@ func (s *session) findOne(class uint) (pkcs11.ObjectHandle, error) {
 	case len(found) == 1:
 		return found[0], nil
 	case len(found) > 1:
-		return 0, fmt.Errorf("%w: %s has %d keys that match %s. Add id=... to the key URI, or remove the duplicates",
+		return 0, fmt.Errorf("%w: %s has %d keys that match %s. Select one with id= in the key URI",
 			ErrKeyType, s.uri.token(), len(found), s.uri.key())
 	}
 	for _, other := range []uint{
@@ -251,8 +251,7 @@ func (s *session) findOne(class uint) (pkcs11.ObjectHandle, error) {
 			return 0, fmt.Errorf("%w: key %s of %s is %s", ErrKeyType, s.uri.key(), s.uri.token(), className(other))
 		}
 	}
-	return 0, fmt.Errorf("%w: key %s was not found in %s. Correct the key URI, or restore the key from the token's "+
-		"backup",
+	return 0, fmt.Errorf("%w (looked for %s in %s). Correct the key URI, or restore the key from the token's backup",
 		ErrNoKey, s.uri.key(), s.uri.token())
 }
 

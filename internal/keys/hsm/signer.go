@@ -45,7 +45,7 @@ func CreateSigner(u URI) (crypto.Signer, error) {
 	}
 	pub, err := withTimeout(m, func(s *session) (*ecdsa.PublicKey, error) {
 		if _, err := s.findOne(pkcs11.CKO_PRIVATE_KEY); err == nil {
-			return nil, fmt.Errorf("%w: key %s exists in %s. Choose another label, or use the existing key",
+			return nil, fmt.Errorf("%w (key %s in %s). Choose another label, or use the existing key",
 				ErrExists, u.key(), u.token())
 		} else if !errors.Is(err, ErrNoKey) {
 			return nil, err
@@ -86,7 +86,7 @@ func makePair(s *session) error {
 			pkcs11.NewAttribute(pkcs11.CKA_SIGN, true), pkcs11.NewAttribute(pkcs11.CKA_PRIVATE, true),
 			pkcs11.NewAttribute(pkcs11.CKA_SENSITIVE, true), pkcs11.NewAttribute(pkcs11.CKA_EXTRACTABLE, false)))
 	if err != nil {
-		return fmt.Errorf("%w: making P-256 key %s in %s: %w", ErrToken, s.uri.key(), s.uri.token(), err)
+		return fmt.Errorf("%w: creating P-256 key %s in %s: %w", ErrToken, s.uri.key(), s.uri.token(), err)
 	}
 	return nil
 }

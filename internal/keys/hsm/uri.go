@@ -27,7 +27,7 @@ var (
 	// ErrKeyType: the named object is not a key of the required type.
 	ErrKeyType = errors.New("unsuitable key in the PKCS#11 token")
 	// ErrExists: the key to be created already exists.
-	ErrExists = errors.New("the token has the key already")
+	ErrExists = errors.New("the key already exists in the PKCS#11 token")
 	// ErrOpen: the token refused a ciphertext.
 	ErrOpen = errors.New("the PKCS#11 token cannot decrypt the data")
 	// ErrDenied: the token's key may not be used to decrypt.
@@ -87,7 +87,7 @@ func parseURI(s string) (URI, error) {
 		}
 		value, err := url.PathUnescape(raw)
 		if err != nil || strings.ContainsRune(value, 0) && name != "id" {
-			return u, fmt.Errorf("the value of %q is not percent-encoded text", clip(name))
+			return u, fmt.Errorf("the value of %q is not valid percent-encoded text", clip(name))
 		}
 		if seen[name] {
 			return u, fmt.Errorf("attribute %q is set twice", clip(name))

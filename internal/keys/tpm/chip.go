@@ -195,7 +195,7 @@ func (e *endorsement) activate(rw io.ReadWriter, template tpm2.Public, c challen
 		[]tpm2.AuthCommand{noPassword, {Session: session, Attributes: tpm2.AttrContinueSession}},
 		ak, ek, c.Credential[2:], c.Secret[2:])
 	if err != nil {
-		return nil, fmt.Errorf("activating the member's credential: %w", err)
+		return nil, fmt.Errorf("answering the member's TPM challenge (credential activation): %w", err)
 	}
 	return secret, nil
 }

@@ -41,7 +41,8 @@ func newTransport(direct *http.Transport, server *url.URL,
 	proxied.Proxy = proxy
 	proxied.OnProxyConnectResponse = func(_ context.Context, _ *url.URL, _ *http.Request, res *http.Response) error {
 		if res.StatusCode != http.StatusOK {
-			return &net.OpError{Op: "proxyconnect", Net: "tcp", Err: fmt.Errorf("the proxy answers %d", res.StatusCode)}
+			return &net.OpError{Op: "proxyconnect", Net: "tcp", Err: fmt.Errorf(
+				"the proxy returned HTTP status %d", res.StatusCode)}
 		}
 		return nil
 	}

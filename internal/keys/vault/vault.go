@@ -98,7 +98,7 @@ type Client struct {
 func New(cfg Config) (*Client, error) {
 	base, err := cfg.validate()
 	if err != nil {
-		return nil, fmt.Errorf("making the Vault client: %w", err)
+		return nil, fmt.Errorf("creating the Vault client: %w", err)
 	}
 	if cfg.Timeout == 0 {
 		cfg.Timeout = defaultTimeout
@@ -117,7 +117,7 @@ func New(cfg Config) (*Client, error) {
 		}, base, cfg.Proxy)
 	})
 	if err != nil {
-		return nil, fmt.Errorf("making the Vault client: %w", err)
+		return nil, fmt.Errorf("creating the Vault client: %w", err)
 	}
 	c := &Client{cfg: cfg, base: base, lock: make(chan struct{}, 1)}
 	c.relogin = retry.Backoff{Min: minRelogin, Max: maxRelogin}
@@ -227,11 +227,11 @@ func (c *Client) call(ctx context.Context, method, path, token string, in any, o
 	}
 	u := c.base.JoinPath("v1", path)
 	if strings.Contains(path, "..") || strings.ContainsAny(path, "?#") {
-		return fmt.Errorf("%w: path %q", ErrInvalid, path)
+		return fmt.Errorf("%w: invalid request path %q", ErrInvalid, path)
 	}
 	req, err := http.NewRequestWithContext(ctx, method, u.String(), bytes.NewReader(body))
 	if err != nil {
-		return fmt.Errorf("%w: making the request: %v", ErrInvalid, err)
+		return fmt.Errorf("%w: creating the request: %v", ErrInvalid, err)
 	}
 	req.Header.Set("X-Vault-Request", "true")
 	if token != "" {

@@ -54,7 +54,7 @@ func ServeHandler(ctx context.Context, l net.Listener, h http.Handler) error {
 	stop := context.AfterFunc(ctx, func() { s.Close() })
 	defer stop()
 	if err := s.Serve(&evictingListener{Listener: l}); !errors.Is(err, http.ErrServerClosed) {
-		return fmt.Errorf("serving health: %w", err)
+		return fmt.Errorf("serving the health endpoint: %w", err)
 	}
 	return nil
 }

@@ -115,7 +115,7 @@ func New(cfg Config) (*Port, error) {
 	p.nonces = newNonces(p.tag, nonceWindow)
 	p.provisioner = &provisioner.ACME{Type: "ACME", Name: strings.Trim(prefix, "/"), RequireEAB: true}
 	if err := p.provisioner.Init(provisioner.Config{Claims: config.GlobalProvisionerClaims}); err != nil {
-		return nil, fmt.Errorf("making the ACME port: %w", err)
+		return nil, fmt.Errorf("setting up the ACME server: %w", err)
 	}
 	acmeapi.Route(routes{p.router})
 	p.router.NotFound(refuse(http.StatusNotFound, "resource not found. The ACME directory is at "+DirectoryPath))

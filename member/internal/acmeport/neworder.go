@@ -142,7 +142,8 @@ func (o *order) offerChallenges(account *identity.ACMEAccount) error {
 			a.status, a.tried = acme.StatusValid, identity.ChallengeNone
 		} else if len(a.offered) == 0 {
 			return problem(acme.ErrorRejectedIdentifierType, 0,
-				"*.%s needs the challenge dns-01, which ACME account %s does not allow", a.name, account.Name)
+				"the wildcard name *.%s needs the challenge dns-01, which ACME account %s does not allow",
+				a.name, account.Name)
 		}
 	}
 	return nil

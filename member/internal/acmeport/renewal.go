@@ -33,7 +33,7 @@ func (p *Port) renewalInfo(w http.ResponseWriter, r *http.Request, id string) {
 	}
 	c, ok := p.cfg.Issuer.Renewal(new(big.Int).SetBytes(raw))
 	if !ok {
-		refuse(http.StatusNotFound, "the certificate was not ordered by ACME")(w, r)
+		refuse(http.StatusNotFound, "the certificate was not issued through ACME")(w, r)
 		return
 	}
 	again := max(time.Second, c.Lifetime/288) // under five minutes for a day

@@ -142,7 +142,7 @@ func (r *request) checkForm(jws *jose.JSONWebSignature) error {
 		return problem(acme.ErrorMalformedType, 0, "the JWS must use the flattened JSON serialization")
 	}
 	if _, unencoded := jws.Signatures[0].Protected.ExtraHeaders["b64"]; unencoded {
-		return problem(acme.ErrorMalformedType, 0, "the header b64 must not be used")
+		return problem(acme.ErrorMalformedType, 0, "the JWS must not use the \"b64\" header")
 	}
 	return nil
 }

@@ -85,7 +85,8 @@ func (h *Handler) admit(w http.ResponseWriter, r *http.Request) (partner string,
 	}
 	if err != nil {
 		h.Log.Debug("denied a request for the list of exported services", "address", r.RemoteAddr, "error", err)
-		http.Error(w, "only the members of federated trust domains may read this", http.StatusForbidden)
+		http.Error(w, "only the CA members of federated trust domains may read the list of exported services",
+			http.StatusForbidden)
 	}
 	return td.Name(), err == nil
 }
@@ -98,7 +99,7 @@ func Fetch(ctx context.Context, client *federation.Client, own *tls.Certificate,
 	base, ok := strings.CutSuffix(f.URL, federation.EndpointPath)
 	if !ok {
 		return nil, imports.Faultf("federate with the address of the partner's members, or "+byHand,
-			"the partner's bundle URL does not end in %s, so it does not point to a Countersign member",
+			"the federated trust domain's bundle URL does not end in %s, so it does not point to a Countersign member",
 			federation.EndpointPath)
 	}
 	asPartner, err := client.AsPartner(f, own)

@@ -134,7 +134,7 @@ func TestAPartnerReadsTheExports(t *testing.T) {
 	}
 	w.wantFault(w.member(), "nosuch", "partner has no Kubernetes cluster nosuch")
 	w.wantFault(w.member(), "broken", "status 503")
-	w.wantFault(w.member(), "liar", "no workload's ID in east.org")
+	w.wantFault(w.member(), "liar", "not a valid workload ID in trust domain east.org")
 }
 
 func TestOnlyAPartnersMembersReadTheExports(t *testing.T) {
