@@ -149,6 +149,7 @@ var house = map[string][]string{
 	"vaultapi":   {"identity", "secret", "internal/authn", "internal/authn/origin", "internal/origins"},
 	"controller": {
 		"identity", "api", "intention", "internal/importer", "internal/parse/pubkeys", "internal/secretcopy",
+		"internal/errtext",
 	},
 	"deploy":  {"identity"},
 	"console": {"identity", "api", "internal/auditwords", "internal/authn", "internal/parse/typed", "internal/errtext"},

@@ -151,7 +151,7 @@ func New(cfg Config) (*Attestor, error) {
 	}
 	cache, err := lru.New[nameKey, name](1024)
 	if err != nil {
-		return nil, fmt.Errorf("making the cache of names: %w", err)
+		return nil, fmt.Errorf("creating the cache of user and group names: %w", err)
 	}
 	programs, err := newPrograms()
 	if err != nil {

@@ -68,7 +68,7 @@ type container struct {
 func newEngine(cfg DockerConfig, log *slog.Logger) (*engine, error) {
 	known, err := lru.New[string, *container](maxContainers)
 	if err != nil {
-		return nil, fmt.Errorf("making the cache of containers: %w", err)
+		return nil, fmt.Errorf("creating the cache of containers: %w", err)
 	}
 	e := &engine{
 		cfg: cfg, log: log, known: known,
@@ -90,8 +90,8 @@ func (e *engine) dial(ctx context.Context, _, _ string) (net.Conn, error) {
 	}
 	cred, err := peercred.Of(conn)
 	if err == nil && !e.trusts(cred.Uid) {
-		err = fmt.Errorf("the container engine runs as user %d, who could forge container labels. Use the socket of "+
-			"an engine that runs as root", cred.Uid)
+		err = fmt.Errorf("the socket is served by user %d, who could forge container labels. Use the socket of a "+
+			"container engine that runs as root", cred.Uid)
 	}
 	if err != nil {
 		conn.Close()
@@ -129,7 +129,7 @@ func (e *engine) explain(id string, err error) error {
 	if u, ok := errors.AsType[*url.Error](err); ok {
 		err = u.Err // the URL is made up
 	}
-	return fmt.Errorf("%w: asking %s (workload.docker.socket) about container %.12s: %v",
+	return fmt.Errorf("%w: cannot ask the container engine at %s (workload.docker.socket) about container %.12s: %v",
 		identity.ErrUnavailable, e.cfg.Socket, id, err)
 }
 
@@ -162,8 +162,7 @@ func (e *engine) inspect(ctx context.Context, id string) (*container, error) {
 	}
 	c := &container{cgroups: cgroupsNamed(first, id)}
 	if len(c.cgroups) == 0 {
-		return nil, errors.New("the container is not running, or its main process is not in a cgroup named after the " +
-			"container")
+		return nil, errors.New("the container is not running, or its main process is not in a cgroup named after it")
 	}
 	imageID := strings.TrimPrefix(got.Image, "sha256:")
 	if !identity.IsContainerID(imageID) { // Podman can run a folder instead of an image

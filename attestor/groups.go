@@ -34,7 +34,7 @@ func (a *Attestor) supplementaryGroups(p *Peer) ([]uint32, error) {
 	groups, err := parseStatusGroups(status, p.uid, p.gid)
 	if err != nil {
 		a.warnings.Do(func() {
-			a.cfg.Log.Warn("a process lacks selectors for supplementary groups",
+			a.cfg.Log.Warn("cannot provide all selectors for a process's supplementary groups",
 				"pid", p.pid, "uid", p.uid, "reported", len(groups), "error", err)
 		})
 	}

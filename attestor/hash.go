@@ -43,7 +43,7 @@ type hasher struct {
 func newHasher(limit int64, now func() time.Time, log *slog.Logger) (*hasher, error) {
 	cache, err := lru.New[version, string](hashCacheSize)
 	if err != nil {
-		return nil, fmt.Errorf("making the cache of hashes: %w", err)
+		return nil, fmt.Errorf("creating the cache of executable hashes: %w", err)
 	}
 	return &hasher{limit: limit, now: now, log: log, cache: cache, fileSystem: fileSystemOf}, nil
 }
@@ -81,7 +81,7 @@ func (h *hasher) sumOnce(handle int) (string, error) {
 	}
 	if v.size > uint64(h.limit) {
 		h.cache.Add(v, "")
-		h.log.Warn("executable is too large to hash: its processes get no unix:sha256 selector",
+		h.log.Warn("the executable is too large to hash, so its processes get no unix:sha256 selector",
 			"bytes", v.size, "limit", h.limit)
 		return known("")
 	}

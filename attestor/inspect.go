@@ -136,7 +136,7 @@ func (a *Attestor) executable(p *Peer, place Place, path string, exe int) (name,
 		case err == nil, errors.Is(err, errUnhashed):
 			k.sha256 = now
 		case k.sha256 == "":
-			a.cfg.Log.Warn("hashing an executable failed: its process gets no unix:sha256 selector",
+			a.cfg.Log.Warn("cannot hash an executable, so its process gets no unix:sha256 selector",
 				"pid", p.pid, "error", err)
 		default: // the old hash is unsafe: the owner may have written to the file while no process ran it
 			return "", "", fmt.Errorf("%w: cannot hash the executable again: %w", identity.ErrUnavailable, err)

@@ -144,7 +144,7 @@ func (p *Peer) openPIDFD() error {
 		return err
 	}
 	if uid, err := parseStatusUID(status); err != nil || uid != p.uid || before != after {
-		return fmt.Errorf("process %d is not the one that connected: %w", p.pid, ErrPeerChanged)
+		return fmt.Errorf("PID %d no longer belongs to the process that connected: %w", p.pid, ErrPeerChanged)
 	}
 	return nil
 }

@@ -60,7 +60,7 @@ type programs struct{ cache *lru.Cache[process, *program] }
 func newPrograms() (programs, error) {
 	cache, err := lru.New[process, *program](maxPrograms)
 	if err != nil {
-		return programs{}, fmt.Errorf("making the cache of programs: %w", err)
+		return programs{}, fmt.Errorf("creating the cache of attested processes: %w", err)
 	}
 	return programs{cache}, nil
 }

@@ -67,7 +67,8 @@ func soleID(status []byte, name string) (uint32, error) {
 				break
 			}
 			if !bytes.Equal(f[1], f[2]) {
-				return 0, fmt.Errorf("%w: the process runs a setuid or setgid program", identity.ErrDenied)
+				return 0, fmt.Errorf("%w: the process runs a setuid or setgid program, so it cannot be attested",
+					identity.ErrDenied)
 			}
 			return uint32(n), nil
 		}

@@ -41,7 +41,8 @@ func readToken(root int, path string) ([]byte, error) {
 			identity.ErrDenied, path)
 	case errors.Is(err, unix.ENOSYS), errors.Is(err, unix.EPERM):
 		return nil, fmt.Errorf("%w: cannot open %s in the caller's file system, because openat2 is unavailable (%v). "+
-			"The agent needs Linux 5.6, and a seccomp profile that allows openat2", identity.ErrUnavailable, path, err)
+			"The agent needs Linux 5.6 or later, and a seccomp profile that allows openat2",
+			identity.ErrUnavailable, path, err)
 	case errors.Is(err, unix.EAGAIN): // a rename or mount happened meanwhile
 		return nil, fmt.Errorf("%w: %s in the caller's file system changed while it was being opened. Try again",
 			identity.ErrUnavailable, path)

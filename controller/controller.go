@@ -119,16 +119,16 @@ const (
 func (c *Config) validate() error {
 	switch {
 	case c.REST == nil || c.Log == nil || c.TrustDomain.IsZero() || c.Cluster == "":
-		return fmt.Errorf("%w: making the controller: REST, Log, TrustDomain and Cluster must be set",
+		return fmt.Errorf("%w: the controller's Config needs REST, Log, TrustDomain and Cluster",
 			identity.ErrInvalid)
 	case c.Resources && (c.Admin == nil || c.Federation == nil || c.Intentions == nil || c.ParseBundle == nil):
-		return fmt.Errorf("%w: making the controller: Admin, Federation, Intentions and ParseBundle must be set",
+		return fmt.Errorf("%w: the controller's Config needs Admin, Federation, Intentions and ParseBundle",
 			identity.ErrInvalid)
 	case c.SPIRE != nil && (c.Admin == nil || c.Federation == nil || c.ParseBundle == nil):
-		return fmt.Errorf("%w: making the controller: Admin, Federation and ParseBundle must be set",
+		return fmt.Errorf("%w: the controller's Config needs Admin, Federation and ParseBundle",
 			identity.ErrInvalid)
 	case c.Bundle.Current != nil && (c.Bundle.Data == nil || c.Bundle.ConfigMap != "" && c.Bundle.Namespace == ""):
-		return fmt.Errorf("%w: making the controller: Bundle is incomplete", identity.ErrInvalid)
+		return fmt.Errorf("%w: the controller's Config.Bundle is incomplete", identity.ErrInvalid)
 	}
 	return nil
 }

@@ -46,7 +46,7 @@ const (
 const rewriteMessageEvery = 5 * time.Minute
 
 // errBehind says that nothing was changed, because a cached resource turned out to be out of date.
-var errBehind = errors.New("the cache is behind the API server")
+var errBehind = errors.New("the controller's cache has not caught up with the API server yet")
 
 // maker applies the resources of one kind through the admin API.
 type maker[T client.Object] interface {

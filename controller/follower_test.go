@@ -387,7 +387,7 @@ func TestIdentitiesBesideTheDefault(t *testing.T) {
 	w.member.level = 2
 	obj.Spec.KeepDefaultID = "First"
 	w.create(obj)
-	w.settles(obj, reasonFailed, "every member runs this version")
+	w.settles(obj, reasonFailed, "until all members are upgraded")
 	if len(w.member.entries) != 0 {
 		t.Errorf("the pods lose their default ID by %v", w.member.entries)
 	}

@@ -92,7 +92,8 @@ func checkShape(template, pinned string, own, others []string) error {
 	path := pathOf(template)
 	for _, shape := range others {
 		if below(path, pathOf("spiffe://x"+shape)) && !slices.Contains(own, shape) {
-			return fmt.Errorf("%w: the ID could collide with the default ID of pods in another Kubernetes cluster (%s)",
+			return fmt.Errorf("%w: the SPIFFE ID could collide with the default ID of pods in another Kubernetes "+
+				"cluster (%s). Use a different path prefix",
 				identity.ErrInvalid, shape)
 		}
 	}

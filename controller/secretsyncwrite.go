@@ -269,8 +269,8 @@ func (r *secretSyncs) findTarget(ctx context.Context, s *v1alpha1.SecretSync, t 
 }
 
 func errTargetTaken(s *v1alpha1.SecretSync) error {
-	return fmt.Errorf("%w: Secret %s already exists, and is not managed by this SecretSync. Delete the Secret, or "+
-		"create a SecretSync with another target", errConflict, s.Spec.Target)
+	return fmt.Errorf("%w: Secret %s already exists, and is not recorded as belonging to this SecretSync. Delete the "+
+		"Secret if nothing else needs it, or create a SecretSync with another target", errConflict, s.Spec.Target)
 }
 
 // createTarget creates the Secret once it can have all its keys, because pods wait only for one that does not exist.

@@ -195,7 +195,7 @@ func TestSPIFFEIDFields(t *testing.T) {
 		"one in a name":    {fixed + `dnsNameTemplates: ['{{ "{k8s:sa}" }}']`, "", "DNS name"},
 		"reserved hyphens": {fixed + `dnsNameTemplates: [a.db--1]`, "", "third and fourth"},
 		"SPIRE's own ID":   {template("/spire/agent/{{ .PodMeta.Name }}"), "", "below /spire"},
-		"our own ID":       {template("/countersign/member/a"), "", "the cluster's own"},
+		"our own ID":       {template("/countersign/member/a"), "", "reserved for Countersign"},
 		"another domain":   {`spiffeIDTemplate: "spiffe://other.org/a"`, "", "not a SPIFFE ID of trust domain"},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -106,12 +106,14 @@ func (t *spireTemplate) inspect(node parse.Node) error {
 		t.perPod = true
 	case *parse.IdentifierNode:
 		if t.perPod = true; !slices.Contains(templateFunctions, n.Ident) {
-			return fmt.Errorf("function %s is not supported, only %s", n.Ident, strings.Join(templateFunctions, ", "))
+			return fmt.Errorf("function %s is not supported in templates. Use only %s",
+				n.Ident, strings.Join(templateFunctions, ", "))
 		}
 	case *parse.FieldNode: // a third part is the key of a label or annotation
 		perPod, known := templateFields["."+strings.Join(n.Ident[:min(len(n.Ident), 2)], ".")]
 		if !known {
-			return fmt.Errorf("field %.80s is not supported (docs/MIGRATING-KUBERNETES.md lists those that are)", n)
+			return fmt.Errorf("field %.80s is not supported in templates. docs/MIGRATING-KUBERNETES.md lists the "+
+				"supported fields", n)
 		}
 		t.perPod = t.perPod || perPod
 	default:

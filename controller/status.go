@@ -9,6 +9,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errtext"
 )
 
 // The condition of every resource, and its reasons.
@@ -66,7 +67,9 @@ func ignoreNotFound(err error) error {
 	return err
 }
 
+// cut prepares a message for a condition or an event. It rewords the errors whose text the members cannot change.
 func cut(s string) string {
+	s = errtext.Reword(s)
 	if len(s) > maxMessage {
 		return strings.ToValidUTF8(s[:maxMessage-3], "") + "..." // half a character would not be read back as written
 	}

@@ -112,7 +112,7 @@ func Warnings(o Options) (out []string) {
 	}
 	if enabled(values, "mesh") && !enabled(values, "members") && !enabled(values, "controller") &&
 		!membersNearby(values) {
-		out = append(out, "the mesh's webhook is not installed, because it needs members.enabled or "+
+		out = append(out, "this installation does not serve the mesh's webhook, which needs members.enabled or "+
 			"controller.enabled. Pods get a proxy only through \"countersign inject\"")
 	}
 	return out

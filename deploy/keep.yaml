@@ -18,8 +18,9 @@ spec:
     - expression: "false"
       reason: Forbidden
       messageExpression: >-
-        (request.resource.resource == 'namespaces' ? 'the CA goes for good with this namespace and its volumes' : 'every resource of this kind goes with its definition')
-        + ': countersign uninstall kube prints what may go. If this is to go too: kubectl label ' + request.resource.resource + ' ' + oldObject.metadata.name + ' countersign.io/keep-'
+        (request.resource.resource == 'namespaces' ? 'deleting this namespace and its volumes would permanently destroy the Countersign CA' : 'deleting this CRD would also delete every resource of its kind')
+        + '. To uninstall and keep the data, delete only the objects that "countersign uninstall kube" prints.'
+        + ' To delete this object too, first run: kubectl label ' + request.resource.resource + ' ' + oldObject.metadata.name + ' countersign.io/keep-'
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

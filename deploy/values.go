@@ -109,11 +109,11 @@ func checkValues(values map[string]any) error {
 		asJSON, err = yaml.YAMLToJSON(asJSON)
 	}
 	if err != nil {
-		return fmt.Errorf("%w: the values: %v", identity.ErrInvalid, err)
+		return fmt.Errorf("%w: cannot use the chart values: %v", identity.ErrInvalid, err)
 	}
 	instance, err := jsonschema.UnmarshalJSON(bytes.NewReader(asJSON))
 	if err != nil {
-		return fmt.Errorf("%w: the values: %v", identity.ErrInvalid, err)
+		return fmt.Errorf("%w: cannot use the chart values: %v", identity.ErrInvalid, err)
 	}
 	err = schema.Validate(instance)
 	var fault *jsonschema.ValidationError

@@ -146,8 +146,8 @@ func (a *apiServer) status() (watching bool, pods int, fault error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.lost {
-		fault = fmt.Errorf("kubeconfig %s no longer exists. This member uses a cached copy until it restarts. "+
-			"Restore the file before then", a.kubeconfig)
+		fault = fmt.Errorf("kubeconfig %s no longer exists. This member uses a cached copy until it restarts, so "+
+			"restore the file", a.kubeconfig)
 	}
 	if a.fault != nil {
 		fault = a.fault
@@ -388,7 +388,7 @@ func (a *apiServer) podExists(ctx context.Context, namespace, name, podUID strin
 // failure builds the error for a request that was refused or not answered. secret is a token that the response might
 // repeat.
 func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret string) error {
-	hint := "Check that the API server is up, and that the kubeconfig has the right server and CA"
+	hint := "Check that the API server is up, and the kubeconfig's server and CA"
 	switch {
 	case a.fixed != nil && apierrors.IsUnauthorized(err) && !a.keepsRefusing():
 		hint = "If this persists, " + joinAgain(a.cluster)
@@ -400,8 +400,8 @@ func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret
 		return fmt.Errorf("%w: Kubernetes cluster %q: %w, because %s. To restore access, %s",
 			identity.ErrUnavailable, a.cluster, errcode.ErrJoinLapsed, why, joinAgain(a.cluster))
 	case a.fixed != nil && apierrors.IsForbidden(err):
-		hint = "The members need the permission " + right + ". Using the chart values that you need, " +
-			joinAgain(a.cluster)
+		hint = "The members lack the permission \"" + right + "\". Set the chart values for the features that you " +
+			"use, and " + joinAgain(a.cluster)
 	case a.fixed != nil:
 		hint = "If the API server is up, " + joinAgain(a.cluster)
 	case apierrors.IsUnauthorized(err):

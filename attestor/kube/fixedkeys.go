@@ -13,10 +13,11 @@ import (
 // A cluster that is registered with a JWKS stops working when it changes its signing key. Its old tokens are accepted
 // for another hour or so, and operators should hear of it in that time.
 
-// followKeys is the cure for fixed keys that no longer fit.
+// followKeys is the cure for fixed keys that no longer fit. It must stay short, because members cut the problems that
+// they report to each other at 256 bytes.
 func followKeys(cluster string) string {
-	return "register the cluster again with the new keys. To fetch keys automatically, use \"countersign kube add\" " +
-		"with --replace and --jwks-url, or run: `countersign kube join " + shellword.Quote(cluster) + " --replace`"
+	return "register the new JWKS or a --jwks-url, or run: `countersign kube join " + shellword.Quote(cluster) + " " +
+		"--replace`"
 }
 
 // noteUnknownKey records that an agent has shown a token of its own cluster's issuer, whose key is not among the fixed
@@ -42,7 +43,7 @@ func (c *cluster) outdatedKeys(now time.Time) error {
 		for _, kid := range slices.Sorted(maps.Keys(c.api.own.current())) {
 			if len(c.keys.find(kid)) == 0 {
 				return fmt.Errorf("the API server publishes signing key %s, which is not in the cluster's registered "+
-					"JWKS. You need to %s",
+					"JWKS. To fix this, %s",
 					short(kid), followKeys(c.Name))
 			}
 		}
@@ -53,6 +54,6 @@ func (c *cluster) outdatedKeys(now time.Time) error {
 	if at.IsZero() || now.Sub(at) > refusalTTL || len(c.keys.find(kid)) > 0 {
 		return nil
 	}
-	return fmt.Errorf("agents present tokens signed by key %s, which is not in the cluster's registered JWKS. You "+
-		"need to %s", short(kid), followKeys(c.Name))
+	return fmt.Errorf("agents present tokens signed by key %s, which is not in the cluster's registered JWKS. To fix "+
+		"this, %s", short(kid), followKeys(c.Name))
 }

@@ -39,7 +39,7 @@ func (v *Verifier) clusterOf(ctx context.Context, t *token) (*cluster, error) {
 	same := set.byIssuer[t.claims.Issuer]
 	t.noteUnknownKey(ctx, same, now)
 	if len(same) == 1 && same[0].isShownByAgent(ctx) {
-		same[0].outcomes.refuse(now, "their signing key %s is not registered. If the cluster has new keys, %s",
+		same[0].outcomes.refuse(now, "their key %s is unknown. If the cluster has new keys, %s",
 			short(t.kid), followKeys(same[0].Name))
 	}
 	return c, err
@@ -187,7 +187,7 @@ func (t *token) signedFor(candidates []*cluster) (out []*cluster) {
 }
 
 // alsoIssuer tells operators how to register a further issuer.
-const alsoIssuer = "repeat \"countersign kube add\" with --replace and one --issuer for each of the cluster's issuers"
+const alsoIssuer = "repeat \"countersign kube add\" with --replace and an --issuer for each issuer"
 
 // checkIssuer decides on a token that the cluster signed, but whose issuer is not registered for it.
 func (c *cluster) checkIssuer(ctx context.Context, issuer string) error {

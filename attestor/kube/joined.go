@@ -39,8 +39,7 @@ const (
 
 // joinAgain is the cure for a joined cluster whose token or rights are gone.
 func joinAgain(cluster string) string {
-	return "join the cluster again: `countersign kube join " +
-		shellword.Quote(cluster) + "`"
+	return "join the cluster again: `countersign kube join " + shellword.Quote(cluster) + "`"
 }
 
 // newJoinedClient returns a client for the record's API server and for no other. It calls token for each request,

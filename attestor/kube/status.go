@@ -248,7 +248,7 @@ func (s *outcomes) mismatch(now time.Time) error {
 	if s.why == "" || now.Sub(s.bad) > refusalTTL || !s.good.IsZero() && s.bad.Sub(s.good) < acceptanceGrace {
 		return nil
 	}
-	return fmt.Errorf("tokens from this cluster's pods are rejected (most recently at %s), because %s",
+	return fmt.Errorf("pod tokens are rejected (last at %s), because %s",
 		s.bad.UTC().Format(time.RFC3339), s.why)
 }
 
@@ -263,9 +263,8 @@ func (t *token) noteAudience(ctx context.Context, candidates []*cluster, now tim
 		refreshMissing(ctx, []*keySource{k}, t.kid)
 		if k.signed(t) {
 			c.outcomes.refuse(now,
-				"they are for audience %s, but the cluster is registered for %q. Change the tokens' audience (in the "+
-					"CSIDriver's tokenRequests and in serviceAccountToken volumes), or register the cluster with "+
-					"their audience",
+				"they are for audience %s, but the cluster is registered for %q. Change --audience, or the audience "+
+					"in the CSIDriver's tokenRequests and in serviceAccountToken volumes",
 				short(strings.Join(t.claims.Audience, " ")), c.Audience)
 		}
 	}

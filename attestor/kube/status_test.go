@@ -114,7 +114,7 @@ func TestStatusByTokens(t *testing.T) {
 	refused(newIssuer(t, "key-2", c.now).token(t))
 	r.awaitUnverified(t, "")
 	refused(signer.token(t, vault))
-	r.awaitUnverified(t, `for audience "vault", and it is registered for "countersign"`)
+	r.awaitUnverified(t, `for audience "vault", but the cluster is registered for "countersign"`)
 	if _, err := r.Verify(t.Context(), signer.token(t)); err != nil {
 		t.Fatal(err)
 	}

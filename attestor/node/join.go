@@ -107,11 +107,11 @@ func (t Token) MarshalJSON() ([]byte, error) {
 // FormatToken writes the token as one string, "cs1." and base64url of JSON, after the checks of ParseToken.
 func FormatToken(t Token) (string, error) {
 	if err := checkToken(t); err != nil {
-		return "", fmt.Errorf("making join token: %w", err)
+		return "", fmt.Errorf("creating the join token: %w", err)
 	}
 	b, err := json.Marshal(tokenJSON(t))
 	if err != nil {
-		return "", fmt.Errorf("making join token: %w", err)
+		return "", fmt.Errorf("creating the join token: %w", err)
 	}
 	s := tokenPrefix + base64.RawURLEncoding.EncodeToString(b)
 	if len(s) > MaxTokenString {
@@ -139,7 +139,7 @@ func ParseToken(s string) (Token, error) {
 	}
 	rest, ok := strings.CutPrefix(s, tokenPrefix)
 	if !ok {
-		return fail("it does not start with \"" + tokenPrefix + "\"")
+		return fail("it does not start with \"" + tokenPrefix + "\", as the tokens of this release do")
 	}
 	b, err := base64.RawURLEncoding.Strict().DecodeString(rest)
 	if err != nil {

@@ -64,7 +64,7 @@ func tarOf(out io.Writer, dir fs.FS, created time.Time) error {
 		case d.IsDir():
 			h.Typeflag, h.Name, h.Mode, h.Size = tar.TypeDir, path+"/", 0o755, 0
 		case !info.Mode().IsRegular():
-			return fmt.Errorf("%s is neither a file nor a folder", path)
+			return fmt.Errorf("%s is neither a file nor a directory", path)
 		}
 		if err := w.WriteHeader(h); err != nil || d.IsDir() {
 			return err

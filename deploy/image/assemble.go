@@ -73,7 +73,7 @@ func (p product) buildTags(root string) (string, error) {
 func buildBinary(ctx context.Context, o *options, p product, arch string) ([]byte, error) {
 	tags, err := p.buildTags(o.root)
 	if err != nil {
-		return nil, fmt.Errorf("building for %s: %w: check -root", arch, err)
+		return nil, fmt.Errorf("cannot build for %s (%w). Check -root", arch, err)
 	}
 	dir, err := os.MkdirTemp("", "image-")
 	if err != nil {
@@ -92,7 +92,7 @@ func buildBinary(ctx context.Context, o *options, p product, arch string) ([]byt
 	var log bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &log, &log
 	if err := cmd.Run(); err != nil {
-		return nil, fmt.Errorf("building for %s: %w\n%s", arch, err, log.Bytes())
+		return nil, fmt.Errorf("cannot build for %s: %w\n%s", arch, err, log.Bytes())
 	}
 	return os.ReadFile(out)
 }

@@ -515,7 +515,7 @@ func TestRefusals(t *testing.T) {
 		{[]string{"-version", "not a tag"}, "cannot be an image's tag"},
 		{[]string{"more"}, "unexpected argument"},
 		{[]string{"-pgo", "absent.pgo", "-out", t.TempDir(), "-version", "1"}, "absent.pgo"},
-		{[]string{"-root", t.TempDir(), "-out", t.TempDir(), "-version", "1"}, "building for amd64"},
+		{[]string{"-root", t.TempDir(), "-out", t.TempDir(), "-version", "1"}, "cannot build for amd64"},
 	} {
 		var log bytes.Buffer
 		if code := run(t.Context(), c.args, io.Discard, &log); code == 0 || !strings.Contains(log.String(), c.want) {

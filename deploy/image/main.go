@@ -105,7 +105,7 @@ func parse(ctx context.Context, args []string, stderr io.Writer) (*options, erro
 	}
 	for a := range strings.SplitSeq(archs, ",") {
 		if a != "amd64" && a != "arm64" {
-			return nil, fmt.Errorf("-arch %s: it is amd64 or arm64", a)
+			return nil, fmt.Errorf("-arch %s is not supported (expected amd64 or arm64)", a)
 		}
 		o.archs = append(o.archs, a)
 	}
@@ -121,7 +121,7 @@ func parse(ctx context.Context, args []string, stderr io.Writer) (*options, erro
 	if o.version == "" {
 		text, err := os.ReadFile(filepath.Join(o.root, "internal/version/VERSION"))
 		if err != nil {
-			return nil, fmt.Errorf("reading the version: %w: check -root, or give -version", err)
+			return nil, fmt.Errorf("cannot read the version (%w). Check -root, or give -version", err)
 		}
 		o.version = strings.TrimSpace(string(text))
 	}
@@ -138,7 +138,7 @@ func parse(ctx context.Context, args []string, stderr io.Writer) (*options, erro
 	}
 	n, err := strconv.ParseInt(seconds, 10, 64)
 	if err != nil || n < 0 {
-		return nil, fmt.Errorf("SOURCE_DATE_EPOCH %q: it is seconds since 1970", seconds)
+		return nil, fmt.Errorf("SOURCE_DATE_EPOCH %q must be a number of seconds since 1970", seconds)
 	}
 	o.created = time.Unix(n, 0).UTC()
 	return o, nil
@@ -157,7 +157,7 @@ func (o *options) tag() string {
 // line for each.
 func makeAll(ctx context.Context, o *options, stdout io.Writer) error {
 	if err := os.MkdirAll(o.out, 0o755); err != nil {
-		return fmt.Errorf("making -out: %w", err)
+		return fmt.Errorf("creating the -out directory: %w", err)
 	}
 	for _, p := range products() {
 		idx, err := makeImage(ctx, o, p)

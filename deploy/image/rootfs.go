@@ -40,7 +40,7 @@ func baseLayer(p product, created time.Time) (v1.Layer, error) {
 	if p.Roots {
 		roots, err := webRoots(created)
 		if err != nil {
-			return nil, fmt.Errorf("reading the web's roots: %w", err)
+			return nil, fmt.Errorf("reading the Web PKI root certificates: %w", err)
 		}
 		entries = append(entries, entry{path: "etc/ssl/", mode: 0o755}, entry{path: "etc/ssl/certs/", mode: 0o755},
 			entry{path: "etc/ssl/certs/ca-certificates.crt", mode: 0o644, data: roots})
@@ -68,7 +68,7 @@ func webRoots(now time.Time) ([]byte, error) {
 		n++
 	}
 	if n < 50 {
-		return nil, fmt.Errorf("only %d: that cannot be the whole list", n)
+		return nil, fmt.Errorf("found only %d root certificates, so the list must be incomplete", n)
 	}
 	return out.Bytes(), nil
 }

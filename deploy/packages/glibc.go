@@ -25,7 +25,7 @@ func glibcDependency(format string) string {
 func checkGlibc(program, oldest string) error {
 	f, err := elf.Open(program)
 	if err != nil {
-		return fmt.Errorf("reading %s: %w: make package builds it", program, err)
+		return fmt.Errorf("cannot read %s (%w). Build it with \"make package\"", program, err)
 	}
 	defer f.Close()
 	libraries, err := f.ImportedLibraries()
@@ -33,7 +33,7 @@ func checkGlibc(program, oldest string) error {
 		return fmt.Errorf("reading the libraries of %s: %w", program, err)
 	}
 	if !slices.Contains(libraries, "libc.so.6") {
-		return fmt.Errorf("%s is not linked with glibc: build it with CGO_ENABLED=1, on a system with glibc", program)
+		return fmt.Errorf("%s is not linked with glibc. Build it with CGO_ENABLED=1, on a system with glibc", program)
 	}
 	needs, err := f.DynamicVersionNeeds()
 	if err != nil {
@@ -42,7 +42,8 @@ func checkGlibc(program, oldest string) error {
 	for _, library := range needs {
 		for _, need := range library.Needs {
 			if !glibcHas(oldest, need.Dep) {
-				return fmt.Errorf("%s needs %s of %s, but the package promises glibc %s: build it on an older system",
+				return fmt.Errorf("%s needs %s of %s, but the package must run on glibc %s. Build it on an older "+
+					"system",
 					program, need.Dep, library.Name, oldest)
 			}
 		}

@@ -50,7 +50,8 @@ func run(args []string, stdout io.Writer) error {
 		return err
 	}
 	if o.stage == "" || o.out == "" || f.NArg() > 0 {
-		return fmt.Errorf("-stage and -out are needed, and no argument: make package sets them")
+		return fmt.Errorf("-stage and -out are required, and positional arguments are not accepted. Use \"make " +
+			"package\"")
 	}
 	o.created = time.Unix(*seconds, 0).UTC()
 	o.version = packageVersion(*described, o.created)
@@ -82,7 +83,8 @@ func run(args []string, stdout io.Writer) error {
 	}
 	for _, arch := range strings.Fields(*pkcs11) {
 		if !slices.Contains(variants, variant{arch: arch}) {
-			return fmt.Errorf("-pkcs11 %s: name it in -arch too, whose agent the package shares", arch)
+			return fmt.Errorf("-pkcs11 %s must also be listed in -arch, because the PKCS#11 package uses the agent "+
+				"from that build", arch)
 		}
 		variants = append(variants, variant{arch: arch, pkcs11: true})
 	}

@@ -103,9 +103,9 @@ func TestPrereleaseNamesHaveNoTilde(t *testing.T) {
 
 func TestRefusals(t *testing.T) {
 	for want, args := range map[string][]string{
-		"make package builds it": {"-stage", t.TempDir()},
-		"amd64 or arm64":         {"-stage", stage(t), "-arch", "386"},
-		"deb, rpm or tar.gz":     {"-stage", stage(t), "-format", "zip"},
+		`Build it with "make package"`: {"-stage", t.TempDir()},
+		"amd64 or arm64":               {"-stage", stage(t), "-arch", "386"},
+		"deb, rpm or tar.gz":           {"-stage", stage(t), "-format", "zip"},
 	} {
 		err := run(append(args, "-out", t.TempDir()), io.Discard)
 		if err == nil || !strings.Contains(err.Error(), want) {

@@ -47,7 +47,7 @@ func (o *options) own(name string) string {
 // files lists what all formats install.
 func (o *options) files(v variant) (out []file, err error) {
 	if v.arch != "amd64" && v.arch != "arm64" {
-		return nil, fmt.Errorf("-arch %s: it is amd64 or arm64", v.arch)
+		return nil, fmt.Errorf("-arch %s is not supported (expected amd64 or arm64)", v.arch)
 	}
 	program := filepath.Join(o.stage, v.arch, "countersign")
 	if v.pkcs11 {
@@ -71,7 +71,7 @@ func (o *options) files(v variant) (out []file, err error) {
 	} {
 		found, err := filepath.Glob(set.pattern)
 		if err != nil || len(found) == 0 {
-			return nil, fmt.Errorf("there is no %s: make package builds it", set.pattern)
+			return nil, fmt.Errorf("%s does not exist. Build it with \"make package\"", set.pattern)
 		}
 		for _, from := range found {
 			out = append(out, file{from, path.Join(set.folder, filepath.Base(from)), set.mode})
@@ -130,7 +130,7 @@ func (o *options) pack(w io.Writer, format string, v variant, all []file) (strin
 		folder := fileName(v.name() + "-" + o.version + "-linux-" + v.arch)
 		return folder + ".tar.gz", o.tarball(w, folder, all)
 	default:
-		return "", errors.New("the format is chart, deb, rpm or tar.gz")
+		return "", errors.New("the format must be chart, deb, rpm or tar.gz")
 	}
 	info := &nfpm.Info{
 		Name: v.name(), Arch: v.arch, Platform: "linux", Version: o.version, VersionSchema: "none",

@@ -33,7 +33,7 @@ func TestCheck(t *testing.T) {
 	)
 	for _, c := range [][2]string{
 		{"entries: {spiffe_id: " + id + ", selectors: ns:a}", "type:name:value"},
-		{"entries: {spiffe_id: " + id + ", selectors: unix:uid:1}", "an agent's word"},
+		{"entries: {spiffe_id: " + id + ", selectors: unix:uid:1}", "does not say which nodes"},
 		{"entries: {spiffe_id: spiffe://other.org/a, selectors: k8s:ns:a}", "example.org"},
 		{"entries: [" + ab + ", " + ba + "]", "f:1:11 defines the same entry"},
 		{"[{" + rule + ", ports: [1, 2]}, {" + rule + ", ports: [2, 1]}]", "defines the same intention"},

@@ -17,7 +17,7 @@ func Kinds() []*Kind {
 
 var (
 	managedBy = field{name: "managed_by", doc: "The record's owner. Usually --owner sets it."}
-	expiresAt = field{name: "expires_at", doc: "When the record ends, such as 2027-01-31T12:00:00Z."}
+	expiresAt = field{name: "expires_at", doc: "When the record expires, such as 2027-01-31T12:00:00Z."}
 	audience  = field{name: "audience", doc: "The audience that tokens must have. The default is countersign."}
 	jwks      = field{name: "jwks", doc: "A JSON Web Key Set, as text, that verifies tokens without the network."}
 	jwksURL   = field{name: "jwks_url", doc: "Where members fetch the key set, by HTTPS."}
@@ -25,10 +25,10 @@ var (
 )
 
 var kubeClusters = Kind{
-	Name: "kube_clusters", Noun: "kube cluster", defaults: &identity.KubeCluster{Audience: "countersign"},
+	Name: "kube_clusters", Noun: "Kubernetes cluster", defaults: &identity.KubeCluster{Audience: "countersign"},
 	fields: []field{
-		{name: "name", required: true, doc: "The name by which k8s:cluster selects it."},
-		{name: "issuer", required: true, doc: "The exact iss of its service account tokens."},
+		{name: "name", required: true, doc: "The cluster's name, as used in k8s:cluster selectors."},
+		{name: "issuer", required: true, doc: "The exact issuer (iss) of the cluster's service account tokens."},
 		{name: "other_issuers", doc: "Further issuers, while the cluster changes its issuer."},
 		audience, jwks, jwksURL, caPEM,
 		{name: "kubeconfig", doc: "The path of a kubeconfig on each member, in-cluster, or joined."},
@@ -38,7 +38,7 @@ var kubeClusters = Kind{
 		{name: "agent_accounts", doc: "Each NAMESPACE/SERVICEACCOUNT whose pods may be node agents."},
 		{
 			name: "default_id", required: true, none: true,
-			doc: "The path of a pod that has no entry, such as " + identity.DefaultKubeID + ", or none.",
+			doc: "The SPIFFE ID path for pods that match no entry, such as " + identity.DefaultKubeID + ", or none.",
 		},
 		managedBy,
 	},
@@ -50,13 +50,13 @@ var providers = Kind{
 	Name: "identity_providers", Noun: "identity provider",
 	defaults: &identity.Provider{Outlive: identity.DefaultOutlive},
 	fields: []field{
-		{name: "name", required: true, doc: "The name by which idp:name selects it."},
+		{name: "name", required: true, doc: "The provider's name, as used in idp:name selectors."},
 		{name: "preset", spell: typed.Word, doc: "A platform whose issuer and claims are known, such as github."},
-		{name: "issuer", doc: "The exact iss of its tokens."},
+		{name: "issuer", doc: "The exact issuer (iss) of the provider's tokens."},
 		audience, jwks, jwksURL, caPEM,
 		{name: "require", narrows: true, doc: "Conditions CLAIM=VALUE. A token must meet one for each claim."},
 		{name: "claims", narrows: true, doc: "The claims that become selectors. The default is all."},
-		{name: "login", doc: "People log in with it, and audience is then the OAuth client ID.", fields: []field{
+		{name: "login", doc: "Lets people log in. The audience is then the OAuth client ID.", fields: []field{
 			{name: "groups_claim", doc: "The claim whose values role bindings select. The default is groups."},
 			{name: "name_claim", doc: "The claim that names a person in audit records. The default is email."},
 			{name: "scopes", doc: "The scopes to request beside openid."},
@@ -65,8 +65,8 @@ var providers = Kind{
 			{name: "client_secret", doc: "The secret of a desktop client, if the provider demands one. It is public."},
 			{name: "allow_no_nonce", doc: "Accept logins without a nonce although the issuer also signs for jobs."},
 		}},
-		{name: "agents", doc: "The machines of a cloud may join as agents by its tokens. It needs that preset."},
-		{name: "outlive", doc: "How long an SVID may last after its token. The default is 1h."},
+		{name: "agents", doc: "Lets cloud machines join as agents with their tokens. Requires the cloud's preset."},
+		{name: "outlive", doc: "How long an SVID may stay valid after its token expires. The default is 1h."},
 		managedBy,
 	},
 	stored: []string{"since", "revision"},
@@ -75,10 +75,10 @@ var providers = Kind{
 var scopes = Kind{
 	Name: "scopes", Noun: "scope", defaults: &identity.Scope{},
 	fields: []field{
-		{name: "name", required: true, doc: "The name by which a role is limited to it."},
-		{name: "ids", spell: typed.ID, doc: "Its SPIFFE IDs, and patterns that end in /*."},
-		{name: "selectors", spell: typed.Selector, doc: "What its workloads must all have, such as k8s:ns:shop."},
-		{name: "secrets", doc: "The names of its secrets, and folders that end in a slash."},
+		{name: "name", required: true, doc: "The scope's name, which is used to limit a role to the scope."},
+		{name: "ids", spell: typed.ID, doc: "The scope's SPIFFE IDs, and patterns that end in /*."},
+		{name: "selectors", spell: typed.Selector, doc: "Selectors required of workloads, such as k8s:ns:shop."},
+		{name: "secrets", doc: "The scope's secret names, and prefixes that end in a slash."},
 		{name: "dns_names", spell: typed.Word, doc: "Its DNS names. *.DOMAIN stands for all names below DOMAIN."},
 		managedBy,
 	},
@@ -93,7 +93,7 @@ var roleBindings = Kind{
 		{name: "group", doc: "Their group, exactly as the provider's tokens have it."},
 		{name: "domain", doc: "Instead of a group, their hosted domain at Google (the claim hd)."},
 		{name: "email", doc: "Instead of a group, one address that the provider has verified."},
-		{name: "role", required: true, spell: typed.Word, choices: roles, doc: "Their admin role."},
+		{name: "role", required: true, spell: typed.Word, choices: roles, doc: "The admin role to grant."},
 		{name: "scope", doc: "The scope to which the role is limited. The default is the whole trust domain."},
 		managedBy,
 	},
@@ -108,8 +108,8 @@ var roles = []string{
 var federations = Kind{
 	Name: "federations", Noun: "federation", defaults: &identity.Federation{},
 	fields: []field{
-		{name: "trust_domain", required: true, spell: typed.TrustDomain, doc: "The partner's trust domain."},
-		{name: "url", required: true, doc: "The partner's bundle endpoint."},
+		{name: "trust_domain", required: true, spell: typed.TrustDomain, doc: "The federated trust domain."},
+		{name: "url", required: true, doc: "The URL of the federated trust domain's bundle endpoint."},
 		{
 			name: "profile", required: true, spell: typed.Word, doc: "How the endpoint is authenticated.",
 			choices: []string{identity.ProfileSPIFFE, identity.ProfileWeb},
@@ -127,7 +127,7 @@ var entries = Kind{
 		{name: "spiffe_id", required: true, spell: typed.ID, doc: "The SPIFFE ID, or a template of it."},
 		{
 			name: "selectors", required: true, narrows: true, spell: typed.Selector,
-			doc: "What a workload must all have, such as k8s:ns:shop.",
+			doc: "The selectors, such as k8s:ns:shop. A workload must match all of them.",
 		},
 		{name: "x509_ttl", doc: "The lifetime of X.509-SVIDs, such as 1h."},
 		{name: "jwt_ttl", doc: "The lifetime of JWT-SVIDs, such as 5m."},
@@ -146,7 +146,7 @@ var entries = Kind{
 		{name: "admin_role", spell: typed.Word, choices: roles, doc: "The admin role of whoever has the ID."},
 		{name: "admin_scope", doc: "The scope to which that role is limited. The default is the whole trust domain."},
 		{name: "admin", doc: "The same as admin_role: security."},
-		{name: "downstream", doc: "Whoever has the ID may have a certificate authority signed."},
+		{name: "downstream", doc: "Lets a workload with this ID get a CA certificate."},
 		expiresAt, managedBy,
 	},
 	stored: []string{"id", "power_since", "created_at", "revision"},
@@ -179,7 +179,7 @@ var acmeAccounts = Kind{
 var intentions = Kind{
 	Name: "intentions", Noun: "intention", defaults: &identity.Intention{},
 	fields: []field{
-		{name: "id", doc: "A name of your choice. Without one, the rule is known by what it says."},
+		{name: "id", doc: "A name of your choice. Without one, the intention is identified by its content."},
 		{name: "from", required: true, doc: "The caller's SPIFFE ID, or a pattern that ends in /*."},
 		{name: "to", required: true, doc: "The destination's SPIFFE ID, or a pattern that ends in /*."},
 		{
@@ -188,8 +188,8 @@ var intentions = Kind{
 		},
 		{name: "ports", narrows: true, doc: "The destination's ports. The default is all."},
 		{name: "http", narrows: true, doc: "The requests, such as GET /orders/*. The default is whole connections."},
-		{name: "shadow", doc: "The rule is evaluated and counted, and enforces nothing."},
-		{name: "note", doc: "Why the rule exists."},
+		{name: "shadow", doc: "The intention is evaluated and counted, but not enforced."},
+		{name: "note", doc: "Why the intention exists."},
 		expiresAt, managedBy,
 	},
 	stored: []string{"created_at", "revision"},
@@ -198,10 +198,10 @@ var intentions = Kind{
 var secretPolicies = Kind{
 	Name: "secret_policies", Noun: "secret policy", defaults: &secret.Policy{},
 	fields: []field{
-		{name: "prefix", required: true, doc: "A secret's name, or a folder that ends in a slash."},
+		{name: "prefix", required: true, doc: "A secret's name, or a prefix that ends in a slash."},
 		{name: "id", required: true, spell: typed.WholeID, doc: "A SPIFFE ID, or a pattern that ends in /*."},
 		{
-			name: "can", narrows: true, spell: typed.Word, doc: "The capabilities. A denial without any denies all.",
+			name: "can", narrows: true, spell: typed.Word, doc: "The capabilities. A deny policy with none denies all.",
 			choices: []string{
 				string(secret.Read), string(secret.Write), string(secret.List), string(secret.Encrypt),
 				string(secret.Decrypt), string(secret.Sign), string(secret.Verify), string(secret.HMAC),

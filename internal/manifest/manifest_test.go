@@ -193,7 +193,9 @@ func TestFaults(t *testing.T) {
 		"secret_policies: {prefix: a, id: b, deny: true, can: []}": {"f:1:54: the list is empty"},
 		"identity_providers: {name: a, jwks: {keys: []}}":          {"f:1:37: jwks must be the content"},
 		"identity_providers: {name: a, ca_pem: x}":                 {"f:1:39: ca_pem: "},
-		"kube_clusters: {name: a, issuer: b}":                      {"f:1:16: this kube cluster has no default_id"},
+		"kube_clusters: {name: a, issuer: b}": {
+			"f:1:16: this Kubernetes cluster has no default_id",
+		},
 	} {
 		var in Input
 		in.Read("f", []byte(text))

@@ -38,7 +38,8 @@ func (k *Kind) schema() object {
 	properties["accept"] = described(oneOrMany(object{"enum": rulefile.WarningNames()}, 0),
 		"The names of this record's warnings that do not stop --strict.")
 	if k == &intentions {
-		properties["revision"] = described(object{"type": "integer"}, "The rule must still exist at this revision.")
+		properties["revision"] = described(object{"type": "integer"}, "The intention must still exist at this "+
+			"revision.")
 		properties["created_at"] = described(object{}, "It is ignored.")
 	}
 	return s

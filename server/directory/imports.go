@@ -281,7 +281,7 @@ func (v *view) importFault(s *service) *imports.Fault {
 	case known.fault != nil:
 		return imports.Faultf(known.fault.Cure, "the import is not being updated, because %s", known.fault.Cause)
 	case known.stale:
-		return imports.Faultf("check the exporting cluster if the problem persists: `countersign check`",
+		return imports.Faultf("wait, or check the exporting cluster if the problem persists: `countersign check`",
 			"the import is not being updated, because the member that lists the exports of %s is not ready, or "+
 				"cannot watch that Kubernetes cluster", in.from)
 	}

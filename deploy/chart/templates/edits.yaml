@@ -23,22 +23,22 @@ spec:
       expression: object.metadata.?annotations[?'countersign.io/may-lose'].orValue('') == variables.id
     - name: how
       expression: >-
-        ' If they may lose it: kubectl annotate --overwrite workloadidentity ' + object.metadata.name + " countersign.io/may-lose='" + variables.id + "'"
+        ' To allow this change anyway, first run: kubectl annotate --overwrite workloadidentity ' + object.metadata.name + " countersign.io/may-lose='" + variables.id + "'"
     - name: pinned
       expression: >-
         object.spec.?namespaceSelector.?matchLabels[?'kubernetes.io/metadata.name'].hasValue()
         || object.spec.?namespaceSelector.?matchExpressions.orValue([]).exists(e, e.key == 'kubernetes.io/metadata.name')
   validations:
     - expression: object.spec.spiffeIDTemplate.split('/')[2] == variables.id.split('/')[2]
-      messageExpression: "'the members give no IDs of another trust domain, and ' + string(oldObject.status.podsMatched) + ' pods would lose ' + variables.id"
+      messageExpression: "'Countersign cannot issue IDs in another trust domain, so ' + string(oldObject.status.podsMatched) + ' pods would lose ' + variables.id"
     - expression: variables.may || object.spec.spiffeIDTemplate == variables.id
       messageExpression: >-
-        string(oldObject.status.podsMatched) + ' pods have ' + variables.id + ' and would lose it at once, though others may know them by it:'
-        + ' make a second WorkloadIdentity for the new ID, which they then have as well.' + variables.how
+        string(oldObject.status.podsMatched) + ' pods have ' + variables.id + ' and would lose it at once, although other workloads may depend on that ID.'
+        + ' To give the pods both IDs, create a second WorkloadIdentity for the new ID.' + variables.how
     - expression: variables.may || oldObject.spec.?keepDefaultID.orValue('') != 'First' || has(object.spec.keepDefaultID)
       messageExpression: >-
-        string(oldObject.status.podsMatched) + ' pods present their default ID and would lose it at once:'
-        + ' set keepDefaultID: Last first.' + variables.how
+        string(oldObject.status.podsMatched) + ' pods present their default ID and would lose it at once.'
+        + ' Before you remove the field, switch them to the new ID with keepDefaultID: Last.' + variables.how
     # What the new selectors ask for, those before asked for too.
     - expression: >-
         variables.may || ['podSelector', 'namespaceSelector'].all(s,
@@ -49,13 +49,13 @@ spec:
         && (e.operator == 'Exists' || o.operator == 'In' && o.values.all(v, v in e.values)))))
       messageExpression: >-
         'some of the ' + string(oldObject.status.podsMatched) + ' pods that have ' + variables.id
-        + ' could lose it, for the selectors ask for more than those before.' + variables.how
+        + ' could lose it, because the new selectors may exclude pods that match now.' + variables.how
     - expression: >-
         variables.pinned || object.spec.?dnsNames.orValue([]).all(n, n in oldObject.spec.?dnsNames.orValue([])
         || n.matches('(^|[.])[{]k8s:ns[}]([.]|$)') && (n.matches('(^|[.])[{]k8s:ns[}][.]svc([.]|$)') || !n.matches('[.]svc([.]|$)')))
       messageExpression: >-
-        'a DNS name of a service in another namespace is refused, and ' + string(oldObject.status.podsMatched) + ' pods would lose ' + variables.id
-        + ': write SERVICE.{k8s:ns}.svc'
+        'Countersign rejects a DNS name that could belong to another namespace, so ' + string(oldObject.status.podsMatched) + ' pods would lose ' + variables.id
+        + '. Write the name as SERVICE.{k8s:ns}.svc'
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

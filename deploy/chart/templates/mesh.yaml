@@ -81,7 +81,7 @@ spec:
         variables.both[0] == variables.both[1] && object.metadata.?finalizers == oldObject.metadata.?finalizers
         && object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences
       reason: Forbidden
-      message: the servers of the webhook may change nothing but its caBundle
+      message: Countersign is allowed to change only the caBundle of its webhook configuration
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -120,10 +120,10 @@ spec:
   validations:
     - expression: object.metadata.labels['countersign.io/mesh'] in ['permissive', 'strict']
       messageExpression: >-
-        'label countersign.io/mesh is "' + object.metadata.labels['countersign.io/mesh'] + '": want permissive or strict.'
-        + ' To leave the mesh: kubectl label namespace ' + object.metadata.name + ' countersign.io/mesh-'
+        'label countersign.io/mesh is "' + object.metadata.labels['countersign.io/mesh'] + '", but must be permissive or strict.'
+        + ' To leave the mesh, run: kubectl label namespace ' + object.metadata.name + ' countersign.io/mesh-'
     - expression: "!(object.metadata.name in ['kube-system', {{ include "countersign.webhook.exempt" . | replace `"` "'" }}])"
-      message: the pods of this namespace get no proxy, because the mesh needs them to start; leave the label countersign.io/mesh out
+      message: the pods of this namespace get no proxy, because the mesh itself depends on them. Do not set the label countersign.io/mesh on it
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

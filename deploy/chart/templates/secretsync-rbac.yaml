@@ -36,7 +36,7 @@ spec:
         object.type in ['Opaque', 'kubernetes.io/dockerconfigjson', 'kubernetes.io/tls']
         && object.metadata.?ownerReferences.orValue([]).exists(o, o.kind == 'SecretSync')
         && (oldObject == null || oldObject.metadata.?ownerReferences.orValue([]).exists(o, o.kind == 'SecretSync'))
-      message: Countersign writes only the Opaque, registry and TLS Secrets that a SecretSync owns
+      message: Countersign is allowed to write only the Opaque, registry and TLS Secrets that a SecretSync owns
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -26,8 +26,8 @@ spec:
     - expression: variables.before == '' || variables.after == '' || variables.before == variables.after
       reason: Forbidden
       message: >-
-        this belongs to an installation with another trust domain, which the change would break: correct trustDomain, or
-        uninstall first. If the installed value is the wrong one: kubectl delete validatingadmissionpolicybinding countersign-trust-domain
+        this object belongs to an installation with another trust domain, which the change would break. Correct trustDomain, or
+        uninstall first. If the installed trust domain is the wrong one, turn this check off: kubectl delete validatingadmissionpolicybinding countersign-trust-domain
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -559,8 +559,8 @@ spec:
     - expression: variables.there == '' || variables.here == '' || variables.here == variables.there
       reason: Forbidden
       messageExpression: >-
-        'namespace ' + variables.there + ' has the members of this cluster already, which a second installation would break. Uninstall those first; or delete namespace '
-        + variables.here + ' to give this one up (not by uninstall kube, which takes along what both share)'
+        'namespace ' + variables.there + ' has the members of this cluster already, and a second installation would break the first. Uninstall the first one, or abandon the second by deleting namespace '
+        + variables.here + '. Do not use "countersign uninstall kube" for the second, because that also removes the objects that both share'
 ---
 # Source: countersign/templates/once.yaml
 apiVersion: admissionregistration.k8s.io/v1
@@ -591,8 +591,8 @@ spec:
     - expression: variables.there == '' || variables.here == '' || variables.here == variables.there
       reason: Forbidden
       messageExpression: >-
-        'namespace ' + variables.there + ' has the agents of this cluster already, which a second installation would break. Uninstall those first; or delete namespace '
-        + variables.here + ' to give this one up (not by uninstall kube, which takes along what both share)'
+        'namespace ' + variables.there + ' has the agents of this cluster already, and a second installation would break the first. Uninstall the first one, or abandon the second by deleting namespace '
+        + variables.here + '. Do not use "countersign uninstall kube" for the second, because that also removes the objects that both share'
 ---
 # Source: countersign/templates/trustdomain.yaml
 apiVersion: admissionregistration.k8s.io/v1
@@ -623,8 +623,8 @@ spec:
     - expression: variables.before == '' || variables.after == '' || variables.before == variables.after
       reason: Forbidden
       message: >-
-        this belongs to an installation with another trust domain, which the change would break: correct trustDomain, or
-        uninstall first. If the installed value is the wrong one: kubectl delete validatingadmissionpolicybinding countersign-trust-domain
+        this object belongs to an installation with another trust domain, which the change would break. Correct trustDomain, or
+        uninstall first. If the installed trust domain is the wrong one, turn this check off: kubectl delete validatingadmissionpolicybinding countersign-trust-domain
 ---
 # Source: countersign/templates/once.yaml
 apiVersion: admissionregistration.k8s.io/v1
@@ -693,8 +693,9 @@ spec:
     - expression: "false"
       reason: Forbidden
       messageExpression: >-
-        (request.resource.resource == 'namespaces' ? 'the CA goes for good with this namespace and its volumes' : 'every resource of this kind goes with its definition')
-        + ': countersign uninstall kube prints what may go. If this is to go too: kubectl label ' + request.resource.resource + ' ' + oldObject.metadata.name + ' countersign.io/keep-'
+        (request.resource.resource == 'namespaces' ? 'deleting this namespace and its volumes would permanently destroy the Countersign CA' : 'deleting this CRD would also delete every resource of its kind')
+        + '. To uninstall and keep the data, delete only the objects that "countersign uninstall kube" prints.'
+        + ' To delete this object too, first run: kubectl label ' + request.resource.resource + ' ' + oldObject.metadata.name + ' countersign.io/keep-'
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

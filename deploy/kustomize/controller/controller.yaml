@@ -231,8 +231,8 @@ spec:
     - expression: variables.there == '' || variables.here == '' || variables.here == variables.there
       reason: Forbidden
       messageExpression: >-
-        'namespace ' + variables.there + ' has the controller of this cluster already, which a second installation would break. Uninstall those first; or delete namespace '
-        + variables.here + ' to give this one up (not by uninstall kube, which takes along what both share)'
+        'namespace ' + variables.there + ' has the controller of this cluster already, and a second installation would break the first. Uninstall the first one, or abandon the second by deleting namespace '
+        + variables.here + '. Do not use "countersign uninstall kube" for the second, because that also removes the objects that both share'
 ---
 # Source: countersign/templates/once.yaml
 apiVersion: admissionregistration.k8s.io/v1

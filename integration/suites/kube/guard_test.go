@@ -51,7 +51,7 @@ func TestDeletedByThePipe(t *testing.T) {
 	m.Refuses("kubectl delete namespace countersign --dry-run=server", "uninstall kube")
 	for i := range 2 {
 		_, faults, err := m.Run(strings.Replace(install, "kubectl apply", "kubectl delete", 1))
-		if err == nil || strings.Count(faults, "countersign uninstall kube prints what may go") != 6 {
+		if err == nil || strings.Count(faults, "To uninstall and keep the data, delete only") != 6 {
 			t.Errorf("delete %d: %v: %s", i+1, err, faults)
 		}
 		var space corev1.Namespace

@@ -391,24 +391,24 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 		{"another ID", object{"spiffeIDTemplate": id("/new/{k8s:ns}/web")}, "1 pods have " + id(had)},
 		{
 			"another trust domain", object{"spiffeIDTemplate": "spiffe://elsewhere.org/a/{k8s:ns}"},
-			"no IDs of another trust domain",
+			"cannot issue IDs in another trust domain",
 		},
 		{"another label",
-			object{"podSelector": object{"matchLabels": object{"app": "api"}}}, "ask for more"},
+			object{"podSelector": object{"matchLabels": object{"app": "api"}}}, "may exclude pods"},
 		{
 			"one label more",
 			object{"podSelector": object{"matchLabels": object{"app": "web",
 				"tier": "front"}}},
-			"ask for more",
+			"may exclude pods",
 		},
 		{
 			"a namespace's label",
 			object{"namespaceSelector": object{"matchLabels": object{"team": "red"}}},
-			"ask for more",
+			"may exclude pods",
 		},
 		{"other values", object{"podSelector": in("api", "db")}, "countersign.io/may-lose='" + id(had) +
 			"'"},
-		{"another's DNS name", object{"dnsNames": []string{"db.prod.svc"}}, "service in another namespace"},
+		{"another's DNS name", object{"dnsNames": []string{"db.prod.svc"}}, "could belong to another namespace"},
 		{"a DNS name", object{"dnsNames": []string{"web.{k8s:ns}.svc", "{k8s:ns}.example.org"}}, ""},
 		{"the default ID first", object{"keepDefaultID": "First"}, ""},
 		{"no default ID, at once", nil, "keepDefaultID: Last"},
@@ -417,7 +417,7 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 		{"a value more", object{"podSelector": in("web", "api")}, ""},
 		{"yet one more", object{"podSelector": in("web", "api", "db")}, ""},
 		{"any value", object{"podSelector": whatever}, ""},
-		{"a value again", object{"podSelector": in("web")}, "ask for more"},
+		{"a value again", object{"podSelector": in("web")}, "may exclude pods"},
 	} {
 		err := put(c.edit)
 		if (err == nil) != (c.says == "") || err != nil && !strings.Contains(err.Error(), c.says) {

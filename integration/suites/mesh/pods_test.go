@@ -131,7 +131,7 @@ func meshAdmission(p *meshPlay) {
 			containers: []string{container("main", toolsImage, c.container, "/pod", "pause")},
 		}.manifest(p.NS), "kubectl apply -f -"), c.says)
 	}
-	refused("kubectl label --overwrite namespace "+p.NS+" countersign.io/mesh=on", "want permissive or strict")
+	refused("kubectl label --overwrite namespace "+p.NS+" countersign.io/mesh=on", "must be permissive or strict")
 }
 
 func meshListeners(p *meshPlay) {

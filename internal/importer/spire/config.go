@@ -259,7 +259,7 @@ func (c *settings) federation(f importer.Section) {
 		for _, name := range partners.Keys() {
 			for _, partner := range partners.Sections(name) {
 				c.report.Leave(f.Name("federates_with."+name), "federations are not set in the configuration file. "+
-					"To add this one, run countersign federation create %s", federationArguments(name, partner))
+					"Add this one with countersign federation create %s", federationArguments(name, partner))
 			}
 		}
 	}

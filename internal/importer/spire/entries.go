@@ -177,8 +177,8 @@ func (t *translation) add(e *entry) error {
 				t.report.Leave(e.name(), "%s", importer.Reason(err))
 				continue
 			}
-			notes = append(notes, "as in SPIRE, a pod of any namespace can match and get the common name, so "+
-				"allow_chosen_names is set")
+			notes = append(notes, "allow_chosen_names is set because, as in SPIRE, a pod in any namespace can match "+
+				"the entry and get its common name")
 		}
 		key := fmt.Sprintf("%s %q", ours.SPIFFEID, ours.Selectors)
 		if before := t.written[key]; before != nil {
@@ -190,7 +190,8 @@ func (t *translation) add(e *entry) error {
 		}
 		t.written[key], t.out = &ours, append(t.out, &ours)
 		if pods && kind == "x509pop" {
-			notes = append(notes, "its agents serve pods only if members have the setting x509pop.kube_cluster")
+			notes = append(notes, "the entry's x509pop agents serve pods only if the members have the setting "+
+				"x509pop.kube_cluster")
 		}
 		if s.cluster != "" && !pods {
 			notes = append(notes, "the entry has no k8s: selector, so it matches processes on the nodes, and no pod")

@@ -174,9 +174,11 @@ func TestEntriesSelectTheSameWorkloads(t *testing.T) {
 		"template in DNS name": {
 			rows: []string{db, row("/a", "/db1", "unix:uid:1", `"dns_names":["{unix:user}"]`)}, leftOut: "DNS name",
 		},
-		"reserved ID": {rows: []string{db, row("/countersign/a", "/db1", "unix:uid:1")}, leftOut: "cluster's own"},
-		"stored":      {rows: []string{db, row("/a", "/db1", "unix:uid:1", `"store_svid":true`)}, leftOut: "store_"},
-		"admin":       {rows: []string{db, row("/a", "/db1", "unix:uid:1", `"admin":true`)}, leftOut: "--admin-role"},
+		"reserved ID": {
+			rows: []string{db, row("/countersign/a", "/db1", "unix:uid:1")}, leftOut: "reserved for Countersign",
+		},
+		"stored": {rows: []string{db, row("/a", "/db1", "unix:uid:1", `"store_svid":true`)}, leftOut: "store_"},
+		"admin":  {rows: []string{db, row("/a", "/db1", "unix:uid:1", `"admin":true`)}, leftOut: "--admin-role"},
 		"downstream": {
 			rows:    []string{db, row("/a", "/db1", "unix:uid:1", `"downstream":true`)},
 			options: Options{AdminRole: identity.AdminSecurity}, leftOut: "--downstream",
@@ -184,7 +186,7 @@ func TestEntriesSelectTheSameWorkloads(t *testing.T) {
 		"admin on any machine": {
 			rows:    []string{row("/a", "/n", "unix:uid:1", `"admin":true`)},
 			options: Options{AdminRole: identity.AdminReader, Parents: []string{td + "/n=agent:kind:join_token"}},
-			leftOut: "rest on a join token",
+			leftOut: "anyone who can create join tokens",
 		},
 		"hidden by a hint": {
 			rows: []string{db, hinted("/new", "/db1", 9, "unix:gid:1"), hinted("/old", "/db1", 8, "unix:uid:1")},
@@ -308,7 +310,7 @@ func TestEntriesRefuseBadInput(t *testing.T) {
 	refused([]byte(strings.Replace(string(data), "example.org", "other.org", 1)), Options{}, "trust domain")
 	for flag, want := range map[string]string{
 		"ops":                       "expected SPIFFE-ID=SELECTOR",
-		td + "/ops=":                "want type:name:value",
+		td + "/ops=":                "must have the form type:name:value",
 		td + "/ops=unix:uid:0":      "does not select machines",
 		td + "/ops=k8s:node-name:n": "Add k8s:cluster",
 		td + "/opps=agent:kind:tpm": "no entry in the file has this parent",

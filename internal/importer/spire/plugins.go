@@ -46,7 +46,7 @@ func (c *settings) serverPlugin(name string, data importer.Section) bool {
 	case "upstreamauthority.vault":
 		c.vault(data)
 	case "upstreamauthority.gcp_cas":
-		c.report.Leave(data.Path, "name the authority in ca.upstream.google.authority (docs/UPSTREAM.md)")
+		c.report.Leave(data.Path, "set ca.upstream.google.authority to the CA's resource name (docs/UPSTREAM.md)")
 	case "upstreamauthority.spire":
 		c.report.Leave(data.Path, "SPIRE cannot be the upstream CA, but another Countersign cluster can "+
 			"(docs/UPSTREAM.md)")

@@ -65,7 +65,7 @@ func (p Problem) Fault(name mesh.Service, from Source, importer spiffeid.TrustDo
 	case NoProxy:
 		return Faultf(look, "not every pod of %s in %s has a proxy for the port", name, from)
 	case NotFederated:
-		return Faultf("in the exporting trust domain, "+HowToFederate,
+		return Faultf("go to the exporting trust domain and "+HowToFederate,
 			"the pods of %s in %s do not federate with %s", name, from, importer)
 	}
 	return Faultf(look, "%s cannot be called in %s", name, from)

@@ -41,7 +41,7 @@ func TestDecode(t *testing.T) {
 		{"east.org/db", "east.org.example.org/db", "not a valid workload ID"},
 		{"east.org/db", "east.org", "not a valid workload ID"},
 		{"east.org/db", "east.org/" + strings.Repeat("x", maxIDBytes), "not a valid workload ID"},
-		{"db.shop", "db", "want SERVICE.NAMESPACE"},
+		{"db.shop", "db", "must have the form SERVICE.NAMESPACE"},
 		{"gw.east.org:443", "gw.east.org", "HOST:PORT"},
 		{"gw.east.org", "LocalHost.", "HOST:PORT"},
 		{"gw.east.org", "127.0.0.1", "HOST:PORT"},

@@ -23,7 +23,7 @@ func containerOf(raw []byte) string {
 	case sequence && bytes.Contains(head, []byte(oidSignedData)):
 		return "the file is PKCS#7 (.p7b). To convert it to PEM, run: `openssl pkcs7 -inform der -print_certs -in FILE`"
 	case sequence && bytes.Contains(head, []byte(oidData)):
-		return "the file is PKCS#12 (.pfx, .p12). To convert it to PEM, run: `openssl pkcs12 -nodes -in FILE`"
+		return "the file is PKCS#12 (.pfx, .p12). To convert it to PEM, run: `openssl pkcs12 -nodes -in FILE -out NEW`"
 	case bytes.HasPrefix(head, []byte("\xfe\xed\xfe\xed")):
 		return "the file is a Java key store. To print its certificates as PEM, run: `keytool -list -rfc -keystore " +
 			"FILE`"

@@ -48,7 +48,7 @@ func WarnOfDamage(log *slog.Logger, setting, path string) {
 		log.Warn("a file with certificates is damaged", "setting", setting, "file", path, "error", err)
 	}
 	if err := outOfDate(certs, strings.HasSuffix(setting, "cert_file"), time.Now()); err != nil {
-		log.Warn("a certificate has expired or is not valid yet: replace it, or check the clock",
+		log.Warn("a certificate has expired or is not valid yet; replace it, or check the clock",
 			"setting", setting, "file", path, "error", err)
 	}
 }

@@ -53,8 +53,8 @@ func needStrict(ctx context.Context, conn grpc.ClientConnInterface, level uint32
 		return fmt.Errorf("checking whether every member supports --strict: %w", api.FromStatus(err))
 	}
 	if st.Level < level {
-		return fmt.Errorf("%w: --strict is not available until the upgrade of all members is finished. Nothing was "+
-			"changed. To see their versions, run: `countersign cluster status`", identity.ErrPrecondition)
+		return fmt.Errorf("%w: --strict is not available until the upgrade of all members is finished, so nothing "+
+			"was changed. To see the members' versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	return nil
 }

@@ -84,7 +84,8 @@ func Intentions(files []File, o Options) ([]*identity.Intention, *importer.Repor
 		}
 	}
 	if len(destinations) == 0 {
-		return nil, nil, importer.Invalid("the files have no ServiceIntentions and no service-intentions entry")
+		return nil, nil, importer.Invalid("the files have no ServiceIntentions resource and no service-intentions " +
+			"config entry")
 	}
 	if o.DefaultAllow {
 		// The default must reach no further than a * in the files, or it would undo a deny with one.
@@ -130,7 +131,7 @@ func (t *translation) readFlags() error {
 		s := service{t.TrustDomain.Name(), namespace, name}
 		id, err := identity.ParseWorkloadID(t.TrustDomain, text)
 		if err == nil && (s.exactParts() < 2 || t.ids[s] != "") {
-			err = importer.Invalid("name each service once, without a wildcard")
+			err = importer.Invalid("each service must be listed only once, and its name cannot be a wildcard")
 		}
 		if err == nil {
 			err = t.learn(s)

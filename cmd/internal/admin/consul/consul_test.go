@@ -215,7 +215,7 @@ func TestIntentionsRefuseBadInput(t *testing.T) {
 	o.Services = []string{"web=spiffe://example.org/ns/default/sa/api"}
 	refused(good, o, "would also match")
 	o.Services = []string{"web=spiffe://other.org/web"}
-	refused(good, o, "not of trust domain")
+	refused(good, o, "not in trust domain")
 	o.Services, o.Peers = nil, []string{"far=example.org"}
 	refused(good, o, "a different trust domain")
 	o.Peers, o.Namespace = nil, "shop"

@@ -65,7 +65,7 @@ func Run(ctx context.Context, cfg Config) (*contexts.Context, *adminv1.LogInResp
 	}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return nil, nil, fmt.Errorf("making a key: %w", err)
+		return nil, nil, fmt.Errorf("generating a private key for the session: %w", err)
 	}
 	req := &adminv1.LogInRequest{Provider: provider.Name}
 	if req.PublicKey, err = x509.MarshalPKIXPublicKey(key.Public()); err != nil {

@@ -69,7 +69,7 @@ func (p *parser) path(at *yaml.Node, path string, n *yaml.Node) {
 	}
 	for key, value := range pairs(data) {
 		if key.Value == "" || isNull(value) {
-			p.note(key, name, "this field is null or has no name, so NAME#FIELD treats it as absent")
+			p.note(key, name, "this field is null or has no name, so it cannot be read as NAME#FIELD")
 		}
 	}
 	// Keys are sorted and white space is dropped, so that the same data always gives the same bytes.

@@ -96,7 +96,8 @@ func (im Importer) Plan(ctx context.Context, secrets []secretfile.Secret, replac
 		default:
 			got, err := client.Call(ctx, im.Limit, im.Client.GetSecret, &secretv1.GetRequest{Name: s.Name})
 			if err != nil {
-				return nil, within(err, "nothing was written: comparing "+s.Name)
+				return nil, within(err, "nothing was written, because "+s.Name+" could not be compared with the "+
+					"stored secret")
 			}
 			if st.Action, st.after = Overwrite, got.Version; bytes.Equal(got.Value, s.Value) {
 				st.Action = Unchanged
@@ -120,7 +121,7 @@ func (im Importer) Write(ctx context.Context, steps []Step) error {
 		return err
 	})
 	if err != nil {
-		return within(err, fmt.Sprintf("at least %d of %d secrets were written (repeat the import for the rest)",
+		return within(err, fmt.Sprintf("at least %d of %d secrets were written, so repeat the import for the rest",
 			done, all))
 	}
 	return nil
