@@ -73,7 +73,7 @@ func TestBundleReports(t *testing.T) {
 	}{
 		{"home", false, "", false}, // another controller's
 		{"full", true, "exceeded quota", false},
-		{"other", false, "another trust domain's (else.org)", false},
+		{"other", false, "another trust domain (else.org)", false},
 		{"good", false, "", true},
 	} {
 		_, err := r.Reconcile(t.Context(), requestFor(step.namespace))

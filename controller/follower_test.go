@@ -307,7 +307,7 @@ func TestIdentitiesConflict(t *testing.T) {
 			&adminv1.Entry{
 				SpiffeId: "spiffe://example.org/apps/shop/web", ManagedBy: "workloadidentity/west/web",
 				CreatedAt: api.TimeToWire(born().Add(-time.Hour)),
-			}, reasonConflict, "of workloadidentity/west/web",
+			}, reasonConflict, "managed by workloadidentity/west/web",
 		},
 		"a younger one": {
 			&adminv1.Entry{

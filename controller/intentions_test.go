@@ -274,7 +274,7 @@ func TestIntentionChangesByHand(t *testing.T) {
 
 		wide.Action, wide.ManagedBy, wide.ExpiresAt = identity.Deny, "", w.now.Add(time.Hour)
 		byHand("stop", new(wide))
-		w.shows("a", "Beaten Ready Delivered", "rule stop denies")
+		w.shows("a", "Beaten Ready Delivered", "intention stop denies")
 		byHand("stop", nil)
 		w.shows("a", "Allows Ready Delivered")
 		byHand("stop", new(wide))
@@ -381,7 +381,7 @@ func TestIntentionFollowsOwnership(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.holds("allow web /apps/shop/*", "deny web *")
-	w.shows("d", "Denies Ready Delivered", "not ~/apps/shop/*, which Intention a opens")
+	w.shows("d", "Denies Ready Delivered", "not ~/apps/shop/*, to which Intention a allows")
 	if w.give("/apps/bank/vault", "k8s:ns:bank"); len(w.queue) > 0 {
 		t.Errorf("an unrelated entry enqueues %v", w.queue)
 	}

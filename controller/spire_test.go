@@ -273,7 +273,7 @@ func TestStaticEntries(t *testing.T) {
 	said := w.has("/web k8s:ns:shop", pg)
 	for _, want := range []string{
 		"node alias", "--admin-role", "spire.parents", "store_svid", "below /spire", "spire.ignoreAgentAccount",
-		"Change one of the hints",
+		"change one of the hints",
 	} {
 		if !strings.Contains(said, want) {
 			t.Errorf("the events lack %q:\n%s", want, said)

@@ -53,7 +53,7 @@ func TestJoinedKeysFollowAndOutlastTheToken(t *testing.T) {
 		t.Errorf("a stored key, while the API server refuses the members: %v", err)
 	}
 	err := verify(next)
-	if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "countersign kube join edge again") {
+	if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "`countersign kube join edge`") {
 		t.Fatalf("a new key, while the API server refuses the members: %v", err)
 	}
 	noLeak(t, err.Error()+r.log.String(), []byte("a-token-that-has-lapsed"))

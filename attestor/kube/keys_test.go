@@ -76,7 +76,7 @@ func TestFetchedJWKS(t *testing.T) {
 	// A new key of the cluster is seen at once, unless the last fetch was very recent.
 	k.publish(jwksOf(t, two))
 	if _, err := r.Verify(t.Context(), two.token(t)); !errors.Is(err, identity.ErrUnauthenticated) ||
-		!strings.Contains(err.Error(), `"key-2" is not among the 1`) {
+		!strings.Contains(err.Error(), `"key-2" is not in the JWKS (1 key)`) {
 		t.Errorf("within the interval: %v", err)
 	}
 	c.add(10 * time.Second)
@@ -159,10 +159,10 @@ func TestHostileJWKSEndpoint(t *testing.T) {
 		"100 MiB": {endless(100 << 20), "larger than 1048576 bytes"},
 		"too many": {func(w http.ResponseWriter, r *http.Request) {
 			fmt.Fprintf(w, `{"keys":[{}%s]}`, strings.Repeat(",{}", 256))
-		}, "257 keys"},
+		}, "many keys (257"},
 		"redirects": {func(w http.ResponseWriter, r *http.Request) {
 			http.Redirect(w, r, elsewhere.URL+"/keys", http.StatusFound)
-		}, "redirects (302)"},
+		}, "redirects (HTTP 302)"},
 		"forbidden": {
 			func(w http.ResponseWriter, r *http.Request) { w.WriteHeader(403) }, "service-account-issuer-discovery",
 		},

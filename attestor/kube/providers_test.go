@@ -144,7 +144,7 @@ func TestProviderKeysChange(t *testing.T) {
 	r.ahead.Add(int64(maxKeyAge - time.Hour))
 	r.want(t, token, nil, "")
 	r.ahead.Add(int64(2 * time.Hour))
-	r.want(t, token, identity.ErrUnavailable, "answers 403")
+	r.want(t, token, identity.ErrUnavailable, "returned HTTP 403")
 	r.ci.ServeKeys(nil)
 	r.ahead.Add(int64(time.Hour))
 	r.want(t, token, nil, "")

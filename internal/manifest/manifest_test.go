@@ -180,11 +180,11 @@ func TestSchema(t *testing.T) {
 func TestFaults(t *testing.T) {
 	const entry = "entries:\n- spiffe_id: a\n  selectors: b\n"
 	for text, want := range map[string][]string{
-		"":                                      {"f: it is empty"},
+		"":                                      {"f: the file is empty"},
 		"entries: a":                            {"f:1:10: expected a mapping"},
 		"entries: [\n":                          {"f: not YAML or JSON: line 1"},
 		"apiVersion: v1":                        {"f:1:1: this is a Kubernetes resource"},
-		"entrys: []":                            {`f:1:1: unknown field "entrys", perhaps entries`},
+		"entrys: []":                            {`f:1:1: unknown field "entrys" (perhaps entries)`},
 		entry + "  x509_ttl: 60\n  admin: 2":    {"f:4:13: x509_ttl: ", "f:5:10: \"2\": expected true or false"},
 		entry + "  admin_role:\n- selectors: b": {"f:4:14: the value is empty", "f:5:3: this entry has no spiffe_id"},
 		entry + "  selectors: c":                {"f:4:3: field selectors is given twice"},
