@@ -200,7 +200,7 @@ func GoneError(a *identity.Agent) error {
 			"--banned %s`", identity.RefusedBanned, a.ID, a.ID)
 	}
 	if a.Banned {
-		return fmt.Errorf("%w: agent %s is banned permanently. If you trust its node again, %s",
+		return fmt.Errorf("%w: agent %s is banned. If you trust its node again, %s",
 			identity.RefusedBanned, a.ID, NewTokenAdvice(a))
 	}
 	return fmt.Errorf("%w: %s", identity.RefusedAgentGone, goneAdvice(a.ID))

@@ -101,7 +101,7 @@ func (q *inquiry) membership() error {
 		return nil
 	}
 	if !q.p.isMember() || q.p.ID.TrustDomain() != q.cfg.TrustDomain {
-		return fmt.Errorf("%w: the call is for members only", identity.ErrDenied)
+		return fmt.Errorf("%w: this call is for members only (the servers of the CA cluster)", identity.ErrDenied)
 	}
 	name := MemberName(q.p.ID)
 	for _, m := range q.cfg.State.Members() {
@@ -110,9 +110,9 @@ func (q *inquiry) membership() error {
 		}
 		// A removed member's certificate must not pass for a later member with the same name.
 		if len(m.Key) > 0 && !bytes.Equal(m.Key, q.p.Key) {
-			return fmt.Errorf("%w: the persistent key of %s differs from the registered one. It is an earlier member "+
-				"with that name, or has lost its member.key. Remove the member and join it again. To remove it, run: "+
-				"`countersign cluster remove %s`",
+			return fmt.Errorf("%w: the persistent key of %s differs from the registered one. If the caller is an "+
+				"earlier member with that name, shut it down. If the current member lost its member.key, remove it "+
+				"and join it again. To remove it, run: `countersign cluster remove %s`",
 				identity.ErrDenied, q.p.ID, name)
 		}
 		return nil

@@ -15,7 +15,7 @@ type RoleError struct {
 }
 
 func (e *RoleError) Error() string {
-	return fmt.Sprintf("%v: %s needs the role %s, and %s has the role %s",
+	return fmt.Sprintf("%v: the API call %s needs the role %s, but %s has the role %s",
 		identity.RefusedNoRole, e.Call, e.Need, e.Caller, e.Has)
 }
 

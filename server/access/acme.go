@@ -34,8 +34,9 @@ func (s *Service) CheckACMEAccount(a *identity.ACMEAccount) error {
 func keyedByOthers(a *identity.ACMEAccount) bool { return a.KeyID != "" && !a.BySecurity }
 
 func rekeyAdvice(a *identity.ACMEAccount) string {
-	return fmt.Sprintf("the key of ACME account %s was given to an admin without the role security. To replace the "+
-		"key, run with that role: `countersign acme account rekey %s`", a.Name, shellword.Quote(a.Name))
+	return fmt.Sprintf("the key of ACME account %s was given to an admin without the role security. An admin with "+
+		"that role can replace the key, which also removes the account's clients: `countersign acme account rekey %s`",
+		a.Name, shellword.Quote(a.Name))
 }
 
 // checkGuardOfAccounts refuses a guard that would take the ID from the clients of an account.

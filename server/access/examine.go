@@ -55,8 +55,8 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 				continue
 			}
 			x.Add(checkup.Error, "entry "+e.ID, fmt.Sprintf("the entry issues %s, which has admin or downstream "+
-				"privileges, but %s. The entry works only for Kubernetes clusters and agents that were registered "+
-				"before the upgrade",
+				"privileges. It works only for Kubernetes clusters and agents that were registered before the "+
+				"upgrade, because %s",
 				e.SPIFFEID, why), s.tighteningAdvice(e))
 		}
 		if after = next; after == "" {

@@ -150,9 +150,8 @@ func (s *Service) CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.S
 			return fmt.Errorf("%w: the entry cannot issue the admin ID %s, because %s",
 				identity.ErrDenied, id, why)
 		} else if why != "" && !s.predatesLevel3(sel) {
-			return fmt.Errorf("%w: the entry cannot issue %s, the ID of an admin or a downstream cluster, because "+
-				"%s. Such an entry works only for Kubernetes clusters and agents that were registered before the "+
-				"upgrade. For details, run: `countersign check`",
+			return fmt.Errorf("%w: the entry can issue the privileged ID %s only for Kubernetes clusters and agents "+
+				"that were registered before the upgrade, because %s. For details, run: `countersign check`",
 				identity.ErrDenied, id, why)
 		}
 	}

@@ -354,7 +354,7 @@ func (s *Service) addKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 // and gets no details until its token is authenticated.
 func (s *Service) VerifyPod(ctx context.Context, token []byte, name string) (*kube.Claims, error) {
 	if s.cfg.Home.API == nil || !s.cfg.Home.Forms {
-		return nil, fmt.Errorf("%w: new members cannot join with a service account token. Set "+
+		return nil, fmt.Errorf("%w: this member does not admit new members by service account token. Set "+
 			"kubernetes.stateful_set on all members, or create a join token: `countersign token create --server`",
 			identity.ErrPrecondition)
 	}

@@ -96,7 +96,7 @@ func issueTokens[P preparedToken](ctx context.Context, s *Service, who rpc.Call,
 	if req.only != "" {
 		grants = slices.DeleteFunc(grants, func(g grant) bool { return g.ID.String() != req.only })
 		if len(grants) == 0 {
-			return fmt.Errorf("%w: the workload is not entitled to %q", identity.RefusedNoEntry, req.only)
+			return fmt.Errorf("%w: the workload is not entitled to the SPIFFE ID %q", identity.RefusedNoEntry, req.only)
 		}
 	}
 	step := trace.Step(ctx, "member.prepare")

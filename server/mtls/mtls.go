@@ -314,8 +314,8 @@ func verifyPinned(raw [][]byte, pin string, td spiffeid.TrustDomain) error {
 		}
 		return checkMember(id, "")
 	}
-	return fmt.Errorf("no certificate in the server's chain matches the CA pin %s. Check that the join token and the "+
-		"server address are for the same cluster", pin)
+	return fmt.Errorf("no certificate in the server's chain matches the CA pin %s. Check that the server address is "+
+		"for the cluster that the pin or join token came from", pin)
 }
 
 func checkMember(id spiffeid.ID, want string) error {

@@ -73,8 +73,8 @@ func (s *Service) StoreBundle(ctx context.Context, f identity.Federation,
 	}
 	if f.Bundle != nil && f.Bundle.Sequence == next.Sequence && !f.Bundle.SameKeys(&next) {
 		warning = fmt.Sprintf(
-			"the partner changed its bundle but not its sequence number, %d, "+
-				"so an older bundle could be mistaken for a newer one",
+			"the federated trust domain changed its bundle but not its sequence number (%d), so an older bundle "+
+				"could be mistaken for a newer one",
 			next.Sequence)
 		s.cfg.Log.Warn("a federated bundle changed, but its sequence number did not: tell the partner's operators",
 			"trust_domain", f.TrustDomain, "sequence", next.Sequence)
@@ -128,8 +128,8 @@ func sharedKey(td string, b *identity.FederatedBundle, otherName string, other *
 	if other == nil {
 		return ""
 	}
-	const format = "the bundle of %q contains %s that also belongs to %q, so either trust domain could impersonate " +
-		"the other. Check the endpoint URL"
+	const format = "the bundle of %q contains %s that also belongs to %q. The owner of that key could impersonate " +
+		"workloads of both trust domains. Check the endpoint URL"
 	for _, der := range b.X509 {
 		if slices.ContainsFunc(other.X509, func(x []byte) bool { return bytes.Equal(x, der) }) {
 			return fmt.Sprintf(format, td, "an X.509 authority (sha256 "+rpc.Fingerprint(der)+")", otherName)

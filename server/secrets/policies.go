@@ -160,7 +160,8 @@ func (s *Service) CheckSecretAccess(_ context.Context,
 	case unblocked.Allowed:
 		resp.Reason = "policy " + unblocked.Policy.Key() + " would allow it, but a revocation blocks " + unblocked.ID
 	case d.Policy != nil:
-		resp.Reason, resp.Policy = "policy "+d.Policy.Key()+" denies it, and deny wins", write.PolicyToWire(d.Policy)
+		resp.Reason, resp.Policy = "policy "+d.Policy.Key()+" denies it, and a deny overrides every allow",
+			write.PolicyToWire(d.Policy)
 	case d.Guarded:
 		resp.Reason = "only a guarded policy can allow access to this name, and none does"
 	}

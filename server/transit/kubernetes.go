@@ -158,7 +158,7 @@ func (s *Service) checkDeletion(req *adminv1.TransitKeyRequest) (ifID string, _ 
 		return "", fmt.Errorf("%w: this member cannot tell whether a Kubernetes cluster needs the key (%v). If none "+
 			"does, add --kubernetes-rewritten", identity.ErrPrecondition, err)
 	case key.Kubernetes():
-		return "", errInUse(req.Name, "without the key they are lost")
+		return "", errInUse(req.Name, "they cannot be decrypted without the key")
 	default:
 		return key.id, nil
 	}

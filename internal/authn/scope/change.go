@@ -24,7 +24,7 @@ type Defaults struct {
 // nothing about a stored record outside the scopes.
 func (set Set) CheckChange(old, next any, d Defaults) error {
 	if old == nil && next == nil {
-		return set.refusal("the change has no record")
+		return set.refusal("the change does not name a record")
 	}
 	if old != nil {
 		if !set.Holds(old) {
@@ -132,7 +132,7 @@ func whyOutside(s *identity.Scope, record any) string {
 		}
 		return ""
 	}
-	return "this kind of record is for the whole trust domain, and needs the role security"
+	return "this kind of record affects the whole trust domain, so it needs the role security"
 }
 
 func whySecret(s *identity.Scope, name string) string {

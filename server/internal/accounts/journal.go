@@ -101,8 +101,8 @@ func (s *Service) openJournal() {
 	if !since.IsZero() {
 		j.since = since
 	} else if !absent {
-		s.cfg.Log.Warn("the list of this member's ACME certificates is damaged or of a newer version, so "+
-			"countersign check may miss one that is not renewed", "error", err)
+		s.cfg.Log.Warn("this member's list of ACME certificates is damaged or was written by a newer version, so "+
+			"countersign check may miss certificates that are not being renewed", "error", err)
 	}
 	s.cfg.Ledger.RestoreHoldings(held)
 	s.journalWritten(s.compactJournal())

@@ -25,7 +25,7 @@ type revocationStore interface {
 // formerClients stands for the account of a certificate whose client was deleted. They all share one quota.
 const formerClients = "(deleted)"
 
-var errRevoked = fmt.Errorf("%w: the certificate is revoked already", identity.ErrExists)
+var errRevoked = fmt.Errorf("%w: the certificate is already revoked", identity.ErrExists)
 
 // Revoke revokes an ACME certificate for the client that has signed the request. Without an account, the certificate's
 // own key must have signed it. identity.ErrExists: it was revoked before.

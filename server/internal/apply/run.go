@@ -257,7 +257,8 @@ func (x *run) take(res txn.Result, err error) error {
 func (x *run) refusal() error {
 	switch {
 	case x.denied:
-		return fmt.Errorf("%w: nothing was changed, because you may not make some of the changes", identity.ErrDenied)
+		return fmt.Errorf("%w: nothing was changed, because your role does not allow some of the changes",
+			identity.ErrDenied)
 	case len(x.faults) > 0:
 		return fmt.Errorf("%w: nothing was changed, because of %s",
 			identity.ErrInvalid, prose.Count(len(x.faults), "error", "errors"))

@@ -36,7 +36,7 @@ func (p *plan) changePolicy(stored, n *secret.Policy) {
 		p.endAllowance(old, n, dropped)
 	}
 	if added := without(denied(n), denied(old)); len(added) > 0 {
-		p.lose("%s may not %s %s, whatever other policies allow", key.ID, Some(added), key.Prefix)
+		p.lose("%s may not %s %s, even if other policies allow it", key.ID, Some(added), key.Prefix)
 	}
 	if lifted := without(denied(old), denied(n)); len(lifted) > 0 {
 		p.liftDenial(old, n, lifted)
@@ -192,8 +192,8 @@ func (p *plan) examinePolicy(x *secret.Policy) {
 			kind = LocksOut
 		}
 		p.warn(kind, warning.DeniesEverybody, "this policy locks every workload out of %s, because a deny overrides "+
-			"every allow. Admins are not subject to policies. To undo this, run: `countersign secret policy delete "+
-			"--id %s -- %s`", x.Prefix, shellword.Quote(string(x.ID)), shellword.Quote(x.Prefix))
+			"every allow. Admins are not subject to policies. To delete the policy, run: `countersign secret policy "+
+			"delete --id %s -- %s`", x.Prefix, shellword.Quote(string(x.ID)), shellword.Quote(x.Prefix))
 	}
 	p.warnOf(Caution, warning.DenyOverrides, "this deny policy completely overrides these allow policies: %s", beats)
 	p.warnOf(Caution, warning.AllowOverridden, "this policy allows nothing, because these deny policies override it: "+

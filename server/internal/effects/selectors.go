@@ -140,7 +140,7 @@ func (p *plan) examineSelectors(e *identity.Entry) {
 	}
 	for _, pair := range [][2]string{{"k8s:cluster", "agent:kube-cluster"}, {"k8s:node-name", "agent:kube-node"}} {
 		if a, b := valueOf(e.Selectors, pair[0]), valueOf(e.Selectors, pair[1]); a != "" && b != "" && a != b {
-			p.never("an agent serves only the pods of its own node, and %s:%s differs from %s:%s",
+			p.never("%s:%s differs from %s:%s, and an agent serves only the pods of its own node",
 				pair[0], a, pair[1], b)
 		}
 	}
@@ -203,7 +203,7 @@ func (p *plan) examineAgentKind(e *identity.Entry) {
 		case kind == "":
 			kind, first = needs, s
 		case kind != needs:
-			p.never("%s is for agents of the kind %s, and %s for those of the kind %s", first, kind, s, needs)
+			p.never("%s requires an agent of the kind %s, but %s requires the kind %s", first, kind, s, needs)
 		}
 	}
 }

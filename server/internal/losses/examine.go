@@ -46,7 +46,7 @@ func (s *Service) Examine(x *checkup.Report) {
 			x.Add(checkup.Notice, "cluster", what, advice+". This notice clears after a week")
 		} else {
 			x.Add(checkup.Warning, "cluster", what,
-				advice+". If nobody restored anything, ban that agent. This warning clears after an hour")
+				advice+". If nobody restored anything, ban that agent. This warning becomes a notice after an hour")
 		}
 	}
 }

@@ -193,7 +193,7 @@ func (s *Service) settle(ctx context.Context, agent string, c claim) error {
 		b.Loss = loss
 	}
 	if err := s.cfg.State.BeginEpoch(ctx, b); err != nil {
-		return fmt.Errorf("beginning an epoch: %w", err)
+		return fmt.Errorf("starting a new epoch of the cluster's state after a rollback: %w", err)
 	}
 	s.pausedUntil = s.cfg.Uptime() + followPause
 	if !p.lost {

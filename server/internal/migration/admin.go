@@ -129,7 +129,8 @@ func (s *Service) readMinted(req *adminv1.StartMigrationRequest, m *identity.Mig
 			identity.ErrInvalid, fmt.Sprintf(format, args...), s.ownID())
 	}
 	if len(req.Svid)+len(req.Key)+len(req.Bundle) > maxMintedBytes {
-		return bad("the SVID from SPIRE, its key and its bundle have more than %d bytes", maxMintedBytes)
+		return bad("the SVID from SPIRE, its key and its bundle are too large (the limit is %d bytes in total)",
+			maxMintedBytes)
 	}
 	svid, err := x509svid.Parse(req.Svid, req.Key)
 	switch td := s.cfg.TrustDomain; {
@@ -215,8 +216,9 @@ func (s *Service) AbortMigration(ctx context.Context, req *adminv1.EndMigrationR
 			return nil, err
 		}
 		if len(waits) > 0 {
-			return nil, fmt.Errorf("%w: this cluster's workloads would stop trusting those on SPIRE: %s. Use --force "+
-				"only if none of these needs SPIRE's keys", identity.ErrPrecondition, strings.Join(waits, "; "))
+			return nil, fmt.Errorf("%w: after an abort, this cluster's workloads would stop trusting SPIRE's "+
+				"workloads: %s. Use --force only if none of these needs SPIRE's keys",
+				identity.ErrPrecondition, strings.Join(waits, "; "))
 		}
 	}
 	return s.end(ctx, m, identity.MigrationAborted, req.DryRun)

@@ -123,7 +123,7 @@ func (c *spire) bundle(ctx context.Context) (*published, error) {
 		return nil, err
 	}
 	if td := c.admin.TrustDomain().Name(); b.TrustDomain != td {
-		return nil, fmt.Errorf("%w: SPIRE at %s sent the bundle of trust domain %.100q, not of %q",
+		return nil, fmt.Errorf("%w: SPIRE at %s sent the bundle of trust domain %.100q, expected %q",
 			identity.ErrPrecondition, c.address, b.TrustDomain, td)
 	}
 	leaf := c.leaf.Load()

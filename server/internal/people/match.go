@@ -109,7 +109,7 @@ func (s *Service) bindingsOf(person *kube.Person) (all []*identity.RoleBinding, 
 	}
 	switch {
 	case len(person.Groups) > 0:
-		return nil, fmt.Errorf("%w: no group of %.100q at provider %s has a role (groups: %.500s)%s. An admin can "+
+		return nil, fmt.Errorf("%w: no group of %.100q at provider %s has a role (groups: %.500q)%s. An admin can "+
 			"grant a role with \"countersign role bind\"", identity.RefusedNoRole, person.Name, p.Name,
 			strings.Join(person.Groups, ", "), address)
 	case groupsWithheld(person):

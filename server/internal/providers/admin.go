@@ -158,8 +158,8 @@ func (s *Service) DeleteProvider(ctx context.Context,
 	if old != nil {
 		_, warnings, err = write.Commit(ctx, s.cfg.Writes, s.kind(s, &trial{}), old, nil)
 	} else if err == nil {
-		err = fmt.Errorf("%w: provider %.100s. To list the identity providers, run: `countersign idp list`",
-			identity.ErrNotFound, identity.Printable(req.Name))
+		err = fmt.Errorf("%w: provider %.100q. To list the identity providers, run: `countersign idp list`",
+			identity.ErrNotFound, req.Name)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("deleting the provider: %w", err)

@@ -185,7 +185,7 @@ func describeTrust(r *effects.Report, old, p *identity.Provider) {
 func (s *Service) describeDeletion(r *effects.Report, p *identity.Provider) {
 	r.Summarize("provider %s would be deleted", p.Name)
 	if p.Login != nil {
-		r.Summarize("the sessions of the people who logged in with it would end")
+		r.Summarize("the sessions of the people who logged in with this provider would end")
 	}
 	if p.Agents {
 		r.Summarize("the agents on the provider's instances would be rejected")

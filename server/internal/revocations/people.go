@@ -39,7 +39,7 @@ func (s *Service) personKey(name string) (spiffeid.ID, error) {
 	if r, ok := s.cfg.State.Revocation(name); ok && !r.Deleted && kindOf(r) == ofPerson {
 		return idOf(r), nil
 	}
-	return spiffeid.ID{}, fmt.Errorf("%w: --person takes a person's address or username, such as alice@example.org",
+	return spiffeid.ID{}, fmt.Errorf("%w: --person must be an email address or a username, such as alice@example.org",
 		identity.ErrInvalid)
 }
 

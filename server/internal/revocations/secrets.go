@@ -108,7 +108,8 @@ func (s *Service) exposure(ctx context.Context, r *revocation.Record, h *history
 		gaps = append(gaps, s.cfg.Logs.Search(ctx, take, q)...)
 	}
 	if len(ids) == maxServed || len(h.workloads.keys) == maxServed {
-		gaps = append(gaps, "there are too many workloads to list. Use \"countersign audit query\"")
+		gaps = append(gaps, "there are too many workloads to find all secrets that they read. Use \"countersign "+
+			"audit query\"")
 	}
 	out.secrets, out.gaps = slices.Sorted(maps.Keys(names)), gaps
 	if len(agents) == 0 {
