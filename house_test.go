@@ -22,7 +22,8 @@ const module = "countersign.io/countersign"
 // house says for each package what of ours it may import. A package's subfolders live under the same rule and may
 // import each other. Every package may import internal/keys/fips, internal/telemetry/redact, internal/retry,
 // internal/revocation, internal/epoch, internal/idle, internal/task, internal/parse/textfile,
-// internal/telemetry/trace, internal/featurelevel, internal/errcode, internal/prose and internal/shellword.
+// internal/telemetry/trace, internal/featurelevel, internal/errcode, internal/prose, internal/cause and
+// internal/shellword.
 var house = map[string][]string{
 	"identity":                    {},
 	"internal/durable":            {},
@@ -45,6 +46,7 @@ var house = map[string][]string{
 	"internal/prose":              {},
 	"internal/shellword":          {},
 	"internal/acmetimer":          {},
+	"internal/cause":              {},
 	"internal/secretcopy":         {},
 	"internal/origins":            {},
 	"internal/resolve":            {},
@@ -446,6 +448,7 @@ func TestHouseImportsGoDown(t *testing.T) {
 				"internal/keys/fips", "internal/telemetry/redact", "internal/retry", "internal/revocation",
 				"internal/epoch", "internal/parse/textfile", "internal/telemetry/trace", "internal/idle",
 				"internal/task", "internal/featurelevel", "internal/errcode", "internal/prose", "internal/shellword",
+				"internal/cause",
 			}, to)
 			if !ok || to != own && !common && !listed && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])

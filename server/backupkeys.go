@@ -25,12 +25,13 @@ func examineBackupKeys(x *checkup.Report) {
 	for _, id := range inData {
 		switch {
 		case len(elsewhere) > 0: // as after init join
-			x.Add(checkup.Notice, "member "+id, "its backups have another key than those of "+slices.Min(elsewhere)+
-				": a file in its data_dir, which is lost with the data",
+			x.Add(checkup.Notice, "member "+id, "this member encrypts its backups with a different key than "+
+				slices.Min(elsewhere)+". The key is a file in data_dir, so it would be lost together with the data",
 				"set the same backup.key on every member (docs/BACKUP.md)")
 		case x.Infos[id].BackupEvery > 0:
 			x.Add(checkup.Notice, "member "+id,
-				"its scheduled backups open only with a file in its data_dir, and are useless if that is lost",
+				"this member's scheduled backups can only be decrypted with a key file in its data_dir. If that file "+
+					"is lost, the backups are useless",
 				"set backup.key, or keep a copy of that file in a safe place (docs/BACKUP.md)")
 		}
 	}
@@ -49,7 +50,8 @@ func examineUnsavedAuthorities(x *checkup.Report, all []identity.Authority) {
 			continue
 		}
 		x.Add(checkup.Notice, fmt.Sprintf("%s authority %s", a.Kind, a.ID),
-			"it signs, and has changed since the newest backup: after a restore, its SVIDs may no longer verify",
+			"this active authority has changed since the newest backup. After a restore, its SVIDs may no longer be "+
+				"trusted",
 			"save a new backup")
 		x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", a.Revision)) // no earlier one has that name
 	}

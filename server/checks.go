@@ -10,7 +10,7 @@ import (
 // checks lists what countersign check runs, in order.
 func (s *Server) checks() []checkup.Check {
 	return scopes.LimitChecks(append([]checkup.Check{
-		{Name: "members", Run: s.membership.ExamineMembers},
+		{Name: "members", Run: s.examineMembers},
 		{Name: "issuing", AtEveryMember: true, Run: s.examineIssuing},
 		{Name: "clock", AtEveryMember: true, Run: s.clock.ExamineClocks},
 		{Name: "versions", Run: s.membership.ExamineVersions},

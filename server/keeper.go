@@ -44,7 +44,7 @@ func (k *keeper) changed() {
 func (k *keeper) run(ctx context.Context, written func()) error {
 	task.Task{
 		Name: "save the trusted authorities and members", ReportedBy: "issuing",
-		Log: k.log, Level: slog.LevelError, Message: keepFailed + ": trying again",
+		Log: k.log, Level: slog.LevelError, Message: keepFailed + "; retrying",
 		Backoff: retry.Backoff{Min: keepAgain, Max: keepAgain}, Wake: k.wake,
 	}.Every(ctx, task.OnWake, func(context.Context) error {
 		if !k.unsaved.Swap(false) {
@@ -81,8 +81,8 @@ func (k *keeper) troubles() []string {
 		return nil
 	}
 	return []string{
-		fmt.Sprintf("this member cannot save the trusted authorities and members, "+
-			"so a restart would use outdated ones: check the disk of data_dir; it tries again every %v: %v",
+		fmt.Sprintf("this member cannot save the trusted authorities and members, so a restart would use outdated "+
+			"ones. Check the disk of data_dir. The member retries every %v, and the last error was: %v",
 			keepAgain, k.why),
 	}
 }

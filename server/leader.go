@@ -28,11 +28,11 @@ func (s *Server) RunLeader(ctx context.Context) error {
 		s.every(maintainInterval, s.membership.UpdateMemberList,
 			"update the member list", "cannot update the member list"),
 		s.every(maintainInterval, s.membership.RaiseLevel,
-			"raise the feature level", "cannot raise the cluster's level"),
+			"raise the feature level", "cannot raise the cluster's feature level"),
 		s.every(maintainInterval, s.authority.ShortenKeysBelow,
 			"expire the JWT keys of former downstream clusters", "cannot expire the JWT keys of a downstream cluster"),
 		s.every(maintainInterval, s.operator.BeginDuePowers,
-			"activate the privileges of entries", "cannot activate an entry's admin role or downstream right"),
+			"activate the privileges of entries", "cannot activate an entry's admin role or downstream privileges"),
 		s.every(maintainInterval, cleaner.Clean,
 			"remove private keys from registrations", "cannot remove a private key from a stored registration"),
 		s.every(peers.IdleInterval, s.clock.Sweep,
@@ -60,7 +60,7 @@ func (s *Server) every(interval time.Duration, step func(context.Context) error,
 	name, failure string) func(context.Context) {
 	return func(ctx context.Context) {
 		task.Task{
-			Name: name, Log: s.cfg.Log, Message: failure + ": trying again",
+			Name: name, Log: s.cfg.Log, Message: failure + "; retrying",
 			Backoff: retry.Backoff{Min: interval, Max: interval},
 		}.Every(ctx, interval, step)
 	}
@@ -71,7 +71,7 @@ func (s *Server) makeAuthorities(ctx context.Context) {
 		Name: "create the first authorities",
 		// The task fails only while an active authority is missing.
 		ReportedBy: "authorities",
-		Log:        s.cfg.Log, Message: "cannot make the trust domain's authorities: trying again",
+		Log:        s.cfg.Log, Message: "cannot create the trust domain's authorities; retrying",
 		Backoff: retry.Backoff{Min: peers.RetryFirst, Max: peers.RetryMost},
 	}.Retry(ctx, s.authority.EnsureAuthorities)
 }
@@ -79,7 +79,7 @@ func (s *Server) makeAuthorities(ctx context.Context) {
 func (s *Server) recordMemberKeys(ctx context.Context) {
 	task.Task{
 		Name: "record the members' persistent keys",
-		Log:  s.cfg.Log, Message: "cannot record the members' lasting keys: trying again",
+		Log:  s.cfg.Log, Message: "cannot record the members' persistent keys; retrying",
 		Backoff: retry.Backoff{Min: memberKeysInterval, Max: memberKeysInterval},
 		// A new cluster gets its first member and its level from other tasks, and should not wait for the interval.
 		Wake: s.membersOrLevel,

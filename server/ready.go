@@ -11,9 +11,11 @@ import (
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/cause"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // Ready says why this member cannot issue now; nil if it can. Every issuing call asks it first.
@@ -21,12 +23,12 @@ func (s *Server) Ready() error {
 	select {
 	case <-s.cfg.Cluster.Removed:
 		if s.cfg.Home.Forms {
-			return fmt.Errorf("%w: this member was removed from the cluster: to take part again, delete its pod, and "+
-				"it joins anew; if it was replaced by a restore, as its log says, delete its volume's claim as well",
+			return fmt.Errorf("%w: this member was removed from the cluster. To rejoin, delete its pod. If its log "+
+				"says that a restore replaced it, delete its PersistentVolumeClaim too",
 				identity.ErrUnavailable)
 		}
-		return fmt.Errorf("%w: this member was removed from the cluster: stop it; "+
-			"to take part again, empty data_dir and join with a new token", identity.ErrUnavailable)
+		return fmt.Errorf("%w: this member was removed from the cluster, so stop it. To rejoin, empty its data_dir "+
+			"and use a new join token", identity.ErrUnavailable)
 	default:
 	}
 	if s.cfg.Cluster.Diverged != nil {
@@ -51,8 +53,9 @@ func (s *Server) Ready() error {
 		if stale < 365*24*time.Hour {
 			since = "for " + stale.Round(time.Second).String() + ", longer"
 		}
-		why := fmt.Errorf("%w: this member has not heard from a leader %s than max_staleness (%v): "+
-			"it may have missed a ban; ask another member", identity.RefusedStale, since, s.cfg.MaxStaleness)
+		why := fmt.Errorf("%w: this member has not heard from a leader %s than max_staleness (%v). It does not issue "+
+			"SVIDs, because it may have missed a ban. Use another member",
+			identity.RefusedStale, since, s.cfg.MaxStaleness)
 		if s.cfg.Cluster.Refused != nil {
 			if refused := s.cfg.Cluster.Refused(); refused != "" {
 				return fmt.Errorf("%w (%s)", why, refused)
@@ -63,7 +66,8 @@ func (s *Server) Ready() error {
 	// At a start, the state is current a moment before its watchers have processed it.
 	if !s.caughtUp.Load() {
 		if !s.issuance.VerifierCurrent() {
-			return fmt.Errorf("%w: this member is still loading the kube clusters: try again, or ask another member",
+			return fmt.Errorf("%w: this member is still loading the registered Kubernetes clusters. Try again, or "+
+				"use another member",
 				identity.ErrUnavailable)
 		}
 		s.caughtUp.Store(true)
@@ -105,8 +109,8 @@ func (s *Server) checkCompromised() {
 		return
 	}
 	a := revived[0]
-	why := fmt.Errorf("%w: the state trusts %s authority %s, which this member has seen revoked as compromised: "+
-		"revoke it again (%s)", identity.RefusedCannotSign, a.Kind, a.ID, distrust.Advice(a))
+	why := fmt.Errorf("%w: %s authority %s was revoked as compromised, but is trusted again, for example after a "+
+		"restore. Revoke it again (%s)", identity.RefusedCannotSign, a.Kind, a.ID, distrust.Advice(a))
 	s.revived.Store(&why)
 }
 
@@ -183,26 +187,32 @@ func (s *Server) watchReady(ctx context.Context) error {
 }
 
 func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
-	if err := s.Ready(); err != nil {
-		x.Add(checkup.Error, "member "+s.cfg.MemberID, "it does not issue: "+err.Error(),
-			"fix that cause; until then, agents must use another member")
+	refusal, auditErr := s.Ready(), s.cfg.Audit.Ready()
+	onlyAudit := auditErr != nil && errors.Is(refusal, identity.RefusedUnrecorded) // the last finding has that cause
+	if refusal != nil && !onlyAudit {
+		x.Add(checkup.Error, "member "+s.cfg.MemberID, "the member is not issuing SVIDs: "+checkup.Reason(refusal),
+			"fix the cause of this error. Until then, agents must use another member")
+		kind, key := s.causeOfRefusal(refusal)
+		finding.SetSubject(x, kind, key)
 	}
 	degraded := slices.Concat(s.authority.UpstreamTroubles(), s.keeper.troubles(), s.authority.SigningTrouble(),
 		s.push.RefusedKeys())
 	for _, d := range degraded { // the authorities check covers expiring authorities
 		x.Add(checkup.Warning, "member "+s.cfg.MemberID, d,
-			"correct this soon, or the member may stop issuing; its log has the details")
+			"fix this soon, or the member may stop issuing SVIDs. The member's log has the details")
 	}
 	if s.cfg.Degraded != nil {
 		for _, d := range s.cfg.Degraded() {
 			x.Add(checkup.Warning, "member "+s.cfg.MemberID, d,
-				"correct this on "+s.cfg.MemberID+", whose log has the details")
+				"fix this on the member, whose log has the details")
 		}
 	}
-	if err := s.cfg.Audit.Ready(); err != nil {
+	if auditErr != nil {
 		x.Add(checkup.Error, "member "+s.cfg.MemberID,
-			"its audit log cannot be written, so it refuses every call that must be recorded: "+err.Error(),
-			"see docs/AUDIT.md")
+			"the member cannot write its audit log, so it is not issuing SVIDs, and rejects every other call that "+
+				"must be audited: "+checkup.Reason(auditErr),
+			"fix the cause of this error (docs/AUDIT.md). Until then, agents must use another member")
+		finding.SetSubject(x, cause.Origin, cause.NotIssuing(s.cfg.MemberID))
 	}
 }
 

@@ -37,10 +37,10 @@ func (l *readyLog) note(why error, uptime time.Duration) {
 	}
 	switch l.last = now; now {
 	case stillStarting:
-		l.log.Info("this member is starting, and does not issue yet", "reason", why)
+		l.log.Info("this member is starting, and is not issuing SVIDs yet", "reason", why)
 	case isIssuing:
-		l.log.Info("this member issues")
+		l.log.Info("this member is ready to issue SVIDs")
 	default:
-		l.log.Warn("this member does not issue SVIDs: its agents must use another member", "error", why)
+		l.log.Warn("this member is not issuing SVIDs; its agents must use another member", "error", why)
 	}
 }

@@ -115,7 +115,7 @@ type Server struct {
 // New checks the configuration and starts nothing.
 func New(cfg Config) (*Server, error) {
 	if err := cfg.checkRequired(); err != nil {
-		return nil, fmt.Errorf("making the server: %w", err)
+		return nil, fmt.Errorf("creating the server: %w", err)
 	}
 	cfg.X509TTL = cmp.Or(cfg.X509TTL, identity.DefaultX509TTL)
 	cfg.JWTTTL = cmp.Or(cfg.JWTTTL, identity.DefaultJWTTL)
@@ -128,7 +128,7 @@ func New(cfg Config) (*Server, error) {
 	s.membersOrLevel = retry.NewSignal()
 	s.whole = resolveState(cfg.State)
 	if err := s.makeServices(); err != nil {
-		return nil, fmt.Errorf("making the server: %w", err)
+		return nil, fmt.Errorf("creating the server: %w", err)
 	}
 	s.registerServices()
 	return s, nil
@@ -188,7 +188,7 @@ func (s *Server) BeforeWrite(ctx context.Context) error { return s.clock.BeforeW
 func (s *Server) stop() {
 	s.export.Stop()
 	s.health.Shutdown()
-	stopping := fmt.Errorf("%w: this member is stopping: use another", identity.ErrUnavailable)
+	stopping := fmt.Errorf("%w: this member is stopping. Use another member", identity.ErrUnavailable)
 	s.push.EndAll(stopping, true)
 	s.secrets.EndAll(stopping, true)
 	s.authority.Stop()
@@ -204,7 +204,7 @@ func ended(ctx context.Context, err error) error {
 		return nil
 	}
 	if err == nil {
-		return errors.New("a part of the server ended by itself")
+		return errors.New("a server component stopped unexpectedly")
 	}
 	return err
 }

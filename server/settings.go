@@ -20,19 +20,21 @@ type sharedSetting struct {
 }
 
 var sharedSettings = []sharedSetting{
-	{"ca.upstream", checkup.Warning, "the leader decides where the next authority comes from"},
-	{"ca.key", checkup.Warning, "every member needs the authority's key to renew its issuer"},
-	{"ca.name_constraint", checkup.Warning, "the leader decides whether the next authority has the constraint"},
-	{"ca.rotation", checkup.Warning, "the leader decides whether an authority is replaced"},
-	{"ca.jwt_algorithm", checkup.Warning, "the leader decides the algorithm of the next JWT key"},
-	{"audit.syslog", checkup.Warning, "the collector gets no records from a member without it"},
-	{"x509pop", checkup.Warning, "a member without it admits no machine by its certificate"},
-	{"tpm", checkup.Warning, "a member without it admits no machine by its TPM"},
-	{"drafts.wit", checkup.Warning, "a member without it issues no WIT-SVIDs"},
-	{"oidc.issuer", checkup.Notice, "OIDC consumers refuse the JWT-SVIDs that have another issuer"},
-	{"public", checkup.Notice, "partners cannot fetch the bundle from a member without it"},
-	{"acme_server", checkup.Notice, "ACME clients cannot renew at a member without it"},
-	{"vault_api", checkup.Notice, "Vault's clients cannot use a member without it"},
+	{"ca.upstream", checkup.Warning, "Which CA signs the next authority depends on which member is the leader"},
+	{"ca.key", checkup.Warning, "Every member needs the authority's key to renew its issuing certificate"},
+	{"ca.name_constraint", checkup.Warning, "Whether the next authority has the constraint depends on which member " +
+		"is the leader"},
+	{"ca.rotation", checkup.Warning, "Whether authorities are rotated on schedule depends on which member is the " +
+		"leader"},
+	{"ca.jwt_algorithm", checkup.Warning, "The algorithm of the next JWT key depends on which member is the leader"},
+	{"audit.syslog", checkup.Warning, "A member without this setting sends no audit records to the collector"},
+	{"x509pop", checkup.Warning, "A member without this setting cannot attest machines by certificate"},
+	{"tpm", checkup.Warning, "A member without this setting cannot attest machines by TPM"},
+	{"drafts.wit", checkup.Warning, "A member without this setting issues no WIT-SVIDs"},
+	{"oidc.issuer", checkup.Notice, "OIDC consumers reject JWT-SVIDs that have a different issuer"},
+	{"public", checkup.Notice, "Federated trust domains cannot fetch the bundle from a member without this setting"},
+	{"acme_server", checkup.Notice, "ACME clients cannot renew at a member without this setting"},
+	{"vault_api", checkup.Notice, "Vault clients cannot use a member without this setting"},
 }
 
 // examineSettings compares the members' shared settings.
@@ -50,7 +52,7 @@ func examineSettings(_ context.Context, x *checkup.Report) {
 		}
 		for _, id := range ids {
 			if value(id) != value(ids[model]) {
-				x.Add(s.severity, "member "+id, fmt.Sprintf("%s is %s in its configuration, and %s on %s: %s",
+				x.Add(s.severity, "member "+id, fmt.Sprintf("the setting %s is %s on this member, but %s on %s. %s",
 					s.name, shown(id), shown(ids[model]), ids[model], s.consequence),
 					"give every member the same "+s.name+", and restart those that change, one at a time")
 			}

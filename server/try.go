@@ -56,11 +56,11 @@ func (t trials) Try(ctx context.Context, in *adminv1.TryRequest) (*adminv1.Previ
 	defer clear(in.Request) // it may hold a secret
 	call, ok := t.byMethod[in.Method]
 	if !ok {
-		return nil, fmt.Errorf("%w: this member has no dry run of %.100q", identity.ErrInvalid, in.Method)
+		return nil, fmt.Errorf("%w: this member does not support a dry run of %.100q", identity.ErrInvalid, in.Method)
 	}
 	req := call.request()
 	if err := proto.Unmarshal(in.Request, req); err != nil {
-		return nil, fmt.Errorf("%w: the request is not one of %s", identity.ErrInvalid, in.Method)
+		return nil, fmt.Errorf("%w: cannot decode the request for the dry run of %s", identity.ErrInvalid, in.Method)
 	}
 	e := t.rpc.EventOfPart(ctx, in.Method, req)
 	rpc.About(ctx, "", audit.Detail{Key: "of", Value: string(e.Action)})
@@ -127,7 +127,7 @@ func (s *Server) newTrials() trials {
 		addTrial(t, adminv1.ACME_DeleteACMEAccount_FullMethodName, s.accounts.DeleteACMEAccount,
 			says[*adminv1.DeleteACMEAccountRequest]("ACME account %s would be deleted"))
 		addTrial(t, adminv1.ACME_RemoveACMEClient_FullMethodName, s.accounts.RemoveACMEClient,
-			says[*adminv1.RemoveACMEClientRequest]("ACME account %s would lose the client"))
+			says[*adminv1.RemoveACMEClientRequest]("the client would be removed from ACME account %s"))
 	}
 	return t
 }
@@ -151,16 +151,19 @@ func (s *Server) addSecretTrials(t trials) {
 			return fmt.Sprintf("the minimum version of transit key %s would be %d", r.Name, r.MinVersion)
 		})
 	addTrial(t, adminv1.Transit_DeleteTransitKey_FullMethodName, s.transit.DeleteTransitKey,
-		says[*adminv1.TransitKeyRequest]("transit key %s would be deleted, and what it encrypted would be lost"))
+		says[*adminv1.TransitKeyRequest]("transit key %s would be deleted, and data encrypted with it could no "+
+			"longer be decrypted"))
 	addTrial(t, adminv1.Databases_AddDatabase_FullMethodName, s.databases.AddDatabase,
 		func(r *adminv1.AddDatabaseRequest) string {
-			return "database " + r.Database.GetName() + " would be stored if a test login works, which was not tried"
+			return "database " + r.Database.GetName() + " would be saved if a test login succeeds (a dry run does " +
+				"not try the login)"
 		})
 	addTrial(t, adminv1.Databases_DeleteDatabase_FullMethodName, s.databases.DeleteDatabase,
 		func(r *adminv1.DeleteDatabaseRequest) string {
 			if r.Abandon {
-				return "database " + r.Name + " would be forgotten, and its logins would stay"
+				return "database " + r.Name + " would be removed from Countersign, and its logins would stay in the " +
+					"database"
 			}
-			return "database " + r.Name + " would be deleted once its logins have ended"
+			return "database " + r.Name + " would be removed from Countersign once its logins have been dropped"
 		})
 }

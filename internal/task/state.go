@@ -26,7 +26,7 @@ type state struct {
 	mu         sync.Mutex
 	backoff    retry.Backoff
 	since      time.Time // of the first failure since the task was last healthy; zero while it is healthy
-	last       string    // the latest error
+	last       error     // the latest error
 	reportedBy string    // the check or note that reports the latest error, if any
 	expected   bool      // the latest error is a deliberate wait
 
@@ -53,16 +53,17 @@ func (s *state) failed(err error) time.Duration {
 	if s.expected { // the time of a deliberate wait does not count
 		s.since = time.Now()
 	}
-	s.last = err.Error()
+	s.last = err
+	text := err.Error()
 	s.reportedBy, s.expected = marks(err)
 	s.reportedBy = cmp.Or(s.reportedBy, s.task.ReportedBy)
-	shouldLog := s.last != s.logged && (s.lines < loggedAtOnce || time.Since(s.loggedAt) >= logInterval)
+	shouldLog := text != s.logged && (s.lines < loggedAtOnce || time.Since(s.loggedAt) >= logInterval)
 	level := s.task.Level.Level()
 	if level < slog.LevelWarn && s.lasts() && s.reportedBy == "" { // the report sends its reader to the log
 		level, shouldLog, s.warned = slog.LevelWarn, shouldLog || !s.warned, true
 	}
 	if shouldLog {
-		s.logged, s.loggedAt = s.last, time.Now()
+		s.logged, s.loggedAt = text, time.Now()
 		s.lines++
 	}
 	delay := s.backoff.Next()
@@ -83,7 +84,7 @@ func (s *state) failed(err error) time.Duration {
 func (s *state) healthy() {
 	s.mu.Lock()
 	wasFailing, warned := !s.since.IsZero(), s.warned
-	s.since, s.last = time.Time{}, ""
+	s.since, s.last = time.Time{}, nil
 	s.backoff.Reset()
 	s.mu.Unlock()
 
@@ -92,7 +93,7 @@ func (s *state) healthy() {
 		if !warned {
 			level = min(level, s.task.Level.Level())
 		}
-		s.task.Log.Log(context.Background(), level, "a background task works again", "task", s.task.Name)
+		s.task.Log.Log(context.Background(), level, "a background task has recovered", "task", s.task.Name)
 	}
 }
 
@@ -110,6 +111,6 @@ func (s *state) failure() (Failure, bool) {
 	}
 	return Failure{
 		Name: s.task.Name, Subject: s.task.Subject, ReportedBy: s.reportedBy,
-		For: time.Since(s.since), Error: s.last,
+		For: time.Since(s.since), Error: s.last.Error(), Cause: s.last,
 	}, true
 }

@@ -54,6 +54,8 @@ type Failure struct {
 	For                       time.Duration
 	// Error is the latest error. It may contain names and addresses, so an unauthenticated port must not show it.
 	Error string
+	// Cause is the same error as a value, for errors.Is.
+	Cause error
 }
 
 // Failing returns the tasks that have been failing for at least ReportAfter, ordered by name and subject.

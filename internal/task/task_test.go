@@ -117,7 +117,7 @@ func TestLogHasEachErrorOnceAndNoShutdown(t *testing.T) {
 		want := []string{
 			`level=WARN msg="cannot sweep" task=sweep error="10.1.2.3 refused the connection"`,
 			`level=WARN msg="cannot sweep" task=sweep error="disk full"`,
-			`level=INFO msg="a background task works again" task=sweep`,
+			`level=INFO msg="a background task has recovered" task=sweep`,
 			`level=WARN msg="cannot sweep" task=sweep error="10.1.2.3 refused the connection"`,
 		}
 		if !slices.Equal(got, want) {
@@ -159,7 +159,7 @@ func TestFailureIsReportedOnlyWhileItLasts(t *testing.T) {
 				t.Fatalf("failing tasks %s = %+v, want %+v", when, got, want)
 			}
 		}
-		failure := Failure{Name: "sweep", Subject: "west", For: ReportAfter, Error: errBroken.Error()}
+		failure := Failure{Name: "sweep", Subject: "west", For: ReportAfter, Error: errBroken.Error(), Cause: errBroken}
 		expect(ReportAfter-time.Second, "during a short failure")
 		expect(time.Second, "during a long failure", failure)
 		repaired.Store(true)
@@ -292,7 +292,7 @@ func TestQuietTaskWarnsOnceItIsReported(t *testing.T) {
 				return nil
 			})
 			log := out.String()
-			if strings.Count(log, errBroken.Error()) != row.want || strings.Count(log, "works again") != row.want {
+			if strings.Count(log, errBroken.Error()) != row.want || strings.Count(log, "has recovered") != row.want {
 				t.Errorf("%+v: the log is %q, want the error and the recovery %d times", row, log, row.want)
 			}
 		})

@@ -145,7 +145,7 @@ func (u *upstreamLoop) followEnd(ctx context.Context, active *identity.Authority
 		Why:         "the authority above it, " + parent + ", ends",
 	}
 	if _, err := u.putRotation(ctx, r, 0); err != nil {
-		return fmt.Errorf("following the cluster above: %w", err)
+		return fmt.Errorf("starting a rotation because the upstream cluster is replacing its authority: %w", err)
 	}
 	// Back off, in case the same signer also signs the next authority.
 	u.earlyRenewals++

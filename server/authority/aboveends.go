@@ -38,30 +38,30 @@ func nearsEnd(c *x509.Certificate, now time.Time) bool {
 
 // renewalAdvice tells an operator what to do about an expiring or expired certificate above the active x509 authority.
 func (s *Service) renewalAdvice(a *identity.Authority, now time.Time) string {
-	const hurry = "countersign bundle rotate --kind x509"
+	const hurry = "`countersign bundle rotate --kind x509`"
 	for _, next := range s.cfg.State.Authorities() {
 		if next.Kind == a.Kind && next.State == identity.AuthorityPrepared && whyUnusable(&next, now) == "" &&
 			!nearsEnd(firstAbove(&next), now) {
 			see := "countersign authority list"
 			if s.rotating(a.Kind) {
-				see = "countersign bundle status says for whom it waits"
+				see = "countersign bundle status"
 			}
-			return "the next authority is already under a newer certificate, and signs once everyone trusts it: " +
-				"wait (" + see + ")"
+			return "wait for the next authority, which is already signed by a newer certificate and becomes active " +
+				"once everyone trusts it. To see its progress, run: `" + see + "`"
 		}
 	}
 	switch {
 	case whyUnusable(a, now) != "":
-		return fmt.Sprintf("nothing can be issued. Renew it at %s: the leader then gets a new authority within a "+
-			"minute", a.Upstream)
+		return fmt.Sprintf("renew that certificate at %s. No SVIDs can be issued until you do. The leader then gets "+
+			"a new authority within a minute", a.Upstream)
 	case s.rotating(a.Kind):
-		return fmt.Sprintf("nothing can be issued from then on. Renew it at %s, "+
-			"and the next authority will be under the new certificate. To get that at once, "+
-			"wait for the running rotation (countersign bundle status shows what it waits for), and then run %s",
+		return fmt.Sprintf("renew that certificate at %s, or no SVIDs can be issued after it expires. The next "+
+			"authority will use the renewed certificate. To switch sooner, wait until \"countersign bundle status\" "+
+			"shows that the current rotation is done, and then run: %s",
 			a.Upstream, hurry)
 	}
-	return fmt.Sprintf("nothing can be issued from then on. Renew it at %s, "+
-		"and the next authority will be under the new certificate. To get that at once, run %s", a.Upstream, hurry)
+	return fmt.Sprintf("renew that certificate at %s, or no SVIDs can be issued after it expires. The next authority "+
+		"will use the renewed certificate. To switch right after the renewal, run: %s", a.Upstream, hurry)
 }
 
 // aboveEnded says that a certificate above the active x509 authority has ended, and what to do; empty: none has.
@@ -75,16 +75,17 @@ func (s *Service) aboveEnded() string {
 	if c == nil || now.Before(c.NotAfter) {
 		return ""
 	}
-	return endOfAbove(c, now) + ": " + s.renewalAdvice(a, now)
+	return endOfAbove(c, now) + ". To fix this, " + s.renewalAdvice(a, now)
 }
 
 // endOfAbove names a certificate of the upstream, and its end.
 func endOfAbove(c *x509.Certificate, now time.Time) string {
-	ends := "ends"
+	ends := "expires"
 	if !now.Before(c.NotAfter) {
-		ends = "ended"
+		ends = "expired"
 	}
-	return fmt.Sprintf("%q of the upstream %s at %s", c.Subject.String(), ends, c.NotAfter.UTC().Format(time.RFC3339))
+	return fmt.Sprintf("the upstream CA certificate %q %s at %s",
+		c.Subject.String(), ends, c.NotAfter.UTC().Format(time.RFC3339))
 }
 
 // UpstreamEnds is when the first certificate above the active x509 authority ends; zero: there is none.
@@ -162,11 +163,12 @@ func (u *upstreamLoop) endGivenUp(ctx context.Context) error {
 // endUnused revokes a retired authority unless it is still in use.
 func (u *upstreamLoop) endUnused(ctx context.Context, a *identity.Authority) error {
 	if err := u.cfg.ReadBarrier(ctx); err != nil {
-		return fmt.Errorf("making sure that this member leads: %w", err)
+		return fmt.Errorf("confirming that this member is still the leader: %w", err)
 	}
 	g := u.cfg.Gates.useGate(ctx, a)
 	if !g.open() {
-		u.cfg.Log.Debug("an authority whose root the upstream has given up waits", "authority", a.ID, "for", g.names())
+		u.cfg.Log.Debug("waiting to revoke an authority whose root the upstream CA has withdrawn",
+			"authority", a.ID, "for", g.names())
 		return nil
 	}
 	if now, err := u.cfg.Clock.KnownTime(ctx); err != nil || now.Before(g.at) {

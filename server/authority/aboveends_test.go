@@ -269,8 +269,8 @@ func TestAboveIsRenewedDuringARotation(t *testing.T) {
 	r.Now = r.Now.Add(70 * day)
 	r.turns(settle)
 	const rotate = "countersign bundle rotate --kind x509"
-	if s := said(); !strings.Contains(s, "Renew it") ||
-		!strings.Contains(s, "wait for the running rotation") || !strings.Contains(s, rotate) {
+	if s := said(); !strings.Contains(s, "renew that certificate") ||
+		!strings.Contains(s, "the current rotation is done") || !strings.Contains(s, rotate) {
 		t.Errorf("before it is renewed, status says %q", s)
 	}
 	up.renew(t, 365*day)
@@ -321,7 +321,9 @@ func TestAboveEndedWhileAllWereOff(t *testing.T) {
 	}
 	r.srv.LoadAuthorities()
 	err = r.srv.CheckSigning()
-	for _, want := range []string{`"CN=the middle" of the upstream ended at`, "Renew it at test:upper"} {
+	for _, want := range []string{
+		`upstream CA certificate "CN=the middle" expired at`, "renew that certificate at test:upper",
+	} {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("/ready says %v, and not %s", err, want)
 		}

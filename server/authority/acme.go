@@ -23,7 +23,7 @@ func (s *Gates) acmeUses(ctx context.Context, g *gate, c census.Result, authorit
 	uses, silent := s.cfg.ACME(ctx, authority, g.at)
 	for _, member := range silent {
 		if _, waited := c.Failed[member]; !waited {
-			g.wait(end, member, "it has not reported which ACME certificates it signed")
+			g.wait(end, member, "the member has not reported which ACME certificates it signed")
 		}
 	}
 	for _, u := range uses {
@@ -33,7 +33,7 @@ func (s *Gates) acmeUses(ctx context.Context, g *gate, c census.Result, authorit
 			g.wait(until, name, "the ACME account has not renewed %d of its certificates", u.Certificates)
 			continue
 		}
-		g.wait(until, name, "its clients have new certificates, but may still present the old ones")
+		g.wait(until, name, "the ACME account's clients have new certificates, but may still present the old ones")
 		g.renewed = append(g.renewed, name)
 	}
 }
@@ -55,9 +55,11 @@ func (s *Service) examineInstalledRoots(x *checkup.Report) {
 		return
 	}
 	const (
-		who  = "ACME hosts and their visitors that have only this root, installed by hand, fail when it expires at "
-		todo = "install the new root there, from countersign bundle show --format pem or /roots.pem of the ACME " +
-			"port. Under an upstream, the root does not change (docs/ACME.md)"
+		who = "ACME hosts and their clients that trust only a manually installed copy of this root will fail when " +
+			"it expires at "
+		todo = "install the new root on those machines. An upstream CA would keep the root from changing " +
+			"(docs/ACME.md). To get the new root, download /roots.pem from the ACME port, or run: `countersign " +
+			"bundle show --format pem`"
 	)
 	for _, a := range s.cfg.State.Authorities() {
 		life, left := a.NotAfter.Sub(a.NotBefore), a.NotAfter.Sub(x.Now)
@@ -71,10 +73,10 @@ func (s *Service) examineInstalledRoots(x *checkup.Report) {
 			if due.Sub(x.Now) < life/warnBefore {
 				severity = checkup.Warning
 			}
-			x.Add(severity, where, fmt.Sprintf("a scheduled rotation replaces it at %s: %s%s",
+			x.Add(severity, where, fmt.Sprintf("a scheduled rotation replaces this root at %s. %s%s",
 				due.UTC().Format(time.RFC3339), who, ends), todo)
 		case !a.RetiredAt.IsZero() && !x.Now.Before(due):
-			x.Add(checkup.Notice, where, "it was replaced: "+who+ends, todo)
+			x.Add(checkup.Notice, where, "this root was replaced. "+who+ends, todo)
 		}
 	}
 }

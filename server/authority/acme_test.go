@@ -85,11 +85,11 @@ func TestCheckAnnouncesANewRootToACMEHosts(t *testing.T) {
 		want                     string
 	}{
 		"a young root":       {true, false, false, 0.4, ""},
-		"its successor":      {true, false, false, 0.6, "notice a scheduled rotation replaces it at"},
-		"shortly before":     {true, false, false, 0.8, "warning a scheduled rotation replaces it at"},
+		"its successor":      {true, false, false, 0.6, "notice a scheduled rotation replaces this root at"},
+		"shortly before":     {true, false, false, 0.8, "warning a scheduled rotation replaces this root at"},
 		"no client":          {false, false, false, 0.8, ""},
 		"no schedule":        {true, true, false, 0.8, ""},
-		"replaced, and ends": {true, true, true, 0.9, "notice it was replaced"},
+		"replaced, and ends": {true, true, true, 0.9, "notice this root was replaced"},
 		"replaced, long ago": {true, true, true, 0.6, ""},
 		"replaced, ended":    {true, true, true, 1.1, ""},
 	} {

@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/rpc"
 )
@@ -27,18 +28,18 @@ func kindOf(name string) (identity.AuthorityKind, error) {
 	case identity.AuthorityX509, identity.AuthorityJWT:
 		return kind, nil
 	}
-	return "", fmt.Errorf("%w: kind %q: want %s or %s",
+	return "", fmt.Errorf("%w: unknown kind of authority %q. Use %s or %s",
 		identity.ErrInvalid, rpc.ShortText(name), identity.AuthorityX509, identity.AuthorityJWT)
 }
 
 // checkChangeable returns why this member cannot change authorities now.
 func (s *Service) checkChangeable(ctx context.Context) error {
 	if !s.rotates() {
-		return fmt.Errorf("%w: this member changes no authorities", identity.ErrPrecondition)
+		return fmt.Errorf("%w: authority rotation is not enabled on this member", identity.ErrPrecondition)
 	}
 	if s.cfg.State.Level() < featurelevel.Rotation {
-		return fmt.Errorf("%w: authorities cannot be changed until every member runs this version: "+
-			"countersign cluster status shows versions", identity.ErrPrecondition)
+		return fmt.Errorf("%w: authorities cannot be changed until every member is upgraded to this version. To see "+
+			"the members' versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	// Decide on a state that has every acknowledged write.
 	if err := s.cfg.ReadBarrier(ctx); err != nil {
@@ -49,13 +50,13 @@ func (s *Service) checkChangeable(ctx context.Context) error {
 
 func checkIgnore(names []string) error {
 	if len(names) > identity.MaxIgnored {
-		return fmt.Errorf("%w: %d names to ignore: at the most %d",
+		return fmt.Errorf("%w: too many names to ignore (%d, the limit is %d)",
 			identity.ErrInvalid, len(names), identity.MaxIgnored)
 	}
 	for _, n := range names {
 		if n == "" || len(n) > 2048 {
-			return fmt.Errorf("%w: a name to ignore of %d bytes: want the SPIFFE ID of an agent or of a downstream "+
-				"cluster, or a member's name", identity.ErrInvalid, len(n))
+			return fmt.Errorf("%w: a name to ignore is empty or too long (%d bytes). Give a member's name, or the "+
+				"SPIFFE ID of an agent or downstream cluster", identity.ErrInvalid, len(n))
 		}
 	}
 	return nil
@@ -67,7 +68,7 @@ func deadlineOr(asked *durationpb.Duration, otherwise time.Duration) (time.Durat
 		return otherwise, nil
 	}
 	if err := asked.CheckValid(); err != nil || asked.AsDuration() < 0 {
-		return 0, fmt.Errorf("%w: a deadline of %v: want 0, which is none, or more",
+		return 0, fmt.Errorf("%w: the deadline %v is out of range. Give a positive duration, or 0 for no deadline",
 			identity.ErrInvalid, asked.AsDuration())
 	}
 	return asked.AsDuration(), nil
@@ -100,7 +101,7 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 	}
 	active, ok := s.findAuthority(kind, "", identity.AuthorityActive)
 	if !ok {
-		return nil, fmt.Errorf("%w: there is no active %s authority to replace yet: try again",
+		return nil, fmt.Errorf("%w: there is no active %s authority to replace yet. Try again shortly",
 			identity.ErrUnavailable, kind)
 	}
 	r.Old = active.ID
@@ -110,16 +111,17 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 		}
 	}
 	if req.Compromised != "" && req.Compromised != active.ID {
-		return nil, fmt.Errorf("%w: the active %s authority is %s and not %s: for an authority that no longer signs, "+
-			"use countersign authority taint", identity.ErrPrecondition, kind, active.ID, req.Compromised)
+		return nil, fmt.Errorf("%w: the active %s authority is %s, not %s. To taint an authority that no longer "+
+			"signs, run: `countersign authority taint --kind %s -- %s`",
+			identity.ErrPrecondition, kind, active.ID, req.Compromised, kind, shellword.Quote(req.Compromised))
 	}
 	if old, ok := s.rotation(kind); ok && !old.Ended() {
 		if req.Compromised != "" && old.Phase == identity.RotationRevoke {
 			return s.supersede(ctx, old, r, req)
 		}
 		if req.Compromised == "" {
-			return nil, fmt.Errorf("%w: a rotation of the %s authority is under way since %s (phase %s): "+
-				"countersign bundle status shows it",
+			return nil, fmt.Errorf("%w: a rotation of the %s authority is already in progress (started at %s, now in "+
+				"phase %s). To see its progress, run: `countersign bundle status`",
 				identity.ErrPrecondition, kind, old.StartedAt.UTC().Format(time.RFC3339), old.Phase)
 		}
 		// Speed up the running rotation. Its prepared authority is as good as a new one.
@@ -147,8 +149,8 @@ func (s *Service) mayPrepare(kind identity.AuthorityKind) error {
 	if ok && s.cfg.Keys.NewX509Key != nil && s.cfg.Keys.NewX509Key(active.KeyURI) {
 		return nil
 	}
-	return fmt.Errorf("%w: the authority's key is at ca.key, and a new authority needs a new key: on every member, "+
-		"move the value of ca.key to ca.old_keys, name a new key in ca.key, and restart the member; then try again",
+	return fmt.Errorf("%w: a new authority needs a new key, but ca.key still names the current one. On every member, "+
+		"move the value of ca.key to ca.old_keys, set ca.key to a new key, and restart the member. Then try again",
 		identity.ErrPrecondition)
 }
 
@@ -229,7 +231,7 @@ func (s *gateCache) get(r *identity.Rotation, look func() gate) *adminv1.Gate {
 
 func (s *Service) rotationsOf(kind string) ([]identity.Rotation, error) {
 	if !s.rotates() {
-		return nil, fmt.Errorf("%w: this member changes no authorities", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: authority rotation is not enabled on this member", identity.ErrPrecondition)
 	}
 	all := s.cfg.State.Rotations()
 	if kind == "" {
@@ -290,7 +292,8 @@ func (s *Service) WatchRotation(req *adminv1.RotationRequest,
 		}
 		select {
 		case <-s.stopping:
-			return fmt.Errorf("%w: this member is stopping: watch at another member", identity.ErrUnavailable)
+			return fmt.Errorf("%w: this member is stopping. Connect to another member to keep watching",
+				identity.ErrUnavailable)
 		default:
 		}
 		if !retry.Sleep(ctx, rotatePoll) {
@@ -310,7 +313,7 @@ func (s *Service) ChangeRotation(ctx context.Context, req *adminv1.ChangeRotatio
 	}
 	r, ok := s.rotation(kind)
 	if !ok || r.Ended() {
-		return nil, fmt.Errorf("%w: no rotation of the %s authority is under way", identity.ErrPrecondition, kind)
+		return nil, fmt.Errorf("%w: no rotation of the %s authority is in progress", identity.ErrPrecondition, kind)
 	}
 	var err1, err2 error
 	was := r
@@ -354,8 +357,9 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 	r, ok := s.rotation(kind)
 	if !ok || r.Ended() {
 		return nil, fmt.Errorf(
-			"%w: no rotation of the %s authority is under way: what is revoked cannot come back, rotate anew instead",
-			identity.ErrPrecondition, kind)
+			"%w: no rotation of the %s authority is in progress, and a finished rotation cannot be rolled back. To "+
+				"replace the current authority, run: `countersign bundle rotate --kind %s`",
+			identity.ErrPrecondition, kind, kind)
 	}
 	why := "rolled back by " + rpc.CallOf(ctx).Name()
 	fresh, made := s.findAuthority(kind, r.New, "")
@@ -365,7 +369,8 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 		// rotation whose authority is gone.
 		if !req.DryRun && made && r.New != "" {
 			if err := s.dropAuthority(ctx, fresh); err != nil {
-				return nil, fmt.Errorf("%w; if it signs by now, roll back again", err)
+				return nil, fmt.Errorf("cannot remove the new authority (%w). If it became active in the meantime, "+
+					"run the rollback again", err)
 			}
 		}
 		back := r
@@ -383,16 +388,18 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 	old, ok := s.findAuthority(kind, r.Old, "")
 	switch {
 	case !ok || old.State == identity.AuthorityRevoked:
-		return nil, fmt.Errorf("%w: authority %s is revoked: it cannot come back", identity.ErrPrecondition, r.Old)
+		return nil, fmt.Errorf("%w: cannot roll back, because the old authority %s is already revoked",
+			identity.ErrPrecondition, r.Old)
 	case old.State == identity.AuthorityTainted && !req.Force:
-		return nil, fmt.Errorf("%w: authority %s is tainted: if it is not compromised, go back to it by --force",
+		return nil, fmt.Errorf("%w: the old authority %s is tainted. If you are sure that its key is not "+
+			"compromised, add --force to roll back to it",
 			identity.ErrPrecondition, r.Old)
 	}
 	// A third authority, under a renewed upstream certificate, may be active while the rotation waits to revoke. The
 	// earlier upstream certificate may be expired or close to it.
 	if signs, ok := s.findAuthority(kind, "", identity.AuthorityActive); ok && signs.ID != r.New && signs.ID != r.Old {
-		return nil, fmt.Errorf("%w: authority %s has replaced both authorities of this rotation, "+
-			"which only waits to revoke %s: rotate anew once that is done", identity.ErrPrecondition, signs.ID, r.Old)
+		return nil, fmt.Errorf("%w: cannot roll back, because a newer authority (%s) is already active. Wait until "+
+			"this rotation has revoked %s, and then start a new rotation", identity.ErrPrecondition, signs.ID, r.Old)
 	}
 	back := identity.Rotation{
 		Kind: kind, New: r.Old, Old: r.New, Phase: identity.RotationRevoke, Why: why, StartedAt: now, PhaseAt: now,

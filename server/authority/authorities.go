@@ -43,21 +43,21 @@ func (s *Service) EnsureAuthorities(ctx context.Context) error {
 		}
 		a, err := s.cfg.Keys.makeAuthority(ctx, kind)
 		if err != nil {
-			return fmt.Errorf("making the %s authority: %w", kind, err)
+			return fmt.Errorf("creating the %s authority: %w", kind, err)
 		}
 		// The outcome is recorded by every member, as a change of the bundle.
 		if err := s.cfg.RPC.Record(ctx, audit.Event{
 			Action: audit.AuthorityCreate, Outcome: audit.Attempted, Subjects: []string{string(kind) + " " + a.ID},
 			NotAfter: a.NotAfter,
 		}); err != nil {
-			return fmt.Errorf("recording the %s authority: %w", kind, err)
+			return fmt.Errorf("writing the audit record for the new %s authority: %w", kind, err)
 		}
 		kept, err := s.cfg.State.CreateAuthority(ctx, a)
 		if err != nil {
-			return fmt.Errorf("proposing the %s authority: %w", kind, err)
+			return fmt.Errorf("storing the %s authority: %w", kind, err)
 		}
 		if kept.ID == a.ID {
-			s.cfg.Log.Info("made an authority", "kind", kind, "authority", a.ID, "not_after", a.NotAfter)
+			s.cfg.Log.Info("created an authority", "kind", kind, "authority", a.ID, "not_after", a.NotAfter)
 		}
 	}
 	return nil
@@ -100,7 +100,7 @@ func (s *Service) LoadAuthorities() (found bool) {
 		}
 	}
 	if err := s.cfg.CA.SetAuthorities(all, s.cfg.Keys.Open); err != nil {
-		s.cfg.Log.Error("cannot load the authorities, so this member may be unable to sign: see countersign status",
+		s.cfg.Log.Error("cannot load the authorities, so this member may be unable to sign; see countersign status",
 			"error", err)
 	}
 	return true

@@ -48,8 +48,9 @@ func (s *Service) signsUnconstrained() bool {
 }
 
 // upstreamMustConstrain says what each kind of upstream needs to add the constraint.
-const upstreamMustConstrain = "Vault must be 1.19 or later, Google's pool must allow name constraints, " +
-	"and a cluster above needs ca.name_constraint too (docs/UPSTREAM.md)"
+const upstreamMustConstrain = "The upstream CA must support name constraints. Vault needs version 1.19 or later, a " +
+	"Google CA pool must allow them, and an upstream Countersign cluster needs ca.name_constraint too " +
+	"(docs/UPSTREAM.md)"
 
 // lacksConstraint reports whether ca.name_constraint is on, and an authority below an upstream can sign the URIs of
 // another trust domain all the same. Unlike constrained, it accepts further constraints of the upstream's own.
@@ -69,14 +70,15 @@ const lifeSlack = time.Hour
 func (u *upstreamLoop) compareWithRequest(a *identity.Authority, first bool) error {
 	if u.lacksConstraint(a) {
 		if first {
-			return fmt.Errorf("%w: ca.name_constraint is on, and %s signed an authority without the constraint: %s",
+			return fmt.Errorf("%w: ca.name_constraint is on, but %s signed the authority without the constraint. %s",
 				identity.ErrPrecondition, u.up, upstreamMustConstrain)
 		}
-		u.cfg.Log.Error("the upstream signed an authority without the name constraint: it is used anyway",
+		u.cfg.Log.Error("the upstream CA signed an authority without the name constraint; using the authority anyway",
 			"upstream", u.up.String(), "authority", a.ID, "advice", upstreamMustConstrain)
 	}
 	if a.NotAfter.Sub(u.cfg.Now()) > u.cfg.Keys.ttl()+lifeSlack {
-		u.cfg.Log.Warn("the upstream signed an authority for longer than ca.ttl: check its settings and its clock",
+		u.cfg.Log.Warn("the upstream CA signed an authority for longer than ca.ttl; check the upstream's settings "+
+			"and clock",
 			"upstream", u.up.String(), "authority", a.ID, "not_after", a.NotAfter)
 	}
 	return nil

@@ -24,16 +24,19 @@ func TestNameConstraintGoesOnce(t *testing.T) {
 		goes       bool
 		check      string // says this
 	}{
-		"upgraded": {featurelevel.LastingKeys, func(*Config) {}, false, 2, true, "notice: it is below a root of yours"},
-		"mixed":    {2, func(*Config) {}, false, 1, false, "notice: it has a name constraint"},
+		"upgraded": {
+			featurelevel.LastingKeys, func(*Config) {}, false, 2, true,
+			"notice: this authority was signed by your upstream CA",
+		},
+		"mixed": {2, func(*Config) {}, false, 1, false, "notice: this authority has a name constraint"},
 		"by hand": {featurelevel.LastingKeys, func(c *Config) {
 			c.Rotating.Manual = true
-		}, false, 1, false, "warning: it has a name constraint"},
+		}, false, 1, false, "warning: this authority has a name constraint"},
 		"wanted": {featurelevel.LastingKeys, func(c *Config) {
 			c.Keys.NameConstraint = true
 		}, false, 1, false, "notice: ca.name_constraint is on"},
 		"an upstream that says wrong": {
-			featurelevel.LastingKeys, func(*Config) {}, true, 2, false, "notice: it has a name constraint",
+			featurelevel.LastingKeys, func(*Config) {}, true, 2, false, "notice: this authority has a name constraint",
 		},
 	} {
 		test := func(t *testing.T) {
@@ -83,7 +86,7 @@ func TestUpstreamIgnoresTheConstraint(t *testing.T) {
 	t.Run("the first authority is refused", func(t *testing.T) {
 		w, u := newUpperWorld(t, wanted)
 		err := (&upstreamLoop{Service: w.srv, up: u}).renew(t.Context(), nil, false)
-		if !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "Vault must be 1.19") ||
+		if !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "Vault needs version 1.19") ||
 			w.x509By(identity.AuthorityActive) != nil {
 			t.Errorf("got %v, want a refusal and no authority", err)
 		}

@@ -107,7 +107,8 @@ func (d *downstreams) open(id string) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.streams[id] >= MaxDownstreamStreams {
-		return fmt.Errorf("%w: %s has %d streams here already", identity.ErrExhausted, id, MaxDownstreamStreams)
+		return fmt.Errorf("%w: downstream cluster %s has too many open streams to this member (the limit is %d)",
+			identity.ErrExhausted, id, MaxDownstreamStreams)
 	}
 	d.streams[id]++
 	return nil
@@ -139,7 +140,7 @@ func (s *Service) allowDownstream(ctx context.Context, door authn.Door) (*identi
 		}
 	}
 	if !own.Allow() {
-		return nil, fmt.Errorf("%w: too many calls of %s: at the most %d a second",
+		return nil, fmt.Errorf("%w: too many calls from downstream cluster %s (the limit is %d per second)",
 			identity.ErrExhausted, id, downstreamRate)
 	}
 	return v.Downstream, nil
@@ -157,7 +158,7 @@ func (s *Service) Sign(ctx context.Context, req *downstreamv1.SignRequest) (*dow
 		return nil, err
 	}
 	if req.TtlSeconds < 0 {
-		return nil, fmt.Errorf("%w: a TTL of %d seconds", identity.ErrInvalid, req.TtlSeconds)
+		return nil, fmt.Errorf("%w: the TTL must not be negative (got %d seconds)", identity.ErrInvalid, req.TtlSeconds)
 	}
 	ttl := ca.MaxDownstreamTTL
 	if req.TtlSeconds < int64(ttl/time.Second) { // in seconds, where nothing overflows
@@ -219,7 +220,7 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[downstreamv1.Keys, worklo
 	for {
 		wake, stopped := s.downstreams.wait() // before reading the bundle, so that no change is missed
 		if stopped {
-			return fmt.Errorf("%w: this member is stopping: use another", identity.ErrUnavailable)
+			return fmt.Errorf("%w: this member is stopping. Use another member", identity.ErrUnavailable)
 		}
 		if err := s.cfg.Ready(); err != nil {
 			return err
@@ -254,7 +255,7 @@ func (s *Service) receiveKeys(stream grpc.BidiStreamingServer[downstreamv1.Keys,
 		}
 		if !first {
 			if own, ok := s.downstreams.rates.Get(id); ok && !own.Allow() {
-				return fmt.Errorf("%w: too many messages of %s: at the most %d a second",
+				return fmt.Errorf("%w: too many messages from downstream cluster %s (the limit is %d per second)",
 					identity.ErrExhausted, id, downstreamRate)
 			}
 		}
@@ -263,7 +264,7 @@ func (s *Service) receiveKeys(stream grpc.BidiStreamingServer[downstreamv1.Keys,
 			return err
 		}
 		if len(msg.GetUses()) > usage.MaxUses {
-			return fmt.Errorf("%w: %d authorities in use: at the most %d",
+			return fmt.Errorf("%w: the downstream cluster reports too many authorities in use (%d, the limit is %d)",
 				identity.ErrInvalid, len(msg.GetUses()), usage.MaxUses)
 		}
 		s.downstreams.setReport(id, clusterBelow{
@@ -285,9 +286,10 @@ func (s *Service) receiveKeys(stream grpc.BidiStreamingServer[downstreamv1.Keys,
 			return err
 		}
 		if err := s.cfg.State.PutForeign(stream.Context(), f); err != nil {
-			return fmt.Errorf("taking the JWT keys of %s into the bundle: %w", id, err)
+			return fmt.Errorf("adding the JWT keys of %s to the trust bundle: %w", id, err)
 		}
-		s.cfg.Log.Info("took the JWT keys of a downstream cluster into the bundle", "caller", id, "keys", len(f.JWT))
+		s.cfg.Log.Info("added the JWT keys of a downstream cluster to the trust bundle",
+			"caller", id, "keys", len(f.JWT))
 	}
 }
 
@@ -296,7 +298,8 @@ func (s *Service) receiveKeys(stream grpc.BidiStreamingServer[downstreamv1.Keys,
 func (s *Service) foreignKeys(source string, msg *downstreamv1.Keys) (identity.Foreign, error) {
 	f := identity.Foreign{Source: source}
 	if len(msg.Keys) > maxDownstreamKeys {
-		return f, fmt.Errorf("%w: %d JWT keys: at the most %d", identity.ErrInvalid, len(msg.Keys), maxDownstreamKeys)
+		return f, fmt.Errorf("%w: the downstream cluster sent too many JWT keys (%d, the limit is %d)",
+			identity.ErrInvalid, len(msg.Keys), maxDownstreamKeys)
 	}
 	now := s.cfg.Now()
 	known := map[string]time.Time{} // the expiry of its keys in the bundle
@@ -313,14 +316,14 @@ func (s *Service) foreignKeys(source string, msg *downstreamv1.Keys) (identity.F
 			return f, fmt.Errorf("JWT key %d: %w", i+1, err)
 		}
 		if seen[k.Kid] {
-			return f, fmt.Errorf("%w: JWT key %q twice", identity.ErrInvalid, k.Kid)
+			return f, fmt.Errorf("%w: JWT key %q is listed twice", identity.ErrInvalid, k.Kid)
 		}
 		seen[k.Kid] = true
 		if _, err := ca.ParsePublicKey(k.PublicKey); err != nil {
 			return f, fmt.Errorf("JWT key %q: %w", k.Kid, err)
 		}
 		if k.NotAfter == nil || !k.NotAfter.IsValid() {
-			return f, fmt.Errorf("%w: JWT key %q has no end", identity.ErrInvalid, k.Kid)
+			return f, fmt.Errorf("%w: JWT key %q has no valid expiry time", identity.ErrInvalid, k.Kid)
 		}
 		end := k.NotAfter.AsTime().Truncate(time.Second)
 		if latest := now.Add(MaxForeignKeyLife).UTC().Truncate(24 * time.Hour); end.After(latest) {
@@ -334,7 +337,8 @@ func (s *Service) foreignKeys(source string, msg *downstreamv1.Keys) (identity.F
 		}
 		for _, a := range s.cfg.State.Authorities() {
 			if a.Kind == identity.AuthorityJWT && a.ID == k.Kid && !bytes.Equal(a.PublicKey, k.PublicKey) {
-				return f, fmt.Errorf("%w: JWT key %q has the ID of a key of this cluster", identity.ErrExists, k.Kid)
+				return f, fmt.Errorf("%w: the downstream cluster's JWT key %q has the same ID as a different key of "+
+					"the upstream cluster", identity.ErrExists, k.Kid)
 			}
 		}
 		f.JWT = append(f.JWT, identity.JWTKey{ID: k.Kid, PublicKey: k.PublicKey, NotAfter: end})
@@ -344,11 +348,13 @@ func (s *Service) foreignKeys(source string, msg *downstreamv1.Keys) (identity.F
 
 func checkKeyID(id string) error {
 	if id == "" || len(id) > rpc.MaxKeyID {
-		return fmt.Errorf("%w: a key ID of %d bytes: want 1 to %d", identity.ErrInvalid, len(id), rpc.MaxKeyID)
+		return fmt.Errorf("%w: the key ID is %d bytes long, but must be 1 to %d bytes",
+			identity.ErrInvalid, len(id), rpc.MaxKeyID)
 	}
 	for _, r := range id {
 		if r <= ' ' || r > '~' {
-			return fmt.Errorf("%w: key ID %q: want printable ASCII", identity.ErrInvalid, id)
+			return fmt.Errorf("%w: key ID %q must contain only printable ASCII characters, without spaces",
+				identity.ErrInvalid, id)
 		}
 	}
 	return nil
@@ -403,7 +409,8 @@ func (s *Service) ShortenKeysBelow(ctx context.Context) error {
 			continue
 		}
 		if err := s.cfg.State.PutForeign(ctx, short); err == nil {
-			s.cfg.Log.Info("no entry marks a cluster as downstream any longer: its JWT keys leave the bundle soon",
+			s.cfg.Log.Info("a downstream cluster no longer has an entry; its JWT keys will be removed from the trust "+
+				"bundle soon",
 				"cluster", f.Source)
 		} else {
 			errs = append(errs, fmt.Errorf("cluster %s: %w", f.Source, err))

@@ -117,7 +117,7 @@ func (u *upstreamLoop) escalate(ctx context.Context, running identity.Rotation, 
 		r.StartedAt = r.PhaseAt
 	}
 	if _, err := u.putRotation(ctx, r, running.Revision); err != nil {
-		return fmt.Errorf("following a taint in the cluster above: %w", err)
+		return fmt.Errorf("starting an emergency rotation because the upstream cluster tainted its authority: %w", err)
 	}
 	u.WakeRotations()
 	return nil
@@ -143,8 +143,10 @@ func (s *Service) examineTaintsAbove(x *checkup.Report) {
 	for _, a := range s.cfg.State.Authorities() {
 		if above := s.taintAboveOf(&a, nil); above.revoked {
 			x.Add(checkup.Error, "x509 authority "+a.ID,
-				"the upstream has revoked authority "+above.id+" above it, which this cluster still trusts",
-				"the leader replaces it within a minute if it reaches the upstream: see countersign bundle status")
+				"this cluster still trusts this authority, although the upstream cluster has revoked authority "+
+					above.id+", which signed it",
+				"make sure that the leader can reach the upstream cluster. The leader then replaces the authority "+
+					"within a minute")
 			x.Command("countersign bundle status")
 		}
 	}

@@ -10,8 +10,12 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/cause"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/rollcall"
 )
 
@@ -35,29 +39,32 @@ func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
 	where := "x509 authority " + active.ID
 	switch constrained := s.constrained(active); {
 	case s.lacksConstraint(active):
-		x.Add(checkup.Error, where, "ca.name_constraint is on, but the upstream signed it without the constraint: "+
-			"its key can sign the names of other trust domains below the same root",
-			"get a new authority: countersign bundle rotate --kind x509. "+upstreamMustConstrain)
+		x.Add(checkup.Error, where, "ca.name_constraint is on, but the upstream CA signed this authority without the "+
+			"constraint. The authority can therefore sign SVIDs for other trust domains that share the root",
+			"fix the upstream CA first. "+upstreamMustConstrain+". Then, to get a new authority, run: "+
+				"`countersign bundle rotate --kind x509`")
 	case s.cfg.Keys.NameConstraint:
-		x.Add(checkup.Notice, where, "ca.name_constraint is on: "+
-			"rustls, Python's cryptography and other verifiers that know no name constraints of URIs refuse every SVID",
+		x.Add(checkup.Notice, where, "ca.name_constraint is on, so libraries that do not support URI name "+
+			"constraints reject every SVID. These include rustls and Python's cryptography",
 			"unless another trust domain has the same root, remove the setting on every member and restart them "+
 				"(docs/UPSTREAM.md)")
 	case constrained && s.cfg.Rotating.Manual:
 		x.Add(checkup.Warning, where,
-			"it has a name constraint, with which rustls, Python's cryptography and others refuse every SVID",
-			"countersign bundle rotate")
+			"this authority has a name constraint, so rustls, Python's cryptography and some other libraries reject "+
+				"every SVID",
+			"rotate the authority")
 		x.Command("countersign bundle rotate")
 	case constrained:
 		x.Add(checkup.Notice, where,
-			"it has a name constraint, with which rustls, Python's cryptography and others refuse every SVID",
-			"it is replaced when every member here, and of the cluster above if there is one, "+
-				"runs this version and has ca.name_constraint off")
+			"this authority has a name constraint, so rustls, Python's cryptography and some other libraries reject "+
+				"every SVID",
+			"make sure that every member, including those of an upstream cluster, runs this version with "+
+				"ca.name_constraint off. The authority is then replaced automatically")
 	case len(active.Roots) > 0:
-		x.Add(checkup.Notice, where, "it is below a root of yours, without a name constraint: "+
-			"another trust domain below the same root could sign names of this one",
-			"if there is one, give each its own root, or set ca.name_constraint on every member of both "+
-				"(docs/UPSTREAM.md)")
+		x.Add(checkup.Notice, where, "this authority was signed by your upstream CA without a name constraint. "+
+			"Another trust domain that shares the root could sign SVIDs for this trust domain",
+			"if another trust domain shares the root, give each its own root, or set ca.name_constraint on every "+
+				"member of both (docs/UPSTREAM.md)")
 	}
 }
 
@@ -86,12 +93,12 @@ func (s *Service) ExamineRoots(_ context.Context, x *checkup.Report) {
 			if ended {
 				severity = checkup.Error
 			}
-			x.Add(severity, "trust bundle", "the root "+what+", and so does every SVID under it",
-				"have the upstream sign under a newer root (docs/UPSTREAM.md)")
+			x.Add(severity, "trust bundle", "the root "+what+". No SVID under this root is valid after that time",
+				"switch the upstream CA to a newer root (docs/UPSTREAM.md)")
 		case ended:
 			x.Add(checkup.Warning, "trust bundle",
-				"the root "+what+": some programs refuse a bundle that contains it",
-				"remove it from the upstream's roots (ca.upstream.disk.roots_file)")
+				"the root "+what+". Some programs reject a bundle that contains an expired root",
+				"remove the expired root from the upstream's roots (ca.upstream.disk.roots_file)")
 		}
 	}
 	s.examineGivenUpRoots(x)
@@ -106,14 +113,14 @@ func (s *Service) reportedAsRoot(x *checkup.Report, a *identity.Authority, c *x5
 // examineGivenUpRoots reports withdrawn roots that stay in the bundle because of retired authorities.
 func (s *Service) examineGivenUpRoots(x *checkup.Report) {
 	for _, a := range onGivenUp(s.cfg.State.Authorities(), s.upstreamBundle().X509, x.Now) {
-		name := "its root"
+		name := "this authority's root"
 		if c, err := x509.ParseCertificate(a.Roots[0]); err == nil {
-			name = fmt.Sprintf("its root %q", c.Subject.String())
+			name = fmt.Sprintf("this authority's root %q", c.Subject.String())
 		}
 		x.Add(checkup.Notice, "x509 authority "+a.ID,
 			name+" was withdrawn by the upstream, but stays trusted until no valid SVID depends on it, "+
 				"at the latest until "+a.NotAfter.UTC().Format(time.RFC3339),
-			"nothing; to stop trusting it sooner, run countersign bundle revoke "+a.ID)
+			"no action is needed. To stop trusting the root sooner, run: `countersign bundle revoke "+a.ID+"`")
 	}
 }
 
@@ -134,14 +141,14 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 				if left < lastHours {
 					severity = checkup.Error
 				}
-				x.Add(severity, where, "it is below a certificate that ends: "+endOfAbove(c, x.Now),
+				x.Add(severity, where, endOfAbove(c, x.Now)+", and this authority depends on it",
 					s.renewalAdvice(&a, x.Now))
 			}
 			left, life := a.NotAfter.Sub(x.Now), a.NotAfter.Sub(a.NotBefore)
-			todo := "rotate it: countersign bundle rotate --kind " + string(a.Kind)
+			todo := "rotate the authority"
 			if a.Upstream != "" {
-				todo = "it should have been renewed by " + a.Upstream + ": " +
-					"countersign status shows whether that upstream answers"
+				todo = "the upstream CA (" + a.Upstream + ") should have renewed the authority by now. To see " +
+					"whether the upstream is reachable, run: `countersign status`"
 			}
 			warn := checkup.LifeWarn
 			if a.Upstream != "" {
@@ -151,12 +158,14 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 			switch part := float64(left) / float64(max(life, 1)); {
 			case left <= 0:
 				x.Add(checkup.Error, where,
-					"it ended at "+a.NotAfter.UTC().Format(time.RFC3339)+": nothing can be issued under it", todo)
+					"this authority expired at "+a.NotAfter.UTC().Format(time.RFC3339)+", so it cannot issue SVIDs",
+					todo)
 			case part < lifeError || left < lastHours && life > 4*lastHours:
 				x.Add(checkup.Error, where,
-					"it ends in "+left.Round(time.Minute).String()+", and so does every SVID that it signs", todo)
+					"this authority expires in "+prose.Duration(left)+", and none of its SVIDs is valid after that",
+					todo)
 			case part < warn:
-				x.Add(checkup.Warning, where, "it ends in "+left.Round(time.Hour).String(), todo)
+				x.Add(checkup.Warning, where, "this authority expires in "+prose.Duration(left), todo)
 			}
 			if len(x.Findings) > found && a.Upstream == "" {
 				x.Command("countersign bundle rotate --kind " + string(a.Kind))
@@ -164,17 +173,20 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 		}
 		r, ok := s.rotation(a.Kind)
 		if a.State == identity.AuthorityTainted && (!ok || r.Ended() || r.Old != a.ID && !r.Compromised) {
-			x.Add(checkup.Warning, where, "it is tainted and still trusted, and no rotation will revoke it",
-				"revoke it once its SVIDs are replaced: countersign bundle revoke --kind "+string(a.Kind)+" "+a.ID)
+			x.Add(checkup.Warning, where, "this authority is tainted but still trusted, and no rotation will revoke it",
+				"once the authority's SVIDs are replaced, run: `countersign bundle revoke --kind "+string(a.Kind)+
+					" -- "+a.ID+"`")
 		}
 		if len(a.SealedKey) == 0 && a.KeyURI == "" {
-			x.Add(checkup.Error, where, "it has no stored key and no key URI, so it cannot sign",
-				"replace the authority with countersign bundle rotate, and report this as a bug")
+			x.Add(checkup.Error, where, "this authority has no stored key and no key URI, so it cannot sign",
+				"report this as a bug. To replace the authority, run: `countersign bundle rotate --kind "+
+					string(a.Kind)+"`")
 		}
 		if len(a.SealedKey) > 0 && s.cfg.Keys.SealTerm != nil {
 			if _, ok := s.cfg.Keys.SealTerm(a.SealedKey); !ok {
 				x.Add(checkup.Error, where,
-					"its key is not sealed in a format that this version knows, so it may have been exposed",
+					"this authority's private key is not encrypted in a format that this version knows, so the key "+
+						"may have been exposed",
 					"treat the authority as compromised, and replace it (docs/ROTATION.md)")
 			}
 		}
@@ -207,8 +219,9 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		}
 		where, age := string(kind)+" rotation", x.Now.Sub(r.PhaseAt)
 		if problem := s.rotations.problemOf(kind); problem != "" {
-			x.Add(checkup.Warning, where, "it is stuck: "+problem,
-				"fix that cause, and the rotation continues by itself; countersign bundle status shows its progress")
+			x.Add(checkup.Warning, where, "the rotation is stuck: "+problem,
+				"fix the cause of this error. The rotation then continues automatically")
+			finding.SetSubject(x, cause.Origin, where)
 			continue
 		}
 		if !asked {
@@ -225,14 +238,20 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 			continue
 		}
 		slices.Sort(who)
+		ignore := "NAME"
+		if len(who) == 1 {
+			ignore = shellword.Quote(who[0])
+		}
 		names := strings.Join(who[:min(len(who), 3)], ", ")
 		if more := len(who) - 3 + int(w.Gate.More); more > 0 {
 			names += fmt.Sprintf(" and %d more", more)
 		}
 		x.Add(checkup.Warning, where,
-			fmt.Sprintf("in phase %s it has waited %v for %s", w.Phase, age.Round(time.Minute), names),
-			"start them, or continue without one that is gone for good: "+
-				"countersign bundle change --kind "+string(kind)+" --ignore NAME")
+			fmt.Sprintf("the rotation has been in phase %s for %s, and is waiting for %s",
+				w.Phase, prose.Duration(age), names),
+			"start or reconnect them. To continue without one that is permanently gone, run: `countersign bundle "+
+				"change --kind "+string(kind)+" --ignore "+ignore+"`")
+		finding.SetSubject(x, cause.Effect, where) // the leader may know that it is stuck
 	}
 }
 
@@ -240,15 +259,15 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 // back.
 func (s *Service) ExamineRevocations(_ context.Context, x *checkup.Report) {
 	for _, a := range s.cfg.State.Authorities() {
-		what := "it was tainted and revoked, and no member reports a backup since: " +
-			"restoring an earlier one would bring its key back"
+		what := "no member reports a backup since this authority was tainted and revoked. Restoring an older backup " +
+			"would bring its key back"
 		severity := checkup.Warning
 		if !distrust.Compromised(a) {
 			if a.State != identity.AuthorityRevoked || len(a.Roots) == 0 {
 				continue
 			}
-			severity, what = checkup.Notice, "it was revoked, and no member reports a backup since: "+
-				"after restoring an earlier one, agents would refuse the members until you rotate again"
+			severity, what = checkup.Notice, "no member reports a backup since this authority was revoked. If you "+
+				"restored an older backup, agents would reject the members until you rotate again"
 		}
 		saved := false
 		for _, info := range x.Infos {
@@ -271,7 +290,8 @@ func (s *Service) examineKeyPlace(x *checkup.Report, where string, a *identity.A
 		return
 	}
 	x.Add(checkup.Warning, where,
-		"its key is in the members' data and not at ca.key, and with that setting it is not rotated on a schedule",
-		"once every member has ca.key, move it there: countersign bundle rotate --kind x509")
+		"ca.key is set, but this authority's key is still stored in the members' data. Scheduled rotation is off "+
+			"while ca.key is set, so the key will not be replaced automatically",
+		"once ca.key is set on every member, rotate the authority to start using that key")
 	x.Command("countersign bundle rotate --kind x509")
 }

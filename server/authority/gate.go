@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/usage"
@@ -119,16 +120,18 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, now time.Time) gate
 	g := gate{at: now}
 	g.members(c, func(r census.Report) string {
 		if r.Sequence < sequence {
-			return fmt.Sprintf("it has bundle %d and not %d yet", r.Sequence, sequence)
+			return fmt.Sprintf("the member does not have the new bundle yet (has sequence %d, needs %d)",
+				r.Sequence, sequence)
 		}
 		if r.NoKey != "" {
-			return "it could not sign under it: " + r.NoKey
+			return "the member cannot use the new authority's key: " + r.NoKey
 		}
 		return ""
 	})
 	behind := func(p usage.Party) string {
 		if p.Sequence < sequence {
-			return fmt.Sprintf("it has acknowledged bundle %d and not %d yet", p.Sequence, sequence)
+			return fmt.Sprintf("the new bundle is not acknowledged yet (has sequence %d, needs %d)",
+				p.Sequence, sequence)
 		}
 		return ""
 	}
@@ -145,10 +148,10 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, now time.Time) gate
 		case s.agentExpired(c, rec, p, now):
 			g.timed = true
 		case known:
-			g.waitAgent(p, rec.ID, "it has not been connected to any member since %s",
+			g.waitAgent(p, rec.ID, "the agent has not been connected to any member since %s",
 				p.Seen.UTC().Format(time.RFC3339))
 		default:
-			g.wait(time.Time{}, rec.ID, "it is connected to no member")
+			g.wait(time.Time{}, rec.ID, "the agent is not connected to any member")
 		}
 	}
 	for _, id := range g.below(s, now) {
@@ -179,7 +182,7 @@ func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identit
 		since = prepared
 	}
 	if at := since.Add(s.cfg.Settle); now.Before(at) {
-		g.wait(at, "settling", "programs behind the agents need time to read the new bundle")
+		g.wait(at, "settling", "workloads need time to load the new bundle")
 	}
 	if s.cfg.SPIRELacks != nil {
 		if why := s.cfg.SPIRELacks(a); why != "" { // no ordinary deadline ends this wait: every call would fail
@@ -199,7 +202,7 @@ func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identit
 		if ahead, who := s.fetchTime(a.Kind, s.cfg.Holders.BringsRoot(a)); ahead > 0 {
 			if at := published.Add(ahead); now.Before(at) {
 				g.wait(at, publishing,
-					"%s and others who poll the published bundle or keys need time to fetch them", who)
+					"%s and other clients that poll the published bundle or keys need time to fetch them", who)
 				// An upload that came late must not use up the deadline.
 				g.waiting[len(g.waiting)-1].member = published.After(prepared)
 			} else {
@@ -222,7 +225,7 @@ func (g *gate) after(at, now time.Time, name, because string) {
 // members adds every member to the gate. lacks returns why a member is not ready.
 func (g *gate) members(c census.Result, lacks func(census.Report) string) {
 	for id, err := range c.Failed {
-		g.waitMember(id, "the member cannot be asked: %v", err)
+		g.waitMember(id, "cannot get the member's status: %v", err)
 	}
 	for _, r := range c.Reports {
 		if why := lacks(r); why != "" {
@@ -278,19 +281,20 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 	last := signed.Add(lifetime)
 	g.members(c, func(r census.Report) string {
 		if r.Signs == a.ID {
-			return "it signs under it still"
+			return "the member still signs with the old authority"
 		}
 		return ""
 	})
 	for _, r := range c.Reports {
 		until := clock.Sooner(r.Until, last.Add(usage.MaxAhead)) // a clock that was ahead does not make it last longer
-		because := "SVIDs that it signed and no agent tracks may still be valid " +
-			"(JWT-SVIDs, minted SVIDs, ACME certificates, or those of callers without an agent)"
+		because := "the member signed SVIDs that may still be valid and that no agent tracks, such as JWT-SVIDs, " +
+			"minted SVIDs or ACME certificates"
 		// It may have minted something before Since.
 		if unknown := clock.Sooner(r.Since, signed).Add(lifetime); !r.Since.IsZero() && !unknown.Before(until) {
 			until = unknown
-			because = "the record of what was signed earlier is lost, as after a restore, so SVIDs that no agent " +
-				"tracks may be valid for the longest lifetime (bundle change --use-deadline ends the wait)"
+			because = "the member has no record of its earlier SVIDs (for example after a restore), so the longest " +
+				"SVID lifetime must pass. A rotation can stop waiting sooner with \"countersign bundle change " +
+				"--use-deadline\""
 		}
 		g.after(until, now, r.Member, because)
 	}
@@ -308,9 +312,10 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 			g.wait(time.Time{}, id, "the downstream cluster is not connected")
 		case !p.ReportsUse:
 			g.wait(time.Time{}, id,
-				"the downstream cluster runs an older version, and does not report its SVIDs under the authority")
+				"the downstream cluster runs an older version, which does not report whether it has SVIDs from the "+
+					"old authority")
 		case p.SVIDs > 0:
-			g.wait(time.Time{}, id, "the downstream cluster still has valid SVIDs under it")
+			g.wait(time.Time{}, id, "the downstream cluster still has valid SVIDs from the old authority")
 		default:
 			g.pass()
 		}
@@ -339,7 +344,7 @@ func (s *Gates) settledUseGate(ctx context.Context, a *identity.Authority) gate 
 		return g
 	}
 	if at := s.lastHeld(a, g).Add(s.cfg.Settle); g.at.Before(at) && g.open() {
-		g.wait(at, "settling", "programs behind the agents need time to load their new SVIDs")
+		g.wait(at, "settling", "workloads need time to load their new SVIDs")
 	}
 	return g
 }
@@ -357,19 +362,21 @@ func (s *Gates) agentUse(g *gate, c census.Result, rec identity.Agent, longest t
 	switch {
 	// all SVIDs expire by end, whatever the agent reports
 	case p.Connected && p.ReportsUse && p.SVIDs > 0 && now.Before(end):
-		g.wait(end, rec.ID, "it holds %d SVIDs under it", p.SVIDs)
+		g.wait(end, rec.ID, "the agent still has %s from the old authority", prose.Count(p.SVIDs, "SVID", "SVIDs"))
 	case p.Connected && p.ReportsUse && now.Before(until):
-		g.wait(until, rec.ID, "old SVIDs may still be valid in programs that fetched one and disconnected, "+
-			"or that got one before the agent restarted without its state folder")
+		g.wait(until, rec.ID, "workloads may still have old SVIDs, if they fetched one and disconnected, or if the "+
+			"agent restarted without its state directory")
 	case p.Connected && p.ReportsUse, !now.Before(bound), s.agentExpired(c, rec, p, now):
 		g.timed = g.timed || !p.Connected || !p.ReportsUse || p.SVIDs > 0 || !until.IsZero()
 		g.pass()
 	case p.Connected:
-		g.wait(bound, rec.ID, "it runs an older version, and does not report its SVIDs under the authority")
+		g.wait(bound, rec.ID, "the agent runs an older version, which does not report whether it has SVIDs from the "+
+			"old authority")
 	case known:
-		g.wait(bound, rec.ID, "it has not been connected to any member since %s", p.Seen.UTC().Format(time.RFC3339))
+		g.wait(bound, rec.ID, "the agent has not been connected to any member since %s",
+			p.Seen.UTC().Format(time.RFC3339))
 	default:
-		g.wait(bound, rec.ID, "it is connected to no member")
+		g.wait(bound, rec.ID, "the agent is not connected to any member")
 	}
 }
 
@@ -382,6 +389,6 @@ func (s *Gates) goneUses(g *gate, c census.Result, bound, now time.Time) {
 		if parsed, err := spiffeid.FromString(id); err != nil || identity.RoleOf(parsed) != identity.RoleAgent {
 			continue
 		}
-		g.after(bound, now, id, "it was evicted, and its workloads may still hold old SVIDs")
+		g.after(bound, now, id, "the agent was evicted, and its workloads may still hold old SVIDs")
 	}
 }

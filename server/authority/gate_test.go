@@ -35,19 +35,19 @@ func TestAckGate(t *testing.T) {
 		{"acknowledged", func(r *rotor, _ *identity.Authority) { r.says(r.connect(r.Node("a"))) }, nil},
 		{"connected and silent", func(r *rotor, _ *identity.Authority) {
 			r.connect(r.Node("a"))
-		}, []string{id("a") + "=acknowledged bundle 0"}},
+		}, []string{id("a") + "=not acknowledged yet (has sequence 0"}},
 		{"connected and behind", func(r *rotor, a *identity.Authority) {
 			s := r.connect(r.Node("a"))
 			if err := r.push.HandleAck(s, &nodev1.Ack{BundleSequence: a.Sequence - 1, Tells: true}); err != nil {
 				r.T.Fatal(err)
 			}
-		}, []string{id("a") + "=acknowledged bundle "}},
+		}, []string{id("a") + "=not acknowledged yet"}},
 		{"of an older version", func(r *rotor, a *identity.Authority) {
 			r.push.HandleAck(r.connect(r.Node("a")), &nodev1.Ack{BundleSequence: a.Sequence})
 		}, nil},
 		{"ahead of what there is", func(r *rotor, a *identity.Authority) { // its bundle is one that the cluster lost
 			r.push.HandleAck(r.connect(r.Node("a")), &nodev1.Ack{BundleSequence: a.Sequence + 100, Tells: true})
-		}, []string{id("a") + "=acknowledged bundle 0"}},
+		}, []string{id("a") + "=not acknowledged yet (has sequence 0"}},
 		{"one of two streams has it", func(r *rotor, _ *identity.Authority) {
 			a := r.Node("a")
 			r.says(r.connect(a))
@@ -55,7 +55,7 @@ func TestAckGate(t *testing.T) {
 		}, nil},
 		{"not connected", func(r *rotor, _ *identity.Authority) {
 			r.Node("a")
-		}, []string{id("a") + "=connected to no member"}},
+		}, []string{id("a") + "=is not connected to any member"}},
 		{"gone a moment ago", func(r *rotor, _ *identity.Authority) {
 			s := r.connect(r.Node("a"))
 			r.says(s)
@@ -80,13 +80,13 @@ func TestAckGate(t *testing.T) {
 			r.Other("m2", func(s *memberv1.ReportResponse_Self) {
 				s.StartedAt = timestamppb.New(r.Now.Add(-time.Minute))
 			})
-		}, []string{id("a") + "=connected to no member"}},
+		}, []string{id("a") + "=is not connected to any member"}},
 		{"gone for a day, and a member cannot be asked", func(r *rotor, _ *identity.Authority) {
 			r.Node("a")
 			r.Now = r.Now.Add(usage.GoneAfter + time.Second)
 			r.Other("m2", nil)
 			delete(r.Others, "m2")
-		}, []string{id("a") + "=connected to no member", "m2=cannot be asked"}},
+		}, []string{id("a") + "=is not connected to any member", "m2=cannot get the member's status"}},
 		{"seen by another a moment ago", func(r *rotor, _ *identity.Authority) {
 			a := r.Node("a")
 			r.Now = r.Now.Add(usage.GoneAfter + time.Second)
@@ -103,7 +103,7 @@ func TestAckGate(t *testing.T) {
 			r.Other("m2", nil, &memberv1.ReportResponse_Party{
 				Id: r.Node("a").ID, Connected: true, BundleSequence: a.Sequence - 1, Tells: true,
 			})
-		}, []string{id("a") + "=acknowledged bundle"}},
+		}, []string{id("a") + "=not acknowledged yet"}},
 		{"banned", func(r *rotor, _ *identity.Authority) {
 			if err := r.State.BanAgent(r.T.Context(), r.Node("a").ID); err != nil {
 				r.T.Fatal(err)
@@ -117,12 +117,12 @@ func TestAckGate(t *testing.T) {
 		{"a member has it", self(nil), nil},
 		{
 			"a member is behind", self(func(s *memberv1.ReportResponse_Self) { s.BundleSequence-- }),
-			[]string{"m2=it has bundle"},
+			[]string{"m2=does not have the new bundle"},
 		},
 		{
 			"a member has not the key",
 			self(func(s *memberv1.ReportResponse_Self) { s.NoKey = "ca.key names another key" }),
-			[]string{"m2=could not sign under it: ca.key names another key"},
+			[]string{"m2=cannot use the new authority's key: ca.key names another key"},
 		},
 		{"this member has not the key", func(r *rotor, _ *identity.Authority) {
 			r.restartCensus(&r.srv.cfg.Config)
@@ -131,27 +131,27 @@ func TestAckGate(t *testing.T) {
 					a.SealedKey = []byte("sealed under a term that it has not")
 				}
 			})
-		}, []string{"m1=could not sign under it: sealed for another place"}},
+		}, []string{"m1=cannot use the new authority's key: sealed for another place"}},
 		{"a member cannot be asked", func(r *rotor, _ *identity.Authority) {
 			r.Other("m2", nil)
 			delete(r.Others, "m2")
-		}, []string{"m2=cannot be asked"}},
+		}, []string{"m2=cannot get the member's status"}},
 		{"a member ends in the middle", func(r *rotor, _ *identity.Authority) {
 			r.Other("m2", nil)
 			r.Others["m2"] = func(*memberv1.ReportRequest) ([]*memberv1.ReportResponse, error) { return nil, nil }
-		}, []string{"m2=cannot be asked"}},
+		}, []string{"m2=cannot get the member's status"}},
 		{"a member says nothing of itself", func(r *rotor, _ *identity.Authority) {
 			r.Other("m2", nil)
 			r.Others["m2"] = func(*memberv1.ReportRequest) ([]*memberv1.ReportResponse, error) {
 				return []*memberv1.ReportResponse{{}}, nil
 			}
-		}, []string{"m2=does not begin with itself"}},
+		}, []string{"m2=report is malformed"}},
 		{"a member that is not on the list yet", func(r *rotor, _ *identity.Authority) {
 			members := r.Cluster.Members
 			r.Cluster.Members = func() []peers.MemberStatus {
 				return append(members(), peers.MemberStatus{ID: "m9", Address: "m9:1"})
 			}
-		}, []string{"m9=cannot be asked"}},
+		}, []string{"m9=cannot get the member's status"}},
 		{"published", func(r *rotor, _ *identity.Authority) {
 			r.srv.cfg.Gates.cfg.PublishAhead = func(identity.AuthorityKind) time.Duration { return time.Minute }
 		}, []string{"publishing=federated"}},
@@ -275,7 +275,7 @@ func TestUseGate(t *testing.T) {
 		}, nil, 0},
 		{"holds some", func(r *rotor, old identity.Authority) {
 			r.says(r.connect(r.Node("a")), used(old.ID, 3, time.Time{}))
-		}, []string{id("a") + "=holds 3 SVIDs"}, end},
+		}, []string{id("a") + "=still has 3 SVIDs"}, end},
 		{"others may hold some", func(r *rotor, old identity.Authority) {
 			r.says(r.connect(r.Node("a")), used(old.ID, 0, r.Now.Add(40*time.Minute)))
 		}, []string{id("a") + "=and disconnected"}, 40 * time.Minute},
@@ -311,7 +311,7 @@ func TestUseGate(t *testing.T) {
 			if err := r.ledger.MarkUnknown(r.Now); err != nil {
 				r.T.Fatal(err)
 			}
-		}, []string{"m1=no agent tracks"}, 24 * time.Hour},
+		}, []string{"m1=no record of its earlier SVIDs"}, 24 * time.Hour},
 		{"of an older version", func(r *rotor, old identity.Authority) {
 			r.push.HandleAck(r.connect(r.Node("a")), &nodev1.Ack{BundleSequence: r.State.Bundle().Sequence})
 		}, []string{id("a") + "=older version"}, bound},
@@ -325,7 +325,7 @@ func TestUseGate(t *testing.T) {
 		}, []string{id("a") + "=does not report"}, bound},
 		{"not connected", func(r *rotor, _ identity.Authority) {
 			r.Node("a")
-		}, []string{id("a") + "=connected to no member"}, bound},
+		}, []string{id("a") + "=is not connected to any member"}, bound},
 		{"gone a moment ago", func(r *rotor, _ identity.Authority) {
 			s := r.connect(r.Node("a"))
 			r.says(s)
@@ -335,25 +335,25 @@ func TestUseGate(t *testing.T) {
 			r.Node("a")
 			r.ledger.Apply([]identity.Change{{NewEntry: &identity.Entry{ID: "e", X509TTL: 9 * time.Hour}}})
 			r.ledger.Apply([]identity.Change{{OldEntry: &identity.Entry{ID: "e", X509TTL: 9 * time.Hour}}})
-		}, []string{id("a") + "=connected to no member"}, 10 * time.Hour},
+		}, []string{id("a") + "=is not connected to any member"}, 10 * time.Hour},
 		{"not connected, and another member has seen longer lives", func(r *rotor, _ identity.Authority) {
 			r.Node("a")
 			r.Other("m2", func(s *memberv1.ReportResponse_Self) { s.LongestMs = (5 * time.Hour).Milliseconds() })
-		}, []string{id("a") + "=connected to no member"}, 6 * time.Hour},
+		}, []string{id("a") + "=is not connected to any member"}, 6 * time.Hour},
 		{"connected to two, and one does not know the worse", func(r *rotor, old identity.Authority) {
 			a := r.Node("a")
 			r.says(r.connect(a))
 			r.Other("m2", nil, &memberv1.ReportResponse_Party{
 				Id: a.ID, Connected: true, BundleSequence: r.State.Bundle().Sequence, Tells: true, Svids: 2,
 			})
-		}, []string{id("a") + "=holds 2"}, end},
+		}, []string{id("a") + "=still has 2"}, end},
 		{"connected to two, and only this one knows the worse", func(r *rotor, old identity.Authority) {
 			a := r.Node("a")
 			r.says(r.connect(a), used(old.ID, 2, time.Time{}))
 			r.Other("m2", nil, &memberv1.ReportResponse_Party{
 				Id: a.ID, Connected: true, BundleSequence: r.State.Bundle().Sequence + 1, Tells: true,
 			})
-		}, []string{id("a") + "=holds 2"}, end},
+		}, []string{id("a") + "=still has 2"}, end},
 		{"moved to another", func(r *rotor, old identity.Authority) {
 			a := r.Node("a")
 			s := r.connect(a)
@@ -383,11 +383,11 @@ func TestUseGate(t *testing.T) {
 		}, []string{id("a") + "=evicted"}, bound},
 		{"a member signs under it", func(r *rotor, old identity.Authority) {
 			r.Other("m2", func(s *memberv1.ReportResponse_Self) { s.SignsUnder = old.ID })
-		}, []string{"m2=signs under it still"}, 0},
+		}, []string{"m2=still signs with the old"}, 0},
 		{"a member cannot be asked", func(r *rotor, _ identity.Authority) {
 			r.Other("m2", nil)
 			delete(r.Others, "m2")
-		}, []string{"m2=cannot be asked"}, 0},
+		}, []string{"m2=cannot get the member's status"}, 0},
 		{"another member minted for a day", func(r *rotor, _ identity.Authority) {
 			until := timestamppb.New(r.Now.Add(23 * time.Hour))
 			r.Other("m2", func(s *memberv1.ReportResponse_Self) { s.Until = until })
@@ -400,12 +400,12 @@ func TestUseGate(t *testing.T) {
 		{"a member does not know what it signed", func(r *rotor, _ identity.Authority) {
 			since := timestamppb.New(r.Now.Add(-10 * time.Hour))
 			r.Other("m2", func(s *memberv1.ReportResponse_Self) { s.KnowsSince = since })
-		}, []string{"m2=as after a restore"}, 14 * time.Hour},
+		}, []string{"m2=after a restore"}, 14 * time.Hour},
 		{"a member began to know after it was cut off", func(r *rotor, _ identity.Authority) {
 			r.Other("m2", func(s *memberv1.ReportResponse_Self) {
 				s.KnowsSince = timestamppb.New(r.Now.Add(9 * time.Hour))
 			})
-		}, []string{"m2=no agent tracks"}, end},
+		}, []string{"m2=no record of its earlier SVIDs"}, end},
 		{"an answer is on its way", func(r *rotor, old identity.Authority) {
 			r.says(r.connect(r.Node("a")))
 			r.ledger.RecordSent(old.ID, r.Now)
@@ -467,7 +467,7 @@ func TestUseGateJWT(t *testing.T) {
 		t.Fatal(err)
 	}
 	old = r.authorityNow(jwtKind, old.ID)
-	waitsFor(t, r.srv.cfg.Gates.useGate(t.Context(), &old), "m1=signs under it still", "m1=no agent tracks")
+	waitsFor(t, r.srv.cfg.Gates.useGate(t.Context(), &old), "m1=still signs with the old", "m1=no agent tracks")
 	r.srv.LoadAuthorities()
 	waitsFor(t, r.srv.cfg.Gates.useGate(t.Context(), &old), "m1=no agent tracks")
 	r.Now = r.Now.Add(10*time.Minute + time.Second)

@@ -99,7 +99,7 @@ func countAgents(all []holders.Status, named int) (out []holders.Status) {
 		}
 	}
 	for _, h := range groups {
-		h.Name = fmt.Sprintf("(%d of them)", counts[h])
+		h.Name = fmt.Sprintf("(%d of them)", counts[h]) // the command line parses this
 		out = append(out, h)
 	}
 	return out
@@ -112,7 +112,7 @@ func (s *Service) examinePins(x *checkup.Report) {
 		return
 	}
 	if h, ends := holders.EndingPin(active); ends {
-		x.Add(checkup.Notice, string(h.Kind)+" "+h.Name, "a new root is prepared: "+h.Why, h.Todo)
+		x.Add(checkup.Notice, string(h.Kind)+" "+h.Name, "a new root is prepared, and "+h.Why, h.Todo)
 	}
 }
 
@@ -141,8 +141,12 @@ func (s *Service) examineHolders(ctx context.Context, x *checkup.Report) {
 			if recent || h.State == holders.NotYet {
 				severity = checkup.Warning
 			}
+			progress := "the members cannot confirm that it was replaced here"
+			if h.State == holders.NotYet {
+				progress = "has not been replaced here yet"
+			}
 			x.Add(severity, string(h.Kind)+" "+h.Name,
-				fmt.Sprintf("%s authority %s was tainted (%s): %s", old.Kind, old.ID, h.State, h.Why), h.Todo)
+				fmt.Sprintf("%s authority %s was tainted, and %s: %s", old.Kind, old.ID, progress, h.Why), h.Todo)
 		}
 	}
 }

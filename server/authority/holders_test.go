@@ -104,7 +104,7 @@ func TestDryRunNamesWhoIsCutOff(t *testing.T) {
 	}
 	for name, want := range map[string]string{
 		"shop": "unable to fetch", "spiffe://example.org/below": "beside its members", off.ID: "join token",
-		"(1 of them)": "will follow",
+		"(1 of them)": "will get the new bundle",
 	} {
 		if !strings.Contains(got[name], want) {
 			t.Errorf("%s: got %q, want %q", name, got[name], want)

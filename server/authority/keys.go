@@ -82,7 +82,7 @@ func (k *Keys) sealKey(a identity.Authority, key []byte, err error) (identity.Au
 	}
 	defer clear(key)
 	if a.SealedKey, err = k.Seal(key, identity.AuthorityAD(k.TrustDomain, a.Kind, a.ID)); err != nil {
-		return identity.Authority{}, fmt.Errorf("sealing its key: %w", err)
+		return identity.Authority{}, fmt.Errorf("encrypting the authority's private key: %w", err)
 	}
 	return a, nil
 }

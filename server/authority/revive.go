@@ -39,7 +39,7 @@ func (s *Service) revive(ctx context.Context, kind identity.AuthorityKind) (bool
 		return false, err
 	}
 	if err := s.cfg.ReadBarrier(ctx); err != nil { // another leader may have done it already
-		return false, fmt.Errorf("making sure that this member leads: %w", err)
+		return false, fmt.Errorf("confirming that this member is still the leader: %w", err)
 	}
 	active, ok = s.findAuthority(kind, "", identity.AuthorityActive)
 	if !ok || whyUnusable(active, now) == "" {

@@ -83,7 +83,8 @@ func TestMadeByAClockThatWasAhead(t *testing.T) {
 	r.Now = r.Now.Add(clock.SettingTime)
 	for _, kind := range []identity.AuthorityKind{x509Kind, jwtKind} {
 		old := r.Active(kind)
-		if said := fmt.Sprint(r.srv.Degraded()); !strings.Contains(said, old.ID+" is not valid before") {
+		said := fmt.Sprint(r.srv.Degraded())
+		if !strings.Contains(said, old.ID+" cannot sign, because it is only valid from") {
 			t.Errorf("status does not say so: %s", said)
 		}
 		_ = r.lead(kind)

@@ -70,7 +70,7 @@ func (r *rotations) setWaiting(kind identity.AuthorityKind, g gate) {
 	r.waits[kind], r.waiting[kind] = "", len(g.waiting)
 	lasting := slices.DeleteFunc(slices.Clone(g.waiting), func(w waiter) bool { return !w.until.IsZero() })
 	if len(lasting) > 0 {
-		r.waits[kind] = fmt.Sprintf("%d of %d, such as %s (%s)",
+		r.waits[kind] = fmt.Sprintf("%d of %d participants, such as %s (%s)",
 			len(lasting), g.total, lasting[0].name, lasting[0].because)
 	}
 }
@@ -112,7 +112,7 @@ func (s *Service) LeadRotations(ctx context.Context) {
 	}()
 	task.Task{
 		Name: "rotate the authorities",
-		Log:  s.cfg.Log, Message: "a step of a rotation failed: trying again",
+		Log:  s.cfg.Log, Message: "a rotation step failed; retrying",
 		Backoff: retry.Backoff{Min: rotatePoll, Max: rotatePoll}, Wake: s.rotations.wake,
 	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		wait := rotateIdle
@@ -148,7 +148,7 @@ func (s *Service) leadRotation(ctx context.Context, kind identity.AuthorityKind)
 	}
 	// A gate must not open on stale state. This member may be partitioned and no longer the leader.
 	if err := s.cfg.ReadBarrier(ctx); err != nil {
-		return rotatePoll, fmt.Errorf("making sure that this member leads: %w", err)
+		return rotatePoll, fmt.Errorf("confirming that this member is still the leader: %w", err)
 	}
 	switch r.Phase {
 	case identity.RotationPrepare:
@@ -220,7 +220,8 @@ func (s *Service) putRotation(ctx context.Context, r identity.Rotation, ifRevisi
 	}
 	r, err := s.cfg.State.PutRotation(ctx, s.cfg.Now(), r, ifRevision)
 	if err == nil {
-		s.cfg.Log.Info("rotation", "kind", r.Kind, "phase", r.Phase, "new", r.New, "old", r.Old, "why", r.Why)
+		s.cfg.Log.Info("rotation updated",
+			"kind", r.Kind, "phase", r.Phase, "new", r.New, "old", r.Old, "why", r.Why)
 	}
 	return r, err
 }
@@ -285,14 +286,15 @@ func (s *Service) rotatePrepare(ctx context.Context, r identity.Rotation) error 
 func (s *Service) prepareNew(ctx context.Context, kind identity.AuthorityKind,
 	compromised bool) (identity.Authority, error) {
 	if _, err := s.cfg.Clock.TimeToAdd(ctx); err != nil { // this member's clock dates the certificate
-		return identity.Authority{}, fmt.Errorf("making the %s authority: %w", kind, err)
+		return identity.Authority{}, fmt.Errorf("creating the %s authority: %w", kind, err)
 	}
 	a, err := s.cfg.Keys.makeAuthority(ctx, kind)
 	if err != nil {
-		return a, fmt.Errorf("making the %s authority: %w", kind, err)
+		return a, fmt.Errorf("creating the %s authority: %w", kind, err)
 	}
 	if s.cfg.Compromised.Has(a.PublicKey) {
-		return a, fmt.Errorf("%w: the key at ca.key was tainted and revoked, and agents refuse it: name a new key",
+		return a, fmt.Errorf("%w: the key in ca.key belongs to a tainted and revoked authority, so agents reject it. "+
+			"Set ca.key to a new key",
 			identity.ErrPrecondition)
 	}
 	a.State = identity.AuthorityPrepared
@@ -300,7 +302,7 @@ func (s *Service) prepareNew(ctx context.Context, kind identity.AuthorityKind,
 		len(active.Roots) == 0 && !compromised {
 		key, err := s.cfg.Keys.Open(*active)
 		if err != nil {
-			return a, fmt.Errorf("opening the key of authority %s, which is to vouch for the next: %w", active.ID, err)
+			return a, fmt.Errorf("loading the key of authority %s to cross-sign the new authority: %w", active.ID, err)
 		}
 		if a.Vouched, err = ca.Vouch(active, key, &a, s.cfg.Now()); err != nil {
 			return a, err
@@ -315,7 +317,7 @@ func (s *Service) prepareNew(ctx context.Context, kind identity.AuthorityKind,
 		NotAfter: a.NotAfter,
 		Details:  audit.Details{{Key: "state", Value: string(a.State)}},
 	}); err != nil {
-		return a, fmt.Errorf("recording the %s authority: %w", kind, err)
+		return a, fmt.Errorf("writing the audit record for the new %s authority: %w", kind, err)
 	}
 	if a, err = s.cfg.State.PrepareAuthority(ctx, s.cfg.Now(), a); err != nil {
 		return a, fmt.Errorf("storing the %s authority: %w", kind, err)
@@ -332,7 +334,7 @@ func (s *Service) addStop(a *identity.Authority) error {
 	}
 	key, err := s.cfg.Keys.Open(*a)
 	if err != nil {
-		return fmt.Errorf("opening the key of the new authority %s: %w", a.ID, err)
+		return fmt.Errorf("loading the key of the new authority %s: %w", a.ID, err)
 	}
 	return ca.AddStop(a, key)
 }
@@ -381,7 +383,8 @@ func (s *Service) passGate(ctx context.Context, r *identity.Rotation, g gate, de
 	if err := s.cfg.RPC.Record(ctx, e); err != nil {
 		return false, err
 	}
-	s.cfg.Log.Warn("a rotation goes on without some agents or members, whose connections may fail until they catch up",
+	s.cfg.Log.Warn("the rotation is continuing without some agents or members; their connections may fail until they "+
+		"catch up",
 		"kind", r.Kind, "phase", r.Phase, "without", g.names(), "because", why)
 	return true, nil
 }
@@ -461,9 +464,9 @@ func (s *Service) changeState(ctx context.Context, a *identity.Authority, to ide
 		err = write()
 	}
 	if err != nil {
-		return fmt.Errorf("making %s authority %s %s: %w", a.Kind, a.ID, to, err)
+		return fmt.Errorf("changing the state of %s authority %s to %s: %w", a.Kind, a.ID, to, err)
 	}
-	s.cfg.Log.Info("authority", "kind", a.Kind, "authority", a.ID, "state", to)
+	s.cfg.Log.Info("an authority changed state", "kind", a.Kind, "authority", a.ID, "state", to)
 	return nil
 }
 
@@ -476,7 +479,8 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 		r.New, r.Old = r.Old, r.New
 		return 0, s.enterPhase(ctx, r, identity.RotationRevoke)
 	case old.State != identity.AuthorityRetiring && old.State != identity.AuthorityTainted:
-		return 0, fmt.Errorf("%w: authority %s is to be revoked and is %s: roll back, or activate another",
+		return 0, fmt.Errorf("%w: the rotation cannot revoke the old authority %s, because that authority is %s. "+
+			"Roll back the rotation, or activate another authority",
 			identity.ErrPrecondition, old.ID, old.State)
 	}
 	if (r.Taint && old.State == identity.AuthorityRetiring) || (r.Compromised && s.hasCrossCertificates(r.Kind)) {

@@ -245,7 +245,7 @@ func TestRotationAtLevel1(t *testing.T) {
 	}
 	ctx, trust := r.operator()
 	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}); err == nil ||
-		!strings.Contains(err.Error(), "every member runs this version") {
+		!strings.Contains(err.Error(), "every member is upgraded to this version") {
 		t.Errorf("%v", err)
 	}
 }
@@ -400,7 +400,7 @@ func TestRollback(t *testing.T) {
 						}
 					}
 				})
-				wantErr = "roll back again"
+				wantErr = "run the rollback again"
 			case "revoke", "revoke, half done":
 				want = identity.RotationRevoke
 			case "revoke, tainted":
@@ -413,7 +413,7 @@ func TestRollback(t *testing.T) {
 				if err := roll(r, false); err == nil {
 					t.Fatal("it did not notice")
 				}
-				if err := r.lead(x509Kind); err == nil || !strings.Contains(err.Error(), "roll back") {
+				if err := r.lead(x509Kind); err == nil || !strings.Contains(err.Error(), "Roll back") {
 					t.Errorf("the leader says: %v", err)
 				}
 			}
@@ -474,7 +474,7 @@ func TestRotateTwice(t *testing.T) {
 		t.Fatal(err)
 	}
 	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}))),
-		codes.FailedPrecondition, "under way")
+		codes.FailedPrecondition, "in progress")
 	// At the same moment: each looked before the other wrote.
 	r.srv.cfg.State = fixedRotation{r.State, &identity.Rotation{}} // of no kind
 	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}))),
@@ -540,7 +540,7 @@ func TestTaintNowMeanwhile(t *testing.T) {
 		servertest.ErrOf(trust.RevokeAuthority(ctx, step(""))),
 		servertest.ErrOf(trust.PrepareAuthority(ctx, step(old.ID))),
 	} {
-		servertest.WantCode(t, api.ToStatus(err), codes.FailedPrecondition, "under way")
+		servertest.WantCode(t, api.ToStatus(err), codes.FailedPrecondition, "in progress")
 	}
 	if _, err := trust.RevokeAuthority(ctx, step(old.ID)); err != nil {
 		t.Errorf("revoking the authority that is left over: %v", err)
@@ -559,7 +559,7 @@ func TestTaintOfARotation(t *testing.T) {
 	r.begin(x509Kind)
 	r.led(x509Kind)
 	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.TaintAuthority(ctx,
-		&adminv1.AuthorityRequest{Kind: "x509", Id: old.ID}))), codes.FailedPrecondition, "under way")
+		&adminv1.AuthorityRequest{Kind: "x509", Id: old.ID}))), codes.FailedPrecondition, "in progress")
 	r.says(s, used(old.ID, 600, time.Time{}))
 	r.led(x509Kind)
 	r.Now = r.Now.Add(ackSettle)
@@ -625,7 +625,7 @@ func TestRotationInAToken(t *testing.T) {
 	r.at(x509Kind, identity.RotationActivate)
 	wire := r.srv.rotationToWire(ctx, r.rotation(x509Kind))
 	if wire.Gate == nil || len(wire.Gate.Waiting) != 1 ||
-		!strings.Contains(wire.Gate.Waiting[0].Because, "could not sign under it") {
+		!strings.Contains(wire.Gate.Waiting[0].Because, "cannot use the new authority's key") {
 		t.Errorf("%v", wire)
 	}
 }
@@ -636,7 +636,7 @@ func TestSealedKeyBesideATokenIsReported(t *testing.T) {
 		t.Helper()
 		x := checkup.Report{Now: r.Now}
 		r.srv.ExamineAuthorities(t.Context(), &x)
-		if got := strings.Contains(fmt.Sprint(x.Findings), "not at ca.key"); got != want {
+		if got := strings.Contains(fmt.Sprint(x.Findings), "key is still stored in the members"); got != want {
 			t.Errorf("%s: check finds %v, want a finding about ca.key = %v", when, x.Findings, want)
 		}
 	}
@@ -669,7 +669,7 @@ func TestByHand(t *testing.T) {
 		"--ignore", "--force")
 	r.Now = r.Now.Add(ackSettle)
 	if dry, err := trust.ActivateAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509", DryRun: true}); err != nil ||
-		dry.Gate.Open || len(dry.Gate.Waiting) != 1 || !dry.DryRun || !strings.Contains(dry.Refusal, "waits for 1") {
+		dry.Gate.Open || len(dry.Gate.Waiting) != 1 || !dry.DryRun || !strings.Contains(dry.Refusal, "waiting for 1") {
 		t.Errorf("%v, %v", dry, err)
 	}
 	servertest.WantCode(t, activate(&adminv1.AuthorityRequest{Ignore: []string{"spiffe://example.org/another"}}),
@@ -708,11 +708,11 @@ func TestRotationRequests(t *testing.T) {
 		many[i] = fmt.Sprint("agent-", i)
 	}
 	for name, req := range map[string]*adminv1.RotateRequest{
-		"want x509 or jwt": {Kind: "wit"},
-		"at the most 1000": {Kind: "x509", Ignore: many},
-		"0 bytes":          {Kind: "x509", Ignore: []string{""}},
-		"deadline":         {Kind: "x509", AckDeadline: durationpb.New(-time.Second)},
-		"a deadline":       {Kind: "x509", UseDeadline: &durationpb.Duration{Seconds: 1, Nanos: -1}},
+		"Use x509 or jwt": {Kind: "wit"},
+		"limit is 1000":   {Kind: "x509", Ignore: many},
+		"0 bytes":         {Kind: "x509", Ignore: []string{""}},
+		"deadline":        {Kind: "x509", AckDeadline: durationpb.New(-time.Second)},
+		"the deadline":    {Kind: "x509", UseDeadline: &durationpb.Duration{Seconds: 1, Nanos: -1}},
 	} {
 		servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.Rotate(ctx, req))), codes.InvalidArgument, name)
 	}
@@ -851,7 +851,7 @@ func TestExamineRotations(t *testing.T) {
 		t.Errorf("a new one: %q", got)
 	}
 	if got := stuck(identity.RotationActivate, 2*time.Hour); len(got) != 1 ||
-		!strings.Contains(got[0], "in phase activate it has waited 2h0m0s for m1") {
+		!strings.Contains(got[0], "in phase activate for 120 minutes, and is waiting for m1") {
 		t.Errorf("an old one: %q", got)
 	}
 	ctx = rollcall.Alone(ctx) // another member was asked

@@ -27,8 +27,9 @@ func (s *Service) waitsLong() []string {
 		}
 		if waits := s.rotations.waits[r.Kind]; !r.Ended() && waits != "" &&
 			now.Sub(since) > longWait+s.cfg.Gates.usualWait(r.Kind) {
-			out = append(out, fmt.Sprintf("the rotation of the %s authority has waited in phase %s since %s for %s: "+
-				"countersign bundle status names them; countersign bundle change --ignore NAME skips one",
+			out = append(out, fmt.Sprintf("the rotation of the %s authority has waited in phase %s since %s for %s. "+
+				"You can skip one with \"countersign bundle change --ignore NAME\". To list them, run: `countersign "+
+				"bundle status`",
 				r.Kind, r.Phase, since.UTC().Format(time.RFC3339), waits))
 		}
 	}
@@ -75,7 +76,7 @@ func (h *upstreamHealth) failure() error {
 	defer h.mu.Unlock()
 	switch {
 	case h.sign != nil:
-		return fmt.Errorf("the upstream did not sign an authority: %w", h.sign)
+		return fmt.Errorf("cannot get a new authority signed by the upstream CA: %w", h.sign)
 	case h.store != nil:
 		return fmt.Errorf("storing the upstream's roots and keys: %w", h.store)
 	}
@@ -88,11 +89,11 @@ func (h *upstreamHealth) troubles() []string {
 	defer h.mu.Unlock()
 	var out []string
 	if h.sign != nil {
-		out = append(out, fmt.Sprintf("the upstream has not signed an authority since %s: %v",
+		out = append(out, fmt.Sprintf("getting a new authority from the upstream CA has been failing since %s: %v",
 			h.signFailedAt.UTC().Format(time.RFC3339), h.sign))
 	}
 	if h.follow != nil {
-		out = append(out, fmt.Sprintf("the upstream has not told its roots since %s: %v",
+		out = append(out, fmt.Sprintf("fetching the upstream CA's roots has been failing since %s: %v",
 			h.followFailedAt.UTC().Format(time.RFC3339), h.follow))
 	}
 	if h.store != nil {
@@ -113,21 +114,24 @@ func (s *Service) Degraded() []string {
 		c := firstAbove(&a)
 		reported := nearsEnd(c, now)
 		if reported {
-			out = append(out, endOfAbove(c, now)+": "+s.renewalAdvice(&a, now))
+			out = append(out, endOfAbove(c, now)+". To fix this, "+s.renewalAdvice(&a, now))
 		}
 		life, left := a.NotAfter.Sub(a.NotBefore), a.NotAfter.Sub(now)
 		switch {
 		case reported && !a.NotAfter.Before(c.NotAfter): // the authority expires with that certificate
 		case a.Upstream != "" && left < life/3:
 			out = append(out, fmt.Sprintf(
-				"the %s authority %s under %s ends at %s and has not been renewed: the leader's log and status say why",
+				"the %s authority %s (upstream CA %s) expires at %s and has not been renewed. To see why, read the "+
+					"leader's log, or run this on the leader: `countersign status`",
 				a.Kind, a.ID, a.Upstream, a.NotAfter.UTC().Format(time.RFC3339)))
 		case whyUnusable(&a, now) != "":
-			out = append(out, fmt.Sprintf("the %s authority %s %s: countersign bundle rotate --kind %s, "+
-				"unless that is under way (countersign bundle status)", a.Kind, a.ID, whyUnusable(&a, now), a.Kind))
+			out = append(out, fmt.Sprintf("the %s authority %s cannot sign, because it is only valid from %s to %s. "+
+				"Unless \"countersign bundle status\" shows a rotation in progress, run: `countersign bundle rotate "+
+				"--kind %s`",
+				a.Kind, a.ID, a.NotBefore.UTC().Format(time.RFC3339), a.NotAfter.UTC().Format(time.RFC3339), a.Kind))
 		case a.Upstream == "" && left < life/10:
-			out = append(out, fmt.Sprintf("the %s authority %s ends at %s: "+
-				"countersign bundle rotate --kind %s, unless that is under way (countersign bundle status)",
+			out = append(out, fmt.Sprintf("the %s authority %s expires at %s. Unless \"countersign bundle status\" "+
+				"shows a rotation in progress, run: `countersign bundle rotate --kind %s`",
 				a.Kind, a.ID, a.NotAfter.UTC().Format(time.RFC3339), a.Kind))
 		}
 	}
@@ -142,7 +146,8 @@ func (s *Service) SigningTrouble() []string {
 		return nil
 	}
 	return []string{
-		fmt.Sprintf("this member cannot renew its issuer: it keeps trying, and can issue until %s: %v",
+		fmt.Sprintf("this member cannot renew its issuing certificate, which expires at %s. The member keeps "+
+			"retrying after this error: %v",
 			ends.UTC().Format(time.RFC3339), why),
 	}
 }
@@ -161,9 +166,9 @@ func (s *Service) noAuthority() error {
 		return nil
 	}
 	if problems := s.upstream.troubles(); len(problems) > 0 {
-		return fmt.Errorf("%w: there is no x509 authority yet: %s", identity.ErrUnavailable, problems[0])
+		return fmt.Errorf("%w: there is no x509 authority yet, because %s", identity.ErrUnavailable, problems[0])
 	}
-	return fmt.Errorf("%w: there is no x509 authority yet: the leader is asking %s to sign one",
+	return fmt.Errorf("%w: there is no x509 authority yet. The leader is asking the upstream CA (%s) to sign one",
 		identity.ErrUnavailable, s.cfg.Upstream)
 }
 
@@ -180,7 +185,7 @@ func (s *Service) CheckSigning() error {
 		return why
 	}
 	if ended := s.aboveEnded(); ended != "" {
-		return fmt.Errorf("%w: this member cannot sign: %s", identity.ErrUnavailable, ended)
+		return fmt.Errorf("%w: this member cannot sign, because %s", identity.ErrUnavailable, ended)
 	}
 	return fmt.Errorf("%w: this member cannot sign yet: %v", identity.ErrUnavailable, err)
 }

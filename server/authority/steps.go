@@ -22,14 +22,16 @@ func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityReques
 		return nil, err
 	}
 	if len(req.Id) > rpc.MaxKeyID {
-		return nil, fmt.Errorf("%w: an authority's ID of %d bytes", identity.ErrInvalid, len(req.Id))
+		return nil, fmt.Errorf("%w: the authority ID is too long (%d bytes, the limit is %d)",
+			identity.ErrInvalid, len(req.Id), rpc.MaxKeyID)
 	}
 	if err := s.checkChangeable(ctx); err != nil {
 		return nil, err
 	}
 	if s.rotating(kind) && (len(states) == 0 || !s.isLeftOver(kind, req.Id)) {
-		return nil, fmt.Errorf("%w: a rotation of the %s authority is under way and takes care of it: "+
-			"wait, or roll it back (countersign bundle rollback --kind %s)", identity.ErrPrecondition, kind, kind)
+		return nil, fmt.Errorf("%w: this manual step is not allowed while a rotation of the %s authority is in "+
+			"progress. Wait for the rotation to finish, or undo it with: `countersign bundle rollback --kind %s`",
+			identity.ErrPrecondition, kind, kind)
 	}
 	var found []identity.Authority
 	var known []string
@@ -46,12 +48,14 @@ func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityReques
 	case len(states) == 0:
 		return nil, nil
 	case len(found) == 0:
-		return nil, fmt.Errorf("%w: no %s authority is in the right state for that: there are %s",
-			identity.ErrNotFound, kind, strings.Join(known, ", "))
+		return nil, fmt.Errorf("%w: found no matching %s authority. This step needs one that is %s, and the "+
+			"authorities are %s", identity.ErrNotFound, kind, anyState(states), strings.Join(known, ", "))
 	case len(found) > 1:
-		return nil, fmt.Errorf("%w: there are several: name one of %s", identity.ErrInvalid, strings.Join(known, ", "))
+		return nil, fmt.Errorf("%w: this step could apply to several authorities, so you must give an ID. The "+
+			"authorities are %s", identity.ErrInvalid, strings.Join(known, ", "))
 	case !slices.Contains(states, found[0].State):
-		return nil, fmt.Errorf("%w: authority %s is %s", identity.ErrPrecondition, found[0].ID, found[0].State)
+		return nil, fmt.Errorf("%w: authority %s is %s, but this step needs one that is %s",
+			identity.ErrPrecondition, found[0].ID, found[0].State, anyState(states))
 	}
 	return &found[0], nil
 }
@@ -73,7 +77,8 @@ func (s *Service) checkGate(ctx context.Context, req *adminv1.AuthorityRequest, 
 	if left.open() && g.timed && !req.Force {
 		if _, err := s.cfg.Clock.KnownTime(ctx); err != nil {
 			return fmt.Errorf(
-				"a reliable clock is needed to tell whether authority %s is still in use (--force skips that): %w",
+				"cannot tell whether authority %s is still in use, because the clock may be wrong (--force skips "+
+					"this check): %w",
 				a.ID, err)
 		}
 	}
@@ -83,10 +88,11 @@ func (s *Service) checkGate(ctx context.Context, req *adminv1.AuthorityRequest, 
 	if !left.open() && !req.Force {
 		var why []string
 		for _, w := range left.waiting[:min(len(left.waiting), 5)] {
-			why = append(why, w.name+": "+w.because)
+			why = append(why, w.name+" ("+w.because+")")
 		}
 		return fmt.Errorf(
-			"%w: authority %s waits for %d of %d: %s; --ignore NAME goes on without one, --force without all",
+			"%w: cannot change authority %s yet. Still waiting for %d of %d: %s. Try again later, skip one with "+
+				"--ignore NAME, or skip all with --force",
 			identity.ErrPrecondition, a.ID, len(left.waiting), left.total, strings.Join(why, "; "))
 	}
 	if req.DryRun {
@@ -122,12 +128,13 @@ func (s *Service) PrepareAuthority(ctx context.Context,
 	}
 	kind := identity.AuthorityKind(req.Kind)
 	if a, ok := s.findAuthority(kind, "", identity.AuthorityPrepared); ok {
-		return nil, fmt.Errorf("%w: authority %s is prepared already: activate it, or revoke it first",
+		return nil, fmt.Errorf("%w: authority %s is already prepared. Activate or revoke it before you prepare another",
 			identity.ErrExists, a.ID)
 	}
 	if kind == identity.AuthorityX509 && s.cfg.Upstream != nil {
 		return nil, fmt.Errorf(
-			"%w: the authority is below %s: rotate it (countersign bundle rotate), and the leader asks for another",
+			"%w: an authority cannot be prepared manually, because the upstream CA (%s) must sign it. To get a new "+
+				"authority, run: `countersign bundle rotate`",
 			identity.ErrPrecondition, s.cfg.Upstream)
 	}
 	if err := s.mayPrepare(kind); err != nil {
@@ -176,7 +183,8 @@ func (s *Service) TaintAuthority(ctx context.Context,
 	}
 	compromised := req.Compromised != ""
 	if compromised && req.Compromised != req.Id {
-		return nil, fmt.Errorf("%w: compromised must repeat the authority's ID", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the request's \"compromised\" field must equal the ID of the authority to taint",
+			identity.ErrInvalid)
 	}
 	// Tainting speeds up a rotation that waits for the old authority's SVIDs.
 	if r, ok := s.rotation(kind); ok && r.Phase == identity.RotationRevoke && (req.Id == "" || req.Id == r.Old) {
@@ -248,4 +256,13 @@ func (s *Service) RevokeAuthority(ctx context.Context,
 	}
 	err = s.revoke(ctx, a)
 	return answer(a, identity.AuthorityRevoked, gate{}, false), err
+}
+
+// anyState lists states as alternatives, such as "retiring or tainted".
+func anyState(states []identity.AuthorityState) string {
+	var names []string
+	for _, state := range states {
+		names = append(names, string(state))
+	}
+	return strings.Join(names, " or ")
 }

@@ -97,7 +97,7 @@ func (s *Service) RunUpstream(ctx context.Context) error {
 	task.Task{
 		Name:    "renew the authority under the upstream",
 		Log:     s.cfg.Log.With("upstream", u.up.String()),
-		Message: "cannot maintain the authority under the upstream: trying again",
+		Message: "cannot update the authority that the upstream CA signs; retrying",
 		Wake:    s.upstreamWake,
 	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		wait, err := u.step(ctx)
@@ -106,7 +106,7 @@ func (s *Service) RunUpstream(ctx context.Context) error {
 	return nil
 }
 
-const followFailed = "cannot fetch the upstream's roots: issuance continues with the known ones"
+const followFailed = "cannot fetch the upstream's roots; issuance continues with the known roots"
 
 // follow calls Follow repeatedly. Each call gets a new channel, because an unread report is stale.
 func (u *upstreamLoop) follow(ctx context.Context) {
@@ -127,7 +127,7 @@ func (u *upstreamLoop) follow(ctx context.Context) {
 			u.receive(f, err)
 		})
 		if err == nil {
-			err = errors.New("it ended by itself")
+			err = errors.New("the watch of the upstream's roots stopped unexpectedly")
 		}
 		if ctx.Err() == nil {
 			u.upstream.setFollow(err, u.cfg.Now())
@@ -168,7 +168,7 @@ func (u *upstreamLoop) step(ctx context.Context) (time.Duration, error) {
 	u.reportUpstream()
 	exposed, taintErr := u.followTaint(ctx)
 	if taintErr != nil {
-		taintErr = fmt.Errorf("replacing an authority below a tainted one: %w", taintErr)
+		taintErr = fmt.Errorf("replacing an authority that a tainted upstream authority signed: %w", taintErr)
 	}
 	wait, err := u.stepAuthority(ctx)
 	if waits || exposed {
@@ -307,7 +307,7 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 		Details:  audit.Details{{Key: "upstream", Value: a.Upstream}},
 	})
 	if err != nil {
-		return fmt.Errorf("recording it: %w", err)
+		return fmt.Errorf("writing the audit record for the new authority: %w", err)
 	}
 	if active == nil {
 		a.State = identity.AuthorityActive
@@ -317,11 +317,11 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 		a, err = u.cfg.State.PrepareAuthority(ctx, u.cfg.Clock.TimeOnRecord(ctx), a)
 	}
 	if err != nil {
-		return fmt.Errorf("storing what it signed: %w", err)
+		return fmt.Errorf("storing the authority that the upstream CA signed: %w", err)
 	}
 	u.cfg.Clock.Observe("prepared "+a.ID, a.PreparedAt)
 	u.made = nil
-	u.cfg.Log.Info("made an authority under the upstream",
+	u.cfg.Log.Info("created an authority signed by the upstream CA",
 		"upstream", u.up.String(), "authority", a.ID, "state", a.State, "not_after", a.NotAfter)
 	return nil
 }
@@ -350,13 +350,13 @@ func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.A
 	case seen && (since.IsZero() || left <= 0):
 		if g := u.cfg.Gates.ackGate(ctx, prepared); !g.open() && u.rotates() && active != nil &&
 			active.NotAfter.Sub(now) >= lastMoment && now.Sub(at) < defaultAckDeadline {
-			u.cfg.Log.Debug("the prepared authority waits", "authority", prepared.ID, "for", g.names())
+			u.cfg.Log.Debug("waiting to activate the prepared authority", "authority", prepared.ID, "for", g.names())
 			return upstreamRetryFirst, nil
 		}
 	case active == nil || active.NotAfter.Sub(now) < lastMoment:
 		u.cfg.Log.Warn(
-			"the active authority is about to expire, so the next one signs now: "+
-				"workloads that lack its root will refuse new SVIDs",
+			"activating the next authority early because the active one is about to expire; workloads without the "+
+				"new root will reject new SVIDs",
 			"authority", prepared.ID)
 	case !seen:
 		return upstreamRetryFirst, nil // our own state is behind
@@ -375,7 +375,7 @@ func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.A
 	if err := u.activate(ctx, prepared, false); err != nil {
 		return upstreamRetryFirst, fmt.Errorf("activating the prepared authority %s: %w", prepared.ID, err)
 	}
-	u.cfg.Log.Info("activated an authority under the upstream",
+	u.cfg.Log.Info("activated an authority signed by the upstream CA",
 		"authority", prepared.ID, "not_after", prepared.NotAfter)
 	return 0, nil
 }

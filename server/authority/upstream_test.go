@@ -306,7 +306,7 @@ func TestUpstreamThatDoesNotSignFailsTheTask(t *testing.T) {
 		go func() { _ = w.srv.RunUpstream(supervisor.Context(t.Context())) }()
 		time.Sleep(task.ReportAfter + time.Second)
 		if got := supervisor.Failing(); !slices.ContainsFunc(got, func(f task.Failure) bool {
-			return f.ReportedBy == "issuing" && strings.Contains(f.Error, "did not sign")
+			return f.ReportedBy == "issuing" && strings.Contains(f.Error, "cannot get a new authority signed")
 		}) {
 			t.Errorf("failing = %+v, want the renewal, reported by the check issuing", got)
 		}

@@ -135,7 +135,7 @@ func (u *upstreamLoop) storePending(ctx context.Context) {
 func (u *upstreamLoop) forgetUpstream(ctx context.Context) {
 	task.Task{
 		Name: "remove the former upstream's roots",
-		Log:  u.cfg.Log, Message: "cannot remove the former upstream's roots from the bundle: trying again",
+		Log:  u.cfg.Log, Message: "cannot remove the former upstream's roots from the bundle; retrying",
 		Backoff: retry.Backoff{Min: peers.RetryFirst, Max: upstreamRetryMost},
 	}.Retry(ctx, func(ctx context.Context) error {
 		if !slices.ContainsFunc(u.cfg.State.Foreign(),
@@ -145,7 +145,8 @@ func (u *upstreamLoop) forgetUpstream(ctx context.Context) {
 		if err := u.cfg.State.PutForeign(ctx, identity.Foreign{Source: identity.SourceUpstream}); err != nil {
 			return err
 		}
-		u.cfg.Log.Info("no upstream is configured any longer: what it vouched for is out of the bundle")
+		u.cfg.Log.Info("removed the former upstream's roots and keys from the trust bundle, because no upstream is " +
+			"configured")
 		return nil
 	})
 }

@@ -79,7 +79,7 @@ func TestAuthorityThatEndsSaysWhatToDo(t *testing.T) {
 	r := newRotor(t)
 	a := r.Active(identity.AuthorityX509)
 	r.Now = a.NotAfter.Add(-a.NotAfter.Sub(a.NotBefore) / 20)
-	if said := strings.Join(r.srv.Degraded(), "\n"); !strings.Contains(said, a.ID+" ends at") ||
+	if said := strings.Join(r.srv.Degraded(), "\n"); !strings.Contains(said, a.ID+" expires at") ||
 		!strings.Contains(said, "countersign bundle rotate --kind x509") {
 		t.Errorf("%q", said)
 	}

@@ -45,7 +45,7 @@ func (s *Service) RunLeader(ctx context.Context) {
 	task.Task{
 		Name:    "remove absent agents",
 		Log:     s.cfg.Log,
-		Message: "cannot record which agents are connected: trying again. Until then, no absent agent is removed",
+		Message: "cannot record which agents are connected, so absent agents are not being removed; retrying",
 		// An early retry forgets no agent early, because the check after an incomplete one forgets none.
 		Backoff: retry.Backoff{Min: time.Minute, Max: checkInterval},
 	}.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
@@ -85,10 +85,10 @@ func (s *Service) checkAttendance(ctx context.Context, forget bool) (all bool, e
 	}
 	slices.Sort(seen)
 	if err := s.cfg.State.SeeAgents(ctx, now, seen); err != nil { // it takes a quorum
-		return false, fmt.Errorf("noting which agents are connected: %w", err)
+		return false, fmt.Errorf("recording which agents are connected: %w", err)
 	}
 	if len(c.Failed) > 0 {
-		s.cfg.Log.Info("no absent agent is forgotten while a member cannot be asked who is connected to it",
+		s.cfg.Log.Info("not removing absent agents, because a member did not report its connected agents",
 			"members", strings.Join(slices.Sorted(maps.Keys(c.Failed)), " "))
 		return false, nil
 	}
@@ -127,10 +127,10 @@ func (s *Service) forgetInstances(ctx context.Context, c Result, now time.Time) 
 	}
 	n, err := s.cfg.ForgetListed(ctx, now, before, gone)
 	if n > 0 {
-		s.cfg.Log.Info("forgot cloud instances that were not seen for a day", "agents", n)
+		s.cfg.Log.Info("removed the agents of cloud instances that were not seen for a day", "agents", n)
 	}
 	if err != nil {
-		return fmt.Errorf("forgetting absent cloud instances: %w", err)
+		return fmt.Errorf("removing the agents of absent cloud instances: %w", err)
 	}
 	return nil
 }
@@ -146,10 +146,10 @@ func (s *Service) forgetAbsent(ctx context.Context, now, before time.Time) error
 	}
 	n, err := s.cfg.State.ForgetAgents(ctx, now, before)
 	if n > 0 {
-		s.cfg.Log.Info("forgot agents that were not seen for long", "agents", n, "since", before)
+		s.cfg.Log.Info("removed agents that have been absent for too long", "agents", n, "since", before)
 	}
 	if err != nil {
-		return fmt.Errorf("forgetting absent agents: %w", err)
+		return fmt.Errorf("removing absent agents: %w", err)
 	}
 	return nil
 }
@@ -163,7 +163,7 @@ func (s *Service) prepareForgetting(ctx context.Context, ids []string) error {
 	}
 	if s.cfg.BeforeForget != nil {
 		if err := s.cfg.BeforeForget(ctx, agents); err != nil {
-			return fmt.Errorf("preparing to forget absent agents: %w", err)
+			return fmt.Errorf("preparing to remove absent agents: %w", err)
 		}
 	}
 	return s.auditForgetting(ctx, ids)
@@ -179,7 +179,7 @@ func (s *Service) auditForgetting(ctx context.Context, ids []string) error {
 			}
 		}
 		if err := s.cfg.RPC.Record(ctx, events...); err != nil {
-			return fmt.Errorf("recording which agents are forgotten: %w", err)
+			return fmt.Errorf("writing audit records for the removal of absent agents: %w", err)
 		}
 	}
 	return nil

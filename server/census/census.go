@@ -126,7 +126,8 @@ type Service struct {
 // New checks ForgetAfter and starts nothing.
 func New(cfg Config) (*Service, error) {
 	if cfg.ForgetAfter != 0 && cfg.ForgetAfter < MinAbsence {
-		return nil, fmt.Errorf("%w: agents may be away for %v: want at least %v",
+		return nil, fmt.Errorf("%w: the time after which absent agents are removed is too short (%v, the minimum is "+
+			"%v)",
 			identity.ErrInvalid, cfg.ForgetAfter, MinAbsence)
 	}
 	return &Service{cfg: resolve(cfg)}, nil
@@ -202,7 +203,8 @@ func (s *Service) Report(req *memberv1.ReportRequest,
 	}
 	kind := identity.AuthorityKind(req.Kind)
 	if kind != identity.AuthorityX509 && kind != identity.AuthorityJWT || len(req.Authority) > rpc.MaxKeyID {
-		return fmt.Errorf("%w: a report on kind %q: want %s or %s, and an ID of at the most %d bytes",
+		return fmt.Errorf("%w: cannot report on this authority (kind %q). The kind must be %s or %s, and the ID at "+
+			"most %d bytes long",
 			identity.ErrInvalid, rpc.ShortText(req.Kind), identity.AuthorityX509, identity.AuthorityJWT, rpc.MaxKeyID)
 	}
 	r := s.OwnReport(kind, req.Authority)
@@ -236,13 +238,13 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 	r := Report{Member: m.ID}
 	report := s.cfg.Cluster.Reports()
 	if report == nil {
-		return r, fmt.Errorf("%w: this member asks no others", identity.ErrUnavailable)
+		return r, fmt.Errorf("%w: this member is not configured to query other members", identity.ErrUnavailable)
 	}
 	if err := rollcall.Check(ctx, m.ID); err != nil {
 		return r, err
 	}
 	ctx, cancel := idle.WithTimeout(ctx, reportTime,
-		fmt.Errorf("%w: it sent nothing for %v", identity.ErrUnavailable, reportTime))
+		fmt.Errorf("%w: the member sent no data for %v", identity.ErrUnavailable, reportTime))
 	defer cancel()
 	began := s.cfg.Clock.Uptime()
 	stream, done, err := report(ctx, m, &memberv1.ReportRequest{Kind: string(kind), Authority: authority})
@@ -273,10 +275,12 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 			r.Since, r.NoKey = clock.Later(api.TimeFromWire(self.KnowsSince), toLocalTime(self.KnowsSince, off)),
 				rpc.ShortText(self.NoKey)
 		} else if first {
-			return r, fmt.Errorf("%w: it does not begin with itself", identity.ErrInvalid)
+			return r, fmt.Errorf("%w: the member's report is malformed (the first message lacks the member's own "+
+				"status)", identity.ErrInvalid)
 		}
 		if len(r.Parties)+len(msg.Parties) > maxParties {
-			return r, fmt.Errorf("%w: more than %d agents", identity.ErrExhausted, maxParties)
+			return r, fmt.Errorf("%w: the member's report lists too many agents (the limit is %d)",
+				identity.ErrExhausted, maxParties)
 		}
 		for _, p := range msg.Parties {
 			r.Parties = append(r.Parties, usage.Party{

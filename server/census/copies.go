@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/usage"
 )
@@ -67,10 +68,12 @@ func examineCopies(x *checkup.Report, first, second Result) {
 		}
 		machines := slices.Sorted(slices.Values(second.copies[id]))
 		x.Add(checkup.Warning, "agent "+id,
-			fmt.Sprintf("%d processes run as this agent, as on machines that were cloned with its key: %s",
+			fmt.Sprintf("%d processes use this agent's identity, for example because a machine was cloned with the "+
+				"agent's key. They run on %s",
 				len(machines), strings.Join(machines[:min(len(machines), maxNamedCopies)], ", ")),
-			"on each of them stop the agent, delete its key_file and state_dir, and give it a join token or "+
-				"credential of its own; then countersign agent evict "+id+". Remove key_file from the image")
+			"remove key_file from the machine image. On each machine, stop the agent, delete its key_file and "+
+				"state_dir, and give it its own join token or credential. Then run: `countersign agent evict "+
+				shellword.Quote(id)+"`")
 		x.Command("countersign agent show " + id)
 	}
 }

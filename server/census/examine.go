@@ -9,7 +9,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/rollcall"
 )
@@ -48,10 +50,12 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 	want := s.cfg.State.Bundle().Sequence
 	for _, id := range slices.Sorted(maps.Keys(behind)) {
 		what := fmt.Sprintf(
-			"it has acknowledged bundle %d, and the trust domain is at %d: its workloads may not trust new authorities",
+			"the current trust bundle has not been acknowledged (has sequence %d, needs %d), so workloads there may "+
+				"not trust new authorities",
 			behind[id], want)
 		if !strings.HasPrefix(id, s.cfg.TrustDomain.IDString()+"/"+identity.ReservedPath+"/") {
-			x.Add(checkup.Warning, "downstream cluster "+id, what, "run countersign check in that cluster")
+			x.Add(checkup.Warning, "downstream cluster "+id, what, "in the downstream cluster, run: `countersign "+
+				"check`")
 			x.Command("countersign bundle status")
 			continue
 		}
@@ -79,15 +83,17 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 			instances++
 		default:
 			x.Add(checkup.Warning, "agent "+a.ID,
-				"it is connected to no member, at least since "+last.UTC().Format(time.RFC3339),
-				"start it; only if its node is gone for good, run countersign agent evict "+a.ID+s.adviceAfterLoss(x))
+				"the agent has not been connected to any member since "+last.UTC().Format(time.RFC3339)+" or "+
+					"earlier",
+				"start the agent"+s.adviceAfterLoss(x)+". Only if its node is permanently gone, run: "+
+					"`countersign agent evict "+shellword.Quote(a.ID)+"`")
 			x.Command("countersign agent show " + a.ID)
 		}
 	}
 	if instances > 0 {
 		x.Add(checkup.Notice, "cloud instances",
-			fmt.Sprintf("%d of their agents are connected to no member", instances),
-			"nothing if those instances were stopped or terminated; otherwise start their agents")
+			fmt.Sprintf("%s not connected to any member", prose.Count(instances, "agent is", "agents are")),
+			"if the instances are still running, start their agents. Stopped or terminated instances need no action")
 		x.Command("countersign agent list")
 	}
 }

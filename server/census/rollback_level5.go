@@ -79,12 +79,14 @@ func (s *Service) FollowRollback(ctx context.Context, agent string, revision, se
 	least := max(own, believed) + identity.RecoveredBy
 	if _, err := revocation.BeginHistory(ctx, s.cfg.State, s.cfg.State.Level(), now, least); err != nil {
 		if !errors.Is(err, errors.ErrUnsupported) {
-			s.cfg.Log.Warn("cannot begin a new history after a rollback: the agent will ask again", "error", err)
+			s.cfg.Log.Warn("cannot resynchronize with agents after the cluster was reverted to an earlier state; the "+
+				"agent will retry", "error", err)
 		}
 		return
 	}
 	r.last.Store(&rollbackReport{what, s.cfg.Clock.Uptime()})
-	s.cfg.Log.Error("the cluster was put back to an earlier state, and its agents follow: "+rollbackAdvice,
+	s.cfg.Log.Error("the cluster was reverted to an earlier state, and its agents are switching to that state; "+
+		rollbackAdvice,
 		"reason", what)
 }
 
@@ -95,11 +97,12 @@ func (s *Service) jumpWasRoutine(sequence uint64) bool {
 	return s.cfg.State.Level() >= featurelevel.Revocations && sequence >= revocation.SequenceAt(lost)
 }
 
-const rollbackAdvice = "repeat the changes that were lost, above all bans, deletions and revocations"
+const rollbackAdvice = "repeat the changes that were lost, especially bans, deletions and revocations"
 
 func (s *Service) examineRollback(x *checkup.Report) {
 	if last := s.rollback.last.Load(); last != nil && s.cfg.Clock.Uptime()-last.uptime < rollbackShown {
-		x.Add(checkup.Warning, "cluster", "it was put back to an earlier state: "+last.what,
-			rollbackAdvice+"; if nobody has restored anything, ban that agent. This finding ends after an hour")
+		x.Add(checkup.Warning, "cluster", "the cluster was reverted to an earlier state: "+last.what,
+			rollbackAdvice+". If nobody restored a backup or snapshot, ban that agent. This finding disappears "+
+				"after an hour")
 	}
 }

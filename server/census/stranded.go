@@ -14,8 +14,8 @@ import (
 // An agent never accepts a lower sequence and never drops a revocation, and the cluster follows an agent only so far.
 // Beyond that, as after a lost history with a wrong clock, the agent is stranded until it forgets what it has.
 
-const resetAdvice = "stop the agent, delete its state_dir and key_file, start it (with a new join token if it joins " +
-	"by one), and restart its proxies"
+const resetAdvice = "stop the agent, delete its state_dir and key_file, start it (with a new join token if it uses " +
+	"one), and restart its proxies"
 
 // agentsAhead returns the connected agents that hold a sequence or a mark which the cluster has not reached, sorted.
 func (s *Service) agentsAhead(ctx context.Context, c Result) []string {
@@ -40,9 +40,9 @@ func isAhead(p usage.Party, sequence uint64, mark revocation.Mark) bool {
 
 func reportStranded(x *checkup.Report, id string) {
 	x.Add(checkup.Warning, "agent "+id,
-		"it cannot follow the cluster, which was put back to an earlier state: it holds a bundle or a revocation "+
-			"from the lost history, so it may refuse new bundles, rules and SVIDs",
-		"check the members' clocks; if this lasts for ten minutes, "+resetAdvice)
+		"the cluster was reverted to an earlier state, and this agent still has a bundle or revocation that the "+
+			"cluster lost. The agent may reject new bundles, intentions and SVIDs",
+		"check the members' clocks. If this lasts for ten minutes, "+resetAdvice)
 	x.Command("countersign agent show " + id)
 }
 
@@ -54,6 +54,6 @@ func (s *Service) adviceAfterLoss(x *checkup.Report) string {
 	}) {
 		return ""
 	}
-	return " (the cluster was put back to an earlier state: if the agent runs and trusts no member, " +
-		resetAdvice + ")"
+	return ". The cluster was reverted to an earlier state, so a running agent may no longer trust the members. In " +
+		"that case, " + resetAdvice
 }

@@ -86,9 +86,9 @@ func Ending(c *x509.Certificate, now time.Time) (what string, ended bool) {
 	name, at := fmt.Sprintf("%q", c.Subject.String()), c.NotAfter.UTC().Format(time.RFC3339)
 	switch left, life := c.NotAfter.Sub(now), c.NotAfter.Sub(c.NotBefore); {
 	case left <= 0:
-		return name + " ended at " + at, true
+		return name + " expired at " + at, true
 	case left < min(soonRoot, time.Duration(LifeWarn*float64(life))):
-		return name + " ends at " + at, false
+		return name + " expires at " + at, false
 	}
 	return "", false
 }

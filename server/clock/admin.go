@@ -22,21 +22,22 @@ func (s *Service) ConfirmTime(ctx context.Context,
 	req *adminv1.ConfirmTimeRequest) (*adminv1.ConfirmTimeResponse, error) {
 	day, err := time.Parse(time.DateOnly, req.Date)
 	if err != nil {
-		return nil, fmt.Errorf("%w: date %q: want today's, as in 2006-01-02",
+		return nil, fmt.Errorf("%w: cannot parse the date %q. Give today's date as YYYY-MM-DD",
 			identity.ErrInvalid, rpc.ShortText(req.Date))
 	}
 	now := s.cfg.Now().UTC()
 	// it may be another day where the operator is
 	if now.Before(day.AddDate(0, 0, -1)) || !now.Before(day.AddDate(0, 0, 2)) {
 		return nil, fmt.Errorf(
-			"%w: you say that today is %s, and the clock of %s says %s: set that right (NTP), or type today's date",
+			"%w: you gave %s as today's date, but the clock of member %s shows %s. Correct the date, or fix that "+
+				"clock with NTP",
 			identity.ErrPrecondition, req.Date, s.cfg.MemberID, now.Format(time.RFC3339))
 	}
 	if !s.Alone() {
 		if _, err := s.KnownTime(ctx); err != nil {
 			return nil, fmt.Errorf(
-				"%w: with several voting members, a confirmed date cannot replace agreement between their clocks: "+
-					"correct them (NTP): %v",
+				"%w: a cluster with several voting members cannot have its time confirmed manually. A majority of "+
+					"their clocks must agree, so check NTP. Comparing the clocks failed: %v",
 				identity.ErrPrecondition, err)
 		}
 		return &adminv1.ConfirmTimeResponse{Now: timestamppb.New(now)}, nil
@@ -44,7 +45,7 @@ func (s *Service) ConfirmTime(ctx context.Context,
 	if err := s.confirm(); err != nil {
 		return nil, err
 	}
-	s.cfg.Log.Info("an operator confirmed the time", "now", now, "date", req.Date)
+	s.cfg.Log.Info("an admin confirmed the time", "now", now, "date", req.Date)
 	s.cfg.Confirmed()
 	return &adminv1.ConfirmTimeResponse{Now: timestamppb.New(now)}, nil
 }
@@ -70,9 +71,9 @@ func (s *Service) ExamineClocks(_ context.Context, x *checkup.Report) {
 			if d >= clockError {
 				severity = checkup.Error
 			}
-			x.Add(severity, "member "+id, fmt.Sprintf("its clock is %v %s that of %s",
+			x.Add(severity, "member "+id, fmt.Sprintf("this member's clock is %v %s that of %s",
 				d.Round(100*time.Millisecond), aheadOf(off), s.cfg.MemberID),
-				"run NTP on both machines: otherwise agents may refuse SVIDs as expired or not yet valid")
+				"run NTP on both machines. Otherwise, agents may reject SVIDs as expired or not yet valid")
 		}
 	}
 }

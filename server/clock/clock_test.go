@@ -70,8 +70,8 @@ func TestClocksOfMembers(t *testing.T) {
 			"two differ", map[string]time.Duration{"m1": 0, "m2": -h}, 2, 0,
 			"m2: its clock is 1h0m0s behind that of m1, and no majority", "m2", "",
 		},
-		{"nobody else answers", map[string]time.Duration{"m1": 0}, 3, 0, "fewer than half", "", ""},
-		{"one without a vote agrees", map[string]time.Duration{"m1": 0, "m4": 0}, 3, 0, "fewer than half", "", ""},
+		{"nobody else answers", map[string]time.Duration{"m1": 0}, 3, 0, "too few voting", "", ""},
+		{"one without a vote agrees", map[string]time.Duration{"m1": 0, "m4": 0}, 3, 0, "too few voting", "", ""},
 		{
 			"this one has jumped, and one answers", map[string]time.Duration{"m1": 0, "m3": -year}, 3, year,
 			"m1: its clock is 8760h0m0s ahead of that of m3", "m1", "m3",
@@ -174,7 +174,7 @@ func TestTimekeeper(t *testing.T) {
 			for i, s := range c.steps {
 				now, up = now.Add(s.passes+s.jump), up+s.passes
 				got := "believed"
-				if at, err := k.trustedNow(); err != nil && strings.Contains(err.Error(), "no old authority") {
+				if at, err := k.trustedNow(); err != nil && strings.Contains(err.Error(), "Expired authorities") {
 					got = "doubted"
 				} else if err != nil {
 					got = "held"
@@ -286,7 +286,7 @@ func TestConfirmTime(t *testing.T) {
 	servertest.WantCode(t, confirm(today.Format(time.DateOnly)), codes.FailedPrecondition, today.Format(time.DateOnly),
 		r.Now.UTC().Format(time.RFC3339))
 	for _, bad := range []string{"", "today", "2026-13-01", r.Now.Format(time.RFC3339)} {
-		servertest.WantCode(t, confirm(bad), codes.InvalidArgument, "2006-01-02")
+		servertest.WantCode(t, confirm(bad), codes.InvalidArgument, "YYYY-MM-DD")
 	}
 	servertest.WantCode(t, confirm(r.Now.UTC().AddDate(0, 0, 2).Format(time.DateOnly)), codes.FailedPrecondition)
 	servertest.WantCode(t, confirm(r.Now.UTC().AddDate(0, 0, -2).Format(time.DateOnly)), codes.FailedPrecondition)
@@ -301,7 +301,7 @@ func TestConfirmTime(t *testing.T) {
 	}
 	r.Crowd(map[string]time.Duration{"m2": time.Hour, "m3": 3 * time.Hour})
 	servertest.WantCode(t, confirm(r.Now.UTC().Format(time.DateOnly)), codes.FailedPrecondition, "m2", "m3",
-		"cannot replace agreement")
+		"cannot have its time confirmed manually")
 }
 
 // A member stops reporting its clock once it is corrected, even if it does not lead.

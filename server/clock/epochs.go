@@ -123,7 +123,7 @@ func (s *Service) leadSequence(ctx context.Context) {
 	}
 	task.Task{
 		Name: "raise the bundle's sequence",
-		Log:  s.cfg.Log, Message: "cannot raise the bundle's sequence after a start or a pause: trying again",
+		Log:  s.cfg.Log, Message: "cannot raise the bundle's sequence number after a start or a pause; retrying",
 		Backoff: retry.Backoff{Min: sequenceInterval, Max: sequenceInterval},
 	}.Every(ctx, sequenceInterval, func(ctx context.Context) error {
 		err := s.raiseSequence(ctx)
@@ -229,7 +229,8 @@ func (s *Service) begin(ctx context.Context, due dueEpoch, now time.Time) (err e
 func (s *Service) agreedTime(ctx context.Context) (time.Time, error) {
 	if s.Alone() {
 		if s.jumped() != 0 && s.steadyFor() < SettingTime {
-			return time.Time{}, errors.New("the clock has jumped, and may yet be corrected")
+			return time.Time{}, errors.New("the system clock has jumped, so this member is waiting to see whether " +
+				"the clock is corrected")
 		}
 		return s.now(), nil
 	}
@@ -238,7 +239,8 @@ func (s *Service) agreedTime(ctx context.Context) (time.Time, error) {
 		return time.Time{}, err
 	}
 	if c.trustedVoters() == nil {
-		return time.Time{}, task.Reported("clock", errors.New("no majority of the members agrees on the time"))
+		return time.Time{}, task.Reported("clock", errors.New("cannot confirm the time, because no majority of the "+
+			"members agrees on it"))
 	}
 	return now.Add(c.ahead()), nil
 }

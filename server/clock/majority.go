@@ -157,11 +157,12 @@ func (c *Comparison) checkMajority() (differs bool, err error) {
 	}
 	if len(all) == 0 {
 		return false, task.Reported("members", fmt.Errorf(
-			"%w: fewer than half of the voting members report their time, so timed steps wait for them",
+			"%w: cannot confirm the time, because too few voting members reported their clocks. Scheduled rotations "+
+				"and the removal of expired records wait until a majority is reachable",
 			identity.ErrUnavailable))
 	}
-	err = fmt.Errorf("%w: the members' clocks are apart: %s. Correct the wrong ones (NTP): until then, "+
-		"no authority is rotated on schedule, and nothing that has expired is removed",
+	err = fmt.Errorf("%w: the members' clocks disagree (%s). Correct them with NTP. Until then, scheduled rotations "+
+		"and the removal of expired records are paused",
 		identity.ErrUnavailable, strings.Join(all, "; "))
 	if by := c.trustedVoters(); by != nil {
 		err = &outvoted{err, by, c.ahead()}
@@ -309,7 +310,7 @@ func (s *Service) Run(ctx context.Context) error {
 	var unsaved error
 	task.Task{
 		Name: "save the time for the next start",
-		Log:  s.cfg.Log, Message: "cannot save the time for the next start: trying again",
+		Log:  s.cfg.Log, Message: "cannot save the time for the next start; retrying",
 		Backoff: retry.Backoff{Min: checkInterval, Max: checkInterval},
 	}.Every(ctx, checkInterval, func(ctx context.Context) error {
 		unsaved = s.checkpoint(unsaved != nil) // after a failure, it does not wait until the next save is due
@@ -320,7 +321,7 @@ func (s *Service) Run(ctx context.Context) error {
 		before := doubts
 		doubts = strings.Join(s.Doubts(), "; ")
 		if doubts != before && doubts != "" {
-			s.cfg.Log.Warn("this member's clock may be wrong: check NTP", "problem", doubts)
+			s.cfg.Log.Warn("this member's clock may be wrong; check NTP", "problem", doubts)
 		}
 		return unsaved
 	})
@@ -357,7 +358,7 @@ func (s *Service) RunLeader(ctx context.Context) {
 		Name: "compare the members' clocks",
 		// The task fails only while this member's clock is far from the others'.
 		ReportedBy: "clock",
-		Log:        s.cfg.Log, Message: "this member's clock is wrong, and no other member leads: trying again",
+		Log:        s.cfg.Log, Message: "this member's clock is wrong, and transferring leadership failed; retrying",
 		Backoff: retry.Backoff{Min: checkInterval, Max: checkInterval},
 	}.Every(ctx, checkInterval, s.CompareTime)
 }
@@ -379,7 +380,8 @@ func (s *Service) CompareTime(ctx context.Context) error {
 	if !errors.As(err, &o) {
 		return nil
 	}
-	s.cfg.Log.Warn("this member's clock is wrong: letting another one lead", "member", o.by[0], "error", err)
+	s.cfg.Log.Warn("this member's clock is wrong; transferring leadership to another member",
+		"member", o.by[0], "error", err)
 	return s.cfg.Cluster.TransferLeader(ctx, o.by[0])
 }
 
@@ -427,7 +429,8 @@ func (s *Service) EntryTime(ctx context.Context, e *identity.Entry) (time.Time, 
 		return now.Add(o.ahead), nil
 	}
 	if err != nil && (!s.Alone() || s.behind()) {
-		return time.Time{}, fmt.Errorf("dating the power that the entry gives: %w", err)
+		return time.Time{}, fmt.Errorf("cannot save an entry that grants privileges while the current time is "+
+			"uncertain: %w", err)
 	}
 	return now, nil
 }

@@ -159,9 +159,9 @@ func (k *timekeeper) trustedNow() (time.Time, error) {
 	case doubt:
 		return now, task.Reported("clock", k.doubtError(true))
 	case k.onProbation():
-		return now, task.Expected(fmt.Errorf("%w: this member was off for %v, or its clock was set: "+
-			"nothing is removed as expired until the clock has run steadily for %v. To end that wait, "+
-			"run countersign cluster confirm-time DATE with today's date",
+		return now, task.Expected(fmt.Errorf("%w: this member was down for %v, or its clock was changed. As a "+
+			"precaution, expired records are kept until the clock has run steadily for %v. To skip the wait, run "+
+			"this with today's date: `countersign cluster confirm-time DATE`",
 			identity.ErrUnavailable, k.off.Abs().Round(time.Minute), SteadyTime))
 	}
 	return now, nil
@@ -173,13 +173,13 @@ func (k *timekeeper) onProbation() bool { return k.off.Abs() > 2*Tolerance }
 
 // doubtError explains the doubt with a text that is stable between calls. alone says that there is no other voter.
 func (k *timekeeper) doubtError(alone bool) error {
-	todo := "if it is wrong, correct it (NTP); otherwise it is trusted again once a majority of the members agrees " +
-		"with it"
+	todo := "If the clock is wrong, correct it with NTP. Otherwise, it is trusted again once a majority of the " +
+		"members agrees with it"
 	if alone {
-		todo = "no old authority, key or entry is removed until that is settled: if it shows today's date, " +
-			"type countersign cluster confirm-time DATE with that date; otherwise correct it (NTP)"
+		todo = "Expired authorities, keys and entries are kept until this is resolved. If the clock is wrong, " +
+			"correct it with NTP. If it is right, run this with today's date: `countersign cluster confirm-time DATE`"
 	}
-	return fmt.Errorf("%w: this member's clock (%s) is %v %s the time that it expected: %s",
+	return fmt.Errorf("%w: this member's clock (%s) is %v %s the expected time. %s",
 		identity.ErrUnavailable, k.now().UTC().Format(time.DateOnly), k.off.Abs().Round(time.Minute),
 		aheadOf(k.off), todo)
 }

@@ -28,10 +28,10 @@ func (s *Service) ListLaggingAgents(ctx context.Context,
 	defer cancel()
 	resp := &adminv1.ListLaggingAgentsResponse{BundleSequence: s.cfg.State.Bundle().Sequence}
 	census := s.cfg.Census(ctx, identity.AuthorityX509, "")
-	away := "connected to no member"
+	away := "not connected to any member"
 	for _, member := range slices.Sorted(maps.Keys(census.Failed)) {
 		resp.Gaps = append(resp.Gaps, "member "+member+" did not answer, so its agents count as not connected")
-		away = "connected to no member that answered"
+		away = "not connected to any member that answered"
 	}
 	for _, a := range s.cfg.Access.ActiveAgents() {
 		p, because := census.Parties[a.ID], away
@@ -39,7 +39,7 @@ func (s *Service) ListLaggingAgents(ctx context.Context,
 			if resp.Connected++; p.Sequence >= resp.BundleSequence {
 				continue
 			}
-			because = fmt.Sprintf("has bundle %d, not %d", p.Sequence, resp.BundleSequence)
+			because = fmt.Sprintf("has bundle sequence %d, needs %d", p.Sequence, resp.BundleSequence)
 		}
 		resp.Agents = append(resp.Agents, &lagging{
 			Id: a.ID, Connected: p.Connected, BundleSequence: p.Sequence, SeenAt: api.TimeToWire(p.Seen),

@@ -12,6 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/prose"
 )
 
 // The records say what would be given. This file asks the services that decide whether it is.
@@ -93,7 +94,8 @@ func (s *Service) nodeRefused(cluster, node string) (refusal error) {
 func (s *Service) servedPods(d *description, all []*pod) []*pod {
 	served := slices.DeleteFunc(slices.Clone(all), func(p *pod) bool { return s.nodeRefused(p.Cluster, p.Node) != nil })
 	if n := len(all) - len(served); n > 0 {
-		d.Gaps = append(d.Gaps, fmt.Sprintf("pods on banned nodes do not get it, and are not listed (%d)", n))
+		d.Gaps = append(d.Gaps, fmt.Sprintf("not listing %s on banned nodes, which cannot get this identity",
+			prose.Count(n, "pod", "pods")))
 	}
 	return served
 }
@@ -105,7 +107,7 @@ func (s *Service) decideSource(x *source, e *identity.Entry, id string) {
 		err = s.machineRefused(e.Selectors)
 	}
 	if err != nil && !x.Withheld {
-		x.Withheld, x.Why = true, x.Why+", but not now: "+err.Error()
+		x.Withheld, x.Why = true, x.Why+", but this is currently blocked: "+err.Error()
 	}
 }
 

@@ -71,8 +71,8 @@ func (s *Service) parseID(text string) (string, error) {
 		text = s.cfg.TrustDomain.IDString() + text
 	}
 	if id, err := spiffeid.FromString(text); err != nil || id.Path() == "" || len(text) > maxID {
-		return "", fmt.Errorf("%w: %.200q is not the SPIFFE ID of a workload: want %s/PATH or /PATH; "+
-			"countersign search TEXT finds one by a part", identity.ErrInvalid, text, s.cfg.TrustDomain.IDString())
+		return "", fmt.Errorf("%w: %.200q is not the SPIFFE ID of a workload. Use %s/PATH or /PATH. To find an ID by "+
+			"part of its name, run: `countersign search TEXT`", identity.ErrInvalid, text, s.cfg.TrustDomain.IDString())
 	}
 	return text, nil
 }
@@ -124,7 +124,7 @@ func (s *Service) describeFromState(ctx context.Context, d *description) error {
 // first cuts a list, and says so.
 func first[T any](d *description, what string, list []T) []T {
 	if len(list) > maxItems {
-		d.Gaps = append(d.Gaps, fmt.Sprintf("only %d of its %d %s are listed", maxItems, len(list), what))
+		d.Gaps = append(d.Gaps, fmt.Sprintf("only %d of %d %s are listed", maxItems, len(list), what))
 	}
 	return list[:min(len(list), maxItems)]
 }
@@ -159,7 +159,8 @@ func (s *Service) sourcesOf(id string) (out []*source) {
 		cluster := []identity.Selector{identity.Selector("k8s:cluster:" + k.Name)}
 		if k.DefaultID != "" && mayGive(s.cfg.TrustDomain.IDString()+k.DefaultID, cluster, id) {
 			out = append(out, &source{Kind: "default", Name: k.Name, Why: fmt.Sprintf(
-				"a pod of kube cluster %s gets %s if no entry matches it, or if its entry keeps the default",
+				"a pod in Kubernetes cluster %s gets %s if no entry matches the pod, or if its entry keeps the "+
+					"default ID",
 				k.Name, k.DefaultID)})
 			s.decideSource(out[len(out)-1], &identity.Entry{
 				ID: identity.DefaultEntryID(k.Name), SPIFFEID: s.cfg.TrustDomain.IDString() + k.DefaultID,
@@ -168,16 +169,17 @@ func (s *Service) sourcesOf(id string) (out []*source) {
 	}
 	for _, a := range s.cfg.State.ACMEAccounts() {
 		if a.SPIFFEID == id {
-			out = append(out, &source{Kind: "acme", Name: a.Name, Why: "the clients of this ACME account order it"})
+			out = append(out, &source{Kind: "acme", Name: a.Name, Why: "the clients of this ACME account can order " +
+				"certificates with this ID"})
 			s.decideSource(out[len(out)-1], nil, id)
 		}
 	}
 	if a, ok := s.cfg.State.Agent(id); ok {
-		out = append(out, &source{Kind: "agent", Name: id, Why: "it is the ID of an agent: " + agentDetail(a)})
+		out = append(out, &source{Kind: "agent", Name: id, Why: "this is the ID of an agent (" + agentDetail(a) + ")"})
 	}
 	for _, m := range s.cfg.State.Members() {
 		if own, err := identity.MemberID(s.cfg.TrustDomain, m.ID); err == nil && own.String() == id {
-			out = append(out, &source{Kind: "member", Name: m.ID, Why: "it is the ID of the member at " + m.Address})
+			out = append(out, &source{Kind: "member", Name: m.ID, Why: "this is the ID of the member at " + m.Address})
 		}
 	}
 	return out
@@ -198,13 +200,13 @@ func mayGive(template string, sel []identity.Selector, id string) bool {
 func (s *Service) entrySource(e *identity.Entry) *source {
 	out := &source{Kind: "entry", Name: e.ID, Entry: api.EntryToWire(e)}
 	with := strings.Join(out.Entry.Selectors, " and ")
-	out.Why = "a workload with " + with + " gets it"
+	out.Why = "a workload with " + with + " gets this ID"
 	if isTemplate(e.SPIFFEID) {
 		out.Kind, out.Why = "template", "a workload with "+with+" gets "+e.SPIFFEID
 	}
 	if e.Expired(s.cfg.Now()) {
 		out.Withheld = true
-		out.Why = "the entry expired at " + e.ExpiresAt.UTC().Format(time.RFC3339) + ", and gives nothing any more"
+		out.Why = "the entry expired at " + e.ExpiresAt.UTC().Format(time.RFC3339) + ", and no longer grants this ID"
 	}
 	return out
 }
@@ -284,10 +286,10 @@ func (s *Service) addRules(d *description) {
 	}
 	slices.SortStableFunc(outbound, denialsFirst)
 	slices.SortStableFunc(inbound, denialsFirst)
-	for _, r := range first(d, "rules as a source", outbound) {
+	for _, r := range first(d, "outbound intentions", outbound) {
 		d.Outbound = append(d.Outbound, api.IntentionToWire(r))
 	}
-	for _, r := range first(d, "rules as a destination", inbound) {
+	for _, r := range first(d, "inbound intentions", inbound) {
 		d.Inbound = append(d.Inbound, api.IntentionToWire(r))
 	}
 }

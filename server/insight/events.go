@@ -55,7 +55,8 @@ func (s *Service) ListEvents(ctx context.Context, req *adminv1.ListEventsRequest
 
 func parseEventQuery(req *adminv1.ListEventsRequest) (q audit.Back, err error) {
 	if n := len(req.GetActions()); n > 64 || proto.Size(req) > maxQuery {
-		return q, fmt.Errorf("%w: a query of %d bytes with %d actions: at the most %d and 64",
+		return q, fmt.Errorf("%w: the query is too large (size in bytes: %d, actions: %d). The limits are %d bytes "+
+			"and 64 actions",
 			identity.ErrInvalid, proto.Size(req), n, maxQuery)
 	}
 	q = audit.Back{Effort: effort, Filter: audit.Filter{
@@ -97,7 +98,7 @@ func parsePageToken(token string) (positions, error) {
 		}
 	}
 	if err != nil || p.token() != token {
-		return nil, fmt.Errorf("%w: the page token is not from an answer of this call: begin without one",
+		return nil, fmt.Errorf("%w: the page token is not valid. Start again without a page token",
 			identity.ErrInvalid)
 	}
 	return p, nil
@@ -222,14 +223,14 @@ func (s *Service) ownEvents(ctx context.Context, q audit.Back) *seenEvents {
 	out, size := &seenEvents{Next: found.Next, Reached: api.TimeToWire(found.Reached)}, 0
 	switch {
 	case errors.Is(err, identity.ErrPrecondition):
-		out.Gap = "it keeps no audit files (audit.file.off), so its records are missing"
+		out.Gap = "audit files are turned off (audit.file.off), so its records are missing"
 	case errors.Is(err, context.DeadlineExceeded):
-		out.Gap = "it had no time to search its audit log: try again"
+		out.Gap = "searching its audit log timed out. Try again"
 	case err != nil:
-		out.Gap = "it cannot read all of its audit log: " + checkup.Reason(err)
+		out.Gap = "cannot read all of its audit log: " + checkup.Reason(err)
 	case found.Next != 0 && len(found.Records) < q.Limit:
-		out.Gap = "its audit log was searched back to " + found.Reached.UTC().Format(time.RFC3339) +
-			"; countersign audit query searches all of it"
+		out.Gap = "its audit log was only searched back to " + found.Reached.UTC().Format(time.RFC3339) + ". To " +
+			"search the whole log, run: `countersign audit query`"
 	}
 	for _, r := range found.Records {
 		e := eventToWire(r)

@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/directory"
 )
 
@@ -79,21 +80,24 @@ func (s *Service) findSubjects(ctx context.Context,
 	req *adminv1.ExplainEntriesRequest) (found []subject, gaps []string, err error) {
 	given := slices.DeleteFunc([]int{len(req.Selectors), len(req.Pod), len(req.RequestId)},
 		func(n int) bool { return n == 0 })
-	missing := "no recent audit record has a refusal for which no entry matched"
+	missing := "the recent audit records show no workload that was denied because no entry matched"
 	switch {
 	case len(given) > 1:
-		return nil, nil, fmt.Errorf("%w: name a pod, a request or selectors, but only one of them", identity.ErrInvalid)
+		return nil, nil, fmt.Errorf("%w: give only one of a pod, a request ID or selectors", identity.ErrInvalid)
 	case len(req.Pod)+len(req.RequestId) > maxID:
-		return nil, nil, fmt.Errorf("%w: a name of more than %d bytes", identity.ErrInvalid, maxID)
+		return nil, nil, fmt.Errorf("%w: the pod name or request ID is too long (the limit is %d bytes)",
+			identity.ErrInvalid, maxID)
 	case len(req.Selectors) > 0:
 		sel, err := identity.ParseSelectors(req.Selectors)
 		return []subject{{source: "as given", selectors: sel}}, nil, err
 	case req.Pod != "":
-		missing = fmt.Sprintf("pod %q is known to no agent, kube cluster or recent refusal", req.Pod)
+		missing = fmt.Sprintf("cannot find pod %q on any agent, in any Kubernetes cluster, or among the recently "+
+			"denied requests", req.Pod)
 		found, gaps, err = s.findPod(ctx, req.Pod)
 	case req.RequestId != "":
-		missing = fmt.Sprintf("request %q has no recent refusal for which no entry matched: "+
-			"countersign audit query --on REQUEST shows its records", req.RequestId)
+		missing = fmt.Sprintf("request %q is not among the recent requests that were denied because no entry "+
+			"matched. To see its audit records, run: `countersign audit query --on %s`",
+			req.RequestId, shellword.Quote(req.RequestId))
 		found, gaps = s.findRefused(ctx, &adminv1.ListEventsRequest{Subject: req.RequestId}, req.RequestId, nil)
 	default:
 		found, gaps = s.findRefused(ctx, &adminv1.ListEventsRequest{Actions: []string{"issue.", "secret."}}, "", nil)
@@ -118,7 +122,7 @@ func (s *Service) findRefused(ctx context.Context, query *adminv1.ListEventsRequ
 			continue
 		}
 		found = append(found, subject{selectors: sel, lacksAny: !whole, source: fmt.Sprintf(
-			"refused at %s in request %s", e.Time.AsTime().UTC().Format(time.RFC3339), e.RequestId)})
+			"denied at %s in request %s", e.Time.AsTime().UTC().Format(time.RFC3339), e.RequestId)})
 	}
 	return found, events.Gaps
 }
@@ -127,7 +131,7 @@ func (s *Service) findRefused(ctx context.Context, query *adminv1.ListEventsRequ
 func (s *Service) findPod(ctx context.Context, name string) (found []subject, gaps []string, err error) {
 	parts := strings.Split(name, "/")
 	if len(parts) < 2 || len(parts) > 3 || slices.Contains(parts, "") {
-		return nil, nil, fmt.Errorf("%w: pod %q: want NAMESPACE/NAME or CLUSTER/NAMESPACE/NAME",
+		return nil, nil, fmt.Errorf("%w: pod %q must have the form NAMESPACE/NAME or CLUSTER/NAMESPACE/NAME",
 			identity.ErrInvalid, name)
 	}
 	texts := []string{"k8s:cluster:", "k8s:ns:", "k8s:pod-name:"}[3-len(parts):]
@@ -161,7 +165,8 @@ func (s *Service) findPod(ctx context.Context, name string) (found []subject, ga
 				continue
 			}
 			if sel := s.podSelectors(c.Cluster, p); identity.Subset(wanted, sel) {
-				found = append(found, subject{source: "as the API server has it", selectors: sel, lacksAsserted: true})
+				found = append(found, subject{source: "as the API server reports it",
+					selectors: sel, lacksAsserted: true})
 			}
 		}
 	}
@@ -279,9 +284,9 @@ func (w *subject) compare(e *identity.Entry, now time.Time) *candidate {
 	}
 	switch {
 	case e.Expired(now):
-		c.Note = "it expired at " + e.ExpiresAt.UTC().Format(time.RFC3339)
+		c.Note = "the entry expired at " + e.ExpiresAt.UTC().Format(time.RFC3339)
 	case e.ProcessesOnly() && identity.KubeClusterOf(w.selectors) != "":
-		c.Note = "it is for processes outside pods: an entry for a pod needs a k8s: selector"
+		c.Note = "the entry only matches processes outside pods. To match a pod, add a k8s: selector"
 	}
 	return c
 }

@@ -164,7 +164,7 @@ func TestDescribeIdentity(t *testing.T) {
 		w.entry(fmt.Sprint("e", i), "/ns/shop/sa/web", "k8s:cluster:main", identity.Selector(fmt.Sprint("k8s:sa:s", i)))
 	}
 	d, _ = w.DescribeIdentity(t.Context(), &adminv1.DescribeIdentityRequest{Id: id})
-	if len(d.Sources) != maxItems || !slices.Contains(d.Gaps, "only 50 of its 52 sources are listed") {
+	if len(d.Sources) != maxItems || !slices.Contains(d.Gaps, "only 50 of 52 sources are listed") {
 		t.Errorf("%d sources, %q", len(d.Sources), d.Gaps)
 	}
 	for _, bad := range []string{"", "web", td, "/a/../b", "/\x1b[2J", "/" + strings.Repeat("a", maxID)} {

@@ -194,10 +194,11 @@ func checkShareRequest(req *memberv1.ShareRequest) error {
 	w := req.Workloads
 	switch size, entries := proto.Size(req), len(req.Holders.GetEntries()); {
 	case size > 4*maxQuery, entries > maxRows:
-		return fmt.Errorf("%w: a request of %d bytes with %d entries: at the most %d and %d",
+		return fmt.Errorf("%w: the request is too large (size in bytes: %d, entries: %d). The limits are %d bytes "+
+			"and %d entries",
 			identity.ErrInvalid, size, entries, 4*maxQuery, maxRows)
 	case w != nil && w.Agent == "" && len(w.Selectors) == 0:
-		return fmt.Errorf("%w: name an agent or a selector", identity.ErrInvalid)
+		return fmt.Errorf("%w: an agent or a selector is required", identity.ErrInvalid)
 	}
 	if _, err := identity.ParseSelectors(w.GetSelectors()); err != nil {
 		return err

@@ -69,9 +69,9 @@ func (s *Service) searchEntries(q *query, ids, entries *group) {
 			return
 		}
 		if named {
-			ids.add(spiffeID, func() string { return "by entry " + id })
+			ids.add(spiffeID, func() string { return "granted by entry " + id })
 		}
-		entries.add(id, func() string { return "gives " + spiffeID })
+		entries.add(id, func() string { return "grants " + spiffeID })
 	})
 }
 
@@ -80,7 +80,7 @@ func searchClusters(q *query, clusters []*directory.Inventory, ids, services *gr
 	for _, c := range clusters {
 		for _, name := range c.Services {
 			if q.without(q.all, name) == 0 {
-				services.add(name, func() string { return "a Service of kube cluster " + c.Cluster })
+				services.add(name, func() string { return "a Service in Kubernetes cluster " + c.Cluster })
 			}
 		}
 		for i := range c.Pods {
@@ -89,7 +89,7 @@ func searchClusters(q *query, clusters []*directory.Inventory, ids, services *gr
 			for _, id := range p.IDs {
 				if q.without(missing, id) == 0 {
 					ids.add(id, func() string {
-						return fmt.Sprintf("of pod %s/%s in kube cluster %s", p.Namespace, p.Name, c.Cluster)
+						return fmt.Sprintf("ID of pod %s/%s in Kubernetes cluster %s", p.Namespace, p.Name, c.Cluster)
 					})
 				}
 			}
@@ -101,7 +101,7 @@ func searchClusters(q *query, clusters []*directory.Inventory, ids, services *gr
 // give it, and rules and audit records may name it.
 func (s *Service) searchTyped(text string, ids *group) {
 	if id, err := s.parseID(text); err == nil && len(ids.Hits) == 0 {
-		ids.add(id, func() string { return "as typed: no entry spells it out, and no known pod has it" })
+		ids.add(id, func() string { return "as typed (no entry or known pod has exactly this ID)" })
 	}
 }
 
@@ -126,7 +126,7 @@ func agentDetail(a *identity.Agent) string {
 	case a.Banned:
 		return "banned"
 	case a.KubeNode != "":
-		return "on node " + a.KubeNode + " of kube cluster " + a.KubeCluster
+		return "on node " + a.KubeNode + " of Kubernetes cluster " + a.KubeCluster
 	case a.Name != "" && a.Address != "":
 		return a.Name + " at " + a.Address + ", attested by " + a.Kind
 	}
@@ -145,11 +145,13 @@ type wordSet uint8
 
 func parseQuery(req *adminv1.SearchRequest) (*query, error) {
 	if len(req.Text) > maxText {
-		return nil, fmt.Errorf("%w: a text of %d bytes: at the most %d", identity.ErrInvalid, len(req.Text), maxText)
+		return nil, fmt.Errorf("%w: the search text is too long (%d bytes, the limit is %d)",
+			identity.ErrInvalid, len(req.Text), maxText)
 	}
 	words := strings.Fields(strings.ToLower(req.Text))
 	if len(words) == 0 || len(words) > maxWords {
-		return nil, fmt.Errorf("%w: a text of %d words: want 1 to %d, each a part of a name",
+		return nil, fmt.Errorf("%w: the search text has %d words, but must have 1 to %d. Each word matches part of a "+
+			"name",
 			identity.ErrInvalid, len(words), maxWords)
 	}
 	limit, err := limitOf(req.Limit, 10, 100)

@@ -26,8 +26,8 @@ func (s *Service) ExamineSurplus(ctx context.Context, x *checkup.Report) {
 	slices.Sort(entries)
 	entries = slices.Compact(entries)
 	for _, id := range entries[:min(len(entries), maxSurplus)] {
-		x.Add(checkup.Warning, "entry "+id, fmt.Sprintf("a running workload would have more than %d identities, so "+
-			"this entry and newer ones give it nothing", rpc.MaxIdentities),
+		x.Add(checkup.Warning, "entry "+id, fmt.Sprintf("a running workload matches too many entries (the limit is "+
+			"%d identities), so it gets no SVID from this entry or from newer ones", rpc.MaxIdentities),
 			"delete some of the entries that match the workload, or narrow their selectors")
 		x.Command("countersign entry show " + id)
 		finding.SetSubject(x, finding.Entry, id)

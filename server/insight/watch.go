@@ -173,7 +173,8 @@ func (s *Service) serveWatcher(stream grpc.ServerStreamingServer[adminv1.Changes
 	ws.mu.Lock()
 	if len(among) >= maxWatchers {
 		ws.mu.Unlock()
-		return fmt.Errorf("%w: %d consoles watch this member already: close one, or use another member",
+		return fmt.Errorf("%w: too many consoles are connected to this member (the limit is %d). Close one, or use "+
+			"another member",
 			identity.ErrExhausted, maxWatchers)
 	}
 	among[w] = struct{}{}
@@ -196,7 +197,7 @@ func (s *Service) serveWatcher(stream grpc.ServerStreamingServer[adminv1.Changes
 			case <-ctx.Done():
 				return ctx.Err()
 			case <-ws.stopped:
-				return fmt.Errorf("%w: this member is stopping: use another", identity.ErrUnavailable)
+				return fmt.Errorf("%w: this member is stopping. Use another member", identity.ErrUnavailable)
 			}
 			ws.mu.Lock()
 			changed, w.pending = w.pending, 0
@@ -262,7 +263,7 @@ func (s *Service) followLog(ctx context.Context) {
 	reads := rpc.Reads()
 	task.Task{
 		Name: "follow the audit log for the console",
-		Log:  s.cfg.Log, Level: slog.LevelDebug, Message: "following the audit log ended",
+		Log:  s.cfg.Log, Level: slog.LevelDebug, Message: "stopped following the audit log for the console",
 	}.Run(ctx, func(ctx context.Context, healthy func()) error {
 		started := false
 		err := s.cfg.Audit.Query(ctx, audit.Query{Tail: 1, Follow: true}, func(line []byte) error {
@@ -291,7 +292,8 @@ func (s *Service) followMember(ctx context.Context, m identity.Member) {
 	failures := 0
 	task.Task{
 		Name: "follow another member for the console", Subject: "member " + m.ID,
-		Log: s.cfg.Log.With("member", m.ID), Level: slog.LevelDebug, Message: "watching a member ended",
+		Log: s.cfg.Log.With("member", m.ID), Level: slog.LevelDebug, Message: "stopped watching a member for the " +
+			"console",
 		Backoff: retry.Backoff{Min: 200 * time.Millisecond, Max: 5 * time.Second},
 	}.Run(ctx, func(ctx context.Context, healthy func()) error {
 		answered := false

@@ -112,7 +112,7 @@ func ParseMemberInfo(raw []byte) (MemberInfo, error) {
 		return i, nil
 	}
 	if len(raw) > maxInfo {
-		return i, fmt.Errorf("%w: a member's status has %d bytes: at most %d",
+		return i, fmt.Errorf("%w: a member's status is too large (%d bytes, the limit is %d)",
 			identity.ErrInvalid, len(raw), maxInfo)
 	}
 	if err := json.Unmarshal(raw, &i); err != nil {
@@ -162,9 +162,9 @@ type KubeTrouble struct {
 
 func (t KubeTrouble) String() string {
 	if t.Partly {
-		return fmt.Sprintf("kube cluster %s: %s", t.Cluster, t.What)
+		return fmt.Sprintf("Kubernetes cluster %s: %s", t.Cluster, t.What)
 	}
-	return fmt.Sprintf("kube cluster %s: this member gives its pods nothing new: %s", t.Cluster, t.What)
+	return fmt.Sprintf("this member cannot issue new SVIDs to pods in Kubernetes cluster %s: %s", t.Cluster, t.What)
 }
 
 // InfosOf decodes the infos of the members that answered.

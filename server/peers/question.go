@@ -65,7 +65,7 @@ func (q Question[T]) AskAll(ctx context.Context, self Self, cluster Asked,
 		if err == nil {
 			return
 		}
-		self.Log.Debug("a member did not answer a question", "member", id, "error", err)
+		self.Log.Debug("a member did not answer a query", "member", id, "error", err)
 		why := " (no answer)"
 		if status.Code(err) == codes.Unimplemented {
 			why = " (older version)"

@@ -24,6 +24,7 @@ import (
 	"countersign.io/countersign/internal/bundledoc"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/shellword"
 )
 
 func bundleCommand(a *admin) *cobra.Command {
@@ -46,8 +47,8 @@ func bundleOf(ctx context.Context, conn *grpc.ClientConn, name string) (b *workl
 	}
 	f, err := adminv1.NewFederationClient(conn).GetFederation(ctx, &adminv1.NameRequest{Name: name})
 	if err == nil && f.Bundle == nil {
-		err = fmt.Errorf("%w: there is no bundle of %s yet: countersign federation show %s says why",
-			identity.ErrNotFound, name, name)
+		err = fmt.Errorf("%w: no bundle has been fetched from %s yet. To see why, run: `countersign federation show "+
+			"%s`", identity.ErrNotFound, name, shellword.Quote(name))
 	}
 	return f.GetBundle(), "", err
 }
@@ -67,7 +68,7 @@ func bundleShow(a *admin) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			write, ok := bundleFormats()[format]
 			if format != "" && !ok {
-				return fmt.Errorf("%w: --format %q: want pem, jwks or spiffe", identity.ErrInvalid, format)
+				return fmt.Errorf("%w: unknown --format %q. Use pem, jwks or spiffe", identity.ErrInvalid, format)
 			}
 			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				b, pin, err := bundleOf(ctx, conn, append(args, "")[0])
@@ -87,10 +88,11 @@ func bundleShow(a *admin) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().StringVar(&format, "format", "", "pem: the X.509 authorities alone; jwks: the JWT keys alone; "+
-		"spiffe: the bundle as the SPIFFE standard writes it")
+	cmd.Flags().StringVar(&format, "format", "", "print the bundle as pem (X.509 authorities only), jwks (JWT keys "+
+		"only) or spiffe (SPIFFE bundle format)")
 	cmd.Flags().BoolVar(&withSPIRE, "with-spire", false,
-		"during a migration, include SPIRE's keys: for workloads and partners, never for an agent's bundle_file")
+		"include SPIRE's keys during a migration (for workloads and federated trust domains, never for an agent's "+
+			"bundle_file)")
 	_ = cmd.RegisterFlagCompletionFunc("format",
 		cobra.FixedCompletions([]string{"pem", "jwks", "spiffe"}, cobra.ShellCompDirectiveNoFileComp))
 	return cmd
@@ -282,7 +284,8 @@ replaced, and the stored JWT keys are kept.`,
 				return fmt.Errorf("%w: trust domain %q: %v", identity.ErrInvalid, args[0], err)
 			}
 			if file == "" {
-				return fmt.Errorf("%w: --file is needed: the bundle to pin; - is standard input", identity.ErrInvalid)
+				return fmt.Errorf("%w: --file is required. Give the file with the new bundle, or - for standard input",
+					identity.ErrInvalid)
 			}
 			raw, err := input.Read(file)
 			if err != nil {
@@ -308,13 +311,8 @@ replaced, and the stored JWT keys are kept.`,
 				if err != nil {
 					return err
 				}
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
-					t := bundleTable(b, "")
-					if dry {
-						t.Rows = append(t.Rows, []string{"dry run", "nothing was changed"})
-					}
-					return t
-				})
+				a.confirmTrust(cmd, dry, "Replaced the bundle of %s", td.Name())
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return bundleTable(b, "") })
 			})
 		},
 	}
@@ -331,7 +329,8 @@ func warnOfDates(cmd *cobra.Command, b *workloadv1.Bundle) error {
 	for i, der := range b.GetX509Authorities() {
 		if c, err := x509.ParseCertificate(der); err == nil {
 			if err := certfile.CheckDates(c, time.Now()); err != nil {
-				warnings = append(warnings, fmt.Sprintf("X.509 authority %d vouches for nobody now: %v", i+1, err))
+				warnings = append(warnings, fmt.Sprintf("X.509 authority %d in the bundle is not valid now, so it "+
+					"cannot verify any SVID: %v", i+1, err))
 			}
 		}
 	}
@@ -347,7 +346,7 @@ func readBundle(td spiffeid.TrustDomain, raw []byte, format string,
 		return api.BundleToWire(b), err
 	case "pem":
 	default:
-		return nil, fmt.Errorf("%w: --format %q: want spiffe or pem", identity.ErrInvalid, format)
+		return nil, fmt.Errorf("%w: unknown --format %q. Use spiffe or pem", identity.ErrInvalid, format)
 	}
 	out := &workloadv1.Bundle{
 		TrustDomain: td.Name(), Sequence: old.GetSequence(), RefreshHintSeconds: old.GetRefreshHintSeconds(),
@@ -359,18 +358,22 @@ func readBundle(td spiffeid.TrustDomain, raw []byte, format string,
 	}
 	for _, block := range blocks {
 		if block.Type != "CERTIFICATE" {
-			return nil, fmt.Errorf("%w: line %d begins a %q: want PEM certificates and nothing else",
+			return nil, fmt.Errorf("%w: the PEM block at line %d is a %q, but the file must contain only certificates",
 				identity.ErrInvalid, block.Line, block.Type)
 		}
 		cert, err := x509.ParseCertificate(block.Bytes)
-		if err != nil || !cert.IsCA {
-			return nil, fmt.Errorf("%w: certificate %d is not a certificate authority's (%v)",
+		if err != nil {
+			return nil, fmt.Errorf("%w: cannot parse certificate %d: %v",
 				identity.ErrInvalid, len(out.X509Authorities)+1, err)
+		}
+		if !cert.IsCA {
+			return nil, fmt.Errorf("%w: certificate %d is not a CA certificate",
+				identity.ErrInvalid, len(out.X509Authorities)+1)
 		}
 		out.X509Authorities = append(out.X509Authorities, block.Bytes)
 	}
 	if len(out.X509Authorities) == 0 {
-		return nil, fmt.Errorf("%w: there is no certificate in it", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the file contains no certificate", identity.ErrInvalid)
 	}
 	return out, nil
 }

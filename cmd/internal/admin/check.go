@@ -3,6 +3,8 @@ package admin
 import (
 	"context"
 	"fmt"
+	"regexp"
+	"slices"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -12,7 +14,9 @@ import (
 
 	"countersign.io/countersign/cmd/internal/admin/check"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/prose"
 )
 
 func checkCommand(a *admin) *cobra.Command {
@@ -26,9 +30,12 @@ encryption keys, backups, and agents that lag behind.
 On a member's own machine, the command also reads its configuration (-c). It then checks the permissions of the member's
 files, whether their certificates are damaged or expire soon, and whether an agent on that machine could read its keys.
 
-Each finding has a severity (error, warning or notice), and says what is wrong and how to fix it. To hide a finding that
-you accept, pass the name shown in brackets to --ignore. The exit code is 1 if there is an error or a warning, 5 if no
-member answers, and otherwise 0.`,
+Each finding has a severity (error, warning or notice), and says what is wrong and how to fix it. Findings with the same
+cause are shown together. Use -o wide to see all their details and the checks that ran, or -o json for a flat list. To
+hide findings that you accept, pass the name shown in brackets to --ignore.
+
+The last line gives the verdict. The exit code is 1 if there is an error or a warning, 5 if no member answers, and
+otherwise 0.`,
 		Example: `  countersign check
   countersign check -c /etc/countersign/server.yaml -o json
   countersign check --member ca-1.example.org:8443 --ignore kek,backups`,
@@ -40,17 +47,28 @@ member answers, and otherwise 0.`,
 			if !cmd.Flag("timeout").Changed {
 				a.timeout = time.Minute // the check waits for members that are down, and for agents
 			}
-			stop := working(cmd.ErrOrStderr(), "examining")
+			stop := working(cmd.ErrOrStderr(), "checking")
 			asked := a.connect(cmd, func(ctx context.Context, c *grpc.ClientConn) error { return r.AskMember(ctx, c) })
 			stop()
+			for _, name := range ignore {
+				if !r.IsCheck(name) {
+					cli.Messagef(cmd.ErrOrStderr(), "Note: --ignore %q has no effect, because no check has that name. "+
+						"To list the checks, run: `countersign check -o wide`", name)
+				}
+			}
 			r.SortAndFilter(ignore)
-			if err := a.out.Print(cmd.OutOrStdout(), r, func() cli.Table { return findingsTable(r) }); err != nil {
+			table := func() cli.Table { return findingsTable(r, a.out.String() == "wide") }
+			if err := a.out.Print(cmd.OutOrStdout(), r, table); err != nil {
 				return err
 			}
 			if asked != nil {
 				return asked
 			}
-			return r.Verdict()
+			verdict := r.Verdict()
+			if verdict != nil && !a.out.JSON() {
+				return &exit.Error{Code: cli.ExitFailure} // the report has ended with the verdict
+			}
+			return verdict
 		},
 	}
 	a.flags(cmd)
@@ -64,36 +82,85 @@ member answers, and otherwise 0.`,
 // reportWidth is the width of a terminal that nobody has enlarged.
 const reportWidth = 80
 
-// findingsTable shows each finding as a block. It never breaks a command, which must survive being pasted.
-func findingsTable(r *check.Report) (t cli.Table) {
-	add := func(first, rest, text string) {
-		for _, line := range wrap(first, rest, oneLine(text)) {
-			t.Rows = append(t.Rows, []string{line})
-		}
+// findingsTable shows each problem as a block, and then the verdict.
+func findingsTable(r *check.Report, wide bool) (t cli.Table) {
+	var lines []string
+	for _, p := range r.Problems() {
+		lines = slices.Concat(lines, findingLines(p.Finding), effectLines(p, wide), []string{""})
 	}
-	for _, f := range r.Findings {
-		add("", "    ", fmt.Sprintf("%s [%s] %s", f.Severity, f.Check, f.Where))
-		add("  ", "  ", f.What)
-		if f.Todo != f.Command {
-			add("  to do: ", "         ", f.Todo)
-		}
-		if f.Command != "" {
-			t.Rows = append(t.Rows, []string{"  $ " + f.Command})
-		}
-		t.Rows = append(t.Rows, nil)
+	if wide && len(r.Examined) > 0 {
+		lines = append(lines, wrap("Checks run: ", "  ", strings.Join(r.Examined, ", "))...)
 	}
-	if r.Member == "" && len(r.Findings) == 0 { // no member examined anything, and the error says why
-		return t
+	if r.Member != "" { // otherwise no member has answered, and the error that says so is the verdict
+		lines = append(lines, r.Summary())
 	}
-	summary := "nothing found"
-	if len(r.Findings) > 0 {
-		summary = r.Counts(check.Error, check.Warning, check.Notice)
+	for _, line := range lines {
+		t.Rows = append(t.Rows, []string{line})
 	}
-	if r.Ignored > 0 {
-		summary += fmt.Sprintf(", %d ignored", r.Ignored)
-	}
-	add("", "  ", summary+"; examined: "+strings.Join(r.Examined, ", "))
 	return t
+}
+
+func findingLines(f check.Finding) []string {
+	lines := wrap("", "    ", oneLine(fmt.Sprintf("%s [%s] %s", f.Severity, f.Check, f.Where)))
+	lines = append(lines, sentenceLines("  ", "  ", f.What)...)
+	if f.Todo != f.Command {
+		lines = append(lines, sentenceLines("  To do: ", "  ", f.Todo)...)
+	}
+	command := "  " + commandPrompt + f.Command
+	switch {
+	case f.Command == "", slices.Contains(lines, command):
+		return lines
+	case f.HasUsualCommand():
+		return append(lines, "  For details, run:", command)
+	}
+	return append(lines, "  Suggested command:", command)
+}
+
+// effectLines lists the other findings with a problem's cause. Those of other checks only repeat the problem, so they
+// are just named, unless the output is wide.
+func effectLines(p check.Problem, wide bool) (lines []string) {
+	var names []string
+	for _, f := range p.Effects {
+		name := fmt.Sprintf("[%s] %s", f.Check, f.Where)
+		if wide || f.Check == p.Check {
+			lines = append(lines, sentenceLines("  Related: ", "  ", name+": "+f.What)...)
+		} else if !slices.Contains(names, name) {
+			names = append(names, name)
+		}
+	}
+	if len(names) > 0 {
+		lines = append(lines, wrap("  Also reported by: ", "    ", oneLine(strings.Join(names, "; ")))...)
+	}
+	return lines
+}
+
+const commandPrompt = "  $ "
+
+// sentenceLines wraps a message as sentences. It never breaks a suggested command, which must survive being pasted.
+func sentenceLines(first, rest, message string) (lines []string) {
+	for _, part := range prose.Split(startSentence(strings.TrimSpace(oneLine(message)))) {
+		if strings.TrimRight(part.Text, ".:?") == part.Text {
+			part.Text += "."
+		}
+		lines = append(lines, wrap(first, rest, part.Text)...)
+		if part.Command != "" {
+			lines = append(lines, rest+commandPrompt+part.Command)
+		}
+		first = rest
+	}
+	return lines
+}
+
+// plainFirstWord matches a text that begins with an ordinary word, as opposed to a setting, a path or an ID.
+var plainFirstWord = regexp.MustCompile(`^[a-z][a-z']*[,;]?( |$)`)
+
+// startSentence capitalizes a message, unless it begins with a name whose case matters.
+func startSentence(message string) string {
+	if !plainFirstWord.MatchString(message) || strings.HasPrefix(message, "countersign ") ||
+		strings.HasPrefix(message, "jwt ") {
+		return message
+	}
+	return strings.ToUpper(message[:1]) + message[1:]
 }
 
 // wrap breaks text between words. first begins the first line, and rest the others. A long name stays whole.

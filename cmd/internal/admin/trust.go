@@ -111,10 +111,13 @@ func (a *admin) rotate(cmd *cobra.Command, req *adminv1.RotateRequest, watch boo
 	}); err != nil {
 		return err
 	}
+	started := fmt.Sprintf("Started the rotation of %s authority %s", res.Kind, res.OldAuthority)
 	if watch && !req.DryRun {
+		cli.Linef(cmd.ErrOrStderr(), "%s", started)
 		printHolders(cmd.ErrOrStderr(), res)
 		return a.watchRotation(cmd, req.Kind)
 	}
+	a.confirmTrust(cmd, req.DryRun, "%s", started)
 	return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
 }
 
@@ -158,8 +161,13 @@ func runningKind(all *adminv1.RotationList) (string, error) {
 			kinds = append(kinds, r.Kind)
 		}
 	}
-	if len(kinds) != 1 {
-		return "", fmt.Errorf("%w: --watch: %d rotations are under way: name the --kind, x509 or jwt",
+	if len(kinds) == 0 {
+		return "", fmt.Errorf("%w: there is nothing to watch, because no rotation is in progress. "+
+			"To see the last rotations, run: `countersign bundle status`", identity.ErrInvalid)
+	}
+	if len(kinds) > 1 {
+		return "", fmt.Errorf("%w: --watch cannot choose a rotation, because %d are in progress. Add --kind x509 or "+
+			"--kind jwt",
 			identity.ErrInvalid, len(kinds))
 	}
 	return kinds[0], nil
@@ -177,7 +185,7 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 			req.AckDeadline, req.UseDeadline =
 				durationIfSet(cmd, "ack-deadline", ack), durationIfSet(cmd, "use-deadline", use)
 			if len(req.Ignore) == 0 && req.AckDeadline == nil && req.UseDeadline == nil {
-				return fmt.Errorf("%w: say what to change: --ignore, --ack-deadline or --use-deadline",
+				return fmt.Errorf("%w: nothing to change. Give --ignore, --ack-deadline or --use-deadline",
 					identity.ErrInvalid)
 			}
 			var res *adminv1.Rotation
@@ -191,6 +199,7 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 				return err
 			}
 			warn(cmd, passedDeadline(res, time.Now())...)
+			a.confirmTrust(cmd, false, "Updated the rotation of %s authority %s", res.Kind, res.OldAuthority)
 			return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
 		},
 	}
@@ -222,6 +231,12 @@ again, and the new one is revoked once no valid SVID depends on it. A revoked au
 			}); err != nil {
 				return err
 			}
+			if res.Phase == string(identity.RotationRolledBack) {
+				a.confirmTrust(cmd, req.DryRun, "Rolled back the rotation of %s authority %s",
+					res.Kind, res.OldAuthority)
+			} else { // the authorities have swapped places
+				a.confirmTrust(cmd, req.DryRun, "Rolled back to %s authority %s", res.Kind, res.NewAuthority)
+			}
 			return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
 		},
 	}
@@ -229,6 +244,22 @@ again, and the new one is revoked once no valid SVID depends on it. A revoked au
 	cmd.Flags().BoolVar(&req.Force, "force", false, "roll back even if the old authority is tainted")
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what would be done, and change nothing")
 	return cmd
+}
+
+// confirmTrust heads the table of a change to authorities or bundles with what was changed.
+func (a *admin) confirmTrust(cmd *cobra.Command, dry bool, format string, args ...any) {
+	switch {
+	case a.out.JSON(): // the document says it
+	case dry:
+		cli.Linef(cmd.OutOrStdout(), "Dry run: nothing was changed")
+	default:
+		cli.Linef(cmd.OutOrStdout(), format, args...)
+	}
+}
+
+// stepsTaken has the confirmation of each command that takes a step.
+var stepsTaken = map[string]string{
+	"prepare": "Prepared", "activate": "Activated", "taint": "Tainted", "revoke": "Revoked",
 }
 
 // step is one change of an authority.
@@ -280,12 +311,10 @@ func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, do func(
 	}); err != nil {
 		return err
 	}
+	a.confirmTrust(cmd, req.DryRun, "%s %s authority %s", stepsTaken[cmd.Name()], res.Kind, res.Id)
 	err := a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
-		t := cli.Table{Rows: [][]string{{"authority", orDash(res.Id)}, {"kind", res.Kind}, {"state", res.State}}}
-		if res.DryRun {
-			t.Rows = append(t.Rows, []string{"dry run", "nothing was changed"})
-		}
-		t.Rows = append(t.Rows, gateRows(res.Gate, nil)...)
+		t := cli.Table{Rows: [][]string{{"Authority:", orDash(res.Id)}, {"Kind:", res.Kind}, {"State:", res.State}}}
+		t.Rows = append(t.Rows, gateRows(res.Gate, nil, time.Now())...)
 		t.Rows = append(t.Rows, holderRows(res.Holders)...)
 		return t
 	})
@@ -412,7 +441,7 @@ func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
 			last, err = proto.CloneOf(last), nil
 			last.Phase, last.Gate, last.Deadline = string(identity.RotationDone), nil, nil
 			if last.Taint {
-				p.note("countersign bundle status names those who may still trust the old authority")
+				p.note("To see which clients may still trust the old authority, run: `countersign bundle status`")
 			}
 		}
 		switch {
@@ -422,11 +451,12 @@ func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
 				return a.out.Print(cmd.OutOrStdout(), last, nil)
 			}
 			if last.GetPhase() == string(identity.RotationRolledBack) {
-				return fmt.Errorf("%w: the rotation was rolled back: %s", identity.ErrPrecondition, last.Why)
+				return fmt.Errorf("%w: the rotation was rolled back, so the authority was not replaced (%s)",
+					identity.ErrPrecondition, describeReason(last.Why))
 			}
 			printHolders(cmd.ErrOrStderr(), last)
-			cli.Linef(cmd.OutOrStdout(), "%s authority %s has taken the place of %s",
-				last.GetKind(), last.GetNewAuthority(), orDash(last.GetOldAuthority()))
+			cli.Linef(cmd.OutOrStdout(), "Replaced %s authority %s with %s",
+				last.GetKind(), orDash(last.GetOldAuthority()), last.GetNewAuthority())
 			return nil
 		case cmd.Context().Err() != nil:
 			p.end()
@@ -437,7 +467,7 @@ func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
 			p.end()
 			return err
 		}
-		p.note("lost the connection to the member: reconnecting, while the rotation goes on")
+		p.note("Lost the connection to the member. The rotation continues. Reconnecting...")
 		if !retry.Sleep(cmd.Context(), watchPause) {
 			return stoppedWatching(kind)
 		}
@@ -452,6 +482,6 @@ func revokedUnderCaller(last *adminv1.Rotation, err error) bool {
 }
 
 func stoppedWatching(kind string) error {
-	return fmt.Errorf("stopped watching, and the rotation goes on by itself: "+
-		"countersign bundle status --kind %s --watch shows it again", kind)
+	return fmt.Errorf("stopped watching, but the rotation continues. To watch it again, run: `countersign bundle "+
+		"status --kind %s --watch`", kind)
 }

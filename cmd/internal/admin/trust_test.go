@@ -2,6 +2,7 @@ package admin
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"strings"
 	"testing"
@@ -21,46 +22,91 @@ func waitingGate(n int) *adminv1.Gate {
 	return g
 }
 
-// TestRotationLine checks that a rotation's status line does not grow with the fleet.
-func TestRotationLine(t *testing.T) {
-	until := timestamppb.New(time.Date(2030, 1, 1, 12, 0, 0, 0, time.UTC))
+// TestRotationLines uses only what a member of 0.5.0 sends. The lines must not grow with the fleet.
+func TestRotationLines(t *testing.T) {
+	now := time.Date(2030, 1, 1, 12, 0, 0, 0, time.UTC)
+	in := func(d time.Duration) *timestamppb.Timestamp { return timestamppb.New(now.Add(d)) }
 	many := waitingGate(7)
 	many.More = 20000
 	for _, c := range []struct {
 		r    *adminv1.Rotation
 		want string
 	}{
-		{&adminv1.Rotation{Kind: "x509", Phase: "prepare"}, "x509 rotation: creating the new authority"},
-		{&adminv1.Rotation{Kind: "x509", Phase: "rolledback"}, "x509 rotation: rolled back"},
+		{&adminv1.Rotation{Phase: "rolledback"}, "Rolled back: the new authority was discarded"},
 		{
-			&adminv1.Rotation{Kind: "x509", Phase: "prepare", Problem: "no leader"},
-			"x509 rotation: creating the new authority; no leader",
+			&adminv1.Rotation{Phase: "prepare", Problem: "no leader"},
+			"Step 1 of 3: creating the new authority\n  Problem: No leader.",
 		},
-		{
-			&adminv1.Rotation{Kind: "jwt", Phase: "activate", Gate: waitingGate(0)},
-			"jwt rotation: waiting to activate the new authority, 3 of 3 ready",
-		},
-		{
-			&adminv1.Rotation{Kind: "jwt", Phase: "activate", Gate: waitingGate(1)},
-			"jwt rotation: waiting to activate the new authority, 3 of 4 ready; waits for node-0: it is away",
-		},
-		{&adminv1.Rotation{
-			Kind: "x509", Phase: "revoke",
-			Gate: &adminv1.Gate{
-				Ready: 1, Total: 2, Svids: 17,
-				Waiting: []*adminv1.Gate_Waiting{{Name: "m2", Because: "it lasts", Until: until}},
+		{&adminv1.Rotation{Phase: "revoke", Deadline: in(time.Hour), Gate: &adminv1.Gate{
+			Ready: 1, Total: 3, Svids: 1, Waiting: []*adminv1.Gate_Waiting{
+				{Name: "m2", Because: "it lasts", Until: in(42 * time.Minute)},
+				{Name: "m3", Because: "it outlasts the deadline", Until: in(2 * time.Hour)},
 			},
-		},
-			"x509 rotation: waiting to revoke the old authority, 1 of 2 ready, " +
-				"17 SVIDs under the old authority; waits for m2: it lasts (until " +
-				timeCell(until) + " at the latest)"},
-		{&adminv1.Rotation{Kind: "x509", Phase: "activate", Gate: many},
-			"x509 rotation: waiting to activate the new authority, 3 of 10 ready; " +
-				"waits for node-0: it is away; waits for node-1: it is away; waits for node-2: " +
-				"it is away; waits for node-3: it is away; waits for node-4: it is away; and 20002 more"},
+		}}, `Step 3 of 3: waiting for SVIDs from the old authority to be replaced or expire
+  Deadline: 2030-01-01T13:00:00Z (within 1 hour)
+  Conditions met: 1 of 3 (1 old SVID left)
+  Waiting for: m2: it lasts
+    Wait ends by: 2030-01-01T12:42:00Z (within 42 minutes)
+  Waiting for: m3: it outlasts the deadline`},
+		{&adminv1.Rotation{Phase: "activate", Gate: many, Deadline: in(-time.Hour)},
+			`Step 2 of 3: waiting until everyone trusts the new authority
+  Deadline: 2030-01-01T11:00:00Z (passed)
+  Conditions met: 3 of 10
+  Waiting for: node-0: it is away
+  Waiting for: node-1: it is away
+  Waiting for: node-2: it is away
+  Waiting for: node-3: it is away
+  Waiting for: node-4: it is away
+  Waiting for: 20002 more`},
 	} {
-		if got := rotationLine(c.r); got != c.want {
-			t.Errorf("%q\nwant %q", got, c.want)
+		if got := strings.Join(rotationLines(c.r, now), "\n"); got != c.want {
+			t.Errorf("got\n%s\nwant\n%s", got, c.want)
+		}
+	}
+}
+
+func TestRotationReasons(t *testing.T) {
+	for stored, want := range map[string]string{
+		"by uid 1000": "started by uid 1000",
+		"authority aa is compromised, says uid 0": "authority aa was reported as compromised by root",
+		"the authority above it, aa, ends":        "upstream authority aa is being replaced",
+		"a reason of a newer member":              "a reason of a newer member",
+	} {
+		if got := describeReason(stored); got != want {
+			t.Errorf("%q: got %q, want %q", stored, got, want)
+		}
+	}
+}
+
+// obedientTrust accepts every change.
+type obedientTrust struct {
+	adminv1.UnimplementedTrustServer
+}
+
+func (obedientTrust) Rotate(context.Context, *adminv1.RotateRequest) (*adminv1.Rotation, error) {
+	return &adminv1.Rotation{Kind: "x509", Phase: "prepare", OldAuthority: "aa"}, nil
+}
+
+func (obedientTrust) Rollback(context.Context, *adminv1.RollbackRequest) (*adminv1.Rotation, error) {
+	return &adminv1.Rotation{Kind: "x509", Phase: "revoke", NewAuthority: "aa", OldAuthority: "bb"}, nil
+}
+
+func (obedientTrust) TaintAuthority(context.Context, *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
+	return &adminv1.AuthorityResponse{Kind: "x509", Id: "aa", State: "tainted"}, nil
+}
+
+func TestRotationConfirmations(t *testing.T) {
+	socket := serveOnSocket(t, &adminv1.Trust_ServiceDesc, obedientTrust{})
+	for args, want := range map[string]string{
+		"bundle rotate":           "Started the rotation of x509 authority aa\n",
+		"bundle rollback":         "Rolled back to x509 authority aa\n",
+		"authority taint":         "Tainted x509 authority aa\n",
+		"bundle rotate --dry-run": "Dry run: nothing was changed\n",
+		"bundle rotate -o json":   "{",
+	} {
+		_, out, errOut := runAlone(t, strings.Fields(args+" --socket "+socket))
+		if !strings.HasPrefix(out, want) {
+			t.Errorf("%s: got %q and the error %q, want it to begin with %q", args, out, errOut, want)
 		}
 	}
 }
@@ -78,9 +124,8 @@ func TestRotationPicture(t *testing.T) {
 			[]string{"prepare   [" + none + "] ", "activate  [" + none + "] ", "revoke    [" + none + "] "},
 		},
 		{&adminv1.Rotation{Phase: "activate", Gate: waitingGate(3), Problem: "no leader"}, []string{
-			"prepare   [" + full + "] done", "activate  [" + half + "] 3 of 6 ready", "revoke    [" + none + "] ",
-			"  waits for node-0: it is away", "  waits for node-1: it is away", "  waits for node-2: it is away",
-			"  no leader"}},
+			"prepare   [" + full + "] done", "activate  [" + half + "] ", "revoke    [" + none + "] ",
+		}},
 		{
 			&adminv1.Rotation{Phase: "revoke", Gate: &adminv1.Gate{Ready: 0, Total: 0, Svids: 4}},
 			[]string{"prepare   [" + full + "] done", "activate  [" + full + "] done", "revoke    [" + none + "] "},
@@ -93,20 +138,20 @@ func TestRotationPicture(t *testing.T) {
 			&adminv1.Rotation{Phase: "activate", Gate: more},
 			[]string{
 				"prepare   [" + full + "] done",
-				"activate  [" + strings.Repeat("#", 10) + strings.Repeat(".", 20) + "] 3 of 9 ready",
+				"activate  [" + strings.Repeat("#", 10) + strings.Repeat(".", 20) + "] ",
 				"revoke    [" + none + "] ",
-				"  waits for node-0: it is away", "  waits for node-1: it is away", "  waits for node-2: it is away",
-				"  waits for node-3: it is away", "  waits for node-4: it is away", "  and 1 more",
 			},
 		},
 	} {
-		if got := rotationFrame(c.r); strings.Join(got, "\n") != strings.Join(c.want, "\n") {
+		now := time.Now()
+		c.want = append(c.want, rotationLines(c.r, now)...)
+		if got := rotationFrame(c.r, now); strings.Join(got, "\n") != strings.Join(c.want, "\n") {
 			t.Errorf("%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(c.want, "\n"))
 		}
 	}
 }
 
-// TestRotationProgress checks that output other than a terminal gets exactly one line per change.
+// TestRotationProgress checks that output other than a terminal gets each change exactly once.
 func TestRotationProgress(t *testing.T) {
 	var out bytes.Buffer
 	p := newRotationProgress(&out)
@@ -118,8 +163,9 @@ func TestRotationProgress(t *testing.T) {
 	p.show(&adminv1.Rotation{Kind: "x509", Phase: "done"})
 	p.end()
 	if got, want := out.String(),
-		"x509 rotation: waiting to activate the new authority, 3 of 4 ready; waits for node-0: it is away\n"+
-			"asking again\nx509 rotation: done\n"; got != want {
+		"Step 2 of 3: waiting until everyone trusts the new authority\n"+
+			"  Conditions met: 3 of 4\n  Waiting for: node-0: it is away\n"+
+			"asking again\nDone: the old authority is no longer trusted\n"; got != want {
 		t.Errorf("%q, want %q", got, want)
 	}
 	// On a terminal, the previous frame is erased first.
@@ -127,7 +173,7 @@ func TestRotationProgress(t *testing.T) {
 	p = &rotationProgress{w: &out, bar: true}
 	p.show(r)
 	p.show(r)
-	if got := out.String(); strings.Count(got, "\x1b[4A\x1b[J") != 1 || strings.Count(got, "node-0") != 2 {
+	if got := out.String(); strings.Count(got, "\x1b[6A\x1b[J") != 1 || strings.Count(got, "node-0") != 2 {
 		t.Errorf("%q", got)
 	}
 }
@@ -137,27 +183,33 @@ func TestRotationTable(t *testing.T) {
 	r := &adminv1.Rotation{
 		Kind: "x509", Phase: "activate", NewAuthority: "bb", OldAuthority: "aa", Why: "by uid 0", StartedAt: at,
 		PhaseAt: at, NotBefore: at, Deadline: at,
-		Ignore: []string{"m2", "m3"}, Problem: "no leader", DryRun: true, Gate: waitingGate(1),
+		Ignore: []string{"m2", "m3"}, Problem: "no leader", Gate: waitingGate(1),
 	}
 	r.Gate.Svids, r.Gate.More = 9, 2
+	r.Holders = []*adminv1.TrustHolder{
+		{Kind: "agent", Name: "(2 of them)", State: "has it"},
+		{Kind: "agent", Name: "(1 of them)", State: "not yet"},
+		{Kind: "agent", Name: "db-1", State: "cannot know", Todo: "use the pin from: `countersign bundle show`"},
+	}
 	var rows []string
-	for _, row := range rotationTable(r).Rows {
+	for _, row := range rotationTable(r, at.AsTime().Add(time.Minute)).Rows {
 		rows = append(rows, strings.Join(row, "="))
 	}
 	got := strings.Join(rows, "\n")
 	for _, want := range []string{
-		"phase=activate (everyone must trust the new authority before it signs)",
-		"new authority=bb", "old authority=aa",
-		"dry run=nothing was changed", "signs at the earliest=", "deadline of this phase=",
-		"does not wait for=m2 m3", "problem=no leader", "ready=3 of 4", "SVIDs under the old one=9",
-		"waits for=node-0: it is away", "waits for=2 more",
+		"Phase:=activate\nStep 2 of 3:=waiting until everyone trusts the new authority", "Z (1 minute ago)",
+		"New authority:=bb", "Old authority:=aa", "Started by:=root", "Earliest activation:=", "Deadline:=",
+		"Not waiting for:=m2 m3", "Problem:=no leader", "Conditions met:=3 of 4 (9 old SVIDs left)",
+		"Waiting for:=node-0: it is away", "Waiting for:=2 more",
+		"Agents up to date:=2 of 4\nNot updated yet:=1 agent\nUnconfirmed:=agent db-1",
+		"To do:=Use the pin from:\n =  countersign bundle show",
 	} {
 		if !strings.Contains(got, want) {
 			t.Errorf("no %q in\n%s", want, got)
 		}
 	}
-	bare := fmt.Sprint(rotationTable(&adminv1.Rotation{Kind: "jwt", Phase: "prepare"}).Rows)
-	for _, not := range []string{"dry run", "signs at", "goes on", "does not wait", "problem", "ready"} {
+	bare := fmt.Sprint(rotationTable(&adminv1.Rotation{Kind: "jwt", Phase: "prepare"}, at.AsTime()).Rows)
+	for _, not := range []string{"Earliest", "Deadline", "Not waiting", "Problem", "Conditions", "Agents"} {
 		if strings.Contains(bare, not) {
 			t.Errorf("%q in %s", not, bare)
 		}
@@ -166,7 +218,7 @@ func TestRotationTable(t *testing.T) {
 		identity.RotationPrepare, identity.RotationActivate, identity.RotationRevoke, identity.RotationDone,
 		identity.RotationRolledBack,
 	} {
-		if describePhase(string(phase)) == "?" {
+		if _, doing := currentStep(string(phase)); doing == string(phase) {
 			t.Errorf("no words for the phase %s", phase)
 		}
 	}

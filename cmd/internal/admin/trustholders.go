@@ -1,23 +1,81 @@
 package admin
 
 import (
+	"cmp"
 	"fmt"
 	"io"
+	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/internal/prose"
 )
 
-// holderRows returns a row for each holder of our roots, and another if there is something to do about it.
+// holderUpdated is the state of a holder that a change has reached.
+const holderUpdated = "has it"
+
+// The kinds and states of holders are fixed values of the API. These tables have the words for people.
+var (
+	holderStates = map[string]string{
+		holderUpdated: "Up to date", "not yet": "Not updated yet", "cannot know": "Unconfirmed",
+	}
+	holderKinds = map[string]string{
+		"partner":              "federated trust domain",
+		"pin of kube cluster":  "CA pin of Kubernetes cluster",
+		"pods of kube cluster": "pods of Kubernetes cluster",
+		"agents with the pin":  "agents with the CA pin",
+	}
+)
+
+// agentsIn returns how many agents a holder stands for. For a group, members send a count in the place of the name.
+func agentsIn(h *adminv1.TrustHolder) (n int, group bool) {
+	if h.Kind != "agent" {
+		return 0, false
+	}
+	if _, err := fmt.Sscanf(h.Name, "(%d of them)", &n); err != nil {
+		return 1, false
+	}
+	return n, true
+}
+
+func holderName(h *adminv1.TrustHolder) string {
+	if n, group := agentsIn(h); group {
+		return prose.Count(n, "agent", "agents")
+	}
+	return cmp.Or(holderKinds[h.Kind], h.Kind) + " " + h.Name
+}
+
+// holderRows counts the agents that a change has reached. It adds a row for every other holder of our roots, and more
+// if there is something to do about it.
 func holderRows(all []*adminv1.TrustHolder) (rows [][]string) {
+	agents, updated := 0, 0
 	for _, h := range all {
-		who := h.Kind + " " + h.Name
+		n, _ := agentsIn(h)
+		agents += n
+		if n > 0 && h.State == holderUpdated {
+			updated += n
+			continue
+		}
+		who := holderName(h)
 		if h.Why != "" {
 			who += ": " + h.Why
 		}
-		rows = append(rows, []string{h.State, who})
+		rows = append(rows, []string{cmp.Or(holderStates[h.State], h.State) + ":", who})
 		if h.Todo != "" {
-			rows = append(rows, []string{"  to do", h.Todo})
+			rows = append(rows, adviceRows("  To do:", startSentence(h.Todo))...)
 		}
+	}
+	if agents == 0 {
+		return rows
+	}
+	return append([][]string{{"Agents up to date:", fmt.Sprintf("%d of %d", updated, agents)}}, rows...)
+}
+
+// adviceRows returns the rows for a message, in which each suggested command has its own row.
+func adviceRows(label, message string) (rows [][]string) {
+	for _, line := range prose.Lines(oneLine(message)) {
+		rows = append(rows, []string{label, line})
+		label = " "
 	}
 	return rows
 }
@@ -28,6 +86,6 @@ func printHolders(w io.Writer, r *adminv1.Rotation) {
 		return
 	}
 	for _, row := range holderRows(r.Holders) {
-		fmt.Fprintf(w, "%-12s %s\n", oneLine(row[0]), oneLine(row[1]))
+		cli.Linef(w, "%s", strings.Join(row, " "))
 	}
 }

@@ -3,15 +3,20 @@ package admin
 import (
 	"fmt"
 	"io"
-	"strconv"
+	"regexp"
+	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 )
 
 // printRotations prints the status of rotations.
@@ -20,93 +25,109 @@ func (a *admin) printRotations(cmd *cobra.Command, res *adminv1.RotationList) er
 		return a.out.Print(cmd.OutOrStdout(), res, nil)
 	}
 	if len(res.Rotations) == 0 {
-		fmt.Fprintln(cmd.OutOrStdout(), "no authority was ever rotated")
+		fmt.Fprintln(cmd.OutOrStdout(), "No authority has been rotated yet")
 	}
 	for i, r := range res.Rotations {
 		if i > 0 {
 			fmt.Fprintln(cmd.OutOrStdout())
 		}
-		if err := a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return rotationTable(r) }); err != nil {
+		table := func() cli.Table { return rotationTable(r, time.Now()) }
+		if err := a.out.Print(cmd.OutOrStdout(), res, table); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func rotationTable(r *adminv1.Rotation) cli.Table {
-	t := cli.Table{Rows: [][]string{
-		{"kind", r.Kind}, {"phase", r.Phase + " (" + describePhase(r.Phase) + ")"},
-		{"new authority", orDash(r.NewAuthority)}, {"old authority", orDash(r.OldAuthority)},
-		{"why", r.Why}, {"started", timeCell(r.StartedAt)}, {"in this phase since", timeCell(r.PhaseAt)},
-	}}
-	add := func(name, value string) { t.Rows = append(t.Rows, []string{name, value}) }
-	if r.DryRun {
-		add("dry run", "nothing was changed")
-	}
-	if r.NotBefore != nil {
-		add("signs at the earliest", timeCell(r.NotBefore))
-	}
-	if r.Deadline != nil {
-		add("deadline of this phase", timeCell(r.Deadline))
+func rotationTable(r *adminv1.Rotation, now time.Time) (t cli.Table) {
+	add := func(name, value string) { t.Rows = append(t.Rows, []string{name + ":", value}) }
+	add("Kind", r.Kind)
+	add("Phase", r.Phase)
+	add(currentStep(r.Phase))
+	add("Since", timeCell(r.PhaseAt)+" ("+prose.Duration(now.Sub(r.PhaseAt.AsTime()))+" ago)")
+	t.Rows = slices.Concat(t.Rows, limitRows(r, now), gateRows(r.Gate, r.Deadline, now))
+	if r.Problem != "" {
+		t.Rows = append(t.Rows, adviceRows("Problem:", r.Problem)...)
 	}
 	if len(r.Ignore) > 0 {
-		add("does not wait for", strings.Join(r.Ignore, " "))
+		add("Not waiting for", strings.Join(r.Ignore, " "))
 	}
-	if r.Problem != "" {
-		add("problem", r.Problem)
+	add("New authority", orDash(r.NewAuthority))
+	add("Old authority", orDash(r.OldAuthority))
+	add("Started at", timeCell(r.StartedAt))
+	if who, manual := strings.CutPrefix(describeReason(r.Why), startedBy); manual {
+		add("Started by", who)
+	} else {
+		add("Reason", describeReason(r.Why))
 	}
-	t.Rows = append(t.Rows, gateRows(r.Gate, r.Deadline)...)
 	t.Rows = append(t.Rows, holderRows(r.Holders)...)
 	return t
 }
 
-func gateRows(g *adminv1.Gate, deadline *timestamppb.Timestamp) [][]string {
-	if g == nil {
-		return nil
+const startedBy = "started by "
+
+// storedReasons rewords the reasons for a rotation, which are fixed because the state and the audit log store them.
+var storedReasons = []struct{ pattern, words string }{
+	{`^by `, startedBy},
+	{`\b(by|says) uid 0(;|$)`, "$1 root$2"},
+	{` is compromised, says `, " was reported as compromised by "},
+	{`^half of the life of (authority \S+) is over`, "scheduled, because $1 has reached half of its lifetime"},
+	{`^the authority above it, (\S+), ends`, "upstream authority $1 is being replaced"},
+	{`^the authority above it, (\S+), is tainted`, "upstream authority $1 is tainted"},
+	{`^(authority \S+) ended at `, "$1 expired at "},
+	{`stays until its end$`, "stays trusted until it expires"},
+}
+
+func describeReason(why string) string {
+	for _, r := range storedReasons {
+		why = regexp.MustCompile(r.pattern).ReplaceAllString(why, r.words)
 	}
-	rows := [][]string{{"ready", fmt.Sprintf("%d of %d", g.Ready, g.Total)}}
-	if g.Svids > 0 {
-		rows = append(rows, []string{"SVIDs under the old one", strconv.FormatUint(g.Svids, 10)})
+	return why
+}
+
+// limitRows says how early and how late the current step may end.
+func limitRows(r *adminv1.Rotation, now time.Time) (rows [][]string) {
+	if r.Phase == string(identity.RotationActivate) && r.NotBefore != nil {
+		rows = append(rows, []string{"Earliest activation:", describeLimit(r.NotBefore, now)})
 	}
-	for _, w := range g.Waiting {
-		rows = append(rows, []string{"waits for", describeWaiting(w, deadline)})
-	}
-	if g.More > 0 {
-		rows = append(rows, []string{"waits for", fmt.Sprintf("%d more", g.More)})
+	if r.Deadline != nil {
+		rows = append(rows, []string{"Deadline:", describeLimit(r.Deadline, now)})
 	}
 	return rows
 }
 
-// describeWaiting takes the deadline of the rotation's phase, or nil.
-func describeWaiting(w *adminv1.Gate_Waiting, deadline *timestamppb.Timestamp) string {
-	s, until := w.Name+": "+w.Because, w.Until
-	if until == nil {
-		return s
+// describeLimit says "within", which stays true while a watch shows the same lines.
+func describeLimit(t *timestamppb.Timestamp, now time.Time) string {
+	if left := t.AsTime().Sub(now); left > 0 {
+		return timeCell(t) + " (within " + prose.Duration(max(left, time.Second)) + ")"
 	}
-	if deadline != nil && deadline.AsTime().Before(until.AsTime()) {
-		until = deadline
-	}
-	return s + " (until " + timeCell(until) + " at the latest)"
+	return timeCell(t) + " (passed)"
 }
 
-func describePhase(phase string) string {
-	switch phase {
-	case "prepare":
-		return "the new authority is being created"
-	case "activate":
-		return "everyone must trust the new authority before it signs"
-	case "revoke":
-		return "the new authority signs; SVIDs of the old one must expire or be replaced"
-	case "done":
-		return "the old authority is no longer trusted"
-	case "rolledback":
-		return "the new one is gone"
+// gateRows takes the deadline of the rotation's phase, or nil.
+func gateRows(g *adminv1.Gate, deadline *timestamppb.Timestamp, now time.Time) [][]string {
+	if g == nil {
+		return nil
 	}
-	return "?"
+	ready := fmt.Sprintf("%d of %d", g.Ready, g.Total)
+	if g.Svids > 0 {
+		ready += " (" + prose.Count(g.Svids, "old SVID", "old SVIDs") + " left)"
+	}
+	rows := [][]string{{"Conditions met:", ready}}
+	for _, w := range g.Waiting {
+		rows = append(rows, []string{"Waiting for:", w.Name + ": " + w.Because})
+		if w.Until != nil && (deadline == nil || w.Until.AsTime().Before(deadline.AsTime())) {
+			rows = append(rows, []string{"  Wait ends by:", describeLimit(w.Until, now)})
+		}
+	}
+	if g.More > 0 {
+		rows = append(rows, []string{"Waiting for:", fmt.Sprintf("%d more", g.More)})
+	}
+	return rows
 }
 
 // rotationProgress displays a rotation. A terminal gets a bar per phase and the names that the rotation waits for.
-// Other outputs get a line per change.
+// Other outputs get a few lines per change.
 type rotationProgress struct {
 	w     io.Writer
 	bar   bool
@@ -123,14 +144,15 @@ const shownNames = 5
 
 func (p *rotationProgress) show(r *adminv1.Rotation) {
 	if !p.bar {
-		if line := rotationLine(r); line != p.last {
-			p.last = line
-			fmt.Fprintln(p.w, oneLine(line))
+		// The comparison uses a fixed time, because the passing of time alone is no news.
+		if state := strings.Join(rotationLines(r, time.Time{}), "\n"); state != p.last {
+			p.last = state
+			fmt.Fprintln(p.w, strings.Join(rotationLines(r, time.Now()), "\n"))
 		}
 		return
 	}
 	p.erase()
-	picture := rotationFrame(r)
+	picture := rotationFrame(r, time.Now())
 	for _, line := range picture {
 		fmt.Fprintln(p.w, oneLine(line))
 	}
@@ -147,49 +169,50 @@ func (p *rotationProgress) erase() {
 
 func (p *rotationProgress) note(line string) {
 	p.erase()
-	fmt.Fprintln(p.w, oneLine(line))
+	cli.Messagef(p.w, "%s", line)
 }
 
 // end leaves the last frame on the terminal.
 func (p *rotationProgress) end() { p.lines = 0 }
 
 // currentStep says what a rotation is doing. A phase is named after the step that ends it, which has yet to be taken.
-func currentStep(phase string) string {
-	switch phase {
-	case "prepare":
-		return "creating the new authority"
-	case "activate":
-		return "waiting to activate the new authority"
-	case "revoke":
-		return "waiting to revoke the old authority"
-	case "rolledback":
-		return "rolled back"
+func currentStep(phase string) (step, doing string) {
+	switch identity.RotationPhase(phase) {
+	case identity.RotationPrepare:
+		return "Step 1 of 3", "creating the new authority"
+	case identity.RotationActivate:
+		return "Step 2 of 3", "waiting until everyone trusts the new authority"
+	case identity.RotationRevoke:
+		return "Step 3 of 3", "waiting for SVIDs from the old authority to be replaced or expire"
+	case identity.RotationDone:
+		return "Done", "the old authority is no longer trusted"
+	case identity.RotationRolledBack:
+		return "Rolled back", "the new authority was discarded"
 	}
-	return phase
+	return "Step", phase
 }
 
-func rotationLine(r *adminv1.Rotation) string {
-	line := r.Kind + " rotation: " + currentStep(r.Phase)
-	if g := r.Gate; g != nil {
-		line += fmt.Sprintf(", %d of %d ready", g.Ready, g.Total)
-		if g.Svids > 0 {
-			line += fmt.Sprintf(", %d SVIDs under the old authority", g.Svids)
-		}
-		for _, w := range g.Waiting[:min(len(g.Waiting), shownNames)] {
-			line += "; waits for " + describeWaiting(w, r.Deadline)
-		}
-		if more := len(g.Waiting) - shownNames + int(g.More); more > 0 {
-			line += fmt.Sprintf("; and %d more", more)
-		}
+// rotationLines describes the current step for a watch. The lines fit a terminal, and do not grow with the fleet.
+func rotationLines(r *adminv1.Rotation, now time.Time) []string {
+	g := proto.CloneOf(r.Gate)
+	if hidden := len(g.GetWaiting()) - shownNames; hidden > 0 {
+		g.Waiting, g.More = g.Waiting[:shownNames], g.More+uint32(hidden)
+	}
+	step, doing := currentStep(r.Phase)
+	lines := []string{step + ": " + oneLine(doing)}
+	for _, row := range append(limitRows(r, now), gateRows(g, r.Deadline, now)...) {
+		label := strings.TrimLeft(row[0], " ") // a long name may have to move to the next line
+		indent := "  " + strings.TrimSuffix(row[0], label)
+		lines = append(lines, wrap(indent, "    ", label+" "+oneLine(row[1]))...)
 	}
 	if r.Problem != "" {
-		line += "; " + r.Problem
+		lines = append(lines, sentenceLines("  Problem: ", "    ", r.Problem)...)
 	}
-	return line
+	return lines
 }
 
 // rotationFrame returns a bar for each phase. The bars of finished phases are full.
-func rotationFrame(r *adminv1.Rotation) []string {
+func rotationFrame(r *adminv1.Rotation, now time.Time) []string {
 	const width = 30
 	var out []string
 	over := true
@@ -199,10 +222,7 @@ func rotationFrame(r *adminv1.Rotation) []string {
 		case r.Phase == phase:
 			over = false
 			if g := r.Gate; g != nil && g.Total > 0 {
-				part, words = float64(g.Ready)/float64(g.Total), fmt.Sprintf("%d of %d ready", g.Ready, g.Total)
-				if g.Svids > 0 {
-					words += fmt.Sprintf(", %d SVIDs left", g.Svids)
-				}
+				part = float64(g.Ready) / float64(g.Total)
 			}
 		case over:
 			part, words = 1, "done"
@@ -211,16 +231,5 @@ func rotationFrame(r *adminv1.Rotation) []string {
 		out = append(out,
 			fmt.Sprintf("%-9s [%s%s] %s", phase, strings.Repeat("#", n), strings.Repeat(".", width-n), words))
 	}
-	if g := r.Gate; g != nil {
-		for _, w := range g.Waiting[:min(len(g.Waiting), shownNames)] {
-			out = append(out, "  waits for "+describeWaiting(w, r.Deadline))
-		}
-		if more := len(g.Waiting) - shownNames + int(g.More); more > 0 {
-			out = append(out, fmt.Sprintf("  and %d more", more))
-		}
-	}
-	if r.Problem != "" {
-		out = append(out, "  "+r.Problem)
-	}
-	return out
+	return append(out, rotationLines(r, now)...)
 }

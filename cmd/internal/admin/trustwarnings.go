@@ -47,7 +47,8 @@ func refuseStep(ctx context.Context, cmd *cobra.Command, do step, req *adminv1.A
 func holdersLeft(all []*adminv1.TrustHolder) (warnings []string) {
 	for _, h := range all {
 		if h.Todo != "" {
-			warnings = append(warnings, fmt.Sprintf("%s %s may not follow by itself: %s", h.Kind, h.Name, h.Todo))
+			warnings = append(warnings, fmt.Sprintf("%s may not get the new bundle automatically. %s",
+				holderName(h), startSentence(h.Todo)))
 		}
 	}
 	return warnings
@@ -58,7 +59,7 @@ func forcedGate(req *adminv1.AuthorityRequest, res *adminv1.AuthorityResponse) [
 	if !req.Force || res.Gate == nil || res.Gate.Open {
 		return nil
 	}
-	return []string{"--force takes the step before everybody is ready, so valid SVIDs may be refused"}
+	return []string{"--force takes this step without waiting until everyone is ready, so valid SVIDs may be rejected"}
 }
 
 // warnOfRollback warns if a rollback is possible only with --force.
@@ -74,7 +75,7 @@ func warnOfRollback(ctx context.Context, cmd *cobra.Command, c adminv1.TrustClie
 	if _, err := c.Rollback(ctx, &adminv1.RollbackRequest{Kind: req.Kind, DryRun: true, Force: true}); err != nil {
 		return err
 	}
-	return warnFirst(cmd, "--force goes back to a tainted authority, whose key somebody else may have")
+	return warnFirst(cmd, "--force reactivates a tainted authority, whose key may be compromised")
 }
 
 // refuseDeadline refuses a strict change that gives the present phase a deadline in the past.
@@ -113,5 +114,6 @@ func passedDeadline(r *adminv1.Rotation, now time.Time) []string {
 	if r.Phase == string(identity.RotationRevoke) {
 		next = "the old authority is revoked now, and its remaining SVIDs stop working"
 	}
-	return []string{"the deadline has passed, because it counts from the start of the phase: " + next}
+	return []string{"the deadline has already passed, because it counts from the start of the current phase. As a " +
+		"result, " + next}
 }

@@ -33,7 +33,7 @@ func (c Counts) Gap() string {
 	if len(c.Silent) == 0 {
 		return ""
 	}
-	return "; this leaves out the agents at " + strings.Join(c.Silent, ", ")
+	return ", not counting the agents connected to " + strings.Join(c.Silent, ", ")
 }
 
 // Count counts running workloads at all members.

@@ -89,16 +89,17 @@ func merge(x *checkup.Report, part *memberv1.CheckFindings) {
 
 // addSilent names the members that are up and have sent no findings. The check itself names those that are down.
 func (f Findings) addSilent(x *checkup.Report) {
-	const gap, todo = ", so troubles that only it knows may be missing here", "run countersign check at that member"
+	const gap, todo = ", so its local problems may be missing from this report",
+		"on that member, run: `countersign check`"
 	for _, h := range x.Healths {
 		switch {
 		case !slices.Contains(f.silent, h.ID), !h.Reachable:
 		case x.Infos[h.ID].Level < f.level:
-			x.Add(checkup.Notice, "member "+h.ID, "it runs an older version"+gap, todo)
+			x.Add(checkup.Notice, "member "+h.ID, "the member runs an older version"+gap, todo)
 		case !h.Voter:
-			x.Add(checkup.Notice, "member "+h.ID, "it is joining and did not answer"+gap, todo)
+			x.Add(checkup.Notice, "member "+h.ID, "the member is still joining and did not answer"+gap, todo)
 		default:
-			x.Add(checkup.Warning, "member "+h.ID, "it did not answer"+gap, todo)
+			x.Add(checkup.Warning, "member "+h.ID, "the member did not answer"+gap, todo)
 		}
 	}
 }

@@ -112,7 +112,7 @@ func TestEveryMemberCountsTheSame(t *testing.T) {
 			if c.Holders != 7 || c.Matches != 14 || c.Served != 7 || !slices.Equal(c.ConnectedTo, []string{"b"}) {
 				t.Errorf("member %s counts %+v, want the workloads of b", s.cfg.MemberID, c)
 			}
-			if want := "; this leaves out the agents at mute (no answer), old (older version)"; c.Gap() != want {
+			if want := ", not counting the agents connected to mute (no answer), old (older version)"; c.Gap() != want {
 				t.Errorf("gap = %q, want %q", c.Gap(), want)
 			}
 		}

@@ -165,8 +165,9 @@ func (l *List) OfRevocation() (all []Status) {
 	for _, h := range append(l.Outside(identity.AuthorityX509), l.oidcConsumers()...) {
 		if h.Kind != Pin {
 			all = append(all, Status{
-				Holder: h, State: CannotKnow, Why: "revocations are not published, so the copy works there",
-				Todo: "deny the ID there until the copy expires (docs/STOLEN.md)",
+				Holder: h, State: CannotKnow, Why: "revocations are not published, so a stolen SVID is still " +
+					"accepted there",
+				Todo: "deny the SPIFFE ID there until the stolen SVID expires (docs/STOLEN.md)",
 			})
 		}
 	}

@@ -9,6 +9,7 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -46,20 +47,20 @@ func (r *Replacement) judgeParty(h Holder, p usage.Party) Status {
 	case r.New != nil && p.Sequence >= max(1, r.Sequence):
 		return Status{Holder: h, State: HasIt}
 	case p.Connected:
-		return Status{Holder: h, State: NotYet, Why: "connected, and will follow without help"}
+		return Status{Holder: h, State: NotYet, Why: "connected, and will get the new bundle automatically"}
 	}
-	s := Status{Holder: h, State: NotYet, Why: "not connected", Todo: "reconnect it", Stranded: true}
+	s := Status{Holder: h, State: NotYet, Why: "not connected", Todo: "reconnect the " + string(h.Kind), Stranded: true}
 	between := r.New != nil && p.Sequence > r.New.Sequence // the sequence of the revocation is not on record
 	if p.Seen.IsZero() || between {
-		s.State, s.Why = CannotKnow, "not connected, and no member can tell what it has"
+		s.State, s.Why = CannotKnow, "not connected, and no member knows which bundle it has"
 	}
 	if r.Tainted && r.Old.Kind == identity.AuthorityX509 {
 		who := "it"
 		if h.Kind == Downstream {
-			who = "the agents beside its members"
+			who = "the agents that run beside its members"
 		}
-		s.Todo += ". If it then refuses the members, give " + who + " a new join token, or the pin from " +
-			"countersign bundle show"
+		s.Todo += ". If it then rejects the members' certificates, give " + who + " a new join token, or the CA pin " +
+			"from: `countersign bundle show`"
 	}
 	return s
 }
@@ -71,11 +72,13 @@ func (r *Replacement) judgeDownstream(id string, p usage.Party) Status {
 	case p.SVIDs > 0 && r.Old.State == identity.AuthorityRevoked:
 		s.State, s.Stranded = NotYet, true
 		if p.Connected || s.Todo == "" {
-			s.Why = "it still trusts the old authority"
-			s.Todo = "if that lasts for a minute, run countersign authority taint --now --use-deadline 10s there"
+			s.Why = "the downstream cluster still trusts the old authority"
+			s.Todo = "if this lasts for a minute, run this in the downstream cluster: `countersign authority taint " +
+				"--now --use-deadline 10s`"
 		}
 	case p.Connected && s.State == NotYet && r.New != nil:
-		s.Why, s.Todo = "connected, but not all of its own holders have it", "run countersign check there"
+		s.Why, s.Todo = "connected, but some of its own clients do not have the new bundle yet",
+			"in the downstream cluster, run: `countersign check`"
 	}
 	return s
 }
@@ -94,7 +97,8 @@ func (l *List) Silent(r *Replacement) (all []Status) {
 	if l.Kubelets != "" && r.Tainted && !r.keepsRoot() {
 		all = append(all, Status{
 			Holder: Holder{Kind: Pods, Name: l.Kubelets}, State: CannotKnow,
-			Why:  "the kubelet renews no certificate early, and peers refuse the old ones after the revocation",
+			Why: "the kubelet does not renew certificates early, and peers reject the old ones once the old " +
+				"authority is revoked",
 			Todo: "once the new authority signs, restart the pods that have a podCertificate volume",
 		})
 	}
@@ -102,8 +106,9 @@ func (l *List) Silent(r *Replacement) (all []Status) {
 		all = append(all, Status{
 			Holder: Holder{Kind: HSM, Name: "of each member"}, State: CannotKnow,
 			Why: "a member that cannot use the new key stops issuing as soon as that key signs",
-			Todo: "if the members have separate tokens, copy the new key from the leader's to the others; " +
-				"countersign check names those that lack it, which may need a restart to find the copy",
+			Todo: "if the members have separate PKCS#11 tokens, copy the new key from the leader's token to the " +
+				"others. A member may need a restart to find the copy. To see which members lack the key, run: " +
+				"`countersign check`",
 		})
 	}
 	return all
@@ -125,9 +130,10 @@ func EndingPin(a *identity.Authority) (_ Status, ends bool) {
 	}
 	return Status{
 		Holder: Holder{Kind: OldPin, Name: pins[pinRotations]}, State: CannotKnow,
-		Why: "a pin survives three rotations, so a new agent with this one refuses the members under the new root",
-		Todo: "wherever ca_pin still has it, as in a machine image, replace it with the pin from " +
-			"countersign bundle show",
+		Why: "a CA pin only works for three rotations, so new agents with this pin will reject the members once the " +
+			"new root is active",
+		Todo: "wherever ca_pin still has this value, for example in a machine image, replace it with the CA pin " +
+			"from: `countersign bundle show`",
 	}, true
 }
 
@@ -137,7 +143,7 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 	switch {
 	case r.keepsRoot() && r.Tainted:
 		s.State, s.Todo = NotYet, "if the key is stolen, replace the upstream's root (docs/UPSTREAM.md)"
-		s.Why = "the root stays, so the old authority's certificates are valid there until " +
+		s.Why = "the root does not change, so the old authority's certificates are accepted there until " +
 			r.Old.NotAfter.UTC().Format(time.RFC3339)
 	case r.keepsRoot():
 		s.State, s.Why = HasIt, "the root does not change"
@@ -145,20 +151,21 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 		return r.judgePin(h)
 	case h.Kind == Partner && len(l.Endpoints) == 0:
 		s.Why, s.Stranded = "this member serves no bundle endpoint", true
-		s.Todo = "send it the output of countersign bundle show --format spiffe once the new authority exists, " +
-			"and again after the revocation"
+		s.Todo = "once the new authority exists, and again after the old one is revoked, send that trust domain's " +
+			"admin the output of: `countersign bundle show --format spiffe`"
 	case r.Old.Kind == identity.AuthorityJWT, h.Kind == Partner && onlyWeb: // it does not need the old key to fetch
-		s.Why = fmt.Sprintf("a change should be fetched within %v", h.FetchTime)
+		s.Why = fmt.Sprintf("expected to fetch the new keys within %v", h.FetchTime)
 		s.Todo = "where the keys were copied by hand or are cached for longer, refresh them"
 	case r.Tainted && r.Wait < h.FetchTime:
-		s.Why = "it may keep the tainted root, refuse new SVIDs, and be unable to fetch the new root"
+		s.Why = "it may keep trusting the tainted root, reject new SVIDs, and be unable to fetch the new root"
 		s.Todo, s.Stranded = "once the new authority signs, "+l.cure(h), true
 	default:
-		s.Why = fmt.Sprintf("a change should be fetched within %v", h.FetchTime)
+		s.Why = fmt.Sprintf("expected to fetch the new root within %v", h.FetchTime)
 		s.Todo = "only if fetching fails, " + l.cure(h)
 	}
 	if h.Kind == Partner && r.Tainted && r.Old.Kind == identity.AuthorityX509 && !r.keepsRoot() {
-		s.Todo += "; connections that are open there outlast the old root until it restarts its proxies and servers"
+		s.Todo += ". They must also restart their proxies and servers, because connections opened under the old root " +
+			"stay open"
 	}
 	return s
 }
@@ -166,24 +173,25 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 // cure says how a partner or an ACME host gets the new root without relying on the old one.
 func (l *List) cure(h Holder) string {
 	if h.Kind == ACME {
-		return "copy the output of countersign bundle show --format pem to /etc/countersign/roots.pem on its hosts, " +
-			"and reload their servers"
+		return "replace /etc/countersign/roots.pem on the account's hosts and reload their servers. To get the new " +
+			"content, run: `countersign bundle show --format pem`"
 	}
-	return "send it a new invite (countersign federation invite) over a trusted channel, for " +
-		"countersign federation update " + l.TrustDomain + " --invite -"
+	return "create a new invite: `countersign federation invite`. Send it over a trusted channel to that trust " +
+		"domain's admins, who pass it to: `countersign federation update " + l.TrustDomain + " --invite -`"
 }
 
 func (r *Replacement) judgePin(h Holder) Status {
 	s := Status{Holder: h, State: CannotKnow}
-	join := "run countersign kube join " + h.Name + " again"
+	join := "join the cluster again: `countersign kube join " + shellword.Quote(h.Name) + "`"
 	switch {
 	case !r.Old.RetiredAt.IsZero() && h.revision > r.Old.Revision:
-		s.Why, s.Todo = "it was registered since", "if Helm or a GitOps tool installs its agents, update agent.caPin"
+		s.Why, s.Todo = "the cluster was registered after the authority changed",
+			"if Helm or a GitOps tool installs its agents, update agent.caPin"
 	case r.Tainted || len(r.Old.Roots) > 0:
-		s.Why = "its new agents may trust the old root, and refuse the members"
+		s.Why = "new agents in that cluster may trust only the old root, and reject the members"
 		s.Todo, s.Stranded = "when the rotation is done, "+join, true
 	default:
-		s.Why, s.Todo = "a pin survives three rotations", "before the fourth, "+join
+		s.Why, s.Todo = "a CA pin only works for three rotations", "before the fourth rotation, "+join
 	}
 	return s
 }

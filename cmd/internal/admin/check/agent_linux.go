@@ -37,8 +37,10 @@ func examineAgent(r *Report, c *localConfig) {
 	}
 	r.Examined = append(r.Examined, "agent-here")
 	if severity, why := agentReach(agent.Uid, data.Uid, string(status)); why != "" {
-		r.Add(severity, "agent-here", socket, "the agent "+why+": whoever controls it can read the CA's keys",
-			"confine it (docs/INSTALL.md, \"The agent's rights\"), or run the member on a machine of its own")
+		r.Add(severity, "agent-here", socket, "the agent on this machine "+why+", so an attacker who controls "+
+			"the agent can read the CA's keys",
+			"restrict the agent's privileges (docs/INSTALL.md, \"The agent's rights\"), or run the member on a "+
+				"separate machine")
 	}
 }
 
@@ -57,7 +59,7 @@ func agentReach(agentUID, memberUID uint32, status string) (severity, why string
 	case agentUID == memberUID:
 		return Warning, "runs as the member's user"
 	case capabilities&(1<<unix.CAP_DAC_READ_SEARCH) != 0:
-		return Warning, "has CAP_DAC_READ_SEARCH, which opens every file"
+		return Warning, "has CAP_DAC_READ_SEARCH (read access to every file)"
 	case capabilities&^harmless != 0:
 		return Warning, fmt.Sprintf("has capabilities that it does not need (%#x)", capabilities&^harmless)
 	case capabilities&(1<<unix.CAP_SYS_PTRACE) != 0 && field("Seccomp") == 0:

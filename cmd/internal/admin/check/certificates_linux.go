@@ -43,18 +43,20 @@ func examineCertificates(r *Report, c *localConfig, now time.Time) {
 			}
 			switch what, ended := checkup.Ending(cert, now); {
 			case ended:
-				r.Add(Warning, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s", f.Setting, b.Line, what),
-					"remove it from the file: it verifies nothing, and some programs refuse a bundle that contains it")
+				r.Add(Warning, "certificates", f.Path, fmt.Sprintf("the certificate %s (%s, line %d)",
+					what, f.Setting, b.Line),
+					"remove the expired certificate from the file, because some programs reject a bundle that "+
+						"contains one")
 			case what != "" && lasts:
 				r.Add(Notice, "certificates", f.Path,
-					fmt.Sprintf("%s: line %d: %s, and so does every certificate issued under it",
-						f.Setting, b.Line, what),
-					"remove it from the file once it has expired")
+					fmt.Sprintf("the certificate %s (%s, line %d). All certificates issued under it stop working then",
+						what, f.Setting, b.Line),
+					"remove the certificate from the file once it has expired")
 			case what != "":
 				r.Add(Warning, "certificates", f.Path,
-					fmt.Sprintf("%s: line %d: %s, and so does every certificate issued under it",
-						f.Setting, b.Line, what),
-					"add its successor to the file, and remove the old one once it has expired")
+					fmt.Sprintf("the certificate %s (%s, line %d). All certificates issued under it stop working then",
+						what, f.Setting, b.Line),
+					"add the replacement certificate to the file, and remove the old one once it has expired")
 			}
 		}
 	}
@@ -64,9 +66,9 @@ func examineCertificates(r *Report, c *localConfig, now time.Time) {
 // root counts, because system bundles contain old ones.
 func examineExpiry(r *Report, f config.CertificateFile, blocks []certfile.Block, now time.Time) {
 	own := strings.HasSuffix(f.Setting, ".cert_file")
-	todo := "put its successor into the file, and restart the member"
+	todo := "put the replacement certificate into the file, and restart the member"
 	if own {
-		todo = "replace the certificate and its key: the member reloads both"
+		todo = "replace the certificate and its key. The member reloads both without a restart"
 	}
 	var last *x509.Certificate
 	for _, b := range blocks {
@@ -80,8 +82,8 @@ func examineExpiry(r *Report, f config.CertificateFile, blocks []certfile.Block,
 	}
 	switch what, ended := checkup.Ending(last, now); {
 	case ended:
-		r.Add(Error, "certificates", f.Path, f.Setting+": "+what, todo)
+		r.Add(Error, "certificates", f.Path, "the certificate "+what+" ("+f.Setting+")", todo)
 	case what != "":
-		r.Add(Warning, "certificates", f.Path, f.Setting+": "+what, todo)
+		r.Add(Warning, "certificates", f.Path, "the certificate "+what+" ("+f.Setting+")", todo)
 	}
 }

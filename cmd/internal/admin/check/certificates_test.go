@@ -37,15 +37,15 @@ func TestCheckCertificates(t *testing.T) {
 		want        []string
 	}{
 		{fresh, fresh, nil},
-		{fresh, fresh + gone, []string{"warning roots.pem ended"}},
-		{fresh, old + fresh, []string{"notice roots.pem ends"}},
-		{old, old, []string{"warning ca.pem ends", "warning roots.pem ends"}},
+		{fresh, fresh + gone, []string{"warning roots.pem expired"}},
+		{fresh, old + fresh, []string{"notice roots.pem expires"}},
+		{old, old, []string{"warning ca.pem expires", "warning roots.pem expires"}},
 		{fresh, gone[1:] + fresh, []string{"warning roots.pem damaged"}},
 	} {
 		r := examined(t, c, map[string]string{cert: row.cert, roots: row.roots})
 		var got []string
 		for _, f := range r.Findings {
-			for _, word := range []string{" ended at ", " ends at ", " damaged:"} {
+			for _, word := range []string{" expired at ", " expires at ", " damaged:"} {
 				if strings.Contains(f.What, word) && f.Todo != "" && f.Check == "certificates" {
 					got = append(got,
 						f.Severity+" "+filepath.Base(f.Where)+" "+strings.Trim(strings.Fields(word)[0], ":"))
@@ -87,8 +87,8 @@ func TestCheckEnds(t *testing.T) {
 		r := examined(t, c, map[string]string{cert: row.cert, roots: row.roots})
 		var got []string
 		for _, f := range r.Findings {
-			setting, what, _ := strings.Cut(f.What, ": ")
-			if f.Todo != "" && strings.Contains(what, "end") {
+			what, setting, _ := strings.Cut(strings.TrimSuffix(f.What, ")"), " (")
+			if f.Todo != "" && strings.Contains(what, "expire") {
 				got = append(got, f.Severity+" "+setting)
 			}
 		}

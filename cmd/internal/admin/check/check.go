@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/prose"
 )
 
 // The severities, as the member names them.
@@ -20,6 +21,8 @@ const (
 	Warning = "warning"
 	Notice  = "notice"
 )
+
+var rank = map[string]int{Error: 0, Warning: 1, Notice: 2}
 
 // Report is what check prints.
 type Report struct {
@@ -38,11 +41,18 @@ type Finding struct {
 	What     string `json:"what"`
 	Todo     string `json:"todo"`
 	Command  string `json:"command"` // empty if none helps, as when a file must be edited
+
+	kind, key string // of its subject, which may name its cause
 }
+
+// HasUsualCommand reports whether the finding's command is that of its check, which only shows more details.
+func (f Finding) HasUsualCommand() bool { return f.Command == commandFor(f.Check, "") }
 
 // Add records a finding, with the usual next command of its check.
 func (r *Report) Add(severity, check, where, what, todo string) {
-	r.Findings = append(r.Findings, Finding{severity, check, where, what, todo, commandFor(check, "")})
+	r.Findings = append(r.Findings, Finding{
+		Severity: severity, Check: check, Where: where, What: what, Todo: todo, Command: commandFor(check, ""),
+	})
 }
 
 // AskMember adds the member's findings. It reads the clock in a separate call, so that the duration of Examine does
@@ -65,8 +75,10 @@ func (r *Report) AskMember(ctx context.Context, conn grpc.ClientConnInterface) e
 	r.TrustDomain, r.Member = res.TrustDomain, res.MemberId
 	r.Examined = append(r.Examined, res.Examined...)
 	for _, f := range res.Findings {
-		r.Findings = append(r.Findings,
-			Finding{f.Severity, f.Check, f.Where, f.What, f.Todo, commandFor(f.Check, f.Command)})
+		r.Findings = append(r.Findings, Finding{
+			Severity: f.Severity, Check: f.Check, Where: f.Where, What: f.What, Todo: f.Todo,
+			Command: commandFor(f.Check, f.Command), kind: f.Subject.GetKind(), key: f.Subject.GetKey(),
+		})
 	}
 	return nil
 }
@@ -83,9 +95,9 @@ func compareClocks(r *Report, before, reported, after time.Time) {
 	if d >= 10*time.Second {
 		severity = Error
 	}
-	r.Add(severity, "clock-here", "this machine", fmt.Sprintf("its clock is %v %s the member's",
+	r.Add(severity, "clock-here", "this machine", fmt.Sprintf("this machine's clock is %v %s the member's clock",
 		d.Round(100*time.Millisecond), map[bool]string{true: "behind", false: "ahead of"}[off > 0]),
-		"run NTP on both machines: with a wrong clock, SVIDs are refused as expired or not yet valid")
+		"run NTP on both machines. With a wrong clock, SVIDs are rejected as expired or not yet valid")
 }
 
 // SortAndFilter sorts the findings by severity and removes the ignored ones.
@@ -97,7 +109,6 @@ func (r *Report) SortAndFilter(ignore []string) {
 		}
 		return out
 	})
-	rank := map[string]int{Error: 0, Warning: 1, Notice: 2}
 	slices.SortStableFunc(r.Findings, func(a, b Finding) int {
 		if d := rank[a.Severity] - rank[b.Severity]; d != 0 {
 			return d
@@ -113,24 +124,41 @@ func (r *Report) Verdict() error {
 	if r.count(Error)+r.count(Warning) == 0 {
 		return nil
 	}
-	return fmt.Errorf("%s: each says what to do", r.Counts(Error, Warning))
+	return fmt.Errorf("found %s", r.counts(Error, Warning))
 }
 
-// Counts says how many findings have each severity.
-func (r *Report) Counts(severities ...string) string {
+// Summary gives the verdict in one line.
+func (r *Report) Summary() string {
+	line := "Healthy: no problems found"
+	if r.Verdict() != nil {
+		line = "Needs attention: " + r.counts(Error, Warning, Notice)
+	} else if r.count(Notice) > 0 {
+		line = "Healthy: no errors or warnings, " + r.counts(Notice)
+	}
+	if r.Ignored > 0 {
+		line += " (" + prose.Count(r.Ignored, "finding", "findings") + " ignored)"
+	}
+	return line
+}
+
+// IsCheck reports whether a name is that of a check. A newer member may run checks that this program does not know.
+func (r *Report) IsCheck(name string) bool {
+	return slices.Contains(r.Examined, name) || slices.ContainsFunc(Kinds, func(k Kind) bool { return k.Name == name })
+}
+
+// counts says how many problems have each severity, and omits those that none has.
+func (r *Report) counts(severities ...string) string {
 	var parts []string
 	for _, severity := range severities {
-		n := r.count(severity)
-		if n != 1 {
-			severity += "s"
+		if n := r.count(severity); n > 0 {
+			parts = append(parts, prose.Count(n, severity, severity+"s"))
 		}
-		parts = append(parts, fmt.Sprint(n, " ", severity))
 	}
 	return strings.Join(parts, ", ")
 }
 
 func (r *Report) count(severity string) (n int) {
-	for _, f := range r.Findings {
+	for _, f := range r.Problems() {
 		if f.Severity == severity {
 			n++
 		}

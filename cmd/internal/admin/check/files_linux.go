@@ -47,29 +47,29 @@ func (r *Report) ExamineLocal(file string, remote bool) error {
 func examineFiles(r *Report, c *localConfig) {
 	r.Examined = append(r.Examined, "files", "kek-here")
 	f := fileCheck{r}
-	f.writableByOthers(c.path, "whoever can write the configuration controls the member")
-	f.requirePrivate(c.DataDir, "it holds all of the member's data")
+	f.writableByOthers(c.path, "Anyone who can change the configuration controls the member")
+	f.requirePrivate(c.DataDir, "The directory holds all of the member's data")
 	for _, name := range []string{"keyring", "member.json", "authorities.json", "kek"} {
-		f.requirePrivate(filepath.Join(c.DataDir, name), "it holds the member's keys or identity")
+		f.requirePrivate(filepath.Join(c.DataDir, name), "The file holds the member's keys or identity")
 	}
 	if !c.Audit.File.Off {
-		f.requirePrivate(c.Audit.File.Dir, "the audit log shows who did what")
+		f.requirePrivate(c.Audit.File.Dir, "The directory holds the audit log")
 	}
-	f.requirePrivate(c.AdminSocket, "it gives full admin access to the member's user and to root")
-	f.writableByOthers(filepath.Dir(c.AdminSocket), "they could replace the admin socket with their own")
+	f.requirePrivate(c.AdminSocket, "The admin socket is meant only for root and the member's user")
+	f.writableByOthers(filepath.Dir(c.AdminSocket), "They could replace the admin socket with their own")
 	if c.Backup.Dir != "" && !config.IsBucket(c.Backup.Dir) && !durable.OfOwnGroup(c.Backup.Dir) {
-		f.writableByOthers(c.Backup.Dir, "they could delete backups, or replace them with old ones")
+		f.writableByOthers(c.Backup.Dir, "They could delete backups, or replace them with old ones")
 	}
 	// the files of a mounted Secret are symbolic links
 	if path, err := filepath.EvalSymlinks(c.Backup.CredentialsFile); err == nil && c.Backup.CredentialsFile != "" {
-		f.requirePrivate(path, "it holds the credentials for backups")
+		f.requirePrivate(path, "The file holds the credentials for backups")
 	}
 	if c.JoinTokenFile != "" && !durable.IsStdin(c.JoinTokenFile) {
-		f.requirePrivate(c.JoinTokenFile, "an unused token lets anybody join as a member")
+		f.requirePrivate(c.JoinTokenFile, "Anyone who reads an unused join token can join as a member")
 	}
 	for _, key := range append([]string{c.Seal.Key, c.Backup.Key}, c.Seal.OldKeys...) {
 		if path, ok := strings.CutPrefix(key, "file:"); ok {
-			f.requirePrivate(path, "it opens the member's keyring")
+			f.requirePrivate(path, "The file holds a key that decrypts the member's keyring")
 			f.noteSharedDisk(path, c.DataDir)
 		}
 	}
@@ -78,17 +78,17 @@ func examineFiles(r *Report, c *localConfig) {
 			continue
 		}
 		if v.TokenFile != "" {
-			f.requirePrivate(v.TokenFile, "it holds a token")
+			f.requirePrivate(v.TokenFile, "The file holds a Vault token")
 		}
 		if v.AppRole != nil {
-			f.requirePrivate(v.AppRole.SecretIDFile, "it holds a secret")
+			f.requirePrivate(v.AppRole.SecretIDFile, "The file holds a Vault AppRole secret ID")
 		}
 	}
 	if d := c.CA.Upstream.Disk; d != nil && !strings.Contains(d.KeyFile, ":") {
-		f.requirePrivate(d.KeyFile, "it is the upstream authority's private key")
+		f.requirePrivate(d.KeyFile, "The file holds the upstream CA's private key")
 	}
 	if s := c.Audit.Syslog; s != nil && s.KeyFile != "" {
-		f.requirePrivate(s.KeyFile, "it is a private key")
+		f.requirePrivate(s.KeyFile, "The file holds a private key")
 	}
 }
 
@@ -109,8 +109,8 @@ func (f fileCheck) stat(path string) (os.FileInfo, bool) {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, false // the member reports a missing file if it needs it
 	}
-	f.reportOnce(Warning, "files", path, "its permissions cannot be read: "+err.Error(),
-		"only root and the member's user can examine it: use sudo", "")
+	f.reportOnce(Warning, "files", path, "cannot read the permissions of this path: "+err.Error(),
+		"run this check with sudo, or as the member's user", "")
 	return nil, false
 }
 
@@ -135,7 +135,8 @@ func (f fileCheck) requirePrivate(path, why string) {
 	}
 	if mode := info.Mode().Perm(); mode&0o077 != 0 && !durable.HandedOver(path) {
 		chmod := "chmod go= " + shellword.Quote(path)
-		f.reportOnce(Error, "files", path, fmt.Sprintf("users other than its owner can open it (%#o): %s", mode, why),
+		f.reportOnce(Error, "files", path, fmt.Sprintf("users other than the owner have access (mode %#o). %s",
+			mode, why),
 			chmod, chmod)
 	}
 }
@@ -149,7 +150,8 @@ func (f fileCheck) writableByOthers(path, why string) {
 	}
 	if mode := info.Mode(); mode.Perm()&0o022 != 0 && mode&fs.ModeSticky == 0 {
 		chmod := "chmod go-w " + shellword.Quote(path)
-		f.reportOnce(Error, "files", path, fmt.Sprintf("other users can change it (%#o): %s", mode.Perm(), why),
+		f.reportOnce(Error, "files", path, fmt.Sprintf("users other than the owner have write access (mode %#o). %s",
+			mode.Perm(), why),
 			chmod, chmod)
 	}
 }
@@ -162,7 +164,7 @@ func (f fileCheck) noteSharedDisk(key, data string) {
 		return
 	}
 	f.reportOnce(Notice, "kek-here", key,
-		"the key-encryption key is on the same file system as the data that it protects ("+data+"): "+
-			"whoever gets the disk can decrypt the data",
+		"the key-encryption key is on the same file system as the data that it protects ("+data+"), so anyone "+
+			"who gets the disk can decrypt the data",
 		"move the key to another disk, or use an HSM, a KMS or Vault (docs/SEALING.md)", "")
 }

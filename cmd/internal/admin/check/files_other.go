@@ -11,7 +11,8 @@ import (
 // ExamineLocal has nothing to examine on a system where no member runs.
 func (r *Report) ExamineLocal(file string, _ bool) error {
 	if file != "" {
-		return fmt.Errorf("%w: examining a member's files needs Linux: leave out --config", identity.ErrInvalid)
+		return fmt.Errorf("%w: a member's files can only be checked on Linux. Run the command without --config",
+			identity.ErrInvalid)
 	}
 	return nil
 }

@@ -1,0 +1,23 @@
+// Package cause links the findings of countersign check that stem from the same problem.
+//
+// A member sends all its findings, and marks the related ones with a subject whose kind is Origin or Effect, and whose
+// key names the problem. The command groups them only after it has applied --ignore. If the member dropped the effects
+// itself, ignoring the check of the origin would hide the findings of other checks too.
+//
+// The kinds and keys travel between releases, so they must not change.
+package cause
+
+// The kinds of subjects.
+const (
+	Origin = "cause"  // the finding describes the problem and its remedy
+	Effect = "effect" // the finding will disappear when the problem is fixed
+)
+
+// NoLeader is the key for the lack of a leader, or of a connection to it.
+const NoLeader = "no leader"
+
+// MemberDown returns the key for a member that does not count towards the quorum.
+func MemberDown(member string) string { return "down " + member }
+
+// NotIssuing returns the key for whatever keeps a member from issuing, other than NoLeader.
+func NotIssuing(member string) string { return "not issuing " + member }
