@@ -1,15 +1,16 @@
 package node
 
 import (
-	"errors"
 	"fmt"
+	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
-	"countersign.io/countersign/cmd/internal/cli"
 	runagent "countersign.io/countersign/cmd/internal/run/agent"
 	"countersign.io/countersign/config"
 )
@@ -30,21 +31,58 @@ func TestHealthFindsTheAgentOfDev(t *testing.T) {
 	home := t.TempDir()
 	t.Setenv("HOME", home)
 	socket := filepath.Join(home, ".countersign", "dev", "agent.sock")
-	if err := errors.Join(os.MkdirAll(filepath.Dir(socket), 0o700), os.WriteFile(socket, nil, 0o600),
-		os.WriteFile(runagent.HealthFile(socket), []byte(dev), 0o600)); err != nil {
+	if err := os.MkdirAll(filepath.Dir(socket), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	for variable, want := range map[string]string{"": dev, "unix://" + socket: dev, "unix://" + home + "/other": ""} {
-		t.Setenv("SPIFFE_ENDPOINT_SOCKET", variable)
-		if got := devHealthAddress(); got != want {
-			t.Fatalf("with SPIFFE_ENDPOINT_SOCKET=%q the address is %q, want %q", variable, got, want)
+	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: socket})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	l.SetUnlinkOnClose(false)
+	absent := filepath.Join(home, "absent")
+	for _, c := range []struct{ name, variable, machineFile, recorded, want string }{
+		{"only dev", "", absent, dev, dev},
+		{"an installed agent", "", home, dev, ""},
+		{"another socket", "unix://" + absent, absent, dev, ""},
+		{"a URL in the file", "", absent, dev + "/live?", ""},
+		{"another host in the file", "", absent, "192.0.2.1:80", ""},
+		{"dev named beside an installed agent", "unix://" + socket, home, dev, dev},
+	} {
+		t.Setenv("SPIFFE_ENDPOINT_SOCKET", c.variable)
+		if err := os.WriteFile(runagent.HealthFile(socket), []byte(c.recorded), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if got := devHealthAddress(c.machineFile); got != c.want {
+			t.Fatalf("with %s the address is %q, want %q", c.name, got, c.want)
 		}
 	}
-	t.Setenv("SPIFFE_ENDPOINT_SOCKET", "")
-	if code, out, errOut := command("health"); code != 0 || out != "dev\n" {
-		t.Errorf("got exit code %d, %q and %q, want the answer of dev's agent", code, out, errOut)
+
+	// The default address is replaced, so that the test asks only its own servers.
+	expect := func(name, byDefault, want string, args ...string) {
+		t.Helper()
+		var out strings.Builder
+		cmd := healthCommand()
+		cmd.SilenceUsage = true
+		cmd.SetOut(&out)
+		cmd.SetErr(io.Discard)
+		cmd.SetArgs(append([]string{}, args...))
+		if err := cmd.Flag("address").Value.Set(byDefault); err != nil {
+			t.Fatal(err)
+		}
+		if err := cmd.Execute(); out.String() != want || (err == nil) != (want == "dev\n") {
+			t.Errorf("with %s got %q and error %v, want %q, and success only from dev", name, &out, err, want)
+		}
 	}
-	if code, out, errOut := command("health", "--address", other); code != cli.ExitUnavailable || out != "other\n" {
-		t.Errorf("got exit code %d, %q and %q, want the answer from --address", code, out, errOut)
+	stopped := httptest.NewServer(nil)
+	stopped.Close()
+	down := stopped.Listener.Addr().String()
+	expect("only dev", down, "dev\n")
+	expect("an agent that is not ready beside dev", other, "other\n")
+	expect("--address of a running agent", down, "other\n", "--address", other)
+	expect("--address of a stopped agent", down, "", "--address", down)
+	if err := l.Close(); err != nil {
+		t.Fatal(err)
 	}
+	expect("the files of a killed dev", down, "")
 }

@@ -1,15 +1,18 @@
 package node
 
 import (
-	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
+	"net/netip"
 	"net/url"
 	"os"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -19,7 +22,9 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	runagent "countersign.io/countersign/cmd/internal/run/agent"
 	"countersign.io/countersign/cmd/internal/run/files/reload"
+	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
 )
 
@@ -178,11 +183,15 @@ func healthCommand() *cobra.Command {
 		Use: "health", Short: "Check whether the local agent is ready (exit code 0 if it is)", Args: cobra.NoArgs,
 		Example: "  countersign-agent health",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if !cmd.Flags().Changed("address") {
-				addr = cmp.Or(devHealthAddress(), addr)
-			}
 			client := http.Client{Timeout: 5 * time.Second}
 			res, err := client.Get("http://" + addr + "/ready")
+			if errors.Is(err, syscall.ECONNREFUSED) && !cmd.Flags().Changed("address") {
+				if dev := devHealthAddress(config.DefaultAgentSocket, "/etc/countersign/agent.yaml"); dev != "" {
+					addr = dev
+					cli.Linef(cmd.ErrOrStderr(), `Checking the agent of "countersign dev" at %s`, addr)
+					res, err = client.Get("http://" + addr + "/ready")
+				}
+			}
 			if err != nil {
 				return fmt.Errorf("%w: no agent answers at %s (%v). Check that the agent is running, or give its "+
 					"health address with --address", identity.ErrUnavailable, addr, err)
@@ -201,14 +210,22 @@ func healthCommand() *cobra.Command {
 			return nil
 		},
 	}
-	cmd.Flags().StringVar(&addr, "address", "127.0.0.1:8081", "the agent's health address; if omitted, the agent of "+
-		"\"countersign dev\" is also found")
+	cmd.Flags().StringVar(&addr, "address", "127.0.0.1:8081",
+		`the agent's health address; if nothing listens at the default, "countersign dev" is tried`)
 	return cmd
 }
 
 // devHealthAddress returns the health address of the agent that the other commands would use, if that is the agent of
-// countersign dev. Otherwise it returns "".
-func devHealthAddress() string {
+// a running countersign dev. Otherwise it returns "".
+//
+// A probe must fail while the machine's own agent is down. So if one of that agent's files exists, dev counts only
+// when SPIFFE_ENDPOINT_SOCKET names it.
+func devHealthAddress(machineFiles ...string) string {
+	for _, path := range machineFiles {
+		if _, err := os.Lstat(path); !errors.Is(err, os.ErrNotExist) && os.Getenv("SPIFFE_ENDPOINT_SOCKET") == "" {
+			return ""
+		}
+	}
 	at, err := endpoint("")
 	if err != nil {
 		return ""
@@ -217,9 +234,19 @@ func devHealthAddress() string {
 	if err != nil || u.Scheme != "unix" {
 		return ""
 	}
-	addr, err := os.ReadFile(runagent.HealthFile(u.Path))
+	text, err := input.Read(runagent.HealthFile(u.Path))
 	if err != nil {
 		return ""
 	}
-	return string(addr)
+	addr, err := netip.ParseAddrPort(string(text))
+	if err != nil || !addr.Addr().IsLoopback() {
+		return ""
+	}
+	// A dev that was killed leaves the file behind, and another program may have its port by now.
+	conn, err := net.DialTimeout("unix", u.Path, time.Second)
+	if err != nil {
+		return ""
+	}
+	defer conn.Close()
+	return addr.String()
 }
