@@ -87,7 +87,8 @@ func (a *Agent) newKey(ctx context.Context) (trust.KeyPair, error) {
 		defer func() { <-a.keygen }()
 		return a.cfg.KeyType.makePair()
 	case <-ctx.Done():
-		return trust.KeyPair{}, fmt.Errorf("%w: waiting to make a key: %w", identity.ErrUnavailable, ctx.Err())
+		return trust.KeyPair{}, fmt.Errorf("%w: waiting to generate a private key: %w",
+			identity.ErrUnavailable, ctx.Err())
 	}
 }
 
@@ -120,8 +121,8 @@ func (a *Agent) finish(r *issueRequest, res *cache.Result, err error) {
 	r.f.Renewal.End(res.Err)
 	a.cache.FinishFlight(r.w, r.f, r.cacheKey, res, clock.Now())
 	if res.LeftOut != nil {
-		a.log.Warn("could not issue SVIDs for a workload's new entries, so the workload keeps only its existing "+
-			"identities", "error", res.LeftOut)
+		a.log.Warn("the agent is at capacity, so a workload keeps its existing identities but gets none from its new "+
+			"entries", "error", res.LeftOut)
 	}
 	a.logLateTokens(res.Err)
 }

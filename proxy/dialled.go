@@ -47,7 +47,7 @@ func (p *Proxy) serveDialled(s *socket) {
 	}
 	if !ok {
 		p.dialledConn(s, to, &Destination{}).refuse(refusal(reasonLimit), "target", to.String(),
-			"hint", "too many connections wait for their destination. Check that it can be reached")
+			"hint", "too many connections are waiting for their destination. Check that the destination can be reached")
 		return
 	}
 	<-p.starting.Done()

@@ -24,7 +24,7 @@ import (
 var (
 	errAmbiguous = errors.New("the HTTP request is ambiguous, so servers could parse it in different ways")
 	errCoding    = errors.New("the only supported transfer coding is chunked")
-	errChunk     = errors.New("a chunk is malformed")
+	errChunk     = errors.New("the HTTP body has a malformed chunk")
 )
 
 // headText is the start line and the header of a message, as they were sent.

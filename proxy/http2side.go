@@ -102,7 +102,7 @@ func (s *http2Side) readPreface() ([]http2.Setting, error) {
 	if settings, ok := f.(*http2.SettingsFrame); err == nil && ok && !settings.IsAck() {
 		return s.takeSettings(settings)
 	}
-	return nil, cmp.Or(err, errors.New("the first frame is not SETTINGS"))
+	return nil, cmp.Or(err, errors.New("the first HTTP/2 frame is not SETTINGS"))
 }
 
 // takeSettings returns those of this side's settings that the other side gets. Extensions are left out, because they

@@ -20,7 +20,7 @@ const (
 
 var (
 	errTruncated      = errors.New("the peer closed the connection without a TLS close_notify")
-	errLargeHandshake = errors.New("the handshake is larger than 64 KiB")
+	errLargeHandshake = errors.New("the TLS handshake is larger than 64 KiB")
 )
 
 // records lies between package tls and a socket, so that one system call carries many records.

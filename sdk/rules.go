@@ -92,6 +92,6 @@ func (h reworded) Handle(ctx context.Context, r slog.Record) error {
 }
 
 func reword(text string) string {
-	return strings.NewReplacer(feed.FaultOldAgent, "the agent serves no intentions",
+	return strings.NewReplacer(feed.FaultOldAgent, "the agent does not support intentions",
 		"proxy", "program", "--id", "Config.ID").Replace(text)
 }

@@ -209,11 +209,11 @@ func checkSVID(s *identity.X509SVID) error {
 	leaf, err := x509.ParseCertificate(s.Chain[0])
 	switch {
 	case err != nil:
-		return fmt.Errorf("parsing its certificate: %w", err)
+		return fmt.Errorf("parsing the SVID's certificate: %w", err)
 	case len(leaf.URIs) != 1:
 		return fmt.Errorf("the certificate has %d URI SANs, expected exactly one", len(leaf.URIs))
 	case leaf.URIs[0].String() != s.ID.String():
-		return fmt.Errorf("its certificate is for %q", leaf.URIs[0])
+		return fmt.Errorf("the certificate has a different SPIFFE ID, %q", leaf.URIs[0])
 	case leaf.IsCA || leaf.KeyUsage&(x509.KeyUsageCertSign|x509.KeyUsageCRLSign) != 0:
 		return errors.New("the certificate is a CA certificate, not a leaf")
 	}

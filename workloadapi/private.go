@@ -54,7 +54,7 @@ func (s *Server) Open(path string, mode os.FileMode, who string, attest attestor
 		// logged.
 		if err := s.grpc.Serve(&listener{socket: socket, server: s, private: p}); err != nil &&
 			s.stopping.Err() == nil {
-			s.log.Debug("a private Workload API socket ended", "socket", path, "error", err)
+			s.log.Debug("stopped serving a workload's private Workload API socket", "socket", path, "error", err)
 		}
 	}()
 	return p, nil

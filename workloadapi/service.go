@@ -197,7 +197,7 @@ func (s *Server) checkRevoked(ctx context.Context, token revocation.SVID, to spi
 		return err
 	}
 	s.logRevoked.Do(func() {
-		s.log.Warn("a workload was shown a revoked JWT-SVID", "from", token.ID.String(), "to", to.String())
+		s.log.Warn("a workload asked to validate a revoked JWT-SVID", "from", token.ID.String(), "to", to.String())
 	})
 	return fmt.Errorf("%w: JWT-SVID not valid: it is revoked", identity.ErrInvalid)
 }

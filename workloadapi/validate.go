@@ -84,7 +84,7 @@ func validate(token, audience string, now time.Time,
 		Subject string `json:"sub"`
 	}
 	if err := tok.UnsafeClaimsWithoutVerification(&unverified); err != nil {
-		return none, nil, fmt.Errorf("reading its claims: %v", err)
+		return none, nil, fmt.Errorf("reading the token's claims: %v", err)
 	}
 	id, err := parseID(unverified.Subject) // it only chooses the keys until the signature is verified
 	if err != nil {

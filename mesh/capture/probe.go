@@ -25,7 +25,7 @@ func ProbeKernel(log *slog.Logger) uint32 {
 		// It is no warning, because the agent does not know whether its cluster uses the mesh.
 		log.Info("the kernel lacks features that the mesh uses", "lacks", lacks.String(), "error", err)
 	} else if err != nil {
-		log.Debug("the kernel was not probed for the mesh", "error", err)
+		log.Debug("could not check whether the kernel supports the mesh", "error", err)
 	}
 	return uint32(lacks)
 }

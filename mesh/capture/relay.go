@@ -52,7 +52,7 @@ func (r *relay) open() (err error) {
 		return err
 	}
 	if askTracking(r.tracking, messageGetStats, unix.AF_UNSPEC, nil) == nil {
-		return errors.New("connection tracking does not answer")
+		return errors.New("the kernel's connection tracking (conntrack) does not answer")
 	}
 	failOpen := binary.BigEndian.AppendUint32(nil, flagFailOpen)
 	if err := errors.Join(r.kernel.SetOption(netlink.NoENOBUFS, true), r.send(messageConfig,
@@ -155,7 +155,7 @@ func (r *relay) ask() {
 
 func (r *relay) askAbout(header, packet []byte) error {
 	if len(header) < idSize {
-		return errors.New("a packet has no ID")
+		return errors.New("the kernel sent a queued packet without an ID")
 	}
 	id := header[:idSize]
 	from, to, ok := originalEnds(r.tracking, packet)

@@ -160,7 +160,7 @@ func exchange(ctx context.Context, socketPath string, data []byte, fds ...int) (
 	}
 	channel, err := packetConn(m.fds[0])
 	if m.fds = m.fds[1:]; err != nil {
-		return nil, fmt.Errorf("opening the agent's queue: %w", err)
+		return nil, fmt.Errorf("opening the agent's packet queue: %w", err)
 	}
 	return &Queue{channel}, nil
 }

@@ -203,7 +203,7 @@ func (s *server) flush() error {
 		answer := fit(&meshv1.Answer{Key: name, Stale: known.GetStale(), About: known.GetAbout()})
 		data, err := proto.MarshalOptions{Deterministic: true}.Marshal(answer)
 		if err != nil {
-			return status.Errorf(codes.Internal, "encoding the answer to %s: %v", name, err)
+			return status.Errorf(codes.Internal, "encoding the service discovery response for %s: %v", name, err)
 		}
 		sum := sha256.Sum256(data)
 		if sum == k.sent {

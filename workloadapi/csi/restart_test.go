@@ -243,8 +243,8 @@ func TestFolderRefused(t *testing.T) {
 	}{
 		"on a disk":           {func(c *Config) { c.Dir = filepath.Join(w.dir, "x") }, disk, "not on a tmpfs"},
 		"of another agent":    {func(c *Config) {}, memory, "another process"},
-		"writable by others":  {func(c *Config) { c.Dir = loose }, memory, "lets other users in"},
-		"a link":              {func(c *Config) { c.Dir = filepath.Join(w.dir, "link") }, memory, "not a folder"},
+		"writable by others":  {func(c *Config) { c.Dir = loose }, memory, "accessible to other users"},
+		"a link":              {func(c *Config) { c.Dir = filepath.Join(w.dir, "link") }, memory, "not a directory"},
 		"too long":            {func(c *Config) { c.Dir = "/" + strings.Repeat("a", 60) }, memory, "shorter"},
 		"relative":            {func(c *Config) { c.Dir = "x" }, memory, "absolute"},
 		"a kubelet's with ..": {func(c *Config) { c.KubeletDir = "/var/lib/../kubelet" }, memory, `without ".."`},
@@ -254,7 +254,7 @@ func TestFolderRefused(t *testing.T) {
 		"socket in a loose": {func(c *Config) {
 			c.Dir = filepath.Join(w.dir, "y")
 			c.Socket = filepath.Join(loose, "csi.sock")
-		}, memory, "lets other users in"},
+		}, memory, "accessible to other users"},
 		"registration nowhere": {func(c *Config) {
 			c.Dir = filepath.Join(w.dir, "z")
 			c.RegistrationDir = filepath.Join(w.dir, "link", "agent.sock")

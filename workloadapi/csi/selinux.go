@@ -84,7 +84,7 @@ func newLabel(path string) (string, error) {
 
 func setLabel(path, label string) error {
 	if err := unix.Lsetxattr(path, labelName, append([]byte(label), 0), 0); err != nil {
-		return fmt.Errorf("giving %s the SELinux label %s: %w", path, label, err)
+		return fmt.Errorf("setting the SELinux label of %s to %s: %w", path, label, err)
 	}
 	return nil
 }

@@ -187,7 +187,7 @@ func (d *folder) write(w *wanted) error {
 		err = durable.WriteFile(d.recordFile(nameOf(w.ID)), data, 0o600)
 	}
 	if err != nil {
-		return fmt.Errorf("writing the volume's record: %w", err)
+		return fmt.Errorf("saving the volume's state: %w", err)
 	}
 	return nil
 }
@@ -219,7 +219,7 @@ func parseRecord(data []byte) (*wanted, error) {
 func (d *folder) read(bad func(path string, err error)) ([]*wanted, error) {
 	entries, err := os.ReadDir(d.records())
 	if err != nil {
-		return nil, fmt.Errorf("reading the volumes' records: %w", err)
+		return nil, fmt.Errorf("reading the volumes' saved state: %w", err)
 	}
 	var out []*wanted
 	for _, e := range entries {
@@ -301,7 +301,7 @@ func (d *folder) remove(name string) error {
 		return fmt.Errorf("removing the volume: %w", err)
 	}
 	if err := os.Remove(d.recordFile(name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("removing the volume's record: %w", err)
+		return fmt.Errorf("removing the volume's saved state: %w", err)
 	}
 	return nil
 }

@@ -148,7 +148,7 @@ func (a *Authz) rulesFor(ctx context.Context, to *destination, svid *identity.X5
 	}
 	if err != nil {
 		a.logLimit.Do(func() {
-			a.log.Warn("ext_authz cannot get a workload's intentions, so it denies calls",
+			a.log.Warn("ext_authz cannot get a workload's intentions or the list of revocations, so it denies calls",
 				"id", svid.ID.String(), "error", err)
 		})
 		return nil, proxy.ReasonNoRules

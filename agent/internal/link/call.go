@@ -36,7 +36,7 @@ func (l *Link) Call(ctx context.Context, slack func() time.Duration, f func(cont
 			return fmt.Errorf("%w: member %s: %w", identity.ErrUnavailable, s.Addr, err)
 		case fault.Refused(err):
 			// Not an answer about the workload: those come inside a response.
-			err = fmt.Errorf("%w: the member refuses this agent: %v", identity.ErrUnavailable, err)
+			err = fmt.Errorf("%w: the member denies access to this agent: %v", identity.ErrUnavailable, err)
 		case !fault.Transient(err):
 			return err
 		}

@@ -14,7 +14,7 @@ import (
 // refusals and its view of newer entries.
 
 // ErrLags replaces a refusal by a lagging member.
-var ErrLags = fmt.Errorf("%w: the only reachable member lags behind the rest of the CA cluster",
+var ErrLags = fmt.Errorf("%w: the only usable member lags behind the rest of the CA cluster",
 	identity.ErrUnavailable)
 
 // RecordRevision records a revision that a member reported, and the sequence of any bundle that came with it.

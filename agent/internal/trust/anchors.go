@@ -44,7 +44,8 @@ func (c Anchors) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, 
 	}
 	id, err := x509svid.IDFromCert(certs[0])
 	if err != nil {
-		return none, fmt.Errorf("%w: the server's certificate: %v", identity.ErrUnauthenticated, err)
+		return none, fmt.Errorf("%w: the server's certificate is not an X.509-SVID: %v",
+			identity.ErrUnauthenticated, err)
 	}
 	if identity.RoleOf(id) != identity.RoleMember {
 		return none, fmt.Errorf("%w: the server has the SPIFFE ID %s, so it is not a member of a CA cluster. Check "+

@@ -74,7 +74,8 @@ func (t *Bundles) verifySVID(chain [][]byte, public []byte, now time.Time) (veri
 	if _, err := leaf.Verify(x509.VerifyOptions{
 		Roots: issuer.pool, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	}); err != nil {
-		return none, fmt.Errorf("%w: the certificate of %s: %v%s", fault.ErrBadResponse, id, err, clock.Hint(leaf, now))
+		return none, fmt.Errorf("%w: cannot verify the certificate of %s: %v%s",
+			fault.ErrBadResponse, id, err, clock.Hint(leaf, now))
 	}
 	if len(chain) == 1 {
 		issuer.authority = hex.EncodeToString(leaf.AuthorityKeyId)

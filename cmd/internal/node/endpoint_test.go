@@ -74,7 +74,7 @@ func TestConformance27EndpointSocket(t *testing.T) {
 		}
 		if !ok &&
 			(!errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "SPIFFE_ENDPOINT_SOCKET") ||
-				!strings.Contains(err.Error(), "want unix:///absolute/path or tcp://IP:port")) {
+				!strings.Contains(err.Error(), "Use unix:///absolute/path or tcp://IP:port")) {
 			t.Errorf("%q: got %q, %v, want a refusal that says what is right", uri, got, err)
 		}
 	}

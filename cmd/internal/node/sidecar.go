@@ -52,7 +52,7 @@ Outside Kubernetes, it serves one job or machine, using a token from an identity
 		"host:port of members, separated by commas; the other members are discovered")
 	f.StringVar(&c.TrustDomain, "trust-domain", "", "trust domain, such as example.org")
 	f.StringVar(&c.BundleFile, "bundle-file", "", "file with the trust domain's X.509 authorities (PEM) or its "+
-		"bundle (SPIFFE JSON); reread whenever trust is bootstrapped")
+		"bundle (SPIFFE JSON); read again when needed to verify a member")
 	f.StringVar(&c.CAPin, "ca-pin", "",
 		"in place of --bundle-file: sha256:HEX of the CA's public key (countersign bundle show)")
 	token.flags(cmd, f, "")

@@ -261,6 +261,9 @@ func TestLogLevel(t *testing.T) {
 	if err != nil || !strings.Contains(string(out), "level debug until") {
 		t.Fatalf("%v: %s", err, out)
 	}
+	if want := "Set the agent's log level to debug\n"; !strings.Contains(string(out), want) {
+		t.Errorf("log-level printed %q, want the confirmation %q", out, want)
+	}
 	if _, err := w.Fetch(a); err == nil {
 		t.Fatal("a process without an entry got an SVID")
 	}

@@ -122,7 +122,7 @@ func (r AWSRole) assumeOnce(ctx context.Context, t Token) (*AWSCredentials, erro
 	}
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, endpoint, strings.NewReader(form.Encode()))
 	if err != nil {
-		return nil, fmt.Errorf("%w: the URL of STS: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: cannot use the STS URL: %v", identity.ErrInvalid, err)
 	}
 	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	shown := identity.RedactURL(endpoint)

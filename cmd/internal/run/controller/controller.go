@@ -152,7 +152,7 @@ func fetchTrustDomain(ctx context.Context, c adminv1.AdminClient) (spiffeid.Trus
 	}
 	td, err := spiffeid.TrustDomainFromString(st.TrustDomain)
 	if err != nil {
-		return td, fmt.Errorf("%w: the member's trust domain: %v", identity.ErrInvalid, err)
+		return td, fmt.Errorf("%w: the member reported an invalid trust domain: %v", identity.ErrInvalid, err)
 	}
 	return td, nil
 }
@@ -191,7 +191,7 @@ func checkRegistered(ctx context.Context, c adminv1.AdminClient, name string,
 		}
 	}
 	slices.Sort(names)
-	return fmt.Errorf("%w: no Kubernetes cluster named %s is registered (registered clusters: %s). Correct "+
+	return fmt.Errorf("%w: no Kubernetes cluster named %q is registered (registered clusters: %s). Correct "+
 		"--cluster, or register the cluster first with \"countersign kube add %s\"",
 		identity.ErrNotFound, name, strings.Join(names, ", "), name)
 }
@@ -230,8 +230,8 @@ func startWebhook(ctx context.Context, settings, kubeconfig, namespace string, l
 		return func() {}, nil
 	}
 	if namespace == "" {
-		return nil, fmt.Errorf("%w: --mesh needs --leader-election, because the webhook's Service is looked up in "+
-			"the leader election namespace",
+		return nil, fmt.Errorf("%w: --mesh needs --leader-election, because that flag also gives the namespace of "+
+			"the webhook's Service",
 			identity.ErrInvalid)
 	}
 	k := config.Kubernetes{Kubeconfig: kubeconfig, Namespace: namespace}

@@ -67,7 +67,7 @@ func (h *Hook) complete(f *faults) {
 		f.add("give exactly one of signal, command and url")
 	}
 	if h.Timeout = cmp.Or(h.Timeout, 30*time.Second); h.Timeout < 0 || h.Timeout > 10*time.Minute {
-		f.add("timeout is %v: it must be positive, and at most 10m", h.Timeout)
+		f.add("timeout is %v, but must be positive and at most 10m", h.Timeout)
 	}
 }
 

@@ -222,8 +222,8 @@ func (p *provider) probe() error {
 		return err
 	}
 	if p.fault = err.Error(); p.keyID != "" {
-		p.log.Warn("no member answers. The API server keeps working with its cached encryption keys, so do not "+
-			"restart the API server or this provider", "error", err)
+		p.log.Warn("no member answers. The API server works only until it needs an encryption key that is not "+
+			"cached, so do not restart the API server or this provider", "error", err)
 	} else {
 		p.log.Error("the transit key cannot be used, so the API server is not ready", "key", p.key, "error", err)
 	}

@@ -327,8 +327,8 @@ func (s *Supply) react(ctx context.Context) {
 			s.log.Warn("a secret was withdrawn, and its file removed",
 				"variable", it.Key, "reason", s.folder.Why(it.Name))
 		case inEnv && s.flags.OnChange != "exit":
-			s.log.Warn("a secret has changed, but the program's environment has the old value. Restart it, or use "+
-				"--secret-file or --on-change exit", "secret", it.Name, "variable", it.Key)
+			s.log.Warn("a secret has changed, but the program's environment has the old value. Restart the program, "+
+				"or use --secret-file or --on-change exit", "secret", it.Name, "variable", it.Key)
 		}
 	}
 	if due, ok := s.spread.next(); changed != "" || (ok && !time.Now().Before(due)) {

@@ -63,7 +63,7 @@ func sweep(dir string, log *slog.Logger) {
 		}
 		if lock, err := lockFolder(filepath.Join(dir, e.Name())); err == nil {
 			if err := os.RemoveAll(lock.Name()); err != nil {
-				log.Warn("the secrets' files of an earlier run could not be removed", "error", err)
+				log.Warn("could not remove the secret files of an earlier run", "error", err)
 			}
 			lock.Close()
 		}

@@ -45,7 +45,7 @@ func (s Store) JKS(password string, now time.Time) ([]byte, error) {
 	}
 	var out bytes.Buffer
 	if err := store.Store(&out, []byte(password)); err != nil {
-		return nil, fmt.Errorf("encoding the store: %w", err)
+		return nil, fmt.Errorf("encoding the keystore: %w", err)
 	}
 	return out.Bytes(), nil
 }
