@@ -152,7 +152,7 @@ func sentenceLines(first, rest, message string) (lines []string) {
 }
 
 // plainFirstWord matches a text that begins with an ordinary word, as opposed to a setting, a path or an ID.
-var plainFirstWord = regexp.MustCompile(`^[a-z][a-z']*[,;]?( |$)`)
+var plainFirstWord = regexp.MustCompile(`^[a-z][a-z']*[,;:]?( |$)`)
 
 // startSentence capitalizes a message, unless it begins with a name whose case matters.
 func startSentence(message string) string {
