@@ -159,7 +159,7 @@ func TestConfigRefusesBadInput(t *testing.T) {
 	for text, want := range map[string]string{
 		"":                 "not a SPIRE server.conf",
 		data[:len(data)-3]: "missing at the end",
-		strings.Replace(data, `"example.org"`, `"other.org"`, 1): "not example.org",
+		strings.Replace(data, `"example.org"`, `"other.org"`, 1): "but example.org was expected",
 		strings.Replace(data, `"4h"`, `"4 hours"`, 1):            "server.default_x509_svid_ttl: expected a duration",
 		strings.Replace(data, `"WARN"`, `{}`, 1):                 "server.log_level: expected a string",
 	} {
