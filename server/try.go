@@ -79,6 +79,10 @@ func (s *Server) newTrials() trials {
 		return t // a State that does not know package txn would make the change
 	}
 	s.addSecretTrials(t)
+	addTrial(t, adminv1.Upgrades_FinishUpgrade_FullMethodName, s.membership.FinishUpgrade,
+		func(*adminv1.FinishUpgradeRequest) string {
+			return "the cluster's feature level would be raised, which rules out a rollback to the earlier release"
+		})
 	addTrial(t, adminv1.Admin_CreateToken_FullMethodName, s.operator.CreateToken,
 		func(r *adminv1.CreateTokenRequest) string {
 			return "a join token would be created for one " + r.Purpose
