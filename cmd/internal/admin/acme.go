@@ -15,13 +15,14 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // acmeCommand returns the group "acme".
 func acmeCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{Use: "acme", Short: "Give certificates to ACME clients, such as certbot and Caddy"}
 	a.flags(cmd)
-	account := &cobra.Command{Use: "account", Short: "Manage the accounts that ACME clients join"}
+	account := &cobra.Command{Use: "account", Short: "Manage the accounts that ACME clients register with"}
 	account.AddCommand(a.acmeCreate(), a.acmeList(), a.acmeShow(), a.acmeUpdate(), a.acmeRekey(), a.acmeDelete())
 	cmd.AddCommand(account, a.acmeClientCommand())
 	return cmd
@@ -67,14 +68,15 @@ func acmeRuleFlags(cmd *cobra.Command) func(*adminv1.ACMEAccount) error {
 	names := f.StringSlice("dns", nil, "a DNS name that may be ordered; *.example.org allows itself and every name "+
 		"one label below, **.example.org at any depth (repeatable)")
 	addresses := f.StringSlice("ip", nil, "an IP address that may be ordered (repeatable)")
-	commonName := f.String("common-name", "", "the common name in its certificates (at first none)")
+	commonName := f.String("common-name", "", "the common name in the account's certificates (a new account has none)")
 	challenges := f.StringSlice("challenge", nil,
-		"http-01, dns-01 or tls-alpn-01 (repeatable; at first all three), or none: the names need no proof")
+		"http-01, dns-01 or tls-alpn-01 (repeatable; a new account allows all three), or none to skip validation")
 	_ = cmd.RegisterFlagCompletionFunc("challenge", cobra.FixedCompletions([]string{
 		identity.ChallengeHTTP, identity.ChallengeDNS, identity.ChallengeALPN, identity.ChallengeNone,
 	}, cobra.ShellCompDirectiveNoFileComp))
-	ttl := f.Duration("ttl", 0, "how long its certificates last, up to 168h (at first 24h)")
-	clients := f.Uint32("clients", 0, "how many clients may join with its key, up to 100 (at first 1)")
+	ttl := f.Duration("ttl", 0, "lifetime of the account's certificates, up to 168h (24h for a new account)")
+	clients := f.Uint32("clients", 0, "how many clients may register with the binding key, up to 100 (1 for a new "+
+		"account)")
 	return func(x *adminv1.ACMEAccount) error {
 		if f.Changed("ttl") && *ttl == 0 || f.Changed("clients") && *clients == 0 {
 			return fmt.Errorf("%w: --ttl and --clients must be above 0", identity.ErrInvalid)
@@ -104,28 +106,29 @@ func acmeRuleFlags(cmd *cobra.Command) func(*adminv1.ACMEAccount) error {
 // warnOfIgnoredRules tells when a member of an earlier release has dropped the fields that it does not know.
 func warnOfIgnoredRules(cmd *cobra.Command, asked, stored *adminv1.ACMEAccount) {
 	if asked.CommonName != stored.GetCommonName() || len(asked.IpAddresses) > 0 && len(stored.GetIpAddresses()) == 0 {
-		warn(cmd, "the member has left out --ip and --common-name: update the account once every member runs this "+
-			"version (countersign cluster status shows versions)")
+		warn(cmd, "this member runs an older version, so it ignored --ip and --common-name. Upgrade every member, "+
+			"then update the account. To see the versions, run: `countersign cluster status`")
 	}
 }
 
 func (a *admin) acmeCreate() *cobra.Command {
 	x := &adminv1.ACMEAccount{}
 	cmd := &cobra.Command{
-		Use: "create NAME", Short: "Create an account, and print the key with which a client joins it",
+		Use: "create NAME", Short: "Create an account, and print its external account binding (EAB) key",
 		Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		Long: `Create an account whose clients get certificates with one SPIFFE ID and the given names. docs/ACME.md is the guide.
 
-The output has the key for external account binding, and the whole set-up for common clients. The key is shown
-only once, and works until --clients clients have joined. Whoever has it can get the ID.`,
+The output has the key for external account binding, and the whole set-up for common clients. The key is shown only
+once, and works until --clients clients have joined. Anyone who has the key can get certificates for the SPIFFE ID.`,
 		Example: `  countersign acme account create shop --id spiffe://example.org/edge/shop --dns '*.shop.example.org'
   countersign acme account create printer --id spiffe://example.org/printer --dns printer.example.org --challenge none -o json`,
 	}
-	cmd.Flags().StringVar(&x.SpiffeId, "id", "", "the SPIFFE ID of its certificates")
+	cmd.Flags().StringVar(&x.SpiffeId, "id", "", "the SPIFFE ID in the account's certificates")
 	setRules := acmeRuleFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if x.Name = args[0]; x.SpiffeId == "" || !cmd.Flags().Changed("dns") && !cmd.Flags().Changed("ip") {
-			return fmt.Errorf("%w: --id and --dns are needed, or --id and --ip: which identity, and which names?",
+			return fmt.Errorf("%w: an account needs a SPIFFE ID (--id) and at least one DNS name (--dns) or IP "+
+				"address (--ip)",
 				identity.ErrInvalid)
 		}
 		if err := setRules(x); err != nil {
@@ -146,7 +149,7 @@ only once, and works until --clients clients have joined. Whoever has it can get
 func (a *admin) acmeUpdate() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "update NAME", Short: "Change an account's names, challenges, lifetime or number of clients",
-		Long:    "Change the rules whose flags are given. --dns, --ip and --challenge replace the whole list.",
+		Long:    "Change only the settings whose flags are given. --dns, --ip and --challenge replace the whole list.",
 		Example: "  countersign acme account update shop --dns '*.shop.example.org' --dns shop.example.org",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: a.completeACME,
 	}
@@ -154,7 +157,8 @@ func (a *admin) acmeUpdate() *cobra.Command {
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		rules := []string{"dns", "ip", "common-name", "challenge", "ttl", "clients"}
 		if !slices.ContainsFunc(rules, cmd.Flags().Changed) {
-			return fmt.Errorf("%w: say what to change: --%s", identity.ErrInvalid, strings.Join(rules, ", --"))
+			return fmt.Errorf("%w: nothing to update. Give at least one of --%s",
+				identity.ErrInvalid, strings.Join(rules, ", --"))
 		}
 		return a.callACME(cmd, func(ctx context.Context, c adminv1.ACMEClient) error {
 			x, err := c.GetACMEAccount(ctx, &adminv1.GetACMEAccountRequest{Name: args[0]})
@@ -186,8 +190,8 @@ func (a *admin) acmeRekey() *cobra.Command {
 		Long: `Replace an account's binding key, and remove its clients. They can no longer renew, and their certificates lose their
 access to secrets. Peers accept those certificates until they expire.
 
-Use it after the key has leaked, and to get the first key of an account that a file created. To shut out one host, use
-countersign acme client delete NAME.`,
+Use it after the key has leaked, and to get the first key of an account that a file created. To remove only one host,
+use "countersign acme client delete NAME".`,
 		Example: `  countersign acme account rekey shop
   countersign acme account rekey shop --keep-clients`,
 		ValidArgsFunction: a.completeACME,
@@ -202,7 +206,8 @@ countersign acme client delete NAME.`,
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&req.KeepClients, "keep-clients", false, "keep the clients, and make a key for further ones")
+	cmd.Flags().BoolVar(&req.KeepClients, "keep-clients", false, "keep the existing clients, and create a key for "+
+		"additional clients")
 	return cmd
 }
 
@@ -253,7 +258,7 @@ func (a *admin) acmeShow() *cobra.Command {
 
 func (a *admin) acmeDelete() *cobra.Command {
 	return &cobra.Command{
-		Use: "delete NAME", Short: "Delete an account, and end its certificates' access to secrets",
+		Use: "delete NAME", Short: "Delete an account, and remove its certificates' access to secrets",
 		Args: cobra.ExactArgs(1),
 		Long: `Delete an account. Its clients can no longer renew, and their certificates lose their secrets and database logins. Peers
 accept those certificates until they expire, unless an intention denies the ID. A rotation no longer waits for them.`,
@@ -272,14 +277,15 @@ func acmeClients(x *adminv1.ACMEAccount) string {
 }
 
 func acmeRules(x *adminv1.ACMEAccount) cli.Table {
-	key := "none; countersign acme account rekey NAME --keep-clients makes one"
+	key := "no usable key. To create one, run: `countersign acme account rekey " + shellword.Quote(x.Name) + " " +
+		"--keep-clients`"
 	if x.KeyUsable {
-		key = "a client can join with it"
+		key = "usable by a new client"
 	}
-	return cli.Table{Names: []string{x.Name}, Rows: [][]string{
-		{"name", x.Name}, {"spiffe id", x.SpiffeId}, {"dns names", orDash(strings.Join(x.DnsNames, " "))},
-		{"ip addresses", orDash(strings.Join(x.IpAddresses, " "))}, {"common name", orDash(x.CommonName)},
-		{"challenges", strings.Join(x.Challenges, " ")}, {"ttl", typed.Format(x.Ttl.AsDuration())},
+	return cli.Table{Names: []string{x.Name}, Labels: true, Rows: [][]string{
+		{"name", x.Name}, {"SPIFFE ID", x.SpiffeId}, {"DNS names", orDash(strings.Join(x.DnsNames, " "))},
+		{"IP addresses", orDash(strings.Join(x.IpAddresses, " "))}, {"common name", orDash(x.CommonName)},
+		{"challenges", strings.Join(x.Challenges, " ")}, {"TTL", typed.Format(x.Ttl.AsDuration())},
 		{"managed by", orDash(x.ManagedBy)}, {"binding key", key}, {"clients", acmeClients(x)},
 	}}
 }
@@ -294,7 +300,7 @@ func acmeDetails(x *adminv1.ACMEAccount) cli.Table {
 		t.Rows = append(t.Rows, []string{"client", text})
 	}
 	for _, c := range x.Certificates {
-		text := fmt.Sprintf("%s until %s, of client %.8s, under authority %.8s", c.DnsName,
+		text := fmt.Sprintf("%s, expires %s (client %.8s, authority %.8s)", c.DnsName,
 			c.NotAfter.AsTime().Format(time.RFC3339), c.Client, c.Authority)
 		if c.Overdue {
 			text += ", NOT RENEWED"

@@ -12,6 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 )
 
 const exampleACMEClient = "shop_x3dyQ0c1VvQyn1uXr8kqJm5oTb7LwEa2HfZs9PiG4Yc"
@@ -42,8 +43,9 @@ func listACMEClients(ctx context.Context, c adminv1.ACMEClient, args []string) (
 	out := &adminv1.ACMEClientList{}
 	for _, x := range accounts {
 		if x.ClientCount > 0 && (len(x.Clients) == 0 || x.Clients[0].Name == "") {
-			return nil, fmt.Errorf("%w: the member runs an earlier version: use countersign acme account show NAME",
-				identity.ErrPrecondition)
+			return nil, fmt.Errorf("%w: this member runs an older version, which cannot list ACME clients. To see an "+
+				"account's clients, run: `countersign acme account show %s`",
+				identity.ErrPrecondition, shellword.Quote(x.Name))
 		}
 		out.Clients = append(out.Clients, x.Clients...)
 	}
@@ -63,11 +65,12 @@ func acmeClientState(c *adminv1.ACMEAccount_Client) string {
 func (a *admin) acmeClientList() *cobra.Command {
 	return &cobra.Command{
 		Use: "list [ACCOUNT]", Short: "List the clients of one account, or of all", Args: cobra.MaximumNArgs(1),
-		Long: `List clients. A client's name is the end of the account URL that it has stored.
-countersign acme account show NAME tells which certificates it holds.
+		Long: `List ACME clients. A client's name is the last part of the account URL that it has stored.
+"countersign acme account show NAME" lists the certificates of each client.
 
-SEEN is up to a week before its latest certificate. Thirty days after that it is silent: it can still renew, until a new
-client needs its place. A deactivated client takes no place.`,
+SEEN is approximate: it can be up to a week earlier than the client's latest certificate. Thirty days after SEEN, the
+client is listed as silent. A silent client can still renew, but is replaced if the account is full and a new client
+registers. Deactivated clients do not count towards the account's limit.`,
 		Example: "  countersign acme client list shop", ValidArgsFunction: a.completeACME,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.callACME(cmd, func(ctx context.Context, c adminv1.ACMEClient) error {
@@ -115,24 +118,29 @@ func mayJoinAgain(ctx context.Context, c adminv1.ACMEClient, account string) (wa
 	if x, err := c.GetACMEAccount(ctx, &adminv1.GetACMEAccountRequest{Name: account}); err == nil && !x.KeyUsable {
 		return nil
 	}
-	return []string{"a host that has the account's binding key may join again, and some do so by themselves: " +
-		"replace the key with countersign acme account rekey " + account + " --keep-clients"}
+	return []string{"a host that has the account's binding key can register again, and some clients do so " +
+		"automatically. To replace the key, run: `countersign acme account rekey " + shellword.Quote(account) + " " +
+		"--keep-clients`"}
 }
 
 func (a *admin) acmeClientDelete() *cobra.Command {
 	return &cobra.Command{
-		Use: "delete NAME", Short: "Remove one client, and end its certificates' access to secrets",
+		Use: "delete NAME", Short: "Delete one client, and remove its certificates' access to secrets",
 		Args: cobra.ExactArgs(1),
-		Long: `Remove a client from its account, and free its place. It can no longer renew, and its certificates lose
-their secrets and database logins. Peers accept those certificates until they expire. The other clients go on.
+		Long: `Remove a client from its account, which makes room for another. It can no longer renew, and its
+certificates lose their secrets and database logins. Peers accept those certificates until they expire. The other
+clients are not affected.
 
-If the binding key still works and the host may have it, first run countersign acme account rekey NAME --keep-clients.`,
+If the binding key still works and the host may have it, first run:
+
+  countersign acme account rekey NAME --keep-clients`,
 		Example:           "  countersign acme client delete " + exampleACMEClient,
 		ValidArgsFunction: a.completeACMEClient,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			account, client, _ := strings.Cut(args[0], "_")
 			if account == "" || client == "" {
-				return fmt.Errorf("%w: client %.100q: want a name from countersign acme client list",
+				return fmt.Errorf("%w: %.100q is not the name of an ACME client. To see the names, run: `countersign "+
+					"acme client list`",
 					identity.ErrNotFound, args[0])
 			}
 			return a.callACME(cmd, func(ctx context.Context, c adminv1.ACMEClient) error {

@@ -48,7 +48,7 @@ func wordsFor(allowed []string) challengeWords {
 	case slices.Contains(allowed, identity.ChallengeNone):
 		w.acmeSH = "--webroot /var/lib/acme.sh" // it would insist on a free port 80
 	case slices.Contains(allowed, identity.ChallengeHTTP):
-		w.note = "If a web server has port 80, give its folder instead of --standalone or --http:\n" +
+		w.note = "If a web server has port 80, give its directory instead of --standalone or --http:\n" +
 			"--webroot -w DIR to certbot, --http --http.webroot DIR to lego, or -w DIR to acme.sh.\n"
 	case slices.Contains(allowed, identity.ChallengeDNS):
 		w = challengeWords{

@@ -11,8 +11,10 @@ package admin
 // Caddy stores an account under its address, so each key gets its own. With a stored account that no longer exists,
 // Caddy would use up the new key, and then discard the account that it has made with it.
 const acmeSetupText = `
-The key is not shown again. Save the roots with countersign bundle show --format pem > roots.pem, and copy that file
-to the host. There, as root, run the block "Every host" and then that of your client. cert-manager needs only its own.
+The key is not shown again. Save the trusted roots:
+  countersign bundle show --format pem > roots.pem
+Copy that file to the host. There, as root, run the block "Every host" and then the block for your client.
+cert-manager needs only its own block.
 {NOTE}
 # Every host: timers, current roots, and the servers that load a new certificate
 install -D -m 644 roots.pem /etc/countersign/roots.pem

@@ -65,8 +65,9 @@ The other commands take a name in place of the ID, unless several agents have it
 Kubernetes node, and those whose certificates have the same common name. A warning lists them. Use --dry-run to see
 them first.
 
-To lift the ban, run countersign agent evict --banned ID. A join token that is used later
-also admits the machine again.`,
+Using a new join token admits the machine again. To lift the ban, run:
+
+  countersign agent evict --banned ID`,
 		Example: "  countersign agent ban spiffe://example.org/countersign/agent/kube/prod/node-7",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.change(cmd, banFlags, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
@@ -86,7 +87,7 @@ also admits the machine again.`,
 		Long: `Delete an agent's record, so that it must attest again. A banned agent stays banned unless you give --banned.
 
 An agent that joined with a token needs a new one, because its registered key is deleted too. Write the output of
-countersign token create --agent to the join_token_file on its node.`,
+"countersign token create --agent" to the join_token_file on its node.`,
 		Example: "  countersign agent evict spiffe://example.org/countersign/agent/join/1f3a --dry-run\n" +
 			"  countersign agent evict spiffe://example.org/countersign/agent/join/1f3a",
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -113,10 +114,12 @@ countersign token create --agent to the join_token_file on its node.`,
 func (a *admin) printAgents(cmd *cobra.Command, answer any, agents ...*adminv1.Agent) error {
 	i := slices.IndexFunc(agents, func(g *adminv1.Agent) bool { return words.AgentState(g) == "unknown" })
 	if i >= 0 && agents[i].State == "" {
-		cli.Linef(cmd.ErrOrStderr(), "warning: this member runs an older version, which knows only its own agents")
+		warn(cmd, "this member runs an older version, so it cannot tell whether an agent "+
+			"is connected to another member")
 	} else if i >= 0 {
-		cli.Linef(cmd.ErrOrStderr(), "warning: no answer from member %s: agents whose state is unknown may be "+
-			"connected there (countersign cluster status)", strings.Join(agents[i].SilentMembers, ", "))
+		cli.Messagef(cmd.ErrOrStderr(), "warning: member %s did not answer, so agents connected to it have the state "+
+			"unknown. To check the members, run: `countersign cluster status`",
+			strings.Join(agents[i].SilentMembers, ", "))
 	}
 	return a.out.Print(cmd.OutOrStdout(), answer, func() cli.Table { return agentTable(agents...) })
 }

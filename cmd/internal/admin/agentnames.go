@@ -42,11 +42,11 @@ func wholeAgentNames(cmd *cobra.Command) nameKind {
 		agents, err := listForName(ctx, conn, given, shutsOut(cmd))
 		ids, settled := matchAgents(agents, given)
 		if silent := membersWithNames(agents); !settled && len(silent) > 0 {
-			advice := "if %q is one of those, give the agent's ID"
+			advice := "If %q is one of those agents, give its ID instead"
 			if len(ids) > 0 {
-				advice = "if one of those is named %q too, repeat this with its ID"
+				advice = "If one of those agents is also named %q, repeat the command with that agent's ID"
 			}
-			warn(cmd, fmt.Sprintf("the host names of some agents are unknown, because %s did not answer: "+advice,
+			warn(cmd, fmt.Sprintf("the host names of some agents are unknown, because %s did not answer. "+advice,
 				strings.Join(silent, " and "), given))
 			if strict, _ := cmd.Flags().GetBool("strict"); strict && len(ids) > 0 { // it may be the wrong one
 				return nil, "", refusedByStrict(1)
@@ -153,7 +153,7 @@ func (a *admin) resolveIgnored(cmd *cobra.Command, ignore pflag.SliceValue) erro
 		case len(ids) > 1:
 			return k.ambiguous(name, ids, nil)
 		case len(ids) == 1:
-			cli.Linef(cmd.ErrOrStderr(), "%s stands for %s", name, ids[0])
+			cli.Linef(cmd.ErrOrStderr(), "Resolved %s to %s", name, ids[0])
 			names[i] = ids[0]
 		}
 	}

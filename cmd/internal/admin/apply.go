@@ -3,6 +3,7 @@ package admin
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -15,15 +16,17 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/internal/prose"
 )
 
 // recordTime is what each record adds to --timeout, which is meant for one change.
 const recordTime = 10 * time.Millisecond
 
-const manifestHelp = `The files are YAML or JSON, as countersign export prints them. A file of rules is valid too. A folder is searched
-recursively for files that end in .yaml, .yml or .json.
+const manifestHelp = `The files are YAML or JSON, as "countersign export" prints them. A file of intentions is valid
+too. A directory is searched recursively for files that end in .yaml, .yml or .json.
 
   entries:
     - spiffe_id: spiffe://example.org/web
@@ -38,8 +41,9 @@ func exportCommand(a *admin) *cobra.Command {
 	var schema bool
 	cmd := &cobra.Command{
 		Use: "export", Short: "Print the configuration as a file for apply", Args: cobra.NoArgs,
-		Long: `Print the configuration as a file for apply: entries, intentions, secret policies, federations, identity providers,
-role bindings and kube clusters, and the rules of ACME accounts. It has no secret values. The output is YAML, or JSON with -o json.`,
+		Long: `Print the configuration as a file for apply: entries, intentions, secret policies, federations, identity
+providers, role bindings and Kubernetes clusters, and the settings of ACME accounts. It has no secret values. The
+output is YAML, or JSON with -o json.`,
 		Example: `  countersign export > all.yaml
   countersign export --owner git -o json
   countersign export --schema > countersign.schema.json`,
@@ -85,7 +89,7 @@ With -o markdown, the output suits a comment on a pull request. docs/APPLY.md is
 }
 
 func applyCommand(a *admin) *cobra.Command {
-	return a.manifestCommand(false, &cobra.Command{
+	cmd := a.manifestCommand(false, &cobra.Command{
 		Use: "apply -f PATH", Short: "Make the configuration match files, in one atomic change",
 		Long: `Make the configuration match files. All changes take effect at once, or none does, so the command is safe to repeat.
 Each change needs the role that its own command needs. Records that the files do not mention stay, unless they belong
@@ -93,36 +97,41 @@ to --owner and you give --prune.
 
 ` + manifestHelp,
 		Example: `  countersign apply -f conf/ --owner git --prune
+  countersign apply -f conf/ --dry-run
   countersign apply -f - < all.yaml`,
 	})
+	dryRun(cmd)
+	return cmd
 }
 
 // manifestCommand completes diff or apply.
-func (a *admin) manifestCommand(dry bool, cmd *cobra.Command) *cobra.Command {
+func (a *admin) manifestCommand(diff bool, cmd *cobra.Command) *cobra.Command {
 	var paths []string
 	var scope string
 	o := &adminv1.ApplyOptions{}
 	a.flags(cmd)
 	f := cmd.Flags()
 	fileFlags(cmd, &paths, &o.AllowEmpty)
-	f.StringVar(&o.Owner, "owner", "", "mark the records as this owner's, such as git")
-	f.BoolVar(&o.Prune, "prune", false, "delete the records of --owner that the files do not have")
-	f.StringVar(&scope, "scope", "", "change and prune only the records of this scope")
+	f.StringVar(&o.Owner, "owner", "", "mark the records as managed by this owner, such as git")
+	f.BoolVar(&o.Prune, "prune", false, "delete the records of --owner that are not in the files")
+	f.StringVar(&scope, "scope", "", "change and prune only the records of this scope (preview)")
 	f.StringVar(&o.TakeFrom, "take-from", "", "transfer records from this owner to --owner")
 	f.BoolVar(&o.AllowMassDelete, "allow-mass-delete", false,
 		"let --prune delete more than 100 records, or more than 3 and more than half of the owner's")
 	f.BoolVar(&o.Strict, "strict", false, strictUsage)
-	f.BoolVar(&o.Unlisted, "unlisted", false, "also report the stored records that the files do not have")
-	f.BoolVar(&o.Untried, "untried", false, "register kube clusters even if their API servers cannot be reached yet")
+	f.BoolVar(&o.Unlisted, "unlisted", false, "also report the stored records that are not in the files")
+	f.BoolVar(&o.Untried, "untried", false,
+		"register Kubernetes clusters even if their API servers cannot be reached yet")
 	cmd.Args = cobra.NoArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		dry := diff || isDryRun(cmd)
 		switch {
 		case strings.Contains(o.Owner, "@"):
 			return manifest.CheckOwner(o.Owner)
 		case scope != "":
 			o.Owner += "@" + scope
 		case f.Changed("scope"):
-			return fmt.Errorf("%w: --scope is empty: name a scope, or leave the flag out", identity.ErrInvalid)
+			return fmt.Errorf("%w: --scope is empty. Give the name of a scope, or omit the flag", identity.ErrInvalid)
 		}
 		in, err := readFiles(cmd, paths, o.AllowEmpty)
 		if err != nil {
@@ -137,7 +146,8 @@ func (a *admin) manifestCommand(dry bool, cmd *cobra.Command) *cobra.Command {
 			return a.reportFaults(cmd, answer.Faults, err)
 		}
 		if scope != "" && strings.Contains(fmt.Sprint(err), fmt.Sprintf("owner %q", o.Owner)) {
-			return fmt.Errorf("%w: this member runs an older version, which has no --scope", identity.ErrPrecondition)
+			return fmt.Errorf("%w: this member runs an older version, which does not support --scope. Upgrade the "+
+				"members first", identity.ErrPrecondition)
 		}
 		if err == nil && o.Unlisted && !answer.UnlistedKnown {
 			const older = "this member runs an older version, which ignores --unlisted"
@@ -146,14 +156,21 @@ func (a *admin) manifestCommand(dry bool, cmd *cobra.Command) *cobra.Command {
 			}
 			warn(cmd, older)
 		}
-		return a.reportChanges(cmd, answer, dry, err)
+		if refusals := refusedChanges(answer); isDryRun(cmd) && len(refusals) > 0 {
+			return a.reportFaults(cmd, refusals, identity.ErrDenied)
+		}
+		err = a.reportChanges(cmd, answer, dry, err)
+		if err == nil && diff && len(answer.Changes) > 0 {
+			return &exit.Error{Code: cli.ExitDiffers, Err: errors.New("the cluster differs from the files")}
+		}
+		return err
 	}
 	return cmd
 }
 
 // fileFlags adds what all commands that read the files have. The command must have -o already.
 func fileFlags(cmd *cobra.Command, paths *[]string, allowEmpty *bool) {
-	cmd.Flags().StringArrayVarP(paths, "file", "f", nil, "a file, a folder, or - for standard input (repeatable)")
+	cmd.Flags().StringArrayVarP(paths, "file", "f", nil, "a file, a directory, or - for standard input (repeatable)")
 	cmd.Flags().BoolVar(allowEmpty, "allow-empty", false, "accept an empty file, or no records at all")
 	cmd.Annotations = map[string]string{cli.WritesMarkdown: "true"}
 	cmd.Flag("output").Usage = "output format: table, json, yaml, or markdown for a comment on a pull request"
@@ -165,7 +182,7 @@ func validateCommand(a *admin) *cobra.Command {
 	var domain string
 	cmd := &cobra.Command{
 		Use: "validate -f PATH", Short: "Check files for apply, without a cluster", Args: cobra.NoArgs,
-		Long: `Check files for apply, without a cluster: their form, the values of each record, and records that are there twice.
+		Long: `Check files for apply, without a cluster: their syntax, the values of each record, and duplicate records.
 Only diff finds what depends on the cluster, such as warnings, roles and the presets of identity providers.
 The exit code is 0 if the files are valid, and 2 if they are not.`,
 		Example: "  countersign validate -f conf/ --trust-domain example.org",
@@ -185,11 +202,12 @@ The exit code is 0 if the files are valid, and 2 if they are not.`,
 			if len(in.Faults.Lines) > 0 {
 				return a.reportFaults(cmd, in.Faults.Lines, identity.ErrInvalid)
 			} else if len(in.Records) == 0 && !allowEmpty {
-				return a.reportFaults(cmd, []string{"the files have no records: if that is meant, give --allow-empty"},
+				return a.reportFaults(cmd, []string{"the files contain no records. If that is intended, add " +
+					"--allow-empty"},
 					identity.ErrInvalid)
 			}
 			return a.out.Print(cmd.OutOrStdout(), map[string]any{"records": len(in.Records), "faults": []string{}},
-				lineTable(fmt.Sprintf("the files are valid; records: %d", len(in.Records))))
+				lineTable(fmt.Sprintf("The files are valid (%s)", prose.Count(len(in.Records), "record", "records"))))
 		},
 	}
 	a.out.Flag(cmd)
@@ -202,7 +220,8 @@ The exit code is 0 if the files are valid, and 2 if they are not.`,
 // readFiles also reads pipes and terminals. An interrupt ends the wait for them.
 func readFiles(cmd *cobra.Command, paths []string, allowEmpty bool) (*manifest.Input, error) {
 	if len(paths) == 0 || slices.Contains(paths, "") {
-		return nil, fmt.Errorf("%w: name a file or a folder with -f, or - for standard input", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: -f is required. Give a file, a directory, or - for standard input",
+			identity.ErrInvalid)
 	}
 	in, done := &manifest.Input{AllowEmpty: allowEmpty}, make(chan struct{})
 	go func() {

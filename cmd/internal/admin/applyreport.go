@@ -14,10 +14,11 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/errtext"
 	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/internal/prose"
 )
 
 // reportFaults returns an error with a line for each fault. cause decides the exit code.
@@ -28,14 +29,15 @@ func (a *admin) reportFaults(cmd *cobra.Command, faults []string, cause error) e
 	}
 	slices.SortStableFunc(faults, compareFaults)
 	if len(faults) >= manifest.MaxFaults {
-		faults = append(faults, "there may be more")
+		faults = append(faults, "too many errors, so any further errors are not shown")
 	}
 	err := a.printIfJSON(cmd, &adminv1.ApplyResponse{Faults: faults})
 	if a.out.Markdown() {
 		err = cli.Markdown(cmd.OutOrStdout(), "The files cannot be applied",
-			cli.Section{Title: "Errors", Syntax: "text", Lines: faults})
+			cli.Section{Title: "Errors", Syntax: "text", Lines: messageLines(faults)})
 	}
-	return errors.Join(err, fmt.Errorf("%w: nothing was changed:\n%s", sentinel, strings.Join(faults, "\n")))
+	return errors.Join(err, fmt.Errorf("%w: nothing was changed, because of these errors:\n%s",
+		sentinel, strings.Join(faults, "\n")))
 }
 
 // compareFaults orders by file and line.
@@ -56,7 +58,7 @@ func (a *admin) reportChanges(cmd *cobra.Command, answer *adminv1.ApplyResponse,
 	switch {
 	case err != nil && !dry && (errors.Is(err, identity.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded) ||
 		errors.Is(err, context.Canceled)):
-		return fmt.Errorf("%w; either all changes were made or none, so run the command again", err)
+		return fmt.Errorf("%w. Either all changes were made or none, so it is safe to run the command again", err)
 	case err != nil && !refused:
 		return err
 	case a.out.Markdown():
@@ -66,11 +68,23 @@ func (a *admin) reportChanges(cmd *cobra.Command, answer *adminv1.ApplyResponse,
 		printErr = a.printIfJSON(cmd, answer)
 	default:
 		printErr = r.table(cmd.OutOrStdout())
+		if isDryRun(cmd) {
+			cli.Linef(cmd.OutOrStdout(), nothingChanged)
+		}
 	}
-	if err = cmp.Or(err, printErr); err == nil && dry && len(answer.Changes) > 0 {
-		return &exit.Error{Code: cli.ExitDiffers, Err: errors.New("the cluster differs from the files")}
+	return cmp.Or(err, printErr)
+}
+
+// refusedChanges lists the changes that the caller may not make. A diff only notes them, but a dry run of apply must
+// fail as the real command would.
+func refusedChanges(answer *adminv1.ApplyResponse) (faults []string) {
+	for _, c := range answer.GetChanges() {
+		if c.NeedsRole != "" {
+			why := cmp.Or(c.Refusal, "this change needs the role "+c.NeedsRole)
+			faults = append(faults, cmp.Or(c.Place, c.Change+" "+c.Name)+": "+why)
+		}
 	}
-	return err
+	return faults
 }
 
 // report is an answer as lines for people.
@@ -155,9 +169,9 @@ func details(c *adminv1.RecordChange) (lines []string) {
 	}
 	needs := "needs the role " + c.NeedsRole
 	if errcode.OnlyLacksRole(c.OnlyLacksRole, c.NeedsRole, c.Refusal) {
-		lines = append(lines, "it "+needs)
+		lines = append(lines, "this change "+needs)
 	} else if c.NeedsRole != "" { // the role is not the whole reason, as for a record outside the caller's scope
-		lines = append(lines, "it "+needs+"; "+c.Refusal)
+		lines = append(lines, "this change "+needs+"; "+errtext.Reword(c.Refusal))
 	}
 	return lines
 }
@@ -184,14 +198,16 @@ func (r *report) table(to io.Writer) error {
 			continue
 		}
 		for _, line := range details(c) {
-			cli.Linef(w, "  %s", line)
+			for _, part := range prose.Lines(line) {
+				cli.Linef(w, "  %s", part)
+			}
 		}
 	}
 	for _, line := range r.accepted {
-		cli.Linef(w, "accepted: %s", line)
+		cli.Messagef(w, "Accepted warning: %s", line)
 	}
 	for _, line := range r.unlisted() {
-		cli.Linef(w, "not in the files: %s", line)
+		cli.Linef(w, "Not in the files: %s", line)
 	}
 	cli.Linef(w, "%s", r.summary(r.dry))
 	return w.Flush()
@@ -212,12 +228,20 @@ func (r *report) markdown(w io.Writer, refused bool) error {
 	}
 	title := r.summary(r.dry || refused)
 	if refused {
-		title = "Refused by `--strict`: " + title
+		title = "Rejected by `--strict`: " + title
 	}
 	return cli.Markdown(w, title,
-		cli.Section{Title: "Warnings that stop `--strict`", Syntax: "text", Lines: r.blocking},
+		cli.Section{Title: "Warnings that stop `--strict`", Syntax: "text", Lines: messageLines(r.blocking)},
 		cli.Section{Title: "Changes", Syntax: "diff", Lines: changes},
-		cli.Section{Title: "Warnings that the files accept", Syntax: "text", Lines: r.accepted},
-		cli.Section{Title: "Other warnings", Syntax: "text", Lines: r.others},
-		cli.Section{Title: "Records that the files do not have", Syntax: "text", Lines: r.unlisted()})
+		cli.Section{Title: "Warnings that the files accept", Syntax: "text", Lines: messageLines(r.accepted)},
+		cli.Section{Title: "Other warnings", Syntax: "text", Lines: messageLines(r.others)},
+		cli.Section{Title: "Records that are not in the files", Syntax: "text", Lines: r.unlisted()})
+}
+
+// messageLines gives each suggested command its own line.
+func messageLines(messages []string) (lines []string) {
+	for _, message := range messages {
+		lines = append(lines, prose.Lines(errtext.Reword(message))...)
+	}
+	return lines
 }

@@ -28,12 +28,12 @@ func TestReport(t *testing.T) {
 		"table": `update entry web (f:1:1)
   - hint: a
   + hint: b?# c
-  it needs the role security; no
-accepted: f:1:1: y [two]
-not in the files: intention allow from a to b (K, no owner)
+  this change needs the role security; no
+Accepted warning: f:1:1: y [two]
+Not in the files: intention allow from a to b (K, no owner)
 0 to create, 1 to update, 0 to delete, 0 unchanged
 `,
-		"markdown": `### Refused by '--strict': 0 to create, 1 to update, 0 to delete, 0 unchanged
+		"markdown": `### Rejected by '--strict': 0 to create, 1 to update, 0 to delete, 0 unchanged
 **Warnings that stop '--strict'**
 '''text
 of an older member
@@ -44,7 +44,7 @@ f:1:1: x [one]
 ! update entry web (f:1:1)
 -   hint: a
 +   hint: b?# c
-    it needs the role security; no
+    this change needs the role security; no
 '''
 **Warnings that the files accept**
 '''text
@@ -54,7 +54,7 @@ f:1:1: y [two]
 '''text
 f:1:1: z [three]
 '''
-**Records that the files do not have**
+**Records that are not in the files**
 '''text
 intention allow from a to b (K, no owner)
 '''

@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/backupkey"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/receipt"
 	"countersign.io/countersign/member/backups"
 )
@@ -59,7 +60,8 @@ have lost data in a restart refuses to save a backup.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if args[0] == "-" {
 				if f, ok := cmd.OutOrStdout().(*os.File); ok && isTerminal(f) {
-					return fmt.Errorf("%w: a backup is not for a terminal: name a file, or pipe it on",
+					return fmt.Errorf("%w: cannot write a backup to a terminal. Give a file name, or redirect the "+
+						"output",
 						identity.ErrInvalid)
 				}
 				h, err := a.receiveBackup(cmd, cmd.OutOrStdout())
@@ -93,6 +95,7 @@ have lost data in a restart refuses to save a backup.`,
 			}
 			a.confirmBackup(cmd, h)
 			r := backups.Report{File: args[0], Header: h}
+			a.confirm("Saved a backup to %s", r.File)
 			return a.out.Print(cmd.OutOrStdout(), r, func() cli.Table { return backupTable(r) })
 		},
 	}
@@ -114,7 +117,8 @@ func (a *admin) confirmBackup(cmd *cobra.Command, h backup.Header) {
 		return err
 	})
 	if err != nil {
-		warn(cmd, fmt.Sprintf("the backup is saved, but countersign check may still ask for one: %v", err))
+		warn(cmd, fmt.Sprintf("the backup was saved, but the member could not record that, so \"countersign check\" "+
+			"may still ask for a backup: %v", err))
 	}
 }
 
@@ -156,17 +160,20 @@ func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer) (backup.Header, e
 			p.at(total, size)
 		}
 		if total != size || size == 0 {
-			return fmt.Errorf("%w: the member sent %d bytes of a backup of %d", identity.ErrUnavailable, total, size)
+			return fmt.Errorf("%w: the backup is incomplete (received %d of %d bytes). Try again",
+				identity.ErrUnavailable, total, size)
 		}
 		keyInData = backupkey.InData(stream.Trailer())
 		return nil
 	})
 	if err == nil && !h.Confirmed {
-		fmt.Fprintln(cmd.ErrOrStderr(), "warning: no leader could be asked, so the backup may lack the newest changes")
+		fmt.Fprintln(cmd.ErrOrStderr(), "warning: the member could not reach a leader, so the backup may lack the "+
+			"latest changes")
 	}
 	if err == nil && keyInData {
-		warn(cmd, fmt.Sprintf("the only key that opens this backup, %s, is in the data_dir of member %s, and is lost "+
-			"with it: copy the key elsewhere now, or set backup.key there and save again", h.Key, h.Member))
+		warn(cmd, fmt.Sprintf("the only key that can decrypt this backup (%s) is in the data_dir of member %s. If "+
+			"that directory is lost, the backup cannot be restored. Copy the key elsewhere now, or set backup.key on "+
+			"that member and save a new backup", h.Key, h.Member))
 	}
 	return h, err
 }
@@ -210,8 +217,8 @@ is checked. With the key (--key, or backup.key in the configuration), verify the
 			return withFileName(args[0], backups.CheckRestorable(r.State.Authorities))
 		},
 	}
-	inspect.Flags().StringVar(&key, "key", "", "URI of the key that opens the backup, such as file:/media/key/kek")
-	inspect.Flags().StringVarP(&file, "config", "c", "", "configuration file whose backup.key opens the backup")
+	inspect.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, such as file:/media/key/kek")
+	inspect.Flags().StringVarP(&file, "config", "c", "", "configuration file whose backup.key decrypts the backup")
 	return inspect
 }
 
@@ -232,21 +239,21 @@ func withFileName(file string, err error) error {
 
 func backupTable(r backups.Report) cli.Table {
 	h := r.Header
-	t := cli.Table{Rows: [][]string{
+	t := cli.Table{Labels: true, Rows: [][]string{
 		{"file", r.File}, {"trust domain", h.TrustDomain},
-		{"made", h.CreatedAt.UTC().Format(time.RFC3339) + " by member " + h.Member + ", version " + h.Version},
-		{"state", fmt.Sprintf("%s, revision %d, level %d", bytesOf(h.Size), h.Revision, h.Level)},
+		{"saved", h.CreatedAt.UTC().Format(time.RFC3339) + " by member " + h.Member + ", version " + h.Version},
+		{"state", fmt.Sprintf("%s, revision %d, feature level %d", bytesOf(h.Size), h.Revision, h.Level)},
 		{
-			"confirmed",
+			"complete when saved",
 			map[bool]string{
-				true:  "yes: it lacks nothing that was acknowledged before",
-				false: "no: there was no leader, it may lack what was written last",
+				true:  "yes",
+				false: "unconfirmed (there was no leader, so the latest changes may be missing)",
 			}[h.Confirmed],
 		},
-		{"opens with", h.Key + " (keep a copy of it elsewhere)"},
+		{"decryption key", h.Key + " (keep a copy of it elsewhere)"},
 	}}
 	if r.State != nil {
-		t.Rows = append(t.Rows, []string{"verified", "every byte"})
+		t.Rows = append(t.Rows, []string{"verified", "yes, the whole backup"})
 		t.Rows = append(t.Rows, stateRows(r.State)...)
 	}
 	return t
@@ -265,26 +272,21 @@ func bytesOf(n int64) string {
 func stateRows(s *backups.StateReport) [][]string {
 	row := func(counts ...string) []string { return []string{"", strings.Join(counts, ", ")} }
 	rows := [][]string{
-		{"holds", fmt.Sprintf("revision %d, bundle sequence %d, level %d", s.Revision, s.Sequence, s.Level)},
-		row(counted(s.Entries, "entry"), counted(s.KubeClusters, "kube cluster"),
-			fmt.Sprintf("%s (%d banned)", counted(s.Agents, "agent"), s.Banned),
-			counted(s.JoinTokens, "join token"), counted(s.Intentions, "intention")),
-		row(counted(s.Authorities, "authority"), counted(s.Members, "member"), counted(s.SealTerms, "data key"),
-			counted(s.Foreign, "foreign bundle"), counted(s.Federations, "federation")),
+		{"contents", fmt.Sprintf("revision %d, bundle sequence %d, feature level %d", s.Revision, s.Sequence, s.Level)},
+		row(prose.Count(s.Entries, "entry", "entries"),
+			prose.Count(s.KubeClusters, "Kubernetes cluster", "Kubernetes clusters"),
+			fmt.Sprintf("%s (%d banned)", prose.Count(s.Agents, "agent", "agents"), s.Banned),
+			prose.Count(s.JoinTokens, "join token", "join tokens"),
+			prose.Count(s.Intentions, "intention", "intentions")),
+		row(prose.Count(s.Authorities, "authority", "authorities"),
+			prose.Count(s.Members, "member", "members"),
+			prose.Count(s.SealTerms, "data key", "data keys"),
+			prose.Count(s.Foreign, "federated bundle", "federated bundles"),
+			prose.Count(s.Federations, "federation", "federations")),
 	}
 	if s.Secrets+s.SecretPolicies > 0 {
-		rows = append(rows, row(counted(s.Secrets, "secret"), counted(s.SecretPolicies, "secret policy")))
+		rows = append(rows, row(prose.Count(s.Secrets, "secret", "secrets"),
+			prose.Count(s.SecretPolicies, "secret policy", "secret policies")))
 	}
 	return rows
-}
-
-// counted puts a number before a noun with a regular plural.
-func counted(n int, noun string) string {
-	if n == 1 {
-		return "1 " + noun
-	}
-	if stem, ok := strings.CutSuffix(noun, "y"); ok && !strings.HasSuffix(stem, "e") {
-		noun = stem + "ie"
-	}
-	return fmt.Sprintf("%d %ss", n, noun)
 }

@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 )
 
 const strictUsage = "if the change causes a warning, change nothing and exit with 1"
@@ -56,7 +57,7 @@ type whoChanges struct {
 	Named  []*adminv1.Warning `json:"named_warnings"`
 }
 
-const olderMember = "this member runs an older version, which does not say who gains and who loses"
+const olderMember = "this member runs an older version, which cannot report who gains or loses access"
 
 // change connects, has do make or preview one change, and prints the outcome with its effects.
 func (a *admin) change(cmd *cobra.Command, f changeFlags,
@@ -129,6 +130,6 @@ func (a *admin) printIfJSON(cmd *cobra.Command, value any) error {
 }
 
 func refusedByStrict(warnings int) error {
-	return fmt.Errorf("%w: --strict refuses a change with warnings (%d), so nothing was changed: "+
-		"if the change is meant, make it without --strict", identity.ErrPrecondition, warnings)
+	return fmt.Errorf("%w: nothing was changed, because --strict is set and the change causes %s. To make the change "+
+		"anyway, omit --strict", identity.ErrPrecondition, prose.Count(warnings, "warning", "warnings"))
 }

@@ -23,6 +23,8 @@ type admin struct {
 	timeout time.Duration
 	stale   bool
 	out     cli.Output
+
+	confirmation string // see confirm
 }
 
 // flags adds the common flags to a command group.
@@ -32,7 +34,7 @@ func (a *admin) flags(cmd *cobra.Command) {
 			", or that of countersign dev); with --member, the Workload API socket that gives you your SVID (default "+
 			"$SPIFFE_ENDPOINT_SOCKET, "+config.DefaultAgentSocket+")")
 	a.remoteFlags(cmd)
-	cmd.PersistentFlags().DurationVar(&a.timeout, "timeout", 15*time.Second, "how long a call may take")
+	cmd.PersistentFlags().DurationVar(&a.timeout, "timeout", 15*time.Second, "timeout for each request")
 	cmd.PersistentFlags().BoolVar(&a.stale, "stale", false,
 		"read this member's local state without asking the leader; it may be out of date")
 	a.out.Flag(cmd)
@@ -120,10 +122,10 @@ func (a *admin) remoteFlags(cmd *cobra.Command) {
 	f.StringSliceVar(&a.target.Members, "member", nil,
 		"host:port of a remote member, called with an admin SVID (repeatable: the first that answers is used; "+
 			"default $COUNTERSIGN_MEMBER, or the admin socket)")
-	f.StringVar(&a.target.SVID, "svid", "", "with --member: folder with svid.pem, key.pem and bundle.pem, "+
+	f.StringVar(&a.target.SVID, "svid", "", "with --member: directory with svid.pem, key.pem and bundle.pem, "+
 		"or the certificate's file (default the Workload API)")
 	f.StringVar(&a.target.Key, "svid-key", "", "with --svid FILE: its private key, PEM (0600)")
 	f.StringVar(&a.target.Bundle, "svid-bundle", "", "with --svid FILE: the trust bundle, PEM")
 	f.StringVar(&a.target.As, "as", "",
-		"with --member: which of your SPIFFE IDs, if the Workload API gives several (default the first)")
+		"with --member: the SPIFFE ID to use, if the Workload API gives you several (default the first)")
 }

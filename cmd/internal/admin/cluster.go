@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -70,8 +71,8 @@ The exit code is 0 if the cluster is healthy, 1 if there is a problem, and 5 if 
 		Use: "remove NAME", Short: "Remove a member permanently", Args: cobra.ExactArgs(1),
 		ValidArgsFunction: a.completeMembers,
 		Annotations:       map[string]string{cli.Warns: "true"},
-		Long: `Remove a member permanently. To rejoin, it needs an empty data_dir and a new join token. The command refuses if fewer
-than a majority of the remaining members would be up.
+		Long: `Remove a member permanently. To rejoin, it needs an empty data_dir and a new join token. The command
+fails if fewer than a majority of the remaining members would be up.
 
 Anyone with the removed member's disk and key encryption key can still decrypt the CA's keys: see docs/OPERATIONS.md.`,
 		Example: "  countersign cluster remove ca-3 --dry-run\n  countersign cluster remove ca-3",
@@ -83,11 +84,7 @@ Anyone with the removed member's disk and key encryption key can still decrypt t
 					})
 			}
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
-				if _, err := c.RemoveMember(ctx, &adminv1.NameRequest{Name: args[0]}); err != nil {
-					return err
-				}
-				_, err := fmt.Fprintf(cmd.ErrOrStderr(), "%s is no member any more: stop it, and empty its data_dir\n",
-					args[0])
+				_, err := c.RemoveMember(ctx, &adminv1.NameRequest{Name: args[0]})
 				return err
 			})
 		},
@@ -101,6 +98,7 @@ stop it.`,
 		Example: "  countersign cluster transfer-leader\n  countersign cluster transfer-leader ca-2",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
+				a.confirm("Transferred leadership to %s", cmp.Or(strings.Join(args, ""), "another member"))
 				_, err := c.TransferLeader(ctx, &adminv1.NameRequest{Name: strings.Join(args, "")})
 				return err
 			})
@@ -111,30 +109,33 @@ stop it.`,
 }
 
 func finishUpgradeCommand(a *admin) *cobra.Command {
-	return &cobra.Command{
+	cmd := &cobra.Command{
 		Use: "finish-upgrade", Short: "Turn on the new release's features, which rules out a rollback",
 		Args: cobra.NoArgs,
-		Long: `Raise the cluster to the level of the members' release, which turns on its new features. This cannot be undone: the
-earlier release then refuses the members' data. The command refuses while a member is down or runs an older release.
+		Long: `Raise the cluster's feature level to that of the members' release, which turns on its new features.
+This cannot be undone, because the earlier release can no longer open the members' data. The command fails while a
+member is down or runs an older release.
 
-You need it only if a member has cluster.hold_level. That setting can stay, and then holds the next upgrade too.`,
-		Example: "  countersign cluster finish-upgrade",
+You need this command only if a member has cluster.hold_level. If you keep that setting, it holds the next upgrade
+too.`,
+		Example: "  countersign cluster finish-upgrade --dry-run\n  countersign cluster finish-upgrade",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				res, err := adminv1.NewUpgradesClient(conn).FinishUpgrade(ctx, &adminv1.FinishUpgradeRequest{})
 				if err != nil {
 					return err
 				}
-				said := fmt.Sprintf("the cluster has moved from level %d to level %d", res.PreviousLevel, res.Level)
+				a.confirm("Raised the cluster's feature level from %d to %d. Older releases can no longer "+
+					"join", res.PreviousLevel, res.Level)
 				if res.PreviousLevel == res.Level {
-					said = fmt.Sprintf("the cluster is at level %d already", res.Level)
+					a.confirm("The cluster is already at feature level %d", res.Level)
 				}
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
-					return cli.Table{Rows: [][]string{{said}}}
-				})
+				return a.printIfJSON(cmd, res)
 			})
 		},
 	}
+	a.addDryRun(cmd)
+	return cmd
 }
 
 func confirmTimeCommand(a *admin) *cobra.Command {
@@ -145,8 +146,9 @@ func confirmTimeCommand(a *admin) *cobra.Command {
 machine, whose clock may be wrong.
 
 Members compare their clocks before steps that depend only on the time, such as removing an expired authority. A single
-member cannot do that, so it suspends those steps after a clock jump or several days of downtime, and countersign status
-reports it. This command resumes them if the member's clock matches DATE. If it does not, correct the clock first.`,
+member cannot do that, so it suspends those steps after a clock jump or several days of downtime, and "countersign
+status" reports it. This command resumes them if the member's clock matches DATE. If it does not, correct the clock
+first.`,
 		Example: "  countersign cluster confirm-time 2026-11-23",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
@@ -155,8 +157,8 @@ reports it. This command resumes them if the member's clock matches DATE. If it 
 				if err != nil {
 					return err
 				}
-				_, err = fmt.Fprintf(cmd.ErrOrStderr(), "the member goes by its clock: %s\n", timeCell(res.Now))
-				return err
+				a.confirm("Confirmed the date. The member trusts its clock, which shows %s", timeCell(res.Now))
+				return nil
 			})
 		},
 	}
@@ -179,15 +181,15 @@ func clusterHealth(s *adminv1.ClusterStatusResponse) error {
 	}
 	var why []string
 	if s.LeaderId == "" {
-		why = append(why, "no member leads among those that this one reaches: "+
-			"nothing can be changed here until it is connected to a majority")
+		why = append(why, "this member cannot reach a leader, so it cannot make changes until it is connected to a "+
+			"majority of the members")
 	}
 	for _, m := range s.Members {
 		if !m.Healthy {
 			why = append(why, m.Id+": "+m.UnhealthyBecause)
 		}
 	}
-	return errors.New("the cluster is not well: " + oneLine(strings.Join(why, "; ")))
+	return errors.New("the cluster is unhealthy: " + oneLine(strings.Join(why, "; ")))
 }
 
 func clusterTable(s *adminv1.ClusterStatusResponse) cli.Table {
@@ -195,9 +197,10 @@ func clusterTable(s *adminv1.ClusterStatusResponse) cli.Table {
 	if !s.Healthy {
 		healthy = "no"
 	}
-	t := cli.Table{Rows: [][]string{
+	t := cli.Table{Labels: true, Rows: [][]string{
 		{"trust domain", s.TrustDomain}, {"leader", orDash(s.LeaderId)}, {"healthy", healthy},
-		{"members that may fail", strconv.Itoa(int(s.FailureTolerance))}, {"level", strconv.Itoa(int(s.Level))},
+		{"member failures tolerated", strconv.Itoa(int(s.FailureTolerance))},
+		{"feature level", strconv.Itoa(int(s.Level))},
 	}}
 	var holders []string
 	for _, m := range s.Members {
@@ -207,7 +210,9 @@ func clusterTable(s *adminv1.ClusterStatusResponse) cli.Table {
 	}
 	if len(holders) > 0 {
 		t.Rows = append(t.Rows,
-			[]string{"held by", strings.Join(holders, ", ") + ", until countersign cluster finish-upgrade"})
+			[]string{"upgrade held by",
+				strings.Join(holders, ", ") + ". To finish the upgrade, which rules out a rollback, " +
+					"run: `countersign cluster finish-upgrade`"})
 	}
 	return t
 }

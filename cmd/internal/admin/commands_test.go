@@ -61,18 +61,19 @@ func TestCommands(t *testing.T) {
 		}
 		usage := func(why string, args ...string) {
 			if code, out, errOut := command(args...); code != cli.ExitUsage || !strings.Contains(errOut, why) ||
-				out != "" || strings.Count(errOut, "\n") != 1 {
+				out != "" || strings.Count(errOut, "\n") != 2 {
 				t.Errorf("%v: exit code %d: %s%s", args, code, out, errOut)
 			}
 		}
-		usage("see "+path+" --help", with("--no-such-flag")...)
+		usage("run:\n  "+path+" --help", with("--no-such-flag")...)
 		if c.HasSubCommands() {
-			usage(`unknown command "bogus": see `+path+" --help", with("bogus")...)
+			usage("unknown command \"bogus\". For help, run:\n  "+path+" --help", with("bogus")...)
 		} else {
-			usage("see "+path+" --help", with(strings.Fields("these are too many words even for a search")...)...)
+			usage("run:\n  "+path+" --help",
+				with(strings.Fields("these are too many words even for a search")...)...)
 		}
 		if f := c.Flags().Lookup("output"); f != nil || c.InheritedFlags().Lookup("output") != nil {
-			usage("want table, wide, name, json or yaml", with("-o", "xml")...)
+			usage("expected table, wide, name, json or yaml", with("-o", "xml")...)
 		}
 	})
 	if n < 20 {

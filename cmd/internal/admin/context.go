@@ -29,14 +29,16 @@ func contextCommand() *cobra.Command {
 			return contexts.Unset()
 		},
 	}, &cobra.Command{
-		Use: "delete NAME", Short: "Forget a context and its session", Args: cobra.ExactArgs(1),
+		Use: "delete NAME", Short: "Delete a context and its session from this machine", Args: cobra.ExactArgs(1),
 		Example: "  countersign context delete prod", ValidArgsFunction: completeContexts,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := contexts.Delete(args[0]); err != nil {
 				return err
 			}
 			if current, _ := contexts.Current(); current == args[0] {
-				warn(cmd, "it is still selected, so commands fail until countersign context use NAME or context unset")
+				warn(cmd, "the deleted context is still selected, so commands will fail. Select another with "+
+					"\"countersign context use NAME\". Or, to use the member on this machine, run: `countersign "+
+					"context unset`")
 			}
 			return nil
 		},
@@ -59,7 +61,8 @@ func useContext(cmd *cobra.Command, name string) error {
 		variable = client.ContextVariable
 	}
 	if variable != "" {
-		warn(cmd, "$"+variable+" overrides the selected context in this shell: unset it, or give --context "+name)
+		warn(cmd, "$"+variable+" overrides the selected context in this shell. Unset the variable, or give "+
+			"--context "+name)
 	}
 	return nil
 }

@@ -12,15 +12,17 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errtext"
 )
 
 // databaseCommand returns the group.
 func databaseCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "database", Short: "Give workloads logins in PostgreSQL, MariaDB and MySQL",
-		Long: `Give workloads logins in SQL databases. A workload that may read the secret database/NAME gets a
-login of its own. Its agent extends the login up to --max-ttl, and replaces it in the last third of that time. The login
-ends when it expires, when the policies no longer allow it, or when the workload's identity ends.`,
+		Use: "database", Short: "Give workloads logins in PostgreSQL, MariaDB and MySQL (preview)",
+		Long: `Give workloads logins in SQL databases.
+A workload that may read the secret database/NAME gets its own login. Its agent extends the login up to --max-ttl, and
+replaces it in the last third of that time. The login is revoked when it expires, when the policies no longer allow it,
+or when the workload loses its identity.`,
 	}
 	a.flags(cmd)
 	cmd.AddCommand(a.databaseAdd(), a.databaseList(), a.databaseRotate(), a.databaseLeases(), a.databaseResume(),
@@ -89,11 +91,12 @@ func (a *admin) databaseList() *cobra.Command {
 
 func (a *admin) databaseRotate() *cobra.Command {
 	return &cobra.Command{
-		Use: "rotate NAME", Short: "Replace the broker's own password", Args: cobra.ExactArgs(1),
+		Use: "rotate NAME", Short: "Replace the management account's password", Args: cobra.ExactArgs(1),
 		Annotations: map[string]string{cli.Warns: "true", noDryRun: "true"},
-		Long: `Replace the broker's own password by a random one that nobody is shown. The workloads' logins stay.
-If the server refuses the change, the old password stays. If the outcome is unknown, both passwords are kept and tried
-until the next rotation or "database add --replace". A broker that another database also uses is not rotated.
+		Long: `Replace the management account's password with a random one that nobody is shown. The workloads' logins
+stay. If the server refuses the change, the old password stays. If the outcome is unknown, both passwords are kept and
+tried until the next rotation or "database add --replace". A management account that another database also uses is not
+rotated.
 
 Earlier backups hold the earlier password. After restoring one, set a password in the database and give it to
 "database add --replace".`,
@@ -112,27 +115,28 @@ func (a *admin) databaseResume() *cobra.Command {
 		Use: "resume NAME", Short: "Let a restored cluster use a database again", Args: cobra.ExactArgs(1),
 		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Let a restored cluster use a database again. Until then it does not create or drop logins there, or
-rotate the broker's password.
+rotate the management account's password.
 
-Resume only once the original cluster has stopped for good, because this one then ends that cluster's logins.
+Resume only once the original cluster has stopped for good, because this one then revokes that cluster's logins.
 
-Logins that were made after the backup have no lease here. The command warns of them, and --end-unknown ends them.
-It can be repeated at any time.`,
+Logins that were made after the backup have no lease here. The command warns about them, and --end-unknown revokes
+them. The command can be repeated at any time.`,
 		Example: "  countersign database resume shop", ValidArgsFunction: a.completeDatabases,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.showDatabase(cmd, func(ctx context.Context, c adminv1.DatabasesClient) (*adminv1.Database, error) {
 				d, err := c.ResumeDatabase(ctx, &adminv1.DatabaseRequest{Name: args[0], EndUnknown: endUnknown})
 				// A member that knows the option always says how many logins it ends.
 				if err == nil && endUnknown && len(d.Warnings) == 0 {
-					return nil, fmt.Errorf("%w: the database is resumed, but its unknown logins may still work: "+
-						"this member is too old for --end-unknown; upgrade it and repeat", identity.ErrPrecondition)
+					return nil, fmt.Errorf("%w: the database was resumed, but logins created after the backup may "+
+						"still work, because this member is too old to support --end-unknown. Upgrade the member, "+
+						"and run the command again", identity.ErrPrecondition)
 				}
 				return d, err
 			})
 		},
 	}
 	cmd.Flags().BoolVar(&endUnknown, "end-unknown", false,
-		"end the group's logins that have no lease here, including those of any other cluster")
+		"revoke the group's logins that this cluster has no lease for, including those of any other cluster")
 	return cmd
 }
 
@@ -142,8 +146,8 @@ func (a *admin) databaseDelete() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "delete NAME", Short: "Revoke all logins of a database, and delete its settings",
 		Args: cobra.ExactArgs(1),
-		Long: `End all logins of a database, and then forget its settings and the broker's password.
-"database list" shows it as deleting until its last login is dropped. Its data and the broker's user stay.`,
+		Long: `Revoke all logins of a database, and then delete its settings and the management account's password.
+"database list" shows it as deleting until its last login is dropped. Its data and the management account are kept.`,
 		Example: "  countersign database delete shop --confirm shop", ValidArgsFunction: a.completeDatabases,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := confirmed("database", args[0], confirm, cmd.InOrStdin(), cmd.ErrOrStderr()); err != nil {
@@ -151,14 +155,19 @@ func (a *admin) databaseDelete() *cobra.Command {
 			}
 			return a.showDatabase(cmd, func(ctx context.Context, c adminv1.DatabasesClient) (*adminv1.Database, error) {
 				d, err := c.DeleteDatabase(ctx, &adminv1.DeleteDatabaseRequest{Name: args[0], Abandon: abandon})
+				if abandon {
+					a.confirm("Deleted the settings of database %s, without revoking its logins", args[0])
+				}
 				if abandon && d.GetLeases() > 0 {
-					fmt.Fprintf(cmd.ErrOrStderr(), "Logins left in the database, named cs_...: %d\n", d.Leases)
+					fmt.Fprintf(cmd.ErrOrStderr(), "Logins left in the database (their names start with cs_): %d\n",
+						d.Leases)
 				}
 				return d, err
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&abandon, "abandon", false, "forget it at once and leave its logins: for a server that is gone")
+	cmd.Flags().BoolVar(&abandon, "abandon", false, "delete the settings at once without revoking the logins, for a "+
+		"server that no longer exists")
 	cmd.Flags().StringVar(&confirm, "confirm", "", "the database's `name`, instead of typing it at the prompt")
 	return cmd
 }
@@ -193,7 +202,7 @@ func leaseTable(all []*adminv1.Lease) cli.Table {
 	for _, l := range all {
 		t.Rows = append(t.Rows, []string{
 			l.Database, l.Username, l.SpiffeId, timeCell(l.ExpiresAt), l.State, orDash(l.Reason),
-			orDash(l.Trouble),
+			orDash(errtext.Reword(l.Trouble)),
 		})
 	}
 	return t

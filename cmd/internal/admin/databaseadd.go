@@ -26,7 +26,7 @@ func (a *admin) databaseAdd() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "add NAME", Short: "Test and store the settings of a database", Args: cobra.ExactArgs(1),
 		Long: `Test and store the settings of a database. It needs a group role, whose privileges the issued logins get,
-and a user (the broker) that Countersign connects as to create them.
+and a user (the management account) that Countersign connects as to create them.
 The address must be the server's, not a connection pool's. In PostgreSQL:
 
   CREATE ROLE shop_app NOLOGIN;  -- and grant it what the workloads need
@@ -47,15 +47,15 @@ Triggers, views, routines and events run as their DEFINER, which by default is t
 login expires, it stays as a locked account. They stop working when its access is withdrawn, so prefer
 CREATE DEFINER=CURRENT_ROLE TRIGGER ... in MariaDB, and a permanent account in MySQL.
 
-The command makes a login, connects with it and drops it.
-Then "database rotate" makes the password one that nobody knows, and a policy on database/NAME says who gets logins.`,
+As a test, the command creates a login, connects with it and drops it. Afterwards, use "database rotate" to replace the
+password with one that nobody knows, and set a policy on database/NAME to choose who gets logins.`,
 		Example: `  countersign database add shop --engine postgresql --address db.example.org:5432 --database shop \
     --user countersign --group shop_app --ca-file db-ca.pem --password-file password --max-ttl 720h
   countersign secret policy set database/shop --id 'spiffe://example.org/ns/shop/*' --can read`,
 		ValidArgsFunction: a.completeDatabases,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if ttl < time.Second {
-				return fmt.Errorf("%w: --ttl is %v: give a duration such as 1h", identity.ErrInvalid, ttl)
+				return fmt.Errorf("%w: --ttl %v is too short. Give a duration such as 1h", identity.ErrInvalid, ttl)
 			}
 			d.Name, d.TtlSeconds = args[0], int64(ttl/time.Second)
 			if d.MaxTtlSeconds, err = maxTTLSeconds(maxTTL); err != nil {
@@ -87,9 +87,10 @@ Then "database rotate" makes the password one that nobody knows, and a policy on
 	f.StringVar(&d.Engine, "engine", dbcreds.PostgreSQL, "postgresql, mariadb or mysql")
 	f.StringVar(&d.Address, "address", "", "the server's `HOST:PORT`, for members and workloads")
 	f.StringVar(&d.Database, "database", "", "the database's `name` on the server")
-	f.StringVar(&d.User, "user", "", "the broker's user `name`")
+	f.StringVar(&d.User, "user", "", "the management account's user `name`")
 	f.StringVar(&d.Group, "group", "", "the `role` whose rights the logins have")
-	f.StringVar(&passwordFile, "password-file", "-", "the `file` with the broker's password; - is standard input")
+	f.StringVar(&passwordFile, "password-file", "-",
+		"the `file` with the management account's password; - is standard input")
 	f.StringVar(&caFile, "ca-file", "", "the `file` with the server's CAs (default: the members' system roots)")
 	f.BoolVar(&d.NoTls, "no-tls", false, "connect without TLS, so that the network can read and change everything")
 	f.DurationVar(&ttl, "ttl", time.Hour, "how long a login lasts unless it is extended")
@@ -106,11 +107,11 @@ Then "database rotate" makes the password one that nobody knows, and a policy on
 	return cmd
 }
 
-const maxTTLUsage = "the age up to which a login is extended while its holder is allowed; 0 stands for --ttl"
+const maxTTLUsage = "the maximum lifetime of a login, including extensions; 0 means the same as --ttl"
 
 func maxTTLSeconds(d time.Duration) (int64, error) {
 	if d != 0 && d < time.Second {
-		return 0, fmt.Errorf("%w: --max-ttl is %v: give a duration such as 720h", identity.ErrInvalid, d)
+		return 0, fmt.Errorf("%w: --max-ttl %v is too short. Give a duration such as 720h", identity.ErrInvalid, d)
 	}
 	return int64(d / time.Second), nil
 }
@@ -124,9 +125,9 @@ func (a *admin) databaseUpdate() *cobra.Command {
 	req := &adminv1.AddDatabaseRequest{Database: d}
 	cmd := &cobra.Command{
 		Use: "update NAME", Short: "Change some settings of a database", Args: cobra.ExactArgs(1),
-		Long: `Test and store the settings that you name. The others and the broker's password stay, and existing logins
-keep their expiry and limits. --ttl and --max-ttl apply to their next extension. After a change of --address,
---ca-file, --no-tls or --connections, they are replaced within --ttl instead of being extended.
+		Long: `Test and store the settings that you name. The others and the management account's password stay, and
+existing logins keep their expiry and limits. --ttl and --max-ttl apply to their next extension. After a change of
+--address, --ca-file, --no-tls or --connections, they are replaced within --ttl instead of being extended.
 
 A change of --address, --ca-file or --no-tls needs --password-file, because the stored password is used only with the
 server that it was given for. If it has been rotated, set a new one in the database first.`,
@@ -143,10 +144,11 @@ server that it was given for. If it has been rotated, set a new one in the datab
 				}
 			}
 			if len(req.Update) == 0 {
-				return fmt.Errorf("%w: name a setting to change, such as --ttl 2h", identity.ErrInvalid)
+				return fmt.Errorf("%w: nothing to update. Give a setting to change, such as --ttl 2h",
+					identity.ErrInvalid)
 			}
 			if cmd.Flags().Changed("ttl") && ttl < time.Second {
-				return fmt.Errorf("%w: --ttl is %v: give a duration such as 1h", identity.ErrInvalid, ttl)
+				return fmt.Errorf("%w: --ttl %v is too short. Give a duration such as 1h", identity.ErrInvalid, ttl)
 			}
 			d.Name, d.TtlSeconds = args[0], int64(ttl/time.Second)
 			if d.MaxTtlSeconds, err = maxTTLSeconds(maxTTL); err != nil {
@@ -169,7 +171,8 @@ server that it was given for. If it has been rotated, set a new one in the datab
 	f.StringVar(&d.Address, "address", "", "the server's `HOST:PORT`, for members and workloads")
 	f.StringVar(&d.Database, "database", "", "the database's `name` on the server")
 	f.StringVar(&d.Group, "group", "", "the `role` whose rights the logins have")
-	f.StringVar(&passwordFile, "password-file", "", "the `file` with the broker's new password; - is standard input")
+	f.StringVar(&passwordFile, "password-file", "",
+		"the `file` with the management account's new password; - is standard input")
 	f.StringVar(&caFile, "ca-file", "", "the `file` with the server's CAs; empty for the members' system roots")
 	f.BoolVar(&d.NoTls, "no-tls", false, "connect without TLS; --no-tls=false turns TLS on")
 	f.DurationVar(&ttl, "ttl", 0, "how long a login lasts unless it is extended")
@@ -191,7 +194,8 @@ func readDatabaseCA(path string) (string, error) {
 	case err != nil:
 		return "", err
 	case bytes.Contains(ca, []byte("PRIVATE KEY")):
-		return "", fmt.Errorf("%w: --ca-file: the CA must be certificates in PEM, without a key", identity.ErrInvalid)
+		return "", fmt.Errorf("%w: --ca-file contains a private key. The file must contain only PEM certificates",
+			identity.ErrInvalid)
 	case len(ca) <= dbcreds.MaxCA: // Target.Check refuses a longer one
 		if ca, err = certfile.Portable(ca); err != nil {
 			return "", fmt.Errorf("%w: --ca-file: %v", identity.ErrInvalid, err)
@@ -206,7 +210,8 @@ func readPassword(path string, stdin io.Reader) (raw []byte, err error) {
 	case path != "-":
 		raw, err = readFlagFile("--password-file", path, dbcreds.MaxPassword+2)
 	case isTerminal(stdin):
-		err = fmt.Errorf("%w: pipe the broker's password in, or give --password-file", identity.ErrInvalid)
+		err = fmt.Errorf("%w: the password of the database's management account is required. Pipe it to standard "+
+			"input, or give --password-file", identity.ErrInvalid)
 	default:
 		raw, err = io.ReadAll(io.LimitReader(stdin, dbcreds.MaxPassword+3))
 	}
@@ -229,7 +234,7 @@ func readPassword(path string, stdin io.Reader) (raw []byte, err error) {
 func readFlagFile(flag, path string, limit int64) ([]byte, error) {
 	f, err := os.Open(path)
 	if failed, ok := errors.AsType[*os.PathError](err); ok {
-		return nil, fmt.Errorf("opening the file of %s: %w", flag, failed.Err)
+		return nil, fmt.Errorf("cannot open the file given with %s: %w", flag, failed.Err)
 	}
 	defer f.Close()
 	return io.ReadAll(io.LimitReader(f, limit+1))

@@ -28,8 +28,8 @@ func debugCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "debug --write FILE", Short: "Save a member's profiles, metrics and settings for a bug report",
 		Args: cobra.NoArgs,
-		Long: `Profile the member that is asked, also if it has no leader, and save one .tar.gz. A remote admin needs the role operator
-without a scope. For an agent or a proxy, use countersign-agent debug.
+		Long: `Profile the member that you connect to, even if it has no leader, and save one .tar.gz. A remote admin
+needs the role operator without a scope. For an agent or a proxy, use countersign-agent debug.
 
 ` + cli.DebugHelp,
 		Example: `  countersign debug --duration 30s --write debug.tar.gz
@@ -101,8 +101,8 @@ func (a *admin) debugMember(cmd *cobra.Command, d *cli.Debug, add cli.AddPart) e
 // checkOutlasts refuses a capture that the expiry of the caller's SVID would cut off before the CPU profile.
 func checkOutlasts(expires time.Time, d time.Duration) error {
 	if left := time.Until(expires); !expires.IsZero() && left <= d {
-		return fmt.Errorf("%w: your SVID expires in %v, before the capture would end: shorten --duration, "+
-			"renew the SVID, or run the command on the member's machine",
+		return fmt.Errorf("%w: your SVID expires in %v, before profiling would finish. Shorten --duration, renew the "+
+			"SVID, or run the command on the member's machine",
 			identity.ErrPrecondition, left.Truncate(time.Second))
 	}
 	return nil

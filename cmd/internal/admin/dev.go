@@ -22,9 +22,9 @@ func devCommand() *cobra.Command {
 	d := &dev.Domain{}
 	cmd := &cobra.Command{
 		Use: "dev", Short: "Run a member and an agent in one process, for development", Args: cobra.NoArgs,
-		Long: `Run a whole trust domain in one process: one member, one agent, everything in one folder, and an entry that gives every
-process of yours an identity. It is for development only: there is no redundancy, and all your processes
-share that identity. If a default port is taken, it uses a free one.`,
+		Long: `Run a whole trust domain in one process: one member, one agent, everything in one directory, and an
+entry that gives every process of yours an identity. It is for development only: there is no redundancy, and all your
+processes share that identity. If a default port is taken, it uses a free one.`,
 		Example: `  countersign dev
   countersign-agent fetch x509            # in another terminal
   countersign entry create -s unix:path:/usr/bin/curl -s agent:kind:join_token --id spiffe://dev.test/curl`,
@@ -38,11 +38,11 @@ share that identity. If a default port is taken, it uses a free one.`,
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&d.Dir, "data", "", "folder for everything (default ~/.countersign/dev)")
+	f.StringVar(&d.Dir, "data", "", "directory for all data (default ~/.countersign/dev)")
 	f.StringVar(&d.TrustDomain, "trust-domain", "dev.test", "trust domain")
 	f.StringVar(&d.Listen, "listen", "127.0.0.1:18443", "TLS port of the member")
-	f.StringVar(&d.Health, "health", "127.0.0.1:18080", "/live and /ready of the member")
-	f.StringVar(&d.AgentHealth, "agent-health", "127.0.0.1:18081", "/live and /ready of the agent")
+	f.StringVar(&d.Health, "health", "127.0.0.1:18080", "address of the member's /live and /ready")
+	f.StringVar(&d.AgentHealth, "agent-health", "127.0.0.1:18081", "address of the agent's /live and /ready")
 	f.StringVar(&d.LogLevel, "log", "error", "debug, info, warn or error")
 	return cmd
 }

@@ -38,7 +38,7 @@ func (a *admin) printPreview(cmd *cobra.Command, res *adminv1.PreviewResponse, e
 }
 
 func previewTable(res *adminv1.PreviewResponse) cli.Table {
-	t := cli.Table{Names: []string{}}
+	t := cli.Table{Names: []string{}, Messages: true}
 	for _, e := range res.Effects {
 		t.Rows = append(t.Rows, []string{e})
 	}
@@ -47,18 +47,24 @@ func previewTable(res *adminv1.PreviewResponse) cli.Table {
 }
 
 // nothingChanged is the last line of a dry run.
-const nothingChanged = "nothing was changed (--dry-run)"
+const nothingChanged = "Nothing was changed (--dry-run)"
 
 // dryRun adds the flag to a command that makes its own preview.
 func dryRun(cmd *cobra.Command) *bool {
-	return cmd.Flags().Bool("dry-run", false, "check it, say what it would do, and change nothing")
+	return cmd.Flags().Bool("dry-run", false, "show what the command would do, and change nothing")
+}
+
+func isDryRun(cmd *cobra.Command) bool {
+	dry, _ := cmd.Flags().GetBool("dry-run") // false without the flag
+	return dry
 }
 
 // noDryRun is the annotation of a command whose effect a member cannot tell beforehand.
 const noDryRun = "no-dry-run"
 
-// addDryRun gives --dry-run to a command that changes something with one call.
-func (a *admin) addDryRun(cmd *cobra.Command) {
+// addDryRun gives --dry-run to a command that changes something with one call. Each function in more may add to the
+// member's preview.
+func (a *admin) addDryRun(cmd *cobra.Command, more ...func(*cobra.Command, []string, *adminv1.PreviewResponse)) {
 	dry, run := dryRun(cmd), cmd.RunE
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if !*dry {
@@ -70,9 +76,14 @@ func (a *admin) addDryRun(cmd *cobra.Command) {
 			}
 		}
 		var trial client.Trial
-		cmd.SetContext(trial.Begin(cmd.Context()))
+		ctx := cmd.Context()
+		cmd.SetContext(trial.Begin(ctx))
 		if err := run(cmd, args); trial.Preview == nil {
 			return err
+		}
+		cmd.SetContext(ctx)
+		for _, add := range more {
+			add(cmd, args, trial.Preview)
 		}
 		return a.printPreview(cmd, trial.Preview, nil)
 	}

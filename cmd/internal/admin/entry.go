@@ -56,7 +56,8 @@ func (f *entryFlags) add(a *admin, cmd *cobra.Command) {
 	p.DurationVar(&f.jwt, "jwt-ttl", 0, "lifetime of JWT-SVIDs (default the trust domain's)")
 	p.StringArrayVar(&f.e.JwtClaims, "jwt-claim", nil,
 		"`NAME=VALUE`, a further claim of JWT-SVIDs; needs the role security (repeatable; '' removes all)")
-	p.BoolVar(&f.e.JwtUnique, "jwt-unique", false, "give each JWT-SVID a jti; agents then cache none")
+	p.BoolVar(&f.e.JwtUnique, "jwt-unique", false, "give each JWT-SVID a unique jti claim, which turns off caching "+
+		"in agents")
 	p.StringSliceVar(&f.e.DnsNames, "dns", nil, "DNS name in the certificate, or a template (repeatable)")
 	p.StringVar(&f.e.CommonName, "common-name", "", "common name in the certificate, or a template (default: none)")
 	p.StringSliceVar(&f.e.IpAddresses, "ip", nil, "IP address in the certificate (repeatable)")
@@ -64,16 +65,16 @@ func (f *entryFlags) add(a *admin, cmd *cobra.Command) {
 		"accept that a workload's owner can choose the common name, or obtain the addresses (docs/TRUST.md)")
 	p.StringVar(&f.e.Hint, "hint", "", "a hint for workloads with several identities")
 	p.StringSliceVar(&f.e.FederatesWith, "federates-with", nil,
-		"foreign trust domain whose bundle the workload gets (repeatable)")
+		"federated trust domain whose bundle the workload gets (repeatable)")
 	p.StringVar(&f.e.KeepDefault, "keep-default", "",
 		"first or last: pods also keep their default ID, in this position (default: this entry replaces it)")
 	p.StringVar(&f.e.AdminRole, "admin-role", "",
 		"the identity may administer the cluster as reader, on-call, operator or security (docs/ADMIN.md)")
 	a.scopeFlag(cmd, "admin-scope",
-		"limit that role, reader or operator, to this scope (default: the whole trust domain)")
+		"limit the admin role (reader or operator) to this scope instead of the whole trust domain (preview)")
 	p.BoolVar(&f.e.Admin, "admin", false, "the same as --admin-role security")
 	p.BoolVar(&f.e.Downstream, "downstream", false,
-		"the identity is a downstream CA cluster, which may request an intermediate CA certificate")
+		"the identity is a downstream CA cluster, which may request an intermediate CA certificate (preview)")
 	p.DurationVar(&f.after, "expires-in", 0, "the entry expires after this time")
 	_ = cmd.RegisterFlagCompletionFunc("admin-role",
 		cobra.FixedCompletions([]string{"reader", "on-call", "operator", "security"},
@@ -125,7 +126,9 @@ func entryCreate(a *admin) *cobra.Command {
 				if *f.change.dry {
 					return previewed(adminv1.NewPreviewClient(conn).CreateEntry(ctx, f.e))
 				}
-				return entryOutcome(c.CreateEntry(ctx, f.e))
+				e, err := c.CreateEntry(ctx, f.e)
+				a.confirm("Created entry %s (%s)", e.GetId(), e.GetSpiffeId())
+				return entryOutcome(e, err)
 			})
 		},
 	}
@@ -180,6 +183,7 @@ the other selectors.`,
 				if *f.change.dry {
 					return previewed(adminv1.NewPreviewClient(conn).UpdateEntry(ctx, e))
 				}
+				a.confirm("Updated entry %s (%s)", e.Id, e.SpiffeId)
 				// The request carries e.Revision, so that the update fails instead of overwriting a concurrent change.
 				return entryOutcome(c.UpdateEntry(ctx, e))
 			})
@@ -208,10 +212,10 @@ func checkSelectorEdits(cmd *cobra.Command, add, remove []string) error {
 		switch {
 		case !cmd.Flags().Changed(flag):
 		case cmd.Flags().Changed("selector"):
-			return fmt.Errorf("%w: --selector replaces all selectors: leave it out to use --%s",
+			return fmt.Errorf("%w: --selector replaces all selectors, so it cannot be combined with --%s",
 				identity.ErrInvalid, flag)
 		case len(values) == 0:
-			return fmt.Errorf("%w: --%s is empty: want type:name:value", identity.ErrInvalid, flag)
+			return fmt.Errorf("%w: --%s is empty (expected type:name:value)", identity.ErrInvalid, flag)
 		}
 	}
 	if i := slices.IndexFunc(add, func(s string) bool { return slices.Contains(remove, s) }); i >= 0 {
@@ -223,7 +227,7 @@ func checkSelectorEdits(cmd *cobra.Command, add, remove []string) error {
 func editSelectors(e *adminv1.Entry, add, remove []string) error {
 	for _, s := range remove {
 		if !slices.Contains(e.Selectors, s) {
-			return fmt.Errorf("%w: entry %s has no selector %q to remove: it has %s",
+			return fmt.Errorf("%w: entry %s has no selector %q to remove. Its selectors are %s",
 				identity.ErrInvalid, e.Id, s, strings.Join(e.Selectors, " "))
 		}
 	}
@@ -295,7 +299,7 @@ func entryShow(a *admin) *cobra.Command {
 				}
 				warn(cmd, forReader(res.Warnings, res.ManagedBy)...)
 				if res.ManagedBy != "" { // only the wide table says so
-					cli.Linef(cmd.ErrOrStderr(), "it is managed by %s", res.ManagedBy)
+					cli.Linef(cmd.ErrOrStderr(), "This entry is managed by %s", res.ManagedBy)
 				}
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return entryTable(res) })
 			})
@@ -316,12 +320,28 @@ func entryDelete(a *admin) *cobra.Command {
 				if *f.dry {
 					return previewed(adminv1.NewPreviewClient(conn).DeleteEntry(ctx, req))
 				}
-				return nothingReturned(adminv1.NewAdminClient(conn).DeleteEntry(ctx, req))
+				c := adminv1.NewAdminClient(conn)
+				if a.confirms(cmd) {
+					a.confirm("Deleted entry %s", describeEntry(ctx, c, args[0]))
+				}
+				return nothingReturned(c.DeleteEntry(ctx, req))
 			})
 		},
 	}
 	f.add(cmd)
 	return cmd
+}
+
+// describeEntry adds the SPIFFE ID to an entry's ID if the member tells it promptly. The change that follows must not
+// depend on this lookup, and reports any problem itself.
+func describeEntry(ctx context.Context, c adminv1.AdminClient, id string) string {
+	ctx, cancel := context.WithTimeout(ctx, longestAsk)
+	defer cancel()
+	e, err := c.GetEntry(ctx, &adminv1.NameRequest{Name: id})
+	if err != nil {
+		return id
+	}
+	return fmt.Sprintf("%s (%s)", id, e.SpiffeId)
 }
 
 func entryTable(entries ...*adminv1.Entry) cli.Table {

@@ -16,12 +16,13 @@ import (
 func entryExplain(a *admin) *cobra.Command {
 	var req adminv1.ExplainEntriesRequest
 	cmd := &cobra.Command{
-		Use: "explain", Short: "Show why a workload has no identity: the nearest entries, and what fails in each",
-		Long: `Compare a workload's selectors with all entries as they are now. Show the identities that it would get, the nearest
-entries, and the selectors that fail in each. Without flags, explain the newest refusal for which no entry matched.
+		Use: "explain", Short: "Show why a workload has no identity, and which entries almost match it",
+		Long: `Compare a workload's selectors with all entries as they are now. Show the identities that it would get,
+the nearest entries, and the selectors that fail in each. Without flags, explain the latest request that was denied
+because no entry matched.
 
-A pod is found through its agent, its last refusal, or the API server of a kube cluster that has a kubeconfig. The ID of
-a request is in the audit log. countersign-agent explain shows a process its own selectors.`,
+A pod is found through its agent, its last denied request, or the API server of a Kubernetes cluster that has a
+kubeconfig. The ID of a request is in the audit log. "countersign-agent explain" shows a process its own selectors.`,
 		Example: `  countersign entry explain
   countersign entry explain --pod shop/web-0
   countersign entry explain --request IDQJ5A535T-5
@@ -39,14 +40,15 @@ a request is in the audit log. countersign-agent explain shows a process its own
 	}
 	f := cmd.Flags()
 	f.StringVar(&req.Pod, "pod", "", "explain this pod: NAMESPACE/NAME or CLUSTER/NAMESPACE/NAME")
-	f.StringVar(&req.RequestId, "request", "", "explain the refusal with this request ID")
+	f.StringVar(&req.RequestId, "request", "", "explain the denied request with this ID")
 	f.StringArrayVarP(&req.Selectors, "selector", "s", nil, "explain a workload with this type:name:value (repeatable)")
-	f.Uint32Var(&req.Limit, "limit", 3, "how many entries to show, at the most 20")
+	f.Uint32Var(&req.Limit, "limit", 3, "how many entries to show, at most 20")
 	_ = cmd.RegisterFlagCompletionFunc("selector", completeSelectors)
 	return cmd
 }
 
 func nearestTable(res *adminv1.ExplainEntriesResponse) (t cli.Table) {
+	t.Labels = true
 	for _, w := range res.Workloads {
 		addRow(&t, "workload", w.Source)
 		for _, s := range w.Selectors {
@@ -56,7 +58,7 @@ func nearestTable(res *adminv1.ExplainEntriesResponse) (t cli.Table) {
 			addRow(&t, "  gets", id)
 		}
 		if len(w.SpiffeIds) == 0 {
-			addRow(&t, "  gets", "nothing: "+w.Refusal)
+			addRow(&t, "  gets", "no identity: "+w.Refusal)
 		} else if w.Refusal != "" {
 			addRow(&t, "  but", w.Refusal)
 		}

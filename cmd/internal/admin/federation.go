@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/internal/prose"
 )
 
 func federationCommand(a *admin) *cobra.Command {
@@ -129,7 +130,8 @@ If TOKEN is "-", it is read from standard input.`,
 				var token string
 				if !quiet { // a trust domain without an endpoint must fail before anything changes
 					if token, _, err = ownInvite(ctx, c, profile); err != nil {
-						return fmt.Errorf("making the token for the way back (--no-token leaves it out): %w", err)
+						return fmt.Errorf("cannot create the invite to send back to the other trust domain (use "+
+							"--no-token to skip it): %w", err)
 					}
 				}
 				put := c.CreateFederation
@@ -142,12 +144,13 @@ If TOKEN is "-", it is read from standard input.`,
 				if err != nil {
 					return err
 				}
+				a.confirm("Accepted the invite. This cluster now trusts %s (bundle sequence %d)",
+					res.TrustDomain, res.Sequence)
 				if token == "" || dryRun {
 					return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return relationshipTable(res) })
 				}
-				fmt.Fprintf(cmd.ErrOrStderr(),
-					"%s is trusted now, by its bundle of sequence %d. For it to trust this trust domain, give it "+
-						"this token: countersign federation accept --no-token TOKEN\n", res.TrustDomain, res.Sequence)
+				a.confirm("%s. For mutual trust, send the new token to its admin, who runs: "+
+					"`countersign federation accept --no-token TOKEN`", a.confirmation)
 				return a.out.Print(cmd.OutOrStdout(),
 					map[string]string{"token": token, "trust_domain": res.TrustDomain}, func() cli.Table {
 						return cli.Table{Rows: [][]string{{token}}}
@@ -261,7 +264,8 @@ func mergeFederation(ctx context.Context, cmd *cobra.Command, c adminv1.Federati
 			return err
 		}
 		if i.TrustDomain != req.TrustDomain {
-			return fmt.Errorf("%w: the invite is of %q, not of %q", identity.ErrInvalid, i.TrustDomain, req.TrustDomain)
+			return fmt.Errorf("%w: the invite is from trust domain %q, but you are updating %q",
+				identity.ErrInvalid, i.TrustDomain, req.TrustDomain)
 		}
 		req.Url, req.Profile, req.EndpointId, req.Bundle = i.URL, i.Profile, i.EndpointID, api.BundleToWire(i.Bundle)
 		return nil
@@ -296,17 +300,16 @@ func federationDelete(a *admin, group string) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				verb := "is trusted no longer"
+				affected := prose.Count(res.Entries, "entry federates", "entries federate") + " with it"
 				if dryRun {
-					verb = "would be trusted no longer"
+					return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
+						return cli.Table{Rows: [][]string{
+							{fmt.Sprintf("%s would no longer be trusted (%s)", args[0], affected)}, {nothingChanged},
+						}}
+					})
 				}
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
-					return cli.Table{
-						Rows: [][]string{
-							{fmt.Sprintf("%s %s; entries that federate with it: %d", args[0], verb, res.Entries)},
-						},
-					}
-				})
+				a.confirm("Deleted the federation with %s, which is no longer trusted (%s)", args[0], affected)
+				return a.printIfJSON(cmd, res)
 			})
 		},
 	}
@@ -410,8 +413,8 @@ func in(t *timestamppb.Timestamp) string {
 }
 
 func relationshipTable(f *adminv1.FederationRelationship) cli.Table {
-	t := cli.Table{Rows: [][]string{{"trust domain", f.TrustDomain}, {"url", f.Url}, {"profile", f.Profile}}}
-	t.Names = []string{f.TrustDomain}
+	t := cli.Table{Rows: [][]string{{"trust domain", f.TrustDomain}, {"URL", f.Url}, {"profile", f.Profile}}}
+	t.Names, t.Labels = []string{f.TrustDomain}, true
 	if f.EndpointId != "" {
 		t.Rows = append(t.Rows, []string{"endpoint ID", f.EndpointId})
 	}

@@ -39,7 +39,7 @@ func (k recordKind) addFilters(list *cobra.Command) {
 	}
 	list.RunE = func(cmd *cobra.Command, args []string) error {
 		if flags.Changed("selector") && len(f.selectors) == 0 { // probably an unset variable
-			return fmt.Errorf("%w: --selector is empty: want type:name:value", identity.ErrInvalid)
+			return fmt.Errorf("%w: --selector is empty (expected type:name:value)", identity.ErrInvalid)
 		}
 		if err := f.parse(); err != nil {
 			return err

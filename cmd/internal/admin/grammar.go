@@ -34,7 +34,7 @@ var recordKinds = map[string]recordKind{
 	"federation":    {owner: true},
 	"idp":           {owner: true, create: "add"},
 	"intention":     {owner: true},
-	"kube":          {noun: "kube cluster", example: "prod", owner: true, create: "add"},
+	"kube":          {noun: "Kubernetes cluster", example: "prod", owner: true, create: "add"},
 	"revocation":    {},
 	"role":          {noun: "role binding", example: "platform", owner: true, create: "bind", delete: "unbind"},
 	"scope":         {selectors: true, owner: true},
@@ -104,7 +104,7 @@ func (k recordKind) show(list *cobra.Command) *cobra.Command {
 		if c := subcommand(group, verb); c != nil {
 			cmd.ValidArgsFunction = c.ValidArgsFunction
 			if c.Flag("id") != nil { // a part of what identifies a record
-				cmd.Flags().Var(&onceFlag{&only.id}, "id", "if several have the name: "+idUsage)
+				cmd.Flags().Var(&onceFlag{&only.id}, "id", "to choose among records with the same name: "+idUsage)
 				only.exact = true
 			}
 		}

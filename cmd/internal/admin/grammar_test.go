@@ -85,17 +85,10 @@ func TestGrammarOfLists(t *testing.T) {
 	}
 }
 
-// operations make a call that counts as a change, and leave the replicated configuration as it is.
-var operations = []string{
-	"audit acknowledge", "cluster finish-upgrade",
-	"bundle change", "cluster confirm-time", "cluster transfer-leader", "database resume", "database rotate",
-	"federation refresh", "jwt mint", "seal rewrap", "server log-level",
-}
-
 // TestGrammarOfDryRuns goes by the members' own table of calls: a command that makes a change has --dry-run, and then
 // makes none.
 func TestGrammarOfDryRuns(t *testing.T) {
-	made := observeChanges(t)
+	made, operations := observeChanges(t), withoutDryRun(t)
 	root, changing := newRoot(), 0
 	walk(t, "a", "json", func(path string, _ int, _, _ string) {
 		c := subcommand(root, path)
@@ -115,7 +108,7 @@ func TestGrammarOfDryRuns(t *testing.T) {
 		t.Errorf("only %d commands made a change", changing)
 	}
 	for _, path := range []string{
-		"bundle set", "database add", "federation accept", "migrate spire start", "role bind", "secret import",
+		"bundle set", "database add", "federation accept", "migrate spire start", "secret import",
 	} { // walk does not get as far as their change
 		if subcommand(root, path).Flag("dry-run") == nil {
 			t.Errorf("%s has no --dry-run", path)

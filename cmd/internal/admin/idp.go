@@ -91,8 +91,9 @@ With --client-id, people log in with the provider instead, and workloads cannot 
 				warn(cmd, res.Warnings...)
 				if sent, kept := p.GetLogin(), res.GetLogin(); sent.GetClientSecret() != kept.GetClientSecret() ||
 					sent.GetAllowNoNonce() != kept.GetAllowNoNonce() {
-					return fmt.Errorf("%w: the member runs a version without --client-secret and --allow-no-nonce, "+
-						"and added the provider without them: upgrade all members, and repeat this with --replace",
+					return fmt.Errorf("%w: the provider was added without --client-secret and --allow-no-nonce, "+
+						"because this member is too old to support them. Upgrade all members, and run the command "+
+						"again with --replace",
 						identity.ErrPrecondition)
 				}
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return providerTable(res) })
@@ -116,7 +117,7 @@ With --client-id, people log in with the provider instead, and workloads cannot 
 	f.StringVar(&p.JwksUrl, "jwks-url", "", "where members fetch the JSON Web Key Set (https), instead of discovery")
 	f.StringVar(&caFile, "ca-file", "", "PEM certificates trusted for fetching keys (default the system's)")
 	f.BoolVar(&p.Agents, "agents", false,
-		"let the cloud's virtual machines join as agents, with --preset aws, gcp or azure (docs/NODES.md)")
+		"let the cloud's virtual machines join as agents, with --preset aws, gcp or azure; see docs/NODES.md (preview)")
 	f.BoolVar(&req.Replace, "replace", false, "replace a provider of the same name; repeat all its flags")
 	f.BoolVar(&req.KeyReplaced, "key-replaced", false, keyReplacedHelp)
 	people.add(cmd)
@@ -144,9 +145,10 @@ func (l *loginFlags) add(cmd *cobra.Command) {
 	f.Uint16Var(&l.port, "redirect-port", 0,
 		"with --client-id: the port in the redirect URI http://127.0.0.1:PORT/callback (default any)")
 	f.StringVar(&l.settings.ClientSecret, "client-secret", "",
-		"with --client-id: the secret of a desktop client, as Google demands it; members give it to everybody")
+		"with --client-id: the secret of a desktop client, which Google requires; anyone can get it from the members")
 	f.BoolVar(&l.settings.AllowNoNonce, "allow-no-nonce", false,
-		"with --client-id: accept logins without a nonce (login --device) although the issuer also signs for jobs")
+		"with --client-id: accept logins without a nonce (login --device), even if the issuer also issues tokens to "+
+			"CI jobs")
 	cmd.MarkFlagsMutuallyExclusive("client-id", "audience")
 	cmd.MarkFlagsMutuallyExclusive("client-id", "outlive")
 }
@@ -162,7 +164,8 @@ func (l *loginFlags) apply(cmd *cobra.Command, p *adminv1.Provider) error {
 		"allow-no-nonce",
 	} {
 		if cmd.Flag(name).Changed {
-			return fmt.Errorf("%w: --%s is for a provider that people log in with, which needs --client-id ID",
+			return fmt.Errorf("%w: --%s applies only to a provider that people log in with, so it requires a "+
+				"non-empty --client-id",
 				identity.ErrInvalid, name)
 		}
 	}
@@ -206,16 +209,16 @@ func (a *admin) providerShow() *cobra.Command {
 				}
 				return a.out.Print(cmd.OutOrStdout(), p, func() cli.Table {
 					if l := p.Login; l != nil {
-						return cli.Table{Names: []string{p.Name}, Rows: [][]string{
-							{"name", p.Name}, {"issuer", p.Issuer}, {"client id", p.Audience},
+						return cli.Table{Names: []string{p.Name}, Labels: true, Rows: [][]string{
+							{"name", p.Name}, {"issuer", p.Issuer}, {"client ID", p.Audience},
 							{"requires", orDash(strings.Join(p.Require, " "))}, {"groups claim", l.GroupsClaim},
 							{"name claim", l.NameClaim}, {"scopes", orDash(strings.Join(l.Scopes, " "))},
-							{"session ttl", l.SessionTtl.AsDuration().String()},
+							{"session TTL", l.SessionTtl.AsDuration().String()},
 							{"redirect port", number(l.RedirectPort)}, {"keys from", from}, {"keys", providerKeys(p)},
 							{"client secret", orDash(l.ClientSecret)}, {"allows no nonce", fmt.Sprint(l.AllowNoNonce)},
 						}}
 					}
-					return cli.Table{Names: []string{p.Name}, Rows: [][]string{
+					return cli.Table{Names: []string{p.Name}, Labels: true, Rows: [][]string{
 						{"name", p.Name}, {"preset", orDash(p.Preset)}, {"issuer", p.Issuer}, {"audience", p.Audience},
 						{"requires", orDash(strings.Join(p.Require, " "))}, {"claims", claims},
 						{"outlive", p.Outlive.AsDuration().String()}, {"keys from", from}, {"keys", providerKeys(p)},
@@ -230,10 +233,11 @@ func (a *admin) providerShow() *cobra.Command {
 func (a *admin) providerDelete() *cobra.Command {
 	var dry *bool
 	cmd := &cobra.Command{
-		Use: "delete NAME", Short: "Remove an identity provider, and refuse its tokens", Args: cobra.ExactArgs(1),
-		Long: `Remove an identity provider. Its tokens are refused at once. Its workloads lose their secrets, database logins and admin
-roles, and the agents of its instances are refused. Peers accept the SVIDs that were already issued until they expire.
-The entries that name the provider stay.`,
+		Use: "delete NAME", Short: "Delete an identity provider, and stop accepting its tokens",
+		Args: cobra.ExactArgs(1),
+		Long: `Remove an identity provider. Its tokens are rejected at once. Its workloads lose their secrets, database
+logins and admin roles, and the agents of its instances are rejected. Peers accept the SVIDs that were already issued
+until they expire. The entries that name the provider stay.`,
 		Example:           "  countersign idp delete ci --dry-run\n  countersign idp delete ci",
 		ValidArgsFunction: a.completeProviders,
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -11,11 +11,13 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/cmd/internal/admin/consul"
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/importer"
 	"countersign.io/countersign/internal/importer/spire"
 	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/parse/yamlfile"
+	"countersign.io/countersign/internal/prose"
 )
 
 // The limits of the files that import reads. An export of SPIRE has about 800 bytes for each entry.
@@ -25,9 +27,9 @@ const (
 	maxImportedRules   = 32 << 20
 )
 
-const importHelp = `An import never widens. What cannot be expressed is left out and named on standard error.
-The rest is printed all the same, and the exit code is 1. The command needs no member, and changes nothing.
-See docs/IMPORT.md.`
+const importHelp = `An import never grants more access than the original. Anything that cannot be translated is left
+out and listed on standard error. The rest is still printed, and the exit code is 1. The command needs no member, and
+changes nothing. See docs/IMPORT.md.`
 
 func importCommand() *cobra.Command {
 	cmd := &cobra.Command{Use: "import", Short: "Translate the files of SPIRE or Consul"}
@@ -51,9 +53,9 @@ translate a server.conf or agent.conf into a member's or an agent's configuratio
 	f.StringVarP(&entries, "file", "f", "", "the exported entries, or - for standard input")
 	f.StringVar(&conf, "config", "", "SPIRE's server.conf or agent.conf, or - for standard input")
 	f.StringArrayVar(&o.Parents, "parent", nil,
-		"PARENT-ID=SELECTOR,...: the machines that a parent stands for; the ID may end in /* (repeatable)")
+		"PARENT-ID=SELECTOR,...: the selectors that replace a SPIRE parent ID; the ID may end in /* (repeatable)")
 	f.StringVar(&role, "admin-role", "", "import admins, with this role: reader, on-call, operator or security")
-	f.BoolVar(&o.Downstream, "downstream", false, "import downstream entries")
+	f.BoolVar(&o.Downstream, "downstream", false, "import the entries of downstream clusters (preview)")
 	f.BoolVar(&o.SharedHints, "shared-hints", false,
 		"let a workload get all its entries with one hint, although SPIRE served only the oldest")
 	f.BoolVar(&o.IgnoreAgentAccount, "ignore-agent-account", false,
@@ -67,16 +69,16 @@ translate a server.conf or agent.conf into a member's or an agent's configuratio
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		switch {
 		case (entries == "") == (conf == ""):
-			return importer.Invalid("name either the entries with -f, or a configuration with --config")
+			return importer.Invalid("give exactly one of -f (SPIRE's entries) and --config (SPIRE's configuration)")
 		case conf != "" && (len(o.Parents) > 0 || o.Downstream || o.SharedHints || o.IgnoreAgentAccount):
-			return importer.Invalid("--parent, --downstream, --shared-hints and --ignore-agent-account are for " +
-				"entries, not for --config")
+			return importer.Invalid("--parent, --downstream, --shared-hints and --ignore-agent-account apply only to " +
+				"entries (-f), and cannot be combined with --config")
 		case conf == "" && (o.WorkDir != "" || o.OwnRoot || o.KeepUpstream):
-			return importer.Invalid("--work-dir, --own-root and --keep-upstream are for --config, not for entries")
+			return importer.Invalid("--work-dir, --own-root and --keep-upstream require --config")
 		case o.OwnRoot && o.KeepUpstream:
-			return importer.Invalid("give either --own-root or --keep-upstream")
+			return importer.Invalid("--own-root and --keep-upstream cannot be combined")
 		case o.WorkDir != "" && !strings.HasPrefix(o.WorkDir, "/"):
-			return importer.Invalid("--work-dir %.200q: want an absolute path", o.WorkDir)
+			return importer.Invalid("--work-dir %.200q must be an absolute path", o.WorkDir)
 		}
 		if domain != "" {
 			if o.TrustDomain, err = importedDomain(domain); err != nil {
@@ -149,7 +151,7 @@ the ID /ns/NAMESPACE/sa/SERVICE unless --service names another.
 	f.StringArrayVar(&o.Services, "service", nil, "[NAMESPACE/]NAME=SPIFFE-ID: the ID of one service (repeatable)")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if len(paths) == 0 || domain == "" {
-			return importer.Invalid("name the intentions with -f, and their trust domain with --trust-domain")
+			return importer.Invalid("both -f (a file of Consul intentions) and --trust-domain are required")
 		}
 		if o.TrustDomain, err = importedDomain(domain); err != nil {
 			return err
@@ -205,13 +207,14 @@ func printImported[T any](cmd *cobra.Command, records []*T, report *importer.Rep
 func printImportReport(cmd *cobra.Command, report *importer.Report) error {
 	w := bufio.NewWriter(cmd.ErrOrStderr())
 	for _, line := range report.Notes() {
-		fmt.Fprintln(w, "note:", line)
+		cli.Messagef(w, "note: %s", line)
 	}
 	for _, line := range report.LeftOut {
-		fmt.Fprintln(w, "left out:", line)
+		cli.Messagef(w, "left out: %s", line)
 	}
 	if err := w.Flush(); err != nil || len(report.LeftOut) == 0 {
 		return err
 	}
-	return fmt.Errorf("the output is incomplete: %d left out, as listed above", len(report.LeftOut))
+	return fmt.Errorf("the output is incomplete, because %s could not be translated (see \"left out\" above)",
+		prose.Count(len(report.LeftOut), "item", "items"))
 }

@@ -18,9 +18,10 @@ func initCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "init [first|join|agent]", Short: "Write the first configuration of a member or an agent",
 		Args: cobra.MaximumNArgs(1), ValidArgs: roles,
-		Long: `Write the configuration of this machine: server.yaml for the first member of a new cluster or for a member that
-joins one, agent.yaml for an agent. On a terminal the command asks for what the flags leave open. It stores a join
-token beside the configuration, where only the service can read it, and prints how to start the service.
+		Long: `Write the configuration of this machine: server.yaml for the first member of a new cluster or for a
+member that joins one, agent.yaml for an agent. On a terminal the command asks for any setting that the flags do not
+give. It stores a join token beside the configuration, where only the service can read it, and prints how to start the
+service.
 
 It overwrites nothing but the unedited file that the package installed.`,
 		Example: `  countersign init
@@ -45,7 +46,7 @@ It overwrites nothing but the unedited file that the package installed.`,
 		"HOST or HOST:PORT by which other machines reach this member (default the host name, port 8443)")
 	f.StringVar(&a.Name, "name", "", "a member's name, unique in its cluster (default the host name)")
 	f.StringVar(&a.TokenFile, "token-file", "", "file with the join token, - for standard input")
-	f.StringVar(&a.DataDir, "data-dir", "", "a member's data folder (default "+config.DefaultDataDir+")")
-	f.StringVar(&a.Dir, "dir", filepath.Dir(config.DefaultServerFile), "folder for the configuration and the token")
+	f.StringVar(&a.DataDir, "data-dir", "", "a member's data directory (default "+config.DefaultDataDir+")")
+	f.StringVar(&a.Dir, "dir", filepath.Dir(config.DefaultServerFile), "directory for the configuration and the token")
 	return cmd
 }

@@ -25,10 +25,11 @@ func injectCommand(version string) *cobra.Command {
 	var s inject.Settings
 	cmd := &cobra.Command{
 		Use: "inject -f FILE", Short: "Print manifests with the mesh's proxy added to their pods", Args: cobra.NoArgs,
-		Long: `Print manifests with the mesh's proxy added to their pods, as the webhook adds it. It asks no member and no cluster.
+		Long: `Print manifests with the mesh's proxy added to their pods, as the webhook adds it. The command works
+offline.
 
 It reads YAML documents or JSON, and changes Pod, Deployment, StatefulSet, DaemonSet, ReplicaSet, ReplicationController,
-Job, CronJob and PodTemplate, also within a List. Those lose their comments. Other documents pass unchanged.
+Job, CronJob and PodTemplate, also within a List. These objects lose their comments. Other documents pass unchanged.
 Its output may be injected again, by this command or by the webhook: changed annotations and another image then take effect.
 The proxy runs a pod's HTTP hooks for whoever knows their secret paths. These are random, unless --hook-key is given.
 The namespace's label countersign.io/mesh still decides between permissive and strict (docs/MESH.md).`,
@@ -36,10 +37,12 @@ The namespace's label countersign.io/mesh still decides between permissive and s
   helm template shop ./chart | countersign inject -f - --image registry.example/countersign-agent:1.2.0`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if len(files) != 1 || files[0] == "" {
-				return fmt.Errorf("%w: name one file with -f, or - for standard input", identity.ErrInvalid)
+				return fmt.Errorf("%w: -f is required exactly once. Give a file, or - for standard input",
+					identity.ErrInvalid)
 			}
 			if !config.IsImage(s.Image) {
-				return fmt.Errorf("%w: --image %q: want the agent's image, such as REGISTRY/countersign-agent:TAG",
+				return fmt.Errorf("%w: --image %q is not a valid image name. Give the agent's image, such as "+
+					"REGISTRY/countersign-agent:TAG",
 					identity.ErrInvalid, s.Image)
 			}
 			if cmd.Flags().Changed("hook-key") {
@@ -60,7 +63,7 @@ The namespace's label countersign.io/mesh still decides between permissive and s
 				return fmt.Errorf("%s: %w", name, err)
 			}
 			for _, w := range warnings {
-				fmt.Fprintln(cmd.ErrOrStderr(), "warning:", identity.Printable(w))
+				warn(cmd, w)
 			}
 			_, err = cmd.OutOrStdout().Write(out)
 			return err
@@ -70,7 +73,8 @@ The namespace's label countersign.io/mesh still decides between permissive and s
 	cmd.Flags().StringArrayVarP(&files, "file", "f", nil, "the manifests, - for standard input")
 	cmd.Flags().StringVar(&s.Image, "image", "countersign.io/countersign-agent:"+version,
 		"the proxy's image, which is the agent's")
-	cmd.Flags().StringVar(&keyFile, "hook-key", "", "a `FILE` with a secret of yours, so that each run prints the same")
+	cmd.Flags().StringVar(&keyFile, "hook-key", "", "a `FILE` with a secret from which the hooks' paths are derived, "+
+		"so that the output is reproducible")
 	return cmd
 }
 
@@ -81,7 +85,8 @@ func readHookKey(path string) ([]byte, error) {
 		return nil, fmt.Errorf("%w: --hook-key: %w", identity.ErrInvalid, err)
 	}
 	if key = bytes.TrimSpace(key); len(key) < least {
-		return nil, fmt.Errorf("%w: --hook-key %s: want at least %d random bytes, as from openssl rand -hex 16",
+		return nil, fmt.Errorf("%w: the key in --hook-key %s is too short (it needs at least %d random bytes). To "+
+			"generate one, run: `openssl rand -hex 16`",
 			identity.ErrInvalid, path, least)
 	}
 	return key, nil

@@ -102,7 +102,7 @@ docs/kubernetes/values.md. The command does not contact a cluster, and the same 
 				values = deploy.Merge(values, map[string]any{"trustDomain": domain})
 			}
 			if d, _ := values["trustDomain"].(string); d == "" {
-				return fmt.Errorf("%w: --trust-domain is needed, such as example.org: the first part of every identity",
+				return fmt.Errorf("%w: --trust-domain is required. Give the SPIFFE trust domain, such as example.org",
 					identity.ErrInvalid)
 			}
 			o.Values, o.Keep = values, o.NewSpace || o.CRDs
@@ -120,7 +120,7 @@ docs/kubernetes/values.md. The command does not contact a cluster, and the same 
 				return err
 			}
 			for _, w := range deploy.Warnings(o) {
-				fmt.Fprintln(cmd.ErrOrStderr(), "warning:", oneLine(w))
+				warn(cmd, oneLine(w))
 			}
 			_, err = cmd.OutOrStdout().Write(out)
 			return err

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/mesh/rulefile"
+	"countersign.io/countersign/internal/prose"
 )
 
 // intentionCommand returns the group of commands that says who may call whom.
@@ -24,11 +25,11 @@ func intentionCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "intention",
 		Short: "Manage intentions: the rules that allow or deny calls between workloads",
-		Long: `An intention allows or denies calls from one name to another. The destination's proxy enforces it.
-Any deny that matches wins, else any allow, else the call is denied. Rules have no order.
+		Long: `An intention allows or denies calls from a source to a destination. The destination's proxy enforces it.
+A call is allowed only if an allow matches and no deny does. The order of intentions does not matter.
 
-A name is a SPIFFE ID (spiffe://example.org/web), everything below a path ('spiffe://example.org/ns/shop/*'),
-or a trust domain (spiffe://example.org). See docs/ACCESS.md.`,
+A source or destination is a SPIFFE ID (spiffe://example.org/web), everything below a path
+('spiffe://example.org/ns/shop/*'), or a trust domain (spiffe://example.org). See docs/ACCESS.md.`,
 	}
 	a.flags(cmd)
 	cmd.AddCommand(intentionCreate(a), intentionUpdate(a), intentionList(a), intentionShow(a), intentionDelete(a),
@@ -83,8 +84,8 @@ func intentionList(a *admin) *cobra.Command {
 			})
 		},
 	}
-	a.nameFlags(cmd, &req.From, &req.To, "only rules whose %s overlaps this name")
-	cmd.Flags().StringVar(&req.ManagedBy, "managed-by", "", "only rules whose manager begins with this")
+	a.nameFlags(cmd, &req.From, &req.To, "only intentions whose %s overlaps this SPIFFE ID or pattern")
+	cmd.Flags().StringVar(&req.ManagedBy, "managed-by", "", "only intentions whose owner begins with this text")
 	return cmd
 }
 
@@ -103,16 +104,16 @@ type intentionStatus struct {
 }
 
 func (s *intentionStatus) String() string {
-	text := fmt.Sprintf("%d of %d agents have it", s.Delivered, s.Agents)
+	text := fmt.Sprintf("%d of %s received this intention", s.Delivered, prose.Count(s.Agents, "agent", "agents"))
 	if s.Agents == 0 {
-		text = "no agent is known to serve a proxy of its destination"
+		text = "no known agent serves a proxy for this intention's destination"
 	}
 	if len(s.Waiting) > 0 {
-		text += fmt.Sprintf("; of the others, %d are not connected; waiting for %s",
+		text += fmt.Sprintf("; %d disconnected; waiting for %s",
 			s.Disconnected, strings.Join(s.Waiting, ", "))
 	}
 	if len(s.SilentMembers) > 0 {
-		text += "; not counted: the agents of member " + strings.Join(s.SilentMembers, ", ")
+		text += "; agents are not counted for members that did not answer: " + strings.Join(s.SilentMembers, ", ")
 	}
 	return identity.Printable(text)
 }
@@ -133,7 +134,7 @@ func intentionShow(a *admin) *cobra.Command {
 					return err
 				}
 				if len(res.Statuses) != 1 || res.Statuses[0].Revision != r.Revision {
-					return fmt.Errorf("%w: intention %s has just been changed: try again",
+					return fmt.Errorf("%w: intention %s was changed while it was being read. Try again",
 						identity.ErrUnavailable, r.Id)
 				}
 				s := res.Statuses[0]
@@ -230,10 +231,10 @@ func (f *onceFlag) Type() string { return "string" }
 
 func (f *onceFlag) Set(text string) error {
 	if *f.value != "" {
-		return errors.New("it can be given only once")
+		return errors.New("the flag can be given only once")
 	}
 	if text == "" { // probably an unset variable, which must not widen a filter to everything
-		return errors.New("it is empty")
+		return errors.New("the value must not be empty")
 	}
 	*f.value = text
 	return nil

@@ -38,8 +38,8 @@ func (f *intentionFlags) add(a *admin, cmd *cobra.Command) {
 	f.change.add(cmd)
 	a.nameFlags(cmd, &f.from, &f.to, "the %s: a SPIFFE ID, a path that ends in /*, or a trust domain")
 	p := cmd.Flags()
-	p.BoolVar(&f.allow, "allow", false, "allow what matches, unless a rule denies it")
-	p.BoolVar(&f.deny, "deny", false, "deny what matches, whatever other rules allow")
+	p.BoolVar(&f.allow, "allow", false, "allow matching calls, unless another intention denies them")
+	p.BoolVar(&f.deny, "deny", false, "deny matching calls, even if another intention allows them")
 	p.StringSliceVar(&f.ports, "port", nil,
 		"the program's own port, behind the proxy (repeatable), or all (the default)")
 	p.StringArrayVar(&f.http, "http", nil,
@@ -47,10 +47,11 @@ func (f *intentionFlags) add(a *admin, cmd *cobra.Command) {
 	p.StringArrayVar(&f.headers, "header", nil,
 		"only requests with this header, NAME or NAME=VALUE (repeatable: all must match), or none")
 	p.BoolVar(&f.shadow, "shadow", false,
-		"record what the rule would decide, without enforcing it; --shadow=false enforces it")
-	p.StringVar(&f.note, "note", "", "why the rule exists")
-	p.DurationVar(&f.after, "expires-in", 0, "the rule expires after this time; 0: never")
-	p.StringVar(&f.manager, "managed-by", "", "the tool that owns the rule; whoever changes it by hand is warned")
+		"record what the intention would decide, without enforcing it; --shadow=false enforces it")
+	p.StringVar(&f.note, "note", "", "why the intention exists")
+	p.DurationVar(&f.after, "expires-in", 0, "the intention expires after this time; 0: never")
+	p.StringVar(&f.manager, "managed-by", "", "the tool that manages the intention; anyone who changes it manually "+
+		"gets a warning")
 }
 
 // merge copies the flags that were given.
@@ -58,7 +59,7 @@ func (f *intentionFlags) merge(cmd *cobra.Command, r *identity.Intention) error 
 	given := cmd.Flags().Changed
 	var faults []error
 	if (given("allow") || given("deny") || r.Action == "") && f.allow == f.deny {
-		faults = append(faults, errors.New("give either --allow or --deny"))
+		faults = append(faults, errors.New("exactly one of --allow and --deny is required"))
 	} else if f.allow {
 		r.Action = identity.Allow
 	} else if f.deny {
@@ -81,7 +82,7 @@ func (f *intentionFlags) merge(cmd *cobra.Command, r *identity.Intention) error 
 		r.ExpiresAt = time.Now().Add(f.after)
 	}
 	if r.From == "" || r.To == "" {
-		faults = append(faults, errors.New("give both --from and --to"))
+		faults = append(faults, errors.New("both --from and --to are required"))
 	}
 	if err := errors.Join(append(faults, f.mergeHTTP(r))...); err != nil {
 		return fmt.Errorf("%w: %s", identity.ErrInvalid, strings.ReplaceAll(err.Error(), "\n", "; "))
@@ -94,7 +95,7 @@ func (f *intentionFlags) mergePorts(r *identity.Intention) error {
 		return nil
 	}
 	if len(f.ports) == 0 {
-		return errors.New("--port is empty: want a number, or all")
+		return errors.New("--port is empty (expected a port number, or \"all\")")
 	}
 	for _, text := range f.ports {
 		port, err := parsePort(text)
@@ -109,7 +110,7 @@ func (f *intentionFlags) mergePorts(r *identity.Intention) error {
 func parsePort(text string) (uint16, error) {
 	n, err := strconv.ParseUint(strings.TrimSpace(text), 10, 16)
 	if err != nil || n == 0 {
-		return 0, fmt.Errorf("--port %.40q: want a number from 1 to 65535", text)
+		return 0, fmt.Errorf("--port %.40q must be a number from 1 to 65535", text)
 	}
 	return uint16(n), nil
 }
@@ -123,7 +124,8 @@ func (f *intentionFlags) mergeHTTP(r *identity.Intention) error {
 	for _, text := range f.headers {
 		h, hasValue := parseHeader(text)
 		if hasValue && h.Value == "" {
-			return fmt.Errorf("--header %.40q has an empty value: give the name alone to match any value", h.Name)
+			return fmt.Errorf("--header %.40q has an empty value. To match any value, give only the header's name",
+				h.Name)
 		}
 		if text != noMatch || len(f.headers) > 1 {
 			headers = append(headers, h)
@@ -131,14 +133,16 @@ func (f *intentionFlags) mergeHTTP(r *identity.Intention) error {
 	}
 	if slices.Contains(f.http, noMatch) {
 		if r.HTTP = nil; len(f.http) > 1 || len(headers) > 0 {
-			return errors.New("--http none makes a rule about whole connections: give no other --http or --header")
+			return errors.New("\"--http none\" removes all HTTP matching, so it cannot be combined with another " +
+				"--http or with --header")
 		}
 		return nil
 	}
 	if f.headers == nil && len(r.HTTP) > 0 {
 		headers = r.HTTP[0].Headers
 		if slices.ContainsFunc(r.HTTP, func(m identity.HTTPMatch) bool { return !slices.Equal(m.Headers, headers) }) {
-			return errors.New("the rule's requests have different headers: give --header too, or change it by a file")
+			return errors.New("cannot keep the existing headers, because they differ between this intention's HTTP " +
+				"matches. Give --header too, or change the intention with a file")
 		}
 	}
 	if f.http != nil {
@@ -174,7 +178,7 @@ func intentionCreate(a *admin) *cobra.Command {
 	var file *string
 	cmd := &cobra.Command{
 		Use: "create", Short: "Create an intention, or apply a file of them", Args: cobra.NoArgs,
-		Long: `Create one rule from the flags, or with -f make the changes that simulate shows for the same file.
+		Long: `Create one intention from the flags, or with -f make the changes that simulate shows for the same file.
 The whole file is checked first. The changes are then made one by one, in an order that never allows a call by accident.
 After a failure, run the same command again to make the remaining changes.
 
@@ -193,6 +197,7 @@ After a failure, run the same command again to make the remaining changes.
 			}
 			return a.change(cmd, f.change, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				res, err := rulefile.Put(ctx, adminv1.NewIntentionsClient(conn), &r, *f.change.dry)
+				a.confirm("Created intention %s (%s from %s to %s)", res.ID, r.Action, r.From, r.To)
 				return intentionOutcome(&res, conn, f.change), err
 			})
 		},
@@ -236,7 +241,8 @@ func intentionUpdate(a *admin) *cobra.Command {
 				}
 				if old.ManagedBy != "" && r.ManagedBy != old.ManagedBy {
 					return outcome{}, fmt.Errorf(
-						"%w: intention %s is managed by %s, and stays so: create a rule of your own",
+						"%w: intention %s is managed by %s, and --managed-by cannot change that. Create a separate "+
+							"intention instead",
 						identity.ErrInvalid, r.ID, old.ManagedBy)
 				}
 				res, err := rulefile.Put(ctx, c, &r, *f.change.dry)
@@ -252,7 +258,7 @@ func intentionDelete(a *admin) *cobra.Command {
 	var f changeFlags
 	cmd := &cobra.Command{
 		Use:               "delete INTENTION-ID",
-		Short:             "Delete an intention and print it: connections that only it allowed are closed",
+		Short:             "Delete an intention, and close the connections that depended on it",
 		Args:              cobra.ExactArgs(1),
 		Example:           "  countersign intention delete 7C2E4F",
 		ValidArgsFunction: a.completeIntentions,

@@ -25,11 +25,11 @@ func (a *admin) asksAboutCall(cmd *cobra.Command, show func(*adminv1.ExplainInte
 	p := cmd.Flags()
 	p.Var(&onceFlag{&port}, "port", "the program's own port, behind the proxy (default: every port)")
 	p.Var(&onceFlag{&req.Method}, "method", "the method of an HTTP request; it needs --path")
-	p.Var(&onceFlag{&req.Path}, "path", "its path, as it is sent; it needs --method")
-	p.StringArrayVar(&headers, "header", nil, "one of its headers, NAME=VALUE (repeatable)")
+	p.Var(&onceFlag{&req.Path}, "path", "the path of the HTTP request, as it is sent; it needs --method")
+	p.StringArrayVar(&headers, "header", nil, "a header of the HTTP request, NAME=VALUE (repeatable)")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if req.From == "" || req.To == "" {
-			return fmt.Errorf("%w: give both --from and --to", identity.ErrInvalid)
+			return fmt.Errorf("%w: both --from and --to are required", identity.ErrInvalid)
 		}
 		if p.Changed("port") {
 			n, err := parsePort(port)
@@ -59,10 +59,11 @@ func (a *admin) asksAboutCall(cmd *cobra.Command, show func(*adminv1.ExplainInte
 
 func intentionCheck(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "check", Short: "Say whether the rules allow a call: exit code 0 if so, 6 if not", Args: cobra.NoArgs,
-		Long: `Decide a connection, or with --method and --path a request, as the destination's proxy would now.
-The exit code is 0 if it is allowed and 6 if it is denied. It is 2 if the answer depends on something that you left out:
-the port, or the request.`,
+		Use: "check", Short: "Check whether the intentions allow a call (exit code 0 if so, 6 if not)",
+		Args: cobra.NoArgs,
+		Long: `Check whether the destination's proxy would allow a connection, or with --method and --path an HTTP
+request. The exit code is 0 if it is allowed and 6 if it is denied. It is 2 if the answer depends on something that you
+left out: the port, or the request.`,
 		Example: `  countersign intention check --from spiffe://example.org/web --to spiffe://example.org/db --port 5432
   countersign intention check --from spiffe://example.org/web --to spiffe://example.org/api --port 8080 --method GET --path /orders/7`,
 	}
@@ -78,29 +79,34 @@ the port, or the request.`,
 		case intention.Allowed.String():
 			return nil
 		case intention.PerRequest.String():
-			return fmt.Errorf("%w: the answer depends on the request, and what is not HTTP is denied: "+
-				"give --method and --path", identity.ErrInvalid)
+			return fmt.Errorf("%w: an HTTP intention applies, so the answer depends on the request (traffic other "+
+				"than HTTP is denied). Add --method and --path", identity.ErrInvalid)
 		case "per-port":
-			return fmt.Errorf("%w: the answer depends on the port: give --port", identity.ErrInvalid)
+			return fmt.Errorf("%w: whether the call is allowed depends on the port. Add --port", identity.ErrInvalid)
 		}
-		return fmt.Errorf("%w: countersign intention explain with the same flags says why", cli.ErrCallDenied)
+		advice := "To see why, run"
+		if cmd.Flags().Changed("header") { // a header may hold a credential, so the error does not repeat it
+			advice = "To see why, add your --header flags to this command"
+		}
+		return fmt.Errorf("%w. %s: `countersign intention explain%s`",
+			cli.ErrCallDenied, advice, flagsFor(cmd, "explain", "header"))
 	})
 }
 
 func intentionExplain(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "explain", Short: "Show the rule that decides a call, the rules that it overrides, and near misses",
+		Use: "explain", Short: "Show which intention decides a call, which it overrides, and which almost match",
 		Args: cobra.NoArgs,
-		Long: `Evaluate a call as check does, and list the relevant rules. The exit code is 0 whatever the verdict.
-Each rule is labelled with one of these:
+		Long: `Evaluate a call as check does, and list the relevant intentions. The exit code is 0 whatever the verdict.
+Each intention is labelled with one of these:
 
-  decides        the deciding rule; of several that qualify, the oldest
+  decides        the deciding intention; of several that qualify, the oldest
   beaten         an allow that matches, and loses to a deny
   agrees         it matches, and gives the same verdict
   per-request    it depends on the request: give --method and --path
   per-port       it depends on the port: give --port
   shadow         it matches, and is not enforced
-  expired        it would match, but has ended
+  expired        it would match, but has expired
   other-request  it is for another method, path or header
   other-port     it is for another port
   too-wide       an allow opens a Service outside the mesh only if its destination is below /countersign/outside
@@ -117,7 +123,7 @@ Each rule is labelled with one of these:
 func explanationTable(res *adminv1.ExplainIntentionResponse) cli.Table {
 	rows := [][]string{cells(words.Decision(res.Decision))}
 	if res.Shadow != nil {
-		rows = append(rows, cells("if the shadow rules were enforced, "+words.Decision(res.Shadow)))
+		rows = append(rows, cells("With the shadow intentions enforced: "+words.Decision(res.Shadow)))
 	}
 	for i, r := range res.Rules {
 		t := intentionTable(new(api.IntentionFromWire(r.Intention)))
@@ -127,7 +133,7 @@ func explanationTable(res *adminv1.ExplainIntentionResponse) cli.Table {
 		rows = append(rows, append(cells(r.Part), t.Rows[0]...))
 	}
 	if res.Omitted > 0 {
-		rows = append(rows, cells(fmt.Sprintf("and %d more: see countersign intention list", res.Omitted)))
+		rows = append(rows, cells(fmt.Sprintf("and %d more (see \"countersign intention list\")", res.Omitted)))
 	}
 	return cli.Table{Rows: rows}
 }

@@ -23,11 +23,12 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/mesh/rulefile"
+	"countersign.io/countersign/internal/prose"
 )
 
-const ruleFileHelp = `The file is YAML or JSON, as list and show print it. A rule with the id of an existing one replaces that one, and any
-other is added unless it exists. A rule with an id and a revision must still exist at that revision.
-Rules that the file does not mention stay: list them under delete to remove them.
+const ruleFileHelp = `The file is YAML or JSON, as list and show print it. An intention with the id of an existing one
+replaces that one, and any other is added unless it exists. An intention with an id and a revision must still exist at
+that revision. Intentions that the file does not mention stay: list them under delete to remove them.
 
   intentions:
     - from: spiffe://example.org/web
@@ -39,7 +40,7 @@ Rules that the file does not mention stay: list them under delete to remove them
 
 func ruleFileFlag(cmd *cobra.Command) *string {
 	path := new(string)
-	cmd.Flags().VarP(&onceFlag{path}, "file", "f", "a file of rules, or - for standard input")
+	cmd.Flags().VarP(&onceFlag{path}, "file", "f", "a file of intentions, or - for standard input")
 	_ = cmd.MarkFlagFilename("file", "yaml", "yml", "json")
 	return path
 }
@@ -47,7 +48,8 @@ func ruleFileFlag(cmd *cobra.Command) *string {
 // readRuleFile also reads pipes and terminals. An interrupt ends the wait for them.
 func readRuleFile(cmd *cobra.Command, path string) ([]byte, error) {
 	if path == "" {
-		return nil, fmt.Errorf("%w: name the file of rules with -f, or - for standard input", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: -f is required. Give a file of intentions, or - for standard input",
+			identity.ErrInvalid)
 	}
 	var data []byte
 	read := func() (err error) {
@@ -68,7 +70,7 @@ func readRuleFile(cmd *cobra.Command, path string) ([]byte, error) {
 	select {
 	case err := <-done:
 		if err != nil {
-			return nil, fmt.Errorf("%w: reading the rules: %w", identity.ErrInvalid, err)
+			return nil, fmt.Errorf("%w: reading the intentions: %w", identity.ErrInvalid, err)
 		}
 		return data, nil
 	case <-cmd.Context().Done():
@@ -126,7 +128,8 @@ func (a *admin) withRulePlan(cmd *cobra.Command, path string, replaceAll bool,
 func (a *admin) createFromFile(cmd *cobra.Command, path string, flags changeFlags) (err error) {
 	cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
 		if f.Changed && f.Name != "file" && f.Name != "dry-run" && f.Name != "strict" {
-			err = fmt.Errorf("%w: --%s cannot be combined with -f: write it into the file", identity.ErrInvalid, f.Name)
+			err = fmt.Errorf("%w: --%s cannot be combined with -f. Put the setting in the file instead",
+				identity.ErrInvalid, f.Name)
 		}
 	})
 	if err != nil {
@@ -155,12 +158,14 @@ func (a *admin) createFromFile(cmd *cobra.Command, path string, flags changeFlag
 		}
 		switch {
 		case len(p.steps) == 0:
-			t = cli.Table{Rows: [][]string{{"nothing to change; rules that the file does not mention stay"}}}
+			t = cli.Table{Rows: [][]string{{"Nothing to change. Intentions that are not in the file are kept"}}}
 		case dry:
 			t.Rows = append(t.Rows, cells(nothingChanged))
 		case err != nil:
-			err = fmt.Errorf("%w; %d of %d changes are confirmed, and a later run makes only the rest",
+			err = fmt.Errorf("%w. At least %d of %d changes were made. Run the command again to make the rest",
 				err, len(done), len(p.steps))
+		default:
+			a.confirm("Changed %s", prose.Count(len(done), "intention", "intentions"))
 		}
 		return cmp.Or(err, a.out.Print(cmd.OutOrStdout(), map[string]any{"changes": done, "warnings": p.warnings},
 			func() cli.Table { return t }))
@@ -198,7 +203,7 @@ func (a *admin) applyAtOnce(ctx context.Context, cmd *cobra.Command, conn *grpc.
 	}
 	stored, err := a.listIntentions(ctx, conn, &adminv1.ListIntentionsRequest{})
 	if err != nil {
-		return nil, fmt.Errorf("all changes were made; listing the rules: %w", err)
+		return nil, fmt.Errorf("all changes were made, but the intentions could not be listed afterwards: %w", err)
 	}
 	byID := map[string]*identity.Intention{}
 	for _, r := range stored {
@@ -230,7 +235,8 @@ func (a *admin) judgeFile(ctx context.Context, cmd *cobra.Command, conn *grpc.Cl
 	var warnings []string
 	for _, s := range p.steps {
 		if s.Effects == nil {
-			return fmt.Errorf("%w: %s, so --strict changed nothing", identity.ErrPrecondition, olderMember)
+			return fmt.Errorf("%w: %s. Nothing was changed, because --strict needs that report",
+				identity.ErrPrecondition, olderMember)
 		}
 		for _, w := range warningsOf(s.Effects) {
 			// A file may well be the manager of its rules.

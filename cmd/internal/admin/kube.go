@@ -28,8 +28,9 @@ func kubeCommand(a *admin, version string) *cobra.Command {
 	var dryAdd, dryDelete *bool
 	add := &cobra.Command{
 		Use:   "add NAME",
-		Short: "Register a kube cluster",
-		Long: `Register a Kubernetes cluster by hand. If the members can reach its API server, countersign kube join NAME is simpler.
+		Short: "Register a Kubernetes cluster",
+		Long: `Register a Kubernetes cluster by hand. If the members can reach its API server, "countersign kube join
+NAME" is simpler.
 
 Its service account tokens are verified by signature (--jwks-url, --jwks-file), by its API server (--token-review with
 --kubeconfig), or both. With --kubeconfig, members also watch its pods, so that a deleted pod loses its identity within a
@@ -71,7 +72,7 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 					return err
 				}
 				for _, w := range res.Warnings {
-					fmt.Fprintf(cmd.ErrOrStderr(), "registered, but %s\n", oneLine(w))
+					warn(cmd, oneLine(w))
 				}
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return kubeTable(nil, res) })
 			})
@@ -96,9 +97,9 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 	f.BoolVar(&k.Replace, "replace", false, "replace a cluster of the same name")
 	f.BoolVar(&k.KeyReplaced, "key-replaced", false, keyReplacedHelp)
 	list := &cobra.Command{
-		Use: "list", Short: "List the registered kube clusters and their status", Args: cobra.NoArgs,
-		Long: `List the registered kube clusters, and whether each member can verify the tokens of their pods. In JSON and YAML, those
-results are in the field statuses.`,
+		Use: "list", Short: "List the registered Kubernetes clusters and their status", Args: cobra.NoArgs,
+		Long: `List the registered Kubernetes clusters, and whether each member can verify the tokens of their pods. In
+JSON and YAML, those results are in the field statuses.`,
 		Example: "  countersign kube list -o yaml",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
@@ -113,9 +114,11 @@ results are in the field statuses.`,
 		},
 	}
 	del := &cobra.Command{
-		Use: "delete NAME", Short: "Unregister a kube cluster: its pods and agents get no more SVIDs",
-		Long: `Unregister a kube cluster. Its pods and agents get no more SVIDs, and those that they have are revoked.
-countersign revocation show NAME says who enforces that.`,
+		Use: "delete NAME", Short: "Unregister a Kubernetes cluster: its pods and agents get no more SVIDs",
+		Long: `Unregister a Kubernetes cluster. Its pods and agents get no more SVIDs, and those that they have are
+revoked. To see where the revocation is enforced, run:
+
+  countersign revocation show NAME`,
 		Args:              cobra.ExactArgs(1),
 		Example:           "  countersign kube delete edge --dry-run\n  countersign kube delete edge",
 		ValidArgsFunction: a.completeKube,
@@ -160,7 +163,7 @@ func kubeTable(states []*adminv1.KubeClusterStatus, ks ...*adminv1.KubeCluster) 
 	for _, k := range ks {
 		var by []string
 		if len(k.Jwks) > 0 {
-			by = append(by, "jwks (held)")
+			by = append(by, "jwks (stored)")
 		}
 		if k.JwksUrl != "" {
 			by = append(by, "jwks (url)")
@@ -192,14 +195,15 @@ func kubeState(states []*adminv1.KubeClusterStatus, name string) string {
 	case i < 0:
 		return "-"
 	case len(states[i].Problems) > 0:
-		return oneLine("its pods get nothing new: " + strings.Join(states[i].Problems, "; "))
+		return oneLine("pods cannot get new SVIDs: " + strings.Join(states[i].Problems, "; "))
 	case len(states[i].Warnings) > 0:
 		return oneLine("ready; " + strings.Join(states[i].Warnings, "; "))
 	}
 	return "ready"
 }
 
-const keyReplacedHelp = "with --replace: the private key that countersign check reports is no longer in use"
+const keyReplacedHelp = "with --replace: confirm that the private key that \"countersign check\" reports is no " +
+	"longer in use"
 
 // readCAFile lets only the certificates of the file leave this machine, because an older member would store the rest.
 func readCAFile(cmd *cobra.Command, path string) ([]byte, error) {

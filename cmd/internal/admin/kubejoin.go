@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/kubejoin"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // bothSides holds the flags by which kube join and kube leave reach the cluster and the members.
@@ -29,10 +30,10 @@ type bothSides struct {
 
 func (b *bothSides) add(cmd *cobra.Command) {
 	f := cmd.Flags()
-	f.StringVar(&b.cluster.Context, "kube-context", "", "the cluster's context of kubectl (default NAME)")
+	f.StringVar(&b.cluster.Context, "kube-context", "", "the kubectl context of the cluster (default NAME)")
 	f.StringVarP(&b.cluster.Namespace, "namespace", "n", "countersign", "namespace of the cluster's agents")
 	f.StringVar(&b.membersIn, "members-in", "",
-		"reach the members by kubectl exec in this `context` of kubectl (default as other commands reach them)")
+		"reach the members through kubectl exec in this kubectl `context`, instead of directly")
 	f.StringVar(&b.membersNamespace, "members-namespace", "countersign", "with --members-in: the members' namespace")
 	b.dry = dryRun(cmd)
 	f.Bool("strict", false, strictUsage)
@@ -50,8 +51,8 @@ func (b *bothSides) run(a *admin, cmd *cobra.Command, name string,
 	b.cluster.Kubectl = kubejoin.Kubectl(terminal, func(line string) { warn(cmd, line) })
 	if b.membersIn != "" {
 		if t := &a.target; t.Context != "" || t.Socket != "" || len(t.Members) > 0 {
-			return fmt.Errorf("%w: --members-in, --context, --member and --socket each say where the members are: "+
-				"give one", identity.ErrInvalid)
+			return fmt.Errorf("%w: --members-in cannot be combined with --context, --member or --socket",
+				identity.ErrInvalid)
 		}
 		// The relay's kubectl has no terminal, and only the time of one call.
 		home := kubejoin.Cluster{Context: b.membersIn, Namespace: b.membersNamespace, Kubectl: b.cluster.Kubectl}
@@ -95,7 +96,8 @@ func (b *bothSides) run(a *admin, cmd *cobra.Command, name string,
 func explainOldMember(err error) error {
 	if err != nil && (strings.Contains(err.Error(), `kubeconfig "joined": want in-cluster`) ||
 		strings.Contains(err.Error(), `unknown command "relay"`)) {
-		return fmt.Errorf("%w: the members run a release that cannot join clusters: upgrade all of them first",
+		return fmt.Errorf("%w: the members run a release that does not support \"kube join\". Upgrade all members "+
+			"first",
 			identity.ErrPrecondition)
 	}
 	return err
@@ -108,16 +110,16 @@ func kubeJoin(a *admin, version string) *cobra.Command {
 	var caFile string
 	var wait time.Duration
 	cmd := &cobra.Command{
-		Use: "join NAME", Short: "Install agents in another Kubernetes cluster, and register it",
-		Long: `Give the pods of another Kubernetes cluster their identities. The command installs the agents there with kubectl, and an
-account with which the members watch its pods and follow its token keys. The members keep that account's token sealed,
-and renew it. No member restarts.
+		Use: "join NAME", Short: "Install agents in another Kubernetes cluster, and register it (preview)",
+		Long: `Give the pods of another Kubernetes cluster their identities. The command installs the agents there with
+kubectl, and an account with which the members watch its pods and follow its token keys. The members keep that
+account's token encrypted, and renew it. No member restarts.
 
-The command then waits for the first agent. If none connects, it warns with the likely cause. The join is complete all
-the same, so it exits with 0, even with --strict.
+The command then waits for the first agent. If none connects, it warns with the likely cause. The join is still
+complete, so it exits with 0, even with --strict.
 
 Run it again to repair a join, to change values, or to upgrade the agents. It keeps the values, addresses and default ID
-that you do not give again. --replace takes the API server's address and CA from the kubeconfig anew.`,
+that you do not give again. --replace reads the API server's address and CA from the kubeconfig again.`,
 		Example: `  countersign kube join edge --server ca.example.org:8443 -f values.yaml
   countersign kube join edge --members-in hub --server ca.example.org:8443 --api-server https://edge.example.org:6443`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeKube,
@@ -155,9 +157,10 @@ that you do not give again. --replace takes the API server's address and CA from
 	f.StringVar(&o.DefaultID, "default-id", "",
 		"path template for pods without an entry (default /NAME"+identity.DefaultKubeID+")")
 	f.BoolVar(&o.NoDefaultID, "no-default-id", false, "a pod without an entry has no identity")
-	f.BoolVar(&o.Replace, "replace", false, "replace a registration of that name that is not a join of this cluster")
+	f.BoolVar(&o.Replace, "replace", false, "replace an existing registration of this name, even if it did not come "+
+		"from joining this cluster")
 	f.BoolVar(&o.RegisterOnly, "register-only", false,
-		"install nothing: the chart is installed there, with the value joined")
+		"only register the cluster, because the chart is already installed there with the value \"joined\"")
 	f.DurationVar(&wait, "wait", 20*time.Second, "how long to wait for the first agent; 0: not at all")
 	f.DurationVar(&o.TokenLife, "token-ttl", 0,
 		"lifetime of the members' token, and so the longest outage from which the cluster recovers by itself "+
@@ -172,10 +175,11 @@ func checkJoinTimes(cmd *cobra.Command, o *kubejoin.Options, wait time.Duration)
 		return fmt.Errorf("%w: --wait %v is negative", identity.ErrInvalid, wait)
 	case !cmd.Flags().Changed("token-ttl"):
 	case o.RegisterOnly:
-		return fmt.Errorf("%w: --token-ttl is a value of the chart, which --register-only does not install: "+
-			"set joinedTokenSeconds there", identity.ErrInvalid)
+		return fmt.Errorf("%w: --token-ttl cannot be combined with --register-only. Set joinedTokenSeconds in the "+
+			"chart's values instead", identity.ErrInvalid)
 	case o.TokenLife < 10*time.Minute || o.TokenLife > 365*24*time.Hour:
-		return fmt.Errorf("%w: --token-ttl %v: want between 10 minutes and 365 days", identity.ErrInvalid, o.TokenLife)
+		return fmt.Errorf("%w: --token-ttl %v must be between 10 minutes and 365 days",
+			identity.ErrInvalid, o.TokenLife)
 	}
 	return nil
 }
@@ -194,7 +198,7 @@ func (b *bothSides) join(ctx context.Context, a *admin, cmd *cobra.Command, conn
 		return err
 	}
 	if !o.RegisterOnly {
-		preview.Effects = append(preview.Effects, "its agents would be installed in "+b.where())
+		preview.Effects = append(preview.Effects, "Agents would be installed in "+b.where())
 	}
 	if stop, err := b.stopAtPreview(a, cmd, preview, plan.Warnings); stop {
 		return err
@@ -206,9 +210,11 @@ func (b *bothSides) join(ctx context.Context, a *admin, cmd *cobra.Command, conn
 	defer cancel()
 	res, err := adminv1.NewAdminClient(conn).AddKubeCluster(one, plan.Registration)
 	if err != nil {
-		advice := "the join is half done: run this command again"
+		advice := "the Kubernetes cluster was prepared, but registering it failed. Run this command again to finish " +
+			"the join"
 		if old == nil { // leaving would end the identities of a cluster that works
-			advice += ", or undo it with countersign kube leave NAME"
+			advice += ". To undo the join instead, run: `countersign kube leave " + shellword.Quote(b.cluster.Name) +
+				flagsFor(cmd, "leave") + "`"
 		}
 		warn(cmd, advice)
 		return err
@@ -269,7 +275,7 @@ func (b *bothSides) stopAtPreview(a *admin, cmd *cobra.Command, preview *adminv1
 }
 
 func (b *bothSides) where() string {
-	return "namespace " + b.cluster.Namespace + " of the context " + b.cluster.Context
+	return "namespace " + b.cluster.Namespace + " of the kubectl context " + b.cluster.Context
 }
 
 // kubeRelay is what --members-in runs in a member's pod. Commands of other releases run it too, so its name stays.

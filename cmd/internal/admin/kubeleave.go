@@ -15,19 +15,21 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/kubejoin"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 )
 
 func kubeLeave(a *admin) *cobra.Command {
 	var b bothSides
 	var force bool
 	cmd := &cobra.Command{
-		Use: "leave NAME", Short: "Unregister a joined cluster, and remove what kube join has installed there",
+		Use: "leave NAME", Short: "Unregister a joined cluster, and remove what kube join installed there (preview)",
 		Long: `Undo kube join. The cluster's pods and agents lose their SVIDs at once, and the members forget their token.
 If the cluster cannot be reached, the command still unregisters it, and says what is left.
 
-A pod with a volume of csi.countersign.io cannot end without its node's agent. While there are such pods, the command
-names them and changes nothing. Delete them first, or add --force. To end the trust in a cluster without waiting for
-anything, run countersign kube delete NAME.`,
+A pod with a volume of csi.countersign.io cannot terminate without its node's agent. While there are such pods, the
+command names them and changes nothing. Delete them first, or add --force. To stop trusting a cluster immediately, run:
+
+  countersign kube delete NAME`,
 		Example: "  countersign kube leave edge --dry-run\n  countersign kube leave edge --members-in hub",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: a.completeKube,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -39,7 +41,7 @@ anything, run countersign kube delete NAME.`,
 	}
 	b.add(cmd)
 	cmd.Flags().BoolVar(&force, "force", false,
-		"leave even if pods have the agents' volume, or if your login there does not let you remove the agents")
+		"leave even if pods still mount the CSI volume, or if you lack the permission to remove the agents")
 	return cmd
 }
 
@@ -67,7 +69,7 @@ func (b *bothSides) leave(ctx context.Context, a *admin, cmd *cobra.Command, con
 		}
 	}
 	if d.uninstall {
-		preview.Effects = append(preview.Effects, "its agents would be removed from "+b.where())
+		preview.Effects = append(preview.Effects, "Agents would be removed from "+b.where())
 	}
 	if stop, err := b.stopAtPreview(a, cmd, preview, append(d.Warnings, b.describeLeft(d.left)...)); stop {
 		return err
@@ -79,7 +81,8 @@ func (b *bothSides) leave(ctx context.Context, a *admin, cmd *cobra.Command, con
 	}
 	if d.uninstall {
 		if d.left, err = b.cluster.Uninstall(ctx, d.Departure, force); err != nil {
-			warn(cmd, "kube cluster "+name.Name+" is no longer registered: run this command again to remove the rest")
+			warn(cmd, "the Kubernetes cluster "+name.Name+" is no longer registered, but uninstalling from it "+
+				"failed. Run this command again to finish")
 			return err
 		}
 		warn(cmd, b.describeLeft(d.left)...)
@@ -105,48 +108,55 @@ func (b *bothSides) planLeave(ctx context.Context, old *adminv1.KubeCluster, for
 	isUp func() bool) (d departure, err error) {
 	name := b.cluster.Name
 	if old != nil && old.Kubeconfig != identity.KubeconfigJoined {
-		return d, fmt.Errorf("%w: kube cluster %s was not joined: unregister it with countersign kube delete NAME",
-			identity.ErrPrecondition, name)
+		return d, fmt.Errorf("%w: Kubernetes cluster %s was not registered with \"kube join\". To unregister it, "+
+			"run: `countersign kube delete %s`", identity.ErrPrecondition, name, shellword.Quote(name))
 	}
 	refuse := func(why error, todo string) error {
-		state := "kube cluster " + name + " is not registered"
+		state := "Kubernetes cluster " + name + " is not registered"
 		if old != nil {
-			state = "kube cluster " + name + " is still trusted: countersign kube delete " + name + " ends that at once"
+			state = "Kubernetes cluster " + name + " is still trusted. To stop trusting it at once, run: " +
+				"`countersign kube delete " + shellword.Quote(name) + "`"
 		}
-		return fmt.Errorf("%w: %s. Nothing was changed, and %s", why, todo, state)
+		return fmt.Errorf("%w. %s. Nothing was changed, and %s", why, todo, state)
 	}
 	d.Departure, err = b.cluster.PlanLeave(ctx, old)
 	switch {
 	case force && errors.Is(err, kubejoin.ErrPodsUnknown):
-		d.Warnings = append(d.Warnings, err.Error()+": delete any such pod with kubectl delete pod --force")
+		d.Warnings = append(d.Warnings, err.Error()+". Delete any pod that still mounts the CSI volume with "+
+			"\"kubectl delete pod --force\"")
 		d.uninstall = true
 	case errors.Is(err, kubejoin.ErrPodsUnknown):
-		return d, refuse(err, "fix that cause, or add --force")
+		return d, refuse(err, "Fix that problem, or add --force")
 	case err != nil && (old == nil || errors.Is(err, identity.ErrPrecondition)):
 		return d, err
 	case errors.Is(err, kubejoin.ErrWrongContext) && !force && isUp():
-		return d, refuse(err, "it seems to be up at "+old.ApiServer+", so name its context, or add --force")
+		return d, refuse(err, "The cluster seems to be up at "+old.ApiServer+", so give its context with "+
+			"--kube-context, or add --force")
 	case errors.Is(err, kubejoin.ErrUnreachable):
-		d.left = []string{fmt.Sprintf("the agents and the members' account, if the cluster still exists: "+
-			"run this command again when kubectl reaches it (%v)", err)}
+		d.left = []string{fmt.Sprintf("the agents and the members' service account (%v). If the cluster still "+
+			"exists, run this command again when kubectl can reach it", err)}
 	case err != nil && force:
-		d.left = []string{fmt.Sprintf("the agents and the members' account: fix this cause, and run this command "+
-			"again (%v)", err)}
+		d.left = []string{fmt.Sprintf("the agents and the members' service account (%v). Fix that problem, and run "+
+			"this command again", err)}
 	case err != nil:
-		return d, refuse(err, "fix that cause, or add --force")
+		return d, refuse(err, "Fix that problem, or add --force")
 	case old == nil && !d.Installed:
-		return d, fmt.Errorf("%w: kube cluster %s is not registered, and %s has nothing of a join",
+		return d, fmt.Errorf("%w: Kubernetes cluster %s is not registered, and \"kube join\" has installed nothing "+
+			"in %s",
 			identity.ErrNotFound, name, b.where())
 	case d.Foreign:
-		d.left = []string{"the agents and the members' account, which no join has installed: uninstall the chart"}
+		d.left = []string{"the agents and the members' service account, because \"kube join\" did not install them. " +
+			"Uninstall the chart yourself"}
 	case !d.Installed:
 		d.Warnings = append(d.Warnings,
-			b.where()+" has nothing of a join: if it is elsewhere, repeat this with --kube-context or -n")
+			"found nothing to uninstall in "+b.where()+". If the agents are elsewhere, run the command again "+
+				"with --kube-context or -n")
 	case len(d.Pods) > 0 && !force:
 		return d, refuse(fmt.Errorf("%w: %s", identity.ErrPrecondition, kubejoin.DescribePods(d.Pods)),
-			"delete those pods first, or add --force")
+			"Delete those pods first, or add --force")
 	case len(d.Pods) > 0:
-		d.Warnings = append(d.Warnings, kubejoin.DescribePods(d.Pods)+": delete them with kubectl delete pod --force")
+		d.Warnings = append(d.Warnings, kubejoin.DescribePods(d.Pods)+". Delete those pods with \"kubectl delete "+
+			"pod --force\"")
 		d.uninstall = true
 	default:
 		d.uninstall = true
@@ -158,5 +168,5 @@ func (b *bothSides) describeLeft(left []string) []string {
 	if len(left) == 0 {
 		return nil
 	}
-	return []string{"left in the context " + b.cluster.Context + ": " + strings.Join(left, "; ")}
+	return []string{"not removed from the kubectl context " + b.cluster.Context + ": " + strings.Join(left, "; ")}
 }

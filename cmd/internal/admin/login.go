@@ -73,13 +73,14 @@ this machine trusts. Later logins need no arguments.`,
 	f := cmd.Flags()
 	f.StringVar(&name, "context", "",
 		"the context to create or renew (default the host's name, or the selected context)")
-	f.StringVar(&cfg.Pin, "ca-pin", "", "the cluster's pin, from countersign bundle show")
+	f.StringVar(&cfg.Pin, "ca-pin", "", "the CA pin (the fingerprint of the root's public key), from \"countersign "+
+		"bundle show\"")
 	f.StringVar(&bundleURL, "bundle-url", "",
 		"the cluster's bundle endpoint, verified by Web PKI (default https://HOST/bundle)")
 	f.StringVar(&provider, "idp", "", "the identity provider, if people log in with several")
 	f.BoolVar(&cfg.Device, "device", false, "log in with a code on another device, as over SSH")
-	f.BoolVar(&cfg.Downstream, "downstream", false, "accept a cluster that is below another Countersign cluster")
-	f.BoolVar(&noOpen, "no-open", false, "only print the link")
+	f.BoolVar(&cfg.Downstream, "downstream", false, "allow logging in to a downstream cluster (preview)")
+	f.BoolVar(&noOpen, "no-open", false, "print the login link without opening a browser")
 	f.DurationVar(&cfg.Timeout, "timeout", 15*time.Second, "how long a request to a member or the provider may take")
 	cmd.MarkFlagsMutuallyExclusive("ca-pin", "bundle-url")
 	_ = cmd.RegisterFlagCompletionFunc("context", completeContexts)
@@ -96,7 +97,8 @@ func loginContext(name string, args []string) (*contexts.Context, error) {
 	if len(args) == 0 {
 		name, err := namedOrSelected(name)
 		if err != nil {
-			return nil, fmt.Errorf("%w; for a first login, name a member: countersign login ca.example.org", err)
+			return nil, fmt.Errorf("%w. To log in for the first time, give a member's address: `countersign login "+
+				"HOST`", err)
 		}
 		return contexts.Load(name)
 	}
@@ -137,14 +139,14 @@ func loginMembers(list string) ([]string, error) {
 		}
 		err := typed.Address(members[i], config.DefaultPort)
 		if err == nil && strings.ContainsAny(m, "/@?# ") {
-			err = errors.New("want a host, or host:port")
+			err = errors.New("expected HOST or HOST:PORT")
 		}
 		if err != nil {
 			return nil, fmt.Errorf("%w: member %q: %v", identity.ErrInvalid, identity.RedactURL(m), err)
 		}
 	}
 	if len(members) == 0 {
-		return nil, fmt.Errorf("%w: name a member, such as ca.example.org", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the address of a member is required, such as ca.example.org", identity.ErrInvalid)
 	}
 	return members, nil
 }
@@ -155,7 +157,7 @@ func visit(cmd *cobra.Command, link, code string, open bool) (cleanUp func()) {
 	if code != "" {
 		cli.Linef(w, "Open this link on any device, and enter the code %s:", code)
 	} else {
-		cli.Linef(w, "Log in at this link, in a browser on this machine. Without one, use --device.")
+		cli.Linef(w, "To log in, open this link in a browser on this machine. If it has no browser, use --device.")
 	}
 	cli.Linef(w, "%s", link)
 	if open && code == "" && browser.Available() {
@@ -163,7 +165,7 @@ func visit(cmd *cobra.Command, link, code string, open bool) (cleanUp func()) {
 		if err == nil {
 			return remove
 		}
-		cli.Linef(w, "Open the link yourself: %v", err)
+		cli.Linef(w, "Cannot open a browser (%v). Open the link yourself.", err)
 	}
 	return func() {}
 }
@@ -183,7 +185,7 @@ func namedOrSelected(name string) (string, error) {
 func logoutCommand() *cobra.Command {
 	var name string
 	cmd := &cobra.Command{
-		Use: "logout", Short: "Delete the key of your session", Args: cobra.NoArgs,
+		Use: "logout", Short: "Log out, by deleting your session's key from this machine", Args: cobra.NoArgs,
 		Long: `Delete the key of your session from this machine. The context stays selected, so commands fail until you log in again.
 A copy of the key would keep its role until the session ends, or until its role binding is removed.`,
 		Example: "  countersign logout\n  countersign logout --context prod",
@@ -226,13 +228,13 @@ func whoamiCommand(a *admin) *cobra.Command {
 						[]string{"binding", fmt.Sprintf("%s (%s at %s)", b.Name, boundTo(b), b.Provider)})
 				}
 				if me.ExpiresAt != nil {
-					rows = append(rows, []string{"until", me.ExpiresAt.AsTime().Format(time.RFC3339)})
+					rows = append(rows, []string{"expires", me.ExpiresAt.AsTime().Format(time.RFC3339)})
 				}
 				name, _ := a.target.ContextName() // connecting has reported its error
 				rows = append(rows, []string{"context", orDash(name)}, []string{"trust domain", me.TrustDomain},
 					[]string{"member", me.MemberId})
 				return a.out.Print(cmd.OutOrStdout(), me, func() cli.Table {
-					return cli.Table{Names: []string{me.Name}, Rows: rows}
+					return cli.Table{Names: []string{me.Name}, Rows: rows, Labels: true}
 				})
 			})
 		},

@@ -18,8 +18,9 @@ func logLevelCommand(a *admin) *cobra.Command {
 	var d time.Duration
 	cmd := &cobra.Command{
 		Use: "log-level [LEVEL]", Short: "Show a running member's log level, or change it for a time",
-		Long: `Show the log level of the member that is asked, or set it to debug, info, warn or error. The configured level returns
-after --for, at a restart, or when you name it. A remote admin needs the role on-call to change it.`,
+		Long: `Show the log level of the member that you connect to, or set it to debug, info, warn or error. The
+configured level returns after --for, at a restart, or when you set it explicitly. A remote admin needs the role
+on-call to change it.`,
 		Example: `  countersign server log-level debug --for 10m
   kubectl -n countersign exec countersign-1 -- countersign server log-level debug`,
 		Args: cobra.MaximumNArgs(1), ValidArgs: []string{"debug", "info", "warn", "error"},
@@ -36,6 +37,7 @@ after --for, at a restart, or when you name it. A remote admin needs the role on
 				} else {
 					res, err = c.SetLogLevel(ctx,
 						&adminv1.SetLogLevelRequest{Level: args[0], Duration: durationpb.New(d)})
+					a.confirm("Set the log level of member %s to %s", res.GetMember(), res.GetLevel())
 				}
 				if err != nil {
 					return err
@@ -50,6 +52,6 @@ after --for, at a restart, or when you name it. A remote admin needs the role on
 		},
 	}
 	a.flags(cmd)
-	cmd.Flags().DurationVar(&d, "for", loglevel.DefaultFor, "how long the level applies, at the most 24h")
+	cmd.Flags().DurationVar(&d, "for", loglevel.DefaultFor, "how long the level applies, at most 24h")
 	return cmd
 }

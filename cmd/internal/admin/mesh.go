@@ -15,7 +15,7 @@ import (
 
 // meshCommand returns the group of commands for the mesh on Kubernetes.
 func meshCommand(a *admin) *cobra.Command {
-	cmd := &cobra.Command{Use: "mesh", Short: "See the mesh on Kubernetes, and connect it across clusters"}
+	cmd := &cobra.Command{Use: "mesh", Short: "Inspect the mesh on Kubernetes, and connect it across clusters"}
 	cmd.AddCommand(meshStatus(a), meshExport(), meshImport())
 	return cmd
 }
@@ -53,7 +53,7 @@ func meshStatus(a *admin) *cobra.Command {
 	}
 	a.flags(cmd)
 	f.addSince(cmd)
-	cmd.Flags().StringVar(&cluster, "cluster", "", "only this kube cluster")
+	cmd.Flags().StringVar(&cluster, "cluster", "", "only this Kubernetes cluster")
 	_ = cmd.RegisterFlagCompletionFunc("cluster",
 		func(cmd *cobra.Command, _ []string, typed string) ([]string, cobra.ShellCompDirective) {
 			return a.completeKube(cmd, nil, typed)

@@ -16,7 +16,7 @@ func meshExport() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "export SERVICE.NAMESPACE", Short: "Print a manifest that lets other clusters call a Service",
 		Long: `Print a Service NAME-export for kubectl apply. While it exists, this cluster's gateway passes
-connections on to the Service, if all of its pods have the proxy. The rules decide at the destination.
+connections on to the Service, if all of its pods have the proxy. The intentions decide at the destination.
 The Service itself is not changed. To end the export, pipe the same output to kubectl delete -f -.`,
 		Example: `  countersign mesh export db.shop | kubectl apply -f -
   countersign mesh export db.shop --port 5432 | kubectl apply -f -`,
@@ -42,7 +42,7 @@ func meshImport() *cobra.Command {
 		Short:       "Print a manifest that lets this cluster call another cluster's Service",
 		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Print a Service without a selector for kubectl apply. Pods in the mesh that dial it reach the exported
-Service through the other cluster's gateway. The destination's rules decide.
+Service through the other cluster's gateway. The destination's intentions decide.
 
 With --from, the members look up the ports, the IDs and the gateway, and follow their changes. One pod of an exported
 StatefulSet is imported as POD.NAMESPACE. Without --from, give --gateway, --id and --port, which then stay as they are.
@@ -63,7 +63,8 @@ Service: give the import another name with --as.`,
 		},
 	}
 	p := cmd.Flags()
-	p.StringVar(&f.From, "from", "", "the kube cluster that exports it: CLUSTER, or a partner's TRUST_DOMAIN/CLUSTER")
+	p.StringVar(&f.From, "from", "",
+		"the Kubernetes cluster that exports the Service: CLUSTER, or a partner's TRUST_DOMAIN/CLUSTER")
 	p.StringSliceVar(&f.Gateways, "gateway", nil,
 		"HOST:PORT of the other cluster's gateway (repeatable; default with --from: where that cluster says it is)")
 	p.StringSliceVar(&f.IDs, "id", nil, "a SPIFFE ID that the Service's pods have (repeatable; not with --from)")

@@ -43,7 +43,7 @@ and while SPIRE cannot be asked.`,
 sidecars, ACME clients or others may hold its SVIDs. SPIRE cannot remove the keys that it already has: they stay in its bundle until
 they expire.`,
 			"abort although this cluster's workloads may fail", adminv1.MigrationsClient.AbortMigration))
-	cmd := &cobra.Command{Use: "migrate", Short: "Move from SPIRE without failed calls"}
+	cmd := &cobra.Command{Use: "migrate", Short: "Migrate from SPIRE without downtime"}
 	a.flags(cmd)
 	cmd.AddCommand(spire)
 	return cmd
@@ -55,12 +55,12 @@ func migrateStart(a *admin) *cobra.Command {
 	var syncTime, longestTTL time.Duration
 	var wait bool
 	cmd := &cobra.Command{
-		Use: "start", Short: "Exchange keys with SPIRE, and keep doing so", Args: cobra.NoArgs,
+		Use: "start", Short: "Start exchanging trust bundle keys with SPIRE", Args: cobra.NoArgs,
 		Long: `Add SPIRE's keys to the bundle that workloads get, and this cluster's keys to SPIRE's bundle. The leader then follows the rotations
 of both sides. SPIRE's keys never authenticate a member, an agent or an admin of this cluster. So the cluster needs a root of its
 own, and takes no ca.upstream until the migration has ended.
 
-SPIRE needs an admin entry for spiffe://TRUST-DOMAIN/countersign/migration. --spire-svid names the folder into which
+SPIRE needs an admin entry for spiffe://TRUST-DOMAIN/countersign/migration. --spire-svid names the directory into which
 "spire-server x509 mint" wrote an SVID with that ID. It is used once and not stored: after that, members sign their own.
 
 Repeat the command to change a setting, or to repair the link.`,
@@ -68,8 +68,8 @@ Repeat the command to change a setting, or to repair the link.`,
   countersign migrate spire start --address 10.0.0.5:8081 --spire-svid minted --admin-id spiffe://example.org/ops/deploy`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if req.Address == "" || dir == "" {
-				return fmt.Errorf("%w: name SPIRE's server with --address HOST:PORT, and the folder that "+
-					"spire-server x509 mint wrote with --spire-svid", identity.ErrInvalid)
+				return fmt.Errorf("%w: both --address (HOST:PORT of the SPIRE server) and --spire-svid (the "+
+					"directory that \"spire-server x509 mint\" wrote) are required", identity.ErrInvalid)
 			}
 			req.SyncTime = durationIfSet(cmd, "sync-time", syncTime)
 			req.LongestTtl = durationIfSet(cmd, "longest-ttl", longestTTL)
@@ -85,7 +85,7 @@ Repeat the command to change a setting, or to repair the link.`,
 	}
 	f := cmd.Flags()
 	f.StringVar(&req.Address, "address", "", "HOST:PORT of SPIRE's server, which every member must reach")
-	f.StringVar(&dir, "spire-svid", "", "folder with svid.pem, key.pem and bundle.pem from spire-server x509 mint")
+	f.StringVar(&dir, "spire-svid", "", "directory with svid.pem, key.pem and bundle.pem from spire-server x509 mint")
 	f.DurationVar(&syncTime, "sync-time", 5*time.Minute,
 		"how long SPIRE's agents and partners need to get a new key; rotations wait this long")
 	f.DurationVar(&longestTTL, "longest-ttl", 0,
@@ -151,7 +151,7 @@ func migrateEnd(a *admin, name, short, long, force string, end func(adminv1.Migr
 		},
 	}
 	cmd.Flags().BoolVar(&req.Force, "force", false, force)
-	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "change nothing: say what would be done")
+	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what the command would do, and change nothing")
 	return cmd
 }
 
@@ -167,12 +167,14 @@ func (a *admin) migration(cmd *cobra.Command, wait bool, call migrationCall) err
 	err := ask(call)
 	for said := ""; err == nil && wait && !m.Ready; {
 		if m.Phase != string(identity.MigrationActive) {
-			return fmt.Errorf("%w: the migration has ended meanwhile", identity.ErrPrecondition)
+			return fmt.Errorf("%w: the migration was finished or aborted while this command was waiting",
+				identity.ErrPrecondition)
 		}
-		why := cmp.Or(m.Problem, "SPIRE's agents and partners fetch this cluster's keys (--sync-time)")
+		why := cmp.Or(m.Problem, "SPIRE's agents and federated trust domains need time to fetch this cluster's keys "+
+			"(--sync-time)")
 		if why != said {
 			said = why
-			fmt.Fprintln(cmd.ErrOrStderr(), "waiting:", identity.Printable(why))
+			cli.Messagef(cmd.ErrOrStderr(), "Waiting: %s", why)
 		}
 		if !retry.Sleep(cmd.Context(), readyPoll) {
 			return cmd.Context().Err()
@@ -188,7 +190,7 @@ func (a *admin) migration(cmd *cobra.Command, wait bool, call migrationCall) err
 }
 
 func migrationTable(m *adminv1.Migration) cli.Table {
-	var t cli.Table
+	t := cli.Table{Labels: true}
 	add := func(name string, values ...string) {
 		for _, v := range values {
 			if v != "" {
@@ -221,14 +223,14 @@ func migrationTable(m *adminv1.Migration) cli.Table {
 	}
 	keys("key from SPIRE", m.SpireKeys)
 	keys("key given to SPIRE", m.GivenKeys)
-	add("refused ID", m.RefusedIds...)
+	add("no X.509-SVIDs for", m.RefusedIds...)
 	add("agent on SPIRE", m.SpireAgents...)
 	if more := int(m.SpireAgentCount) - len(m.SpireAgents); more > 0 {
 		add("agent on SPIRE", "and "+strconv.Itoa(more)+" more")
 	}
-	add("finish waits", m.FinishWaitsFor...)
+	add("cannot finish yet", m.FinishWaitsFor...)
 	if active && len(m.FinishWaitsFor) == 0 {
-		add("finish", "is safe now")
+		add("safe to finish", "yes")
 	}
 	add("note", m.Notes...)
 	return t

@@ -63,18 +63,19 @@ func x509Mint(a *admin) *cobra.Command {
 a first test or a machine without an agent. The private key never leaves this machine. It is written with mode 0600, and
 printed only with --print-key.
 
-A minted SVID is not renewed, and deleting an entry does not revoke it. To end it before it expires, run
-countersign revocation create with its --serial or --id. Minting needs the role operator, or security for the ID of an
+A minted SVID is not renewed, and deleting an entry does not revoke it. To revoke it, use
+"countersign revocation create" with its --serial or --id. Minting needs the role operator, or security for the ID of an
 admin or a downstream cluster. The audit log records it as mint.x509.`,
 		Example: `  countersign x509 mint --id spiffe://example.org/printer --write /etc/printer/svid --ttl 24h
   countersign x509 mint --id spiffe://example.org/web --dns web.example.org --print-key -o json
   countersign x509 mint --id spiffe://example.org/alice --write ~/.countersign/alice && countersign status --member ca-1:8443 --svid ~/.countersign/alice`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if req.SpiffeId == "" {
-				return fmt.Errorf("%w: --id is needed: which identity?", identity.ErrInvalid)
+				return fmt.Errorf("%w: --id is required. Give the SPIFFE ID to issue the SVID for", identity.ErrInvalid)
 			}
 			if dir == "" && !printKey {
-				return fmt.Errorf("%w: say where the private key should go: --write FOLDER, or --print-key to print it",
+				return fmt.Errorf("%w: no destination for the private key. Use --write DIRECTORY to save it, or "+
+					"--print-key to print it",
 					identity.ErrInvalid)
 			}
 			if ttl != 0 {
@@ -103,6 +104,7 @@ admin or a downstream cluster. The audit log records it as mint.x509.`,
 			if a.out.JSON() {
 				return a.out.Print(cmd.OutOrStdout(), out, nil)
 			}
+			a.confirm("Issued an X.509-SVID for %s", req.SpiffeId)
 			return out.print(cmd.OutOrStdout(), &a.out)
 		},
 	}
@@ -113,7 +115,7 @@ admin or a downstream cluster. The audit log records it as mint.x509.`,
 	f.StringSliceVar(&req.IpAddresses, "ip", nil, "IP address in the certificate (repeatable)")
 	f.DurationVar(&ttl, "ttl", 0, "lifetime, 5s to 24h (default the trust domain's)")
 	f.StringVar(&keyType, "key-type", "ec-p256", "ec-p256, ec-p384, rsa-2048 or rsa-4096")
-	f.StringVar(&dir, "write", "", "write svid.pem, key.pem (0600) and bundle.pem into this folder")
+	f.StringVar(&dir, "write", "", "write svid.pem, key.pem (0600) and bundle.pem into this directory")
 	f.BoolVar(&printKey, "print-key", false, "print the private key too, to standard output")
 	_ = cmd.RegisterFlagCompletionFunc("key-type",
 		cobra.FixedCompletions([]string{"ec-p256", "ec-p384", "rsa-2048", "rsa-4096"},
@@ -132,7 +134,8 @@ func mintKey(kind string) (crypto.Signer, error) {
 	case "rsa-4096":
 		return rsa.GenerateKey(rand.Reader, 4096)
 	}
-	return nil, fmt.Errorf("%w: --key-type %q: want ec-p256, ec-p384, rsa-2048 or rsa-4096", identity.ErrInvalid, kind)
+	return nil, fmt.Errorf("%w: --key-type %q must be ec-p256, ec-p384, rsa-2048 or rsa-4096",
+		identity.ErrInvalid, kind)
 }
 
 func mintedOf(req *adminv1.MintX509Request, res *adminv1.MintX509Response, key crypto.Signer, dir string,
@@ -152,7 +155,7 @@ func mintedOf(req *adminv1.MintX509Request, res *adminv1.MintX509Response, key c
 	}
 	if dir != "" {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
-			return nil, fmt.Errorf("making the folder of --write: %w", err)
+			return nil, fmt.Errorf("cannot create the --write directory: %w", err)
 		}
 		type file struct {
 			name string
@@ -192,9 +195,9 @@ func (m *minted) print(w io.Writer, out *cli.Output) error {
 		return err
 	}
 	return out.Print(w, m, func() cli.Table {
-		return cli.Table{Rows: [][]string{
-			{"spiffe id", m.SPIFFEID}, {"serial", m.Serial}, {"until", m.NotAfter.Format(time.RFC3339)},
-			{"dns names", orDash(strings.Join(m.DNSNames, " "))},
+		return cli.Table{Labels: true, Rows: [][]string{
+			{"SPIFFE ID", m.SPIFFEID}, {"serial", m.Serial}, {"expires", m.NotAfter.Format(time.RFC3339)},
+			{"DNS names", orDash(strings.Join(m.DNSNames, " "))},
 			{"files", strings.Join(m.Files, " ")},
 		}}
 	})
@@ -216,7 +219,7 @@ as mint.jwt, without the token.`,
   countersign jwt mint --id spiffe://example.org/ci --audience registry --ttl 10m -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if req.SpiffeId == "" || len(req.Audience) == 0 {
-				return fmt.Errorf("%w: --id and --audience are needed: which identity, and who is to accept the token?",
+				return fmt.Errorf("%w: both --id (the token's SPIFFE ID) and --audience are required",
 					identity.ErrInvalid)
 			}
 			if ttl != 0 {

@@ -27,18 +27,18 @@ func backupRestore(*admin) *cobra.Command     { return cli.NeedsLinux("restore")
 func backupRehearse(*admin) *cobra.Command    { return cli.NeedsLinux("rehearse") }
 
 func verifyBackup(*cobra.Command, *config.Server, io.ReadSeeker) (*backups.StateReport, error) {
-	return nil, fmt.Errorf("%w: verifying a backup needs Linux: leave out the key to see its header",
+	return nil, fmt.Errorf("%w: a backup can be verified only on Linux. To see just its header, omit the key",
 		identity.ErrPrecondition)
 }
 
 // prompt is refused: it could not keep the further lines of a pasted value from reaching the shell.
 func prompt(*cobra.Command, string) ([]byte, error) {
-	return nil, fmt.Errorf("%w: typing a secret needs Linux: use --file or a pipe", identity.ErrInvalid)
+	return nil, fmt.Errorf("%w: the prompt for a secret works only on Linux. Use --file or a pipe", identity.ErrInvalid)
 }
 
 func runOfflineAsMember(*cobra.Command) {}
 
 func preflight(_ context.Context, r *configcheck.Report) error {
-	r.NotChecked = append(r.NotChecked, "the steps of a start, which need Linux")
+	r.NotChecked = append(r.NotChecked, "the startup checks, which run only on Linux")
 	return nil
 }

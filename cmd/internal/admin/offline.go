@@ -14,13 +14,15 @@ import (
 	"countersign.io/countersign/cmd/internal/service"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/member"
 )
 
 // preflight adds what a member's start would find to a report.
 func preflight(ctx context.Context, r *configcheck.Report) error {
 	if r.Member == nil {
-		r.NotChecked = append(r.NotChecked, "the agent's start: run countersign-agent config check")
+		r.NotChecked = append(r.NotChecked, "whether the agent can start. To check that, run: `countersign-agent "+
+			"config check "+shellword.Quote(r.File)+"`")
 		return nil
 	}
 	r.NotChecked = append(r.NotChecked,

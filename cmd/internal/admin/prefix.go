@@ -75,7 +75,8 @@ func (k nameKind) wrap(cmd *cobra.Command, a *admin) {
 		case len(names) > 1:
 			return k.ambiguous(args[0], names, notFound)
 		case len(args[0]) < k.shortest && !strings.Contains(args[0], "/"):
-			return fmt.Errorf("%w: %q is too short to name what to change: give at least %d characters of %s",
+			return fmt.Errorf("%w: the ID prefix %q is too short for a command that makes a change. Give at least %d "+
+				"characters of %s",
 				identity.ErrInvalid, args[0], k.shortest, identity.Printable(names[0]))
 		}
 		certain := k.certain != nil && k.certain(args[0], names[0])
@@ -83,9 +84,9 @@ func (k nameKind) wrap(cmd *cobra.Command, a *admin) {
 			if notFound == nil {
 				return run(cmd, args)
 			}
-			return fmt.Errorf("%w; perhaps %s", notFound, identity.Printable(names[0]))
+			return fmt.Errorf("%w (did you mean %s?)", notFound, identity.Printable(names[0]))
 		}
-		cli.Linef(cmd.ErrOrStderr(), "%s stands for %s", args[0], names[0])
+		cli.Linef(cmd.ErrOrStderr(), "Resolved %s to %s", args[0], names[0])
 		if err := run(cmd, names); err != nil || certain || notFound == nil {
 			return err
 		}
@@ -116,6 +117,6 @@ func (k nameKind) ambiguous(given string, names []string, notFound error) error 
 	if len(names) > shown {
 		list += fmt.Sprintf(" and %d more", len(names)-shown)
 	}
-	return fmt.Errorf("%w: %q fits %d %s: give one of %s",
+	return fmt.Errorf("%w: %q matches %d %s. Give one of %s",
 		cmp.Or(notFound, identity.ErrInvalid), given, len(names), k.plural, identity.Printable(list))
 }

@@ -42,7 +42,7 @@ func prompt(cmd *cobra.Command, question string) ([]byte, error) {
 		}
 		value := bytes.TrimSuffix(typed[:n], []byte("\n"))
 		if len(value) >= maxLine || moreTyped(fd) {
-			return nil, fmt.Errorf("%w: the prompt takes one line of less than %d bytes: use --file or a pipe",
+			return nil, fmt.Errorf("%w: the prompt accepts only one line of less than %d bytes. Use --file or a pipe",
 				identity.ErrInvalid, maxLine)
 		}
 		return value, nil

@@ -59,26 +59,26 @@ func recoverMember(c *config.Server, confirm string, in io.Reader, out io.Writer
 		return err
 	}
 	if !changed {
-		fmt.Fprintf(out, "%s is a cluster of its own already: nothing was changed.\n", c.Name)
+		fmt.Fprintf(out, "Member %s is already a one-member cluster. Nothing was changed.\n", c.Name)
 		return nil
 	}
 	fmt.Fprintf(out, `
-%s is a cluster of its own now. Next:
-  countersign server run        as you run it always: it leads alone
-  countersign cluster status    it is healthy, and may not fail
-Then empty the data_dirs of the members that were given up, and join each again with a new token (countersign token create --server).
+Recovered member %s as a one-member cluster. Start the member as you usually do, and check its health:
+  countersign cluster status
+The cluster has no redundancy yet. Empty the data_dir of each removed member, and join it again with a new token:
+  countersign token create --server
 `, c.Name)
 	return nil
 }
 
 // explain describes all effects of the recovery before it begins.
 func explain(out io.Writer, c *config.Server, r raft.Recovery) {
-	fmt.Fprintf(out, `This makes member %s of trust domain %s a cluster of its own, from the data in %s.
+	fmt.Fprintf(out, `This turns member %s of trust domain %s into a one-member cluster, using the data in %s.
 
-It keeps everything in its log, up to entry %d of term %d. At the end of it there may be changes that were never acknowledged: they
-take effect. Changes that were acknowledged by a majority that %s was not part of are lost.
+The member keeps its whole Raft log, up to entry %d of term %d. Changes at the end of the log take effect even if they
+were never acknowledged. Acknowledged changes that had not reached %s are lost.
 
-These members are given up:
+These members will be removed:
 `, c.Name, c.TrustDomain, c.DataDir, r.Last, r.Term, c.Name)
 	for _, m := range r.Members {
 		if m.ID == c.Name {
@@ -86,14 +86,14 @@ These members are given up:
 		}
 		vote := ""
 		if !m.Voter {
-			vote = ", which has no vote"
+			vote = " (non-voter)"
 		}
 		fmt.Fprintf(out, "  %s at %s%s\n", m.ID, m.Address, vote)
 	}
 	fmt.Fprintf(out, `
-They must be off, and must never run with their old data again. If a majority of them does, there are two clusters of one name
-(split brain): both issue identities, and who is banned in one is not in the other. If they can come back, do not go on: start them
-instead.
+These members must be stopped, and must never run with their old data again. If a majority of them does, there will be
+two clusters (split brain). Both would issue identities, and a ban in one would not apply in the other.
+If you can bring these members back, stop here and start them instead.
 
 `)
 }

@@ -29,7 +29,7 @@ func backupRestore(a *admin) *cobra.Command {
 absent, empty, or hold only the key encryption key (kek). If the backup's key was lost with the member, pass your saved
 copy with --key. The whole backup is verified before anything is written.
 
-No member of the lost cluster may be running, or start later with its old data folder. It would continue as the old
+No member of the lost cluster may be running, or start later with its old data directory. It would continue as the old
 cluster, in conflict with the restored one.`,
 		Example: `  countersign backup restore countersign.backup -c /etc/countersign/server.yaml
   countersign backup restore countersign.backup -c server.yaml --key file:/media/key/kek`,
@@ -51,13 +51,14 @@ cluster, in conflict with the restored one.`,
 				return err
 			}
 			if sealkey.InFolder(configured, c.DataDir) {
-				res.Next = append(res.Next, "keep a copy of "+configured+
-					" elsewhere: the backups that this member will make open with it, and it is lost with data_dir")
+				res.Next = append(res.Next, "Keep a copy of the key "+configured+" elsewhere. It decrypts this "+
+					"member's future backups, and would be lost together with data_dir")
 			}
+			a.confirm("Restored member %s in %s", res.Member, res.DataDir)
 			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return restoredTable(res) })
 		},
 	}
-	restoreCmd.Flags().StringVar(&key, "key", "", "URI of the key that opens the backup, if it is not backup.key")
+	restoreCmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if it is not backup.key")
 	restoreCmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml",
 		"configuration file of the member to restore")
 	return restoreCmd
@@ -66,9 +67,9 @@ cluster, in conflict with the restored one.`,
 func restoredTable(r *datadir.Restored) cli.Table {
 	t := backupTable(r.Backup)
 	t.Rows = append(t.Rows, []string{"restored as", fmt.Sprintf("member %s in %s", r.Member, r.DataDir)},
-		[]string{"goes on at", fmt.Sprintf("revision %d, bundle sequence %d", r.State.Revision, r.State.Sequence)})
+		[]string{"continues from", fmt.Sprintf("revision %d, bundle sequence %d", r.State.Revision, r.State.Sequence)})
 	for i, n := range r.Next {
-		t.Rows = append(t.Rows, []string{"next (" + strconv.Itoa(i+1) + ")", n})
+		t.Rows = append(t.Rows, []string{"next step " + strconv.Itoa(i+1), n})
 	}
 	return t
 }
@@ -78,8 +79,9 @@ func backupRehearse(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "rehearse [FILE] -c FILE", Short: "Test that a backup can be restored, and show its age",
 		Args: cobra.MaximumNArgs(1),
-		Long: `Test that a backup can be restored. The command restores it into a temporary folder, starts an isolated member there,
-has that member sign under the cluster's authority, and removes the folder. It does not contact the running cluster.
+		Long: `Test that a backup can be restored. The command restores it into a temporary directory, starts an
+isolated member there, has that member sign under the cluster's authority, and removes the directory. It does not
+contact the running cluster.
 
 Without FILE, it tests the newest backup in backup.dir, whichever member made it.`,
 		Example: `  countersign backup rehearse -c /etc/countersign/server.yaml
@@ -104,13 +106,14 @@ Without FILE, it tests the newest backup in backup.dir, whichever member made it
 			}
 			if sealkey.InFolder(c.Backup.Key, c.DataDir) {
 				fmt.Fprintf(cmd.ErrOrStderr(),
-					"warning: the key that opened it is in data_dir, and lost with it: keep a copy of %s elsewhere\n",
+					"warning: the backup's key is inside data_dir, so losing that directory would make the backup "+
+						"useless. Keep a copy of %s elsewhere\n",
 					c.Backup.Key)
 			}
 			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return rehearsalTable(res) })
 		},
 	}
-	cmd.Flags().StringVar(&key, "key", "", "URI of the key that opens the backup, if it is not backup.key")
+	cmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if it is not backup.key")
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file of a member")
 	return cmd
 }
@@ -119,8 +122,9 @@ func rehearsalTable(r *member.Rehearsal) cli.Table {
 	t := backupTable(r.Backup)
 	t.Rows = append(t.Rows, []string{"age", (time.Duration(r.Age) * time.Second).String()},
 		[]string{
-			"rehearsed",
-			fmt.Sprintf("restored, started, and signed under the cluster's authority after %.1f s", r.Seconds),
+			"restore test",
+			fmt.Sprintf("passed in %.1f s (restored the backup, started a member, and signed with the cluster's CA)",
+				r.Seconds),
 		})
 	return t
 }

@@ -15,14 +15,16 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/idle"
 	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // revocationCommand returns the group "revocation".
 func revocationCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "revocation", Short: "Revoke stolen SVIDs",
-		Long: `Members, agents and proxies refuse a revoked SVID at once. Programs that verify SVIDs themselves, and federated
-partners, accept it until it expires. docs/STOLEN.md has all steps after a theft.`,
+		Long: `Members, agents and proxies reject a revoked SVID at once. Programs that verify SVIDs themselves, and
+federated trust domains, accept it until it expires. docs/STOLEN.md has all steps after a theft.`,
 	}
 	a.flags(cmd)
 	cmd.AddCommand(a.revocationCreate(), a.revocationList(), a.revocationShow(), a.revocationDelete())
@@ -39,9 +41,9 @@ func (a *admin) revocationCreate() *cobra.Command {
 	req := &adminv1.CreateRevocationRequest{}
 	cmd := &cobra.Command{
 		Use: "create", Short: "Revoke one certificate, or all earlier SVIDs of an ID, an agent or a person",
-		Long: `Revoke SVIDs, and report who enforces that, who must get a new SVID by hand, and which secrets to replace. A workload
-that an agent serves gets a new key and SVID by itself. It needs the role on-call, and with --block the role operator.
-The SVIDs of admins, people and downstream clusters need the role security.`,
+		Long: `Revoke SVIDs, and report who enforces that, who must get a new SVID by hand, and which secrets to
+replace. A workload that an agent serves gets a new key and SVID automatically. The command needs the role on-call, and
+with --block the role operator. The SVIDs of admins, people and downstream clusters need the role security.`,
 		Example: `  countersign revocation create --serial 4f1c9a60d2e87b35 --reason "key leaked"
   countersign revocation create --id spiffe://example.org/web
   countersign revocation create --person alice@example.org --block 24h`,
@@ -51,11 +53,13 @@ The SVIDs of admins, people and downstream clusters need the role security.`,
 	f.Var(&onceFlag{&req.Serial}, "serial", "revoke the certificate with this serial number, in hex")
 	f.Var(&onceFlag{&req.Id}, "id", "revoke all SVIDs that were issued so far for this SPIFFE ID")
 	f.Var(&onceFlag{&req.Agent}, "agent", "revoke the SVID of this agent, and all that were issued through it so far")
-	f.Var(&onceFlag{&req.Person}, "person", "end the sessions of all who have had this address, name or subject")
-	f.StringVar(&req.Reason, "reason", "", "why, for the record")
+	f.Var(&onceFlag{&req.Person}, "person", "revoke the sessions of everyone who has had this email address, name or "+
+		"subject")
+	f.StringVar(&req.Reason, "reason", "", "the reason, which is stored with the revocation")
 	block := f.Duration("block", 0,
-		"also issue no new SVID for this long (30d at most); it replaces an earlier block, and 0 ends one")
-	f.BoolVar(&req.Force, "force", false, "revoke a serial number that no audit log has (needs the role security)")
+		"also block new SVIDs for this long (at most 30d); replaces an earlier block, and 0 lifts it")
+	f.BoolVar(&req.Force, "force", false, "revoke a serial number that is not in any audit log (needs the role "+
+		"security)")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if req.Id = typed.ID(req.Id); f.Changed("block") {
 			req.Block = durationpb.New(*block)
@@ -70,13 +74,15 @@ The SVIDs of admins, people and downstream clusters need the role security.`,
 		}); err != nil {
 			return err
 		}
+		a.confirm("Created the revocation of %s", made.Name)
 		if made.Report != nil { // the member has waited for an absent one already
 			return a.printRevocation(cmd, made)
 		}
 		// The revocation is in force, so a report that fails is no failure of the command.
 		if full, err := a.getRevocation(cmd, made.Name); err != nil {
-			made.Warnings = append(made.Warnings, fmt.Sprintf("it is revoked, but there is no report: run "+
-				"countersign revocation show %s (%v)", made.Name, err))
+			made.Warnings = append(made.Warnings, fmt.Sprintf("the revocation was created, but its report could not "+
+				"be fetched (%v). To see the report, run: `countersign revocation show %s`",
+				err, shellword.Quote(made.Name)))
 		} else {
 			made.Report, made.Warnings = full.Report, append(made.Warnings, full.Warnings...)
 		}
@@ -128,7 +134,7 @@ func (a *admin) revocationShow() *cobra.Command {
 	return &cobra.Command{
 		Use: "show NAME", Short: "Show a revocation, who enforces it, and what is left to do", Args: cobra.ExactArgs(1),
 		Long: "Show a revocation and its report. NAME is the revoked serial number, SPIFFE ID, agent, address or\n" +
-			"removed kube cluster.",
+			"removed Kubernetes cluster.",
 		Example: "  countersign revocation show spiffe://example.org/web", ValidArgsFunction: a.completeRevocations,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.withRevocation(cmd, args[0], func(name string) error {
@@ -146,8 +152,8 @@ func (a *admin) printRevocation(cmd *cobra.Command, r *adminv1.Revocation) error
 	warn(cmd, r.Warnings...)
 	cutOff := r.Kind == "ban" || r.Kind == "kube-cluster" || time.Now().Before(r.BlockedUntil.AsTime())
 	return a.out.Print(cmd.OutOrStdout(), r, func() cli.Table {
-		return cli.Table{Names: []string{r.Name}, Rows: append([][]string{
-			{"name", r.Name}, {"kind", r.Kind}, {"spiffe id", orDash(r.SpiffeId)}, {"reason", orDash(r.Reason)},
+		return cli.Table{Names: []string{r.Name}, Labels: true, Rows: append([][]string{
+			{"name", r.Name}, {"kind", r.Kind}, {"SPIFFE ID", orDash(r.SpiffeId)}, {"reason", orDash(r.Reason)},
 			{"created", timeCell(r.CreatedAt) + " by " + orDash(r.CreatedBy)},
 			{"blocked until", blockCell(r)}, {"expires", timeCell(r.ExpiresAt)},
 		}, reportRows(r.Kind, cutOff, r.Report)...)}
@@ -175,36 +181,42 @@ func reportRows(kind string, cutOff bool, r *adminv1.RevocationReport) (rows [][
 	if kind == "person" {
 		add("enforced by", "the members; nothing else accepts a person's SVID")
 	} else {
-		add("enforced by", "the members, agents (%d) and proxies (%d)", r.Agents, r.Proxies)
+		add("enforced by", "the members, %s and %s",
+			prose.Count(r.Agents, "agent", "agents"), prose.Count(r.Proxies, "proxy", "proxies"))
 		for _, m := range r.SilentMembers {
-			add("not enforced yet by", "member %s, perhaps: it did not answer", m)
+			add("not enforced yet by", "possibly member %s, which did not answer", m)
 		}
 		for _, l := range r.Behind {
 			add("not enforced yet by", "%s %s: %s", l.Kind, strings.TrimSuffix(l.Name+" at "+l.Agent, " at "), l.Why)
 		}
 		if more := int(r.BehindCount) - len(r.Behind); more > 0 {
-			add("not enforced yet by", "agents and proxies that are not listed (%d)", more)
+			add("not enforced yet by", "%s", prose.Count(more, "more agent or proxy", "more agents or proxies"))
 		}
 		rows = append(rows, holderRows(r.TrustHolders)...)
-		add("not enforced by", "programs that verify SVIDs themselves, and partners: they accept it until it expires")
-		add("restart", "Envoy, and programs that use the SDK's ServerTLS or ClientTLS: their connections stay open")
+		add("not enforced by", "programs that verify SVIDs themselves, and federated trust domains. They accept a "+
+			"revoked SVID until it expires")
+		add("restart these",
+			"Envoy, and programs that use the SDK's ServerTLS or ClientTLS, to close their open connections")
 	}
 	if r.ServedWorkloads > 0 && cutOff {
-		add("served by agents", "workloads that get no new SVID for now (%d)", r.ServedWorkloads)
+		add("served by agents", "%s no new SVID for now",
+			prose.Count(r.ServedWorkloads, "workload gets", "workloads get"))
 	} else if r.ServedWorkloads > 0 {
-		add("served by agents", "workloads that get a new key and SVID by themselves (%d)", r.ServedWorkloads)
+		add("served by agents", "%s a new key and SVID automatically",
+			prose.Count(r.ServedWorkloads, "workload gets", "workloads get"))
 	}
 	for _, h := range r.Holders {
-		add("must act", "%s: %s", h.Who, h.Action)
+		add("action needed", "%s: %s", h.Who, h.Action)
 	}
 	if r.SecretsSince != nil {
 		add("secrets read", "%d since %s", len(r.Secrets), timeCell(r.SecretsSince))
 	}
 	for _, name := range r.Secrets {
-		add("replace", "%s", name)
+		add("replace secret", "%s", name)
 	}
 	if r.SecretsIncomplete {
-		add("not listed", "a thief may know more secrets: countersign secret policy list shows who may read which")
+		add("not listed", "an attacker may have read more secrets. To see who may read which, run: `countersign "+
+			"secret policy list`")
 	}
 	return rows
 }
@@ -262,9 +274,9 @@ func (a *admin) revocationList() *cobra.Command {
 
 func (a *admin) revocationDelete() *cobra.Command {
 	return &cobra.Command{
-		Use: "delete NAME", Short: "Take a revocation back, and end its block", Args: cobra.ExactArgs(1),
-		Long: `Take a revocation back. The SVIDs that it covered count again, a thief's copies too. You need not delete a revocation
-otherwise: it goes away when all that it covers has expired.`,
+		Use: "delete NAME", Short: "Undo a revocation, and lift its block", Args: cobra.ExactArgs(1),
+		Long: `Undo a revocation. The SVIDs that it covered are accepted again, including an attacker's copies.
+You do not need to clean up revocations. Each is deleted automatically when everything that it covers has expired.`,
 		Example: "  countersign revocation delete spiffe://example.org/web", ValidArgsFunction: a.completeRevocations,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.withRevocation(cmd, args[0], func(name string) error {

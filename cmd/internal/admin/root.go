@@ -2,6 +2,9 @@
 package admin
 
 import (
+	"regexp"
+	"strings"
+
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
@@ -17,7 +20,17 @@ func Root(version string) *cobra.Command {
 		Short: "A certificate authority and workload identity server",
 		Long: `Countersign gives every workload a short-lived SPIFFE identity, proven by the workload itself.
 
-Start with "countersign dev", then in another terminal "countersign-agent fetch x509".`,
+Start here:
+  countersign dev                Try Countersign on this machine
+  countersign init               Set up a member (a server of the CA cluster) or an agent
+  countersign install kube       Print the manifests that install Countersign on Kubernetes
+  countersign token create       Create a join token for a new member or agent
+  countersign entry create       Give a workload a SPIFFE ID
+  countersign intention create   Allow one workload to call another
+  countersign status             Show the state of the cluster
+  countersign check              Find problems, and see how to fix them
+
+To get your first SVID, run "countersign dev", and then "countersign-agent fetch x509" in another terminal.`,
 		Version: cli.Version(version),
 	}
 	a := &admin{}
@@ -48,6 +61,8 @@ Start with "countersign dev", then in another terminal "countersign-agent fetch 
 		auditCommand(a), debugCommand(a))
 	root.AddCommand(cli.VersionCommand(root.Name(), version))
 	applyGrammar(root, a)
+	addConfirmations(root, a)
+	markPreviews(root)
 	addStrict(root)
 	runOfflineAsMember(root)
 	allowPrefixes(root, a)
@@ -60,3 +75,20 @@ func serverCommand(a *admin) *cobra.Command {
 	cmd.AddCommand(serverRun(), logLevelCommand(a))
 	return cmd
 }
+
+// markPreviews labels the help of the commands of preview features, and that of their subcommands.
+func markPreviews(c *cobra.Command) {
+	const label = " (preview)"
+	for _, sub := range c.Commands() {
+		if strings.HasSuffix(c.Short, label) {
+			sub.Short += label
+		}
+		// --help shows Long instead of Short, so the first sentence of Long needs the label too.
+		if end := sentenceEnd.FindStringIndex(sub.Long); end != nil && strings.HasSuffix(sub.Short, label) {
+			sub.Long = sub.Long[:end[0]] + label + sub.Long[end[0]:]
+		}
+		markPreviews(sub)
+	}
+}
+
+var sentenceEnd = regexp.MustCompile(`\.(\s|$)`)

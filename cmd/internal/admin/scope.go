@@ -19,7 +19,7 @@ import (
 // scopeCommand returns the group "scope".
 func scopeCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "scope", Short: "Limit a team's roles to its own IDs, workloads and secrets",
+		Use: "scope", Short: "Limit a team's roles to its own IDs, workloads and secrets (preview)",
 		Long: `A scope is the part of the trust domain that one team administers. Give a role in it with "role bind --scope" or
 "entry create --admin-scope". Only the role security changes scopes. docs/ADMIN.md says what a scoped admin may do.`,
 	}
@@ -75,8 +75,8 @@ func scopedRole(cmd *cobra.Command, flag, role string) (string, error) {
 	}
 	name := cmd.Flags().Lookup(flag).Value.String()
 	if name == "" {
-		return "", fmt.Errorf("%w: --%s is empty: name a scope, or leave the flag out for a role in the whole trust "+
-			"domain", identity.ErrInvalid, flag)
+		return "", fmt.Errorf("%w: --%s is empty. Give the name of a scope, or omit the flag for a role in the whole "+
+			"trust domain", identity.ErrInvalid, flag)
 	}
 	whole, _ := identity.AdminRole(role).Split()
 	return string(whole.In(name)), nil
@@ -93,9 +93,9 @@ func scopeLists() []scopeList {
 	return []scopeList{
 		{"id", "a SPIFFE ID of the scope, or a pattern that ends in /* (repeatable)",
 			func(s *adminv1.Scope) *[]string { return &s.Ids }, typed.ID},
-		{"selector", "type:name:value that the scope's workloads have (repeatable: they have all)",
+		{"selector", "type:name:value that the scope's workloads must have (repeatable: all must match)",
 			func(s *adminv1.Scope) *[]string { return &s.Selectors }, typed.Selector},
-		{"secrets", "a folder of secrets such as shop/, or one name such as transit/shop (repeatable)",
+		{"secrets", "a prefix of secret names such as shop/, or one name such as transit/shop (repeatable)",
 			func(s *adminv1.Scope) *[]string { return &s.Secrets }, strings.TrimSpace},
 		{"dns", "a DNS name of the scope, or *.DOMAIN for all names below DOMAIN (repeatable)",
 			func(s *adminv1.Scope) *[]string { return &s.DnsNames }, typed.Word},
@@ -146,7 +146,7 @@ func (a *admin) scopeUpdate() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "update NAME", Short: "Replace the named lists of a scope", Args: cobra.ExactArgs(1),
 		Long: `Replace the named lists of a scope. An empty value, as in --dns '', empties a list. The scope's admins gain and lose
-rights at once. What they have created stays.`,
+rights at once. Records that they created are kept.`,
 		Example: "  countersign scope update shop --secrets shop/,transit/shop", ValidArgsFunction: a.completeScopes,
 	}
 	merge := addScopeLists(cmd)
@@ -210,9 +210,9 @@ func (a *admin) printScope(cmd *cobra.Command, s *adminv1.Scope, err error) erro
 	}
 	warn(cmd, s.Warnings...)
 	return a.out.Print(cmd.OutOrStdout(), s, func() cli.Table {
-		t := cli.Table{Names: []string{s.Name}, Rows: [][]string{
-			{"name", s.Name}, {"ids", spaced(s.Ids)}, {"selectors", spaced(s.Selectors)},
-			{"secrets", spaced(s.Secrets)}, {"dns names", spaced(s.DnsNames)}, {"managed by", orDash(s.ManagedBy)},
+		t := cli.Table{Names: []string{s.Name}, Labels: true, Rows: [][]string{
+			{"name", s.Name}, {"IDs", spaced(s.Ids)}, {"selectors", spaced(s.Selectors)},
+			{"secrets", spaced(s.Secrets)}, {"DNS names", spaced(s.DnsNames)}, {"managed by", orDash(s.ManagedBy)},
 		}}
 		for _, who := range s.Admins {
 			t.Rows = append(t.Rows, []string{"admin", who})
@@ -223,9 +223,9 @@ func (a *admin) printScope(cmd *cobra.Command, s *adminv1.Scope, err error) erro
 
 func (a *admin) scopeDelete() *cobra.Command {
 	return &cobra.Command{
-		Use: "delete NAME", Short: "Delete a scope, and end the roles in it", Args: cobra.ExactArgs(1),
-		Long: `Delete a scope. Every role in it ends at once, and does not come back with a new scope of the same name. What its
-admins have created stays.`,
+		Use: "delete NAME", Short: "Delete a scope, and revoke the roles in it", Args: cobra.ExactArgs(1),
+		Long: `Delete a scope. Every role in it is revoked at once, and does not come back with a new scope of the
+same name. Records that its admins created are kept.`,
 		Example: "  countersign scope delete shop", ValidArgsFunction: a.completeScopes,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.callScopes(cmd, func(ctx context.Context, c adminv1.ScopesClient) error {

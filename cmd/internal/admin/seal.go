@@ -117,7 +117,7 @@ countersign check lists such copies.`,
 					return err
 				}
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
-					return cli.Table{Rows: [][]string{{"dropped data keys", ranges(res.Dropped)}}}
+					return cli.Table{Rows: [][]string{{"Deleted data keys:", ranges(res.Dropped)}}}
 				})
 			})
 		},
@@ -143,14 +143,15 @@ func sealProgress(cmd *cobra.Command, a *admin,
 				return nil
 			}
 			if late := whyEnded(ctx); late != nil {
-				return fmt.Errorf("stopped watching: %v: what was begun goes on by itself: "+
-					"countersign seal status shows how far it is, and the same command watches it again", late)
+				return fmt.Errorf("stopped watching (%v). If the operation has started, it continues in the "+
+					"background, and the same command watches it again. To see its progress, run: `countersign seal "+
+					"status`", late)
 			}
 			if err != nil {
 				return err
 			}
 			err = a.out.Print(cmd.OutOrStdout(), p, func() cli.Table {
-				return cli.Table{Rows: [][]string{{progressLine(p)}}}
+				return cli.Table{Rows: [][]string{{progressLine(p)}}, Messages: true}
 			})
 			if err != nil {
 				return fmt.Errorf("writing the progress: %w", err)
@@ -172,12 +173,12 @@ func progressLine(p *adminv1.SealProgress) string {
 	out := p.Phase
 	switch p.Phase {
 	case "distribute":
-		out = fmt.Sprintf("%d of %d members have the new data key", p.Done, p.Total)
+		out = fmt.Sprintf("Members with the new data key: %d of %d", p.Done, p.Total)
 	case "reseal":
-		out = fmt.Sprintf("%d of %d values are sealed anew", p.Done, p.Total)
+		out = fmt.Sprintf("Values re-encrypted: %d of %d", p.Done, p.Total)
 	}
 	if len(p.WaitingFor) > 0 { // the detail then only repeats this list
-		out += ": waiting for " + strings.Join(p.WaitingFor, ", ")
+		out += ", waiting for " + strings.Join(p.WaitingFor, ", ")
 	} else if p.Detail != "" {
 		out += ": " + p.Detail
 	}
@@ -185,7 +186,7 @@ func progressLine(p *adminv1.SealProgress) string {
 }
 
 func sealTables(s *adminv1.SealStatusResponse) []cli.Table {
-	terms := cli.Table{Header: []string{"DATA KEY", "STATE", "VALUES", "KEY ID", "MADE"}}
+	terms := cli.Table{Header: []string{"DATA KEY", "STATE", "VALUES", "KEY ID", "CREATED"}}
 	for _, t := range s.Terms {
 		state := t.State
 		if len(t.Holders) > 0 && t.State == "pending" {
@@ -206,8 +207,8 @@ func sealTables(s *adminv1.SealStatusResponse) []cli.Table {
 	}
 	old := cli.Table{
 		Rows: [][]string{
-			{"sealed values", strconv.FormatUint(s.Values, 10)},
-			{"under an old data key", strconv.FormatUint(s.ValuesOld, 10)},
+			{"Encrypted values:", strconv.FormatUint(s.Values, 10)},
+			{"Still using an old data key:", strconv.FormatUint(s.ValuesOld, 10)},
 		},
 	}
 	return []cli.Table{terms, members, old}

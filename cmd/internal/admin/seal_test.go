@@ -11,15 +11,15 @@ func TestSealTables(t *testing.T) {
 		t.Errorf("ranges: %q", got)
 	}
 	for want, p := range map[string]*adminv1.SealProgress{
-		"1 of 3 members have the new data key: waiting for a, c": {
+		"Members with the new data key: 1 of 3, waiting for a, c": {
 			Phase: "distribute", Done: 1, Total: 3, WaitingFor: []string{"a", "c"}, Detail: "a and c lack it",
 		},
-		"1 of 3 members have the new data key: waiting for b, c": {
+		"Members with the new data key: 1 of 3, waiting for b, c": {
 			Phase: "distribute", Done: 1, Total: 3, WaitingFor: []string{"b", "c"}, Detail: "waiting for b, c",
 		},
-		"done: everything is sealed":    {Phase: "done", Done: 2, Total: 2, Detail: "everything is sealed"},
-		"1 of 2 values are sealed anew": {Phase: "reseal", Done: 1, Total: 2},
-		"rewrap":                        {Phase: "rewrap"},
+		"done: everything is sealed":  {Phase: "done", Done: 2, Total: 2, Detail: "everything is sealed"},
+		"Values re-encrypted: 1 of 2": {Phase: "reseal", Done: 1, Total: 2},
+		"rewrap":                      {Phase: "rewrap"},
 	} {
 		if got := progressLine(p); got != want {
 			t.Errorf("%q, want %q", got, want)

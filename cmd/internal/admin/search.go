@@ -22,9 +22,9 @@ func searchCommand(a *admin) *cobra.Command {
 	var limit uint32
 	cmd := &cobra.Command{
 		Use: "search TEXT...", Short: "Find identities, services, agents, entries and secrets by a part of their names",
-		Long: `Find the names that contain every word, in upper or lower case. Entries and agents are also found by their
-selectors, and an identity by the name of its pod. Pods and Services are known only in kube clusters with a kubeconfig;
-in one with more than 1,000 pods they may be 30 seconds old. The values of secrets are never searched.`,
+		Long: `Find the names that contain every word, in upper or lower case. Entries and agents are also found by
+their selectors, and an identity by the name of its pod. Pods and Services are known only in Kubernetes clusters with a
+kubeconfig; in one with more than 1,000 pods they may be 30 seconds old. The values of secrets are never searched.`,
 		Example: "  countersign search billing\n  countersign search shop web -o json",
 		Args:    cobra.RangeArgs(1, 8), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -40,7 +40,8 @@ in one with more than 1,000 pods they may be 30 seconds old. The values of secre
 						addRow(&t, g.Kind, hit.Name, hit.Detail)
 					}
 					if g.More {
-						notes = append(notes, "more of the kind "+g.Kind+" match: add a word, or raise --limit")
+						notes = append(notes, "there are more "+g.Kind+" results. Add a search word, or raise "+
+							"--limit")
 					}
 				}
 				return printWithNotes(cmd, a, res, t, notes)
@@ -48,7 +49,7 @@ in one with more than 1,000 pods they may be 30 seconds old. The values of secre
 		},
 	}
 	a.flags(cmd)
-	cmd.Flags().Uint32Var(&limit, "limit", 10, "how many of each kind to show, at the most 100")
+	cmd.Flags().Uint32Var(&limit, "limit", 10, "how many of each kind to show, at most 100")
 	return cmd
 }
 
@@ -57,10 +58,10 @@ func identityCommand(a *admin) *cobra.Command {
 	group := &cobra.Command{Use: "identity", Short: "See everything about one SPIFFE ID"}
 	a.flags(group)
 	group.AddCommand(&cobra.Command{
-		Use: "show ID", Short: "Show why workloads get an ID, its SVIDs, rules, secret policies and refusals",
-		Long: `Show the entries and templates that give a SPIFFE ID, its pods and agents, the rules and secret policies that
-name it, and its newest SVIDs and refusals in the audit logs of all members. A path stands for the ID in this trust
-domain. Rules are listed, not evaluated: countersign intention check decides a call.`,
+		Use: "show ID", Short: "Show which workloads get an ID, and its SVIDs, intentions, policies and denials",
+		Long: `Show the entries and templates that give a SPIFFE ID, its pods and agents, the intentions and secret
+policies that name it, and its newest SVIDs and refusals in the audit logs of all members. A path stands for the ID in
+this trust domain. Intentions are listed, not evaluated: countersign intention check decides a call.`,
 		Example: "  countersign identity show /ns/shop/sa/web",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -78,32 +79,33 @@ domain. Rules are listed, not evaluated: countersign intention check decides a c
 }
 
 func identityTable(d *adminv1.DescribeIdentityResponse) (t cli.Table) {
+	t.Labels = true
 	t.Names = []string{d.Id}
 	addRow(&t, "identity", d.Id)
 	if d.Blocked != "" {
 		addRow(&t, "blocked", d.Blocked)
 	}
 	if len(d.Sources) == 0 {
-		addRow(&t, "given by", "nothing in this cluster: see countersign entry create")
+		addRow(&t, "granted by", "nothing in this cluster (see \"countersign entry create\")")
 	}
 	for _, x := range d.Sources {
-		label := "given by"
+		label := "granted by"
 		if x.Withheld {
-			label = "not given by"
+			label = "not granted by"
 		}
 		addRow(&t, label, x.Kind+" "+x.Name+": "+x.Why)
 	}
 	for _, p := range d.Pods {
-		addRow(&t, "pod", p.Namespace+"/"+p.Name+" on node "+p.Node+" of kube cluster "+p.Cluster)
+		addRow(&t, "pod", p.Namespace+"/"+p.Name+" on node "+p.Node+" of Kubernetes cluster "+p.Cluster)
 	}
 	for _, g := range d.Agents {
 		addRow(&t, "agent", strings.TrimSpace(g.Id+" "+words.AgentMachine(g)))
 	}
 	for _, r := range d.Outbound {
-		addRow(&t, "as caller", ruleText(r, "to "+r.To))
+		addRow(&t, "outbound", ruleText(r, "to "+r.To))
 	}
 	for _, r := range d.Inbound {
-		addRow(&t, "as callee", ruleText(r, "from "+r.From))
+		addRow(&t, "inbound", ruleText(r, "from "+r.From))
 	}
 	for _, p := range d.SecretPolicies {
 		verb := "may "
@@ -126,7 +128,7 @@ func identityTable(d *adminv1.DescribeIdentityResponse) (t cli.Table) {
 			e.Member, timeCell(e.NotAfter), cmp.Or(e.Serial, "for "+strings.Join(e.Audience, " "))))
 	}
 	for _, e := range d.Refusals {
-		addRow(&t, "refused",
+		addRow(&t, "denied",
 			fmt.Sprintf("%s %s by member %s: %s", timeCell(e.Time), e.Action, e.Member, e.Reason))
 	}
 	return t
@@ -146,7 +148,7 @@ func ruleText(r *meshv1.Intention, other string) string {
 	if r.ExpiresAt != nil {
 		text += ", until " + timeCell(r.ExpiresAt)
 	}
-	return text + " (rule " + r.Id + ")"
+	return text + " (intention " + r.Id + ")"
 }
 
 // addRow escapes the cells, which others wrote.
@@ -162,7 +164,7 @@ func printWithNotes(cmd *cobra.Command, a *admin, answer any, t cli.Table, notes
 	err := a.out.Print(cmd.OutOrStdout(), answer, func() cli.Table { return t })
 	for _, note := range notes {
 		if !a.out.JSON() {
-			fmt.Fprintln(cmd.ErrOrStderr(), "note: "+identity.Printable(note))
+			cli.Messagef(cmd.ErrOrStderr(), "note: %s", note)
 		}
 	}
 	return err

@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/secret"
 )
 
@@ -64,7 +65,7 @@ func (a *admin) namesSecret(cmd *cobra.Command) *cobra.Command {
 // checkVersion refuses --version 0. The API reads 0 as the newest version, or as all of them.
 func checkVersion(cmd *cobra.Command, version uint64) error {
 	if cmd.Flags().Changed("version") && version == 0 {
-		return fmt.Errorf("%w: --version 0: versions begin at 1", identity.ErrInvalid)
+		return fmt.Errorf("%w: --version must be 1 or higher", identity.ErrInvalid)
 	}
 	return nil
 }
@@ -121,8 +122,8 @@ func (a *admin) secretShow() *cobra.Command {
 				}
 				if fmt.Fprintln(w); len(res.Policies) == 0 {
 					_, err = fmt.Fprintln(w,
-						"No policy covers it, so no workload can read it: "+
-							"countersign secret policy set PREFIX --id ID --can read")
+						"No policy covers this secret, so no workload can read it. To allow a workload, run:\n  "+
+							"countersign secret policy set "+shellword.Quote(args[0])+" --id SPIFFE-ID --can read")
 					return err
 				}
 				return a.out.Print(w, nil, func() cli.Table { return policyTable(res.Policies...) })
@@ -185,26 +186,28 @@ The command asks for the secret's name, unless --confirm gives it.`,
 				if _, err := c.DestroySecret(ctx, req); err != nil {
 					return err
 				}
-				return a.out.Print(cmd.OutOrStdout(), req, lineTable("destroyed "+what))
+				a.confirm("Destroyed %s", what)
+				return a.printIfJSON(cmd, req)
 			})
 		},
 	})
 	cmd.Flags().Uint64Var(&version, "version", 0, "destroy only this version")
 	cmd.Flags().StringVar(&confirm, "confirm", "", "the secret's name, to confirm without a prompt")
+	a.addDryRun(cmd, a.addReaders)
 	return cmd
 }
 
 func (a *admin) secretUses() *cobra.Command {
 	var since time.Duration
 	cmd := a.namesSecret(&cobra.Command{
-		Use: "uses NAME", Short: "Say who read which version of a secret, and when",
-		Long: `Say who read which version of a secret, and when. The answer comes from the audit logs of all members. If a
-part of them cannot be read, the command says so on standard error. The reads include those that an agent served
+		Use: "uses NAME", Short: "Show who read which version of a secret, and when",
+		Long: `Show who read which version of a secret, and when. The answer comes from the audit logs of all members.
+If a part of them cannot be read, the command says so on standard error. The reads include those that an agent served
 from its memory, which it reports within two minutes.`,
 		Example: "  countersign secret uses shop/db-password --since 24h",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if since <= 0 {
-				return fmt.Errorf("%w: --since %v: want a duration such as 24h", identity.ErrInvalid, since)
+				return fmt.Errorf("%w: --since %v must be a positive duration, such as 24h", identity.ErrInvalid, since)
 			}
 			return a.callSecrets(cmd, func(ctx context.Context, c adminv1.SecretsClient) error {
 				res, err := c.ListSecretUses(ctx,

@@ -40,7 +40,8 @@ can be repeated. --overwrite reads them, which is audited, and adds a version to
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if len(files) != 1 {
-				return fmt.Errorf("%w: give -f once: a file, or - for standard input", identity.ErrInvalid)
+				return fmt.Errorf("%w: -f is required exactly once. Give a file, or - for standard input",
+					identity.ErrInvalid)
 			}
 			file, err := readExport(cmd, files[0], opts)
 			if err != nil {
@@ -80,11 +81,12 @@ can be repeated. --overwrite reads them, which is audited, and adds a version to
 	f.StringVar(&opts.Name, "name", "", "the name for a single output of vault kv get, which holds no path")
 	f.BoolVar(&replace, "overwrite", false, "add a version to secrets that exist with another value")
 	f.BoolVar(&strict, "strict", false, strictUsage)
-	f.BoolVar(&dry, "dry-run", false, "check it, say what it would do, and change nothing")
+	f.BoolVar(&dry, "dry-run", false, "show what the command would do, and change nothing")
 	return cmd
 }
 
-const keptWarning = "secrets that exist were kept, and may differ from the file: --overwrite replaces those that do"
+const keptWarning = "existing secrets were kept, and may differ from the file. To update those that differ, add " +
+	"--overwrite"
 
 func isKept(s secretimport.Step) bool { return s.Action == secretimport.Keep }
 
@@ -95,7 +97,7 @@ func readExport(cmd *cobra.Command, name string, opts secretfile.Options) (*secr
 		name = "standard input"
 	}
 	if errors.Is(err, errTooLarge) {
-		return nil, fmt.Errorf("%w: %s is larger than %d MiB: import it in parts",
+		return nil, fmt.Errorf("%w: %s is larger than %d MiB. Split it, and import each part",
 			identity.ErrInvalid, name, secretfile.MaxBytes>>20)
 	}
 	if err != nil {
@@ -121,7 +123,7 @@ func (a *admin) printImport(cmd *cobra.Command, steps []secretimport.Step, file 
 		count[secretimport.Create], count[secretimport.Overwrite], count[secretimport.Unchanged],
 		count[secretimport.Keep], len(file.Skipped))
 	if dry {
-		summary = "dry run, nothing was changed; it would be " + summary
+		summary = "Nothing was changed (--dry-run). The result would be " + summary
 	}
 	t.Rows = append(t.Rows, []string{summary})
 	if count[secretimport.Keep] > 0 {

@@ -50,6 +50,6 @@ func interruptible(ctx context.Context, read func() ([]byte, error)) ([]byte, er
 	case err := <-done:
 		return data, err
 	case <-ctx.Done():
-		return nil, errors.New("interrupted: nothing was stored")
+		return nil, errors.New("interrupted while reading the input, so nothing was stored")
 	}
 }

@@ -21,7 +21,7 @@ import (
 const idUsage = "a SPIFFE ID, or a pattern that ends in /*"
 
 func (a *admin) secretPolicy() *cobra.Command {
-	cmd := &cobra.Command{Use: "policy", Short: "Say which workloads may use which secrets, databases and keys"}
+	cmd := &cobra.Command{Use: "policy", Short: "Manage which workloads may use which secrets, databases and keys"}
 	cmd.AddCommand(a.policySet(), a.policyList(), a.policyDelete(), a.policyCheck())
 	return cmd
 }
@@ -33,10 +33,11 @@ func (a *admin) policySet() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "set PREFIX --id PATTERN --can CAPABILITY,...", Short: "Create or replace a policy",
 		Annotations: map[string]string{cli.Warns: "true"},
-		Long: `Create or replace the policy for a prefix and an ID pattern. A prefix is shop/ for all names below shop, an
-exact name, or / for all secrets. database/NAME stands for the logins of a database, and transit/NAME for a key.
-A deny wins over any allow, and what no policy allows is denied. Policies apply to workloads, and roles to admins.
-There is one policy for each prefix and ID pattern: a second deny replaces the first, so name all its capabilities.
+		Long: `Create or replace the policy for a prefix and an ID pattern. A prefix is shop/ for all names below shop,
+an exact name, or / for all secrets. database/NAME stands for the logins of a database, and transit/NAME for a key. A
+deny wins over any allow, and anything that no policy allows is denied. Policies apply to workloads, and roles to
+admins. There is one policy for each prefix and ID pattern: a second deny replaces the first, so name all its
+capabilities.
 
 An admin with the role operator can mint or register any identity, and so read that identity's secrets. With --guarded,
 only the role security can mint or register the identities that the policy names.`,
@@ -63,6 +64,7 @@ only the role security can mint or register the identities that the policy names
 					return previewed(adminv1.NewPreviewClient(conn).SetSecretPolicy(ctx, &p))
 				}
 				res, err := adminv1.NewSecretsClient(conn).SetSecretPolicy(ctx, &p)
+				a.confirm("Saved the policy on %s for %s", p.Prefix, p.Id)
 				return policyOutcome(res, func() cli.Table { return policyTable(res.Policy) }, err)
 			})
 		},
@@ -70,7 +72,8 @@ only the role security can mint or register the identities that the policy names
 	cmd.Flags().StringArrayVar(&ids, "id", nil, idUsage)
 	cmd.Flags().StringSliceVar(&p.Can, "can", nil,
 		"read, write, list; of transit keys: encrypt, decrypt, sign, verify, hmac")
-	cmd.Flags().BoolVar(&p.Deny, "deny", false, "deny what --can names, or without --can everything")
+	cmd.Flags().BoolVar(&p.Deny, "deny", false, "deny the capabilities in --can, or all capabilities if --can is "+
+		"omitted")
 	cmd.Flags().BoolVar(&p.Guarded, "guarded", false, "only the role security may mint or register these identities")
 	f.add(cmd)
 	completeCapabilities(cmd)
@@ -92,7 +95,7 @@ func policyName(arg string, ids []string) (prefix, id string, _ error) {
 		ids = append(ids, idScheme+rest)
 	}
 	if len(ids) != 1 {
-		return "", "", fmt.Errorf("%w: give --id once: %s", identity.ErrInvalid, idUsage)
+		return "", "", fmt.Errorf("%w: --id is required exactly once. Give %s", identity.ErrInvalid, idUsage)
 	}
 	return prefix, ids[0], nil
 }
@@ -156,7 +159,8 @@ func (a *admin) policyDelete() *cobra.Command {
 					return previewed(adminv1.NewPreviewClient(conn).DeleteSecretPolicy(ctx, &p))
 				}
 				res, err := adminv1.NewSecretsClient(conn).DeleteSecretPolicy(ctx, &p)
-				return policyOutcome(res, lineTable("deleted the policy on "+p.Prefix+" for "+p.Id), err)
+				a.confirm("Deleted the policy on %s for %s", p.Prefix, p.Id)
+				return policyOutcome(res, nil, err)
 			})
 		},
 	}
@@ -176,7 +180,7 @@ The exit code is 0 if it may, and 6 if it may not.`,
   countersign secret policy check transit/cards --id spiffe://example.org/pay --can decrypt`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if req.Name = args[0]; len(req.Ids) == 0 {
-				return fmt.Errorf("%w: name the workload with --id", identity.ErrInvalid)
+				return fmt.Errorf("%w: --id is required. Give the workload's SPIFFE ID", identity.ErrInvalid)
 			}
 			var res *adminv1.CheckSecretAccessResponse
 			err := a.callSecrets(cmd, func(ctx context.Context, c adminv1.SecretsClient) (err error) {

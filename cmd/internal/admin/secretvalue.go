@@ -21,8 +21,8 @@ import (
 	"countersign.io/countersign/secret"
 )
 
-const noValueArgument = "a value is never an argument, because the shell's history and the list of processes show " +
-	"arguments: give it on standard input or with --file, and replace it if you typed a real one"
+const noValueArgument = "a secret's value cannot be an argument, because arguments are visible in the shell history " +
+	"and the process list. Use standard input or --file. If you typed a real secret, replace it"
 
 func (a *admin) secretPut() *cobra.Command {
 	var file string
@@ -38,7 +38,7 @@ Names are not encrypted, so put nothing secret in them.`,
   countersign secret put shop/tls.key --file tls.key --if-version 0   # only if it is new`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if ttl < 0 || ttl > 0 && ttl < time.Second {
-				return fmt.Errorf("%w: --ttl %v: want at least 1s", identity.ErrInvalid, ttl)
+				return fmt.Errorf("%w: --ttl %v must be at least 1s", identity.ErrInvalid, ttl)
 			}
 			value, err := readValue(cmd, args[0], file)
 			defer clear(value)
@@ -48,7 +48,7 @@ Names are not encrypted, so put nothing secret in them.`,
 			// Files of several lines, such as PEM, end in a line break on purpose.
 			strayNewline := bytes.IndexByte(value, '\n') == len(value)-1
 			if strict && strayNewline {
-				warn(cmd, "the value ends in a newline: printf, unlike echo, adds none")
+				warn(cmd, "the value ends in a newline. To avoid that, use printf instead of echo")
 				return refusedByStrict(1)
 			}
 			req := &secretv1.PutRequest{Name: args[0], Value: value, TtlSeconds: int64(ttl / time.Second)}
@@ -61,19 +61,19 @@ Names are not encrypted, so put nothing secret in them.`,
 					return err
 				}
 				if strayNewline {
-					warn(cmd, "the value ends in a newline, which is stored with it: printf, unlike echo, adds none")
+					warn(cmd, "the value ends in a newline, which was stored as part of the secret. To avoid that, "+
+						"use printf instead of echo")
 				}
 				if res.DroppedVersion != 0 {
 					warn(cmd, fmt.Sprintf("version %d was dropped, because only the newest %d are kept",
 						res.DroppedVersion, secret.MaxVersions))
 				}
-				text := fmt.Sprintf("stored version %d of secret %s", res.Version, args[0])
+				text := fmt.Sprintf("Stored version %d of secret %s", res.Version, args[0])
 				if res.ExpiresAt != nil {
 					text += ", which expires at " + timeCell(res.ExpiresAt)
 				}
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
-					return cli.Table{Names: args, Rows: [][]string{{text}}}
-				})
+				a.confirm("%s", text)
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return cli.Table{Names: args} })
 			})
 		},
 	})
@@ -87,13 +87,14 @@ Names are not encrypted, so put nothing secret in them.`,
 	cmd.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		_, unknown := errors.AsType[*pflag.NotExistError](err)
 		if _, malformed := errors.AsType[*pflag.InvalidSyntaxError](err); unknown || malformed {
-			err = errors.New("unknown flag (not shown, in case it is the value)")
+			err = errors.New("unknown flag (not shown, because it might be the secret's value)")
 		}
 		return cmd.Parent().FlagErrorFunc()(cmd, err)
 	})
 	cmd.Flags().StringVarP(&file, "file", "f", "-", "the file that holds the value; - is standard input")
-	cmd.Flags().BoolVar(&strict, "strict", false, "if the value is one line with a newline, exit with 1 instead")
-	cmd.Flags().DurationVar(&ttl, "ttl", 0, "withdraw this version after so long (default never)")
+	cmd.Flags().BoolVar(&strict, "strict", false, "if the value is one line that ends in a newline, store nothing "+
+		"and exit with 1")
+	cmd.Flags().DurationVar(&ttl, "ttl", 0, "this version expires after this time (default never)")
 	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0,
 		"store only if this is the newest version; 0: only if the secret does not exist")
 	return cmd
@@ -106,8 +107,8 @@ func readValue(cmd *cobra.Command, name, file string) (value []byte, err error) 
 		value, err = readInput(cmd, file, secret.MaxValueBytes)
 	}
 	if errors.Is(err, errTooLarge) {
-		return nil, fmt.Errorf("%w: the value for secret %s is larger than %d bytes (64 KiB): "+
-			"keep large data elsewhere, and its key here", identity.ErrInvalid, name, secret.MaxValueBytes)
+		return nil, fmt.Errorf("%w: the value for secret %s is larger than %d bytes (64 KiB). Store large data "+
+			"encrypted elsewhere, and keep only its key as a secret", identity.ErrInvalid, name, secret.MaxValueBytes)
 	}
 	if err != nil {
 		return nil, err
@@ -148,8 +149,8 @@ written to a terminal. With -o json or -o yaml the value is in base64.`,
 func writeValue(w io.Writer, value []byte) error {
 	terminal := isTerminal(w)
 	if terminal && !printable(value) {
-		return fmt.Errorf("%w: the value is binary or has control characters, and standard output is a terminal: "+
-			"redirect it to a file, or use -o json for base64", identity.ErrInvalid)
+		return fmt.Errorf("%w: cannot print the value to a terminal, because it is binary or has control characters. "+
+			"Redirect the output to a file, or use -o json for base64", identity.ErrInvalid)
 	}
 	_, err := w.Write(value)
 	if err == nil && terminal && !bytes.HasSuffix(value, []byte("\n")) {

@@ -20,8 +20,8 @@ func serverRun() *cobra.Command {
 	var file string
 	run := &cobra.Command{
 		Use: "run -c FILE", Short: "Run a member until it is interrupted", Args: cobra.NoArgs,
-		Long: `Run a member until it is interrupted. With an empty data folder it joins the cluster of its join token, or, without one,
-begins a new cluster. docs/CONFIG.md lists the settings.`,
+		Long: `Run a member until it is interrupted. With an empty data directory it joins the cluster of its join
+token, or, without one, begins a new cluster. docs/CONFIG.md lists the settings.`,
 		Example: `  countersign server run -c /etc/countersign/server.yaml
 
   # server.yaml

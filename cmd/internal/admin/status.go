@@ -33,12 +33,12 @@ func statusTable(s *adminv1.StatusResponse) cli.Table {
 	if !s.Issuing {
 		issuing = "no: " + s.NotIssuingBecause
 	}
-	t := cli.Table{Rows: [][]string{
+	t := cli.Table{Labels: true, Rows: [][]string{
 		{"trust domain", s.TrustDomain}, {"this member", s.MemberId}, {"version", s.Version},
 		{"leader", orDash(s.LeaderId)},
 		{"issuing", issuing}, {"revision", strconv.FormatUint(s.Revision, 10)},
 		{"bundle sequence", strconv.FormatUint(s.BundleSequence, 10)},
-		{"agents here", strconv.Itoa(int(s.AgentsConnected))},
+		{"agents on this member", strconv.Itoa(int(s.AgentsConnected))},
 	}}
 	for _, d := range s.Degraded {
 		t.Rows = append(t.Rows, []string{"degraded", d})

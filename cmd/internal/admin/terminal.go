@@ -5,21 +5,24 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 )
 
 // confirmed requires the name of a kind of thing, given by --confirm or typed at the prompt.
 func confirmed(kind, name, given string, in io.Reader, out io.Writer) error {
 	if given == "" {
-		fmt.Fprintf(out, "Type the %s's name (%s) to go on: ", kind, identity.Printable(name))
+		fmt.Fprintf(out, "Type the %s's name (%s) to continue: ", kind, identity.Printable(name))
 		line, err := bufio.NewReader(io.LimitReader(in, 4096)).ReadString('\n')
 		fmt.Fprintln(out)
 		if err != nil && !errors.Is(err, io.EOF) {
@@ -28,7 +31,8 @@ func confirmed(kind, name, given string, in io.Reader, out io.Writer) error {
 		given = strings.TrimSpace(line)
 	}
 	if given != name {
-		return fmt.Errorf("%w: not confirmed: the %s is %s, not %q: nothing was changed",
+		return fmt.Errorf("%w: nothing was changed, because the confirmation does not match the %s's name (expected "+
+			"%s, got %q)",
 			identity.ErrPrecondition, kind, name, given)
 	}
 	return nil
@@ -65,7 +69,7 @@ func warn(cmd *cobra.Command, warnings ...string) {
 }
 
 func lineTable(text string) func() cli.Table {
-	return func() cli.Table { return cli.Table{Rows: [][]string{{text}}} }
+	return func() cli.Table { return cli.Table{Rows: [][]string{{text}}, Messages: true} }
 }
 
 func number[N uint32 | uint64](n N) string {
@@ -80,4 +84,27 @@ func yesNo(b bool) string {
 		return "yes"
 	}
 	return "no"
+}
+
+// flagsFor returns those flags of this command line that another command of the group also has, each after a space. A
+// suggested command needs them to reach the same cluster and to mean the same thing.
+func flagsFor(cmd *cobra.Command, sibling string, except ...string) string {
+	other := subcommand(cmd.Parent(), sibling)
+	var line strings.Builder
+	cmd.Flags().Visit(func(f *pflag.Flag) {
+		if other.Flag(f.Name) == nil || f.Name == "output" || slices.Contains(except, f.Name) {
+			return
+		}
+		values, separator := []string{f.Value.String()}, " "
+		if list, ok := f.Value.(pflag.SliceValue); ok {
+			values = list.GetSlice()
+		}
+		if f.NoOptDefVal != "" {
+			separator = "="
+		}
+		for _, value := range values {
+			line.WriteString(" --" + f.Name + separator + shellword.Quote(value))
+		}
+	})
+	return line.String()
 }

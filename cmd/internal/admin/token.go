@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -20,6 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/idle"
+	"countersign.io/countersign/internal/prose"
 )
 
 func tokenCommand(a *admin) *cobra.Command {
@@ -32,18 +34,20 @@ func tokenCommand(a *admin) *cobra.Command {
 	create := &cobra.Command{
 		Use:   "create --server | --agent",
 		Short: "Create a one-time join token for a member or an agent",
-		Long: `Make a token that admits one member or one agent, once. The setting join_token_file names the file that holds it, which
-only its owner may read. With join_token_file: /dev/stdin, the member or agent reads the token from standard input.
+		Long: `Create a one-time token with which one member or agent joins. The setting join_token_file names the file
+that holds it, which only its owner may read. With join_token_file: /dev/stdin, the member or agent reads the token
+from standard input.
 
 Each --label gives the agent the selector agent:label:KEY:VALUE. Give a rebuilt machine a token with the same labels, and
 the entries that select them apply to it too. A label is not enough for an admin, a downstream cluster or a guarded ID.`,
 		Example: `  countersign token create --server --write join            # for a new member: carry it to its join_token_file
-  countersign token create --agent --kube-node prod/node-7  # the agent there may speak for that node's pods
+  countersign token create --agent --kube-node prod/node-7  # the agent there may get SVIDs for that node's pods
   countersign token create --agent --name web-1 --label role=web --ttl 1h`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if server == agent {
-				return fmt.Errorf("%w: say --server or --agent", identity.ErrInvalid)
+				return fmt.Errorf("%w: exactly one of --server (for a member) and --agent is required",
+					identity.ErrInvalid)
 			}
 			req := &adminv1.CreateTokenRequest{Purpose: identity.JoinAgent, Ttl: durationpb.New(ttl), Name: name}
 			var err error
@@ -56,7 +60,8 @@ the entries that select them apply to it too. A label is not enough for an admin
 			if node != "" {
 				cluster, name, ok := strings.Cut(node, "/")
 				if !ok || server {
-					return fmt.Errorf("%w: --kube-node %q: want CLUSTER/NODE, with --agent", identity.ErrInvalid, node)
+					return fmt.Errorf("%w: --kube-node %q must have the form CLUSTER/NODE, and requires --agent",
+						identity.ErrInvalid, node)
 				}
 				req.KubeCluster, req.KubeNode = cluster, name
 			}
@@ -74,16 +79,21 @@ the entries that select them apply to it too. A label is not enough for an admin
 					return err
 				}
 				if res.Id == "" && (name != "" || len(labels) > 0) {
-					return fmt.Errorf("%w: this member runs an older version, which ignores --name and --label: "+
-						"upgrade every member first", identity.ErrPrecondition)
+					return fmt.Errorf("%w: this member runs an older version, which ignores --name and --label. "+
+						"Upgrade every member first", identity.ErrPrecondition)
 				}
+				created := fmt.Sprintf("Created %s, valid for %s",
+					strings.TrimSpace("join token "+cmp.Or(name, res.Id)),
+					prose.Duration(time.Until(res.ExpiresAt.AsTime())))
+				a.confirm("%s", created)
 				if file != "" {
 					if err := durable.WriteFile(file, []byte(res.Token+"\n"), 0o600); err != nil {
 						return err
 					}
 					res.Token = ""
+					a.confirm("%s, and wrote it to %s", created, file)
 					return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
-						return cli.Table{Rows: [][]string{{"wrote the token to " + file}}}
+						return cli.Table{Names: []string{"wrote the token to " + file}} // -o name is stable
 					})
 				}
 				closeToOthers(cmd.OutOrStdout())
@@ -97,8 +107,8 @@ the entries that select them apply to it too. A label is not enough for an admin
 	create.Flags().BoolVar(&server, "server", false, "the token admits a member of the CA cluster")
 	create.Flags().BoolVar(&agent, "agent", false, "the token admits a node agent")
 	create.Flags().StringVar(&node, "kube-node", "",
-		"CLUSTER/NODE: you vouch that the agent runs on this Kubernetes node")
-	create.Flags().DurationVar(&ttl, "ttl", 10*time.Minute, "how long the token can be used (at the most 24h)")
+		"CLUSTER/NODE: the Kubernetes node that the agent runs on; it can then get SVIDs for that node's pods")
+	create.Flags().DurationVar(&ttl, "ttl", 10*time.Minute, "how long the token can be used (at most 24h)")
 	create.Flags().StringVar(&file, "write", "", "write the token to this file (mode 0600) instead of printing it")
 	create.Flags().StringVar(&name, "name", "", "a name for the token and its agent, such as the machine's")
 	create.Flags().StringArrayVar(&labels, "label", nil,
@@ -112,11 +122,12 @@ func parseLabels(flags []string) (map[string]string, error) {
 	for _, flag := range flags {
 		key, value, ok := strings.Cut(flag, "=")
 		if !ok || strings.Contains(value, "=") {
-			return nil, fmt.Errorf("%w: --label %q: want one KEY=VALUE, such as role=web, and repeat the flag for more",
+			return nil, fmt.Errorf("%w: --label %q must be one KEY=VALUE, such as role=web. Repeat the flag for more "+
+				"labels",
 				identity.ErrInvalid, flag)
 		}
 		if old, twice := labels[key]; twice && old != value {
-			return nil, fmt.Errorf("%w: --label %s is given twice: a label has one value", identity.ErrInvalid, key)
+			return nil, fmt.Errorf("%w: --label %s is given twice, with different values", identity.ErrInvalid, key)
 		}
 		labels[key] = value
 	}
@@ -176,7 +187,8 @@ used, the command fails and names the agent that it admitted.`,
 		},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if strings.Contains(args[0], "cs1.ey") { // a machine may be named cs1.example.org
-				return fmt.Errorf("%w: that is the token itself: give its ID or name from countersign token list",
+				return fmt.Errorf("%w: expected the token's ID or name, but got the secret token itself. To find the "+
+					"ID, run: `countersign token list`",
 					identity.ErrInvalid)
 			}
 			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
@@ -210,11 +222,11 @@ func tokenTable(tokens ...*adminv1.JoinToken) cli.Table {
 // would also replace a device or a link.
 func checkTokenFile(path string) error {
 	if info, err := os.Lstat(path); err == nil && !info.Mode().IsRegular() {
-		return fmt.Errorf("%w: --write %s: it is not a regular file: name one, or leave --write out to print the token",
+		return fmt.Errorf("%w: --write %s is not a regular file. Give another path, or omit --write to print the token",
 			identity.ErrInvalid, path)
 	}
 	if info, err := os.Stat(filepath.Dir(path)); err != nil || !info.IsDir() {
-		return fmt.Errorf("%w: --write %s: cannot find the folder %s: make it first",
+		return fmt.Errorf("%w: --write %s: cannot find the directory %s. Create it first",
 			identity.ErrInvalid, path, filepath.Dir(path))
 	}
 	return nil

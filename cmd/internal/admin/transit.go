@@ -76,9 +76,9 @@ func keyTable(keys ...*adminv1.TransitKey) cli.Table {
 func (a *admin) keyCreate() *cobra.Command {
 	var typ string
 	cmd := &cobra.Command{
-		Use: "create NAME", Short: "Make a key",
-		Long: `Make a key. An aes256-gcm key encrypts and decrypts, an ed25519 or ecdsa-p256 key signs and verifies, and all
-of them make HMACs. A private key can never be exported. A policy on transit/NAME lets workloads use the key.`,
+		Use: "create NAME", Short: "Create a key",
+		Long: `Create a key. An aes256-gcm key encrypts and decrypts, an ed25519 or ecdsa-p256 key signs and verifies,
+and all of them make HMACs. A private key can never be exported. A policy on transit/NAME lets workloads use the key.`,
 		Example: `  countersign transit create cards
   countersign secret policy set transit/cards --id spiffe://example.org/pay --can encrypt,decrypt
   countersign transit create releases --type ed25519`,
@@ -132,10 +132,10 @@ func (a *admin) keyShow() *cobra.Command {
 func versionRows(k *adminv1.TransitKey) [][]string {
 	rows := [][]string{{}}
 	if k.Kubernetes {
-		rows = append(rows, []string{"It encrypts the Secrets of a Kubernetes cluster."})
+		rows = append(rows, []string{"This key encrypts the Secrets of a Kubernetes cluster."})
 	}
 	for _, v := range k.Versions {
-		text := fmt.Sprintf("version %d, made %s", v.Version, timeCell(v.CreatedAt))
+		text := fmt.Sprintf("Version %d, created %s", v.Version, timeCell(v.CreatedAt))
 		if v.Version < k.MinVersion {
 			text += ", below the minimum"
 		}
@@ -173,9 +173,9 @@ func (a *admin) keyRotate() *cobra.Command {
 	cmd := a.namesKey(&cobra.Command{
 		Use: "rotate NAME", Short: "Add a version to a key",
 		Annotations: map[string]string{cli.Warns: "true"},
-		Long: `Add a version to a key. It makes all new ciphertexts, signatures and HMACs, and older versions still decrypt
-and verify. A key keeps 256 versions. After that, each rotation drops the oldest for good, and is refused unless that
-version is below the minimum.`,
+		Long: `Add a version to a key. The new version is used for all new ciphertexts, signatures and HMACs, and older
+versions still decrypt and verify. A key keeps 256 versions. After that, each rotation drops the oldest for good, and
+is refused unless that version is below the minimum.`,
 		Example: "  countersign transit rotate cards",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return printKey(a, cmd, &adminv1.TransitKeyRequest{Name: args[0], KubernetesRewritten: rewritten},
@@ -191,12 +191,12 @@ func (a *admin) keyUpdate() *cobra.Command {
 	var rewritten bool
 	cmd := a.namesKey(&cobra.Command{
 		Use: "update NAME --min-version N", Short: "Set the oldest version of a key that may decrypt and verify",
-		Long: `Refuse the ciphertexts, signatures and HMACs that versions below the minimum made. The versions are kept, so
-lowering the minimum undoes it.`,
+		Long: `Reject the ciphertexts, signatures and HMACs that versions below the minimum made. The versions are
+kept, so lowering the minimum undoes it.`,
 		Example: "  countersign transit update cards --min-version 2",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if minimum == 0 {
-				return fmt.Errorf("%w: give --min-version, 1 or more", identity.ErrInvalid)
+				return fmt.Errorf("%w: --min-version is required, and must be 1 or higher", identity.ErrInvalid)
 			}
 			req := &adminv1.UpdateTransitKeyRequest{Name: args[0], MinVersion: minimum, KubernetesRewritten: rewritten}
 			return printKey(a, cmd, req, nil, adminv1.TransitClient.UpdateTransitKey)
@@ -216,9 +216,9 @@ func (a *admin) keyDelete() *cobra.Command {
 them. The command asks for the key's name, unless --confirm gives it.`,
 		Example: "  countersign transit delete cards",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			const lost = "what it encrypted is lost, and its HMACs cannot be verified"
+			const lost = "Its ciphertexts can no longer be decrypted, and its HMACs can no longer be verified"
 			if confirm == "" {
-				cli.Linef(cmd.ErrOrStderr(), "This deletes transit key %s for good: %s.", args[0], lost)
+				cli.Linef(cmd.ErrOrStderr(), "This permanently deletes transit key %s. %s.", args[0], lost)
 			}
 			if err := confirmed("key", args[0], confirm, cmd.InOrStdin(), cmd.ErrOrStderr()); err != nil {
 				return err
@@ -228,7 +228,8 @@ them. The command asks for the key's name, unless --confirm gives it.`,
 				if _, err := adminv1.NewTransitClient(conn).DeleteTransitKey(ctx, req); err != nil {
 					return err
 				}
-				return a.out.Print(cmd.OutOrStdout(), req, lineTable("deleted transit key "+args[0]+": "+lost))
+				a.confirm("Deleted transit key %s. %s", args[0], lost)
+				return a.printIfJSON(cmd, req)
 			})
 		},
 	})

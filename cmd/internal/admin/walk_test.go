@@ -88,7 +88,7 @@ var notWalked = []string{
 	"audit verify", "backup inspect", "backup rehearse", "backup restore", "backup save", "bundle set",
 	"cluster recover", "console", "controller run", "database add", "federation accept", "federation invite",
 	"intention simulate", "migrate spire start", "secret import", "x509 mint",
-	"apply", "diff", "debug", "kube join", "kube leave",
+	"apply", "diff", "debug", "kube join", "kube leave", "controller webhook",
 }
 
 // neededFlags are those without which a command does not ask the member.
@@ -103,6 +103,7 @@ var neededFlags = map[string]string{
 	"secret policy check": "--id spiffe://a/b", "transit update": "--min-version 1",
 	"database update": "--ttl 2h", "acme account create": "--id spiffe://a/b --dns a.test",
 	"acme account update": "--ttl 2h", "audit acknowledge": "--log 1 --reason a",
+	"role bind": "--idp a --group a --role reader",
 }
 
 // walk runs every command that asks a member, with name for each of its arguments.

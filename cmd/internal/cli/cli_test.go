@@ -141,17 +141,22 @@ func TestExecute(t *testing.T) {
 		"group do x": {ExitNotFound, "tool: not found\n"},
 		"group do": {
 			ExitUsage,
-			"tool: invalid input: accepts 1 arg(s), received 0: write tool group do NAME: see tool group do --help\n",
+			"tool: invalid input: wrong number of arguments (got 0). The usage is \"tool group do NAME\". " +
+				"For help, run:\n  tool group do --help\n",
 		},
 		"group dp x": {
-			ExitUsage, "tool: invalid input: unknown command \"dp\", perhaps do: see tool group --help\n",
+			ExitUsage, "tool: invalid input: unknown command \"dp\" (did you mean do?). " +
+				"For help, run:\n  tool group --help\n",
 		},
 		"grup": {
-			ExitUsage, "tool: invalid input: unknown command \"grup\", perhaps group: see tool --help\n",
+			ExitUsage, "tool: invalid input: unknown command \"grup\" (did you mean group?). " +
+				"For help, run:\n  tool --help\n",
 		},
-		"group do x --loud": {ExitUsage, "tool: invalid input: unknown flag: --loud: see tool group do --help\n"},
+		"group do x --loud": {ExitUsage, "tool: invalid input: unknown flag: --loud. " +
+			"For help, run:\n  tool group do --help\n"},
 		"completion nothing": {
-			ExitUsage, "tool: invalid input: unknown command \"nothing\": see tool completion --help\n",
+			ExitUsage, "tool: invalid input: unknown command \"nothing\". " +
+				"For help, run:\n  tool completion --help\n",
 		},
 	} {
 		var out, errOut bytes.Buffer

@@ -18,8 +18,9 @@ func ConfigCommand(program, usual string, check func(path string) (*configcheck.
 	cmd := &cobra.Command{
 		Use: "check [FILE]", Short: "Check a configuration file without starting anything",
 		Args: cobra.MaximumNArgs(1),
-		Long: `Check a configuration file as a start would, and report every fault at once. The exit code is 2 if there is one.
-It warns of what may be right at the real start, such as a file on another machine, and says what it has not checked.
+		Long: `Check a configuration file as the service does at startup, and report all errors at once.
+The exit code is 2 if there is one.
+Problems that may be fixed by startup, such as a missing file, are only warnings. The output lists what was not checked.
 Run by root, it checks as the service's user. It changes nothing and connects to nothing, so the service may be
 running. FILE is ` + usual + ` by default.`,
 		Example: "  " + program + " config check " + usual,
@@ -38,9 +39,9 @@ running. FILE is ` + usual + ` by default.`,
 					rows = append(rows, []string{identity.Printable("warning: " + errtext.OnePrefix(w))})
 				}
 				for _, what := range r.NotChecked {
-					rows = append(rows, []string{"not checked: " + what})
+					rows = append(rows, []string{"Not checked: " + what})
 				}
-				return Table{Rows: rows}
+				return Table{Rows: rows, Messages: true}
 			})
 		},
 	}

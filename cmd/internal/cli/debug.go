@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/internal/telemetry/redact"
 )
@@ -80,7 +81,7 @@ func (d *Debug) Save(cmd *cobra.Command, out *Output, collect func(AddPart) erro
 			os.Remove(d.file)
 		}
 		if failure == nil {
-			failure = fmt.Errorf("%w: the process sent nothing", identity.ErrUnavailable)
+			failure = fmt.Errorf("%w: the process sent no diagnostic data", identity.ErrUnavailable)
 		}
 		return failure
 	case file == nil:
@@ -101,18 +102,18 @@ func (d *Debug) Save(cmd *cobra.Command, out *Output, collect func(AddPart) erro
 func (d *Debug) create(cmd *cobra.Command) (*os.File, error) {
 	switch {
 	case d.file == "":
-		return nil, usage(cmd, errors.New("--write FILE is needed"))
+		return nil, usage(cmd, errors.New("--write FILE is required"))
 	case d.file == "-" && IsTerminal(cmd.OutOrStdout()):
-		return nil, fmt.Errorf("%w: the archive is not for a terminal: redirect it to a file, and run kubectl exec "+
-			"without -t", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: cannot write the archive to a terminal. Redirect the output to a file. If you "+
+			"use kubectl exec, omit -t", identity.ErrInvalid)
 	case d.file == "-":
 		return nil, nil
 	}
 	file, err := os.OpenFile(d.file, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
-		return nil, fmt.Errorf("%w: %s: name another file, or remove it", identity.ErrExists, d.file)
+		return nil, fmt.Errorf("%w: %s. Choose another file name, or delete the file", identity.ErrExists, d.file)
 	} else if err != nil {
-		return nil, fmt.Errorf("%w: name another file, or use --write - and redirect the output", err)
+		return nil, fmt.Errorf("%w. Choose another file, or use --write - and redirect the output", err)
 	}
 	return file, nil
 }
@@ -124,7 +125,7 @@ func (d *Debug) report(cmd *cobra.Command, out *Output, index diagnostics.Index,
 		if failure != nil && gap.Reason == reason {
 			lost = append(lost, gap.Name)
 		} else {
-			Linef(cmd.ErrOrStderr(), "warning: the archive lacks %s: %s", gap.Name, gap.Reason)
+			Messagef(cmd.ErrOrStderr(), "warning: the archive lacks %s: %s", gap.Name, gap.Reason)
 		}
 	}
 	if d.file != "-" {
@@ -133,7 +134,8 @@ func (d *Debug) report(cmd *cobra.Command, out *Output, index diagnostics.Index,
 			diagnostics.Index
 		}{d.file, index}
 		if err := out.Print(cmd.OutOrStdout(), saved, func() Table {
-			return Table{Rows: [][]string{{fmt.Sprintf("Saved %d parts in %s.", len(index.Parts), d.file)}}}
+			return Table{Rows: [][]string{{fmt.Sprintf("Saved %s in %s.",
+				prose.Count(len(index.Parts), "part", "parts"), d.file)}}}
 		}); err != nil {
 			return err
 		}
@@ -151,8 +153,8 @@ func (d *Debug) Receive(ctx context.Context, timeout time.Duration, add AddPart,
 	if timeout <= 0 {
 		return capture(ctx, add)
 	}
-	late := fmt.Errorf("%w: the process has not answered within --timeout: it may be stopped, or still starting. "+
-		"Its log, and /ready on its health port, say what a start waits for", identity.ErrUnavailable)
+	late := fmt.Errorf("%w: the process did not answer within --timeout. It may be suspended, or still starting. "+
+		"Check its log, and /ready on its health port", identity.ErrUnavailable)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	limit, begun := time.AfterFunc(timeout, func() { cancel(late) }), false

@@ -31,12 +31,12 @@ func refuseEmpty(cmd *cobra.Command, args []string, check cobra.PositionalArgs) 
 		// An empty name that is required is looked up, and is not found.
 		optional := check(cmd, slices.Delete(slices.Clone(args), i, i+1)) == nil
 		if optional || strings.Contains(cmd.Use, "PREFIX") {
-			return fmt.Errorf("argument %d is empty: give it a value", i+1)
+			return fmt.Errorf("argument %d must not be empty", i+1)
 		}
 	}
 	cmd.Flags().Visit(func(f *pflag.Flag) {
 		if widens(cmd, f) {
-			err = fmt.Errorf("--%s is empty: give it a value, or leave it out", f.Name)
+			err = fmt.Errorf("--%s is empty. Give it a value, or omit the flag", f.Name)
 		}
 	})
 	return err

@@ -53,7 +53,7 @@ func (s *errorStream) logHangups(log *slog.Logger) {
 	}
 	go func() {
 		for range s.hangups {
-			log.Warn("ignoring SIGHUP: a changed configuration needs a restart")
+			log.Warn("ignoring SIGHUP; restart the process to load a changed configuration")
 		}
 	}()
 }

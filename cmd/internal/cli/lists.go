@@ -47,15 +47,15 @@ func (l *wholeList) Set(text string) error {
 	r.FieldsPerRecord, r.TrimLeadingSpace = -1, true
 	lines, err := r.ReadAll()
 	if err != nil {
-		return fmt.Errorf("%w; values are separated by commas or line breaks, and one that holds a comma or a quote "+
-			"is written as \"a,\"\"b\"\"\"", err)
+		return fmt.Errorf("%w. Separate values with commas or line breaks. Quote a value that contains a comma or a "+
+			"quote as in CSV, such as \"a,\"\"b\"\"\"", err)
 	}
 	var values []string
 	for _, line := range lines {
 		values = append(values, line...)
 	}
 	if len(values) == 0 {
-		return errors.New("there is nothing but line breaks")
+		return errors.New("the value contains only line breaks")
 	}
 	var one strings.Builder
 	w := csv.NewWriter(&one)

@@ -17,7 +17,7 @@ import (
 func Main(root *cobra.Command) int {
 	// A core file would hold keys and tokens.
 	if err := disableCoreFiles(); err != nil {
-		fmt.Fprintln(os.Stderr, "switching off core files:", err)
+		fmt.Fprintln(os.Stderr, "cannot disable core dumps:", err)
 		return ExitFailure
 	}
 	experimental.SetDefaultBufferPool(newMessageBuffers()) // it must come before any use of gRPC
@@ -34,7 +34,7 @@ func NeedsLinux(name string) *cobra.Command {
 	return &cobra.Command{
 		Use: name, Short: "Needs Linux", Args: cobra.ArbitraryArgs, DisableFlagParsing: true,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return fmt.Errorf("%w: %s needs Linux: run it on a Linux machine or in a container",
+			return fmt.Errorf("%w: %s needs Linux. Run it on a Linux machine or in a container",
 				identity.ErrPrecondition, cmd.CommandPath())
 		},
 	}

@@ -19,7 +19,7 @@ func (m Merged) MarshalJSON() ([]byte, error) {
 			return nil, err
 		}
 		if data[0] != '{' {
-			return nil, fmt.Errorf("a %T is no object", part)
+			return nil, fmt.Errorf("internal error: a %T does not encode as a JSON object", part)
 		}
 		if inner := data[1 : len(data)-1]; len(inner) > 0 {
 			fields = append(fields, inner)

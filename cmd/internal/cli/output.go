@@ -35,10 +35,10 @@ func LogSwitch(w io.Writer, c config.Log) *loglevel.Switch {
 		stream.logHangups(s.Log)
 	}
 	if unknown && c.Level != "" {
-		s.Log.Warn("the log level is unknown, so it is info: want debug, info, warn or error", "given", c.Level)
+		s.Log.Warn("unknown log level, using info (expected debug, info, warn or error)", "given", c.Level)
 	}
 	if c.Format != "" && c.Format != "text" && c.Format != "json" {
-		s.Log.Warn("the log format is unknown, so it is text: want text or json", "given", c.Format)
+		s.Log.Warn("unknown log format, using text (expected text or json)", "given", c.Format)
 	}
 	return s
 }
@@ -80,7 +80,7 @@ func ExitCodes() []Code {
 			ExitUnavailable,
 			"The member or agent is unreachable, or cannot serve the request now. Try again, or try another member.",
 		},
-		{ExitCallDenied, "`intention check` or `secret policy check` found that the rules deny the request."},
+		{ExitCallDenied, "`intention check` or `secret policy check` found that the request is denied."},
 		{ExitDiffers, "`diff` found that `apply` would change something."},
 	}
 }
@@ -157,7 +157,7 @@ func printError(w io.Writer, root *cobra.Command, args []string, err error) {
 }
 
 func usage(c *cobra.Command, err error) error {
-	return fmt.Errorf("%w: %v: see %s --help", identity.ErrInvalid, err, c.CommandPath())
+	return fmt.Errorf("%w: %v. For help, run: `%s --help`", identity.ErrInvalid, err, c.CommandPath())
 }
 
 // strict makes every mistake in the command line a usage error. By default Cobra answers a mistyped subcommand with the
@@ -180,8 +180,10 @@ func strict(c *cobra.Command) {
 			if err := check(c, args); err != nil {
 				return argsError(c, args, err)
 			}
-			return nil
+			return checkFlags(c, args)
 		}
+	} else {
+		c.Args = checkFlags
 	}
 	for _, sub := range c.Commands() {
 		strict(sub)

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"text/tabwriter"
+	"unicode"
+	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 
@@ -69,7 +71,7 @@ func (o *Output) Type() string { return "format" }
 // Set takes the flag's value.
 func (o *Output) Set(format string) error {
 	if format = strings.ToLower(format); !slices.Contains(formats, format) && format != markdown {
-		return errors.New("want table, wide, name, json or yaml; diff, apply and validate also have markdown")
+		return errors.New("expected table, wide, name, json or yaml (or markdown for diff, apply and validate)")
 	}
 	o.format = format
 	return nil
@@ -111,7 +113,7 @@ func (o *Output) settle(c *cobra.Command, given bool) error {
 	}
 	if o.Markdown() && c.Annotations[WritesMarkdown] == "" {
 		if given {
-			return errors.New("-o markdown is for diff, apply and validate: use table, json or yaml")
+			return errors.New("only diff, apply and validate support -o markdown. Use table, json or yaml")
 		}
 		o.format = "table"
 	}
@@ -121,7 +123,7 @@ func (o *Output) settle(c *cobra.Command, given bool) error {
 		return nil
 	}
 	if given {
-		return errors.New("-o name: this command prints no names: use table, json or yaml")
+		return errors.New("this command does not support -o name. Use table, json or yaml")
 	}
 	o.format = "table" // a default must suit every command
 	return nil
@@ -136,6 +138,10 @@ type Table struct {
 	// Names is what -o name prints. If it is nil, that is the column ID or else the first, and without a header the
 	// whole table.
 	Names []string
+	// Labels says that the first cell of each row is a label, which is printed as "Label:". It implies Messages.
+	Labels bool
+	// Messages says that the last cell of each row is a message, whose suggested commands get their own lines.
+	Messages bool
 }
 
 // Print writes v, a proto message or a plain value, as json or yaml; or the table.
@@ -169,9 +175,38 @@ func (o *Output) Print(w io.Writer, v any, table func() Table) error {
 		line(t.Header)
 	}
 	for _, r := range t.Rows {
-		line(r)
+		for _, cells := range t.layOut(r) {
+			line(cells)
+		}
 	}
 	return tw.Flush()
+}
+
+// layOut returns the lines of one row.
+func (t Table) layOut(row []string) (lines [][]string) {
+	if len(row) == 0 || (!t.Labels && !t.Messages) {
+		return [][]string{row}
+	}
+	last := len(row) - 1
+	before := slices.Clone(row[:last])
+	if t.Labels && last > 0 {
+		before[0] = label(before[0])
+	}
+	for _, text := range prose.Lines(row[last]) {
+		lines = append(lines, append(before, text))
+		before = make([]string, last)
+	}
+	return lines
+}
+
+// label keeps the indentation of its text. An empty text continues the row above, and stays empty.
+func label(text string) string {
+	i := strings.IndexFunc(text, unicode.IsLetter)
+	if i < 0 {
+		return text
+	}
+	first, size := utf8.DecodeRuneInString(text[i:])
+	return text[:i] + string(unicode.ToUpper(first)) + text[i+size:] + ":"
 }
 
 func (t Table) onlyNames() (out Table) {

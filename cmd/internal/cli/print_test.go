@@ -30,7 +30,7 @@ func TestEveryMessageHasItsListsAndTruths(t *testing.T) {
 			f, want := m.Descriptor().Fields().Get(i), "<nil>"
 			switch {
 			case f.IsList():
-				want = "[]"
+				expected = "[]"
 			case f.IsMap():
 				want = "map[]"
 			case f.Kind() == protoreflect.BoolKind && !f.HasPresence():
@@ -130,7 +130,7 @@ func TestFormats(t *testing.T) {
 		{"", "list", ExitOK, table},
 		{"", "list -o wide", ExitOK, "N  ID  W\n1  a   w\nremark\n"},
 		{"", "list -o NAME", ExitOK, "a\n"},
-		{"", "status -o name", ExitUsage, "tool: invalid input: -o name: this command prints no names"},
+		{"", "status -o name", ExitUsage, "tool: invalid input: this command does not support -o name"},
 		{"json", "list", ExitOK, "1\n"},
 		{"json", "list -o table", ExitOK, table},
 		{"name", "status", ExitOK, table},

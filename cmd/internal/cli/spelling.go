@@ -105,7 +105,7 @@ func perhaps(names []string) string {
 	if len(names) == 0 {
 		return ""
 	}
-	return ", perhaps " + typed.Or(names)
+	return " (did you mean " + typed.Or(names) + "?)"
 }
 
 // flagError adds the nearest names to the error for an unknown flag.
@@ -133,14 +133,16 @@ func flagError(c *cobra.Command, err error) error {
 func argsError(c *cobra.Command, args []string, err error) error {
 	switch text := err.Error(); {
 	case len(args) > 0 && (strings.HasPrefix(args[0], "–") || strings.HasPrefix(args[0], "—")):
-		err = errors.New("a flag begins with a typographic dash, as web pages have them: type --")
+		err = errors.New("a flag begins with a typographic dash, perhaps copied from a web page. Type two hyphens " +
+			"(--) instead")
 	case strings.HasPrefix(text, "unknown command") && !c.HasSubCommands():
 		err = fmt.Errorf("the command takes only flags, but got %q", args[0])
 		if _, notBool := typed.Bool(args[0]); notBool == nil {
-			err = fmt.Errorf("%w (a switch takes its value after =, as in --NAME=%s)", err, args[0])
+			err = fmt.Errorf("%w (to give a boolean flag a value, write --NAME=%s)", err, args[0])
 		}
 	case strings.Contains(text, " arg(s)") && c.HasParent():
-		err = fmt.Errorf("%w: write %s %s", err, c.Parent().CommandPath(), c.Use)
+		err = fmt.Errorf("wrong number of arguments (got %d). The usage is \"%s %s\"",
+			len(args), c.Parent().CommandPath(), c.Use)
 	}
 	return usage(c, err)
 }

@@ -133,9 +133,9 @@ func numberOf(kind string, isSize bool) respell {
 		case err != nil:
 			return "", err
 		case unsigned && n < 0:
-			return "", errors.New("want a number that is not negative")
+			return "", errors.New("the number must not be negative")
 		case bits > 0 && bits < 63 && n >= 1<<bits:
-			return "", fmt.Errorf("want a number up to %d", int64(1)<<bits-1)
+			return "", fmt.Errorf("the number must be at most %d", int64(1)<<bits-1)
 		}
 		return strconv.FormatInt(n, 10), nil
 	}

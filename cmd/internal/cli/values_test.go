@@ -65,18 +65,18 @@ func TestTypedCommandLines(t *testing.T) {
 	for line, want := range map[string]string{
 		"entry|show|--timeout|60":     "the unit is missing",
 		"entry|show|--port|0443":      "write 443",
-		"entry|show|--port|65536":     "up to 65535",
-		"entry|show|--port|-1":        "not negative",
+		"entry|show|--port|65536":     "at most 65535",
+		"entry|show|--port|-1":        "must not be negative",
 		"entry|show|--deny=":          "true or false",
-		"entry|show|--trustdomain|a":  "perhaps --trust-domain",
-		"entry|show|-timeout|1s":      "perhaps --timeout",
+		"entry|show|--trustdomain|a":  "did you mean --trust-domain",
+		"entry|show|-timeout|1s":      "did you mean --timeout",
 		"entry|show|—port|1":          "typographic dash",
 		"entry|policy|x":              "takes only flags",
-		"entry|shwo":                  "perhaps show",
-		"entry|describe":              "perhaps show",
-		"show|entries":                "perhaps entry show",
-		"entry|show|a|b":              "write tool entry show [SPIFFE-ID]",
-		"entry|show|--zzz|--port|443": "unknown flag: --zzz: see",
+		"entry|shwo":                  "did you mean show",
+		"entry|describe":              "did you mean show",
+		"show|entries":                "did you mean entry show",
+		"entry|show|a|b":              `The usage is "tool entry show [SPIFFE-ID]"`,
+		"entry|show|--zzz|--port|443": "unknown flag: --zzz. For help",
 	} {
 		if got := typedLine(line); !strings.HasPrefix(got, "tool: invalid input: ") || !strings.Contains(got, want) {
 			t.Errorf("%s: %q, want %q", line, got, want)

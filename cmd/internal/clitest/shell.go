@@ -128,7 +128,12 @@ func (s *shell) rehearse(args []string) {
 	s.verify(dry, code)
 	done := s.run(args[1:])
 	id := regexp.MustCompile(` \(request ID .*\)`)
-	if id.ReplaceAllString(dry.stderr, "") != id.ReplaceAllString(done.stderr, "") {
+	confirmation := regexp.MustCompile(`(?m)^[A-Z].*\n\z`) // which only the real command prints
+	want, got := id.ReplaceAllString(dry.stderr, ""), id.ReplaceAllString(done.stderr, "")
+	if code == 0 && got != want {
+		got = confirmation.ReplaceAllString(got, "")
+	}
+	if got != want {
 		s.ts.Fatalf("the dry run says\n%sand the command\n%s", dry.stderr, done.stderr)
 	}
 	s.finish(done, code)
