@@ -30,7 +30,7 @@ func TestEveryMessageHasItsListsAndTruths(t *testing.T) {
 			f, want := m.Descriptor().Fields().Get(i), "<nil>"
 			switch {
 			case f.IsList():
-				expected = "[]"
+				want = "[]"
 			case f.IsMap():
 				want = "map[]"
 			case f.Kind() == protoreflect.BoolKind && !f.HasPresence():
@@ -134,7 +134,7 @@ func TestFormats(t *testing.T) {
 		{"json", "list", ExitOK, "1\n"},
 		{"json", "list -o table", ExitOK, table},
 		{"name", "status", ExitOK, table},
-		{"xml", "list", ExitUsage, `tool: invalid input: $COUNTERSIGN_OUTPUT is "xml": want table,`},
+		{"xml", "list", ExitUsage, `tool: invalid input: $COUNTERSIGN_OUTPUT is "xml": expected table,`},
 		{"xml", "list -o json", ExitOK, "1\n"},
 	} {
 		t.Setenv(outputVariable, c.env)
