@@ -234,7 +234,7 @@ func (f *onceFlag) Set(text string) error {
 		return errors.New("the flag can be given only once")
 	}
 	if text == "" { // probably an unset variable, which must not widen a filter to everything
-		return errors.New("the value must not be empty")
+		return errors.New("the value is empty")
 	}
 	*f.value = text
 	return nil

@@ -10,10 +10,10 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/auditwords"
 )
 
 // asksAboutCall gives a command the flags that describe a call, and makes it show the member's answer.
@@ -70,7 +70,7 @@ left out: the port, or the request.`,
 	return a.asksAboutCall(cmd, func(res *adminv1.ExplainIntentionResponse) error {
 		d := res.Decision
 		err := a.out.Print(cmd.OutOrStdout(), d, func() cli.Table {
-			return cli.Table{Rows: [][]string{cells(words.Decision(d))}}
+			return cli.Table{Rows: [][]string{cells(auditwords.Decision(d))}}
 		})
 		if err != nil {
 			return err
@@ -121,9 +121,9 @@ Each intention is labelled with one of these:
 }
 
 func explanationTable(res *adminv1.ExplainIntentionResponse) cli.Table {
-	rows := [][]string{cells(words.Decision(res.Decision))}
+	rows := [][]string{cells(auditwords.Decision(res.Decision))}
 	if res.Shadow != nil {
-		rows = append(rows, cells("With the shadow intentions enforced: "+words.Decision(res.Shadow)))
+		rows = append(rows, cells("With the shadow intentions enforced: "+auditwords.Decision(res.Shadow)))
 	}
 	for i, r := range res.Rules {
 		t := intentionTable(new(api.IntentionFromWire(r.Intention)))

@@ -29,8 +29,8 @@ func kubeCommand(a *admin, version string) *cobra.Command {
 	add := &cobra.Command{
 		Use:   "add NAME",
 		Short: "Register a Kubernetes cluster",
-		Long: `Register a Kubernetes cluster by hand. If the members can reach its API server, "countersign kube join
-NAME" is simpler.
+		Long: `Register a Kubernetes cluster by hand. If the members can reach its API server,
+"countersign kube join NAME" is simpler.
 
 Its service account tokens are verified by signature (--jwks-url, --jwks-file), by its API server (--token-review with
 --kubeconfig), or both. With --kubeconfig, members also watch its pods, so that a deleted pod loses its identity within a

@@ -17,7 +17,7 @@ func TestJoinExplainsOldMembers(t *testing.T) {
 		`countersign: invalid input: unknown command "relay": see countersign kube --help`:           true,
 		`member ca-1 does not reach its API server`:                                                  false,
 	} {
-		if err := explainOldMember(errors.New(said)); strings.Contains(err.Error(), "upgrade") != old {
+		if err := explainOldMember(errors.New(said)); strings.Contains(err.Error(), "Upgrade") != old {
 			t.Errorf("%s: %v", said, err)
 		}
 	}

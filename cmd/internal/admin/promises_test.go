@@ -164,7 +164,7 @@ func TestPromiseOfRequiredFlags(t *testing.T) {
 func TestHelpStartsWithFirstCommands(t *testing.T) {
 	_, out, _ := command("--help")
 	head, _, _ := strings.Cut(out, "Usage:")
-	first := regexp.MustCompile(`(?m)^  countersign (.+?)  `).FindAllStringSubmatch(head, -1)
+	first := regexp.MustCompile(`(?m)^  (\w.+?)  `).FindAllStringSubmatch(head, -1)
 	if len(first) != 8 {
 		t.Errorf("the help starts with %d commands, want 8:\n%s", len(first), head)
 	}

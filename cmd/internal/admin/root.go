@@ -21,14 +21,14 @@ func Root(version string) *cobra.Command {
 		Long: `Countersign gives every workload a short-lived SPIFFE identity, proven by the workload itself.
 
 Start here:
-  countersign dev                Try Countersign on this machine
-  countersign init               Set up a member (a server of the CA cluster) or an agent
-  countersign install kube       Print the manifests that install Countersign on Kubernetes
-  countersign token create       Create a join token for a new member or agent
-  countersign entry create       Give a workload a SPIFFE ID
-  countersign intention create   Allow one workload to call another
-  countersign status             Show the state of the cluster
-  countersign check              Find problems, and see how to fix them
+  dev                Try Countersign on this machine
+  init               Set up a member (a server of the CA cluster) or an agent
+  install kube       Print the manifests that install Countersign on Kubernetes
+  token create       Create a join token for a new member or agent
+  entry create       Give a workload a SPIFFE ID
+  intention create   Allow one workload to call another
+  status             Show the state of the cluster
+  check              Find problems, and see how to fix them
 
 To get your first SVID, run "countersign dev", and then "countersign-agent fetch x509" in another terminal.`,
 		Version: cli.Version(version),

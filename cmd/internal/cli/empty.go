@@ -31,7 +31,7 @@ func refuseEmpty(cmd *cobra.Command, args []string, check cobra.PositionalArgs) 
 		// An empty name that is required is looked up, and is not found.
 		optional := check(cmd, slices.Delete(slices.Clone(args), i, i+1)) == nil
 		if optional || strings.Contains(cmd.Use, "PREFIX") {
-			return fmt.Errorf("argument %d must not be empty", i+1)
+			return fmt.Errorf("argument %d is empty. Give it a value", i+1)
 		}
 	}
 	cmd.Flags().Visit(func(f *pflag.Flag) {

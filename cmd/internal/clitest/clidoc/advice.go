@@ -21,7 +21,10 @@ import (
 var notVerbs = []string{"and", "manages", "checkpoint", "fingerprint", "lasting", "message"}
 
 // frozenRefusals have the results of released Raft commands, whose words cannot change. They may lack a name.
-var frozenRefusals = []string{"store/acme.go", "store/acmeclients.go", "store/scopes.go"}
+// Package errtext quotes them.
+var frozenRefusals = []string{
+	"store/acme.go", "store/acmeclients.go", "store/scopes.go", "internal/errtext/rewordings.go",
+}
 
 // CheckAdvice checks each call of the program in the strings of the product. Its command and flags must exist, and the
 // command must take its arguments. A sentence that only names a command must have a placeholder for each too.
