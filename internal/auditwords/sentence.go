@@ -135,7 +135,7 @@ var adminPhrases = map[string]string{
 	"confirm_backup":    "confirm a backup",
 	"confirm_time":      "confirm the time",
 	"count_holders":     "count the workloads of entries",
-	"create_token":      "create a join token for",
+	"create_token":      "create join token",
 	"diff":              "compare files with the cluster",
 	"drop_seal":         "drop old data keys",
 	"examine":           "run the health checks",
