@@ -38,7 +38,8 @@ var allowances = []allowance{
 	{during: "block", calls: webCalls, because: "STOLEN: so the real service is down as well"},
 	{during: "stolen-machine", calls: webCalls, because: "MACHINES: it gets nothing more, and cannot attest again"},
 	{during: "stolen-acme", calls: "nginx", because: "STOLEN: They are cut off until they get a new SVID"},
-	{during: "stolen-kube", calls: "secretsync", because: "kubernetes/secrets: is refused is removed"},
+	{during: "stolen-kube", calls: "secretsync", because: "kubernetes/secrets: is denied is removed"},
+	{during: "stolen-kube", calls: "secretsync", because: "kubernetes/secrets: is refused is removed"}, // in 0.5.0
 
 	{during: "taint", calls: "to-partner from-partner",
 		because: "ROTATION: it keeps the stolen root until you send it a new invite"},
@@ -53,7 +54,7 @@ var allowances = []allowance{
 		because: "ROTATION: It cannot see that you have repaired a partner or a host"},
 
 	{during: "recover " + goingBack, calls: "migration pg_dump vault", except: "from the database",
-		because: "SECRETS: need a leader"},
+		because: "DATABASES: need a leader"},
 	{during: "snapshot", warning: "it was put back to an earlier state",
 		because: "BACKUP: After a snapshot, that is a warning for the first hour"},
 	{during: "snapshot", warning: "it was put back to an earlier state",

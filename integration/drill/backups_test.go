@@ -82,7 +82,7 @@ func (d *drill) restore() {
 	d.startMember(m)
 	if d.plan.has("database") {
 		d.checkReports("database resume")
-		m.follow("SECRETS: database resume")
+		m.follow("DATABASES: database resume")
 	}
 	for _, other := range lost[1:] {
 		d.addMember(other.name, m)

@@ -59,7 +59,7 @@ func ManualDuties() []Duty {
 		of("TestStageTried", kube, "example.org", install+"--test", "kubectl wait", "kubectl logs"),
 		of("TestStageUninstall", kube, "example.org", "kubectl get pods -A", install+"--set members.enabled=false"),
 		of("TestStageIntention", kube, "", "kubectl delete intentions"),
-		of("TestStageIntention", "docs/kubernetes/intentions.md", "shop", "#Write a rule"),
+		of("TestStageIntention", "docs/kubernetes/intentions.md", "shop", "#Write an intention"),
 		of("TestStageBackup", kube, "", "kubectl delete namespace"),
 		of("TestStageBackup", "docs/kubernetes/backup.md", "example.org", "#On a shared volume", "#Restore",
 			"#Into the same installation", "#Into a new cluster"),

@@ -60,7 +60,7 @@ func TestStageIntention(t *testing.T) {
 
 	// Without a rule the call reaches the other proxy, and is refused there. Another namespace cannot change that.
 	recorded(here("/ns/shop/sa/web"))
-	allow := here(documentedYAML(t, "## Write a rule"))
+	allow := here(documentedYAML(t, "## Write an intention"))
 	other.Apply(strings.NewReplacer("namespace: "+p.NS, "namespace: "+other.NS,
 		"{serviceAccount:", "{namespace: "+p.NS+", serviceAccount:").Replace(allow))
 	m.OK("kubectl wait -n " + other.NS + " intention/web-to-api --for=condition=Ready=False --timeout=1m")
