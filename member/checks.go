@@ -1,7 +1,9 @@
 package member
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"iter"
 	"maps"
@@ -10,13 +12,16 @@ import (
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/cause"
 	"countersign.io/countersign/internal/keys/tpm"
 	"countersign.io/countersign/internal/mesh/meshoff"
 	"countersign.io/countersign/internal/pages"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/redact"
+	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 )
@@ -65,7 +70,18 @@ func examineTasks(x *checkup.Report, member string, failing []task.Failure) {
 				name, f.For.Round(time.Second), rpc.ShortText(redact.String(f.Error))),
 			"fix the cause of the error, which the log of "+member+" shows in full. "+
 				"The member retries the task, so you do not need to restart it")
+		if x.Omitted == 0 {
+			x.Findings[len(x.Findings)-1].Subject = &adminv1.Finding_Subject{Kind: cause.Effect, Key: causeOf(f)}
+		}
 	}
+}
+
+// causeOf names what a failing task has in common with other findings, such as a database that is down.
+func causeOf(f task.Failure) string {
+	if errors.Is(f.Cause, raft.ErrNoLeader) {
+		return cause.NoLeader
+	}
+	return cmp.Or(f.Subject, f.Name)
 }
 
 // managers yields the managed_by of every record that a custom resource can make.

@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -22,9 +23,11 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/cause"
 	"countersign.io/countersign/internal/peercred"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/testing/simnet"
+	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/checkup"
 )
 
@@ -53,6 +56,23 @@ func TestTaskFindings(t *testing.T) {
 		}
 		if !regexp.MustCompile(c.want).MatchString(got) {
 			t.Errorf("%s: found %q, want %q", name, got, c.want)
+		}
+	}
+}
+
+func TestCausesOfFailingTasks(t *testing.T) {
+	noLeader := fmt.Errorf("storing a lease: %w", raft.ErrNoLeader)
+	for want, failure := range map[string]task.Failure{
+		cause.NoLeader:  {Name: "sweep", Subject: "database shop", Cause: noLeader},
+		"database shop": {Name: "sweep", Subject: "database shop", Cause: io.EOF},
+		"sweep":         {Name: "sweep", Error: "another service has no leader", Cause: io.EOF},
+	} {
+		// The task that exceeds the report's limit must not give its cause to the last finding.
+		failing := append(slices.Repeat([]task.Failure{failure}, checkup.MaxFindings), task.Failure{Name: "omitted"})
+		var x checkup.Report
+		examineTasks(&x, "ca-1", failing)
+		if got := x.Findings[checkup.MaxFindings-1].Subject; got.GetKind() != cause.Effect || got.GetKey() != want {
+			t.Errorf("got the subject %v, want an effect of %q", got, want)
 		}
 	}
 }

@@ -13,10 +13,12 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/cause"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 const leasePage = 1000
@@ -183,6 +185,7 @@ func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 				"fix the cause, and the leader will drop the logins at its next attempt. The list of leases shows "+
 					"which logins are affected")
 			x.Command("countersign database leases " + d.Name)
+			finding.SetSubject(x, cause.Origin, where) // its tasks have the same subject
 		}
 	}
 }

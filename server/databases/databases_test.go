@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/cause"
 	"countersign.io/countersign/server/checkup"
 )
 
@@ -205,6 +206,13 @@ func TestTroubleHoldsUpNothingElse(t *testing.T) {
 		}
 		if got := w.findings(); !strings.Contains(got, "connection refused") || !strings.Contains(got, "lock timeout") {
 			t.Error(got)
+		}
+		var x checkup.Report
+		w.Examine(t.Context(), &x)
+		for _, f := range x.Findings {
+			if f.Subject.GetKind() != cause.Origin || f.Subject.GetKey() != f.Where {
+				t.Errorf("%s: got the subject %v, want a separate cause for each database", f.Where, f.Subject)
+			}
 		}
 		w.set(func() { w.servers["b:1"].down, w.fault = false, nil })
 		w.pass(retryMost + time.Second)
