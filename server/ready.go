@@ -209,8 +209,8 @@ func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
 	}
 	if auditErr != nil {
 		x.Add(checkup.Error, "member "+s.cfg.MemberID,
-			"the member cannot write its audit log, so it is not issuing SVIDs, and rejects every other call that "+
-				"must be audited: "+checkup.Reason(auditErr),
+			"the member is not issuing SVIDs, and rejects every other call that needs the audit log: "+
+				checkup.Reason(auditErr),
 			"fix the cause of this error (docs/AUDIT.md). Until then, agents must use another member")
 		finding.SetSubject(x, cause.Origin, cause.NotIssuing(s.cfg.MemberID))
 	}

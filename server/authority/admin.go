@@ -111,9 +111,10 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 		}
 	}
 	if req.Compromised != "" && req.Compromised != active.ID {
-		return nil, fmt.Errorf("%w: the active %s authority is %s, not %s. To taint an authority that no longer "+
-			"signs, run: `countersign authority taint --kind %s -- %s`",
-			identity.ErrPrecondition, kind, active.ID, req.Compromised, kind, shellword.Quote(req.Compromised))
+		return nil, fmt.Errorf("%w: the active %s authority is %s, not %q. To taint an authority that no longer "+
+			"signs, run: `countersign authority taint --now --kind %s -- %s`",
+			identity.ErrPrecondition, kind, active.ID, rpc.ShortText(req.Compromised),
+			kind, shellword.Quote(rpc.ShortText(req.Compromised)))
 	}
 	if old, ok := s.rotation(kind); ok && !old.Ended() {
 		if req.Compromised != "" && old.Phase == identity.RotationRevoke {

@@ -144,7 +144,7 @@ func (s *Service) examineTaintsAbove(x *checkup.Report) {
 		if above := s.taintAboveOf(&a, nil); above.revoked {
 			x.Add(checkup.Error, "x509 authority "+a.ID,
 				"this cluster still trusts this authority, although the upstream cluster has revoked authority "+
-					above.id+", which signed it",
+					above.id+" in its certificate chain",
 				"make sure that the leader can reach the upstream cluster. The leader then replaces the authority "+
 					"within a minute")
 			x.Command("countersign bundle status")

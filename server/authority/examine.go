@@ -148,7 +148,7 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 			todo := "rotate the authority"
 			if a.Upstream != "" {
 				todo = "the upstream CA (" + a.Upstream + ") should have renewed the authority by now. To see " +
-					"whether the upstream is reachable, run: `countersign status`"
+					"whether the upstream is reachable, run this on the leader: `countersign status`"
 			}
 			warn := checkup.LifeWarn
 			if a.Upstream != "" {

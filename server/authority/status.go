@@ -28,9 +28,9 @@ func (s *Service) waitsLong() []string {
 		if waits := s.rotations.waits[r.Kind]; !r.Ended() && waits != "" &&
 			now.Sub(since) > longWait+s.cfg.Gates.usualWait(r.Kind) {
 			out = append(out, fmt.Sprintf("the rotation of the %s authority has waited in phase %s since %s for %s. "+
-				"You can skip one with \"countersign bundle change --ignore NAME\". To list them, run: `countersign "+
-				"bundle status`",
-				r.Kind, r.Phase, since.UTC().Format(time.RFC3339), waits))
+				"You can skip one with \"countersign bundle change --kind %s --ignore NAME\". To list them, run: "+
+				"`countersign bundle status`",
+				r.Kind, r.Phase, since.UTC().Format(time.RFC3339), waits, r.Kind))
 		}
 	}
 	return out

@@ -91,8 +91,8 @@ func (s *Service) checkGate(ctx context.Context, req *adminv1.AuthorityRequest, 
 			why = append(why, w.name+" ("+w.because+")")
 		}
 		return fmt.Errorf(
-			"%w: cannot change authority %s yet. Still waiting for %d of %d: %s. Try again later, skip one with "+
-				"--ignore NAME, or skip all with --force",
+			"%w: cannot change authority %s yet. Still waiting for %d of %d conditions: %s. Try again later, "+
+				"skip one with --ignore NAME, or skip all with --force",
 			identity.ErrPrecondition, a.ID, len(left.waiting), left.total, strings.Join(why, "; "))
 	}
 	if req.DryRun {

@@ -72,7 +72,8 @@ func (s *Service) FollowRollback(ctx context.Context, agent string, revision, se
 		return
 	}
 	own := s.cfg.State.Bundle().Sequence
-	what := fmt.Sprintf("agent %s has seen revision %d and bundle %d, and the cluster was at %d and %d",
+	what := fmt.Sprintf("agent %s has seen revision %d and bundle %d, but the cluster was at revision %d "+
+		"and bundle %d",
 		agent, revision, sequence, s.cfg.State.Revision(), own)
 	now := s.cfg.Now()
 	believed := min(sequence, max(own, revocation.SequenceAt(now))+maxLead)
