@@ -311,7 +311,7 @@ replaced, and the stored JWT keys are kept.`,
 				if err != nil {
 					return err
 				}
-				a.confirmTrust(cmd, dry, "Replaced the bundle of %s", td.Name())
+				a.markDryRun(cmd)
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return bundleTable(b, "") })
 			})
 		},

@@ -116,13 +116,13 @@ func findingLines(f check.Finding) []string {
 	return append(lines, "  Suggested command:", command)
 }
 
-// effectLines lists the other findings with a problem's cause. Those of other checks only repeat the problem, so they
-// are just named, unless the output is wide.
+// effectLines lists the other findings with a problem's cause. Those that only repeat the problem are just named,
+// unless the output is wide.
 func effectLines(p check.Problem, wide bool) (lines []string) {
 	var names []string
 	for _, f := range p.Effects {
 		name := fmt.Sprintf("[%s] %s", f.Check, f.Where)
-		if wide || f.Check == p.Check {
+		if wide || !p.Explains(f) {
 			lines = append(lines, sentenceLines("  Related: ", "  ", name+": "+f.What)...)
 		} else if !slices.Contains(names, name) {
 			names = append(names, name)

@@ -90,7 +90,35 @@ func (fixedFindings) Clock(context.Context, *adminv1.ClockRequest) (*adminv1.Clo
 }
 
 func (m fixedFindings) Examine(context.Context, *adminv1.ExamineRequest) (*adminv1.ExamineResponse, error) {
-	return &adminv1.ExamineResponse{MemberId: "a", Examined: []string{"newer"}, Findings: m.findings}, nil
+	return &adminv1.ExamineResponse{MemberId: "a", Examined: []string{"members", "newer"}, Findings: m.findings}, nil
+}
+
+func TestVerdictForScopedRole(t *testing.T) {
+	for examined, want := range map[string]string{
+		"entries members": "Healthy: no problems found",
+		"entries":         "Healthy: no problems found (only your scope was checked)",
+	} {
+		r := &check.Report{Examined: strings.Fields(examined)}
+		if got := r.Summary(); got != want {
+			t.Errorf("%s: got %q, want %q", examined, got, want)
+		}
+	}
+}
+
+func TestCheckShowsEffectsWithoutOrigin(t *testing.T) {
+	var m fixedFindings
+	for _, f := range [][3]string{
+		{"issuing", "member b", "stale"}, {"members", "member b", "repeated"}, {"members", "member c", "diverged"},
+	} {
+		m.findings = append(m.findings, &adminv1.Finding{
+			Severity: check.Error, Check: f[0], Where: f[1], What: f[2], Todo: "fix it",
+			Subject: &adminv1.Finding_Subject{Kind: cause.Effect, Key: cause.NoLeader},
+		})
+	}
+	_, out, _ := runAlone(t, []string{"check", "--socket", serveOnSocket(t, &adminv1.Checkup_ServiceDesc, m)})
+	if !strings.Contains(out, "member c: diverged") || strings.Contains(out, "repeated") {
+		t.Errorf("got\n%s\nwant the text about member c, and only one text about member b", out)
+	}
 }
 
 func TestCheckReport(t *testing.T) {
@@ -127,7 +155,7 @@ func TestCheckReport(t *testing.T) {
 		},
 		{
 			args: "-o wide", last: "Needs attention: 1 error, 2 warnings, 1 notice", code: cli.ExitFailure,
-			has: []string{"record a head", "Checks run: clock-here, newer"},
+			has: []string{"record a head", "Checks run: clock-here, members, newer"},
 		},
 		{
 			args: "--ignore members,newer,files", code: cli.ExitFailure,

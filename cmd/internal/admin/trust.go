@@ -117,7 +117,7 @@ func (a *admin) rotate(cmd *cobra.Command, req *adminv1.RotateRequest, watch boo
 		printHolders(cmd.ErrOrStderr(), res)
 		return a.watchRotation(cmd, req.Kind)
 	}
-	a.confirmTrust(cmd, req.DryRun, "%s", started)
+	a.confirm("%s", started)
 	return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
 }
 
@@ -199,7 +199,7 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 				return err
 			}
 			warn(cmd, passedDeadline(res, time.Now())...)
-			a.confirmTrust(cmd, false, "Updated the rotation of %s authority %s", res.Kind, res.OldAuthority)
+			a.confirm("Updated the rotation of %s authority %s", res.Kind, res.OldAuthority)
 			return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
 		},
 	}
@@ -232,10 +232,9 @@ again, and the new one is revoked once no valid SVID depends on it. A revoked au
 				return err
 			}
 			if res.Phase == string(identity.RotationRolledBack) {
-				a.confirmTrust(cmd, req.DryRun, "Rolled back the rotation of %s authority %s",
-					res.Kind, res.OldAuthority)
+				a.confirm("Rolled back the rotation of %s authority %s", res.Kind, res.OldAuthority)
 			} else { // the authorities have swapped places
-				a.confirmTrust(cmd, req.DryRun, "Rolled back to %s authority %s", res.Kind, res.NewAuthority)
+				a.confirm("Rolled back to %s authority %s", res.Kind, res.NewAuthority)
 			}
 			return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
 		},
@@ -246,14 +245,10 @@ again, and the new one is revoked once no valid SVID depends on it. A revoked au
 	return cmd
 }
 
-// confirmTrust heads the table of a change to authorities or bundles with what was changed.
-func (a *admin) confirmTrust(cmd *cobra.Command, dry bool, format string, args ...any) {
-	switch {
-	case a.out.JSON(): // the document says it
-	case dry:
+// markDryRun heads the table of a dry run, which otherwise looks like that of a real change.
+func (a *admin) markDryRun(cmd *cobra.Command) {
+	if isDryRun(cmd) && !a.out.JSON() {
 		cli.Linef(cmd.OutOrStdout(), "Dry run: nothing was changed")
-	default:
-		cli.Linef(cmd.OutOrStdout(), format, args...)
 	}
 }
 
@@ -311,7 +306,8 @@ func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, do func(
 	}); err != nil {
 		return err
 	}
-	a.confirmTrust(cmd, req.DryRun, "%s %s authority %s", stepsTaken[cmd.Name()], res.Kind, res.Id)
+	a.markDryRun(cmd)
+	a.confirm("%s %s authority %s", stepsTaken[cmd.Name()], res.Kind, res.Id)
 	err := a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
 		t := cli.Table{Rows: [][]string{{"Authority:", orDash(res.Id)}, {"Kind:", res.Kind}, {"State:", res.State}}}
 		t.Rows = append(t.Rows, gateRows(res.Gate, nil, time.Now())...)

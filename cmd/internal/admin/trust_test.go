@@ -34,6 +34,13 @@ func TestRotationLines(t *testing.T) {
 	}{
 		{&adminv1.Rotation{Phase: "rolledback"}, "Rolled back: the new authority was discarded"},
 		{
+			&adminv1.Rotation{
+				Phase: "activate", NotBefore: in(time.Hour), Gate: &adminv1.Gate{Open: true, Ready: 1, Total: 1},
+			},
+			"Step 2 of 3: waiting for the scheduled time to activate the new authority\n" +
+				"  Earliest activation: 2030-01-01T13:00:00Z (within 1 hour)\n  Conditions met: 1 of 1",
+		},
+		{
 			&adminv1.Rotation{Phase: "prepare", Problem: "no leader"},
 			"Step 1 of 3: creating the new authority\n  Problem: No leader.",
 		},
@@ -97,16 +104,41 @@ func (obedientTrust) TaintAuthority(context.Context, *adminv1.AuthorityRequest) 
 
 func TestRotationConfirmations(t *testing.T) {
 	socket := serveOnSocket(t, &adminv1.Trust_ServiceDesc, obedientTrust{})
-	for args, want := range map[string]string{
-		"bundle rotate":           "Started the rotation of x509 authority aa\n",
-		"bundle rollback":         "Rolled back to x509 authority aa\n",
-		"authority taint":         "Tainted x509 authority aa\n",
-		"bundle rotate --dry-run": "Dry run: nothing was changed\n",
-		"bundle rotate -o json":   "{",
+	for args, want := range map[string]struct{ start, errOut string }{
+		"bundle rotate":             {"Kind:", "Started the rotation of x509 authority aa\n"},
+		"bundle rollback":           {"Kind:", "Rolled back to x509 authority aa\n"},
+		"authority taint":           {"Authority:", "Tainted x509 authority aa\n"},
+		"authority taint --dry-run": {"Dry run: nothing was changed\n", ""},
+		"bundle rotate --dry-run":   {"Dry run: nothing was changed\n", ""},
+		"bundle rotate -o json":     {"{", ""},
 	} {
 		_, out, errOut := runAlone(t, strings.Fields(args+" --socket "+socket))
-		if !strings.HasPrefix(out, want) {
-			t.Errorf("%s: got %q and the error %q, want it to begin with %q", args, out, errOut, want)
+		if !strings.HasPrefix(out, want.start) {
+			t.Errorf("%s: got %q, want it to begin with %q", args, out, want.start)
+		}
+		if errOut != want.errOut {
+			t.Errorf("%s: got %q on standard error, want %q", args, errOut, want.errOut)
+		}
+	}
+}
+
+func TestStuckRotationAtFollower(t *testing.T) {
+	now := time.Now()
+	earlier, later := timestamppb.New(now.Add(-time.Hour)), timestamppb.New(now.Add(time.Hour))
+	for name, c := range map[string]struct {
+		r    *adminv1.Rotation
+		want bool
+	}{
+		"stuck":         {&adminv1.Rotation{Phase: "prepare", PhaseAt: earlier}, true},
+		"at the leader": {&adminv1.Rotation{Phase: "prepare", PhaseAt: earlier, Problem: "no key"}, false},
+		"just started":  {&adminv1.Rotation{Phase: "prepare", PhaseAt: timestamppb.New(now)}, false},
+		"scheduled":     {&adminv1.Rotation{Phase: "activate", PhaseAt: earlier, NotBefore: later}, false},
+		"waiting":       {&adminv1.Rotation{Phase: "activate", PhaseAt: earlier, Gate: waitingGate(1)}, false},
+		"done":          {&adminv1.Rotation{Phase: "done", PhaseAt: earlier}, false},
+	} {
+		text := fmt.Sprint(rotationTable(c.r, now).Rows)
+		if got := strings.Contains(text, "countersign check"); got != c.want {
+			t.Errorf("%s: suggests a check = %t, want %t in %s", name, got, c.want, text)
 		}
 	}
 }
@@ -218,7 +250,7 @@ func TestRotationTable(t *testing.T) {
 		identity.RotationPrepare, identity.RotationActivate, identity.RotationRevoke, identity.RotationDone,
 		identity.RotationRolledBack,
 	} {
-		if _, doing := currentStep(string(phase)); doing == string(phase) {
+		if _, doing := currentStep(&adminv1.Rotation{Phase: string(phase)}); doing == string(phase) {
 			t.Errorf("no words for the phase %s", phase)
 		}
 	}

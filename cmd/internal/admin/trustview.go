@@ -24,6 +24,7 @@ func (a *admin) printRotations(cmd *cobra.Command, res *adminv1.RotationList) er
 	if a.out.JSON() {
 		return a.out.Print(cmd.OutOrStdout(), res, nil)
 	}
+	a.markDryRun(cmd)
 	if len(res.Rotations) == 0 {
 		fmt.Fprintln(cmd.OutOrStdout(), "No authority has been rotated yet")
 	}
@@ -43,11 +44,17 @@ func rotationTable(r *adminv1.Rotation, now time.Time) (t cli.Table) {
 	add := func(name, value string) { t.Rows = append(t.Rows, []string{name + ":", value}) }
 	add("Kind", r.Kind)
 	add("Phase", r.Phase)
-	add(currentStep(r.Phase))
+	add(currentStep(r))
 	add("Since", timeCell(r.PhaseAt)+" ("+prose.Duration(now.Sub(r.PhaseAt.AsTime()))+" ago)")
 	t.Rows = slices.Concat(t.Rows, limitRows(r, now), gateRows(r.Gate, r.Deadline, now))
 	if r.Problem != "" {
 		t.Rows = append(t.Rows, adviceRows("Problem:", r.Problem)...)
+	} else if waitsWithoutReason(r, now) {
+		t.Rows = append(t.Rows, adviceRows("Note:",
+			"If this lasts, the step may be failing on the leader. To see why, run: `countersign check`")...)
+	}
+	if r.Phase == string(identity.RotationRevoke) && r.Gate != nil {
+		add("Signing with", "the new authority")
 	}
 	if len(r.Ignore) > 0 {
 		add("Not waiting for", strings.Join(r.Ignore, " "))
@@ -62,6 +69,14 @@ func rotationTable(r *adminv1.Rotation, now time.Time) (t cli.Table) {
 	}
 	t.Rows = append(t.Rows, holderRows(r.Holders)...)
 	return t
+}
+
+// waitsWithoutReason reports whether a step takes long although it waits for nothing. Only the leader knows the error
+// of a failing step, so the status from any other member lacks it.
+func waitsWithoutReason(r *adminv1.Rotation, now time.Time) bool {
+	ended := r.Phase == string(identity.RotationDone) || r.Phase == string(identity.RotationRolledBack)
+	scheduled := r.NotBefore.AsTime().After(now)
+	return !ended && !scheduled && len(r.Gate.GetWaiting()) == 0 && now.Sub(r.PhaseAt.AsTime()) > time.Minute
 }
 
 const startedBy = "started by "
@@ -176,11 +191,14 @@ func (p *rotationProgress) note(line string) {
 func (p *rotationProgress) end() { p.lines = 0 }
 
 // currentStep says what a rotation is doing. A phase is named after the step that ends it, which has yet to be taken.
-func currentStep(phase string) (step, doing string) {
-	switch identity.RotationPhase(phase) {
+func currentStep(r *adminv1.Rotation) (step, doing string) {
+	switch identity.RotationPhase(r.Phase) {
 	case identity.RotationPrepare:
 		return "Step 1 of 3", "creating the new authority"
 	case identity.RotationActivate:
+		if r.NotBefore != nil && r.Gate.GetOpen() {
+			return "Step 2 of 3", "waiting for the scheduled time to activate the new authority"
+		}
 		return "Step 2 of 3", "waiting until everyone trusts the new authority"
 	case identity.RotationRevoke:
 		return "Step 3 of 3", "waiting for SVIDs from the old authority to be replaced or expire"
@@ -189,7 +207,7 @@ func currentStep(phase string) (step, doing string) {
 	case identity.RotationRolledBack:
 		return "Rolled back", "the new authority was discarded"
 	}
-	return "Step", phase
+	return "Step", r.Phase
 }
 
 // rotationLines describes the current step for a watch. The lines fit a terminal, and do not grow with the fleet.
@@ -198,7 +216,7 @@ func rotationLines(r *adminv1.Rotation, now time.Time) []string {
 	if hidden := len(g.GetWaiting()) - shownNames; hidden > 0 {
 		g.Waiting, g.More = g.Waiting[:shownNames], g.More+uint32(hidden)
 	}
-	step, doing := currentStep(r.Phase)
+	step, doing := currentStep(r)
 	lines := []string{step + ": " + oneLine(doing)}
 	for _, row := range append(limitRows(r, now), gateRows(g, r.Deadline, now)...) {
 		label := strings.TrimLeft(row[0], " ") // a long name may have to move to the next line

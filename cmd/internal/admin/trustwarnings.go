@@ -47,7 +47,7 @@ func refuseStep(ctx context.Context, cmd *cobra.Command, do step, req *adminv1.A
 func holdersLeft(all []*adminv1.TrustHolder) (warnings []string) {
 	for _, h := range all {
 		if h.Todo != "" {
-			warnings = append(warnings, fmt.Sprintf("%s may not get the new bundle automatically. %s",
+			warnings = append(warnings, fmt.Sprintf("%s may need a manual update. %s",
 				holderName(h), startSentence(h.Todo)))
 		}
 	}

@@ -135,6 +135,10 @@ func (r *Report) Summary() string {
 	} else if r.count(Notice) > 0 {
 		line = "Healthy: no errors or warnings, " + r.counts(Notice)
 	}
+	// A member skips this check only for a caller with a scoped role, who must not conclude that the cluster is well.
+	if !slices.Contains(r.Examined, "members") {
+		line += " (only your scope was checked)"
+	}
 	if r.Ignored > 0 {
 		line += " (" + prose.Count(r.Ignored, "finding", "findings") + " ignored)"
 	}

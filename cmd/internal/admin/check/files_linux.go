@@ -69,7 +69,7 @@ func examineFiles(r *Report, c *localConfig) {
 	}
 	for _, key := range append([]string{c.Seal.Key, c.Backup.Key}, c.Seal.OldKeys...) {
 		if path, ok := strings.CutPrefix(key, "file:"); ok {
-			f.requirePrivate(path, "The file holds a key that decrypts the member's keyring")
+			f.requirePrivate(path, "The file holds a key that decrypts the member's keyring or backups")
 			f.noteSharedDisk(path, c.DataDir)
 		}
 	}

@@ -13,6 +13,12 @@ type Problem struct {
 	Effects []Finding
 }
 
+// Explains reports whether the problem's text makes that of an effect redundant. Effects in different places whose
+// origin is missing may have separate causes, as when two members have each lost contact with a working leader.
+func (p Problem) Explains(effect Finding) bool {
+	return effect.Check != p.Check && (p.kind == cause.Origin || effect.Where == p.Where)
+}
+
 // Problems groups the findings by their cause, for people. Call it after SortAndFilter. The findings themselves stay
 // as they are, because scripts select them by check and place.
 func (r *Report) Problems() (problems []Problem) {
