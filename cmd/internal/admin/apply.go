@@ -156,8 +156,8 @@ func (a *admin) manifestCommand(diff bool, cmd *cobra.Command) *cobra.Command {
 			}
 			warn(cmd, older)
 		}
-		if refusals := refusedChanges(answer); isDryRun(cmd) && len(refusals) > 0 {
-			return a.reportFaults(cmd, refusals, identity.ErrDenied)
+		if faults, cause := faultsOfApply(answer); isDryRun(cmd) && cause != nil {
+			return a.reportFaults(cmd, faults, cause)
 		}
 		err = a.reportChanges(cmd, answer, dry, err)
 		if err == nil && diff && len(answer.Changes) > 0 {

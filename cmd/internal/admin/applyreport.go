@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/internal/errtext"
 	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/warning"
 )
 
 // reportFaults returns an error with a line for each fault. cause decides the exit code.
@@ -75,16 +76,22 @@ func (a *admin) reportChanges(cmd *cobra.Command, answer *adminv1.ApplyResponse,
 	return cmp.Or(err, printErr)
 }
 
-// refusedChanges lists the changes that the caller may not make. A diff only notes them, but a dry run of apply must
-// fail as the real command would.
-func refusedChanges(answer *adminv1.ApplyResponse) (faults []string) {
+// faultsOfApply lists what a diff only notes, but an apply fails on: a mass deletion, and the changes that the caller
+// may not make. A dry run of apply must fail as the real command would. The cause is nil if there is no fault.
+func faultsOfApply(answer *adminv1.ApplyResponse) (faults []string, cause error) {
+	for _, w := range warningsOf(answer) {
+		if w.Name == string(warning.MassDelete) {
+			faults, cause = append(faults, w.Text), identity.ErrInvalid
+		}
+	}
 	for _, c := range answer.GetChanges() {
 		if c.NeedsRole != "" {
 			why := cmp.Or(c.Refusal, "this change needs the role "+c.NeedsRole)
 			faults = append(faults, cmp.Or(c.Place, c.Change+" "+c.Name)+": "+why)
+			cause = identity.ErrDenied
 		}
 	}
-	return faults
+	return faults, cause
 }
 
 // report is an answer as lines for people.
@@ -198,13 +205,17 @@ func (r *report) table(to io.Writer) error {
 			continue
 		}
 		for _, line := range details(c) {
-			for _, part := range prose.Lines(line) {
+			parts := []string{line}
+			if line[0] != '+' && line[0] != '-' { // a field's value must not be able to pose as our advice
+				parts = prose.Lines(line)
+			}
+			for _, part := range parts {
 				cli.Linef(w, "  %s", part)
 			}
 		}
 	}
 	for _, line := range r.accepted {
-		cli.Messagef(w, "Accepted warning: %s", line)
+		cli.Messagef(w, "Accepted warning: %s", errtext.Reword(line))
 	}
 	for _, line := range r.unlisted() {
 		cli.Linef(w, "Not in the files: %s", line)

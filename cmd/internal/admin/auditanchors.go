@@ -100,7 +100,7 @@ A later loss raises a new alarm. This command needs the role security.`,
 				if err != nil {
 					return err
 				}
-				cli.Linef(cmd.ErrOrStderr(), "Cleared the alarm for audit log %d of member %s", loss.Log, loss.Member)
+				a.confirm("Cleared the alarm for audit log %d of member %s", loss.Log, loss.Member)
 				return a.out.Print(cmd.OutOrStdout(), loss, func() cli.Table {
 					return cli.Table{Rows: [][]string{
 						{"Member:", loss.Member}, {"Lost record:", strconv.FormatUint(loss.Record, 10)},

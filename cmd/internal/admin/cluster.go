@@ -146,9 +146,9 @@ func confirmTimeCommand(a *admin) *cobra.Command {
 machine, whose clock may be wrong.
 
 Members compare their clocks before steps that depend only on the time, such as removing an expired authority. A single
-member cannot do that, so it suspends those steps after a clock jump or several days of downtime, and "countersign
-status" reports it. This command resumes them if the member's clock matches DATE. If it does not, correct the clock
-first.`,
+member cannot do that, so it suspends those steps after a clock jump or several days of downtime, and
+"countersign status" reports it. This command resumes them if the member's clock matches DATE. If it does not, correct
+the clock first.`,
 		Example: "  countersign cluster confirm-time 2026-11-23",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {

@@ -20,8 +20,6 @@ var confirmations = map[string]string{
 	"acme client delete":   "Deleted ACME client NAME",
 	"agent ban":            "Banned agent NAME",
 	"agent evict":          "Evicted agent NAME",
-	"audit acknowledge":    "Acknowledged the loss of audit records",
-	"bundle set":           "Replaced the stored bundle of NAME",
 	"cluster remove":       "Removed member NAME from the cluster. Stop that member, and empty its data_dir",
 	"context delete":       "Deleted context NAME",
 	"context unset":        "Cleared the selected context",

@@ -106,7 +106,10 @@ func (a *admin) consoleCheck(conn grpc.ClientConnInterface,
 		err := r.AskMember(ctx, conn)
 		r.SortAndFilter(ignore)
 		res := &adminv1.ExamineResponse{Examined: r.Examined}
-		for _, f := range r.Findings {
+		for _, f := range r.Problems() {
+			for _, effect := range f.Effects {
+				f.What += fmt.Sprintf(". Related (%s): %s", effect.Where, effect.What)
+			}
 			res.Findings = append(res.Findings, &adminv1.Finding{
 				Severity: f.Severity, Check: f.Check, Where: f.Where, What: f.What, Todo: f.Todo, Command: f.Command,
 			})

@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errtext"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
 	"countersign.io/countersign/internal/prose"
@@ -392,7 +393,7 @@ func federationTable(all ...*adminv1.FederationRelationship) cli.Table {
 		t.Rows = append(t.Rows, []string{
 			f.TrustDomain, f.Profile, sequence, strconv.Itoa(int(f.X509Authorities)),
 			strconv.Itoa(int(f.JwtAuthorities)),
-			ago(f.Status.GetLastSuccess()), in(f.Status.GetNextRefresh()), words.FederationState(f),
+			ago(f.Status.GetLastSuccess()), in(f.Status.GetNextRefresh()), errtext.Reword(words.FederationState(f)),
 		})
 	}
 	return t
@@ -437,7 +438,8 @@ func relationshipTable(f *adminv1.FederationRelationship) cli.Table {
 	}
 	if f.Status != nil || f.StatusUnknownBecause != "" {
 		t.Rows = append(t.Rows, []string{"refreshed", ago(f.Status.GetLastSuccess())},
-			[]string{"next", in(f.Status.GetNextRefresh())}, []string{"state", words.FederationState(f)})
+			[]string{"next", in(f.Status.GetNextRefresh())},
+			[]string{"state", errtext.Reword(words.FederationState(f))})
 	}
 	return t
 }

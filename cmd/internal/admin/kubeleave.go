@@ -79,6 +79,9 @@ func (b *bothSides) leave(ctx context.Context, a *admin, cmd *cobra.Command, con
 			return err
 		}
 	}
+	if old == nil {
+		a.confirm("Kubernetes cluster %s was already unregistered", name.Name)
+	}
 	if d.uninstall {
 		if d.left, err = b.cluster.Uninstall(ctx, d.Departure, force); err != nil {
 			warn(cmd, "the Kubernetes cluster "+name.Name+" is no longer registered, but uninstalling from it "+

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -15,6 +16,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/clitest/clidoc"
+	"countersign.io/countersign/identity"
 )
 
 // These tests hold the whole command tree to what the head of docs/CLI.md promises. TestCommands covers mistyped
@@ -23,7 +25,7 @@ import (
 // ownReports are the commands whose standard output says what they did.
 var ownReports = []string{
 	"authority taint", "bundle activate", "bundle change", "bundle prepare", "bundle revoke", "bundle rollback",
-	"bundle rotate", "bundle taint", "jwt mint", "seal drop",
+	"bundle rotate", "bundle set", "bundle taint", "jwt mint", "seal drop",
 }
 
 func TestPromiseOfConfirmations(t *testing.T) {
@@ -189,10 +191,10 @@ func TestHelpLabelsPreviews(t *testing.T) {
 }
 
 func TestApplyDryRunListsOnlyRefusedChanges(t *testing.T) {
-	got := refusedChanges(&adminv1.ApplyResponse{Changes: []*adminv1.RecordChange{
+	got, cause := faultsOfApply(&adminv1.ApplyResponse{Changes: []*adminv1.RecordChange{
 		{Place: "a.yaml:1"}, {Place: "a.yaml:2", NeedsRole: "security", Refusal: "you may not"},
 	}})
-	if want := []string{"a.yaml:2: you may not"}; !slices.Equal(got, want) {
-		t.Errorf("refused changes = %q, want %q", got, want)
+	if want := []string{"a.yaml:2: you may not"}; !slices.Equal(got, want) || !errors.Is(cause, identity.ErrDenied) {
+		t.Errorf("faults = %q with the cause %v, want %q and a denial", got, cause, want)
 	}
 }

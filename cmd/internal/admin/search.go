@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/auditwords"
 )
 
 // searchCommand returns the command "search".
@@ -61,7 +62,7 @@ func identityCommand(a *admin) *cobra.Command {
 		Use: "show ID", Short: "Show which workloads get an ID, and its SVIDs, intentions, policies and denials",
 		Long: `Show the entries and templates that give a SPIFFE ID, its pods and agents, the intentions and secret
 policies that name it, and its newest SVIDs and refusals in the audit logs of all members. A path stands for the ID in
-this trust domain. Intentions are listed, not evaluated: countersign intention check decides a call.`,
+this trust domain. Intentions are listed, not evaluated. To test a call, use "countersign intention check".`,
 		Example: "  countersign identity show /ns/shop/sa/web",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -129,7 +130,7 @@ func identityTable(d *adminv1.DescribeIdentityResponse) (t cli.Table) {
 	}
 	for _, e := range d.Refusals {
 		addRow(&t, "denied",
-			fmt.Sprintf("%s %s by member %s: %s", timeCell(e.Time), e.Action, e.Member, e.Reason))
+			fmt.Sprintf("%s %s by member %s: %s", timeCell(e.Time), e.Action, e.Member, auditwords.Reason(e.Reason)))
 	}
 	return t
 }

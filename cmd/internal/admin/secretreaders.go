@@ -57,7 +57,8 @@ func readPolicies(name string, covering []*adminv1.SecretPolicy) (allowing []sec
 	for _, p := range all {
 		// An ID that no narrower policy is likely to name stands for the whole pattern.
 		someID := strings.Replace(string(p.ID), "*", "_", 1)
-		if !p.Deny && len(p.Can) > 0 && index.Decide([]string{someID}, name, secret.Read).Allowed {
+		decision := index.Decide([]string{someID}, name, secret.Read)
+		if !p.Deny && len(p.Can) > 0 && decision.Allowed && (p.Guarded || !decision.Guarded) {
 			allowing = append(allowing, p)
 		}
 	}

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -17,6 +16,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errtext"
 	"countersign.io/countersign/internal/shellword"
 )
 
@@ -63,17 +63,9 @@ func oneLine(s string) string {
 	return identity.Printable(strings.ReplaceAll(s, "\n", "; "))
 }
 
-// managedWarning is the text of rulefile.ManagedWarning. Members keep sending it, because released programs compare it.
-var managedWarning = regexp.MustCompile(`it is managed by (.+), which puts it back as it was: change that instead`)
-
-func rewordWarning(text string) string {
-	return managedWarning.ReplaceAllString(text,
-		`this record is managed by "$1", which will undo your change. Make the change there instead`)
-}
-
 func warn(cmd *cobra.Command, warnings ...string) {
 	for _, w := range warnings {
-		cli.Messagef(cmd.ErrOrStderr(), "warning: %s", rewordWarning(w))
+		cli.Messagef(cmd.ErrOrStderr(), "warning: %s", errtext.Reword(w))
 	}
 }
 

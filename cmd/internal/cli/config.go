@@ -20,7 +20,8 @@ func ConfigCommand(program, usual string, check func(path string) (*configcheck.
 		Args: cobra.MaximumNArgs(1),
 		Long: `Check a configuration file as the service does at startup, and report all errors at once.
 The exit code is 2 if there is one.
-Problems that may be fixed by startup, such as a missing file, are only warnings. The output lists what was not checked.
+A problem that depends on the machine, such as a missing file, is only a warning, but can still prevent the start.
+The output lists what was not checked.
 Run by root, it checks as the service's user. It changes nothing and connects to nothing, so the service may be
 running. FILE is ` + usual + ` by default.`,
 		Example: "  " + program + " config check " + usual,

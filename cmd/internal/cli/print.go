@@ -206,7 +206,7 @@ func label(text string) string {
 		return text
 	}
 	first, size := utf8.DecodeRuneInString(text[i:])
-	return text[:i] + string(unicode.ToUpper(first)) + text[i+size:] + ":"
+	return text[:i] + string(unicode.ToUpper(first)) + strings.TrimSuffix(text[i+size:], ":") + ":"
 }
 
 func (t Table) onlyNames() (out Table) {
