@@ -16,8 +16,12 @@ type advice struct {
 }
 
 var (
-	adviceLine = regexp.MustCompile(`(?m)^\s*(?:to do|warning:)\s+(.*)`)
-	// A printed command ends with punctuation, or where its sentence goes on.
+	// Advice whose first line ends with a colon continues on the indented lines below it.
+	adviceLine  = regexp.MustCompile(`(?m)^\s*(?:To do:|to do|warning:)\s+(.*:(?:\n  .*)+|.*)`)
+	commandLine = regexp.MustCompile(`\n +(countersign .*)`)
+	// The last two forms are those of earlier releases.
+	atSite = regexp.MustCompile(`(?i)in the downstream cluster|run in that cluster| there$|run there: `)
+	// Earlier releases print a command within the text. It ends with punctuation, or where its sentence goes on.
 	printedCommand = regexp.MustCompile(`\b(countersign [a-z].*?)(?:$|[,;)"]|` +
 		`(?:[.:]| (?:again|and|at|first|for|if|in|lists|names|on|or|says|shows|there|to))(?: |$))`)
 	condition = regexp.MustCompile(`(?i)\b(if|unless|before|in that case)\b`)
@@ -26,8 +30,12 @@ var (
 // hear keeps the advice in the output of a step.
 func (d *drill) hear(m *machine, output string) {
 	for _, line := range adviceLine.FindAllStringSubmatch(output, -1) {
-		a := advice{at: m, text: line[1]}
-		for _, found := range printedCommand.FindAllStringSubmatch(a.text, -1) {
+		a := advice{at: m, text: strings.Join(strings.Fields(line[1]), " ")}
+		commands := commandLine.FindAllStringSubmatch(line[1], -1)
+		if commands == nil {
+			commands = printedCommand.FindAllStringSubmatch(a.text, -1)
+		}
+		for _, found := range commands {
 			a.commands = append(a.commands, found[1])
 		}
 		if slices.ContainsFunc(d.advice, func(known advice) bool { return known.text == a.text }) {
@@ -77,7 +85,7 @@ func (d *drill) cureOf(a advice) (needed *machine, cure func()) {
 		return d.machines["kube-1"], func() { d.runWithKubeconfig(a.at, first) }
 	}
 	at := a.at
-	if strings.HasSuffix(a.text, " there") || strings.Contains(a.text, "run there: ") {
+	if atSite.MatchString(a.text) {
 		at = d.machines["site-1"]
 	}
 	return at, func() {

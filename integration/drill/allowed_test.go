@@ -3,6 +3,7 @@
 package drill
 
 import (
+	"regexp"
 	"slices"
 	"strings"
 )
@@ -16,7 +17,7 @@ type allowance struct {
 	except  string // words of an error that is not among them
 	copies  string // verifiers that may accept the thief's copy
 	open    string // proxies that may keep the thief's open connection
-	warning string // words of a warning that check may have from then on
+	warning string // a pattern for a warning that check may have from then on
 	because string // "PAGE: words"
 }
 
@@ -26,6 +27,13 @@ const (
 		"leave-and-join " + goingBack
 	webProxies = "proxies envoy nginx to-site to-partner"
 	webCalls   = webProxies + " go-spiffe secret secretsync"
+)
+
+// These findings are matched in today's words, and in those of earlier releases.
+const (
+	taintUnconfirmed = `was tainted(, and the members cannot confirm| \(cannot know\))`
+	earlierState     = `(the cluster was (rolled back|reverted)|it was put back) to an earlier state: `
+	noAgentYet       = `^(none of the cluster's agents|no agent of it) has connected$`
 )
 
 var allowances = []allowance{
@@ -50,14 +58,14 @@ var allowances = []allowance{
 		because: "STOLEN: Partners and ACME hosts are cut off too"},
 	{during: "taint-jwt", calls: "vault", except: "from the database",
 		because: "TRUST: and for a Vault token from its taint"},
-	{during: "taint replace-root", warning: "was tainted (cannot know)",
+	{during: "taint replace-root", warning: taintUnconfirmed,
 		because: "ROTATION: It cannot see that you have repaired a partner or a host"},
 
 	{during: "recover " + goingBack, calls: "migration pg_dump vault", except: "from the database",
 		because: "DATABASES: need a leader"},
-	{during: "snapshot", warning: "it was put back to an earlier state",
+	{during: "snapshot", warning: earlierState,
 		because: "BACKUP: After a snapshot, that is a warning for the first hour"},
-	{during: "snapshot", warning: "it was put back to an earlier state",
+	{during: "snapshot", warning: earlierState,
 		because: "OPERATIONS: warns for an hour"}, // in 0.4.0
 	{during: "leave-and-join", calls: "secretsync",
 		because: "kubernetes/secrets: Deleting the resource deletes the Secret"},
@@ -94,11 +102,12 @@ func (d *drill) allowedConnection(proxy string) string {
 }
 
 func (d *drill) allowedFinding(f finding) bool {
-	if f.Where == "kube cluster west" && f.What == "no agent of it has connected" { // it has no kubelet to start one
+	says := func(pattern string) bool { return regexp.MustCompile(pattern).MatchString(f.What) }
+	if f.Where == "kube cluster west" && says(noAgentYet) { // it has no kubelet to start one
 		return true
 	}
 	fits := func(a allowance) bool {
-		return a.warning != "" && f.Severity == "warning" && strings.Contains(f.What, a.warning)
+		return a.warning != "" && f.Severity == "warning" && says(a.warning)
 	}
 	return slices.ContainsFunc(d.played, func(procedure string) bool { return d.allowed(procedure, fits) != "" })
 }

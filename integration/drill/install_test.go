@@ -102,7 +102,8 @@ func (d *drill) addMember(name string, existing *machine) {
 // awaitHealthy waits for what OPERATIONS.md shows of a healthy cluster.
 func (d *drill) awaitHealthy() {
 	members := d.members()
-	healthy := regexp.MustCompile(fmt.Sprintf(`healthy +yes\s+members that may fail +%d`, (len(members)-1)/2))
+	healthy := regexp.MustCompile(fmt.Sprintf( // the second form is that of earlier releases
+		`(Healthy: +yes\s+Member failures tolerated:|healthy +yes\s+members that may fail) +%d`, (len(members)-1)/2))
 	for _, m := range members {
 		d.await("the cluster is healthy", func() error {
 			out, err := m.try(d.manual.command("OPERATIONS: countersign cluster status"))

@@ -38,7 +38,7 @@ func (d *drill) cleanUp(report string) {
 		d.fault("api-1 is away, but the report does not say so:\n%s", report)
 	}
 	// A member that is away or lost has taken its audit log with it.
-	listed := regexp.MustCompile(`(?m)^(replace .*` + password + `|not listed)`)
+	listed := regexp.MustCompile(`(?m)^([Rr]eplace .*` + password + `|[Nn]ot listed)`)
 	if !listed.MatchString(report) {
 		d.fault("the workload has %s, but the report neither lists it nor admits a gap:\n%s", password, report)
 	}

@@ -107,7 +107,7 @@ func (w *world) hears(ctx context.Context) (all []saying, err error) {
 		return nil, fmt.Errorf("running countersign check: %w", err)
 	}
 	var report struct {
-		Findings []struct{ Severity, Check, Where, What, Todo string }
+		Findings []struct{ Severity, Check, Where, What, Todo, Command string }
 	}
 	if bad := json.Unmarshal(out, &report); bad != nil {
 		return nil, fmt.Errorf("running countersign check on %s: %w: %w", m.Name, err, bad)
@@ -120,7 +120,8 @@ func (w *world) hears(ctx context.Context) (all []saying, err error) {
 			}
 		} else if f.Severity != "notice" {
 			all = append(all, saying{
-				m, fmt.Sprintf("countersign check: %s: %s: %s: %s: %s", f.Severity, f.Check, f.Where, f.What, f.Todo),
+				m, fmt.Sprintf("countersign check: %s: %s: %s: %s: %s: %s",
+					f.Severity, f.Check, f.Where, f.What, f.Todo, f.Command),
 				f.Severity == "error",
 			})
 		}

@@ -35,7 +35,7 @@ func (u *upstream) newRoot() error {
 	} else {
 		err = u.put("roots.pem", certificates(root, before))
 		u.worry(&concern{
-			what: "a root that has ended, in the upstream's file", says: named(before, " ended at"),
+			what: "a root that has ended, in the upstream's file", says: named(before, " expired at"),
 			due:  before.NotAfter.Add(time.Hour),
 			mend: func(context.Context) error { return u.put("roots.pem", certificates(u.root)) },
 		})
@@ -62,7 +62,7 @@ func (u *upstream) newIssuing() error {
 // rotate has the next authority made at once.
 func (u *upstream) rotate(ctx context.Context) error {
 	_, err := u.w.admin(ctx, "bundle", "rotate", "--kind", "x509", "--ack-deadline", "10s")
-	if err != nil && strings.Contains(err.Error(), "is under way") {
+	if err != nil && strings.Contains(err.Error(), "in progress") {
 		return nil
 	}
 	return err
@@ -82,7 +82,8 @@ func (u *upstream) renew() error {
 // lose has the upstream sign nothing until an operator gives it its key again.
 func (u *upstream) lose() error {
 	u.worry(&concern{
-		what: "the upstream, which has lost its key", says: regexp.MustCompile(`the upstream has not`), due: u.w.now(),
+		what: "the upstream, which has lost its key", due: u.w.now(),
+		says: regexp.MustCompile(`the upstream CA('s roots)? has been failing`),
 		mend: func(context.Context) error { return u.putPair("chain", u.issuing) },
 	})
 	if err := os.Remove(u.file("chain.key")); err != nil {

@@ -23,17 +23,17 @@ type advice struct {
 }
 
 // needsToken matches an agent's request for a new join token.
-var needsToken = regexp.MustCompile(`countersign token create --agent|a new join token has it`)
+var needsToken = regexp.MustCompile(`countersign token create --agent|a new join token, which includes the pin`)
 
 // known returns the advice in matching order, least destructive first.
 func known() []advice {
 	return []advice{
 		{
-			regexp.MustCompile(`of the upstream ended at .* Renew it`),
+			regexp.MustCompile(`the upstream CA certificate .* expired at .* renew that certificate`),
 			func(_ context.Context, w *world, _ patient) error { return w.renewAbove() },
 		},
 		{
-			regexp.MustCompile(`of the upstream ends at .* Renew it`),
+			regexp.MustCompile(`the upstream CA certificate .* expires at .* renew that certificate`),
 			func(ctx context.Context, w *world, _ patient) error {
 				return errors.Join(w.renewAbove(), w.replaceAuthorities(ctx))
 			},
@@ -50,7 +50,9 @@ func known() []advice {
 		{regexp.MustCompile(`countersign bundle rotate --kind`), func(ctx context.Context, w *world, _ patient) error {
 			return w.replaceAuthorities(ctx)
 		}},
-		{regexp.MustCompile(`empty (its |the )?data_dir|countersign cluster remove|countersign token create --server|join (it )?(again )?with a new token|join it again|each admits once; make another one`),
+		{regexp.MustCompile(`empty (its |the )?data_dir|countersign cluster remove|countersign token create --server|` +
+			`join (it )?(again )?with a new token|join it again|each admits once; make another one|` +
+			`works only once\. Create a new token`),
 			func(ctx context.Context, w *world, p patient) error { return w.joinAgain(ctx, p.machine) }},
 	}
 }
@@ -124,7 +126,7 @@ func (w *world) renewAbove() error {
 func (w *world) replaceAuthorities(ctx context.Context) error {
 	for _, kind := range []string{"x509", "jwt"} {
 		_, err := w.admin(ctx, "bundle", "rotate", "--kind", kind, "--ack-deadline", "10s")
-		if err != nil && strings.Contains(err.Error(), "is under way") {
+		if err != nil && strings.Contains(err.Error(), "in progress") {
 			err = w.goOnWithout(ctx, "connected to")
 		}
 		if err != nil {
@@ -186,7 +188,7 @@ func (w *world) joinAgain(ctx context.Context, m *machine) error {
 	cut(m.Process)
 	// it may already be removed
 	if _, err := w.admin(ctx, "cluster", "remove", m.Name); err != nil &&
-		!strings.Contains(err.Error(), "the members are") {
+		!strings.Contains(err.Error(), "The members are") {
 		return err
 	}
 	if err := w.empty(ctx, m); err != nil {

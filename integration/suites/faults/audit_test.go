@@ -111,7 +111,7 @@ func TestAuditOnAFullDisk(t *testing.T) {
 	}
 	if out, err := verify(); err == nil ||
 		!strings.Contains(out+err.Error(), fmt.Sprintf("record %d altered", altered)) ||
-		!strings.Contains(out+err.Error(), "covers it") {
+		!strings.Contains(out+err.Error(), "covered by signed checkpoint") {
 		t.Fatalf("record %d is altered: %s %v", altered, out, err)
 	}
 }

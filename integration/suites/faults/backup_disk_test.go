@@ -72,6 +72,6 @@ func TestBackupOnAFullDisk(t *testing.T) {
 	conf := filepath.Join(p.Member.Dir, "server.yaml")
 	p.Refused(t, harness.ExitFailure, []string{"no space left on device"}, "countersign", "backup", "restore",
 		large, "-c", conf)
-	p.Refused(t, harness.ExitFailure, []string{"a restore of a backup broke off"}, "countersign", "server", "run", "-c",
-		conf)
+	p.Refused(t, harness.ExitFailure, []string{"a restore into", "was interrupted"},
+		"countersign", "server", "run", "-c", conf)
 }

@@ -36,7 +36,7 @@ func (r *faultRun) inject(m *cluster.Member, lasting time.Duration, paths []stri
 		r.t.Errorf("nothing was injected: %v", err)
 	}
 	wait := time.Duration(0)
-	if strings.Contains(lastWords(m, 1<<20)[before:], "raft node stops") {
+	if strings.Contains(lastWords(m, 1<<20)[before:], "stopping because of a Raft error") {
 		wait = 15 * time.Second // it may be handing over
 	}
 	select {
@@ -74,7 +74,7 @@ func (r *faultRun) checkRemembers(m *cluster.Member, want bool) {
 	check := exec.CommandContext(r.faultWorld.Ctx, filepath.Join(harness.Bin, "countersign"),
 		"check", "-o", "json", "--socket", m.Socket)
 	said, _ := check.CombinedOutput() // the exit code also depends on other findings
-	if got := strings.Contains(string(said), "an I/O error of its disk"); got != want {
+	if got := strings.Contains(string(said), "a disk I/O error stopped this member"); got != want {
 		r.t.Errorf("check reports an I/O error: %t, want %t:\n%s", got, want, said)
 	}
 	if err := os.RemoveAll(filepath.Join(m.Dir, "data", "raft", "disk-error")); err != nil {

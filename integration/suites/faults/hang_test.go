@@ -16,7 +16,7 @@ func TestLeaderWithHungDiskStepsAside(t *testing.T) {
 	for _, fault := range []struct{ name, files, says string }{
 		{"log", "raft/log.db", "a write to the Raft log has hung"},
 		{"state", "state/state.db", "a write to the state has hung"},
-		{"audit", "audit/audit-*.jsonl", "audit has hung"},
+		{"audit", "audit/audit-*.jsonl", "audit has been blocked"},
 	} {
 		c.Status(c.Members[0], "all are well", func(s *harness.ClusterStatus) bool { return s.Healthy })
 		sick, others := c.MustLeader()

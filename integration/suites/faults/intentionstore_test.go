@@ -39,7 +39,7 @@ func TestIntentionsAcrossMembers(t *testing.T) {
 	}
 	call := fmt.Sprintf(" --from %s/web/7 --to %s/db", home, home)
 	c.Run(others[0], 0, "intention create -f "+file)
-	c.Run(others[1], 0, "intention create -f "+file, "nothing to change")
+	c.Run(others[1], 0, "intention create -f "+file, "Nothing to change")
 	c.Run(others[1], 0, "intention check"+call)
 	c.Run(others[0], 0, "intention traffic", "ca-1: its audit log", "ca-2: its audit log", "ca-3: its audit log")
 	if out := c.Run(others[0], 0, "intention show r7"); strings.Contains(out, "not counted") {
@@ -47,10 +47,10 @@ func TestIntentionsAcrossMembers(t *testing.T) {
 	}
 
 	others[1].Kill()
-	c.Run(others[0], 0, "intention create --deny"+call, "deny wins")
+	c.Run(others[0], 0, "intention create --deny"+call, "a deny overrides an allow")
 	c.Run(leader, 6, "intention check"+call)
 	c.Run(leader, 0, "intention show r7", others[1].Name+" (no answer)")
-	c.Run(leader, 0, "intention simulate -f "+file, others[1].Name+" (no answer)", "no traffic is on record")
+	c.Run(leader, 0, "intention simulate -f "+file, others[1].Name+" (no answer)", "no traffic was recorded")
 }
 
 // 100,000 rules for one destination fit, survive a snapshot, and make no write more expensive. The test is not

@@ -150,7 +150,7 @@ func TestAlertsInFaults(t *testing.T) {
 		w := newWatchedWorld(t, 1, p.YAML()).watchAlerts()
 		w.firing(care, authority)
 		w.runbook(authority, w.Members[0], "x509.*active")
-		w.runbook(care, w.Members[0], "ends")
+		w.runbook(care, w.Members[0], "expires")
 	})
 
 	t.Run("a kube cluster's keys cannot be had", func(t *testing.T) {
@@ -214,7 +214,7 @@ func TestAlertsInFaults(t *testing.T) {
 		w.runbook(spare, last, w.Members[2].Name)
 		w.Members[1].Kill()
 		w.firing(care, spare, leader)
-		w.runbook(leader, last, "(?i)no leader|nobody leads|no member leads")
+		w.runbook(leader, last, "(?i)no leader|cannot reach a leader")
 		w.firing(care, spare, leader, cannot, workload, proxy)
 		w.runbook(cannot, last, "leader")
 		w.runbook(workload, last, "member")

@@ -54,7 +54,7 @@ func (w *away) keysOnRecord(members int) {
 			if err != nil {
 				return err
 			}
-			n += strings.Count(string(log), "lasting key is on record now")
+			n += strings.Count(string(log), "registered a member's persistent key")
 		}
 		if n < members {
 			return fmt.Errorf("%d of %d", n, members)
@@ -189,7 +189,8 @@ func TestMemberReturnsUnderRevokedAuthority(t *testing.T) {
 	}
 	w.Eventually("a removed member says what to do", func() error {
 		log, err := os.ReadFile(filepath.Join(off.Dir, "log"))
-		if err == nil && !strings.Contains(string(log), "join with a new token") {
+		if err == nil && !strings.Contains(string(log), "join with a new token") &&
+			!strings.Contains(string(log), "empty its data_dir and use a new join token") {
 			err = fmt.Errorf("its log does not say it")
 		}
 		return err
@@ -227,8 +228,8 @@ func TestClusterReturnsAfterItsUpstreamEnded(t *testing.T) {
 		}
 	}
 	for _, m := range w.Members {
-		w.NotReady(m.Health, "of the upstream ended at",
-			"Renew it at disk:"+filepath.Join(p.Dir, "chain.pem"))
+		w.NotReady(m.Health, "the upstream CA certificate", "expired at",
+			"renew that certificate at disk:"+filepath.Join(p.Dir, "chain.pem"))
 	}
 	p.Replace()
 	for _, m := range w.Members {

@@ -149,7 +149,7 @@ func TestTimeAlone(t *testing.T) {
 	}
 	today := time.Now().UTC()
 	w.says(m, "cluster confirm-time "+today.Format(time.DateOnly), today.Format(time.DateOnly),
-		today.Add(9000*time.Hour).Format("2006-01"), "set that right")
+		today.Add(9000*time.Hour).Format("2006-01"), "fix that clock")
 	// A restart does not make it believe its clock.
 	m.Stop()
 	if err := w.LaunchMember(m); err != nil {

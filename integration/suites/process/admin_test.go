@@ -86,7 +86,7 @@ func TestRemoteAdmin(t *testing.T) {
 	}
 	// A dry run describes the change and does not make it.
 	if out := ok("entry", "delete", made.ID, "--dry-run"); !strings.Contains(out, "would be deleted") ||
-		!strings.Contains(out, "nothing was changed") {
+		!strings.Contains(out, "Nothing was changed") {
 		t.Errorf("a dry run says %s", out)
 	}
 	ok("entry", "show", made.ID)
@@ -97,7 +97,7 @@ func TestRemoteAdmin(t *testing.T) {
 		"/mine",
 		"--admin", "--dry-run")
 	refused("needs the role security", "seal", "rotate", "--dry-run")
-	if out := w.MustAdmin("seal", "rotate", "--dry-run"); !strings.Contains(out, "data key 2 would be made") {
+	if out := w.MustAdmin("seal", "rotate", "--dry-run"); !strings.Contains(out, "Data key 2 would be created") {
 		t.Errorf("a dry run says %s", out)
 	}
 	if out := w.MustAdmin("cluster", "remove", "ca-3", "--dry-run", "-o", "json"); !strings.Contains(out, `"effects"`) {
@@ -206,10 +206,10 @@ func TestRemoteAdminLosesPower(t *testing.T) {
 		}
 	}()
 	w.MustAdmin("entry", "delete", entry)
-	if r := carol("status"); r.Code != 4 || !strings.Contains(r.Errs, "is no admin") {
+	if r := carol("status"); r.Code != 4 || !strings.Contains(r.Errs, "is not an admin") {
 		t.Errorf("without the entry: exit code %d: %s", r.Code, r.Errs)
 	}
-	if err := follow.Wait(); err == nil || !strings.Contains(errs.String(), "is no admin") {
+	if err := follow.Wait(); err == nil || !strings.Contains(errs.String(), "is not an admin") {
 		t.Errorf("the stream ended with %v: %s", err, errs.String())
 	}
 	// The SVID of a member or an agent is never an admin's.
@@ -273,7 +273,7 @@ func TestCheck(t *testing.T) {
 		with(here, known)...)
 	// The table is for people.
 	if r := w.Countersign(nil, append([]string{"check"}, there...)...); r.Code != 1 ||
-		!strings.Contains(r.Out, "\n  $ countersign cluster status\n") {
+		!strings.Contains(r.Out, "\n    $ countersign cluster status\n") {
 		t.Errorf("exit code %d: %s%s", r.Code, r.Out, r.Errs)
 	}
 }

@@ -48,7 +48,7 @@ func TestAgentReturns(t *testing.T) {
 
 	w.Members[0].Kill()
 	outlive(w, a)
-	w.NotReady(a.Health, "no member of the cluster can be used")
+	w.NotReady(a.Health, "cannot connect to any member of the CA cluster")
 	if err := w.RestartMember(w.Ctx, w.Members[0]); err != nil {
 		t.Fatal(err)
 	}

@@ -68,7 +68,7 @@ func TestAgentRestartsWithoutMembers(t *testing.T) {
 			}
 			return err
 		})
-		w.NotReady(a.Health, "no member of the cluster can be used", "connection refused")
+		w.NotReady(a.Health, "cannot connect to any member of the CA cluster", "connection refused")
 	}
 	err = filepath.WalkDir(state, func(path string, d os.DirEntry, err error) error {
 		if err != nil {
@@ -122,8 +122,8 @@ func TestAgentLosesItsState(t *testing.T) {
 		t.Fatal(err)
 	}
 	if lines := strings.Split(strings.TrimSpace(string(log)), "\n"); a.Code() != harness.ExitFailure ||
-		!strings.Contains(lines[len(lines)-1], "was used at") ||
-		!strings.Contains(lines[len(lines)-1], "make another one") {
+		!strings.Contains(lines[len(lines)-1], "was already used at") ||
+		!strings.Contains(lines[len(lines)-1], "Create a new token") {
 		t.Errorf("exit code %d, said %s", a.Code(), lines[len(lines)-1])
 	}
 	harness.WriteFile(t, filepath.Join(a.Dir, "join"), []byte(w.MustAdmin("token", "create", "--agent")))
@@ -359,7 +359,7 @@ func TestAgentX509Pop(t *testing.T) {
 	})
 	t.Run("a certificate of another PKI", func(t *testing.T) {
 		stranger := popAgent(w, newPKI(t, dir, "others"), "stranger", "node-7")
-		w.NotReady(stranger.Health, "x509pop", "roots of this member")
+		w.NotReady(stranger.Health, "x509pop", "this member's x509pop roots")
 		stranger.Stop()
 	})
 	t.Run("banned", func(t *testing.T) {

@@ -80,7 +80,7 @@ func TestApplyManual(t *testing.T) {
 				"--to", "spiffe://example.org/ns/shop/api")
 			widened := strings.Replace(example, "[8080]", "[8080, 9090]", 1)
 			harness.WriteFile(t, shop, []byte(widened))
-			run(as("pull_request", line)+" || cat comment.md", "Refused by `--strict`")
+			run(as("pull_request", line)+" || cat comment.md", "Rejected by `--strict`")
 			harness.WriteFile(t, shop, []byte(strings.Replace(widened, "9090]", "9090]\n    accept: allow-widened", 1)))
 			run(as("pull_request", line), "")
 			run("cat comment.md", "needs the role operator")

@@ -149,7 +149,7 @@ func TestCompressedAuditFiles(t *testing.T) {
 	if err := os.Truncate(first+".zst", 500); err != nil {
 		t.Fatal(err)
 	}
-	const cutOff = `01\.jsonl\.zst.* does not end in an index`
+	const cutOff = `01\.jsonl\.zst.* has no index at its end`
 	want(1, cutOff, "audit", "verify")
 	want(1, cutOff, "audit", "verify", "--no-signatures", dir)
 	want(0, "/w399/.*audit verify", "audit", "query", "--on", id(entries-1))

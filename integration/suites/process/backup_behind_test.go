@@ -75,8 +75,8 @@ func (s *survivor) whole(file string, confirmed bool) {
 // refused checks that the command saves nothing and says why.
 func (s *survivor) refused(r harness.Result, file string) {
 	s.T.Helper()
-	if r.Code != harness.ExitUnavailable || !strings.Contains(r.Errs, "the state of this member, ca-1, is not whole") ||
-		!strings.Contains(r.Errs, "start the other members") {
+	if r.Code != harness.ExitUnavailable || !strings.Contains(r.Errs, "member ca-1 may be missing data") ||
+		!strings.Contains(r.Errs, "Start the other members") {
 		s.T.Errorf("exit code %d, %s", r.Code, r.Errs)
 	}
 	if _, err := os.Stat(filepath.Join(s.dir, file)); !errors.Is(err, os.ErrNotExist) {
@@ -150,11 +150,11 @@ func TestBackupOfASurvivor(t *testing.T) {
 	})
 	s.powerCut(func() {})
 	if r := s.save("good"); r.Code != harness.ExitFailure ||
-		!strings.Contains(r.Errs, good+", which is a confirmed one") {
+		!strings.Contains(r.Errs, good+" was not replaced. It is a complete backup") {
 		t.Errorf("over a confirmed one: exit code %d, %s", r.Code, r.Errs)
 	}
 	s.whole(good, true)
-	if r := s.save("alone"); r.Code != 0 || !strings.Contains(r.Errs, "no leader could be asked") {
+	if r := s.save("alone"); r.Code != 0 || !strings.Contains(r.Errs, "could not reach a leader") {
 		t.Errorf("exit code %d, %s", r.Code, r.Errs)
 	}
 	s.whole(filepath.Join(s.dir, "alone"), false)

@@ -186,7 +186,8 @@ func TestBackupAndRestore(t *testing.T) {
 	}
 
 	checkRestored(t, w, first, before, after, in.State.Entries)
-	harness.NewPlace(t, "", "").AgentRefused(t, strings.TrimSpace(unspent), nil, harness.ExitFailure, "was used at")
+	harness.NewPlace(t, "", "").AgentRefused(t, strings.TrimSpace(unspent), nil, harness.ExitFailure,
+		"was already used at")
 	// The agent never stopped. Its identity is still valid, and it receives new changes.
 	w.CreateEntry(append(harness.UIDSelectors(), "--id", "spiffe://"+harness.TrustDomain+"/two")...)
 	w.Until(s, "an identity given after the restore", func(ids []string) bool { return len(ids) == 2 })

@@ -38,7 +38,7 @@ func TestClusterCare(t *testing.T) {
 			t.Errorf("%+v", m)
 		}
 	}
-	c.Run(c.Members[1], 0, "cluster status", "healthy", "NAME", "ca-1", "ca-3", "follower", "leader", "GiB")
+	c.Run(c.Members[1], 0, "cluster status", "Healthy:", "NAME", "ca-1", "ca-3", "follower", "leader", "GiB")
 	c.Run(c.Members[2], 0, "cluster members", "ca-1", c.Members[0].Address)
 
 	leader, others := c.MustLeader()
@@ -62,9 +62,9 @@ func TestClusterCare(t *testing.T) {
 		return !s.Healthy && s.FailureTolerance == 0 && s.LeaderID != "" && !s.Members[i].Healthy &&
 			strings.Contains(s.Members[i].UnhealthyBecause, "cannot be reached")
 	})
-	c.Run(left, 1, "cluster status", "the cluster is not well", dead.Name+": it cannot be reached")
-	c.Run(left, 1, "cluster remove "+leader.Name, "must be up to decide anything", dead.Name+" cannot be reached")
-	c.Run(left, 3, "cluster remove ca-9", "the members are")
+	c.Run(left, 1, "cluster status", "the cluster is unhealthy", dead.Name+": the member cannot be reached")
+	c.Run(left, 1, "cluster remove "+leader.Name, "would lose its quorum", dead.Name+" cannot be reached")
+	c.Run(left, 3, "cluster remove ca-9", "The members are")
 	c.Run(left, 0, "cluster remove "+dead.Name, "empty its data_dir")
 	c.Status(leader, "two are left", well(2))
 
@@ -80,7 +80,7 @@ func TestClusterCare(t *testing.T) {
 		code, why, err := harness.Readiness(c.Ctx, dead.Health)
 		if err == nil &&
 			(code != http.StatusServiceUnavailable || !strings.Contains(why, "removed from the cluster") ||
-				!strings.Contains(why, "empty data_dir and join")) {
+				!strings.Contains(why, "empty its data_dir and use a new join token")) {
 			err = fmt.Errorf("%d %s: %s", code, why, log.String())
 		}
 		return err
@@ -130,9 +130,9 @@ func TestClusterWithoutQuorum(t *testing.T) {
 	c.Status(left, "nobody leads", func(s *harness.ClusterStatus) bool {
 		return !s.Healthy && s.LeaderID == "" && len(s.Members) == 3
 	})
-	c.Run(left, 1, "cluster status", "no member leads", "ca-1: it cannot be reached")
+	c.Run(left, 1, "cluster status", "cannot reach a leader", "ca-1: the member cannot be reached")
 	c.Run(left, 0, "cluster members", "ca-1", "ca-2")
-	c.Run(left, 0, "status", "leader")
+	c.Run(left, 0, "status", "Leader:")
 	c.Run(left, 5, "kube list", "--stale")
 	c.Run(left, 0, "kube list --stale", "test")
 	c.Run(left, 5, "cluster remove ca-1", "no leader")
@@ -313,8 +313,8 @@ func TestClusterJoinsAndLeaves(t *testing.T) {
 		}
 		// A token that admitted one admits nobody else.
 		if n == 0 {
-			notJoined(harness.NewPlace(t, "thief", ""), t, tokens[0], harness.ExitFailure, "was used at",
-				"make another one")
+			notJoined(harness.NewPlace(t, "thief", ""), t, tokens[0], harness.ExitFailure, "was already used at",
+				"Create a new token")
 		}
 	}
 	after := c.Status(c.Members[0], "the cluster is as before", func(s *harness.ClusterStatus) bool {
@@ -367,15 +367,15 @@ func TestClusterRecover(t *testing.T) {
 		}
 		return out.String()
 	}
-	recoverBy(1, "ca-2\n", nil, "the member is running", "another process uses folder")
+	recoverBy(1, "ca-2\n", nil, "the member is running", "the process that uses the directory")
 	for _, m := range append(others, left) {
 		m.Kill()
 	}
-	recoverBy(1, "", nil, "not confirmed", "nothing was changed", "ca-1", others[0].Address, "ca-3", "given up",
-		"split brain", "ca-2")
-	recoverBy(1, "yes\n", nil, "not confirmed")
-	recoverBy(1, "", []string{"--confirm", "ca-1"}, "not confirmed")
-	t.Log(recoverBy(0, "ca-2\n", nil, "countersign server run"))
+	recoverBy(1, "", nil, "confirmation does not match", "nothing was changed", "ca-1", others[0].Address, "ca-3",
+		"will be removed", "split brain", "ca-2")
+	recoverBy(1, "yes\n", nil, "confirmation does not match")
+	recoverBy(1, "", []string{"--confirm", "ca-1"}, "confirmation does not match")
+	t.Log(recoverBy(0, "ca-2\n", nil, "Recovered member ca-2", "Start the member"))
 	if err := c.RestartMember(c.Ctx, left); err != nil {
 		t.Fatal(err)
 	}
@@ -407,7 +407,7 @@ func TestClusterRecover(t *testing.T) {
 	harness.WriteFile(t, file,
 		fmt.Appendf(nil, "version: 1\ntrust_domain: %s\nname: x\ndata_dir: %s\nadvertise: 127.0.0.1:1\n",
 			harness.TrustDomain, filepath.Join(filepath.Dir(file), "none")))
-	recoverBy(1, "", []string{"--confirm", "x"}, "holds no member")
+	recoverBy(1, "", []string{"--confirm", "x"}, "contains no member data")
 }
 
 // TestClusterTwoOfOne: a copy of a member's folder does not run beside it, in one place or the other.
@@ -420,8 +420,8 @@ func TestClusterTwoOfOne(t *testing.T) {
 	if err := c.RestartMember(c.Ctx, m); err != nil {
 		t.Fatal(err)
 	}
-	p.NotStarted(t, "", harness.ExitFailure, `a member named "ca-3" runs at `+m.Address, "is a copy of its folder",
-		"join under another name")
+	p.NotStarted(t, "", harness.ExitFailure, `member "ca-3" is already running at `+m.Address,
+		"is a copy of its data", "join this machine under another name")
 	c.Status(c.Members[0], "the cluster is as it was", func(s *harness.ClusterStatus) bool {
 		return well(3)(s) &&
 			slices.ContainsFunc(s.Members, func(x harness.ClusterMember) bool {
@@ -431,9 +431,9 @@ func TestClusterTwoOfOne(t *testing.T) {
 	// A new member cannot take a name that is in use, and one cluster's folder does not work in another.
 	joiner := harness.NewPlace(t, m.Name, "")
 	notJoined(joiner, t, c.MustAdmin("token", "create", "--server"), harness.ExitFailure, `member "ca-3"`,
-		"choose another name", "cluster remove")
+		"Choose another name", "cluster remove")
 	m.Stop()
-	p.NotStarted(t, "", harness.ExitFailure, "was refused earlier") // the copy stays out while the member is down
+	p.NotStarted(t, "", harness.ExitFailure, "directory is blocked") // the copy stays out while the member is down
 	elsewhere := harness.NewPlace(t, m.Name, filepath.Join(m.Dir, "data"))
 	elsewhere.YAML = strings.Replace(elsewhere.YAML, "trust_domain: "+harness.TrustDomain, "trust_domain: other.test",
 		1)

@@ -203,10 +203,10 @@ func TestPodman(t *testing.T) {
 	lookalike := filepath.Join(outer, "libpod-"+id)
 	t.Cleanup(func() { os.Remove(lookalike); os.Remove(outer) })
 	refuses("mkdir -p "+lookalike+" && echo $$ >"+lookalike+"/cgroup.procs && "+
-		"countersign-agent fetch x509 --endpoint "+a.Endpoint(), "is not that container's")
+		"countersign-agent fetch x509 --endpoint "+a.Endpoint(), "does not belong to that container")
 	w.Eventually("the agent logs the refusal", func() error {
 		log, err := os.ReadFile(filepath.Join(a.Dir, "log"))
-		if !strings.Contains(string(log), "not that container's") {
+		if !strings.Contains(string(log), "does not belong to that container") {
 			return fmt.Errorf("%v: %s", err, log)
 		}
 		return nil
@@ -228,7 +228,7 @@ func TestPodman(t *testing.T) {
 		t.Fatal(err)
 	}
 	refuses(strings.Replace(run, a.Dir, second.Dir, 1)+"--label app=web "+image+
-		" /countersign-agent fetch x509 --timeout 3s", "user 1000 serves it")
+		" /countersign-agent fetch x509 --timeout 3s", "served by user 1000")
 
 	// Without the engine, a known container keeps its identity, and a new one is told why it has none.
 	service.Kill()

@@ -36,29 +36,30 @@ func TestStartJoinTokens(t *testing.T) {
 	t.Run("used", func(t *testing.T) {
 		token := create("--agent")
 		harness.NewPlace(t, "", "").AgentStarts(t, w.Ctx, token).Stop()
-		harness.NewPlace(t, "", "").AgentRefused(t, token, nil, harness.ExitFailure, "was used at", "make another one")
+		harness.NewPlace(t, "", "").AgentRefused(t, token, nil, harness.ExitFailure,
+			"was already used at", "Create a new token")
 		// A name conflict does not spend the token. TestStartJoinBrokenOff covers the error for a spent token.
 		p := harness.NewPlace(t, "ca-1", "")
 		token = create("--server")
 		for range 2 {
-			notJoined(p, t, token, harness.ExitFailure, `member "ca-1"`, "choose another name")
+			notJoined(p, t, token, harness.ExitFailure, `member "ca-1"`, "Choose another name")
 		}
 	})
 	t.Run("expired", func(t *testing.T) {
 		server, agent := create("--server", "--ttl", "1s"), create("--agent", "--ttl", "1s")
 		<-time.After(2 * time.Second) // times are whole seconds in the token's record
-		notJoined(harness.NewPlace(t, "ca-2", ""), t, server, harness.ExitDenied, "expired at", "make another one")
-		harness.NewPlace(t, "", "").AgentRefused(t, agent, nil, harness.ExitDenied, "expired at", "make another one")
+		notJoined(harness.NewPlace(t, "ca-2", ""), t, server, harness.ExitDenied, "expired at", "Create a new token")
+		harness.NewPlace(t, "", "").AgentRefused(t, agent, nil, harness.ExitDenied, "expired at", "Create a new token")
 	})
 	t.Run("for the wrong purpose", func(t *testing.T) {
 		server, agent := create("--server"), create("--agent")
-		notJoined(harness.NewPlace(t, "ca-2", ""), t, agent, harness.ExitUsage, "admits an agent",
+		notJoined(harness.NewPlace(t, "ca-2", ""), t, agent, harness.ExitUsage, "is for an agent",
 			"countersign token create --server")
-		harness.NewPlace(t, "", "").AgentRefused(t, server, nil, harness.ExitUsage, "admits a server",
+		harness.NewPlace(t, "", "").AgentRefused(t, server, nil, harness.ExitUsage, "is for a server",
 			"countersign token create --agent")
 		// Editing the token's purpose does not help: the cluster has its own record, and does not spend the token.
 		notJoined(harness.NewPlace(t, "ca-2", ""), t, edited(t, agent, func(k *node.Token) { k.Purpose = "server" }),
-			harness.ExitDenied, "admits one agent, not one server")
+			harness.ExitDenied, "was created with --agent. Create a token with --server instead")
 		harness.NewPlace(t, "", "").AgentStarts(t, w.Ctx, agent).Stop()
 	})
 	t.Run("of another cluster", func(t *testing.T) {
@@ -123,7 +124,7 @@ func TestStartJoinTokens(t *testing.T) {
 	})
 	t.Run("nobody there", func(t *testing.T) {
 		dead := edited(t, create("--server"), func(k *node.Token) { k.Addresses = []string{harness.FreeAddress(t)} })
-		notJoined(harness.NewPlace(t, "ca-2", ""), t, dead, harness.ExitUnavailable, "joining by 127.0.0.1",
+		notJoined(harness.NewPlace(t, "ca-2", ""), t, dead, harness.ExitUnavailable, "joining the cluster at 127.0.0.1",
 			"connection refused")
 	})
 }
@@ -185,7 +186,8 @@ func TestStartJoinBrokenOff(t *testing.T) {
 					harness.UntilVoter(t, w, p.Name())
 					return
 				}
-				notJoined(p, t, token, harness.ExitFailure, "was used at", "make another one")
+				notJoined(p, t, token, harness.ExitFailure,
+					"was already used at", "Create a new token")
 				token = w.MustAdmin("token", "create", "--server")
 			}
 			p.MustStart(t, w.Ctx, p.JoinFile(t, token))

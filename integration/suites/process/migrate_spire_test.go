@@ -101,7 +101,7 @@ func TestMigrateFromSPIRE(t *testing.T) {
 		t.Errorf("after both rotations: %+v", s)
 	}
 
-	m.refuses("countersign migrate spire finish", "SPIRE has agents (2,")
+	m.refuses("countersign migrate spire finish", "SPIRE still has 2 agents,")
 	m.toCountersign(1)
 	for _, id := range m.status().SpireAgents {
 		m.places["AGENT-ID"] = id

@@ -126,7 +126,7 @@ func TestSPIREKeysOnlyForWorkloads(t *testing.T) {
 		}
 	}
 	spire.MintInto(file("theirs"), "/admin")
-	if r := asAdmin(member.Address, "--svid", file("theirs")); !strings.Contains(r.Errs, "if it is from SPIRE") {
+	if r := asAdmin(member.Address, "--svid", file("theirs")); !strings.Contains(r.Errs, "If it came from SPIRE") {
 		t.Errorf("the command with an SVID from SPIRE: %+v", r)
 	}
 	audience, login := "vault."+harness.TrustDomain, "https://"+vault+"/v1/auth/"
@@ -179,7 +179,7 @@ func TestSPIREKeysOnlyForWorkloads(t *testing.T) {
 	} {
 		w.Eventually(client+" refuses the impostor", func() error { // on a slow machine it may time out first
 			said := connect()
-			if strings.Contains(said, "unknown authority") || strings.Contains(said, "has the pinned key") {
+			if strings.Contains(said, "unknown authority") || strings.Contains(said, "matches the CA pin") {
 				return nil
 			}
 			return errors.New(said)

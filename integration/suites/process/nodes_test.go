@@ -189,7 +189,7 @@ func TestCloudInstances(t *testing.T) {
 	// Another process of the instance is refused, and the agent returns after a reboot.
 	a, id := agents["aws"], listed(w, "aws").ID
 	other := machine(w, "other", aws, env...)
-	w.NotReady(other.Health, "another lasting key")
+	w.NotReady(other.Health, "a different persistent key")
 	other.Kill()
 	w.Reboot(a)
 	w.Serves(a)

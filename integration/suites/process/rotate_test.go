@@ -138,7 +138,7 @@ func TestRotation(t *testing.T) {
 			t.Errorf("a dry run says: %s", out)
 		}
 		if out := r.MustAdmin("bundle", "rotate", "--kind", kind, "--watch"); !strings.Contains(out,
-			"has taken the place of "+before.In(kind, "active")[0]) {
+			"Replaced "+kind+" authority "+before.In(kind, "active")[0]+" with ") {
 			t.Errorf("the rotation of %s ended with: %s", kind, out)
 		}
 		r.Shaken()
@@ -222,10 +222,10 @@ func TestRotationAgentStopped(t *testing.T) {
 		!strings.Contains(out, "connected") {
 		t.Errorf("the status does not name it: %s", out)
 	}
-	if _, err := r.Admin(r.Ctx, "bundle", "rotate"); err == nil || !strings.Contains(err.Error(), "under way") {
+	if _, err := r.Admin(r.Ctx, "bundle", "rotate"); err == nil || !strings.Contains(err.Error(), "in progress") {
 		t.Errorf("a second rotation: %v", err)
 	}
-	if _, err := r.Admin(r.Ctx, "bundle", "activate"); err == nil || !strings.Contains(err.Error(), "under way") {
+	if _, err := r.Admin(r.Ctx, "bundle", "activate"); err == nil || !strings.Contains(err.Error(), "in progress") {
 		t.Errorf("by hand beside it: %v", err)
 	}
 	r.MustAdmin("bundle", "change", "--ignore", gone)
@@ -278,7 +278,8 @@ func TestRotationBack(t *testing.T) {
 	if s := r.State(); s.In("x509", "active")[0] != before || len(s.Bundle.X509Authorities) != 1 {
 		t.Errorf("after rolling back: %+v", s)
 	}
-	if _, err := r.Admin(r.Ctx, "bundle", "rollback"); err == nil || !strings.Contains(err.Error(), "rotate anew") {
+	if _, err := r.Admin(r.Ctx, "bundle", "rollback"); err == nil ||
+		!strings.Contains(err.Error(), "run:\n  countersign bundle rotate") {
 		t.Errorf("rolling back what is over: %v", err)
 	}
 	r.Shaken()
@@ -293,10 +294,10 @@ func TestRotationByHand(t *testing.T) {
 		args []string
 		want string
 	}{
-		{[]string{"bundle", "activate", "--kind", "jwt"}, "no jwt authority is in"},
+		{[]string{"bundle", "activate", "--kind", "jwt"}, "no matching jwt authority"},
 		{[]string{"bundle", "revoke", "--kind", "jwt", old}, "is active"},
 		{[]string{"bundle", "taint", "--kind", "jwt", old}, "is active"},
-		{[]string{"bundle", "prepare", "--kind", "wit"}, "want x509 or jwt"},
+		{[]string{"bundle", "prepare", "--kind", "wit"}, "Use x509 or jwt"},
 	} {
 		if _, err := r.Admin(r.Ctx, c.args...); err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%v: %v; want %q", c.args, err, c.want)
@@ -351,7 +352,7 @@ func TestTaintNow(t *testing.T) {
 	}
 	r.Shaken()
 	// A compromised key must not vouch for its successor.
-	if err := r.FirstContact(pin); err == nil || !strings.Contains(err.Error(), "given up") {
+	if err := r.FirstContact(pin); err == nil || !strings.Contains(err.Error(), "that CA was retired") {
 		t.Errorf("first contact by the pin of the compromised one: %v", err)
 	}
 	if err := r.FirstContact(r.Pin()); err != nil {

@@ -62,7 +62,7 @@ func TestRotationInToken(t *testing.T) {
 			said += w.Because
 		}
 		return s.Phase == "prepare" && strings.Contains(said, "ca.old_keys") ||
-			s.Phase == "activate" && strings.Contains(said, "could not sign under it")
+			s.Phase == "activate" && strings.Contains(said, "cannot use the new authority's key")
 	})
 	if s := r.State(); s.In("x509", "active")[0] != old {
 		t.Error("the new one signs already")

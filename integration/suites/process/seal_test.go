@@ -63,7 +63,7 @@ func TestSealRotation(t *testing.T) {
 		return len(s.Terms) == 4 && s.Terms[3].State == "pending" && s.Active() == 3
 	}, leader, follower)
 	if out, err := follower.Admin(w.Ctx, w.Bin, "seal", "rotate", "--timeout", "1s"); err == nil ||
-		!strings.Contains(err.Error(), "goes on by itself") {
+		!strings.Contains(err.Error(), "continues in the background") {
 		t.Errorf("a watcher that gives up: %s, %v", out, err)
 	}
 	select {
@@ -91,7 +91,7 @@ func TestSealRotation(t *testing.T) {
 		t.Fatal(err)
 	}
 	lines := bufio.NewScanner(pipe)
-	for lines.Scan() && !strings.Contains(lines.Text(), "distribute") {
+	for lines.Scan() && !strings.Contains(lines.Text(), "Members with the new data key") {
 	}
 	w.UntilSeal("the fifth data key waits",
 		func(s harness.SealStatus) bool { return len(s.Terms) == 5 && s.Terms[4].State == "pending" }, third)
@@ -245,7 +245,7 @@ func TestSealInToken(t *testing.T) {
 		"no PIN file":      {func() { pin("", 0) }, "", "", "PIN cannot be read"},
 		"others read it":   {func() { pin(tok.PIN, 0o644) }, "", "", "chmod"},
 		"no pin-source":    {nil, "&pin-source=" + tok.PINFile, "", "add pin-source=/path"},
-		"an absent token":  {nil, "token=" + tok.Label, "token=nobody", "shows no token \"nobody\""},
+		"an absent token":  {nil, "token=" + tok.Label, "token=nobody", "cannot find token \"nobody\""},
 		"an absent module": {nil, tok.Module, "/nonexistent/m.so", "/nonexistent/m.so"},
 		"an absent key":    {nil, "object=kek", "object=gone", "the token has no such key"},
 		"a key pair":       {nil, "object=kek", "object=ca", "is a key pair"},

@@ -36,7 +36,7 @@ func TestSocketRemoved(t *testing.T) {
 	if err := os.Rename(a.Socket+".new", a.Socket); err != nil {
 		t.Fatal(err)
 	}
-	w.NotReady(a.Health, a.Socket, "cannot be made again", "is not a socket")
+	w.NotReady(a.Health, a.Socket, "cannot be recreated", "is not a socket")
 	if data, err := os.ReadFile(a.Socket); err != nil || string(data) != "somebody's" {
 		t.Errorf("what was in the way: %q, %v", data, err)
 	}

@@ -69,10 +69,10 @@ func TestStartOnFoldersThatAreNotRight(t *testing.T) {
 			harness.ExitFailure, []string{"data_dir", "chmod 0700 ", "0755"}},
 		"another trust domain": {stopped, func(_ *testing.T, p *harness.Place) {
 			p.YAML = strings.Replace(p.YAML, "trust_domain: "+harness.TrustDomain, "trust_domain: other.test", 1)
-		}, "", harness.ExitFailure, []string{`trust domain "process.test", not "other.test"`, "name another folder"}},
+		}, "", harness.ExitFailure, []string{`trust domain "process.test", not "other.test"`, "Correct data_dir"}},
 		"another member's name": {stopped, func(_ *testing.T, p *harness.Place) {
 			p.YAML = strings.Replace(p.YAML, "name: ca-1", "name: ca-2", 1)
-		}, "", harness.ExitFailure, []string{`belongs to member "ca-1", not "ca-2"`, "name another folder"}},
+		}, "", harness.ExitFailure, []string{`belongs to member "ca-1", not "ca-2"`, "Correct data_dir"}},
 
 		"truncated state": {stopped, func(t *testing.T, p *harness.Place) {
 			harness.Change(t, p.Data("state/state.db"), harness.Half)
@@ -97,7 +97,7 @@ func TestStartOnFoldersThatAreNotRight(t *testing.T) {
 			stopped, func(t *testing.T, p *harness.Place) {
 				harness.Change(t, p.Data("state/format.json"), harness.Half)
 			}, "", harness.ExitUsage,
-			[]string{"state/format.json", "damaged", "remove the folder's contents"},
+			[]string{"state/format.json", "damaged", "Empty the directory"},
 		},
 
 		"flipped byte in the log": {stopped, func(t *testing.T, p *harness.Place) {
@@ -132,12 +132,12 @@ func TestStartOnFoldersThatAreNotRight(t *testing.T) {
 		"truncated key-encryption key": {
 			stopped, func(t *testing.T, p *harness.Place) { harness.Change(t, p.Data("kek"), harness.Half) }, "",
 			harness.ExitFailure,
-			[]string{"/kek", "32 bytes", "restore it"},
+			[]string{"/kek", "32 raw bytes", "Restore it"},
 		},
 		"no key-encryption key": {
 			stopped, func(t *testing.T, p *harness.Place) { harness.RemoveAll(t, p.Data("kek")) }, "",
 			harness.ExitFailure,
-			[]string{"/kek", "no such file", "restore that key"},
+			[]string{"/kek", "no such file", "Restore the key file"},
 		},
 		"another member's key-encryption key": {stopped, func(t *testing.T, p *harness.Place) {
 			other, err := os.ReadFile(filepath.Join(killed, "kek"))
@@ -145,7 +145,7 @@ func TestStartOnFoldersThatAreNotRight(t *testing.T) {
 				t.Fatal(err)
 			}
 			harness.WriteFile(t, p.Data("kek"), other)
-		}, "", harness.ExitFailure, []string{"/keyring", "/kek does not open it", "Restore that key"}},
+		}, "", harness.ExitFailure, []string{"cannot decrypt", "/keyring", "/kek: ", "Restore the original key"}},
 		"loose key-encryption key": {stopped, func(t *testing.T, p *harness.Place) {
 			chmod(t, p.Data("kek"), 0o644)
 		}, "", harness.ExitFailure, []string{"chmod 0600 ", "/kek"}},
@@ -158,14 +158,14 @@ func TestStartOnFoldersThatAreNotRight(t *testing.T) {
 				b[i] = map[bool]byte{true: 'B', false: 'A'}[b[i] == 'A'] // still base64
 				return b
 			})
-		}, "", harness.ExitFailure, []string{"/keyring", "does not open it"}},
+		}, "", harness.ExitFailure, []string{"/keyring", "cannot decrypt the keyring"}},
 		"no keyring": {stopped, func(t *testing.T, p *harness.Place) {
 			harness.RemoveAll(t, p.Data("keyring"))
 		}, "", harness.ExitFailure, []string{"/keyring", "no such file"}},
 
 		"damaged member.json": {stopped, func(t *testing.T, p *harness.Place) {
 			harness.Change(t, p.Data("member.json"), harness.Half)
-		}, "", harness.ExitUsage, []string{"member.json is damaged", "restore it"}},
+		}, "", harness.ExitUsage, []string{"member.json is damaged", "Restore the file"}},
 		"no member.json": {
 			stopped, func(t *testing.T, p *harness.Place) { harness.RemoveAll(t, p.Data("member.json")) }, "",
 			harness.ExitFailure,
@@ -182,7 +182,7 @@ func TestStartOnFoldersThatAreNotRight(t *testing.T) {
 		}, "", ok, []string{"authorities.json cannot be read"}},
 		"damaged member.key": {stopped, func(t *testing.T, p *harness.Place) {
 			harness.Change(t, p.Data("member.key"), harness.Half)
-		}, "", ok, []string{"lasting key cannot be read", "member.key.damaged"}},
+		}, "", ok, []string{"cannot read this member's persistent key", "member.key.damaged"}},
 		"no member.key": {stopped, func(t *testing.T, p *harness.Place) { harness.RemoveAll(t, p.Data("member.key")) },
 			"", ok, nil},
 		"no authorities.json": {
@@ -239,7 +239,7 @@ func TestStartWhatIsTaken(t *testing.T) {
 	t.Run("the port", func(t *testing.T) {
 		p := harness.NewPlace(t, "ca-2", "")
 		p.YAML = strings.Replace(p.YAML, "listen: "+p.Address, "listen: "+live.Address, 1)
-		p.NotStarted(t, "", harness.ExitFailure, "listen: "+live.Address, "address already in use", "name another")
+		p.NotStarted(t, "", harness.ExitFailure, "listen: "+live.Address, "address already in use", "choose another")
 		if _, err := os.Stat(p.Data("")); !errors.Is(err, os.ErrNotExist) {
 			t.Errorf("it made its data folder: %v", err)
 		}
@@ -247,17 +247,17 @@ func TestStartWhatIsTaken(t *testing.T) {
 	t.Run("the health port", func(t *testing.T) {
 		p := harness.NewPlace(t, "ca-2", "")
 		p.YAML = strings.Replace(p.YAML, "health: "+p.Health, "health: "+live.Health, 1)
-		p.NotStarted(t, "", harness.ExitFailure, "health: "+live.Health, "address already in use", "name another")
+		p.NotStarted(t, "", harness.ExitFailure, "health: "+live.Health, "address already in use", "choose another")
 	})
 	t.Run("the data folder", func(t *testing.T) {
 		p := harness.NewPlace(t, "ca-1", "")
 		p.YAML = strings.Replace(p.YAML, "data_dir: "+p.Data(""), "data_dir: "+data, 1)
-		p.NotStarted(t, "", harness.ExitFailure, "data_dir", "another process uses folder "+data)
+		p.NotStarted(t, "", harness.ExitFailure, "data_dir", "the process that uses the directory "+data)
 	})
 	t.Run("the admin socket", func(t *testing.T) {
 		p := harness.NewPlace(t, "ca-2", "")
 		p.YAML = strings.Replace(p.YAML, "admin_socket: "+p.Socket, "admin_socket: "+live.Socket, 1)
-		p.NotStarted(t, "", harness.ExitFailure, "another process serves "+live.Socket)
+		p.NotStarted(t, "", harness.ExitFailure, "another process is listening on "+live.Socket)
 		if _, err := live.Admin(w.Ctx, harness.Bin, "status"); err != nil {
 			t.Errorf("the socket's owner lost it: %v", err)
 		}
@@ -271,7 +271,7 @@ func TestStartWhatIsTaken(t *testing.T) {
 	t.Run("a file in the admin socket's place", func(t *testing.T) {
 		p := harness.NewPlace(t, "ca-2", "")
 		harness.WriteFile(t, p.Socket, []byte("precious"))
-		p.NotStarted(t, "", harness.ExitFailure, p.Socket, "is not a socket", "move it away")
+		p.NotStarted(t, "", harness.ExitFailure, p.Socket, "is not a socket", "Move it away")
 		if b, err := os.ReadFile(p.Socket); err != nil || string(b) != "precious" {
 			t.Errorf("the file is gone: %q, %v", b, err)
 		}
@@ -310,7 +310,7 @@ func TestStartWhatIsTaken(t *testing.T) {
 		p.AgentRefused(t, w.MustAdmin("token", "create", "--agent"),
 			func(y string) string { return strings.Replace(y, "state_dir: none", "state_dir: "+dir, 1) },
 			harness.ExitFailure,
-			"another process uses folder "+dir)
+			"the process that uses the directory "+dir)
 	})
 	t.Run("a state folder on a disk", func(t *testing.T) {
 		p := harness.NewPlace(t, "", "")
@@ -366,7 +366,7 @@ func TestStartConfiguration(t *testing.T) {
 		}, []string{"version 9 is newer"}},
 		"a socket's path too long": {"", func(p *harness.Place) {
 			p.YAML = strings.Replace(p.YAML, p.Socket, long, 1)
-		}, []string{"admin socket", "107", "choose a shorter one"}},
+		}, []string{"admin socket", "107", "Choose a shorter path"}},
 		"an x509pop CA without certificates": {
 			"x509pop: {ca_file: /dev/null}\n", nil, []string{"/dev/null", "is not a regular file"},
 		},
@@ -408,7 +408,7 @@ func TestStartConfiguration(t *testing.T) {
 		}, []string{"key_type \"dsa\"", "servers \"nowhere\""}},
 		"the agent's socket too long": {func(p *harness.Place, y string) string {
 			return strings.Replace(y, p.AgentSocket(), long, 1)
-		}, []string{"Workload API socket", "107", "choose a shorter one"}},
+		}, []string{"Workload API socket", "107", "Choose a shorter path"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := harness.NewPlace(t, "", "")

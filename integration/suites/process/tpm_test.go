@@ -107,7 +107,7 @@ func TestTPM(t *testing.T) {
 	byCA.CreateEntry("-s", "agent:kind:tpm", "--id", "spiffe://"+harness.TrustDomain+"/any")
 	a, stranger := machine(byCA, "a", "{tpm: {device: "+certified+"}}"), machine(byCA, "b", "{tpm: {device: "+bare+"}}")
 	byCA.Serves(a)
-	byCA.NotReady(stranger.Health, "the TPM has none")
+	byCA.NotReady(stranger.Health, "the TPM has no endorsement certificate")
 	a.Kill()
 	stranger.Kill()
 
@@ -154,7 +154,7 @@ func checkTPMProofs(t *testing.T, ca, certified, bare string) {
 	maps.Copy(forged, map[string]any{"ek": genuine["ek"], "certificate": genuine["certificate"]})
 	data, err := json.Marshal(forged)
 	must(err)
-	if err := verify(data, key, otherResponds); !strings.Contains(fmt.Sprint(err), "activating") {
+	if err := verify(data, key, otherResponds); !strings.Contains(fmt.Sprint(err), "credential activation") {
 		t.Errorf("another TPM: %v", err)
 	}
 }

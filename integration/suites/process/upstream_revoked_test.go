@@ -119,7 +119,7 @@ func revokedAuthorityIsNoMember(t *testing.T, revoke []string, tainted bool) {
 	_, err := w.Start("new-agent", nil, io.Discard,
 		filepath.Join(harness.Bin, "countersign-agent"), "run", "-c", filepath.Join(w.Dir, "new.yaml"))
 	must(err)
-	w.NotReady(health, "has the pinned key")
+	w.NotReady(health, "matches the CA pin")
 	must(os.Remove(filepath.Join(svid, "compromised.json")))
 	must(clients["a pod without an agent"]()) // only the list told the two members apart
 

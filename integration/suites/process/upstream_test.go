@@ -73,7 +73,7 @@ func TestUpstreamOnDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 	p.Put("key.pem", data)
-	w.Degraded("is not the one of the certificate in")
+	w.Degraded("does not match the certificate in")
 	w.CreateEntry(append(harness.UIDSelectors(), "--id", "spiffe://"+harness.TrustDomain+"/also-me")...)
 	s := w.Watch(a)
 	w.Until(s, "issuance under a broken upstream", func(ids []string) bool { return len(ids) == 2 })
@@ -84,7 +84,7 @@ func TestUpstreamOnDisk(t *testing.T) {
 	if err := w.RestartMember(w.Ctx, m); err != nil {
 		t.Fatal(err)
 	}
-	w.Degraded("is not the one of the certificate in")
+	w.Degraded("does not match the certificate in")
 }
 
 // A member whose upstream never signed is not ready, and says why.
@@ -201,11 +201,11 @@ func TestNestedCluster(t *testing.T) {
 
 	// The cluster above is gone.
 	above.Members[0].Kill()
-	below.Degraded("the upstream has not told its roots since")
+	below.Degraded("fetching the upstream CA's roots has been failing since")
 	below.CreateEntry(append(harness.UIDSelectors(), "--id", "spiffe://"+harness.TrustDomain+"/new")...)
 	s := below.Watch(belowAgent)
 	below.Until(s, "issuance without the cluster above", func(ids []string) bool { return len(ids) == 2 })
-	if out, err := below.Admin(below.Ctx, "status"); err != nil || !strings.Contains(out, "degraded") {
+	if out, err := below.Admin(below.Ctx, "status"); err != nil || !strings.Contains(out, "Degraded:") {
 		t.Errorf("status: %s, %v", out, err)
 	}
 }

@@ -44,7 +44,7 @@ func TestSkewAudit(t *testing.T) {
 
 	upgrade(first)
 	says(first, query, "warning: member ca-2: its records are missing: it runs an older version")
-	b.Eventually("a refusal by the level", func() error { return b.IsRefused(onCall, "on-call must wait") })
+	b.Eventually("a refusal by the level", func() error { return b.IsRefused(onCall, "on-call needs feature level") })
 	says(second, "! "+onCall, "want reader, operator or security")
 
 	upgrade(second)

@@ -103,8 +103,8 @@ func TestDivergence(t *testing.T) {
 		upgrade(first) // nobody else has digests
 		w.says(first, "cluster status", 0, "")
 		upgrade(w.Members[1]) // one against one
-		w.says(first, "cluster status", 1, "no state has a majority")
-		w.says(first, "check", 1, "no state has a majority")
+		w.says(first, "cluster status", 1, "no majority of members agrees")
+		w.says(first, "check", 1, "no majority of members agrees")
 		w.metricIs(w.Members[1], "countersign_state_diverged", 1)
 		w.says(first, "entry list", 0, "/lost")
 		upgrade(w.Members[2])

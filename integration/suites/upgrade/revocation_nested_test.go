@@ -38,7 +38,7 @@ func TestSkewRevocationAtASite(t *testing.T) {
 	w.Eventually("the old agent has renewed the SVID", toNew.Call)
 	w.Must(toOld.Call())
 	for words, at := range map[string]*harness.AccessWorld{
-		"do not enforce it": main, "it is of 0.4.0": w, "it has proxies of 0.4.0": w,
+		"the revocation is not enforced by": main, "it runs 0.4.0": w, "it has proxies that run 0.4.0": w,
 	} {
 		at.Eventually("the report says "+words, func() error {
 			if out := at.MustAdmin("revocation", "show", w.IDOf("web"), "-o", "json"); !strings.Contains(out, words) {
@@ -63,16 +63,16 @@ func TestSkewNestedMembers(t *testing.T) {
 				"ca: {upstream: {countersign: {servers: ['%s'], socket: %s}}}\n", main.Members[0].Address, link.Socket))
 			worlds := map[string]*harness.World{"main": main, "site": site}
 			main.MustAdmin("revocation", "create", "--id", id+"/web")
-			const finding = "does not get"
+			const finding = "does not receive"
 			awaitWords(worlds[newer], finding, true, "check", "-o", "json")
 
 			w := worlds[older]
 			upgradeAndHold(w)
-			awaitWords(w, "accept the SVIDs of its pods until they expire", true, "kube", "delete", "test")
+			awaitWords(w, "accept the SVIDs of the cluster's pods until they expire", true, "kube", "delete", "test")
 			awaitWords(worlds[newer], finding, true, "check", "-o", "json")
 			w.MustAdmin("cluster", "finish-upgrade")
 			awaitWords(site, "/web", true, "revocation", "list")
-			awaitWords(main, "has it", true, "revocation", "show", id+"/web")
+			awaitWords(main, "Up to date:", true, "revocation", "show", id+"/web")
 			for _, w := range worlds {
 				awaitWords(w, finding, false, "check", "-o", "json")
 			}

@@ -35,7 +35,7 @@ func TestSkewRevocation(t *testing.T) {
 	w.Must(toOld.Call())
 	w.Eventually("the old agent and the old proxy are named", func() error {
 		out := w.MustAdmin("revocation", "show", w.IDOf("web"), "-o", "json")
-		if !strings.Contains(out, "knows no revocations") || !strings.Contains(out, "0.3.0 or earlier") {
+		if !strings.Contains(out, "does not support revocations") || !strings.Contains(out, "0.3.0 or earlier") {
 			return errors.New(out)
 		}
 		return nil

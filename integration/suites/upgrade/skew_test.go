@@ -145,7 +145,7 @@ func TestSkew(t *testing.T) {
 			}) {
 			t.Errorf("%+v, %v", s, err)
 		}
-		tooOld(f, t, old, fmt.Sprint("level ", store.Level), "knows level 2")
+		tooOld(f, t, old, fmt.Sprint("level ", store.Level), "only supports level 2")
 
 		// After that, a downgraded member stops, says why, and damages nothing. If the leader has already recorded its
 		// lasting key, which the old version does not use, the others refuse it before it learns of the level.
@@ -225,7 +225,7 @@ func TestSkew(t *testing.T) {
 		f.Load.Stop()
 		f.Load.Wg.Wait()
 		works(f, t, other)
-		tooOld(f, t, harness.Bin, fmt.Sprint("level ", store.Level+1), fmt.Sprint("knows level ", store.Level))
+		tooOld(f, t, harness.Bin, fmt.Sprint("level ", store.Level+1), fmt.Sprint("only supports level ", store.Level))
 	})
 }
 
@@ -375,7 +375,7 @@ func tooOld(f *harness.Faults, t *testing.T, old string, words ...string) {
 	p.Cluster.Bin = old
 	token := f.MustAdmin("token", "create", "--server")
 	said := p.NotStarted(t, p.JoinFile(t, token), harness.ExitFailure,
-		append([]string{`member "ca-9"`, "install the version that the members run"}, words...)...)
+		append([]string{`member "ca-9"`, "Install the version that the other members run"}, words...)...)
 	t.Logf("it is told: %s", said)
 	if s, err := harness.ClusterStatusOf(f.World.Ctx, f.Bin, f.Members[0]); err != nil || len(s.Members) != 3 {
 		t.Errorf("afterwards: %+v, %v", s, err)

@@ -45,7 +45,7 @@ func TestStartOnLogTail(t *testing.T) {
 				return bytes.ReplaceAll(b, []byte("entry-1"), []byte("entry-7"))
 			})
 		}
-		p.NotStarted(t, "", harness.ExitFailure, "raft/log.db", "log entry ", "checksum does not match",
+		p.NotStarted(t, "", harness.ExitFailure, "raft/log.db", "log entry ", "checksum", "does not match",
 			"join it again")
 	})
 }

@@ -90,9 +90,9 @@ func wayBack(t *testing.T, last string, lastLevel int) {
 	says := func(command, want string) {
 		t.Helper()
 		w.Eventually(command+" says "+want, func() error {
-			out, err := a.Admin(w.Ctx, harness.Bin, strings.Fields(command)...)
-			if said := errors.Join(errors.New(out), err); !strings.Contains(said.Error(), want) {
-				return said
+			r := w.Countersign(nil, append(strings.Fields(command), "--socket", a.Socket)...)
+			if said := strings.Join(strings.Fields(r.Out+r.Errs), " "); !strings.Contains(said, want) {
+				return errors.New(said)
 			}
 			return nil
 		})
@@ -108,8 +108,9 @@ func wayBack(t *testing.T, last string, lastLevel int) {
 	swapAgent(harness.Bin)
 	proxies.replace(harness.Bin)
 	if newLevel {
-		says("cluster status", "ca-3, until countersign cluster finish-upgrade")
-		says("check", "held by ca-3")
+		says("cluster status", "Upgrade held by: ca-3. To finish the upgrade, which rules out a rollback, run: "+
+			"countersign cluster finish-upgrade")
+		says("check", "held by cluster.hold_level on ca-3")
 	}
 	w.Rule("cron", "db", "--allow")
 	w.MustAdmin("revocation", "create", "--id", w.IDOf("stolen"))
@@ -137,7 +138,7 @@ func wayBack(t *testing.T, last string, lastLevel int) {
 		f.Swap(t, m, harness.Bin)
 	}
 	if newLevel {
-		says("cluster finish-upgrade", "has moved from level")
+		says("cluster finish-upgrade", "Raised the cluster's feature level from")
 	}
 	levelIs(f, c, harness.Bin, store.Level)
 	says("cluster finish-upgrade", "already")
