@@ -81,7 +81,8 @@ func (c *collector) admit() error {
 // unsent is the concern that the members cannot send their records.
 func (c *collector) unsent(why string, mend func(context.Context) error) *concern {
 	return c.worry(&concern{
-		what: "the collector, which " + why, says: regexp.MustCompile(`audit: syslog`), due: c.w.now(), mend: mend,
+		what: "the collector, which " + why, due: c.w.now(), mend: mend,
+		says: regexp.MustCompile(`audit: (cannot send audit records to|audit sink) syslog`),
 	})
 }
 

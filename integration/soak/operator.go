@@ -44,7 +44,7 @@ func known() []advice {
 			func(ctx context.Context, w *world, _ patient) error { return w.pinPartners(ctx) },
 		},
 		{
-			regexp.MustCompile(`countersign bundle change --ignore`),
+			regexp.MustCompile(`countersign bundle change --kind \S+ --ignore`),
 			func(ctx context.Context, w *world, _ patient) error { return w.goOnWithout(ctx, "") },
 		},
 		{regexp.MustCompile(`countersign bundle rotate --kind`), func(ctx context.Context, w *world, _ patient) error {

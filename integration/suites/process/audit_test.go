@@ -106,7 +106,7 @@ func TestAuditOfTheCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	mint(third)
-	followed("ca-2 ca-2 ca-3", "warning: member ca-3: it answers again")
+	followed("ca-2 ca-2 ca-3", "warning: member ca-3: it is reachable again")
 }
 
 // TestCompressedAuditFiles: the commands read a compressed file, and report damage to it without hiding the rest.

@@ -71,7 +71,7 @@ func TestStartJoinTokens(t *testing.T) {
 			return edited(t, out, func(k *node.Token) { k.Addresses = []string{w.Members[0].Address} })
 		}
 		notJoined(harness.NewPlace(t, "ca-2", ""), t, other("--server"), harness.ExitDenied, "CA pin",
-			"another cluster")
+			"not a member of the cluster that created the join token")
 		// An agent keeps retrying, because the address may later lead to the right cluster. It says why it is not
 		// ready.
 		p := harness.NewPlace(t, "", "")
