@@ -103,20 +103,22 @@ func (r *notifyRelay) start(program int) {
 	}()
 }
 
-// run ends at a message from this process.
+// run ends at a message from the relay's own socket. Our process ID is not enough to recognise that message, because
+// systemd-notify sends in the name of its parent.
 func (r *notifyRelay) run(program int) {
 	text := make([]byte, maxNotice)
 	control := make([]byte, unix.CmsgSpace(unix.SizeofUcred)+unix.CmsgSpace(4*maxNoticeFDs))
 	for {
-		n, controlLen, flags, _, err := r.conn.ReadMsgUnix(text, control)
+		n, controlLen, flags, from, err := r.conn.ReadMsgUnix(text, control)
 		if err != nil {
 			return
 		}
 		sender, files := parseControl(control[:controlLen])
-		if sender == os.Getpid() {
+		inOurName := sender == os.Getpid()
+		if inOurName && from != nil && from.Name == r.conn.LocalAddr().String() {
 			return
 		}
-		ofService := sender == program || inOurCgroup(sender) // anybody can send to an abstract name
+		ofService := inOurName || sender == program || inOurCgroup(sender) // anybody can send to an abstract name
 		if ofService && flags&(unix.MSG_TRUNC|unix.MSG_CTRUNC) == 0 {
 			if err := r.send(r.manager, withoutMainPID(text[:n]), files); err != nil {
 				r.log.Warn("could not forward the program's sd_notify message to the service manager", "error", err)

@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"strconv"
@@ -19,5 +20,25 @@ func TestOwnPIDKeepsVariablesWithDots(t *testing.T) {
 	out, err := cmd.Output()
 	if err != nil || string(out) != fmt.Sprintf("80\n%d\n", cmd.Process.Pid) {
 		t.Errorf("the program has %q (%v), want 80 and its own process ID", out, err)
+	}
+}
+
+// Run by root, systemd-notify sends in the name of its parent, which is exec.
+func TestRelayForwardsMessagesInOurName(t *testing.T) {
+	manager := must(net.ListenUnixgram("unixgram", &net.UnixAddr{Net: "unixgram"}))
+	defer manager.Close()
+	t.Setenv("NOTIFY_SOCKET", manager.LocalAddr().String())
+	relay := must(listenNotify(quiet))
+	relay.start(-1)
+	program := must(net.Dial("unixgram", relay.conn.LocalAddr().String()))
+	defer program.Close()
+	must(program.Write([]byte("READY=1")))
+	relay.close()
+	must(manager.WriteTo([]byte("nothing more"), manager.LocalAddr()))
+	text := make([]byte, maxNotice)
+	for _, want := range []string{"READY=1", "nothing more"} {
+		if got := string(text[:must(manager.Read(text))]); got != want {
+			t.Fatalf("the service manager got %q, want %q", got, want)
+		}
 	}
 }
