@@ -125,7 +125,7 @@ date, and are removed at exit. Environment variables cannot be updated. --on-cha
 change (SIGTERM, and SIGKILL after 30s) and exits with code 5, so that its supervisor restarts it. Use that for a
 database login in the environment: the restart then comes while the old login still works. Otherwise the program is
 stopped when that login expires or is refused, unless --on-change is none. Each run gets a new login, and keeps it
-when the agent restarts.
+when the agent restarts. When exec stops the program, it also stops all processes that the program has started.
 
 All replicas of a service learn of a new version at the same moment. --spread makes each wait a random part of that
 time before it stops or signals its program. The old value must keep working during that time. If a secret is

@@ -31,7 +31,7 @@ func (s *Source) aws(ctx context.Context) ([]byte, error) {
 		return nil, fmt.Errorf("%w: the program \"aws\" was not found in $PATH. Install the AWS CLI, or use "+
 			"--token-path",
 			identity.ErrInvalid)
-	// As a container's first process, exec collects every child, so the exit status is lost.
+	// exec collects every child, because it adopts orphans, so the exit status may be lost.
 	case err == nil, errors.Is(err, syscall.ECHILD) && len(out) > 0:
 		return out, nil
 	case ctx.Err() != nil:

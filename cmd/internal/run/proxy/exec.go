@@ -22,6 +22,8 @@ type Supply interface {
 	Start(ctx context.Context, endpoint string, log *slog.Logger) ([]string, error)
 	// Orders delivers signals for the program.
 	Orders() <-chan os.Signal
+	// Stopping is closed when the program and its descendants must be stopped.
+	Stopping() <-chan struct{}
 	// Close takes back what the program was given. A later call must return the same error.
 	Close() error
 }
@@ -60,7 +62,15 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 		err = fmt.Errorf("%q was not started: %w", argv[0], supplyErr)
 	default:
 		env := append(s.environment(os.Environ()), supplied...)
-		err = runProgram(path, argv, env, signals, supply.Orders(), ended, log)
+		stop := make(chan time.Duration, 1)
+		go func() {
+			select {
+			case <-supply.Stopping():
+			case <-ended:
+			}
+			stop <- stopTime
+		}()
+		err = runProgram(path, argv, env, signals, supply.Orders(), stop, log)
 	}
 	drain()
 	_ = supply.Close() // the files must not wait for the drain, which a supervisor may cut short

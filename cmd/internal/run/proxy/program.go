@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"syscall"
+	"time"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
@@ -112,9 +113,10 @@ type child struct {
 	asked    bool           // we have passed on a signal that may stop it
 }
 
-// runProgram runs a program to its end and passes signals on. It asks the program to stop if the proxy ends first.
+// runProgram runs a program to its end and passes signals on. If stop delivers a grace period, it stops the
+// program and its descendants with SIGTERM, and with SIGKILL after that period.
 func runProgram(path string, argv, env []string, signals chan os.Signal, orders <-chan os.Signal,
-	proxyEnded <-chan struct{}, log *slog.Logger) error {
+	stop <-chan time.Duration, log *slog.Logger) error {
 	notify, err := listenNotify(log)
 	if err != nil {
 		return err
@@ -134,6 +136,7 @@ func runProgram(path string, argv, env []string, signals chan os.Signal, orders 
 		p.terminal = fd
 		defer unix.Close(fd)
 	}
+	tree := newProcessTree(log)
 	foreground := leadsSession() && p.isForeground(p.group)
 	err = p.start(path, argv, env, foreground)
 	if errors.Is(err, unix.ENOEXEC) { // a script without #!
@@ -152,17 +155,24 @@ func runProgram(path string, argv, env []string, signals chan os.Signal, orders 
 	}
 	p.leaveGroup()
 	defer p.joinGroup() // so that an interrupt ends the drain
+	var deadline time.Time
+	var kill <-chan time.Time // nil: the program is not being stopped
 	for {
 		select {
 		case <-children:
 			if ended, err := p.follow(signals); ended {
+				if kill != nil {
+					tree.await(deadline, signals)
+				}
 				return err
 			}
 		case sig := <-orders:
 			p.signal(sig)
-		case <-proxyEnded:
-			proxyEnded = nil
-			p.signal(unix.SIGTERM)
+		case grace := <-stop:
+			deadline, kill = time.Now().Add(grace), time.After(grace)
+			tree.signal(p, unix.SIGTERM)
+		case <-kill:
+			tree.signal(p, unix.SIGKILL)
 		case sig := <-signals:
 			p.asked = slices.Contains(stopSignals, sig) || p.asked && sig != unix.SIGCONT
 			// If we could not leave the group, the program has had the terminal's signals. Many programs take a second
@@ -294,16 +304,12 @@ func suspend(sig syscall.Signal) {
 	swapAction(sig, &old)
 }
 
-// collect reports whether the program has just been stopped, or has ended. As a container's first process it also
-// collects the orphans.
+// collect reports whether the program has just been stopped, or has ended. It also collects the orphans that this
+// process has adopted.
 func (p *child) collect() (stopped, ended bool, _ error) {
-	which := p.pid
-	if os.Getpid() == 1 {
-		which = -1
-	}
 	for {
 		var status unix.WaitStatus
-		switch pid, err := unix.Wait4(which, &status, unix.WNOHANG|unix.WUNTRACED|unix.WCONTINUED, nil); {
+		switch pid, err := unix.Wait4(-1, &status, unix.WNOHANG|unix.WUNTRACED|unix.WCONTINUED, nil); {
 		case err != nil && !errors.Is(err, unix.EINTR):
 			return false, true, fmt.Errorf("waiting for the program: %w", err)
 		case pid == 0:

@@ -24,9 +24,6 @@ import (
 	"countersign.io/countersign/workloadapi/secrets"
 )
 
-// stopTime is how long a program may take to end after SIGTERM.
-const stopTime = 30 * time.Second
-
 // The pauses before the log lines that say which secret the program waits for.
 const firstWaitNotice, nextWaitNotice = 5 * time.Second, 10 * time.Second
 
@@ -47,6 +44,7 @@ type Supply struct {
 	inEnv, inFiles []secrets.Item
 	signal         unix.Signal // of --on-change signal:NAME
 	orders         chan os.Signal
+	stopping       chan struct{}
 	client         *Client
 	replacedEnded  chan string // see watchReplaced
 
@@ -113,6 +111,7 @@ func parse(f Flags) (*Supply, error) {
 	if f.Spread != 0 && s.signal == 0 && f.OnChange != "exit" {
 		return nil, fmt.Errorf("%w: --spread requires --on-change exit or --on-change signal:NAME", identity.ErrInvalid)
 	}
+	s.stopping = make(chan struct{})
 	s.spread, s.replacedEnded = newSpreader(f), make(chan string)
 	s.env, s.folder = secrets.NewSet(s.inEnv), &secrets.Folder{Set: secrets.NewSet(s.inFiles), Mode: 0o600}
 	return s, nil
@@ -148,6 +147,9 @@ func memoryDir(named string) (string, error) {
 
 // Orders delivers the signals that the program is to get.
 func (s *Supply) Orders() <-chan os.Signal { return s.orders }
+
+// Stopping is closed when the program must be stopped. Close then returns the reason.
+func (s *Supply) Stopping() <-chan struct{} { return s.stopping }
 
 // Start waits until ctx ends for all secrets, and returns the program's variables. It follows the secrets until Close.
 func (s *Supply) Start(ctx context.Context, endpoint string, log *slog.Logger) ([]string, error) {
@@ -358,8 +360,7 @@ func (s *Supply) stop(why string) {
 	if s.stopped == nil {
 		s.stopped = fmt.Errorf("%w: the program was stopped, because %s. Start the program again",
 			identity.ErrUnavailable, why)
-		s.order(unix.SIGTERM)
-		time.AfterFunc(stopTime, func() { s.order(unix.SIGKILL) })
+		close(s.stopping)
 	}
 }
 

@@ -121,14 +121,16 @@ func TestFilesFollow(t *testing.T) {
 func TestProgramIsStopped(t *testing.T) {
 	s, updates, _, err := start(t, Flags{Env: []string{"a=A"}, OnChange: "exit"}, value("a", "one"))
 	updates <- value("a", "two")
-	if err != nil || <-s.Orders() != unix.SIGTERM || !errors.Is(s.Close(), identity.ErrUnavailable) {
+	<-s.Stopping()
+	if err != nil || !errors.Is(s.Close(), identity.ErrUnavailable) {
 		t.Error("after a change:", err)
 	}
 	login := value("database/a", "one")
 	login.Secret.ExpiresAt = api.TimeToWire(time.Now().Add(time.Hour))
 	s, updates, _, err = start(t, Flags{Env: []string{"database/a=A"}, OnChange: "warn"}, login)
 	updates <- withdrawn("database/a", codes.PermissionDenied)
-	if err != nil || <-s.Orders() != unix.SIGTERM || !errors.Is(s.Close(), identity.ErrUnavailable) {
+	<-s.Stopping()
+	if err != nil || !errors.Is(s.Close(), identity.ErrUnavailable) {
 		t.Error("after the end of a login:", err)
 	}
 }
@@ -235,7 +237,7 @@ func TestLoginIsKeptOverARestart(t *testing.T) {
 	}
 	updates <- nil
 	updates <- value("b", "two")
-	<-s.Orders()
+	<-s.Stopping()
 	if err := s.Close(); !strings.Contains(err.Error(), "secret b has changed") {
 		t.Errorf("got %v, want a stop for b alone", err)
 	}

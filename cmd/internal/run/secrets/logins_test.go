@@ -23,7 +23,7 @@ func TestEnvironmentFollowsAnExtensionButNoReplacement(t *testing.T) {
 		}
 		updates <- login("first", text, 2*time.Hour)
 		updates <- login("second", "two", 3*time.Hour)
-		<-s.Orders()
+		<-s.Stopping()
 		_ = s.Close() // it reports the stop
 		if l := s.leases["database/a"]; !l.expiry.Equal(now.Add(2*time.Hour)) || s.ends != l.ends {
 			t.Errorf("the program's login ends after %v, want 2h", l.expiry.Sub(now))

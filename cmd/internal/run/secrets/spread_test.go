@@ -7,7 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"golang.org/x/sys/unix"
 	"google.golang.org/grpc/codes"
 
 	"countersign.io/countersign/identity"
@@ -47,9 +46,9 @@ func TestSpreadDelaysAVersionButNoWithdrawal(t *testing.T) {
 		if stoppedBy == "b" {
 			updates <- withdrawn("b", codes.PermissionDenied)
 		}
-		sig := <-s.Orders()
-		if err := s.Close(); sig != unix.SIGTERM || !strings.Contains(err.Error(), "secret "+stoppedBy+" ") {
-			t.Errorf("with --spread %v: %v and %v, want a stop for secret %s", spread, sig, err, stoppedBy)
+		<-s.Stopping()
+		if err := s.Close(); !strings.Contains(err.Error(), "secret "+stoppedBy+" ") {
+			t.Errorf("with --spread %v: %v, want a stop for secret %s", spread, err, stoppedBy)
 		}
 	}
 }

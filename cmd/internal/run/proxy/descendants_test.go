@@ -1,0 +1,103 @@
+package proxy
+
+import (
+	"bufio"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// TestAsStoppingExec runs TEST_SCRIPT as exec does, and stops it when its standard input ends.
+func TestAsStoppingExec(t *testing.T) {
+	script := os.Getenv("TEST_SCRIPT")
+	if script == "" {
+		return
+	}
+	stop := make(chan time.Duration)
+	go func() {
+		must(io.ReadAll(os.Stdin))
+		stop <- must(time.ParseDuration(os.Getenv("TEST_GRACE")))
+	}()
+	t.Log(runProgram(shell, []string{shell, "-c", script}, os.Environ(), make(chan os.Signal, 1), nil, stop, quiet))
+	syscall.Exit(0)
+}
+
+func TestStopReachesOnlyDescendants(t *testing.T) {
+	// A process that nobody stops ends with the pipe at descriptor 3.
+	const server = `eval "$1"; printf 'a) S 1 (' >/proc/$$/comm; echo $$; read line <&3`
+	for name, c := range map[string]struct {
+		script, grace, lastWords string
+		exitsByItself            bool
+	}{
+		"a script's server":     {script: `sh server; true`, grace: "1h"},
+		"a script that waits":   {script: `trap : TERM; sh server; true`, grace: "1h"},
+		"a daemon":              {script: `(setsid sh server &); read line <&3`, grace: "1h"},
+		"SIGTERM is ignored":    {script: `sh server "trap '' TERM"; true`, grace: "50ms"},
+		"the script ignores it": {script: `trap '' TERM; sh server; true`, grace: "50ms"},
+		"a late orphan":         {script: `trap 'trap - TERM; cat <&3 &' TERM; sh server; true`, grace: "1h"},
+		"a server cleans up": {
+			script: `sh server 'trap "sleep 0.3 && echo clean; exit" TERM; cat <&3 & echo $$; wait'; true`,
+			grace:  "1h", lastWords: "clean",
+		},
+		"the program exits": {script: `sh server &`, grace: "1h", exitsByItself: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			check := func(err error) {
+				t.Helper()
+				if err != nil {
+					t.Fatal(err)
+				}
+			}
+			idle, release, err := os.Pipe()
+			check(err)
+			defer idle.Close()
+			defer release.Close()
+			output, printed, err := os.Pipe()
+			check(err)
+			defer output.Close()
+			// The bystander is in the program's process group, and is even a child of exec.
+			cmd := exec.Command(shell, "-c", `cat <&3 >/dev/null & echo $!; exec "$0" -test.run=^TestAsStoppingExec$`,
+				must(os.Executable()))
+			cmd.Dir, cmd.Stdout, cmd.ExtraFiles = t.TempDir(), printed, []*os.File{idle}
+			cmd.Env = append(os.Environ(), "TEST_SCRIPT="+c.script, "TEST_GRACE="+c.grace, "NOTIFY_SOCKET=")
+			cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+			check(os.WriteFile(filepath.Join(cmd.Dir, "server"), []byte(server), 0o600))
+			stop := must(cmd.StdinPipe())
+			check(cmd.Start())
+			check(printed.Close())
+			defer time.AfterFunc(time.Minute, func() { _ = cmd.Process.Signal(unix.SIGKILL) }).Stop()
+			var bystander, descendant int
+			lines := bufio.NewReader(output)
+			_, err = fmt.Fscan(lines, &bystander, &descendant)
+			check(err)
+			if !c.exitsByItself {
+				check(stop.Close())
+			}
+			check(cmd.Wait())
+			if got := isRunning(descendant); got != c.exitsByItself {
+				t.Errorf("the descendant is running: %v, want %v", got, c.exitsByItself)
+			}
+			if !isRunning(bystander) {
+				t.Error("a process that the program did not start has ended, want it running")
+			}
+			check(release.Close())
+			if got := strings.TrimSpace(string(must(io.ReadAll(lines)))); got != c.lastWords {
+				t.Errorf("the descendant printed %q, want %q", got, c.lastWords)
+			}
+		})
+	}
+}
+
+func isRunning(pid int) bool {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	return err == nil && !strings.Contains(string(status), "State:\tZ")
+}
