@@ -250,7 +250,7 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 	stream, done, err := report(ctx, m, &memberv1.ReportRequest{Kind: string(kind), Authority: authority})
 	if err != nil {
 		rollcall.MarkAbsent(ctx, m.ID)
-		return r, cmp.Or(context.Cause(ctx), err)
+		return r, cmp.Or(context.Cause(ctx), api.FromStatus(err))
 	}
 	defer done()
 	off := time.Duration(0) // how far its clock, which dates its events, is ahead of ours
