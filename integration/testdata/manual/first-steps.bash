@@ -15,7 +15,7 @@ start 'bin/countersign dev --data "a b" --trust-domain second.test'
 says 'Ctrl-C'
 one "set -e; $(grep '^  ' "$out")"
 says 'spiffe://second.test/user/'
-says 'trust domain +second.test'
+says 'Trust domain: +second.test'
 stop
 stop $first
 
