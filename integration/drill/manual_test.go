@@ -49,12 +49,21 @@ func (r *release) page(name string) string {
 	return harness.TextOf(r.t, filepath.Join(r.source, "docs", name+".md"))
 }
 
+// locate splits "PAGE: words". In the manuals up to 0.5.0, database logins are a section of SECRETS.md.
+func (r *release) locate(quotation string) (page, words string) {
+	page, words, _ = strings.Cut(quotation, ": ")
+	if page == "DATABASES" && find(r.lines, page, "database add") == "" {
+		page = "SECRETS"
+	}
+	return page, words
+}
+
 // says reports whether the manual has a quotation, which is written "PAGE: words". Every manual has the empty one.
 func (r *release) says(quotation string) bool {
 	if quotation == "" {
 		return true
 	}
-	page, words, _ := strings.Cut(quotation, ": ")
+	page, words := r.locate(quotation)
 	return strings.Contains(strings.Join(strings.Fields(r.page(page)), " "), words)
 }
 
@@ -62,7 +71,7 @@ func (r *release) says(quotation string) bool {
 // or an example.
 func (r *release) command(quotation string, values ...string) string {
 	r.t.Helper()
-	page, words, _ := strings.Cut(quotation, ": ")
+	page, words := r.locate(quotation)
 	found := cmp.Or(find(r.lines, page, words), find(r.spans, page, words))
 	if found == "" {
 		r.t.Fatalf("docs/%s.md has no command with %q", page, words)
@@ -84,7 +93,7 @@ func find(lines []manual.Line, page, words string) (found string) {
 // block returns the first fenced block that has the words of "PAGE: words", with values as for command.
 func (r *release) block(quotation string, values ...string) string {
 	r.t.Helper()
-	page, words, _ := strings.Cut(quotation, ": ")
+	page, words := r.locate(quotation)
 	for i, text := range strings.Split(r.page(page), "```") {
 		if i%2 == 1 && strings.Contains(text, words) {
 			_, body, _ := strings.Cut(text, "\n")
