@@ -107,8 +107,8 @@ func (e Export) Filter(rules []*identity.Intention, now time.Time) (config map[s
 	}
 	if len(httpDenied)+len(httpAllows)+len(pathAllows) > 0 {
 		notes = append(notes,
-			"where HTTP intentions apply, requests that have an override header are denied. Where an intention "+
-				"names a path segment, requests that percent-encode that segment are denied")
+			"where HTTP intentions apply, requests that have a header such as X-HTTP-Method-Override are denied. "+
+				"Where an intention names a path segment, requests that percent-encode that segment are denied")
 	}
 	config = object{
 		"@type":   types + "filters.http.rbac.v3.RBAC",

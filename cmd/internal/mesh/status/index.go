@@ -73,7 +73,7 @@ func (x *index) notePlain(traffic []identity.Traffic) {
 func (x *index) name(id string) string {
 	holders := x.holders[id]
 	if len(holders) == 0 || x.names[id] != "" {
-		return cmp.Or(x.names[id], id, "(no identity)")
+		return cmp.Or(x.names[id], id, "(no name)") // also a value in -o json
 	}
 	var names []string
 	for _, h := range holders {

@@ -170,7 +170,7 @@ func doubts(n *Namespace, in *Input, strays []string) (out []string) {
 	if n.RecordsSince.IsZero() {
 		out = append(out, "the namespace's proxies have reported no traffic. Allowed calls appear within two minutes")
 	} else if in.Now.Sub(n.RecordsSince) < recordDelay {
-		out = append(out, "traffic recording has only just started. Allowed calls appear within two minutes")
+		out = append(out, "the traffic records have only just started. Allowed calls appear within two minutes")
 	}
 	if in.Since < time.Hour {
 		out = append(out, "with --since below 1h, connections that stay open may be missing")
