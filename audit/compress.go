@@ -93,7 +93,7 @@ func (l *Log) compressFile(ctx context.Context, path string, atStart bool) error
 	} else if !atStart { // somebody may be unpacking the archive, and delete it afterwards
 		return l.differing[path]
 	} else if err := compareArchive(ctx, path+archiveSuffix, plain, size); err != nil {
-		err = fmt.Errorf("the audit file also has a compressed copy that cannot be confirmed as identical (%w). The "+
+		err = fmt.Errorf("cannot verify that the audit file matches its compressed copy (%w). The "+
 			"uncompressed file is used. Compare the two, and delete the wrong one", err)
 		if l.differing == nil {
 			l.differing = map[string]error{}

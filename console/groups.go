@@ -44,8 +44,16 @@ type refusalGroup struct {
 	Caller         string // Who, or the name of that agent
 }
 
+// A refusalList is the newest groups of one kind.
+type refusalList struct {
+	Groups  []*refusalGroup
+	More    int  // groups that did not fit
+	Partial bool // older records were not read, perhaps because the other list's records used up the limit
+}
+
 // groupRefusals takes events that are sorted newest first.
-func groupRefusals(events []*adminv1.Event, most int) (groups []*refusalGroup) {
+func groupRefusals(events []*adminv1.Event, partial bool) refusalList {
+	var groups []*refusalGroup
 	byKey := map[string]*refusalGroup{}
 	for _, e := range events {
 		who := e.Who
@@ -59,7 +67,8 @@ func groupRefusals(events []*adminv1.Event, most int) (groups []*refusalGroup) {
 		}
 		byKey[key].Times += max(e.Count, 1)
 	}
-	return groups[:min(len(groups), most)]
+	shown := min(len(groups), overviewRows)
+	return refusalList{Groups: groups[:shown], More: len(groups) - shown, Partial: partial}
 }
 
 // unmatched returns the selectors of a workload that no entry matched, or none for any other refusal.

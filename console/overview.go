@@ -95,7 +95,7 @@ func loadOverviewLagging(ctx context.Context, r request) (any, error) {
 
 type overviewRefusals struct {
 	*adminv1.ListEventsResponse
-	Workloads, Admins []*refusalGroup
+	Workloads, Admins refusalList
 }
 
 func loadOverviewRefusals(ctx context.Context, r request) (any, error) {
@@ -109,8 +109,9 @@ func loadOverviewRefusals(ctx context.Context, r request) (any, error) {
 			workloads = append(workloads, e)
 		}
 	}
-	out := overviewRefusals{res, groupRefusals(workloads, overviewRows), groupRefusals(admins, overviewRows)}
-	groups := slices.Concat(out.Workloads, out.Admins)
+	partial := res.GetNextPageToken() != ""
+	out := overviewRefusals{res, groupRefusals(workloads, partial), groupRefusals(admins, partial)}
+	groups := slices.Concat(out.Workloads.Groups, out.Admins.Groups)
 	var unnamed []string
 	for _, g := range groups {
 		if g.NodeNames[g.Who] == "" {

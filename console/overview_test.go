@@ -73,6 +73,31 @@ func TestOverviewSeparatesWorkloadsFromAdmins(t *testing.T) {
 	})
 }
 
+func TestOverviewSaysWhatItLeavesOut(t *testing.T) {
+	for _, want := range []bool{false, true} {
+		withRig(t, func(r *rig) {
+			report, denials := &adminv1.ExamineResponse{Examined: []string{"members"}}, &adminv1.ListEventsResponse{}
+			rows := overviewRows
+			if want {
+				rows, denials.NextPageToken = overviewRows+1, "m1=5"
+				report.Findings = []*adminv1.Finding{{Severity: "ignored"}}
+			}
+			for i := range rows {
+				denials.Events = append(denials.Events, &adminv1.Event{Action: "secret.read", Who: serviceID(i)})
+			}
+			r.member.set("Examine", report)
+			r.member.set("ListEvents", denials)
+			body := r.enter()
+			wantTexts(t, body, "Healthy:")
+			for _, text := range []string{"more in the audit log", "were not searched", "hidden by"} {
+				if got := strings.Contains(body, text); got != want {
+					t.Errorf("the overview says %q: got %v, want %v", text, got, want)
+				}
+			}
+		})
+	}
+}
+
 func TestOnlyOurAdviceBecomesACommand(t *testing.T) {
 	withRig(t, func(r *rig) {
 		r.member.set("Examine", &adminv1.ExamineResponse{Findings: []*adminv1.Finding{{

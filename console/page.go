@@ -106,8 +106,7 @@ func explain(err error) *failure {
 		f.Title, f.Todo = "The member does not accept your credentials", "Start countersign console with valid ones."
 	case codes.Unimplemented:
 		f.Title, f.Todo = "The member's version is too old for this section",
-			"Upgrade the member, or connect to a newer one "+
-				"with --member."
+			"Upgrade the member, or connect to a newer one with --member."
 	case codes.Unavailable:
 		f.Title, f.Todo = "The member cannot answer", "The console keeps trying. If the cluster has no leader, "+
 			"restart the console with --stale."

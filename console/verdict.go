@@ -9,6 +9,7 @@ import (
 // health is the verdict with which the overview starts. It is good only if "countersign check" would succeed.
 type health struct {
 	Errors, Warnings, Notices int
+	Ignored                   int             // findings that --ignore hides
 	Problems, Advice          []*findingGroup // Advice has the notices
 	Examined                  []string
 	Failure                   *failure // the member did not answer, so the findings are only those of this machine
@@ -23,6 +24,8 @@ func newHealth(res *adminv1.ExamineResponse, err error) health {
 	for _, g := range groupFindings(res.GetFindings()) {
 		n := 1 + len(g.Others)
 		switch g.Severity {
+		case "ignored": // set by the command, never by a member
+			h.Ignored += n
 		case "notice":
 			h.Notices, h.Advice = h.Notices+n, append(h.Advice, g)
 		case "warning":

@@ -303,7 +303,7 @@ func (x *ClockResponse) GetNow() *timestamppb.Timestamp {
 // Subject is the record that a finding is about.
 type Finding_Subject struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"` // entry, intention or secret_policy
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"` // entry, intention or secret_policy; or cause or effect, which link findings with one key
 	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`   // the record's ID; for a secret policy, its prefix, a space and its SPIFFE ID
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

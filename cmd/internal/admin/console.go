@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"strconv"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
@@ -110,9 +111,15 @@ func (a *admin) consoleCheck(conn grpc.ClientConnInterface,
 			for _, effect := range f.Effects {
 				f.What += fmt.Sprintf(". Related (%s): %s", effect.Where, effect.What)
 			}
+			if strings.Contains(f.Todo, "`"+f.Command+"`") { // the remedy already shows it
+				f.Command = ""
+			}
 			res.Findings = append(res.Findings, &adminv1.Finding{
 				Severity: f.Severity, Check: f.Check, Where: f.Where, What: f.What, Todo: f.Todo, Command: f.Command,
 			})
+		}
+		for range r.Ignored { // the verdict says how many it leaves out
+			res.Findings = append(res.Findings, &adminv1.Finding{Severity: "ignored"})
 		}
 		return res, err
 	}
