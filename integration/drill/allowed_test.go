@@ -52,7 +52,7 @@ var allowances = []allowance{
 	{during: "taint", calls: "to-partner from-partner",
 		because: "ROTATION: it keeps the stolen root until you send it a new invite"},
 	{during: "taint replace-root", open: "partner",
-		because: "ROTATION: A thief's open connections stay until the partner restarts its proxies"},
+		because: "ROTATION: open connections stay until the partner restarts its proxies"},
 	{during: "taint", calls: "nginx", because: "ACME: After a compromise, copy the new roots to the hosts"},
 	{during: "replace-root", calls: "to-partner from-partner nginx",
 		because: "STOLEN: Partners and ACME hosts are cut off too"},
