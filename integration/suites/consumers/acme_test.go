@@ -71,7 +71,7 @@ func TestACME(t *testing.T) {
 func TestACMEExternalAccount(t *testing.T) {
 	const key = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W"
 	for name, row := range map[string]struct{ key, says string }{
-		"right": {key, ""}, "wrong": {strings.ToLower(key), "compare eab_key_id"}, "missing": {"", "set eab_key_id"},
+		"right": {key, ""}, "wrong": {strings.ToLower(key), "Compare eab_key_id"}, "missing": {"", "set eab_key_id"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			public := harness.FreeAddress(t)

@@ -385,7 +385,7 @@ func TestACMEClients(t *testing.T) {
 	r.balanceRequests()
 	for _, c := range clients {
 		r.kill.Store(true)
-		if err := c.obtain(); err == nil || !strings.Contains(err.Error(), "place a new order") {
+		if err := c.obtain(); err == nil || !strings.Contains(err.Error(), "Place a new order") {
 			t.Fatalf("%s, when its member is lost: %v", c.account, err)
 		}
 		r.must(c.obtain())

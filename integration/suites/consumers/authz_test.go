@@ -227,7 +227,8 @@ func TestConsumerEnvoyAgrees(t *testing.T) {
 	}
 	prepare := exec.CommandContext(w.Ctx, "sh", "-ec", script+"countersign-agent envoy bootstrap"+flags+" >all.yaml")
 	prepare.Dir, prepare.Env = w.Dir, w.envoyEnv("web")
-	if out, err := prepare.CombinedOutput(); err != nil || !strings.Contains(string(out), "does not see requests") {
+	if out, err := prepare.CombinedOutput(); err != nil ||
+		!strings.Contains(string(out), "does not see HTTP requests") {
 		t.Fatalf("%v: %s", err, out)
 	}
 	w.launch("envoy", w.envoyEnv("web"), "sh", "-c",

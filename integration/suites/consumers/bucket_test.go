@@ -84,7 +84,7 @@ func TestBackupsInS3(t *testing.T) {
 		})
 	}
 	if out := w.MustAdmin("backup", "rehearse",
-		"-c", conf); !strings.Contains(out, "signed under the cluster's authority") ||
+		"-c", conf); !strings.Contains(out, "signed with the cluster's CA") ||
 		!strings.Contains(out, place("/countersign-ca-")[:len("s3://backups/it/countersign-ca-")]) {
 		t.Errorf("the rehearsal of the newest says %s", out)
 	}

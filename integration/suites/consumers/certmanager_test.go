@@ -117,7 +117,7 @@ func TestACMECertManager(t *testing.T) {
 	want("lost")
 	r.Eventually("the order ends with its member, and cert-manager starts again", func() error {
 		text := harness.TextOf(t, log.Name())
-		if !strings.Contains(text, "place a new order") || !strings.Contains(text, "Order resource not owned") {
+		if !strings.Contains(text, "Place a new order") || !strings.Contains(text, "Order resource not owned") {
 			return errors.New("its log does not say so")
 		}
 		return nil

@@ -105,7 +105,7 @@ func TestCloudManual(t *testing.T) {
 		}
 	}
 	refuseWrites.Store(true)
-	says(rotate, "old authority")
+	says(rotate, "Old authority:")
 	rotation := &harness.Rotation{World: w}
 	rotation.Reaches("jwt", "it waits for the bucket alone", func(s harness.RotationStatus) bool {
 		waiting := slices.DeleteFunc(s.Gate.Waiting, func(x struct{ Name, Because string }) bool {

@@ -244,7 +244,7 @@ func TestConformance39WITStreams(t *testing.T) {
 		w.refuses("revoking the key of a live WIT-SVID", func() error {
 			_, err := w.Admin(w.Ctx, "bundle", "revoke", "--kind", "jwt", authority)
 			return err
-		}, "SVIDs that it signed")
+		}, "signed SVIDs that may still be valid")
 		w.MustAdmin("bundle", "taint", "--kind", "jwt")
 		w.holds("a token of the new key arrives", func() bool {
 			return x.svid.Load().KeyID != old.KeyID && presentWIT(w.Ctx, x.svid.Load(), x.bundles.Load()) == nil

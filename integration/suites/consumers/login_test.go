@@ -72,7 +72,7 @@ func TestLoginManual(t *testing.T) {
 
 	// The bundle endpoint is not on port 443, so the first login must name it.
 	first := line("login ca.example.org") + " --bundle-url " + w.bundleURL
-	w.logIn(first, "bob", false, `no group of "bob@example.org" at provider company has a role (sales)`)
+	w.logIn(first, "bob", false, `no group of "bob@example.org" at provider company has a role (groups: "sales")`)
 	if out := w.logIn(first, "alice", true, ""); !strings.Contains(out, "wrong state") {
 		t.Errorf("no warning of the wrong state: %s", out)
 	}

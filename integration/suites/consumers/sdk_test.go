@@ -87,7 +87,7 @@ func TestConsumerSDK(t *testing.T) {
 	if out, err := run.CombinedOutput(); err != nil || !strings.Contains(string(out), "hello "+w.IDOf("web")) {
 		t.Errorf("the page's client: %v\n%s", err, out)
 	}
-	w.refuses("the wrong server", httpLoad(url, me.ClientTLS(w.IDOf("db"))), "shows the name")
+	w.refuses("the wrong server", httpLoad(url, me.ClientTLS(w.IDOf("db"))), "presented the SPIFFE ID")
 	for port, call := range map[string]func() error{"8443": httpLoad(url, wrong), "9443": check(wrong)} {
 		if call() == nil {
 			t.Errorf("port %s accepts the wrong client", port)
@@ -96,7 +96,7 @@ func TestConsumerSDK(t *testing.T) {
 	}
 
 	w.Rule("web", "api", "--deny", "--port", r.places["9443"], "--http", "POST /grpc.health.v1.Health/Watch")
-	w.refuses("an open stream", func() error { _, err := watch.Recv(); return err }, "the rules have changed")
+	w.refuses("an open stream", func() error { _, err := watch.Recv(); return err }, "the intentions have changed")
 	w.Must(checkOn(kept))
 	w.Rule("web", "api", "--deny", "--port", r.places["8443"], "--http", "GET /admin/*")
 	w.Eventually("a denied request", func() error {

@@ -94,7 +94,7 @@ func TestConsumerSubject(t *testing.T) {
 	for command, reason := range map[string]string{
 		create + " --common-name {k8s:sa}":                                    "--allow-chosen-names",
 		create + " --common-name a,O=system:masters --dry-run":                "character ','",
-		create + " --ip 10.0.0.0/8":                                           "one host's address",
+		create + " --ip 10.0.0.0/8":                                           "address of a single host",
 		"x509 mint --print-key --common-name a/O=b --id " + w.IDOf("printer"): "character '/'",
 	} {
 		w.refuses(command, func() error { _, err := w.Admin(w.Ctx, strings.Fields(command)...); return err }, reason)
@@ -110,7 +110,7 @@ func TestConsumerSubject(t *testing.T) {
 		return err
 	}
 	w.CreateEntry("-s", "k8s:ns:shop", "--id", w.IDOf("named"), "--common-name", "shop_{k8s:sa}")
-	w.refuses("a name of 66 bytes", fetch, "has 66 bytes")
+	w.refuses("a name of 66 bytes", fetch, "bytes long, not 66")
 	w.entryFor(long)
 	w.Eventually("its other identity", fetch)
 }

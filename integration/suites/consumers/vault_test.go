@@ -183,7 +183,7 @@ func TestVaultUpstreamAndTransit(t *testing.T) {
 	}
 
 	v.proc.Kill()
-	w.Degraded("the upstream has not told its roots since")
+	w.Degraded("fetching the upstream CA's roots has been failing since")
 	w.CreateEntry(append(harness.UIDSelectors(), "--id", "spiffe://"+harness.TrustDomain+"/new")...)
 	s := w.Watch(a)
 	w.Until(s, "issuance without Vault", func(ids []string) bool { return len(ids) == 2 })

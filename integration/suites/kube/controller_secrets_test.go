@@ -93,7 +93,7 @@ END`, "that a SecretSync owns")
 	c.Eventually("the SecretSync without its secret says why it waits", func() error {
 		var s object
 		err := c.k.Do(http.MethodGet, syncs+"/late", nil, &s)
-		if !strings.Contains(fmt.Sprint(s), "once it has all") {
+		if !strings.Contains(fmt.Sprint(s), "once all its keys can be read") {
 			return fmt.Errorf("got %v, %v", s, err)
 		}
 		return nil

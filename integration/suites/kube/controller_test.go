@@ -79,7 +79,7 @@ func (c *controlled) startAsking(name string, members []string, args ...string) 
 	return p, log
 }
 
-const worksNow = "this controller works now"
+const worksNow = "this controller is now active"
 
 func (c *controlled) works(log *harness.Lines) {
 	c.T.Helper()
@@ -149,7 +149,7 @@ func TestControllerRun(t *testing.T) {
 	token := k.Token(pod, "countersign")
 	c.is(token, "/ns/shop/sa/web")
 	c.apply("workloadidentities", "web", web("first"))
-	becomes(c.World, k, "workloadidentities", "web", "True", "Ready", "1 entries")
+	becomes(c.World, k, "workloadidentities", "web", "True", "Ready", "(1 entry)")
 	k.Label(pod, map[string]any{"app": "web"})
 	c.is(token, "/apps/shop/web")
 	jwks, err := os.ReadFile(k.Jwks())
@@ -333,9 +333,9 @@ func TestControllerRefused(t *testing.T) {
 			}
 		}
 	}
-	refused("a cluster that nobody knows", 3, []string{"no kube cluster of that name", "countersign kube add edge"},
-		"--cluster", "edge")
-	refused("a cluster of another issuer", 1, []string{"another cluster's", c.Iss.URL}, "--cluster", "test")
+	refused("a cluster that nobody knows", 3,
+		[]string{`no Kubernetes cluster named "edge"`, "countersign kube add edge"}, "--cluster", "edge")
+	refused("a cluster of another issuer", 1, []string{"is registered with issuer", c.Iss.URL}, "--cluster", "test")
 	// The same issuer, by other keys.
 	keys, err := os.ReadFile(c.Iss.JWKSFile)
 	if err != nil {
@@ -347,14 +347,14 @@ func TestControllerRefused(t *testing.T) {
 	}
 	c.MustAdmin("kube", "add", "twin", "--issuer", harness.KubeIssuer, "--jwks-file", twin,
 		"--default-id", "/twin/{k8s:ns}/{k8s:sa}")
-	refused("a cluster of the same issuer", 1, []string{"other keys"}, "--cluster", "twin")
+	refused("a cluster of the same issuer", 1, []string{"do not match this API server's keys"}, "--cluster", "twin")
 
 	// Rights: without those for the Lease, and without any.
 	role := func(name string, rules ...rbacv1.PolicyRule) string { return k.Kubeconfig(name, rules...) }
 	var chart rbacv1.ClusterRole
 	k.Must(http.MethodGet, "/apis/rbac.authorization.k8s.io/v1/clusterroles/countersign-controller", nil, &chart)
 	refused("no rights for Leases", 4, []string{
-		"may not: create leases.coordination.k8s.io in namespace countersign; get leases",
+		"lacks these RBAC permissions: create leases.coordination.k8s.io in namespace countersign; get leases",
 	}, "--kubeconfig", role("leaseless", chart.Rules...))
 	refused("no rights at all", 4, []string{"list workloadidentities.countersign.io", "patch kubeclusters/status"},
 		"--kubeconfig", role("nobody"))
@@ -368,7 +368,7 @@ func TestControllerRefused(t *testing.T) {
 		}
 		return nil
 	})
-	refused("a kind that is not there", 1, []string{"does not know KubeCluster", "deploy/chart/crds"})
+	refused("a kind that is not there", 1, []string{"the KubeCluster CRD", "not installed", "deploy/chart/crds"})
 	crd(k, "kubeclusters")
 
 	// The first address has no member, and the second has one.
@@ -385,7 +385,7 @@ func TestControllerRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	alone.Wait(t, c.Ctx, "the controller to say that no member can be asked", func(l []string) bool {
-		return harness.Contains(l, "no member can be asked") && harness.Contains(l, address)
+		return harness.Contains(l, "cannot reach any member") && harness.Contains(l, address)
 	})
 	if err := c.RestartMember(c.Ctx, c.Members[1]); err != nil {
 		t.Fatal(err)
@@ -397,10 +397,10 @@ func TestControllerRefused(t *testing.T) {
 	c.MustAdmin("entry", "delete", c.entry)
 	c.CreateEntry(append(harness.UIDSelectors(), "--id", controllerID)...)
 	c.Eventually("the SVID is one without power", func() error { _, err := c.Fetch(c.agent); return err })
-	refused("no admin", 4, []string{"is no admin", "--admin-role"})
+	refused("no admin", 4, []string{"is not an admin", "--admin-role"})
 	p, log = c.start("no agent", "--socket", "unix:///nonexistent/agent.sock", "--timeout", "1s")
 	log.Wait(t, c.Ctx, "the controller to say that there is no agent", func(l []string) bool {
-		return harness.Contains(l, "no member can be asked") && harness.Contains(l, "/nonexistent/agent.sock")
+		return harness.Contains(l, "cannot reach any member") && harness.Contains(l, "/nonexistent/agent.sock")
 	})
 	p.Stop()
 }

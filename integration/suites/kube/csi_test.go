@@ -466,7 +466,8 @@ func TestCSIKilled(t *testing.T) {
 				// moment may be lost
 				if p.mounts() > 0 {
 					if _, err := p.x509(); err != nil &&
-						!strings.Contains(err.Error(), "has not handed over the pod's token") {
+						!strings.Contains(err.Error(), "has not sent the pod's service account token") &&
+						!strings.Contains(err.Error(), "has not delivered the pod's token") {
 						t.Fatalf("round %d, pod %d: %v", round, i, err)
 					}
 				}

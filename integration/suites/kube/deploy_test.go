@@ -166,7 +166,7 @@ func TestRenderedAsHelmDoes(t *testing.T) {
 		t.Errorf("Helm does not find out that it is OpenShift: %v: %s: %s", err, faults, firstDifference(found, want))
 	}
 	if _, faults, err := run(chartValues()[0]+"backup: {restore: newest}", "--kube-version", "1.37.2"); err == nil ||
-		!strings.Contains(faults, "would begin a new cluster") {
+		!strings.Contains(faults, "would start a new cluster") {
 		t.Errorf("a restore from nowhere: %v: %s", err, faults)
 	}
 	if _, _, err := run(chartValues()[0], "--kube-version", "1.29.0"); err == nil {

@@ -86,7 +86,7 @@ func followRelease(t *testing.T, m *harness.Terminal, restoreFlags string) {
 		" --set members.config.x509_tll=1h"); err == nil || !strings.Contains(faults, "x509_tll") || state() != before {
 		t.Errorf("a misspelt setting: %v: %s", err, faults)
 	}
-	m.Refuses(strings.Replace(upgrade, "VERSION", "v3", 1)+" --set bundle.namespaces='c d'", "is no label selector")
+	m.Refuses(strings.Replace(upgrade, "VERSION", "v3", 1)+" --set bundle.namespaces='c d'", "must be a label selector")
 	if _, faults, err := m.Run(
 		"helm install second deploy/chart -n other --create-namespace --set trustDomain=other.example"); err == nil ||
 		!strings.Contains(faults, "invalid ownership metadata") {

@@ -77,7 +77,7 @@ func TestIntentionResource(t *testing.T) {
 	must(putResource(k, "workloadidentities", "web", web("first")))
 	becomes(w, k, "workloadidentities", "web", "True", "Ready")
 	crd(k, "intentions")
-	prints("may not: get intentions.countersign.io", true, "check", "-o", "json")
+	prints("lacks these RBAC permissions: get intentions.countersign.io", true, "check", "-o", "json")
 	must(k.Patch("/apis/rbac.authorization.k8s.io/v1/clusterroles/members", object{"rules": chartRules(t)}))
 
 	for _, c := range [][2]string{
@@ -115,7 +115,7 @@ func TestIntentionResource(t *testing.T) {
 			object{"spec": object{"http": []object{{"path": "/a//b"}}}}))
 	}
 	becomes(w, k, shopIntentions, "web", "False", "Refused", "no effect")
-	becomes(w, k, shopIntentions, "stop", "False", "Refused", "last rule stays: denies")
+	becomes(w, k, shopIntentions, "stop", "False", "Refused", "last applied version remains: denies")
 	listed("intention/kube/shop/web", false)
 	listed("intention/kube/shop/stop", true)
 

@@ -47,8 +47,8 @@ func TestKubeJoin(t *testing.T) {
 		t.Fatalf("a refused join or a dry run has made:\n%s", out)
 	}
 	m.OK(first)
-	fails("countersign kube join other --kube-context test", `agents of kube cluster "kube"`)
-	fails(first+" -n other", "add -n countersign")
+	fails("countersign kube join other --kube-context test", `configured for Kubernetes cluster "kube"`)
+	fails(first+" -n other", "Add -n countersign")
 	m.OK(join + " --set controller.enabled=true && " + made + " | grep controller")
 	m.OK(join + " --set controller.enabled=false")
 	if out := m.OK(made); strings.Contains(out, "controller") || !strings.Contains(out, "daemonset") {
@@ -113,7 +113,8 @@ func TestKubeJoin(t *testing.T) {
 
 	m.OK("kubectl delete -n countersign serviceaccount countersign-joined")
 	w.Eventually("check names the cure", func() error {
-		if out, _, err := m.Run("countersign check -o json"); !strings.Contains(out, "kube join kube again") {
+		if out, _, err := m.Run("countersign check -o json"); !strings.Contains(out,
+			"the cluster again: `countersign kube join kube`") {
 			restartMember() // it asks at once, and the API server may have cached the last answer
 			return errors.Join(err, errors.New("it does not"))
 		}
@@ -122,7 +123,8 @@ func TestKubeJoin(t *testing.T) {
 	has(old, oldID)
 	m.OK(join)
 	// The asker has attested as an agent, and keeps no stream.
-	lacksOnlyAgents := regexp.MustCompile(`(?m)^status +its pods get nothing new: no agent of it is connected[^;\n]*$`)
+	lacksOnlyAgents := regexp.MustCompile(
+		`(?m)^status +pods cannot get new SVIDs: none of the cluster's agents (is|has been) connected[^;\n]*$`)
 	w.Eventually("the cluster lacks only agents", func() error {
 		out, _, err := m.Run("countersign kube show kube")
 		if err == nil && !lacksOnlyAgents.MatchString(out) {
@@ -137,10 +139,10 @@ func TestKubeJoin(t *testing.T) {
 		containers: [{name: c, image: none}], volumes: [{name: v, csi: {driver: csi.countersign.io}}]}}' |
 		sed '1i---' | kubectl create -f -`)
 	before := m.OK(made)
-	fails(leave+"-typo", "check --kube-context")
+	fails(leave+"-typo", "Check --kube-context")
 	fails(leave+" --dry-run", "shop/user")
-	fails(leave, "is still trusted: countersign kube delete kube")
-	fails(leave+" --force --strict", "--strict refuses")
+	fails(leave, "is still trusted. To stop trusting it at once, run:\n  countersign kube delete kube")
+	fails(leave+" --force --strict", "because --strict is set")
 	if out := m.OK("countersign kube show kube >/dev/null && " + made); out != before {
 		t.Errorf("after refusals there are:\n%s\nwant:\n%s", out, before)
 	}
@@ -158,7 +160,8 @@ func TestKubeJoin(t *testing.T) {
 
 	m.OK(first)
 	k.Proc.Kill()
-	if _, faults, err := m.Run(leave); err != nil || !strings.Contains(faults, "left in the context test: the agents") {
+	if _, faults, err := m.Run(leave); err != nil ||
+		!strings.Contains(faults, "not removed from the kubectl context test: the agents") {
 		t.Errorf("leaving a cluster that is gone: %v: %s", err, faults)
 	}
 	fails("countersign kube show kube", "not found")

@@ -152,7 +152,7 @@ func TestJoinedClusterIsWatched(t *testing.T) {
 	join := joinLine + " --server " + w.Members[0].Address + " --api-server " + k.URL
 
 	if _, faults, err := m.Run(join + " --strict --set podCertificates=true"); err == nil ||
-		!strings.Contains(faults, "--strict refuses") || m.OK("kubectl get daemonsets -A -o name") != "" {
+		!strings.Contains(faults, "because --strict is set") || m.OK("kubectl get daemonsets -A -o name") != "" {
 		t.Fatalf("a strict join with a warning: %v: %s; want a refusal that changes nothing", err, faults)
 	}
 	// Without --api-server, the members use the proxy too.
@@ -162,8 +162,8 @@ func TestJoinedClusterIsWatched(t *testing.T) {
 		t.Fatalf("a join without agents: %v: %s; want success with a warning", err, faults)
 	}
 	m.OK("kubectl -n countersign get configmap countersign-agent -o yaml | grep 'sds_without_header: true'")
-	says("countersign kube list", "no agent of it has connected")
-	says("countersign check -o json", "no agent of it has connected")
+	says("countersign kube list", "none of the cluster's agents has connected")
+	says("countersign check -o json", "none of the cluster's agents has connected")
 
 	startJoinedAgent(k, m)
 	m.OK(`kubectl -n countersign label pod agent app.kubernetes.io/name=countersign-agent pod-template-generation=1
@@ -180,13 +180,13 @@ func TestJoinedClusterIsWatched(t *testing.T) {
 	m.OK("kubectl create namespace bank && kubectl label namespace bank countersign.io/mesh=strict")
 	says("countersign check -o json", "have the label countersign.io/mesh (bank)")
 	m.OK(join + " --wait 0 --set mesh.enabled=true --set controller.enabled=true")
-	says("countersign kube list", "no pod serves its mesh's webhook")
+	says("countersign kube list", "no pod serves the mesh webhook")
 	m.OK("countersign bundle prepare && countersign bundle activate --force")
-	says("countersign check -o json", "pin an earlier root") // the list shows only what is worse
+	says("countersign check -o json", "pin is for an earlier root") // the list shows only what is worse
 	m.OK("countersign authority taint --now")
-	says("countersign kube list", "pin does not fit")
+	says("countersign kube list", "pin does not match")
 	m.OK("kubectl -n countersign delete serviceaccount countersign-joined")
-	says("countersign check -o json", "refuses the members' token, so its mesh fails")
+	says("countersign check -o json", "rejects the members' token. The mesh fails")
 }
 
 // belowAPath returns a kubeconfig for a proxy that has its own CA, and serves the API server only below a path.

@@ -191,7 +191,7 @@ func TestKubeIssuerChanges(t *testing.T) {
 	}
 	w.Eventually("kube list says so", func() error {
 		if out := w.MustAdmin("kube", "list"); !strings.Contains(out, harness.KubeIssuer) ||
-			!strings.Contains(out, "get nothing new") {
+			!strings.Contains(out, "cannot get new SVIDs") {
 			return fmt.Errorf("%s", out)
 		}
 		return nil
@@ -566,7 +566,7 @@ func TestKubeTwoClusters(t *testing.T) {
 			t.Fatal("the agent is ready")
 		}
 		data, _ := os.ReadFile(log)
-		if !strings.Contains(string(data), "is of kube cluster") {
+		if !strings.Contains(string(data), "is from Kubernetes cluster") {
 			return fmt.Errorf("the log does not say: %s", data)
 		}
 		return nil

@@ -131,7 +131,7 @@ func podCertificates(p *harness.Play) {
 	}
 	brief := pod("brief", "keyType: ECDSAP256", "keyType: ED25519\n              maxExpirationSeconds: 3600")
 	p.Apply(brief)
-	p.Event("brief", "CertificatePending", "less than an hour")
+	p.Event("brief", "CertificatePending", "requires at least an hour")
 	mustAdmin(p, "entry update "+entry.ID+" --x509-ttl 2h")
 	has(p.Start("brief", brief), domain+"/brief")
 	p.Event("p521", "FailedMount", "UnsupportedKeyType")

@@ -138,11 +138,11 @@ func TestPodsRefused(t *testing.T) {
 		{name: "its own token", make: write(token), ok: true},
 		{name: "a link within its own root", make: link(tokenVolume + "/real"), ok: true},
 		{name: "outside of the pod's control group", driver: "none", make: write(token), says: "no entry"},
-		{name: "another pod's token", make: write(others), says: "but the token in its root is of pod"},
+		{name: "another pod's token", make: write(others), says: "but its service account token belongs to pod"},
 		{name: "nothing", make: func(string) error { return nil }, says: "no token"},
 		{name: "an empty file", make: write(""), says: "empty"},
-		{name: "a megabyte", make: write(strings.Repeat("a", 1<<20)), says: "at the most"},
-		{name: "no token", make: write("not a token"), says: "no service account token"},
+		{name: "a megabyte", make: write(strings.Repeat("a", 1<<20)), says: "the token file is too large"},
+		{name: "no token", make: write("not a token"), says: "invalid service account token"},
 		{name: "a FIFO", make: special(unix.S_IFIFO, 0), says: "FIFO"},
 		{name: "a device", make: special(unix.S_IFCHR, unix.Mkdev(1, 5)), says: "device"},
 		{name: "a folder", make: func(path string) error { return os.Mkdir(path, 0o755) }, says: "directory"},
@@ -189,7 +189,7 @@ func TestPodsRefused(t *testing.T) {
 			}
 		}
 		if out := in.ask(); !strings.HasPrefix(out, "refused PermissionDenied") ||
-			!strings.Contains(out, "the caller is in pod "+other.UID) {
+			!strings.Contains(out, "the caller runs in pod "+other.UID) {
 			t.Errorf("got %q", out)
 		}
 	})

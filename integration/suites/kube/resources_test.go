@@ -314,7 +314,7 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 		t.Helper()
 		w.Eventually(fmt.Sprintf("the pod is %v", want), func() error {
 			got, err := ask(token)
-			if err != nil && strings.Contains(err.Error(), "connect anew") { // nobody renews the asker's short SVID
+			if err != nil && strings.Contains(err.Error(), "Reconnect with") { // nobody renews the asker's short SVID
 				ask = askerOfAll(w.World)
 			}
 			for i := range got {
@@ -587,13 +587,13 @@ func TestResourcesRefused(t *testing.T) {
 	}
 	// Faults that only the controller can detect.
 	apply("elsewhere", object{"spiffeIDTemplate": "spiffe://elsewhere.org/a/{k8s:ns}", "podSelector": pods})
-	becomes(w.World, k, "workloadidentities", "elsewhere", "False", "Refused", "not of trust domain")
+	becomes(w.World, k, "workloadidentities", "elsewhere", "False", "Refused", "not in trust domain")
 	apply("foreign-dns", object{"spiffeIDTemplate": good, "podSelector": pods,
 		"dnsNames": []string{"db.prod.svc"}})
 	becomes(w.World, k, "workloadidentities", "foreign-dns", "False", "Refused", "another namespace")
 	apply("pinned-other", object{"spiffeIDTemplate": id("/ns/dev/sa/{k8s:sa}"),
 		"namespaceSelector": pinned})
-	becomes(w.World, k, "workloadidentities", "pinned-other", "False", "Refused", "another account's")
+	becomes(w.World, k, "workloadidentities", "pinned-other", "False", "Refused", "another service account's")
 	apply("pinned", object{"spiffeIDTemplate": id("/one"), "namespaceSelector": pinned})
 	becomes(w.World, k, "workloadidentities", "pinned", "True", "Ready")
 	apply("pinned-again", object{
@@ -604,7 +604,7 @@ func TestResourcesRefused(t *testing.T) {
 	becomes(w.World, k, "workloadidentities", "pinned-again", "False", "Conflict", "WorkloadIdentity pinned, which")
 	w.MustAdmin("entry", "create", "-s", "k8s:ns:ops", "--id", id("/hand/made"))
 	apply("hand", object{"spiffeIDTemplate": id("/hand/{k8s:ns}"), "podSelector": pods})
-	becomes(w.World, k, "workloadidentities", "hand", "False", "Conflict", "made by an operator")
+	becomes(w.World, k, "workloadidentities", "hand", "False", "Conflict", "created by an admin")
 	w.MustAdmin("entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:ops", "-s", "k8s:sa:boss", "--id",
 		id("/boss"), "--admin-role", "operator")
 	apply("boss", object{"spiffeIDTemplate": id("/boss"), "namespaceSelector": pinned})
@@ -649,8 +649,8 @@ func TestResourcesRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	becomes(w.World, k, "kubeclusters", "kube", "False", "Conflict", "an operator registered it")
-	becomes(w.World, k, "kubeclusters", "thief", "False", "Conflict", "could give the IDs")
+	becomes(w.World, k, "kubeclusters", "kube", "False", "Conflict", "was registered by an admin")
+	becomes(w.World, k, "kubeclusters", "thief", "False", "Conflict", "overlaps the default ID")
 	becomes(w.World, k, "kubeclusters", "east", "True", "Ready")
 	if out := w.MustAdmin("kube", "list"); !strings.Contains(out, "east") || strings.Contains(out, "thief") {
 		t.Errorf("kube list:\n%s", out)
@@ -788,9 +788,9 @@ func TestBundlePublished(t *testing.T) {
 		object{"metadata": object{"labels": object{"countersign.io/bundle": "true"}}}); err != nil {
 		t.Fatal(err)
 	}
-	says("kube-home", "publishing the bundle as ConfigMap shop/countersign-bundle fails")
+	says("kube-home", "Publishing the bundle as ConfigMap shop/countersign-bundle failed")
 	if id, err := w.ask(k.Token(k.Pod("shop", "web", "web", "node-1"), "countersign")); err == nil {
 		t.Errorf("the pod is %s, by an API server that may not be asked", id)
 	}
-	says("kube-clusters", "kube cluster kube", "its pods get nothing new", "system:auth-delegator")
+	says("kube-clusters", "kube cluster kube", "pods get no new SVIDs", "system:auth-delegator")
 }

@@ -217,7 +217,8 @@ func spireResources(p *harness.Play) {
 		adminSays(p, line, text, func(out string) bool { return strings.Contains(out, text) })
 	}
 	shellSays(m, documented(p.T, spireGuide, "kubectl get events"), func(out string) bool {
-		return strings.Contains(out, "gives its pods their identities") && strings.Contains(out, "admin is ignored") &&
+		return strings.Contains(out, "issues identities to the matching pods") &&
+			strings.Contains(out, "admin is ignored") &&
 			strings.Contains(out, ".NodeMeta.Labels.zone is not supported") && strings.Contains(out, "node alias")
 	})
 	m.OK("kubectl delete clusterstaticentries,clusterfederatedtrustdomains --all")

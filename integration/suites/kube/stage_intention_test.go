@@ -86,7 +86,7 @@ func TestStageIntention(t *testing.T) {
 	}
 	web.Until("a connection", 0, event("through"))
 	message := m.OK(here("kubectl get -n shop intention/web-to-api --as guest -o jsonpath={..message}"))
-	if !strings.Contains(message, "1 of 1 agents have it") {
+	if !strings.Contains(message, "1 of 1 agents have this intention") {
 		t.Errorf("the status says %s", message)
 	}
 

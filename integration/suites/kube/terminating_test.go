@@ -137,8 +137,8 @@ func TestTerminatingPod(t *testing.T) {
 	}{
 		{"node-2", &workloadv1.Evidence{Pod: named}, `does not run on node "node-2"`},
 		{"node-2", &workloadv1.Evidence{Token: workerToken}, `does not run on node "node-2"`},
-		{"node-1", &workloadv1.Evidence{Pod: "shop/web/" + web.UID}, "has not handed over"},
-		{"node-1", &workloadv1.Evidence{Pod: "shop/../" + worker.UID}, "want NAMESPACE/NAME/UID"},
+		{"node-1", &workloadv1.Evidence{Pod: "shop/web/" + web.UID}, "has not delivered"},
+		{"node-1", &workloadv1.Evidence{Pod: "shop/../" + worker.UID}, "expected NAMESPACE/NAME/UID"},
 		{"node-1", &workloadv1.Evidence{Token: workerToken[:len(workerToken)-8] + "AAAAAAAA"}, "not signed"},
 	} {
 		if got := askAs(n.World, "kube/"+c.node, c.evidence); !strings.Contains(got, c.says) {

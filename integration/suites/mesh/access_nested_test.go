@@ -90,7 +90,7 @@ func TestAccessStolenAcrossClusters(t *testing.T) {
 		"--admin-role", "operator")
 	site.MustAdmin("x509", "mint", "--id", admin, "--write", svid)
 	main.MustAdmin("revocation", "create", "--id", admin, "--block", "1h")
-	site.reports(admin, "is an admin here") // so the deletion has arrived too
+	site.reports(admin, "is an admin of this cluster") // so the deletion has arrived too
 	site.MustAdmin("entry", "list", "--member", site.Members[0].Address, "--svid", svid)
 	site.MustAdmin("x509", "mint", "--id", admin, "--write", svid+"2")
 	site.staysOut(ofMain, "after the main cluster has deleted its revocation")
@@ -99,7 +99,7 @@ func TestAccessStolenAcrossClusters(t *testing.T) {
 	site.Members[0].Kill()
 	ofMain, _, _ = main.steal()
 	main.MustAdmin("revocation", "create", "--id", job)
-	main.reports(job, "it is away, or")
+	main.reports(job, "it is disconnected, or")
 	site.Must(site.RestartMember(site.Ctx, site.Members[0]))
 	isShutOut(ofMain, site)
 	jobsGoOn()

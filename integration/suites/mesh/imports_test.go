@@ -79,9 +79,10 @@ func (p importPlay) run(ns string) importPlay {
 
 	kubectl(`patch service nats --type json -p '[{"op": "replace", "path": "/spec/ports/0/port", "value": 4333}]'`)
 	p.nearMembers.statusShows("the calls to the old port", func(n meshNamespace) bool {
-		return client.refusal(nats("named", "4222")) == nil && strings.Contains(fmt.Sprint(n.Services), "no such port")
+		return client.refusal(nats("named", "4222")) == nil &&
+			strings.Contains(fmt.Sprint(n.Services), "this port of the import is not available")
 	})
-	p.wantFault("named", "the import has no such port")
+	p.wantFault("named", "this port of the import is not available")
 	client.reaches(nats("named", "4333"))
 	p.wantFault("named", "")
 
@@ -122,7 +123,7 @@ func (p importPlay) run(ns string) importPlay {
 	client.refusedSoon(nats("deadgw", "4222"))
 	client.refusedSoon(nats("nosuch", "4222"))
 	p.wantFault("deadgw", "the gateway cannot be reached")
-	p.wantFault("nosuch", "the gateway does not pass them on")
+	p.wantFault("nosuch", "the gateway does not forward the calls")
 	return p
 }
 

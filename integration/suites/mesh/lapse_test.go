@@ -55,7 +55,7 @@ func TestJoinedClusterRecoversFromALapse(t *testing.T) {
 	// The API server caches a good token for some seconds, and watches that began in that time would last for minutes.
 	east.eventually("check says that the token is refused", func() error {
 		out, err := east.Admin(east.Ctx, "check", "-o", "json")
-		if !strings.Contains(fmt.Sprint(out, err), "refuses the members' token") {
+		if !strings.Contains(fmt.Sprint(out, err), "rejects the members' token") {
 			return errors.Join(err, errors.New(out))
 		}
 		return nil

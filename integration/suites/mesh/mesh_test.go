@@ -190,7 +190,7 @@ func meshAdoption(p *meshPlay) {
 
 	t.Log("ALLOW and ENFORCE, while the pods run")
 	// A connection from the middle of a rollout stays plain, so the switch would close it. The status warns of that.
-	if !strings.Contains(page, "shop/client may still hold plain connections") {
+	if !strings.Contains(page, "shop/client may still hold plaintext connections") {
 		t.Error("the page does not warn of the caller's open connections")
 	}
 	shop.restart("deployment/client")

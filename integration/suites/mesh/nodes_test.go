@@ -159,7 +159,7 @@ func meshEdges(p *meshPlay) {
 	if p.fromNode(closed.Status.HostIP+":18081") == nil {
 		p.T.Error("a strict pod accepts plaintext on its host port")
 	}
-	p.advice("port 8080 of edges/closed is called plainly") // so the call did reach the proxy
+	p.advice("port 8080 of edges/closed is called in plaintext") // so the call did reach the proxy
 	client.refused(byHTTP(open.Status.HostIP + ":18080"))
 	client.onTheWire(false, byHTTP("open.edges"), byHTTP("closed.edges"))
 

@@ -67,7 +67,7 @@ func meshPermissivePort(p *meshPlay) {
 	if p.fromNode(service) == nil {
 		p.T.Fatal("a strict port accepts plaintext")
 	}
-	paste := p.advice("port 8080 of ports/web is called plainly")
+	paste := p.advice("port 8080 of ports/web is called in plaintext")
 	unharmed("following the advice", func() {
 		p.annotate("web", paste)
 		p.ready("web", 1)

@@ -119,11 +119,11 @@ func meshAdmission(p *meshPlay) {
 		}
 	}
 	for _, c := range []struct{ annotations, container, says string }{
-		{`countersign.io/skip-inbound-ports: http`, "", "want a port from 1 to 65535"},
-		{`countersign.io/outside: api.example.com`, "", "the proxy sees no DNS names"},
+		{`countersign.io/skip-inbound-ports: http`, "", "must be a port from 1 to 65535"},
+		{`countersign.io/outside: api.example.com`, "", "The proxy cannot match DNS names"},
 		{`countersign.io/outside: "example.com:8099"`, "", "there is no namespace com"},
-		{`countersign.io/proxy-resources: "cpu=1"`, "", "want requests.NAME"},
-		{`countersign.io/protocol: "80=http"`, "", "write countersign.io/protocols"},
+		{`countersign.io/proxy-resources: "cpu=1"`, "", "must have the form requests.NAME"},
+		{`countersign.io/protocol: "80=http"`, "", "Correct it to countersign.io/protocols"},
 		{"", "ports: [{containerPort: 4811}]", "countersign.io/proxy-port"},
 	} {
 		refused(piped(meshApp{
@@ -189,9 +189,9 @@ func meshForeignNamespaces(p *meshPlay) {
 		name, annotations, spec string
 		answers                 map[string]string
 	}{
-		{"on-host", "", "hostNetwork: true", map[string]string{"/proc/self/ns/net": "is the host's"}},
+		{"on-host", "", "hostNetwork: true", map[string]string{"/proc/self/ns/net": "uses the host's"}},
 		{"beside", optOut, "", map[string]string{
-			"/other": "not the caller's own", "/proc/self/ns/uts": "not a network namespace",
+			"/other": "is not its own", "/proc/self/ns/uts": "not a network namespace",
 			"/pod": "not a namespace",
 		}},
 	} {

@@ -125,7 +125,7 @@ func TestCopiesOutliveABadVersion(t *testing.T) {
 	for value, reason := range map[string]string{`{"usr":"two"}`: "no such field", `{"user":"\u0000"}`: "NUL byte"} {
 		put(value)
 		holds(b, whole, value)
-		checkSays(b, true, "the last good value is kept by "+harness.ShopID+".*"+reason)
+		checkSays(b, true, "the last good value is still in use by "+harness.ShopID+".*"+reason)
 		holds(b, field, "one")
 	}
 	b.Sh("countersign secret destroy shop/a --version 1 --confirm shop/a")
@@ -142,7 +142,7 @@ func TestADestructionEndsTheWaitForARestart(t *testing.T) {
 	spread := fileOf(b, "shop/a", "--on-change exit --spread 1000000h")
 	failing := fileOf(b, "shop/a", "--on-change exit --secret 'shop/b#user=U'")
 	b.Sh("printf {} | countersign secret put shop/b")
-	checkSays(b, true, "the last good value is kept")
+	checkSays(b, true, "the last good value is still in use")
 	for range 2 {
 		value := b.Put("shop/a")
 		holds(b, spread, value)
@@ -178,10 +178,10 @@ func TestLostKeyVersionsAreReported(t *testing.T) {
 	b.Sh("countersign backup save ca.backup && countersign transit rotate kube")
 	isAt("v2")
 	checkSays(b, false, "lost version")
-	warning := regexp.MustCompile(`transit key kube encrypts.*version 1.*again before 20\d\d-`)
+	warning := regexp.MustCompile(`Transit key kube encrypts.*version 1.*rewrite all Secrets before 20\d\d-`)
 	if out := restore(b); !warning.MatchString(out) || strings.Contains(out, "cards") {
 		t.Errorf("the restore should name the key kube and a deadline, and no other key:\n%s", out)
 	}
 	isAt("v1")
-	checkSays(b, true, `lost version 2.*forget their seeds from 20\d\d-`)
+	checkSays(b, true, `lost version 2.*drop their cached keys from 20\d\d-`)
 }

@@ -119,7 +119,7 @@ func testExpiryOfADefiner(w *harness.DBWorld) {
 	w.MustAdmin("entry", "delete", entry)
 	eventuallyFails(w, app, "SELECT * FROM v")
 	w.Shows(true, "waiting  no entry", "database", "leases")
-	w.Finds("were withdrawn")
+	w.Finds("lost access and all privileges")
 	db.Root("DROP DATABASE shop")
 	w.Ended(l, migration)
 }
@@ -135,6 +135,6 @@ func TestDatabaseNamesAnExcessPrivilege(t *testing.T) {
 	l, session := w.Login("brief", "1")
 	db.Ask(session, "CREATE VIEW v AS SELECT 1")
 	db.Root("REVOKE SELECT ON pay.* FROM broker, " + db.Group())
-	w.Shows(true, "may not revoke: SELECT ON `pay`.*", "database", "leases")
+	w.Shows(true, "cannot revoke: SELECT ON `pay`.*", "database", "leases")
 	waitsLocked(w, l, session, "it is the definer of view")
 }

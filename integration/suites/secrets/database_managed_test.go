@@ -68,7 +68,7 @@ func TestDatabaseManaged(t *testing.T) {
 	for _, query := range []string{"CREATE SCHEMA sales", "ALTER SCHEMA sales RENAME TO sold"} {
 		b.Sh("%s", psql("--secret-file 'database/shop#ca=PGSSLROOTCERT'", query))
 	}
-	b.Refused("countersign-agent exec --secret database/shop=LOGIN -- true", "use --secret-file")
+	b.Refused("countersign-agent exec --secret database/shop=LOGIN -- true", "Use --secret-file")
 
 	w.MustAdmin("entry", "delete", b.Entry)
 	if w.Shows(false, "cs_", "database", "leases"); db.Has("cs%") {

@@ -36,7 +36,7 @@ func refusesPowerfulGroups(w *harness.DBWorld) {
 		db.Root("CREATE ROLE X")
 		db.Root("GRANT " + grant)
 		db.Root("GRANT X TO " + db.Group())
-		w.Refuses("outlast its lease", db.Add("shop", "--skip-login-test")...)
+		w.Refuses("keep access after its lease expires", db.Add("shop", "--skip-login-test")...)
 		db.Root("DROP ROLE X")
 	}
 }
@@ -52,7 +52,7 @@ func endsUnknownLogins(w *harness.DBWorld) {
 	}
 	w.MustAdmin("database", "delete", "lost", "--confirm", "lost", "--abandon")
 	w.Shows(false, unknown.Username, "database", "leases")
-	w.Shows(true, "among them "+unknown.Username+".", "database", "resume", "shop", "-o", "json")
+	w.Shows(true, "including "+unknown.Username+".", "database", "resume", "shop", "-o", "json")
 	w.Db.Ask(session, "SELECT 1")
 	w.MustAdmin("database", "resume", "shop", "--end-unknown")
 	w.Ended(unknown, session)
@@ -117,7 +117,7 @@ func testRightsEnd(w *harness.DBWorld) {
 	harness.WriteFile(w.T, db.File("password"), []byte("two"))
 	replace := db.Add("shop", "--replace", "--user", "second")
 	if !before16 {
-		w.Refuses("cannot end 2 of them", replace...)
+		w.Refuses("cannot drop 2 of the existing logins", replace...)
 		db.Root("GRANT broker TO second")
 	}
 	w.MustAdmin(replace...)
@@ -157,8 +157,8 @@ func TestDatabaseSettings(t *testing.T) {
 	// A powerful group that is in use gets a warning, which hides no other fault.
 	db.Root("GRANT pg_read_server_files TO " + db.Group())
 	maria.Root("GRANT FILE ON *.* TO " + maria.Group())
-	w.Shows(true, "outlast its lease", db.Add("shop", "--replace", "-o", "json")...)
-	w.Shows(true, "outlast its lease", maria.Add("other", "--replace", "-o", "json")...)
+	w.Shows(true, "keep access after its lease expires", db.Add("shop", "--replace", "-o", "json")...)
+	w.Shows(true, "keep access after its lease expires", maria.Add("other", "--replace", "-o", "json")...)
 	db.Root("ALTER ROLE broker NOCREATEROLE")
 	w.Refuses("permission denied", db.Add("shop", "--replace", "--skip-login-test")...)
 }

@@ -47,7 +47,8 @@ func testDatabase(w *harness.DBWorld) {
 	w.Refuses("WITH ADMIN OPTION", db.Add("shop")...)
 	db.Empower()
 	harness.WriteFile(t, db.File("wrong"), []byte("not the password"))
-	w.Refuses("refuses the broker's user or password", db.Add("shop", "--password-file", db.File("wrong"))...)
+	w.Refuses("rejected the management account's user name or password",
+		db.Add("shop", "--password-file", db.File("wrong"))...)
 	w.Refuses("certificate", db.Add("shop", "--ca-file", "")...)
 	w.Refuses("nobody", db.Add("shop", "--group", "nobody")...)
 	if db.Root("CREATE ROLE app"); db.Engine == dbcreds.PostgreSQL {
@@ -56,12 +57,12 @@ func testDatabase(w *harness.DBWorld) {
 		db.Root("GRANT ALL ON *.* TO app")
 	}
 	db.Root("GRANT app TO broker WITH ADMIN OPTION")
-	w.Refuses("outlast its lease", db.Add("shop", "--group", "app")...)
+	w.Refuses("keep access after its lease expires", db.Add("shop", "--group", "app")...)
 	refusesPowerfulGroups(w)
 	w.MustAdmin(db.Add("shop", "--ca-file", "", "--no-tls")...)
 	endsUnknownLogins(w)
 	w.MustAdmin(db.Add("alias", "--ca-file", "", "--no-tls", "--address", "localhost:"+db.Port())...)
-	w.Refuses("same broker", "database", "rotate", "shop")
+	w.Refuses("same management account", "database", "rotate", "shop")
 	w.MustAdmin("database", "delete", "alias", "--confirm", "alias", "--abandon")
 	w.MustAdmin(db.Add("shop", "--replace", "--connections", "2", "--max-logins-per-identity", "1")...)
 	w.LateCreateFails()
@@ -165,7 +166,7 @@ func TestDatabaseFaults(t *testing.T) {
 	db.Empower()
 	w.MustAdmin(db.Add("shop")...)
 	w.MustAdmin(db.Add("brief", "--ttl", "6s")...)
-	w.Refuses("same broker", "database", "rotate", "shop")
+	w.Refuses("same management account", "database", "rotate", "shop")
 	entry := w.Entry("1")
 	w.Entry("2")
 
@@ -179,7 +180,7 @@ func TestDatabaseFaults(t *testing.T) {
 	}
 	w.MustAdmin("entry", "delete", entry)
 	w.Shows(true, "stuck", "database", "leases", "shop")
-	w.Finds("cannot be ended")
+	w.Finds("cannot be dropped, and may still work")
 	w.Eventually("the renewal fails, and withdraws nothing", func() error {
 		if _, err := w.Read(m, "brief", "2", brief.Id); !strings.Contains(fmt.Sprint(err), "Unavailable") {
 			return fmt.Errorf("the answer is %v", err)
@@ -219,7 +220,7 @@ func TestDatabaseFaults(t *testing.T) {
 	kept, session := w.Login("shop", "2")
 	db.Root("ALTER ROLE broker PASSWORD 'second password'")
 	w.MustAdmin("database", "delete", "shop", "--confirm", "shop")
-	w.Shows(true, "refuses the broker's user or password", "database", "leases")
+	w.Shows(true, "rejected the management account's user name or password", "database", "leases")
 	harness.WriteFile(t, db.File("password"), []byte("second password"))
 	w.MustAdmin(db.Add("shop", "--replace")...)
 	w.Ended(kept, session)

@@ -267,7 +267,7 @@ func TestKMS(t *testing.T) {
 		"--id spiffe://example.org/kube/kms")
 	w.shell.OK("countersign secret policy set transit/other --id spiffe://example.org/kube/kms --can encrypt,decrypt")
 	w.until("the members have the entry and the policy", w.everyMemberKnows)
-	w.startProvider(first, "kube", "no policy lets spiffe://example.org/kube/kms encrypt transit/kube")
+	w.startProvider(first, "kube", "no policy allows spiffe://example.org/kube/kms to encrypt transit/kube")
 	w.startProvider(first, "other", "there is no transit key other")
 	w.shell.OK(kmsPolicy + "encrypt,decrypt")
 	for _, m := range all {
@@ -345,7 +345,7 @@ func TestKMS(t *testing.T) {
 	t.Log("=== take the key away")
 	w.shell.OK(kmsPolicy + "encrypt")
 	w.unready(first)
-	w.logs(first, "no policy lets spiffe://example.org/kube/kms decrypt transit/kube")
+	w.logs(first, "no policy allows spiffe://example.org/kube/kms to decrypt transit/kube")
 	w.NoPlaintext("etcd", []byte(w.stored("")))
 }
 
