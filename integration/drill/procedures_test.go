@@ -77,15 +77,15 @@ func (d *drill) refederate() {
 func (d *drill) narrowScope() {
 	const admin, lostID = "spiffe://example.org/ci/shop", "spiffe://example.org/ns/shop/billing"
 	ca, web := d.member(), d.machines["web-1"]
-	ca.follow("ADMIN: scope create shop", "k8s:ns:shop", "agent:label:role:api-1",
+	ca.follow("SCOPES: scope create shop", "k8s:ns:shop", "agent:label:role:api-1",
 		"--secrets shop/", "--secrets shop/,rounds/")
-	ca.follow("ADMIN: --admin-scope shop", "k8s:cluster:main -s k8s:ns:ci -s k8s:sa:shop",
+	ca.follow("SCOPES: --admin-scope shop", "k8s:cluster:main -s k8s:ns:ci -s k8s:sa:shop",
 		"agent:id:"+d.agentID(web)+" -s unix:user:shop")
 	asTeam := func(m *machine) string { return "runuser -u shop -- countersign --member " + m.ip + ":8443 " }
 	read := func(m *machine, secret string) string { return asTeam(m) + "secret get " + secret }
 	d.await("the team reads its secret", web.succeeds(read(ca, "rounds/1")))
 	web.run(asTeam(ca) + "entry create -s agent:label:role:api-1 -s unix:user:nobody --id " + lostID)
-	said := ca.run(d.manual.command("ADMIN: scope update shop") + " --id 'spiffe://example.org/ns/shop/sa/*' 2>&1")
+	said := ca.run(d.manual.command("SCOPES: scope update shop") + " --id 'spiffe://example.org/ns/shop/sa/*' 2>&1")
 	for _, entry := range d.entries(ca, lostID) {
 		if !strings.Contains(said, entry) && !strings.Contains(said, lostID) {
 			d.fault("the team's entry for %s stays in force, and the change does not say so:\n%s", lostID, said)
@@ -96,7 +96,7 @@ func (d *drill) narrowScope() {
 		d.checkDenied(web, read(m, "rounds/1"))
 		web.run(read(m, password))
 	}
-	ca.follow("ADMIN: scope delete", "edge", "shop")
+	ca.follow("SCOPES: scope delete", "edge", "shop")
 	d.checkDenied(web, read(ca, password))
 	for _, entry := range append(d.entries(ca, admin), d.entries(ca, lostID)...) {
 		ca.run("countersign entry delete " + entry)
