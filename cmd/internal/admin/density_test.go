@@ -14,7 +14,7 @@ func TestReadersRefuseMillionsOfTinyValues(t *testing.T) {
 		root := newRoot()
 		root.SetIn(strings.NewReader(text))
 		code := cli.Execute(root, strings.Fields(line+" -f -"), &out, &out)
-		if code != 2 || !strings.Contains(out.String(), "tiny values") {
+		if code != 2 || !strings.Contains(out.String(), "too many values") {
 			t.Errorf("%s: exit %d with %.200q, want a refusal of its size", line, code, &out)
 		}
 	}

@@ -132,7 +132,7 @@ If TOKEN is "-", it is read from standard input.`,
 				if !quiet { // a trust domain without an endpoint must fail before anything changes
 					if token, _, err = ownInvite(ctx, c, profile); err != nil {
 						return fmt.Errorf("cannot create the invite to send back to the other trust domain (use "+
-							"--no-token to skip it): %w", err)
+							"--no-token to skip it): %w", api.FromStatus(err))
 					}
 				}
 				put := c.CreateFederation

@@ -126,7 +126,7 @@ func TestStrictRefusesAnExpiredPartner(t *testing.T) {
 		} {
 			code, _, errOut := runAlone(t, append(strings.Fields(line), file, "--strict"))
 			made := changed()
-			refused := code == 1 && strings.Contains(errOut, "vouches for nobody")
+			refused := code == 1 && strings.Contains(errOut, "cannot verify any SVID")
 			if refused != warns || (len(made) == 0) != warns {
 				t.Errorf("%s exits with %d after %q: %s; want a refusal: %t", line, code, made, errOut, warns)
 			}

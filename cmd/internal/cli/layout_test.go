@@ -11,6 +11,7 @@ func TestTableGivesCommandsTheirOwnLine(t *testing.T) {
 		"next  Run: `tool check`\n      more\n":           {Rows: rows},
 		"next  Run:\n        tool check\n      more\n":    {Rows: rows, Messages: true},
 		"Next:  Run:\n         tool check\n       more\n": {Rows: rows, Labels: true},
+		"To do:  wait\n": {Rows: [][]string{{"To do:", "wait"}}, Labels: true},
 	} {
 		var got strings.Builder
 		if err := new(Output).Print(&got, nil, func() Table { return table }); err != nil || got.String() != want {

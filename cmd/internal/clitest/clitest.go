@@ -1,7 +1,8 @@
 // Package clitest runs the testscript files in a command's testdata/script folder. Only tests import it.
 //
 // A script names a program as a shell does. The program must exit with code 0 unless the line says otherwise. It must
-// explain any failure on stderr, and must never print a private key. These commands add to those of testscript:
+// explain any failure on stderr or with the verdict of check, and must never print a private key. These commands add to
+// those of testscript:
 //
 //	PROGRAM ARGS [< FILE]           run a program, with FILE as its standard input
 //	exit CODE PROGRAM ARGS          run a program that must exit with CODE

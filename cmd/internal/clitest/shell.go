@@ -87,6 +87,9 @@ func (s *shell) run(argv []string) result {
 	return result{code, stdout.String(), stderr.String()}
 }
 
+// badVerdict is the last line of a check that has found a problem, which needs no error besides.
+var badVerdict = regexp.MustCompile(`\nNeeds attention: .+\n\z`)
+
 // verify checks the exit code, and the rules that hold for all output.
 func (s *shell) verify(r result, code int) {
 	switch {
@@ -94,7 +97,7 @@ func (s *shell) verify(r result, code int) {
 		s.ts.Fatalf("a private key is printed")
 	case r.code != code:
 		s.ts.Fatalf("exit code %d, want %d: %s%s", r.code, code, r.stdout, r.stderr)
-	case code != 0 && !strings.Contains(r.stderr, "\n"):
+	case code != 0 && !strings.Contains(r.stderr, "\n") && !badVerdict.MatchString(r.stdout):
 		s.ts.Fatalf("the program fails without a message")
 	}
 }
@@ -127,7 +130,7 @@ func (s *shell) rehearse(args []string) {
 	dry := s.run(slices.Concat(args[1:], []string{"--dry-run"}))
 	s.verify(dry, code)
 	done := s.run(args[1:])
-	id := regexp.MustCompile(` \(request ID .*\)`)
+	id := regexp.MustCompile(`\s\(request ID .*\)`)
 	confirmation := regexp.MustCompile(`(?m)^[A-Z].*\n\z`) // which only the real command prints
 	want, got := id.ReplaceAllString(dry.stderr, ""), id.ReplaceAllString(done.stderr, "")
 	if code == 0 && got != want {

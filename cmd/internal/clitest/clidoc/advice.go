@@ -48,6 +48,9 @@ func CheckAdvice(t *testing.T, root *cobra.Command) {
 			for _, at := range call.FindAllStringSubmatchIndex(text.value, -1) {
 				line, _, _ := strings.Cut(strings.ReplaceAll(text.value[at[2]:], "\\\n", ""), "\n")
 				line, _, _ = strings.Cut(line, "`")
+				if text.value[at[0]] == '"' {
+					line, _, _ = strings.Cut(line, `"`)
+				}
 				cmd, rest, _ := root.Find(strings.Fields(text.value[at[2]:at[3]]))
 				if cmd == root { // the program's name in a sentence
 					continue
@@ -117,7 +120,7 @@ var (
 	shellWord = regexp.MustCompile(`(?:'[^']*'|"[^"]*"|\$\([^)]*\)|\S)+`)
 	// plainWord may be an argument, or the sentence going on.
 	plainWord = regexp.MustCompile(`^[a-z][a-z']*$`)
-	notAWord  = regexp.MustCompile(`^(?:[#|<>&(]|2>|--$)`)
+	notAWord  = regexp.MustCompile(`^(?:[#|<>&(]|2>)`)
 )
 
 // judgeCall says what is wrong with the call of cmd that a line begins with. rest has the plain words after its name.
@@ -141,6 +144,7 @@ func judgeCall(cmd *cobra.Command, rest []string, line string, pasted bool) (fau
 		switch {
 		case word == "--help", word == "--%s":
 			return ""
+		case word == "--": // it only ends the flags
 		case len(word) > 1 && word[0] == '-':
 			name, _, hasValue := strings.Cut(strings.Trim(word, `-"`), "=")
 			f := flagOf(cmd, strings.TrimSuffix(name, "%s"))
