@@ -119,13 +119,16 @@ const (
 func (c *Config) validate() error {
 	switch {
 	case c.REST == nil || c.Log == nil || c.TrustDomain.IsZero() || c.Cluster == "":
-		return fmt.Errorf("%w: the controller's Config needs REST, Log, TrustDomain and Cluster",
+		return fmt.Errorf("%w: controller.Config needs REST, Log, TrustDomain and Cluster. This is a bug in the "+
+			"calling program",
 			identity.ErrInvalid)
 	case c.Resources && (c.Admin == nil || c.Federation == nil || c.Intentions == nil || c.ParseBundle == nil):
-		return fmt.Errorf("%w: the controller's Config needs Admin, Federation, Intentions and ParseBundle",
+		return fmt.Errorf("%w: controller.Config needs Admin, Federation, Intentions and ParseBundle. This is a bug "+
+			"in the calling program",
 			identity.ErrInvalid)
 	case c.SPIRE != nil && (c.Admin == nil || c.Federation == nil || c.ParseBundle == nil):
-		return fmt.Errorf("%w: the controller's Config needs Admin, Federation and ParseBundle",
+		return fmt.Errorf("%w: controller.Config needs Admin, Federation and ParseBundle. This is a bug in the "+
+			"calling program",
 			identity.ErrInvalid)
 	case c.Bundle.Current != nil && (c.Bundle.Data == nil || c.Bundle.ConfigMap != "" && c.Bundle.Namespace == ""):
 		return fmt.Errorf("%w: the controller's Config.Bundle is incomplete", identity.ErrInvalid)

@@ -214,7 +214,7 @@ func (f *follower[T]) Reconcile(ctx context.Context, req ctrl.Request) (ctrl.Res
 			}
 			return ctrl.Result{}, err
 		}
-		err = fmt.Errorf("deleting the records that this resource created: %w", err)
+		err = fmt.Errorf("deleting this resource's records from the CA cluster: %w", err)
 	} else {
 		good, err = f.put(ctx, obj)
 	}

@@ -116,9 +116,9 @@ func TestFollower(t *testing.T) {
 			// Deleted while nobody can undo it: it stays, and says why.
 			w.delete(obj)
 			w.member.fault = fmt.Errorf("%w: all members are away", identity.ErrUnavailable)
-			w.settles(obj, reasonFailed, "deleting the records that this resource created", "all members are away")
+			w.settles(obj, reasonFailed, "deleting this resource's records", "all members are away")
 			w.member.fault, w.member.denied = nil, fmt.Errorf("%w: the role was taken away", identity.ErrDenied)
-			w.settles(obj, reasonDenied, "deleting the records that this resource created")
+			w.settles(obj, reasonDenied, "deleting this resource's records")
 			if size() != before+1 || !w.there(obj) {
 				t.Error("it went, and what it made did not")
 			}

@@ -66,7 +66,7 @@ func TestIntentionRefusedDestinationHoldsAllows(t *testing.T) {
 	w.apply("d", calls("deny", "eve", "*"))
 	w.apply("a", calls("allow", "*", "db"))
 	w.apply("bank/d", calls("deny", "eve", "*")) // holds nothing of shop's
-	w.shows("a", "None Conflict", "on hold, because Intention d")
+	w.shows("a", "None Conflict", "on hold, because the deny Intention d")
 	take()
 	w.holds("allow * db", "deny eve *")
 }

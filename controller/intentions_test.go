@@ -85,7 +85,7 @@ func TestIntentionInvalidEditFailsClosed(t *testing.T) {
 	for range 2 {
 		w.shows("a", "None Refused", "/a/../b", "no effect")
 		w.shows("d", "Denies Refused", "last applied version remains: denies calls from ~/ns/shop/sa/eve")
-		w.shows("held", "None Conflict", "on hold, because Intention d")
+		w.shows("held", "None Conflict", "on hold, because the deny Intention d")
 		w.holds("allow * db", "allow bob api", "deny eve db")
 		w.rests()
 		w.restart()

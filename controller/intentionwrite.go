@@ -72,8 +72,8 @@ func (p *pass) holdAllows() {
 		missing[deny.to] = true
 		for _, w := range pending {
 			if w.err == nil && intention.Overlap(w.to, deny.to) {
-				w.err = fmt.Errorf("%w: this allow is on hold, because Intention %s, a deny for the same "+
-					"destination, could not be applied. Correct or delete that deny", errConflict, deny.name)
+				w.err = fmt.Errorf("%w: this allow Intention is on hold, because the deny Intention %s for the same "+
+					"destination could not be applied. Correct or delete that deny Intention", errConflict, deny.name)
 			}
 		}
 	}

@@ -112,7 +112,8 @@ func reportLacking(ctx context.Context, c client.Client, cfg *Config) {
 		all = append(all, right{verb, "", "configmaps", namespace, b.ConfigMap})
 	}
 	if lacking, err := lackingOf(ctx, c, all); err == nil && len(lacking) > 0 {
-		cfg.report(b.part(b.first()), fmt.Errorf("%w: the service account lacks these RBAC permissions: %s",
+		cfg.report(b.part(b.first()), fmt.Errorf("%w: the controller's service account lacks these RBAC permissions: "+
+			"%s",
 			identity.ErrDenied, strings.Join(lacking, "; ")))
 	}
 }

@@ -104,14 +104,15 @@ func checkShape(template, pinned string, own, others []string) error {
 		}
 		for i := range s {
 			if path[i] != s[i] && (s[i] != nsPart || pinned == "" || path[i] != pinned) {
-				return fmt.Errorf("%w: the ID could collide with another service account's default ID (%s). Write %q "+
-					"in place of %q, or use a different path prefix", identity.ErrInvalid, shape, s[i], path[i])
+				return fmt.Errorf("%w: the SPIFFE ID could collide with another service account's default ID (%s). "+
+					"Write %q in place of %q, or use a different path prefix",
+					identity.ErrInvalid, shape, s[i], path[i])
 			}
 		}
 	}
 	if pinned == "" && !slices.Contains(path, nsPart) {
-		return fmt.Errorf("%w: pods of several namespaces could get this ID. Add the path segment %s, or select one "+
-			"namespace by the label %s", identity.ErrInvalid, nsPart, nameLabel)
+		return fmt.Errorf("%w: pods of several namespaces could get the same SPIFFE ID. Add the path segment %s, or "+
+			"select one namespace by the label %s", identity.ErrInvalid, nsPart, nameLabel)
 	}
 	return nil
 }

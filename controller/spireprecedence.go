@@ -117,8 +117,8 @@ func checkMasked(s *spiffeID, id string, refused []*spiffeID, data *templateData
 			continue
 		}
 		if other, _ := older.id.render(data); other == id {
-			return fmt.Errorf("the older resource %s gives the same ID and takes precedence, as in SPIRE, but "+
-				"Countersign rejected it. Correct or delete that resource", older.object.GetName())
+			return fmt.Errorf("the older resource %s gives the same SPIFFE ID and takes precedence, as in SPIRE. "+
+				"Countersign rejected that older resource, so correct or delete it", older.object.GetName())
 		}
 	}
 	return nil

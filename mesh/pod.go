@@ -62,8 +62,8 @@ func (p *Pod) Uncaptured() []uint16 {
 // CheckMetrics says why a pod with MetricsReaders cannot have a MetricsPort.
 func (p *Pod) CheckMetrics() error {
 	if len(p.MetricsReaders) > 0 && (p.MetricsPort() < p.Port || len(p.Uncaptured()) > maxListed) {
-		return fmt.Errorf("cannot reserve a fourth port for the proxy's metrics. Set %s below 65533, and list fewer "+
-			"than %d ports in %s",
+		return fmt.Errorf("cannot reserve a port for the proxy's metrics. Set the annotation %s below 65533, and "+
+			"list fewer than %d ports in %s",
 			AnnotationProxyPort, maxListed, AnnotationSkipInbound)
 	}
 	return nil
@@ -173,7 +173,7 @@ func (p *Pod) addProtocol(item string) error {
 func EachListed(list string, visit func(item string) error) error {
 	items := strings.Fields(strings.ReplaceAll(list, ",", " "))
 	if len(items) > maxListed {
-		return fmt.Errorf("too many items (%d, the limit is %d)", len(items), maxListed)
+		return fmt.Errorf("the list has too many items (%d, the limit is %d)", len(items), maxListed)
 	}
 	for _, item := range items {
 		if err := visit(item); err != nil {

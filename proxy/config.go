@@ -157,13 +157,13 @@ func (c *Config) check() error {
 		}
 	}
 	if m := c.Mesh; m != nil && (m.Pod == nil || m.Directory == nil) {
-		bad("the proxy's configuration must set both Mesh.Pod and Mesh.Directory")
+		bad("the proxy's configuration must set both Mesh.Pod and Mesh.Directory. This is a bug in the calling program")
 	} else if m != nil && slices.Contains(slices.Concat(m.Inbound, m.Outbound), nil) {
 		bad("a listener of the mesh is nil")
 	}
 	if l := c.Limits; min(l.Connections, l.PerSource, l.Handshakes, l.HeaderBytes) < 0 || l.Memory < 0 ||
 		min(l.HandshakeTimeout, l.DialTimeout, l.HeaderTimeout, l.HalfCloseTimeout, l.PeerGrace) < 0 {
-		bad("a limit or timeout is negative. Omit it to use the default")
+		bad("a limit or timeout is negative in the proxy's configuration. Omit it to use the default")
 	}
 	return errors.Join(faults...)
 }

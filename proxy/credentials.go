@@ -85,7 +85,8 @@ func newCredentials(svid *x509svid.SVID, bundles *x509bundle.Set, revoked map[st
 // name.
 func (c *credentials) verify(chain []*x509.Certificate) (*peer, error) {
 	if len(chain) == 0 || len(chain) > maxChain {
-		return nil, fmt.Errorf("%w: the chain is empty or too long (%d certificates)", errBadSVID, len(chain))
+		return nil, fmt.Errorf("%w: the certificate chain is empty or too long (%d certificates)",
+			errBadSVID, len(chain))
 	}
 	var key [sha256.Size]byte
 	h := sha256.New()

@@ -11,7 +11,8 @@ import (
 // prefaceWait is how long a program may be silent before it is taken to wait for a request.
 const prefaceWait = 200 * time.Millisecond
 
-var errNoPreface = errors.New("the program did not send an HTTP/2 connection preface")
+var errNoPreface = errors.New("the application behind the proxy did not send an HTTP/2 connection preface, so it may " +
+	"not support HTTP/2")
 
 // requestLine matches what a lenient HTTP/1 server could take for the start of a request. A client can choose a header
 // value whose Huffman code is such a line.

@@ -8,7 +8,8 @@ import (
 	"slices"
 )
 
-var errNotRedirected = errors.New("the client connected directly to the proxy's own port")
+var errNotRedirected = errors.New("the client connected directly to the proxy's own port instead of the " +
+	"application's port")
 
 func addrPort(a net.Addr) netip.AddrPort {
 	tcp, _ := a.(*net.TCPAddr)

@@ -79,7 +79,8 @@ func begin(ctx context.Context) (_ context.Context, end func(), _ error) {
 	}
 	if info.conn == nil {
 		return nil, nil, status.Error(codes.PermissionDenied,
-			"countersign: denied: the server does not use the credentials of GRPCOptions")
+			"countersign: denied: the gRPC server is misconfigured, because it does not use the credentials of "+
+				"GRPCOptions")
 	}
 	md, _ := metadata.FromIncomingContext(ctx)
 	r := requestOf(ctx, md)

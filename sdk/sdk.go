@@ -100,7 +100,8 @@ func (c *Config) check() (id spiffeid.ID, err error) {
 		}
 	}
 	if c.ClientOnly && len(c.AcceptWithoutIntentions) > 0 {
-		return id, errors.New("a ClientOnly program accepts no connections. Remove AcceptWithoutIntentions")
+		return id, errors.New("Config.ClientOnly is set, so the program accepts no connections. Remove " +
+			"AcceptWithoutIntentions")
 	}
 	for _, from := range c.AcceptWithoutIntentions { // at every agent, so that a mistake shows early
 		if _, err := identity.ParsePattern(from); err != nil {

@@ -205,7 +205,8 @@ func (authInfo) AuthType() string { return "unix-peer" }
 func (peerCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	c, ok := raw.(*conn)
 	if !ok {
-		return nil, nil, fmt.Errorf("%w: the connection did not come through the Workload API socket",
+		return nil, nil, fmt.Errorf("%w: the connection did not come through the Workload API socket. This is a bug "+
+			"in the agent",
 			identity.ErrInvalid)
 	}
 	info := authInfo{credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}, c}
@@ -228,7 +229,8 @@ func (peerCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.Auth
 }
 
 func (peerCredentials) ClientHandshake(context.Context, string, net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, fmt.Errorf("%w: these gRPC credentials can only be used by a server", identity.ErrInvalid)
+	return nil, nil, fmt.Errorf("%w: the Workload API's gRPC credentials can only be used by a server. This is a bug "+
+		"in the calling program", identity.ErrInvalid)
 }
 
 func (peerCredentials) Info() credentials.ProtocolInfo {

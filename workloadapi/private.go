@@ -31,7 +31,8 @@ type Private struct {
 // Errors are those of New.
 func (s *Server) Open(path string, mode os.FileMode, who string, attest attestor.Func) (*Private, error) {
 	if attest == nil || who == "" {
-		return nil, fmt.Errorf("%w: a private Workload API socket needs a workload name and an attestation function",
+		return nil, fmt.Errorf("%w: a private Workload API socket needs a workload name and an attestation function. "+
+			"This is a bug in the calling program",
 			identity.ErrInvalid)
 	}
 	if mode == 0 {

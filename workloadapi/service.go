@@ -144,7 +144,8 @@ func (s *Server) FetchJWTSVID(ctx context.Context, req *workload.JWTSVIDRequest)
 	hints := uniqueHints{}
 	for i := range svids {
 		if !id.IsZero() && svids[i].ID != id {
-			return nil, fmt.Errorf("requested a JWT-SVID for %s, but received a JWT-SVID for %s", id, svids[i].ID)
+			return nil, fmt.Errorf("internal error: the agent requested a JWT-SVID for %s, but received a JWT-SVID "+
+				"for %s", id, svids[i].ID)
 		}
 		resp.Svids[i] = &workload.JWTSVID{
 			SpiffeId: svids[i].ID.String(), Svid: svids[i].Token, Hint: hints.claimHint(svids[i].Hint),

@@ -140,7 +140,8 @@ const (
 func New(c Config) (*Server, error) {
 	if c.Source == nil || (c.Attestor == nil) == (c.Pod == nil) {
 		return nil, fmt.Errorf(
-			"%w: the Workload API's configuration must set Source, and exactly one of Attestor and Pod",
+			"%w: the Workload API's configuration must set Source, and exactly one of Attestor and Pod. This is a "+
+				"bug in the calling program",
 			identity.ErrInvalid)
 	}
 	if c.Log == nil {

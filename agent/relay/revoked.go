@@ -77,7 +77,8 @@ func (r *Relay) restoreRevoked() error {
 		return err
 	}
 	if f.Version != fileVersion || len(f.IDs) == 0 {
-		return errors.New("the file of revoked CAs is empty or has an unsupported version")
+		return errors.New("the agent's saved list of revoked CAs is damaged (the file is empty or has an unsupported " +
+			"version)")
 	}
 	r.revoked.Store(&f.Revoked)
 	return nil

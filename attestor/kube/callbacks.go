@@ -106,7 +106,8 @@ func (c *apiClient) listCallbacks(ctx context.Context, resource string) (out []C
 			return out, nil
 		}
 	}
-	return out, errors.New("the API server returned too many pages for the list")
+	return out, errors.New("the API server returned too many pages, so the list of webhooks and API services is " +
+		"incomplete")
 }
 
 // appendTo adds the target if it is a Service, named directly or by its DNS name.

@@ -63,8 +63,8 @@ func NewHome(cfg HomeConfig) (*Home, error) {
 	orDefault(&cfg.RequestTimeout, homeTimeout)
 	if cfg.Cluster == "" || cfg.Kubeconfig == "" || cfg.Now == nil ||
 		cfg.StatefulSet != "" && (cfg.Namespace == "" || cfg.OwnToken == nil) {
-		return nil, fmt.Errorf("%w: the Kubernetes client needs Cluster, Kubeconfig and Now. If StatefulSet is set, "+
-			"it also needs Namespace and OwnToken", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: kube.HomeConfig needs Cluster, Kubeconfig and Now. If StatefulSet is set, it "+
+			"also needs Namespace and OwnToken. This is a bug in the calling program", identity.ErrInvalid)
 	}
 	c := Config{Now: cfg.Now, RequestTimeout: cfg.RequestTimeout, RetryInterval: time.Second, MaxTombstones: 1}
 	return &Home{cfg: cfg, api: newAPIServer(c, cfg.Cluster, cfg.Kubeconfig)}, nil

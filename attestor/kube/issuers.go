@@ -39,7 +39,7 @@ func (v *Verifier) clusterOf(ctx context.Context, t *token) (*cluster, error) {
 	same := set.byIssuer[t.claims.Issuer]
 	t.noteUnknownKey(ctx, same, now)
 	if len(same) == 1 && same[0].isShownByAgent(ctx) {
-		same[0].outcomes.refuse(now, "their key %s is unknown. If the cluster has new keys, %s",
+		same[0].outcomes.refuse(now, "the tokens' signing key %s is unknown. If the cluster has new keys, %s",
 			short(t.kid), followKeys(same[0].Name))
 	}
 	return c, err
@@ -96,7 +96,7 @@ func (set *clusterSet) findBySigner(ctx context.Context, t *token, now time.Time
 	}
 	err := fits[0].checkIssuer(ctx, t.claims.Issuer)
 	if errors.Is(err, identity.ErrUnauthenticated) {
-		fits[0].outcomes.refuse(now, "their issuer %s is not registered. To register it, %s", issuer, alsoIssuer)
+		fits[0].outcomes.refuse(now, "the tokens' issuer %s is not registered. To register it, %s", issuer, alsoIssuer)
 	}
 	return fits[0], err
 }

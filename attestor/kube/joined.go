@@ -310,7 +310,7 @@ func (j Joined) signingKeys(ctx context.Context, published keySet) (keySet, erro
 	}
 	keys, err := issuerKeys(ctx, j.Cluster)
 	if err == nil && len(keys[t.kid]) == 0 {
-		err = errors.New("the issuer does not publish the signing key either")
+		err = errors.New("the issuer does not publish the API server's signing key either")
 	}
 	if err != nil {
 		return nil, fmt.Errorf("the API server does not publish its signing key %s, and fetching the key from the "+

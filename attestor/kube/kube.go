@@ -105,11 +105,13 @@ type cluster struct {
 // New checks the configuration and starts nothing.
 func New(cfg Config) (*Verifier, error) {
 	if cfg.Log == nil || cfg.Now == nil {
-		return nil, errors.New("creating the Kubernetes token verifier: Log and Now must be set")
+		return nil, errors.New("creating the Kubernetes token verifier: Log and Now must be set. This is a bug in " +
+			"the calling program")
 	}
 	if cfg.MaxTombstones < 0 || cfg.FetchInterval < 0 || cfg.RefreshInterval < 0 || cfg.RequestTimeout < 0 ||
 		cfg.ListTimeout < 0 || cfg.WatchTime < 0 || cfg.RetryInterval < 0 {
-		return nil, errors.New("creating the Kubernetes token verifier: limits and intervals must not be negative")
+		return nil, errors.New("creating the Kubernetes token verifier: limits and intervals must not be negative. " +
+			"This is a bug in the calling program")
 	}
 	orDefault(&cfg.MaxTombstones, 16384)
 	orDefault(&cfg.FetchInterval, 10*time.Second)

@@ -62,7 +62,7 @@ func (v *Verifier) VerifyLogin(ctx context.Context, provider string, raw []byte,
 		return nil, err
 	}
 	if t == nil || t.claims.Issuer != p.Issuer {
-		return bad("the token's issuer is not the identity provider's issuer")
+		return bad("the ID token's issuer (iss) does not match the issuer registered for the identity provider")
 	}
 	values, err := v.checkProvided(ctx, p, t, claims)
 	if err != nil {
@@ -81,7 +81,7 @@ func (v *Verifier) VerifyLogin(ctx context.Context, provider string, raw []byte,
 			"minutes). Log in again, or compare the clocks of this member and the provider")
 	}
 	if unverified(values) && len(p.require["email"]) > 0 {
-		return bad("a verified email address is required, but the provider has not verified this one")
+		return bad("a verified email address is required, but the provider has not verified your address")
 	}
 	person := &Person{
 		Provider: &p.Provider, Subject: std.Subject, Claims: values, HasNonce: hasNonce,

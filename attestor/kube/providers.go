@@ -65,7 +65,8 @@ func (v *Verifier) SetProviders(in []identity.Provider) error {
 		}
 		if r.Login == nil {
 			if other := set.byIssuer[r.Issuer]; other != nil { // the store refuses this
-				p.keys, p.fault = nil, fmt.Errorf("providers %q and %q have the same issuer", other.Name, r.Name)
+				p.keys, p.fault = nil, fmt.Errorf("identity providers %q and %q have the same issuer, so their "+
+					"tokens cannot be told apart", other.Name, r.Name)
 			}
 			set.byIssuer[r.Issuer] = p
 		}

@@ -263,8 +263,8 @@ func (t *token) noteAudience(ctx context.Context, candidates []*cluster, now tim
 		refreshMissing(ctx, []*keySource{k}, t.kid)
 		if k.signed(t) {
 			c.outcomes.refuse(now,
-				"they are for audience %s, but the cluster is registered for %q. Change --audience, or the audience "+
-					"in the CSIDriver's tokenRequests and in serviceAccountToken volumes",
+				"the tokens are for audience %s, but the cluster is registered for %q. Change --audience, or the "+
+					"audience in the CSIDriver's tokenRequests and in serviceAccountToken volumes",
 				short(strings.Join(t.claims.Audience, " ")), c.Audience)
 		}
 	}

@@ -38,7 +38,8 @@ func (v *Verifier) VerifyTerminating(ctx context.Context, agent *identity.Agent,
 		return nil, refused(podGone, "the grace period of pod %s/%s (UID %s) has ended",
 			named.Namespace, named.PodName, named.PodUID)
 	case !watching:
-		return nil, fmt.Errorf("%w: this member cannot watch the pods of Kubernetes cluster %q now",
+		return nil, fmt.Errorf("%w: this member cannot watch the pods of Kubernetes cluster %q now, so it cannot "+
+			"verify a terminating pod",
 			identity.ErrUnavailable, named.Cluster)
 	}
 	claims, err := v.lookUpTerminating(ctx, named, agent.KubeNode)

@@ -45,7 +45,8 @@ type Events struct {
 // keeps fetched keys fresh. It follows SetClusters and SetInterest until ctx ends, and then returns nil.
 func (v *Verifier) Run(ctx context.Context, events Events) error {
 	if events.Gone == nil || events.Changed == nil {
-		return errors.New("running the Kubernetes token verifier: Events.Gone and Events.Changed must be set")
+		return errors.New("running the Kubernetes token verifier: Events.Gone and Events.Changed must be set. This " +
+			"is a bug in the calling program")
 	}
 	if !v.running.CompareAndSwap(false, true) {
 		return errors.New("the Kubernetes token verifier is already running")

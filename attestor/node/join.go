@@ -101,7 +101,8 @@ func (t Token) LogValue() slog.Value { return slog.StringValue(t.String()) }
 
 // MarshalJSON refuses: FormatToken is the one way to write a secret.
 func (t Token) MarshalJSON() ([]byte, error) {
-	return nil, errors.New("a join token cannot be encoded as JSON. Use FormatToken")
+	return nil, errors.New("a join token cannot be encoded as JSON, because it contains a secret. The calling " +
+		"program must use FormatToken")
 }
 
 // FormatToken writes the token as one string, "cs1." and base64url of JSON, after the checks of ParseToken.
@@ -169,7 +170,7 @@ func checkToken(t Token) error {
 	}
 	for i, a := range t.Addresses {
 		if err := checkAddress(a); err != nil {
-			return fmt.Errorf("%w: address %d must be host:port, such as ca-1.example.org:8443",
+			return fmt.Errorf("%w: the join token's address %d must be host:port, such as ca-1.example.org:8443",
 				identity.ErrInvalid, i+1)
 		}
 	}
@@ -177,7 +178,7 @@ func checkToken(t Token) error {
 		return err
 	}
 	if t.Purpose != identity.JoinAgent && t.Purpose != identity.JoinServer {
-		return fmt.Errorf("%w: the token's purpose is neither %s nor %s",
+		return fmt.Errorf("%w: the join token's purpose is neither %s nor %s",
 			identity.ErrInvalid, identity.JoinAgent, identity.JoinServer)
 	}
 	return CheckSecret(t.Secret)

@@ -104,7 +104,8 @@ func (k Kind) Agent(td spiffeid.TrustDomain, f Facts, now time.Time) (identity.A
 	}
 	for _, s := range f.Selectors {
 		if k.SelectorPrefix == "" || !strings.HasPrefix(s, k.SelectorPrefix) {
-			return identity.Agent{}, fmt.Errorf("%w: %s attestation cannot produce the selector %q",
+			return identity.Agent{}, fmt.Errorf("%w: %s attestation cannot produce the selector %q. This is a bug in "+
+				"the node attestor",
 				identity.ErrInvalid, k.Name, s)
 		}
 	}

@@ -57,8 +57,8 @@ func VerifyLasting(key, challenge, publicKey []byte, name string, signature []by
 	}
 	if len(challenge) != ChallengeBytes || len(publicKey) == 0 || len(publicKey) > identity.MaxPublicKeyBytes ||
 		name == "" || len(signature) == 0 || len(signature) > maxSignature {
-		return fmt.Errorf("%w: the proof of possession for the agent's persistent key has a field of invalid length "+
-			"(challenge %d, public key %d, name %d, signature %d bytes)",
+		return fmt.Errorf("%w: the agent sent a malformed proof of possession for its persistent key. A field has an "+
+			"invalid length (challenge %d, public key %d, name %d, signature %d bytes)",
 			identity.ErrInvalid, len(challenge), len(publicKey), len(name), len(signature))
 	}
 	digest := lastingMessage(challenge, publicKey, name)

@@ -196,7 +196,8 @@ func VerifyX509Pop(chain [][]byte, roots *x509.CertPool, challenge, publicKey, s
 	if len(challenge) != ChallengeBytes || len(publicKey) == 0 || len(publicKey) > identity.MaxPublicKeyBytes ||
 		len(signature) == 0 || len(signature) > maxSignature {
 		return "", "", fmt.Errorf(
-			"%w: the x509pop proof has a field of invalid length (challenge %d, public key %d, signature %d bytes)",
+			"%w: the agent sent a malformed x509pop proof. A field has an invalid length (challenge %d, public key "+
+				"%d, signature %d bytes)",
 			identity.ErrInvalid, len(challenge), len(publicKey), len(signature))
 	}
 	m := popMessage(challenge, publicKey)

@@ -51,14 +51,15 @@ func (s *Server) checkNamespace(fd int, peer *attestor.Peer) error {
 		return errors.New("the pod uses the host's network namespace. A pod with hostNetwork: true cannot be in the " +
 			"mesh")
 	case own:
-		return errors.New("cannot redirect connections in the agent's own network namespace")
+		return errors.New("cannot redirect connections to the proxy, because the proxy runs in the agent's own " +
+			"network namespace")
 	}
 	device, inode, err := peer.NetworkNamespace()
 	if err != nil {
 		return err
 	}
 	if got != (fileID{device, inode}) {
-		return errors.New("the caller sent a network namespace that is not its own")
+		return errors.New("the caller asked to redirect connections in a network namespace that is not its own")
 	}
 	return nil
 }

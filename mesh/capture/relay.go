@@ -155,7 +155,8 @@ func (r *relay) ask() {
 
 func (r *relay) askAbout(header, packet []byte) error {
 	if len(header) < idSize {
-		return errors.New("the kernel sent a queued packet without an ID")
+		return errors.New("cannot process a new connection, because the kernel's packet queue (NFQUEUE) sent a " +
+			"packet without an ID")
 	}
 	id := header[:idSize]
 	from, to, ok := originalEnds(r.tracking, packet)

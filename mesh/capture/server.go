@@ -162,7 +162,8 @@ func (s *Server) capture(conn *net.UnixConn, m *message, current *relay, podUID 
 	if uid, err := s.podOf(peer); err != nil {
 		return fmt.Errorf("identifying the caller's pod: %w", err)
 	} else if uid != podUID {
-		return errors.New("the caller's cgroup does not belong to the pod that owns this volume")
+		return errors.New("the caller may not use this mesh socket, because its cgroup does not belong to the pod " +
+			"that owns this volume")
 	}
 	if err := conn.SetReadDeadline(time.Now().Add(s.readTimeout)); err != nil {
 		return err
@@ -215,8 +216,8 @@ func (m *message) read(conn *net.UnixConn) error {
 		m.addDescriptors(control[:controlBytes])
 		switch {
 		case len(m.fds) > 1 || flags&unix.MSG_CTRUNC != 0 || n == 0 && len(m.fds) == 0:
-			return errors.New("the request must pass exactly one file descriptor, and the agent must be allowed to " +
-				"receive it")
+			return errors.New("the agent did not receive exactly one file descriptor (the pod's network namespace). " +
+				"Either the proxy's request is malformed, or the agent is not allowed to receive the descriptor")
 		case len(m.data) > maxMessage:
 			return fmt.Errorf("the request is longer than %d bytes", maxMessage)
 		case n == 0:

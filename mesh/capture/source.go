@@ -102,7 +102,8 @@ func (s *Source) Detect(ctx context.Context) error {
 	}
 	defer accepted.Close()
 	if got := accepted.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().Unmap(); got != caller {
-		return fmt.Errorf("a test connection came from %s instead of %s", got, caller)
+		return fmt.Errorf("the proxy cannot preserve client IP addresses, because a test connection came from %s "+
+			"instead of %s", got, caller)
 	}
 	s.works.Store(true)
 	return nil

@@ -233,7 +233,8 @@ func (c *conn) passFirstByte(server *net.TCPConn) error {
 	var first [1]byte
 	_, err := io.ReadFull(server, first[:])
 	if err == nil && first[0] != alertRecord && first[0] != handshakeRecord {
-		err = errors.New("the response does not start with a TLS record")
+		err = errors.New("the destination's response does not start with a TLS record, so that pod may have no mesh " +
+			"proxy")
 	}
 	if err != nil {
 		return err

@@ -68,11 +68,12 @@ type Gateway struct {
 func New(cfg Config) (*Gateway, error) {
 	switch {
 	case cfg.Listener == nil || cfg.Route == nil || cfg.Watch == nil:
-		return nil, errors.New("the gateway's configuration must set Listener, Route and Watch")
+		return nil, errors.New("the gateway's configuration must set Listener, Route and Watch. This is a bug in the " +
+			"calling program")
 	case cfg.Listener.Addr().Network() != "tcp":
 		return nil, fmt.Errorf("listener %s must use TCP", cfg.Listener.Addr())
 	case cfg.MaxConnections < 0:
-		return nil, errors.New("the connection limit must not be negative. Omit it to use the default")
+		return nil, errors.New("the gateway's connection limit must not be negative. Omit it to use the default")
 	}
 	cfg.MaxConnections, cfg.Drain = cmp.Or(cfg.MaxConnections, 8192), cmp.Or(cfg.Drain, 20*time.Second)
 	if cfg.Log == nil {

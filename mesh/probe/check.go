@@ -51,13 +51,13 @@ func reason(ctx context.Context, err error) error {
 	case ctx.Err() != nil:
 		return errors.New("the program did not answer in time")
 	case errors.Is(err, syscall.ECONNREFUSED):
-		return errors.New("nothing listens on the port at the pod's address")
+		return errors.New("nothing listens on the probe's port at the pod's address")
 	case errors.Is(err, errRedirects):
 		return errors.New(failed + ": too many redirects")
 	case errors.Is(err, http.ErrSchemeMismatch):
 		return errors.New(failed + ": the program does not speak TLS")
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, syscall.ECONNRESET):
-		return errors.New(failed + ": the program closed it before sending a complete response")
+		return errors.New(failed + ": the program closed the connection before sending a complete response")
 	}
 	return errors.New(failed)
 }
@@ -151,7 +151,7 @@ func newRequest(p mesh.Probe, to netip.AddrPort) (*http.Request, error) {
 	}
 	for _, pair := range p.Headers {
 		if len(pair) != 2 {
-			return nil, errors.New("each header must be a name and a value")
+			return nil, errors.New("each HTTP header of a probe must have a name and a value")
 		}
 		r.Header.Add(pair[0], pair[1])
 	}

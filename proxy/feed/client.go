@@ -250,7 +250,8 @@ func (c *Client) takeIdentity(res *workload.X509SVIDResponse) error {
 		return fmt.Errorf("reading the SVID of %s: %w", want, err)
 	}
 	if svid.ID.String() != want {
-		return fmt.Errorf("reading the SVID of %s: its certificate names %s", want, svid.ID)
+		return fmt.Errorf("reading the SVID of %s: the agent sent a certificate for a different SPIFFE ID, %s",
+			want, svid.ID)
 	}
 	own, err := x509bundle.ParseRaw(svid.ID.TrustDomain(), res.Svids[i].Bundle)
 	if err != nil {

@@ -63,7 +63,8 @@ func (a *assembly) add(part *meshv1.RuleSet) (*ruleSet, error) {
 	case !part.Unchanged:
 		a.last = ruleSet{digest: digestOf(a.parts), rules: intention.NewSet(a.parts)}
 	case a.last.rules == nil || len(a.parts) > 0:
-		return nil, errors.New("the agent reported the intentions as unchanged, but has not sent them before")
+		return nil, errors.New("invalid response from the agent, which reported the intentions as unchanged but has " +
+			"not sent them before")
 	}
 	a.parts, a.bytes = nil, 0
 	set := a.last
@@ -157,7 +158,7 @@ func (k *ruleKeeper) readStream(ctx context.Context) error {
 		}
 		if set != nil && !k.offer(*set) {
 			return status.Errorf(codes.Aborted, "the agent's intentions (revision %d) are older than the proxy's "+
-				"(revision %d)",
+				"(revision %d), so the proxy keeps its own",
 				set.Revision, k.held.Revision)
 		}
 	}

@@ -48,13 +48,13 @@ func parseReference(in *brokerpb.WorkloadReference) (reference, error) {
 	r := reference{namespace: object.Key.GetNamespace(), name: object.Key.GetName(), uid: object.Uid}
 	switch {
 	case object.Type.GetPlural() != "pods" || object.Type.GetGroup() != "core":
-		return bad("the agent only supports objects with plural \"pods\" and group \"core\"")
+		return bad("the agent only supports references to pods (plural \"pods\" and group \"core\")")
 	case object.Key == nil && r.uid == "":
-		return bad("give the pod's key, its UID, or both")
+		return bad("no pod is named. Give the pod's key (namespace and name), its UID, or both")
 	case object.Key != nil && (r.namespace == "" || r.name == ""):
-		return bad("a pod's key needs a namespace and a name")
+		return bad("the field \"key\" needs both the pod's namespace and its name")
 	case max(len(r.namespace), len(r.name), len(r.uid)) > maxName:
-		return bad("a name or the UID is too long")
+		return bad("the pod's namespace, name or UID is too long")
 	}
 	return r, nil
 }

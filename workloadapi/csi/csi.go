@@ -136,7 +136,8 @@ func newDriver(c Config, h hooks) (*Driver, error) {
 		d.spireErr = errSPIREUnregistered
 	}
 	if c.Source == nil || c.API == nil {
-		return nil, fmt.Errorf("%w: the CSI driver's configuration must set Source and API", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the CSI driver's configuration must set Source and API. This is a bug in the "+
+			"calling program", identity.ErrInvalid)
 	}
 	if err := c.CheckSettings(); err != nil {
 		return nil, err

@@ -19,7 +19,8 @@ func (d *Driver) FindPod(namespace, name, uid string) (attestor.Func, error) {
 		case uid == "" && name == "", uid != "" && v.Pod.UID != uid:
 		case name != "" && (v.Pod.Name != name || v.Pod.Namespace != namespace):
 		case found != nil && found.Pod.UID != v.Pod.UID:
-			return nil, fmt.Errorf("%w: two pods on this node currently have that name. Give the pod's UID too",
+			return nil, fmt.Errorf("%w: two pods on this node currently have the requested name. Give the pod's UID "+
+				"too",
 				identity.ErrUnavailable)
 		case found == nil || v.ID < found.ID:
 			found = v

@@ -201,7 +201,8 @@ func parseRecord(data []byte) (*wanted, error) {
 		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, secretsVersion), err))
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
-		return nil, fmt.Errorf("%w: the file has unexpected data after the JSON value", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the volume's state file is damaged (it has unexpected data after the JSON value)",
+			identity.ErrInvalid)
 	}
 	if r.Version != r.version() {
 		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid,
@@ -241,7 +242,8 @@ func (d *folder) read(bad func(path string, err error)) ([]*wanted, error) {
 		}
 		w, err := parseRecord(data)
 		if err == nil && nameOf(w.ID) != name {
-			err = fmt.Errorf("%w: the name of the state file does not match the volume saved in it",
+			err = fmt.Errorf("%w: the state file was renamed or is damaged, because its name does not match the "+
+				"volume saved in it",
 				identity.ErrInvalid)
 		}
 		if err != nil {
@@ -276,7 +278,7 @@ func (d *folder) make(name string) error {
 	} else if errors.Is(err, fs.ErrExist) {
 		var info fs.FileInfo
 		if info, err = os.Lstat(d.volume(name)); err == nil && !info.IsDir() {
-			err = fmt.Errorf("%w: the path exists and is not a directory", identity.ErrInvalid)
+			err = fmt.Errorf("%w: %s exists and is not a directory", identity.ErrInvalid, d.volume(name))
 		}
 	}
 	if err != nil {

@@ -190,5 +190,5 @@ func allow(r *http.Request, names []string) *envoyv1.CheckResponse {
 	return res
 }
 
-var errNoPort = fmt.Errorf("the ext_authz request does not give the program's port. Add the initial_metadata %s to "+
-	"Envoy's configuration", PortKey)
+var errNoPort = fmt.Errorf("the ext_authz request does not say which port the application listens on. Add the "+
+	"initial_metadata %s to Envoy's configuration", PortKey)

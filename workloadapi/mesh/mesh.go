@@ -261,8 +261,8 @@ func (w *watcher) send(ctx context.Context, svid *identity.X509SVID, set *api.Ru
 // Report checks the whole request before it takes any of it.
 func (s *service) Report(ctx context.Context, req *meshv1.ReportRequest) (*meshv1.ReportResponse, error) {
 	if req.Reporter == "" || len(req.Reporter) > maxReporter || req.Sequence == 0 {
-		return nil, fmt.Errorf("%w: a traffic report must have a reporter name of 1 to %d bytes, and a sequence "+
-			"number of at least 1",
+		return nil, fmt.Errorf("%w: the proxy sent a malformed traffic report. It must have a reporter name of 1 to "+
+			"%d bytes, and a sequence number of at least 1",
 			identity.ErrInvalid, maxReporter)
 	}
 	u, err := s.reportingAs(ctx)

@@ -136,7 +136,7 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 	}
 	e.ended, e.failure = e.begun, err
 	if err != nil && e.secret != nil && e.lostIdentity(c) {
-		s.set(e, nil, fmt.Errorf("%w: the workload no longer has an identity that it used to read %s",
+		s.set(e, nil, fmt.Errorf("%w: the workload has lost one of the SPIFFE IDs with which it read secret %s",
 			identity.ErrDenied, e.name))
 	}
 	e.wake()

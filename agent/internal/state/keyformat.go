@@ -54,7 +54,8 @@ func parseKeyFile(data []byte) (*KeyRecord, *ecdsa.PrivateKey, error) {
 	}
 	if f.SPIFFEID != "" {
 		if id, err := spiffeid.FromString(f.SPIFFEID); err != nil || identity.RoleOf(id) != identity.RoleAgent {
-			return nil, nil, fmt.Errorf("%w: %q is not the SPIFFE ID of an agent", identity.ErrInvalid, f.SPIFFEID)
+			return nil, nil, fmt.Errorf("%w: the key file is damaged (%q is not the SPIFFE ID of an agent)",
+				identity.ErrInvalid, f.SPIFFEID)
 		}
 	}
 	if f.Pin != "" {

@@ -64,8 +64,8 @@ func NewAgentSVID(t *Bundles, id string, chain [][]byte, key KeyPair, reattestab
 	}
 	got, leaf := svid.id, svid.leaf
 	if got.String() != id || identity.RoleOf(got) != identity.RoleAgent {
-		return nil, fmt.Errorf("checking the agent's SVID: %w: the certificate is for %s and the response names %q, "+
-			"but both must be the same agent ID",
+		return nil, fmt.Errorf("checking the agent's SVID: %w: the certificate's SPIFFE ID %s is not an agent ID, or "+
+			"differs from the ID %q in the response",
 			fault.ErrBadResponse, got, id)
 	}
 	signer, err := x509.ParsePKCS8PrivateKey(key.Private)

@@ -130,7 +130,7 @@ func (t *Bundles) issuer(chain [][]byte, now time.Time) (verifiedIssuer, error) 
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	})
 	if err != nil || !certs[0].IsCA {
-		return none, fmt.Errorf("%w: the issuer does not chain to the bundle of %q (%v)",
+		return none, fmt.Errorf("%w: the SVID's issuer does not chain to the bundle of %q (%v)",
 			fault.ErrBadResponse, t.Domain, err)
 	}
 	v := verifiedIssuer{

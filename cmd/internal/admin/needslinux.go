@@ -27,7 +27,8 @@ func backupRestore(*admin) *cobra.Command     { return cli.NeedsLinux("restore")
 func backupRehearse(*admin) *cobra.Command    { return cli.NeedsLinux("rehearse") }
 
 func verifyBackup(*cobra.Command, *config.Server, io.ReadSeeker) (*backups.StateReport, error) {
-	return nil, fmt.Errorf("%w: a backup can be verified only on Linux. To see just its header, omit the key",
+	return nil, fmt.Errorf("%w: a backup can be verified only on Linux. To see just its header, omit --key and "+
+		"--config",
 		identity.ErrPrecondition)
 }
 

@@ -200,7 +200,8 @@ func readInput(cmd *cobra.Command, path string, limit int) ([]byte, error) {
 			return nil, fmt.Errorf("%w: reading the input: %v", identity.ErrInvalid, r.err)
 		}
 		if len(r.data) > limit {
-			return nil, fmt.Errorf("%w: the input has more than %d bytes", identity.ErrInvalid, limit)
+			return nil, fmt.Errorf("%w: the input has more than %d bytes, which is the limit for this command",
+				identity.ErrInvalid, limit)
 		}
 		return r.data, nil
 	}

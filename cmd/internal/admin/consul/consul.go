@@ -168,8 +168,8 @@ func (t *translation) mapNamespace(namespace *string, local bool) error {
 	case *namespace == "default":
 		*namespace = cmp.Or(t.Namespace, "default")
 	case *namespace == t.Namespace:
-		return fmt.Errorf("the entry uses the Consul namespace %.80s, which --namespace would merge with the default "+
-			"namespace",
+		return fmt.Errorf("the config entry uses the Consul namespace %.80s, which --namespace would merge with the "+
+			"default namespace",
 			t.Namespace)
 	case local:
 		t.namespaced = true
@@ -202,7 +202,8 @@ func (t *translation) add(e *entry, destinations map[service]string) error {
 		return err
 	}
 	if file, ok := destinations[to]; ok {
-		return fmt.Errorf("%s has an entry for this destination too, and Consul keeps only one", file)
+		return fmt.Errorf("%s has a config entry for the same destination service, and Consul keeps only one. Import "+
+			"only the current entry", file)
 	}
 	destinations[to] = e.file
 

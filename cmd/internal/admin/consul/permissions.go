@@ -175,17 +175,18 @@ func exceptions(before []permission, allow requests) (denies []identity.HTTPMatc
 		}
 		for _, first := range before[:i] {
 			if _, overlap := first.intersect(both); overlap && first.allow {
-				return nil, fmt.Errorf("this permission depends on the deny of %s, which in Countersign would "+
-					"override the earlier allow of %s", deny, first)
+				return nil, fmt.Errorf("this Consul permission depends on the deny of %s. In Countersign a deny "+
+					"always wins, so it would override the earlier allow of %s", deny, first)
 			}
 		}
 		if both.partial() {
-			return nil, fmt.Errorf("this permission depends on the deny of %s, but Countersign matches only whole "+
-				"path segments. If a path such as %.200sx need not be denied, add --whole-segments", deny, both.path)
+			return nil, fmt.Errorf("this Consul permission depends on the deny of %s, but Countersign matches only "+
+				"whole path segments. If a path such as %.200sx need not be denied, add --whole-segments",
+				deny, both.path)
 		}
 		matches, err := both.matches()
 		if err != nil {
-			return nil, fmt.Errorf("this permission depends on the deny of %s, but %w", deny, err)
+			return nil, fmt.Errorf("this Consul permission depends on the deny of %s, but %w", deny, err)
 		}
 		denies = append(denies, matches...)
 	}

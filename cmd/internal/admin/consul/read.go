@@ -68,7 +68,8 @@ func parse(f File) (documents []any, err error) {
 	if hclKind.Match(text) {
 		block, err := hclfile.ParseUnique(text)
 		if err != nil {
-			return nil, importer.Invalid("%s: %v (a file in HCL holds one entry)", f.Name, err)
+			return nil, importer.Invalid("%s: %v (an HCL file must contain exactly one Consul config entry)",
+				f.Name, err)
 		}
 		return []any{block}, nil
 	}

@@ -188,7 +188,7 @@ func (c *Cluster) inspectBindings(ctx context.Context) (bound bool, _ error) {
 		case len(b.Subjects) == 0:
 		case m.Name == members:
 			return false, fmt.Errorf("%w: kubectl context %s is a cluster in which members run (it has "+
-				"ClusterRoleBinding %s). Select the other cluster with --kube-context",
+				"ClusterRoleBinding %s). Use --kube-context to select the cluster that should join or leave",
 				identity.ErrPrecondition, c.Context, members)
 		case b.Subjects[0].Namespace != c.Namespace:
 			return false, fmt.Errorf("%w: the agents in kubectl context %s are in namespace %s, according to "+
@@ -243,8 +243,8 @@ func (c *Cluster) inspect(ctx context.Context) (found installation, err error) {
 			}
 			found.agents, found.byHelm = true, m.Metadata.Annotations[helmRelease] != ""
 		default:
-			return found, fmt.Errorf("%w: kubectl context %s is a cluster in which members run. Select the other "+
-				"cluster with --kube-context",
+			return found, fmt.Errorf("%w: kubectl context %s is a cluster in which members run. Use --kube-context "+
+				"to select the cluster that should join or leave",
 				identity.ErrPrecondition, c.Context)
 		}
 		if err != nil {

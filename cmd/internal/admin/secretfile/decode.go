@@ -45,7 +45,7 @@ func decodeYAML(data []byte) (documents []*yaml.Node, err error) {
 			if mistake.Line > 0 {
 				where = fmt.Sprint("near line ", mistake.Line)
 			}
-			return nil, fmt.Errorf("%s: this is not valid YAML. Check the indentation, and quote the values", where)
+			return nil, fmt.Errorf("%s: the file is not valid YAML. Check the indentation, and quote the values", where)
 		}
 		documents = append(documents, doc.Content...)
 	}
@@ -66,7 +66,8 @@ func decodeJSON(data []byte) (documents []*yaml.Node, err error) {
 	for len(bytes.TrimLeft(data[d.InputOffset():], " \t\r\n")) > 0 {
 		n, err := d.node(0)
 		if err != nil {
-			return nil, fmt.Errorf("near line %d: this is not valid JSON, is cut off, or is nested too deeply", d.line)
+			return nil, fmt.Errorf("near line %d: the file is not valid JSON, is cut off, or is nested too deeply",
+				d.line)
 		}
 		documents = append(documents, n)
 	}

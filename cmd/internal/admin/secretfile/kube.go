@@ -109,7 +109,8 @@ func (p *parser) values(n *yaml.Node, path string) {
 		switch key.Value {
 		case "apiVersion", "kind", "metadata", "type", "immutable", "data", "stringData":
 		default: // a misspelt or badly indented field would silently lose values
-			p.bad(key, "Secret %s has an unknown field here. Indent its keys under data or stringData", path)
+			p.bad(key, "Secret %s has an unknown field on this line. Indent the Secret's keys under data or stringData",
+				path)
 		}
 	}
 	seen := map[string]bool{}

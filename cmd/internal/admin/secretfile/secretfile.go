@@ -95,7 +95,7 @@ func (p *parser) document(n *yaml.Node, isJSON bool) {
 	case isJSON && n.Kind == yaml.MappingNode:
 		p.export(n)
 	default:
-		p.bad(n, "this is neither a Kubernetes manifest (it has no kind) nor a Vault export in JSON")
+		p.bad(n, "the document is neither a Kubernetes manifest (it has no kind) nor a Vault export in JSON")
 	}
 }
 
@@ -178,7 +178,7 @@ func (p *parser) mapping(n *yaml.Node, what string) bool {
 			p.bad(key, "%s has a key that is not text, such as an unrendered template. Replace it with plain text",
 				what)
 		case seen[key.Value]:
-			p.bad(key, "%s has this key twice. Remove one of them", what)
+			p.bad(key, "%s has a duplicate key on this line. Remove the duplicate", what)
 		default:
 			seen[key.Value] = true
 			continue

@@ -52,7 +52,7 @@ func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (
 	}
 	a.Role = strings.ToLower(a.Role)
 	if !slices.Contains([]string{RoleFirst, RoleJoin, RoleAgent}, a.Role) {
-		return fmt.Errorf("%w: the role must be first, join or agent", identity.ErrInvalid)
+		return fmt.Errorf("%w: the machine's role must be first, join or agent", identity.ErrInvalid)
 	}
 	switch {
 	case a.Role == RoleFirst && a.TokenFile != "":
@@ -140,7 +140,7 @@ func (q *questions) ask(ctx context.Context, answer *string, question, usual, ne
 		}
 		if !ok {
 			fmt.Fprintln(q.out)
-			return fmt.Errorf("%w: the question was not answered, so nothing was written", identity.ErrInvalid)
+			return fmt.Errorf("%w: init got no answer to its prompt, so nothing was written", identity.ErrInvalid)
 		}
 		*answer = strings.TrimSpace(q.in.Text())
 	}

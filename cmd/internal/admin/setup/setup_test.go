@@ -115,7 +115,7 @@ func TestWrongAnswersWriteNothing(t *testing.T) {
 	secret := token(t, identity.JoinAgent)
 	for want, lines := range map[string][]string{
 		"first, join or agent":  {"leader"},
-		"was not answered":      {"first"},
+		"got no answer":         {"first"},
 		"trust_domain":          {"first", "an example", ""},
 		"unspecified":           {"first", "example.org", "0.0.0.0"},
 		"token create --server": {"join", "example.org", "", secret},

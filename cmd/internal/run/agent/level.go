@@ -91,7 +91,8 @@ func answerLevel(c *net.UnixConn, level *loglevel.Switch, self int) (loglevel.St
 	}
 	uid := int(cred.Uid)
 	if !isOperator(uid, self) { // in case somebody has opened up the folder and the socket
-		return loglevel.State{}, fmt.Errorf("uid %d is neither root nor the agent's user", uid)
+		return loglevel.State{}, fmt.Errorf("uid %d is neither root nor the agent's user, so it may not read or "+
+			"change the log level", uid)
 	}
 	if req.Level == "" {
 		return level.State(), nil

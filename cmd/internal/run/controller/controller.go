@@ -230,7 +230,7 @@ func startWebhook(ctx context.Context, settings, kubeconfig, namespace string, l
 		return func() {}, nil
 	}
 	if namespace == "" {
-		return nil, fmt.Errorf("%w: --mesh needs --leader-election, because that flag also gives the namespace of "+
+		return nil, fmt.Errorf("%w: --mesh needs --leader-election NAMESPACE, which is also used as the namespace of "+
 			"the webhook's Service",
 			identity.ErrInvalid)
 	}

@@ -133,7 +133,7 @@ func (p *provider) decrypt(ctx context.Context, req *kmsv2.DecryptRequest) ([]by
 	case keyID(key, res) != req.KeyId:
 		clear(res.Output)
 		return nil, fmt.Errorf("%w: the data was encrypted with key ID %s, but the API server stored it with key ID "+
-			"%+.400q",
+			"%+.400q. The stored object may be damaged",
 			identity.ErrInvalid, keyID(key, res), req.KeyId)
 	}
 	return res.Output, nil

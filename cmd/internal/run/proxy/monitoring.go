@@ -113,7 +113,7 @@ func (s *Service) serveByService(ctx context.Context, l net.Listener) error {
 		families, err := registry.Gather()
 		if err != nil {
 			s.log.Error("cannot collect the metrics", "error", err)
-			http.Error(w, "the metrics could not be read: see the log", http.StatusInternalServerError)
+			http.Error(w, "the metrics could not be read. See the proxy's log", http.StatusInternalServerError)
 			return
 		}
 		w.Header().Set("Content-Type", string(expfmt.NewFormat(expfmt.TypeTextPlain)))

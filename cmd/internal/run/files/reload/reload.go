@@ -110,8 +110,8 @@ func (r *Reloader) Follow(ctx context.Context, dir string, out io.Writer) error 
 	link := filepath.Join(dir, "..data")
 	last, err := os.Readlink(link)
 	if err != nil {
-		return fmt.Errorf("%w: cannot watch --files %s, because the directory has no \"..data\" symlink through "+
-			"which its files change atomically: %v",
+		return fmt.Errorf("%w: cannot watch --files %s, because the directory has no \"..data\" symlink (%v). Give a "+
+			"directory that the CSI driver or --write maintains",
 			identity.ErrInvalid, dir, err)
 	}
 	r.Changed(ctx, true)
