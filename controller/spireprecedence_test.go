@@ -193,7 +193,8 @@ func TestDuplicates(t *testing.T) {
 	const pg = "spiffeID: 'spiffe://example.org/pg', parentID: 'spiffe://example.org/db', selectors: ['unix:uid:7']"
 	stored := w.add(kindStatic, "stored", pg+", storeSVID: true")
 	w.add(kindStatic, "served", pg)
-	wantEvents(t, w.has(dbPod), "older resource first gives the same ID", "older resource stored has the same spiffeID")
+	wantEvents(t, w.has(dbPod), "older resource first gives the same SPIFFE ID",
+		"older resource stored has the same spiffeID")
 	w.delete(older)
 	w.delete(stored)
 	w.has(allPods, "/pg agent:label:role:db unix:uid:7")

@@ -81,7 +81,7 @@ func TestKeyFileSample(t *testing.T) {
 		t.Errorf("it is written as %s", again)
 	}
 	if _, _, err := parseKeyFile(bytes.Replace(data, []byte(`"version":1`), []byte(`"version":2,"new":1`),
-		1)); err == nil || !strings.Contains(err.Error(), "run the newer release") {
+		1)); err == nil || !strings.Contains(err.Error(), "Use the newer release") {
 		t.Errorf("a newer one: %v", err)
 	}
 }

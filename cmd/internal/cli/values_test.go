@@ -64,7 +64,7 @@ func TestTypedCommandLines(t *testing.T) {
 	}
 	for line, want := range map[string]string{
 		"entry|show|--timeout|60":     "the unit is missing",
-		"entry|show|--port|0443":      "write 443",
+		"entry|show|--port|0443":      "Write 443",
 		"entry|show|--port|65536":     "at most 65535",
 		"entry|show|--port|-1":        "must not be negative",
 		"entry|show|--deny=":          "true or false",

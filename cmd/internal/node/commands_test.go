@@ -48,20 +48,21 @@ func TestCommands(t *testing.T) {
 			c.Example != "" && !strings.Contains(out, c.Example) || errOut != "" {
 			t.Errorf("%s --help: exit code %d: %s%s", path, code, out, errOut)
 		}
+		help := ". For help, run:\n  " + path + " --help\n"
 		usage := func(why string, args ...string) {
 			if code, out, errOut := command(args...); code != cli.ExitUsage || !strings.Contains(errOut, why) ||
-				out != "" || strings.Count(errOut, "\n") != 1 {
+				out != "" || strings.Count(errOut, "\n") != 2 {
 				t.Errorf("%v: exit code %d: %s%s", args, code, out, errOut)
 			}
 		}
-		usage("see "+path+" --help", with("--no-such-flag")...)
+		usage(help, with("--no-such-flag")...)
 		if c.HasSubCommands() {
-			usage(`unknown command "bogus": see `+path+" --help", with("bogus")...)
+			usage(`unknown command "bogus"`+help, with("bogus")...)
 		} else if !strings.HasSuffix(c.Use, "NAME...") {
-			usage("see "+path+" --help", with("too", "many", "words")...)
+			usage(help, with("too", "many", "words")...)
 		}
 		if f := c.Flags().Lookup("output"); f != nil || c.InheritedFlags().Lookup("output") != nil {
-			usage("want table, wide, name, json or yaml", with("-o", "xml")...)
+			usage("expected table, wide, name, json or yaml", with("-o", "xml")...)
 		}
 	})
 	if n < 8 {

@@ -45,10 +45,10 @@ func TestCheckCertificates(t *testing.T) {
 		r := examined(t, c, map[string]string{cert: row.cert, roots: row.roots})
 		var got []string
 		for _, f := range r.Findings {
-			for _, word := range []string{" expired at ", " expires at ", " damaged:"} {
+			for _, word := range []string{" expired at ", " expires at ", " damaged."} {
 				if strings.Contains(f.What, word) && f.Todo != "" && f.Check == "certificates" {
 					got = append(got,
-						f.Severity+" "+filepath.Base(f.Where)+" "+strings.Trim(strings.Fields(word)[0], ":"))
+						f.Severity+" "+filepath.Base(f.Where)+" "+strings.Trim(strings.Fields(word)[0], "."))
 				}
 			}
 		}

@@ -33,7 +33,7 @@ func TestContextSample(t *testing.T) {
 		t.Errorf("got %+v, %v", got, err)
 	}
 	for says, raw := range map[string][]byte{
-		"run the newer release": bytes.Replace(sample, []byte(": 1,"), []byte(": 2,"), 1),
+		"Use the newer release": bytes.Replace(sample, []byte(": 1,"), []byte(": 2,"), 1),
 		"unexpected end":        sample[:len(sample)/2],
 		"file lacks":            []byte("{}"),
 	} {

@@ -117,7 +117,7 @@ func TestWrongAnswersWriteNothing(t *testing.T) {
 		"first, join or agent":  {"leader"},
 		"got no answer":         {"first"},
 		"trust_domain":          {"first", "an example", ""},
-		"unspecified":           {"first", "example.org", "0.0.0.0"},
+		"wildcard address":      {"first", "example.org", "0.0.0.0"},
 		"token create --server": {"join", "example.org", "", secret},
 		"Copy the whole token":  {"agent", secret[:len(secret)-9]},
 	} {

@@ -109,9 +109,9 @@ func TestJoinTokenFile(t *testing.T) {
 		},
 		"garbage": {
 			write(t, filepath.Join(dir, "garbage"), []byte("cs1.garbage"), 0o600), identity.ErrInvalid,
-			"copy the whole token",
+			"Copy the whole token",
 		},
-		"empty": {write(t, filepath.Join(dir, "empty"), nil, 0o600), identity.ErrInvalid, "copy the whole token"},
+		"empty": {write(t, filepath.Join(dir, "empty"), nil, 0o600), identity.ErrInvalid, "Copy the whole token"},
 		"too large": {
 			write(t, filepath.Join(dir, "large"), make([]byte, 1<<20), 0o600), durable.ErrTooLarge,
 			"attest.join_token_file",
