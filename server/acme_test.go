@@ -125,7 +125,7 @@ func TestACMECertificates(t *testing.T) {
 	w.state.Must(err)
 	conn := other.dialAdmin(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: key.PrivateKey})
 	servertest.WantCode(t, servertest.ErrOf(adminv1.NewACMEClient(conn).ListACMEAccounts(ctx,
-		&adminv1.ListACMEAccountsRequest{})), codes.PermissionDenied, "ordered by ACME")
+		&adminv1.ListACMEAccountsRequest{})), codes.PermissionDenied, "issued through ACME")
 }
 
 // A member that is cut off may sign for an account whose ID has since become a downstream cluster's.
@@ -142,6 +142,6 @@ func TestACMECertificateGetsNoAuthority(t *testing.T) {
 		c := downstreamv1.NewDownstreamClient(w.dial(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: key}))
 		return servertest.ErrOf(c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub}))
 	}
-	servertest.WantCode(t, sign(identity.Basis{identity.BasisACME}), codes.PermissionDenied, "ordered by ACME")
+	servertest.WantCode(t, sign(identity.Basis{identity.BasisACME}), codes.PermissionDenied, "issued through ACME")
 	w.state.Must(sign(identity.Basis{}))
 }

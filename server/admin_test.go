@@ -120,7 +120,7 @@ func TestKubeClustersByAdmin(t *testing.T) {
 	k := all.KubeClusters[0]
 	wantNamedOnce := func(err error, name string) {
 		t.Helper()
-		if n := strings.Count(fmt.Sprint(err), fmt.Sprintf("kube cluster %q", name)); n != 1 {
+		if n := strings.Count(fmt.Sprint(err), fmt.Sprintf("Kubernetes cluster %q", name)); n != 1 {
 			t.Errorf("the error %q names cluster %s %d times, want once", err, name, n)
 		}
 	}
@@ -330,7 +330,7 @@ func TestJoin(t *testing.T) {
 	_, err = c.Join(ctx, &memberv1.JoinRequest{
 		Secret: twice.Secret, Id: "m2", Address: "10.0.0.9:8443", Level: store.Level,
 	})
-	servertest.WantCode(t, err, codes.AlreadyExists, "10.0.0.2:8443", "choose another name")
+	servertest.WantCode(t, err, codes.AlreadyExists, "10.0.0.2:8443", "Choose another name")
 	if len(w.added) != 0 {
 		t.Error("somebody else was added")
 	}
@@ -358,7 +358,7 @@ func TestLeader(t *testing.T) {
 	done := make(chan error, 2)
 	go func() { done <- w.srv.RunLeader(ctx) }()
 	servertest.Eventually(t, "the leader keeps trying", func() bool {
-		return strings.Contains(w.log.String(), "trying again")
+		return strings.Contains(w.log.String(), "; retrying")
 	})
 	w.state.Log.Fail(nil)
 	servertest.Eventually(t, "the leader sweeps and has made the authorities", func() bool {

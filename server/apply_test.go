@@ -284,23 +284,23 @@ func TestApplyChecksRecordsAgainstEachOther(t *testing.T) {
 	w := newApplyWorld(t)
 	const guard, loose = "secret_policies: {prefix: pay/, id: '@/pay', can: read, guarded: true}\n",
 		"entries: {spiffe_id: '@/pay', selectors: agent:kind:join_token}\n"
-	w.refuses(guard+loose, pruning(), codes.InvalidArgument, "f:2:10: the entry can give an ID that a guarded",
+	w.refuses(guard+loose, pruning(), codes.InvalidArgument, "f:2:10: the entry can issue an ID that a guarded",
 		"f:1:18: ")
 	w.apply(loose, pruning())
 	w.wantChanges("delete create", guard, pruning())
 	w.refuses("entries: {spiffe_id: '@/x', selectors: [k8s:cluster:main, k8s:ns:x], admin: true, managed_by: a/b}",
-		&applyOptions{}, codes.InvalidArgument, "gives no power")
+		&applyOptions{}, codes.InvalidArgument, "cannot be an admin or downstream entry")
 
 	provider := fmt.Sprintf("issuer: https://ci.example.org, jwks: %q", idptest.New(t).JWKS())
 	w.refuses("identity_providers: {name: ci, "+provider+"}\nkube_clusters: {name: k, default_id: none, "+provider+"}",
-		pruning(), codes.InvalidArgument, "kube cluster k has the same issuer")
+		pruning(), codes.InvalidArgument, "Kubernetes cluster k has the same issuer")
 	// The faults of all steps come together, also those that only the store finds.
 	w.refuses(`entries:
 - {spiffe_id: '@/a', selectors: nonsense}
 - {spiffe_id: '@/a', selectors: k8s:ns:a, x509_ttl: 99h}
 - {spiffe_id: '@/a', selectors: k8s:ns:a}
 identity_providers: [{name: a, `+provider+`}, {name: b, `+provider+`}]`,
-		pruning(), codes.InvalidArgument, "f:2:3: ", "f:4:3: f:3:3 has the same entry", "f:3:3: x509_ttl",
+		pruning(), codes.InvalidArgument, "f:2:3: ", "f:4:3: f:3:3 defines the same entry", "f:3:3: x509_ttl",
 		"provider a has the same issuer")
 	// An entry gets no warning about a provider that the same files add.
 	o := pruning()
@@ -316,8 +316,8 @@ func TestApplyChecksACMEAccountsAgainstPowers(t *testing.T) {
 	const entry = "entries: {spiffe_id: '@/boss', selectors: [k8s:cluster:main, k8s:ns:boss], %s}\n"
 	const account = "acme_accounts: {name: mine, spiffe_id: '@/boss', dns_names: a.example.org}\n"
 	admin, below := fmt.Sprintf(entry, "admin_role: security"), fmt.Sprintf(entry, "downstream: true")
-	w.refuses(admin+account, pruning(), codes.InvalidArgument, "no ACME account gives such an ID")
-	w.refuses(below+account, pruning(), codes.InvalidArgument, "no ACME account gives such an ID")
+	w.refuses(admin+account, pruning(), codes.InvalidArgument, "ACME account cannot use the ID")
+	w.refuses(below+account, pruning(), codes.InvalidArgument, "ACME account cannot use the ID")
 	w.apply(admin, pruning())
 	w.wantChanges("delete create", account, pruning())
 }
@@ -327,7 +327,7 @@ func TestWarningsKnowACMEAccounts(t *testing.T) {
 	warns := func() bool {
 		res, err := w.send("intentions: {from: '@/old', to: '@/old/a', action: deny}", &applyOptions{}, true)
 		w.state.Must(err)
-		return strings.Contains(strings.Join(res.Changes[0].Warnings, " "), "which no entry gives")
+		return strings.Contains(strings.Join(res.Changes[0].Warnings, " "), "which no entry issues")
 	}
 	w.apply("entries: {spiffe_id: '@/old/a', selectors: k8s:ns:a}", &applyOptions{})
 	if !warns() {
@@ -347,7 +347,7 @@ func TestApplyOwners(t *testing.T) {
 	byResource := entry("k8s", ", managed_by: workloadidentity/main/x")
 	w.apply(entry("hand", "")+entry("team", ", managed_by: team")+byResource, &applyOptions{})
 	git := &applyOptions{Owner: "git", Prune: true}
-	w.refuses(entry("team", "")+entry("k8s", ""), git, codes.InvalidArgument, "belongs to team", "change that resource")
+	w.refuses(entry("team", "")+entry("k8s", ""), git, codes.InvalidArgument, "belongs to team", "Change that resource")
 	w.refuses(entry("team", ", hint: x"), &applyOptions{}, codes.InvalidArgument, "belongs to team")
 	w.refuses(entry("a", ", managed_by: team"), git, codes.InvalidArgument, "--owner is git")
 	w.refuses(entry("a", ""), &applyOptions{Owner: "workloadidentity/main/x", Prune: true}, codes.InvalidArgument)

@@ -65,7 +65,7 @@ func TestSaveBackup(t *testing.T) {
 func TestSaveBackupWithout(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, err := receive(t, w.admin(t))
-	servertest.WantCode(t, err, codes.FailedPrecondition, "makes no backups")
+	servertest.WantCode(t, err, codes.FailedPrecondition, "backups are not available")
 }
 
 // endless is a member whose backups have no end, and which tells how each ended.
@@ -103,7 +103,7 @@ func TestSaveBackupIsBounded(t *testing.T) {
 		}
 	}
 	_, err := receive(t, c)
-	servertest.WantCode(t, err, codes.ResourceExhausted, "wait for one to end")
+	servertest.WantCode(t, err, codes.ResourceExhausted, "Wait for one to finish")
 	cancel()
 	for range export.MaxBackups {
 		if err := <-ended; err == nil || errors.Is(err, export.ErrStalled) {

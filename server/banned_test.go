@@ -226,5 +226,5 @@ func TestAgentsByReplacedKeys(t *testing.T) {
 	// Admitting the node by the new keys does not revive an old SVID.
 	w.ahead.Store(int64(time.Minute))
 	attested(node.KindKube, -time.Minute)
-	servertest.WantCode(t, renew(cert), codes.Unauthenticated, "attest anew")
+	servertest.WantCode(t, renew(cert), codes.Unauthenticated, "must attest again")
 }

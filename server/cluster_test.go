@@ -226,7 +226,7 @@ func TestRemoveMember(t *testing.T) {
 		t.Errorf("it did %v", did)
 	}
 	_, err = a.RemoveMember(ctx, &adminv1.NameRequest{Name: "m1"})
-	servertest.WantCode(t, err, codes.FailedPrecondition, "last member with a vote")
+	servertest.WantCode(t, err, codes.FailedPrecondition, "last voting member")
 }
 
 // TestLeave: a leaving member hands over and is removed. The leader updates the member list and records that its ledger
@@ -278,7 +278,7 @@ func TestTransferLeader(t *testing.T) {
 	}
 	c.set(func() { c.all = c.all[:1] })
 	_, err := a.TransferLeader(ctx, &adminv1.NameRequest{})
-	servertest.WantCode(t, err, codes.FailedPrecondition, "no other member")
+	servertest.WantCode(t, err, codes.FailedPrecondition, "no other voting member")
 }
 
 // TestCareOfMembers: the member list follows members that move, join and leave.
@@ -347,7 +347,7 @@ func TestRemovedMemberDoesNotIssue(t *testing.T) {
 	close(removed)
 	if err := w.srv.Ready(); !errors.Is(err, identity.ErrUnavailable) ||
 		!strings.Contains(err.Error(), "removed from the cluster") ||
-		!strings.Contains(err.Error(), "empty data_dir and join") {
+		!strings.Contains(err.Error(), "empty its data_dir and use a new join token") {
 		t.Error(err)
 	}
 	s, err := w.admin(t).Status(servertest.Context(t), &adminv1.Empty{})
@@ -391,10 +391,10 @@ func TestJoinOrder(t *testing.T) {
 	for _, level := range []uint32{0, 1} { // a missing level is 0
 		_, err = c.Join(ctx, req("m2", level))
 		servertest.WantCode(t, err, codes.FailedPrecondition, fmt.Sprint("level ", store.Level), `version "v0.1"`,
-			"knows level 1", "the members run (test)")
+			"only supports level 1", "the other members run (test)")
 	}
 	_, err = c.Join(ctx, req("m1", store.Level))
-	servertest.WantCode(t, err, codes.AlreadyExists, "choose another name")
+	servertest.WantCode(t, err, codes.AlreadyExists, "Choose another name")
 	mu.Lock()
 	fail, did = nil, nil
 	mu.Unlock()

@@ -200,7 +200,7 @@ func TestApplyRefusesAnUnknownWarning(t *testing.T) {
 	records := []manifest.Record{{Value: rule, Place: "f:1:1", Accept: []string{"of-a-later-release"}}}
 	res, err := manifest.Apply(t.Context(), w.conn, records, pruning(), false)
 	servertest.WantCode(t, err, codes.InvalidArgument)
-	if !strings.Contains(res.Faults[0], "f:1:1: this member knows no") {
+	if !strings.Contains(res.Faults[0], "f:1:1: unknown warning name") {
 		t.Errorf("%q", res.Faults)
 	}
 }

@@ -119,7 +119,7 @@ func TestDirectoryIsForTheAgentsOfAKubeCluster(t *testing.T) {
 	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, nil))), codes.Unauthenticated)
 	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, w.certificate(t, "/web")))), codes.PermissionDenied)
 	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, onHost))), codes.PermissionDenied,
-		"without a Kubernetes node")
+		"not attested as a Kubernetes node")
 	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, onNode))), codes.FailedPrecondition, "no kubeconfig")
 }
 
@@ -151,7 +151,7 @@ func TestWhatAnAgentSaysReachesTheOperator(t *testing.T) {
 	list, err := adminv1.NewMeshClient(dialWith(t, w.socket, insecure.NewCredentials())).
 		ListMesh(servertest.Context(t), &adminv1.ListMeshRequest{Outdated: true})
 	w.state.Must(err)
-	if resp, err := list.Recv(); err != nil || !strings.Contains(fmt.Sprint(resp), "upgrade the agent") {
+	if resp, err := list.Recv(); err != nil || !strings.Contains(fmt.Sprint(resp), "Upgrade the agent") {
 		t.Errorf("ListMesh = %v, %v; want web-0 as outdated", resp, err)
 	}
 	report := &checkup.Report{}

@@ -188,7 +188,7 @@ func TestSVIDsFromBeforeGetNoAuthority(t *testing.T) {
 	_, pub := servertest.NewKey(t)
 	_, err := downstreamv1.NewDownstreamClient(w.dial(t, early)).
 		Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
-	servertest.WantCode(t, err, codes.PermissionDenied, "get a new one")
+	servertest.WantCode(t, err, codes.PermissionDenied, "Get a new SVID")
 }
 
 // Without digests, the time tells that an SVID is from before its ID became downstream.
@@ -209,8 +209,8 @@ func TestSVIDsFromBeforeGetNoAuthorityAtLevel4(t *testing.T) {
 	w.ahead.Store(int64(2 * time.Minute)) // first, or the stream may see a power that has yet to begin
 	since(time.Now().Add(time.Minute))
 	_, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
-	servertest.WantCode(t, err, codes.PermissionDenied, "get a new one")
-	servertest.WantCode(t, b.end(), codes.PermissionDenied, "get a new one")
+	servertest.WantCode(t, err, codes.PermissionDenied, "Get a new SVID")
+	servertest.WantCode(t, b.end(), codes.PermissionDenied, "Get a new SVID")
 	w.ahead.Store(0)
 	// An entry that has the power for longer still counts.
 	older := w.downstreamEntry(t, "/below", func(e *adminv1.Entry) {
@@ -238,9 +238,9 @@ func TestNoPowerByAChangeWhileUpgrading(t *testing.T) {
 	plain.Downstream = true
 	for _, e := range []*adminv1.Entry{ending, plain} {
 		_, err := admin.UpdateEntry(ctx, e)
-		servertest.WantCode(t, err, codes.FailedPrecondition, "create it anew")
+		servertest.WantCode(t, err, codes.FailedPrecondition, "delete the entry and create a new one")
 		_, err = adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).UpdateEntry(ctx, e)
-		servertest.WantCode(t, err, codes.FailedPrecondition, "create it anew")
+		servertest.WantCode(t, err, codes.FailedPrecondition, "delete the entry and create a new one")
 	}
 	below.Hint = "goes on"
 	if _, err := admin.UpdateEntry(ctx, below); err != nil {

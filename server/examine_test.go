@@ -132,36 +132,37 @@ func TestExamine(t *testing.T) {
 		"one is down": {
 			threeSay(func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Reachable, h.Problem = false, "no route" }),
 			[]string{
-				"error members member m3: it cannot be reached: no route",
-				"warning members cluster: no further member may fail",
+				"error members member m3: the member cannot be reached: no route",
+				"warning members cluster: if one more member fails",
 			},
 		},
 		"no leader": {
 			[]peers.MemberHealth{
 				memberSays("m1", func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Leader = false }),
 				memberSays("m2", nil), memberSays("m3", nil),
-			}, []string{"error members cluster: no member leads"},
+			}, []string{"error members cluster: the cluster has no leader"},
 		},
 		"one alone": {
-			[]peers.MemberHealth{memberSays("m1", nil)}, []string{"notice members cluster: there is one member"},
+			[]peers.MemberHealth{memberSays("m1", nil)},
+			[]string{"notice members cluster: the cluster has only one voting member"},
 		},
 		"two": {
 			[]peers.MemberHealth{memberSays("m1", nil), memberSays("m2", nil)},
-			[]string{"notice members cluster: 2 members tolerate"},
+			[]string{"notice members cluster: the cluster has an even number of voters, and 2 members tolerate"},
 		},
 		"does not issue": {
 			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
 				i.Issuing, i.NotIssuingBecause = false, "its disk"
-			}), []string{"error members member m3: it does not issue: its disk"},
+			}), []string{"error members member m3: the member is not issuing SVIDs: its disk"},
 		},
 		"behind": {threeSay(func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Applied, h.Commit = 1, 1 }), nil},
 		"clock ahead": {
 			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Now().Add(4 * time.Second) }),
-			[]string{"warning clock member m3: its clock is"},
+			[]string{"warning clock member m3: this member's clock is"},
 		},
 		"clock far behind": {
 			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Now().Add(-time.Minute) }),
-			[]string{"error clock member m3: its clock is 1m0"},
+			[]string{"error clock member m3: this member's clock is 1m0"},
 		},
 		"tells no time": {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Time{} }), nil},
 		"mixed versions": {
@@ -170,22 +171,22 @@ func TestExamine(t *testing.T) {
 		},
 		"disk": {
 			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.DiskFree = 5 << 30 }),
-			[]string{"warning disk member m3: its disk has 5% free"},
+			[]string{"warning disk member m3: the member's disk has only 5% free"},
 		},
 		"key beside data": {
 			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.KEK = "file:/var/lib/countersign/kek" }),
-			[]string{"notice kek member m3: its key-encryption key is a file"},
+			[]string{"notice kek member m3: the member's key-encryption key is a local file"},
 		},
 		"old backup": {
 			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupAt = time.Now().Add(-3 * time.Hour) }),
-			[]string{"error backups member m3: its newest backup is 3h0m"},
+			[]string{"error backups member m3: the member's newest backup is 3 hours old"},
 		},
 		"no backup, started": {
 			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupAt = time.Time{} }), nil,
 		},
 		"no backup": {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
 			i.BackupAt, i.StartedAt = time.Time{}, time.Now().Add(-9*time.Hour)
-		}), []string{"error backups member m3: it has made no backup"}},
+		}), []string{"error backups member m3: the member has made no backup"}},
 		"other admins": {
 			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Admins = strings.Repeat("ab", 16) }),
 			[]string{"warning admins member m3: admin.ids"},
@@ -205,12 +206,12 @@ func TestExamine(t *testing.T) {
 	none := func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupEvery = 0 }
 	x.health = []peers.MemberHealth{memberSays("m1", none), memberSays("m2", none), memberSays("m3", none)}
 	if got := x.examine(t); len(got) != 1 ||
-		!strings.HasPrefix(got[0], "notice backups cluster: no member makes backups") {
+		!strings.HasPrefix(got[0], "notice backups cluster: no member has scheduled backups") {
 		t.Errorf("found %q", got)
 	}
 	x.health, x.err = nil, fmt.Errorf("%w: nobody answers", identity.ErrUnavailable)
 	if got := x.examine(t); len(got) != 1 ||
-		!strings.HasPrefix(got[0], "error members cluster: the members cannot be asked") {
+		!strings.HasPrefix(got[0], "error members cluster: cannot get the status of the members") {
 		t.Errorf("found %q", got)
 	}
 }
@@ -286,7 +287,8 @@ func TestExamineAgents(t *testing.T) {
 	}
 	defer x.srv.push.RemoveSession(s)
 	if got := x.examine(t); len(got) != 1 ||
-		!strings.HasPrefix(got[0], "warning agents agent "+a.ID+": it has acknowledged bundle 0") {
+		!strings.HasPrefix(got[0], "warning agents agent "+a.ID+
+			": the current trust bundle has not been acknowledged (has sequence 0,") {
 		t.Errorf("found %q", got)
 	}
 }
@@ -299,7 +301,7 @@ func TestExamineTellsNotTooMuch(t *testing.T) {
 			func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.DiskFree = 1 << 30 }))
 	}
 	got := x.examine(t)
-	if len(got) != checkup.MaxFindings+1 || !strings.Contains(got[len(got)-1], "20 more of the same") {
+	if len(got) != checkup.MaxFindings+1 || !strings.Contains(got[len(got)-1], "20 similar findings") {
 		t.Errorf("found %d: %q", len(got), got)
 	}
 }
@@ -320,7 +322,7 @@ func TestExamineAbsentAgents(t *testing.T) {
 	x.health = threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Time{} })
 	absent := func() (n int) {
 		for _, f := range x.examine(t) {
-			if strings.Contains(f, "connected to no member") {
+			if strings.Contains(f, "connected to any member") {
 				n++
 				if !strings.HasPrefix(f, "warning agents agent "+gone.ID) {
 					t.Errorf("found %q", f)
@@ -385,7 +387,8 @@ func TestExamineRoots(t *testing.T) {
 		w.state.Commit("put_foreign", now, identity.Foreign{Source: identity.SourceUpstream, X509: roots})
 	}
 	publish(old, fresh, gone)
-	expect("below an upstream", `warning trust bundle: the root ends at`, `warning trust bundle: the root ended at`)
+	expect("below an upstream",
+		`warning trust bundle: the root expires at`, `warning trust bundle: the root expired at`)
 	publish(fresh)
 	expect("a root that lasts")
 
@@ -395,9 +398,12 @@ func TestExamineRoots(t *testing.T) {
 	}{
 		{[][]byte{fresh}, nil},
 		{[][]byte{old, fresh}, nil}, // it rotates
-		{[][]byte{gone, fresh}, []string{"notice trust domain other.org: 1 of its roots have ended"}},
-		{[][]byte{gone, old}, []string{`warning trust domain other.org: its last root ends at`}},
-		{[][]byte{gone}, []string{`error trust domain other.org: its last root ended at`}},
+		{
+			[][]byte{gone, fresh},
+			[]string{"notice trust domain other.org: the trust domain's bundle has 1 expired root"},
+		},
+		{[][]byte{gone, old}, []string{`warning trust domain other.org: the trust domain's last root expires at`}},
+		{[][]byte{gone}, []string{`error trust domain other.org: the trust domain's last root expired at`}},
 	} {
 		f.keep(identity.Federation{TrustDomain: "other.org", Bundle: &identity.FederatedBundle{X509: row.roots}})
 		expect("a partner", row.want...)
@@ -420,7 +426,7 @@ func TestExaminePartners(t *testing.T) {
 	}
 	f.keep(identity.Federation{TrustDomain: "other.org"})
 	if got := examine(); len(got) != 1 ||
-		!strings.HasPrefix(got[0], "error trust domain other.org: there is no bundle") {
+		!strings.HasPrefix(got[0], "error trust domain other.org: this cluster has no bundle") {
 		t.Errorf("without a bundle: %q", got)
 	}
 	f.keep(identity.Federation{
@@ -434,15 +440,15 @@ func TestExaminePartners(t *testing.T) {
 		{identity.FederationStatus{LastSuccess: time.Now()}, ""},
 		{
 			identity.FederationStatus{Failures: 1, LastError: "no route"},
-			"notice trust domain other.org: its bundle endpoint cannot be read, 1 times",
+			"notice trust domain other.org: cannot read the bundle endpoint (1 failure,",
 		},
 		{
 			identity.FederationStatus{Failures: 7, LastError: "no route", LastSuccess: time.Now().Add(-time.Hour)},
-			"warning trust domain other.org: its bundle endpoint cannot be read, 7 times in a row (it was read last at",
+			"warning trust domain other.org: cannot read the bundle endpoint (7 failures in a row, last read at",
 		},
 		{
 			identity.FederationStatus{Warning: "its sequence went back"},
-			"warning trust domain other.org: its published bundle has a problem",
+			"warning trust domain other.org: the trust domain's published bundle has a problem",
 		},
 	} {
 		f.mu.Lock()

@@ -42,10 +42,10 @@ func TestLabelsAreTheAPIServersWord(t *testing.T) {
 		"k8s:pod-owner:Deployment:web",
 	} {
 		wantError(t, w.issueOne(t, conn, &workloadv1.Evidence{Token: token, Selectors: []string{claim}}),
-			codes.PermissionDenied, "only proven")
+			codes.PermissionDenied, "cannot assert")
 		wantError(t, w.issueOne(t, conn, &workloadv1.Evidence{
 			Selectors: []string{claim, "k8s:cluster:" + cluster, "k8s:ns:prod"},
-		}), codes.PermissionDenied, "only proven")
+		}), codes.PermissionDenied, "cannot assert")
 	}
 	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token}); r.Error != nil ||
 		r.Svids[0].SpiffeId != "spiffe://example.org/ns/prod/sa/web" {
@@ -94,7 +94,7 @@ func TestUndecidable(t *testing.T) {
 	_, err = workloadv1.NewWorkloadClient(guests).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{
 		Requests: []*workloadv1.X509Request{{Evidence: &workloadv1.Evidence{Token: prod}, PublicKey: pub}},
 	})
-	servertest.WantCode(t, err, codes.Unavailable, "labels or owners")
+	servertest.WantCode(t, err, codes.Unavailable, "labels and owners")
 	if strings.Contains(err.Error(), "10.0.0.1") {
 		t.Errorf("a stranger was told %v", err)
 	}

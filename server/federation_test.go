@@ -186,7 +186,7 @@ func TestFederationAdmin(t *testing.T) {
 	list, err := c.ListFederations(ctx, &adminv1.Empty{})
 	if err != nil || len(list.Federations) != 1 ||
 		list.Federations[0].Bundle != nil || list.Federations[0].Status != nil ||
-		!strings.Contains(list.Federations[0].StatusUnknownBecause, "not fetched it yet") {
+		!strings.Contains(list.Federations[0].StatusUnknownBecause, "not fetched the bundle yet") {
 		t.Errorf("%v, %v", list, err)
 	}
 	// An update keeps the bundle, and is refused if somebody was faster.
@@ -273,23 +273,23 @@ func TestFederationAdminRefuses(t *testing.T) {
 			r.EndpointId = "spiffe://other.org/x"
 		}, codes.InvalidArgument, "endpoint ID"},
 		"no bundle to know it by": {
-			func(r *adminv1.PutFederationRequest) { r.Bundle = nil }, codes.InvalidArgument, "pin it",
+			func(r *adminv1.PutFederationRequest) { r.Bundle = nil }, codes.InvalidArgument, "--bundle-file",
 		},
 		"an empty one": {func(r *adminv1.PutFederationRequest) {
 			r.Bundle = &workloadv1.Bundle{TrustDomain: "partner.org"}
 		}, codes.InvalidArgument, "X.509 authority"},
 		"another trust domain's": {func(r *adminv1.PutFederationRequest) {
 			r.Bundle.TrustDomain = "other.org"
-		}, codes.InvalidArgument, "never mixed"},
+		}, codes.InvalidArgument, `belongs to trust domain "other.org"`},
 		"our own root": {func(r *adminv1.PutFederationRequest) {
 			r.Bundle.X509Authorities = own.X509
-		}, codes.FailedPrecondition, `one of "example.org"`},
+		}, codes.FailedPrecondition, `also belongs to "example.org"`},
 		"a third trust domain's root": {func(r *adminv1.PutFederationRequest) {
 			r.Bundle.X509Authorities = third.X509
-		}, codes.FailedPrecondition, `one of "third.org"`},
+		}, codes.FailedPrecondition, `also belongs to "third.org"`},
 		"a third one's JWT key": {func(r *adminv1.PutFederationRequest) {
 			r.Bundle.JwtAuthorities[0].PublicKey = third.JWT["k"]
-		}, codes.FailedPrecondition, `one of "third.org"`},
+		}, codes.FailedPrecondition, `also belongs to "third.org"`},
 		"a revision": {func(r *adminv1.PutFederationRequest) { r.Revision = 7 }, codes.InvalidArgument, "update"},
 	} {
 		r := putRequest(t, "partner.org")
@@ -325,7 +325,7 @@ func TestFederationOff(t *testing.T) {
 		t.Errorf("a new key must wait %v", d)
 	}
 	_, err := c.ListFederations(ctx, &adminv1.Empty{})
-	servertest.WantCode(t, err, codes.Unavailable, "no federation")
+	servertest.WantCode(t, err, codes.Unavailable, "federation is not enabled")
 	_, err = c.DescribeEndpoint(ctx, &adminv1.DescribeEndpointRequest{})
 	servertest.WantCode(t, err, codes.FailedPrecondition, "public.listen")
 }
@@ -360,12 +360,12 @@ func TestTakeFederated(t *testing.T) {
 		says string
 	}{
 		"back":        {foreignBundle(t, "partner.org", 4), "went back from sequence 5 to 4"},
-		"put back":    {foreignBundle(t, "partner.org", 4), "it was put back to a snapshot"},
+		"put back":    {foreignBundle(t, "partner.org", 4), "it was restored from a snapshot"},
 		"no sequence": {foreignBundle(t, "partner.org", 0), "went back from sequence 5 to 0"},
-		"our root":    {&identity.Bundle{Sequence: 9, X509: w.state.Bundle().X509}, `one of "example.org"`},
-		"our JWT key": {&identity.Bundle{Sequence: 9, JWT: w.state.Bundle().JWT}, `one of "example.org"`},
+		"our root":    {&identity.Bundle{Sequence: 9, X509: w.state.Bundle().X509}, `also belongs to "example.org"`},
+		"our JWT key": {&identity.Bundle{Sequence: 9, JWT: w.state.Bundle().JWT}, `also belongs to "example.org"`},
 		"ours under a new kid": {
-			&identity.Bundle{Sequence: 9, JWT: renamed(w.state.Bundle().JWT)}, `one of "example.org"`,
+			&identity.Bundle{Sequence: 9, JWT: renamed(w.state.Bundle().JWT)}, `also belongs to "example.org"`,
 		},
 	} {
 		next = x.b
@@ -678,7 +678,7 @@ func TestFederationFromAnotherMember(t *testing.T) {
 	}
 	_, err = memberv1.NewRefreshingClient(follows.dial(t, follows.certificate(t, "/countersign/member/m1"))).State(ctx,
 		&memberv1.RefreshStateRequest{})
-	servertest.WantCode(t, err, codes.Unavailable, "does not lead")
+	servertest.WantCode(t, err, codes.Unavailable, "is not the leader")
 	// If the leader does not answer, the listing says so and shows the rest.
 	leaderDown.Store(true)
 	list, err = c.ListFederations(ctx, &adminv1.Empty{})

@@ -124,7 +124,7 @@ func TestJoinByPod(t *testing.T) {
 	both := req("good for sts-1", "sts-1")
 	both.Secret = "x"
 	_, err = c.Join(ctx, both)
-	servertest.WantCode(t, err, codes.InvalidArgument, "give one")
+	servertest.WantCode(t, err, codes.InvalidArgument, "Send only one")
 	old := req("good for sts-1", "sts-1")
 	old.Level = 1
 	_, err = c.Join(ctx, old)
@@ -165,7 +165,7 @@ func TestJoinByPod(t *testing.T) {
 	servertest.WantCode(t, err, codes.AlreadyExists)
 	w.promoted.Store(true)
 	_, err = c.Join(ctx, req("good for sts-1", "sts-1"))
-	servertest.WantCode(t, err, codes.AlreadyExists, "countersign cluster remove sts-1", "volume is blank")
+	servertest.WantCode(t, err, codes.AlreadyExists, "countersign cluster remove sts-1", "volume is empty")
 	if len(w.added) != 0 {
 		t.Error("a member that votes was admitted again")
 	}

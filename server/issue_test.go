@@ -212,11 +212,11 @@ func TestIssuanceRefuses(t *testing.T) {
 		{"no evidence at all", onNode1, nil, codes.InvalidArgument, nil},
 		{
 			"an asserted namespace", noNode, &workloadv1.Evidence{Selectors: []string{"k8s:ns:prod"}},
-			codes.PermissionDenied, []string{"asserted"},
+			codes.PermissionDenied, []string{"cannot assert"},
 		},
 		{
 			"an asserted agent", noNode, &workloadv1.Evidence{Selectors: []string{"agent:kind:kube", "unix:uid:1"}},
-			codes.PermissionDenied, []string{"asserted"},
+			codes.PermissionDenied, []string{"cannot assert"},
 		},
 		{
 			"an unknown selector", noNode, &workloadv1.Evidence{Selectors: []string{"unix:uidd:1"}},
@@ -312,7 +312,7 @@ func TestBatchBounds(t *testing.T) {
 	servertest.WantCode(t, err, codes.InvalidArgument)
 	_, err = c.IssueX509(servertest.Context(t),
 		&workloadv1.IssueX509Request{Requests: make([]*workloadv1.X509Request, 51)})
-	servertest.WantCode(t, err, codes.InvalidArgument, "at the most 50")
+	servertest.WantCode(t, err, codes.InvalidArgument, "the limit is 50")
 }
 
 func TestBatchOfFifty(t *testing.T) {
@@ -465,9 +465,9 @@ func TestStrangersTakeTurns(t *testing.T) {
 			&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}})
 		return err
 	}
-	servertest.WantCode(t, ask(), codes.Unavailable, "too many tokens")
+	servertest.WantCode(t, ask(), codes.Unavailable, "busy verifying the tokens")
 	_, err := attest(t, w.dial(t, nil), byKube(w.podToken(t, pod{ns: "countersign", sa: "agent"}), cluster, pub))
-	servertest.WantCode(t, err, codes.Unavailable, "too many tokens")
+	servertest.WantCode(t, err, codes.Unavailable, "busy verifying the tokens")
 	if r := w.issueOne(t, w.dial(t, cert), ev); r.Error != nil {
 		t.Errorf("an agent had to wait: %v", r.Error)
 	}

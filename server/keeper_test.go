@@ -49,7 +49,7 @@ func TestKeeper(t *testing.T) {
 		k.changed()
 		is(2, 1, "no space left on device")
 		time.Sleep(3*keepAgain + time.Second)
-		is(5, 1, "check the disk of data_dir")
+		is(5, 1, "Check the disk of data_dir")
 		full.Store(false)
 		time.Sleep(keepAgain)
 		is(6, 2, "")

@@ -29,7 +29,8 @@ func TestKubeStates(t *testing.T) {
 		t.Helper()
 		got := x.examine(t)
 		i := slices.IndexFunc(got, func(s string) bool {
-			return strings.HasPrefix(s, "notice kube-clusters kube cluster c1: the members do not watch its pods")
+			return strings.HasPrefix(s,
+				"notice kube-clusters kube cluster c1: the members do not watch this cluster's pods")
 		})
 		if i < 0 {
 			t.Fatalf("check does not say what a terminating pod loses without a kubeconfig: %q", got)
@@ -47,7 +48,7 @@ func TestKubeStates(t *testing.T) {
 	})
 	const why = "m3: reading kubeconfig: it is not there"
 	if got := troubles(); len(got) != 1 ||
-		got[0] != "warning kube-clusters kube cluster c1: its pods get nothing new from "+why ||
+		got[0] != "warning kube-clusters kube cluster c1: the cluster's pods get no new SVIDs from "+why ||
 		!slices.Equal(list().Problems, []string{why}) {
 		t.Errorf("where one cannot: %q, %v", got, list())
 	}
@@ -65,7 +66,7 @@ func TestKubeStates(t *testing.T) {
 	}
 	x.health = threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Sidecars = true })
 	if got := troubles(); len(got) != 1 ||
-		!strings.HasPrefix(got[0], "notice kube-clusters pods with a sidecar: they use no node agent") {
+		!strings.HasPrefix(got[0], "notice kube-clusters pods with a sidecar: these pods use no node agent") {
 		t.Errorf("where another member serves a sidecar: %q", got)
 	}
 
@@ -79,12 +80,13 @@ func TestKubeStates(t *testing.T) {
 	x.health = []peers.MemberHealth{memberSays("m1", nil)}
 	servertest.Eventually(t, "check names the kubeconfig that is not there", func() bool {
 		return slices.ContainsFunc(x.examine(t), func(s string) bool {
-			return strings.HasPrefix(s, "error kube-clusters kube cluster far: its pods get nothing new from m1: ") &&
+			return strings.HasPrefix(s,
+				"error kube-clusters kube cluster far: the cluster's pods get no new SVIDs from m1: ") &&
 				strings.Contains(s, "/nowhere/far")
 		})
 	})
 	if said := strings.Join(x.srv.Degraded(), "\n"); !strings.Contains(said,
-		"kube cluster far: this member gives its pods nothing new") {
+		"this member cannot issue new SVIDs to pods in Kubernetes cluster far") {
 		t.Errorf("status does not say so: %q", said)
 	}
 }
@@ -153,7 +155,8 @@ func TestFurtherKubeClusterWarnsOfEntriesForAnyCluster(t *testing.T) {
 	if got := add("east", false); got != "" {
 		t.Errorf("the first cluster warns of %q, want nothing", got)
 	}
-	if got, want := add("west", false), "the pods of west: 1, such as "+shared; !strings.Contains(got, want) {
+	want := "the pods of west can also match 1 entry without a cluster selector, such as " + shared
+	if got := add("west", false); !strings.Contains(got, want) {
 		t.Errorf("the second cluster warns of %q, want %q", got, want)
 	}
 	if got := add("west", true); got != "" {

@@ -141,15 +141,15 @@ func TestAttestByLastingKey(t *testing.T) {
 		t.Errorf("the token was spent: %v", err)
 	}
 	_, err = comeBack(t, conn, other, byID(svid.SpiffeId, public)) // the key is public, its proof is not
-	servertest.WantCode(t, err, codes.Unauthenticated, "the signature is not by this key")
+	servertest.WantCode(t, err, codes.Unauthenticated, "the signature on the challenge cannot be verified")
 	_, err = comeBack(t, conn, key, byID(svid.SpiffeId, []byte("garbage")))
-	servertest.WantCode(t, err, codes.InvalidArgument, "lasting key")
+	servertest.WantCode(t, err, codes.InvalidArgument, "persistent key")
 	_, err = comeBack(t, conn, key, byID("", public))
 	servertest.WantCode(t, err, codes.InvalidArgument)
 	_, err = comeBack(t, conn, key, &nodev1.AttestRequest_Lasting{
 		Key: public, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: "short"},
 	})
-	servertest.WantCode(t, err, codes.InvalidArgument, "join secret")
+	servertest.WantCode(t, err, codes.InvalidArgument, "join token's secret")
 	w.wantNoSecrets(t, err, secret, none, unspent)
 	if n := w.srv.Stats().Attestations[node.EvidenceLasting]; n.Accepted != 2 || n.Refused != 11 {
 		t.Errorf("counted: %+v", n)
@@ -244,7 +244,7 @@ func TestRenewRecordsLastingKey(t *testing.T) {
 	}
 	got := renew(otherPublic)
 	for _, word := range []string{
-		"another lasting key", "countersign token create --agent --kube-node c1/node-1",
+		"different persistent key", "countersign token create --agent --kube-node c1/node-1",
 		"countersign agent evict " + a.ID,
 	} {
 		if got.KeyOnRecord || !strings.Contains(got.KeyRefused, word) {
@@ -259,7 +259,7 @@ func TestRenewRecordsLastingKey(t *testing.T) {
 	}
 	_, pub := servertest.NewKey(t)
 	_, err = client.Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub, LastingKey: []byte("garbage")})
-	servertest.WantCode(t, err, codes.InvalidArgument, "lasting key")
+	servertest.WantCode(t, err, codes.InvalidArgument, "persistent key")
 }
 
 // TestNoLastingKeyForOthers: the thief of an SVID cannot register a lasting key for an agent that needs none.

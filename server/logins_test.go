@@ -50,7 +50,7 @@ func TestJobTokenIsNoLogin(t *testing.T) {
 	w.state.Must(w.addCompany(func(p *adminv1.Provider) { p.Audience = "console" }))
 	with, without := claims{"aud": "console"}, claims{"aud": "console", "nonce": nil}
 	w.wantLogin(without, "operator")
-	w.wantRefusal(claims{"aud": "console", "nonce": nil, "pipeline_id": "9"}, codes.Unauthenticated, "a job's")
+	w.wantRefusal(claims{"aud": "console", "nonce": nil, "pipeline_id": "9"}, codes.Unauthenticated, "a CI job's")
 
 	jobs, err := w.add(func(p *adminv1.Provider) { p.Issuer, p.CaPem = w.company.URL, w.company.CA })
 	if !strings.Contains(strings.Join(jobs.GetWarnings(), ""), "need a nonce") {
@@ -102,14 +102,14 @@ func TestGroupsFromUserInfo(t *testing.T) {
 		changes     claims
 		token, says string
 	}{
-		{nil, bobs, "at_hash"}, {claims{"at_hash": nil}, bobs, "somebody else"},
+		{nil, bobs, "at_hash"}, {claims{"at_hash": nil}, bobs, "different subject"},
 		{claims{"at_hash": nil}, "unknown", "invalid_token"},
 	} {
 		servertest.WantCode(t, servertest.ErrOf(w.present(c.changes, c.token)), codes.Unauthenticated, c.says)
 	}
 	for _, status := range []int{http.StatusTooManyRequests, http.StatusServiceUnavailable} {
 		w.company.FailUserInfo(status)
-		w.wantRefusal(nil, codes.Unavailable, "UserInfo", "try again later")
+		w.wantRefusal(nil, codes.Unavailable, "UserInfo", "Try again later")
 	}
 }
 

@@ -46,9 +46,9 @@ func TestNoPowerByAJoinToken(t *testing.T) {
 		} {
 			e.Selectors = by
 			_, err := admin.CreateEntry(ctx, e)
-			servertest.WantCode(t, err, codes.InvalidArgument, "so whoever")
+			servertest.WantCode(t, err, codes.InvalidArgument, "could match the entry")
 			_, err = adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).CreateEntry(ctx, e)
-			servertest.WantCode(t, err, codes.InvalidArgument, "so whoever")
+			servertest.WantCode(t, err, codes.InvalidArgument, "could match the entry")
 			if t.Failed() {
 				t.Fatalf("%s by %v", name, by)
 			}
@@ -193,14 +193,15 @@ func TestExamineFindsLooseEntries(t *testing.T) {
 	got := todo()
 	if len(got) != 2 ||
 		got["entry below"] !=
-			"countersign entry update below --add-selector agent:id:"+a.ID ||
-		got["entry pod"] != "countersign entry update pod --add-selector k8s:cluster:"+cluster {
+			"limit the entry to its agent: `countersign entry update below --add-selector agent:id:"+a.ID+"`" ||
+		got["entry pod"] != "limit the entry to its Kubernetes cluster: "+
+			"`countersign entry update pod --add-selector k8s:cluster:"+cluster+"`" {
 		t.Errorf("it says %q", got)
 	}
 	x.agent(t, "two", "")
 	if got := todo()["entry below"]; !strings.Contains(got,
-		"agent:id:NAME, with the agent that is meant ("+a.ID+", ") ||
-		!strings.HasSuffix(got, "NAME --id spiffe://example.org/site-b --downstream") {
+		"the intended agent ("+a.ID+", ") || !strings.Contains(got, "--add-selector agent:id:NAME`") ||
+		!strings.HasSuffix(got, "NAME --id spiffe://example.org/site-b --downstream`") {
 		t.Errorf("with two agents it says %q", got)
 	}
 }

@@ -154,7 +154,7 @@ func TestWhatAzureDoesNotSign(t *testing.T) {
 	w := newCloudWorld(t)
 	const own = "api://countersign"
 	for _, c := range []struct{ audience, warns string }{
-		{idptest.AzureAudience, "no Azure role"}, {own, "no agent can join"},
+		{idptest.AzureAudience, "no Azure role"}, {own, "agents cannot join"},
 	} {
 		var added *adminv1.Provider
 		w.register("azure", func(p *adminv1.Provider) { p.Audience, added = c.audience, p })
@@ -186,9 +186,9 @@ func TestInstanceTokensRefused(t *testing.T) {
 		code codes.Code
 		says string
 	}{
-		"another tenant": {azure(claims{"tid": "other"}), token, "does not accept"},
+		"another tenant": {azure(claims{"tid": "other"}), token, "not an allowed value"},
 		"another project": {w.process("gcp", claims{"google": claims{"compute_engine": claims{"project_number": 1}}}),
-			token, "does not accept"},
+			token, "not an allowed value"},
 		"another account": {edited(func(p *process) { p.token = idptest.New(t).Token(idptest.AWS("i-1")) }),
 			token, "issuer is unknown"},
 		"audience": {aws(claims{"aud": "other"}), token, "wrong audience"},
@@ -197,9 +197,11 @@ func TestInstanceTokensRefused(t *testing.T) {
 			p.token = base64.RawURLEncoding.EncodeToString([]byte(`{"alg":"none"}`)) + "." +
 				strings.Split(p.token, ".")[1] + "."
 		}), token, `algorithm "none"`},
-		"no token":      {edited(func(p *process) { p.token = "" }), codes.InvalidArgument, "0 bytes"},
-		"a pod's token": {edited(func(p *process) { p.token = w.podToken(t, pod{}) }), token, "no identity provider"},
-		"a CI job":      {edited(func(p *process) { p.token = w.ci.Token(idptest.AWS("i-1")) }), denied, "no agents"},
+		"no token": {edited(func(p *process) { p.token = "" }), codes.InvalidArgument, "0 bytes"},
+		"a pod's token": {edited(func(p *process) { p.token = w.podToken(t, pod{}) }), token,
+			"not from a registered identity provider"},
+		"a CI job": {edited(func(p *process) { p.token = w.ci.Token(idptest.AWS("i-1")) }), denied,
+			"not enabled for agent"},
 		"another cloud": {edited(func(p *process) { p.cloud = "gcp" }), denied, "preset is aws"},
 		"no key":        {edited(func(p *process) { p.public = nil }), codes.InvalidArgument, "key_file"},
 		"a foreign key": {edited(func(p *process) { _, p.public = lastingKey(t) }), token, "signature"},
@@ -213,7 +215,7 @@ func TestInstanceTokensRefused(t *testing.T) {
 		"slashes":        {aws(within(claims{arn: "arn:aws:ec2:r:123456789012:instance/i-1/../i-2"})), denied, arn},
 		"control":        {aws(claims{"sub": "arn:aws:iam::123456789012:role/a\nb"}), token, "control characters"},
 		"a foreign role": {aws(claims{"sub": "arn:aws:iam::2:role/web"}), denied, "instance's account"},
-		"a user":         {aws(claims{"sub": "arn:aws:iam::123456789012:user/web"}), denied, "of a role"},
+		"a user":         {aws(claims{"sub": "arn:aws:iam::123456789012:user/web"}), denied, "an IAM role"},
 		"a uniform scale set": {
 			azure(claims{"xms_mirid": idptest.AzureGroup + "Microsoft.Compute/virtualMachineScaleSets/a"}),
 			denied, "flexible",
@@ -254,7 +256,7 @@ func TestInstanceReplay(t *testing.T) {
 		"xms_az_rid": strings.ToUpper(idptest.AzureGroup) + "Microsoft.Compute/virtualMachines/WEB-1",
 	}))
 	for _, p := range []process{replay, otherIdentity} {
-		servertest.WantCode(t, w.refusal(p), codes.PermissionDenied, "another lasting key", "agent evict "+id)
+		servertest.WantCode(t, w.refusal(p), codes.PermissionDenied, "different persistent key", "agent evict "+id)
 	}
 	if got := w.audit.Find(audit.AttestNode, audit.Refused); len(got) != 2 || !slices.Contains(got[0].Subjects, id) {
 		t.Errorf("records %+v", got)
@@ -273,7 +275,7 @@ func TestInstanceReplay(t *testing.T) {
 	// An agent that has lost its key gets in after an eviction, which ends the old key.
 	w.state.Must(servertest.ErrOf(w.admin(t).EvictAgent(t.Context(), &adminv1.NameRequest{Name: id})))
 	w.state.Must(w.refusal(replay))
-	servertest.WantCode(t, w.refusal(agent), codes.PermissionDenied, "another lasting key")
+	servertest.WantCode(t, w.refusal(agent), codes.PermissionDenied, "different persistent key")
 	w.state.Must(w.state.BanAgent(t.Context(), id))
 	servertest.WantCode(t, w.refusal(replay), codes.PermissionDenied, "banned")
 }
@@ -382,7 +384,7 @@ func TestInstanceRestsOnProvider(t *testing.T) {
 			// The record has kept the key, so the change opens no race for the instance.
 			w.register("aws", nil)
 			other := w.process("aws", idptest.AWS("i-1"))
-			servertest.WantCode(t, w.refusal(other), codes.PermissionDenied, "lasting key")
+			servertest.WantCode(t, w.refusal(other), codes.PermissionDenied, "persistent key")
 			_, cert, err = w.join(agent)
 			w.state.Must(err)
 			w.state.Must(servertest.ErrOf(w.renew(cert, agent.public)))
@@ -444,10 +446,10 @@ func TestTokenLabels(t *testing.T) {
 	}
 
 	for says, bad := range map[string]*adminv1.CreateTokenRequest{
-		"agent's token only": {Purpose: "server", Labels: request.Labels},
-		"no value":           {Purpose: "agent", Labels: map[string]string{"role": ""}},
-		"label key":          {Purpose: "agent", Labels: map[string]string{"role:web": "x"}},
-		"such as web-1":      {Purpose: "agent", Name: "a\x1b[2J"},
+		"only an agent's join token": {Purpose: "server", Labels: request.Labels},
+		"no value":                   {Purpose: "agent", Labels: map[string]string{"role": ""}},
+		"label key":                  {Purpose: "agent", Labels: map[string]string{"role:web": "x"}},
+		"such as web-1":              {Purpose: "agent", Name: "a\x1b[2J"},
 	} {
 		servertest.WantCode(t, servertest.ErrOf(w.admin(t).CreateToken(ctx, bad)), codes.InvalidArgument, says)
 	}

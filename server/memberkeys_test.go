@@ -72,7 +72,7 @@ func TestMembersKnowEachOtherByKeys(t *testing.T) {
 		"another than was looked": {client: conf(a, keys), server: conf(b, keys), id: "c", says: "not the member"},
 		"another's key, client":   {client: conf(other, keys), server: conf(a, keys), id: "a", says: "certificate"},
 		"another's key, server": {
-			client: conf(a, keys), server: conf(other, keys), id: "b", says: "does not know its lasting key",
+			client: conf(a, keys), server: conf(other, keys), id: "b", says: "does not know the peer's persistent key",
 		},
 		"client not on record": {
 			client: conf(a, keys), server: conf(b, map[string][]byte{"b": keyB}), id: "b", says: "certificate",

@@ -107,7 +107,7 @@ func TestAttestByJoinToken(t *testing.T) {
 	_, err = attest(t, conn, byJoin("short", pub))
 	servertest.WantCode(t, err, codes.InvalidArgument)
 	_, err = attest(t, conn, &nodev1.AttestRequest_Begin{PublicKey: pub})
-	servertest.WantCode(t, err, codes.InvalidArgument, "no evidence")
+	servertest.WantCode(t, err, codes.InvalidArgument, "no attestation evidence")
 	w.wantNoSecrets(t, err, late.Secret, forServers.Secret, none)
 }
 
@@ -212,7 +212,7 @@ func TestAgentsOfADroppedAccount(t *testing.T) {
 	}
 	other.settle()
 	w.registerCluster(t)
-	servertest.WantCode(t, renew(conn), codes.Unauthenticated, "attest anew") // its earlier SVID stays ended
+	servertest.WantCode(t, renew(conn), codes.Unauthenticated, "must attest again") // its earlier SVID stays ended
 	if _, err := attest(t, w.dial(t, nil), byKube(token, cluster, pub)); err != nil {
 		t.Errorf("the account is on the list again: %v", err)
 	}

@@ -150,10 +150,10 @@ func TestLoginRefuses(t *testing.T) {
 		"an old token":          {"company", token(claims{"iat": ago(time.Hour)}), refused, "five minutes"},
 		"no time of issue":      {"company", token(claims{"iat": nil}), refused, "five minutes"},
 		"an expired token":      {"company", token(claims{"exp": ago(time.Hour)}), refused, "expired"},
-		"another issuer":        {"company", w.ci.IDToken(nil), refused, "another issuer"},
+		"another issuer":        {"company", w.ci.IDToken(nil), refused, "not the identity provider's issuer"},
 		"another issuer's key":  {"company", w.ci.IDToken(claims{"iss": w.company.URL}), refused, "key"},
-		"a pod's token":         {"company", w.podToken(t, pod{}), refused, "another issuer"},
-		"a workloads' provider": {"ci", w.ci.IDToken(nil), refused, "cannot log in"},
+		"a pod's token":         {"company", w.podToken(t, pod{}), refused, "not the identity provider's issuer"},
+		"a workloads' provider": {"ci", w.ci.IDToken(nil), refused, "configured for logins"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := w.logIn(c.provider, func(string) string { return c.token })
@@ -227,7 +227,7 @@ func TestPersonIsNoWorkload(t *testing.T) {
 		servertest.ErrOf(w.admin(t).CreateEntry(t.Context(),
 			&adminv1.Entry{Selectors: []string{"k8s:ns:a"}, SpiffeId: id.String()})),
 	} {
-		servertest.WantCode(t, err, codes.InvalidArgument, "the cluster's own")
+		servertest.WantCode(t, err, codes.InvalidArgument, "reserved for Countersign")
 	}
 	w.wantRole(w.dialAdmin(t, w.certificate(t, id.Path)), "")
 

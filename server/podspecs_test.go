@@ -69,12 +69,12 @@ func TestContainersOfOnePod(t *testing.T) {
 	wantError(t, w.issueOne(t, conn, in("0")), codes.Unavailable, "not listed")
 	wantError(t, w.issueOne(t, conn, in("X")), codes.InvalidArgument, "container ID")
 	wantError(t, w.issueOne(t, conn, &workloadv1.Evidence{Token: token, Selectors: []string{"k8s:container-name:a"}}),
-		codes.PermissionDenied, "only proven")
+		codes.PermissionDenied, "cannot assert")
 	// Every container may have the pod's token, so the token alone must not be enough to name a container.
 	_, pub := servertest.NewKey(t)
 	_, err := workloadv1.NewWorkloadClient(w.dial(t, nil)).IssueX509(servertest.Context(t),
 		&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: in("a"), PublicKey: pub}}})
-	servertest.WantCode(t, err, codes.Unauthenticated, "nothing else")
+	servertest.WantCode(t, err, codes.Unauthenticated, "no other evidence")
 }
 
 func TestContainersAndGroupsNeedLevel4(t *testing.T) {
@@ -175,7 +175,7 @@ func TestPodCertificateRefusals(t *testing.T) {
 		{"no entry gives the pod", "", func(r *request) {
 			r.Annotations = map[string]string{identity.PodCertificateIDKey: "spiffe://example.org/brief"}
 		}},
-		{"less than an hour", "", func(r *request) { r.ServiceAccount = "brief" }},
+		{"at least an hour", "", func(r *request) { r.ServiceAccount = "brief" }},
 		{"is banned", "", func(r *request) { r.NodeName = "node-2" }},
 		{"cannot look up the pod", "", func(r *request) { r.PodName = "away" }},
 		{"", "", func(*request) { w.audit.Set(func() { w.audit.Deaf = servertest.ErrAuditDown }) }},

@@ -72,14 +72,14 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	if err := w.srv.operator.BeginDuePowers(ctx); err != nil {
 		t.Fatal(err)
 	}
-	servertest.WantCode(t, status("/ops/boss"), codes.PermissionDenied, "a member is away")
+	servertest.WantCode(t, status("/ops/boss"), codes.PermissionDenied, "an unreachable member")
 	// An unrelated change neither shortens nor extends the wait, and does not suspend an existing power.
 	since := w.state.PendingPowers(time.Now())[0].PowerSince
 	e.Hint = "x"
 	if _, err := w.admin(t).UpdateEntry(ctx, e); err != nil {
 		t.Fatal(err)
 	}
-	servertest.WantCode(t, status("/ops/boss"), codes.PermissionDenied, "a member is away",
+	servertest.WantCode(t, status("/ops/boss"), codes.PermissionDenied, "an unreachable member",
 		"countersign cluster remove")
 	if err := status("/ops/first"); err != nil {
 		t.Error(err)
@@ -114,7 +114,7 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	if err := w.srv.operator.BeginDuePowers(ctx); err != nil {
 		t.Fatal(err)
 	}
-	servertest.WantCode(t, status("/ops/back"), codes.PermissionDenied, "a member is away")
+	servertest.WantCode(t, status("/ops/back"), codes.PermissionDenied, "an unreachable member")
 	away.Store(false)
 	if err := w.srv.operator.BeginDuePowers(ctx); err != nil {
 		t.Fatal(err)
@@ -181,7 +181,7 @@ func TestPowerWaitsForMembersThatLag(t *testing.T) {
 	if len(e.Warnings) != 1 {
 		t.Errorf("it warns of %q", e.Warnings)
 	}
-	servertest.WantCode(t, status("/ops/boss"), codes.PermissionDenied, "a member is away")
+	servertest.WantCode(t, status("/ops/boss"), codes.PermissionDenied, "an unreachable member")
 	if left := time.Until(w.state.PendingPowers(time.Now())[0].PowerSince); left < 2*time.Hour {
 		t.Errorf("it begins in %v at the latest, and the other member issues for two hours", left)
 	}

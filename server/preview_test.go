@@ -134,7 +134,7 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 			entry("create", &adminv1.Entry{
 				Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:d"}, SpiffeId: "spiffe://example.org/d",
 				Admin: true, Downstream: true,
-			}), "becomes an admin with the role security",
+			}), "get the admin role security",
 		},
 		{
 			"one that is there",
@@ -164,13 +164,13 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 		{"again", addKube(kube(nil)), ""},
 		{"in its place", addKube(kube(func(k *adminv1.KubeCluster) { k.Replace = true })), "would be replaced"},
 		{"one without keys", addKube(kube(func(k *adminv1.KubeCluster) { k.Jwks = []byte("{") })), ""},
-		{"the end of one", deleteKube("c2"), "would be forgotten"},
+		{"the end of one", deleteKube("c2"), "would be removed"},
 		{"the end of none", deleteKube("c9"), ""},
-		{"a ban", ban(a.ID), "shut out for good"},
+		{"a ban", ban(a.ID), "could not attest again"},
 		{"a ban of nobody", ban("spiffe://example.org/countersign/agent/join/none"), ""},
 		{"an eviction", evict("spiffe://example.org/countersign/agent/join/none"), ""},
 		{"of a banned agent", evict(a.ID), ""},
-		{"a removal", remove("m3"), "could fail"},
+		{"a removal", remove("m3"), "would tolerate"},
 		{"one of nobody", remove("m9"), ""},
 	} {
 		before := w.state.Revision()

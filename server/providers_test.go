@@ -132,25 +132,27 @@ func TestProviderTokens(t *testing.T) {
 		code           codes.Code
 		says, recorded string
 	}{
-		"another tenant": {w.ci.Token(claims{owner: "1"}), refused, `is "1", which its provider does not`, "acme/shop"},
-		"no tenant":      {w.ci.Token(claims{owner: nil}), refused, "lacks the claim " + owner, "lacks"},
-		"nested tenant":  {w.ci.Token(claims{owner: claims{"id": "4711"}}), refused, "lacks the claim", "lacks"},
-		"audience":       {w.ci.Token(claims{"aud": "other"}), refused, "wrong audience", `needs "countersign"`},
-		"audiences":      {w.ci.Token(claims{"aud": []string{"a", "b"}}), refused, "wrong audience", `"a b"`},
-		"no audience":    {w.ci.Token(claims{"aud": nil}), refused, "wrong audience", `needs "countersign"`},
-		"expired":        {w.ci.Token(claims{"exp": 1}), refused, "has expired", "1970"},
-		"early":          {w.ci.Token(claims{"nbf": 1 << 35}), refused, "not valid yet", "clocks"},
-		"no expiry":      {w.ci.Token(claims{"exp": nil}), refused, "no expiry", "no expiry"},
-		"no subject":     {w.ci.Token(claims{"sub": nil}), refused, "no subject", "no subject"},
-		"alg none":       {none, refused, `algorithm "none"`, `algorithm "none"`},
-		"issuer":         {idptest.New(t).Token(nil), refused, "issuer is unknown", "idp list"},
-		"key":            {idptest.New(t).Token(claims{"iss": w.ci.URL}), refused, "known key", "not among"},
-		"control":        {team("red\nteam"), refused, "control characters", `"team"`},
-		"no default":     {w.ci.Token(claims{"repository": "a/bank"}), codes.PermissionDenied, "no entry", "a/bank"},
-		"slash":          {team("red/admin"), codes.InvalidArgument, "cannot be part of an ID", "red/admin"},
-		"list":           {team([]string{"red", "blue"}), codes.InvalidArgument, "2 values", "2 values"},
-		"missing":        {team(nil), codes.InvalidArgument, "0 values", "0 values"},
-		"nested":         {team(claims{"name": "red"}), codes.InvalidArgument, "0 values", "0 values"},
+		"another tenant": {w.ci.Token(claims{owner: "1"}), refused,
+			`is "1", which is not an allowed value`, "acme/shop"},
+		"no tenant": {w.ci.Token(claims{owner: nil}), refused, "lacks the required claim " + owner, "lacks"},
+		"nested tenant": {w.ci.Token(claims{owner: claims{"id": "4711"}}), refused,
+			"lacks the required claim", "lacks"},
+		"audience":    {w.ci.Token(claims{"aud": "other"}), refused, "wrong audience", `needs "countersign"`},
+		"audiences":   {w.ci.Token(claims{"aud": []string{"a", "b"}}), refused, "wrong audience", `"a b"`},
+		"no audience": {w.ci.Token(claims{"aud": nil}), refused, "wrong audience", `needs "countersign"`},
+		"expired":     {w.ci.Token(claims{"exp": 1}), refused, "has expired", "1970"},
+		"early":       {w.ci.Token(claims{"nbf": 1 << 35}), refused, "not valid yet", "clocks"},
+		"no expiry":   {w.ci.Token(claims{"exp": nil}), refused, "no expiry", "no expiry"},
+		"no subject":  {w.ci.Token(claims{"sub": nil}), refused, "no subject", "no subject"},
+		"alg none":    {none, refused, `algorithm "none"`, `algorithm "none"`},
+		"issuer":      {idptest.New(t).Token(nil), refused, "issuer is unknown", "idp list"},
+		"key":         {idptest.New(t).Token(claims{"iss": w.ci.URL}), refused, "known key", "not among"},
+		"control":     {team("red\nteam"), refused, "control characters", `"team"`},
+		"no default":  {w.ci.Token(claims{"repository": "a/bank"}), codes.PermissionDenied, "no entry", "a/bank"},
+		"slash":       {team("red/admin"), codes.InvalidArgument, "not valid in a SPIFFE ID", "red/admin"},
+		"list":        {team([]string{"red", "blue"}), codes.InvalidArgument, "2 values", "2 values"},
+		"missing":     {team(nil), codes.InvalidArgument, "0 values", "0 values"},
+		"nested":      {team(claims{"name": "red"}), codes.InvalidArgument, "0 values", "0 values"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			before := len(w.audit.Find(audit.IssueX509, audit.Refused))
@@ -169,7 +171,7 @@ func TestProviderTokens(t *testing.T) {
 	wantError(t, w.issueOne(t, w.dial(t, cert), &workloadv1.Evidence{Token: token}), codes.Unauthenticated)
 	wantError(t, w.issueOne(t, w.dial(t, cert), &workloadv1.Evidence{Selectors: w.shop.Selectors}),
 		codes.PermissionDenied)
-	if _, err := w.srv.secrets.PodPrincipal(t.Context(), token); !strings.Contains(fmt.Sprint(err), "not of a pod") {
+	if _, err := w.srv.secrets.PodPrincipal(t.Context(), token); !strings.Contains(fmt.Sprint(err), "not from a pod") {
 		t.Errorf("as a pod's login at the Vault-compatible API: %v", err)
 	}
 }
@@ -262,7 +264,8 @@ func TestProviderGuardedIDNeedsAClaim(t *testing.T) {
 	w := newProviderWorld(t)
 	w.policy("shop/a /ci/* read guarded")
 	e := &adminv1.Entry{Selectors: []string{"idp:name:ci"}, SpiffeId: secretsTD + "/ci/all"}
-	servertest.WantCode(t, servertest.ErrOf(w.admin(t).CreateEntry(t.Context(), e)), codes.InvalidArgument, "no claim")
+	servertest.WantCode(t, servertest.ErrOf(w.admin(t).CreateEntry(t.Context(), e)), codes.InvalidArgument,
+		"Add the selector idp:claim:")
 	e.Selectors = append(e.Selectors, "idp:claim:repository_id:74")
 	servertest.WantCode(t, servertest.ErrOf(w.as(t, identity.AdminOperator).CreateEntry(t.Context(), e)),
 		codes.PermissionDenied, "security")
@@ -294,7 +297,7 @@ func TestProviderPowerForAWholeTenant(t *testing.T) {
 	} {
 		for _, path := range paths {
 			servertest.WantCode(t, servertest.ErrOf(w.admin(t).CreateEntry(t.Context(), entry(path, values...))),
-				codes.InvalidArgument, "every job or machine of the tenant")
+				codes.InvalidArgument, "any job or machine of the tenant")
 		}
 	}
 
@@ -304,10 +307,10 @@ func TestProviderPowerForAWholeTenant(t *testing.T) {
 		w.createEntry(t, entry(path, "team:"+path[1:]))
 		token := w.ci.Token(claims{"repository": "acme/other", "org": "acme", "team": path[1:]})
 		w.mustSVID(token, path)
-		if got := require("team=" + path[1:]); !strings.Contains(got, "select only what it now requires") {
+		if got := require("team=" + path[1:]); !strings.Contains(got, "now requires the selected claims") {
 			t.Errorf("the warnings are %q", got)
 		}
-		servertest.WantCode(t, servertest.ErrOf(w.svid(token)), codes.PermissionDenied, "requires anyway")
+		servertest.WantCode(t, servertest.ErrOf(w.svid(token)), codes.PermissionDenied, "already requires")
 		var x checkup.Report
 		if w.srv.access.ExaminePowers(t.Context(), &x); !slices.ContainsFunc(x.Findings, func(f *adminv1.Finding) bool {
 			return strings.Contains(f.What, path[1:])
@@ -378,20 +381,21 @@ func TestAddProvider(t *testing.T) {
 	const invalid = codes.InvalidArgument
 	refuses(nil, invalid, "no provider")
 	refuses(held("", w.ci.URL), codes.AlreadyExists, "provider ci has the same issuer")
-	refuses(held("", issuer), codes.AlreadyExists, "kube cluster c1")
+	refuses(held("", issuer), codes.AlreadyExists, "Kubernetes cluster c1")
 	refuses(held("github", ""), invalid, "--require repository_owner_id=")
-	refuses(held("github", "", "repository_owner=acme"), invalid, "a name can pass")
-	refuses(held("", "https://token.actions.githubusercontent.com"), invalid, "to everybody")
+	refuses(held("github", "", "repository_owner=acme"), invalid, "names can change owners")
+	refuses(held("", "https://token.actions.githubusercontent.com"), invalid, "to anyone")
 	refuses(held("gitlab", "", "namespace_path=acme"), invalid, "--require namespace_id=")
 	refuses(held("gcp", ""), invalid, "project_number")
-	refuses(held("", "accounts.google.com"), invalid, "to everybody")
+	refuses(held("", "accounts.google.com"), invalid, "to anyone")
 	refuses(held("azure", ""), invalid, "tid=")
 	refuses(held("", other.URL, "tid=9188040d-6c67-4c5b-b112-36a304b66dad"), invalid, "personal Microsoft accounts")
 	refuses(held("aws", ""), invalid, "--issuer")
-	refuses(held("jenkins", other.URL), invalid, "want one of aws, azure")
+	refuses(held("jenkins", other.URL), invalid, "expected one of aws, azure")
 	refuses(held("", other.URL, "owner="), invalid, "CLAIM=VALUE")
 	refuses(&provider{Name: "b", Issuer: other.URL, Jwks: []byte("{}")}, invalid, "usable")
-	refuses(&provider{Name: "b", Issuer: strings.Replace(other.URL, "https", "http", 1)}, invalid, "needs https")
+	refuses(&provider{Name: "b", Issuer: strings.Replace(other.URL, "https", "http", 1)}, invalid,
+		"must have the form https://")
 	refuses(&provider{Name: "b", Issuer: other.URL + "/", CaPem: other.CA}, invalid, "must be equal")
 	discovered := &provider{Name: "b", Issuer: other.URL, CaPem: other.CA}
 	fetches := w.ci.Fetches.Load()

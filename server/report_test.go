@@ -83,7 +83,7 @@ func TestStrangersAreNotToldWhatIsRegistered(t *testing.T) {
 	check("wrong signature", ours[:len(ours)-8]+"AAAAAAAA", codes.Unauthenticated, "not signed", `"k1"`, `"c1"`)
 	check("garbage", "a.b.c", codes.InvalidArgument, "not a well-formed token", "JWS")
 	register(func(k *identity.KubeCluster) { k.Issuer = "https://other.test" })
-	check("unknown issuer", ours, codes.Unauthenticated, "issuer is unknown", "registered without its issuer")
+	check("unknown issuer", ours, codes.Unauthenticated, "issuer is unknown", "is not registered for that cluster")
 	register(func(k *identity.KubeCluster) { k.TokenReview, k.Kubeconfig = true, "/nowhere/our-own.kubeconfig" })
 	check("API server out of reach", ours, codes.Unavailable, "try again", "/nowhere/our-own.kubeconfig")
 
@@ -93,5 +93,5 @@ func TestStrangersAreNotToldWhatIsRegistered(t *testing.T) {
 		w.srv.rpc.Report(rpc.Caller{Kind: rpc.Guest}, "/x", identity.ErrDenied)
 	}
 	_, err := attest(t, guests, byKube(ours, "", pub))
-	servertest.WantCode(t, err, codes.Unavailable, "left out the reason")
+	servertest.WantCode(t, err, codes.Unavailable, "the reason was not logged")
 }

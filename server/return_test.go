@@ -126,18 +126,18 @@ func TestReturnNeedsItsEvidence(t *testing.T) {
 		if err == nil {
 			t.Fatalf("%s: got %v", name, svid)
 		}
-		w.wantServed(t, conn, codes.Unavailable, "may only attest")
+		w.wantServed(t, conn, codes.Unavailable, "limited to a single attestation call")
 	}
 
 	conn, begin := w.dialToAttest(agentPod())
-	w.wantServed(t, conn, codes.Unavailable, "may only attest")
+	w.wantServed(t, conn, codes.Unavailable, "limited to a single attestation call")
 	_, begin.PublicKey = servertest.NewKey(t) // as if it relayed another's evidence
 	if svid, err := attest(t, conn, begin); err != nil || svid.KeepsConnection {
 		t.Errorf("with another key than the handshake's: %v, keeps its connection: %v", err, svid.GetKeepsConnection())
 	}
-	w.wantServed(t, conn, codes.Unavailable, "may only attest")
+	w.wantServed(t, conn, codes.Unavailable, "limited to a single attestation call")
 	_, err = attest(t, conn, begin)
-	servertest.WantCode(t, err, codes.Unavailable, "only once")
+	servertest.WantCode(t, err, codes.Unavailable, "limited to a single attestation call")
 
 	// an agent of 0.3.0
 	if svid, err := attest(t, w.dial(t, nil), begin); err != nil || svid.KeepsConnection {

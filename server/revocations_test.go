@@ -162,7 +162,7 @@ func TestRevokeAnAgent(t *testing.T) {
 	w.ok(nil, w.revoke(w.root, &revoking{Agent: a.ID}))
 	_, public := servertest.NewKey(t)
 	_, err := nodev1.NewNodeClient(stolen).Renew(t.Context(), &nodev1.RenewRequest{PublicKey: public})
-	servertest.WantCode(t, err, codes.Unauthenticated, "was revoked", "attest anew")
+	servertest.WantCode(t, err, codes.Unauthenticated, "was revoked", "must attest again")
 	_, _, later := connect("n7", "node-7")
 	w.wantCovered(earlier, true)
 	w.wantCovered(append(later, neighbours...), false)

@@ -71,7 +71,7 @@ func TestAgentsOnlyByAuthoritiesThatCount(t *testing.T) {
 		t.Fatal(err)
 	}
 	shown := &tls.Certificate{Certificate: svid.Chain, PrivateKey: k}
-	servertest.WantCode(t, renew(shown), codes.Unavailable, "no authority of this cluster")
+	servertest.WantCode(t, renew(shown), codes.Unavailable, "does not know or no longer trusts")
 	old.State = identity.AuthorityRetiring
 	w.state.Install(func(s *storetest.Snapshot) { s.PutAuthority(old) })
 	conn := w.dial(t, shown) // one that is there already ends too
@@ -127,7 +127,7 @@ func TestStreamEndsWithItsAuthority(t *testing.T) {
 	for err == nil {
 		_, err = stream.Recv()
 	}
-	servertest.WantCode(t, err, codes.Unavailable, "no authority of this cluster")
+	servertest.WantCode(t, err, codes.Unavailable, "does not know or no longer trusts")
 }
 
 // On both ends, members accept an authority that was valid when they last ran, and refuse a revoked one.
@@ -197,7 +197,7 @@ func TestCompromisedKeysAreExchanged(t *testing.T) {
 		m, err := stream.Recv()
 		w.state.Must(err)
 		return m.GetState().Bundles.Own.CompromisedKeys,
-			strings.Contains(strings.Join(w.srv.Degraded(), " "), "refuses x509 authority "+old.ID)
+			strings.Contains(strings.Join(w.srv.Degraded(), " "), "rejects x509 authority "+old.ID)
 	}
 	if _, warns := connect([]byte("another key")); warns {
 		t.Error("a warning about a key that nobody refuses")

@@ -172,7 +172,7 @@ func TestEveryRPCByEveryRole(t *testing.T) {
 					t.Errorf("%s on a connection that is not for admins: %v", r.method, err)
 				}
 			case name == "" || name == "by name":
-				if code != codes.PermissionDenied || !strings.Contains(err.Error(), "is no admin") {
+				if code != codes.PermissionDenied || !strings.Contains(err.Error(), "is not an admin") {
 					t.Errorf("%s by a workload: %v", r.method, err)
 				}
 			// the empty message is for no agent, see TestOperatorsCannotRise
@@ -426,11 +426,11 @@ func TestPowerEnds(t *testing.T) {
 	if _, err := w.admin(t).DeleteEntry(ctx, &adminv1.NameRequest{Name: entry.Id}); err != nil {
 		t.Fatal(err)
 	}
-	servertest.WantCode(t, status1(one), codes.PermissionDenied, "is no admin")
+	servertest.WantCode(t, status1(one), codes.PermissionDenied, "is not an admin")
 	for err = nil; err == nil; {
 		_, err = stream.Recv()
 	}
-	servertest.WantCode(t, err, codes.PermissionDenied, "is no admin")
+	servertest.WantCode(t, err, codes.PermissionDenied, "is not an admin")
 	if e := w.wantEvent(t, "admin.status", audit.Refused); e.Who.Kind != "workload" ||
 		e.Who.ID != "spiffe://example.org/ops/one" || e.Who.Serial == "" {
 		t.Errorf("recorded as %+v", e)
@@ -447,13 +447,13 @@ func TestPowerEnds(t *testing.T) {
 		}
 	}
 	w.ahead.Store(int64(45 * time.Minute))
-	servertest.WantCode(t, status1(short), codes.PermissionDenied, "is no admin")
+	servertest.WantCode(t, status1(short), codes.PermissionDenied, "is not an admin")
 	if err := status1(chief); err != nil {
 		t.Fatal(err)
 	}
 	// A member that is cut off does not know who is an admin.
 	w.stale.Store(int64(2 * time.Hour))
-	servertest.WantCode(t, status1(chief), codes.Unavailable, "who is an admin")
+	servertest.WantCode(t, status1(chief), codes.Unavailable, "cannot check admin roles")
 	if err := status1(w.admin(t)); err != nil {
 		t.Errorf("on the socket: %v", err)
 	}
@@ -508,7 +508,7 @@ func TestChangesAskTheLeaderWhoIsAnAdmin(t *testing.T) {
 	}
 	// The barrier brings the news.
 	barrier = sync.OnceValue(func() error { return w.state.DeleteEntry(context.Background(), entry.Id) })
-	servertest.WantCode(t, calls["a mint"](), codes.PermissionDenied, "is no admin")
+	servertest.WantCode(t, calls["a mint"](), codes.PermissionDenied, "is not an admin")
 	if n := len(w.audit.Find(audit.MintX509, audit.OK)); n != 0 {
 		t.Errorf("%d certificates were minted", n)
 	}
@@ -575,7 +575,8 @@ func TestSVIDsFromBeforeGiveNoPower(t *testing.T) {
 	early := w.certificate(t, "/ops/chief")
 	w.adminEntry(t, "/ops/chief", identity.AdminSecurity)
 	_, err := adminv1.NewAdminClient(w.dialAdmin(t, early)).Status(servertest.Context(t), &adminv1.Empty{})
-	servertest.WantCode(t, err, codes.PermissionDenied, "was made an admin: get a new one", "SVID for spiffe://")
+	servertest.WantCode(t, err, codes.PermissionDenied, "before that ID became an admin", "Get a new SVID",
+		"SVID for spiffe://")
 }
 
 // Without digests, the time tells which SVIDs are from before.
@@ -596,7 +597,7 @@ func TestSVIDsFromBeforeGiveNoPowerAtLevel4(t *testing.T) {
 	}
 	since(time.Now().Add(time.Minute))
 	w.ahead.Store(int64(2 * time.Minute))
-	servertest.WantCode(t, call(early), codes.PermissionDenied, "was made an admin: get a new one")
+	servertest.WantCode(t, call(early), codes.PermissionDenied, "before that ID became an admin", "Get a new SVID")
 	if e := w.wantEvent(t, "admin.status", audit.Refused); e.Who.Kind != "workload" || e.Who.Role != "" {
 		t.Errorf("recorded as %+v", e)
 	}

@@ -89,7 +89,8 @@ func TestEveryRPCHasARule(t *testing.T) {
 			for k, conn := range network {
 				err := try(t, conn, r)
 				refused := err != nil && status.Code(err) == denied(k, r) &&
-					(strings.Contains(err.Error(), "is not for") || strings.Contains(err.Error(), "needs the SVID"))
+					(strings.Contains(err.Error(), "cannot be called by") ||
+						strings.Contains(err.Error(), "needs the SVID"))
 				if allowed := rpc.RowOf(r.method).By&k != 0; allowed == refused {
 					t.Errorf("%s by %s: %v: the rule allows it: %t", r.method, k, err, allowed)
 				}
@@ -126,7 +127,7 @@ func TestEveryAdminRPCIsLocal(t *testing.T) {
 		if strings.HasSuffix(r.method, "/Watch") {
 			continue // it answers, and goes on
 		}
-		if err := try(t, yes, r); err != nil && strings.Contains(err.Error(), "is not for") {
+		if err := try(t, yes, r); err != nil && strings.Contains(err.Error(), "cannot be called by") {
 			t.Errorf("%s by an operator: %v", r.method, err)
 		}
 	}
@@ -183,7 +184,7 @@ func TestAgentsThatAreRefused(t *testing.T) {
 	// Without a record, fresh, and without a leader: perhaps this member is behind. Later: evicted.
 	cutOff.Store(true)
 	check("banned, without a leader", bannedCert, codes.PermissionDenied, "banned")
-	check("unknown", unknownCert, codes.Unavailable, "may be behind")
+	check("unknown", unknownCert, codes.Unavailable, "may be out of date")
 	w.ahead.Store(int64(3 * time.Minute))
 	check("evicted", evictedCert, codes.PermissionDenied, "evicted")
 	w.ahead.Store(int64(2 * time.Hour))
@@ -229,7 +230,7 @@ func TestAgentsAreRateLimited(t *testing.T) {
 	}
 	// Two are left: the request is within them, its three identities are not.
 	if r := w.issueOne(t, conn, ev); r.Error == nil || codes.Code(r.Error.Code) != codes.ResourceExhausted ||
-		!strings.Contains(r.Error.Message, "try again") {
+		!strings.Contains(r.Error.Message, "Try again") {
 		t.Fatalf("result %v", r)
 	}
 	client := workloadv1.NewWorkloadClient(conn)

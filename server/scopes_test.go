@@ -199,7 +199,8 @@ func TestEveryRPCByAScopedAdmin(t *testing.T) {
 				!strings.Contains(value, "payroll") && strings.Contains(fmt.Sprint(err), "payroll") {
 				t.Errorf("%s with %q reveals %s, %v", short, value, answers, err)
 			}
-			if strings.Contains(answers, "shop") || strings.Contains(answers, "no kube cluster x") {
+			if strings.Contains(answers, "shop") ||
+				strings.Contains(answers, "Kubernetes cluster x is not registered") {
 				seen = append(seen, short)
 			}
 		}
@@ -229,13 +230,13 @@ func TestScopedMintsAndSecrets(t *testing.T) {
 			&adminv1.MintX509Request{SpiffeId: secretsTD + path, PublicKey: public, DnsNames: names}))
 	}
 	w.ok(nil, mint("/ns/shop/web", "web.shop.example.org"))
-	w.wantDenied(mint("/ns/payroll/web"), "scope shop", "not within its IDs")
+	w.wantDenied(mint("/ns/payroll/web"), "scope shop", "not within the scope's IDs")
 	w.wantDenied(mint("/ns/shop/web", "web.payroll.example.org"), "DNS name")
 	w.wantDenied(mint("/ns/shop/boss"), "needs the role security")
 	w.wantDenied(mint("/ns/shop/vault"), "needs the role security")
 	w.ok(nil, w.putSecret(conn, "shop/b"))
 	w.wantDenied(w.putSecret(conn, "shop/vault/b"), "needs the role security")
-	w.wantDenied(w.putSecret(conn, "shopping/b"), "not within its secrets")
+	w.wantDenied(w.putSecret(conn, "shopping/b"), "not within the scope's secrets")
 	w.wantDenied(servertest.ErrOf(adminv1.NewAdminClient(conn).CreateToken(t.Context(),
 		&adminv1.CreateTokenRequest{Purpose: identity.JoinAgent})), "join token")
 	for name, code := range map[string]codes.Code{"shop/c": codes.OK, "payroll/c": codes.PermissionDenied} {
@@ -268,7 +269,7 @@ func TestScopedRoleEndsWithItsScope(t *testing.T) {
 	narrow := teamScope("shop")
 	narrow.Secrets = []string{"shop/web/"}
 	w.ok(w.scopes.UpdateScope(t.Context(), narrow))
-	each(codes.PermissionDenied, "not within its secrets")
+	each(codes.PermissionDenied, "not within the scope's secrets")
 
 	deleted, err := w.scopes.DeleteScope(t.Context(), &adminv1.ScopeRequest{Name: "shop"})
 	if w.ok(deleted, err); !strings.Contains(fmt.Sprint(deleted.Warnings), "role binding shop") {

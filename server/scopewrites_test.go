@@ -328,7 +328,7 @@ func TestControllerScopedToItsCluster(t *testing.T) {
 		}))
 	}
 	w.ok(nil, create("edge", "/edge/apps/{k8s:ns}", "edge"))
-	w.wantDenied(create("edge", "/ns/{k8s:ns}/sa/{k8s:sa}", "edge"), "not within its IDs")
+	w.wantDenied(create("edge", "/ns/{k8s:ns}/sa/{k8s:sa}", "edge"), "not within the scope's IDs")
 	w.wantDenied(create(cluster, "/edge/web", "edge"), "workloads outside")
 	w.wantDenied(create("edge", "/edge/web", cluster), "owner")
 	for to, code := range map[string]codes.Code{"/edge/shop/*": codes.OK, "/ns/shop/*": codes.PermissionDenied} {

@@ -123,7 +123,7 @@ func TestSealRPCs(t *testing.T) {
 
 	without := newWorld(t).start(t)
 	_, err = without.admin(t).SealStatus(servertest.Context(t), &adminv1.Empty{})
-	servertest.WantCode(t, err, codes.FailedPrecondition, "does not change")
+	servertest.WantCode(t, err, codes.FailedPrecondition, "does not support changing")
 }
 
 // Only current members get data keys, not a removed member with a valid SVID. TestEveryRPCHasARule covers other
@@ -142,7 +142,7 @@ func TestKeyringIsForMembersOnly(t *testing.T) {
 	}
 	for _, path := range []string{"/ns/prod/sa/web", "/countersign/membership/m1"} {
 		got, err := get(path)
-		if servertest.WantCode(t, err, codes.PermissionDenied, "is not for"); got != nil {
+		if servertest.WantCode(t, err, codes.PermissionDenied, "cannot be called by"); got != nil {
 			t.Errorf("%s got %q", path, got)
 		}
 	}
@@ -153,7 +153,7 @@ func TestKeyringIsForMembersOnly(t *testing.T) {
 	// A member that cannot confirm the member list refuses.
 	barrier = fmt.Errorf("%w: no leader", identity.ErrUnavailable)
 	_, err := get("/countersign/member/m1")
-	servertest.WantCode(t, err, codes.Unavailable, "who is a member")
+	servertest.WantCode(t, err, codes.Unavailable, "cannot confirm the list of members")
 	barrier = nil
 	// A connection that outlives its SVID.
 	conn := w.dial(t, w.certificate(t, "/countersign/member/m1"))
@@ -200,7 +200,7 @@ func TestDropSealRPC(t *testing.T) {
 	}
 	p, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).DropSeal(servertest.Context(t),
 		&adminv1.Empty{})
-	if err != nil || len(p.Effects) != 1 || !strings.Contains(p.Effects[0], "data key 1 would be dropped") ||
+	if err != nil || len(p.Effects) != 1 || !strings.Contains(p.Effects[0], "Data key 1 would be dropped") ||
 		len(state.SealTerms()) != 2 {
 		t.Errorf("the preview says %v, %v", p, err)
 	}

@@ -42,7 +42,7 @@ func TestKeptReadsAreCheckedOneByOne(t *testing.T) {
 
 	s := open()
 	w.state.Must(s.Send(&secretv1.ReadSecretsRequest{}))
-	servertest.WantCode(t, servertest.ErrOf(s.Recv()), codes.InvalidArgument, "no evidence")
+	servertest.WantCode(t, servertest.ErrOf(s.Recv()), codes.InvalidArgument, "neither selectors nor a token")
 
 	s = open()
 	w.audit.Set(func() { w.audit.Deaf = servertest.ErrAuditDown })

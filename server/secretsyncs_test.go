@@ -43,9 +43,9 @@ func TestAControllerReadsForASync(t *testing.T) {
 		t.Errorf("on record: %+v and %+v", byResource, byAdmin)
 	}
 
-	w.wantDenied(servertest.ErrOf(read("shop", "payroll/key", "")), "not within its secrets")
+	w.wantDenied(servertest.ErrOf(read("shop", "payroll/key", "")), "not within the scope's secrets")
 	w.wantDenied(servertest.ErrOf(read("payroll", "shop/key", "")), "is outside")
-	w.wantDenied(servertest.ErrOf(read("shop", "transit/shop", "")), "never copied")
+	w.wantDenied(servertest.ErrOf(read("shop", "transit/shop", "")), "cannot be copied")
 	w.policy("shop/key /ns/shop/vault read guarded")
 	w.wantDenied(servertest.ErrOf(read("shop", "shop/key", "")), "needs the role security")
 	for _, req := range []*adminv1.ReadForSyncRequest{

@@ -72,7 +72,7 @@ func TestStrandedRecordsAreNamedUntilGone(t *testing.T) {
 	updated, err := w.scopes.UpdateScope(t.Context(),
 		&adminv1.Scope{Name: "shop", Ids: teamScope("shop").Ids, Selectors: teamScope("shop").Selectors})
 	w.ok(updated, err)
-	for _, name := range append(all, "stay in force") {
+	for _, name := range append(all, "stay in effect") {
 		if !strings.Contains(said, name) || !strings.Contains(fmt.Sprint(updated.Warnings), name) {
 			t.Errorf("apply says %s, and the update %q; want %q in both", said, updated.Warnings, name)
 		}
@@ -240,10 +240,10 @@ func TestStrandedEntryIsWithdrawn(t *testing.T) {
 		"it takes another ID":    {"shop", "", func(e *adminv1.Entry) { e.SpiffeId += "2" }, "outside"},
 		"it adds a name":         {"shop", "", func(e *adminv1.Entry) { e.DnsNames = []string{"a.b"} }, "outside"},
 		"the new team narrows":   {"payroll", "", narrow, "outside"},
-		"a denial would end":     {"shop", denial, nil, "add access"},
-		"also by narrowing":      {"shop", denial, narrow, "add access"},
-		"a deny rule would end":  {"shop", denyRule, nil, "add access"},
-		"the default reads more": {"payroll", allows, nil, "add access"},
+		"a denial would end":     {"shop", denial, nil, "gain access"},
+		"also by narrowing":      {"shop", denial, narrow, "gain access"},
+		"a deny rule would end":  {"shop", denyRule, nil, "gain access"},
+		"the default reads more": {"payroll", allows, nil, "gain access"},
 		"the ID is guarded":      {"payroll", guard, nil, "security"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -280,9 +280,9 @@ func TestTeamCannotReplaceDeniedID(t *testing.T) {
 	admin := adminv1.NewAdminClient(w.asScoped("operator@shop"))
 	e.SpiffeId = secretsTD + "/ns/shop/job"
 	_, err := admin.UpdateEntry(t.Context(), e)
-	w.wantDenied(err, "add access")
+	w.wantDenied(err, "gain access")
 	_, err = admin.DeleteEntry(t.Context(), &adminv1.NameRequest{Name: e.Id})
-	w.wantDenied(err, "add access")
+	w.wantDenied(err, "gain access")
 
 	w.ok(w.applyAs(w.root, strings.Replace(denial, "deny", "allow", 1), &applyOptions{}))
 	w.ok(admin.UpdateEntry(t.Context(), e))
@@ -314,7 +314,7 @@ func TestEditThatStrandsWarns(t *testing.T) {
 		for _, name := range names {
 			said, err := w.applyAs(w.root, fmt.Sprintf(file, name), &applyOptions{})
 			w.ok(said, err)
-			if got, want := strings.Contains(said, "stay in force"), name == "outside"; got != want {
+			if got, want := strings.Contains(said, "stay in effect"), name == "outside"; got != want {
 				t.Errorf("%s: warns of stranding = %t, want %t: %s", name, got, want, said)
 			}
 		}

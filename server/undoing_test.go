@@ -105,7 +105,7 @@ func TestBlockedDefaultGetsNoFreerSubstitute(t *testing.T) {
 		w.ok(nil, w.revoke(w.root, blocking("/ns/shop/"+c.blocked, time.Hour)))
 		_, err := w.svidsThrough(agent, 71)
 		if !c.served {
-			w.wantDenied(err, "cannot become the workload's default ID")
+			w.wantDenied(err, "would become the workload's default ID")
 		} else if err != nil {
 			t.Errorf("%+v: the other ID is refused: %v", c, err)
 		}
@@ -216,8 +216,8 @@ func TestPersonIsProviderAndSubject(t *testing.T) {
 	servertest.WantCode(t, w.unrevoke(w.root, "ann@example.org"), codes.NotFound, record.Name)
 	w.ok(nil, block("ann@example.org", 0))
 	w.mustLogIn(claims{"sub": "2", "email": "bob@example.org", "preferred_username": "u17"})
-	servertest.WantCode(t, block("u17", 0), codes.FailedPrecondition, "would also let in")
-	servertest.WantCode(t, w.unrevoke(w.root, "u17"), codes.FailedPrecondition, "would also let in")
+	servertest.WantCode(t, block("u17", 0), codes.FailedPrecondition, "would also restore access")
+	servertest.WantCode(t, w.unrevoke(w.root, "u17"), codes.FailedPrecondition, "would also restore access")
 	w.wantRefusal(married, codes.PermissionDenied, "no new SVID")
 
 	w.ok(nil, block(record.Name, 0))
@@ -265,7 +265,7 @@ func TestPersonBelowLevel6(t *testing.T) {
 	ann := claims{"email": "ann@example.org", "preferred_username": "u17"}
 	w.mustLogIn(ann)
 	servertest.WantCode(t, w.revoke(w.root, &revoking{Person: "u17"}), codes.FailedPrecondition,
-		"revoke ann_at_example.org instead")
+		"Revoke ann_at_example.org instead")
 	w.ok(nil, w.revoke(w.root, &revoking{Person: "ann_at_example.org", Block: durationpb.New(time.Hour)}))
 	w.state.ForceLevel(store.Level)
 	w.wantRefusal(ann, codes.PermissionDenied, "no new SVID")
@@ -317,7 +317,7 @@ func TestUndoingMintedNames(t *testing.T) {
 	w.ok(nil, w.unrevoke(team, plain))
 	for _, req := range []*revoking{{Serial: named.Serial}, {Id: id}} {
 		w.ok(nil, w.revoke(team, req))
-		w.wantDenied(w.unrevoke(team, req.Serial+req.Id), "names or addresses outside")
+		w.wantDenied(w.unrevoke(team, req.Serial+req.Id), "names or IP addresses outside")
 		w.ok(nil, w.unrevoke(operator, req.Serial+req.Id))
 	}
 }
@@ -331,7 +331,7 @@ func TestPersonWithoutLoginOnRecord(t *testing.T) {
 	for _, claim := range []string{"sub", "preferred_username", "upn", "name"} {
 		name := "my-" + claim
 		w.ok(nil, w.revoke(w.root, blockingPerson(name, time.Hour)))
-		if got := fmt.Sprint(w.revocationOf(name).Warnings); !strings.Contains(got, "a new username may end it") {
+		if got := fmt.Sprint(w.revocationOf(name).Warnings); !strings.Contains(got, "evade it with a new username") {
 			t.Errorf("the block of %s warns %s, want its limit", name, got)
 		}
 		w.wantRefusal(claims{claim: name}, codes.PermissionDenied, "no new SVID")
@@ -353,8 +353,8 @@ func TestNameWithTheSameKeyUnblocksNobody(t *testing.T) {
 	li := claims{"sub": "1", "name": "李明"}
 	w.mustLogIn(li)
 	w.ok(nil, w.revoke(w.root, blockingPerson("李明", time.Hour)))
-	servertest.WantCode(t, w.unrevoke(w.root, "王芳"), codes.FailedPrecondition, "somebody else")
-	servertest.WantCode(t, w.revoke(w.root, blockingPerson("王芳", 0)), codes.FailedPrecondition, "somebody else")
+	servertest.WantCode(t, w.unrevoke(w.root, "王芳"), codes.FailedPrecondition, "a different person")
+	servertest.WantCode(t, w.revoke(w.root, blockingPerson("王芳", 0)), codes.FailedPrecondition, "a different person")
 	w.mustLogIn(claims{"sub": "2", "name": "王芳"})
 	w.ok(nil, w.unrevoke(w.root, "李明"))
 	w.mustLogIn(li)

@@ -107,7 +107,8 @@ func TestUpstreamGoneDegradesFirst(t *testing.T) {
 	w.pass(8 * 24 * time.Hour) // past half its life
 	servertest.Eventually(t, "it says that nothing was signed", func() bool {
 		d := w.srv.Degraded()
-		return len(d) == 3 && strings.Contains(d[0], "has not signed") && strings.Contains(d[2], "has not been renewed")
+		return len(d) == 3 && strings.Contains(d[0], "from the upstream CA has been failing") &&
+			strings.Contains(d[2], "has not been renewed")
 	})
 	servertest.Eventually(t, "it still issues", func() bool { return w.srv.Ready() == nil })
 	status, err := w.admin(t).Status(servertest.Context(t), &adminv1.Empty{})
