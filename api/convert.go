@@ -123,8 +123,8 @@ func BundleFromWire(b *workloadv1.Bundle) (*identity.Bundle, error) {
 		}
 	}
 	if len(b.Ending) > maxEnding {
-		return nil, fmt.Errorf("%w: the bundle of trust domain %q lists too many expiring authorities (%d, the limit "+
-			"is %d)",
+		return nil, fmt.Errorf("%w: the received bundle of trust domain %q lists too many expiring authorities (%d, "+
+			"the limit is %d)",
 			identity.ErrInvalid, b.TrustDomain, len(b.Ending), maxEnding)
 	}
 	for _, e := range b.Ending {

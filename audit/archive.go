@@ -114,8 +114,8 @@ func writeArchive(plain io.ReaderAt, size int64, write func([]byte) error) error
 // openArchive reads the index. Every byte of the file must belong to a block or to the index, so that nothing can hide
 // from this reader and still be shown by zstdcat.
 func openArchive(file io.ReaderAt, size int64) (*archive, error) {
-	const noIndex = damageError("the file has no index at its end, so it was truncated or compressed by another " +
-		"program")
+	const noIndex = damageError("the compressed audit file has no index at its end, so it was truncated or " +
+		"compressed by another program")
 	const badIndex = damageError("the file's index is damaged")
 	read := func(at int64, into any) error {
 		if at < 0 {
@@ -197,13 +197,15 @@ func (a *archive) unpack(b *archiveBlock) ([]byte, error) {
 	text, err := a.decoder.DecodeAll(a.frame, a.text[:0])
 	switch {
 	case errors.Is(err, zstd.ErrDecoderSizeExceeded), errors.Is(err, zstd.ErrWindowSizeExceeded):
-		err = fmt.Errorf("the decompressed block exceeds the limit of %d bytes", maxBlockText)
+		err = fmt.Errorf("the decompressed audit data exceeds the limit of %d bytes", maxBlockText)
 	case err != nil:
 	case int64(len(text)) != b.text.size():
-		err = fmt.Errorf("the block has %d bytes, but the file's index says %d", len(text), b.text.size())
+		err = fmt.Errorf("the decompressed audit data has %d bytes, but the file's index says %d",
+			len(text), b.text.size())
 	case text[len(text)-1] != '\n' && b.text.to != a.size() &&
 		(len(text) < maxBlockText || bytes.IndexByte(text, '\n') >= 0):
-		err = errors.New("the block ends in the middle of a line") // writeArchive cuts only a line that fills a block
+		err = errors.New("the decompressed audit data ends in the middle of a " +
+			"line") // writeArchive cuts only a line that fills a block
 	}
 	if err != nil {
 		return nil, damageError(fmt.Sprintf("the block at byte %d is damaged: %v", b.frame.from, err))
@@ -235,8 +237,8 @@ func (a *archive) summaryOf(b *archiveBlock, buf []byte) (summary, error) {
 }
 
 // errMisindexed means that a block's records are intact, and its summary is not theirs.
-const errMisindexed = damageError("the file's index does not match its records, so a search by SPIFFE ID may miss " +
-	"records")
+const errMisindexed = damageError("the audit file's index does not match its records, so a search by SPIFFE ID may " +
+	"miss records")
 
 // checkSummary compares the block that holds an offset with its summary.
 func (a *archive) checkSummary(offset int64) error {

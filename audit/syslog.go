@@ -191,9 +191,9 @@ func (s *syslog) Confirm(ctx context.Context) error {
 			}
 		case <-t.C:
 			if s.answers || !peerAcked(tcp) {
-				return unsure(fmt.Errorf("the syslog server did not confirm delivery by closing the connection "+
-					"within %v. Check whether it is overloaded or stuck. If it was replaced with different software, "+
-					"restart this member", s.c.answer))
+				return unsure(fmt.Errorf("the syslog server did not confirm delivery within %v (it confirms by "+
+					"closing the connection). Check whether the server is overloaded or stuck. If it was replaced "+
+					"with different software, restart this member", s.c.answer))
 			}
 			s.mute = true // the collector kept the connection open until the timeout
 			return nil

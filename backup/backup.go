@@ -81,13 +81,13 @@ func (h *Header) validate() error {
 	case h.Member == "" || len(h.Member) > 255:
 		return fmt.Errorf("the member name has %d bytes, expected 1 to 255", len(h.Member))
 	case len(h.Version) > 255:
-		return fmt.Errorf("the version is too long (%d bytes, the limit is 255)", len(h.Version))
+		return fmt.Errorf("the Countersign version is too long (%d bytes, the limit is 255)", len(h.Version))
 	case h.CreatedAt.IsZero():
 		return errors.New("created_at is missing")
 	case h.Size < 5 || h.Size > 1<<50:
 		return fmt.Errorf("the size %d is out of range", h.Size)
 	case h.Key == "" || len(h.Key) > 4096:
-		return fmt.Errorf("the key URI has %d bytes, expected 1 to 4096", len(h.Key))
+		return fmt.Errorf("the URI of the backup's encryption key has %d bytes, expected 1 to 4096", len(h.Key))
 	}
 	return nil
 }

@@ -201,7 +201,8 @@ func (p *preamble) open(ctx context.Context, in *countingReader, kek seal.KEK) (
 	}
 	defer clear(key)
 	if len(key) != keyBytes {
-		return nil, fmt.Errorf("%w: the backup's encryption key has %d bytes, expected %d",
+		return nil, fmt.Errorf("%w: the backup was written incorrectly. Its encryption key has %d bytes, expected "+
+			"%d. Use another backup",
 			identity.ErrInvalid, len(key), keyBytes)
 	}
 	aead, err := newAEAD(key, cipher.NewGCMWithRandomNonce)

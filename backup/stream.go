@@ -72,7 +72,8 @@ type writer struct {
 	err    error // the first error; sticky
 }
 
-var errLength = errors.New("the length of the backup's data does not match the size in its header")
+var errLength = errors.New("the backup is unusable, because the length of its data does not match the size in its " +
+	"header")
 
 func (w *writer) Write(p []byte) (int, error) {
 	if w.err == nil && int64(len(p)) > w.left {

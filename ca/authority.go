@@ -76,11 +76,13 @@ func newX509AuthorityAt(td spiffeid.TrustDomain, signer crypto.Signer, uri strin
 		return a, err
 	}
 	if uri == "" || signer == nil {
-		return a, fmt.Errorf("%w: both a key and its URI are required", identity.ErrInvalid)
+		return a, fmt.Errorf("%w: the authority's signing key or its URI is missing. This is a bug in the calling "+
+			"program", identity.ErrInvalid)
 	}
 	pub := signer.Public()
 	if !isEC(pub) {
-		return a, fmt.Errorf("%w: the key (%T) is not an ECDSA P-256 or P-384 key. Create a key of one of those types",
+		return a, fmt.Errorf("%w: the authority's key (%T) is not an ECDSA P-256 or P-384 key. Create a key of one "+
+			"of those types",
 			identity.ErrInvalid, pub)
 	}
 	tmpl := rootTemplate(td, ttl, now)
@@ -272,17 +274,20 @@ func createCA(req *casapi.CreateCertificateAuthorityRequest) (*casapi.CreateCert
 func openSigner(a *identity.Authority, pub crypto.PublicKey,
 	open func(identity.Authority) (crypto.Signer, error)) (crypto.Signer, error) {
 	if open == nil {
-		return nil, fmt.Errorf("%w: no function is configured to load the authority's private key", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: no function is configured to load the authority's private key. This is a bug in "+
+			"the calling program", identity.ErrInvalid)
 	}
 	signer, err := open(*a)
 	if err != nil {
 		return nil, fmt.Errorf("loading the authority's private key: %w", err)
 	}
 	if signer == nil {
-		return nil, fmt.Errorf("%w: loading the authority's private key returned no key", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the function that loads the authority's private key returned no key. This is a "+
+			"bug in the calling program", identity.ErrInvalid)
 	}
 	if p, ok := signer.Public().(interface{ Equal(crypto.PublicKey) bool }); !ok || !p.Equal(pub) {
-		return nil, fmt.Errorf("%w: the authority's private key does not match its stored public key",
+		return nil, fmt.Errorf("%w: the authority's private key does not match its stored public key, so the "+
+			"authority cannot sign",
 			identity.ErrInvalid)
 	}
 	return signer, nil

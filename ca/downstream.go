@@ -37,7 +37,7 @@ func (c *CA) SignDownstream(id spiffeid.ID, pub crypto.PublicKey,
 
 func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Duration) ([]byte, [][]byte, error) {
 	if !isEC(pub) {
-		return nil, nil, fmt.Errorf("%w: the key must be ECDSA P-256 or P-384", identity.ErrInvalid)
+		return nil, nil, fmt.Errorf("%w: the downstream CA's key must be ECDSA P-256 or P-384", identity.ErrInvalid)
 	}
 	switch {
 	case ttl == 0:
@@ -50,7 +50,8 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 	want, open := c.want.x509, c.want.open
 	c.mu.Unlock()
 	if want == nil {
-		return nil, nil, fmt.Errorf("%w: this member has no active x509 authority", identity.ErrUnavailable)
+		return nil, nil, fmt.Errorf("%w: this member has no active x509 authority. To see the authorities, run: "+
+			"`countersign authority list`", identity.ErrUnavailable)
 	}
 	now := c.cfg.Now()
 	above, err := parseAuthority(c.cfg.TrustDomain, want, now)
@@ -58,7 +59,8 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 		return nil, nil, fmt.Errorf("using authority %s: %w", want.ID, err)
 	}
 	if above.end.Sub(now) < minAuthorityLife {
-		return nil, nil, fmt.Errorf("%w: authority %s is about to expire, at %v",
+		return nil, nil, fmt.Errorf("%w: authority %s is about to expire, at %v. Rotate this cluster's X.509 "+
+			"authority first",
 			identity.ErrUnavailable, want.ID, above.end)
 	}
 	if n := above.cert.MaxPathLen; n >= 0 && n < 2 && (n > 0 || above.cert.MaxPathLenZero) {

@@ -113,7 +113,7 @@ func (c *CA) signIssuer(now time.Time, ttl time.Duration, parent *x509.Certifica
 	}
 	key, ok := resp.PrivateKey.(*ecdsa.PrivateKey)
 	if !ok || key.Curve != elliptic.P256() {
-		return nil, nil, errors.New("the key generated for the issuing CA is not P-256")
+		return nil, nil, errors.New("the key generated for the issuing CA is not P-256. This is a bug in Countersign")
 	}
 	if err := asError(Lint(c.cfg.TrustDomain, resp.Certificate, KindIssuer)); err != nil {
 		return nil, nil, err
@@ -176,7 +176,8 @@ func (c *CA) makeOwn(now time.Time, is *issuer, key *ecdsa.PrivateKey) (*tls.Cer
 		return nil, fmt.Errorf("verifying the signed certificate: %w", err)
 	}
 	if !bytes.Equal(leaf.RawTBSCertificate, p.tbs) {
-		return nil, errors.New("the signed certificate differs from the certificate that was prepared for signing")
+		return nil, errors.New("the signed certificate differs from the certificate that was prepared for signing. " +
+			"This is a bug in Countersign")
 	}
 	return &tls.Certificate{
 		Certificate: append(is.chain(der), is.authority.pinChain()...),

@@ -40,7 +40,8 @@ func newJWTSigner(a *identity.Authority, open func(identity.Authority) (crypto.S
 		return nil, fmt.Errorf("%w: parsing the authority's public key: %v", identity.ErrInvalid, err)
 	}
 	if a.ID == "" {
-		return nil, fmt.Errorf("%w: the authority has no ID to use as the kid of its tokens", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the stored JWT authority is damaged. It has no ID to use as the kid of its tokens",
+			identity.ErrInvalid)
 	}
 	alg, err := jwtAlgorithm(pub)
 	if err != nil {
@@ -260,7 +261,8 @@ func (p *PreparedJWT) payload() (any, error) {
 // the compact serialization and no header but alg, kid and typ (JWT-SVID sections 1 and 2).
 func (p *PreparedJWT) Issue() (identity.JWTSVID, error) {
 	if p == nil || p.signer == nil {
-		return identity.JWTSVID{}, errors.New("cannot issue a JWT-SVID that was not prepared with PrepareJWT")
+		return identity.JWTSVID{}, errors.New("cannot issue a JWT-SVID that was not prepared with PrepareJWT. This " +
+			"is a bug in the calling program")
 	}
 	payload, err := p.payload()
 	if err != nil {

@@ -29,8 +29,8 @@ func (p *preparedToken) prepare(c *CA, kind string, id spiffeid.ID, ttl time.Dur
 		return fail(err)
 	}
 	if identity.RoleOf(id) != identity.RoleWorkload {
-		return fail(fmt.Errorf("%w: tokens are not issued for the IDs of members and agents, because a token could "+
-			"be replayed",
+		return fail(fmt.Errorf("%w: tokens are not issued for the SPIFFE IDs of members and agents, because a token "+
+			"could be replayed. Use a workload's SPIFFE ID",
 			identity.ErrDenied))
 	}
 	if malformed != nil {

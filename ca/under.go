@@ -190,7 +190,8 @@ func parseAuthority(td spiffeid.TrustDomain, a *identity.Authority, now time.Tim
 		return nil, err
 	}
 	if id := hex.EncodeToString(cert.SubjectKeyId); id != a.ID || id == "" {
-		return nil, fmt.Errorf("%w: the certificate's subject key ID %q is empty or differs from the authority's ID",
+		return nil, fmt.Errorf("%w: the CA certificate is unusable, because its subject key ID %q is empty or "+
+			"differs from the authority's ID",
 			identity.ErrInvalid, id)
 	}
 	out := &authority{id: a.ID, cert: cert, record: a}
@@ -403,7 +404,8 @@ func explainChainError(td spiffeid.TrustDomain, what string, err error) error {
 			"%w: name constraints in the upstream CA's chain exclude the URIs of trust domain %s (%v). Permit the "+
 				"URI domain %s", identity.ErrInvalid, td.Name(), err, td.Name())
 	case x509.IncompatibleUsage:
-		return fmt.Errorf("%w: extended key usages in the upstream CA's chain exclude TLS servers or clients (%v)",
+		return fmt.Errorf("%w: extended key usages in the upstream CA's chain exclude TLS servers or clients (%v). "+
+			"Allow both serverAuth and clientAuth",
 			identity.ErrInvalid, err)
 	}
 	return fmt.Errorf("%w: %s: %v", identity.ErrInvalid, what, err)

@@ -31,7 +31,7 @@ func Vouch(old *identity.Authority, signer crypto.Signer, next *identity.Authori
 		return fail(fmt.Errorf("%w: parsing the new certificate: %v", identity.ErrInvalid, err))
 	}
 	if len(old.Roots)+len(next.Roots) > 0 {
-		return fail(fmt.Errorf("%w: only self-signed roots are cross-signed. With an upstream CA, clients pin the "+
+		return fail(fmt.Errorf("%w: an authority under an upstream CA cannot be cross-signed. Clients pin the "+
 			"upstream's roots instead", identity.ErrInvalid))
 	}
 	tmpl := &x509.Certificate{

@@ -147,7 +147,8 @@ func (l *loader) share(s source, pause time.Duration, usable func(*load) bool) *
 	case l.queue <- ld:
 		l.newest[key] = ld
 	default:
-		l.finish(ld, status.Error(codes.Aborted, "the console has too many requests waiting for the member"))
+		l.finish(ld, status.Error(codes.Aborted, "the console has too many requests waiting for the member. Reload "+
+			"the page in a moment"))
 	}
 	return ld
 }

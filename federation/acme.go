@@ -69,10 +69,12 @@ func NewACME(cfg ACMEConfig) (*ACME, error) {
 		return nil, fmt.Errorf("ACME directory: %w", err)
 	}
 	if len(cfg.Hosts) == 0 || cfg.Cache == nil || cfg.Log == nil {
-		return nil, fmt.Errorf("%w: the ACME client needs host names, a cache and a logger", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the ACME client needs host names, a cache and a logger. This is a bug in the "+
+			"calling program", identity.ErrInvalid)
 	}
 	if (cfg.EABKeyID == "") != (len(cfg.EABKey) == 0) {
-		return nil, fmt.Errorf("%w: external account binding needs a key and its ID", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: ACME external account binding needs both an HMAC key and a key ID",
+			identity.ErrInvalid)
 	}
 	if n := len(cfg.EABKey); n > 0 && n < fips.MinHMACKey {
 		if err := fips.Refuse("an ACME external account key of less than 112 bits"); err != nil {
@@ -138,7 +140,7 @@ func overdue(leaf *x509.Certificate, now time.Time) error {
 	}
 	life := leaf.NotAfter.Sub(leaf.NotBefore)
 	if left := leaf.NotAfter.Sub(now); left < min(life/6, 15*24*time.Hour) {
-		return fmt.Errorf("%w: the certificate of %v expires at %s, and its renewal is overdue",
+		return fmt.Errorf("%w: the ACME certificate of %v expires at %s, and its renewal is overdue",
 			identity.ErrUnavailable, leaf.DNSNames, leaf.NotAfter.UTC().Format(time.RFC3339))
 	}
 	return nil

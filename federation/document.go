@@ -100,7 +100,7 @@ func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 		return nil, errors.New("the document is not UTF-8")
 	}
 	if bytes.HasPrefix(bytes.TrimSpace(raw), []byte("-----BEGIN ")) {
-		return nil, errors.New("the document is PEM, not the SPIFFE format. To import PEM into an existing " +
+		return nil, errors.New("the bundle document is PEM, not the SPIFFE format. To import PEM into an existing " +
 			"federation, run: `countersign bundle set " + td.Name() + " --format pem --file FILE`")
 	}
 	var doc struct {
@@ -110,20 +110,20 @@ func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 	}
 	dec := json.NewDecoder(bytes.NewReader(raw))
 	if err := dec.Decode(&doc); err != nil {
-		return nil, fmt.Errorf("the document is not a JSON Web Key Set: %w", plain(err))
+		return nil, fmt.Errorf("the bundle document is not a JSON Web Key Set: %w", plain(err))
 	}
 	if _, err := dec.Token(); err != io.EOF {
 		return nil, errors.New("unexpected data after the end of the JSON document")
 	}
 	if doc.Keys == nil {
-		return nil, errors.New("the document has no \"keys\" field, which is required even if the list is empty")
+		return nil, errors.New("the bundle document has no \"keys\" field, which is required even if the list is empty")
 	}
 	if len(*doc.Keys) > maxKeys {
-		return nil, fmt.Errorf("the document has too many keys (%d, the limit is %d)", len(*doc.Keys), maxKeys)
+		return nil, fmt.Errorf("the bundle document has too many keys (%d, the limit is %d)", len(*doc.Keys), maxKeys)
 	}
 	if doc.Sequence == nil && doc.RefreshHint == nil && forOIDC(*doc.Keys) {
-		return nil, fmt.Errorf("the document has keys for OIDC and none for SPIFFE. Countersign serves OIDC keys at "+
-			"%s, and the SPIFFE bundle at %s", KeysPath, EndpointPath)
+		return nil, fmt.Errorf("the bundle document has keys for OIDC and none for SPIFFE. Countersign serves OIDC "+
+			"keys at %s, and the SPIFFE bundle at %s", KeysPath, EndpointPath)
 	}
 	b := &identity.Bundle{TrustDomain: td, JWT: map[string][]byte{}}
 	if doc.Sequence != nil {
@@ -131,7 +131,7 @@ func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 	}
 	if doc.RefreshHint != nil {
 		if *doc.RefreshHint < 0 || *doc.RefreshHint > maxHintSeconds {
-			return nil, fmt.Errorf("the refresh hint of %d seconds is out of range", *doc.RefreshHint)
+			return nil, fmt.Errorf("the bundle's refresh hint of %d seconds is out of range", *doc.RefreshHint)
 		}
 		b.RefreshHint = time.Duration(*doc.RefreshHint) * time.Second
 	}

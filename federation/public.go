@@ -66,7 +66,8 @@ const (
 // NewPublic checks the configuration and takes over the listener.
 func NewPublic(cfg PublicConfig) (*Public, error) {
 	if cfg.TCP == nil || cfg.Certificate == nil || cfg.Log == nil {
-		return nil, fmt.Errorf("creating the public listener: %w: TCP, Certificate and Log must be set",
+		return nil, fmt.Errorf("creating the public listener: %w: the fields TCP, Certificate and Log of "+
+			"PublicConfig must be set. This is a bug in the calling program",
 			identity.ErrInvalid)
 	}
 	if cfg.MaxConns <= 0 {

@@ -35,7 +35,8 @@ func (m *member) sealForAll(plaintext, ad []byte) ([]byte, error) {
 			continue
 		}
 		if err := m.data.Keyring.Activate(t.Number); err != nil {
-			return nil, fmt.Errorf("%w: this member has not yet fetched the active data key from the other members: %w",
+			return nil, fmt.Errorf("%w: this member has not yet fetched the active data encryption key from the "+
+				"other members: %w",
 				identity.ErrUnavailable, err)
 		}
 	}
@@ -48,7 +49,8 @@ func (m *member) openUndropped(ciphertext, ad []byte) ([]byte, error) {
 	number, _ := seal.TermOf(ciphertext)
 	terms := m.store.SealTerms()
 	if len(terms) > 0 && !slices.ContainsFunc(terms, func(t identity.SealTerm) bool { return t.Number == number }) {
-		return nil, fmt.Errorf("the cluster has no data key %d: %w", number, seal.ErrOpen)
+		return nil, fmt.Errorf("the stored value needs data encryption key %d, which the cluster has dropped or "+
+			"never had: %w", number, seal.ErrOpen)
 	}
 	return m.data.Keyring.Open(ciphertext, ad)
 }

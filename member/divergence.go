@@ -174,7 +174,8 @@ func (m *member) reportCopy(dir string) error {
 func (m *member) loadSavedCopies() error {
 	dirs, err := raft.SavedCopies(m.data.File(divergedDir))
 	if err != nil {
-		return fmt.Errorf("looking for saved copies of a diverged state: %w", err)
+		return fmt.Errorf("looking for the copies that this member saved when its data diverged from the cluster's: %w",
+			err)
 	}
 	copies := make([]peers.SavedCopy, len(dirs))
 	for i, dir := range dirs {

@@ -77,7 +77,8 @@ func (m *member) restoreRevocations(ctx context.Context) {
 	})
 }
 
-var errPeopleByName = errors.New("until the upgrade is finished, other members match revoked users by name only")
+var errPeopleByName = errors.New("until the upgrade is finished, other members match revoked users by name only, so " +
+	"they would not recognize a revoked user who was renamed")
 
 func (m *member) putBackRevocations(ctx context.Context) error {
 	writer, n := m.store.Writer(m.node), 0

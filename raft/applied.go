@@ -180,7 +180,7 @@ func (n *Node) WaitComplete(ctx context.Context) error {
 	if n.fsm.wait(ctx, n.ctx.Done(), need) {
 		return nil
 	}
-	return fmt.Errorf("this member has applied the Raft log only up to entry %d, but may have reached entry %d "+
-		"before its restart",
+	return fmt.Errorf("this member is still catching up. It has applied the Raft log only up to entry %d, but may "+
+		"have reached entry %d before its restart",
 		n.fsm.appliedIndex(), need)
 }

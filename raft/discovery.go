@@ -168,7 +168,7 @@ func parseBook(b []byte) ([]bookEntry, error) {
 		return nil, fmt.Errorf("the checksum does not match: %w", disk.ErrCorrupt)
 	}
 	if f.Version != bookVersion {
-		return nil, fmt.Errorf("the file has format version %d, but this release reads version %d",
+		return nil, fmt.Errorf("the file of member addresses has format version %d, but this release reads version %d",
 			f.Version, bookVersion)
 	}
 	var entries []bookEntry

@@ -63,7 +63,7 @@ func (k frameKind) known() bool {
 // appendFrame encodes a frame.
 func appendFrame(b []byte, f frame) ([]byte, error) {
 	if len(f.payload) > maxPayload {
-		return nil, fmt.Errorf("the message is too large (%d bytes, the limit is %d): %w",
+		return nil, fmt.Errorf("the message to another member is too large (%d bytes, the limit is %d): %w",
 			len(f.payload), maxPayload, errFrame)
 	}
 	b = append(b, frameVersion, byte(f.kind))
@@ -92,7 +92,7 @@ func readFrame(r io.Reader) (frame, error) {
 	}
 	n := binary.BigEndian.Uint32(h[10:14])
 	if n > maxPayload {
-		return frame{}, fmt.Errorf("the received message is too large (%d bytes, the limit is %d): %w",
+		return frame{}, fmt.Errorf("the message from another member is too large (%d bytes, the limit is %d): %w",
 			n, maxPayload, errFrame)
 	}
 	// The buffer grows with the bytes received, not with the length that the header claims.
@@ -121,7 +121,7 @@ func (a answer) payload() []byte {
 
 func parseAnswer(b []byte) (answer, error) {
 	if len(b) < 8 {
-		return answer{}, fmt.Errorf("the response is too short (%d bytes): %w", len(b), errFrame)
+		return answer{}, fmt.Errorf("the other member's response is too short (%d bytes): %w", len(b), errFrame)
 	}
 	a := answer{index: binary.BigEndian.Uint64(b)}
 	if len(b) > 8 {

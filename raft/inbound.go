@@ -96,7 +96,7 @@ func (t *transport) checkRPC(conn *trackedConn, rpc hraft.RPC) error {
 	}
 	if h, ok := rpc.Command.(hraft.WithRPCHeader); conn.peer != "" {
 		if !ok || string(h.GetRPCHeader().ID) != conn.peer {
-			return errors.New("the peer sent a Raft request under another member's name")
+			return errors.New("a Raft request was rejected, because the peer sent it under another member's name")
 		}
 	}
 	var term uint64

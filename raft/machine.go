@@ -259,8 +259,8 @@ func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) {
 		return nil, fmt.Errorf("reading the state machine's index: %w", err)
 	}
 	if has < applied {
-		return nil, fmt.Errorf("cannot take a Raft snapshot, because the stored state is at entry %d although entry "+
-			"%d was already applied",
+		return nil, fmt.Errorf("cannot take a Raft snapshot, because this member's stored state is inconsistent. It "+
+			"is at entry %d although entry %d was already applied",
 			has, applied)
 	}
 	f.mu.Lock()

@@ -77,7 +77,7 @@ func (st status) leads() bool { return st.ID != "" && st.Contact == 0 }
 func parseStatus(b []byte) (status, error) {
 	var st status
 	if len(b) > maxStatus {
-		return status{}, fmt.Errorf("the status is too large (%d bytes, the limit is %d): %w",
+		return status{}, fmt.Errorf("the other member's status is too large (%d bytes, the limit is %d): %w",
 			len(b), maxStatus, errStatus)
 	}
 	if err := json.Unmarshal(b, &st); err != nil {
@@ -87,13 +87,14 @@ func parseStatus(b []byte) (status, error) {
 	case !validAddress(st.ID, st.Address):
 		return status{}, fmt.Errorf("invalid member name %.64q or address %.64q: %w", st.ID, st.Address, errStatus)
 	case len(st.Info) > MaxInfo:
-		return status{}, fmt.Errorf("the status details are too large (%d bytes, the limit is %d): %w",
+		return status{}, fmt.Errorf("the other member's status details are too large (%d bytes, the limit is %d): %w",
 			len(st.Info), MaxInfo, errStatus)
 	case len(st.Peers) > maxBook:
-		return status{}, fmt.Errorf("the status lists too many members (%d, the limit is %d): %w",
+		return status{}, fmt.Errorf("the other member's status lists too many members (%d, the limit is %d): %w",
 			len(st.Peers), maxBook, errStatus)
 	case st.Contact < 0:
-		return status{}, fmt.Errorf("the time since the last contact is negative (%v): %w", st.Contact, errStatus)
+		return status{}, fmt.Errorf("the other member reports a negative time since its last contact with the leader "+
+			"(%v): %w", st.Contact, errStatus)
 	}
 	for _, p := range st.Peers {
 		if !validAddress(p.ID, p.Address) {

@@ -107,7 +107,8 @@ func (k *cloudKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) (_ []byte,
 	blob := &wrapping.BlobInfo{}
 	if err := proto.Unmarshal(ciphertext, blob); err != nil || blob.KeyInfo == nil ||
 		len(blob.KeyInfo.WrappedKey) == 0 {
-		return nil, fmt.Errorf("unwrapping with %s: the data was not encrypted by a cloud KMS: %w", k.uri, ErrOpen)
+		return nil, fmt.Errorf("unwrapping with %s: the stored data was not encrypted by a cloud KMS: %w",
+			k.uri, ErrOpen)
 	}
 	ctx, cancel := context.WithTimeout(ctx, cloudTime)
 	defer cancel()

@@ -60,7 +60,7 @@ func newTerm(number uint32) (*term, error) {
 func ParseKeyring(plain []byte) (*Keyring, error) {
 	body, ok := cutPrefix(plain, keyringMagic)
 	if !ok {
-		return nil, errors.New("the data is not a keyring, or has a format that this release does not support")
+		return nil, errors.New("the keyring is damaged, or has a format that this release does not support")
 	}
 	if len(body) == 0 || len(body)%termBytes != 0 || len(body)/termBytes > maxTerms {
 		return nil, fmt.Errorf("the keyring is truncated or damaged (%d bytes is not a valid size for 1 to %d keys)",
@@ -131,7 +131,8 @@ func (k *Keyring) Open(ciphertext, ad []byte) ([]byte, error) {
 	t := k.find(number)
 	k.mu.RUnlock()
 	if t == nil {
-		return nil, fmt.Errorf("the keyring has no key %d, which this data was encrypted with: %w", number, ErrOpen)
+		return nil, fmt.Errorf("the keyring has no key %d, which is needed to decrypt the stored value: %w",
+			number, ErrOpen)
 	}
 	plain, err := t.aead.Open(nil, nil, body, bind(header, ad))
 	if err != nil {

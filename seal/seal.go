@@ -22,7 +22,8 @@ import (
 
 // ErrOpen says that a ciphertext does not open: it was made under another key, belongs to another place, or was
 // altered. These cases are indistinguishable.
-var ErrOpen = errors.New("cannot decrypt (wrong key or context, or damaged data)")
+var ErrOpen = errors.New("cannot decrypt (the key is wrong, or the data is damaged or was encrypted for another " +
+	"purpose)")
 
 // ErrDenied says that permission to decrypt with the key is missing, whatever the ciphertext.
 var ErrDenied = errors.New("no permission to decrypt with the key")
@@ -75,7 +76,8 @@ func WrapChecked(ctx context.Context, kek KEK, plaintext, ad []byte) ([]byte, er
 	case err != nil:
 		return nil, fmt.Errorf("the key %s cannot decrypt the data that it just encrypted: %w", kek.URI(), err)
 	case !bytes.Equal(opened, plaintext):
-		return nil, fmt.Errorf("the key %s returned different data when it decrypted what it had just encrypted: %w",
+		return nil, fmt.Errorf("the key %s failed a test, because encrypting and decrypting returned different data: "+
+			"%w",
 			kek.URI(), ErrOpen)
 	}
 	return wrapped, nil

@@ -61,7 +61,7 @@ func (k *transitKEK) Wrap(ctx context.Context, plaintext, ad []byte) (_ []byte, 
 func (k *transitKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) (_ []byte, err error) {
 	defer func() { err = serviceError(err) }()
 	if !strings.HasPrefix(string(ciphertext), "vault:") {
-		return nil, fmt.Errorf("unwrapping with %s: the data was not encrypted by Vault: %w", k.URI(), ErrOpen)
+		return nil, fmt.Errorf("unwrapping with %s: the stored data was not encrypted by Vault: %w", k.URI(), ErrOpen)
 	}
 	var out struct {
 		Plaintext string `json:"plaintext"`

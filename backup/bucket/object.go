@@ -99,7 +99,8 @@ func (o *Object) requestRange() error {
 		return err
 	}
 	if header.Get("Content-Range") == "" && o.off > 0 {
-		return errors.Join(fmt.Errorf("%w: the S3 server does not support range requests",
+		return errors.Join(fmt.Errorf("%w: the S3 server does not support range requests. Download the backup, and "+
+			"use the local file",
 			identity.ErrInvalid), body.Close())
 	}
 	o.body, o.end = body, end
@@ -115,7 +116,8 @@ func (o *Object) Seek(offset int64, whence int) (int64, error) {
 		offset += o.size
 	}
 	if offset < 0 {
-		return 0, fmt.Errorf("%w: cannot seek to a negative offset in %s", identity.ErrInvalid, o.b.path(o.name))
+		return 0, fmt.Errorf("%w: cannot seek to a negative offset in %s. This is a bug in the calling program",
+			identity.ErrInvalid, o.b.path(o.name))
 	}
 	if offset != o.off {
 		o.Close()

@@ -99,9 +99,9 @@ func openAzureBy(ctx context.Context, client *azkeys.Client, ref azureRef, publi
 	for pager := client.NewListKeyPropertiesVersionsPager(ref.name, nil); pager.More(); {
 		page, err := pager.NextPage(ctx)
 		if err != nil {
-			return nil, fmt.Errorf("the newest version of the key does not match the expected public key, and the "+
-				"older versions cannot be listed (%w). Give the member permission to list keys, or put the version "+
-				"in the URI", azureError(err))
+			return nil, fmt.Errorf("the newest version of the Azure key does not match the authority's public key, "+
+				"and the older versions cannot be listed (%w). Give the member permission to list keys, or put the "+
+				"version in the URI", azureError(err))
 		}
 		for _, p := range page.Value {
 			if p == nil || p.KID == nil {
@@ -117,8 +117,8 @@ func openAzureBy(ctx context.Context, client *azkeys.Client, ref azureRef, publi
 		}
 	}
 	return nil, fmt.Errorf(
-		"%w: no readable version of the key matches the expected public key (%d checked). Restore or enable the "+
-			"right version in Azure Key Vault",
+		"%w: no readable version of the Azure key matches the authority's public key (%d checked). Restore or enable "+
+			"the right version in Azure Key Vault",
 		identity.ErrNotFound, looked)
 }
 
@@ -133,7 +133,7 @@ func getAzure(ctx context.Context, client *azkeys.Client, ref azureRef) (*azureK
 		return nil, fmt.Errorf("%w: Azure Key Vault did not return the key's version", identity.ErrUnavailable)
 	}
 	if k.Crv == nil || *k.Crv != azkeys.CurveNameP256 || len(k.X) != 32 || len(k.Y) != 32 {
-		return nil, fmt.Errorf("%w: the key is not an ECDSA key on P-256", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the Azure Key Vault key is not an ECDSA key on P-256", identity.ErrInvalid)
 	}
 	pub, err := ecdsa.ParseUncompressedPublicKey(elliptic.P256(), append(append([]byte{4}, k.X...), k.Y...))
 	if err != nil {
@@ -169,7 +169,8 @@ func (k *azureKey) Public() crypto.PublicKey { return k.pub }
 // Sign signs a SHA-256 digest in the vault.
 func (k *azureKey) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, error) {
 	if opts == nil || opts.HashFunc() != crypto.SHA256 || len(digest) != crypto.SHA256.Size() {
-		return nil, errors.New("signing in Azure Key Vault requires a SHA-256 digest")
+		return nil, errors.New("signing in Azure Key Vault requires a SHA-256 digest. This is a bug in the calling " +
+			"program")
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), azureTime)
 	defer cancel()

@@ -133,7 +133,7 @@ func open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 		s, err = openAWS(ctx, uri, public)
 	case "cloudkms":
 		if !strings.Contains(uri, "/cryptoKeyVersions/") { // Google requires a version
-			return nil, fmt.Errorf("%w: the URI has no key version. Append /cryptoKeyVersions/N",
+			return nil, fmt.Errorf("%w: the Google Cloud KMS key URI has no key version. Append /cryptoKeyVersions/N",
 				identity.ErrInvalid)
 		}
 		s, err = openGCP(ctx, uri)

@@ -283,7 +283,7 @@ func watchFiles(ctx context.Context, watcher *fsnotify.Watcher, wake retry.Signa
 			return nil
 		case _, ok := <-watcher.Events:
 			if !ok {
-				return fmt.Errorf("the watch on the upstream CA's files stopped unexpectedly")
+				return fmt.Errorf("watching the upstream CA's files for changes stopped unexpectedly")
 			}
 			quiet.Reset(settleTime)
 		case err := <-watcher.Errors:

@@ -25,7 +25,8 @@ func ChmodSocket(path string, mode fs.FileMode) error {
 		return err
 	}
 	if info.Mode().Type() != fs.ModeSocket {
-		return fmt.Errorf("%s was replaced by a file that is not a socket", path)
+		return fmt.Errorf("cannot set the permissions of the socket %s, because it was replaced by a file that is "+
+			"not a socket", path)
 	}
 	err = os.Chmod("/proc/self/fd/"+strconv.Itoa(int(f.Fd())), mode)
 	if errors.Is(err, fs.ErrNotExist) { // there is no /proc

@@ -17,7 +17,7 @@ const file = "fenced"
 
 // ErrFenced is wrapped by the error of Check for a fenced folder.
 var ErrFenced = errors.New("this data directory is blocked, because the same member was found running elsewhere with " +
-	"a copy of it")
+	"a copy of the directory")
 
 // Set fences the raft folder dir. It returns reason, followed by what the operator should do.
 func Set(dir string, reason error) error {

@@ -72,7 +72,7 @@ func check(td spiffeid.TrustDomain, r Record, now time.Time) (keys []string, _ e
 	case *identity.ACMEAccount:
 		return []string{v.Name}, checkACMEAccount(td, *v)
 	}
-	return nil, fmt.Errorf("this release cannot validate a record of type %T",
+	return nil, fmt.Errorf("this release cannot validate a record of type %T. This is a bug in Countersign",
 		r.Value) // TestCheckAcceptsEveryKind finds such a kind
 }
 

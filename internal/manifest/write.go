@@ -73,7 +73,7 @@ func eachRecord(values []any, write func(k *Kind, first bool, r mapping) error) 
 	for _, v := range values {
 		k := KindOf(v)
 		if k == nil {
-			return fmt.Errorf("a record of type %T cannot be written to a file", v)
+			return fmt.Errorf("a record of type %T cannot be written to a file. This is a bug in Countersign", v)
 		}
 		byKind[k] = append(byKind[k], v)
 	}

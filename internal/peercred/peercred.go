@@ -22,7 +22,7 @@ func Of(c net.Conn) (unix.Ucred, error) {
 	}
 	uc, ok := c.(*net.UnixConn)
 	if !ok {
-		return unix.Ucred{}, fmt.Errorf("reading the caller's credentials: %T is not a Unix socket", c)
+		return unix.Ucred{}, fmt.Errorf("reading the caller's credentials: the connection (%T) is not a Unix socket", c)
 	}
 	raw, err := uc.SyscallConn()
 	if err != nil {

@@ -37,8 +37,8 @@ func Parse(text string) (Parent, error) {
 	for _, s := range selectors {
 		switch name := s.Name(); {
 		case name == "agent:id" && !strings.Contains(s.Value(), "/"+identity.ReservedPath+"/agent/"):
-			return Parent{}, errors.New("agent:id needs an ID from \"countersign agent list\", not the ID of a SPIRE " +
-				"agent")
+			return Parent{}, errors.New("the selector agent:id needs an ID from \"countersign agent list\", not the " +
+				"ID of a SPIRE agent")
 		case strings.HasPrefix(name, "agent:"):
 			p.Selectors = append(p.Selectors, s)
 		case name == "k8s:cluster" && p.Cluster == "":

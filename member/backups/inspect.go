@@ -66,7 +66,7 @@ func explainMissingKey(err error, uri string) error {
 func ExpectEOF(r io.Reader) error {
 	n, err := io.Copy(io.Discard, r)
 	if err == nil && n > 0 {
-		err = fmt.Errorf("%w: the backup has %s of unexpected data at its end",
+		err = fmt.Errorf("%w: the backup is damaged. It has %s of unexpected data at its end. Use another backup",
 			identity.ErrInvalid, prose.Count(n, "byte", "bytes"))
 	}
 	return err

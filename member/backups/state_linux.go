@@ -47,7 +47,8 @@ func VerifyKeys(
 			return fmt.Errorf("reading the state in the backup: %w", err)
 		}
 		if sum.TrustDomain != b.Header.TrustDomain {
-			return fmt.Errorf("%w: the backup's header is for trust domain %q, but its contents are for %q",
+			return fmt.Errorf("%w: the backup is inconsistent. Its header is for trust domain %q, but its contents "+
+				"are for %q. Use another backup",
 				identity.ErrInvalid, b.Header.TrustDomain, sum.TrustDomain)
 		}
 		return nil

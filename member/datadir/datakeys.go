@@ -190,7 +190,7 @@ func (d *Dir) OpenAuthorityKey(a identity.Authority) (crypto.Signer, error) {
 	}
 	signer, ok := key.(crypto.Signer)
 	if !ok {
-		return nil, fmt.Errorf("the key of %s authority %s cannot sign", a.Kind, a.ID)
+		return nil, fmt.Errorf("the stored key of %s authority %s is of a type that cannot sign", a.Kind, a.ID)
 	}
 	return signer, nil
 }

@@ -143,7 +143,8 @@ func (d *Dir) checkEmpty() error {
 	})
 	if len(names) > 0 {
 		return fmt.Errorf("%w: data_dir %s is not empty (%s), and a restore never overwrites existing data. Use "+
-			"another directory, or move everything away except %s, %s and kek, which the restore uses if they exist",
+			"another directory, or move everything away except %s, %s and the key file kek. The restore uses those "+
+			"three files if they exist",
 			identity.ErrPrecondition, d.path, strings.Join(names[:min(len(names), 5)], ", "),
 			distrust.FileName, revocation.FileName)
 	}

@@ -31,7 +31,8 @@ func ParseApplied(b []byte) (a Applied, err error) {
 	var sum uint32
 	var version int
 	if n, _ := fmt.Sscanf(string(b), "version %d,", &version); n == 1 && version > 1 {
-		return Applied{}, fmt.Errorf("the file has format version %d, but this release reads version 1", version)
+		return Applied{}, fmt.Errorf("the file that records the last applied Raft entry has format version %d, but "+
+			"this release reads version 1", version)
 	}
 	if _, err := fmt.Sscanf(string(b), appliedFormat+", crc32c %08x\n", &a.Index, &a.Sum, &sum); err != nil {
 		return Applied{}, fmt.Errorf("%w: %w", err, ErrCorrupt)

@@ -44,8 +44,8 @@ func (s *Snapshots) setCopiesAside() error {
 			}
 		}
 		if err != nil && s.has(name) { // else another snapshot has moved it
-			return fmt.Errorf("%s is a copy of a snapshot, and cannot be moved automatically (%w). Move it out of "+
-				"the snapshots directory", from, err)
+			return fmt.Errorf("%s is an extra copy of a Raft snapshot, and cannot be moved away automatically (%w). "+
+				"Move it out of the snapshots directory", from, err)
 		}
 	}
 	if all, err = os.ReadDir(dir); err != nil {

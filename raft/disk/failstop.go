@@ -12,7 +12,7 @@ import (
 )
 
 // errLogBroken is what raft gets once a write has failed.
-var errLogBroken = errors.New("the Raft log accepts no more writes after a failed write")
+var errLogBroken = errors.New("the Raft log accepts no more writes after a failed write. Check this member's disk")
 
 // FailStop wraps the log for a running raft. After one failed write it refuses all writes, and the node stops.
 // Continuing would be unsafe. The failed transaction may be in bbolt's file although raft believes otherwise, so raft

@@ -104,7 +104,7 @@ func (p *pages) walk(fileSize uint64) error {
 		return err
 	}
 	if m.end > fileSize/p.size {
-		return fmt.Errorf("the file is truncated (%d bytes, expected at least %d)", fileSize, m.end*p.size)
+		return fmt.Errorf("the Raft database is truncated (%d bytes, expected at least %d)", fileSize, m.end*p.size)
 	}
 	p.end, p.used = m.end, make([]bool, m.end)
 	p.used[0], p.used[1] = true, true
@@ -121,7 +121,7 @@ func (p *pages) metas(fileSize uint64) (metaPage, error) {
 		return metaPage{}, err
 	}
 	if p.size = first.pageSize; p.size < 512 || p.size > 1<<16 || p.size&(p.size-1) != 0 || fileSize < 4*p.size {
-		return metaPage{}, bad(0, "invalid page size of %d bytes for a file of %d bytes", p.size, fileSize)
+		return metaPage{}, bad(0, "invalid page size of %d bytes for a Raft database of %d bytes", p.size, fileSize)
 	}
 	second, err := p.meta(1, p.size)
 	if err != nil {
@@ -132,7 +132,8 @@ func (p *pages) metas(fileSize uint64) (metaPage, error) {
 		older, newer = newer, older
 	}
 	if second.pageSize != p.size || newer.txid != older.txid+1 || first.txid%2 != 0 {
-		return metaPage{}, bad(1, "the meta pages have inconsistent transaction IDs %d and %d", first.txid, second.txid)
+		return metaPage{}, bad(1, "the Raft database's meta pages have inconsistent transaction IDs %d and %d",
+			first.txid, second.txid)
 	}
 	if newer.end < 4 {
 		return metaPage{}, bad(newer.txid%2, "the file has too few pages (%d)", newer.end)
@@ -149,13 +150,13 @@ func (p *pages) meta(id, at uint64) (metaPage, error) {
 	}
 	u32, u64 := binary.NativeEndian.Uint32, binary.NativeEndian.Uint64
 	if u64(b) != id || binary.NativeEndian.Uint16(b[8:]) != pageMeta {
-		return metaPage{}, bad(id, "the meta page has the wrong page number or type")
+		return metaPage{}, bad(id, "the Raft database's meta page has the wrong page number or type")
 	}
 	b = b[pageHeader:]
 	h := fnv.New64a()
 	h.Write(b[:metaSize-8])
 	if u32(b) != boltMagic || u32(b[4:]) != boltVersion || h.Sum64() != u64(b[metaSize-8:]) {
-		return metaPage{}, bad(id, "the checksum of the meta page does not match")
+		return metaPage{}, bad(id, "the checksum of the Raft database's meta page does not match")
 	}
 	return metaPage{
 		pageSize: uint64(u32(b[8:])), root: u64(b[16:]), freelist: u64(b[32:]), end: u64(b[40:]), txid: u64(b[48:]),
@@ -165,18 +166,18 @@ func (p *pages) meta(id, at uint64) (metaPage, error) {
 // readPage reads a page with its overflow. It refuses to read a page twice, which rules out cycles.
 func (p *pages) readPage(id uint64) ([]byte, error) {
 	if id < 2 || id >= p.end {
-		return nil, bad(id, "the page number is outside the valid range of 2 to %d", p.end-1)
+		return nil, bad(id, "the Raft database refers to a page number outside the valid range of 2 to %d", p.end-1)
 	}
 	var h [pageHeader]byte
 	if _, err := p.r.ReadAt(h[:], int64(id*p.size)); err != nil {
 		return nil, bad(id, "cannot read the page: %v", err)
 	}
 	if got := binary.NativeEndian.Uint64(h[:]); got != id {
-		return nil, bad(id, "the page header has the wrong page number %d", got)
+		return nil, bad(id, "a page header in the Raft database has the wrong page number %d", got)
 	}
 	n := uint64(binary.NativeEndian.Uint32(h[12:])) + 1
 	if n > p.end-id {
-		return nil, bad(id, "the page's data spans %d pages, which extends past the end of the file", n)
+		return nil, bad(id, "data in the Raft database spans %d pages, and extends past the end of the file", n)
 	}
 	for i := id; i < id+n; i++ {
 		if p.used[i] {
@@ -197,19 +198,19 @@ func (p *pages) checkFreelist(id uint64) error {
 		return err
 	}
 	if flags := binary.NativeEndian.Uint16(b[8:]); flags != pageFreelist {
-		return bad(id, "expected the list of free pages, but found page type %#x", flags)
+		return bad(id, "expected the Raft database's list of free pages, but found page type %#x", flags)
 	}
 	n, b := uint64(binary.NativeEndian.Uint16(b[10:])), b[pageHeader:]
 	if n == 0xFFFF {
 		n, b = binary.NativeEndian.Uint64(b), b[8:]
 	}
 	if n > uint64(len(b)/8) {
-		return bad(id, "the list of free pages claims %d items, more than it has room for", n)
+		return bad(id, "the Raft database's list of free pages claims %d items, more than it has room for", n)
 	}
 	for i := range n {
 		free := binary.NativeEndian.Uint64(b[8*i:])
 		if free >= p.end || p.used[free] {
-			return bad(free, "the page is listed as free, but is in use or outside the file")
+			return bad(free, "a page of the Raft database is listed as free, but is in use or outside the file")
 		}
 		p.used[free] = true
 	}
@@ -235,7 +236,7 @@ func (p *pages) checkElements(id uint64, b []byte, top bool) (end uint64, err er
 	u32 := func(at uint64) uint64 { return uint64(binary.NativeEndian.Uint32(b[at:])) }
 	flags, n := binary.NativeEndian.Uint16(b[8:]), uint64(binary.NativeEndian.Uint16(b[10:]))
 	if flags != pageLeaf && flags != pageBranch {
-		return 0, bad(id, "expected a leaf or branch page, but found page type %#x", flags)
+		return 0, bad(id, "expected a leaf or branch page in the Raft database, but found page type %#x", flags)
 	}
 	if end = pageHeader + n*pageElement; end > uint64(len(b)) || flags == pageBranch && n == 0 {
 		return 0, bad(id, "invalid number of entries (%d)", n)
@@ -247,7 +248,7 @@ func (p *pages) checkElements(id uint64, b []byte, top bool) (end uint64, err er
 			pos, ksize, vsize = u32(e+4), u32(e+8), u32(e+12)
 		}
 		if e+pos != end || ksize == 0 || end+ksize+vsize > uint64(len(b)) {
-			return 0, bad(id, "entry %d of %d has an invalid offset or size", i, n)
+			return 0, bad(id, "entry %d of %d in a page of the Raft database has an invalid offset or size", i, n)
 		}
 		key, value := b[end:][:ksize], b[end+ksize:][:vsize]
 		end += ksize + vsize
@@ -276,7 +277,8 @@ func (p *pages) checkBucket(id uint64, value []byte) error {
 	}
 	end, err := p.checkElements(id, inline, false)
 	if err == nil && end != uint64(len(inline)) {
-		return bad(id, "an inline bucket has a size of %d bytes, but its entries take %d", len(inline), end)
+		return bad(id, "an inline bucket of the Raft database has a size of %d bytes, but its entries take %d",
+			len(inline), end)
 	}
 	return err
 }

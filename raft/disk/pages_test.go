@@ -40,7 +40,7 @@ func TestPageDamage(t *testing.T) {
 		"child":    {func() { ne.PutUint64(last[8:], 1<<30) }, "outside the valid range"},
 		"cycle":    {func() { ne.PutUint64(last[8:], root) }, "referenced twice"},
 		"overflow": {func() { ne.PutUint32(leaf[12:], 1<<31) }, "past the end"},
-		"meta":     {func() { meta[metaSize-1] ^= 1 }, "checksum of the meta page"},
+		"meta":     {func() { meta[metaSize-1] ^= 1 }, "checksum of the Raft database's meta page"},
 		"count":    {func() { addCount(leaf, -1) }, "invalid offset or size"},
 		"free":     {func() { addCount(freelist, 1) }, "listed as free"},
 

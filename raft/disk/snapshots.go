@@ -120,7 +120,8 @@ func readFile(path string, limit int64) ([]byte, error) {
 		return nil, err
 	}
 	if info.Size() > limit {
-		return nil, fmt.Errorf("%s has %d bytes, the limit is %d", filepath.Base(path), info.Size(), limit)
+		return nil, fmt.Errorf("the file %s is too large (%d bytes, the limit is %d)",
+			filepath.Base(path), info.Size(), limit)
 	}
 	return os.ReadFile(path)
 }

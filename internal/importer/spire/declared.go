@@ -74,7 +74,7 @@ func Translate(all []Declared, o Options) ([]Translated, error) {
 
 func (d *Declared) entry(td spiffeid.TrustDomain) (*entry, error) {
 	if len(d.Selectors) == 0 || d.X509TTL < 0 || d.JWTTTL < 0 {
-		return nil, errors.New("the entry has no selectors, or a negative lifetime")
+		return nil, errors.New("the SPIRE entry has no selectors, or its TTL is negative")
 	}
 	e := &entry{
 		ID: d.Name, CreatedAt: number(d.Created.Unix()),
@@ -89,8 +89,8 @@ func (d *Declared) entry(td spiffeid.TrustDomain) (*entry, error) {
 		to   *id
 	}{{d.ID, &e.SPIFFEID}, {d.Parent, &e.Parent}} {
 		if strings.Contains(field.text, "${") {
-			return nil, fmt.Errorf("%.200q has a variable, which SPIRE expands only in files and not in a resource. "+
-				"Write its value instead", redact(field.text))
+			return nil, fmt.Errorf("%.200q has a variable, which SPIRE expands only in files and not in a Kubernetes "+
+				"resource. Replace the variable with its value", redact(field.text))
 		}
 		var err error
 		if field.to.ID, err = spiffeid.FromString(field.text); err != nil || !field.to.MemberOf(td) {

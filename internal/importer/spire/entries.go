@@ -80,8 +80,8 @@ func Entries(name string, data []byte, o Options) ([]*identity.Entry, *importer.
 			}
 		}
 		if len(t.out) > maxEntries {
-			return nil, nil, importer.Invalid("importing %s would create more than %d entries. Use --parent to map "+
-				"each node alias with many agents to one selector", name, maxEntries)
+			return nil, nil, importer.Invalid("importing %s would create more than %d entries. For each node alias "+
+				"that has many agents, pass --parent ALIAS=SELECTOR", name, maxEntries)
 		}
 	}
 	return t.out, t.report, nil
@@ -155,8 +155,9 @@ func (t *translation) add(e *entry) error {
 			part, reach.lacks, reach.remedy, parent)
 	}
 	if rival := t.rivals[e]; rival != nil && len(reach.scopes) > 0 {
-		return fmt.Errorf("the older %s has the same hint, so SPIRE gave only that identity to a workload that "+
-			"matches both. Make their selectors exclude each other, or allow both identities with --shared-hints",
+		return fmt.Errorf("the older %s has the same hint, so under SPIRE a workload matching both entries got only "+
+			"the older identity. Make the entries' selectors exclude each other, or allow both identities with "+
+			"--shared-hints",
 			rival.name())
 	}
 	for _, s := range reach.scopes {
@@ -234,8 +235,8 @@ func (t *translation) fields(e *entry) (ours identity.Entry, notes []string, err
 			return ours, nil, err
 		}
 		if e.selects("k8s:") && !ofPods(s) {
-			return ours, nil, fmt.Errorf("the entry is for pods, but Countersign provides the selector %s only for "+
-				"processes outside pods", s.Name())
+			return ours, nil, fmt.Errorf("the SPIRE entry is for pods, but Countersign provides the selector %s only "+
+				"for processes outside pods", s.Name())
 		}
 		if ours.Selectors = append(ours.Selectors, s); setting != "" {
 			notes = append(notes, "agents need the setting "+setting)

@@ -35,8 +35,8 @@ func workloadSelector(s selector) (ours identity.Selector, setting string, err e
 		if slices.Contains([]string{"DaemonSet", "Job", "ReplicaSet", "StatefulSet"}, kind) {
 			return ours, "", nil
 		}
-		return "", "", fmt.Errorf("selector %.200q cannot be imported, because in Countersign it would also match "+
-			"the pods of that owner's ReplicaSets", s)
+		return "", "", fmt.Errorf("selector %.200q cannot be imported, because in Countersign it would match more "+
+			"pods than in SPIRE (also the pods of that owner's ReplicaSets)", s)
 	case "k8s:pod-image":
 		return "", "", fmt.Errorf("selector %.200q is not supported. The closest is k8s:container-image, which "+
 			"selects only the container with that image", s)

@@ -112,7 +112,7 @@ func (k *AES) Encrypt(plaintext, ad []byte) ([]byte, error) {
 func (k *AES) Decrypt(ciphertext, ad []byte) ([]byte, error) {
 	if len(ciphertext) < 2 || ciphertext[0] != aesFormat || ciphertext[1] == 0 ||
 		len(ciphertext) < 2+int(ciphertext[1])+tagBytes {
-		return nil, fmt.Errorf("%w: the data was not encrypted by a PKCS#11 token", ErrOpen)
+		return nil, fmt.Errorf("%w: the stored data was not encrypted by a PKCS#11 token", ErrOpen)
 	}
 	nonce, body := ciphertext[2:2+int(ciphertext[1])], ciphertext[2+int(ciphertext[1]):]
 	return withTimeout(k.m, func(s *session) ([]byte, error) {

@@ -45,7 +45,7 @@ func (s *session) encrypt(h pkcs11.ObjectHandle, plaintext, ad []byte) (nonce, b
 		}
 	}
 	return nil, nil, fmt.Errorf(
-		"%w: AES-GCM encryption in %s failed with a random nonce, a zero nonce and no nonce: %w",
+		"%w: AES-GCM encryption in %s failed with every supported way of passing the nonce: %w",
 		ErrToken, s.uri.token(), errors.Join(errs...))
 }
 
@@ -72,7 +72,8 @@ func (s *session) encryptWith(h pkcs11.ObjectHandle, ours, plaintext, ad []byte)
 		// A token that uses our zeros as the nonce would reuse it, which reveals the plaintext and GCM's authentication
 		// key.
 		if len(bytes.Trim(f.nonce, "\x00")) == 0 {
-			last = errors.New("the PKCS#11 token did not return the AES-GCM nonce, or used an all-zero nonce")
+			last = errors.New("the PKCS#11 token did not return the AES-GCM nonce, or used an all-zero nonce, so it " +
+				"cannot encrypt safely")
 			continue
 		}
 		plain, err := s.decrypt(h, f.nonce, f.body, ad)

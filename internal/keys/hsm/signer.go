@@ -133,7 +133,8 @@ func (k *signer) Public() crypto.PublicKey { return k.pub }
 // Sign signs a digest inside the token, and gives out no signature that does not verify.
 func (k *signer) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, error) {
 	if opts == nil || opts.HashFunc() == 0 || opts.HashFunc().Size() != len(digest) {
-		return nil, errors.New("signing with a PKCS#11 token requires a digest and the matching hash algorithm")
+		return nil, errors.New("signing with a PKCS#11 token requires a digest and the matching hash algorithm. This " +
+			"is a bug in the calling program")
 	}
 	digest = bytes.Clone(digest)
 	raw, err := withTimeout(k.m, func(s *session) ([]byte, error) {

@@ -31,7 +31,7 @@ var (
 	// ErrOpen: the token refused a ciphertext.
 	ErrOpen = errors.New("the PKCS#11 token cannot decrypt the data")
 	// ErrDenied: the token's key may not be used to decrypt.
-	ErrDenied = errors.New("the PKCS#11 token does not permit decryption with this key")
+	ErrDenied = errors.New("the PKCS#11 token does not permit decryption with the configured key")
 	// ErrPIN: the PIN is missing, or the token refused it. No error contains the PIN.
 	ErrPIN = errors.New("the token's PIN")
 	// ErrToken: the module or the token is not there, or failed.
@@ -123,7 +123,7 @@ func (u *URI) set(name, value string) error {
 		u.PINSource = strings.TrimPrefix(value, "file:")
 	case "pin-value":
 		return errors.New(
-			"the URI must not contain a PIN (pin-value). Put the PIN in a file with mode 0600, and use " +
+			"the PKCS#11 URI must not contain a PIN (pin-value). Put the PIN in a file with mode 0600, and use " +
 				"pin-source=/path")
 	case "type":
 		if value != "secret-key" && value != "private" {
@@ -154,9 +154,9 @@ func (u *URI) validate() error {
 	case !filepath.IsAbs(u.Module):
 		return fmt.Errorf("module-path %q is not absolute", clip(u.Module))
 	case tokens != 1:
-		return errors.New("the URI must have exactly one of the attributes token, serial and slot-id")
+		return errors.New("the PKCS#11 URI must have exactly one of the attributes token, serial and slot-id")
 	case u.Object == "" && len(u.ID) == 0:
-		return errors.New("the URI does not select a key. Add object=LABEL")
+		return errors.New("the PKCS#11 URI does not select a key. Add object=LABEL")
 	case u.PINSource != "" && !filepath.IsAbs(u.PINSource):
 		return errors.New("pin-source is not an absolute path")
 	}

@@ -184,7 +184,7 @@ func (v *Verifier) intermediates(e *evidence) *x509.CertPool {
 func newChallenge(ek *rsa.PublicKey, ak attest.AttestationParameters) (secret, encoded []byte, err error) {
 	defer func() { // the library panics at some well-formed keys, such as one without a signature scheme
 		if recover() != nil {
-			err = errors.New("the key is not a valid TPM signing key")
+			err = errors.New("the attestation key is not a valid TPM signing key")
 		}
 	}()
 	secret, c, err := (&attest.ActivationParameters{EK: ek, AK: ak}).Generate()

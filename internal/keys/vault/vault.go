@@ -139,7 +139,7 @@ func (c *Config) validate() (*url.URL, error) {
 	if err != nil || base.Scheme != "https" || base.Host == "" || base.User != nil || base.RawQuery != "" ||
 		base.Fragment != "" || strings.Trim(base.Path, "/") != "" {
 		// Do not quote the address, which might hold a password.
-		fault("the address must be https://host:port, without a path, query or credentials")
+		fault("the Vault address must be https://host:port, without a path, query or credentials")
 	}
 	ways := 0
 	for _, set := range []bool{c.TokenFile != "", c.AppRole != nil, c.Kubernetes != nil} {

@@ -61,9 +61,9 @@ func (p Problem) Fault(name mesh.Service, from Source, importer spiffeid.TrustDo
 	look := "check the pods in the exporting cluster: `countersign mesh status " + name.Namespace + "`"
 	switch p {
 	case NotReady:
-		return Faultf(look, "%s has no ready pod with an identity in %s", name, from)
+		return Faultf(look, "Service %s has no ready pod with an identity in %s", name, from)
 	case NoProxy:
-		return Faultf(look, "not every pod of %s in %s has a proxy for the port", name, from)
+		return Faultf(look, "not every pod of %s in %s has a proxy for the Service's exported port", name, from)
 	case NotFederated:
 		return Faultf("go to the exporting trust domain and "+HowToFederate,
 			"the pods of %s in %s do not federate with %s", name, from, importer)

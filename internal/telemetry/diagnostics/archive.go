@@ -50,11 +50,12 @@ func (a *Archive) Add(p Part) error {
 	plain := p.Name != "" && len(p.Name) <= 64 && p.Name[0] >= 'a' &&
 		strings.Trim(p.Name, "abcdefghijklmnopqrstuvwxyz0123456789.-") == ""
 	if !plain || p.Name == indexFile || a.has(p.Name) {
-		return fmt.Errorf("the process sent a diagnostics file with an invalid or duplicate name, %.80q", p.Name)
+		return fmt.Errorf("the inspected process sent a diagnostics file with an invalid or duplicate name, %.80q",
+			p.Name)
 	}
 	size := len(p.Data) + len(p.Error)
 	if len(a.parts) >= maxParts || a.bytes+size > maxBytes {
-		return fmt.Errorf("the process sent too much diagnostic data (more than %d files or %d MiB)",
+		return fmt.Errorf("the inspected process sent too much diagnostic data (more than %d files or %d MiB)",
 			maxParts, maxBytes>>20)
 	}
 	a.parts, a.bytes = append(a.parts, p), a.bytes+size

@@ -85,7 +85,7 @@ func NewCollector(s Source, log *slog.Logger) *Collector { return &Collector{sou
 // CheckDuration refuses a duration that a capture cannot have.
 func CheckDuration(d time.Duration) error {
 	if d < MinDuration || d > MaxDuration {
-		return fmt.Errorf("%w: the duration is %v, but must be from 1s to 10m", identity.ErrInvalid, d)
+		return fmt.Errorf("%w: the capture duration is %v, but must be from 1s to 10m", identity.ErrInvalid, d)
 	}
 	return nil
 }

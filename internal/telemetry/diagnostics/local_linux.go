@@ -157,7 +157,8 @@ func admitOperator(caller unix.Ucred) error { return admit(caller, os.Geteuid(),
 // admit requires root or the user self, in this process's PID namespace.
 func admit(caller unix.Ucred, self int, readFile func(string) ([]byte, error)) error {
 	if caller.Uid != 0 && int(caller.Uid) != self {
-		return fmt.Errorf("uid %d is neither root nor the user of this process", caller.Uid)
+		return fmt.Errorf("uid %d is neither root nor the user of the agent or proxy. Run the command as one of "+
+			"those users", caller.Uid)
 	}
 	elsewhere := errors.New("the caller is in another PID namespace. Run the command in the same container as the " +
 		"agent or proxy")

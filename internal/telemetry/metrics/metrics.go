@@ -63,7 +63,8 @@ func New(version string, table []Def, read func(Sink), log *slog.Logger,
 	for _, d := range table {
 		if !strings.HasPrefix(d.Name, "countersign_") || d.Help == "" || c.defs[d.Name] != nil {
 			return nil, fmt.Errorf(
-				"invalid metric %q: it needs a unique name that begins with countersign_, and a help text",
+				"invalid metric %q: it needs a unique name that begins with countersign_, and a help text. This is a "+
+					"bug in Countersign",
 				d.Name)
 		}
 		names := make([]string, len(d.Labels))
@@ -205,7 +206,8 @@ func (d *described) metric(value float64, labels []string) (prometheus.Metric, e
 	}
 	for i, l := range d.def.Labels {
 		if !slices.Contains(l.Values, labels[i]) {
-			return nil, fmt.Errorf("metric %s has an undeclared value for the label %s", d.def.Name, l.Name)
+			return nil, fmt.Errorf("metric %s has an undeclared value for the label %s. This is a bug in Countersign",
+				d.def.Name, l.Name)
 		}
 	}
 	t := prometheus.GaugeValue

@@ -98,7 +98,8 @@ func Fetch(ctx context.Context, client *federation.Client, own *tls.Certificate,
 	const byHand = "set the gateway and the SPIFFE IDs yourself with \"countersign mesh import NAME --gateway\""
 	base, ok := strings.CutSuffix(f.URL, federation.EndpointPath)
 	if !ok {
-		return nil, imports.Faultf("federate with the address of the partner's members, or "+byHand,
+		return nil, imports.Faultf("point the federation's bundle URL at the other trust domain's members, or "+
+			byHand,
 			"the federated trust domain's bundle URL does not end in %s, so it does not point to a Countersign member",
 			federation.EndpointPath)
 	}
@@ -125,18 +126,18 @@ func Fetch(ctx context.Context, client *federation.Client, own *tls.Certificate,
 		}
 	case http.StatusNotFound:
 		return nil, imports.Faultf("upgrade the partner's members, or "+byHand,
-			"the partner does not publish a list of exported services, so it runs 0.3.0 or older, or is not "+
-				"Countersign")
+			"the federated trust domain does not publish a list of exported services, so it runs release 0.3.0 or "+
+				"older, or is not Countersign")
 	case http.StatusForbidden:
-		return nil, imports.Faultf("make sure that the partner federates with this trust domain too, and that no "+
+		return nil, imports.Faultf("make sure that the other trust domain federates with this one too, and that no "+
 			"proxy terminates TLS in front of its bundle endpoint",
-			"the partner does not accept this member's certificate")
+			"the federated trust domain does not accept this member's certificate")
 	case statusNoCluster:
-		return nil, imports.Faultf("use a name that \"countersign kube list\" shows in the partner's trust domain "+
+		return nil, imports.Faultf("use a name that \"countersign kube list\" shows in the federated trust domain "+
 			"(the chart's default is main)",
 			"the partner has no Kubernetes cluster %s", cluster)
 	}
-	return nil, imports.Faultf("run \"countersign check\" in the partner's trust domain",
+	return nil, imports.Faultf("run \"countersign check\" in the federated trust domain",
 		"the partner returned HTTP status %d", resp.StatusCode)
 }
 
@@ -152,7 +153,7 @@ func read(partner string, body io.Reader) (*imports.Catalog, error) {
 	catalog, err := imports.Decode(td, data)
 	if err != nil {
 		return nil, imports.Faultf("report this to the partner's admins",
-			"the partner's list of exported services is invalid: %v", err)
+			"the federated trust domain's list of exported services is invalid: %v", err)
 	}
 	return catalog, nil
 }
@@ -161,7 +162,7 @@ func unreachable(err error) error {
 	if of, ok := errors.AsType[*url.Error](err); ok {
 		err = of.Err
 	}
-	return imports.Faultf("check that the partner's members are running, and that every member here can reach the "+
-		"partner's bundle endpoint",
+	return imports.Faultf("check that the federated trust domain's members are running, and that every member here "+
+		"can reach their bundle endpoint",
 		"%s", identity.Printable(fmt.Sprintf("%.300s", err)))
 }

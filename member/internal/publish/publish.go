@@ -38,7 +38,8 @@ const (
 )
 
 // errBehind means that the bucket may be newer than this member's state.
-var errBehind = errors.New("cannot confirm that this member has the latest trust bundle")
+var errBehind = errors.New("the upload of the OIDC documents is delayed, because this member cannot confirm that it " +
+	"has the latest trust bundle")
 
 // Config is what a Publisher needs. OIDC must have passed the configuration's checks, and name a bucket.
 type Config struct {
