@@ -113,7 +113,7 @@ func (m *maria) number(ctx context.Context, query string) (int64, error) {
 func (m *maria) claim(ctx context.Context, user string) error {
 	got, err := m.number(ctx, "SELECT GET_LOCK('"+user+"', 0)")
 	if err == nil && got != 1 {
-		return errors.New("another database session holds the lock for this login")
+		return errors.New("another database session holds the lock for this database login. Try again")
 	}
 	return err
 }

@@ -53,8 +53,8 @@ var (
 	mariaDefining = regexp.MustCompile(`^(ALL PRIVILEGES|TRIGGER|CREATE VIEW|CREATE ROUTINE|EVENT) ON `)
 )
 
-var errExcess = errors.New("the login has a privilege that the group lacks, and that the management account cannot " +
-	"revoke")
+var errExcess = errors.New("the database login has a privilege that the group lacks. The management account cannot " +
+	"revoke that privilege, so a database admin must revoke it")
 
 // privilegesIn splits lines of SHOW GRANTS into clauses such as "SELECT ON `shop`.*".
 func privilegesIn(lines []string) (all []string) {

@@ -268,7 +268,7 @@ func (p *postgres) rollBackRoleChanges(ctx context.Context, user string) error {
 		[][]byte{[]byte(user), []byte(p.target.Group)}, nil, nil, nil).Read()
 	for _, row := range found.Rows {
 		if len(row) != 3 {
-			return errors.New("the server's list of prepared transactions is malformed")
+			return errors.New("the PostgreSQL server's list of prepared transactions is malformed")
 		}
 		err := p.inDatabase(ctx, string(row[0]), func(other *postgres) error {
 			if err := other.exec(ctx, "SET ROLE "+pgQuote(string(row[1]))); err != nil {

@@ -269,9 +269,10 @@ func CheckKubeCluster(td spiffeid.TrustDomain, k *KubeCluster) error {
 	}
 	if k.DefaultID != "" {
 		if !strings.HasPrefix(k.DefaultID, "/") {
-			bad("default ID %q must be a path template, such as %s", k.DefaultID, DefaultKubeID)
+			bad("the pods' default ID %q must be a path template, such as %s", k.DefaultID, DefaultKubeID)
 		} else if strings.Contains(k.DefaultID, "{idp:") {
-			bad("default ID %q cannot use {idp:...} placeholders, because pods have no idp: selectors", k.DefaultID)
+			bad("the pods' default ID %q cannot use {idp:...} placeholders, because pods have no idp: selectors",
+				k.DefaultID)
 		} else {
 			errs = append(errs, checkIDTemplate(td, td.IDString()+k.DefaultID))
 		}

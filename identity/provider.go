@@ -231,7 +231,7 @@ func checkProviderEntry(e *Entry, bad func(format string, args ...any)) {
 			SelectorProvider)
 	}
 	if provided && (e.Downstream || e.KeepDefault != "") {
-		bad("an entry with idp: selectors cannot be a downstream entry or set keep_default")
+		bad("an entry with idp: selectors cannot be a downstream entry, and cannot set keep_default")
 	}
 	for i, text := range append([]string{e.SPIFFEID, e.CommonName}, e.DNSNames...) {
 		t, _ := ParseTemplate(text) // other checks report its error

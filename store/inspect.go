@@ -120,12 +120,13 @@ func rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 			identity.ErrInvalid, h.trustDomain, o.TrustDomain.Name())
 	}
 	if o.Revision != 0 && o.Revision < h.revision {
-		return Summary{}, fmt.Errorf("%w: revision %d is lower than the snapshot's revision %d",
+		return Summary{}, fmt.Errorf("%w: cannot restore, because the requested revision %d is lower than the "+
+			"snapshot's revision %d",
 			identity.ErrInvalid, o.Revision, h.revision)
 	}
 	if h.sequence == math.MaxUint64 {
 		return Summary{}, fmt.Errorf("%w: the snapshot's bundle sequence number is at its maximum and cannot be "+
-			"increased", identity.ErrInvalid)
+			"increased. Restore another snapshot", identity.ErrInvalid)
 	}
 	s := newSummarizer(h) // checks records by the old revision
 	restored := epoch.Epoch{Cause: epoch.Restore, At: o.Now.UTC(), Previous: h.position()}

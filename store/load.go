@@ -72,7 +72,8 @@ func (c *recordChecker) decode(k kind, key string, value []byte) (anyRecord, err
 // end is called after the last record.
 func (c *recordChecker) end() error {
 	if have := max(c.level, 1); c.needed > have {
-		return fmt.Errorf("%w: the snapshot has feature level %d, but contains records that need level %d",
+		return fmt.Errorf("%w: the snapshot has feature level %d, but contains records that need level %d. The "+
+			"snapshot is damaged",
 			identity.ErrInvalid, have, c.needed)
 	}
 	return nil

@@ -91,7 +91,8 @@ type Store struct {
 // folder of another trust domain or of a newer version is an error.
 func Open(c Config) (*Store, error) {
 	if c.Dir == "" || c.TrustDomain.IsZero() {
-		return nil, fmt.Errorf("%w: the store needs a directory and a trust domain", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the store needs a directory and a trust domain. This is a bug in the calling "+
+			"program", identity.ErrInvalid)
 	}
 	s := &Store{
 		dir: c.Dir, td: c.TrustDomain, log: c.Log, wipeDue: retry.NewSignal(),

@@ -160,7 +160,7 @@ func (h *Handler) database(r *request, path string) (*envelope, error) {
 	}
 	defer clear(s.Value)
 	if s.Expires.IsZero() {
-		return nil, fmt.Errorf("the login for database %q has no expiry time", name)
+		return nil, fmt.Errorf("the login for database %q has no expiry time. This is a bug in Countersign", name)
 	}
 	return &envelope{
 		LeaseID: h.leasePrefix() + name + "/" + s.ID, LeaseDuration: h.secondsUntil(s.Expires), Data: dataOf(s.Value),

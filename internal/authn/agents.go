@@ -196,8 +196,8 @@ func NewTokenAdvice(a *identity.Agent) string {
 // its ID set.
 func GoneError(a *identity.Agent) error {
 	if a.Banned && (attestor.IsCloud(a.Kind) || a.Kind == attestor.KindTPM) {
-		return fmt.Errorf("%w: agent %s is banned. If you trust its machine again, run: `countersign agent evict "+
-			"--banned %s`", identity.RefusedBanned, a.ID, a.ID)
+		return fmt.Errorf("%w: agent %s is banned. If you trust its machine again, lift the ban by deleting the "+
+			"agent's record: `countersign agent evict --banned %s`", identity.RefusedBanned, a.ID, a.ID)
 	}
 	if a.Banned {
 		return fmt.Errorf("%w: agent %s is banned. If you trust its node again, %s",

@@ -60,7 +60,8 @@ type inquiry struct {
 // judge applies the door's conditions to this member's state as it is.
 func (c *Checker) judge(p *Principal, d Door) (Verdict, error) {
 	if d == 0 || d >= doorCount {
-		return Verdict{}, fmt.Errorf("%w: no authentication rule is defined for this call", identity.ErrDenied)
+		return Verdict{}, fmt.Errorf("%w: no authentication rule is defined for this call. This is a bug in "+
+			"Countersign", identity.ErrDenied)
 	}
 	q := &inquiry{Checker: c, p: p, door: d, now: c.cfg.Now()}
 	for cond := range conditionCount {

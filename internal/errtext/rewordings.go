@@ -51,6 +51,10 @@ var rewordings = []struct{ frozen, shown string }{
 
 	// Concurrent changes.
 	{
+		"a transaction of more than %v parts",
+		"the change is too large to apply at once (more than $1 Raft log entries). Split it into smaller changes",
+	},
+	{
 		"is at revision %v, not %v: somebody changed it meanwhile; read it again",
 		"was changed by someone else (its revision is $1, not $2). Review the change and try again",
 	},
@@ -115,6 +119,14 @@ var rewordings = []struct{ frozen, shown string }{
 	{": want one host's address, such as", " must be the address of a single host, such as"},
 
 	// Agents, join tokens and Kubernetes clusters.
+	{
+		"join token %v: hash of %v bytes, not %v",
+		"join token $1 is malformed (its hash has $2 bytes, expected $3)",
+	},
+	{
+		"the registration of kube cluster %v has changed",
+		"the registration of Kubernetes cluster $1 changed while its access token was being renewed",
+	},
 	{": list the agents to see which there are", ". To list the agents, run: `countersign agent list`"},
 	{"has another lasting key on record", "is already registered with a different persistent key"},
 	{"is banned: its record is what keeps it out", "is banned, and evicting the agent would lift the ban"},
@@ -171,6 +183,14 @@ var rewordings = []struct{ frozen, shown string }{
 	{"there are %v scopes: delete one first", "the limit of $1 scopes is reached. Delete a scope first"},
 
 	// ACME.
+	{
+		"the account key was deactivated or replaced meanwhile",
+		"the ACME account key was deactivated or replaced during this request",
+	},
+	{
+		": want lower-case letters, digits, - and ., at most 63,",
+		" must be at most 63 lower-case letters, digits, hyphens and dots,",
+	},
 	{
 		": countersign acme account list shows which there are",
 		". To list the accounts, run: `countersign acme account list`",
@@ -266,6 +286,19 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 
 	// Federation, downstream clusters and SPIRE.
+	{
+		"%v keys were given to SPIRE: at most %v",
+		"the migration has added too many keys to SPIRE's bundle ($1, the limit is $2)",
+	},
+	{
+		"SPIRE has %v admin and downstream IDs: at most %v",
+		"SPIRE has too many admin and downstream IDs to migrate ($1, the limit is $2). Remove the unused ones",
+	},
+	{
+		"SPIRE has %v valid roots and %v JWT keys, of %v bytes: at most %v each, and %v bytes",
+		"SPIRE's bundle is too large to migrate ($1 valid roots, $2 JWT keys, $3 bytes). The limits are $4 keys " +
+			"of each kind and $5 bytes",
+	},
 	{"%v is the own trust domain", "$1 is this cluster's own trust domain"},
 	{
 		"there are %v federations already: delete one that is no more",
@@ -296,6 +329,11 @@ var rewordings = []struct{ frozen, shown string }{
 	{"it has ended, and still has SPIRE's keys", "a finished or aborted migration must not contain SPIRE's keys"},
 
 	// Revocations and audit logs.
+	{
+		"an epoch above sequence %v and mark %v: at the most %v",
+		"cannot record a rollback of the cluster's state, because the bundle sequence number ($1) or the " +
+			"revocation counter ($2) exceeds the limit of $3",
+	},
 	{
 		": countersign revocation list shows which there are",
 		". To list the revocations, run: `countersign revocation list`",
@@ -379,14 +417,51 @@ var rewordings = []struct{ frozen, shown string }{
 
 	// Secrets.
 	{
+		"lease %v needs a random ID, an identity, and an expiry after its creation",
+		"the record of database lease $1 is malformed (its ID, holder or expiry time is invalid)",
+	},
+	{
+		"the versions of secret %v are out of order",
+		"the record of secret $1 is damaged (its versions are out of order)",
+	},
+	{
+		"secret %v has %v versions, or a malformed last ID",
+		"the record of secret $1 is damaged. Its number of versions ($2) or its last version ID is invalid",
+	},
+	{
+		"policy %v is not in its normal form",
+		"the record of secret policy $1 is malformed (its SPIFFE ID or capabilities are not in canonical form)",
+	},
+	{
+		"the revoked tokens of %v are malformed",
+		"the record of the revoked Vault API tokens of $1 is malformed",
+	},
+	{
+		"a renewed token of %v is malformed",
+		"the record of a renewed Vault API token of $1 is malformed",
+	},
+	{
+		"identities have revoked tokens that have not expired: try again later, or deny %v by a policy",
+		"identities have unexpired revoked Vault API tokens, which is the limit. Try again later, or deny $1 with" +
+			" a secret policy",
+	},
+	{
+		"has %v revoked tokens that have not expired",
+		"has reached the limit of $1 revoked Vault API tokens. Try again when some have expired",
+	},
+	{
+		"has %v renewed tokens that have not expired",
+		"has reached the limit of $1 renewed Vault API tokens. Log in again instead of renewing",
+	},
+	{
 		"is guarded: changing it needs the role security",
-		"is guarded, so only an admin with the role security can change it",
+		"was set with --guarded, so only an admin with the role security can change it",
 	},
 	{
 		"there are %v policies for secrets: delete some, or use wider ones",
 		"there are already $1 secret policies. Delete some, or combine them under wider prefixes",
 	},
-	{"the policy allows nothing: name some of", "the policy has no capabilities. Specify one or more of"},
+	{"the policy allows nothing: name some of", "the secret policy has no capabilities. Specify one or more of"},
 	{"capability %v: use some of", "unknown capability $1. Use one or more of"},
 	{", which is about keys: set it on", ", which applies only to transit keys. Set the policy on"},
 	{

@@ -71,7 +71,7 @@ func (r *Record) BlockError(id spiffeid.ID) error {
 	if r.Upstream != nil {
 		who = "an admin of the upstream cluster"
 	}
-	return fmt.Errorf("%w: %s is revoked, and gets no new SVID until %s. To lift the block, %s can repeat "+
+	return fmt.Errorf("%w: %s is revoked, and gets no new SVID until %s. To allow new SVIDs sooner, %s can repeat "+
 		"\"countersign revocation create\" with --block 0",
 		identity.ErrDenied, id, r.BlockUntil.UTC().Format(time.RFC3339), who)
 }

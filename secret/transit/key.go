@@ -82,7 +82,7 @@ func New(trustDomain, name, typ string, now time.Time) (*Key, error) {
 }
 
 // errDamaged hides the decoder's error, which may quote key material.
-var errDamaged = errors.New("the stored key is damaged, or was written by a newer version of Countersign")
+var errDamaged = errors.New("the stored transit key is damaged, or was written by a newer version of Countersign")
 
 // Parse reads what Marshal wrote.
 func Parse(trustDomain, name string, data []byte) (*Key, error) {

@@ -25,7 +25,8 @@ func (s *Service) CheckACMEAccount(a *identity.ACMEAccount) error {
 			identity.ErrDenied, a.SPIFFEID)
 	}
 	if keyedByOthers(a) && s.isGuarded(a.SPIFFEID) {
-		return fmt.Errorf("%w: %s is protected by a guarded secret policy, but %s",
+		return fmt.Errorf("%w: %s is protected by a guarded secret policy (only the role security may give out that "+
+			"ID), but %s",
 			identity.ErrDenied, a.SPIFFEID, rekeyAdvice(a))
 	}
 	return nil
@@ -46,7 +47,7 @@ func (s *Service) checkGuardOfAccounts(p identity.Pattern) error {
 	}
 	for _, a := range s.cfg.ACME.ACMEAccounts() {
 		if keyedByOthers(&a) && slices.Contains(identity.PatternsOf(a.SPIFFEID), p) {
-			return fmt.Errorf("%w: cannot add a guarded secret policy for %s, because %s",
+			return fmt.Errorf("%w: cannot add a guarded secret policy (--guarded) for %s, because %s",
 				identity.ErrPrecondition, p, rekeyAdvice(&a))
 		}
 	}

@@ -179,7 +179,8 @@ func (s *Service) checkGuardedGrant(e *identity.Entry, id string) error {
 		return nil
 	}
 	if why := s.openToOthers(e); why != "" {
-		return fmt.Errorf("%w: this entry cannot issue %s, which a guarded secret policy protects, because %s",
+		return fmt.Errorf("%w: this entry cannot issue %s. A guarded secret policy lets only the role security give "+
+			"out that ID, but %s",
 			identity.ErrDenied, id, why)
 	}
 	return nil
@@ -188,7 +189,8 @@ func (s *Service) checkGuardedGrant(e *identity.Entry, id string) error {
 // checkGuardedEntry refuses an entry that checkGuardedGrant would make useless.
 func (s *Service) checkGuardedEntry(e *identity.Entry) error {
 	if why := s.openToOthers(e); why != "" && s.mayGiveGuarded(e.SPIFFEID, e.Selectors) {
-		return fmt.Errorf("%w: the entry can issue an ID that a guarded secret policy protects, but %s",
+		return fmt.Errorf("%w: the entry can issue an ID that a guarded secret policy protects. Only the role "+
+			"security may give out such an ID, but %s",
 			identity.ErrInvalid, why)
 	}
 	return nil
@@ -209,8 +211,8 @@ func (s *Service) CheckGuard(p identity.Pattern) (entries []string, err error) {
 				continue
 			}
 			if why := s.openToOthers(e); why != "" {
-				return nil, fmt.Errorf("%w: cannot add a guarded secret policy for %s while entry %s can issue a "+
-					"matching ID, because %s",
+				return nil, fmt.Errorf("%w: cannot add a guarded secret policy (--guarded) for %s while entry %s can "+
+					"issue a matching ID, because %s",
 					identity.ErrPrecondition, p, e.ID, why)
 			}
 			entries = append(entries, e.ID)

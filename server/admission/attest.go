@@ -44,7 +44,8 @@ func (s *Service) Attest(stream grpc.BidiStreamingServer[nodev1.AttestRequest, n
 	}
 	begin := req.GetBegin()
 	if begin == nil {
-		return fmt.Errorf("%w: the first message of an Attest stream must be Begin", identity.ErrInvalid)
+		return fmt.Errorf("%w: the first message of an Attest stream must be Begin. This is a bug in the calling "+
+			"program", identity.ErrInvalid)
 	}
 	kind := node.EvidenceKind(begin)
 	m, err := s.method(kind)

@@ -50,12 +50,12 @@ func (s *Service) checkChangeable(ctx context.Context) error {
 
 func checkIgnore(names []string) error {
 	if len(names) > identity.MaxIgnored {
-		return fmt.Errorf("%w: too many names to ignore (%d, the limit is %d)",
+		return fmt.Errorf("%w: too many names to ignore in the rotation (%d, the limit is %d)",
 			identity.ErrInvalid, len(names), identity.MaxIgnored)
 	}
 	for _, n := range names {
 		if n == "" || len(n) > 2048 {
-			return fmt.Errorf("%w: a name to ignore is empty or too long (%d bytes). Give a member's name, or the "+
+			return fmt.Errorf("%w: a name in --ignore is empty or too long (%d bytes). Give a member's name, or the "+
 				"SPIFFE ID of an agent or downstream cluster", identity.ErrInvalid, len(n))
 		}
 	}

@@ -348,12 +348,13 @@ func (s *Service) foreignKeys(source string, msg *downstreamv1.Keys) (identity.F
 
 func checkKeyID(id string) error {
 	if id == "" || len(id) > rpc.MaxKeyID {
-		return fmt.Errorf("%w: the key ID is %d bytes long, but must be 1 to %d bytes",
+		return fmt.Errorf("%w: the downstream cluster's JWT key ID is %d bytes long, but must be 1 to %d bytes",
 			identity.ErrInvalid, len(id), rpc.MaxKeyID)
 	}
 	for _, r := range id {
 		if r <= ' ' || r > '~' {
-			return fmt.Errorf("%w: key ID %q must contain only printable ASCII characters, without spaces",
+			return fmt.Errorf("%w: the downstream cluster's JWT key ID %q must contain only printable ASCII "+
+				"characters, without spaces",
 				identity.ErrInvalid, id)
 		}
 	}

@@ -51,8 +51,8 @@ func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityReques
 		return nil, fmt.Errorf("%w: found no matching %s authority. This step needs one that is %s, and the "+
 			"authorities are %s", identity.ErrNotFound, kind, anyState(states), strings.Join(known, ", "))
 	case len(found) > 1:
-		return nil, fmt.Errorf("%w: this step could apply to several authorities, so you must give an ID. The "+
-			"authorities are %s", identity.ErrInvalid, strings.Join(known, ", "))
+		return nil, fmt.Errorf("%w: this step could apply to several authorities, so you must give an authority ID. "+
+			"The authorities are %s", identity.ErrInvalid, strings.Join(known, ", "))
 	case !slices.Contains(states, found[0].State):
 		return nil, fmt.Errorf("%w: authority %s is %s, but this step needs one that is %s",
 			identity.ErrPrecondition, found[0].ID, found[0].State, anyState(states))
@@ -183,7 +183,8 @@ func (s *Service) TaintAuthority(ctx context.Context,
 	}
 	compromised := req.Compromised != ""
 	if compromised && req.Compromised != req.Id {
-		return nil, fmt.Errorf("%w: the request's \"compromised\" field must equal the ID of the authority to taint",
+		return nil, fmt.Errorf("%w: the request's \"compromised\" field must equal the ID of the authority to taint. "+
+			"This is a bug in the calling program",
 			identity.ErrInvalid)
 	}
 	// Tainting speeds up a rotation that waits for the old authority's SVIDs.

@@ -203,8 +203,8 @@ func (s *Service) Report(req *memberv1.ReportRequest,
 	}
 	kind := identity.AuthorityKind(req.Kind)
 	if kind != identity.AuthorityX509 && kind != identity.AuthorityJWT || len(req.Authority) > rpc.MaxKeyID {
-		return fmt.Errorf("%w: cannot report on this authority (kind %q). The kind must be %s or %s, and the ID at "+
-			"most %d bytes long",
+		return fmt.Errorf("%w: another member asked for a usage report on an invalid authority (kind %q). The kind "+
+			"must be %s or %s, and the ID at most %d bytes long",
 			identity.ErrInvalid, rpc.ShortText(req.Kind), identity.AuthorityX509, identity.AuthorityJWT, rpc.MaxKeyID)
 	}
 	r := s.OwnReport(kind, req.Authority)
@@ -244,7 +244,8 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 		return r, err
 	}
 	ctx, cancel := idle.WithTimeout(ctx, reportTime,
-		fmt.Errorf("%w: the member sent no data for %v", identity.ErrUnavailable, reportTime))
+		fmt.Errorf("%w: the member sent no data for %v while reporting on its agents",
+			identity.ErrUnavailable, reportTime))
 	defer cancel()
 	began := s.cfg.Clock.Uptime()
 	stream, done, err := report(ctx, m, &memberv1.ReportRequest{Kind: string(kind), Authority: authority})

@@ -14,7 +14,8 @@ import (
 // checkHolder is Config.CheckHolder for a Config that has the earlier two functions in its place.
 func (c *Config) checkHolder(p authn.Principal, _ authn.Door) error {
 	if c.CheckServed == nil || c.CheckSVID == nil {
-		return errors.New("no check is configured for the credential of the lease's holder")
+		return errors.New("cannot verify the holder of a database lease, because no check is configured. This is a " +
+			"bug in the calling program")
 	}
 	switch agent := origin.Value(p.Selectors, "agent:id"); {
 	case p.Origin.Basis != identity.Basis{} && p.ID != spiffeid.ID{}:

@@ -192,7 +192,8 @@ func (s *Service) load(name string) (*settings, error) {
 	defer clear(raw)
 	c := &settings{version: version}
 	if json.Unmarshal(raw, c) != nil { // its error may quote the value
-		return nil, fmt.Errorf("%w: the settings of database %s cannot be read", identity.ErrPrecondition, name)
+		return nil, fmt.Errorf("%w: the settings of database %s cannot be read, because the stored record is damaged "+
+			"or in an unknown format", identity.ErrPrecondition, name)
 	}
 	return c, nil
 }

@@ -96,8 +96,8 @@ func (s *Service) adopt(ctx context.Context, name string, ids []string) error {
 	now := s.cfg.Now().UTC()
 	for i, id := range ids {
 		if i == maxLogins {
-			return failed(name, fmt.Errorf("only the first %d logins are being dropped. Repeat the command for the "+
-				"rest", i))
+			return failed(name, fmt.Errorf("only the first %d leftover database logins are being dropped. Repeat the "+
+				"command for the rest", i))
 		}
 		_, err := s.cfg.State.PutLease(ctx, secret.Lease{
 			ID: id, Database: name, Identity: "unknown", CreatedAt: now, ExpiresAt: now.Add(time.Second), Made: true,

@@ -307,7 +307,8 @@ func (s *serviceSpec) readGateway(from *corev1.Service) error {
 
 func readList(list, want string, valid func(string) bool) (items []string, err error) {
 	if len(list) > maxAnswerPart {
-		return nil, fmt.Errorf("the value is too long (%d bytes, the limit is %d)", len(list), maxAnswerPart)
+		return nil, fmt.Errorf("the annotation's value is too long (%d bytes, the limit is %d)",
+			len(list), maxAnswerPart)
 	}
 	err = mesh.EachListed(list, func(item string) error {
 		if !valid(item) {
@@ -317,7 +318,8 @@ func readList(list, want string, valid func(string) bool) (items []string, err e
 		return nil
 	})
 	if err == nil && len(items) == 0 {
-		err = fmt.Errorf("the value is missing or empty (expected %s, or several separated by commas)", want)
+		err = fmt.Errorf("the annotation's value is missing or empty (expected %s, or several separated by commas)",
+			want)
 	}
 	return items, err
 }

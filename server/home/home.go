@@ -124,7 +124,8 @@ func (h *Settings) validate() error {
 		return nil
 	}
 	if h.Cluster == "" || h.Kubeconfig == "" || h.Forms && h.Data == nil {
-		return fmt.Errorf("%w: the Home settings need Cluster and Kubeconfig, and also Data if Forms is set",
+		return fmt.Errorf("%w: the settings for running in Kubernetes (Config.Home) need Cluster and Kubeconfig, and "+
+			"also Data if Forms is set. This is a bug in the calling program",
 			identity.ErrInvalid)
 	}
 	return nil
@@ -221,7 +222,7 @@ func (s *Service) publishBundle(ctx context.Context) error {
 		return nil
 	}
 	if err := h.Claim(); err != nil {
-		return fmt.Errorf("recording that this cluster has claimed the namespace: %w", err)
+		return fmt.Errorf("recording that this CA cluster has claimed its Kubernetes namespace: %w", err)
 	}
 	s.cfg.Log.Info("new cluster published; other members can now join",
 		"config_map", h.API.ConfigMapName())

@@ -198,7 +198,7 @@ func checkShareRequest(req *memberv1.ShareRequest) error {
 			"and %d entries",
 			identity.ErrInvalid, size, entries, 4*maxQuery, maxRows)
 	case w != nil && w.Agent == "" && len(w.Selectors) == 0:
-		return fmt.Errorf("%w: an agent or a selector is required", identity.ErrInvalid)
+		return fmt.Errorf("%w: an agent or a selector is required to list workloads", identity.ErrInvalid)
 	}
 	if _, err := identity.ParseSelectors(w.GetSelectors()); err != nil {
 		return err

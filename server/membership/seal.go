@@ -185,7 +185,7 @@ func (s *Service) syncTerms(ctx context.Context) (urgent bool, err error) {
 }
 
 // errTermChanged means that this member's state was stale.
-var errTermChanged = errors.New("the data key was replaced or dropped meanwhile")
+var errTermChanged = errors.New("the data key was replaced or dropped while this member was fetching it")
 
 // holdsTerm reports whether this member has the key with the term's number and ID.
 func (s *Service) holdsTerm(t *identity.SealTerm) bool {

@@ -135,7 +135,8 @@ func (s *Service) EvictAgent(ctx context.Context, req *adminv1.NameRequest) (*ad
 func (s *Service) checkOwnBan(a *identity.Agent) error {
 	if other, with := s.cfg.State.BannedWith(a); with && !a.Banned {
 		return fmt.Errorf("%w: agent %s is covered by the ban of agent %s on the same machine. To lift that ban, "+
-			"run: `countersign agent evict --banned %s`", identity.ErrPrecondition, a.ID, other, other)
+			"delete the banned agent's record: `countersign agent evict --banned %s`",
+			identity.ErrPrecondition, a.ID, other, other)
 	}
 	return nil
 }

@@ -26,7 +26,8 @@ const (
 	maxIDBytes  = 2048 // SPIFFE ID standard, section 2.3
 )
 
-var errLags = fmt.Errorf("%w: this member's intentions are older than those that the agent already has",
+var errLags = fmt.Errorf("%w: this member's intentions are older than those that the agent already has. The agent "+
+	"must use another member, or wait for this one to catch up",
 	identity.ErrUnavailable)
 
 // channel is a Sync or Follow stream that several goroutines send on. It has no goroutine of its own while idle.
@@ -107,8 +108,8 @@ func (c *channel) close() {
 func (c *channel) handleSubscribe(m *nodev1.Subscribe) error {
 	s, id := c.service, m.GetSpiffeId()
 	if len(id) > maxIDBytes || len(m.GetDigest()) > sha256.Size {
-		return fmt.Errorf("%w: the Subscribe message is too large (ID: %d bytes, digest: %d bytes, the limits are %d "+
-			"and %d)",
+		return fmt.Errorf("%w: the agent's Subscribe message for intentions is too large (ID: %d bytes, digest: %d "+
+			"bytes, the limits are %d and %d)",
 			identity.ErrInvalid, len(id), len(m.GetDigest()), maxIDBytes, sha256.Size)
 	}
 	h := s.rules.holderOf(c)

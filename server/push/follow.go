@@ -29,7 +29,8 @@ const (
 )
 
 var (
-	errTooManyPods = fmt.Errorf("%w: this member already serves %d pods without an agent. Use another member",
+	errTooManyPods = fmt.Errorf("%w: this member already serves %d pods without an agent, which is the limit. Use "+
+		"another member",
 		identity.ErrUnavailable, maxPodSessions)
 	errTooManyProvided = fmt.Errorf("%w: this member serves too many workloads that use identity provider tokens. "+
 		"Use another member",

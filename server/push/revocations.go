@@ -236,7 +236,8 @@ func (s *Service) handleRevocationsAck(sess *Session, m *nodev1.RevocationsAck) 
 		return err != nil || len(id) > maxIDBytes
 	}
 	if len(m.GetOldProxies()) > delta.MaxOldProxies || slices.ContainsFunc(m.GetOldProxies(), unfit) {
-		return fmt.Errorf("%w: a RevocationsAck must list at most %d proxies, each with a valid SPIFFE ID",
+		return fmt.Errorf("%w: the agent's acknowledgement of revocations is malformed. It must list at most %d "+
+			"proxies, each with a valid SPIFFE ID",
 			identity.ErrInvalid, delta.MaxOldProxies)
 	}
 	revision := min(m.GetRevision(), s.cfg.State.Revision())

@@ -145,7 +145,8 @@ func (s *Service) receiveLoop(stream *channel, sess *Session) error {
 		case *nodev1.SyncRequest_RevocationsAck:
 			err = s.handleRevocationsAck(sess, m.RevocationsAck)
 		default:
-			err = fmt.Errorf("%w: unexpected message type on a Sync stream after Hello", identity.ErrInvalid)
+			err = fmt.Errorf("%w: unexpected message type on a Sync stream after Hello. This is a bug in the calling "+
+				"program", identity.ErrInvalid)
 		}
 		if err != nil {
 			return err
@@ -156,7 +157,8 @@ func (s *Service) receiveLoop(stream *channel, sess *Session) error {
 // HandleAck records which bundle an agent has and which authorities it uses.
 func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 	if len(a.GetUses()) > usage.MaxUses {
-		return fmt.Errorf("%w: the Ack message lists too many authorities (%d, the limit is %d)",
+		return fmt.Errorf("%w: the agent's trust bundle acknowledgement lists too many authorities (%d, the limit is "+
+			"%d)",
 			identity.ErrInvalid, len(a.GetUses()), usage.MaxUses)
 	}
 	u := uses{
@@ -164,7 +166,8 @@ func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 	}
 	for _, x := range a.GetUses() {
 		if len(x.GetAuthority()) > rpc.MaxKeyID {
-			return fmt.Errorf("%w: an authority ID in the Ack message is too long (%d bytes, the limit is %d)",
+			return fmt.Errorf("%w: an authority ID in the agent's trust bundle acknowledgement is too long (%d "+
+				"bytes, the limit is %d)",
 				identity.ErrInvalid, len(x.GetAuthority()), rpc.MaxKeyID)
 		}
 		u.by[x.GetAuthority()] = use{svids: x.GetSvids(), until: api.TimeFromWire(x.GetUntil())}

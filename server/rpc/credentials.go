@@ -19,7 +19,8 @@ type handshaken struct{}
 func (handshaken) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	done, ok := c.(*conn)
 	if !ok {
-		return nil, nil, fmt.Errorf("a connection of type %T did not come through the TLS listener", c)
+		return nil, nil, fmt.Errorf("a connection of type %T did not come through the TLS listener. This is a bug in "+
+			"the calling program", c)
 	}
 	who := done.caller
 	who.address = c.RemoteAddr().String()
@@ -28,7 +29,8 @@ func (handshaken) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, e
 
 // ClientHandshake is not for servers.
 func (handshaken) ClientHandshake(context.Context, string, net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, errors.New("server credentials cannot be used for a client handshake")
+	return nil, nil, errors.New("server credentials cannot be used for a client handshake. This is a bug in the " +
+		"calling program")
 }
 
 // Info names the protocol.

@@ -116,7 +116,8 @@ func (c *conn) Close() error {
 // NewListener checks the configuration and takes over the TCP listener.
 func NewListener(cfg ListenConfig) (*Listener, error) {
 	if cfg.TCP == nil || cfg.TLS == nil || cfg.Log == nil {
-		return nil, errors.New("creating the TLS listener: TCP, TLS and Log must be set")
+		return nil, errors.New("creating the TLS listener: TCP, TLS and Log must be set. This is a bug in the " +
+			"calling program")
 	}
 	if cfg.HandshakeTimeout <= 0 {
 		cfg.HandshakeTimeout = 10 * time.Second

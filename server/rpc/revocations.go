@@ -82,7 +82,8 @@ func (s *Server) CheckNotRevoked(ctx context.Context) error {
 	}
 	if _, err := s.Admit(ctx, door); errors.Is(err, revocation.ErrRevoked) {
 		// A denial would count against the workload. The next call gets the real refusal.
-		return fmt.Errorf("%w: the caller's SVID has just been revoked. Try again", identity.ErrUnavailable)
+		return fmt.Errorf("%w: the caller's SVID has just been revoked. Try again with a new SVID",
+			identity.ErrUnavailable)
 	}
 	return nil
 }

@@ -111,7 +111,8 @@ const (
 func New(cfg Config) (*Server, error) {
 	if cfg.Policy == nil || cfg.Audit == nil || cfg.ReadBarrier == nil || cfg.Revision == nil || cfg.Now == nil ||
 		cfg.Log == nil {
-		return nil, fmt.Errorf("%w: Policy, Audit, ReadBarrier, Revision, Now or Log is not set", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: cannot create the gRPC server, because Policy, Audit, ReadBarrier, Revision, Now "+
+			"or Log is not set. This is a bug in the calling program", identity.ErrInvalid)
 	}
 	if cfg.Operator == nil {
 		cfg.Operator = rootOrSelf

@@ -43,7 +43,7 @@ func (s *Service) GetSecret(ctx context.Context, req *secretv1.GetRequest) (*sec
 	}
 	// A guard may have arrived since the role was checked, and with it a value that is meant to be guarded.
 	if s.guarded(req.Name) && !s.mayGuard(ctx) {
-		return nil, fmt.Errorf("%w: a guarded policy covers %s, so reading the secret needs the role %s",
+		return nil, fmt.Errorf("%w: a secret policy with --guarded covers %s, so reading the secret needs the role %s",
 			identity.ErrDenied, req.Name, identity.AdminSecurity)
 	}
 	e.Subjects, e.Details = []string{req.Name}, audit.Details{versionDetail(sealed.Number)}

@@ -37,7 +37,8 @@ func (s *Service) judgeCopies(ctx context.Context, p Principal, name string,
 	states = make([]secretv1.CopyState, len(all))
 	for i, c := range all {
 		if states[i], err = s.cfg.Copies.Judge(name, holder, c, s.cfg.Clock.Latest()); err != nil {
-			return nil, fmt.Errorf("%w: looking up a copy of %s: %v", identity.ErrUnavailable, name, err)
+			return nil, fmt.Errorf("%w: looking up a workload's cached copy of secret %s: %v",
+				identity.ErrUnavailable, name, err)
 		}
 	}
 	return states, nil
@@ -76,7 +77,8 @@ func (s *Service) readForResource(ctx context.Context, p Principal, name string,
 			return nil, err
 		case states[0] == secretv1.CopyState_COPY_STATE_LOST:
 			return nil, fmt.Errorf("%w: the members no longer have the version of %s that is in the Kubernetes "+
-				"Secret, for example after a restore. Put the value again, or destroy the secret",
+				"Secret, for example after a restore. Store the value again with \"countersign secret put\", or "+
+				"destroy the secret",
 				identity.ErrUnavailable, name)
 		case have.Keep && states[0] == secretv1.CopyState_COPY_STATE_ENDED:
 			return nil, fmt.Errorf("%w: the version of %s that was in the Kubernetes Secret was destroyed or has "+

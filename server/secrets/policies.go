@@ -143,7 +143,7 @@ func (s *Service) CheckSecretAccess(_ context.Context,
 		return nil, err
 	}
 	if len(req.Ids) == 0 || len(req.Ids) > rpc.MaxIdentities {
-		return nil, fmt.Errorf("%w: the request has %d IDs, expected 1 to %d",
+		return nil, fmt.Errorf("%w: the request has %d SPIFFE IDs, expected 1 to %d",
 			identity.ErrInvalid, len(req.Ids), rpc.MaxIdentities)
 	}
 	for _, id := range req.Ids {

@@ -105,7 +105,8 @@ func (s *Service) Authorize(p Principal, name string, c secret.Capability) (Gran
 	}
 	if !d.Allowed {
 		if but := s.askPolicies(p.IDs, name, c); but.Allowed && s.isBlocked(but.ID) {
-			return Grant{}, fmt.Errorf("%w: %s may not %s %s while a revocation blocks it", identity.RefusedNoPolicy,
+			return Grant{}, fmt.Errorf("%w: %s may not %s %s while a revocation blocks its SPIFFE ID",
+				identity.RefusedNoPolicy,
 				but.ID, c, name)
 		}
 		// The same words for a denial and for no policy, because a denial would hint at what exists.
@@ -260,7 +261,8 @@ func (s *Service) current(name string, version uint64) (*secret.Sealed, error) {
 
 func (s *Service) checkExpiry(v *secret.Sealed) error {
 	if s.passed(v.ExpiresAt) {
-		return fmt.Errorf("%w: version %d of secret %s expired at %s. Put a new version",
+		return fmt.Errorf("%w: version %d of secret %s expired at %s. Put a new version with \"countersign secret "+
+			"put\"",
 			identity.ErrNotFound, v.Number, v.Name, v.ExpiresAt.UTC().Format(time.RFC3339))
 	}
 	return nil

@@ -48,17 +48,17 @@ func Normalize(td spiffeid.TrustDomain, in identity.Scope) (identity.Scope, erro
 		errs = append(errs, fmt.Errorf("%w: "+format, append([]any{identity.ErrInvalid}, args...)...))
 	}
 	if n := max(len(in.IDs), len(in.Selectors), len(in.Secrets), len(in.DNSNames)); n > maxItems {
-		return in, fmt.Errorf("%w: the scope has too many IDs, selectors, secrets or DNS names (%d, the limit for "+
-			"each is %d)", identity.ErrInvalid, n, maxItems)
+		return in, fmt.Errorf("%w: the scope has too many SPIFFE IDs, selectors, secrets or DNS names (%d, the limit "+
+			"for each is %d)", identity.ErrInvalid, n, maxItems)
 	}
 	if len(in.Name) > 63 || !validName.MatchString(in.Name) {
 		bad("scope name %.100q must have at most 63 lower-case letters, digits, hyphens and dots, and must start and "+
 			"end with a letter or digit", in.Name)
 	}
 	if len(in.IDs)+len(in.Secrets) == 0 {
-		bad("the scope is empty. Give it IDs (--id) or secrets (--secrets)")
+		bad("the scope is empty. Give it SPIFFE IDs (--id) or secrets (--secrets)")
 	} else if len(in.IDs) == 0 && len(in.Selectors)+len(in.DNSNames) > 0 {
-		bad("a scope with selectors or DNS names also needs IDs. Add --id")
+		bad("a scope with selectors or DNS names also needs SPIFFE IDs. Add --id")
 	}
 	s := identity.Scope{
 		Name: in.Name, ManagedBy: in.ManagedBy,

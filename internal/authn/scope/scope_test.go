@@ -210,20 +210,20 @@ func TestNormalize(t *testing.T) {
 		t.Errorf("got %+v, %v", s, err)
 	}
 	for why, edit := range map[string]func(*identity.Scope){
-		"scope name":          func(s *identity.Scope) { s.Name = "a@b" },
-		"scope is empty":      func(s *identity.Scope) { s.IDs, s.Secrets = nil, nil },
-		"also needs IDs":      func(s *identity.Scope) { s.IDs = nil },
-		"whole trust domain":  func(s *identity.Scope) { s.IDs[0] = td },
-		"which is reserved":   func(s *identity.Scope) { s.IDs[0] = td + "/countersign/*" },
-		"not in trust domain": func(s *identity.Scope) { s.IDs[0] = "spiffe://partner.org/a/*" },
-		"whole segments":      func(s *identity.Scope) { s.IDs[0] = td + "/shop*" },
-		"a separate scope":    func(s *identity.Scope) { s.Selectors = selectors("k8s:ns:a k8s:ns:b") },
-		"on every node":       func(s *identity.Scope) { s.Selectors = selectors("unix:uid:1000") },
-		"unknown kind":        func(s *identity.Scope) { s.Selectors = selectors("k8s:namespace:a") },
-		"all secrets":         func(s *identity.Scope) { s.Secrets[0] = "/" },
-		"traversal":           func(s *identity.Scope) { s.Secrets[0] = "shop/../" },
-		"DNS name":            func(s *identity.Scope) { s.DNSNames[0] = "*shop.example.org" },
-		"for each is 64":      func(s *identity.Scope) { s.Secrets = make([]string, maxItems+1) },
+		"scope name":            func(s *identity.Scope) { s.Name = "a@b" },
+		"scope is empty":        func(s *identity.Scope) { s.IDs, s.Secrets = nil, nil },
+		"also needs SPIFFE IDs": func(s *identity.Scope) { s.IDs = nil },
+		"whole trust domain":    func(s *identity.Scope) { s.IDs[0] = td },
+		"which is reserved":     func(s *identity.Scope) { s.IDs[0] = td + "/countersign/*" },
+		"not in trust domain":   func(s *identity.Scope) { s.IDs[0] = "spiffe://partner.org/a/*" },
+		"whole segments":        func(s *identity.Scope) { s.IDs[0] = td + "/shop*" },
+		"a separate scope":      func(s *identity.Scope) { s.Selectors = selectors("k8s:ns:a k8s:ns:b") },
+		"on every node":         func(s *identity.Scope) { s.Selectors = selectors("unix:uid:1000") },
+		"unknown kind":          func(s *identity.Scope) { s.Selectors = selectors("k8s:namespace:a") },
+		"all secrets":           func(s *identity.Scope) { s.Secrets[0] = "/" },
+		"traversal":             func(s *identity.Scope) { s.Secrets[0] = "shop/../" },
+		"DNS name":              func(s *identity.Scope) { s.DNSNames[0] = "*shop.example.org" },
+		"for each is 64":        func(s *identity.Scope) { s.Secrets = make([]string, maxItems+1) },
 	} {
 		s := team("shop")
 		edit(s)

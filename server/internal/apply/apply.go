@@ -243,7 +243,7 @@ func receive(stream applyStream,
 	}
 	if options == nil || int(options.Records) != len(records) {
 		return nil, nil, fmt.Errorf("%w: an apply request must send the options first, followed by the number of "+
-			"records that the options declare",
+			"records that the options declare. This is a bug in the calling program",
 			identity.ErrInvalid)
 	}
 	return options, records, checkOptions(options)
@@ -270,7 +270,8 @@ func checkOptions(o *adminv1.ApplyOptions) (err error) {
 	case owner == "" && (o.Prune || o.TakeFrom != ""):
 		return fmt.Errorf("%w: --prune and --take-from need --owner, such as --owner git", identity.ErrInvalid)
 	case owner != "" && o.IgnoreOwners:
-		return fmt.Errorf("%w: owner and ignore_owners cannot be used together", identity.ErrInvalid)
+		return fmt.Errorf("%w: owner and ignore_owners cannot be used together. This is a bug in the calling program",
+			identity.ErrInvalid)
 	}
 	return err
 }

@@ -141,7 +141,8 @@ func (m *matcher[T]) desired(value *T, place string) *T {
 		x.skipped++
 		return nil
 	case x.options.Owner != "" && named != "" && named != x.options.Owner && named != x.options.TakeFrom:
-		x.faultf(place, "the record's managed_by is %.80q, but --owner is %s. Remove that field or the record",
+		x.faultf(place, "the record's managed_by is %.80q, but --owner is %s. Remove managed_by, or the whole "+
+			"record, from the file",
 			named, x.options.Owner)
 		return nil
 	}

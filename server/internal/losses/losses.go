@@ -30,7 +30,8 @@ const (
 	maxJump = 16 * identity.RecoveredBy
 )
 
-var errPaused = errors.New("waiting, because this member has just handled a rollback that another agent reported")
+var errPaused = errors.New("an agent's report that the cluster's state was rolled back must wait, because this " +
+	"member has just handled a similar report")
 
 // State is the part of the replicated state that this package uses.
 type State interface {

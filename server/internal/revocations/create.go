@@ -278,8 +278,8 @@ func covered(r *revocation.Record) string {
 
 func (s *Service) planDeletion(report *effects.Report, old *revocation.Record) error {
 	if a, ok := s.cfg.State.Agent(old.ID); ok && a.Banned && old.Ban {
-		return fmt.Errorf("%w: this revocation is part of the ban of agent %s. Lift the ban first: `countersign "+
-			"agent evict --banned %s`", identity.ErrPrecondition, a.ID, a.ID)
+		return fmt.Errorf("%w: this revocation is part of the ban of agent %s. Lift the ban first, by deleting the "+
+			"agent's record: `countersign agent evict --banned %s`", identity.ErrPrecondition, a.ID, a.ID)
 	}
 	report.Warn(warning.RevocationLifted, "anyone with a copy of %s can use it again until it expires",
 		covered(old.Subject()))

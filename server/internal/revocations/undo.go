@@ -69,7 +69,7 @@ func (s *Service) checkScopeMayUndo(ctx context.Context, old, next *revocation.R
 	case outside:
 		return refusal
 	case len(gaps) > 0:
-		return fmt.Errorf("%w, or repeat this once all audit logs can be read", refusal)
+		return fmt.Errorf("%w, or repeat this command once all audit logs can be read", refusal)
 	}
 	return nil
 }

@@ -19,7 +19,8 @@ func asks[Req any](check func(scope.Set, *Req) error) scope.Rule {
 	return scope.Rule{Ask: func(set scope.Set, req any) error {
 		r, ok := req.(*Req)
 		if !ok {
-			return fmt.Errorf("%w: the request has the wrong type for this method", identity.ErrDenied)
+			return fmt.Errorf("%w: the request has the wrong type for this method. This is a bug in Countersign",
+				identity.ErrDenied)
 		}
 		return check(set, r)
 	}}

@@ -22,8 +22,10 @@ const scopeTable = "scopes"
 
 // Either of these is a fault in the program.
 var (
-	errNoCaller = fmt.Errorf("%w: cannot authorize the change, because the caller is unknown", identity.ErrDenied)
-	errNoPath   = fmt.Errorf("%w: this service is not configured to authorize changes", identity.ErrDenied)
+	errNoCaller = fmt.Errorf("%w: cannot authorize the change, because the caller is unknown. This is a bug in "+
+		"Countersign", identity.ErrDenied)
+	errNoPath = fmt.Errorf("%w: this service is not configured to authorize changes. This is a bug in Countersign",
+		identity.ErrDenied)
 )
 
 // authorize is the one place that decides whether the caller may make a change. It runs before the change is checked,
