@@ -7,21 +7,22 @@ const (
 )
 
 func membersReady() panel {
-	return number("Members that issue", "countersign cluster status", count, "sum(countersign_ready)", redBelow(1))
+	return number("Members issuing", "countersign cluster status", count, "sum(countersign_ready)", redBelow(1))
 }
 
 func membersToSpare() panel {
-	return number("Members that may fail", "Voters that issue, less a majority of the voters.", count,
+	return number("Failure tolerance", "How many more voting members can fail before quorum is lost.", count,
 		`sum(countersign_ready unless on (job, instance) countersign_voter == 0)`+
 			` - floor(max(countersign_members{role="voter"}) / 2) - 1`, redBelow(1))
 }
 
 func leaders() panel {
-	return number("Leaders", "Without one nothing can be changed.", count, "sum(countersign_leader)", redBelow(1))
+	return number("Leaders",
+		"Without a leader, the cluster accepts no changes.", count, "sum(countersign_leader)", redBelow(1))
 }
 
 func needsCare() panel {
-	return number("Needs care", "countersign check says what, and what to do.", count,
+	return number("Needs attention", "To see the problems and their fixes, run: countersign check", count,
 		"max(countersign_degraded)", redFrom(1))
 }
 
@@ -44,9 +45,9 @@ func refusals() panel {
 func overview() board {
 	return board{"overview", "Overview", "Whether identity works, and where to look if not.", [][]panel{{
 		membersReady(), membersToSpare(), leaders(), needsCare(),
-		number("Agents without a member", "Their workloads keep their SVIDs until these end.", count,
+		number("Disconnected agents", "Their workloads keep their SVIDs until the SVIDs expire.", count,
 			"sum(1 - countersign_agent_connected)", redFrom(1)),
-		number("First authority ends in", "Of those that sign. countersign authority list", duration,
+		number("Next authority expiry", "Active authorities only. See: countersign authority list", duration,
 			"min("+activeEnd+") - time()", neutral()),
 	}, {
 		issued(), timeToIssue(),
@@ -74,20 +75,20 @@ func issuance() board {
 	const tokens = "countersign_token_verification_duration_seconds"
 	return board{"issuance", "Issuance", "The steps from a workload's request to its SVID.", [][]panel{{
 		issued(),
-		graph("Requests by outcome", "refused: the answer is no. failed: there was no answer.", perSecond,
+		graph("Requests by outcome", "refused: denied or rejected. failed: the member could not answer.", perSecond,
 			rateBy(issuanceTime+"_count", "outcome")),
 		graph("Requests by member", "An agent stays with one member.", perSecond,
 			rateBy(issuanceTime+"_count", "instance")),
 	}, {
 		timeToIssue(), refusals(),
 	}, {
-		graph("Token verifications", "Of pods' tokens. If they fail: countersign kube list", perSecond,
+		graph("Token verifications", "Checks of pod tokens. If they fail, run: countersign kube list", perSecond,
 			rateBy(tokens+"_count", "outcome")),
-		graph("Time to verify a token", "With any request to the API server.", seconds,
+		graph("Time to verify a token", "Includes any request to the Kubernetes API server.", seconds,
 			quantiles(tokens, succeeded, "")...),
 		auditSync(),
 	}, {
-		graph("Attestations", "Nodes that prove themselves.", perSecond, rateBy(attestation+"_count", "outcome")),
+		graph("Attestations", "Node attestations by outcome.", perSecond, rateBy(attestation+"_count", "outcome")),
 		graph("Time to attest", "From a node's first contact to its SVID.", seconds,
 			quantiles(attestation, succeeded, "")...),
 		graph("At the agents", "The agent's log has the reasons.", perSecond,
@@ -99,25 +100,26 @@ func issuance() board {
 }
 
 func auditSync() panel {
-	return graph("Time to sync the audit log", "Every decision waits for this.", seconds,
+	return graph("Time to sync the audit log", "Every audited request waits for this disk write.", seconds,
 		quantiles("countersign_audit_sync_duration_seconds", "", "instance")...)
 }
 
 func rotation() board {
 	const status = "countersign bundle status"
-	return board{"rotation", "Rotation and expiry", "What ends when, and how rotations stand.", [][]panel{{
+	return board{"rotation", "Rotation and expiry", "Expiry times and the progress of rotations.", [][]panel{{
 		number("Rotations under way", status, count, "sum(max by (kind) (countersign_rotation_phase))", neutral()),
-		number("Waited for", status+" names them.", count, "sum(countersign_rotation_waiting)", neutral()),
+		number("Holding up a rotation", status+" names them.", count, "sum(countersign_rotation_waiting)", neutral()),
 		number("Failing steps", status+" says why.", count, "sum(countersign_rotation_failing)", redFrom(1)),
 		number("Upstream faults", "countersign status", count, "sum(countersign_upstream_faults)", redFrom(1)),
-		number("Unread partners", "countersign federation list", count,
+		number("Failing federations", "countersign federation list", count,
 			"max(countersign_federation_faults)", redFrom(1)),
 		number("Agents on an old bundle", "Above 0 for a moment after each change.", count,
 			"sum(countersign_agent_bundle_sequence < bool scalar(max(countersign_bundle_sequence)))", neutral()),
 	}, {
-		list("Authorities", "countersign authority list", "ends in", duration,
+		list("Authorities", "countersign authority list", "expires in", duration,
 			"sort(min by (kind, state) (countersign_authority_not_after_timestamp_seconds) - time())"),
-		list("Certificates", "Those that members use, and the first to end above the authority.", "ends in", duration,
+		list("Certificates",
+			"The members' certificates, and the first upstream certificate to expire.", "expires in", duration,
 			"sort((min by (use) (countersign_certificate_not_after_timestamp_seconds) or label_replace("+
 				`min(countersign_upstream_not_after_timestamp_seconds), "use", "upstream", "", "")) - time())`),
 	}, {
@@ -125,16 +127,18 @@ func rotation() board {
 			series{"{{kind}} {{phase}}", "max by (kind, phase) (countersign_rotation_phase)"}),
 		graph("Time in the phase", "Empty without a rotation.", seconds,
 			series{"{{kind}}", "time() - max by (kind) (countersign_rotation_phase_start_timestamp_seconds)"}),
-		graph("Whom it waits for", status+" names them.", count,
+		graph("Holding up a rotation, by kind", status+" names them.", count,
 			series{"{{kind}}", "sum by (kind) (countersign_rotation_waiting)"}),
 	}, {
-		graph("Least time left on an SVID", "SVIDs are renewed at half of their life. Below that, renewals fail.",
+		graph("Least time left on an SVID",
+			"SVIDs are renewed at half of their lifetime. Less time left means that renewals are failing.",
 			seconds,
 			series{"members", "min(countersign_own_svid_not_after_timestamp_seconds) - time()"},
 			series{"agents", "min(countersign_agent_own_svid_not_after_timestamp_seconds) - time()"},
 			series{"workloads", "min(countersign_agent_svid_earliest_not_after_timestamp_seconds) - time()"},
 			series{"proxies", "min(countersign_proxy_svid_not_after_timestamp_seconds) - time()"}),
-		list("Agents nearest to an end", "The ten whose workloads' SVIDs end first.", "ends in", duration,
+		list("Agents with the earliest expiry",
+			"The ten agents whose workload SVIDs expire first.", "expires in", duration,
 			"bottomk(10, min by (instance) (countersign_agent_svid_earliest_not_after_timestamp_seconds) - time())"),
 	}}}
 }
@@ -143,19 +147,19 @@ func clusterHealth() board {
 	const member = " and on (job, instance) countersign_ready"
 	return board{"cluster", "Cluster health", "The members, their log and their disks.", [][]panel{{
 		membersReady(), membersToSpare(), leaders(), needsCare(),
-		number("Kube cluster faults", "countersign kube list", count,
+		number("Kubernetes cluster faults", "countersign kube list", count,
 			"max(sum by (instance) (countersign_kube_cluster_faults))", redFrom(1)),
 		number("Age of the newest backup", "Empty without scheduled backups.", duration,
 			"time() - max(countersign_backup_newest_timestamp_seconds)", neutral()),
 	}, {
-		graph("Issues", "1 while a member can issue. A gap is a member that does not answer.", count,
+		graph("Able to issue", "1 while a member can issue. A gap is a member that does not answer.", count,
 			each("countersign_ready")),
-		graph("Leads", "1 on the leader.", count, each("countersign_leader")),
+		graph("Leader", "1 on the leader.", count, each("countersign_leader")),
 		graph("Election term", "Each step is an election.", count, each("countersign_raft_term")),
 	}, {
 		graph("Last contact with the leader", "A member stops issuing at max_staleness.", seconds,
 			each("countersign_leader_last_contact_seconds")),
-		graph("Entries to apply", "Committed, and not yet applied on that member.", count,
+		graph("Raft entries to apply", "Committed, and not yet applied on that member.", count,
 			each("clamp_min(countersign_raft_commit_index - countersign_applied_index, 0)")),
 		graph("Time to commit", "From a proposal until it is applied.", seconds,
 			quantiles("countersign_raft_commit_duration_seconds", succeeded, "")...),
@@ -163,17 +167,17 @@ func clusterHealth() board {
 			quantiles("countersign_raft_apply_duration_seconds", "", "")...),
 	}, {
 		auditSync(),
-		graph("Audit log", "A member decides nothing while it cannot write.", perSecond,
+		graph("Audit log", "A member rejects requests that it cannot record.", perSecond,
 			series{"records", rate("countersign_audit_events_total", "")},
 			series{"failed writes", rate("countersign_audit_failures_total", "")}),
-		graph("Log and snapshot", "The log's file reuses space and never shrinks.", size,
+		graph("Raft log and snapshot", "The log's file reuses space and never shrinks.", size,
 			series{"log {{instance}}", "countersign_raft_log_size_bytes"},
 			series{"snapshot {{instance}}", "countersign_raft_snapshot_size_bytes"}),
 	}, {
 		graph("Free disk", "On the file system of data_dir.", share,
 			each("countersign_disk_free_bytes / countersign_disk_size_bytes")),
-		graph("Memory", "Resident, of each member.", size, each("process_resident_memory_bytes"+member)),
-		graph("CPU", "Cores, of each member.", count,
+		graph("Memory", "Resident memory of each member.", size, each("process_resident_memory_bytes"+member)),
+		graph("CPU", "Cores used by each member.", count,
 			each("rate(process_cpu_seconds_total[$__rate_interval])"+member)),
 	}}}
 }

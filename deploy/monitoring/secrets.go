@@ -9,11 +9,11 @@ const (
 func secrets() board {
 	const refused = "countersign audit query --outcome refused --since 10m says who was refused."
 	return board{"secrets", "Secrets", "Stored secrets, database logins and transit keys.", [][]panel{{
-		number("Secrets", "With transit keys and the settings of databases.", count,
+		number("Secrets", "Includes transit keys and database settings.", count,
 			"max(countersign_secrets)", neutral()),
 		number("Database logins", "countersign database leases", count,
 			`max(countersign_database_leases{state="live"})`, neutral()),
-		number("Stuck logins", "They must end, could not be ended, and may still work.", count,
+		number("Stuck logins", "Logins that could not be revoked, and may still work.", count,
 			`max(countersign_database_leases{state="stuck"})`, redFrom(1)),
 		number("Databases not ready", "countersign database list", count,
 			`sum(max by (state) (countersign_databases{state!="ready"}))`, redFrom(1)),
@@ -26,12 +26,13 @@ func secrets() board {
 		graph("Logins", refused, perSecond, rateBy(databaseLogins+"_count", "outcome")),
 		graph("Transit operations", refused, perSecond, rateBy(transit+"_count", "outcome")),
 	}, {
-		graph("Time to read", "With the audit record.", seconds, quantiles(secretReads, succeeded, "")...),
-		graph("Time to make a login", "With the database's work.", seconds,
+		graph("Time to read", "Includes writing the audit record.", seconds, quantiles(secretReads, succeeded, "")...),
+		graph("Time to create a login", "Includes the time spent in the database.", seconds,
 			quantiles(databaseLogins, succeeded, "")...),
-		graph("Time of a transit operation", "With the audit record.", seconds, quantiles(transit, succeeded, "")...),
+		graph("Time of a transit operation",
+			"Includes writing the audit record.", seconds, quantiles(transit, succeeded, "")...),
 	}, {
-		graph("Use of the limits", "At 100 % more is refused.", share,
+		graph("Use of the limits", "At 100%, further additions are rejected.", share,
 			series{"secrets", "max(countersign_secrets / countersign_secrets_limit)"},
 			series{"bytes", "max(countersign_secrets_size_bytes / countersign_secrets_limit_bytes)"},
 			series{"policies", "max(countersign_secret_policies / countersign_secret_policies_limit)"},

@@ -39,11 +39,11 @@ func edges() string {
 }
 
 func services() board {
-	const named = " From the proxies' port --metrics."
+	const named = " Scraped from the proxies' --metrics port."
 	return board{"services", "Service graph", "Who calls whom, and what is denied.", [][]panel{{
-		number("Proxies not ready", "They lack an SVID or rules, or they drain.", count,
+		number("Proxies not ready", "Proxies that lack an SVID or intentions, or are draining.", count,
 			"sum(1 - countersign_proxy_ready)", redFrom(1)),
-		number("Proxies without agent", "Their last SVID and rules count until the SVID ends.", count,
+		number("Proxies without agent", "They use their last SVID and intentions until the SVID expires.", count,
 			"sum(1 - countersign_proxy_agent_connected)", redFrom(1)),
 		number("Open connections", "At inbound proxies.", count,
 			`sum(countersign_proxy_open_connections{direction="inbound"})`, neutral()),
@@ -62,11 +62,12 @@ func services() board {
 		graph("Decisions", "At all inbound proxies. countersign intention traffic has the names.", perSecond,
 			inbound("admitted", "connections_total"), inbound("denied connections", "denied_connections_total"),
 			inbound("denied requests", "denied_requests_total"), inbound("cut by a change", "cut_connections_total"),
-			inbound("a shadow rule would deny", "shadow_denied_total")),
-		graph("Plaintext", "Clients that did not speak TLS, and connections that the mesh let pass so.", perSecond,
+			inbound("a shadow intention would deny", "shadow_denied_total")),
+		graph("Plaintext",
+			"Clients that did not use TLS, and connections that the mesh passed on in plaintext.", perSecond,
 			inbound("no TLS", "plaintext_connections_total"),
 			series{"passed {{direction}}", rate("countersign_proxy_plain_connections_total", "direction")}),
-		graph("Failures", "Connections that failed for another reason than a rule.", perSecond,
+		graph("Failures", "Connections that failed for a reason other than an intention.", perSecond,
 			series{"handshake", rate("countersign_proxy_handshake_failures_total", "")},
 			series{"target", rate("countersign_proxy_target_failures_total", "")},
 			series{"directory", rate("countersign_proxy_lookup_failures_total", "")},
@@ -74,7 +75,7 @@ func services() board {
 	}, {
 		graph("Requests", "By the class of their status, where HTTP is parsed.", perSecond,
 			rateBy("countersign_proxy_requests_total", "class")),
-		graph("Time to answer", "Until the head of the program's answer."+named, seconds,
+		graph("Response time", "Time until the application's response headers."+named, seconds,
 			quantiles(byService+"request_duration_seconds", "", "to")...),
 		graph("Payload", "At inbound proxies.", byteRate,
 			inbound("received", "received_bytes_total"), inbound("sent", "sent_bytes_total")),

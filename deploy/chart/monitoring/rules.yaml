@@ -30,7 +30,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No member issues SVIDs. New workloads get none, and the others keep theirs until they end.
+          summary: No member can issue SVIDs. New workloads get none, and existing SVIDs work until they expire.
           command: countersign cluster status
           runbook: docs/RUNBOOKS.md#countersigncannotissue
 
@@ -76,7 +76,7 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: More than 5 % of the requests for SVIDs fail, and not because they are refused.
+          summary: More than 5 % of the requests for SVIDs fail, not counting denied or rejected requests.
           command: countersign check
           runbook: docs/RUNBOOKS.md#countersignissuancefails
 
@@ -88,7 +88,7 @@ groups:
         for: 1h
         labels: {severity: critical}
         annotations:
-          summary: An authority that signs ends within a week and has not been replaced. All SVIDs end with it.
+          summary: An active authority expires within a week and has not been replaced. Its SVIDs expire with it.
           command: countersign authority list
           runbook: docs/RUNBOOKS.md#countersignauthorityends
 
@@ -103,8 +103,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: >-
-            {{ with $labels.instance }}The member {{ . }} has trouble, such as with a backup, an audit sink, a kube
-            cluster or its disk.{{ else }}A member is down or cannot issue.
+            {{ with $labels.instance }}The member {{ . }} has a problem, such as with a backup, an audit sink, a
+            Kubernetes cluster or its disk.{{ else }}A member is down or cannot issue.
             {{- range printf "instance:countersign_ready:max{job=%q} == 0" $labels.job | query
             | sortByLabel "instance" }} {{ .Labels.instance }} is not ready or gone.{{ end }}{{ end }}
           command: countersign check
@@ -122,7 +122,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: The agent {{ $labels.instance }} cannot renew an SVID that ends within ten minutes, or has ended.
+          summary: Agent {{ $labels.instance }} cannot renew an SVID that expires within ten minutes or has expired.
           command: countersign-agent health
           runbook: docs/RUNBOOKS.md#countersignworkloadlosesidentity
 
@@ -136,7 +136,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: The proxy {{ $labels.instance }} refuses every connection within ten minutes, or does so already.
+          summary: Proxy {{ $labels.instance }} will reject every connection within ten minutes, or already does.
           command: countersign-agent health
           runbook: docs/RUNBOOKS.md#countersignproxylosesrules
 
@@ -156,6 +156,6 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: The proxy {{ $labels.instance }} does not answer. Calls from and to its program fail.
+          summary: The proxy {{ $labels.instance }} does not answer. Calls from and to its application fail.
           command: countersign intention traffic --since 15m
           runbook: docs/RUNBOOKS.md#countersignproxyisdown
