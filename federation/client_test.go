@@ -135,7 +135,7 @@ func TestConformance24Redirects(t *testing.T) {
 			}
 			if profile == identity.ProfileSPIFFE && (path == "/stranger" || path == "/namesake") {
 				says = map[string]string{
-					"/stranger": "the endpoint is spiffe://stranger.org",
+					"/stranger": "has the SPIFFE ID spiffe://stranger.org",
 					"/namesake": "countersign federation update partner.org --bundle-file",
 				}[path]
 			}
@@ -178,7 +178,7 @@ func TestConformance25ExactEndpointID(t *testing.T) {
 			p.svid("spiffe://partner.org/countersign/bundle-endpoint/x"), "endpoint has the SPIFFE ID",
 		},
 		"the trust domain":              {p.svid("spiffe://partner.org"), ""},
-		"another trust domain":          {other.svid(other.endpointID()), "the endpoint is spiffe://other.org"},
+		"another trust domain":          {other.svid(other.endpointID()), "has the SPIFFE ID spiffe://other.org"},
 		"its name by another authority": {other.svid(p.endpointID()), "does not verify"},
 		"expired":                       {p.svid(p.endpointID(), expired), "does not verify"},
 		"no SVID, but a web certificate": {

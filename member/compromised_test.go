@@ -107,7 +107,8 @@ func TestRestoreFromBeforeARevocation(t *testing.T) {
 	defer func() { cancel(); <-done }()
 	until(t, "the member leads, and refuses to issue", func() bool {
 		err := m.ready()
-		return err != nil && strings.Contains(err.Error(), revoked.ID+", which this member") && m.node.IsLeader()
+		return err != nil && strings.Contains(err.Error(), revoked.ID+" was revoked as compromised, but is trusted") &&
+			m.node.IsLeader()
 	})
 	m.compromiseJWT(t)
 	until(t, "it issues again", func() bool { return m.ready() == nil })

@@ -93,7 +93,7 @@ func TestDropDataKeys(t *testing.T) {
 		t.Errorf("a token under a retired key: %v", err)
 	}
 	preview, err := adminv1.NewPreviewClient(members["b"].adminConn(t)).DropSeal(ctx, &adminv1.Empty{})
-	if err != nil || !strings.Contains(strings.Join(preview.Effects, "\n"), "data key 1 would be dropped") {
+	if err != nil || !strings.Contains(strings.Join(preview.Effects, "\n"), "Data key 1 would be dropped") {
 		t.Errorf("a dry run: %v, %v", preview, err)
 	}
 	have(1, 2, 3)

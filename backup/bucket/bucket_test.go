@@ -228,7 +228,8 @@ func TestFindKey(t *testing.T) {
 		"none":           {"", map[string]string{"HOME": dir}, Key{}, "backup.credentials_file"},
 		"an absent file": {file + "x", nil, Key{}, "no such file"},
 		"a profile without": {
-			"", map[string]string{"AWS_SHARED_CREDENTIALS_FILE": file, "AWS_PROFILE": "half"}, Key{}, "below [half]",
+			"", map[string]string{"AWS_SHARED_CREDENTIALS_FILE": file, "AWS_PROFILE": "half"},
+			Key{}, "in the profile [half]",
 		},
 		"one that others read": {open, nil, Key{}, "chmod 0600"},
 		"a folder":             {dir, nil, Key{}, "is not a regular file"},
