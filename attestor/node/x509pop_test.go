@@ -258,7 +258,9 @@ func TestX509PopRefusesCertificates(t *testing.T) {
 		"a huge RSA key above": {
 			[][]byte{root.issue(t, key, "node-1", nil), hugeDER}, identity.ErrInvalid, "checking certificate 2 ",
 		},
-		"leaf not first": {[][]byte{rootDER, root.issue(t, key, "node-1", nil)}, identity.ErrUnauthenticated, "is a CA"},
+		"leaf not first": {
+			[][]byte{rootDER, root.issue(t, key, "node-1", nil)}, identity.ErrUnauthenticated, "is a CA",
+		},
 		"an unknown critical extension": {[][]byte{root.issue(t, key, "node-1", func(c *x509.Certificate) {
 			c.ExtraExtensions = []pkix.Extension{{Id: []int{1, 2, 3, 4}, Critical: true, Value: []byte{5, 0}}}
 		})}, identity.ErrUnauthenticated, "critical"},

@@ -48,7 +48,7 @@ func TestAgentReturnsWithoutItsSVID(t *testing.T) {
 }
 
 func TestBannedOrEvictedAgentStaysOut(t *testing.T) {
-	refusal := regexp.MustCompile(`with its persistent key.*(is banned|no agent is on record)`)
+	refusal := regexp.MustCompile(`with its persistent key.*(is banned|no agent is registered)`)
 	for _, action := range []string{"ban", "evict"} {
 		t.Run(action, func(t *testing.T) {
 			n := newInstallation(t)

@@ -200,8 +200,8 @@ func TestDecryptSaysWhatIsWrong(t *testing.T) {
 		wantError(t, err, code, text)
 	}
 	refused([]byte("vault:v1:AAAA"), "1", codes.InvalidArgument, "another kind of KMS provider")
-	refused(first.Ciphertext, "countersign:other:v1:00", codes.PermissionDenied, `transit key "other": correct --key`)
-	refused([]byte(ordinary), second.KeyId, codes.InvalidArgument, "another context")
+	refused(first.Ciphertext, "countersign:other:v1:00", codes.PermissionDenied, `transit key, "other". Correct --key`)
+	refused([]byte(ordinary), second.KeyId, codes.InvalidArgument, "another key or context")
 	refused(first.Ciphertext, second.KeyId, codes.InvalidArgument, "but the API server stored it with")
 	m.key = newKey()
 	refused(first.Ciphertext, first.KeyId, codes.InvalidArgument, "restore a backup")

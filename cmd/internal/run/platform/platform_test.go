@@ -220,7 +220,7 @@ func TestRefusedConnectionIsTriedAgain(t *testing.T) {
 // The bodies have the forms of Azure's metadata service, App Service and Google's metadata server.
 func TestReasonIsPassedOn(t *testing.T) {
 	for says, body := range map[string]string{
-		"(invalid_request several identities): check": `{"error":"invalid_request",` +
+		"(invalid_request several identities). Check": `{"error":"invalid_request",` +
 			`"error_description":"several identities"}`,
 		"(no such identity)":   `{"statusCode":400,"message":"no such identity","access_token":"s3cret"}`,
 		"(audience is needed)": "audience is\nneeded\n",

@@ -152,7 +152,7 @@ func TestPodProxy(t *testing.T) {
 		t.Errorf("a strict pod got %+v", got)
 	}
 	agent.Stop()
-	awaitPage(t, probes, "/ready", "degraded: the mesh's directory")
+	awaitPage(t, probes, "/ready", "degraded: the mesh's service discovery")
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
 	for to, want := range map[string]*proxy.Destination{
