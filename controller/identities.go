@@ -214,7 +214,7 @@ func (r *identities) entriesOf(ctx context.Context, w *v1alpha1.WorkloadIdentity
 	}
 	if !kube.sees && slices.ContainsFunc(sets, asksLabels) {
 		return nil, nil, fmt.Errorf("%w: the members cannot read the labels of pods, because Kubernetes cluster %s "+
-			"is registered without --kubeconfig. Repeat \"countersign kube add\" with --replace --kubeconfig, or "+
+			"is registered without --kubeconfig. Repeat \"countersign kube add NAME\" with --replace --kubeconfig, or "+
 			"select only by the namespace label %s",
 			identity.ErrPrecondition, r.cfg.Cluster, nameLabel)
 	}
@@ -290,7 +290,8 @@ func shapesOf(cluster string, all []*adminv1.KubeCluster) (shapes, error) {
 	}
 	if !known {
 		return shapes{}, fmt.Errorf(
-			"%w: this resource's Kubernetes cluster %s is not registered. Register it with \"countersign kube add\"",
+			"%w: this resource's Kubernetes cluster %s is not registered. Register it with \"countersign kube "+
+				"add NAME\"",
 			identity.ErrPrecondition, cluster)
 	}
 	return out, nil

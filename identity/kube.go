@@ -41,7 +41,7 @@ func checkJoined(k *KubeCluster, bad func(format string, args ...any)) {
 	if !k.Joined() {
 		if k.APIServer != "" || k.APIServerName != "" {
 			bad("Kubernetes cluster %q can have an API server address only if its kubeconfig is %q, which "+
-				"\"countersign kube join\" sets",
+				"\"countersign kube join NAME\" sets",
 				k.Name, KubeconfigJoined)
 		}
 		return
@@ -50,14 +50,14 @@ func checkJoined(k *KubeCluster, bad func(format string, args ...any)) {
 	if u, err := url.Parse(k.APIServer); err != nil || u.Scheme != "https" || u.Hostname() == "" || u.User != nil ||
 		u.RawQuery != "" || u.Fragment != "" || len(k.APIServer) > most {
 		bad("Kubernetes cluster %q: API server %.200q must have the form https://HOST[:PORT]. Use \"countersign kube "+
-			"join\" to register it",
+			"join NAME\" to register it",
 			k.Name, RedactURL(k.APIServer))
 	}
 	if len(k.APIServerName) > most || Printable(k.APIServerName) != k.APIServerName {
 		bad("the API server name of Kubernetes cluster %q is not a valid host name", k.Name)
 	}
 	if len(k.JWKS) > 0 || k.JWKSURL != "" || k.TokenReview {
-		bad("Kubernetes cluster %q was added with \"countersign kube join\", so its signing keys come from its API "+
-			"server. Do not set a JWKS, JWKS URL or TokenReview", k.Name)
+		bad("Kubernetes cluster %q was added with \"countersign kube join NAME\", so its signing keys come from "+
+			"its API server. Do not set a JWKS, JWKS URL or TokenReview", k.Name)
 	}
 }

@@ -89,7 +89,7 @@ func (e Envelope) Open(s *Sealed) ([]byte, error) {
 	value, err := aead.Open(nil, nil, s.Ciphertext, e.valueAD(s))
 	if err != nil {
 		return nil, fmt.Errorf("cannot decrypt version %d of secret %s, because its stored record was altered. Store "+
-			"the value again with \"countersign secret put\"",
+			"the value again with \"countersign secret put NAME\"",
 			s.Number, s.Name)
 	}
 	return value, nil

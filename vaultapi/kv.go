@@ -25,8 +25,8 @@ func (h *Handler) kv(r *request, path string) (*envelope, error) {
 	switch {
 	case r.verb != http.MethodGet && r.verb != "LIST":
 		return nil, refusal{http.StatusForbidden,
-			"permission denied: this API is read-only, so writes are not supported. Use \"countersign secret put\" " +
-				"instead"}
+			"permission denied: this API is read-only, so writes are not supported. Use \"countersign secret " +
+				"put NAME\" instead"}
 	case kind == "metadata" && r.verb == "LIST":
 		return h.list(r, name)
 	case kind == "subkeys", kind == "config" && name == "":

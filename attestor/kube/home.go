@@ -210,7 +210,7 @@ func (h *Home) Issuer(ctx context.Context) (string, error) {
 	if doc.Issuer == "" || len(doc.Issuer) > 1<<10 {
 		return "", fmt.Errorf(
 			"%w: the API server of Kubernetes cluster %q did not report a token issuer. Register the cluster "+
-				"manually with \"countersign kube add\"",
+				"manually with \"countersign kube add NAME\"",
 			identity.ErrUnavailable, h.cfg.Cluster)
 	}
 	return doc.Issuer, nil

@@ -187,7 +187,7 @@ func (t *token) signedFor(candidates []*cluster) (out []*cluster) {
 }
 
 // alsoIssuer tells operators how to register a further issuer.
-const alsoIssuer = "repeat \"countersign kube add\" with --replace and an --issuer for each issuer"
+const alsoIssuer = "repeat \"countersign kube add NAME\" with --replace and an --issuer for each issuer"
 
 // checkIssuer decides on a token that the cluster signed, but whose issuer is not registered for it.
 func (c *cluster) checkIssuer(ctx context.Context, issuer string) error {

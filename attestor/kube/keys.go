@@ -168,7 +168,7 @@ func (s *keySource) owner() string {
 
 // errForbidden means that an API server does not let this member read its keys.
 var errForbidden = errors.New("register the cluster with a kubeconfig for this API server whose user has ClusterRole " +
-	"system:service-account-issuer-discovery, or use \"countersign kube join\"")
+	"system:service-account-issuer-discovery, or use \"countersign kube join NAME\"")
 
 // refuseRedirect stops redirects: keys from another URL are not the cluster's, and credentials must not be sent there.
 func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }

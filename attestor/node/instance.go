@@ -88,7 +88,7 @@ func (v InstanceVerifier) Verify(ctx context.Context, r Request) (Facts, error) 
 		return Facts{}, err
 	case !p.Agents:
 		return Facts{}, fmt.Errorf("%w: provider %s is not enabled for agent attestation. To enable it, repeat "+
-			"\"countersign idp add\" with --replace --agents", identity.ErrDenied, p.Name)
+			"\"countersign idp add NAME\" with --replace --agents", identity.ErrDenied, p.Name)
 	case p.Preset != v.Cloud:
 		return Facts{}, fmt.Errorf("%w: the token is from provider %s, whose preset is %s and not %s. Check the "+
 			"agent's setting attest.cloud.platform", identity.ErrDenied, p.Name, p.Preset, v.Cloud)

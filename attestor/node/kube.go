@@ -69,7 +69,7 @@ func (v KubeVerifier) Verify(ctx context.Context, r Request) (Facts, error) {
 	}
 	if !slices.Contains(k.AgentAccounts, account) {
 		return Facts{}, fmt.Errorf("%w: service account %s is not allowed to run agents in Kubernetes cluster %q. To "+
-			"allow it, repeat \"countersign kube add\" with --replace --agent-account %s",
+			"allow it, repeat \"countersign kube add NAME\" with --replace --agent-account %s",
 			identity.ErrDenied, account, k.Name, account)
 	}
 	return kubeFacts(cluster, kubeNode, account), nil

@@ -172,7 +172,7 @@ func (c *Checker) accountAllowed(a *identity.Agent) error {
 		return nil
 	}
 	return fmt.Errorf("%w: agent %s was attested as service account %s, which may no longer run agents in Kubernetes "+
-		"cluster %q. To allow the account, repeat \"countersign kube add\" with --replace --agent-account %s",
+		"cluster %q. To allow the account, repeat \"countersign kube add NAME\" with --replace --agent-account %s",
 		identity.ErrDenied, a.ID, a.KubeAccount, a.KubeCluster, a.KubeAccount)
 }
 

@@ -93,7 +93,7 @@ func (s *Service) recordKey(ctx context.Context, a *identity.Agent,
 		return false, "", err
 	}
 	other := fmt.Sprintf("agent %s is already registered with a different persistent key. Either its disk was "+
-		"replaced or its SVID was stolen. If the SVID was stolen, ban the agent with \"countersign agent ban\". "+
+		"replaced or its SVID was stolen. If the SVID was stolen, ban the agent with \"countersign agent ban ID\". "+
 		"Otherwise, %s. Then run: `countersign agent evict %s`",
 		a.ID, access.NewTokenAdvice(a), a.ID)
 	switch {

@@ -184,7 +184,7 @@ func (c *settings) check() error {
 func (s *Service) load(name string) (*settings, error) {
 	raw, version, err := s.cfg.Secrets.LoadInternal(secret.DatabasePrefix + name)
 	if errors.Is(err, identity.ErrNotFound) {
-		return nil, fmt.Errorf("%w: database %s has no settings. Add it again with \"countersign database add\"",
+		return nil, fmt.Errorf("%w: database %s has no settings. Add it again with \"countersign database add NAME\"",
 			identity.ErrNotFound, name)
 	} else if err != nil {
 		return nil, err

@@ -341,7 +341,8 @@ func (v *view) exported(service mesh.Service, number uint16) *meshv1.Destination
 	}
 	name, s := service.String(), v.service(service)
 	if s == nil || !v.isExported(s, number) {
-		return refused(name, "port %d of Service %s is not exported. Export it with \"countersign mesh export\"",
+		return refused(name, "port %d of Service %s is not exported. Export it with \"countersign mesh export "+
+			"SERVICE.NAMESPACE\"",
 			number, name)
 	}
 	port, ok := s.port(number)

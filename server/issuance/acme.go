@@ -72,7 +72,7 @@ func (s *Service) CheckACME(o ACMEOrder) (*identity.ACMEAccount, error) {
 	for _, name := range o.Names {
 		if identity.ParseDNSName(name) != nil || !identity.MatchesDNS(a.DNSNames, name) {
 			return nil, fmt.Errorf("%w: ACME account %s may not order the name %.300q. An operator can add the name "+
-				"with \"countersign acme account update\"", identity.ErrInvalid, a.Name, name)
+				"with \"countersign acme account update NAME\"", identity.ErrInvalid, a.Name, name)
 		}
 	}
 	for _, address := range o.Addresses {

@@ -144,7 +144,7 @@ func (s *Service) checkTokenNode(req *adminv1.CreateTokenRequest) error {
 		return fmt.Errorf("%w: specify both the Kubernetes cluster and the node, or neither", identity.ErrInvalid)
 	}
 	if _, ok := s.cfg.State.KubeCluster(req.KubeCluster); !ok {
-		return fmt.Errorf("%w: Kubernetes cluster %q. Register it first with \"countersign kube add\"",
+		return fmt.Errorf("%w: Kubernetes cluster %q. Register it first with \"countersign kube add NAME\"",
 			identity.ErrNotFound, req.KubeCluster)
 	}
 	return nil

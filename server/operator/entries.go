@@ -220,7 +220,7 @@ func (s *Service) checkFactsAvailable(e *identity.Entry) error {
 	}
 	if k, ok := s.cfg.State.KubeCluster(identity.KubeClusterOf(e.Selectors)); ok && k.Kubeconfig == "" {
 		return fmt.Errorf("%w: the entry selects pod labels or owners, but members cannot read those because "+
-			"Kubernetes cluster %q is registered without a kubeconfig. Repeat \"countersign kube add\" with "+
+			"Kubernetes cluster %q is registered without a kubeconfig. Repeat \"countersign kube add NAME\" with "+
 			"--replace --kubeconfig, or remove those selectors", identity.ErrPrecondition, k.Name)
 	}
 	return nil

@@ -206,8 +206,8 @@ func (s *Service) EntryWarnings(e *identity.Entry) []string {
 		if s.cfg.State.Federated(td) != nil {
 			continue
 		}
-		what := "there is no federation with that trust domain. Add one with \"countersign federation accept\" or " +
-			"\"countersign federation create\""
+		what := "there is no federation with that trust domain. Add one with \"countersign federation accept " +
+			"TOKEN\" or \"countersign federation create TRUST-DOMAIN\""
 		if slices.ContainsFunc(s.cfg.State.Federations(),
 			func(f identity.Federation) bool { return f.TrustDomain == td }) {
 			what = "its bundle was never fetched. To see why, run: `countersign federation show " +

@@ -152,8 +152,8 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		if float64(l.used) >= nearlyFull*float64(l.most) {
 			x.Add(checkup.Warning, "secrets",
 				fmt.Sprintf("there are %d %s, and the limit is %d", l.used, l.what, l.most),
-				"remove unused secrets with \"countersign secret destroy\", and unused policies with \"countersign "+
-					"secret policy delete\"")
+				"remove unused secrets with \"countersign secret destroy NAME\", and unused policies with "+
+					"\"countersign secret policy delete PREFIX\"")
 		}
 	}
 	s.cfg.Planner.ExaminePolicies(ctx, x)

@@ -157,11 +157,10 @@ func checkCommand(ids []string, name string, c secret.Capability) string {
 	if c != secret.Read {
 		flags += " --can " + string(c)
 	}
-	const command = "countersign secret policy check"
 	if strings.HasPrefix(name, "-") {
-		return command + flags + " -- " + shellword.Quote(name)
+		return "countersign secret policy check" + flags + " -- " + shellword.Quote(name)
 	}
-	return command + " " + shellword.Quote(name) + flags
+	return "countersign secret policy check " + shellword.Quote(name) + flags
 }
 
 func nameIDs(ids []string) string {

@@ -285,7 +285,7 @@ func (t *translation) fields(e *entry) (ours identity.Entry, notes []string, err
 		}
 		ours.FederatesWith = append(ours.FederatesWith, partner.Name())
 		notes = append(notes, "the entry needs a federation with "+partner.Name()+". Add one with \"countersign "+
-			"federation create\"")
+			"federation create TRUST-DOMAIN\"")
 	}
 	return ours, notes, nil
 }

@@ -188,8 +188,8 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 			what += ". A member that does not answer, or has lost its list of certificates, may have renewed them"
 		}
 		x.Add(severity, "ACME account "+name, what, "check the log of the ACME client on that host. If the host is "+
-			"gone, remove the client with \"countersign acme client delete\", or wait until this finding clears a "+
-			"day after the expiry")
+			"gone, remove the client with \"countersign acme client delete NAME\", or wait until this finding "+
+			"clears a day after the expiry")
 		x.Command("countersign acme account show " + name)
 	}
 }

@@ -71,8 +71,8 @@ func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
 			}
 			if f.examineEntry(e); len(f.Warnings) > 0 {
 				f.flush(finding.Entry, e.ID, "entry "+e.ID,
-					todo(e.ManagedBy, "delete the entry, or correct it with \"countersign entry update\". The flags "+
-						"--add-selector and --remove-selector keep the other selectors"),
+					todo(e.ManagedBy, "delete the entry, or correct it with \"countersign entry update ID\". "+
+						"The flags --add-selector and --remove-selector keep the other selectors"),
 					"countersign entry show "+e.ID)
 			}
 		}

@@ -231,7 +231,7 @@ func (a *assessment) judgeAgents(in *installation, need demand) {
 		"daemonset/countersign-agent`"
 	if in.described {
 		todo += ". The nodes must be able to reach the members at " + in.servers + " (set by --server of " +
-			"\"countersign kube join\")"
+			"\"countersign kube join NAME\")"
 	}
 	switch {
 	case agents.Connected > 0 && agents.Connected >= need.nodes:

@@ -253,11 +253,11 @@ func (s *Service) abortWaits(ctx context.Context) (waits []string, err error) {
 	}
 	if agents := s.cfg.Agents(); len(agents) > 0 {
 		waits = append(waits, fmt.Sprintf("this cluster has %s, such as %s (move each node back to SPIRE, then use "+
-			"\"countersign agent evict\")", prose.Count(len(agents), "agent", "agents"), agents[0].ID))
+			"\"countersign agent evict ID\")", prose.Count(len(agents), "agent", "agents"), agents[0].ID))
 	}
 	if len(accounts) > 0 {
 		waits = append(waits, fmt.Sprintf("ACME clients have valid certificates, such as those of account %s (move "+
-			"them back, then use \"countersign acme account delete\")", slices.Min(accounts)))
+			"them back, then use \"countersign acme account delete NAME\")", slices.Min(accounts)))
 	}
 	if until.Sub(now) > agentuse.AnswerTime { // a ledger also counts an SVID for an agent, but only for this long
 		waits = append(waits, "SVIDs of sidecars, pod certificates, x509 mint or logins may be valid until "+

@@ -110,7 +110,7 @@ func (s *Service) bindingsOf(person *kube.Person) (all []*identity.RoleBinding, 
 	switch {
 	case len(person.Groups) > 0:
 		return nil, fmt.Errorf("%w: no group of %.100q at provider %s has a role (groups: %.500q)%s. An admin can "+
-			"grant a role with \"countersign role bind\"", identity.RefusedNoRole, person.Name, p.Name,
+			"grant a role with \"countersign role bind NAME\"", identity.RefusedNoRole, person.Name, p.Name,
 			strings.Join(person.Groups, ", "), address)
 	case groupsWithheld(person):
 		return nil, fmt.Errorf("%w: %.100q is in too many groups, so provider %s left them all out of the ID token "+
@@ -118,10 +118,10 @@ func (s *Service) bindingsOf(person *kube.Person) (all []*identity.RoleBinding, 
 			"application, or use app roles and --groups-claim roles", identity.RefusedNoRole, person.Name, p.Name)
 	case byAddress:
 		return nil, fmt.Errorf("%w: %.100q has no role, and no groups at provider %s%s. An admin can grant a role "+
-			"with \"countersign role bind\"", identity.RefusedNoRole, person.Name, p.Name, address)
+			"with \"countersign role bind NAME\"", identity.RefusedNoRole, person.Name, p.Name, address)
 	}
 	return nil, fmt.Errorf("%w: the ID token of %.100q has no groups in its claim %s. Configure provider %s to send "+
 		"groups in the token or from its UserInfo endpoint, or ask an admin to change the provider's --scope or "+
-		"--groups-claim. If the provider has no groups, use \"countersign role bind\" with --domain or --email",
+		"--groups-claim. If the provider has no groups, use \"countersign role bind NAME\" with --domain or --email",
 		identity.RefusedNoRole, person.Name, p.Login.GroupsClaim, p.Name)
 }

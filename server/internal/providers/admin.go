@@ -205,11 +205,11 @@ func (s *Service) EntryWarnings(e *identity.Entry) (warnings []string) {
 	p, ok := s.cfg.Store.Provider(name)
 	if !ok {
 		return []string{fmt.Sprintf("this entry matches nothing until provider %s is added with \"countersign idp "+
-			"add\"", name)}
+			"add NAME\"", name)}
 	}
 	if p.Login != nil {
 		return []string{fmt.Sprintf("this entry matches nothing, because provider %s is for people's logins. Give "+
-			"people roles with \"countersign role bind\"", name)}
+			"people roles with \"countersign role bind NAME\"", name)}
 	}
 	t, _ := identity.ParseTemplate(e.SPIFFEID)
 	used := t.Names()

@@ -74,8 +74,9 @@ func (c *Cluster) Plan(ctx context.Context, o Options, old *adminv1.KubeCluster)
 		return nil, fmt.Errorf("%w: the agents in kubectl context %s were installed by Helm. Upgrade that release "+
 			"with joined=true, then repeat this command with --register-only", identity.ErrPrecondition, c.Context)
 	case found.agents && found.values == nil && len(o.Values) == 0:
-		return nil, fmt.Errorf("%w: kubectl context %s has agents that \"countersign kube join\" did not install. "+
-			"Give their chart values with -f or --set, or install them with joined=true and add --register-only",
+		return nil, fmt.Errorf("%w: kubectl context %s has agents that \"countersign kube join NAME\" did not "+
+			"install. Give their chart values with -f or --set, or install them with joined=true and add "+
+			"--register-only",
 			identity.ErrPrecondition, c.Context)
 	}
 	if old != nil {

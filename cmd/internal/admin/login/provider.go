@@ -150,7 +150,7 @@ func explain(p *adminv1.LoginProvider, err error) error {
 		advice := ""
 		if e.ErrorCode == "invalid_client" || strings.Contains(e.ErrorDescription, "client_secret") {
 			advice = ". Ask an admin to make the OAuth client public or, for Google, to pass --client-secret to " +
-				"\"countersign idp add\""
+				"\"countersign idp add NAME\""
 		}
 		return fmt.Errorf("%w: %s refused the login: %s%s", identity.ErrUnauthenticated, where,
 			brief(errors.New(e.ErrorCode+" "+e.ErrorDescription)), advice)
