@@ -61,19 +61,29 @@ type state struct {
 	hasMode, permissive bool // see SetStrict
 }
 
-// deadline is a time on both the wall clock and the monotonic clock. The one that comes first counts, so neither a
-// suspended machine nor a clock that is set back extends it.
-type deadline struct{ at time.Time }
+// deadline is a time on the wall clock, with a limit on the monotonic clock. The one that comes first counts, so a
+// suspend does not extend it, and a clock that is set back does not extend it beyond the SVID's whole lifetime.
+type deadline struct{ at, limit time.Time }
 
-// moveTo sets the deadline. The same time again changes nothing, whatever the wall clock has done meanwhile.
-func (d *deadline) moveTo(t, now time.Time) {
+// moveTo sets the deadline. from is the result of state.earliestTime. The same time again changes nothing, whatever the
+// wall clock has done meanwhile.
+func (d *deadline) moveTo(t, from time.Time) {
 	if t = t.Round(0); !t.Equal(d.at) {
-		d.at = now.Add(t.Sub(now))
+		d.at, d.limit = t, time.Now().Add(t.Sub(from))
 	}
 }
 
 func (d deadline) left(now time.Time) time.Duration {
-	return min(d.at.Sub(now), d.at.Sub(now.Round(0)))
+	return min(d.at.Sub(now), time.Until(d.limit))
+}
+
+// earliestTime returns the earliest that the true time can be, which is the start of the SVID. The wall clock may be
+// ahead and be corrected later. A limit that was measured by it would then end an SVID that is still valid.
+func (s *state) earliestTime(now time.Time) time.Time {
+	if s.creds != nil && s.creds.cert.Leaf.NotBefore.Before(now) {
+		return s.creds.cert.Leaf.NotBefore
+	}
+	return now
 }
 
 func (d deadline) String() string { return d.at.UTC().Format(time.RFC3339) }
@@ -101,12 +111,12 @@ func (s *state) revokes(p *peer, now time.Time) bool {
 // untilExpiry returns how long it is until something in the state ends.
 func (s *state) untilExpiry(now time.Time) time.Duration {
 	wait := 365 * 24 * time.Hour
-	ends := []deadline{s.credsEnd, s.rulesEnd}
+	ends := []time.Duration{s.credsEnd.left(now), s.rulesEnd.left(now)}
 	if s.rules != nil {
-		ends = append(ends, deadline{s.rules.NextExpiry(now)})
+		ends = append(ends, s.rules.NextExpiry(now).Sub(now))
 	}
-	for _, end := range ends {
-		if left := end.left(now); left > 0 {
+	for _, left := range ends {
+		if left > 0 {
 			wait = min(wait, left)
 		}
 	}
@@ -121,7 +131,7 @@ func (p *Proxy) SetIdentity(svid *x509svid.SVID, bundles *x509bundle.Set) {
 		s.creds = nil
 		if svid != nil && len(svid.Certificates) > 0 && bundles != nil {
 			s.creds, s.name = newCredentials(svid, bundles, s.revoked, p.cfg.Now), svid.ID.String()
-			s.credsEnd.moveTo(svid.Certificates[0].NotAfter, p.cfg.Now())
+			s.credsEnd.moveTo(svid.Certificates[0].NotAfter, s.earliestTime(p.cfg.Now()))
 		}
 	})
 }
@@ -131,7 +141,7 @@ func (p *Proxy) SetIdentity(svid *x509svid.SVID, bundles *x509bundle.Set) {
 func (p *Proxy) SetRules(to spiffeid.ID, set *intention.Set, validUntil time.Time) {
 	p.change(func(s *state) {
 		s.rules, s.rulesFor = set, to.String()
-		s.rulesEnd.moveTo(validUntil, p.cfg.Now())
+		s.rulesEnd.moveTo(validUntil, s.earliestTime(p.cfg.Now()))
 	})
 }
 
