@@ -136,9 +136,11 @@ var house = map[string][]string{
 		"internal/socketpath",
 	},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
+
+	"internal/simulated/hostclock": {},
 	"agent": {
 		"identity", "api", "attestor", "internal/authn/origin", "internal/durable", "internal/distrust",
-		"internal/resolve", "internal/failover", "internal/revocation/delta",
+		"internal/resolve", "internal/failover", "internal/revocation/delta", "internal/simulated/hostclock",
 	},
 	"workloadapi": {
 		"identity", "attestor", "internal/durable", "internal/peercred", "mesh", "internal/bundledoc",

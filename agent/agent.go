@@ -8,7 +8,8 @@
 // the bundle.
 //
 // While no member is reachable, the agent serves SVIDs until they expire. A pod's process must still present a token
-// that a member has verified (see cache.Key). An SVID ends earlier in three cases:
+// that a member has verified (see cache.Key). An SVID ends earlier in four cases:
+//   - The workload's default SVID has expired, so that another would become the default.
 //   - A member reports that the pod is gone, or denies the identity.
 //   - Every reachable member refuses the agent itself.
 //   - A member reports that the entries changed or that an SVID is revoked, and no member confirms the identity within
@@ -50,6 +51,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/simulated/hostclock"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
 
@@ -118,20 +120,25 @@ type Agent struct {
 	keyFile *state.KeyFile
 	relay   *relay.Relay
 
-	before    *trust.Bundles                  // from the key file; nil: first start, or configured for another cluster
-	token     atomic.Pointer[node.Token]      // read last; nil: none
-	bundles   atomic.Pointer[trust.Bundles]   // nil until the first bundle
-	own       atomic.Pointer[trust.AgentSVID] // nil until attested
-	trustMu   sync.Mutex                      // serialises replacing trust
-	recontact atomic.Bool                     // sidecar only: verify members as at first contact; see podContact
-	refusal   atomic.Pointer[error]           // why the cluster refuses this agent; nil once it is connected again
-	issuedVia spiffeid.ID                     // the agent's ID when the workloads got their SVIDs; runLink owns it
-	issuedTag uint32                          // the State.agent_tag that they were last compared with; likewise
-	record    uint64                          // the last AgentSVID.record_revision; likewise
+	before     *trust.Bundles                  // from the key file; nil: first start, or configured for another cluster
+	token      atomic.Pointer[node.Token]      // read last; nil: none
+	bundles    atomic.Pointer[trust.Bundles]   // nil until the first bundle
+	own        atomic.Pointer[trust.AgentSVID] // nil until attested
+	trustMu    sync.Mutex                      // serialises replacing trust
+	recontact  atomic.Bool                     // sidecar only: verify members as at first contact; see podContact
+	refusal    atomic.Pointer[error]           // why the cluster refuses this agent; nil once it is connected again
+	issuedVia  spiffeid.ID                     // the agent's ID when the workloads got their SVIDs; runLink owns it
+	issuedTag  uint32                          // the State.agent_tag that they were last compared with; likewise
+	record     uint64                          // the last AgentSVID.record_revision; likewise
+	attestedAt string                          // the member of the last attestation; likewise
 
 	compromised   distrust.List  // see compromised.go
 	configured    *trust.Bundles // Config.Bundle without those keys; nil if there were none at the start
 	newCompromise retry.Signal   // the list has grown
+
+	clock            hostclock.Clock
+	clockJumped      retry.Broadcast
+	unusedCredential atomic.Pointer[string] // a note for the operator; nil: none
 
 	lateLogged atomic.Bool // the log has reported that pods' tokens are being refused
 	takesPods  atomic.Bool // the members may be asked for a volume that has no token
@@ -222,12 +229,12 @@ func New(cfg Config) (*Agent, error) {
 // wire creates the cache, the link and the saved state, and connects them.
 func (a *Agent) wire() {
 	cfg := &a.cfg
-	a.cache = cache.New(cache.Config{Sidecar: cfg.Pod != nil, Persist: a.dir != nil})
+	a.cache = cache.New(cache.Config{Sidecar: cfg.Pod != nil, Persist: a.dir != nil, Clock: &a.clock})
 	toMembers := link.Config{
 		Servers: cfg.Servers, Version: cfg.Version, KubeNode: cfg.KubeNode, Log: a.log, Tracer: cfg.Tracer,
 		Dial: cfg.Dial, Anchors: a.sessionAnchors, Own: a.own.Load, UntilFirstLoss: a.cache.UntilFirstLoss,
 		Compromised: &a.compromised, Hostname: cfg.Hostname, RevocationDigests: a.relay.RevocationDigests,
-		DescribeHistory: a.describeHistory, KernelLacks: cfg.KernelLacks,
+		DescribeHistory: a.describeHistory, KernelLacks: cfg.KernelLacks, Clock: &a.clock,
 	}
 	if cfg.Pod != nil {
 		toMembers.PodToken = a.podToken
@@ -235,14 +242,14 @@ func (a *Agent) wire() {
 	a.link = link.New(toMembers)
 	a.callers, a.renewals = newQueues(a.link.Slack), newQueues(a.link.BackgroundSlack)
 	a.store = state.NewStore(state.StoreConfig{
-		Dir: a.dir, Cache: a.cache, Log: a.log, Own: a.own.Load,
+		Dir: a.dir, Cache: a.cache, Log: a.log, Own: a.own.Load, Clock: &a.clock,
 		Busy: a.callers.pods.Crowded, SawRevision: a.link.RecordRevision, Compromised: &a.compromised,
 		Trust: func() (*trust.Bundles, string, []string) { return a.bundles.Load(), a.anchor(), a.link.Members() },
 	})
 	a.keyFile = state.NewKeyFile(state.KeyFileConfig{
 		Path: cfg.KeyFile, Log: a.log, Own: a.own.Load, Instance: cfg.needsKey(),
 		Cluster:  func() (string, *trust.Bundles, []string) { return a.contactPin(), a.newest(), a.link.Members() },
-		KeyAdded: func() { a.registerKeySoon(clock.Now()) },
+		KeyAdded: func() { a.registerKeySoon(a.clock.Now()) },
 	})
 }
 
@@ -281,6 +288,7 @@ func (a *Agent) firstTrust() error {
 // Run does the agent's work until ctx ends, and then returns nil. Call it once. It returns an error at once if retrying
 // cannot help: the state dir is unusable, or a join token was refused and there is nothing to serve.
 func (a *Agent) Run(ctx context.Context) error {
+	a.clock.Follow(ctx)
 	a.relay.Start(ctx)
 	a.keyFile.Open()
 	defer a.keyFile.Close()
@@ -290,11 +298,12 @@ func (a *Agent) Run(ctx context.Context) error {
 			return fmt.Errorf("running the agent: %w", err)
 		}
 		defer unlock.Close()
-		a.restore(clock.Now())
+		a.restore(a.clock.Now())
 	} else {
-		a.cache.MarkUsesUnknown(clock.Now())
+		a.cache.MarkUsesUnknown(a.clock.Now())
 	}
-	a.resume(clock.Now())
+	a.resume(a.clock.Now())
+	a.reportUnusedCredential()
 	close(a.loaded)
 	g, ctx := errgroup.WithContext(ctx)
 	linked, unlink := context.WithCancel(context.WithoutCancel(ctx))
@@ -305,7 +314,7 @@ func (a *Agent) Run(ctx context.Context) error {
 		return nil
 	})
 	g.Go(func() error { return a.runLink(linked) })
-	g.Go(func() error { return a.cache.Run(ctx, a.log, a.renewals.expect, a.renew) })
+	g.Go(func() error { return a.cache.Run(ctx, a.renewals.expect, a.renew) })
 	g.Go(func() error { return a.runClock(ctx) })
 	g.Go(func() error { return a.runIssuer(ctx, a.callers) })
 	g.Go(func() error { return a.runIssuer(ctx, a.renewals) })
@@ -403,7 +412,7 @@ func (a *Agent) Ready() error {
 	if a.cfg.Pod != nil {
 		return a.link.NotReady()
 	}
-	if o := a.own.Load(); o == nil || !clock.Now().Before(o.NotAfter) {
+	if o := a.own.Load(); o == nil || !a.clock.Now().Before(o.NotAfter) {
 		if err := a.link.NotReady(); err != nil {
 			return err
 		}

@@ -7,7 +7,6 @@ import (
 
 	"google.golang.org/grpc"
 
-	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/link"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
@@ -54,7 +53,7 @@ func (a *Agent) Ask(ctx context.Context, attest attestor.Func, since uint64, onc
 		return err
 	}
 	return awaitsToken(&wl.Evidence, a.link.CallSticky(ctx, link.StickyCall{
-		Since: since, Once: once, Extra: extra, InTime: mayBeInTime(wl.Evidence.Token, clock.Now()),
+		Since: since, Once: once, Extra: extra, InTime: mayBeInTime(wl.Evidence.Token, a.clock.Now()),
 		MinRevision: func() uint64 { return a.cache.KnownRevisionOf(w) },
 		Do: func(ctx context.Context, conn grpc.ClientConnInterface) (uint64, error) {
 			return ask(ctx, conn, evidenceToWire(wl.Evidence))

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"countersign.io/countersign/agent/internal/fault"
@@ -15,9 +16,23 @@ import (
 // memberOrder returns the members to attest at. It is called after a join token has added its addresses.
 type memberOrder func() []string
 
-// attest attests the node at any member.
+// attest attests the node at any member. If that member's clock disagrees with the node's, it attests once more at
+// another. The others may reject a misdated SVID, so the agent could not ask them for its workloads' SVIDs.
 func (a *Agent) attest(ctx context.Context, timeout time.Duration) error {
-	return a.attestAmong(ctx, a.link.Addresses, timeout)
+	if err := a.attestAmong(ctx, a.link.Addresses, timeout); err != nil {
+		return err
+	}
+	if !a.misdated(a.own.Load().Chain) || !a.canReattest() {
+		return nil
+	}
+	others := slices.DeleteFunc(a.link.Addresses(), func(addr string) bool { return addr == a.attestedAt })
+	if len(others) == 0 {
+		return nil
+	}
+	if err := a.attestAmong(ctx, func() []string { return others }, link.AttemptTimeout); err != nil {
+		a.log.Warn("could not attest at another member, whose clock might agree with this node's", "error", err)
+	}
+	return nil
 }
 
 // replaceRefusedSVID attests at once at the member that has ended the session, if it did so because the agent's SVID
@@ -63,6 +78,10 @@ func (a *Agent) attestAmong(ctx context.Context, members memberOrder, timeout ti
 	err = a.attestBy(ctx, members, lasting, timeout)
 	switch {
 	case err == nil:
+		if refused != nil && a.keyFile.SpentAnother(token.Secret) {
+			a.log.Warn("the new join token was rejected, so the agent keeps the identity of its persistent key",
+				"error", refused)
+		}
 		a.keyFile.Spend(token.Secret)
 		return nil
 	case refused == nil || ctx.Err() != nil || fault.Transient(err):
@@ -104,12 +123,12 @@ const maxRefused = 6
 // pause waits before the next round. An agent whose join token was refused waits longer, but a new token ends the wait.
 func (a *Agent) pause(ctx context.Context, err error, rounds int) {
 	if a.cfg.Pod == nil && fault.Transient(err) && a.cache.Stats().Workloads > 0 {
-		retry.Sleep(ctx, a.link.UntilNextRoundServing(rounds))
+		a.sleep(ctx, a.link.UntilNextRoundServing(rounds))
 		return
 	}
 	join, ok := a.cfg.Credential.(*joinToken)
 	if !ok || fault.Transient(err) {
-		retry.Sleep(ctx, a.link.UntilNextRound(rounds))
+		a.sleep(ctx, a.link.UntilNextRound(rounds))
 		return
 	}
 	was, _ := join.read()

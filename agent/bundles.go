@@ -7,7 +7,6 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/agent/pace"
@@ -60,7 +59,7 @@ func (a *Agent) takeTurn() {
 // ReplaceDistrusted replaces everything that the bundle no longer trusts: workloads' SVIDs, the agent's own SVID, and
 // cached JWT-SVIDs. For stretch see cache.Cache.ReplaceDistrusted.
 func (a *Agent) replaceDistrusted(t *trust.Bundles, stretch int) {
-	now := clock.Now()
+	now := a.clock.Now()
 	a.cache.ReplaceDistrusted(t, now, stretch)
 	for id, e := range t.Ending {
 		if _, jwt := t.Own.JWT[id]; jwt && e.Tainted {

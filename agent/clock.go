@@ -11,33 +11,55 @@ import (
 )
 
 const (
-	clockStepEvery = 10 * time.Second // how often the agent sees whether its clock was set
-	clockSet       = 5 * time.Second  // by how much at the least
+	clockStepEvery = 2 * time.Second  // how often the agent sees whether its clock was set
+	restoreEvery   = 10 * time.Second // how often it reads the saved SVIDs again that were not valid yet
 )
 
 // runClock notifies programs when a root expires. After a clock step it also replaces the SVIDs that are invalid at the
 // new time, because timers measure elapsed time and would wait until half-life.
 func (a *Agent) runClock(ctx context.Context) error {
 	var seen *trust.Served
-	for last := time.Now(); ; {
-		seen = a.checkRootExpiry(seen, clock.Now())
+	last, restored := a.clock.Read(), time.Now()
+	for {
+		seen = a.checkRootExpiry(seen, a.clock.Now())
 		retry.Sleep(ctx, clockStepEvery)
 		if ctx.Err() != nil {
 			return nil
 		}
-		now := time.Now()
-		if by := now.Round(0).Sub(last.Round(0)) - now.Sub(last); by.Abs() > clockSet {
+		now := a.clock.Read()
+		if by := now.JumpSince(last); by.Abs() > clock.MinJump {
 			a.clockWasSet(by)
 		}
 		last = now
-		a.store.RestoreEarly(a.bundles.Load(), clock.Now())
+		if time.Since(restored) >= restoreEvery {
+			a.store.RestoreEarly(a.bundles.Load(), a.clock.Now())
+			restored = time.Now()
+		}
+	}
+}
+
+// sleep waits between attempts. A jump of the clock ends the wait, because a wrong clock may have caused the failure.
+func (a *Agent) sleep(ctx context.Context, d time.Duration) {
+	select {
+	case <-time.After(d):
+	case <-a.clockJumped.Changed():
+	case <-ctx.Done():
 	}
 }
 
 func (a *Agent) clockWasSet(by time.Duration) {
-	a.log.Warn("the clock was changed: replacing the SVIDs that are not valid at the new time",
-		"by", by.Round(time.Second))
-	a.skew.Stepped(by)
+	if by < 0 {
+		a.log.Warn("the clock was set back: replacing the SVIDs that are not valid at the new time",
+			"by", by.Round(time.Second))
+		a.cache.ClockSetBack(-by, a.clock.Now())
+	} else {
+		a.log.Warn("the time jumped forward, after a suspend or a clock step: renewing the SVIDs that are now due",
+			"by", by.Round(time.Second))
+	}
+	if o := a.own.Load(); o != nil { // the renewal also measures the skew again
+		a.renewOwnBy(o, a.clock.Now())
+	}
+	a.clockJumped.Notify()
 	a.jwts.Purge()
 	a.trustMu.Lock()
 	defer a.trustMu.Unlock()

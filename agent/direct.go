@@ -72,10 +72,16 @@ func Direct(ctx context.Context, cfg DirectConfig) (*identity.Update, error) {
 		if err = errors.Join(err, res.Err); err != nil {
 			return err
 		}
-		out = &identity.Update{SVIDs: res.SVIDs, Bundles: t.ServedTo(res.SVIDs)}
+		out = &identity.Update{SVIDs: res.SVIDs, Bundles: t.ServedTo(res.SVIDs, clock.Now())}
+		if hasMisdated(&res, clock.Now()) {
+			return errMisdated
+		}
 		return nil
 	})
-	return out, err
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
 }
 
 // DirectJWT asks the members in turn for JWT-SVIDs of the pod that the token names: of the identity id, or of all if id
@@ -102,9 +108,15 @@ func DirectJWT(ctx context.Context, cfg DirectConfig, audience []string,
 		if err != nil {
 			return err
 		}
-		bundle = t.All[t.Domain]
-		out, err = verifyJWTs(t.JWT, resp.Svids, audience, id, clock.Now())
-		return err
+		got, err := verifyJWTs(t.JWT, resp.Svids, audience, id, clock.Now())
+		if err != nil {
+			return err
+		}
+		out, bundle = got, t.All[t.Domain]
+		if got.misdated {
+			return errMisdated
+		}
+		return nil
 	})
 	if err != nil {
 		return nil, nil, err
@@ -153,6 +165,9 @@ func direct(ctx context.Context, cfg DirectConfig, ask question) error {
 	return a.askDirect(ctx, cfg.Token, ask)
 }
 
+// errMisdated comes from a question that has stored its answer, which counts unless another member does better.
+var errMisdated = fmt.Errorf("%w: the member's clock differs from this machine's", identity.ErrUnavailable)
+
 // askDirect asks the members until one gives an answer about the token.
 func (a *Agent) askDirect(ctx context.Context, token []byte, ask question) error {
 	// A refusal for the time may be the fault of that member's clock, so it counts only if no other member decides.
@@ -160,6 +175,7 @@ func (a *Agent) askDirect(ctx context.Context, token []byte, ask question) error
 		return fault.Transient(err) || (errors.Is(err, identity.ErrWrongTime) && mayBeInTime(token, clock.Now()))
 	}
 	var refusal error
+	answered := false
 	members := a.link.WithoutSession(trust.ClientTLS(a.firstContact, nil))
 	err := members.Call(ctx, movesOn, func(conn *failover.Conn) error {
 		ctx, cancel := context.WithTimeout(ctx, link.CallTimeout)
@@ -171,6 +187,7 @@ func (a *Agent) askDirect(ctx context.Context, token []byte, ask question) error
 		if err == nil {
 			return nil
 		}
+		answered = answered || errors.Is(err, errMisdated)
 		err = fmt.Errorf("asking member %s: %w", conn.Address, err)
 		if !fault.Transient(err) {
 			refusal = err
@@ -178,7 +195,7 @@ func (a *Agent) askDirect(ctx context.Context, token []byte, ask question) error
 		return err
 	})
 	switch {
-	case err == nil:
+	case err == nil, answered && (refusal == nil || movesOn(refusal)):
 		return nil
 	case refusal != nil:
 		return refusal

@@ -54,7 +54,7 @@ func (a *Agent) runLink(ctx context.Context) error {
 			if dismissed = a.cfg.Pod != nil && errors.Is(err, identity.ErrDenied); dismissed {
 				// What its SVIDs rest on has ended. If its token still counts, it gets new ones.
 				_, newest := a.link.Status()
-				a.cache.AllChanged(newest, clock.Now())
+				a.cache.AllChanged(newest, a.clock.Now())
 			}
 			a.link.Demote(addr)
 			a.link.ExpectFailover()
@@ -119,7 +119,7 @@ func (a *Agent) notConnected(ctx context.Context, err error, rounds int, dismiss
 		return err
 	}
 	// made while a clock was ahead: no member takes it
-	early := clock.InFuture(a.own.Load().TLS.Leaf.NotBefore, clock.Now())
+	early := clock.InFuture(a.own.Load().TLS.Leaf.NotBefore, a.clock.Now())
 	if !fault.Refused(err) && !early && !(a.canReattest() && rounds%4 == 3) {
 		return err
 	}
@@ -161,7 +161,7 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 		return s.Addr, err
 	}
 	// SVIDs that were due for replacement while no member was reachable
-	a.cache.ReplaceDistrusted(a.bundles.Load(), clock.Now(), a.taintStretch())
+	a.cache.ReplaceDistrusted(a.bundles.Load(), a.clock.Now(), a.taintStretch())
 	timer := time.NewTimer(a.untilRenewal())
 	defer timer.Stop()
 	covered := s.ConnectedAs // the SVID with which the connection ends
@@ -184,7 +184,7 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 
 		// the same certificate; only RenewAt may differ
 		if o := a.own.Load(); a.cfg.Pod == nil && covered.TLS == o.TLS {
-			now := clock.Now()
+			now := a.clock.Now()
 			due := !now.Before(o.RenewAt) || clock.InFuture(o.TLS.Leaf.NotBefore, now)
 			if looks = !due; looks && !s.Lags() {
 				timer.Reset(a.untilRenewal())
@@ -206,10 +206,10 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 			}
 			if err != nil && ctx.Err() == nil {
 				a.log.Warn("could not renew the agent's own SVID: trying again", "expires", o.NotAfter, "error", err)
-				if fault.Refused(err) || !clock.Now().Before(o.NotAfter) {
+				if fault.Refused(err) || !a.clock.Now().Before(o.NotAfter) {
 					a.link.Fail(s, err)
 				}
-				timer.Reset(clock.RetryIn(clock.Now(), o.NotAfter))
+				timer.Reset(clock.RetryIn(a.clock.Now(), o.NotAfter))
 				continue
 			}
 		}
@@ -244,7 +244,7 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 // ready. The renewal cannot be the task itself, because it is one step of using a session. serve logs the errors.
 func (a *Agent) reportLateRenewal(ctx context.Context) {
 	task.Task{Name: "renew the agent's own SVID"}.Every(ctx, time.Minute, func(context.Context) error {
-		if o := a.own.Load(); o == nil || clock.Now().Before(o.RenewAt) {
+		if o := a.own.Load(); o == nil || a.clock.Now().Before(o.RenewAt) {
 			return nil
 		}
 		if err := a.Ready(); err != nil {
@@ -259,7 +259,7 @@ func (a *Agent) untilRenewal() time.Duration {
 	if a.cfg.Pod != nil {
 		return podMove - pace.Spread(podMove/4)
 	}
-	return min(clock.CheckEvery, a.own.Load().RenewAt.Sub(clock.Now()))
+	return min(clock.CheckEvery, a.own.Load().RenewAt.Sub(a.clock.Now()))
 }
 
 // adopt makes a session the agent's: its first state is applied, and its Sync stream runs.
@@ -288,7 +288,7 @@ func (a *Agent) adopt(s *link.Session) error {
 func (a *Agent) replaceIfRenamed(id spiffeid.ID) {
 	if !a.issuedVia.IsZero() && a.issuedVia != id {
 		_, newest := a.link.Status()
-		a.cache.AllChanged(newest, clock.Now())
+		a.cache.AllChanged(newest, a.clock.Now())
 	}
 	a.issuedVia = id
 }
@@ -308,5 +308,5 @@ func (a *Agent) replaceEarlierGeneration(tag uint32) {
 		}
 	}
 	_, newest := a.link.Status()
-	a.cache.EntriesChanged(ended, newest, clock.Now())
+	a.cache.EntriesChanged(ended, newest, a.clock.Now())
 }

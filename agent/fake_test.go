@@ -14,6 +14,7 @@ import (
 	"net"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -160,6 +161,8 @@ type member struct {
 	srv  *grpc.Server
 	mem  *bufconn.Listener // instead of loopback
 	stop func()
+
+	signsAhead atomic.Int64 // the error of the dates in its SVIDs
 
 	mu        sync.Mutex
 	hangSync  bool
@@ -313,7 +316,7 @@ func (m *member) agentSVID(id string, public []byte) *nodev1.AgentSVID {
 	defer m.c.mu.Unlock()
 	pub := must(x509.ParsePKIXPublicKey(public))
 	s := &nodev1.AgentSVID{
-		SpiffeId: id, Chain: [][]byte{m.c.signer().Leaf(id, pub, m.c.ownTTL, nil), m.c.signer().Issuer.Raw},
+		SpiffeId: id, Chain: [][]byte{m.c.signer().Leaf(id, pub, m.c.ownTTL, m.misdate), m.c.signer().Issuer.Raw},
 		Bundle: api.BundleToWire(m.c.bundle),
 	}
 	if m.c.badOwn != nil {
@@ -594,7 +597,7 @@ func (m *member) IssueX509(ctx context.Context,
 				continue
 			}
 			m.c.signed++
-			svid.Leaf = m.c.signer().Leaf(g.id, pub, g.ttl, nil)
+			svid.Leaf = m.c.signer().Leaf(g.id, pub, g.ttl, m.misdate)
 			cert := must(x509.ParseCertificate(svid.Leaf))
 			svid.NotBefore, svid.NotAfter = timestamppb.New(cert.NotBefore), timestamppb.New(cert.NotAfter)
 		}
@@ -628,7 +631,7 @@ func (m *member) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest) 
 		if req.SpiffeId != "" && req.SpiffeId != g.id {
 			continue
 		}
-		now := time.Now()
+		now := time.Now().Add(time.Duration(m.signsAhead.Load()))
 		s := &workloadv1.JWTSVID{
 			EntryId: g.entry, SpiffeId: g.id, Token: m.c.signer().Token(g.id, req.Audience, 5*time.Minute),
 			IssuedAt: timestamppb.New(now), ExpiresAt: timestamppb.New(now.Add(5 * time.Minute)),

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/agent/internal/cache"
-	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/agent/internal/trust"
@@ -119,7 +118,7 @@ func (a *Agent) finish(r *issueRequest, res *cache.Result, err error) {
 	clear(r.evidence.Token)
 	r.span.End(res.Err)
 	r.f.Renewal.End(res.Err)
-	a.cache.FinishFlight(r.w, r.f, r.cacheKey, res, clock.Now())
+	a.cache.FinishFlight(r.w, r.f, r.cacheKey, res, a.clock.Now())
 	if res.LeftOut != nil {
 		a.log.Warn("the agent is at capacity, so a workload keeps its existing identities but gets none from its new "+
 			"entries", "error", res.LeftOut)
@@ -151,7 +150,6 @@ func (a *Agent) runIssuer(ctx context.Context, q queues) error {
 func (a *Agent) issueBatch(ctx context.Context, q queues, batch []*issueRequest) {
 	var results []cache.Result
 	var at *link.Session
-	asked := clock.Now()
 	traced, span := traceBatch(ctx, batch)
 	err := a.link.Call(traced, q.slack, func(ctx context.Context, s *link.Session) (err error) {
 		at = s
@@ -165,9 +163,6 @@ func (a *Agent) issueBatch(ctx context.Context, q queues, batch []*issueRequest)
 	switch {
 	case err == nil:
 		for i, r := range batch {
-			if results[i].Kept == 0 { // an older SVID says nothing about the member's clock
-				a.skew.ObserveSVIDs(results[i].SVIDs, asked)
-			}
 			a.finish(r, &results[i], nil)
 		}
 	case len(batch) > 1 && a.link.NotReady() == nil && ctx.Err() == nil && !errors.Is(err, identity.ErrExhausted):
@@ -192,6 +187,7 @@ func (a *Agent) issueAt(ctx context.Context, s *link.Session, batch []*issueRequ
 			Evidence: evidenceToWire(r.evidence), PublicKey: r.key.Public, Held: r.f.Held.Fingerprints,
 		}
 	}
+	asked := a.clock.Read()
 	resp, err := workloadv1.NewWorkloadClient(s.Conn).IssueX509(ctx, req)
 	if err = api.FromStatus(err); err != nil && a.cfg.Pod != nil && !fault.Transient(err) {
 		// a sidecar gets its refusal as the call's status, not in a result
@@ -212,7 +208,7 @@ func (a *Agent) issueAt(ctx context.Context, s *link.Session, batch []*issueRequ
 	if err := a.addFederated(resp.Federated); err != nil {
 		return nil, fmt.Errorf("asking for X.509-SVIDs: %w", err)
 	}
-	t, now := a.bundles.Load(), clock.Now()
+	t, now := a.bundles.Load(), a.clock.Now()
 	issuer := resp.IssuerChain
 	if len(issuer) > 0 {
 		issuer = a.cache.Intern(issuer)
@@ -223,6 +219,9 @@ func (a *Agent) issueAt(ctx context.Context, s *link.Session, batch []*issueRequ
 			return nil, fmt.Errorf("asking for X.509-SVIDs: %w", err)
 		}
 		out[i].Err = s.SoftenRefusal(out[i].Err)
+		if len(out[i].SVIDs) > 0 && out[i].Kept == 0 { // an older SVID says nothing about the member's clock
+			a.skew.Observe(s.Addr, out[i].Starts(), asked, now)
+		}
 	}
 	return out, nil
 }

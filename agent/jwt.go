@@ -41,6 +41,8 @@ type jwtAnswer struct {
 	ends  time.Time // when the first does
 	// unique says that a token has a jti. Its verifier may accept it only once, so only one caller may get it.
 	unique bool
+	// misdated says that clock.Misdated was true of a token when it arrived.
+	misdated bool
 }
 
 // FetchJWT returns JWT-SVIDs for the audience: for the identity id, or for every identity of the workload if id is
@@ -68,7 +70,7 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 	if key.epoch, err = a.cache.EpochOf(w); err != nil {
 		return nil, err
 	}
-	now := clock.Now()
+	now := a.clock.Now()
 	if got, ok := a.jwts.Get(key); ok && now.Before(got.until) && !a.hasRevoked(got, now) {
 		return got.svids, got.err
 	}
@@ -86,7 +88,7 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 		asked = true
 		got, err := a.issueJWT(ctx, ev, audience, id, a.cache.KnownRevisionOf(w))
 		if err != nil {
-			got = jwtAnswer{err: err, until: clock.Now().Add(cache.RefusalTTL)}
+			got = jwtAnswer{err: err, until: a.clock.Now().Add(cache.RefusalTTL)}
 		}
 		switch now, gone := a.cache.EpochOf(w); {
 		case got.unique:
@@ -122,8 +124,8 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 // heldJWTs returns a cached response that has not expired, or nil. It is the fallback when a renewal fails.
 func (a *Agent) heldJWTs(w *cache.Workload, key jwtKey) []identity.JWTSVID {
 	old, ok := a.jwts.Get(key)
-	if now, err := a.cache.EpochOf(w); !ok || err != nil || now != key.epoch || !clock.Now().Before(old.ends) ||
-		a.hasRevoked(old, clock.Now()) {
+	if now, err := a.cache.EpochOf(w); !ok || err != nil || now != key.epoch || !a.clock.Now().Before(old.ends) ||
+		a.hasRevoked(old, a.clock.Now()) {
 		return nil
 	}
 	return old.svids
@@ -158,12 +160,13 @@ func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []s
 	var verdict error // about the workload: the call itself succeeded
 	var at *link.Session
 	ask := func(ctx context.Context, s *link.Session) error {
+		at = s
 		resp, err := workloadv1.NewWorkloadClient(s.Conn).IssueJWT(ctx, req)
 		if err = api.FromStatus(err); err != nil {
 			// The call has only one status, so a refusal counts as the workload's. If the agent itself is refused, the
 			// Sync stream ends as well.
 			if !fault.Transient(err) {
-				at, verdict = s, err
+				verdict = err
 				return nil
 			}
 			return fmt.Errorf("asking for JWT-SVIDs: %w", err)
@@ -171,25 +174,26 @@ func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []s
 		a.link.ObserveRevision(s, resp.Revision, 0)
 		a.store.SawPosition(epoch.Position{Sequence: resp.BundleSequence, Revision: resp.Revision})
 		if resp.Revision < since {
-			at, verdict = s, link.ErrLags
+			verdict = link.ErrLags
 			return nil
 		}
 		step := trace.Step(ctx, "agent.verify")
-		out, err = verifyJWTs(a.bundles.Load().JWT, resp.Svids, audience, id, clock.Now())
+		out, err = verifyJWTs(a.bundles.Load().JWT, resp.Svids, audience, id, a.clock.Now())
 		step.End(err)
 		a.jwtsIssued.Add(uint64(len(out.svids)))
-		if a.hasRevoked(out, clock.Now()) { // the member has not heard of the revocation
-			out, at, verdict = jwtAnswer{}, s, link.ErrLags
+		if a.hasRevoked(out, a.clock.Now()) { // the member has not heard of the revocation
+			out, verdict = jwtAnswer{}, link.ErrLags
 		}
 		return err
 	}
 	err := a.link.Call(ctx, a.link.Slack, ask)
-	if err == nil && errors.Is(verdict, identity.ErrWrongTime) && mayBeInTime(ev.Token, clock.Now()) {
+	refused := errors.Is(verdict, identity.ErrWrongTime) && mayBeInTime(ev.Token, a.clock.Now())
+	if err == nil && (refused || out.misdated) {
+		first, firstVerdict, firstAt := out, verdict, at
 		a.link.RetryTokenElsewhere(ctx, at, func(ctx context.Context, s *link.Session) (otherwise bool, err error) {
-			first := verdict
 			verdict = nil
-			if err = ask(ctx, s); err != nil || verdict != nil || s.Lags() {
-				out, verdict = jwtAnswer{}, first
+			if err = ask(ctx, s); err != nil || verdict != nil || s.Lags() || (out.misdated && !refused) {
+				out, verdict, at = first, firstVerdict, firstAt
 				return false, err
 			}
 			return true, nil
@@ -246,6 +250,9 @@ func verifyJWTs(bundle *jwtbundle.Bundle, svids []*workloadv1.JWTSVID, audience 
 			ID: got.ID, Token: s.Token, Hint: s.Hint, IssuedAt: api.TimeFromWire(s.IssuedAt), ExpiresAt: got.Expiry,
 		})
 		out.facts = append(out.facts, revocation.OfClaims(got.ID, got.Claims))
+		if s.IssuedAt != nil && clock.Misdated(s.IssuedAt.AsTime().Add(-identity.Backdate), got.Expiry, now) {
+			out.misdated = true
+		}
 		out.unique = out.unique || got.Claims["jti"] != nil
 		if until := now.Add(got.Expiry.Sub(now) / 2); out.until.IsZero() || until.Before(out.until) {
 			out.until, out.ends = until, got.Expiry

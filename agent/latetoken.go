@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"countersign.io/countersign/agent/internal/cache"
@@ -23,13 +24,35 @@ func mayBeInTime(token []byte, now time.Time) bool {
 	return err != nil || !now.Before(c.ValidFrom) && now.Before(c.ExpiresAt)
 }
 
-// issueElsewhere replaces refusals caused by a member's clock with the responses of other members.
+// hasMisdated is clock.Misdated for a response. Kept SVIDs may rightly be old, so only the start counts beside them.
+func hasMisdated(res *cache.Result, now time.Time) bool {
+	if res.Kept > 0 {
+		return res.Starts().After(now)
+	}
+	return slices.ContainsFunc(res.SVIDs, func(s identity.X509SVID) bool {
+		return clock.Misdated(s.NotBefore, s.NotAfter, now)
+	})
+}
+
+// improves reports whether another member's response is better than the first one. Better dates do not justify an older
+// view of the entries.
+func improves(first, other *cache.Result, now time.Time) bool {
+	if first.Err != nil || other.Err != nil {
+		return other.Err == nil
+	}
+	current := other.Revision >= first.Revision || cache.SameEntries(first.SVIDs, other.SVIDs)
+	return current && !hasMisdated(other, now)
+}
+
+// issueElsewhere replaces refusals and dates caused by a member's clock with the responses of other members.
 func (a *Agent) issueElsewhere(ctx context.Context, first *link.Session, batch []*issueRequest,
 	results []cache.Result) {
 	var again []*issueRequest
 	var at []int
+	now := a.clock.Now()
 	for i, r := range batch {
-		if errors.Is(results[i].Err, identity.ErrWrongTime) && mayBeInTime(r.evidence.Token, clock.Now()) {
+		refused := errors.Is(results[i].Err, identity.ErrWrongTime) && mayBeInTime(r.evidence.Token, now)
+		if refused || hasMisdated(&results[i], now) {
 			again, at = append(again, r), append(at, i)
 		}
 	}
@@ -39,7 +62,7 @@ func (a *Agent) issueElsewhere(ctx context.Context, first *link.Session, batch [
 	a.link.RetryTokenElsewhere(ctx, first, func(ctx context.Context, s *link.Session) (accepted bool, err error) {
 		got, err := a.issueAt(ctx, s, again)
 		for i := range got {
-			if got[i].Err == nil {
+			if improves(&results[at[i]], &got[i], a.clock.Now()) {
 				results[at[i]], accepted = got[i], true
 			}
 		}

@@ -9,7 +9,10 @@ import (
 // Notes say what an operator should know though the agent is ready.
 func (a *Agent) Notes() (notes []string) {
 	notes = a.keyFile.Problems()
-	if n := a.skew.Note(); n != "" {
+	if n := a.unusedCredential.Load(); n != nil {
+		notes = append(notes, *n)
+	}
+	if n := a.skew.Note(a.clock.Read()); n != "" {
 		notes = append(notes, n)
 	}
 	if files, why := a.store.Failures(); files > 0 {

@@ -2,6 +2,7 @@ package agent
 
 import (
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"strings"
@@ -28,7 +29,7 @@ func (a *Agent) live() bool {
 		return true
 	}
 	o := a.own.Load()
-	now := clock.Now()
+	now := a.clock.Now()
 	return o != nil && now.Before(o.NotAfter) && !clock.InFuture(o.TLS.Leaf.NotBefore, now)
 }
 
@@ -86,7 +87,7 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key tru
 	}
 	begin.PublicKey, begin.LastingKey, begin.Hostname = key.Public, a.keyFile.PublicKey(), a.cfg.Hostname
 	begin.RecordRevision = a.record
-	contact, asked, begun := trust.NewAttestation(a.firstContact, key), clock.Now(), time.Now()
+	contact, asked, begun := trust.NewAttestation(a.firstContact, key), a.clock.Read(), time.Now()
 	var reached, connected atomic.Bool
 	conn, err := a.link.DialToAttest(addr, contact.TLS(), timeout, attestNodeTimeout, &reached)
 	if err != nil {
@@ -136,7 +137,9 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key tru
 	if err := a.installOwn(answer.GetSvid(), key, contact.TrustDomain(), true); err != nil {
 		return err
 	}
-	a.skew.Observe(a.own.Load().TLS.Leaf.NotBefore, asked, clock.Now())
+	a.attestedAt = addr
+	a.unusedCredential.Store(nil)
+	a.skew.Observe(addr, a.own.Load().TLS.Leaf.NotBefore, asked, a.clock.Now())
 	a.link.AdmittedAfter(time.Since(begun))
 	a.log.Info("node attestation succeeded", "credential", c.String())
 	if kept = answer.GetSvid().GetKeepsConnection() && contact.MayKeep(a.sessionAnchors()); kept {
@@ -150,7 +153,9 @@ func (a *Agent) sessionAnchors() trust.Anchors {
 	if a.cfg.Pod != nil {
 		return a.podContact()
 	}
-	return trust.Anchors{Domain: a.trustDomain(), Bundles: a.bundles.Load(), Compromised: &a.compromised}
+	return trust.Anchors{
+		Domain: a.trustDomain(), Bundles: a.bundles.Load(), Compromised: &a.compromised, Clock: &a.clock,
+	}
 }
 
 // firstContact returns the trust anchors for members while the agent presents no SVID.
@@ -162,7 +167,7 @@ func (a *Agent) firstContact() trust.Anchors {
 	}
 	return trust.Anchors{
 		Domain: a.trustDomain(), Bundles: a.newest(), AllowExpired: true, Pin: a.contactPin(), Roots: a.cfg.Roots,
-		Saved: saved, Compromised: &a.compromised, Revoked: a.cfg.Revoked,
+		Saved: saved, Compromised: &a.compromised, Revoked: a.cfg.Revoked, Clock: &a.clock,
 	}
 }
 
@@ -218,12 +223,12 @@ func (a *Agent) installOwn(s *nodev1.AgentSVID, key trust.KeyPair, td spiffeid.T
 			return fmt.Errorf("%w: %w", fault.ErrBadResponse, err)
 		}
 	}
-	o, err := trust.NewAgentSVID(t, s.SpiffeId, s.Chain, key, s.Reattestable, clock.Now())
+	o, err := trust.NewAgentSVID(t, s.SpiffeId, s.Chain, key, s.Reattestable, a.clock.Now())
 	if err != nil {
 		return err
 	}
 	if t.Ending[o.Authority].Tainted { // the member that answered does not know yet
-		o.RenewAt = clock.Now().Add(clock.RetryTainted)
+		o.RenewAt = a.clock.Now().Add(clock.RetryTainted)
 	}
 	a.own.Store(o)
 	a.record = s.RecordRevision
@@ -257,11 +262,25 @@ func (a *Agent) renewOwn(ctx context.Context, s *link.Session) (kept bool, _ err
 	if err != nil {
 		return false, err
 	}
-	asked := clock.Now()
-	answer, err := nodev1.NewNodeClient(s.Conn).Renew(ctx,
-		&nodev1.RenewRequest{PublicKey: key.Public, LastingKey: a.keyFile.PublicKey()})
+	req := &nodev1.RenewRequest{PublicKey: key.Public, LastingKey: a.keyFile.PublicKey()}
+	asked, signer := a.clock.Read(), s
+	answer, err := nodev1.NewNodeClient(s.Conn).Renew(ctx, req)
 	if err != nil {
 		return false, fmt.Errorf("renewing the agent's SVID: %w", api.FromStatus(err))
+	}
+	answered := a.clock.Now()
+	if a.misdated(answer.Chain) {
+		a.link.RetryTokenElsewhere(ctx, s, func(ctx context.Context, other *link.Session) (bool, error) {
+			better, err := nodev1.NewNodeClient(other.Conn).Renew(ctx, req)
+			if err != nil || a.misdated(better.Chain) {
+				return false, api.FromStatus(err)
+			}
+			answer, answered, signer = better, a.clock.Now(), other
+			return true, nil
+		})
+		if signer == s && errors.Is(ctx.Err(), context.Canceled) { // the next session renews instead
+			return false, fmt.Errorf("renewing the agent's SVID: %w", ctx.Err())
+		}
 	}
 	old := a.own.Load()
 	if answer.SpiffeId != old.ID.String() {
@@ -272,11 +291,20 @@ func (a *Agent) renewOwn(ctx context.Context, s *link.Session) (kept bool, _ err
 		return false, err
 	}
 	o := a.own.Load()
-	a.skew.Observe(o.TLS.Leaf.NotBefore, asked, clock.Now())
+	a.skew.Observe(signer.Addr, o.TLS.Leaf.NotBefore, asked, answered)
 	if answer.Agents > 0 {
 		a.link.SetFleetSize(answer.Agents)
 	}
 	// A member that signs under an authority that is being given up is behind, or has a stolen key.
 	_, ending := a.bundles.Load().Ending[o.Authority]
 	return answer.KeepsConnection && !ending && s.WorthKeeping(), nil
+}
+
+// misdated is clock.Misdated for a chain that has just arrived. It leaves an invalid chain to the verification.
+func (a *Agent) misdated(chain [][]byte) bool {
+	if len(chain) == 0 {
+		return false
+	}
+	leaf, err := x509.ParseCertificate(chain[0])
+	return err == nil && clock.Misdated(leaf.NotBefore, leaf.NotAfter, a.clock.Now())
 }

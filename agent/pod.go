@@ -20,7 +20,7 @@ const podMove = 50 * time.Second
 // apply before the first bundle, and in some of the rounds in which no member could be verified.
 func (a *Agent) podContact() trust.Anchors {
 	if t := a.bundles.Load(); t != nil && !a.recontact.Load() {
-		return trust.Anchors{Domain: t.Domain, Bundles: t, Compromised: &a.compromised}
+		return trust.Anchors{Domain: t.Domain, Bundles: t, Compromised: &a.compromised, Clock: &a.clock}
 	}
 	return a.firstContact()
 }

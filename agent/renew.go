@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/agent/internal/cache"
-	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/telemetry/trace"
@@ -41,7 +40,7 @@ func (a *Agent) renew(ctx context.Context, w *cache.Workload) {
 			a.cache.EndStream(s, err)
 			continue
 		}
-		if a.cache.AwaitsNewToken(w, wl.Evidence.Token, clock.Now()) {
+		if a.cache.AwaitsNewToken(w, wl.Evidence.Token, a.clock.Now()) {
 			wl.Wipe()
 			return
 		}

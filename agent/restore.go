@@ -7,7 +7,6 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/identity"
 )
@@ -79,6 +78,6 @@ func (a *Agent) vouched(t *trust.Bundles) bool {
 	if err != nil || a.cfg.Pin == "" {
 		return false
 	}
-	_, err = trust.PinnedRoots(certs, a.cfg.Pin, clock.Now())
+	_, err = trust.PinnedRoots(certs, a.cfg.Pin, a.clock.Now())
 	return err == nil
 }

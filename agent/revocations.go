@@ -10,7 +10,6 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
-	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/internal/revocation"
@@ -43,7 +42,7 @@ func (a *Agent) handleRevocations(s *syncStream, m *nodev1.SyncResponse) error {
 		return nil
 	}
 	a.link.ObserveRevision(s.Session, m.Revision, 0)
-	now := clock.Now()
+	now := a.clock.Now()
 	if n := a.cache.ReplaceRevoked(a.revoked(), now); n > 0 {
 		a.log.Warn("SVIDs of this node's workloads are revoked: replacing them and their keys", "workloads", n)
 	}
@@ -57,7 +56,7 @@ func (a *Agent) handleRevocations(s *syncStream, m *nodev1.SyncResponse) error {
 // isRevoked takes a leaf whose signature is verified.
 func (a *Agent) isRevoked(leaf *x509.Certificate) bool {
 	id, err := x509svid.IDFromCert(leaf)
-	return err == nil && a.revoked().Covers(new(revocation.OfCertificate(id, leaf)), clock.Now()) != nil
+	return err == nil && a.revoked().Covers(new(revocation.OfCertificate(id, leaf)), a.clock.Now()) != nil
 }
 
 // hasRevoked reports whether a token of the answer is revoked.

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/agent/internal/cache"
-	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
@@ -118,10 +117,10 @@ func (a *Agent) fetch(ctx context.Context, wl *attestor.Workload) (*cache.Worklo
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	key, now := cache.Key(wl.Key, wl.Evidence.Token), clock.Now()
+	key, now := cache.Key(wl.Key, wl.Evidence.Token), a.clock.Now()
 	w, f, mine := a.cache.Find(key, now, a.link.NotReady() != nil)
 	if f == nil && w.Refusal != nil && w.Refusal.Lifted(ctx) {
-		now = clock.Now()
+		now = a.clock.Now()
 		w, f, mine = a.cache.Find(key, now, a.link.NotReady() != nil)
 	}
 	if f == nil {
@@ -146,7 +145,7 @@ func (a *Agent) fetch(ctx context.Context, wl *attestor.Workload) (*cache.Worklo
 			if !mine {
 				trace.Of(ctx).ServedBy(f.Span)
 			}
-			if f.Err != nil && !(fault.Transient(f.Err) && a.cache.Usable(w, clock.Now())) {
+			if f.Err != nil && !(fault.Transient(f.Err) && a.cache.Usable(w, a.clock.Now())) {
 				return nil, f.Err
 			}
 			if mine && !had && f.Err == nil && a.cfg.FirstSVID != nil { // one caller counts for all that share it
@@ -154,7 +153,7 @@ func (a *Agent) fetch(ctx context.Context, wl *attestor.Workload) (*cache.Worklo
 			}
 			return w, nil
 		case <-enough:
-			if a.cache.Usable(w, clock.Now()) {
+			if a.cache.Usable(w, a.clock.Now()) {
 				return w, nil
 			}
 		case <-ctx.Done():
@@ -164,4 +163,4 @@ func (a *Agent) fetch(ctx context.Context, wl *attestor.Workload) (*cache.Worklo
 }
 
 // Holds reports whether the agent serves this certificate to a workload now.
-func (a *Agent) Holds(leaf []byte) bool { return a.cache.Holds(leaf, clock.Now()) }
+func (a *Agent) Holds(leaf []byte) bool { return a.cache.Holds(leaf, a.clock.Now()) }

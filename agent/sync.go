@@ -8,7 +8,6 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"countersign.io/countersign/agent/internal/cache"
-	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/agent/relay"
@@ -92,7 +91,7 @@ func (a *Agent) handle(s *syncStream, m *nodev1.SyncResponse) error {
 	case m.GetChanged() != nil:
 		c := m.GetChanged()
 		a.cache.PodsGone(c.Ended)
-		a.cache.EntriesChanged(c.Handles, m.Revision, clock.Now())
+		a.cache.EntriesChanged(c.Handles, m.Revision, a.clock.Now())
 		a.boundChange(s.Session, c.Handles)
 	}
 	a.link.ObserveRevision(s.Session, m.Revision, link.SequenceOf(m))
@@ -137,7 +136,7 @@ func (a *Agent) send(s *syncStream) error {
 			Revision: revision, BundleSequence: a.bundles.Load().Own.Sequence, Tells: true, TakesTurns: true,
 		}
 		var since time.Time
-		if ack.Uses, since = a.cache.ListUses(a.own.Load(), clock.Now()); !since.IsZero() {
+		if ack.Uses, since = a.cache.ListUses(a.own.Load(), a.clock.Now()); !since.IsZero() {
 			ack.Since = timestamppb.New(since)
 		}
 		if len(ack.Uses) > maxUses {
@@ -179,7 +178,7 @@ func (a *Agent) boundChange(s *link.Session, handles []uint64) {
 		return
 	}
 	time.AfterFunc(confirmTimeout, func() {
-		if a.cache.Unconfirmed(handles, clock.Now().Add(-confirmTimeout)) {
+		if a.cache.Unconfirmed(handles, a.clock.Now().Add(-confirmTimeout)) {
 			a.link.Fail(s, fmt.Errorf("%w: registration entries changed, and the member did not confirm the affected "+
 				"workloads' identities within %v", identity.ErrUnavailable,
 				confirmTimeout))

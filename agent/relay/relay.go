@@ -28,6 +28,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/simulated/hostclock"
 	"countersign.io/countersign/internal/task"
 )
 
@@ -60,6 +61,7 @@ type Config struct {
 type Relay struct {
 	log   *slog.Logger
 	files *files
+	clock hostclock.Clock // decides when rules expire
 	// delay is how long after its end a minute's counts are sent. It is random, to spread the agents.
 	delay time.Duration
 	// peerBudget keeps the plaintext flows of all destinations within a part of what a member takes from an agent.
@@ -104,6 +106,7 @@ func New(cfg Config) *Relay {
 // failure. The work ends with Stop, and not with ctx. Start is optional, and must precede every call that gives the
 // relay something to hold.
 func (r *Relay) Start(ctx context.Context) {
+	r.clock.Follow(ctx)
 	r.ctx, r.cancel = context.WithCancel(context.WithoutCancel(ctx))
 }
 

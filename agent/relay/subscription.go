@@ -65,7 +65,7 @@ type partialSet struct {
 // closed when the result may have changed. The agent follows the rules until the SVID ends. The SVID must not be
 // modified.
 func (r *Relay) Rules(svid *identity.X509SVID) (*api.Rules, <-chan struct{}, error) {
-	now := wall()
+	now := r.clock.Now()
 	if !now.Before(svid.NotAfter) {
 		return nil, nil, fmt.Errorf("%w: the SVID of %s has expired", identity.ErrUnavailable, svid.ID)
 	}
@@ -123,7 +123,7 @@ func (s *subscription) run() {
 		saved = s.publish(!saved)
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		wait := min(checkClockEvery, s.proofs.until().Sub(wall()))
+		wait := min(checkClockEvery, s.proofs.until().Sub(s.relay.clock.Now()))
 		if s.link.usable() && !s.due.IsZero() {
 			wait = min(wait, time.Until(s.due))
 		}
@@ -145,7 +145,7 @@ func (s *subscription) removeIfEnded() bool {
 	defer r.mu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if wall().Before(s.proofs.until()) {
+	if r.clock.Now().Before(s.proofs.until()) {
 		return false
 	}
 	r.files.removeRules(s.id, s.saved) // under the lock, because a successor uses the same names

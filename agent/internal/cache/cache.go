@@ -19,12 +19,15 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/simulated/hostclock"
 )
 
 // Config configures a cache.
 type Config struct {
 	Sidecar bool // the agent serves only one pod
 	Persist bool // track changes for TakeUnsaved
+	// Clock is the node's. It may be nil.
+	Clock *hostclock.Clock
 }
 
 // Cache holds every workload that the agent knows. It is safe for concurrent use. All timers share one heap.

@@ -3,7 +3,6 @@ package cache
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -35,7 +34,7 @@ func TestRescheduleAfterClockStep(t *testing.T) {
 			c.replace(w, append(w.svids, s))
 			w.renewAt = now.Add(24*time.Hour + 30*time.Minute) // by the other clock
 			c.schedule(w, w.renewAt)
-			c.rescheduleAll(now)
+			c.ClockSetBack(time.Hour, now)
 			if got := w.renewAt.Sub(now); got < row.earliest || got > row.renewed || w.due.After(w.renewAt) {
 				t.Errorf("renewed in %v, its timer in %v; want %v to %v",
 					got, w.due.Sub(now), row.earliest, row.renewed)
@@ -48,7 +47,7 @@ func TestRescheduleAfterClockStep(t *testing.T) {
 func TestRefusalsAreForgottenWithTheClock(t *testing.T) {
 	c := New(Config{})
 	c.refuse("web", "", identity.ErrDenied, clock.Now().Add(time.Hour))
-	c.rescheduleAll(clock.Now())
+	c.ClockSetBack(time.Hour, clock.Now())
 	if len(c.byKey) != 0 {
 		t.Error("it is refused for an hour")
 	}
@@ -138,7 +137,7 @@ func TestRun(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Hour+time.Second)
 			defer cancel()
 			var renewed atomic.Bool
-			err := c.Run(ctx, slog.New(slog.DiscardHandler), func(int) {},
+			err := c.Run(ctx, func(int) {},
 				func(context.Context, *Workload) { renewed.Store(true) })
 			if err != nil || renewed.Load() != connected {
 				t.Errorf("connected: %v, renewed: %v, error: %v", connected, renewed.Load(), err)

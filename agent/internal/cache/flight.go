@@ -52,7 +52,7 @@ func (c *Cache) BeginRenewal(w *Workload) *Flight {
 	if w.gone != nil || w.flight != nil {
 		return nil
 	}
-	f, _ := w.beginFlight(clock.Now())
+	f, _ := w.beginFlight(c.cfg.Clock.Now())
 	return f
 }
 
@@ -82,6 +82,9 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 		c.drop(w, f.Err)
 	case res.Err == nil:
 		c.counters.X509Issued += uint64(len(res.SVIDs) - res.Kept)
+		if res = c.deferEarly(w, res, now); res == nil {
+			break
+		}
 		if len(w.svids) > 0 {
 			c.counters.Renewed++
 		}
@@ -93,7 +96,7 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 		c.replace(w, res.SVIDs)
 		w.noteFingerprints(res)
 		w.selectors, w.update, w.late = res.Selectors, nil, nil
-		w.changedAt, w.minRevision = time.Time{}, 0
+		w.changedAt, w.minRevision, w.distrusted = time.Time{}, 0, false
 		earliest, within := pace.AroundHalfLife(now, w.expires())
 		if res.Kept == 0 || earliest.Add(within).Before(w.renewAt) {
 			w.renewAt = c.slots.Book(now, earliest, within)
@@ -101,6 +104,7 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 		if slices.ContainsFunc(w.svids, func(s identity.X509SVID) bool { return c.uses.ending[s.Authority].Tainted }) {
 			w.renewAt = now.Add(clock.RetryTainted) // the member that answered does not know yet
 			w.keepNone()
+			w.distrusted = true
 		}
 		c.schedule(w, w.renewAt)
 		c.wakeStreams(w)

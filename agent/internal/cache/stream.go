@@ -3,7 +3,6 @@ package cache
 import (
 	"slices"
 
-	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
@@ -27,7 +26,7 @@ func (c *Cache) Attach(w *Workload, s *Stream) error {
 	w.streams, w.delivered = append(w.streams, s), true
 	// The SVID is past half-life, and its timer fired while no caller was connected. It is served only because no
 	// member was reachable, so it must be renewed as soon as one is.
-	if now := clock.Now(); w.flight == nil && w.live(now) && !now.Before(w.renewAt) {
+	if now := c.cfg.Clock.Now(); w.flight == nil && w.live(now) && !now.Before(w.renewAt) {
 		if at := c.retryAt(w, now); at.Before(w.due) {
 			c.schedule(w, at)
 		}
@@ -95,7 +94,7 @@ func (c *Cache) Current(w *Workload, s *Stream, t *trust.Bundles) (*identity.Upd
 	if s != nil && s.gone != nil {
 		return nil, s.gone
 	}
-	bundles := t.ServedTo(w.svids)
+	bundles := t.ServedTo(w.svids, c.cfg.Clock.Now())
 	if w.update != nil && len(bundles) == len(w.update.Bundles) {
 		same := true
 		for td, b := range bundles {

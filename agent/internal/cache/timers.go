@@ -4,7 +4,6 @@ import (
 	"container/heap"
 	"context"
 	"fmt"
-	"log/slog"
 	"slices"
 	"time"
 
@@ -85,14 +84,14 @@ func (c *Cache) expire(now time.Time) (renew []*Workload) {
 			continue
 		}
 		if len(w.svids) > 0 && !now.Before(w.expires()) {
-			rest := slices.DeleteFunc(slices.Clone(w.svids), func(s identity.X509SVID) bool {
-				return !now.Before(s.NotAfter)
-			})
-			if len(rest) == 0 {
+			// The first SVID is the default. Without it, programs would take the next one and so change their identity.
+			if !now.Before(w.svids[0].NotAfter) {
 				c.drop(w, fmt.Errorf("%w: the SVID has expired and no member could renew it", identity.ErrUnavailable))
 				continue
 			}
-			c.replace(w, rest)
+			c.replace(w, slices.DeleteFunc(slices.Clone(w.svids), func(s identity.X509SVID) bool {
+				return !now.Before(s.NotAfter)
+			}))
 			w.update = nil
 			c.watch(w)
 			c.markUnsaved(w.key)
@@ -120,21 +119,15 @@ func (c *Cache) expire(now time.Time) (renew []*Workload) {
 
 // Run expires SVIDs, and calls renew for each workload that is due, until ctx ends. It calls expect with the number
 // of renewals that are about to begin, and with -1 after each, so that their requests can share a batch.
-func (c *Cache) Run(ctx context.Context, log *slog.Logger, expect func(int),
-	renew func(context.Context, *Workload)) error {
+func (c *Cache) Run(ctx context.Context, expect func(int), renew func(context.Context, *Workload)) error {
 	var workers errgroup.Group
 	workers.SetLimit(renewWorkers)
 	defer func() { _ = workers.Wait() }()
 	timer := time.NewTimer(time.Hour)
 	defer timer.Stop()
 	var waiting []*Workload // for a worker
-	var steps clock.StepDetector
 	for {
-		if steps.SteppedBack() {
-			log.Warn("the clock was set back: rescheduling the renewal of all SVIDs")
-			c.rescheduleAll(clock.Now())
-		}
-		due := c.expire(clock.Now())
+		due := c.expire(c.cfg.Clock.Now())
 		expect(len(due))
 		waiting = append(waiting, due...)
 		for len(waiting) > 0 {
@@ -146,7 +139,7 @@ func (c *Cache) Run(ctx context.Context, log *slog.Logger, expect func(int),
 		}
 		wait := clock.CheckEvery
 		if next := c.next(); !next.IsZero() {
-			wait = min(wait, next.Sub(clock.Now()))
+			wait = min(wait, next.Sub(c.cfg.Clock.Now()))
 		}
 		if len(waiting) > 0 {
 			wait = min(wait, 5*time.Millisecond)
@@ -164,9 +157,12 @@ func (c *Cache) Run(ctx context.Context, log *slog.Logger, expect func(int),
 // CheckTimers makes Run compare its timers with the clock again.
 func (c *Cache) CheckTimers() { c.rearm.Notify() }
 
-// rescheduleAll recomputes the renewal times after the wall clock was set back, because the old times would be too
+// ClockSetBack recomputes the renewal times after the wall clock was set back, because the old times would be too
 // late. An SVID that now begins in the future is useless, and is renewed at once.
-func (c *Cache) rescheduleAll(now time.Time) {
+//
+// The step never lengthens the wait for a renewal. A program may have measured the SVID's remaining life by the old
+// time and set a timer, and it needs the next SVID before that timer fires.
+func (c *Cache) ClockSetBack(by time.Duration, now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, w := range c.byKey {
@@ -176,7 +172,13 @@ func (c *Cache) rescheduleAll(now time.Time) {
 		if len(w.svids) == 0 {
 			continue
 		}
-		w.renewAt = time.Time{}
+		w.renewAt = w.renewAt.Add(-by)
+		if w.changedAt.After(now) { // the step would prolong the grace period
+			w.changedAt, w.renewAt = now, now
+		}
+		if w.late != nil {
+			w.late.retryAt = now
+		}
 		w.keepNone()
 		for i := range w.svids {
 			s := &w.svids[i]
@@ -184,7 +186,7 @@ func (c *Cache) rescheduleAll(now time.Time) {
 			if clock.InFuture(s.NotBefore, now) {
 				at = now
 			}
-			if w.renewAt.IsZero() || at.Before(w.renewAt) {
+			if at.Before(w.renewAt) {
 				w.renewAt = at
 			}
 		}

@@ -42,6 +42,7 @@ func (c *Cache) replace(w *Workload, svids []identity.X509SVID) {
 		c.countDetached(w.svids)
 	}
 	w.svids, w.facts, w.delivered = svids, nil, len(w.streams) > 0
+	w.early = nil
 	w.keepNone()
 	c.count(svids, 1)
 }
@@ -226,6 +227,7 @@ func (c *Cache) ReplaceDistrusted(t *trust.Bundles, now time.Time, stretch int) 
 			continue
 		}
 		w.keepNone()
+		w.distrusted = true
 		// no renewal: earlier callers may keep using it, and new ones make a request
 		if len(w.streams) == 0 && w.flight == nil {
 			c.drop(w, fmt.Errorf("%w: the CA that signed this SVID was tainted or revoked. Request a new SVID",

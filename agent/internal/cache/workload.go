@@ -39,6 +39,9 @@ type Workload struct {
 	due         time.Time  // of its next timer
 	index       int        // in the heap; -1: not there
 
+	distrusted bool    // svids must be replaced, so the next renewal is not routine
+	early      *Result // a response whose SVIDs had not started; see early.go
+
 	fingerprints []uint64 // of svids; nil: none may be kept. See keep.go
 	// siblings are ended SVIDs whose key may still be in svids. If one is revoked, that key must be replaced.
 	siblings []revocation.SVID

@@ -1,9 +1,11 @@
-// Package clock holds the agent's rules about time: how much clock skew it tolerates, how it detects a clock step, and
+// Package clock holds the agent's rules about time: how much clock skew it tolerates, how it reports that skew, and
 // when it renews an SVID.
 package clock
 
 import (
 	"time"
+
+	"countersign.io/countersign/identity"
 )
 
 const (
@@ -13,12 +15,12 @@ const (
 	// maxSkew is the largest ordinary skew. An SVID that begins further in the future was signed by a clock that was
 	// ahead.
 	maxSkew = time.Minute
-	// minStep is how far the wall clock must step back before all renewal times are recomputed.
-	minStep = 5 * time.Second
+	// MinJump is the least jump of the wall clock that the agent reacts to.
+	MinJump = 2 * time.Second
 )
 
-// Now returns the wall clock time, which decides expiry. It strips the monotonic reading of time.Now, which
-// comparisons would otherwise use.
+// Now returns the wall clock time, for code that runs without an agent. It strips the monotonic reading of time.Now,
+// which comparisons would otherwise use.
 func Now() time.Time { return time.Now().Round(0) }
 
 // InFuture reports whether a certificate that begins at notBefore was signed by a clock that was ahead.
@@ -34,12 +36,9 @@ func VerifyTime(notBefore, now time.Time) time.Time {
 	return now
 }
 
-// StepDetector detects backward steps of the wall clock.
-type StepDetector struct{ last time.Time }
-
-// SteppedBack reports whether the wall clock was set back since it was asked last.
-func (s *StepDetector) SteppedBack() bool {
-	now := time.Now()
-	defer func() { s.last = now }()
-	return !s.last.IsZero() && now.Round(0).Sub(s.last.Round(0)) < now.Sub(s.last)-minStep
+// Misdated reports whether a member with a better clock should be asked instead of the one that has just signed an
+// SVID. That is so if the SVID has not started, or if half of its lifetime is already over.
+func Misdated(notBefore, notAfter, now time.Time) bool {
+	signed := notBefore.Add(identity.Backdate)
+	return notBefore.After(now) || now.Sub(signed) > max(identity.Backdate, notAfter.Sub(signed)/2)
 }

@@ -10,17 +10,6 @@ func TestWallClockAlone(t *testing.T) {
 	if now := Now(); now != now.Round(0) {
 		t.Errorf("%v has a monotonic reading", now)
 	}
-	var s StepDetector
-	for range 2 {
-		if s.SteppedBack() {
-			t.Error("a clock that runs was set back")
-		}
-	}
-	// Both clocks have run for an hour.
-	s.last = time.Now().Add(-time.Hour)
-	if s.SteppedBack() {
-		t.Error("an hour in which both clocks ran is no step")
-	}
 }
 
 func TestHalfLifeJitter(t *testing.T) {

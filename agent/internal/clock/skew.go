@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/simulated/hostclock"
 )
 
 // This file handles clock skew between the node and the members. A few seconds must do no harm. More must be reported,
@@ -29,42 +30,42 @@ func Hint(c *x509.Certificate, now time.Time) string {
 }
 
 // Skew is how far the clock of the member that answered last is ahead of this node's.
-type Skew struct{ offset atomic.Int64 }
+type Skew struct{ last atomic.Pointer[measurement] }
+
+type measurement struct {
+	member string
+	offset time.Duration
+	asked  hostclock.Reading
+}
 
 // Observe estimates the skew from an SVID that a member signed between asked and now, backdated by identity.Backdate.
 // Skew within that interval cannot be distinguished from latency.
-func (m *Skew) Observe(notBefore, asked, now time.Time) {
-	signed, off := notBefore.Add(identity.Backdate+time.Second/2), time.Duration(0) // it was cut to the second
+func (m *Skew) Observe(member string, notBefore time.Time, asked hostclock.Reading, now time.Time) {
+	signed, off := notBefore.Add(identity.Backdate+(time.Second-1)/2), time.Duration(0) // it was cut to the second
 	switch {
 	case signed.After(now):
 		off = signed.Sub(now)
-	case signed.Before(asked):
-		off = signed.Sub(asked)
+	case signed.Before(asked.Wall):
+		off = signed.Sub(asked.Wall)
 	}
-	m.offset.Store(int64(off))
+	m.last.Store(&measurement{member: member, offset: off, asked: asked})
 }
 
-// ObserveSVIDs is like Observe for a response that has just arrived.
-func (m *Skew) ObserveSVIDs(svids []identity.X509SVID, asked time.Time) {
-	if len(svids) > 0 {
-		m.Observe(svids[0].NotBefore, asked, Now())
-	}
-}
-
-// Stepped takes a step of this node's clock into account.
-func (m *Skew) Stepped(by time.Duration) { m.offset.Add(-int64(by)) }
-
-// Note describes the skew for operators. It is empty if the skew is small.
-func (m *Skew) Note() string {
-	off := time.Duration(m.offset.Load())
-	if off.Abs() < minReportedSkew {
+// Note describes the skew for operators. It is empty if the skew is small or unknown.
+//
+// The skew is unknown once this node's clock has jumped. A step changes the skew and a suspend does not, and a virtual
+// machine that was paused cannot tell the two apart.
+func (m *Skew) Note(now hostclock.Reading) string {
+	last := m.last.Load()
+	if last == nil || last.offset.Abs() < minReportedSkew || now.JumpSince(last.asked).Abs() > MinJump {
 		return ""
 	}
 	how := "behind"
-	if off < 0 {
+	if last.offset < 0 {
 		how = "ahead of"
 	}
-	return fmt.Sprintf("this node's clock is about %v %s the member's clock. With a difference of more than %v, "+
-		"certificates are rejected as expired or not yet valid. Run NTP on both machines",
-		off.Abs().Round(time.Second), how, maxSkew)
+	return fmt.Sprintf("this node's clock is about %v %s the member's clock (last compared with %s at %s). With a "+
+		"difference of more than %v, new certificates can be rejected as not yet valid. Run NTP on both machines",
+		last.offset.Abs().Round(time.Second), how, last.member, last.asked.Wall.UTC().Format(time.RFC3339),
+		identity.Backdate)
 }

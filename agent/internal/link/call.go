@@ -137,13 +137,13 @@ const clocksAgreeFor = time.Minute
 
 // errMemberClock ends the session with a member whose clock disagrees with the others.
 var errMemberClock = fmt.Errorf(
-	"%w: this member rejects a token as expired or not yet valid, but another member accepts the token. Check the "+
-		"clocks of the members",
+	"%w: this member's clock disagrees with the clocks of this node and of another member. Check the clocks of the "+
+		"members",
 	identity.ErrUnavailable)
 
 // RetryTokenElsewhere retries a token that one member refused for its time, although it is valid by this node's clock.
-// ask reports whether another member accepts it, and the agent then leaves the first member. An error of ask means that
-// the member did not answer.
+// It also retries a request whose answer was misdated. ask reports whether another member does better, and the agent
+// then leaves the first member. An error of ask means that the member did not answer.
 func (l *Link) RetryTokenElsewhere(ctx context.Context, first *Session,
 	ask func(context.Context, *Session) (accepted bool, err error)) {
 	l.mu.Lock()
@@ -159,7 +159,8 @@ func (l *Link) RetryTokenElsewhere(ctx context.Context, first *Session,
 	err := failover.InTurn(ctx, &l.dialer, others, failover.Always, func(addr string) error {
 		accepted, err := l.askAt(ctx, addr, ask)
 		if err != nil {
-			l.cfg.Log.Warn("could not ask another member whether a pod's token is valid", "member", addr, "error", err)
+			l.cfg.Log.Warn("could not ask another member, whose clock might agree with this node's",
+				"member", addr, "error", err)
 		}
 		if !accepted {
 			return identity.ErrWrongTime
@@ -168,6 +169,9 @@ func (l *Link) RetryTokenElsewhere(ctx context.Context, first *Session,
 	})
 	if err == nil {
 		l.Fail(first, errMemberClock)
+		return
+	}
+	if errors.Is(ctx.Err(), context.Canceled) { // the others had no chance to disagree
 		return
 	}
 	l.mu.Lock()

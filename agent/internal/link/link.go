@@ -25,6 +25,7 @@ import (
 	"countersign.io/countersign/internal/failover"
 	"countersign.io/countersign/internal/resolve"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/simulated/hostclock"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
 
@@ -79,6 +80,8 @@ type Config struct {
 	DescribeHistory func(*nodev1.Hello)
 	// UntilFirstLoss returns the time, up to limit, until a workload loses its SVID unless a member answers.
 	UntilFirstLoss func(now time.Time, limit time.Duration) time.Duration
+	// Clock is the node's. It may be nil.
+	Clock *hostclock.Clock
 }
 
 // Link is the agent's connection to the cluster as its callers see it: one session, or the reason why there is none.

@@ -3,7 +3,6 @@ package link
 import (
 	"time"
 
-	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/internal/retry"
 )
@@ -101,7 +100,7 @@ func (l *Link) Slack() time.Duration {
 	if slack <= 0 {
 		return 0
 	}
-	return l.cfg.UntilFirstLoss(clock.Now(), slackShare*slack) / slackShare
+	return l.cfg.UntilFirstLoss(l.cfg.Clock.Now(), slackShare*slack) / slackShare
 }
 
 // BackgroundSlack is Slack for work that no caller waits for. In a large cluster, that work always gets as much as in
@@ -110,7 +109,7 @@ func (l *Link) BackgroundSlack() time.Duration {
 	if l.longestStorm() < BusyAfter {
 		return l.Slack()
 	}
-	now, limit := clock.Now(), slackShare*MaxSlack
+	now, limit := l.cfg.Clock.Now(), slackShare*MaxSlack
 	if o := l.cfg.Own(); o != nil {
 		limit = min(limit, max(o.NotAfter.Sub(now), 0))
 	}

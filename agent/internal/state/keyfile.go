@@ -245,6 +245,17 @@ func (k *KeyFile) Spent(secret string) bool {
 	return k.key != nil && secret != "" && bytes.Equal(k.file.Spent, node.HashSecret(secret))
 }
 
+// SpentAnother reports whether the last join token that the agent has used is known, and has another secret.
+func (k *KeyFile) SpentAnother(secret string) bool {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	last := k.file.Spent
+	if k.joining != nil { // see CheckOwner
+		last = k.joining
+	}
+	return k.key != nil && len(last) > 0 && !bytes.Equal(last, node.HashSecret(secret))
+}
+
 // RecordResponse records whether a member has put the key on record.
 func (k *KeyFile) RecordResponse(s *nodev1.AgentSVID) {
 	k.mu.Lock()

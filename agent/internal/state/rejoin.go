@@ -75,6 +75,7 @@ func (k *KeyFile) AbortJoin() {
 func (k *KeyFile) commitJoin() {
 	if k.joining != nil && k.next != nil {
 		k.key, k.public, k.file.Key = k.next.Private, k.next.Public, k.file.Next.Key
+		k.file.Spent = k.joining
 	}
 	k.joining, k.next, k.file.Next = nil, nil, nil
 }

@@ -59,7 +59,8 @@ func (s *Store) Restore(now time.Time, accept func(t *trust.Bundles, anchor stri
 		}
 		if err == nil {
 			r.Own = o
-			s.cfg.Log.Info("restored the agent's own SVID from before the restart", "id", o.ID, "expires", o.NotAfter)
+			s.cfg.Log.Info("restored the agent's own SVID from before the restart, so node attestation is skipped",
+				"id", o.ID, "expires", o.NotAfter)
 		}
 		clear(data)
 	}

@@ -10,11 +10,11 @@ import (
 	"time"
 
 	"countersign.io/countersign/agent/internal/cache"
-	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/simulated/hostclock"
 )
 
 const (
@@ -40,6 +40,8 @@ type StoreConfig struct {
 	Busy func() bool
 	// SawRevision receives the entry revision of each restored SVID, with the sequence of the bundle.
 	SawRevision func(revision, sequence uint64)
+	// Clock is the node's. It may be nil.
+	Clock *hostclock.Clock
 }
 
 // Store restores the state directory and keeps it up to date. It retries failed writes, as on a full tmpfs.
@@ -192,7 +194,7 @@ func (s *Store) writeChanges(all bool) {
 	crowded := !all && s.cfg.Busy()
 	for key := range dirty.keys {
 		path, mark := s.cfg.Dir.SVIDPath(key), func(u *unsaved) { u.keys[key] = struct{}{} }
-		w, first := s.cfg.Cache.Snapshot(key, clock.Now())
+		w, first := s.cfg.Cache.Snapshot(key, s.cfg.Clock.Now())
 		if first && crowded {
 			s.postpone(w)
 			w = nil // a file under that name is a dropped workload's
@@ -228,11 +230,11 @@ func (s *Store) writeChanges(all bool) {
 func (s *Store) saveUses() {
 	before := s.savedUses
 	s.savedUses = nil
-	if s.cfg.Cache.UsesUnknown(clock.Now()) {
+	if s.cfg.Cache.UsesUnknown(s.cfg.Clock.Now()) {
 		s.recordResult(s.cfg.Dir.UsesPath(), removeFile(s.cfg.Dir.UsesPath()), func(u *unsaved) { u.uses = true })
 		return
 	}
-	uses := s.cfg.Cache.DetachedUses(clock.Now())
+	uses := s.cfg.Cache.DetachedUses(s.cfg.Clock.Now())
 	for id, until := range s.postponedUses {
 		if until.After(uses[id]) {
 			uses[id] = until

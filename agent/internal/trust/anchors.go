@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/simulated/hostclock"
 )
 
 // Anchors holds the trust anchors for verifying a member. The pin counts only at first contact. Later only the newest
@@ -33,6 +34,8 @@ type Anchors struct {
 	Compromised *distrust.List
 	// Revoked reads the keys that are published as revoked, which join Compromised. It may be nil.
 	Revoked func() ([][]byte, error)
+	// Clock is the node's. It may be nil.
+	Clock *hostclock.Clock
 }
 
 // verify checks the chain that a member presented, leaf first, and returns the member's ID. It tolerates ordinary clock
@@ -186,7 +189,8 @@ func ClientTLS(c func() Anchors, own func() *AgentSVID) *tls.Config {
 		NextProtos:         []string{"h2"},
 		InsecureSkipVerify: true, // the name is a SPIFFE ID: VerifyConnection checks chain and ID
 		VerifyConnection: func(cs tls.ConnectionState) error {
-			_, err := c().verify(cs.PeerCertificates, clock.Now())
+			anchors := c()
+			_, err := anchors.verify(cs.PeerCertificates, anchors.Clock.Now())
 			return err
 		},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {

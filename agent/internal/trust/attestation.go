@@ -10,7 +10,6 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/api"
 )
 
@@ -39,7 +38,8 @@ func (a *Attestation) TLS() *tls.Config {
 		NextProtos:         []string{api.ALPNAttest, "h2"},
 		InsecureSkipVerify: true, // the name is a SPIFFE ID: VerifyConnection checks chain and ID
 		VerifyConnection: func(cs tls.ConnectionState) error {
-			id, err := a.anchors().verify(cs.PeerCertificates, clock.Now())
+			anchors := a.anchors()
+			id, err := anchors.verify(cs.PeerCertificates, anchors.Clock.Now())
 			if err == nil {
 				a.member.Store(&verifiedMember{id, cs.PeerCertificates, cs.NegotiatedProtocol})
 			}
@@ -82,6 +82,6 @@ func (a *Attestation) MayKeep(session Anchors) bool {
 	if m == nil || m.protocol != api.ALPNAttest {
 		return false
 	}
-	_, err := session.verify(m.chain, clock.Now())
+	_, err := session.verify(m.chain, session.Clock.Now())
 	return err == nil
 }

@@ -6,7 +6,6 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/identity"
 )
 
@@ -50,8 +49,8 @@ func (t *Bundles) ServedAt(now time.Time) *Served {
 }
 
 // ServedTo returns the bundles for a workload with these SVIDs.
-func (t *Bundles) ServedTo(svids []identity.X509SVID) map[spiffeid.TrustDomain]*identity.Bundle {
-	show := t.ServedAt(clock.Now())
+func (t *Bundles) ServedTo(svids []identity.X509SVID, now time.Time) map[spiffeid.TrustDomain]*identity.Bundle {
+	show := t.ServedAt(now)
 	out := show.ownOnly
 	for i := range svids {
 		for _, td := range svids[i].FederatesWith {

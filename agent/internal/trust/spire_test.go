@@ -16,7 +16,7 @@ func TestSPIREKeysAreForWorkloads(t *testing.T) {
 	own := ca.Bundle()
 	own.FromSPIRE = &identity.SPIREKeys{X509: spire.Bundle().X509, JWT: spire.Bundle().JWT}
 	b := must(NewBundles(before, td, own, nil)) // the sequence is the same, as after an upgrade of the agent
-	if served := b.ServedTo(nil)[td]; len(served.X509) != 2 || len(served.JWT) != 2 {
+	if served := b.ServedTo(nil, time.Now())[td]; len(served.X509) != 2 || len(served.JWT) != 2 {
 		t.Fatalf("workloads get %+v", served)
 	}
 	if len(b.Own.X509) != 1 || b.JWT.HasJWTAuthority(spire.KeyID) { // brokers and members' tokens are verified by these

@@ -45,10 +45,15 @@ func setCredential(ctx context.Context, conf *agent.Config, c *config.Agent, log
 		}
 		conf.Credential = agent.CloudInstance(c.Attest.Cloud.Platform, source.Token)
 	case c.Attest.TPM != nil:
-		conf.Credential = agent.FromProver(&tpm.Prover{Device: c.Attest.TPM.Device})
+		conf.Credential = agent.FromProver(tpmProver{&tpm.Prover{Device: c.Attest.TPM.Device}})
 	}
 	return nil
 }
+
+// tpmProver lets the agent notice that its saved identity comes from another kind of attestation.
+type tpmProver struct{ *tpm.Prover }
+
+func (tpmProver) Kind() string { return node.KindTPM }
 
 // stdinPatience is how long an agent that is already admitted waits for a new token on standard input.
 const stdinPatience = 5 * time.Second

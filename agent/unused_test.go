@@ -1,0 +1,66 @@
+package agent
+
+import (
+	"crypto"
+	"os"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"countersign.io/countersign/agent/internal/agenttest"
+	"countersign.io/countersign/attestor/node"
+)
+
+func TestChangedCredentialIsReported(t *testing.T) {
+	for _, row := range [][2]string{
+		{"token", "token"}, {"token", "new token"}, {"token", "certificate"}, {"certificate", "token"},
+		{"certificate", "certificate"}, {"certificate", "new certificate"}, {"east", "east"}, {"east", "west"},
+	} {
+		t.Run(row[0]+" to "+row[1], func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := newCluster(t)
+				c.memoryMember("a")
+				certificate := func() Credential {
+					key := agenttest.NewKey()
+					chain := [][]byte{c.ca.Leaf(web().id, key.Public(), time.Hour, nil), c.ca.Issuer.Raw}
+					return X509Pop(func() ([][]byte, crypto.Signer, error) { return chain, key, nil })
+				}
+				podToken := func() ([]byte, error) { return []byte("token"), nil }
+				secret, _ := node.NewSecret()
+				base, _ := c.keeping(t)
+				base.StateDir = memoryDir(t)
+				joined := c.records
+				credentials := map[string]Credential{
+					"token": base.Credential, "new token": JoinToken(secret),
+					"certificate": certificate(), "new certificate": certificate(),
+					"east": KubeToken("east", podToken), "west": KubeToken("west", podToken),
+				}
+				runWith := func(name string, wantNote bool) *running {
+					cfg := base
+					cfg.Credential, c.records = credentials[name], joined
+					if cfg.Credential.reusable() {
+						cfg.KeyFile, c.records = "", nil
+					}
+					a := run(t, cfg)
+					idOf(t, a)
+					if notes := strings.Join(a.Notes(), "; "); strings.Contains(notes, "not in use") != wantNote {
+						t.Errorf("with %s the agent reports %q, want a note: %t", name, notes, wantNote)
+					}
+					a.halt()
+					synctest.Wait()
+					return a
+				}
+				runWith(row[0], false)
+				a := runWith(row[1], row[0] != row[1])
+				if err := os.Remove(a.dir.OwnPath()); err != nil { // as the note advises
+					t.Fatal(err)
+				}
+				runWith(row[1], false)
+				if c.attested != 2 {
+					t.Errorf("the agent attested %d times, want once with each credential", c.attested)
+				}
+			})
+		})
+	}
+}
