@@ -218,7 +218,7 @@ func TestDamage(t *testing.T) {
 		}, disk.ErrCorrupt, "log entry {last}: its checksum"},
 		{"last record torn to nothing", false, func(t *testing.T, m *member) {
 			edit(t, m, func(b *bolt.Bucket, _ *bolt.Tx) error { k, _ := last(b); return b.Put(k, []byte{}) })
-		}, disk.ErrCorrupt, "log entry {last}: 0 bytes"},
+		}, disk.ErrCorrupt, "log entry {last} is too short (0 bytes)"},
 		{"a byte flipped in the file", false, func(t *testing.T, m *member) {
 			path := filepath.Join(m.dir, "log.db")
 			b, err := os.ReadFile(path)

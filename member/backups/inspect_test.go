@@ -40,7 +40,7 @@ func TestNewestBackup(t *testing.T) {
 			[]one{{"old", 5000, 0, true}, {"new", 20, 24 * time.Hour, true}}, "", "two clusters",
 		},
 		"one that cannot be read": {
-			[]one{{"a", 10, 0, true}, {"folder", 0, 0, true}}, "", "folder.backup may be the newest",
+			[]one{{"a", 10, 0, true}, {"folder", 0, 0, true}}, "", "folder.backup, which may be the newest",
 		},
 	} {
 		t.Run(what, func(t *testing.T) {

@@ -370,7 +370,7 @@ func testScheduleGivesUp(t *testing.T) {
 		t.Errorf("health: %v", err)
 	}
 	if err := s.attempt(context.Background(), s.clock); err == nil ||
-		!strings.Contains(err.Error(), "started at 2027-01-02T03:04:05Z hangs") || calls != 1 {
+		!strings.Contains(err.Error(), "started at 2027-01-02T03:04:05Z is stuck") || calls != 1 {
 		t.Errorf("another one: %v, after %d", err, calls)
 	}
 	close(hung.let)

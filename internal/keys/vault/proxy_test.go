@@ -84,7 +84,7 @@ func TestProxy(t *testing.T) {
 		c.http.CloseIdleConnections()
 		err := echo(c)
 		wantErr(t, err, ErrUnavailable)
-		for _, want := range []string{"directly", "refused", "HTTPS_PROXY", "answers 403"} {
+		for _, want := range []string{"directly", "refused", "HTTPS_PROXY", "returned HTTP status 403"} {
 			if !strings.Contains(err.Error(), want) {
 				t.Errorf("%q is not in: %v", want, err)
 			}

@@ -100,7 +100,7 @@ func TestBadFiles(t *testing.T) {
 		"{WEB, expires_at: 2099-01-02}":      "with its zone",
 		"{WEB, action: allow, id: a b}":      "intention ID",
 		"{from: [a, b]}":                     "one value",
-		"{from: spiffe://a, to: spiffe://b}": "outside example.org",
+		"{from: spiffe://a, to: spiffe://b}": "outside trust domain example.org",
 		strings.Repeat("- 1\n", 1000):        "f:20:3",
 	} {
 		if _, err := parse(text); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), want) ||

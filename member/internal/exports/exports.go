@@ -125,7 +125,7 @@ func Fetch(ctx context.Context, client *federation.Client, own *tls.Certificate,
 			return nil, nil
 		}
 	case http.StatusNotFound:
-		return nil, imports.Faultf("upgrade the partner's members, or "+byHand,
+		return nil, imports.Faultf("upgrade that trust domain's members, or "+byHand,
 			"the federated trust domain does not publish a list of exported services, so it runs release 0.3.0 or "+
 				"older, or is not Countersign")
 	case http.StatusForbidden:
@@ -135,10 +135,10 @@ func Fetch(ctx context.Context, client *federation.Client, own *tls.Certificate,
 	case statusNoCluster:
 		return nil, imports.Faultf("use a name that \"countersign kube list\" shows in the federated trust domain "+
 			"(the chart's default is main)",
-			"the partner has no Kubernetes cluster %s", cluster)
+			"the federated trust domain has no Kubernetes cluster %s", cluster)
 	}
 	return nil, imports.Faultf("run \"countersign check\" in the federated trust domain",
-		"the partner returned HTTP status %d", resp.StatusCode)
+		"the federated trust domain returned HTTP status %d", resp.StatusCode)
 }
 
 func read(partner string, body io.Reader) (*imports.Catalog, error) {
@@ -152,7 +152,7 @@ func read(partner string, body io.Reader) (*imports.Catalog, error) {
 	}
 	catalog, err := imports.Decode(td, data)
 	if err != nil {
-		return nil, imports.Faultf("report this to the partner's admins",
+		return nil, imports.Faultf("report this to that trust domain's admins",
 			"the federated trust domain's list of exported services is invalid: %v", err)
 	}
 	return catalog, nil

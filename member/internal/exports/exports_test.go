@@ -132,7 +132,7 @@ func TestAPartnerReadsTheExports(t *testing.T) {
 	if c, err := w.fetch(w.member(), "main", c.Version); c != nil || err != nil {
 		t.Errorf("without a change: got %v, %v", c, err)
 	}
-	w.wantFault(w.member(), "nosuch", "partner has no Kubernetes cluster nosuch")
+	w.wantFault(w.member(), "nosuch", "trust domain has no Kubernetes cluster nosuch")
 	w.wantFault(w.member(), "broken", "status 503")
 	w.wantFault(w.member(), "liar", "not a valid workload ID in trust domain east.org")
 }
@@ -168,7 +168,7 @@ func TestWhatAnotherServerAnswers(t *testing.T) {
 		"0.3.0 or older": http.NotFoundHandler(),
 		"status 302":     http.RedirectHandler("/elsewhere", http.StatusFound),
 		"status 204":     http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(204) }),
-		"more than": http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		"larger than": http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			w.Write(make([]byte, 2*imports.MaxBytes))
 		}),
 	} {
