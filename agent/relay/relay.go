@@ -48,7 +48,7 @@ var (
 	errStopping = fmt.Errorf("%w: %w: try again", identity.ErrUnavailable, errcode.ErrAgentStopping)
 	errTooMany  = fmt.Errorf("%w: this agent already serves proxies for %d identities, which is the limit",
 		identity.ErrExhausted, api.MaxDestinations)
-	errUnsaved = errors.New("a file of the state directory could not be written")
+	errUnsaved = errors.New("the agent could not write a file in its state directory, and will try again")
 )
 
 // Config configures a Relay.

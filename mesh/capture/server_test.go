@@ -30,8 +30,8 @@ func TestHandover(t *testing.T) {
 	pod, host := newSpace(t), newSpace(t)
 	socket, _ := openSocket(t, newAgent(podA, host.path()), podA)
 	stop := pod.startProxy()
-	wantText(t, "the test before", pod.play("test", ""), "127.0.0.1:1 was not captured")
-	wantText(t, "as root", pod.play("root", socket), "runs as user 0")
+	wantText(t, "the test before", pod.play("test", ""), "127.0.0.1:1 was not redirected")
+	wantText(t, "as root", pod.play("root", socket), "cannot run as user 0")
 	wantText(t, "the request", pod.play("request", socket), "")
 	wantText(t, "the test", pod.play("test", ""), "")
 
@@ -93,7 +93,7 @@ func TestBadRequests(t *testing.T) {
 		"two requests":     {valid + valid, 1, "reading the request"},
 		"a newer version":  {edit(`"version":1`, `"version":2,"new":1`), 1, "same release"},
 		"an unknown field": {edit(`"version":1`, `"version":1,"new":1`), 1, "unknown field"},
-		"root":             {edit("48100", "0"), 1, "runs as user 0"},
+		"root":             {edit("48100", "0"), 1, "cannot run as user 0"},
 		"one port twice":   {edit("4811", "4812"), 1, "must all be different"},
 		"a low port":       {edit("4811", "22"), 1, "must all be different"},
 		"port 0 skipped":   {edit("[81]", "[0]"), 1, "skipped ports"},

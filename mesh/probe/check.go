@@ -51,7 +51,7 @@ func reason(ctx context.Context, err error) error {
 	case ctx.Err() != nil:
 		return errors.New("the program did not answer in time")
 	case errors.Is(err, syscall.ECONNREFUSED):
-		return errors.New("nothing listens on the probe's port at the pod's address")
+		return errors.New("nothing listens on the port at the pod's address")
 	case errors.Is(err, errRedirects):
 		return errors.New(failed + ": too many redirects")
 	case errors.Is(err, http.ErrSchemeMismatch):

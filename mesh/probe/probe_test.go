@@ -148,7 +148,7 @@ func TestReasonsReachTheKubelet(t *testing.T) {
 		"statuscode: 200":                    {Kind: "http", Port: open, Path: "/"},
 		"statuscode: 404":                    {Kind: "http", Port: open, Path: "/" + secret},
 		"FAILED/nothing-listens-on-the-port": {Kind: "tcp", Port: closedPort(t, open)},
-		"it-does-not-speak-TLS":              {Kind: "https", Port: open, Path: "/" + secret},
+		"program-does-not-speak-TLS":         {Kind: "https", Port: open, Path: "/" + secret},
 		"failed-with-code-Unavailable":       {Kind: "grpc", Port: closedPort(t, open)},
 	} {
 		p.At, p.Timeout = "/probe/a", 20

@@ -159,7 +159,7 @@ func TestFaults(t *testing.T) {
 		api := &fakeAPI{fault: apierrors.NewNotFound(schema.GroupResource{}, "mesh")}
 		w, _ := api.start(t, "a")
 		synctest.Wait()
-		if f := w.Faults(); len(f) != 1 || !strings.Contains(f[0], "no MutatingWebhookConfiguration mesh") ||
+		if f := w.Faults(); len(f) != 1 || !strings.Contains(f[0], "MutatingWebhookConfiguration mesh was not found") ||
 			w.keeper.current.Load() != nil {
 			t.Errorf("the faults are %q, or an unpublished certificate is in use", f)
 		}
@@ -243,7 +243,7 @@ func TestReviews(t *testing.T) {
 		if json.NewDecoder(resp.Body).Decode(&answer) == nil && answer.Response.UID == "u" {
 			r := answer.Response
 			if got = "allowed"; !r.Allowed {
-				got, _, _ = strings.Cut(r.Result.Message, ":")
+				got, _, _ = strings.Cut(r.Result.Message, ". ")
 			}
 			if strings.Contains(string(r.Patch), "agent:1") {
 				got += " patched"

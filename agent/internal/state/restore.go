@@ -140,7 +140,8 @@ func (s *Store) restoreWorkload(path string, t *trust.Bundles, now time.Time) er
 		}
 	}
 	if s.cfg.Dir.SVIDPath(w.Key) != path {
-		return fmt.Errorf("%w: the name of the state file does not match the workload saved in it", identity.ErrInvalid)
+		return fmt.Errorf("%w: the state file was renamed or is damaged, because its name does not match the "+
+			"workload saved in it", identity.ErrInvalid)
 	}
 	for i := range w.SVIDs {
 		chain := w.SVIDs[i].Chain

@@ -62,7 +62,7 @@ func (a *Attestation) selfSigned() (*tls.Certificate, error) {
 	}
 	key, ok := parsed.(*ecdsa.PrivateKey)
 	if !ok {
-		return nil, fmt.Errorf("the agent's new key has type %T, expected ECDSA", parsed)
+		return nil, fmt.Errorf("internal error: the agent's new key has type %T, expected ECDSA", parsed)
 	}
 	var blank x509.Certificate
 	der, err := x509.CreateCertificate(rand.Reader, &blank, &blank, key.Public(), key)
