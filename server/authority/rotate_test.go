@@ -748,7 +748,7 @@ func TestAckBounds(t *testing.T) {
 		uses = append(uses, used(fmt.Sprint("authority-", i), 1, time.Time{}))
 	}
 	if err := r.push.HandleAck(s, &nodev1.Ack{Tells: true, Uses: uses}); err == nil ||
-		!strings.Contains(err.Error(), "at the most 64") {
+		!strings.Contains(err.Error(), "the limit is 64") {
 		t.Errorf("%v", err)
 	}
 	if err := r.push.HandleAck(s, &nodev1.Ack{

@@ -425,7 +425,7 @@ func TestStrictChangeWithAWarningStoresNothing(t *testing.T) {
 		w.must(update(600))
 		faults := map[string]error{"probe": dbcreds.ErrPowerfulGroup}
 		w.fault = func(step string) (_, _ error) { return faults[step], nil }
-		w.refused(update(1200), identity.ErrPrecondition, "is strict")
+		w.refused(update(1200), identity.ErrPrecondition, "--strict is set")
 		if got := w.describe("shop").TtlSeconds; got != 600 {
 			t.Errorf("after the refusal, the TTL is %d s, want 600 s", got)
 		}

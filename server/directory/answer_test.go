@@ -98,7 +98,7 @@ func TestAnswers(t *testing.T) {
 		"a slice ahead of the pods": {objects{web, service, sliceOf("web", "10.1.0.7=web-7")},
 			answers{atService: "MESH web."}},
 		"only such a slice": {objects{service, sliceOf("web", "10.1.0.7=web-7")},
-			answers{atService: "REFUSED the EndpointSlices"}},
+			answers{atService: "REFUSED the addresses in the EndpointSlices"}},
 		"a slice behind a new owner": {objects{web, service, podOf("db-0", "10.1.0.7", plain),
 			sliceOf("web", "10.1.0.7=web-7")},
 			answers{atService: "MESH web."}},
@@ -107,7 +107,7 @@ func TestAnswers(t *testing.T) {
 			answers{atService: "MESH web.", atGateway: "PAUSED not every endpoint"},
 		},
 		"only a new owner": {objects{service, podOf("db-0", "10.1.0.7"), sliceOf("web", "10.1.0.7=web-7")},
-			answers{atService: "REFUSED the EndpointSlices"}},
+			answers{atService: "REFUSED the addresses in the EndpointSlices"}},
 		"a reference to the owner": {objects{web, manual, sliceOf("web", "10.1.0.1=web-0")},
 			answers{atService: "MESH web."}},
 		"a reference gives no ID": {objects{web, manual, sliceOf("web", "192.0.2.7=web-0")},
@@ -197,7 +197,8 @@ func TestAnswers(t *testing.T) {
 			answers{atGateway: "MESH"}},
 		"an export of foreign pods": {objects{podOf("db-0", "10.1.0.1", foreign), manual, export,
 			sliceOf("web", "10.1.0.1")},
-			answers{atGateway: "REFUSED Service web.shop has endpoints in another namespace"}},
+			answers{atGateway: "REFUSED Service web.shop cannot be exported, because it has endpoints in " +
+				"another namespace"}},
 		"a headless export": {
 			objects{web, podOf("web-1", "10.1.0.2"), serviceOf("web", "None"), export,
 				sliceOf("web", "10.1.0.1", "!10.1.0.2")},
@@ -335,5 +336,5 @@ func TestLimitsOfAnswers(t *testing.T) {
 		}))
 	}
 	w.want("namespace/shop", "false 0.0.0.0/0 ::/0.")
-	w.want("dialled/10.96.0.1:80", "REFUSED the pods of Service db.shop have 1024 IDs")
+	w.want("dialled/10.96.0.1:80", "REFUSED the pods of Service db.shop have too many SPIFFE IDs (1024 IDs")
 }

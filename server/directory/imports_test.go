@@ -412,7 +412,8 @@ func TestAnImportWhoseCallsAllFail(t *testing.T) {
 
 		call(imports.GatewayDown)
 		time.Sleep(3 * time.Minute)
-		w.wantFault("all recent calls to port 80 have failed, the last 3m0s ago: the gateway cannot be reached: check")
+		w.wantFault("all recent calls to port 80 have failed, the last 3m0s ago: the gateway cannot be reached. " +
+			"To fix this, check")
 		call(imports.Worked)
 		w.wantFault("")
 		time.Sleep(failingAfter)

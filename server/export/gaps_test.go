@@ -64,9 +64,10 @@ func TestSearchWarnsOfKnownGaps(t *testing.T) {
 			{Member: "b", Heads: heads},
 			{Member: "c", Heads: heads},
 		}}
-		c.searchSince(time.Time{}).want(t, "", "member a: at ", "member c: it was removed", "member d: it was removed")
+		const lost = ": the member's audit log was truncated"
+		c.searchSince(time.Time{}).want(t, "", "member a"+lost, "member c: it was removed", "member d: it was removed")
 		c.searchSince(now.Add(-time.Hour)).want(t, "",
-			"member a: at ", "member b: at ", "member c: it was removed", "member d: it was removed")
+			"member a"+lost, "member b"+lost, "member c: it was removed", "member d: it was removed")
 		c.searchSince(now.Add(time.Hour)).want(t, "")
 	})
 }

@@ -102,7 +102,7 @@ func TestExplainFindsThePodAndTheNearestEntry(t *testing.T) {
 	}
 	const (
 		cart    = "other: k8s:sa:cart but the workload has k8s:sa:carts;"
-		unknown = " and it is not known now whether the workload has that;"
+		unknown = " but that selector cannot be checked right now;"
 	)
 	for req, want := range map[*adminv1.ExplainEntriesRequest]string{
 		{Pod: "shop/live", Limit: 1}:      "web: k8s:sa:web but the workload has k8s:sa:webb;",
