@@ -166,7 +166,8 @@ func direct(ctx context.Context, cfg DirectConfig, ask question) error {
 }
 
 // errMisdated comes from a question that has stored its answer, which counts unless another member does better.
-var errMisdated = fmt.Errorf("%w: the member's clock differs from this machine's", identity.ErrUnavailable)
+var errMisdated = fmt.Errorf("%w: the member's clock differs from this machine's. Check the time on both machines",
+	identity.ErrUnavailable)
 
 // askDirect asks the members until one gives an answer about the token.
 func (a *Agent) askDirect(ctx context.Context, token []byte, ask question) error {

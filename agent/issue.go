@@ -255,7 +255,8 @@ func verifyResult(t *trust.Bundles, r *workloadv1.X509Result, issuer [][]byte, r
 	out := cache.Result{Revision: revision, Selectors: cache.PackSelectors(r.GetSelectors())}
 	if e := r.GetError(); e != nil {
 		if out.Err = api.ErrorFromWire(e); out.Err == nil {
-			return out, fmt.Errorf("%w: the response reports an error without an error code", fault.ErrBadResponse)
+			return out, fmt.Errorf("%w: the member rejected the SVID request without an error code",
+				fault.ErrBadResponse)
 		}
 		return out, nil
 	}
@@ -269,8 +270,8 @@ func verifyResult(t *trust.Bundles, r *workloadv1.X509Result, issuer [][]byte, r
 			old := held.Find(s.Fingerprint)
 			if old == nil || old.EntryID != s.EntryId || old.EntryRevision != s.EntryRevision ||
 				old.ID.String() != s.SpiffeId {
-				return out, fmt.Errorf("%w: the member told the agent to keep an SVID for %.200q, but the agent does "+
-					"not have that SVID",
+				return out, fmt.Errorf("%w: cannot update the SVID for %.200q, because the member told the agent to "+
+					"keep an SVID that the agent does not have",
 					fault.ErrBadResponse, s.SpiffeId)
 			}
 			out.SVIDs, out.Kept = append(out.SVIDs, *old), out.Kept+1

@@ -87,7 +87,8 @@ func (c *census) Start(ctx context.Context) error {
 }
 
 // errMoreLabels ends a watch that does not keep all the labels that are needed now.
-var errMoreLabels = errors.New("the controller is restarting its watch of pods to track more labels")
+var errMoreLabels = errors.New("the controller is restarting its watch of pods because resources now select on " +
+	"additional pod labels. No action is needed")
 
 // follow lists and watches one kind again and again until ctx ends.
 func (c *census) follow(ctx context.Context, kind string, once func(context.Context) (progress bool, err error)) {

@@ -142,8 +142,9 @@ func (r *clusters) register(ctx context.Context, k *v1alpha1.KubeCluster) error 
 			return o.DefaultId != "" && (below(shape, other) || below(other, shape))
 		})
 		if i >= 0 {
-			return fmt.Errorf("%w: defaultID %s overlaps the default ID of Kubernetes cluster %s (%s). Use a "+
-				"different prefix", errConflict, s.DefaultID, others[i].Name, others[i].DefaultId)
+			return fmt.Errorf("%w: defaultID %s overlaps the default ID of Kubernetes cluster %s (%s), so pods of "+
+				"both clusters could get the same SPIFFE ID. Use a different prefix",
+				errConflict, s.DefaultID, others[i].Name, others[i].DefaultId)
 		}
 	}
 	if found != nil {

@@ -344,8 +344,8 @@ func (r *identities) conflict(w *v1alpha1.WorkloadIdentity, own []string) error 
 			if !powerful && !e.CreatedAt.Before(w.CreationTimestamp.Time) {
 				who += ", and treated as older because both were created in the same second"
 			}
-			return fmt.Errorf("%w: entry %s (%s) can already give %s to other workloads. Choose another ID, or "+
-				"delete that entry",
+			return fmt.Errorf("%w: registration entry %s (%s) can already give %s to other workloads. Choose another "+
+				"ID, or delete that entry",
 				errConflict, e.ID, who, e.SPIFFEID)
 		}
 	}

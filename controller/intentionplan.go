@@ -200,8 +200,8 @@ func (p *pass) applyQuota() {
 	for _, w := range asking {
 		if used[denies(w.want)]++; used[denies(w.want)] > p.quota {
 			w.err = fmt.Errorf(
-				"%w: namespace %s has reached its quota of %d Intentions (denies are counted separately from the "+
-					"others). Delete an Intention, or combine several by using an ID prefix",
+				"%w: namespace %s has reached its quota of %d Intentions (deny Intentions have a separate quota of "+
+					"the same size). Delete an Intention, or combine several by using an ID prefix",
 				identity.ErrInvalid, p.namespace, p.quota)
 		}
 	}

@@ -221,7 +221,9 @@ func (n *naming) defaultIDs(cluster, namespace, account string) (identity.Patter
 			"list`", cluster)
 	}
 	if template == "" {
-		return "", fmt.Errorf("pods of Kubernetes cluster %s have no default ID. Select them with spiffeID", cluster)
+		return "", fmt.Errorf("pods of Kubernetes cluster %s have no default ID (an automatic SPIFFE ID, set with "+
+			"--default-id), so an Intention cannot select them by namespace or service account. Select them with "+
+			"spiffeID", cluster)
 	}
 	fill, what := strings.NewReplacer(nsPart, namespace), "namespace"
 	if account != "" {
@@ -236,8 +238,8 @@ func (n *naming) defaultIDs(cluster, namespace, account string) (identity.Patter
 		known += "/" + segment
 	}
 	if !strings.Contains(known, nsPart) || account != "" && !strings.Contains(known, saPart) {
-		return "", fmt.Errorf("the default ID of Kubernetes cluster %s (%s) cannot be used to select a single %s. "+
-			"Use spiffeID instead", cluster, template, what)
+		return "", fmt.Errorf("the SPIFFE ID template for pods of Kubernetes cluster %s (--default-id %s) cannot be "+
+			"used to select a single %s. Use spiffeID in the Intention instead", cluster, template, what)
 	}
 	return identity.ParsePattern(n.td.IDString() + fill.Replace(known))
 }

@@ -93,7 +93,7 @@ func checkShape(template, pinned string, own, others []string) error {
 	for _, shape := range others {
 		if below(path, pathOf("spiffe://x"+shape)) && !slices.Contains(own, shape) {
 			return fmt.Errorf("%w: the SPIFFE ID could collide with the default ID of pods in another Kubernetes "+
-				"cluster (%s). Use a different path prefix",
+				"cluster (%s), which those pods get automatically. Use a different path prefix",
 				identity.ErrInvalid, shape)
 		}
 	}
@@ -104,8 +104,8 @@ func checkShape(template, pinned string, own, others []string) error {
 		}
 		for i := range s {
 			if path[i] != s[i] && (s[i] != nsPart || pinned == "" || path[i] != pinned) {
-				return fmt.Errorf("%w: the SPIFFE ID could collide with another service account's default ID (%s). "+
-					"Write %q in place of %q, or use a different path prefix",
+				return fmt.Errorf("%w: the SPIFFE ID could collide with another service account's default ID (%s), "+
+					"which pods get automatically. Write %q in place of %q, or use a different path prefix",
 					identity.ErrInvalid, shape, s[i], path[i])
 			}
 		}
@@ -236,8 +236,8 @@ func selectorSets(cluster string, all []term) ([][]identity.Selector, error) {
 			}
 		}
 		if len(sets)*len(choices) > maxEntries {
-			return nil, fmt.Errorf("%w: the selectors would need more than %d entries, one for each combination of "+
-				"label values. Use fewer values, or several resources", identity.ErrInvalid, maxEntries)
+			return nil, fmt.Errorf("%w: the selectors would need more than %d registration entries, one for each "+
+				"combination of label values. Use fewer values, or several resources", identity.ErrInvalid, maxEntries)
 		}
 		var next [][]identity.Selector
 		for _, s := range sets {

@@ -57,8 +57,8 @@ func (r *spireResources) checkBundles(ctx context.Context, federatesWith []strin
 		return nil, nil
 	}
 	return fmt.Errorf("federatesWith names %.400s, for which the members have no bundle. Add a "+
-		"ClusterFederatedTrustDomain, or check \"countersign federation list\". Until then, as in SPIRE, existing "+
-		"entries stay and no new ones are created", strings.Join(lacking, ", ")), nil
+		"ClusterFederatedTrustDomain, or check \"countersign federation list\". Until then, as in SPIRE, this "+
+		"resource's registration entries stay and no new ones are created", strings.Join(lacking, ", ")), nil
 }
 
 // keptForPod returns the settings that one of the resource's present entries gives to the pod, with the ID and the

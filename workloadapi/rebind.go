@@ -49,7 +49,7 @@ func (s *socket) rebind() (rebound bool, err error) {
 	}
 	s.bound, s.file, s.lost = l, file, nil
 	if !s.fileIntact() { // this also records mode and owner
-		err = errors.Join(err, errors.New("the socket was removed again right after it was recreated"))
+		err = errors.Join(err, errors.New("the Workload API socket was removed again right after it was recreated"))
 	}
 	return true, errors.Join(err, old.Close())
 }

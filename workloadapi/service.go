@@ -263,8 +263,8 @@ func (s *Server) begin(ctx context.Context, method string) (holder, error) {
 		if !strings.HasPrefix(method, "/envoy.service.secret.v3.SecretDiscoveryService/") {
 			return holder{}, err
 		} else if !s.sdsWithoutHeader {
-			return holder{}, fmt.Errorf("%w. Add it to Envoy's initial_metadata, or set sds_without_header: true in "+
-				"agent.yaml (for a sidecar, --sds-without-header)", err)
+			return holder{}, fmt.Errorf("%w. Add that header to Envoy's initial_metadata, or set sds_without_header: "+
+				"true in agent.yaml (for a sidecar, --sds-without-header)", err)
 		}
 	}
 	c, ok := connOf(ctx)

@@ -195,8 +195,8 @@ func (r *Relay) readJSON(name, suffix string, v any, h *header) error {
 		return err
 	}
 	if h.Version != fileVersion || name != stem(h.ID)+suffix || len(h.Proofs) == 0 {
-		return errors.New("the state file is damaged (it has an invalid version, no proof of identity, or the wrong " +
-			"file name for its SPIFFE ID)")
+		return errors.New("the agent's state file is damaged (its version or file name is wrong, or required data is " +
+			"missing)")
 	}
 	r.holder.CompareAndSwap("", h.Proofs[len(h.Proofs)-1].Holder)
 	return nil

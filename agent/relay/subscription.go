@@ -259,10 +259,11 @@ func (s *subscription) assemble(m *nodev1.Rules) (*api.Rules, error) {
 	}
 	switch {
 	case len(m.Digest) != sha256.Size:
-		return nil, errors.New("the member sent intentions without a valid checksum")
+		return nil, errors.New("cannot update the intentions (access rules), because the member sent them without a " +
+			"valid checksum")
 	case m.Unchanged && !bytes.Equal(m.Digest, old.Digest):
-		return nil, errors.New("the member reports that the intentions are unchanged, but their checksum does not " +
-			"match the agent's copy")
+		return nil, errors.New("cannot update the intentions (access rules). The member reports that the intentions " +
+			"are unchanged, but their checksum does not match the agent's copy")
 	case m.Unchanged:
 		if set.Parts = old.Parts; set.Before(old.Position) {
 			set.Position = old.Position

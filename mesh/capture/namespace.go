@@ -41,10 +41,12 @@ func (s *Server) checkNamespace(fd int, peer *attestor.Peer) error {
 	// The device comes first: on any other file, the ioctl would go to a driver or server of the caller's choice.
 	got, err := identify(fd, "")
 	if err != nil || got.device != own.device {
-		return errors.New("the file descriptor that the proxy sent is not a namespace")
+		return errors.New("cannot redirect the pod's connections to the mesh proxy, because the file descriptor that " +
+			"the proxy sent is not a namespace")
 	}
 	if kind, err := unix.IoctlRetInt(fd, unix.NS_GET_NSTYPE); err != nil || kind != unix.CLONE_NEWNET {
-		return errors.New("the file descriptor that the proxy sent is not a network namespace")
+		return errors.New("cannot redirect the pod's connections to the mesh proxy, because the file descriptor that " +
+			"the proxy sent is not a network namespace")
 	}
 	switch got {
 	case host:
@@ -52,14 +54,15 @@ func (s *Server) checkNamespace(fd int, peer *attestor.Peer) error {
 			"mesh")
 	case own:
 		return errors.New("cannot redirect connections to the proxy, because the proxy runs in the agent's own " +
-			"network namespace")
+			"network namespace instead of a separate pod's")
 	}
 	device, inode, err := peer.NetworkNamespace()
 	if err != nil {
 		return err
 	}
 	if got != (fileID{device, inode}) {
-		return errors.New("the caller asked to redirect connections in a network namespace that is not its own")
+		return errors.New("the agent refused a mesh proxy's request to redirect connections in a network namespace " +
+			"that is not its own")
 	}
 	return nil
 }

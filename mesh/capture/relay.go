@@ -41,8 +41,9 @@ func (r *relay) open() (err error) {
 	defer func() {
 		if err != nil {
 			r.stop()
-			err = fmt.Errorf("cannot open the packet queue (%w), so a program's connect() succeeds even if the "+
-				"destination is down. The kernel needs nfnetlink_queue and nf_conntrack_netlink", err)
+			err = fmt.Errorf("cannot open the kernel's packet queue, NFQUEUE (%w), so in this mesh pod, connect() "+
+				"succeeds even if the destination is down. The kernel needs nfnetlink_queue and nf_conntrack_netlink",
+				err)
 		}
 	}()
 	if r.kernel, err = netlink.Dial(unix.NETLINK_NETFILTER, nil); err != nil {

@@ -124,7 +124,8 @@ func inboundChain(r *request, d dialect) chain {
 	}
 }
 
-var errOtherPod = errors.New("the network namespace already has the mesh's redirect rules for another pod")
+var errOtherPod = errors.New("cannot add the pod to the mesh, because its network namespace already has the mesh's " +
+	"redirect rules for another pod")
 
 // writeRules creates or replaces the rules in the thread's namespace, in one transaction.
 //

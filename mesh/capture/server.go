@@ -62,12 +62,14 @@ func (s *Server) Open(path, podUID, name string) (io.Closer, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.pods[podUID] {
-		return nil, fmt.Errorf("%w: the pod has more than one mesh volume. Remove the volume that was added by hand",
+		return nil, fmt.Errorf("%w: the pod has more than one mesh volume (the CSI volume that is injected with the "+
+			"proxy). Remove the extra volume from the pod's spec",
 			identity.ErrInvalid)
 	}
 	if s.serving >= maxSockets {
-		return nil, fmt.Errorf("%w: this agent has reached its limit of mesh sockets (%d, held by current or deleted "+
-			"pods). Restart the agent", identity.ErrExhausted, s.serving)
+		return nil, fmt.Errorf("%w: cannot add the pod to the mesh, because this agent has reached its limit of mesh "+
+			"sockets (%d, one for each pod, possibly including deleted pods). Restart the agent",
+			identity.ErrExhausted, s.serving)
 	}
 	l, err := listen(path)
 	if err != nil {
@@ -108,7 +110,7 @@ func remove(path string) error {
 
 func listen(path string) (*net.UnixListener, error) {
 	if limit := len(unix.RawSockaddrUnix{}.Path) - 1; len(path) > limit {
-		return nil, fmt.Errorf("%w: %s is longer than %d bytes. Choose a shorter csi.dir",
+		return nil, fmt.Errorf("%w: the socket path %s is longer than %d bytes. Choose a shorter csi.dir",
 			identity.ErrInvalid, path, limit)
 	}
 	if err := remove(path); err != nil {
@@ -162,8 +164,8 @@ func (s *Server) capture(conn *net.UnixConn, m *message, current *relay, podUID 
 	if uid, err := s.podOf(peer); err != nil {
 		return fmt.Errorf("identifying the caller's pod: %w", err)
 	} else if uid != podUID {
-		return errors.New("the caller may not use this mesh socket, because its cgroup does not belong to the pod " +
-			"that owns this volume")
+		return errors.New("refusing to redirect connections to a mesh proxy, because the calling process's cgroup " +
+			"does not belong to the pod that mounts this CSI volume")
 	}
 	if err := conn.SetReadDeadline(time.Now().Add(s.readTimeout)); err != nil {
 		return err

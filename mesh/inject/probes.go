@@ -145,8 +145,8 @@ func (in *injection) readAction(h handler, key string, settings *mesh.Pod) (p me
 		return p, false
 	}
 	if port == int(settings.ProbePort()) && strings.HasPrefix(a.Path, "/probe/") {
-		in.refuse("%.100s points at a mesh proxy that the pod no longer has. Restore the container's original probe "+
-			"or hook", h)
+		in.refuse("%.100s was rewritten by an earlier injection, and points at a mesh proxy that the pod no longer "+
+			"has. Restore the container's original probe or hook", h)
 		return p, false
 	}
 	in.checkPort(settings, port, h.String())

@@ -142,8 +142,8 @@ func (s *server) take(req *meshv1.ResolveRequest) error {
 		} else if key, err := mesh.ParseKey(name); err != nil {
 			return status.Error(codes.InvalidArgument, err.Error())
 		} else if len(s.keys) >= s.maxKeys {
-			return status.Errorf(codes.ResourceExhausted, "a stream may watch at most %d service discovery keys. "+
-				"Stop watching some keys first",
+			return status.Errorf(codes.ResourceExhausted, "a stream may watch at most %d destinations in the mesh's "+
+				"service discovery. The client must stop watching some first",
 				s.maxKeys)
 		} else {
 			s.keys[name] = &served{key: key, stop: s.source.Watch(key, func() { s.mark(name) })}

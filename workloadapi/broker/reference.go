@@ -52,7 +52,7 @@ func parseReference(in *brokerpb.WorkloadReference) (reference, error) {
 	case object.Key == nil && r.uid == "":
 		return bad("no pod is named. Give the pod's key (namespace and name), its UID, or both")
 	case object.Key != nil && (r.namespace == "" || r.name == ""):
-		return bad("the field \"key\" needs both the pod's namespace and its name")
+		return bad("the field \"key\" of the broker's pod reference needs both the pod's namespace and its name")
 	case max(len(r.namespace), len(r.name), len(r.uid)) > maxName:
 		return bad("the pod's namespace, name or UID is too long")
 	}
@@ -78,7 +78,8 @@ func (s *Server) resolve(c *conn, r reference) (referent, error) {
 	}
 	gone := func(err error) error {
 		if errors.Is(err, attestor.ErrPeerChanged) {
-			return fmt.Errorf("%w: %s does not exist, or has changed its program or user", identity.ErrNotFound, r)
+			return fmt.Errorf("%w: %s does not exist, or now runs another executable or as another user",
+				identity.ErrNotFound, r)
 		}
 		return err
 	}

@@ -242,8 +242,8 @@ func (d *folder) read(bad func(path string, err error)) ([]*wanted, error) {
 		}
 		w, err := parseRecord(data)
 		if err == nil && nameOf(w.ID) != name {
-			err = fmt.Errorf("%w: the state file was renamed or is damaged, because its name does not match the "+
-				"volume saved in it",
+			err = fmt.Errorf("%w: the CSI volume's state file was renamed or is damaged, because its name does not "+
+				"match the volume saved in it",
 				identity.ErrInvalid)
 		}
 		if err != nil {

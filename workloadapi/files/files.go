@@ -73,7 +73,7 @@ func Publish(dir string, files []File) error {
 	}
 	before, err := root.Readlink(DataLink)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("reading the link to the newest files in %s: %w", dir, err)
+		return fmt.Errorf("reading the \"..data\" symlink, which points to the current files, in %s: %w", dir, err)
 	}
 	at := generation + rand.Text()[:12]
 	if err = writeGeneration(root, at, before, files); err == nil {
@@ -252,7 +252,8 @@ func Prune(dir string) error {
 	defer root.Close()
 	newest, err := root.Readlink(DataLink)
 	if err != nil {
-		return fmt.Errorf("reading the link to the newest files: %w", err)
+		return fmt.Errorf("cannot remove outdated files, because the \"..data\" symlink to the current files is "+
+			"unreadable: %w", err)
 	}
 	return removeOld(root, newest)
 }

@@ -77,8 +77,8 @@ func (h *holding) admit(now State, e *entry) State {
 	case !judged && e.failure != nil && now.Secret != nil: // the follower came after the last answer
 		now.Secret, now.Err = nil, fmt.Errorf("%w: %v", identity.ErrUnavailable, e.failure)
 	case state == secretv1.CopyState_COPY_STATE_LOST:
-		now.Secret, now.Err = nil, fmt.Errorf("%w: the CA cluster has lost this version of the secret, so the "+
-			"workload keeps its current copy",
+		now.Secret, now.Err = nil, fmt.Errorf("%w: the CA cluster has lost the version of the secret that the "+
+			"workload uses, for example in a restore from a backup. The workload keeps its current copy",
 			identity.ErrUnavailable)
 	case fault != nil && state == secretv1.CopyState_COPY_STATE_VALID:
 		h.fault = fmt.Sprintf("version %d cannot be used: %v", now.Secret.Version, fault)

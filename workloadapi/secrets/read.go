@@ -29,7 +29,8 @@ const (
 var (
 	errOldMembers = fmt.Errorf("%w: the members are too old to support secrets. Upgrade all members",
 		identity.ErrUnavailable)
-	errAnswer = fmt.Errorf("%w: the member's response does not match the secret request", identity.ErrUnavailable)
+	errAnswer = fmt.Errorf("%w: cannot read the secret, because the member's response does not match the agent's "+
+		"request", identity.ErrUnavailable)
 )
 
 type question func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (revision uint64, err error)
@@ -136,7 +137,8 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 	}
 	e.ended, e.failure = e.begun, err
 	if err != nil && e.secret != nil && e.lostIdentity(c) {
-		s.set(e, nil, fmt.Errorf("%w: the workload has lost one of the SPIFFE IDs with which it read secret %s",
+		s.set(e, nil, fmt.Errorf("%w: access to secret %s was withdrawn, because the workload has lost one of its "+
+			"SPIFFE IDs",
 			identity.ErrDenied, e.name))
 	}
 	e.wake()

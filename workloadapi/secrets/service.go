@@ -116,7 +116,8 @@ func (s *service) Watch(req *secretv1.WatchRequest, stream grpc.ServerStreamingS
 			identity.ErrInvalid, len(req.Names), MaxNames)
 	}
 	if len(req.Uses) > MaxNames {
-		return fmt.Errorf("%w: the request's field \"uses\" has too many items (%d, the limit is %d)",
+		return fmt.Errorf("%w: cannot watch secrets, because the client's request has too many items in its field "+
+			"\"uses\" (%d, the limit is %d)",
 			identity.ErrInvalid, len(req.Uses), MaxNames)
 	}
 	for _, use := range req.Uses {

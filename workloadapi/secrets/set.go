@@ -77,8 +77,8 @@ func (s *Set) Apply(st State) {
 	}
 	if st.confirms() {
 		if s.leases[st.Name] != st.Secret.Id {
-			s.withdraw(st.Name, fmt.Errorf("%w: the workload no longer holds this database login. Watch the secret "+
-				"again to get a new login", identity.ErrUnavailable))
+			s.withdraw(st.Name, fmt.Errorf("%w: the workload's temporary database credentials are no longer current. "+
+				"Request the secret again to get new credentials", identity.ErrUnavailable))
 		} else if end := api.TimeFromWire(st.Secret.ExpiresAt); end.After(s.expires[st.Name].wall) { // it was extended
 			s.expires[st.Name] = At(end)
 			s.edits++

@@ -10,8 +10,8 @@ import (
 	"countersign.io/countersign/internal/revocation"
 )
 
-var errStillRevoked = fmt.Errorf("%w: the SVID was revoked, but the member that answered has not received the "+
-	"revocation yet",
+var errStillRevoked = fmt.Errorf("%w: cannot replace a revoked SVID, because the member that answered has not "+
+	"received the revocation yet",
 	identity.ErrUnavailable)
 
 // ReplaceRevoked treats the workloads with a revoked SVID as if their entries had changed, and returns their number.

@@ -77,7 +77,7 @@ func decode[T any](data []byte, out *T, version func(*T) int) error {
 		return fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, stateVersion), err))
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
-		return fmt.Errorf("%w: the saved state is damaged (the file has unexpected data after the JSON value)",
+		return fmt.Errorf("%w: the agent's saved state is damaged (the file has unexpected data after the JSON value)",
 			identity.ErrInvalid)
 	}
 	if v := version(out); v != stateVersion {
@@ -187,13 +187,14 @@ func pairOf(private []byte) (trust.KeyPair, error) {
 	}
 	signer, ok := key.(interface{ Public() crypto.PublicKey })
 	if !ok {
-		return trust.KeyPair{}, fmt.Errorf("%w: the state file is damaged (the saved private key is not a signing key)",
+		return trust.KeyPair{}, fmt.Errorf("%w: the agent's state file is damaged (the saved private key is not a "+
+			"signing key)",
 			identity.ErrInvalid)
 	}
 	public, err := x509.MarshalPKIXPublicKey(signer.Public())
 	if err != nil {
-		return trust.KeyPair{}, fmt.Errorf("%w: the state file is damaged (cannot derive the public key from the "+
-			"saved private key)",
+		return trust.KeyPair{}, fmt.Errorf("%w: the agent's state file is damaged (cannot derive the public key from "+
+			"the saved private key)",
 			identity.ErrInvalid)
 	}
 	return trust.KeyPair{Private: private, Public: public}, nil
@@ -223,8 +224,8 @@ func parseWorkload(data []byte, t *trust.Bundles, now time.Time) (*cache.Snapsho
 		return nil, err
 	}
 	if f.Key == "" || len(f.SVIDs) == 0 || len(f.Selectors) > 2*identity.MaxSelectors {
-		return nil, fmt.Errorf("%w: the state file is damaged. It lacks the workload or its SVIDs, or has too many "+
-			"selectors (%d)",
+		return nil, fmt.Errorf("%w: cannot restore a workload's SVIDs, because the agent's state file is damaged. "+
+			"The file lacks the workload or its SVIDs, or has too many selectors (%d)",
 			identity.ErrInvalid, len(f.Selectors))
 	}
 	w := &cache.Snapshot{Key: f.Key, Selectors: f.Selectors}

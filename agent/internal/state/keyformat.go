@@ -54,7 +54,7 @@ func parseKeyFile(data []byte) (*KeyRecord, *ecdsa.PrivateKey, error) {
 	}
 	if f.SPIFFEID != "" {
 		if id, err := spiffeid.FromString(f.SPIFFEID); err != nil || identity.RoleOf(id) != identity.RoleAgent {
-			return nil, nil, fmt.Errorf("%w: the key file is damaged (%q is not the SPIFFE ID of an agent)",
+			return nil, nil, fmt.Errorf("%w: the agent's key file is damaged (%q is not the SPIFFE ID of an agent)",
 				identity.ErrInvalid, f.SPIFFEID)
 		}
 	}
@@ -71,7 +71,8 @@ func parseLasting(der []byte) (*LastingKey, error) {
 	key, ok := parsed.(*ecdsa.PrivateKey)
 	if err != nil || !ok {
 		// the error may quote the key
-		return nil, fmt.Errorf("%w: the key file does not contain a valid ECDSA private key", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the agent's key file does not contain a valid ECDSA private key",
+			identity.ErrInvalid)
 	}
 	public, err := identity.LastingKey(&key.PublicKey)
 	if err != nil {

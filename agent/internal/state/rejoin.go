@@ -23,7 +23,8 @@ type nextKey struct {
 
 func (n *nextKey) parse() (*LastingKey, error) {
 	if len(n.Token) != sha256.Size {
-		return nil, fmt.Errorf("%w: the key file is damaged (its replacement key has an invalid join token hash)",
+		return nil, fmt.Errorf("%w: the agent's key file is damaged (the saved hash of a join token has the wrong "+
+			"length)",
 			identity.ErrInvalid)
 	}
 	return parseLasting(n.Key)

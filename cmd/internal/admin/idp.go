@@ -91,9 +91,9 @@ With --client-id, people log in with the provider instead, and workloads cannot 
 				warn(cmd, res.Warnings...)
 				if sent, kept := p.GetLogin(), res.GetLogin(); sent.GetClientSecret() != kept.GetClientSecret() ||
 					sent.GetAllowNoNonce() != kept.GetAllowNoNonce() {
-					return fmt.Errorf("%w: the provider was added without --client-secret and --allow-no-nonce, "+
-						"because this member is too old to support them. Upgrade all members, and run the command "+
-						"again with --replace",
+					return fmt.Errorf("%w: the identity provider was added without --client-secret and "+
+						"--allow-no-nonce, because this member is too old to support them. Upgrade all members, and "+
+						"run the command again with --replace",
 						identity.ErrPrecondition)
 				}
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return providerTable(res) })

@@ -141,8 +141,8 @@ func (f *intentionFlags) mergeHTTP(r *identity.Intention) error {
 	if f.headers == nil && len(r.HTTP) > 0 {
 		headers = r.HTTP[0].Headers
 		if slices.ContainsFunc(r.HTTP, func(m identity.HTTPMatch) bool { return !slices.Equal(m.Headers, headers) }) {
-			return errors.New("cannot keep the existing headers, because they differ between this intention's HTTP " +
-				"matches. Give --header too, or change the intention with a file")
+			return errors.New("--http alone cannot keep the existing header conditions, because they differ between " +
+				"this intention's HTTP matches. Give --header too, or change the intention with a file (-f)")
 		}
 	}
 	if f.http != nil {
@@ -241,8 +241,8 @@ func intentionUpdate(a *admin) *cobra.Command {
 				}
 				if old.ManagedBy != "" && r.ManagedBy != old.ManagedBy {
 					return outcome{}, fmt.Errorf(
-						"%w: intention %s is managed by %s, and --managed-by cannot change that. Create a separate "+
-							"intention instead",
+						"%w: intention %s is managed by %s, and --managed-by cannot transfer it to another manager. "+
+							"Create a separate intention instead",
 						identity.ErrInvalid, r.ID, old.ManagedBy)
 				}
 				res, err := rulefile.Put(ctx, c, &r, *f.change.dry)

@@ -143,10 +143,12 @@ func (l *Link) Explain(err error) error {
 
 func (l *Link) translateError(err error) error {
 	if status.Code(err) == codes.Unimplemented {
+		// The status may be wrapped, or joined with other errors whose text must stay.
+		detail := strings.NewReplacer("rpc error: code = Unimplemented desc = ", "", "\n", "; ").Replace(err.Error())
 		return fmt.Errorf(
 			"%w: the member at %s runs a version that does not support this request. Upgrade it, or use a newer "+
 				"member (%v)",
-			identity.ErrPrecondition, l.where, identity.Printable(strings.ReplaceAll(err.Error(), "\n", "; ")))
+			identity.ErrPrecondition, l.where, identity.Printable(detail))
 	}
 	text, broken := err.Error(), status.Code(err) == codes.Unavailable
 	err = api.FromStatus(err)

@@ -131,7 +131,7 @@ func (t *translation) readFlags() error {
 		s := service{t.TrustDomain.Name(), namespace, name}
 		id, err := identity.ParseWorkloadID(t.TrustDomain, text)
 		if err == nil && (s.exactParts() < 2 || t.ids[s] != "") {
-			err = importer.Invalid("each service must be listed only once, and its name cannot be a wildcard")
+			err = importer.Invalid("each Consul service must be listed only once, and its name cannot be a wildcard")
 		}
 		if err == nil {
 			err = t.learn(s)
@@ -168,8 +168,8 @@ func (t *translation) mapNamespace(namespace *string, local bool) error {
 	case *namespace == "default":
 		*namespace = cmp.Or(t.Namespace, "default")
 	case *namespace == t.Namespace:
-		return fmt.Errorf("the config entry uses the Consul namespace %.80s, which --namespace would merge with the "+
-			"default namespace",
+		return fmt.Errorf("cannot import a config entry that uses the Consul namespace %.80s. --namespace gives "+
+			"Consul's default namespace the same name, which would merge the two",
 			t.Namespace)
 	case local:
 		t.namespaced = true
@@ -185,16 +185,17 @@ func (t *translation) add(e *entry, destinations map[service]string) error {
 	namespace := cmp.Or(t.Namespace, "default")
 	switch {
 	case e.partition != "" && e.partition != t.Partition:
-		return fmt.Errorf("the entry is in the partition %.80s, not in %s. Import each partition separately, with "+
-			"--partition",
+		return fmt.Errorf("the Consul config entry is in the partition %.80s, not in %s. Import each partition "+
+			"separately, with --partition",
 			e.partition, t.Partition)
 	case e.namespace != "":
 		namespace = e.namespace
 	case t.Mirror:
 		namespace = cmp.Or(e.kubeNamespace, namespace)
 	case t.Namespace == "" && cmp.Or(e.kubeNamespace, namespace) != namespace:
-		return fmt.Errorf("the resource is in the namespace %.80s. If Consul mirrors Kubernetes namespaces, add "+
-			"--mirror-namespaces. Otherwise, set --namespace to the namespace that the services run in",
+		return fmt.Errorf("cannot tell which namespace the services run in, because the Consul resource is in the "+
+			"namespace %.80s. If Consul mirrors Kubernetes namespaces, add --mirror-namespaces. Otherwise, set "+
+			"--namespace to the namespace that the services run in",
 			e.kubeNamespace)
 	}
 	to := service{t.TrustDomain.Name(), namespace, e.name}
@@ -336,8 +337,8 @@ func (t *translation) checkIDs() error {
 	}) {
 		for _, pattern := range identity.PatternsOf(t.ids[s]) {
 			if other, ok := owners[pattern]; ok && !other.covers(s) {
-				return importer.Invalid("--service %s: the ID %s would also match the intentions for %s. Give the "+
-					"service an ID of its own",
+				return importer.Invalid("--service %s: with the SPIFFE ID %s, this service would also match the "+
+					"intentions for %s. Give the service an ID of its own",
 					s, t.ids[s], other)
 			}
 		}

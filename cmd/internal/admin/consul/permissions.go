@@ -175,18 +175,21 @@ func exceptions(before []permission, allow requests) (denies []identity.HTTPMatc
 		}
 		for _, first := range before[:i] {
 			if _, overlap := first.intersect(both); overlap && first.allow {
-				return nil, fmt.Errorf("this Consul permission depends on the deny of %s. In Countersign a deny "+
-					"always wins, so it would override the earlier allow of %s", deny, first)
+				return nil, fmt.Errorf("cannot import this Consul permission, because it overlaps an earlier deny of "+
+					"%s. In Countersign a deny always wins, regardless of order, so that deny would override the "+
+					"earlier allow of %s", deny, first)
 			}
 		}
 		if both.partial() {
-			return nil, fmt.Errorf("this Consul permission depends on the deny of %s, but Countersign matches only "+
-				"whole path segments. If a path such as %.200sx need not be denied, add --whole-segments",
+			return nil, fmt.Errorf("cannot import this Consul permission, because it overlaps an earlier deny of %s, "+
+				"and Countersign matches only whole path segments. Add --whole-segments to accept that a longer path "+
+				"such as %.200sx is not denied",
 				deny, both.path)
 		}
 		matches, err := both.matches()
 		if err != nil {
-			return nil, fmt.Errorf("this Consul permission depends on the deny of %s, but %w", deny, err)
+			return nil, fmt.Errorf("cannot import this Consul permission, because it overlaps an earlier deny of %s, "+
+				"and %w", deny, err)
 		}
 		denies = append(denies, matches...)
 	}

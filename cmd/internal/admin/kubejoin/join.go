@@ -72,11 +72,12 @@ func (c *Cluster) Plan(ctx context.Context, o Options, old *adminv1.KubeCluster)
 		return p, nil
 	case found.byHelm:
 		return nil, fmt.Errorf("%w: the agents in kubectl context %s were installed by Helm. Upgrade that release "+
-			"with joined=true, then repeat this command with --register-only", identity.ErrPrecondition, c.Context)
+			"with the chart value joined=true, then repeat this command with --register-only",
+			identity.ErrPrecondition, c.Context)
 	case found.agents && found.values == nil && len(o.Values) == 0:
 		return nil, fmt.Errorf("%w: kubectl context %s has agents that \"countersign kube join NAME\" did not "+
-			"install. Give their chart values with -f or --set, or install them with joined=true and add "+
-			"--register-only",
+			"install. To let this command take them over, give their chart values with -f or --set. To manage them "+
+			"yourself, install them with the chart value joined=true and add --register-only",
 			identity.ErrPrecondition, c.Context)
 	}
 	if old != nil {
@@ -122,8 +123,9 @@ func (c *Cluster) registration(ctx context.Context, o *Options, old *adminv1.Kub
 	if old != nil && !o.Replace {
 		sameCA := shareCA(k.CaPem, old.CaPem)
 		if old.Kubeconfig != identity.KubeconfigJoined || !found.agents && !sameCA {
-			return nil, fmt.Errorf("%w: Kubernetes cluster %s is already registered, but was not joined from kubectl "+
-				"context %s. Add --replace, or choose another name", identity.ErrExists, c.Name, c.Context)
+			return nil, fmt.Errorf("%w: Kubernetes cluster %s is already registered, but not by running this command "+
+				"with kubectl context %s. Add --replace to overwrite that registration, or choose another name",
+				identity.ErrExists, c.Name, c.Context)
 		}
 		// The kubeconfig has the cluster's new CA, unless it is for a proxy that the members do not use.
 		if !sameCA && (len(k.CaPem) == 0 || k.ApiServer != old.ApiServer) {
@@ -260,8 +262,8 @@ func (c *Cluster) Install(ctx context.Context, p *Plan) error {
 	}
 	token, err := c.ask(ctx, "create", "token", account, "--duration=10m")
 	if err != nil {
-		return fmt.Errorf("cannot get a token for the members' service account, which the chart creates with "+
-			"joined=true: %w", err)
+		return fmt.Errorf("cannot get a token for the members' service account (the Helm chart creates that account "+
+			"if its value \"joined\" is true): %w", err)
 	}
 	p.Registration.JoinToken = bytes.TrimSpace(token)
 	return nil

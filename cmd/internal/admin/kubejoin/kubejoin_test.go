@@ -68,7 +68,7 @@ func TestPlanRefuses(t *testing.T) {
 		{map[string]string{"countersign": ""}, nil, identity.ErrPrecondition, "members run"},
 		{map[string]string{agents: strings.Replace(ourAgents, "edge", "far", 1)}, nil, identity.ErrPrecondition, "far"},
 		{map[string]string{agents: strings.Replace(ourAgents, "org", "com", 1)}, nil, identity.ErrPrecondition, ".com"},
-		{map[string]string{agents: ourAgents}, nil, identity.ErrPrecondition, "Give their chart values"},
+		{map[string]string{agents: ourAgents}, nil, identity.ErrPrecondition, "give their chart values"},
 		{map[string]string{agents: ourAgents}, &adminv1.KubeCluster{}, identity.ErrExists, "--replace"},
 		{nil, joined, identity.ErrExists, "--replace"},
 	} {

@@ -23,7 +23,8 @@ import (
 func byBrowser(ctx context.Context, cfg *Config, client *oauth2.Config, p *adminv1.LoginProvider,
 	nonce string) (*oauth2.Token, error) {
 	if !identity.IsHTTPS(client.Endpoint.AuthURL) { // the desktop would open any other scheme too
-		return nil, fmt.Errorf("%w: the provider's authorization_endpoint is not an https URL",
+		return nil, fmt.Errorf("%w: cannot log in, because the identity provider's authorization_endpoint is not an "+
+			"https URL",
 			identity.ErrPrecondition)
 	}
 	l, err := net.Listen("tcp4", fmt.Sprint("127.0.0.1:", p.RedirectPort))

@@ -126,7 +126,7 @@ func (m *members) verify(certs []*x509.Certificate) error {
 	// pin, so a verified chain may end below the marked authority, and the check must cover all that was presented.
 	if identity.CheckSameCluster([][]*x509.Certificate{certs}, m.earlier) != nil {
 		return errors.New("the server belongs to another cluster that shares your trusted root CAs. To log in to a " +
-			"downstream cluster, add --downstream")
+			"downstream cluster (an intermediate CA under those roots), add --downstream")
 	}
 	return nil
 }

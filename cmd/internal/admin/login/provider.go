@@ -74,8 +74,8 @@ func tokens(ctx context.Context, cfg *Config, p *adminv1.LoginProvider, nonce st
 	}
 	raw, _ := token.Extra("id_token").(string)
 	if raw == "" {
-		return "", "", explain(p, fmt.Errorf("%w: the provider returned no ID token. Allow the scope openid for the "+
-			"OAuth client",
+		return "", "", explain(p, fmt.Errorf("%w: the identity provider returned no ID token. Allow the scope openid "+
+			"for the OAuth client",
 			identity.ErrPrecondition))
 	}
 	return raw, token.AccessToken, nil
@@ -112,7 +112,7 @@ func discover(ctx context.Context, p *adminv1.LoginProvider) (*oauth2.Config, er
 func byDevice(ctx context.Context, cfg *Config, client *oauth2.Config, p *adminv1.LoginProvider,
 	nonce string) (*oauth2.Token, error) {
 	if client.Endpoint.DeviceAuthURL == "" {
-		return nil, fmt.Errorf("%w: the provider does not offer the device flow. Try again without --device",
+		return nil, fmt.Errorf("%w: the identity provider does not offer the device flow. Try again without --device",
 			identity.ErrPrecondition)
 	}
 	verifier := oauth2.GenerateVerifier() // Keycloak demands PKCE here too, if the client is set to use it
@@ -128,7 +128,8 @@ func byDevice(ctx context.Context, cfg *Config, client *oauth2.Config, p *adminv
 		return nil, err
 	}
 	if !identity.IsHTTPS(grant.VerificationURI) || grant.UserCode == "" {
-		return nil, fmt.Errorf("%w: the provider's device flow response lacks an https link or a user code",
+		return nil, fmt.Errorf("%w: cannot log in, because the identity provider's device flow response lacks an "+
+			"https link or a user code",
 			identity.ErrPrecondition)
 	}
 	cfg.Visit(grant.VerificationURI, grant.UserCode)
@@ -157,7 +158,7 @@ func explain(p *adminv1.LoginProvider, err error) error {
 	} else if ok && e.Response != nil {
 		err = errors.New(e.Response.Status + " " + e.ErrorCode + " " + e.ErrorDescription)
 	}
-	return fmt.Errorf("%w: the request to %s failed (%s). While the provider is down, the admin socket on a member "+
-		"still works",
+	return fmt.Errorf("%w: the request to %s failed (%s). While the identity provider is down, "+
+		"the admin socket on a member still works for admin commands",
 		identity.ErrUnavailable, where, brief(err))
 }

@@ -49,8 +49,8 @@ func dataOf(n *yaml.Node) (data *yaml.Node, isAnswer bool) {
 func (p *parser) path(at *yaml.Node, path string, n *yaml.Node) {
 	data, isAnswer := dataOf(n)
 	if data.Kind != yaml.MappingNode && !(isAnswer && isNull(data)) {
-		p.bad(at, "expected the output of \"vault kv get\", or paths that each map to a JSON object. Wrap the data "+
-			"of a single secret in its path: {\"PATH\": {...}}")
+		p.bad(at, "expected the output of \"vault kv get\", or JSON that maps each secret's path to an object with "+
+			"its fields. For a single secret, write {\"PATH\": {...}}")
 		return
 	}
 	name, ok := p.name(at, path)

@@ -61,7 +61,7 @@ func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (
 			identity.ErrInvalid)
 	case a.Role == RoleAgent && a.TrustDomain+a.Advertise+a.Name+a.DataDir != "":
 		return fmt.Errorf("%w: an agent needs only --token-file, because the token identifies its cluster. Remove "+
-			"the flags that are for members", identity.ErrInvalid)
+			"--trust-domain, --advertise, --name and --data-dir", identity.ErrInvalid)
 	}
 	if a.Dir, err = filepath.Abs(a.Dir); err != nil {
 		return fmt.Errorf("finding --dir: %w", err)

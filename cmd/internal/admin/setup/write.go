@@ -112,8 +112,8 @@ func (a *Answers) checkedToken(raw []byte) ([]byte, error) {
 		return nil, err
 	}
 	if t.Purpose != a.purpose() {
-		return nil, fmt.Errorf("%w: the token was created with --%s, which does not match this machine's role. To "+
-			"create the right token, run this on a member: `countersign token create --%s`",
+		return nil, fmt.Errorf("%w: the join token was created with --%s, which does not match this machine's role "+
+			"(member or agent). To create the right token, run this on a member: `countersign token create --%s`",
 			identity.ErrInvalid, t.Purpose, a.purpose())
 	}
 	return append(bytes.Clone(text), '\n'), nil

@@ -112,8 +112,8 @@ func cutRBAC(flags []string) (routes, files []string, _ error) {
 		parts, file := strings.Split(flag, ","), ""
 		if i := slices.IndexFunc(parts[1:], func(s string) bool { return strings.HasPrefix(s, "rbac=") }); i >= 0 {
 			if file = strings.TrimPrefix(parts[i+1], "rbac="); !isPath(file) || slices.Contains(files, file) {
-				return nil, nil, invalid("--inbound %.200q: rbac= must be an absolute path, and each route needs its "+
-					"own file", flag)
+				return nil, nil, invalid("--inbound %.200q: the option rbac= must be an absolute path, and each "+
+					"--inbound needs its own file", flag)
 			}
 			parts = slices.Delete(parts, i+1, i+2)
 		}

@@ -100,11 +100,11 @@ func (f Import) byName() (annotations object, ports []object, _ error) {
 	if f.From == "" {
 		faults[0] = errors.New("--from is required. Give the name of the Kubernetes cluster that exports the Service")
 	} else if err != nil {
-		faults[0] = fmt.Errorf("--from %w", err)
+		faults[0] = fmt.Errorf("--from has an %w", err)
 	}
 	if len(f.IDs)+len(f.Ports) > 0 {
-		faults[1] = errors.New("--id and --port cannot be used with --from, which takes the IDs and ports from the " +
-			"exported Service")
+		faults[1] = errors.New("--id and --port cannot be used with --from, which takes the SPIFFE IDs and ports " +
+			"from the exported Service")
 	}
 	annotations = object{imports.AnnotationFrom: from.String()}
 	if len(f.Gateways) > 0 {

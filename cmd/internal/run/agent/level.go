@@ -106,7 +106,8 @@ func isOperator(uid, self int) bool { return uid == 0 || uid == self }
 func AskLevel(ctx context.Context, stateDir, level string, d time.Duration) (loglevel.State, error) {
 	if stateDir == "none" {
 		return loglevel.State{}, fmt.Errorf("%w: cannot read or change the log level of a running agent whose "+
-			"state_dir is none. Set log.level and restart the agent", identity.ErrPrecondition)
+			"state_dir is none, because that needs a socket in the state directory. Set log.level and restart the "+
+			"agent", identity.ErrPrecondition)
 	}
 	path := filepath.Join(stateDir, levelSocket)
 	c, err := (&net.Dialer{Timeout: levelTimeout}).DialContext(ctx, "unix", path)

@@ -160,7 +160,8 @@ func (h *Hook) SendSignal() error {
 	owner := info.Sys().(*syscall.Stat_t).Uid
 	if err = p.Signal(syscall.Signal(0)); err == nil && os.Geteuid() == 0 && owner != 0 && !runsAs(pid, owner) {
 		return fmt.Errorf("did not send %s, because the PID file %s belongs to user %d but process %d runs as "+
-			"another user. Make root or the program's user the owner of the file", h.Signal, h.PIDFile, owner, pid)
+			"another user. Change the file's owner to root or to the user of that process",
+			h.Signal, h.PIDFile, owner, pid)
 	}
 	if err == nil {
 		err = p.Signal(SignalNumber(h.Signal))

@@ -97,7 +97,7 @@ func (f *file) missingBundle(m material) error {
 	if f.TrustDomain == "" || len(chosen(f, m, "bundle", m.x509.Bundles())) > 0 {
 		return nil
 	}
-	return fmt.Errorf("%s has no roots, because the entry of %s does not federate with %s",
+	return fmt.Errorf("%s has no roots, because the registration entry of %s does not federate with %s",
 		f.Name, m.svid.ID, f.TrustDomain)
 }
 

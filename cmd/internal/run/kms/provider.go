@@ -239,8 +239,8 @@ func (p *provider) roundTrip() (*secretv1.TransitResponse, error) {
 	}
 	opened, err := p.transit(p.life, "decrypt", p.key, sealed.Output)
 	if err == nil && !bytes.Equal(opened.Output, text) {
-		err = fmt.Errorf("%w: the transit key failed its self-test, because the decrypted data differs from the "+
-			"original", identity.ErrPrecondition)
+		err = fmt.Errorf("%w: the KMS provider's encryption key (--key) failed its self-test, because the decrypted "+
+			"data differs from the original", identity.ErrPrecondition)
 	}
 	return sealed, err
 }

@@ -33,8 +33,8 @@ type Monitoring struct {
 func (m *Monitoring) parse() (err error) {
 	if (m.Metrics == "") != (len(m.Readers) == 0) {
 		return errors.New(
-			"--metrics and --metrics-reader must be used together. For unauthenticated metrics without service " +
-				"names, use --health")
+			"--metrics and --metrics-reader (the SPIFFE IDs that may scrape) must be used together. For " +
+				"unauthenticated metrics without service names, use --health")
 	}
 	if m.health, err = parseListen(m.Health); err != nil && m.Health != "" {
 		return fmt.Errorf("--health: %w", err)

@@ -259,7 +259,7 @@ func refuseLoops(ctx context.Context, routes []*route) error {
 		if follow(start) {
 			return fmt.Errorf(
 				"%s forms a loop, because its target leads back to its listener. Use different ports for the proxy "+
-					"and the program",
+					"and your application",
 				start.flag)
 		}
 	}

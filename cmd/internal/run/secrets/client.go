@@ -128,8 +128,8 @@ func (c *Client) watch(ctx context.Context, req *secretv1.WatchRequest, logins m
 			}
 		case u.Unchanged:
 			if st.Secret = logins[u.Name]; st.Secret == nil || st.Secret.Id != u.Secret.GetId() {
-				return fmt.Errorf("%w: invalid response from the agent, which reported an unknown database login as "+
-					"unchanged", identity.ErrUnavailable)
+				return fmt.Errorf("%w: cannot update the database credentials, because the agent answered "+
+					"\"unchanged\" for credentials that this process never received", identity.ErrUnavailable)
 			}
 			u.Secret.Value, st.Secret = st.Secret.Value, u.Secret // it may have been extended
 		case u.Secret != nil && strings.HasPrefix(u.Name, secret.DatabasePrefix):
