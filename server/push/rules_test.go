@@ -51,8 +51,8 @@ func TestSubscriptionNeedsProof(t *testing.T) {
 			proof   *nodev1.Proof
 		}{
 			{web, "different ID (" + db, good},
-			{db, "has not signed", proofBy(r.member, db, "another agent")},
-			{db, "has not signed", &nodev1.Proof{Leaf: good.Leaf, Issuer: good.Issuer}},
+			{db, "is not signed", proofBy(r.member, db, "another agent")},
+			{db, "is not signed", &nodev1.Proof{Leaf: good.Leaf, Issuer: good.Issuer}},
 			{db, "expired at", ended},
 			{db, "does not know or no longer trusts", foreign},
 			{db, "no member", &nodev1.Proof{Leaf: foreign.Leaf, Issuer: good.Issuer, Signature: foreign.Signature}},
@@ -67,7 +67,7 @@ func TestSubscriptionNeedsProof(t *testing.T) {
 			t.Errorf("%d refusals on record, %d destinations", n, len(r.rules.byID))
 		}
 		wantSet(t, p.subscribe(db, nil, foreign, good), 0)
-		wantRefused(t, r.connect("b").subscribe(db, nil, good), "has not signed")
+		wantRefused(t, r.connect("b").subscribe(db, nil, good), "is not signed")
 
 		r.member.State.EditAuthorities(func(a *identity.Authority) { a.State = identity.AuthorityRevoked })
 		r.add(db)
