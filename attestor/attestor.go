@@ -123,7 +123,7 @@ func New(cfg Config) (*Attestor, error) {
 		cfg.TokenPath = DefaultTokenPath
 	}
 	if !filepath.IsAbs(cfg.TokenPath) {
-		return nil, fmt.Errorf("%w: the token path %q must be an absolute path inside the pod",
+		return nil, fmt.Errorf("%w: the service account token path %q must be an absolute path inside the pod",
 			identity.ErrInvalid, cfg.TokenPath)
 	}
 	if cfg.MaxHashBytes == 0 {
@@ -133,7 +133,8 @@ func New(cfg Config) (*Attestor, error) {
 		cfg.Timeout = DefaultTimeout
 	}
 	if cfg.MaxHashBytes < 0 || cfg.Timeout < 0 {
-		return nil, fmt.Errorf("%w: the attestor's hash limit (%d) and timeout (%v) must not be negative",
+		return nil, fmt.Errorf("%w: the workload attestor's size limit for hashing executables (%d bytes) and its "+
+			"timeout (%v) must not be negative",
 			identity.ErrInvalid, cfg.MaxHashBytes, cfg.Timeout)
 	}
 	if cfg.Locate == nil {

@@ -49,8 +49,8 @@ func parseStatusGroups(status []byte, uid, gid uint32) (groups []uint32, err err
 	nowUID, errUID := soleID(status, "Uid:")
 	nowGID, errGID := soleID(status, "Gid:")
 	if errUID != nil || errGID != nil || nowUID != uid || nowGID != gid {
-		return nil, errors.New("the process runs a setuid or setgid program, or has changed its user since it " +
-			"connected")
+		return nil, errors.New("the workload's groups cannot be trusted, because the process runs a setuid or setgid " +
+			"program, or has changed its user since it connected")
 	}
 	for line := range bytes.Lines(status) {
 		rest, ok := bytes.CutPrefix(line, []byte("Groups:"))
@@ -64,7 +64,7 @@ func parseStatusGroups(status []byte, uid, gid uint32) (groups []uint32, err err
 			}
 			if len(groups) == maxGroups {
 				return groups, fmt.Errorf("the process has more than %d supplementary groups, so group %d and higher "+
-					"ones are ignored", maxGroups, n)
+					"ones are ignored for selectors", maxGroups, n)
 			}
 			groups = append(groups, uint32(n))
 		}

@@ -50,7 +50,7 @@ func newHasher(limit int64, now func() time.Time, log *slog.Logger) (*hasher, er
 
 // errChanged means that the file's change time moved during hashing. That also happens when the file is only unlinked
 // or replaced.
-var errChanged = errors.New("the executable changed while it was being hashed")
+var errChanged = errors.New("the workload's executable changed while it was being hashed")
 
 // sum gives the hash, in hex, of the executable that an O_PATH descriptor stands for.
 func (h *hasher) sum(handle int) (sum string, err error) {

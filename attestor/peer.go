@@ -231,7 +231,7 @@ func (p *Peer) Close() error {
 // process that nobody has reaped.
 func (p *Peer) alive() error {
 	if p.pidfd < 0 {
-		return fmt.Errorf("the caller's process handle is already closed: %w", ErrPeerChanged)
+		return fmt.Errorf("cannot attest the workload, because its connection or request has ended: %w", ErrPeerChanged)
 	}
 	fds := []unix.PollFd{{Fd: int32(p.pidfd), Events: unix.POLLIN}}
 	ready, err := unix.Poll(fds, 0)
@@ -283,7 +283,8 @@ func (p *Peer) handle(name string, flags int) (int, error) {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
 	if p.dir < 0 {
-		return -1, fmt.Errorf("the caller's process handle is already closed: %w", ErrPeerChanged)
+		return -1, fmt.Errorf("cannot attest the workload, because its connection or request has ended: %w",
+			ErrPeerChanged)
 	}
 	fd, err := unix.Openat(p.dir, name, unix.O_PATH|unix.O_CLOEXEC|flags, 0)
 	if err != nil {
@@ -297,7 +298,8 @@ func (p *Peer) exePath() (string, error) {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
 	if p.dir < 0 {
-		return "", fmt.Errorf("the caller's process handle is already closed: %w", ErrPeerChanged)
+		return "", fmt.Errorf("cannot attest the workload, because its connection or request has ended: %w",
+			ErrPeerChanged)
 	}
 	buf := make([]byte, unix.PathMax)
 	n, err := unix.Readlinkat(p.dir, "exe", buf)
@@ -349,7 +351,8 @@ func (p *Peer) lineage() (self process, parent int, err error) {
 // readFile reads a small file in /proc/PID. The caller holds mu.
 func (p *Peer) readFile(name string) ([]byte, error) {
 	if p.dir < 0 {
-		return nil, fmt.Errorf("the caller's process handle is already closed: %w", ErrPeerChanged)
+		return nil, fmt.Errorf("cannot attest the workload, because its connection or request has ended: %w",
+			ErrPeerChanged)
 	}
 	fd, err := unix.Openat(p.dir, name, unix.O_RDONLY|unix.O_CLOEXEC, 0)
 	if err != nil {

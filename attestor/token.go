@@ -68,7 +68,7 @@ func readRegular(handle, limit int) ([]byte, error) {
 	}
 	switch {
 	case before.Mode&unix.S_IFMT != unix.S_IFREG:
-		return nil, fmt.Errorf("%w: the token path is a %s, not a regular file",
+		return nil, fmt.Errorf("%w: the pod's service account token is a %s, not a regular file",
 			identity.ErrUnauthenticated, fileType(before.Mode))
 	case before.Size == 0:
 		return nil, fmt.Errorf("%w: the token file is empty", identity.ErrUnauthenticated)

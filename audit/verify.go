@@ -368,7 +368,7 @@ func (v *Verifier) signature(r *Record) ([][]*x509.Certificate, error) {
 	for i, der := range r.Checkpoint.Chain {
 		c, err := x509.ParseCertificate(der)
 		if err != nil {
-			return nil, fmt.Errorf("cannot parse the audit checkpoint's certificate chain: %v", err)
+			return nil, fmt.Errorf("cannot parse the certificate chain of a signature in the audit log: %v", err)
 		}
 		certs = append(certs, c)
 		if i > 0 {
@@ -385,7 +385,7 @@ func (v *Verifier) signature(r *Record) ([][]*x509.Certificate, error) {
 	}
 	want, err := identity.MemberID(id.TrustDomain(), r.Member)
 	if err != nil || id != want || !v.c.TrustDomain.IsZero() && id.TrustDomain() != v.c.TrustDomain {
-		return nil, fmt.Errorf("the audit checkpoint is signed by %s, not by member %q of this trust domain",
+		return nil, fmt.Errorf("the audit log is signed by %s, not by member %q of this trust domain",
 			id, r.Member)
 	}
 	alg := x509.ECDSAWithSHA256
@@ -393,14 +393,16 @@ func (v *Verifier) signature(r *Record) ([][]*x509.Certificate, error) {
 		alg = x509.SHA256WithRSA
 	}
 	if err := leaf.CheckSignature(alg, SignedBytes(r.Member, r.Seq, r.Prev), r.Checkpoint.Signature); err != nil {
-		return nil, errors.New("the audit checkpoint's signature does not match the records before it")
+		return nil, errors.New("the audit log's signature does not match the records before it, so the log may have " +
+			"been altered")
 	}
 	chains, err := leaf.Verify(x509.VerifyOptions{
 		Roots: v.c.Roots, Intermediates: between, CurrentTime: r.Time,
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	})
 	if err != nil {
-		return nil, fmt.Errorf("cannot verify the audit checkpoint's certificate against the trust bundle: %w", err)
+		return nil, fmt.Errorf("cannot verify the certificate that signed the audit log against the trust bundle: %w",
+			err)
 	}
 	return chains, nil
 }

@@ -188,8 +188,8 @@ func readKeyring(body *reader) ([]byte, error) {
 	}
 	length := binary.BigEndian.Uint32(n[:])
 	if length > maxKeyring {
-		return nil, fmt.Errorf("%w: the backup's keyring is too large for this release (%d bytes, the limit is %d). "+
-			"Use the release that made the backup",
+		return nil, fmt.Errorf("%w: the backup's list of encryption keys is too large for this release (%d bytes, "+
+			"the limit is %d). Use the release that made the backup",
 			identity.ErrInvalid, length, maxKeyring)
 	}
 	plain := make([]byte, length)
@@ -202,7 +202,8 @@ func readKeyring(body *reader) ([]byte, error) {
 // shortPayloadError returns the error for a payload that is authentic but too short.
 func shortPayloadError(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return fmt.Errorf("%w: the backup was written incorrectly, and its keyring is incomplete. Use another backup",
+		return fmt.Errorf("%w: the backup was written incorrectly, and the encryption keys stored in it are "+
+			"incomplete. Use another backup",
 			identity.ErrInvalid)
 	}
 	return err

@@ -126,7 +126,8 @@ func checkAuthorityTTL(td spiffeid.TrustDomain, ttl time.Duration) error {
 		return err
 	}
 	if ttl < identity.MinTTL {
-		return fmt.Errorf("%w: TTL %v must be at least %v", identity.ErrInvalid, ttl, identity.MinTTL)
+		return fmt.Errorf("%w: the CA certificate's TTL %v must be at least %v",
+			identity.ErrInvalid, ttl, identity.MinTTL)
 	}
 	return nil
 }

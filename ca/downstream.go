@@ -43,7 +43,8 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 	case ttl == 0:
 		ttl = DefaultDownstreamTTL
 	case ttl < minAuthorityLife:
-		return nil, nil, fmt.Errorf("%w: TTL %v must be at least %v", identity.ErrInvalid, ttl, minAuthorityLife)
+		return nil, nil, fmt.Errorf("%w: the downstream CA's TTL %v must be at least %v",
+			identity.ErrInvalid, ttl, minAuthorityLife)
 	}
 	ttl = min(ttl, MaxDownstreamTTL)
 	c.mu.Lock()

@@ -105,10 +105,10 @@ func rawSignature(der []byte) ([]byte, error) {
 	var seq cryptobyte.String
 	if !in.ReadASN1(&seq, asn1.SEQUENCE) || !in.Empty() || !seq.ReadASN1Integer(&r) ||
 		!seq.ReadASN1Integer(&s) || !seq.Empty() {
-		return nil, errors.New("the signing key returned a malformed ECDSA signature")
+		return nil, errors.New("signing with the JWT authority's key produced a malformed ECDSA signature")
 	}
 	if r[0] == 0 || s[0] == 0 || len(r) > 32 || len(s) > 32 {
-		return nil, errors.New("the signing key returned a signature that is not valid for P-256")
+		return nil, errors.New("signing with the JWT authority's key produced a signature that is not valid for P-256")
 	}
 	out := make([]byte, 64)
 	copy(out[32-len(r):], r)

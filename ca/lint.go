@@ -291,9 +291,10 @@ func (l *linter) leaf() {
 func checkUnder(cert, parent *x509.Certificate) error {
 	switch {
 	case !bytes.Equal(cert.RawIssuer, parent.RawSubject), !bytes.Equal(cert.AuthorityKeyId, parent.SubjectKeyId):
-		return errors.New("the new certificate's issuer does not match the signing CA")
+		return errors.New("the certificate was not issued, because its issuer field does not match the signing CA")
 	case cert.NotBefore.Before(parent.NotBefore), cert.NotAfter.After(parent.NotAfter):
-		return errors.New("the new certificate's validity period extends beyond that of its issuer")
+		return errors.New("the certificate was not issued, because its validity period extends beyond that of its " +
+			"issuer")
 	case bytes.Equal(cert.SubjectKeyId, parent.SubjectKeyId):
 		return fmt.Errorf("%w: the new certificate has the same key as its issuer. Request it with a key of its own",
 			identity.ErrInvalid)

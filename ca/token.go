@@ -67,7 +67,8 @@ func (p *preparedToken) sign(signer jose.Signer, claims any) (string, error) {
 		return fail(fmt.Errorf("%w: the token was already issued", identity.ErrPrecondition))
 	}
 	if !p.ca.state.Load().vouched[p.signer.kid] {
-		return fail(fmt.Errorf("%w: authority %s is no longer trusted. Try again",
+		return fail(fmt.Errorf("%w: signing authority %s is no longer trusted (it was withdrawn during this "+
+			"request). Try again",
 			identity.ErrUnavailable, p.signer.kid))
 	}
 	token, err := signClaims(signer, claims)

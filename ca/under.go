@@ -191,7 +191,7 @@ func parseAuthority(td spiffeid.TrustDomain, a *identity.Authority, now time.Tim
 	}
 	if id := hex.EncodeToString(cert.SubjectKeyId); id != a.ID || id == "" {
 		return nil, fmt.Errorf("%w: the CA certificate is unusable, because its subject key ID %q is empty or "+
-			"differs from the authority's ID",
+			"differs from the ID under which the cluster stores this CA",
 			identity.ErrInvalid, id)
 	}
 	out := &authority{id: a.ID, cert: cert, record: a}

@@ -189,7 +189,7 @@ func (m *member) signAlone(ctx context.Context, tcp net.Listener) (err error) {
 	return g.Wait()
 }
 
-var errAlone = fmt.Errorf("%w: connections to other members are disabled during a backup rehearsal",
+var errAlone = fmt.Errorf("%w: connections to other members are disabled during a test restore of a backup",
 	identity.ErrUnavailable)
 
 func (m *member) checkSigning(ctx context.Context) error {
@@ -199,7 +199,7 @@ func (m *member) checkSigning(ctx context.Context) error {
 			break
 		}
 		if !retry.Sleep(ctx, 50*time.Millisecond) {
-			return fmt.Errorf("the restored member did not become the leader: %w", err)
+			return fmt.Errorf("the temporary member of the test restore did not become the leader: %w", err)
 		}
 	}
 	all := m.store.Authorities()

@@ -37,7 +37,8 @@ func (m *member) whenReady(ctx context.Context, ready func()) error {
 // starting explains why there is no server yet.
 func (m *member) starting() error {
 	if text := m.kekWait.Load(); text != nil {
-		return fmt.Errorf("%w: this member is waiting for its key-encryption key: %s", identity.ErrUnavailable, *text)
+		return fmt.Errorf("%w: this member is waiting for its key-encryption key (seal.key): %s",
+			identity.ErrUnavailable, *text)
 	}
 	if f := m.forming.Load(); f != nil {
 		if text := f.why.Load(); text != nil {

@@ -88,14 +88,14 @@ func (k *cloudKEK) Wrap(ctx context.Context, plaintext, ad []byte) (_ []byte, er
 	defer cancel()
 	blob, err := k.wrapper.Encrypt(ctx, plaintext, wrapping.WithAad(ad))
 	if k.isAway(err) {
-		return nil, fmt.Errorf("wrapping with %s: %w: %w", k.uri, ErrAway, err)
+		return nil, fmt.Errorf("encrypting with %s: %w: %w", k.uri, ErrAway, err)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("wrapping with %s: %w", k.uri, err)
+		return nil, fmt.Errorf("encrypting with %s: %w", k.uri, err)
 	}
 	out, err := proto.Marshal(blob)
 	if err != nil {
-		return nil, fmt.Errorf("wrapping with %s: %w", k.uri, err)
+		return nil, fmt.Errorf("encrypting with %s: %w", k.uri, err)
 	}
 	return out, nil
 }
@@ -107,20 +107,20 @@ func (k *cloudKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) (_ []byte,
 	blob := &wrapping.BlobInfo{}
 	if err := proto.Unmarshal(ciphertext, blob); err != nil || blob.KeyInfo == nil ||
 		len(blob.KeyInfo.WrappedKey) == 0 {
-		return nil, fmt.Errorf("unwrapping with %s: the stored data was not encrypted by a cloud KMS: %w",
+		return nil, fmt.Errorf("decrypting with %s: the stored data was not encrypted by a cloud KMS: %w",
 			k.uri, ErrOpen)
 	}
 	ctx, cancel := context.WithTimeout(ctx, cloudTime)
 	defer cancel()
 	plain, err := k.wrapper.Decrypt(ctx, blob, wrapping.WithAad(ad))
 	if err != nil && k.denied(err) {
-		return nil, fmt.Errorf("unwrapping with %s: %w: %w", k.uri, ErrDenied, err)
+		return nil, fmt.Errorf("decrypting with %s: %w: %w", k.uri, ErrDenied, err)
 	}
 	if k.isAway(err) {
-		return nil, fmt.Errorf("unwrapping with %s: %w: %w", k.uri, ErrAway, err)
+		return nil, fmt.Errorf("decrypting with %s: %w: %w", k.uri, ErrAway, err)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("unwrapping with %s: %w: %w", k.uri, ErrOpen, err)
+		return nil, fmt.Errorf("decrypting with %s: %w: %w", k.uri, ErrOpen, err)
 	}
 	return plain, nil
 }

@@ -65,11 +65,11 @@ func (k *fileKEK) Wrap(_ context.Context, plaintext, ad []byte) ([]byte, error) 
 // Unwrap implements KEK.
 func (k *fileKEK) Unwrap(_ context.Context, ciphertext, ad []byte) ([]byte, error) {
 	if len(ciphertext) == 0 || ciphertext[0] != fileKEKFormat {
-		return nil, fmt.Errorf("unwrapping with %s: unknown format: %w", k.uri, ErrOpen)
+		return nil, fmt.Errorf("decrypting with %s: unknown format: %w", k.uri, ErrOpen)
 	}
 	plain, err := k.aead.Open(nil, nil, ciphertext[1:], bind(ciphertext[:1], ad))
 	if err != nil {
-		return nil, fmt.Errorf("unwrapping with %s: %w", k.uri, ErrOpen)
+		return nil, fmt.Errorf("decrypting with %s: %w", k.uri, ErrOpen)
 	}
 	return plain, nil
 }

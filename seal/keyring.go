@@ -60,17 +60,20 @@ func newTerm(number uint32) (*term, error) {
 func ParseKeyring(plain []byte) (*Keyring, error) {
 	body, ok := cutPrefix(plain, keyringMagic)
 	if !ok {
-		return nil, errors.New("the keyring is damaged, or has a format that this release does not support")
+		return nil, errors.New("the list of data encryption keys (keyring) is damaged, or has a format that this " +
+			"release does not support")
 	}
 	if len(body) == 0 || len(body)%termBytes != 0 || len(body)/termBytes > maxTerms {
-		return nil, fmt.Errorf("the keyring is truncated or damaged (%d bytes is not a valid size for 1 to %d keys)",
+		return nil, fmt.Errorf("the list of data encryption keys (keyring) is truncated or damaged (%d bytes is not "+
+			"a valid size for 1 to %d keys)",
 			len(body), maxTerms)
 	}
 	k := &Keyring{}
 	for last := uint32(0); len(body) > 0; body = body[termBytes:] {
 		t := &term{number: binary.BigEndian.Uint32(body)}
 		if t.number <= last {
-			return nil, fmt.Errorf("the keyring is damaged, because its keys are out of order (key %d after key %d)",
+			return nil, fmt.Errorf("the keyring is damaged, because its data encryption keys are out of order (key "+
+				"%d after key %d)",
 				t.number, last)
 		}
 		last = t.number
@@ -119,7 +122,8 @@ func (k *Keyring) Seal(plaintext, ad []byte) ([]byte, error) {
 // Open decrypts a result of Seal with the same ad. The error wraps ErrOpen and names the key that was needed.
 func (k *Keyring) Open(ciphertext, ad []byte) ([]byte, error) {
 	if len(ciphertext) < sealedMinimum {
-		return nil, fmt.Errorf("the encrypted data is too short (%d bytes): %w", len(ciphertext), ErrOpen)
+		return nil, fmt.Errorf("the encrypted data is too short (%d bytes), so it is truncated or damaged: %w",
+			len(ciphertext), ErrOpen)
 	}
 	header, body := ciphertext[:sealedHeader], ciphertext[sealedHeader:]
 	number, ok := TermOf(ciphertext)
@@ -131,7 +135,8 @@ func (k *Keyring) Open(ciphertext, ad []byte) ([]byte, error) {
 	t := k.find(number)
 	k.mu.RUnlock()
 	if t == nil {
-		return nil, fmt.Errorf("the keyring has no key %d, which is needed to decrypt the stored value: %w",
+		return nil, fmt.Errorf("the stored value was encrypted with data encryption key %d, which this member does "+
+			"not have: %w",
 			number, ErrOpen)
 	}
 	plain, err := t.aead.Open(nil, nil, body, bind(header, ad))

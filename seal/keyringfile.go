@@ -110,15 +110,17 @@ func parseKeyringFile(data []byte) (*keyringFile, error) {
 	}
 	d := json.NewDecoder(bytes.NewReader(data))
 	d.DisallowUnknownFields()
+	const advice = "If the other members have a quorum, remove this member and join it again with a new data directory"
 	var f keyringFile
 	if err := d.Decode(&f); err != nil {
-		return nil, fmt.Errorf("the keyring file is truncated or damaged (invalid JSON): %w", err)
+		return nil, fmt.Errorf("the keyring file is truncated or damaged (invalid JSON: %w). %s", err, advice)
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
-		return nil, errors.New("the keyring file is damaged (unexpected data after the JSON object)")
+		return nil, errors.New("the keyring file is damaged (unexpected data after the JSON object). " + advice)
 	}
 	if f.Format != keyringFileFormat {
-		return nil, fmt.Errorf("the keyring file is damaged (format %d, expected %d)", f.Format, keyringFileFormat)
+		return nil, fmt.Errorf("the keyring file is damaged (format %d, expected %d). %s",
+			f.Format, keyringFileFormat, advice)
 	}
 	return &f, nil
 }

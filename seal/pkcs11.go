@@ -31,7 +31,7 @@ func (k *tokenKEK) Wrap(_ context.Context, plaintext, ad []byte) (_ []byte, err 
 	defer func() { err = serviceError(err) }()
 	out, err := k.key.Encrypt(plaintext, ad)
 	if err != nil {
-		return nil, fmt.Errorf("wrapping with %s: %w", k.URI(), tokenError(err))
+		return nil, fmt.Errorf("encrypting with %s: %w", k.URI(), tokenError(err))
 	}
 	return out, nil
 }
@@ -41,13 +41,13 @@ func (k *tokenKEK) Unwrap(_ context.Context, ciphertext, ad []byte) (_ []byte, e
 	defer func() { err = serviceError(err) }()
 	out, err := k.key.Decrypt(ciphertext, ad)
 	if errors.Is(err, hsm.ErrOpen) {
-		return nil, fmt.Errorf("unwrapping with %s: %w: %w", k.URI(), ErrOpen, err)
+		return nil, fmt.Errorf("decrypting with %s: %w: %w", k.URI(), ErrOpen, err)
 	}
 	if errors.Is(err, hsm.ErrDenied) {
-		return nil, fmt.Errorf("unwrapping with %s: %w: %w", k.URI(), ErrDenied, err)
+		return nil, fmt.Errorf("decrypting with %s: %w: %w", k.URI(), ErrDenied, err)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("unwrapping with %s: %w", k.URI(), tokenError(err))
+		return nil, fmt.Errorf("decrypting with %s: %w", k.URI(), tokenError(err))
 	}
 	return out, nil
 }

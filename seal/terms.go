@@ -51,7 +51,8 @@ func (k *Keyring) Activate(number uint32) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.find(number) == nil {
-		return fmt.Errorf("cannot activate data key %d, because it is not in the keyring: %w", number, ErrTerm)
+		return fmt.Errorf("cannot start encrypting stored data with key %d, because this member does not have that "+
+			"key: %w", number, ErrTerm)
 	}
 	k.active = number
 	return nil
@@ -63,8 +64,9 @@ func (k *Keyring) Generate() (number uint32, keyID []byte, err error) {
 	defer k.mu.Unlock()
 	last := k.terms[len(k.terms)-1].number
 	if len(k.terms) >= maxTerms || last == ^uint32(0) {
-		return 0, nil, fmt.Errorf("cannot generate a data key, because the keyring is full (%d keys, highest number "+
-			"%d). To delete the retired keys, run: `countersign seal drop`", len(k.terms), last)
+		return 0, nil, fmt.Errorf("cannot generate a new key for encrypting stored data, because the keyring is full "+
+			"(%d keys, highest number %d). To delete the retired keys, run: `countersign seal drop`",
+			len(k.terms), last)
 	}
 	t, err := newTerm(last + 1)
 	if err != nil {
@@ -114,12 +116,14 @@ func (k *Keyring) Merge(other *Keyring) (added int, err error) {
 		if own == nil {
 			fresh = append(fresh, t)
 		} else if subtle.ConstantTimeCompare(own.key[:], t.key[:]) != 1 {
-			return 0, fmt.Errorf("cannot merge the keyrings, because they have different values for data key %d: %w",
+			return 0, fmt.Errorf("cannot add the new data encryption keys, because this member already has a "+
+				"different key with the number %d: %w",
 				t.number, ErrTerm)
 		}
 	}
 	if len(k.terms)+len(fresh) > maxTerms {
-		return 0, fmt.Errorf("the merged keyring would have too many keys (%d, the limit is %d)",
+		return 0, fmt.Errorf("cannot add the new data encryption keys, because this member would have too many keys "+
+			"(%d, the limit is %d)",
 			len(k.terms)+len(fresh), maxTerms)
 	}
 	k.terms = append(k.terms, fresh...)
@@ -135,9 +139,11 @@ func (k *Keyring) Drop(number uint32) error {
 	t := k.find(number)
 	switch {
 	case t == nil:
-		return fmt.Errorf("cannot drop data key %d, because it is not in the keyring: %w", number, ErrTerm)
+		return fmt.Errorf("cannot delete data encryption key %d, because this member does not have it: %w",
+			number, ErrTerm)
 	case number == k.active:
-		return fmt.Errorf("cannot drop data key %d, because it is the active key: %w", number, ErrTerm)
+		return fmt.Errorf("cannot delete data encryption key %d, because it is the active key, which encrypts all "+
+			"new data: %w", number, ErrTerm)
 	}
 	k.terms = slices.DeleteFunc(k.terms, func(o *term) bool { return o == t })
 	clear(t.key[:])

@@ -47,7 +47,7 @@ func (k *transitKEK) Wrap(ctx context.Context, plaintext, ad []byte) (_ []byte, 
 		"associated_data": base64.StdEncoding.EncodeToString(ad),
 	}
 	if err := k.vault.Do(ctx, http.MethodPost, k.mount+"/encrypt/"+k.key, in, &out); err != nil {
-		return nil, fmt.Errorf("wrapping with %s: %w", k.URI(), transitError(err))
+		return nil, fmt.Errorf("encrypting with %s: %w", k.URI(), transitError(err))
 	}
 	if !strings.HasPrefix(out.Ciphertext, "vault:") {
 		return nil, fmt.Errorf("cannot encrypt with %s, because Vault returned no ciphertext. Check that %s is a "+
@@ -61,7 +61,7 @@ func (k *transitKEK) Wrap(ctx context.Context, plaintext, ad []byte) (_ []byte, 
 func (k *transitKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) (_ []byte, err error) {
 	defer func() { err = serviceError(err) }()
 	if !strings.HasPrefix(string(ciphertext), "vault:") {
-		return nil, fmt.Errorf("unwrapping with %s: the stored data was not encrypted by Vault: %w", k.URI(), ErrOpen)
+		return nil, fmt.Errorf("decrypting with %s: the stored data was not encrypted by Vault: %w", k.URI(), ErrOpen)
 	}
 	var out struct {
 		Plaintext string `json:"plaintext"`
@@ -72,16 +72,16 @@ func (k *transitKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) (_ []byt
 		// also returns 400 for a login with an expired secret ID, in which case the key was never tried.
 		refused := errors.Is(err, vault.ErrInvalid)
 		if refused && !errors.Is(err, vault.ErrLogin) {
-			return nil, fmt.Errorf("unwrapping with %s: %w: %w", k.URI(), ErrOpen, err)
+			return nil, fmt.Errorf("decrypting with %s: %w: %w", k.URI(), ErrOpen, err)
 		}
 		if refused || errors.Is(err, vault.ErrDenied) {
-			return nil, fmt.Errorf("unwrapping with %s: %w: %w", k.URI(), ErrDenied, err)
+			return nil, fmt.Errorf("decrypting with %s: %w: %w", k.URI(), ErrDenied, err)
 		}
-		return nil, fmt.Errorf("unwrapping with %s: %w", k.URI(), transitError(err))
+		return nil, fmt.Errorf("decrypting with %s: %w", k.URI(), transitError(err))
 	}
 	plain, err := base64.StdEncoding.DecodeString(out.Plaintext)
 	if err != nil {
-		return nil, fmt.Errorf("unwrapping with %s: Vault's answer is not base64", k.URI())
+		return nil, fmt.Errorf("decrypting with %s: the plaintext in Vault's response is not base64", k.URI())
 	}
 	return plain, nil
 }

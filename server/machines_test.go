@@ -202,7 +202,7 @@ func TestInstanceTokensRefused(t *testing.T) {
 			"not from a registered identity provider"},
 		"a CI job": {edited(func(p *process) { p.token = w.ci.Token(idptest.AWS("i-1")) }), denied,
 			"not enabled for agent"},
-		"another cloud": {edited(func(p *process) { p.cloud = "gcp" }), denied, "preset is aws"},
+		"another cloud": {edited(func(p *process) { p.cloud = "gcp" }), denied, "--preset aws,"},
 		"no key":        {edited(func(p *process) { p.public = nil }), codes.InvalidArgument, "key_file"},
 		"a foreign key": {edited(func(p *process) { _, p.public = lastingKey(t) }), token, "signature"},
 		"no instance":   {aws(within(claims{arn: nil})), denied, arn},

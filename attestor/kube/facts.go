@@ -315,8 +315,8 @@ func (a *apiServer) facts(ctx context.Context, c *Claims, client *apiClient) ([]
 	if want == nil {
 		// An entry needs facts, but SetInterest has not been called for it yet.
 		return nil, fmt.Errorf(
-			"%w: this member is still loading a registration entry that selects pods by label or owner. Try again, "+
-				"or use another member",
+			"%w: this member is still loading a registration entry that selects pods by label or ownerReference. Try "+
+				"again, or use another member",
 			identity.ErrUnavailable)
 	}
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.RequestTimeout)
@@ -416,7 +416,7 @@ func (a *apiServer) factsError(client *apiClient, what, right string, err error)
 	if client == nil || client.fault != nil {
 		return err
 	}
-	return fmt.Errorf("cannot evaluate the entries that select pods by label or owner: %w",
+	return fmt.Errorf("cannot evaluate the registration entries that select pods by label or ownerReference: %w",
 		a.failure(client, "asking for the labels or the owner of "+what, right, err, ""))
 }
 

@@ -117,7 +117,8 @@ func (v *Verifier) joinedAPIServer(k *identity.KubeCluster, old *cluster) (*apiS
 func (a *apiServer) openToken() ([]byte, error) {
 	k := a.joined.Load()
 	if len(k.Credential.SealedToken) == 0 || a.cfg.OpenToken == nil {
-		return nil, errors.New("the members have no access token for this Kubernetes cluster")
+		return nil, errors.New("the members have no access token for this Kubernetes cluster, so they cannot call " +
+			"its API server")
 	}
 	if end := k.Credential.ExpiresAt; !end.IsZero() && !a.cfg.Now().Before(end) {
 		return nil, errcode.ErrJoinLapsed
@@ -250,7 +251,8 @@ func (j Joined) NewTokenFor(ctx context.Context, account string,
 	namespace, name, _ := strings.Cut(account, "/")
 	if namespace == "" || name == "" || len(rest.IsValidPathSegmentName(namespace)) > 0 ||
 		len(rest.IsValidPathSegmentName(name)) > 0 {
-		return nil, expires, fmt.Errorf("%w: the token's service account must have the form namespace/serviceaccount",
+		return nil, expires, fmt.Errorf("%w: cannot request a Kubernetes token, because the service account name "+
+			"must have the form namespace/serviceaccount",
 			identity.ErrInvalid)
 	}
 	seconds := int64(life / time.Second)
@@ -310,7 +312,7 @@ func (j Joined) signingKeys(ctx context.Context, published keySet) (keySet, erro
 	}
 	keys, err := issuerKeys(ctx, j.Cluster)
 	if err == nil && len(keys[t.kid]) == 0 {
-		err = errors.New("the issuer does not publish the API server's signing key either")
+		err = errors.New("the key that signs service account tokens is also missing from the OIDC issuer's JWKS")
 	}
 	if err != nil {
 		return nil, fmt.Errorf("the API server does not publish its signing key %s, and fetching the key from the "+

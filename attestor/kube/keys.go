@@ -167,8 +167,9 @@ func (s *keySource) owner() string {
 }
 
 // errForbidden means that an API server does not let this member read its keys.
-var errForbidden = errors.New("register the cluster with a kubeconfig for this API server whose user has ClusterRole " +
-	"system:service-account-issuer-discovery, or use \"countersign kube join NAME\"")
+var errForbidden = errors.New("register the Kubernetes cluster with a kubeconfig whose user has ClusterRole " +
+	"system:service-account-issuer-discovery, or give the members their own service account there with \"countersign " +
+	"kube join NAME\"")
 
 // refuseRedirect stops redirects: keys from another URL are not the cluster's, and credentials must not be sent there.
 func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
@@ -368,7 +369,7 @@ func parseJWKS(b []byte) (keySet, error) {
 	case raw.Keys == nil && raw.URI != nil:
 		return nil, errors.New("this is an OIDC discovery document, not a JWKS. Use the document at its jwks_uri")
 	case raw.Keys == nil && raw.Type != nil:
-		return nil, errors.New("this is one key, not a JWKS. Wrap the key in {\"keys\": [...]}")
+		return nil, errors.New("the document is one key, not a JWKS. Wrap the key in {\"keys\": [...]}")
 	}
 	if len(raw.Keys) > maxJWKSKeys {
 		return nil, fmt.Errorf("the JWKS has too many keys (%d, the limit is %d)", len(raw.Keys), maxJWKSKeys)

@@ -45,7 +45,8 @@ func (r claimRules) values(claims map[string]any) (map[string][]string, error) {
 			return nil, fmt.Errorf("the token lacks the required claim %s", claim)
 		}
 		if !slices.ContainsFunc(have, func(v string) bool { return slices.Contains(r.require[claim], v) }) {
-			return nil, fmt.Errorf("the token's claim %s is %s, which is not an allowed value for this provider",
+			return nil, fmt.Errorf("the token's claim %s is %s, which is not an allowed value for this provider (set "+
+				"with --require)",
 				claim, short(strings.Join(have, " ")))
 		}
 	}

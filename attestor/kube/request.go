@@ -32,7 +32,7 @@ func (q *sharedRequest) do(ctx context.Context, cfg *Config, what, owner string,
 	done := q.flight.DoChan("", func() (any, error) { return nil, q.once(cfg, ask) })
 	select {
 	case <-ctx.Done():
-		return fmt.Errorf("%w: waiting for the %s of %s: %w", identity.ErrUnavailable, what, owner, ctx.Err())
+		return fmt.Errorf("%w: gave up waiting for the %s of %s: %w", identity.ErrUnavailable, what, owner, ctx.Err())
 	case r := <-done:
 		return r.Err
 	}

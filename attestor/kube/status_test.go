@@ -132,7 +132,7 @@ func TestStatusByTokens(t *testing.T) {
 	r.set(t, offline("east", jwksOf(t, newIssuer(t, "key-0", c.now)))) // the cluster's keys before a rotation
 	c.add(2 * time.Hour)
 	// an agent affects only its own cluster
-	for _, step := range []struct{ cluster, says string }{{"west", ""}, {"east", "If the cluster has new keys"}} {
+	for _, step := range []struct{ cluster, says string }{{"west", ""}, {"east", "Kubernetes cluster has new keys"}} {
 		if _, err := r.Verify(ShownByAgent(t.Context(), step.cluster),
 			signer.token(t)); !errors.Is(err, identity.ErrUnauthenticated) {
 			t.Fatal(err)

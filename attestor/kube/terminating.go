@@ -88,14 +88,15 @@ func (v *Verifier) lookUpTerminating(ctx context.Context, named *Claims, node st
 		return Claims{}, err
 	}
 	if at, ok := v.misses.Get(byNode); a == nil || ok && v.cfg.Now().Sub(at).Abs() < lookupPause {
-		return Claims{}, fmt.Errorf("%w: pod %s/%s cannot be looked up now. Try again",
+		return Claims{}, fmt.Errorf("%w: pod %s/%s is terminating, and cannot be looked up in the Kubernetes API "+
+			"now. Try again",
 			identity.ErrUnavailable, named.Namespace, named.PodName)
 	}
 	pod, err := a.wholePod(ctx, named)
 	if err == nil {
 		// A node may create a static pod in any namespace, and no token is ever made for one.
 		if _, static := pod.Annotations[corev1.MirrorPodAnnotationKey]; static || pod.Spec.ServiceAccountName == "" {
-			err = fmt.Errorf("%w: pod %s/%s is a static pod or has no service account",
+			err = fmt.Errorf("%w: pod %s/%s is a static pod or has no service account, so it cannot get an identity",
 				identity.ErrUnauthenticated, pod.Namespace, pod.Name)
 		}
 	}

@@ -50,7 +50,7 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 	if !live && c.keys == nil {
 		return nil, fmt.Errorf(
 			"verifying service account token: %w: TokenReview cannot verify a token that has expired or is not valid "+
-				"yet",
+				"yet, and the Kubernetes cluster is registered without a JWKS to check the signature instead",
 			identity.ErrUnavailable)
 	}
 	claims := t.claims.proven(c.Name)
@@ -182,7 +182,8 @@ func (t *token) explainMismatch(ctx context.Context, candidates []*cluster) erro
 		n, fault := c.keys.status()
 		switch {
 		case fault != nil:
-			return fmt.Errorf("verifying service account token: key %s is not known yet: %w", short(t.kid), fault)
+			return fmt.Errorf("verifying service account token: its signing key %s is not known yet, and the JWKS "+
+				"could not be fetched: %w", short(t.kid), fault)
 		case refusal == nil && c.keys.url == "":
 			refusal = refused(badKey, "the token's key %s is not in the offline JWKS (%s) of Kubernetes cluster %q. "+
 				"If the cluster has new keys, register it again with them",

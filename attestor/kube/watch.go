@@ -268,7 +268,8 @@ func list[T metav1.Object](ctx context.Context, a *apiServer, from source, selec
 			}
 			n := to.len()
 			if n > maxPods {
-				return true, fmt.Errorf("the API server's list is too long (more than %d objects)", maxPods)
+				return true, fmt.Errorf("the Kubernetes API server listed more than %d objects, which is the most "+
+					"that a member can watch", maxPods)
 			}
 			return n > before, nil
 		})
@@ -300,8 +301,8 @@ func eachPage[T metav1.Object](ctx context.Context, from source, opts metav1.Lis
 			idle = 0
 		}
 		if idle > maxIdlePages || idle > 0 && page.GetContinue() == opts.Continue {
-			return "", errors.New("the list does not end, because the API server keeps returning pages with no new " +
-				"objects")
+			return "", errors.New("gave up listing Kubernetes objects, because the API server keeps returning pages " +
+				"with no new objects")
 		}
 		opts.Continue = page.GetContinue()
 	}

@@ -270,7 +270,7 @@ func TestListWithoutEnd(t *testing.T) {
 	r.set(t, api.watched(t, jwksOf(t, i)))
 	r.run(t)
 	for limit := time.Now().Add(deadline); ; time.Sleep(time.Millisecond) {
-		if s := r.Status()[0]; s.APIFault != nil && strings.Contains(s.APIFault.Error(), "does not end") {
+		if s := r.Status()[0]; s.APIFault != nil && strings.Contains(s.APIFault.Error(), "pages with no new objects") {
 			break
 		}
 		if time.Now().After(limit) {

@@ -80,7 +80,8 @@ func (v InstanceVerifier) Verify(ctx context.Context, r Request) (Facts, error) 
 			identity.ErrInvalid, len(token), identity.MaxTokenBytes)
 	}
 	if _, err := identity.ParseLastingKey(key); err != nil {
-		return Facts{}, fmt.Errorf("the agent of a cloud instance needs a persistent key (key_file): %w", err)
+		return Facts{}, fmt.Errorf("the agent of a cloud instance needs a persistent key (key_file) to distinguish "+
+			"it from other processes on the instance: %w", err)
 	}
 	p, selectors, err := v.VerifyToken(ctx, token)
 	switch {
@@ -90,8 +91,9 @@ func (v InstanceVerifier) Verify(ctx context.Context, r Request) (Facts, error) 
 		return Facts{}, fmt.Errorf("%w: provider %s is not enabled for agent attestation. To enable it, repeat "+
 			"\"countersign idp add NAME\" with --replace --agents", identity.ErrDenied, p.Name)
 	case p.Preset != v.Cloud:
-		return Facts{}, fmt.Errorf("%w: the token is from provider %s, whose preset is %s and not %s. Check the "+
-			"agent's setting attest.cloud.platform", identity.ErrDenied, p.Name, p.Preset, v.Cloud)
+		return Facts{}, fmt.Errorf("%w: the token is from identity provider %s, which is registered with --preset "+
+			"%s, but the agent claims to run on %s. Check the agent's setting attest.cloud.platform",
+			identity.ErrDenied, p.Name, p.Preset, v.Cloud)
 	}
 	f, err := clouds[v.Cloud](claimsOf(selectors))
 	if err != nil {

@@ -95,7 +95,7 @@ func (k Kind) Agent(td spiffeid.TrustDomain, f Facts, now time.Time) (identity.A
 	if (f.KubeCluster == "") != (f.KubeNode == "") {
 		return identity.Agent{}, fmt.Errorf(
 			"%w: the %s agent %s must have both a Kubernetes cluster and a node, or neither (got cluster %q and node "+
-				"%q)",
+				"%q). This is a bug in the node attestor",
 			identity.ErrInvalid, k.Name, id, f.KubeCluster, f.KubeNode)
 	}
 	raw := []string{"agent:id:" + id.String(), "agent:kind:" + k.Name}

@@ -35,14 +35,15 @@ func lastingMessage(challenge, publicKey []byte, name string) [sha256.Size]byte 
 func SignLasting(key *ecdsa.PrivateKey, challenge, publicKey []byte, name string) ([]byte, error) {
 	if len(challenge) != ChallengeBytes {
 		return nil, fmt.Errorf(
-			"%w: the challenge for the agent's persistent key has %d bytes (expected %d). Check that the server is a "+
-				"Countersign member",
+			"%w: the server's challenge, which the agent must sign with the key in its key_file, has %d bytes "+
+				"(expected %d). Check that the server is a Countersign member",
 			identity.ErrInvalid, len(challenge), ChallengeBytes)
 	}
 	digest := lastingMessage(challenge, publicKey, name)
 	sig, err := ecdsa.SignASN1(rand.Reader, key, digest[:])
 	if err != nil {
-		return nil, fmt.Errorf("signing the challenge with the agent's persistent key: %w", err)
+		return nil, fmt.Errorf("signing the member's attestation challenge with the key in the agent's key_file: %w",
+			err)
 	}
 	return sig, nil
 }
@@ -57,13 +58,14 @@ func VerifyLasting(key, challenge, publicKey []byte, name string, signature []by
 	}
 	if len(challenge) != ChallengeBytes || len(publicKey) == 0 || len(publicKey) > identity.MaxPublicKeyBytes ||
 		name == "" || len(signature) == 0 || len(signature) > maxSignature {
-		return fmt.Errorf("%w: the agent sent a malformed proof of possession for its persistent key. A field has an "+
-			"invalid length (challenge %d, public key %d, name %d, signature %d bytes)",
+		return fmt.Errorf("%w: the agent sent a malformed proof of possession for the key in its key_file. A field "+
+			"has an invalid length (challenge %d, public key %d, name %d, signature %d bytes)",
 			identity.ErrInvalid, len(challenge), len(publicKey), len(name), len(signature))
 	}
 	digest := lastingMessage(challenge, publicKey, name)
 	if !ecdsa.VerifyASN1(pub, digest[:], signature) {
-		return fmt.Errorf("%w: the signature on the challenge cannot be verified with the agent's persistent key",
+		return fmt.Errorf("%w: the agent failed to prove that it has the key that identifies it (key_file), because "+
+			"its signature on the challenge cannot be verified",
 			identity.ErrUnauthenticated)
 	}
 	return nil

@@ -283,7 +283,8 @@ func watchFiles(ctx context.Context, watcher *fsnotify.Watcher, wake retry.Signa
 			return nil
 		case _, ok := <-watcher.Events:
 			if !ok {
-				return fmt.Errorf("watching the upstream CA's files for changes stopped unexpectedly")
+				return fmt.Errorf("this member unexpectedly stopped receiving change notifications for the upstream " +
+					"CA's files (ca.upstream.disk)")
 			}
 			quiet.Reset(settleTime)
 		case err := <-watcher.Errors:

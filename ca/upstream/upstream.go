@@ -45,7 +45,7 @@ func parsePEM(what string, raw []byte) ([]*x509.Certificate, error) {
 	var out []*x509.Certificate
 	for _, block := range blocks {
 		if block.Type != "CERTIFICATE" {
-			return nil, fmt.Errorf("%w: %s contains a %q block, but must contain only certificates",
+			return nil, fmt.Errorf("%w: %s contains a %q PEM block, but must contain only certificates",
 				identity.ErrInvalid, what, block.Type)
 		}
 		c, err := x509.ParseCertificate(block.Bytes)

@@ -157,11 +157,11 @@ func Parse(raw []byte) (*Set, error) {
 	err := json.Unmarshal(raw, s)
 	switch {
 	case s.Version > Version:
-		return nil, fmt.Errorf("%w: the audit anchors have format %d, but this release reads format %d. Use a newer "+
-			"release",
+		return nil, fmt.Errorf("%w: the saved output of \"countersign audit anchors\" has format %d, but this "+
+			"release reads format %d. Use a newer release",
 			identity.ErrInvalid, s.Version, Version)
 	case err == nil && (s.Version != Version || s.TrustDomain == "" || s.Logs == nil):
-		err = errors.New("the version, the trust domain or the list of logs is missing")
+		err = errors.New("the JSON lacks the format version, the trust domain or the list of audit logs")
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: the input is not the output of \"countersign audit anchors\": %v",

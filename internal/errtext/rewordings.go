@@ -361,6 +361,14 @@ var rewordings = []struct{ frozen, shown string }{
 		`the cluster already tracks $1 audit logs. Acknowledge the lost logs that "countersign check" reports`,
 	},
 	{
+		"log %v needs a member, and at most %v heads",
+		"the tracking data for audit log $1 is malformed. It must name a member, and list at most $2 record hashes",
+	},
+	{
+		"head %v of log %v needs a SHA-256 in lower-case hex, and a higher number than the head before it",
+		"the saved hash of record $1 in audit log $2 is out of order, or is not a SHA-256 in lower-case hex",
+	},
+	{
 		"no loss of audit log %v is on record: countersign check names those that are",
 		"audit log $1 is not recorded as lost. To see the lost logs, run: `countersign check`",
 	},

@@ -16,15 +16,15 @@ import (
 const file = "fenced"
 
 // ErrFenced is wrapped by the error of Check for a fenced folder.
-var ErrFenced = errors.New("this data directory is blocked, because the same member was found running elsewhere with " +
-	"a copy of the directory")
+var ErrFenced = errors.New("this member will not start from this data directory, because the same member was found " +
+	"running elsewhere with a copy of the directory")
 
 // Set fences the raft folder dir. It returns reason, followed by what the operator should do.
 func Set(dir string, reason error) error {
 	path := filepath.Join(dir, file)
 	if err := durable.WriteFile(path, nil, 0o600); err != nil {
-		return fmt.Errorf("%w. Disable the service on this machine now, because the file that blocks a restart could "+
-			"not be written: %w",
+		return fmt.Errorf("%w. Disable the service on this machine now, because nothing prevents this duplicate "+
+			"member from restarting. The marker file that would prevent it could not be written: %w",
 			reason, err)
 	}
 	return withAdvice(reason, path)
@@ -38,7 +38,8 @@ func Check(dir string) error {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
 	case err != nil:
-		return fmt.Errorf("checking whether the data directory is blocked as a duplicate: %w", err)
+		return fmt.Errorf("checking whether the data directory is marked as a copy of another running member's "+
+			"directory: %w", err)
 	}
 	return withAdvice(ErrFenced, path)
 }

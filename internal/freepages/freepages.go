@@ -18,8 +18,8 @@ import (
 // wipePages is how many pages Wipe examines while it keeps writers waiting. Each may take a read of the disk.
 const wipePages = 128
 
-var errInUse = errors.New("deleted data cannot be overwritten yet, because a database read, such as a snapshot, " +
-	"still uses it")
+var errInUse = errors.New("deleted data cannot be erased from this member's database file until a running read, such " +
+	"as a snapshot, finishes")
 
 // Wipe overwrites the file's free pages with zeros, because bbolt leaves deleted data in them until it reuses them. It
 // waits for reads that began before the deletion, such as a snapshot. Every writer of db must hold writers.

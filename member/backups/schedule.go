@@ -238,7 +238,7 @@ func (s *Schedule) attempt(ctx context.Context, at time.Time) error {
 	case err := <-done:
 		return err
 	case <-t.C:
-		return fmt.Errorf("%w (the write is stuck and could not be cancelled)", context.Cause(ctx))
+		return fmt.Errorf("%w (the backup's write is stuck and could not be cancelled)", context.Cause(ctx))
 	}
 }
 

@@ -132,7 +132,8 @@ func (k *DataKeys) Retain(ctx context.Context, keep func(number uint32) bool) er
 	}
 	if k.reseal != nil {
 		if err := k.reseal(ctx); err != nil {
-			return fmt.Errorf("re-encrypting the values that use data keys %v: %w", gone, err)
+			return fmt.Errorf("re-encrypting this member's private key before deleting the old data encryption keys "+
+				"%v: %w", gone, err)
 		}
 	}
 	drop := func(r *seal.Keyring) error {
@@ -163,11 +164,13 @@ func (d *Dir) RetainKeys(ctx context.Context, keep func(number uint32) bool) err
 	}
 	raw, err := durable.ReadPrivateFile(d.File("authorities.json"), maxKnownFile)
 	if err != nil {
-		return fmt.Errorf("cannot determine which data keys are still in use: %w", err)
+		return fmt.Errorf("old data encryption keys are kept, because this member cannot determine which are still "+
+			"in use: %w", err)
 	}
 	known, err := parseKnown(raw)
 	if err != nil {
-		return fmt.Errorf("cannot determine which data keys are still in use: %s: %w", d.File("authorities.json"), err)
+		return fmt.Errorf("old data encryption keys are kept, because this member cannot determine which are still "+
+			"in use: %s: %w", d.File("authorities.json"), err)
 	}
 	return d.DataKeys.Retain(ctx, func(n uint32) bool {
 		return keep(n) || slices.ContainsFunc(known.Authorities, func(a identity.Authority) bool {
@@ -190,7 +193,8 @@ func (d *Dir) OpenAuthorityKey(a identity.Authority) (crypto.Signer, error) {
 	}
 	signer, ok := key.(crypto.Signer)
 	if !ok {
-		return nil, fmt.Errorf("the stored key of %s authority %s is of a type that cannot sign", a.Kind, a.ID)
+		return nil, fmt.Errorf("the stored key of %s authority %s is of a type that cannot sign, so this member "+
+			"cannot issue SVIDs with that authority", a.Kind, a.ID)
 	}
 	return signer, nil
 }

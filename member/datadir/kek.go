@@ -98,7 +98,8 @@ func (d *Dir) openKeyring(ctx context.Context, kek seal.KEK, old []seal.KEK) err
 		return nil
 	}
 	if err := d.DataKeys.Rewrap(ctx); err != nil {
-		return fmt.Errorf("the keyring was decrypted with the old key %s, but cannot be re-encrypted with seal.key: %w",
+		return fmt.Errorf("this member's file of data encryption keys was decrypted with the old key %s, but cannot "+
+			"be re-encrypted with seal.key: %w",
 			by.URI(), err)
 	}
 	return nil
@@ -145,7 +146,7 @@ func (d *Dir) waitForKEK(ctx context.Context, f func() error) error {
 		}
 		d.waiting(err)
 		if !backoff.Wait(ctx) {
-			return fmt.Errorf("waiting for the key-encryption key was interrupted: %w", err)
+			return fmt.Errorf("waiting for the key-encryption key (seal.key) was interrupted: %w", err)
 		}
 	}
 }

@@ -214,7 +214,8 @@ func (t *translation) fields(e *entry) (ours identity.Entry, notes []string, err
 		return ours, nil, errors.New("store_svid is not supported, because Countersign agents do not write SVIDs to " +
 			"cloud secret stores")
 	case e.Admin && t.AdminRole == "":
-		return ours, nil, errors.New("this admin entry needs a role. Choose one with --admin-role")
+		return ours, nil, errors.New("this SPIRE entry has admin set, and in Countersign an admin entry needs a " +
+			"role. Choose one with --admin-role")
 	case e.Downstream && !t.Downstream:
 		return ours, nil, errors.New("this downstream entry lets a workload get a CA certificate. To import it, add " +
 			"--downstream")

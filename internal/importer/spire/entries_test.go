@@ -167,7 +167,7 @@ func TestEntriesSelectTheSameWorkloads(t *testing.T) {
 			rows: []string{east, row("/a", "/east", "k8s:cluster:east")}, leftOut: "is not supported",
 		},
 		"wider owner": {
-			rows: []string{east, row("/a", "/east", "k8s:pod-owner:Deployment:web")}, leftOut: "ReplicaSets",
+			rows: []string{east, row("/a", "/east", "k8s:pod-owner:Deployment:web")}, leftOut: "through a ReplicaSet",
 		},
 		"unknown field":  {rows: []string{db, row("/a", "/db1", "unix:uid:1", `"only":1`)}, leftOut: `field "only"`},
 		"template in ID": {rows: []string{db, row("/{unix:uid}", "/db1", "unix:uid:1")}, leftOut: "SPIFFE ID"},

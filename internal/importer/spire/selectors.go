@@ -36,12 +36,14 @@ func workloadSelector(s selector) (ours identity.Selector, setting string, err e
 			return ours, "", nil
 		}
 		return "", "", fmt.Errorf("selector %.200q cannot be imported, because in Countersign it would match more "+
-			"pods than in SPIRE (also the pods of that owner's ReplicaSets)", s)
+			"pods than in SPIRE. Countersign also matches pods that are owned through a ReplicaSet, such as a "+
+			"Deployment's pods", s)
 	case "k8s:pod-image":
 		return "", "", fmt.Errorf("selector %.200q is not supported. The closest is k8s:container-image, which "+
 			"selects only the container with that image", s)
 	case "docker:env": // its value may be a password
-		return "", "", fmt.Errorf("selector %s is not supported. Select by a label instead", ours.Name())
+		return "", "", fmt.Errorf("selector %s is not supported. Select by a label of the container instead",
+			ours.Name())
 	}
 	return "", "", fmt.Errorf("selector %.200q is not supported", redact(s.String()))
 }

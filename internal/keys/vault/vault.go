@@ -151,10 +151,10 @@ func (c *Config) validate() (*url.URL, error) {
 		fault("set exactly one login method: a token file, AppRole or Kubernetes (%d are set)", ways)
 	}
 	if a := c.AppRole; a != nil && (a.RoleID == "" || a.SecretIDFile == "") {
-		fault("AppRole needs a role ID and a secret ID file")
+		fault("logging in to Vault with AppRole needs a role ID and a secret ID file")
 	}
 	if k := c.Kubernetes; k != nil && (k.Role == "" || k.TokenPath == "") {
-		fault("the Kubernetes login method needs a role and a token path")
+		fault("the Kubernetes login method needs a role in Vault and the path of a service account token")
 	}
 	return base, errors.Join(errs...)
 }

@@ -63,10 +63,11 @@ func (p Problem) Fault(name mesh.Service, from Source, importer spiffeid.TrustDo
 	case NotReady:
 		return Faultf(look, "Service %s has no ready pod with an identity in %s", name, from)
 	case NoProxy:
-		return Faultf(look, "not every pod of %s in %s has a proxy for the Service's exported port", name, from)
+		return Faultf(look, "not every pod of %s in %s has a mesh proxy for the Service's exported port", name, from)
 	case NotFederated:
 		return Faultf("go to the exporting trust domain and "+HowToFederate,
-			"the pods of %s in %s do not federate with %s", name, from, importer)
+			"the pods of %s in %s do not federate with %s, so they would reject callers from that trust domain",
+			name, from, importer)
 	}
 	return Faultf(look, "%s cannot be called in %s", name, from)
 }

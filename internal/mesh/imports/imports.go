@@ -51,7 +51,7 @@ func (s Source) String() string {
 
 // HowToFederate is the cure for workloads that lack a partner's bundle. Pods have no entry at first.
 const HowToFederate = "list all federated trust domains in the workload's entry (\"countersign entry update ID " +
-	"--federates-with\"). For pods with a default ID, create an entry for that ID (\"countersign entry create " +
+	"--federates-with\"). If the pods have no entry, create one for their SPIFFE ID (\"countersign entry create " +
 	"--federates-with\")"
 
 // Fault says why an import does not work, and what cures that.

@@ -85,7 +85,8 @@ func NewCollector(s Source, log *slog.Logger) *Collector { return &Collector{sou
 // CheckDuration refuses a duration that a capture cannot have.
 func CheckDuration(d time.Duration) error {
 	if d < MinDuration || d > MaxDuration {
-		return fmt.Errorf("%w: the capture duration is %v, but must be from 1s to 10m", identity.ErrInvalid, d)
+		return fmt.Errorf("%w: the diagnostics capture duration is %v, but must be from 1s to 10m",
+			identity.ErrInvalid, d)
 	}
 	return nil
 }
@@ -128,7 +129,7 @@ func (c *Collector) begin(d time.Duration) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.until.IsZero() {
-		return fmt.Errorf("%w: another capture is running. Try again in %v", identity.ErrPrecondition,
+		return fmt.Errorf("%w: another diagnostics capture is running. Try again in %v", identity.ErrPrecondition,
 			max(time.Until(c.until), time.Second).Round(time.Second))
 	}
 	c.until = time.Now().Add(d)

@@ -104,7 +104,8 @@ func (p *Publisher) Uploaded(keyID string) (time.Duration, error) {
 	if p.fault != nil {
 		return 0, p.fault
 	}
-	return 0, errors.New("this member has not uploaded the JWT key to the OIDC bucket yet")
+	return 0, errors.New("this member has not uploaded the public JWT key to the bucket that serves OIDC discovery " +
+		"(oidc.publish) yet")
 }
 
 // Degraded explains why the bucket may be out of date. A nil Publisher has nothing to explain.

@@ -219,7 +219,7 @@ func TestAdmitWantsTheSigningKeyPublished(t *testing.T) {
 		token := base64.RawURLEncoding.EncodeToString([]byte(`{"alg":"ES256","kid":"`+kid+`"}`)) + ".e30.c2ln"
 		w.set(func() { w.tokens[token] = w.now.Add(time.Minute) })
 		err := w.Admit(t.Context(), &w.k, "ns/sa", []byte(token))
-		if (err != nil) != refused || (refused && !strings.Contains(err.Error(), "server's signing key either")) {
+		if (err != nil) != refused || (refused && !strings.Contains(err.Error(), "missing from the OIDC issuer's")) {
 			t.Errorf("with key %s: %v", kid, err)
 		}
 		if stored := w.k.Credential.JWKS; bytes.Contains(stored, []byte(`"`+kid+`"`)) == refused {
