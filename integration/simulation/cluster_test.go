@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -74,7 +73,7 @@ type host struct {
 	*cluster
 	name, ip, dir string
 	level         uint32
-	skew          atomic.Int64 // of its clock
+	clock         machineClock
 	log           *logPipe
 	process       *process // nil while it is down
 	keptDown      int      // by so many faults
@@ -168,7 +167,7 @@ func (h *host) start() {
 			}
 			return w.dial(ctx, p.net, to)
 		},
-		Now: func() time.Time { return time.Now().Add(time.Duration(h.skew.Load())).Round(0) },
+		Now: h.clock.now,
 		OpenDatabase: func(ctx context.Context, _ dbcreds.Target, password string) (databases.Session, error) {
 			return w.openDatabase(ctx, p.net, password)
 		},

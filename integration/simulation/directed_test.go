@@ -21,6 +21,8 @@ var directed = map[string]struct {
 	revokeAtASite:         {[]string{revocations}, func(w *world) { w.revokeAtHomeAndSite() }},
 	"lose-a-revocation":   {[]string{revocations}, loseRevocation},
 	"restart-and-change":  {nil, restartAndChange},
+	"member-ahead":        {nil, withClockError(clockError{off: 35 * time.Second, lasts: time.Minute})},
+	"node-corrected":      {nil, withClockError(clockError{node: true, off: 70 * time.Second, lasts: atOnce})},
 }
 
 func TestDirected(t *testing.T) {

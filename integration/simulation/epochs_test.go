@@ -52,9 +52,9 @@ func TestBreaksInHistory(t *testing.T) {
 // runWrongClock loses an epoch whose time was too far ahead for the cluster to follow the agent.
 func (w *world) runWrongClock(h *host, x *workload) {
 	strike, _ := w.prepareBreak(h, "snapshot")
-	h.skew.Store(int64(2 * time.Hour))
+	h.clock.set(2 * time.Hour)
 	w.must(w.checkWrites())
-	h.skew.Store(0)
+	h.clock.set(0)
 	w.sleep(atOnce)
 	strike()
 	stranded := func() error { return w.home.checkReports(x.node.id, "cannot follow") }
@@ -165,9 +165,9 @@ func (w *world) prepareBreak(h *host, cause string) (strike func(), loses bool) 
 		return func() { h.crash(false); h.start() }, false
 	case "pause": // all that a member sees of one is its clock's jump
 		return func() {
-			h.skew.Store(int64(31 * time.Second))
+			h.clock.set(31 * time.Second)
 			w.must(w.checkWrites())
-			h.skew.Store(0)
+			h.clock.set(0)
 		}, false
 	case "restore":
 		file, err := w.saveBackup(h)

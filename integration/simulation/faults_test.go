@@ -91,9 +91,10 @@ var faults = map[string]fault{
 			return nil
 		}
 		t.skew, t.outage = oneOf(r, 3*time.Second, 2*time.Minute, 2*time.Hour), true
-		h.skew.Store(int64(t.skew) * oneOf[int64](r, -1, 1))
-		w.notef("the clock of %s is off by %v", h.name, time.Duration(h.skew.Load()))
-		return func() { h.skew.Store(0) }
+		off := t.skew * oneOf[time.Duration](r, -1, 1)
+		h.clock.set(off)
+		w.notef("the clock of %s is off by %v", h.name, off)
+		return func() { h.clock.set(0) }
 	},
 
 	"kill an agent":      func(w *world, _ *host, r *rand.Rand) func() { return w.crashNode(r, false) },
@@ -117,6 +118,9 @@ func (w *world) inject(s step, victim *host) []injected {
 	}
 	if f == nil {
 		f = siteFaults[s.Name]
+	}
+	if f == nil {
+		f = clockFaults[s.Name]
 	}
 	w.notef("%s", name)
 	undo := f(w, victim, rand.New(rand.NewPCG(s.Seed, 0)))

@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/attestor"
 	evidence "countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/simulated/hostclock"
 	"countersign.io/countersign/internal/testing/simnet"
 )
 
@@ -33,6 +34,7 @@ type node struct {
 	workloads     []*workload
 	run           *agentRun // nil while it is down
 	keptDown      int
+	clock         machineClock
 }
 
 type agentRun struct {
@@ -149,7 +151,7 @@ func (n *node) start() {
 	var err error
 	w.outside(func() { r.Agent, err = agent.New(c) })
 	w.must(err)
-	r.ctx, r.stop = context.WithCancel(background)
+	r.ctx, r.stop = context.WithCancel(hostclock.With(background, n.clock.read))
 	n.run = r
 	for _, x := range n.workloads {
 		n.follow(x, r)

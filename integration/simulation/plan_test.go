@@ -139,6 +139,9 @@ func newPlan(seed uint64, rounds int) plan {
 	if p.Site && r.IntN(2) == 0 {
 		p.Rounds[0] = []step{{Name: oneOf(r, slices.Sorted(maps.Keys(siteFaults))...)}}
 	}
+	if r.IntN(4) == 0 {
+		p.Rounds[rounds-1] = []step{{Name: oneOf(r, slices.Sorted(maps.Keys(clockFaults))...), Seed: r.Uint64()}}
+	}
 	return p
 }
 
