@@ -7,7 +7,7 @@ metadata:
     countersign.io/keep: "true"
   annotations:
     # Raised with each change, by go test ./deploy -update: members replace an older definition by their own.
-    countersign.io/revision: "1"
+    countersign.io/revision: "2"
 spec:
   group: countersign.io
   scope: Cluster
@@ -39,11 +39,11 @@ spec:
               required: [trustDomain, bundleEndpointURL, profile]
               x-kubernetes-validations:
                 - rule: (self.profile == 'https_spiffe') == has(self.endpointSPIFFEID)
-                  message: endpointSPIFFEID goes with profile https_spiffe, and with that alone
+                  message: endpointSPIFFEID is required with profile https_spiffe, and is not allowed with other profiles
                 - rule: self.profile != 'https_spiffe' || has(self.initialBundle)
-                  message: profile https_spiffe needs initialBundle, the partner's bundle as it is now, to know its endpoint by
+                  message: profile https_spiffe needs initialBundle, the other trust domain's current bundle, to authenticate its bundle endpoint
                 - rule: "!has(self.endpointSPIFFEID) || self.endpointSPIFFEID.startsWith('spiffe://' + self.trustDomain + '/')"
-                  message: endpointSPIFFEID must be of the trust domain whose bundle it serves
+                  message: endpointSPIFFEID must be in the trust domain that is set in trustDomain
               properties:
                 trustDomain:
                   type: string
@@ -51,7 +51,7 @@ spec:
                   maxLength: 255
                   pattern: '^[a-z0-9._-]+$'
                   x-kubernetes-validations:
-                    - {rule: self == oldSelf, message: the trust domain of a relationship does not change; make another one}
+                    - {rule: self == oldSelf, message: trustDomain cannot be changed. Create a new FederatedTrustDomain instead}
                 bundleEndpointURL: {type: string, maxLength: 2048, pattern: '^https://[^/@#]+[^@#]*$'}
                 profile: {type: string, enum: [https_web, https_spiffe]}
                 endpointSPIFFEID: {type: string, maxLength: 2048, pattern: '^spiffe://[a-z0-9._-]+/.+$'}

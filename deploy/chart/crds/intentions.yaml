@@ -7,7 +7,7 @@ metadata:
     countersign.io/keep: "true"
   annotations:
     # Raised with each change, by go test ./deploy -update: members replace an older definition by their own.
-    countersign.io/revision: "1"
+    countersign.io/revision: "2"
 spec:
   group: countersign.io
   scope: Namespaced
@@ -44,9 +44,9 @@ spec:
                   type: object
                   x-kubernetes-validations:
                     - rule: "[has(self.serviceAccount) || has(self.__namespace__), has(self.spiffeID), has(self.trustDomain)].exists_one(x, x)"
-                      message: name the callers in one way, by serviceAccount, namespace or both; or by spiffeID; or by trustDomain
+                      message: specify the callers in exactly one way. Use spiffeID, or trustDomain, or serviceAccount and/or namespace
                     - rule: "!has(self.cluster) || has(self.serviceAccount) || has(self.__namespace__)"
-                      message: cluster goes with serviceAccount or namespace
+                      message: cluster requires serviceAccount or namespace
                   properties:
                     serviceAccount: &account
                       description: The default ID of this service account's pods. For an ID by a WorkloadIdentity or an entry, use spiffeID.
@@ -69,7 +69,7 @@ spec:
                       maxLength: 2048
                       x-kubernetes-validations:
                         - rule: self.matches('^spiffe://[a-z0-9._-]+(/[A-Za-z0-9._-]+)*/([A-Za-z0-9._-]+|[*])$')
-                          message: want an ID (spiffe://example.org/web), or whole segments and a star (spiffe://example.org/apps/shop/*)
+                          message: must be a SPIFFE ID (spiffe://example.org/web), or a prefix that ends in /* (spiffe://example.org/apps/shop/*)
                     trustDomain:
                       description: Every workload of this trust domain, such as partner.org.
                       type: string
@@ -80,7 +80,7 @@ spec:
                   type: object
                   x-kubernetes-validations:
                     - rule: (has(self.serviceAccount) || has(self.__namespace__)) != has(self.spiffeID)
-                      message: name the destination in one way, by serviceAccount, by namespace (all of this one), or by spiffeID
+                      message: specify the destination in exactly one way. Use spiffeID, or serviceAccount and/or namespace
                   properties:
                     serviceAccount: *account
                     namespace: *namespace
@@ -108,7 +108,7 @@ spec:
                         maxLength: 2048
                         x-kubernetes-validations:
                           - rule: self.matches('^(/[^*]*|(/[^*]*)?/[*])$')
-                            message: want a path such as /orders, or whole segments and a star (/orders/*)
+                            message: must be a path such as /orders, or a prefix that ends in /* (/orders/*)
                       headers:
                         description: All must be there. One without a value may have any. Rules are not secret.
                         type: array

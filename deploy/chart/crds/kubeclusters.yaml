@@ -7,7 +7,7 @@ metadata:
     countersign.io/keep: "true"
   annotations:
     # Raised with each change, by go test ./deploy -update: members replace an older definition by their own.
-    countersign.io/revision: "2"
+    countersign.io/revision: "3"
 spec:
   group: countersign.io
   scope: Cluster
@@ -39,13 +39,13 @@ spec:
               required: [issuer, audience]
               x-kubernetes-validations:
                 - rule: "!(has(self.jwks) && has(self.jwksURL))"
-                  message: give jwks or jwksURL, not both
+                  message: set jwks or jwksURL, not both
                 - rule: has(self.jwks) || has(self.jwksURL) || (has(self.tokenReview) && self.tokenReview)
-                  message: there is no way to verify a token; give jwks, jwksURL, or tokenReview with kubeconfig
+                  message: there is no way to verify this cluster's tokens. Set jwks, jwksURL, or tokenReview with kubeconfig
                 - rule: "!(has(self.tokenReview) && self.tokenReview) || has(self.kubeconfig)"
                   message: tokenReview needs kubeconfig, a path on each member
                 - rule: "!has(self.defaultID) || !has(self.noDefaultID) || !self.noDefaultID"
-                  message: give defaultID or noDefaultID, not both
+                  message: set defaultID or noDefaultID, not both
               properties:
                 issuer: {type: string, minLength: 1, maxLength: 1024, description: The exact iss of the cluster's tokens.}
                 otherIssuers:
@@ -76,9 +76,9 @@ spec:
                   maxLength: 1024
                   x-kubernetes-validations:
                     - rule: self.matches('^(/([A-Za-z0-9._-]|[{]k8s:(cluster|ns|sa|pod-name|pod-uid|node-name)[}])+)+$') && self.contains('{k8s:ns}') && self.contains('{k8s:sa}')
-                      message: want a path template with {k8s:ns} and {k8s:sa}, such as /k8s/{k8s:cluster}/ns/{k8s:ns}/sa/{k8s:sa}
+                      message: must be a path template with {k8s:ns} and {k8s:sa}, such as /k8s/{k8s:cluster}/ns/{k8s:ns}/sa/{k8s:sa}
                     - rule: "!self.matches('^/countersign(/|$)') && !self.matches('^/[{]')"
-                      message: paths below /countersign are the CA cluster's own, and the first path segment must be written out
+                      message: the path cannot start with a placeholder, or with the reserved segment /countersign
                 noDefaultID: {type: boolean, description: Pods that no entry matches have no identity.}
             status:
               type: object

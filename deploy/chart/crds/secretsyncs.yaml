@@ -7,7 +7,7 @@ metadata:
     countersign.io/keep: "true"
   annotations:
     # Raised with each change, by go test ./deploy -update: members replace an older definition by their own.
-    countersign.io/revision: "3"
+    countersign.io/revision: "4"
 spec:
   group: countersign.io
   scope: Namespaced
@@ -37,7 +37,7 @@ spec:
               required: [serviceAccount, target, items]
               x-kubernetes-validations:
                 - rule: "(has(self.type) ? self.type : 'Opaque') == (has(oldSelf.type) ? oldSelf.type : 'Opaque')"
-                  message: the type cannot change; make another SecretSync
+                  message: the type cannot change. Create a new SecretSync instead
                 - rule: "!has(self.type) || self.type != 'kubernetes.io/dockerconfigjson' || self.items.exists(i, i.key == '.dockerconfigjson')"
                   message: this type needs an item with the key .dockerconfigjson
                 - rule: "!has(self.type) || self.type != 'kubernetes.io/tls' || self.items.exists(i, i.key == 'tls.crt') && self.items.exists(i, i.key == 'tls.key')"
@@ -55,7 +55,7 @@ spec:
                   pattern: *name
                   x-kubernetes-validations:
                     - rule: self == oldSelf
-                      message: the target cannot change; make another SecretSync
+                      message: the target cannot change. Create a new SecretSync instead
                 type:
                   description: The type of the Secret, by default Opaque.
                   type: string

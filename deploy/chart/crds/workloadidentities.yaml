@@ -7,7 +7,7 @@ metadata:
     countersign.io/keep: "true"
   annotations:
     # Raised with each change, by go test ./deploy -update: members replace an older definition by their own.
-    countersign.io/revision: "3"
+    countersign.io/revision: "4"
 spec:
   group: countersign.io
   scope: Cluster
@@ -42,18 +42,18 @@ spec:
                     || (has(self.podSelector.matchExpressions) && size(self.podSelector.matchExpressions) > 0)))
                     || (has(self.namespaceSelector) && ((has(self.namespaceSelector.matchLabels) && size(self.namespaceSelector.matchLabels) > 0)
                     || (has(self.namespaceSelector.matchExpressions) && size(self.namespaceSelector.matchExpressions) > 0)))
-                  message: name pods by podSelector, by namespaceSelector, or by both; with neither it would match every pod of the cluster
+                  message: podSelector and namespaceSelector are both empty, which would match every pod in the cluster. Set at least one of them
                 - rule: >-
                     self.spiffeIDTemplate.contains('{k8s:ns}') || (has(self.namespaceSelector)
                     && ((has(self.namespaceSelector.matchLabels) && 'kubernetes.io/metadata.name' in self.namespaceSelector.matchLabels)
                     || (has(self.namespaceSelector.matchExpressions) && self.namespaceSelector.matchExpressions.exists(e,
                     e.key == 'kubernetes.io/metadata.name' && e.operator == 'In' && has(e.values) && size(e.values) == 1))))
                   message: >-
-                    the ID must carry {k8s:ns}, or namespaceSelector must pin one namespace by kubernetes.io/metadata.name; otherwise pods of
-                    one namespace could have the ID of another's
+                    pods in different namespaces could get the same SPIFFE ID. Add {k8s:ns} to spiffeIDTemplate, or make namespaceSelector
+                    select exactly one namespace by the label kubernetes.io/metadata.name
                 - rule: >-
                     !self.spiffeIDTemplate.matches('^spiffe://[^/]+/ns/') || self.spiffeIDTemplate.matches('^spiffe://[^/]+/ns/[^/]+/sa/[{]k8s:sa[}](/|$)')
-                  message: an ID below /ns/ is another account's unless it has the form /ns/{k8s:ns}/sa/{k8s:sa}
+                  message: this path under /ns/ could give a pod the ID of another service account. Start it with /ns/{k8s:ns}/sa/{k8s:sa}, or use another prefix
               properties:
                 podSelector:
                   description: Labels of the pods. Both parts must fit.
@@ -71,9 +71,9 @@ spec:
                         required: [key, operator]
                         x-kubernetes-validations:
                           - rule: self.operator in ['In', 'Exists']
-                            message: operator must be In or Exists; NotIn and DoesNotExist are refused, for that a label is absent proves nothing, whoever may not add one may just as well remove it
+                            message: operator must be In or Exists. NotIn and DoesNotExist are not supported, because anyone could match them by leaving out a label
                           - rule: (self.operator == 'In') == (has(self.values) && size(self.values) > 0)
-                            message: values go with In, and with In alone
+                            message: values is required with the operator In, and must be empty otherwise
                         properties:
                           key: {type: string, minLength: 1, maxLength: 317}
                           operator: {type: string, maxLength: 16}
@@ -92,13 +92,13 @@ spec:
                   x-kubernetes-validations:
                     - rule: self.matches('^spiffe://[a-z0-9._-]+(/([A-Za-z0-9._-]|[{]k8s:(cluster|ns|sa|pod-name|pod-uid|node-name)[}])+)+$')
                       message: >-
-                        want spiffe://TRUST-DOMAIN/PATH, with path segments of letters, digits and '.', '-', '_', and no placeholders but {k8s:cluster},
+                        must have the form spiffe://TRUST-DOMAIN/PATH, with path segments of letters, digits, '.', '-' and '_'. The valid placeholders are {k8s:cluster},
                         {k8s:ns}, {k8s:sa}, {k8s:pod-name}, {k8s:pod-uid} and {k8s:node-name}
                     - rule: "!self.matches('^spiffe://[^/]+/countersign(/|$)')"
-                      message: paths below /countersign are the CA cluster's own
+                      message: paths under /countersign are reserved for Countersign. Choose another path
                     - rule: "!self.matches('^spiffe://[^/]+/[{]')"
                       message: >-
-                        the first path segment must be written out; one that a name fills in could become any, the CA cluster's own or an administrator's too
+                        the first path segment cannot start with a placeholder, which could expand to a reserved path or an admin's ID. Add a fixed prefix, such as /apps
                     - rule: "!self.matches('[}][^/_]*[{]')"
                       message: two placeholders in one path segment need '_' between them, or different workloads could have the same ID
                 keepDefaultID:
@@ -113,7 +113,7 @@ spec:
                   maxLength: 16
                   x-kubernetes-validations:
                     - rule: self.matches('^([0-9]+(h|m|s))+$') && duration(self) >= duration('5s') && duration(self) <= duration('24h')
-                      message: want a duration from 5s to 24h, such as 30m
+                      message: must be a duration from 5s to 24h, such as 30m
                 jwtTTL: *ttl
                 dnsNames:
                   description: DNS names of X.509-SVIDs, with placeholders as in the ID.
@@ -125,14 +125,14 @@ spec:
                     maxLength: 253
                     x-kubernetes-validations:
                       - rule: self.matches('^([*][.])?([a-z0-9.-]|[{]k8s:(cluster|ns|sa|pod-name|pod-uid|node-name)[}])+$')
-                        message: want a lower-case DNS name, with placeholders such as {k8s:ns} if need be
+                        message: must be a lower-case DNS name, and may contain placeholders such as {k8s:ns}
                 commonName:
                   description: Common name of X.509-SVIDs, with placeholders as in the ID. It is left out unless the operator's list of subjects has this template.
                   type: string
                   maxLength: 256
                   x-kubernetes-validations:
                     - rule: self.matches('^([A-Za-z0-9._:@-]|[{]k8s:(cluster|ns|sa|pod-name|pod-uid|node-name)[}]){1,64}$')
-                      message: want 1 to 64 letters, digits and '.', '-', '_', ':', '@', with placeholders such as {k8s:ns} if need be
+                      message: must be 1 to 64 letters, digits and '.', '-', '_', ':', '@', and may contain placeholders such as {k8s:ns}
                 ipAddresses:
                   description: IP addresses of X.509-SVIDs. Those outside the ranges in the operator's list of subjects are left out.
                   type: array

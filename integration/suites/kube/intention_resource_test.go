@@ -81,13 +81,15 @@ func TestIntentionResource(t *testing.T) {
 	must(k.Patch("/apis/rbac.authorization.k8s.io/v1/clusterroles/members", object{"rules": chartRules(t)}))
 
 	for _, c := range [][2]string{
-		{"to: {}", "in one way"}, {"to: {serviceAcount: db}", "in one way"}, {"from: {}", "in one way"},
-		{"to: {namespace: shop, spiffeID: 'spiffe://a/b'}", "in one way"},
+		{"to: {}", "exactly one way"}, {"to: {serviceAcount: db}", "exactly one way"},
+		{"from: {}", "exactly one way"},
+		{"to: {namespace: shop, spiffeID: 'spiffe://a/b'}", "exactly one way"},
 		{"to: {namespace: shop, serviceAccount: ''}", "spec.to.serviceAccount"},
-		{"from: {namespace: a, trustDomain: b}", "in one way"}, {"from: {cluster: a, trustDomain: b}", "cluster goes"},
-		{"from: {spiffeID: 'spiffe://a/shop*'}", "whole segments"}, {"action: permit", "spec.action"},
+		{"from: {namespace: a, trustDomain: b}", "exactly one way"},
+		{"from: {cluster: a, trustDomain: b}", "cluster requires"},
+		{"from: {spiffeID: 'spiffe://a/shop*'}", "ends in /*"}, {"action: permit", "spec.action"},
 		{"ports: []", "spec.ports"}, {"ports: [65536]", "spec.ports"}, {"http: [{}]", "spec.http"},
-		{"http: [{path: '/a*'}]", "whole segments"}, {"expiresAt: tomorrow", "spec.expiresAt"},
+		{"http: [{path: '/a*'}]", "ends in /*"}, {"expiresAt: tomorrow", "spec.expiresAt"},
 	} {
 		if err := intend(k, "bad", c[0]); err == nil || !strings.Contains(err.Error(), c[1]) {
 			t.Errorf("%s: %v, want %q", c[0], err, c[1])

@@ -461,7 +461,7 @@ func TestResourcesRefused(t *testing.T) {
 					"matchExpressions": []object{{"key": "a", "operator": "NotIn",
 						"values": []string{"b"}}},
 				},
-			}, "absent proves nothing",
+			}, "by leaving out a label",
 		},
 		"DoesNotExist": {
 			"workloadidentities",
@@ -469,7 +469,7 @@ func TestResourcesRefused(t *testing.T) {
 				"spiffeIDTemplate": good,
 				"podSelector": object{"matchExpressions": []object{{"key": "a",
 					"operator": "DoesNotExist"}}},
-			}, "absent proves nothing",
+			}, "by leaving out a label",
 		},
 		"In without values": {
 			"workloadidentities",
@@ -477,25 +477,25 @@ func TestResourcesRefused(t *testing.T) {
 				"spiffeIDTemplate": good,
 				"podSelector": object{"matchExpressions": []object{{"key": "a",
 					"operator": "In"}}},
-			}, "values go with In",
+			}, "values is required with the operator In",
 		},
 		"a literal for all": {
 			"workloadidentities", object{"spiffeIDTemplate": id("/web"), "podSelector": pods},
-			"pin one namespace",
+			"select exactly one namespace",
 		},
 		"account only": {
 			"workloadidentities", object{"spiffeIDTemplate": id("/apps/{k8s:sa}"), "podSelector": pods},
-			"pin one namespace",
+			"select exactly one namespace",
 		},
 		"another account's": {
 			"workloadidentities", object{"spiffeIDTemplate": id("/ns/{k8s:ns}/sa/admin"),
 				"podSelector": pods},
-			"another account's",
+			"another service account",
 		},
 		"reserved": {
 			"workloadidentities", object{"spiffeIDTemplate": id("/countersign/member/{k8s:ns}"),
 				"podSelector": pods},
-			"CA cluster's own",
+			"reserved for Countersign",
 		},
 		"reserved by a name": {
 			"workloadidentities", object{"spiffeIDTemplate": id("/{k8s:ns}/x"), "podSelector": pods},
@@ -503,7 +503,7 @@ func TestResourcesRefused(t *testing.T) {
 		},
 		"unknown placeholder": {
 			"workloadidentities", object{"spiffeIDTemplate": id("/a/{k8s:ns}/{pod}"), "podSelector": pods},
-			"no placeholders but",
+			"The valid placeholders are",
 		},
 		"placeholders run together": {
 			"workloadidentities", object{"spiffeIDTemplate": id("/a/{k8s:ns}-{k8s:sa}"),
@@ -556,7 +556,7 @@ func TestResourcesRefused(t *testing.T) {
 			object{
 				"trustDomain": "p.org", "bundleEndpointURL": "https://p.org/b", "profile": "https_spiffe",
 				"endpointSPIFFEID": "spiffe://q.org/e", "initialBundle": "{}",
-			}, "must be of the trust domain",
+			}, "must be in the trust domain",
 		},
 		"http": {
 			"federatedtrustdomains",
