@@ -14,6 +14,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/proxy"
 	"countersign.io/countersign/proxy/feed"
 )
@@ -92,6 +93,7 @@ func (h reworded) Handle(ctx context.Context, r slog.Record) error {
 }
 
 func reword(text string) string {
-	return strings.NewReplacer(feed.FaultOldAgent, "the agent does not support intentions",
+	const oldAgent = "the agent does not support intentions"
+	return strings.NewReplacer(feed.FaultOldAgent, oldAgent, prose.Intentions(feed.FaultOldAgent), oldAgent,
 		"proxy", "program", "--id", "Config.ID").Replace(text)
 }

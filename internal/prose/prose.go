@@ -83,3 +83,6 @@ func Lines(message string) (lines []string) {
 	}
 	return lines
 }
+
+// Intentions replaces the old word "rules" in a text that cannot change at its source, such as an exported constant.
+func Intentions(text string) string { return strings.ReplaceAll(text, "rules", "intentions") }

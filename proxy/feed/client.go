@@ -29,6 +29,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/retry"
 )
 
@@ -150,7 +151,7 @@ func (c *Client) update(change func(*State)) {
 	case s.Rules.Reason == "":
 		c.log.Info("the proxy received its intentions", "rules", s.RuleCount, "revision", s.Revision)
 	default:
-		c.log.Warn(s.Rules.Reason, "stream", "rules", "error", s.Rules.Detail)
+		c.log.Warn(prose.Intentions(s.Rules.Reason), "stream", "rules", "error", s.Rules.Detail)
 	}
 }
 

@@ -177,7 +177,7 @@ func (k *Key) Verify(input []byte, proof string) (bool, uint32, error) {
 func (k *Key) check(operation string, able bool, input, context []byte) error {
 	switch {
 	case !able:
-		return fmt.Errorf("%w: transit key %s is of type %s, which cannot %s",
+		return fmt.Errorf("%w: transit key %s is of type %s, which cannot %s. Use a key of another type",
 			identity.ErrInvalid, k.name, k.Type(), operation)
 	case len(input) > MaxInput:
 		return fmt.Errorf("%w: the input is too large (%d bytes, the limit is %d). For large data, encrypt a data "+

@@ -47,6 +47,10 @@ func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityReques
 	switch {
 	case len(states) == 0:
 		return nil, nil
+	case len(found) == 0 && req.Id == "":
+		return nil, fmt.Errorf("%w: no %s authority is %s, as this step requires. The authorities are %s. For the "+
+			"steps of a rotation, run: `countersign bundle --help`",
+			identity.ErrNotFound, kind, anyState(states), strings.Join(known, ", "))
 	case len(found) == 0:
 		return nil, fmt.Errorf("%w: found no matching %s authority. This step needs one that is %s, and the "+
 			"authorities are %s", identity.ErrNotFound, kind, anyState(states), strings.Join(known, ", "))

@@ -194,7 +194,8 @@ func (s *Service) DeleteEntry(ctx context.Context, req *adminv1.NameRequest) (*a
 func (s *Service) GetEntry(_ context.Context, req *adminv1.NameRequest) (*adminv1.Entry, error) {
 	e, ok := s.cfg.State.Entry(req.Name)
 	if !ok {
-		return nil, fmt.Errorf("%w: entry %q", identity.ErrNotFound, req.Name)
+		return nil, fmt.Errorf("%w: entry %q. To list the entries, run: `countersign entry list`",
+			identity.ErrNotFound, req.Name)
 	}
 	return s.entryToWire(e, s.cfg.Planner.EntryWarnings(e)), nil
 }

@@ -55,7 +55,7 @@ func (s *Service) putFederation(ctx context.Context, req *adminv1.PutFederationR
 		return nil, fmt.Errorf("%w: federation with %q. Update it, or delete it first",
 			identity.ErrExists, f.TrustDomain)
 	case old == nil && replace:
-		return nil, fmt.Errorf("%w: no federation with %q", identity.ErrNotFound, f.TrustDomain)
+		return nil, federationNotFound(f.TrustDomain)
 	case old != nil:
 		f.ManagedBy = cmp.Or(f.ManagedBy, old.ManagedBy) // omitting the manager does not remove it
 	}
@@ -122,7 +122,7 @@ func (s *Service) DeleteFederation(ctx context.Context,
 	}
 	old, err := write.Find(ctx, s.cfg.Writes, req.TrustDomain, s.findFederation)
 	if old == nil {
-		return nil, cmp.Or(err, fmt.Errorf("%w: no federation with %q", identity.ErrNotFound, req.TrustDomain))
+		return nil, cmp.Or(err, federationNotFound(req.TrustDomain))
 	}
 	resp := &adminv1.DeleteFederationResponse{Entries: s.entriesWith(req.TrustDomain)}
 	if _, _, err := write.Commit(ctx, s.cfg.Writes, Planned{s}.Federations(), old, nil); errors.Is(err, txn.ErrTried) {
@@ -178,7 +178,7 @@ func (s *Service) GetFederation(ctx context.Context,
 	}
 	f, ok := s.findFederation(req.Name)
 	if !ok {
-		return nil, fmt.Errorf("%w: no federation with %q", identity.ErrNotFound, req.Name)
+		return nil, federationNotFound(req.Name)
 	}
 	r := s.relationshipToWire(f, true)
 	r.Entries = s.entriesWith(f.TrustDomain)
@@ -206,7 +206,7 @@ func (s *Service) RefreshFederation(ctx context.Context,
 		return nil, errNoFederation
 	}
 	if _, ok := s.findFederation(req.Name); !ok {
-		return nil, fmt.Errorf("%w: no federation with %q", identity.ErrNotFound, req.Name)
+		return nil, federationNotFound(req.Name)
 	}
 	m, self, err := s.leader()
 	if err != nil {
@@ -244,7 +244,8 @@ func (s *Service) DescribeEndpoint(_ context.Context,
 	switch {
 	case len(all) == 0:
 		return nil, fmt.Errorf(
-			"%w: this member has no bundle endpoint. Set public.listen and public.url on every member",
+			"%w: this member has no bundle endpoint. Set public.listen and public.url in the configuration "+
+				`file of every member ("countersign dev" cannot serve this endpoint)`,
 			identity.ErrPrecondition)
 	case i < 0:
 		return nil, fmt.Errorf("%w: this member has no bundle endpoint with profile %q. It serves %s",
@@ -286,4 +287,9 @@ func (s *Service) relationshipToWire(f *identity.Federation, whole bool) *adminv
 		out.Bundle = api.BundleToWire(b.Bundle(td))
 	}
 	return out
+}
+
+func federationNotFound(trustDomain string) error {
+	return fmt.Errorf("%w: no federation with %q. To list the federations, run: `countersign federation list`",
+		identity.ErrNotFound, trustDomain)
 }

@@ -20,8 +20,8 @@ import (
 func (a *admin) printBinding(cmd *cobra.Command, b *adminv1.ACMEBinding) error {
 	warn(cmd, append(b.Warnings, b.Account.GetWarnings()...)...)
 	err := a.out.Print(cmd.OutOrStdout(), b, func() cli.Table {
-		return cli.Table{Names: []string{b.Account.GetName()}, Rows: [][]string{
-			{"directory", orDash(b.Directory)}, {"key id", b.KeyId}, {"hmac key", b.HmacKey},
+		return cli.Table{Names: []string{b.Account.GetName()}, Labels: true, Rows: [][]string{
+			{"directory", orDash(b.Directory)}, {"key ID", b.KeyId}, {"HMAC key", b.HmacKey},
 		}}
 	})
 	if err != nil || a.out.String() != "table" {

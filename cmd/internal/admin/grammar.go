@@ -94,7 +94,7 @@ func (k recordKind) show(list *cobra.Command) *cobra.Command {
 				return err
 			}
 			out.Select(cli.Selection{One: true, Keep: func(all []cli.Record) ([]int, error) {
-				return k.named(args[0], all, only.keep(all))
+				return k.named(list, args[0], all, only.keep(all))
 			}})
 			return run(cmd, nil)
 		},
@@ -113,7 +113,7 @@ func (k recordKind) show(list *cobra.Command) *cobra.Command {
 }
 
 // named returns the one among the candidates that has a name. Its own name goes before one that others may share.
-func (k recordKind) named(name string, all []cli.Record, candidates []int) ([]int, error) {
+func (k recordKind) named(list *cobra.Command, name string, all []cli.Record, candidates []int) ([]int, error) {
 	var found []int
 	var names []string
 	for _, i := range candidates {
@@ -125,7 +125,8 @@ func (k recordKind) named(name string, all []cli.Record, candidates []int) ([]in
 	}
 	switch len(found) {
 	case 0:
-		return nil, fmt.Errorf("%w: %s %.200q", identity.ErrNotFound, k.noun, name)
+		return nil, fmt.Errorf("%w: %s %.200q. To see which names exist, run: `%s`",
+			identity.ErrNotFound, k.noun, name, list.CommandPath())
 	case 1:
 		return found, nil
 	}

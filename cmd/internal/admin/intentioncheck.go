@@ -128,7 +128,7 @@ func explanationTable(res *adminv1.ExplainIntentionResponse) cli.Table {
 	for i, r := range res.Rules {
 		t := intentionTable(new(api.IntentionFromWire(r.Intention)))
 		if i == 0 {
-			rows = append(rows, nil, append(cells("PART"), t.Header...))
+			rows = append(rows, nil, append(cells("MATCH"), t.Header...))
 		}
 		rows = append(rows, append(cells(r.Part), t.Rows[0]...))
 	}

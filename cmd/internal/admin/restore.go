@@ -3,8 +3,10 @@
 package admin
 
 import (
+	"errors"
 	"fmt"
 	"io"
+	"os"
 	"strconv"
 	"time"
 
@@ -35,6 +37,9 @@ cluster, in conflict with the restored one.`,
   countersign backup restore countersign.backup -c server.yaml --key file:/media/key/kek`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c, err := config.LoadServer(file)
+			if errors.Is(err, os.ErrNotExist) && !cmd.Flags().Changed("config") {
+				return fmt.Errorf("%w. Pass the member's configuration file with -c", err)
+			}
 			if err != nil {
 				return err
 			}
@@ -88,6 +93,9 @@ Without FILE, it tests the newest backup in backup.dir, whichever member made it
   kubectl exec -n countersign countersign-0 -- /countersign backup rehearse -c /etc/countersign/server.yaml`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c, err := config.LoadServer(file)
+			if errors.Is(err, os.ErrNotExist) && !cmd.Flags().Changed("config") {
+				return fmt.Errorf("%w. Pass the member's configuration file with -c", err)
+			}
 			if err != nil {
 				return err
 			}

@@ -79,8 +79,11 @@ Names are not encrypted, so put nothing secret in them.`,
 	})
 	// The usual messages quote what was typed, which may be the value.
 	cmd.Args = func(cmd *cobra.Command, args []string) error {
-		if len(args) > 1 || len(args) == 1 && strings.ContainsAny(args[0], "= ") {
+		if len(args) > 1 {
 			return errors.New(noValueArgument)
+		}
+		if len(args) == 1 && strings.ContainsAny(args[0], "= ") {
+			return errors.New(`a secret's name cannot contain a space or "=". Also, ` + noValueArgument)
 		}
 		return cobra.ExactArgs(1)(cmd, args)
 	}

@@ -33,7 +33,7 @@ func confirmed(kind, name, given string, in io.Reader, out io.Writer) error {
 	}
 	if given != name {
 		return fmt.Errorf("%w: nothing was changed, because the confirmation does not match the %s's name (expected "+
-			"%s, got %q)",
+			"%s, got %q). Type the name at the prompt, or pass it with --confirm",
 			identity.ErrPrecondition, kind, name, given)
 	}
 	return nil

@@ -125,9 +125,20 @@ func (t Table) namesOf(row int) []string {
 
 // vertical returns one row with a line for each column.
 func (t Table) vertical(row int) Table {
-	out := Table{Names: t.namesOf(row)[:1]}
+	out := Table{Names: t.namesOf(row)[:1], Labels: true}
 	for i, cell := range t.Rows[row] {
-		out.Rows = append(out.Rows, []string{strings.ToLower(t.Header[i]), cell})
+		out.Rows = append(out.Rows, []string{columnLabel(t.Header[i]), cell})
 	}
 	return out
+}
+
+// columnLabel returns a column's heading in lower case, except for its abbreviations.
+func columnLabel(heading string) string {
+	words := strings.Fields(heading)
+	for i, word := range words {
+		if !slices.Contains([]string{"ID", "SPIFFE", "TTL", "TLS"}, word) {
+			words[i] = strings.ToLower(word)
+		}
+	}
+	return strings.Join(words, " ")
 }

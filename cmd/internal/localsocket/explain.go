@@ -26,7 +26,7 @@ func Explain(what, socket, hint string, err error) error {
 	}
 	if dialErr != nil {
 		if hint != "" {
-			hint = " " + hint
+			hint = " Start it with " + hint
 		}
 		return fmt.Errorf("asking the %s at %s (is it running?%s): %w", what, socket, hint, err)
 	}

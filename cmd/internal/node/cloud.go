@@ -22,7 +22,7 @@ type cloudFlags struct {
 
 func cloudCommand() *cobra.Command {
 	c := &cloudFlags{}
-	cmd := &cobra.Command{Use: "cloud", Short: "Use a JWT-SVID to log in to AWS, Google Cloud or Azure"}
+	cmd := &cobra.Command{Use: "cloud", Short: "Use a JWT-SVID to log in to AWS, Google Cloud or Azure (preview)"}
 	c.connectionFlags(cmd)
 	c.direct.flags(cmd, cmd.PersistentFlags())
 	cmd.PersistentFlags().StringVar(&c.id, "id", "", "the SPIFFE ID to use (default the caller's first identity)")

@@ -69,7 +69,7 @@ func (w *workload) explain(ctx context.Context) (*workloadv1.Explanation, error)
 
 func explanationTable(x *workloadv1.Explanation) (t cli.Table) {
 	add := func(what, text string) { t.Rows = append(t.Rows, []string{what, identity.Printable(text)}) }
-	t.Names = x.SpiffeIds
+	t.Names, t.Labels = x.SpiffeIds, true
 	for _, s := range x.Selectors {
 		add("selector", s)
 	}

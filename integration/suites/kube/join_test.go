@@ -124,7 +124,7 @@ func TestKubeJoin(t *testing.T) {
 	m.OK(join)
 	// The asker has attested as an agent, and keeps no stream.
 	lacksOnlyAgents := regexp.MustCompile(
-		`(?m)^status +pods cannot get new SVIDs: none of the cluster's agents (is|has been) connected[^;\n]*$`)
+		`(?m)^Status: +pods cannot get new SVIDs: none of the cluster's agents (is|has been) connected[^;\n]*$`)
 	w.Eventually("the cluster lacks only agents", func() error {
 		out, _, err := m.Run("countersign kube show kube")
 		if err == nil && !lacksOnlyAgents.MatchString(out) {

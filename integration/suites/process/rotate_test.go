@@ -294,7 +294,7 @@ func TestRotationByHand(t *testing.T) {
 		args []string
 		want string
 	}{
-		{[]string{"bundle", "activate", "--kind", "jwt"}, "no matching jwt authority"},
+		{[]string{"bundle", "activate", "--kind", "jwt"}, "no jwt authority is prepared"},
 		{[]string{"bundle", "revoke", "--kind", "jwt", old}, "is active"},
 		{[]string{"bundle", "taint", "--kind", "jwt", old}, "is active"},
 		{[]string{"bundle", "prepare", "--kind", "wit"}, "Use x509 or jwt"},

@@ -343,7 +343,8 @@ func (p *plan) examineRequests(r *identity.Intention) {
 	for _, m := range r.HTTP {
 		if !slices.Contains(usualMethods, m.Method) {
 			p.warn(Caution, warning.LiteralMatch,
-				"%s is not a common HTTP method, and is matched literally. To match any method, leave it out", m.Method)
+				"%s is not a common HTTP method, and is matched literally. To match any method, leave it out. "+
+					"If you meant a path, start it with /", m.Method)
 		}
 		if strings.Contains(m.Path, "{") || strings.Contains(m.Path, "/:") {
 			p.warn(kind, warning.LiteralMatch, "path %.80q is matched literally. The only wildcard is a final /*",

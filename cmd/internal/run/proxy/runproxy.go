@@ -20,6 +20,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/footprint"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
@@ -270,7 +271,7 @@ func (s *Service) ready() error {
 	err := s.proxy.Ready()
 	f := s.fault()
 	if (err != nil || !known) && f.Reason != "" {
-		err = errors.New(f.Reason)
+		err = errors.New(prose.Intentions(f.Reason))
 	}
 	if s.pod != nil {
 		return s.pod.ready(err, f)
