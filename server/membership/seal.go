@@ -169,7 +169,10 @@ func (s *Service) syncTerms(ctx context.Context) (urgent bool, err error) {
 				errs = append(errs, err)
 			}
 		case identity.SealPending:
-			if slices.Contains(t.Holders, s.cfg.MemberID) {
+			// At its first start, a member may see the key before it is on the member list, and the store would reject
+			// its acknowledgement. The change to the list wakes this loop again.
+			isSelf := func(m identity.Member) bool { return m.ID == s.cfg.MemberID }
+			if slices.Contains(t.Holders, s.cfg.MemberID) || !slices.ContainsFunc(s.cfg.State.Members(), isSelf) {
 				continue
 			}
 			if err := s.cfg.State.AckSealTerm(ctx, t.Number, s.cfg.MemberID); err != nil {
