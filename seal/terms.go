@@ -12,7 +12,7 @@ import (
 )
 
 // ErrTerm says that a data key is missing, or that the operation is not allowed on it.
-var ErrTerm = errors.New("no such data key")
+var ErrTerm = errors.New("data key error")
 
 // keyIDLabel is what KeyID authenticates: a key never signs it for any other purpose.
 const keyIDLabel = "countersign/1|seal key id"

@@ -111,9 +111,8 @@ func Load(name string) (*Context, error) {
 		err = errors.New("the context file lacks a valid version, member addresses or root certificates")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: cannot read %s (%v). Delete the context before you log in again: `countersign "+
-			"context delete %s`",
-			identity.ErrInvalid, path, err, name)
+		return nil, fmt.Errorf("%w: cannot read %s (%v). To start over with a new login, first run: `countersign "+
+			"context delete %s`", identity.ErrInvalid, path, err, name)
 	}
 	return c, nil
 }
