@@ -33,7 +33,11 @@ const (
 	derLeafExtensions = "\x30\x0e\x06\x03\x55\x1d\x0f\x01\x01\xff\x04\x04\x03\x02\x07\x80" +
 		"\x30\x1d\x06\x03\x55\x1d\x25\x04\x16\x30\x14\x06\x08\x2b\x06\x01\x05\x05\x07\x03\x01\x06\x08\x2b\x06\x01\x05\x05\x07\x03\x02" +
 		"\x30\x0c\x06\x03\x55\x1d\x13\x01\x01\xff\x04\x02\x30\x00"
-	derSubjectKeyID   = "\x06\x03\x55\x1d\x0e" // OID
+	// The subject key identifier extension, up to its keyIDSize bytes.
+	derKeyIDHeader = "\x30\x1d\x06\x03\x55\x1d\x0e\x04\x16\x04\x14"
+	// The SubjectPublicKeyInfo of a P-256 key, up to its uncompressed point (RFC 5480 section 2).
+	derP256Header = "\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01" +
+		"\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00"
 	derAuthorityKeyID = "\x06\x03\x55\x1d\x23" // OID
 	derSAN            = "\x06\x03\x55\x1d\x11" // OID
 	derCommonName     = "\x06\x03\x55\x04\x03" // OID
@@ -52,14 +56,32 @@ type leaf struct {
 	adminOnly           bool   // see identity.AdminOnlyOID
 	digests             []byte // see origin.OID
 	issuer              []byte // see origin.IssuerOID
-	mark                uint64 // see revocation.MarkOID
-	stamp               []byte // see revocation.StampOID
+	revocationData
 }
 
-// leafEncoder holds what is the same in every leaf of an issuer.
+// revocationData holds the extensions by which revocations find a leaf. The leaves of one agent have the same.
+type revocationData struct {
+	mark  uint64 // see revocation.MarkOID
+	stamp revocation.Stamp
+}
+
+// validityPeriod is in Unix seconds.
+type validityPeriod struct{ notBefore, notAfter int64 }
+
+func (v validityPeriod) add(b *cryptobyte.Builder) {
+	b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
+		addTime(b, time.Unix(v.notBefore, 0))
+		addTime(b, time.Unix(v.notAfter, 0))
+	})
+}
+
+// leafEncoder holds what is the same in every leaf of an issuer, or of a batch.
 type leafEncoder struct {
 	issuerName []byte // DER
 	authority  []byte // DER of the authority key identifier extension
+
+	periods     *derCache[validityPeriod]
+	revocations *derCache[revocationData]
 }
 
 func newLeafEncoder(issuer *x509.Certificate) *leafEncoder {
@@ -74,7 +96,10 @@ func newLeafEncoder(issuer *x509.Certificate) *leafEncoder {
 			})
 		})
 	})
-	return &leafEncoder{issuerName: issuer.RawSubject, authority: b.BytesOrPanic()}
+	return &leafEncoder{
+		issuerName: issuer.RawSubject, authority: b.BytesOrPanic(),
+		periods: newDERCache[validityPeriod](), revocations: newDERCache[revocationData](),
+	}
 }
 
 // addElement writes one element with the given contents.
@@ -84,16 +109,14 @@ func addElement(b *cryptobyte.Builder, tag cbasn1.Tag, contents []byte) {
 
 // encode writes a TBSCertificate (RFC 5280 section 4.1).
 func (e *leafEncoder) encode(l *leaf) ([]byte, error) {
-	b := cryptobyte.NewBuilder(make([]byte, 0, 512))
+	const usualRest = 384 // so that the buffer seldom has to grow
+	b := cryptobyte.NewBuilder(make([]byte, 0, len(e.issuerName)+len(l.publicKey)+len(l.id)+usualRest))
 	b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
 		b.AddBytes([]byte(derVersion3))
 		b.AddASN1BigInt(l.serial)
 		b.AddBytes([]byte(derECDSAWithSHA256))
 		b.AddBytes(e.issuerName)
-		b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
-			addTime(b, l.notBefore)
-			addTime(b, l.notAfter)
-		})
+		e.periods.add(b, validityPeriod{l.notBefore.Unix(), l.notAfter.Unix()})
 		b.AddASN1(cbasn1.SEQUENCE, l.addCommonName)
 		b.AddBytes(l.publicKey)
 		b.AddASN1(cbasn1.Tag(3).ContextSpecific().Constructed(), func(b *cryptobyte.Builder) {
@@ -110,10 +133,8 @@ func (e *leafEncoder) encode(l *leaf) ([]byte, error) {
 // addExtensions writes the extensions in the order of x509.CreateCertificate.
 func (e *leafEncoder) addExtensions(b *cryptobyte.Builder, l *leaf) {
 	b.AddBytes([]byte(derLeafExtensions))
-	b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
-		b.AddBytes([]byte(derSubjectKeyID))
-		b.AddASN1(cbasn1.OCTET_STRING, func(b *cryptobyte.Builder) { b.AddASN1OctetString(l.keyID) })
-	})
+	b.AddBytes([]byte(derKeyIDHeader))
+	b.AddBytes(l.keyID)
 	b.AddBytes(e.authority)
 	b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
 		b.AddBytes([]byte(derSAN))
@@ -141,16 +162,20 @@ func (e *leafEncoder) addExtensions(b *cryptobyte.Builder, l *leaf) {
 			b.AddASN1(cbasn1.OCTET_STRING, func(b *cryptobyte.Builder) { b.AddASN1OctetString(l.digests) })
 		})
 	}
-	if len(l.stamp) > 0 {
+	e.revocations.add(b, l.revocationData)
+}
+
+func (r revocationData) add(b *cryptobyte.Builder) {
+	if stamp := r.stamp.Encode(); len(stamp) > 0 {
 		b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
 			b.AddASN1ObjectIdentifier(revocation.StampOID())
-			b.AddASN1OctetString(l.stamp)
+			b.AddASN1OctetString(stamp)
 		})
 	}
-	if l.mark != 0 {
+	if r.mark != 0 {
 		b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
 			b.AddASN1ObjectIdentifier(revocation.MarkOID())
-			b.AddASN1(cbasn1.OCTET_STRING, func(b *cryptobyte.Builder) { b.AddASN1Uint64(l.mark) })
+			b.AddASN1(cbasn1.OCTET_STRING, func(b *cryptobyte.Builder) { b.AddASN1Uint64(r.mark) })
 		})
 	}
 }

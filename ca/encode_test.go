@@ -22,6 +22,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/revocation"
 )
 
 // template returns the leaf as a template for the standard library.
@@ -38,6 +39,16 @@ func (l *leaf) template(pub crypto.PublicKey) *x509.Certificate {
 	if len(l.digests) > 0 {
 		value, _ := asn1.Marshal(l.digests)
 		more = append(more, pkix.Extension{Id: origin.OID(), Value: value})
+	}
+	if stamp := l.stamp.Encode(); stamp != nil {
+		more = append(more, pkix.Extension{Id: revocation.StampOID(), Value: stamp})
+	}
+	if l.mark != 0 {
+		value, err := asn1.Marshal(new(big.Int).SetUint64(l.mark))
+		if err != nil {
+			panic(err)
+		}
+		more = append(more, pkix.Extension{Id: revocation.MarkOID(), Value: value})
 	}
 	return &x509.Certificate{
 		ExtraExtensions: more,

@@ -5,11 +5,17 @@ import (
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/elliptic"
+	"crypto/fips140"
 	"crypto/rsa"
+	"crypto/sha1"
+	"crypto/sha256"
 	"crypto/x509"
+	"errors"
 	"fmt"
+	"slices"
 
-	"go.step.sm/crypto/x509util"
+	"golang.org/x/crypto/cryptobyte"
+	cbasn1 "golang.org/x/crypto/cryptobyte/asn1"
 
 	"countersign.io/countersign/identity"
 )
@@ -44,13 +50,47 @@ func encodePublicKey(pub crypto.PublicKey) (der, id []byte, err error) {
 	if err := CheckPublicKey(pub); err != nil {
 		return nil, nil, err
 	}
-	if der, err = x509.MarshalPKIXPublicKey(pub); err != nil {
+	if der, err = marshalPublicKey(pub); err != nil {
 		return nil, nil, fmt.Errorf("%w: encoding the public key: %v", identity.ErrInvalid, err)
 	}
-	if id, err = x509util.GenerateSubjectKeyID(pub); err != nil {
+	if id, err = subjectKeyID(der); err != nil {
 		return nil, nil, fmt.Errorf("%w: computing the subject key ID: %v", identity.ErrInvalid, err)
 	}
 	return der, id, nil
+}
+
+// marshalPublicKey returns the same bytes as x509.MarshalPKIXPublicKey. That function encodes the algorithm by
+// reflection for each key, although nearly all keys are on P-256.
+func marshalPublicKey(pub crypto.PublicKey) ([]byte, error) {
+	key, ok := pub.(*ecdsa.PublicKey)
+	if !ok || key.Curve != elliptic.P256() {
+		return x509.MarshalPKIXPublicKey(pub)
+	}
+	point, err := key.Bytes()
+	if err != nil {
+		return nil, err
+	}
+	return slices.Concat([]byte(derP256Header), point), nil
+}
+
+const keyIDSize = sha1.Size
+
+// subjectKeyID hashes the key in a SubjectPublicKeyInfo (RFC 5280 section 4.2.1.2, or RFC 7093 section 2 in FIPS
+// mode). x509util.GenerateSubjectKeyID would encode the key a second time. The two must agree, because the lint
+// recognises a CA's key in a leaf by its identifier.
+func subjectKeyID(der cryptobyte.String) ([]byte, error) {
+	var info cryptobyte.String
+	var key []byte
+	ok := der.ReadASN1(&info, cbasn1.SEQUENCE) && info.SkipASN1(cbasn1.SEQUENCE) && info.ReadASN1BitStringAsBytes(&key)
+	if !ok {
+		return nil, errors.New("the encoded public key is malformed")
+	}
+	if fips140.Enabled() {
+		sum := sha256.Sum256(key)
+		return sum[:keyIDSize], nil
+	}
+	sum := sha1.Sum(key)
+	return sum[:], nil
 }
 
 // CheckPublicKey accepts the keys that an X.509-SVID may have: ECDSA on P-256 or P-384 (a point of the curve), Ed25519,

@@ -116,8 +116,8 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance,
 		commonName: iss.CommonName,
 		adminOnly:  identity.IsPerson(iss.ID),
 		digests:    iss.Digests,
-		stamp:      c.stamp(iss.ID, iss.Tags).Encode(),
 	}
+	l.stamp = c.stamp(iss.ID, iss.Tags)
 	if iss.Basis[0] == identity.BasisACME {
 		l.issuer = is.cert.Raw
 	}
