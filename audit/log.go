@@ -261,17 +261,20 @@ func (l *Log) newCall(events []Event) *call {
 	if c.meta = c.one[:0]; len(events) > 1 {
 		c.meta = make([]meta, 0, len(events))
 	}
+	var r redactor
 	for i := range events {
-		c.add(l, &events[i], nil)
+		c.addWith(l, &events[i], nil, &r)
 	}
 	return c
 }
 
-func (c *call) add(l *Log, e *Event, cp *Checkpoint) {
+func (c *call) add(l *Log, e *Event, cp *Checkpoint) { c.addWith(l, e, cp, new(redactor)) }
+
+func (c *call) addWith(l *Log, e *Event, cp *Checkpoint, r *redactor) {
 	if e.Time.IsZero() {
 		e.Time = l.cfg.Now()
 	}
-	clean := e.redacted() // before a long field is divided
+	clean := r.redacted(*e) // before a long field is divided
 	if e = &clean; e.fitsOneRecord() {
 		c.put(l, e, cp, max(1, e.Count))
 		return

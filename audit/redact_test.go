@@ -31,3 +31,17 @@ func TestNoRecordHoldsACredential(t *testing.T) {
 		t.Error("the caller's event was changed")
 	}
 }
+
+func TestEachEventOfABatchIsRedacted(t *testing.T) {
+	const clean, token = "spiffe://example.org/web", "cs1.eyJhZGRyZXNzZXMic2VjcmV0c2VjcmV0"
+	var r redactor
+	for i, subject := range []string{clean, clean, token, token, clean} {
+		want := clean
+		if subject == token {
+			want = "[redacted:join-token"
+		}
+		if got := r.redacted(Event{Subjects: []string{subject}}).Subjects[0]; !strings.HasPrefix(got, want) {
+			t.Errorf("event %d is about %q, want %q", i, got, want)
+		}
+	}
+}

@@ -132,10 +132,11 @@ func (s *Service) issueBatch(ctx context.Context, who rpc.Call,
 		defer cancel()
 	}
 	walks := make([]*walk, len(reqs))
+	tags := new(sharedTags)
 	spread(len(reqs), batchWidth, func(i int) {
 		ctx, span := trace.Start(ctx, "member.issue")
 		span.SetInt("countersign.batch.index", i)
-		walks[i] = s.prepareX509(ctx, who, reqs[i], span)
+		walks[i] = s.prepareX509(ctx, who, reqs[i], tags, span)
 	})
 	s.recordBatch(recordCtx, who, walks)
 	spread(len(walks), min(batchWidth, runtime.GOMAXPROCS(0)), func(i int) { // signing waits for nothing
@@ -178,6 +179,7 @@ type walk struct {
 	events   []audit.Event      // one for each SVID that is about to be signed
 	workload []string
 	chain    [][]byte // above the leaves
+	tags     *sharedTags
 	span     *trace.Span
 }
 
@@ -203,8 +205,8 @@ func (w *walk) withdraw(s *Service, err error) {
 
 // prepareX509 runs steps 4 to 6.
 func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1.X509Request,
-	span *trace.Span) *walk {
-	w := &walk{res: &workloadv1.X509Result{}, caller: who.Caller, held: req.GetHeld(), span: span}
+	tags *sharedTags, span *trace.Span) *walk {
+	w := &walk{res: &workloadv1.X509Result{}, caller: who.Caller, held: req.GetHeld(), tags: tags, span: span}
 	var step *trace.Span
 	fail := func(err error) *walk {
 		step.End(err)
@@ -258,7 +260,7 @@ func (s *Service) prepareGrants(ctx context.Context, who rpc.Call, w *walk, key 
 	for i, g := range grants {
 		iss := g.issuance()
 		iss.PublicKey, iss.TTL = key, ttlOf(g.entry)
-		s.setOrigin(&iss, s.originOf(who, g.entry, sel))
+		s.setOrigin(&iss, s.originOf(who, g.entry, sel), w.tags)
 		if w.prints[i] = fingerprint(g.entry, &iss, w.workload); slices.Contains(w.held, w.prints[i]) {
 			continue
 		}

@@ -1,6 +1,8 @@
 package issuance
 
 import (
+	"sync/atomic"
+
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/server/rpc"
@@ -18,9 +20,32 @@ func (s *Service) originOf(who rpc.Call, e *identity.Entry, sel []identity.Selec
 	return w
 }
 
+// sharedTags computes the lasting tags once for a batch. Those of an agent's workload depend only on the records of
+// the agent and the kube cluster. It is safe for concurrent use.
+type sharedTags struct{ last atomic.Pointer[agentTags] }
+
+type agentTags struct {
+	agent   *identity.Agent
+	cluster *identity.KubeCluster
+	tags    []uint32
+}
+
+// of returns w.LastingTags(), which the caller must not change.
+func (s *sharedTags) of(w origin.Workload) []uint32 {
+	if w.Agent == nil {
+		return w.LastingTags()
+	}
+	last := s.last.Load()
+	if last == nil || last.agent != w.Agent || last.cluster != w.Cluster {
+		last = &agentTags{agent: w.Agent, cluster: w.Cluster, tags: w.LastingTags()}
+		s.last.Store(last)
+	}
+	return last.tags
+}
+
 // setOrigin has an X.509-SVID say what it is issued on.
-func (s *Service) setOrigin(iss *identity.Issuance, w origin.Workload) {
-	iss.Tags = w.LastingTags()
+func (s *Service) setOrigin(iss *identity.Issuance, w origin.Workload, tags *sharedTags) {
+	iss.Tags = tags.of(w)
 	if iss.Basis = w.Basis(); s.powers != nil {
 		iss.Digests = s.powers.Credentials().Digests(iss.ID, w)
 	}

@@ -28,7 +28,7 @@ func (s *Service) IssuePodCertificate(ctx context.Context,
 		Kind: "resource", ID: "PodCertificateRequest " + req.Cluster + "/" + req.Namespace + "/" + req.Name,
 	})
 	who := rpc.Call{Caller: rpc.Caller{Kind: rpc.Guest}}
-	w := &walk{res: &workloadv1.X509Result{}, caller: who.Caller}
+	w := &walk{res: &workloadv1.X509Result{}, caller: who.Caller, tags: new(sharedTags)}
 	err := s.preparePodCertificate(ctx, who, w, req)
 	if err != nil {
 		s.failWalk(ctx, w, err)
