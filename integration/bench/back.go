@@ -80,7 +80,7 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 		if err := f.s.c.LaunchMember(m); err != nil {
 			return err
 		}
-		if err := yieldToAgents(m); err != nil {
+		if err := f.s.yieldToAgents(m); err != nil {
 			return err
 		}
 	}
@@ -199,19 +199,19 @@ func (f *fleet) awaitBackoff(ctx context.Context) error {
 	return errors.New("the agents' retries have not slowed down: the machine is too busy")
 }
 
-// niceSteps is how far yieldToAgents lowers a member's priority.
+// niceSteps is how far yieldToAgents lowers a member's priority by default.
 const niceSteps = 10
 
-// yieldToAgents puts a member niceSteps behind this process. Real agents have processors of their own. As one
+// yieldToAgents puts a member b.nice steps behind this process. Real agents have processors of their own. As one
 // process beside three members they would get a quarter of the machine, and the run would measure their starvation.
 // Five steps give them half, which they need all of: 5,000 agents then wait seconds whenever a goroutine wakes.
-func yieldToAgents(m *cluster.Member) error {
+func (b *bench) yieldToAgents(m *cluster.Member) error {
 	own, err := syscall.Getpriority(syscall.PRIO_PROCESS, 0) // the system call returns 20 minus nice
 	if err == nil {
-		err = syscall.Setpriority(syscall.PRIO_PGRP, m.PID(), 20-own+niceSteps)
+		err = syscall.Setpriority(syscall.PRIO_PGRP, m.PID(), 20-own+b.nice)
 	}
 	if err != nil {
-		return fmt.Errorf("lowering the priority of %s: %w", m.Name, err)
+		return fmt.Errorf("changing the priority of %s: %w", m.Name, err)
 	}
 	return nil
 }

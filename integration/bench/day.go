@@ -178,7 +178,7 @@ func (d *day) run(ctx context.Context, only []string) error {
 	}
 	for _, m := range d.c.Members {
 		d.watchMemory(m.Process)
-		if err := yieldToAgents(m); err != nil {
+		if err := d.yieldToAgents(m); err != nil {
 			return err
 		}
 	}

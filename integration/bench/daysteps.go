@@ -133,7 +133,7 @@ func (d *day) revive(ctx context.Context, m *cluster.Member) error {
 		return err
 	}
 	d.watchMemory(m.Process)
-	return errors.Join(yieldToAgents(m), d.c.WaitReady(ctx, m))
+	return errors.Join(d.yieldToAgents(m), d.c.WaitReady(ctx, m))
 }
 
 // hourYAML is the members' setting until shortenLifetimes. No SVID falls due by then, so a step has only its own work.

@@ -196,6 +196,11 @@ func (b *bench) issuance(ctx context.Context, s *stage) error {
 		peak = peak.Max(m)
 	}
 	b.result("member-peak").add(check{got: peak.RSS, bar: 128, moonshot: 64}, "%v", peak)
+	if b.only.MatchString(allocationsKey) {
+		if err := r.allocations(ctx, s.c.Members[leader]); err != nil {
+			return fmt.Errorf("%s: %w", allocationsKey, err)
+		}
+	}
 	if b.only.MatchString("new-token") {
 		return r.newToken(ctx)
 	}
@@ -236,6 +241,46 @@ func (r *issueRig) perSVID(ctx context.Context, row issueRow) error {
 	res.note("%.1f to %.1f P-256 signatures on the same cores at the same time, with a pod's token that the member "+
 		"has seen before; %.0f a second from one member", got.min, got.max, rate)
 	return nil
+}
+
+const allocationsKey, allocationsBar = "x509-allocations", 245
+
+// allocations counts the member's heap allocations per SVID. Unlike CPU time, that hardly depends on the machine or its
+// load. The number of SVIDs is fixed, and large enough to hide the member's other work.
+func (r *issueRig) allocations(ctx context.Context, m *cluster.Member) error {
+	const rounds = 5
+	if err := r.introduce(ctx); err != nil {
+		return err
+	}
+	countBefore, bytesBefore, err := allocatedBy(ctx, m)
+	if err != nil {
+		return err
+	}
+	for range rounds {
+		if err := r.introduce(ctx); err != nil {
+			return err
+		}
+	}
+	count, bytes, err := allocatedBy(ctx, m)
+	if err != nil {
+		return err
+	}
+	const svids = rounds * knownPods
+	count, bytes = (count-countBefore)/svids, (bytes-bytesBefore)/svids
+	r.sample("MemberX509Allocations", svids, count, "allocs/op", bytes, "B/op")
+	r.result(allocationsKey).add(check{got: count, bar: allocationsBar}, "%.0f (%.0f KiB)", count, bytes/(1<<10))
+	return nil
+}
+
+// allocatedBy returns the member's heap allocations since its start.
+func allocatedBy(ctx context.Context, m *cluster.Member) (count, bytes float64, err error) {
+	page, err := metricsOf(ctx, m)
+	if err != nil {
+		return 0, 0, err
+	}
+	count, countErr := seriesOf(m, page, "go_memstats_mallocs_total")
+	bytes, bytesErr := seriesOf(m, page, "go_memstats_alloc_bytes_total")
+	return count, bytes, errors.Join(countErr, bytesErr)
 }
 
 // issueCosts samples what a server, ours or SPIRE's, spends on one SVID: in microseconds and in signatures. It also

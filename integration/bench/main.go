@@ -47,6 +47,7 @@ type bench struct {
 	root, dir, bin string
 	quick          bool
 	withoutPGO     bool // the programs were not optimized by a CPU profile, as those of a release are
+	nice           int  // see yieldToAgents
 	only           *regexp.Regexp
 	started        time.Time
 	host           gauge.Host // at the start
@@ -74,6 +75,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	}
 	b := &bench{stdout: stdout, stderr: stderr, started: time.Now(), rows: table(), results: map[string]*result{}}
 	b.host = gauge.ReadHost()
+	b.nice = niceSteps
 	if len(args) > 0 && args[0] == "scale" {
 		return b.scale(ctx, args[1:])
 	}
@@ -157,7 +159,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 			{[]string{"cached-x509", "cached-jwt", "agent-memory"}, b.cached},
 			{[]string{"entry-created", "entry-deleted"}, b.push},
 			{[]string{"first-svid"}, b.firstSVID},
-			{[]string{"x509-batch", "x509-single", "jwt", "member-peak", "new-token"}, b.issuance},
+			{[]string{"x509-batch", allocationsKey, "x509-single", "jwt", "member-peak", "new-token"}, b.issuance},
 			{[]string{"telemetry", "scrape"}, b.telemetry},
 			{[]string{"agent-start", "agent-memory"}, b.agentStart},
 			{[]string{"failover-write", "failover-issue"}, b.failover},

@@ -19,6 +19,7 @@ type row struct {
 func table() []*row {
 	return []*row{
 		{"x509-batch", "Member CPU per X.509-SVID, in batches of 50", "SPIRE: 547 to 678 us", "2.4 sig", "1.7 sig"},
+		{allocationsKey, "Member allocations per X.509-SVID, in batches of 50", "", fmt.Sprint(allocationsBar), ""},
 		{
 			"x509-single", "Member CPU per X.509-SVID, in single calls",
 			"SPIRE: 1,141 to 1,350 us", "5.8 sig", "3.5 sig",

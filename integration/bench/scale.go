@@ -28,11 +28,16 @@ const (
 // The parts of make scale. Each has its own marks in docs/SCALE.md.
 const regionsPart, dayPart = "regions", "day"
 
+// startPart is the beginning of the day. It runs only when asked for, and is not published.
+const startPart = "start"
+
 // scale measures members that are far apart, and the worst day at each size. It returns the exit code.
 func (b *bench) scale(ctx context.Context, args []string) int {
 	flags := flag.NewFlagSet("bench scale", flag.ContinueOnError)
 	flags.SetOutput(b.stderr)
-	only := flags.String("only", "", "run one `part`: "+regionsPart+" or "+dayPart)
+	only := flags.String("only", "", "run one `part`: "+regionsPart+", "+dayPart+" or "+startPart)
+	nice := flags.Int("nice", niceSteps, "with -only start: how many `steps` of priority the members are below the "+
+		"agents; a negative number needs root")
 	list := flags.String("sizes", defaultSizes, "the day's numbers of workloads, ascending")
 	most := flags.Int("agents", fleetAgents, "the most agents of a day; fewer carry more workloads each")
 	memory := flags.Int("memory", chartMemory, "each member's memory limit during the day, in `MiB`; 0: none. "+
@@ -44,16 +49,16 @@ func (b *bench) scale(ctx context.Context, args []string) int {
 	}
 	sizes, err := parseSizes(*list)
 	if err != nil || flags.NArg() > 0 || *most < 1 || *memory < 0 ||
-		!slices.Contains([]string{"", regionsPart, dayPart}, *only) {
+		!slices.Contains([]string{"", regionsPart, dayPart, startPart}, *only) {
 		fmt.Fprintf(b.stderr, "want -sizes with ascending numbers from 20, -agents from 1, -memory from 0, "+
-			"-only %s or %s, and no arguments\n", regionsPart, dayPart)
+			"-only %s, %s or %s, and no arguments\n", regionsPart, dayPart, startPart)
 		return 2
 	}
 	given := map[string]bool{}
 	flags.Visit(func(f *flag.Flag) { given[f.Name] = true })
 	delete(given, "bin")
 	plan := dayPlan{sizes: sizes, agents: *most}
-	if *only != regionsPart {
+	if *only == "" || *only == dayPart {
 		if err := plan.limitMemory(*memory); err != nil && given["memory"] {
 			return exit(b.stderr, fmt.Errorf("-memory %d: %w; run as root, or with -memory 0", *memory, err))
 		} else if err != nil {
@@ -63,6 +68,10 @@ func (b *bench) scale(ctx context.Context, args []string) int {
 	defer func() { os.RemoveAll(b.dir) }()
 	if err := b.prepare(ctx); err != nil {
 		return exit(b.stderr, err)
+	}
+	if *only == startPart {
+		b.nice = *nice
+		return exit(b.stderr, b.measureStart(ctx, plan))
 	}
 	for _, part := range []struct {
 		name string
@@ -81,6 +90,19 @@ func (b *bench) scale(ctx context.Context, args []string) int {
 		}
 	}
 	return exit(b.stderr, cmp.Or(err, ctx.Err()))
+}
+
+// measureStart starts the plan's largest fleet. The members have no cgroup, so only b.nice shares out the CPU.
+func (b *bench) measureStart(ctx context.Context, plan dayPlan) error {
+	debug.SetGCPercent(300) // as in measureDays
+	size := slices.Max(plan.sizes)
+	o := b.runDay(ctx, nil, size, min(size/perNode, plan.agents), 1, "create", "start")
+	if s := o.step("start"); s != nil {
+		fmt.Fprintf(b.stdout, "Start of %d agents with -nice %d: %.0f s; %.1f connections per agent; "+
+			"slowest audit write: %s\n",
+			o.agents, b.nice, s.took.Seconds(), float64(s.dials)/float64(o.agents), atMost(o.slowestAudit))
+	}
+	return o.err
 }
 
 // dayPlan says which days to run.
