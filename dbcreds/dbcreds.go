@@ -94,8 +94,8 @@ func (t Target) Check() error {
 		}
 	}
 	if t.Group != "" && t.Group == t.User {
-		errs = append(errs, errors.New("--group must differ from --user, or every login would get the management "+
-			"account's privileges"))
+		errs = append(errs, errors.New("--group must differ from --user. Temporary database logins inherit the "+
+			"--group role, so they would get the management account's privileges"))
 	}
 	_, err := t.tls()
 	return errors.Join(append(errs, err)...)

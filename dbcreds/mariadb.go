@@ -204,7 +204,8 @@ func (m *maria) endSessions(ctx context.Context, user string) error {
 func (m *maria) drop(ctx context.Context, user string) error {
 	err := m.exec(ctx, "DROP USER IF EXISTS "+account(user))
 	if m.isMySQL && mariaCode(err) == mysqlAccountIsInUse {
-		return fmt.Errorf("the login is locked, but cannot be dropped until its objects have a permanent DEFINER: %w",
+		return fmt.Errorf("the login is locked, but MySQL cannot drop it while it is the DEFINER of a view, trigger, "+
+			"routine or event. Give those objects a permanent DEFINER: %w",
 			err)
 	}
 	return err

@@ -53,8 +53,8 @@ var (
 	mariaDefining = regexp.MustCompile(`^(ALL PRIVILEGES|TRIGGER|CREATE VIEW|CREATE ROUTINE|EVENT) ON `)
 )
 
-var errExcess = errors.New("the database login has a privilege that the group lacks. The management account cannot " +
-	"revoke that privilege, so a database admin must revoke it")
+var errExcess = errors.New("the database login has a privilege that its parent role (--group) lacks. Countersign's " +
+	"management account cannot revoke that privilege, so ask a database admin to revoke it")
 
 // privilegesIn splits lines of SHOW GRANTS into clauses such as "SELECT ON `shop`.*".
 func privilegesIn(lines []string) (all []string) {
@@ -183,7 +183,8 @@ func (m *maria) retire(ctx context.Context, user string, keepRights bool) (strin
 	}
 	if m.definers == nil {
 		if err := m.inGroup(ctx, func() error { return m.findDefiners(ctx) }); err != nil {
-			return "", fmt.Errorf("looking for objects whose definer is the login: %w", err)
+			return "", fmt.Errorf("looking for views, triggers and other objects that have the temporary database "+
+				"login as their DEFINER: %w", err)
 		}
 	}
 	objects, isDefiner := m.definers[user]

@@ -315,7 +315,8 @@ func (p *postgres) dropWith(ctx context.Context, user string, first ...string) e
 		return err
 	}
 	if err := p.handOverDefaults(ctx, user); err != nil {
-		return fmt.Errorf("transferring the login's default privileges and settings to the group: %w", err)
+		return fmt.Errorf("transferring the temporary database login's default privileges and settings to its parent "+
+			"role (--group): %w", err)
 	}
 	others, err := p.column(ctx, `SELECT DISTINCT d.datname FROM pg_shdepend s
 		JOIN pg_database d ON d.oid = s.dbid JOIN pg_roles r ON r.oid = s.refobjid
@@ -326,7 +327,8 @@ func (p *postgres) dropWith(ctx context.Context, user string, first ...string) e
 	for _, name := range others {
 		err := p.inDatabase(ctx, name, func(other *postgres) error { return other.disown(ctx, user, first) })
 		if err != nil {
-			return fmt.Errorf("transferring the login's objects in the database %q to the group: %w", name, err)
+			return fmt.Errorf("transferring the temporary login's objects in the database %q to its parent role "+
+				"(--group): %w", name, err)
 		}
 	}
 	return p.disown(ctx, user, first, "DROP ROLE "+pgQuote(user))
@@ -335,7 +337,8 @@ func (p *postgres) dropWith(ctx context.Context, user string, first ...string) e
 // disown leaves the login nothing in this database, and runs the statements in last in the same transaction.
 func (p *postgres) disown(ctx context.Context, user string, first []string, last ...string) error {
 	if err := p.handOverPolicies(ctx, user, first...); err != nil {
-		return fmt.Errorf("transferring the login's row security policies to the group: %w", err)
+		return fmt.Errorf("transferring the temporary database login's row security policies to its parent role "+
+			"(--group): %w", err)
 	}
 	if err := p.handOverObjects(ctx, user, first...); err != nil {
 		return err

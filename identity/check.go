@@ -37,8 +37,8 @@ func CheckChange(td spiffeid.TrustDomain, old, e *Entry) error {
 			"selector, such as agent:label:role:web, agent:id:ID or agent:kube-node:NAME")
 	}
 	if slices.ContainsFunc(e.Selectors, Selector.Fact) && KubeClusterOf(e.Selectors) == "" {
-		bad("this entry selects by label or owner but names no Kubernetes cluster, so a pod in any registered " +
-			"cluster could match. Add the selector k8s:cluster:NAME")
+		bad("this entry selects pods by label or by owner (such as a Deployment), but names no Kubernetes cluster, " +
+			"so a pod in any registered cluster could match. Add the selector k8s:cluster:NAME")
 	}
 	errs = append(errs, checkIDTemplate(td, e.SPIFFEID))
 	if t, err := ParseTemplate(e.SPIFFEID); e.Downstream && err == nil && len(t.Names()) > 0 {
@@ -264,14 +264,16 @@ func CheckKubeCluster(td spiffeid.TrustDomain, k *KubeCluster) error {
 	for _, a := range k.AgentAccounts {
 		ns, sa, ok := strings.Cut(a, "/")
 		if !ok || ns == "" || sa == "" || strings.Contains(sa, "/") {
-			bad("agent account %q must have the form namespace/serviceaccount", a)
+			bad("the agents' service account %q must have the form namespace/serviceaccount", a)
 		}
 	}
 	if k.DefaultID != "" {
 		if !strings.HasPrefix(k.DefaultID, "/") {
-			bad("the pods' default ID %q must be a path template, such as %s", k.DefaultID, DefaultKubeID)
+			bad("the default ID %q (the SPIFFE ID for pods without an entry) must be a path template, such as %s",
+				k.DefaultID, DefaultKubeID)
 		} else if strings.Contains(k.DefaultID, "{idp:") {
-			bad("the pods' default ID %q cannot use {idp:...} placeholders, because pods have no idp: selectors",
+			bad("the default ID %q (the SPIFFE ID for pods without an entry) cannot use {idp:...} placeholders, "+
+				"which need an external identity provider's token",
 				k.DefaultID)
 		} else {
 			errs = append(errs, checkIDTemplate(td, td.IDString()+k.DefaultID))

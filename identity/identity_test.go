@@ -426,7 +426,7 @@ func TestCheckKubeCluster(t *testing.T) {
 		"no way to verify":   {func(k *KubeCluster) { k.JWKS = nil }, "no way to verify"},
 		"review without":     {func(k *KubeCluster) { k.TokenReview = true }, "needs a kubeconfig"},
 		"relative path":      {func(k *KubeCluster) { k.Kubeconfig = "x/y" }, "absolute"},
-		"account":            {func(k *KubeCluster) { k.AgentAccounts = []string{"agent"} }, "agent account"},
+		"account":            {func(k *KubeCluster) { k.AgentAccounts = []string{"agent"} }, "service account"},
 		"default ID":         {func(k *KubeCluster) { k.DefaultID = "x" }, "path template"},
 		"default ID bad":     {func(k *KubeCluster) { k.DefaultID = "/a/../b" }, "SPIFFE ID"},
 		"default ID reserve": {func(k *KubeCluster) { k.DefaultID = "/countersign/member/{k8s:sa}" }, "is reserved"},

@@ -40,8 +40,8 @@ func (k *KubeCluster) SameAPIServer(o *KubeCluster) bool {
 func checkJoined(k *KubeCluster, bad func(format string, args ...any)) {
 	if !k.Joined() {
 		if k.APIServer != "" || k.APIServerName != "" {
-			bad("Kubernetes cluster %q can have an API server address only if its kubeconfig is %q, which "+
-				"\"countersign kube join NAME\" sets",
+			bad("Kubernetes cluster %q cannot have an API server address, because its kubeconfig setting is not %q. "+
+				"Remove the address, or register the cluster with \"countersign kube join NAME\"",
 				k.Name, KubeconfigJoined)
 		}
 		return
@@ -57,7 +57,7 @@ func checkJoined(k *KubeCluster, bad func(format string, args ...any)) {
 		bad("the API server name of Kubernetes cluster %q is not a valid host name", k.Name)
 	}
 	if len(k.JWKS) > 0 || k.JWKSURL != "" || k.TokenReview {
-		bad("Kubernetes cluster %q was added with \"countersign kube join NAME\", so its signing keys come from "+
-			"its API server. Do not set a JWKS, JWKS URL or TokenReview", k.Name)
+		bad("Kubernetes cluster %q cannot have a JWKS, JWKS URL or TokenReview setting. It was registered with "+
+			"\"countersign kube join NAME\", so its token signing keys come from its API server", k.Name)
 	}
 }

@@ -17,7 +17,7 @@ import (
 // so that records can be compared by their bytes.
 func ParseLastingKey(der []byte) (*ecdsa.PublicKey, error) {
 	if len(der) > MaxPublicKeyBytes {
-		return nil, fmt.Errorf("%w: the agent's or member's persistent key is too large (%d bytes)",
+		return nil, fmt.Errorf("%w: the persistent key that identifies an agent or member is too large (%d bytes)",
 			ErrInvalid, len(der))
 	}
 	pub, err := x509.ParsePKIXPublicKey(der)
@@ -26,11 +26,13 @@ func ParseLastingKey(der []byte) (*ecdsa.PublicKey, error) {
 	}
 	key, ok := pub.(*ecdsa.PublicKey)
 	if !ok || key.Curve != elliptic.P256() {
-		return nil, fmt.Errorf("%w: the agent's or member's persistent key must be an ECDSA P-256 key (got %T)",
+		return nil, fmt.Errorf("%w: the persistent key that identifies an agent or member must be an ECDSA P-256 key "+
+			"(got %T)",
 			ErrInvalid, pub)
 	}
 	if again, err := LastingKey(key); err != nil || string(again) != string(der) {
-		return nil, fmt.Errorf("%w: the agent's or member's persistent key is not in canonical PKIX DER encoding",
+		return nil, fmt.Errorf("%w: the persistent key that identifies an agent or member is not in canonical PKIX "+
+			"DER encoding",
 			ErrInvalid)
 	}
 	return key, nil

@@ -182,7 +182,8 @@ func CheckProvider(p *Provider) error {
 		bad("--agents needs --preset aws, gcp or azure, because only those providers' tokens identify a machine")
 	}
 	if p.Outlive < 0 || p.Outlive > MaxX509TTL {
-		bad("--outlive %v must be from 0 to %v", p.Outlive, MaxX509TTL)
+		bad("--outlive %v must be from 0 to %v. It sets how long an SVID may last after the identity provider's "+
+			"token has expired", p.Outlive, MaxX509TTL)
 	}
 	if p.Login != nil {
 		err := checkLogin(p, bad)
@@ -222,16 +223,16 @@ func checkProviderEntry(e *Entry, bad func(format string, args ...any)) {
 		if s.Name() == SelectorProvider {
 			providers++
 		} else if provided && !s.OfProvider() {
-			bad("idp: selectors cannot be combined with %s, because an identity provider's token can never match "+
-				"that selector", s)
+			bad("identity provider selectors (\"idp:...\") cannot be combined with %s, because an identity "+
+				"provider's token can never match that selector", s)
 		}
 	}
 	if provided && providers != 1 {
-		bad("an entry with idp: selectors must name exactly one identity provider, with the selector %s:NAME",
+		bad("an entry with \"idp:...\" selectors must name exactly one identity provider, with the selector %s:NAME",
 			SelectorProvider)
 	}
 	if provided && (e.Downstream || e.KeepDefault != "") {
-		bad("an entry with idp: selectors cannot be a downstream entry, and cannot set keep_default")
+		bad("an entry with identity provider selectors (\"idp:...\") cannot use --downstream or --keep-default")
 	}
 	for i, text := range append([]string{e.SPIFFEID, e.CommonName}, e.DNSNames...) {
 		t, _ := ParseTemplate(text) // other checks report its error
@@ -243,7 +244,8 @@ func checkProviderEntry(e *Entry, bad func(format string, args ...any)) {
 					open = ""
 				}
 			case Selector(p.name).OfProvider() != provided:
-				bad("template %q uses {%s}, but the workloads that match this entry have no such selector",
+				bad("template %q uses {%s}, which this entry cannot fill in. Entries with \"idp:...\" selectors can "+
+					"use only {idp:...} placeholders, and other entries cannot use those",
 					text, p.name)
 			case !strings.HasPrefix(p.name, SelectorClaim+":"):
 			case open != "":

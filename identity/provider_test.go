@@ -31,8 +31,8 @@ func TestProviderEntries(t *testing.T) {
 		{ci, "/admin", Entry{Admin: true}, "every token of the identity provider"},
 		{ci + repo, "/below", Entry{Downstream: true}, "downstream"},
 		{ci, "/{idp:claim}", Entry{}, "idp:claim:NAME"},
-		{ci, "/{k8s:ns}", Entry{}, "no such selector"},
-		{"k8s:ns:prod", "/{idp:name}", Entry{}, "no such selector"},
+		{ci, "/{k8s:ns}", Entry{}, "this entry cannot fill in"},
+		{"k8s:ns:prod", "/{idp:name}", Entry{}, "this entry cannot fill in"},
 		// a_b with c, and a with b_c
 		{ci, "/{idp:claim:a}_{idp:claim:b}", Entry{}, "could give the same name"},
 		{ci, "/{idp:claim:a}{idp:name}{idp:claim:b}", Entry{}, "could give the same name"},

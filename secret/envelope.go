@@ -65,11 +65,11 @@ func (e Envelope) Seal(current *Secret, name string, value []byte, now, expiresA
 	}
 	defer clear(key)
 	if err != nil {
-		return Put{}, fmt.Errorf("preparing the data key of secret %s: %w", name, err)
+		return Put{}, fmt.Errorf("preparing the encryption key of secret %s: %w", name, err)
 	}
 	aead, err := newAEAD(key)
 	if err != nil {
-		return Put{}, fmt.Errorf("preparing the data key of secret %s: %w", name, err)
+		return Put{}, fmt.Errorf("preparing the encryption key of secret %s: %w", name, err)
 	}
 	p.Ciphertext = aead.Seal(nil, nil, value, e.valueAD(&p.Sealed))
 	return p, nil
@@ -79,12 +79,12 @@ func (e Envelope) Seal(current *Secret, name string, value []byte, now, expiresA
 func (e Envelope) Open(s *Sealed) ([]byte, error) {
 	key, err := e.Unwrap(s.WrappedKey, KeyAD(e.TrustDomain, s.Name))
 	if err != nil {
-		return nil, fmt.Errorf("unwrapping the data key of secret %s: %w", s.Name, err)
+		return nil, fmt.Errorf("decrypting the encryption key of secret %s: %w", s.Name, err)
 	}
 	defer clear(key)
 	aead, err := newAEAD(key)
 	if err != nil {
-		return nil, fmt.Errorf("unwrapping the data key of secret %s: %w", s.Name, err)
+		return nil, fmt.Errorf("loading the encryption key of secret %s: %w", s.Name, err)
 	}
 	value, err := aead.Open(nil, nil, s.Ciphertext, e.valueAD(s))
 	if err != nil {

@@ -48,8 +48,8 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 			bad("no certificate")
 		}
 		if (len(a.Roots) > 0) != (a.Upstream != "") || len(a.Chain) > 0 && len(a.Roots) == 0 {
-			bad("an authority signed by an upstream CA needs both the upstream's name and its roots, and a " +
-				"self-signed authority must not have a chain")
+			bad("the authority's upstream CA details are incomplete. If it has an upstream CA or a certificate " +
+				"chain, both the upstream's name and its roots are required")
 		}
 		for what, certs := range map[string][][]byte{
 			"chain": a.Chain, "root": a.Roots, "cross-certificate": a.Vouched,
@@ -74,7 +74,7 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 		bad("no public key")
 	}
 	if (len(a.SealedKey) == 0) == (a.KeyURI == "") {
-		bad("exactly one of an encrypted private key and a key URI is required")
+		bad("the authority needs either an encrypted private key or the URI of a KMS or HSM key, but not both")
 	}
 	if strings.Contains(strings.ToLower(a.KeyURI), "pin-value") {
 		bad("the key URI contains a PIN, which every member would store. Use pin-source with a file on each member " +
@@ -165,7 +165,8 @@ func (w *Writer) PrepareAuthority(ctx context.Context, now time.Time,
 		return identity.Authority{}, err
 	}
 	if a.State != identity.AuthorityPrepared {
-		return identity.Authority{}, fmt.Errorf("%w: authority %s has the state %q, expected %q",
+		return identity.Authority{}, fmt.Errorf("%w: cannot add the new authority %s, because it has the state %q, "+
+			"expected %q",
 			identity.ErrInvalid, a.ID, a.State, identity.AuthorityPrepared)
 	}
 	if err := w.needLevel(level2, prepareAuthority); err != nil {

@@ -108,12 +108,13 @@ func (w *Writer) checkForeign(f *identity.Foreign) error {
 	if f.Source != identity.SourceUpstream {
 		maxKeys = maxForeignKeys
 		if len(f.X509) > 0 {
-			bad("a downstream cluster cannot publish its own roots, because its certificates chain to this cluster's " +
-				"roots")
+			bad("a downstream cluster (an intermediate CA under this cluster) cannot add root certificates to the " +
+				"trust bundle. It can publish only JWT keys")
 		}
 		if id, err := spiffeid.FromString(f.Source); err != nil || id.TrustDomain() != w.store.td || id.Path() == "" ||
 			len(f.Source) > maxSourceBytes {
-			bad("the source must be %q or a SPIFFE ID in trust domain %q", identity.SourceUpstream, w.store.td.Name())
+			bad("the publisher of these trust bundle keys must be %q or a SPIFFE ID in trust domain %q",
+				identity.SourceUpstream, w.store.td.Name())
 		}
 	}
 	if len(f.X509) > maxCerts || len(f.JWT) > maxKeys {

@@ -48,7 +48,8 @@ func (w *Writer) Reseal(ctx context.Context, old identity.SealedValue, ciphertex
 	typ := resealPrefix + old.Record
 	h, ok := handlerOf(typ)
 	if !ok {
-		return fmt.Errorf("%w: a record of kind %q has no encrypted fields. This is a bug in the calling program",
+		return fmt.Errorf("%w: cannot re-encrypt a record of kind %q, which has no encrypted fields. This is a bug "+
+			"in the calling program",
 			identity.ErrInvalid, old.Record)
 	}
 	if err := w.needLevel(h.level, typ); err != nil {

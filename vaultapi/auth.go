@@ -104,8 +104,8 @@ func (h *Handler) admit(r *request, c credential) error {
 }
 
 func (h *Handler) openToken(token string) (c credential, err error) {
-	errToken := fmt.Errorf("%w: cannot decrypt the token. This cluster did not issue it, or has dropped the data key "+
-		"that encrypted it",
+	errToken := fmt.Errorf("%w: cannot decrypt the token. This cluster did not issue it, or has since deleted its "+
+		"encryption key. Log in again",
 		identity.ErrUnauthenticated)
 	sealed, err := base64.RawURLEncoding.Strict().DecodeString(strings.TrimPrefix(token, tokenPrefix))
 	if err != nil {

@@ -128,8 +128,8 @@ func New(cfg Config) (*Handler, error) {
 	if cfg.TrustDomain.IsZero() || cfg.Audience == "" || cfg.TokenTTL <= 0 || cfg.Service == nil ||
 		cfg.Authorities == nil || cfg.Seal == nil || cfg.Open == nil || cfg.Ready == nil || cfg.Now == nil ||
 		cfg.Log == nil {
-		return nil, fmt.Errorf("creating the Vault-compatible API: %w: a required field of Config is not set. This "+
-			"is a bug in the calling program",
+		return nil, fmt.Errorf("creating the Vault-compatible API: %w: a required field of vaultapi.Config is not "+
+			"set. This is a bug in the calling program",
 			identity.ErrInvalid)
 	}
 	cfg.KVMount = strings.TrimSuffix(cmp.Or(cfg.KVMount, "secret"), "/")

@@ -85,7 +85,10 @@ var rewordings = []struct{ frozen, shown string }{
 		": delete some, or replace many by one with a prefix",
 		". Delete some intentions, or combine several with a pattern that ends in /*",
 	},
-	{"a name of %v bytes: at the most %v", "the name is too long ($1 bytes, the limit is $2)"},
+	{
+		"a name of %v bytes: at the most %v",
+		"the SPIFFE ID or pattern is too long ($1 bytes, the limit is $2)",
+	},
 	{", which a rule needs: write spiffe://", ". Use the full SPIFFE ID, spiffe://"},
 	{
 		"; want an ID (spiffe://example.org/web), whole segments and a star (spiffe://example.org/ns/shop/*)",
@@ -97,6 +100,10 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{": its selectors are not a sorted set", " has unsorted or duplicate selectors"},
 	{": want a source, a destination and an action", " must have a source, a destination and an action"},
+	{
+		"of %v bytes: want 1 to %v",
+		"must be 1 to $2 bytes long, not $1",
+	},
 
 	// Names in certificates.
 	{"it has %v characters: at the most 253", "the name is too long ($1 characters, the limit is 253)"},
@@ -128,8 +135,15 @@ var rewordings = []struct{ frozen, shown string }{
 		"the registration of Kubernetes cluster $1 changed while its access token was being renewed",
 	},
 	{": list the agents to see which there are", ". To list the agents, run: `countersign agent list`"},
-	{"has another lasting key on record", "is already registered with a different persistent key"},
-	{"is banned: its record is what keeps it out", "is banned, and evicting the agent would lift the ban"},
+	{
+		"has another lasting key on record",
+		"is already registered with a different persistent key (the key that identifies an agent across " +
+			"restarts)",
+	},
+	{
+		"is banned: its record is what keeps it out",
+		"is banned, and evicting the agent would lift the ban, because eviction deletes the record of the ban",
+	},
 	{
 		"vouches for node %v of kube cluster %v, and agent %v is to speak for node %v of %v",
 		"is for node $1 of Kubernetes cluster $2, but agent $3 claims node $4 of cluster $5",
@@ -281,8 +295,8 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"%v names to ignore, at the most %v, sorted; %v bytes of why, at the most 4096",
-		"the ignore list must be sorted and have at most $2 names (got $1), and the reason must be at most 4096 " +
-			"bytes (got $3)",
+		"the list of agents and members that the rotation skips must be sorted and have at most $2 names (got " +
+			"$1), and the rotation's reason must be at most 4096 bytes (got $3)",
 	},
 
 	// Federation, downstream clusters and SPIRE.
@@ -300,6 +314,10 @@ var rewordings = []struct{ frozen, shown string }{
 			"of each kind and $5 bytes",
 	},
 	{"%v is the own trust domain", "$1 is this cluster's own trust domain"},
+	{
+		"was changed while its bundle was fetched",
+		"was changed during the download of its bundle, so the downloaded bundle was not saved",
+	},
 	{
 		"there are %v federations already: delete one that is no more",
 		"the limit of $1 federated trust domains is reached. Delete a federation that you no longer need",
@@ -326,13 +344,16 @@ var rewordings = []struct{ frozen, shown string }{
 		"an upstream CA cannot be used during a migration from SPIRE, because SPIRE's keys could chain to the same " +
 			"root. Remove",
 	},
-	{"it has ended, and still has SPIRE's keys", "a finished or aborted migration must not contain SPIRE's keys"},
+	{
+		"it has ended, and still has SPIRE's keys",
+		"cannot save the migration as finished or aborted while it still lists SPIRE's keys as trusted",
+	},
 
 	// Revocations and audit logs.
 	{
 		"an epoch above sequence %v and mark %v: at the most %v",
-		"cannot record a rollback of the cluster's state, because the bundle sequence number ($1) or the " +
-			"revocation counter ($2) exceeds the limit of $3",
+		"cannot record that the cluster was reset to older data, because the bundle sequence number ($1) or the" +
+			" revocation counter ($2) exceeds the limit of $3",
 	},
 	{
 		": countersign revocation list shows which there are",
@@ -349,16 +370,35 @@ var rewordings = []struct{ frozen, shown string }{
 			"instead",
 	},
 	{"the revocation of %v lacks its times", "the revocation of $1 has no cut-off time or no expiry"},
+	{
+		", which is the limit: an admin can delete some, revoke whole IDs or agents, or replace the authority",
+		", which is the limit. An admin can delete some revocations, revoke SPIFFE IDs or agents instead of " +
+			"single certificates, or rotate the CA",
+	},
 	{"lacks its cluster, or a key of its own", "is malformed (its cluster or record key is missing or invalid)"},
-	{"the revocation of %v is not the upstream's", "the revocation of $1 did not come from the upstream cluster"},
-	{"has recorded another head meanwhile", "recorded another checkpoint of its audit log at the same time"},
+	{
+		"the revocation of %v is not the upstream's",
+		"cannot import the revocation of $1 from the upstream cluster, because it is not marked as coming from " +
+			"there",
+	},
+	{
+		"has recorded another head meanwhile",
+		"cannot save the latest hash of its audit log, because another request saved a hash at the same time",
+	},
+	{
+		"member %v is not registered with this key",
+		"cannot save the audit log position of member $1, because the member is unknown or is registered with a" +
+			" different public key",
+	},
 	{
 		"the head of member %v would go back",
-		"the audit log checkpoint of member $1 is not newer than the recorded checkpoint",
+		"cannot save the audit log position of member $1, because the cluster already has the same or a later " +
+			"position",
 	},
 	{
 		"the cluster has the heads of %v audit logs: acknowledge the losses that countersign check reports",
-		`the cluster already tracks $1 audit logs. Acknowledge the lost logs that "countersign check" reports`,
+		"cannot monitor another audit log for lost records, because the limit of $1 logs is reached. " +
+			"Acknowledge the lost logs that \"countersign check\" reports",
 	},
 	{
 		"log %v needs a member, and at most %v heads",
@@ -372,56 +412,73 @@ var rewordings = []struct{ frozen, shown string }{
 		"no loss of audit log %v is on record: countersign check names those that are",
 		"audit log $1 is not recorded as lost. To see the lost logs, run: `countersign check`",
 	},
+	{
+		"give a reason of 1 to %v bytes",
+		"to acknowledge the loss of audit records, give a reason that is 1 to $1 bytes long",
+	},
 	{": want a serial number, or a SPIFFE ID with a path", " must name a serial number, or a SPIFFE ID with a path"},
 	{"reason %v: want one line of at most %v bytes", "the reason $1 must be one line of at most $2 bytes"},
 
 	// Data keys.
 	{
 		"seal term %v is pending: let it become active, or drop it",
-		"data key $1 is still pending. Wait until it is active, or drop it",
+		"cannot create another data key (for encryption at rest) while data key $1 is still pending. Wait until" +
+			" it is active. To see which members have it, run: `countersign seal status`",
 	},
 	{
 		"seal term %v: there is a term %v already, and numbers only go up",
-		"the number of the new data key ($1) must be higher than that of data key $2",
+		"cannot create data key $1 (for encryption at rest), because its number must be higher than that of the" +
+			" existing key $2",
 	},
 	{
 		"seal term %v has another key than the one that %v says it keeps",
-		"member $2 has a different data key $1 than the cluster",
+		"the copy of data key $1 (for encryption at rest) on member $2 does not match the cluster's key",
 	},
 	{
 		"seal term %v is %v: only a pending one becomes active",
-		"data key $1 is $2, and only a pending data key can be activated",
+		"cannot activate data key $1 (for encryption at rest), because it is $2 instead of pending",
 	},
 	{
 		"seal term %v waits for members to fetch its key",
-		"data key $1 cannot be activated until these members have fetched it",
+		"data key $1 (for encryption at rest) cannot be activated until these members have fetched it",
 	},
 	{
 		"seal term %v is active: make another one active first",
-		"data key $1 is active, and cannot be dropped. To replace it, run: `countersign seal rotate`",
+		"data key $1 is active, and cannot be dropped while it encrypts the cluster's stored data. To replace " +
+			"it, run: `countersign seal rotate`",
 	},
 	{
 		"the key is sealed under seal term %v, which is not there: seal it under the active one",
-		"the key was encrypted with data key $1, which the cluster does not have. Try again, so that the active data " +
-			"key is used",
+		"cannot store a value encrypted with data key $1 (for encryption at rest), because the cluster does not" +
+			" have that key. Try again, so that the active data key is used",
 	},
 	{
 		"is sealed under seal term %v: seal it anew first",
-		"is still encrypted with data key $1, and must be re-encrypted first",
+		"is still encrypted with data key $1, so that encryption key cannot be deleted yet. To see what each " +
+			"key encrypts, run: `countersign seal status`",
 	},
 	{
 		"the keys of %v secrets are sealed under seal term %v: seal them anew first",
-		"data key $2 still encrypts $1 of the secrets, which must be re-encrypted first",
+		"data key $2 still encrypts $1 of the stored secrets, and cannot be deleted until they are " +
+			"re-encrypted. To see what each key encrypts, run: `countersign seal status`",
 	},
 	{
 		"seal term %v with a key ID of %v bytes: want a number from 1 on, and %v bytes",
-		"data key $1 is invalid. Its number must be at least 1, and its key ID must have $3 bytes (got $2)",
+		"data key $1 (for encryption at rest) is invalid. Its number must be at least 1, and its key ID must " +
+			"have $3 bytes (got $2)",
 	},
 	{
 		": want a sealed field and a ciphertext",
 		" failed, because the field is not an encrypted field or the ciphertext is empty",
 	},
-	{"%v keys in one batch: at the most %v", "too many keys in one batch ($1, the limit is $2)"},
+	{
+		"%v keys in one batch: at the most %v",
+		"too many secrets to re-encrypt in one batch ($1, the limit is $2)",
+	},
+	{
+		"%v has changed: read it again",
+		"$1 was changed by another request while it was being re-encrypted. Try again",
+	},
 
 	// Secrets.
 	{
@@ -431,6 +488,10 @@ var rewordings = []struct{ frozen, shown string }{
 	{
 		"the versions of secret %v are out of order",
 		"the record of secret $1 is damaged (its versions are out of order)",
+	},
+	{
+		"has a malformed number, ID or writer",
+		"has an invalid version number, version ID or author name",
 	},
 	{
 		"secret %v has %v versions, or a malformed last ID",
@@ -450,8 +511,8 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"identities have revoked tokens that have not expired: try again later, or deny %v by a policy",
-		"identities have unexpired revoked Vault API tokens, which is the limit. Try again later, or deny $1 with" +
-			" a secret policy",
+		"identities already have revoked Vault API tokens, which is the limit, so this token was not revoked. " +
+			"Try again later, or deny $1 with a secret policy",
 	},
 	{
 		"has %v revoked tokens that have not expired",
@@ -463,7 +524,7 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"is guarded: changing it needs the role security",
-		"was set with --guarded, so only an admin with the role security can change it",
+		"is protected (it was set with --guarded), so only an admin with the role security can change it",
 	},
 	{
 		"there are %v policies for secrets: delete some, or use wider ones",
@@ -509,5 +570,8 @@ var rewordings = []struct{ frozen, shown string }{
 		"cannot store $1, because all secrets together would exceed the limit of $2 GiB. Destroy",
 	},
 	{"has a new version: read it again", "got a new version during this request. Review the change and try again"},
-	{"is not wrapped by the keyring", "is not encrypted with one of the cluster's data keys"},
+	{
+		"the data key of secret %v is not wrapped by the keyring",
+		"the encryption key of secret $1 is malformed (it is not in the cluster's format for encrypted keys)",
+	},
 }

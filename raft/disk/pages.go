@@ -248,7 +248,7 @@ func (p *pages) checkElements(id uint64, b []byte, top bool) (end uint64, err er
 			pos, ksize, vsize = u32(e+4), u32(e+8), u32(e+12)
 		}
 		if e+pos != end || ksize == 0 || end+ksize+vsize > uint64(len(b)) {
-			return 0, bad(id, "entry %d of %d in a page of the Raft database has an invalid offset or size", i, n)
+			return 0, bad(id, "item %d of %d in a page of the Raft database file has an invalid offset or size", i, n)
 		}
 		key, value := b[end:][:ksize], b[end+ksize:][:vsize]
 		end += ksize + vsize
@@ -277,7 +277,8 @@ func (p *pages) checkBucket(id uint64, value []byte) error {
 	}
 	end, err := p.checkElements(id, inline, false)
 	if err == nil && end != uint64(len(inline)) {
-		return bad(id, "an inline bucket of the Raft database has a size of %d bytes, but its entries take %d",
+		return bad(id, "a table (inline bucket) in the Raft database file has a size of %d bytes, but its entries "+
+			"take %d",
 			len(inline), end)
 	}
 	return err
