@@ -12,7 +12,7 @@ import (
 // ReadRule returns a rule for enforcing. If it fails, the whole set is unusable, because the rule may be a deny.
 func ReadRule(td spiffeid.TrustDomain, w *meshv1.Intention) (*identity.Intention, error) {
 	if hasUnknownFields(w) {
-		return nil, errors.New("the intention uses a condition that only a newer release supports")
+		return nil, errors.New("the intention (mesh access rule) uses a condition that only a newer release supports")
 	}
 	r, err := identity.NormalizeIntention(td, IntentionFromWire(w))
 	return &r, err

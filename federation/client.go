@@ -212,8 +212,8 @@ func verifyEndpoint(raw [][]byte, roots *x509bundle.Bundle, want spiffeid.ID, no
 	if _, _, err := x509svid.ParseAndVerify(raw, roots, x509svid.WithTime(now)); err != nil {
 		name := want.TrustDomain().Name()
 		return fmt.Errorf("the endpoint's SVID does not verify against the stored bundle of %q. If its admins "+
-			"replaced all roots, pass their new bundle to \"countersign federation update %s --bundle-file\" (or "+
-			"--invite). Cause: %w",
+			"replaced all roots, pass their new bundle to \"countersign federation update %s --bundle-file FILE\" "+
+			"(or --invite). Cause: %w",
 			name, name, plain(err))
 	}
 	return nil

@@ -223,7 +223,7 @@ func addX509(b *identity.Bundle, chain []string) error {
 		return fmt.Errorf("parsing the certificate: %w", err)
 	}
 	if !c.BasicConstraintsValid || !c.IsCA || c.KeyUsage != 0 && c.KeyUsage&x509.KeyUsageCertSign == 0 {
-		return errors.New("the certificate is not a CA certificate, so it cannot be a trusted root")
+		return errors.New("a certificate in the bundle is not a CA certificate, so it cannot be a trusted root")
 	}
 	for _, u := range c.URIs {
 		if u.Scheme != "spiffe" {

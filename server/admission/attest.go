@@ -159,10 +159,10 @@ func (s *Service) recordAgent(ctx context.Context, a identity.Agent) (revision u
 
 // instanceTakenError refuses a valid token of a cloud instance whose agent has another key.
 func instanceTakenError(id string) error {
-	return fmt.Errorf("%w: agent %s is already registered with a different persistent key. Either the agent lost its "+
-		"key_file, or another process used this instance's token. If the key was not lost, ban the agent and replace "+
-		"the instance. If it was lost, evict the agent (with the role security) so that it can rejoin: `countersign "+
-		"agent evict %s`",
+	return fmt.Errorf("%w: agent %s is already registered with a different persistent key (key_file). Either the "+
+		"agent lost that file, or another process used this cloud instance's identity token. If the key was not "+
+		"lost, ban the agent and replace the instance. If it was lost, evict the agent (with the role security) so "+
+		"that it can rejoin: `countersign agent evict %s`",
 		identity.ErrDenied, id, id)
 }
 

@@ -50,7 +50,7 @@ func (s *Service) checkChangeable(ctx context.Context) error {
 
 func checkIgnore(names []string) error {
 	if len(names) > identity.MaxIgnored {
-		return fmt.Errorf("%w: too many names to ignore in the rotation (%d, the limit is %d)",
+		return fmt.Errorf("%w: too many names in --ignore (%d, the limit is %d)",
 			identity.ErrInvalid, len(names), identity.MaxIgnored)
 	}
 	for _, n := range names {

@@ -29,8 +29,8 @@ func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityReques
 		return nil, err
 	}
 	if s.rotating(kind) && (len(states) == 0 || !s.isLeftOver(kind, req.Id)) {
-		return nil, fmt.Errorf("%w: this manual step is not allowed while a rotation of the %s authority is in "+
-			"progress. Wait for the rotation to finish, or undo it with: `countersign bundle rollback --kind %s`",
+		return nil, fmt.Errorf("%w: authorities cannot be changed manually while a rotation of the %s authority is "+
+			"in progress. Wait for the rotation to finish, or undo it with: `countersign bundle rollback --kind %s`",
 			identity.ErrPrecondition, kind, kind)
 	}
 	var found []identity.Authority
@@ -52,13 +52,13 @@ func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityReques
 			"steps of a rotation, run: `countersign bundle --help`",
 			identity.ErrNotFound, kind, anyState(states), strings.Join(known, ", "))
 	case len(found) == 0:
-		return nil, fmt.Errorf("%w: found no matching %s authority. This step needs one that is %s, and the "+
-			"authorities are %s", identity.ErrNotFound, kind, anyState(states), strings.Join(known, ", "))
+		return nil, fmt.Errorf("%w: no %s authority has the given ID. Give the ID of an authority in the state %s. "+
+			"The authorities are %s", identity.ErrNotFound, kind, anyState(states), strings.Join(known, ", "))
 	case len(found) > 1:
-		return nil, fmt.Errorf("%w: this step could apply to several authorities, so you must give an authority ID. "+
-			"The authorities are %s", identity.ErrInvalid, strings.Join(known, ", "))
+		return nil, fmt.Errorf("%w: this command could apply to several authorities, so you must give an authority "+
+			"ID. The authorities are %s", identity.ErrInvalid, strings.Join(known, ", "))
 	case !slices.Contains(states, found[0].State):
-		return nil, fmt.Errorf("%w: authority %s is %s, but this step needs one that is %s",
+		return nil, fmt.Errorf("%w: authority %s is %s, but this command needs an authority in the state %s",
 			identity.ErrPrecondition, found[0].ID, found[0].State, anyState(states))
 	}
 	return &found[0], nil

@@ -127,7 +127,7 @@ func (u *upstreamLoop) follow(ctx context.Context) {
 			u.receive(f, err)
 		})
 		if err == nil {
-			err = errors.New("the watch of the upstream's roots stopped unexpectedly")
+			err = errors.New("this member unexpectedly stopped receiving root certificate updates from the upstream CA")
 		}
 		if ctx.Err() == nil {
 			u.upstream.setFollow(err, u.cfg.Now())

@@ -230,7 +230,7 @@ func (s *Service) agreedTime(ctx context.Context) (time.Time, error) {
 	if s.Alone() {
 		if s.jumped() != 0 && s.steadyFor() < SettingTime {
 			return time.Time{}, errors.New("the system clock has jumped, so this member is waiting to see whether " +
-				"the clock is corrected")
+				"the clock is corrected. Check NTP")
 		}
 		return s.now(), nil
 	}

@@ -228,7 +228,7 @@ func (k *timekeeper) save(t time.Time) error {
 		return nil
 	}
 	if err := k.keep(t.UTC()); err != nil {
-		return fmt.Errorf("saving the time for the next start: %w", err)
+		return fmt.Errorf("saving the current time, which this member uses to check its clock after a restart: %w", err)
 	}
 	return nil
 }

@@ -71,14 +71,15 @@ func (s *Service) checkSoleUser(ctx context.Context, session fullSession, name s
 		same := o.Address == c.Address
 		if !same && (o.Password == c.Password || o.Password == c.Next || o.Next == c.Password) {
 			if same, err = s.sameServer(ctx, session, d.Name); err != nil {
-				return fmt.Errorf("%w: the rotation could lock out database %s, which has the same user and "+
-					"password. Checking whether it is on the same server failed: %s",
+				return fmt.Errorf("%w: rotating the password could lock out database %s, which has the same user and "+
+					"password. Checking whether both databases are on the same server failed: %s",
 					identity.ErrPrecondition, d.Name, checkup.Reason(err))
 			}
 		}
 		if same {
-			return fmt.Errorf("%w: database %s uses the same management account, and would be locked out by the "+
-				"rotation. Give each database its own account", identity.ErrPrecondition, d.Name)
+			return fmt.Errorf("%w: database %s uses the same management account to create logins, and would be "+
+				"locked out by the password rotation. Give each database its own account",
+				identity.ErrPrecondition, d.Name)
 		}
 	}
 	return nil

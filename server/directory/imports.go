@@ -225,7 +225,7 @@ func (in *imported) offer(c *imports.Catalog) (gateways []string, ports []import
 	switch {
 	case len(ports) == 0 && c.Truncated:
 		return nil, nil, imports.Faultf("export fewer Services from that cluster, or set the gateway and the SPIFFE "+
-			"IDs in the import",
+			"IDs in the annotations of the importing Service",
 			"%s has too many exports to list them all, and %s is not listed", in.from, in.remote)
 	case len(ports) == 0:
 		return nil, nil, imports.Faultf("correct the name, or apply the output of \"countersign mesh export "+

@@ -259,7 +259,8 @@ func (s *serviceSpec) readImport(annotations map[string]string) error {
 	}
 	s.imports = &imported{}
 	if len(s.selector) > 0 || len(s.addrs) == 0 {
-		return errors.New("an import needs a Service with a cluster IP and without a selector")
+		return errors.New("importing a Service from another cluster needs a Service with a cluster IP and without a " +
+			"selector")
 	}
 	var faults [4]error
 	s.imports.remote, faults[0] = mesh.ParseService(strings.TrimSpace(annotations[mesh.AnnotationImport]))
@@ -273,8 +274,8 @@ func (s *serviceSpec) readImport(annotations map[string]string) error {
 	if !byName {
 		s.imports.ids, faults[2] = readList(annotations[mesh.AnnotationImportIDs], "a workload's SPIFFE ID", isID)
 	} else if hasAny(annotations, mesh.AnnotationImportIDs) {
-		faults[2] = errors.New("cannot be combined with " + imports.AnnotationFrom + ", which discovers the IDs " +
-			"automatically. Remove one of the two annotations")
+		faults[2] = errors.New("cannot be combined with " + imports.AnnotationFrom + ", which discovers the imported " +
+			"Service's SPIFFE IDs automatically. Remove one of the two annotations")
 	}
 	return errors.Join(annotationError(mesh.AnnotationImport, faults[0]),
 		annotationError(mesh.AnnotationImportGateway, faults[1]), annotationError(mesh.AnnotationImportIDs, faults[2]),

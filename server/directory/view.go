@@ -209,8 +209,8 @@ func (v *view) Cause() (changed <-chan struct{}, problem error) {
 	isLapse := func(fault error) bool { return errors.Is(fault, errcode.ErrJoinLapsed) }
 	switch {
 	case len(v.faults) > 0 && slices.ContainsFunc(slices.Collect(maps.Values(v.faults)), isLapse):
-		problem = fmt.Errorf("%w, so the members cannot access the Kubernetes API. Join the cluster again: "+
-			"`countersign kube join %s`", errcode.ErrJoinLapsed, v.cluster)
+		problem = fmt.Errorf("%w, so the members cannot access the Kubernetes API. To give the members a new token, "+
+			"join the cluster again: `countersign kube join %s`", errcode.ErrJoinLapsed, v.cluster)
 	case !v.complete():
 		problem = errors.New("the member is still loading the Kubernetes cluster's pods and Services")
 	case len(v.faults) > 0:

@@ -323,17 +323,18 @@ func (s *Service) endDefaultID(ctx context.Context, k *identity.KubeCluster) err
 	case k.DefaultID == "":
 		return nil
 	case h.DefaultID == "" && h.LikeSPIRE:
-		return fmt.Errorf("pods without an entry get a default ID in Kubernetes cluster %s, unlike with SPIRE. Set "+
-			"kubernetes.default_id (chart: members.defaultID) to none, or to %s to keep the default ID",
+		return fmt.Errorf("pods without an entry get a default SPIFFE ID in Kubernetes cluster %s, unlike with "+
+			"SPIRE. Set kubernetes.default_id (chart: members.defaultID) to none, or to %s to keep the default ID",
 			k.Name, k.DefaultID)
 	case h.DefaultID != NoDefaultID:
 		return nil
 	case k.ManagedBy != "":
-		return fmt.Errorf("kubernetes.default_id is none, but Kubernetes cluster %s has a default ID and is managed "+
-			"by %s. Turn off the default ID there", k.Name, k.ManagedBy)
+		return fmt.Errorf("kubernetes.default_id is none, but Kubernetes cluster %s gives a default SPIFFE ID to "+
+			"pods without an entry, and is managed by %s. Turn off the default ID there", k.Name, k.ManagedBy)
 	}
 	if err := s.cfg.ReadBarrier(ctx); err != nil { // so as not to undo a recent change
-		return fmt.Errorf("turning off the default ID of Kubernetes cluster %q: %w", k.Name, err)
+		return fmt.Errorf("turning off the default SPIFFE ID for pods without an entry in Kubernetes cluster %q: %w",
+			k.Name, err)
 	}
 	current, ok := s.cfg.State.KubeCluster(k.Name)
 	if !ok {

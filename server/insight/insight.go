@@ -132,7 +132,7 @@ func (t turns) release() { <-t }
 // limitOf applies the default and the maximum of a request's limit.
 func limitOf(asked uint32, standard, most int) (int, error) {
 	if asked > uint32(most) {
-		return 0, fmt.Errorf("%w: the requested limit is too high (%d, the maximum is %d)",
+		return 0, fmt.Errorf("%w: too many results requested (%d, the maximum is %d)",
 			identity.ErrInvalid, asked, most)
 	}
 	return cmp.Or(int(asked), standard), nil

@@ -78,7 +78,8 @@ func (s *Service) CheckACME(o ACMEOrder) (*identity.ACMEAccount, error) {
 	for _, address := range o.Addresses {
 		if !slices.Contains(a.IPAddresses, address) {
 			return nil, fmt.Errorf("%w: ACME account %s may not order the address %.80q. An operator can add the "+
-				"address with \"countersign acme account update NAME --ip\"", identity.ErrInvalid, a.Name, address)
+				"address with \"countersign acme account update NAME --ip ADDRESS\"",
+				identity.ErrInvalid, a.Name, address)
 		}
 	}
 	for _, proof := range o.Proofs {

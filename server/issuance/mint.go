@@ -59,7 +59,8 @@ func (s *Service) IssuePerson(ctx context.Context, iss identity.Issuance,
 		return nil, err
 	}
 	if !identity.IsPerson(iss.ID) {
-		return nil, fmt.Errorf("%w: %s is not the ID of a person. This is a bug in the calling program",
+		return nil, fmt.Errorf("%w: cannot issue a login SVID, because %s is not the SPIFFE ID of a person. This is "+
+			"a bug in the calling program",
 			identity.ErrInvalid, iss.ID)
 	}
 	return s.signOne(ctx, audit.IssuePerson, iss, details)

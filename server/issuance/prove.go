@@ -64,8 +64,8 @@ func (s *Service) prove(ctx context.Context, who rpc.Call, ev *workloadv1.Eviden
 	for _, sel := range seen {
 		if sel.Proven() {
 			return nil, fmt.Errorf(
-				"%w: an agent cannot assert the selector %q. Agents may only send unix:, systemd: and docker: "+
-					"selectors",
+				"%w: an agent cannot assert the selector %q. Agents may only send \"unix:\", \"systemd:\" and "+
+					"\"docker:\" selectors",
 				identity.ErrDenied, sel)
 		}
 	}

@@ -47,12 +47,13 @@ func (s Previews) RotateSeal(ctx context.Context, _ *adminv1.Empty) (*adminv1.Pr
 		return nil, errNoSealing
 	}
 	if s.cfg.State.Level() < featurelevel.Rotation {
-		return nil, fmt.Errorf("%w: data keys cannot be rotated until every member runs this version. To see the "+
-			"members' versions, run: `countersign cluster status`", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: data encryption keys cannot be rotated until every member runs this version. To "+
+			"see the members' versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	active, ok := s.activeTerm()
 	if !ok {
-		return nil, fmt.Errorf("%w: the cluster has not registered its first data key yet. Try again shortly",
+		return nil, fmt.Errorf("%w: the cluster has not registered its first data encryption key yet. Try again "+
+			"shortly",
 			identity.ErrUnavailable)
 	}
 	var out checkup.Effects

@@ -188,7 +188,7 @@ func (s *Service) syncTerms(ctx context.Context) (urgent bool, err error) {
 }
 
 // errTermChanged means that this member's state was stale.
-var errTermChanged = errors.New("the data key was replaced or dropped while this member was fetching it")
+var errTermChanged = errors.New("the data encryption key was replaced or dropped while this member was fetching it")
 
 // holdsTerm reports whether this member has the key with the term's number and ID.
 func (s *Service) holdsTerm(t *identity.SealTerm) bool {
@@ -203,8 +203,8 @@ func (s *Service) fetchTerm(ctx context.Context, t identity.SealTerm) error {
 		// Either the local key with this number was never accepted by the cluster, or this member's state is stale and
 		// the key may have been dropped. The number of a once active key is never reused, so the current state decides.
 		if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
-			return fmt.Errorf("data key %d (%s) is missing or different on this member, and checking with the leader "+
-				"failed: %w",
+			return fmt.Errorf("data encryption key %d (%s) is missing or different on this member, and checking with "+
+				"the leader failed: %w",
 				t.Number, t.State, err)
 		}
 		if !slices.ContainsFunc(s.cfg.State.SealTerms(), func(n identity.SealTerm) bool {
@@ -228,8 +228,8 @@ func (s *Service) fetchTerm(ctx context.Context, t identity.SealTerm) error {
 			errs = append(errs, fmt.Errorf("from %s: %w", m.ID, err))
 		}
 	}
-	return fmt.Errorf("%w: this member does not have data key %d (%s), and could not fetch it from any other member: "+
-		"%w",
+	return fmt.Errorf("%w: this member does not have data encryption key %d (%s), and could not fetch it from any "+
+		"other member: %w",
 		identity.ErrUnavailable, t.Number, t.State, errors.Join(errs...))
 }
 

@@ -360,7 +360,7 @@ func TestSealRotationRefuses(t *testing.T) {
 	nine := &identity.SealTerm{Number: 9, KeyID: s.state.SealTerms()[0].KeyID, State: identity.SealRetired}
 	s.state.Install(func(s *storetest.Snapshot) { s.SealTerms["0000000009"] = nine })
 	if _, _, err := s.members[0].beginRotation(ctx); !errors.Is(err, identity.ErrUnavailable) ||
-		!strings.Contains(err.Error(), "data key 9") {
+		!strings.Contains(err.Error(), "data encryption key 9") {
 		t.Errorf("with a key that this member lacks: %v", err)
 	}
 	s.state.Must(s.state.DropSealTerms(ctx, 9))

@@ -24,7 +24,8 @@ import (
 // sealPoll is how often a rotation's progress is checked.
 const sealPoll = 100 * time.Millisecond
 
-var errNoSealing = fmt.Errorf("%w: this member does not support changing its data keys", identity.ErrPrecondition)
+var errNoSealing = fmt.Errorf("%w: this member does not support changing its data encryption keys",
+	identity.ErrPrecondition)
 
 // SealStatus says which data keys there are, what is sealed under each, and what every member has.
 func (s *Service) SealStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1.SealStatusResponse, error) {
@@ -101,12 +102,13 @@ func (s *Service) RotateSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 func (s *Service) beginRotation(ctx context.Context) (number uint32, detail string, err error) {
 	c := &s.cfg.Sealing
 	if s.cfg.State.Level() < featurelevel.Rotation {
-		return 0, "", fmt.Errorf("%w: data keys cannot be rotated until every member runs this version. To see the "+
-			"members' versions, run: `countersign cluster status`", identity.ErrPrecondition)
+		return 0, "", fmt.Errorf("%w: data encryption keys cannot be rotated until every member runs this version. "+
+			"To see the members' versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	terms := s.cfg.State.SealTerms()
 	if _, ok := s.activeTerm(); !ok {
-		return 0, "", fmt.Errorf("%w: the cluster has not registered its first data key yet. Try again shortly",
+		return 0, "", fmt.Errorf("%w: the cluster has not registered its first data encryption key yet. Try again "+
+			"shortly",
 			identity.ErrUnavailable)
 	}
 	for _, t := range terms {
@@ -114,8 +116,8 @@ func (s *Service) beginRotation(ctx context.Context) (number uint32, detail stri
 			return t.Number, fmt.Sprintf("data key %d is already being distributed", t.Number), nil
 		}
 		if !s.holdsTerm(&t) {
-			return 0, "", fmt.Errorf("%w: this member has not fetched data key %d yet. Try again, or run the command "+
-				"on another member",
+			return 0, "", fmt.Errorf("%w: this member has not fetched data encryption key %d yet. Try again, or run "+
+				"the command on another member",
 				identity.ErrUnavailable, t.Number)
 		}
 	}
@@ -160,8 +162,8 @@ func (s *Service) followRotation(ctx context.Context, number uint32, detail stri
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("%w: stopped waiting (%w), but the data key rotation continues in the background. To "+
-				"see its progress, run: `countersign seal status`",
+			return fmt.Errorf("%w: stopped waiting (%w), but the data encryption key rotation continues in the "+
+				"background. To see its progress, run: `countersign seal status`",
 				identity.ErrUnavailable, context.Cause(ctx))
 		case <-tick.C:
 		}
@@ -178,8 +180,8 @@ func (s *Service) rotationProgress(number uint32) (*adminv1.SealProgress, error)
 	terms := s.cfg.State.SealTerms()
 	i := slices.IndexFunc(terms, func(t identity.SealTerm) bool { return t.Number == number })
 	if i < 0 {
-		return nil, fmt.Errorf("%w: the new data key was discarded, because the member that created it was lost "+
-			"before sharing it. Nothing changed. To try again, run: `countersign seal rotate`",
+		return nil, fmt.Errorf("%w: the new data encryption key was discarded, because the member that created it "+
+			"was lost before sharing it. Nothing changed. To try again, run: `countersign seal rotate`",
 			identity.ErrUnavailable)
 	}
 	t := terms[i]

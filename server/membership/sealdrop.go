@@ -38,8 +38,8 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 	}
 	if s.cfg.State.Level() < featurelevel.DropKeys {
 		return nil, fmt.Errorf(
-			"%w: data keys cannot be dropped until every member runs this version. To see the members' versions, "+
-				"run: `countersign cluster status`",
+			"%w: old data encryption keys cannot be dropped until every member runs this version. To see the "+
+				"members' versions, run: `countersign cluster status`",
 			identity.ErrPrecondition)
 	}
 	var retired []uint32
@@ -53,8 +53,9 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 	}
 	for _, v := range s.cfg.State.SealedValues() {
 		if n, ok := c.TermOf(v.Ciphertext); ok && slices.Contains(retired, n) {
-			return nil, fmt.Errorf("%w: the %s is still encrypted with data key %d. The leader re-encrypts it "+
-				"automatically, so try again later or check the leader's log", identity.ErrPrecondition, v.Name, n)
+			return nil, fmt.Errorf("%w: cannot drop old encryption keys, because the %s is still encrypted with data "+
+				"key %d. The leader re-encrypts it automatically, so try again later or check the leader's log",
+				identity.ErrPrecondition, v.Name, n)
 		}
 	}
 	secrets, err := s.cfg.State.CountSecrets()
@@ -63,8 +64,8 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 	}
 	for _, n := range retired {
 		if secrets.ByTerm[n] > 0 {
-			return nil, fmt.Errorf("%w: data key %d is still used by %s. The leader re-encrypts secrets "+
-				"automatically, so try again later or check the leader's log",
+			return nil, fmt.Errorf("%w: cannot drop old encryption keys, because data key %d is still used by %s. "+
+				"The leader re-encrypts secrets automatically, so try again later or check the leader's log",
 				identity.ErrPrecondition, n, prose.Count(secrets.ByTerm[n], "secret", "secrets"))
 		}
 	}
@@ -79,8 +80,8 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 		}
 	}
 	if len(away) > 0 {
-		return nil, fmt.Errorf("%w: every member must be up and have the active data key, or it may need an old key "+
-			"to start. Not ready: %s. Start these members, or remove those that are permanently lost",
+		return nil, fmt.Errorf("%w: cannot drop old data encryption keys until every member is up and has the active "+
+			"key. Not ready: %s. Start these members, or remove those that are permanently lost",
 			identity.ErrPrecondition, strings.Join(away, ", "))
 	}
 	return retired, nil
@@ -133,7 +134,7 @@ func (s *Service) retainTerms(ctx context.Context) error {
 		err = s.cfg.Sealing.Retain(ctx, func(n uint32) bool { return n >= active.Number || known[n] || under[n] > 0 })
 	}
 	if err != nil {
-		return fmt.Errorf("dropping old data keys from this member's keyring: %w", err)
+		return fmt.Errorf("dropping old data encryption keys from this member's keyring: %w", err)
 	}
 	return nil
 }

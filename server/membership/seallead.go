@@ -69,7 +69,8 @@ func (s *Service) recordFirstTerm(ctx context.Context) error {
 	number := c.Active()
 	id, ok := c.Keys.KeyID(number)
 	if !ok {
-		return fmt.Errorf("%w: this member has no data key %d", identity.ErrUnavailable, number)
+		return fmt.Errorf("%w: data encryption key %d is missing from this member's keyring",
+			identity.ErrUnavailable, number)
 	}
 	if err := s.cfg.State.PutSealTerm(ctx, s.cfg.Now(), number, id); err != nil {
 		return fmt.Errorf("recording data key %d: %w", number, err)
@@ -103,7 +104,7 @@ func (s *Service) settleTerm(ctx context.Context, t identity.SealTerm, orphan *o
 		return err
 	}
 	if err := s.cfg.State.DropSealTerms(ctx, t.Number); err != nil {
-		return fmt.Errorf("dropping data key %d, which no member has: %w", t.Number, err)
+		return fmt.Errorf("dropping data encryption key %d, because no member has a copy of it: %w", t.Number, err)
 	}
 	s.cfg.Log.Warn("a new data key was dropped, because the member that created it was lost before sharing it; run "+
 		"countersign seal rotate again",
@@ -135,7 +136,8 @@ func (s *Service) reseal(ctx context.Context, progress func(done, total int) err
 		return 0, nil
 	}
 	if !s.holdsTerm(&active) {
-		return 0, fmt.Errorf("%w: this member has not fetched data key %d yet", identity.ErrUnavailable, active.Number)
+		return 0, fmt.Errorf("%w: this member has not fetched data encryption key %d from the other members yet",
+			identity.ErrUnavailable, active.Number)
 	}
 	if err := c.Keys.Activate(active.Number); err != nil {
 		return 0, err

@@ -105,11 +105,12 @@ func (s *Service) planJoin(ctx context.Context, r *effects.Report, options *admi
 	old, k *identity.KubeCluster) error {
 	switch joining := options.JoinAccount != ""; {
 	case !k.Joined() || !joining && len(options.JoinToken) > 0:
-		return fmt.Errorf("%w: to join a cluster, the request must name the token's service account and set the "+
-			"kubeconfig to %q",
+		return fmt.Errorf("%w: a request that gives the members a Kubernetes API token must name the token's service "+
+			"account and set the kubeconfig to %q. This is a bug in the calling program",
 			identity.ErrInvalid, identity.KubeconfigJoined)
 	case s.cfg.Joined == nil:
-		return fmt.Errorf("%w: this member does not support joining Kubernetes clusters", identity.ErrPrecondition)
+		return fmt.Errorf("%w: this member does not support \"countersign kube join NAME\", which gives the members "+
+			"a token for a Kubernetes API server", identity.ErrPrecondition)
 	case !joining:
 		if old == nil || !old.SameAPIServer(k) {
 			r.Warn(warning.Unreachable, "the members have no token for the API server of Kubernetes cluster %s, so "+
@@ -117,15 +118,16 @@ func (s *Service) planJoin(ctx context.Context, r *effects.Report, options *admi
 		}
 		return nil
 	case identity.ByController(k.ManagedBy):
-		return fmt.Errorf("%w: the cluster's registration is managed by %s, which would undo the join. Delete that "+
-			"resource first",
+		return fmt.Errorf("%w: the Kubernetes cluster's registration is managed by %s, which would undo "+
+			"\"countersign kube join NAME\". Delete that resource first",
 			identity.ErrPrecondition, k.ManagedBy)
 	case write.Offline(ctx):
 		return nil
 	case txn.InTrial(ctx):
 		return s.cfg.Joined.Admit(ctx, k, options.JoinAccount, nil)
 	case len(options.JoinToken) == 0:
-		return fmt.Errorf("%w: a service account token is required to join a Kubernetes cluster", identity.ErrInvalid)
+		return fmt.Errorf("%w: a service account token is required to give the members access to the Kubernetes API "+
+			"(\"countersign kube join NAME\")", identity.ErrInvalid)
 	}
 	return s.cfg.Joined.Admit(ctx, k, options.JoinAccount, options.JoinToken)
 }
@@ -230,9 +232,10 @@ func (s *Service) checkOwnDefault(k *identity.KubeCluster) error {
 	}
 	for _, o := range s.cfg.State.KubeClusters() {
 		if o.Name != k.Name && o.DefaultID == k.DefaultID {
-			return fmt.Errorf("%w: Kubernetes cluster %q already uses the default ID %s, so the pods of %q would get "+
-				"the same identities. Choose a different one, such as --default-id '/%s%s', or use --no-default-id. "+
-				"To share identities on purpose, use --default-id '%s'",
+			return fmt.Errorf("%w: Kubernetes cluster %q already uses the default ID %s (the SPIFFE ID template for "+
+				"pods without an entry), so the pods of %q would get the same identities. Choose a different one, "+
+				"such as --default-id '/%s%s', or use --no-default-id. To share identities on purpose, use "+
+				"--default-id '%s'",
 				identity.ErrPrecondition, o.Name, o.DefaultID, k.Name, k.Name, k.DefaultID, k.DefaultID)
 		}
 	}

@@ -23,7 +23,8 @@ import (
 func (s *Service) CreateFederation(ctx context.Context,
 	req *adminv1.PutFederationRequest) (*adminv1.FederationRelationship, error) {
 	if req.Revision != 0 {
-		return nil, fmt.Errorf("%w: a revision can only be set when updating a federation", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: cannot create a federation with \"revision\" set. Leave that field out, because "+
+			"it is only for updates", identity.ErrInvalid)
 	}
 	return s.putFederation(ctx, req, false)
 }

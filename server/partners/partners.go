@@ -116,7 +116,8 @@ func (f *Settings) enabled() bool { return f.Refresher != nil }
 
 func (f *Settings) validate() error {
 	if f.enabled() && f.DialMember == nil {
-		return fmt.Errorf("%w: Federation.DialMember must be set when Federation.Refresher is set", identity.ErrInvalid)
+		return fmt.Errorf("%w: Federation.DialMember must be set when Federation.Refresher is set. This is a bug in "+
+			"the calling program", identity.ErrInvalid)
 	}
 	return nil
 }

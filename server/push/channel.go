@@ -26,8 +26,8 @@ const (
 	maxIDBytes  = 2048 // SPIFFE ID standard, section 2.3
 )
 
-var errLags = fmt.Errorf("%w: this member's intentions are older than those that the agent already has. The agent "+
-	"must use another member, or wait for this one to catch up",
+var errLags = fmt.Errorf("%w: this member's intentions are older than those that the agent already has (intentions "+
+	"are the mesh's access rules). The agent must use another member, or wait for this one to catch up",
 	identity.ErrUnavailable)
 
 // channel is a Sync or Follow stream that several goroutines send on. It has no goroutine of its own while idle.

@@ -35,7 +35,7 @@ var (
 	errTooManyProvided = fmt.Errorf("%w: this member serves too many workloads that use identity provider tokens. "+
 		"Use another member",
 		identity.ErrUnavailable)
-	errTooManyOfPod = fmt.Errorf("%w: a pod without an agent can watch at most %d workloads",
+	errTooManyOfPod = fmt.Errorf("%w: a pod without an agent can subscribe to updates for at most %d workloads",
 		identity.ErrExhausted, MaxPodWatches)
 )
 

@@ -113,8 +113,8 @@ func (p *probation) mayRead(n int) bool {
 func onlyAttest(ctx context.Context, info *tap.Info) (context.Context, error) {
 	p := callerOf(ctx).probation
 	if p != nil && (info.FullMethodName != nodev1.Node_Attest_FullMethodName || p.called.Swap(true)) {
-		return ctx, status.Error(codes.Unavailable, "this connection is limited to a single attestation call. Open a "+
-			"new connection")
+		return ctx, status.Error(codes.Unavailable, "an attesting agent's connection is limited to a single "+
+			"attestation call. Open a new connection")
 	}
 	return ctx, nil
 }

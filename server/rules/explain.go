@@ -113,7 +113,7 @@ func (s *Service) parseQuery(req *adminv1.ExplainIntentionRequest) (intention.Qu
 	case size == 0:
 		return q, nil
 	case req.Method == "" || !strings.HasPrefix(req.Path, "/"):
-		return q, errors.New("a request needs both a method and a path that starts with /")
+		return q, errors.New("the HTTP request to check needs both a method and a path that starts with /")
 	}
 	r := &http.Request{
 		ProtoMajor: 1, Method: req.Method, RequestURI: req.Path, Header: header,

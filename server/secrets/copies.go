@@ -77,11 +77,11 @@ func (s *Service) readForResource(ctx context.Context, p Principal, name string,
 			return nil, err
 		case states[0] == secretv1.CopyState_COPY_STATE_LOST:
 			return nil, fmt.Errorf("%w: the members no longer have the version of %s that is in the Kubernetes "+
-				"Secret, for example after a restore. Store the value again with \"countersign secret put\", or "+
+				"Secret, for example after a restore. Store the value again with \"countersign secret put NAME\", or "+
 				"destroy the secret",
 				identity.ErrUnavailable, name)
 		case have.Keep && states[0] == secretv1.CopyState_COPY_STATE_ENDED:
-			return nil, fmt.Errorf("%w: the version of %s that was in the Kubernetes Secret was destroyed or has "+
+			return nil, fmt.Errorf("%w: the Kubernetes Secret held a version of secret %s that was destroyed or has "+
 				"expired",
 				identity.ErrNotFound, name)
 		case have.Keep:

@@ -70,8 +70,8 @@ func (s *Service) PodPrincipal(ctx context.Context, token string) (Principal, er
 	ctx = rpc.WithCall(ctx, rpc.Call{Caller: rpc.Caller{Kind: rpc.Guest}})
 	p, err := s.principalOf(ctx, &workloadv1.Evidence{Token: token}, readCost)
 	if provider, _ := identity.ProviderOf(p.Selectors); provider != "" {
-		return Principal{}, fmt.Errorf("%w: the token comes from an identity provider, not from a pod. Exchange it "+
-			"for an SVID, and log in with the SVID", identity.ErrUnauthenticated)
+		return Principal{}, fmt.Errorf("%w: the login token comes from an identity provider, not from a pod. "+
+			"Exchange it for an SVID, and log in with the SVID", identity.ErrUnauthenticated)
 	}
 	return p, err
 }

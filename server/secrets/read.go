@@ -201,7 +201,8 @@ func (s *Service) recheck(g Grant) (err error) {
 	}
 	again, err := s.Authorize(p, g.Name, g.Capability)
 	if err == nil && again.ID != g.ID { // the record names the wrong identity
-		return fmt.Errorf("%w: the workload's identities or policies just changed. Try again", identity.ErrUnavailable)
+		return fmt.Errorf("%w: the workload's SPIFFE IDs or the secret policies changed during the request. Try again",
+			identity.ErrUnavailable)
 	}
 	return err
 }
@@ -261,7 +262,7 @@ func (s *Service) current(name string, version uint64) (*secret.Sealed, error) {
 func (s *Service) checkExpiry(v *secret.Sealed) error {
 	if s.passed(v.ExpiresAt) {
 		return fmt.Errorf("%w: version %d of secret %s expired at %s. Put a new version with \"countersign secret "+
-			"put\"",
+			"put NAME\"",
 			identity.ErrNotFound, v.Number, v.Name, v.ExpiresAt.UTC().Format(time.RFC3339))
 	}
 	return nil

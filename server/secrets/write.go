@@ -140,7 +140,8 @@ func (s *Service) find(name string) (*secret.Secret, error) {
 
 func checkReserved(name string) error {
 	if !secret.Reserved(name) {
-		return fmt.Errorf("%w: %+.80q is not under a reserved prefix. This is a bug in the calling program",
+		return fmt.Errorf("%w: the secret name %+.80q is not under a prefix reserved for databases or transit keys. "+
+			"This is a bug in the calling program",
 			identity.ErrInvalid, name)
 	}
 	return nil

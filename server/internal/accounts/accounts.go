@@ -115,8 +115,8 @@ func (s *Service) lookUp(ctx context.Context, find func() *identity.ACMEAccount)
 		return nil, fmt.Errorf("%w: too many requests for unknown accounts", identity.ErrExhausted)
 	}
 	if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
-		return nil, fmt.Errorf("%w: the ACME account was not found on this member, which cannot reach the leader to "+
-			"confirm that",
+		return nil, fmt.Errorf("%w: this member does not know the ACME account, and cannot reach the leader to check "+
+			"whether it exists. Try again",
 			identity.ErrUnavailable)
 	}
 	if a := find(); a != nil {

@@ -225,8 +225,8 @@ func receive(stream applyStream,
 		}
 		n := proto.Size(m)
 		if size += n; size > maxRequestBytes || len(records)+len(m.Records) > manifest.MaxRecords {
-			return nil, nil, fmt.Errorf("%w: the files have more than %d records or %d MiB. Split them, and apply "+
-				"each part with its own --owner",
+			return nil, nil, fmt.Errorf("%w: the files to apply have more than %d records or %d MiB. Split them, and "+
+				"apply each part with its own --owner",
 				identity.ErrInvalid, manifest.MaxRecords, maxRequestBytes>>20)
 		}
 		if err := hold(int64(n)); err != nil {

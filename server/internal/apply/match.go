@@ -108,7 +108,8 @@ func (m *matcher[T]) byKeys(records []manifest.Record) {
 			names = append(names, m.contentOf(value, *manifest.Owner(value)))
 		}
 		if i := slices.IndexFunc(names, func(name string) bool { return said[name] != "" }); i >= 0 {
-			x.faultf(r.Place, "%s defines the same %s. Remove one of the two", said[names[i]], m.file().Noun)
+			x.faultf(r.Place, "%s defines the same %s. Remove one of the two definitions",
+				said[names[i]], m.file().Noun)
 			continue
 		}
 		for _, name := range names {
@@ -276,7 +277,7 @@ func (m *matcher[T]) settle(p *pairing[T]) bool {
 	if p.old == nil {
 		if p.revision != 0 {
 			x.faultf(p.place, "this %s was deleted after the file was written, or comes from another cluster. Remove "+
-				"it from the file, or remove its revision to create it", noun)
+				"it from the file, or remove its \"revision\" field to create it", noun)
 		}
 		return p.revision == 0
 	}
@@ -294,15 +295,16 @@ func (m *matcher[T]) settle(p *pairing[T]) bool {
 	switch revision := manifest.Revision(p.old); {
 	case p.revision != 0 && p.revision != revision:
 		x.faultf(p.place, "%s %s was changed after the file was written (it is at revision %d, not %d). List it "+
-			"again to update the file, or remove the revision to overwrite the change",
+			"again to update the file, or remove \"revision\" from the file to overwrite the change",
 			noun, m.key(p.old), revision, p.revision)
 	case has == "" || x.options.IgnoreOwners:
 		return true
 	case identity.ByController(has):
 		x.faultf(p.place, "%s %s is managed by %s. Change that resource instead", noun, m.key(p.old), has)
 	case has != asked && has != x.options.TakeFrom:
-		x.faultf(p.place, "%s %s belongs to %s. Change it in that owner's files and apply with --owner %[3]s, or "+
-			"take it over with --take-from %[3]s", noun, m.key(p.old), has)
+		x.faultf(p.place, "%s %s belongs to %s. That is the --owner name that it was applied with. Change it in that "+
+			"owner's files and apply with --owner %[3]s, or take it over with --take-from %[3]s",
+			noun, m.key(p.old), has)
 	default:
 		return true
 	}

@@ -147,7 +147,7 @@ func (x *run) checkExtent(records int) {
 			"skipped %s that Kubernetes resources manage", prose.Count(x.skipped, "record", "records"))
 	}
 	if records == x.skipped && !x.options.AllowEmpty {
-		x.faultf("", "the files have no records. If that is intended, add --allow-empty")
+		x.faultf("", "the files have no records to apply. If that is intended, add --allow-empty")
 	}
 	if len(x.faults) > 0 { // a record with a fault is not meant to be pruned
 		x.changes = slices.DeleteFunc(x.changes, func(c *change) bool { return c.Change == deletion && c.Place == "" })
@@ -270,7 +270,7 @@ func (x *run) refusal() error {
 		return nil
 	}
 	return fmt.Errorf("%w: nothing was changed, because --strict is set and the change has %s. If the change is "+
-		"intended, accept each warning by name in the files, or apply without --strict",
+		"intended, accept each warning by name in the files (see docs/WARNINGS.md), or apply without --strict",
 		identity.ErrPrecondition, prose.Count(n, "warning", "warnings"))
 }
 

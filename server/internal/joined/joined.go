@@ -81,8 +81,9 @@ func (s *Service) Admit(ctx context.Context, k *identity.KubeCluster, account st
 	}
 	k.Credential = c
 	if other := s.cfg.SameKeys(k); other != "" {
-		return fmt.Errorf("%w: this cluster has the same signing key as Kubernetes cluster %q, so their tokens "+
-			"cannot be told apart. If they are the same cluster, join it under that name",
+		return fmt.Errorf("%w: the cluster being registered has the same signing key as Kubernetes cluster %q, so "+
+			"their service account tokens cannot be told apart. If they are the same cluster, use that name in "+
+			"\"countersign kube join NAME\"",
 			identity.ErrPrecondition, other)
 	}
 	return nil

@@ -30,8 +30,8 @@ const (
 	maxJump = 16 * identity.RecoveredBy
 )
 
-var errPaused = errors.New("an agent's report that the cluster's state was rolled back must wait, because this " +
-	"member has just handled a similar report")
+var errPaused = errors.New("an agent reported that the cluster's state was rolled back. This member postponed the " +
+	"report, because it has just handled a similar one")
 
 // State is the part of the replicated state that this package uses.
 type State interface {
@@ -194,7 +194,7 @@ func (s *Service) settle(ctx context.Context, agent string, c claim) error {
 		b.Loss = loss
 	}
 	if err := s.cfg.State.BeginEpoch(ctx, b); err != nil {
-		return fmt.Errorf("starting a new epoch of the cluster's state after a rollback: %w", err)
+		return fmt.Errorf("recording that the cluster's state was rolled back to an earlier version: %w", err)
 	}
 	s.pausedUntil = s.cfg.Uptime() + followPause
 	if !p.lost {

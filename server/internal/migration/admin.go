@@ -153,7 +153,7 @@ func (s *Service) readMinted(req *adminv1.StartMigrationRequest, m *identity.Mig
 		s.addRoot(m, root, false)
 	}
 	if len(m.Roots) == 0 {
-		return bad("the SVID's bundle contains no SPIRE root certificate")
+		return bad("the trust bundle that came with the SVID contains no SPIRE root certificate")
 	}
 	cert := &tls.Certificate{PrivateKey: svid.PrivateKey}
 	for _, c := range svid.Certificates {
@@ -216,8 +216,8 @@ func (s *Service) AbortMigration(ctx context.Context, req *adminv1.EndMigrationR
 			return nil, err
 		}
 		if len(waits) > 0 {
-			return nil, fmt.Errorf("%w: after an abort, this cluster's workloads would stop trusting SPIRE's "+
-				"workloads: %s. Use --force only if none of these needs SPIRE's keys",
+			return nil, fmt.Errorf("%w: after an abort of the migration, this cluster's workloads would stop "+
+				"trusting SPIRE's workloads: %s. Use --force only if none of these needs SPIRE's keys",
 				identity.ErrPrecondition, strings.Join(waits, "; "))
 		}
 	}

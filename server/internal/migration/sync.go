@@ -164,7 +164,8 @@ func (s *Service) asAdmin(ctx context.Context, m *identity.Migration, call func(
 	}
 	defer c.Close()
 	if err = call(c); errors.Is(err, errCall) && lacks(m, s.activeRoot()) {
-		return fmt.Errorf("%w. SPIRE may not have this cluster's root. Repeat \"countersign migrate spire start\"", err)
+		return fmt.Errorf("%w. SPIRE may not have this cluster's root certificate in its bundle. Repeat "+
+			"\"countersign migrate spire start\" to add it", err)
 	}
 	return err
 }

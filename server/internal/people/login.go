@@ -43,7 +43,7 @@ func (s *Service) DescribeLogin(_ context.Context, req *adminv1.DescribeLoginReq
 	switch {
 	case len(names) == 0:
 		return nil, fmt.Errorf("%w: this cluster has no identity provider for logins. An admin can add one with "+
-			"\"countersign idp add NAME --client-id\"", identity.ErrPrecondition)
+			"\"countersign idp add NAME --client-id ID\"", identity.ErrPrecondition)
 	case len(found) != 1:
 		return nil, fmt.Errorf("%w: choose an identity provider with --idp (available: %.500s)",
 			identity.ErrInvalid, strings.Join(names, ", "))

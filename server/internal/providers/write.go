@@ -80,8 +80,8 @@ func (s *Service) kind(after *Service, t *trial) *write.Kind[identity.Provider] 
 func (s *Service) try(ctx context.Context, r *effects.Report, p *identity.Provider, t *trial) error {
 	for _, k := range s.cfg.State.KubeClusters() {
 		if slices.Contains(k.Issuers(), p.Issuer) {
-			return fmt.Errorf("%w: Kubernetes cluster %s has the same issuer. Select its pods with k8s: selectors "+
-				"instead of adding a provider",
+			return fmt.Errorf("%w: Kubernetes cluster %s has the same issuer as this identity provider. Select its "+
+				"pods with \"k8s:\" selectors instead of adding a provider",
 				identity.ErrExists, k.Name)
 		}
 	}

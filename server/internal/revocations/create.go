@@ -89,8 +89,8 @@ func (s *Service) parse(ctx context.Context, req *adminv1.CreateRevocationReques
 	case req.Block != nil && req.Serial != "":
 		return r, fmt.Errorf("%w: --block cannot be used with --serial. Use --block with --id", identity.ErrInvalid)
 	case req.Block != nil && block != 0 && (block < time.Second || block > maxBlock):
-		return r, fmt.Errorf("%w: --block %v is out of range. Use 1s to 30d, or 0 to lift a block. To remove an "+
-			"identity permanently, delete its entry", identity.ErrInvalid, block)
+		return r, fmt.Errorf("%w: --block %v is out of range. Use 1s to 30d, or 0 to let the SPIFFE ID get SVIDs "+
+			"again. To remove an identity permanently, delete its entry", identity.ErrInvalid, block)
 	case req.Force && req.Serial == "":
 		return r, fmt.Errorf("%w: --force is only for --serial", identity.ErrInvalid)
 	case req.Serial != "":

@@ -257,7 +257,7 @@ func checkVerifiable(r *revocation.Record, name string) error {
 		return nil
 	}
 	return fmt.Errorf("%w: the name %.100q is ambiguous, so the matching revocation may be for a different person. "+
-		"If it is the right one, repeat this command with %s as the name",
+		"If you are sure that it is the right revocation, repeat this command with %s as the name",
 		identity.ErrPrecondition, name, r.ID)
 }
 

@@ -117,7 +117,8 @@ func (s *Service) find(ctx context.Context, name string, toShow bool) (*revocati
 		for _, r := range others {
 			names = append(names, r.ID)
 		}
-		return nil, fmt.Errorf("%w: revocation of %.200q. People who have used that name are revoked as %s",
+		return nil, fmt.Errorf("%w: revocation of %.200q. People who have used that name are revoked as %s. Use the "+
+			"right person's ID instead of the name",
 			identity.ErrNotFound, name, strings.Join(names, " and "))
 	}
 	return nil, fmt.Errorf("%w: revocation of %.200q. To list the revocations, run: `countersign revocation list`",

@@ -46,7 +46,8 @@ func (s *Service) checkScopeMayUndo(ctx context.Context, old, next *revocation.R
 		}
 	}
 	refusal := fmt.Errorf("%w: your role is limited to %s, and SVIDs of %s may have DNS names or IP addresses "+
-		"outside your scope. Ask an operator with a cluster-wide role", identity.RefusedNoRole, set, old.ID)
+		"outside your scope. Ask an operator with a cluster-wide role to lift or shorten the revocation",
+		identity.RefusedNoRole, set, old.ID)
 	for _, a := range s.cfg.State.ACMEAccounts() {
 		if a.SPIFFEID == old.ID && !set.Holds(&a) {
 			return refusal

@@ -46,7 +46,7 @@ func (s Service) ReadForSync(ctx context.Context,
 	for _, text := range req.Selectors {
 		// They are only compared, and ParseSelector is stricter than Kubernetes is about labels.
 		if !strings.HasPrefix(text, "k8s:") || len(text) > identity.MaxSelectorBytes {
-			return nil, fmt.Errorf("%w: %+.80q is not a valid k8s: selector", identity.ErrInvalid, text)
+			return nil, fmt.Errorf("%w: %+.80q is not a valid \"k8s:\" selector", identity.ErrInvalid, text)
 		}
 		sel = append(sel, identity.Selector(text))
 	}
