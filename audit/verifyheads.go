@@ -132,13 +132,21 @@ func (v *Verifier) compareLogs(r *Report) {
 	if unconfirmed == 0 {
 		return
 	}
-	const why = "signed under a compromised or unknown root, and not confirmed by a hash that the cluster stored"
+	root := "a tainted, compromised or unknown root"
+	if unconfirmed == len(v.compromised) {
+		root = "a CA that was tainted in a rotation or marked as compromised"
+	}
+	why := "signed under " + root + ", and not confirmed by a hash that the cluster stored"
 	if r.Checkpoints == 0 && r.Confirmed == 0 && !a.Live {
 		r.addFault(Fault{
 			Seq: r.First, To: r.Last, Kind: BadSigning,
 			Detail: "these records cannot be verified, because all checkpoints are " + why,
 		})
 		return
+	}
+	if a.Live && len(v.compromised) > 0 {
+		why += `. This is expected just after a rotation with --taint (the default in "countersign dev"). ` +
+			"Verify again after the cluster has stored its next hash"
 	}
 	r.note("ignored %s %s", prose.Count(unconfirmed, "checkpoint that is", "checkpoints that are"), why)
 }

@@ -159,7 +159,7 @@ func TestRootsThatProveNothing(t *testing.T) {
 		t.Errorf("%+v", r)
 	}
 	r = check(s.roots, stolen, headsOf(t, good, n-2))
-	wantResult(t, "compromised after the head", r, "", "compromised or unknown")
+	wantResult(t, "compromised after the head", r, "", "tainted in a rotation or marked as compromised")
 	if r.Signed > uint64(n-2) || r.Unsigned == 0 {
 		t.Errorf("the compromised root vouches beyond the head: %+v", r)
 	}
