@@ -60,8 +60,7 @@ func ParseSelector(s string) (Selector, error) {
 			ErrInvalid, s)
 	}
 	if _, known := selectorProven(name); !known {
-		return "", fmt.Errorf("%w: selector %q has the unknown kind %q. The supported kinds are %s",
-			ErrInvalid, s, name, strings.Join(SelectorNames(), ", "))
+		return "", fmt.Errorf("%w: selector %q has the unknown kind %q. %s", ErrInvalid, s, name, selectorChoices(name))
 	}
 	if value == "" {
 		return "", fmt.Errorf("%w: selector %q has no value", ErrInvalid, s)
@@ -136,4 +135,21 @@ func Subset(a, b []Selector) bool {
 		j++
 	}
 	return true
+}
+
+// selectorChoices lists the kinds that have the type of an unknown kind, or the types if that is unknown too.
+func selectorChoices(unknown string) string {
+	wanted, _, _ := strings.Cut(unknown, ":")
+	var kinds, types []string
+	for _, name := range SelectorNames() {
+		prefix, _, _ := strings.Cut(name, ":")
+		types = append(types, prefix)
+		if prefix == wanted {
+			kinds = append(kinds, name)
+		}
+	}
+	if len(kinds) == 0 {
+		return "A selector must start with one of these types: " + strings.Join(slices.Compact(types), ", ")
+	}
+	return fmt.Sprintf("The supported %s kinds are %s", wanted, strings.Join(kinds, ", "))
 }

@@ -37,7 +37,7 @@ func (l *readyLog) note(why error, uptime time.Duration) {
 	}
 	switch l.last = now; now {
 	case stillStarting:
-		l.log.Info("this member is starting, and is not issuing SVIDs yet", "reason", why)
+		l.log.Info("this member is starting, and is not issuing SVIDs yet; a short wait is normal", "reason", why)
 	case isIssuing:
 		l.log.Info("this member is ready to issue SVIDs")
 	default:

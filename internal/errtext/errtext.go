@@ -66,3 +66,10 @@ func replace(message, frozen, shown string) string {
 		return exact.ReplaceAllString(found, shown)
 	})
 }
+
+// SplitFaults gives each further fault in the input its own line. A member's list of faults arrives as one line. Text
+// in double quotes is somebody's input, and is never split.
+func SplitFaults(message string) string {
+	separator := "; " + identity.ErrInvalid.Error() + ": "
+	return replace(message, separator, "\nAlso: ")
+}

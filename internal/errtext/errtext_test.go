@@ -14,3 +14,15 @@ func TestOnePrefix(t *testing.T) {
 		}
 	}
 }
+
+func TestSplitFaults(t *testing.T) {
+	for message, want := range map[string]string{
+		"invalid input: a; invalid input: b": "invalid input: a\nAlso: b",
+		"invalid input: a; b":                "invalid input: a; b",
+		`name "a; invalid input: b"`:         `name "a; invalid input: b"`,
+	} {
+		if got := SplitFaults(message); got != want {
+			t.Errorf("SplitFaults(%q) = %q, want %q", message, got, want)
+		}
+	}
+}

@@ -2,6 +2,7 @@ package authority
 
 import (
 	"fmt"
+	"strings"
 	"sync"
 	"time"
 
@@ -187,5 +188,6 @@ func (s *Service) CheckSigning() error {
 	if ended := s.aboveEnded(); ended != "" {
 		return fmt.Errorf("%w: this member cannot sign, because %s", identity.ErrUnavailable, ended)
 	}
-	return fmt.Errorf("%w: this member cannot sign yet: %v", identity.ErrUnavailable, err)
+	reasons := strings.NewReplacer(identity.ErrUnavailable.Error()+": ", "", "\n", "; ").Replace(err.Error())
+	return fmt.Errorf("%w: this member cannot sign yet (%s)", identity.ErrUnavailable, reasons)
 }

@@ -27,6 +27,9 @@ func (a *admin) printBinding(cmd *cobra.Command, b *adminv1.ACMEBinding) error {
 	if err != nil || a.out.String() != "table" {
 		return err
 	}
+	if b.Directory == "" {
+		cli.Linef(cmd.OutOrStdout(), "After you enable ACME, replace https://HOST:9443 below with acme_server.url.")
+	}
 	_, err = fmt.Fprint(cmd.OutOrStdout(), acmeSetup(b))
 	return err
 }
@@ -48,8 +51,8 @@ func wordsFor(allowed []string) challengeWords {
 	case slices.Contains(allowed, identity.ChallengeNone):
 		w.acmeSH = "--webroot /var/lib/acme.sh" // it would insist on a free port 80
 	case slices.Contains(allowed, identity.ChallengeHTTP):
-		w.note = "If a web server has port 80, give its directory instead of --standalone or --http:\n" +
-			"--webroot -w DIR to certbot, --http --http.webroot DIR to lego, or -w DIR to acme.sh.\n"
+		w.note = "If a web server already uses port 80, replace --standalone or --http with its document root:\n" +
+			"--webroot -w DIR for certbot, --http --http.webroot DIR for lego, or -w DIR for acme.sh.\n"
 	case slices.Contains(allowed, identity.ChallengeDNS):
 		w = challengeWords{
 			note: "For dns-01, replace PROVIDER with your DNS service, and add its credentials, also to the timer's\n" +

@@ -11,10 +11,11 @@ package admin
 // Caddy stores an account under its address, so each key gets its own. With a stored account that no longer exists,
 // Caddy would use up the new key, and then discard the account that it has made with it.
 const acmeSetupText = `
-The key is not shown again. Save the trusted roots:
+Save the HMAC key now, because it is not shown again. The rest of this output sets up common ACME clients.
+First, save the trusted roots:
   countersign bundle show --format pem > roots.pem
-Copy that file to the host. There, as root, run the block "Every host" and then the block for your client.
-cert-manager needs only its own block.
+Copy that file to the host that needs a certificate. There, as root, run the block "Every host" below.
+Then follow the block for your client, and skip the others. cert-manager needs only its own block.
 {NOTE}
 # Every host: timers, current roots, and the servers that load a new certificate
 install -D -m 644 roots.pem /etc/countersign/roots.pem

@@ -78,9 +78,12 @@ func (f *auditFilter) query(now time.Time) (*adminv1.AuditQuery, []string, error
 		}
 		t, err := time.Parse(time.RFC3339, x.value)
 		if err != nil {
-			return nil, nil, fmt.Errorf("%w: %s %q must be a time such as 2027-01-31T12:00:00Z, or a duration such "+
-				"as 2h (%v)",
-				identity.ErrInvalid, x.name, x.value, notAgo)
+			err = fmt.Errorf("%w: %s %q must be a time such as 2027-01-31T12:00:00Z, or how long ago, such as 2h or 1d",
+				identity.ErrInvalid, x.name, x.value)
+			if !errors.Is(notAgo, typed.ErrNotDuration) {
+				err = fmt.Errorf("%w (%v)", err, notAgo)
+			}
+			return nil, nil, err
 		}
 		*x.to = timestamppb.New(t)
 	}

@@ -129,7 +129,11 @@ func identityTable(d *adminv1.DescribeIdentityResponse) (t cli.Table) {
 			e.Member, timeCell(e.NotAfter), cmp.Or(e.Serial, "for "+strings.Join(e.Audience, " "))))
 	}
 	for _, e := range d.Refusals {
-		addRow(&t, "denied",
+		label := "denied"
+		if strings.HasPrefix(e.Action, "admin.") { // no workload was denied its identity
+			label = "failed admin request"
+		}
+		addRow(&t, label,
 			fmt.Sprintf("%s %s by member %s: %s", timeCell(e.Time), e.Action, e.Member, auditwords.Reason(e.Reason)))
 	}
 	return t

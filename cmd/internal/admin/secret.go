@@ -28,9 +28,10 @@ func secretCommand(a *admin) *cobra.Command {
 }
 
 func (a *admin) callSecrets(cmd *cobra.Command, f func(context.Context, adminv1.SecretsClient) error) error {
-	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+	err := a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 		return f(ctx, adminv1.NewSecretsClient(conn))
 	})
+	return cli.AdviseMissingSecret(err, "countersign")
 }
 
 func (a *admin) callSecretsMany(cmd *cobra.Command, f func(context.Context, adminv1.SecretsClient) error) error {

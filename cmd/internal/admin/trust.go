@@ -117,7 +117,8 @@ func (a *admin) rotate(cmd *cobra.Command, req *adminv1.RotateRequest, watch boo
 		printHolders(cmd.ErrOrStderr(), res)
 		return a.watchRotation(cmd, req.Kind)
 	}
-	a.confirm("%s", started)
+	a.confirm("%s. It continues automatically. To follow it, run: `countersign bundle status --kind %s --watch`",
+		started, res.Kind)
 	return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
 }
 

@@ -103,9 +103,11 @@ func (obedientTrust) TaintAuthority(context.Context, *adminv1.AuthorityRequest) 
 }
 
 func TestRotationConfirmations(t *testing.T) {
+	const started = "Started the rotation of x509 authority aa. It continues automatically. To follow it, run:\n" +
+		"  countersign bundle status --kind x509 --watch\n"
 	socket := serveOnSocket(t, &adminv1.Trust_ServiceDesc, obedientTrust{})
 	for args, want := range map[string]struct{ start, errOut string }{
-		"bundle rotate":             {"Kind:", "Started the rotation of x509 authority aa\n"},
+		"bundle rotate":             {"Kind:", started},
 		"bundle rollback":           {"Kind:", "Rolled back to x509 authority aa\n"},
 		"authority taint":           {"Authority:", "Tainted x509 authority aa\n"},
 		"authority taint --dry-run": {"Dry run: nothing was changed\n", ""},

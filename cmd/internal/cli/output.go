@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"regexp"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -149,7 +150,7 @@ func printError(w io.Writer, root *cobra.Command, args []string, err error) {
 			text = strings.ReplaceAll(text, arg, identity.Printable(arg))
 		}
 	}
-	lines := strings.Split(strings.ReplaceAll(text, "\t", " "), "\n")
+	lines := strings.Split(strings.ReplaceAll(errtext.SplitFaults(text), "\t", " "), "\n")
 	for i, line := range lines {
 		lines[i] = strings.Join(prose.Lines(identity.Printable(errtext.OnePrefix(line))), "\n")
 	}
@@ -188,4 +189,14 @@ func strict(c *cobra.Command) {
 	for _, sub := range c.Commands() {
 		strict(sub)
 	}
+}
+
+// AdviseMissingSecret adds a next step to the error for a secret that does not exist, and returns other errors as they
+// are. That error cannot change at its source, because replicated commands return it.
+func AdviseMissingSecret(err error, program string) error {
+	if !errors.Is(err, identity.ErrNotFound) ||
+		!regexp.MustCompile(`not found: secret \S+( \(request ID \S+\))?$`).MatchString(err.Error()) {
+		return err
+	}
+	return fmt.Errorf("%w. To list the secrets, run: `%s secret list`", err, program)
 }

@@ -124,6 +124,9 @@ func flagError(c *cobra.Command, err error) error {
 		if near := typed.Nearest(name, names); len(name) > 1 {
 			err = fmt.Errorf("%w%s", err, perhaps(near))
 		}
+		if subs := subcommandsWithFlag(c, name); len(subs) > 0 {
+			err = fmt.Errorf("%w. This flag needs a subcommand of %q: %s", err, c.CommandPath(), typed.Or(subs))
+		}
 	}
 	return usage(c, err)
 }
@@ -145,4 +148,19 @@ func argsError(c *cobra.Command, args []string, err error) error {
 			len(args), c.Parent().CommandPath(), c.Use)
 	}
 	return usage(c, err)
+}
+
+// subcommandsWithFlag returns the commands directly below c that have a flag with this name or letter.
+func subcommandsWithFlag(c *cobra.Command, name string) (subs []string) {
+	if !c.HasParent() { // the root also gets here when a command is mistyped
+		return nil
+	}
+	for _, sub := range c.Commands() {
+		sub.Flags().VisitAll(func(f *pflag.Flag) {
+			if !sub.Hidden && !f.Hidden && (f.Name == name || f.Shorthand == name) {
+				subs = append(subs, sub.Name())
+			}
+		})
+	}
+	return subs
 }

@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"net"
 	"strings"
+	"syscall"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -13,7 +14,7 @@ import (
 
 // Explain adds the server and its socket to a failed call's error. It adds "is it running?" only if nothing listens
 // on the socket, because the question would mislead if the server merely has no leader, or is closed to this user. hint
-// is the command that starts the server, or empty.
+// names the commands that start the server, or is empty.
 func Explain(what, socket, hint string, err error) error {
 	if strings.HasPrefix(socket, "tcp:") {
 		return fmt.Errorf("asking the %s at %s: %w", what, socket, err)
@@ -26,9 +27,15 @@ func Explain(what, socket, hint string, err error) error {
 	}
 	if dialErr != nil {
 		if hint != "" {
-			hint = " Start it with " + hint
+			hint = ". Start it with " + hint
 		}
-		return fmt.Errorf("asking the %s at %s (is it running?%s): %w", what, socket, hint, err)
+		// gRPC's text for a failed dial adds nothing to the system's. Any other error may say what became of the call.
+		errno, ok := errors.AsType[syscall.Errno](dialErr)
+		if ok && strings.Contains(err.Error(), "Error while dialing") {
+			return fmt.Errorf("%w: cannot connect to the %s at %s (is it running?): %v%s",
+				identity.ErrUnavailable, what, socket, errno, hint)
+		}
+		return fmt.Errorf("asking the %s at %s (is it running?): %w%s", what, socket, err, hint)
 	}
 	conn.Close()
 	return fmt.Errorf("asking the %s at %s: %w", what, socket, err)

@@ -42,7 +42,7 @@ func (w *workload) secrets(ctx context.Context, f func(context.Context, *runsecr
 	if err = runsecrets.Explain(f(ctx, client)); errors.Is(err, identity.ErrUnavailable) && !w.direct.on {
 		return localsocket.Explain("agent", addr, "", err)
 	}
-	return err
+	return cli.AdviseMissingSecret(err, "countersign-agent")
 }
 
 func (w *workload) completeSecrets(cmd *cobra.Command, _ []string, begun string) ([]string, cobra.ShellCompDirective) {

@@ -202,7 +202,7 @@ func healthCommand() *cobra.Command {
 				return fmt.Errorf("%w: reading the answer of %s: %v", identity.ErrUnavailable, addr, err)
 			}
 			for line := range strings.SplitSeq(strings.TrimSpace(string(body)), "\n") {
-				cli.Linef(cmd.OutOrStdout(), "%s", line)
+				cli.Messagef(cmd.OutOrStdout(), "%s", line)
 			}
 			if res.StatusCode != http.StatusOK {
 				return fmt.Errorf("%w: the agent is not ready", identity.ErrUnavailable)

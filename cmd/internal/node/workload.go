@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/cmd/internal/localsocket"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
 )
 
 const endpointHelp = "Workload API: unix:///PATH or tcp://IP:PORT (default $SPIFFE_ENDPOINT_SOCKET, " +
@@ -55,8 +56,11 @@ func (w *workload) connect(ctx context.Context, f func(*workloadapi.Client) erro
 	switch {
 	case errors.Is(err, identity.ErrUnavailable):
 		return localsocket.Explain("agent", addr, "", err)
-	case errors.Is(err, identity.ErrDenied):
+	case errors.Is(err, identity.ErrDenied) && w.direct.on: // this agent ends with the command
 		return fmt.Errorf("the agent at %s: %w", addr, err)
+	case errors.Is(err, identity.ErrDenied):
+		return fmt.Errorf("the agent at %s: %w. To see this process's selectors and identities, run: "+
+			"`countersign-agent explain --endpoint %s`", addr, err, shellword.Quote(addr))
 	}
 	return err
 }

@@ -12,6 +12,9 @@ import (
 
 const day = 24 * time.Hour
 
+// ErrNotDuration is the error of Duration when it has no more specific advice.
+var ErrNotDuration = errors.New("expected a duration, such as 90s, 15m, 1h30m or 7d")
+
 // Duration reads what time.ParseDuration reads, and also days, weeks, words and spaces: 1d, 2 weeks, 1H 30min. A day
 // has 24 hours, and m is a minute. It refuses a bare number, because "keep: 90" means days to the same person to whom
 // "ttl: 3600" means seconds. It refuses months and years, whose lengths vary.
@@ -27,10 +30,9 @@ func Duration(s string) (time.Duration, error) {
 		}
 		return 0, fmt.Errorf("the unit is missing. Write %s if you mean seconds, or add m, h or d", seconds)
 	}
-	malformed := errors.New("expected a duration, such as 90s, 15m, 1h30m or 7d")
 	rest, negative := strings.CutPrefix(s, "-")
 	if rest == "" {
-		return 0, malformed
+		return 0, ErrNotDuration
 	}
 	var sum, last time.Duration
 	for rest != "" {
@@ -38,14 +40,14 @@ func Duration(s string) (time.Duration, error) {
 		number, rest = leading(rest, func(r rune) bool { return isDigit(r) || r == '.' })
 		word, rest = leading(rest, unicode.IsLetter)
 		if _, err := strconv.ParseFloat(number, 64); err != nil {
-			return 0, malformed
+			return 0, ErrNotDuration
 		}
 		unit, err := unitOf(word, last)
 		if err != nil {
 			return 0, err
 		}
 		if unit == 0 || last != 0 && unit >= last {
-			return 0, malformed
+			return 0, ErrNotDuration
 		}
 		base := min(unit, time.Hour)
 		part, err := time.ParseDuration(number + strings.TrimPrefix(Format(base), "1"))

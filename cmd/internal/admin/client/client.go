@@ -163,7 +163,7 @@ func (l *Link) translateError(err error) error {
 	case l.remote && errors.Is(err, identity.ErrUnavailable):
 		return fmt.Errorf("asking the member at %s as %s: %w", l.where, l.who, err)
 	case errors.Is(err, identity.ErrUnavailable):
-		return localsocket.Explain("member", l.where, "countersign server run, or countersign dev", err)
+		return localsocket.Explain("member", l.where, `"countersign server run" or "countersign dev"`, err)
 	}
 	return err
 }

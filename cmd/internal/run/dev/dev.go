@@ -10,7 +10,9 @@ import (
 	"os"
 	"os/user"
 	"path/filepath"
+	"regexp"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -72,7 +74,7 @@ backup: {dir: %q, keep: 1}
 `, d.TrustDomain, data, d.Listen, filepath.Join(dir, "admin.sock"), d.Health, d.LogLevel,
 		filepath.Join(data, "backups")))
 	if err != nil {
-		return err
+		return inTermsOfFlags(err)
 	}
 	g, ctx := errgroup.WithContext(ctx)
 	up := make(chan struct{})
@@ -177,4 +179,15 @@ func awaitFirstLevel(ctx context.Context, c adminv1.AdminClient) error {
 			return ctx.Err()
 		}
 	}
+}
+
+// inTermsOfFlags rewrites an error in the member's generated configuration, which the user has never seen.
+func inTermsOfFlags(err error) error {
+	if !errors.Is(err, identity.ErrInvalid) {
+		return err
+	}
+	text := regexp.MustCompile(`line \d+: (trust_domain|listen|health)\b`).ReplaceAllString(err.Error(), "--$1")
+	text = strings.NewReplacer("configuration (countersign dev):\n", "", identity.ErrInvalid.Error()+": ", "",
+		"--trust_domain", "--trust-domain").Replace(text)
+	return fmt.Errorf("%w: %s", identity.ErrInvalid, text)
 }
