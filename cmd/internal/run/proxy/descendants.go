@@ -15,10 +15,17 @@ import (
 // When exec stops a program, everything that the program has started must stop too, because it has the same secrets.
 // The process group cannot be signalled, because the program shares it with exec's caller. So exec reads the process
 // tree from /proc. It is a subreaper (see PR_SET_CHILD_SUBREAPER in prctl(2)), which keeps orphans in that tree.
+//
+// A process gets SIGTERM only after its parent has ended, because servers such as Celery and PostgreSQL let their
+// workers finish, and a worker that gets the signal directly drops its work. However, a shell runs a trap only after
+// its foreground command has ended, so the remaining processes all get SIGTERM some time before SIGKILL.
+
+// stopSchedule says when all remaining processes get SIGTERM and SIGKILL, counted from the program's SIGTERM.
+type stopSchedule struct{ terminate, kill time.Duration }
+
+var defaultSchedule = stopSchedule{terminate: 20 * time.Second, kill: 30 * time.Second}
 
 const (
-	// stopTime is how long a program and its descendants may take to end after SIGTERM.
-	stopTime = 30 * time.Second
 	// killTime is how long exec waits for descendants after SIGKILL, which it cannot send to another user's process.
 	killTime = 5 * time.Second
 	// scanInterval is the pause between two reads of /proc while descendants are ending.
@@ -78,7 +85,11 @@ type processTree struct {
 	log *slog.Logger
 	// inherited were below this process before the program started, as after "logger & exec countersign-agent exec".
 	inherited []process
-	signalled []process
+
+	// beginStop sets these.
+	terminated            map[process]bool // they have had their SIGTERM
+	terminateDue, killDue <-chan time.Time
+	deadline              time.Time // of killDue
 }
 
 // newProcessTree must be called before the program starts.
@@ -107,25 +118,35 @@ func (t *processTree) scan() (all, own []process) {
 	return all, own
 }
 
-// signal signals the program first, so that it does not replace a child that has ended. That part needs no /proc.
-func (t *processTree) signal(program *child, sig os.Signal) {
-	t.signalled, _ = t.scan()
-	program.signal(sig)
-	for _, p := range t.signalled {
-		if p.pid != program.pid {
-			p.signal(sig)
+func (t *processTree) beginStop(s stopSchedule) {
+	t.terminated, t.deadline = map[process]bool{}, time.Now().Add(s.kill)
+	t.terminateDue, t.killDue = time.After(s.terminate), time.After(s.kill)
+}
+
+func (t *processTree) stopping() bool { return !t.deadline.IsZero() }
+
+// without returns the tree without the program, which is signalled directly so that it stops even without /proc.
+func (t *processTree) without(program *child) []process {
+	all, _ := t.scan()
+	return slices.DeleteFunc(all, func(p process) bool { return p.pid == program.pid })
+}
+
+// terminate sends each process at most one SIGTERM, because many programs skip their cleanup at the second.
+func (t *processTree) terminate(all []process) {
+	for _, p := range all {
+		if !t.terminated[p] {
+			t.terminated[p] = true
+			p.signal(unix.SIGTERM)
 		}
 	}
 }
 
-// await waits for the descendants of a program that was stopped and has ended. It kills those that remain at the
-// deadline. Until then, a process that started after the SIGTERM gets one only when it is orphaned, because it may be
-// cleaning up for its parent.
-func (t *processTree) await(deadline time.Time, signals <-chan os.Signal) {
+// await stops the descendants of a program that has ended, and waits for them.
+func (t *processTree) await(signals <-chan os.Signal) {
 	for {
 		reapOrphans()
 		left, orphans := t.scan()
-		switch late := time.Since(deadline); {
+		switch late := time.Since(t.deadline); {
 		case len(left) == 0:
 			return
 		case late >= 0:
@@ -136,14 +157,14 @@ func (t *processTree) await(deadline time.Time, signals <-chan os.Signal) {
 				return
 			}
 		default:
-			orphans = slices.DeleteFunc(orphans, func(p process) bool { return slices.Contains(t.signalled, p) })
-			signalAll(orphans, unix.SIGTERM)
-			t.signalled = append(t.signalled, orphans...)
+			t.terminate(orphans)
 		}
 		select {
+		case <-t.terminateDue:
+			t.terminate(left)
 		case sig := <-signals:
 			if sig == unix.SIGINT || sig == unix.SIGTERM {
-				signalAll(left, sig)
+				signalAll(orphans, sig)
 			}
 		case <-time.After(scanInterval):
 		}

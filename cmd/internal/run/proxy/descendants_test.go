@@ -21,33 +21,50 @@ func TestAsStoppingExec(t *testing.T) {
 	if script == "" {
 		return
 	}
-	stop := make(chan time.Duration)
+	stop, orders := make(chan stopSchedule), make(chan os.Signal)
 	go func() {
 		must(io.ReadAll(os.Stdin))
-		stop <- must(time.ParseDuration(os.Getenv("TEST_GRACE")))
+		switch os.Getenv("TEST_STOP") {
+		case "order":
+			orders <- unix.SIGUSR1
+		case "terminate soon":
+			stop <- stopSchedule{terminate: 50 * time.Millisecond, kill: time.Hour}
+		case "kill soon":
+			stop <- stopSchedule{kill: 50 * time.Millisecond}
+		default:
+			stop <- stopSchedule{terminate: time.Hour, kill: time.Hour}
+		}
 	}()
-	t.Log(runProgram(shell, []string{shell, "-c", script}, os.Environ(), make(chan os.Signal, 1), nil, stop, quiet))
+	t.Log(runProgram(shell, []string{shell, "-c", script}, os.Environ(), make(chan os.Signal, 1), orders, stop, quiet))
 	syscall.Exit(0)
 }
 
 func TestStopReachesOnlyDescendants(t *testing.T) {
 	// A process that nobody stops ends with the pipe at descriptor 3.
 	const server = `eval "$1"; printf 'a) S 1 (' >/proc/$$/comm; echo $$; read line <&3`
+	// The master asks its worker to finish, after a pause in which a wrong SIGTERM would end the worker.
+	const master = `trap 'sleep 0.3; kill -USR2 $!; wait; exit' TERM
+		sh server 'trap "echo finished; exit" USR2; cat <&3 & echo $$; wait' & wait`
 	for name, c := range map[string]struct {
-		script, grace, lastWords string
-		exitsByItself            bool
+		script, stop, lastWords string
+		survives                bool
 	}{
-		"a script's server":     {script: `sh server; true`, grace: "1h"},
-		"a script that waits":   {script: `trap : TERM; sh server; true`, grace: "1h"},
-		"a daemon":              {script: `(setsid sh server &); read line <&3`, grace: "1h"},
-		"SIGTERM is ignored":    {script: `sh server "trap '' TERM"; true`, grace: "50ms"},
-		"the script ignores it": {script: `trap '' TERM; sh server; true`, grace: "50ms"},
-		"a late orphan":         {script: `trap 'trap - TERM; cat <&3 &' TERM; sh server; true`, grace: "1h"},
+		"a script's server":     {script: `sh server; true`},
+		"a script that waits":   {script: `trap : TERM; sh server; true`, stop: "terminate soon"},
+		"an inner one waits":    {script: `sh -c 'trap : TERM; sh server; true'; true`, stop: "terminate soon"},
+		"a daemon":              {script: `(setsid sh server &); read line <&3`},
+		"SIGTERM is ignored":    {script: `sh server "trap '' TERM"; true`, stop: "kill soon"},
+		"the script ignores it": {script: `trap '' TERM; sh server; true`, stop: "kill soon"},
+		"a late orphan":         {script: `trap 'trap - TERM; cat <&3 & exit' TERM; sh server & wait`},
 		"a server cleans up": {
-			script: `sh server 'trap "sleep 0.3 && echo clean; exit" TERM; cat <&3 & echo $$; wait'; true`,
-			grace:  "1h", lastWords: "clean",
+			script:    `sh server 'trap "sleep 0.3 && echo clean; exit" TERM; cat <&3 & echo $$; wait'; true`,
+			lastWords: "clean",
 		},
-		"the program exits": {script: `sh server &`, grace: "1h", exitsByItself: true},
+		"a worker finishes":          {script: master, lastWords: "finished"},
+		"a script's worker finishes": {script: "(" + master + "); true", lastWords: "finished"},
+		"an order ends the script":   {script: `sh server; true`, stop: "order"},
+		"an order is handled":        {script: `trap 'exit 1' USR1; sh server & wait`, stop: "order", survives: true},
+		"the program exits":          {script: `sh server &`, stop: "never", survives: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -68,7 +85,7 @@ func TestStopReachesOnlyDescendants(t *testing.T) {
 			cmd := exec.Command(shell, "-c", `cat <&3 >/dev/null & echo $!; exec "$0" -test.run=^TestAsStoppingExec$`,
 				must(os.Executable()))
 			cmd.Dir, cmd.Stdout, cmd.ExtraFiles = t.TempDir(), printed, []*os.File{idle}
-			cmd.Env = append(os.Environ(), "TEST_SCRIPT="+c.script, "TEST_GRACE="+c.grace, "NOTIFY_SOCKET=")
+			cmd.Env = append(os.Environ(), "TEST_SCRIPT="+c.script, "TEST_STOP="+c.stop, "NOTIFY_SOCKET=")
 			cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 			check(os.WriteFile(filepath.Join(cmd.Dir, "server"), []byte(server), 0o600))
 			stop := must(cmd.StdinPipe())
@@ -79,12 +96,12 @@ func TestStopReachesOnlyDescendants(t *testing.T) {
 			lines := bufio.NewReader(output)
 			_, err = fmt.Fscan(lines, &bystander, &descendant)
 			check(err)
-			if !c.exitsByItself {
+			if c.stop != "never" {
 				check(stop.Close())
 			}
 			check(cmd.Wait())
-			if got := isRunning(descendant); got != c.exitsByItself {
-				t.Errorf("the descendant is running: %v, want %v", got, c.exitsByItself)
+			if got := isRunning(descendant); got != c.survives {
+				t.Errorf("the descendant is running: %v, want %v", got, c.survives)
 			}
 			if !isRunning(bystander) {
 				t.Error("a process that the program did not start has ended, want it running")

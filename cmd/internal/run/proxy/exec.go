@@ -62,13 +62,13 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 		err = fmt.Errorf("%q was not started: %w", argv[0], supplyErr)
 	default:
 		env := append(s.environment(os.Environ()), supplied...)
-		stop := make(chan time.Duration, 1)
+		stop := make(chan stopSchedule, 1)
 		go func() {
 			select {
 			case <-supply.Stopping():
 			case <-ended:
 			}
-			stop <- stopTime
+			stop <- defaultSchedule
 		}()
 		err = runProgram(path, argv, env, signals, supply.Orders(), stop, log)
 	}

@@ -12,7 +12,6 @@ import (
 	"slices"
 	"strings"
 	"syscall"
-	"time"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
@@ -113,10 +112,10 @@ type child struct {
 	asked    bool           // we have passed on a signal that may stop it
 }
 
-// runProgram runs a program to its end and passes signals on. If stop delivers a grace period, it stops the
-// program and its descendants with SIGTERM, and with SIGKILL after that period.
+// runProgram runs a program to its end and passes signals on. It stops the program and its descendants when stop
+// delivers a schedule. If the program dies of one of the orders, its descendants are stopped too.
 func runProgram(path string, argv, env []string, signals chan os.Signal, orders <-chan os.Signal,
-	stop <-chan time.Duration, log *slog.Logger) error {
+	stop <-chan stopSchedule, log *slog.Logger) error {
 	notify, err := listenNotify(log)
 	if err != nil {
 		return err
@@ -155,24 +154,33 @@ func runProgram(path string, argv, env []string, signals chan os.Signal, orders 
 	}
 	p.leaveGroup()
 	defer p.joinGroup() // so that an interrupt ends the drain
-	var deadline time.Time
-	var kill <-chan time.Time // nil: the program is not being stopped
+	var ordered os.Signal
 	for {
 		select {
 		case <-children:
-			if ended, err := p.follow(signals); ended {
-				if kill != nil {
-					tree.await(deadline, signals)
-				}
-				return err
+			ended, err := p.follow(signals)
+			if !ended {
+				continue
 			}
-		case sig := <-orders:
-			p.signal(sig)
-		case grace := <-stop:
-			deadline, kill = time.Now().Add(grace), time.After(grace)
-			tree.signal(p, unix.SIGTERM)
-		case <-kill:
-			tree.signal(p, unix.SIGKILL)
+			if !tree.stopping() && diedOf(err, ordered) {
+				log.Warn("the signal of --on-change ended the program. If it should reload instead, it must handle "+
+					"that signal, and a start script must run it with the shell's \"exec\"", "signal", ordered.String())
+				tree.beginStop(defaultSchedule)
+			}
+			if tree.stopping() {
+				tree.await(signals)
+			}
+			return err
+		case ordered = <-orders:
+			p.signal(ordered)
+		case schedule := <-stop:
+			tree.beginStop(schedule)
+			p.signal(unix.SIGTERM)
+		case <-tree.terminateDue:
+			tree.terminate(tree.without(p))
+		case <-tree.killDue:
+			p.signal(unix.SIGKILL)
+			signalAll(tree.without(p), unix.SIGKILL)
 		case sig := <-signals:
 			p.asked = slices.Contains(stopSignals, sig) || p.asked && sig != unix.SIGCONT
 			// If we could not leave the group, the program has had the terminal's signals. Many programs take a second
@@ -183,6 +191,13 @@ func runProgram(path string, argv, env []string, signals chan os.Signal, orders 
 			}
 		}
 	}
+}
+
+// diedOf reports whether the program's exit code stands for sig, which may be nil.
+func diedOf(result error, sig os.Signal) bool {
+	var failure *exit.Error
+	number, ok := sig.(syscall.Signal)
+	return ok && errors.As(result, &failure) && failure.Code == exitSignal+int(number)
 }
 
 func leadsSession() bool {
