@@ -59,6 +59,13 @@ func (a *Agent) issueElsewhere(ctx context.Context, first *link.Session, batch [
 	if len(again) == 0 {
 		return
 	}
+	// The SVIDs in hand may confirm changed entries. Members that hang must not hold them up beyond cache.ChangedGrace,
+	// or the workloads would lose identities that the first member has granted.
+	if slices.ContainsFunc(results, func(r cache.Result) bool { return r.Err == nil }) {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, cache.ChangedGrace/2)
+		defer cancel()
+	}
 	a.link.RetryTokenElsewhere(ctx, first, func(ctx context.Context, s *link.Session) (accepted bool, err error) {
 		got, err := a.issueAt(ctx, s, again)
 		for i := range got {

@@ -22,7 +22,7 @@ func TestRescheduleAfterClockStep(t *testing.T) {
 		earliest, renewed time.Duration
 	}{
 		"of tomorrow":     {24 * time.Hour, 25 * time.Hour, 0, 0},
-		"of two clocks":   {20 * time.Second, time.Hour, 25 * time.Minute, 35 * time.Minute},
+		"of two clocks":   {20 * time.Second, time.Hour, 0, 0},
 		"good":            {-time.Minute, 59 * time.Minute, 25 * time.Minute, 35 * time.Minute},
 		"past half of it": {-50 * time.Minute, 10 * time.Minute, 0, 6 * time.Minute},
 	} {

@@ -173,8 +173,8 @@ func (c *Cache) ClockSetBack(by time.Duration, now time.Time) {
 			continue
 		}
 		w.renewAt = w.renewAt.Add(-by)
-		if w.changedAt.After(now) { // the step would prolong the grace period
-			w.changedAt, w.renewAt = now, now
+		if !w.changedAt.IsZero() { // keep asking, and let the grace period start no later than now
+			w.changedAt, w.renewAt = earlier(w.changedAt, now), now
 		}
 		if w.late != nil {
 			w.late.retryAt = now
@@ -183,7 +183,7 @@ func (c *Cache) ClockSetBack(by time.Duration, now time.Time) {
 		for i := range w.svids {
 			s := &w.svids[i]
 			at := clock.RenewRestored(s.NotBefore, s.NotAfter, now)
-			if clock.InFuture(s.NotBefore, now) {
+			if s.NotBefore.After(now) {
 				at = now
 			}
 			if at.Before(w.renewAt) {
