@@ -4,6 +4,7 @@ import (
 	"crypto/sha256"
 	"crypto/x509"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"path"
 
@@ -19,49 +20,64 @@ import (
 // reportUnusedCredential warns if the configured credential is not the one behind the restored SVID.
 func (a *Agent) reportUnusedCredential() {
 	o := a.own.Load()
-	if o == nil || !a.credentialDiffers(o.ID) {
+	if o == nil {
 		return
 	}
-	note := fmt.Sprintf("the credential in the attest setting (%s) has changed and is not in use. The agent keeps "+
-		"its saved identity %s until it has to attest again, for example after a reboot. To use the new credential "+
-		"now, stop the agent, delete %s, and start the agent", a.cfg.Credential, o.ID, a.dir.OwnPath())
+	var note string
+	switch differs, err := a.credentialDiffers(o.ID); {
+	case err != nil: // deleting the saved identity would now lock the agent out
+		note = fmt.Sprintf("the credential in the attest setting is not in use, and could not be loaded when the "+
+			"agent started (%v). The agent keeps its saved identity %s, but needs the credential after a reboot. "+
+			"Repair the credential, and restart the agent", err, o.ID)
+	case differs:
+		note = fmt.Sprintf("the credential in the attest setting (%s) has changed and is not in use. The agent keeps "+
+			"its saved identity %s until it has to attest again, for example after a reboot. It then gets a new ID, "+
+			"so entries that select the old agent:id stop matching. To use the new credential now, stop the agent, "+
+			"delete %s, and start the agent", a.cfg.Credential, o.ID, a.dir.OwnPath())
+	default:
+		return
+	}
 	a.unusedCredential.Store(&note)
 	a.log.Warn("the agent is not using its configured credential", "reason", note)
 }
 
-// credentialDiffers reports whether the agent with the ID is known to have attested with another credential.
-func (a *Agent) credentialDiffers(id spiffeid.ID) bool {
+// credentialDiffers reports whether the agent with the ID is known to have attested with another credential. It returns
+// an error if the node's certificate cannot be loaded. A join token may be missing, as it is needed only once.
+func (a *Agent) credentialDiffers(id spiffeid.ID) (bool, error) {
 	kind := node.KindOf(id)
 	switch c := a.cfg.Credential.(type) {
 	case *joinToken:
 		token, err := c.read()
-		return kind != node.KindJoin || (err == nil && a.keyFile.SpentAnother(token.Secret))
+		return kind != node.KindJoin || (err == nil && a.keyFile.SpentAnother(token.Secret)), nil
 	case *cloudInstance:
-		return kind != c.cloud
+		return kind != c.cloud, nil
 	case *prover:
 		switch p := c.Prover.(type) {
 		case *node.KubeProver:
-			return kind != node.KindKube || (p.Cluster != "" && path.Base(path.Dir(id.Path())) != p.Cluster)
+			return kind != node.KindKube || (p.Cluster != "" && path.Base(path.Dir(id.Path())) != p.Cluster), nil
 		case *node.X509PopProver:
-			return kind != node.KindX509Pop || certificateDiffers(p, path.Base(id.Path()))
+			fingerprint, err := certificateFingerprint(p)
+			return kind != node.KindX509Pop || fingerprint != path.Base(id.Path()), err
 		case interface{ Kind() string }:
-			return kind != p.Kind()
+			return kind != p.Kind(), nil
 		}
 	}
-	return false
+	return false, nil
 }
 
-// certificateDiffers compares a node's certificate with the fingerprint that node.VerifyX509Pop has put into its ID.
-// The agent cannot have attested with files that are unreadable.
-func certificateDiffers(p *node.X509PopProver, fingerprint string) bool {
+// certificateFingerprint returns the fingerprint that node.VerifyX509Pop would put into the agent's ID.
+func certificateFingerprint(p *node.X509PopProver) (string, error) {
 	chain, _, err := p.Load()
-	if err != nil || len(chain) == 0 {
-		return true
+	if err != nil {
+		return "", err
+	}
+	if len(chain) == 0 {
+		return "", errors.New("the node's certificate chain is empty")
 	}
 	leaf, err := x509.ParseCertificate(chain[0])
 	if err != nil {
-		return true
+		return "", fmt.Errorf("parsing the node's certificate: %w", err)
 	}
 	sum := sha256.Sum256(leaf.RawTBSCertificate)
-	return hex.EncodeToString(sum[:]) != fingerprint
+	return hex.EncodeToString(sum[:]), nil
 }

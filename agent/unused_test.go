@@ -64,3 +64,22 @@ func TestChangedCredentialIsReported(t *testing.T) {
 		})
 	}
 }
+
+func TestUnreadableCredentialGetsSafeAdvice(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		cfg := c.config()
+		cfg.StateDir = memoryDir(t)
+		a := run(t, cfg)
+		idOf(t, a)
+		a.halt()
+		cfg.Credential = X509Pop(func() ([][]byte, crypto.Signer, error) { return nil, nil, os.ErrPermission })
+		a = run(t, cfg)
+		idOf(t, a)
+		notes := strings.Join(a.Notes(), "; ")
+		if !strings.Contains(notes, os.ErrPermission.Error()) || strings.Contains(notes, a.dir.OwnPath()) {
+			t.Errorf("the agent reports %q, want the cause and no advice to delete its saved identity", notes)
+		}
+	})
+}

@@ -194,7 +194,7 @@ func TestReportedSkewAfterAJump(t *testing.T) {
 			node, member time.Duration
 			want         string
 		}{
-			{"a wrong step", 10 * time.Minute, 0, "about 10m0s ahead"},
+			{"a wrong step", 10 * time.Minute, 0, "was about 10m0s ahead"},
 			{"its correction", 0, 0, ""},
 			{"a suspend", 10 * time.Minute, 10 * time.Minute, ""},
 		} {

@@ -51,7 +51,8 @@ func (m *Skew) Observe(member string, notBefore time.Time, asked hostclock.Readi
 	m.last.Store(&measurement{member: member, offset: off, asked: asked})
 }
 
-// Note describes the skew for operators. It is empty if the skew is small or unknown.
+// Note describes the skew for operators. It is empty if the skew is small or unknown. It uses the past tense, because
+// the agent learns of a correction of the member's clock only from its next SVID.
 //
 // The skew is unknown once this node's clock has jumped. A step changes the skew and a suspend does not, and a virtual
 // machine that was paused cannot tell the two apart.
@@ -64,8 +65,9 @@ func (m *Skew) Note(now hostclock.Reading) string {
 	if last.offset < 0 {
 		how = "ahead of"
 	}
-	return fmt.Sprintf("this node's clock is about %v %s the member's clock (last compared with %s at %s). With a "+
-		"difference of more than %v, new certificates can be rejected as not yet valid. Run NTP on both machines",
+	return fmt.Sprintf("this node's clock was about %v %s the member's clock when last compared (with %s at %s). "+
+		"With a difference of more than %v, new certificates can be rejected as not yet valid. Run NTP on both "+
+		"machines",
 		last.offset.Abs().Round(time.Second), how, last.member, last.asked.Wall.UTC().Format(time.RFC3339),
 		identity.Backdate)
 }
