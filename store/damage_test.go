@@ -56,7 +56,7 @@ func TestFlippedByteIsFound(t *testing.T) {
 			t.Fatalf("byte %d of %s: opened at %d, %v", at, name, index, err)
 		}
 		if !strings.Contains(notified.String(), filepath.Join(dir, dbFile)) ||
-			!strings.Contains(notified.String(), "rebuilt") || !strings.Contains(notified.String(), "damaged") {
+			!strings.Contains(notified.String(), "rebuilding") || !strings.Contains(notified.String(), "damaged") {
 			t.Fatalf("byte %d of %s: the log says %q", at, name, &notified)
 		}
 		if name == markerFile && at%8 != 0 {

@@ -93,7 +93,7 @@ func TestInspectFindsDamage(t *testing.T) {
 	_, err := Inspect(bytes.NewReader(bad))
 	wantErr(t, err, identity.ErrInvalid, fmt.Sprintf("damaged at offset %d", snapshotHeaderBytes))
 	_, err = Inspect(bytes.NewReader(writeSnapshot(record{kindMember, "m", `{"id":"n","address":"h:1"}`})))
-	wantErr(t, err, identity.ErrInvalid, `has the key "m"`, "damaged at offset ")
+	wantErr(t, err, identity.ErrInvalid, `under the wrong key "m"`, "damaged at offset ")
 	_, err = Inspect(bytes.NewReader(writeSnapshot(record{kindAgent, "a", `{"id":"a","kind":"kube","revision":8}`})))
 	wantErr(t, err, identity.ErrInvalid, "revision 8, which is newer than the snapshot's revision 7")
 	if _, err := Inspect(iotest.TimeoutReader(bytes.NewReader(good))); !errors.Is(err, iotest.ErrTimeout) {
@@ -207,7 +207,7 @@ func TestRewriteRefuses(t *testing.T) {
 		{
 			"another trust domain", raw,
 			RewriteOptions{Now: restoreTime, TrustDomain: spiffeid.RequireTrustDomainFromString("other.org")},
-			`of trust domain "example.org", not "other.org"`,
+			`belongs to trust domain "example.org", not "other.org"`,
 		},
 		{
 			"a revision that was there", raw, RewriteOptions{Now: restoreTime, Revision: sum.Revision - 1},

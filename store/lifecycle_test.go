@@ -135,7 +135,7 @@ func TestOpenRefuses(t *testing.T) {
 	t.Run("damaged header", func(t *testing.T) {
 		dir, _ := closed(t)
 		write(t, filepath.Join(dir, headerFile), []byte("{"))
-		wantErr(t, open(dir, td), identity.ErrInvalid, headerFile, "remove")
+		wantErr(t, open(dir, td), identity.ErrInvalid, headerFile, "Empty the directory")
 	})
 	t.Run("in use", func(t *testing.T) {
 		dir := stateDir(t)

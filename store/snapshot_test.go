@@ -58,7 +58,7 @@ func TestSnapshotFaults(t *testing.T) {
 		},
 		{
 			"huge length", edit(func(b []byte) []byte { b[snapshotHeaderBytes+3] = 0xff; return b }),
-			fmt.Sprintf("damaged at offset %d: a record with", snapshotHeaderBytes),
+			fmt.Sprintf("damaged at offset %d: a record has an invalid size", snapshotHeaderBytes),
 		},
 		{"bit in the hash", edit(func(b []byte) []byte { b[len(b)-1] ^= 1; return b }), "SHA-256"},
 		{"more at the end", append(bytes.Clone(good), 0), "data after the end"},
@@ -68,7 +68,7 @@ func TestSnapshotFaults(t *testing.T) {
 		},
 		{
 			"another trust domain", edit(func(b []byte) []byte { b[16] = 'f'; return fix(b) }),
-			`of trust domain "fxample.org", and this member is of "example.org"`,
+			`trust domain "fxample.org", but this member is configured for "example.org"`,
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -159,7 +159,7 @@ func TestSnapshotRecordFaults(t *testing.T) {
 		{"unknown field", []record{entry("a", "/a", `,"wonder":1`)}, "wonder"},
 		{"two values", []record{{kindMember, "m", `{"id":"m","address":"h:1"}{}`}}, "after the JSON"},
 		{"no JSON", []record{{kindMember, "m", "x"}}, "invalid character"},
-		{"key of another", []record{{kindMember, "n", member.value}}, `record of "m" has the key "n"`},
+		{"key of another", []record{{kindMember, "n", member.value}}, `"m" is stored under the wrong key "n"`},
 		{"kinds out of order", []record{member, entry("a", "/a", "")}, "out of order"},
 		{"keys out of order", []record{entry("b", "/b", ""), entry("a", "/a", "")}, "out of order"},
 		{"twice", []record{member, member}, "out of order"},
@@ -174,7 +174,7 @@ func TestSnapshotRecordFaults(t *testing.T) {
 			"token without hash",
 			[]record{
 				{kindJoinToken, "t", `{"id":"t","hash":"AA==","purpose":"agent","expires_at":"2026-01-01T00:00:00Z"}`},
-			}, "has 1 bytes, expected 32",
+			}, "hash of 1 bytes, not 32",
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -55,7 +55,7 @@ func TestNewRefuses(t *testing.T) {
 	}{
 		"no path":         {"", identity.ErrInvalid, "absolute"},
 		"relative path":   {"agent.sock", identity.ErrInvalid, "absolute"},
-		"path too long":   {long, identity.ErrInvalid, "allow 107"},
+		"path too long":   {long, identity.ErrInvalid, "the limit is 107"},
 		"a file":          {file, identity.ErrInvalid, "not a socket"},
 		"a link":          {link, identity.ErrInvalid, "not a socket"},
 		"a FIFO":          {fifo, identity.ErrInvalid, "not a socket"},

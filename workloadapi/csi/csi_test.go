@@ -223,7 +223,7 @@ func TestRefusals(t *testing.T) {
 			}))), codes.Unauthenticated, "not for the audience",
 		},
 		"no JWT": {
-			context(tokensKey, tokens("countersign", "secret")), codes.Unauthenticated, "no service account token",
+			context(tokensKey, tokens("countersign", "secret")), codes.Unauthenticated, "invalid service account token",
 		},
 		"another pod's": {
 			context(tokensKey, tokens("countersign", token(uidOf(2), "x"))), codes.Unauthenticated, "pod UID",

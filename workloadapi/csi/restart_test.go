@@ -96,7 +96,7 @@ func TestUnpublishAfterRestart(t *testing.T) {
 	}
 	n = w.start()
 	eventually(t, "the record is told about", func() bool {
-		return strings.Contains(w.log.String(), "it has version 3")
+		return strings.Contains(w.log.String(), "format version 3")
 	})
 	if _, err := os.Stat(n.folder(r)); err != nil || w.mounts.count() != 1 {
 		t.Fatalf("a pod's folder was taken away: %v", err)
