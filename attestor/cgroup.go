@@ -118,8 +118,8 @@ func parseCgroupPath(path string) (Place, error) {
 	}
 	if outside && len(names) > 0 && isContainer.MatchString(names[0]) {
 		return Place{}, fmt.Errorf(
-			"cannot identify the pod of container %q, because the container shares the agent's own pod or cgroup. "+
-				"Run the agent in the host's cgroup namespace, and run workloads outside the agent's pod", path)
+			"cannot identify the pod of container %q. The container shares the agent's own pod or cgroup. Run the "+
+				"agent in the host's cgroup namespace, and run workloads outside the agent's pod", path)
 	}
 	return Place{Unit: unitOf(names)}, nil
 }

@@ -223,7 +223,7 @@ func (w *spireWorld) federate(domain string, bundle bool) {
 
 // TestUnknownTrustDomain follows a trust domain from before its federation until after it.
 func TestUnknownTrustDomain(t *testing.T) {
-	const pg, refusal = "/pg agent:label:role:db unix:uid:7", "federatesWith names b.org, for which"
+	const pg, refusal = "/pg agent:label:role:db unix:uid:7", "domain in federatesWith (b.org)"
 	w := newSPIREWorld(t)
 	w.add(kindSPIFFEID, "fallback", `spiffeIDTemplate: "spiffe://example.org/fallback", fallback: true, `+
 		`namespaceSelector: {matchLabels: {team: red}}`)

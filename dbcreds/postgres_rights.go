@@ -68,8 +68,9 @@ func (p *postgres) checkGroup(ctx context.Context) error {
 		END AS power FROM pg_roles r WHERE pg_has_role($1::name, r.oid, 'MEMBER')) roles WHERE power IS NOT NULL`,
 		p.target.Group)
 	if len(found) > 0 {
-		return powerfulGroup{fmt.Errorf("temporary logins inherit the database role %s and can act as %s, so a login "+
-			"could keep access after its lease expires. Set --group to a role that has privileges on its data only",
+		return powerfulGroup{fmt.Errorf("the database role %s is too privileged for temporary logins. It can act as "+
+			"%s, so a login could keep access after its lease expires. Set --group to a role that has privileges on "+
+			"its data only",
 			pgQuote(p.target.Group), found[0])}
 	}
 	return err
@@ -92,8 +93,8 @@ func (p *postgres) canEnd(ctx context.Context, users []string) error {
 		AND NOT pg_has_role(oid, 'USAGE WITH ADMIN OPTION')`, strings.Join(users, ","))
 	if len(foreign) > 0 {
 		return fmt.Errorf("the new management account cannot drop %d of the existing logins, such as %s. In "+
-			"PostgreSQL, grant the previous management account's role to %s, or grant each login's role to the new "+
-			"account WITH ADMIN OPTION",
+			"PostgreSQL, grant the previous management account's role to %s. Alternatively, grant each login's role "+
+			"to the new account WITH ADMIN OPTION",
 			len(foreign), foreign[0], pgQuote(p.target.User))
 	}
 	return err

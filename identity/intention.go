@@ -302,7 +302,7 @@ func NormalizeIntention(td spiffeid.TrustDomain, r Intention) (Intention, error)
 	}
 	r.Ports = slices.Compact(slices.Sorted(slices.Values(r.Ports)))
 	if len(r.Ports) > MaxIntentionPorts || slices.Contains(r.Ports, 0) {
-		bad("there can be at most %d ports, each from 1 to 65535", MaxIntentionPorts)
+		bad("the list of ports is invalid. There can be at most %d ports, each from 1 to 65535", MaxIntentionPorts)
 	}
 	if len(r.HTTP) > MaxIntentionHTTP {
 		bad("too many HTTP matches (%d, the limit is %d per intention)", len(r.HTTP), MaxIntentionHTTP)
@@ -324,7 +324,7 @@ func NormalizeIntention(td spiffeid.TrustDomain, r Intention) (Intention, error)
 			size, MaxIntentionBytes)
 	}
 	if len(r.Note) > MaxIntentionNote || !plainText(r.Note) {
-		bad("the note must be one line of UTF-8 text, at most %d bytes long", MaxIntentionNote)
+		bad("the note is invalid. It must be one line of UTF-8 text, at most %d bytes long", MaxIntentionNote)
 	}
 	checkManagedBy(r.ManagedBy, bad)
 	if len(faults) > 0 {

@@ -100,7 +100,7 @@ func TestNormalizeIntention(t *testing.T) {
 		"are not secret":     func(r *Intention) { r.HTTP = header(HeaderMatch{"Authorization", "s3cret"}) },
 		"cannot be matched":  func(r *Intention) { r.HTTP = header(HeaderMatch{"Transfer-Encoding", "chunked"}) },
 		"without wildcards":  func(r *Intention) { r.HTTP = header(HeaderMatch{"Host", "*.shop"}) },
-		"the note must be":   func(r *Intention) { r.Note = "a\x1b[2J" },
+		"note is invalid":    func(r *Intention) { r.Note = "a\x1b[2J" },
 	} {
 		r := good
 		spoil(&r)

@@ -61,14 +61,15 @@ func checkLogin(p *Provider, bad func(format string, args ...any)) error {
 		bad("--session-ttl %v must be from %v to %v", l.SessionTTL, minSessionTTL, MaxX509TTL)
 	}
 	if l.ClientSecret != "" && !scopeToken.MatchString(l.ClientSecret) {
-		bad("--client-secret must be at most 256 characters, without spaces or quotes")
+		bad("--client-secret is invalid. It must be at most 256 characters, without spaces or quotes")
 	}
 	if l.RedirectPort > 65535 {
 		bad("--redirect-port %d must be at most 65535", l.RedirectPort)
 	}
 	if len(l.Scopes) > maxScopes ||
 		slices.ContainsFunc(l.Scopes, func(s string) bool { return !scopeToken.MatchString(s) }) {
-		bad("--scope accepts at most %d OAuth scopes, such as groups, each without spaces or quotes", maxScopes)
+		bad("--scope is invalid. It accepts at most %d OAuth scopes, such as groups, each without spaces or quotes",
+			maxScopes)
 	}
 	return errors.Join(checkClaimName(l.GroupsClaim), checkClaimName(l.NameClaim))
 }

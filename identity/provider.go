@@ -163,14 +163,15 @@ func CheckProvider(p *Provider) error {
 	}
 	switch discovery := len(p.JWKS) == 0 && p.JWKSURL == ""; {
 	case p.Issuer == "" || len(p.Issuer) > maxURLBytes || Printable(p.Issuer) != p.Issuer:
-		bad("--issuer must be the exact iss claim of the provider's tokens, such as https://ci.example.org")
+		bad("--issuer is missing or invalid. Use the exact iss claim of the provider's tokens, such as " +
+			"https://ci.example.org")
 	case discovery && (!IsHTTPS(p.Issuer) || strings.ContainsAny(p.Issuer, "?#")):
 		bad("issuer %q must have the form https://HOST or https://HOST/PATH for OIDC discovery. For any other "+
 			"issuer, use --jwks-file",
 			RedactURL(p.Issuer))
 	}
 	if p.Audience == "" || len(p.Audience) > MaxAudienceBytes || Printable(p.Audience) != p.Audience {
-		bad("--audience must be the aud claim that the provider's tokens have for this cluster, such as countersign")
+		bad("--audience is missing or invalid. Use the aud claim of the provider's tokens, such as countersign")
 	}
 	if len(p.JWKS) > 0 && (p.JWKSURL != "" || len(p.CAPEM) > 0) {
 		bad("--jwks-file cannot be combined with --jwks-url or --ca-file")
@@ -244,14 +245,15 @@ func checkProviderEntry(e *Entry, bad func(format string, args ...any)) {
 					open = ""
 				}
 			case Selector(p.name).OfProvider() != provided:
-				bad("template %q uses {%s}, which this entry cannot fill in. Entries with \"idp:...\" selectors can "+
-					"use only {idp:...} placeholders, and other entries cannot use those",
+				bad("template %q uses {%s}, which this entry cannot fill in. Do not mix identity provider "+
+					"(\"idp:...\") selectors or placeholders with other kinds",
 					text, p.name)
 			case !strings.HasPrefix(p.name, SelectorClaim+":"):
 			case open != "":
 				// A claim may hold every other character of an ID, so only a slash keeps two apart.
-				bad("template %q could give the same name for different values of {%s} and {%s}. In a SPIFFE ID, put "+
-					"'/' between the placeholders. In other names, use only one of them", text, open, p.name)
+				bad("template %q is ambiguous. Different values of {%s} and {%s} could give the same name. In a "+
+					"SPIFFE ID, put '/' between the placeholders. In other names, use only one placeholder",
+					text, open, p.name)
 			default:
 				open = p.name
 			}

@@ -110,8 +110,8 @@ func NormalizeTraffic(t Traffic, latest time.Time) (Traffic, error) {
 func NormalizeReread(t Traffic, latest time.Time) (Traffic, error) {
 	only := Flow{Kind: TrafficReread, To: t.To, Secret: t.Secret, Version: t.Version}
 	if t.Flow != only || t.Address != "" || t.Count == 0 || t.Secret == "" || len(t.Secret) > maxPatternBytes {
-		return Traffic{}, fmt.Errorf("%w: the agent sent a malformed report of how often %.200q read a secret. "+
-			"Expected only a secret name, a version and a count",
+		return Traffic{}, fmt.Errorf("%w: the agent sent a malformed report of secret reads by %.200q. Expected only "+
+			"a secret name, a version and a count",
 			ErrInvalid, t.To)
 	}
 	return t.clamped(latest), nil

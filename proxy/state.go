@@ -215,8 +215,8 @@ func (p *Proxy) Ready() error {
 	case !s.hasIdentity(now):
 		return fmt.Errorf("the SVID expired at %s. Check the agent and this machine's clock", s.credsEnd)
 	case p.cfg.Mesh != nil && !s.hasMode:
-		return errors.New("the namespace's mode (strict or permissive) is not known yet. Check that the agent can " +
-			"reach a member that has the mesh enabled")
+		return errors.New("the proxy has not received the namespace's mode for mutual TLS (strict or permissive) " +
+			"yet. Check that the agent can reach a member that has the mesh enabled")
 	case len(p.cfg.Inbound) == 0 && p.cfg.Mesh == nil || s.hasRules(now):
 		return nil
 	case s.rules == nil || s.rulesFor != s.name:

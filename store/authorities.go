@@ -48,8 +48,8 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 			bad("no certificate")
 		}
 		if (len(a.Roots) > 0) != (a.Upstream != "") || len(a.Chain) > 0 && len(a.Roots) == 0 {
-			bad("the authority's upstream CA details are incomplete. If it has an upstream CA or a certificate " +
-				"chain, both the upstream's name and its roots are required")
+			bad("the authority's upstream CA details are incomplete. Both the upstream's name and its roots are " +
+				"required")
 		}
 		for what, certs := range map[string][][]byte{
 			"chain": a.Chain, "root": a.Roots, "cross-certificate": a.Vouched,
@@ -74,7 +74,8 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 		bad("no public key")
 	}
 	if (len(a.SealedKey) == 0) == (a.KeyURI == "") {
-		bad("the authority needs either an encrypted private key or the URI of a KMS or HSM key, but not both")
+		bad("the authority does not have exactly one signing key. It needs either an encrypted private key or the " +
+			"URI of a KMS or HSM key, but not both")
 	}
 	if strings.Contains(strings.ToLower(a.KeyURI), "pin-value") {
 		bad("the key URI contains a PIN, which every member would store. Use pin-source with a file on each member " +

@@ -121,7 +121,7 @@ type setLevelData struct {
 // known fails for a level above this version's, which stops the member.
 func (d *setLevelData) known() error {
 	if d.Level > Level {
-		return fmt.Errorf("feature level %d is higher than the supported level %d", d.Level, Level)
+		return fmt.Errorf("this release is too old for feature level %d (it supports up to level %d)", d.Level, Level)
 	}
 	return nil
 }

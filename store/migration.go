@@ -125,14 +125,14 @@ func (s *Store) CheckNoPowerInSPIRE(id spiffeid.ID) error {
 	switch m := t.migration; {
 	case m == nil || m.Phase == identity.MigrationFinished || !m.EmpowersInSPIRE(id):
 	case m.Active():
-		return fmt.Errorf("%w: SPIRE trusts this cluster during the migration, and would treat this SPIFFE ID as its "+
-			"server, an agent or an admin. Remove the ID's privileges in SPIRE, or finish the migration "+
-			"(docs/MIGRATING.md)",
+		return fmt.Errorf("%w: cannot issue this SPIFFE ID, because SPIRE would accept it as its server, an agent or "+
+			"an admin. SPIRE trusts this cluster during the migration. Remove the ID's privileges in SPIRE, or "+
+			"finish the migration (docs/MIGRATING.md)",
 			identity.ErrDenied)
 	case slices.ContainsFunc(t.bundle.X509, func(der []byte) bool { return m.GivenIndex(der) >= 0 }):
-		return fmt.Errorf("%w: SPIRE still trusts this cluster's root, and would treat this SPIFFE ID as its server, "+
-			"an agent or an admin. Rotate the root (docs/ROTATION.md) or, if SPIRE is gone, run: `countersign "+
-			"migrate spire finish --force`", identity.ErrDenied)
+		return fmt.Errorf("%w: cannot issue this SPIFFE ID, which is privileged in SPIRE. SPIRE still trusts this "+
+			"cluster's root. Rotate the root (docs/ROTATION.md) or, if SPIRE is gone, run: `countersign migrate "+
+			"spire finish --force`", identity.ErrDenied)
 	}
 	return nil
 }

@@ -109,8 +109,8 @@ func (u *KeyUse) fill(body object, input string) (err error) {
 		case isText && (name == "signature" || name == "hmac") && u.Proof == "":
 			u.Proof = text
 		default:
-			return fmt.Errorf("the Vault transit parameter %.32q is not supported, has an unsupported value, or "+
-				"conflicts with another parameter", name)
+			return fmt.Errorf("the Vault transit parameter %.32q is not supported as given. Check its name and "+
+				"value, and that no other parameter conflicts with it", name)
 		}
 		if err != nil {
 			return fmt.Errorf("failed to base64-decode %s", name)

@@ -167,9 +167,8 @@ func (s *keySource) owner() string {
 }
 
 // errForbidden means that an API server does not let this member read its keys.
-var errForbidden = errors.New("register the Kubernetes cluster with a kubeconfig whose user has ClusterRole " +
-	"system:service-account-issuer-discovery, or give the members their own service account there with \"countersign " +
-	"kube join NAME\"")
+var errForbidden = errors.New("access to the JWKS is denied. Register the Kubernetes cluster with a kubeconfig whose " +
+	"user has ClusterRole system:service-account-issuer-discovery, or with \"countersign kube join NAME\"")
 
 // refuseRedirect stops redirects: keys from another URL are not the cluster's, and credentials must not be sent there.
 func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
@@ -320,7 +319,7 @@ func (s *keySource) get(ctx context.Context, client *http.Client, from string) (
 		return nil, fmt.Errorf("%s returned HTTP %d. To restore access, %s",
 			shown, resp.StatusCode, joinAgain(s.cluster))
 	case refused && !s.ofProvider:
-		return nil, fmt.Errorf("%s returned HTTP %d. To get access, %w", shown, resp.StatusCode, errForbidden)
+		return nil, fmt.Errorf("%s returned HTTP %d: %w", shown, resp.StatusCode, errForbidden)
 	case resp.StatusCode != http.StatusOK:
 		return nil, fmt.Errorf("%s returned HTTP %d (expected 200)", shown, resp.StatusCode)
 	}

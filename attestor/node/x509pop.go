@@ -251,8 +251,8 @@ func VerifyX509PopChain(chain [][]byte, roots *x509.CertPool, now time.Time) (*x
 	}
 	leaf := certs[0]
 	if leaf.IsCA || leaf.KeyUsage != 0 && leaf.KeyUsage&x509.KeyUsageDigitalSignature == 0 {
-		return nil, fmt.Errorf("%w: the x509pop certificate of %q is a CA certificate or cannot be used for "+
-			"signatures. Use a leaf certificate with key usage digitalSignature",
+		return nil, fmt.Errorf("%w: the x509pop certificate of %q is the wrong kind of certificate. Use a leaf "+
+			"certificate with key usage digitalSignature, not a CA certificate",
 			identity.ErrUnauthenticated, leaf.Subject.CommonName)
 	}
 	// The nodes' roots may also be above a trust domain. An entry's common name must not make a workload a node.

@@ -240,8 +240,8 @@ func TestX509PopRefusesCertificates(t *testing.T) {
 			[][]byte{(*testCA)(nil).issue(t, key, "node-1", nil)}, identity.ErrUnauthenticated,
 			"member's x509pop roots",
 		},
-		"the root itself": {[][]byte{rootDER}, identity.ErrUnauthenticated, "is a CA"},
-		"a CA below it":   {[][]byte{root.issue(t, key, "sub", asCA)}, identity.ErrUnauthenticated, "is a CA"},
+		"the root itself": {[][]byte{rootDER}, identity.ErrUnauthenticated, "not a CA"},
+		"a CA below it":   {[][]byte{root.issue(t, key, "sub", asCA)}, identity.ErrUnauthenticated, "not a CA"},
 		"for servers only": {
 			[][]byte{
 				root.issue(t, key, "node-1", func(c *x509.Certificate) {
@@ -259,7 +259,7 @@ func TestX509PopRefusesCertificates(t *testing.T) {
 			[][]byte{root.issue(t, key, "node-1", nil), hugeDER}, identity.ErrInvalid, "checking certificate 2 ",
 		},
 		"leaf not first": {
-			[][]byte{rootDER, root.issue(t, key, "node-1", nil)}, identity.ErrUnauthenticated, "is a CA",
+			[][]byte{rootDER, root.issue(t, key, "node-1", nil)}, identity.ErrUnauthenticated, "not a CA",
 		},
 		"an unknown critical extension": {[][]byte{root.issue(t, key, "node-1", func(c *x509.Certificate) {
 			c.ExtraExtensions = []pkix.Extension{{Id: []int{1, 2, 3, 4}, Critical: true, Value: []byte{5, 0}}}

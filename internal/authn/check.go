@@ -105,7 +105,8 @@ func (m *missing) Is(target error) bool {
 }
 
 func (m *missing) unavailable() error {
-	return fmt.Errorf("%w: this member may be out of date, so try again or ask another member. As far as it knows, %s",
+	return fmt.Errorf("%w: cannot authenticate the caller (%s). This member may be out of date, so try again or ask "+
+		"another member",
 		identity.ErrUnavailable, m.why)
 }
 

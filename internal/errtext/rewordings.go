@@ -80,6 +80,11 @@ var rewordings = []struct{ frozen, shown string }{
 	{": list the intentions to see which there are", ". To list the intentions, run: `countersign intention list`"},
 	{"intention %v says the same", "intention $1 already has the same effect"},
 	{": to change its note or expiry, update that one", ". To change the note or the expiry, update that intention"},
+	{
+		"there would be %v intentions of %v MiB, and the limits are %v and %v MiB",
+		"there is no room for this intention. The total would be $1 intentions and $2 MiB, and the limits are $3 " +
+			"and $4 MiB",
+	},
 	{" (an operator's deny may use a reserve)", " (an admin's deny intentions have higher limits)"},
 	{
 		": delete some, or replace many by one with a prefix",
@@ -99,7 +104,10 @@ var rewordings = []struct{ frozen, shown string }{
 		"managed_by ($1 bytes) must be at most $2 printable ASCII characters without spaces",
 	},
 	{": its selectors are not a sorted set", " has unsorted or duplicate selectors"},
-	{": want a source, a destination and an action", " must have a source, a destination and an action"},
+	{
+		": want a source, a destination and an action",
+		" is incomplete. It must have a source, a destination and an action",
+	},
 	{
 		"of %v bytes: want 1 to %v",
 		"must be 1 to $2 bytes long, not $1",
@@ -142,7 +150,7 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"is banned: its record is what keeps it out",
-		"is banned, and evicting the agent would lift the ban, because eviction deletes the record of the ban",
+		"is banned, and was not evicted. Evicting the agent would lift the ban",
 	},
 	{
 		"vouches for node %v of kube cluster %v, and agent %v is to speak for node %v of %v",
@@ -245,7 +253,7 @@ var rewordings = []struct{ frozen, shown string }{
 	{"a client has the new account key", "the new ACME account key is already in use"},
 	{
 		"the account has %v DNS names: give --dns from 1 to %v times, or only --ip",
-		"an ACME account needs at least one --dns or --ip, and can have at most $2 DNS names (got $1)",
+		"the ACME account has an invalid number of DNS names ($1). Give --dns 1 to $2 times, or use only --ip",
 	},
 	{
 		": want some of http-01, dns-01 and tls-alpn-01, or none alone",
@@ -277,12 +285,12 @@ var rewordings = []struct{ frozen, shown string }{
 	{"is to be prepared, and its state is", `must be in the state "prepared", not`},
 	{
 		"has no sealed key, or would have none: what is elsewhere is not sealed here",
-		"cannot be re-encrypted, because its key is not stored in the cluster or the new ciphertext is empty",
+		"cannot be re-encrypted. Its encrypted key is missing from the stored record or the request",
 	},
 	{"is %v until %v: what it signed counts until then", "is $1, and cannot be deleted before it expires at $2"},
 	{
 		"is sealed here, or would be nowhere",
-		"cannot be moved, because it is not in a KMS or HSM, or the new URI is empty",
+		"cannot be moved. Both the old and the new location must be a KMS or HSM key URI",
 	},
 	{
 		"is under way since %v: wait for it, or roll it back",
@@ -295,8 +303,8 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"%v names to ignore, at the most %v, sorted; %v bytes of why, at the most 4096",
-		"the list of agents and members that the rotation skips must be sorted and have at most $2 names (got " +
-			"$1), and the rotation's reason must be at most 4096 bytes (got $3)",
+		"the rotation's options are invalid. The agents and members to ignore must be a sorted list of at most $2 " +
+			"names (got $1). The reason must be at most 4096 bytes (got $3)",
 	},
 
 	// Federation, downstream clusters and SPIRE.
@@ -325,8 +333,9 @@ var rewordings = []struct{ frozen, shown string }{
 	{
 		"went back from sequence %v to %v: if %v was set up anew, pin its new bundle (countersign federation update " +
 			"%v --bundle-file, or --invite)",
-		"is older than the stored bundle (sequence $2, was $1). If $3 was reinstalled, get its new bundle from its " +
-			"admins (or an invite, for --invite), and run: `countersign federation update $4 --bundle-file FILE`",
+		"is older than the stored bundle (sequence $2, was $1). If $3 was reinstalled, ask its admins for the new " +
+			"bundle or an invite (--invite). To store the new bundle, run: `countersign federation update $4 " +
+			"--bundle-file FILE`",
 	},
 	{
 		"%v clusters publish their keys here already: remove one that is no more",
@@ -352,8 +361,8 @@ var rewordings = []struct{ frozen, shown string }{
 	// Revocations and audit logs.
 	{
 		"an epoch above sequence %v and mark %v: at the most %v",
-		"cannot record that the cluster was reset to older data, because the bundle sequence number ($1) or the" +
-			" revocation counter ($2) exceeds the limit of $3",
+		"cannot record that the cluster was reset to older data. A counter exceeds the limit of $3 (bundle sequence " +
+			"number: $1, revocation counter: $2)",
 	},
 	{
 		": countersign revocation list shows which there are",
@@ -366,20 +375,20 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"the revocation of a serial number covers one certificate, and blocks nothing: revoke its ID instead",
-		"revoking a serial number affects only that certificate, and cannot block new SVIDs. Revoke the SPIFFE ID " +
-			"instead",
+		"cannot block new SVIDs by revoking a serial number, which affects only that certificate. Revoke the SPIFFE " +
+			"ID instead",
 	},
 	{"the revocation of %v lacks its times", "the revocation of $1 has no cut-off time or no expiry"},
 	{
-		", which is the limit: an admin can delete some, revoke whole IDs or agents, or replace the authority",
-		", which is the limit. An admin can delete some revocations, revoke SPIFFE IDs or agents instead of " +
-			"single certificates, or rotate the CA",
+		"have made %v revocations that have not expired, which is the limit: an admin can delete some, revoke whole " +
+			"IDs or agents, or replace the authority",
+		"have reached the limit of $1 unexpired revocations. An admin can delete some revocations or rotate the CA. " +
+			"To need fewer revocations, revoke SPIFFE IDs or agents instead of single certificates",
 	},
-	{"lacks its cluster, or a key of its own", "is malformed (its cluster or record key is missing or invalid)"},
+	{"lacks its cluster, or a key of its own", "is malformed. It needs a valid cluster ID and record key"},
 	{
 		"the revocation of %v is not the upstream's",
-		"cannot import the revocation of $1 from the upstream cluster, because it is not marked as coming from " +
-			"there",
+		"cannot import the revocation of $1, because it is not marked as an upstream cluster's revocation",
 	},
 	{
 		"has recorded another head meanwhile",
@@ -387,8 +396,7 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"member %v is not registered with this key",
-		"cannot save the audit log position of member $1, because the member is unknown or is registered with a" +
-			" different public key",
+		"cannot save the audit log position of member $1. No member with that name and public key is registered",
 	},
 	{
 		"the head of member %v would go back",
@@ -402,11 +410,12 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"log %v needs a member, and at most %v heads",
-		"the tracking data for audit log $1 is malformed. It must name a member, and list at most $2 record hashes",
+		"the saved list of hashes for audit log $1 is malformed (expected a member name and at most $2 hashes)",
 	},
 	{
 		"head %v of log %v needs a SHA-256 in lower-case hex, and a higher number than the head before it",
-		"the saved hash of record $1 in audit log $2 is out of order, or is not a SHA-256 in lower-case hex",
+		"the saved hash of record $1 in audit log $2 is invalid. Hashes must be SHA-256 in lower-case hex, listed in " +
+			"record order",
 	},
 	{
 		"no loss of audit log %v is on record: countersign check names those that are",
@@ -416,8 +425,14 @@ var rewordings = []struct{ frozen, shown string }{
 		"give a reason of 1 to %v bytes",
 		"to acknowledge the loss of audit records, give a reason that is 1 to $1 bytes long",
 	},
-	{": want a serial number, or a SPIFFE ID with a path", " must name a serial number, or a SPIFFE ID with a path"},
-	{"reason %v: want one line of at most %v bytes", "the reason $1 must be one line of at most $2 bytes"},
+	{
+		": want a serial number, or a SPIFFE ID with a path",
+		" has an invalid target. Give a serial number, or a SPIFFE ID with a path",
+	},
+	{
+		"reason %v: want one line of at most %v bytes",
+		"the reason $1 is invalid. It must be one line of at most $2 bytes",
+	},
 
 	// Data keys.
 	{
@@ -464,13 +479,11 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"seal term %v with a key ID of %v bytes: want a number from 1 on, and %v bytes",
-		"data key $1 (for encryption at rest) is invalid. Its number must be at least 1, and its key ID must " +
-			"have $3 bytes (got $2)",
+		"data key $1 (for encryption at rest) is malformed. Expected a positive key number and a key ID of $3 bytes " +
+			"(got $2)",
 	},
-	{
-		": want a sealed field and a ciphertext",
-		" failed, because the field is not an encrypted field or the ciphertext is empty",
-	},
+	{"resealing %v of ", "cannot re-encrypt the field $1 of "},
+	{": want a sealed field and a ciphertext", ". The request must name an encrypted field and include a ciphertext"},
 	{
 		"%v keys in one batch: at the most %v",
 		"too many secrets to re-encrypt in one batch ($1, the limit is $2)",
@@ -483,7 +496,7 @@ var rewordings = []struct{ frozen, shown string }{
 	// Secrets.
 	{
 		"lease %v needs a random ID, an identity, and an expiry after its creation",
-		"the record of database lease $1 is malformed (its ID, holder or expiry time is invalid)",
+		"the record of database lease $1 is malformed. A lease needs a valid ID, holder and expiry time",
 	},
 	{
 		"the versions of secret %v are out of order",
@@ -491,11 +504,11 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"has a malformed number, ID or writer",
-		"has an invalid version number, version ID or author name",
+		"is malformed. It needs a valid version number, version ID and author name",
 	},
 	{
 		"secret %v has %v versions, or a malformed last ID",
-		"the record of secret $1 is damaged. Its number of versions ($2) or its last version ID is invalid",
+		"the record of secret $1 is damaged. Its version history is invalid (versions: $2)",
 	},
 	{
 		"policy %v is not in its normal form",
@@ -510,9 +523,9 @@ var rewordings = []struct{ frozen, shown string }{
 		"the record of a renewed Vault API token of $1 is malformed",
 	},
 	{
-		"identities have revoked tokens that have not expired: try again later, or deny %v by a policy",
-		"identities already have revoked Vault API tokens, which is the limit, so this token was not revoked. " +
-			"Try again later, or deny $1 with a secret policy",
+		"%v identities have revoked tokens that have not expired: try again later, or deny %v by a policy",
+		"the token was not revoked. The limit of $1 identities with revoked Vault API tokens is reached. Try again " +
+			"later, or deny $2 with a secret policy",
 	},
 	{
 		"has %v revoked tokens that have not expired",

@@ -114,9 +114,8 @@ var ownerName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._:-]*$`)
 // CheckOwner refuses a name that cannot be that of an owner, such as that of a controller's resource.
 func CheckOwner(name string) error {
 	if len(name) > 128 || !ownerName.MatchString(name) {
-		return fmt.Errorf("%w: owner %.80q is not a valid name. The owner (--owner) says who manages the applied "+
-			"records. Use up to 128 letters, digits and the characters \"._:-\", such as git or team-shop. Names "+
-			"with a slash are reserved for the controller",
+		return fmt.Errorf("%w: owner %.80q is not a valid name. Set --owner to a name such as git or team-shop (up "+
+			"to 128 letters, digits and the characters \"._:-\"). Names with a slash are reserved for the controller",
 			identity.ErrInvalid, name)
 	}
 	return nil

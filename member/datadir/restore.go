@@ -142,9 +142,8 @@ func (d *Dir) checkEmpty() error {
 		return n == "kek" || n == "lock" || n == "lost+found" || n == distrust.FileName || n == revocation.FileName
 	})
 	if len(names) > 0 {
-		return fmt.Errorf("%w: data_dir %s is not empty (%s), and a restore never overwrites existing data. Use "+
-			"another directory, or move everything away except %s, %s and the key file kek. The restore uses those "+
-			"three files if they exist",
+		return fmt.Errorf("%w: cannot restore, because data_dir %s is not empty (%s). Use another directory, or move "+
+			"everything away except %s, %s and the key file kek. The restore uses those three files if they exist",
 			identity.ErrPrecondition, d.path, strings.Join(names[:min(len(names), 5)], ", "),
 			distrust.FileName, revocation.FileName)
 	}

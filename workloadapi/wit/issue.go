@@ -99,8 +99,8 @@ func verify(u *identity.Update, answer []*workloadv1.WITSVID, key *ecdsa.Private
 		case got.ID != x.ID: // the entry has just changed
 			continue
 		case !identity.IsCompact(token) || !key.PublicKey.Equal(got.PublicKey) || !time.Now().Before(got.Expiry):
-			return tokens{}, fmt.Errorf("the WIT-SVID that the member issued for %s is malformed, is for another "+
-				"key, or has expired", x.ID)
+			return tokens{}, fmt.Errorf("the member issued an unusable WIT-SVID for %s (malformed, expired or for "+
+				"another key)", x.ID)
 		}
 		out.svids = append(out.svids, identity.WITSVID{ID: x.ID.String(), Token: token, Key: string(jwk), Hint: x.Hint})
 		if len(x.Chain) > 0 {
