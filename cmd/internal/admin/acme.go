@@ -282,7 +282,7 @@ func acmeRules(x *adminv1.ACMEAccount) cli.Table {
 	if x.KeyUsable {
 		key = "usable by a new client"
 	}
-	return cli.Table{Names: []string{x.Name}, Labels: true, Rows: [][]string{
+	return cli.Table{Names: []string{x.Name}, Labels: true, Advice: []string{"binding key"}, Rows: [][]string{
 		{"name", x.Name}, {"SPIFFE ID", x.SpiffeId}, {"DNS names", orDash(strings.Join(x.DnsNames, " "))},
 		{"IP addresses", orDash(strings.Join(x.IpAddresses, " "))}, {"common name", orDash(x.CommonName)},
 		{"challenges", strings.Join(x.Challenges, " ")}, {"TTL", typed.Format(x.Ttl.AsDuration())},

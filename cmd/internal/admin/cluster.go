@@ -197,7 +197,7 @@ func clusterTable(s *adminv1.ClusterStatusResponse) cli.Table {
 	if !s.Healthy {
 		healthy = "no"
 	}
-	t := cli.Table{Labels: true, Rows: [][]string{
+	t := cli.Table{Labels: true, Advice: []string{"upgrade held by"}, Rows: [][]string{
 		{"trust domain", s.TrustDomain}, {"leader", orDash(s.LeaderId)}, {"healthy", healthy},
 		{"member failures tolerated", strconv.Itoa(int(s.FailureTolerance))},
 		{"feature level", strconv.Itoa(int(s.Level))},

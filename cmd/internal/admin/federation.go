@@ -416,6 +416,7 @@ func in(t *timestamppb.Timestamp) string {
 func relationshipTable(f *adminv1.FederationRelationship) cli.Table {
 	t := cli.Table{Rows: [][]string{{"trust domain", f.TrustDomain}, {"URL", f.Url}, {"profile", f.Profile}}}
 	t.Names, t.Labels = []string{f.TrustDomain}, true
+	t.Advice = []string{"state"}
 	if f.EndpointId != "" {
 		t.Rows = append(t.Rows, []string{"endpoint ID", f.EndpointId})
 	}

@@ -190,7 +190,7 @@ func (a *admin) migration(cmd *cobra.Command, wait bool, call migrationCall) err
 }
 
 func migrationTable(m *adminv1.Migration) cli.Table {
-	t := cli.Table{Labels: true}
+	t := cli.Table{Labels: true, Advice: []string{"problem", "cannot finish yet", "note"}}
 	add := func(name string, values ...string) {
 		for _, v := range values {
 			if v != "" {

@@ -74,7 +74,9 @@ func restoredTable(r *datadir.Restored) cli.Table {
 	t.Rows = append(t.Rows, []string{"restored as", fmt.Sprintf("member %s in %s", r.Member, r.DataDir)},
 		[]string{"continues from", fmt.Sprintf("revision %d, bundle sequence %d", r.State.Revision, r.State.Sequence)})
 	for i, n := range r.Next {
-		t.Rows = append(t.Rows, []string{"next step " + strconv.Itoa(i+1), n})
+		label := "next step " + strconv.Itoa(i+1)
+		t.Rows = append(t.Rows, []string{label, n})
+		t.Advice = append(t.Advice, label)
 	}
 	return t
 }

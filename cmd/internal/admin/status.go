@@ -33,7 +33,7 @@ func statusTable(s *adminv1.StatusResponse) cli.Table {
 	if !s.Issuing {
 		issuing = "no: " + s.NotIssuingBecause
 	}
-	t := cli.Table{Labels: true, Rows: [][]string{
+	t := cli.Table{Labels: true, Advice: []string{"issuing", "degraded"}, Rows: [][]string{
 		{"trust domain", s.TrustDomain}, {"this member", s.MemberId}, {"version", s.Version},
 		{"leader", orDash(s.LeaderId)},
 		{"issuing", issuing}, {"revision", strconv.FormatUint(s.Revision, 10)},

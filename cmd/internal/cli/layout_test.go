@@ -10,7 +10,8 @@ func TestTableGivesCommandsTheirOwnLine(t *testing.T) {
 	for want, table := range map[string]Table{
 		"next  Run: `tool check`\n      more\n":           {Rows: rows},
 		"next  Run:\n        tool check\n      more\n":    {Rows: rows, Messages: true},
-		"Next:  Run:\n         tool check\n       more\n": {Rows: rows, Labels: true},
+		"Next:  Run:\n         tool check\n       more\n": {Rows: rows, Labels: true, Advice: []string{"next"}},
+		"Next:  Run: `tool check`\n       more\n":         {Rows: rows, Labels: true, Advice: []string{"other"}},
 		"To do:  wait\n": {Rows: [][]string{{"To do:", "wait"}}, Labels: true},
 	} {
 		var got strings.Builder

@@ -138,8 +138,11 @@ type Table struct {
 	// Names is what -o name prints. If it is nil, that is the column ID or else the first, and without a header the
 	// whole table.
 	Names []string
-	// Labels says that the first cell of each row is a label, which is printed as "Label:". It implies Messages.
+	// Labels says that the first cell of each row is a label, which is printed as "Label:".
 	Labels bool
+	// Advice has the labels of the rows that end with one of our messages, which are laid out as with Messages. Other
+	// rows may hold somebody's input, which must not be able to pose as a suggested command.
+	Advice []string
 	// Messages says that the last cell of each row is a message, whose suggested commands get their own lines.
 	Messages bool
 }
@@ -191,6 +194,9 @@ func (t Table) layOut(row []string) (lines [][]string) {
 	before := slices.Clone(row[:last])
 	if t.Labels && last > 0 {
 		before[0] = label(before[0])
+	}
+	if !t.Messages && !slices.Contains(t.Advice, row[0]) {
+		return [][]string{append(before, row[last])}
 	}
 	for _, text := range prose.Lines(row[last]) {
 		lines = append(lines, append(before, text))
