@@ -241,8 +241,8 @@ func cloneEvidence(ev identity.Evidence) identity.Evidence {
 // checkEvidence rejects evidence that would make a member refuse the whole batch.
 func checkEvidence(ev *identity.Evidence) error {
 	if len(ev.Token) > identity.MaxTokenBytes || len(ev.Selectors) > identity.MaxSelectors {
-		return fmt.Errorf("%w: the caller's attestation data is too large. The token has %d bytes (the limit is %d), "+
-			"and the number of selectors is %d (the limit is %d)",
+		return fmt.Errorf("%w: the caller's attestation data is too large (token: %d bytes, limit %d; selectors: %d, "+
+			"limit %d)",
 			identity.ErrDenied, len(ev.Token), identity.MaxTokenBytes, len(ev.Selectors), identity.MaxSelectors)
 	}
 	return nil
@@ -270,8 +270,8 @@ func verifyResult(t *trust.Bundles, r *workloadv1.X509Result, issuer [][]byte, r
 			old := held.Find(s.Fingerprint)
 			if old == nil || old.EntryID != s.EntryId || old.EntryRevision != s.EntryRevision ||
 				old.ID.String() != s.SpiffeId {
-				return out, fmt.Errorf("%w: cannot update the SVID for %.200q, because the member told the agent to "+
-					"keep an SVID that the agent does not have",
+				return out, fmt.Errorf("%w: cannot update the SVID for %.200q. The member's response refers to an "+
+					"SVID that the agent does not have",
 					fault.ErrBadResponse, s.SpiffeId)
 			}
 			out.SVIDs, out.Kept = append(out.SVIDs, *old), out.Kept+1

@@ -39,7 +39,7 @@ func PeerFromPID(pid int) (*Peer, error) {
 func (p *Peer) SameUser() error {
 	uid, gid, err := p.user()
 	if errors.Is(err, identity.ErrDenied) || err == nil && (uid != p.uid || gid != p.gid) {
-		return fmt.Errorf("process %d has exited or changed its user: %w", p.pid, ErrPeerChanged)
+		return fmt.Errorf("process %d is no longer running as its original user and group: %w", p.pid, ErrPeerChanged)
 	}
 	return err
 }

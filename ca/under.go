@@ -190,8 +190,8 @@ func parseAuthority(td spiffeid.TrustDomain, a *identity.Authority, now time.Tim
 		return nil, err
 	}
 	if id := hex.EncodeToString(cert.SubjectKeyId); id != a.ID || id == "" {
-		return nil, fmt.Errorf("%w: the CA certificate is unusable, because its subject key ID %q is empty or "+
-			"differs from the ID under which the cluster stores this CA",
+		return nil, fmt.Errorf("%w: the CA certificate is unusable, because it has the wrong subject key ID (%q). "+
+			"Expected the ID of the stored authority",
 			identity.ErrInvalid, id)
 	}
 	out := &authority{id: a.ID, cert: cert, record: a}

@@ -39,8 +39,8 @@ func ParseBucket(raw string) (Bucket, error) {
 	}
 	if u.User != nil || u.Fragment != "" {
 		return Bucket{}, fmt.Errorf(
-			"the bucket URL must not contain credentials or a fragment. Put the credentials in a file, and set " +
-				"backup.credentials_file to its path")
+			"the bucket URL is invalid. It must not contain credentials or a fragment (#). Put the credentials in a " +
+				"file, and set backup.credentials_file to its path")
 	}
 	b := Bucket{Name: u.Host, Prefix: strings.Trim(u.Path, "/"), query: u.RawQuery}
 	if len(b.Name) > 63 || !bucketName.MatchString(b.Name) {

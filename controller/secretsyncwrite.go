@@ -281,7 +281,8 @@ func (r *secretSyncs) createTarget(ctx context.Context, s *v1alpha1.SecretSync, 
 		got.fetchValues(ctx)
 	}
 	if refusal, fault = got.outcome(); refusal != nil || fault != nil {
-		return errors.Join(refusal, fmt.Errorf("the Secret %s will be created once all its keys can be read",
+		return errors.Join(refusal, fmt.Errorf("the Secret %s was not created. It will be created once all its keys "+
+			"can be read",
 			s.Spec.Target)), fault
 	}
 	t.seen = time.Time{} // a call that fails may still have created it

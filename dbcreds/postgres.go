@@ -337,8 +337,8 @@ func (p *postgres) dropWith(ctx context.Context, user string, first ...string) e
 // disown leaves the login nothing in this database, and runs the statements in last in the same transaction.
 func (p *postgres) disown(ctx context.Context, user string, first []string, last ...string) error {
 	if err := p.handOverPolicies(ctx, user, first...); err != nil {
-		return fmt.Errorf("transferring the temporary database login's row security policies to its parent role "+
-			"(--group): %w", err)
+		return fmt.Errorf("cannot transfer row security policies from the temporary database login to its parent "+
+			"role (--group): %w", err)
 	}
 	if err := p.handOverObjects(ctx, user, first...); err != nil {
 		return err

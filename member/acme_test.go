@@ -277,7 +277,7 @@ func TestACMERefusesBadInput(t *testing.T) {
 			"allowed": {target: redirect("https://allowed.test/")},
 			"host":    {redirect("http://other.test/"), "connection", "redirect_hosts"},
 			"address": {redirect(elsewhere.URL), "connection", "redirect_hosts"},
-			"port":    {redirect("http://port.shop.test:" + port), "connection", "non-standard port"},
+			"port":    {redirect("http://port.shop.test:" + port), "connection", "a standard port"},
 			"loop":    {redirect("/"), "connection", "more than 5 times"},
 			"absent":  {http.NotFound, "connection", "status 404"},
 			"wrong":   {private, "incorrectResponse", ""},

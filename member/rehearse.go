@@ -120,9 +120,9 @@ func checkMemory(cgroup string) error {
 	for line := range strings.Lines(string(stat)) {
 		text, ok := strings.CutPrefix(line, "anon ")
 		if used, err := strconv.ParseUint(strings.TrimSpace(text), 10, 64); ok && err == nil && used > limit/2 {
-			return fmt.Errorf("%w: not enough memory for a test restore. This container uses %d of its %d MiB, and "+
-				"the test would double that, so the running member could be killed. Raise the limit "+
-				"(members.resources), or run the rehearsal elsewhere",
+			return fmt.Errorf("%w: not enough memory for a test restore. This container uses %d of its %d MiB. The "+
+				"test would double that, so the running member could be killed. Raise the limit (members.resources), "+
+				"or run the test elsewhere",
 				identity.ErrPrecondition, used>>20, limit>>20)
 		}
 	}

@@ -42,8 +42,8 @@ func (n *Node) Members() []Member {
 // costs the cluster nothing. It can be called on any member; errors are those of Propose and ErrRefused.
 func (n *Node) AddMember(ctx context.Context, id, address string) error {
 	if id == "" || address == "" || bytes.IndexByte([]byte(id), 0) >= 0 || len(id)+len(address) > 1024 {
-		return fmt.Errorf("cannot add member %q at %q, because the name or address is empty, invalid or too long "+
-			"(the limit is 1 KiB in total): %w",
+		return fmt.Errorf("cannot add member %q at %q, because the name or address is invalid (both are required, at "+
+			"most 1 KiB in total): %w",
 			id, address, ErrRefused)
 	}
 	if _, err := n.ask(ctx, request{kindAdd, []byte(id + "\x00" + address)}); err != nil {

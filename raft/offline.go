@@ -56,8 +56,8 @@ func Recover(cfg RecoverConfig) error {
 // recoverFolder implements Recover. It calls step after each step; tests fail it to simulate a crash.
 func recoverFolder(cfg RecoverConfig, step func(string) error) (err error) {
 	if !validAddress(cfg.ID, cfg.Address) {
-		return fmt.Errorf("invalid member name %q or address %q. Both are required, must be printable, and must not "+
-			"exceed 1 KiB in total",
+		return fmt.Errorf("invalid member name %q or address %q (expected non-empty, printable text of at most 1 KiB "+
+			"in total)",
 			cfg.ID, cfg.Address)
 	}
 	folder, err := disk.OpenOffline(cfg.Dir, cfg.ID)
@@ -134,8 +134,8 @@ func restoreFolder(
 	dir, id, address string, index, term uint64, write func(io.Writer) error, step func(string) error,
 ) error {
 	if !validAddress(id, address) || index == 0 || term == 0 {
-		return fmt.Errorf("cannot restore the snapshot: invalid member name %q, address %q, Raft index %d or term "+
-			"%d. All are required, and the name and address must be printable and at most 1 KiB in total",
+		return fmt.Errorf("cannot restore the snapshot, because a parameter is missing or invalid (member name %q, "+
+			"address %q, Raft index %d, term %d). The name and address must be printable and at most 1 KiB in total",
 			id, address, index, term)
 	}
 	if err := disk.CheckVacant(dir); err != nil {

@@ -315,8 +315,8 @@ func (a *apiServer) facts(ctx context.Context, c *Claims, client *apiClient) ([]
 	if want == nil {
 		// An entry needs facts, but SetInterest has not been called for it yet.
 		return nil, fmt.Errorf(
-			"%w: this member is still loading a registration entry that selects pods by label or ownerReference. Try "+
-				"again, or use another member",
+			"%w: cannot check the pod's labels and owner yet, because this member is still loading a registration "+
+				"entry. Try again, or use another member",
 			identity.ErrUnavailable)
 	}
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.RequestTimeout)

@@ -312,7 +312,7 @@ func (j Joined) signingKeys(ctx context.Context, published keySet) (keySet, erro
 	}
 	keys, err := issuerKeys(ctx, j.Cluster)
 	if err == nil && len(keys[t.kid]) == 0 {
-		err = errors.New("the key that signs service account tokens is also missing from the OIDC issuer's JWKS")
+		err = errors.New("the key that signs service account tokens is missing from the OIDC issuer's JWKS")
 	}
 	if err != nil {
 		return nil, fmt.Errorf("the API server does not publish its signing key %s, and fetching the key from the "+

@@ -149,8 +149,8 @@ func (c *Checker) CheckAgent(a *identity.Agent) error {
 func CheckProvided(td spiffeid.TrustDomain, p *identity.Provider, since uint64, sel []identity.Selector,
 	agent func(id string) (*identity.Agent, bool)) error {
 	if p == nil || p.Since != since {
-		return fmt.Errorf("%w: the workload's identity provider was deleted, or its issuer, audience or conditions "+
-			"have changed", identity.ErrDenied)
+		return fmt.Errorf("%w: the workload's attestation is no longer valid, because its identity provider was "+
+			"deleted or reconfigured (issuer, audience or conditions)", identity.ErrDenied)
 	}
 	if id, ok := attestor.InstanceAgent(td, p.Preset, sel); ok {
 		if a, ok := agent(id.String()); ok && a.Banned {
@@ -222,7 +222,7 @@ func BannedWithError(a *identity.Agent, other string) error {
 			"agent on that node. If you trust the node again, %s",
 			identity.RefusedBanned, other, a.KubeNode, a.KubeCluster, NewTokenAdvice(a))
 	}
-	return fmt.Errorf("%w: agent %s is banned, and this agent's certificate has the same common name %q. If you "+
+	return fmt.Errorf("%w: this agent is blocked, because agent %s is banned and has the same common name %q. If you "+
 		"trust this machine, give it a certificate with a different name, or %s",
 		identity.RefusedBanned, other, a.CommonName(), NewTokenAdvice(a))
 }

@@ -74,8 +74,8 @@ func HandlerFrom(probes []mesh.Probe, podIP netip.Addr, dial DialFrom) (http.Han
 	seen := map[string]bool{}
 	for i, p := range probes {
 		if !strings.HasPrefix(p.At, "/probe/") || seen[p.At] || p.Port == 0 || p.Timeout < 0 {
-			return nil, fmt.Errorf("probe %d in the proxy's injected --mesh settings is invalid. Each health probe "+
-				"needs a unique path under /probe/, a port, and a timeout that is not negative", i+1)
+			return nil, fmt.Errorf("health probe %d is invalid in the proxy's --mesh settings. Each probe needs a "+
+				"unique path under /probe/, a port, and a timeout that is not negative", i+1)
 		}
 		seen[p.At] = true
 		c, err := newCheck(p, netip.AddrPortFrom(podIP.Unmap(), p.Port))

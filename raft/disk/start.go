@@ -36,9 +36,9 @@ func (f *Folder) CheckStart(applied uint64) (restore bool, err error) {
 		return false, err
 	}
 	if applied > max(newest, last) {
-		return false, fmt.Errorf("%w: this member has applied entry %d, but its Raft log ends at %d, so the raft "+
-			"directory was emptied or is an older copy. Restore the raft and state directories from the same backup, "+
-			"or "+rejoin, ErrCorrupt, applied, max(newest, last))
+		return false, fmt.Errorf("%w: the raft directory was emptied or is an older copy. This member has applied "+
+			"entry %d, but its Raft log ends at %d. Restore the raft and state directories from the same backup, or "+
+			rejoin, ErrCorrupt, applied, max(newest, last))
 	}
 	if applied > 0 && applied >= newest {
 		return false, f.Log.checkContinues(newest)

@@ -179,8 +179,8 @@ func (s *Service) checkGuardedGrant(e *identity.Entry, id string) error {
 		return nil
 	}
 	if why := s.openToOthers(e); why != "" {
-		return fmt.Errorf("%w: this entry cannot issue %s. A guarded secret policy (--guarded) covers that ID, so "+
-			"only admins with the role \"security\" may control who gets it, but %s",
+		return fmt.Errorf("%w: this entry cannot issue %s, which a guarded secret policy (--guarded) protects. Only "+
+			"admins with the role \"security\" may control who gets that ID, but %s",
 			identity.ErrDenied, id, why)
 	}
 	return nil
@@ -189,8 +189,8 @@ func (s *Service) checkGuardedGrant(e *identity.Entry, id string) error {
 // checkGuardedEntry refuses an entry that checkGuardedGrant would make useless.
 func (s *Service) checkGuardedEntry(e *identity.Entry) error {
 	if why := s.openToOthers(e); why != "" && s.mayGiveGuarded(e.SPIFFEID, e.Selectors) {
-		return fmt.Errorf("%w: the entry can issue an ID that a guarded secret policy (--guarded) protects. Only "+
-			"admins with the role \"security\" may control who gets such an ID, but %s",
+		return fmt.Errorf("%w: the entry was rejected, because a guarded secret policy (--guarded) protects an ID "+
+			"that it can issue. Only admins with the role \"security\" may control who gets such an ID, but %s",
 			identity.ErrInvalid, why)
 	}
 	return nil
@@ -211,9 +211,9 @@ func (s *Service) CheckGuard(p identity.Pattern) (entries []string, err error) {
 				continue
 			}
 			if why := s.openToOthers(e); why != "" {
-				return nil, fmt.Errorf("%w: cannot add a guarded secret policy (--guarded) for %s while entry %s can "+
-					"issue a matching ID. Only admins with the role \"security\" may control who gets such an ID, "+
-					"but %s",
+				return nil, fmt.Errorf("%w: cannot add a guarded secret policy (--guarded) for %s, because entry %s "+
+					"is not restricted enough. Only admins with the role \"security\" may control who gets a "+
+					"matching ID, but %s",
 					identity.ErrPrecondition, p, e.ID, why)
 			}
 			entries = append(entries, e.ID)

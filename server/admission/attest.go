@@ -159,10 +159,10 @@ func (s *Service) recordAgent(ctx context.Context, a identity.Agent) (revision u
 
 // instanceTakenError refuses a valid token of a cloud instance whose agent has another key.
 func instanceTakenError(id string) error {
-	return fmt.Errorf("%w: agent %s is already registered with a different persistent key (key_file). Either the "+
-		"agent lost that file, or another process used this cloud instance's identity token. If the key was not "+
-		"lost, ban the agent and replace the instance. If it was lost, evict the agent (with the role security) so "+
-		"that it can rejoin: `countersign agent evict %s`",
+	return fmt.Errorf("%w: agent %s is already registered with a different persistent key (key_file). If the agent "+
+		"still has its key, another process used this cloud instance's identity token. In that case, ban the agent "+
+		"and replace the instance. If the key was lost, evict the agent (with the role security) so that it can "+
+		"rejoin: `countersign agent evict %s`",
 		identity.ErrDenied, id, id)
 }
 
@@ -177,8 +177,8 @@ func (s *Service) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.
 	}
 	who := rpc.CallOf(ctx)
 	if a := who.Agent; a.Provider != "" && s.cfg.Now().Sub(a.AttestedAt) > instanceTokenAge {
-		return nil, fmt.Errorf("%w: agent %s must attest again, because it last presented its cloud instance token "+
-			"at %s",
+		return nil, fmt.Errorf("%w: agent %s must attest again, because its attestation is too old. The agent last "+
+			"presented its cloud instance token at %s",
 			identity.ErrPrecondition, a.ID, a.AttestedAt.Format(time.RFC3339))
 	}
 	onRecord, refused, err := s.recordKey(ctx, who.Agent, req.LastingKey)

@@ -36,8 +36,8 @@ func (s *Service) ConfirmTime(ctx context.Context,
 	if !s.Alone() {
 		if _, err := s.KnownTime(ctx); err != nil {
 			return nil, fmt.Errorf(
-				"%w: a cluster with several voting members cannot have its time confirmed manually. A majority of "+
-					"their clocks must agree, so check NTP. Comparing the clocks failed: %v",
+				"%w: cannot confirm the time, because comparing the members' clocks failed (%v). With several voting "+
+					"members, a majority of their clocks must agree. Check NTP",
 				identity.ErrPrecondition, err)
 		}
 		return &adminv1.ConfirmTimeResponse{Now: timestamppb.New(now)}, nil

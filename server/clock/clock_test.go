@@ -301,7 +301,7 @@ func TestConfirmTime(t *testing.T) {
 	}
 	r.Crowd(map[string]time.Duration{"m2": time.Hour, "m3": 3 * time.Hour})
 	servertest.WantCode(t, confirm(r.Now.UTC().Format(time.DateOnly)), codes.FailedPrecondition, "m2", "m3",
-		"cannot have its time confirmed manually")
+		"With several voting members")
 }
 
 // A member stops reporting its clock once it is corrected, even if it does not lead.

@@ -190,8 +190,8 @@ func (s *Service) checkMove(name string, old, c *settings, moved bool) error {
 	switch {
 	case old == nil || n == 0:
 	case c.Engine != old.Engine || c.Database != old.Database || c.Group != old.Group:
-		return fmt.Errorf("%w: database %s has %s, so its engine, database name and --group (the role that logins "+
-			"inherit) cannot be changed. Add the database under another name, or delete it first",
+		return fmt.Errorf("%w: cannot change the engine, database name or parent role (--group), because database %s "+
+			"has %s (temporary logins). Add the database under another name, or delete it first",
 			identity.ErrPrecondition, name, prose.Count(n, "lease", "leases"))
 	case c.Address != old.Address && !moved:
 		return fmt.Errorf("%w: cannot change the address, because database %s has %s at %s. If %s is the same "+

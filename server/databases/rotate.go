@@ -77,8 +77,8 @@ func (s *Service) checkSoleUser(ctx context.Context, session fullSession, name s
 			}
 		}
 		if same {
-			return fmt.Errorf("%w: database %s uses the same management account to create logins, and would be "+
-				"locked out by the password rotation. Give each database its own account",
+			return fmt.Errorf("%w: cannot rotate the password, because database %s uses the same management account "+
+				"and would be locked out. Give each database its own account",
 				identity.ErrPrecondition, d.Name)
 		}
 	}

@@ -90,7 +90,7 @@ func (s *Service) verifyProof(sess *Session, h *holder, want string, p *nodev1.P
 	above, err := x509.ParseCertificate(a.Cert)
 	if err != nil || !issuer.MaxPathLenZero || leaf.IsCA || issuer.CheckSignatureFrom(above) != nil ||
 		leaf.CheckSignatureFrom(issuer) != nil || leaf.NotAfter.After(issuer.NotAfter) {
-		return refuse("no member of this cluster has issued the SVID")
+		return refuse("the SVID was not issued by a member of this cluster")
 	}
 	id, err := x509svid.IDFromCert(leaf)
 	switch {

@@ -55,7 +55,7 @@ func TestSubscriptionNeedsProof(t *testing.T) {
 			{db, "is not signed", &nodev1.Proof{Leaf: good.Leaf, Issuer: good.Issuer}},
 			{db, "expired at", ended},
 			{db, "does not know or no longer trusts", foreign},
-			{db, "no member", &nodev1.Proof{Leaf: foreign.Leaf, Issuer: good.Issuer, Signature: foreign.Signature}},
+			{db, "by a member", &nodev1.Proof{Leaf: foreign.Leaf, Issuer: good.Issuer, Signature: foreign.Signature}},
 			{reserved, "does not belong to a workload", proofBy(r.member, reserved, "a")},
 			{db, "cannot parse", &nodev1.Proof{}},
 			{db, "bytes", &nodev1.Proof{Leaf: make([]byte, maxProofBytes+1)}},

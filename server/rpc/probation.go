@@ -36,7 +36,8 @@ import (
 const probationTime = firstFrame + AttestTime
 
 var (
-	errAttestingKey    = errors.New("an attesting agent must present exactly one certificate, with a P-256 key")
+	errAttestingKey = errors.New("the attesting agent's client certificate was rejected. The agent must present " +
+		"exactly one certificate, with a P-256 key")
 	errLongAttestation = errors.New("the agent sent too much data during attestation")
 )
 

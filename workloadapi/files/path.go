@@ -15,8 +15,8 @@ import (
 )
 
 // ErrLink is wrapped when root refuses to follow a link.
-var ErrLink = errors.New("refusing to follow another user's symlink that points outside that user's directories. Use " +
-	"the real path, or make root the symlink's owner with \"chown -h\"")
+var ErrLink = errors.New("refusing to follow another user's symlink. The symlink points outside that user's " +
+	"directories. Use the real path, or make root the symlink's owner with \"chown -h\"")
 
 const maxLinks = 40 // the kernel's limit
 
@@ -177,7 +177,7 @@ func Read(path string, limit int64) ([]byte, fs.FileInfo, error) {
 		return nil, nil, err
 	}
 	if !info.Mode().IsRegular() || info.Size() > limit {
-		return nil, nil, fmt.Errorf("%s is not a regular file, or is larger than %d bytes", path, limit)
+		return nil, nil, fmt.Errorf("cannot read %s, because it is not a regular file of at most %d bytes", path, limit)
 	}
 	data, err := io.ReadAll(io.LimitReader(f, limit))
 	return data, info, err

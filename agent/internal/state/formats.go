@@ -224,8 +224,8 @@ func parseWorkload(data []byte, t *trust.Bundles, now time.Time) (*cache.Snapsho
 		return nil, err
 	}
 	if f.Key == "" || len(f.SVIDs) == 0 || len(f.Selectors) > 2*identity.MaxSelectors {
-		return nil, fmt.Errorf("%w: cannot restore a workload's SVIDs, because the agent's state file is damaged. "+
-			"The file lacks the workload or its SVIDs, or has too many selectors (%d)",
+		return nil, fmt.Errorf("%w: cannot restore a workload's SVIDs, because the agent's state file is damaged "+
+			"(invalid workload record with %d selectors)",
 			identity.ErrInvalid, len(f.Selectors))
 	}
 	w := &cache.Snapshot{Key: f.Key, Selectors: f.Selectors}

@@ -60,7 +60,8 @@ the entries that select them apply to it too. A label is not enough for an admin
 			if node != "" {
 				cluster, name, ok := strings.Cut(node, "/")
 				if !ok || server {
-					return fmt.Errorf("%w: --kube-node %q must have the form CLUSTER/NODE, and requires --agent",
+					return fmt.Errorf("%w: cannot use --kube-node %q. The flag must have the form CLUSTER/NODE, and "+
+						"requires --agent",
 						identity.ErrInvalid, node)
 				}
 				req.KubeCluster, req.KubeNode = cluster, name

@@ -154,7 +154,8 @@ func (u *URI) validate() error {
 	case !filepath.IsAbs(u.Module):
 		return fmt.Errorf("module-path %q is not absolute", clip(u.Module))
 	case tokens != 1:
-		return errors.New("the PKCS#11 URI must have exactly one of the attributes token, serial and slot-id")
+		return errors.New("the PKCS#11 URI does not select a single token. Set exactly one of the attributes token, " +
+			"serial and slot-id")
 	case u.Object == "" && len(u.ID) == 0:
 		return errors.New("the PKCS#11 URI does not select a key. Add object=LABEL")
 	case u.PINSource != "" && !filepath.IsAbs(u.PINSource):

@@ -117,8 +117,8 @@ func (n *Network) checkRedirect(name string, to *url.URL) error {
 	usual := to.Scheme == "http" && (port == "" || port == "80" || port == strconv.Itoa(n.HTTPPort)) ||
 		to.Scheme == "https" && (port == "" || port == "443" || port == strconv.Itoa(n.TLSPort))
 	if !usual || host != name && !identity.MatchesDNS(n.RedirectHosts, host) {
-		return told{errors.New("the challenge URL redirects to a non-standard port, or to a host that is not in " +
-			"acme_server.redirect_hosts")}
+		return told{errors.New("the challenge URL redirects to a forbidden address. A redirect must use a standard " +
+			"port, and go to the same host or one in acme_server.redirect_hosts")}
 	}
 	return nil
 }

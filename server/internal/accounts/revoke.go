@@ -37,8 +37,9 @@ func (s *Service) Revoke(ctx context.Context, account, client string, leaf *x509
 	}
 	if authn.AuthorityOf(origin.ChainOf(leaf), s.cfg.Store.Authorities(), now) == "" || !o.IsACME() ||
 		len(leaf.URIs) != 1 {
-		return fmt.Errorf("%w: the certificate was not ordered from this ACME server, or was issued by an earlier "+
-			"release or a revoked authority. Ask an operator to revoke its serial number", identity.ErrDenied)
+		return fmt.Errorf("%w: cannot revoke the certificate, because this ACME server does not recognize it. "+
+			"Certificates from an earlier release or a revoked authority are not recognized. Ask an operator to "+
+			"revoke its serial number", identity.ErrDenied)
 	}
 	r := revocation.Record{
 		Serial: revocation.SerialOf(leaf.SerialNumber), ID: leaf.URIs[0].String(), Reason: reason, CreatedAt: now,
@@ -96,8 +97,9 @@ func checkRoom(set *revocation.Set, r *revocation.Record) error {
 		}
 	}
 	if own >= revocation.MaxPerAccount || all >= revocation.MaxACME {
-		return fmt.Errorf("%w: too many unexpired certificates have been revoked through ACME (account %s: %d of %d, "+
-			"all accounts: %d of %d). Ask an operator to revoke this certificate",
+		return fmt.Errorf("%w: the limit on ACME revocations is reached. Ask an operator to revoke this certificate. "+
+			"Account %s has used %d of %d revocations, and all accounts together %d of %d. Only unexpired "+
+			"certificates count",
 			identity.ErrExhausted, r.Account, own, revocation.MaxPerAccount, all, revocation.MaxACME)
 	}
 	return nil

@@ -242,8 +242,8 @@ func receive(stream applyStream,
 		}
 	}
 	if options == nil || int(options.Records) != len(records) {
-		return nil, nil, fmt.Errorf("%w: an apply request must send the options first, followed by the number of "+
-			"records that the options declare. This is a bug in the calling program",
+		return nil, nil, fmt.Errorf("%w: the apply request is malformed. It must send the options first, and then "+
+			"exactly the declared number of records. This is a bug in the calling program",
 			identity.ErrInvalid)
 	}
 	return options, records, checkOptions(options)

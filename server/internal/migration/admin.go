@@ -216,8 +216,8 @@ func (s *Service) AbortMigration(ctx context.Context, req *adminv1.EndMigrationR
 			return nil, err
 		}
 		if len(waits) > 0 {
-			return nil, fmt.Errorf("%w: after an abort of the migration, this cluster's workloads would stop "+
-				"trusting SPIRE's workloads: %s. Use --force only if none of these needs SPIRE's keys",
+			return nil, fmt.Errorf("%w: the migration was not aborted, because this cluster's workloads would stop "+
+				"trusting SPIRE's workloads: %s. Use --force only if nothing in that list needs SPIRE's keys",
 				identity.ErrPrecondition, strings.Join(waits, "; "))
 		}
 	}

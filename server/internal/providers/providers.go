@@ -136,8 +136,8 @@ func (s *Service) current(p *identity.Provider) bool {
 	return ok && now.Revision == p.Revision
 }
 
-var errEnded = fmt.Errorf("%w: the workload's identity provider was deleted, or its issuer, audience or conditions "+
-	"have changed", identity.ErrDenied)
+var errEnded = fmt.Errorf("%w: the workload's attestation is no longer valid, because its identity provider was "+
+	"deleted or reconfigured (issuer, audience or conditions)", identity.ErrDenied)
 
 // Check refuses a registration that has ended. since is its identity.Provider.Since, which is all that an SVID holds.
 func (s *Service) Check(since uint64) error {

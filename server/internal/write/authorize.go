@@ -96,8 +96,9 @@ func (p *Path) checkWithdrawal(v *view.View, c *Change, set scope.Set, d scope.D
 		if gain == "" {
 			return scope.Set{s}, nil
 		}
-		refusal = fmt.Errorf("%w: your role is limited to %s, and a workload could gain access by losing this entry, "+
-			"because %s. Ask an operator with a cluster-wide role", identity.RefusedNoRole, set, gain)
+		refusal = fmt.Errorf("%w: cannot change or delete this entry, because your role is limited to %s. A workload "+
+			"could gain access by losing this entry, because %s. Ask an operator with a cluster-wide role",
+			identity.RefusedNoRole, set, gain)
 	}
 	return nil, refusal
 }

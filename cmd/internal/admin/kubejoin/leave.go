@@ -200,6 +200,8 @@ func (c *Cluster) checkNoVolumes(ctx context.Context, d Departure) error {
 	if err != nil || len(pods) == 0 {
 		return err
 	}
-	return fmt.Errorf("%w: the agents were not removed, because new %s. Delete those pods", identity.ErrPrecondition,
+	return fmt.Errorf("%w: the agents were not removed, because they are in use again. Newly created %s. Delete "+
+		"those pods",
+		identity.ErrPrecondition,
 		DescribePods(pods))
 }

@@ -17,7 +17,8 @@ import (
 
 const folderPrefix = "countersign-secrets-"
 
-var errNotOurs = errors.New("the directory for secret files belongs to another user, or was just removed")
+var errNotOurs = errors.New("cannot use the directory for secret files. The directory belongs to another user, or " +
+	"was just removed")
 
 // makeFolder makes a folder of mode 0700 in dir. It is safe from sweeps until the result is closed.
 func makeFolder(dir string) (lock *os.File, err error) {
