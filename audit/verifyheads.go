@@ -146,7 +146,8 @@ func (v *Verifier) compareLogs(r *Report) {
 	}
 	if a.Live && len(v.compromised) > 0 {
 		why += `. This is expected just after a rotation with --taint (the default in "countersign dev"). ` +
-			"Verify again after the cluster has stored its next hash"
+			"Verify again after the cluster has stored its next hash. If the CA's key was stolen, such checkpoints " +
+			"may be forged"
 	}
 	r.note("ignored %s %s", prose.Count(unconfirmed, "checkpoint that is", "checkpoints that are"), why)
 }

@@ -60,8 +60,8 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 		return nil, nil, fmt.Errorf("using authority %s: %w", want.ID, err)
 	}
 	if above.end.Sub(now) < minAuthorityLife {
-		return nil, nil, fmt.Errorf("%w: authority %s is about to expire, at %v. Rotate this cluster's X.509 "+
-			"authority first",
+		return nil, nil, fmt.Errorf("%w: authority %s is about to expire, at %v. Rotate the upstream cluster's "+
+			"X.509 authority first",
 			identity.ErrUnavailable, want.ID, above.end)
 	}
 	if n := above.cert.MaxPathLen; n >= 0 && n < 2 && (n > 0 || above.cert.MaxPathLenZero) {

@@ -94,7 +94,7 @@ func (p *postgres) canEnd(ctx context.Context, users []string) error {
 	if len(foreign) > 0 {
 		return fmt.Errorf("the new management account cannot drop %d of the existing logins, such as %s. In "+
 			"PostgreSQL, grant the previous management account's role to %s. Alternatively, grant each login's role "+
-			"to the new account WITH ADMIN OPTION",
+			"to the new account WITH ADMIN OPTION. Revoke the grant once those logins are gone",
 			len(foreign), foreign[0], pgQuote(p.target.User))
 	}
 	return err

@@ -82,8 +82,8 @@ func (m *member) keyURIs(a *identity.Authority) (uris []string, err error) {
 		}
 	}
 	if len(uris) == 0 {
-		return nil, fmt.Errorf("the key of %s authority %s matches neither ca.key nor ca.old_keys (%w). Add the "+
-			"authority's key URI to one of those settings",
+		return nil, fmt.Errorf("the key of %s authority %s matches neither ca.key nor ca.old_keys (%w). Correct "+
+			"ca.key, or add its previous value to ca.old_keys",
 			a.Kind, a.ID, err)
 	}
 	return uris, nil

@@ -39,8 +39,7 @@ func (v *Verifier) clusterOf(ctx context.Context, t *token) (*cluster, error) {
 	same := set.byIssuer[t.claims.Issuer]
 	t.noteUnknownKey(ctx, same, now)
 	if len(same) == 1 && same[0].isShownByAgent(ctx) {
-		same[0].outcomes.refuse(now, "the tokens' signing key %s is unknown. If the Kubernetes cluster has new keys, "+
-			"%s",
+		same[0].outcomes.refuse(now, "key %s is unknown. If the Kubernetes cluster has new keys, %s",
 			short(t.kid), followKeys(same[0].Name))
 	}
 	return c, err

@@ -207,8 +207,8 @@ func (s *Service) ExamineKEKs(_ context.Context, x *checkup.Report) {
 			x.Add(checkup.Notice, "member "+id,
 				"the member's key-encryption key is a local file ("+info.KEK+"). If the data is on the same "+
 					"disk, anyone who obtains the disk can decrypt it",
-				"put the file on another disk, or set seal.key to a key in an HSM, a KMS or Vault and list the "+
-					"current key in seal.old_keys (see docs/SEALING.md)")
+				"put the file on another disk and point seal.key at it, or set seal.key to a key in an HSM, a KMS or "+
+					"Vault and list the current key in seal.old_keys (see docs/SEALING.md)")
 		}
 	}
 }

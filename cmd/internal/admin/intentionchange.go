@@ -142,7 +142,7 @@ func (f *intentionFlags) mergeHTTP(r *identity.Intention) error {
 		headers = r.HTTP[0].Headers
 		if slices.ContainsFunc(r.HTTP, func(m identity.HTTPMatch) bool { return !slices.Equal(m.Headers, headers) }) {
 			return errors.New("--http alone cannot keep the existing header conditions, because they differ between " +
-				"this intention's HTTP matches. Give --header too, or change the intention with a file (-f)")
+				"this intention's HTTP matches. Give --header too, or change the intention with a file")
 		}
 	}
 	if f.http != nil {
