@@ -206,7 +206,7 @@ func (r *report) table(to io.Writer) error {
 		}
 		for _, line := range details(c) {
 			parts := []string{line}
-			if line[0] != '+' && line[0] != '-' { // a field's value must not be able to pose as our advice
+			if strings.HasPrefix(line, "this change ") { // other lines have values, which must not pose as our advice
 				parts = prose.Lines(line)
 			}
 			for _, part := range parts {

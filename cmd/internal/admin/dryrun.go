@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"slices"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
@@ -9,6 +10,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/internal/prose"
 )
 
 // preview asks what a change would do, and prints it.
@@ -38,9 +40,16 @@ func (a *admin) printPreview(cmd *cobra.Command, res *adminv1.PreviewResponse, e
 }
 
 func previewTable(res *adminv1.PreviewResponse) cli.Table {
-	t := cli.Table{Names: []string{}, Messages: true}
+	t := cli.Table{Names: []string{}}
 	for _, e := range res.Effects {
-		t.Rows = append(t.Rows, []string{e})
+		lines := []string{e}
+		// Gains and losses name selectors, which must not be able to pose as our advice.
+		if !slices.Contains(res.Gains, e) && !slices.Contains(res.Losses, e) {
+			lines = prose.Lines(e)
+		}
+		for _, line := range lines {
+			t.Rows = append(t.Rows, []string{line})
+		}
 	}
 	t.Rows = append(t.Rows, []string{nothingChanged})
 	return t
