@@ -171,19 +171,19 @@ func New(cfg Config) (*Agent, error) {
 	}
 	switch {
 	case cfg.Pod != nil && (cfg.Credential != nil || cfg.StateDir != "" || cfg.TrustDomain.IsZero()):
-		bad("an agent that runs as a pod's sidecar must have a trust domain, and cannot have a credential for node " +
-			"attestation or a state directory")
+		bad("the configuration is invalid for an agent that runs as a pod's sidecar. A sidecar must have a trust " +
+			"domain. It cannot have a credential for node attestation or a state directory")
 	case cfg.Credential == nil && cfg.Pod == nil:
 		bad("no credential is configured for node attestation. Give a join token, a Kubernetes token or a certificate")
 	}
 	_, join := cfg.Credential.(*joinToken)
 	switch {
 	case cfg.needsKey() && cfg.KeyFile == "":
-		bad("an agent that attests as a cloud instance needs a key file for its private key, because members use " +
-			"that key to distinguish the agent from other processes on the instance. Set key_file")
+		bad("no key file is configured. An agent that attests as a cloud instance needs a key file, so that members " +
+			"can distinguish the agent from other processes on the instance. Set key_file")
 	case cfg.KeyFile != "" && !join && !cfg.needsKey():
-		bad("a key file is only for agents that attest with a join token or as a cloud instance. This agent attests " +
-			"again at each start. Remove key_file")
+		bad("this agent cannot use a key file, because it attests again at each start. Remove key_file, which is " +
+			"only for agents that attest with a join token or as a cloud instance")
 	}
 	if cfg.KeyType == "" {
 		cfg.KeyType = KeyP256

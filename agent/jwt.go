@@ -139,7 +139,8 @@ func checkAudience(in []string) ([]string, error) {
 	}
 	for i, a := range in {
 		if a == "" || len(a) > identity.MaxAudienceBytes || strings.ContainsRune(a, 0) {
-			return nil, fmt.Errorf("%w: audience %d is empty, contains a NUL byte, or is longer than %d bytes",
+			return nil, fmt.Errorf("%w: audience %d of the request is invalid (expected 1 to %d bytes, without a NUL "+
+				"byte)",
 				identity.ErrInvalid, i+1, identity.MaxAudienceBytes)
 		}
 	}

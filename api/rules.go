@@ -55,8 +55,8 @@ func NewProof(svid *identity.X509SVID, holder string) (*nodev1.Proof, error) {
 	key, err := x509.ParsePKCS8PrivateKey(svid.Key)
 	signer, ok := key.(crypto.Signer)
 	if err != nil || !ok || len(svid.Chain) < 2 {
-		return nil, fmt.Errorf("%w: cannot prove possession of the SVID of %s, because it has no usable private key "+
-			"or no issuer certificate",
+		return nil, fmt.Errorf("%w: cannot prove possession of the SVID of %s, because the SVID is incomplete "+
+			"(expected a usable private key and an issuer certificate)",
 			identity.ErrInvalid, svid.ID)
 	}
 	var opts crypto.SignerOpts = crypto.SHA256
@@ -99,8 +99,8 @@ var reportID = regexp.MustCompile(`^[A-Za-z0-9]{16,32}$`)
 // CheckReport checks the ID of an agent's report and the number of its counts.
 func CheckReport(id string, counts int) error {
 	if !reportID.MatchString(id) || counts == 0 || counts > MaxReportTraffic {
-		return fmt.Errorf("%w: the traffic report is malformed. It must have an ID of 16 to 32 letters and digits, "+
-			"and 1 to %d records",
+		return fmt.Errorf("%w: the agent's traffic report is malformed (expected an ID of 16 to 32 letters and "+
+			"digits, and 1 to %d records)",
 			identity.ErrInvalid, MaxReportTraffic)
 	}
 	return nil

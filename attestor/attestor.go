@@ -133,8 +133,8 @@ func New(cfg Config) (*Attestor, error) {
 		cfg.Timeout = DefaultTimeout
 	}
 	if cfg.MaxHashBytes < 0 || cfg.Timeout < 0 {
-		return nil, fmt.Errorf("%w: the workload attestor's size limit for hashing executables (%d bytes) and its "+
-			"timeout (%v) must not be negative",
+		return nil, fmt.Errorf("%w: the workload attestor has a negative setting (size limit for hashing "+
+			"executables: %d bytes, timeout: %v)",
 			identity.ErrInvalid, cfg.MaxHashBytes, cfg.Timeout)
 	}
 	if cfg.Locate == nil {

@@ -44,7 +44,8 @@ func Parse(line []byte) (*Record, error) {
 	}
 	prev, err := parseHash(r.Prev)
 	if err != nil || r.Seq == 0 || r.Action == "" || r.Outcome == "" {
-		return nil, fmt.Errorf("%w: the audit record is damaged. It lacks a valid seq, prev, action or outcome field",
+		return nil, fmt.Errorf("%w: the audit record is damaged. A required field (seq, prev, action or outcome) is "+
+			"missing or invalid",
 			identity.ErrInvalid)
 	}
 	if r.Seq == math.MaxUint64 { // the next number would wrap around, and a later record would look like a gap

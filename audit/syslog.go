@@ -41,8 +41,8 @@ const (
 func Syslog(c SyslogConfig) (Sink, error) {
 	host, _, err := net.SplitHostPort(c.Address)
 	if err != nil || c.TLS == nil || c.Member == "" {
-		return nil, fmt.Errorf("cannot send audit records to syslog at %q: a HOST:PORT address, TLS settings and a "+
-			"member name are required", c.Address)
+		return nil, fmt.Errorf("the configuration for sending audit records to syslog at %q is incomplete. A "+
+			"HOST:PORT address, TLS settings and a member name are required", c.Address)
 	}
 	c.TLS = c.TLS.Clone()
 	c.TLS.MinVersion = max(c.TLS.MinVersion, tls.VersionTLS12)

@@ -35,7 +35,7 @@ func (n *naming) destinationOf(o *v1alpha1.Intention) (identity.Pattern, error) 
 		return "", fmt.Errorf("%w: spec.to: %v", identity.ErrInvalid, err)
 	}
 	if len(pathOf(string(to))) > maxSegments {
-		return "", fmt.Errorf("%w: the ID in spec.to must have at most %d path segments",
+		return "", fmt.Errorf("%w: the ID in spec.to is too long (at most %d path segments are allowed)",
 			identity.ErrInvalid, maxSegments)
 	}
 	return to, nil
@@ -55,8 +55,9 @@ func (n *naming) patternOf(s v1alpha1.Source, home string) (identity.Pattern, er
 		}
 		return n.defaultIDs(cmp.Or(s.Cluster, n.cluster), namespace, s.ServiceAccount)
 	case pods, s.Cluster != "", (s.SPIFFEID == "") == (s.TrustDomain == ""):
-		return "", errors.New("select the workloads in exactly one way, such as by serviceAccount or by spiffeID. " +
-			"For the options, run: `kubectl explain intention.spec`")
+		return "", errors.New("the fields that select the workloads are missing or conflict. Select the workloads in " +
+			"exactly one way, such as by serviceAccount or by spiffeID. For the options, run: `kubectl explain " +
+			"intention.spec`")
 	case s.SPIFFEID != "":
 		return identity.ParsePattern(s.SPIFFEID)
 	}

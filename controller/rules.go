@@ -93,7 +93,7 @@ func checkShape(template, pinned string, own, others []string) error {
 	for _, shape := range others {
 		if below(path, pathOf("spiffe://x"+shape)) && !slices.Contains(own, shape) {
 			return fmt.Errorf("%w: the SPIFFE ID could collide with the default ID of pods in another Kubernetes "+
-				"cluster (%s), which those pods get automatically. Use a different path prefix",
+				"cluster. Those pods automatically get IDs of the form %s. Use a different path prefix",
 				identity.ErrInvalid, shape)
 		}
 	}

@@ -73,7 +73,8 @@ func NewACME(cfg ACMEConfig) (*ACME, error) {
 			"calling program", identity.ErrInvalid)
 	}
 	if (cfg.EABKeyID == "") != (len(cfg.EABKey) == 0) {
-		return nil, fmt.Errorf("%w: ACME external account binding needs both an HMAC key and a key ID",
+		return nil, fmt.Errorf("%w: the ACME external account binding is incomplete. It needs both an HMAC key and a "+
+			"key ID",
 			identity.ErrInvalid)
 	}
 	if n := len(cfg.EABKey); n > 0 && n < fips.MinHMACKey {

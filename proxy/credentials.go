@@ -125,7 +125,8 @@ func (c *credentials) verifySignatures(chain []*x509.Certificate, now time.Time)
 	case err != nil:
 		return nil, fmt.Errorf("%w: %w", errBadSVID, err)
 	case id.Path() == "" || len(id.String()) > maxIDBytes:
-		return nil, fmt.Errorf("%w: its SPIFFE ID has no path or is too long", errBadSVID)
+		return nil, fmt.Errorf("%w: its SPIFFE ID is not a valid workload ID (it has no path or is too long)",
+			errBadSVID)
 	}
 	p := &peer{id: id, from: now.Round(0), until: chain[0].NotAfter, hash: sha256.Sum256(chain[0].Raw)}
 	p.svid = revocation.OfCertificate(id, chain[0])

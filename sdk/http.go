@@ -41,8 +41,8 @@ func (w *Workload) Serve(s *http.Server, l net.Listener) error {
 func (w *Workload) Middleware(s *http.Server, l net.Listener) (guard func(http.Handler) http.Handler,
 	secured net.Listener, err error) {
 	if _, again := s.Handler.(middleware); again || s.TLSConfig != nil {
-		return nil, nil, errors.New("sdk: the http.Server already serves another listener, or has a TLSConfig. Give " +
-			"each listener an http.Server of its own, without a TLSConfig")
+		return nil, nil, errors.New("sdk: cannot secure an http.Server that is already set up for TLS. Give each " +
+			"listener an http.Server of its own, without a TLSConfig")
 	}
 	if a := l.Addr(); a.Network() != "tcp" {
 		return nil, nil, fmt.Errorf("sdk: the listener %s has no port, so intentions cannot be applied to it. Listen "+

@@ -51,8 +51,8 @@ func (k *Keyring) Activate(number uint32) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.find(number) == nil {
-		return fmt.Errorf("cannot start encrypting stored data with key %d, because this member does not have that "+
-			"key: %w", number, ErrTerm)
+		return fmt.Errorf("cannot activate data encryption key %d, because this member does not have that key: %w",
+			number, ErrTerm)
 	}
 	k.active = number
 	return nil

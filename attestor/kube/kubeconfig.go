@@ -57,7 +57,8 @@ func readSmall(path string) ([]byte, error) {
 		return nil, err
 	}
 	if !info.Mode().IsRegular() || info.Size() > maxKubeconfigBytes {
-		return nil, fmt.Errorf("%s must be a regular file of at most %d bytes", path, maxKubeconfigBytes)
+		return nil, fmt.Errorf("cannot use %s, because it is not a regular file of at most %d bytes",
+			path, maxKubeconfigBytes)
 	}
 	f, err := os.Open(path)
 	if err != nil {

@@ -77,8 +77,8 @@ func (v *Verifier) VerifyLogin(ctx context.Context, provider string, raw []byte,
 		return bad("the token's nonce belongs to another login")
 	}
 	if std.IssuedAt == nil || v.cfg.Now().Sub(std.IssuedAt.Time()) > maxLoginAge {
-		return bad("the token was not issued within the last ten minutes (iat; some providers backdate it by five " +
-			"minutes). Log in again, or compare the clocks of this member and the provider")
+		return bad("the token was not issued within the last ten minutes, according to its iat claim. Log in again, " +
+			"or compare the clocks of this member and the provider. Some providers backdate tokens by five minutes")
 	}
 	if unverified(values) && len(p.require["email"]) > 0 {
 		return bad("a verified email address is required, but the provider has not verified your address")

@@ -335,8 +335,8 @@ func TestSetClustersFaults(t *testing.T) {
 		"kubeconfig missing": {
 			review("bad", "https://bad", "/nonexistent/kubeconfig"), "/nonexistent/kubeconfig: no such file",
 		},
-		"kubeconfig a folder":   {review("bad", "https://bad", t.TempDir()), "must be a regular file"},
-		"kubeconfig a device":   {review("bad", "https://bad", "/dev/zero"), "must be a regular file"},
+		"kubeconfig a folder":   {review("bad", "https://bad", t.TempDir()), "is not a regular file"},
+		"kubeconfig a device":   {review("bad", "https://bad", "/dev/zero"), "is not a regular file"},
 		"kubeconfig is none":    {review("bad", "https://bad", notConfig), "not a valid kubeconfig"},
 		"kubeconfig empty":      {review("bad", "https://bad", empty), "defines no cluster"},
 		"kubeconfig insecure":   {review("bad", "https://bad", insecure), "insecure-skip-tls-verify"},

@@ -145,13 +145,13 @@ func CheckReplace(ctx context.Context, at Source, name string, by backup.Header)
 	case !there.Confirmed:
 		return nil
 	case err != nil:
-		return fmt.Errorf("%w: %s was not replaced. The new backup may lack recent changes because no leader "+
-			"confirmed it, and the existing backup cannot be checked (%w). Choose another file name",
+		return fmt.Errorf("%w: %s was not replaced, because the existing backup cannot be checked (%w). No leader "+
+			"confirmed the new backup, so it may lack recent changes. Choose another file name",
 			identity.ErrPrecondition, path, err)
 	}
 	return fmt.Errorf(
-		"%w: %s was not replaced. It is a complete backup, while the new one may lack recent changes because no "+
-			"leader confirmed it. Choose another file name",
+		"%w: %s was not replaced, because the new backup may be less complete. No leader confirmed that the new "+
+			"backup has all recent changes. Choose another file name",
 		identity.ErrPrecondition, path)
 }
 

@@ -102,7 +102,7 @@ func TestMayReplace(t *testing.T) {
 		says  string // empty: it may
 	}{
 		"nothing":            {nil, ""},
-		"a confirmed one":    {confirmed, "It is a complete backup"},
+		"a confirmed one":    {confirmed, "the new backup may be less complete"},
 		"an unconfirmed one": {backupOf(t, kek, backup.Header{TrustDomain: "example.org"}, "state"), ""},
 		"one cut off":        {confirmed[:len(confirmed)-1], ""},
 		"another file":       {[]byte("notes"), ""},

@@ -55,7 +55,8 @@ func (s *Log) recoverTail(format string) error {
 	case format != tailFormat && name == nil:
 		return os.RemoveAll(path) // if it is there, a crash came before its first round or after its last
 	case format != tailFormat || len(name) != len(round{}):
-		return fmt.Errorf("the Raft log's format %q is inconsistent with its stored %s value (%w); "+rejoin,
+		return fmt.Errorf("the Raft log's metadata is damaged. Its format %q is inconsistent with its stored %s "+
+			"value (%w); "+rejoin,
 			format, keyRound, ErrCorrupt)
 	}
 	file, err := durable.ReadPrivateFile(path, 2*tailSize)

@@ -48,8 +48,8 @@ func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityReques
 	case len(states) == 0:
 		return nil, nil
 	case len(found) == 0 && req.Id == "":
-		return nil, fmt.Errorf("%w: no %s authority is %s, as this step requires. The authorities are %s. For the "+
-			"steps of a rotation, run: `countersign bundle --help`",
+		return nil, fmt.Errorf("%w: cannot run this rotation step, because no %s authority is %s. The authorities "+
+			"are %s. For the steps of a rotation, run: `countersign bundle --help`",
 			identity.ErrNotFound, kind, anyState(states), strings.Join(known, ", "))
 	case len(found) == 0:
 		return nil, fmt.Errorf("%w: no %s authority has the given ID. Give the ID of an authority in the state %s. "+

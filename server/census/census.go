@@ -203,8 +203,8 @@ func (s *Service) Report(req *memberv1.ReportRequest,
 	}
 	kind := identity.AuthorityKind(req.Kind)
 	if kind != identity.AuthorityX509 && kind != identity.AuthorityJWT || len(req.Authority) > rpc.MaxKeyID {
-		return fmt.Errorf("%w: another member asked for a usage report on an invalid authority (kind %q). The kind "+
-			"must be %s or %s, and the ID at most %d bytes long",
+		return fmt.Errorf("%w: another member sent a malformed request for a usage report (authority kind %q). The "+
+			"kind must be %s or %s, and the ID at most %d bytes long",
 			identity.ErrInvalid, rpc.ShortText(req.Kind), identity.AuthorityX509, identity.AuthorityJWT, rpc.MaxKeyID)
 	}
 	r := s.OwnReport(kind, req.Authority)

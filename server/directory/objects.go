@@ -259,8 +259,8 @@ func (s *serviceSpec) readImport(annotations map[string]string) error {
 	}
 	s.imports = &imported{}
 	if len(s.selector) > 0 || len(s.addrs) == 0 {
-		return errors.New("importing a Service from another cluster needs a Service with a cluster IP and without a " +
-			"selector")
+		return errors.New("this Service cannot be used for importing a Service from another cluster. Use a Service " +
+			"with a cluster IP and without a selector")
 	}
 	var faults [4]error
 	s.imports.remote, faults[0] = mesh.ParseService(strings.TrimSpace(annotations[mesh.AnnotationImport]))
@@ -345,8 +345,8 @@ func (s *serviceSpec) readExport(annotations map[string]string) error {
 		return nil
 	}
 	if !s.alias {
-		return fmt.Errorf("annotation %s must be on a Service of type ExternalName. To generate one, run: "+
-			"`countersign mesh export SERVICE.NAMESPACE`",
+		return fmt.Errorf("the Service has the wrong type for an export. Annotation %s must be on a Service of type "+
+			"ExternalName. To generate one, run: `countersign mesh export SERVICE.NAMESPACE`",
 			mesh.AnnotationExport)
 	}
 	name := strings.TrimSpace(annotations[mesh.AnnotationExport])

@@ -154,8 +154,8 @@ func (s *Service) CheckClaimed() error {
 	if p := s.status.problem.Load(); p != nil {
 		why = *p
 	}
-	return fmt.Errorf("%w: this member bootstrapped a new cluster, and will not serve requests until it has "+
-		"confirmed that no other member did the same: %s", identity.ErrUnavailable, why)
+	return fmt.Errorf("%w: this member does not serve requests yet. It must first confirm that no other member also "+
+		"bootstrapped a new cluster: %s", identity.ErrUnavailable, why)
 }
 
 // RunLeader registers the kube cluster, and keeps its ConfigMap there, for as long as this member leads.
@@ -329,8 +329,9 @@ func (s *Service) endDefaultID(ctx context.Context, k *identity.KubeCluster) err
 	case h.DefaultID != NoDefaultID:
 		return nil
 	case k.ManagedBy != "":
-		return fmt.Errorf("kubernetes.default_id is none, but Kubernetes cluster %s gives a default SPIFFE ID to "+
-			"pods without an entry, and is managed by %s. Turn off the default ID there", k.Name, k.ManagedBy)
+		return fmt.Errorf("cannot turn off the default SPIFFE ID for pods without an entry (kubernetes.default_id is "+
+			"none). The registration of Kubernetes cluster %s is managed by %s. Turn off the default ID in that "+
+			"manager's configuration", k.Name, k.ManagedBy)
 	}
 	if err := s.cfg.ReadBarrier(ctx); err != nil { // so as not to undo a recent change
 		return fmt.Errorf("turning off the default SPIFFE ID for pods without an entry in Kubernetes cluster %q: %w",

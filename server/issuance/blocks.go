@@ -29,7 +29,7 @@ func (s *Service) unblocked(all []grant, now time.Time) (kept []grant, why error
 			why = r.BlockError(g.ID)
 		case replacesDefault && s.mayAllowMore(g.ID, all[0].ID):
 			why = fmt.Errorf("%w. %s is withheld too, because it would become the workload's default ID (its first "+
-				"SVID), and the mesh's access rules (intentions) may give it more access",
+				"SVID). The workload could then get more access under the mesh's access rules (intentions)",
 				set.Blocks(all[0].ID, now).BlockError(all[0].ID), g.ID)
 		default:
 			kept = append(kept, g)

@@ -220,9 +220,9 @@ func (s *Service) checkFactsAvailable(e *identity.Entry) error {
 		return nil
 	}
 	if k, ok := s.cfg.State.KubeCluster(identity.KubeClusterOf(e.Selectors)); ok && k.Kubeconfig == "" {
-		return fmt.Errorf("%w: the entry selects pod labels or owners, but members cannot read those because "+
-			"Kubernetes cluster %q is registered without a kubeconfig. Repeat \"countersign kube add NAME\" with "+
-			"--replace --kubeconfig, or remove those selectors", identity.ErrPrecondition, k.Name)
+		return fmt.Errorf("%w: the entry cannot select pod labels or owners, because Kubernetes cluster %q is "+
+			"registered without a kubeconfig. Repeat \"countersign kube add NAME\" with --replace --kubeconfig, or "+
+			"remove those selectors", identity.ErrPrecondition, k.Name)
 	}
 	return nil
 }
@@ -235,8 +235,8 @@ func (s *Service) checkPowerChange(old, e *identity.Entry) error {
 	const instead = "Until every member runs this version (see \"countersign cluster status\"), delete the entry and " +
 		"create a new one instead"
 	if old.Expired(s.cfg.Now()) {
-		return fmt.Errorf("%w: entry %s has expired, and updating it would give its admin or downstream CA "+
-			"privileges to SVIDs issued since it expired. %s",
+		return fmt.Errorf("%w: entry %s has expired and cannot be updated. An update would give admin or downstream "+
+			"CA privileges to SVIDs issued since the entry expired. %s",
 			identity.ErrPrecondition, old.ID, instead)
 	}
 	if e.Downstream && (!old.Downstream || old.SPIFFEID != e.SPIFFEID) {

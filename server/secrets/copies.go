@@ -23,7 +23,7 @@ func (s *Service) judgeCopies(ctx context.Context, p Principal, name string,
 	}
 	defer func() { s.recordRefusal(ctx, &p, audit.ReadSecret, name, err) }()
 	if len(all) > secretcopy.MaxCopies {
-		return nil, fmt.Errorf("%w: a read request can list at most %d cached copies of a secret",
+		return nil, fmt.Errorf("%w: the read request lists too many cached copies of a secret (at most %d are allowed)",
 			identity.ErrExhausted, secretcopy.MaxCopies)
 	}
 	g, err := s.Authorize(p, name, secret.Read)
@@ -81,8 +81,8 @@ func (s *Service) readForResource(ctx context.Context, p Principal, name string,
 				"destroy the secret",
 				identity.ErrUnavailable, name)
 		case have.Keep && states[0] == secretv1.CopyState_COPY_STATE_ENDED:
-			return nil, fmt.Errorf("%w: the Kubernetes Secret held a version of secret %s that was destroyed or has "+
-				"expired",
+			return nil, fmt.Errorf("%w: the Kubernetes Secret cannot keep its value. That version of secret %s was "+
+				"destroyed or has expired",
 				identity.ErrNotFound, name)
 		case have.Keep:
 			return &secretv1.Secret{Name: name, Receipt: have.Receipt}, nil

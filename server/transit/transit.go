@@ -128,7 +128,7 @@ func (s *Service) load(name string) (openKey, error) {
 
 func checkName(name string) error {
 	if name == "" || strings.HasPrefix(name, secret.TransitPrefix) {
-		return fmt.Errorf("%w: the transit key name must not be empty or start with %s",
+		return fmt.Errorf("%w: the transit key name is invalid. It must not be empty or start with %s",
 			identity.ErrInvalid, secret.TransitPrefix)
 	}
 	return secret.CheckName(secret.TransitPrefix + name)

@@ -228,8 +228,8 @@ func (k *keeper) publish(u *identity.Update, jwts []identity.JWTSVID) error {
 	svid := &u.SVIDs[0]
 	bundle := u.Bundles[svid.ID.TrustDomain()]
 	if bundle == nil || len(svid.Chain) == 0 || len(svid.Key) == 0 {
-		return fmt.Errorf("the agent has no private key, certificate chain or trust bundle for %s, so it cannot "+
-			"write the SVID to the volume", svid.ID)
+		return fmt.Errorf("cannot write the SVID of %s to the volume, because the agent's copy is incomplete "+
+			"(expected a private key, certificate chain and trust bundle)", svid.ID)
 	}
 	key := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: svid.Key})
 	defer clear(key)

@@ -116,8 +116,8 @@ func (s subscriptions) checkSize() error {
 }
 
 func errTooManyNames() error {
-	return fmt.Errorf("%w: an SDS call may name at most %d secrets, with names totalling at most %d bytes. Split the "+
-		"request into several calls",
+	return fmt.Errorf("%w: the SDS request is too large (at most %d secrets, with names totalling at most %d bytes). "+
+		"Split the request into several calls",
 		identity.ErrInvalid, maxNames, maxNameBytes)
 }
 

@@ -79,7 +79,8 @@ func acmeRuleFlags(cmd *cobra.Command) func(*adminv1.ACMEAccount) error {
 		"account)")
 	return func(x *adminv1.ACMEAccount) error {
 		if f.Changed("ttl") && *ttl == 0 || f.Changed("clients") && *clients == 0 {
-			return fmt.Errorf("%w: --ttl and --clients must be above 0", identity.ErrInvalid)
+			return fmt.Errorf("%w: the value 0 is not allowed. --ttl and --clients must be above 0",
+				identity.ErrInvalid)
 		}
 		if f.Changed("dns") {
 			x.DnsNames = *names

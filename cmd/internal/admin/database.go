@@ -127,9 +127,9 @@ them. The command can be repeated at any time.`,
 				d, err := c.ResumeDatabase(ctx, &adminv1.DatabaseRequest{Name: args[0], EndUnknown: endUnknown})
 				// A member that knows the option always says how many logins it ends.
 				if err == nil && endUnknown && len(d.Warnings) == 0 {
-					return nil, fmt.Errorf("%w: the database was resumed, but database users issued after the "+
-						"restored backup was taken may still work, because this member is too old to support "+
-						"--end-unknown. Upgrade the member, and run the command again", identity.ErrPrecondition)
+					return nil, fmt.Errorf("%w: this member is too old to support --end-unknown. The database was "+
+						"resumed, but database users that are newer than the restored backup may still work. Upgrade "+
+						"the member, and run the command again", identity.ErrPrecondition)
 				}
 				return d, err
 			})

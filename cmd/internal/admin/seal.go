@@ -143,9 +143,9 @@ func sealProgress(cmd *cobra.Command, a *admin,
 				return nil
 			}
 			if late := whyEnded(ctx); late != nil {
-				return fmt.Errorf("stopped watching (%v). If the encryption key change has started, it continues in "+
-					"the background, and the same command watches it again. To see its progress, run: `countersign "+
-					"seal status`", late)
+				return fmt.Errorf("stopped watching the encryption key change (%v). If the change has started, it "+
+					"continues in the background. The same command watches it again. To see its progress, run: "+
+					"`countersign seal status`", late)
 			}
 			if err != nil {
 				return err

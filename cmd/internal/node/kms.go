@@ -32,8 +32,8 @@ and the provider's own user can connect to it. docs/kubernetes/encryption.md has
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
 			if c.Key == "" || strings.HasPrefix(c.Key, secret.TransitPrefix) {
-				return fmt.Errorf("%w: --key must be the name of a transit key (an encryption key that the members "+
-					"store), without the prefix %s",
+				return fmt.Errorf("%w: --key is missing or invalid. Give the name of a transit key (an encryption "+
+					"key that the members store), without the prefix %s",
 					identity.ErrInvalid, secret.TransitPrefix)
 			}
 			if err := secret.CheckName(secret.TransitPrefix + c.Key); err != nil {

@@ -150,7 +150,7 @@ func TestBackupOfASurvivor(t *testing.T) {
 	})
 	s.powerCut(func() {})
 	if r := s.save("good"); r.Code != harness.ExitFailure ||
-		!strings.Contains(r.Errs, good+" was not replaced. It is a complete backup") {
+		!strings.Contains(r.Errs, good+" was not replaced, because the new backup may be less complete") {
 		t.Errorf("over a confirmed one: exit code %d, %s", r.Code, r.Errs)
 	}
 	s.whole(good, true)

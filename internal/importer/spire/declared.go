@@ -74,7 +74,7 @@ func Translate(all []Declared, o Options) ([]Translated, error) {
 
 func (d *Declared) entry(td spiffeid.TrustDomain) (*entry, error) {
 	if len(d.Selectors) == 0 || d.X509TTL < 0 || d.JWTTTL < 0 {
-		return nil, errors.New("the SPIRE entry has no selectors, or its TTL is negative")
+		return nil, errors.New("the SPIRE entry is invalid (expected at least one selector, and no negative TTL)")
 	}
 	e := &entry{
 		ID: d.Name, CreatedAt: number(d.Created.Unix()),

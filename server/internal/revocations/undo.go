@@ -45,8 +45,8 @@ func (s *Service) checkScopeMayUndo(ctx context.Context, old, next *revocation.R
 			return nil
 		}
 	}
-	refusal := fmt.Errorf("%w: your role is limited to %s, and SVIDs of %s may have DNS names or IP addresses "+
-		"outside your scope. Ask an operator with a cluster-wide role to lift or shorten the revocation",
+	refusal := fmt.Errorf("%w: you cannot lift or shorten this revocation, because your role is limited to %s. SVIDs "+
+		"of %s may have DNS names or IP addresses outside your scope. Ask an operator with a cluster-wide role",
 		identity.RefusedNoRole, set, old.ID)
 	for _, a := range s.cfg.State.ACMEAccounts() {
 		if a.SPIFFEID == old.ID && !set.Holds(&a) {

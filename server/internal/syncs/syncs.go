@@ -38,7 +38,8 @@ type Service struct {
 func (s Service) ReadForSync(ctx context.Context,
 	req *adminv1.ReadForSyncRequest) (*adminv1.ReadForSyncResponse, error) {
 	if !strings.HasPrefix(req.Resource, resourcePrefix) || len(req.Selectors) > maxSelectors {
-		return nil, fmt.Errorf("%w: the request must name a resource in the form %q, and have at most %d selectors",
+		return nil, fmt.Errorf("%w: the request to read a secret for a SecretSync is malformed (expected a resource "+
+			"in the form %q, and at most %d selectors)",
 			identity.ErrInvalid,
 			resourcePrefix+"CLUSTER/NAMESPACE/NAME", maxSelectors)
 	}

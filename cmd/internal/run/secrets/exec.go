@@ -86,7 +86,7 @@ func parse(f Flags) (*Supply, error) {
 		}
 		// What follows the name is not shown, in case somebody typed the value there.
 		if len(variable) > 128 || !isVariable.MatchString(variable) {
-			return nil, fmt.Errorf("%w: secret %s needs a valid environment variable. Write NAME=VARIABLE, using "+
+			return nil, fmt.Errorf("%w: secret %s has no valid environment variable name. Write NAME=VARIABLE, using "+
 				"letters, digits and '_' in VARIABLE",
 				identity.ErrInvalid, sel)
 		}
@@ -104,8 +104,8 @@ func parse(f Flags) (*Supply, error) {
 			identity.ErrInvalid, f.OnChange)
 	}
 	if len(all) == 0 && f.OnChange != "warn" || len(f.Files) == 0 && f.Dir != "" {
-		return nil, fmt.Errorf("%w: --on-change requires --secret or --secret-file, and --secret-dir requires "+
-			"--secret-file",
+		return nil, fmt.Errorf("%w: a flag was given without a secret to apply to. --on-change requires --secret or "+
+			"--secret-file, and --secret-dir requires --secret-file",
 			identity.ErrInvalid)
 	}
 	if f.Spread != 0 && s.signal == 0 && f.OnChange != "exit" {
