@@ -162,8 +162,8 @@ func (e *engine) inspect(ctx context.Context, id string) (*container, error) {
 	}
 	c := &container{cgroups: cgroupsNamed(first, id)}
 	if len(c.cgroups) == 0 {
-		return nil, errors.New("the container is not running, or its main process is not in a cgroup named after the " +
-			"container's ID")
+		return nil, errors.New("cannot find the container's cgroup. Either the container is not running, or its main " +
+			"process is not in a cgroup named after the container's ID")
 	}
 	imageID := strings.TrimPrefix(got.Image, "sha256:")
 	if !identity.IsContainerID(imageID) { // Podman can run a folder instead of an image

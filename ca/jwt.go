@@ -189,7 +189,7 @@ func checkAudience(audience []string) error {
 	}
 	for _, a := range audience {
 		if a == "" || len(a) > identity.MaxAudienceBytes || !utf8.ValidString(a) {
-			return fmt.Errorf("%w: audience %.50q must be 1 to %d bytes of UTF-8",
+			return fmt.Errorf("%w: audience %.50q is invalid. It must be 1 to %d bytes of UTF-8",
 				identity.ErrInvalid, a, identity.MaxAudienceBytes)
 		}
 	}

@@ -45,8 +45,8 @@ func (c *CA) PrepareX509(iss identity.Issuance) (*PreparedX509, error) {
 // issuerFor returns the time and the current issuer, if a caller may ask for the ID.
 func (c *CA) issuerFor(id spiffeid.ID) (now time.Time, is *issuer, err error) {
 	if identity.RoleOf(id) == identity.RoleMember {
-		return now, nil, fmt.Errorf("preparing X.509-SVID for %s: %w: this is a member's ID, and only that member "+
-			"can issue a certificate for it", id, identity.ErrDenied)
+		return now, nil, fmt.Errorf("preparing X.509-SVID for %s: %w: the SPIFFE ID is reserved for a member of the "+
+			"CA cluster", id, identity.ErrDenied)
 	}
 	if err := c.checkAllowed(id); err != nil {
 		return now, nil, fmt.Errorf("preparing X.509-SVID for %.200q: %w", id, err)

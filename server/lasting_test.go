@@ -141,7 +141,7 @@ func TestAttestByLastingKey(t *testing.T) {
 		t.Errorf("the token was spent: %v", err)
 	}
 	_, err = comeBack(t, conn, other, byID(svid.SpiffeId, public)) // the key is public, its proof is not
-	servertest.WantCode(t, err, codes.Unauthenticated, "its signature on the challenge cannot be verified")
+	servertest.WantCode(t, err, codes.Unauthenticated, "The signature on the challenge cannot be verified")
 	_, err = comeBack(t, conn, key, byID(svid.SpiffeId, []byte("garbage")))
 	servertest.WantCode(t, err, codes.InvalidArgument, "persistent key")
 	_, err = comeBack(t, conn, key, byID("", public))

@@ -67,7 +67,7 @@ func TestDetachedSiteDeletesAnAdoptedRevocation(t *testing.T) {
 		Source: identity.SourceUpstream,
 		JWT:    []identity.JWTKey{{ID: "above", PublicKey: public, NotAfter: theirs.ExpiresAt}},
 	}))
-	if err := w.unrevoke(security, id.String()); err == nil || !strings.Contains(err.Error(), "revocation there") {
+	if err := w.unrevoke(security, id.String()); err == nil || !strings.Contains(err.Error(), "in the upstream") {
 		t.Fatalf("deleting while attached: %v, want to be sent to the upstream", err)
 	}
 	w.ok(nil, w.state.PutForeign(t.Context(), identity.Foreign{Source: identity.SourceUpstream}))

@@ -60,7 +60,8 @@ func (t trials) Try(ctx context.Context, in *adminv1.TryRequest) (*adminv1.Previ
 	}
 	req := call.request()
 	if err := proto.Unmarshal(in.Request, req); err != nil {
-		return nil, fmt.Errorf("%w: cannot decode the request for the dry run of %s", identity.ErrInvalid, in.Method)
+		return nil, fmt.Errorf("%w: the dry run of %s failed, because the member cannot decode the request",
+			identity.ErrInvalid, in.Method)
 	}
 	e := t.rpc.EventOfPart(ctx, in.Method, req)
 	rpc.About(ctx, "", audit.Detail{Key: "of", Value: string(e.Action)})

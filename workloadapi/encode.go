@@ -213,7 +213,7 @@ func checkSVID(s *identity.X509SVID) error {
 	case len(leaf.URIs) != 1:
 		return fmt.Errorf("the certificate has %d URI SANs, expected exactly one", len(leaf.URIs))
 	case leaf.URIs[0].String() != s.ID.String():
-		return fmt.Errorf("the certificate has a different SPIFFE ID, %q", leaf.URIs[0])
+		return fmt.Errorf("the SVID's ID does not match its certificate, which has the SPIFFE ID %q", leaf.URIs[0])
 	case leaf.IsCA || leaf.KeyUsage&(x509.KeyUsageCertSign|x509.KeyUsageCRLSign) != 0:
 		return errors.New("the certificate is a CA certificate, not a leaf")
 	}

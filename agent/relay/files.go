@@ -195,8 +195,8 @@ func (r *Relay) readJSON(name, suffix string, v any, h *header) error {
 		return err
 	}
 	if h.Version != fileVersion || name != stem(h.ID)+suffix || len(h.Proofs) == 0 {
-		return errors.New("the agent's state file is damaged (its version or file name is wrong, or required data is " +
-			"missing)")
+		return errors.New("the agent's state file is damaged. Its content is incomplete, or does not match the " +
+			"expected version and file name")
 	}
 	r.holder.CompareAndSwap("", h.Proofs[len(h.Proofs)-1].Holder)
 	return nil

@@ -118,7 +118,8 @@ func (s *keySource) discovery(ctx context.Context, issuer string) (doc discovery
 	case err != nil:
 		return doc, err
 	case len(b) > maxJWKSBytes || json.Unmarshal(b, &doc) != nil:
-		return doc, fmt.Errorf("%s is not a discovery document (JSON of at most %d bytes)", from, maxJWKSBytes)
+		return doc, fmt.Errorf("the response from %s is not a discovery document for OIDC. Expected JSON of at most "+
+			"%d bytes", from, maxJWKSBytes)
 	case doc.Issuer != issuer:
 		return doc, fmt.Errorf("%s reports the issuer %s, but the provider is registered with %q. They must be equal",
 			from, short(doc.Issuer), issuer)

@@ -58,14 +58,14 @@ func VerifyLasting(key, challenge, publicKey []byte, name string, signature []by
 	}
 	if len(challenge) != ChallengeBytes || len(publicKey) == 0 || len(publicKey) > identity.MaxPublicKeyBytes ||
 		name == "" || len(signature) == 0 || len(signature) > maxSignature {
-		return fmt.Errorf("%w: the agent sent a malformed proof of possession for the key in its key_file. A field "+
-			"has an invalid length (challenge %d, public key %d, name %d, signature %d bytes)",
+		return fmt.Errorf("%w: the agent sent a malformed proof of possession for the key in its key_file (sizes in "+
+			"bytes: challenge %d, public key %d, name %d, signature %d)",
 			identity.ErrInvalid, len(challenge), len(publicKey), len(name), len(signature))
 	}
 	digest := lastingMessage(challenge, publicKey, name)
 	if !ecdsa.VerifyASN1(pub, digest[:], signature) {
-		return fmt.Errorf("%w: the agent failed to prove that it has the key that identifies it (key_file), because "+
-			"its signature on the challenge cannot be verified",
+		return fmt.Errorf("%w: the agent failed to prove possession of the key in its key_file. The signature on the "+
+			"challenge cannot be verified",
 			identity.ErrUnauthenticated)
 	}
 	return nil

@@ -58,8 +58,8 @@ type Countersign struct {
 // NewCountersign checks the configuration. It does not connect.
 func NewCountersign(cfg CountersignConfig) (*Countersign, error) {
 	if cfg.TrustDomain.IsZero() || len(cfg.Servers) == 0 || cfg.Socket == "" {
-		return nil, fmt.Errorf("%w: to use another Countersign cluster as the upstream CA, configure the trust "+
-			"domain, that cluster's servers, and the socket of its local agent",
+		return nil, fmt.Errorf("%w: the configuration of the upstream Countersign cluster is incomplete. Set the "+
+			"trust domain, that cluster's servers, and the socket of its local agent",
 			identity.ErrInvalid)
 	}
 	return &Countersign{cfg: cfg, dialer: resolve.Dialer{Connect: cfg.Dial}}, nil

@@ -23,8 +23,8 @@ var ErrFenced = errors.New("this member will not start from this data directory,
 func Set(dir string, reason error) error {
 	path := filepath.Join(dir, file)
 	if err := durable.WriteFile(path, nil, 0o600); err != nil {
-		return fmt.Errorf("%w. Disable the service on this machine now, because nothing prevents this duplicate "+
-			"member from restarting. The marker file that would prevent it could not be written: %w",
+		return fmt.Errorf("%w. The marker file that prevents this duplicate member from restarting could not be "+
+			"written (%w). Disable the service on this machine now",
 			reason, err)
 	}
 	return withAdvice(reason, path)

@@ -61,8 +61,8 @@ func (s *Server) checkNamespace(fd int, peer *attestor.Peer) error {
 		return err
 	}
 	if got != (fileID{device, inode}) {
-		return errors.New("the agent refused a mesh proxy's request to redirect connections in a network namespace " +
-			"that is not its own")
+		return errors.New("cannot redirect connections to the mesh proxy, because the proxy does not run in the " +
+			"network namespace that it sent")
 	}
 	return nil
 }

@@ -41,7 +41,7 @@ func (r *relay) open() (err error) {
 	defer func() {
 		if err != nil {
 			r.stop()
-			err = fmt.Errorf("cannot open the kernel's packet queue, NFQUEUE (%w), so in this mesh pod, connect() "+
+			err = fmt.Errorf("cannot open the kernel's packet queue, NFQUEUE (%w). Without the queue, connect() "+
 				"succeeds even if the destination is down. The kernel needs nfnetlink_queue and nf_conntrack_netlink",
 				err)
 		}

@@ -68,7 +68,8 @@ func (r *request) validate() error {
 			r.Outbound, r.Inbound, r.Probe)
 	case max(len(r.SkipInbound), len(r.SkipOutbound)) > maxSkipped ||
 		slices.Contains(r.SkipInbound, 0) || slices.Contains(r.SkipOutbound, 0):
-		return fmt.Errorf("skipped ports must be between 1 and 65535, with at most %d in each direction", maxSkipped)
+		return fmt.Errorf("the list of skipped ports is invalid. Use ports between 1 and 65535, with at most %d in "+
+			"each direction", maxSkipped)
 	}
 	return nil
 }

@@ -60,7 +60,7 @@ func TestForeignNamespaces(t *testing.T) {
 	socket, _ := openSocket(t, agent, podA)
 	wantText(t, "hostNetwork", host.play("request", socket), "uses the host's")
 	wantText(t, "the host's", pod.play("hand over", socket, host.file), "uses the host's")
-	wantText(t, "another pod's", pod.play("hand over", socket, other.file), "not its own")
+	wantText(t, "another pod's", pod.play("hand over", socket, other.file), "proxy does not run in")
 	uts := must(os.Open("/proc/self/ns/uts"))
 	defer uts.Close()
 	wantText(t, "another kind", pod.play("hand over", socket, uts), "not a network namespace")

@@ -151,7 +151,7 @@ func newRequest(p mesh.Probe, to netip.AddrPort) (*http.Request, error) {
 	}
 	for _, pair := range p.Headers {
 		if len(pair) != 2 {
-			return nil, errors.New("each HTTP header of a probe must have a name and a value")
+			return nil, errors.New("an HTTP header of the probe is malformed. It must have a name and a value")
 		}
 		r.Header.Add(pair[0], pair[1])
 	}

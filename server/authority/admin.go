@@ -150,8 +150,9 @@ func (s *Service) mayPrepare(kind identity.AuthorityKind) error {
 	if ok && s.cfg.Keys.NewX509Key != nil && s.cfg.Keys.NewX509Key(active.KeyURI) {
 		return nil
 	}
-	return fmt.Errorf("%w: a new authority needs a new key, but ca.key still names the current one. On every member, "+
-		"move the value of ca.key to ca.old_keys, set ca.key to a new key, and restart the member. Then try again",
+	return fmt.Errorf("%w: cannot create a new authority, because ca.key still names the current key. On every "+
+		"member, move the value of ca.key to ca.old_keys and set ca.key to a new key. Then restart each member and "+
+		"try again",
 		identity.ErrPrecondition)
 }
 

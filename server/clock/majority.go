@@ -429,7 +429,7 @@ func (s *Service) EntryTime(ctx context.Context, e *identity.Entry) (time.Time, 
 		return now.Add(o.ahead), nil
 	}
 	if err != nil && (!s.Alone() || s.behind()) {
-		return time.Time{}, fmt.Errorf("cannot save an entry that grants privileges while the current time is "+
+		return time.Time{}, fmt.Errorf("cannot save this privileged registration entry, because the current time is "+
 			"uncertain: %w", err)
 	}
 	return now, nil

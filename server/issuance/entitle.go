@@ -187,8 +187,8 @@ func (s *Service) checkID(e *identity.Entry, id spiffeid.ID, sel []identity.Sele
 	// The holder of a downstream ID can have a CA signed, so no template or ordinary entry may give that ID.
 	if !e.Downstream {
 		if d, ok := s.cfg.State.Downstream(id.String()); ok {
-			return fmt.Errorf("%w: %s is the ID of a downstream cluster (entry %s), so only a downstream entry can "+
-				"issue it",
+			return fmt.Errorf("%w: an ordinary entry cannot issue %s, which is the ID of a downstream cluster (entry "+
+				"%s)",
 				identity.ErrDenied, id, d.ID)
 		}
 	}

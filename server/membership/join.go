@@ -176,8 +176,8 @@ func (s *Service) checkLevel(req *memberv1.JoinRequest) error {
 func checkAddress(a string) error {
 	host, port, err := net.SplitHostPort(a)
 	if err != nil || host == "" || port == "" || port == "0" || len(a) > 261 {
-		return fmt.Errorf("%w: address %q must be a host:port at which other members and agents can reach the new "+
-			"member",
+		return fmt.Errorf("%w: the new member's address %q is invalid. It must be a host:port that other members and "+
+			"agents can reach",
 			identity.ErrInvalid, a)
 	}
 	if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() {

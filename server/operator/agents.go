@@ -134,8 +134,8 @@ func (s *Service) EvictAgent(ctx context.Context, req *adminv1.NameRequest) (*ad
 // checkOwnBan refuses to unban an agent that is shut out by another agent's ban.
 func (s *Service) checkOwnBan(a *identity.Agent) error {
 	if other, with := s.cfg.State.BannedWith(a); with && !a.Banned {
-		return fmt.Errorf("%w: agent %s is covered by the ban of agent %s on the same machine. To lift that ban, "+
-			"delete the banned agent's record: `countersign agent evict --banned %s`",
+		return fmt.Errorf("%w: cannot unban agent %s, because the ban is on agent %s on the same machine. To lift "+
+			"that ban, delete the banned agent's record: `countersign agent evict --banned %s`",
 			identity.ErrPrecondition, a.ID, other, other)
 	}
 	return nil

@@ -105,8 +105,8 @@ func (s *Service) planJoin(ctx context.Context, r *effects.Report, options *admi
 	old, k *identity.KubeCluster) error {
 	switch joining := options.JoinAccount != ""; {
 	case !k.Joined() || !joining && len(options.JoinToken) > 0:
-		return fmt.Errorf("%w: a request that gives the members a Kubernetes API token must name the token's service "+
-			"account and set the kubeconfig to %q. This is a bug in the calling program",
+		return fmt.Errorf("%w: the request to join a Kubernetes cluster is malformed. It must name the token's "+
+			"service account and set the kubeconfig to %q. This is a bug in the calling program",
 			identity.ErrInvalid, identity.KubeconfigJoined)
 	case s.cfg.Joined == nil:
 		return fmt.Errorf("%w: this member does not support \"countersign kube join NAME\", which gives the members "+
@@ -118,8 +118,8 @@ func (s *Service) planJoin(ctx context.Context, r *effects.Report, options *admi
 		}
 		return nil
 	case identity.ByController(k.ManagedBy):
-		return fmt.Errorf("%w: the Kubernetes cluster's registration is managed by %s, which would undo "+
-			"\"countersign kube join NAME\". Delete that resource first",
+		return fmt.Errorf("%w: cannot join the Kubernetes cluster, because its registration is managed by %s. The "+
+			"controller would undo the join. Delete that resource first",
 			identity.ErrPrecondition, k.ManagedBy)
 	case write.Offline(ctx):
 		return nil

@@ -39,7 +39,8 @@ func (s *Service) receiveHello(stream grpc.BidiStreamingServer[nodev1.SyncReques
 	}
 	hello := first.GetHello()
 	if hello == nil || len(hello.Version) > rpc.MaxVersion {
-		return nil, fmt.Errorf("%w: the first message of a %s stream must be Hello, with a version of at most %d bytes",
+		return nil, fmt.Errorf("%w: the first message of a %s stream is invalid. It must be Hello, with a version of "+
+			"at most %d bytes",
 			identity.ErrInvalid, name, rpc.MaxVersion)
 	}
 	return hello, nil

@@ -81,15 +81,16 @@ func (s *Service) checkOutside(clusterCAs [][]byte) error {
 			identity.ErrUnavailable, s.podCA, err)
 	}
 	if len(clusterCAs) == 0 {
-		return fmt.Errorf("%w: the members run in Kubernetes, and must check that they are not the KMS for their own "+
-			"cluster. Pass the API server's CA certificate to \"countersign-agent kms\" with --cluster-ca",
+		return fmt.Errorf("%w: --cluster-ca is missing. Members that run in Kubernetes need it to check that they "+
+			"are not the KMS for their own cluster. Pass the API server's CA certificate to \"countersign-agent "+
+			"kms\" with --cluster-ca",
 			identity.ErrPrecondition)
 	}
 	for _, c := range own {
 		sum := sha256.Sum256(c.RawSubjectPublicKeyInfo)
 		if slices.ContainsFunc(clusterCAs, func(ca []byte) bool { return bytes.Equal(ca, sum[:]) }) {
-			return fmt.Errorf("%w: the members cannot be the KMS for the Kubernetes cluster that they run in, "+
-				"because after a restart each would wait for the other. Use members outside this cluster",
+			return fmt.Errorf("%w: the members cannot be the KMS for the Kubernetes cluster that they run in. After "+
+				"a restart, the API server and the members would wait for each other. Use members outside this cluster",
 				identity.ErrPrecondition)
 		}
 	}

@@ -114,8 +114,8 @@ func (c Anchors) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, 
 const newPinAdvice = "The cluster may have replaced a compromised root, or been recreated, while this agent was " +
 	"offline. If so, give the agent a new join token, or the CA pin that \"countersign bundle show\" prints"
 
-var errCompromised = errors.New("the certificate chain contains a CA key that was revoked as compromised, or a " +
-	"revoked intermediate of an upstream CA. If the cluster was restored from a backup, revoke that key again " +
+var errCompromised = errors.New("the certificate chain contains a revoked CA key (revoked as compromised, or an " +
+	"intermediate of an upstream CA). If the cluster was restored from a backup, revoke that key again " +
 	"(docs/BACKUP.md). Then, unless you use an upstream CA, give this agent the CA pin that \"countersign bundle " +
 	"show\" prints")
 
@@ -159,8 +159,8 @@ func publishedRoots(read func() ([][]byte, error)) (*x509.CertPool, error) {
 	}
 	certs, err := ParseChain(ders)
 	if err != nil || len(certs) == 0 {
-		return nil, fmt.Errorf("%w: the published bundle has no CA certificate, or has a certificate that cannot be "+
-			"parsed (%v)",
+		return nil, fmt.Errorf("%w: cannot read the CA certificates of the published bundle. The bundle is empty, or "+
+			"has a certificate that cannot be parsed (%v)",
 			identity.ErrInvalid, err)
 	}
 	for _, c := range certs {

@@ -84,7 +84,8 @@ func NewBundles(old *Bundles, td spiffeid.TrustDomain, own *identity.Bundle,
 	for kid, der := range own.JWT {
 		k, err := x509.ParsePKIXPublicKey(der)
 		if err != nil || kid == "" {
-			return nil, fmt.Errorf("%w: JWT authority %q in the bundle of %q has an empty key ID or an invalid key: %v",
+			return nil, fmt.Errorf("%w: cannot load JWT authority %q in the bundle of %q. It has an empty key ID or "+
+				"an invalid key: %v",
 				identity.ErrInvalid, kid, td, err)
 		}
 		keys[kid] = k

@@ -59,7 +59,8 @@ func (t *Bundles) verifySVID(chain [][]byte, public []byte, now time.Time) (veri
 	}
 	if leaf.IsCA || leaf.KeyUsage&(x509.KeyUsageCertSign|x509.KeyUsageCRLSign) != 0 ||
 		leaf.KeyUsage&x509.KeyUsageDigitalSignature == 0 {
-		return none, fmt.Errorf("%w: the certificate of %s is a CA certificate, or has the wrong key usage for an SVID",
+		return none, fmt.Errorf("%w: the certificate of %s is not a valid leaf SVID. It is a CA certificate, or has "+
+			"the wrong key usage",
 			fault.ErrBadResponse, id)
 	}
 	if clock.InFuture(leaf.NotBefore, now) {

@@ -95,7 +95,8 @@ func policyName(arg string, ids []string) (prefix, id string, _ error) {
 		ids = append(ids, idScheme+rest)
 	}
 	if len(ids) != 1 {
-		return "", "", fmt.Errorf("%w: --id is required exactly once. Give %s", identity.ErrInvalid, idUsage)
+		return "", "", fmt.Errorf("%w: wrong number of SPIFFE IDs (--id is required exactly once). Give %s",
+			identity.ErrInvalid, idUsage)
 	}
 	return prefix, ids[0], nil
 }

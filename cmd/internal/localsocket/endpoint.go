@@ -26,7 +26,7 @@ func CheckEndpoint(s string) error {
 	}
 	if u.User != nil || u.RawQuery != "" || u.ForceQuery || u.Fragment != "" || strings.Contains(s, "#") ||
 		u.Opaque != "" {
-		return bad("the URI must not have user information, a query, a fragment or an opaque part")
+		return bad("the URI has an unsupported part, such as user information, a query or a fragment")
 	}
 	switch u.Scheme {
 	case "unix":

@@ -191,7 +191,7 @@ func meshForeignNamespaces(p *meshPlay) {
 	}{
 		{"on-host", "", "hostNetwork: true", map[string]string{"/proc/self/ns/net": "uses the host's"}},
 		{"beside", optOut, "", map[string]string{
-			"/other": "is not its own", "/proc/self/ns/uts": "not a network namespace",
+			"/other": "proxy does not run in", "/proc/self/ns/uts": "not a network namespace",
 			"/pod": "not a namespace",
 		}},
 	} {

@@ -104,7 +104,7 @@ func TestEvidence(t *testing.T) {
 			e.AKPublic = editAK(func(p *tpm2.Public) { p.Attributes &^= tpm2.FlagFixedTPM })
 		},
 		"attestation key": func(e *evidence) { e.AKCreateSignature[len(e.AKCreateSignature)-1]++ },
-		"larger than":     func(e *evidence) { e.AKCreateData = make([]byte, maxMessage) },
+		"JSON of at most": func(e *evidence) { e.AKCreateData = make([]byte, maxMessage) },
 		// go-attestation panics at this one.
 		"not a valid TPM signing key": func(e *evidence) {
 			e.AKPublic = editAK(func(p *tpm2.Public) { p.ECCParameters.Sign = nil })

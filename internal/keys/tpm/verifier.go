@@ -64,7 +64,7 @@ func (v *Verifier) Verify(_ context.Context, r node.Request) (node.Facts, error)
 	var none node.Facts
 	var e evidence
 	if data := r.Begin.GetOther().GetData(); len(data) > maxMessage || json.Unmarshal(data, &e) != nil {
-		return none, fmt.Errorf("%w: the TPM attestation data is not valid JSON, or is larger than %d bytes",
+		return none, fmt.Errorf("%w: cannot parse the TPM attestation data. Expected valid JSON of at most %d bytes",
 			identity.ErrInvalid, maxMessage)
 	}
 	ek, hash, err := parseEK(e.EK)
@@ -152,8 +152,8 @@ func (v *Verifier) checkCertificate(e *evidence, ek *rsa.PublicKey, now time.Tim
 		return errors.New("the certificate does not match the TPM's endorsement key")
 	// The same CA may sign for TLS, and those keys are in no TPM. crypto/x509 does not know the usage of an EK.
 	case c.IsCA || len(c.ExtKeyUsage) > 0 || c.KeyUsage&x509.KeyUsageKeyEncipherment == 0:
-		return errors.New("the TPM's endorsement certificate is a CA certificate, or has the wrong key usage for an " +
-			"endorsement key")
+		return errors.New("the TPM's certificate is not a valid endorsement certificate. It is a CA certificate, or " +
+			"has the wrong key usage")
 	}
 	// Its critical alternative name holds the TPM's model as a directory name, which crypto/x509 does not read.
 	c.UnhandledCriticalExtensions = slices.DeleteFunc(c.UnhandledCriticalExtensions, oidSubjectAltName.Equal)

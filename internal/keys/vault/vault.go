@@ -139,7 +139,7 @@ func (c *Config) validate() (*url.URL, error) {
 	if err != nil || base.Scheme != "https" || base.Host == "" || base.User != nil || base.RawQuery != "" ||
 		base.Fragment != "" || strings.Trim(base.Path, "/") != "" {
 		// Do not quote the address, which might hold a password.
-		fault("the Vault address must be https://host:port, without a path, query or credentials")
+		fault("the Vault address is invalid. It must be https://host:port, without a path, query or credentials")
 	}
 	ways := 0
 	for _, set := range []bool{c.TokenFile != "", c.AppRole != nil, c.Kubernetes != nil} {
@@ -362,7 +362,8 @@ func readSecret(path string, private bool) (string, error) {
 	defer clear(raw)
 	s := string(textfile.Value(raw))
 	if s == "" || strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r >= 0x7f }) {
-		return "", fmt.Errorf("%w: %s must contain exactly one token, in printable ASCII without spaces",
+		return "", fmt.Errorf("%w: the content of %s is invalid. The file must contain exactly one token, in "+
+			"printable ASCII without spaces",
 			ErrInvalid, path)
 	}
 	return s, nil

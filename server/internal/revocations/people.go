@@ -235,9 +235,9 @@ func checkNotPastName(r *revocation.Record, name string, people []*logsearch.Per
 	if owner < 0 || other == "" {
 		return nil
 	}
-	return fmt.Errorf("%w: the name %.100q now belongs to %s, but lifting this revocation would also restore access "+
-		"for %s. If that person must stay blocked, first block their OIDC subject with --person. Then repeat this "+
-		"command with %s as the name",
+	return fmt.Errorf("%w: the revocation was not lifted, because it covers more than one person. The name %.100q "+
+		"now belongs to %s, but lifting this revocation would also restore access for %s. To keep the second person "+
+		"blocked, first block their OIDC subject with --person. Then repeat this command with %s as the name",
 		identity.ErrPrecondition, name, people[owner], other, r.ID)
 }
 
@@ -247,8 +247,8 @@ func checkNotOtherName(r *revocation.Record, name string, people []*logsearch.Pe
 	if len(r.People) == 0 || logsearch.FitsID(name) || slices.ContainsFunc(people, hasHad) {
 		return nil
 	}
-	return fmt.Errorf("%w: the name %.100q maps to revocation %s, which is for a different person. Specify an email "+
-		"address or an OIDC subject instead", identity.ErrPrecondition, name, r.ID)
+	return fmt.Errorf("%w: the name %.100q is ambiguous, and the matching revocation %s is for a different person. "+
+		"Specify an email address or an OIDC subject instead", identity.ErrPrecondition, name, r.ID)
 }
 
 // checkVerifiable refuses to undo a record without people by a name whose key other names share.
@@ -256,8 +256,8 @@ func checkVerifiable(r *revocation.Record, name string) error {
 	if len(r.People) > 0 || logsearch.FitsID(name) {
 		return nil
 	}
-	return fmt.Errorf("%w: the name %.100q is ambiguous, so the matching revocation may be for a different person. "+
-		"If you are sure that it is the right revocation, repeat this command with %s as the name",
+	return fmt.Errorf("%w: the name %.100q is ambiguous. The matching revocation may be for a different person. If "+
+		"you are sure that it is the right revocation, repeat this command with %s as the name",
 		identity.ErrPrecondition, name, r.ID)
 }
 

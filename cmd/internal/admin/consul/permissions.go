@@ -175,15 +175,15 @@ func exceptions(before []permission, allow requests) (denies []identity.HTTPMatc
 		}
 		for _, first := range before[:i] {
 			if _, overlap := first.intersect(both); overlap && first.allow {
-				return nil, fmt.Errorf("cannot import this Consul permission, because it overlaps an earlier deny of "+
-					"%s. In Countersign a deny always wins, regardless of order, so that deny would override the "+
-					"earlier allow of %s", deny, first)
+				return nil, fmt.Errorf("cannot import this Consul permission, because it depends on the order of the "+
+					"permissions. In Countersign a deny always wins, so the deny of %s would override the earlier "+
+					"allow of %s", deny, first)
 			}
 		}
 		if both.partial() {
-			return nil, fmt.Errorf("cannot import this Consul permission, because it overlaps an earlier deny of %s, "+
-				"and Countersign matches only whole path segments. Add --whole-segments to accept that a longer path "+
-				"such as %.200sx is not denied",
+			return nil, fmt.Errorf("cannot import this Consul permission, because it overlaps an earlier deny of %s. "+
+				"Countersign matches only whole path segments, so a longer path such as %.200sx would not be denied. "+
+				"Add --whole-segments to accept that",
 				deny, both.path)
 		}
 		matches, err := both.matches()

@@ -108,7 +108,8 @@ func Load(name string) (*Context, error) {
 		err = cmp.Or(durable.Newer(text, fileVersion), json.Unmarshal(text, c))
 	}
 	if err == nil && (c.Version != fileVersion || len(c.Members) == 0 || len(c.Roots) == 0) {
-		err = errors.New("the context file lacks a valid version, member addresses or root certificates")
+		err = errors.New("the context file is incomplete. It needs a valid version, member addresses and root " +
+			"certificates")
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: cannot read %s (%v). To start over with a new login, first run: `countersign "+

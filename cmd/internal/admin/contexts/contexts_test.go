@@ -35,7 +35,7 @@ func TestContextSample(t *testing.T) {
 	for says, raw := range map[string][]byte{
 		"Use the newer release": bytes.Replace(sample, []byte(": 1,"), []byte(": 2,"), 1),
 		"unexpected end":        sample[:len(sample)/2],
-		"file lacks":            []byte("{}"),
+		"file is incomplete":    []byte("{}"),
 	} {
 		if _, err := load(raw); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), says) {
 			t.Errorf("want %q: got %v", says, err)

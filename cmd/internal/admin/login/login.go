@@ -93,7 +93,8 @@ func Run(ctx context.Context, cfg Config) (*contexts.Context, *adminv1.LogInResp
 		return nil, nil, fmt.Errorf("encoding the private key: %w", err)
 	}
 	if _, err := x509svid.ParseRaw(slices.Concat(c.Chain...), c.Key); err != nil || len(c.Roots) == 0 {
-		return nil, nil, fmt.Errorf("%w: the member's login response lacks the root certificates or a valid SVID (%v)",
+		return nil, nil, fmt.Errorf("%w: the member's login response is unusable. It lacks the root certificates or "+
+			"a valid SVID (%v)",
 			identity.ErrUnavailable, err)
 	}
 	return &c, res, nil

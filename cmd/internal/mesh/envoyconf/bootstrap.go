@@ -46,7 +46,8 @@ func (b Bootstrap) YAML(ctx context.Context) (string, error) {
 	case b.ID != "" && (err != nil || id.Path() == ""):
 		return "", invalid("--id %.200q must be an exact SPIFFE ID, such as spiffe://example.org/db", b.ID)
 	case !isSocketPath(b.Socket):
-		return "", invalid("the Workload API endpoint %.200q must be unix:///PATH, with a path of at most %d bytes",
+		return "", invalid("the Workload API endpoint %.200q is invalid. It must be unix:///PATH, with a path of at "+
+			"most %d bytes",
 			b.Socket, maxSocketPath)
 	case b.Admin != "" && (!onSocket || !isSocketPath(admin)):
 		return "", invalid("--admin %.200q must be a Unix socket (unix:/PATH), because anyone who can connect to it "+
@@ -71,8 +72,8 @@ func (b Bootstrap) YAML(ctx context.Context) (string, error) {
 		case r.Options.XFCC && r.Options.Protocol == proxy.ProtocolTCP:
 			return "", invalid("%s: the option xfcc needs HTTP. Remove protocol=tcp", r.Flag)
 		case r.Listen.Path == "" && r.Listen.Port == 0, r.Listen.Path != "" && !isSocketPath(r.Listen.Path):
-			return "", invalid("%s: the listen address must have a port from 1 to 65535, or be a valid socket path "+
-				"in UTF-8", r.Flag)
+			return "", invalid("%s: the listen address is invalid. It must have a port from 1 to 65535, or be a "+
+				"valid socket path in UTF-8", r.Flag)
 		case r.Outbound:
 			name := fmt.Sprint("outbound_", i+1-len(inbound))
 			listeners.WriteString(fill(outboundListener, "NAME", name, "ADDRESS", address(r.Listen, r.Mode),
@@ -112,8 +113,8 @@ func cutRBAC(flags []string) (routes, files []string, _ error) {
 		parts, file := strings.Split(flag, ","), ""
 		if i := slices.IndexFunc(parts[1:], func(s string) bool { return strings.HasPrefix(s, "rbac=") }); i >= 0 {
 			if file = strings.TrimPrefix(parts[i+1], "rbac="); !isPath(file) || slices.Contains(files, file) {
-				return nil, nil, invalid("--inbound %.200q: the option rbac= must be an absolute path, and each "+
-					"--inbound needs its own file", flag)
+				return nil, nil, invalid("--inbound %.200q: cannot use the file in the option rbac=. Give an "+
+					"absolute path that no other --inbound uses", flag)
 			}
 			parts = slices.Delete(parts, i+1, i+2)
 		}

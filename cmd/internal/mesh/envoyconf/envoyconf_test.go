@@ -45,7 +45,7 @@ func TestBootstrapRefuses(t *testing.T) {
 		"controls Envoy":       {Inbound: in(""), Admin: "127.0.0.1:9901"},
 		"exact SPIFFE ID":      {Inbound: in(""), ID: "web"},
 		"proxy-protocol":       {Inbound: in(",proxy-protocol")},
-		"rbac= must be":        {Inbound: in(",rbac=file")},
+		"in the option rbac=":  {Inbound: in(",rbac=file")},
 		"xfcc needs HTTP":      {Inbound: in(",xfcc,protocol=tcp")},
 		"allow-remote-callers": {Outbound: []string{":1=db:2,spiffe://a/b"}},
 	} {

@@ -32,7 +32,7 @@ func Parse(raw string) (Token, error) {
 	var claims jwt.Claims
 	parsed, err := jwt.ParseSigned(raw, []jose.SignatureAlgorithm{jose.ES256, jose.RS256})
 	if err != nil || parsed.UnsafeClaimsWithoutVerification(&claims) != nil {
-		return Token{}, fmt.Errorf("%w: the JWT-SVID is malformed, or is not signed with ES256 or RS256",
+		return Token{}, fmt.Errorf("%w: cannot parse the JWT-SVID. Expected a JWT signed with ES256 or RS256",
 			identity.ErrInvalid)
 	}
 	if claims.Issuer == "" {

@@ -130,7 +130,7 @@ func (s *Source) fetch(ctx context.Context) ([]byte, error) {
 	}
 	token = bytes.TrimSpace(token)
 	if len(token) > identity.MaxTokenBytes || !identity.IsCompact(token) || bytes.Count(token, []byte(".")) != 2 {
-		return nil, fmt.Errorf("%w: the platform's token is not a JSON Web Token, or is longer than %d bytes",
+		return nil, fmt.Errorf("%w: the platform's token is invalid. Expected a JSON Web Token of at most %d bytes",
 			identity.ErrInvalid, identity.MaxTokenBytes)
 	}
 	return token, nil

@@ -97,8 +97,8 @@ func TestServices(t *testing.T) {
 			"returned 403. Check": func(w http.ResponseWriter, _ *http.Request) {
 				http.Error(w, "<p>s3cret", http.StatusForbidden)
 			},
-			"not a JSON Web Token": func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "<html>s3cret") },
-			"is longer than": func(w http.ResponseWriter, _ *http.Request) {
+			"token is invalid": func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "<html>s3cret") },
+			"Token of at most": func(w http.ResponseWriter, _ *http.Request) {
 				fmt.Fprintf(w, c.out, token+strings.Repeat("a", 1<<20))
 			},
 		} {
