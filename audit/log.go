@@ -191,8 +191,8 @@ func New(c Config) (*Log, error) {
 			identity.ErrInvalid)
 	case c.MaxSize < MaxLine || c.KeepBytes < 0 || c.Reserve < MaxLine || c.Keep < 0 || c.Deadline < 0:
 		return nil, fmt.Errorf(
-			"opening the audit log: %w: max_size and reserve must be at least %d bytes, and no size or duration may "+
-				"be negative",
+			"opening the audit log: %w: a size or duration is too small. max_size and reserve must be at least %d "+
+				"bytes, and no value may be negative",
 			identity.ErrInvalid, MaxLine)
 	}
 	l := &Log{

@@ -56,7 +56,7 @@ type searchHit struct{ Name, Detail, Link string }
 func loadSearch(ctx context.Context, r request) (any, error) {
 	out := searchResults{Text: strings.TrimSpace(r.query.Get("q"))}
 	if len(out.Text) > maxSearchBytes || !utf8.ValidString(out.Text) {
-		return nil, fmt.Errorf("%w: the search text must be valid UTF-8 of at most %d bytes",
+		return nil, fmt.Errorf("%w: the search text is invalid. It must be valid UTF-8 of at most %d bytes",
 			identity.ErrInvalid, maxSearchBytes)
 	}
 	if out.Text == "" {

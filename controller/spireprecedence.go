@@ -117,8 +117,9 @@ func checkMasked(s *spiffeID, id string, refused []*spiffeID, data *templateData
 			continue
 		}
 		if other, _ := older.id.render(data); other == id {
-			return fmt.Errorf("the older resource %s gives the same SPIFFE ID and takes precedence, as in SPIRE. "+
-				"Countersign rejected that older resource, so correct or delete it", older.object.GetName())
+			return fmt.Errorf("this resource is blocked by a rejected one. The older resource %s gives the same "+
+				"SPIFFE ID and takes precedence, as in SPIRE. Correct or delete the older resource",
+				older.object.GetName())
 		}
 	}
 	return nil

@@ -136,8 +136,8 @@ func (t Target) tls() (*tls.Config, error) {
 				"region instead of the global bundle", MaxCA)
 		}
 		if strings.Contains(t.CA, "PRIVATE KEY") || !c.RootCAs.AppendCertsFromPEM([]byte(t.CA)) {
-			return nil, fmt.Errorf("the CA file must contain PEM certificates and no private key, and be at most %d "+
-				"bytes", MaxCA)
+			return nil, fmt.Errorf("the CA file has the wrong content. It must contain at most %d bytes of PEM "+
+				"certificates and no private key", MaxCA)
 		}
 	}
 	return c, nil

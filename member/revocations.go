@@ -77,8 +77,8 @@ func (m *member) restoreRevocations(ctx context.Context) {
 	})
 }
 
-var errPeopleByName = errors.New("until the upgrade is finished, other members match revoked users by name only, so " +
-	"they would not recognize a revoked user who was renamed")
+var errPeopleByName = errors.New("other members cannot yet recognize a revoked user who was renamed. They match " +
+	"revoked users by name only until the upgrade is finished")
 
 func (m *member) putBackRevocations(ctx context.Context) error {
 	writer, n := m.store.Writer(m.node), 0

@@ -44,7 +44,7 @@ func ParseKey(s string) (k Key, err error) {
 		_, _, ok = ParseGatewayName(value)
 	}
 	if !ok || k.String() != s {
-		return Key{}, fmt.Errorf("%.200q is not a valid lookup key for the mesh's service discovery", s)
+		return Key{}, fmt.Errorf("cannot look up a mesh destination, because the query %.200q is malformed", s)
 	}
 	return k, nil
 }

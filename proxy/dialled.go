@@ -57,7 +57,8 @@ func (p *Proxy) serveDialled(s *socket) {
 	}
 	if err != nil {
 		p.dialledConn(s, to, &Destination{}).refuse(refusal(reasonNoAnswer), "target", to.String(),
-			"error", printable(err), "hint", "check that the node's agent is running and can reach a member")
+			"error", printable(err), "hint", "the lookup of the destination failed, so check that the node's agent "+
+				"is running and can reach a member")
 		return
 	}
 	for tries := 1; p.dialledConn(s, to, answer).reach(to, answer, slots, early); tries++ {

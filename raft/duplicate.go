@@ -105,7 +105,7 @@ func (d *duplicates) answered(st status) {
 	d.learn(st)
 	if st.Incumbent != "" {
 		n.fail(fence.Set(n.cfg.Dir, fmt.Errorf(
-			"%w: member %q is already running at %s (reported by %s), and %s is a copy of its data",
+			"%w: member %q is already running at %s (reported by %s). The directory %s is a copy of its data",
 			errDuplicate, n.cfg.ID, st.Incumbent, st.ID, n.cfg.Dir)))
 	}
 }

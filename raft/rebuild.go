@@ -46,7 +46,8 @@ func (a Agreement) Err() error {
 	case a.Diverged != "":
 		return fmt.Errorf("%w: %s; %s", ErrDiverged, a.Diverged, seeRunbook)
 	case a.Conflict != "":
-		return fmt.Errorf("%w (or the leader has diverged): %s; %s", ErrDiverged, a.Conflict, seeRunbook)
+		return fmt.Errorf("%w. The fault may be in the leader's data instead. Details: %s; %s",
+			ErrDiverged, a.Conflict, seeRunbook)
 	case a.Rebuilding:
 		return fmt.Errorf("%w, and is being rebuilt from the leader; %s", ErrDiverged, seeRunbook)
 	}

@@ -23,8 +23,8 @@ func (s *Server) Ready() error {
 	select {
 	case <-s.cfg.Cluster.Removed:
 		if s.cfg.Home.Forms {
-			return fmt.Errorf("%w: this member was removed from the cluster. To rejoin, delete its pod. If its log "+
-				"says that a restore replaced it, delete its PersistentVolumeClaim too",
+			return fmt.Errorf("%w: this member was removed from the cluster. To rejoin, delete its pod. If the log "+
+				"says that a restore replaced this member, delete the pod's PersistentVolumeClaim too",
 				identity.ErrUnavailable)
 		}
 		return fmt.Errorf("%w: this member was removed from the cluster, so stop it. To rejoin, empty its data_dir "+
@@ -109,8 +109,9 @@ func (s *Server) checkCompromised() {
 		return
 	}
 	a := revived[0]
-	why := fmt.Errorf("%w: %s authority %s was revoked as compromised, but is trusted again, for example after a "+
-		"restore. Revoke it again (%s)", identity.RefusedCannotSign, a.Kind, a.ID, distrust.Advice(a))
+	why := fmt.Errorf("%w: this member cannot sign. %s authority %s was revoked as compromised, but is trusted "+
+		"again, possibly because of a restore. Revoke it again (%s)",
+		identity.RefusedCannotSign, a.Kind, a.ID, distrust.Advice(a))
 	s.revived.Store(&why)
 }
 

@@ -139,8 +139,8 @@ func (h *Handler) verifyJWT(token string) (credential, error) {
 		return a.Kind == identity.AuthorityJWT && a.ID == header.KeyID && authn.Vault.Trusts(a)
 	})
 	if i < 0 {
-		return credential{}, errors.New("the token's signing key does not belong to this cluster, or is tainted or " +
-			"revoked")
+		return credential{}, errors.New("the token's signing key is not trusted. It may be from another cluster, or " +
+			"tainted or revoked")
 	}
 	key, err := x509.ParsePKIXPublicKey(all[i].PublicKey)
 	if err != nil {

@@ -152,14 +152,14 @@ func (set *clusterSet) signedByOther(ctx context.Context, t *token, fit *cluster
 }
 
 func errAmbiguousKey(issuer string, a, b *cluster) error {
-	return fmt.Errorf("verifying service account token: %w: the issuer %s is not registered, and Kubernetes clusters "+
+	return fmt.Errorf("verifying service account token: %w: the issuer %s is not registered. Kubernetes clusters "+
 		"%q and %q both have the signing key. To register the issuer for the right cluster, %s",
 		identity.ErrPrecondition, issuer, a.Name, b.Name, alsoIssuer)
 }
 
 func errSignerUnknown(issuer string, c *cluster, fault error) error {
 	return fmt.Errorf("verifying service account token: %w: the issuer %s is not registered for the token's signing "+
-		"key, and the keys of Kubernetes cluster %q could not be checked (%v). To register the issuer for the right "+
+		"key. The keys of Kubernetes cluster %q could not be checked (%v). To register the issuer for the right "+
 		"cluster, %s", identity.ErrUnavailable, issuer, c.Name, fault, alsoIssuer)
 }
 
@@ -204,7 +204,7 @@ func (c *cluster) checkIssuer(ctx context.Context, issuer string) error {
 	switch {
 	case err != nil:
 		return fmt.Errorf("verifying service account token: the issuer %s is not registered for Kubernetes cluster "+
-			"%q, which signed the token, and could not be confirmed: %w", short(issuer), c.Name, err)
+			"%q. Asking its API server about the issuer failed: %w", short(issuer), c.Name, err)
 	case !known:
 		return refused(badIssuer,
 			"Kubernetes cluster %q signed the token, but the issuer %s is neither registered nor reported by the API "+

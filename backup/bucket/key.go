@@ -53,7 +53,8 @@ func FindKey(file string, env func(string) string) (Key, error) {
 	case err != nil:
 		return Key{}, fmt.Errorf("%w: reading the credentials for the bucket: %w", identity.ErrInvalid, err)
 	case !info.Mode().IsRegular() || info.Size() > maxKeyFile:
-		return Key{}, fmt.Errorf("%w: the S3 credentials file %s is too large or is not a regular file",
+		return Key{}, fmt.Errorf("%w: cannot read the S3 credentials from %s. The file is too large or is not a "+
+			"regular file",
 			identity.ErrInvalid, file)
 	case info.Mode().Perm()&0o027 != 0:
 		return Key{}, fmt.Errorf("%w: other users can read or change the credentials file %s (mode %04o). To fix "+

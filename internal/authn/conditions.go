@@ -161,7 +161,8 @@ func (q *inquiry) account() error {
 	if signer := q.p.acme; signer != nil {
 		client := signer.account.Client(signer.id)
 		if client == nil || client.Deactivated || q.cfg.CheckAccount == nil {
-			return fmt.Errorf("%w: ACME account %s was deleted, or this ACME client was deactivated or removed from it",
+			return fmt.Errorf("%w: this ACME client can no longer use ACME account %s. The account was deleted, or "+
+				"the client was deactivated or removed",
 				identity.ErrDenied, signer.account.Name)
 		}
 		return q.cfg.CheckAccount(signer.account)

@@ -63,8 +63,8 @@ func (a *assembly) add(part *meshv1.RuleSet) (*ruleSet, error) {
 	case !part.Unchanged:
 		a.last = ruleSet{digest: digestOf(a.parts), rules: intention.NewSet(a.parts)}
 	case a.last.rules == nil || len(a.parts) > 0:
-		return nil, errors.New("the proxy cannot load its intentions (access rules), because the agent answered " +
-			"\"unchanged\" without having sent any")
+		return nil, errors.New("the proxy cannot load its intentions (access rules). The agent answered " +
+			"\"unchanged\" when the proxy expected the full list")
 	}
 	a.parts, a.bytes = nil, 0
 	set := a.last

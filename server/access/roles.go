@@ -141,8 +141,8 @@ func (s *Service) CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.S
 	}
 	if s.cfg.AdminRoles[id] != "" && e.SPIFFEID != id.String() {
 		return fmt.Errorf(
-			"%w: %s is an admin (listed in this member's admin.ids), so an entry with an ID template cannot issue "+
-				"it. Use an entry with that exact ID",
+			"%w: an entry with an ID template cannot issue %s, which is an admin (listed in this member's "+
+				"admin.ids). Use an entry with that exact ID",
 			identity.ErrDenied, id)
 	}
 	if e.Powerful() || s.cfg.AdminRoles[id] != "" {
@@ -150,9 +150,9 @@ func (s *Service) CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.S
 			return fmt.Errorf("%w: the entry cannot issue the admin ID %s, because %s",
 				identity.ErrDenied, id, why)
 		} else if why != "" && !s.predatesLevel3(sel) {
-			return fmt.Errorf("%w: the entry can issue the privileged ID %s only for Kubernetes clusters and agents "+
-				"that were registered before the upgrade that introduced this check. Newer ones are denied, because "+
-				"%s. For details, run: `countersign check`",
+			return fmt.Errorf("%w: the entry cannot issue the privileged ID %s, because %s. Kubernetes clusters and "+
+				"agents registered before the upgrade to feature level 3 are exempt. For details, run: `countersign "+
+				"check`",
 				identity.ErrDenied, id, why)
 		}
 	}

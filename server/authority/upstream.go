@@ -168,7 +168,8 @@ func (u *upstreamLoop) step(ctx context.Context) (time.Duration, error) {
 	u.reportUpstream()
 	exposed, taintErr := u.followTaint(ctx)
 	if taintErr != nil {
-		taintErr = fmt.Errorf("replacing an authority that a tainted upstream authority signed: %w", taintErr)
+		taintErr = fmt.Errorf("cannot replace this cluster's authority after its upstream authority was tainted: %w",
+			taintErr)
 	}
 	wait, err := u.stepAuthority(ctx)
 	if waits || exposed {

@@ -159,9 +159,9 @@ func (k *timekeeper) trustedNow() (time.Time, error) {
 	case doubt:
 		return now, task.Reported("clock", k.doubtError(true))
 	case k.onProbation():
-		return now, task.Expected(fmt.Errorf("%w: this member was down for %v, or its clock was changed. As a "+
-			"precaution, expired records are kept until the clock has run steadily for %v. To skip the wait, run "+
-			"this with today's date: `countersign cluster confirm-time DATE`",
+		return now, task.Expected(fmt.Errorf("%w: the cleanup of expired records is paused. This member was down for "+
+			"%v, or its clock was changed. The records are kept until the clock has run steadily for %v. To skip the "+
+			"wait, run this with today's date: `countersign cluster confirm-time DATE`",
 			identity.ErrUnavailable, k.off.Abs().Round(time.Minute), SteadyTime))
 	}
 	return now, nil

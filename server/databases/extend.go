@@ -26,8 +26,8 @@ const (
 	phaseStep = 633
 )
 
-var errAtLimit = errors.New("the database lease cannot be extended beyond its max_ttl or the expiry of the caller's " +
-	"token. Renew the lease with a newer token, or request a new login before the lease expires")
+var errAtLimit = errors.New("the database lease cannot be extended further. It is limited by its max_ttl and the " +
+	"expiry of the caller's token. Renew the lease with a newer token, or request a new login before the lease expires")
 
 var errOutdated = errors.New("the database's settings have changed since this login was created. Request a new login " +
 	"before this one expires")

@@ -282,8 +282,8 @@ func (v *view) importFault(s *service) *imports.Fault {
 		return imports.Faultf(known.fault.Cure, "the import is not being updated, because %s", known.fault.Cause)
 	case known.stale:
 		return imports.Faultf("wait, or check the exporting cluster if the problem persists: `countersign check`",
-			"the import is not being updated, because the member that lists the exports of %s is not ready, or "+
-				"cannot watch that Kubernetes cluster", in.from)
+			"the import is not being updated, because the list of exports of %s is stale. The member that "+
+				"provides the list is not ready, or cannot watch that Kubernetes cluster", in.from)
 	}
 	if own := in.from.Partner == "" || in.from.Partner == v.cfg.TrustDomain.Name(); own &&
 		in.from.Cluster == v.cluster && len(known.catalog.Exports[in.remote.String()]) == 0 {

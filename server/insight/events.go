@@ -55,8 +55,8 @@ func (s *Service) ListEvents(ctx context.Context, req *adminv1.ListEventsRequest
 
 func parseEventQuery(req *adminv1.ListEventsRequest) (q audit.Back, err error) {
 	if n := len(req.GetActions()); n > 64 || proto.Size(req) > maxQuery {
-		return q, fmt.Errorf("%w: the query is too large (size in bytes: %d, actions: %d). The limits are %d bytes "+
-			"and 64 actions",
+		return q, fmt.Errorf("%w: the query is too large (size in bytes: %d, actions to filter by: %d). The limits "+
+			"are %d bytes and 64 actions",
 			identity.ErrInvalid, proto.Size(req), n, maxQuery)
 	}
 	q = audit.Back{Effort: effort, Filter: audit.Filter{

@@ -53,8 +53,8 @@ func (s *Service) prove(ctx context.Context, who rpc.Call, ev *workloadv1.Eviden
 	if who.Kind == rpc.Guest {
 		if len(seen) > 0 || token == "" || ev.GetContainerId() != "" || ev.GetPod() != "" {
 			return nil, fmt.Errorf(
-				"%w: a caller without a client certificate must send its pod's service account token and no other "+
-					"evidence",
+				"%w: the request has the wrong credentials. A caller without a client certificate must send its "+
+					"pod's service account token and no other evidence",
 				identity.ErrUnauthenticated)
 		}
 	} else if len(seen) == 0 && token == "" && ev.GetPod() == "" {

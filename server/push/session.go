@@ -18,7 +18,8 @@ var (
 	errReplaced = fmt.Errorf("%w: this stream was closed, because the agent opened too many newer streams",
 		identity.ErrExhausted)
 	errGone           = fmt.Errorf("%w: the stream has ended", identity.ErrUnavailable)
-	errTooManyWatches = fmt.Errorf("%w: an agent can serve at most %d workloads, with %d MiB of selectors in total",
+	errTooManyWatches = fmt.Errorf("%w: the agent has reached its workload limit. An agent can serve at most %d "+
+		"workloads, with %d MiB of selectors in total",
 		identity.ErrExhausted, maxWatches, maxWeight>>20)
 )
 

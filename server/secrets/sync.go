@@ -37,9 +37,9 @@ func (s *Service) ReadForSync(ctx context.Context, resource string, sel []identi
 	identities := func() ([]string, time.Time, error) {
 		// Nothing proves that a pod of the account runs, and whoever can read the copy is bound by no policy.
 		if secret.Reserved(name) || s.guarded(name) {
-			return nil, time.Time{}, fmt.Errorf("%w: a secret cannot be copied into a Kubernetes Secret if a secret "+
-				"policy with --guarded covers it, or if its name starts with %s or %s. Read %s from the pod's volume "+
-				"or socket",
+			return nil, time.Time{}, fmt.Errorf("%w: this secret is protected, so it cannot be copied into a "+
+				"Kubernetes Secret. The protection covers secrets under a policy with --guarded, and names that "+
+				"start with %s or %s. Read %s from the pod's volume or socket",
 				identity.ErrDenied, secret.DatabasePrefix,
 				secret.TransitPrefix, name)
 		}

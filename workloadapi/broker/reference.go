@@ -54,7 +54,7 @@ func parseReference(in *brokerpb.WorkloadReference) (reference, error) {
 	case object.Key != nil && (r.namespace == "" || r.name == ""):
 		return bad("the field \"key\" of the broker's pod reference needs both the pod's namespace and its name")
 	case max(len(r.namespace), len(r.name), len(r.uid)) > maxName:
-		return bad("the pod's namespace, name or UID is too long")
+		return bad("the broker's pod reference has a field that is too long. Check the pod's namespace, name and UID")
 	}
 	return r, nil
 }
@@ -72,13 +72,13 @@ func (s *Server) resolve(c *conn, r reference) (referent, error) {
 		return s.resolvePod(r)
 	}
 	if !c.sharesPIDs { // its PID would name another process here (section 3.1.2)
-		return referent{}, fmt.Errorf("%w: the broker is not in the agent's PID namespace, or the agent may not "+
-			"inspect the broker. Run the broker in that namespace (hostPID: true), or use pod references instead of "+
-			"PIDs", identity.ErrInvalid)
+		return referent{}, fmt.Errorf("%w: cannot look up a workload by PID. The agent could not confirm that the "+
+			"broker is in the agent's PID namespace. Run the broker in that namespace (hostPID: true), or use pod "+
+			"references instead of PIDs", identity.ErrInvalid)
 	}
 	gone := func(err error) error {
 		if errors.Is(err, attestor.ErrPeerChanged) {
-			return fmt.Errorf("%w: %s does not exist, or now runs another executable or as another user",
+			return fmt.Errorf("%w: cannot attest %s. The process does not exist, or has changed its executable or user",
 				identity.ErrNotFound, r)
 		}
 		return err

@@ -140,13 +140,13 @@ func (w *wanted) validate() error {
 		return fmt.Errorf("%w: the volume's name %s is not well formed", identity.ErrInvalid, quote(w.Volume))
 	}
 	if len(w.JWTs) > maxJWTs || len(w.JWTs) > 0 && !w.Files {
-		return fmt.Errorf("%w: invalid number of JWT-SVID files in the volume (%d). The limit is %d, and they "+
-			"require the attribute files: \"true\"",
+		return fmt.Errorf("%w: too many JWT-SVID files in the volume (%d). The limit is %d with the attribute files: "+
+			"\"true\", and 0 without it",
 			identity.ErrInvalid, len(w.JWTs), maxJWTs)
 	}
 	for _, j := range w.JWTs {
 		if !isJWTName(j.Name) || !isAudience(j.Audience) {
-			return fmt.Errorf("%w: the JWT-SVID file name %s or its audience %s is not well formed",
+			return fmt.Errorf("%w: the volume's request for a JWT-SVID file is not well formed (name %s, audience %s)",
 				identity.ErrInvalid, quote(j.Name), quote(j.Audience))
 		}
 	}

@@ -235,7 +235,7 @@ func (a *admin) judgeFile(ctx context.Context, cmd *cobra.Command, conn *grpc.Cl
 	var warnings []string
 	for _, s := range p.steps {
 		if s.Effects == nil {
-			return fmt.Errorf("%w: %s. Nothing was changed, because --strict cannot check the changes for warnings",
+			return fmt.Errorf("%w: --strict cannot check the changes for warnings: %s. Nothing was changed",
 				identity.ErrPrecondition, olderMember)
 		}
 		for _, w := range warningsOf(s.Effects) {

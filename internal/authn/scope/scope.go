@@ -48,8 +48,8 @@ func Normalize(td spiffeid.TrustDomain, in identity.Scope) (identity.Scope, erro
 		errs = append(errs, fmt.Errorf("%w: "+format, append([]any{identity.ErrInvalid}, args...)...))
 	}
 	if n := max(len(in.IDs), len(in.Selectors), len(in.Secrets), len(in.DNSNames)); n > maxItems {
-		return in, fmt.Errorf("%w: the scope has too many SPIFFE IDs, selectors, secrets or DNS names (%d, the limit "+
-			"for each is %d)", identity.ErrInvalid, n, maxItems)
+		return in, fmt.Errorf("%w: one of the scope's lists has too many items (%d, the limit for each is %d). Check "+
+			"its SPIFFE IDs, selectors, secrets and DNS names", identity.ErrInvalid, n, maxItems)
 	}
 	if len(in.Name) > 63 || !validName.MatchString(in.Name) {
 		bad("scope name %.100q must have at most 63 lower-case letters, digits, hyphens and dots, and must start and "+

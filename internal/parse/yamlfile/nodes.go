@@ -70,7 +70,8 @@ func (m *merger) add(n *yaml.Node) error {
 	}
 	for _, source := range sources {
 		if m.merges++; m.merges > maxMerges {
-			return errors.New("the YAML merge key << merges too many mappings, or a mapping into itself")
+			return errors.New("the YAML merge key << merges too many mappings. Check whether a mapping is merged " +
+				"into itself")
 		}
 		if source = Resolve(source); source.Kind != yaml.MappingNode {
 			return errors.New("the YAML merge key << needs a mapping. Write \"<<: *ANCHOR\" or \"<<: [*FIRST, " +

@@ -30,8 +30,8 @@ const (
 	maxJump = 16 * identity.RecoveredBy
 )
 
-var errPaused = errors.New("an agent reported that the cluster's state was rolled back. This member postponed the " +
-	"report, because it has just handled a similar one")
+var errPaused = errors.New("this member is not yet acting on an agent's report that the cluster's state was rolled " +
+	"back. It handled a similar report too recently")
 
 // State is the part of the replicated state that this package uses.
 type State interface {

@@ -45,8 +45,9 @@ func (s *Service) VerifyLogin(ctx context.Context, provider string, token []byte
 		return person, nil
 	}
 	if i := slices.IndexFunc(jobClaims, func(claim string) bool { return len(person.Claims[claim]) > 0 }); i >= 0 {
-		return nil, fmt.Errorf("%w: cannot log in with a CI job's token (it has the claim %s and no nonce). Give the "+
-			"job its role with an entry instead (docs/PROVIDERS.md)", identity.RefusedToken, jobClaims[i])
+		return nil, fmt.Errorf("%w: cannot log in with a CI job's token (it has the claim %s and no nonce). Use a "+
+			"registration entry to give the job a role instead (docs/PROVIDERS.md)",
+			identity.RefusedToken, jobClaims[i])
 	}
 	if why := s.whyNonce(person.Provider); why != "" {
 		return nil, fmt.Errorf("%w: the ID token has no nonce, which is required for provider %s because %s. Log in "+

@@ -117,8 +117,8 @@ func (t *translation) readFlags() error {
 		name, domain, _ := strings.Cut(flag, "=")
 		td, err := spiffeid.TrustDomainFromString(domain)
 		if err != nil || name == "" || t.peers[name] != "" || slices.Contains(t.domains(), td.Name()) {
-			return importer.Invalid("invalid --peer %.200q. Use NAME=TRUST-DOMAIN, with a different trust domain for "+
-				"each name", flag)
+			return importer.Invalid("invalid --peer %.200q. Use NAME=TRUST-DOMAIN. Each peer needs a different name "+
+				"and a different trust domain", flag)
 		}
 		t.peers[name] = td.Name()
 	}
@@ -131,7 +131,8 @@ func (t *translation) readFlags() error {
 		s := service{t.TrustDomain.Name(), namespace, name}
 		id, err := identity.ParseWorkloadID(t.TrustDomain, text)
 		if err == nil && (s.exactParts() < 2 || t.ids[s] != "") {
-			err = importer.Invalid("each Consul service must be listed only once, and its name cannot be a wildcard")
+			err = importer.Invalid("the service name is repeated or is a wildcard. Each Consul service must be " +
+				"listed only once, by its exact name")
 		}
 		if err == nil {
 			err = t.learn(s)
@@ -168,8 +169,8 @@ func (t *translation) mapNamespace(namespace *string, local bool) error {
 	case *namespace == "default":
 		*namespace = cmp.Or(t.Namespace, "default")
 	case *namespace == t.Namespace:
-		return fmt.Errorf("cannot import a config entry that uses the Consul namespace %.80s. --namespace gives "+
-			"Consul's default namespace the same name, which would merge the two",
+		return fmt.Errorf("the import would merge two Consul namespaces. --namespace renames the default namespace "+
+			"to %.80s, but a config entry already uses that name",
 			t.Namespace)
 	case local:
 		t.namespaced = true
@@ -193,9 +194,9 @@ func (t *translation) add(e *entry, destinations map[service]string) error {
 	case t.Mirror:
 		namespace = cmp.Or(e.kubeNamespace, namespace)
 	case t.Namespace == "" && cmp.Or(e.kubeNamespace, namespace) != namespace:
-		return fmt.Errorf("cannot tell which namespace the services run in, because the Consul resource is in the "+
-			"namespace %.80s. If Consul mirrors Kubernetes namespaces, add --mirror-namespaces. Otherwise, set "+
-			"--namespace to the namespace that the services run in",
+		return fmt.Errorf("cannot tell which namespace the services run in. The Consul resource is in the namespace "+
+			"%.80s, but its services may run elsewhere. If Consul mirrors Kubernetes namespaces, add "+
+			"--mirror-namespaces. Otherwise, set --namespace to the namespace that the services run in",
 			e.kubeNamespace)
 	}
 	to := service{t.TrustDomain.Name(), namespace, e.name}

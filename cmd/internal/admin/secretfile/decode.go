@@ -66,7 +66,7 @@ func decodeJSON(data []byte) (documents []*yaml.Node, err error) {
 	for len(bytes.TrimLeft(data[d.InputOffset():], " \t\r\n")) > 0 {
 		n, err := d.node(0)
 		if err != nil {
-			return nil, fmt.Errorf("near line %d: the file is not valid JSON, is cut off, or is nested too deeply",
+			return nil, fmt.Errorf("near line %d: the file is not valid JSON. It may be cut off or nested too deeply",
 				d.line)
 		}
 		documents = append(documents, n)

@@ -144,8 +144,8 @@ func (r AWSRole) assumeOnce(ctx context.Context, t Token) (*AWSCredentials, erro
 		return nil, fmt.Errorf("%w: %s answers %.400s%s", kind, shown, identity.Printable(said), advice)
 	case err != nil || resp.StatusCode != http.StatusOK || c.AccessKeyID == "" || c.SecretAccessKey == "" ||
 		c.SessionToken == "" || c.Expiration.IsZero(): // an SDK would keep credentials without an expiry for ever
-		return nil, fmt.Errorf("%w: %s returned HTTP status %d without credentials. Check that the URL is an STS "+
-			"endpoint",
+		return nil, fmt.Errorf("%w: cannot get AWS credentials. %s returned HTTP status %d without credentials in "+
+			"the body. Check that the URL is an STS endpoint",
 			identity.ErrUnavailable, shown, resp.StatusCode)
 	}
 	c.Version, c.Expiration = 1, c.Expiration.UTC().Truncate(time.Second)

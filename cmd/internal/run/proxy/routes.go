@@ -197,8 +197,8 @@ func (r *route) setOutboundOption(option string) error {
 	case "mode":
 		mode, err := strconv.ParseUint(value, 8, 9)
 		if err != nil || r.listen.path == "" {
-			return fmt.Errorf("mode %.40q must be octal permissions such as 0660, and can only be set on a "+
-				"unix:/PATH listener", value)
+			return fmt.Errorf("cannot use mode %.40q. A mode must be octal permissions such as 0660, on a unix:/PATH "+
+				"listener", value)
 		}
 		r.mode = fs.FileMode(mode)
 	default:
