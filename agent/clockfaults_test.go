@@ -82,3 +82,30 @@ func TestStepBackKeepsAskingAfterAChange(t *testing.T) {
 		w.renewed()
 	})
 }
+
+// A member whose clock was set back too cannot sign until it has made a new issuer.
+func TestSVIDThatHasNotStartedIsRetriedSoon(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		m := c.memoryMember("a")
+		c.grant("web", web())
+		var ahead atomic.Int64
+		ahead.Store(int64(time.Minute))
+		a := runWithClock(t, c.config(), &ahead)
+		idOf(t, a)
+		m.signsAhead.Store(int64(time.Minute))
+		w := watchUpdates(t, a.Agent, caller("web"))
+		w.renewed()
+		c.locked(func() { c.issueErr = identity.ErrUnavailable })
+		ahead.Store(0)
+		m.signsAhead.Store(0)
+		time.Sleep(2 * clockStepEvery)
+		w.quiet()
+		c.locked(func() { c.issueErr = nil })
+		began := time.Now()
+		w.renewed()
+		if took := time.Since(began); took > 10*time.Second {
+			t.Errorf("the SVID was replaced %v after the member could sign again, want at most 10s", took)
+		}
+	})
+}

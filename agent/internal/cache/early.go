@@ -14,6 +14,9 @@ import (
 // lastRenewal is how long before their expiry SVIDs are replaced even by ones that have not started.
 const lastRenewal = 2 * time.Second
 
+// retryEarly is the pause between attempts to replace an SVID that has not started.
+const retryEarly = time.Second
+
 // Starts returns when the last of the SVIDs becomes valid.
 func (r *Result) Starts() (t time.Time) {
 	for i := range r.SVIDs {

@@ -157,5 +157,11 @@ func (c *Cache) retryAt(w *Workload, now time.Time) time.Time {
 	if !w.changedAt.IsZero() {
 		return now.Add(ChangedRetry)
 	}
+	// Peers reject an SVID that has not started, so its distant expiry is no reason to wait. One that starts much later
+	// is left to ReplaceDistrusted at the next connection, because quick retries could then go on for hours.
+	startsSoon := func(s identity.X509SVID) bool { return s.NotBefore.After(now) && !clock.InFuture(s.NotBefore, now) }
+	if slices.ContainsFunc(w.svids, startsSoon) {
+		return now.Add(retryEarly)
+	}
 	return now.Add(clock.RetryIn(now, w.expires()))
 }
