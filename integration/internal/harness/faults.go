@@ -106,7 +106,7 @@ func (l *Load) Until(t *testing.T, m *cluster.Member, killed time.Time, stale ti
 			continue
 		}
 		if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "has not heard from a leader") ||
-			!strings.Contains(err.Error(), "Use another member") {
+			!strings.Contains(err.Error(), "use another member") {
 			t.Errorf("%s: got %v, want Unavailable and the reason", m.Name, err)
 		}
 		if issued == 0 || after < stale/2 {
