@@ -149,7 +149,7 @@ func splitURI(rest string, allowed ...string) (name string, attrs map[string]str
 			known = known || a == k
 		}
 		if !known || len(v) != 1 {
-			return "", nil, fmt.Errorf("cannot use the URI parameter %q. Each parameter may appear only once "+
+			return "", nil, fmt.Errorf("cannot use the URI parameter %q, because it is unknown or repeated "+
 				"(allowed: %v)", k, allowed)
 		}
 		attrs[k] = v[0]

@@ -106,7 +106,7 @@ func (s *Store) applyAll(entries []raft.Entry) (b batch, err error) {
 		a.before = b.applied
 		res, err := a.apply(e)
 		if errors.Is(err, errUnknownCommand) {
-			b.unknown = fmt.Errorf("log entry %d is %w", e.Index, err)
+			b.unknown = fmt.Errorf("cannot apply log entry %d: %w", e.Index, err)
 			break
 		}
 		if err != nil {

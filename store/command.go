@@ -30,8 +30,7 @@ type keyData struct {
 
 // errUnknownCommand means that this version cannot apply a log entry.
 var errUnknownCommand = errors.New(
-	"this version does not understand a command in the Raft log. Upgrade this member to the version that the other " +
-		"members run")
+	"this version does not understand a Raft command. Upgrade this member to the version that the other members run")
 
 func encodeCommand(typ string, now time.Time, data any) ([]byte, error) {
 	raw, err := json.Marshal(data)
