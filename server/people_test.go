@@ -150,9 +150,9 @@ func TestLoginRefuses(t *testing.T) {
 		"an old token":          {"company", token(claims{"iat": ago(time.Hour)}), refused, "five minutes"},
 		"no time of issue":      {"company", token(claims{"iat": nil}), refused, "five minutes"},
 		"an expired token":      {"company", token(claims{"exp": ago(time.Hour)}), refused, "expired"},
-		"another issuer":        {"company", w.ci.IDToken(nil), refused, "not the identity provider's issuer"},
+		"another issuer":        {"company", w.ci.IDToken(nil), refused, "does not match the issuer"},
 		"another issuer's key":  {"company", w.ci.IDToken(claims{"iss": w.company.URL}), refused, "key"},
-		"a pod's token":         {"company", w.podToken(t, pod{}), refused, "not the identity provider's issuer"},
+		"a pod's token":         {"company", w.podToken(t, pod{}), refused, "does not match the issuer"},
 		"a workloads' provider": {"ci", w.ci.IDToken(nil), refused, "configured for logins"},
 	} {
 		t.Run(name, func(t *testing.T) {

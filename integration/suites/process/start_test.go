@@ -296,7 +296,7 @@ func TestStartWhatIsTaken(t *testing.T) {
 		p := harness.NewPlace(t, "", "")
 		p.AgentRefused(t, w.MustAdmin("token", "create", "--agent"),
 			func(y string) string { return strings.Replace(y, p.Health, a.Health, 1) }, harness.ExitFailure,
-			"health: "+a.Health, "address already in use")
+			"health address "+a.Health, "address already in use")
 		if _, err := os.Stat(p.AgentSocket()); !errors.Is(err, os.ErrNotExist) {
 			t.Errorf("the agent left its socket: %v", err)
 		}
