@@ -3,6 +3,7 @@ package agent
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -86,7 +87,7 @@ func (a *Agent) attestAmong(ctx context.Context, members memberOrder, timeout ti
 	case refused == nil || ctx.Err() != nil || fault.Transient(err):
 		return err
 	}
-	return bothRefusals(refused, err)
+	return fmt.Errorf("%w; and %w", refused, err)
 }
 
 // attestByToken presents a join token. If the token is spent, this agent may have spent it and lost the response, so it

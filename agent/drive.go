@@ -5,7 +5,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -131,8 +130,7 @@ func (a *Agent) notConnected(ctx context.Context, err error, rounds int, dismiss
 	case ctx.Err() != nil || fault.Transient(again):
 		return err
 	}
-	err = bothRefusals(err, again)
-	if errors.Is(err, identity.ErrDenied) {
+	if err = fmt.Errorf("%w; and %w", err, again); errors.Is(err, identity.ErrDenied) {
 		a.dropAll(err)
 	}
 	return err
@@ -311,13 +309,4 @@ func (a *Agent) replaceEarlierGeneration(tag uint32) {
 	}
 	_, newest := a.link.Status()
 	a.cache.EntriesChanged(ended, newest, a.clock.Now())
-}
-
-// bothRefusals wraps the errors of two attempts. If both were denied for the same reason, the text gives it only once.
-func bothRefusals(first, second error) error {
-	_, reason, denied := strings.Cut(second.Error(), identity.ErrDenied.Error()+": ")
-	if denied && strings.Contains(first.Error(), reason) {
-		return fmt.Errorf("%w%.0w", first, second)
-	}
-	return fmt.Errorf("%w; and %w", first, second)
 }
