@@ -240,10 +240,14 @@ func cloneEvidence(ev identity.Evidence) identity.Evidence {
 
 // checkEvidence rejects evidence that would make a member refuse the whole batch.
 func checkEvidence(ev *identity.Evidence) error {
-	if len(ev.Token) > identity.MaxTokenBytes || len(ev.Selectors) > identity.MaxSelectors {
-		return fmt.Errorf("%w: the caller's attestation data is too large (token: %d bytes, limit %d; selectors: %d, "+
-			"limit %d)",
-			identity.ErrDenied, len(ev.Token), identity.MaxTokenBytes, len(ev.Selectors), identity.MaxSelectors)
+	if len(ev.Token) > identity.MaxTokenBytes {
+		return fmt.Errorf("%w: the workload's token is too large (%d bytes, the limit is %d)",
+			identity.ErrDenied, len(ev.Token), identity.MaxTokenBytes)
+	}
+	if len(ev.Selectors) > identity.MaxSelectors {
+		return fmt.Errorf("%w: the agent found too many selectors for the workload (%d, the limit is %d). Check "+
+			"whether the workload has many Unix groups or container labels",
+			identity.ErrDenied, len(ev.Selectors), identity.MaxSelectors)
 	}
 	return nil
 }

@@ -138,10 +138,15 @@ func checkAudience(in []string) ([]string, error) {
 			identity.ErrInvalid, len(in), identity.MaxAudiences)
 	}
 	for i, a := range in {
-		if a == "" || len(a) > identity.MaxAudienceBytes || strings.ContainsRune(a, 0) {
-			return nil, fmt.Errorf("%w: audience %d of the request is invalid (expected 1 to %d bytes, without a NUL "+
-				"byte)",
-				identity.ErrInvalid, i+1, identity.MaxAudienceBytes)
+		if a == "" {
+			return nil, fmt.Errorf("%w: audience %d of the request is empty", identity.ErrInvalid, i+1)
+		}
+		if len(a) > identity.MaxAudienceBytes {
+			return nil, fmt.Errorf("%w: audience %d of the request is too long (%d bytes, the limit is %d)",
+				identity.ErrInvalid, i+1, len(a), identity.MaxAudienceBytes)
+		}
+		if strings.ContainsRune(a, 0) {
+			return nil, fmt.Errorf("%w: audience %d of the request contains a NUL byte", identity.ErrInvalid, i+1)
 		}
 	}
 	out := slices.Clone(in)

@@ -79,9 +79,10 @@ func (h *Header) validate() error {
 	case err != nil || td.Name() != h.TrustDomain:
 		return fmt.Errorf("trust_domain %q is not a valid trust domain name", h.TrustDomain)
 	case h.Member == "" || len(h.Member) > 255:
-		return fmt.Errorf("the member name has %d bytes, expected 1 to 255", len(h.Member))
+		return fmt.Errorf("the member name in the backup's header has %d bytes, expected 1 to 255", len(h.Member))
 	case len(h.Version) > 255:
-		return fmt.Errorf("the Countersign version is too long (%d bytes, the limit is 255)", len(h.Version))
+		return fmt.Errorf("the version string in the backup's header is too long (%d bytes, the limit is 255)",
+			len(h.Version))
 	case h.CreatedAt.IsZero():
 		return errors.New("created_at is missing")
 	case h.Size < 5 || h.Size > 1<<50:

@@ -175,9 +175,11 @@ func (n *Node) startElection(to Member, term uint64) error {
 	case errors.Is(err, errDialing):
 		return fmt.Errorf("%w: %w", ErrRefused, err)
 	case err != nil:
-		return fmt.Errorf("%w: asking %s to take over as leader: %w", ErrUnknownOutcome, to.ID, err)
+		return fmt.Errorf("%w: %s did not confirm the request to take over as leader (%w). To see which member "+
+			"leads now, run: `countersign cluster status`", ErrUnknownOutcome, to.ID, err)
 	case !n.awaitLeadershipChange(func() bool { return !n.leadsIn(term) }):
-		return fmt.Errorf("%w: %s was asked to take over as leader, but has not started an election yet",
+		return fmt.Errorf("%w: %s was asked to take over as leader, but has not started an election yet. To see "+
+			"which member leads now, run: `countersign cluster status`",
 			ErrUnknownOutcome, to.ID)
 	}
 	return nil

@@ -209,9 +209,12 @@ func (w *Writer) DropAuthority(ctx context.Context, now time.Time, kind identity
 // returns ErrNotFound, or ErrPrecondition if ifRevision is out of date or the key is not external.
 func (w *Writer) MoveAuthorityKey(ctx context.Context, kind identity.AuthorityKind, id, uri string,
 	ifRevision uint64) error {
-	if uri == "" || len(uri) > maxURIBytes {
-		return fmt.Errorf("%w: the key URI is %d bytes long, but must be 1 to %d bytes",
-			identity.ErrInvalid, len(uri), maxURIBytes)
+	if uri == "" {
+		return fmt.Errorf("%w: the new KMS or HSM URI of the authority's signing key is empty", identity.ErrInvalid)
+	}
+	if len(uri) > maxURIBytes {
+		return fmt.Errorf("%w: the new KMS or HSM URI of the authority's signing key is too long (%d bytes, the "+
+			"limit is %d)", identity.ErrInvalid, len(uri), maxURIBytes)
 	}
 	return w.doAtLevel(ctx, moveAuthorityKey, time.Time{},
 		moveAuthorityKeyData{Kind: kind, ID: id, KeyURI: uri, IfRevision: ifRevision})

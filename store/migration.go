@@ -125,9 +125,9 @@ func (s *Store) CheckNoPowerInSPIRE(id spiffeid.ID) error {
 	switch m := t.migration; {
 	case m == nil || m.Phase == identity.MigrationFinished || !m.EmpowersInSPIRE(id):
 	case m.Active():
-		return fmt.Errorf("%w: cannot issue this SPIFFE ID, because SPIRE would accept it as its server, an agent or "+
-			"an admin. SPIRE trusts this cluster during the migration. Remove the ID's privileges in SPIRE, or "+
-			"finish the migration (docs/MIGRATING.md)",
+		return fmt.Errorf("%w: cannot issue this SPIFFE ID, because it has server, agent or admin privileges in "+
+			"SPIRE. SPIRE trusts this cluster during the migration, so the SVID's holder would get those "+
+			"privileges. Remove them in SPIRE, or finish the migration (docs/MIGRATING.md)",
 			identity.ErrDenied)
 	case slices.ContainsFunc(t.bundle.X509, func(der []byte) bool { return m.GivenIndex(der) >= 0 }):
 		return fmt.Errorf("%w: cannot issue this SPIFFE ID, which is privileged in SPIRE. SPIRE still trusts this "+

@@ -81,8 +81,11 @@ func (h *Handler) authenticate(r *request) error {
 // admit makes the credential the request's, if it still counts.
 func (h *Handler) admit(r *request, c credential) error {
 	now := h.cfg.Now()
-	if now.Unix() >= c.Until || now.Unix() < c.From {
-		return fmt.Errorf("%w: the credential of %s has expired, or is not valid yet",
+	if now.Unix() >= c.Until {
+		return fmt.Errorf("%w: the credential of %s has expired", identity.ErrUnauthenticated, c.ID)
+	}
+	if now.Unix() < c.From {
+		return fmt.Errorf("%w: the credential of %s is not valid yet by this member's clock",
 			identity.ErrUnauthenticated, c.ID)
 	}
 	if c.PodToken == "" {

@@ -211,7 +211,8 @@ func checkSVID(s *identity.X509SVID) error {
 	case err != nil:
 		return fmt.Errorf("parsing the SVID's certificate: %w", err)
 	case len(leaf.URIs) != 1:
-		return fmt.Errorf("the certificate has %d URI SANs, expected exactly one", len(leaf.URIs))
+		return fmt.Errorf("the issued certificate is not a valid SVID (it has %d URI SANs, expected exactly one). "+
+			"Report this as a bug in Countersign", len(leaf.URIs))
 	case leaf.URIs[0].String() != s.ID.String():
 		return fmt.Errorf("the SVID's ID does not match its certificate, which has the SPIFFE ID %q", leaf.URIs[0])
 	case leaf.IsCA || leaf.KeyUsage&(x509.KeyUsageCertSign|x509.KeyUsageCRLSign) != 0:

@@ -26,8 +26,8 @@ const (
 	savePerRecord = 50 * time.Microsecond
 )
 
-var errAnew = errors.New("the CA cluster was recreated, so the agent is reconnecting to fetch the full list of " +
-	"revocations")
+var errAnew = errors.New("got a partial list of revocations, but the agent needs the full list because the CA " +
+	"cluster was recreated. Reconnecting fixes this automatically")
 
 // revocations holds the revoked SVIDs for the agent and its proxies.
 type revocations struct {

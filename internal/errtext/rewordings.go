@@ -303,8 +303,8 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"%v names to ignore, at the most %v, sorted; %v bytes of why, at the most 4096",
-		"the rotation's options are invalid. The agents and members to ignore must be a sorted list of at most $2 " +
-			"names (got $1). The reason must be at most 4096 bytes (got $3)",
+		"cannot save the rotation, because its ignore list or its reason is invalid. The list has $1 names (the " +
+			"limit is $2) and must be sorted. The reason has $3 bytes (the limit is 4096)",
 	},
 
 	// Federation, downstream clusters and SPIRE.
@@ -385,7 +385,11 @@ var rewordings = []struct{ frozen, shown string }{
 		"have reached the limit of $1 unexpired revocations. An admin can delete some revocations or rotate the CA. " +
 			"To need fewer revocations, revoke SPIFFE IDs or agents instead of single certificates",
 	},
-	{"lacks its cluster, or a key of its own", "is malformed. It needs a valid cluster ID and record key"},
+	{
+		"lacks its cluster, or a key of its own",
+		"cannot be imported, because it is malformed. It must identify the cluster that it came from, and have an " +
+			"ID that is reserved for imported revocations",
+	},
 	{
 		"the revocation of %v is not the upstream's",
 		"cannot import the revocation of $1, because it is not marked as an upstream cluster's revocation",
@@ -455,7 +459,8 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"seal term %v waits for members to fetch its key",
-		"data key $1 (for encryption at rest) cannot be activated until these members have fetched it",
+		"data key $1 (for encryption at rest) cannot be activated until every member has fetched it. Make sure that " +
+			"these members are running",
 	},
 	{
 		"seal term %v is active: make another one active first",

@@ -61,8 +61,8 @@ func (s *Server) checkNamespace(fd int, peer *attestor.Peer) error {
 		return err
 	}
 	if got != (fileID{device, inode}) {
-		return errors.New("cannot redirect connections to the mesh proxy, because the proxy does not run in the " +
-			"network namespace that it sent")
+		return errors.New("a mesh proxy asked the agent to redirect the connections of a network namespace that the " +
+			"proxy does not run in. A proxy may only ask for its own pod's connections")
 	}
 	return nil
 }

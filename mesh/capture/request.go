@@ -64,7 +64,8 @@ func (r *request) validate() error {
 			"mesh. Set runAsUser: %d", r.UID, mesh.ProxyUser)
 	case min(r.Outbound, r.Inbound, r.Probe) < 1024 ||
 		r.Outbound == r.Inbound || r.Outbound == r.Probe || r.Inbound == r.Probe:
-		return fmt.Errorf("the proxy's ports (%d, %d and %d) must all be different, and at least 1024",
+		return fmt.Errorf("the proxy's ports (%d, %d and %d) must all be different, and at least 1024. Check the "+
+			"pod's annotation countersign.io/proxy-port, which sets the first of them",
 			r.Outbound, r.Inbound, r.Probe)
 	case max(len(r.SkipInbound), len(r.SkipOutbound)) > maxSkipped ||
 		slices.Contains(r.SkipInbound, 0) || slices.Contains(r.SkipOutbound, 0):

@@ -50,7 +50,8 @@ func (a *assembly) add(part *meshv1.RuleSet) (*ruleSet, error) {
 	for _, w := range part.Rules {
 		r, err := api.ReadRule(a.id.TrustDomain(), w)
 		if err != nil {
-			return nil, fmt.Errorf("cannot read intention %.64q (%w). Delete the intention, or upgrade the proxy",
+			return nil, fmt.Errorf("the proxy cannot load the workload's access rules, because it cannot parse "+
+				"intention %.64q (%w). Upgrade the proxy if it is older than the members, or delete the intention",
 				w.GetId(), err)
 		}
 		a.parts = append(a.parts, r)

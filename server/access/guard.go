@@ -189,8 +189,9 @@ func (s *Service) checkGuardedGrant(e *identity.Entry, id string) error {
 // checkGuardedEntry refuses an entry that checkGuardedGrant would make useless.
 func (s *Service) checkGuardedEntry(e *identity.Entry) error {
 	if why := s.openToOthers(e); why != "" && s.mayGiveGuarded(e.SPIFFEID, e.Selectors) {
-		return fmt.Errorf("%w: the entry was rejected, because a guarded secret policy (--guarded) protects an ID "+
-			"that it can issue. Only admins with the role \"security\" may control who gets such an ID, but %s",
+		return fmt.Errorf("%w: the entry is not restricted enough for a SPIFFE ID that has access to protected "+
+			"secrets (a secret policy with --guarded). Only admins with the role \"security\" may control who gets "+
+			"such an ID, but %s",
 			identity.ErrInvalid, why)
 	}
 	return nil

@@ -81,8 +81,8 @@ func (s *Service) checkGate(ctx context.Context, req *adminv1.AuthorityRequest, 
 	if left.open() && g.timed && !req.Force {
 		if _, err := s.cfg.Clock.KnownTime(ctx); err != nil {
 			return fmt.Errorf(
-				"cannot tell whether authority %s is still in use, because the clock may be wrong (--force skips "+
-					"this check): %w",
+				"cannot tell whether authority %s is still in use, because this member could not confirm the "+
+					"current time (--force skips this check): %w",
 				a.ID, err)
 		}
 	}

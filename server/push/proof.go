@@ -98,7 +98,8 @@ func (s *Service) verifyProof(sess *Session, h *holder, want string, p *nodev1.P
 		strings.HasPrefix(id.Path()+"/", "/"+identity.ReservedPath+"/"):
 		return refuse("the SVID does not belong to a workload of %s", s.cfg.TrustDomain)
 	case id.String() != want:
-		return refuse("the SVID is for a different ID (%s) than the one that the agent asked about", id)
+		return refuse("the agent did not prove that it serves the workload that it asked about. It presented an "+
+			"SVID for a different ID (%s)", id)
 	case leaf.NotBefore.After(s.cfg.Now().Add(clockSkew)):
 		return refuse("the SVID is not valid yet by this member's clock")
 	}

@@ -126,7 +126,9 @@ func readSet(svid *identity.X509SVID, parts [][]byte) (*intention.Set, error) {
 		for _, w := range m.Rules {
 			r, err := api.ReadRule(svid.ID.TrustDomain(), w)
 			if err != nil {
-				return nil, fmt.Errorf("cannot read intention %.64q (%w). Delete the intention, or upgrade the agent",
+				return nil, fmt.Errorf("the agent cannot load the workload's access rules, because it cannot parse "+
+					"intention %.64q (%w). Upgrade the agent if it is older than the members, or delete the "+
+					"intention",
 					w.GetId(), err)
 			}
 			rules = append(rules, r)

@@ -176,8 +176,11 @@ func Read(path string, limit int64) ([]byte, fs.FileInfo, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	if !info.Mode().IsRegular() || info.Size() > limit {
-		return nil, nil, fmt.Errorf("cannot read %s, because it is not a regular file of at most %d bytes", path, limit)
+	if !info.Mode().IsRegular() {
+		return nil, nil, fmt.Errorf("cannot read %s, because it is not a regular file", path)
+	}
+	if info.Size() > limit {
+		return nil, nil, fmt.Errorf("cannot read %s, because it is larger than %d bytes", path, limit)
 	}
 	data, err := io.ReadAll(io.LimitReader(f, limit))
 	return data, info, err

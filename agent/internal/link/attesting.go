@@ -18,7 +18,8 @@ type Attesting struct {
 	patient bool // see Session
 }
 
-var errNoRedial = errors.New("the connection that the agent used for node attestation was closed")
+var errNoRedial = errors.New("the connection to the member closed during or after node attestation. The agent will " +
+	"open a new connection")
 
 // DialToAttest is like Dial, but the handshake may take up to limit. gRPC does not connect again when the connection
 // breaks: the new one would not be an agent's, and its member would be verified only as at first contact.

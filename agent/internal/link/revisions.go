@@ -14,7 +14,8 @@ import (
 // refusals and its view of newer entries.
 
 // ErrLags replaces a refusal by a lagging member.
-var ErrLags = fmt.Errorf("%w: the only usable member lags behind the rest of the CA cluster",
+var ErrLags = fmt.Errorf("%w: the only usable member lags behind the rest of the CA cluster. Try again shortly. If "+
+	"this continues, check that the agent can reach the other members",
 	identity.ErrUnavailable)
 
 // RecordRevision records a revision that a member reported, and the sequence of any bundle that came with it.
@@ -61,7 +62,7 @@ func (l *Link) ObserveRevision(s *Session, revision, sequence uint64) {
 // SoftenRefusal turns a lagging member's refusal of a workload into a temporary error.
 func (s *Session) SoftenRefusal(err error) error {
 	if err != nil && s.lags.Load() && !fault.Transient(err) {
-		return fmt.Errorf("%w, so its answer may be out of date: %v", ErrLags, err)
+		return fmt.Errorf("%w. The lagging member's answer may be out of date: %v", ErrLags, err)
 	}
 	return err
 }

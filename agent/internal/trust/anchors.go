@@ -158,10 +158,12 @@ func publishedRoots(read func() ([][]byte, error)) (*x509.CertPool, error) {
 		return nil, fmt.Errorf("reading the published bundle: %w", err)
 	}
 	certs, err := ParseChain(ders)
-	if err != nil || len(certs) == 0 {
-		return nil, fmt.Errorf("%w: cannot read the CA certificates of the published bundle. The bundle is empty, or "+
-			"has a certificate that cannot be parsed (%v)",
+	if err != nil {
+		return nil, fmt.Errorf("%w: cannot read the CA certificates of the published bundle: %v",
 			identity.ErrInvalid, err)
+	}
+	if len(certs) == 0 {
+		return nil, fmt.Errorf("%w: the published bundle has no CA certificates", identity.ErrInvalid)
 	}
 	for _, c := range certs {
 		if !c.IsCA {

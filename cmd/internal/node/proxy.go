@@ -262,10 +262,11 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 }
 
 func flagLogger(cmd *cobra.Command, c config.Log) (*slog.Logger, error) {
-	if new(slog.Level).UnmarshalText([]byte(c.Level)) != nil || c.Format != "text" && c.Format != "json" {
-		return nil, fmt.Errorf("%w: a logging flag has an unknown value. --log must be debug, info, warn or error, "+
-			"and --log-format must be text or json",
-			identity.ErrInvalid)
+	if new(slog.Level).UnmarshalText([]byte(c.Level)) != nil {
+		return nil, fmt.Errorf("%w: --log must be debug, info, warn or error, not %q", identity.ErrInvalid, c.Level)
+	}
+	if c.Format != "text" && c.Format != "json" {
+		return nil, fmt.Errorf("%w: --log-format must be text or json, not %q", identity.ErrInvalid, c.Format)
 	}
 	return cli.Logger(cmd.ErrOrStderr(), c), nil
 }

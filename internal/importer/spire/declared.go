@@ -73,8 +73,11 @@ func Translate(all []Declared, o Options) ([]Translated, error) {
 }
 
 func (d *Declared) entry(td spiffeid.TrustDomain) (*entry, error) {
-	if len(d.Selectors) == 0 || d.X509TTL < 0 || d.JWTTTL < 0 {
-		return nil, errors.New("the SPIRE entry is invalid (expected at least one selector, and no negative TTL)")
+	if len(d.Selectors) == 0 {
+		return nil, errors.New("the SPIRE entry has no selectors. Add at least one")
+	}
+	if d.X509TTL < 0 || d.JWTTTL < 0 {
+		return nil, errors.New("the SPIRE entry has a negative TTL")
 	}
 	e := &entry{
 		ID: d.Name, CreatedAt: number(d.Created.Unix()),

@@ -175,8 +175,9 @@ func (s *session) login() error {
 	defer clear(pin)
 	sum := s.pinFingerprint(pin)
 	if was := s.refused.Load(); was != nil && *was == sum {
-		return refuse(fmt.Errorf("%w in %s already failed on %s, and is not tried again to avoid locking the token. "+
-			"Write the correct PIN to the file", ErrPIN, s.uri.PINSource, s.uri.token()))
+		return refuse(fmt.Errorf("cannot log in to the HSM, because %w in %s was rejected earlier by %s. Write the "+
+			"correct PIN to that file. The same PIN is not tried again, because repeated failures lock the token",
+			ErrPIN, s.uri.PINSource, s.uri.token()))
 	}
 	err = s.ctx.Login(s.handle, pkcs11.CKU_USER, string(pin))
 	switch {

@@ -30,8 +30,8 @@ const (
 	maxJump = 16 * identity.RecoveredBy
 )
 
-var errPaused = errors.New("this member is not yet acting on an agent's report that the cluster's state was rolled " +
-	"back. It handled a similar report too recently")
+var errPaused = errors.New("an agent has seen newer data than the CA cluster has, so recent changes may have been " +
+	"lost. This member has just handled a similar report, and will handle this one automatically after a pause")
 
 // State is the part of the replicated state that this package uses.
 type State interface {

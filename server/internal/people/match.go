@@ -109,8 +109,9 @@ func (s *Service) bindingsOf(person *kube.Person) (all []*identity.RoleBinding, 
 	}
 	switch {
 	case len(person.Groups) > 0:
-		return nil, fmt.Errorf("%w: no group of %.100q at provider %s has a role (groups: %.500q)%s. An admin can "+
-			"grant a role with \"countersign role bind NAME\"", identity.RefusedNoRole, person.Name, p.Name,
+		return nil, fmt.Errorf("%w: cannot log in, because no group of %.100q at provider %s has a role (groups: "+
+			"%.500q)%s. Ask an admin to give one of these groups a Countersign role with \"countersign role bind "+
+			"NAME\"", identity.RefusedNoRole, person.Name, p.Name,
 			strings.Join(person.Groups, ", "), address)
 	case groupsWithheld(person):
 		return nil, fmt.Errorf("%w: %.100q is in too many groups, so provider %s left them all out of the ID token "+
