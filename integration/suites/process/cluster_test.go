@@ -433,7 +433,8 @@ func TestClusterTwoOfOne(t *testing.T) {
 	notJoined(joiner, t, c.MustAdmin("token", "create", "--server"), harness.ExitFailure, `member "ca-3"`,
 		"Choose another name", "cluster remove")
 	m.Stop()
-	p.NotStarted(t, "", harness.ExitFailure, "will not start from this data directory") // the copy stays out while the member is down
+	// The copy stays out while the member is down.
+	p.NotStarted(t, "", harness.ExitFailure, "will not start from this data directory")
 	elsewhere := harness.NewPlace(t, m.Name, filepath.Join(m.Dir, "data"))
 	elsewhere.YAML = strings.Replace(elsewhere.YAML, "trust_domain: "+harness.TrustDomain, "trust_domain: other.test",
 		1)
