@@ -232,7 +232,8 @@ func TestUnknownTrustDomain(t *testing.T) {
 	w.addStatic("nodes", "spire/server", "selectors: ['k8s_psat:cluster:Theirs'], federatesWith: [c.org]")
 	w.addStatic("below", "nodes", "selectors: ['k8s:ns:shop']")
 	said := w.has()
-	if wantEvents(t, said, "a parent ClusterStaticEntry"); strings.Count(said, refusal) != 2 {
+	wantEvents(t, said, "a parent ClusterStaticEntry")
+	if strings.Count(said, refusal) != 2 {
 		t.Errorf("events: %s", said)
 	}
 

@@ -364,7 +364,8 @@ func TestNamespacesSelector(t *testing.T) {
 		_, err := deploy.Render(deploy.Options{Values: map[string]any{
 			"trustDomain": "example.org", "bundle": map[string]any{"namespaces": selector},
 		}})
-		if (err == nil) != (want == nil) || err != nil && !strings.Contains(err.Error(), "must be a label selector") {
+		if (err == nil) != (want == nil) ||
+			(err != nil && !strings.Contains(err.Error(), "must be a label selector")) {
 			t.Errorf("%q: the chart says %v, and a member %v", selector, err, want)
 		}
 	}

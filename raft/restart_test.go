@@ -501,8 +501,8 @@ func TestFlippedFolder(t *testing.T) {
 			}
 			if err := c.tryStart(twin, false); err != nil {
 				refused++
-				if !errors.Is(err, disk.ErrCorrupt) && !errors.Is(err, disk.ErrForeign) &&
-					!strings.Contains(err.Error(), "newer release") || !namesFile(err, relative) {
+				if (!errors.Is(err, disk.ErrCorrupt) && !errors.Is(err, disk.ErrForeign) &&
+					!strings.Contains(err.Error(), "newer release")) || !namesFile(err, relative) {
 					t.Errorf("%s, byte %d: %v", relative, at, err)
 				}
 				continue

@@ -96,7 +96,7 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	}
 	if !slices.ContainsFunc(res.Findings, func(f *adminv1.Finding) bool {
 		return f.Where == "entry "+e.Id && strings.Contains(f.What, "(m3)") &&
-			strings.HasSuffix(f.Todo, "countersign cluster remove m3")
+			strings.HasSuffix(f.Todo, "countersign cluster remove m3`")
 	}) {
 		t.Errorf("check finds %v", res.Findings)
 	}

@@ -416,7 +416,7 @@ func TestAddProvider(t *testing.T) {
 	if err != nil || !strings.Contains(strings.Join(p.Warnings, ""), "certificate") {
 		t.Fatalf("with an unknown CA: %v, %v", p, err)
 	}
-	servertest.WantCode(t, servertest.ErrOf(w.svid(w.ci.Token(nil))), codes.Unavailable, "try again")
+	servertest.WantCode(t, servertest.ErrOf(w.svid(w.ci.Token(nil))), codes.Unavailable, "Try again")
 	p, err = w.providers.GetProvider(t.Context(), &adminv1.ProviderRequest{Name: "ci"})
 	if err != nil || p.Keys != 0 || !strings.Contains(p.Problem, "certificate") {
 		t.Errorf("its status: %v, %v", p, err)

@@ -85,7 +85,7 @@ func TestStrangersAreNotToldWhatIsRegistered(t *testing.T) {
 	register(func(k *identity.KubeCluster) { k.Issuer = "https://other.test" })
 	check("unknown issuer", ours, codes.Unauthenticated, "issuer is unknown", "is not registered for that cluster")
 	register(func(k *identity.KubeCluster) { k.TokenReview, k.Kubeconfig = true, "/nowhere/our-own.kubeconfig" })
-	check("API server out of reach", ours, codes.Unavailable, "try again", "/nowhere/our-own.kubeconfig")
+	check("API server out of reach", ours, codes.Unavailable, "Try again", "/nowhere/our-own.kubeconfig")
 
 	now := time.Now()
 	stopped.Store(&now) // so strangers earn no new lines

@@ -142,7 +142,8 @@ func TestKeyringIsForMembersOnly(t *testing.T) {
 	}
 	for _, path := range []string{"/ns/prod/sa/web", "/countersign/membership/m1"} {
 		got, err := get(path)
-		if servertest.WantCode(t, err, codes.PermissionDenied, "cannot be called by"); got != nil {
+		servertest.WantCode(t, err, codes.PermissionDenied, "cannot be called by")
+		if got != nil {
 			t.Errorf("%s got %q", path, got)
 		}
 	}

@@ -87,12 +87,14 @@ func TestMetricsReaders(t *testing.T) {
 	if p, got = reinjected(t, p, settings); len(got.Uncaptured())+len(p.Spec.InitContainers[0].Ports) != 0 {
 		t.Errorf("without readers: %+v", got)
 	}
-	for _, text := range []string{
-		"spec: {containers: [{name: a, ports: [{containerPort: 4813}]}]}",
-		"{metadata: {annotations: {countersign.io/proxy-port: '65533'}}, spec: {containers: [{name: a}]}}",
+	for text, want := range map[string]string{
+		"spec: {containers: [{name: a, ports: [{containerPort: 4813}]}]}": "four",
+
+		"{metadata: {annotations: {countersign.io/proxy-port: '65533'}}, " +
+			"spec: {containers: [{name: a}]}}": "below 65533",
 	} {
 		injected(t, fromYAML(t, text), settings)
-		if _, err := Pod(fromYAML(t, text), on); err == nil || !strings.Contains(err.Error(), "four") {
+		if _, err := Pod(fromYAML(t, text), on); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v", text, err)
 		}
 	}

@@ -170,7 +170,7 @@ func TestAnImportFollowsItsExport(t *testing.T) {
 		}
 		step("MESH db 192.0.2.1:8443 80.db.shop."+mesh.ServerName+".", "")
 		w.want("dialled/10.96.0.1:1", "REFUSED far does not export port 1 of db.shop")
-		w.want("dialled/10.96.0.1:90", "REFUSED not every pod of db.shop in far has a proxy")
+		w.want("dialled/10.96.0.1:90", "REFUSED not every pod of db.shop in far has a mesh proxy")
 
 		w.far.Put(podOf("db-1", "10.1.0.2", func(p *corev1.Pod) { p.Spec.ServiceAccountName = "new" }))
 		step("MESH db new 192.0.2.1:8443", "")
@@ -210,13 +210,13 @@ func TestAnImportFollowsItsExport(t *testing.T) {
 		step("MESH db private.org:3", "")
 		w.far.Drop(podOf("db-0", ""))
 		w.far.Put(sliceOf("db"))
-		step("REFUSED db.shop has no ready pod", "has no ready pod")
+		step("REFUSED Service db.shop has no ready pod", "has no ready pod")
 
 		// The same name in another cluster is another export.
 		w.Put(podOf("db-0", "10.1.0.1"))
 		w.Put(serviceOf("db", "10.96.0.9"))
 		w.Put(exportOf("db"))
-		step("REFUSED db.shop has no ready pod", "has no ready pod")
+		step("REFUSED Service db.shop has no ready pod", "has no ready pod")
 		w.Put(importFrom("main", annotate(mesh.AnnotationImport, "cart.shop")))
 		step("REFUSED main exports no Service",
 			"main is the importing Kubernetes cluster itself. To fix this, import from")

@@ -67,7 +67,8 @@ func (s *Service) agents(endBan bool) *write.Kind[identity.Agent] {
 		Plan: func(_ context.Context, r *effects.Report, old, next *agent) (write.Write[agent], error) {
 			switch {
 			case next != nil:
-				if r.Summarize("agent %s would be banned, and could not attest again", old.ID); old.Banned {
+				r.Summarize("agent %s would be banned, and could not attest again", old.ID)
+				if old.Banned {
 					r.Summarize("the agent is already banned")
 				}
 				return func(ctx context.Context) (agent, error) { return agent{}, s.ban(ctx, old) }, nil
