@@ -93,7 +93,7 @@ func TestStageSecrets(t *testing.T) {
 	admin("", "secret policy set transit/shop --can read"+web)
 	admin("", "transit create shop")
 	like("reserved", p.NS+"/db-password", "transit/"+p.NS)
-	synced("reserved", "reserved", absent, "Denied", "a secret cannot be copied into a Kubernetes Secret")
+	synced("reserved", "reserved", absent, "Denied", "cannot be copied into a Kubernetes Secret")
 	for _, verb := range []string{"get", "list", "patch", "delete"} {
 		if out, _, _ := m.Run("kubectl auth can-i --as system:serviceaccount:countersign:countersign -n " + p.NS +
 			" " + verb + " secrets"); !strings.HasPrefix(out, "no") {
