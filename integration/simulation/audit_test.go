@@ -162,7 +162,7 @@ func (w *world) checkAudit() {
 		if !hasHead && anchors != nil && len(anchors.Compromised) > 0 {
 			// A new member may have signed only with a key that is compromised now, so that this finding is true.
 			report.Faults = slices.DeleteFunc(report.Faults, func(f audit.Fault) bool {
-				return strings.HasPrefix(f.Detail, "nothing vouches for these records")
+				return strings.HasPrefix(f.Detail, "these records cannot be verified, because all checkpoints")
 			})
 		}
 		if err == nil && len(report.Faults) > 0 {

@@ -57,7 +57,7 @@ func (w *world) runWrongClock(h *host, x *workload) {
 	h.clock.set(0)
 	w.sleep(atOnce)
 	strike()
-	stranded := func() error { return w.home.checkReports(x.node.id, "cannot follow") }
+	stranded := func() error { return w.home.checkReports(x.node.id, "revocation that the cluster lost") }
 	w.check(reported, w.await(failoverTime, stranded))
 	w.must(x.node.reinstall()) // as the finding advises
 	w.check(available, w.await(atOnce, func() error { return w.checkOwner(x, true) }))
@@ -287,7 +287,7 @@ func (h *host) checkLossReported(severity string) error {
 	res, err := adminv1.NewCheckupClient(h).Examine(ctx, &adminv1.ExamineRequest{})
 	var got []string
 	for _, f := range res.GetFindings() {
-		if strings.Contains(f.What, "put back to an earlier state") {
+		if containsAny(f.What, "rolled back to an earlier state", "reverted to an earlier state") {
 			got = append(got, f.Severity)
 		}
 	}
