@@ -11,6 +11,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"os/exec"
+	"os/signal"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -219,6 +220,10 @@ func TestAccessGRPC(t *testing.T) {
 
 // onTerminal starts the script on a new terminal.
 func onTerminal(s *harness.ExecScript) {
+	// A background job ignores SIGINT. The script would inherit that, and could not trap it, unless we catch it here.
+	interrupts := make(chan os.Signal, 1)
+	signal.Notify(interrupts, os.Interrupt)
+	defer signal.Stop(interrupts)
 	fd, err := unix.Open("/dev/ptmx", unix.O_RDWR|unix.O_NOCTTY|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
 	s.W.Must(err)
 	master := os.NewFile(uintptr(fd), "terminal")

@@ -135,6 +135,7 @@ func TestDatabaseNamesAnExcessPrivilege(t *testing.T) {
 	l, session := w.Login("brief", "1")
 	db.Ask(session, "CREATE VIEW v AS SELECT 1")
 	db.Root("REVOKE SELECT ON pay.* FROM broker, " + db.Group())
-	w.Shows(true, "cannot revoke: SELECT ON `pay`.*", "database", "leases")
+	w.Shows(true, "cannot revoke that privilege, so ask a database admin to revoke it: SELECT ON `pay`.*",
+		"database", "leases")
 	waitsLocked(w, l, session, "it is the definer of view")
 }

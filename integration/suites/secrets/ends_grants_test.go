@@ -201,6 +201,8 @@ func (r *tableRow) newHolder(life string) *holder {
 	flags := []string{"--outbound", "127.0.0.1:0=" + r.echo.Address + "," + r.IDOf("echo")}
 	if r.home == r.World {
 		flags = append(flags, "--secret-file", r.secret()+"=KEY", "--secret", "database/shop=LOGIN")
+		// By default exec ends when the login is revoked, and its connections would last only for the drain.
+		flags = append(flags, "--on-change", "none")
 	} else {
 		entry = append(entry, "--federates-with", r.TrustDomain)
 	}
