@@ -91,7 +91,7 @@ var faults = map[string]fault{
 			return nil
 		}
 		t.skew, t.outage = oneOf(r, 3*time.Second, 2*time.Minute, 2*time.Hour), true
-		off := t.skew * oneOf[time.Duration](r, -1, 1)
+		off := oneOf(r, -t.skew, t.skew)
 		h.clock.set(off)
 		w.notef("the clock of %s is off by %v", h.name, off)
 		return func() { h.clock.set(0) }
