@@ -217,8 +217,8 @@ func yields(template, path []string, prefix bool) (namespace string, ok bool) {
 func (n *naming) defaultIDs(cluster, namespace, account string) (identity.Pattern, error) {
 	template, registered := n.defaults[cluster]
 	if !registered {
-		return "", fmt.Errorf("Kubernetes cluster %q is not registered. To list the clusters, run: `countersign kube "+
-			"list`", cluster)
+		return "", fmt.Errorf("the Kubernetes cluster %q is not registered. To list the clusters, run: `countersign "+
+			"kube list`", cluster)
 	}
 	if template == "" {
 		return "", fmt.Errorf("pods of Kubernetes cluster %s have no default ID (an automatic SPIFFE ID, set with "+
