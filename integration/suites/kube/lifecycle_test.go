@@ -171,7 +171,7 @@ func TestStageAccountDeleted(t *testing.T) {
 // TestStageAgentRestarts kills the node's agent. After the restart it serves the same identities on the same sockets.
 func TestStageAgentRestarts(t *testing.T) {
 	p := onStage(t)
-	k := talking(p)
+	k := talkingThroughRestarts(p)
 	p.Account("web")
 	r := p.Follow("web", "web", "")
 	r.Identity()

@@ -37,6 +37,20 @@ func talking(p *harness.Play) *talk {
 	return &talk{p: p, out: client.Out, log: harness.NewEventLog()}
 }
 
+// talkingThroughRestarts is like talking, but the SVIDs last two minutes. The stage's own SVIDs cover an agent's
+// absence for only 10 s. On a busy machine, the kubelet's restart and the backoff of go-spiffe together take longer.
+func talkingThroughRestarts(p *harness.Play) *talk {
+	p.T.Helper()
+	for _, account := range []string{"backend", "frontend"} {
+		id := fmt.Sprintf("spiffe://%s/ns/%s/sa/%s", harness.KubeDomain, p.NS, account)
+		if out, err := p.Admin(p.Ctx, "entry", "create", "-s", "k8s:ns:"+p.NS, "-s", "k8s:sa:"+account, "--id", id,
+			"--x509-ttl", "2m"); err != nil {
+			p.T.Fatalf("creating the entry for %s: %v: %s", account, err, out)
+		}
+	}
+	return talking(p)
+}
+
 // shaken waits for that many more handshakes, and checks that none has ever failed.
 func (k *talk) shaken(more int) {
 	k.p.T.Helper()

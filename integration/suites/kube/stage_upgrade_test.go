@@ -67,14 +67,7 @@ func realImages(p *harness.Play, tag string) {
 func TestStageUpgrade(t *testing.T) {
 	p := onStage(t)
 	realImages(p, "real")
-	for _, account := range []string{"backend", "frontend"} {
-		id := fmt.Sprintf("spiffe://%s/ns/%s/sa/%s", harness.KubeDomain, p.NS, account)
-		if out, err := p.Admin(p.Ctx, "entry", "create", "-s", "k8s:ns:"+p.NS, "-s", "k8s:sa:"+account, "--id", id,
-			"--x509-ttl", "2m"); err != nil {
-			t.Fatalf("%v: %s", err, out)
-		}
-	}
-	k := talking(p)
+	k := talkingThroughRestarts(p)
 	k.shaken(50)
 	t.Cleanup(func() { // for the tests that follow
 		if t.Failed() {
