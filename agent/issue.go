@@ -200,7 +200,7 @@ func (a *Agent) issueAt(ctx context.Context, s *link.Session, batch []*issueRequ
 	defer func() { step.End(err) }()
 	if len(resp.Results) != len(batch) {
 		return nil, fmt.Errorf("asking for X.509-SVIDs: %w: the number of results (%d) does not match the number of "+
-			"requests (%d)",
+			"requests (%d). This is probably a bug in Countersign",
 			fault.ErrBadResponse, len(resp.Results), len(batch))
 	}
 	a.link.ObserveRevision(s, resp.Revision, 0)
@@ -275,7 +275,7 @@ func verifyResult(t *trust.Bundles, r *workloadv1.X509Result, issuer [][]byte, r
 			if old == nil || old.EntryID != s.EntryId || old.EntryRevision != s.EntryRevision ||
 				old.ID.String() != s.SpiffeId {
 				return out, fmt.Errorf("%w: cannot update the SVID for %.200q. The member's response refers to an "+
-					"SVID that the agent does not have",
+					"SVID that the agent does not have. This is probably a bug in Countersign",
 					fault.ErrBadResponse, s.SpiffeId)
 			}
 			out.SVIDs, out.Kept = append(out.SVIDs, *old), out.Kept+1

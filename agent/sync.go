@@ -179,8 +179,8 @@ func (a *Agent) boundChange(s *link.Session, handles []uint64) {
 	}
 	time.AfterFunc(confirmTimeout, func() {
 		if a.cache.Unconfirmed(handles, a.clock.Now().Add(-confirmTimeout)) {
-			a.link.Fail(s, fmt.Errorf("%w: registration entries changed, and the member did not confirm the affected "+
-				"workloads' identities within %v", identity.ErrUnavailable,
+			a.link.Fail(s, fmt.Errorf("%w: the member did not confirm the workloads' identities within %v after "+
+				"their registration entries changed. The agent reconnects automatically", identity.ErrUnavailable,
 				confirmTimeout))
 		}
 	})

@@ -124,7 +124,7 @@ func BundleFromWire(b *workloadv1.Bundle) (*identity.Bundle, error) {
 	}
 	if len(b.Ending) > maxEnding {
 		return nil, fmt.Errorf("%w: the received bundle of trust domain %q lists too many expiring authorities (%d, "+
-			"the limit is %d)",
+			"the limit is %d). This is probably a bug in the member that sent it",
 			identity.ErrInvalid, b.TrustDomain, len(b.Ending), maxEnding)
 	}
 	for _, e := range b.Ending {

@@ -100,7 +100,7 @@ var reportID = regexp.MustCompile(`^[A-Za-z0-9]{16,32}$`)
 func CheckReport(id string, counts int) error {
 	if !reportID.MatchString(id) || counts == 0 || counts > MaxReportTraffic {
 		return fmt.Errorf("%w: the agent's traffic report is malformed (expected an ID of 16 to 32 letters and "+
-			"digits, and 1 to %d records)",
+			"digits, and 1 to %d records). This is probably a bug in the agent",
 			identity.ErrInvalid, MaxReportTraffic)
 	}
 	return nil

@@ -68,8 +68,8 @@ func parseCgroups(data []byte) (Place, error) {
 		case place.PodUID == "":
 			place.PodUID, place.ContainerID = here.PodUID, here.ContainerID
 		case here.PodUID != place.PodUID || here.ContainerID != place.ContainerID:
-			return refuse("cannot identify the caller's container, because one cgroup hierarchy places the caller in "+
-				"pod %s container %q, but another in pod %s container %q",
+			return refuse("cannot identify the caller's container. One of its cgroups is in pod %s container %q, but "+
+				"another in pod %s container %q. Check /proc/PID/cgroup of the calling process",
 				place.PodUID, place.ContainerID, here.PodUID, here.ContainerID)
 		}
 		// systemd's own hierarchy is name=systemd where there is one, else version 2. Where both are, a container

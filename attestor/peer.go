@@ -84,7 +84,7 @@ func pin(conn *net.UnixConn, pidfdOf func(fd int) (int, error)) (*Peer, error) {
 		p.pidfd = pidfd
 	case errors.Is(pidfdErr, unix.ENOPROTOOPT): // before 6.5
 	default: // ESRCH or EINVAL: there is no such process any more
-		return nil, fmt.Errorf("cannot get a pidfd for process %d (%v): %w", p.pid, pidfdErr, ErrPeerChanged)
+		return nil, fmt.Errorf("cannot identify process %d (%v): %w", p.pid, pidfdErr, ErrPeerChanged)
 	}
 	if err := p.open(); err != nil {
 		p.Close()
@@ -240,7 +240,8 @@ func (p *Peer) alive() error {
 	}
 	switch {
 	case err != nil:
-		return fmt.Errorf("%w: polling the pidfd of process %d: %v", identity.ErrUnavailable, p.pid, err)
+		return fmt.Errorf("%w: cannot check whether the calling process %d is still running (%v). Try again",
+			identity.ErrUnavailable, p.pid, err)
 	case ready > 0:
 		return fmt.Errorf("process %d has exited: %w", p.pid, ErrPeerChanged)
 	}

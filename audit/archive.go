@@ -197,10 +197,10 @@ func (a *archive) unpack(b *archiveBlock) ([]byte, error) {
 	text, err := a.decoder.DecodeAll(a.frame, a.text[:0])
 	switch {
 	case errors.Is(err, zstd.ErrDecoderSizeExceeded), errors.Is(err, zstd.ErrWindowSizeExceeded):
-		err = fmt.Errorf("the decompressed audit data exceeds the limit of %d bytes", maxBlockText)
+		err = fmt.Errorf("the compressed audit file is corrupt (a block exceeds the limit of %d bytes)", maxBlockText)
 	case err != nil:
 	case int64(len(text)) != b.text.size():
-		err = fmt.Errorf("the decompressed audit data has %d bytes, but the file's index says %d",
+		err = fmt.Errorf("the compressed audit file is corrupt (a block has %d bytes, but the file's index says %d)",
 			len(text), b.text.size())
 	case text[len(text)-1] != '\n' && b.text.to != a.size() &&
 		(len(text) < maxBlockText || bytes.IndexByte(text, '\n') >= 0):

@@ -177,7 +177,8 @@ func New(c Config) (*Log, error) {
 	for _, o := range c.Outputs {
 		required = required || o.Required
 		if o.Sink == nil || o.Name == "" {
-			return nil, fmt.Errorf("opening the audit log: %w: every output must have a name and a sink",
+			return nil, fmt.Errorf("opening the audit log: %w: an audit output was set up without a name or a "+
+				"destination. This is a bug in Countersign",
 				identity.ErrInvalid)
 		}
 	}

@@ -49,7 +49,8 @@ func Parse(line []byte) (*Record, error) {
 			identity.ErrInvalid)
 	}
 	if r.Seq == math.MaxUint64 { // the next number would wrap around, and a later record would look like a gap
-		return nil, fmt.Errorf("%w: the audit record's sequence number (seq) is too large", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the audit record is damaged. Its sequence number (seq) is too large",
+			identity.ErrInvalid)
 	}
 	again := appendBody(appendPrefix(make([]byte, 0, len(line)), r.Seq, &prev), r.Member, &r.Event, r.Checkpoint)
 	if !bytes.Equal(again, line) {

@@ -105,10 +105,12 @@ func rawSignature(der []byte) ([]byte, error) {
 	var seq cryptobyte.String
 	if !in.ReadASN1(&seq, asn1.SEQUENCE) || !in.Empty() || !seq.ReadASN1Integer(&r) ||
 		!seq.ReadASN1Integer(&s) || !seq.Empty() {
-		return nil, errors.New("signing with the JWT authority's key produced a malformed ECDSA signature")
+		return nil, errors.New("cannot sign the JWT, because the signing key returned a malformed ECDSA signature. " +
+			"If the key is in a KMS or HSM, check that device or service")
 	}
 	if r[0] == 0 || s[0] == 0 || len(r) > 32 || len(s) > 32 {
-		return nil, errors.New("signing with the JWT authority's key produced a signature that is not valid for P-256")
+		return nil, errors.New("cannot sign the JWT, because the signature is not valid for P-256. If the signing " +
+			"key is in a KMS or HSM, check that it is an ECDSA P-256 key")
 	}
 	out := make([]byte, 64)
 	copy(out[32-len(r):], r)

@@ -291,7 +291,8 @@ func (l *linter) leaf() {
 func checkUnder(cert, parent *x509.Certificate) error {
 	switch {
 	case !bytes.Equal(cert.RawIssuer, parent.RawSubject), !bytes.Equal(cert.AuthorityKeyId, parent.SubjectKeyId):
-		return errors.New("the certificate was not issued, because its issuer field does not match the signing CA")
+		return errors.New("the certificate was not issued, because its issuer field does not match the signing CA. " +
+			"This is a bug in Countersign")
 	case cert.NotBefore.Before(parent.NotBefore), cert.NotAfter.After(parent.NotAfter):
 		return errors.New("the certificate was not issued, because its validity period extends beyond that of its " +
 			"issuer")

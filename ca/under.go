@@ -191,7 +191,7 @@ func parseAuthority(td spiffeid.TrustDomain, a *identity.Authority, now time.Tim
 	}
 	if id := hex.EncodeToString(cert.SubjectKeyId); id != a.ID || id == "" {
 		return nil, fmt.Errorf("%w: the CA certificate is unusable, because it has the wrong subject key ID (%q). "+
-			"Expected the ID of the stored authority",
+			"Either the data is damaged, or this is a bug in Countersign",
 			identity.ErrInvalid, id)
 	}
 	out := &authority{id: a.ID, cert: cert, record: a}

@@ -178,10 +178,12 @@ func (p *PreparedX509) Authority() string { return p.issuer.authority.id }
 // prepare again.
 func (p *PreparedX509) Issue() (identity.X509SVID, error) {
 	if p == nil || p.issuer == nil {
-		return identity.X509SVID{}, errors.New("cannot issue an X.509-SVID that was not prepared with PrepareX509")
+		return identity.X509SVID{}, errors.New("cannot issue an X.509-SVID that was not prepared with PrepareX509. " +
+			"This is a bug in Countersign")
 	}
 	if p.used.Swap(true) {
-		return identity.X509SVID{}, fmt.Errorf("issuing X.509-SVID for %s: %w: the SVID was already issued",
+		return identity.X509SVID{}, fmt.Errorf("issuing X.509-SVID for %s: %w: the SVID was already issued. Signing "+
+			"it twice is a bug in Countersign",
 			p.svid.ID, identity.ErrPrecondition)
 	}
 	st := p.ca.state.Load()

@@ -238,8 +238,9 @@ func (n *naming) defaultIDs(cluster, namespace, account string) (identity.Patter
 		known += "/" + segment
 	}
 	if !strings.Contains(known, nsPart) || account != "" && !strings.Contains(known, saPart) {
-		return "", fmt.Errorf("the pod ID template of Kubernetes cluster %s (--default-id %s) gives no way to select "+
-			"a single %s. Use spiffeID in the Intention instead", cluster, template, what)
+		return "", fmt.Errorf("cannot translate the Intention into SPIFFE IDs. The pod IDs of Kubernetes cluster %s "+
+			"(--default-id %s) give no way to select a single %s. Use spiffeID in the Intention instead",
+			cluster, template, what)
 	}
 	return identity.ParsePattern(n.td.IDString() + fill.Replace(known))
 }

@@ -38,7 +38,8 @@ func (r *identities) subjectOf(w *v1alpha1.WorkloadIdentity) (commonName string,
 		case !inRanges(r.cfg.Subjects, a[0]):
 			left = errors.Join(left, fmt.Errorf("IP address %s is not allowed. %s", s, how))
 		case !pinned:
-			left = errors.Join(left, fmt.Errorf("pods of several namespaces would share the IP address %s. %s", s, pin))
+			left = errors.Join(left, fmt.Errorf("the certificates cannot include the IP address %s, because pods of "+
+				"several namespaces would share it. %s", s, pin))
 		default:
 			addresses = append(addresses, s)
 		}

@@ -268,7 +268,8 @@ func (p *postgres) rollBackRoleChanges(ctx context.Context, user string) error {
 		[][]byte{[]byte(user), []byte(p.target.Group)}, nil, nil, nil).Read()
 	for _, row := range found.Rows {
 		if len(row) != 3 {
-			return errors.New("the PostgreSQL server's list of prepared transactions is malformed")
+			return errors.New("cannot disable the database login, because the PostgreSQL server's list of prepared " +
+				"transactions is malformed. Check that the server is compatible with PostgreSQL")
 		}
 		err := p.inDatabase(ctx, string(row[0]), func(other *postgres) error {
 			if err := other.exec(ctx, "SET ROLE "+pgQuote(string(row[1]))); err != nil {
@@ -327,8 +328,8 @@ func (p *postgres) dropWith(ctx context.Context, user string, first ...string) e
 	for _, name := range others {
 		err := p.inDatabase(ctx, name, func(other *postgres) error { return other.disown(ctx, user, first) })
 		if err != nil {
-			return fmt.Errorf("transferring the temporary login's objects in the database %q to its parent role "+
-				"(--group): %w", name, err)
+			return fmt.Errorf("cannot drop the temporary login, because its objects in the database %q could not be "+
+				"transferred to the --group role: %w", name, err)
 		}
 	}
 	return p.disown(ctx, user, first, "DROP ROLE "+pgQuote(user))
@@ -337,8 +338,8 @@ func (p *postgres) dropWith(ctx context.Context, user string, first ...string) e
 // disown leaves the login nothing in this database, and runs the statements in last in the same transaction.
 func (p *postgres) disown(ctx context.Context, user string, first []string, last ...string) error {
 	if err := p.handOverPolicies(ctx, user, first...); err != nil {
-		return fmt.Errorf("cannot transfer row security policies from the temporary database login to its parent "+
-			"role (--group): %w", err)
+		return fmt.Errorf("cannot drop the temporary login, because its row security policies could not be "+
+			"transferred to the --group role: %w", err)
 	}
 	if err := p.handOverObjects(ctx, user, first...); err != nil {
 		return err

@@ -81,7 +81,8 @@ func (p *postgres) settingsOf(ctx context.Context, role string) ([]setting, erro
 	all := make([]setting, len(rows))
 	for i, row := range rows {
 		if json.Unmarshal([]byte(row), &all[i]) != nil { // its error may quote a value
-			return nil, fmt.Errorf("the PostgreSQL server's list of the settings of %s is malformed", pgQuote(role))
+			return nil, fmt.Errorf("cannot read the settings of role %s, because the server's response is malformed. "+
+				"Check that the server is compatible with PostgreSQL", pgQuote(role))
 		}
 	}
 	return all, err

@@ -72,8 +72,8 @@ func PartnerOf(r *http.Request, federated func(trustDomain string) *identity.Bun
 	id, err := x509svid.IDFromCert(chain[0])
 	td := id.TrustDomain()
 	if want, _ := identity.BundleEndpointID(td); err != nil || id != want {
-		return refuse("the client is not a member of a federated cluster. Its certificate does not have the SPIFFE " +
-			"ID of a bundle endpoint")
+		return refuse("the client's certificate does not identify a member of a federated cluster. Only those " +
+			"members may make this request")
 	}
 	bundle := federated(td.Name())
 	if bundle == nil {

@@ -123,7 +123,7 @@ func checkPower(e *Entry, bad func(format string, args ...any)) {
 		return
 	}
 	if e.Admin && e.AdminRole != "" && e.AdminRole != AdminSecurity {
-		bad("the entry sets both admin and the role %s, but admin means the role %s. Set only one of them",
+		bad("the entry asks for two roles, %s and (through the option \"admin\") %s. Set only one of them",
 			e.AdminRole, AdminSecurity)
 	}
 	if e.Power() == "" {

@@ -40,8 +40,8 @@ func (k *KubeCluster) SameAPIServer(o *KubeCluster) bool {
 func checkJoined(k *KubeCluster, bad func(format string, args ...any)) {
 	if !k.Joined() {
 		if k.APIServer != "" || k.APIServerName != "" {
-			bad("Kubernetes cluster %q cannot have an API server address. Only a cluster with kubeconfig %q can have "+
-				"one. Remove the address, or register the cluster with \"countersign kube join NAME\"",
+			bad("Kubernetes cluster %q cannot have an API server address, because it was not joined (its kubeconfig "+
+				"is not %q). Remove the address, or register the cluster with \"countersign kube join NAME\"",
 				k.Name, KubeconfigJoined)
 		}
 		return

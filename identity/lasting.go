@@ -17,7 +17,8 @@ import (
 // so that records can be compared by their bytes.
 func ParseLastingKey(der []byte) (*ecdsa.PublicKey, error) {
 	if len(der) > MaxPublicKeyBytes {
-		return nil, fmt.Errorf("%w: the persistent key that identifies an agent or member is too large (%d bytes)",
+		return nil, fmt.Errorf("%w: the persistent key that identifies an agent or member is too large (%d bytes). "+
+			"It must be an ECDSA P-256 public key",
 			ErrInvalid, len(der))
 	}
 	pub, err := x509.ParsePKIXPublicKey(der)
@@ -32,7 +33,7 @@ func ParseLastingKey(der []byte) (*ecdsa.PublicKey, error) {
 	}
 	if again, err := LastingKey(key); err != nil || string(again) != string(der) {
 		return nil, fmt.Errorf("%w: the persistent key that identifies an agent or member is not in canonical PKIX "+
-			"DER encoding",
+			"DER encoding. This is probably a bug in the program that sent the key",
 			ErrInvalid)
 	}
 	return key, nil

@@ -110,8 +110,8 @@ func NormalizeTraffic(t Traffic, latest time.Time) (Traffic, error) {
 func NormalizeReread(t Traffic, latest time.Time) (Traffic, error) {
 	only := Flow{Kind: TrafficReread, To: t.To, Secret: t.Secret, Version: t.Version}
 	if t.Flow != only || t.Address != "" || t.Count == 0 || t.Secret == "" || len(t.Secret) > maxPatternBytes {
-		return Traffic{}, fmt.Errorf("%w: the agent sent a malformed report of secret reads by %.200q. Expected only "+
-			"a secret name, a version and a count",
+		return Traffic{}, fmt.Errorf("%w: the agent sent a malformed report of the secrets that %.200q has read. "+
+			"This is probably a bug in the agent",
 			ErrInvalid, t.To)
 	}
 	return t.clamped(latest), nil

@@ -215,7 +215,8 @@ func (m *member) checkSigning(ctx context.Context) error {
 	}
 	if id, err := identity.MemberID(m.td, m.c.Name); err != nil || len(c.Leaf.URIs) != 1 ||
 		c.Leaf.URIs[0].String() != id.String() {
-		return fmt.Errorf("%w: the restored member's test certificate does not have the expected SPIFFE ID %s",
+		return fmt.Errorf("%w: the restore rehearsal failed, because the restored CA issued a certificate without "+
+			"the expected SPIFFE ID %s. This is probably a bug in Countersign",
 			identity.ErrUnavailable, id)
 	}
 	return nil

@@ -174,7 +174,7 @@ func (n *Node) WaitComplete(ctx context.Context) error {
 	}
 	need, err := n.logs.CommandUpTo(max(n.lastRun.last, n.raft.CommitIndex()))
 	if err != nil {
-		return fmt.Errorf("looking for the last command in the log: %w", err)
+		return fmt.Errorf("cannot read this member's Raft log: %w", err)
 	}
 	need = max(need, n.hadBefore())
 	if n.fsm.wait(ctx, n.ctx.Done(), need) {

@@ -135,7 +135,8 @@ func answerOf(f hraft.ApplyFuture) (answer, error) {
 		return answer{}, classify(err)
 	}
 	if err, stopped := f.Response().(error); stopped {
-		return answer{}, fmt.Errorf("%w: the change was written to the Raft log, but %w", ErrUnknownOutcome, err)
+		return answer{}, fmt.Errorf("%w: the change was written to the Raft log, but %w. Check whether it took "+
+			"effect before you try again", ErrUnknownOutcome, err)
 	}
 	result, _ := f.Response().([]byte)
 	return answer{index: f.Index(), result: result}, nil

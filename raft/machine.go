@@ -260,7 +260,7 @@ func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) {
 	}
 	if has < applied {
 		return nil, fmt.Errorf("cannot take a Raft snapshot, because this member's stored state is inconsistent. It "+
-			"is at entry %d although entry %d was already applied",
+			"is at entry %d although entry %d was already applied. This is probably a bug in Countersign",
 			has, applied)
 	}
 	f.mu.Lock()

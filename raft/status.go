@@ -90,11 +90,11 @@ func parseStatus(b []byte) (status, error) {
 		return status{}, fmt.Errorf("the other member's status details are too large (%d bytes, the limit is %d): %w",
 			len(st.Info), MaxInfo, errStatus)
 	case len(st.Peers) > maxBook:
-		return status{}, fmt.Errorf("the other member's status lists too many members (%d, the limit is %d): %w",
-			len(st.Peers), maxBook, errStatus)
+		return status{}, fmt.Errorf("%w: the other member lists too many members (%d, the limit is %d). This is "+
+			"probably a bug in Countersign", errStatus, len(st.Peers), maxBook)
 	case st.Contact < 0:
-		return status{}, fmt.Errorf("the other member reports a negative time since its last contact with the leader "+
-			"(%v): %w", st.Contact, errStatus)
+		return status{}, fmt.Errorf("%w: the other member reports a negative time since its last contact with the "+
+			"leader (%v). This is probably a bug in Countersign", errStatus, st.Contact)
 	}
 	for _, p := range st.Peers {
 		if !validAddress(p.ID, p.Address) {

@@ -92,7 +92,8 @@ type middleware struct {
 func (m middleware) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	conn, _ := r.Context().Value(m.key).(*proxy.Accepted)
 	if conn == nil {
-		http.Error(w, "countersign: denied: the request did not come through the SDK's listener", http.StatusForbidden)
+		http.Error(w, "countersign: denied: the request did not come through the SDK's listener. The server must "+
+			"serve on the listener that Workload.Middleware returns", http.StatusForbidden)
 		return
 	}
 	ctx, cancel := context.WithCancel(context.WithValue(r.Context(), peerKey{}, conn.Peer()))

@@ -103,7 +103,8 @@ func (w *awsKMS) Encrypt(ctx context.Context, plaintext []byte, o ...wrapping.Op
 // Decrypt names no key. KMS finds it in the ciphertext, which therefore still opens after an alias has moved.
 func (w *awsKMS) Decrypt(ctx context.Context, in *wrapping.BlobInfo, o ...wrapping.Option) ([]byte, error) {
 	if in.KeyInfo.Mechanism != awsEnvelope {
-		return nil, errors.New("the data's header names an unsupported encryption method, so AWS KMS was not called")
+		return nil, errors.New("cannot decrypt with AWS KMS, because the encrypted key names an unsupported " +
+			"encryption method. Its file may be damaged")
 	}
 	out, err := w.client.Decrypt(ctx, &kms.DecryptInput{CiphertextBlob: in.KeyInfo.WrappedKey})
 	if err != nil {

@@ -51,7 +51,8 @@ func (k *Keyring) Activate(number uint32) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.find(number) == nil {
-		return fmt.Errorf("cannot activate data encryption key %d, because this member does not have that key: %w",
+		return fmt.Errorf("cannot activate data encryption key %d, because this member does not have that key (%w). "+
+			"Members fetch missing keys automatically",
 			number, ErrTerm)
 	}
 	k.active = number
@@ -117,13 +118,14 @@ func (k *Keyring) Merge(other *Keyring) (added int, err error) {
 			fresh = append(fresh, t)
 		} else if subtle.ConstantTimeCompare(own.key[:], t.key[:]) != 1 {
 			return 0, fmt.Errorf("cannot add the new data encryption keys, because this member already has a "+
-				"different key with the number %d: %w",
+				"different key with the number %d (%w). To see which members have each key, run: `countersign seal "+
+				"status`",
 				t.number, ErrTerm)
 		}
 	}
 	if len(k.terms)+len(fresh) > maxTerms {
 		return 0, fmt.Errorf("cannot add the new data encryption keys, because this member would have too many keys "+
-			"(%d, the limit is %d)",
+			"(%d, the limit is %d). To delete the retired keys, run: `countersign seal drop`",
 			len(k.terms)+len(fresh), maxTerms)
 	}
 	k.terms = append(k.terms, fresh...)
@@ -139,7 +141,7 @@ func (k *Keyring) Drop(number uint32) error {
 	t := k.find(number)
 	switch {
 	case t == nil:
-		return fmt.Errorf("cannot delete data encryption key %d, because this member does not have it: %w",
+		return fmt.Errorf("there is nothing to delete, because this member does not have data encryption key %d: %w",
 			number, ErrTerm)
 	case number == k.active:
 		return fmt.Errorf("cannot delete data encryption key %d, because it is the active key, which encrypts all "+

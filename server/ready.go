@@ -53,8 +53,8 @@ func (s *Server) Ready() error {
 		if stale < 365*24*time.Hour {
 			since = "for " + stale.Round(time.Second).String() + ", longer"
 		}
-		why := fmt.Errorf("%w: this member has not heard from a leader %s than max_staleness (%v). It may have "+
-			"missed a ban of an agent, so use another member",
+		why := fmt.Errorf("%w: this member has not heard from a leader %s than max_staleness (%v). Its data may be "+
+			"out of date, so use another member",
 			identity.RefusedStale, since, s.cfg.MaxStaleness)
 		if s.cfg.Cluster.Refused != nil {
 			if refused := s.cfg.Cluster.Refused(); refused != "" {

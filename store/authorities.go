@@ -74,8 +74,8 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 		bad("no public key")
 	}
 	if (len(a.SealedKey) == 0) == (a.KeyURI == "") {
-		bad("the authority does not have exactly one signing key. It needs either an encrypted private key or the " +
-			"URI of a KMS or HSM key, but not both")
+		bad("the authority must have exactly one signing key (an encrypted private key, or the URI of a KMS or HSM " +
+			"key). This is a bug in Countersign")
 	}
 	if strings.Contains(strings.ToLower(a.KeyURI), "pin-value") {
 		bad("the key URI contains a PIN, which every member would store. Use pin-source with a file on each member " +

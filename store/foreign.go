@@ -113,7 +113,8 @@ func (w *Writer) checkForeign(f *identity.Foreign) error {
 		}
 		if id, err := spiffeid.FromString(f.Source); err != nil || id.TrustDomain() != w.store.td || id.Path() == "" ||
 			len(f.Source) > maxSourceBytes {
-			bad("the publisher of these trust bundle keys must be %q or a SPIFFE ID in trust domain %q",
+			bad("cannot add keys to the trust bundle, because their source is neither %q nor a SPIFFE ID in trust "+
+				"domain %q. This is a bug in Countersign",
 				identity.SourceUpstream, w.store.td.Name())
 		}
 	}

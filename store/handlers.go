@@ -76,8 +76,8 @@ func decode(raw []byte) (command, handler, error) {
 // to the log, where an unknown one would stop every member of this version.
 func Check(cmd []byte) error {
 	if len(cmd) > maxCommandBytes {
-		return fmt.Errorf("%w (the command has %d bytes, the limit is %d)",
-			errUnknownCommand, len(cmd), maxCommandBytes)
+		return fmt.Errorf("the change is too large for this release (%d bytes, the limit is %d): %w",
+			len(cmd), maxCommandBytes, errUnknownCommand)
 	}
 	c, h, err := decode(cmd)
 	if err != nil {

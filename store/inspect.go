@@ -120,8 +120,8 @@ func rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 			identity.ErrInvalid, h.trustDomain, o.TrustDomain.Name())
 	}
 	if o.Revision != 0 && o.Revision < h.revision {
-		return Summary{}, fmt.Errorf("%w: cannot restore, because the requested revision %d is lower than the "+
-			"snapshot's revision %d",
+		return Summary{}, fmt.Errorf("%w: cannot restore, because the new revision %d would be lower than the "+
+			"snapshot's revision %d. This is probably a bug in Countersign",
 			identity.ErrInvalid, o.Revision, h.revision)
 	}
 	if h.sequence == math.MaxUint64 {
@@ -185,7 +185,8 @@ func (s *summarizer) add(k kind, key string, value []byte) (anyRecord, error) {
 		return nil, err
 	}
 	if revision := v.summarize(&s.Summary); revision > s.Revision {
-		return nil, fmt.Errorf("a record has revision %d, which is newer than the snapshot's revision %d",
+		return nil, fmt.Errorf("the snapshot is inconsistent (a record has revision %d, which is newer than the "+
+			"snapshot's revision %d). Use another backup",
 			revision, s.Revision)
 	}
 	return v, nil

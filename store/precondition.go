@@ -53,7 +53,8 @@ func (w *Writer) encode(ctx context.Context, typ string, now time.Time, data any
 func (d *conditionalData) known() error {
 	for _, r := range d.If {
 		if conditionTable(r.Kind) == nil {
-			return fmt.Errorf("the change depends on a record of kind %q, which this release does not support", r.Kind)
+			return fmt.Errorf("the change depends on a record of kind %q, which this release does not support. "+
+				"Upgrade this member", r.Kind)
 		}
 	}
 	h, ok := handlerOf(d.Type)
@@ -93,7 +94,8 @@ func (a *applier) firstChanged(conditions []precondition.Record) (*precondition.
 	for i, r := range conditions {
 		tb := conditionTable(r.Kind)
 		if tb == nil {
-			return nil, fmt.Errorf("the change depends on a record of kind %q, which this release does not support",
+			return nil, fmt.Errorf("the change depends on a record of kind %q, which this release does not support. "+
+				"Upgrade this member",
 				r.Kind)
 		}
 		if revision, err := tb.storedRevision(a.state, r.Key); err != nil || revision != r.Revision {

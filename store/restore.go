@@ -266,7 +266,8 @@ func (in *snapshotReader) record() (key string, value []byte, err error) {
 	}
 	klen, vlen := binary.BigEndian.Uint16(p), binary.BigEndian.Uint32(p[2:])
 	if klen == 0 || klen > maxKeyBytes || vlen > maxValueBytes {
-		return "", nil, in.bad("a record has an invalid size (key: %d bytes, value: %d bytes)", klen, vlen)
+		return "", nil, in.bad("a record has an invalid size (key: %d bytes, value: %d bytes). The snapshot cannot "+
+			"be used", klen, vlen)
 	}
 	p, err = in.read(int(klen) + int(vlen))
 	if err != nil {

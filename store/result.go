@@ -65,7 +65,8 @@ func success(data any) ([]byte, error) {
 func decodeResult(raw []byte, data any) error {
 	var r result
 	if err := json.Unmarshal(raw, &r); err != nil {
-		return fmt.Errorf("%w: cannot decode the result of a Raft command: %v", identity.ErrUnavailable, err)
+		return fmt.Errorf("%w: cannot decode the result of the change (%v). Check whether it took effect before you "+
+			"try again", identity.ErrUnavailable, err)
 	}
 	if r.Code != "" {
 		for _, c := range codes() {
@@ -79,7 +80,8 @@ func decodeResult(raw []byte, data any) error {
 		return nil
 	}
 	if err := json.Unmarshal(r.Data, data); err != nil {
-		return fmt.Errorf("%w: cannot decode the result of a Raft command: %v", identity.ErrUnavailable, err)
+		return fmt.Errorf("%w: the change was made, but this member cannot decode the result (%v). Check that all "+
+			"members run the same release", identity.ErrUnavailable, err)
 	}
 	return nil
 }

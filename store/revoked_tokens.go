@@ -83,8 +83,8 @@ func wouldOverflow(r *secret.RevokedTokens, t secret.Token, now time.Time) bool 
 func (a *applier) sweepRevokedTokens(id string) error {
 	r, err := revokedTokensTable.get(a.state, id)
 	if err != nil || r == nil {
-		return fmt.Errorf("cannot delete expired Vault API token revocations, because this member's expiry index is "+
-			"damaged: %v", err)
+		return fmt.Errorf("cannot delete expired Vault API token revocations, because this member's database is "+
+			"damaged (expiry index: %v). See \"A member's disk has failed\" in docs/OPERATIONS.md", err)
 	}
 	if err := a.expiry().Delete(revokedExpiryKey(r)); err != nil {
 		return err

@@ -110,8 +110,8 @@ func (a *applier) sweep(d *sweepData) (any, error) {
 		case kindJoinToken:
 			j, err := tokenTable.get(a.state, key)
 			if err != nil || j == nil {
-				return fmt.Errorf("cannot delete an expired join token, because this member's expiry index is "+
-					"damaged: %v", err)
+				return fmt.Errorf("cannot delete an expired join token, because this member's database is damaged "+
+					"(expiry index: %v). See \"A member's disk has failed\" in docs/OPERATIONS.md", err)
 			}
 			return a.deleteToken(j)
 		}

@@ -293,7 +293,7 @@ func (tb *table[T]) parse(key string, value []byte) (anyRecord, error) {
 		return nil, err
 	}
 	if own := tb.key(r); own != key {
-		return nil, fmt.Errorf("record %q is stored under the wrong key %q", own, key)
+		return nil, fmt.Errorf("the stored data is corrupt (record %q is stored under the wrong key %q)", own, key)
 	}
 	return parsed[T]{tb, r}, nil
 }

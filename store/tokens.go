@@ -48,7 +48,8 @@ func (s *Store) JoinTokens(after string, limit int) (page []identity.JoinToken, 
 		for ; id != nil && len(page) < limit; id, hash = c.Next() {
 			j, err := tokenTable.get(state{tx}, string(hash))
 			if err != nil || j == nil {
-				return fmt.Errorf("the index of join tokens is damaged at %s: %v", id, err)
+				return fmt.Errorf("this member's index of join tokens is damaged at %s (%v). See \"A member's disk "+
+					"has failed\" in docs/OPERATIONS.md", id, err)
 			}
 			page = append(page, *j)
 		}
@@ -75,7 +76,8 @@ func levelOfToken(j *identity.JoinToken) uint32 {
 func checkNewToken(t *identity.JoinToken) error {
 	errs := []error{checkName("join token ID", t.ID)}
 	if len(t.Hash) != sha256.Size {
-		errs = append(errs, fmt.Errorf("%w: the hash of join token %s has %d bytes, expected %d",
+		errs = append(errs, fmt.Errorf("%w: the hash of join token %s has %d bytes, expected %d. This is a bug in "+
+			"Countersign",
 			identity.ErrInvalid, t.ID, len(t.Hash), sha256.Size))
 	}
 	if t.Purpose != identity.JoinAgent && t.Purpose != identity.JoinServer {

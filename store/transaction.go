@@ -31,7 +31,8 @@ func addStep(t *txn.Txn, d conditionalData, now time.Time, data any) error {
 	case err != nil:
 		return fmt.Errorf("%w: encoding %s: %v", identity.ErrInvalid, typ, err)
 	case len(raw) > partBytes:
-		return fmt.Errorf("%w: the %s command is too large (%d bytes, the limit is %d)",
+		return fmt.Errorf("%w: one record in this change (%s) is too large (%d bytes, the limit is %d). Make that "+
+			"record smaller",
 			identity.ErrInvalid, typ, len(raw), partBytes)
 	}
 	t.Steps = append(t.Steps, raw)

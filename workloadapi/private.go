@@ -74,7 +74,8 @@ func (p *Private) collect(ctx context.Context) (*attestor.Workload, error) {
 		return nil, err
 	}
 	if w == nil {
-		return nil, fmt.Errorf("%w: cannot identify the workload for which this Workload API socket was created",
+		return nil, fmt.Errorf("%w: cannot identify the workload for which this Workload API socket was created. "+
+			"This is a bug in Countersign",
 			identity.ErrUnavailable)
 	}
 	return w, nil

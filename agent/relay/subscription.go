@@ -260,10 +260,10 @@ func (s *subscription) assemble(m *nodev1.Rules) (*api.Rules, error) {
 	switch {
 	case len(m.Digest) != sha256.Size:
 		return nil, errors.New("cannot update the intentions (access rules), because the member sent them without a " +
-			"valid checksum")
+			"valid checksum. The agent retries automatically")
 	case m.Unchanged && !bytes.Equal(m.Digest, old.Digest):
-		return nil, errors.New("cannot update the intentions (access rules). The member reports that the intentions " +
-			"are unchanged, but their checksum does not match the agent's copy")
+		return nil, errors.New("cannot update the intentions (access rules), because the agent's copy is out of sync " +
+			"with the member. The agent retries automatically")
 	case m.Unchanged:
 		if set.Parts = old.Parts; set.Before(old.Position) {
 			set.Position = old.Position
@@ -284,7 +284,8 @@ func (s *subscription) assemble(m *nodev1.Rules) (*api.Rules, error) {
 	p, n := s.partial, uint64(len(m.Part))
 	if p == nil || m.Offset != p.received || !bytes.Equal(m.Digest, p.digest) || n > p.size-p.received ||
 		n == 0 && p.size > 0 {
-		return nil, errors.New("the member sent the intentions in chunks with inconsistent offsets, sizes or checksums")
+		return nil, errors.New("the intentions (access rules) from the member arrived incomplete or out of order. " +
+			"The agent retries automatically")
 	}
 	if p.parts, p.received = append(p.parts, m.Part), p.received+n; p.received < p.size {
 		return nil, nil

@@ -133,7 +133,8 @@ func (c *apiClient) getDiscovery(ctx context.Context, path string, out any) erro
 	case err == nil:
 		return nil
 	case apierrors.IsUnauthorized(err):
-		return fmt.Errorf("%w: cannot read %s to identify the API server (%v). The kubeconfig needs new credentials",
+		return fmt.Errorf("%w: the kubeconfig's credentials were rejected while reading %s to identify the API "+
+			"server (%v). The kubeconfig needs new credentials",
 			identity.ErrDenied, path, err)
 	case apierrors.IsForbidden(err):
 		return fmt.Errorf("%w: cannot read %s to identify the API server (%v). The kubeconfig's user needs get on "+

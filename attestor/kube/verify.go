@@ -49,8 +49,8 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 	}
 	if !live && c.keys == nil {
 		return nil, fmt.Errorf(
-			"verifying service account token: %w: cannot check the signature of a token that has expired or is not "+
-				"valid yet. TokenReview rejects such tokens, and the Kubernetes cluster is registered without a JWKS",
+			"verifying service account token: %w: the token has expired or is not valid yet, so Kubernetes "+
+				"(TokenReview) cannot check it. Use a new token, and check the clocks",
 			identity.ErrUnavailable)
 	}
 	claims := t.claims.proven(c.Name)

@@ -351,7 +351,8 @@ func follow[T metav1.Object](ctx context.Context, a *apiServer, from source, sel
 		}
 		m, ok := ev.Object.(T)
 		if !ok {
-			return revision, fmt.Errorf("%w: a watch event contains an object of unexpected type %T",
+			return revision, fmt.Errorf("%w: the Kubernetes API server sent an object of unexpected type %T. The "+
+				"watch restarts automatically",
 				identity.ErrUnavailable, ev.Object)
 		}
 		revision = m.GetResourceVersion()

@@ -283,8 +283,8 @@ func watchFiles(ctx context.Context, watcher *fsnotify.Watcher, wake retry.Signa
 			return nil
 		case _, ok := <-watcher.Events:
 			if !ok {
-				return fmt.Errorf("this member unexpectedly stopped receiving change notifications for the upstream " +
-					"CA's files (ca.upstream.disk)")
+				return fmt.Errorf("this member stopped watching the upstream CA's files (ca.upstream.disk) for " +
+					"changes. The watch restarts automatically")
 			}
 			quiet.Reset(settleTime)
 		case err := <-watcher.Errors:

@@ -90,8 +90,8 @@ func (p olderPolicy[C]) Admit(_ context.Context, c C, door authn.Door) (v authn.
 	case authn.AdminRead, authn.AdminChange:
 		v.Role, err = p.RoleOf(c), p.CheckAdmin(c, "the call", identity.AdminReader)
 	default:
-		err = fmt.Errorf("%w: this member does not support this type of request. Its custom authorization code "+
-			"supports only public, agent and admin requests",
+		err = fmt.Errorf("%w: this member does not support this type of request, because it is a custom build that "+
+			"uses an older authorization interface. Use a standard Countersign member",
 			identity.ErrDenied)
 	}
 	return v, err

@@ -145,8 +145,8 @@ var rewordings = []struct{ frozen, shown string }{
 	{": list the agents to see which there are", ". To list the agents, run: `countersign agent list`"},
 	{
 		"has another lasting key on record",
-		"is already registered with a different persistent key (the key that identifies an agent across " +
-			"restarts)",
+		"is already registered with a different persistent key (key_file). See \"Join an agent again\" in " +
+			"docs/OPERATIONS.md",
 	},
 	{
 		"is banned: its record is what keeps it out",
@@ -285,7 +285,7 @@ var rewordings = []struct{ frozen, shown string }{
 	{"is to be prepared, and its state is", `must be in the state "prepared", not`},
 	{
 		"has no sealed key, or would have none: what is elsewhere is not sealed here",
-		"cannot be re-encrypted. Its encrypted key is missing from the stored record or the request",
+		"cannot be re-encrypted, because there is no encrypted key. This is probably a bug in Countersign",
 	},
 	{"is %v until %v: what it signed counts until then", "is $1, and cannot be deleted before it expires at $2"},
 	{
@@ -303,14 +303,15 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"%v names to ignore, at the most %v, sorted; %v bytes of why, at the most 4096",
-		"cannot save the rotation, because its ignore list or its reason is invalid. The list has $1 names (the " +
-			"limit is $2) and must be sorted. The reason has $3 bytes (the limit is 4096)",
+		"cannot save the rotation. It can ignore at most $2 agents or members (got $1, which must be sorted), and " +
+			"its reason can have at most 4096 bytes (got $3)",
 	},
 
 	// Federation, downstream clusters and SPIRE.
 	{
 		"%v keys were given to SPIRE: at most %v",
-		"the migration has added too many keys to SPIRE's bundle ($1, the limit is $2)",
+		"the migration has added too many keys to SPIRE's bundle ($1, the limit is $2). No more can be added during " +
+			"this migration",
 	},
 	{
 		"SPIRE has %v admin and downstream IDs: at most %v",
@@ -342,10 +343,12 @@ var rewordings = []struct{ frozen, shown string }{
 		"the limit of $1 clusters that publish their keys here is reached. Remove a downstream cluster that no " +
 			"longer exists",
 	},
-	{"is another key than the authority of that ID here", "has the same key ID as a different JWT key of this cluster"},
+	{"is another key than the authority of that ID here", "has the same key ID as a different JWT key of this " +
+		"cluster. Rotate the JWT authority of the cluster that sent the key"},
 	{
 		"is another key than the one that %v publishes under that ID",
-		"has the same key ID as a different key that $1 publishes",
+		"has the same key ID as a different key that $1 publishes. Rotate the JWT authority of either cluster to get " +
+			"a new key ID",
 	},
 	{
 		"a cluster cannot be below an upstream during a migration from SPIRE, whose keys could chain to the same " +
@@ -355,14 +358,15 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"it has ended, and still has SPIRE's keys",
-		"cannot save the migration as finished or aborted while it still lists SPIRE's keys as trusted",
+		"cannot save the migration as finished or aborted while it still lists SPIRE's keys as trusted. This is a " +
+			"bug in Countersign",
 	},
 
 	// Revocations and audit logs.
 	{
 		"an epoch above sequence %v and mark %v: at the most %v",
 		"cannot record that the cluster was reset to older data. A counter exceeds the limit of $3 (bundle sequence " +
-			"number: $1, revocation counter: $2)",
+			"number: $1, revocation counter: $2). Either the data is damaged, or this is a bug in Countersign",
 	},
 	{
 		": countersign revocation list shows which there are",
@@ -387,16 +391,17 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"lacks its cluster, or a key of its own",
-		"cannot be imported, because it is malformed. It must identify the cluster that it came from, and have an " +
-			"ID that is reserved for imported revocations",
+		"cannot be imported, because its cluster or its ID is invalid. This is probably a bug in Countersign",
 	},
 	{
 		"the revocation of %v is not the upstream's",
-		"cannot import the revocation of $1, because it is not marked as an upstream cluster's revocation",
+		"cannot import the revocation of $1, because it is not marked as an upstream cluster's revocation. This is a " +
+			"bug in Countersign",
 	},
 	{
 		"has recorded another head meanwhile",
-		"cannot save the latest hash of its audit log, because another request saved a hash at the same time",
+		"cannot save the latest hash of its audit log, because another request saved a hash at the same time. It is " +
+			"retried automatically",
 	},
 	{
 		"member %v is not registered with this key",
@@ -404,22 +409,22 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"the head of member %v would go back",
-		"cannot save the audit log position of member $1, because the cluster already has the same or a later " +
-			"position",
+		"the latest audit log hash of member $1 was not saved, because the cluster already has the same or a newer " +
+			"one. No action is needed",
 	},
 	{
 		"the cluster has the heads of %v audit logs: acknowledge the losses that countersign check reports",
-		"cannot monitor another audit log for lost records, because the limit of $1 logs is reached. " +
-			"Acknowledge the lost logs that \"countersign check\" reports",
+		"the cluster cannot track more than $1 audit logs, including lost ones. To make room, acknowledge the lost " +
+			"logs that \"countersign check\" reports",
 	},
 	{
 		"log %v needs a member, and at most %v heads",
-		"the saved list of hashes for audit log $1 is malformed (expected a member name and at most $2 hashes)",
+		"the audit anchors (saved hashes) of log $1 are damaged. Expected a member name and at most $2 hashes",
 	},
 	{
 		"head %v of log %v needs a SHA-256 in lower-case hex, and a higher number than the head before it",
-		"the saved hash of record $1 in audit log $2 is invalid. Hashes must be SHA-256 in lower-case hex, listed in " +
-			"record order",
+		"the audit anchors (saved hashes) of log $2 are damaged at record $1. Hashes must be SHA-256 in lower-case " +
+			"hex, listed in record order",
 	},
 	{
 		"no loss of audit log %v is on record: countersign check names those that are",
@@ -446,12 +451,13 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"seal term %v: there is a term %v already, and numbers only go up",
-		"cannot create data key $1 (for encryption at rest), because its number must be higher than that of the" +
-			" existing key $2",
+		"cannot create data key $1 (for encryption at rest), because key $2 was created first. To see the current " +
+			"keys, run: `countersign seal status`",
 	},
 	{
 		"seal term %v has another key than the one that %v says it keeps",
-		"the copy of data key $1 (for encryption at rest) on member $2 does not match the cluster's key",
+		"the copy of data key $1 (for encryption at rest) on member $2 does not match the cluster's key. To see " +
+			"which members have each key, run: `countersign seal status`",
 	},
 	{
 		"seal term %v is %v: only a pending one becomes active",
@@ -469,8 +475,8 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"the key is sealed under seal term %v, which is not there: seal it under the active one",
-		"cannot store a value encrypted with data key $1 (for encryption at rest), because the cluster does not" +
-			" have that key. Try again, so that the active data key is used",
+		"the value was not stored, because it was encrypted with data key $1, which the cluster no longer has. Try " +
+			"again",
 	},
 	{
 		"is sealed under seal term %v: seal it anew first",
@@ -491,7 +497,7 @@ var rewordings = []struct{ frozen, shown string }{
 	{": want a sealed field and a ciphertext", ". The request must name an encrypted field and include a ciphertext"},
 	{
 		"%v keys in one batch: at the most %v",
-		"too many secrets to re-encrypt in one batch ($1, the limit is $2)",
+		"too many secrets to re-encrypt in one batch ($1, the limit is $2). This is a bug in Countersign",
 	},
 	{
 		"%v has changed: read it again",
@@ -517,19 +523,21 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"policy %v is not in its normal form",
-		"the record of secret policy $1 is malformed (its SPIFFE ID or capabilities are not in canonical form)",
+		"the record of secret policy $1 is malformed. Either the data is damaged, or this is a bug in Countersign",
 	},
 	{
 		"the revoked tokens of %v are malformed",
-		"the record of the revoked Vault API tokens of $1 is malformed",
+		"the list of revoked Vault API tokens for $1 is malformed. Either the data is damaged, or this is a bug in " +
+			"Countersign",
 	},
 	{
 		"a renewed token of %v is malformed",
-		"the record of a renewed Vault API token of $1 is malformed",
+		"the record of a renewed Vault API token of $1 is malformed. Either the data is damaged, or this is a bug in " +
+			"Countersign",
 	},
 	{
 		"%v identities have revoked tokens that have not expired: try again later, or deny %v by a policy",
-		"the token was not revoked. The limit of $1 identities with revoked Vault API tokens is reached. Try again " +
+		"the token was not revoked, because the list of revoked Vault API tokens is full ($1 identities). Try again " +
 			"later, or deny $2 with a secret policy",
 	},
 	{
@@ -590,6 +598,6 @@ var rewordings = []struct{ frozen, shown string }{
 	{"has a new version: read it again", "got a new version during this request. Review the change and try again"},
 	{
 		"the data key of secret %v is not wrapped by the keyring",
-		"the encryption key of secret $1 is malformed (it is not in the cluster's format for encrypted keys)",
+		"the encryption key of secret $1 is malformed. Either the data is damaged, or this is a bug in Countersign",
 	},
 }

@@ -23,8 +23,8 @@ var ErrFenced = errors.New("this member will not start from this data directory,
 func Set(dir string, reason error) error {
 	path := filepath.Join(dir, file)
 	if err := durable.WriteFile(path, nil, 0o600); err != nil {
-		return fmt.Errorf("%w. The marker file that prevents this duplicate member from restarting could not be "+
-			"written (%w). Disable the service on this machine now",
+		return fmt.Errorf("%w. Disable the service on this machine now. Otherwise this duplicate member could start "+
+			"again, because the file that blocks it could not be written (%w)",
 			reason, err)
 	}
 	return withAdvice(reason, path)
@@ -38,15 +38,15 @@ func Check(dir string) error {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
 	case err != nil:
-		return fmt.Errorf("checking whether the data directory is marked as a copy of another running member's "+
-			"directory: %w", err)
+		return fmt.Errorf("cannot check the data directory for the file that blocks a duplicate member from "+
+			"starting: %w", err)
 	}
 	return withAdvice(ErrFenced, path)
 }
 
 // withAdvice covers both choices, because only the operator knows which of the two machines is meant to stay.
 func withAdvice(reason error, path string) error {
-	return fmt.Errorf("%w. To keep the other instance, disable the service here, or join this machine under another "+
-		"name with a new data_dir. To keep this instance, disable the other one, make sure that the remaining "+
-		"members are healthy, and remove the file %s", reason, path)
+	return fmt.Errorf("%w. Only one of the two machines may run this member. To keep the other instance, disable the "+
+		"service here, or join this machine under another name with a new data_dir. To keep this instance, disable "+
+		"the other one, make sure that the remaining members are healthy, and remove the file %s", reason, path)
 }

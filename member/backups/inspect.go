@@ -145,8 +145,8 @@ func CheckReplace(ctx context.Context, at Source, name string, by backup.Header)
 	case !there.Confirmed:
 		return nil
 	case err != nil:
-		return fmt.Errorf("%w: %s was not replaced, because the existing backup cannot be checked (%w). No leader "+
-			"confirmed the new backup, so it may lack recent changes. Choose another file name",
+		return fmt.Errorf("%w: %s was not replaced, because the existing backup cannot be checked (%w) and may be "+
+			"more complete than the new one. Choose another file name",
 			identity.ErrPrecondition, path, err)
 	}
 	return fmt.Errorf(

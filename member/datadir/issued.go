@@ -22,13 +22,13 @@ type issuedFile struct {
 func (d *Dir) SaveIssued(until map[string]time.Time) error {
 	list, err := json.Marshal(until)
 	if err != nil {
-		return fmt.Errorf("encoding the latest expiry times of the SVIDs that this member issued: %w", err)
+		return fmt.Errorf("cannot encode the contents of issued.json (%w). This is a bug in Countersign", err)
 	}
 	raw, err := json.Marshal(issuedFile{
 		Version: 1, Until: list, CRC32C: crc32.Checksum(list, crc32.MakeTable(crc32.Castagnoli)),
 	})
 	if err != nil {
-		return fmt.Errorf("encoding the latest expiry times of the SVIDs that this member issued: %w", err)
+		return fmt.Errorf("cannot encode the contents of issued.json (%w). This is a bug in Countersign", err)
 	}
 	if err := durable.WriteFile(d.File("issued.json"), raw, 0o600); err != nil {
 		return fmt.Errorf("saving the latest expiry times of the SVIDs that this member issued: %w", err)

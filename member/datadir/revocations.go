@@ -22,8 +22,8 @@ func (d *Dir) LoadRevocations() (set *revocation.Set, _ error) {
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("cannot read the revocations in %s (%w). Make sure that this user owns the file and "+
-			"that its mode is 0600, or replace it with another member's copy. Unless you are restoring a backup, you "+
-			"can also delete it", path, err)
+			"that its mode is 0600. If the file is damaged, replace it with another member's copy, or delete it (but "+
+			"not when restoring a backup)", path, err)
 	}
 	return set, nil
 }

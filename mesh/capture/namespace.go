@@ -42,11 +42,11 @@ func (s *Server) checkNamespace(fd int, peer *attestor.Peer) error {
 	got, err := identify(fd, "")
 	if err != nil || got.device != own.device {
 		return errors.New("cannot redirect the pod's connections to the mesh proxy, because the file descriptor that " +
-			"the proxy sent is not a namespace")
+			"the proxy sent is not a namespace. This is probably a bug in the proxy")
 	}
 	if kind, err := unix.IoctlRetInt(fd, unix.NS_GET_NSTYPE); err != nil || kind != unix.CLONE_NEWNET {
 		return errors.New("cannot redirect the pod's connections to the mesh proxy, because the file descriptor that " +
-			"the proxy sent is not a network namespace")
+			"the proxy sent is not a network namespace. This is probably a bug in the proxy")
 	}
 	switch got {
 	case host:
@@ -61,8 +61,8 @@ func (s *Server) checkNamespace(fd int, peer *attestor.Peer) error {
 		return err
 	}
 	if got != (fileID{device, inode}) {
-		return errors.New("a mesh proxy asked the agent to redirect the connections of a network namespace that the " +
-			"proxy does not run in. A proxy may only ask for its own pod's connections")
+		return errors.New("cannot redirect connections to the mesh proxy, because it named a network namespace that " +
+			"the proxy does not run in. This is probably a bug in the proxy")
 	}
 	return nil
 }

@@ -156,8 +156,8 @@ func (r *relay) ask() {
 
 func (r *relay) askAbout(header, packet []byte) error {
 	if len(header) < idSize {
-		return errors.New("cannot process a new connection, because the kernel's packet queue (NFQUEUE) sent a " +
-			"packet without an ID")
+		return errors.New("cannot process a new connection, because the kernel (NFQUEUE) sent a packet without an " +
+			"ID. This is a bug in the kernel or in Countersign")
 	}
 	id := header[:idSize]
 	from, to, ok := originalEnds(r.tracking, packet)

@@ -125,7 +125,7 @@ func inboundChain(r *request, d dialect) chain {
 }
 
 var errOtherPod = errors.New("cannot add the pod to the mesh, because its network namespace already has the mesh's " +
-	"redirect rules for another pod")
+	"redirect rules for another pod. Recreate the pod, so that it gets its own network namespace")
 
 // writeRules creates or replaces the rules in the thread's namespace, in one transaction.
 //

@@ -164,8 +164,8 @@ func (s *Server) capture(conn *net.UnixConn, m *message, current *relay, podUID 
 	if uid, err := s.podOf(peer); err != nil {
 		return fmt.Errorf("identifying the caller's pod: %w", err)
 	} else if uid != podUID {
-		return errors.New("refusing to redirect connections to a mesh proxy, because the calling process's cgroup " +
-			"does not belong to the pod that mounts this CSI volume")
+		return errors.New("cannot redirect connections to the mesh proxy, because its cgroup does not belong to the " +
+			"pod that mounts this CSI volume. Each proxy must use its own pod's volume")
 	}
 	if err := conn.SetReadDeadline(time.Now().Add(s.readTimeout)); err != nil {
 		return err
@@ -218,8 +218,8 @@ func (m *message) read(conn *net.UnixConn) error {
 		m.addDescriptors(control[:controlBytes])
 		switch {
 		case len(m.fds) > 1 || flags&unix.MSG_CTRUNC != 0 || n == 0 && len(m.fds) == 0:
-			return errors.New("the agent did not receive exactly one file descriptor (the pod's network namespace). " +
-				"Either the proxy's request is malformed, or the agent is not allowed to receive the descriptor")
+			return errors.New("the agent did not receive the pod's network namespace from the mesh proxy (expected " +
+				"exactly one file descriptor). Check whether a security policy, such as SELinux, blocks passing it")
 		case len(m.data) > maxMessage:
 			return fmt.Errorf("the request is longer than %d bytes", maxMessage)
 		case n == 0:

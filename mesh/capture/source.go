@@ -93,7 +93,8 @@ func (s *Source) Detect(ctx context.Context) error {
 	caller := netip.AddrFrom4([4]byte{127, 0, 0, 2})
 	dialled, err := dialSwapped(ctx, caller, l.Addr().(*net.TCPAddr).AddrPort())
 	if err != nil {
-		return fmt.Errorf("the pod has no nftables rules that preserve client IP addresses: %w", err)
+		return fmt.Errorf("the pod has no nftables rules that preserve client IP addresses (%w). Upgrade the node's "+
+			"agent if it is older than the proxy", err)
 	}
 	defer dialled.Close()
 	accepted, err := l.Accept()
@@ -103,7 +104,7 @@ func (s *Source) Detect(ctx context.Context) error {
 	defer accepted.Close()
 	if got := accepted.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().Unmap(); got != caller {
 		return fmt.Errorf("the proxy cannot preserve client IP addresses, because a test connection came from %s "+
-			"instead of %s", got, caller)
+			"instead of %s. Check the pod for other NAT rules", got, caller)
 	}
 	s.works.Store(true)
 	return nil

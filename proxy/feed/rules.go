@@ -60,12 +60,13 @@ func (a *assembly) add(part *meshv1.RuleSet) (*ruleSet, error) {
 	case part.More:
 		return nil, nil
 	case part.SpiffeId != a.id.String():
-		return nil, fmt.Errorf("the agent sent the intentions of a different SPIFFE ID, %.200q", part.SpiffeId)
+		return nil, fmt.Errorf("the agent sent the intentions (access rules) of %.200q instead of this proxy's. The "+
+			"proxy retries automatically", part.SpiffeId)
 	case !part.Unchanged:
 		a.last = ruleSet{digest: digestOf(a.parts), rules: intention.NewSet(a.parts)}
 	case a.last.rules == nil || len(a.parts) > 0:
-		return nil, errors.New("the proxy cannot load its intentions (access rules). The agent answered " +
-			"\"unchanged\" when the proxy expected the full list")
+		return nil, errors.New("the proxy cannot load its intentions (access rules), because it is out of sync with " +
+			"the agent. The proxy retries automatically")
 	}
 	a.parts, a.bytes = nil, 0
 	set := a.last

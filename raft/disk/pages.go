@@ -121,7 +121,8 @@ func (p *pages) metas(fileSize uint64) (metaPage, error) {
 		return metaPage{}, err
 	}
 	if p.size = first.pageSize; p.size < 512 || p.size > 1<<16 || p.size&(p.size-1) != 0 || fileSize < 4*p.size {
-		return metaPage{}, bad(0, "invalid page size of %d bytes for a Raft database of %d bytes", p.size, fileSize)
+		return metaPage{}, bad(0, "the Raft database is corrupt or truncated (page size of %d bytes, file size of %d "+
+			"bytes)", p.size, fileSize)
 	}
 	second, err := p.meta(1, p.size)
 	if err != nil {
@@ -150,7 +151,7 @@ func (p *pages) meta(id, at uint64) (metaPage, error) {
 	}
 	u32, u64 := binary.NativeEndian.Uint32, binary.NativeEndian.Uint64
 	if u64(b) != id || binary.NativeEndian.Uint16(b[8:]) != pageMeta {
-		return metaPage{}, bad(id, "the Raft database's meta page has the wrong page number or type")
+		return metaPage{}, bad(id, "the Raft database has a corrupt header (wrong page number or type)")
 	}
 	b = b[pageHeader:]
 	h := fnv.New64a()
@@ -166,7 +167,7 @@ func (p *pages) meta(id, at uint64) (metaPage, error) {
 // readPage reads a page with its overflow. It refuses to read a page twice, which rules out cycles.
 func (p *pages) readPage(id uint64) ([]byte, error) {
 	if id < 2 || id >= p.end {
-		return nil, bad(id, "the Raft database refers to a page number outside the valid range of 2 to %d", p.end-1)
+		return nil, bad(id, "the Raft database has a corrupt page number (outside the valid range of 2 to %d)", p.end-1)
 	}
 	var h [pageHeader]byte
 	if _, err := p.r.ReadAt(h[:], int64(id*p.size)); err != nil {
@@ -198,19 +199,20 @@ func (p *pages) checkFreelist(id uint64) error {
 		return err
 	}
 	if flags := binary.NativeEndian.Uint16(b[8:]); flags != pageFreelist {
-		return bad(id, "expected the Raft database's list of free pages, but found page type %#x", flags)
+		return bad(id, "the Raft database has a corrupt list of free pages (page type %#x)", flags)
 	}
 	n, b := uint64(binary.NativeEndian.Uint16(b[10:])), b[pageHeader:]
 	if n == 0xFFFF {
 		n, b = binary.NativeEndian.Uint64(b), b[8:]
 	}
 	if n > uint64(len(b)/8) {
-		return bad(id, "the Raft database's list of free pages claims %d items, more than it has room for", n)
+		return bad(id, "the Raft database has a corrupt list of free pages (%d items, more than it has room for)", n)
 	}
 	for i := range n {
 		free := binary.NativeEndian.Uint64(b[8*i:])
 		if free >= p.end || p.used[free] {
-			return bad(free, "a page of the Raft database is listed as free, but is in use or outside the file")
+			return bad(free, "the Raft database is corrupt (a page is listed as free, but is in use or outside the "+
+				"file)")
 		}
 		p.used[free] = true
 	}
@@ -236,7 +238,7 @@ func (p *pages) checkElements(id uint64, b []byte, top bool) (end uint64, err er
 	u32 := func(at uint64) uint64 { return uint64(binary.NativeEndian.Uint32(b[at:])) }
 	flags, n := binary.NativeEndian.Uint16(b[8:]), uint64(binary.NativeEndian.Uint16(b[10:]))
 	if flags != pageLeaf && flags != pageBranch {
-		return 0, bad(id, "expected a leaf or branch page in the Raft database, but found page type %#x", flags)
+		return 0, bad(id, "the Raft database has a corrupt data page (page type %#x)", flags)
 	}
 	if end = pageHeader + n*pageElement; end > uint64(len(b)) || flags == pageBranch && n == 0 {
 		return 0, bad(id, "invalid number of entries (%d)", n)
@@ -248,7 +250,8 @@ func (p *pages) checkElements(id uint64, b []byte, top bool) (end uint64, err er
 			pos, ksize, vsize = u32(e+4), u32(e+8), u32(e+12)
 		}
 		if e+pos != end || ksize == 0 || end+ksize+vsize > uint64(len(b)) {
-			return 0, bad(id, "item %d of %d in a page of the Raft database file has an invalid offset or size", i, n)
+			return 0, bad(id, "the Raft database has a corrupt data page (item %d of %d has an invalid offset or size)",
+				i, n)
 		}
 		key, value := b[end:][:ksize], b[end+ksize:][:vsize]
 		end += ksize + vsize
@@ -277,8 +280,7 @@ func (p *pages) checkBucket(id uint64, value []byte) error {
 	}
 	end, err := p.checkElements(id, inline, false)
 	if err == nil && end != uint64(len(inline)) {
-		return bad(id, "a table (inline bucket) in the Raft database file has a size of %d bytes, but its entries "+
-			"take %d",
+		return bad(id, "the Raft database has a corrupt table (%d bytes, but its entries take %d)",
 			len(inline), end)
 	}
 	return err

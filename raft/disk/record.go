@@ -44,7 +44,8 @@ func indexKey(index uint64) []byte {
 // marshalRecord encodes an entry for the place of its index.
 func marshalRecord(l *hraft.Log) ([]byte, error) {
 	if uint64(len(l.Extensions)) > math.MaxUint32 {
-		return nil, fmt.Errorf("cannot encode Raft log entry %d, because its extensions are too large (%d bytes)",
+		return nil, fmt.Errorf("cannot encode Raft log entry %d, because its extensions are too large (%d bytes). "+
+			"This is a bug in Countersign",
 			l.Index, len(l.Extensions))
 	}
 	b := make([]byte, 0, recordFixed+len(l.Extensions)+len(l.Data)+recordSum)
@@ -78,7 +79,7 @@ func parseRecord(index uint64, b []byte, l *hraft.Log) error {
 	}
 	ext := uint64(binary.BigEndian.Uint32(body[18:22]))
 	if ext > uint64(len(body)-recordFixed) {
-		return fmt.Errorf("log entry %d claims %d bytes of extensions, but is only %d bytes long: %w",
+		return fmt.Errorf("Raft log entry %d is corrupt (a field of %d bytes in an entry of %d bytes): %w",
 			index, ext, len(b), ErrCorrupt)
 	}
 	*l = hraft.Log{Index: index, Term: binary.BigEndian.Uint64(body[2:10]), Type: hraft.LogType(body[1])}

@@ -70,8 +70,8 @@ func (s *Log) recoverTail(format string) error {
 		return fmt.Errorf("%s: %w; "+rejoin, path, err)
 	}
 	if len(records) > 0 && first != s.last+1 {
-		return fmt.Errorf("the write-ahead log %s begins with entry %d, but the main Raft log ends with %d (%w); "+
-			rejoin,
+		return fmt.Errorf("this member's Raft log files do not fit together. %s begins with entry %d, but the "+
+			"previous entry is %d (%w); "+rejoin,
 			path, first, s.last, ErrCorrupt)
 	}
 	for i, r := range records {

@@ -184,7 +184,8 @@ func (k *Key) check(operation string, able bool, input, context []byte) error {
 			"key or sign a digest instead",
 			identity.ErrInvalid, len(input), MaxInput)
 	case len(context) > MaxContext:
-		return fmt.Errorf("%w: the context has %d bytes, and the limit is %d",
+		return fmt.Errorf("%w: the \"context\" parameter of the transit request is too large (%d bytes, the limit is "+
+			"%d)",
 			identity.ErrInvalid, len(context), MaxContext)
 	}
 	return nil

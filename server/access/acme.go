@@ -25,8 +25,8 @@ func (s *Service) CheckACMEAccount(a *identity.ACMEAccount) error {
 			identity.ErrDenied, a.SPIFFEID)
 	}
 	if keyedByOthers(a) && s.isGuarded(a.SPIFFEID) {
-		return fmt.Errorf("%w: this ACME account cannot use %s, which is protected by a guarded secret policy "+
-			"(--guarded). Only admins with the role \"security\" may control who gets that ID, but %s",
+		return fmt.Errorf("%w: this ACME account cannot use %s. That ID has access to guarded secrets (--guarded), "+
+			"but %s",
 			identity.ErrDenied, a.SPIFFEID, rekeyAdvice(a))
 	}
 	return nil

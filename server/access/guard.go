@@ -179,8 +179,8 @@ func (s *Service) checkGuardedGrant(e *identity.Entry, id string) error {
 		return nil
 	}
 	if why := s.openToOthers(e); why != "" {
-		return fmt.Errorf("%w: this entry cannot issue %s, which a guarded secret policy (--guarded) protects. Only "+
-			"admins with the role \"security\" may control who gets that ID, but %s",
+		return fmt.Errorf("%w: this entry is not restricted enough to issue %s. That ID has access to guarded "+
+			"secrets (--guarded), but %s",
 			identity.ErrDenied, id, why)
 	}
 	return nil
@@ -190,8 +190,7 @@ func (s *Service) checkGuardedGrant(e *identity.Entry, id string) error {
 func (s *Service) checkGuardedEntry(e *identity.Entry) error {
 	if why := s.openToOthers(e); why != "" && s.mayGiveGuarded(e.SPIFFEID, e.Selectors) {
 		return fmt.Errorf("%w: the entry is not restricted enough for a SPIFFE ID that has access to protected "+
-			"secrets (a secret policy with --guarded). Only admins with the role \"security\" may control who gets "+
-			"such an ID, but %s",
+			"secrets (--guarded). Currently, %s",
 			identity.ErrInvalid, why)
 	}
 	return nil
@@ -213,8 +212,7 @@ func (s *Service) CheckGuard(p identity.Pattern) (entries []string, err error) {
 			}
 			if why := s.openToOthers(e); why != "" {
 				return nil, fmt.Errorf("%w: cannot add a guarded secret policy (--guarded) for %s, because entry %s "+
-					"is not restricted enough. Only admins with the role \"security\" may control who gets a "+
-					"matching ID, but %s",
+					"is not restricted enough. Currently, %s",
 					identity.ErrPrecondition, p, e.ID, why)
 			}
 			entries = append(entries, e.ID)

@@ -39,7 +39,8 @@ func (s *Service) CheckPod(id string) error {
 	}
 	parts := strings.Split(strings.TrimPrefix(id, podIDPrefix), "/")
 	if len(parts) != 3 || parts[0] == "" {
-		return fmt.Errorf("%w: cannot identify the pod that connects without an agent, because its ID %q is malformed",
+		return fmt.Errorf("%w: cannot identify the pod that connects without an agent, because its ID %q is "+
+			"malformed. This is probably a bug in Countersign",
 			identity.ErrDenied, id)
 	}
 	return s.checkEvidence(identity.Selector("k8s:cluster:"+parts[0]), identity.Selector("k8s:node-name:"+parts[1]))

@@ -136,7 +136,8 @@ func (s *Service) CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.S
 			identity.ErrDenied, id, role)
 	}
 	if s.cfg.AdminRoles[id] != "" && s.byController(e) {
-		return fmt.Errorf("%w: %s is listed in this member's admin.ids, so an entry managed by %s cannot issue it",
+		return fmt.Errorf("%w: %s is an admin (listed in this member's admin.ids), so an entry managed by %s cannot "+
+			"issue it. Create the entry with \"countersign entry create\" instead",
 			identity.ErrDenied, id, e.ManagedBy)
 	}
 	if s.cfg.AdminRoles[id] != "" && e.SPIFFEID != id.String() {
@@ -150,9 +151,8 @@ func (s *Service) CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.S
 			return fmt.Errorf("%w: the entry cannot issue the admin ID %s, because %s",
 				identity.ErrDenied, id, why)
 		} else if why != "" && !s.predatesLevel3(sel) {
-			return fmt.Errorf("%w: the entry cannot issue the privileged ID %s, because %s. Kubernetes clusters and "+
-				"agents registered before the upgrade to feature level 3 are exempt. For details, run: `countersign "+
-				"check`",
+			return fmt.Errorf("%w: the entry cannot issue the privileged ID %s, because %s. For details, run: "+
+				"`countersign check`",
 				identity.ErrDenied, id, why)
 		}
 	}
@@ -198,7 +198,8 @@ func (s *Service) CheckAdminSelectors(old, e *identity.Entry) error {
 		return nil
 	}
 	if why := s.loose(e); why != "" {
-		return fmt.Errorf("%w: %s is an admin (listed in this member's admin.ids), but %s",
+		return fmt.Errorf("%w: the entry's selectors are too broad. %s is an admin (listed in this member's "+
+			"admin.ids), but %s",
 			identity.ErrInvalid, id, why)
 	}
 	return nil

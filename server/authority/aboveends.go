@@ -152,7 +152,8 @@ func (u *upstreamLoop) endGivenUp(ctx context.Context) error {
 		}
 		if err := u.endUnused(ctx, &a); err != nil { // it stays due, so the failure lasts until a step succeeds
 			errs = append(errs,
-				fmt.Errorf("revoking authority %s, whose root the upstream has withdrawn: %w", a.ID, err))
+				fmt.Errorf("cannot revoke the old authority %s after the upstream CA withdrew its root (%w). It is "+
+					"retried automatically", a.ID, err))
 			continue
 		}
 		u.givenUpAt[a.ID] = now.Add(givenUpPoll)

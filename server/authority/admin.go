@@ -400,8 +400,9 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 	// A third authority, under a renewed upstream certificate, may be active while the rotation waits to revoke. The
 	// earlier upstream certificate may be expired or close to it.
 	if signs, ok := s.findAuthority(kind, "", identity.AuthorityActive); ok && signs.ID != r.New && signs.ID != r.Old {
-		return nil, fmt.Errorf("%w: cannot roll back, because a newer authority (%s) is already active. Wait until "+
-			"this rotation has revoked %s, and then start a new rotation", identity.ErrPrecondition, signs.ID, r.Old)
+		return nil, fmt.Errorf("%w: it is too late to roll back, because a newer authority (%s) is already active. "+
+			"Wait until this rotation has revoked %s, and then start a new rotation",
+			identity.ErrPrecondition, signs.ID, r.Old)
 	}
 	back := identity.Rotation{
 		Kind: kind, New: r.Old, Old: r.New, Phase: identity.RotationRevoke, Why: why, StartedAt: now, PhaseAt: now,

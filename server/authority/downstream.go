@@ -264,7 +264,8 @@ func (s *Service) receiveKeys(stream grpc.BidiStreamingServer[downstreamv1.Keys,
 			return err
 		}
 		if len(msg.GetUses()) > usage.MaxUses {
-			return fmt.Errorf("%w: the downstream cluster reports too many authorities in use (%d, the limit is %d)",
+			return fmt.Errorf("%w: the downstream cluster reports too many authorities in use (%d, the limit is %d). "+
+				"The number falls as the certificates from its earlier CA rotations expire",
 				identity.ErrInvalid, len(msg.GetUses()), usage.MaxUses)
 		}
 		s.downstreams.setReport(id, clusterBelow{
@@ -338,7 +339,7 @@ func (s *Service) foreignKeys(source string, msg *downstreamv1.Keys) (identity.F
 		for _, a := range s.cfg.State.Authorities() {
 			if a.Kind == identity.AuthorityJWT && a.ID == k.Kid && !bytes.Equal(a.PublicKey, k.PublicKey) {
 				return f, fmt.Errorf("%w: the downstream cluster's JWT key %q has the same ID as a different key of "+
-					"the upstream cluster", identity.ErrExists, k.Kid)
+					"the upstream cluster. Rotate the downstream cluster's JWT authority", identity.ErrExists, k.Kid)
 			}
 		}
 		f.JWT = append(f.JWT, identity.JWTKey{ID: k.Kid, PublicKey: k.PublicKey, NotAfter: end})

@@ -117,7 +117,8 @@ func (u *upstreamLoop) escalate(ctx context.Context, running identity.Rotation, 
 		r.StartedAt = r.PhaseAt
 	}
 	if _, err := u.putRotation(ctx, r, running.Revision); err != nil {
-		return fmt.Errorf("starting an emergency rotation because the upstream cluster tainted its authority: %w", err)
+		return fmt.Errorf("the upstream cluster marked its CA as compromised (tainted), but this cluster could not "+
+			"start its emergency rotation (%w). It is retried automatically", err)
 	}
 	u.WakeRotations()
 	return nil

@@ -204,7 +204,7 @@ func (s *Service) Report(req *memberv1.ReportRequest,
 	kind := identity.AuthorityKind(req.Kind)
 	if kind != identity.AuthorityX509 && kind != identity.AuthorityJWT || len(req.Authority) > rpc.MaxKeyID {
 		return fmt.Errorf("%w: another member sent a malformed request for a usage report (authority kind %q). The "+
-			"kind must be %s or %s, and the ID at most %d bytes long",
+			"kind must be %s or %s, and the ID at most %d bytes long. This is probably a bug in Countersign",
 			identity.ErrInvalid, rpc.ShortText(req.Kind), identity.AuthorityX509, identity.AuthorityJWT, rpc.MaxKeyID)
 	}
 	r := s.OwnReport(kind, req.Authority)
@@ -238,13 +238,15 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 	r := Report{Member: m.ID}
 	report := s.cfg.Cluster.Reports()
 	if report == nil {
-		return r, fmt.Errorf("%w: this member is not configured to query other members", identity.ErrUnavailable)
+		return r, fmt.Errorf("%w: this member is not configured to query other members. This is a bug in Countersign",
+			identity.ErrUnavailable)
 	}
 	if err := rollcall.Check(ctx, m.ID); err != nil {
 		return r, err
 	}
 	ctx, cancel := idle.WithTimeout(ctx, reportTime,
-		fmt.Errorf("%w: the member sent no data for %v while reporting on its agents",
+		fmt.Errorf("%w: the member sent no data for %v when asked for the status of its agents. To check the "+
+			"members, run: `countersign cluster status`",
 			identity.ErrUnavailable, reportTime))
 	defer cancel()
 	began := s.cfg.Clock.Uptime()
@@ -276,11 +278,12 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 			r.Since, r.NoKey = clock.Later(api.TimeFromWire(self.KnowsSince), toLocalTime(self.KnowsSince, off)),
 				rpc.ShortText(self.NoKey)
 		} else if first {
-			return r, fmt.Errorf("%w: the member's report is malformed (the first message lacks the member's own "+
-				"status)", identity.ErrInvalid)
+			return r, fmt.Errorf("%w: the member's report on CA key usage is malformed (it lacks the member's own "+
+				"status). This is probably a bug in Countersign", identity.ErrInvalid)
 		}
 		if len(r.Parties)+len(msg.Parties) > maxParties {
-			return r, fmt.Errorf("%w: the member's report lists too many agents (the limit is %d)",
+			return r, fmt.Errorf("%w: cannot check which CA keys are in use, because the member reports too many "+
+				"agents (the limit is %d per member)",
 				identity.ErrExhausted, maxParties)
 		}
 		for _, p := range msg.Parties {

@@ -71,8 +71,9 @@ func (s *Service) checkSoleUser(ctx context.Context, session fullSession, name s
 		same := o.Address == c.Address
 		if !same && (o.Password == c.Password || o.Password == c.Next || o.Next == c.Password) {
 			if same, err = s.sameServer(ctx, session, d.Name); err != nil {
-				return fmt.Errorf("%w: rotating the password could lock out database %s, which has the same user and "+
-					"password. Checking whether both databases are on the same server failed: %s",
+				return fmt.Errorf("%w: the password was not rotated, because that could lock out database %s, which "+
+					"has the same user and password. Make sure that it is reachable, and try again. Checking it "+
+					"failed: %s",
 					identity.ErrPrecondition, d.Name, checkup.Reason(err))
 			}
 		}

@@ -345,8 +345,8 @@ func (s *serviceSpec) readExport(annotations map[string]string) error {
 		return nil
 	}
 	if !s.alias {
-		return fmt.Errorf("the Service has the wrong type for an export. Annotation %s must be on a Service of type "+
-			"ExternalName. To generate one, run: `countersign mesh export SERVICE.NAMESPACE`",
+		return fmt.Errorf("annotation %s must be on a Service of type ExternalName. To generate that Service, run: "+
+			"`countersign mesh export SERVICE.NAMESPACE`",
 			mesh.AnnotationExport)
 	}
 	name := strings.TrimSpace(annotations[mesh.AnnotationExport])

@@ -74,7 +74,7 @@ func (s *Service) countStream(agent string, end *context.CancelCauseFunc) (done 
 	defer s.mu.Unlock()
 	if open := s.streams[agent]; len(open) == maxStreams {
 		(*open[0])(fmt.Errorf("%w: agent %s has opened more than %d service lookup streams, so the oldest one was "+
-			"closed",
+			"closed. If this repeats, check whether a cloned machine runs the same agent",
 			identity.ErrExhausted, agent, maxStreams))
 		removeOne(s.streams, agent, open[0])
 	}

@@ -210,9 +210,9 @@ func (s *Service) publishBundle(ctx context.Context) error {
 	if err := s.checkSameCluster(own, found); err != nil {
 		if h.Unclaimed != nil && h.Unclaimed() {
 			err = fmt.Errorf("%w. Another CA cluster was bootstrapped first, and this member has not served any "+
-				"requests. To join the other cluster, delete this member's volume and pod. If the ConfigMap is left "+
-				"over from a removed installation, delete it and then restart this member: `kubectl -n %s delete "+
-				"configmap %s`",
+				"requests. To join the other cluster, delete this member's volume and pod. If that cluster is gone "+
+				"and only its ConfigMap is left over, delete the ConfigMap and then restart this member: `kubectl -n "+
+				"%s delete configmap %s`",
 				err, namespaceOf(h.API.ConfigMapName()), kube.BundleConfigMap)
 			h.Rival(err)
 		}
@@ -222,7 +222,7 @@ func (s *Service) publishBundle(ctx context.Context) error {
 		return nil
 	}
 	if err := h.Claim(); err != nil {
-		return fmt.Errorf("recording that this CA cluster has claimed its Kubernetes namespace: %w", err)
+		return fmt.Errorf("cannot record in the data directory that the new CA cluster is set up: %w", err)
 	}
 	s.cfg.Log.Info("new cluster published; other members can now join",
 		"config_map", h.API.ConfigMapName())
@@ -264,7 +264,8 @@ func (s *Service) checkSameCluster(own *identity.Bundle, found *kube.PublishedBu
 		}
 	}
 	return fmt.Errorf("%w: ConfigMap %s contains none of this Countersign installation's root certificates. Another "+
-		"installation wrote the ConfigMap, or it predates the last root rotation", identity.ErrExists, name)
+		"installation wrote the ConfigMap, or it predates the last root rotation. Check whether two installations "+
+		"share this namespace", identity.ErrExists, name)
 }
 
 // NoDefaultID is the value of Settings.DefaultID by which a pod without an entry has no identity.
@@ -323,8 +324,9 @@ func (s *Service) endDefaultID(ctx context.Context, k *identity.KubeCluster) err
 	case k.DefaultID == "":
 		return nil
 	case h.DefaultID == "" && h.LikeSPIRE:
-		return fmt.Errorf("pods without an entry get a default SPIFFE ID in Kubernetes cluster %s, unlike with "+
-			"SPIRE. Set kubernetes.default_id (chart: members.defaultID) to none, or to %s to keep the default ID",
+		return fmt.Errorf("choose whether pods without an entry get a default SPIFFE ID in Kubernetes cluster %s. "+
+			"They do now, unlike with SPIRE. Set kubernetes.default_id (chart: members.defaultID) to none, or to %s "+
+			"to keep the default ID",
 			k.Name, k.DefaultID)
 	case h.DefaultID != NoDefaultID:
 		return nil

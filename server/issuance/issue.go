@@ -214,7 +214,8 @@ func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1
 		return w
 	}
 	if len(w.held) > rpc.MaxIdentities {
-		return fail(fmt.Errorf("%w: the request lists too many existing SVIDs (%d, the limit is %d)",
+		return fail(fmt.Errorf("%w: the agent's request lists too many existing SVIDs for one workload (%d, the "+
+			"limit is %d). This is probably a bug in the agent",
 			identity.ErrInvalid, len(w.held), rpc.MaxIdentities))
 	}
 	key, err := ca.ParsePublicKey(req.GetPublicKey())

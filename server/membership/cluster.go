@@ -206,7 +206,8 @@ func (s *Service) forgetMember(ctx context.Context, id string) error {
 	// Only the removed member knew what it signed for callers other than agents. This member now reports that as
 	// unknown.
 	if err := s.cfg.Ledger.MarkUnknown(s.cfg.Now()); err != nil {
-		return fmt.Errorf("cannot record that SVIDs signed by the removed member may still be valid: %w", err)
+		return fmt.Errorf("cannot finish removing the member, because this member cannot update its record of "+
+			"unexpired SVIDs: %w", err)
 	}
 	if err := s.cfg.State.RemoveMember(ctx, id); err != nil && !errors.Is(err, identity.ErrNotFound) {
 		return err

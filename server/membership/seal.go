@@ -188,7 +188,8 @@ func (s *Service) syncTerms(ctx context.Context) (urgent bool, err error) {
 }
 
 // errTermChanged means that this member's state was stale.
-var errTermChanged = errors.New("the data encryption key was replaced or dropped while this member was fetching it")
+var errTermChanged = errors.New("the data encryption key was replaced or dropped while this member was fetching it. " +
+	"No action is needed")
 
 // holdsTerm reports whether this member has the key with the term's number and ID.
 func (s *Service) holdsTerm(t *identity.SealTerm) bool {

@@ -24,7 +24,8 @@ import (
 // sealPoll is how often a rotation's progress is checked.
 const sealPoll = 100 * time.Millisecond
 
-var errNoSealing = fmt.Errorf("%w: this member does not support changing its data encryption keys",
+var errNoSealing = fmt.Errorf("%w: this member does not support changing its data encryption keys, because it is a "+
+	"custom build without key management",
 	identity.ErrPrecondition)
 
 // SealStatus says which data keys there are, what is sealed under each, and what every member has.

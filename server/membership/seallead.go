@@ -69,7 +69,8 @@ func (s *Service) recordFirstTerm(ctx context.Context) error {
 	number := c.Active()
 	id, ok := c.Keys.KeyID(number)
 	if !ok {
-		return fmt.Errorf("%w: data encryption key %d is missing from this member's keyring",
+		return fmt.Errorf("%w: data encryption key %d is missing from this member's keyring. To see which members "+
+			"have each key, run: `countersign seal status`",
 			identity.ErrUnavailable, number)
 	}
 	if err := s.cfg.State.PutSealTerm(ctx, s.cfg.Now(), number, id); err != nil {

@@ -236,7 +236,7 @@ func (c Config) unknownMember(name string, err error) error {
 	keys, strict := c.MemberKeys(name)
 	switch {
 	case len(keys) == 0:
-		return fmt.Errorf("%w. The peer member's certificate is not trusted. The peer also has no registered "+
+		return fmt.Errorf("%w. The peer member cannot be authenticated by its certificate, and has no registered "+
 			"persistent key (member.key). If the peer was offline during a CA rotation, remove it, empty its "+
 			"data_dir, and join it with a new token. To remove the peer, run: `countersign cluster remove %s`",
 			err, shellword.Quote(name))

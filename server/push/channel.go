@@ -108,8 +108,8 @@ func (c *channel) close() {
 func (c *channel) handleSubscribe(m *nodev1.Subscribe) error {
 	s, id := c.service, m.GetSpiffeId()
 	if len(id) > maxIDBytes || len(m.GetDigest()) > sha256.Size {
-		return fmt.Errorf("%w: the agent's Subscribe message for intentions is too large (ID: %d bytes, digest: %d "+
-			"bytes, the limits are %d and %d)",
+		return fmt.Errorf("%w: the agent's request for intentions is too large (ID: %d bytes, digest: %d bytes, the "+
+			"limits are %d and %d). This is probably a bug in the agent",
 			identity.ErrInvalid, len(id), len(m.GetDigest()), maxIDBytes, sha256.Size)
 	}
 	h := s.rules.holderOf(c)

@@ -44,7 +44,8 @@ type grant struct {
 func (s *Service) verifyProofs(sess *Session, h *holder, id string, proofs []*nodev1.Proof,
 	since time.Time) (grants []grant, until time.Time, err error) {
 	if len(proofs) == 0 || len(proofs) > api.MaxProofs {
-		return nil, until, fmt.Errorf("%w: the request has %d proofs of SVID possession, expected 1 to %d",
+		return nil, until, fmt.Errorf("%w: the agent sent %d proofs of SVID possession, expected 1 to %d. This is "+
+			"probably a bug in the agent",
 			identity.ErrDenied, len(proofs), api.MaxProofs)
 	}
 	known := s.rules.grantsOf(h, id)
@@ -75,7 +76,8 @@ func (s *Service) verifyProof(sess *Session, h *holder, want string, p *nodev1.P
 			identity.ErrExhausted)
 	}
 	if len(p.GetLeaf())+len(p.GetIssuer())+len(p.GetSignature()) > maxProofBytes {
-		return refuse("the proof of SVID possession is larger than %d bytes", maxProofBytes)
+		return refuse("the workload certificate, issuer and signature that the agent sent are larger than %d bytes. "+
+			"Check the workload's entry for unusually many or long DNS names", maxProofBytes)
 	}
 	leaf, leafErr := x509.ParseCertificate(p.GetLeaf())
 	issuer, issuerErr := x509.ParseCertificate(p.GetIssuer())
@@ -98,8 +100,8 @@ func (s *Service) verifyProof(sess *Session, h *holder, want string, p *nodev1.P
 		strings.HasPrefix(id.Path()+"/", "/"+identity.ReservedPath+"/"):
 		return refuse("the SVID does not belong to a workload of %s", s.cfg.TrustDomain)
 	case id.String() != want:
-		return refuse("the agent did not prove that it serves the workload that it asked about. It presented an "+
-			"SVID for a different ID (%s)", id)
+		return refuse("the agent asked for a workload's intentions (access rules) with an SVID for a different ID "+
+			"(%s). This is probably a bug in the agent", id)
 	case leaf.NotBefore.After(s.cfg.Now().Add(clockSkew)):
 		return refuse("the SVID is not valid yet by this member's clock")
 	}

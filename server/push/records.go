@@ -151,7 +151,8 @@ func (s *Service) checkReport(sess *Session, h *holder, m *nodev1.Report) ([]ide
 	}
 	for i, w := range m.Traffic {
 		if w.GetTo() != to {
-			return nil, fmt.Errorf("%w: the traffic report for %s contains traffic to another destination",
+			return nil, fmt.Errorf("%w: the agent's traffic report for %s contains traffic to another destination. "+
+				"This is probably a bug in the agent",
 				identity.ErrInvalid, to)
 		}
 		if traffic[i], err = normalize(api.TrafficFromWire(w), latest); err != nil {

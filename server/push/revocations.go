@@ -236,8 +236,8 @@ func (s *Service) handleRevocationsAck(sess *Session, m *nodev1.RevocationsAck) 
 		return err != nil || len(id) > maxIDBytes
 	}
 	if len(m.GetOldProxies()) > delta.MaxOldProxies || slices.ContainsFunc(m.GetOldProxies(), unfit) {
-		return fmt.Errorf("%w: the agent's acknowledgement of revocations has a malformed list of proxies (expected "+
-			"at most %d valid SPIFFE IDs)",
+		return fmt.Errorf("%w: the agent sent a malformed list of proxies (expected at most %d valid SPIFFE IDs). "+
+			"This is probably a bug in the agent",
 			identity.ErrInvalid, delta.MaxOldProxies)
 	}
 	revision := min(m.GetRevision(), s.cfg.State.Revision())

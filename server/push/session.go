@@ -15,7 +15,8 @@ import (
 )
 
 var (
-	errReplaced = fmt.Errorf("%w: this stream was closed, because the agent opened too many newer streams",
+	errReplaced = fmt.Errorf("%w: this stream was closed, because the agent opened too many newer streams. If this "+
+		"repeats, check whether a cloned machine runs the same agent",
 		identity.ErrExhausted)
 	errGone           = fmt.Errorf("%w: the stream has ended", identity.ErrUnavailable)
 	errTooManyWatches = fmt.Errorf("%w: the agent has reached its workload limit. An agent can serve at most %d "+

@@ -145,8 +145,8 @@ func (x *ruleIndex) interestIn(h *holder, id string) (*interest, error) {
 	}
 	if len(h.interests) >= h.maxInterests {
 		if x.dropEnded(h); len(h.interests) >= h.maxInterests {
-			return nil, fmt.Errorf("%w: this agent already subscribes to the intentions (mesh access rules) of %d "+
-				"destinations, which is the limit",
+			return nil, fmt.Errorf("%w: this agent already subscribes to the access rules of %d destinations (SPIFFE "+
+				"IDs), which is the limit. Move some workloads to another node",
 				identity.ErrExhausted, h.maxInterests)
 		}
 	}

@@ -158,8 +158,8 @@ func (s *Service) receiveLoop(stream *channel, sess *Session) error {
 // HandleAck records which bundle an agent has and which authorities it uses.
 func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 	if len(a.GetUses()) > usage.MaxUses {
-		return fmt.Errorf("%w: the agent's trust bundle acknowledgement lists too many authorities (%d, the limit is "+
-			"%d)",
+		return fmt.Errorf("%w: the agent reports too many authorities in use (%d, the limit is %d). The number falls "+
+			"as the SVIDs from earlier CA rotations expire",
 			identity.ErrInvalid, len(a.GetUses()), usage.MaxUses)
 	}
 	u := uses{
@@ -167,8 +167,8 @@ func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 	}
 	for _, x := range a.GetUses() {
 		if len(x.GetAuthority()) > rpc.MaxKeyID {
-			return fmt.Errorf("%w: an authority ID in the agent's trust bundle acknowledgement is too long (%d "+
-				"bytes, the limit is %d)",
+			return fmt.Errorf("%w: the agent reported an authority ID that is too long (%d bytes, the limit is %d). "+
+				"This is probably a bug in the agent",
 				identity.ErrInvalid, len(x.GetAuthority()), rpc.MaxKeyID)
 		}
 		u.by[x.GetAuthority()] = use{svids: x.GetSvids(), until: api.TimeFromWire(x.GetUntil())}

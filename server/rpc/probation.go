@@ -38,7 +38,8 @@ const probationTime = firstFrame + AttestTime
 var (
 	errAttestingKey = errors.New("the attesting agent's client certificate was rejected. The agent must present " +
 		"exactly one certificate, with a P-256 key")
-	errLongAttestation = errors.New("the agent sent too much data during attestation")
+	errLongAttestation = errors.New("the agent sent too much data during attestation. Check that its credential " +
+		"(token or certificate chain) is not unusually large")
 )
 
 // forAttesting returns the configuration for api.ALPNAttest. It negotiates no other protocol, because it verifies no

@@ -131,7 +131,8 @@ func (x *watchers) add(w *watcher) error {
 	id := w.caller.ID.String()
 	all := append(x.byAgent[id], w)
 	for _, old := range all[:max(len(all)-maxStreams, 0)] {
-		old.end(fmt.Errorf("%w: this stream was closed, because the agent opened too many newer streams",
+		old.end(fmt.Errorf("%w: this stream was closed, because the agent opened too many newer streams. If this "+
+			"repeats, check whether a cloned machine runs the same agent",
 			identity.ErrUnavailable))
 	}
 	x.byAgent[id] = all

@@ -23,7 +23,8 @@ func (s *Service) judgeCopies(ctx context.Context, p Principal, name string,
 	}
 	defer func() { s.recordRefusal(ctx, &p, audit.ReadSecret, name, err) }()
 	if len(all) > secretcopy.MaxCopies {
-		return nil, fmt.Errorf("%w: the read request lists too many cached copies of a secret (at most %d are allowed)",
+		return nil, fmt.Errorf("%w: the client asked to check too many cached copies of a secret (at most %d are "+
+			"allowed). This is probably a bug in the client",
 			identity.ErrExhausted, secretcopy.MaxCopies)
 	}
 	g, err := s.Authorize(p, name, secret.Read)
@@ -76,13 +77,13 @@ func (s *Service) readForResource(ctx context.Context, p Principal, name string,
 		case err != nil:
 			return nil, err
 		case states[0] == secretv1.CopyState_COPY_STATE_LOST:
-			return nil, fmt.Errorf("%w: the members no longer have the version of %s that is in the Kubernetes "+
-				"Secret, for example after a restore. Store the value again with \"countersign secret put NAME\", or "+
-				"destroy the secret",
+			return nil, fmt.Errorf("%w: the Kubernetes Secret holds a version of %s that Countersign has lost, for "+
+				"example in a restore. Store the value again with \"countersign secret put NAME\", or destroy the "+
+				"secret",
 				identity.ErrUnavailable, name)
 		case have.Keep && states[0] == secretv1.CopyState_COPY_STATE_ENDED:
-			return nil, fmt.Errorf("%w: the Kubernetes Secret cannot keep its value. That version of secret %s was "+
-				"destroyed or has expired",
+			return nil, fmt.Errorf("%w: the Kubernetes Secret holds a version of secret %s that was destroyed or has "+
+				"expired, so the value is withdrawn",
 				identity.ErrNotFound, name)
 		case have.Keep:
 			return &secretv1.Secret{Name: name, Receipt: have.Receipt}, nil

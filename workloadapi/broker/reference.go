@@ -48,7 +48,8 @@ func parseReference(in *brokerpb.WorkloadReference) (reference, error) {
 	r := reference{namespace: object.Key.GetNamespace(), name: object.Key.GetName(), uid: object.Uid}
 	switch {
 	case object.Type.GetPlural() != "pods" || object.Type.GetGroup() != "core":
-		return bad("the agent only supports references to pods (plural \"pods\" and group \"core\")")
+		return bad("the Broker API request names a Kubernetes object that is not a pod. The agent only supports " +
+			"references to pods (plural \"pods\" and group \"core\")")
 	case object.Key == nil && r.uid == "":
 		return bad("no pod is named. Give the pod's key (namespace and name), its UID, or both")
 	case object.Key != nil && (r.namespace == "" || r.name == ""):

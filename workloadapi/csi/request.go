@@ -195,7 +195,8 @@ func (d *Driver) parsePublish(req *csispec.NodePublishVolumeRequest) (*wanted, [
 		return nil, nil, err
 	}
 	if at.podUID != w.Pod.UID {
-		return nil, nil, fmt.Errorf("%w: the target path belongs to pod %s, but the volume context's %s is %s",
+		return nil, nil, fmt.Errorf("%w: cannot mount the volume, because the request names two pods (the target "+
+			"path belongs to pod %s, but %s is %s). This is probably a bug in the kubelet",
 			identity.ErrInvalid, at.podUID, podUIDKey, w.Pod.UID)
 	}
 	w.Volume = at.volume

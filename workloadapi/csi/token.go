@@ -50,7 +50,8 @@ func parseTokens(value, audience string) ([]byte, error) {
 	}
 	var one map[string]json.RawMessage
 	if json.Unmarshal(raw, &one) != nil {
-		return bad("the token data for audience %q is not a JSON object", audience)
+		return bad("the kubelet's entry for audience %q is not a JSON object. This is probably a bug in the kubelet",
+			audience)
 	}
 	defer func() {
 		for _, raw := range one {
@@ -60,7 +61,8 @@ func parseTokens(value, audience string) ([]byte, error) {
 	// Use the raw JSON, so that the token is never copied into a string. A token needs no escapes.
 	t := one["token"]
 	if len(t) < 3 || t[0] != '"' || t[len(t)-1] != '"' {
-		return bad("the token data for audience %q has no token", audience)
+		return bad("the kubelet's entry for audience %q has no token. Check tokenRequests of the CSIDriver object",
+			audience)
 	}
 	t = t[1 : len(t)-1]
 	if len(t) > identity.MaxTokenBytes {

@@ -31,7 +31,8 @@ const (
 	reportGrace = time.Minute
 )
 
-var errNotRead = fmt.Errorf("%w: the proxy did not read the intentions that the agent sent within %v",
+var errNotRead = fmt.Errorf("%w: the proxy did not read the intentions that the agent sent within %v. Check whether "+
+	"the proxy is stuck or short of CPU",
 	identity.ErrUnavailable, sendTime)
 
 // Sockets identifies callers. *workloadapi.Server implements it, and describes the methods.

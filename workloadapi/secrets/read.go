@@ -30,7 +30,7 @@ var (
 	errOldMembers = fmt.Errorf("%w: the members are too old to support secrets. Upgrade all members",
 		identity.ErrUnavailable)
 	errAnswer = fmt.Errorf("%w: cannot read the secret, because the member's response does not match the agent's "+
-		"request", identity.ErrUnavailable)
+		"request. This is probably a bug in Countersign", identity.ErrUnavailable)
 )
 
 type question func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (revision uint64, err error)

@@ -116,7 +116,8 @@ func verify(u *identity.Update, answer []*workloadv1.WITSVID, key *ecdsa.Private
 		}
 	}
 	if len(out.svids) == 0 {
-		return tokens{}, errors.New("the member's response has no WIT-SVID for any of the workload's identities")
+		return tokens{}, errors.New("the member returned no WIT-SVID (workload identity token) for any of the " +
+			"workload's identities. Its entries may have just changed. Try again")
 	}
 	return out, nil
 }

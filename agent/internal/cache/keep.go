@@ -13,7 +13,8 @@ import (
 // key, so no key is certified twice or gains a name. Keeping does not move the workload's next renewal, which replaces
 // all. So does every other reason to ask again, by calling keepNone.
 
-var errNotKept = fmt.Errorf("%w: the workload's SVIDs must be replaced, but the member did not issue new SVIDs",
+var errNotKept = fmt.Errorf("%w: the workload's SVIDs became outdated while the agent was updating them. Request the "+
+	"SVIDs again",
 	identity.ErrUnavailable)
 
 // Held are the SVIDs that a request offers to keep. The zero value has none.

@@ -99,8 +99,9 @@ func (c *Cache) expire(now time.Time) (renew []*Workload) {
 		}
 		switch {
 		case !w.changedAt.IsZero() && !now.Before(w.changedAt.Add(ChangedGrace)):
-			c.drop(w, fmt.Errorf("%w: the workload's registration entries have changed, and no member could confirm "+
-				"its identity within %v",
+			c.drop(w, fmt.Errorf("%w: the agent stopped serving this workload's SVIDs. Its registration entries have "+
+				"changed, and no member could confirm its identity within %v. Check the agent's connection to the "+
+				"members",
 				identity.ErrUnavailable, ChangedGrace))
 		case !w.changedAt.IsZero() && len(w.streams) == 0 && w.flight == nil:
 			c.drop(w, fmt.Errorf("%w: the workload's registration entries have changed. Request the SVID again",

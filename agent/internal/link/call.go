@@ -137,7 +137,7 @@ const clocksAgreeFor = time.Minute
 
 // errMemberClock ends the session with a member whose clock disagrees with the others.
 var errMemberClock = fmt.Errorf(
-	"%w: this member's clock disagrees with the clocks of this node and of another member. Check the clocks of the "+
+	"%w: this member's clock seems to be wrong, so the agent is switching to another member. Check the clocks of the "+
 		"members",
 	identity.ErrUnavailable)
 

@@ -81,8 +81,8 @@ func (s *Session) hello(ctx context.Context) (*nodev1.SyncResponse, error) {
 		return nil, api.FromStatus(err)
 	}
 	if m.GetState().GetBundles() == nil || m.GetState().GetMembers() == nil {
-		return nil, fmt.Errorf("%w: the first message of the update stream lacks the trust bundles or the list of "+
-			"members",
+		return nil, fmt.Errorf("%w: the agent connected, but did not receive the trust bundles or the list of "+
+			"members. It reconnects automatically",
 			fault.ErrBadResponse)
 	}
 	known, _ := l.known()

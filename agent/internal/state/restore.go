@@ -109,8 +109,8 @@ func (s *Store) restoreUses(now time.Time, bare bool) error {
 		if bare {
 			return nil
 		}
-		err = fmt.Errorf("%w: the agent's record of the SVIDs that it handed out before the restart is missing. "+
-			"Either the agent ran an older release, or it could not write the file",
+		err = fmt.Errorf("%w: the agent's record of the SVIDs that it handed out before the restart is missing, for "+
+			"example after an upgrade. No action is needed, but a CA rotation may wait longer",
 			identity.ErrInvalid)
 	}
 	var detached map[string]time.Time

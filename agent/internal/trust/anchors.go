@@ -114,10 +114,9 @@ func (c Anchors) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, 
 const newPinAdvice = "The cluster may have replaced a compromised root, or been recreated, while this agent was " +
 	"offline. If so, give the agent a new join token, or the CA pin that \"countersign bundle show\" prints"
 
-var errCompromised = errors.New("the certificate chain contains a revoked CA key (revoked as compromised, or an " +
-	"intermediate of an upstream CA). If the cluster was restored from a backup, revoke that key again " +
-	"(docs/BACKUP.md). Then, unless you use an upstream CA, give this agent the CA pin that \"countersign bundle " +
-	"show\" prints")
+var errCompromised = errors.New("the certificate chain contains a CA key that was revoked as compromised, or a " +
+	"revoked intermediate CA. If the cluster was restored from a backup, revoke that key again (docs/BACKUP.md). " +
+	"Then give this agent the CA pin that \"countersign bundle show\" prints (not needed with an upstream CA)")
 
 // verifyChain requires a chain without a compromised key.
 func (c Anchors) verifyChain(leaf *x509.Certificate, opts x509.VerifyOptions) error {

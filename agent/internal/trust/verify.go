@@ -91,14 +91,15 @@ func (t *Bundles) VerifyWorkload(s *identity.X509SVID, key KeyPair, now time.Tim
 		return err
 	}
 	if got.id != s.ID {
-		return fmt.Errorf("%w: the certificate is for %s, but the response names %s",
+		return fmt.Errorf("%w: the issued certificate is for %s instead of %s. This is probably a bug in Countersign",
 			fault.ErrBadResponse, got.id, s.ID)
 	}
 	if _, err := identity.ParseWorkloadID(t.Domain, got.id.String()); err != nil {
 		return fmt.Errorf("%w: %w", fault.ErrBadResponse, err)
 	}
 	if len(s.Hint) > identity.MaxHintBytes {
-		return fmt.Errorf("%w: the SVID's hint is too long (%d bytes)", fault.ErrBadResponse, len(s.Hint))
+		return fmt.Errorf("%w: the SVID's hint is too long (%d bytes, the limit is %d). Shorten the hint in the "+
+			"registration entry", fault.ErrBadResponse, len(s.Hint), identity.MaxHintBytes)
 	}
 	s.Key, s.NotBefore, s.NotAfter, s.Authority = key.Private, got.leaf.NotBefore, got.leaf.NotAfter, got.authority
 	return nil

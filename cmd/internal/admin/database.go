@@ -128,8 +128,8 @@ them. The command can be repeated at any time.`,
 				// A member that knows the option always says how many logins it ends.
 				if err == nil && endUnknown && len(d.Warnings) == 0 {
 					return nil, fmt.Errorf("%w: this member is too old to support --end-unknown. The database was "+
-						"resumed, but database users that are newer than the restored backup may still work. Upgrade "+
-						"the member, and run the command again", identity.ErrPrecondition)
+						"resumed, but logins created after the backup were not revoked. Upgrade the member, and run "+
+						"the command again", identity.ErrPrecondition)
 				}
 				return d, err
 			})

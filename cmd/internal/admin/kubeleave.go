@@ -133,8 +133,8 @@ func (b *bothSides) planLeave(ctx context.Context, old *adminv1.KubeCluster, for
 	case err != nil && (old == nil || errors.Is(err, identity.ErrPrecondition)):
 		return d, err
 	case errors.Is(err, kubejoin.ErrWrongContext) && !force && isUp():
-		return d, refuse(err, "The cluster seems to be up at "+old.ApiServer+", so give its context with "+
-			"--kube-context, or add --force")
+		return d, refuse(err, "The cluster seems to be up at "+old.ApiServer+", and its agents would be left "+
+			"running. To uninstall them, give its context with --kube-context. To leave them, add --force")
 	case errors.Is(err, kubejoin.ErrUnreachable):
 		d.left = []string{fmt.Sprintf("the agents and the members' service account (%v). If the cluster still "+
 			"exists, run this command again when kubectl can reach it", err)}

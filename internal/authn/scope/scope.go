@@ -72,7 +72,7 @@ func Normalize(td spiffeid.TrustDomain, in identity.Scope) (identity.Scope, erro
 	errs = append(errs, checkSelectors(s.Selectors))
 	for _, prefix := range s.Secrets {
 		if errs = append(errs, secret.CheckPrefix(prefix)); prefix == secret.Root {
-			bad("a scope cannot include all secrets. Use a prefix, such as %s/", s.Name)
+			bad("a team's scope cannot include all secrets. Use a prefix, such as %s/", s.Name)
 		}
 	}
 	for _, name := range s.DNSNames {

@@ -36,8 +36,8 @@ func workloadSelector(s selector) (ours identity.Selector, setting string, err e
 			return ours, "", nil
 		}
 		return "", "", fmt.Errorf("selector %.200q cannot be imported, because in Countersign it would match more "+
-			"pods than in SPIRE. Countersign also matches pods that are owned through a ReplicaSet, such as a "+
-			"Deployment's pods", s)
+			"pods than in SPIRE (also those owned through a ReplicaSet). If that is acceptable, create the entry by "+
+			"hand", s)
 	case "k8s:pod-image":
 		return "", "", fmt.Errorf("selector %.200q is not supported. The closest is k8s:container-image, which "+
 			"selects only the container with that image", s)

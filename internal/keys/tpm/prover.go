@@ -63,7 +63,8 @@ func (p *Prover) Prove(_ context.Context, publicKey []byte) (*nodev1.AttestReque
 func (p *Prover) respond(ak tpm2.Public, raw, publicKey []byte) (response []byte, err error) {
 	var c challenge
 	if len(raw) > maxMessage || json.Unmarshal(raw, &c) != nil || len(c.Credential) < 2 || len(c.Secret) < 2 {
-		return nil, fmt.Errorf("%w: the member's response is not a valid TPM challenge", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the member's response is not a valid TPM challenge. This is probably a bug in "+
+			"Countersign", identity.ErrInvalid)
 	}
 	err = p.use(func(rw io.ReadWriter) error {
 		secret, err := p.ek.activate(rw, ak, c)

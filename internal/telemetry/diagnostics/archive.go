@@ -50,7 +50,8 @@ func (a *Archive) Add(p Part) error {
 	plain := p.Name != "" && len(p.Name) <= 64 && p.Name[0] >= 'a' &&
 		strings.Trim(p.Name, "abcdefghijklmnopqrstuvwxyz0123456789.-") == ""
 	if !plain || p.Name == indexFile || a.has(p.Name) {
-		return fmt.Errorf("the inspected process sent a diagnostics file with an invalid or duplicate name, %.80q",
+		return fmt.Errorf("cannot add the file %.80q to the diagnostics archive, because it has an invalid or "+
+			"duplicate name. This is probably a bug in Countersign",
 			p.Name)
 	}
 	size := len(p.Data) + len(p.Error)

@@ -97,9 +97,9 @@ func checkRoom(set *revocation.Set, r *revocation.Record) error {
 		}
 	}
 	if own >= revocation.MaxPerAccount || all >= revocation.MaxACME {
-		return fmt.Errorf("%w: the limit on ACME revocations is reached. Ask an operator to revoke this certificate. "+
-			"Account %s has used %d of %d revocations, and all accounts together %d of %d. Only unexpired "+
-			"certificates count",
+		return fmt.Errorf("%w: the limit on ACME revocations is reached (account %s: %d of %d, all accounts: %d of "+
+			"%d). Ask an operator to revoke this certificate with the countersign command, which this limit does not "+
+			"apply to",
 			identity.ErrExhausted, r.Account, own, revocation.MaxPerAccount, all, revocation.MaxACME)
 	}
 	return nil

@@ -302,8 +302,8 @@ func (m *matcher[T]) settle(p *pairing[T]) bool {
 	case identity.ByController(has):
 		x.faultf(p.place, "%s %s is managed by %s. Change that resource instead", noun, m.key(p.old), has)
 	case has != asked && has != x.options.TakeFrom:
-		x.faultf(p.place, "%s %s belongs to %s. That name comes from --owner or managed_by. Change it in that "+
-			"owner's files and apply with --owner %[3]s, or take it over with --take-from %[3]s",
+		x.faultf(p.place, "%s %s belongs to %s (its managed_by). Change it in that owner's files and apply with "+
+			"--owner %[3]s, or take it over with --take-from %[3]s",
 			noun, m.key(p.old), has)
 	default:
 		return true

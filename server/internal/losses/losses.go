@@ -31,7 +31,7 @@ const (
 )
 
 var errPaused = errors.New("an agent has seen newer data than the CA cluster has, so recent changes may have been " +
-	"lost. This member has just handled a similar report, and will handle this one automatically after a pause")
+	"lost. To see what to do, run: `countersign check`")
 
 // State is the part of the replicated state that this package uses.
 type State interface {
@@ -173,7 +173,8 @@ func (s *Service) settle(ctx context.Context, agent string, c claim) error {
 	// 1. Report it. Like any write, this makes the leader begin an epoch that is due, which may settle the rest.
 	loss := epoch.Loss{Agent: agent, Seen: p.seen, At: s.cfg.Now()}
 	if err := s.cfg.State.ReportLoss(ctx, loss); err != nil {
-		return fmt.Errorf("recording a rollback of the cluster's state: %w", err)
+		return fmt.Errorf("an agent has seen newer data than the cluster has, but this possible data loss could not "+
+			"be recorded (%w). It is retried automatically", err)
 	}
 	h := s.cfg.State.History()
 	if identity.Recovered(before.Now.Sequence, h.Now.Sequence) {

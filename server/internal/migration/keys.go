@@ -64,9 +64,9 @@ func (s *Service) checkNoUpstream() error {
 	for _, der := range s.cfg.Store.Bundle().X509 {
 		made := func(a identity.Authority) bool { return len(a.Roots) == 0 && bytes.Equal(a.Cert, der) }
 		if !slices.ContainsFunc(authorities, made) {
-			return fmt.Errorf("%w: cannot migrate while the bundle contains an upstream CA's root. SPIRE keys under "+
-				"that root could impersonate a member. Migrate to a cluster without ca.upstream, or give this "+
-				"cluster its own root. See \"If you use an upstream CA\" in docs/MIGRATING.md",
+			return fmt.Errorf("%w: cannot migrate from SPIRE safely while the bundle contains an upstream CA's root. "+
+				"Migrate to a cluster without ca.upstream, or give this cluster its own root. See \"If you use an "+
+				"upstream CA\" in docs/MIGRATING.md",
 				identity.ErrPrecondition)
 		}
 	}

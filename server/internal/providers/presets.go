@@ -90,9 +90,9 @@ func complete(p *identity.Provider) error {
 	if p.Preset == "azure" {
 		tenants := required(p, "tid")
 		if p.Audience == "" || len(tenants) != 1 {
-			return fmt.Errorf("%w: cannot determine the Azure tenant and audience. --preset azure needs --audience "+
-				"and exactly one --require tid=TENANT-ID. With --agents, the audience is %s. Otherwise, use the ID "+
-				"URI of the application that you registered for this cluster, or its client ID for version 2 tokens",
+			return fmt.Errorf("%w: --preset azure needs --audience and exactly one --require tid=TENANT-ID. With "+
+				"--agents, the audience is %s. Otherwise, it is your Azure application's ID URI (its client ID for "+
+				"version 2 tokens)",
 				identity.ErrInvalid, node.AzureAudience)
 		}
 		p.Issuer = cmp.Or(p.Issuer, "https://sts.windows.net/"+tenants[0]+"/")

@@ -111,8 +111,8 @@ func (s *Service) parse(ctx context.Context, req *adminv1.CreateRevocationReques
 		}
 		a, ok := s.cfg.State.Agent(req.Agent)
 		if !ok {
-			return r, fmt.Errorf("%w: agent %.200q. If the agent was evicted, revoke the IDs of its workloads. To "+
-				"list the agents, run: `countersign agent list`", identity.ErrNotFound, req.Agent)
+			return r, fmt.Errorf("%w: agent %.200q. An evicted agent cannot be revoked, so revoke the IDs of its "+
+				"workloads instead. To list the agents, run: `countersign agent list`", identity.ErrNotFound, req.Agent)
 		}
 		id, err = spiffeid.FromString(a.ID)
 		holders = []uint32{origin.AgentTag(a)}

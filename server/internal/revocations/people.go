@@ -235,10 +235,9 @@ func checkNotPastName(r *revocation.Record, name string, people []*logsearch.Per
 	if owner < 0 || other == "" {
 		return nil
 	}
-	return fmt.Errorf("%w: the revocation was not lifted, because it covers more than one person. The name %.100q "+
-		"now belongs to %s, but lifting this revocation would also restore access for %s. To keep the second person "+
-		"blocked, first block their OIDC subject with --person. Then repeat this command with %s as the name",
-		identity.ErrPrecondition, name, people[owner], other, r.ID)
+	return fmt.Errorf("%w: the revocation was not lifted, because that would also restore access for %s. The name "+
+		"%.100q now belongs to %s. First block the earlier user's OIDC subject with --person, then repeat this "+
+		"command with %s as the name", identity.ErrPrecondition, other, name, people[owner], r.ID)
 }
 
 // checkNotOtherName refuses a name that only shares its key with the record's, as all Chinese names of one length do.
@@ -247,7 +246,7 @@ func checkNotOtherName(r *revocation.Record, name string, people []*logsearch.Pe
 	if len(r.People) == 0 || logsearch.FitsID(name) || slices.ContainsFunc(people, hasHad) {
 		return nil
 	}
-	return fmt.Errorf("%w: the name %.100q is ambiguous, and the matching revocation %s is for a different person. "+
+	return fmt.Errorf("%w: the name %.100q is ambiguous, because a different person's name maps to the same ID (%s). "+
 		"Specify an email address or an OIDC subject instead", identity.ErrPrecondition, name, r.ID)
 }
 
@@ -256,8 +255,8 @@ func checkVerifiable(r *revocation.Record, name string) error {
 	if len(r.People) > 0 || logsearch.FitsID(name) {
 		return nil
 	}
-	return fmt.Errorf("%w: the name %.100q is ambiguous. The matching revocation may be for a different person. If "+
-		"you are sure that it is the right revocation, repeat this command with %s as the name",
+	return fmt.Errorf("%w: the name %.100q is ambiguous, because a different person may have the same ID. Check the "+
+		"revocation in \"countersign revocation list\", then repeat this command with %s as the name",
 		identity.ErrPrecondition, name, r.ID)
 }
 

@@ -70,7 +70,8 @@ func (s *Service) checkScopeMayUndo(ctx context.Context, old, next *revocation.R
 	case outside:
 		return refusal
 	case len(gaps) > 0:
-		return fmt.Errorf("%w, or repeat this command once all audit logs can be read", refusal)
+		return fmt.Errorf("%w, or try again when every member's audit log can be read. The logs show which names the "+
+			"SVIDs have", refusal)
 	}
 	return nil
 }

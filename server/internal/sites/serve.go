@@ -102,8 +102,8 @@ func (k *link) receive(stream downstreamv1.Revocations_FollowServer) error {
 			return err
 		}
 		if e.Question <= k.answer.Load().GetQuestion() || e.Question > k.wanted.Load() {
-			return fmt.Errorf("%w: protocol error: the downstream cluster answered status request %d, which is not "+
-				"pending",
+			return fmt.Errorf("%w: the downstream cluster sent an unexpected reply (to status request %d). This is "+
+				"probably a bug in Countersign",
 				identity.ErrInvalid, e.Question)
 		}
 		e.ProtoReflect().SetUnknown(nil) // it is passed on to other members
@@ -133,8 +133,8 @@ func (s *Service) addLink(id string, k *link) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.links[id]) >= maxLinks {
-		return fmt.Errorf("%w: downstream cluster %s already has %d revocation streams open to this member, which is "+
-			"the limit",
+		return fmt.Errorf("%w: downstream cluster %s already has %d connections to this member for receiving "+
+			"revocations, which is the limit. Check whether several clusters use that ID",
 			identity.ErrExhausted, id, maxLinks)
 	}
 	s.links[id] = append(s.links[id], k)

@@ -181,9 +181,9 @@ func exceptions(before []permission, allow requests) (denies []identity.HTTPMatc
 			}
 		}
 		if both.partial() {
-			return nil, fmt.Errorf("cannot import this Consul permission, because it overlaps an earlier deny of %s. "+
-				"Countersign matches only whole path segments, so a longer path such as %.200sx would not be denied. "+
-				"Add --whole-segments to accept that",
+			return nil, fmt.Errorf("cannot import this Consul permission, because the earlier deny of %s would block "+
+				"fewer paths than in Consul. Countersign matches only whole path segments, so %.200sx would not be "+
+				"denied. Add --whole-segments to accept that",
 				deny, both.path)
 		}
 		matches, err := both.matches()

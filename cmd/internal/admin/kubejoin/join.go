@@ -75,9 +75,9 @@ func (c *Cluster) Plan(ctx context.Context, o Options, old *adminv1.KubeCluster)
 			"with the chart value joined=true, then repeat this command with --register-only",
 			identity.ErrPrecondition, c.Context)
 	case found.agents && found.values == nil && len(o.Values) == 0:
-		return nil, fmt.Errorf("%w: cannot install the agents. kubectl context %s has agents that \"countersign kube "+
-			"join NAME\" did not install. To let this command take them over, give their chart values with -f or "+
-			"--set. To manage them yourself, install them with the chart value joined=true and add --register-only",
+		return nil, fmt.Errorf("%w: kubectl context %s already has agents that were installed another way. To let "+
+			"this command manage them, give their chart values with -f or --set. To keep managing them yourself, set "+
+			"their chart value joined=true and add --register-only",
 			identity.ErrPrecondition, c.Context)
 	}
 	if old != nil {
@@ -123,9 +123,8 @@ func (c *Cluster) registration(ctx context.Context, o *Options, old *adminv1.Kub
 	if old != nil && !o.Replace {
 		sameCA := shareCA(k.CaPem, old.CaPem)
 		if old.Kubeconfig != identity.KubeconfigJoined || !found.agents && !sameCA {
-			return nil, fmt.Errorf("%w: Kubernetes cluster %s is already registered. The registration does not come "+
-				"from a join of kubectl context %s. Add --replace to overwrite that registration, or choose another "+
-				"name",
+			return nil, fmt.Errorf("%w: Kubernetes cluster %s is already registered, and may not be the cluster of "+
+				"kubectl context %s. Add --replace to overwrite that registration, or choose another name",
 				identity.ErrExists, c.Name, c.Context)
 		}
 		// The kubeconfig has the cluster's new CA, unless it is for a proxy that the members do not use.

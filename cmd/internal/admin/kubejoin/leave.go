@@ -200,8 +200,8 @@ func (c *Cluster) checkNoVolumes(ctx context.Context, d Departure) error {
 	if err != nil || len(pods) == 0 {
 		return err
 	}
-	return fmt.Errorf("%w: the agents were not removed, because they are in use again. Newly created %s. Delete "+
-		"those pods",
+	return fmt.Errorf("%w: the agents were not removed, because new pods have started to use them. These %s. Delete "+
+		"those pods, and run the command again",
 		identity.ErrPrecondition,
 		DescribePods(pods))
 }

@@ -125,8 +125,8 @@ func (m *members) verify(certs []*x509.Certificate) error {
 	// A downstream cluster has its upstream's roots, and can sign a member's name. PinnedRoots trusts every CA below a
 	// pin, so a verified chain may end below the marked authority, and the check must cover all that was presented.
 	if identity.CheckSameCluster([][]*x509.Certificate{certs}, m.earlier) != nil {
-		return errors.New("the server belongs to another cluster that shares your trusted root CAs. To log in to a " +
-			"downstream cluster (an intermediate CA under those roots), add --downstream")
+		return errors.New("the server belongs to another cluster under the same root CA. Check the server's address. " +
+			"If you meant to log in to a downstream cluster, add --downstream")
 	}
 	return nil
 }

@@ -77,7 +77,8 @@ func (p *parser) path(at *yaml.Node, path string, n *yaml.Node) {
 	e := json.NewEncoder(&value)
 	e.SetEscapeHTML(false)
 	if e.Encode(p.plain(data)) != nil {
-		p.bad(at, "the data of %s cannot be written as JSON", name)
+		p.bad(at, "the data of %s cannot be written as JSON. Check it for values that JSON does not support, and put "+
+			"them in quotes", name)
 		return
 	}
 	p.add(at, name, bytes.TrimSuffix(value.Bytes(), []byte("\n")), expires)

@@ -40,7 +40,8 @@ func (r remoteSecrets) ReadForSync(ctx context.Context, resource string, sel []i
 		if res.Secret.GetName() == name {
 			return res.Secret, api.TimeFromWire(res.Until), nil
 		}
-		err = fmt.Errorf("%w: the member did not return the requested secret %s", identity.ErrUnavailable, name)
+		err = fmt.Errorf("%w: the member did not return the requested secret %s. This is probably a bug in Countersign",
+			identity.ErrUnavailable, name)
 	case codes.InvalidArgument:
 		if secret.CheckName(name) == nil { // the fault is in the call, such as too many labels on the namespace
 			return nil, time.Time{}, fmt.Errorf("%w: asking a member: %v", identity.ErrUnavailable, err)

@@ -108,7 +108,8 @@ func (r *runner) run(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-var errGaveUp = errors.New("the Workload API rejected the request with a permanent error")
+var errGaveUp = errors.New("the Workload API rejected the request with a permanent error, so the files are no longer " +
+	"updated. Check the agent's log for the reason")
 
 func (d *folder) needsJWTBundles() bool {
 	return slices.ContainsFunc(d.Files, func(f file) bool { return f.isJWTBundle() })

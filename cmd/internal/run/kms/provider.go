@@ -132,8 +132,8 @@ func (p *provider) decrypt(ctx context.Context, req *kmsv2.DecryptRequest) ([]by
 		return nil, err
 	case keyID(key, res) != req.KeyId:
 		clear(res.Output)
-		return nil, fmt.Errorf("%w: the data was encrypted with key ID %s, but the API server stored it with key ID "+
-			"%+.400q. The stored object may be damaged",
+		return nil, fmt.Errorf("%w: the Kubernetes object may be damaged. It was encrypted with key ID %s, but the "+
+			"API server stored it with key ID %+.400q. Restore or recreate the object",
 			identity.ErrInvalid, keyID(key, res), req.KeyId)
 	}
 	return res.Output, nil

@@ -128,8 +128,8 @@ func (c *Client) watch(ctx context.Context, req *secretv1.WatchRequest, logins m
 			}
 		case u.Unchanged:
 			if st.Secret = logins[u.Name]; st.Secret == nil || st.Secret.Id != u.Secret.GetId() {
-				return fmt.Errorf("%w: cannot update the database credentials, because the agent answered "+
-					"\"unchanged\" for credentials that this process never received", identity.ErrUnavailable)
+				return fmt.Errorf("%w: the agent's update did not include the database credentials. They are "+
+					"requested again automatically", identity.ErrUnavailable)
 			}
 			u.Secret.Value, st.Secret = st.Secret.Value, u.Secret // it may have been extended
 		case u.Secret != nil && strings.HasPrefix(u.Name, secret.DatabasePrefix):
