@@ -338,8 +338,7 @@ func (p *postgres) dropWith(ctx context.Context, user string, first ...string) e
 // disown leaves the login nothing in this database, and runs the statements in last in the same transaction.
 func (p *postgres) disown(ctx context.Context, user string, first []string, last ...string) error {
 	if err := p.handOverPolicies(ctx, user, first...); err != nil {
-		return fmt.Errorf("cannot drop the temporary login, because its row security policies could not be "+
-			"transferred to the --group role: %w", err)
+		return fmt.Errorf("cannot transfer the temporary login's row security policies to the --group role: %w", err)
 	}
 	if err := p.handOverObjects(ctx, user, first...); err != nil {
 		return err

@@ -92,8 +92,8 @@ func readFrame(r io.Reader) (frame, error) {
 	}
 	n := binary.BigEndian.Uint32(h[10:14])
 	if n > maxPayload {
-		return frame{}, fmt.Errorf("%w: the message from another member is too large (%d bytes, the limit is %d). "+
-			"This is probably a bug in Countersign", errFrame, n, maxPayload)
+		return frame{}, fmt.Errorf("%w: the message from another member is too large (%d bytes, the limit is %d)",
+			errFrame, n, maxPayload)
 	}
 	// The buffer grows with the bytes received, not with the length that the header claims.
 	for have := 0; have < int(n); have = len(f.payload) {

@@ -46,8 +46,8 @@ func (a Agreement) Err() error {
 	case a.Diverged != "":
 		return fmt.Errorf("%w: %s; %s", ErrDiverged, a.Diverged, seeRunbook)
 	case a.Conflict != "":
-		return fmt.Errorf("%w. It is not yet known whether this member or the leader is wrong (%s). Start all "+
-			"members so that a majority can decide; %s",
+		return fmt.Errorf("%w. It is not yet known whether this member or the leader is wrong (%s). Start and "+
+			"upgrade all members so that a majority can decide; %s",
 			ErrDiverged, a.Conflict, seeRunbook)
 	case a.Rebuilding:
 		return fmt.Errorf("%w, and is being rebuilt from the leader; %s", ErrDiverged, seeRunbook)

@@ -136,7 +136,7 @@ func (k *Keyring) Open(ciphertext, ad []byte) ([]byte, error) {
 	k.mu.RUnlock()
 	if t == nil {
 		return nil, fmt.Errorf("the stored value was encrypted with data encryption key %d, which this member does "+
-			"not have: %w. To see which members have each key, run: `countersign seal status`",
+			"not have: %w",
 			number, ErrOpen)
 	}
 	plain, err := t.aead.Open(nil, nil, body, bind(header, ad))

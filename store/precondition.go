@@ -53,8 +53,7 @@ func (w *Writer) encode(ctx context.Context, typ string, now time.Time, data any
 func (d *conditionalData) known() error {
 	for _, r := range d.If {
 		if conditionTable(r.Kind) == nil {
-			return fmt.Errorf("the change depends on a record of kind %q, which this release does not support. "+
-				"Upgrade this member", r.Kind)
+			return fmt.Errorf("the change depends on a record of kind %q, which this release does not support", r.Kind)
 		}
 	}
 	h, ok := handlerOf(d.Type)
@@ -94,8 +93,7 @@ func (a *applier) firstChanged(conditions []precondition.Record) (*precondition.
 	for i, r := range conditions {
 		tb := conditionTable(r.Kind)
 		if tb == nil {
-			return nil, fmt.Errorf("the change depends on a record of kind %q, which this release does not support. "+
-				"Upgrade this member",
+			return nil, fmt.Errorf("the change depends on a record of kind %q, which this release does not support",
 				r.Kind)
 		}
 		if revision, err := tb.storedRevision(a.state, r.Key); err != nil || revision != r.Revision {

@@ -80,8 +80,8 @@ func decodeResult(raw []byte, data any) error {
 		return nil
 	}
 	if err := json.Unmarshal(r.Data, data); err != nil {
-		return fmt.Errorf("%w: the change was made, but this member cannot decode the result (%v). Check that all "+
-			"members run the same release", identity.ErrUnavailable, err)
+		return fmt.Errorf("%w: cannot decode the result of the change (%v). Check whether it took effect before you "+
+			"try again", identity.ErrUnavailable, err)
 	}
 	return nil
 }

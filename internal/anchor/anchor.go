@@ -161,8 +161,8 @@ func Parse(raw []byte) (*Set, error) {
 			"release reads format %d. Use a newer release",
 			identity.ErrInvalid, s.Version, Version)
 	case err == nil && (s.Version != Version || s.TrustDomain == "" || s.Logs == nil):
-		err = errors.New("the audit anchors file is incomplete. It needs the format version, the trust domain and " +
-			"the list of audit logs")
+		err = errors.New("the JSON is incomplete. It needs the format version, the trust domain and the list of " +
+			"audit logs")
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: the input is not the output of \"countersign audit anchors\": %v",

@@ -145,8 +145,8 @@ var rewordings = []struct{ frozen, shown string }{
 	{": list the agents to see which there are", ". To list the agents, run: `countersign agent list`"},
 	{
 		"has another lasting key on record",
-		"is already registered with a different persistent key (key_file). See \"Join an agent again\" in " +
-			"docs/OPERATIONS.md",
+		"is already registered with a different persistent key (key_file). Check whether the key file was replaced, " +
+			"or another machine uses the same agent ID",
 	},
 	{
 		"is banned: its record is what keeps it out",
@@ -310,8 +310,8 @@ var rewordings = []struct{ frozen, shown string }{
 	// Federation, downstream clusters and SPIRE.
 	{
 		"%v keys were given to SPIRE: at most %v",
-		"the migration has added too many keys to SPIRE's bundle ($1, the limit is $2). No more can be added during " +
-			"this migration",
+		"the migration has added too many keys to SPIRE's bundle ($1, the limit is $2). More can be added when " +
+			"earlier keys have expired",
 	},
 	{
 		"SPIRE has %v admin and downstream IDs: at most %v",
@@ -344,11 +344,11 @@ var rewordings = []struct{ frozen, shown string }{
 			"longer exists",
 	},
 	{"is another key than the authority of that ID here", "has the same key ID as a different JWT key of this " +
-		"cluster. Rotate the JWT authority of the cluster that sent the key"},
+		"cluster. Check the cluster that sent the key, because key IDs do not collide by chance"},
 	{
 		"is another key than the one that %v publishes under that ID",
-		"has the same key ID as a different key that $1 publishes. Rotate the JWT authority of either cluster to get " +
-			"a new key ID",
+		"has the same key ID as a different key that $1 publishes. Check both clusters, because key IDs do not " +
+			"collide by chance",
 	},
 	{
 		"a cluster cannot be below an upstream during a migration from SPIRE, whose keys could chain to the same " +

@@ -62,7 +62,7 @@ func (s *Server) checkNamespace(fd int, peer *attestor.Peer) error {
 	}
 	if got != (fileID{device, inode}) {
 		return errors.New("cannot redirect connections to the mesh proxy, because it named a network namespace that " +
-			"the proxy does not run in. This is probably a bug in the proxy")
+			"the proxy does not run in. A proxy may only ask for its own pod's connections")
 	}
 	return nil
 }

@@ -93,8 +93,7 @@ func (s *Source) Detect(ctx context.Context) error {
 	caller := netip.AddrFrom4([4]byte{127, 0, 0, 2})
 	dialled, err := dialSwapped(ctx, caller, l.Addr().(*net.TCPAddr).AddrPort())
 	if err != nil {
-		return fmt.Errorf("the pod has no nftables rules that preserve client IP addresses (%w). Upgrade the node's "+
-			"agent if it is older than the proxy", err)
+		return fmt.Errorf("the pod has no nftables rules that preserve client IP addresses: %w", err)
 	}
 	defer dialled.Close()
 	accepted, err := l.Accept()

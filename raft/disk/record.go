@@ -79,7 +79,7 @@ func parseRecord(index uint64, b []byte, l *hraft.Log) error {
 	}
 	ext := uint64(binary.BigEndian.Uint32(body[18:22]))
 	if ext > uint64(len(body)-recordFixed) {
-		return fmt.Errorf("Raft log entry %d is corrupt (a field of %d bytes in an entry of %d bytes): %w",
+		return fmt.Errorf("entry %d of the Raft log is corrupt (a field of %d bytes in an entry of %d bytes): %w",
 			index, ext, len(b), ErrCorrupt)
 	}
 	*l = hraft.Log{Index: index, Term: binary.BigEndian.Uint64(body[2:10]), Type: hraft.LogType(body[1])}

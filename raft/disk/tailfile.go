@@ -69,8 +69,8 @@ func parseTail(file []byte, r round) (first uint64, records [][]byte, err error)
 	}
 	before, now := round(file[len(tailMagic):]), round(file[len(tailMagic)+len(r):])
 	if !bytes.HasPrefix(file, marshalLabel(before, now)) || r != before && r != now {
-		return 0, nil, fmt.Errorf("this member's Raft log files do not belong together (the write-ahead log has the "+
-			"wrong header): %w", ErrCorrupt)
+		return 0, nil, fmt.Errorf("the write-ahead log has a corrupt header, or belongs to another Raft log: %w",
+			ErrCorrupt)
 	}
 	at := tailBlock
 	for at < tailSize {
@@ -84,7 +84,7 @@ func parseTail(file []byte, r round) (first uint64, records [][]byte, err error)
 			first = index
 		}
 		if index != first+uint64(len(records)) {
-			return 0, nil, fmt.Errorf("Raft log entry %d is out of order: %w", index, ErrCorrupt)
+			return 0, nil, fmt.Errorf("entry %d of the Raft log is out of order: %w", index, ErrCorrupt)
 		}
 		for body := file[at+frameHead : end]; len(body) > 0; {
 			if len(body) < 4 || uint64(binary.BigEndian.Uint32(body)) > uint64(len(body)-4) {

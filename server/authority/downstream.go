@@ -339,7 +339,8 @@ func (s *Service) foreignKeys(source string, msg *downstreamv1.Keys) (identity.F
 		for _, a := range s.cfg.State.Authorities() {
 			if a.Kind == identity.AuthorityJWT && a.ID == k.Kid && !bytes.Equal(a.PublicKey, k.PublicKey) {
 				return f, fmt.Errorf("%w: the downstream cluster's JWT key %q has the same ID as a different key of "+
-					"the upstream cluster. Rotate the downstream cluster's JWT authority", identity.ErrExists, k.Kid)
+					"the upstream cluster. Check the downstream cluster, because key IDs do not collide by chance",
+					identity.ErrExists, k.Kid)
 			}
 		}
 		f.JWT = append(f.JWT, identity.JWTKey{ID: k.Kid, PublicKey: k.PublicKey, NotAfter: end})

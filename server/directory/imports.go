@@ -224,8 +224,8 @@ func (in *imported) offer(c *imports.Catalog) (gateways []string, ports []import
 	}
 	switch {
 	case len(ports) == 0 && c.Truncated:
-		return nil, nil, imports.Faultf("export fewer Services from the exporting cluster, or set its gateway and "+
-			"the SPIFFE IDs yourself with \"countersign mesh import NAME --gateway\"",
+		return nil, nil, imports.Faultf("export fewer Services from the exporting cluster, or repeat \"countersign "+
+			"mesh import SERVICE.NAMESPACE\" with --gateway, --id and --port instead of --from",
 			"%s has too many exports to list them all, so it is unknown whether %s is exported", in.from, in.remote)
 	case len(ports) == 0:
 		return nil, nil, imports.Faultf("correct the name, or apply the output of \"countersign mesh export "+
@@ -281,10 +281,10 @@ func (v *view) importFault(s *service) *imports.Fault {
 	case known.fault != nil:
 		return imports.Faultf(known.fault.Cure, "the import is not being updated, because %s", known.fault.Cause)
 	case known.stale:
-		return imports.Faultf("wait for the list of exports to refresh. If it stays stale, run in the exporting "+
-			"cluster: `countersign check`",
-			"the import is not being updated, because the list of exports of %s is stale. A member there is not "+
-				"ready, or cannot watch the Kubernetes API", in.from)
+		return imports.Faultf("wait for the list of exports to refresh. If it stays stale, check the members that "+
+			"serve the exporting cluster: `countersign check`",
+			"the import is not being updated, because the list of exports of %s is stale. The member that provides "+
+				"the list is not ready, or cannot watch that Kubernetes cluster", in.from)
 	}
 	if own := in.from.Partner == "" || in.from.Partner == v.cfg.TrustDomain.Name(); own &&
 		in.from.Cluster == v.cluster && len(known.catalog.Exports[in.remote.String()]) == 0 {

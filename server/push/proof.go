@@ -101,7 +101,7 @@ func (s *Service) verifyProof(sess *Session, h *holder, want string, p *nodev1.P
 		return refuse("the SVID does not belong to a workload of %s", s.cfg.TrustDomain)
 	case id.String() != want:
 		return refuse("the agent asked for a workload's intentions (access rules) with an SVID for a different ID "+
-			"(%s). This is probably a bug in the agent", id)
+			"(%s). The agent may have a bug, or be compromised", id)
 	case leaf.NotBefore.After(s.cfg.Now().Add(clockSkew)):
 		return refuse("the SVID is not valid yet by this member's clock")
 	}

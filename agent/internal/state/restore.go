@@ -109,8 +109,9 @@ func (s *Store) restoreUses(now time.Time, bare bool) error {
 		if bare {
 			return nil
 		}
-		err = fmt.Errorf("%w: the agent's record of the SVIDs that it handed out before the restart is missing, for "+
-			"example after an upgrade. No action is needed, but a CA rotation may wait longer",
+		err = fmt.Errorf("%w: the agent's record of the SVIDs that it handed out before the restart is missing, so a "+
+			"CA rotation may wait longer. Unless the agent was just upgraded, check that it can write to its state "+
+			"directory",
 			identity.ErrInvalid)
 	}
 	var detached map[string]time.Time

@@ -98,8 +98,8 @@ func (t *Bundles) VerifyWorkload(s *identity.X509SVID, key KeyPair, now time.Tim
 		return fmt.Errorf("%w: %w", fault.ErrBadResponse, err)
 	}
 	if len(s.Hint) > identity.MaxHintBytes {
-		return fmt.Errorf("%w: the SVID's hint is too long (%d bytes, the limit is %d). Shorten the hint in the "+
-			"registration entry", fault.ErrBadResponse, len(s.Hint), identity.MaxHintBytes)
+		return fmt.Errorf("%w: the SVID's hint is too long (%d bytes, the limit is %d). This is probably a bug in "+
+			"Countersign", fault.ErrBadResponse, len(s.Hint), identity.MaxHintBytes)
 	}
 	s.Key, s.NotBefore, s.NotAfter, s.Authority = key.Private, got.leaf.NotBefore, got.leaf.NotAfter, got.authority
 	return nil

@@ -83,7 +83,7 @@ func RunAsOwner(ctx context.Context, dataDir string, run func() error) error {
 		return &exit.Error{Code: ended.ExitCode()}
 	}
 	if err != nil {
-		return fmt.Errorf("cannot run the command as uid %d, which owns %s: %w", who.Uid, dataDir, err)
+		return fmt.Errorf("the command failed when run as uid %d, which owns %s: %w", who.Uid, dataDir, err)
 	}
 	return nil
 }

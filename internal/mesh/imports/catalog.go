@@ -92,7 +92,7 @@ func Decode(partner spiffeid.TrustDomain, data []byte) (*Catalog, error) {
 	}
 	c := &Catalog{}
 	if json.Unmarshal(data, c) != nil || !version.MatchString(c.Version) {
-		return nil, errors.New("the federated trust domain's response is not a valid list of exported Services")
+		return nil, errors.New("the response is not a valid list of exported Services")
 	}
 	if err := CheckGateways(c.Gateways); err != nil {
 		return nil, err

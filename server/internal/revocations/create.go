@@ -111,7 +111,7 @@ func (s *Service) parse(ctx context.Context, req *adminv1.CreateRevocationReques
 		}
 		a, ok := s.cfg.State.Agent(req.Agent)
 		if !ok {
-			return r, fmt.Errorf("%w: agent %.200q. An evicted agent cannot be revoked, so revoke the IDs of its "+
+			return r, fmt.Errorf("%w: agent %.200q. Check the ID. If the agent was evicted, revoke the IDs of its "+
 				"workloads instead. To list the agents, run: `countersign agent list`", identity.ErrNotFound, req.Agent)
 		}
 		id, err = spiffeid.FromString(a.ID)

@@ -236,8 +236,8 @@ func checkNotPastName(r *revocation.Record, name string, people []*logsearch.Per
 		return nil
 	}
 	return fmt.Errorf("%w: the revocation was not lifted, because that would also restore access for %s. The name "+
-		"%.100q now belongs to %s. First block the earlier user's OIDC subject with --person, then repeat this "+
-		"command with %s as the name", identity.ErrPrecondition, other, name, people[owner], r.ID)
+		"%.100q now belongs to %s. To keep the other person blocked, first block their OIDC subject with --person. "+
+		"Then repeat this command with %s as the name", identity.ErrPrecondition, other, name, people[owner], r.ID)
 }
 
 // checkNotOtherName refuses a name that only shares its key with the record's, as all Chinese names of one length do.

@@ -109,7 +109,7 @@ func (r *runner) run(ctx context.Context) error {
 }
 
 var errGaveUp = errors.New("the Workload API rejected the request with a permanent error, so the files are no longer " +
-	"updated. Check the agent's log for the reason")
+	"updated")
 
 func (d *folder) needsJWTBundles() bool {
 	return slices.ContainsFunc(d.Files, func(f file) bool { return f.isJWTBundle() })
