@@ -143,7 +143,7 @@ func TestHigherLevelStops(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := Check(cmd); !errors.Is(err, errUnknownCommand) || !strings.Contains(err.Error(), "level 7") {
+	if err := Check(cmd); !errors.Is(err, errUnknownCommand) || !strings.Contains(err.Error(), "level 8") {
 		t.Errorf("Check says %v", err)
 	}
 	if _, err := l.Propose(t.Context(), cmd); err == nil || !errors.Is(s.Err(), errUnknownCommand) ||
@@ -151,8 +151,8 @@ func TestHigherLevelStops(t *testing.T) {
 		t.Errorf("%v; the store says %v", err, s.Err())
 	}
 	fresh := openAt(t, stateDir(t))
-	wantErr(t, fresh.Restore(bytes.NewReader(writeSnapshot(record{kindCluster, clusterKey, `{"level":7}`}))),
-		identity.ErrInvalid, "level 7", "up to level 6", "Upgrade")
+	wantErr(t, fresh.Restore(bytes.NewReader(writeSnapshot(record{kindCluster, clusterKey, `{"level":8}`}))),
+		identity.ErrInvalid, "level 8", "up to level 7", "Upgrade")
 	if fresh.Level() != 1 {
 		t.Error("it took the level over")
 	}

@@ -111,3 +111,9 @@ const (
 	// Stamps gives the cluster a name, and each SVID a stamp that holds this name and the tags of its origin.
 	Stamps = 6
 )
+
+// Level 7 is not released yet.
+const (
+	// ActAsGroup makes every member keep and obey the setting by which a database's logins act as their group.
+	ActAsGroup = 7
+)

@@ -24,7 +24,7 @@ import (
 
 func well(n int) func(*harness.ClusterStatus) bool {
 	return func(s *harness.ClusterStatus) bool {
-		return s.Healthy && len(s.Members) == n && s.FailureTolerance == (n-1)/2 && s.Level == 6
+		return s.Healthy && len(s.Members) == n && s.FailureTolerance == (n-1)/2 && s.Level == 7
 	}
 }
 
