@@ -34,7 +34,7 @@ func TestClusterCare(t *testing.T) {
 	c := harness.NewCare(t, 3, "")
 	first := c.Status(c.Members[1], "the cluster is well", well(3))
 	for _, m := range first.Members {
-		if !m.Voter || !m.Issuing || m.Level != 6 || m.Version == "" || m.DiskFree == "" {
+		if !m.Voter || !m.Issuing || m.Level != 7 || m.Version == "" || m.DiskFree == "" {
 			t.Errorf("%+v", m)
 		}
 	}
