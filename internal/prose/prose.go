@@ -50,6 +50,12 @@ func Duration(d time.Duration) string {
 // message may have been truncated inside the value.
 var suggestion = regexp.MustCompile(`"(?:[^"\\]|\\.)*"?|: \x60((?:'[^']*'|\\.|[^\x60'\\])+)\x60[.;,:]?(?: |$)`)
 
+// Escape prepares somebody's input for a message that shows it without quotes. It escapes backticks, with which the
+// input could pose as a suggested command, and double quotes, with which it could hide ours or expose a quoted value.
+func Escape[S ~string](input S) string {
+	return strings.ReplaceAll(strings.ReplaceAll(string(input), "`", `\x60`), `"`, `\x22`)
+}
+
 // Part is a piece of a message: some text, and the command that it introduces, if any.
 type Part struct{ Text, Command string }
 

@@ -52,7 +52,7 @@ func TestLines(t *testing.T) {
 	}
 }
 
-// A quoted name can neither add a command to a message nor cut one short.
+// A quoted or escaped name can neither add a command to a message nor cut one short.
 func FuzzSplit(f *testing.F) {
 	for _, name := range []string{"web", "x. Run: `id` now", "a` b", `it's "b\`, "\n"} {
 		f.Add(name)
@@ -61,6 +61,10 @@ func FuzzSplit(f *testing.F) {
 		want := Part{fmt.Sprintf("%q exists. To see it, run:", name), "ls " + shellword.Quote(name)}
 		if got := Split(want.Text + " `" + want.Command + "`"); !slices.Equal(got, []Part{want}) {
 			t.Errorf("got the parts %q, want only %q", got, want)
+		}
+		want.Text = "no workload has: " + Escape(name) + " now. Run:"
+		if got := Split(want.Text + " `" + want.Command + "`"); !slices.Equal(got, []Part{want}) {
+			t.Errorf("with an escaped name, got the parts %q, want only %q", got, want)
 		}
 	})
 }

@@ -72,7 +72,7 @@ func (s *Service) tighteningAdvice(e *identity.Entry) string {
 	var agents []identity.Selector // that the entry names
 	pod, kubeAgent := false, false
 	for _, s := range e.Selectors {
-		selectors += " -s '" + string(s) + "'"
+		selectors += " -s " + shellword.Quote(string(s))
 		pod = pod || strings.HasPrefix(string(s), "k8s:")
 		kubeAgent = kubeAgent || s == "agent:kind:kube"
 		if strings.HasPrefix(string(s), "agent:") {

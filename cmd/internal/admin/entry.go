@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 )
 
 func entryCommand(a *admin) *cobra.Command {
@@ -228,7 +229,7 @@ func editSelectors(e *adminv1.Entry, add, remove []string) error {
 	for _, s := range remove {
 		if !slices.Contains(e.Selectors, s) {
 			return fmt.Errorf("%w: entry %s has no selector %q to remove. Its selectors are %s",
-				identity.ErrInvalid, e.Id, s, strings.Join(e.Selectors, " "))
+				identity.ErrInvalid, e.Id, s, prose.Escape(strings.Join(e.Selectors, " ")))
 		}
 	}
 	replaced := func(s string) bool { return slices.Contains(remove, s) || slices.Contains(add, s) }

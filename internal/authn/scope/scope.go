@@ -15,6 +15,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/secret"
 )
 
@@ -106,7 +107,7 @@ func checkSelectors(sel []identity.Selector) error {
 		single := slices.Contains([]string{"k8s:cluster", "k8s:ns", "k8s:sa", "agent:id"}, s.Name())
 		if single && i > 0 && sel[i-1].Name() == s.Name() {
 			return fmt.Errorf("%w: no workload can have both %s and %s, and a workload must match all selectors of a "+
-				"scope. Create a separate scope for each", identity.ErrInvalid, sel[i-1], s)
+				"scope. Create a separate scope for each", identity.ErrInvalid, prose.Escape(sel[i-1]), prose.Escape(s))
 		}
 	}
 	if len(sel) > 0 && !slices.ContainsFunc(sel, identity.Selector.Proven) {
@@ -201,7 +202,7 @@ func list[T ~string](items []T) string {
 	}
 	words := make([]string, len(items))
 	for i, item := range items {
-		words[i] = string(item)
+		words[i] = prose.Escape(item)
 	}
 	return strings.Join(words, " ")
 }

@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/precondition"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/stranded"
 	"countersign.io/countersign/internal/warning"
 )
@@ -61,12 +62,27 @@ type Report struct {
 
 // sentence formats a text. It cuts out the middle of one that is too long, because advice comes last.
 func sentence(format string, args ...any) string {
-	text := fmt.Sprintf(format, args...)
+	text := fmt.Sprintf(format, escapeInput(args)...)
 	if len(text) <= maxSentenceBytes {
 		return text
 	}
 	const kept = (maxSentenceBytes - len("...")) / 2
 	return strings.ToValidUTF8(text[:kept]+"..."+text[len(text)-kept:], "")
+}
+
+// escapeInput keeps selectors and lists of names from posing as our advice. A plain string may be one of our messages,
+// so it stays as it is.
+func escapeInput(args []any) []any {
+	escaped := make([]any, len(args))
+	for i, arg := range args {
+		switch arg.(type) {
+		case identity.Selector, []identity.Selector, []string:
+			escaped[i] = prose.Escape(fmt.Sprint(arg))
+		default:
+			escaped[i] = arg
+		}
+	}
+	return escaped
 }
 
 const omitted = "further items are not shown"
@@ -210,7 +226,7 @@ func (r *Report) Response(summary ...string) *adminv1.PreviewResponse {
 func Some[S ~string](names []S) string {
 	shown := make([]string, min(len(names), maxNamed))
 	for i := range shown {
-		shown[i] = string(names[i])
+		shown[i] = prose.Escape(names[i])
 	}
 	if len(names) > maxNamed {
 		return fmt.Sprintf("%s and %d more", strings.Join(shown, ", "), len(names)-maxNamed)

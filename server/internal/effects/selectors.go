@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/warning"
 )
 
@@ -141,7 +142,7 @@ func (p *plan) examineSelectors(e *identity.Entry) {
 	for _, pair := range [][2]string{{"k8s:cluster", "agent:kube-cluster"}, {"k8s:node-name", "agent:kube-node"}} {
 		if a, b := valueOf(e.Selectors, pair[0]), valueOf(e.Selectors, pair[1]); a != "" && b != "" && a != b {
 			p.never("%s:%s differs from %s:%s, and an agent serves only the pods of its own node",
-				pair[0], a, pair[1], b)
+				pair[0], prose.Escape(a), pair[1], prose.Escape(b))
 		}
 	}
 	if p.cfg.Providers != nil {
