@@ -49,6 +49,7 @@ func databaseTable(all ...*adminv1.Database) cli.Table {
 		"NAME", "ENGINE", "ADDRESS", "DATABASE", "GROUP", "TLS", "TTL", "MAX TTL", "LEASES", "ROTATED", "STATE",
 		"TROUBLE",
 	}}
+	t.Advice = []string{"TROUBLE"}
 	for _, d := range all {
 		tls := "verified"
 		if d.NoTls {
@@ -199,6 +200,7 @@ func (a *admin) databaseLeases() *cobra.Command {
 
 func leaseTable(all []*adminv1.Lease) cli.Table {
 	t := cli.Table{Header: []string{"DATABASE", "USERNAME", "SPIFFE ID", "EXPIRES", "STATE", "REASON", "TROUBLE"}}
+	t.Advice = []string{"TROUBLE"}
 	for _, l := range all {
 		t.Rows = append(t.Rows, []string{
 			l.Database, l.Username, l.SpiffeId, timeCell(l.ExpiresAt), l.State, orDash(l.Reason),

@@ -385,6 +385,7 @@ func (a *admin) completeFederations(cmd *cobra.Command, args []string, _ string)
 
 func federationTable(all ...*adminv1.FederationRelationship) cli.Table {
 	t := cli.Table{Header: []string{"TRUST DOMAIN", "PROFILE", "SEQUENCE", "X509", "JWT", "REFRESHED", "NEXT", "STATE"}}
+	t.Advice = []string{"STATE"}
 	for _, f := range all {
 		sequence := "-"
 		if f.TakenAt != nil {

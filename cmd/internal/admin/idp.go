@@ -216,14 +216,14 @@ func (a *admin) providerShow() *cobra.Command {
 							{"session TTL", l.SessionTtl.AsDuration().String()},
 							{"redirect port", number(l.RedirectPort)}, {"keys from", from}, {"keys", providerKeys(p)},
 							{"client secret", orDash(l.ClientSecret)}, {"allows no nonce", fmt.Sprint(l.AllowNoNonce)},
-						}}
+						}, Advice: []string{"keys"}}
 					}
 					return cli.Table{Names: []string{p.Name}, Labels: true, Rows: [][]string{
 						{"name", p.Name}, {"preset", orDash(p.Preset)}, {"issuer", p.Issuer}, {"audience", p.Audience},
 						{"requires", orDash(strings.Join(p.Require, " "))}, {"claims", claims},
 						{"outlive", p.Outlive.AsDuration().String()}, {"keys from", from}, {"keys", providerKeys(p)},
 						{"admits agents", fmt.Sprint(p.Agents)},
-					}}
+					}, Advice: []string{"keys"}}
 				})
 			})
 		},
@@ -259,6 +259,7 @@ until they expire. The entries that name the provider stay.`,
 
 func providerTable(all ...*adminv1.Provider) cli.Table {
 	t := cli.Table{Header: []string{"NAME", "FOR", "ISSUER", "AUDIENCE", "REQUIRES", "KEYS"}}
+	t.Advice = []string{"KEYS"}
 	for _, p := range all {
 		purpose := "workloads"
 		if p.Login != nil {

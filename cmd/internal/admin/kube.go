@@ -156,6 +156,7 @@ func deleteKubeCluster(ctx context.Context, cmd *cobra.Command, plain *grpc.Clie
 
 func kubeTable(states []*adminv1.KubeClusterStatus, ks ...*adminv1.KubeCluster) cli.Table {
 	t := cli.Table{Header: []string{"NAME", "ISSUER", "AUDIENCE", "VERIFIED BY", "DEFAULT ID", "STATUS"}}
+	t.Advice = []string{"STATUS"}
 	if states == nil {
 		t.Header = t.Header[:5]
 	}

@@ -198,6 +198,7 @@ func sealTables(s *adminv1.SealStatusResponse) []cli.Table {
 		})
 	}
 	members := cli.Table{Header: []string{"MEMBER", "DATA KEYS", "KEY-ENCRYPTION KEY"}}
+	members.Advice = []string{"KEY-ENCRYPTION KEY"}
 	for _, m := range s.Members {
 		kek := m.Kek
 		if m.Problem != "" {

@@ -13,6 +13,15 @@ func TestTableGivesCommandsTheirOwnLine(t *testing.T) {
 		"Next:  Run:\n         tool check\n       more\n": {Rows: rows, Labels: true, Advice: []string{"next"}},
 		"Next:  Run: `tool check`\n       more\n":         {Rows: rows, Labels: true, Advice: []string{"other"}},
 		"To do:  wait\n": {Rows: [][]string{{"To do:", "wait"}}, Labels: true},
+		"ID    STATE\nnext  Run:\n        tool check\n      more\n": {
+			Header: []string{"ID", "STATE"}, Rows: rows, Advice: []string{"STATE"},
+		},
+		"ID    NOTE\nnext  Run: `tool check`\n      more\n": {
+			Header: []string{"ID", "NOTE"}, Rows: rows, Advice: []string{"next"},
+		},
+		"ID:     next\nState:  Run:\n          tool check\n": Table{
+			Header: []string{"ID", "STATE"}, Rows: rows, Advice: []string{"STATE"},
+		}.vertical(0),
 	} {
 		var got strings.Builder
 		if err := new(Output).Print(&got, nil, func() Table { return table }); err != nil || got.String() != want {

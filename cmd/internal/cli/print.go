@@ -142,6 +142,7 @@ type Table struct {
 	Labels bool
 	// Advice has the labels of the rows that end with one of our messages, which are laid out as with Messages. Other
 	// rows may hold somebody's input, which must not be able to pose as a suggested command.
+	// In a table with a header, it has the heading of one such column instead.
 	Advice []string
 	// Messages says that the last cell of each row is a message, whose suggested commands get their own lines.
 	Messages bool
@@ -187,22 +188,29 @@ func (o *Output) Print(w io.Writer, v any, table func() Table) error {
 
 // layOut returns the lines of one row.
 func (t Table) layOut(row []string) (lines [][]string) {
-	if len(row) == 0 || (!t.Labels && !t.Messages) {
-		return [][]string{row}
+	column := t.messageColumn(row)
+	cells := slices.Clone(row)
+	if t.Labels && len(row) > 1 {
+		cells[0] = label(cells[0])
 	}
-	last := len(row) - 1
-	before := slices.Clone(row[:last])
-	if t.Labels && last > 0 {
-		before[0] = label(before[0])
+	if column < 0 || column >= len(row) {
+		return [][]string{cells}
 	}
-	if !t.Messages && !slices.Contains(t.Advice, row[0]) {
-		return [][]string{append(before, row[last])}
-	}
-	for _, text := range prose.Lines(row[last]) {
-		lines = append(lines, append(before, text))
-		before = make([]string, last)
+	for _, text := range prose.Lines(row[column]) {
+		cells[column] = text
+		lines = append(lines, cells)
+		cells = make([]string, len(row))
 	}
 	return lines
+}
+
+// messageColumn returns the index of the row's cell that holds one of our messages, or -1.
+func (t Table) messageColumn(row []string) int {
+	isAdvice := func(name string) bool { return slices.Contains(t.Advice, name) }
+	if t.Messages || (t.Labels && len(row) > 0 && isAdvice(row[0])) {
+		return len(row) - 1
+	}
+	return slices.IndexFunc(t.Header, isAdvice)
 }
 
 // label keeps the indentation of its text. An empty text continues the row above, and stays empty.

@@ -126,6 +126,9 @@ func (t Table) namesOf(row int) []string {
 // vertical returns one row with a line for each column.
 func (t Table) vertical(row int) Table {
 	out := Table{Names: t.namesOf(row)[:1], Labels: true}
+	for _, heading := range t.Advice {
+		out.Advice = append(out.Advice, columnLabel(heading))
+	}
 	for i, cell := range t.Rows[row] {
 		out.Rows = append(out.Rows, []string{columnLabel(t.Header[i]), cell})
 	}
