@@ -32,7 +32,7 @@ const (
 // These findings are matched in today's words, and in those of earlier releases.
 const (
 	taintUnconfirmed = `was tainted(, and the members cannot confirm| \(cannot know\))`
-	earlierState     = `(the cluster was (rolled back|reverted)|it was put back) to an earlier state: `
+	earlierState     = `(the cluster was rolled back|it was put back) to an earlier state: `
 	noAgentYet       = `^(none of the cluster's agents|no agent of it) has connected$`
 )
 

@@ -287,7 +287,7 @@ func (h *host) checkLossReported(severity string) error {
 	res, err := adminv1.NewCheckupClient(h).Examine(ctx, &adminv1.ExamineRequest{})
 	var got []string
 	for _, f := range res.GetFindings() {
-		if containsAny(f.What, "rolled back to an earlier state", "reverted to an earlier state") {
+		if containsAny(f.What, "rolled back to an earlier state") {
 			got = append(got, f.Severity)
 		}
 	}

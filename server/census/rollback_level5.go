@@ -80,13 +80,13 @@ func (s *Service) FollowRollback(ctx context.Context, agent string, revision, se
 	least := max(own, believed) + identity.RecoveredBy
 	if _, err := revocation.BeginHistory(ctx, s.cfg.State, s.cfg.State.Level(), now, least); err != nil {
 		if !errors.Is(err, errors.ErrUnsupported) {
-			s.cfg.Log.Warn("cannot resynchronize with agents after the cluster was reverted to an earlier state; the "+
-				"agent will retry", "error", err)
+			s.cfg.Log.Warn("cannot resynchronize with agents after the cluster was rolled back to an earlier state; "+
+				"the agent will retry", "error", err)
 		}
 		return
 	}
 	r.last.Store(&rollbackReport{what, s.cfg.Clock.Uptime()})
-	s.cfg.Log.Error("the cluster was reverted to an earlier state, and its agents are switching to that state; "+
+	s.cfg.Log.Error("the cluster was rolled back to an earlier state, and its agents are switching to that state; "+
 		rollbackAdvice,
 		"reason", what)
 }
@@ -102,7 +102,7 @@ const rollbackAdvice = "repeat the changes that were lost, especially bans, dele
 
 func (s *Service) examineRollback(x *checkup.Report) {
 	if last := s.rollback.last.Load(); last != nil && s.cfg.Clock.Uptime()-last.uptime < rollbackShown {
-		x.Add(checkup.Warning, "cluster", "the cluster was reverted to an earlier state: "+last.what,
+		x.Add(checkup.Warning, "cluster", "the cluster was rolled back to an earlier state: "+last.what,
 			rollbackAdvice+". If nobody restored a backup or snapshot, ban that agent. This finding disappears "+
 				"after an hour")
 	}

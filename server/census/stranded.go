@@ -40,7 +40,7 @@ func isAhead(p usage.Party, sequence uint64, mark revocation.Mark) bool {
 
 func reportStranded(x *checkup.Report, id string) {
 	x.Add(checkup.Warning, "agent "+id,
-		"the cluster was reverted to an earlier state, and this agent still has a bundle or revocation that the "+
+		"the cluster was rolled back to an earlier state, and this agent still has a bundle or revocation that the "+
 			"cluster lost. The agent may reject new bundles, intentions and SVIDs",
 		"check the members' clocks. If this lasts for ten minutes, "+resetAdvice)
 	x.Command("countersign agent show " + id)
@@ -54,6 +54,6 @@ func (s *Service) adviceAfterLoss(x *checkup.Report) string {
 	}) {
 		return ""
 	}
-	return ". The cluster was reverted to an earlier state, so a running agent may no longer trust the members. In " +
+	return ". The cluster was rolled back to an earlier state, so a running agent may no longer trust the members. In " +
 		"that case, " + resetAdvice
 }
