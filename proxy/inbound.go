@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/reasontext"
 	"countersign.io/countersign/mesh"
 )
 
@@ -150,7 +151,7 @@ func (c *conn) refuseStranger(client *secure, err error) {
 		attrs = append(attrs, "from", c.plain.name, "hint", strictHint)
 	}
 	c.record(identity.TrafficConnection, nil, refusal(reason), intention.Decision{})
-	c.row.log.warn(c.p.cfg.Log, "refused a connection: "+reason, attrs...)
+	c.row.log.warn(c.p.cfg.Log, "refused a connection: "+reasontext.Reword(reason), attrs...)
 }
 
 func (c *conn) dialProgram() (*socket, error) {

@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/reasontext"
 )
 
 // While nobody takes the counts, new flows lose their minute, method and path beyond maxExactFlows, and their source
@@ -217,7 +218,7 @@ func (c *conn) logDenial(what string, d intention.Decision, more ...any) {
 	if c.service.Outbound {
 		from, to = to, from
 	}
-	c.row.log.warn(c.p.cfg.Log, what+": "+d.Reason,
+	c.row.log.warn(c.p.cfg.Log, what+": "+reasontext.Reword(d.Reason),
 		append([]any{"from", from, "to", to, "port", c.service.Port, "rule", d.RuleID()}, more...)...)
 }
 

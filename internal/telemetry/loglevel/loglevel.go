@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errtext"
 	"countersign.io/countersign/internal/telemetry/redact"
 )
 
@@ -55,9 +56,10 @@ func New(w io.Writer, json bool, configured slog.Level) *Switch {
 	s := &Switch{configured: configured, queue: queue}
 	s.level.Set(configured)
 	w = redact.Lines(w)
-	var all slog.Handler = slog.NewTextHandler(w, nil)
+	options := &slog.HandlerOptions{ReplaceAttr: rewordError}
+	var all slog.Handler = slog.NewTextHandler(w, options)
 	if json {
-		all = slog.NewJSONHandler(w, nil)
+		all = slog.NewJSONHandler(w, options)
 	}
 	s.Log, s.changes = slog.New(filter{all, &s.level, s.queue}), slog.New(all)
 	if s.queue != nil {
@@ -66,6 +68,18 @@ func New(w io.Writer, json bool, configured slog.Level) *Switch {
 		})
 	}
 	return s
+}
+
+// rewordError gives an error in the log the same words as the command line does.
+func rewordError(_ []string, a slog.Attr) slog.Attr {
+	if a.Key != "error" {
+		return a
+	}
+	text := a.Value.String()
+	if shown := errtext.Reword(text); shown != text {
+		return slog.String(a.Key, shown)
+	}
+	return a
 }
 
 // Degraded returns a warning while lines are being dropped. s may be nil.

@@ -59,3 +59,13 @@ func TestBadChangesChangeNothing(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyErrorsAreReworded(t *testing.T) {
+	const frozen = "the join has lapsed"
+	var out strings.Builder
+	New(&out, false, slog.LevelInfo).Log.Warn("failed", "error", errors.New(frozen), "note", frozen)
+	want := `error="the members' access to the Kubernetes cluster is no longer valid" note="the join has lapsed"`
+	if !strings.Contains(out.String(), want) {
+		t.Errorf("logged %q, want it to contain %q", out.String(), want)
+	}
+}
