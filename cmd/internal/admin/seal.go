@@ -174,6 +174,8 @@ func progressLine(p *adminv1.SealProgress) string {
 	switch p.Phase {
 	case "distribute":
 		out = fmt.Sprintf("Members with the new data key: %d of %d", p.Done, p.Total)
+	case "activate":
+		out = "All members have the new data key. Waiting for the leader to activate it"
 	case "reseal":
 		out = fmt.Sprintf("Values re-encrypted: %d of %d", p.Done, p.Total)
 	}

@@ -17,6 +17,9 @@ func TestSealTables(t *testing.T) {
 		"Members with the new data key: 1 of 3, waiting for b, c": {
 			Phase: "distribute", Done: 1, Total: 3, WaitingFor: []string{"b", "c"}, Detail: "waiting for b, c",
 		},
+		"All members have the new data key. Waiting for the leader to activate it": {
+			Phase: "activate", Done: 3, Total: 3,
+		},
 		"done: everything is sealed":  {Phase: "done", Done: 2, Total: 2, Detail: "everything is sealed"},
 		"Values re-encrypted: 1 of 2": {Phase: "reseal", Done: 1, Total: 2},
 		"rewrap":                      {Phase: "rewrap"},
