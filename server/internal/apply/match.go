@@ -8,6 +8,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/effects"
 )
@@ -247,7 +248,7 @@ func (m *matcher[T]) leftOver() {
 		} else if r := staysLike[like]; r != nil {
 			p.warnings = []effects.Warning{{Name: warning.SimilarStays, Text: located("", fmt.Sprintf(
 				"the similar %s %s (%s) is kept beside this new one. If you meant to replace it, delete it, or give "+
-					"both an --owner and use --prune", m.file().Noun, m.key(r), m.name(r)))}}
+					"both an --owner and use --prune", m.file().Noun, m.key(r), prose.Escape(m.name(r))))}}
 		}
 	}
 	for _, r := range pruned {

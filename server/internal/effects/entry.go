@@ -9,6 +9,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/precondition"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/gather"
 )
@@ -149,7 +150,7 @@ func (p *plan) moveEntry(old, e *identity.Entry) {
 	case len(dropped) > 0 && !p.followsAgent(dropped, added):
 		p.warn(Widens, warning.SelectorsWidened, "this entry no longer requires %s, so more workloads can get %s. "+
 			"The new list replaces all selectors, so repeat those that should stay",
-			Some(dropped), what)
+			prose.Escape(Some(dropped)), what)
 	case toPods:
 		p.warn(Widens, warning.SelectorsWidened, "this entry matched only host processes, and now gives %s to pods",
 			what)
@@ -179,7 +180,7 @@ func (p *plan) moveEntry(old, e *identity.Entry) {
 	case old.SPIFFEID != e.SPIFFEID:
 		p.lose("workloads with %s no longer get %s from this entry", api.SelectorsToWire(old.Selectors), old.SPIFFEID)
 	case len(added) > 0:
-		p.lose("workloads without %s no longer get %s from this entry", Some(added), old.SPIFFEID)
+		p.lose("workloads without %s no longer get %s from this entry", prose.Escape(Some(added)), old.SPIFFEID)
 	default:
 		return
 	}

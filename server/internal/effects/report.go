@@ -226,7 +226,7 @@ func (r *Report) Response(summary ...string) *adminv1.PreviewResponse {
 func Some[S ~string](names []S) string {
 	shown := make([]string, min(len(names), maxNamed))
 	for i := range shown {
-		shown[i] = prose.Escape(names[i])
+		shown[i] = string(names[i])
 	}
 	if len(names) > maxNamed {
 		return fmt.Sprintf("%s and %d more", strings.Join(shown, ", "), len(names)-maxNamed)
