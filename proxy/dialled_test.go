@@ -128,7 +128,8 @@ func TestDialledWithoutADestination(t *testing.T) {
 	w, k := newSource(t, newAuthority("example.org"), "*")
 	w.SetStrict(false)
 	for text, answer := range map[string]*Destination{
-		reasonNoAnswer: nil, "the Service has no pods": {Reason: "the Service has no pods"},
+		"service discovery did not answer for the address": nil,
+		"the Service has no pods":                          {Reason: "the Service has no pods"},
 	} {
 		k.set(w.program.Addr().String(), answer)
 		if w.wantRefusal(nil); w.logged(text) != 1 {

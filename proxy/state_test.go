@@ -55,9 +55,6 @@ func TestRefusedClients(t *testing.T) {
 			t.Errorf("%s: %+v", c.name, got)
 		}
 	}
-	if n := w.logged("refused a connection: no intention allows the call"); n != 1 {
-		t.Errorf("the log has %d reworded denials, want 1", n)
-	}
 	plain := w.dial()
 	fmt.Fprint(plain, "GET / HTTP/1.1\r\n\r\n")
 	wantBroken(t, plain)

@@ -54,6 +54,6 @@ func (s *Service) adviceAfterLoss(x *checkup.Report) string {
 	}) {
 		return ""
 	}
-	return ". The cluster was rolled back to an earlier state, so a running agent may no longer trust the members. In " +
-		"that case, " + resetAdvice
+	return ". The cluster was rolled back to an earlier state, so a running agent may no longer trust the members. " +
+		"In that case, " + resetAdvice
 }

@@ -106,7 +106,7 @@ func (c *meshPod) awaitLapse() {
 	c.p.T.Helper()
 	c.p.eventuallyWithin(3*time.Minute, "the proxy of "+c.Name+" logs the lapse", func() error {
 		log, err := c.p.N.Logs(c.p.Ctx, c.Namespace, c.Name, "countersign-proxy")
-		if !strings.Contains(log, "the join has lapsed") {
+		if !strings.Contains(log, "access to the Kubernetes cluster is no longer valid") {
 			return errors.Join(err, errors.New(log))
 		}
 		return nil
