@@ -171,8 +171,8 @@ func New(cfg Config) (*Agent, error) {
 	}
 	switch {
 	case cfg.Pod != nil && (cfg.Credential != nil || cfg.StateDir != "" || cfg.TrustDomain.IsZero()):
-		bad("the configuration is invalid for an agent that runs as a pod's sidecar. A sidecar must have a trust " +
-			"domain. It cannot have a credential for node attestation or a state directory")
+		bad("the sidecar agent's configuration is invalid. Set a trust domain, and remove any node attestation " +
+			"credential or state directory")
 	case cfg.Credential == nil && cfg.Pod == nil:
 		bad("no credential is configured for node attestation. Give a join token, a Kubernetes token or a certificate")
 	}

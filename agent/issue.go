@@ -259,13 +259,15 @@ func verifyResult(t *trust.Bundles, r *workloadv1.X509Result, issuer [][]byte, r
 	out := cache.Result{Revision: revision, Selectors: cache.PackSelectors(r.GetSelectors())}
 	if e := r.GetError(); e != nil {
 		if out.Err = api.ErrorFromWire(e); out.Err == nil {
-			return out, fmt.Errorf("%w: the member rejected the SVID request without an error code",
+			return out, fmt.Errorf("%w: the member rejected the SVID request without an error code. This is probably "+
+				"a bug in Countersign",
 				fault.ErrBadResponse)
 		}
 		return out, nil
 	}
 	if len(r.GetSvids()) == 0 {
-		out.Err = fmt.Errorf("%w: the member returned no SVID for this workload", identity.ErrDenied)
+		out.Err = fmt.Errorf("%w: the member returned no SVID for this workload. Check that a registration entry "+
+			"matches the workload", identity.ErrDenied)
 		return out, nil
 	}
 	for _, s := range r.Svids {

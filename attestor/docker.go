@@ -117,7 +117,7 @@ func (e *engine) selectors(ctx context.Context, cgroups []byte) ([]identity.Sele
 		}
 		if !maps.Equal(c.cgroups, cgroupsNamed(cgroups, id)) {
 			return nil, fmt.Errorf(
-				"%w: the caller's cgroup only has the name of container %.12s, and does not belong to that "+
+				"%w: the calling process appears to be in container %.12s, but its cgroup does not belong to that "+
 					"container. Start the process through the container engine",
 				identity.ErrUnauthenticated, id)
 		}

@@ -60,7 +60,8 @@ func parseStatusGroups(status []byte, uid, gid uint32) (groups []uint32, err err
 		for field := range bytes.FieldsSeq(rest) {
 			n, err := strconv.ParseUint(string(field), 10, 32)
 			if err != nil {
-				return nil, errors.New("/proc/PID/status contains a group ID that is not a number")
+				return nil, errors.New("cannot read the workload's Unix groups, because /proc/PID/status contains a " +
+					"group ID that is not a number")
 			}
 			if len(groups) == maxGroups {
 				return groups, fmt.Errorf("the process has more than %d supplementary groups, so group %d and higher "+

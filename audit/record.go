@@ -36,7 +36,8 @@ func Parse(line []byte) (*Record, error) {
 		return nil, fmt.Errorf("%w: the line is not an audit record: %v", identity.ErrInvalid, err)
 	}
 	if _, err := dec.Token(); !errors.Is(err, io.EOF) {
-		return nil, fmt.Errorf("%w: the line has extra data after the audit record", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the audit log was altered or damaged. The line has extra data after the audit "+
+			"record", identity.ErrInvalid)
 	}
 	if r.Version != Version {
 		return nil, fmt.Errorf("%w: the audit record has format %d, but this release only reads format %d. Use the "+

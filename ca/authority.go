@@ -288,7 +288,7 @@ func openSigner(a *identity.Authority, pub crypto.PublicKey,
 	}
 	if p, ok := signer.Public().(interface{ Equal(crypto.PublicKey) bool }); !ok || !p.Equal(pub) {
 		return nil, fmt.Errorf("%w: the authority's private key does not match its stored public key, so the "+
-			"authority cannot sign",
+			"authority cannot sign. If the key is in a KMS or HSM, check whether it was replaced",
 			identity.ErrInvalid)
 	}
 	return signer, nil

@@ -193,8 +193,8 @@ func (c *CA) SetAuthorities(authorities []identity.Authority,
 		}
 		if *slot != nil {
 			c.want.fault = errors.Join(c.want.fault,
-				fmt.Errorf("%w: the cluster's data is inconsistent. It has two active %s authorities, %s and %s, but "+
-					"only one may sign at a time. To see them, run: `countersign authority list`",
+				fmt.Errorf("%w: the cluster has two active %s authorities, %s and %s, but only one may sign. This is "+
+					"probably a bug in Countersign. Report it with the output of: `countersign authority list`",
 					identity.ErrInvalid, a.Kind, (*slot).ID, a.ID))
 			continue
 		}

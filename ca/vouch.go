@@ -31,8 +31,8 @@ func Vouch(old *identity.Authority, signer crypto.Signer, next *identity.Authori
 		return fail(fmt.Errorf("%w: parsing the new certificate: %v", identity.ErrInvalid, err))
 	}
 	if len(old.Roots)+len(next.Roots) > 0 {
-		return fail(fmt.Errorf("%w: the old CA cannot cross-sign the new CA, because an upstream CA issued at least "+
-			"one of them. Clients must trust the upstream's roots instead", identity.ErrInvalid))
+		return fail(fmt.Errorf("%w: cannot cross-sign the new CA, because cross-signing is not supported with an "+
+			"upstream CA. Clients must trust the upstream's roots instead", identity.ErrInvalid))
 	}
 	tmpl := &x509.Certificate{
 		SerialNumber: newSerial(), Subject: fresh.Subject, SubjectKeyId: fresh.SubjectKeyId, URIs: fresh.URIs,

@@ -152,7 +152,8 @@ func (c *CA) lintLeaf(is *issuer, tbs []byte) error {
 		return err
 	}
 	if bytes.Equal(cert.RawSubject, cert.RawIssuer) {
-		return fmt.Errorf("%w: the certificate has the same subject as its issuer", identity.ErrInvalid)
+		return fmt.Errorf("%w: cannot issue the certificate, because it has the same subject as its issuer and would "+
+			"look self-signed. Use a different common name", identity.ErrInvalid)
 	}
 	if bytes.Equal(cert.SubjectKeyId, is.authority.cert.SubjectKeyId) {
 		return fmt.Errorf("%w: the certificate has the same key as the CA", identity.ErrInvalid)

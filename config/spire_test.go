@@ -11,7 +11,7 @@ func TestBadSPIRE(t *testing.T) {
 		"cluster_domain: 'a b'":                   "cluster_domain",
 		"cluster_name: '{k8s:sa}'":                "braces",
 		"parents: ['spiffe://example.org/abc']":   "item 1",
-		"parents: ['spiffe://a/b=unix:uid:7']":    "parents: item 1: unix:uid does not select machines",
+		"parents: ['spiffe://a/b=unix:uid:7']":    "parents: item 1: the selector unix:uid cannot be used",
 		"parents: ['spiffe://a/b=role:db']":       "the form type:name:value",
 		"parents: ['spiffe://a/b=agent:kin:a']":   "unknown kind",
 		"parents: ['spiffe://a=k8s:node-name:n']": "Add k8s:cluster",

@@ -238,8 +238,8 @@ func (n *naming) defaultIDs(cluster, namespace, account string) (identity.Patter
 		known += "/" + segment
 	}
 	if !strings.Contains(known, nsPart) || account != "" && !strings.Contains(known, saPart) {
-		return "", fmt.Errorf("cannot translate the Intention into SPIFFE IDs. The pod IDs of Kubernetes cluster %s "+
-			"(--default-id %s) give no way to select a single %s. Use spiffeID in the Intention instead",
+		return "", fmt.Errorf("the default SPIFFE IDs of Kubernetes cluster %s (--default-id %s) cannot be matched "+
+			"by %s. Use spiffeID in the Intention instead",
 			cluster, template, what)
 	}
 	return identity.ParsePattern(n.td.IDString() + fill.Replace(known))

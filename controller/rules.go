@@ -104,9 +104,9 @@ func checkShape(template, pinned string, own, others []string) error {
 		}
 		for i := range s {
 			if path[i] != s[i] && (s[i] != nsPart || pinned == "" || path[i] != pinned) {
-				return fmt.Errorf("%w: the SPIFFE ID could collide with another service account's default ID (%s), "+
-					"which pods get automatically. Write %q in place of %q, or use a different path prefix",
-					identity.ErrInvalid, shape, s[i], path[i])
+				return fmt.Errorf("%w: the SPIFFE ID could collide with another service account's default ID (%s). "+
+					"Change %q to %q in the ID, or use a different path prefix",
+					identity.ErrInvalid, shape, path[i], s[i])
 			}
 		}
 	}

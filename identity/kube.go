@@ -40,9 +40,8 @@ func (k *KubeCluster) SameAPIServer(o *KubeCluster) bool {
 func checkJoined(k *KubeCluster, bad func(format string, args ...any)) {
 	if !k.Joined() {
 		if k.APIServer != "" || k.APIServerName != "" {
-			bad("Kubernetes cluster %q cannot have an API server address, because it was not joined (its kubeconfig "+
-				"is not %q). Remove the address, or register the cluster with \"countersign kube join NAME\"",
-				k.Name, KubeconfigJoined)
+			bad("Kubernetes cluster %q cannot have an API server address, because it was not joined with "+
+				"\"countersign kube join NAME\". Use that command, or remove the address", k.Name)
 		}
 		return
 	}

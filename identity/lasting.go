@@ -17,8 +17,8 @@ import (
 // so that records can be compared by their bytes.
 func ParseLastingKey(der []byte) (*ecdsa.PublicKey, error) {
 	if len(der) > MaxPublicKeyBytes {
-		return nil, fmt.Errorf("%w: the persistent key that identifies an agent or member is too large (%d bytes). "+
-			"It must be an ECDSA P-256 public key",
+		return nil, fmt.Errorf("%w: the agent's or member's persistent key is not an ECDSA P-256 public key (too "+
+			"large at %d bytes)",
 			ErrInvalid, len(der))
 	}
 	pub, err := x509.ParsePKIXPublicKey(der)

@@ -245,8 +245,8 @@ func checkProviderEntry(e *Entry, bad func(format string, args ...any)) {
 					open = ""
 				}
 			case Selector(p.name).OfProvider() != provided:
-				bad("template %q uses {%s}, which this entry cannot fill in. Do not mix identity provider "+
-					"(\"idp:...\") selectors or placeholders with other kinds",
+				bad("template %q uses {%s}, which this entry cannot fill in. An entry with \"idp:\" selectors can "+
+					"use only \"idp:\" placeholders. Other entries cannot use them",
 					text, p.name)
 			case !strings.HasPrefix(p.name, SelectorClaim+":"):
 			case open != "":

@@ -107,7 +107,7 @@ func TestRestoreFromBeforeARevocation(t *testing.T) {
 	defer func() { cancel(); <-done }()
 	until(t, "the member leads, and refuses to issue", func() bool {
 		err := m.ready()
-		return err != nil && strings.Contains(err.Error(), revoked.ID+" was revoked as compromised, but is trusted") &&
+		return err != nil && strings.Contains(err.Error(), revoked.ID+" was revoked as compromised, and a restore") &&
 			m.node.IsLeader()
 	})
 	m.compromiseJWT(t)

@@ -49,8 +49,8 @@ func (m *member) openUndropped(ciphertext, ad []byte) ([]byte, error) {
 	number, _ := seal.TermOf(ciphertext)
 	terms := m.store.SealTerms()
 	if len(terms) > 0 && !slices.ContainsFunc(terms, func(t identity.SealTerm) bool { return t.Number == number }) {
-		return nil, fmt.Errorf("the token or value in the request is no longer usable, because the cluster has "+
-			"deleted or never had its data encryption key %d: %w", number, seal.ErrOpen)
+		return nil, fmt.Errorf("the token or value in the request is no longer usable. It needs data encryption key "+
+			"%d, which the cluster does not have: %w", number, seal.ErrOpen)
 	}
 	return m.data.Keyring.Open(ciphertext, ad)
 }

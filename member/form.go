@@ -176,9 +176,9 @@ func (f *former) bootstrapOrRestore(ctx context.Context, d *datadir.Dir) (datadi
 	}
 	for _, p := range f.probePeers(ctx) {
 		if p.err == nil {
-			return datadir.Origin{}, fmt.Errorf("%w: this member cannot join, because ConfigMap %s is missing. The "+
-				"member has an empty volume, but will not create a second cluster while %s is running at %s. The "+
-				"leader should recreate the ConfigMap in about a minute. If not, check the leader's log and status",
+			return datadir.Origin{}, fmt.Errorf("%w: this member cannot join, because ConfigMap %s is missing. It "+
+				"will not create a second cluster while %s is running at %s. The leader should recreate the "+
+				"ConfigMap in about a minute. If not, check the leader's log and status",
 				identity.ErrPrecondition, f.home.ConfigMapName(), p.id, p.address)
 		}
 	}

@@ -25,10 +25,9 @@ func (m *member) checkNoCluster(ctx context.Context) error {
 	f.dialer.Lookup = m.dialer.Lookup
 	for _, p := range f.probePeers(ctx) {
 		if p.err == nil {
-			return fmt.Errorf("%w: this member cannot start, because data_dir %s is empty. The member will not "+
-				"create a second cluster while %s is already running at %s (cluster.peers). If the data disk is not "+
-				"mounted, mount it. If the data is lost, run \"countersign cluster remove %s\" and \"countersign "+
-				"token create --server\" on another member, and set join_token_file here",
+			return fmt.Errorf("%w: data_dir %s is empty, but %s is already running at %s (cluster.peers). Check that "+
+				"the data disk is mounted. If the data is lost, run \"countersign cluster remove %s\" on another "+
+				"member. Then join again with a new token (docs/OPERATIONS.md#replace-a-dead-member)",
 				identity.ErrPrecondition, m.c.DataDir, p.id, p.address, m.c.Name)
 		}
 		m.log.Info("no member answers at an address of cluster.peers", "error", p.err)

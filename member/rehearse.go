@@ -189,7 +189,8 @@ func (m *member) signAlone(ctx context.Context, tcp net.Listener) (err error) {
 	return g.Wait()
 }
 
-var errAlone = fmt.Errorf("%w: connections to other members are disabled during a test restore of a backup",
+var errAlone = fmt.Errorf("%w: connections to other members are disabled during a test restore of a backup. This is "+
+	"expected",
 	identity.ErrUnavailable)
 
 func (m *member) checkSigning(ctx context.Context) error {

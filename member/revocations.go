@@ -77,8 +77,8 @@ func (m *member) restoreRevocations(ctx context.Context) {
 	})
 }
 
-var errPeopleByName = errors.New("a revoked user could regain access under a new name, because other members match " +
-	"revoked users by name only until the upgrade is finished. Finish upgrading the members")
+var errPeopleByName = errors.New("until the upgrade is finished, a revoked user could regain access under a new " +
+	"name. Finish upgrading the members")
 
 func (m *member) putBackRevocations(ctx context.Context) error {
 	writer, n := m.store.Writer(m.node), 0

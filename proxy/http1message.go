@@ -22,9 +22,10 @@ import (
 // keeps the text that the parser has consumed, and forwards that.
 
 var (
-	errAmbiguous = errors.New("the HTTP request is ambiguous, so servers could parse it in different ways")
-	errCoding    = errors.New("the only supported transfer coding is chunked")
-	errChunk     = errors.New("the HTTP body has a malformed chunk")
+	errAmbiguous = errors.New("the HTTP request is ambiguous. Check the client's HTTP version, header names, " +
+		"Content-Length and Transfer-Encoding")
+	errCoding = errors.New("the only supported transfer coding is chunked")
+	errChunk  = errors.New("the HTTP body has a malformed chunk")
 )
 
 // headText is the start line and the header of a message, as they were sent.

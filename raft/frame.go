@@ -121,7 +121,8 @@ func (a answer) payload() []byte {
 
 func parseAnswer(b []byte) (answer, error) {
 	if len(b) < 8 {
-		return answer{}, fmt.Errorf("the other member's response is too short (%d bytes): %w", len(b), errFrame)
+		return answer{}, fmt.Errorf("%w: the other member's response is too short (%d bytes). This is probably a bug "+
+			"in Countersign", errFrame, len(b))
 	}
 	a := answer{index: binary.BigEndian.Uint64(b)}
 	if len(b) > 8 {

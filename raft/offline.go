@@ -69,8 +69,8 @@ func recoverFolder(cfg RecoverConfig, step func(string) error) (err error) {
 		return err
 	}
 	if rebuild, err := folder.ReadRebuild(); err != nil || rebuild != nil {
-		return cmp.Or(err, fmt.Errorf("%w, and its rebuild has not finished, so its data cannot be used to recover "+
-			"the cluster. Run the recovery on another member, or restore a backup; %s", ErrDiverged, seeRunbook))
+		return cmp.Or(err, fmt.Errorf("%w, so its data cannot be used to recover the cluster. Run the recovery on "+
+			"another member, or restore a backup; %s", ErrDiverged, seeRunbook))
 	}
 	found, err := folder.Summarize()
 	if err != nil {

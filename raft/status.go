@@ -77,18 +77,19 @@ func (st status) leads() bool { return st.ID != "" && st.Contact == 0 }
 func parseStatus(b []byte) (status, error) {
 	var st status
 	if len(b) > maxStatus {
-		return status{}, fmt.Errorf("the other member's status is too large (%d bytes, the limit is %d): %w",
-			len(b), maxStatus, errStatus)
+		return status{}, fmt.Errorf("%w: the other member's status is too large (%d bytes, the limit is %d). This is "+
+			"probably a bug in Countersign", errStatus, len(b), maxStatus)
 	}
 	if err := json.Unmarshal(b, &st); err != nil {
 		return status{}, fmt.Errorf("%w: %w", errStatus, err)
 	}
 	switch {
 	case !validAddress(st.ID, st.Address):
-		return status{}, fmt.Errorf("invalid member name %.64q or address %.64q: %w", st.ID, st.Address, errStatus)
+		return status{}, fmt.Errorf("%w: the other member sent an invalid member name %.64q or address %.64q. Check "+
+			"that member's configuration", errStatus, st.ID, st.Address)
 	case len(st.Info) > MaxInfo:
-		return status{}, fmt.Errorf("the other member's status details are too large (%d bytes, the limit is %d): %w",
-			len(st.Info), MaxInfo, errStatus)
+		return status{}, fmt.Errorf("%w: the other member's status details are too large (%d bytes, the limit is "+
+			"%d). This is probably a bug in Countersign", errStatus, len(st.Info), MaxInfo)
 	case len(st.Peers) > maxBook:
 		return status{}, fmt.Errorf("%w: the other member lists too many members (%d, the limit is %d). This is "+
 			"probably a bug in Countersign", errStatus, len(st.Peers), maxBook)

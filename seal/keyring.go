@@ -60,8 +60,8 @@ func newTerm(number uint32) (*term, error) {
 func ParseKeyring(plain []byte) (*Keyring, error) {
 	body, ok := cutPrefix(plain, keyringMagic)
 	if !ok {
-		return nil, errors.New("the list of data encryption keys (keyring) is damaged, or has a format that this " +
-			"release does not support")
+		return nil, errors.New("the list of data encryption keys (keyring) is damaged, or has an unknown format. If " +
+			"a newer release wrote it, use that release")
 	}
 	if len(body) == 0 || len(body)%termBytes != 0 || len(body)/termBytes > maxTerms {
 		return nil, fmt.Errorf("the list of data encryption keys (keyring) is truncated or damaged (%d bytes is not "+

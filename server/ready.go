@@ -109,8 +109,8 @@ func (s *Server) checkCompromised() {
 		return
 	}
 	a := revived[0]
-	why := fmt.Errorf("%w: this member cannot sign. %s authority %s was revoked as compromised, but is trusted "+
-		"again, possibly because of a restore. Revoke it again (%s)",
+	why := fmt.Errorf("%w: this member cannot sign while the cluster trusts a compromised key. %s authority %s was "+
+		"revoked as compromised, and a restore may have undone that. Revoke it again (%s)",
 		identity.RefusedCannotSign, a.Kind, a.ID, distrust.Advice(a))
 	s.revived.Store(&why)
 }

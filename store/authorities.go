@@ -48,8 +48,7 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 			bad("no certificate")
 		}
 		if (len(a.Roots) > 0) != (a.Upstream != "") || len(a.Chain) > 0 && len(a.Roots) == 0 {
-			bad("the authority's upstream CA details are incomplete. Both the upstream's name and its roots are " +
-				"required")
+			bad("the authority lacks the name or the roots of its upstream CA. This is probably a bug in Countersign")
 		}
 		for what, certs := range map[string][][]byte{
 			"chain": a.Chain, "root": a.Roots, "cross-certificate": a.Vouched,
@@ -167,7 +166,7 @@ func (w *Writer) PrepareAuthority(ctx context.Context, now time.Time,
 	}
 	if a.State != identity.AuthorityPrepared {
 		return identity.Authority{}, fmt.Errorf("%w: cannot add the new authority %s, because it has the state %q, "+
-			"expected %q",
+			"expected %q. This is a bug in Countersign",
 			identity.ErrInvalid, a.ID, a.State, identity.AuthorityPrepared)
 	}
 	if err := w.needLevel(level2, prepareAuthority); err != nil {

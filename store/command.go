@@ -42,7 +42,8 @@ func encodeCommand(typ string, now time.Time, data any) ([]byte, error) {
 		return nil, fmt.Errorf("%w: encoding %s: %v", identity.ErrInvalid, typ, err)
 	}
 	if len(raw) >= maxCommandBytes {
-		return nil, fmt.Errorf("%w: the %s command is too large (%d bytes, the limit is %d)",
+		return nil, fmt.Errorf("%w: the change (%s) is too large to store (%d bytes, the limit is %d). Split it into "+
+			"smaller changes if you can",
 			identity.ErrInvalid, typ, len(raw), maxCommandBytes)
 	}
 	return append([]byte{commandVersion}, raw...), nil

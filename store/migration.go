@@ -130,9 +130,9 @@ func (s *Store) CheckNoPowerInSPIRE(id spiffeid.ID) error {
 			"privileges. Remove them in SPIRE, or finish the migration (docs/MIGRATING.md)",
 			identity.ErrDenied)
 	case slices.ContainsFunc(t.bundle.X509, func(der []byte) bool { return m.GivenIndex(der) >= 0 }):
-		return fmt.Errorf("%w: cannot issue this SPIFFE ID, because it would give its holder privileges in SPIRE. "+
-			"SPIRE still trusts this cluster's root. Rotate the root (docs/ROTATION.md) or, if SPIRE is gone, run: "+
-			"`countersign migrate spire finish --force`", identity.ErrDenied)
+		return fmt.Errorf("%w: cannot issue this SPIFFE ID, because it has privileges in SPIRE. SPIRE still trusts "+
+			"this cluster's root, so it would accept the SVID. Rotate the root (docs/ROTATION.md). If SPIRE is gone, "+
+			"run instead: `countersign migrate spire finish --force`", identity.ErrDenied)
 	}
 	return nil
 }

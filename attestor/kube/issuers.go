@@ -152,16 +152,15 @@ func (set *clusterSet) signedByOther(ctx context.Context, t *token, fit *cluster
 }
 
 func errAmbiguousKey(issuer string, a, b *cluster) error {
-	return fmt.Errorf("verifying service account token: %w: the issuer %s is not registered. The token's cluster is "+
-		"unknown, because Kubernetes clusters %q and %q both have the signing key. To register the issuer for the "+
-		"right cluster, %s",
+	return fmt.Errorf("verifying service account token: %w: the issuer %s is not registered. The token could be from "+
+		"Kubernetes cluster %q or %q, which share a signing key. For the right cluster, %s",
 		identity.ErrPrecondition, issuer, a.Name, b.Name, alsoIssuer)
 }
 
 func errSignerUnknown(issuer string, c *cluster, fault error) error {
-	return fmt.Errorf("verifying service account token: %w: the issuer %s is not registered for the token's signing "+
-		"key. The token's cluster is unknown, because the keys of Kubernetes cluster %q could not be checked (%v). "+
-		"To register the issuer for the right cluster, %s", identity.ErrUnavailable, issuer, c.Name, fault, alsoIssuer)
+	return fmt.Errorf("verifying service account token: %w: cannot tell which cluster the token is from (issuer %s). "+
+		"The keys of Kubernetes cluster %q could not be checked (%v). To register the issuer for the right cluster, %s",
+		identity.ErrUnavailable, issuer, c.Name, fault, alsoIssuer)
 }
 
 // belongsToOther reports whether the known keys attribute a token to another cluster than c, which has no registered

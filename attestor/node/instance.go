@@ -190,8 +190,8 @@ func azureFacts(c claims) (Facts, error) {
 		resource = c["xms_mirid"]
 	}
 	if resource == "" {
-		return Facts{}, errors.New("the token has neither xms_az_rid nor xms_mirid. Azure adds these claims only to " +
-			"tokens for its own services, so give the provider and the agent the audience " + AzureAudience)
+		return Facts{}, errors.New("the Azure token does not identify a VM (it has neither xms_az_rid nor " +
+			"xms_mirid). Give the provider and the agent the audience " + AzureAudience)
 	}
 	vm := azureVM.FindStringSubmatch(lowerASCII(resource))
 	if vm == nil || c["oid"] == "" {

@@ -58,8 +58,9 @@ func VerifyLasting(key, challenge, publicKey []byte, name string, signature []by
 	}
 	if len(challenge) != ChallengeBytes || len(publicKey) == 0 || len(publicKey) > identity.MaxPublicKeyBytes ||
 		name == "" || len(signature) == 0 || len(signature) > maxSignature {
-		return fmt.Errorf("%w: the agent sent a malformed proof of possession for the key in its key_file (sizes in "+
-			"bytes: challenge %d, public key %d, name %d, signature %d)",
+		return fmt.Errorf("%w: the agent sent a malformed proof of possession for its key_file (sizes in bytes: "+
+			"challenge %d, public key %d, name %d, signature %d). Check that the agent is a genuine Countersign "+
+			"release",
 			identity.ErrInvalid, len(challenge), len(publicKey), len(name), len(signature))
 	}
 	digest := lastingMessage(challenge, publicKey, name)

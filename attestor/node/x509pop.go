@@ -196,8 +196,8 @@ func VerifyX509Pop(chain [][]byte, roots *x509.CertPool, challenge, publicKey, s
 	if len(challenge) != ChallengeBytes || len(publicKey) == 0 || len(publicKey) > identity.MaxPublicKeyBytes ||
 		len(signature) == 0 || len(signature) > maxSignature {
 		return "", "", fmt.Errorf(
-			"%w: the agent sent a malformed x509pop proof. A field has an invalid length (challenge %d, public key "+
-				"%d, signature %d bytes)",
+			"%w: the agent sent a malformed x509pop proof (challenge %d, public key %d, signature %d bytes). Check "+
+				"that the agent is a genuine Countersign release",
 			identity.ErrInvalid, len(challenge), len(publicKey), len(signature))
 	}
 	m := popMessage(challenge, publicKey)

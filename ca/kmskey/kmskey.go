@@ -92,8 +92,8 @@ func Match(own, theirs string) (uri string, err error) {
 			return own, nil
 		}
 	}
-	return "", fmt.Errorf("%w: the configured key %q differs from the authority's key %q. The URIs must match (for "+
-		"PKCS#11 in token, serial, object and id, and for Azure in vault, name and version)",
+	return "", fmt.Errorf("%w: the configured key %q differs from the authority's key %q. Configure a URI that names "+
+		"the authority's key",
 		identity.ErrPrecondition, show(own), show(theirs))
 }
 

@@ -136,7 +136,8 @@ var rewordings = []struct{ frozen, shown string }{
 	// Agents, join tokens and Kubernetes clusters.
 	{
 		"join token %v: hash of %v bytes, not %v",
-		"join token $1 is malformed (its hash has $2 bytes, expected $3)",
+		"the cluster's record of join token $1 is malformed (its hash has $2 bytes, expected $3). Either the " +
+			"data is damaged, or this is a bug in Countersign",
 	},
 	{
 		"the registration of kube cluster %v has changed",
@@ -282,7 +283,10 @@ var rewordings = []struct{ frozen, shown string }{
 		", and only a retiring or tainted authority can be revoked. Activate another authority first",
 	},
 	{"a spread of %v: want 0 to %v", "the time over which SVID renewals are spread must be from 0 to $2, not $1"},
-	{"is to be prepared, and its state is", `must be in the state "prepared", not`},
+	{
+		"is to be prepared, and its state is",
+		"cannot be added, because of a bug in Countersign. Its state must be prepared, not",
+	},
 	{
 		"has no sealed key, or would have none: what is elsewhere is not sealed here",
 		"cannot be re-encrypted, because there is no encrypted key. This is probably a bug in Countersign",
@@ -303,8 +307,8 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"%v names to ignore, at the most %v, sorted; %v bytes of why, at the most 4096",
-		"cannot save the rotation. It can ignore at most $2 agents or members (got $1, which must be sorted), and " +
-			"its reason can have at most 4096 bytes (got $3)",
+		"cannot save the rotation. Ignore at most $2 agents or members (got $1), and keep the reason within " +
+			"4096 bytes (got $3)",
 	},
 
 	// Federation, downstream clusters and SPIRE.
@@ -353,8 +357,7 @@ var rewordings = []struct{ frozen, shown string }{
 	{
 		"a cluster cannot be below an upstream during a migration from SPIRE, whose keys could chain to the same " +
 			"root: remove",
-		"an upstream CA cannot be used during a migration from SPIRE, because SPIRE's keys could chain to the same " +
-			"root. Remove",
+		"an upstream CA cannot be used during a migration from SPIRE. Remove",
 	},
 	{
 		"it has ended, and still has SPIRE's keys",
@@ -365,8 +368,8 @@ var rewordings = []struct{ frozen, shown string }{
 	// Revocations and audit logs.
 	{
 		"an epoch above sequence %v and mark %v: at the most %v",
-		"cannot record that the cluster was reset to older data. A counter exceeds the limit of $3 (bundle sequence " +
-			"number: $1, revocation counter: $2). Either the data is damaged, or this is a bug in Countersign",
+		"cannot record that the cluster was restored, because an internal counter is too large ($1 or $2, the " +
+			"limit is $3). Either the data is damaged, or this is a bug in Countersign",
 	},
 	{
 		": countersign revocation list shows which there are",
@@ -405,7 +408,8 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"member %v is not registered with this key",
-		"cannot save the audit log position of member $1. No member with that name and public key is registered",
+		"cannot save the audit log position of member $1, because it is not registered with that key. Check " +
+			"whether the member was removed or replaced",
 	},
 	{
 		"the head of member %v would go back",
@@ -419,12 +423,13 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"log %v needs a member, and at most %v heads",
-		"the audit anchors (saved hashes) of log $1 are damaged. Expected a member name and at most $2 hashes",
+		"the saved hashes of audit log $1 are invalid (no member name, or not 1 to $2 hashes). Either the data " +
+			"is damaged, or this is a bug in Countersign",
 	},
 	{
 		"head %v of log %v needs a SHA-256 in lower-case hex, and a higher number than the head before it",
-		"the audit anchors (saved hashes) of log $2 are damaged at record $1. Hashes must be SHA-256 in lower-case " +
-			"hex, listed in record order",
+		"the saved hash of record $1 in audit log $2 is malformed or out of order. Either the data is damaged, " +
+			"or this is a bug in Countersign",
 	},
 	{
 		"no loss of audit log %v is on record: countersign check names those that are",
@@ -461,7 +466,8 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"seal term %v is %v: only a pending one becomes active",
-		"cannot activate data key $1 (for encryption at rest), because it is $2 instead of pending",
+		"cannot activate data key $1 (for encryption at rest), because it is already $2. To see the current " +
+			"key, run: `countersign seal status`",
 	},
 	{
 		"seal term %v waits for members to fetch its key",
@@ -490,11 +496,14 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"seal term %v with a key ID of %v bytes: want a number from 1 on, and %v bytes",
-		"data key $1 (for encryption at rest) is malformed. Expected a positive key number and a key ID of $3 bytes " +
-			"(got $2)",
+		"data key $1 (for encryption at rest) has an invalid number or ID (the ID has $2 bytes, expected $3). " +
+			"Either the data is damaged, or this is a bug in Countersign",
 	},
 	{"resealing %v of ", "cannot re-encrypt the field $1 of "},
-	{": want a sealed field and a ciphertext", ". The request must name an encrypted field and include a ciphertext"},
+	{
+		": want a sealed field and a ciphertext",
+		", because the internal request is invalid. This is probably a bug in Countersign",
+	},
 	{
 		"%v keys in one batch: at the most %v",
 		"too many secrets to re-encrypt in one batch ($1, the limit is $2). This is a bug in Countersign",
@@ -507,7 +516,8 @@ var rewordings = []struct{ frozen, shown string }{
 	// Secrets.
 	{
 		"lease %v needs a random ID, an identity, and an expiry after its creation",
-		"the record of database lease $1 is malformed. A lease needs a valid ID, holder and expiry time",
+		"the record of database lease $1 is malformed. Either the data is damaged, or this is a bug in " +
+			"Countersign",
 	},
 	{
 		"the versions of secret %v are out of order",
@@ -515,11 +525,12 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"has a malformed number, ID or writer",
-		"is malformed. It needs a valid version number, version ID and author name",
+		"has an invalid number, ID or author. Either the data is damaged, or this is a bug in Countersign",
 	},
 	{
 		"secret %v has %v versions, or a malformed last ID",
-		"the record of secret $1 is damaged. Its version history is invalid (versions: $2)",
+		"the version history of secret $1 is invalid (versions: $2). Either the data is damaged, or this is a " +
+			"bug in Countersign",
 	},
 	{
 		"policy %v is not in its normal form",
@@ -588,7 +599,11 @@ var rewordings = []struct{ frozen, shown string }{
 		"is the newest of secret %v, and version %v would be delivered in its place: put",
 		"is the newest version of secret $1. If it were destroyed, workloads would get the older version $2. Put",
 	},
-	{"the put of secret %v does not come from the envelope", "the encrypted value of secret $1 is malformed"},
+	{
+		"the put of secret %v does not come from the envelope",
+		"cannot store secret $1, because its value was not encrypted correctly. This is probably a bug in " +
+			"Countersign",
+	},
 	{"a database's name has 1 to 63", "a database name must have 1 to 63"},
 	{`"_" and "-", and begins with a letter or digit`, `"_" and "-", and must begin with a letter or digit`},
 	{

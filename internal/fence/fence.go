@@ -38,15 +38,14 @@ func Check(dir string) error {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
 	case err != nil:
-		return fmt.Errorf("cannot check the data directory for the file that blocks a duplicate member from "+
-			"starting: %w", err)
+		return fmt.Errorf("cannot read this member's data directory: %w", err)
 	}
 	return withAdvice(ErrFenced, path)
 }
 
 // withAdvice covers both choices, because only the operator knows which of the two machines is meant to stay.
 func withAdvice(reason error, path string) error {
-	return fmt.Errorf("%w. Only one of the two machines may run this member. To keep the other instance, disable the "+
-		"service here, or join this machine under another name with a new data_dir. To keep this instance, disable "+
-		"the other one, make sure that the remaining members are healthy, and remove the file %s", reason, path)
+	return fmt.Errorf("%w. Choose which machine keeps this member. To keep the other instance, disable the service "+
+		"here (or join this machine under another name with a new data_dir). To keep this instance, disable the "+
+		"other one, make sure that the remaining members are healthy, and remove the file %s", reason, path)
 }

@@ -46,9 +46,8 @@ func Parse(text string) (Parent, error) {
 		case name == "k8s:node-name" && p.Node == "":
 			p.Node = s.Value()
 		default:
-			return Parent{}, fmt.Errorf("%s does not select machines, so it cannot say which nodes a SPIRE parent ID "+
-				"stands for. Use selectors that begin with \"agent:\", or one k8s:cluster and at most one "+
-				"k8s:node-name", name)
+			return Parent{}, fmt.Errorf("the selector %s cannot be used for a SPIRE parent ID. Use selectors that "+
+				"begin with \"agent:\", or one k8s:cluster and at most one k8s:node-name", name)
 		}
 	}
 	if p.Node != "" && p.Cluster == "" {

@@ -150,8 +150,8 @@ func CheckReplace(ctx context.Context, at Source, name string, by backup.Header)
 			identity.ErrPrecondition, path, err)
 	}
 	return fmt.Errorf(
-		"%w: %s was not replaced, because the new backup may be less complete. No leader confirmed that the new "+
-			"backup has all recent changes. Choose another file name",
+		"%w: %s was not replaced, because the new backup may be less complete (no leader confirmed it). Choose "+
+			"another file name to keep both backups",
 		identity.ErrPrecondition, path)
 }
 
@@ -211,9 +211,9 @@ func Newest(ctx context.Context, c *config.Server) (string, error) {
 			identity.ErrNotFound, at.Path(""), c.TrustDomain, prose.Count(len(names), "backup", "backups"))
 	}
 	if last.Revision < best.Revision && last.CreatedAt.After(best.CreatedAt.Add(maxClockSkew)) {
-		return "", fmt.Errorf("%w: cannot tell which backup is the newest. %s has the higher revision (%d, made %s), "+
-			"but %s was made later (revision %d, made %s), so they may be from two clusters. Specify the backup to "+
-			"use, or move the other cluster's backups away",
+		return "", fmt.Errorf("%w: cannot tell which backup is the newest, because they may be from two clusters. "+
+			"Found %s (revision %d, made %s) and %s (revision %d, made %s). Specify the backup to use, or move the "+
+			"other cluster's backups away",
 			identity.ErrPrecondition, at.Path(newest), best.Revision, best.CreatedAt.UTC().Format(time.RFC3339),
 			at.Path(latest), last.Revision, last.CreatedAt.UTC().Format(time.RFC3339))
 	}

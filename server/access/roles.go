@@ -132,7 +132,8 @@ func (s *Service) isPrivileged(raw string) bool {
 // whose selectors are too loose for its power, except for kube clusters and agents that predate this rule.
 func (s *Service) CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.Selector) error {
 	if role := s.roleBeyond(id, e.Power()); role != "" {
-		return fmt.Errorf("%w: %s is the ID of an admin (%s), so only an entry with that admin role can issue it",
+		return fmt.Errorf("%w: %s is the ID of an admin (%s), but this entry lacks that admin role. Use a different "+
+			"SPIFFE ID, or an entry with that role",
 			identity.ErrDenied, id, role)
 	}
 	if s.cfg.AdminRoles[id] != "" && s.byController(e) {
@@ -142,8 +143,8 @@ func (s *Service) CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.S
 	}
 	if s.cfg.AdminRoles[id] != "" && e.SPIFFEID != id.String() {
 		return fmt.Errorf(
-			"%w: an entry with an ID template cannot issue %s, which is an admin (listed in this member's "+
-				"admin.ids). Use an entry with that exact ID",
+			"%w: an entry with an ID template cannot issue the admin ID %s (listed in admin.ids). Use an entry with "+
+				"that exact ID",
 			identity.ErrDenied, id)
 	}
 	if e.Powerful() || s.cfg.AdminRoles[id] != "" {

@@ -111,8 +111,8 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 		}
 	}
 	if req.Compromised != "" && req.Compromised != active.ID {
-		return nil, fmt.Errorf("%w: the active %s authority is %s, not %q. To taint an authority that no longer "+
-			"signs, run: `countersign authority taint --now --kind %s -- %s`",
+		return nil, fmt.Errorf("%w: the active %s authority is %s, not %q. To mark an inactive authority as "+
+			"compromised, run: `countersign authority taint --now --kind %s -- %s`",
 			identity.ErrPrecondition, kind, active.ID, rpc.ShortText(req.Compromised),
 			kind, shellword.Quote(rpc.ShortText(req.Compromised)))
 	}

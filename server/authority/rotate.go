@@ -479,8 +479,8 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 		r.New, r.Old = r.Old, r.New
 		return 0, s.enterPhase(ctx, r, identity.RotationRevoke)
 	case old.State != identity.AuthorityRetiring && old.State != identity.AuthorityTainted:
-		return 0, fmt.Errorf("%w: the rotation cannot revoke the old authority %s, because it is %s instead of "+
-			"retiring or tainted. Roll back the rotation to cancel it, or activate another authority to continue",
+		return 0, fmt.Errorf("%w: the rotation cannot revoke the old authority %s, because it is %s. To continue, "+
+			"activate another authority in its place. Roll back the rotation if you want to cancel it",
 			identity.ErrPrecondition, old.ID, old.State)
 	}
 	if (r.Taint && old.State == identity.AuthorityRetiring) || (r.Compromised && s.hasCrossCertificates(r.Kind)) {

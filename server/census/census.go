@@ -283,7 +283,7 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 		}
 		if len(r.Parties)+len(msg.Parties) > maxParties {
 			return r, fmt.Errorf("%w: cannot check which CA keys are in use, because the member reports too many "+
-				"agents (the limit is %d per member)",
+				"agents (the limit is %d per member). Spread the agents over more members",
 				identity.ErrExhausted, maxParties)
 		}
 		for _, p := range msg.Parties {

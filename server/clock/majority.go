@@ -429,8 +429,8 @@ func (s *Service) EntryTime(ctx context.Context, e *identity.Entry) (time.Time, 
 		return now.Add(o.ahead), nil
 	}
 	if err != nil && (!s.Alone() || s.behind()) {
-		return time.Time{}, fmt.Errorf("cannot save this privileged registration entry, because the current time is "+
-			"uncertain: %w", err)
+		return time.Time{}, fmt.Errorf("cannot save this privileged registration entry until this member's clock is "+
+			"verified: %w", err)
 	}
 	return now, nil
 }

@@ -233,8 +233,8 @@ func (in *imported) offer(c *imports.Catalog) (gateways []string, ports []import
 			"%s exports no Service or StatefulSet pod named %s",
 			in.from, in.remote)
 	case len(gateways) == 0:
-		return nil, nil, imports.Faultf("set mesh.gateway.enabled in that cluster. Unless the Service "+
-			imports.GatewayService+" has a load balancer, also annotate it with "+imports.AnnotationGatewayAddress+
+		return nil, nil, imports.Faultf("set mesh.gateway.enabled in the exporting cluster. Then give the Service "+
+			imports.GatewayService+" a load balancer, or annotate it with "+imports.AnnotationGatewayAddress+
 			"=HOST:PORT", "%s has no gateway with an address", in.from)
 	}
 	return gateways, ports, nil

@@ -23,7 +23,8 @@ const (
 // SaveBackup streams a sealed backup of the state as it is now. Writes go on meanwhile.
 func (s *Service) SaveBackup(_ *adminv1.Empty, stream grpc.ServerStreamingServer[adminv1.BackupChunk]) error {
 	if s.cfg.Backup == nil {
-		return fmt.Errorf("%w: backups are not available on this member", identity.ErrPrecondition)
+		return fmt.Errorf("%w: backups are not available on this member, because the program that embeds the server "+
+			"did not set Config.Backup", identity.ErrPrecondition)
 	}
 	select {
 	case s.backups <- struct{}{}:

@@ -209,10 +209,9 @@ func (s *Service) publishBundle(ctx context.Context) error {
 	}
 	if err := s.checkSameCluster(own, found); err != nil {
 		if h.Unclaimed != nil && h.Unclaimed() {
-			err = fmt.Errorf("%w. Another CA cluster was bootstrapped first, and this member has not served any "+
-				"requests. To join the other cluster, delete this member's volume and pod. If that cluster is gone "+
-				"and only its ConfigMap is left over, delete the ConfigMap and then restart this member: `kubectl -n "+
-				"%s delete configmap %s`",
+			err = fmt.Errorf("%w. Another CA cluster was bootstrapped first. To join it, delete this member's volume "+
+				"and pod. If the ConfigMap is left over from a cluster that is gone, delete the ConfigMap and then "+
+				"restart this member: `kubectl -n %s delete configmap %s`",
 				err, namespaceOf(h.API.ConfigMapName()), kube.BundleConfigMap)
 			h.Rival(err)
 		}
@@ -324,16 +323,15 @@ func (s *Service) endDefaultID(ctx context.Context, k *identity.KubeCluster) err
 	case k.DefaultID == "":
 		return nil
 	case h.DefaultID == "" && h.LikeSPIRE:
-		return fmt.Errorf("choose whether pods without an entry get a default SPIFFE ID in Kubernetes cluster %s. "+
-			"They do now, unlike with SPIRE. Set kubernetes.default_id (chart: members.defaultID) to none, or to %s "+
-			"to keep the default ID",
+		return fmt.Errorf("pods without an entry get a default SPIFFE ID in Kubernetes cluster %s, but SPIRE would "+
+			"give them none. Set kubernetes.default_id (chart: members.defaultID) to none, or to %s to keep the "+
+			"default ID",
 			k.Name, k.DefaultID)
 	case h.DefaultID != NoDefaultID:
 		return nil
 	case k.ManagedBy != "":
-		return fmt.Errorf("cannot turn off the default SPIFFE ID for pods without an entry (kubernetes.default_id is "+
-			"none). The registration of Kubernetes cluster %s is managed by %s. Turn off the default ID in that "+
-			"manager's configuration", k.Name, k.ManagedBy)
+		return fmt.Errorf("cannot apply \"kubernetes.default_id: none\", because Kubernetes cluster %s is managed by "+
+			"%s. Turn off the default ID there instead", k.Name, k.ManagedBy)
 	}
 	if err := s.cfg.ReadBarrier(ctx); err != nil { // so as not to undo a recent change
 		return fmt.Errorf("turning off the default SPIFFE ID for pods without an entry in Kubernetes cluster %q: %w",

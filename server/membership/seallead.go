@@ -105,7 +105,8 @@ func (s *Service) settleTerm(ctx context.Context, t identity.SealTerm, orphan *o
 		return err
 	}
 	if err := s.cfg.State.DropSealTerms(ctx, t.Number); err != nil {
-		return fmt.Errorf("cannot discard the lost data encryption key %d: %w", t.Number, err)
+		return fmt.Errorf("cannot clean up the unused data encryption key %d after an interrupted key rotation: %w",
+			t.Number, err)
 	}
 	s.cfg.Log.Warn("a new data key was dropped, because the member that created it was lost before sharing it; run "+
 		"countersign seal rotate again",

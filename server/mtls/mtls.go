@@ -236,18 +236,17 @@ func (c Config) unknownMember(name string, err error) error {
 	keys, strict := c.MemberKeys(name)
 	switch {
 	case len(keys) == 0:
-		return fmt.Errorf("%w. The peer member cannot be authenticated by its certificate, and has no registered "+
-			"persistent key (member.key). If the peer was offline during a CA rotation, remove it, empty its "+
-			"data_dir, and join it with a new token. To remove the peer, run: `countersign cluster remove %s`",
+		return fmt.Errorf("%w. The peer member has no registered persistent key (member.key). If it was offline "+
+			"during a CA rotation, remove it, empty its data_dir, and join it with a new token. To remove the peer, "+
+			"run: `countersign cluster remove %s`",
 			err, shellword.Quote(name))
 	case !strict:
 		return fmt.Errorf("%w. This member does not know the peer's persistent key (its member.key). If the peer "+
 			"joined while this member was down, this resolves itself in a moment", err)
 	}
-	return fmt.Errorf("%w. The peer's persistent key (member.key) differs from the registered one. The peer may be "+
-		"an earlier member with that name, or another program at that address. A member with a recreated data "+
-		"directory or a lost member.key must be removed and joined with a new token. To remove the member, run: "+
-		"`countersign cluster remove %s`", err, shellword.Quote(name))
+	return fmt.Errorf("%w. The peer's persistent key (member.key) differs from the registered one. Check that the "+
+		"right member runs at that address. If it has lost its key, remove it and join it with a new token. To "+
+		"remove the member, run: `countersign cluster remove %s`", err, shellword.Quote(name))
 }
 
 // Pinned is for a newcomer's first contact: it accepts a member of any trust domain whose chain leads to the

@@ -235,8 +235,7 @@ func (s *Service) checkPowerChange(old, e *identity.Entry) error {
 	const instead = "Until every member runs this version (see \"countersign cluster status\"), delete the entry and " +
 		"create a new one instead"
 	if old.Expired(s.cfg.Now()) {
-		return fmt.Errorf("%w: entry %s has expired and cannot be updated during an upgrade, because it grants admin "+
-			"or downstream CA privileges. %s",
+		return fmt.Errorf("%w: privileged entry %s has expired and cannot be updated during an upgrade. %s",
 			identity.ErrPrecondition, old.ID, instead)
 	}
 	if e.Downstream && (!old.Downstream || old.SPIFFEID != e.SPIFFEID) {

@@ -112,7 +112,8 @@ func ParseMemberInfo(raw []byte) (MemberInfo, error) {
 		return i, nil
 	}
 	if len(raw) > maxInfo {
-		return i, fmt.Errorf("%w: a member's status is too large (%d bytes, the limit is %d)",
+		return i, fmt.Errorf("%w: a member's status is too large (%d bytes, the limit is %d). This is probably a bug "+
+			"in Countersign",
 			identity.ErrInvalid, len(raw), maxInfo)
 	}
 	if err := json.Unmarshal(raw, &i); err != nil {

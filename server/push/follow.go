@@ -35,7 +35,7 @@ var (
 	errTooManyProvided = fmt.Errorf("%w: this member serves too many workloads that use identity provider tokens. "+
 		"Use another member",
 		identity.ErrUnavailable)
-	errTooManyOfPod = fmt.Errorf("%w: a pod without an agent can subscribe to updates for at most %d workloads",
+	errTooManyOfPod = fmt.Errorf("%w: the pod's sidecar asked for updates for too many workloads (the limit is %d)",
 		identity.ErrExhausted, MaxPodWatches)
 )
 

@@ -79,11 +79,11 @@ func (s *Service) readForResource(ctx context.Context, p Principal, name string,
 		case states[0] == secretv1.CopyState_COPY_STATE_LOST:
 			return nil, fmt.Errorf("%w: the Kubernetes Secret holds a version of %s that Countersign has lost, for "+
 				"example in a restore. Store the value again with \"countersign secret put NAME\", or destroy the "+
-				"secret",
+				"secret in Countersign",
 				identity.ErrUnavailable, name)
 		case have.Keep && states[0] == secretv1.CopyState_COPY_STATE_ENDED:
-			return nil, fmt.Errorf("%w: the Kubernetes Secret holds a version of secret %s that was destroyed or has "+
-				"expired, so the value is withdrawn",
+			return nil, fmt.Errorf("%w: the synced version of secret %s was destroyed or has expired, so the "+
+				"Kubernetes Secret may no longer hold it",
 				identity.ErrNotFound, name)
 		case have.Keep:
 			return &secretv1.Secret{Name: name, Receipt: have.Receipt}, nil

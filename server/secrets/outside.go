@@ -70,8 +70,9 @@ func (s *Service) PodPrincipal(ctx context.Context, token string) (Principal, er
 	ctx = rpc.WithCall(ctx, rpc.Call{Caller: rpc.Caller{Kind: rpc.Guest}})
 	p, err := s.principalOf(ctx, &workloadv1.Evidence{Token: token}, readCost)
 	if provider, _ := identity.ProviderOf(p.Selectors); provider != "" {
-		return Principal{}, fmt.Errorf("%w: the login token comes from an identity provider, not from a pod. "+
-			"Exchange it for an SVID, and log in with the SVID", identity.ErrUnauthenticated)
+		return Principal{}, fmt.Errorf("%w: this login method only accepts pods' tokens. This token is from an "+
+			"identity provider, not from a pod. Exchange it for an SVID (docs/PROVIDERS.md), and log in with the SVID",
+			identity.ErrUnauthenticated)
 	}
 	return p, err
 }

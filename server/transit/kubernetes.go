@@ -157,7 +157,8 @@ func (s *Service) checkDeletion(req *adminv1.TransitKeyRequest) (ifID string, _ 
 		return "", err
 	case err != nil:
 		return "", fmt.Errorf("%w: this member cannot tell whether a Kubernetes cluster needs the transit key to "+
-			"decrypt its Secrets (%v). If none does, add --kubernetes-rewritten", identity.ErrPrecondition, err)
+			"decrypt its Secrets (%v). If none does, add --kubernetes-rewritten to skip this check",
+			identity.ErrPrecondition, err)
 	case key.Kubernetes():
 		return "", errInUse(req.Name, "they cannot be decrypted without the key")
 	default:

@@ -88,7 +88,8 @@ func (k *keeper) wait(ctx context.Context) error {
 	if err := errors.Join(k.watchErr, k.writeErr); err != nil {
 		return fmt.Errorf("%w: cannot write the volume's files: %w", identity.ErrUnavailable, err)
 	}
-	return fmt.Errorf("%w: the volume's files could not be written in time", identity.ErrUnavailable)
+	return fmt.Errorf("%w: the volume's files could not be written in time. The kubelet retries the mount "+
+		"automatically", identity.ErrUnavailable)
 }
 
 // record stores err in watchErr or writeErr, and returns it.

@@ -140,13 +140,15 @@ func (w *wanted) validate() error {
 		return fmt.Errorf("%w: the volume's name %s is not well formed", identity.ErrInvalid, quote(w.Volume))
 	}
 	if len(w.JWTs) > maxJWTs || len(w.JWTs) > 0 && !w.Files {
-		return fmt.Errorf("%w: too many JWT-SVID files in the volume (%d). The limit is %d with the attribute files: "+
-			"\"true\", and 0 without it",
+		return fmt.Errorf("%w: cannot write the volume's JWT-SVID files (%d requested). Set the attribute files: "+
+			"\"true\", and request at most %d",
 			identity.ErrInvalid, len(w.JWTs), maxJWTs)
 	}
 	for _, j := range w.JWTs {
 		if !isJWTName(j.Name) || !isAudience(j.Audience) {
-			return fmt.Errorf("%w: the volume's request for a JWT-SVID file is not well formed (name %s, audience %s)",
+			return fmt.Errorf("%w: the volume's request for a JWT-SVID file is not well formed (name %s, audience "+
+				"%s). Use up to 63 letters, digits, \".\", \"_\" or \"-\" for the name, and an audience without "+
+				"spaces or commas",
 				identity.ErrInvalid, quote(j.Name), quote(j.Audience))
 		}
 	}

@@ -111,7 +111,8 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 	case e.reading <- struct{}{}:
 		defer func() { <-e.reading }()
 	case <-ctx.Done():
-		return fmt.Errorf("%w: waiting for another read of %s: %v", identity.ErrUnavailable, e.name, ctx.Err())
+		return fmt.Errorf("%w: gave up waiting for a member to return secret %s (%v). Try again",
+			identity.ErrUnavailable, e.name, ctx.Err())
 	}
 	s.mu.Lock()
 	s.expire(e)

@@ -99,8 +99,8 @@ func verify(u *identity.Update, answer []*workloadv1.WITSVID, key *ecdsa.Private
 		case got.ID != x.ID: // the entry has just changed
 			continue
 		case !identity.IsCompact(token) || !key.PublicKey.Equal(got.PublicKey) || !time.Now().Before(got.Expiry):
-			return tokens{}, fmt.Errorf("the member issued an unusable WIT-SVID for %s (malformed, expired or for "+
-				"another key)", x.ID)
+			return tokens{}, fmt.Errorf("the member issued an unusable WIT-SVID (workload identity token) for %s. It "+
+				"is malformed, expired or for another key. Check the clocks of this machine and the member", x.ID)
 		}
 		out.svids = append(out.svids, identity.WITSVID{ID: x.ID.String(), Token: token, Key: string(jwk), Hint: x.Hint})
 		if len(x.Chain) > 0 {

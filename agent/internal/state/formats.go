@@ -224,8 +224,8 @@ func parseWorkload(data []byte, t *trust.Bundles, now time.Time) (*cache.Snapsho
 		return nil, err
 	}
 	if f.Key == "" || len(f.SVIDs) == 0 || len(f.Selectors) > 2*identity.MaxSelectors {
-		return nil, fmt.Errorf("%w: cannot restore a workload's SVIDs, because the agent's state file is damaged "+
-			"(invalid workload record with %d selectors)",
+		return nil, fmt.Errorf("%w: a workload's saved SVIDs are damaged (invalid record with %d selectors). The "+
+			"agent requests new SVIDs when the workload needs them",
 			identity.ErrInvalid, len(f.Selectors))
 	}
 	w := &cache.Snapshot{Key: f.Key, Selectors: f.Selectors}

@@ -109,8 +109,8 @@ func (s *Store) restoreUses(now time.Time, bare bool) error {
 		if bare {
 			return nil
 		}
-		err = fmt.Errorf("%w: the agent's record of the SVIDs that it handed out before the restart is missing, so a "+
-			"CA rotation may wait longer. Unless the agent was just upgraded, check that it can write to its state "+
+		err = fmt.Errorf("%w: the agent's list of SVIDs in use is missing. A CA rotation needs that list, and may "+
+			"take longer without it. Unless the agent was just upgraded, check that it can write to its state "+
 			"directory",
 			identity.ErrInvalid)
 	}
@@ -141,8 +141,8 @@ func (s *Store) restoreWorkload(path string, t *trust.Bundles, now time.Time) er
 		}
 	}
 	if s.cfg.Dir.SVIDPath(w.Key) != path {
-		return fmt.Errorf("%w: the state file was renamed or is damaged, because its name does not match the "+
-			"workload saved in it", identity.ErrInvalid)
+		return fmt.Errorf("%w: the file with a workload's saved SVIDs was renamed or is damaged. The agent requests "+
+			"new SVIDs when the workload needs them", identity.ErrInvalid)
 	}
 	for i := range w.SVIDs {
 		chain := w.SVIDs[i].Chain

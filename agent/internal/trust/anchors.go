@@ -115,8 +115,8 @@ const newPinAdvice = "The cluster may have replaced a compromised root, or been 
 	"offline. If so, give the agent a new join token, or the CA pin that \"countersign bundle show\" prints"
 
 var errCompromised = errors.New("the certificate chain contains a CA key that was revoked as compromised, or a " +
-	"revoked intermediate CA. If the cluster was restored from a backup, revoke that key again (docs/BACKUP.md). " +
-	"Then give this agent the CA pin that \"countersign bundle show\" prints (not needed with an upstream CA)")
+	"revoked intermediate CA. If the cluster was restored from a backup, follow \"Compromised keys\" in " +
+	"docs/BACKUP.md. Otherwise, check that the server really is a member")
 
 // verifyChain requires a chain without a compromised key.
 func (c Anchors) verifyChain(leaf *x509.Certificate, opts x509.VerifyOptions) error {

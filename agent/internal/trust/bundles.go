@@ -56,7 +56,8 @@ func NewBundles(old *Bundles, td spiffeid.TrustDomain, own *identity.Bundle,
 	same := old != nil && own == old.Own && len(old.All) == len(federated)+1
 	for _, b := range federated {
 		if b.TrustDomain == td || t.All[b.TrustDomain] != nil {
-			return nil, fmt.Errorf("%w: received two bundles for trust domain %q", identity.ErrInvalid, b.TrustDomain)
+			return nil, fmt.Errorf("%w: the agent received two bundles for trust domain %q. This is probably a bug "+
+				"in Countersign", identity.ErrInvalid, b.TrustDomain)
 		}
 		if old != nil && old.All[b.TrustDomain] != nil && sameBundle(b, old.All[b.TrustDomain]) {
 			b = old.All[b.TrustDomain]

@@ -55,7 +55,8 @@ func (t *Bundles) verifySVID(chain [][]byte, public []byte, now time.Time) (veri
 		return none, fmt.Errorf("%w: %v", fault.ErrBadResponse, err)
 	}
 	if id.TrustDomain() != t.Domain {
-		return none, fmt.Errorf("%w: %s is not in trust domain %q", fault.ErrBadResponse, id, t.Domain)
+		return none, fmt.Errorf("%w: the agent rejected the SVID for %s, because that ID is not in trust domain %q",
+			fault.ErrBadResponse, id, t.Domain)
 	}
 	if leaf.IsCA || leaf.KeyUsage&(x509.KeyUsageCertSign|x509.KeyUsageCRLSign) != 0 ||
 		leaf.KeyUsage&x509.KeyUsageDigitalSignature == 0 {

@@ -141,9 +141,8 @@ func (f *intentionFlags) mergeHTTP(r *identity.Intention) error {
 	if f.headers == nil && len(r.HTTP) > 0 {
 		headers = r.HTTP[0].Headers
 		if slices.ContainsFunc(r.HTTP, func(m identity.HTTPMatch) bool { return !slices.Equal(m.Headers, headers) }) {
-			return errors.New("cannot tell which headers the new --http should require, because the intention's " +
-				"current HTTP matches require different headers. Give --header too, or change the intention with a " +
-				"file")
+			return errors.New("--http needs --header here, because the intention's current HTTP matches require " +
+				"different headers. Give --header too, or change the intention with a file")
 		}
 	}
 	if f.http != nil {

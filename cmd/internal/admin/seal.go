@@ -144,8 +144,7 @@ func sealProgress(cmd *cobra.Command, a *admin,
 			}
 			if late := whyEnded(ctx); late != nil {
 				return fmt.Errorf("stopped watching the encryption key change (%v). If the change has started, it "+
-					"continues in the background. The same command watches it again. To see its progress, run: "+
-					"`countersign seal status`", late)
+					"continues in the background. To see its progress, run: `countersign seal status`", late)
 			}
 			if err != nil {
 				return err

@@ -155,9 +155,9 @@ func (t *translation) add(e *entry) error {
 			part, reach.lacks, reach.remedy, parent)
 	}
 	if rival := t.rivals[e]; rival != nil && len(reach.scopes) > 0 {
-		return fmt.Errorf("this entry conflicts with the older %s, which has the same hint. A workload that matches "+
-			"both would get two identities, where SPIRE gave it one. Make the entries' selectors exclude each other, "+
-			"or allow both identities with --shared-hints",
+		return fmt.Errorf("this entry has the same hint as the older %s. A workload that matches both would get two "+
+			"identities instead of one. Make the entries' selectors exclude each other, or allow both identities "+
+			"with --shared-hints",
 			rival.name())
 	}
 	for _, s := range reach.scopes {

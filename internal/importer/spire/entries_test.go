@@ -311,7 +311,7 @@ func TestEntriesRefuseBadInput(t *testing.T) {
 	for flag, want := range map[string]string{
 		"ops":                       "expected SPIFFE-ID=SELECTOR",
 		td + "/ops=":                "must have the form type:name:value",
-		td + "/ops=unix:uid:0":      "does not select machines",
+		td + "/ops=unix:uid:0":      "cannot be used for a SPIRE parent ID",
 		td + "/ops=k8s:node-name:n": "Add k8s:cluster",
 		td + "/opps=agent:kind:tpm": "no entry in the file has this parent",
 		td + "/ops=agent:id:" + td + "/spire/agent/x509pop/1": "not the ID of a SPIRE agent",

@@ -45,7 +45,7 @@ func (s *session) encrypt(h pkcs11.ObjectHandle, plaintext, ad []byte) (nonce, b
 		}
 	}
 	return nil, nil, fmt.Errorf(
-		"%w: AES-GCM encryption in %s failed with every supported way of passing the nonce: %w",
+		"%w: AES-GCM encryption in %s failed with every nonce format (%w). Check that the HSM supports AES-GCM",
 		ErrToken, s.uri.token(), errors.Join(errs...))
 }
 

@@ -157,7 +157,8 @@ func (k *signer) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byt
 		return nil, err
 	}
 	if len(raw) != 64 {
-		return nil, fmt.Errorf("%w: the token returned a signature of %d bytes, expected 64", ErrToken, len(raw))
+		return nil, fmt.Errorf("%w: the HSM returned a signature of %d bytes, expected 64. Check that the HSM "+
+			"supports ECDSA P-256", ErrToken, len(raw))
 	}
 	sig, err := asn1.Marshal(struct{ R, S *big.Int }{new(big.Int).SetBytes(raw[:32]), new(big.Int).SetBytes(raw[32:])})
 	if err != nil {

@@ -126,8 +126,9 @@ func (v *Verifier) checkListed(hash string) (string, error) {
 	}
 	name, ok := names[hash]
 	if !ok {
-		return "", fmt.Errorf("%w: the endorsement key %s is not in this member's tpm.keys_file. If "+
-			"\"countersign-agent tpm-key\" prints this key on your machine, add it on every member",
+		return "", fmt.Errorf("%w: the endorsement key %s is not in this member's tpm.keys_file. Run "+
+			"\"countersign-agent tpm-key\" on the machine that you want to admit. If it prints this key, add the key "+
+			"to that file on every member",
 			identity.ErrDenied, hash)
 	}
 	return name, nil

@@ -91,7 +91,8 @@ func fromWire(w *meshv1.Revocation) (revocation.Record, error) {
 		}
 	}
 	if n := len(w.GetSerial()); n != 0 && n != len(r.Serial) {
-		return r, fmt.Errorf("a revocation from the member is malformed: its serial number has %d bytes, expected %d",
+		return r, fmt.Errorf("a revocation from the member is malformed (its serial number has %d bytes, expected "+
+			"%d). This is probably a bug in Countersign",
 			n, len(r.Serial))
 	}
 	copy(r.Serial[:], w.GetSerial())

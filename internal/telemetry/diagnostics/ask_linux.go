@@ -82,8 +82,8 @@ func dial(ctx context.Context, claims []process) (net.Conn, error) {
 			return conn, nil
 		}
 		conn.Close()
-		cause = errors.New("cannot trust the diagnostics socket, because it belongs to a different process than the " +
-			"one being inspected")
+		cause = errors.New("the diagnostics socket belongs to a different process. If the program has just " +
+			"restarted, try again")
 	}
 	return nil, fmt.Errorf("%w: connecting to process %d: %v", identity.ErrUnavailable, claims[0].pid, cause)
 }

@@ -173,8 +173,8 @@ func (s *Service) settle(ctx context.Context, agent string, c claim) error {
 	// 1. Report it. Like any write, this makes the leader begin an epoch that is due, which may settle the rest.
 	loss := epoch.Loss{Agent: agent, Seen: p.seen, At: s.cfg.Now()}
 	if err := s.cfg.State.ReportLoss(ctx, loss); err != nil {
-		return fmt.Errorf("an agent has seen newer data than the cluster has, but this possible data loss could not "+
-			"be recorded (%w). It is retried automatically", err)
+		return fmt.Errorf("cannot record an agent's report that the cluster may have lost data (%w). Recording is "+
+			"retried automatically", err)
 	}
 	h := s.cfg.State.History()
 	if identity.Recovered(before.Now.Sequence, h.Now.Sequence) {

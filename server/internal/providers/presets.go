@@ -91,8 +91,7 @@ func complete(p *identity.Provider) error {
 		tenants := required(p, "tid")
 		if p.Audience == "" || len(tenants) != 1 {
 			return fmt.Errorf("%w: --preset azure needs --audience and exactly one --require tid=TENANT-ID. With "+
-				"--agents, the audience is %s. Otherwise, it is the ID URI of the Azure application that you "+
-				"registered for this cluster (its client ID for version 2 tokens)",
+				"--agents, the audience is %s. For other uses, see docs/PROVIDERS.md",
 				identity.ErrInvalid, node.AzureAudience)
 		}
 		p.Issuer = cmp.Or(p.Issuer, "https://sts.windows.net/"+tenants[0]+"/")

@@ -236,8 +236,8 @@ func checkNotPastName(r *revocation.Record, name string, people []*logsearch.Per
 		return nil
 	}
 	return fmt.Errorf("%w: the revocation was not lifted, because that would also restore access for %s. The name "+
-		"%.100q now belongs to %s. To keep the other person blocked, first block their OIDC subject with --person. "+
-		"Then repeat this command with %s as the name", identity.ErrPrecondition, other, name, people[owner], r.ID)
+		"%.100q now belongs to %s. To keep the first person blocked, block their OIDC subject with --person. Then "+
+		"repeat this command with %s as the name", identity.ErrPrecondition, other, name, people[owner], r.ID)
 }
 
 // checkNotOtherName refuses a name that only shares its key with the record's, as all Chinese names of one length do.
@@ -255,8 +255,8 @@ func checkVerifiable(r *revocation.Record, name string) error {
 	if len(r.People) > 0 || logsearch.FitsID(name) {
 		return nil
 	}
-	return fmt.Errorf("%w: the name %.100q is ambiguous, because a different person may have the same ID. Check the "+
-		"revocation in \"countersign revocation list\", then repeat this command with %s as the name",
+	return fmt.Errorf("%w: the name %.100q is ambiguous, and could mean a different person. Check in \"countersign "+
+		"revocation list\" that you have the right person. Then repeat this command with %s as the name",
 		identity.ErrPrecondition, name, r.ID)
 }
 

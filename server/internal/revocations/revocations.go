@@ -117,8 +117,8 @@ func (s *Service) find(ctx context.Context, name string, toShow bool) (*revocati
 		for _, r := range others {
 			names = append(names, r.ID)
 		}
-		return nil, fmt.Errorf("%w: no revocation has the name %.200q. The person may have been renamed, and revoked "+
-			"as %s. Repeat the command with the right ID",
+		return nil, fmt.Errorf("%w: no revocation has the name %.200q. The person may have been revoked as %s. "+
+			"Repeat the command with that ID instead of the name",
 			identity.ErrNotFound, name, strings.Join(names, " and "))
 	}
 	return nil, fmt.Errorf("%w: revocation of %.200q. To list the revocations, run: `countersign revocation list`",
@@ -140,9 +140,8 @@ func (s *Service) DeleteRevocation(ctx context.Context,
 	}
 	rpc.About(ctx, old.ID)
 	if old.Upstream != nil && s.hasUpstreamCluster() {
-		return nil, fmt.Errorf("%w: cannot delete the revocation in this cluster, because %s was revoked by the "+
-			"upstream cluster. Delete the revocation in the upstream cluster. If it is missing there after a "+
-			"restore, create it there and delete it again, so that the deletion reaches this cluster",
+		return nil, fmt.Errorf("%w: %s was revoked by the upstream cluster. Delete the revocation in the upstream "+
+			"cluster. If a restore lost the revocation there, recreate it first",
 			identity.ErrPrecondition, old.Subject().Key())
 	}
 	var gaps []string

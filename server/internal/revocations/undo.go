@@ -70,8 +70,7 @@ func (s *Service) checkScopeMayUndo(ctx context.Context, old, next *revocation.R
 	case outside:
 		return refusal
 	case len(gaps) > 0:
-		return fmt.Errorf("%w, or try again when every member's audit log can be read. The logs show which names the "+
-			"SVIDs have", refusal)
+		return fmt.Errorf("%w, or try again when every member's audit log can be read", refusal)
 	}
 	return nil
 }

@@ -38,8 +38,8 @@ type Service struct {
 func (s Service) ReadForSync(ctx context.Context,
 	req *adminv1.ReadForSyncRequest) (*adminv1.ReadForSyncResponse, error) {
 	if !strings.HasPrefix(req.Resource, resourcePrefix) || len(req.Selectors) > maxSelectors {
-		return nil, fmt.Errorf("%w: the request to read a secret for a SecretSync is malformed (expected a resource "+
-			"in the form %q, and at most %d selectors). Check whether the SecretSync's namespace has too many labels",
+		return nil, fmt.Errorf("%w: the SecretSync's request has an invalid resource name (expected %q) or more than "+
+			"%d selectors. Namespace labels count as selectors, so check whether the namespace has too many labels",
 			identity.ErrInvalid,
 			resourcePrefix+"CLUSTER/NAMESPACE/NAME", maxSelectors)
 	}

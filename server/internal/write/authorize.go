@@ -97,7 +97,7 @@ func (p *Path) checkWithdrawal(v *view.View, c *Change, set scope.Set, d scope.D
 			return scope.Set{s}, nil
 		}
 		refusal = fmt.Errorf("%w: cannot change or delete this entry, because your role is limited to %s. A workload "+
-			"could gain access as a side effect, because %s. Ask an operator with a cluster-wide role",
+			"could gain access as a side effect (%s). Ask an operator with a cluster-wide role",
 			identity.RefusedNoRole, set, gain)
 	}
 	return nil, refusal

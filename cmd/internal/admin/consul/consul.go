@@ -338,8 +338,8 @@ func (t *translation) checkIDs() error {
 	}) {
 		for _, pattern := range identity.PatternsOf(t.ids[s]) {
 			if other, ok := owners[pattern]; ok && !other.covers(s) {
-				return importer.Invalid("--service %s: with the SPIFFE ID %s, this service would also match the "+
-					"intentions for %s. Give the service an ID of its own",
+				return importer.Invalid("--service %s: the SPIFFE ID %s is already covered by the intentions for %s. "+
+					"Give the service an ID of its own",
 					s, t.ids[s], other)
 			}
 		}

@@ -213,7 +213,7 @@ func TestIntentionsRefuseBadInput(t *testing.T) {
 	}
 	o := options()
 	o.Services = []string{"web=spiffe://example.org/ns/default/sa/api"}
-	refused(good, o, "would also match")
+	refused(good, o, "is already covered by")
 	o.Services = []string{"web=spiffe://other.org/web"}
 	refused(good, o, "not in trust domain")
 	o.Services, o.Peers = nil, []string{"far=example.org"}

@@ -175,15 +175,15 @@ func exceptions(before []permission, allow requests) (denies []identity.HTTPMatc
 		}
 		for _, first := range before[:i] {
 			if _, overlap := first.intersect(both); overlap && first.allow {
-				return nil, fmt.Errorf("cannot import this Consul permission, because it depends on the order of the "+
-					"permissions. In Countersign a deny always wins, so the deny of %s would override the earlier "+
-					"allow of %s", deny, first)
+				return nil, fmt.Errorf("cannot import this Consul permission. In Countersign a deny always wins, so "+
+					"the deny of %s would override the earlier allow of %s. Change the two so that they do not overlap",
+					deny, first)
 			}
 		}
 		if both.partial() {
-			return nil, fmt.Errorf("cannot import this Consul permission, because the earlier deny of %s would block "+
-				"fewer paths than in Consul. Countersign matches only whole path segments, so %.200sx would not be "+
-				"denied. Add --whole-segments to accept that",
+			return nil, fmt.Errorf("cannot import the earlier deny of %s exactly. Consul also denies paths such as "+
+				"%.200sx, but Countersign matches only whole path segments. To accept the narrower deny, add "+
+				"--whole-segments",
 				deny, both.path)
 		}
 		matches, err := both.matches()

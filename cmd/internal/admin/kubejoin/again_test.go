@@ -60,7 +60,7 @@ func TestOtherNamespacesAreSeen(t *testing.T) {
 		binding, namespace, name, refusal string
 		installed                         bool
 	}{
-		{members, "ca", "", "members run", false},
+		{members, "ca", "", "members are installed", false},
 		{agents, "other", "edge", "Add -n other", false},
 		{account, "other", "far", "Add -n other", false},
 		{agents, "countersign", "edge", "", true}, // its namespace was deleted

@@ -187,9 +187,9 @@ func (c *Cluster) inspectBindings(ctx context.Context) (bound bool, _ error) {
 		switch m := &b.Metadata; {
 		case len(b.Subjects) == 0:
 		case m.Name == members:
-			return false, fmt.Errorf("%w: kubectl context %s is a cluster in which members run (it has "+
-				"ClusterRoleBinding %s). This command is only for clusters that run agents alone. Use --kube-context "+
-				"to select another Kubernetes cluster",
+			return false, fmt.Errorf("%w: Countersign members are installed in kubectl context %s (found "+
+				"ClusterRoleBinding %s). This command is only for Kubernetes clusters without members. Use "+
+				"--kube-context to select another Kubernetes cluster",
 				identity.ErrPrecondition, c.Context, members)
 		case b.Subjects[0].Namespace != c.Namespace:
 			return false, fmt.Errorf("%w: the agents in kubectl context %s are in namespace %s, according to "+

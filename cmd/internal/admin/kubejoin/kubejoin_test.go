@@ -65,7 +65,7 @@ func TestPlanRefuses(t *testing.T) {
 		says string
 	}{
 		{nil, nil, identity.ErrInvalid, "--server"},
-		{map[string]string{"countersign": ""}, nil, identity.ErrPrecondition, "members run"},
+		{map[string]string{"countersign": ""}, nil, identity.ErrPrecondition, "members are installed"},
 		{map[string]string{agents: strings.Replace(ourAgents, "edge", "far", 1)}, nil, identity.ErrPrecondition, "far"},
 		{map[string]string{agents: strings.Replace(ourAgents, "org", "com", 1)}, nil, identity.ErrPrecondition, ".com"},
 		{map[string]string{agents: ourAgents}, nil, identity.ErrPrecondition, "give their chart values"},

@@ -105,8 +105,8 @@ func isOperator(uid, self int) bool { return uid == 0 || uid == self }
 // AskLevel returns the log level of the agent that uses stateDir. Unless level is empty, it first sets it for a time.
 func AskLevel(ctx context.Context, stateDir, level string, d time.Duration) (loglevel.State, error) {
 	if stateDir == "none" {
-		return loglevel.State{}, fmt.Errorf("%w: cannot read or change the log level of the running agent. The agent "+
-			"has no socket for this command, because state_dir is none. Set log.level and restart the agent",
+		return loglevel.State{}, fmt.Errorf("%w: cannot read or change the log level of a running agent whose "+
+			"state_dir is none. Set log.level and restart the agent",
 			identity.ErrPrecondition)
 	}
 	path := filepath.Join(stateDir, levelSocket)

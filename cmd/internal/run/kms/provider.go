@@ -123,7 +123,7 @@ func (p *provider) decrypt(ctx context.Context, req *kmsv2.DecryptRequest) ([]by
 	switch {
 	case key != p.key && errors.Is(err, identity.ErrDenied):
 		return nil, fmt.Errorf("%w. The data was encrypted with a different transit key, %+.80q. Correct --key, or "+
-			"allow the provider to decrypt with both keys", err, key)
+			"add a secret policy that lets this KMS provider decrypt with that key", err, key)
 	case errors.Is(err, identity.ErrInvalid), errors.Is(err, identity.ErrNotFound):
 		p.noteNeeded(req.KeyId)
 		return nil, fmt.Errorf("%w. Decrypting this data needs the key ID %+.400q. If that key version is lost, "+
