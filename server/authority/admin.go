@@ -88,7 +88,7 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 	ack, use := defaultAckDeadline, time.Duration(0)
 	if req.Compromised != "" {
 		ack, use = urgentAckDeadline, urgentUseDeadline
-		r.Why = "authority " + req.Compromised + " is compromised, says " + rpc.CallOf(ctx).Name()
+		r.Why = compromiseReason(ctx, req.Compromised)
 	}
 	if s.cfg.Rotating.Quick {
 		ack, use, r.Taint = quickAckDeadline, quickUseDeadline, r.Taint || req.UseDeadline == nil
@@ -125,7 +125,8 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 				"phase %s). To see its progress, run: `countersign bundle status`",
 				identity.ErrPrecondition, kind, old.StartedAt.UTC().Format(time.RFC3339), old.Phase)
 		}
-		// Speed up the running rotation. Its prepared authority is as good as a new one.
+		// Speed up the running rotation. Its prepared authority can sign soonest, because clients already trust it.
+		r.Why += s.reusedKeyNote(kind)
 		hurried := old
 		hurried.Compromised = true
 		hurried.Why, hurried.Taint, hurried.AckDeadline, hurried.UseDeadline, hurried.NotBefore =
@@ -138,6 +139,9 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 	}
 	now := s.cfg.Clock.TimeOnRecord(ctx)
 	r.StartedAt, r.PhaseAt = now, now
+	if r.Compromised {
+		r.Why += s.reusedKeyNote(kind)
+	}
 	return s.submitRotation(ctx, r, 0, req.DryRun)
 }
 

@@ -70,7 +70,14 @@ func (s *Service) holdersOfRotation(ctx context.Context, r *identity.Rotation) [
 	if old.State == identity.AuthorityActive && !r.Compromised {
 		change.Wait = cmp.Or(r.AckDeadline, math.MaxInt64)
 	}
-	return holders.ToWire(countAgents(s.cfg.Gates.judgeHolders(ctx, change), maxNamed))
+	all := countAgents(s.cfg.Gates.judgeHolders(ctx, change), maxNamed)
+	for _, a := range s.alsoRevoked(r) {
+		all = append(all, holders.Status{
+			Holder: holders.Holder{Kind: holders.Earlier, Name: a.ID}, State: holders.NotYet,
+			Why: "the members still hold this authority's key, so the rotation taints and revokes it too",
+		})
+	}
+	return holders.ToWire(all)
 }
 
 // holdersOfTaint reports on the taint of an authority that no longer signs.

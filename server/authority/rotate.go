@@ -474,6 +474,11 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 	old, ok := s.findAuthority(r.Kind, r.Old, "")
 	switch {
 	case !ok, old.State == identity.AuthorityRevoked: // or it expired and was swept
+		if rest := s.alsoRevoked(&r); len(rest) > 0 {
+			r.Old = rest[0].ID
+			_, err := s.putRotation(ctx, r, r.Revision)
+			return 0, err
+		}
 		return 0, s.enterPhase(ctx, r, identity.RotationDone)
 	case s.wentBack(&r, old): // a rollback was interrupted before its second write
 		r.New, r.Old = r.Old, r.New
@@ -485,6 +490,12 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 	}
 	if (r.Taint && old.State == identity.AuthorityRetiring) || (r.Compromised && s.hasCrossCertificates(r.Kind)) {
 		return 0, s.taint(ctx, &r, old)
+	}
+	earlier := s.alsoRevoked(&r)
+	for _, a := range earlier {
+		if a.State == identity.AuthorityRetiring {
+			return 0, s.taint(ctx, &r, a)
+		}
 	}
 	g := s.revokeGate(ctx, &r, old)
 	ok, err := s.passGate(ctx, &r, g, r.UseDeadline, s.cfg.Clock.KnownTime)
@@ -501,7 +512,7 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 		}
 		return g.lull(), err
 	}
-	for _, a := range append(s.alsoRevoked(&r), old) { // the rotation is done once old is revoked
+	for _, a := range append(earlier, old) { // the rotation is done once old is revoked
 		if err := s.revoke(ctx, a); err != nil {
 			return 0, err
 		}
@@ -509,11 +520,11 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 	return 0, s.enterPhase(ctx, r, identity.RotationDone)
 }
 
-// taint has the SVIDs of a rotation's old authority replaced at once.
+// taint has the SVIDs of an authority that a rotation revokes replaced at once.
 func (s *Service) taint(ctx context.Context, r *identity.Rotation, old *identity.Authority) error {
 	spread := s.spreadOf(s.cfg.Gates.settledUseGate(ctx, old))
 	err := s.changeState(ctx, old, identity.AuthorityTainted, func() error {
-		return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), r.Kind, r.Old, spread, r.Compromised)
+		return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), old.Kind, old.ID, spread, r.Compromised)
 	})
 	if err == nil {
 		s.WakeRotations()

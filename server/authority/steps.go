@@ -173,7 +173,8 @@ func (s *Service) ActivateAuthority(ctx context.Context,
 	return answer(a, identity.AuthorityActive, gate{}, false), s.activate(ctx, a, false)
 }
 
-// TaintAuthority makes agents replace all SVIDs of a retired authority.
+// TaintAuthority makes agents replace all SVIDs of a retired authority. If that is compromised, the leader
+// then revokes it.
 func (s *Service) TaintAuthority(ctx context.Context,
 	req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
 	ctx = rollcall.Ensure(ctx)
@@ -193,11 +194,12 @@ func (s *Service) TaintAuthority(ctx context.Context,
 	}
 	// Tainting speeds up a rotation that waits for the old authority's SVIDs.
 	if r, ok := s.rotation(kind); ok && r.Phase == identity.RotationRevoke && (req.Id == "" || req.Id == r.Old) {
-		if err := s.checkChangeable(ctx); err != nil {
+		if err := errors.Join(checkIgnore(req.Ignore), s.checkChangeable(ctx)); err != nil {
 			return nil, err
 		}
 		if compromised {
 			r = s.hurry(ctx, r, use)
+			r.Ignore = merged(r.Ignore, req.Ignore)
 		}
 		r.Taint = true
 		if !req.DryRun {
@@ -225,8 +227,22 @@ func (s *Service) TaintAuthority(ctx context.Context,
 		})
 	}
 	out := answer(a, identity.AuthorityTainted, g, req.DryRun)
-	out.Holders = s.holdersOfTaint(ctx, a)
-	return out, err
+	if err != nil || !compromised {
+		out.Holders = s.holdersOfTaint(ctx, a)
+		return out, err
+	}
+	// The taint comes first, so that no rollback can reactivate the authority without --force.
+	r, err := s.rotationToRevoke(ctx, a, use)
+	if err != nil {
+		return nil, err
+	}
+	r.Ignore = merged(r.Ignore, req.Ignore)
+	started, err := s.submitRotation(ctx, r, r.Revision, req.DryRun)
+	if err != nil {
+		return nil, fmt.Errorf("cannot schedule the revocation of authority %s (%w). Run the command again", a.ID, err)
+	}
+	out.Holders = started.Holders
+	return out, nil
 }
 
 // RevokeAuthority takes an authority out of the bundle, once nothing live is under it.

@@ -2,15 +2,17 @@ package authority
 
 import (
 	"context"
+	"fmt"
 	"slices"
+	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // supersede begins r while the running rotation still waits to revoke its old authority. The active authority is
-// compromised, so r cannot wait for that. If the running rotation taints its authority, r takes over the revocation.
-// Otherwise the users of that authority have no reason to hurry, and it stays trusted.
+// compromised, so r cannot wait for that, and takes over the revocation.
 func (s *Service) supersede(ctx context.Context, running, r identity.Rotation,
 	req *adminv1.RotateRequest) (*adminv1.Rotation, error) {
 	if err := s.mayPrepare(r.Kind); err != nil {
@@ -18,16 +20,12 @@ func (s *Service) supersede(ctx context.Context, running, r identity.Rotation,
 	}
 	r.StartedAt = s.cfg.Clock.TimeOnRecord(ctx)
 	r.PhaseAt = r.StartedAt
-	r.Why += "; authority " + running.Old + ", which was being replaced, "
-	if !running.Taint {
-		r.Why += "is left to be revoked by hand (countersign bundle revoke)"
-		return s.submitRotation(ctx, r, running.Revision, req.DryRun)
-	}
-	r.Why += "is revoked with it"
+	r.Why += "; authority " + running.Old + ", which was being replaced, is revoked with it" + s.reusedKeyNote(r.Kind)
 	if running.Compromised && req.UseDeadline == nil && postpones(running.UseDeadline, r.UseDeadline) {
 		r.UseDeadline = running.UseDeadline
 	}
-	if a, ok := s.findAuthority(r.Kind, running.Old, ""); ok && a.State == identity.AuthorityRetiring && !req.DryRun {
+	a, ok := s.findAuthority(r.Kind, running.Old, "")
+	if ok && running.Taint && a.State == identity.AuthorityRetiring && !req.DryRun {
 		if err := s.taint(ctx, &running, a); err != nil { // the leader has not got to it yet
 			return nil, err
 		}
@@ -35,13 +33,63 @@ func (s *Service) supersede(ctx context.Context, running, r identity.Rotation,
 	return s.submitRotation(ctx, r, running.Revision, req.DryRun)
 }
 
-// alsoRevoked returns the earlier tainted authorities that a rotation after a compromise revokes with its own.
+// compromiseReason is the reason for a rotation that an admin begins because a key was stolen.
+func compromiseReason(ctx context.Context, id string) string {
+	return "authority " + id + " is compromised, says " + rpc.CallOf(ctx).Name()
+}
+
+// reusedKeyNote returns an addition to that reason if the rotation will activate a key that exists already.
+func (s *Service) reusedKeyNote(kind identity.AuthorityKind) string {
+	a, ok := s.findAuthority(kind, "", identity.AuthorityPrepared)
+	if !ok || whyUnusable(a, s.cfg.Now()) != "" {
+		return ""
+	}
+	return "; the new authority " + a.ID + " was prepared earlier, so the members already held its key. If an " +
+		"attacker controlled a member, wait until the new authority signs, and then replace it too: `countersign " +
+		"authority taint --now --kind " + string(kind) + "`"
+}
+
+// rotationToRevoke returns the rotation that revokes a compromised authority which no longer signs. Its Revision is
+// that of the record which it replaces.
+//
+// A kind has one rotation at a time. An ordinary one that has not activated its authority yet gives way, because it may
+// wait for months, and hurrying it would taint the active authority without a reason. Its authority stays prepared.
+func (s *Service) rotationToRevoke(ctx context.Context, a *identity.Authority,
+	use time.Duration) (identity.Rotation, error) {
+	last, ok := s.rotation(a.Kind)
+	running := ok && !last.Ended()
+	if running && (last.Taint || last.Phase == identity.RotationRevoke) {
+		return s.hurry(ctx, last, use), nil
+	}
+	active, ok := s.findAuthority(a.Kind, "", identity.AuthorityActive)
+	if !ok {
+		return last, fmt.Errorf("%w: there is no active %s authority yet. Try again shortly",
+			identity.ErrUnavailable, a.Kind)
+	}
+	r := s.hurry(ctx, identity.Rotation{
+		Kind: a.Kind, Old: a.ID, New: active.ID, Phase: identity.RotationRevoke, Why: compromiseReason(ctx, a.ID),
+		Revision: last.Revision,
+	}, use)
+	r.StartedAt = r.PhaseAt
+	if running {
+		r.Why += "; this interrupted the rotation of the active authority. If you had started that rotation, repeat " +
+			"it afterwards: `countersign bundle rotate --kind " + string(a.Kind) + "`"
+	}
+	return r, nil
+}
+
+// alsoRevoked returns the earlier authorities that a rotation after a compromise taints and revokes with its own.
+//
+// These are all that no longer sign and are still trusted, such as those that renewals below an upstream leave. Every
+// member holds their keys, so an attacker who took one key from a member or a backup has them too. The rotation's new
+// authority is not among them, even if a renewal has retired it since.
 func (s *Service) alsoRevoked(r *identity.Rotation) (all []*identity.Authority) {
 	if !r.Compromised || r.Ended() {
 		return nil
 	}
 	for _, a := range s.cfg.State.Authorities() {
-		if a.Kind == r.Kind && a.State == identity.AuthorityTainted && a.ID != r.Old {
+		retired := a.State == identity.AuthorityRetiring && a.ID != r.New
+		if a.Kind == r.Kind && a.ID != r.Old && (retired || a.State == identity.AuthorityTainted) {
 			all = append(all, &a)
 		}
 	}

@@ -16,6 +16,9 @@ import (
 // bundle's roots.
 func revokedAuthorities(all []identity.Authority, trusted [][]byte) (ids []string) {
 	for _, a := range all {
+		if revokedBeforeCompromise(a, all) {
+			ids = append(ids, a.ID)
+		}
 		if a.Kind != identity.AuthorityX509 || !distrust.Compromised(a) {
 			continue
 		}
@@ -32,6 +35,17 @@ func revokedAuthorities(all []identity.Authority, trusted [][]byte) (ids []strin
 		}
 	}
 	return ids
+}
+
+// revokedBeforeCompromise reports whether an ordinary rotation below an upstream revoked the authority, and a later one
+// was compromised. Its certificates still chain to the upstream's root, and the attacker may have had its key too.
+func revokedBeforeCompromise(a identity.Authority, all []identity.Authority) bool {
+	if a.State != identity.AuthorityRevoked || len(a.Roots) == 0 || distrust.Compromised(a) {
+		return false
+	}
+	return slices.ContainsFunc(all, func(b identity.Authority) bool {
+		return b.Kind == a.Kind && distrust.Compromised(b) && b.Revision > a.Revision
+	})
 }
 
 // tookItsRootAlong reports whether a compromised authority was the last to sign below an upstream's root that is no

@@ -42,3 +42,20 @@ func TestAStolenRootOfTheUpstreamIsStated(t *testing.T) {
 		}
 	}
 }
+
+func TestCompromiseCoversEarlierRevokedAuthorities(t *testing.T) {
+	roots := [][]byte{{1}}
+	revoked := func(id string, revision uint64) identity.Authority {
+		return identity.Authority{
+			Kind: identity.AuthorityX509, ID: id, State: identity.AuthorityRevoked, Roots: roots, Revision: revision,
+		}
+	}
+	all := []identity.Authority{revoked("earlier", 1), revoked("stolen", 2), revoked("later", 3)}
+	if got := revokedAuthorities(all, roots); len(got) > 0 {
+		t.Errorf("after ordinary rotations, proxies reject %v, want none", got)
+	}
+	all[1].TaintedAt = time.Now()
+	if got, want := revokedAuthorities(all, roots), []string{"earlier", "stolen"}; !slices.Equal(got, want) {
+		t.Errorf("after a taint, proxies reject %v, want %v", got, want)
+	}
+}

@@ -114,6 +114,9 @@ func (a *admin) rotate(cmd *cobra.Command, req *adminv1.RotateRequest, watch boo
 	started := fmt.Sprintf("Started the rotation of %s authority %s", res.Kind, res.OldAuthority)
 	if watch && !req.DryRun {
 		cli.Linef(cmd.ErrOrStderr(), "%s", started)
+		if req.Compromised != "" {
+			printReason(cmd.ErrOrStderr(), res)
+		}
 		printHolders(cmd.ErrOrStderr(), res)
 		return a.watchRotation(cmd, req.Kind)
 	}
@@ -339,6 +342,9 @@ If the active authority is compromised, use --now. It starts an emergency rotati
   2. All SVIDs of the compromised authority are renewed, in downstream clusters too.
   3. The compromised authority is revoked when no valid SVID depends on it (at the latest after --use-deadline).
 
+--now also taints and revokes all earlier authorities of that kind that are still trusted. With the ID of an earlier
+authority, it does only that, and the active authority keeps signing.
+
 docs/ROTATION.md says what to do afterwards.`,
 		Example: strings.ReplaceAll(`  countersign GROUP taint --kind x509
   countersign GROUP taint --now --watch
@@ -359,7 +365,11 @@ docs/ROTATION.md says what to do afterwards.`,
 				if now {
 					req.Compromised, req.UseDeadline = req.Id, durationIfSet(cmd, "use-deadline", use)
 				}
-				return a.step(cmd, &req, func(c adminv1.TrustClient) step { return c.TaintAuthority })
+				err := a.step(cmd, &req, func(c adminv1.TrustClient) step { return c.TaintAuthority })
+				if err != nil || !now || req.DryRun {
+					return err
+				}
+				return a.followRevocation(cmd, &req, watch)
 			}
 			return a.rotate(cmd, &adminv1.RotateRequest{
 				Kind: req.Kind, Compromised: active, Ignore: req.Ignore, DryRun: req.DryRun,
@@ -370,7 +380,7 @@ docs/ROTATION.md says what to do afterwards.`,
 	}
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().BoolVar(&now, "now", false,
-		"the authority is compromised: if it is the active one, replace and revoke it")
+		"the authority is compromised: revoke it and all earlier ones, and replace it if it is active")
 	cmd.Flags().DurationVar(&ack, "ack-deadline", 10*time.Second,
 		"with --now: how long to wait for agents to acknowledge the new authority")
 	cmd.Flags().DurationVar(&use, "use-deadline", time.Hour,
@@ -380,6 +390,35 @@ docs/ROTATION.md says what to do afterwards.`,
 	cmd.Flags().BoolVar(&watch, "watch", false, "with --now: show progress until the rotation ends")
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what would be done, and change nothing")
 	return cmd
+}
+
+// followRevocation describes the rotation that revokes an authority which was tainted by its ID, and optionally waits
+// for its end. It adds nothing to the standard output, which already has the result of the taint.
+func (a *admin) followRevocation(cmd *cobra.Command, req *adminv1.AuthorityRequest, watch bool) error {
+	var res *adminv1.RotationList
+	err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
+		res, err = c.GetRotation(ctx, &adminv1.RotationRequest{Kind: req.Kind})
+		return err
+	})
+	if err != nil && watch {
+		return fmt.Errorf("the authority is tainted, but its revocation cannot be watched: %w", err)
+	}
+	for _, r := range res.GetRotations() {
+		ended := r.Phase == string(identity.RotationDone) || r.Phase == string(identity.RotationRolledBack)
+		if !r.Taint || (ended && r.OldAuthority != req.Id) { // a member of release 0.5.0 begins no rotation
+			continue
+		}
+		printReason(cmd.ErrOrStderr(), r)
+		if watch {
+			last, err := a.awaitRotation(cmd, req.Kind)
+			if err != nil {
+				return err
+			}
+			return reportRotationEnd(cmd, last)
+		}
+	}
+	cli.Messagef(cmd.ErrOrStderr(), "To see whether the authority is revoked yet, run: `countersign authority list`")
+	return nil
 }
 
 func (a *admin) activeAuthority(cmd *cobra.Command, kind string) (string, error) {
@@ -412,9 +451,36 @@ func (a *admin) completeAuthorities(cmd *cobra.Command, args []string, _ string)
 // watchPause is how long a watch waits before it connects again.
 const watchPause = time.Second
 
-// watchRotation shows a rotation's progress until it ends. It reconnects if the member goes down, because the rotation
-// continues.
+// watchRotation shows a rotation's progress, and then its result.
 func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
+	last, err := a.awaitRotation(cmd, kind)
+	if err != nil {
+		return err
+	}
+	if a.out.JSON() {
+		return a.out.Print(cmd.OutOrStdout(), last, nil)
+	}
+	if err := reportRotationEnd(cmd, last); err != nil {
+		return err
+	}
+	cli.Linef(cmd.OutOrStdout(), "Replaced %s authority %s with %s",
+		last.GetKind(), orDash(last.GetOldAuthority()), last.GetNewAuthority())
+	return nil
+}
+
+// reportRotationEnd prints whom a finished rotation has reached. It returns an error if the rotation was rolled back.
+func reportRotationEnd(cmd *cobra.Command, last *adminv1.Rotation) error {
+	if last.GetPhase() == string(identity.RotationRolledBack) {
+		return fmt.Errorf("%w: the rotation was rolled back, so the authority was not replaced (%s)",
+			identity.ErrPrecondition, describeReason(last.Why))
+	}
+	printHolders(cmd.ErrOrStderr(), last)
+	return nil
+}
+
+// awaitRotation shows a rotation's progress until it ends. It reconnects if the member goes down, because the rotation
+// continues.
+func (a *admin) awaitRotation(cmd *cobra.Command, kind string) (*adminv1.Rotation, error) {
 	p := newRotationProgress(cmd.ErrOrStderr())
 	var last *adminv1.Rotation
 	for {
@@ -444,29 +510,19 @@ func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
 		switch {
 		case err == nil:
 			p.end()
-			if a.out.JSON() {
-				return a.out.Print(cmd.OutOrStdout(), last, nil)
-			}
-			if last.GetPhase() == string(identity.RotationRolledBack) {
-				return fmt.Errorf("%w: the rotation was rolled back, so the authority was not replaced (%s)",
-					identity.ErrPrecondition, describeReason(last.Why))
-			}
-			printHolders(cmd.ErrOrStderr(), last)
-			cli.Linef(cmd.OutOrStdout(), "Replaced %s authority %s with %s",
-				last.GetKind(), orDash(last.GetOldAuthority()), last.GetNewAuthority())
-			return nil
+			return last, nil
 		case cmd.Context().Err() != nil:
 			p.end()
-			return stoppedWatching(kind)
+			return nil, stoppedWatching(kind)
 		case errors.Is(err, identity.ErrUnauthenticated) && last != before: // the SVID may have a successor
 			continue
 		case !errors.Is(err, identity.ErrUnavailable), last == nil:
 			p.end()
-			return err
+			return nil, err
 		}
 		p.note("Lost the connection to the member. The rotation continues. Reconnecting...")
 		if !retry.Sleep(cmd.Context(), watchPause) {
-			return stoppedWatching(kind)
+			return nil, stoppedWatching(kind)
 		}
 	}
 }

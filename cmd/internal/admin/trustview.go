@@ -65,7 +65,7 @@ func rotationTable(r *adminv1.Rotation, now time.Time) (t cli.Table) {
 	if who, manual := strings.CutPrefix(describeReason(r.Why), startedBy); manual {
 		add("Started by", who)
 	} else {
-		add("Reason", describeReason(r.Why))
+		t.Rows = append(t.Rows, adviceRows("Reason:", describeReason(r.Why))...)
 	}
 	t.Rows = append(t.Rows, holderRows(r.Holders)...)
 	return t
@@ -98,6 +98,11 @@ func describeReason(why string) string {
 		why = regexp.MustCompile(r.pattern).ReplaceAllString(why, r.words)
 	}
 	return why
+}
+
+// printReason prints why an emergency rotation runs, which may include a further step for the admin.
+func printReason(w io.Writer, r *adminv1.Rotation) {
+	cli.Messagef(w, "Reason: %s", oneLine(describeReason(r.Why)))
 }
 
 // limitRows says how early and how late the current step may end.

@@ -27,6 +27,7 @@ const (
 	OldPin     Kind = "agents with the pin"
 	Pods       Kind = "pods of kube cluster"
 	HSM        Kind = "HSM"
+	Earlier    Kind = "SVIDs of the earlier authority"
 )
 
 // Holder is one party, or a group that the cluster cannot tell apart, such as the hosts of an ACME account.
