@@ -77,3 +77,28 @@ func TestDetachedSiteDeletesAnAdoptedRevocation(t *testing.T) {
 		t.Error("the ID is still blocked")
 	}
 }
+
+func TestBanNamesTheUpstreamCluster(t *testing.T) {
+	for _, nested := range []bool{false, true} {
+		w := newRevocationWorld(t)
+		a, _ := w.agent(t, "n7", "")
+		if nested {
+			key := identity.JWTKey{
+				ID: "above", PublicKey: w.state.Authorities()[0].PublicKey, NotAfter: time.Now().Add(time.Hour),
+			}
+			w.ok(nil, w.state.PutForeign(t.Context(),
+				identity.Foreign{Source: identity.SourceUpstream, JWT: []identity.JWTKey{key}}))
+		}
+		preview, err := adminv1.NewPreviewClient(w.root).BanAgent(t.Context(), &adminv1.NameRequest{Name: a.ID})
+		w.ok(preview, err)
+		w.ok(w.admin(t).BanAgent(t.Context(), &adminv1.NameRequest{Name: a.ID}))
+		r, err := adminv1.NewRevocationsClient(w.root).GetRevocation(t.Context(),
+			&adminv1.RevocationRequest{Name: a.ID})
+		w.ok(r, err)
+		for _, said := range []string{preview.String(), r.Report.String()} {
+			if strings.Contains(said, "upstream cluster") != nested {
+				t.Errorf("got %s, want the upstream cluster to be named = %t", said, nested)
+			}
+		}
+	}
+}

@@ -121,6 +121,13 @@ func (o older) IntentionsOverlapping(from, to identity.Pattern, limit int) ([]*i
 	return nil, false
 }
 
+func (o older) Foreign() []identity.Foreign {
+	if has, ok := o.given.(interface{ Foreign() []identity.Foreign }); ok {
+		return has.Foreign()
+	}
+	return nil
+}
+
 func (o older) History() epoch.History {
 	if has, ok := o.given.(interface{ History() epoch.History }); ok {
 		return has.History()

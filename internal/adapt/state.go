@@ -33,6 +33,7 @@ type State interface {
 	Entries
 	Federations() []identity.Federation
 	IntentionsOverlapping(from, to identity.Pattern, limit int) (rules []*identity.Intention, complete bool)
+	Foreign() []identity.Foreign
 	History() epoch.History
 	Level() uint32
 	Members() []identity.Member

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/internal/holders"
+	"countersign.io/countersign/server/usage"
 )
 
 // This file holds a downstream cluster's part in its upstream's rotations. The cluster acknowledges a new bundle once
@@ -84,6 +86,28 @@ func (u *upstreamLoop) reportUpstream() {
 	}
 	u.keys <- b
 	u.sent = &b
+}
+
+// upstreamParty returns the upstream cluster's part in the census of a JWT authority. Its bundle shows which of our
+// keys it trusts. Only the leader receives that bundle, and the state's copy omits our own keys.
+func (s *Service) upstreamParty(authority string) []usage.Party {
+	above, connected := s.upstream.lastBundle()
+	if _, isJWT := s.findAuthority(identity.AuthorityJWT, authority, ""); !isJWT || authority == "" || above == nil {
+		return nil
+	}
+	// Read the sequence before the authorities, so that it may be too low but never too high.
+	p := usage.Party{ID: holders.UpstreamParty, Connected: connected, Sequence: s.cfg.State.Bundle().Sequence}
+	for _, a := range s.cfg.State.Authorities() {
+		if a.Kind != identity.AuthorityJWT || !s.cfg.Now().Before(a.NotAfter) {
+			continue
+		}
+		has := slices.ContainsFunc(above.JWT, func(k identity.JWTKey) bool { return k.ID == a.ID })
+		needed := a.State == identity.AuthorityActive || a.State == identity.AuthorityPrepared
+		if (needed && !has) || (has && a.State == identity.AuthorityRevoked) {
+			p.Sequence = 0
+		}
+	}
+	return []usage.Party{p}
 }
 
 // acknowledge records when all parties have the upstream's latest bundle. It reports whether any party is still

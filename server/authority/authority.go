@@ -165,7 +165,8 @@ func (s *Service) WakeUpstream() { s.upstreamWake.Notify() }
 // WakeDownstreams makes the streams of downstream clusters check for a new bundle.
 func (s *Service) WakeDownstreams() { s.downstreams.bundle.Notify() }
 
-// Downstreams lists the downstream clusters that this member knows, with their use of the authority.
+// Downstreams lists the downstream clusters that this member knows, with their use of the authority. For a JWT
+// authority, the leader of a downstream cluster adds its upstream cluster.
 func (s *Service) Downstreams(authority string) []usage.Party {
-	return s.downstreams.parties(authority)
+	return append(s.downstreams.parties(s.endedTogether(authority)), s.upstreamParty(authority)...)
 }

@@ -73,7 +73,7 @@ func (d *downstreams) setReport(id string, b clusterBelow) {
 }
 
 // parties lists the clusters below that this member knows of.
-func (d *downstreams) parties(authority string) []usage.Party {
+func (d *downstreams) parties(authorities []string) []usage.Party {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	out := make([]usage.Party, 0, len(d.reports))
@@ -81,12 +81,27 @@ func (d *downstreams) parties(authority string) []usage.Party {
 		p := usage.Party{
 			ID: id, Connected: d.streams[id] > 0, Seen: b.at, Sequence: b.sequence, ReportsUse: b.reportsUse,
 		}
-		if slices.Contains(b.uses, authority) {
+		if slices.ContainsFunc(b.uses, func(id string) bool { return slices.Contains(authorities, id) }) {
 			p.SVIDs = 1
 		}
 		out = append(out, p)
 	}
 	return out
+}
+
+// endedTogether returns the ID and, if that X.509 authority was tainted, the IDs of all other tainted ones. A taint has
+// not reached a downstream cluster that is still below any of them.
+func (s *Service) endedTogether(id string) []string {
+	var tainted []string
+	for _, a := range s.cfg.State.Authorities() {
+		if a.Kind == identity.AuthorityX509 && !a.TaintedAt.IsZero() {
+			tainted = append(tainted, a.ID)
+		}
+	}
+	if slices.Contains(tainted, id) {
+		return tainted
+	}
+	return []string{id}
 }
 
 // stop makes the streams end.

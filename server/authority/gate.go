@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -175,9 +176,13 @@ func (s *Gates) ackGate(ctx context.Context, a *identity.Authority) gate {
 // ackGateOf is ackGate as it holds for a rotation.
 func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identity.Rotation) gate {
 	now := s.cfg.Now()
-	g := s.bundleGate(s.cfg.Census.Take(ctx, a.Kind, a.ID), a.Sequence, now).of(r) // settling follows those who count
-	since := s.ackedSince(a, &g, now)
+	c := s.cfg.Census.Take(ctx, a.Kind, a.ID)
+	g := s.bundleGate(c, a.Sequence, now).of(r) // settling follows those who count
 	prepared, watched := s.cfg.Clock.EventTime("prepared "+a.ID, a.PreparedAt, now)
+	if _, ok := s.cfg.Holders.Upstream(); ok && a.Kind == identity.AuthorityJWT { // it signs an X.509 authority itself
+		g.upstream(c.Parties[holders.UpstreamParty], a.Sequence, prepared.Add(defaultAckDeadline))
+	}
+	since := s.ackedSince(a, &g, now)
 	if prepared.After(since) {
 		since = prepared
 	}
@@ -211,6 +216,20 @@ func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identit
 		}
 	}
 	return g.of(r)
+}
+
+// upstream waits until the upstream cluster publishes a new JWT key. The wait expires even if the rotation has no
+// deadline, because a downstream cluster must keep working while it is disconnected.
+func (g *gate) upstream(p usage.Party, sequence uint64, until time.Time) {
+	switch {
+	case p.Sequence >= max(1, sequence):
+		g.pass()
+	case p.Connected:
+		g.after(until, g.at, holders.UpstreamParty, "the upstream cluster has not published the new key yet")
+	default:
+		g.after(until, g.at, holders.UpstreamParty,
+			"the upstream cluster is not connected, and would reject JWT-SVIDs from the new key")
+	}
 }
 
 // after adds a wait that expires at the given time, unless that is zero or past.

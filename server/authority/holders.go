@@ -1,6 +1,7 @@
 package authority
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"fmt"
@@ -19,8 +20,8 @@ import (
 const (
 	// holdersTime bounds the census of a report. The parties of a member that is slower count as unknown.
 	holdersTime = 2 * time.Second
-	// strandedWarning is how long after a revocation the check warns of holders that it knows nothing about. Nothing
-	// could clear that warning, so it then becomes a notice.
+	// strandedWarning is how long after a revocation the check warns of holders that it knows nothing about, or that
+	// keep an upstream's root. Nothing in this cluster could clear that warning, so it then becomes a notice.
 	strandedWarning = 24 * time.Hour
 )
 
@@ -32,6 +33,11 @@ func (s *Service) replacement(old, fresh *identity.Authority) *holders.Replaceme
 	}
 	if old.State == identity.AuthorityRevoked {
 		r.Sequence = s.cfg.State.Bundle().Sequence
+	}
+	if active, ok := s.findAuthority(old.Kind, "", identity.AuthorityActive); ok && len(old.Roots) > 0 {
+		r.RootStays = contains(s.upstreamBundle().X509, old.Anchor()) ||
+			(active.ID != old.ID && bytes.Equal(active.Anchor(), old.Anchor()))
+		r.NewParent = parentOf(active) != parentOf(old)
 	}
 	return r
 }
@@ -145,12 +151,15 @@ func (s *Service) examineHolders(ctx context.Context, x *checkup.Report) {
 			}
 			reported[h.Holder] = true
 			severity := checkup.Notice
-			if recent || h.State == holders.NotYet {
+			if recent || (h.State == holders.NotYet && !h.KeepsRoot) {
 				severity = checkup.Warning
 			}
 			progress := "the members cannot confirm that it was replaced here"
 			if h.State == holders.NotYet {
 				progress = "has not been replaced here yet"
+			}
+			if h.KeepsRoot {
+				progress = "is still accepted by that cluster"
 			}
 			x.Add(severity, string(h.Kind)+" "+h.Name,
 				fmt.Sprintf("%s authority %s was tainted, and %s: %s", old.Kind, old.ID, progress, h.Why), h.Todo)

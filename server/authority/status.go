@@ -43,6 +43,21 @@ type upstreamHealth struct {
 	follow, sign                 error
 	store                        error     // why the upstream's last bundle could not be stored
 	followFailedAt, signFailedAt time.Time // when the errors began
+
+	bundle *identity.Above // the upstream's last; nil: none has arrived
+}
+
+func (h *upstreamHealth) setBundle(b *identity.Above) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.bundle = b
+}
+
+// lastBundle returns the upstream's last bundle, or nil, and whether the leader still follows the upstream.
+func (h *upstreamHealth) lastBundle() (b *identity.Above, connected bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.bundle, h.follow == nil
 }
 
 func (h *upstreamHealth) setStore(err error) {

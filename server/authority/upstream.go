@@ -90,6 +90,7 @@ func (s *Service) RunUpstream(ctx context.Context) error {
 		s.upstream.setFollow(nil, time.Time{})
 		s.upstream.setSign(nil, time.Time{})
 		s.upstream.setStore(nil)
+		s.upstream.setBundle(nil)
 	}()
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -144,6 +145,7 @@ func (u *upstreamLoop) receive(f *identity.Above, err error) {
 		return
 	}
 	u.cfg.Compromised.Add(f.Compromised...)
+	u.upstream.setBundle(f)
 	u.mu.Lock()
 	u.pending, u.latest, u.news = f, f, true
 	u.mu.Unlock()

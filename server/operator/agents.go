@@ -9,6 +9,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 )
@@ -70,6 +71,9 @@ func (s *Service) agents(endBan bool) *write.Kind[identity.Agent] {
 				r.Summarize("agent %s would be banned, and could not attest again", old.ID)
 				if old.Banned {
 					r.Summarize("the agent is already banned")
+				}
+				if rest := s.remainsUpstream("this agent's workloads"); rest != "" {
+					r.Warn(warning.AccessRemains, "%s", rest)
 				}
 				return func(ctx context.Context) (agent, error) { return agent{}, s.ban(ctx, old) }, nil
 			case old.Banned && !endBan:

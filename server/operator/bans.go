@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -52,6 +53,16 @@ func (s *Service) podsThatRemain(k *identity.KubeCluster) string {
 		return revocation.PodsThatRemain
 	}
 	return ""
+}
+
+// remainsUpstream says that a revocation does not reach the upstream cluster; empty: there is no such cluster.
+func (s *Service) remainsUpstream(whose string) string {
+	if !holders.HasUpstreamCluster(s.cfg.State.Foreign()) {
+		return ""
+	}
+	return "the upstream cluster and its other downstream clusters accept the SVIDs of " + whose + " until they " +
+		"expire. If they were stolen, revoke each SPIFFE ID in the upstream cluster: `countersign revocation create " +
+		"--id ID`"
 }
 
 func (s *Service) revocationOf(ctx context.Context, id spiffeid.ID) revocation.Record {

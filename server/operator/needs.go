@@ -3,6 +3,7 @@ package operator
 import (
 	"context"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
@@ -24,6 +25,7 @@ type fullState interface {
 type addedState interface {
 	BanAndRevoke(ctx context.Context, r revocation.Record) error
 	DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Record) error
+	Foreign() []identity.Foreign
 	History() epoch.History
 	Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error)
 }

@@ -16,10 +16,12 @@ import (
 // Kind says how a holder gets the keys. The values appear in the admin API.
 type Kind string
 
-// Agents and downstream clusters acknowledge what they get. The others never report.
+// Agents and downstream clusters acknowledge what they get, and the upstream cluster sends its bundle. The others never
+// report.
 const (
 	Agent      Kind = "agent"
 	Downstream Kind = "downstream cluster"
+	Upstream   Kind = "upstream cluster"
 	Partner    Kind = "partner"
 	ACME       Kind = "ACME account"
 	OIDC       Kind = "OIDC issuer"
@@ -57,6 +59,8 @@ type Status struct {
 	Why, Todo string
 	// Stranded says that it may not follow without an operator.
 	Stranded bool
+	// KeepsRoot says that it accepts the old authority until that expires, unless an upstream's root is replaced.
+	KeepsRoot bool
 }
 
 // Settings are the parts of a member's configuration that describe holders.
@@ -89,6 +93,7 @@ type List struct {
 	Entries     Entries
 	Records     Records                       // nil: there are only agents and downstream clusters
 	Accounts    func() []identity.ACMEAccount // nil: there are none
+	Foreign     func() []identity.Foreign     // nil: there is no upstream cluster
 	// Endpoints holds the URL of our bundle endpoint for each profile that is served.
 	Endpoints        map[string]string
 	PartnerFetchTime func() time.Duration // required with Records

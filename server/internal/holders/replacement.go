@@ -23,6 +23,10 @@ type Replacement struct {
 	Wait time.Duration
 	// Sequence is that of a bundle with the change: with New, and after the revocation without Old.
 	Sequence uint64
+	// RootStays says that Old is below an upstream's root which stays trusted after Old is revoked.
+	RootStays bool
+	// NewParent says that the upstream signed the active authority with another key than it signed Old with.
+	NewParent bool
 }
 
 // keepsRoot reports whether both authorities are below the same root of an upstream.
@@ -30,8 +34,11 @@ func (r *Replacement) keepsRoot() bool {
 	return len(r.Old.Roots) > 0 && (r.New == nil || bytes.Equal(r.Old.Anchor(), r.New.Anchor()))
 }
 
-// Reporting judges the downstream clusters and the agents, by a census of the old authority.
+// Reporting judges the other clusters and the agents, by a census of the old authority.
 func (l *List) Reporting(r *Replacement, parties map[string]usage.Party, now time.Time) (all []Status) {
+	if h, ok := l.Upstream(); ok {
+		all = append(all, r.judgeUpstream(h, parties[UpstreamParty]))
+	}
 	sites, _ := l.Downstreams(now)
 	for _, id := range sites {
 		all = append(all, r.judgeDownstream(id, parties[id]))
@@ -65,7 +72,8 @@ func (r *Replacement) judgeParty(h Holder, p usage.Party) Status {
 	return s
 }
 
-// judgeDownstream also requires that the cluster has left the old authority, because it trusts its own root.
+// judgeDownstream also requires that the cluster has left the old authority, because it trusts its own root. It has
+// a taint only once its proxies reject the old authority, which they do when that authority's root leaves the bundle.
 func (r *Replacement) judgeDownstream(id string, p usage.Party) Status {
 	s := r.judgeParty(Holder{Kind: Downstream, Name: id}, p)
 	switch {
@@ -76,6 +84,18 @@ func (r *Replacement) judgeDownstream(id string, p usage.Party) Status {
 			s.Todo = "if this lasts for a minute, run this in the downstream cluster: `countersign authority taint " +
 				"--now --use-deadline 10s`"
 		}
+	case r.Tainted && r.RootStays:
+		s.State, s.Stranded, s.KeepsRoot = NotYet, true, true
+		s.Why = "the root does not change, so that cluster's proxies accept the old authority's certificates until " +
+			r.Old.NotAfter.UTC().Format(time.RFC3339)
+		const replaceRoot = "the key is stolen, replace the upstream's root (docs/UPSTREAM.md)"
+		if s.Todo == "" {
+			s.Todo = "if " + replaceRoot
+		} else {
+			s.Todo += ". If " + replaceRoot
+		}
+	case r.Tainted && s.State == HasIt && r.Old.State != identity.AuthorityRevoked:
+		s.State, s.Why = NotYet, "it has the new bundle, but accepts the old authority until that is revoked"
 	case p.Connected && s.State == NotYet && r.New != nil:
 		s.Why, s.Todo = "connected, but some of its own clients do not have the new bundle yet",
 			"in the downstream cluster, run: `countersign check`"

@@ -3,12 +3,10 @@ package revocations
 import (
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/shellword"
@@ -18,7 +16,7 @@ import (
 
 // This file has what a report says about the other clusters of the trust domain, and about others who hold our roots.
 
-// trustHolders judges each downstream cluster, and adds those whom no revocation reaches. A scoped admin gets no names.
+// trustHolders judges the other clusters, and adds those whom no revocation reaches. A scoped admin gets no names.
 func (s *Service) trustHolders(ctx context.Context, r *revocation.Record, named bool) []*adminv1.TrustHolder {
 	ids, _ := s.cfg.Holders.Downstreams(s.cfg.Now())
 	passesOn := s.cfg.State.ClusterName() != 0
@@ -54,6 +52,12 @@ func (s *Service) trustHolders(ctx context.Context, r *revocation.Record, named 
 			site.Name = fmt.Sprintf("%d of %d", i+1, len(ids))
 		}
 		all = append(all, site)
+	}
+	if h, ok := s.cfg.Holders.Upstream(); ok && r.Upstream == nil && kindOf(r) != ofPerson {
+		all = append(all, holders.Status{
+			Holder: h, State: holders.CannotKnow, Why: "it does not receive this cluster's revocations",
+			Todo: "revoke the workloads' SVIDs in the upstream cluster too, if you have not already (docs/STOLEN.md)",
+		})
 	}
 	if named {
 		all = append(all, s.cfg.Holders.OfRevocation()...)
@@ -116,9 +120,7 @@ func (s *Service) limits(r *revocation.Record) (warnings []string) {
 }
 
 func (s *Service) hasUpstreamCluster() bool {
-	return slices.ContainsFunc(s.cfg.State.Foreign(), func(f identity.Foreign) bool {
-		return f.Source == identity.SourceUpstream && len(f.JWT) > 0
-	})
+	return holders.HasUpstreamCluster(s.cfg.State.Foreign())
 }
 
 // hasUnreachedIssuers is hasOtherIssuers without the downstream clusters, which the report judges one by one.

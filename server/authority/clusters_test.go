@@ -1,0 +1,131 @@
+package authority
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/holders"
+	"countersign.io/countersign/server/servertest"
+)
+
+// publish delivers the bundle of an upstream cluster that has received the site's current JWT keys.
+func (s *site) publish() {
+	s.withHolders().Foreign = s.State.Foreign
+	keys := append(keysForUpstream(s.State.Authorities()),
+		identity.JWTKey{ID: "above", PublicKey: s.root.RawSubjectPublicKeyInfo})
+	s.loop.receive(&identity.Above{
+		Foreign: identity.Foreign{X509: [][]byte{s.up.Root.Raw}, JWT: keys}, Sequence: s.loop.awaited + 1,
+	}, nil)
+	s.loop.storePending(s.T.Context())
+}
+
+// wantHolder checks what the last rotation's report says about a cluster, and the severity of the finding about it.
+func (s *site) wantHolder(kind identity.AuthorityKind, who holders.Kind, state holders.State, severity string) {
+	s.T.Helper()
+	var gotState, gotSeverity string
+	for _, h := range s.srv.holdersOfRotation(s.T.Context(), new(s.rotation(kind))) {
+		if h.Kind == string(who) {
+			gotState = h.State
+		}
+	}
+	x := &checkup.Report{Now: s.Now}
+	s.srv.ExamineRotations(s.T.Context(), x)
+	for _, f := range x.Findings {
+		if strings.HasPrefix(f.Where, string(who)) {
+			gotSeverity = f.Severity
+		}
+	}
+	if gotState != string(state) || gotSeverity != severity {
+		s.T.Errorf("the %s is %q with the finding %q, want %q and %q", who, gotState, gotSeverity, state, severity)
+	}
+}
+
+func (s *site) taintNow(kind identity.AuthorityKind) {
+	ctx, trust := s.operator()
+	old := s.Active(kind).ID
+	s.State.Must(servertest.ErrOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: string(kind), Compromised: old})))
+	s.run(2 * time.Second)
+	s.finishEmergency(kind, old)
+}
+
+func TestJWTRotationWaitsForTheUpstreamCluster(t *testing.T) {
+	const jwt = identity.AuthorityJWT
+	for name, release := range map[string]func(*site){
+		"it publishes the key": (*site).publish,
+		"a day passes":         func(s *site) { s.Now = s.Now.Add(defaultAckDeadline) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newSite(t)
+			s.State.Must(s.srv.EnsureAuthorities(t.Context()))
+			s.publish()
+			old := s.Active(jwt).ID
+			s.begin(jwt)
+			s.led(jwt)
+			s.loop.receive(nil, errLost)
+			s.Now = s.Now.Add(time.Hour)
+			s.led(jwt)
+			s.at(jwt, identity.RotationActivate)
+			release(s)
+			s.led(jwt)
+			s.Now = s.Now.Add(ackSettle)
+			s.led(jwt)
+			if s.Active(jwt).ID == old {
+				t.Error("the old key still signs, want the new one")
+			}
+		})
+	}
+}
+
+func TestJWTTaintNamesTheUpstreamCluster(t *testing.T) {
+	const jwt = identity.AuthorityJWT
+	s := newSite(t)
+	s.State.Must(s.srv.EnsureAuthorities(t.Context()))
+	s.publish()
+	s.taintNow(jwt)
+	s.wantHolder(jwt, holders.Upstream, holders.NotYet, "")
+	s.loop.receive(nil, errLost)
+	s.wantHolder(jwt, holders.Upstream, holders.CannotKnow, checkup.Warning)
+	s.publish()
+	s.wantHolder(jwt, holders.Upstream, holders.HasIt, "")
+}
+
+func TestX509TaintNamesTheUpstreamCluster(t *testing.T) {
+	s := newSite(t)
+	s.withHolders().Foreign = s.State.Foreign
+	s.taintNow(x509Kind)
+	s.wantHolder(x509Kind, holders.Upstream, "", "") // so far the upstream is a company's CA
+	s.publish()
+	s.wantHolder(x509Kind, holders.Upstream, holders.NotYet, checkup.Warning)
+	s.Now = s.Now.Add(strandedWarning)
+	s.wantHolder(x509Kind, holders.Upstream, holders.NotYet, checkup.Notice)
+	s.up.Rotate(t)
+	s.publish()
+	s.taintNow(x509Kind)
+	s.wantHolder(x509Kind, holders.Upstream, holders.HasIt, "")
+}
+
+func TestDownstreamClusterHasATaintOnlyWithoutItsRoot(t *testing.T) {
+	const below = "spiffe://example.org/below"
+	s := newSite(t)
+	s.below()
+	s.State.Must(s.srv.downstreams.open(below))
+	report := func(uses ...string) {
+		s.srv.downstreams.setReport(below,
+			clusterBelow{at: s.Now, sequence: s.State.Bundle().Sequence, reportsUse: true, uses: uses})
+	}
+	first := s.Active(x509Kind).ID
+	s.taintNow(x509Kind)
+	report()
+	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checkup.Warning)
+	s.up.Rotate(t)
+	s.loop.receive(&identity.Above{Foreign: identity.Foreign{X509: [][]byte{s.up.Root.Raw}}}, nil)
+	s.taintNow(x509Kind)
+	report(first)
+	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checkup.Warning)
+	report()
+	s.wantHolder(x509Kind, holders.Downstream, holders.HasIt, "")
+}
