@@ -161,6 +161,33 @@ func (u *upstreamLoop) endGivenUp(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
+// endBelowRetired revokes the unused authorities that renewals have left below an authority which the upstream cluster
+// has retired. That cluster's rotation waits for them, and the rotation of followEnd replaces only the active one.
+func (u *upstreamLoop) endBelowRetired(ctx context.Context) error {
+	above, _ := u.upstream.lastBundle()
+	if above == nil || !u.rotates() {
+		return nil
+	}
+	var errs []error
+	for _, a := range u.cfg.State.Authorities() {
+		if a.Kind != identity.AuthorityX509 || a.State != identity.AuthorityRetiring {
+			continue
+		}
+		if r, _ := u.rotation(a.Kind); u.rotating(a.Kind) && (r.Compromised || !u.isLeftOver(a.Kind, a.ID)) {
+			continue // the rotation decides, and may have to taint it first
+		}
+		parent := parentOf(&a)
+		if !slices.ContainsFunc(above.Ending, func(e identity.Ending) bool { return e.ID == parent && !e.Tainted }) {
+			continue
+		}
+		if err := u.endUnused(ctx, &a); err != nil {
+			errs = append(errs, fmt.Errorf("revoking the earlier authority %s for the upstream cluster's rotation: %w",
+				a.ID, err))
+		}
+	}
+	return errors.Join(errs...)
+}
+
 // endUnused revokes a retired authority unless it is still in use.
 func (u *upstreamLoop) endUnused(ctx context.Context, a *identity.Authority) error {
 	if err := u.cfg.ReadBarrier(ctx); err != nil {
@@ -168,7 +195,7 @@ func (u *upstreamLoop) endUnused(ctx context.Context, a *identity.Authority) err
 	}
 	g := u.cfg.Gates.useGate(ctx, a)
 	if !g.open() {
-		u.cfg.Log.Debug("waiting to revoke an authority whose root the upstream CA has withdrawn",
+		u.cfg.Log.Debug("waiting to revoke an earlier authority that is still in use",
 			"authority", a.ID, "for", g.names())
 		return nil
 	}

@@ -129,3 +129,32 @@ func TestDownstreamClusterHasATaintOnlyWithoutItsRoot(t *testing.T) {
 	report()
 	s.wantHolder(x509Kind, holders.Downstream, holders.HasIt, "")
 }
+
+func TestUnusedAuthorityDoesNotHoldUpTheUpstream(t *testing.T) {
+	s := newSite(t)
+	first := s.Active(x509Kind)
+	agent := s.connect(s.Node("a"))
+	s.says(agent)
+	s.Now = halfLife(&first)
+	s.run(time.Minute)
+	wantFirst := func(when string, want identity.AuthorityState) {
+		t.Helper()
+		if got := s.authorityNow(x509Kind, first.ID).State; got != want {
+			t.Fatalf("%s, the first authority is %s, want %s", when, got, want)
+		}
+	}
+	wantFirst("after a renewal", identity.AuthorityRetiring)
+	s.up.Rotate(t)
+	s.retire(false)
+	for range 2 {
+		s.says(agent, used(first.ID, 1, time.Time{}))
+		s.run(30 * time.Second)
+	}
+	wantFirst("while it is in use", identity.AuthorityRetiring)
+	s.says(agent)
+	s.run(time.Second)
+	wantFirst("once it is unused", identity.AuthorityRevoked)
+	if uses := s.loop.below().Uses; len(uses) != 1 || uses[0] == parentOf(&first) {
+		t.Errorf("the cluster reports that it uses %v, want only the upstream's new authority", uses)
+	}
+}

@@ -213,7 +213,7 @@ func (u *upstreamLoop) stepAuthority(ctx context.Context) (time.Duration, error)
 	due := active == nil || wanted || u.due(active, now)
 	if !due && !u.constrainedForNothing(active) {
 		u.upstream.setSign(nil, now) // the authority exists, even if the response was lost
-		return upstreamPoll, errors.Join(endErr, u.endGivenUp(ctx))
+		return upstreamPoll, errors.Join(endErr, u.endGivenUp(ctx), u.endBelowRetired(ctx))
 	}
 	return u.renewWithBackoff(ctx, active, now, wanted, due), endErr
 }
