@@ -213,6 +213,13 @@ func (o older) RoleBindings() []identity.RoleBinding {
 	return nil
 }
 
+func (o older) Rotations() []identity.Rotation {
+	if has, ok := o.given.(interface{ Rotations() []identity.Rotation }); ok {
+		return has.Rotations()
+	}
+	return nil
+}
+
 func (o older) Scope(name string) (*identity.Scope, bool) {
 	if has, ok := o.given.(interface {
 		Scope(name string) (*identity.Scope, bool)

@@ -45,6 +45,7 @@ type State interface {
 	Revocations() *revocation.Set
 	Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error)
 	RoleBindings() []identity.RoleBinding
+	Rotations() []identity.Rotation
 	Scope(name string) (*identity.Scope, bool)
 	SecretPolicy(prefix string, id identity.Pattern) (*secret.Policy, bool)
 	Tagged(table origin.Table, tag uint32) []string

@@ -158,3 +158,60 @@ func TestUnusedAuthorityDoesNotHoldUpTheUpstream(t *testing.T) {
 		t.Errorf("the cluster reports that it uses %v, want only the upstream's new authority", uses)
 	}
 }
+
+func TestSiteFollowsARestoredUpstream(t *testing.T) {
+	for _, phase := range []identity.RotationPhase{
+		identity.RotationActivate, identity.RotationRevoke, identity.RotationDone,
+	} {
+		t.Run(string(phase), func(t *testing.T) {
+			s := newSite(t)
+			agent, first, key := s.connect(s.Node("a")), s.Active(x509Kind), s.up.Key
+			run := func(oldSVIDs uint32) {
+				for range 20 {
+					s.says(agent, used(first.ID, oldSVIDs, time.Time{}))
+					s.run(time.Second)
+				}
+			}
+			findings := func() int {
+				x := &checkup.Report{Now: s.Now}
+				s.srv.examineLostRoot(x)
+				return len(x.Findings)
+			}
+			s.up.Rotate(t)
+			s.retire(false)
+			s.run(5 * time.Second)
+			switch phase {
+			case identity.RotationRevoke:
+				run(1)
+			case identity.RotationDone:
+				run(0)
+			}
+			s.at(x509Kind, phase)
+			s.up.Root, s.up.Key = s.root, key
+			s.publish()
+			cutOff := phase != identity.RotationActivate
+			if got := findings(); (got > 0) != cutOff {
+				t.Errorf("after the restore, check has %d findings, want one = %t", got, cutOff)
+			}
+			run(0)
+			if roots := len(s.State.Bundle().X509); roots != 1 || !s.trustsFirstRoot() || findings() > 0 {
+				t.Errorf("got %d roots and %d findings, want only the restored root and no finding", roots, findings())
+			}
+			if got := s.rotation(x509Kind).Taint; got != cutOff {
+				t.Errorf("the SVIDs were replaced at once = %t, want %t", got, cutOff)
+			}
+		})
+	}
+}
+
+func TestStaleBundleLosesNoRoot(t *testing.T) {
+	s := newSite(t)
+	s.publish()
+	s.loop.receive(&identity.Above{
+		Foreign: identity.Foreign{X509: [][]byte{servertest.NewUpstream(t).Root.Raw}}, Sequence: s.loop.awaited - 1,
+	}, nil)
+	s.run(time.Second)
+	if r, ok := s.srv.rotation(x509Kind); ok {
+		t.Errorf("got the rotation %+v, want none", r)
+	}
+}

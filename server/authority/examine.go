@@ -209,6 +209,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 	if asked {
 		s.examineInstalledRoots(x)
 		s.examineTaintsAbove(x)
+		s.examineLostRoot(x)
 		defer s.examineHolders(ctx, x) // last, because they may be many
 		s.examinePins(x)
 	}

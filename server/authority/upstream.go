@@ -67,6 +67,7 @@ type upstreamLoop struct {
 	mu      sync.Mutex
 	pending *identity.Above // the upstream's bundle, until it is stored; guarded by mu
 	latest  *identity.Above // the upstream's last bundle; guarded by mu
+	lost    []string        // belowLostRoots of latest; guarded by mu
 	news    bool            // a bundle has arrived since the last step; guarded by mu
 
 	nextKeys chan identity.Below // of the latest Follow, which the next step takes as keys; guarded by mu
@@ -146,8 +147,10 @@ func (u *upstreamLoop) receive(f *identity.Above, err error) {
 	}
 	u.cfg.Compromised.Add(f.Compromised...)
 	u.upstream.setBundle(f)
+	lost := u.belowLostRoots(f)
 	u.mu.Lock()
 	u.pending, u.latest, u.news = f, f, true
+	u.lost = lost
 	u.mu.Unlock()
 	u.WakeUpstream()
 }
@@ -173,11 +176,15 @@ func (u *upstreamLoop) step(ctx context.Context) (time.Duration, error) {
 		taintErr = fmt.Errorf("cannot replace this cluster's authority after its upstream authority was tainted: %w",
 			taintErr)
 	}
+	var lossErr error
+	if !exposed {
+		lossErr = u.followLoss(ctx)
+	}
 	wait, err := u.stepAuthority(ctx)
 	if waits || exposed {
 		wait = min(wait, rotatePoll)
 	}
-	return wait, errors.Join(taintErr, err)
+	return wait, errors.Join(taintErr, lossErr, err)
 }
 
 func (u *upstreamLoop) stepAuthority(ctx context.Context) (time.Duration, error) {

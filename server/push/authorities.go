@@ -8,7 +8,31 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/server/internal/holders"
 )
+
+// revokedForProxies is revokedAuthorities for the current state.
+func (s *Service) revokedForProxies(bundle *identity.Bundle) []string {
+	all, trusted := s.cfg.State.Authorities(), bundle.X509
+	if holders.HasUpstreamCluster(s.cfg.State.Foreign()) {
+		trusted = slices.Concat(trusted, s.cfg.Compromised.Roots(leftInHaste(all, s.cfg.State.Rotations())))
+	}
+	return revokedAuthorities(all, trusted)
+}
+
+// leftInHaste returns the root of the last rotation's old authority, unless that rotation followed a compromise, as it
+// does after every taint in the upstream cluster. Any other taint only hastened the renewals. Proxies must not take
+// that root for stolen, because they never forget it, and a restore of the upstream cluster may bring it back.
+func leftInHaste(all []identity.Authority, rotations []identity.Rotation) (roots [][]byte) {
+	for _, r := range rotations {
+		for _, a := range all {
+			if a.ID == r.Old && len(a.Roots) > 0 && !r.Compromised {
+				roots = append(roots, a.Roots[0])
+			}
+		}
+	}
+	return roots
+}
 
 // revokedAuthorities returns the IDs of the X.509 authorities whose connections proxies must close. These are the
 // tainted and revoked ones, which the state keeps until their certificates end, and the upstream's roots that fell with

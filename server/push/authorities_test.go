@@ -59,3 +59,13 @@ func TestCompromiseCoversEarlierRevokedAuthorities(t *testing.T) {
 		t.Errorf("after a taint, proxies reject %v, want %v", got, want)
 	}
 }
+
+func TestRootLeftInHasteIsNotStolen(t *testing.T) {
+	all := []identity.Authority{{ID: "old", Roots: [][]byte{{1}}}, {ID: "new", Roots: [][]byte{{2}}}}
+	for compromised, want := range map[bool][]byte{false: {1}, true: nil} {
+		got := leftInHaste(all, []identity.Rotation{{Old: "old", New: "new", Taint: true, Compromised: compromised}})
+		if !slices.Equal(slices.Concat(got...), want) {
+			t.Errorf("compromised %t: the spared roots are %v, want %v", compromised, got, want)
+		}
+	}
+}

@@ -1,6 +1,7 @@
 package push
 
 import (
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
@@ -21,6 +22,8 @@ type fullState interface {
 
 type addedState interface {
 	Revocations() *revocation.Set
+	Foreign() []identity.Foreign
+	Rotations() []identity.Rotation
 }
 
 type fullIssuer interface {

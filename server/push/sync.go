@@ -251,7 +251,7 @@ func (s *Service) sendMail(stream *channel, sess *Session) error {
 		if m.bundles {
 			bundle := s.cfg.State.Bundle()
 			state.Bundles = &nodev1.State_Bundles{Own: api.BundleToWire(bundle)}
-			state.Bundles.Revoked = revokedAuthorities(s.cfg.State.Authorities(), bundle.X509)
+			state.Bundles.Revoked = s.revokedForProxies(bundle)
 			state.Bundles.Own.CompromisedKeys = s.cfg.Compromised.Learn(s.cfg.State.Authorities())
 			state.Bundles.FederatesWith = s.hub.federatedWith(sess)
 			state.Bundles.Federated, with = s.cfg.Partners.FederatedToWire(state.Bundles.FederatesWith)

@@ -1,0 +1,82 @@
+package authority
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/holders"
+)
+
+// An upstream cluster loses the root above this cluster's authority if it is restored to before a rotation, or if it
+// finishes a rotation without us. Its workloads then reject all our SVIDs. A renewal would take ten minutes and leave
+// those SVIDs in use, so the leader rotates with a taint. The rotation still waits for this cluster's own agents, which
+// would otherwise be locked out.
+
+// belowLostRoots returns the IDs of the authorities whose root is missing from an upstream cluster's bundle. Call it
+// when the bundle arrives, because an authority that is signed later may have a newer root.
+func (u *upstreamLoop) belowLostRoots(above *identity.Above) (ids []string) {
+	if above.Sequence == 0 || len(above.X509) == 0 { // another kind of upstream has no workloads
+		return nil
+	}
+	for _, a := range u.cfg.State.Authorities() {
+		if a.Upstream == u.up.String() && !contains(above.X509, a.Anchor()) {
+			ids = append(ids, a.ID)
+		}
+	}
+	return ids
+}
+
+// followLoss takes the next step to stop signing below a lost root.
+func (u *upstreamLoop) followLoss(ctx context.Context) error {
+	u.mu.Lock()
+	lost, above := u.lost, u.latest
+	u.mu.Unlock()
+	// A restore raises the sequence, so a lower one comes from a member that is behind.
+	if len(lost) == 0 || above.Sequence < u.awaited || !u.rotates() {
+		return nil
+	}
+	const kind = identity.AuthorityX509
+	// Read the rotation first. If it advances meanwhile, its revision makes the write fail.
+	r, begun := u.rotation(kind)
+	running := begun && !r.Ended()
+	if a, ok := u.findAuthority(kind, "", identity.AuthorityPrepared); ok && slices.Contains(lost, a.ID) {
+		return u.dropAuthority(ctx, a)
+	}
+	active, ok := u.findAuthority(kind, "", identity.AuthorityActive)
+	if !ok || !slices.Contains(lost, active.ID) || (running && r.Taint) {
+		return nil
+	}
+	if !running || r.Phase == identity.RotationRevoke {
+		now := u.cfg.Clock.TimeOnRecord(ctx)
+		r = identity.Rotation{
+			Kind: kind, Old: active.ID, Phase: identity.RotationPrepare, StartedAt: now, PhaseAt: now,
+			AckDeadline: defaultAckDeadline, Revision: r.Revision,
+		}
+	}
+	r.Taint, r.Why = true, "the upstream cluster no longer trusts the root of authority "+active.ID
+	if _, err := u.putRotation(ctx, r, r.Revision); err != nil {
+		return fmt.Errorf("starting a rotation because the upstream cluster no longer trusts our root: %w", err)
+	}
+	u.retryAt = time.Time{} // the backoff after earlier renewals must not delay this one
+	return nil
+}
+
+// examineLostRoot reports that the upstream cluster rejects what this cluster signs.
+func (s *Service) examineLostRoot(x *checkup.Report) {
+	active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
+	if !ok || len(active.Roots) == 0 || !holders.HasUpstreamCluster(s.cfg.State.Foreign()) ||
+		contains(s.upstreamBundle().X509, active.Anchor()) {
+		return
+	}
+	todo := "replace the authority and its SVIDs: `countersign bundle rotate --taint`"
+	if s.rotating(active.Kind) {
+		todo = "the leader is replacing the authority. To see what it is waiting for, run: `countersign bundle status`"
+	}
+	x.Add(checkup.Error, "x509 authority "+active.ID,
+		"the upstream cluster does not trust this authority's root, so its workloads reject this cluster's SVIDs. "+
+			"The upstream cluster may have been restored from a backup", todo)
+}
