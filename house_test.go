@@ -116,8 +116,9 @@ var house = map[string][]string{
 	"audit":  {"identity", "internal/anchor", "internal/durable"},
 	"backup": {"identity", "seal", "internal/durable"},
 	"attestor": {
-		"identity", "api", "internal/peercred", "internal/parse/certfile", "internal/parse/pubkeys",
+		"identity", "api", "internal/peercred", "internal/parse/certfile", "internal/parse/pubkeys", "internal/x509pop",
 	},
+	"internal/x509pop": {},
 	"internal/adapt": {
 		"identity", "attestor", "audit", "dbcreds", "secret", "internal/anchor", "internal/authn",
 		"internal/authn/origin", "internal/txn", "internal/stranded", "internal/pages",
@@ -144,6 +145,7 @@ var house = map[string][]string{
 	"agent": {
 		"identity", "api", "attestor", "internal/authn/origin", "internal/durable", "internal/distrust",
 		"internal/resolve", "internal/failover", "internal/revocation/delta", "internal/simulated/hostclock",
+		"internal/x509pop",
 	},
 	"workloadapi": {
 		"identity", "attestor", "internal/durable", "internal/peercred", "mesh", "internal/bundledoc",

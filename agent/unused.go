@@ -1,9 +1,7 @@
 package agent
 
 import (
-	"crypto/sha256"
 	"crypto/x509"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"path"
@@ -11,6 +9,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/internal/x509pop"
 )
 
 // A restarted agent goes on with its saved SVID, even if it now has another credential. Attesting would give it another
@@ -78,6 +77,5 @@ func certificateFingerprint(p *node.X509PopProver) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("parsing the node's certificate: %w", err)
 	}
-	sum := sha256.Sum256(leaf.RawTBSCertificate)
-	return hex.EncodeToString(sum[:]), nil
+	return x509pop.Fingerprint(leaf), nil
 }

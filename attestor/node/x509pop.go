@@ -9,7 +9,6 @@ import (
 	"crypto/rsa"
 	"crypto/sha256"
 	"crypto/x509"
-	"encoding/hex"
 	"fmt"
 	"net/url"
 	"regexp"
@@ -20,6 +19,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/x509pop"
 )
 
 // Limits of an x509pop exchange.
@@ -217,8 +217,7 @@ func VerifyX509Pop(chain [][]byte, roots *x509.CertPool, challenge, publicKey, s
 			"Check that the agent's key file belongs to its certificate",
 			identity.ErrUnauthenticated, leaf.Subject.CommonName)
 	}
-	h := sha256.Sum256(leaf.RawTBSCertificate)
-	return leaf.Subject.CommonName, hex.EncodeToString(h[:]), nil
+	return leaf.Subject.CommonName, x509pop.Fingerprint(leaf), nil
 }
 
 // VerifyX509PopChain does the checks of VerifyX509Pop on the certificates alone, so that a member can refuse a stranger

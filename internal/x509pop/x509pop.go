@@ -1,0 +1,15 @@
+// Package x509pop holds what agents and members must agree on about a node's certificate.
+package x509pop
+
+import (
+	"crypto/sha256"
+	"crypto/x509"
+	"encoding/hex"
+)
+
+// Fingerprint returns the last segment of the ID of an agent that attests with the certificate. It leaves out the
+// signature, because a banned agent could alter an ECDSA signature and return under a new ID.
+func Fingerprint(leaf *x509.Certificate) string {
+	sum := sha256.Sum256(leaf.RawTBSCertificate)
+	return hex.EncodeToString(sum[:])
+}
