@@ -129,8 +129,13 @@ func (a *Agent) notConnected(ctx context.Context, err error, rounds int, dismiss
 		return nil
 	case ctx.Err() != nil || fault.Transient(again):
 		return err
+	case errors.Is(again, identity.ErrDenied) && !a.cfg.Credential.reusable():
+		// Members deny the persistent key for the same reason as the SVID, and with the same advice.
+		err = again
+	default:
+		err = fmt.Errorf("%w; and %w", err, again)
 	}
-	if err = fmt.Errorf("%w; and %w", err, again); errors.Is(err, identity.ErrDenied) {
+	if errors.Is(err, identity.ErrDenied) {
 		a.dropAll(err)
 	}
 	return err

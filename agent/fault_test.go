@@ -410,6 +410,9 @@ func TestBannedAgentServesNothing(t *testing.T) {
 			if _, _, err := a.Identify(t.Context(), caller("web")); !errors.Is(err, identity.ErrDenied) {
 				t.Errorf("a user of secrets and transit keys is told: %v", err)
 			}
+			if why := *a.refusal.Load(); name == "join" && strings.Count(why.Error(), "is banned") != 1 {
+				t.Errorf("the agent reports %q, want the reason once", why)
+			}
 			c.locked(func() { c.banned, c.refuse = false, nil })
 			eventually(t, "served again", func() bool { return a.refusal.Load() == nil })
 		})
