@@ -565,7 +565,14 @@ func TestClockWasSetForward(t *testing.T) {
 func TestClockWasSetAtBoot(t *testing.T) {
 	cfg := newCluster(t).config()
 	cfg.Servers = []string{"nobody:1"}
-	must(New(cfg)).clockWasSet(day)
+	synctest.Test(t, func(t *testing.T) {
+		a, began := must(New(cfg)), time.Now()
+		time.AfterFunc(time.Second, func() { a.clockWasSet(day) })
+		a.sleep(t.Context(), time.Minute)
+		if took := time.Since(began); took != time.Second {
+			t.Errorf("the pause before the next attempt took %v, want it to end with the step after 1s", took)
+		}
+	})
 }
 
 const day = 24 * time.Hour
