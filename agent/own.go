@@ -139,6 +139,7 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key tru
 	}
 	a.attestedAt = addr
 	a.unusedCredential.Store(nil)
+	a.saveCredential(c)
 	a.skew.Observe(addr, a.own.Load().TLS.Leaf.NotBefore, asked, a.clock.Now())
 	a.link.AdmittedAfter(time.Since(begun))
 	a.log.Info("node attestation succeeded", "credential", c.String())

@@ -16,6 +16,32 @@ import (
 // ID, and take the identities of entries that select the old one, although the cause may only be a renewed certificate
 // file. So the agent reports that the credential is unused, and leaves the moment of the change to the operator.
 
+// describedCredential is a Credential with a setting that the agent's ID does not show, such as a TPM's device. The
+// agent saves a hash of that setting when it attests.
+type describedCredential interface {
+	Describe() (kind, setting string)
+}
+
+// saveCredential lets the next process notice that its credential is not c, with which the agent has just attested.
+func (a *Agent) saveCredential(c Credential) {
+	var setting string
+	switch c := c.(type) {
+	case describedCredential:
+		_, setting = c.Describe()
+	case *joinToken:
+		if token, err := c.read(); err == nil && a.cfg.KeyFile == "" { // otherwise the key file has its hash
+			setting = token.Secret
+		}
+	}
+	if a.dir == nil || setting == "" {
+		return
+	}
+	if err := a.dir.SaveCredential(a.own.Load().ID, setting); err != nil {
+		a.log.Warn("could not record which credential the agent used, so it cannot tell after a restart whether the "+
+			"attest setting has changed", "error", err)
+	}
+}
+
 // reportUnusedCredential warns if the configured credential is not the one behind the restored SVID.
 func (a *Agent) reportUnusedCredential() {
 	o := a.own.Load()
@@ -30,8 +56,8 @@ func (a *Agent) reportUnusedCredential() {
 			"Repair the credential, and restart the agent", err, o.ID)
 	case differs:
 		note = fmt.Sprintf("the credential in the attest setting (%s) has changed and is not in use. The agent keeps "+
-			"its saved identity %s until it has to attest again, for example after a reboot. It then gets a new ID, "+
-			"so entries that select the old agent:id stop matching. To use the new credential now, stop the agent, "+
+			"its saved identity %s until it has to attest again, for example after a reboot. If it then gets a new "+
+			"ID, entries that select the old agent:id stop matching. To use the new credential now, stop the agent, "+
 			"delete %s, and start the agent", a.cfg.Credential, o.ID, a.dir.OwnPath())
 	default:
 		return
@@ -47,7 +73,11 @@ func (a *Agent) credentialDiffers(id spiffeid.ID) (bool, error) {
 	switch c := a.cfg.Credential.(type) {
 	case *joinToken:
 		token, err := c.read()
-		return kind != node.KindJoin || (err == nil && a.keyFile.SpentAnother(token.Secret)), nil
+		another := err == nil && (a.keyFile.SpentAnother(token.Secret) || a.dir.CredentialDiffers(id, token.Secret))
+		return kind != node.KindJoin || another, nil
+	case describedCredential:
+		configured, setting := c.Describe()
+		return kind != configured || a.dir.CredentialDiffers(id, setting), nil
 	case *cloudInstance:
 		return kind != c.cloud, nil
 	case *prover:
@@ -57,8 +87,6 @@ func (a *Agent) credentialDiffers(id spiffeid.ID) (bool, error) {
 		case *node.X509PopProver:
 			fingerprint, err := certificateFingerprint(p)
 			return kind != node.KindX509Pop || fingerprint != path.Base(id.Path()), err
-		case interface{ Kind() string }:
-			return kind != p.Kind(), nil
 		}
 	}
 	return false, nil

@@ -83,3 +83,39 @@ func TestUnreadableCredentialGetsSafeAdvice(t *testing.T) {
 		}
 	})
 }
+
+type withSetting struct {
+	Credential
+	setting string
+}
+
+func (c withSetting) Describe() (kind, setting string) { return node.KindKube, c.setting }
+
+// Neither the agent's ID nor a key file shows these changes.
+func TestChangedSettingIsReported(t *testing.T) {
+	for _, kind := range []string{"token", "described"} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			c.memoryMember("a")
+			cfg := c.config()
+			cfg.StateDir = memoryDir(t)
+			secret, _ := node.NewSecret()
+			first, second := cfg.Credential, JoinToken(secret)
+			if kind == "described" {
+				pod := KubeToken("east", func() ([]byte, error) { return []byte("token"), nil })
+				first, second = withSetting{pod, "one"}, withSetting{pod, "two"}
+			}
+			for i, credential := range []Credential{first, first, second, second, first} {
+				cfg.Credential = credential
+				a := run(t, cfg)
+				idOf(t, a)
+				notes, want := strings.Join(a.Notes(), "; "), credential == second
+				if strings.Contains(notes, "has changed") != want {
+					t.Errorf("%s, start %d: the agent reports %q, want a note: %t", kind, i+1, notes, want)
+				}
+				a.halt()
+				synctest.Wait()
+			}
+		})
+	}
+}

@@ -28,6 +28,7 @@ const (
 //
 //	lock         held while an agent runs
 //	agent.json   the agent's own SVID
+//	credential.json  a hash of the setting with which the agent attested
 //	trust.json   bundles and members
 //	uses.json    expiry of the SVIDs that callers may use and that have no file
 //	position.json  the newest point in the cluster's history that the agent has seen

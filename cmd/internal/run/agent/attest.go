@@ -43,17 +43,26 @@ func setCredential(ctx context.Context, conf *agent.Config, c *config.Agent, log
 		if err != nil {
 			return err
 		}
-		conf.Credential = agent.CloudInstance(c.Attest.Cloud.Platform, source.Token)
+		conf.Credential = describedCredential{
+			Credential: agent.CloudInstance(c.Attest.Cloud.Platform, source.Token),
+			kind:       c.Attest.Cloud.Platform, setting: c.Attest.Cloud.Audience,
+		}
 	case c.Attest.TPM != nil:
-		conf.Credential = agent.FromProver(tpmProver{&tpm.Prover{Device: c.Attest.TPM.Device}})
+		conf.Credential = describedCredential{
+			Credential: agent.FromProver(&tpm.Prover{Device: c.Attest.TPM.Device}),
+			kind:       node.KindTPM, setting: c.Attest.TPM.Device,
+		}
 	}
 	return nil
 }
 
-// tpmProver lets the agent notice that its saved identity comes from another kind of attestation.
-type tpmProver struct{ *tpm.Prover }
+// describedCredential lets the agent notice that its saved identity comes from another attest setting.
+type describedCredential struct {
+	agent.Credential
+	kind, setting string
+}
 
-func (tpmProver) Kind() string { return node.KindTPM }
+func (c describedCredential) Describe() (kind, setting string) { return c.kind, c.setting }
 
 // stdinPatience is how long an agent that is already admitted waits for a new token on standard input.
 const stdinPatience = 5 * time.Second
