@@ -35,25 +35,27 @@ func (s *Source) issue(ctx context.Context, u *identity.Update, w *attestor.Work
 	if err != nil {
 		return tokens{}, fmt.Errorf("encoding a WIT-SVID's key: %w", err)
 	}
-	var resp *workloadv1.IssueWITResponse
+	var got tokens
 	err = s.agent.Ask(ctx, func(context.Context) (*attestor.Workload, error) { return w, nil }, 0, false, 0,
 		func(ctx context.Context, conn grpc.ClientConnInterface, ev *workloadv1.Evidence) (uint64, error) {
 			proof, err := ecdsa.SignASN1(rand.Reader, key, identity.WITProofDigest(public, ev.Token, ev.Selectors))
 			if err != nil {
 				return 0, err
 			}
-			resp, err = workloadv1.NewWorkloadClient(conn).IssueWIT(ctx,
+			resp, err := workloadv1.NewWorkloadClient(conn).IssueWIT(ctx,
 				&workloadv1.IssueWITRequest{Evidence: ev, PublicKey: public, Proof: proof})
-			return resp.GetRevision(), err
+			if err != nil {
+				return 0, err
+			}
+			// The member's clock may be wrong. An error from here makes the agent ask the next member.
+			got, err = verify(u, resp.Svids, key)
+			return resp.Revision, err
 		})
 	if api.Code(err) == codes.Unimplemented {
 		return tokens{}, status.Error(codes.Unimplemented,
 			"the members do not issue WIT-SVIDs. Upgrade the members, and set drafts.wit on each")
 	}
-	var got tokens
-	if err = api.FromStatus(err); err == nil {
-		got, err = verify(u, resp.Svids, key)
-	}
+	err = api.FromStatus(err)
 	refused := errors.Is(err, identity.ErrDenied) || errors.Is(err, identity.ErrUnauthenticated)
 	switch {
 	case err == nil:

@@ -74,6 +74,9 @@ func (f *fake) Ask(ctx context.Context, _ attestor.Func, _ uint64, _ bool, _ tim
 		return identity.ErrUnavailable
 	}
 	_, err := ask(ctx, f, &workloadv1.Evidence{})
+	if err != nil { // the next member
+		_, err = ask(ctx, f, &workloadv1.Evidence{})
+	}
 	return err
 }
 
@@ -145,6 +148,26 @@ func TestBadAnswers(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestMisdatedTokenIsRequestedElsewhere(t *testing.T) {
+	for offset, want := range map[int64]int{-600: 2, 0: 1, 600: 2} {
+		synctest.Test(t, func(t *testing.T) {
+			f, asked := newFake(), 0
+			f.edit = func(claims map[string]any) {
+				asked++
+				if signed := time.Now().Unix() + offset; asked == 1 {
+					claims["iat"], claims["exp"] = signed, signed+100
+				}
+			}
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			defer cancel()
+			if n, err := f.watch(ctx); n != 1 || asked != want {
+				t.Errorf("a member %d s ahead: %d tokens from %d members (%v), want 1 from %d",
+					offset, n, asked, err, want)
+			}
+		})
+	}
 }
 
 type revoker struct{ atomic.Pointer[revocation.Set] }
