@@ -5,8 +5,8 @@ import "time"
 // checkClockEvery bounds how late a deadline is noticed after a step of the clock or a suspend, which timers miss.
 const checkClockEvery = 5 * time.Second
 
-// Deadline passes when either the wall clock or the monotonic clock has reached it. Setting the clock back thus
-// prolongs nothing, and neither does a suspend. The zero value never passes.
+// Deadline passes when either the wall clock or the monotonic clock has reached it. A suspend thus prolongs nothing,
+// and setting the clock back cannot move the monotonic limit. The zero value never passes.
 type Deadline struct{ wall, steady time.Time }
 
 // At returns the deadline for a time of the wall clock. The zero time means never.
@@ -30,11 +30,18 @@ func (d Deadline) within(limit time.Duration) Deadline {
 
 // moved returns d if it is the deadline for t, and else a new one. A repeated answer must not restart the monotonic
 // part.
-func (d Deadline) moved(t time.Time) Deadline {
+//
+// That part is measured from past, a time that a member's clock has shown already, if it is known. This node's clock
+// may be ahead and be corrected later, and a limit that was measured by it would then end a value that is still valid.
+func (d Deadline) moved(t, past time.Time) Deadline {
 	if d.wall.Equal(t) {
 		return d
 	}
-	return At(t)
+	d = At(t)
+	if now := time.Now(); !t.IsZero() && !past.IsZero() && past.Before(now) {
+		d.steady = now.Add(min(t.Sub(past), never))
+	}
+	return d
 }
 
 // shifted returns the deadline for t, by moving both parts alike. An extension thus keeps what within has corrected.

@@ -187,12 +187,17 @@ func (s *Store) apply(e *entry, c caller, a answer, had *secretv1.Secret) error 
 	s.set(e, next, nil)
 	e.recorded = e.recorded || !a.Unchanged
 	expires, refresh := api.TimeFromWire(next.ExpiresAt), api.TimeFromWire(next.RefreshAt)
-	if a.Unchanged && isLogin(e.name) {
+	if a.Unchanged && isLogin(e.name) && had != nil {
 		e.expires, e.refresh = e.expires.shifted(expires), e.refresh.shifted(refresh)
 		return nil
 	}
-	e.expires, e.refresh = e.expires.moved(expires), e.refresh.moved(refresh)
-	if made := api.TimeFromWire(next.CreatedAt); !a.Unchanged && !made.IsZero() {
+	made := api.TimeFromWire(next.CreatedAt)
+	past := made
+	if start := c.svids[0].NotBefore; start.After(past) { // a secret may be months old
+		past = start
+	}
+	e.expires, e.refresh = e.expires.moved(expires, past), e.refresh.moved(refresh, past)
+	if !a.Unchanged && !made.IsZero() {
 		// A clock that is behind must not make it last longer than its whole life.
 		e.expires, e.refresh = e.expires.within(expires.Sub(made)), e.refresh.within(refresh.Sub(made))
 	}

@@ -75,12 +75,13 @@ func (s *Set) Apply(st State) {
 		}
 		return
 	}
+	end, made := api.TimeFromWire(st.Secret.ExpiresAt), api.TimeFromWire(st.Secret.CreatedAt)
 	if st.confirms() {
 		if s.leases[st.Name] != st.Secret.Id {
 			s.withdraw(st.Name, fmt.Errorf("%w: the workload's temporary database credentials are no longer current. "+
 				"Request the secret again to get new credentials", identity.ErrUnavailable))
-		} else if end := api.TimeFromWire(st.Secret.ExpiresAt); end.After(s.expires[st.Name].wall) { // it was extended
-			s.expires[st.Name] = At(end)
+		} else if end.After(s.expires[st.Name].wall) { // it was extended
+			s.expires[st.Name] = s.expires[st.Name].moved(end, made)
 			s.edits++
 		}
 		s.Expire()
@@ -100,7 +101,8 @@ func (s *Set) Apply(st State) {
 			s.edits++
 		}
 		was := s.expires[st.Name]
-		if s.expires[st.Name] = was.moved(api.TimeFromWire(st.Secret.ExpiresAt)); s.expires[st.Name] != was {
+		s.expires[st.Name] = was.moved(end, made)
+		if s.expires[st.Name] != was {
 			s.edits++
 		}
 		if isLogin(st.Name) && s.leases[st.Name] != st.Secret.Id {

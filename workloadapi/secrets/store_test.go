@@ -424,10 +424,31 @@ func TestQuota(t *testing.T) {
 func TestDeadlineHeedsBothClocks(t *testing.T) {
 	early, late := time.Now().Add(-time.Second), time.Now().Add(time.Hour)
 	ahead, back := Deadline{wall: early.Round(0), steady: late}, Deadline{wall: late.Round(0), steady: early}
-	if !ahead.Passed() || !back.Passed() || !back.moved(late).Passed() || At(late).Passed() ||
+	if !ahead.Passed() || !back.Passed() || !back.moved(late, early).Passed() || At(late).Passed() ||
 		At(time.Time{}).Passed() || At(late).Wait() > checkClockEvery || At(late.AddDate(5000, 0, 0)).Passed() {
 		t.Error("a deadline goes by the wrong clock")
 	}
+}
+
+// After NTP has corrected a clock that was ahead, only the monotonic limit could end a value early.
+func TestLimitIsMeasuredByTheMembersClock(t *testing.T) {
+	bubble(t, func(r *rig) {
+		made := time.Now().Add(-45 * time.Minute)
+		value := &secretv1.Secret{
+			Name: "a", Id: "one", Value: []byte("one"),
+			CreatedAt: api.TimeToWire(made), ExpiresAt: api.TimeToWire(made.Add(time.Hour)),
+		}
+		r.with(func() { r.values["a"] = value })
+		r.wantGet("w", "a", "one", nil)
+		set := NewSet([]Item{{Selector: Selector{Name: "a"}, Key: "A"}})
+		set.Apply(State{Name: "a", Secret: value})
+		held := r.entries[entryKey{workload: "w", name: "a"}]
+		for who, d := range map[string]Deadline{"agent": held.expires, "consumer": set.expires["a"]} {
+			if limit := time.Until(d.steady); limit != time.Hour || d.left() != 15*time.Minute {
+				r.t.Errorf("the %s has a limit of %v and %v left, want 1h and 15m", who, limit, d.left())
+			}
+		}
+	})
 }
 
 // An SVID that is replaced alone need not be the one that ends last.

@@ -55,7 +55,6 @@ type Supply struct {
 	given   map[string][]byte // the values that the program was last told of
 	leases  map[string]lease  // the logins in the environment, by name
 	login   string            // the login in the environment that ends first
-	ends    secrets.Deadline  // when it does
 	spread  spreader
 	stopped error // why the program was told to end
 
@@ -295,8 +294,9 @@ func (s *Supply) keep(ctx context.Context, states <-chan secrets.State) {
 		}
 		s.spread.noteVersion(st)
 		if s.login != "" && s.flags.OnChange != "none" && s.stopped == nil {
-			wait = min(wait, s.ends.Wait())
-			if s.ends.Passed() || errors.Is(s.env.Why(s.login), identity.ErrDenied) {
+			end := s.leases[s.login].end()
+			wait = min(wait, end.Wait())
+			if end.Passed() || errors.Is(s.env.Why(s.login), identity.ErrDenied) {
 				s.stop("the login " + s.login + " in its environment has expired or was revoked")
 			}
 		}

@@ -159,7 +159,7 @@ func TestLoginKeepsItsEndOverABreak(t *testing.T) {
 	login.Secret.ExpiresAt = api.TimeToWire(time.Now().Add(time.Hour))
 	s, _, _, err := start(t, Flags{Env: []string{"database/a=A", "b=B"}, OnChange: "warn"},
 		login, withdrawn("database/a", codes.Unavailable), value("b", "one"))
-	if err != nil || s.ends.Wait() > time.Hour {
+	if err != nil || s.leases[s.login].end().Wait() > time.Hour {
 		t.Error("the program would outlive its login:", err)
 	}
 }

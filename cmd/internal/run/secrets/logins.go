@@ -14,10 +14,20 @@ import (
 type lease struct {
 	id     string
 	expiry time.Time
-	ends   secrets.Deadline
+	// limit is on the monotonic clock, in case the wall clock is set back. It allows the login's whole lifetime,
+	// because the wall clock may have been ahead when the login arrived.
+	limit time.Time
 }
 
-// trackLogin keeps s.login and s.ends up to date. Once the program has started, it has the use of an extension, but
+// end returns the login's deadline by what both clocks show now.
+func (l lease) end() secrets.Deadline {
+	if time.Until(l.limit) < time.Until(l.expiry) {
+		return secrets.At(time.Now().Add(time.Until(l.limit)))
+	}
+	return secrets.At(l.expiry)
+}
+
+// trackLogin keeps s.login and s.leases up to date. Once the program has started, it has the use of an extension, but
 // not of a replacement. A state without a secret leaves the value, and so its end.
 func (s *Supply) trackLogin(st secrets.State, started bool) {
 	// The other fields, such as the host, outlast the login.
@@ -32,12 +42,15 @@ func (s *Supply) trackLogin(st secrets.State, started bool) {
 	if started && !extended {
 		return
 	}
-	s.leases[st.Name] = lease{st.Secret.Id, expiry, secrets.At(expiry)}
+	limit := time.Now().Add(expiry.Sub(st.Secret.CreatedAt.AsTime()))
+	if extended {
+		limit = old.limit.Add(expiry.Sub(old.expiry))
+	}
+	s.leases[st.Name] = lease{st.Secret.Id, expiry, limit}
 	s.login = st.Name
 	for name, l := range s.leases {
 		if l.expiry.Before(s.leases[s.login].expiry) {
 			s.login = name
 		}
 	}
-	s.ends = s.leases[s.login].ends
 }
