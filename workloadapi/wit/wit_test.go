@@ -156,7 +156,8 @@ func TestMisdatedTokenIsRequestedElsewhere(t *testing.T) {
 			f, asked := newFake(), 0
 			f.edit = func(claims map[string]any) {
 				asked++
-				if signed := time.Now().Unix() + offset; asked == 1 {
+				if asked == 1 {
+					signed := time.Now().Unix() + offset
 					claims["iat"], claims["exp"] = signed, signed+100
 				}
 			}
