@@ -115,7 +115,7 @@ func writeArchive(plain io.ReaderAt, size int64, write func([]byte) error) error
 // from this reader and still be shown by zstdcat.
 func openArchive(file io.ReaderAt, size int64) (*archive, error) {
 	const noIndex = damageError("the compressed audit file has no index at its end, so it was truncated or " +
-		"compressed by another program. To rebuild the index, see docs/AUDIT.md#compressed-files")
+		"compressed by another program")
 	const badIndex = damageError("the file's index is damaged")
 	read := func(at int64, into any) error {
 		if at < 0 {
@@ -238,7 +238,7 @@ func (a *archive) summaryOf(b *archiveBlock, buf []byte) (summary, error) {
 
 // errMisindexed means that a block's records are intact, and its summary is not theirs.
 const errMisindexed = damageError("the audit file's index does not match its records, so a search by SPIFFE ID may " +
-	"miss records. To rebuild the index, see docs/AUDIT.md#compressed-files")
+	"miss records. Keep a copy of the file as evidence. To rebuild the index, see docs/AUDIT.md#compressed-files")
 
 // checkSummary compares the block that holds an offset with its summary.
 func (a *archive) checkSummary(offset int64) error {

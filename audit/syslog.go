@@ -191,9 +191,8 @@ func (s *syslog) Confirm(ctx context.Context) error {
 			}
 		case <-t.C:
 			if s.answers || !peerAcked(tcp) {
-				return unsure(fmt.Errorf("the syslog server did not confirm delivery within %v (it confirms by "+
-					"closing the connection). Check whether the server is overloaded or stuck. If it was replaced "+
-					"with different software, restart this member", s.c.answer))
+				return unsure(fmt.Errorf("no confirmation within %v. Check whether that server is overloaded. If its "+
+					"software was replaced, restart this member", s.c.answer))
 			}
 			s.mute = true // the collector kept the connection open until the timeout
 			return nil

@@ -469,9 +469,8 @@ func (l *Log) newCheckpoint() *call {
 		size += len(der)
 	}
 	if err == nil && (len(sig) == 0 || len(chain) == 0 || size > MaxLine/2) {
-		err = errors.New("the audit log cannot be signed, because this member produced an unusable signature (the " +
-			"signature or certificate chain is missing or too large). Check whether the CA's certificate chain is " +
-			"unusually long")
+		err = errors.New("the audit log cannot be signed, because this member's signature or certificate chain is " +
+			"missing or too large. Check whether the CA's certificate chain is unusually long")
 	}
 	now := l.cfg.Now()
 	if err == nil {

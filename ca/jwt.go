@@ -40,7 +40,7 @@ func newJWTSigner(a *identity.Authority, open func(identity.Authority) (crypto.S
 		return nil, fmt.Errorf("%w: parsing the authority's public key: %v", identity.ErrInvalid, err)
 	}
 	if a.ID == "" {
-		return nil, fmt.Errorf("%w: cannot sign JWT-SVIDs, because the JWT authority has no ID. This is probably a "+
+		return nil, fmt.Errorf("%w: the stored JWT authority has no ID. This is probably a "+
 			"bug in Countersign",
 			identity.ErrInvalid)
 	}

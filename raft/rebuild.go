@@ -44,11 +44,11 @@ func (a Agreement) Err() error {
 	case a.Blocked != "":
 		return fmt.Errorf("%w, and cannot be rebuilt: %s; %s", ErrDiverged, a.Blocked, seeRunbook)
 	case a.Diverged != "":
-		return fmt.Errorf("%w: %s; %s", ErrDiverged, a.Diverged, seeRunbook)
+		return fmt.Errorf("%w (%s): %s", ErrDiverged, seeRunbook, a.Diverged)
 	case a.Conflict != "":
-		return fmt.Errorf("%w. It is not yet known whether this member or the leader is wrong (%s). Start and "+
-			"upgrade all members so that a majority can decide; %s",
-			ErrDiverged, a.Conflict, seeRunbook)
+		return fmt.Errorf("%w. It is not yet known whether this member or the leader is wrong. Start and "+
+			"upgrade all members so that a majority can decide (%s). Details: %s",
+			ErrDiverged, seeRunbook, a.Conflict)
 	case a.Rebuilding:
 		return fmt.Errorf("%w, and is being rebuilt from the leader; %s", ErrDiverged, seeRunbook)
 	}

@@ -46,8 +46,7 @@ func (n *Node) saveCopy(reason string) error {
 		return err
 	}
 	if len(copies) >= maxCopies {
-		return fmt.Errorf("this member cannot rebuild its data from the leader, because it cannot save a copy of its "+
-			"diverged state first. %s already holds %d copies, which is the limit. Review them and move them away",
+		return fmt.Errorf("%s already holds %d copies of diverged state (the limit). Review them and move them away",
 			dir, len(copies))
 	}
 	// The copy must have all that is known to be committed, which after a crash is still being replayed.

@@ -109,9 +109,9 @@ func (s *Server) checkCompromised() {
 		return
 	}
 	a := revived[0]
-	why := fmt.Errorf("%w: this member cannot sign while the cluster trusts a compromised key. %s authority %s was "+
-		"revoked as compromised, and a restore may have undone that. Revoke it again (%s)",
-		identity.RefusedCannotSign, a.Kind, a.ID, distrust.Advice(a))
+	why := fmt.Errorf("%w: the cluster trusts a compromised CA key. Revoke it (%s). Until then, this member cannot "+
+		"sign. The %s authority %s was revoked as compromised, and a restore may have undone that",
+		identity.RefusedCannotSign, distrust.Advice(a), a.Kind, a.ID)
 	s.revived.Store(&why)
 }
 

@@ -413,8 +413,13 @@ func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret
 		token, _ := a.openToken() // without one, there is nothing to withhold
 		secret += string(token)
 	}
-	out := fmt.Errorf("%s in Kubernetes cluster %q at %s: %w: %s. %s",
-		doing, a.cluster, c.host.Host, identity.ErrUnavailable, scrub(err.Error(), secret), hint)
+	answer := scrub(err.Error(), secret)
+	text := answer + ". " + hint
+	if apierrors.IsForbidden(err) { // this answer is long, and other members get only the beginning of the message
+		text = "access denied. " + hint + ". Details: " + answer
+	}
+	out := fmt.Errorf("%s in Kubernetes cluster %q at %s: %w: %s",
+		doing, a.cluster, c.host.Host, identity.ErrUnavailable, text)
 	for _, is := range []error{context.DeadlineExceeded, context.Canceled} {
 		if errors.Is(err, is) {
 			out = fmt.Errorf("%w (%w)", out, is)

@@ -106,8 +106,8 @@ func (c *apiClient) listCallbacks(ctx context.Context, resource string) (out []C
 			return out, nil
 		}
 	}
-	return out, errors.New("the Kubernetes cluster has too many webhooks or API services to list (too many pages), " +
-		"so some were not checked")
+	return out, errors.New("the Kubernetes cluster has too many webhooks, API services or CRDs to list (too many " +
+		"pages), so some were not checked")
 }
 
 // appendTo adds the target if it is a Service, named directly or by its DNS name.

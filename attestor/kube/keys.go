@@ -167,8 +167,8 @@ func (s *keySource) owner() string {
 }
 
 // errForbidden means that an API server does not let this member read its keys.
-var errForbidden = errors.New("access to the JWKS is denied. Register the Kubernetes cluster with a kubeconfig whose " +
-	"user has ClusterRole system:service-account-issuer-discovery, or with \"countersign kube join NAME\"")
+var errForbidden = errors.New("access denied. Use a kubeconfig whose user has ClusterRole " +
+	"system:service-account-issuer-discovery, or use \"countersign kube join NAME\"")
 
 // refuseRedirect stops redirects: keys from another URL are not the cluster's, and credentials must not be sent there.
 func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }

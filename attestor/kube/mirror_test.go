@@ -113,6 +113,7 @@ func TestMirror(t *testing.T) {
 		for _, event := range want {
 			select {
 			case got := <-log[resource]:
+				got, _, _ = strings.Cut(got, ". Details: ") // the API server's own words follow our advice
 				if !strings.HasSuffix(got, event) {
 					t.Fatalf("%s: %q, want %q", resource, got, event)
 				}

@@ -128,12 +128,12 @@ func (a *apiServer) checkReviewAccess(ctx context.Context) error {
 	case ctx.Err() != nil:
 		return nil
 	case known && !answer.Status.Allowed:
-		err = a.failure(client, "checking the permission to create TokenReviews", reviewRight,
+		err = a.failure(client, "checking access to TokenReviews", reviewRight,
 			apierrors.NewForbidden(authzv1.Resource("tokenreviews"), "", errors.New("the permission is missing")), "")
 	case apierrors.IsForbidden(err), apierrors.IsNotFound(err), apierrors.IsMethodNotSupported(err):
 		err = nil // access reviews are unavailable: the next TokenReview will tell
 	case err != nil:
-		err = a.failure(client, "checking the permission to create TokenReviews", reviewRight, err, "")
+		err = a.failure(client, "checking access to TokenReviews", reviewRight, err, "")
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -248,7 +248,7 @@ func (s *outcomes) mismatch(now time.Time) error {
 	if s.why == "" || now.Sub(s.bad) > refusalTTL || !s.good.IsZero() && s.bad.Sub(s.good) < acceptanceGrace {
 		return nil
 	}
-	return fmt.Errorf("pod tokens are rejected (last at %s), because %s",
+	return fmt.Errorf("pod tokens are rejected (last at %s): %s",
 		s.bad.UTC().Format(time.RFC3339), s.why)
 }
 
@@ -263,8 +263,8 @@ func (t *token) noteAudience(ctx context.Context, candidates []*cluster, now tim
 		refreshMissing(ctx, []*keySource{k}, t.kid)
 		if k.signed(t) {
 			c.outcomes.refuse(now,
-				"the tokens are for audience %s, but the cluster is registered for %q. Change --audience, or the "+
-					"audience in the CSIDriver's tokenRequests and in serviceAccountToken volumes",
+				"they are for audience %s, but the cluster is registered for %q. Change --audience, or the "+
+					"audience that pods and the CSIDriver request",
 				short(strings.Join(t.claims.Audience, " ")), c.Audience)
 		}
 	}

@@ -368,8 +368,8 @@ var rewordings = []struct{ frozen, shown string }{
 	// Revocations and audit logs.
 	{
 		"an epoch above sequence %v and mark %v: at the most %v",
-		"cannot record that the cluster was restored, because an internal counter is too large ($1 or $2, the " +
-			"limit is $3). Either the data is damaged, or this is a bug in Countersign",
+		"cannot record a cluster event such as a restart or restore, because an internal counter is too large " +
+			"($1 or $2, the limit is $3). Either the data is damaged, or this is a bug in Countersign",
 	},
 	{
 		": countersign revocation list shows which there are",

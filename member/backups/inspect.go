@@ -211,9 +211,9 @@ func Newest(ctx context.Context, c *config.Server) (string, error) {
 			identity.ErrNotFound, at.Path(""), c.TrustDomain, prose.Count(len(names), "backup", "backups"))
 	}
 	if last.Revision < best.Revision && last.CreatedAt.After(best.CreatedAt.Add(maxClockSkew)) {
-		return "", fmt.Errorf("%w: cannot tell which backup is the newest, because they may be from two clusters. "+
-			"Found %s (revision %d, made %s) and %s (revision %d, made %s). Specify the backup to use, or move the "+
-			"other cluster's backups away",
+		return "", fmt.Errorf("%w: cannot tell which backup is the newest, because the backups may be from two "+
+			"clusters. Found %s (revision %d, made %s) and %s (revision %d, made %s). Specify the backup to use, or "+
+			"move the other cluster's backups away",
 			identity.ErrPrecondition, at.Path(newest), best.Revision, best.CreatedAt.UTC().Format(time.RFC3339),
 			at.Path(latest), last.Revision, last.CreatedAt.UTC().Format(time.RFC3339))
 	}

@@ -262,9 +262,9 @@ func (s *Service) checkSameCluster(own *identity.Bundle, found *kube.PublishedBu
 			return nil
 		}
 	}
-	return fmt.Errorf("%w: ConfigMap %s contains none of this Countersign installation's root certificates. Another "+
-		"installation wrote the ConfigMap, or it predates the last root rotation. Check whether two installations "+
-		"share this namespace", identity.ErrExists, name)
+	return fmt.Errorf("%w: ConfigMap %s contains none of this installation's root certificates. Another installation "+
+		"wrote it, or it predates the last root rotation. Check whether two installations share this "+
+		"namespace", identity.ErrExists, name)
 }
 
 // NoDefaultID is the value of Settings.DefaultID by which a pod without an entry has no identity.

@@ -82,8 +82,8 @@ func (s *Service) readForResource(ctx context.Context, p Principal, name string,
 				"secret in Countersign",
 				identity.ErrUnavailable, name)
 		case have.Keep && states[0] == secretv1.CopyState_COPY_STATE_ENDED:
-			return nil, fmt.Errorf("%w: the synced version of secret %s was destroyed or has expired, so the "+
-				"Kubernetes Secret may no longer hold it",
+			return nil, fmt.Errorf("%w: the synced version of secret %s was destroyed or has expired, so its value "+
+				"is withdrawn from the Kubernetes Secret",
 				identity.ErrNotFound, name)
 		case have.Keep:
 			return &secretv1.Secret{Name: name, Receipt: have.Receipt}, nil

@@ -147,8 +147,8 @@ func (w *wanted) validate() error {
 	for _, j := range w.JWTs {
 		if !isJWTName(j.Name) || !isAudience(j.Audience) {
 			return fmt.Errorf("%w: the volume's request for a JWT-SVID file is not well formed (name %s, audience "+
-				"%s). Use up to 63 letters, digits, \".\", \"_\" or \"-\" for the name, and an audience without "+
-				"spaces or commas",
+				"%s). Use up to 63 letters, digits, \".\", \"_\" or \"-\" for the name, starting with a letter or "+
+				"digit. Use up to 512 ASCII characters for the audience, without spaces or commas",
 				identity.ErrInvalid, quote(j.Name), quote(j.Audience))
 		}
 	}

@@ -64,8 +64,8 @@ func NewAgentSVID(t *Bundles, id string, chain [][]byte, key KeyPair, reattestab
 	}
 	got, leaf := svid.id, svid.leaf
 	if got.String() != id || identity.RoleOf(got) != identity.RoleAgent {
-		return nil, fmt.Errorf("checking the agent's SVID: %w: the certificate has the wrong SPIFFE ID %s (expected "+
-			"the agent ID %q)",
+		return nil, fmt.Errorf("checking the agent's SVID: %w: the certificate has the wrong SPIFFE ID %s (it must "+
+			"be an agent's ID, and match %q)",
 			fault.ErrBadResponse, got, id)
 	}
 	signer, err := x509.ParsePKCS8PrivateKey(key.Private)

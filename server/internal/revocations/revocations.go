@@ -118,7 +118,7 @@ func (s *Service) find(ctx context.Context, name string, toShow bool) (*revocati
 			names = append(names, r.ID)
 		}
 		return nil, fmt.Errorf("%w: no revocation has the name %.200q. The person may have been revoked as %s. "+
-			"Repeat the command with that ID instead of the name",
+			"Repeat the command with the right ID instead of the name",
 			identity.ErrNotFound, name, strings.Join(names, " and "))
 	}
 	return nil, fmt.Errorf("%w: revocation of %.200q. To list the revocations, run: `countersign revocation list`",

@@ -244,8 +244,8 @@ func (c *Cluster) inspect(ctx context.Context) (found installation, err error) {
 			}
 			found.agents, found.byHelm = true, m.Metadata.Annotations[helmRelease] != ""
 		default:
-			return found, fmt.Errorf("%w: kubectl context %s is a cluster in which members run. This command is only "+
-				"for clusters that run agents alone. Use --kube-context to select another Kubernetes cluster",
+			return found, fmt.Errorf("%w: Countersign members are installed in kubectl context %s. This command is "+
+				"only for Kubernetes clusters without members. Use --kube-context to select another Kubernetes cluster",
 				identity.ErrPrecondition, c.Context)
 		}
 		if err != nil {
