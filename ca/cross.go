@@ -131,11 +131,24 @@ func (u *authority) visitorChain(now time.Time, tainted map[string]bool) [][]byt
 	return chainOf(cross)
 }
 
+// maxServerChain is the longest chain that a Java client accepts from a server.
+const maxServerChain = 10
+
 // pinChain returns what follows the intermediates in a member's chain: the root, and every certificate that a pin may
 // name, expired or not. The root goes last for OpenSSL, unless it must serve GnuTLS as a stop.
+//
+// A downstream cluster's own authority takes one place in the chain. Its members make room by leaving out the oldest
+// stop, which no pin needs.
 func (u *authority) pinChain() [][]byte {
-	if len(u.cross) > 0 && u.cross[0].stop != nil {
-		return append(slices.Clone(u.record.Vouched), u.root.Raw)
+	const others = 3 // the leaf, its issuer and the root
+	vouched := slices.Clone(u.record.Vouched)
+	for i := len(vouched) - 1; i > 0 && others+len(u.intermediates)+len(vouched) > maxServerChain; i-- {
+		if isStop(vouched[i]) {
+			vouched = slices.Delete(vouched, i, i+1)
+		}
 	}
-	return append([][]byte{u.root.Raw}, u.record.Vouched...)
+	if len(vouched) > 0 && isStop(vouched[0]) {
+		return append(vouched, u.root.Raw)
+	}
+	return append([][]byte{u.root.Raw}, vouched...)
 }

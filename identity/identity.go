@@ -365,6 +365,9 @@ type Foreign struct {
 	X509     [][]byte `json:"x509,omitempty"` // DER roots; only an upstream's
 	JWT      []JWTKey `json:"jwt,omitempty"`
 	Revision uint64   `json:"revision,omitempty"`
+	// CrossChains holds the Vouched field of each root of an upstream cluster, as concatenated DER. These certificates
+	// are not part of the bundle. It needs feature level 7.
+	CrossChains [][]byte `json:"cross_chains,omitempty"`
 }
 
 // Above holds the keys that an upstream publishes. Sequence and Ending are set only if the upstream is a Countersign

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"slices"
@@ -24,6 +25,9 @@ const maxForeign = 64
 // cluster or of a third one.
 func (a *applier) putForeign(f *identity.Foreign) (any, error) {
 	if err := checkKey("source", f.Source); err != nil {
+		return nil, err
+	}
+	if err := needLevel(a.level, levelOfForeign(f), upstreamCrossChains); err != nil {
 		return nil, err
 	}
 	before, err := a.trust()
@@ -74,6 +78,34 @@ func (a *applier) putForeign(f *identity.Foreign) (any, error) {
 		return nil, err
 	}
 	return f, a.trustChanged(before)
+}
+
+const upstreamCrossChains = "storing the cross-certificates of an upstream cluster"
+
+func levelOfForeign(f *identity.Foreign) uint32 {
+	if len(f.CrossChains) > 0 {
+		return level7
+	}
+	return 1 // the table and the command have a level of their own
+}
+
+// checkCrossChains checks only the form. The clients that rely on a cross-certificate verify its signature.
+func checkCrossChains(f *identity.Foreign) error {
+	if len(f.CrossChains) > 0 && f.Source != identity.SourceUpstream {
+		return errors.New("only the upstream cluster can publish them")
+	}
+	if len(f.CrossChains) > maxCerts {
+		return fmt.Errorf("too many chains (%d, the limit is %d)", len(f.CrossChains), maxCerts)
+	}
+	for i, chain := range f.CrossChains {
+		if len(chain) == 0 || len(chain) > maxCertBytes {
+			return fmt.Errorf("chain %d has %d bytes, expected 1 to %d", i+1, len(chain), maxCertBytes)
+		}
+		if _, err := x509.ParseCertificates(chain); err != nil {
+			return fmt.Errorf("chain %d: %w", i+1, err)
+		}
+	}
+	return nil
 }
 
 func empty(f *identity.Foreign) bool { return len(f.X509) == 0 && len(f.JWT) == 0 }
@@ -128,6 +160,9 @@ func (w *Writer) checkForeign(f *identity.Foreign) error {
 			bad("root %d: %v", i+1, err)
 		}
 	}
+	if err := checkCrossChains(f); err != nil {
+		bad("cross-certificates: %v", err)
+	}
 	f.X509 = slices.SortedFunc(slices.Values(f.X509), bytes.Compare)
 	f.X509 = slices.CompactFunc(f.X509, bytes.Equal)
 	f.JWT = slices.SortedFunc(slices.Values(f.JWT), func(a, b identity.JWTKey) int { return cmp.Compare(a.ID, b.ID) })
@@ -153,6 +188,9 @@ func (w *Writer) checkForeign(f *identity.Foreign) error {
 // ErrExhausted if there are too many sources.
 func (w *Writer) PutForeign(ctx context.Context, f identity.Foreign) error {
 	if err := w.checkForeign(&f); err != nil {
+		return err
+	}
+	if err := w.needLevel(levelOfForeign(&f), upstreamCrossChains); err != nil {
 		return err
 	}
 	return w.doAtLevel(ctx, putForeign, time.Time{}, f)

@@ -26,6 +26,7 @@ const (
 	level4 = 4
 	level5 = 5
 	level6 = 6
+	level7 = 7
 )
 
 // clusterRecord holds cluster-wide values under clusterKey. It is absent at level 1.

@@ -182,6 +182,7 @@ var foreignTable = table[identity.Foreign]{
 	tableInfo: tableInfo{kind: kindForeign, bucket: "foreign", level: level2},
 	key:       func(r *identity.Foreign) string { return r.Source },
 	sample:    `{"source":"upstream"}`,
+	needs:     levelOfForeign,
 	revision:  func(r *identity.Foreign) uint64 { return r.Revision },
 	count:     func(s *Summary, _ *identity.Foreign) { s.Foreign++ },
 }

@@ -116,4 +116,6 @@ const (
 const (
 	// ActAsGroup makes every member keep and obey the setting by which a database's logins act as their group.
 	ActAsGroup = 7
+	// UpstreamCrossCertificates adds the cross-certificates of an upstream cluster to the stored copy of its bundle.
+	UpstreamCrossCertificates = 7
 )

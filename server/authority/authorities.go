@@ -9,6 +9,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/internal/crosscert"
 )
 
 // ListAuthorities lists the keys that the trust domain vouches for, by kind, the oldest first.
@@ -86,17 +87,14 @@ func (s *Service) findAuthority(kind identity.AuthorityKind, id string,
 // LoadAuthorities gives the state's authorities to the CA, and reports whether there are any. A state without any is
 // still being rebuilt, and the CA keeps the newer ones from before the restart.
 func (s *Service) LoadAuthorities() (found bool) {
-	all := s.cfg.State.Authorities()
+	all := s.presentedAuthorities()
 	if len(all) == 0 {
 		return false
 	}
-	// A root that was prepared before the compromise has a cross-certificate until the taint, one write after it signs.
-	if r, ok := s.rotation(identity.AuthorityX509); ok && r.Compromised {
-		all = slices.Clone(all)
-		for i := range all {
-			if all[i].ID == r.New {
-				all[i].Vouched = nil
-			}
+	foreign := s.cfg.State.Foreign()
+	for i := range all {
+		if all[i].State == identity.AuthorityActive {
+			all[i].Vouched = crosscert.Of(&all[i], foreign)
 		}
 	}
 	if err := s.cfg.CA.SetAuthorities(all, s.cfg.Keys.Open); err != nil {
@@ -104,4 +102,18 @@ func (s *Service) LoadAuthorities() (found bool) {
 			"error", err)
 	}
 	return true
+}
+
+// presentedAuthorities returns a copy of the authorities without the cross-certificates of a compromised root. A root
+// that was prepared before the compromise has one in the state until the taint, one write after it signs.
+func (s *Service) presentedAuthorities() []identity.Authority {
+	all := slices.Clone(s.cfg.State.Authorities())
+	if r, ok := s.rotation(identity.AuthorityX509); ok && r.Compromised {
+		for i := range all {
+			if all[i].ID == r.New {
+				all[i].Vouched = nil
+			}
+		}
+	}
+	return all
 }

@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
@@ -230,6 +231,7 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[downstreamv1.Keys, worklo
 	go func() { failed <- s.receiveKeys(stream, id) }()
 	var sent *identity.Bundle
 	var sentFree bool
+	var sentCross [][]byte
 	tick := time.NewTicker(downstreamPoll)
 	defer tick.Stop()
 	for {
@@ -240,14 +242,17 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[downstreamv1.Keys, worklo
 		if err := s.cfg.Ready(); err != nil {
 			return err
 		}
-		if b, free := s.cfg.State.Bundle(), s.signsUnconstrained(); b != sent || free != sentFree {
+		b, free := s.cfg.State.Bundle(), s.signsUnconstrained()
+		cross := crosscert.Chains(s.presentedAuthorities())
+		if b != sent || free != sentFree || !slices.EqualFunc(cross, sentCross, bytes.Equal) {
 			out := api.BundleToWire(b)
+			out.CrossChains = cross
 			out.Unconstrained = free
 			out.CompromisedKeys = s.cfg.Compromised.Learn(s.cfg.State.Authorities())
 			if err := stream.Send(out); err != nil {
 				return err
 			}
-			sent, sentFree = b, free
+			sent, sentFree, sentCross = b, free, cross
 		}
 		select {
 		case err := <-failed:

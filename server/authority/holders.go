@@ -12,6 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/internal/holders"
 )
 
@@ -30,6 +31,7 @@ func (s *Service) replacement(old, fresh *identity.Authority) *holders.Replaceme
 	r := &holders.Replacement{Old: old, New: fresh, Tainted: !old.TaintedAt.IsZero()}
 	if fresh != nil {
 		r.Sequence, r.Wait = fresh.Sequence, max(0, fresh.ActivatedAt.Sub(fresh.PreparedAt))
+		r.CrossSigned = len(crosscert.Of(fresh, s.cfg.State.Foreign())) > 0
 	}
 	if old.State == identity.AuthorityRevoked {
 		r.Sequence = s.cfg.State.Bundle().Sequence

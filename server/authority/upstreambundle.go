@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/clock"
@@ -21,6 +22,7 @@ func (u *upstreamLoop) normalize(reported *identity.Above, known identity.Foreig
 	now := u.cfg.Now()
 	f := identity.Foreign{Source: identity.SourceUpstream, X509: liveOr(reported.X509, known.X509, now)}
 	f.X509 = u.cfg.Compromised.Roots(f.X509)
+	f.CrossChains = u.crossChains(reported)
 	own := map[string]bool{}
 	for _, a := range u.cfg.State.Authorities() {
 		own[a.ID] = a.Kind == identity.AuthorityJWT
@@ -38,6 +40,19 @@ func (u *upstreamLoop) normalize(reported *identity.Above, known identity.Foreig
 		f.JWT = append(f.JWT, k)
 	}
 	return f
+}
+
+// crossChains returns the upstream's cross-certificates, or none while the feature level is too low to store them.
+func (u *upstreamLoop) crossChains(reported *identity.Above) [][]byte {
+	if u.cfg.State.Level() < featurelevel.UpstreamCrossCertificates {
+		return nil
+	}
+	return reported.CrossChains
+}
+
+// hasCrossChains reports whether the state has exactly these cross-certificates of the upstream.
+func (u *upstreamLoop) hasCrossChains(chains [][]byte) bool {
+	return slices.EqualFunc(u.upstreamBundle().CrossChains, chains, bytes.Equal)
 }
 
 // liveOr returns the roots that are unexpired or in known. If there are none it returns all, because an expired root is
@@ -75,7 +90,7 @@ func (s *Service) upstreamBundle() identity.Foreign {
 // far off.
 func (u *upstreamLoop) sameForeign(f identity.Foreign) bool {
 	old := u.upstreamBundle()
-	if len(old.X509) != len(f.X509) || len(old.JWT) != len(f.JWT) {
+	if len(old.X509) != len(f.X509) || len(old.JWT) != len(f.JWT) || !u.hasCrossChains(f.CrossChains) {
 		return false
 	}
 	for _, der := range f.X509 {
@@ -100,7 +115,7 @@ func (u *upstreamLoop) storePending(ctx context.Context) {
 	u.mu.Lock()
 	reported, now := u.pending, u.latest
 	u.mu.Unlock()
-	if reported == nil && now != nil && u.rootsEnded(now) {
+	if reported == nil && now != nil && (u.rootsEnded(now) || !u.hasCrossChains(u.crossChains(now))) {
 		reported = now
 	}
 	if reported == nil {

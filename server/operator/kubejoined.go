@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/peers"
 )
@@ -75,7 +76,7 @@ func (s *Service) pinVerifies(pin string) bool {
 			continue
 		}
 		var shown []*x509.Certificate
-		for _, der := range slices.Concat([][]byte{a.Cert}, a.Chain, a.Roots, a.Vouched) {
+		for _, der := range slices.Concat([][]byte{a.Cert}, a.Chain, a.Roots, crosscert.Of(&a, s.cfg.State.Foreign())) {
 			if c, err := x509.ParseCertificate(der); err == nil { // the store has checked them
 				shown = append(shown, c)
 			}

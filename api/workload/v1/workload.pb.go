@@ -766,8 +766,11 @@ type Bundle struct {
 	// must never verify a member or an agent.
 	SpireX509Authorities [][]byte  `protobuf:"bytes,9,rep,name=spire_x509_authorities,json=spireX509Authorities,proto3" json:"spire_x509_authorities,omitempty"` // DER
 	SpireJwtAuthorities  []*JWTKey `protobuf:"bytes,10,rep,name=spire_jwt_authorities,json=spireJwtAuthorities,proto3" json:"spire_jwt_authorities,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// Only on the stream to a cluster below: for each root, the cross-certificates that lead to it from earlier roots, as
+	// concatenated DER. The first certificate has the key of that root.
+	CrossChains   [][]byte `protobuf:"bytes,11,rep,name=cross_chains,json=crossChains,proto3" json:"cross_chains,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Bundle) Reset() {
@@ -866,6 +869,13 @@ func (x *Bundle) GetSpireX509Authorities() [][]byte {
 func (x *Bundle) GetSpireJwtAuthorities() []*JWTKey {
 	if x != nil {
 		return x.SpireJwtAuthorities
+	}
+	return nil
+}
+
+func (x *Bundle) GetCrossChains() [][]byte {
+	if x != nil {
+		return x.CrossChains
 	}
 	return nil
 }
@@ -1420,7 +1430,7 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\x04hint\x18\x05 \x01(\tR\x04hint\x127\n" +
 	"\tissued_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\bissuedAt\x129\n" +
 	"\n" +
-	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xdb\x04\n" +
+	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xfe\x04\n" +
 	"\x06Bundle\x12!\n" +
 	"\ftrust_domain\x18\x01 \x01(\tR\vtrustDomain\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x120\n" +
@@ -1432,7 +1442,8 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\x10compromised_keys\x18\b \x03(\fR\x0fcompromisedKeys\x124\n" +
 	"\x16spire_x509_authorities\x18\t \x03(\fR\x14spireX509Authorities\x12S\n" +
 	"\x15spire_jwt_authorities\x18\n" +
-	" \x03(\v2\x1f.countersign.workload.v1.JWTKeyR\x13spireJwtAuthorities\x1aO\n" +
+	" \x03(\v2\x1f.countersign.workload.v1.JWTKeyR\x13spireJwtAuthorities\x12!\n" +
+	"\fcross_chains\x18\v \x03(\fR\vcrossChains\x1aO\n" +
 	"\x06Ending\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\atainted\x18\x02 \x01(\bR\atainted\x12\x1b\n" +

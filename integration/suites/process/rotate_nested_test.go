@@ -12,11 +12,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/spiffetls/tlsconfig"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/server/mtls"
 )
 
 // shaking has a workload at each of two agents shake hands with the other's all the time, until stop is called.
@@ -102,6 +104,10 @@ func TestRotationNested(t *testing.T) {
 
 	up, down := &harness.Rotation{World: above}, &harness.Rotation{World: below}
 	root, lower := up.State(), down.State().In("x509", "active")[0]
+	pinned, err := mtls.Pinned(up.Pin(), spiffeid.RequireTrustDomainFromString(harness.TrustDomain))
+	if err != nil {
+		t.Fatal(err)
+	}
 	for _, args := range [][]string{{"bundle", "rotate", "--taint"}, {"authority", "taint", "--now"}} {
 		above.MustAdmin(args...)
 		up.Reaches("x509", "the cluster above is done", harness.Phase("done"))
@@ -121,6 +127,13 @@ func TestRotationNested(t *testing.T) {
 			}
 			return nil
 		})
+		conn, err := tls.Dial("tcp", below.Members[0].Address, pinned)
+		if err == nil {
+			conn.Close()
+		}
+		if compromised := args[0] == "authority"; (err != nil) != compromised {
+			t.Errorf("after %v, the first pin gives the error %v below, want one only after a compromise", args, err)
+		}
 		root, lower = after, s.In("x509", "active")[0]
 	}
 	t.Logf("%d handshakes", stop())

@@ -27,6 +27,8 @@ type Replacement struct {
 	RootStays bool
 	// NewParent says that the upstream signed the active authority with another key than it signed Old with.
 	NewParent bool
+	// CrossSigned says that members present cross-certificates from earlier roots to the root of New.
+	CrossSigned bool
 }
 
 // keepsRoot reports whether both authorities are below the same root of an upstream.
@@ -207,7 +209,7 @@ func (r *Replacement) judgePin(h Holder) Status {
 	case !r.Old.RetiredAt.IsZero() && h.revision > r.Old.Revision:
 		s.Why, s.Todo = "the cluster was registered after the authority changed",
 			"if Helm or a GitOps tool installs its agents, update agent.caPin"
-	case r.Tainted || len(r.Old.Roots) > 0:
+	case r.Tainted || (len(r.Old.Roots) > 0 && !r.CrossSigned):
 		s.Why = "new agents in that cluster may trust only the old root, and reject the members"
 		s.Todo, s.Stranded = "when the rotation is done, "+join, true
 	default:
