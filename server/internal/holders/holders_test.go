@@ -122,3 +122,20 @@ func TestTaintNamesKubeletsAndTokens(t *testing.T) {
 		}
 	}
 }
+
+func TestAbsentAgentMissesATaintBelowAnUpstream(t *testing.T) {
+	now := time.Now()
+	r := Replacement{
+		Old: &identity.Authority{State: identity.AuthorityRevoked, RevokedAt: now},
+		New: &identity.Authority{Sequence: 2}, Sequence: 2, Tainted: true, RootStays: true,
+	}
+	for party, want := range map[usage.Party]State{
+		{Sequence: 2, Connected: true}:           HasIt,
+		{Sequence: 2, Seen: now.Add(time.Hour)}:  HasIt,
+		{Sequence: 2, Seen: now.Add(-time.Hour)}: NotYet,
+	} {
+		if got := r.judgeParty(Holder{Kind: Agent}, party).State; got != want {
+			t.Errorf("%+v: got %q, want %q", party, got, want)
+		}
+	}
+}

@@ -51,9 +51,15 @@ func (l *List) Reporting(r *Replacement, parties map[string]usage.Party, now tim
 	return all
 }
 
+// deadStreamTime is how long a member may take a party for connected after it was cut off.
+const deadStreamTime = time.Minute
+
 func (r *Replacement) judgeParty(h Holder, p usage.Party) Status {
+	// If the root stays, so does the bundle's sequence. Only a party that was connected since knows of the revocation.
+	toldSince := p.Connected || (!r.Old.RevokedAt.IsZero() && p.Seen.After(r.Old.RevokedAt.Add(deadStreamTime)))
+	missedTaint := r.Tainted && r.RootStays && !toldSince
 	switch {
-	case r.New != nil && p.Sequence >= max(1, r.Sequence):
+	case r.New != nil && p.Sequence >= max(1, r.Sequence) && !missedTaint:
 		return Status{Holder: h, State: HasIt}
 	case p.Connected:
 		return Status{Holder: h, State: NotYet, Why: "connected, and will get the new bundle automatically"}

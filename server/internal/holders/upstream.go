@@ -64,7 +64,7 @@ func (r *Replacement) judgeUpstreamKeys(h Holder, p usage.Party) Status {
 	}
 	return Status{
 		Holder: h, State: CannotKnow, Stranded: true,
-		Why:  "this cluster's leader reports no connection to it, so it may accept the old JWT key and lack the new one",
+		Why:  "not connected to this cluster's leader, so it may accept the old JWT key and lack the new one",
 		Todo: "restore the connection. To see the error, run this on the leader: `countersign status`",
 	}
 }
