@@ -78,7 +78,7 @@ func (c *CA) makeLongIssuer(now time.Time, ordinary *issuer, ttl time.Duration) 
 		_, err = c.makeOwn(now, is, nil) // proves its signatures; the certificate is not used
 	}
 	if err != nil {
-		return fmt.Errorf("creating an issuing CA for certificates with a lifetime of %v under authority %s: %w",
+		return fmt.Errorf("cannot create an issuing CA (certificate lifetime %v, authority %s): %w",
 			ttl, a.id, err)
 	}
 	c.cfg.Log.Info("created this member's issuing CA certificate", "authority", a.id, "not_after", is.cert.NotAfter)

@@ -31,8 +31,7 @@ import (
 func AddStop(a *identity.Authority, signer crypto.Signer) error {
 	der, err := signStop(a, signer)
 	if err != nil {
-		return fmt.Errorf("creating the extra certificate that GnuTLS clients need to verify the cross-signed CA %s: "+
-			"%w", a.ID, err)
+		return fmt.Errorf("cannot create the GnuTLS compatibility certificate for CA %s: %w", a.ID, err)
 	}
 	a.Vouched = slices.Insert(a.Vouched, 0, der)
 	return nil

@@ -116,7 +116,7 @@ func (r *federations) put(ctx context.Context, f *v1alpha1.FederatedTrustDomain)
 func (r *federations) checkCurrent(ctx context.Context, f *v1alpha1.FederatedTrustDomain) error {
 	var current v1alpha1.FederatedTrustDomain
 	if err := r.live.Get(ctx, client.ObjectKeyFromObject(f), &current); ignoreNotFound(err) != nil {
-		return fmt.Errorf("reading the FederatedTrustDomain from the API server before applying initialBundle: %w", err)
+		return fmt.Errorf("cannot read the FederatedTrustDomain from the API server: %w", err)
 	}
 	if current.ResourceVersion != f.ResourceVersion {
 		return errBehind

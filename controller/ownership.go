@@ -238,9 +238,8 @@ func (n *naming) defaultIDs(cluster, namespace, account string) (identity.Patter
 		known += "/" + segment
 	}
 	if !strings.Contains(known, nsPart) || account != "" && !strings.Contains(known, saPart) {
-		return "", fmt.Errorf("the default SPIFFE IDs of Kubernetes cluster %s (--default-id %s) cannot be matched "+
-			"by %s. Use spiffeID in the Intention instead",
-			cluster, template, what)
+		return "", fmt.Errorf("cannot select pods by %s in Kubernetes cluster %s, because its --default-id is %s. "+
+			"Use spiffeID in the Intention instead", what, cluster, template)
 	}
 	return identity.ParsePattern(n.td.IDString() + fill.Replace(known))
 }

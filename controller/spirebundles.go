@@ -56,9 +56,9 @@ func (r *spireResources) checkBundles(ctx context.Context, federatesWith []strin
 	if len(lacking) == 0 {
 		return nil, nil
 	}
-	return fmt.Errorf("the members have no bundle for a trust domain in federatesWith (%.400s). Add a "+
-		"ClusterFederatedTrustDomain, or check \"countersign federation list\". Until the bundle arrives, this "+
-		"resource keeps its registration entries but gets no new ones", strings.Join(lacking, ", ")), nil
+	return fmt.Errorf("the members have no bundle for %.400s (in federatesWith), so this resource gets no new "+
+		"entries. Add a ClusterFederatedTrustDomain, or check \"countersign federation list\"",
+		strings.Join(lacking, ", ")), nil
 }
 
 // keptForPod returns the settings that one of the resource's present entries gives to the pod, with the ID and the

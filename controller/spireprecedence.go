@@ -117,8 +117,8 @@ func checkMasked(s *spiffeID, id string, refused []*spiffeID, data *templateData
 			continue
 		}
 		if other, _ := older.id.render(data); other == id {
-			return fmt.Errorf("the older resource %s gives the same SPIFFE ID. It blocks this resource even though "+
-				"it was rejected. Correct or delete the older resource",
+			return fmt.Errorf("the older resource %s was rejected, but still claims the same SPIFFE ID. Correct or "+
+				"delete the older resource",
 				older.object.GetName())
 		}
 	}

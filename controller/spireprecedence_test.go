@@ -193,7 +193,7 @@ func TestDuplicates(t *testing.T) {
 	const pg = "spiffeID: 'spiffe://example.org/pg', parentID: 'spiffe://example.org/db', selectors: ['unix:uid:7']"
 	stored := w.add(kindStatic, "stored", pg+", storeSVID: true")
 	w.add(kindStatic, "served", pg)
-	wantEvents(t, w.has(dbPod), "older resource first gives the same SPIFFE ID",
+	wantEvents(t, w.has(dbPod), "older resource first was rejected, but still claims the same SPIFFE ID",
 		"older resource stored has the same spiffeID")
 	w.delete(older)
 	w.delete(stored)
@@ -223,7 +223,7 @@ func (w *spireWorld) federate(domain string, bundle bool) {
 
 // TestUnknownTrustDomain follows a trust domain from before its federation until after it.
 func TestUnknownTrustDomain(t *testing.T) {
-	const pg, refusal = "/pg agent:label:role:db unix:uid:7", "domain in federatesWith (b.org)"
+	const pg, refusal = "/pg agent:label:role:db unix:uid:7", "for b.org (in federatesWith)"
 	w := newSPIREWorld(t)
 	w.add(kindSPIFFEID, "fallback", `spiffeIDTemplate: "spiffe://example.org/fallback", fallback: true, `+
 		`namespaceSelector: {matchLabels: {team: red}}`)

@@ -183,8 +183,7 @@ func (m *maria) retire(ctx context.Context, user string, keepRights bool) (strin
 	}
 	if m.definers == nil {
 		if err := m.inGroup(ctx, func() error { return m.findDefiners(ctx) }); err != nil {
-			return "", fmt.Errorf("looking for views, triggers and other objects that have the temporary database "+
-				"login as their DEFINER: %w", err)
+			return "", fmt.Errorf("cannot list the objects whose DEFINER is the temporary login: %w", err)
 		}
 	}
 	objects, isDefiner := m.definers[user]

@@ -316,8 +316,8 @@ func (p *postgres) dropWith(ctx context.Context, user string, first ...string) e
 		return err
 	}
 	if err := p.handOverDefaults(ctx, user); err != nil {
-		return fmt.Errorf("transferring the temporary database login's default privileges and settings to its parent "+
-			"role (--group): %w", err)
+		return fmt.Errorf("cannot transfer the temporary login's default privileges and settings to the --group "+
+			"role: %w", err)
 	}
 	others, err := p.column(ctx, `SELECT DISTINCT d.datname FROM pg_shdepend s
 		JOIN pg_database d ON d.oid = s.dbid JOIN pg_roles r ON r.oid = s.refobjid

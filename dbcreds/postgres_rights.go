@@ -93,8 +93,8 @@ func (p *postgres) canEnd(ctx context.Context, users []string) error {
 		AND NOT pg_has_role(oid, 'USAGE WITH ADMIN OPTION')`, strings.Join(users, ","))
 	if len(foreign) > 0 {
 		return fmt.Errorf("the new management account cannot drop %d of the existing logins, such as %s. In "+
-			"PostgreSQL, grant the previous management account's role to %s (or grant each login's role to the new "+
-			"account WITH ADMIN OPTION). Revoke the grant once those logins are gone",
+			"PostgreSQL, grant the previous management account's role to %s. Alternatively, grant the new account "+
+			"each login's role WITH ADMIN OPTION. Revoke the grant once those logins are gone",
 			len(foreign), foreign[0], pgQuote(p.target.User))
 	}
 	return err

@@ -172,10 +172,10 @@ func CheckBounds(b *identity.Bundle) error {
 	}
 	if len(b.X509) > identity.MaxFederatedX509 || len(b.JWT) > identity.MaxFederatedJWT ||
 		size > identity.MaxFederatedBytes {
-		return fmt.Errorf("the bundle is too large (%d X.509 authorities, %d JWT authorities and %d bytes, the "+
-			"limits are %d, %d and %d)",
-			len(b.X509), len(b.JWT), size, identity.MaxFederatedX509, identity.MaxFederatedJWT,
-			identity.MaxFederatedBytes)
+		return fmt.Errorf("the bundle is too large. It has %d X.509 authorities (limit %d), %d JWT authorities "+
+			"(limit %d) and %d bytes (limit %d)",
+			len(b.X509), identity.MaxFederatedX509, len(b.JWT), identity.MaxFederatedJWT,
+			size, identity.MaxFederatedBytes)
 	}
 	return nil
 }

@@ -174,7 +174,7 @@ func (m *member) reportCopy(dir string) error {
 func (m *member) loadSavedCopies() error {
 	dirs, err := raft.SavedCopies(m.data.File(divergedDir))
 	if err != nil {
-		return fmt.Errorf("looking for the copies that this member saved when its data diverged from the cluster's: %w",
+		return fmt.Errorf("cannot list the saved copies of this member's diverged data: %w",
 			err)
 	}
 	copies := make([]peers.SavedCopy, len(dirs))

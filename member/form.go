@@ -176,9 +176,9 @@ func (f *former) bootstrapOrRestore(ctx context.Context, d *datadir.Dir) (datadi
 	}
 	for _, p := range f.probePeers(ctx) {
 		if p.err == nil {
-			return datadir.Origin{}, fmt.Errorf("%w: this member cannot join, because ConfigMap %s is missing. It "+
-				"will not create a second cluster while %s is running at %s. The leader should recreate the "+
-				"ConfigMap in about a minute. If not, check the leader's log and status",
+			return datadir.Origin{}, fmt.Errorf("%w: this member cannot join, because ConfigMap %s is missing. "+
+				"Member %s runs at %s, so no second cluster is created. The leader should recreate the ConfigMap in "+
+				"about a minute. If not, check the leader's log and status",
 				identity.ErrPrecondition, f.home.ConfigMapName(), p.id, p.address)
 		}
 	}
@@ -270,9 +270,9 @@ func (f *former) joinByPod(ctx context.Context, d *datadir.Dir, roots []*x509.Ce
 	}
 	if !reached {
 		err = errors.Join(err, fmt.Errorf("%w: ConfigMap %s shows that a cluster exists, but none of its members "+
-			"answers. They may still be starting. If their volumes were lost and you have a backup, see "+
-			"docs/BACKUP.md. If the ConfigMap is left over from an installation whose volumes are gone, delete it so "+
-			"that %s-0 creates a new cluster with a new CA: `kubectl -n %s delete configmap %s`",
+			"answers. They may still be starting. If their volumes are gone, restore a backup (docs/BACKUP.md). If "+
+			"the volumes are gone and you want %s-0 to create a new CA, delete the ConfigMap that is left over: "+
+			"`kubectl -n %s delete configmap %s`",
 			identity.ErrUnavailable, f.home.ConfigMapName(), f.c.Kubernetes.StatefulSet,
 			f.c.Kubernetes.Namespace, kube.BundleConfigMap))
 	}

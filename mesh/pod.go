@@ -62,9 +62,8 @@ func (p *Pod) Uncaptured() []uint16 {
 // CheckMetrics says why a pod with MetricsReaders cannot have a MetricsPort.
 func (p *Pod) CheckMetrics() error {
 	if len(p.MetricsReaders) > 0 && (p.MetricsPort() < p.Port || len(p.Uncaptured()) > maxListed) {
-		return fmt.Errorf("cannot reserve a port for the proxy's metrics. Check that the annotation %s is below "+
-			"65533, and that there are fewer than %d ports in %s",
-			AnnotationProxyPort, maxListed, AnnotationSkipInbound)
+		return fmt.Errorf("cannot reserve a port for the proxy's metrics. The annotation %s must be below 65533, and "+
+			"%s must list fewer than %d ports", AnnotationProxyPort, AnnotationSkipInbound, maxListed)
 	}
 	return nil
 }

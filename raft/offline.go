@@ -134,8 +134,8 @@ func restoreFolder(
 	dir, id, address string, index, term uint64, write func(io.Writer) error, step func(string) error,
 ) error {
 	if !validAddress(id, address) || index == 0 || term == 0 {
-		return fmt.Errorf("cannot restore the snapshot, because a parameter is missing or invalid (member name %q, "+
-			"address %q, Raft index %d, term %d). The name and address must be printable and at most 1 KiB in total",
+		return fmt.Errorf("invalid member name %q, address %q, Raft index %d or term %d. The name and address must "+
+			"be printable and at most 1 KiB in total",
 			id, address, index, term)
 	}
 	if err := disk.CheckVacant(dir); err != nil {

@@ -284,7 +284,7 @@ func TestApplyChecksRecordsAgainstEachOther(t *testing.T) {
 	w := newApplyWorld(t)
 	const guard, loose = "secret_policies: {prefix: pay/, id: '@/pay', can: read, guarded: true}\n",
 		"entries: {spiffe_id: '@/pay', selectors: agent:kind:join_token}\n"
-	w.refuses(guard+loose, pruning(), codes.InvalidArgument, "f:2:10: the entry is not restricted enough for a",
+	w.refuses(guard+loose, pruning(), codes.InvalidArgument, "f:2:10: the entry is not restricted enough. Its",
 		"f:1:18: ")
 	w.apply(loose, pruning())
 	w.wantChanges("delete create", guard, pruning())

@@ -110,7 +110,7 @@ func (s *Server) checkCompromised() {
 	}
 	a := revived[0]
 	why := fmt.Errorf("%w: the cluster trusts a compromised CA key. Revoke it (%s). Until then, this member cannot "+
-		"sign. The %s authority %s was revoked as compromised, and a restore may have undone that",
+		"sign. The %s authority %s was revoked as compromised, and a restore may have brought it back",
 		identity.RefusedCannotSign, distrust.Advice(a), a.Kind, a.ID)
 	s.revived.Store(&why)
 }

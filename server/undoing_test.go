@@ -105,7 +105,7 @@ func TestBlockedDefaultGetsNoFreerSubstitute(t *testing.T) {
 		w.ok(nil, w.revoke(w.root, blocking("/ns/shop/"+c.blocked, time.Hour)))
 		_, err := w.svidsThrough(agent, 71)
 		if !c.served {
-			w.wantDenied(err, "Falling back to that ID could give the workload more access")
+			w.wantDenied(err, "using it as the default could give more access")
 		} else if err != nil {
 			t.Errorf("%+v: the other ID is refused: %v", c, err)
 		}

@@ -126,13 +126,13 @@ func (s *Store) CheckNoPowerInSPIRE(id spiffeid.ID) error {
 	case m == nil || m.Phase == identity.MigrationFinished || !m.EmpowersInSPIRE(id):
 	case m.Active():
 		return fmt.Errorf("%w: cannot issue this SPIFFE ID, because it has server, agent or admin privileges in "+
-			"SPIRE. SPIRE trusts this cluster during the migration, so the SVID's holder would get those "+
-			"privileges. Remove them in SPIRE, or finish the migration (docs/MIGRATING.md)",
+			"SPIRE. SPIRE trusts this cluster during the migration. Remove the privileges in SPIRE, or finish the "+
+			"migration (docs/MIGRATING.md)",
 			identity.ErrDenied)
 	case slices.ContainsFunc(t.bundle.X509, func(der []byte) bool { return m.GivenIndex(der) >= 0 }):
-		return fmt.Errorf("%w: cannot issue this SPIFFE ID, because it has privileges in SPIRE. SPIRE still trusts "+
-			"this cluster's root, so it would accept the SVID. Rotate the root (docs/ROTATION.md). If SPIRE is gone, "+
-			"run instead: `countersign migrate spire finish --force`", identity.ErrDenied)
+		return fmt.Errorf("%w: this SPIFFE ID has privileges in SPIRE, and SPIRE still trusts this cluster's root. "+
+			"To issue the ID, first rotate the root (docs/ROTATION.md). If SPIRE is gone, run instead: `countersign "+
+			"migrate spire finish --force`", identity.ErrDenied)
 	}
 	return nil
 }

@@ -152,14 +152,14 @@ func (set *clusterSet) signedByOther(ctx context.Context, t *token, fit *cluster
 }
 
 func errAmbiguousKey(issuer string, a, b *cluster) error {
-	return fmt.Errorf("verifying service account token: %w: the issuer %s is not registered. The token could be from "+
-		"Kubernetes cluster %q or %q, which share a signing key. For the right cluster, %s",
+	return fmt.Errorf("verifying service account token: %w: the issuer %s is not registered. Kubernetes clusters %q "+
+		"and %q share a signing key. For the cluster with that issuer, %s",
 		identity.ErrPrecondition, issuer, a.Name, b.Name, alsoIssuer)
 }
 
 func errSignerUnknown(issuer string, c *cluster, fault error) error {
-	return fmt.Errorf("verifying service account token: %w: cannot tell which cluster the token is from (issuer %s). "+
-		"The keys of Kubernetes cluster %q could not be checked (%v). To register the issuer for the right cluster, %s",
+	return fmt.Errorf("verifying service account token: %w: cannot tell which cluster has the issuer %s. The keys of "+
+		"Kubernetes cluster %q could not be checked (%v). To register the issuer, %s",
 		identity.ErrUnavailable, issuer, c.Name, fault, alsoIssuer)
 }
 

@@ -127,7 +127,7 @@ func TestIssuerOfNobody(t *testing.T) {
 		}, tok, identity.ErrUnauthenticated, "rejected the token"},
 		{"a second cluster that publishes the same key", both, func() {
 			west.publish(t, "https://west.example.org", signer)
-		}, tok, identity.ErrPrecondition, "which share a signing key"},
+		}, tok, identity.ErrPrecondition, `" share a signing key`},
 		{"a cluster that may have signed it and does not say", both, func() {
 			west.publish(t, "https://west.example.org", signer)
 			east.setRefuse("jwks", http.StatusForbidden)

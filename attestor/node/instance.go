@@ -195,9 +195,8 @@ func azureFacts(c claims) (Facts, error) {
 	}
 	vm := azureVM.FindStringSubmatch(lowerASCII(resource))
 	if vm == nil || c["oid"] == "" {
-		return Facts{}, errors.New("the Azure token does not identify a single virtual machine (in the claims oid, " +
-			"and xms_az_rid or xms_mirid). For a scale set, use flexible orchestration, because machines with " +
-			"uniform orchestration share one name")
+		return Facts{}, errors.New("the Azure token does not identify a single virtual machine. If the machine is in " +
+			"a scale set, use flexible orchestration instead of uniform")
 	}
 	subscription, group, instance := vm[1], vm[1]+"/"+vm[2], vm[1]+"/"+vm[2]+"/"+vm[3]
 	sum := sha256.Sum256([]byte(instance))

@@ -35,14 +35,14 @@ func lastingMessage(challenge, publicKey []byte, name string) [sha256.Size]byte 
 func SignLasting(key *ecdsa.PrivateKey, challenge, publicKey []byte, name string) ([]byte, error) {
 	if len(challenge) != ChallengeBytes {
 		return nil, fmt.Errorf(
-			"%w: the server's challenge, which the agent must sign with the key in its key_file, has %d bytes "+
-				"(expected %d). Check that the server is a Countersign member",
+			"%w: the server's attestation challenge has %d bytes (expected %d). Check that the server is a "+
+				"Countersign member",
 			identity.ErrInvalid, len(challenge), ChallengeBytes)
 	}
 	digest := lastingMessage(challenge, publicKey, name)
 	sig, err := ecdsa.SignASN1(rand.Reader, key, digest[:])
 	if err != nil {
-		return nil, fmt.Errorf("signing the member's attestation challenge with the key in the agent's key_file: %w",
+		return nil, fmt.Errorf("cannot sign the attestation challenge with the agent's key_file: %w",
 			err)
 	}
 	return sig, nil

@@ -82,8 +82,8 @@ var rewordings = []struct{ frozen, shown string }{
 	{": to change its note or expiry, update that one", ". To change the note or the expiry, update that intention"},
 	{
 		"there would be %v intentions of %v MiB, and the limits are %v and %v MiB",
-		"there is no room for this intention. The total would be $1 intentions and $2 MiB, and the limits are $3 " +
-			"and $4 MiB",
+		"there is no room for this intention. The total would be $1 of at most $3 intentions, and $2 of at " +
+			"most $4 MiB",
 	},
 	{" (an operator's deny may use a reserve)", " (an admin's deny intentions have higher limits)"},
 	{
@@ -307,8 +307,8 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"%v names to ignore, at the most %v, sorted; %v bytes of why, at the most 4096",
-		"cannot save the rotation. Ignore at most $2 agents or members (got $1), and keep the reason within " +
-			"4096 bytes (got $3)",
+		"the rotation has too many names in --ignore ($1, the limit is $2), or its reason is too long " +
+			"($3 bytes, the limit is 4096)",
 	},
 
 	// Federation, downstream clusters and SPIRE.
@@ -338,9 +338,8 @@ var rewordings = []struct{ frozen, shown string }{
 	{
 		"went back from sequence %v to %v: if %v was set up anew, pin its new bundle (countersign federation update " +
 			"%v --bundle-file, or --invite)",
-		"is older than the stored bundle (sequence $2, was $1). If $3 was reinstalled, ask its admins for the new " +
-			"bundle or an invite (--invite). To store the new bundle, run: `countersign federation update $4 " +
-			"--bundle-file FILE`",
+		"is older than the stored bundle (sequence $2 is below $1). If $3 was reinstalled, get the new bundle " +
+			"from its admins and run: `countersign federation update $4 --bundle-file FILE`",
 	},
 	{
 		"%v clusters publish their keys here already: remove one that is no more",
@@ -368,8 +367,8 @@ var rewordings = []struct{ frozen, shown string }{
 	// Revocations and audit logs.
 	{
 		"an epoch above sequence %v and mark %v: at the most %v",
-		"cannot record a cluster event such as a restart or restore, because an internal counter is too large " +
-			"($1 or $2, the limit is $3). Either the data is damaged, or this is a bug in Countersign",
+		"an internal counter is too large ($1 or $2, the limit is $3). Either the data is damaged, or " +
+			"this is a bug in Countersign",
 	},
 	{
 		": countersign revocation list shows which there are",
@@ -423,7 +422,7 @@ var rewordings = []struct{ frozen, shown string }{
 	},
 	{
 		"log %v needs a member, and at most %v heads",
-		"the saved hashes of audit log $1 are invalid (no member name, or not 1 to $2 hashes). Either the data " +
+		"the record of audit log $1 is malformed (expected a member name and 1 to $2 hashes). Either the data " +
 			"is damaged, or this is a bug in Countersign",
 	},
 	{

@@ -23,8 +23,8 @@ var ErrFenced = errors.New("this member will not start from this data directory,
 func Set(dir string, reason error) error {
 	path := filepath.Join(dir, file)
 	if err := durable.WriteFile(path, nil, 0o600); err != nil {
-		return fmt.Errorf("%w. Disable the service on this machine now. Otherwise this duplicate member could start "+
-			"again, because the file that blocks it could not be written (%w)",
+		return fmt.Errorf("%w. This duplicate member could not be blocked from restarting (%w). Disable the service "+
+			"on this machine now",
 			reason, err)
 	}
 	return withAdvice(reason, path)
@@ -45,7 +45,7 @@ func Check(dir string) error {
 
 // withAdvice covers both choices, because only the operator knows which of the two machines is meant to stay.
 func withAdvice(reason error, path string) error {
-	return fmt.Errorf("%w. Choose which machine keeps this member. To keep the other instance, disable the service "+
-		"here (or join this machine under another name with a new data_dir). To keep this instance, disable the "+
-		"other one, make sure that the remaining members are healthy, and remove the file %s", reason, path)
+	return fmt.Errorf("%w. Keep only one of the two instances. To keep the other instance, disable the service here "+
+		"(or join this machine under another name with a new data_dir). To keep this instance, disable the other "+
+		"one, make sure that the remaining members are healthy, and remove the file %s", reason, path)
 }

@@ -199,10 +199,9 @@ func (d *Dir) checkLog() error {
 	if !ran {
 		return nil
 	}
-	return fmt.Errorf("%w: the Raft log %s is missing or empty, although this member has run before. Remove this "+
-		"member from the cluster and join it again with an empty data directory. If the other members have no "+
-		"quorum, first run \"countersign cluster recover\" on one of them. If there are no other members, use "+
-		"\"countersign backup restore FILE\"",
+	return fmt.Errorf("%w: the Raft log %s is missing or empty. Remove this member from the cluster and join it "+
+		"again with an empty data directory. If the others have no quorum, first run \"countersign cluster recover\" "+
+		"on one of them. If this is the only member, use \"countersign backup restore FILE\"",
 		identity.ErrInvalid, path)
 }
 

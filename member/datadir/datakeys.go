@@ -132,8 +132,8 @@ func (k *DataKeys) Retain(ctx context.Context, keep func(number uint32) bool) er
 	}
 	if k.reseal != nil {
 		if err := k.reseal(ctx); err != nil {
-			return fmt.Errorf("re-encrypting this member's private key before deleting the old data encryption keys "+
-				"%v: %w", gone, err)
+			return fmt.Errorf("the old data encryption keys %v are kept, because this member cannot re-encrypt its "+
+				"private key: %w", gone, err)
 		}
 	}
 	drop := func(r *seal.Keyring) error {

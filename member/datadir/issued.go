@@ -31,7 +31,7 @@ func (d *Dir) SaveIssued(until map[string]time.Time) error {
 		return fmt.Errorf("cannot encode the contents of issued.json (%w). This is a bug in Countersign", err)
 	}
 	if err := durable.WriteFile(d.File("issued.json"), raw, 0o600); err != nil {
-		return fmt.Errorf("saving the latest expiry times of the SVIDs that this member issued: %w", err)
+		return fmt.Errorf("cannot save the expiry times of issued SVIDs: %w", err)
 	}
 	return nil
 }

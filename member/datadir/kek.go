@@ -98,8 +98,7 @@ func (d *Dir) openKeyring(ctx context.Context, kek seal.KEK, old []seal.KEK) err
 		return nil
 	}
 	if err := d.DataKeys.Rewrap(ctx); err != nil {
-		return fmt.Errorf("this member's file of data encryption keys was decrypted with the old key %s, but cannot "+
-			"be re-encrypted with seal.key: %w",
+		return fmt.Errorf("cannot re-encrypt this member's keyring with seal.key (the old key is %s): %w",
 			by.URI(), err)
 	}
 	return nil

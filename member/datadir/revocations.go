@@ -21,9 +21,9 @@ func (d *Dir) LoadRevocations() (set *revocation.Set, _ error) {
 		set, err = revocation.Decode(raw)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("cannot read the revocations in %s (%w). Make sure that this user owns the file and "+
-			"that its mode is 0600. If the file is damaged, replace it with another member's copy, or delete it (but "+
-			"not when restoring a backup)", path, err)
+		return nil, fmt.Errorf("cannot read the revocations in %s (%w). This user must own the file, with mode 0600. "+
+			"If the file is damaged, replace it with another member's copy. If you are not restoring a backup, you "+
+			"can delete it instead", path, err)
 	}
 	return set, nil
 }

@@ -39,8 +39,8 @@ func SetStrict(ctx context.Context, strict bool) error {
 	ctx, cancel := context.WithTimeout(ctx, testTimeout)
 	defer cancel()
 	if err := testAddress(ctx, netip.AddrPortFrom(modeAddress(strict), mesh.CapturedPort)); err != nil {
-		return fmt.Errorf("cannot set the mTLS mode for containers or VMs nested in this pod, because the pod has no "+
-			"nftables rules for forwarded connections (%w). Upgrade the node's agent if it is older than the proxy",
+		return fmt.Errorf("cannot set the mTLS mode for containers or VMs nested in this pod (%w). Upgrade the "+
+			"node's agent if it is older than the proxy",
 			err)
 	}
 	return nil

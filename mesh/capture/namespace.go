@@ -61,8 +61,8 @@ func (s *Server) checkNamespace(fd int, peer *attestor.Peer) error {
 		return err
 	}
 	if got != (fileID{device, inode}) {
-		return errors.New("the mesh proxy asked to redirect the connections of a network namespace that the proxy " +
-			"does not run in. A proxy may only ask for its own pod's connections")
+		return errors.New("the mesh proxy does not run in the network namespace that it sent. A proxy may only " +
+			"redirect its own pod's connections")
 	}
 	return nil
 }

@@ -59,8 +59,8 @@ func (s *FailStop) write(f func() error) error {
 		s.mu.Lock()
 		s.broken = true
 		s.mu.Unlock()
-		s.fail(fmt.Errorf("this member is stopping, because it cannot write the Raft log (%w). Check its disk. "+
-			"Unless the disk was only full, replace the member even if it starts again (see "+
+		s.fail(fmt.Errorf("this member is stopping, because it cannot write the Raft log (%w). Check its disk. If "+
+			"the disk is only full, free some space. Otherwise, replace the member even if it starts again (see "+
 			"docs/OPERATIONS.md#a-members-disk-has-failed)", err))
 	}
 	return err

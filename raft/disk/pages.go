@@ -174,7 +174,7 @@ func (p *pages) readPage(id uint64) ([]byte, error) {
 		return nil, bad(id, "cannot read the page: %v", err)
 	}
 	if got := binary.NativeEndian.Uint64(h[:]); got != id {
-		return nil, bad(id, "a page header in the Raft database has the wrong page number %d", got)
+		return nil, bad(id, "the Raft database is corrupt (a page header has the wrong page number %d)", got)
 	}
 	n := uint64(binary.NativeEndian.Uint32(h[12:])) + 1
 	if n > p.end-id {

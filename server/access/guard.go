@@ -189,8 +189,8 @@ func (s *Service) checkGuardedGrant(e *identity.Entry, id string) error {
 // checkGuardedEntry refuses an entry that checkGuardedGrant would make useless.
 func (s *Service) checkGuardedEntry(e *identity.Entry) error {
 	if why := s.openToOthers(e); why != "" && s.mayGiveGuarded(e.SPIFFEID, e.Selectors) {
-		return fmt.Errorf("%w: the entry is not restricted enough for a SPIFFE ID with access to guarded secrets "+
-			"(--guarded), because %s",
+		return fmt.Errorf("%w: the entry is not restricted enough. Its SPIFFE ID has access to guarded secrets "+
+			"(--guarded), but %s",
 			identity.ErrInvalid, why)
 	}
 	return nil

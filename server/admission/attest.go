@@ -159,10 +159,9 @@ func (s *Service) recordAgent(ctx context.Context, a identity.Agent) (revision u
 
 // instanceTakenError refuses a valid token of a cloud instance whose agent has another key.
 func instanceTakenError(id string) error {
-	return fmt.Errorf("%w: agent %s is already registered with a different persistent key (key_file). If the agent "+
-		"still has its key, another process is impersonating it, so ban the agent and replace the instance. If the "+
-		"key was lost, an admin with the role security can evict the agent so that it can rejoin: `countersign agent "+
-		"evict %s`",
+	return fmt.Errorf("%w: agent %s is already registered with a different persistent key (key_file). If the key was "+
+		"not lost, another process is impersonating the agent. In that case, ban the agent and replace the instance. "+
+		"If the key was lost, an admin with the role security can evict the agent: `countersign agent evict %s`",
 		identity.ErrDenied, id, id)
 }
 

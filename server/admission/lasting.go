@@ -19,8 +19,8 @@ import (
 // recorded at admission, or at the first renewal after an upgrade.
 
 // errNotKnown is the only answer to a caller without an agent's key. It does not reveal whether the agent exists.
-var errNotKnown = fmt.Errorf("%w: no agent is registered with this ID and persistent key (key_file). The agent was "+
-	"evicted or offline for too long, or its key was never registered. To admit it again, %s",
+var errNotKnown = fmt.Errorf("%w: no agent is registered with this ID and persistent key (key_file). Usually, the "+
+	"agent was evicted or offline for too long. To admit it again, %s",
 	identity.ErrUnauthenticated, access.NewTokenAdvice(nil))
 
 // attestLasting lets in an agent that is on record with its key. It writes nothing: the record stays as it is.

@@ -169,7 +169,8 @@ func (u *upstreamLoop) followEnd(ctx context.Context, active *identity.Authority
 		Why:         "the authority above it, " + parent + ", ends",
 	}
 	if _, err := u.putRotation(ctx, r, 0); err != nil {
-		return fmt.Errorf("starting a rotation because the upstream cluster is replacing its authority: %w", err)
+		return fmt.Errorf("the upstream cluster is replacing its authority, but this cluster cannot start its own "+
+			"rotation: %w", err)
 	}
 	// Back off, in case the same signer also signs the next authority.
 	u.earlyRenewals++

@@ -181,7 +181,7 @@ func (u *upstreamLoop) endBelowRetired(ctx context.Context) error {
 			continue
 		}
 		if err := u.endUnused(ctx, &a); err != nil {
-			errs = append(errs, fmt.Errorf("revoking the earlier authority %s for the upstream cluster's rotation: %w",
+			errs = append(errs, fmt.Errorf("cannot revoke the old authority %s: %w",
 				a.ID, err))
 		}
 	}

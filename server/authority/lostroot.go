@@ -59,7 +59,7 @@ func (u *upstreamLoop) followLoss(ctx context.Context) error {
 	}
 	r.Taint, r.Why = true, "the upstream cluster no longer trusts the root of authority "+active.ID
 	if _, err := u.putRotation(ctx, r, r.Revision); err != nil {
-		return fmt.Errorf("starting a rotation because the upstream cluster no longer trusts our root: %w", err)
+		return fmt.Errorf("cannot start replacing a root that the upstream cluster no longer trusts: %w", err)
 	}
 	u.retryAt = time.Time{} // the backoff after earlier renewals must not delay this one
 	return nil

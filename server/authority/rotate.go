@@ -302,7 +302,7 @@ func (s *Service) prepareNew(ctx context.Context, kind identity.AuthorityKind,
 		len(active.Roots) == 0 && !compromised {
 		key, err := s.cfg.Keys.Open(*active)
 		if err != nil {
-			return a, fmt.Errorf("loading the key of authority %s to cross-sign the new authority: %w", active.ID, err)
+			return a, fmt.Errorf("cannot load the key of authority %s for cross-signing: %w", active.ID, err)
 		}
 		if a.Vouched, err = ca.Vouch(active, key, &a, s.cfg.Now()); err != nil {
 			return a, err
@@ -484,8 +484,8 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 		r.New, r.Old = r.Old, r.New
 		return 0, s.enterPhase(ctx, r, identity.RotationRevoke)
 	case old.State != identity.AuthorityRetiring && old.State != identity.AuthorityTainted:
-		return 0, fmt.Errorf("%w: the rotation cannot revoke the old authority %s, because it is %s. To continue, "+
-			"activate another authority in its place. Roll back the rotation if you want to cancel it",
+		return 0, fmt.Errorf("%w: the rotation cannot revoke the old authority %s, because it is %s. Activate "+
+			"another authority, or roll back the rotation",
 			identity.ErrPrecondition, old.ID, old.State)
 	}
 	if (r.Taint && old.State == identity.AuthorityRetiring) || (r.Compromised && s.hasCrossCertificates(r.Kind)) {

@@ -413,7 +413,7 @@ func TestRollback(t *testing.T) {
 				if err := roll(r, false); err == nil {
 					t.Fatal("it did not notice")
 				}
-				if err := r.lead(x509Kind); err == nil || !strings.Contains(err.Error(), "Roll back") {
+				if err := r.lead(x509Kind); err == nil || !strings.Contains(err.Error(), "roll back") {
 					t.Errorf("the leader says: %v", err)
 				}
 			}

@@ -130,7 +130,7 @@ func (s *Service) forgetInstances(ctx context.Context, c Result, now time.Time) 
 		s.cfg.Log.Info("removed the agents of cloud instances that were not seen for a day", "agents", n)
 	}
 	if err != nil {
-		return fmt.Errorf("removing the agents of absent cloud instances: %w", err)
+		return fmt.Errorf("cannot remove the offline agents of cloud instances: %w", err)
 	}
 	return nil
 }
@@ -179,7 +179,7 @@ func (s *Service) auditForgetting(ctx context.Context, ids []string) error {
 			}
 		}
 		if err := s.cfg.RPC.Record(ctx, events...); err != nil {
-			return fmt.Errorf("writing audit records for the removal of absent agents: %w", err)
+			return fmt.Errorf("cannot write the removal of offline agents to the audit log: %w", err)
 		}
 	}
 	return nil

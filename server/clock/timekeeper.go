@@ -159,9 +159,9 @@ func (k *timekeeper) trustedNow() (time.Time, error) {
 	case doubt:
 		return now, task.Reported("clock", k.doubtError(true))
 	case k.onProbation():
-		return now, task.Expected(fmt.Errorf("%w: the cleanup of expired records is paused. This member was down for "+
-			"%v, or its clock was changed. The records are kept until the clock has run steadily for %v. To skip the "+
-			"wait, run this with today's date: `countersign cluster confirm-time DATE`",
+		return now, task.Expected(fmt.Errorf("%w: this member was down for %v, or its clock was changed. Expired "+
+			"records are kept until the clock has run steadily for %v. To skip the wait, confirm today's date: "+
+			"`countersign cluster confirm-time DATE`",
 			identity.ErrUnavailable, k.off.Abs().Round(time.Minute), SteadyTime))
 	}
 	return now, nil
@@ -228,7 +228,7 @@ func (k *timekeeper) save(t time.Time) error {
 		return nil
 	}
 	if err := k.keep(t.UTC()); err != nil {
-		return fmt.Errorf("saving the current time, which this member uses to check its clock after a restart: %w", err)
+		return fmt.Errorf("cannot save the current time to disk: %w", err)
 	}
 	return nil
 }

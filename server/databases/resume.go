@@ -32,8 +32,8 @@ func (s *Service) ResumeDatabase(ctx context.Context, req *adminv1.DatabaseReque
 			err = s.adopt(ctx, name, unknown)
 		}
 		if err != nil {
-			return nil, fmt.Errorf("%w. The database was resumed, but logins that Countersign has no record of may "+
-				"still work. To revoke them, run the command again", err)
+			return nil, fmt.Errorf("%w. The database was resumed, but its unknown logins may still work. To revoke "+
+				"them, run the command again", err)
 		}
 		// The command relies on this warning, even for 0, to detect an older member that ignores EndUnknown.
 		out := s.describe(name)

@@ -71,9 +71,8 @@ func (s *Service) checkSoleUser(ctx context.Context, session fullSession, name s
 		same := o.Address == c.Address
 		if !same && (o.Password == c.Password || o.Password == c.Next || o.Next == c.Password) {
 			if same, err = s.sameServer(ctx, session, d.Name); err != nil {
-				return fmt.Errorf("%w: the password was not rotated, because that could lock out database %s, which "+
-					"has the same user and password. Make sure that it is reachable, and try again. Checking it "+
-					"failed: %s",
+				return fmt.Errorf("%w: the password was not rotated, because database %s may use the same account. "+
+					"That database could not be checked (%s). Make sure that it is reachable, and try again",
 					identity.ErrPrecondition, d.Name, checkup.Reason(err))
 			}
 		}

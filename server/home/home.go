@@ -210,8 +210,8 @@ func (s *Service) publishBundle(ctx context.Context) error {
 	if err := s.checkSameCluster(own, found); err != nil {
 		if h.Unclaimed != nil && h.Unclaimed() {
 			err = fmt.Errorf("%w. Another CA cluster was bootstrapped first. To join it, delete this member's volume "+
-				"and pod. If the ConfigMap is left over from a cluster that is gone, delete the ConfigMap and then "+
-				"restart this member: `kubectl -n %s delete configmap %s`",
+				"and pod. If that cluster no longer exists, delete the ConfigMap and restart this member: `kubectl "+
+				"-n %s delete configmap %s`",
 				err, namespaceOf(h.API.ConfigMapName()), kube.BundleConfigMap)
 			h.Rival(err)
 		}
@@ -323,9 +323,9 @@ func (s *Service) endDefaultID(ctx context.Context, k *identity.KubeCluster) err
 	case k.DefaultID == "":
 		return nil
 	case h.DefaultID == "" && h.LikeSPIRE:
-		return fmt.Errorf("pods without an entry get a default SPIFFE ID in Kubernetes cluster %s, but SPIRE would "+
-			"give them none. Set kubernetes.default_id (chart: members.defaultID) to none, or to %s to keep the "+
-			"default ID",
+		return fmt.Errorf("pods without an entry get a default SPIFFE ID in Kubernetes cluster %s, unlike in SPIRE. "+
+			"To turn that off, set kubernetes.default_id (chart: members.defaultID) to none. To keep it, use the "+
+			"value %s",
 			k.Name, k.DefaultID)
 	case h.DefaultID != NoDefaultID:
 		return nil
@@ -334,7 +334,7 @@ func (s *Service) endDefaultID(ctx context.Context, k *identity.KubeCluster) err
 			"%s. Turn off the default ID there instead", k.Name, k.ManagedBy)
 	}
 	if err := s.cfg.ReadBarrier(ctx); err != nil { // so as not to undo a recent change
-		return fmt.Errorf("turning off the default SPIFFE ID for pods without an entry in Kubernetes cluster %q: %w",
+		return fmt.Errorf("cannot turn off the default SPIFFE ID of Kubernetes cluster %q: %w",
 			k.Name, err)
 	}
 	current, ok := s.cfg.State.KubeCluster(k.Name)

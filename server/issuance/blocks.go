@@ -28,8 +28,8 @@ func (s *Service) unblocked(all []grant, now time.Time) (kept []grant, why error
 		case r != nil:
 			why = r.BlockError(g.ID)
 		case replacesDefault && s.mayAllowMore(g.ID, all[0].ID):
-			why = fmt.Errorf("%w. The workload's other ID %s is withheld too until that block ends. Falling back to "+
-				"that ID could give the workload more access",
+			why = fmt.Errorf("%w. The workload's other ID %s is withheld too, because using it as the default could "+
+				"give more access",
 				set.Blocks(all[0].ID, now).BlockError(all[0].ID), g.ID)
 		default:
 			kept = append(kept, g)

@@ -244,9 +244,9 @@ func checkRemovable(all []peers.MemberHealth, id string) (*peers.MemberHealth, e
 		}
 	}
 	if need := peers.Quorum(len(rest)); up < need {
-		return nil, fmt.Errorf("%w: the cluster would lose its quorum. With %s left, it would need %d available, but "+
-			"has only %d (%s cannot be reached or cannot commit). Start or remove the unavailable members first. If "+
-			"they are permanently lost, see \"countersign cluster recover --help\"",
+		return nil, fmt.Errorf("%w: the cluster would lose its quorum (%s left, %d needed, %d available). %s cannot "+
+			"be reached or cannot commit. Start or remove those members first. If they are permanently lost, see "+
+			"\"countersign cluster recover --help\"",
 			identity.ErrPrecondition, prose.Count(len(rest), "voting member", "voting members"), need, up,
 			strings.Join(why, ", "))
 	}

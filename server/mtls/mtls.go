@@ -245,8 +245,8 @@ func (c Config) unknownMember(name string, err error) error {
 			"joined while this member was down, this resolves itself in a moment", err)
 	}
 	return fmt.Errorf("%w. The peer's persistent key (member.key) differs from the registered one. Check that the "+
-		"right member runs at that address. If that member has lost its key, remove the member and join it with a "+
-		"new token. To remove the member, run: `countersign cluster remove %s`", err, shellword.Quote(name))
+		"right member runs at that address. If that member has lost its key, it must join again with a new token. In "+
+		"that case, first run: `countersign cluster remove %s`", err, shellword.Quote(name))
 }
 
 // Pinned is for a newcomer's first contact: it accepts a member of any trust domain whose chain leads to the

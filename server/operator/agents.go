@@ -139,8 +139,8 @@ func (s *Service) EvictAgent(ctx context.Context, req *adminv1.NameRequest) (*ad
 // checkOwnBan refuses to unban an agent that is shut out by another agent's ban.
 func (s *Service) checkOwnBan(a *identity.Agent) error {
 	if other, with := s.cfg.State.BannedWith(a); with && !a.Banned {
-		return fmt.Errorf("%w: agent %s is not banned itself, but shares a machine with the banned agent %s. "+
-			"Deleting that agent's record also deletes the ban. To do so, run: `countersign agent evict --banned %s`",
+		return fmt.Errorf("%w: agent %s is not banned itself, but shares a machine with the banned agent %s. To "+
+			"evict the banned agent and lift its ban, run: `countersign agent evict --banned %s`",
 			identity.ErrPrecondition, a.ID, other, other)
 	}
 	return nil

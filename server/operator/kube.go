@@ -128,8 +128,8 @@ func (s *Service) planJoin(ctx context.Context, r *effects.Report, options *admi
 	case txn.InTrial(ctx):
 		return s.cfg.Joined.Admit(ctx, k, options.JoinAccount, nil)
 	case len(options.JoinToken) == 0:
-		return fmt.Errorf("%w: a service account token is required to give the members access to the Kubernetes API "+
-			"(\"countersign kube join NAME\")", identity.ErrInvalid)
+		return fmt.Errorf("%w: the request has no service account token for the Kubernetes API. Register the cluster "+
+			"with \"countersign kube join NAME\"", identity.ErrInvalid)
 	}
 	return s.cfg.Joined.Admit(ctx, k, options.JoinAccount, options.JoinToken)
 }
@@ -234,10 +234,9 @@ func (s *Service) checkOwnDefault(k *identity.KubeCluster) error {
 	}
 	for _, o := range s.cfg.State.KubeClusters() {
 		if o.Name != k.Name && o.DefaultID == k.DefaultID {
-			return fmt.Errorf("%w: Kubernetes cluster %q already uses the default ID %s (the SPIFFE ID template for "+
-				"pods without an entry), so the pods of %q would get the same identities. Choose a different one, "+
-				"such as --default-id '/%s%s', or use --no-default-id. To share identities on purpose, use "+
-				"--default-id '%s'",
+			return fmt.Errorf("%w: Kubernetes cluster %q already uses the default ID %s, so the pods of %q would get "+
+				"the same identities. Use --default-id '/%s%s' or --no-default-id. To share identities on purpose, "+
+				"use --default-id '%s'",
 				identity.ErrPrecondition, o.Name, o.DefaultID, k.Name, k.Name, k.DefaultID, k.DefaultID)
 		}
 	}

@@ -57,8 +57,8 @@ func (s *Service) StoreBundle(ctx context.Context, f identity.Federation,
 	b *identity.Bundle) (warning string, err error) {
 	next := identity.FederatedBundle{Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT}
 	if err := f.CheckNext(next.Sequence); err != nil {
-		return "", fmt.Errorf("%w. Also store the new bundle if that trust domain's admins confirm that it was "+
-			"restored from a snapshot", err)
+		return "", fmt.Errorf("%w. Do the same if that trust domain's admins confirm that it was restored from a "+
+			"snapshot", err)
 	}
 	// Any partner can publish another's public keys. Refusing a bundle for that would let one partner keep the revoked
 	// keys of another trusted, so it is only a warning, unless it points to a wrong URL.

@@ -33,7 +33,8 @@ var (
 	errMostKeys = fmt.Errorf("%w: the node's pods watch more than %d destinations in the mesh's service discovery. "+
 		"This pod watches the most, so its stream was closed",
 		identity.ErrExhausted, lookup.MaxAgentKeys)
-	errAnswersNotRead = fmt.Errorf("%w: the caller did not read its service discovery responses within %v",
+	errAnswersNotRead = fmt.Errorf("%w: the mesh proxy did not read its service discovery responses within %v. Check "+
+		"whether the proxy is stuck or short of CPU",
 		identity.ErrUnavailable,
 		sendTime)
 )

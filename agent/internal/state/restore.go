@@ -109,9 +109,8 @@ func (s *Store) restoreUses(now time.Time, bare bool) error {
 		if bare {
 			return nil
 		}
-		err = fmt.Errorf("%w: the agent's list of SVIDs in use is missing. A CA rotation needs that list, and may "+
-			"take longer without it. Unless the agent was just upgraded, check that it can write to its state "+
-			"directory",
+		err = fmt.Errorf("%w: the agent's list of SVIDs in use is missing, so a CA rotation may take longer. This "+
+			"can happen right after an upgrade. Otherwise, check that the agent can write to its state directory",
 			identity.ErrInvalid)
 	}
 	var detached map[string]time.Time

@@ -178,9 +178,9 @@ func PinnedRoots(certs []*x509.Certificate, pin string, now time.Time) (*x509.Ce
 	if trusted := node.PinnedRoots(certs, pin, now); len(trusted) > 0 {
 		return PoolOf(trusted), nil
 	}
-	return nil, fmt.Errorf("none of the server's CA certificates matches the CA pin %s. The server belongs to "+
-		"another cluster, the pin was mistyped, or that CA was retired. Set ca_pin to the pin that \"countersign "+
-		"bundle show\" prints, or use a new join token, which includes the pin", pin)
+	return nil, fmt.Errorf("none of the server's CA certificates matches the CA pin %s. The server or the pin is "+
+		"wrong, or that CA was retired. Set ca_pin to the pin that \"countersign bundle show\" prints, or use a new "+
+		"join token, which includes the pin", pin)
 }
 
 // ClientTLS verifies the member by c and shows what own returns, or no certificate if own is nil.

@@ -23,9 +23,8 @@ import (
 // maxAnchorBytes is room for the roots of a rotation every hour for ten years.
 const maxAnchorBytes = 128 << 20
 
-var errNoAnchors = errors.New("cannot get the past root certificates and hashes that verify the audit log. The " +
-	"member runs an older version that does not keep them. To get the current roots instead, run: `countersign " +
-	"bundle show --format pem`")
+var errNoAnchors = errors.New("the member runs an older version, which does not keep past roots or audit log hashes. " +
+	"To get the current roots instead, run: `countersign bundle show --format pem`")
 
 func (a *admin) auditAnchors() *cobra.Command {
 	return &cobra.Command{

@@ -131,8 +131,8 @@ If TOKEN is "-", it is read from standard input.`,
 				var token string
 				if !quiet { // a trust domain without an endpoint must fail before anything changes
 					if token, _, err = ownInvite(ctx, c, profile); err != nil {
-						return fmt.Errorf("cannot create the federation invite, a token that lets the other trust "+
-							"domain trust this one in return (use --no-token to skip it): %w", api.FromStatus(err))
+						return fmt.Errorf("cannot create an invite for the other trust domain (use --no-token to "+
+							"skip it): %w", api.FromStatus(err))
 					}
 				}
 				put := c.CreateFederation

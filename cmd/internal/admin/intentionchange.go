@@ -141,7 +141,7 @@ func (f *intentionFlags) mergeHTTP(r *identity.Intention) error {
 	if f.headers == nil && len(r.HTTP) > 0 {
 		headers = r.HTTP[0].Headers
 		if slices.ContainsFunc(r.HTTP, func(m identity.HTTPMatch) bool { return !slices.Equal(m.Headers, headers) }) {
-			return errors.New("--http needs --header here, because the intention's current HTTP matches require " +
+			return errors.New("cannot tell which headers to keep, because the intention's HTTP matches have " +
 				"different headers. Give --header too, or change the intention with a file")
 		}
 	}

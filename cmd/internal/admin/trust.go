@@ -401,7 +401,7 @@ func (a *admin) followRevocation(cmd *cobra.Command, req *adminv1.AuthorityReque
 		return err
 	})
 	if err != nil && watch {
-		return fmt.Errorf("the authority is tainted, but its revocation cannot be watched: %w", err)
+		return fmt.Errorf("the authority was tainted, but --watch cannot show the progress of its revocation: %w", err)
 	}
 	for _, r := range res.GetRotations() {
 		ended := r.Phase == string(identity.RotationDone) || r.Phase == string(identity.RotationRolledBack)

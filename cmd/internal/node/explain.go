@@ -55,9 +55,8 @@ func (w *workload) explain(ctx context.Context) (*workloadv1.Explanation, error)
 	x, err := workloadv1.NewDiagnosisClient(client.Conn()).Explain(runsecrets.Header(ctx), &workloadv1.ExplainRequest{})
 	switch api.Code(err) {
 	case codes.Unimplemented:
-		return nil, fmt.Errorf("%w: the agent at %s is too old for this command. Upgrade the agent. Until then, to "+
-			"see the selectors of a workload that gets no identity, run as that workload: `countersign-agent fetch "+
-			"x509`",
+		return nil, fmt.Errorf("%w: the agent at %s is too old for this command. Upgrade the agent. A workload "+
+			"without an identity can still see its selectors with: `countersign-agent fetch x509`",
 			identity.ErrPrecondition, addr)
 	case codes.Unavailable:
 		return nil, localsocket.Explain("agent", addr, "", api.FromStatus(err))

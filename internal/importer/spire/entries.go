@@ -155,9 +155,8 @@ func (t *translation) add(e *entry) error {
 			part, reach.lacks, reach.remedy, parent)
 	}
 	if rival := t.rivals[e]; rival != nil && len(reach.scopes) > 0 {
-		return fmt.Errorf("this entry has the same hint as the older %s. A workload that matches both would get two "+
-			"identities instead of one. Make the entries' selectors exclude each other, or allow both identities "+
-			"with --shared-hints",
+		return fmt.Errorf("this entry has the same hint as the older %s, so a workload could gain a second identity. "+
+			"Make the entries' selectors exclude each other, or allow both identities with --shared-hints",
 			rival.name())
 	}
 	for _, s := range reach.scopes {

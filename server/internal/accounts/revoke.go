@@ -98,8 +98,7 @@ func checkRoom(set *revocation.Set, r *revocation.Record) error {
 	}
 	if own >= revocation.MaxPerAccount || all >= revocation.MaxACME {
 		return fmt.Errorf("%w: the limit on ACME revocations is reached (account %s: %d of %d, all accounts: %d of "+
-			"%d). Ask an operator to revoke this certificate with the countersign command, which this limit does not "+
-			"apply to",
+			"%d). Ask an operator to revoke this certificate with \"countersign revocation create\"",
 			identity.ErrExhausted, r.Account, own, revocation.MaxPerAccount, all, revocation.MaxACME)
 	}
 	return nil

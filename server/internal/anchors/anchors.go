@@ -85,7 +85,7 @@ func (s *Service) GetAnchors(context.Context, *adminv1.Empty) (*adminv1.AnchorSe
 	set.Roots, set.Compromised = distinct(set.Roots), distinct(set.Compromised)
 	logs, err := s.cfg.State.AuditLogs()
 	if err != nil {
-		return nil, fmt.Errorf("reading the stored checkpoints that are used to verify the audit logs: %w", err)
+		return nil, fmt.Errorf("cannot read the saved hashes of the audit logs: %w", err)
 	}
 	set.Logs = append([]anchor.Log{}, logs...)
 	for _, m := range s.cfg.State.Members() {

@@ -110,8 +110,8 @@ func (s *Service) Destroy(ctx context.Context, name string, notFound error) erro
 	if s == nil || s.cfg.State.Level() < featurelevel.Epochs {
 		return notFound
 	}
-	notFound = fmt.Errorf("%w (check the name. If a restore lost this secret, destroying it still makes workloads "+
-		"lose their cached copies)",
+	notFound = fmt.Errorf("%w (check the name. Destroying a missing secret still removes any copies that workloads "+
+		"have cached)",
 		notFound)
 	held := len(s.collect(ctx)[name]) > 0
 	if !held && txn.InTrial(ctx) {

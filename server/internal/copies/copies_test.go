@@ -87,7 +87,7 @@ func (w *world) do(steps string) {
 			}
 			if err := w.Destroy(call, name, identity.ErrNotFound); !errors.Is(err, identity.ErrNotFound) {
 				w.t.Errorf("%s: got %v, want not found", step, err)
-			} else if !strings.Contains(err.Error(), "lose their cached copies") {
+			} else if !strings.Contains(err.Error(), "still removes any copies") {
 				w.t.Errorf("%s: got %v, want it to say whether copies are withdrawn", step, err)
 			}
 		case "destroy-many-others":

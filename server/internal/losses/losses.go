@@ -195,7 +195,7 @@ func (s *Service) settle(ctx context.Context, agent string, c claim) error {
 		b.Loss = loss
 	}
 	if err := s.cfg.State.BeginEpoch(ctx, b); err != nil {
-		return fmt.Errorf("recording that the cluster's state was rolled back to an earlier version: %w", err)
+		return fmt.Errorf("cannot record that the cluster has lost recent changes: %w", err)
 	}
 	s.pausedUntil = s.cfg.Uptime() + followPause
 	if !p.lost {

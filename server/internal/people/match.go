@@ -121,8 +121,8 @@ func (s *Service) bindingsOf(person *kube.Person) (all []*identity.RoleBinding, 
 		return nil, fmt.Errorf("%w: %.100q has no role, and no groups at provider %s%s. An admin can grant a role "+
 			"with \"countersign role bind NAME\"", identity.RefusedNoRole, person.Name, p.Name, address)
 	}
-	return nil, fmt.Errorf("%w: the ID token of %.100q has no groups in its claim %s. Configure provider %s to send "+
-		"groups in the token or from its UserInfo endpoint, or ask an admin to change the provider's --scope or "+
-		"--groups-claim. If the provider has no groups, use \"countersign role bind NAME\" with --domain or --email",
+	return nil, fmt.Errorf("%w: the ID token of %.100q has no groups in its claim %s. Ask an admin to check that "+
+		"provider %s sends groups, and that its --scope and --groups-claim are right. To grant a role without "+
+		"groups, use \"countersign role bind NAME\" with --domain or --email",
 		identity.RefusedNoRole, person.Name, p.Login.GroupsClaim, p.Name)
 }

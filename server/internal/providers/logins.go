@@ -50,9 +50,9 @@ func (s *Service) VerifyLogin(ctx context.Context, provider string, token []byte
 			identity.RefusedToken, jobClaims[i])
 	}
 	if why := s.whyNonce(person.Provider); why != "" {
-		return nil, fmt.Errorf("%w: the ID token has no nonce, which is required for provider %s because %s. Log in "+
-			"without --device. An admin can also allow such tokens (\"countersign idp add NAME\" with --replace "+
-			"--allow-no-nonce). That is safe only if no CI job or other workload can get a token for this client ID",
+		return nil, fmt.Errorf("%w: the ID token has no nonce. Provider %s needs one, because %s. Log in without "+
+			"--device. If no CI job or other workload can get a token for this client ID, an admin can repeat "+
+			"\"countersign idp add NAME\" with --replace --allow-no-nonce",
 			identity.RefusedToken, provider, why)
 	}
 	return person, nil

@@ -83,8 +83,8 @@ func (s *Service) revokePerson(ctx context.Context, req *adminv1.CreateRevocatio
 	for search.depth == noLogs || (search.depth == promptLogs && len(search.gaps) > 0) {
 		search.depth++
 		if out, err = s.commit(ctx, req, next, search); err != nil {
-			return nil, fmt.Errorf("the sessions under this name are revoked, but revoking those under the person's "+
-				"other names failed: %w", err)
+			return nil, fmt.Errorf("the sessions under this name are revoked, but the person may still have sessions "+
+				"under other names: %w", err)
 		}
 	}
 	if len(search.gaps) > 0 {
@@ -235,9 +235,9 @@ func checkNotPastName(r *revocation.Record, name string, people []*logsearch.Per
 	if owner < 0 || other == "" {
 		return nil
 	}
-	return fmt.Errorf("%w: the revocation was not lifted, because that would also restore access for %s. The name "+
-		"%.100q now belongs to %s. To keep the first person blocked, block their OIDC subject with --person. Then "+
-		"repeat this command with %s as the name", identity.ErrPrecondition, other, name, people[owner], r.ID)
+	return fmt.Errorf("%w: the name %.100q now belongs to %s. Lifting the revocation would also restore access for "+
+		"%s. To keep that person blocked, first block their OIDC subject with --person. Then repeat this command "+
+		"with %s as the name", identity.ErrPrecondition, name, people[owner], other, r.ID)
 }
 
 // checkNotOtherName refuses a name that only shares its key with the record's, as all Chinese names of one length do.
@@ -255,8 +255,8 @@ func checkVerifiable(r *revocation.Record, name string) error {
 	if len(r.People) > 0 || logsearch.FitsID(name) {
 		return nil
 	}
-	return fmt.Errorf("%w: the name %.100q is ambiguous, and could mean a different person. Check in \"countersign "+
-		"revocation list\" that you have the right person. Then repeat this command with %s as the name",
+	return fmt.Errorf("%w: the name %.100q could mean a different person. If \"countersign revocation list\" shows "+
+		"that %s is the right person, repeat this command with that ID",
 		identity.ErrPrecondition, name, r.ID)
 }
 

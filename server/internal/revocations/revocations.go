@@ -118,7 +118,7 @@ func (s *Service) find(ctx context.Context, name string, toShow bool) (*revocati
 			names = append(names, r.ID)
 		}
 		return nil, fmt.Errorf("%w: no revocation has the name %.200q. The person may have been revoked as %s. "+
-			"Repeat the command with the right ID instead of the name",
+			"Repeat the command with the right SPIFFE ID",
 			identity.ErrNotFound, name, strings.Join(names, " and "))
 	}
 	return nil, fmt.Errorf("%w: revocation of %.200q. To list the revocations, run: `countersign revocation list`",
@@ -141,7 +141,7 @@ func (s *Service) DeleteRevocation(ctx context.Context,
 	rpc.About(ctx, old.ID)
 	if old.Upstream != nil && s.hasUpstreamCluster() {
 		return nil, fmt.Errorf("%w: %s was revoked by the upstream cluster. Delete the revocation in the upstream "+
-			"cluster. If a restore lost the revocation there, recreate it first",
+			"cluster. If it is missing there after a restore, create it again and then delete it",
 			identity.ErrPrecondition, old.Subject().Key())
 	}
 	var gaps []string

@@ -39,7 +39,7 @@ func (s Service) ReadForSync(ctx context.Context,
 	req *adminv1.ReadForSyncRequest) (*adminv1.ReadForSyncResponse, error) {
 	if !strings.HasPrefix(req.Resource, resourcePrefix) || len(req.Selectors) > maxSelectors {
 		return nil, fmt.Errorf("%w: the SecretSync's request has an invalid resource name (expected %q) or more than "+
-			"%d selectors. Namespace labels count as selectors, so check whether the namespace has too many labels",
+			"%d selectors. Check whether its namespace has too many labels",
 			identity.ErrInvalid,
 			resourcePrefix+"CLUSTER/NAMESPACE/NAME", maxSelectors)
 	}

@@ -117,8 +117,8 @@ func fromFiles(cert, key, bundle string) (*identitySource, error) {
 	}
 	s := &identitySource{svid: svid, bundle: memberRoots(b, svid), damage: damage}
 	if left := len(b.X509Authorities()) - len(s.bundle.X509Authorities()); left > 0 && damage == nil {
-		s.damage = fmt.Errorf("ignored %s in %s. Only Countersign's own roots and your SVID's root are trusted. If "+
-			"the cluster's upstream CA has changed its root, get a new SVID",
+		s.damage = fmt.Errorf("ignored %s in %s (neither Countersign's own nor your SVID's root). If the upstream CA "+
+			"has a new root, get a new SVID",
 			prose.Count(left, "other root", "other roots"), bundle)
 	}
 	s.revokedKeys.Add(revoked...)

@@ -194,9 +194,9 @@ func (t *translation) add(e *entry, destinations map[service]string) error {
 	case t.Mirror:
 		namespace = cmp.Or(e.kubeNamespace, namespace)
 	case t.Namespace == "" && cmp.Or(e.kubeNamespace, namespace) != namespace:
-		return fmt.Errorf("cannot tell which namespace the services run in. The Consul resource is in the namespace "+
-			"%.80s, but its services may run elsewhere. If Consul mirrors Kubernetes namespaces, add "+
-			"--mirror-namespaces. Otherwise, set --namespace to the namespace that the services run in",
+		return fmt.Errorf("cannot tell whether the services run in the Consul resource's namespace %.80s. If Consul "+
+			"mirrors Kubernetes namespaces, add --mirror-namespaces. Otherwise, give the services' namespace with "+
+			"--namespace",
 			e.kubeNamespace)
 	}
 	to := service{t.TrustDomain.Name(), namespace, e.name}

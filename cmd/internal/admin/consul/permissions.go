@@ -181,9 +181,8 @@ func exceptions(before []permission, allow requests) (denies []identity.HTTPMatc
 			}
 		}
 		if both.partial() {
-			return nil, fmt.Errorf("cannot import the earlier deny of %s exactly. Consul also denies paths such as "+
-				"%.200sx, but Countersign matches only whole path segments. To accept the narrower deny, add "+
-				"--whole-segments",
+			return nil, fmt.Errorf("the earlier deny of %s would no longer cover paths such as %.200sx. Countersign "+
+				"matches only whole path segments. To accept that, add --whole-segments",
 				deny, both.path)
 		}
 		matches, err := both.matches()

@@ -75,9 +75,9 @@ func (c *Cluster) Plan(ctx context.Context, o Options, old *adminv1.KubeCluster)
 			"with the chart value joined=true, then repeat this command with --register-only",
 			identity.ErrPrecondition, c.Context)
 	case found.agents && found.values == nil && len(o.Values) == 0:
-		return nil, fmt.Errorf("%w: kubectl context %s already has agents that were installed another way. To let "+
-			"this command manage them, give their chart values with -f or --set. To keep managing them yourself, set "+
-			"their chart value joined=true and add --register-only",
+		return nil, fmt.Errorf("%w: kubectl context %s already has agents that were installed another way. To take "+
+			"them over, give their chart values with -f or --set. To manage them yourself, set the chart value "+
+			"joined=true and add --register-only",
 			identity.ErrPrecondition, c.Context)
 	}
 	if old != nil {
