@@ -138,7 +138,7 @@ func New(cfg Config) (*Server, error) {
 // must not. The owner runs the Listener.
 func (s *Server) Run(ctx context.Context) error {
 	if err := s.ledger.Save(); err != nil {
-		return fmt.Errorf("cannot save this member's record of unexpired SVIDs: %w", err)
+		return fmt.Errorf("this member cannot start: %w", err)
 	}
 	s.checkCompromised()
 	outer := ctx // ends first, so a listener that the owner closes at shutdown is not an error

@@ -111,8 +111,8 @@ func (q *inquiry) membership() error {
 		// A removed member's certificate must not pass for a later member with the same name.
 		if len(m.Key) > 0 && !bytes.Equal(m.Key, q.p.Key) {
 			return fmt.Errorf("%w: the persistent key (member.key) of %s differs from the registered one. If the "+
-				"caller was replaced by a new member, shut the caller down. If it lost its key, remove it before you "+
-				"join it again: `countersign cluster remove %s`",
+				"caller was replaced by a new member, shut the caller down. If the current member lost its key, "+
+				"remove that member before you join it again: `countersign cluster remove %s`",
 				identity.ErrDenied, q.p.ID, name)
 		}
 		return nil

@@ -23,7 +23,7 @@ func (d *Dir) LoadRevocations() (set *revocation.Set, _ error) {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("cannot read the revocations in %s (%w). This user must own the file, with mode 0600. "+
 			"If the file is damaged, replace it with another member's copy. If you are not restoring a backup, you "+
-			"can delete it instead", path, err)
+			"can delete the damaged file instead", path, err)
 	}
 	return set, nil
 }

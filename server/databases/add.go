@@ -195,7 +195,8 @@ func (s *Service) checkMove(name string, old, c *settings, moved bool) error {
 			identity.ErrPrecondition, name, prose.Count(n, "lease", "leases"))
 	case c.Address != old.Address && !moved:
 		return fmt.Errorf("%w: cannot change the address, because database %s has %s at %s. If %s is the same "+
-			"server, use --moved. For a different server, use another database name or delete this one first",
+			"server, use --moved. For a different server, add the database under another name, or delete the "+
+			"existing one from Countersign first",
 			identity.ErrPrecondition, name, prose.Count(n, "login", "logins"), old.Address, c.Address)
 	}
 	return nil

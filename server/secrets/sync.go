@@ -38,8 +38,8 @@ func (s *Service) ReadForSync(ctx context.Context, resource string, sel []identi
 		// Nothing proves that a pod of the account runs, and whoever can read the copy is bound by no policy.
 		if secret.Reserved(name) || s.guarded(name) {
 			return nil, time.Time{}, fmt.Errorf("%w: this secret is protected, so it cannot be copied into a "+
-				"Kubernetes Secret. Read %s from the pod's volume or socket. This applies to all secrets under %s, "+
-				"%s or a --guarded policy", identity.ErrDenied, name, secret.DatabasePrefix, secret.TransitPrefix)
+				"Kubernetes Secret. Read %s from the pod's volume or socket. All secrets under %s, %s or a "+
+				"--guarded policy are protected", identity.ErrDenied, name, secret.DatabasePrefix, secret.TransitPrefix)
 		}
 		return s.cfg.Issuer.Identities(sel, s.cfg.Now())
 	}

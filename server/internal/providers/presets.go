@@ -144,7 +144,7 @@ func checkTenant(p *identity.Provider) error {
 		if slices.Contains(known.shared, host) &&
 			!slices.ContainsFunc(known.tenant, func(claim string) bool { return len(required(p, claim)) > 0 }) {
 			return fmt.Errorf("%w: %s issues tokens to anyone, for any audience. Add --require %s=ID to accept only "+
-				"your own tokens. Only %s is accepted, because names can change owners",
+				"your own tokens. You must require the claim %s, because names can change owners",
 				identity.ErrInvalid, host, known.tenant[0], strings.Join(known.tenant, " or "))
 		}
 	}

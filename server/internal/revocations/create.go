@@ -189,8 +189,9 @@ func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bo
 		if len(gaps) > 0 {
 			found = "the audit logs that could be read do not have it (" + effects.Some(gaps) + ")"
 		}
-		return nil, fmt.Errorf("%w: serial number %s: %s. Check the number, or use --id. To revoke the number "+
-			"anyway, add --force (needs the role security). A member's own certificate cannot be revoked",
+		return nil, fmt.Errorf("%w: serial number %s: %s. Check the number, or revoke by SPIFFE ID with --id. To "+
+			"revoke the number anyway, add --force (needs the role security). A member's own certificate cannot be "+
+			"revoked",
 			identity.ErrNotFound, r.Serial, found)
 	}
 }

@@ -235,9 +235,10 @@ func checkNotPastName(r *revocation.Record, name string, people []*logsearch.Per
 	if owner < 0 || other == "" {
 		return nil
 	}
-	return fmt.Errorf("%w: the name %.100q now belongs to %s. Lifting the revocation would also restore access for "+
-		"%s. To keep that person blocked, first block their OIDC subject with --person. Then repeat this command "+
-		"with %s as the name", identity.ErrPrecondition, name, people[owner], other, r.ID)
+	return fmt.Errorf("%w: the name %.100q now belongs to %s. The revocation was not lifted, because that "+
+		"would also restore access for %s. To keep that person blocked, first block their OIDC subject with "+
+		"--person. Then repeat this command with %s as the name",
+		identity.ErrPrecondition, name, people[owner], other, r.ID)
 }
 
 // checkNotOtherName refuses a name that only shares its key with the record's, as all Chinese names of one length do.
