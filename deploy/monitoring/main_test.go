@@ -90,3 +90,32 @@ func TestPanels(t *testing.T) {
 		}
 	}
 }
+
+// Grafana's node graph ignores a field that is only renamed to mainstat.
+func TestNodeGraphGetsAFieldForItsNumbers(t *testing.T) {
+	var got []string
+	for _, text := range generated(t) {
+		var d struct {
+			Panels []struct {
+				Type            string
+				Transformations []struct {
+					ID      string
+					Options struct{ Alias string }
+				}
+			}
+		}
+		if err := json.Unmarshal(text, &d); err != nil {
+			t.Fatal(err)
+		}
+		for _, p := range d.Panels {
+			for _, step := range p.Transformations {
+				if p.Type == "nodeGraph" {
+					got = append(got, step.ID, step.Options.Alias)
+				}
+			}
+		}
+	}
+	if want := "calculateField mainstat"; strings.Join(got, " ") != want {
+		t.Errorf("the node graph's transformations are %q, want %q", got, want)
+	}
+}

@@ -124,6 +124,14 @@ func list(title, about, column, unit, expr string) panel {
 		WithTransformation(valueAs(column))
 }
 
+// copyValueTo copies the value column into a new field. The node graph finds its fields by their real names, and
+// valueAs changes only the name that is displayed.
+func copyValueTo(field string) dashboard.DataTransformerConfig {
+	return dashboard.DataTransformerConfig{Id: "calculateField", Options: map[string]any{
+		"mode": "reduceRow", "reduce": map[string]any{"reducer": "sum", "include": []string{"Value"}}, "alias": field,
+	}}
+}
+
 // valueAs names the value column of a query in table format, and drops its time.
 func valueAs(column string) dashboard.DataTransformerConfig {
 	return dashboard.DataTransformerConfig{Id: "organize", Options: map[string]any{

@@ -52,7 +52,7 @@ func services() board {
 		nodegraph.NewPanelBuilder().Title("Who calls whom").Height(16).
 			Description("A red edge counts denials in the time range, and a green one connections." + named).
 			WithTarget(query(edges()).RefId("edges").Instant().Format(prometheus.PromQueryFormatTable)).
-			WithTransformation(valueAs("mainstat")),
+			WithTransformation(copyValueTo("mainstat")),
 	}, {
 		list("Denied", "countersign intention explain --from FROM --to TO says why."+named,
 			"denials", count, "sort_desc(ceil("+denials()+" > 0))"),
