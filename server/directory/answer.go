@@ -113,10 +113,15 @@ func (v *view) servicesOf(p *pod, addr netip.Addr) (names []mesh.Service) {
 
 // endpointOf returns the ports of Services whose cluster IP leads to an address. The oldest Services come first, so
 // that a stranger cannot crowd them out.
+//
+// A headless Service counts if no pod owns the address, as with a hostNetwork pod or an external database. It opens
+// only the ports that it lists, so that allowing it does not open the rest of a node. That gives the Service's owner
+// nothing that a cluster IP would not. For a pod's own address, servicesOf has the headless Services.
 func (v *view) endpointOf(to netip.AddrPort) []*meshv1.OutsideService {
+	unowned := v.owner(to.Addr()) == nil
 	var services []*service
 	for _, name := range v.listedIn[to.Addr()] {
-		if s := v.service(name); s != nil && len(s.addrs) > 0 && s.imports == nil {
+		if s := v.service(name); s != nil && (len(s.addrs) > 0 || unowned) && s.imports == nil {
 			services = append(services, s)
 		}
 	}
@@ -127,6 +132,9 @@ func (v *view) endpointOf(to netip.AddrPort) []*meshv1.OutsideService {
 	var ports []uint16
 	for _, s := range slices.Compact(services) {
 		for _, port := range s.ports {
+			if len(s.addrs) == 0 {
+				port.number = to.Port() // the callers of a headless Service dial its target port
+			}
 			leads := func(in *slice) bool { return portNamed(in.ports, port.name) == to.Port() && in.lists(to.Addr()) }
 			if len(names) < maxListed && slices.ContainsFunc(v.namespaces[s.Namespace].slicesOf[s.Name], leads) {
 				names, ports = append(names, s.Service), append(ports, port.number)

@@ -217,7 +217,8 @@ func TestAnswers(t *testing.T) {
 func TestEndpointsNameTheirServices(t *testing.T) {
 	w := newWorld(t, podOf("db-0", "10.1.0.1", plain), podOf("db-1", "10.1.0.2"),
 		serviceOf("web", "10.96.0.1", byHand), sliceOf("web", "192.0.2.7", "10.1.0.1", "10.1.0.2"),
-		serviceOf("headless", "None", byHand), sliceOf("headless", "192.0.2.7"))
+		serviceOf("headless", "None", byHand), sliceOf("headless", "192.0.2.9", "10.1.0.1"),
+		podOf("store-0", "192.0.2.10", onHost), serviceOf("store", "None"), sliceOf("store", "192.0.2.10=store-0"))
 	of := func(to string) (out []string) {
 		for _, s := range w.Answer(w.key("dialled/" + to)).GetDestination().GetEndpointOf() {
 			out = append(out, fmt.Sprint(s.Name, ":", s.Port))
@@ -227,6 +228,8 @@ func TestEndpointsNameTheirServices(t *testing.T) {
 	for to, want := range map[string]string{
 		"192.0.2.7:8080": "web.shop:80", "192.0.2.7:9090": "web.shop:90", "10.1.0.1:8080": "web.shop:80",
 		"192.0.2.7:80": "", "192.0.2.8:8080": "", "10.1.0.2:8080": "",
+		"192.0.2.9:8080": "headless.shop:8080", "192.0.2.10:9090": "store.shop:9090",
+		"192.0.2.10:90": "", "192.0.2.10:22": "",
 	} {
 		if got := strings.Join(of(to), " "); got != want {
 			t.Errorf("%s is an endpoint of %q, want %q", to, got, want)
