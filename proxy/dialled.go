@@ -10,6 +10,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/mesh"
 )
 
@@ -56,9 +57,7 @@ func (p *Proxy) serveDialled(s *socket) {
 		answer, err = p.askLonger(to, s)
 	}
 	if err != nil {
-		p.dialledConn(s, to, &Destination{}).refuse(refusal(reasonNoAnswer), "target", to.String(),
-			"error", printable(err), "hint", "the lookup of the destination failed, so check that the node's agent "+
-				"is running and can reach a member")
+		p.refuseUnanswered(s, to, err)
 		return
 	}
 	for tries := 1; p.dialledConn(s, to, answer).reach(to, answer, slots, early); tries++ {
@@ -74,6 +73,26 @@ func (p *Proxy) serveDialled(s *socket) {
 			return
 		}
 	}
+}
+
+// lapseHint replaces the usual advice, which would blame the agent or the pod's annotation.
+const lapseHint = "the members' token for this Kubernetes cluster has expired or was rejected, so they cannot look " +
+	"up its pods and Services. Join the cluster again with \"countersign kube join\""
+
+// lapseReporter is an optional part of a Directory.
+type lapseReporter interface {
+	// JoinLapsed reports whether the answers are outdated, because the members cannot access the Kubernetes API.
+	JoinLapsed() bool
+}
+
+// refuseUnanswered refuses a connection whose lookup has failed. s is nil for a predial.
+func (p *Proxy) refuseUnanswered(s *socket, to netip.AddrPort, err error) {
+	hint := "the lookup of the destination failed, so check that the node's agent is running and can reach a member"
+	if errors.Is(err, errcode.ErrJoinLapsed) {
+		hint = lapseHint
+	}
+	p.dialledConn(s, to, &Destination{}).refuse(refusal(reasonNoAnswer), "target", to.String(),
+		"error", printable(err), "hint", hint)
 }
 
 func (p *Proxy) ask(to netip.AddrPort, after *Destination, wait time.Duration) (*Destination, error) {

@@ -14,6 +14,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/mesh"
 )
 
@@ -29,6 +30,13 @@ type cluster struct {
 	inMesh   bool
 	ids      []string // of the caller
 	misses   int      // so many questions get no answer in time
+	lapsed   bool
+}
+
+func (k *cluster) JoinLapsed() bool {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.lapsed
 }
 
 func (k *cluster) edit(change func()) {
@@ -53,6 +61,9 @@ func (k *cluster) original(net.Conn) (netip.AddrPort, error) {
 func (k *cluster) Dialled(_ context.Context, _ netip.AddrPort, after *Destination) (*Destination, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
+	if k.lapsed && k.answer == nil {
+		return nil, errcode.ErrJoinLapsed
+	}
 	if after != nil && k.newer != nil {
 		k.answer = k.newer
 	}

@@ -150,6 +150,15 @@ func (o *outside) nextExpiry(now time.Time) (first time.Time) {
 	return first
 }
 
+// outsideHint names a lapse first, because a new pod or Service then looks like an address outside the mesh.
+func (c *conn) outsideHint() string {
+	o := c.outside()
+	if d, ok := c.p.cfg.Mesh.Directory.(lapseReporter); ok && d.JoinLapsed() && o.answer.Load().Name == "" {
+		return lapseHint + ". If the address really is outside the mesh, then " + o.hint()
+	}
+	return o.hint()
+}
+
 // hint says how to allow a connection that was refused for reasonOutside.
 func (o *outside) hint() string {
 	item := o.to.String()

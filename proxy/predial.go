@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/mesh"
 )
 
@@ -95,6 +96,10 @@ func (p *Proxy) runPredial(d *predial) error {
 	}
 	<-p.starting.Done()
 	answer, err := p.ask(d.to, nil, min(predialAnswerWait, limits.DialTimeout))
+	if errors.Is(err, errcode.ErrJoinLapsed) { // serveDialled would get no answer either
+		p.refuseUnanswered(nil, d.to, err)
+		return syscall.ECONNREFUSED
+	}
 	if err != nil {
 		return nil
 	}

@@ -89,6 +89,27 @@ func TestPredialFailsTheConnect(t *testing.T) {
 	w.speaking(w.dial(), "first")
 }
 
+func TestALapseFailsTheConnectAndGetsTheBlame(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		answer *Destination
+		hint   string
+	}{
+		"no answer":          {nil, "Join the cluster again"},
+		"an unknown address": {&Destination{Kind: KindOutside}, "Join the cluster again"},
+		"a known Service":    {legacyAnswer(KindOutside), "to the pod's annotation"},
+	} {
+		w, k := newSource(t, newAuthority("example.org"), "127.0.0.1:2")
+		to := w.program.Addr().String()
+		k.set(to, c.answer)
+		k.edit(func() { k.lapsed = true })
+		if err := w.predial(to); !errors.Is(err, syscall.ECONNREFUSED) || w.logged(c.hint) != 1 {
+			t.Errorf("%s: got %v and %d lines with %q, want a refusal and one", name, err, w.logged(c.hint), c.hint)
+		}
+		w.wantNoPredials()
+	}
+}
+
 func TestPredialWaitsForTheNextSYNAndThenExpires(t *testing.T) {
 	t.Parallel()
 	w, k := newSource(t, newAuthority("example.org"), "*")

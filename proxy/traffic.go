@@ -211,7 +211,7 @@ func (c *conn) logDenial(what string, d intention.Decision, more ...any) {
 		from = c.plain.name
 	}
 	if d.Reason == reasonOutside {
-		more = append(more, "hint", c.outside().hint())
+		more = append(more, "hint", c.outsideHint())
 	} else if d.Reason == reasonStrict {
 		more = append(more, "hint", strictHint)
 	}

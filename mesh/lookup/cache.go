@@ -47,6 +47,7 @@ type Cache[T any] struct {
 
 type entry[T any] struct {
 	key      mesh.Key
+	created  time.Time
 	answer   *meshv1.Answer // nil: unknown
 	value    T
 	held     *meshv1.Answer // see settleTime
@@ -147,8 +148,17 @@ func canonical(k mesh.Key) mesh.Key {
 	return k
 }
 
-// lapseWait is how long Get waits after a join has lapsed. A member can then only repeat what it knew before.
-const lapseWait = 500 * time.Millisecond
+// lapseWait is how long after the first question about a key Get waits, if a join has lapsed. A member can then only
+// repeat what it knew before. The wait is shorter than the time for which a proxy holds a program's SYN, so that the
+// connect fails without a retransmission.
+const lapseWait = 400 * time.Millisecond
+
+// firstAsked needs a key that is being watched.
+func (c *Cache[T]) firstAsked(key mesh.Key) time.Time {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.entries[key].created
+}
 
 // Get returns a cached answer at once, even if ctx has ended. Otherwise it asks, and waits until ctx ends. If accept is
 // not nil, Get waits for an answer that it accepts. It does not wait for a lapsed join to be repaired.
@@ -173,7 +183,7 @@ func (c *Cache[T]) Get(ctx context.Context, key mesh.Key, accept func(T) bool) (
 		if !errors.Is(problem, errcode.ErrJoinLapsed) {
 			hopeless = nil
 		} else if hopeless == nil {
-			hopeless = time.After(lapseWait)
+			hopeless = time.After(lapseWait - time.Since(c.firstAsked(key)))
 		}
 		select {
 		case <-changed:
@@ -248,7 +258,7 @@ func (c *Cache[T]) watch(key mesh.Key, changed func()) (stop func(), err error) 
 		if _, err := mesh.ParseKey(key.String()); err != nil { // it would end the stream
 			return nil, err
 		}
-		e = &entry[T]{key: key, watchers: map[*func()]struct{}{}}
+		e = &entry[T]{key: key, created: time.Now(), watchers: map[*func()]struct{}{}}
 		c.entries[key], c.toAsk[e] = e, struct{}{}
 		c.need()
 		c.wake.Notify()

@@ -30,6 +30,9 @@ func TestNobodyWaitsForALapsedJoin(t *testing.T) {
 			if err == nil || !strings.Contains(err.Error(), problem.Error()) || time.Since(began) != want {
 				t.Errorf("got %v after %v, want %q after %v", err, time.Since(began), problem, want)
 			}
+			if _, err := proxy.Get(ctx, key(1), nil); err == nil || time.Since(began) != want {
+				t.Errorf("the second call got %v after %v, want an error at once", err, time.Since(began)-want)
+			}
 		})
 	}
 }

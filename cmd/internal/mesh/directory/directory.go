@@ -5,6 +5,7 @@ package directory
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/netip"
@@ -20,6 +21,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/mesh"
@@ -252,6 +254,12 @@ func (d *Client) FollowNamespace(ctx context.Context, namespace string, setStric
 	}
 }
 
+// JoinLapsed reports whether the members have lost their access to this joined Kubernetes cluster.
+func (d *Client) JoinLapsed() bool {
+	_, problem := d.cache.Cause()
+	return errors.Is(problem, errcode.ErrJoinLapsed)
+}
+
 // Notes says why a ready proxy or gateway may refuse connections. The reason may hold names, so only the log has it.
 func (d *Client) Notes() []string {
 	if problem, _ := d.cache.Problem(); problem != "" {
@@ -271,11 +279,16 @@ func (d *Client) Run(ctx context.Context, c *feed.Client, log *slog.Logger, mayA
 			return ctx.Err()
 		}
 		return d.cache.Follow(ctx, meshv1.NewDirectoryClient(c.Conn))
-	}, func(code codes.Code, detail string) {
-		if code == codes.Unimplemented {
-			d.cache.SetProblem("the agent's version does not support the mesh. Upgrade the agent")
-		} else {
-			d.cache.SetProblem("the agent does not answer: " + detail)
-		}
-	})
+	}, d.noteAgentAway)
+}
+
+func (d *Client) noteAgentAway(code codes.Code, detail string) {
+	switch {
+	case code == codes.Unimplemented:
+		d.cache.SetProblem("the agent's version does not support the mesh. Upgrade the agent")
+	case d.JoinLapsed(): // calls must not wait for the agent's return, which would bring no answers
+		d.cache.SetCause(fmt.Errorf("%w, and the agent does not answer either: %s", errcode.ErrJoinLapsed, detail))
+	default:
+		d.cache.SetProblem("the agent does not answer: " + detail)
+	}
 }

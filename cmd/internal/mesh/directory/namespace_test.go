@@ -9,6 +9,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/internal/errcode"
@@ -80,5 +81,16 @@ func TestNamespaceIsFollowedAfterALapse(t *testing.T) {
 				expect("after the label became permissive", strict, permissive)
 			})
 		})
+	}
+}
+
+func TestALapseOutlastsTheAgentsRestart(t *testing.T) {
+	for before, want := range map[error]bool{errcode.ErrJoinLapsed: true, context.Canceled: false} {
+		d := New(nil)
+		d.cache.SetCause(before)
+		d.noteAgentAway(codes.Unavailable, "down")
+		if got := d.JoinLapsed(); got != want {
+			t.Errorf("after the problem %q, the join has lapsed: %t, want %t", before, got, want)
+		}
 	}
 }

@@ -69,7 +69,7 @@ func (d *directory) follow(ctx context.Context, member meshv1.DirectoryClient) {
 	case status.Code(err) == codes.Unimplemented:
 		d.SetProblem("the member is too old for the mesh. Upgrade the members")
 	default:
-		d.SetCause(fmt.Errorf("the member does not answer: %w", api.FromStatus(err)))
+		d.noteAway(fmt.Errorf("the member does not answer: %w", api.FromStatus(err)))
 	}
 	leave()
 	watching.Wait()

@@ -91,3 +91,20 @@ func TestDirectoryKeepsTheCodeOfAFailedConnection(t *testing.T) {
 		}
 	}
 }
+
+func TestALapseOutlastsAMemberThatIsDown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDirectory(slog.Default())
+		d.SetCause(errcode.ErrJoinLapsed)
+		d.follow(t.Context(), directoryMember{err: status.Error(codes.Unavailable, "down")})
+		if _, problem := d.Cause(); !errors.Is(problem, errcode.ErrJoinLapsed) {
+			t.Errorf("after a failed stream the problem is %v, want the lapse", problem)
+		}
+		m := directoryMember{problems: make(chan string, 1)}
+		m.problems <- "stale"
+		d.follow(t.Context(), m)
+		if problem, _ := d.Problem(); problem != "stale" {
+			t.Errorf("after a member's answer the problem is %q, want that member's", problem)
+		}
+	})
+}
