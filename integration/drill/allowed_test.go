@@ -64,7 +64,7 @@ var allowances = []allowance{
 	{during: "recover " + goingBack, calls: "migration pg_dump vault", except: "from the database",
 		because: "DATABASES: need a leader"},
 	{during: "snapshot", warning: earlierState,
-		because: "BACKUP: After a snapshot, that is a warning for the first hour"},
+		because: "BACKUP: a warning for the first hour"},
 	{during: "snapshot", warning: earlierState,
 		because: "OPERATIONS: warns for an hour"}, // in 0.4.0
 	{during: "leave-and-join", calls: "secretsync",
