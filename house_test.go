@@ -125,7 +125,7 @@ var house = map[string][]string{
 	},
 	// see also serverLayers
 	"server": {
-		"internal/secretcopy", "internal/mesh/meshoff",
+		"internal/secretcopy", "internal/mesh/meshoff", "internal/checks",
 		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "secret", "server/rpc",
 		"dbcreds", "internal/authn", "internal/authn/origin", "internal/distrust", "internal/telemetry/loglevel",
 		"internal/parse/certfile", "internal/parse/pubkeys", "internal/anchor", "internal/revocation/delta",
@@ -163,7 +163,7 @@ var house = map[string][]string{
 	"deploy":  {"identity"},
 	"console": {"identity", "api", "internal/auditwords", "internal/authn", "internal/parse/typed", "internal/errtext"},
 	"member": {
-		"internal/secretcopy", "internal/keys/hsm",
+		"internal/secretcopy", "internal/keys/hsm", "internal/checks",
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/parse/certfile",
 		"internal/durable", "internal/telemetry/health", "internal/parse/input", "internal/telemetry/metrics",
@@ -279,9 +279,9 @@ var house = map[string][]string{
 
 	"cmd/internal/admin/browser": {},
 	"cmd/internal/admin/check": {
-		"identity", "api", "config", "server", "internal/parse/certfile", "internal/durable", "internal/parse/input",
-		"internal/peercred",
+		"identity", "api", "config", "internal/checks", "internal/peercred",
 	},
+	"internal/checks": {"api", "config", "internal/durable", "internal/parse/certfile", "internal/parse/input"},
 	"cmd/internal/admin/client": {
 		"identity", "api", "config", "internal/parse/certfile", "internal/durable", "internal/parse/input",
 		"cmd/internal/localsocket", "internal/distrust", "internal/peercred", "internal/resolve", "internal/failover",
@@ -337,7 +337,8 @@ var serverLayers = [][]string{
 	{"rpc"},
 	{"peers", "mtls", "usage"},
 	{"checkup", "servertest", "internal/nodenames", "internal/logsearch"},
-	{"access", "clock", "internal/finding", "internal/holders", "internal/copies"},
+	{"internal/checks", "internal/finding", "internal/refused"},
+	{"access", "clock", "internal/holders", "internal/copies"},
 	{"internal/view"},
 	{"internal/gather"},
 	{"census", "internal/losses", "internal/effects"},
@@ -348,7 +349,7 @@ var serverLayers = [][]string{
 		"internal/scopes", "internal/revocations", "internal/anchors", "internal/syncs", "internal/debugging",
 		"internal/sites",
 	},
-	{"secrets", "internal/accounts"},
+	{"secrets", "internal/accounts", "internal/kubedrift"},
 	{"databases", "insight", "transit", "internal/apply"},
 	{"server"},
 }

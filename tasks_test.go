@@ -75,9 +75,10 @@ func TestHouseTasksNameExistingChecks(t *testing.T) {
 		if s.path != "server/checks.go" && s.path != "member/checks.go" {
 			continue
 		}
-		for _, value := range fieldValues(s.file, "Name") {
-			if text, ok := value.(*ast.BasicLit); ok && text.Kind == token.STRING {
-				checks = append(checks, text.Value)
+		for n := range ast.Preorder(s.file) {
+			call, ok := n.(*ast.CallExpr)
+			if ok && slices.Contains([]string{"checks.New", "ofMember", "ofCluster"}, types.ExprString(call.Fun)) {
+				checks = append(checks, types.ExprString(call.Args[0]))
 			}
 		}
 	}
@@ -95,6 +96,19 @@ func TestHouseTasksNameExistingChecks(t *testing.T) {
 				t.Errorf("%s: a task is reported by %s, want a literal or constant that names a check other than tasks",
 					s.fset.Position(value.Pos()), got)
 			}
+		}
+	}
+}
+
+// The released type checkup.Check lets its author forget AtEveryMember, which would hide the other members' findings.
+func TestHouseChecksStateWhatTheyExamine(t *testing.T) {
+	for _, s := range sources(t) {
+		if s.test || !slices.Contains(imports(s), "server/checkup") {
+			continue
+		}
+		if all, stated := len(fieldValues(s.file, "Run")), len(fieldValues(s.file, "AtEveryMember")); all != stated {
+			t.Errorf("%s: %d of %d checks state what they examine, want all (docs/dev/EXTENDING.md)",
+				s.path, stated, all)
 		}
 	}
 }

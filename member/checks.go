@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/cause"
+	"countersign.io/countersign/internal/checks/memberfiles"
 	"countersign.io/countersign/internal/keys/tpm"
 	"countersign.io/countersign/internal/mesh/meshoff"
 	"countersign.io/countersign/internal/pages"
@@ -31,26 +32,70 @@ const namespacesWait = 2 * time.Second
 
 // checks lists the parts of countersign check that read this member's configuration.
 func (m *member) checks() []checkup.Check {
+	files := memberfiles.Files{Config: m.c, ConfigPath: m.configPath, InMember: true}
 	return []checkup.Check{
-		{Name: "peers", AtEveryMember: true, Run: func(ctx context.Context, x *checkup.Report) {
+		ofMember("peers", func(ctx context.Context, x *checkup.Report) {
 			examineFirstMember(x, m.c, len(m.store.Members()))
 			m.examinePeers(ctx, x)
-		}},
-		{Name: "tpm", AtEveryMember: true, Run: func(_ context.Context, x *checkup.Report) {
+		}),
+		ofMember("tpm", func(_ context.Context, x *checkup.Report) {
 			examineTPMAgents(x, m.c.TPM.KeysFile, m.store.Agents)
-		}},
-		{Name: "disk-error", AtEveryMember: true, Run: func(_ context.Context, x *checkup.Report) {
+		}),
+		ofMember("disk-error", func(_ context.Context, x *checkup.Report) {
 			examineDiskError(x, m.c.Name, m.data.File(diskErrorFile))
-		}},
-		{Name: "tasks", AtEveryMember: true, Run: func(_ context.Context, x *checkup.Report) {
+		}),
+		ofMember("tasks", func(_ context.Context, x *checkup.Report) {
 			examineTasks(x, m.c.Name, m.tasks.Failing())
-		}},
-		{Name: "resources-off", Run: func(_ context.Context, x *checkup.Report) {
+		}),
+		ofCluster("resources-off", func(_ context.Context, x *checkup.Report) {
 			examineUnfollowed(x, &m.c.Kubernetes, m.managers)
-		}},
-		{Name: "mesh-off", Run: func(ctx context.Context, x *checkup.Report) {
+		}),
+		ofCluster("mesh-off", func(ctx context.Context, x *checkup.Report) {
 			examineMeshLabels(ctx, x, &m.c.Kubernetes, m.home.Namespaces)
-		}},
+		}),
+		ofMember("certificates", ofFiles(func(x *memberfiles.Report) {
+			m.examineListeners(x, files)
+			files.ExamineCertificates(x)
+		})),
+		ofMember("kek-here", ofFiles(files.ExamineKeyDisks)),
+		ofMember("files", ofFiles(files.ExaminePermissions)),
+	}
+}
+
+type checkFunc = func(context.Context, *checkup.Report)
+
+// ofMember declares a check that reads this member's memory, settings or files. Every member runs it.
+func ofMember(name string, run checkFunc) checkup.Check {
+	return checkup.Check{Name: name, Run: run, AtEveryMember: true}
+}
+
+// ofCluster declares a check that finds the same on every member. Only the member that was asked runs it.
+func ofCluster(name string, run checkFunc) checkup.Check {
+	return checkup.Check{Name: name, Run: run, AtEveryMember: false}
+}
+
+func ofFiles(examine func(*memberfiles.Report)) checkFunc {
+	return func(_ context.Context, x *checkup.Report) {
+		found := memberfiles.Report{Now: x.Now, Check: x.Check}
+		examine(&found)
+		x.Findings = append(x.Findings, found.Findings...)
+	}
+}
+
+// examineListeners checks the certificates that the ports serve, which after a failed renewal are not those in the
+// files. A port without such a certificate gets one signed during the handshake, for as long as the member issues.
+func (m *member) examineListeners(x *memberfiles.Report, files memberfiles.Files) {
+	if own, err := m.ca.MemberCertificate(); err == nil { // otherwise the check "issuing" has the reason
+		files.ExamineServed(x, "listen", "", own.Leaf)
+	}
+	files.ExamineServed(x, "public.listen", m.c.Public.TLS.CertFile, m.public.WebCertificate())
+	files.ExamineServed(x, "vault_api.listen", m.c.VaultAPI.CertFile, m.public.VaultAPICertificate())
+	files.ExamineServed(x, "acme_server.listen", m.c.ACMEServer.CertFile, m.public.ACMEServerCertificate())
+	if m.webhook == nil {
+		return
+	}
+	if c := m.webhook.Certificate(); c != nil {
+		files.ExamineServed(x, "kubernetes.mesh.listen", "", c.Leaf)
 	}
 }
 
@@ -71,7 +116,7 @@ func examineTasks(x *checkup.Report, member string, failing []task.Failure) {
 			"fix the cause of the error, which the log of "+member+" shows in full. "+
 				"The member retries the task, so you do not need to restart it")
 		if x.Omitted == 0 {
-			x.Findings[len(x.Findings)-1].Subject = &adminv1.Finding_Subject{Kind: cause.Effect, Key: causeOf(f)}
+			x.Findings[len(x.Findings)-1].Cause = &adminv1.Finding_Cause{Kind: cause.Effect, Key: causeOf(f)}
 		}
 	}
 }

@@ -29,6 +29,7 @@ import (
 	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/checks/memberfiles"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/keys/vault"
@@ -86,7 +87,8 @@ type member struct {
 	tasks     task.Supervisor
 	closers   []io.Closer
 
-	quickRotation bool // Options.QuickRotation
+	quickRotation bool   // Options.QuickRotation
+	configPath    string // empty if c was not read from a file
 
 	// The simulation replaces these: see moveTo.
 	bind         func(network, address string) (net.Listener, error)
@@ -162,6 +164,7 @@ func Run(ctx context.Context, c *config.Server, o Options) error {
 	for {
 		m := current.Load()
 		m.version, m.level, m.tracer, m.quickRotation = o.Version, o.Level, o.Tracer, o.QuickRotation
+		m.configPath = memberfiles.ConfigPath(ctx)
 		m.moveTo(simulated.MachineOf(ctx))
 		err := m.serve(ctx, o.Ready)
 		if !errors.Is(err, raft.ErrDiverged) || ctx.Err() != nil {

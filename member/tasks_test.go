@@ -71,7 +71,7 @@ func TestCausesOfFailingTasks(t *testing.T) {
 		failing := append(slices.Repeat([]task.Failure{failure}, checkup.MaxFindings), task.Failure{Name: "omitted"})
 		var x checkup.Report
 		examineTasks(&x, "ca-1", failing)
-		if got := x.Findings[checkup.MaxFindings-1].Subject; got.GetKind() != cause.Effect || got.GetKey() != want {
+		if got := x.Findings[checkup.MaxFindings-1].Cause; got.GetKind() != cause.Effect || got.GetKey() != want {
 			t.Errorf("got the subject %v, want an effect of %q", got, want)
 		}
 	}

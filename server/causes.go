@@ -23,7 +23,7 @@ func (s *Server) linkMemberFindings(x *checkup.Report) {
 	mark := func(where, severity, kind, key string) {
 		for _, f := range x.Findings {
 			if f.Where == where && f.Severity == severity {
-				f.Subject = &adminv1.Finding_Subject{Kind: kind, Key: key}
+				f.Cause = &adminv1.Finding_Cause{Kind: kind, Key: key}
 			}
 		}
 	}
@@ -46,7 +46,7 @@ func (s *Server) linkMemberFindings(x *checkup.Report) {
 	}
 }
 
-// causeOfRefusal returns the subject of the finding about an error of Ready.
+// causeOfRefusal returns the cause of the finding about an error of Ready.
 func (s *Server) causeOfRefusal(err error) (kind, key string) {
 	diverged := s.cfg.Cluster.Diverged != nil && s.cfg.Cluster.Diverged() != nil
 	refused := s.cfg.Cluster.Refused != nil && s.cfg.Cluster.Refused() != "" // the error then says why

@@ -35,10 +35,10 @@ func TestCausesOfMemberFindings(t *testing.T) {
 		x.Add(checkup.Error, "member b", "unhealthy", "")
 		x.Add(checkup.Error, "cluster", "no leader", "")
 		s.linkMemberFindings(&x)
-		if got := x.Findings[0].Subject; got.GetKind() != c.kind || got.GetKey() != c.problem {
+		if got := x.Findings[0].Cause; got.GetKind() != c.kind || got.GetKey() != c.problem {
 			t.Errorf("%s: got the subject %v, want %q of %q", name, got, c.kind, c.problem)
 		}
-		if got := x.Findings[1].Subject; got.GetKind() != cause.Origin || got.GetKey() != cause.NoLeader {
+		if got := x.Findings[1].Cause; got.GetKind() != cause.Origin || got.GetKey() != cause.NoLeader {
 			t.Errorf("%s: got the subject %v for the cluster, want the origin of %q", name, got, cause.NoLeader)
 		}
 	}

@@ -4,61 +4,76 @@ import (
 	"context"
 
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/scopes"
+	"countersign.io/countersign/server/internal/checks"
+	"countersign.io/countersign/server/internal/joined"
+	"countersign.io/countersign/server/internal/kubedrift"
+	"countersign.io/countersign/server/internal/rollcall"
 )
 
-// checks lists what countersign check runs, in order.
-func (s *Server) checks() []checkup.Check {
-	return scopes.LimitChecks(append([]checkup.Check{
-		{Name: "members", Run: s.examineMembers},
-		{Name: "issuing", AtEveryMember: true, Run: s.examineIssuing},
-		{Name: "clock", AtEveryMember: true, Run: s.clock.ExamineClocks},
-		{Name: "versions", Run: s.membership.ExamineVersions},
-		{Name: "divergence", Run: s.membership.ExamineDivergence},
-		{Name: "audit", AtEveryMember: true, Run: s.anchors.Examine},
-		{Name: "disk", Run: s.membership.ExamineDisks},
-		{Name: "authorities", Run: s.authority.ExamineAuthorities},
-		{Name: "roots", Run: func(ctx context.Context, x *checkup.Report) {
-			s.authority.ExamineRoots(ctx, x)
-			s.partners.ExamineRoots(ctx, x)
-		}},
-		{Name: "seal", Run: s.membership.ExamineSeal},
-		{Name: "kek", Run: s.membership.ExamineKEKs},
-		{Name: "backups", Run: func(ctx context.Context, x *checkup.Report) {
+// declaredChecks lists what countersign check runs, in order.
+func (s *Server) declaredChecks() checks.List {
+	cluster, member, records := checks.OfCluster, checks.OfMember, checks.OfRecords
+	all := checks.List{
+		checks.New("members", cluster(s.examineMembers)),
+		checks.New("issuing", member(s.examineIssuing)),
+		checks.New("clock", member(s.clock.ExamineClocks)),
+		checks.New("versions", cluster(s.membership.ExamineVersions)),
+		checks.New("divergence", cluster(s.membership.ExamineDivergence)),
+		checks.New("audit", member(s.anchors.Examine)),
+		checks.New("disk", cluster(s.membership.ExamineDisks)),
+		checks.New("authorities", cluster(s.authority.ExamineAuthorities)),
+		checks.New("roots", cluster(s.authority.ExamineRoots), cluster(s.partners.ExamineRoots)),
+		checks.New("seal", cluster(s.membership.ExamineSeal)),
+		checks.New("kek", cluster(s.membership.ExamineKEKs)),
+		checks.New("backups", cluster(func(ctx context.Context, x *checkup.Report) {
 			s.membership.ExamineBackups(ctx, x)
 			examineBackupKeys(x)
 			s.authority.ExamineRevocations(ctx, x)
 			examineUnsavedAuthorities(x, s.cfg.State.Authorities())
-			s.transit.ExamineBackups(ctx, x)
-		}},
-		{Name: "admins", Run: s.membership.ExamineAdmins},
-		{Name: "staleness", Run: s.membership.ExamineStaleness},
-		{Name: "settings", Run: examineSettings},
-		{Name: "rotation", AtEveryMember: true, Run: s.authority.ExamineRotations},
-		{Name: "revocations", Run: s.sites.Examine},
-		{Name: "federation", Run: s.partners.ExamineEndpoints},
-		{Name: "migration", Run: s.migration.Examine},
-		{Name: "agents", AtEveryMember: true, Run: func(ctx context.Context, x *checkup.Report) {
+		}), records(s.transit.ExamineBackups)),
+		checks.New("admins", cluster(s.membership.ExamineAdmins)),
+		checks.New("staleness", cluster(s.membership.ExamineStaleness)),
+		checks.New("settings", cluster(examineSettings)),
+		checks.New("rotation", member(s.authority.ExamineRotations)),
+		checks.New("revocations", cluster(s.sites.Examine)),
+		checks.New("federation", cluster(s.partners.ExamineEndpoints)),
+		checks.New("migration", cluster(s.migration.Examine)),
+		checks.New("agents", member(func(ctx context.Context, x *checkup.Report) {
 			s.losses.Examine(x)
 			s.census.ExamineAgents(ctx, x)
-		}},
-		{Name: "name-constraint", Run: s.authority.ExamineConstraint},
-		{Name: "powers", Run: func(ctx context.Context, x *checkup.Report) {
-			s.access.ExaminePowers(ctx, x)
-			s.scopes.ExamineRoles(ctx, x)
-		}},
-		{Name: "entries", Run: func(ctx context.Context, x *checkup.Report) {
-			s.planner.ExamineEntries(ctx, x)
-			s.insight.ExamineSurplus(ctx, x)
-		}},
-		{Name: "scopes", Run: s.scopes.ExamineStranded},
-		{Name: "intentions", Run: s.rules.Examine},
-		{Name: "secrets", Run: s.secrets.Examine},
-		{Name: "databases", Run: s.databases.Examine},
-		{Name: "kube-clusters", Run: s.operator.ExamineKubeClusters},
-		{Name: "providers", AtEveryMember: true, Run: s.providers.Examine},
-		{Name: "acme", Run: s.accounts.Examine},
-		{Name: "kube-home", Run: s.home.Examine},
-		{Name: "mesh", AtEveryMember: true, Run: s.directory.Examine},
-	}, s.cfg.Checks...))
+		})),
+		checks.New("attestation", member(s.refused.Examine)),
+		checks.New("name-constraint", cluster(s.authority.ExamineConstraint)),
+		// Only an admin without a scope can grant privileges, and the advice may name agents.
+		checks.New("powers", cluster(s.access.ExaminePowers), cluster(s.scopes.ExamineRoles)),
+		checks.New("entries", records(s.planner.ExamineEntries), records(s.insight.ExamineSurplus)),
+		checks.New("scopes", records(s.scopes.ExamineStranded)),
+		checks.New("intentions", records(s.rules.Examine)),
+		checks.New("secrets", records(s.secrets.Examine)),
+		checks.New("databases", records(s.databases.Examine)),
+		checks.New("kube-clusters", cluster(s.operator.ExamineKubeClusters)),
+		checks.New("providers", member(s.providers.Examine)),
+		checks.New("acme", records(s.accounts.Examine)),
+		checks.New("kube-home", cluster(s.home.Examine)),
+		checks.New("kube-settings", member(kubedrift.Checker{Settings: s.cfg.Home, State: s.cfg.State}.Examine)),
+		checks.New("mesh", member(s.examineMesh)),
+	}
+	for _, c := range s.cfg.Checks {
+		all = append(all, checks.Adopt(c))
+	}
+	return all
+}
+
+func (s *Server) checks() []checkup.Check { return s.declaredChecks().Runnable() }
+
+func (s *Server) checksForOtherMember() []checkup.Check {
+	return s.declaredChecks().ForOtherMember().Runnable()
+}
+
+// examineMesh must follow the check kube-clusters, which learns which joined clusters have the mesh.
+func (s *Server) examineMesh(ctx context.Context, x *checkup.Report) {
+	if !rollcall.IsAlone(ctx) {
+		ctx = joined.WithMeshes(ctx, s.joined.MeshClusters())
+	}
+	s.directory.Examine(ctx, x)
 }

@@ -194,7 +194,7 @@ func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
 		x.Add(checkup.Error, "member "+s.cfg.MemberID, "the member is not issuing SVIDs: "+checkup.Reason(refusal),
 			"fix the cause of this error. Until then, agents must use another member")
 		kind, key := s.causeOfRefusal(refusal)
-		finding.SetSubject(x, kind, key)
+		finding.SetCause(x, kind, key)
 	}
 	degraded := slices.Concat(s.authority.UpstreamTroubles(), s.keeper.troubles(), s.authority.SigningTrouble(),
 		s.push.RefusedKeys())
@@ -213,7 +213,7 @@ func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
 			"the member is not issuing SVIDs, and rejects every other call that needs the audit log: "+
 				checkup.Reason(auditErr),
 			"fix the cause of this error (docs/AUDIT.md). Until then, agents must use another member")
-		finding.SetSubject(x, cause.Origin, cause.NotIssuing(s.cfg.MemberID))
+		finding.SetCause(x, cause.Origin, cause.NotIssuing(s.cfg.MemberID))
 	}
 }
 

@@ -242,7 +242,9 @@ func TestSecretsExpireWhateverTheClock(t *testing.T) {
 	jump(-11 * time.Minute)
 	w.want(1, "shop/a", "", codes.NotFound)
 	var report checkup.Report
-	if w.srv.secrets.Examine(t.Context(), &report); !strings.Contains(fmt.Sprint(report.Findings), "them: shop/a") {
+	w.srv.secrets.Examine(t.Context(), &report)
+	found := fmt.Sprint(report.Findings)
+	if !strings.Contains(found, "secret shop/a") || !strings.Contains(found, "expired") {
 		t.Errorf("findings: %v", report.Findings)
 	}
 }

@@ -46,6 +46,7 @@ import (
 	"countersign.io/countersign/server/internal/migration"
 	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
+	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
 	"countersign.io/countersign/server/internal/sites"
@@ -87,6 +88,7 @@ type Server struct {
 	secrets    *secrets.Service
 	copies     *copies.Service
 	gather     *gather.Service
+	refused    *refused.Tracker
 	transit    *transit.Service
 	databases  *databases.Service
 	home       *home.Service

@@ -40,11 +40,13 @@ import (
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/joined"
+	"countersign.io/countersign/server/internal/kubedrift"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/losses"
 	"countersign.io/countersign/server/internal/migration"
 	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
+	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
 	"countersign.io/countersign/server/internal/sites"
@@ -87,7 +89,9 @@ func (s *Server) makeServices() (err error) {
 	var scoped scopes.State
 	if whole != nil {
 		scoped = whole
-		s.scopes = scopes.New(scopes.Config{TrustDomain: c.TrustDomain, State: scoped, Writes: writes, Now: c.Now})
+		s.scopes = scopes.New(scopes.Config{
+			TrustDomain: c.TrustDomain, State: scoped, Writes: writes, Now: c.Now, Checks: s.declaredChecks,
+		})
 	}
 	s.rpc, err = rpc.New(rpc.Config{
 		Policy: s.access, Audit: c.Audit, ReadBarrier: cluster.ReadBarrier, Revision: c.State.Revision,
@@ -148,6 +152,10 @@ func (s *Server) makeServices() (err error) {
 			Contacts: contacts,
 		})
 	}
+	s.refused = refused.New(refused.Config{
+		State: c.State, HomeCluster: c.Home.Cluster, HomeAccounts: c.Home.AgentAccounts,
+		Connected: s.connectedAgents, Uptime: s.clock.Uptime,
+	})
 	s.admission = admission.New(admission.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Ledger: s.ledger, Ready: s.Ready,
@@ -181,7 +189,9 @@ func (s *Server) makeServices() (err error) {
 		KernelLacks:  s.push.KernelLacks,
 		Enforcements: func(ctx context.Context) ([]usage.Enforcement, []string) { return s.rules.Enforcements(ctx) },
 	})
-	s.gather = gather.New(gather.Config{Self: c.Self, Cluster: cluster, Workloads: s.push, Checks: s.checks})
+	s.gather = gather.New(gather.Config{
+		Self: c.Self, Cluster: cluster, Workloads: s.push, Checks: s.checksForOtherMember,
+	})
 	if whole != nil {
 		s.planner = effects.New(effects.Config{
 			Self: c.Self, State: whole, Count: s.gather.Count, Federation: s.partners.EntryWarnings,
@@ -267,8 +277,8 @@ func (s *Server) makeServices() (err error) {
 		})
 	}
 	s.home, err = home.New(home.Config{
-		Self: c.Self, State: c.State, RPC: s.rpc, Operator: s.operator, Home: c.Home,
-		ReadBarrier: cluster.ReadBarrier,
+		Self: c.Self, State: c.State, RPC: s.rpc, Home: c.Home,
+		Operator: kubedrift.Guard{Operator: s.operator, State: c.State}, ReadBarrier: cluster.ReadBarrier,
 	})
 	if err != nil {
 		return err
@@ -335,7 +345,7 @@ func (a admittedMembers) CurrentMember(_ context.Context, c rpc.Caller) (string,
 func (s *Server) nodeVerifiers() (all []node.Verifier) {
 	for _, k := range node.Kinds() {
 		if node.IsCloud(k.Name) {
-			all = append(all, node.InstanceVerifier{Cloud: k.Name, VerifyToken: s.providers.VerifyInstance})
+			all = append(all, node.InstanceVerifier{Cloud: k.Name, VerifyToken: s.verifyInstance})
 		}
 	}
 	return append(all, s.cfg.NodeVerifiers...)
@@ -455,7 +465,7 @@ func (s *Server) registerServices() {
 		partnerCalls: s.partners, pushCalls: s.push, witCalls: s.issuance.WIT(s.cfg.WIT),
 	}
 	for _, g := range []rpc.GRPC{s.rpc.Agents, s.rpc.Guests} {
-		nodev1.RegisterNodeServer(g, peer)
+		nodev1.RegisterNodeServer(g, s.refused.Observe(peer))
 		nodev1.RegisterBrokersServer(g, s.brokers)
 		workloadv1.RegisterWorkloadServer(g, peer)
 		memberv1.RegisterMemberServer(g, peer)

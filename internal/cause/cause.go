@@ -1,13 +1,13 @@
 // Package cause links the findings of countersign check that stem from the same problem.
 //
-// A member sends all its findings, and marks the related ones with a subject whose kind is Origin or Effect, and whose
+// A member sends all its findings, and marks the related ones with a cause whose kind is Origin or Effect, and whose
 // key names the problem. The command groups them only after it has applied --ignore. If the member dropped the effects
 // itself, ignoring the check of the origin would hide the findings of other checks too.
 //
 // The kinds and keys travel between releases, so they must not change.
 package cause
 
-// The kinds of subjects.
+// The kinds of links.
 const (
 	Origin = "cause"  // the finding describes the problem and its remedy
 	Effect = "effect" // the finding will disappear when the problem is fixed

@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -45,6 +46,7 @@ func (s *Service) attestJoin(ctx context.Context, r node.Request) (identity.Agen
 		if err != nil {
 			return identity.Agent{}, err
 		}
+		refused.Accepted(ctx, a)
 		details := audit.Details{{Key: "join_token", Value: token.ID}}
 		if level >= featurelevel.LastingKeys && len(lasting) > 0 {
 			a.Key = lasting

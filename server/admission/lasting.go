@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -62,6 +63,7 @@ func (s *Service) attestLasting(ctx context.Context, r node.Request) (identity.A
 		return none, errNotKnown
 	}
 	rpc.About(ctx, a.ID)
+	refused.Accepted(ctx, *a)
 	return *a, s.cfg.Access.CheckAgent(a)
 }
 

@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -64,6 +65,7 @@ func (s *Service) verifiedBy(v node.Verifier) *method {
 		if err != nil {
 			return identity.Agent{}, err
 		}
+		refused.Accepted(ctx, a)
 		s.describe(ctx, &a, r)
 		return s.readmit(ctx, a, r.Begin.GetRecordRevision())
 	}}
@@ -91,7 +93,12 @@ func (s *Service) verifyKubeToken(ctx context.Context, token []byte) (cluster, k
 	if err != nil {
 		return "", "", "", err
 	}
-	return claims.Cluster, claims.NodeName, claims.Namespace + "/" + claims.ServiceAccount, nil
+	account = claims.Namespace + "/" + claims.ServiceAccount
+	if a, err := node.KubeAgent(s.cfg.TrustDomain, claims.Cluster, claims.NodeName, s.cfg.Now()); err == nil {
+		a.KubeAccount = account
+		refused.Identified(ctx, a)
+	}
+	return claims.Cluster, claims.NodeName, account, nil
 }
 
 func (m *method) count(err error) {

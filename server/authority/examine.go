@@ -222,7 +222,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		if problem := s.rotations.problemOf(kind); problem != "" {
 			x.Add(checkup.Warning, where, "the rotation is stuck: "+problem,
 				"fix the cause of this error. The rotation then continues automatically")
-			finding.SetSubject(x, cause.Origin, where)
+			finding.SetCause(x, cause.Origin, where)
 			continue
 		}
 		if !asked {
@@ -252,7 +252,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 				w.Phase, prose.Duration(age), names),
 			"start or reconnect them. To continue without one that is permanently gone, run: `countersign bundle "+
 				"change --kind "+string(kind)+" --ignore "+ignore+"`")
-		finding.SetSubject(x, cause.Effect, where) // the leader may know that it is stuck
+		finding.SetCause(x, cause.Effect, where) // the leader may know that it is stuck
 	}
 }
 

@@ -7,12 +7,12 @@ package checkup
 import (
 	"context"
 	"crypto/x509"
-	"fmt"
 	"strings"
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/expiry"
 	"countersign.io/countersign/internal/errtext"
 	"countersign.io/countersign/server/peers"
 )
@@ -60,7 +60,7 @@ func (x *Report) Command(command string) {
 
 const (
 	// LifeWarn is the remaining fraction of a certificate's lifetime below which a check warns.
-	LifeWarn = 0.15
+	LifeWarn = expiry.LifeWarn
 	// MaxFindings is how many findings of one check are listed individually.
 	MaxFindings = 20
 )
@@ -77,18 +77,7 @@ const (
 	Notice  = "notice"
 )
 
-// soonRoot is how long before its expiry a root should have a successor, unless LifeWarn of its lifetime is shorter.
-// Replacing a company's root takes time.
-const soonRoot = 90 * 24 * time.Hour
-
 // Ending describes a certificate that has expired or expires soon; empty: neither.
 func Ending(c *x509.Certificate, now time.Time) (what string, ended bool) {
-	name, at := fmt.Sprintf("%q", c.Subject.String()), c.NotAfter.UTC().Format(time.RFC3339)
-	switch left, life := c.NotAfter.Sub(now), c.NotAfter.Sub(c.NotBefore); {
-	case left <= 0:
-		return name + " expired at " + at, true
-	case left < min(soonRoot, time.Duration(LifeWarn*float64(life))):
-		return name + " expires at " + at, false
-	}
-	return "", false
+	return expiry.Describe(c, now)
 }

@@ -152,8 +152,9 @@ func (s *Service) trouble(l *secret.Lease) string {
 }
 
 // Examine reports databases that wait for an operator, and logins that cannot be ended. It connects to none.
-func (s *Service) Examine(_ context.Context, x *checkup.Report) {
-	for _, d := range s.cfg.State.Databases() {
+func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+	record := func(d secret.Database) any { return finding.Secret(secret.DatabasePrefix + d.Name) }
+	for d := range finding.Each(ctx, x, s.cfg.State.Databases(), record) {
 		where, stuck, why := "database "+d.Name, 0, ""
 		now := s.describe(d.Name)
 		switch now.State {
@@ -185,7 +186,7 @@ func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 				"fix the cause, and the leader will drop the logins at its next attempt. The list of leases shows "+
 					"which logins are affected")
 			x.Command("countersign database leases " + d.Name)
-			finding.SetSubject(x, cause.Origin, where) // its tasks have the same subject
+			finding.SetCause(x, cause.Origin, where) // its tasks have the same subject
 		}
 	}
 }

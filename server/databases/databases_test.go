@@ -210,8 +210,8 @@ func TestTroubleHoldsUpNothingElse(t *testing.T) {
 		var x checkup.Report
 		w.Examine(t.Context(), &x)
 		for _, f := range x.Findings {
-			if f.Subject.GetKind() != cause.Origin || f.Subject.GetKey() != f.Where {
-				t.Errorf("%s: got the subject %v, want a separate cause for each database", f.Where, f.Subject)
+			if f.Cause.GetKind() != cause.Origin || f.Cause.GetKey() != f.Where {
+				t.Errorf("%s: got the subject %v, want a separate cause for each database", f.Where, f.Cause)
 			}
 		}
 		w.set(func() { w.servers["b:1"].down, w.fault = false, nil })

@@ -256,8 +256,8 @@ func (s *Service) SetReady(ready bool) {
 	}
 }
 
-// Examine reports what this member cannot watch, what its agents' kernels lack, and the imports that do not work. It
-// starts no watch.
+// Examine reports what this member cannot watch, what its agents' kernels lack, the imports that do not work, and the
+// pods that lack a proxy. It starts no watch of a cluster without the mesh.
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	s.mu.Lock()
 	views := maps.Clone(s.views)
@@ -281,4 +281,5 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	if !rollcall.IsAlone(ctx) {
 		s.examineImports(ctx, x)
 	}
+	s.examineStrict(ctx, x, views)
 }

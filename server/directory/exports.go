@@ -159,6 +159,16 @@ func (v *view) exportedServices() []*service {
 // gatewayService looks only into the namespaces of the agents and the members, because any tenant can give a Service
 // the gateway's name.
 func (v *view) gatewayService() *service {
+	for _, namespace := range v.ownNamespaces() {
+		if s := v.service(mesh.Service{Name: imports.GatewayService, Namespace: namespace}); s != nil {
+			return s
+		}
+	}
+	return nil
+}
+
+// ownNamespaces returns the namespaces of the agents and the members.
+func (v *view) ownNamespaces() (names []string) {
 	accounts := []string{"countersign/"}
 	if k, ok := v.cfg.State.KubeCluster(v.cluster); ok && len(k.AgentAccounts) > 0 {
 		accounts = k.AgentAccounts
@@ -168,11 +178,9 @@ func (v *view) gatewayService() *service {
 	}
 	for _, account := range accounts {
 		namespace, _, _ := strings.Cut(account, "/")
-		if s := v.service(mesh.Service{Name: imports.GatewayService, Namespace: namespace}); s != nil {
-			return s
-		}
+		names = append(names, namespace)
 	}
-	return nil
+	return names
 }
 
 // portsOfService keeps the IDs of a port that is refused just now. Callers try again after a failed handshake, so a

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"countersign.io/countersign/identity"
 )
 
 const (
@@ -47,15 +49,9 @@ func (s *Service) Inventories(ctx context.Context) (all []*Inventory, gaps []str
 				"Kubernetes cluster %q has no kubeconfig, so its pods and Services are not known", k.Name))
 			continue
 		}
-		s.mu.Lock()
-		if !s.stopped {
-			_, known := s.views[k.Name]
-			l := s.leaseOf(&k)
-			l.lastUsed, l.searched = time.Now(), l.searched || !known && k.Name != s.cfg.MeshCluster
-			views = append(views, l.view)
+		if v := s.search(&k); v != nil {
+			views = append(views, v)
 		}
-		s.mu.Unlock()
-		s.wake.Notify()
 	}
 	ctx, cancel := context.WithTimeout(ctx, inventoryWait)
 	defer cancel()
@@ -65,6 +61,20 @@ func (s *Service) Inventories(ctx context.Context) (all []*Inventory, gaps []str
 		all = append(all, v.takeInventory())
 	}
 	return all, gaps
+}
+
+// search keeps the view of a cluster for idleTime, without making it the mesh's concern. It returns nil after Run.
+func (s *Service) search(k *identity.KubeCluster) *view {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.stopped {
+		return nil
+	}
+	_, known := s.views[k.Name]
+	l := s.leaseOf(k)
+	l.lastUsed, l.searched = time.Now(), l.searched || (!known && k.Name != s.cfg.MeshCluster)
+	s.wake.Notify()
+	return l.view
 }
 
 func (v *view) takeInventory() *Inventory {

@@ -59,6 +59,8 @@ type podSpec struct {
 	proxyState           proxyState
 
 	terminating, unready, hostNetwork, windows, optedOut, gateway, stateful bool
+
+	lacksProxy bool // it runs without one, although the webhook would add one
 }
 
 // proxyState is what the kubelet reports of a pod's proxy.
@@ -137,6 +139,9 @@ func trimPod(p *corev1.Pod) podSpec {
 			out.addrs = appendAddr(out.addrs, ip.IP)
 		}
 	}
+	_, static := p.Annotations[corev1.MirrorPodAnnotationKey]
+	exempt := out.optedOut || out.hostNetwork || out.windows || static
+	out.lacksProxy = out.proxy == nil && p.Status.Phase == corev1.PodRunning && !out.terminating && !exempt
 	return out
 }
 

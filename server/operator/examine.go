@@ -4,6 +4,7 @@ import (
 	"context"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/checks/subject"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/gather"
@@ -39,6 +40,9 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 				Todo: "fix the listed findings, then check again to see the others",
 			})
 		}
+	}
+	for _, f := range out.Findings {
+		f.Subject = subject.Of(f)
 	}
 	return out, nil
 }

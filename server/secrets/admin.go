@@ -11,9 +11,10 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/rpc"
 )
@@ -138,6 +139,9 @@ func (s *Service) DestroySecret(ctx context.Context,
 // nearlyFull is the share of a limit from which the check warns.
 const nearlyFull = 0.8
 
+// maxExpired is how many expired secrets the check lists. Beyond checkup.MaxFindings, notices would cause a warning.
+const maxExpired = 7
+
 // Examine warns of copies in trouble, of limits that are near and of expired secrets.
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	s.cfg.Copies.Examine(ctx, x)
@@ -157,7 +161,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		}
 	}
 	s.cfg.Planner.ExaminePolicies(ctx, x)
-	var expired []string
+	expired := 0
 	for after, more := "", u.Secrets > 0; more && ctx.Err() == nil; more = after != "" {
 		page, next, err := s.cfg.State.Secrets(secret.Root, after, listPage)
 		if err != nil {
@@ -167,14 +171,22 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		}
 		for _, found := range page {
 			if s.passed(found.Newest().ExpiresAt) {
-				expired = append(expired, found.Name)
+				finding.About(ctx, x, finding.Secret(found.Name), func() {
+					expired++
+					if expired <= maxExpired {
+						x.Add(checkup.Notice, "secret "+found.Name,
+							"the newest version of this secret has expired, so no workload gets it",
+							"put a new version, or destroy the secret")
+					}
+				})
 			}
 		}
 		after = next
 	}
-	if len(expired) > 0 {
+	if expired > maxExpired {
 		x.Add(checkup.Notice, "secrets",
-			"these secrets' newest versions have expired, so no workload gets them: "+effects.Some(expired),
-			"put a new version, or destroy the secret")
+			prose.Count(expired-maxExpired, "more secret has", "more secrets have")+" expired",
+			"fix the listed findings, then check again to see the others")
+		finding.ShowToScope(x)
 	}
 }

@@ -24,6 +24,7 @@ import (
 	"countersign.io/countersign/secret/transit"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/copies"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/secrets"
 )
 
@@ -198,7 +199,7 @@ func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
 				"check again")
 			return
 		}
-		for _, name := range names {
+		for name := range finding.Each(ctx, x, names, func(name string) any { return finding.Secret(name) }) {
 			record, err := s.cfg.State.Secret(name)
 			if err != nil || record.Revision <= saved {
 				continue

@@ -136,7 +136,8 @@ type Finding struct {
 	What          string                 `protobuf:"bytes,4,opt,name=what,proto3" json:"what,omitempty"`
 	Todo          string                 `protobuf:"bytes,5,opt,name=todo,proto3" json:"todo,omitempty"`
 	Command       string                 `protobuf:"bytes,6,opt,name=command,proto3" json:"command,omitempty"` // the next command to type, if it is special to this finding
-	Subject       *Finding_Subject       `protobuf:"bytes,7,opt,name=subject,proto3" json:"subject,omitempty"` // set in the checks entries, intentions and secrets, for those kinds of records
+	Subject       *Finding_Subject       `protobuf:"bytes,7,opt,name=subject,proto3" json:"subject,omitempty"`
+	Cause         *Finding_Cause         `protobuf:"bytes,8,opt,name=cause,proto3" json:"cause,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -216,6 +217,13 @@ func (x *Finding) GetCommand() string {
 func (x *Finding) GetSubject() *Finding_Subject {
 	if x != nil {
 		return x.Subject
+	}
+	return nil
+}
+
+func (x *Finding) GetCause() *Finding_Cause {
+	if x != nil {
+		return x.Cause
 	}
 	return nil
 }
@@ -300,11 +308,11 @@ func (x *ClockResponse) GetNow() *timestamppb.Timestamp {
 	return nil
 }
 
-// Subject is the record that a finding is about.
+// Subject is the record, member or agent that a finding is about.
 type Finding_Subject struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"` // entry, intention or secret_policy; or cause or effect, which link findings with one key
-	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`   // the record's ID; for a secret policy, its prefix, a space and its SPIFFE ID
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"` // such as member, agent, entry or secret; cluster if it is about no single one
+	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`   // its name or ID; for a secret policy, its prefix, a space and its SPIFFE ID
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -353,6 +361,59 @@ func (x *Finding_Subject) GetKey() string {
 	return ""
 }
 
+// Cause links the findings that stem from the same problem.
+type Finding_Cause struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"` // cause if the finding describes the problem, or effect if it follows from the problem
+	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`   // names the problem
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Finding_Cause) Reset() {
+	*x = Finding_Cause{}
+	mi := &file_api_admin_v1_check_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Finding_Cause) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Finding_Cause) ProtoMessage() {}
+
+func (x *Finding_Cause) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_check_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Finding_Cause.ProtoReflect.Descriptor instead.
+func (*Finding_Cause) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_check_proto_rawDescGZIP(), []int{2, 1}
+}
+
+func (x *Finding_Cause) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *Finding_Cause) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
 var File_api_admin_v1_check_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_check_proto_rawDesc = "" +
@@ -363,7 +424,7 @@ const file_api_admin_v1_check_proto_rawDesc = "" +
 	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12!\n" +
 	"\ftrust_domain\x18\x02 \x01(\tR\vtrustDomain\x12\x1a\n" +
 	"\bexamined\x18\x03 \x03(\tR\bexamined\x129\n" +
-	"\bfindings\x18\x04 \x03(\v2\x1d.countersign.admin.v1.FindingR\bfindings\"\x85\x02\n" +
+	"\bfindings\x18\x04 \x03(\v2\x1d.countersign.admin.v1.FindingR\bfindings\"\xef\x02\n" +
 	"\aFinding\x12\x1a\n" +
 	"\bseverity\x18\x01 \x01(\tR\bseverity\x12\x14\n" +
 	"\x05check\x18\x02 \x01(\tR\x05check\x12\x14\n" +
@@ -371,8 +432,12 @@ const file_api_admin_v1_check_proto_rawDesc = "" +
 	"\x04what\x18\x04 \x01(\tR\x04what\x12\x12\n" +
 	"\x04todo\x18\x05 \x01(\tR\x04todo\x12\x18\n" +
 	"\acommand\x18\x06 \x01(\tR\acommand\x12?\n" +
-	"\asubject\x18\a \x01(\v2%.countersign.admin.v1.Finding.SubjectR\asubject\x1a/\n" +
+	"\asubject\x18\a \x01(\v2%.countersign.admin.v1.Finding.SubjectR\asubject\x129\n" +
+	"\x05cause\x18\b \x01(\v2#.countersign.admin.v1.Finding.CauseR\x05cause\x1a/\n" +
 	"\aSubject\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x1a-\n" +
+	"\x05Cause\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\"\x0e\n" +
 	"\fClockRequest\"=\n" +
@@ -394,7 +459,7 @@ func file_api_admin_v1_check_proto_rawDescGZIP() []byte {
 	return file_api_admin_v1_check_proto_rawDescData
 }
 
-var file_api_admin_v1_check_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_api_admin_v1_check_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_api_admin_v1_check_proto_goTypes = []any{
 	(*ExamineRequest)(nil),        // 0: countersign.admin.v1.ExamineRequest
 	(*ExamineResponse)(nil),       // 1: countersign.admin.v1.ExamineResponse
@@ -402,21 +467,23 @@ var file_api_admin_v1_check_proto_goTypes = []any{
 	(*ClockRequest)(nil),          // 3: countersign.admin.v1.ClockRequest
 	(*ClockResponse)(nil),         // 4: countersign.admin.v1.ClockResponse
 	(*Finding_Subject)(nil),       // 5: countersign.admin.v1.Finding.Subject
-	(*timestamppb.Timestamp)(nil), // 6: google.protobuf.Timestamp
+	(*Finding_Cause)(nil),         // 6: countersign.admin.v1.Finding.Cause
+	(*timestamppb.Timestamp)(nil), // 7: google.protobuf.Timestamp
 }
 var file_api_admin_v1_check_proto_depIdxs = []int32{
 	2, // 0: countersign.admin.v1.ExamineResponse.findings:type_name -> countersign.admin.v1.Finding
 	5, // 1: countersign.admin.v1.Finding.subject:type_name -> countersign.admin.v1.Finding.Subject
-	6, // 2: countersign.admin.v1.ClockResponse.now:type_name -> google.protobuf.Timestamp
-	0, // 3: countersign.admin.v1.Checkup.Examine:input_type -> countersign.admin.v1.ExamineRequest
-	3, // 4: countersign.admin.v1.Checkup.Clock:input_type -> countersign.admin.v1.ClockRequest
-	1, // 5: countersign.admin.v1.Checkup.Examine:output_type -> countersign.admin.v1.ExamineResponse
-	4, // 6: countersign.admin.v1.Checkup.Clock:output_type -> countersign.admin.v1.ClockResponse
-	5, // [5:7] is the sub-list for method output_type
-	3, // [3:5] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	6, // 2: countersign.admin.v1.Finding.cause:type_name -> countersign.admin.v1.Finding.Cause
+	7, // 3: countersign.admin.v1.ClockResponse.now:type_name -> google.protobuf.Timestamp
+	0, // 4: countersign.admin.v1.Checkup.Examine:input_type -> countersign.admin.v1.ExamineRequest
+	3, // 5: countersign.admin.v1.Checkup.Clock:input_type -> countersign.admin.v1.ClockRequest
+	1, // 6: countersign.admin.v1.Checkup.Examine:output_type -> countersign.admin.v1.ExamineResponse
+	4, // 7: countersign.admin.v1.Checkup.Clock:output_type -> countersign.admin.v1.ClockResponse
+	6, // [6:8] is the sub-list for method output_type
+	4, // [4:6] is the sub-list for method input_type
+	4, // [4:4] is the sub-list for extension type_name
+	4, // [4:4] is the sub-list for extension extendee
+	0, // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_check_proto_init() }
@@ -430,7 +497,7 @@ func file_api_admin_v1_check_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_admin_v1_check_proto_rawDesc), len(file_api_admin_v1_check_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -27,8 +27,9 @@ func checkCommand(a *admin) *cobra.Command {
 		Long: `Check a running installation for problems: member health, clocks, versions, disks, expiry of authorities and roots,
 encryption keys, backups, and agents that lag behind.
 
-On a member's own machine, the command also reads its configuration (-c). It then checks the permissions of the member's
-files, whether their certificates are damaged or expire soon, and whether an agent on that machine could read its keys.
+Every member checks the permissions of its files, and whether its certificates are damaged or expire soon. On a member's
+own machine, the command reads the configuration (-c) and checks those files even if the member is down. It also checks
+whether an agent on that machine could read the member's keys.
 
 Each finding has a severity (error, warning or notice), and says what is wrong and how to fix it. Findings with the same
 cause are shown together. Use -o wide to see all their details and the checks that ran, or -o json for a flat list. To

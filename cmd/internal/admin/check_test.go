@@ -112,7 +112,7 @@ func TestCheckShowsEffectsWithoutOrigin(t *testing.T) {
 	} {
 		m.findings = append(m.findings, &adminv1.Finding{
 			Severity: check.Error, Check: f[0], Where: f[1], What: f[2], Todo: "fix it",
-			Subject: &adminv1.Finding_Subject{Kind: cause.Effect, Key: cause.NoLeader},
+			Cause: &adminv1.Finding_Cause{Kind: cause.Effect, Key: cause.NoLeader},
 		})
 	}
 	_, out, _ := runAlone(t, []string{"check", "--socket", serveOnSocket(t, &adminv1.Checkup_ServiceDesc, m)})
@@ -135,7 +135,7 @@ func TestCheckReport(t *testing.T) {
 	} {
 		m.findings = append(m.findings, &adminv1.Finding{
 			Severity: f[0], Check: f[1], Where: f[2], What: f[3], Todo: "run: `" + long + "`. Then wait",
-			Subject: &adminv1.Finding_Subject{Kind: f[4], Key: f[5]},
+			Cause: &adminv1.Finding_Cause{Kind: f[4], Key: f[5]},
 		})
 	}
 	socket := serveOnSocket(t, &adminv1.Checkup_ServiceDesc, m)

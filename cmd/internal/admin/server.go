@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/cmd/internal/otlp"
 	"countersign.io/countersign/cmd/internal/service"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/checks/memberfiles"
 	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/member"
@@ -46,7 +47,7 @@ token, or, without one, begins a new cluster. docs/CONFIG.md lists the settings.
 			defer stop()
 			footprint.Configure(footprint.MemberGOGC)
 			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
-			err = member.Run(cmd.Context(), c,
+			err = member.Run(memberfiles.WithConfigPath(cmd.Context(), file), c,
 				member.Options{Version: version, Log: level.Log, Level: level, Tracer: tracer, Notifier: notifier})
 			notifier.Ended(err)
 			return err

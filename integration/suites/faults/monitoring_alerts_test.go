@@ -163,7 +163,7 @@ func TestAlertsInFaults(t *testing.T) {
 		w.firing()
 		w.MustAdmin("kube", "add", "test", "--replace", "--issuer", w.Iss.URL, "--jwks-url", keys.URL)
 		w.firing(care, fails)
-		w.runbook(fails, w.Members[0], "kube cluster test")
+		w.runbook(fails, w.Members[0], "Kubernetes cluster test")
 		w.MustAdmin("kube", "add", "test", "--replace", "--issuer", w.Iss.URL, "--jwks-file", w.Iss.JWKSFile)
 		w.firing()
 	})

@@ -792,5 +792,5 @@ func TestBundlePublished(t *testing.T) {
 	if id, err := w.ask(k.Token(k.Pod("shop", "web", "web", "node-1"), "countersign")); err == nil {
 		t.Errorf("the pod is %s, by an API server that may not be asked", id)
 	}
-	says("kube-clusters", "kube cluster kube", "pods get no new SVIDs", "system:auth-delegator")
+	says("kube-clusters", "Kubernetes cluster kube", "pods get no new SVIDs", "system:auth-delegator")
 }

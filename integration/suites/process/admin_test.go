@@ -258,7 +258,7 @@ func TestCheck(t *testing.T) {
 	with := func(args []string, more ...string) []string { return append(append([]string{}, args...), more...) }
 	// A cluster made for a test has its keys in files and no backups, on whatever disk there is. Its first member lists
 	// no peers. Nothing else is wrong with it.
-	const known = "--ignore=kek,backups,disk,kube-clusters"
+	const known = "--ignore=kek,kek-here,backups,disk,kube-clusters"
 	check(0, func(fs []finding) bool { return len(fs) == 1 && has(fs, "peers", "ca-1") }, with(there, known)...)
 	check(0, func(fs []finding) bool { // these are notices
 		return has(fs, "kek", "ca-2") && has(fs, "kek-here", "kek") && has(fs, "backups", "cluster")
@@ -269,6 +269,7 @@ func TestCheck(t *testing.T) {
 	w.Members[2].Kill()
 	check(1, func(fs []finding) bool { return has(fs, "members", "ca-3") && has(fs, "members", "cluster") },
 		with(there, known)...)
+	check(1, func(fs []finding) bool { return has(fs, "files", "keyring") }, with(there, known)...)
 	check(1, func(fs []finding) bool { return has(fs, "files", "keyring") && has(fs, "members", "ca-3") },
 		with(here, known)...)
 	// The table is for people.

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -14,8 +13,10 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
 )
@@ -163,14 +164,16 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	if len(all) == 0 {
 		return
 	}
-	for i := range all {
-		if err := s.cfg.Access.CheckACMEAccount(&all[i]); err != nil {
-			x.Add(checkup.Error, "ACME account "+all[i].Name, "the account cannot get certificates: "+err.Error(),
+	record := func(a identity.ACMEAccount) any { return &a }
+	for a := range finding.Each(ctx, x, all, record) {
+		if err := s.cfg.Access.CheckACMEAccount(&a); err != nil {
+			x.Add(checkup.Error, "ACME account "+a.Name, "the account cannot get certificates: "+err.Error(),
 				"fix the cause, or move the clients to an account with a different ID")
 		}
 	}
 	v := s.survey(ctx, "")
-	for _, name := range slices.Sorted(maps.Keys(v.byAccount)) {
+	for a := range finding.Each(ctx, x, all, record) {
+		name := a.Name
 		late := slices.DeleteFunc(v.latest(name), func(h usage.Holding) bool { return !v.overdue(h) })
 		if len(late) == 0 {
 			continue

@@ -1,14 +1,17 @@
 package copies
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"strings"
 	"testing"
 	"time"
 
+	memberv1 "countersign.io/countersign/api/member/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/secretcopy"
 	"countersign.io/countersign/internal/testing/newest"
@@ -166,4 +169,16 @@ func TestCheckSaysWhyACopyStays(t *testing.T) {
 	w.wantFinding("the last good value is still in use by web: no such? field")
 	w.do("wait")
 	w.wantFinding("")
+}
+
+func TestTeamSeesItsSecretWithoutTheAgent(t *testing.T) {
+	const agent = "spiffe://example.org/countersign/agent/join/host"
+	all := []*memberv1.CopyReport{{Name: "shop/db", Holder: Holder("web", agent), Detail: agent + " lacks a field"}}
+	for ctx, want := range map[context.Context]bool{t.Context(): true, scope.With(t.Context(), scope.Set{}): false} {
+		var x checkup.Report
+		addFinding(ctx, &x, all)
+		if got := x.Findings[0].What; strings.Contains(got, agent) != want || !strings.Contains(got, "by web") {
+			t.Errorf("got %q, want the workload, and the agent: %t", got, want)
+		}
+	}
 }

@@ -30,9 +30,8 @@ func (p *Planner) newFindings(ctx context.Context, x *checkup.Report) *findings 
 // skips reports whether a record is outside the caller's scopes.
 func (f *findings) skips(record any) bool { return f.scopes != nil && !f.scopes.Holds(record) }
 
-// flush reports the warnings of the record that was just examined. kind and key identify that record, and command
-// shows it.
-func (f *findings) flush(kind, key, where, todo, command string) {
+// flush reports the warnings of the record that was just examined. command shows that record.
+func (f *findings) flush(ctx context.Context, record any, todo, command string) {
 	severity := checkup.Notice
 	for _, w := range f.Warnings {
 		if w.Kind != Caution {
@@ -40,9 +39,10 @@ func (f *findings) flush(kind, key, where, todo, command string) {
 		}
 	}
 	if f.counts[severity]++; f.counts[severity] <= maxFindings {
-		f.report.Add(severity, where, strings.Join(f.Texts(), "; "), todo)
-		f.report.Command(command)
-		finding.SetSubject(f.report, kind, key)
+		finding.About(ctx, f.report, record, func() {
+			f.report.Add(severity, scope.NameOf(record), strings.Join(f.Texts(), "; "), todo)
+			f.report.Command(command)
+		})
 	}
 	f.Report = Report{}
 }
@@ -52,6 +52,7 @@ func (f *findings) summarize(plural string) {
 		if more := f.counts[severity] - maxFindings; more > 0 {
 			f.report.Add(severity, "cluster", fmt.Sprintf("more %s have similar findings (%d not shown)", plural, more),
 				"fix the listed findings, then check again to see the others")
+			finding.ShowToScope(f.report)
 		}
 	}
 }
@@ -70,7 +71,7 @@ func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
 				continue
 			}
 			if f.examineEntry(e); len(f.Warnings) > 0 {
-				f.flush(finding.Entry, e.ID, "entry "+e.ID,
+				f.flush(ctx, e,
 					todo(e.ManagedBy, "delete the entry, or correct it with \"countersign entry update ID\". "+
 						"The flags --add-selector and --remove-selector keep the other selectors"),
 					"countersign entry show "+e.ID)
@@ -94,7 +95,7 @@ func (p *Planner) ExamineRules(ctx context.Context, x *checkup.Report) {
 				continue
 			}
 			if f.examineRule(r); len(f.Warnings) > 0 {
-				f.flush(finding.Intention, r.ID, "intention "+r.ID,
+				f.flush(ctx, r,
 					todo(r.ManagedBy, "if that is not intended, update or delete the intention. Use --dry-run to see "+
 						"who would gain access"), "countersign intention show "+r.ID)
 			}
@@ -118,7 +119,7 @@ func (p *Planner) ExaminePolicies(ctx context.Context, x *checkup.Report) {
 			continue
 		}
 		if f.examinePolicy(&policy); len(f.Warnings) > 0 {
-			f.flush(finding.SecretPolicy, policy.Key(), "secret policy "+policy.Key(),
+			f.flush(ctx, &policy,
 				"if that is not intended, set the correct policy first, and then delete this one. Use --dry-run to "+
 					"see who would gain access",
 				"countersign secret policy list -- "+policy.Prefix)

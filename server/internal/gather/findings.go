@@ -10,6 +10,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/subject"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
@@ -80,7 +81,9 @@ func (f Findings) AddTo(x *checkup.Report) {
 func merge(x *checkup.Report, part *memberv1.CheckFindings) {
 	x.Omitted = max(x.Omitted, int(part.Omitted))
 	for _, found := range part.Findings {
-		same := func(f *adminv1.Finding) bool { return f.Where == found.Where && f.What == found.What }
+		same := func(f *adminv1.Finding) bool {
+			return f.Where == found.Where && f.What == found.What && subject.Of(f).Key == subject.Of(found).Key
+		}
 		if !slices.ContainsFunc(x.Findings, same) {
 			x.Findings = append(x.Findings, found)
 		}

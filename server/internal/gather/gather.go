@@ -20,7 +20,7 @@ type Config struct {
 	peers.Self
 	Cluster   peers.Asked
 	Workloads Workloads
-	// Checks returns all checks. For another member, those with AtEveryMember run in a context of rollcall.Alone.
+	// Checks returns the checks for another member. Those with AtEveryMember run in a context of rollcall.Alone.
 	Checks func() []checkup.Check
 }
 

@@ -61,6 +61,7 @@ func (s *Service) Assess(ctx context.Context, facts Facts) map[string][]Finding 
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	all := map[string][]Finding{}
+	var meshes []string
 	for _, k := range s.cfg.State.KubeClusters() {
 		if !k.Joined() {
 			continue
@@ -72,9 +73,13 @@ func (s *Service) Assess(ctx context.Context, facts Facts) map[string][]Finding 
 			mu.Lock()
 			defer mu.Unlock()
 			all[k.Name] = a.findings
+			if a.hasMesh {
+				meshes = append(meshes, k.Name)
+			}
 		})
 	}
 	wg.Wait()
+	s.meshes.Store(&meshes)
 	return all
 }
 
@@ -85,6 +90,7 @@ type assessment struct {
 	now      time.Time
 	again    string // the usual cure
 	findings []Finding
+	hasMesh  bool // and the members may watch it
 }
 
 func (a *assessment) usesSidecars() bool { return slices.Contains(a.facts.Sidecars(), a.k.Name) }
@@ -202,6 +208,7 @@ func (a *assessment) judgePin(pin string) {
 
 func (a *assessment) judgeMesh(ctx context.Context, api kube.Joined, in *installation, need demand) error {
 	allowed, served, err := in.readMesh(ctx, api)
+	a.hasMesh = allowed
 	switch {
 	case err != nil:
 		return err

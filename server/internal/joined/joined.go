@@ -12,6 +12,7 @@ import (
 	"net"
 	"net/url"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"countersign.io/countersign/attestor/kube"
@@ -50,10 +51,13 @@ type State interface {
 }
 
 // Service is safe for concurrent use.
-type Service struct{ cfg Config }
+type Service struct {
+	cfg    Config
+	meshes atomic.Pointer[[]string] // see MeshClusters
+}
 
 // New starts nothing.
-func New(cfg Config) *Service { return &Service{cfg} }
+func New(cfg Config) *Service { return &Service{cfg: cfg} }
 
 // Admit checks that this member reaches the API server of a cluster that is being joined. With a token, it also gives k
 // its credential. That token is not kept.

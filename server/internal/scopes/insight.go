@@ -2,7 +2,6 @@ package scopes
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"slices"
 	"strings"
@@ -11,8 +10,6 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // This file has the rules for the reads about running workloads, and for countersign check.
@@ -55,7 +52,7 @@ func (s *Service) insightReads() map[string]scope.Rule {
 			only(&m.Traffic, func(t *meshv1.Traffic) bool { return set.HasID(t.From) || set.HasID(t.To) })
 			return true
 		}),
-		adminv1.Checkup_Examine_FullMethodName: answers(s.limitFindings),
+		adminv1.Checkup_Examine_FullMethodName: answers(s.limitExamined),
 	}
 }
 
@@ -128,42 +125,8 @@ func explainEntries(set scope.Set, req *adminv1.ExplainEntriesRequest,
 	return resp, nil
 }
 
-// isOfRecords reports whether a part of countersign check is about records that a scope can hold.
-func isOfRecords(check string) bool {
-	return check == "entries" || check == "intentions" || check == "secrets" || check == "scopes"
-}
-
-// LimitChecks makes the other parts do nothing for a scoped admin, who would not get their findings.
-func LimitChecks(all []checkup.Check) []checkup.Check {
-	for i, c := range all {
-		all[i].Run = func(ctx context.Context, x *checkup.Report) {
-			if _, limited := scope.From(ctx); !limited || isOfRecords(c.Name) {
-				c.Run(ctx, x)
-			}
-		}
-	}
-	return all
-}
-
-// limitFindings keeps the findings about the records that the scopes hold.
-func (s *Service) limitFindings(set scope.Set, resp *adminv1.ExamineResponse) error {
-	only(&resp.Examined, isOfRecords)
-	only(&resp.Findings, func(f *adminv1.Finding) bool {
-		if f.Check == "scopes" { // ExamineStranded has limited them
-			return true
-		}
-		switch key := f.Subject.GetKey(); f.Subject.GetKind() {
-		case finding.Entry:
-			e, ok := s.cfg.State.Entry(key)
-			return ok && set.Holds(e)
-		case finding.Intention:
-			r, ok := s.cfg.State.Intention(key)
-			return ok && set.Holds(r)
-		case finding.SecretPolicy:
-			prefix, _, _ := strings.Cut(key, " ") // see secret.PolicyKey
-			return set.HasSecret(prefix)
-		}
-		return false
-	})
+// limitExamined names only the checks that ran. Package checks has limited the findings already.
+func (s *Service) limitExamined(_ scope.Set, resp *adminv1.ExamineResponse) error {
+	only(&resp.Examined, s.cfg.Checks().RunsForScopes)
 	return nil
 }

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/stranded"
+	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 )
@@ -29,6 +30,7 @@ type Config struct {
 	State       State
 	Writes      *write.Path
 	Now         func() time.Time
+	Checks      func() checks.List
 }
 
 // State is the replicated state; package store documents the methods.

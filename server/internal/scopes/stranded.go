@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // This file reports stranded records, which package scope defines.
@@ -161,6 +162,7 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 		if counts[severity] <= maxStrandedFindings {
 			x.Add(severity, name, effects.Describe(record)+" is still in effect, but no scope manages it: "+why,
 				"delete the record, or change the record or a scope so that one scope covers it")
+			finding.ShowToScope(x)
 		}
 	}
 	for _, severity := range []string{checkup.Warning, checkup.Notice} {
@@ -168,6 +170,7 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 			x.Add(severity, "cluster", fmt.Sprintf("%s orphaned",
 				prose.Count(more, "more record is", "more records are")),
 				"fix the listed findings, then check again to see the others")
+			finding.ShowToScope(x)
 		}
 	}
 }

@@ -16,7 +16,7 @@ import (
 
 // examineAgent reports an agent that runs beside the member and could read its keys. It looks at the running process,
 // because a drop-in or a pending restart can make that differ from the package's unit.
-func examineAgent(r *Report, c *localConfig) {
+func examineAgent(r *Report, c *config.Server) {
 	socket := config.DefaultAgentSocket
 	if agent, err := config.LoadAgent("/etc/countersign/agent.yaml"); err == nil {
 		socket = agent.Socket

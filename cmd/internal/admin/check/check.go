@@ -1,5 +1,5 @@
 // Package check examines an installation for countersign check and the console. It joins the findings of a member with
-// those that only the caller's machine can make: its clock, and the files of a member that runs on it.
+// those of the caller's machine: its clock, and the files of a member that is installed on it, which may be down.
 package check
 
 import (
@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/checks/subject"
 	"countersign.io/countersign/internal/prose"
 )
 
@@ -35,14 +36,21 @@ type Report struct {
 
 // Finding is one problem, with its remedy.
 type Finding struct {
-	Severity string `json:"severity"`
-	Check    string `json:"check"`
-	Where    string `json:"where"`
-	What     string `json:"what"`
-	Todo     string `json:"todo"`
-	Command  string `json:"command"` // empty if none helps, as when a file must be edited
+	Severity string  `json:"severity"`
+	Check    string  `json:"check"`
+	Where    string  `json:"where"`
+	What     string  `json:"what"`
+	Todo     string  `json:"todo"`
+	Command  string  `json:"command"` // empty if none helps, as when a file must be edited
+	Subject  Subject `json:"subject,omitzero"`
 
-	kind, key string // of its subject, which may name its cause
+	kind, key string // of its cause
+}
+
+// Subject is the record, member or agent that a finding is about.
+type Subject struct {
+	Kind string `json:"kind"`
+	Key  string `json:"key,omitempty"`
 }
 
 // HasUsualCommand reports whether the finding's command is that of its check, which only shows more details.
@@ -74,13 +82,25 @@ func (r *Report) AskMember(ctx context.Context, conn grpc.ClientConnInterface) e
 	}
 	r.TrustDomain, r.Member = res.TrustDomain, res.MemberId
 	r.Examined = append(r.Examined, res.Examined...)
-	for _, f := range res.Findings {
-		r.Findings = append(r.Findings, Finding{
-			Severity: f.Severity, Check: f.Check, Where: f.Where, What: f.What, Todo: f.Todo,
-			Command: commandFor(f.Check, f.Command), kind: f.Subject.GetKind(), key: f.Subject.GetKey(),
-		})
-	}
+	r.merge(res.Findings)
 	return nil
+}
+
+// merge adds the findings that the report does not have yet. A member examines its own files, and so does the command
+// on that member's machine.
+func (r *Report) merge(all []*adminv1.Finding) {
+	known := r.Findings
+	for _, f := range all {
+		about := subject.Of(f)
+		found := Finding{
+			Severity: f.Severity, Check: f.Check, Where: f.Where, What: f.What, Todo: f.Todo,
+			Command: commandFor(f.Check, f.Command), Subject: Subject{about.Kind, about.Key},
+			kind: f.Cause.GetKind(), key: f.Cause.GetKey(),
+		}
+		if !slices.Contains(known, found) {
+			r.Findings = append(r.Findings, found)
+		}
+	}
 }
 
 // compareClocks reports clock skew. The member read its clock between the local times before and after.

@@ -1,92 +1,14 @@
 package check
 
 import (
-	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
-	"countersign.io/countersign/config"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/checks/subject"
 )
-
-// installation lays out a member's files as a package would. Its only flaw is that the key is on the data disk.
-func installation(t *testing.T, more string) *localConfig {
-	t.Helper()
-	dir := t.TempDir()
-	must := func(err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
-	for name, mode := range map[string]os.FileMode{"data": 0o700, "data/audit": 0o700, "run": 0o755, "backup": 0o700} {
-		must(os.MkdirAll(filepath.Join(dir, name), 0o700))
-		must(os.Chmod(filepath.Join(dir, name), mode))
-	}
-	for name, mode := range map[string]os.FileMode{
-		"server.yaml": 0o644, "data/kek": 0o600, "data/keyring": 0o600, "data/member.json": 0o600,
-		"run/admin.sock": 0o600, "join": 0o600, "token": 0o600,
-	} {
-		must(os.WriteFile(filepath.Join(dir, name), nil, 0o600))
-		must(os.Chmod(filepath.Join(dir, name), mode))
-	}
-	c, err := config.ParseServer("x", fmt.Appendf(nil, "version: 1\ntrust_domain: example.org\nname: m1\n"+
-		"data_dir: %s/data\nadmin_socket: %s/run/admin.sock\nbackup: {dir: %s/backup}\njoin_token_file: %s/join\n"+
-		"seal: {vault: {address: 'https://v', token_file: %s/token}}\n%s",
-		dir, dir, dir, dir, dir, more))
-	must(err)
-	return &localConfig{filepath.Join(dir, "server.yaml"), c}
-}
-
-func TestCheckFiles(t *testing.T) {
-	found := func(c *localConfig) (out []string) {
-		r := &Report{}
-		examineFiles(r, c)
-		dir := filepath.Dir(c.path)
-		for _, f := range r.Findings {
-			if f.Todo == "" {
-				t.Errorf("%v says not what to do", f)
-			}
-			out = append(out, f.Severity+" "+f.Check+" "+strings.TrimPrefix(strings.TrimPrefix(f.Where, dir), "/"))
-		}
-		slices.Sort(out)
-		return out
-	}
-	const beside = "notice kek-here data/kek"
-	if got := found(installation(t, "")); !slices.Equal(got, []string{beside}) {
-		t.Errorf("found %q", got)
-	}
-	for name, mode := range map[string]os.FileMode{
-		"server.yaml": 0o664, "data": 0o750, "data/keyring": 0o640, "data/kek": 0o604, "data/member.json": 0o602,
-		"data/audit": 0o701, "run": 0o777, "run/admin.sock": 0o666,
-		"backup": 0o770, "join": 0o644, "token": 0o440,
-	} {
-		c := installation(t, "")
-		if err := os.Chmod(filepath.Join(filepath.Dir(c.path), name), mode); err != nil {
-			t.Fatal(err)
-		}
-		if got := found(c); !slices.Equal(got, slices.Sorted(slices.Values([]string{beside, "error files " + name}))) {
-			t.Errorf("%s with %#o: found %q", name, mode, got)
-		}
-	}
-	// A world-writable folder is safe if it has the sticky bit.
-	c := installation(t, "")
-	if err := os.Chmod(filepath.Join(filepath.Dir(c.path), "run"), 0o777|os.ModeSticky); err != nil {
-		t.Fatal(err)
-	}
-	if got := found(c); len(got) != 1 {
-		t.Errorf("found %q", got)
-	}
-	// The check ignores keys that are not files.
-	c = installation(t, "")
-	c.Seal.Key, c.Backup.Key = "pkcs11:token=x", "pkcs11:token=x"
-	if got := found(c); len(got) != 0 {
-		t.Errorf("found %q", got)
-	}
-}
 
 func TestCheckClock(t *testing.T) {
 	at := time.Now()
@@ -106,5 +28,24 @@ func TestCheckClock(t *testing.T) {
 		if got != want {
 			t.Errorf("%v: %q, want %q", skew, got, want)
 		}
+	}
+}
+
+func TestFindingOfCommandAndMemberIsListedOnce(t *testing.T) {
+	file := func(member string) *adminv1.Finding {
+		return &adminv1.Finding{Check: "files", Where: "/kek", Subject: subject.New(subject.Member, member)}
+	}
+	var r Report
+	r.merge([]*adminv1.Finding{file("a")})
+	r.merge([]*adminv1.Finding{file("a"), file("b"), {Check: "mesh", Where: "kube cluster west"}})
+	var shown []string
+	for _, p := range r.Problems() {
+		shown = append(shown, p.Where)
+	}
+	if want := []string{"/kek on member a, member b", "Kubernetes cluster west"}; !slices.Equal(shown, want) {
+		t.Errorf("people see %q, want %q", shown, want)
+	}
+	if len(r.Findings) != 3 || r.Findings[0].Where != "/kek" || r.Findings[2].Where != "kube cluster west" {
+		t.Errorf("scripts see %v, want three findings with the places that were sent", r.Findings)
 	}
 }

@@ -2,27 +2,13 @@ package check
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
-	"io/fs"
-	"os"
-	"path/filepath"
-	"strings"
 	"time"
-
-	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/checks/memberfiles"
 )
-
-// localConfig is a member's configuration and where it was read from.
-type localConfig struct {
-	path string
-	*config.Server
-}
 
 // ExamineLocal examines the files of the member whose configuration is in file. If file is empty it tries the default
 // one, unless the member to examine is remote. Only a file that was named can cause an error.
@@ -33,138 +19,22 @@ func (r *Report) ExamineLocal(file string, remote bool) error {
 	path := cmp.Or(file, config.DefaultServerFile)
 	c, err := config.LoadServer(path)
 	if err == nil {
-		local := &localConfig{path, c}
-		examineFiles(r, local)
-		examineAgent(r, local)
-		examineCertificates(r, local, time.Now())
+		examineFiles(r, memberfiles.Files{Config: c, ConfigPath: path})
+		examineAgent(r, c)
 	} else if file != "" {
 		return fmt.Errorf("%w: %w", identity.ErrInvalid, err)
 	}
 	return nil
 }
 
-// examineFiles checks the owners and permissions of the files that the local member trusts. It opens none of them.
-func examineFiles(r *Report, c *localConfig) {
-	r.Examined = append(r.Examined, "files", "kek-here")
-	f := fileCheck{r}
-	f.writableByOthers(c.path, "Anyone who can change the configuration controls the member")
-	f.requirePrivate(c.DataDir, "The directory holds all of the member's data")
-	for _, name := range []string{"keyring", "member.json", "authorities.json", "kek"} {
-		f.requirePrivate(filepath.Join(c.DataDir, name), "The file holds the member's keys or identity")
+func examineFiles(r *Report, files memberfiles.Files) {
+	run := func(name string, examine func(*memberfiles.Report)) {
+		x := memberfiles.Report{Now: time.Now(), Check: name}
+		examine(&x)
+		r.Examined = append(r.Examined, name)
+		r.merge(x.Findings)
 	}
-	if !c.Audit.File.Off {
-		f.requirePrivate(c.Audit.File.Dir, "The directory holds the audit log")
-	}
-	f.requirePrivate(c.AdminSocket, "The admin socket is meant only for root and the member's user")
-	f.writableByOthers(filepath.Dir(c.AdminSocket), "They could replace the admin socket with their own")
-	if c.Backup.Dir != "" && !config.IsBucket(c.Backup.Dir) && !durable.OfOwnGroup(c.Backup.Dir) {
-		f.writableByOthers(c.Backup.Dir, "They could delete backups, or replace them with old ones")
-	}
-	// the files of a mounted Secret are symbolic links
-	if path, err := filepath.EvalSymlinks(c.Backup.CredentialsFile); err == nil && c.Backup.CredentialsFile != "" {
-		f.requirePrivate(path, "The file holds the credentials for backups")
-	}
-	if c.JoinTokenFile != "" && !durable.IsStdin(c.JoinTokenFile) {
-		f.requirePrivate(c.JoinTokenFile, "Anyone who reads an unused join token can join as a member")
-	}
-	for _, key := range append([]string{c.Seal.Key, c.Backup.Key}, c.Seal.OldKeys...) {
-		if path, ok := strings.CutPrefix(key, "file:"); ok {
-			f.requirePrivate(path, "The file holds a key that decrypts the member's keyring or backups")
-			f.noteSharedDisk(path, c.DataDir)
-		}
-	}
-	for _, v := range []*config.Vault{c.Seal.Vault, vaultOf(c.CA.Upstream.Vault)} {
-		if v == nil {
-			continue
-		}
-		if v.TokenFile != "" {
-			f.requirePrivate(v.TokenFile, "The file holds a Vault token")
-		}
-		if v.AppRole != nil {
-			f.requirePrivate(v.AppRole.SecretIDFile, "The file holds a Vault AppRole secret ID")
-		}
-	}
-	if d := c.CA.Upstream.Disk; d != nil && !strings.Contains(d.KeyFile, ":") {
-		f.requirePrivate(d.KeyFile, "The file holds the upstream CA's private key")
-	}
-	if s := c.Audit.Syslog; s != nil && s.KeyFile != "" {
-		f.requirePrivate(s.KeyFile, "The file holds a private key")
-	}
-}
-
-func vaultOf(u *config.UpstreamVault) *config.Vault {
-	if u == nil {
-		return nil
-	}
-	return &u.Vault
-}
-
-type fileCheck struct{ r *Report }
-
-func (f fileCheck) stat(path string) (os.FileInfo, bool) {
-	info, err := os.Stat(path)
-	switch {
-	case err == nil:
-		return info, true
-	case errors.Is(err, fs.ErrNotExist):
-		return nil, false // the member reports a missing file if it needs it
-	}
-	f.reportOnce(Warning, "files", path, "cannot read the permissions of this path: "+err.Error(),
-		"run this check with sudo, or as the member's user", "")
-	return nil, false
-}
-
-// reportOnce adds one finding for a path, even if several settings name that path. command may be empty.
-func (f fileCheck) reportOnce(severity, check, path, what, todo, command string) {
-	for _, have := range f.r.Findings {
-		if have.Check == check && have.Where == path {
-			return
-		}
-	}
-	f.r.Add(severity, check, path, what, todo)
-	if command != "" {
-		f.r.Findings[len(f.r.Findings)-1].Command = command
-	}
-}
-
-// requirePrivate reports a file or folder that anyone but its owner can open.
-func (f fileCheck) requirePrivate(path, why string) {
-	info, ok := f.stat(path)
-	if !ok {
-		return
-	}
-	if mode := info.Mode().Perm(); mode&0o077 != 0 && !durable.HandedOver(path) {
-		chmod := "chmod go= " + shellword.Quote(path)
-		f.reportOnce(Error, "files", path, fmt.Sprintf("users other than the owner have access (mode %#o). %s",
-			mode, why),
-			chmod, chmod)
-	}
-}
-
-// writableByOthers reports a file or folder that others can change, or whose owner is neither root nor this process's
-// user.
-func (f fileCheck) writableByOthers(path, why string) {
-	info, ok := f.stat(path)
-	if !ok {
-		return
-	}
-	if mode := info.Mode(); mode.Perm()&0o022 != 0 && mode&fs.ModeSticky == 0 {
-		chmod := "chmod go-w " + shellword.Quote(path)
-		f.reportOnce(Error, "files", path, fmt.Sprintf("users other than the owner have write access (mode %#o). %s",
-			mode.Perm(), why),
-			chmod, chmod)
-	}
-}
-
-// noteSharedDisk says if a key is on the same file system as the data that it protects, because a stolen disk would
-// hold both.
-func (f fileCheck) noteSharedDisk(key, data string) {
-	var k, d unix.Stat_t
-	if unix.Stat(key, &k) != nil || unix.Stat(data, &d) != nil || k.Dev != d.Dev {
-		return
-	}
-	f.reportOnce(Notice, "kek-here", key,
-		"the key-encryption key is on the same file system as the data that it protects ("+data+"), so anyone "+
-			"who gets the disk can decrypt the data",
-		"move the key to another disk, or use an HSM, a KMS or Vault (docs/SEALING.md)", "")
+	run("files", files.ExaminePermissions)
+	run("kek-here", files.ExamineKeyDisks)
+	run("certificates", files.ExamineCertificates)
 }

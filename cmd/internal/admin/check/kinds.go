@@ -38,7 +38,8 @@ var Kinds = []Kind{
 			"`ca.key` says"},
 	{"roots", "countersign bundle show", "roots of the upstream CA or of federated trust domains that expire soon"},
 	{"name-constraint", "countersign authority list", "a name constraint that is missing, or that some clients reject"},
-	{"certificates", "", "certificate files on this machine that are damaged or expire soon"},
+	{"certificates", "",
+		"certificates that a member serves or has in its files, and that are damaged, have expired or expire soon"},
 	{"rotation", "countersign bundle status",
 		"a rotation that is stuck, has waited for half an hour, or needs you to install a root; clients that " +
 			"may still trust a tainted key; a CA pin that will stop working"},
@@ -49,13 +50,14 @@ var Kinds = []Kind{
 	{"kek", "countersign seal status", "a key-encryption key that is stored in a file"},
 	{"kek-here", "countersign seal status",
 		"a key-encryption key on the same file system as the data that it protects"},
-	{"files", "", "a member's files that other users of this machine can read or change"},
+	{"files", "", "a member's files that other users of its machine can read or change"},
 	{"agent-here", "", "an agent on this machine that could read the member's keys"},
 	{"backups", "countersign status",
 		"backups that are old or missing, lack a key or a revocation, or depend on a key in `data_dir`"},
 	{"agents", "countersign agent list",
 		"changes that the cluster has lost, and agents that lack the current bundle, cannot apply updates, were " +
 			"cloned, or have been disconnected for ten minutes"},
+	{"attestation", "", "agents that keep failing node attestation, although their credentials are valid"},
 	{"entries", "countersign entry list", "entries that have no effect, and workloads that match too many entries"},
 	{"powers", "countersign entry list -o wide",
 		"admin entries and role bindings that are too broad, or that grant no role"},
@@ -75,12 +77,14 @@ var Kinds = []Kind{
 			"with a joined cluster's agents, CA pin, token or mesh; pods that would lose their identity while they " +
 			"terminate"},
 	{"kube-home", "countersign status", "operations that fail in the Kubernetes cluster where the members run"},
+	{"kube-settings", "countersign kube list -o wide",
+		"chart values or settings that differ from the registration of the members' Kubernetes cluster"},
 	{"resources-off", "countersign entry list -o wide",
 		"records that were created from custom resources in the members' Kubernetes cluster, although " +
 			"`resources` is off"},
 	{"mesh", "countersign mesh status",
 		"Kubernetes clusters that the mesh's service discovery cannot read, missing kernel features on nodes, " +
-			"and failing imports"},
+			"failing imports, and running pods without a proxy in a strict namespace"},
 	{"mesh-off", "countersign mesh status",
 		"namespaces in the members' Kubernetes cluster that have the mesh label, although `mesh.enabled` is off"},
 	{"revocations", "countersign revocation list",

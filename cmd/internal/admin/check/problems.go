@@ -1,10 +1,10 @@
 package check
 
 import (
-	"slices"
 	"strings"
 
 	"countersign.io/countersign/internal/cause"
+	"countersign.io/countersign/internal/checks/subject"
 )
 
 // Problem is a finding together with the other findings that have the same cause.
@@ -55,20 +55,28 @@ func headOf(all []Finding, i int) int {
 	return i
 }
 
-// mergeMembers joins the findings that differ only in the member that they are about.
+// mergeMembers words the findings' places for people, and joins the findings that differ only in their member.
 func mergeMembers(all []Finding) (merged []Finding) {
-	const member = "member "
+	index := map[Finding]int{} // by the finding without its member
 	for _, f := range all {
-		i := slices.IndexFunc(merged, func(other Finding) bool {
-			aboutMembers := strings.HasPrefix(f.Where, member) && strings.HasPrefix(other.Where, member)
-			other.Where = f.Where
-			return aboutMembers && other == f
-		})
-		if i < 0 {
+		if f.Subject.Kind != subject.Member {
+			f.Where = strings.Replace(f.Where, "kube cluster ", "Kubernetes cluster ", 1)
 			merged = append(merged, f)
-		} else {
-			merged[i].Where += ", " + f.Where
+			continue
 		}
+		member, shared := "member "+f.Subject.Key, f
+		shared.Subject.Key = ""
+		if f.Where == member {
+			shared.Where = ""
+		} else { // one of the member's files
+			f.Where += " on " + member
+		}
+		if i, ok := index[shared]; ok {
+			merged[i].Where += ", " + member
+			continue
+		}
+		index[shared] = len(merged)
+		merged = append(merged, f)
 	}
 	return merged
 }

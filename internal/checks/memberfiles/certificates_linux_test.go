@@ -1,33 +1,36 @@
-package check
+package memberfiles
 
 import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 	"time"
-
-	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
 )
 
 // examined writes the files and returns the findings about the installation's certificates.
-func examined(t *testing.T, c *localConfig, files map[string]string) *Report {
+func examined(t *testing.T, c Files, files map[string]string) *Report {
 	t.Helper()
 	for path, content := range files {
 		if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
-	r := &Report{}
-	examineCertificates(r, c, time.Now())
+	r := &Report{Now: time.Now(), Check: "certificates"}
+	c.ExamineCertificates(r)
 	return r
 }
 
 func TestCheckCertificates(t *testing.T) {
 	const day = 24 * time.Hour
-	fresh, old := clienttest.RootPEM(t, "fresh", 3650*day), clienttest.RootPEM(t, "old", 20*day)
-	gone := clienttest.RootPEM(t, "gone", -day)
+	fresh, old := rootPEM(t, "fresh", 3650*day), rootPEM(t, "old", 20*day)
+	gone := rootPEM(t, "gone", -day)
 	dir := t.TempDir()
 	cert, roots := filepath.Join(dir, "ca.pem"), filepath.Join(dir, "roots.pem")
 	c := installation(t,
@@ -68,8 +71,8 @@ func TestCheckCertificates(t *testing.T) {
 // first sign.
 func TestCheckEnds(t *testing.T) {
 	const day = 24 * time.Hour
-	fresh, old := clienttest.RootPEM(t, "fresh", 3650*day), clienttest.RootPEM(t, "old", 20*day)
-	gone := clienttest.RootPEM(t, "gone", -day)
+	fresh, old := rootPEM(t, "fresh", 3650*day), rootPEM(t, "old", 20*day)
+	gone := rootPEM(t, "gone", -day)
 	dir := t.TempDir()
 	cert, roots := filepath.Join(dir, "cert.pem"), filepath.Join(dir, "roots.pem")
 	c := installation(t,
@@ -94,6 +97,48 @@ func TestCheckEnds(t *testing.T) {
 		}
 		if !slices.Equal(got, row.want) || len(got) != len(r.Findings) {
 			t.Errorf("found %v, want %q", r.Findings, row.want)
+		}
+	}
+}
+
+// rootPEM returns a certificate that was issued a year ago, and has the given time left.
+func rootPEM(t *testing.T, name string, left time.Duration) string {
+	t.Helper()
+	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
+	c := &x509.Certificate{
+		Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().AddDate(-1, 0, 0), NotAfter: time.Now().Add(left),
+	}
+	der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
+}
+
+func TestServedCertificateIsReportedOnce(t *testing.T) {
+	fresh, old, gone := rootPEM(t, "fresh", 9000*time.Hour), rootPEM(t, "old", time.Hour), rootPEM(t, "gone", -1)
+	c, file := installation(t, ""), filepath.Join(t.TempDir(), "cert.pem")
+	c.Config.VaultAPI.CertFile = file
+	for name, row := range map[string]struct{ served, stored, want string }{
+		"healthy":              {fresh, fresh + fresh, ""},
+		"not renewed":          {old, old, "warning " + file},
+		"renewal not loaded":   {old, fresh, "warning member m1"},
+		"expired meanwhile":    {gone, fresh, "error member m1"},
+		"expired intermediate": {fresh, fresh + gone, "warning " + file},
+	} {
+		block, _ := pem.Decode([]byte(row.served))
+		leaf, err := x509.ParseCertificate(block.Bytes)
+		if err != nil {
+			t.Fatal(err)
+		}
+		x := examined(t, c, map[string]string{file: row.stored})
+		c.ExamineServed(x, "vault_api.listen", file, leaf)
+		got := ""
+		for _, f := range x.Findings {
+			got += f.Severity + " " + f.Where
+		}
+		if got != row.want {
+			t.Errorf("%s: found %q, want %q", name, got, row.want)
 		}
 	}
 }

@@ -1,38 +1,38 @@
-package check
+package memberfiles
 
 import (
 	"crypto/x509"
 	"fmt"
 	"strings"
-	"time"
 
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/checks/expiry"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/server/checkup"
 )
 
-// examineCertificates reports damaged blocks in the certificate files, and certificates that have expired or soon will.
-func examineCertificates(r *Report, c *localConfig, now time.Time) {
-	r.Examined = append(r.Examined, "certificates")
-	for _, f := range c.CertificateFiles() {
-		raw, err := input.Read(f.Path)
+// ExamineCertificates reports damaged blocks in the certificate files, and certificates that have expired or soon will.
+func (f Files) ExamineCertificates(x *Report) {
+	for _, file := range f.Config.CertificateFiles() {
+		raw, err := input.ReadFile(file.Path, input.MaxBytes)
 		if err != nil {
 			continue // the member reports a missing file if it needs it
 		}
 		blocks, _ := certfile.Blocks(raw)
 		if _, err := certfile.Parse(raw); err != nil {
-			r.Add(Warning, "certificates", f.Path, f.Setting+": "+err.Error(),
+			f.add(x, severityWarning, file.Path, file.Setting+": "+err.Error(),
 				"correct the file, and restart the member")
 		}
-		if !strings.HasPrefix(f.Setting, "ca.upstream.disk.") {
-			examineExpiry(r, f, blocks, now)
+		if !strings.HasPrefix(file.Setting, "ca.upstream.disk.") {
+			f.examineExpiry(x, file, blocks)
+			f.examineServedChain(x, file, blocks)
 			continue
 		}
 		lasts := false // whether some root remains valid and can succeed an expiring one
 		for _, b := range blocks {
-			if cert, err := x509.ParseCertificate(b.Bytes); err == nil && strings.HasSuffix(f.Setting, "roots_file") {
-				what, _ := checkup.Ending(cert, now)
+			cert, err := x509.ParseCertificate(b.Bytes)
+			if err == nil && strings.HasSuffix(file.Setting, "roots_file") {
+				what, _ := expiry.Describe(cert, x.Now)
 				lasts = lasts || what == ""
 			}
 		}
@@ -41,21 +41,21 @@ func examineCertificates(r *Report, c *localConfig, now time.Time) {
 			if err != nil {
 				continue
 			}
-			switch what, ended := checkup.Ending(cert, now); {
+			switch what, ended := expiry.Describe(cert, x.Now); {
 			case ended:
-				r.Add(Warning, "certificates", f.Path, fmt.Sprintf("the certificate %s (%s, line %d)",
-					what, f.Setting, b.Line),
+				f.add(x, severityWarning, file.Path, fmt.Sprintf("the certificate %s (%s, line %d)",
+					what, file.Setting, b.Line),
 					"remove the expired certificate from the file, because some programs reject a bundle that "+
 						"contains one")
 			case what != "" && lasts:
-				r.Add(Notice, "certificates", f.Path,
+				f.add(x, severityNotice, file.Path,
 					fmt.Sprintf("the certificate %s (%s, line %d). All certificates issued under it stop working then",
-						what, f.Setting, b.Line),
+						what, file.Setting, b.Line),
 					"remove the certificate from the file once it has expired")
 			case what != "":
-				r.Add(Warning, "certificates", f.Path,
+				f.add(x, severityWarning, file.Path,
 					fmt.Sprintf("the certificate %s (%s, line %d). All certificates issued under it stop working then",
-						what, f.Setting, b.Line),
+						what, file.Setting, b.Line),
 					"add the replacement certificate to the file, and remove the old one once it has expired")
 			}
 		}
@@ -64,8 +64,8 @@ func examineCertificates(r *Report, c *localConfig, now time.Time) {
 
 // examineExpiry reports the expiry of the member's own certificate, or of the last root in a trust file. Only the last
 // root counts, because system bundles contain old ones.
-func examineExpiry(r *Report, f config.CertificateFile, blocks []certfile.Block, now time.Time) {
-	own := strings.HasSuffix(f.Setting, ".cert_file")
+func (f Files) examineExpiry(x *Report, file config.CertificateFile, blocks []certfile.Block) {
+	own := strings.HasSuffix(file.Setting, ".cert_file")
 	todo := "put the replacement certificate into the file, and restart the member"
 	if own {
 		todo = "replace the certificate and its key. The member reloads both without a restart"
@@ -73,17 +73,17 @@ func examineExpiry(r *Report, f config.CertificateFile, blocks []certfile.Block,
 	var last *x509.Certificate
 	for _, b := range blocks {
 		if cert, err := x509.ParseCertificate(b.Bytes); err == nil &&
-			(last == nil || !own && cert.NotAfter.After(last.NotAfter)) {
+			(last == nil || (!own && cert.NotAfter.After(last.NotAfter))) {
 			last = cert
 		}
 	}
 	if last == nil {
 		return
 	}
-	switch what, ended := checkup.Ending(last, now); {
+	switch what, ended := expiry.Describe(last, x.Now); {
 	case ended:
-		r.Add(Error, "certificates", f.Path, "the certificate "+what+" ("+f.Setting+")", todo)
+		f.add(x, severityError, file.Path, "the certificate "+what+" ("+file.Setting+")", todo)
 	case what != "":
-		r.Add(Warning, "certificates", f.Path, "the certificate "+what+" ("+f.Setting+")", todo)
+		f.add(x, severityWarning, file.Path, "the certificate "+what+" ("+file.Setting+")", todo)
 	}
 }

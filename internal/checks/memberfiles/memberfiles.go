@@ -1,0 +1,51 @@
+// Package memberfiles has the checks of a member's files and certificates. Each member runs them, so that countersign
+// check finds the same from anywhere. The command also runs them on a member's machine, because the member may be down.
+package memberfiles
+
+import (
+	"context"
+	"time"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/checks/subject"
+)
+
+// Files are those that a member's configuration names.
+type Files struct {
+	Config     *config.Server
+	ConfigPath string // empty if the configuration was not read from a file
+	InMember   bool   // the member itself is examining them
+}
+
+// Report holds the input and the findings of one check.
+type Report struct {
+	Now      time.Time
+	Check    string
+	Findings []*adminv1.Finding
+}
+
+const severityError, severityWarning, severityNotice = "error", "warning", "notice"
+
+// add makes the member the subject of a finding, because other members have files at the same path.
+func (f Files) add(x *Report, severity, where, what, todo string) *adminv1.Finding {
+	found := &adminv1.Finding{
+		Severity: severity, Check: x.Check, Where: where, What: what, Todo: todo,
+		Subject: subject.New(subject.Member, f.Config.Name),
+	}
+	x.Findings = append(x.Findings, found)
+	return found
+}
+
+type pathKey struct{}
+
+// WithConfigPath tells member.Run, whose released options lack this, which file its configuration was read from.
+func WithConfigPath(ctx context.Context, path string) context.Context {
+	return context.WithValue(ctx, pathKey{}, path)
+}
+
+// ConfigPath returns the path of WithConfigPath, or "".
+func ConfigPath(ctx context.Context) string {
+	path, _ := ctx.Value(pathKey{}).(string)
+	return path
+}

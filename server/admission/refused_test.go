@@ -1,0 +1,72 @@
+package admission
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/refused"
+	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest"
+)
+
+// namedTokens takes a token for the name of its service account.
+type namedTokens struct{}
+
+func (namedTokens) VerifyToken(_ context.Context, _ rpc.Kind, token []byte) (*kube.Claims, error) {
+	if string(token) == "forged" {
+		return nil, identity.ErrUnauthenticated
+	}
+	return &kube.Claims{Cluster: "main", NodeName: "n", Namespace: "ns", ServiceAccount: string(token)}, nil
+}
+
+// podCall is both the Node API and the stream of a pod's call to it.
+type podCall struct {
+	nodev1.NodeServer
+	nodev1.Node_AttestServer
+	t       *testing.T
+	service *Service
+	token   string
+}
+
+func (c podCall) Attest(stream nodev1.Node_AttestServer) error { return c.service.Attest(stream) }
+
+func (c podCall) Context() context.Context { return c.t.Context() }
+
+func (c podCall) Recv() (*nodev1.AttestRequest, error) {
+	_, key := servertest.NewKey(c.t)
+	return &nodev1.AttestRequest{Step: &nodev1.AttestRequest_Begin_{Begin: &nodev1.AttestRequest_Begin{
+		PublicKey: key, Evidence: &nodev1.AttestRequest_Begin_KubeToken{KubeToken: c.token},
+	}}}, nil
+}
+
+func TestOnlyVerifiedCallersReachTheCheck(t *testing.T) {
+	m := newest.Member(t)
+	s := New(Config{Self: m.Self, State: m.State, Ready: m.Ready, Issuer: namedTokens{}})
+	for token, want := range map[string]string{"agent": checkup.Warning, "web": checkup.Notice, "forged": ""} {
+		tracker := refused.New(refused.Config{
+			State: m.State, HomeCluster: "main", HomeAccounts: []string{"ns/agent", "ns/forged"}, Uptime: m.Uptime,
+		})
+		call := podCall{t: t, service: s, token: token}
+		for range 3 {
+			m.Now = m.Now.Add(20 * time.Second)
+			if tracker.Observe(call).Attest(call) == nil {
+				t.Fatal("the pod was admitted, want a refusal because its cluster is not registered")
+			}
+		}
+		var x checkup.Report
+		tracker.Examine(t.Context(), &x)
+		got := ""
+		for _, f := range x.Findings {
+			got += f.Severity
+		}
+		if got != want {
+			t.Errorf("%s: found %v, want %q", token, x.Findings, want)
+		}
+	}
+}

@@ -1,0 +1,77 @@
+package directory
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/joined"
+)
+
+// examineStrict reports the running pods that strict mode does not protect, because they have no proxy. It also watches
+// the joined clusters that have the mesh: if none of their pods has a proxy, no lookup has started a watch.
+func (s *Service) examineStrict(ctx context.Context, x *checkup.Report, watched map[string]*lease) {
+	views := map[string]*view{}
+	for name, l := range watched {
+		views[name] = l.view
+	}
+	var started []*view
+	for _, name := range joined.Meshes(ctx) {
+		if k, ok := s.cfg.State.KubeCluster(name); ok && views[name] == nil {
+			if v := s.search(k); v != nil {
+				views[name], started = v, append(started, v)
+			}
+		}
+	}
+	ctx, cancel := context.WithTimeout(ctx, inventoryWait)
+	defer cancel()
+	for _, v := range started {
+		if _, gaps := v.await(ctx); len(gaps) > 0 {
+			x.Add(checkup.Notice, "kube cluster "+v.cluster, "cannot check for pods without a proxy: "+gaps[0],
+				"run the check again")
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(views)) {
+		if complete, faults := views[name].state(); complete && len(faults) == 0 {
+			views[name].examineStrict(x)
+		}
+	}
+}
+
+func (v *view) examineStrict(x *checkup.Report) {
+	exempt := append(v.ownNamespaces(), metav1.NamespaceSystem) // the webhook is not called for these
+	v.mu.RLock()
+	defer v.mu.RUnlock()
+	for _, name := range slices.Sorted(maps.Keys(v.namespaces)) {
+		ns := v.namespaces[name]
+		if !mesh.IsStrict(ns.label) || slices.Contains(exempt, name) {
+			continue
+		}
+		var pods []string
+		for _, p := range ns.pods {
+			if p.lacksProxy {
+				pods = append(pods, p.name)
+			}
+		}
+		if len(pods) == 0 {
+			continue
+		}
+		x.Add(checkup.Warning, "namespace "+name+" of kube cluster "+v.cluster,
+			fmt.Sprintf("the namespace is in strict mode, but %s no proxy (such as %s). A pod without a proxy accepts "+
+				"plaintext from anybody, and intentions do not protect it",
+				prose.Count(len(pods), "running pod has", "running pods have"),
+				strings.Join(firstOf(pods, maxNamed), ", ")),
+			"replace the pods, because the proxy is added only when a pod is created. Strict mode then applies at "+
+				"once, so first allow their callers and destinations. To keep a pod outside the mesh, give it the "+
+				"annotation "+mesh.AnnotationInject+`: "false"`)
+		x.Command("countersign mesh status " + shellword.Quote(name) + " --cluster " + shellword.Quote(v.cluster))
+	}
+}

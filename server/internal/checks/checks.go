@@ -1,0 +1,102 @@
+// Package checks declares the checks of countersign check. A check consists of parts, and a part can only be made by
+// stating what it examines. That decides which members run it, and who may see its findings.
+package checks
+
+import (
+	"context"
+	"slices"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/checkup"
+)
+
+// Func adds its findings to a report.
+type Func func(context.Context, *checkup.Report)
+
+// Part is a Func together with what it examines.
+type Part struct {
+	run      Func
+	examines target
+}
+
+type target int
+
+const (
+	cluster target = iota
+	member
+	records
+)
+
+// OfCluster is for a part that finds the same on every member, because it reads the replicated state or asks all
+// members itself. Only the member that was asked runs it.
+func OfCluster(run Func) Part { return Part{run, cluster} }
+
+// OfMember is for a part that reads one member's memory, settings or files. Every member runs it, and equal findings
+// are listed once. Only the report of the member that was asked has the members' health.
+func OfMember(run Func) Part { return Part{run, member} }
+
+// OfRecords is like OfCluster, for records that a scope can hold. It is the only kind of part that runs for a scoped
+// admin, who gets the findings that were added through package server/internal/finding.
+func OfRecords(run Func) Part { return Part{run, records} }
+
+// Check is a named list of parts.
+type Check struct {
+	name  string
+	parts []Part
+}
+
+// New declares a check. Users pass the name to --ignore, so it must not change.
+func New(name string, parts ...Part) Check { return Check{name, parts} }
+
+// Adopt converts a check that the owner of a server has declared with the released type.
+func Adopt(c checkup.Check) Check {
+	if c.AtEveryMember {
+		return New(c.Name, OfMember(c.Run))
+	}
+	return New(c.Name, OfCluster(c.Run))
+}
+
+func (c Check) only(t target) []Part {
+	return slices.DeleteFunc(slices.Clone(c.parts), func(p Part) bool { return p.examines != t })
+}
+
+func (c Check) run(ctx context.Context, x *checkup.Report) {
+	if _, limited := scope.From(ctx); !limited {
+		for _, p := range c.parts {
+			p.run(ctx, x)
+		}
+		return
+	}
+	for _, p := range c.only(records) {
+		p.run(ctx, x)
+		// Nobody has compared a finding without a subject with the caller's scopes, so it may be about another team.
+		x.Findings = slices.DeleteFunc(x.Findings, func(f *adminv1.Finding) bool { return f.Subject == nil })
+	}
+}
+
+// List holds checks in the order in which they run.
+type List []Check
+
+// Runnable converts the checks to the type that the released services take.
+func (l List) Runnable() (all []checkup.Check) {
+	for _, c := range l {
+		all = append(all, checkup.Check{Name: c.name, Run: c.run, AtEveryMember: len(c.only(member)) > 0})
+	}
+	return all
+}
+
+// ForOtherMember returns what a member runs when another member has been asked.
+func (l List) ForOtherMember() (all List) {
+	for _, c := range l {
+		if parts := c.only(member); len(parts) > 0 {
+			all = append(all, New(c.name, parts...))
+		}
+	}
+	return all
+}
+
+// RunsForScopes reports whether a part of the named check runs for a scoped admin.
+func (l List) RunsForScopes(name string) bool {
+	return slices.ContainsFunc(l, func(c Check) bool { return c.name == name && len(c.only(records)) > 0 })
+}

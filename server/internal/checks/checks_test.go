@@ -1,0 +1,47 @@
+package checks
+
+import (
+	"context"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/subject"
+	"countersign.io/countersign/server/checkup"
+)
+
+func TestWhoRunsWhichPart(t *testing.T) {
+	finds := func(where string) Func {
+		return func(_ context.Context, x *checkup.Report) {
+			x.Add(checkup.Warning, where, "", "")
+			if where != "unjudged" {
+				x.Findings[len(x.Findings)-1].Subject = subject.New(subject.Entry, where)
+			}
+		}
+	}
+	all := List{
+		New("a", OfCluster(finds("cluster")), OfMember(finds("member")), OfRecords(finds("record"))),
+		New("b", OfRecords(finds("unjudged"))),
+		Adopt(checkup.Check{Name: "tasks", AtEveryMember: true, Run: finds("task")}),
+	}
+	want := func(ctx context.Context, l List, want string) {
+		t.Helper()
+		var got []string
+		for _, c := range l.Runnable() {
+			var x checkup.Report
+			c.Run(ctx, &x)
+			for _, f := range x.Findings {
+				got = append(got, f.Where)
+			}
+		}
+		if strings.Join(got, " ") != want {
+			t.Errorf("found %q, want %s", got, want)
+		}
+	}
+	want(t.Context(), all, "cluster member record unjudged task")
+	want(t.Context(), all.ForOtherMember(), "member task")
+	want(scope.With(t.Context(), scope.Set{}), all, "record") // a task's error may name the records of any team
+	if a, tasks := all.RunsForScopes("a"), all.RunsForScopes("tasks"); !a || tasks {
+		t.Errorf("runs for scopes: a %t, tasks %t; want only a", a, tasks)
+	}
+}

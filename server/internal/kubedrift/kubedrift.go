@@ -1,0 +1,172 @@
+// Package kubedrift reports where the registration of the members' own Kubernetes cluster differs from their settings,
+// which the chart makes from its values. Members register that cluster once and do not rewrite the registration,
+// because that could shut out running agents. Without this check, a changed value would show only when a node reboots.
+package kubedrift
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/pages"
+	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/home"
+)
+
+// State is the replicated state; package store documents the methods.
+type State interface {
+	KubeClusters() []identity.KubeCluster
+	Agents(after string, limit int) (agents []*identity.Agent, next string)
+}
+
+// Checker compares one member's settings with the state.
+type Checker struct {
+	Settings home.Settings
+	State    State
+}
+
+const (
+	accountsSetting  = "the chart value members.agentAccounts (setting kubernetes.agent_accounts)"
+	audienceSetting  = "the chart value audience (setting kubernetes.audience)"
+	clusterSetting   = "the chart value cluster (setting kubernetes.cluster)"
+	defaultIDSetting = "the chart value members.defaultID (setting kubernetes.default_id)"
+)
+
+// Examine reports the differences.
+func (c Checker) Examine(_ context.Context, x *checkup.Report) {
+	if c.Settings.Cluster == "" {
+		return
+	}
+	all := c.State.KubeClusters()
+	own := identity.KubeCluster{Name: c.Settings.Cluster, Kubeconfig: c.Settings.Kubeconfig}
+	i := slices.IndexFunc(all, func(k identity.KubeCluster) bool { return k.Name == own.Name })
+	if i >= 0 {
+		own = all[i]
+		c.examineFields(x, &own)
+	}
+	if other := otherName(all, &own); other != "" {
+		reportRename(x, other, own.Name, i >= 0)
+	}
+}
+
+// examineFields puts all differences into one warning. Its command replaces the whole registration, so with one command
+// for each difference, the second would undo the first.
+func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
+	s, next, where := &c.Settings, *k, "kube cluster "+k.Name
+	var differences, effects []string
+	missing := without(s.AgentAccounts, k.AgentAccounts)
+	used, unused := c.extraAccounts(k)
+	if len(missing) > 0 {
+		next.AgentAccounts = slices.Concat(k.AgentAccounts, missing)
+		differences = append(differences, fmt.Sprintf("Agents that run as %s are rejected on a new or rebooted "+
+			"node, although %s allows them", quoted(missing), accountsSetting))
+		effects = append(effects, "The accounts of running agents stay allowed")
+	} else if len(unused) > 0 {
+		next.AgentAccounts = without(k.AgentAccounts, unused)
+		differences = append(differences, fmt.Sprintf("Pods that run as %s may act as agents, although %s does not "+
+			"allow them", quoted(unused), accountsSetting))
+		effects = append(effects, "The update removes only accounts that no known agent uses")
+	}
+	if s.Audience != "" && s.Audience != k.Audience {
+		next.Audience = s.Audience
+		differences = append(differences, fmt.Sprintf("Service account tokens must have the audience %q, but %s is %q",
+			k.Audience, audienceSetting, s.Audience))
+		effects = append(effects, "After the update, replace the pods that still get tokens for the old audience")
+	}
+	// Package home applies the value "none" by itself.
+	if s.DefaultID != "" && s.DefaultID != home.NoDefaultID && s.DefaultID != k.DefaultID {
+		next.DefaultID = s.DefaultID
+		differences = append(differences, fmt.Sprintf("The ID of pods without an entry is %q, but %s is %q",
+			cmp.Or(k.DefaultID, home.NoDefaultID), defaultIDSetting, s.DefaultID))
+		effects = append(effects, "The update changes the SPIFFE IDs of running pods, so first make their peers "+
+			"accept the new IDs")
+	}
+	if len(differences) > 0 {
+		how, command := remedy(&next)
+		x.Add(checkup.Warning, where, "the cluster's registration differs from the members' settings, which apply "+
+			"only when the cluster is first registered. "+strings.Join(differences, ". "),
+			"change the settings to match, or update the registration"+how+". "+strings.Join(effects, ". "))
+		x.Command(command)
+	}
+	if len(used) > 0 && len(missing) == 0 {
+		x.Add(checkup.Notice, where, fmt.Sprintf("the registration allows agents that run as %s, but %s does not. "+
+			"Some agents still depend on that", quoted(used), accountsSetting),
+			"if you still run agents that way, add the accounts to the value. Otherwise, wait until their nodes have "+
+				"been rebooted or replaced. This check then prints the command that removes the accounts")
+	}
+	// An empty value is no decision, so it does not justify the advice to change the pods' identities.
+	if s.Forms && s.DefaultID == "" && !s.LikeSPIRE && k.DefaultID != identity.DefaultKubeID {
+		x.Add(checkup.Notice, where, fmt.Sprintf("the ID of pods without an entry is %q, but %s is empty, so a new "+
+			"installation would use %q",
+			cmp.Or(k.DefaultID, home.NoDefaultID), defaultIDSetting, identity.DefaultKubeID),
+			"set the value to the ID that you want")
+	}
+}
+
+// extraAccounts returns the registered accounts that the settings lack, by whether an agent depends on them. Settings
+// without any account leave the accounts to the operator.
+func (c Checker) extraAccounts(k *identity.KubeCluster) (used, unused []string) {
+	extra := without(k.AgentAccounts, c.Settings.AgentAccounts)
+	if len(extra) == 0 || len(c.Settings.AgentAccounts) == 0 {
+		return nil, nil
+	}
+	unused = extra
+	for a := range pages.All(c.State.Agents) {
+		if a.Kind != node.KindKube || a.KubeCluster != k.Name || a.Banned {
+			continue
+		}
+		if a.KubeAccount == "" { // an old record, which may rest on any of them
+			return extra, nil
+		}
+		unused = without(unused, []string{a.KubeAccount})
+	}
+	return without(extra, unused), unused
+}
+
+// remedy returns the command that stores the registration, or else says how to store it.
+func remedy(k *identity.KubeCluster) (how, command string) {
+	switch {
+	case k.ManagedBy != "":
+		return fmt.Sprintf(" in %q, which manages it", k.ManagedBy), ""
+	case k.Joined() || len(k.JWKS) > 0 || len(k.CAPEM) > 0: // no flag takes these as text
+		return ` by editing the output of "countersign export" and applying that file`, ""
+	}
+	words := []string{"countersign kube add", shellword.Quote(k.Name), "--replace"}
+	flag := func(name string, values ...string) {
+		for _, value := range values {
+			if value != "" {
+				words = append(words, name, shellword.Quote(value))
+			}
+		}
+	}
+	flag("--issuer", k.Issuers()...)
+	flag("--audience", k.Audience)
+	flag("--jwks-url", k.JWKSURL)
+	flag("--kubeconfig", k.Kubeconfig)
+	if k.TokenReview {
+		words = append(words, "--token-review")
+	}
+	flag("--agent-account", k.AgentAccounts...)
+	flag("--default-id", k.DefaultID)
+	if k.DefaultID == "" {
+		words = append(words, "--no-default-id")
+	}
+	return " with the suggested command", strings.Join(words, " ")
+}
+
+func without(all, these []string) []string {
+	return slices.DeleteFunc(slices.Clone(all), func(s string) bool { return slices.Contains(these, s) })
+}
+
+func quoted(accounts []string) string {
+	var parts []string
+	for _, a := range accounts {
+		parts = append(parts, fmt.Sprintf("%q", a))
+	}
+	return strings.Join(parts, " or ")
+}

@@ -1,0 +1,95 @@
+package kubedrift
+
+import (
+	"context"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/home"
+)
+
+type world struct {
+	chart      home.Settings
+	registered identity.KubeCluster
+}
+
+func newWorld() *world {
+	return &world{
+		home.Settings{
+			Cluster: "main", Kubeconfig: "in-cluster", Audience: "cs", AgentAccounts: []string{"a/used", "a/idle"},
+			DefaultID: "/{k8s:sa}", Forms: true,
+		},
+		identity.KubeCluster{
+			Name: "main", Kubeconfig: "in-cluster", Audience: "cs", AgentAccounts: []string{"a/used", "a/idle"},
+			DefaultID: "/{k8s:sa}", Issuer: "one", OtherIssuers: []string{"two"}, JWKSURL: "keys", TokenReview: true,
+		},
+	}
+}
+
+func (w *world) KubeClusters() []identity.KubeCluster { return []identity.KubeCluster{w.registered} }
+
+func (w *world) Agents(string, int) ([]*identity.Agent, string) {
+	return []*identity.Agent{{Kind: "kube", KubeCluster: "main", KubeAccount: "a/used"}}, ""
+}
+
+func (w *world) AddKubeCluster(_ context.Context, req *adminv1.KubeCluster) (*adminv1.KubeCluster, error) {
+	return req, nil
+}
+
+func TestEachDifferenceHasItsCommand(t *testing.T) {
+	const unchanged = "warning countersign kube add main --replace --issuer one --issuer two --audience cs " +
+		"--jwks-url keys --kubeconfig in-cluster --token-review --agent-account a/used --agent-account a/idle " +
+		"--default-id '/{k8s:sa}'"
+	with := func(pairs ...string) string { return strings.NewReplacer(pairs...).Replace(unchanged) }
+	accounts := func(all ...string) func(*world) { return func(w *world) { w.chart.AgentAccounts = all } }
+	for name, c := range map[string]struct {
+		edit func(*world)
+		want string
+	}{
+		"another order":     {accounts("a/idle", "a/used"), ""},
+		"no accounts set":   {accounts(), ""},
+		"moved agents":      {accounts("b/new"), with("a/idle", "a/idle --agent-account b/new")},
+		"unused account":    {accounts("a/used"), with(" --agent-account a/idle", "")},
+		"account in use":    {accounts("a/idle"), "notice"},
+		"no default ID set": {func(w *world) { w.chart.DefaultID = "" }, "notice"},
+		"two values": {
+			func(w *world) { w.chart.Audience, w.chart.DefaultID = "new", "/{k8s:ns}" },
+			with(" cs", " new", ":sa", ":ns"),
+		},
+		"default ID stays off": {
+			func(w *world) { w.chart.Audience, w.chart.DefaultID, w.registered.DefaultID = "new", "none", "" },
+			with(" cs", " new", "--default-id '/{k8s:sa}'", "--no-default-id"),
+		},
+		"managed": {func(w *world) { w.chart.Audience, w.registered.ManagedBy = "new", "git" }, "warning"},
+		"renamed": {func(w *world) { w.chart.Cluster = "b" }, "warning countersign kube delete main --dry-run"},
+		"another": {func(w *world) { w.chart.Cluster, w.registered.Kubeconfig = "b", "/west" }, ""},
+	} {
+		w := newWorld()
+		c.edit(w)
+		var x checkup.Report
+		Checker{w.chart, w}.Examine(t.Context(), &x)
+		got := ""
+		for _, f := range x.Findings {
+			got += f.Severity + " " + f.Command
+		}
+		if strings.TrimSpace(got) != c.want {
+			t.Errorf("%s: got\n%s\nwant\n%s", name, got, c.want)
+		}
+	}
+}
+
+// Another issuer means another cluster, as after a backup was restored into a new one.
+func TestClusterIsNotRegisteredTwice(t *testing.T) {
+	for issuer, want := range map[string]bool{"two": false, "three": true} {
+		w := newWorld()
+		req := api.KubeClusterToWire(&w.registered)
+		req.Name, req.Issuer = "renamed", issuer
+		if _, err := (Guard{w, w}).AddKubeCluster(t.Context(), req); (err == nil) != want {
+			t.Errorf("issuer %s: got the error %v, want success: %t", issuer, err, want)
+		}
+	}
+}

@@ -1,0 +1,86 @@
+package refused
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/errtext"
+	"countersign.io/countersign/server/checkup"
+)
+
+// maxListed is how many callers of each severity are named. Beyond checkup.MaxFindings, notices would cause a warning.
+const maxListed = 7
+
+// Examine reports the callers that are still being refused. The text has no counts or times, so that the findings of
+// all members about one agent are equal, and are listed once.
+func (t *Tracker) Examine(_ context.Context, x *checkup.Report) {
+	counts := map[string]int{}
+	add := func(severity string, s *series, what, todo string) {
+		counts[severity]++
+		if counts[severity] <= maxListed {
+			x.Add(severity, "agent "+s.agent.ID, what+". The error is: "+s.reason, todo)
+		} else if counts[severity] == maxListed+1 {
+			x.Add(severity, "cluster", "more callers keep failing node attestation than the "+severity+"s list",
+				"fix the listed findings, then check again to see the others")
+		}
+	}
+	connected := sync.OnceValue(t.cfg.Connected)
+	for _, s := range t.current(t.expected) {
+		// Every process on a cloud instance can get the instance's token, and is refused while the real agent works.
+		if s.agent.Provider != "" && connected()(s.agent.ID) {
+			add(checkup.Notice, &s, "a process keeps failing node attestation with the token of this agent's cloud "+
+				"instance, while the agent itself seems to be connected",
+				"find that process on the instance, and stop it")
+			continue
+		}
+		todo := "fix the cause of the error"
+		if s.agent.KubeAccount != "" {
+			todo += ". If the check kube-settings has a warning too, follow that one. If you replace the cluster's " +
+				"registration yourself, repeat all its agent accounts, or running agents lose access"
+		}
+		add(checkup.Warning, &s, "the agent keeps failing node attestation although its credentials are valid, so "+
+			"it cannot get SVIDs for the workloads on its node",
+			todo)
+	}
+	for _, s := range t.current(t.others) {
+		what := "a process keeps failing node attestation with a valid token of this cloud instance"
+		if s.agent.KubeAccount != "" {
+			what = fmt.Sprintf("a pod on node %q keeps failing node attestation. Its token is valid, but its service "+
+				"account %q is not configured for agents", s.agent.KubeNode, s.agent.KubeAccount)
+		}
+		add(checkup.Notice, &s, what, "allow the caller only if you installed it as an agent, because an agent can "+
+			"get the identities of its node's workloads. Otherwise, stop the caller")
+	}
+}
+
+// current returns copies of the series to report, in order.
+func (t *Tracker) current(callers table) (all []series) {
+	now := t.cfg.Uptime()
+	t.mu.Lock()
+	for _, s := range callers {
+		if s.reportable() && !s.ended(now) {
+			all = append(all, *s)
+		}
+	}
+	t.mu.Unlock()
+	all = slices.DeleteFunc(all, func(s series) bool {
+		admittedElsewhere := t.revisionOf(s.agent.ID) > s.revision
+		return admittedElsewhere || t.banned(&s.agent)
+	})
+	slices.SortFunc(all, func(a, b series) int {
+		return cmp.Or(cmp.Compare(a.agent.ID, b.agent.ID), cmp.Compare(a.agent.KubeAccount, b.agent.KubeAccount))
+	})
+	return all
+}
+
+// reasonOf shortens an error, which may quote what the caller has sent. Without backticks, no part of it can pose as a
+// suggested command.
+func reasonOf(err error) string {
+	text := errtext.OnePrefix(fmt.Sprintf("%.700s", strings.TrimPrefix(err.Error(), "attesting the node: ")))
+	return strings.ReplaceAll(identity.Printable(text), "`", `"`)
+}
