@@ -133,7 +133,7 @@ var house = map[string][]string{
 		"internal/mesh/kernel",
 		"internal/mesh/imports", "internal/telemetry/diagnostics", "internal/receipt", "internal/adapt",
 		"internal/acmetimer", "internal/stranded", "internal/patience", "internal/pages",
-		"internal/errtext",
+		"internal/errtext", "internal/failover",
 	},
 	"server/rpc": {
 		"identity", "api", "audit", "internal/adapt", "internal/authn", "internal/origins", "internal/peercred",
@@ -188,7 +188,7 @@ var house = map[string][]string{
 	"internal/revocation/delta": {"identity", "api"},
 	"internal/testing/newest":   {"server/servertest", "store"},
 
-	"internal/testing/failovertest": {"identity", "api", "attestor", "ca", "internal/resolve"},
+	"internal/testing/failovertest": {"identity", "api", "attestor", "ca", "internal/resolve", "internal/failover"},
 
 	"internal/telemetry/diagnostics": {"identity", "internal/peercred"},
 	"internal/receipt":               {"api"},

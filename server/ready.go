@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/cause"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/failover"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
@@ -134,7 +135,15 @@ func (s *Server) refreshHealth() {
 		st = healthv1.HealthCheckResponse_NOT_SERVING
 	}
 	s.health.SetServingStatus("", st)
+	if s.cfg.Cluster.Staleness() >= followedStaleness {
+		st = healthv1.HealthCheckResponse_NOT_SERVING
+	}
+	s.health.SetServingStatus(failover.CurrentService, st)
 }
+
+// followedStaleness is how long a member may be without a leader before downstream clusters look for another member.
+// It can be shorter than an election, because they stay unless they find a member that has a leader.
+const followedStaleness = 2 * time.Second
 
 // leaderHeard is how recently a member must have heard from a leader to count as current.
 const leaderHeard = 5 * time.Second

@@ -51,8 +51,9 @@ type CountersignConfig struct {
 // Countersign is another Countersign cluster of the same trust domain. This member is a workload of it: an agent of
 // that cluster, on this machine, gives it the SVID whose entry is marked downstream.
 type Countersign struct {
-	cfg    CountersignConfig
-	dialer resolve.Dialer
+	cfg     CountersignConfig
+	dialer  resolve.Dialer
+	refused refusedIDs
 }
 
 // NewCountersign checks the configuration. It does not connect.
@@ -70,8 +71,8 @@ func (c *Countersign) String() string {
 	return "countersign:" + strings.Join(slices.Sorted(slices.Values(c.cfg.Servers)), ",")
 }
 
-// source returns this member's SVID in the upstream cluster, which that cluster's agent keeps up to date.
-func (c *Countersign) source(ctx context.Context) (*workloadapi.X509Source, error) {
+// source returns this member's SVIDs in the upstream cluster, which that cluster's agent keeps up to date.
+func (c *Countersign) source(ctx context.Context) (*svidSource, error) {
 	ctx, cancel := context.WithTimeout(ctx, sourceTime)
 	defer cancel()
 	options := []grpc.DialOption{api.OwnRootsOnly()}
@@ -80,7 +81,9 @@ func (c *Countersign) source(ctx context.Context) (*workloadapi.X509Source, erro
 			return c.cfg.Dial(ctx, "unix", c.cfg.Socket)
 		}))
 	}
-	s, err := workloadapi.NewX509Source(ctx,
+	s := new(svidSource)
+	var err error
+	s.X509Source, err = workloadapi.NewX509Source(ctx, workloadapi.WithDefaultX509SVIDPicker(s.keep),
 		workloadapi.WithClientOptions(workloadapi.WithAddr("unix://"+c.cfg.Socket),
 			workloadapi.WithDialOptions(options...)))
 	if err != nil {
@@ -92,11 +95,11 @@ func (c *Countersign) source(ctx context.Context) (*workloadapi.X509Source, erro
 
 // members returns the upstream's members in random order, to spread the load. A connection presents our SVID, and
 // requires the peer to be a member of the trust domain.
-func (c *Countersign) members(source *workloadapi.X509Source) failover.Members {
+func (c *Countersign) members(source *svidSource, own spiffeid.ID) failover.Members {
 	conf := &tls.Config{
 		MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
-			svid, err := source.GetX509SVID()
+			svid, err := source.svid(own)
 			if err != nil {
 				return nil, err
 			}
@@ -117,7 +120,7 @@ func (c *Countersign) members(source *workloadapi.X509Source) failover.Members {
 					return err
 				}
 			}
-			svid, err := source.GetX509SVID()
+			svid, err := source.svid(own)
 			if err != nil {
 				return err
 			}
@@ -160,7 +163,7 @@ func (c *Countersign) Sign(ctx context.Context, req *x509.CertificateRequest,
 	movesOn := func(err error) bool { return !errors.Is(err, identity.ErrInvalid) }
 	var resp *downstreamv1.SignResponse
 	var above *identity.Above
-	err = c.members(source).Call(ctx, movesOn, func(conn *failover.Conn) (err error) {
+	err = c.call(ctx, source, movesOn, func(conn *failover.Conn) (err error) {
 		ctx, cancel := context.WithTimeout(ctx, signTime)
 		defer cancel()
 		resp, err = downstreamv1.NewDownstreamClient(conn).Sign(ctx,
@@ -226,7 +229,7 @@ func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below,
 		return nil
 	}
 	for {
-		err := c.members(source).Call(ctx, failover.Always, func(conn *failover.Conn) error {
+		err := c.call(ctx, source, failover.Always, func(conn *failover.Conn) error {
 			reported := false
 			err := c.syncAt(ctx, conn, &last, keys, func(f *identity.Above) {
 				reported = true

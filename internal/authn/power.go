@@ -77,8 +77,9 @@ func (q *inquiry) downstream() error {
 		return nil
 	}
 	return q.powerless(identity.ErrDenied, entries, "the ID of a downstream cluster", fmt.Sprintf(
-		"no entry marks %s as downstream. To create one, run: `countersign entry create --downstream --id %[1]s -s "+
-			"SELECTOR`", q.p.ID))
+		"no entry marks %s as downstream. Give the downstream cluster a SPIFFE ID that no other workload uses. In "+
+			"the upstream cluster, run: `countersign entry create --downstream --id NEW_ID -s agent:id:AGENT -s "+
+			"unix:user:USER`", q.p.ID))
 }
 
 // powerless explains why none of the entries for the SVID's ID empowers it. made is what they make of that ID, and none

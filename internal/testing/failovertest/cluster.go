@@ -16,6 +16,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/health"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
@@ -42,6 +45,7 @@ type Cluster struct {
 	caller    Caller
 	ca        *ca.CA
 	listeners map[string]*bufconn.Listener
+	health    map[string]*health.Server
 	frozen    atomic.Bool // the first member sends nothing any more
 
 	mu        sync.Mutex // guards what follows
@@ -64,6 +68,7 @@ func newCluster(t *testing.T, fault Fault, caller Caller) *Cluster {
 		Addresses: []string{"a.test:8443", "b.test:8443"}, Root: root, Pin: node.Pin(root.RawSubjectPublicKeyInfo),
 		Bundle: &identity.Bundle{TrustDomain: td, Sequence: 1, X509: [][]byte{root.Raw}},
 		fault:  fault, caller: caller, listeners: map[string]*bufconn.Listener{},
+		health: map[string]*health.Server{first: health.NewServer(), second: health.NewServer()},
 	}
 	for _, name := range []string{first, second} {
 		var ahead time.Duration
@@ -177,7 +182,7 @@ func (c *Cluster) serve(t *testing.T, name string, cert *tls.Certificate) {
 		c.frozen.Store(true)
 	}
 	conf := &tls.Config{
-		MinVersion: tls.VersionTLS13, NextProtos: []string{"h2", api.ALPNAdmin},
+		MinVersion: tls.VersionTLS13, NextProtos: []string{"h2", api.ALPNAdmin}, ClientAuth: c.caller.clientAuth(),
 		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 			if c.fault == busy {
 				time.Sleep(busyDelay)
@@ -189,6 +194,7 @@ func (c *Cluster) serve(t *testing.T, name string, cert *tls.Certificate) {
 		grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
 			return api.ToStatus(c.answer(name, stream))
 		}))
+	healthv1.RegisterHealthServer(server, c.health[name])
 	listener := bufconn.Listen(1 << 16)
 	c.listeners[name] = listener
 	go func() { _ = server.Serve(listener) }() // it ends with Stop
@@ -215,6 +221,12 @@ func (c *Cluster) answer(name string, stream grpc.ServerStream) error {
 			return fmt.Errorf("%w: no entry matches", identity.ErrDenied)
 		}
 	}
+	if c.caller.Admit != nil {
+		client, _ := peer.FromContext(stream.Context())
+		if err := c.caller.Admit(client.AuthInfo.(credentials.TLSInfo).SPIFFEID.Path); err != nil {
+			return err
+		}
+	}
 	if c.caller.Answer == nil {
 		return stream.SendMsg(&emptypb.Empty{})
 	}
@@ -222,5 +234,9 @@ func (c *Cluster) answer(name string, stream grpc.ServerStream) error {
 	if err != nil {
 		return err
 	}
-	return stream.SendMsg(response)
+	err = stream.SendMsg(response)
+	if c.caller.streams {
+		<-stream.Context().Done()
+	}
+	return err
 }

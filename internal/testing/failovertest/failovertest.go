@@ -4,6 +4,7 @@ package failovertest
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"slices"
 	"testing"
@@ -53,7 +54,21 @@ type Caller struct {
 	MovesOn []Fault
 	// InTurn says that the caller must not race connections.
 	InTurn bool
+	// Admit, if set, judges the path of the SPIFFE ID that the caller presents.
+	Admit func(path string) error
+
+	streams bool // a member keeps the stream open after its answer
 }
+
+func (c Caller) clientAuth() tls.ClientAuthType {
+	if c.Admit == nil {
+		return tls.NoClientCert
+	}
+	return tls.RequireAnyClientCert
+}
+
+// Healthy returns a cluster without a fault.
+func Healthy(t *testing.T, caller Caller) *Cluster { return newCluster(t, none, caller) }
 
 // Run checks a caller against a cluster of two members, once for each fault of the member that it tries first.
 func Run(t *testing.T, caller Caller) {

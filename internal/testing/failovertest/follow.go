@@ -1,0 +1,66 @@
+package failovertest
+
+import (
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+
+	"countersign.io/countersign/internal/failover"
+)
+
+// RunFollower checks a caller of failover.Members.Follow. Its Ask must keep a stream open until the test ends.
+func RunFollower(t *testing.T, caller Caller) {
+	leaderless := func(names ...string) func(*Cluster) {
+		return func(c *Cluster) {
+			for name, h := range c.health {
+				status := healthv1.HealthCheckResponse_SERVING
+				if slices.Contains(names, name) {
+					status = healthv1.HealthCheckResponse_NOT_SERVING
+				}
+				h.SetServingStatus(failover.CurrentService, status)
+			}
+		}
+	}
+	healthy, olderRelease := leaderless(), func(*Cluster) {}
+	hangs := func(c *Cluster) { c.frozen.Store(true) }
+	caller.streams = true
+	for name, row := range map[string]struct {
+		before, then func(*Cluster)
+		asked        []string
+	}{
+		"healthy":                  {healthy, healthy, []string{first}},
+		"older release":            {olderRelease, olderRelease, []string{first}},
+		"hangs":                    {healthy, hangs, []string{first, second}},
+		"older release hangs":      {olderRelease, hangs, []string{first, second}},
+		"loses the leader":         {healthy, leaderless(first), []string{first, second}},
+		"never had a leader":       {leaderless(first), leaderless(first), []string{second}},
+		"quorum is lost":           {healthy, leaderless(first, second), []string{first}},
+		"quorum returns elsewhere": {leaderless(first, second), leaderless(first), []string{first, second}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := newCluster(t, none, caller)
+				row.before(c)
+				t.Cleanup(func() {
+					synctest.Wait()
+					if c.open != 0 {
+						t.Errorf("it left %d connections open, want none", c.open)
+					}
+				})
+				go func() { _ = caller.Ask(t, c) }() // it ends with the test
+				time.Sleep(15 * time.Second)         // on the fake clock
+				row.then(c)
+				time.Sleep(5 * time.Second)
+				synctest.Wait()
+				c.mu.Lock()
+				defer c.mu.Unlock()
+				if !slices.Equal(c.asked, row.asked) {
+					t.Errorf("the stream went to the members %v, want %v", c.asked, row.asked)
+				}
+			})
+		})
+	}
+}

@@ -1,0 +1,32 @@
+package server
+
+import (
+	"testing"
+	"time"
+
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+
+	"countersign.io/countersign/internal/failover"
+	"countersign.io/countersign/server/servertest"
+)
+
+func TestDownstreamLearnsThatAMemberHasNoLeader(t *testing.T) {
+	w := newUpperCluster(t)
+	w.downstreamEntry(t, "/below")
+	c := healthv1.NewHealthClient(w.dial(t, w.certificate(t, "/below")))
+	for _, row := range []struct {
+		stale   time.Duration
+		service string
+		want    healthv1.HealthCheckResponse_ServingStatus
+	}{
+		{followedStaleness, failover.CurrentService, healthv1.HealthCheckResponse_NOT_SERVING},
+		{followedStaleness, "", healthv1.HealthCheckResponse_SERVING},
+		{time.Second, failover.CurrentService, healthv1.HealthCheckResponse_SERVING},
+	} {
+		w.stale.Store(int64(row.stale))
+		resp, err := c.Check(servertest.Context(t), &healthv1.HealthCheckRequest{Service: row.service})
+		if resp.GetStatus() != row.want {
+			t.Errorf("%q after %v without a leader: got %v (%v), want %v", row.service, row.stale, resp, err, row.want)
+		}
+	}
+}
