@@ -31,8 +31,46 @@ func (p *plan) changeEntry(old, e *identity.Entry) {
 	case old != nil:
 		p.deleteEntry(old)
 	}
+	if e != nil && e.Powerful() && !e.Expired(p.now) {
+		p.reserveID(e)
+	}
 	p.compareDefaults(old, e)
 	Examine(&p.Report, old, e, p.examineEntry)
+}
+
+// reserveID warns if an admin or downstream entry takes its SPIFFE ID from other entries that issue it today.
+func (p *plan) reserveID(e *identity.Entry) {
+	before := p.view.Before
+	reserving := slices.Concat(before.AdminEntries(e.SPIFFEID), before.DownstreamEntries(e.SPIFFEID))
+	excluded := func(o *identity.Entry) bool {
+		return slices.ContainsFunc(reserving, func(r *identity.Entry) bool {
+			return !r.Expired(p.now) && excludes(r, o)
+		})
+	}
+	reservedAlready := slices.ContainsFunc(reserving, func(r *identity.Entry) bool {
+		return !r.Expired(p.now) && !excludes(e, r)
+	})
+	if reservedAlready || !slices.Contains(before.GivenIDs(e.SPIFFEID, 1), e.SPIFFEID) {
+		return
+	}
+	// No index leads from an ID to its entries, but it is rare that an ID in use gains privileges.
+	all, _ := p.view.Entries("", 0)
+	var losing []string
+	for _, o := range all {
+		if o.SPIFFEID == e.SPIFFEID && !p.view.EntryChanged(o) && !o.Expired(p.now) && excludes(e, o) && !excluded(o) {
+			losing = append(losing, o.ID)
+		}
+	}
+	if len(losing) > 0 {
+		p.warn(LocksOut, warning.ReservedID, "the workloads of entry %s lose %s at once, because only entries with "+
+			"the same privileges can issue the ID of an admin or a downstream cluster. Give this entry an ID that no "+
+			"other workload uses", Some(losing), e.SPIFFEID)
+	}
+}
+
+// excludes reports whether e has a privilege that o lacks, so that o cannot issue the same SPIFFE ID.
+func excludes(e, o *identity.Entry) bool {
+	return (e.Downstream && !o.Downstream) || (e.Power() != "" && !o.Power().Includes(e.Power()))
 }
 
 // describeEntry says which workloads an entry matches, and what it gives them.
