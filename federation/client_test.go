@@ -91,13 +91,12 @@ func TestConformance23NothingInferred(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	// The document counts as the bundle of the relationship's trust domain, so keys that name another trust domain are
-	// refused.
+	// The document counts as the bundle of the relationship's trust domain, whichever one its roots name. Package
+	// partners knows which names to refuse.
 	f := p.relationship(identity.ProfileWeb, url)
 	f.TrustDomain = "other.org"
-	if _, err := p.client().Fetch(t.Context(), f); !errors.Is(err, identity.ErrInvalid) ||
-		!strings.Contains(err.Error(), "partner.org\", not to trust domain \"other.org\"") {
-		t.Errorf("another trust domain's keys: %v", err)
+	if b, err := p.client().Fetch(t.Context(), f); err != nil || b.TrustDomain.Name() != f.TrustDomain {
+		t.Errorf("a root that names another trust domain: got %v and the error %v, want a bundle of other.org", b, err)
 	}
 }
 
@@ -266,7 +265,7 @@ func badPartners(t *testing.T, p *partner) map[string]struct{ url, says string }
 	}()
 	gone := p.network.listen()
 	gone.Close()
-	foreign, _ := p.newRoot("other.org")
+	misnamed, _ := p.newRoot("other.org:1")
 	return map[string]struct{ url, says string }{
 		"garbage":                     {answer(200, "\x00\x01\x02 garbage"), "not a JSON Web Key Set"},
 		"a login page":                {answer(200, "<html>"), "not a JSON Web Key Set"},
@@ -283,7 +282,7 @@ func badPartners(t *testing.T, p *partner) map[string]struct{ url, says string }
 		"broken":                      {answer(500, `{"keys":[]}`), "500"},
 		"no content":                  {answer(204, ""), "204"},
 		"not modified":                {answer(304, ""), "304"},
-		"other trust domain's keys":   {answer(200, `{"keys":[`+x509Key(foreign.Raw)+`]}`), "other.org"},
+		"a root with an invalid ID":   {answer(200, `{"keys":[`+x509Key(misnamed.Raw)+`]}`), "other.org"},
 	}
 }
 

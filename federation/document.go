@@ -207,7 +207,7 @@ func addKey(b *identity.Bundle, raw json.RawMessage) error {
 	return addJWT(b, &jwk)
 }
 
-// addX509 takes a root: the certificate of a CA that names no other trust domain. X509-SVID, section 6.2, has a key
+// addX509 takes a CA certificate, which may name any trust domain (X509-SVID, section 3.2). Section 6.2 has a key
 // without a certificate ignored, and all certificates but the first. The key's other parameters repeat what is in the
 // certificate, and are not read.
 func addX509(b *identity.Bundle, chain []string) error {
@@ -229,9 +229,8 @@ func addX509(b *identity.Bundle, chain []string) error {
 		if u.Scheme != "spiffe" {
 			continue
 		}
-		if id, err := spiffeid.FromURI(u); err != nil || id.TrustDomain() != b.TrustDomain {
-			return fmt.Errorf("the certificate belongs to %q, not to trust domain %q",
-				cut(u.String(), 300), b.TrustDomain.Name())
+		if _, err := spiffeid.FromURI(u); err != nil {
+			return fmt.Errorf("the certificate has the invalid SPIFFE ID %q", cut(u.String(), 300))
 		}
 	}
 	b.X509 = append(b.X509, der)

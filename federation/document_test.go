@@ -69,7 +69,7 @@ func TestParse(t *testing.T) {
 	good := jwk(t, jose.JSONWebKey{Key: ec.Public(), KeyID: "a", Use: "jwt-svid"})
 	rsa1024 := &rsa.PublicKey{N: new(big.Int).SetBit(big.NewInt(12345), 1023, 1), E: 65537}
 	leaf := p.svid(p.endpointID()).Leaf
-	foreign, _ := p.newRoot("other.org")
+	foreign, _ := p.newRoot("other.org:1")
 	root := x509Key(p.root.Raw)
 	keys := func(k ...string) string { return `{"keys":[` + strings.Join(k, ",") + `]}` }
 	for name, doc := range map[string]string{
@@ -107,30 +107,30 @@ func TestParse(t *testing.T) {
 		}
 	}
 	for name, c := range map[string]struct{ doc, says string }{
-		"the keys for OIDC":            {keys(strings.Replace(good, "jwt-svid", "sig", 1)), "bundle at /bundle"},
-		"PEM":                          {"-----BEGIN CERTIFICATE-----\n", "--format pem"},
-		"nothing":                      {"", "not a JSON Web Key Set"},
-		"garbage":                      {"\x00\x01garbage", "not a JSON Web Key Set"},
-		"HTML":                         {"<html>login</html>", "not a JSON Web Key Set"},
-		"a list":                       {"[]", "not a JSON Web Key Set"},
-		"no keys":                      {`{"spiffe_sequence":1}`, `no "keys"`},
-		"null keys":                    {`{"keys":null}`, `no "keys"`},
-		"keys of another type":         {`{"keys":{}}`, "not a JSON Web Key Set"},
-		"a key of another type":        {`{"keys":["x"]}`, "key 1"},
-		"not UTF-8":                    {"{\"keys\":[],\"x\":\"\xff\"}", "UTF-8"},
-		"something after it":           {`{"keys":[]}{"keys":[]}`, "after the end"},
-		"negative sequence":            {`{"keys":[],"spiffe_sequence":-1}`, "spiffe_sequence"},
-		"broken sequence":              {`{"keys":[],"spiffe_sequence":1.5}`, "spiffe_sequence"},
-		"sequence beyond 64 bits":      {`{"keys":[],"spiffe_sequence":18446744073709551616}`, "spiffe_sequence"},
-		"sequence as text":             {`{"keys":[],"spiffe_sequence":"1"}`, "spiffe_sequence"},
-		"negative hint":                {`{"keys":[],"spiffe_refresh_hint":-5}`, "refresh hint"},
-		"a hint beyond reason":         {`{"keys":[],"spiffe_refresh_hint":9000000000000000000}`, "refresh hint"},
-		"broken hint":                  {`{"keys":[],"spiffe_refresh_hint":0.5}`, "spiffe_refresh_hint"},
-		"x509 with broken base64":      {keys(`{"kty":"EC","use":"x509-svid","x5c":["*"]}`), "certificate"},
-		"x509 with no certificate":     {keys(x509Key([]byte("no certificate"))), "certificate"},
-		"x509 of a leaf":               {keys(x509Key(leaf.Raw)), "not a CA certificate"},
-		"x509 of another trust domain": {keys(x509Key(foreign.Raw)), "other.org"},
-		"jwt without kid":              {keys(jwk(t, jose.JSONWebKey{Key: ec.Public(), Use: "jwt-svid"})), "kid"},
+		"the keys for OIDC":           {keys(strings.Replace(good, "jwt-svid", "sig", 1)), "bundle at /bundle"},
+		"PEM":                         {"-----BEGIN CERTIFICATE-----\n", "--format pem"},
+		"nothing":                     {"", "not a JSON Web Key Set"},
+		"garbage":                     {"\x00\x01garbage", "not a JSON Web Key Set"},
+		"HTML":                        {"<html>login</html>", "not a JSON Web Key Set"},
+		"a list":                      {"[]", "not a JSON Web Key Set"},
+		"no keys":                     {`{"spiffe_sequence":1}`, `no "keys"`},
+		"null keys":                   {`{"keys":null}`, `no "keys"`},
+		"keys of another type":        {`{"keys":{}}`, "not a JSON Web Key Set"},
+		"a key of another type":       {`{"keys":["x"]}`, "key 1"},
+		"not UTF-8":                   {"{\"keys\":[],\"x\":\"\xff\"}", "UTF-8"},
+		"something after it":          {`{"keys":[]}{"keys":[]}`, "after the end"},
+		"negative sequence":           {`{"keys":[],"spiffe_sequence":-1}`, "spiffe_sequence"},
+		"broken sequence":             {`{"keys":[],"spiffe_sequence":1.5}`, "spiffe_sequence"},
+		"sequence beyond 64 bits":     {`{"keys":[],"spiffe_sequence":18446744073709551616}`, "spiffe_sequence"},
+		"sequence as text":            {`{"keys":[],"spiffe_sequence":"1"}`, "spiffe_sequence"},
+		"negative hint":               {`{"keys":[],"spiffe_refresh_hint":-5}`, "refresh hint"},
+		"a hint beyond reason":        {`{"keys":[],"spiffe_refresh_hint":9000000000000000000}`, "refresh hint"},
+		"broken hint":                 {`{"keys":[],"spiffe_refresh_hint":0.5}`, "spiffe_refresh_hint"},
+		"x509 with broken base64":     {keys(`{"kty":"EC","use":"x509-svid","x5c":["*"]}`), "certificate"},
+		"x509 with no certificate":    {keys(x509Key([]byte("no certificate"))), "certificate"},
+		"x509 of a leaf":              {keys(x509Key(leaf.Raw)), "not a CA certificate"},
+		"x509 with invalid SPIFFE ID": {keys(x509Key(foreign.Raw)), "other.org"},
+		"jwt without kid":             {keys(jwk(t, jose.JSONWebKey{Key: ec.Public(), Use: "jwt-svid"})), "kid"},
 		"jwt with a huge kid": {
 			keys(jwk(t, jose.JSONWebKey{Key: ec.Public(), Use: "jwt-svid", KeyID: strings.Repeat("k", 300)})),
 			"kid of a jwt-svid key has 300 bytes",

@@ -104,7 +104,7 @@ func (s *Service) checkDistinctAuthorities(td string, b *identity.FederatedBundl
 		s.sharedWithPartner(td, b, counts)); shared != "" {
 		return fmt.Errorf("%w: %s", identity.ErrPrecondition, shared)
 	}
-	return nil
+	return s.checkRootNames(td, b)
 }
 
 func anyPartner(identity.Federation) bool { return true }

@@ -5,7 +5,11 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/servertest"
@@ -67,5 +71,37 @@ func TestPartnerCannotFreezeAnother(t *testing.T) {
 	put("c.org", "a.test", &identity.FederatedBundle{Sequence: 1, X509: [][]byte{revoked}})
 	if _, err := fetched("c.org", 2, next); !errors.Is(err, identity.ErrPrecondition) {
 		t.Errorf("a bundle from another partner's URL: %v", err)
+	}
+}
+
+// X509-SVID, section 3.2: a signing certificate may be in another trust domain than its leaves.
+func TestRootMayNameOnlyAnUnrelatedTrustDomain(t *testing.T) {
+	m := newest.Member(t).WithAuthorities()
+	s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View(), RPC: m.RPC})
+	m.State.Must(err)
+	for _, row := range []struct {
+		partner, named string
+		want           error
+	}{
+		{"a.org", "a.org", nil},
+		{"b.org", "company.org", nil},
+		{"c.org", "a.org", identity.ErrInvalid},
+		{"d.org", m.Self.TrustDomain.Name(), identity.ErrInvalid},
+	} {
+		f, err := m.State.PutFederation(t.Context(), m.Now, identity.Federation{
+			TrustDomain: row.partner, URL: "https://" + row.partner + ".test/bundle", Profile: identity.ProfileWeb,
+		}, false, 0)
+		m.State.Must(err)
+		root, _, err := ca.NewX509Authority(spiffeid.RequireTrustDomainFromString(row.named), time.Hour, m.Now)
+		m.State.Must(err)
+		_, err = s.StoreBundle(t.Context(), f, &identity.Bundle{Sequence: 1, X509: [][]byte{root.Cert}})
+		if !errors.Is(err, row.want) {
+			t.Errorf("a root of %s that names %s: got the error %v, want %v", row.partner, row.named, err, row.want)
+		}
+	}
+	for td, want := range map[string]error{"company.org": identity.ErrPrecondition, "e.org": nil} {
+		if err := s.checkNewPartner(td); !errors.Is(err, want) {
+			t.Errorf("the new partner %s: got the error %v, want %v", td, err, want)
+		}
 	}
 }

@@ -78,9 +78,13 @@ func (s *Service) planFederation(_ context.Context, r *effects.Report,
 		r.Gain("workloads that federate with %s trust the keys that %s serves",
 			f.TrustDomain, identity.RedactURL(f.URL))
 	}
+	err := s.checkRelationship(&f, was.Bundle)
+	if err == nil && old == nil {
+		err = s.checkNewPartner(f.TrustDomain)
+	}
 	return func(ctx context.Context) (identity.Federation, error) {
 		return s.cfg.State.PutFederation(ctx, s.cfg.Now(), f, old != nil, next.Revision)
-	}, s.checkRelationship(&f, was.Bundle)
+	}, err
 }
 
 // checkRelationship refuses an endpoint that nothing could authenticate, and a bundle with another trust domain's key.
