@@ -95,8 +95,9 @@ func validate(token, audience string, now time.Time,
 		return none, nil, fmt.Errorf("there is no bundle for the token's trust domain %q", id.TrustDomain().Name())
 	}
 	kid := tok.Headers[0].KeyID
-	if kid == "" {
-		return none, nil, fmt.Errorf("the token has no kid header")
+	if kid == "" { // the standard allows that, but go-spiffe does not, and workloads must get the same verdict from both
+		return none, nil, fmt.Errorf("the token has no kid header, which Countersign needs to find the signing key. " +
+			"Configure the token's issuer to set kid")
 	}
 	key, ok := of[kid]
 	if !ok {

@@ -107,3 +107,17 @@ func FuzzValidateJWTSVID(f *testing.F) {
 		}
 	})
 }
+
+// The manual states this limit. If go-spiffe lifts it, so should we.
+func TestKeyIDIsRequiredAsByGoSPIFFE(t *testing.T) {
+	d := newDomain("example.org")
+	bundle := jwtbundle.FromJWTAuthorities(d.td, bundledoc.JWTKeys(d.bundle()))
+	token := d.token("spiffe://example.org/web", nil, map[string]any{"kid": ""})
+	if _, err := jwtsvid.ParseAndValidate(token, bundle, []string{"test"}); err == nil {
+		t.Error("go-spiffe accepts a token without kid, want it rejected")
+	}
+	_, _, err := validateJWT(token, "test", time.Now(), keysOf(d))
+	if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "issuer to set kid") {
+		t.Errorf("got the error %v, want the advice to set kid", err)
+	}
+}
