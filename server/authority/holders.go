@@ -126,7 +126,7 @@ func (s *Service) examinePins(x *checkup.Report) {
 	if _, prepared := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityPrepared); !signs || !prepared {
 		return
 	}
-	if h, ends := holders.EndingPin(active); ends {
+	for _, h := range s.cfg.Gates.cfg.Holders.LeftBehind(active) {
 		x.Add(checkup.Notice, string(h.Kind)+" "+h.Name, "a new root is prepared, and "+h.Why, h.Todo)
 	}
 }

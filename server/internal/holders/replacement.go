@@ -119,8 +119,8 @@ func (l *List) Silent(r *Replacement) (all []Status) {
 	if r.Old.Kind != identity.AuthorityX509 {
 		return all
 	}
-	if pin, ends := EndingPin(r.Old); ends && !r.Compromised {
-		all = append(all, pin)
+	if !r.Compromised {
+		all = append(all, l.LeftBehind(r.Old)...)
 	}
 	if l.Kubelets != "" && r.Tainted && !r.keepsRoot() {
 		all = append(all, Status{
