@@ -95,7 +95,7 @@ func validate(token, audience string, now time.Time,
 		return none, nil, fmt.Errorf("there is no bundle for the token's trust domain %q", id.TrustDomain().Name())
 	}
 	kid := tok.Headers[0].KeyID
-	if kid == "" { // the standard allows that, but go-spiffe does not, and workloads must get the same verdict from both
+	if kid == "" { // the standard allows that, but go-spiffe does not, and our verdicts must agree
 		return none, nil, fmt.Errorf("the token has no kid header, which Countersign needs to find the signing key. " +
 			"Configure the token's issuer to set kid")
 	}
