@@ -333,7 +333,7 @@ var house = map[string][]string{
 // serverLayers orders package server and its subpackages. Each may import only the layers before its own, so the
 // services in one layer reach each other only through the interfaces that they declare.
 var serverLayers = [][]string{
-	{"internal/rollcall"},
+	{"internal/rollcall", "internal/crosscert"},
 	{"rpc"},
 	{"peers", "mtls", "usage"},
 	{"checkup", "servertest", "internal/nodenames", "internal/logsearch"},
