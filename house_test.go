@@ -52,6 +52,7 @@ var house = map[string][]string{
 	"internal/origins":            {},
 	"internal/resolve":            {},
 	"internal/failover":           {"identity", "internal/resolve"},
+	"internal/selfsigned":         {},
 	"internal/testing/simnet":     {},
 	"internal/simulated":          {"dbcreds", "server"},
 	"internal/distrust":           {"identity", "internal/durable", "internal/parse/input"},
@@ -125,7 +126,7 @@ var house = map[string][]string{
 	},
 	// see also serverLayers
 	"server": {
-		"internal/secretcopy", "internal/mesh/meshoff", "internal/checks",
+		"internal/secretcopy", "internal/mesh/meshoff", "internal/checks", "internal/selfsigned",
 		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "secret", "server/rpc",
 		"dbcreds", "internal/authn", "internal/authn/origin", "internal/distrust", "internal/telemetry/loglevel",
 		"internal/parse/certfile", "internal/parse/pubkeys", "internal/anchor", "internal/revocation/delta",
@@ -145,7 +146,7 @@ var house = map[string][]string{
 	"agent": {
 		"identity", "api", "attestor", "internal/authn/origin", "internal/durable", "internal/distrust",
 		"internal/resolve", "internal/failover", "internal/revocation/delta", "internal/simulated/hostclock",
-		"internal/x509pop",
+		"internal/x509pop", "internal/selfsigned",
 	},
 	"workloadapi": {
 		"identity", "attestor", "internal/durable", "internal/peercred", "mesh", "internal/bundledoc",
@@ -291,6 +292,7 @@ var house = map[string][]string{
 	"cmd/internal/admin/login": {
 		"identity", "api", "attestor", "cmd/internal/admin/contexts", "internal/distrust", "internal/parse/input",
 		"internal/resolve", "internal/failover",
+		"internal/selfsigned",
 	},
 	"cmd/internal/admin/client/clienttest": {"identity", "api", "ca"},
 

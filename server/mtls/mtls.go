@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/selfsigned"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/rpc"
 )
@@ -314,8 +315,9 @@ func verifyPinned(raw [][]byte, pin string, td spiffeid.TrustDomain) error {
 		}
 		return checkMember(id, "")
 	}
-	return fmt.Errorf("no certificate in the server's chain matches the CA pin %s. Check that the server address is "+
+	err = fmt.Errorf("no certificate in the server's chain matches the CA pin %s. Check that the server address is "+
 		"for the cluster that the pin or join token came from", pin)
+	return selfsigned.Explain(leaf, err)
 }
 
 func checkMember(id spiffeid.ID, want string) error {

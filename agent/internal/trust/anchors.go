@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/selfsigned"
 	"countersign.io/countersign/internal/simulated/hostclock"
 )
 
@@ -108,7 +109,7 @@ func (c Anchors) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, 
 		why = fmt.Errorf("%w. %s", why, newPinAdvice)
 	}
 	return none, fmt.Errorf("%w: cannot verify the server %s: %v%s",
-		identity.ErrUnauthenticated, id, why, clock.Hint(certs[0], now))
+		identity.ErrUnauthenticated, id, selfsigned.Explain(certs[0], why), clock.Hint(certs[0], now))
 }
 
 const newPinAdvice = "The cluster may have replaced a compromised root, or been recreated, while this agent was " +

@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"crypto/x509"
 	"errors"
+	"strings"
 	"testing"
 	"time"
 
@@ -144,6 +145,24 @@ func TestPathThroughACompromisedRoot(t *testing.T) {
 		anchors := Anchors{Bundles: c.configured, AllowExpired: true, Saved: c.saved, Compromised: &list}
 		if _, err := anchors.verify(chain, time.Now()); (err == nil) != c.ok {
 			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+// After a suspend, a member presents its self-signed certificate until it has renewed its SVID.
+func TestSelfSignedMemberIsNoPinMismatch(t *testing.T) {
+	ca, other, key := agenttest.NewCA(), agenttest.NewCA(), agenttest.NewKey()
+	leaf := must(x509.ParseCertificate(other.Leaf("spiffe://example.org/countersign/member/a", key.Public(),
+		time.Hour, nil)))
+	own := must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, leaf, leaf, key.Public(), key))))
+	for _, anchors := range []Anchors{{Pin: ca.Pin()}, {Bundles: must(NewBundles(nil, td, ca.Bundle(), nil))}} {
+		for want, chain := range map[string][]*x509.Certificate{
+			"probably not ready": {own}, "new join token": {leaf, other.Issuer, other.Root},
+		} {
+			_, err := anchors.verify(chain, time.Now())
+			if !errors.Is(err, identity.ErrUnauthenticated) || !strings.Contains(err.Error(), want) {
+				t.Errorf("got %v, want a rejection that says %q", err, want)
+			}
 		}
 	}
 }

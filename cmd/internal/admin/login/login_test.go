@@ -205,6 +205,7 @@ func TestVerifyMember(t *testing.T) {
 		"a member":            {shown: own},
 		"another root":        {shown: signer{}.sign("root").sign(member).chain, says: "does not chain to your CA pin"},
 		"a copy of the root":  {shown: append(signer{}.sign("root").sign(member).chain, root.chain...), says: "x509"},
+		"no CA yet":           {shown: signer{}.sign(member).chain, says: "self-signed"},
 		"a workload":          {shown: root.sign("spiffe://example.org/web").chain, says: "not a member"},
 		"a revoked authority": {shown: revoked.sign("issuer").sign(member).chain, says: "revoked"},
 		"a cluster below":     {shown: east, says: "--downstream"},

@@ -26,6 +26,7 @@ import (
 	"countersign.io/countersign/internal/failover"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/resolve"
+	"countersign.io/countersign/internal/selfsigned"
 )
 
 // connectTime is how long one member may take to accept a connection, if Config has no Timeout.
@@ -112,8 +113,9 @@ func (m *members) verify(certs []*x509.Certificate) error {
 		anchors = append(anchors, node.PinnedRoots(shown, pin, time.Now())...)
 	}
 	if len(anchors) == 0 {
-		return errors.New("the server's certificate does not chain to your CA pin or trusted roots. Either the " +
+		err = errors.New("the server's certificate does not chain to your CA pin or trusted roots. Either the " +
 			"server belongs to another cluster, or the roots were replaced and you need the new --ca-pin")
+		return selfsigned.Explain(certs[0], err)
 	}
 	_, chains, err := x509svid.Verify(certs, x509bundle.FromX509Authorities(id.TrustDomain(), anchors))
 	if err == nil {
