@@ -74,6 +74,9 @@ func (m Members) findCurrent(ctx context.Context, await bool) (found *Conn) {
 			one := m
 			one.Addresses = []string{address}
 			conn, err := one.Dial(ctx)
+			for await && err != nil && retry.Sleep(ctx, probeEvery) { // it may be restarting
+				conn, err = one.Dial(ctx)
+			}
 			if err != nil {
 				return
 			}
