@@ -356,6 +356,73 @@ func TestPruneCoversOneScope(t *testing.T) {
 	}
 }
 
+func TestClusterWidePruneWarnsOfOtherScopes(t *testing.T) {
+	const (
+		ours    = "- {id: ours, from: '@/a', to: '@/ns/shop/a', action: allow}\n"
+		oursToo = "- {id: ours2, from: '@/b', to: '@/ns/shop/a', action: allow}\n"
+		theirs  = "- {id: theirs, from: '@/a', to: '@/ns/payroll/a', action: allow}\n"
+		nobodys = "- {id: nobodys, from: '@/a', to: '@/b', action: allow}\n"
+	)
+	accepting := strings.Replace(ours, "}", ", accept: prune-crosses-scopes}", 1)
+	w := newScopeWorld(t)
+	for name, c := range map[string]struct {
+		files, dropped, owner string
+		refused               bool
+	}{
+		"one team's files":     {ours, theirs, "git", true},
+		"with --scope":         {ours, theirs + oursToo, "git@shop", false},
+		"accepted":             {accepting, theirs, "git", false},
+		"the team's own":       {ours, oursToo, "git", false},
+		"a record in no scope": {ours, nobodys, "git", false},
+		"a whole installation": {ours + nobodys, theirs, "git", false},
+		"two teams' files":     {ours + theirs, oursToo, "git", false},
+	} {
+		w.ok(w.applyAs(w.root, "intentions:\n"+c.files+c.dropped, pruning()))
+		said, err := w.applyAs(w.root, "intentions:\n"+c.files,
+			&applyOptions{Owner: c.owner, Prune: true, Strict: true})
+		if (err != nil) != c.refused || strings.Contains(said, "add --scope shop") != c.refused {
+			t.Errorf("%s: got %s, %v; want a refusal with the warning: %t", name, said, err, c.refused)
+		}
+	}
+}
+
+func TestTeamGetsItsEntriesBackAfterASecondCluster(t *testing.T) {
+	entry := func(selectors string) string {
+		return "entries: {spiffe_id: '@/ns/shop/web', selectors: [k8s:ns:shop, " + selectors + "]}"
+	}
+	wide, narrow := entry("k8s:sa:web"), entry("k8s:sa:web, k8s:cluster:"+cluster)
+	remedy := "`countersign scope update shop --selector k8s:ns:shop --selector k8s:cluster:" + cluster + "`"
+	w := newScopeWorld(t)
+	shop := w.asScoped("operator@shop")
+	wantRefusal := func(file, text string) {
+		t.Helper()
+		if said, err := w.applyAs(shop, file, pruning()); err == nil || !strings.Contains(said, text) {
+			t.Errorf("got %s, %v; want a refusal with %q", said, err, text)
+		}
+	}
+	w.ok(w.applyAs(shop, wide, pruning()))
+	w.ok(w.applyAs(shop, "intentions: {from: '@/ns/shop/sa/web', to: '@/ns/shop/db', action: allow}", &applyOptions{}))
+	said, err := w.applyAs(w.root, fmt.Sprintf("kube_clusters: {name: edge, issuer: https://edge.example.org, "+
+		"jwks: %q, default_id: '/edge/{k8s:ns}/{k8s:sa}'}", idptest.New(t).JWKS()), &applyOptions{})
+	if err != nil || !strings.Contains(said, remedy) {
+		t.Fatalf("adding the cluster says %s, %v; want the remedy %s", said, err, remedy)
+	}
+	wantRefusal(narrow, remedy)
+	wantRefusal(entry("k8s:sa:other"), remedy)
+
+	s := teamScope("shop")
+	s.Selectors = append(s.Selectors, "k8s:cluster:"+cluster)
+	w.ok(w.scopes.UpdateScope(t.Context(), s))
+	wantRefusal(entry("k8s:sa:web, k8s:cluster:edge"), "outside")
+	const rule = "intentions: {id: r, to: '@/x', action: allow, from: "
+	w.ok(w.applyAs(w.root, rule+"'@/edge/*'}", &applyOptions{}))
+	wantRefusal(narrow, "has more access")
+	w.ok(w.applyAs(w.root, rule+"'@/y'}", &applyOptions{}))
+
+	w.ok(w.applyAs(shop, narrow, pruning()))
+	w.wantStranded(w.root)
+}
+
 func TestScopedAuditHasDeletions(t *testing.T) {
 	w := newRevocationWorld(t)
 	w.ok(w.applyAs(w.root, "entries:\n- {spiffe_id: '@/ns/{k8s:ns}/a', selectors: k8s:ns:shop}\n"+

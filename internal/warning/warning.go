@@ -91,6 +91,8 @@ const (
 	NothingToDelete   Name = "nothing-to-delete"
 	ControllerRecords Name = "controller-records"
 	BundleKept        Name = "bundle-kept"
+
+	PruneCrossesScopes Name = "prune-crosses-scopes"
 )
 
 // Names returns all names.
@@ -105,6 +107,6 @@ func Names() []Name {
 		RevocationLifted,
 		Unreachable, KeysDropped, AnyTenant, LoginSettings, CredentialsEnd, NameInUse, LooseEntries, NoLogin,
 		NamesRefused, NamesACMEPort, ScopeOverlaps, ScopeNoWorkloads, ScopeAllWorkloads, ScopeDefaults, ScopeRolesEnd,
-		ScopeStrands, MassDelete, NothingToDelete, ControllerRecords, BundleKept,
+		ScopeStrands, MassDelete, NothingToDelete, ControllerRecords, BundleKept, PruneCrossesScopes,
 	}
 }

@@ -1,7 +1,6 @@
 package scope
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -31,7 +30,13 @@ func (set Set) CheckChange(old, next any, d Defaults) error {
 			return set.refusal("the existing record is outside your scope")
 		}
 		if err := set.check(func(s *identity.Scope) string {
-			return cmp.Or(whyOutside(s, old), whyDefaultOutside(s, old, d))
+			if why := whyOutside(s, old); why != "" {
+				return why
+			}
+			if why := whyDefaultOutside(s, old, d); why != "" {
+				return why + ". " + DefaultsRemedy(s, old.(*identity.Entry).Selectors, d)
+			}
+			return ""
 		}); err != nil {
 			return err
 		}
@@ -47,7 +52,10 @@ func (set Set) CheckChange(old, next any, d Defaults) error {
 			return fmt.Sprintf("the owner %.100q is a Kubernetes resource, so the scope needs a k8s:cluster selector "+
 				"for that resource's cluster", owner)
 		}
-		return whyDefaultOutside(s, next, d)
+		if why := whyDefaultOutside(s, next, d); why != "" {
+			return why + ". " + newEntryRemedy(s, next.(*identity.Entry), d)
+		}
+		return ""
 	})
 }
 
@@ -194,8 +202,7 @@ func whyDefaultOutside(s *identity.Scope, record any, d Defaults) string {
 	for _, k := range d.Clusters {
 		if !hasDefaultIDs(s, e.Selectors, &k, d.TrustDomain) {
 			return fmt.Sprintf("the entry affects the default ID of pods in Kubernetes cluster %s (%s), which is not "+
-				"within the scope's IDs (%s). Select another Kubernetes cluster or only host processes, or ask for "+
-				"that ID to be added to the scope", k.Name, k.DefaultID, list(s.IDs))
+				"within the scope's IDs (%s)", k.Name, k.DefaultID, list(s.IDs))
 		}
 	}
 	return ""

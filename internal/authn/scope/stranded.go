@@ -84,6 +84,10 @@ func MayWithdraw(s *identity.Scope, all Set, old, next *identity.Entry, note str
 	if next == nil && ownIDs {
 		return true
 	}
+	// The scope has gained a selector that the entry lacks. The team could as well delete the entry and create next.
+	if ownIDs && own.Lost(note) && !hasWorkloads(s, old.Selectors) {
+		return own.CheckChange(nil, next, d) == nil
+	}
 	if isReserved(old) || !hasWorkloads(s, old.Selectors) || all.Manages(old, d) {
 		return false
 	}

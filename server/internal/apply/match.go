@@ -47,6 +47,9 @@ func (k *kind[T]) match(x *run, records []manifest.Record) {
 	var changes, keyless []*change
 	for _, p := range m.pairs {
 		x.listed = append(x.listed, cmp.Or(p.next, p.old))
+		if p.next != nil {
+			x.wanted = append(x.wanted, p.next)
+		}
 		if m.settle(p) {
 			c := k.newChange(p)
 			if changes = append(changes, c); c.key == "" {
@@ -253,7 +256,7 @@ func (m *matcher[T]) leftOver() {
 	}
 	for _, r := range pruned {
 		if _, claimed := m.claimed[r]; !claimed {
-			m.pairs, m.claimed[r], x.pruned = append(m.pairs, &pairing[T]{old: r}), "", x.pruned+1
+			m.pairs, m.claimed[r], x.pruned = append(m.pairs, &pairing[T]{old: r}), "", append(x.pruned, r)
 		}
 	}
 }

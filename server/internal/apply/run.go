@@ -55,15 +55,16 @@ type run struct {
 	steps    []*change // of txn
 	revision uint64    // of the committed transaction
 
-	listed, owned []any // the records of the files, and the stored ones of the owner
+	listed, owned  []any // the records of the files, and the stored ones of the owner
+	wanted, pruned []any // the records that the files define, and those that --prune deletes
 
-	unchanged, pruned int
-	skipped           int // records of the controller
-	faults            []string
-	denied            bool
-	warnings          []*adminv1.Warning  // those that belong to no change
-	entryAccepts      map[string][]string // by ID, the warnings that the files' entries accept
-	unlisted          []*adminv1.UnlistedRecord
+	unchanged    int
+	skipped      int // records of the controller
+	faults       []string
+	denied       bool
+	warnings     []*adminv1.Warning  // those that belong to no change
+	entryAccepts map[string][]string // by ID, the warnings that the files' entries accept
+	unlisted     []*adminv1.UnlistedRecord
 }
 
 func (s *Service) newRun(ctx context.Context, options *adminv1.ApplyOptions, dry bool) *run {
@@ -87,6 +88,7 @@ func (x *run) run(ctx context.Context, records []manifest.Record) error {
 		k.match(x, records)
 	}
 	x.checkOneScope(ctx)
+	x.warnOfPruningOtherScopes(ctx, records)
 	x.checkExtent(len(records))
 	x.sortChanges()
 	x.future = x.newFuture()
@@ -131,9 +133,9 @@ func (x *run) faultf(place, format string, args ...any) {
 
 func (x *run) fault(place string, err error) { x.faultf(place, "%s", manifest.Reason(err)) }
 
-// warnf adds a warning that belongs to no change, and that therefore stops none. The only exception announces a fault.
+// warnf adds a warning that belongs to no change, and that therefore stops none, unless it is about what is pruned.
 func (x *run) warnf(name warning.Name, place string, accepts []string, format string, args ...any) {
-	blocks := name == warning.MassDelete
+	blocks := name == warning.MassDelete || name == warning.PruneCrossesScopes
 	if blocks || len(x.warnings) < manifest.MaxFaults && !slices.Contains(accepts, string(name)) {
 		x.warnings = append(x.warnings,
 			&adminv1.Warning{Name: string(name), Text: located(place, fmt.Sprintf(format, args...)), Blocks: blocks})
@@ -153,15 +155,16 @@ func (x *run) checkExtent(records int) {
 		x.changes = slices.DeleteFunc(x.changes, func(c *change) bool { return c.Change == deletion && c.Place == "" })
 		return
 	}
-	if x.options.AllowMassDelete || x.pruned <= fewRecords || (x.pruned <= manyRecords && 2*x.pruned <= len(x.owned)) {
+	pruned := len(x.pruned)
+	if x.options.AllowMassDelete || pruned <= fewRecords || (pruned <= manyRecords && 2*pruned <= len(x.owned)) {
 		return
 	}
 	const format = "--prune would delete %d of the %d records of %s. If that is intended, apply with " +
 		"--allow-mass-delete"
 	if x.dry { // a diff is how to see what would go
-		x.warnf(warning.MassDelete, "", nil, format, x.pruned, len(x.owned), x.options.Owner)
+		x.warnf(warning.MassDelete, "", nil, format, pruned, len(x.owned), x.options.Owner)
 	} else {
-		x.faultf("", format, x.pruned, len(x.owned), x.options.Owner)
+		x.faultf("", format, pruned, len(x.owned), x.options.Owner)
 	}
 }
 

@@ -7,6 +7,10 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/server/internal/effects"
 )
 
 // chooseScope limits the run to the scope that the caller has named, if any. It gives no role there.
@@ -53,5 +57,43 @@ func (x *run) checkOneScope(ctx context.Context) {
 		x.faultf("", "--prune works on one scope at a time, but you have a role in %s. Name the scope of these files "+
 			"with --scope",
 			set)
+	}
+}
+
+// warnOfPruningOtherScopes notices that a cluster-wide admin applies one team's files under an owner that another team
+// uses too. The files of a whole installation fit no single scope, so they may prune anywhere.
+func (x *run) warnOfPruningOtherScopes(ctx context.Context, records []manifest.Record) {
+	_, limited := scope.From(ctx)
+	if limited || x.scope != "" || len(x.pruned) == 0 || len(x.wanted) == 0 || len(x.faults) > 0 {
+		return
+	}
+	if slices.ContainsFunc(records, func(r manifest.Record) bool {
+		return slices.Contains(r.Accept, string(warning.PruneCrossesScopes))
+	}) {
+		return
+	}
+	var fitting, others scope.Set
+	for _, s := range scope.SetOf(x.state.Scopes()) {
+		sees := x.visible(scope.With(ctx, scope.Set{s}))
+		if slices.ContainsFunc(x.wanted, func(record any) bool { return !sees(record) }) {
+			others = append(others, s)
+		} else {
+			fitting = append(fitting, s)
+		}
+	}
+	if len(others) == 0 {
+		return
+	}
+	othersSee := x.visible(scope.With(ctx, others))
+	for _, s := range fitting {
+		sees := x.visible(scope.With(ctx, scope.Set{s}))
+		foreign := slices.DeleteFunc(slices.Clone(x.pruned), func(r any) bool { return sees(r) || !othersSee(r) })
+		if len(foreign) > 0 {
+			x.warnf(warning.PruneCrossesScopes, "", nil, "all records in the files are in scope %s, but --prune "+
+				"deletes %s with the owner %s from other scopes, such as %s. To prune only in scope %[1]s, add "+
+				"--scope %[1]s", s.Name, prose.Count(len(foreign), "record", "records"), x.options.Owner,
+				effects.Describe(foreign[0]))
+			return
+		}
 	}
 }

@@ -106,25 +106,22 @@ func (p *plan) compareScopeDefaults(old, k *identity.KubeCluster) {
 			TrustDomain: p.cfg.TrustDomain, Clusters: []identity.KubeCluster{*k},
 		})) > 0
 	}
-	var names []string
-	var affected scope.Set
+	var affected, lockedOut scope.Set
 	for _, s := range p.view.Scopes() {
 		if !outside(&s, k) {
 			continue
 		}
 		affected = append(affected, &s) // the earlier default may have left some of its entries to it
 		if namesPods(&identity.Entry{Selectors: s.Selectors}) && !outside(&s, old) {
-			names = append(names, s.Name)
+			lockedOut = append(lockedOut, &s)
 		}
 	}
-	p.warnOf(LocksOut, warning.ScopeDefaults, "the cluster's default IDs are outside these scopes, so their "+
-		"operators cannot manage entries that match its pods: %s. Add those IDs or a k8s:cluster selector to the "+
-		"scopes", names)
+	after := scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: p.view.KubeClusters()}
+	p.warnOfLockedOutScopes(lockedOut, after)
 	if len(affected) == 0 || (old != nil && old.DefaultID == k.DefaultID) {
 		return
 	}
 	before := scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: p.view.Before.KubeClusters()}
-	after := scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: p.view.KubeClusters()}
 	all := scope.SetOf(p.view.Scopes())
 	entries, _ := p.view.Entries("", 0)
 	var stranded []string
@@ -134,4 +131,20 @@ func (p *plan) compareScopeDefaults(old, k *identity.KubeCluster) {
 		}
 	}
 	p.WarnStranded(stranded)
+}
+
+// warnOfLockedOutScopes gives the remedy for the first few scopes, and names the rest.
+func (p *plan) warnOfLockedOutScopes(scopes scope.Set, d scope.Defaults) {
+	var rest []string
+	for i, s := range scopes {
+		if i >= maxNamed {
+			rest = append(rest, s.Name)
+			continue
+		}
+		p.warn(LocksOut, warning.ScopeDefaults, "the cluster's default IDs are outside scope %s, so the scope's "+
+			"operators cannot manage entries that match this cluster's pods. %s",
+			s.Name, scope.DefaultsRemedy(s, s.Selectors, d))
+	}
+	p.warnOf(LocksOut, warning.ScopeDefaults, "the cluster's default IDs are also outside these scopes: %s. See "+
+		"docs/SCOPES.md for the remedy", rest)
 }

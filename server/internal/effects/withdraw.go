@@ -19,7 +19,6 @@ func WithdrawalAdds(before view.State, team *identity.Scope, e *identity.Entry, 
 	if policySinglesOut(before, true, lost, identity.Pattern(d.TrustDomain.IDString()+"/*")) {
 		return "a secret policy denies access to the entry's ID"
 	}
-	ourWorkloads := len(team.Selectors) > 0 && !disjoint(team.Selectors, e.Selectors)
 	// The team can put any of its IDs in the place of another's, in this change or the next.
 	escapes := func(id identity.Pattern) bool { return ruleSinglesOut(before, identity.Deny, lost, id) }
 	if own.OwnerOfIDs(e) == nil && slices.ContainsFunc(team.IDs, escapes) {
@@ -27,11 +26,17 @@ func WithdrawalAdds(before view.State, team *identity.Scope, e *identity.Entry, 
 	}
 	for _, other := range append(d.Entries(e), successors(before, e)...) {
 		id := scope.PatternOf(other)
+		// A default ID goes only to the entry's pods in one Kubernetes cluster, which may not be the team's.
+		affected := e.Selectors
+		if other.IsDefault() {
+			affected = other.Selectors
+		}
+		ourWorkloads := len(team.Selectors) > 0 && !disjoint(team.Selectors, affected)
 		isNew := other.IsDefault() && e.KeepDefault == "" && other.SPIFFEID != e.SPIFFEID
 		switch {
 		case escapes(id):
 			return "an intention denies calls for the entry's ID, but not for the ID that would replace it"
-		case own.HasWorkload(e.Selectors) && own.HasID(string(id)): // the team may give that ID anyway
+		case own.HasWorkload(affected) && own.HasID(string(id)): // the team may give that ID anyway
 		case isNew && ourWorkloads:
 			return "the entry's pods would get a default ID outside the scope"
 		case isNew && blocked:

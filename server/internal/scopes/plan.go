@@ -125,11 +125,12 @@ func examine(r *effects.Report, td spiffeid.TrustDomain, state Reader, s *identi
 	ofPods := slices.ContainsFunc(s.Selectors, func(x identity.Selector) bool {
 		return strings.HasPrefix(string(x), "k8s:")
 	})
-	names := scope.ForeignDefaults(s, scope.Defaults{TrustDomain: td, Clusters: state.KubeClusters()})
+	defaults := scope.Defaults{TrustDomain: td, Clusters: state.KubeClusters()}
+	names := scope.ForeignDefaults(s, defaults)
 	if ofPods && len(names) > 0 {
 		r.Warn(warning.ScopeDefaults, "this scope's pods in Kubernetes cluster %s have default IDs outside the "+
-			"scope, so its operators cannot manage their entries. Add those IDs or a k8s:cluster selector to the "+
-			"scope, or change that cluster's default ID", effects.Some(names))
+			"scope, so its operators cannot manage their entries. %s",
+			effects.Some(names), scope.DefaultsRemedy(s, s.Selectors, defaults))
 	}
 	if _, ended := adminsOf(state, s); len(ended) > 0 {
 		r.Warn(warning.ScopeRolesEnd, "these records belong to an earlier scope with this name, and grant no role "+

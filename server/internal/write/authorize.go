@@ -96,9 +96,12 @@ func (p *Path) checkWithdrawal(v *view.View, c *Change, set scope.Set, d scope.D
 		if gain == "" {
 			return scope.Set{s}, nil
 		}
+		remedy := "Ask an operator with a cluster-wide role"
+		if (scope.Set{s}).Holds(old) { // so only a default ID keeps the scope from managing the entry
+			remedy = scope.DefaultsRemedy(s, old.Selectors, d)
+		}
 		refusal = fmt.Errorf("%w: cannot change or delete this entry, because your role is limited to %s. A workload "+
-			"could gain access as a side effect (%s). Ask an operator with a cluster-wide role",
-			identity.RefusedNoRole, set, gain)
+			"could gain access as a side effect (%s). %s", identity.RefusedNoRole, set, gain, remedy)
 	}
 	return nil, refusal
 }

@@ -1,0 +1,58 @@
+package scope
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/shellword"
+)
+
+const addDefaultIDs = "An admin with the role security must add the default IDs of these pods to the scope's IDs"
+
+// DefaultsRemedy says how a scope's operators get back their stored entries with these selectors, when some of the
+// selected pods have a default ID outside the scope.
+//
+// The operators cannot simply add k8s:cluster to such an entry. Their pods in the other cluster would fall back to the
+// default ID, so the team would obtain an ID outside its scope. Once the scope itself names the cluster, those pods are
+// no longer the team's, and MayWithdraw lets the operators replace the entry.
+func DefaultsRemedy(s *identity.Scope, sel []identity.Selector, d Defaults) string {
+	fitting := fittingClusters(s, s.Selectors, d)
+	// Naming one cluster would take any other fitting cluster from the scope, and also its host processes.
+	if len(fitting) != 1 || excludes(sel, fitting[0]) || !selectsOnlyPods(s.Selectors) {
+		return addDefaultIDs
+	}
+	added := identity.Selector("k8s:cluster:" + fitting[0])
+	command := []string{"countersign scope update", shellword.Quote(s.Name)}
+	for _, x := range append(slices.Clip(s.Selectors), added) {
+		command = append(command, "--selector", shellword.Quote(string(x)))
+	}
+	return fmt.Sprintf("First, an admin with the role security must limit the scope to Kubernetes cluster %s: `%s`. "+
+		"Then add the selector %s to the scope's entries", fitting[0], strings.Join(command, " "), added)
+}
+
+// newEntryRemedy is DefaultsRemedy for an entry that is not stored yet, and that its author can therefore narrow.
+func newEntryRemedy(s *identity.Scope, e *identity.Entry, d Defaults) string {
+	if !selectsOnlyPods(e.Selectors) {
+		return "If the entry is for host processes, add a selector that only they have, such as unix:uid:1000"
+	}
+	if fitting := fittingClusters(s, e.Selectors, d); len(fitting) > 0 {
+		return "Limit the entry to one Kubernetes cluster with a selector, such as k8s:cluster:" + fitting[0]
+	}
+	return addDefaultIDs
+}
+
+// fittingClusters returns the Kubernetes clusters in which the selected pods get no default ID outside the scope.
+func fittingClusters(s *identity.Scope, sel []identity.Selector, d Defaults) (names []string) {
+	for _, k := range d.Clusters {
+		if !excludes(sel, k.Name) && hasDefaultIDs(s, sel, &k, d.TrustDomain) {
+			names = append(names, k.Name)
+		}
+	}
+	return names
+}
+
+func selectsOnlyPods(sel []identity.Selector) bool {
+	return slices.ContainsFunc(sel, func(x identity.Selector) bool { return strings.HasPrefix(string(x), "k8s:") })
+}
