@@ -110,7 +110,7 @@ var house = map[string][]string{
 	"ca":           {"identity", "internal/authn/origin"},
 	"ca/kmskey":    {"identity", "internal/keys/hsm", "internal/keys/cloudguard"},
 	"ca/upstream": {
-		"internal/keys/cloudguard",
+		"internal/keys/cloudguard", "internal/durable",
 		"identity", "api", "ca/kmskey", "internal/keys/vault", "internal/parse/certfile", "internal/resolve",
 		"internal/failover",
 	},

@@ -1,6 +1,7 @@
 package member
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -10,7 +11,7 @@ import (
 	"sync"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/member/public"
 )
 
@@ -18,23 +19,34 @@ import (
 
 // listen binds the ports and the socket. It runs first, so that a conflict is reported before anything is changed or a
 // join token is spent.
-func (m *member) listen() error {
-	c := m.c
-	var err error
-	if m.nodeVerifiers, err = nodeVerifiers(c); err != nil {
-		return err
+func (m *member) listen(ctx context.Context) error {
+	for _, step := range m.listenSteps(ctx) {
+		if err := step(); err != nil {
+			return err
+		}
 	}
-	if err := m.listenTCP(); err != nil {
-		return err
-	}
-	if err := durable.MakeDirs(filepath.Dir(c.AdminSocket), 0o755); err != nil {
+	return nil
+}
+
+// listenSteps returns the steps of listen, which validate runs too.
+func (m *member) listenSteps(ctx context.Context) []func() error {
+	return []func() error{m.loadNodeVerifiers, m.listenTCP, func() error { return m.listenAdmin(ctx) }, m.listenPublic}
+}
+
+func (m *member) loadNodeVerifiers() (err error) {
+	m.nodeVerifiers, err = nodeVerifiers(m.c)
+	return err
+}
+
+func (m *member) listenAdmin(ctx context.Context) (err error) {
+	if err := dryrun.MakeDirs(ctx, filepath.Dir(m.c.AdminSocket), 0o755); err != nil {
 		return fmt.Errorf("creating the directory of admin_socket: %w", err)
 	}
-	if m.admin, err = m.bindAdmin(c.AdminSocket); err != nil {
+	if m.admin, err = m.bindAdmin(m.c.AdminSocket); err != nil {
 		return err
 	}
 	m.closers = append(m.closers, ignoreClosed(m.admin))
-	return m.listenPublic()
+	return nil
 }
 
 func (m *member) listenTCP() (err error) {

@@ -199,7 +199,10 @@ func (m *member) serve(ctx context.Context, ready func()) (err error) {
 		}
 		err = errors.Join(err, m.close())
 	}()
-	if err := m.listen(); err != nil {
+	if faults := validate(ctx, c); len(faults) > 0 {
+		return faults[0] // the kind of one error decides the exit code
+	}
+	if err := m.listen(ctx); err != nil {
 		return err
 	}
 	for _, f := range CertificateFiles(c) {

@@ -1,7 +1,6 @@
 package member
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,15 +12,12 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/hsm"
-	"countersign.io/countersign/internal/keys/vault"
-	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/seal"
 )
@@ -40,15 +36,28 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 			faults = append(faults, fmt.Errorf("%s: %w", setting, err))
 		}
 	}
-	m := newMember(c, slog.New(slog.DiscardHandler))
-	m.bind = new(plannedPorts).bind
-	_, verifiersErr := nodeVerifiers(c)
-	_, _, federationErr := m.federation()
-	faults = append(faults, verifiersErr, federationErr, m.listenTCP(), m.listenPublic())
-	if c.Audit.Syslog != nil {
-		_, err := newSyslogSink(c.Audit.Syslog, c.Name)
-		faults = append(faults, err)
+	ctx = dryrun.Begin(ctx)
+	faults = validate(ctx, c)
+
+	// A start learns the following by trying. This process may lack the service's sandbox, and must not use its PIN.
+	note("data_dir", writable(c.DataDir))
+	note("admin_socket", writable(filepath.Dir(c.AdminSocket)))
+	if f := c.Audit.File; f != nil && !f.Off && filepath.Dir(f.Dir) != c.DataDir {
+		note("audit.file.dir", writable(f.Dir))
 	}
+	note("seal.key", preflightNewKey(c, writable))
+	if strings.HasPrefix(c.Seal.Key, "pkcs11:") && hsm.Available() == nil {
+		note("seal.key", preflightToken(c.Seal.Key))
+	}
+	doubt("listen", preflightAddress(c.Listen))
+	doubt("health", preflightAddress(c.Health))
+	doubt("public.listen", preflightAddress(c.Public.Listen))
+	doubt("public.spiffe_listen", preflightAddress(c.Public.SPIFFEListen))
+	doubt("vault_api.listen", preflightAddress(c.VaultAPI.Listen))
+	doubt("acme_server.listen", preflightAddress(c.ACMEServer.Listen))
+
+	// The member uses the remaining settings only after it has started.
+	m := newMember(c, slog.New(slog.DiscardHandler))
 	if disk := c.CA.Upstream.Disk; disk != nil && filepath.IsAbs(disk.KeyFile) {
 		doubts = append(doubts, m.preflightUpstream(ctx))
 	}
@@ -57,35 +66,15 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 			doubt("kubernetes.kubeconfig", err)
 		}
 	}
-	if strings.HasPrefix(c.Backup.Key, "file:") && c.Backup.Key != c.Seal.Key {
-		_, err := seal.OpenKEK(ctx, c.Backup.Key, seal.Options{MustExist: true})
-		doubt("backup.key", err)
-	}
-	if _, err := os.Lstat(c.DataDir); err == nil {
-		note("data_dir", durable.PrivateDir(c.DataDir))
-	}
-	note("data_dir", writable(c.DataDir))
-	note("admin_socket", writable(filepath.Dir(c.AdminSocket)))
-	if f := c.Audit.File; f != nil && !f.Off && filepath.Dir(f.Dir) != c.DataDir {
-		note("audit.file.dir", writable(f.Dir))
+	if c.Backup.Key != c.Seal.Key {
+		doubt("backup.key", preflightBackupKey(ctx, c))
 	}
 	if filepath.IsAbs(c.Backup.Dir) {
 		doubt("backup.dir", writable(c.Backup.Dir))
 	}
-	_, _, err := sealkey.Options(c) // its client has not logged in, so there is nothing to close
-	faults = append(faults, err)
-	if v := c.CA.Upstream.Vault; v != nil {
-		_, err := vault.New(sealkey.VaultConfig(&v.Vault))
-		note("ca.upstream.vault", err)
-	}
-	faults = append(faults, preflightJoin(ctx, c))
-	note("seal.key", preflightKEK(ctx, c, writable))
 	if strings.HasPrefix(c.CA.Key, "pkcs11:") {
 		note("ca.key", hsm.Available())
 		doubt("ca.key", preflightToken(c.CA.Key))
-	}
-	if c.Backup.Key != c.Seal.Key && strings.HasPrefix(c.Backup.Key, "pkcs11:") {
-		doubt("backup.key", cmp.Or(hsm.Available(), preflightToken(c.Backup.Key)))
 	}
 	isNil := func(err error) bool { return err == nil }
 	return slices.DeleteFunc(append(faults, m.close()), isNil), slices.DeleteFunc(doubts, isNil)
@@ -113,16 +102,17 @@ func (m *member) preflightUpstream(ctx context.Context) error {
 	return first
 }
 
-// preflightJoin reads the join token of a member that still needs it. It leaves a pipe alone, which has it only once.
-func preflightJoin(ctx context.Context, c *config.Server) error {
-	_, notJoined := os.Stat(filepath.Join(c.DataDir, "member.json"))
-	if c.JoinTokenFile == "" || durable.IsStdin(c.JoinTokenFile) || !errors.Is(notJoined, fs.ErrNotExist) {
-		return nil
+// preflightBackupKey needs the context of a dry run, in which a Vault client never logs in and so needs no closing.
+func preflightBackupKey(ctx context.Context, c *config.Server) error {
+	o, _, err := sealkey.Options(c)
+	if err != nil {
+		return err
 	}
-	if info, err := os.Stat(c.JoinTokenFile); err == nil && !info.Mode().IsRegular() {
-		return nil
+	o.MustExist = true
+	_, err = seal.OpenKEK(ctx, c.Backup.Key, o)
+	if err == nil && strings.HasPrefix(c.Backup.Key, "pkcs11:") {
+		return preflightToken(c.Backup.Key)
 	}
-	_, err := readJoinToken(ctx, c)
 	return err
 }
 
@@ -140,70 +130,35 @@ func preflightToken(uri string) error {
 	return err
 }
 
-// preflightKEK opens a key in a file. It does not log in to an HSM, which counts wrong PINs.
-func preflightKEK(ctx context.Context, c *config.Server, writable func(dir string) error) error {
-	if strings.HasPrefix(c.Seal.Key, "pkcs11:") {
-		return cmp.Or(hsm.Available(), preflightToken(c.Seal.Key))
-	}
-	if !strings.HasPrefix(c.Seal.Key, "file:") {
+// preflightNewKey says why the member could not create its key file, if that is missing.
+func preflightNewKey(c *config.Server, writable func(dir string) error) error {
+	u, _ := url.Parse(c.Seal.Key) // validate reports a malformed URI
+	if u == nil || u.Scheme != "file" || sealkey.InFolder(c.Seal.Key, c.DataDir) {
 		return nil
 	}
-	d, err := datadir.At(c)
-	if err != nil {
-		return err
-	}
-	kek, err := seal.OpenKEK(ctx, c.Seal.Key, seal.Options{MustExist: true})
-	_, keyringErr := os.Stat(d.File("keyring"))
-	if keyringErr == nil && len(c.Seal.OldKeys) == 0 { // only this key can open the member's data
-		if err != nil {
-			return err
-		}
-		if _, _, err = seal.LoadKeyring(ctx, d.File("keyring"), kek, d.TrustDomain); err != nil {
-			return &fs.PathError{Op: "open", Path: c.DataDir, Err: err} // another machine has other data there
-		}
+	if _, err := os.Lstat(u.Path); !errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	if !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	u, err := url.Parse(c.Seal.Key)
-	if err != nil || sealkey.InFolder(c.Seal.Key, c.DataDir) {
-		return err
-	}
-	if _, err = os.Stat(filepath.Dir(u.Path)); err == nil {
-		err = writable(filepath.Dir(u.Path))
-	}
-	if err != nil {
+	if err := writable(filepath.Dir(u.Path)); err != nil {
 		return fmt.Errorf("the member cannot create the key file %s (%w). To create it yourself, see docs/SEALING.md",
 			u.Path, err)
 	}
 	return nil
 }
 
-// plannedPorts stands in for the network. It refuses a port that the configuration uses twice.
-type plannedPorts struct{ taken []string }
-
-func (p *plannedPorts) bind(_, address string) (net.Listener, error) {
-	host, port, err := net.SplitHostPort(address)
-	if err != nil {
-		return nil, err
+// preflightAddress returns an error if a listener's host is an IP address that this machine does not have.
+func preflightAddress(address string) error {
+	host, _, _ := net.SplitHostPort(address)
+	ip := net.ParseIP(host)
+	if ip == nil || ip.IsUnspecified() || ip.IsLoopback() {
+		return nil
 	}
-	if host == "localhost" {
-		host = "127.0.0.1"
+	own, _ := net.InterfaceAddrs() // a sandbox may hide them
+	if len(own) == 0 || slices.ContainsFunc(own, func(a net.Addr) bool {
+		prefix, ok := a.(*net.IPNet)
+		return ok && prefix.IP.Equal(ip)
+	}) {
+		return nil
 	}
-	wildcard := func(host string) bool { return host == "" || net.ParseIP(host).IsUnspecified() }
-	for _, other := range p.taken {
-		otherHost, otherPort, _ := net.SplitHostPort(other)
-		if port != "0" && port == otherPort && (host == otherHost || wildcard(host) || wildcard(otherHost)) {
-			return nil, fmt.Errorf("%w by another setting of this file", syscall.EADDRINUSE)
-		}
-	}
-	p.taken = append(p.taken, net.JoinHostPort(host, port))
-	return unboundPort{}, nil
+	return fmt.Errorf("no network interface has the address %s. Use one of this machine's addresses", host)
 }
-
-type unboundPort struct{}
-
-func (unboundPort) Accept() (net.Conn, error) { return nil, net.ErrClosed }
-func (unboundPort) Close() error              { return nil }
-func (unboundPort) Addr() net.Addr            { return &net.TCPAddr{} }

@@ -88,7 +88,7 @@ func TestFirstReleaseState(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			// Start the member without its server, which would write.
-			if err := errors.Join(m.listen(), m.open(ctx)); err != nil {
+			if err := errors.Join(m.listen(ctx), m.open(ctx)); err != nil {
 				t.Fatal(err)
 			}
 			if fromFile := from == "the state's file"; fromFile != (m.store.Revision() == 31) {

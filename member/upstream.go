@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/ca/upstream"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/server/authority"
@@ -29,7 +30,7 @@ func (m *member) upstream(ctx context.Context) (authority.Upstream, error) {
 		}
 		m.upstreamVault = client
 		m.closers = append(m.closers, client)
-		if u.Vault.TokenFile != "" { // it must last until this member leads
+		if u.Vault.TokenFile != "" && !dryrun.Active(ctx) { // it must last until this member leads
 			m.run(context.WithoutCancel(ctx), client.Run)
 		}
 		engine, err := upstream.NewVault(client, u.Vault.PKI)

@@ -14,6 +14,7 @@ import (
 	wrapping "github.com/hashicorp/go-kms-wrapping/v2"
 	"google.golang.org/protobuf/proto"
 
+	"countersign.io/countersign/internal/durable/dryrun"
 	_ "countersign.io/countersign/internal/keys/cloudguard" // keeps tests away from the real clouds
 )
 
@@ -40,6 +41,9 @@ type cloudKEK struct {
 // machine credentials apply; only the URI selects the key.
 func openCloud(ctx context.Context, uri string, w cloudWrapper, denied, busy func(error) bool,
 	config map[string]string, more ...wrapping.Option) (KEK, error) {
+	if dryrun.Active(ctx) {
+		return untriedKEK(uri), nil
+	}
 	k := &cloudKEK{uri, w, denied, busy}
 	ctx, cancel := context.WithTimeout(ctx, cloudTime)
 	defer cancel()

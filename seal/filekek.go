@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/durable/dryrun"
 )
 
 // fileKEKFormat is the first byte of a file KEK's ciphertext.
@@ -24,9 +25,9 @@ type fileKEK struct {
 // OpenFileKEK reads the 32-byte key at path, and makes one (mode 0600, random) where there is none. A file that
 // others may read, or of another length, is refused. Two processes must not make the same key at once: the caller
 // holds the lock of the folder. A crash leaves either no key or a whole one.
-func OpenFileKEK(path string) (KEK, error) { return openFileKEK(path, false) }
+func OpenFileKEK(path string) (KEK, error) { return openFileKEK(context.Background(), path, false) }
 
-func openFileKEK(path string, mustExist bool) (KEK, error) {
+func openFileKEK(ctx context.Context, path string, mustExist bool) (KEK, error) {
 	abs, err := filepath.Abs(path)
 	if err != nil {
 		return nil, fmt.Errorf("opening key file %q: %w", path, err)
@@ -35,7 +36,7 @@ func openFileKEK(path string, mustExist bool) (KEK, error) {
 	if errors.Is(err, fs.ErrNotExist) && !mustExist {
 		key = make([]byte, keyBytes)
 		rand.Read(key)
-		err = durable.WriteFile(abs, key, 0o600)
+		err = dryrun.WriteFile(ctx, abs, key, 0o600)
 	}
 	defer clear(key)
 	if err != nil && !errors.Is(err, durable.ErrTooLarge) {

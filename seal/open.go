@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 
+	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/fips"
 )
 
@@ -56,9 +57,9 @@ func OpenKEK(ctx context.Context, uri string, o Options) (KEK, error) {
 	var err error
 	switch scheme {
 	case "file":
-		k, err = openFileURI(uri, o.MustExist)
+		k, err = openFileURI(ctx, uri, o.MustExist)
 	case "pkcs11":
-		k, err = openPKCS11(uri)
+		k, err = openPKCS11(ctx, uri)
 	case "transit":
 		k, err = openTransit(rest, o.Vault)
 	case "awskms":
@@ -74,15 +75,34 @@ func OpenKEK(ctx context.Context, uri string, o Options) (KEK, error) {
 	if err != nil {
 		return nil, serviceError(fmt.Errorf("%w: %w", ErrKEK, err))
 	}
+	if dryrun.Active(ctx) && scheme != "file" {
+		return untriedKEK(uri), nil
+	}
 	return k, nil
 }
 
-func openFileURI(uri string, mustExist bool) (KEK, error) {
+// untriedKEK is the URI of a key in a token or a service, which a dry run must not use.
+type untriedKEK string
+
+// URI names the key.
+func (k untriedKEK) URI() string { return string(k) }
+
+// Wrap stops the dry run.
+func (untriedKEK) Wrap(context.Context, []byte, []byte) ([]byte, error) {
+	return nil, dryrun.ErrStopped
+}
+
+// Unwrap stops the dry run.
+func (untriedKEK) Unwrap(context.Context, []byte, []byte) ([]byte, error) {
+	return nil, dryrun.ErrStopped
+}
+
+func openFileURI(ctx context.Context, uri string, mustExist bool) (KEK, error) {
 	u, err := url.Parse(uri)
 	if err != nil || u.Host != "" || u.RawQuery != "" || u.Fragment != "" || !filepath.IsAbs(u.Path) {
 		return nil, fmt.Errorf("%q: expected file:/absolute/path", uri)
 	}
-	return openFileKEK(u.Path, mustExist)
+	return openFileKEK(ctx, u.Path, mustExist)
 }
 
 // untagged is the error of a kind of key that this build leaves out.

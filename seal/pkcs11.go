@@ -5,16 +5,20 @@ import (
 	"errors"
 	"fmt"
 
+	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/hsm"
 )
 
 // tokenKEK is an AES-256 key in a PKCS#11 token. The first Wrap makes it, if the token has none; Unwrap never does.
 type tokenKEK struct{ key *hsm.AES }
 
-func openPKCS11(uri string) (KEK, error) {
+func openPKCS11(ctx context.Context, uri string) (KEK, error) {
 	u, err := hsm.ParseURI(uri)
 	if err != nil {
 		return nil, err
+	}
+	if dryrun.Active(ctx) { // opening the key would log in, and a token counts wrong PINs
+		return untriedKEK(uri), hsm.Available()
 	}
 	key, err := hsm.OpenAES(u)
 	if err != nil {

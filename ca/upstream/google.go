@@ -12,6 +12,7 @@ import (
 	"github.com/smallstep/certificates/cas/cloudcas"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable/dryrun"
 	_ "countersign.io/countersign/internal/keys/cloudguard" // keeps tests away from the real clouds
 )
 
@@ -31,6 +32,9 @@ type Google struct {
 
 // NewGoogle creates the client. It sends no request.
 func NewGoogle(ctx context.Context, cfg GoogleConfig) (*Google, error) {
+	if dryrun.Active(ctx) { // the library may ask the machine's metadata service for credentials
+		return nil, dryrun.ErrStopped
+	}
 	cas, err := cloudcas.New(ctx, casapi.Options{CertificateAuthority: cfg.Authority, CredentialsFile: cfg.Credentials})
 	if err != nil {
 		return nil, fmt.Errorf("%w: creating the client for Google's Certificate Authority Service: %v",

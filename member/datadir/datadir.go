@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/seal"
@@ -109,10 +110,10 @@ func Open(ctx context.Context, c *config.Server, o Options) (_ *Dir, err error) 
 		return nil, err
 	}
 	d.waiting = o.Waiting
-	if err := durable.PrivateDir(c.DataDir); err != nil {
+	if err := dryrun.PrivateDir(ctx, c.DataDir); err != nil {
 		return nil, fmt.Errorf("opening data_dir: %w", err)
 	}
-	if d.lock, err = durable.Lock(d.File("lock")); err != nil {
+	if d.lock, err = dryrun.Lock(ctx, d.File("lock")); err != nil {
 		return nil, fmt.Errorf("opening data_dir: %w", err)
 	}
 	defer func() {
@@ -121,7 +122,7 @@ func Open(ctx context.Context, c *config.Server, o Options) (_ *Dir, err error) 
 		}
 	}()
 	if o.Unattended {
-		if err = d.clearIfLeft(); err != nil {
+		if err = d.clearIfLeft(ctx); err != nil {
 			return nil, err
 		}
 	}
@@ -137,10 +138,13 @@ func Open(ctx context.Context, c *config.Server, o Options) (_ *Dir, err error) 
 	case err == nil:
 		err = d.loadMember(raw, c)
 	}
-	if err != nil {
-		return nil, err
+	if err == nil {
+		err = d.waitForKEK(ctx, func() error { return d.openKeyring(ctx, kek, old) })
 	}
-	if err := d.waitForKEK(ctx, func() error { return d.openKeyring(ctx, kek, old) }); err != nil {
+	if dryrun.Active(ctx) { // initialize and openKeyring end every dry run with a fault or with dryrun.ErrStopped
+		return nil, dryrun.StoredDataError{Err: err}
+	}
+	if err != nil {
 		return nil, err
 	}
 	d.claimed.Store(!d.member.Unclaimed)
@@ -222,6 +226,9 @@ func exists(path string) bool {
 // starts over, and a join needs a new token, because its own is spent.
 func (d *Dir) initialize(ctx context.Context, c *config.Server, o Options, kek seal.KEK) error {
 	if o.Unattended { // nobody else restores into a pod
+		if dryrun.Active(ctx) {
+			return dryrun.ErrStopped
+		}
 		if err := d.DiscardRestore(); err != nil {
 			return err
 		}
@@ -239,6 +246,9 @@ func (d *Dir) initialize(ctx context.Context, c *config.Server, o Options, kek s
 				"Restore the directory from a copy. To start without its data instead, move the directory away",
 				identity.ErrPrecondition, d.File(name))
 		}
+	}
+	if dryrun.Active(ctx) {
+		return dryrun.ErrStopped
 	}
 	// An interrupted join, or a folder that was not emptied completely, may have left files of another cluster.
 	for _, name := range []string{"authorities.json", "keyring", "applied"} {

@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/keys/lostkey"
 	"countersign.io/countersign/internal/retry"
@@ -91,6 +92,9 @@ func (d *Dir) openKeyring(ctx context.Context, kek seal.KEK, old []seal.KEK) err
 	ring, by, err := seal.LoadKeyring(ctx, d.File("keyring"), kek, d.TrustDomain, old...)
 	if err != nil {
 		return fmt.Errorf("%w: opening the keyring: %w", identity.ErrPrecondition, err)
+	}
+	if dryrun.Active(ctx) {
+		return dryrun.ErrStopped
 	}
 	d.Keyring = ring
 	d.DataKeys = &DataKeys{ring: ring, path: d.File("keyring"), td: d.TrustDomain, kek: kek, reseal: d.resealMemberKey}

@@ -1,12 +1,14 @@
 package datadir
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/durable/dryrun"
 )
 
 // leftFile marks the folder of a member that has left its cluster and can no longer use its data.
@@ -19,9 +21,12 @@ func (d *Dir) MarkLeft() error {
 
 // clearIfLeft empties the folder of a member that has left, so that it joins again. It keeps the audit log and the
 // key-encryption key. It removes the mark last, so that the next start finishes the work after a crash.
-func (d *Dir) clearIfLeft() error {
+func (d *Dir) clearIfLeft(ctx context.Context) error {
 	if _, err := os.Stat(d.File(leftFile)); errors.Is(err, fs.ErrNotExist) {
 		return nil
+	}
+	if dryrun.Active(ctx) {
+		return dryrun.ErrStopped
 	}
 	for _, name := range []string{"member.json", "raft", "state", "keyring", "member.key", "authorities.json",
 		damagedAuthorities, "issued.json", "clock.json", "backup.json", "acme.journal", "applied", leftFile} {

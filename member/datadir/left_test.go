@@ -39,7 +39,7 @@ func TestForget(t *testing.T) {
 	}
 	make()
 	before := names()
-	if err := d.clearIfLeft(); err != nil || !slices.Equal(names(), before) {
+	if err := d.clearIfLeft(t.Context()); err != nil || !slices.Equal(names(), before) {
 		t.Fatalf("a member that has not left: %v: %v", err, names())
 	}
 	for _, broken := range []string{"", "member.json", "raft"} {
@@ -49,7 +49,7 @@ func TestForget(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if err := errors.Join(os.WriteFile(d.File(leftFile), nil, 0o600), d.clearIfLeft()); err != nil {
+		if err := errors.Join(os.WriteFile(d.File(leftFile), nil, 0o600), d.clearIfLeft(t.Context())); err != nil {
 			t.Fatal(err)
 		}
 		if got := names(); !slices.Equal(got, []string{"audit", "kek", "lock"}) {

@@ -11,9 +11,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/configcheck"
+	"countersign.io/countersign/cmd/internal/otlp"
 	"countersign.io/countersign/cmd/internal/service"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/member"
 )
@@ -28,7 +30,10 @@ func preflight(ctx context.Context, r *configcheck.Report) error {
 	r.NotChecked = append(r.NotChecked,
 		"keys in an HSM, a KMS or Vault, whether the join token is still valid, and the stored state")
 	return service.Inspect(ctx, "countersign", r.File, r.Member.DataDir, func(v service.View) error {
-		faults, doubts := member.Preflight(ctx, r.Member, v.Writable)
+		faults, doubts := member.Preflight(dryrun.Begin(ctx, v.Prepared...), r.Member, v.Writable)
+		if err := otlp.Validate(r.Member.Traces); err != nil {
+			faults = append(faults, err)
+		}
 		return r.Judge(faults, doubts, v.Exact)
 	})
 }

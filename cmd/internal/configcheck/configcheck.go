@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
 	"countersign.io/countersign/internal/shellword"
@@ -61,7 +62,7 @@ func (r *Report) Judge(faults, doubts []error, exact bool) error {
 }
 
 func dependsOnMachine(err error) bool {
-	return errors.As(err, new(*fs.PathError)) ||
+	return errors.As(err, new(*fs.PathError)) || errors.As(err, new(dryrun.StoredDataError)) ||
 		slices.ContainsFunc([]error{fs.ErrNotExist, fs.ErrPermission, fs.ErrInvalid, durable.ErrLoose, syscall.EROFS},
 			func(kind error) bool { return errors.Is(err, kind) })
 }

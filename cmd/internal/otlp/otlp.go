@@ -52,12 +52,17 @@ type exporter struct {
 	reported    uint64 // the dropped spans that the log has mentioned
 }
 
-// Start returns a tracer whose spans go to the configured collector, or nil if there is none. stop sends the remaining
-// spans, and returns within a second.
-func Start(c config.Traces, s Service, log *slog.Logger) (t *trace.Tracer, stop func(), err error) {
+// Validate returns the error with which Start would fail. It connects to nothing.
+func Validate(c config.Traces) error {
 	if c.Endpoint == "" {
-		return nil, func() {}, nil
+		return nil
 	}
+	_, _, err := prepare(c)
+	return err
+}
+
+// prepare reads the files of the configuration, and returns the collector's URL and a transport to it.
+func prepare(c config.Traces) (*url.URL, *certfile.Transport, error) {
 	u, err := url.Parse(c.Endpoint)
 	if err != nil {
 		return nil, nil, fmt.Errorf("%w: traces.endpoint is not a URL", identity.ErrInvalid)
@@ -77,6 +82,19 @@ func Start(c config.Traces, s Service, log *slog.Logger) (t *trace.Tracer, stop 
 		return nil, nil, err
 	}
 	if _, err := readHeaders(c.HeadersFile); err != nil {
+		return nil, nil, err
+	}
+	return u, transport, nil
+}
+
+// Start returns a tracer whose spans go to the configured collector, or nil if there is none. stop sends the remaining
+// spans, and returns within a second.
+func Start(c config.Traces, s Service, log *slog.Logger) (t *trace.Tracer, stop func(), err error) {
+	if c.Endpoint == "" {
+		return nil, func() {}, nil
+	}
+	u, transport, err := prepare(c)
+	if err != nil {
 		return nil, nil, err
 	}
 	if c.HeadersFile != "" && u.Scheme == "http" {

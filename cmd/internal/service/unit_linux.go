@@ -43,23 +43,34 @@ func unitOf(ctx context.Context, name, file string) unit {
 	return u
 }
 
-// lists reports whether dir is in one of a property's folders, which are relative to base.
-func (u unit) lists(property, base, dir string) bool {
-	return slices.ContainsFunc(strings.Fields(u[property]), func(path string) bool {
-		return strings.HasPrefix(dir+"/", filepath.Join(base, strings.TrimLeft(path, "-+"))+"/")
+// inReadWritePaths reports whether dir is in one of the unit's ReadWritePaths.
+func (u unit) inReadWritePaths(dir string) bool {
+	return slices.ContainsFunc(strings.Fields(u["ReadWritePaths"]), func(path string) bool {
+		return strings.HasPrefix(dir+"/", filepath.Join("/", strings.TrimLeft(path, "-+"))+"/")
 	})
+}
+
+// prepared returns the directories that systemd creates for the service.
+func (u unit) prepared() (dirs []string) {
+	for property, base := range map[string]string{
+		"StateDirectory": "/var/lib", "RuntimeDirectory": "/run", "LogsDirectory": "/var/log",
+	} {
+		for name := range strings.FieldsSeq(u[property]) {
+			dirs = append(dirs, filepath.Join(base, name))
+		}
+	}
+	return dirs
 }
 
 // writable says why the service cannot write in a folder, or create it.
 func (u unit) writable(dir string) error {
-	if u.lists("StateDirectory", "/var/lib", dir) || u.lists("RuntimeDirectory", "/run", dir) ||
-		u.lists("LogsDirectory", "/var/log", dir) {
-		return nil // systemd prepares these
+	if slices.ContainsFunc(u.prepared(), func(own string) bool { return strings.HasPrefix(dir+"/", own+"/") }) {
+		return nil
 	}
-	if target, err := filepath.EvalSymlinks(dir); err == nil && target != dir && !u.lists("ReadWritePaths", "/", dir) {
+	if target, err := filepath.EvalSymlinks(dir); err == nil && target != dir && !u.inReadWritePaths(dir) {
 		return u.writable(target)
 	}
-	if u["ProtectSystem"] == "strict" && !u.lists("ReadWritePaths", "/", dir) && !strings.HasPrefix(dir, "/dev/") {
+	if u["ProtectSystem"] == "strict" && !u.inReadWritePaths(dir) && !strings.HasPrefix(dir, "/dev/") {
 		return fmt.Errorf("%s is on a %w for the systemd service. To add the directory to ReadWritePaths, run: "+
 			"`systemctl edit %s`",
 			dir, unix.EROFS, u["Id"])
@@ -79,13 +90,14 @@ func (u unit) writable(dir string) error {
 type View struct {
 	Writable func(dir string) error // says why the service cannot write in a folder
 	Exact    bool                   // a file that the check cannot open is closed to the service too
+	Prepared []string               // the directories that systemd creates before the start
 }
 
 // Inspect calls check with the view of the service that reads a configuration file. For that time a process of root
 // becomes the user of the named unit or, without such a unit, the owner of dataDir.
 func Inspect(ctx context.Context, name, file, dataDir string, check func(View) error) error {
 	u := unitOf(ctx, name, file)
-	who, view := ownerOf(dataDir), View{Writable: u.writable}
+	who, view := ownerOf(dataDir), View{Writable: u.writable, Prepared: u.prepared()}
 	if account, err := user.Lookup(u["User"]); err == nil {
 		// A changed unit may supply files and rights, and systemd takes a state folder over from another user.
 		packaged := u["DropInPaths"] == "" && strings.Contains(u["FragmentPath"], "/lib/systemd/")

@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 
+	"countersign.io/countersign/cmd/internal/otlp"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/workloadapi/csi"
@@ -47,6 +48,9 @@ func Preflight(ctx context.Context, c *config.Agent, writable func(dir string) e
 		if _, _, err := loadPair(x.CertFile, x.KeyFile); err != nil {
 			noteEvidence(fmt.Errorf("attest.x509pop: %w", err))
 		}
+	}
+	if err := otlp.Validate(c.Traces); err != nil {
+		faults = append(faults, err)
 	}
 	if c.CSI != nil {
 		note("csi", csiSettings(c.CSI).CheckSettings())
