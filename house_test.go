@@ -47,6 +47,7 @@ var house = map[string][]string{
 	"internal/prose":              {},
 	"internal/shellword":          {},
 	"internal/acmetimer":          {},
+	"internal/dblogin":            {},
 	"internal/cause":              {},
 	"internal/secretcopy":         {},
 	"internal/origins":            {},
@@ -93,7 +94,7 @@ var house = map[string][]string{
 		"internal/stranded",
 	},
 	"intention": {"identity"},
-	"dbcreds":   {},
+	"dbcreds":   {"internal/dblogin"},
 	"secret":    {"identity"},
 	"proxy": {
 		"identity", "intention", "mesh", "internal/mesh/imports", "internal/sockopt", "internal/reasontext",
@@ -121,12 +122,12 @@ var house = map[string][]string{
 	},
 	"internal/x509pop": {},
 	"internal/adapt": {
-		"identity", "attestor", "audit", "dbcreds", "secret", "internal/anchor", "internal/authn",
+		"identity", "attestor", "audit", "internal/dblogin", "secret", "internal/anchor", "internal/authn",
 		"internal/authn/origin", "internal/txn", "internal/stranded", "internal/pages",
 	},
 	// see also serverLayers
 	"server": {
-		"internal/secretcopy", "internal/mesh/meshoff", "internal/checks", "internal/selfsigned",
+		"internal/secretcopy", "internal/mesh/meshoff", "internal/checks", "internal/dblogin", "internal/selfsigned",
 		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "secret", "server/rpc",
 		"dbcreds", "internal/authn", "internal/authn/origin", "internal/distrust", "internal/telemetry/loglevel",
 		"internal/parse/certfile", "internal/parse/pubkeys", "internal/anchor", "internal/revocation/delta",
@@ -360,7 +361,7 @@ var serverLayers = [][]string{
 // memory.
 var agentMustNotLink = []string{
 	"member", "raft", "raft/disk", "store", "ca", "seal", "server", "server/rpc", "audit", "backup", "federation",
-	"controller", "deploy", "internal/keys/vault", "internal/keys/hsm", "dbcreds",
+	"controller", "deploy", "internal/keys/vault", "internal/keys/hsm", "dbcreds", "internal/dblogin",
 }
 
 type source struct {

@@ -7,9 +7,9 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/anchor"
+	"countersign.io/countersign/internal/dblogin"
 )
 
 // The real types that package server makes itself are checked in its needs.go.
@@ -19,7 +19,7 @@ var (
 	_ KeyComparer = (*kube.Verifier)(nil)
 	_ Audit       = (*audit.Log)(nil)
 	_ AuditFiles  = (*audit.Log)(nil)
-	_ Session     = (*dbcreds.Session)(nil)
+	_ Session     = (*dblogin.Session)(nil)
 )
 
 // Pods holds the added methods of *kube.Verifier.
@@ -142,7 +142,7 @@ func (o older) ExpectedIDs(sel []identity.Selector) (ids []string, until time.Ti
 	return nil, time.Time{}, false
 }
 
-// Session holds the added methods of *dbcreds.Session.
+// Session holds the added methods of *dblogin.Session.
 type Session interface {
 	TryLogin(ctx context.Context) error
 	CanEnd(ctx context.Context, ids []string) error

@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/dblogin"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/peers"
@@ -42,7 +43,7 @@ type Config struct {
 	CheckSVID   func(id string, b identity.Basis) error           // see issuance.Standing.Check
 	PodEnded    func(context.Context, *kube.Claims) (bool, error) // see kube.Verifier.Ended
 	Note        func(kind string, e audit.Event)                  // see audit.Log.Note
-	// Open connects to a database; nil: dbcreds.Open.
+	// Open connects to a database; nil: the built-in drivers, which --act-as-group needs.
 	Open func(ctx context.Context, t dbcreds.Target, password string) (Session, error)
 }
 
@@ -110,7 +111,7 @@ func New(cfg Config) *Service {
 	}
 	if cfg.Open == nil {
 		cfg.Open = func(ctx context.Context, t dbcreds.Target, password string) (Session, error) {
-			return dbcreds.Open(ctx, t, password)
+			return dblogin.Open(ctx, t, password)
 		}
 	}
 	return &Service{

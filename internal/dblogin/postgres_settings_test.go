@@ -1,4 +1,4 @@
-package dbcreds
+package dblogin
 
 import "testing"
 
