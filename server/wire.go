@@ -197,6 +197,10 @@ func (s *Server) makeServices() (err error) {
 			Self: c.Self, State: whole, Count: s.gather.Count, Federation: s.partners.EntryWarnings,
 			Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier,
 			KubernetesKeys: func(prefix string) []string { return s.transit.KubernetesKeys(prefix) },
+			Leases:         c.State.Leases,
+			ListLeases: func(ctx context.Context, r *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {
+				return s.databases.ListLeases(ctx, r)
+			},
 		})
 	}
 	if pods := adapt.KeyComparerOf(c.Pods); pods != nil && whole != nil {

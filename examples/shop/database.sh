@@ -9,8 +9,8 @@ sql() { postgres --single -D "$folder" -c exit_on_error=on "$1" >/dev/null; } # 
 
 if [ ! -d "$folder" ]; then
   initdb --no-sync --auth reject --username postgres "$folder" >/dev/null
-  echo 'host shop all all scram-sha-256' >"$folder/pg_hba.conf"
-  echo 'CREATE DATABASE shop' | sql postgres
+  echo 'host shop,postgres all all scram-sha-256' >"$folder/pg_hba.conf"
+  echo 'CREATE DATABASE shop CONNECTION LIMIT 90' | sql postgres # the rest stay free for revoking logins
   sql shop <<SQL
 CREATE TABLE orders (id integer PRIMARY KEY, product text)
 INSERT INTO orders VALUES (1, 'tea'), (2, 'cocoa'), (3, 'tea')

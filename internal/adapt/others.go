@@ -154,6 +154,11 @@ type Session interface {
 	LockOut(ctx context.Context, id string) error
 	Retire(ctx context.Context, id string, keepRights bool) (string, error)
 	HandOver(ctx context.Context) (bool, error)
+	ActAsGroup() error
+	IsCurrent(ctx context.Context, id string) (bool, error)
+	Owners(ctx context.Context) ([]string, error)
+	Inspect(ctx context.Context) (dblogin.Setup, error)
+	Definers(ctx context.Context) (map[string]string, error)
 }
 
 // SessionOf is like StateOf.
@@ -255,4 +260,49 @@ func (o older) Warnings() []string {
 		return has.Warnings()
 	}
 	return nil
+}
+
+func (o older) ActAsGroup() error {
+	if has, ok := o.given.(interface {
+		ActAsGroup() error
+	}); ok {
+		return has.ActAsGroup()
+	}
+	return errors.ErrUnsupported
+}
+
+func (o older) IsCurrent(ctx context.Context, id string) (bool, error) {
+	if has, ok := o.given.(interface {
+		IsCurrent(ctx context.Context, id string) (bool, error)
+	}); ok {
+		return has.IsCurrent(ctx, id)
+	}
+	return true, nil
+}
+
+func (o older) Owners(ctx context.Context) ([]string, error) {
+	if has, ok := o.given.(interface {
+		Owners(ctx context.Context) ([]string, error)
+	}); ok {
+		return has.Owners(ctx)
+	}
+	return nil, nil
+}
+
+func (o older) Inspect(ctx context.Context) (dblogin.Setup, error) {
+	if has, ok := o.given.(interface {
+		Inspect(ctx context.Context) (dblogin.Setup, error)
+	}); ok {
+		return has.Inspect(ctx)
+	}
+	return dblogin.Setup{}, nil
+}
+
+func (o older) Definers(ctx context.Context) (map[string]string, error) {
+	if has, ok := o.given.(interface {
+		Definers(ctx context.Context) (map[string]string, error)
+	}); ok {
+		return has.Definers(ctx)
+	}
+	return nil, nil
 }

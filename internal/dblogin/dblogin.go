@@ -45,6 +45,10 @@ const (
 // ErrPassword says that the database refused the broker's name or password.
 var ErrPassword = errors.New("the database rejected the management account's user name or password")
 
+// ErrTurnedAway says that a PostgreSQL server is running, but rejected the connection for another reason than the
+// password.
+var ErrTurnedAway = errors.New("the server rejected the connection")
+
 // ErrPowerfulGroup says that Probe or TryLogin found the group too powerful, and nothing else wrong.
 var ErrPowerfulGroup = errors.New("the database group has too many privileges")
 
@@ -216,6 +220,7 @@ type Session struct {
 		ender
 		keeper
 		inspector
+		advisor
 	}
 	target  Target
 	hidden  []string // passwords, which a server could repeat in an error
@@ -239,10 +244,26 @@ func Open(ctx context.Context, t Target, password string) (*Session, error) {
 	switch {
 	case errors.Is(err, ErrPassword):
 		return nil, fmt.Errorf("connecting to %s as %s: %w", t.Address, t.User, ErrPassword)
+	case pgCode(err) != "":
+		return nil, fmt.Errorf("connecting to %s: %w: %s", t.Address, ErrTurnedAway, s.reason(err))
 	case err != nil:
 		return nil, fmt.Errorf("connecting to %s: %s", t.Address, s.reason(err))
 	}
 	return s, nil
+}
+
+// ActAsGroup makes this session create logins whose sessions begin with the group as their role, so that the group
+// owns their objects from the start.
+//
+// Such a session no longer depends on its login's membership. Only terminating it takes its privileges away, and that
+// does not reach a replica. This is why the operator must choose the mode.
+func (s *Session) ActAsGroup() error {
+	p, ok := s.engine.(*postgres)
+	if !ok {
+		return errors.ErrUnsupported
+	}
+	p.asGroup = true
+	return nil
 }
 
 // Close ends the session, with its claim and its lock.

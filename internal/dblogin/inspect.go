@@ -5,7 +5,6 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 )
 
@@ -47,11 +46,7 @@ func (s *Session) SeesClaim(ctx context.Context, id string) (seen bool, err erro
 func (s *Session) Logins(ctx context.Context) (ids []string, err error) {
 	err = s.step(ctx, "listing the logins", func(ctx context.Context) error {
 		users, err := s.engine.members(ctx)
-		for _, user := range users {
-			if id, ok := strings.CutPrefix(user, Username("")); ok && idPattern.MatchString(id) {
-				ids = append(ids, id)
-			}
-		}
+		ids = idsOf(users)
 		return err
 	})
 	return ids, err

@@ -174,21 +174,18 @@ func (m *maria) retire(ctx context.Context, user string, keepRights bool) (strin
 	if !keepRights && m.revokeRights(ctx, user) != nil {
 		return "", m.drop(ctx, user)
 	}
-	if m.isMySQL { // it refuses to drop a definer
+	// MySQL refuses to drop a definer, but not if the management account is an administrator.
+	definers, err := m.dependents(ctx)
+	if err != nil {
+		return "", fmt.Errorf("cannot list the objects whose DEFINER is the temporary login: %w", err)
+	}
+	objects, isDefiner := definers[user]
+	if !isDefiner {
 		err := m.drop(ctx, user)
-		if mariaCode(err) == mysqlAccountIsInUse {
+		if m.isMySQL && mariaCode(err) == mysqlAccountIsInUse {
 			return "its objects need a permanent DEFINER", nil
 		}
 		return "", err
-	}
-	if m.definers == nil {
-		if err := m.inGroup(ctx, func() error { return m.findDefiners(ctx) }); err != nil {
-			return "", fmt.Errorf("cannot list the objects whose DEFINER is the temporary login: %w", err)
-		}
-	}
-	objects, isDefiner := m.definers[user]
-	if !isDefiner {
-		return "", m.drop(ctx, user)
 	}
 	reasons := []string{"it is the definer of " + objects}
 	if keepRights {
@@ -202,6 +199,20 @@ func (m *maria) retire(ctx context.Context, user string, keepRights bool) (strin
 		reasons = append(reasons, m.warnings...)
 	}
 	return strings.Join(reasons, "; "), nil
+}
+
+func (m *maria) dependents(ctx context.Context) (_ map[string]string, err error) {
+	switch {
+	case m.definers != nil:
+	case m.isMySQL: // it can add the group to the active roles, so there is nothing to switch back
+		if err := m.exec(ctx, "SET ROLE ALL"); err != nil {
+			return nil, err
+		}
+		err = m.findDefiners(ctx)
+	default:
+		err = m.inGroup(ctx, func() error { return m.findDefiners(ctx) })
+	}
+	return m.definers, err
 }
 
 // findDefiners sets m.definers. The server skips a table that is being altered, and only warns of that.

@@ -125,6 +125,12 @@ func (m *maria) members(ctx context.Context) ([]string, error) {
 	return users, err
 }
 
+// inspect needs no advice on connections, because the server keeps one free for an account with CONNECTION ADMIN.
+func (m *maria) inspect(ctx context.Context) (Setup, error) {
+	users, err := m.members(ctx)
+	return Setup{Logins: idsOf(users)}, err
+}
+
 // canEnd has nothing to check, because CREATE USER covers the accounts of any creator.
 func (m *maria) canEnd(context.Context, []string) error { return nil }
 

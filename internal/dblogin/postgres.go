@@ -30,6 +30,7 @@ type postgres struct {
 	target   Target
 	password string   // to reach other databases in which a login owns something
 	warnings []string // set by attributes and warnOfSettings
+	asGroup  bool     // see Session.ActAsGroup
 }
 
 func pgConfig(t Target, password string) (*pgconn.Config, error) {
@@ -175,15 +176,46 @@ func (p *postgres) hasGrantOptions() bool {
 }
 
 // creation lets the login inherit the group's rights, which PostgreSQL checks at every statement, on replicas too. A
-// session that had switched to the group by SET ROLE would keep them after the login is dropped. The broker becomes a
-// member of the login, because only a member may end its sessions and hand over what it owns.
+// session that had switched to the group by SET ROLE would keep them after the login is dropped, so only asGroup allows
+// that. The broker becomes a member of the login, because only a member may end its sessions and hand over what it
+// owns.
 func (p *postgres) creation(user, options string) []string {
 	role := pgQuote(user)
 	join := "GRANT " + pgQuote(p.target.Group) + " TO " + role
 	if p.hasGrantOptions() {
-		join += " WITH INHERIT TRUE, SET FALSE"
+		join += fmt.Sprintf(" WITH INHERIT TRUE, SET %t", p.asGroup)
 	}
-	return []string{"CREATE ROLE " + role + " INHERIT " + options, join, "GRANT " + role + " TO CURRENT_USER"}
+	statements := []string{"CREATE ROLE " + role + " INHERIT " + options, join, p.managing(user)}
+	if p.asGroup {
+		statements = append(statements, setting{Name: "role", Value: p.target.Group}.set(user))
+	}
+	return statements
+}
+
+// managing makes the broker a member of a login. From PostgreSQL 16 on, the broker needs the ADMIN OPTION too, and gets
+// it by creating the login. Earlier versions must be told, or the login could not be ended after pg_upgrade.
+func (p *postgres) managing(user string) string {
+	if p.hasGrantOptions() {
+		return "GRANT " + pgQuote(user) + " TO CURRENT_USER"
+	}
+	return "GRANT " + pgQuote(user) + " TO CURRENT_USER WITH ADMIN OPTION"
+}
+
+// definition returns all statements that create a login, and the settings that they try to give it.
+func (p *postgres) definition(ctx context.Context, user, options string) ([]string, []setting, error) {
+	sharing, err := p.sharing(ctx, user)
+	if err != nil {
+		return nil, nil, err
+	}
+	attributes, err := p.attributes(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	settings, err := p.groupSettings(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	return slices.Concat(p.creation(user, options+attributes), sharing, configuring(user, settings)), settings, nil
 }
 
 func (p *postgres) create(ctx context.Context, user string, l Login) error {
@@ -196,25 +228,19 @@ func (p *postgres) create(ctx context.Context, user string, l Login) error {
 		return err
 	}
 	p.handOverEarly(ctx) // first, because it may change the group's defaults
-	sharing, err := p.sharing(ctx, user)
-	if err != nil {
-		return err
-	}
-	attributes, err := p.attributes(ctx)
-	if err != nil {
-		return err
-	}
-	settings, err := p.groupSettings(ctx)
-	if err != nil {
-		return err
-	}
 	options := fmt.Sprintf("LOGIN PASSWORD '%s' %s CONNECTION LIMIT %d", verifier, until, l.Connections)
-	err = p.exec(ctx, slices.Concat(p.creation(user, options+attributes), sharing, configuring(user, settings))...)
+	statements, settings, err := p.definition(ctx, user, options)
 	if err != nil {
+		return err
+	}
+	if err := p.exec(ctx, statements...); err != nil {
 		return err
 	}
 	if err := p.warnOfSettings(ctx, user, settings); err != nil {
 		return err
+	}
+	if p.asGroup { // it changes the group's defaults directly
+		return nil
 	}
 	return p.recordDefaults(ctx, user)
 }

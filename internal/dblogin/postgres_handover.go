@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"slices"
+	"strconv"
 	"strings"
 )
 
@@ -39,6 +40,9 @@ const (
 		WHERE rolname ~ '^cs_[a-z2-7]{26}$' AND $2 IN ('', rolname::text)
 			AND split_part(description, chr(10), 1) = ` + defaultsHeader + ` OFFSET 0
 	) logins WHERE was <> now AND octet_length(was) + octet_length(now) < 128 * 1024 LIMIT 5`
+
+	// handOverBatch is how many logins one attempt hands over.
+	handOverBatch = 5
 
 	// briefLocks makes a transaction give up early, because the application's queries would queue behind its locks.
 	briefLocks = "SET LOCAL lock_timeout = '100ms'"
@@ -234,16 +238,16 @@ func (p *postgres) handOverObjects(ctx context.Context, user string, first ...st
 // handOverEarly gives the group what its live logins have set up, so that the next login can build on it. A failure,
 // such as on a busy table, must not hold up that login, and the owner's drop makes up for it.
 func (p *postgres) handOverEarly(ctx context.Context) {
-	owners, _ := p.owners(ctx, "true")
+	owners, _ := p.owners(ctx, "true", handOverBatch)
 	for _, owner := range owners {
 		p.tryHandOver(ctx, owner, quickly)
 	}
 	_ = p.handOverDefaults(ctx, "", quickly)
 }
 
-// owners returns a few of the group's logins r that meet a condition and have something to hand over. It picks them at
+// owners returns some of the group's logins r that meet a condition and have something to hand over. It picks them at
 // random, so that those whose tables stay locked cannot crowd out the others.
-func (p *postgres) owners(ctx context.Context, condition string) ([]string, error) {
+func (p *postgres) owners(ctx context.Context, condition string, limit int) ([]string, error) {
 	// In a single query, the planner expects a login to own as much as the group, and scans all objects of the server.
 	logins, err := p.column(ctx, `SELECT r.oid::text FROM pg_roles r JOIN pg_auth_members m ON m.member = r.oid
 		JOIN pg_roles g ON g.oid = m.roleid WHERE g.rolname = $1 AND r.rolname ~ '^cs_[a-z2-7]{26}$'`, p.target.Group)
@@ -257,7 +261,7 @@ func (p *postgres) owners(ctx context.Context, condition string) ([]string, erro
 		AND d.datname = current_database() AND c.relpersistence IS DISTINCT FROM 't'
 		AND s.refclassid = 'pg_authid'::regclass AND s.refobjid = ANY (string_to_array($1, ',')::oid[])
 		AND `+condition+`
-		GROUP BY r.rolname ORDER BY random() LIMIT 5`, strings.Join(logins, ","))
+		GROUP BY r.rolname ORDER BY random() LIMIT $2`, strings.Join(logins, ","), strconv.Itoa(limit))
 }
 
 // tryHandOver gives a login's objects and policies to the group, unless they are in use.

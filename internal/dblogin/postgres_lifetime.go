@@ -50,7 +50,35 @@ func (p *postgres) extend(ctx context.Context, user string, life time.Duration) 
 	if err != nil {
 		return err
 	}
-	return p.exec(ctx, "ALTER ROLE "+pgQuote(user)+" "+until)
+	statements := []string{"ALTER ROLE " + pgQuote(user) + " " + until}
+	if !p.hasGrantOptions() { // the logins of earlier releases lack the ADMIN OPTION
+		statements = append(statements, p.managing(user))
+	}
+	return p.exec(ctx, statements...)
+}
+
+// isCurrent creates a login in a transaction that it rolls back, and compares the two. It thus needs no second copy of
+// the rules for what a login gets.
+func (p *postgres) isCurrent(ctx context.Context, user string) (bool, error) {
+	// A new login would get the changes that this one has made to its own defaults.
+	if err := p.handOverDefaults(ctx, user, quickly); err != nil {
+		return false, err
+	}
+	model := Username(NewID())
+	statements, _, err := p.definition(ctx, model, "NOLOGIN")
+	if err != nil {
+		return false, err
+	}
+	var descriptions []string
+	err = p.exec(ctx, append([]string{"BEGIN"}, statements...)...)
+	if err == nil {
+		descriptions, err = p.column(ctx, `SELECT sha256(convert_to(json_build_array(
+			rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolreplication, rolbypassrls, `+defaultsOfRole+`,
+			(SELECT jsonb_agg(DISTINCT to_jsonb(m) - 'oid' - 'member' - 'grantor') FROM pg_auth_members m
+				WHERE member = r.oid))::text, 'UTF8'))
+			FROM pg_roles r WHERE rolname IN ($2, $3)`, p.target.Group, user, model)
+	}
+	return len(descriptions) == 2 && descriptions[0] == descriptions[1], errors.Join(err, p.exec(ctx, "ROLLBACK"))
 }
 
 // timeLeft can be trusted, because a login may change its own password but not its expiry.
@@ -112,13 +140,17 @@ func (p *postgres) lastingLock(ctx context.Context, user string, patience time.D
 }
 
 func (p *postgres) handOverFinished(ctx context.Context) (canCreate bool, _ error) {
-	owners, err := p.owners(ctx, "NOT "+migrating)
+	owners, err := p.owners(ctx, "NOT "+migrating, handOverBatch)
 	if err != nil {
 		return false, err
 	}
 	for _, owner := range owners {
 		p.tryHandOver(ctx, owner, briefLocks)
 	}
+	return p.groupCanCreate(ctx)
+}
+
+func (p *postgres) groupCanCreate(ctx context.Context) (bool, error) {
 	return p.finds(ctx, `SELECT 1 FROM pg_namespace WHERE has_schema_privilege($1::name, oid, 'CREATE')
 		OR has_database_privilege($1::name, current_database(), 'CREATE') LIMIT 1`, p.target.Group)
 }

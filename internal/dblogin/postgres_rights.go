@@ -7,9 +7,28 @@ import (
 	"strings"
 )
 
+// needsSharing reports whether logins are expected to own objects. The others get no default privileges, because a dump
+// names every role that has some, and cannot be restored without that role. Creating a large object takes no privilege,
+// so the only sign of that use is that the group has some.
+func (p *postgres) needsSharing(ctx context.Context) (bool, error) {
+	if p.asGroup {
+		return false, nil
+	}
+	if canCreate, err := p.groupCanCreate(ctx); canCreate || err != nil {
+		return canCreate, err
+	}
+	return p.finds(ctx, `SELECT 1 FROM pg_shdepend WHERE current_setting('server_version_num')::int >= 180000
+		AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
+		AND classid = 'pg_largeobject'::regclass AND deptype = 'o' AND refclassid = 'pg_authid'::regclass
+		AND refobjid = (SELECT oid FROM pg_roles WHERE rolname = $1) LIMIT 1`, p.target.Group)
+}
+
 // sharing returns the statements after which a login's new objects have the privileges that they would have if the
 // group had created them: all for the group, and the group's default privileges for others.
 func (p *postgres) sharing(ctx context.Context, user string) ([]string, error) {
+	if needed, err := p.needsSharing(ctx); !needed {
+		return nil, err
+	}
 	clauses, err := p.column(ctx, `WITH
 		kinds(type, kind) AS (VALUES ('r', 'TABLES'), ('S', 'SEQUENCES'), ('f', 'FUNCTIONS'), ('T', 'TYPES'),
 			('n', 'SCHEMAS')
@@ -33,11 +52,14 @@ func (p *postgres) sharing(ctx context.Context, user string) ([]string, error) {
 // It warns of those that the broker cannot give. Before PostgreSQL 16 a broker without CREATEDB could give it, but
 // could then not hand over the login's databases.
 func (p *postgres) attributes(ctx context.Context) (options string, err error) {
+	p.warnings = nil
+	if p.asGroup { // the attributes of a session's current role apply
+		return "", nil
+	}
 	found, err := p.column(ctx, `SELECT a.attribute || CASE WHEN b.rolsuper OR a.allowed THEN '' ELSE ' withheld' END
 		FROM pg_roles g, pg_roles b, LATERAL (VALUES ('CREATEDB', g.rolcreatedb, b.rolcreatedb),
 			('BYPASSRLS', g.rolbypassrls, b.rolbypassrls AND current_setting('server_version_num')::int >= 160000)
 		) a(attribute, wanted, allowed) WHERE g.rolname = $1 AND b.rolname = current_user AND a.wanted`, p.target.Group)
-	p.warnings = nil
 	for _, name := range []string{"CREATEDB", "BYPASSRLS"} {
 		if slices.Contains(found, name) {
 			options += " " + name

@@ -7,18 +7,19 @@ type Name string
 
 // Any record.
 const (
-	Managed        Name = "managed"
-	Expired        Name = "expired"
-	ExpiryExtended Name = "expiry-extended"
-	AccessRemains  Name = "access-remains"
-	Redundant      Name = "redundant"
-	SimilarStays   Name = "similar-stays"
-	ListReplaced   Name = "list-replaced"
-	NoFederation   Name = "no-federation"
-	Misspelled     Name = "misspelled"
-	OwnRoleLost    Name = "own-role-lost"
-	RoleRaised     Name = "role-raised"
-	KubernetesKey  Name = "kubernetes-key"
+	Managed         Name = "managed"
+	Expired         Name = "expired"
+	ExpiryExtended  Name = "expiry-extended"
+	AccessRemains   Name = "access-remains"
+	Redundant       Name = "redundant"
+	SimilarStays    Name = "similar-stays"
+	ListReplaced    Name = "list-replaced"
+	NoFederation    Name = "no-federation"
+	Misspelled      Name = "misspelled"
+	OwnRoleLost     Name = "own-role-lost"
+	RoleRaised      Name = "role-raised"
+	KubernetesKey   Name = "kubernetes-key"
+	DatabaseDefiner Name = "database-definer"
 )
 
 // Entries.
@@ -99,7 +100,7 @@ const (
 func Names() []Name {
 	return []Name{
 		Managed, Expired, ExpiryExtended, AccessRemains, Redundant, SimilarStays, ListReplaced, NoFederation,
-		Misspelled, OwnRoleLost, RoleRaised, KubernetesKey,
+		Misspelled, OwnRoleLost, RoleRaised, KubernetesKey, DatabaseDefiner,
 		DefaultIdentity, IDChanged, SelectorsWidened, HoldersUnmatched,
 		GivesAuthority, ChosenNames, LastSecurityEntry, ReservedID, NeverMatches, MatchesNobody, BadPlaceholder,
 		TooManyIdentities, AllowWidened, DenyLifted, AllowOverridden, PartlyDenied, DenyOverrides, DeniesEverybody,

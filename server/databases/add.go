@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -29,6 +30,7 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 		Connections: int(in.GetConnections()), MaxLogins: int(in.GetMaxLogins()),
 		PerIdentity: int(in.GetMaxLoginsPerIdentity()),
 		MaxTTL:      time.Duration(min(max(in.GetMaxTtlSeconds(), -1), 1<<32)) * time.Second,
+		ActAsGroup:  in.GetActAsGroup(),
 	}
 	clear(req.Password)
 	d, old, err := s.usable(name)
@@ -39,6 +41,8 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 		if c, err = old.updated(c, req.Update); err != nil {
 			return nil, err
 		}
+	} else if old != nil && in.ActAsGroup == nil {
+		c.ActAsGroup = old.ActAsGroup
 	}
 	c.fillDefaults()
 	if err := c.check(); err != nil {
@@ -49,7 +53,9 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 	case unlessGone(err) != nil:
 		return nil, err
 	case c.MaxTTL != 0 && s.cfg.State.Level() < featurelevel.LeaseExtensions:
-		return nil, errLevel("--max-ttl")
+		return nil, errLevel("--max-ttl", featurelevel.LeaseExtensions)
+	case c.ActAsGroup && s.cfg.State.Level() < featurelevel.ActAsGroup:
+		return nil, errLevel("--act-as-group", featurelevel.ActAsGroup)
 	case d == nil && len(s.cfg.State.Databases()) >= MaxDatabases:
 		return nil, fmt.Errorf("%w: the limit of %d databases is reached. Delete a database first",
 			identity.ErrExhausted, MaxDatabases)
@@ -73,7 +79,14 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 	if err != nil {
 		return nil, fmt.Errorf("%w: database %s was not stored: %v", identity.ErrPrecondition, name, err)
 	}
-	if err := effects.RefuseIfStrict(ctx, warnings); err != nil {
+	blocking := slices.Clone(warnings)
+	for _, f := range s.inspect(ctx, session, name, c) {
+		warnings = append(warnings, f.text())
+		if f.Risk && !c.keepsGroup(old, req.Moved) { // otherwise the risk was there before this change
+			blocking = append(blocking, f.text())
+		}
+	}
+	if err := effects.RefuseIfStrict(ctx, blocking); err != nil {
 		return nil, err
 	}
 	if err := s.checkMove(name, old, c, req.Moved); err != nil { // the test took time
@@ -125,6 +138,8 @@ func (c *settings) updated(in *settings, fields []string) (*settings, error) {
 			out.MaxLogins = in.MaxLogins
 		case "max_logins_per_identity":
 			out.PerIdentity = in.PerIdentity
+		case "act_as_group":
+			out.ActAsGroup = in.ActAsGroup
 		default:
 			return nil, fmt.Errorf("%w: the field %.40q cannot be updated", identity.ErrInvalid, field)
 		}
@@ -141,6 +156,12 @@ func (c *settings) updated(in *settings, fields []string) (*settings, error) {
 	return &out, nil
 }
 
+// keepsGroup reports whether the settings name the same group in the same database as old, which may be nil.
+func (c *settings) keepsGroup(old *settings, moved bool) bool {
+	return old != nil && c.Engine == old.Engine && (c.Address == old.Address || moved) &&
+		c.Database == old.Database && c.Group == old.Group
+}
+
 // test tries the settings c, which replace old, or nil. It leaves the session with the lock.
 func (s *Service) test(ctx context.Context, session fullSession, req *adminv1.AddDatabaseRequest,
 	old, c *settings) (warnings []string, _ error) {
@@ -154,8 +175,8 @@ func (s *Service) test(ctx context.Context, session fullSession, req *adminv1.Ad
 		}
 	}
 	// Refusing a group that is in use would stop no login, and would keep the password from being repaired.
-	inUse := old != nil && c.Engine == old.Engine && (c.Address == old.Address || req.Moved) &&
-		c.Database == old.Database && c.Group == old.Group
+	// But acting as the group gives logins its attributes too, such as CREATEROLE, which they do not inherit.
+	inUse := c.keepsGroup(old, req.Moved) && (old.ActAsGroup || !c.ActAsGroup)
 	tolerate := func(err error) error {
 		if inUse && errors.Is(err, dbcreds.ErrPowerfulGroup) {
 			warnings = []string{err.Error()}

@@ -86,6 +86,7 @@ func (s *Service) describe(name string) *adminv1.Database {
 	out.Connections, out.MaxLogins = int32(c.Connections), int32(c.MaxLogins)
 	out.MaxLoginsPerIdentity = int32(c.PerIdentity)
 	out.MaxTtlSeconds = int64(c.maxAge() / time.Second)
+	out.ActAsGroup = new(c.ActAsGroup)
 	if !c.RotatedAt.IsZero() {
 		out.RotatedAt = timestamppb.New(c.RotatedAt)
 	}
@@ -105,13 +106,17 @@ func (s *Service) ListDatabases(context.Context,
 }
 
 // ListLeases returns a page of leases.
-func (s *Service) ListLeases(_ context.Context, req *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {
+func (s *Service) ListLeases(ctx context.Context, req *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {
 	if req.Name != "" {
 		if _, err := s.record(req.Name); err != nil {
 			return nil, err
 		}
 	}
 	out := &adminv1.ListLeasesResponse{}
+	dependents, err := s.dependents(ctx, req)
+	if err != nil {
+		return nil, err
+	}
 	for _, l := range s.cfg.State.Leases(req.Name) {
 		if l.Key() <= req.After {
 			continue
@@ -119,7 +124,7 @@ func (s *Service) ListLeases(_ context.Context, req *adminv1.ListLeasesRequest) 
 		one := &adminv1.Lease{
 			Id: l.ID, Database: l.Database, Username: dbcreds.Username(l.ID), SpiffeId: l.Identity, State: "creating",
 			CreatedAt: timestamppb.New(l.CreatedAt), ExpiresAt: timestamppb.New(l.ExpiresAt),
-			Reason: l.Ending, Trouble: s.trouble(l),
+			Reason: l.Ending, Trouble: s.trouble(l), Dependents: dependents[l.ID],
 		}
 		switch {
 		case l.Waits():
@@ -151,10 +156,16 @@ func (s *Service) trouble(l *secret.Lease) string {
 	}
 }
 
-// Examine reports databases that wait for an operator, and logins that cannot be ended. It connects to none.
+// Examine reports databases that wait for an operator, logins that cannot be ended, and risky set-ups.
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
-	record := func(d secret.Database) any { return finding.Secret(secret.DatabasePrefix + d.Name) }
-	for d := range finding.Each(ctx, x, s.cfg.State.Databases(), record) {
+	s.examineRecords(ctx, x)
+	s.examineSetups(ctx, x)
+}
+
+func subjectOf(d secret.Database) any { return finding.Secret(secret.DatabasePrefix + d.Name) }
+
+func (s *Service) examineRecords(ctx context.Context, x *checkup.Report) {
+	for d := range finding.Each(ctx, x, s.cfg.State.Databases(), subjectOf) {
 		where, stuck, why := "database "+d.Name, 0, ""
 		now := s.describe(d.Name)
 		switch now.State {
@@ -218,9 +229,11 @@ func (s *Service) examineWaiting(x *checkup.Report, d *adminv1.Database) {
 			prose.Count(len(logins), "login", "logins"), state, strings.Join(logins[:min(len(logins), 3)], ", "))
 	}
 	if len(working) > 0 {
-		x.Add(checkup.Warning, "database "+d.Name,
-			describe(working, "can no longer connect, but cannot be dropped because of dependent database "+
-				"objects"), advice)
+		what := describe(working, "can no longer connect, but cannot be dropped because of dependent database objects")
+		if d.Engine != dbcreds.PostgreSQL {
+			what += ". " + definersBreak
+		}
+		x.Add(checkup.Warning, "database "+d.Name, what, advice)
 		x.Command(list)
 	}
 	if len(broken) > 0 {

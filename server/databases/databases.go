@@ -3,7 +3,7 @@
 // Any member makes a login (logins.go) and extends it (extend.go). The leader marks the leases that must end (judge.go,
 // endings.go). For each database it ends the marked ones (sweep.go), and hands over what the others create
 // (handover.go). It also recovers extensions that the cluster has lost (lost.go). The operators' calls are in add.go,
-// rotate.go, resume.go and admin.go.
+// rotate.go, resume.go and admin.go, and the advice on a database's set-up is in inspect.go.
 //
 // This package is kept working, but is not meant for new programs.
 package databases
@@ -146,6 +146,8 @@ type settings struct {
 	Connections int           `json:"connections"`
 	MaxLogins   int           `json:"max_logins"`
 	PerIdentity int           `json:"max_logins_per_identity"`
+	// ActAsGroup needs level 7: see dblogin.Session.ActAsGroup.
+	ActAsGroup bool `json:"act_as_group,omitempty"`
 	// Changed says that leases without a stamp may have been made with other settings: see outdates. A 0.5.0 member
 	// ignores it, and drops it when it writes the settings.
 	Changed bool `json:"changed,omitempty"`
@@ -176,6 +178,8 @@ func (c *settings) check() error {
 	need(c.MaxLogins > 0 && c.MaxLogins <= maxLogins, "--max-logins must be from 1 to %d", maxLogins)
 	need(c.PerIdentity > 0 && c.PerIdentity <= c.MaxLogins, "--max-logins-per-identity must be from 1 to the value "+
 		"of --max-logins")
+	need(!c.ActAsGroup || c.Engine == dbcreds.PostgreSQL,
+		"--act-as-group works only with PostgreSQL. Use --act-as-group=false")
 	if err := errors.Join(append(errs, dbcreds.CheckPassword(c.Password))...); err != nil {
 		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}
@@ -246,7 +250,14 @@ func (s *Service) open(ctx context.Context, c *settings) (fullSession, error) {
 	if errors.Is(err, dbcreds.ErrPassword) && c.Next != "" {
 		session, err = s.cfg.Open(ctx, c.Target, c.Next)
 	}
-	return session, err
+	if err != nil || !c.ActAsGroup {
+		return session, err
+	}
+	if err := session.ActAsGroup(); err != nil {
+		session.Close()
+		return nil, fmt.Errorf("applying --act-as-group: %w", err)
+	}
+	return session, nil
 }
 
 func (s *Service) tryPassword(ctx context.Context, t dbcreds.Target, password string) error {
@@ -260,13 +271,17 @@ func (s *Service) tryPassword(ctx context.Context, t dbcreds.Target, password st
 // connect opens a session with stored settings.
 func (s *Service) connect(ctx context.Context, name string, c *settings) (fullSession, error) {
 	session, err := s.open(ctx, c)
+	if err != nil {
+		return nil, failedToConnect(name, err)
+	}
+	return session, nil
+}
+
+func failedToConnect(name string, err error) error {
 	if errors.Is(err, dbcreds.ErrPassword) {
 		err = fmt.Errorf("%w. Set the correct password with \"countersign database add %s --replace\"", err, name)
 	}
-	if err != nil {
-		return nil, failed(name, err)
-	}
-	return session, nil
+	return failed(name, err)
 }
 
 // failed marks an error of a database as one that may pass.

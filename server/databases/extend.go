@@ -117,6 +117,9 @@ func (s *Service) keep(ctx context.Context, g secrets.Grant, l *secret.Lease) (*
 		return nil, nil
 	}
 	extended, err := s.extend(ctx, g, l)
+	if errors.Is(err, errOutdated) && g.OneOff {
+		return nil, nil
+	}
 	if err != nil && !now.Before(spread(l, termStart(l), l.ExpiresAt)) {
 		return nil, nil // somebody may have dropped the login
 	}
@@ -155,7 +158,7 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 	case gain <= 0:
 		return nil, fmt.Errorf("%w: %w", identity.ErrPrecondition, errAtLimit)
 	case s.cfg.State.Level() < featurelevel.LeaseExtensions:
-		return nil, errLevel("extending a lease")
+		return nil, errLevel("extending a lease", featurelevel.LeaseExtensions)
 	case gain < term/10 && now.Before(l.RefreshAt()): // a client in a loop must not cause a write each time
 		return l, nil
 	}
@@ -171,6 +174,11 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 		return nil, err
 	}
 	defer session.Close()
+	if current, err := session.IsCurrent(ctx, l.ID); err != nil {
+		return nil, failed(l.Database, err)
+	} else if !current {
+		return nil, fmt.Errorf("%w: %w", identity.ErrPrecondition, errOutdated)
+	}
 	// 1. Record it, which also checks that the holder is still allowed.
 	if _, err := s.cfg.Secrets.Record(ctx, g, "database.extend",
 		audit.Detail{Key: "username", Value: dbcreds.Username(l.ID)},
@@ -188,8 +196,8 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 	return &next, nil
 }
 
-func errLevel(what string) error {
+func errLevel(what string, level uint32) error {
 	return fmt.Errorf("%w: %s needs feature level %d. Upgrade every member and finish the upgrade. To see what is "+
 		"missing, run: `countersign cluster status`",
-		identity.ErrPrecondition, what, featurelevel.LeaseExtensions)
+		identity.ErrPrecondition, what, level)
 }

@@ -2,6 +2,7 @@ package databases
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"slices"
 	"time"
@@ -20,7 +21,8 @@ const handOverFirst, handOverMost = 2 * time.Second, 10 * time.Second
 // new objects only through a superuser's event trigger. It waits for wake while the database has no live login. A group
 // that can create nothing is looked at again only when a login is made or extended.
 func (s *Service) handOver(ctx context.Context, name string, wake <-chan struct{}) {
-	var settled uint64 // the leases up to this revision can create nothing
+	var settled uint64   // the leases up to this revision can create nothing
+	var pending []string // the logins that still owned objects after the last attempt
 	task.Task{
 		Name: "hand over the objects of database logins", Subject: "database " + name,
 		// The login's end repeats the handover, and warns of a failure.
@@ -36,7 +38,7 @@ func (s *Service) handOver(ctx context.Context, name string, wake <-chan struct{
 		if latest <= settled {
 			return task.OnWake, nil
 		}
-		if _, c, err := s.usable(name); err != nil || c.Engine != dbcreds.PostgreSQL {
+		if _, c, err := s.usable(name); err != nil || !slices.ContainsFunc(leases, c.needsHandOver) {
 			retry.Sleep(ctx, handOverMost) // not every event is worth opening the settings
 			return task.OnWake, nil
 		}
@@ -45,7 +47,11 @@ func (s *Service) handOver(ctx context.Context, name string, wake <-chan struct{
 		if !retry.Sleep(ctx, pause) {
 			return 0, ctx.Err()
 		}
-		canCreate, err := s.handOverOnce(ctx, name)
+		canCreate, owners, err := s.handOverOnce(ctx, name)
+		if err == nil {
+			err = unfinished(leases, pending, owners)
+			pending = owners
+		}
 		if err == nil && !canCreate {
 			settled = latest
 		}
@@ -53,15 +59,37 @@ func (s *Service) handOver(ctx context.Context, name string, wake <-chan struct{
 	})
 }
 
-func (s *Service) handOverOnce(ctx context.Context, name string) (canCreate bool, _ error) {
+// needsHandOver reports whether the lease's login may own what it creates. With ActAsGroup, only an earlier login does.
+func (c *settings) needsHandOver(l *secret.Lease) bool {
+	return c.Engine == dbcreds.PostgreSQL && (!c.ActAsGroup || c.outdates(l))
+}
+
+// unfinished returns an error if a lease's login owned objects after two attempts in a row. If that lasts, check
+// reports it as a failing task.
+func unfinished(leases []*secret.Lease, before, now []string) error {
+	for _, l := range leases {
+		if slices.Contains(before, l.ID) && slices.Contains(now, l.ID) {
+			return fmt.Errorf("login %s still owns objects, so other logins cannot alter them. If the objects are "+
+				"in constant use, pause that traffic. Use --act-as-group for future migrations", dbcreds.Username(l.ID))
+		}
+	}
+	return nil
+}
+
+func (s *Service) handOverOnce(ctx context.Context, name string) (canCreate bool, owners []string, _ error) {
 	_, c, err := s.usable(name)
 	if err != nil {
-		return false, err
+		return false, nil, err
 	}
 	session, err := s.connect(ctx, name, c)
 	if err != nil {
-		return false, err
+		return false, nil, err
 	}
 	defer session.Close()
-	return session.HandOver(ctx)
+	canCreate, err = session.HandOver(ctx)
+	if err != nil {
+		return false, nil, err
+	}
+	owners, err = session.Owners(ctx)
+	return canCreate, owners, err
 }

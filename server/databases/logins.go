@@ -92,6 +92,10 @@ func (s *Service) Login(ctx context.Context, g secrets.Grant, have string) (*sec
 	if old != nil {
 		l, err = s.keep(ctx, g, old)
 	}
+	outdated := errors.Is(err, errOutdated)
+	if outdated {
+		l, err = old, nil
+	}
 	if l == nil && err == nil {
 		l, value, err = s.issue(ctx, g, old)
 	}
@@ -104,6 +108,9 @@ func (s *Service) Login(ctx context.Context, g secrets.Grant, have string) (*sec
 		return nil, false, err
 	}
 	refreshAt, _ := s.nextStep(g, l)
+	if outdated { // all logins of the group are, and their workloads must not restart together
+		refreshAt = spread(l, termStart(l), l.ExpiresAt)
+	}
 	return &secretv1.Secret{
 		Name: g.Name, Version: l.Revision, Id: l.ID, Value: value, CreatedAt: timestamppb.New(l.CreatedAt),
 		ExpiresAt: timestamppb.New(l.ExpiresAt), RefreshAt: timestamppb.New(refreshAt),
@@ -208,7 +215,7 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 	}
 	// 3. Check again, because this member now has every write before the lease. Then make the login.
 	now, err := s.admit(l, replacement)
-	if err == nil && now.Target != c.Target {
+	if err == nil && (now.Target != c.Target || now.ActAsGroup != c.ActAsGroup) {
 		err = fmt.Errorf("%w: the settings of database %s have just changed. Try again",
 			identity.ErrUnavailable, l.Database)
 	}

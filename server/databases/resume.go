@@ -53,11 +53,20 @@ func (s *Service) ResumeDatabase(ctx context.Context, req *adminv1.DatabaseReque
 			users = append(users, dbcreds.Username(id))
 		}
 		out.Warnings = append(out.Warnings, fmt.Sprintf("%s no lease in this cluster and may still work, including "+
-			"%s. Unless another cluster uses the same database group, drop such logins: `countersign database resume "+
-			"%s --end-unknown`",
-			prose.Count(len(unknown), "login has", "logins have"), strings.Join(users, ", "), shellword.Quote(name)))
+			"%s. Unless %s",
+			prose.Count(len(unknown), "login has", "logins have"), strings.Join(users, ", "),
+			endUnknownUnless(name, out.Engine)))
 	}
 	return out, nil
+}
+
+// endUnknownUnless returns the advice on logins without a lease, from after its first word, "unless".
+func endUnknownUnless(name, engine string) string {
+	reasons := "another cluster uses the same database group"
+	if engine != dbcreds.PostgreSQL {
+		reasons += ", or one of these logins is the DEFINER of a trigger or other object that must keep working"
+	}
+	return reasons + ", drop such logins: `countersign database resume " + shellword.Quote(name) + " --end-unknown`"
 }
 
 func (s *Service) unknownLogins(ctx context.Context, name string) ([]string, error) {
@@ -84,11 +93,7 @@ func (s *Service) unknownLogins(ctx context.Context, name string) ([]string, err
 	if _, err := s.cfg.State.PutDatabase(ctx, *d); err != nil {
 		return nil, err
 	}
-	known := map[string]bool{}
-	for _, l := range slices.Concat(before, s.cfg.State.Leases("")) {
-		known[l.ID] = true
-	}
-	return slices.DeleteFunc(ids, func(id string) bool { return known[id] }), nil
+	return withoutLease(ids, slices.Concat(before, s.cfg.State.Leases(""))), nil
 }
 
 // adopt gives logins leases that are marked as ending, so that the leader ends them like any others.

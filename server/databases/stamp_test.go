@@ -172,7 +172,9 @@ O7Bi+SYjUZdLQVtHWhtTDQ==
 // settings.json has the form that 0.5.0 stores. A field that is renamed or lost would not come back as it was read.
 func TestSettingsSamples(t *testing.T) {
 	unstamped := &secret.Lease{ID: "abcdefghijklmnopqrstuvwxyz"}
-	for file, outdated := range map[string]bool{"settings.json": false, "settings-changed.json": true} {
+	for file, outdated := range map[string]bool{
+		"settings.json": false, "settings-changed.json": true, "settings-level7.json": false,
+	} {
 		sample, err := os.ReadFile("testdata/" + file)
 		if err != nil {
 			t.Fatal(err)

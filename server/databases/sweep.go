@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/dblogin"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secret"
@@ -111,9 +112,12 @@ func (w *sweeper) sweep(ctx context.Context) (next time.Duration, _ error) {
 	if err != nil {
 		return 0, err
 	}
-	session, err := w.connect(ctx, w.name, c)
+	session, err := w.open(ctx, c)
+	if errors.Is(err, dblogin.ErrTurnedAway) {
+		w.shutFromOutside(ctx, *c, all)
+	}
 	if err != nil {
-		return 0, err
+		return 0, failedToConnect(w.name, err)
 	}
 	defer session.Close()
 	// Disabling is the urgent part, so no drop comes before the last of it. After a failure the session may be broken,
@@ -132,10 +136,27 @@ func (w *sweeper) sweep(ctx context.Context) (next time.Duration, _ error) {
 	return 0, w.dropAll(ctx, session, due, c.Engine)
 }
 
+// shutFromOutside shuts the marked logins of a database that turns the management account away. Those logins may be the
+// cause, by using all of its connections or by changing its settings. Only their drop needs the database itself, so the
+// sweep still counts as failed, and reports and repeats whatever fails here.
+func (w *sweeper) shutFromOutside(ctx context.Context, c settings, leases []*secret.Lease) {
+	c.Database = dblogin.MaintenanceDatabase
+	session, err := w.open(ctx, &c)
+	if err != nil {
+		return
+	}
+	defer session.Close()
+	for _, l := range leases {
+		if l.Ending != "" {
+			_ = shut(ctx, session, l, c.Engine)
+		}
+	}
+}
+
 // shut locks a login and ends its sessions.
 func shut(ctx context.Context, session fullSession, l *secret.Lease, engine string) error {
 	switch {
-	case l.Waits():
+	case l.Waits() && engine == dbcreds.PostgreSQL: // elsewhere a restored snapshot could unlock it for good
 		return nil
 	case keepsRights(l, engine):
 		return session.LockOut(ctx, l.ID)

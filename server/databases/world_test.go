@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -20,6 +22,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/dblogin"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/secrets"
@@ -61,6 +64,10 @@ type server struct {
 	extendedTo time.Time
 	handedOver bool
 	readOnly   bool
+
+	full, groupChanged bool
+	madeAsGroup        bool // the last login
+	advice             []dblogin.Advice
 }
 
 type decider struct {
@@ -225,6 +232,8 @@ func (w *world) open(_ context.Context, t dbcreds.Target, password string) (Sess
 		switch {
 		case s.down:
 			return errors.New("connection refused")
+		case s.full && t.Database != dblogin.MaintenanceDatabase:
+			return dblogin.ErrTurnedAway
 		case s.password != password:
 			return dbcreds.ErrPassword
 		}
@@ -234,8 +243,9 @@ func (w *world) open(_ context.Context, t dbcreds.Target, password string) (Sess
 
 type session struct {
 	*server
-	w  *world
-	id string
+	w       *world
+	id      string
+	asGroup bool
 }
 
 func (s *session) do(step string, f func()) error {
@@ -288,7 +298,7 @@ func (s *session) Retire(_ context.Context, id string, _ bool) (waitsFor string,
 }
 
 func (s *session) Create(context.Context, dbcreds.Login) error {
-	return s.do("create", func() { s.logins[s.id] = true })
+	return s.do("create", func() { s.logins[s.id], s.madeAsGroup = true, s.asGroup })
 }
 
 func (s *session) Drop(_ context.Context, id string) error {
@@ -297,6 +307,26 @@ func (s *session) Drop(_ context.Context, id string) error {
 
 func (s *session) SetPassword(_ context.Context, p string) error {
 	return s.do("password", func() { s.password = p })
+}
+
+func (s *session) ActAsGroup() error {
+	s.asGroup = true
+	return nil
+}
+
+func (s *session) IsCurrent(context.Context, string) (bool, error) {
+	defer s.w.lock()()
+	return !s.groupChanged, nil
+}
+
+func (s *session) Owners(context.Context) ([]string, error) {
+	defer s.w.lock()()
+	return []string{s.owner}, nil
+}
+
+func (s *session) Inspect(context.Context) (dblogin.Setup, error) {
+	defer s.w.lock()()
+	return dblogin.Setup{Advice: s.advice, Logins: slices.Sorted(maps.Keys(s.logins))}, nil
 }
 
 // crashAt fails the nth step or write, applied or not, and everything after it. It returns whether that has happened.

@@ -38,6 +38,8 @@ type Database struct {
 	MaxLogins            int32 `protobuf:"varint,11,opt,name=max_logins,json=maxLogins,proto3" json:"max_logins,omitempty"`
 	MaxLoginsPerIdentity int32 `protobuf:"varint,12,opt,name=max_logins_per_identity,json=maxLoginsPerIdentity,proto3" json:"max_logins_per_identity,omitempty"`
 	MaxTtlSeconds        int64 `protobuf:"varint,18,opt,name=max_ttl_seconds,json=maxTtlSeconds,proto3" json:"max_ttl_seconds,omitempty"` // the age up to which a login is extended; 0 asks for ttl_seconds
+	// PostgreSQL sessions begin with the group as their role. If absent, the stored choice stays. It needs level 7.
+	ActAsGroup *bool `protobuf:"varint,19,opt,name=act_as_group,json=actAsGroup,proto3,oneof" json:"act_as_group,omitempty"`
 	// The member sets the rest.
 	State         string                 `protobuf:"bytes,13,opt,name=state,proto3" json:"state,omitempty"`     // ready, rotating, restored, deleting, deleted or incomplete
 	Trouble       string                 `protobuf:"bytes,14,opt,name=trouble,proto3" json:"trouble,omitempty"` // why logins cannot be ended, or the settings cannot be read
@@ -169,6 +171,13 @@ func (x *Database) GetMaxTtlSeconds() int64 {
 	return 0
 }
 
+func (x *Database) GetActAsGroup() bool {
+	if x != nil && x.ActAsGroup != nil {
+		return *x.ActAsGroup
+	}
+	return false
+}
+
 func (x *Database) GetState() string {
 	if x != nil {
 		return x.State
@@ -211,7 +220,8 @@ type AddDatabaseRequest struct {
 	Replace  bool                   `protobuf:"varint,3,opt,name=replace,proto3" json:"replace,omitempty"`
 	Moved    bool                   `protobuf:"varint,4,opt,name=moved,proto3" json:"moved,omitempty"` // the new address is the same server, with the logins that were made at the old one
 	// If set, only these fields of a stored database change: address, database, group, ca, no_tls, ttl_seconds,
-	// max_ttl_seconds, connections, max_logins or max_logins_per_identity. Without a password, the stored one is kept.
+	// max_ttl_seconds, connections, max_logins, max_logins_per_identity or act_as_group. Without a password, the stored
+	// one is kept.
 	Update        []string `protobuf:"bytes,5,rep,name=update,proto3" json:"update,omitempty"`
 	SkipLoginTest bool     `protobuf:"varint,6,opt,name=skip_login_test,json=skipLoginTest,proto3" json:"skip_login_test,omitempty"` // for a server that accepts logins only from the workloads' addresses
 	unknownFields protoimpl.UnknownFields
@@ -475,11 +485,13 @@ func (x *DeleteDatabaseRequest) GetAbandon() bool {
 }
 
 type ListLeasesRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`   // of a database; empty: all
-	After         string                 `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"` // the previous page's next
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`   // of a database; empty: all
+	After string                 `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"` // the previous page's next
+	// With a name: connect to the database, so that dependents is also set for logins that are still in use.
+	FindDependents bool `protobuf:"varint,3,opt,name=find_dependents,json=findDependents,proto3" json:"find_dependents,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ListLeasesRequest) Reset() {
@@ -524,6 +536,13 @@ func (x *ListLeasesRequest) GetAfter() string {
 		return x.After
 	}
 	return ""
+}
+
+func (x *ListLeasesRequest) GetFindDependents() bool {
+	if x != nil {
+		return x.FindDependents
+	}
+	return false
 }
 
 type ListLeasesResponse struct {
@@ -579,16 +598,19 @@ func (x *ListLeasesResponse) GetNext() string {
 }
 
 type Lease struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Database      string                 `protobuf:"bytes,2,opt,name=database,proto3" json:"database,omitempty"`
-	Username      string                 `protobuf:"bytes,3,opt,name=username,proto3" json:"username,omitempty"`
-	SpiffeId      string                 `protobuf:"bytes,4,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
-	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	State         string                 `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`     // creating, active, ending, waiting or stuck
-	Reason        string                 `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`   // why it ends
-	Trouble       string                 `protobuf:"bytes,9,opt,name=trouble,proto3" json:"trouble,omitempty"` // why it waits or is stuck
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Id        string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Database  string                 `protobuf:"bytes,2,opt,name=database,proto3" json:"database,omitempty"`
+	Username  string                 `protobuf:"bytes,3,opt,name=username,proto3" json:"username,omitempty"`
+	SpiffeId  string                 `protobuf:"bytes,4,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
+	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	State     string                 `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`     // creating, active, ending, waiting or stuck
+	Reason    string                 `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`   // why it ends
+	Trouble   string                 `protobuf:"bytes,9,opt,name=trouble,proto3" json:"trouble,omitempty"` // why it waits or is stuck
+	// Describes the objects in MariaDB or MySQL that will fail if the login loses its privileges. It is set only if the
+	// request names a database.
+	Dependents    string `protobuf:"bytes,10,opt,name=dependents,proto3" json:"dependents,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -686,11 +708,18 @@ func (x *Lease) GetTrouble() string {
 	return ""
 }
 
+func (x *Lease) GetDependents() string {
+	if x != nil {
+		return x.Dependents
+	}
+	return ""
+}
+
 var File_api_admin_v1_database_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_database_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/admin/v1/database.proto\x12\x14countersign.admin.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x9d\x04\n" +
+	"\x1bapi/admin/v1/database.proto\x12\x14countersign.admin.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xd5\x04\n" +
 	"\bDatabase\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12\x18\n" +
@@ -707,13 +736,16 @@ const file_api_admin_v1_database_proto_rawDesc = "" +
 	"\n" +
 	"max_logins\x18\v \x01(\x05R\tmaxLogins\x125\n" +
 	"\x17max_logins_per_identity\x18\f \x01(\x05R\x14maxLoginsPerIdentity\x12&\n" +
-	"\x0fmax_ttl_seconds\x18\x12 \x01(\x03R\rmaxTtlSeconds\x12\x14\n" +
+	"\x0fmax_ttl_seconds\x18\x12 \x01(\x03R\rmaxTtlSeconds\x12%\n" +
+	"\fact_as_group\x18\x13 \x01(\bH\x00R\n" +
+	"actAsGroup\x88\x01\x01\x12\x14\n" +
 	"\x05state\x18\r \x01(\tR\x05state\x12\x18\n" +
 	"\atrouble\x18\x0e \x01(\tR\atrouble\x12\x16\n" +
 	"\x06leases\x18\x0f \x01(\x05R\x06leases\x129\n" +
 	"\n" +
 	"rotated_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\trotatedAt\x12\x1a\n" +
-	"\bwarnings\x18\x11 \x03(\tR\bwarnings\"\xdc\x01\n" +
+	"\bwarnings\x18\x11 \x03(\tR\bwarningsB\x0f\n" +
+	"\r_act_as_group\"\xdc\x01\n" +
 	"\x12AddDatabaseRequest\x12:\n" +
 	"\bdatabase\x18\x01 \x01(\v2\x1e.countersign.admin.v1.DatabaseR\bdatabase\x12\x1a\n" +
 	"\bpassword\x18\x02 \x01(\fR\bpassword\x12\x18\n" +
@@ -730,13 +762,14 @@ const file_api_admin_v1_database_proto_rawDesc = "" +
 	"endUnknown\"E\n" +
 	"\x15DeleteDatabaseRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
-	"\aabandon\x18\x02 \x01(\bR\aabandon\"=\n" +
+	"\aabandon\x18\x02 \x01(\bR\aabandon\"f\n" +
 	"\x11ListLeasesRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05after\x18\x02 \x01(\tR\x05after\"]\n" +
+	"\x05after\x18\x02 \x01(\tR\x05after\x12'\n" +
+	"\x0ffind_dependents\x18\x03 \x01(\bR\x0efindDependents\"]\n" +
 	"\x12ListLeasesResponse\x123\n" +
 	"\x06leases\x18\x01 \x03(\v2\x1b.countersign.admin.v1.LeaseR\x06leases\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\tR\x04next\"\xaa\x02\n" +
+	"\x04next\x18\x02 \x01(\tR\x04next\"\xca\x02\n" +
 	"\x05Lease\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
 	"\bdatabase\x18\x02 \x01(\tR\bdatabase\x12\x1a\n" +
@@ -748,7 +781,11 @@ const file_api_admin_v1_database_proto_rawDesc = "" +
 	"expires_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x14\n" +
 	"\x05state\x18\a \x01(\tR\x05state\x12\x16\n" +
 	"\x06reason\x18\b \x01(\tR\x06reason\x12\x18\n" +
-	"\atrouble\x18\t \x01(\tR\atrouble2\xc0\x04\n" +
+	"\atrouble\x18\t \x01(\tR\atrouble\x12\x1e\n" +
+	"\n" +
+	"dependents\x18\n" +
+	" \x01(\tR\n" +
+	"dependents2\xc0\x04\n" +
 	"\tDatabases\x12W\n" +
 	"\vAddDatabase\x12(.countersign.admin.v1.AddDatabaseRequest\x1a\x1e.countersign.admin.v1.Database\x12h\n" +
 	"\rListDatabases\x12*.countersign.admin.v1.ListDatabasesRequest\x1a+.countersign.admin.v1.ListDatabasesResponse\x12W\n" +
@@ -814,6 +851,7 @@ func file_api_admin_v1_database_proto_init() {
 	if File_api_admin_v1_database_proto != nil {
 		return
 	}
+	file_api_admin_v1_database_proto_msgTypes[0].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

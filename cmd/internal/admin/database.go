@@ -55,9 +55,13 @@ func databaseTable(all ...*adminv1.Database) cli.Table {
 		if d.NoTls {
 			tls = "off"
 		}
+		group := orDash(d.Group)
+		if d.GetActAsGroup() {
+			group += " (act-as-group)"
+		}
 		t.Rows = append(t.Rows, []string{
 			d.Name, orDash(d.Engine), orDash(d.Address), orDash(d.Database),
-			orDash(d.Group), tls, (time.Duration(d.TtlSeconds) * time.Second).String(),
+			group, tls, (time.Duration(d.TtlSeconds) * time.Second).String(),
 			(time.Duration(max(d.MaxTtlSeconds, d.TtlSeconds)) * time.Second).String(),
 			strconv.Itoa(int(d.Leases)), timeCell(d.RotatedAt), d.State, orDash(d.Trouble),
 		})
@@ -151,6 +155,9 @@ func (a *admin) databaseDelete() *cobra.Command {
 "database list" shows it as deleting until its last login is dropped. Its data and the management account are kept.`,
 		Example: "  countersign database delete shop --confirm shop", ValidArgsFunction: a.completeDatabases,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if !abandon {
+				a.warnOfDefiners(cmd, args[0])
+			}
 			if err := confirmed("database", args[0], confirm, cmd.InOrStdin(), cmd.ErrOrStderr()); err != nil {
 				return err
 			}
@@ -171,6 +178,33 @@ func (a *admin) databaseDelete() *cobra.Command {
 		"server that no longer exists")
 	cmd.Flags().StringVar(&confirm, "confirm", "", "the database's `name`, instead of typing it at the prompt")
 	return cmd
+}
+
+// warnOfDefiners names the objects that will fail once the database's logins are dropped. It ignores errors that the
+// deletion itself will report.
+func (a *admin) warnOfDefiners(cmd *cobra.Command, name string) {
+	_ = a.connect(cmd, func(ctx context.Context, c *grpc.ClientConn) error {
+		req := &adminv1.ListLeasesRequest{Name: name, FindDependents: true}
+		for more := true; more; more = req.After != "" {
+			page, err := adminv1.NewDatabasesClient(c).ListLeases(ctx, req)
+			if err != nil && req.FindDependents { // the database may be down, but the member knows the locked logins
+				req.FindDependents = false
+				page, err = adminv1.NewDatabasesClient(c).ListLeases(ctx, req)
+			}
+			if err != nil {
+				return err
+			}
+			for _, l := range page.Leases {
+				if l.Dependents != "" {
+					warn(cmd, fmt.Sprintf("deleting the database revokes login %s, so the objects that run as that "+
+						"login will fail (%q). Create those objects again with a permanent DEFINER",
+						l.Username, l.Dependents))
+				}
+			}
+			req.After = page.Next
+		}
+		return nil
+	})
 }
 
 func (a *admin) databaseLeases() *cobra.Command {

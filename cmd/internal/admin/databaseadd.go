@@ -16,11 +16,13 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/internal/shellword"
 )
 
 func (a *admin) databaseAdd() *cobra.Command {
 	var passwordFile, caFile string
 	var ttl, maxTTL time.Duration
+	var actAsGroup bool
 	d := &adminv1.Database{}
 	req := &adminv1.AddDatabaseRequest{Database: d}
 	cmd := &cobra.Command{
@@ -32,6 +34,11 @@ The address must be the server's, not a connection pool's. In PostgreSQL:
   CREATE ROLE shop_app NOLOGIN;  -- and grant it what the workloads need
   CREATE ROLE countersign LOGIN CREATEROLE;  -- and set its password
   GRANT shop_app TO countersign WITH ADMIN OPTION;
+
+For schema migrations in PostgreSQL, add the database a second time with --act-as-group, another management account,
+and a group that owns the tables. Such a login can change the group's settings, and its open session on a replica keeps
+the group's privileges after the login is revoked. --replace keeps this choice unless you give the flag.
+docs/DATABASES.md has the complete set-up.
 
 In MariaDB:
 
@@ -58,6 +65,9 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 				return fmt.Errorf("%w: --ttl %v is too short. Give a duration such as 1h", identity.ErrInvalid, ttl)
 			}
 			d.Name, d.TtlSeconds = args[0], int64(ttl/time.Second)
+			if cmd.Flags().Changed("act-as-group") {
+				d.ActAsGroup = &actAsGroup
+			}
 			if d.MaxTtlSeconds, err = maxTTLSeconds(maxTTL); err != nil {
 				return err
 			}
@@ -76,6 +86,11 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 			}
 			return a.showDatabase(cmd, func(ctx context.Context, c adminv1.DatabasesClient) (*adminv1.Database, error) {
 				added, err := c.AddDatabase(ctx, req)
+				if err == nil && actAsGroup && !added.GetActAsGroup() {
+					return nil, fmt.Errorf("%w: this member is too old for --act-as-group, and has stored the "+
+						"database without it. Upgrade all members, and then run: `countersign database update %s "+
+						"--act-as-group`", identity.ErrPrecondition, shellword.Quote(d.Name))
+				}
 				if err == nil && added.MaxTtlSeconds < d.MaxTtlSeconds {
 					added.Warnings = append(added.Warnings, "this member is too old for --max-ttl, and has ignored it")
 				}
@@ -89,6 +104,7 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 	f.StringVar(&d.Database, "database", "", "the database's `name` on the server")
 	f.StringVar(&d.User, "user", "", "the management account's user `name`")
 	f.StringVar(&d.Group, "group", "", "the `role` whose rights the logins have")
+	f.BoolVar(&actAsGroup, "act-as-group", false, actAsGroupUsage)
 	f.StringVar(&passwordFile, "password-file", "-",
 		"the `file` with the management account's password; - is standard input")
 	f.StringVar(&caFile, "ca-file", "", "the `file` with the server's CAs (default: the members' system roots)")
@@ -107,6 +123,9 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 	return cmd
 }
 
+const actAsGroupUsage = "for PostgreSQL migrations: sessions run as the group, which then owns what they create; " +
+	"--act-as-group=false turns it off"
+
 const maxTTLUsage = "the maximum lifetime of a login, including extensions; 0 means the same as --ttl"
 
 func maxTTLSeconds(d time.Duration) (int64, error) {
@@ -121,13 +140,15 @@ const skipLoginTestUsage = "do not connect with a test login: for a server that 
 func (a *admin) databaseUpdate() *cobra.Command {
 	var passwordFile, caFile string
 	var ttl, maxTTL time.Duration
+	var actAsGroup bool
 	d := &adminv1.Database{}
 	req := &adminv1.AddDatabaseRequest{Database: d}
 	cmd := &cobra.Command{
 		Use: "update NAME", Short: "Change some settings of a database", Args: cobra.ExactArgs(1),
 		Long: `Test and store the settings that you name. The others and the management account's password stay, and
 existing logins keep their expiry and limits. --ttl and --max-ttl apply to their next extension. After a change of
---address, --ca-file, --no-tls or --connections, they are replaced within --ttl instead of being extended.
+--address, --ca-file, --no-tls, --connections or --act-as-group, they are replaced within --ttl instead of being
+extended.
 
 A change of --address, --ca-file or --no-tls needs --password-file, because the stored password is used only with the
 server that it was given for. If it has been rotated, set a new one in the database first.`,
@@ -137,7 +158,7 @@ server that it was given for. If it has been rotated, set a new one in the datab
 				{"address", "address"}, {"database", "database"}, {"group", "group"}, {"ca-file", "ca"},
 				{"no-tls", "no_tls"}, {"ttl", "ttl_seconds"}, {"connections", "connections"},
 				{"max-logins", "max_logins"}, {"max-logins-per-identity", "max_logins_per_identity"},
-				{"max-ttl", "max_ttl_seconds"},
+				{"max-ttl", "max_ttl_seconds"}, {"act-as-group", "act_as_group"},
 			} {
 				if cmd.Flags().Changed(pair[0]) {
 					req.Update = append(req.Update, pair[1])
@@ -151,6 +172,9 @@ server that it was given for. If it has been rotated, set a new one in the datab
 				return fmt.Errorf("%w: --ttl %v is too short. Give a duration such as 1h", identity.ErrInvalid, ttl)
 			}
 			d.Name, d.TtlSeconds = args[0], int64(ttl/time.Second)
+			if cmd.Flags().Changed("act-as-group") {
+				d.ActAsGroup = &actAsGroup
+			}
 			if d.MaxTtlSeconds, err = maxTTLSeconds(maxTTL); err != nil {
 				return err
 			}
@@ -171,6 +195,7 @@ server that it was given for. If it has been rotated, set a new one in the datab
 	f.StringVar(&d.Address, "address", "", "the server's `HOST:PORT`, for members and workloads")
 	f.StringVar(&d.Database, "database", "", "the database's `name` on the server")
 	f.StringVar(&d.Group, "group", "", "the `role` whose rights the logins have")
+	f.BoolVar(&actAsGroup, "act-as-group", false, actAsGroupUsage)
 	f.StringVar(&passwordFile, "password-file", "",
 		"the `file` with the management account's new password; - is standard input")
 	f.StringVar(&caFile, "ca-file", "", "the `file` with the server's CAs; empty for the members' system roots")

@@ -111,6 +111,13 @@ func (s *SQLServer) Replica() *SQLServer {
 	return &r
 }
 
+// Restart restarts the server with further arguments.
+func (s *SQLServer) Restart(args ...string) {
+	s.StopServer()
+	s.argv = append(s.argv, args...)
+	s.Start()
+}
+
 // Port returns the port on which the server listens.
 func (s *SQLServer) Port() string {
 	_, port, _ := net.SplitHostPort(s.address)

@@ -84,12 +84,13 @@ func TestDatabaseExpiryOfADefiner(t *testing.T) {
 }
 
 func testExpiryOfADefiner(w *harness.DBWorld) {
-	db, object := w.Db, "its objects need"
+	db, object := w.Db, "it is the definer of routine shop.p and 2 more)"
 	db.Empower()
 	w.Shows(db.Engine == dbcreds.MariaDB, "WITH GRANT OPTION", db.Add("shop", "--replace", "-o", "json")...)
 	if db.Engine == dbcreds.MariaDB {
 		db.Root("GRANT ALL ON shop.* TO broker WITH GRANT OPTION")
-		object = "it is the definer of routine shop.p and 2 more)"
+	} else { // with this privilege, MySQL lets the management account drop a definer
+		db.Root("GRANT ALLOW_NONEXISTENT_DEFINER ON *.* TO broker")
 	}
 	w.MustAdmin(db.Add("brief", "--ttl", "8s", "--max-logins", "1")...)
 	entry := w.Entry("1")
@@ -101,6 +102,7 @@ func testExpiryOfADefiner(w *harness.DBWorld) {
 	db.Ask(migration, "CREATE PROCEDURE p() INSERT INTO o VALUES (1)")
 	db.Ask(migration, "CREATE VIEW v AS SELECT SUM(n) FROM o")
 	db.Ask(app, "CALL p()")
+	w.Refuses(l.Username, "entry", "delete", entry, "--strict")
 	waitsLocked(w, l, migration, object)
 	db.Ask(app, "CALL p()")
 	if sum := db.Ask(app, "SELECT * FROM v"); sum != "14" {

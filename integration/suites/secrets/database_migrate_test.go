@@ -65,7 +65,7 @@ func testMigrations(b *harness.Broker, w *harness.DBWorld) {
 		`python3 -m django migrate --settings django_settings auth 0001`,
 		`python3 -m alembic -c $DATA/alembic/alembic.ini upgrade first`,
 		`python3 -m django migrate --settings django_settings`,
-		`python3 -m alembic -c $DATA/alembic/alembic.ini upgrade head`,
+		`python3 -m alembic -c $DATA/alembic/alembic.ini upgrade second`,
 		`pg_restore --no-owner --exit-on-error -d "$URL" dump`,
 		`pg_restore --no-owner --exit-on-error --clean -d "$URL" dump`,
 		`psql -Xq -v ON_ERROR_STOP=1 -f $DATA/later.sql "$URL"`,

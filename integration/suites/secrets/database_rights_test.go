@@ -245,7 +245,7 @@ func TestDatabaseMySQLDefiner(t *testing.T) {
 	l, session := w.Login("shop", "1")
 	w.Db.Ask(session, "CREATE VIEW v AS SELECT 1")
 	w.MustAdmin("entry", "delete", entry)
-	w.Shows(true, "permanent DEFINER", "database", "leases")
+	w.Shows(true, "definer of view shop.v", "database", "leases")
 	if _, _, err := w.Db.Open(l.Username, l.Password, "shop"); !strings.Contains(fmt.Sprint(err), "locked") {
 		t.Errorf("the login is not locked: %v", err)
 	}

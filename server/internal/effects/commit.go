@@ -49,6 +49,7 @@ func (p *Planner) CatchUp(ctx context.Context) error {
 func (p *Planner) Judge(ctx context.Context, v *view.View) func(view.Change) Report {
 	x := p.planFor(ctx, v, true)
 	x.whole = true
+	x.definers = p.newDefiners(ctx, false)
 	return x.judge
 }
 
@@ -80,6 +81,7 @@ func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, writ
 	}
 	x := p.planFor(ctx, v, mode != "" || tried)
 	x.dryRun = tried
+	x.definers = p.newDefiners(ctx, tried || strict)
 	found := x.judge(v.Changes[0])
 	found.Merge(report)
 	*report = found

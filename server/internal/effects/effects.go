@@ -11,6 +11,7 @@ import (
 	"slices"
 	"time"
 
+	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/precondition"
@@ -40,6 +41,9 @@ type Config struct {
 	Providers func(*identity.Entry) []string
 	// KubernetesKeys returns the transit keys of KMS providers that a policy's prefix covers. It may be nil.
 	KubernetesKeys func(prefix string) []string
+	// Leases is that of the store, and ListLeases that of databases.Service. They may both be nil.
+	Leases     func(database string) []*secret.Lease
+	ListLeases func(context.Context, *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error)
 	// ReadBarrier waits until State has every acknowledged write.
 	ReadBarrier func(context.Context) error
 }
@@ -108,6 +112,8 @@ type plan struct {
 	count  func(gather.Query) gather.Counts
 	dryRun bool // of a single change
 
+	definers *definers // nil: they are not judged
+
 	surplusNamed map[string]bool // the entries that a check has named for one too many; nil: it is not a check
 
 	// These are caches.
@@ -140,6 +146,7 @@ func (p *plan) judge(c view.Change) Report {
 		p.evictAgent(old)
 	}
 	p.judgeStranding(c)
+	p.judgeDefiners(c)
 	return p.Report
 }
 

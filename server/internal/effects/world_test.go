@@ -105,6 +105,7 @@ func newWorld(t *testing.T, level uint32, stored ...string) *world {
 		State: withSecrets{w.state, w}, Count: noWorkloads,
 		Federation:  func(*identity.Entry) []string { return nil },
 		ReadBarrier: func(context.Context) error { return nil },
+		Leases:      w.state.Leases, ListLeases: w.listLeases,
 		KubernetesKeys: func(prefix string) []string {
 			if secret.Covers(prefix, "transit/kube") {
 				return []string{"kube"}
@@ -118,12 +119,14 @@ func newWorld(t *testing.T, level uint32, stored ...string) *world {
 	return w
 }
 
-// store makes a change, or reads "secret NAME" or "agent KIND SEGMENT/NAME [NODE]".
+// store makes a change, or reads "secret NAME", "definer NAME AGENT" or "agent KIND SEGMENT/NAME [NODE]".
 func (w *world) store(text string) {
 	w.t.Helper()
 	switch words := strings.Fields(text); words[0] {
 	case "secret":
 		w.secrets = append(w.secrets, words[1])
+	case "definer":
+		w.storeDefiner(words[1], words[2])
 	case "agent":
 		a := identity.Agent{ID: agents + words[2], Kind: words[1], AttestedAt: w.now}
 		a.Selectors = []identity.Selector{

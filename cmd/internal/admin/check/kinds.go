@@ -69,7 +69,8 @@ var Kinds = []Kind{
 		"secret policies that have no effect or override others, limits that are nearly reached, expired " +
 			"secrets, cached values served after an error, and lost versions of Kubernetes encryption keys"},
 	{"databases", "countersign database list",
-		"database logins that cannot be dropped, and databases that are waiting for `database resume`"},
+		"database logins that cannot be dropped or have no lease, risky set-ups, and databases that are waiting for " +
+			"`database resume`"},
 	{"acme", "countersign acme account list",
 		"ACME accounts that cannot get certificates, and certificates that were not renewed"},
 	{"kube-clusters", "countersign kube list",

@@ -1,0 +1,131 @@
+//go:build integration
+
+package secrets
+
+import (
+	"encoding/json"
+	"fmt"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/dblogin"
+)
+
+func TestDatabaseSetUp(t *testing.T) {
+	for _, engine := range []string{dbcreds.PostgreSQL, harness.PostgreSQL18} {
+		t.Run(engine, func(t *testing.T) {
+			if engine == harness.PostgreSQL18 {
+				harness.Slow(t)
+			}
+			w := newDBWorld(t, engine)
+			w.Db.Root(`CREATE ROLE app; ALTER DATABASE shop OWNER TO app;
+				ALTER ROLE broker CREATEROLE CREATEDB; GRANT app TO broker WITH ADMIN OPTION`)
+			comparesLoginsWithNewOnes(w)
+			endsALoginThatClosesItsDatabase(w)
+			adviceCorrectsTheSetUp(w)
+		})
+	}
+}
+
+func comparesLoginsWithNewOnes(w *harness.DBWorld) {
+	s, err := dblogin.Open(w.Ctx, dblogin.Target{
+		Engine: dblogin.PostgreSQL, Address: "127.0.0.1:" + w.Db.Port(), Database: "shop", User: "broker", Group: "app",
+		NoTLS: true,
+	}, harness.BrokerPassword)
+	w.Must(err)
+	defer s.Close()
+	root := w.Db.Session("root", "", "shop")
+	try := func(change string, want bool) {
+		id := dblogin.NewID()
+		w.Must(s.Claim(w.Ctx, id))
+		w.Must(s.Create(w.Ctx, dblogin.Login{Password: dblogin.NewPassword(), Life: time.Hour, Connections: 1}))
+		w.Db.Ask(root, strings.ReplaceAll(change, "$login", dblogin.Username(id)))
+		if got, err := s.IsCurrent(w.Ctx, id); err != nil || got != want {
+			w.T.Errorf("after %s, the login is current: %v (%v), want %v", change, got, err, want)
+		}
+		w.Must(s.Extend(w.Ctx, id, time.Hour))
+		w.Must(s.Drop(w.Ctx, id))
+	}
+	try("ALTER ROLE app CREATEDB", false)
+	try("ALTER ROLE app NOCREATEDB", false)
+	try("ALTER ROLE app SET search_path = public, \"$user\"", false)
+	try("ALTER DEFAULT PRIVILEGES FOR ROLE app GRANT SELECT ON TABLES TO PUBLIC", false)
+	try("GRANT pg_monitor TO $login", false)
+	try("GRANT pg_monitor TO app", true)
+	try("ALTER DEFAULT PRIVILEGES FOR ROLE $login GRANT INSERT ON TABLES TO PUBLIC", true)
+	w.Must(s.ActAsGroup())
+	try("ALTER DEFAULT PRIVILEGES FOR ROLE app REVOKE ALL ON TABLES FROM PUBLIC", true)
+	try("ALTER ROLE app RESET ALL", false)
+	if w.Db.Has("cs%") {
+		w.T.Error("a role is left after the comparisons, want none")
+	}
+}
+
+func endsALoginThatClosesItsDatabase(w *harness.DBWorld) {
+	addShop(w, "--act-as-group")
+	entry := w.Entry("1")
+	l, session := w.Login("shop", "1")
+	w.Db.Ask(session, "DISCARD ALL") // as connection pools do
+	owner := w.Db.Ask(session, "CREATE TABLE t (); SELECT tableowner FROM pg_tables WHERE tablename = 't'")
+	if owner != "app" {
+		w.T.Errorf("a new table belongs to %s, want app", owner)
+	}
+	if got := w.Db.Root("SELECT pg_has_role('broker', '" + l.Username + "', 'MEMBER WITH ADMIN OPTION')"); got != "t" {
+		w.T.Errorf("the management account has the ADMIN OPTION: %s, want it for the sake of pg_upgrade", got)
+	}
+	w.Db.Ask(session, "ALTER DATABASE shop CONNECTION LIMIT 0")
+	w.MustAdmin("entry", "delete", entry)
+	eventuallyFails(w, session, "SELECT 1")
+	w.Db.Root("ALTER DATABASE shop CONNECTION LIMIT -1")
+	w.Ended(l, session)
+}
+
+func adviceCorrectsTheSetUp(w *harness.DBWorld) {
+	db := w.Db
+	warnings := func(flag string) string {
+		var out struct{ Warnings []string }
+		w.Must(json.Unmarshal([]byte(addShop(w, "--replace", "-o", "json", flag)), &out))
+		return strings.Join(out.Warnings, "\n")
+	}
+	problems := []string{"no reserved connection", "owns the database", "can create objects"}
+	if before16(db) {
+		db.Root("REVOKE ADMIN OPTION FOR app FROM broker")
+		db.Restart("--max_connections=15")
+		problems = append(problems, "lacks ADMIN OPTION")
+	} else {
+		db.Restart("--max_connections=15", "--reserved_connections=5")
+	}
+	advice := warnings("--act-as-group=false")
+	for _, problem := range problems {
+		w.Warns(problem)
+		if !strings.Contains(advice, problem) {
+			w.T.Errorf("the warnings are %q, want %q", advice, problem)
+		}
+	}
+	root := db.Session("root", "", "shop")
+	for _, statement := range regexp.MustCompile("`(.*)`").FindAllStringSubmatch(advice, -1) {
+		db.Ask(root, statement[1])
+	}
+	if left := warnings("--act-as-group"); left != "" {
+		w.T.Errorf("after following the advice, the warnings are %q, want none", left)
+	}
+
+	entry := w.Entry("2")
+	l, session := w.Login("shop", "2")
+	db.Ask(session, "CREATE TABLE still_allowed ()")
+	var full error
+	for full == nil {
+		var end func()
+		_, end, full = db.Open(l.Username, l.Password, "shop")
+		w.T.Cleanup(end)
+	}
+	if !strings.Contains(fmt.Sprint(full), "53300") {
+		w.T.Errorf("the last connection fails with %v, want too_many_connections", full)
+	}
+	w.MustAdmin("entry", "delete", entry)
+	w.Ended(l, session)
+}

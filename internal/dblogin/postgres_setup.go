@@ -1,0 +1,143 @@
+package dblogin
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+)
+
+// MaintenanceDatabase is where the management account can still lock logins and end their sessions when their own
+// database turns it away. Roles and sessions belong to the whole server.
+const MaintenanceDatabase = "postgres"
+
+func (p *postgres) inspect(ctx context.Context) (found Setup, _ error) {
+	for _, advise := range []func(context.Context) (*Advice, error){
+		p.adviseOnConnections, p.adviseOnOwner, p.adviseOnAdminOption, p.adviseOnMigrations, p.adviseOnReplicas,
+	} {
+		advice, err := advise(ctx)
+		if err != nil {
+			return found, err
+		}
+		if advice != nil {
+			found.Advice = append(found.Advice, *advice)
+		}
+	}
+	unexpired, err := p.timeLeft(ctx)
+	found.Logins = idsOf(slices.Sorted(maps.Keys(unexpired)))
+	return found, err
+}
+
+func (p *postgres) dependents(context.Context) (map[string]string, error) { return nil, nil }
+
+// adviseOnConnections accepts two ways to keep a connection free: a reservation, which exists from PostgreSQL 16 on,
+// and a limit on the logins' database together with access to MaintenanceDatabase.
+func (p *postgres) adviseOnConnections(ctx context.Context) (*Advice, error) {
+	const (
+		reserve  = "coalesce(current_setting('reserved_connections', true), '0')::int"
+		ordinary = `(current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+			- ` + reserve + ")"
+	)
+	reserved, err := p.finds(ctx, `SELECT 1 FROM pg_roles WHERE (rolname = current_user AND rolsuper)
+		OR (rolname = 'pg_use_reserved_connections' AND pg_has_role(oid, 'USAGE')
+			AND NOT pg_has_role($1::name, oid, 'USAGE') AND `+reserve+" > 0)", p.target.Group)
+	if err != nil || reserved {
+		return nil, err
+	}
+	limited, err := p.finds(ctx, `SELECT 1 FROM pg_database WHERE datname = current_database() AND datname <> $1
+		AND datconnlimit >= 0 AND datconnlimit < `+ordinary, MaintenanceDatabase)
+	if err != nil {
+		return nil, err
+	}
+	if limited && p.inDatabase(ctx, MaintenanceDatabase, func(*postgres) error { return nil }) == nil {
+		return nil, nil
+	}
+	advice := &Advice{Risk: true, Problem: "the management account has no reserved connection, so Countersign " +
+		"cannot revoke a login while applications use all of the server's connections"}
+	switch {
+	case p.hasGrantOptions():
+		advice.Remedy = fmt.Sprintf("set the PostgreSQL parameter reserved_connections to 5 or more, which needs a "+
+			"restart, and run this SQL: `GRANT pg_use_reserved_connections TO %s`", pgQuote(p.target.User))
+	case p.target.Database == MaintenanceDatabase:
+		advice.Remedy = "give the application its own database, or upgrade to PostgreSQL 16 or later"
+	default:
+		limit, err := p.column(ctx, "SELECT greatest("+ordinary+" - 5, "+ordinary+" / 2)")
+		if err != nil {
+			return nil, err
+		}
+		advice.Remedy = fmt.Sprintf("allow the management account to connect to the database %q too, and keep some "+
+			"connections free with this SQL: `ALTER DATABASE %s CONNECTION LIMIT %s`",
+			MaintenanceDatabase, pgQuote(p.target.Database), strings.Join(limit, ""))
+	}
+	return advice, nil
+}
+
+func (p *postgres) adviseOnOwner(ctx context.Context) (*Advice, error) {
+	owns, err := p.finds(ctx, `SELECT 1 FROM pg_database WHERE datname = current_database()
+		AND pg_has_role($1::name, datdba, 'MEMBER')`, p.target.Group)
+	if !owns {
+		return nil, err
+	}
+	group := pgQuote(p.target.Group)
+	return &Advice{
+		Risk: true,
+		Problem: fmt.Sprintf("the role %s owns the database, so a login can change the database's settings to keep "+
+			"Countersign from connecting and dropping logins", group),
+		Remedy: fmt.Sprintf("connect to that database as an administrator, and run this SQL: `ALTER DATABASE %s "+
+			"OWNER TO CURRENT_USER; GRANT ALL ON DATABASE %[1]s TO %s; GRANT ALL ON SCHEMA public TO %[2]s`",
+			pgQuote(p.target.Database), group),
+	}, nil
+}
+
+// adviseOnAdminOption finds the roles that the management account can manage only by the CREATEROLE of PostgreSQL 15.
+// Releases up to 0.5.0 created all logins in that way.
+func (p *postgres) adviseOnAdminOption(ctx context.Context) (*Advice, error) {
+	roles, err := p.column(ctx, `SELECT quote_ident(rolname) FROM pg_roles
+		WHERE (rolname = $1 OR (rolname ~ '^cs_[a-z2-7]{26}$' AND pg_has_role(oid, 'MEMBER')
+			AND pg_has_role(oid, $1::name, 'MEMBER')))
+		AND NOT pg_has_role(oid, 'MEMBER WITH ADMIN OPTION') ORDER BY 1 LIMIT 50`, p.target.Group)
+	if len(roles) == 0 {
+		return nil, err
+	}
+	return &Advice{
+		Risk: true,
+		Problem: "the management account lacks ADMIN OPTION on some roles. PostgreSQL 16 and later require that " +
+			"option to create, extend and revoke logins",
+		Remedy: fmt.Sprintf("run this SQL as an administrator: `GRANT %s TO %s WITH ADMIN OPTION`",
+			strings.Join(roles, ", "), pgQuote(p.target.User)),
+	}, nil
+}
+
+func (p *postgres) adviseOnMigrations(ctx context.Context) (*Advice, error) {
+	canCreate, err := p.groupCanCreate(ctx)
+	if !canCreate || p.asGroup {
+		return nil, err
+	}
+	return &Advice{
+		Problem: fmt.Sprintf("the role %s can create objects, but a new object first belongs to the temporary login "+
+			"that created it. That can break later migrations and the restore of dumps", pgQuote(p.target.Group)),
+		Remedy: "use --act-as-group for migrations, and give the application a separate role that cannot create " +
+			"objects. docs/DATABASES.md has the steps and the risks",
+	}, nil
+}
+
+// adviseOnReplicas counts slots too, because a replica may be disconnected. Logical replication does not copy roles.
+func (p *postgres) adviseOnReplicas(ctx context.Context) (*Advice, error) {
+	if !p.asGroup {
+		return nil, nil
+	}
+	replicated, err := p.finds(ctx, `SELECT 1 FROM pg_replication_slots WHERE slot_type = 'physical'
+		UNION ALL SELECT 1 FROM pg_stat_replication
+			WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid)`)
+	if !replicated {
+		return nil, err
+	}
+	group := pgQuote(p.target.Group)
+	return &Advice{
+		Problem: fmt.Sprintf("the server has replicas. With --act-as-group, an open session on a replica keeps the "+
+			"privileges of %s after its login is revoked, and can write if that replica is promoted", group),
+		Remedy: fmt.Sprintf("make sure that pg_hba.conf on each replica begins with this line, and remove the line "+
+			"when you promote the replica: `host all +%s all reject`", group),
+	}, nil
+}

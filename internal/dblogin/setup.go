@@ -1,0 +1,60 @@
+package dblogin
+
+import (
+	"context"
+	"strings"
+)
+
+// Advice is something that the operator should know about how a database is set up.
+type Advice struct {
+	Problem, Remedy string
+	// Risk says that a revoked login may not be removed, and that the advice goes away once the remedy is applied.
+	Risk bool
+}
+
+// Setup is what Inspect finds.
+type Setup struct {
+	Advice []Advice
+	// Logins has the IDs of the group's logins that have not expired, whichever cluster made them.
+	Logins []string
+}
+
+// advisor examines a server, and changes nothing on it.
+type advisor interface {
+	inspect(ctx context.Context) (Setup, error)
+	// dependents describes, by user, the objects that fail for good if that login loses its privileges.
+	dependents(ctx context.Context) (map[string]string, error)
+}
+
+// Inspect looks for a set-up in which logins cannot be ended, or in which migrations will fail.
+func (s *Session) Inspect(ctx context.Context) (found Setup, err error) {
+	err = s.step(ctx, "examining the database's set-up", func(ctx context.Context) (err error) {
+		found, err = s.engine.inspect(ctx)
+		return err
+	})
+	return found, err
+}
+
+// Definers describes, by ID, the triggers, views, routines and events that run as a login. PostgreSQL has none,
+// because its objects are handed over.
+func (s *Session) Definers(ctx context.Context) (map[string]string, error) {
+	byID := map[string]string{}
+	err := s.step(ctx, "looking for objects whose DEFINER is a login", func(ctx context.Context) error {
+		byUser, err := s.engine.dependents(ctx)
+		for user, objects := range byUser {
+			byID[strings.TrimPrefix(user, Username(""))] = s.printable(objects)
+		}
+		return err
+	})
+	return byID, err
+}
+
+// idsOf returns the IDs of those users that are logins.
+func idsOf(users []string) (ids []string) {
+	for _, user := range users {
+		if id, ok := strings.CutPrefix(user, Username("")); ok && idPattern.MatchString(id) {
+			ids = append(ids, id)
+		}
+	}
+	return ids
+}

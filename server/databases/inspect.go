@@ -1,0 +1,191 @@
+package databases
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/dblogin"
+	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
+)
+
+const (
+	// inspectTime bounds how long a dead database holds up a check or a dry run.
+	inspectTime = 3 * time.Second
+	// maxInspecting bounds the connections of one check, because many databases may share a server.
+	maxInspecting = 8
+
+	definersBreak = "Those objects will fail if the workload that created them loses its entry, policy or agent"
+)
+
+// setupFinding is a warning of "database add", and equally a finding of check. Advice on a set-up is only a notice
+// there, so that an installation that works does not fail its check.
+type setupFinding struct {
+	dblogin.Advice
+	severity string
+}
+
+func (f setupFinding) text() string {
+	return f.Problem + ". " + strings.ToUpper(f.Remedy[:1]) + f.Remedy[1:]
+}
+
+// addTo keeps notices within the report's limit, because exceeding that is itself a warning.
+func (f setupFinding) addTo(x *checkup.Report, name string) {
+	switch room := checkup.MaxFindings - len(x.Findings); {
+	case f.severity != checkup.Notice || room > 1:
+		x.Add(f.severity, "database "+name, f.Problem, f.Remedy)
+	case room == 1:
+		x.Add(f.severity, "database "+name, "further advice on this and other databases is not shown",
+			"follow the listed advice, and check again")
+	}
+}
+
+func notInspected(err error) setupFinding {
+	return setupFinding{severity: checkup.Notice, Advice: dblogin.Advice{
+		Problem: "the database's set-up and accounts could not be checked: " + checkup.Reason(err),
+		Remedy:  "fix the cause, and check again",
+	}}
+}
+
+// ask runs a question on a connection of its own. Questions have their own slots, so that readers cannot delay logins.
+func (s *Service) ask(ctx context.Context, name string, c *settings, question func(fullSession) error) error {
+	release, err := s.takeSlot(ctx, name+" (questions)")
+	if err != nil {
+		return failed(name, ctx.Err())
+	}
+	defer release()
+	session, err := s.connect(ctx, name, c)
+	if err != nil {
+		return err
+	}
+	defer session.Close()
+	return question(session)
+}
+
+// examineSetups connects to each database that is in use.
+func (s *Service) examineSetups(ctx context.Context, x *checkup.Report) {
+	ctx, cancel := context.WithTimeout(ctx, inspectTime)
+	defer cancel()
+	all := slices.Collect(finding.Each(ctx, x, s.cfg.State.Databases(), subjectOf)) // those that the caller may see
+	found := make([][]setupFinding, len(all))
+	slots := make(chan struct{}, maxInspecting)
+	var inspections sync.WaitGroup
+	for i, d := range all {
+		_, c, err := s.usable(d.Name)
+		if err != nil || d.Deleting || d.Trouble != "" { // examineRecords reports it
+			continue
+		}
+		slots <- struct{}{}
+		inspections.Go(func() {
+			defer func() { <-slots }()
+			err := s.ask(ctx, d.Name, c, func(session fullSession) error {
+				found[i] = s.inspect(ctx, session, d.Name, c)
+				return nil
+			})
+			if err != nil {
+				found[i] = []setupFinding{notInspected(err)}
+			}
+		})
+	}
+	inspections.Wait()
+	for _, severity := range []string{checkup.Warning, checkup.Notice} { // notices must not crowd out warnings
+		for i, d := range all {
+			for _, f := range found[i] {
+				if f.severity == severity {
+					finding.About(ctx, x, subjectOf(d), func() { f.addTo(x, d.Name) })
+				}
+			}
+		}
+	}
+}
+
+// inspect returns what is wrong inside a database.
+func (s *Service) inspect(ctx context.Context, session fullSession, name string, c *settings) (found []setupFinding) {
+	before := s.cfg.State.Leases("")
+	setup, err := session.Inspect(ctx)
+	for _, advice := range setup.Advice {
+		found = append(found, setupFinding{advice, checkup.Notice})
+	}
+	if err != nil {
+		return append(found, notInspected(err))
+	}
+	unknown := withoutLease(setup.Logins, before)
+	if len(unknown) > 0 { // the lease of a new login may still be on its way to this member
+		retry.Sleep(ctx, retryFirst)
+		unknown = withoutLease(unknown, s.cfg.State.Leases(""))
+	}
+	if len(unknown) > 0 {
+		found = append(found, setupFinding{severity: checkup.Warning, Advice: dblogin.Advice{
+			Problem: fmt.Sprintf("%s no lease in this cluster and may still work, including %s. Restoring a snapshot "+
+				"of the database can bring revoked logins back in this way",
+				prose.Count(len(unknown), "login has", "logins have"), dbcreds.Username(unknown[0])),
+			Remedy: "unless " + endUnknownUnless(name, c.Engine),
+		}})
+	}
+	definers, err := session.Definers(ctx)
+	if err != nil {
+		return append(found, notInspected(err))
+	}
+	for _, l := range s.cfg.State.Leases(name) {
+		if objects := definers[l.ID]; objects != "" && l.Ending == "" { // examineWaiting reports the others
+			return append(found, setupFinding{severity: checkup.Notice, Advice: dblogin.Advice{
+				Problem: fmt.Sprintf("some objects have a temporary login as their DEFINER, including %q. %s",
+					objects, definersBreak),
+				Remedy: "create them again with DEFINER=CURRENT_ROLE in MariaDB, or with a permanent account in MySQL",
+			}})
+		}
+	}
+	return found
+}
+
+func withoutLease(ids []string, leases []*secret.Lease) []string {
+	known := map[string]bool{}
+	for _, l := range leases {
+		known[l.ID] = true
+	}
+	return slices.DeleteFunc(ids, func(id string) bool { return known[id] })
+}
+
+// dependents describes, by lease ID, the objects in the request's database that still work and need their login for it.
+func (s *Service) dependents(ctx context.Context, req *adminv1.ListLeasesRequest) (map[string]string, error) {
+	_, c, unusable := s.usable(req.Name)
+	hasDefiners := unusable == nil && c.Engine != dbcreds.PostgreSQL
+	if !hasDefiners {
+		return nil, nil
+	}
+	var definers map[string]string
+	if req.FindDependents {
+		ctx, cancel := context.WithTimeout(ctx, inspectTime)
+		defer cancel()
+		err := s.ask(ctx, req.Name, c, func(session fullSession) (err error) {
+			definers, err = session.Definers(ctx)
+			if err != nil {
+				return failed(req.Name, err)
+			}
+			return nil
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	byID := map[string]string{}
+	for _, l := range s.cfg.State.Leases(req.Name) {
+		switch {
+		case !keepsRights(l, c.Engine):
+		case definers[l.ID] != "":
+			byID[l.ID] = "it is the definer of " + definers[l.ID]
+		case l.Waits():
+			byID[l.ID] = strings.TrimPrefix(l.Trouble, secret.LeaseWaits)
+		}
+	}
+	return byID, nil
+}

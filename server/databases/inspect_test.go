@@ -1,0 +1,119 @@
+package databases
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/metadata"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/dblogin"
+	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/server/checkup"
+)
+
+func (w *world) wantFinding(want bool, text string) {
+	w.t.Helper()
+	if got := w.findings(); strings.Contains(got, text) != want {
+		w.t.Errorf("check finds %s, want %q among it: %v", got, text, want)
+	}
+}
+
+func TestAddAndCheckGiveTheSameAdvice(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.wantFinding(false, "shop")
+		strict := metadata.NewIncomingContext(t.Context(), metadata.Pairs(api.EffectsKey, api.EffectsStrict))
+		add := func(name string) (*adminv1.Database, error) {
+			d := w.describe("shop")
+			d.Name = name
+			return w.AddDatabase(strict,
+				&adminv1.AddDatabaseRequest{Database: d, Password: []byte("first"), Replace: true})
+		}
+		w.servers["a:1"].advice = []dblogin.Advice{{Problem: "it is full", Remedy: "reserve one", Risk: true}}
+		w.wantFinding(true, "reserve one")
+		_, err := add("new")
+		w.refused(err, identity.ErrPrecondition, "it is full. Reserve one")
+		if d, err := add("shop"); err != nil || len(d.Warnings) != 1 {
+			t.Errorf("replacing a registered database returns %v (%v), want only a warning", d, err)
+		}
+		w.servers["a:1"].down = true
+		w.wantFinding(true, "could not be checked")
+	})
+}
+
+func TestRevivedLoginIsReported(t *testing.T) {
+	inWorld(t, func(_ *testing.T, w *world) {
+		w.login("shop", "")
+		w.wantFinding(false, "no lease")
+		revived := dbcreds.NewID()
+		w.servers["a:1"].logins[revived] = true
+		w.wantFinding(true, revived)
+	})
+}
+
+func TestUnfinishedHandOverIsReported(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		var supervisor task.Supervisor
+		go w.state.Watch(t.Context(), w.Apply)
+		go w.RunLeader(supervisor.Context(t.Context()))
+		id := w.login("shop", "").Id
+		w.set(func() { w.servers["a:1"].owner = id })
+		w.pass(4 * time.Minute)
+		if got := fmt.Sprint(supervisor.Failing()); !strings.Contains(got, id) {
+			t.Errorf("the failing tasks are %s, want the handover of %s", got, id)
+		}
+		w.set(func() { w.servers["a:1"].owner = "" })
+		w.pass(time.Minute)
+		if got := supervisor.Failing(); len(got) > 0 {
+			t.Errorf("after the handover, the failing tasks are %v, want none", got)
+		}
+	})
+}
+
+func TestWithdrawalFromAFullDatabase(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		revoked, kept, db := w.login("shop", "").Id, w.login("shop", "").Id, w.servers["a:1"]
+		db.full = true
+		w.must(w.Release(t.Context(), grant("shop").Principal, "shop", revoked))
+		w.lead()
+		w.set(func() {
+			if db.logins[revoked] || !db.logins[kept] {
+				t.Errorf("the logins have their rights as in %v, want only %s", db.logins, kept)
+			}
+			db.full = false
+		})
+		w.pass(time.Minute)
+		w.expect(1)
+	})
+}
+
+func TestChangedGroupReplacesItsLogins(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.must(w.setMaxTTL(24 * time.Hour))
+		g := grant("shop")
+		g.Extend = true
+		for _, changed := range []bool{false, true} {
+			w.servers["a:1"].groupChanged = changed
+			if age := w.follow(g); (age < time.Hour) != changed || age < 40*time.Minute {
+				t.Errorf("the login is replaced after %v, want that late in its first hour: %v", age, changed)
+			}
+		}
+	})
+}
+
+func TestAdviceStaysWithinTheLimit(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.servers["a:1"].advice = make([]dblogin.Advice, 2*checkup.MaxFindings)
+		var x checkup.Report
+		w.Examine(t.Context(), &x)
+		if x.Omitted != 0 || x.Findings[0].Subject.GetKey() != "shop" {
+			t.Errorf("check omits %d findings and lists %v, want none omitted, and shop", x.Omitted, x.Findings[0])
+		}
+		w.wantFinding(true, "further advice")
+	})
+}
