@@ -91,6 +91,11 @@ func TestBanNamesTheUpstreamCluster(t *testing.T) {
 		}
 		preview, err := adminv1.NewPreviewClient(w.root).BanAgent(t.Context(), &adminv1.NameRequest{Name: a.ID})
 		w.ok(preview, err)
+		for _, warning := range preview.NamedWarnings {
+			if warning.Blocks {
+				t.Errorf("the warning %q stops --strict, want the ban to pass", warning.Text)
+			}
+		}
 		w.ok(w.admin(t).BanAgent(t.Context(), &adminv1.NameRequest{Name: a.ID}))
 		r, err := adminv1.NewRevocationsClient(w.root).GetRevocation(t.Context(),
 			&adminv1.RevocationRequest{Name: a.ID})

@@ -9,7 +9,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 )
@@ -72,9 +71,7 @@ func (s *Service) agents(endBan bool) *write.Kind[identity.Agent] {
 				if old.Banned {
 					r.Summarize("the agent is already banned")
 				}
-				if rest := s.remainsUpstream("this agent's workloads"); rest != "" {
-					r.Warn(warning.AccessRemains, "%s", rest)
-				}
+				s.warnOfUpstream(r, "this agent's workloads")
 				return func(ctx context.Context) (agent, error) { return agent{}, s.ban(ctx, old) }, nil
 			case old.Banned && !endBan:
 				return nil, fmt.Errorf("%w: agent %s is banned, and evicting it would lift the ban. If that is "+

@@ -13,6 +13,8 @@ import (
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/rpc"
 )
@@ -55,14 +57,18 @@ func (s *Service) podsThatRemain(k *identity.KubeCluster) string {
 	return ""
 }
 
-// remainsUpstream says that a revocation does not reach the upstream cluster; empty: there is no such cluster.
-func (s *Service) remainsUpstream(whose string) string {
+// warnOfUpstream says that a revocation does not reach the upstream cluster, if there is one. No admin can avoid that,
+// so the warning does not stop --strict.
+func (s *Service) warnOfUpstream(r *effects.Report, whose string) {
 	if !holders.HasUpstreamCluster(s.cfg.State.Foreign()) {
-		return ""
+		return
 	}
-	return "the upstream cluster and its other downstream clusters accept the SVIDs of " + whose + " until they " +
-		"expire. If they were stolen, revoke each SPIFFE ID in the upstream cluster: `countersign revocation create " +
-		"--id ID`"
+	r.Warnings = append(r.Warnings, effects.Warning{
+		Kind: effects.Caution, Name: warning.AccessRemains, Inherited: true,
+		Text: "the upstream cluster and its other downstream clusters accept the SVIDs of " + whose + " until they " +
+			"expire. If they were stolen, revoke each SPIFFE ID in the upstream cluster: `countersign revocation " +
+			"create --id ID`",
+	})
 }
 
 func (s *Service) revocationOf(ctx context.Context, id spiffeid.ID) revocation.Record {

@@ -47,15 +47,14 @@ func (p Planned) KubeClusters(options *adminv1.KubeCluster) *write.Kind[identity
 			}
 			r.Summarize("Kubernetes cluster %s would be removed%s", old.Name, p.present.describePods(ctx, old))
 			r.Lose("the pods and agents of Kubernetes cluster %s lose their SVIDs at once", old.Name)
-			for _, rest := range []string{p.present.podsThatRemain(old), p.present.remainsUpstream("these pods")} {
-				switch {
-				case rest == "":
-				case p.present == p.after:
-					r.Warn(warning.AccessRemains, "%s", rest)
-				default: // a warning would stop a strict apply, and no file is left to accept it
-					r.Lose("but %s", rest)
-				}
+			switch rest := p.present.podsThatRemain(old); {
+			case rest == "":
+			case p.present == p.after:
+				r.Warn(warning.AccessRemains, "%s", rest)
+			default: // a warning would stop a strict apply, and no file is left to accept it
+				r.Lose("but %s", rest)
 			}
+			p.present.warnOfUpstream(r, "these pods")
 			return write.ByKey[cluster](p.present.deleteKubeCluster, old.Name), nil
 		},
 	}
