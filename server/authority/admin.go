@@ -174,7 +174,7 @@ func (s *Service) submitRotation(ctx context.Context, r identity.Rotation, ifRev
 	out := s.rotationToWire(ctx, r)
 	out.DryRun = dry
 	if dry || r.Taint {
-		out.Holders = s.holdersOfRotation(ctx, &r)
+		out.Holders = s.holdersOfRotation(ctx, &r, dry)
 	}
 	return out, nil
 }
@@ -261,7 +261,7 @@ func (s *Service) GetRotation(ctx context.Context, req *adminv1.RotationRequest)
 	for _, r := range all {
 		status := s.rotationToWire(ctx, r)
 		if req.Holders {
-			status.Holders = s.holdersOfRotation(ctx, &r)
+			status.Holders = s.holdersOfRotation(ctx, &r, false)
 		}
 		out.Rotations = append(out.Rotations, status)
 	}
@@ -286,7 +286,7 @@ func (s *Service) WatchRotation(req *adminv1.RotationRequest,
 		}
 		if now := s.rotationToWire(ctx, all[0]); !proto.Equal(now, sent) {
 			if req.Holders && all[0].Ended() {
-				now.Holders = s.holdersOfRotation(ctx, &all[0])
+				now.Holders = s.holdersOfRotation(ctx, &all[0], false)
 			}
 			if err := stream.Send(now); err != nil {
 				return err

@@ -27,7 +27,7 @@ func (s *site) publish() {
 func (s *site) wantHolder(kind identity.AuthorityKind, who holders.Kind, state holders.State, severity string) {
 	s.T.Helper()
 	var gotState, gotSeverity string
-	for _, h := range s.srv.holdersOfRotation(s.T.Context(), new(s.rotation(kind))) {
+	for _, h := range s.srv.holdersOfRotation(s.T.Context(), new(s.rotation(kind)), false) {
 		if h.Kind == string(who) {
 			gotState = h.State
 		}
@@ -214,4 +214,33 @@ func TestStaleBundleLosesNoRoot(t *testing.T) {
 	if r, ok := s.srv.rotation(x509Kind); ok {
 		t.Errorf("got the rotation %+v, want none", r)
 	}
+}
+
+// TestOtherClustersDoNotStopAStrictTaint: --strict refuses a change whose dry run lists anything to do.
+func TestOtherClustersDoNotStopAStrictTaint(t *testing.T) {
+	const below = "spiffe://example.org/below"
+	s := newSite(t)
+	s.below()
+	s.publish()
+	ctx, trust := s.operator()
+	wantTodos := func(dry bool, want int) {
+		t.Helper()
+		res, err := trust.Rotate(ctx,
+			&adminv1.RotateRequest{Kind: "x509", Compromised: s.Active(x509Kind).ID, DryRun: dry})
+		s.State.Must(err)
+		got := 0
+		for _, h := range res.Holders {
+			if h.Todo != "" {
+				got++
+			}
+		}
+		if got != want || !strings.Contains(res.String(), "authority taint --now") {
+			t.Errorf("dry run %t: got %v, want %d things to do, and the upstream's command", dry, res.Holders, want)
+		}
+	}
+	wantTodos(true, 1) // the downstream cluster is not connected
+	s.State.Must(s.srv.downstreams.open(below))
+	s.srv.downstreams.setReport(below, clusterBelow{at: s.Now, sequence: s.State.Bundle().Sequence})
+	wantTodos(true, 0)
+	wantTodos(false, 2)
 }

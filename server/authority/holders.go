@@ -64,7 +64,7 @@ func (s *Gates) judgeHolders(ctx context.Context, r *holders.Replacement) []hold
 }
 
 // holdersOfRotation reports on a rotation, which need not have begun.
-func (s *Service) holdersOfRotation(ctx context.Context, r *identity.Rotation) []*adminv1.TrustHolder {
+func (s *Service) holdersOfRotation(ctx context.Context, r *identity.Rotation, dry bool) []*adminv1.TrustHolder {
 	old, ok := s.findAuthority(r.Kind, r.Old, "")
 	if !ok || r.Phase == identity.RotationRolledBack {
 		return nil
@@ -85,14 +85,26 @@ func (s *Service) holdersOfRotation(ctx context.Context, r *identity.Rotation) [
 			Why: "the members still hold this authority's key, so the rotation taints and revokes it too",
 		})
 	}
-	return holders.ToWire(all)
+	return holdersToWire(all, dry)
 }
 
 // holdersOfTaint reports on the taint of an authority that no longer signs.
-func (s *Service) holdersOfTaint(ctx context.Context, old *identity.Authority) []*adminv1.TrustHolder {
+func (s *Service) holdersOfTaint(ctx context.Context, old *identity.Authority, dry bool) []*adminv1.TrustHolder {
 	change := s.replacement(old, s.successorOf(old))
 	change.Tainted = true
-	return holders.ToWire(countAgents(s.cfg.Gates.judgeHolders(ctx, change), maxNamed))
+	return holdersToWire(countAgents(s.cfg.Gates.judgeHolders(ctx, change), maxNamed), dry)
+}
+
+// holdersToWire converts a report. With --strict, the commands of every release refuse a change if its dry run lists
+// anything to do. A dry run therefore gives a follow-up as a part of the explanation.
+func holdersToWire(all []holders.Status, dry bool) []*adminv1.TrustHolder {
+	out := holders.ToWire(all)
+	for i, h := range all {
+		if dry && h.FollowUp && h.Todo != "" {
+			out[i].Why, out[i].Todo = h.Why+". After this change, "+h.Todo, ""
+		}
+	}
+	return out
 }
 
 // countAgents keeps the names of so many stranded agents, and replaces the other agents by a count for each status.

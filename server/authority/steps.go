@@ -209,7 +209,7 @@ func (s *Service) TaintAuthority(ctx context.Context,
 		}
 		return &adminv1.AuthorityResponse{
 			Kind: req.Kind, Id: r.Old, State: string(identity.AuthorityTainted), DryRun: req.DryRun,
-			Holders: s.holdersOfRotation(ctx, &r),
+			Holders: s.holdersOfRotation(ctx, &r, req.DryRun),
 		}, nil
 	}
 	states := []identity.AuthorityState{identity.AuthorityRetiring}
@@ -228,7 +228,7 @@ func (s *Service) TaintAuthority(ctx context.Context,
 	}
 	out := answer(a, identity.AuthorityTainted, g, req.DryRun)
 	if err != nil || !compromised {
-		out.Holders = s.holdersOfTaint(ctx, a)
+		out.Holders = s.holdersOfTaint(ctx, a, req.DryRun)
 		return out, err
 	}
 	// The taint comes first, so that no rollback can reactivate the authority without --force.
@@ -237,11 +237,12 @@ func (s *Service) TaintAuthority(ctx context.Context,
 		return nil, err
 	}
 	r.Ignore = merged(r.Ignore, req.Ignore)
+	affected := s.affectedRotation(&r)
 	started, err := s.submitRotation(ctx, r, r.Revision, req.DryRun)
 	if err != nil {
 		return nil, fmt.Errorf("cannot schedule the revocation of authority %s (%w). Run the command again", a.ID, err)
 	}
-	out.Holders = started.Holders
+	out.Holders = append(started.Holders, affected...)
 	return out, nil
 }
 

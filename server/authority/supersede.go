@@ -8,6 +8,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -59,6 +60,9 @@ func (s *Service) rotationToRevoke(ctx context.Context, a *identity.Authority,
 	last, ok := s.rotation(a.Kind)
 	running := ok && !last.Ended()
 	if running && (last.Taint || last.Phase == identity.RotationRevoke) {
+		if !last.Compromised {
+			last.Why = compromiseReason(ctx, a.ID) + s.reusedKeyNote(a.Kind)
+		}
 		return s.hurry(ctx, last, use), nil
 	}
 	active, ok := s.findAuthority(a.Kind, "", identity.AuthorityActive)
@@ -76,6 +80,21 @@ func (s *Service) rotationToRevoke(ctx context.Context, a *identity.Authority,
 			"it afterwards: `countersign bundle rotate --kind " + string(a.Kind) + "`"
 	}
 	return r, nil
+}
+
+// affectedRotation reports what happens to a running ordinary rotation when next takes its place.
+func (s *Service) affectedRotation(next *identity.Rotation) []*adminv1.TrustHolder {
+	running, ok := s.rotation(next.Kind)
+	if !ok || running.Ended() || running.Compromised {
+		return nil
+	}
+	why := "this taint interrupts the rotation, and that authority keeps signing"
+	if next.Old == running.Old {
+		why = "this taint turns it into an emergency rotation, so that authority is tainted and revoked too"
+	}
+	return holders.ToWire([]holders.Status{{
+		Holder: holders.Holder{Kind: holders.Rotation, Name: running.Old}, State: holders.NotYet, Why: why,
+	}})
 }
 
 // alsoRevoked returns the earlier authorities that a rotation after a compromise taints and revokes with its own.

@@ -144,8 +144,16 @@ func TestTaintByIDRunsToItsEnd(t *testing.T) {
 			active, revision := r.Active(x509Kind).ID, r.State.Revision()
 			req := &adminv1.AuthorityRequest{Kind: "x509", Id: first, Compromised: first}
 			for _, req.DryRun = range []bool{true, false} {
-				_, err := trust.TaintAuthority(ctx, req)
+				res, err := trust.TaintAuthority(ctx, req)
 				r.State.Must(err)
+				for words, want := range map[string]bool{
+					"interrupts the rotation":    name == "a rotation waits to activate",
+					"into an emergency rotation": name == "a rotation waits to revoke",
+				} {
+					if strings.Contains(res.String(), words) != want {
+						t.Errorf("dry run %t: got %v, want it to say %q = %t", req.DryRun, res.Holders, words, want)
+					}
+				}
 				if wrote := r.State.Revision() != revision; wrote == req.DryRun {
 					t.Errorf("dry run %t: the state changed = %t, want the opposite", req.DryRun, wrote)
 				}

@@ -60,7 +60,7 @@ func holderRows(all []*adminv1.TrustHolder) (rows [][]string) {
 		if h.Why != "" {
 			who += ": " + h.Why
 		}
-		rows = append(rows, []string{cmp.Or(holderStates[h.State], h.State) + ":", who})
+		rows = append(rows, adviceRows(cmp.Or(holderStates[h.State], h.State)+":", who)...)
 		if h.Todo != "" {
 			rows = append(rows, adviceRows("  To do:", startSentence(h.Todo))...)
 		}

@@ -31,6 +31,7 @@ const (
 	Pods       Kind = "pods of kube cluster"
 	HSM        Kind = "HSM"
 	Earlier    Kind = "SVIDs of the earlier authority"
+	Rotation   Kind = "running rotation of authority"
 )
 
 // Holder is one party, or a group that the cluster cannot tell apart, such as the hosts of an ACME account.
@@ -62,6 +63,8 @@ type Status struct {
 	Stranded bool
 	// KeepsRoot says that it accepts the old authority until that expires, unless an upstream's root is replaced.
 	KeepsRoot bool
+	// FollowUp says that Todo only completes the change afterwards, and is no reason to refuse the change.
+	FollowUp bool
 }
 
 // Settings are the parts of a member's configuration that describe holders.

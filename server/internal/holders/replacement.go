@@ -39,7 +39,9 @@ func (r *Replacement) keepsRoot() bool {
 // Reporting judges the other clusters and the agents, by a census of the old authority.
 func (l *List) Reporting(r *Replacement, parties map[string]usage.Party, now time.Time) (all []Status) {
 	if h, ok := l.Upstream(); ok {
-		all = append(all, r.judgeUpstream(h, parties[UpstreamParty]))
+		above := r.judgeUpstream(h, parties[UpstreamParty])
+		above.FollowUp = true
+		all = append(all, above)
 	}
 	sites, _ := l.Downstreams(now)
 	for _, id := range sites {
@@ -58,13 +60,15 @@ func (r *Replacement) judgeParty(h Holder, p usage.Party) Status {
 	// If the root stays, so does the bundle's sequence. Only a party that was connected since knows of the revocation.
 	toldSince := p.Connected || (!r.Old.RevokedAt.IsZero() && p.Seen.After(r.Old.RevokedAt.Add(deadStreamTime)))
 	missedTaint := r.Tainted && r.RootStays && !toldSince
+	hasBundle := r.New != nil && p.Sequence >= max(1, r.Sequence)
 	switch {
-	case r.New != nil && p.Sequence >= max(1, r.Sequence) && !missedTaint:
+	case hasBundle && !missedTaint:
 		return Status{Holder: h, State: HasIt}
 	case p.Connected:
 		return Status{Holder: h, State: NotYet, Why: "connected, and will get the new bundle automatically"}
 	}
 	s := Status{Holder: h, State: NotYet, Why: "not connected", Todo: "reconnect the " + string(h.Kind), Stranded: true}
+	s.FollowUp = hasBundle
 	between := r.New != nil && p.Sequence > r.New.Sequence // the sequence of the revocation is not on record
 	if p.Seen.IsZero() || between {
 		s.State, s.Why = CannotKnow, "not connected, and no member knows which bundle it has"
@@ -98,7 +102,7 @@ func (r *Replacement) judgeDownstream(id string, p usage.Party) Status {
 			r.Old.NotAfter.UTC().Format(time.RFC3339)
 		const replaceRoot = "the key is stolen, replace the upstream's root (docs/UPSTREAM.md)"
 		if s.Todo == "" {
-			s.Todo = "if " + replaceRoot
+			s.Todo, s.FollowUp = "if "+replaceRoot, true
 		} else {
 			s.Todo += ". If " + replaceRoot
 		}
