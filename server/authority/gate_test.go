@@ -145,7 +145,7 @@ func TestAckGate(t *testing.T) {
 			r.Others["m2"] = func(*memberv1.ReportRequest) ([]*memberv1.ReportResponse, error) {
 				return []*memberv1.ReportResponse{{}}, nil
 			}
-		}, []string{"m2=report is malformed"}},
+		}, []string{"m2=report on CA key usage is malformed"}},
 		{"a member that is not on the list yet", func(r *rotor, _ *identity.Authority) {
 			members := r.Cluster.Members
 			r.Cluster.Members = func() []peers.MemberStatus {
