@@ -12,6 +12,7 @@ import (
 // has the quotation. Lists are separated by spaces.
 type allowance struct {
 	during  string // procedures
+	part    string // that the installation must have, if any
 	calls   string // flows whose calls may fail until the round ends
 	atMost  int    // how many of each; 0 for any number
 	except  string // words of an error that is not among them
@@ -56,6 +57,14 @@ var allowances = []allowance{
 	{during: "taint", calls: "nginx", because: "ACME: After a compromise, copy the new roots to the hosts"},
 	{during: "replace-root", calls: "to-partner from-partner nginx",
 		because: "STOLEN: Partners and ACME hosts are cut off too"},
+	{during: "taint replace-root", part: "company", copies: "go-spiffe envoy nginx",
+		because: "UPSTREAM: Programs that verify SVIDs themselves accept them"},
+	{during: "taint replace-root", part: "company", copies: "partner",
+		because: "UPSTREAM: The proxies of federated trust domains accept them"},
+	{during: "taint replace-root", part: "company", copies: "site",
+		because: "ROTATION: the downstream cluster's proxies accept the stolen X.509 authority"},
+	{during: "taint replace-root", part: "company", warning: "was tainted, and is still accepted",
+		because: "ROTATION: the warning that another cluster still accepts a tainted authority"},
 	{during: "taint-jwt", calls: "vault", except: "from the database",
 		because: "TRUST: and for a Vault token from its taint"},
 	{during: "taint replace-root", warning: taintUnconfirmed,
@@ -78,7 +87,7 @@ func lists(list, name string) bool { return slices.Contains(strings.Fields(list)
 // allowed returns the reason of the first allowance for a procedure that fits, or "".
 func (d *drill) allowed(procedure string, fits func(allowance) bool) string {
 	for _, a := range allowances {
-		if lists(a.during, procedure) && fits(a) && d.manual.says(a.because) {
+		if lists(a.during, procedure) && d.plan.has(a.part) && fits(a) && d.manual.says(a.because) {
 			return a.because
 		}
 	}

@@ -3,11 +3,14 @@
 package drill
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
+	"time"
 )
 
 // A finding is an error or a warning of countersign check.
@@ -17,8 +20,45 @@ func (f finding) String() string {
 	return fmt.Sprintf("%s [%s] %s: %s; %s: %s", f.Severity, f.Check, f.Where, f.What, f.Todo, f.Command)
 }
 
-func (d *drill) findings(m *machine) ([]finding, error) {
-	out, exit := m.try(d.manual.command("OPERATIONS: countersign check") + " -o json")
+// A checkRun is the outcome of countersign check at a member.
+type checkRun struct {
+	at   *machine
+	out  string
+	exit error
+}
+
+func (d *drill) checkCommand() string {
+	return d.manual.command("OPERATIONS: countersign check") + " -o json"
+}
+
+// runChecks runs the command at all machines at once. It does not use the drill, so any goroutine may call it.
+func runChecks(ctx context.Context, command string, machines []*machine) []checkRun {
+	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
+	defer cancel()
+	runs := make([]checkRun, len(machines))
+	var group sync.WaitGroup
+	for i, m := range machines {
+		group.Go(func() {
+			cmd := m.Shell(ctx, command)
+			var stderr strings.Builder
+			cmd.Stderr, cmd.WaitDelay = &stderr, time.Second
+			out, err := cmd.Output()
+			if err != nil {
+				err = fmt.Errorf("%s# %s: %w\n%s", m.name, command, err, &stderr)
+			}
+			runs[i] = checkRun{m, string(out), err}
+		})
+	}
+	group.Wait()
+	return runs
+}
+
+func (d *drill) checkAt(machines []*machine) []checkRun {
+	return runChecks(d.ctx, d.checkCommand(), machines)
+}
+
+func (d *drill) findingsIn(r checkRun) ([]finding, error) {
+	m, out, exit := r.at, r.out, r.exit
 	var report struct{ Findings []finding }
 	if err := json.Unmarshal([]byte(out), &report); err != nil {
 		return nil, errors.Join(exit, err)
@@ -30,22 +70,26 @@ func (d *drill) findings(m *machine) ([]finding, error) {
 	return found, nil
 }
 
-// unexpectedFindings leaves out the warnings that the manual announces.
 func (d *drill) unexpectedFindings(m *machine) ([]finding, error) {
-	found, err := d.findings(m)
+	return d.unexpectedIn(d.checkAt([]*machine{m})[0])
+}
+
+// unexpectedIn leaves out the warnings that the manual announces.
+func (d *drill) unexpectedIn(r checkRun) ([]finding, error) {
+	found, err := d.findingsIn(r)
 	return slices.DeleteFunc(found, d.allowedFinding), err
 }
 
 // checkReports demands that check, at every member, names something that is broken.
 func (d *drill) checkReports(broken string) {
 	err := d.within(patience, func() error {
-		for _, m := range d.members() {
-			found, err := d.findings(m)
+		for _, r := range d.checkAt(d.members()) {
+			found, err := d.findingsIn(r)
 			if err != nil {
 				return err
 			}
 			if !strings.Contains(fmt.Sprint(found), broken) {
-				return fmt.Errorf("at %s it finds %v", m.name, found)
+				return fmt.Errorf("at %s it finds %v", r.at.name, found)
 			}
 		}
 		return nil
@@ -108,13 +152,13 @@ func (d *drill) cure() (ran bool) {
 // checkIsQuiet demands that check exits with 0 everywhere, at the latest after its own cures.
 func (d *drill) checkIsQuiet() {
 	quiet := func() error {
-		for _, m := range d.allMembers() {
-			found, err := d.unexpectedFindings(m)
+		for _, r := range d.checkAt(d.allMembers()) {
+			found, err := d.unexpectedIn(r)
 			if err != nil {
 				return err
 			}
 			if len(found) > 0 {
-				return fmt.Errorf("at %s it finds %v", m.name, found)
+				return fmt.Errorf("at %s it finds %v", r.at.name, found)
 			}
 		}
 		return nil

@@ -45,6 +45,7 @@ type drill struct {
 	flows     []*flow
 	verifiers []verifier
 	secrets   map[string]string // as the cluster has acknowledged them
+	pins      []string          // since the last taint, one for each rotation
 
 	round       round
 	absent      []*machine // cut off now
@@ -145,6 +146,7 @@ func (d *drill) play(r round) {
 
 	d.checkRecovery()
 	d.checkValues()
+	d.checkOldestPin()
 	d.checkIsQuiet()
 	d.checkCalls()
 	ended = true
@@ -160,9 +162,11 @@ func (d *drill) interrupt(restart string, machines ...*machine) {
 	d.afterReturn = append(d.afterReturn, func() {
 		d.checkRecovery()
 		d.checkCalls()
-		for _, m := range machines {
-			m.run(restart)
-		}
+		d.checkStaysQuiet(nil, func() {
+			for _, m := range machines {
+				m.run(restart)
+			}
+		})
 		d.wereAbsent = machines
 	})
 }

@@ -26,6 +26,9 @@ func (d *drill) install() {
 	d.safe["/etc/countersign/web.pem"] = first.read("/tmp/web.pem")
 	d.safe["/etc/countersign/web.key"] = first.read("/tmp/web.key")
 	d.safe["/etc/countersign/backup.key"] = (rand.Text() + rand.Text())[:32]
+	if d.plan.has("company") {
+		d.makeCompanyRoot(first)
+	}
 	first.follow("INSTALL: init first")
 	d.configureMember(first)
 	d.startMember(first)
@@ -54,6 +57,7 @@ func (d *drill) bootWithPackage(name string) *machine {
 
 func (m *machine) installPackage(r *release) {
 	m.run("cd /packages/" + r.folder() + "; " + r.command("INSTALL: dpkg -i countersign"))
+	m.release = r
 }
 
 // furnish gives a member's machine the folders and files that the settings name. The keys have a volume of their own.

@@ -23,7 +23,8 @@ type machine struct {
 	*harness.Machine
 	d        *drill
 	name, ip string
-	off      bool // its process ID may be another's by now
+	release  *release // of its package
+	off      bool     // its process ID may be another's by now
 }
 
 // boot starts a machine at a new address. It takes over the DNS names of an earlier one with that name.

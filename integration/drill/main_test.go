@@ -23,6 +23,7 @@ var (
 	commitFlag = flag.String("commit", "", "take the programs and the manual from this commit")
 	partsFlag  = flag.String("parts", "", "instead of the seed's parts: none, all, or a list such as site,envoy")
 	onlyFlag   = flag.String("only", "", "instead of the seed's rounds: a list such as restart,taint:site")
+	agedFlag   = flag.Int("aged", -1, "rotations before the first round; by default three for odd seeds, else none")
 	plansFlag  = flag.Uint64("plans", 0, "only print the plans of this many seeds")
 	ledgerFlag = flag.String("ledger", "", "record the rounds at this absolute path, and plan those that it lacks")
 	timesFlag  = flag.Int("times", 3, "with -ledger: after how many different procedures each one must have passed")
@@ -61,6 +62,9 @@ func TestDrill(t *testing.T) {
 			d := newDrill(ctx, t, p, loadRelease(t, *commitFlag))
 			defer d.reportFailure()
 			d.install()
+			if p.rotations > 0 {
+				d.age()
+			}
 			for _, r := range p.rounds {
 				if *forFlag > 0 && time.Now().After(end) {
 					return

@@ -18,8 +18,12 @@ func (d *drill) restartMember(m *machine) {
 
 func (d *drill) restart() {
 	for _, m := range d.shuffled() {
-		d.restartMember(m)
+		d.checkStaysQuiet(m, func() { d.restartMember(m) })
 	}
+	d.checkStaysQuiet(nil, d.restartAgents)
+}
+
+func (d *drill) restartAgents() {
 	for _, m := range d.agents {
 		if slices.Contains(d.absent, m) {
 			m.run("systemctl restart --no-block countersign-agent") // it cannot become ready
@@ -68,13 +72,20 @@ func (d *drill) levels() (status harness.ClusterStatus) {
 
 func (d *drill) installOn(r *release, machines []*machine) {
 	for _, m := range machines {
-		m.installPackage(r)
-		if slices.Contains(d.members(), m) {
+		if !slices.Contains(d.allMembers(), m) {
+			d.checkStaysQuiet(nil, func() { m.installPackage(r) })
+			continue
+		}
+		d.checkStaysQuiet(m, func() {
+			m.installPackage(r)
+			if !slices.Contains(d.members(), m) && d.round.away.name != "" {
+				return // the site may be cut off
+			}
 			m.follow("INSTALL: systemctl start countersign")
 			m.query("cmp /usr/bin/countersign /proc/$(systemctl show --value -p MainPID countersign)/exe")
 			d.checkIssues(m)
 			d.awaitHealthy()
-		}
+		})
 	}
 	d.must(d.awaitTraffic())
 }

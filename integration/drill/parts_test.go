@@ -35,6 +35,7 @@ func parts() []part {
 		{name: "acme", tools: "nginx acmeclients", install: (*drill).installACMEHost,
 			settings: `acme_server: {listen: ":9443", url: "https://ca.example.org:9443"}` + "\n"},
 		{name: "kube", tools: "kubernetes kubeapi", install: (*drill).installKube},
+		{name: "company", install: func(*drill) {}, settings: companyUpstream}, // see makeCompanyRoot
 	}
 }
 
@@ -99,7 +100,7 @@ func (d *drill) installEnvoy() {
 // startCluster starts another cluster, of one member.
 func (d *drill) startCluster(m *machine, trustDomain, settings string) {
 	m.follow("INSTALL: init first", "domain example.org", "domain "+trustDomain, "ca-1", m.name)
-	m.write(serverYAML, fmt.Sprintf("%sx509_ttl: %s\n%s", m.read(serverYAML), svidTTL, settings))
+	m.write(serverYAML, fmt.Sprintf("%sx509_ttl: %s\njwt_ttl: 1m\n%s", m.read(serverYAML), svidTTL, settings))
 	m.follow("INSTALL: systemctl enable --now countersign")
 }
 

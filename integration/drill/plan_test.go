@@ -12,9 +12,10 @@ import (
 
 // A plan is what a seed chooses before anything runs.
 type plan struct {
-	seed   uint64
-	parts  []string
-	rounds []round
+	seed      uint64
+	parts     []string
+	rotations int // that the installation goes through before the first round
+	rounds    []round
 }
 
 // A round is one procedure, and the party that is away meanwhile, if any.
@@ -35,7 +36,7 @@ func (p plan) String() string {
 	if chosen == "" {
 		chosen = "none"
 	}
-	return fmt.Sprintf("-seed %d -parts %s -only %s", p.seed, chosen, strings.Join(rounds, ","))
+	return fmt.Sprintf("-seed %d -aged %d -parts %s -only %s", p.seed, p.rotations, chosen, strings.Join(rounds, ","))
 }
 
 func (p plan) has(part string) bool { return part == "" || slices.Contains(p.parts, part) }
@@ -49,7 +50,10 @@ func (p plan) beginsWithLastRelease() bool {
 
 func newPlan(t *testing.T, seed uint64, target *release) plan {
 	random := rand.New(rand.NewPCG(seed, 0))
-	p := plan{seed: seed, parts: chooseParts(t, random)}
+	p := plan{seed: seed, parts: chooseParts(t, random), rotations: max(*agedFlag, 0)}
+	if *agedFlag < 0 && seed%2 == 1 {
+		p.rotations = pinRotations
+	}
 	possible := slices.DeleteFunc(procedures(), func(c procedure) bool { return !target.says(c.needs) })
 	if *ledgerFlag != "" && *partsFlag == "" {
 		if due := readLedger(t).due(random, possible); len(due) > 0 && !p.has(due[0].part) {

@@ -25,10 +25,16 @@ func (d *drill) deadlines() (flags string) {
 
 func (d *drill) rotateRoot() {
 	before := d.pin()
+	authority := d.members()[0].activeAuthority()
 	d.member().run(d.manual.command("ROTATION: bundle rotate --watch") + d.deadlines())
-	if d.pin() == before {
-		d.fault("the rotation is done, but the pin is still %q", before)
+	if d.members()[0].activeAuthority() == authority {
+		d.fault("the rotation is done, but authority %s still signs", authority)
 	}
+	after := d.pin()
+	if (after == before) != d.plan.has("company") {
+		d.fault("the pin went from %q to %q, want a new one unless it is that of a company's root", before, after)
+	}
+	d.pins = append(d.pins, after)
 	d.saveBackup(d.member())
 }
 
@@ -66,10 +72,15 @@ func (d *drill) taintJWTKey() {
 
 // dropRoot runs a command that ends all trust in the root, and helps those whom it or the manual says to help.
 func (d *drill) dropRoot(command string) {
-	key := d.forgeKey()
+	keys := []*loot{d.forgeKey()}
+	if d.plan.has("company") && d.round.away.name != "member" {
+		d.renewMain() // the first key is now of an earlier authority, which the command must end too
+		keys = append(keys, d.forgeKey())
+	}
 	d.member().run(command)
+	d.pins = []string{d.pin()}
 	if d.manual.says("ROTATION: until you send it a new invite") {
-		if d.plan.has("partner") {
+		if d.plan.has("partner") && !d.plan.has("company") {
 			d.checkReports("partner.org")
 		}
 		d.followAdvice(false)
@@ -85,5 +96,7 @@ func (d *drill) dropRoot(command string) {
 			}
 		}
 	})
-	d.checkRefused(key, patience)
+	for _, key := range keys {
+		d.checkRefused(key, patience)
+	}
 }
