@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -180,7 +181,8 @@ func (s *Service) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.
 			"presented its cloud instance token at %s",
 			identity.ErrPrecondition, a.ID, a.AttestedAt.Format(time.RFC3339))
 	}
-	onRecord, refused, err := s.recordKey(ctx, who.Agent, req.LastingKey)
+	refused.Renewing(ctx, *who.Agent)
+	onRecord, keyRefusal, err := s.recordKey(ctx, who.Agent, req.LastingKey)
 	if err != nil {
 		return nil, err
 	}
@@ -188,7 +190,7 @@ func (s *Service) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.
 	if err != nil {
 		return nil, err
 	}
-	svid.Reattestable, svid.KeyOnRecord, svid.KeyRefused = !node.KeepsKey(who.Agent.Kind), onRecord, refused
+	svid.Reattestable, svid.KeyOnRecord, svid.KeyRefused = !node.KeepsKey(who.Agent.Kind), onRecord, keyRefusal
 	svid.RecordRevision = who.Agent.Revision
 	if s.cfg.KeepsAgents != nil && s.cfg.KeepsAgents() {
 		svid.KeepsConnection = who.Extend(issued.Authority(), issued.NotAfter())

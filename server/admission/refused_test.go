@@ -36,6 +36,10 @@ type podCall struct {
 
 func (c podCall) Attest(stream nodev1.Node_AttestServer) error { return c.service.Attest(stream) }
 
+func (c podCall) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.AgentSVID, error) {
+	return c.service.Renew(ctx, req)
+}
+
 func (c podCall) Context() context.Context { return c.t.Context() }
 
 func (c podCall) Recv() (*nodev1.AttestRequest, error) {
@@ -67,6 +71,39 @@ func TestOnlyVerifiedCallersReachTheCheck(t *testing.T) {
 		}
 		if got != want {
 			t.Errorf("%s: found %v, want %q", token, x.Findings, want)
+		}
+	}
+}
+
+// The member's CA has no authority, so every renewal fails.
+func TestFailingRenewalsReachTheCheck(t *testing.T) {
+	for name, c := range map[string]struct {
+		unready  error
+		age      time.Duration
+		warnings int
+	}{
+		"cannot sign":                {nil, 0, 1},
+		"member is starting":         {identity.ErrUnavailable, 0, 0},
+		"instance must attest again": {nil, instanceTokenAge, 0},
+	} {
+		m := newest.Member(t)
+		s := New(Config{Self: m.Self, State: m.State, CA: m.CA, Ready: func() error { return c.unready }})
+		tracker := refused.New(refused.Config{State: m.State, Uptime: m.Uptime})
+		ctx := rpc.WithCall(t.Context(), rpc.Call{Agent: &identity.Agent{
+			ID: "spiffe://example.org/countersign/agent/aws/i", Provider: "aws", AttestedAt: m.Now.Add(-c.age),
+		}})
+		_, key := servertest.NewKey(t)
+		observed := tracker.Observe(podCall{service: s})
+		for range 3 {
+			m.Now = m.Now.Add(time.Minute)
+			if _, err := observed.Renew(ctx, &nodev1.RenewRequest{PublicKey: key}); err == nil {
+				t.Fatalf("%s: the SVID was renewed, want an error", name)
+			}
+		}
+		var x checkup.Report
+		tracker.Examine(t.Context(), &x)
+		if len(x.Findings) != c.warnings || (c.warnings > 0 && x.Findings[0].Severity != checkup.Warning) {
+			t.Errorf("%s: found %v, want %d warnings", name, x.Findings, c.warnings)
 		}
 	}
 }

@@ -25,12 +25,17 @@ func (t *Tracker) Examine(_ context.Context, x *checkup.Report) {
 		if counts[severity] <= maxListed {
 			x.Add(severity, "agent "+s.agent.ID, what+". The error is: "+s.reason, todo)
 		} else if counts[severity] == maxListed+1 {
-			x.Add(severity, "cluster", "more callers keep failing node attestation than the "+severity+"s list",
+			x.Add(severity, "cluster", "more callers keep being rejected than the "+severity+"s list",
 				"fix the listed findings, then check again to see the others")
 		}
 	}
 	connected := sync.OnceValue(t.cfg.Connected)
 	for _, s := range t.current(t.expected) {
+		if s.renewal {
+			add(checkup.Warning, &s, "the agent keeps failing to renew its own SVID. When that SVID expires, the "+
+				"agent cannot get SVIDs for the workloads on its node", "fix the cause of the error")
+			continue
+		}
 		// Every process on a cloud instance can get the instance's token, and is refused while the real agent works.
 		if s.agent.Provider != "" && connected()(s.agent.ID) {
 			add(checkup.Notice, &s, "a process keeps failing node attestation with the token of this agent's cloud "+

@@ -1,5 +1,5 @@
 // Package refused remembers the agents that this member keeps refusing although their evidence is valid, and reports
-// them in countersign check. It looks at the outcome of an attestation, so it needs no list of the possible causes.
+// them in countersign check. It looks at the outcome of an attestation or renewal, so it needs no list of the causes.
 //
 // Anybody can ask to be attested, and must not be able to raise an alarm that way. A caller therefore counts only once
 // its evidence has been verified, and causes a warning only if the installation expects it to be an agent. The other
@@ -69,6 +69,7 @@ type series struct {
 	last, counted time.Duration // the last refusal, and the last that was counted
 	pause         time.Duration // the longest so far
 	count         int
+	renewal       bool // the last refusal was that of a renewal
 	reason        string
 	revision      uint64 // of the agent's record at the last refusal; zero: there was none
 }
@@ -82,6 +83,7 @@ type attemptKey struct{}
 type attempt struct {
 	agent    identity.Agent
 	accepted bool
+	renewal  bool
 }
 
 // Identified notes that the caller of Attest has shown a valid token, with which it would become this agent. Any pod or
@@ -91,13 +93,18 @@ func Identified(ctx context.Context, a identity.Agent) { note(ctx, attempt{agent
 // Accepted notes that a configured kind of node attestation has accepted all of the caller's evidence.
 func Accepted(ctx context.Context, a identity.Agent) { note(ctx, attempt{agent: a, accepted: true}) }
 
+// Renewing notes that the caller of Renew has shown the valid SVID of this agent.
+func Renewing(ctx context.Context, a identity.Agent) {
+	note(ctx, attempt{agent: a, accepted: true, renewal: true})
+}
+
 func note(ctx context.Context, a attempt) {
 	if current, ok := ctx.Value(attemptKey{}).(*attempt); ok {
 		*current = a
 	}
 }
 
-// Observe returns the Node API with an Attest whose outcomes are tracked.
+// Observe returns the Node API with an Attest and a Renew whose outcomes are tracked.
 func (t *Tracker) Observe(api nodev1.NodeServer) nodev1.NodeServer { return observed{api, t} }
 
 type observed struct {
@@ -115,11 +122,26 @@ type observedStream struct {
 func (s observedStream) Context() context.Context { return s.ctx }
 
 func (o observed) Attest(stream attestStream) error {
+	return o.tracker.track(stream.Context(), func(ctx context.Context) error {
+		return o.NodeServer.Attest(observedStream{stream, ctx})
+	})
+}
+
+func (o observed) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.AgentSVID, error) {
+	var svid *nodev1.AgentSVID
+	err := o.tracker.track(ctx, func(ctx context.Context) (err error) {
+		svid, err = o.NodeServer.Renew(ctx, req)
+		return err
+	})
+	return svid, err
+}
+
+func (t *Tracker) track(ctx context.Context, call func(context.Context) error) error {
 	var a attempt
-	err := o.NodeServer.Attest(observedStream{stream, context.WithValue(stream.Context(), attemptKey{}, &a)})
-	hungUp := err != nil && stream.Context().Err() != nil
+	err := call(context.WithValue(ctx, attemptKey{}, &a))
+	hungUp := err != nil && ctx.Err() != nil
 	if a.agent.ID != "" && !hungUp {
-		o.tracker.record(&a, err)
+		t.record(&a, err)
 	}
 	return err
 }
@@ -153,6 +175,7 @@ func (t *Tracker) record(a *attempt, refusal error) {
 	}
 	s.pause, s.last = max(s.pause, now-s.last), now
 	s.agent, s.reason, s.revision = a.agent, reasonOf(refusal), revision
+	s.renewal = a.renewal
 }
 
 // makeRoom keeps the running series. If new callers replaced them, none of a large fleet would last to be reported.
