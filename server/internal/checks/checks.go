@@ -4,9 +4,11 @@ package checks
 
 import (
 	"context"
+	"regexp"
 	"slices"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/server/checkup"
 )
@@ -72,6 +74,22 @@ func (c Check) run(ctx context.Context, x *checkup.Report) {
 		p.run(ctx, x)
 		// Nobody has compared a finding without a subject with the caller's scopes, so it may be about another team.
 		x.Findings = slices.DeleteFunc(x.Findings, func(f *adminv1.Finding) bool { return f.Subject == nil })
+	}
+	for _, f := range x.Findings {
+		hideAgents(f)
+	}
+}
+
+// agentID matches the SPIFFE ID of an agent, without the period that may end the sentence.
+var agentID = regexp.MustCompile(`spiffe://[\w.-]+/` + identity.ReservedPath + `/agent/[\w./-]*[\w-]`)
+
+// hideAgents removes the agents' IDs from a finding for a scoped admin, so that no check's author has to think of it.
+func hideAgents(f *adminv1.Finding) {
+	for _, text := range []*string{&f.Where, &f.What, &f.Todo} {
+		*text = agentID.ReplaceAllLiteralString(*text, "(name hidden)")
+	}
+	if agentID.MatchString(f.Command) {
+		f.Command = ""
 	}
 }
 

@@ -45,3 +45,23 @@ func TestWhoRunsWhichPart(t *testing.T) {
 		t.Errorf("runs for scopes: a %t, tasks %t; want only a", a, tasks)
 	}
 }
+
+func TestTeamIsNotToldAnAgentsID(t *testing.T) {
+	const agent = "spiffe://example.org/countersign/agent/kube/main/node-1.example.org"
+	const text = "spiffe://example.org/agent/web needs " + agent + ". "
+	c := New("entries", OfRecords(func(_ context.Context, x *checkup.Report) {
+		x.Add(checkup.Notice, "entry e", text, text)
+		x.Command("countersign agent show " + agent)
+		x.Findings[0].Subject = subject.New(subject.Entry, "e")
+	}))
+	var admin, team checkup.Report
+	c.run(t.Context(), &admin)
+	c.run(scope.With(t.Context(), scope.Set{}), &team)
+	if f := admin.Findings[0]; f.What != text || f.Command == "" {
+		t.Errorf("an admin without a scope got %v, want the whole finding", f)
+	}
+	const want = "spiffe://example.org/agent/web needs (name hidden). "
+	if f := team.Findings[0]; f.What != want || f.Todo != want || f.Command != "" {
+		t.Errorf("the team got %v, want the text %q and no command", f, want)
+	}
+}
