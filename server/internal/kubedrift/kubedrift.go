@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/pages"
@@ -133,7 +134,7 @@ func remedy(k *identity.KubeCluster) (how, command string) {
 	switch {
 	case k.ManagedBy != "":
 		return fmt.Sprintf(" in %q, which manages it", k.ManagedBy), ""
-	case k.Joined() || len(k.JWKS) > 0 || len(k.CAPEM) > 0: // no flag takes these as text
+	case k.Joined() || (len(k.JWKS) > 0 && len(k.CAPEM) > 0): // standard input can carry only one file
 		return ` by editing the output of "countersign export" and applying that file`, ""
 	}
 	words := []string{"countersign kube add", shellword.Quote(k.Name), "--replace"}
@@ -156,7 +157,20 @@ func remedy(k *identity.KubeCluster) (how, command string) {
 	if k.DefaultID == "" {
 		words = append(words, "--no-default-id")
 	}
-	return " with the suggested command", strings.Join(words, " ")
+	command = strings.Join(words, " ")
+	public := api.KubeClusterToWire(k) // an earlier release may have stored private keys too
+	if len(k.JWKS) > 0 {
+		command = printCommand(public.Jwks) + " | " + command + " --jwks-file -"
+	} else if len(k.CAPEM) > 0 {
+		command = printCommand(public.CaPem) + " | " + command + " --ca-file -"
+	}
+	return " with the suggested command", command
+}
+
+// printCommand returns a one-line shell command that prints the text.
+func printCommand(text []byte) string {
+	escapes := strings.NewReplacer(`\`, `\\`, "\n", `\n`, "\r", `\r`, "\t", `\t`)
+	return "printf %b " + shellword.Quote(escapes.Replace(string(text)))
 }
 
 func without(all, these []string) []string {

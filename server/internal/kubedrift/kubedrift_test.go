@@ -2,6 +2,13 @@ package kubedrift
 
 import (
 	"context"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/base64"
+	"encoding/pem"
+	"fmt"
+	"os/exec"
 	"strings"
 	"testing"
 
@@ -90,6 +97,34 @@ func TestClusterIsNotRegisteredTwice(t *testing.T) {
 		req.Name, req.Issuer = "renamed", issuer
 		if _, err := (Guard{w, w}).AddKubeCluster(t.Context(), req); (err == nil) != want {
 			t.Errorf("issuer %s: got the error %v, want success: %t", issuer, err, want)
+		}
+	}
+}
+
+func TestCommandRepeatsOnlyPublicKeys(t *testing.T) {
+	public, private, err := ed25519.GenerateKey(rand.Reader)
+	if err != nil {
+		t.Fatal(err)
+	}
+	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{}, &x509.Certificate{}, public, private)
+	if err != nil {
+		t.Fatal(err)
+	}
+	cert := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
+	key := string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}))
+	jwks := fmt.Sprintf(`{"keys":[{"kty":"OKP","crv":"Ed25519","kid":"it's\n","x":%q}]}`,
+		base64.RawURLEncoding.EncodeToString(public))
+	for flag, c := range map[string]struct {
+		stored identity.KubeCluster
+		want   string
+	}{
+		"--ca-file -":   {identity.KubeCluster{CAPEM: []byte(cert + key)}, cert},
+		"--jwks-file -": {identity.KubeCluster{JWKS: []byte(jwks)}, jwks},
+	} {
+		_, command := remedy(&c.stored)
+		got, err := exec.CommandContext(t.Context(), "sh", "-c", "countersign() { cat; }; "+command).Output()
+		if err != nil || string(got) != c.want || !strings.HasSuffix(command, flag) {
+			t.Errorf("%s passes %q (error: %v), want %q for %s", command, got, err, c.want, flag)
 		}
 	}
 }
