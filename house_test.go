@@ -283,7 +283,9 @@ var house = map[string][]string{
 	"cmd/internal/admin/check": {
 		"identity", "api", "config", "internal/checks", "internal/peercred",
 	},
-	"internal/checks": {"api", "config", "internal/durable", "internal/parse/certfile", "internal/parse/input"},
+	"internal/checks": {
+		"identity", "api", "config", "internal/durable", "internal/parse/certfile", "internal/parse/input",
+	},
 	"cmd/internal/admin/client": {
 		"identity", "api", "config", "internal/parse/certfile", "internal/durable", "internal/parse/input",
 		"cmd/internal/localsocket", "internal/distrust", "internal/peercred", "internal/resolve", "internal/failover",

@@ -52,7 +52,7 @@ type ACME struct {
 	cfg        ACMEConfig
 	m          *autocert.Manager
 	challenges http.Handler // nil: by tls-alpn-01 only
-	leaves     sync.Map     // the *x509.Certificate of each host; see FirstToEnd
+	obtained   sync.Map     // its keys are the hosts whose certificate the manager has in memory
 }
 
 const (
@@ -147,12 +147,13 @@ func overdue(leaf *x509.Certificate, now time.Time) error {
 	return nil
 }
 
-// FirstToEnd returns the certificate that ends first, as of Run's last hourly check; nil: there is none yet.
+// FirstToEnd returns the served certificate that ends first; nil: there is none yet. It makes no request.
 func (a *ACME) FirstToEnd() *x509.Certificate {
 	var first *x509.Certificate
-	for _, value := range a.leaves.Range {
-		if leaf := value.(*x509.Certificate); first == nil || leaf.NotAfter.Before(first.NotAfter) {
-			first = leaf
+	for host := range a.obtained.Range {
+		c, err := a.certificateOf(host.(string))
+		if err == nil && (first == nil || c.Leaf.NotAfter.Before(first.NotAfter)) {
+			first = c.Leaf
 		}
 	}
 	return first
@@ -178,19 +179,23 @@ func (a *ACME) Run(ctx context.Context) error {
 	return nil
 }
 
-// obtain orders the host's certificate if there is none. It also fails if the renewal is overdue.
-func (a *ACME) obtain(host string) error {
+func (a *ACME) certificateOf(host string) (*tls.Certificate, error) {
 	// Imitate a current browser, so that the manager chooses a P-256 key.
-	c, err := a.m.GetCertificate(&tls.ClientHelloInfo{
+	return a.m.GetCertificate(&tls.ClientHelloInfo{
 		ServerName: host, SignatureSchemes: []tls.SignatureScheme{tls.ECDSAWithP256AndSHA256},
 		SupportedCurves: []tls.CurveID{tls.CurveP256},
 		CipherSuites:    []uint16{tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256},
 	})
+}
+
+// obtain orders the host's certificate if there is none. It also fails if the renewal is overdue.
+func (a *ACME) obtain(host string) error {
+	c, err := a.certificateOf(host)
 	if err != nil {
 		return errors.New(a.explain(err))
 	}
 	if c.Leaf != nil {
-		a.leaves.Store(host, c.Leaf)
+		a.obtained.Store(host, true)
 	}
 	return overdue(c.Leaf, time.Now())
 }

@@ -142,3 +142,15 @@ func TestServedCertificateIsReportedOnce(t *testing.T) {
 		}
 	}
 }
+
+func TestShortSVIDIsReportedOnlyWhenOverdue(t *testing.T) {
+	signed := time.Now()
+	leaf := &x509.Certificate{NotBefore: signed.Add(-10 * time.Second), NotAfter: signed.Add(5 * time.Second)}
+	for age, want := range map[time.Duration]int{3 * time.Second: 0, 4500 * time.Millisecond: 1} {
+		x := Report{Now: signed.Add(age)}
+		installation(t, "").ExamineServed(&x, "listen", "", leaf)
+		if len(x.Findings) != want {
+			t.Errorf("after %s: found %v, want %d findings", age, x.Findings, want)
+		}
+	}
+}

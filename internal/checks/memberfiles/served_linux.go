@@ -5,8 +5,10 @@ import (
 	"crypto/x509"
 	"fmt"
 	"slices"
+	"strings"
 
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/expiry"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
@@ -18,7 +20,13 @@ func (f Files) ExamineServed(x *Report, listener, certFile string, leaf *x509.Ce
 	if leaf == nil {
 		return
 	}
-	what, ended := expiry.Describe(leaf, x.Now)
+	// An SVID is renewed halfway between its signing and its expiry. If the backdating counted as part of its lifetime,
+	// a very short SVID would seem overdue before that.
+	signed := *leaf
+	signed.NotBefore = leaf.NotBefore.Add(identity.Backdate)
+	what, ended := expiry.Describe(&signed, x.Now)
+	// An SVID has no subject to quote.
+	what = strings.TrimPrefix(what, `"" `)
 	if what == "" || beginsWith(certFile, leaf) { // ExamineCertificates reports the file
 		return
 	}
