@@ -14,6 +14,7 @@ import (
 
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
 )
 
@@ -77,7 +78,9 @@ func (v *view) dialled(to netip.AddrPort) *meshv1.Destination {
 		return v.dialledService(s, to.Port())
 	}
 	// Anyone can list this address in a slice, so it belongs to no Service.
-	return &meshv1.Destination{Kind: meshv1.Destination_KIND_OUTSIDE, EndpointOf: v.endpointOf(to)}
+	return &meshv1.Destination{
+		Kind: meshv1.Destination_KIND_OUTSIDE, EndpointOf: append(v.endpointOf(to), v.headlessOnHost(to)...),
+	}
 }
 
 func (v *view) dialledPod(p *pod, to netip.AddrPort) *meshv1.Destination {
@@ -113,15 +116,10 @@ func (v *view) servicesOf(p *pod, addr netip.Addr) (names []mesh.Service) {
 
 // endpointOf returns the ports of Services whose cluster IP leads to an address. The oldest Services come first, so
 // that a stranger cannot crowd them out.
-//
-// A headless Service counts if no pod owns the address, as with a hostNetwork pod or an external database. It opens
-// only the ports that it lists, so that allowing it does not open the rest of a node. That gives the Service's owner
-// nothing that a cluster IP would not. For a pod's own address, servicesOf has the headless Services.
 func (v *view) endpointOf(to netip.AddrPort) []*meshv1.OutsideService {
-	unowned := v.owner(to.Addr()) == nil
 	var services []*service
 	for _, name := range v.listedIn[to.Addr()] {
-		if s := v.service(name); s != nil && (len(s.addrs) > 0 || unowned) && s.imports == nil {
+		if s := v.service(name); s != nil && len(s.addrs) > 0 && s.imports == nil {
 			services = append(services, s)
 		}
 	}
@@ -132,9 +130,6 @@ func (v *view) endpointOf(to netip.AddrPort) []*meshv1.OutsideService {
 	var ports []uint16
 	for _, s := range slices.Compact(services) {
 		for _, port := range s.ports {
-			if len(s.addrs) == 0 {
-				port.number = to.Port() // the callers of a headless Service dial its target port
-			}
 			leads := func(in *slice) bool { return portNamed(in.ports, port.name) == to.Port() && in.lists(to.Addr()) }
 			if len(names) < maxListed && slices.ContainsFunc(v.namespaces[s.Namespace].slicesOf[s.Name], leads) {
 				names, ports = append(names, s.Service), append(ports, port.number)
@@ -148,7 +143,45 @@ func (v *view) endpointOf(to netip.AddrPort) []*meshv1.OutsideService {
 	return out
 }
 
-func (v *view) withRules(names []mesh.Service) (out []*meshv1.OutsideService) {
+// headlessOnHost returns the headless Services that select a hostNetwork pod with this address and target port.
+//
+// It leaves out allows with a wildcard. Their authors could rely on them not to open the ports of a node this way.
+func (v *view) headlessOnHost(to netip.AddrPort) []*meshv1.OutsideService {
+	var names []mesh.Service
+	for _, name := range v.listedIn[to.Addr()] {
+		if s := v.service(name); s != nil && len(s.addrs) == 0 && s.imports == nil && s.selectsOnHost(to) {
+			names = append(names, name)
+		}
+	}
+	slices.SortFunc(names, func(a, b mesh.Service) int { return strings.Compare(a.String(), b.String()) })
+	names = slices.Compact(names)
+	out := v.withRulesThat(names, func(r *identity.Intention, id string) bool {
+		return r.Action != identity.Allow || string(r.To) == id
+	})
+	for _, s := range out {
+		s.Port = uint32(to.Port())
+	}
+	return out
+}
+
+// selectsOnHost goes by the Service and its pods alone, so that a slice's author can add no address and no port.
+func (s *service) selectsOnHost(to netip.AddrPort) bool {
+	for p := range s.selected {
+		isTarget := func(port servicePort) bool { return port.targetIn(p) == to.Port() }
+		if slices.Contains(p.hostAddrs, to.Addr()) && slices.ContainsFunc(s.ports, isTarget) {
+			return true
+		}
+	}
+	return false
+}
+
+func (v *view) withRules(names []mesh.Service) []*meshv1.OutsideService {
+	return v.withRulesThat(names, func(r *identity.Intention, _ string) bool { return mesh.CountsOutside(r) })
+}
+
+// withRulesThat gives each Service those of its ID's rules that count.
+func (v *view) withRulesThat(names []mesh.Service,
+	counts func(r *identity.Intention, id string) bool) (out []*meshv1.OutsideService) {
 	room := maxAnswerPart
 	for i, name := range names {
 		s := &meshv1.OutsideService{Name: name.String()}
@@ -156,9 +189,10 @@ func (v *view) withRules(names []mesh.Service) (out []*meshv1.OutsideService) {
 			s.TooManyRules = true // a rule for one of the rest may deny
 			break
 		}
-		rules, _ := v.cfg.State.IntentionSet(name.OutsideID(v.cfg.TrustDomain))
+		id := name.OutsideID(v.cfg.TrustDomain)
+		rules, _ := v.cfg.State.IntentionSet(id)
 		for _, r := range rules {
-			if !mesh.CountsOutside(r) {
+			if !counts(r, id) {
 				continue
 			}
 			wire := api.IntentionToWire(r)

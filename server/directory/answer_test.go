@@ -217,8 +217,7 @@ func TestAnswers(t *testing.T) {
 func TestEndpointsNameTheirServices(t *testing.T) {
 	w := newWorld(t, podOf("db-0", "10.1.0.1", plain), podOf("db-1", "10.1.0.2"),
 		serviceOf("web", "10.96.0.1", byHand), sliceOf("web", "192.0.2.7", "10.1.0.1", "10.1.0.2"),
-		serviceOf("headless", "None", byHand), sliceOf("headless", "192.0.2.9", "10.1.0.1"),
-		podOf("store-0", "192.0.2.10", onHost), serviceOf("store", "None"), sliceOf("store", "192.0.2.10=store-0"))
+		serviceOf("headless", "None", byHand), sliceOf("headless", "192.0.2.7"))
 	of := func(to string) (out []string) {
 		for _, s := range w.Answer(w.key("dialled/" + to)).GetDestination().GetEndpointOf() {
 			out = append(out, fmt.Sprint(s.Name, ":", s.Port))
@@ -228,8 +227,6 @@ func TestEndpointsNameTheirServices(t *testing.T) {
 	for to, want := range map[string]string{
 		"192.0.2.7:8080": "web.shop:80", "192.0.2.7:9090": "web.shop:90", "10.1.0.1:8080": "web.shop:80",
 		"192.0.2.7:80": "", "192.0.2.8:8080": "", "10.1.0.2:8080": "",
-		"192.0.2.9:8080": "headless.shop:8080", "192.0.2.10:9090": "store.shop:9090",
-		"192.0.2.10:90": "", "192.0.2.10:22": "",
 	} {
 		if got := strings.Join(of(to), " "); got != want {
 			t.Errorf("%s is an endpoint of %q, want %q", to, got, want)
@@ -282,6 +279,46 @@ func FuzzImport(f *testing.F) {
 			t.Errorf("accepted %+v", s.imports)
 		}
 	})
+}
+
+func TestHeadlessServiceOpensOnlyItsHostPods(t *testing.T) {
+	forged := sliceOf("store", "192.0.2.10=store-0", "192.0.2.9=store-0")
+	forged.Name, forged.Ports[0].Port = "forged", new(int32(22))
+	w := newWorld(t, podOf("store-0", "192.0.2.10", onHost), serviceOf("store", "None"),
+		sliceOf("store", "192.0.2.10=store-0"), forged,
+		serviceOf("manual", "None", byHand), sliceOf("manual", "192.0.2.8", "192.0.2.10=store-0"))
+	const outside = "spiffe://example.org/countersign/outside"
+	w.rules = []*identity.Intention{
+		{ID: "named", To: outside + "/shop/store", Action: identity.Allow},
+		{ID: "wildcard", To: outside + "/shop/*", Action: identity.Allow},
+		{ID: "deny", To: outside + "/*", Action: identity.Deny},
+	}
+	of := func(to string) string {
+		var words []string
+		for _, s := range w.Answer(w.key("dialled/" + to)).GetDestination().GetEndpointOf() {
+			words = append(words, fmt.Sprint(s.Name, ":", s.Port))
+			for _, r := range s.Rules {
+				words = append(words, r.GetId())
+			}
+		}
+		return strings.Join(words, " ")
+	}
+	for to, want := range map[string]string{
+		"192.0.2.10:8080": "store.shop:8080 named deny", "192.0.2.10:9090": "store.shop:9090 named deny",
+		"192.0.2.10:90": "", "192.0.2.10:22": "", "192.0.2.9:9090": "", "192.0.2.8:8080": "",
+	} {
+		if got := of(to); got != want {
+			t.Errorf("%s has the Services and rules %q, want %q", to, got, want)
+		}
+	}
+	woken := w.watch("dialled/192.0.2.10:8080")
+	w.Put(podOf("store-0", "192.0.2.10", onHost, label("app", "other")))
+	if !woken() {
+		t.Error("the pod left the Service, but the watcher of its address was not woken")
+	}
+	if got := of("192.0.2.10:8080"); got != "" {
+		t.Errorf("a pod that left the Service is an endpoint of %q, want none", got)
+	}
 }
 
 func TestRulesOfOutsideServices(t *testing.T) {

@@ -54,6 +54,7 @@ type podSpec struct {
 	created              int64
 	labels               labels
 	addrs                []netip.Addr // none with hostNetwork
+	hostAddrs            []netip.Addr // only with hostNetwork; the pod shares them with its node
 	ports                []namedPort
 	proxy                *mesh.Pod // nil: it has none
 	proxyState           proxyState
@@ -132,12 +133,14 @@ func trimPod(p *corev1.Pod) podSpec {
 			}
 		}
 	}
-	if !out.hostNetwork {
-		out.proxy, out.proxyState = proxyOf(p), proxyStateOf(p)
-		out.addrs = appendAddr(nil, p.Status.PodIP)
-		for _, ip := range p.Status.PodIPs {
-			out.addrs = appendAddr(out.addrs, ip.IP)
-		}
+	addrs := appendAddr(nil, p.Status.PodIP)
+	for _, ip := range p.Status.PodIPs {
+		addrs = appendAddr(addrs, ip.IP)
+	}
+	if out.hostNetwork {
+		out.hostAddrs = addrs
+	} else {
+		out.addrs, out.proxy, out.proxyState = addrs, proxyOf(p), proxyStateOf(p)
 	}
 	_, static := p.Annotations[corev1.MirrorPodAnnotationKey]
 	exempt := out.optedOut || out.hostNetwork || out.windows || static

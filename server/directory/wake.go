@@ -134,6 +134,9 @@ func (v *view) wakePod(p *pod) {
 	if !p.hostNetwork {
 		return
 	}
+	for _, a := range p.hostAddrs {
+		v.wake(topic{addr: a})
+	}
 	// A slice without a selector behind it can refer to such a pod, and no address leads from the pod to that slice.
 	for _, s := range v.namespaces[p.namespace].services {
 		if len(s.selector) == 0 {
