@@ -36,8 +36,8 @@ func TestJoinedClusterRecoversFromALapse(t *testing.T) {
 	west.awaitWebhook()
 
 	bakery := west.namespace("bakery", "permissive")
-	bakery.deploy(bakery.webApp("till", 1))
-	till := bakery.ready("till", 1)
+	bakery.deploy(bakery.webApp("till", 1), clientApp("client", ""))
+	till, client := bakery.ready("till", 1), bakery.ready("client", 1)
 	const limit = 10 * time.Second // less than the backoffs of the members' watches and the agent's stream
 	followsLabel := func(pods ...*meshPod) {
 		t.Helper()
@@ -62,6 +62,8 @@ func TestJoinedClusterRecoversFromALapse(t *testing.T) {
 	})
 	east.in(t, "countersign").restart("statefulset/countersign")
 	till.awaitLapse()
+	client.awaitLapse()
+	client.failsForTheLapse(net.JoinHostPort(till.Status.PodIP, "8080"))
 	west.in(t, "countersign").restart("daemonset/countersign-agent")
 	bakery.deploy(bakery.webApp("oven", 1))
 	var waiting *meshPod
@@ -74,6 +76,7 @@ func TestJoinedClusterRecoversFromALapse(t *testing.T) {
 		return nil
 	})
 	waiting.awaitLapse()
+	client.failsForTheLapse(net.JoinHostPort(till.Status.PodIP, "8081"))
 	if err := till.hasMode("permissive"); err != nil {
 		t.Errorf("during the lapse: %v", err)
 	}
@@ -107,6 +110,19 @@ func (c *meshPod) awaitLapse() {
 	c.p.eventuallyWithin(3*time.Minute, "the proxy of "+c.Name+" logs the lapse", func() error {
 		log, err := c.p.N.Logs(c.p.Ctx, c.Namespace, c.Name, "countersign-proxy")
 		if !strings.Contains(log, "access to the Kubernetes cluster is no longer valid") {
+			return errors.Join(err, errors.New(log))
+		}
+		return nil
+	})
+}
+
+// failsForTheLapse checks that a call to a new address is refused within three seconds, and that the log says why.
+func (c *meshPod) failsForTheLapse(address string) {
+	c.p.T.Helper()
+	c.refused(func(string) []string { return []string{"/curl", "-sSfg", "-m", "3", "http://" + address} })
+	c.p.eventually("the proxy advises a new join", func() error {
+		log, err := c.p.N.Logs(c.p.Ctx, c.Namespace, c.Name, "countersign-proxy")
+		if !strings.Contains(log, "Services. Join the cluster again") {
 			return errors.Join(err, errors.New(log))
 		}
 		return nil
