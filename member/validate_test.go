@@ -60,11 +60,18 @@ func TestPreflightAndTheStartAgree(t *testing.T) {
 		"a parent that is created for the socket": {false, func(c *server, dir string) {
 			c.AdminSocket, c.Audit.File.Dir = dir+"/run/a/s", dir+"/run/audit"
 		}, ""},
+		"a link to the future data_dir": {false, func(c *server, dir string) {
+			c.Audit.File.Dir = dir + "/link/a"
+		}, ""},
+		"a loop of links": {false, func(c *server, dir string) {
+			c.AdminSocket, c.DataDir = dir+"/loop/s", dir+"/loop/a"
+		}, "links"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := testConfig(t)
 			dir := filepath.Dir(c.DataDir)
-			if err := errors.Join(os.Mkdir(dir+"/open", 0o755), os.Chmod(dir+"/open", 0o755)); err != nil {
+			if err := errors.Join(os.Mkdir(dir+"/open", 0o755), os.Chmod(dir+"/open", 0o755),
+				os.Symlink(filepath.Base(c.DataDir), dir+"/link"), os.Symlink("loop", dir+"/loop")); err != nil {
 				t.Fatal(err)
 			}
 			if tt.hasData {

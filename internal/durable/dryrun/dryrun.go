@@ -58,16 +58,33 @@ func Begin(ctx context.Context, prepared ...string) context.Context {
 // Active reports whether ctx belongs to a dry run.
 func Active(ctx context.Context) bool { return planOf(ctx) != nil }
 
-// resolve follows the symbolic links in the part of a path that exists, so that each directory has one name.
+// maxLinks ends a loop of symbolic links, as Linux does.
+const maxLinks = 40
+
+// resolve follows the symbolic links in a path, so that each directory has one name. That includes a link whose target
+// is missing, because an earlier step may create it.
 func resolve(path string) string {
-	path = filepath.Clean(path)
-	if target, err := filepath.EvalSymlinks(path); err == nil {
-		return target
+	links := 0
+	var follow func(path string) string
+	follow = func(path string) string {
+		if target, err := filepath.EvalSymlinks(path); err == nil {
+			return target
+		}
+		if filepath.Dir(path) == path {
+			return path
+		}
+		parent := follow(filepath.Dir(path))
+		target, err := os.Readlink(path)
+		if err != nil || links == maxLinks {
+			return filepath.Join(parent, filepath.Base(path))
+		}
+		links++
+		if !filepath.IsAbs(target) {
+			target = filepath.Join(parent, target)
+		}
+		return follow(filepath.Clean(target))
 	}
-	if parent := filepath.Dir(path); parent != path {
-		return filepath.Join(resolve(parent), filepath.Base(path))
-	}
-	return path
+	return follow(filepath.Clean(path))
 }
 
 func (p *plan) makeDirs(path string, mode fs.FileMode) {
