@@ -28,8 +28,9 @@ func DefaultsRemedy(s *identity.Scope, sel []identity.Selector, d Defaults) stri
 	for _, x := range append(slices.Clip(s.Selectors), added) {
 		command = append(command, "--selector", shellword.Quote(string(x)))
 	}
-	return fmt.Sprintf("First, an admin with the role security must limit the scope to Kubernetes cluster %s: `%s`. "+
-		"Then add the selector %s to the scope's entries", fitting[0], strings.Join(command, " "), added)
+	return fmt.Sprintf("If the scope's pods should run only in Kubernetes cluster %s, have an admin with the role "+
+		"security limit the scope to it: `%s`. Then add the selector %s to the scope's entries",
+		fitting[0], strings.Join(command, " "), added)
 }
 
 // newEntryRemedy is DefaultsRemedy for an entry that is not stored yet, and that its author can therefore narrow.
