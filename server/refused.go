@@ -2,7 +2,6 @@ package server
 
 import (
 	"context"
-	"time"
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
@@ -19,13 +18,4 @@ func (s *Server) verifyInstance(ctx context.Context, token []byte) (*identity.Pr
 		refused.Identified(ctx, identity.Agent{ID: id.String(), Kind: p.Preset})
 	}
 	return p, selectors, nil
-}
-
-// connectedAgents is refused.Config.Connected. It has a context of its own, because that of an answer to another member
-// forbids further questions. The limit leaves time for that answer.
-func (s *Server) connectedAgents() func(agent string) bool {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-	defer cancel()
-	all := s.census.Take(ctx, identity.AuthorityX509, "")
-	return func(agent string) bool { return len(all.Failed) > 0 || all.Parties[agent].Connected }
 }

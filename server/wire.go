@@ -153,8 +153,7 @@ func (s *Server) makeServices() (err error) {
 		})
 	}
 	s.refused = refused.New(refused.Config{
-		State: c.State, HomeCluster: c.Home.Cluster, HomeAccounts: c.Home.AgentAccounts,
-		Connected: s.connectedAgents, Uptime: s.clock.Uptime,
+		State: c.State, HomeCluster: c.Home.Cluster, HomeAccounts: c.Home.AgentAccounts, Uptime: s.clock.Uptime,
 	})
 	s.admission = admission.New(admission.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Access: s.access,

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/errtext"
@@ -29,18 +28,10 @@ func (t *Tracker) Examine(_ context.Context, x *checkup.Report) {
 				"fix the listed findings, then check again to see the others")
 		}
 	}
-	connected := sync.OnceValue(t.cfg.Connected)
 	for _, s := range t.current(t.expected) {
 		if s.renewal {
 			add(checkup.Warning, &s, "the agent keeps failing to renew its own SVID. When that SVID expires, the "+
 				"agent cannot get SVIDs for the workloads on its node", "fix the cause of the error")
-			continue
-		}
-		// Every process on a cloud instance can get the instance's token, and is refused while the real agent works.
-		if s.agent.Provider != "" && connected()(s.agent.ID) {
-			add(checkup.Notice, &s, "a process keeps failing node attestation with the token of this agent's cloud "+
-				"instance, while the agent itself seems to be connected",
-				"find that process on the instance, and stop it")
 			continue
 		}
 		todo := "fix the cause of the error"

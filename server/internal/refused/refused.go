@@ -7,6 +7,7 @@
 package refused
 
 import (
+	"bytes"
 	"context"
 	"slices"
 	"sync"
@@ -36,8 +37,6 @@ type Config struct {
 	// HomeAccounts are the agent accounts that the member's settings name for the Kubernetes cluster HomeCluster.
 	HomeCluster  string
 	HomeAccounts []string
-	// Connected asks all members, and returns a function that is false only for an agent that is connected to none.
-	Connected func() func(agent string) bool
 	// Uptime must not jump when the clock is set.
 	Uptime func() time.Duration
 }
@@ -156,7 +155,7 @@ func (t *Tracker) record(a *attempt, refusal error) {
 		return
 	}
 	callers, revision := t.others, t.revisionOf(key.id)
-	if a.accepted || t.hasAgentAccount(&a.agent) {
+	if (a.accepted && !t.lacksInstanceKey(&a.agent)) || t.hasAgentAccount(&a.agent) {
 		callers = t.expected
 	}
 	t.mu.Lock()
@@ -199,6 +198,13 @@ func (s *series) isOver(now time.Duration, revision uint64) bool {
 func (s *series) reportable() bool { return s.count >= minRefusals }
 
 func (s *series) ended(now time.Duration) bool { return now-s.last > max(minQuiet, 2*s.pause) }
+
+// lacksInstanceKey reports whether the caller claims a cloud instance whose agent has another key. Any pod on the
+// instance can get its token, and cannot be told from an agent that has lost its key.
+func (t *Tracker) lacksInstanceKey(a *identity.Agent) bool {
+	stored, ok := t.cfg.State.Agent(a.ID)
+	return ok && stored.Provider != "" && !bytes.Equal(stored.Key, a.Key)
+}
 
 func (t *Tracker) hasAgentAccount(a *identity.Agent) bool {
 	if a.KubeCluster == t.cfg.HomeCluster && slices.Contains(t.cfg.HomeAccounts, a.KubeAccount) {

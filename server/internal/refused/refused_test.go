@@ -21,15 +21,14 @@ type world struct {
 	handle  func(context.Context) error
 	stored  *identity.Agent
 
-	connected, nodeBanned bool
+	nodeBanned bool
 }
 
 func newWorld(t *testing.T) *world {
 	w := &world{t: t}
 	w.tracker = New(Config{
 		State: w, HomeCluster: "main", HomeAccounts: []string{"chart/agent"},
-		Connected: func() func(string) bool { return func(string) bool { return w.connected } },
-		Uptime:    func() time.Duration { return w.now },
+		Uptime: func() time.Duration { return w.now },
 	})
 	return w
 }
@@ -85,29 +84,39 @@ func pod(cluster, account string) identity.Agent {
 }
 
 func TestWhoCausesAWarning(t *testing.T) {
-	instance := identity.Agent{ID: "i", Provider: "aws"}
+	instance := identity.Agent{ID: "i", Provider: "aws", Key: []byte("agent")}
+	otherKey := identity.Agent{ID: "i", Provider: "aws", Key: []byte("pod")}
 	for name, c := range map[string]struct {
-		prove     proof
-		agent     identity.Agent
-		connected bool
-		want      string
+		prove  proof
+		agent  identity.Agent
+		stored *identity.Agent
+		want   string
 	}{
-		"no valid evidence":            {func(context.Context, identity.Agent) {}, instance, false, ""},
-		"ordinary pod":                 {Identified, pod("main", "shop/web"), false, "notice"},
-		"account of the chart":         {Identified, pod("main", "chart/agent"), true, "warning"},
-		"that name in another cluster": {Identified, pod("west", "chart/agent"), false, "notice"},
-		"registered account":           {Identified, pod("west", "registered/agent"), false, "warning"},
-		"provider without agents":      {Identified, instance, false, "notice"},
-		"instance that lost its key":   {Accepted, instance, false, "warning"},
-		"pod with its node's token":    {Accepted, instance, true, "notice"},
+		"no valid evidence":            {func(context.Context, identity.Agent) {}, instance, nil, ""},
+		"ordinary pod":                 {Identified, pod("main", "shop/web"), nil, "notice"},
+		"account of the chart":         {Identified, pod("main", "chart/agent"), nil, "warning"},
+		"that name in another cluster": {Identified, pod("west", "chart/agent"), nil, "notice"},
+		"registered account":           {Identified, pod("west", "registered/agent"), nil, "warning"},
+		"provider without agents":      {Identified, instance, nil, "notice"},
+		"new instance":                 {Accepted, instance, nil, "warning"},
+		"instance with its key":        {Accepted, instance, &instance, "warning"},
+		"instance that renews":         {Renewing, instance, &instance, "warning"},
+		"pod with its node's token":    {Accepted, otherKey, &instance, "notice"},
 	} {
 		w := newWorld(t)
-		w.connected = c.connected
+		w.stored = c.stored
 		w.refuse(time.Second, c.prove, c.agent)
 		w.want(name+", briefly", "")
 		w.refuse(minSpacing, c.prove, c.agent)
 		w.want(name, c.want)
 	}
+}
+
+func TestPodWithTheInstancesTokenDoesNotHideItsAgent(t *testing.T) {
+	w := newWorld(t)
+	w.stored = &identity.Agent{ID: "i", Provider: "aws", Key: []byte("agent")}
+	w.refuse(minSpacing, Accepted, *w.stored, identity.Agent{ID: "i", Provider: "aws", Key: []byte("pod")})
+	w.want("while both are refused", "warning notice")
 }
 
 func TestFindingEndsWithTheRefusals(t *testing.T) {
