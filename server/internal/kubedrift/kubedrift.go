@@ -51,7 +51,7 @@ func (c Checker) Examine(_ context.Context, x *checkup.Report) {
 		c.examineFields(x, &own)
 	}
 	if other := otherName(all, &own); other != "" {
-		reportRename(x, other, own.Name, i >= 0)
+		c.reportRename(x, other, i >= 0)
 	}
 }
 

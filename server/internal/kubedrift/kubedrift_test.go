@@ -24,11 +24,15 @@ type world struct {
 	registered identity.KubeCluster
 }
 
+type homeAPI struct{ home.API }
+
+func (homeAPI) ConfigMapName() string { return "ca/countersign-bundle" }
+
 func newWorld() *world {
 	return &world{
 		home.Settings{
 			Cluster: "main", Kubeconfig: "in-cluster", Audience: "cs", AgentAccounts: []string{"a/used", "a/idle"},
-			DefaultID: "/{k8s:sa}", Forms: true,
+			DefaultID: "/{k8s:sa}", Forms: true, API: homeAPI{},
 		},
 		identity.KubeCluster{
 			Name: "main", Kubeconfig: "in-cluster", Audience: "cs", AgentAccounts: []string{"a/used", "a/idle"},
@@ -72,8 +76,12 @@ func TestEachDifferenceHasItsCommand(t *testing.T) {
 			with(" cs", " new", "--default-id '/{k8s:sa}'", "--no-default-id"),
 		},
 		"managed": {func(w *world) { w.chart.Audience, w.registered.ManagedBy = "new", "git" }, "warning"},
-		"renamed": {func(w *world) { w.chart.Cluster = "b" }, "warning countersign kube delete main --dry-run"},
-		"another": {func(w *world) { w.chart.Cluster, w.registered.Kubeconfig = "b", "/west" }, ""},
+		"renamed": {
+			func(w *world) { w.chart.Cluster = "b" },
+			"warning helm upgrade countersign deploy/chart -n ca --reuse-values --set-string cluster=main",
+		},
+		"renamed on hosts": {func(w *world) { w.chart.Cluster, w.chart.Forms = "b", false }, "warning"},
+		"another":          {func(w *world) { w.chart.Cluster, w.registered.Kubeconfig = "b", "/west" }, ""},
 	} {
 		w := newWorld()
 		c.edit(w)

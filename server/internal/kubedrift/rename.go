@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -26,23 +27,34 @@ func otherName(all []identity.KubeCluster, own *identity.KubeCluster) string {
 	return ""
 }
 
-// reportRename suggests only a dry run, because no command can rename a cluster and keep its agents: their IDs contain
-// the name.
-func reportRename(x *checkup.Report, old, name string, both bool) {
-	remove := "countersign kube delete " + shellword.Quote(old)
-	effect, back := "The chart's agents use the new name, so they are rejected on a new or rebooted node", ""
+// reportRename advises setting the name back. A renamed cluster cannot keep its agents, whose IDs contain the name.
+func (c Checker) reportRename(x *checkup.Report, old string, both bool) {
+	name := c.Settings.Cluster
+	effect := "Agents that use the new name are rejected"
+	how, command := c.setBack(old)
 	if both {
 		effect = "Both names are registered, and a token that fits two registrations is rejected"
-		back = ", and then run: `countersign kube delete " + shellword.Quote(name) + "`"
+		how += fmt.Sprintf(`. After the members have restarted, delete %q with "countersign kube delete NAME"`, name)
 	}
 	x.Add(checkup.Warning, "kube cluster "+old,
 		fmt.Sprintf("the members' Kubernetes cluster is registered as %q, but %s is %q. %s",
 			old, clusterSetting, name, effect),
-		fmt.Sprintf("to keep the running agents, set the value back to %q%s. Renaming the cluster instead revokes the "+
-			"SVIDs of all its pods and agents, and entries and scopes that select the old name stop matching. If you "+
-			"accept that, delete the old registration. The members then use the new name, and the agents attest "+
-			"again. The suggested command previews the deletion", old, back))
-	x.Command(remove + " --dry-run")
+		"to keep the running agents, "+how)
+	x.Command(command)
+}
+
+// setBack says how to restore the cluster's name. A member does not know where its chart came from, so the command has
+// the release and the chart of the manual.
+func (c Checker) setBack(old string) (how, command string) {
+	if !c.Settings.Forms {
+		return fmt.Sprintf("set kubernetes.cluster back to %q in each member's configuration, and restart the members "+
+			"one at a time", old), ""
+	}
+	namespace, _, _ := strings.Cut(c.Settings.API.ConfigMapName(), "/")
+	how = fmt.Sprintf("set the value back to %q. Run the suggested command in the checkout that you installed from. "+
+		"If you used another release name, chart or tool, repeat your last upgrade with that value instead", old)
+	return how, fmt.Sprintf("helm upgrade countersign deploy/chart -n %s --reuse-values --set-string cluster=%s",
+		shellword.Quote(namespace), shellword.Quote(old))
 }
 
 // Guard keeps the members from registering their cluster under a second name after the setting has changed. Every token
