@@ -163,21 +163,27 @@ func (u *upstreamLoop) endGivenUp(ctx context.Context) error {
 
 // endBelowRetired revokes the unused authorities that renewals have left below an authority which the upstream cluster
 // has retired. That cluster's rotation waits for them, and the rotation of followEnd replaces only the active one.
+// It also revokes the tainted authorities that followLoss leaves when the upstream cluster drops two roots in a row.
 func (u *upstreamLoop) endBelowRetired(ctx context.Context) error {
 	above, _ := u.upstream.lastBundle()
 	if above == nil || !u.rotates() {
 		return nil
 	}
+	u.mu.Lock()
+	lost := u.lost
+	u.mu.Unlock()
 	var errs []error
 	for _, a := range u.cfg.State.Authorities() {
-		if a.Kind != identity.AuthorityX509 || a.State != identity.AuthorityRetiring {
+		abandoned := a.State == identity.AuthorityTainted && slices.Contains(lost, a.ID)
+		if a.Kind != identity.AuthorityX509 || (a.State != identity.AuthorityRetiring && !abandoned) {
 			continue
 		}
 		if r, _ := u.rotation(a.Kind); u.rotating(a.Kind) && (r.Compromised || !u.isLeftOver(a.Kind, a.ID)) {
 			continue // the rotation decides, and may have to taint it first
 		}
 		parent := parentOf(&a)
-		if !slices.ContainsFunc(above.Ending, func(e identity.Ending) bool { return e.ID == parent && !e.Tainted }) {
+		retired := func(e identity.Ending) bool { return e.ID == parent && !e.Tainted }
+		if !abandoned && !slices.ContainsFunc(above.Ending, retired) {
 			continue
 		}
 		if err := u.endUnused(ctx, &a); err != nil {

@@ -47,7 +47,12 @@ func (u *upstreamLoop) followLoss(ctx context.Context) error {
 		return u.dropAuthority(ctx, a)
 	}
 	active, ok := u.findAuthority(kind, "", identity.AuthorityActive)
-	if !ok || !slices.Contains(lost, active.ID) || (running && r.Taint) {
+	if !ok || !slices.Contains(lost, active.ID) {
+		return nil
+	}
+	// A rotation that only waits for old SVIDs gives way, and endBelowRetired revokes its old authority. One that has
+	// promised a revocation must finish first.
+	if running && r.Taint && (r.Phase != identity.RotationRevoke || r.Compromised || r.UseDeadline > 0) {
 		return nil
 	}
 	if !running || r.Phase == identity.RotationRevoke {
