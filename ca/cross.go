@@ -120,15 +120,10 @@ func chainOf(cross []crossCertificate) (chain [][]byte) {
 	return chain
 }
 
-// maxVisitorCross keeps an ACME certificate's chain within the eight certificates that a server on Java 22 or later
-// accepts from a client. A fourth cross-certificate and its stop would make nine.
-const maxVisitorCross = 3
-
 // visitorChain returns what follows the issuer in an ACME certificate's chain. It ends at the first cross-certificate
 // without a stop, because a further one would cost GnuTLS a newer root.
 func (u *authority) visitorChain(now time.Time, tainted map[string]bool) [][]byte {
 	cross := u.liveCross(now, tainted)
-	cross = cross[:min(len(cross), maxVisitorCross)]
 	if i := slices.IndexFunc(cross, func(c crossCertificate) bool { return c.stop == nil }); i >= 0 {
 		cross = cross[:i+1]
 	}

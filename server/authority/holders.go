@@ -28,7 +28,7 @@ const (
 
 // replacement describes the change from old to fresh, which may be nil, as far as the authorities record it.
 func (s *Service) replacement(old, fresh *identity.Authority) *holders.Replacement {
-	r := &holders.Replacement{Old: old, New: fresh, Tainted: !old.TaintedAt.IsZero()}
+	r := &holders.Replacement{Old: old, New: fresh, Tainted: !old.TaintedAt.IsZero(), Now: s.cfg.Now()}
 	if fresh != nil {
 		r.Sequence, r.Wait = fresh.Sequence, max(0, fresh.ActivatedAt.Sub(fresh.PreparedAt))
 		r.CrossSigned = len(crosscert.Of(fresh, s.cfg.State.Foreign())) > 0
@@ -138,7 +138,7 @@ func (s *Service) examinePins(x *checkup.Report) {
 	if _, prepared := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityPrepared); !signs || !prepared {
 		return
 	}
-	for _, h := range s.cfg.Gates.cfg.Holders.LeftBehind(active) {
+	for _, h := range s.cfg.Gates.cfg.Holders.ChainLimits(active, x.Now) {
 		x.Add(checkup.Notice, string(h.Kind)+" "+h.Name, "a new root is prepared, and "+h.Why, h.Todo)
 	}
 }

@@ -63,8 +63,8 @@ func (c *otherClient) RoundTrip(req *http.Request) (*http.Response, error) {
 }
 
 // TestACMEChains has common verifiers judge an ACME certificate, the ACME port and the members' port after each of five
-// rotations. A port must verify under the current root and the four before it, and under no other. A certificate
-// reaches three roots back, or two for Go's ACME library.
+// rotations. Each must verify under the current root and the four before it, and under no other. Go's ACME library
+// takes a chain that reaches only two back.
 func TestACMEChains(t *testing.T) {
 	harness.Slow(t)
 	const rotations, short = 5, "a certificate of Go's library"
@@ -73,7 +73,6 @@ func TestACMEChains(t *testing.T) {
 		port, portOf(port)))
 	awaitACME(w)
 	rootFile := func(i int) string { return filepath.Join(dir, fmt.Sprint("root-", i)) }
-	reach := map[string]int{"the ACME port": 4, "the members' port": 4, "a certificate": 3, short: 2}
 	var tries []try
 	for n := 0; n <= rotations; n++ {
 		if n > 0 {
@@ -115,7 +114,7 @@ func TestACMEChains(t *testing.T) {
 			for i := range n + 1 {
 				tries = append(tries, try{
 					name:   fmt.Sprintf("%s after %d rotations, under root %d", name, n, i),
-					folder: folder, bundle: rootFile(i), refuse: n-i > reach[name],
+					folder: folder, bundle: rootFile(i), refuse: n-i > 4 || (name == short && n-i > 2),
 				})
 			}
 		}

@@ -27,7 +27,7 @@ const (
 	OIDC       Kind = "OIDC issuer"
 	Pin        Kind = "pin of kube cluster"
 	OldPin     Kind = "agents with the pin"
-	OldRoot    Kind = "programs with the root"
+	Java       Kind = "servers on Java"
 	Pods       Kind = "pods of kube cluster"
 	HSM        Kind = "HSM"
 	Earlier    Kind = "SVIDs of the earlier authority"

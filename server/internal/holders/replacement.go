@@ -29,6 +29,8 @@ type Replacement struct {
 	NewParent bool
 	// CrossSigned says that members present cross-certificates from earlier roots to the root of New.
 	CrossSigned bool
+	// Now is the time of the report.
+	Now time.Time
 }
 
 // keepsRoot reports whether both authorities are below the same root of an upstream.
@@ -124,7 +126,7 @@ func (l *List) Silent(r *Replacement) (all []Status) {
 		return all
 	}
 	if !r.Compromised {
-		all = append(all, l.LeftBehind(r.Old)...)
+		all = append(all, l.ChainLimits(r.Old, r.Now)...)
 	}
 	if l.Kubelets != "" && r.Tainted && !r.keepsRoot() {
 		all = append(all, Status{

@@ -9,21 +9,26 @@ import (
 	"countersign.io/countersign/server/internal/holders"
 )
 
-func TestFourthRotationNamesTheRootThatACMEChainsLose(t *testing.T) {
+func TestFourthRotationWarnsOfJava(t *testing.T) {
 	r := newRotor(t)
-	r.withHolders()
+	list := r.withHolders()
 	r.account(time.Hour, true)
 	for n := 1; n <= 4; n++ {
 		res, err := r.srv.Rotate(t.Context(), &adminv1.RotateRequest{Kind: "x509", DryRun: true})
 		r.State.Must(err)
 		named := slices.ContainsFunc(res.Holders, func(h *adminv1.TrustHolder) bool {
-			return h.Kind == string(holders.OldRoot)
+			return h.Kind == string(holders.Java)
 		})
 		if named != (n == 4) {
-			t.Errorf("rotation %d names an earlier root: %t, want that only of the fourth", n, named)
+			t.Errorf("rotation %d names Java servers: %t, want that only of the fourth", n, named)
 		}
 		r.begin(x509Kind)
 		r.leadAfter(2 * time.Hour)
 		r.leadAfter(2 * time.Hour)
+	}
+	active := r.Active(x509Kind)
+	late := active.NotAfter.Add(-time.Hour)
+	if got := list.ChainLimits(&active, late); len(got) != 1 || got[0].Kind != holders.OldPin {
+		t.Errorf("after the earlier roots have expired, got %+v, want only the pin", got)
 	}
 }
