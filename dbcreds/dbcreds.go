@@ -33,10 +33,31 @@ var ErrPassword = dblogin.ErrPassword
 var ErrPowerfulGroup = dblogin.ErrPowerfulGroup
 
 // Target says where logins are made, and by whom.
-type Target = dblogin.Target
+type Target struct {
+	Engine   string `json:"engine"`
+	Address  string `json:"address"` // HOST:PORT of the server itself, not of a pool
+	Database string `json:"database"`
+	User     string `json:"user"`         // the broker: the login that makes the others
+	Group    string `json:"group"`        // the role whose rights the logins have
+	CA       string `json:"ca,omitempty"` // PEM; empty: the system's roots
+	NoTLS    bool   `json:"no_tls,omitempty"`
+}
+
+// Check names everything that is wrong with the target.
+func (t Target) Check() error { return dblogin.Target(t).Check() }
+
+// HostPort splits the address. The port is 0 if the address is malformed.
+func (t Target) HostPort() (string, uint16) { return dblogin.Target(t).HostPort() }
+
+// URL returns what a client needs to connect as a login.
+func (t Target) URL(user, password string) string { return dblogin.Target(t).URL(user, password) }
 
 // Login describes a login to make.
-type Login = dblogin.Login
+type Login struct {
+	Password    string
+	Life        time.Duration // after which PostgreSQL refuses the password, by its own clock
+	Connections int
+}
 
 // CheckPassword checks the form of the broker's password.
 func CheckPassword(p string) error { return dblogin.CheckPassword(p) }
@@ -56,7 +77,7 @@ type Session struct{ inner *dblogin.Session }
 
 // Open connects as the broker. It uses nothing of the process's environment or home directory.
 func Open(ctx context.Context, t Target, password string) (*Session, error) {
-	inner, err := dblogin.Open(ctx, t, password)
+	inner, err := dblogin.Open(ctx, dblogin.Target(t), password)
 	if err != nil {
 		return nil, err
 	}
@@ -76,7 +97,7 @@ func (s *Session) Claim(ctx context.Context, id string) error {
 
 // Create makes the claimed login. After an error it may exist, whole or in part.
 func (s *Session) Create(ctx context.Context, l Login) error {
-	return s.inner.Create(ctx, l)
+	return s.inner.Create(ctx, dblogin.Login(l))
 }
 
 // Disable takes a login's rights, makes it refuse new sessions, and ends those that it has.

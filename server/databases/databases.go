@@ -111,13 +111,23 @@ func New(cfg Config) *Service {
 	}
 	if cfg.Open == nil {
 		cfg.Open = func(ctx context.Context, t dbcreds.Target, password string) (Session, error) {
-			return dblogin.Open(ctx, t, password)
+			session, err := dblogin.Open(ctx, dblogin.Target(t), password)
+			return driver{session}, err
 		}
 	}
 	return &Service{
 		cfg: resolve(cfg), wake: make(chan struct{}, 1), creating: map[string]chan struct{}{},
 		nextPhase: map[string]int{},
 	}
+}
+
+// driver is a Session that also has the methods that package dbcreds does not export.
+type driver struct{ *dblogin.Session }
+
+var _ fullSession = driver{}
+
+func (d driver) Create(ctx context.Context, l dbcreds.Login) error {
+	return d.Session.Create(ctx, dblogin.Login(l))
 }
 
 // The bounds and defaults of the settings.
