@@ -182,7 +182,7 @@ func (d *drill) installDatabase() {
 
 	withLogin := func(program string) string {
 		return d.manual.command("DATABASES: #url=DATABASE_URL", "-- ./app",
-			d.manual.command("DATABASES: #ca=PGSSLROOTCERT")+" -- /packages/app "+program)
+			d.manual.command("DATABASES: shop#ca=PGSSLROOTCERT")+" -- /packages/app "+program)
 	}
 	api.run("runuser -u shop -- " + withLogin("migrate"))
 	for _, port := range []string{"8101", "8102", "8103"} {
