@@ -200,6 +200,10 @@ func (s *Server) makeServices() (err error) {
 			ListLeases: func(ctx context.Context, r *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {
 				return s.databases.ListLeases(ctx, r)
 			},
+			ListDatabases: func(ctx context.Context,
+				r *adminv1.ListDatabasesRequest) (*adminv1.ListDatabasesResponse, error) {
+				return s.databases.ListDatabases(ctx, r)
+			},
 		})
 	}
 	if pods := adapt.KeyComparerOf(c.Pods); pods != nil && whole != nil {

@@ -58,7 +58,7 @@ func (p *postgres) adviseOnConnections(ctx context.Context) (*Advice, error) {
 	switch {
 	case p.hasGrantOptions():
 		advice.Remedy = fmt.Sprintf("set the PostgreSQL parameter reserved_connections to 5 or more, which needs a "+
-			"restart, and run this SQL: `GRANT pg_use_reserved_connections TO %s`", pgQuote(p.target.User))
+			"restart, and run this SQL: `GRANT pg_use_reserved_connections TO %s;`", pgQuote(p.target.User))
 	case p.target.Database == MaintenanceDatabase:
 		advice.Remedy = "give the application its own database, or upgrade to PostgreSQL 16 or later"
 	default:
@@ -67,7 +67,7 @@ func (p *postgres) adviseOnConnections(ctx context.Context) (*Advice, error) {
 			return nil, err
 		}
 		advice.Remedy = fmt.Sprintf("allow the management account to connect to the database %q too, and keep some "+
-			"connections free with this SQL: `ALTER DATABASE %s CONNECTION LIMIT %s`",
+			"connections free with this SQL: `ALTER DATABASE %s CONNECTION LIMIT %s;`",
 			MaintenanceDatabase, pgQuote(p.target.Database), strings.Join(limit, ""))
 	}
 	return advice, nil
@@ -85,7 +85,7 @@ func (p *postgres) adviseOnOwner(ctx context.Context) (*Advice, error) {
 		Problem: fmt.Sprintf("the role %s owns the database, so a login can change the database's settings to keep "+
 			"Countersign from connecting and dropping logins", group),
 		Remedy: fmt.Sprintf("connect to that database as an administrator, and run this SQL: `ALTER DATABASE %s "+
-			"OWNER TO CURRENT_USER; GRANT ALL ON DATABASE %[1]s TO %s; GRANT ALL ON SCHEMA public TO %[2]s`",
+			"OWNER TO CURRENT_USER; GRANT ALL ON DATABASE %[1]s TO %s; GRANT ALL ON SCHEMA public TO %[2]s;`",
 			pgQuote(p.target.Database), group),
 	}, nil
 }
@@ -104,7 +104,7 @@ func (p *postgres) adviseOnAdminOption(ctx context.Context) (*Advice, error) {
 		Risk: true,
 		Problem: "the management account lacks ADMIN OPTION on some roles. PostgreSQL 16 and later require that " +
 			"option to create, extend and revoke logins",
-		Remedy: fmt.Sprintf("run this SQL as an administrator: `GRANT %s TO %s WITH ADMIN OPTION`",
+		Remedy: fmt.Sprintf("run this SQL as an administrator: `GRANT %s TO %s WITH ADMIN OPTION;`",
 			strings.Join(roles, ", "), pgQuote(p.target.User)),
 	}, nil
 }

@@ -21,8 +21,9 @@ import (
 const (
 	// inspectTime bounds how long a dead database holds up a check or a dry run.
 	inspectTime = 3 * time.Second
-	// maxInspecting bounds the connections of one check, because many databases may share a server.
-	maxInspecting = 8
+	// maxAsking bounds a member's connections to one server for checks and dry runs. Any reader can cause those, and
+	// they use the few connections that are reserved for revoking logins.
+	maxAsking = 2
 
 	definersBreak = "Those objects will fail if the workload that created them loses its entry, policy or agent"
 )
@@ -57,12 +58,15 @@ func notInspected(err error) setupFinding {
 }
 
 // ask runs a question on a connection of its own. Questions have their own slots, so that readers cannot delay logins.
+// The slots belong to a server, so one that hangs holds up no other.
 func (s *Service) ask(ctx context.Context, name string, c *settings, question func(fullSession) error) error {
-	release, err := s.takeSlot(ctx, name+" (questions)")
-	if err != nil {
-		return failed(name, ctx.Err())
+	slots := s.slots("questions to "+c.Address, maxAsking)
+	select {
+	case slots <- struct{}{}:
+		defer func() { <-slots }()
+	case <-ctx.Done():
+		return failed(name, fmt.Errorf("timed out waiting for other checks of the server %s", c.Address))
 	}
-	defer release()
 	session, err := s.connect(ctx, name, c)
 	if err != nil {
 		return err
@@ -77,16 +81,13 @@ func (s *Service) examineSetups(ctx context.Context, x *checkup.Report) {
 	defer cancel()
 	all := slices.Collect(finding.Each(ctx, x, s.cfg.State.Databases(), subjectOf)) // those that the caller may see
 	found := make([][]setupFinding, len(all))
-	slots := make(chan struct{}, maxInspecting)
 	var inspections sync.WaitGroup
 	for i, d := range all {
 		_, c, err := s.usable(d.Name)
 		if err != nil || d.Deleting || d.Trouble != "" { // examineRecords reports it
 			continue
 		}
-		slots <- struct{}{}
 		inspections.Go(func() {
-			defer func() { <-slots }()
 			err := s.ask(ctx, d.Name, c, func(session fullSession) error {
 				found[i] = s.inspect(ctx, session, d.Name, c)
 				return nil

@@ -1,8 +1,10 @@
 package databases
 
 import (
+	"context"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -115,5 +117,43 @@ func TestAdviceStaysWithinTheLimit(t *testing.T) {
 			t.Errorf("check omits %d findings and lists %v, want none omitted, and shop", x.Omitted, x.Findings[0])
 		}
 		w.wantFinding(true, "further advice")
+	})
+}
+
+func TestChecksOfAHungServer(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		for i := range 10 {
+			w.must(w.add(fmt.Sprint("hung", i), "b:1", func(r *adminv1.AddDatabaseRequest) {
+				r.Database.User = r.Database.Name
+			}))
+		}
+		w.servers["a:1"].advice = []dblogin.Advice{{Problem: "it is full", Remedy: "reserve one"}}
+		var connections atomic.Int32
+		open := w.cfg.Open
+		w.cfg.Open = func(ctx context.Context, target dbcreds.Target, password string) (fullSession, error) {
+			if target.Address == "b:1" {
+				connections.Add(1)
+				<-ctx.Done()
+			}
+			if ctx.Err() != nil {
+				return nil, ctx.Err()
+			}
+			return open(ctx, target, password)
+		}
+		reports := make([]checkup.Report, 5)
+		for i := range reports {
+			go w.Examine(t.Context(), &reports[i])
+		}
+		w.pass(time.Second)
+		if got := connections.Load(); got != maxAsking {
+			t.Errorf("the checks hold %d connections to one server, want %d", got, maxAsking)
+		}
+		w.pass(inspectTime)
+		for i := range reports {
+			got := fmt.Sprint(reports[i].Findings)
+			if !strings.Contains(got, "reserve one") || strings.Contains(got, checkup.Warning) {
+				t.Errorf("check finds %s, want only notices, with the advice on the server that answers", got)
+			}
+		}
 	})
 }

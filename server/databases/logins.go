@@ -162,7 +162,7 @@ func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease)
 
 // takeSlot waits until this member may open another connection to the database.
 func (s *Service) takeSlot(ctx context.Context, name string) (release func(), _ error) {
-	slots := s.slots(name)
+	slots := s.slots(name, maxCreating)
 	select {
 	case slots <- struct{}{}:
 		return func() { <-slots }, nil
@@ -171,11 +171,11 @@ func (s *Service) takeSlot(ctx context.Context, name string) (release func(), _ 
 	}
 }
 
-func (s *Service) slots(name string) chan struct{} {
+func (s *Service) slots(name string, size int) chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.creating[name] == nil {
-		s.creating[name] = make(chan struct{}, maxCreating)
+		s.creating[name] = make(chan struct{}, size)
 	}
 	return s.creating[name]
 }

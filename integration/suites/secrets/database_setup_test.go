@@ -107,7 +107,7 @@ func adviceCorrectsTheSetUp(w *harness.DBWorld) {
 		}
 	}
 	root := db.Session("root", "", "shop")
-	for _, statement := range regexp.MustCompile("`(.*)`").FindAllStringSubmatch(advice, -1) {
+	for _, statement := range regexp.MustCompile("`(.*;)`").FindAllStringSubmatch(advice, -1) {
 		db.Ask(root, statement[1])
 	}
 	if left := warnings("--act-as-group"); left != "" {

@@ -42,5 +42,8 @@ func (x *run) newFuture() *future {
 	f.access = x.cfg.Access.With(st, f.providers.Loose)
 	f.operator = x.cfg.Operator.Planned(st, f.access)
 	f.planner = x.cfg.Planner.With(f.partners.EntryWarnings, f.providers.EntryWarnings)
+	if x.dry || x.options.Strict {
+		f.planner = f.planner.AskingDatabases()
+	}
 	return f
 }

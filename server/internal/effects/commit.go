@@ -45,11 +45,11 @@ func (p *Planner) CatchUp(ctx context.Context) error {
 }
 
 // Judge returns a function that gives the report of each change of a view. It may read all entries. It goes by the
-// records alone, so every member says the same, whatever is running.
+// records alone, so every member says the same, whatever is running. The exception is AskingDatabases.
 func (p *Planner) Judge(ctx context.Context, v *view.View) func(view.Change) Report {
 	x := p.planFor(ctx, v, true)
 	x.whole = true
-	x.definers = p.newDefiners(ctx, false)
+	x.definers = p.newDefiners(ctx, p.asksDatabases)
 	return x.judge
 }
 

@@ -5,8 +5,10 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/revocation"
@@ -19,10 +21,14 @@ import (
 // This file warns before a change takes the privileges from a login that a trigger in MariaDB or MySQL runs as. That
 // login may have expired months ago, and every write to the trigger's table would fail.
 
+// askDatabasesFor bounds how long all dead databases together hold up one call.
+const askDatabasesFor = 8 * time.Second
+
 // definers finds the logins that objects depend on.
 type definers struct {
 	candidates func() []*secret.Lease
-	in         func(database string) ([]*adminv1.Lease, error)
+	// in asks each database only once. With an error, it still returns the locked logins.
+	in func(database string) ([]*adminv1.Lease, error)
 }
 
 // newDefiners knows the locked logins from their leases. For a login that is still in use it must connect to the
@@ -31,22 +37,48 @@ func (p *Planner) newDefiners(ctx context.Context, connect bool) *definers {
 	if p.cfg.Leases == nil {
 		return nil
 	}
+	deadline := sync.OnceValue(func() time.Time { return time.Now().Add(askDatabasesFor) })
+	found, failures := map[string][]*adminv1.Lease{}, map[string]error{}
 	return &definers{
-		candidates: sync.OnceValue(func() []*secret.Lease {
-			return slices.DeleteFunc(p.cfg.Leases(""), func(l *secret.Lease) bool { return !connect && !l.Waits() })
-		}),
-		in: func(database string) (all []*adminv1.Lease, _ error) {
-			req := &adminv1.ListLeasesRequest{Name: database, FindDependents: connect}
-			for more := true; more; more = req.After != "" {
-				page, err := p.cfg.ListLeases(ctx, req)
-				if err != nil {
-					return nil, err
+		candidates: sync.OnceValue(func() []*secret.Lease { return p.possibleDefiners(ctx, connect) }),
+		in: func(database string) ([]*adminv1.Lease, error) {
+			if _, asked := found[database]; !asked {
+				bounded, cancel := context.WithDeadline(ctx, deadline())
+				defer cancel()
+				found[database], failures[database] = p.listDefiners(bounded, database, connect)
+				if failures[database] != nil {
+					found[database], _ = p.listDefiners(ctx, database, false) // the first error is reported
 				}
-				all, req.After = append(all, page.Leases...), page.Next
 			}
-			return slices.DeleteFunc(all, func(l *adminv1.Lease) bool { return l.Dependents == "" }), nil
+			return found[database], failures[database]
 		},
 	}
+}
+
+// possibleDefiners keeps the list short, because each change of an apply is compared with each of these leases.
+func (p *Planner) possibleDefiners(ctx context.Context, connect bool) []*secret.Lease {
+	leases := p.cfg.Leases("")
+	if !connect {
+		return slices.DeleteFunc(leases, func(l *secret.Lease) bool { return !l.Waits() })
+	}
+	hasNone := map[string]bool{}
+	all, _ := p.cfg.ListDatabases(ctx, &adminv1.ListDatabasesRequest{}) // after an error, every lease counts
+	for _, d := range all.GetDatabases() {
+		hasNone[d.Name] = d.Engine == dbcreds.PostgreSQL
+	}
+	return slices.DeleteFunc(leases, func(l *secret.Lease) bool { return hasNone[l.Database] })
+}
+
+func (p *Planner) listDefiners(ctx context.Context, database string, connect bool) (all []*adminv1.Lease, _ error) {
+	req := &adminv1.ListLeasesRequest{Name: database, FindDependents: connect}
+	for more := true; more; more = req.After != "" {
+		page, err := p.cfg.ListLeases(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+		all, req.After = append(all, page.Leases...), page.Next
+	}
+	return slices.DeleteFunc(all, func(l *adminv1.Lease) bool { return l.Dependents == "" }), nil
 }
 
 func (p *plan) judgeDefiners(c view.Change) {
@@ -64,7 +96,7 @@ func (p *plan) judgeDefiners(c view.Change) {
 	}
 	for _, database := range slices.Compact(databases) {
 		found, err := p.definers.in(database)
-		if err != nil { // a database that is down must not stop a strict withdrawal
+		if err != nil { // a database that is down does not by itself stop a strict withdrawal
 			p.add(Warning{Kind: Caution, Name: warning.DatabaseDefiner, Inherited: true, Text: sentence(
 				"this change revokes logins in database %s, and any triggers or views that they created will fail. "+
 					"Looking for such objects did not succeed: %s", database, checkup.Reason(err))})

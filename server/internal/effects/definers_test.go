@@ -2,6 +2,7 @@ package effects
 
 import (
 	"context"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -31,6 +32,35 @@ func (w *world) listLeases(_ context.Context, req *adminv1.ListLeasesRequest) (*
 		out.Leases = append(out.Leases, &adminv1.Lease{Id: l.ID, Dependents: l.Trouble})
 	}
 	return out, nil
+}
+
+func listDatabases(context.Context, *adminv1.ListDatabasesRequest) (*adminv1.ListDatabasesResponse, error) {
+	return &adminv1.ListDatabasesResponse{Databases: []*adminv1.Database{{Name: "shop", Engine: "mariadb"}}}, nil
+}
+
+func TestLockedDefinerInADeadDatabaseBlocks(t *testing.T) {
+	w := newWorld(t, store.Level, "agent k8s k8s/a one", "definer job k8s/a")
+	connections := 0
+	w.cfg.ListLeases = func(ctx context.Context, r *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {
+		if r.FindDependents {
+			connections++
+			return nil, identity.ErrUnavailable
+		}
+		return w.listLeases(ctx, r)
+	}
+	change := view.ChangeOf(nil, &revocation.Record{ID: home + "job"})
+	for want, planner := range []*Planner{w.Planner, w.AskingDatabases()} {
+		judge := planner.Judge(t.Context(), view.New(w.state, change))
+		for range 2 {
+			report := judge(change)
+			if got := fmt.Sprint(report.Blocking()); !strings.Contains(got, "trigger shop.g") {
+				t.Errorf("the blocking warnings are %s, want one about the trigger", got)
+			}
+		}
+		if connections != want {
+			t.Errorf("two changes took %d connections, want %d", connections, want)
+		}
+	}
 }
 
 func TestWithdrawingADefinerWarns(t *testing.T) {

@@ -41,9 +41,10 @@ type Config struct {
 	Providers func(*identity.Entry) []string
 	// KubernetesKeys returns the transit keys of KMS providers that a policy's prefix covers. It may be nil.
 	KubernetesKeys func(prefix string) []string
-	// Leases is that of the store, and ListLeases that of databases.Service. They may both be nil.
-	Leases     func(database string) []*secret.Lease
-	ListLeases func(context.Context, *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error)
+	// Leases is that of the store, and the other two are those of databases.Service. They may all be nil.
+	Leases        func(database string) []*secret.Lease
+	ListLeases    func(context.Context, *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error)
+	ListDatabases func(context.Context, *adminv1.ListDatabasesRequest) (*adminv1.ListDatabasesResponse, error)
 	// ReadBarrier waits until State has every acknowledged write.
 	ReadBarrier func(context.Context) error
 }
@@ -83,16 +84,25 @@ type indexes interface {
 type Planner struct {
 	cfg   Config
 	index indexes
+
+	asksDatabases bool
 }
 
 // New starts nothing.
-func New(cfg Config) *Planner { return &Planner{cfg, cfg.State} }
+func New(cfg Config) *Planner { return &Planner{cfg: cfg, index: cfg.State} }
 
 // With returns a Planner that asks other functions in place of those of Config. A transaction that also changes
 // federations or providers passes functions that know them as they will be.
 func (p *Planner) With(federation, providers func(*identity.Entry) []string) *Planner {
 	next := *p
 	next.cfg.Federation, next.cfg.Providers = federation, providers
+	return &next
+}
+
+// AskingDatabases returns a Planner whose Judge connects to the databases in which a change revokes logins.
+func (p *Planner) AskingDatabases() *Planner {
+	next := *p
+	next.asksDatabases = true
 	return &next
 }
 

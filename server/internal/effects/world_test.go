@@ -105,7 +105,7 @@ func newWorld(t *testing.T, level uint32, stored ...string) *world {
 		State: withSecrets{w.state, w}, Count: noWorkloads,
 		Federation:  func(*identity.Entry) []string { return nil },
 		ReadBarrier: func(context.Context) error { return nil },
-		Leases:      w.state.Leases, ListLeases: w.listLeases,
+		Leases:      w.state.Leases, ListLeases: w.listLeases, ListDatabases: listDatabases,
 		KubernetesKeys: func(prefix string) []string {
 			if secret.Covers(prefix, "transit/kube") {
 				return []string{"kube"}
