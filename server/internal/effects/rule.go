@@ -35,6 +35,12 @@ func meets(r, o *identity.Intention) bool {
 	return intention.SharePort(r, o) && (!mesh.IsOutside(string(r.To)) || mesh.CountsOutside(o))
 }
 
+// mayNeedExactName reports whether r names one outside Service, which the allow that covers it matches by a wildcard.
+// A wildcard does not open the hostNetwork pods of a headless Service, and a plan cannot tell which Services have them.
+func mayNeedExactName(r, covering *identity.Intention) bool {
+	return mesh.IsOutside(string(r.To)) && !strings.HasSuffix(string(r.To), "*") && covering.To != r.To
+}
+
 // traffic describes what a rule matches.
 func traffic(r *identity.Intention) string {
 	text := fmt.Sprintf("calls from %s to %s", r.From, r.To)
@@ -133,15 +139,20 @@ func (p *plan) endAllow(old, r *identity.Intention) {
 	}
 	p.lose("%s are no longer allowed by this intention", traffic(old))
 	var others []string
+	exception := ". However, if this is a headless Service of hostNetwork pods, these calls will be denied, " +
+		"because a wildcard does not allow them"
 	for _, o := range p.rulesCovering(old) {
 		// A rule that the same plan puts is meant to take the place of this one.
 		if o.Action == identity.Allow && !p.view.RuleChanged(o) && meets(old, o) && intention.Covers(o, old) {
 			others = append(others, o.ID)
+			if !mayNeedExactName(old, o) {
+				exception = ""
+			}
 		}
 	}
 	if !p.enforces(r, identity.Deny) {
 		p.warnOf(NoEffect, warning.AccessRemains, "this change removes no access, because the same calls are also "+
-			"allowed by %s",
+			"allowed by %s"+exception,
 			others)
 	}
 }
@@ -260,7 +271,7 @@ func (p *plan) examineAllow(r *identity.Intention) {
 		case o.Action == identity.Deny:
 		case len(r.HTTP) > 0 && len(o.HTTP) == 0:
 			openedBy = append(openedBy, name)
-		case outlasts(o, r) && !o.SameTraffic(r):
+		case outlasts(o, r) && !o.SameTraffic(r) && !mayNeedExactName(r, o):
 			coveredBy = append(coveredBy, name)
 		}
 	}
