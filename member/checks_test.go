@@ -3,6 +3,7 @@ package member
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"os"
 	"path/filepath"
@@ -150,6 +151,22 @@ func TestPreflightKnowsWhetherTheBuildHasPKCS11(t *testing.T) {
 		faults, _ := Preflight(t.Context(), c, func(string) error { return nil })
 		if got, want := errors.Is(errors.Join(faults...), hsm.ErrToken), hsm.Available() != nil; got != want {
 			t.Errorf("%s: the faults are %v, want one about PKCS#11: %v", name, faults, want)
+		}
+	}
+}
+
+func TestPreflightDoubtsAnUnknownSchemeOfTheAuthoritysKey(t *testing.T) {
+	for uri, want := range map[string]bool{
+		"vault:transit/k": true, "gcpkms:k": true, "PKCS11:object=k": true,
+		"": false, "pkcs11:object=k": false, "awskms:key-id=k": false, "cloudkms:k": false, "azurekms:name=k": false,
+	} {
+		c := testConfig(t)
+		c.CA.Key, c.CA.OldKeys = uri, []string{uri}
+		_, doubts := Preflight(t.Context(), c, func(string) error { return nil })
+		for _, setting := range []string{"ca.key", "ca.old_keys"} {
+			if got := strings.Contains(fmt.Sprint(doubts), setting+": unknown key URI scheme"); got != want {
+				t.Errorf("%s %q: the doubts are %v, want one about the scheme: %v", setting, uri, doubts, want)
+			}
 		}
 	}
 }

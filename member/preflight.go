@@ -72,6 +72,10 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 	if filepath.IsAbs(c.Backup.Dir) {
 		doubt("backup.dir", writable(c.Backup.Dir))
 	}
+	doubt("ca.key", preflightKeyScheme(c.CA.Key))
+	for _, uri := range c.CA.OldKeys {
+		doubt("ca.old_keys", preflightKeyScheme(uri))
+	}
 	if strings.HasPrefix(c.CA.Key, "pkcs11:") {
 		note("ca.key", hsm.Available())
 		doubt("ca.key", preflightToken(c.CA.Key))
@@ -114,6 +118,16 @@ func preflightBackupKey(ctx context.Context, c *config.Server) error {
 		return preflightToken(c.Backup.Key)
 	}
 	return err
+}
+
+// preflightKeyScheme refuses a URI whose scheme package kmskey does not know.
+func preflightKeyScheme(uri string) error {
+	scheme, _, _ := strings.Cut(uri, ":")
+	if uri == "" || slices.Contains([]string{"pkcs11", "awskms", "cloudkms", "azurekms"}, scheme) {
+		return nil
+	}
+	return fmt.Errorf("unknown key URI scheme %q, so the member cannot sign with this key. "+
+		"Use pkcs11, awskms, cloudkms or azurekms", scheme)
 }
 
 // preflightToken finds the module of a PKCS#11 URI, and reads its PIN as a login would.
