@@ -52,6 +52,7 @@ import (
 	"countersign.io/countersign/mesh/webhook"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/server/peers"
@@ -95,6 +96,9 @@ type member struct {
 	bindAdmin    func(path string) (net.Listener, error)
 	highestLevel uint32
 	openDatabase func(context.Context, dbcreds.Target, string) (databases.Session, error) // nil: with the drivers
+
+	simulatedUptime   func() time.Duration // nil: the kernel's
+	simulatedUpstream authority.Upstream   // nil: the configured one
 
 	connectUpstream func(context.Context, func(grpc.ClientConnInterface) error) error // nil: it is no cluster
 

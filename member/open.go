@@ -222,7 +222,9 @@ func (m *member) replicate(ctx context.Context) error {
 		Migration:     replicatedState{m.store, m.store.Writer(m.node)},
 		Disk: server.Disk{
 			Keep: m.saveKnown, IssuedUntil: m.data.IssuedUntil(m.log), KeepIssued: m.data.SaveIssued,
-			Clock:  clock.Source{Seen: seen, Keep: m.data.SaveTime, Recovered: m.data.RecoveryPending()},
+			Clock: clock.Source{
+				Seen: seen, Keep: m.data.SaveTime, Uptime: m.simulatedUptime, Recovered: m.data.RecoveryPending(),
+			},
 			Backup: m.saveRequested, BackupStored: m.backupStored, Degraded: m.degraded,
 		},
 		Authority: server.Authorities{

@@ -16,6 +16,8 @@ import (
 // upstream makes the configured upstream, if any. It makes no call, so a member starts while the upstream is down.
 func (m *member) upstream(ctx context.Context) (authority.Upstream, error) {
 	switch u := m.c.CA.Upstream; {
+	case m.simulatedUpstream != nil:
+		return m.simulatedUpstream, nil
 	case u.Disk != nil:
 		return upstream.NewDisk(upstream.DiskConfig{
 			CertFile: u.Disk.CertFile, KeyFile: u.Disk.KeyFile, RootsFile: u.Disk.RootsFile,

@@ -60,8 +60,9 @@ type cluster struct {
 	w        *world
 	td       spiffeid.TrustDomain
 	members  []*host
-	upstream *cluster // may be nil
-	balancer string   // an address that leads to any member
+	upstream *cluster   // may be nil
+	company  *companyCA // may be nil
+	balancer string     // an address that leads to any member
 	// bundle is the one that the admin has read last.
 	bundle     *workloadv1.Bundle
 	bundleRead time.Time
@@ -91,6 +92,9 @@ type process struct {
 
 func (w *world) newCluster(domain, prefix string, size int) *cluster {
 	c := &cluster{w: w, td: spiffeid.RequireTrustDomainFromString(domain), balancer: w.newAddress()}
+	if w.plan.Company && domain == homeDomain {
+		c.company = w.newCompanyCA()
+	}
 	for i := range size {
 		h := c.newHost(fmt.Sprint(prefix, i+1))
 		h.dir, h.lost = w.newFolder(h.name), i > 0
@@ -167,12 +171,16 @@ func (h *host) start() {
 			}
 			return w.dial(ctx, p.net, to)
 		},
-		Now: h.clock.now,
+		Now:    h.clock.now,
+		Uptime: func() time.Duration { return time.Since(epoch) },
 		OpenDatabase: func(ctx context.Context, _ dbcreds.Target, password string) (databases.Session, error) {
 			return w.openDatabase(ctx, p.net, password)
 		},
 		Level: h.level, SnapshotAfter: w.plan.SnapshotAfter,
 	})
+	if h.company != nil {
+		simulated.MachineOf(ctx).Upstream = h.company
+	}
 	ctx, p.stop = context.WithCancel(ctx)
 	p.socket = w.connect(func(ctx context.Context) (net.Conn, error) { return p.net.DialPort(ctx, ip, socketPort) })
 	h.process, h.ended = p, nil

@@ -15,6 +15,7 @@ import (
 func (w *world) checkUpdate(x *workload, u *identity.Update) {
 	// One response has the same start in all its SVIDs, so a later one shows by another.
 	for _, s := range u.SVIDs {
+		w.noteSigner(s.Chain)
 		first, ok := w.certified[string(s.Key)]
 		if !ok {
 			w.certified[string(s.Key)] = s.NotBefore

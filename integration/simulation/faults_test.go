@@ -120,6 +120,9 @@ func (w *world) inject(s step, victim *host) []injected {
 		f = siteFaults[s.Name]
 	}
 	if f == nil {
+		f = taintFaults[s.Name]
+	}
+	if f == nil {
 		f = clockFaults[s.Name]
 	}
 	w.notef("%s", name)

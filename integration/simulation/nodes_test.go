@@ -29,6 +29,7 @@ type node struct {
 	name, ip, dir string
 	certificate   *tls.Certificate
 	token         evidence.Token
+	pin           string // if set, the agent has it in place of the published roots
 	id            string // of its agent; a new token changes it
 	log           *logPipe
 	workloads     []*workload
@@ -147,6 +148,9 @@ func (n *node) start() {
 			w.inside(func() { roots = n.bundle.X509Authorities })
 			return roots, nil
 		}
+	}
+	if n.pin != "" {
+		c.Pin, c.Roots = n.pin, nil
 	}
 	var err error
 	w.outside(func() { r.Agent, err = agent.New(c) })

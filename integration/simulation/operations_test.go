@@ -155,6 +155,7 @@ var operations = map[string]operation{
 		a.change(&adminv1.ChangeRotationRequest{Kind: a.kind(), AckDeadline: soon, UseDeadline: soon}, nil)
 	}},
 	adminv1.Trust_Rollback_FullMethodName: {1, func(a *admin) {
+		a.w.rolledBack, a.w.pins = time.Now(), nil
 		a.changeTrust(&adminv1.RollbackRequest{Kind: a.kind()})
 	}},
 	adminv1.Trust_PrepareAuthority_FullMethodName:  {1, stepAuthority},
@@ -525,7 +526,10 @@ func rotate(a *admin) {
 	}
 	if a.rand.IntN(6) == 0 { // countersign authority taint --now
 		if req.Compromised = a.activeAuthority(req.Kind); req.Compromised != "" {
-			a.w.trouble.force()
+			if _, err := a.taintNow(req); err == nil {
+				_ = a.w.home.readBundle() // the recovery reads it again
+			}
+			return
 		}
 	}
 	a.changeTrust(req)

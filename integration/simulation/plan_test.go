@@ -16,6 +16,8 @@ type plan struct {
 	SnapshotAfter uint64
 	Partner       bool // there is a federation partner
 	Site          bool // there is a downstream cluster
+	Company       bool // home is below a company's root
+	Rotations     int  // that the installation has been through before the first round; see world.age
 	OldLevel      bool // the members begin at the previous level, and each restart upgrades one
 	Themes        []string
 	Favourite     string // the ID that many operations are about
@@ -142,7 +144,24 @@ func newPlan(seed uint64, rounds int) plan {
 	if r.IntN(4) == 0 {
 		p.Rounds[rounds-1] = []step{{Name: oneOf(r, slices.Sorted(maps.Keys(clockFaults))...), Seed: r.Uint64()}}
 	}
+	p.Company = r.IntN(4) == 0
+	if rounds == wholeSchedule && seed%2 == 1 { // the short schedules of "make test" have no time for it
+		p.makeAged(r)
+	}
 	return p
+}
+
+// makeAged gives the installation a past. Age matters most below an upstream, so it makes a site more likely.
+func (p *plan) makeAged(r *rand.Rand) {
+	p.Rotations = 2 + r.IntN(pinRotations)
+	p.Site = p.Site || r.IntN(3) == 0
+	taints := []string{taintHome, taintHome, taintHomeJWT}
+	if p.Site {
+		taints = append(taints, taintSite, taintSiteJWT)
+	}
+	if r.IntN(3) == 0 {
+		p.Rounds[0] = []step{{Name: oneOf(r, taints...)}}
+	}
 }
 
 func (p plan) steps() int { return len(slices.Concat(p.Rounds...)) }
@@ -177,6 +196,12 @@ func shrink(p plan, fails func(plan) bool, more func() bool) plan {
 func (p plan) String() string {
 	out := fmt.Sprintf("latency %v, a snapshot after %d entries, partner: %t, site: %t, previous level: %t, themes: %s",
 		p.Latency, p.SnapshotAfter, p.Partner, p.Site, p.OldLevel, strings.Join(p.Themes, ", "))
+	if p.Company {
+		out += "\nbelow a company's root"
+	}
+	if p.Rotations > 0 {
+		out += fmt.Sprintf("\naged by %d rotations", p.Rotations)
+	}
 	for i, round := range p.Rounds {
 		out += fmt.Sprintf("\nround %d:", i+1)
 		for _, s := range round {

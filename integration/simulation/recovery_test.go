@@ -104,6 +104,8 @@ func (w *world) recover() {
 	})
 	w.sleep(time.Second) // for the last member to get that bundle
 	w.retireRevoked()
+	w.checkTaints()
+	w.checkPins()
 	forced := w.trouble.forced
 	if w.trouble, w.recovered = (trouble{trustChanged: rotating}), time.Now(); forced && rotating {
 		w.trouble.force()

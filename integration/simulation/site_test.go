@@ -24,6 +24,7 @@ const (
 	siteWorkloadID = "spiffe://example.org/till"
 
 	taintReachesSite = "a downstream cluster stops trusting a stolen root"
+	revokeInBoth     = "revoke at home and at a site"
 )
 
 // site is a downstream cluster of home, with one member.
@@ -36,6 +37,7 @@ type site struct {
 	// adrift is set once home has lost authorities or forced a step. The site may then take a day to follow.
 	// followed excuses the one forced step of taintRoot.
 	adrift, followed bool
+	secondServer     bool // the member also knows one of home's members by its own address; see cluster.renew
 }
 
 // siteFaults need a site, and take a round of their own.
@@ -46,13 +48,16 @@ var siteFaults = map[string]fault{
 	"taint the root above a site that is away": func(w *world, _ *host, _ *rand.Rand) func() {
 		return w.taintRoot(true)
 	},
-	"revoke at home and at a site": func(w *world, _ *host, _ *rand.Rand) func() {
+	revokeInBoth: func(w *world, _ *host, _ *rand.Rand) func() {
 		return w.revokeAtHomeAndSite()
 	},
 }
 
 func TestSite(t *testing.T) {
 	for name := range siteFaults {
+		if name == revokeInBoth { // TestDirected runs it
+			continue
+		}
 		t.Run(name, func(t *testing.T) {
 			r := simulate(t, plan{
 				Seed: 1, Latency: time.Millisecond, SnapshotAfter: 8192, Site: true, Favourite: ids[0],
@@ -90,13 +95,20 @@ func (w *world) installSite() {
 	w.must(err)
 }
 
-// upstreamConfig returns the settings that make a member's cluster a downstream one.
+// upstreamConfig returns the settings that put a member's cluster below its upstream.
 func (c *cluster) upstreamConfig() string {
+	if c.company != nil {
+		return fmt.Sprintf("ca: {upstream: {disk: {cert_file: %s, key_file: %[1]s.key}}}\n", c.company.file)
+	}
 	if c.upstream == nil {
 		return ""
 	}
+	servers := []string{net.JoinHostPort(c.upstream.balancer, mainPort)}
+	if c.w.site.secondServer {
+		servers = append(servers, net.JoinHostPort(c.upstream.members[0].ip, mainPort))
+	}
 	return fmt.Sprintf("ca: {upstream: {countersign: {servers: ['%s'], socket: %s/uplink.sock}}}\n",
-		net.JoinHostPort(c.upstream.balancer, mainPort), c.w.dir)
+		strings.Join(servers, "', '"), c.w.dir)
 }
 
 // uplinkSocket serves the Workload API to the site's member. The real one needs a kernel that names the caller.
@@ -132,6 +144,9 @@ func (u uplinkSocket) FetchX509SVID(_ *workloadpb.X509SVIDRequest,
 // taintRoot runs countersign authority taint --now at home while a machine of the site is off. The admin gives a new
 // pin to the agents that have missed it, and does nothing at the site's member.
 func (w *world) taintRoot(away bool) (undo func()) {
+	if w.home.company != nil { // its root stays
+		return w.home.taintAged("x509")
+	}
 	defer w.occupyAdmin()()
 	s, a := w.site, w.newAdmin(w.home.intact(), 0)
 	w.trouble.force()
@@ -140,10 +155,10 @@ func (w *world) taintRoot(away bool) (undo func()) {
 	if away {
 		reconnect = all(w.isolate(s.uplink.ip), w.cutOff(s.members[0]))
 	}
-	a.method = adminv1.Trust_Rotate_FullMethodName
-	w.must(a.change(&adminv1.RotateRequest{
+	_, err := a.taintNow(&adminv1.RotateRequest{
 		Kind: "x509", Compromised: a.activeAuthority("x509"), UseDeadline: durationpb.New(15 * time.Second),
-	}, nil))
+	})
+	w.must(err)
 	isStolen := func(root []byte) bool { return slices.Equal(root, stolen) }
 	w.check(available, w.await(failoverTime, func() error {
 		if err := w.home.readBundle(); err != nil || slices.ContainsFunc(w.home.bundle.X509Authorities, isStolen) {
@@ -159,6 +174,7 @@ func (w *world) taintRoot(away bool) (undo func()) {
 		limit = recoveryTime
 	}
 	w.check(taintReachesSite, w.await(limit, func() error {
+		w.checkTaints()
 		if b := s.workload.bundleOf(s.cluster); b != nil && slices.ContainsFunc(b.X509, isStolen) {
 			return errors.New("the site's workload still trusts the revoked root")
 		}

@@ -55,6 +55,10 @@ type world struct {
 	recovered, rewound time.Time // when the cluster last did, or was
 	verified           map[verification]bool
 	certified          map[string]time.Time // the start of the first SVID with a workload's key
+	signed             map[string][][]byte  // see noteSigner
+	taints             []*taint             // whose report may yet say more
+	pins               []pin                // that must still work, the oldest first
+	rolledBack         time.Time            // when the admin last tried to roll a rotation back
 	countsCosts        bool                 // see restartAndChange
 	adminBusy          bool
 	partnerRotates     bool // it has begun a rotation
@@ -70,7 +74,7 @@ type world struct {
 func newWorld(p plan, dir string, exit func(result)) *world {
 	return &world{
 		plan: p, dir: dir, exit: exit, rand: rand.New(rand.NewPCG(p.Seed, 1)), net: simnet.New(p.Seed, p.Latency),
-		model: newModel(), ledger: newLedger(), seen: map[string]int{},
+		model: newModel(), ledger: newLedger(), seen: map[string]int{}, signed: map[string][][]byte{},
 		verified: map[verification]bool{}, stolen: map[string]*loot{}, certified: map[string]time.Time{},
 	}
 }
@@ -86,6 +90,9 @@ func (w *world) run() {
 		w.check("a healthy first start logs no warning", errors.New(*line))
 	}
 	w.recover()
+	if w.plan.Rotations > 0 {
+		w.age()
+	}
 	w.spawn(w.watchWorkloads)
 	w.spawn(w.runThief)
 	if d, ok := directed[w.plan.Directed]; ok {
@@ -137,6 +144,7 @@ func (w *world) runRound(round []step) {
 	for !adminDone {
 		w.sleep(time.Second)
 	}
+	w.checkTaints()
 	if len(active) > 0 {
 		w.checkMajority()
 	}

@@ -8,17 +8,21 @@ import (
 	"time"
 
 	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/databases"
 )
 
-// Machine is what a member uses in place of the operating system's. All fields are required.
+// Machine is what a member uses in place of the operating system's. All fields but Upstream are required.
 type Machine struct {
 	Listen      func(network, address string) (net.Listener, error)
 	ListenAdmin func(path string) (net.Listener, error)
 	Dial        func(ctx context.Context, network, address string) (net.Conn, error)
 	Now         func() time.Time
+	Uptime      func() time.Duration
 	// OpenDatabase stands in for the drivers, which need a real server.
 	OpenDatabase func(ctx context.Context, t dbcreds.Target, password string) (databases.Session, error)
+	// Upstream stands in for the configured upstream CA, which would wait for the operating system.
+	Upstream authority.Upstream
 	// Level is the highest level that the member admits to knowing.
 	Level uint32
 	// SnapshotAfter is the number of entries after which Raft takes a snapshot, and how many it keeps then.
