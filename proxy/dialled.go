@@ -77,7 +77,7 @@ func (p *Proxy) serveDialled(s *socket) {
 
 // lapseHint replaces the usual advice, which would blame the agent or the pod's annotation.
 const lapseHint = "the members' token for this Kubernetes cluster has expired or was rejected, so they cannot look " +
-	"up its pods and Services. Join the cluster again with \"countersign kube join\""
+	"up its pods and Services. Join the cluster again with \"countersign kube join NAME\""
 
 // lapseReporter is an optional part of a Directory.
 type lapseReporter interface {

@@ -24,7 +24,7 @@ func DefaultsRemedy(s *identity.Scope, sel []identity.Selector, d Defaults) stri
 		return addDefaultIDs
 	}
 	added := identity.Selector("k8s:cluster:" + fitting[0])
-	command := []string{"countersign scope update", shellword.Quote(s.Name)}
+	command := []string{"countersign scope update " + shellword.Quote(s.Name)}
 	for _, x := range append(slices.Clip(s.Selectors), added) {
 		command = append(command, "--selector", shellword.Quote(string(x)))
 	}

@@ -137,7 +137,7 @@ func remedy(k *identity.KubeCluster) (how, command string) {
 	case k.Joined() || (len(k.JWKS) > 0 && len(k.CAPEM) > 0): // standard input can carry only one file
 		return ` by editing the output of "countersign export" and applying that file`, ""
 	}
-	words := []string{"countersign kube add", shellword.Quote(k.Name), "--replace"}
+	words := []string{"countersign kube add " + shellword.Quote(k.Name), "--replace"}
 	flag := func(name string, values ...string) {
 		for _, value := range values {
 			if value != "" {
