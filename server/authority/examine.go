@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
+	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/rollcall"
 )
 
@@ -210,6 +211,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		s.examineInstalledRoots(x)
 		s.examineTaintsAbove(x)
 		s.examineLostRoot(x)
+		examineReturnedRoot(x, s.cfg.State.Authorities(), holders.HasUpstreamCluster(s.cfg.State.Foreign()))
 		defer s.examineHolders(ctx, x) // last, because they may be many
 		s.examinePins(x)
 	}
