@@ -1,6 +1,7 @@
 package databases
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -112,12 +113,9 @@ func (s *Service) examineSetups(ctx context.Context, x *checkup.Report) {
 // inspect returns what is wrong inside a database.
 func (s *Service) inspect(ctx context.Context, session fullSession, name string, c *settings) (found []setupFinding) {
 	before := s.cfg.State.Leases("")
-	setup, err := session.Inspect(ctx)
+	setup, setupErr := session.Inspect(ctx)
 	for _, advice := range setup.Advice {
 		found = append(found, setupFinding{advice, checkup.Notice})
-	}
-	if err != nil {
-		return append(found, notInspected(err))
 	}
 	unknown := withoutLease(setup.Logins, before)
 	if len(unknown) > 0 { // the lease of a new login may still be on its way to this member
@@ -132,17 +130,33 @@ func (s *Service) inspect(ctx context.Context, session fullSession, name string,
 			Remedy: "unless " + endUnknownUnless(name, c.Engine),
 		}})
 	}
-	definers, err := session.Definers(ctx)
-	if err != nil {
-		return append(found, notInspected(err))
+	// A management account that may not list the logins can still see their objects.
+	definers, definersErr := session.Definers(ctx)
+	found = append(found, adviseOnDefiners(definers, s.cfg.State.Leases(name), unknown)...)
+	if err := cmp.Or(setupErr, definersErr); err != nil {
+		found = append(found, notInspected(err))
 	}
-	for _, l := range s.cfg.State.Leases(name) {
-		if objects := definers[l.ID]; objects != "" && l.Ending == "" { // examineWaiting reports the others
-			return append(found, setupFinding{severity: checkup.Notice, Advice: dblogin.Advice{
-				Problem: fmt.Sprintf("some objects have a temporary login as their DEFINER, including %q. %s",
-					objects, definersBreak),
-				Remedy: "create them again with DEFINER=CURRENT_ROLE in MariaDB, or with a permanent account in MySQL",
-			}})
+	return found
+}
+
+// adviseOnDefiners names objects that depend on a lease, and objects that depend on a login without one. Some changes
+// withdraw a login without a warning, so this may be all that the operator is told beforehand.
+func adviseOnDefiners(definers map[string]string, leases []*secret.Lease, unknown []string) (found []setupFinding) {
+	const remedy = "create them again with DEFINER=CURRENT_ROLE in MariaDB, or with a permanent account in MySQL"
+	for _, l := range leases {
+		if objects := definers[l.ID]; objects != "" && !l.Waits() { // examineWaiting reports the others
+			problem := fmt.Sprintf("some objects have a temporary login as their DEFINER, including %q. %s",
+				objects, definersBreak)
+			found = append(found, setupFinding{dblogin.Advice{Problem: problem, Remedy: remedy}, checkup.Notice})
+			break
+		}
+	}
+	for _, id := range unknown {
+		if objects := definers[id]; objects != "" {
+			problem := fmt.Sprintf("some objects have a login without a lease as their DEFINER, including %q. "+
+				"Those objects will fail if you drop such logins with --end-unknown", objects)
+			found = append(found, setupFinding{dblogin.Advice{Problem: problem, Remedy: remedy}, checkup.Warning})
+			break
 		}
 	}
 	return found

@@ -2,6 +2,7 @@ package databases
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"sync/atomic"
@@ -55,6 +56,48 @@ func TestRevivedLoginIsReported(t *testing.T) {
 		revived := dbcreds.NewID()
 		w.servers["a:1"].logins[revived] = true
 		w.wantFinding(true, revived)
+	})
+}
+
+// definingSession adds definers to a session. If listErr is set, it cannot list the logins.
+type definingSession struct {
+	fullSession
+	definers map[string]string
+	listErr  error
+}
+
+func (s definingSession) Definers(context.Context) (map[string]string, error) { return s.definers, nil }
+
+func (s definingSession) Inspect(ctx context.Context) (dblogin.Setup, error) {
+	if s.listErr != nil {
+		return dblogin.Setup{}, s.listErr
+	}
+	return s.fullSession.Inspect(ctx)
+}
+
+func TestCheckNamesDefinersBeforeTheyAreLocked(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		live, revived := w.login("shop", "").Id, dbcreds.NewID()
+		w.servers["a:1"].logins[revived] = true
+		definers := map[string]string{dbcreds.NewID(): "trigger of.another_group"}
+		var listErr error
+		open := w.cfg.Open
+		w.cfg.Open = func(ctx context.Context, target dbcreds.Target, password string) (fullSession, error) {
+			session, err := open(ctx, target, password)
+			return definingSession{session, definers, listErr}, err
+		}
+		w.wantFinding(false, "as their DEFINER")
+
+		definers[live], definers[revived] = "trigger shop.live", "trigger shop.revived"
+		w.wantFinding(true, "shop.live")
+		w.wantFinding(true, "shop.revived")
+
+		listErr = errors.New("the management account lacks SELECT")
+		w.wantFinding(true, "shop.live")
+		w.wantFinding(true, "lacks SELECT")
+
+		w.must(w.Release(t.Context(), grant("shop").Principal, "shop", live))
+		w.wantFinding(true, "shop.live")
 	})
 }
 
