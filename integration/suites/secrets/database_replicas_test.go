@@ -20,9 +20,12 @@ import (
 )
 
 const (
-	replicas              = 6
-	lifetimes             = 3
-	loginTTL, loginMaxTTL = 24 * time.Second, 48 * time.Second
+	replicas  = 6
+	lifetimes = 3
+
+	// The restarts are spread over a quarter of loginMaxTTL, and the last has a twelfth of it to spare. Both must be
+	// long beside a restart on a busy machine, and all lifetimes must fit into the harness's time limit.
+	loginTTL, loginMaxTTL = 40 * time.Second, 80 * time.Second
 )
 
 // service is an application on one database. Its processes print the URL that they were given, and the test sends
