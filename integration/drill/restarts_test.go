@@ -26,8 +26,14 @@ func (d *drill) checkStaysQuiet(restarted *machine, step func()) {
 	observers := slices.DeleteFunc(append(others[:min(len(others), 1)], d.machines["site-1"]), isUnfit)
 
 	isAboutRestart := func(f finding) bool {
-		return restarted != nil && f.Check == "members" &&
-			(f.Where == "cluster" || strings.Contains(f.Where, restarted.name))
+		if restarted == nil {
+			return false
+		}
+		if f.Where == "cluster" {
+			return f.Check == "members"
+		}
+		// A member that is starting answers before it can issue.
+		return lists("members issuing", f.Check) && strings.Contains(f.Where, restarted.name)
 	}
 	during := d.checkDuring(observers, step)
 	for _, r := range during {
