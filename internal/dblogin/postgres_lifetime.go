@@ -69,14 +69,24 @@ func (p *postgres) isCurrent(ctx context.Context, user string) (bool, error) {
 	if err != nil {
 		return false, err
 	}
+	shares, err := p.needsSharing(ctx)
+	if err != nil {
+		return false, err
+	}
+	// Default privileges have no effect if the group cannot create objects. Release 0.5.0 copied them even then, so
+	// comparing them would make an upgrade replace its logins.
+	compareDefaultPrivileges := strconv.FormatBool(shares || p.asGroup)
 	var descriptions []string
 	err = p.exec(ctx, append([]string{"BEGIN"}, statements...)...)
 	if err == nil {
 		descriptions, err = p.column(ctx, `SELECT sha256(convert_to(json_build_array(
-			rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolreplication, rolbypassrls, `+defaultsOfRole+`,
+			rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolreplication, rolbypassrls,
+			CASE WHEN $4::boolean THEN `+defaultsOfRole+` END,
+			(SELECT jsonb_agg(DISTINCT jsonb_build_array(setdatabase, c)) FROM pg_db_role_setting, unnest(setconfig) c
+				WHERE setrole = r.oid),
 			(SELECT jsonb_agg(DISTINCT to_jsonb(m) - 'oid' - 'member' - 'grantor') FROM pg_auth_members m
 				WHERE member = r.oid))::text, 'UTF8'))
-			FROM pg_roles r WHERE rolname IN ($2, $3)`, p.target.Group, user, model)
+			FROM pg_roles r WHERE rolname IN ($2, $3)`, p.target.Group, user, model, compareDefaultPrivileges)
 	}
 	return len(descriptions) == 2 && descriptions[0] == descriptions[1], errors.Join(err, p.exec(ctx, "ROLLBACK"))
 }

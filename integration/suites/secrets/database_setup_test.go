@@ -57,6 +57,14 @@ func comparesLoginsWithNewOnes(w *harness.DBWorld) {
 	try("GRANT pg_monitor TO $login", false)
 	try("GRANT pg_monitor TO app", true)
 	try("ALTER DEFAULT PRIVILEGES FOR ROLE $login GRANT INSERT ON TABLES TO PUBLIC", true)
+
+	// Release 0.5.0 gave a login default privileges even if its group could not create objects.
+	const oldDefaults = "ALTER DEFAULT PRIVILEGES FOR ROLE $login GRANT SELECT ON TABLES TO PUBLIC"
+	w.Db.Ask(root, "ALTER DATABASE shop OWNER TO CURRENT_USER")
+	try(oldDefaults, true)
+	try(oldDefaults+"; ALTER ROLE app SET statement_timeout = '30s'", false)
+	try(oldDefaults+"; ALTER DATABASE shop OWNER TO app", false)
+
 	w.Must(s.ActAsGroup())
 	try("ALTER DEFAULT PRIVILEGES FOR ROLE app REVOKE ALL ON TABLES FROM PUBLIC", true)
 	try("ALTER ROLE app RESET ALL", false)
