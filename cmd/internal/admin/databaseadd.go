@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
@@ -94,6 +95,9 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 				if err == nil && added.MaxTtlSeconds < d.MaxTtlSeconds {
 					added.Warnings = append(added.Warnings, "this member is too old for --max-ttl, and has ignored it")
 				}
+				if err == nil && !req.Replace && d.Engine != dbcreds.PostgreSQL {
+					cli.Messagef(cmd.ErrOrStderr(), "note: %s", definerNote)
+				}
 				return added, err
 			})
 		},
@@ -122,6 +126,10 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 		[]string{dbcreds.PostgreSQL, dbcreds.MariaDB, dbcreds.MySQL}, cobra.ShellCompDirectiveNoFileComp))
 	return cmd
 }
+
+const definerNote = "triggers, views, routines and events must name a permanent DEFINER. Otherwise they run as the " +
+	"temporary login that created them, and stop working when that login is withdrawn. Use DEFINER=CURRENT_ROLE in " +
+	"MariaDB, or a permanent account in MySQL"
 
 const actAsGroupUsage = "for PostgreSQL migrations: sessions run as the group, which then owns what they create; " +
 	"--act-as-group=false turns it off"
