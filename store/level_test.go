@@ -28,7 +28,7 @@ func TestSetLevel(t *testing.T) {
 		t.Fatalf("a new cluster has level %d", s.Level())
 	}
 	for _, bad := range []uint32{0, Level + 1} {
-		wantErr(t, w.SetLevel(ctx, bad), identity.ErrInvalid, "1 to 6")
+		wantErr(t, w.SetLevel(ctx, bad), identity.ErrInvalid, "1 to 7")
 	}
 	if err := w.SetLevel(ctx, 1); err != nil || len(l.cmds) != 0 {
 		t.Fatalf("%v, %d commands for the level that it has", err, len(l.cmds))

@@ -22,7 +22,7 @@ func TestCheckClock(t *testing.T) {
 		if len(r.Findings) > 0 {
 			got = r.Findings[0].Severity
 			if behind := strings.Contains(r.Findings[0].What, "behind"); behind != (skew > 0) {
-				t.Errorf("%v: %s", skew, r.Findings[0].What)
+				t.Errorf("a skew of %v gives %q, want the opposite direction", skew, r.Findings[0].What)
 			}
 		}
 		if got != want {
