@@ -41,4 +41,13 @@ jobs:
         with:
           go-version: 1.26.x
           check-latest: true
-      - run: go run golang.org/x/vuln/cmd/govulncheck@v1.10.0 -tags "$(cat cmd/buildtags.txt),aws,gcp,azure" ./...
+      - run: go install golang.org/x/vuln/cmd/govulncheck@v1.10.0
+      # GO-2026-5298 names no fixed version, although go-attestation v0.6.4 has the fix in parseEfiSignatureList.
+      # govulncheck cannot ignore a report, so jq removes its findings until the report names a fix that we lack.
+      # The last command prints all other findings, and fails if our code reaches one.
+      - name: Scan for vulnerabilities
+        shell: bash # with pipefail
+        run: |
+          govulncheck -format json -tags "$(cat cmd/buildtags.txt),aws,gcp,azure" ./... |
+            jq 'select(.finding.osv != "GO-2026-5298" or .finding.fixed_version != null)' |
+            govulncheck -mode convert
