@@ -47,7 +47,10 @@ jobs:
       - uses: actions/download-artifact@v7
         with:
           name: release
-      - uses: sigstore/cosign-installer@v4.0.0
+      # Keep the versions of cosign and oras equal to those that integration/tools/install gives TestRelease.
+      - uses: sigstore/cosign-installer@v4.1.2
+        with:
+          cosign-release: v3.0.4
       - uses: oras-project/setup-oras@v2
         with:
           version: 1.2.3
