@@ -28,8 +28,9 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
+      # Even under sudo, these variables name the runner's directories, which tests with their own HOME would share.
       - name: Run .ci/run as root
-        run: sudo env "PATH=$PATH" CI=true .ci/run
+        run: sudo env -u XDG_CONFIG_HOME -u XDG_RUNTIME_DIR "PATH=$PATH" CI=true .ci/run
   govulncheck:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
