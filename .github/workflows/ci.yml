@@ -28,6 +28,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
+      - run: sudo modprobe br_netfilter # for kube-proxy in the mesh suite
       # Even under sudo, these variables name the runner's directories, which tests with their own HOME would share.
       - name: Run .ci/run as root
         run: sudo env -u XDG_CONFIG_HOME -u XDG_RUNTIME_DIR "PATH=$PATH" CI=true .ci/run
