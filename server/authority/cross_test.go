@@ -3,6 +3,8 @@ package authority
 import (
 	"context"
 	"crypto/x509"
+	"encoding/json"
+	"os"
 	"slices"
 	"testing"
 	"time"
@@ -174,5 +176,29 @@ func TestStoreChecksCrossChains(t *testing.T) {
 		if (err == nil) != row.valid {
 			t.Errorf("%s: got the error %v, want it accepted: %t", name, err, row.valid)
 		}
+	}
+}
+
+func TestCrossChainsSample(t *testing.T) {
+	data, err := os.ReadFile("testdata/foreign-level7.json")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var record identity.Foreign
+	if err := json.Unmarshal(data, &record); err != nil {
+		t.Fatal(err)
+	}
+	td := spiffeid.RequireTrustDomainFromString("example.org")
+	state := storetest.New(t, td, featurelevel.UpstreamCrossCertificates)
+	if err := state.PutForeign(t.Context(), record); err != nil {
+		t.Fatal(err)
+	}
+	chains := state.Foreign()[0].CrossChains
+	if len(chains) != 1 {
+		t.Fatalf("got %d chains, want 1", len(chains))
+	}
+	certs, err := x509.ParseCertificates(chains[0])
+	if err != nil || len(certs) != 2 {
+		t.Fatalf("got %d certificates and the error %v, want a cross-certificate and its root", len(certs), err)
 	}
 }

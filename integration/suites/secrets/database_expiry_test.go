@@ -92,7 +92,10 @@ func testExpiryOfADefiner(w *harness.DBWorld) {
 	} else { // with this privilege, MySQL lets the management account drop a definer
 		db.Root("GRANT ALLOW_NONEXISTENT_DEFINER ON *.* TO broker")
 	}
-	w.MustAdmin(db.Add("brief", "--ttl", "8s", "--max-logins", "1")...)
+	added := w.Countersign(nil, db.Add("brief", "--ttl", "8s", "--max-logins", "1", "--socket", w.Members[0].Socket)...)
+	if added.Code != 0 || !strings.Contains(added.Errs, "must name a permanent DEFINER") {
+		w.T.Fatalf("database add exited with %d and said %q, want a note on definers", added.Code, added.Errs)
+	}
 	entry := w.Entry("1")
 	w.Entry("2")
 	_, app := w.Login("shop", "2")
