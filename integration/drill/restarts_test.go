@@ -35,10 +35,12 @@ func (d *drill) checkStaysQuiet(restarted *machine, step func()) {
 		// A member that is starting answers before it can issue.
 		return lists("members issuing", f.Check) && strings.Contains(f.Where, restarted.name)
 	}
+	wasMixed := d.hasMixedVersions()
+	isAboutRollout := func(f finding) bool { return f.Check == "versions" && (wasMixed || d.hasMixedVersions()) }
 	during := d.checkDuring(observers, step)
 	for _, r := range during {
 		found, err := d.unexpectedIn(r)
-		found = slices.DeleteFunc(slices.DeleteFunc(found, isAboutRestart), d.isAboutVersions)
+		found = slices.DeleteFunc(slices.DeleteFunc(found, isAboutRestart), isAboutRollout)
 		if err != nil || len(found) > 0 {
 			d.fault("during a restart, check at %s finds %v (error: %v), want at most the member that is down",
 				r.at.name, found, err)
@@ -59,9 +61,11 @@ func (d *drill) checkStaysQuiet(restarted *machine, step func()) {
 
 // isAboutVersions reports whether a finding truly says that a rollout is incomplete.
 func (d *drill) isAboutVersions(f finding) bool {
-	return f.Check == "versions" && slices.ContainsFunc(d.members(), func(m *machine) bool {
-		return m.release != d.target
-	})
+	return f.Check == "versions" && d.hasMixedVersions()
+}
+
+func (d *drill) hasMixedVersions() bool {
+	return slices.ContainsFunc(d.members(), func(m *machine) bool { return m.release != d.target })
 }
 
 // checkDuring runs check at each machine about once a second until the step ends.
