@@ -30,7 +30,9 @@ func (d *drill) checkStaysQuiet(restarted *machine, step func()) {
 			return false
 		}
 		if f.Where == "cluster" {
-			return f.Check == "members"
+			// Only the leader knows the bundle endpoints' status, and the leader may be the one that stops.
+			lacksLeader := f.Check == "federation" && strings.HasPrefix(f.What, "cannot get the status")
+			return f.Check == "members" || lacksLeader
 		}
 		// A member that is starting answers before it can issue.
 		return lists("members issuing", f.Check) && strings.Contains(f.Where, restarted.name)
