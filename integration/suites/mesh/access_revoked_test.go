@@ -62,17 +62,26 @@ func TestAccessRevokedBelowUpstream(t *testing.T) {
 	compromised := keep(w, harness.X509Of(t, w.Ctx, w.Node))
 	toCompromised := w.Hold(proxyTo(compromised))
 	w.Must(compromised.call(proxyOf("--inbound", w.EchoProgram())))
+	// The routine rotation has cut nobody off.
+	w.Must(harness.EchoOn(toRetired))
+	w.Must(proxyTo(retired).Call())
+	w.Must(retired.call(proxyOf("--inbound", w.EchoProgram())))
+
+	// A taint ends the earlier authority too, because the same members held its key.
 	w.MustAdmin("authority", "taint", "--now", "--use-deadline", "5s", "--watch")
 	w.AwaitCut(toCompromised)
-	w.Must(harness.EchoOn(toRetired))
+	w.AwaitCut(toRetired)
+	current := keep(w, harness.X509Of(t, w.Ctx, w.Node))
 
 	newProxiesRefuse := func(when string) {
 		t.Helper()
 		w.IsRefused(proxyTo(compromised), when)
-		w.Must(proxyTo(retired).Call())
+		w.IsRefused(proxyTo(retired), when)
+		w.Must(proxyTo(current).Call())
 		in := proxyOf("--inbound", w.EchoProgram())
-		if w.Must(retired.call(in)); compromised.call(in) == nil {
-			t.Fatalf("a caller under the revoked authority got in %s", when)
+		w.Must(current.call(in))
+		if compromised.call(in) == nil || retired.call(in) == nil {
+			t.Fatalf("a caller under a revoked authority got in %s", when)
 		}
 	}
 	newProxiesRefuse("after the revocation")
