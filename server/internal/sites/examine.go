@@ -5,6 +5,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
@@ -14,6 +15,21 @@ import (
 // onlyStreams, in place of a log index, has a member name its open streams and ask no site.
 const onlyStreams = 0
 
+// reconnectTime is how long a missing stream from the upstream is only a notice, because a restart in either cluster
+// interrupts it. Nothing is lost meanwhile, since the next stream begins with all revocations.
+const reconnectTime = 10 * time.Second
+
+// reconnecting is listed among a member's streams during reconnectTime. Older members ignore it.
+const reconnecting = "reconnecting"
+
+// stopFollowing records the end of a stream. A failed attempt does not begin another reconnectTime.
+func (s *Service) stopFollowing() {
+	if s.following.Load() {
+		s.interrupted.Store(new(time.Now()))
+	}
+	s.following.Store(false)
+}
+
 // listStreams names the sites that follow this member, and identity.SourceUpstream if it follows the upstream.
 func (s *Service) listStreams(send func(*memberv1.SiteAnswer) error) error {
 	s.mu.Lock()
@@ -21,6 +37,8 @@ func (s *Service) listStreams(send func(*memberv1.SiteAnswer) error) error {
 	s.mu.Unlock()
 	if s.following.Load() {
 		ids = append(ids, identity.SourceUpstream)
+	} else if s.cfg.Connect != nil && time.Since(*s.interrupted.Load()) < reconnectTime {
+		ids = append(ids, reconnecting)
 	}
 	for _, id := range ids {
 		if err := send(&memberv1.SiteAnswer{Id: id}); err != nil {
@@ -46,7 +64,11 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		unless = ", unless the connection is on a member that did not answer (" + strings.Join(silent, ", ") + ")"
 	}
 	if _, ok := open[identity.SourceUpstream]; !ok && s.cfg.Connect != nil {
-		x.Add(checkup.Warning, "upstream cluster", "this cluster does not receive the upstream's revocations"+unless,
+		severity := checkup.Warning
+		if _, ok := open[reconnecting]; ok {
+			severity = checkup.Notice
+		}
+		x.Add(severity, "upstream cluster", "this cluster does not receive the upstream's revocations"+unless,
 			"finish the upstream's upgrade from 0.4.0, or look for the reason in the log of this cluster's leader. "+
 				"Until then, repeat the upstream's revocations here")
 	}

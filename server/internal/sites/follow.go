@@ -84,7 +84,7 @@ func (s *Service) follow(ctx context.Context, conn grpc.ClientConnInterface, ado
 			_ = stream.Send(s.enforcement(ctx, question)) // Recv returns the reason of a failure
 		}
 	})
-	defer s.following.Store(false)
+	defer s.stopFollowing()
 	var receiver delta.Receiver
 	for {
 		m, err := stream.Recv()

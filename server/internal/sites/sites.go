@@ -61,6 +61,8 @@ type Service struct {
 	stop    sync.Once
 
 	following atomic.Bool // this member has adopted the upstream's set, and its stream is open
+	// interrupted is when this member started, or last stopped following.
+	interrupted atomic.Pointer[time.Time]
 
 	mu    sync.Mutex
 	links map[string][]*link // by the site's ID
@@ -68,7 +70,9 @@ type Service struct {
 
 // New starts nothing.
 func New(cfg Config) *Service {
-	return &Service{cfg: cfg, review: retry.NewSignal(), stopped: make(chan struct{}), links: map[string][]*link{}}
+	s := &Service{cfg: cfg, review: retry.NewSignal(), stopped: make(chan struct{}), links: map[string][]*link{}}
+	s.interrupted.Store(new(time.Now()))
+	return s
 }
 
 // Apply takes changes of the state.

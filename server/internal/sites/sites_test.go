@@ -207,6 +207,8 @@ func TestCheckNamesWhoDoesNotFollow(t *testing.T) {
 		upstream.finds("", "above a site that follows")
 		site.finds("", "at a site that follows")
 		upstream.service.Stop()
+		site.finds(checkup.Notice, "while the upstream restarts")
+		time.Sleep(reconnectTime)
 		site.finds(checkup.Warning, "without the upstream")
 	})
 }
