@@ -1,9 +1,9 @@
 package member
 
 import (
-	"errors"
 	"fmt"
 	"os"
+	"strings"
 	"syscall"
 	"time"
 
@@ -18,7 +18,8 @@ const diskErrorFile = "raft/disk-error"
 
 // noteDiskError creates the file if an I/O error has stopped the member. It returns that cause.
 func noteDiskError(file string, cause error) error {
-	if !errors.Is(cause, syscall.EIO) {
+	// The text is compared because bbolt does not wrap the errors that it meets while it grows its file.
+	if cause == nil || !strings.Contains(cause.Error(), syscall.EIO.Error()) {
 		return cause
 	}
 	if err := os.WriteFile(file, nil, 0o600); err != nil { // without a sync, which would fail again

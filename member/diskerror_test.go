@@ -11,7 +11,12 @@ import (
 )
 
 func TestOnlyAnIOErrorIsNoted(t *testing.T) {
-	for cause, want := range map[error]int{nil: 0, syscall.ENOSPC: 0, fmt.Errorf("syncing: %w", syscall.EIO): 1} {
+	for cause, want := range map[error]int{
+		nil:                                    0,
+		syscall.ENOSPC:                         0,
+		fmt.Errorf("syncing: %w", syscall.EIO): 1,
+		errors.New("file sync error: " + syscall.EIO.Error()): 1, // from bbolt
+	} {
 		file := filepath.Join(t.TempDir(), "note")
 		if err := noteDiskError(file, cause); !errors.Is(err, cause) {
 			t.Errorf("%v became %v", cause, err)

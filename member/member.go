@@ -7,6 +7,7 @@
 package member
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"errors"
@@ -293,7 +294,9 @@ func (m *member) serve(ctx context.Context, ready func()) (err error) {
 	}
 	log.Info("member started", "name", c.Name, "trust_domain", c.TrustDomain, "address", m.port.Addr().String(),
 		"version", m.version)
-	return noteDiskError(m.data.File(diskErrorFile), g.Wait())
+	first := g.Wait()
+	// When the store fails, Raft stops too and may report that first. Only the store's error has the cause.
+	return noteDiskError(m.data.File(diskErrorFile), cmp.Or(m.store.Err(), first))
 }
 
 // close closes the member's parts in the reverse order of their creation.
