@@ -46,7 +46,7 @@ var groups = []group{
 	{
 		[]action{{"upstream.revocation", "apply the upstream's revocation of"}},
 		"the leader of a downstream cluster stores a revocation of its upstream",
-		"ID or serial number; whether it is deleted, or spares an admin",
+		"ID or serial number; whether the revocation was deleted; whether an admin of this cluster is exempt from it",
 	},
 	{
 		[]action{
@@ -78,7 +78,7 @@ var groups = []group{
 	},
 	{
 		[]action{{audit.LoginEnd, "remove access for a database login of"}},
-		"the leader has dropped a database login, or locked one that stays for its objects",
+		"the leader has dropped a database login, or has locked it because it still owns objects",
 		"database, SPIFFE ID, user name, the reason, what it waits for",
 	},
 	{
@@ -89,7 +89,8 @@ var groups = []group{
 		},
 		"an [ACME client](ACME.md) joins an account, replaces or gives up its key, revokes a certificate, " +
 			"or is refused; its certificates are `issue.x509`",
-		"account; the client's ID, the client whose place it takes, its new key's thumbprint, or the problem",
+		"account; depending on the action, the client's ID, the replaced client, the new key's thumbprint, " +
+			"or the error",
 	},
 	{
 		[]action{{audit.AttestNode, "join the cluster as"}, {audit.RenewAgent, "renew its SVID"}},
