@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/cause"
 	"countersign.io/countersign/internal/checks/memberfiles"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/keys/tpm"
 	"countersign.io/countersign/internal/mesh/meshoff"
 	"countersign.io/countersign/internal/pages"
@@ -74,6 +75,14 @@ func ofCluster(name string, run checkFunc) checkup.Check {
 	return checkup.Check{Name: name, Run: run, AtEveryMember: false}
 }
 
+// addFinding is Add of server/internal/finding, which this package cannot import.
+func addFinding(x *checkup.Report, severity string, where place.Place, what, todo string) {
+	x.Add(severity, where.String(), what, todo)
+	if x.Omitted == 0 {
+		x.Findings[len(x.Findings)-1].Subject = where.Subject()
+	}
+}
+
 func ofFiles(examine func(*memberfiles.Report)) checkFunc {
 	return func(_ context.Context, x *checkup.Report) {
 		found := memberfiles.Report{Now: x.Now, Check: x.Check}
@@ -110,7 +119,7 @@ func examineTasks(x *checkup.Report, member string, failing []task.Failure) {
 		if f.Subject != "" {
 			name += " (" + rpc.ShortText(f.Subject) + ")"
 		}
-		x.Add(checkup.Warning, "member "+member,
+		addFinding(x, checkup.Warning, place.Member(member),
 			fmt.Sprintf("the background task %s has been failing for %v, most recently with this error: %s",
 				name, f.For.Round(time.Second), rpc.ShortText(redact.String(f.Error))),
 			"fix the cause of the error, which the log of "+member+" shows in full. "+
@@ -162,9 +171,10 @@ func examineUnfollowed(x *checkup.Report, k *config.Kubernetes, managers iter.Se
 		switch kind, rest, _ := strings.Cut(manager, "/"); kind {
 		case "workloadidentity", "intention", "federatedtrustdomain", "kubecluster":
 			if strings.HasPrefix(rest, k.Cluster+"/") {
-				x.Add(checkup.Warning, "kube cluster "+k.Cluster, "the members no longer watch this cluster's custom "+
-					"resources. Records created from them, such as "+manager+", stay in effect even if you "+
-					"change or delete the resource",
+				addFinding(x, checkup.Warning, place.KubeCluster(k.Cluster),
+					"the members no longer watch this cluster's custom "+
+						"resources. Records created from them, such as "+manager+", stay in effect even if you "+
+						"change or delete the resource",
 					"first apply all custom resources that you need, because records without a resource will be "+
 						"deleted. Then install again with resources=true. To stop using custom resources, delete "+
 						"them before you turn that value off")
@@ -183,21 +193,22 @@ func examineMeshLabels(ctx context.Context, x *checkup.Report, k *config.Kuberne
 	}
 	ctx, cancel := context.WithTimeout(ctx, namespacesWait)
 	defer cancel()
-	where := "kube cluster " + k.Cluster
+	where := place.KubeCluster(k.Cluster)
 	labelled, err := namespaces(ctx, meshoff.Query)
 	if err != nil {
-		x.Add(checkup.Notice, where, "cannot check which namespaces have the mesh label: "+checkup.Reason(err),
+		addFinding(x, checkup.Notice, where, "cannot check which namespaces have the mesh label: "+checkup.Reason(err),
 			"fix the error, and run the check again")
 	} else if what := meshoff.Describe(&labelled); what != "" {
-		x.Add(checkup.Warning, where, what, meshoff.Cure)
+		addFinding(x, checkup.Warning, where, what, meshoff.Cure)
 	}
 }
 
 // examineFirstMember finds a member that would take an empty data_dir for a new installation, although it has peers.
 func examineFirstMember(x *checkup.Report, c *config.Server, members int) {
 	if members > 1 && c.JoinTokenFile == "" && len(c.Cluster.Peers) == 0 && c.Kubernetes.StatefulSet == "" {
-		x.Add(checkup.Notice, "member "+c.Name, "this member would start a second, separate CA if its data_dir were "+
-			"lost or not mounted",
+		addFinding(x, checkup.Notice, place.Member(c.Name),
+			"this member would start a second, separate CA if its data_dir were "+
+				"lost or not mounted",
 			"list the other members' addresses in cluster.peers in this member's server.yaml, and restart the member")
 	}
 }
@@ -216,7 +227,7 @@ func examineTPMAgents(x *checkup.Report, keysFile string, agents func(string, in
 	for a := range pages.All(agents) {
 		for _, s := range a.Selectors {
 			if !a.Banned && s.Name() == identity.SelectorTPMKey && v.Unlisted(s.Value()) {
-				x.Add(checkup.Warning, "agent "+a.ID,
+				addFinding(x, checkup.Warning, place.Agent(a.ID),
 					"the agent's TPM key is not in tpm.keys_file, but the agent still receives SVIDs",
 					"ban the agent, or add its key back to tpm.keys_file on every member")
 				x.Command("countersign agent ban " + a.ID + " --dry-run")

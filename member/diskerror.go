@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"time"
 
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
 )
 
@@ -31,7 +32,7 @@ func noteDiskError(file string, cause error) error {
 
 func examineDiskError(x *checkup.Report, member, file string) {
 	if info, err := os.Stat(file); err == nil {
-		x.Add(checkup.Warning, "member "+member, "a disk I/O error stopped this member at "+
+		addFinding(x, checkup.Warning, place.Member(member), "a disk I/O error stopped this member at "+
 			info.ModTime().UTC().Format(time.RFC3339)+", so it may have lost data without noticing",
 			"check the disk, and replace the member (docs/OPERATIONS.md#a-members-disk-has-failed)")
 	}

@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/mtls"
 )
@@ -66,7 +67,7 @@ func (m *member) examinePeers(ctx context.Context, x *checkup.Report) {
 			continue
 		}
 		if err := verify(p.chain, nil); err != nil {
-			x.Add(checkup.Error, "peer "+p.address,
+			addFinding(x, checkup.Error, place.General("peer "+p.address),
 				fmt.Sprintf("the server at this address (%s) belongs to another cluster or was removed from this "+
 					"one: %v",
 					p.id, err),
@@ -79,8 +80,8 @@ func (m *member) examinePeers(ctx context.Context, x *checkup.Report) {
 func (m *member) examineDuplicates(x *checkup.Report) {
 	found := m.node.Duplicates()
 	for _, id := range slices.Sorted(maps.Keys(found)) {
-		x.Add(checkup.Error, "member "+id, found[id], "disable the service on the machine that you do not want to "+
-			"keep. To keep the instance that was stopped, follow the steps in its log. This finding clears after ten "+
-			"minutes")
+		addFinding(x, checkup.Error, place.Member(id), found[id],
+			"disable the service on the machine that you do not want to keep. To keep the instance that was stopped, "+
+				"follow the steps in its log. This finding clears after ten minutes")
 	}
 }

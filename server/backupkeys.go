@@ -5,7 +5,9 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // examineBackupKeys finds members whose backups open only with a file in their data_dir. These are only notices,
@@ -25,11 +27,12 @@ func examineBackupKeys(x *checkup.Report) {
 	for _, id := range inData {
 		switch {
 		case len(elsewhere) > 0: // as after init join
-			x.Add(checkup.Notice, "member "+id, "this member encrypts its backups with a different key than "+
-				slices.Min(elsewhere)+". The key is a file in data_dir, so it would be lost together with the data",
+			finding.Add(x, checkup.Notice, place.Member(id),
+				"this member encrypts its backups with a different key than "+
+					slices.Min(elsewhere)+". The key is a file in data_dir, so it would be lost together with the data",
 				"set the same backup.key on every member (docs/BACKUP.md)")
 		case x.Infos[id].BackupEvery > 0:
-			x.Add(checkup.Notice, "member "+id,
+			finding.Add(x, checkup.Notice, place.Member(id),
 				"this member's scheduled backups can only be decrypted with a key file in its data_dir. If that file "+
 					"is lost, the backups are useless",
 				"set backup.key, or keep a copy of that file in a safe place (docs/BACKUP.md)")
@@ -49,7 +52,7 @@ func examineUnsavedAuthorities(x *checkup.Report, all []identity.Authority) {
 		if saved == 0 || a.State != identity.AuthorityActive || a.Revision <= saved {
 			continue
 		}
-		x.Add(checkup.Notice, fmt.Sprintf("%s authority %s", a.Kind, a.ID),
+		finding.Add(x, checkup.Notice, place.Authority(a.Kind, a.ID),
 			"this active authority has changed since the newest backup. After a restore, its SVIDs may no longer be "+
 				"trusted",
 			"save a new backup")

@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/cause"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/failover"
 	"countersign.io/countersign/internal/retry"
@@ -200,7 +201,8 @@ func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
 	refusal, auditErr := s.Ready(), s.cfg.Audit.Ready()
 	onlyAudit := auditErr != nil && errors.Is(refusal, identity.RefusedUnrecorded) // the last finding has that cause
 	if refusal != nil && !onlyAudit {
-		x.Add(checkup.Error, "member "+s.cfg.MemberID, "the member is not issuing SVIDs: "+checkup.Reason(refusal),
+		finding.Add(x, checkup.Error, place.Member(s.cfg.MemberID),
+			"the member is not issuing SVIDs: "+checkup.Reason(refusal),
 			"fix the cause of this error. Until then, agents must use another member")
 		kind, key := s.causeOfRefusal(refusal)
 		finding.SetCause(x, kind, key)
@@ -208,17 +210,17 @@ func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
 	degraded := slices.Concat(s.authority.UpstreamTroubles(), s.keeper.troubles(), s.authority.SigningTrouble(),
 		s.push.RefusedKeys())
 	for _, d := range degraded { // the authorities check covers expiring authorities
-		x.Add(checkup.Warning, "member "+s.cfg.MemberID, d,
+		finding.Add(x, checkup.Warning, place.Member(s.cfg.MemberID), d,
 			"fix this soon, or the member may stop issuing SVIDs. The member's log has the details")
 	}
 	if s.cfg.Degraded != nil {
 		for _, d := range s.cfg.Degraded() {
-			x.Add(checkup.Warning, "member "+s.cfg.MemberID, d,
+			finding.Add(x, checkup.Warning, place.Member(s.cfg.MemberID), d,
 				"fix this on the member, whose log has the details")
 		}
 	}
 	if auditErr != nil {
-		x.Add(checkup.Error, "member "+s.cfg.MemberID,
+		finding.Add(x, checkup.Error, place.Member(s.cfg.MemberID),
 			"the member is not issuing SVIDs, and rejects every other call that needs the audit log: "+
 				checkup.Reason(auditErr),
 			"fix the cause of this error (docs/AUDIT.md). Until then, agents must use another member")

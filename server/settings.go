@@ -7,7 +7,9 @@ import (
 	"maps"
 	"slices"
 
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -52,8 +54,9 @@ func examineSettings(_ context.Context, x *checkup.Report) {
 		}
 		for _, id := range ids {
 			if value(id) != value(ids[model]) {
-				x.Add(s.severity, "member "+id, fmt.Sprintf("the setting %s is %s on this member, but %s on %s. %s",
-					s.name, shown(id), shown(ids[model]), ids[model], s.consequence),
+				finding.Add(x, s.severity, place.Member(id),
+					fmt.Sprintf("the setting %s is %s on this member, but %s on %s. %s",
+						s.name, shown(id), shown(ids[model]), ids[model], s.consequence),
 					"give every member the same "+s.name+", and restart those that change, one at a time")
 			}
 		}

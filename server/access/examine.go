@@ -8,8 +8,10 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // ExaminePowers reports entries whose power waits for a member. It also reports admin and downstream entries with
@@ -21,7 +23,7 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 		if e.Expired(x.Now) || len(ids) == 0 || x.HealthErr != nil {
 			continue
 		}
-		x.Add(checkup.Notice, "entry "+e.ID, fmt.Sprintf(
+		finding.Add(x, checkup.Notice, place.Entry(e.ID), fmt.Sprintf(
 			"the entry's admin or downstream privileges are not active yet, because some members have not received "+
 				"the entry (%s). They become active by %s at the latest",
 			strings.Join(ids, ", "), e.PowerSince.UTC().Format(time.RFC3339)),
@@ -37,8 +39,9 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 		for _, e := range page {
 			if !e.Powerful() && !configured[e.SPIFFEID] { // nearly all, so this must be cheap
 				if e.NamesProvider() && !e.Expired(x.Now) && s.checkGuardedEntry(e) != nil {
-					x.Add(checkup.Error, "entry "+e.ID, "the entry cannot issue IDs that a guarded secret policy "+
-						"protects, because "+s.openToOthers(e),
+					finding.Add(x, checkup.Error, place.Entry(e.ID),
+						"the entry cannot issue IDs that a guarded secret policy "+
+							"protects, because "+s.openToOthers(e),
 						"delete the entry, or narrow it: `countersign entry update "+
 							shellword.Quote(e.ID)+" --add-selector SELECTOR`")
 				}
@@ -49,15 +52,16 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 				continue
 			}
 			if e.NamesProvider() {
-				x.Add(checkup.Error, "entry "+e.ID, "this admin entry issues no SVIDs, because "+why,
+				finding.Add(x, checkup.Error, place.Entry(e.ID), "this admin entry issues no SVIDs, because "+why,
 					"delete the entry, or narrow it: `countersign entry update "+shellword.Quote(e.ID)+" "+
 						"--add-selector SELECTOR`")
 				continue
 			}
-			x.Add(checkup.Error, "entry "+e.ID, fmt.Sprintf("the entry issues %s, which has admin or downstream "+
-				"privileges. It works only for Kubernetes clusters and agents that were registered before the "+
-				"upgrade, because %s",
-				e.SPIFFEID, why), s.tighteningAdvice(e))
+			finding.Add(x, checkup.Error, place.Entry(e.ID),
+				fmt.Sprintf("the entry issues %s, which has admin or downstream "+
+					"privileges. It works only for Kubernetes clusters and agents that were registered before the "+
+					"upgrade, because %s",
+					e.SPIFFEID, why), s.tighteningAdvice(e))
 		}
 		if after = next; after == "" {
 			return

@@ -7,9 +7,11 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // ACME hosts have no agent. Nothing tells which certificate one presents, and nothing brings its visitors a new root.
@@ -66,17 +68,18 @@ func (s *Service) examineInstalledRoots(x *checkup.Report) {
 		if a.Kind != identity.AuthorityX509 || len(a.Roots) > 0 || !a.TaintedAt.IsZero() || left <= 0 || left > life/2 {
 			continue
 		}
-		where, ends, due := "x509 authority "+a.ID, a.NotAfter.UTC().Format(time.RFC3339), scheduledActivation(&a)
+		where := place.Authority(identity.AuthorityX509, a.ID)
+		ends, due := a.NotAfter.UTC().Format(time.RFC3339), scheduledActivation(&a)
 		switch {
 		case a.State == identity.AuthorityActive && s.schedules(a.Kind):
 			severity := checkup.Notice
 			if due.Sub(x.Now) < life/warnBefore {
 				severity = checkup.Warning
 			}
-			x.Add(severity, where, fmt.Sprintf("a scheduled rotation replaces this root at %s. %s%s",
+			finding.Add(x, severity, where, fmt.Sprintf("a scheduled rotation replaces this root at %s. %s%s",
 				due.UTC().Format(time.RFC3339), who, ends), todo)
 		case !a.RetiredAt.IsZero() && !x.Now.Before(due):
-			x.Add(checkup.Notice, where, "this root was replaced. "+who+ends, todo)
+			finding.Add(x, checkup.Notice, where, "this root was replaced. "+who+ends, todo)
 		}
 	}
 }

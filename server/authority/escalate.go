@@ -9,7 +9,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // A downstream cluster trusts a root for as long as one of its own authorities is below it. So a taint above must end
@@ -143,7 +145,7 @@ func (s *Service) hurry(ctx context.Context, r identity.Rotation, use time.Durat
 func (s *Service) examineTaintsAbove(x *checkup.Report) {
 	for _, a := range s.cfg.State.Authorities() {
 		if above := s.taintAboveOf(&a, nil); above.revoked {
-			x.Add(checkup.Error, "x509 authority "+a.ID,
+			finding.Add(x, checkup.Error, place.Authority(identity.AuthorityX509, a.ID),
 				"this cluster still trusts this authority, although the upstream cluster has revoked authority "+
 					above.id+" in its certificate chain",
 				"make sure that the leader can reach the upstream cluster. The leader then replaces the authority "+

@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/cause"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/shellword"
@@ -37,33 +38,35 @@ func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
 	if !ok {
 		return
 	}
-	where := "x509 authority " + active.ID
+	where := place.Authority(identity.AuthorityX509, active.ID)
 	switch constrained := s.constrained(active); {
 	case s.lacksConstraint(active):
-		x.Add(checkup.Error, where, "ca.name_constraint is on, but the upstream CA signed this authority without the "+
-			"constraint. The authority can therefore sign SVIDs for other trust domains that share the root",
+		finding.Add(x, checkup.Error, where,
+			"ca.name_constraint is on, but the upstream CA signed this authority without the "+
+				"constraint. The authority can therefore sign SVIDs for other trust domains that share the root",
 			"fix the upstream CA first. "+upstreamMustConstrain+". Then, to get a new authority, run: "+
 				"`countersign bundle rotate --kind x509`")
 	case s.cfg.Keys.NameConstraint:
-		x.Add(checkup.Notice, where, "ca.name_constraint is on, so libraries that do not support URI name "+
+		finding.Add(x, checkup.Notice, where, "ca.name_constraint is on, so libraries that do not support URI name "+
 			"constraints reject every SVID. These include rustls and Python's cryptography",
 			"unless another trust domain has the same root, remove the setting on every member and restart them "+
 				"(docs/UPSTREAM.md)")
 	case constrained && s.cfg.Rotating.Manual:
-		x.Add(checkup.Warning, where,
+		finding.Add(x, checkup.Warning, where,
 			"this authority has a name constraint, so rustls, Python's cryptography and some other libraries reject "+
 				"every SVID",
 			"rotate the authority")
 		x.Command("countersign bundle rotate")
 	case constrained:
-		x.Add(checkup.Notice, where,
+		finding.Add(x, checkup.Notice, where,
 			"this authority has a name constraint, so rustls, Python's cryptography and some other libraries reject "+
 				"every SVID",
 			"make sure that every member, including those of an upstream cluster, runs this version with "+
 				"ca.name_constraint off. The authority is then replaced automatically")
 	case len(active.Roots) > 0:
-		x.Add(checkup.Notice, where, "this authority was signed by your upstream CA without a name constraint. "+
-			"Another trust domain that shares the root could sign SVIDs for this trust domain",
+		finding.Add(x, checkup.Notice, where,
+			"this authority was signed by your upstream CA without a name constraint. "+
+				"Another trust domain that shares the root could sign SVIDs for this trust domain",
 			"if another trust domain shares the root, give each its own root, or set ca.name_constraint on every "+
 				"member of both (docs/UPSTREAM.md)")
 	}
@@ -118,7 +121,7 @@ func (s *Service) examineGivenUpRoots(x *checkup.Report) {
 		if c, err := x509.ParseCertificate(a.Roots[0]); err == nil {
 			name = fmt.Sprintf("this authority's root %q", c.Subject.String())
 		}
-		x.Add(checkup.Notice, "x509 authority "+a.ID,
+		finding.Add(x, checkup.Notice, place.Authority(identity.AuthorityX509, a.ID),
 			name+" was withdrawn by the upstream, but stays trusted until no valid SVID depends on it, "+
 				"at the latest until "+a.NotAfter.UTC().Format(time.RFC3339),
 			"no action is needed. To stop trusting the root sooner, run: `countersign bundle revoke "+a.ID+"`")
@@ -133,7 +136,7 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 		if a.State == identity.AuthorityRevoked { // its key is gone, and the record stays for information
 			continue
 		}
-		where := fmt.Sprintf("%s authority %s", a.Kind, a.ID)
+		where := place.Authority(a.Kind, a.ID)
 		if a.State == identity.AuthorityActive {
 			active[a.Kind] = true
 			s.examineKeyPlace(x, where, &a)
@@ -142,7 +145,7 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 				if left < lastHours {
 					severity = checkup.Error
 				}
-				x.Add(severity, where, endOfAbove(c, x.Now)+", and this authority depends on it",
+				finding.Add(x, severity, where, endOfAbove(c, x.Now)+", and this authority depends on it",
 					s.renewalAdvice(&a, x.Now))
 			}
 			left, life := a.NotAfter.Sub(x.Now), a.NotAfter.Sub(a.NotBefore)
@@ -158,15 +161,15 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 			found := len(x.Findings)
 			switch part := float64(left) / float64(max(life, 1)); {
 			case left <= 0:
-				x.Add(checkup.Error, where,
+				finding.Add(x, checkup.Error, where,
 					"this authority expired at "+a.NotAfter.UTC().Format(time.RFC3339)+", so it cannot issue SVIDs",
 					todo)
 			case part < lifeError || left < lastHours && life > 4*lastHours:
-				x.Add(checkup.Error, where,
+				finding.Add(x, checkup.Error, where,
 					"this authority expires in "+prose.Duration(left)+", and none of its SVIDs is valid after that",
 					todo)
 			case part < warn:
-				x.Add(checkup.Warning, where, "this authority expires in "+prose.Duration(left), todo)
+				finding.Add(x, checkup.Warning, where, "this authority expires in "+prose.Duration(left), todo)
 			}
 			if len(x.Findings) > found && a.Upstream == "" {
 				x.Command("countersign bundle rotate --kind " + string(a.Kind))
@@ -174,18 +177,19 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 		}
 		r, ok := s.rotation(a.Kind)
 		if a.State == identity.AuthorityTainted && (!ok || r.Ended() || r.Old != a.ID && !r.Compromised) {
-			x.Add(checkup.Warning, where, "this authority is tainted but still trusted, and no rotation will revoke it",
+			finding.Add(x, checkup.Warning, where,
+				"this authority is tainted but still trusted, and no rotation will revoke it",
 				"once the authority's SVIDs are replaced, run: `countersign bundle revoke --kind "+string(a.Kind)+
 					" -- "+a.ID+"`")
 		}
 		if len(a.SealedKey) == 0 && a.KeyURI == "" {
-			x.Add(checkup.Error, where, "this authority has no stored key and no key URI, so it cannot sign",
+			finding.Add(x, checkup.Error, where, "this authority has no stored key and no key URI, so it cannot sign",
 				"report this as a bug. To replace the authority, run: `countersign bundle rotate --kind "+
 					string(a.Kind)+"`")
 		}
 		if len(a.SealedKey) > 0 && s.cfg.Keys.SealTerm != nil {
 			if _, ok := s.cfg.Keys.SealTerm(a.SealedKey); !ok {
-				x.Add(checkup.Error, where,
+				finding.Add(x, checkup.Error, where,
 					"this authority's private key is not encrypted in a format that this version knows, so the key "+
 						"may have been exposed",
 					"treat the authority as compromised, and replace it (docs/ROTATION.md)")
@@ -220,11 +224,11 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		if !ok || r.Ended() {
 			continue
 		}
-		where, age := string(kind)+" rotation", x.Now.Sub(r.PhaseAt)
+		where, age := place.General(string(kind)+" rotation"), x.Now.Sub(r.PhaseAt)
 		if problem := s.rotations.problemOf(kind); problem != "" {
-			x.Add(checkup.Warning, where, "the rotation is stuck: "+problem,
+			finding.Add(x, checkup.Warning, where, "the rotation is stuck: "+problem,
 				"fix the cause of this error. The rotation then continues automatically")
-			finding.SetCause(x, cause.Origin, where)
+			finding.SetCause(x, cause.Origin, where.String())
 			continue
 		}
 		if !asked {
@@ -249,12 +253,12 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		if more := len(who) - 3 + int(w.Gate.More); more > 0 {
 			names += fmt.Sprintf(" and %d more", more)
 		}
-		x.Add(checkup.Warning, where,
+		finding.Add(x, checkup.Warning, where,
 			fmt.Sprintf("the rotation has been in phase %s for %s, and is waiting for %s",
 				w.Phase, prose.Duration(age), names),
 			"start or reconnect them. To continue without one that is permanently gone, run: `countersign bundle "+
 				"change --kind "+string(kind)+" --ignore "+ignore+"`")
-		finding.SetCause(x, cause.Effect, where) // the leader may know that it is stuck
+		finding.SetCause(x, cause.Effect, where.String()) // the leader may know that it is stuck
 	}
 }
 
@@ -278,21 +282,21 @@ func (s *Service) ExamineRevocations(_ context.Context, x *checkup.Report) {
 				info.BackupRevision == 0 && info.BackupAt.After(a.RevokedAt) // an older version reports only the time
 		}
 		if !saved {
-			x.Add(severity, fmt.Sprintf("%s authority %s", a.Kind, a.ID), what, "save a new backup")
+			finding.Add(x, severity, place.Authority(a.Kind, a.ID), what, "save a new backup")
 			x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", a.Revision)) // no earlier one has that name
 		}
 	}
 }
 
 // examineKeyPlace finds an active authority whose key is still sealed, although the settings name a KMS or HSM.
-func (s *Service) examineKeyPlace(x *checkup.Report, where string, a *identity.Authority) {
+func (s *Service) examineKeyPlace(x *checkup.Report, where place.Place, a *identity.Authority) {
 	if a.Kind != identity.AuthorityX509 || s.cfg.Keys.X509Key == nil || a.KeyURI != "" {
 		return
 	}
 	if r, ok := s.rotation(a.Kind); ok && !r.Ended() {
 		return
 	}
-	x.Add(checkup.Warning, where,
+	finding.Add(x, checkup.Warning, where,
 		"ca.key is set, but this authority's key is still stored in the members' data. Scheduled rotation is off "+
 			"while ca.key is set, so the key will not be replaced automatically",
 		"once ca.key is set on every member, rotate the authority to start using that key")

@@ -7,12 +7,15 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/crosscert"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/holders"
 )
 
@@ -139,7 +142,7 @@ func (s *Service) examinePins(x *checkup.Report) {
 		return
 	}
 	for _, h := range s.cfg.Gates.cfg.Holders.ChainLimits(active, x.Now) {
-		x.Add(checkup.Notice, string(h.Kind)+" "+h.Name, "a new root is prepared, and "+h.Why, h.Todo)
+		finding.Add(x, checkup.Notice, placeOfHolder(h.Holder), "a new root is prepared, and "+h.Why, h.Todo)
 	}
 }
 
@@ -175,8 +178,29 @@ func (s *Service) examineHolders(ctx context.Context, x *checkup.Report) {
 			if h.KeepsRoot {
 				progress = "is still accepted by that cluster"
 			}
-			x.Add(severity, string(h.Kind)+" "+h.Name,
+			finding.Add(x, severity, placeOfHolder(h.Holder),
 				fmt.Sprintf("%s authority %s was tainted, and %s: %s", old.Kind, old.ID, progress, h.Why), h.Todo)
 		}
 	}
+}
+
+// placeOfHolder makes a holder's record the subject of a finding, if it has one.
+func placeOfHolder(h holders.Holder) place.Place {
+	text := string(h.Kind) + " " + h.Name
+	if strings.HasPrefix(h.Name, "(") { // a group, such as "(3 of them)"
+		return place.General(text)
+	}
+	switch h.Kind {
+	case holders.Agent:
+		return place.Agent(h.Name)
+	case holders.Downstream:
+		return place.Downstream(h.Name)
+	case holders.ACME:
+		return place.ACMEAccount(h.Name)
+	case holders.Partner:
+		return place.Federation(h.Name).Called(text)
+	case holders.Pin, holders.Pods:
+		return place.KubeCluster(h.Name).Called(text)
+	}
+	return place.General(text)
 }

@@ -7,7 +7,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/holders"
 )
 
@@ -81,7 +83,7 @@ func (s *Service) examineLostRoot(x *checkup.Report) {
 	if s.rotating(active.Kind) {
 		todo = "the leader is replacing the authority. To see what it is waiting for, run: `countersign bundle status`"
 	}
-	x.Add(checkup.Error, "x509 authority "+active.ID,
+	finding.Add(x, checkup.Error, place.Authority(identity.AuthorityX509, active.ID),
 		"the upstream cluster does not trust this authority's root, so its workloads reject this cluster's SVIDs. "+
 			"The upstream cluster may have been restored from a backup", todo)
 }

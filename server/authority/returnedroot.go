@@ -6,8 +6,10 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // returnedRootWarning is how long a returned root is a warning. Agents do not report which roots they reject, so the
@@ -42,7 +44,7 @@ func examineReturnedRoot(x *checkup.Report, all []identity.Authority, belowClust
 		if (belowCluster && between == 1) || x.Now.Sub(returned) > returnedRootWarning {
 			severity = checkup.Notice
 		}
-		x.Add(severity, "x509 authority "+active.ID,
+		finding.Add(x, severity, place.Authority(identity.AuthorityX509, active.ID),
 			"the upstream has returned to an earlier root, for example after a restore. This cluster tainted and "+
 				"revoked authority "+a.ID+" when it left that root, so its proxies may still treat the root as "+
 				"stolen and reject all calls",

@@ -7,8 +7,10 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -67,7 +69,7 @@ func examineCopies(x *checkup.Report, first, second Result) {
 			continue
 		}
 		machines := slices.Sorted(slices.Values(second.copies[id]))
-		x.Add(checkup.Warning, "agent "+id,
+		finding.Add(x, checkup.Warning, place.Agent(id),
 			fmt.Sprintf("%d processes use this agent's identity, for example because a machine was cloned with the "+
 				"agent's key. They run on %s",
 				len(machines), strings.Join(machines[:min(len(machines), maxNamedCopies)], ", ")),

@@ -9,10 +9,12 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/rollcall"
 )
 
@@ -54,12 +56,12 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 				"not trust new authorities",
 			behind[id], want)
 		if !strings.HasPrefix(id, s.cfg.TrustDomain.IDString()+"/"+identity.ReservedPath+"/") {
-			x.Add(checkup.Warning, "downstream cluster "+id, what, "in the downstream cluster, run: `countersign "+
+			finding.Add(x, checkup.Warning, place.Downstream(id), what, "in the downstream cluster, run: `countersign "+
 				"check`")
 			x.Command("countersign bundle status")
 			continue
 		}
-		x.Add(checkup.Warning, "agent "+id, what, "see the agent's log, and restart it if it is stuck")
+		finding.Add(x, checkup.Warning, place.Agent(id), what, "see the agent's log, and restart it if it is stuck")
 		x.Command("countersign agent show " + id)
 	}
 	if len(c.Failed) > 0 { // agents may be connected to those members, which another check reports
@@ -82,7 +84,7 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 		case a.Provider != "": // most of them were terminated, which needs nobody's attention
 			instances++
 		default:
-			x.Add(checkup.Warning, "agent "+a.ID,
+			finding.Add(x, checkup.Warning, place.Agent(a.ID),
 				"the agent has not been connected to any member since "+last.UTC().Format(time.RFC3339)+" or "+
 					"earlier",
 				"start the agent"+s.adviceAfterLoss(x)+". Only if its node is permanently gone, run: "+

@@ -5,9 +5,11 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -39,7 +41,7 @@ func isAhead(p usage.Party, sequence uint64, mark revocation.Mark) bool {
 }
 
 func reportStranded(x *checkup.Report, id string) {
-	x.Add(checkup.Warning, "agent "+id,
+	finding.Add(x, checkup.Warning, place.Agent(id),
 		"the cluster was rolled back to an earlier state, and this agent still has a bundle or revocation that the "+
 			"cluster lost. The agent may reject new bundles, intentions and SVIDs",
 		"check the members' clocks. If this lasts for ten minutes, "+resetAdvice)

@@ -9,7 +9,9 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -58,7 +60,7 @@ func (s *Service) Clock(context.Context, *adminv1.ClockRequest) (*adminv1.ClockR
 // ExamineClocks compares the members' clocks with this one's, allowing for the time that their answers took.
 func (s *Service) ExamineClocks(_ context.Context, x *checkup.Report) {
 	if doubt := s.Doubts(); s.jumped() != 0 && len(doubt) > 0 {
-		x.Add(checkup.Error, "member "+s.cfg.MemberID, doubt[0],
+		finding.Add(x, checkup.Error, place.Member(s.cfg.MemberID), doubt[0],
 			"compare the member's clock with the real time, and follow the advice above")
 	}
 	for id, info := range x.Infos {
@@ -71,7 +73,7 @@ func (s *Service) ExamineClocks(_ context.Context, x *checkup.Report) {
 			if d >= clockError {
 				severity = checkup.Error
 			}
-			x.Add(severity, "member "+id, fmt.Sprintf("this member's clock is %v %s that of %s",
+			finding.Add(x, severity, place.Member(id), fmt.Sprintf("this member's clock is %v %s that of %s",
 				d.Round(100*time.Millisecond), aheadOf(off), s.cfg.MemberID),
 				"run NTP on both machines. Otherwise, agents may reject SVIDs as expired or not yet valid")
 		}

@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/cause"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/secret"
@@ -166,21 +167,22 @@ func subjectOf(d secret.Database) any { return finding.Secret(secret.DatabasePre
 
 func (s *Service) examineRecords(ctx context.Context, x *checkup.Report) {
 	for d := range finding.Each(ctx, x, s.cfg.State.Databases(), subjectOf) {
-		where, stuck, why := "database "+d.Name, 0, ""
+		where, stuck, why := place.Database(d.Name), 0, ""
 		now := s.describe(d.Name)
 		switch now.State {
 		case "restored":
-			x.Add(checkup.Error, where, "no logins are created or dropped in this database, because this cluster was "+
-				"restored from a backup",
+			finding.Add(x, checkup.Error, where,
+				"no logins are created or dropped in this database, because this cluster was "+
+					"restored from a backup",
 				"once the original cluster has stopped permanently, run: `countersign database resume "+
 					shellword.Quote(d.Name)+"`")
 			continue
 		case "incomplete":
-			x.Add(checkup.Error, where, now.Trouble,
+			finding.Add(x, checkup.Error, where, now.Trouble,
 				"set all of the database's settings again with \"countersign database add "+d.Name+" "+
 					"--replace\", or delete the database")
 		case "rotating":
-			x.Add(checkup.Warning, where, "a rotation of the management account's password has not finished",
+			finding.Add(x, checkup.Warning, where, "a rotation of the management account's password has not finished",
 				"rotate the password again to finish")
 			x.Command("countersign database rotate " + d.Name)
 		}
@@ -192,12 +194,12 @@ func (s *Service) examineRecords(ctx context.Context, x *checkup.Report) {
 		s.examineWaiting(x, now)
 		s.examineLostExtensions(x, d.Name)
 		if stuck > 0 {
-			x.Add(checkup.Error, where,
+			finding.Add(x, checkup.Error, where,
 				fmt.Sprintf("%s cannot be dropped, and may still work: %s", prose.Count(stuck, "login", "logins"), why),
 				"fix the cause, and the leader will drop the logins at its next attempt. The list of leases shows "+
 					"which logins are affected")
 			x.Command("countersign database leases " + d.Name)
-			finding.SetCause(x, cause.Origin, where) // its tasks have the same subject
+			finding.SetCause(x, cause.Origin, where.String()) // its tasks have the same subject
 		}
 	}
 }
@@ -233,11 +235,11 @@ func (s *Service) examineWaiting(x *checkup.Report, d *adminv1.Database) {
 		if d.Engine != dbcreds.PostgreSQL {
 			what += ". " + definersBreak
 		}
-		x.Add(checkup.Warning, "database "+d.Name, what, advice)
+		finding.Add(x, checkup.Warning, place.Database(d.Name), what, advice)
 		x.Command(list)
 	}
 	if len(broken) > 0 {
-		x.Add(checkup.Error, "database "+d.Name,
+		finding.Add(x, checkup.Error, place.Database(d.Name),
 			describe(broken, "lost access and all privileges, so dependent database objects no longer work"), advice)
 		x.Command(list)
 	}

@@ -11,6 +11,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/dblogin"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/retry"
@@ -44,9 +45,9 @@ func (f setupFinding) text() string {
 func (f setupFinding) addTo(x *checkup.Report, name string) {
 	switch room := checkup.MaxFindings - len(x.Findings); {
 	case f.severity != checkup.Notice || room > 1:
-		x.Add(f.severity, "database "+name, f.Problem, f.Remedy)
+		finding.Add(x, f.severity, place.Database(name), f.Problem, f.Remedy)
 	case room == 1:
-		x.Add(f.severity, "database "+name, "further advice on this and other databases is not shown",
+		finding.Add(x, f.severity, place.Database(name), "further advice on this and other databases is not shown",
 			"follow the listed advice, and check again")
 	}
 }

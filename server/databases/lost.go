@@ -7,11 +7,13 @@ import (
 	"time"
 
 	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // leastLost is the smallest difference that counts as a lost extension. A login always outlasts its lease a little.
@@ -90,7 +92,7 @@ func (s *Service) examineLostExtensions(x *checkup.Report, name string) {
 	}
 	for _, e := range slices.Backward(s.cfg.State.History().Epochs) {
 		if end := e.Loss.At.Add(c.TTL); e.Loss.Agent != "" && s.cfg.Now().Before(end) {
-			x.Add(checkup.Notice, "database "+name,
+			finding.Add(x, checkup.Notice, place.Database(name),
 				"the cluster has lost recent changes, which may include lease renewals. MariaDB and MySQL keep no "+
 					"record of renewals, so a login in this database may expire earlier than its workload expects",
 				"restart the programs that renew their logins through the Vault-compatible API. This notice "+

@@ -18,9 +18,11 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -258,7 +260,8 @@ func (s *Service) examineImports(ctx context.Context, x *checkup.Report) {
 	for _, name := range slices.SortedFunc(maps.Keys(broken), func(a, b importName) int {
 		return cmp.Or(strings.Compare(a.cluster, b.cluster), strings.Compare(a.String(), b.String()))
 	}) {
-		x.Add(checkup.Warning, fmt.Sprintf("import %s in kube cluster %s", name.Service, name.cluster),
+		where := fmt.Sprintf("import %s in kube cluster %s", name.Service, name.cluster)
+		finding.Add(x, checkup.Warning, place.KubeCluster(name.cluster).Called(where),
 			broken[name].Cause, broken[name].Cure)
 	}
 }

@@ -19,9 +19,11 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -270,7 +272,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 			effect = "answers the mesh's service lookups with stale data"
 		}
 		for _, fault := range faults {
-			x.Add(checkup.Warning, "kube cluster "+name,
+			finding.Add(x, checkup.Warning, place.KubeCluster(name),
 				fmt.Sprintf("member %s %s: %s", s.cfg.MemberID, effect, checkup.Reason(fault)),
 				"fix the reported error. If the Kubernetes cluster does not use the mesh, this finding clears ten "+
 					"minutes after the last lookup")

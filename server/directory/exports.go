@@ -13,10 +13,12 @@ import (
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // This file makes the catalog of a cluster's exports, from the answers that its gateway gets.
@@ -91,7 +93,8 @@ func (v *view) examineGateway(x *checkup.Report) {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	if s := v.gatewayService(); s != nil && s.fault != "" {
-		x.Add(checkup.Warning, fmt.Sprintf("gateway %s in kube cluster %s", s.Service, v.cluster), s.fault,
+		where := fmt.Sprintf("gateway %s in kube cluster %s", s.Service, v.cluster)
+		finding.Add(x, checkup.Warning, place.KubeCluster(v.cluster).Called(where), s.fault,
 			"correct the annotation. Until then, other clusters cannot discover this gateway's address for their "+
 				"imports")
 	}

@@ -8,9 +8,11 @@ import (
 	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/mesh/kernel"
 	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -38,15 +40,17 @@ func (s *Service) examineKernels(x *checkup.Report, views map[string]*lease) {
 		inUse := cluster == s.cfg.MeshCluster || (l != nil && len(l.meshNamespaces("")) > 0)
 		for _, lacks := range slices.Sorted(maps.Keys(nodes[cluster])) {
 			const cure = "add the kernel modules or use another node image, and restart the agents on those nodes"
-			where := nodesText(nodes[cluster][lacks]) + " of kube cluster " + cluster
+			where := place.KubeCluster(cluster).Called(nodesText(nodes[cluster][lacks]) + " of kube cluster " + cluster)
 			switch fatal := lacks&kernel.Required != 0; {
 			case inUse && fatal:
-				x.Add(checkup.Error, where, lacks.String(), cure+". Until then, keep the mesh's pods on other nodes")
+				finding.Add(x, checkup.Error, where,
+					lacks.String(), cure+". Until then, keep the mesh's pods on other nodes")
 			case inUse:
-				x.Add(checkup.Warning, where, lacks.String(), cure)
+				finding.Add(x, checkup.Warning, where, lacks.String(), cure)
 			case fatal:
-				x.Add(checkup.Notice, where, lacks.String(), "before you use the mesh in this Kubernetes cluster, "+
-					cure)
+				finding.Add(x, checkup.Notice, where,
+					lacks.String(), "before you use the mesh in this Kubernetes cluster, "+
+						cure)
 			}
 		}
 	}

@@ -9,10 +9,12 @@ import (
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/joined"
 )
 
@@ -35,7 +37,8 @@ func (s *Service) examineStrict(ctx context.Context, x *checkup.Report, watched 
 	defer cancel()
 	for _, v := range started {
 		if _, gaps := v.await(ctx); len(gaps) > 0 {
-			x.Add(checkup.Notice, "kube cluster "+v.cluster, "cannot check for pods without a proxy: "+gaps[0],
+			finding.Add(x, checkup.Notice, place.KubeCluster(v.cluster),
+				"cannot check for pods without a proxy: "+gaps[0],
 				"run the check again")
 		}
 	}
@@ -64,7 +67,8 @@ func (v *view) examineStrict(x *checkup.Report) {
 		if len(pods) == 0 {
 			continue
 		}
-		x.Add(checkup.Warning, "namespace "+name+" of kube cluster "+v.cluster,
+		where := "namespace " + name + " of kube cluster " + v.cluster
+		finding.Add(x, checkup.Warning, place.KubeCluster(v.cluster).Called(where),
 			fmt.Sprintf("the namespace is in strict mode, but %s no proxy (such as %s). A pod without a proxy accepts "+
 				"plaintext from anybody, and intentions do not protect it",
 				prose.Count(len(pods), "running pod has", "running pods have"),

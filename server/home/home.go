@@ -21,9 +21,11 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -386,7 +388,8 @@ func (s *Service) Troubles() []string {
 func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 	for _, id := range slices.Sorted(maps.Keys(x.Infos)) {
 		for _, what := range x.Infos[id].Home {
-			x.Add(checkup.Warning, "member "+id, what, "see the member's log for details, and fix the cause")
+			finding.Add(x, checkup.Warning, place.Member(id),
+				what, "see the member's log for details, and fix the cause")
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/rpc"
@@ -47,8 +48,10 @@ func (s *Service) ExamineSurplus(ctx context.Context, x *checkup.Report) {
 		}
 		finding.About(ctx, x, e, func() {
 			named++
-			x.Add(checkup.Warning, "entry "+e.ID, fmt.Sprintf("a running workload matches too many entries (the "+
-				"limit is %d identities), so it gets no SVID from this entry or from newer ones", rpc.MaxIdentities),
+			finding.Add(x, checkup.Warning, place.Entry(e.ID),
+				fmt.Sprintf("a running workload matches too many entries (the "+
+					"limit is %d identities), so it gets no SVID from this entry or from newer ones",
+					rpc.MaxIdentities),
 				"delete some of the entries that match the workload, or narrow their selectors")
 			x.Command("countersign entry show " + e.ID)
 		})

@@ -9,9 +9,11 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -53,7 +55,7 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 				todo += ". Only if the member is permanently lost, remove it: `countersign cluster remove " +
 					shellword.Quote(h.ID) + "`"
 			}
-			x.Add(severity, "member "+h.ID, why, todo)
+			finding.Add(x, severity, place.Member(h.ID), why, todo)
 		}
 	}
 	switch {
@@ -131,7 +133,7 @@ func (s *Service) ExamineVersions(_ context.Context, x *checkup.Report) {
 func (s *Service) ExamineDisks(_ context.Context, x *checkup.Report) {
 	for id, info := range x.Infos {
 		if info.DiskTotal > 0 && float64(info.DiskFree) < diskWarn*float64(info.DiskTotal) {
-			x.Add(checkup.Warning, "member "+id,
+			finding.Add(x, checkup.Warning, place.Member(id),
 				fmt.Sprintf("the member's disk has only %d%% free (%d MiB)",
 					info.DiskFree*100/info.DiskTotal, info.DiskFree>>20),
 				"free some disk space. A member with a full disk cannot write its audit log, and stops issuing SVIDs")
@@ -153,7 +155,7 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 	}
 	for id, what := range trouble {
 		if what != "" {
-			x.Add(checkup.Warning, "member "+id, what,
+			finding.Add(x, checkup.Warning, place.Member(id), what,
 				"fix this before the member restarts, and do not change its data directory (see docs/SEALING.md)")
 		}
 	}
@@ -178,7 +180,7 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 	}
 	for _, t := range s.cfg.State.SealTerms() {
 		if age := x.Now.Sub(t.CreatedAt); t.State == identity.SealPending && age > pendingTooLong {
-			x.Add(checkup.Warning, "data key "+strconv.FormatUint(uint64(t.Number), 10),
+			finding.Add(x, checkup.Warning, place.General("data key "+strconv.FormatUint(uint64(t.Number), 10)),
 				fmt.Sprintf("the new data key is still not active after %s, because some members do not have it "+
 					"(received by: %s)", prose.Duration(age), strings.Join(t.Holders, ", ")),
 				"start the members that lack the key, or remove them if they are permanently lost. If such a member "+
@@ -194,8 +196,9 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 	}
 	for _, m := range s.sealReportsOf(x.Healths, x.HealthErr) {
 		if m.Problem == "" && ok && !slices.Contains(m.Terms, active.Number) {
-			x.Add(checkup.Error, "member "+m.Id, fmt.Sprintf("the member does not have the active data key (number %d)",
-				active.Number), "check the member's log to see why it has not fetched the key")
+			finding.Add(x, checkup.Error, place.Member(m.Id),
+				fmt.Sprintf("the member does not have the active data key (number %d)",
+					active.Number), "check the member's log to see why it has not fetched the key")
 		}
 	}
 }
@@ -204,7 +207,7 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 func (s *Service) ExamineKEKs(_ context.Context, x *checkup.Report) {
 	for id, info := range x.Infos {
 		if strings.HasPrefix(info.KEK, "file:") {
-			x.Add(checkup.Notice, "member "+id,
+			finding.Add(x, checkup.Notice, place.Member(id),
 				"the member's key-encryption key is a local file ("+info.KEK+"). If the data is on the same "+
 					"disk, anyone who obtains the disk can decrypt it",
 				"put the file on another disk and point seal.key at it, or set seal.key to a key in an HSM, a KMS or "+
@@ -224,11 +227,11 @@ func (s *Service) ExamineBackups(_ context.Context, x *checkup.Report) {
 		every := time.Duration(info.BackupEvery) * time.Second
 		switch age := x.Now.Sub(info.BackupAt); {
 		case info.BackupAt.IsZero() && x.Now.Sub(info.StartedAt) > oldBackups*every:
-			x.Add(checkup.Error, "member "+id,
+			finding.Add(x, checkup.Error, place.Member(id),
 				"the member has made no backup, although one is scheduled every "+every.String(),
 				"check the member's log, and run \"countersign status\" on that member")
 		case !info.BackupAt.IsZero() && age > oldBackups*every+time.Minute:
-			x.Add(checkup.Error, "member "+id,
+			finding.Add(x, checkup.Error, place.Member(id),
 				fmt.Sprintf("the member's newest backup is %s old, although one is scheduled every %v",
 					prose.Duration(age), every), "check the member's log, and run \"countersign status\" on that "+
 					"member")
@@ -250,7 +253,8 @@ func (s *Service) ExamineAdmins(_ context.Context, x *checkup.Report) {
 	}
 	for id, info := range x.Infos {
 		if info.Admins != own.Admins && info.Level >= own.Level {
-			x.Add(checkup.Warning, "member "+id, "admin.ids differs between this member and "+s.cfg.MemberID,
+			finding.Add(x, checkup.Warning, place.Member(id),
+				"admin.ids differs between this member and "+s.cfg.MemberID,
 				"set the same admin.ids on every member. A member that does not list an admin's SPIFFE ID may issue "+
 					"that ID to others")
 		}
@@ -266,9 +270,10 @@ func (s *Service) ExamineStaleness(_ context.Context, x *checkup.Report) {
 	}
 	for id, info := range x.Infos {
 		if info.MaxStaleness != 0 && info.MaxStaleness != own.MaxStaleness {
-			x.Add(checkup.Warning, "member "+id, fmt.Sprintf("max_staleness is %v on this member, but %v on %s",
-				time.Duration(info.MaxStaleness)*time.Second, time.Duration(own.MaxStaleness)*time.Second,
-				s.cfg.MemberID),
+			finding.Add(x, checkup.Warning, place.Member(id),
+				fmt.Sprintf("max_staleness is %v on this member, but %v on %s",
+					time.Duration(info.MaxStaleness)*time.Second, time.Duration(own.MaxStaleness)*time.Second,
+					s.cfg.MemberID),
 				"set the same max_staleness on every member. Members rely on it to know when a disconnected member "+
 					"has stopped issuing")
 		}

@@ -4,9 +4,9 @@ import (
 	"context"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/checks/subject"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
@@ -41,8 +41,6 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 			})
 		}
 	}
-	for _, f := range out.Findings {
-		f.Subject = subject.Of(f)
-	}
+	finding.DefaultSubjects(out.Findings)
 	return out, nil
 }

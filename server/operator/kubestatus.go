@@ -8,8 +8,10 @@ import (
 	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -106,25 +108,25 @@ func (s *Service) KubeStates(ctx context.Context) ([]*adminv1.KubeClusterStatus,
 // ExamineKubeClusters checks that the members accept the tokens of pods, and that joined clusters work.
 func (s *Service) ExamineKubeClusters(ctx context.Context, x *checkup.Report) {
 	for _, st := range s.kubeStates(x.Infos) {
-		where, todo := "kube cluster "+st.name, "fix the cause. To see the cluster's state, run: `countersign kube "+
-			"list`"
+		where := place.KubeCluster(st.name)
+		todo := "fix the cause. To see the cluster's state, run: `countersign kube list`"
 		severity := checkup.Warning
 		if st.nowhere {
 			severity = checkup.Error
 		}
 		for _, what := range slices.Sorted(maps.Keys(st.problems)) {
-			x.Add(severity, where,
+			finding.Add(x, severity, where,
 				fmt.Sprintf("the cluster's pods get no new SVIDs from %s: %s",
 					strings.Join(st.problems[what], ", "), what), todo)
 		}
 		for _, what := range describeByMember(st.warnings) {
-			x.Add(checkup.Warning, where, what, todo)
+			finding.Add(x, checkup.Warning, where, what, todo)
 		}
 	}
 	findings := s.assessJoined(ctx)
 	for _, name := range slices.Sorted(maps.Keys(findings)) {
 		for _, f := range findings[name] {
-			x.Add(f.Severity, "kube cluster "+name, f.What, f.Todo)
+			finding.Add(x, f.Severity, place.KubeCluster(name), f.What, f.Todo)
 		}
 	}
 	s.examineTerminating(x)
@@ -143,7 +145,7 @@ func (s *Service) examineTerminating(x *checkup.Report) {
 	}
 	for _, k := range s.cfg.State.KubeClusters() {
 		if k.Kubeconfig == "" {
-			x.Add(checkup.Notice, "kube cluster "+k.Name,
+			finding.Add(x, checkup.Notice, place.KubeCluster(k.Name),
 				"the members do not watch this cluster's pods, so a terminating pod gets no SVID after its last "+
 					"token has expired",
 				"if pods take minutes to stop, join the cluster: `countersign kube join "+shellword.Quote(k.Name)+

@@ -9,15 +9,18 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/rpc"
 )
 
 // examinePartnerRoots judges by the longest-lived root, because a partner that rotates regularly has a root that
 // expires soon.
-func (s *Service) examinePartnerRoots(x *checkup.Report, where, name string, roots [][]byte) {
+func (s *Service) examinePartnerRoots(x *checkup.Report, name string, roots [][]byte) {
+	where := place.Federation(name)
 	var last *x509.Certificate
 	gone := 0
 	for _, der := range roots {
@@ -39,14 +42,16 @@ func (s *Service) examinePartnerRoots(x *checkup.Report, where, name string, roo
 		"newer root, ask the trust domain's operators for one"
 	switch what, ended := checkup.Ending(last, x.Now); {
 	case ended:
-		x.Add(checkup.Error, where, "the trust domain's last root "+what+", so none of its SVIDs is trusted",
+		finding.Add(x, checkup.Error, where, "the trust domain's last root "+what+", so none of its SVIDs is trusted",
 			refresh)
 	case what != "":
-		x.Add(checkup.Warning, where, "the trust domain's last root "+what+". After that, none of its SVIDs is "+
-			"trusted", refresh)
+		finding.Add(x, checkup.Warning, where,
+			"the trust domain's last root "+what+". After that, none of its SVIDs is "+
+				"trusted", refresh)
 	case gone > 0:
-		x.Add(checkup.Notice, where, fmt.Sprintf("the trust domain's bundle has %s, which workloads do not receive",
-			prose.Count(gone, "expired root", "expired roots")),
+		finding.Add(x, checkup.Notice, where,
+			fmt.Sprintf("the trust domain's bundle has %s, which workloads do not receive",
+				prose.Count(gone, "expired root", "expired roots")),
 			"ask the trust domain's operators to remove expired roots from their bundle")
 	}
 }
@@ -69,11 +74,12 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 			"make sure that the cluster has a leader, and that this member can reach it")
 	}
 	for _, f := range all {
-		where := "trust domain " + f.TrustDomain
+		where := place.Federation(f.TrustDomain)
 		held := s.cfg.State.Federated(f.TrustDomain)
 		if held == nil {
-			x.Add(checkup.Error, where, "this cluster has no bundle for the trust domain, so none of its SVIDs is "+
-				"trusted",
+			finding.Add(x, checkup.Error, where,
+				"this cluster has no bundle for the trust domain, so none of its SVIDs is "+
+					"trusted",
 				"fetch the bundle now to see why")
 			x.Command("countersign federation refresh " + f.TrustDomain)
 		}
@@ -86,13 +92,13 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 			if st.Failures < ToleratedFailures {
 				severity = checkup.Notice // the next attempt may succeed
 			}
-			x.Add(severity, where, unreadable(st),
+			finding.Add(x, severity, where, unreadable(st),
 				"make sure that the endpoint URL is correct and reachable from every member, and contact the trust "+
 					"domain's operators")
 			x.Command("countersign federation show " + f.TrustDomain)
 		}
 		if st.Warning != "" {
-			x.Add(checkup.Warning, where, "the trust domain's published bundle has a problem: "+st.Warning,
+			finding.Add(x, checkup.Warning, where, "the trust domain's published bundle has a problem: "+st.Warning,
 				"contact the trust domain's operators")
 		}
 	}
@@ -137,7 +143,7 @@ func (s *Service) ExamineRoots(_ context.Context, x *checkup.Report) {
 	}
 	for _, f := range s.cfg.State.Federations() {
 		if b := s.cfg.State.Federated(f.TrustDomain); b != nil {
-			s.examinePartnerRoots(x, "trust domain "+f.TrustDomain, f.TrustDomain, b.X509)
+			s.examinePartnerRoots(x, f.TrustDomain, b.X509)
 		}
 	}
 }

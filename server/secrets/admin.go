@@ -11,6 +11,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
@@ -174,7 +175,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 				finding.About(ctx, x, finding.Secret(found.Name), func() {
 					expired++
 					if expired <= maxExpired {
-						x.Add(checkup.Notice, "secret "+found.Name,
+						finding.Add(x, checkup.Notice, place.Secret(found.Name),
 							"the newest version of this secret has expired, so no workload gets it",
 							"put a new version, or destroy the secret")
 					}
@@ -187,6 +188,6 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		x.Add(checkup.Notice, "secrets",
 			prose.Count(expired-maxExpired, "more secret has", "more secrets have")+" expired",
 			"fix the listed findings, then check again to see the others")
-		finding.ShowToScope(x)
+		finding.ShowToScope(ctx, x)
 	}
 }

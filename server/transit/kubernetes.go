@@ -16,6 +16,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/prose"
@@ -224,8 +225,9 @@ func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
 }
 
 func reportUnsaved(x *checkup.Report, name string, version uint32, revision uint64) {
-	x.Add(checkup.Warning, "transit key "+name, fmt.Sprintf("version %d of this key encrypts the Secrets of a "+
-		"Kubernetes cluster, but no member reports a backup since the key last changed", version),
+	finding.Add(x, checkup.Warning, place.TransitKey(name),
+		fmt.Sprintf("version %d of this key encrypts the Secrets of a "+
+			"Kubernetes cluster, but no member reports a backup since the key last changed", version),
 		"save a backup, and keep it outside that cluster")
 	x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", revision)) // no earlier backup has that name
 }

@@ -20,40 +20,42 @@ const (
 	Database     = "database"
 	ACMEAccount  = "acme_account"
 	KubeCluster  = "kube_cluster"
+	RoleBinding  = "role_binding"
+	Authority    = "authority"
+	Federation   = "federation"
+	Provider     = "provider"
+	Downstream   = "downstream_cluster"
 )
-
-// places has the words that precede the key in a finding's field "where". The first match counts.
-var places = []struct{ prefix, kind string }{
-	{"member ", Member}, {"agent ", Agent}, {"entry ", Entry}, {"intention ", Intention},
-	{"secret policy ", SecretPolicy}, {"secret ", Secret}, {"transit key ", TransitKey}, {"database ", Database},
-	{"ACME account ", ACMEAccount}, {"kube cluster ", KubeCluster}, {"role binding ", "role_binding"},
-	{"x509 authority ", "authority"}, {"jwt authority ", "authority"}, {"trust domain ", "federation"},
-	{"provider ", "provider"}, {"identity provider ", "provider"}, {"downstream cluster ", "downstream_cluster"},
-}
 
 // New returns a subject.
 func New(kind, key string) *adminv1.Finding_Subject {
 	return &adminv1.Finding_Subject{Kind: kind, Key: key}
 }
 
-// OfPlace returns the subject that a finding's field "where" names, such as "member ca-1". Scripts select findings by
-// that field, so its form is fixed, and it is all that a 0.5.0 member sends. It never decides who sees a finding.
-func OfPlace(where string) *adminv1.Finding_Subject {
-	for _, p := range places {
-		if key, ok := strings.CutPrefix(where, p.prefix); ok {
-			return New(p.kind, key)
-		}
-	}
-	if _, name, ok := strings.Cut(where, " of kube cluster "); ok {
-		return New(KubeCluster, name)
-	}
-	return New(Cluster, "")
+// oldPlaces has the words that precede the key in the field "where" of release 0.5.0. The first match counts.
+var oldPlaces = []struct{ prefix, kind string }{
+	{"member ", Member}, {"agent ", Agent}, {"entry ", Entry}, {"intention ", Intention},
+	{"secret policy ", SecretPolicy}, {"secret ", Secret}, {"transit key ", TransitKey}, {"database ", Database},
+	{"ACME account ", ACMEAccount}, {"kube cluster ", KubeCluster}, {"role binding ", RoleBinding},
+	{"x509 authority ", Authority}, {"jwt authority ", Authority}, {"trust domain ", Federation},
+	{"partner ", Federation}, {"provider ", Provider}, {"downstream cluster ", Downstream},
 }
 
-// Of returns the finding's own subject, or else that of its place.
-func Of(f *adminv1.Finding) *adminv1.Finding_Subject {
+// OfReceived returns the subject of a finding that a member has sent. A member of release 0.5.0 or earlier sends none,
+// so its subject is read from the field "where". That never decides who sees a finding.
+func OfReceived(f *adminv1.Finding) *adminv1.Finding_Subject {
 	if f.Subject != nil {
 		return f.Subject
 	}
-	return OfPlace(f.Where)
+	for _, p := range oldPlaces {
+		if key, ok := strings.CutPrefix(f.Where, p.prefix); ok {
+			return New(p.kind, key)
+		}
+	}
+	for _, words := range []string{" of kube cluster ", " in kube cluster "} {
+		if _, name, ok := strings.Cut(f.Where, words); ok {
+			return New(KubeCluster, name)
+		}
+	}
+	return New(Cluster, "")
 }

@@ -14,6 +14,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
@@ -167,7 +168,8 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	record := func(a identity.ACMEAccount) any { return &a }
 	for a := range finding.Each(ctx, x, all, record) {
 		if err := s.cfg.Access.CheckACMEAccount(&a); err != nil {
-			x.Add(checkup.Error, "ACME account "+a.Name, "the account cannot get certificates: "+err.Error(),
+			finding.Add(x, checkup.Error, place.ACMEAccount(a.Name),
+				"the account cannot get certificates: "+err.Error(),
 				"fix the cause, or move the clients to an account with a different ID")
 		}
 	}
@@ -190,9 +192,10 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 			severity = checkup.Notice
 			what += ". A member that does not answer, or has lost its list of certificates, may have renewed them"
 		}
-		x.Add(severity, "ACME account "+name, what, "check the log of the ACME client on that host. If the host is "+
-			"gone, remove the client with \"countersign acme client delete NAME\", or wait until this finding "+
-			"clears a day after the expiry")
+		finding.Add(x, severity, place.ACMEAccount(name),
+			what, "check the log of the ACME client on that host. If the host is "+
+				"gone, remove the client with \"countersign acme client delete NAME\", or wait until this finding "+
+				"clears a day after the expiry")
 		x.Command("countersign acme account show " + name)
 	}
 }

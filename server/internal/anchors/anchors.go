@@ -16,8 +16,10 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/anchor"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -123,17 +125,17 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	}
 	const todo = "keep a copy of the member's audit directory, and find out who had access to its disk. A log " +
 		"collector may have the lost records (docs/AUDIT.md#when-a-log-has-lost-records)"
-	own := "member " + s.cfg.MemberID
+	own := place.Member(s.cfg.MemberID)
 	logs, err := s.cfg.State.AuditLogs()
 	if err != nil {
-		x.Add(checkup.Warning, own, "cannot read the recorded heads (latest positions) of the audit logs: "+
+		finding.Add(x, checkup.Warning, own, "cannot read the recorded heads (latest positions) of the audit logs: "+
 			checkup.Reason(err),
 			"check the member's disk")
 		return
 	}
 	for _, l := range logs {
 		if l.Alarms() {
-			x.Add(checkup.Error, "member "+l.Member, l.DescribeLoss(),
+			finding.Add(x, checkup.Error, place.Member(l.Member), l.DescribeLoss(),
 				todo+". Then clear this alarm: `"+l.AcknowledgeCommand()+" --reason TEXT`")
 		}
 	}
@@ -145,11 +147,13 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	if held, err := s.cfg.Files.Holds(ctx, last); err != nil {
-		x.Add(checkup.Warning, own, "cannot check the member's audit log for lost records: "+checkup.Reason(err),
+		finding.Add(x, checkup.Warning, own,
+			"cannot check the member's audit log for lost records: "+checkup.Reason(err),
 			"on that member, run: `countersign audit verify`")
 	} else if !held {
-		x.Add(checkup.Error, own, fmt.Sprintf("record %d is missing from the member's audit log, although the "+
-			"cluster knows that it was written. The log was truncated, replaced or restored from an earlier copy",
-			last.Seq), todo)
+		finding.Add(x, checkup.Error, own,
+			fmt.Sprintf("record %d is missing from the member's audit log, although the "+
+				"cluster knows that it was written. The log was truncated, replaced or restored from an earlier copy",
+				last.Seq), todo)
 	}
 }

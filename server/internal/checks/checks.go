@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // Func adds its findings to a report.
@@ -39,7 +40,7 @@ func OfCluster(run Func) Part { return Part{run, cluster} }
 func OfMember(run Func) Part { return Part{run, member} }
 
 // OfRecords is like OfCluster, for records that a scope can hold. It is the only kind of part that runs for a scoped
-// admin, who gets the findings that were added through package server/internal/finding.
+// admin, who gets the findings that were added inside finding.About or finding.Each.
 func OfRecords(run Func) Part { return Part{run, records} }
 
 // Check is a named list of parts.
@@ -71,9 +72,7 @@ func (c Check) run(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	for _, p := range c.only(records) {
-		p.run(ctx, x)
-		// Nobody has compared a finding without a subject with the caller's scopes, so it may be about another team.
-		x.Findings = slices.DeleteFunc(x.Findings, func(f *adminv1.Finding) bool { return f.Subject == nil })
+		finding.ForScope(ctx, x, p.run)
 	}
 	for _, f := range x.Findings {
 		hideAgents(f)

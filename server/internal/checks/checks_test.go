@@ -6,16 +6,17 @@ import (
 	"testing"
 
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/checks/subject"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 func TestWhoRunsWhichPart(t *testing.T) {
 	finds := func(where string) Func {
-		return func(_ context.Context, x *checkup.Report) {
-			x.Add(checkup.Warning, where, "", "")
+		return func(ctx context.Context, x *checkup.Report) {
+			finding.Add(x, checkup.Warning, place.Entry(where).Called(where), "", "")
 			if where != "unjudged" {
-				x.Findings[len(x.Findings)-1].Subject = subject.New(subject.Entry, where)
+				finding.ShowToScope(ctx, x)
 			}
 		}
 	}
@@ -49,10 +50,10 @@ func TestWhoRunsWhichPart(t *testing.T) {
 func TestTeamIsNotToldAnAgentsID(t *testing.T) {
 	const agent = "spiffe://example.org/countersign/agent/kube/main/node-1.example.org"
 	const text = "spiffe://example.org/agent/web needs " + agent + ". "
-	c := New("entries", OfRecords(func(_ context.Context, x *checkup.Report) {
+	c := New("entries", OfRecords(func(ctx context.Context, x *checkup.Report) {
 		x.Add(checkup.Notice, "entry e", text, text)
 		x.Command("countersign agent show " + agent)
-		x.Findings[0].Subject = subject.New(subject.Entry, "e")
+		finding.ShowToScope(ctx, x)
 	}))
 	var admin, team checkup.Report
 	c.run(t.Context(), &admin)

@@ -14,6 +14,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
@@ -152,16 +153,17 @@ func addFinding(ctx context.Context, x *checkup.Report, all []*memberv1.CopyRepo
 	}
 	switch key, isKey := strings.CutPrefix(r.Name, secret.TransitPrefix); {
 	case isKey:
-		x.Add(checkup.Error, "transit key "+key, r.Detail+" (reported by "+holders+")",
+		finding.Add(x, checkup.Error, place.TransitKey(key), r.Detail+" (reported by "+holders+")",
 			"do not restart the API servers. Rewrite all Secrets (docs/kubernetes/encryption.md), and then restart "+
 				"the KMS providers to clear this finding")
 	case r.Lost:
-		x.Add(checkup.Warning, "secret "+r.Name,
+		finding.Add(x, checkup.Warning, place.Secret(r.Name),
 			"the members have lost a version of this secret, for example in a restore. A copy is still held by "+
 				holders,
 			"put the correct value again before the copy is gone, or destroy the secret to withdraw the copy")
 	default:
-		x.Add(checkup.Warning, "secret "+r.Name, "the last good value is still in use by "+holders+": "+r.Detail,
+		finding.Add(x, checkup.Warning, place.Secret(r.Name),
+			"the last good value is still in use by "+holders+": "+r.Detail,
 			"fix the cause, usually by putting a new version of the secret")
 	}
 }

@@ -40,19 +40,19 @@ func (f *findings) flush(ctx context.Context, record any, todo, command string) 
 	}
 	if f.counts[severity]++; f.counts[severity] <= maxFindings {
 		finding.About(ctx, f.report, record, func() {
-			f.report.Add(severity, scope.NameOf(record), strings.Join(f.Texts(), "; "), todo)
+			finding.Add(f.report, severity, finding.PlaceOf(record), strings.Join(f.Texts(), "; "), todo)
 			f.report.Command(command)
 		})
 	}
 	f.Report = Report{}
 }
 
-func (f *findings) summarize(plural string) {
+func (f *findings) summarize(ctx context.Context, plural string) {
 	for _, severity := range []string{checkup.Warning, checkup.Notice} {
 		if more := f.counts[severity] - maxFindings; more > 0 {
 			f.report.Add(severity, "cluster", fmt.Sprintf("more %s have similar findings (%d not shown)", plural, more),
 				"fix the listed findings, then check again to see the others")
-			finding.ShowToScope(f.report)
+			finding.ShowToScope(ctx, f.report)
 		}
 	}
 }
@@ -79,7 +79,7 @@ func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
 		}
 		after = next
 	}
-	f.summarize("entries")
+	f.summarize(ctx, "entries")
 }
 
 // ExamineRules reports the stored intentions that have no effect, or that override others.
@@ -102,7 +102,7 @@ func (p *Planner) ExamineRules(ctx context.Context, x *checkup.Report) {
 		}
 		after = next
 	}
-	f.summarize("intentions")
+	f.summarize(ctx, "intentions")
 }
 
 // ExaminePolicies reports the stored secret policies that have no effect, or that override others.
@@ -125,7 +125,7 @@ func (p *Planner) ExaminePolicies(ctx context.Context, x *checkup.Report) {
 				"countersign secret policy list -- "+policy.Prefix)
 		}
 	}
-	f.summarize("secret policies")
+	f.summarize(ctx, "secret policies")
 }
 
 func todo(manager, otherwise string) string {

@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/subject"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
@@ -45,5 +46,17 @@ func TestOtherTeamsDoNotUseUpTheLimit(t *testing.T) {
 	want := []string{"secret shop/db", "database orders", "transit_key cards"}
 	if !slices.Equal(got, want) || x.Omitted != 0 {
 		t.Errorf("found %q and %d more, want only %q", got, x.Omitted, want)
+	}
+}
+
+func TestSubjectDoesNotDependOnTheText(t *testing.T) {
+	var x checkup.Report
+	Add(&x, checkup.Warning, place.KubeCluster("west").Called("member a"), "", "")
+	x.Add(checkup.Warning, "member a", "", "")
+	DefaultSubjects(x.Findings)
+	for i, want := range []string{"kube_cluster/west", "cluster/"} {
+		if f := x.Findings[i]; f.Subject.Kind+"/"+f.Subject.Key != want || f.Where != "member a" {
+			t.Errorf("got %v, want the subject %s and an unchanged text", f, want)
+		}
 	}
 }

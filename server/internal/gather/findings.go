@@ -10,8 +10,10 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/subject"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 )
@@ -55,6 +57,7 @@ func (s *Service) OwnFindings(_ *memberv1.OwnFindingsRequest,
 		}
 		x := checkup.Report{Now: s.cfg.Now(), Check: c.Name}
 		c.Run(ctx, &x)
+		finding.DefaultSubjects(x.Findings)
 		err := stream.Send(&memberv1.CheckFindings{Check: c.Name, Findings: x.Findings, Omitted: uint32(x.Omitted)})
 		if err != nil {
 			return err
@@ -81,8 +84,9 @@ func (f Findings) AddTo(x *checkup.Report) {
 func merge(x *checkup.Report, part *memberv1.CheckFindings) {
 	x.Omitted = max(x.Omitted, int(part.Omitted))
 	for _, found := range part.Findings {
+		found.Subject = subject.OfReceived(found)
 		same := func(f *adminv1.Finding) bool {
-			return f.Where == found.Where && f.What == found.What && subject.Of(f).Key == subject.Of(found).Key
+			return f.Where == found.Where && f.What == found.What && f.Subject.GetKey() == found.Subject.Key
 		}
 		if !slices.ContainsFunc(x.Findings, same) {
 			x.Findings = append(x.Findings, found)
@@ -98,11 +102,12 @@ func (f Findings) addSilent(x *checkup.Report) {
 		switch {
 		case !slices.Contains(f.silent, h.ID), !h.Reachable:
 		case x.Infos[h.ID].Level < f.level:
-			x.Add(checkup.Notice, "member "+h.ID, "the member runs an older version"+gap, todo)
+			finding.Add(x, checkup.Notice, place.Member(h.ID), "the member runs an older version"+gap, todo)
 		case !h.Voter:
-			x.Add(checkup.Notice, "member "+h.ID, "the member is still joining and did not answer"+gap, todo)
+			finding.Add(x, checkup.Notice, place.Member(h.ID),
+				"the member is still joining and did not answer"+gap, todo)
 		default:
-			x.Add(checkup.Warning, "member "+h.ID, "the member did not answer"+gap, todo)
+			finding.Add(x, checkup.Warning, place.Member(h.ID), "the member did not answer"+gap, todo)
 		}
 	}
 }

@@ -13,10 +13,12 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/pages"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // State is the replicated state; package store documents the methods.
@@ -58,7 +60,7 @@ func (c Checker) Examine(_ context.Context, x *checkup.Report) {
 // examineFields puts all differences into one warning. Its command replaces the whole registration, so with one command
 // for each difference, the second would undo the first.
 func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
-	s, next, where := &c.Settings, *k, "kube cluster "+k.Name
+	s, next, where := &c.Settings, *k, place.KubeCluster(k.Name)
 	var differences, effects []string
 	missing := without(s.AgentAccounts, k.AgentAccounts)
 	used, unused := c.extraAccounts(k)
@@ -89,22 +91,25 @@ func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
 	}
 	if len(differences) > 0 {
 		how, command := remedy(&next)
-		x.Add(checkup.Warning, where, "the cluster's registration differs from the members' settings, which apply "+
-			"only when the cluster is first registered. "+strings.Join(differences, ". "),
+		finding.Add(x, checkup.Warning, where,
+			"the cluster's registration differs from the members' settings, which apply "+
+				"only when the cluster is first registered. "+strings.Join(differences, ". "),
 			"change the settings to match, or update the registration"+how+". "+strings.Join(effects, ". "))
 		x.Command(command)
 	}
 	if len(used) > 0 && len(missing) == 0 {
-		x.Add(checkup.Notice, where, fmt.Sprintf("the registration allows agents that run as %s, but %s does not. "+
-			"Some agents still depend on that", quoted(used), accountsSetting),
+		finding.Add(x, checkup.Notice, where,
+			fmt.Sprintf("the registration allows agents that run as %s, but %s does not. "+
+				"Some agents still depend on that", quoted(used), accountsSetting),
 			"if you still run agents that way, add the accounts to the value. Otherwise, wait until their nodes have "+
 				"been rebooted or replaced. This check then prints the command that removes the accounts")
 	}
 	// An empty value is no decision, so it does not justify the advice to change the pods' identities.
 	if s.Forms && s.DefaultID == "" && !s.LikeSPIRE && k.DefaultID != identity.DefaultKubeID {
-		x.Add(checkup.Notice, where, fmt.Sprintf("the ID of pods without an entry is %q, but %s is empty, so a new "+
-			"installation would use %q",
-			cmp.Or(k.DefaultID, home.NoDefaultID), defaultIDSetting, identity.DefaultKubeID),
+		finding.Add(x, checkup.Notice, where,
+			fmt.Sprintf("the ID of pods without an entry is %q, but %s is empty, so a new "+
+				"installation would use %q",
+				cmp.Or(k.DefaultID, home.NoDefaultID), defaultIDSetting, identity.DefaultKubeID),
 			"set the value to the ID that you want")
 	}
 }

@@ -9,9 +9,11 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // otherName returns the name of another registration for the same API server and the same tokens, or "". If own has no
@@ -36,7 +38,7 @@ func (c Checker) reportRename(x *checkup.Report, old string, both bool) {
 		effect = "Both names are registered, and a token that fits two registrations is rejected"
 		how += fmt.Sprintf(`. After the members have restarted, delete %q with "countersign kube delete NAME"`, name)
 	}
-	x.Add(checkup.Warning, "kube cluster "+old,
+	finding.Add(x, checkup.Warning, place.KubeCluster(old),
 		fmt.Sprintf("the members' Kubernetes cluster is registered as %q, but %s is %q. %s",
 			old, clusterSetting, name, effect),
 		"to keep the running agents, "+how)

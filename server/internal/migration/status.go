@@ -12,8 +12,10 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // GetMigration asks SPIRE from this member, so that the answer is current and needs no leader.
@@ -196,7 +198,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	add := func(severity, what, todo string) {
-		x.Add(severity, "SPIRE at "+m.Address, what, todo)
+		finding.Add(x, severity, place.General("SPIRE at "+m.Address), what, todo)
 		x.Command("countersign migrate spire status")
 	}
 	for _, note := range s.taintNotes(m) {

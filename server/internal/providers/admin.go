@@ -12,8 +12,10 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/write"
 )
 
@@ -238,7 +240,7 @@ func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 	s.examineExposed(x)
 	for _, p := range s.cfg.Store.Providers() {
 		if d := s.describe(&p); d.Problem != "" {
-			x.Add(checkup.Warning, "provider "+p.Name, d.Problem+" (at member "+s.cfg.MemberID+")",
+			finding.Add(x, checkup.Warning, place.Provider(p.Name), d.Problem+" (at member "+s.cfg.MemberID+")",
 				"make sure that every member can reach the provider. Keys that were fetched earlier stay in use for "+
 					"24 hours")
 		}

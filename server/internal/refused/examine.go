@@ -8,8 +8,10 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/errtext"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // maxListed is how many callers of each severity are named. Beyond checkup.MaxFindings, notices would cause a warning.
@@ -22,7 +24,7 @@ func (t *Tracker) Examine(_ context.Context, x *checkup.Report) {
 	add := func(severity string, s *series, what, todo string) {
 		counts[severity]++
 		if counts[severity] <= maxListed {
-			x.Add(severity, "agent "+s.agent.ID, what+". The error is: "+s.reason, todo)
+			finding.Add(x, severity, place.Agent(s.agent.ID), what+". The error is: "+s.reason, todo)
 		} else if counts[severity] == maxListed+1 {
 			x.Add(severity, "cluster", "more callers keep being rejected than the "+severity+"s list",
 				"fix the listed findings, then check again to see the others")

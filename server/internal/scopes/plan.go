@@ -13,9 +13,11 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/write"
 )
 
@@ -152,19 +154,19 @@ func (s *Service) ExamineRoles(_ context.Context, x *checkup.Report) {
 	if s == nil {
 		return
 	}
-	report := func(name string, since uint64, where, command string) {
+	report := func(name string, since uint64, where place.Place, command string) {
 		if found, _ := s.cfg.State.Scope(name); name != "" && !scope.Stands(found, since) {
-			x.Add(checkup.Warning, where, "this record grants no role, because its scope "+name+" was deleted",
+			finding.Add(x, checkup.Warning, where, "this record grants no role, because its scope "+name+" was deleted",
 				"delete the record, and create it again if the scope was recreated. To delete it, run: `"+command+
 					"`")
 		}
 	}
 	for _, b := range s.cfg.State.RoleBindings() {
-		report(b.Scope, b.Since, "role binding "+b.Name, "countersign role unbind "+b.Name)
+		report(b.Scope, b.Since, place.RoleBinding(b.Name), "countersign role unbind "+b.Name)
 	}
 	for _, e := range s.cfg.State.AllAdminEntries() {
 		if !e.Expired(x.Now) {
-			report(e.AdminScope, e.PowerGeneration, "entry "+e.ID, "countersign entry delete "+e.ID)
+			report(e.AdminScope, e.PowerGeneration, place.Entry(e.ID), "countersign entry delete "+e.ID)
 		}
 	}
 }

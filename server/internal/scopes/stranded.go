@@ -160,9 +160,10 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 		}
 		counts[severity]++
 		if counts[severity] <= maxStrandedFindings {
-			x.Add(severity, name, effects.Describe(record)+" is still in effect, but no scope manages it: "+why,
+			finding.Add(x, severity, finding.PlaceOf(record),
+				effects.Describe(record)+" is still in effect, but no scope manages it: "+why,
 				"delete the record, or change the record or a scope so that one scope covers it")
-			finding.ShowToScope(x)
+			finding.ShowToScope(ctx, x)
 		}
 	}
 	for _, severity := range []string{checkup.Warning, checkup.Notice} {
@@ -170,7 +171,7 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 			x.Add(severity, "cluster", fmt.Sprintf("%s orphaned",
 				prose.Count(more, "more record is", "more records are")),
 				"fix the listed findings, then check again to see the others")
-			finding.ShowToScope(x)
+			finding.ShowToScope(ctx, x)
 		}
 	}
 }

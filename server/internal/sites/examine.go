@@ -9,7 +9,9 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
 )
 
 // onlyStreams, in place of a log index, has a member name its open streams and ask no site.
@@ -81,7 +83,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	}
 	for _, id := range sites {
 		if _, ok := open[id]; !ok {
-			x.Add(severity, "downstream cluster "+id, "the downstream cluster does not receive this cluster's "+
+			finding.Add(x, severity, place.Downstream(id), "the downstream cluster does not receive this cluster's "+
 				"revocations"+unless,
 				"reconnect the downstream cluster, or finish its upgrade from 0.4.0. If it no longer exists, delete "+
 					"its entries")

@@ -91,7 +91,7 @@ func (r *Report) AskMember(ctx context.Context, conn grpc.ClientConnInterface) e
 func (r *Report) merge(all []*adminv1.Finding) {
 	known := r.Findings
 	for _, f := range all {
-		about := subject.Of(f)
+		about := subject.OfReceived(f)
 		found := Finding{
 			Severity: f.Severity, Check: f.Check, Where: f.Where, What: f.What, Todo: f.Todo,
 			Command: commandFor(f.Check, f.Command), Subject: Subject{about.Kind, about.Key},
