@@ -98,6 +98,7 @@ var house = map[string][]string{
 	"secret":    {"identity"},
 	"proxy": {
 		"identity", "intention", "mesh", "internal/mesh/imports", "internal/sockopt", "internal/reasontext",
+		"internal/mesh/meshroute",
 	},
 	"proxy/feed":   {"identity", "api", "intention", "internal/revocation/delta"},
 	"sdk":          {"identity", "api", "intention", "proxy", "proxy/feed"},
@@ -256,8 +257,9 @@ var house = map[string][]string{
 		"identity", "api", "intention", "mesh", "mesh/capture", "mesh/gateway", "mesh/probe", "proxy", "proxy/feed",
 		"internal/durable", "cmd/internal/exit", "internal/footprint", "internal/telemetry/health",
 		"internal/telemetry/metrics", "internal/peercred", "cmd/internal/mesh/directory",
-		"internal/telemetry/diagnostics",
+		"internal/telemetry/diagnostics", "internal/mesh/meshroute",
 	},
+	"internal/mesh/meshroute":  {"mesh"},
 	"cmd/internal/run/secrets": {"identity", "api", "secret", "workloadapi/secrets", "internal/durable"},
 	"cmd/internal/run/dev": {
 		"identity", "api", "config", "member", "internal/durable", "cmd/internal/localsocket", "cmd/internal/run/agent",

@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/meshroute"
 	"countersign.io/countersign/mesh"
 )
 
@@ -25,13 +26,18 @@ type destination struct {
 	serverName string   // empty: the target's host
 	protocol   Protocol
 	call       *importCall
+	fixed      bool // a route names it, and not the directory
 }
 
 func (to destination) names() string { return fmt.Sprintf("%.400s", strings.Join(to.ids, " or ")) }
 
 // destinationOf returns the destination of a fixed listener. Function reach derives the others.
 func (out *Outbound) destinationOf(net.Conn) destination {
-	return destination{target: out.Target, ids: []string{out.ID.String()}, protocol: out.Protocol}
+	to := destination{target: out.Target, ids: []string{out.ID.String()}, protocol: out.Protocol, fixed: true}
+	if l, ok := out.Listener.(meshroute.Listener); ok {
+		to.serverName = l.ServerName
+	}
+	return to
 }
 
 func (p *Proxy) startOutbound(out *Outbound, dials chan struct{}, s *socket) {
@@ -98,18 +104,7 @@ func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached 
 	if err != nil {
 		to.call.handshakeFailed(err)
 		c.row.add(func(s *ServiceStats) { s.HandshakeFailures++ })
-		hint := "check that this address is the inbound proxy for the expected SPIFFE ID, and that the proxy is ready"
-		if errors.Is(err, errRevokedSVID) {
-			hint = "the real service replaces a revoked SVID at once. If this continues, someone is using a copy of " +
-				"the SVID at that address"
-		} else if to.serverName == mesh.ServerName {
-			hint = "the address may now belong to another pod, or that pod's proxy is not ready. To check, run: " +
-				"`countersign mesh status`"
-		} else if to.serverName != "" {
-			hint = "check the SPIFFE IDs of the imported Service, and that the other cluster exports this port. See " +
-				"the log of that cluster's gateway"
-		}
-		c.logOutbound("could not verify the destination's identity", to, err, hint)
+		c.logOutbound("could not verify the destination's identity", to, err, to.handshakeHint(err))
 		if c.forget(s) {
 			s.reset()
 		}
@@ -119,10 +114,34 @@ func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached 
 	return server, true
 }
 
+// handshakeHint says what to check after a failed handshake.
+func (to destination) handshakeHint(err error) string {
+	switch {
+	case errors.Is(err, errRevokedSVID):
+		return "the real service replaces a revoked SVID at once. If this continues, someone is using a copy of " +
+			"the SVID at that address"
+	case to.serverName == "":
+		return "check that this address is the inbound proxy for the expected SPIFFE ID, and that the proxy is " +
+			"ready. To call a pod in the mesh, add the option mesh to the route, or mesh=SERVICE.NAMESPACE:PORT if " +
+			"the address is a gateway"
+	case to.fixed && to.serverName == mesh.ServerName:
+		return "check that this address leads to a pod in the mesh that has the expected SPIFFE ID. If the address " +
+			"is a gateway, change the route's option mesh to mesh=SERVICE.NAMESPACE:PORT"
+	case to.fixed:
+		return "check that the Service and port in the route's option mesh are exported, and that the Service's " +
+			"pods have the expected SPIFFE ID. See the gateway's log"
+	case to.serverName == mesh.ServerName:
+		return "the address may now belong to another pod, or that pod's proxy is not ready. To check, run: " +
+			"`countersign mesh status`"
+	}
+	return "check the SPIFFE IDs of the imported Service, and that the other cluster exports this port. See " +
+		"the log of that cluster's gateway"
+}
+
 func (c *conn) destinationFailed(to destination, err error) {
 	c.row.add(func(s *ServiceStats) { s.TargetFailures++ })
 	hint := "check the address, and that the destination's proxy is running"
-	if to.serverName == mesh.ServerName {
+	if to.serverName == mesh.ServerName && !to.fixed {
 		hint = "check that the destination's proxy is running, and that its program listens on the pod's address, " +
 			"not only on localhost"
 	}

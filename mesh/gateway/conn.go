@@ -118,7 +118,8 @@ func (c *conn) readHello() (name string, hello []byte, ok bool) {
 	if _, _, ok = mesh.ParseGatewayName(name); !ok && len(hello) > 0 {
 		c.fail(&c.g.stats.BadHellos, "refused a connection: the client did not send the TLS server name of an "+
 			"exported Service",
-			"hint", "only proxies of the mesh can call a gateway, through an imported Service")
+			"hint", "a pod must call the gateway through an imported Service. On a machine, add the option "+
+				"mesh=SERVICE.NAMESPACE:PORT to the proxy's --outbound route")
 	}
 	return name, hello, ok
 }

@@ -48,6 +48,9 @@ caller gets that trust, and needs no password. The option source=127.0.0.6 calls
 reaches this listener uses your identity. On a shared machine add --same-user, or listen on unix:/PATH, which has mode
 0600 unless an option such as mode=0660 follows. Add protocol=http2 for a gRPC server that does its own TLS.
 
+To call a pod in the mesh from a machine, add the option mesh to --outbound. If the target is the mesh's gateway, name
+the exported Service with mesh=SERVICE.NAMESPACE:PORT instead. docs/kubernetes/machines.md is the guide.
+
 The proxy waits for the agent to start. If the agent becomes unavailable, the last SVID and intentions apply until the
 SVID expires. SIGTERM or SIGINT closes the listeners and lets open connections finish for --drain; a second signal
 closes them.
@@ -60,6 +63,7 @@ The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment
   countersign-agent proxy --inbound :8443=127.0.0.1:5432,source=127.0.0.6
   countersign-agent proxy --outbound 127.0.0.1:5432=db.shop:8443,spiffe://example.org/db
   countersign-agent proxy --outbound unix:/run/web/.s.PGSQL.5432=db.shop:8443,spiffe://example.org/db
+  countersign-agent proxy --outbound 127.0.0.1:9000=gateway:8443,spiffe://example.org/ns/shop/sa/api,mesh=api.shop:80
   countersign-agent proxy --inbound '[::]:8443=[::1]:8080,xfcc' --inbound :9443=127.0.0.1:9090,protocol=http2
   countersign-agent proxy --inbound :8443=127.0.0.1:8080 --health 127.0.0.1:8082 \
     --metrics :9102 --metrics-reader spiffe://example.org/prometheus`,

@@ -80,7 +80,7 @@ func (b Bootstrap) YAML(ctx context.Context) (string, error) {
 				"KEEPALIVE", listenerKeepAlive(r.Listen)))
 			clusters.WriteString(cluster(name, r.Target, targetConnections) +
 				fill(clientTLS, "SVID", svid, "PEER", quote(r.ID.String()),
-					"ROOTS", quote(r.ID.TrustDomain().IDString())) + offer(r.Protocol))
+					"ROOTS", quote(r.ID.TrustDomain().IDString())) + offer(r.Protocol) + sni(r.ServerName))
 		default:
 			name := fmt.Sprint("inbound_", i+1)
 			listeners.WriteString(inboundListenerOf(name, svid, r, files[i]))
@@ -167,6 +167,14 @@ func offer(p proxy.Protocol) string {
 		return "          alpn_protocols: [h2]\n"
 	}
 	return ""
+}
+
+// sni ends clientTLS with the server name of a route into the mesh.
+func sni(serverName string) string {
+	if serverName == "" {
+		return ""
+	}
+	return "        sni: " + quote(serverName) + "\n"
 }
 
 // bindTo continues a cluster with the address from which Envoy calls it.

@@ -38,6 +38,32 @@ func TestBootstrapQuotes(t *testing.T) {
 	}
 }
 
+func TestBootstrapServerName(t *testing.T) {
+	for options, want := range map[string]string{
+		"":                                "",
+		",mesh":                           "mesh.countersign.invalid",
+		",mesh=db.shop:80,protocol=http2": "80.db.shop.mesh.countersign.invalid",
+	} {
+		b := Bootstrap{Socket: "/s", Outbound: []string{"127.0.0.1:1=db:2,spiffe://a/b" + options}}
+		text, err := b.YAML(t.Context())
+		var parsed struct {
+			Resources struct {
+				Clusters []struct {
+					Socket struct {
+						TLS struct{ SNI string } `yaml:"typed_config"`
+					} `yaml:"transport_socket"`
+				}
+			} `yaml:"static_resources"`
+		}
+		if err := errors.Join(err, yaml.Unmarshal([]byte(text), &parsed)); err != nil {
+			t.Fatal(err)
+		}
+		if got := parsed.Resources.Clusters[1].Socket.TLS.SNI; got != want {
+			t.Errorf("the options %q give the server name %q, want %q", options, got, want)
+		}
+	}
+}
+
 func TestBootstrapRefuses(t *testing.T) {
 	in := func(options string) []string { return []string{":1=127.0.0.1:2" + options} }
 	for says, b := range map[string]Bootstrap{

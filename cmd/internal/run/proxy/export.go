@@ -34,6 +34,7 @@ type Route struct {
 	Options        proxy.Inbound  // of an inbound route
 	ID             spiffeid.ID    // of an outbound route's target
 	Protocol       proxy.Protocol // of an outbound route
+	ServerName     string         // of an outbound route with the option mesh
 	Mode           uint32         // of a Unix socket
 }
 
@@ -47,7 +48,7 @@ func ParseRoutes(ctx context.Context, c *Config) (out []Route, _ error) {
 		out = append(out, Route{
 			Flag: r.flag, Outbound: r.outbound, Options: r.in, ID: r.id, Protocol: r.protocol, Mode: uint32(r.mode),
 			Listen: Address{r.listen.host, r.listen.port, r.listen.path},
-			Target: Address{Host: r.target.host, Port: r.target.port},
+			Target: Address{Host: r.target.host, Port: r.target.port}, ServerName: r.serverName,
 		})
 	}
 	return out, nil

@@ -17,6 +17,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/meshroute"
 	"countersign.io/countersign/proxy"
 )
 
@@ -80,6 +81,8 @@ type route struct {
 	protocol proxy.Protocol
 	name     string      // in the environment of exec
 	mode     fs.FileMode // of a Unix socket
+
+	serverName string // from the option mesh; empty: the target's host
 }
 
 func parseRoute(s string, outbound bool) (*route, error) {
@@ -190,6 +193,15 @@ func (r *route) setOutboundOption(option string) error {
 			return fmt.Errorf("protocol %.20q must be tcp, http1 or http2", value)
 		}
 		r.protocol = protocol
+	case "mesh":
+		if r.serverName != "" {
+			return errors.New("the option mesh is given twice. To call another Service or port, repeat the flag")
+		}
+		name, err := meshroute.ServerName(option)
+		if err != nil {
+			return err
+		}
+		r.serverName = name
 	case "name":
 		if r.name = strings.ToUpper(value); !routeName.MatchString(r.name) {
 			return fmt.Errorf("name %.40q must be a letter followed by up to 31 letters and digits", value)
@@ -202,9 +214,8 @@ func (r *route) setOutboundOption(option string) error {
 		}
 		r.mode = fs.FileMode(mode)
 	default:
-		return fmt.Errorf("unknown option %.40q. Use name=NAME, mode=OCTAL or protocol=NAME. To add another port, "+
-			"repeat the flag",
-			option)
+		return fmt.Errorf("unknown option %.40q. Use name=NAME, mode=OCTAL, protocol=NAME, mesh or "+
+			"mesh=SERVICE.NAMESPACE:PORT. To add another port, repeat the flag", option)
 	}
 	return nil
 }

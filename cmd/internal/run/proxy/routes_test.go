@@ -52,6 +52,9 @@ func TestRoutes(t *testing.T) {
 		{":1=a:2,source=0.0.0.0", "", "must be an IP address"},
 		{":1=[::1]:2,source=127.0.0.6", "", "both be IPv4"},
 		{"", "unix:/a" + toDB + ",protocol=", "must be tcp"},
+		{"", "unix:/a" + toDB + ",mesh unix:/b" + toDB + ",mesh=db-0.shop:5432,name=db", ""},
+		{"", "unix:/a" + toDB + ",mesh,mesh=db.shop:5432", "given twice"},
+		{":1=a:2,mesh", "", "unknown option"},
 		{":1=a:2,protocol=quic", "", "must be auto"},
 		{"", "127.0.0.1:1=db:8443", "SPIFFE-ID"},
 		{"", "127.0.0.1:1" + toDB + "/*", "exact SPIFFE ID"},
@@ -83,6 +86,7 @@ func TestRoutes(t *testing.T) {
 func FuzzRoute(f *testing.F) {
 	f.Add("[::1]:5432" + toDB + ",name=db")
 	f.Add("unix:/run/db.sock" + toDB + ",mode=660")
+	f.Add("127.0.0.1:5432" + toDB + ",mesh=db.shop:5432")
 	f.Fuzz(func(t *testing.T, s string) {
 		r, err := parseRoute(s, true)
 		if err != nil {
