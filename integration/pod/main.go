@@ -11,6 +11,7 @@
 //	pod dial SOCKET                       tries to connect to a socket that is not its to use, and says whether it could
 //	pod greet|visit ADDRESS               a server and its client that know no TLS (see plain.go)
 //	pod load URL, pod publish ADDRESS WORD, pod probed KIND ADDRESS     programs that know no mesh (see apps.go)
+//	pod grpc-serve ADDRESS, pod grpc-call TARGET     a gRPC server, and a client that balances (see balance.go)
 //	pod handover SOCKET FILE              hands a namespace to the mesh's socket, and prints the answer
 //	pod kernel                            says which kernel it sees
 //	pod resolve NAME ...                  prints the addresses of each name in a line
@@ -68,6 +69,10 @@ func main() {
 		err = publish(arg(2), arg(3))
 	case "probed":
 		err = probed(arg(2), arg(3))
+	case "grpc-serve":
+		err = serveGRPC(arg(2))
+	case "grpc-call":
+		err = callGRPC(arg(2))
 	case "review":
 		err = review(arg(2), arg(3))
 	case "handover":

@@ -77,6 +77,10 @@ func ManualDuties() []Duty {
 		of("TestTutorialOnKubernetes", "docs/kubernetes/tutorial.md", "", ""),
 		of("TestGuideOnTwoClusters", "docs/kubernetes/clusters.md", "ca.example.org:8443 east.example.org:8443", ""),
 		of("TestManualOnTwoClusters", "docs/MESH.md", "example.org east.example.org:8443", "#Across clusters"),
+		of("TestMeshRecipes/machines", "docs/kubernetes/machines.md",
+			"gateway.example.org:8443 api.example.org:80 vm-1.example.org unix:user:report unix:user:billing", ""),
+		of("TestMeshRecipes/ingress", "docs/kubernetes/ingress.md", "", ""),
+		of("TestMeshRecipes/grpc", "docs/kubernetes/grpc.md", "", ""),
 
 		of("TestConsumerEnvoyAccess", consumers+"envoy-access.md", "", "#Server", "#Client", "#Allow",
 			"#Without calls to the agent"),

@@ -1,0 +1,77 @@
+//go:build integration
+
+package mesh
+
+import (
+	"net"
+	"path/filepath"
+	"strings"
+
+	"countersign.io/countersign/integration/cluster"
+	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/integration/node"
+)
+
+// ingressRecipe follows docs/kubernetes/ingress.md with Traefik as the controller and nginx as the application.
+func ingressRecipe(shop *meshPlay) {
+	t, traefik := shop.T, cluster.Tool("proxies/bin/traefik")
+	harness.NeedCondaProgram(t, traefik)
+	harness.NeedPrograms(t, "openssl")
+	page, ingress, legacy := shop.recipe("ingress.md"), shop.in(t, "ingress"), shop.namespace("legacy", "")
+	t.Cleanup(func() {
+		if t.Failed() {
+			ingress.showPods()
+		}
+	})
+	image := node.Image{
+		Name: "docker.io/library/traefik:v3.7.1", Programs: []string{traefik}, Entrypoint: []string{"/traefik"},
+	}
+	shop.must(image.AddLinked("/bin", "/bin/sh")) // for the dynamic loader, which Traefik needs but ldd does not list
+	shop.must(shop.N.Build(shop.Ctx, image))
+	shop.deploy(shop.webApp("web", 1))
+	legacy.deploy(legacy.webApp("web", 1))
+	shop.m.OK("openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout tls.key -out tls.crt " +
+		"-subj /CN=shop -addext 'subjectAltName=DNS:*.example.org' && " +
+		"kubectl create secret tls shop-tls -n shop --cert tls.crt --key tls.key")
+	page.save("traefik.yaml", "traefik-mesh.yaml", "web-ingress.yaml")
+	page.run("apply -f traefik.yaml")
+	page.run("apply -f web-ingress.yaml")
+	shop.m.OK("kubectl create ingress web -n legacy --class traefik --rule 'legacy.example.org/*=web:80'")
+	// The node port plays the load balancer.
+	harness.WriteFile(t, filepath.Join(shop.m.Dir, ".curlrc"), []byte("--cacert tls.crt\n--max-time 20\n--noproxy *\n"+
+		"--connect-to ::"+node.Address+":"+ingress.nodePort("traefik")+"\n"))
+	web := shop.ready("web", 1)
+	ingress.ready("traefik", 1)
+	const badGateway = "error: 50[02]" // depending on when the reset reaches Traefik
+	toShop := page.line("curl")
+	toLegacy := strings.Replace(toShop, "shop.", "legacy.", 1)
+
+	// An intention does not help a controller without a proxy.
+	page.run("intention create")
+	shop.prints(shop.m, toLegacy, curlServed)
+	shop.prints(shop.m, toShop, badGateway)
+
+	page.run("mesh=permissive")
+	page.run("kubectl patch")
+	page.run("kubectl rollout")
+	ingress.ready("traefik", 1)
+	shop.prints(shop.m, toShop, curlServed)
+	shop.prints(shop.m, toLegacy, curlServed)
+
+	page.run("mesh status")
+	page.run("mesh=strict")
+	shop.prints(shop.m, toLegacy, badGateway)
+	shop.encrypts(toShop)
+
+	// The application has no plaintext port, and the intention is for the controller alone.
+	shop.prints(shop.m, "curl -q -sS -m 20 --noproxy '*' "+net.JoinHostPort(web.Status.PodIP, "8080"), curlReset)
+	shop.ready("stranger", 1).refused(byHTTP("web.shop"))
+
+	// A strict controller still watches the API, so it finds a new pod.
+	shop.restart("deployment/web")
+	shop.ready("web", 1)
+	shop.prints(shop.m, toShop, curlServed)
+
+	shop.rule(ingress.id("traefik"), shop.id("web"), "--deny")
+	shop.prints(shop.m, toShop, badGateway)
+}
