@@ -51,9 +51,9 @@ var allowances = []allowance{
 	{during: "stolen-kube", calls: "secretsync", because: "kubernetes/secrets: is refused is removed"}, // in 0.5.0
 
 	{during: "taint", calls: "to-partner from-partner",
-		because: "ROTATION: it keeps the stolen root until you send it a new invite"},
+		because: "rotation/emergency: it keeps the stolen root until you send it a new invite"},
 	{during: "taint replace-root", open: "partner",
-		because: "ROTATION: open connections stay until the partner restarts its proxies"},
+		because: "rotation/emergency: open connections stay until the partner restarts its proxies"},
 	{during: "taint", calls: "nginx", because: "ACME: After a compromise, copy the new roots to the hosts"},
 	{during: "replace-root", calls: "to-partner from-partner nginx",
 		because: "STOLEN: Partners and ACME hosts are cut off too"},
@@ -62,13 +62,13 @@ var allowances = []allowance{
 	{during: "taint replace-root", part: "company", copies: "partner",
 		because: "UPSTREAM: The proxies of federated trust domains accept them"},
 	{during: "taint replace-root", part: "company", copies: "site",
-		because: "ROTATION: the downstream cluster's proxies accept the stolen X.509 authority"},
+		because: "rotation/emergency: the downstream cluster's proxies accept the stolen X.509 authority"},
 	{during: "taint replace-root", part: "company", warning: "was tainted, and is still accepted",
-		because: "ROTATION: the warning that another cluster still accepts a tainted authority"},
+		because: "rotation/emergency: the warning that another cluster still accepts a tainted authority"},
 	{during: "taint-jwt", calls: "vault", except: "from the database",
 		because: "TRUST: and for a Vault token from its taint"},
 	{during: "taint replace-root", warning: taintUnconfirmed,
-		because: "ROTATION: It cannot see that you have repaired a partner or a host"},
+		because: "rotation/emergency: It cannot see that you have repaired a partner or a host"},
 
 	{during: "recover " + goingBack, calls: "migration pg_dump vault", except: "from the database",
 		because: "DATABASES: need a leader"},

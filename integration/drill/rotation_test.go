@@ -52,7 +52,7 @@ func (d *drill) rotateJWTKey() {
 }
 
 func (d *drill) taintCommand() string {
-	return d.manual.command("ROTATION: taint --now --watch") + " " +
+	return d.manual.command("rotation/emergency: taint --now --watch") + " " +
 		d.manual.command("ROTATION: --use-deadline 5m", "5m", "30s")
 }
 
@@ -79,7 +79,7 @@ func (d *drill) dropRoot(command string) {
 	}
 	d.member().run(command)
 	d.pins = []string{d.pin()}
-	if d.manual.says("ROTATION: until you send it a new invite") {
+	if d.manual.says("rotation/emergency: until you send it a new invite") {
 		if d.plan.has("partner") && !d.plan.has("company") {
 			d.checkReports("partner.org")
 		}

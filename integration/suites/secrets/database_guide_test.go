@@ -31,9 +31,13 @@ type guide struct {
 
 // guideBlock returns the guide's first fenced block with these words.
 func guideBlock(w *harness.DBWorld, words string) string {
-	page, err := os.ReadFile("../docs/DATABASES.md")
-	w.Must(err)
-	for i, text := range strings.Split(string(page), "```") {
+	var pages []byte
+	for _, name := range []string{"DATABASES.md", "databases/migrations.md", "databases/postgresql.md"} {
+		page, err := os.ReadFile(filepath.Join("../docs", name))
+		w.Must(err)
+		pages = append(pages, page...)
+	}
+	for i, text := range strings.Split(string(pages), "```") {
 		if i%2 == 1 && strings.Contains(text, words) {
 			_, body, _ := strings.Cut(text, "\n")
 			return body
