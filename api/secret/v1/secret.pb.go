@@ -315,7 +315,9 @@ type Use struct {
 	Field    string                 `protobuf:"bytes,2,opt,name=field,proto3" json:"field,omitempty"`        // empty: the whole value
 	Variable bool                   `protobuf:"varint,3,opt,name=variable,proto3" json:"variable,omitempty"` // it goes into the environment, so it must have no NUL byte
 	// The caller stays with the version of its receipt. It gets no newer one, and NOT_FOUND when its own has ended.
-	Pinned        bool `protobuf:"varint,4,opt,name=pinned,proto3" json:"pinned,omitempty"`
+	Pinned        bool   `protobuf:"varint,4,opt,name=pinned,proto3" json:"pinned,omitempty"`
+	Encoding      string `protobuf:"bytes,5,opt,name=encoding,proto3" json:"encoding,omitempty"`                  // in which a template needs it, such as json; an unknown one counts as none
+	MaxBytes      uint32 `protobuf:"varint,6,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"` // of the encoded value; 0: no limit
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -376,6 +378,20 @@ func (x *Use) GetPinned() bool {
 		return x.Pinned
 	}
 	return false
+}
+
+func (x *Use) GetEncoding() string {
+	if x != nil {
+		return x.Encoding
+	}
+	return ""
+}
+
+func (x *Use) GetMaxBytes() uint32 {
+	if x != nil {
+		return x.MaxBytes
+	}
+	return 0
 }
 
 // Update has either the secret, or the reason why the workload must not use the name's value any more. The codes
@@ -1608,12 +1624,14 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a;\n" +
 	"\rReceiptsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"c\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x9c\x01\n" +
 	"\x03Use\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05field\x18\x02 \x01(\tR\x05field\x12\x1a\n" +
 	"\bvariable\x18\x03 \x01(\bR\bvariable\x12\x16\n" +
-	"\x06pinned\x18\x04 \x01(\bR\x06pinned\"\xf5\x01\n" +
+	"\x06pinned\x18\x04 \x01(\bR\x06pinned\x12\x1a\n" +
+	"\bencoding\x18\x05 \x01(\tR\bencoding\x12\x1b\n" +
+	"\tmax_bytes\x18\x06 \x01(\rR\bmaxBytes\"\xf5\x01\n" +
 	"\x06Update\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\x06secret\x18\x02 \x01(\v2\x1d.countersign.secret.v1.SecretR\x06secret\x12<\n" +
