@@ -201,6 +201,7 @@ var house = map[string][]string{
 	"internal/footprint":         {},
 	"internal/testing/cloudtest": {},
 	"internal/testing/spiretest": {},
+	"internal/testing/tlstap":    {},
 
 	"internal/overlap":      {"internal/sortedset"},
 	"internal/pages":        {},

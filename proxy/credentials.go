@@ -204,6 +204,9 @@ func (c *credentials) serverConfig(protocol Protocol) *tls.Config {
 
 // clientConfig returns the configuration of one outbound connection. A server with another name gets neither the
 // proxy's certificate nor any data.
+//
+// CurvePreferences stays unset here and in serverConfig. Go's default prefers the post-quantum X25519MLKEM768, and
+// follows GODEBUG=tlsmlkem=0, which is the documented way to turn that off.
 func (c *credentials) clientConfig(own *Proxy, to destination) *tls.Config {
 	host, _, _ := net.SplitHostPort(to.target)
 	// Behind a Service, another pod may answer next time. It cannot read the ticket, and runs a full handshake.
@@ -214,8 +217,6 @@ func (c *credentials) clientConfig(own *Proxy, to destination) *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, Time: c.now, DynamicRecordSizingDisabled: true,
 		ServerName: cmp.Or(to.serverName, host), NextProtos: to.protocol.offer(),
-		// The hybrid with ML-KEM is not offered because of its CPU time. Inbound listeners accept it.
-		CurvePreferences:     []tls.CurveID{tls.X25519, tls.CurveP256, tls.CurveP384},
 		ClientSessionCache:   sessionSlot{c.sessions, session},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &c.cert, nil },
 		InsecureSkipVerify:   true, // of the host name: VerifyConnection checks the chain and the SPIFFE ID
