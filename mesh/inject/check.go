@@ -9,9 +9,13 @@ import (
 	"countersign.io/countersign/mesh"
 )
 
+// annotationPostQuantum is "false" on a pod whose proxy must not use the post-quantum key exchange.
+const annotationPostQuantum = "countersign.io/post-quantum"
+
 var podAnnotations = []string{
 	mesh.AnnotationInject, mesh.AnnotationSkipInbound, mesh.AnnotationSkipOutbound, mesh.AnnotationProtocols,
 	mesh.AnnotationOutside, mesh.AnnotationProxyPort, mesh.AnnotationPermissive, mesh.AnnotationResources,
+	annotationPostQuantum,
 }
 
 const optOut = "To keep a pod out of the mesh, give it the annotation " + mesh.AnnotationInject + ": \"false\""
@@ -19,8 +23,10 @@ const optOut = "To keep a pod out of the mesh, give it the annotation " + mesh.A
 // readAnnotations returns nil if it cannot tell the pod's settings.
 func (in *injection) readAnnotations() *mesh.Pod {
 	annotations, labels := in.Metadata.Annotations, in.Metadata.Labels
-	if value, ok := annotations[mesh.AnnotationInject]; ok && value != "true" {
-		in.refuse("annotation %s is %.40q, but must be \"true\" or \"false\"", mesh.AnnotationInject, value)
+	for _, name := range []string{mesh.AnnotationInject, annotationPostQuantum} {
+		if value, ok := annotations[name]; ok && value != "true" && value != "false" {
+			in.refuse("annotation %s is %.40q, but must be \"true\" or \"false\"", name, value)
+		}
 	}
 	if _, ok := annotations[mesh.Label]; ok {
 		in.refuse("%s is a namespace label, not a pod annotation. Remove the annotation. %s", mesh.Label, optOut)

@@ -285,6 +285,9 @@ func (in *injection) addProxy(settings *mesh.Pod, s Settings) {
 		"terminationMessagePolicy": "FallbackToLogsOnError",
 		"volumeMounts":             []any{object{"name": mesh.Volume, "mountPath": mesh.VolumePath, "readOnly": true}},
 	}
+	if in.Metadata.Annotations[annotationPostQuantum] == "false" {
+		proxy["env"] = append(items(proxy, "env"), object{"name": "GODEBUG", "value": "tlsmlkem=0"})
+	}
 	if len(settings.MetricsReaders) > 0 {
 		port := func(name string, number uint16) object {
 			return object{"name": name, "containerPort": int64(number), "protocol": "TCP"}

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 
@@ -281,12 +282,34 @@ func TestSkipped(t *testing.T) {
 	}
 }
 
+func TestPostQuantumAnnotation(t *testing.T) {
+	p, _ := injected(t, fromYAML(t, web), settings)
+	// Each pass injects the result of the one before, so the variable must also go away again.
+	for _, value := range []string{"false", "true", "false", ""} {
+		if value != "" {
+			p.Annotations = map[string]string{annotationPostQuantum: value}
+		}
+		p, _ = reinjected(t, p, settings)
+		env := p.Spec.InitContainers[0].Env
+		off := slices.Contains(env, corev1.EnvVar{Name: "GODEBUG", Value: "tlsmlkem=0"})
+		if off != (value == "false") {
+			t.Errorf("with the annotation %q the proxy has the variables %v, want GODEBUG only for false", value, env)
+		}
+		if got := p.Spec.Containers[0].Env; len(got) > 0 {
+			t.Errorf("with the annotation %q the program has the variables %v, want none", value, got)
+		}
+	}
+}
+
 func TestRefused(t *testing.T) {
 	long := strings.Repeat("a", maxSettingsBytes)
 	annotated := func(text string) string { return small("annotations: {"+text+"}", "", "") }
 	for _, c := range []struct{ pod, want string }{
 		{annotated("countersign.io/inject: 'no'"), `must be "true" or "false"`},
 		{annotated("countersign.io/inject: false"), "needs quotes"},
+		{annotated("countersign.io/post-quantum: 'off'"), `must be "true" or "false"`},
+		{annotated("countersign.io/postquantum: 'false'"), "Correct it to countersign.io/post-quantum"},
+		{small("labels: {countersign.io/post-quantum: 'false'}", "", ""), "Move it"},
 		{annotated("countersign.io/protocols: 80=htp"), "annotation countersign.io/protocols"},
 		{annotated("countersign.io/skip-inbound-port: '1'"), "Correct it to countersign.io/skip-inbound-ports"},
 		{annotated("countersign.io/skip-outbound: '1'"), "Correct it to countersign.io/skip-outbound-ports"},
