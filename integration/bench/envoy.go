@@ -63,6 +63,7 @@ func (r *rig) envoy(program string, inbound bool, listen, target string, parse b
 	if err := t.Execute(&config, object{
 		"Inbound": inbound, "HTTP": parse, "GRPC": parse && target == r.grpc, "Dir": r.c.Dir,
 		"Listen": listenPort, "Target": targetPort, "Caller": callerID, "Service": serviceID,
+		"Classical": r.classical,
 	}); err != nil {
 		return nil, err
 	}

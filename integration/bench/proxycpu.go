@@ -164,10 +164,14 @@ func (p contestant) turn(ctx context.Context, operations int) error {
 }
 
 func (r *rig) connections(ctx context.Context) error {
+	key, name := "connection-pq", "ProxyConnectionPQ/"
+	if r.classical {
+		key, name = "connection", "ProxyConnection/"
+	}
 	for _, kind := range []string{"full", "resumed"} {
 		middle := &relay{rig: r, resume: kind == "resumed"}
 		err := r.compete(ctx, contest{
-			key: "connection", name: "ProxyConnection/" + kind, label: kind + " handshake", program: r.echo,
+			key: key, name: name + kind, label: kind + " handshake", program: r.echo,
 			between: middle.start, clients: 1, each: r.n(150, 50), unit: "ms", scale: 1e-3,
 			bar: 1.1, moonshot: 0.7,
 			load: func(address string, n int) (err error) {
@@ -180,10 +184,8 @@ func (r *rig) connections(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		// The first handshakes, during the warm-up, have nothing to resume.
-		if n := middle.unlike.Load(); n > 12 {
-			return fmt.Errorf("%d handshakes were not %s ones with X25519 and AES-128-GCM; the last: %v", n, kind,
-				middle.last.Load())
+		if err := middle.check(); err != nil {
+			return fmt.Errorf("measuring %s handshakes: %w", kind, err)
 		}
 	}
 	return nil
@@ -194,14 +196,42 @@ func (r *rig) connections(ctx context.Context) error {
 type relay struct {
 	rig    *rig
 	resume bool
-	unlike atomic.Int64
-	last   atomic.Value // describes the last of those
+
+	full  atomic.Int64          // handshakes that resumed no session
+	wrong atomic.Pointer[error] // describes the last handshake with other parameters
+}
+
+// observe notes a handshake with one end of a pair.
+func (m *relay) observe(end string, s tls.ConnectionState) {
+	if !s.DidResume {
+		m.full.Add(1)
+	}
+	group, cipher := m.rig.keyExchanges()[0], tls.TLS_AES_128_GCM_SHA256
+	if s.CurveID != group || s.CipherSuite != cipher || s.HelloRetryRequest || (s.DidResume && !m.resume) {
+		err := fmt.Errorf("an %s proxy used %s and %s (resumed: %v, HelloRetryRequest: %v), want %s and %s",
+			end, s.CurveID, tls.CipherSuiteName(s.CipherSuite), s.DidResume, s.HelloRetryRequest,
+			group, tls.CipherSuiteName(cipher))
+		m.wrong.Store(&err)
+	}
+}
+
+// check fails unless the handshakes were of the kind that the row names.
+func (m *relay) check() error {
+	if err := m.wrong.Load(); err != nil {
+		return *err
+	}
+	const warmUp = 12 // the first handshakes have nothing to resume
+	if n := m.full.Load(); m.resume && n > warmUp {
+		return fmt.Errorf("%d handshakes did not resume a session, want at most %d", n, warmUp)
+	}
+	return nil
 }
 
 func (m *relay) start(inbound string) (string, error) {
 	server, client := m.rig.serverTLS.Clone(), m.rig.clientTLS.Clone()
 	server.SessionTicketsDisabled, client.SessionTicketsDisabled = !m.resume, !m.resume
 	client.ClientSessionCache = tls.NewLRUClientSessionCache(1)
+	client.CurvePreferences = m.rig.keyExchanges()
 	return m.rig.serve(func(c net.Conn) {
 		from := tls.Server(c, server)
 		if from.Handshake() != nil {
@@ -213,13 +243,8 @@ func (m *relay) start(inbound string) (string, error) {
 			return
 		}
 		defer to.Close()
-		for i, s := range []tls.ConnectionState{from.ConnectionState(), to.ConnectionState()} {
-			if s.DidResume != m.resume || s.CipherSuite != tls.TLS_AES_128_GCM_SHA256 || s.CurveID != tls.X25519 {
-				m.unlike.Add(1)
-				m.last.Store(fmt.Sprintf("%s end, resumed %v, %s, %s", []string{"outbound", "inbound"}[i],
-					s.DidResume, s.CurveID, tls.CipherSuiteName(s.CipherSuite)))
-			}
-		}
+		m.observe("outbound", from.ConnectionState())
+		m.observe("inbound", to.ConnectionState())
 		go func() { copyBy(to, from, 512); _ = to.CloseWrite() }()
 		copyBy(from, to, 512)
 	})

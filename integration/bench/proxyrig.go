@@ -32,6 +32,24 @@ type rig struct {
 	echo, sink, web, grpc string // the programs' addresses
 	clientTLS, serverTLS  *tls.Config
 	rival                 rival
+	classical             bool // both products run without the post-quantum key exchange
+}
+
+// withoutPostQuantum makes a measurement use X25519 instead of our default key exchange.
+func withoutPostQuantum(measure func(*rig, context.Context) error) func(*rig, context.Context) error {
+	return func(r *rig, ctx context.Context) error {
+		with := *r
+		with.classical = true
+		return measure(&with, ctx)
+	}
+}
+
+// keyExchanges returns what a client offers. The first is the one that must be negotiated.
+func (r *rig) keyExchanges() []tls.CurveID {
+	if r.classical {
+		return []tls.CurveID{tls.X25519, tls.CurveP256}
+	}
+	return []tls.CurveID{tls.X25519MLKEM768, tls.X25519, tls.CurveP256}
 }
 
 // rival is the proxy that ours is compared with.
@@ -134,7 +152,6 @@ func (r *rig) fetchSVIDs(ctx context.Context) error {
 		}
 	}
 	r.clientTLS = tlsconfig.MTLSClientConfig(svids[callerID], bundle, tlsconfig.AuthorizeAny())
-	r.clientTLS.CurvePreferences = []tls.CurveID{tls.X25519, tls.CurveP256}
 	r.serverTLS = tlsconfig.MTLSServerConfig(svids[serviceID], bundle, tlsconfig.AuthorizeAny())
 	return nil
 }
@@ -188,11 +205,15 @@ func (r *rig) countersign(inbound bool, listen, target string, _ bool) (*cluster
 	if !inbound {
 		id, flag, route = callerID, "--outbound", route+","+serviceID
 	}
-	return r.launch("proxy", []string{"SPIFFE_ENDPOINT_SOCKET=" + r.agent.Endpoint()},
-		r.program, "proxy", "--id", id, flag, route)
+	env := []string{"SPIFFE_ENDPOINT_SOCKET=" + r.agent.Endpoint()}
+	if r.classical {
+		env = append(env, "GODEBUG=tlsmlkem=0")
+	}
+	return r.launch("proxy", env, r.program, "proxy", "--id", id, flag, route)
 }
 
-// HAProxy gets one thread like our proxy, and the same cipher and key exchange. The rest are its defaults.
+// HAProxy gets one thread like our proxy, and the same cipher. The rest are its defaults. Its OpenSSL 3.0 has no
+// ML-KEM, so the row that counts handshakes runs withoutPostQuantum.
 const haproxyConfig = `global
   nbthread 1
   maxconn 400

@@ -78,7 +78,7 @@ func table() []*row {
 		{kubePodsKey, "First SVID when 200 pods start at once", "", "p99 250 ms more than without", "p99 50 ms"},
 		{resourcesKey, "Reconciling 10,000 WorkloadIdentities", "", "0.25 times the API server; 1 s", "100 ms"},
 
-		{"proxy-connection", "CPU per new connection", "", "1.1 times HAProxy", "0.7"},
+		{"proxy-connection", "CPU per new connection with X25519", "", "1.1 times HAProxy", "0.7"},
 		{"proxy-gib", "CPU per GiB", "", "1.1 times HAProxy", "0.7"},
 		{"proxy-round-trip", "CPU per round trip", "", "1.1 times HAProxy", "0.7"},
 		{"proxy-http", "CPU per HTTP request under a path rule", "", "2 times HAProxy", "1.0"},
@@ -87,7 +87,8 @@ func table() []*row {
 		{"intention-cut", "From a new deny rule to the reset of an open connection", "", "p99 50 ms", "p50 5 ms"},
 		{revokeDecideKey, "Time that 10,000 revocations add to the proxy's decision of a request", "", "10 %", ""},
 
-		{"envoy-connection", "CPU per new connection, beside Envoy", "", "0.5 times Envoy", ""},
+		{"envoy-connection-pq", "CPU per new connection with X25519MLKEM768, beside Envoy", "", "0.5 times Envoy", ""},
+		{"envoy-connection", "CPU per new connection with X25519, beside Envoy", "", "0.5 times Envoy", ""},
 		{"envoy-round-trip", "CPU per round trip, beside Envoy", "", "0.5 times Envoy", ""},
 		{"envoy-http", "CPU per HTTP request under a path rule, beside Envoy", "", "0.5 times Envoy", ""},
 		{"envoy-grpc", "CPU per gRPC call under a path rule, beside Envoy", "", "0.5 times Envoy", ""},
