@@ -50,6 +50,7 @@ var house = map[string][]string{
 	"internal/dblogin":            {},
 	"internal/cause":              {},
 	"internal/secretcopy":         {},
+	"internal/secrettemplate":     {"identity", "secret"},
 	"internal/origins":            {},
 	"internal/resolve":            {},
 	"internal/failover":           {"identity", "internal/resolve"},
@@ -182,11 +183,14 @@ var house = map[string][]string{
 	"workloadapi/envoy": {
 		"identity", "api", "intention", "proxy", "workloadapi", "workloadapi/mesh", "internal/revocation/delta",
 	},
-	"workloadapi/wit":     {"identity", "api", "attestor"},
-	"workloadapi/broker":  {"identity", "attestor", "workloadapi"},
-	"workloadapi/secrets": {"identity", "api", "attestor", "secret", "workloadapi", "internal/secretcopy"},
+	"workloadapi/wit":    {"identity", "api", "attestor"},
+	"workloadapi/broker": {"identity", "attestor", "workloadapi"},
+	"workloadapi/secrets": {
+		"identity", "api", "attestor", "secret", "workloadapi", "internal/secretcopy", "internal/secrettemplate",
+	},
 	"workloadapi/csi": {
 		"identity", "attestor", "internal/durable", "internal/peercred", "mesh", "workloadapi", "workloadapi/secrets",
+		"internal/secrettemplate",
 	},
 	"internal/revocation/delta": {"identity", "api"},
 	"internal/testing/newest":   {"server/servertest", "store"},
@@ -260,8 +264,11 @@ var house = map[string][]string{
 		"internal/telemetry/metrics", "internal/peercred", "cmd/internal/mesh/directory",
 		"internal/telemetry/diagnostics", "internal/mesh/meshroute",
 	},
-	"internal/mesh/meshroute":  {"mesh"},
-	"cmd/internal/run/secrets": {"identity", "api", "secret", "workloadapi/secrets", "internal/durable"},
+	"internal/mesh/meshroute": {"mesh"},
+	"cmd/internal/run/secrets": {
+		"identity", "api", "secret", "workloadapi/secrets", "internal/durable", "internal/parse/input",
+		"internal/secrettemplate",
+	},
 	"cmd/internal/run/dev": {
 		"identity", "api", "config", "member", "internal/durable", "cmd/internal/localsocket", "cmd/internal/run/agent",
 	},

@@ -10,6 +10,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/secretcopy"
+	"countersign.io/countersign/internal/secrettemplate"
 )
 
 // A follower keeps the version that it has while the members have lost it, or while it cannot use the newest. Each read
@@ -42,6 +43,9 @@ func (h *holding) unusable(s *secretv1.Secret) error {
 		value, err := sel.Pick(s.Value)
 		if err != nil {
 			return err
+		}
+		if value, err = secrettemplate.Encode(value, use.Encoding, int(use.MaxBytes)); err != nil {
+			return fmt.Errorf("%s cannot be put in the workload's template: %w", sel, err)
 		}
 		if use.Variable && bytes.IndexByte(value, 0) >= 0 {
 			return fmt.Errorf("%s has a NUL byte, so it cannot be put in an environment variable", sel)

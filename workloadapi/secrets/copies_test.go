@@ -91,3 +91,17 @@ func TestAPinnedFollowerLearnsOnlyOfItsCopysEnd(t *testing.T) {
 		}
 	}
 }
+
+func TestAFollowerKeepsItsCopyIfItsTemplateCannotUseAVersion(t *testing.T) {
+	for value, stays := range map[string]bool{"s3cret12": false, "s3cret123": true, "s3cret\xff": true} {
+		h := holding{
+			receipt: secretcopy.Receipt{ID: "held"},
+			uses:    []*secretv1.Use{{Name: "shop/a", Encoding: "json", MaxBytes: 10}},
+		}
+		e := &entry{copyStates: map[string]secretv1.CopyState{"held": secretv1.CopyState_COPY_STATE_VALID}}
+		got := h.admit(state(value, time.Time{}), e)
+		if Passing(got.Err) != stays || strings.Contains(h.fault, "s3cret") {
+			t.Errorf("%q: got the error %v, want that the copy stays: %t", value, got.Err, stays)
+		}
+	}
+}

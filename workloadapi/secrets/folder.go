@@ -76,13 +76,14 @@ func (f *Folder) Restore() {
 func (f *Folder) Sync() (wait time.Duration, err error) {
 	wait = f.Expire()
 	if !f.started || f.written != f.edits {
+		values := f.Values()
 		// Withdrawing needs no free space, so it does not depend on the write.
-		for _, it := range f.items {
-			if _, held := f.values[it.Key]; !held {
-				err = errors.Join(err, files.Withdraw(f.Dir, it.Key))
+		for _, key := range f.keys() {
+			if _, held := values[key]; !held {
+				err = errors.Join(err, files.Withdraw(f.Dir, key))
 			}
 		}
-		if err = errors.Join(err, f.publish()); err != nil {
+		if err = errors.Join(err, f.publish(values)); err != nil {
 			return min(wait, retryWrite), fmt.Errorf("writing the secrets' files: %w", err)
 		}
 		f.started, f.written, f.pruneAt = true, f.edits, time.Now().Add(readersTime)
@@ -100,7 +101,7 @@ func (f *Folder) Sync() (wait time.Duration, err error) {
 	return wait, nil
 }
 
-func (f *Folder) publish() error {
+func (f *Folder) publish(values map[string][]byte) error {
 	e := ends{
 		Version: endsVersion, Identity: f.until.wall.UTC(), Secrets: map[string]time.Time{}, Leases: f.leases,
 		Receipts: f.receipts,
@@ -113,16 +114,16 @@ func (f *Folder) publish() error {
 		return err
 	}
 	list := []files.File{{Name: endsFile, Data: data, Mode: 0o600}}
-	for _, key := range slices.Sorted(maps.Keys(f.values)) {
-		list = append(list, files.File{Name: key, Data: f.values[key], Mode: f.Mode, GID: f.GID, Carry: true})
+	for _, key := range slices.Sorted(maps.Keys(values)) {
+		list = append(list, files.File{Name: key, Data: values[key], Mode: f.Mode, GID: f.GID, Carry: true})
 	}
 	return files.Publish(f.Dir, list)
 }
 
 // Remove wipes the files and deletes the folder.
 func (f *Folder) Remove() (err error) {
-	for _, it := range f.items {
-		err = errors.Join(err, files.Withdraw(f.Dir, it.Key))
+	for _, key := range f.keys() {
+		err = errors.Join(err, files.Withdraw(f.Dir, key))
 	}
 	return errors.Join(err, os.RemoveAll(f.Dir))
 }

@@ -5,14 +5,11 @@ import (
 	"fmt"
 	"net/url"
 	"strings"
-	"unicode"
-	"unicode/utf8"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secrettemplate"
 	"countersign.io/countersign/secret"
 )
-
-const maxFieldBytes = 1024
 
 // Selector names a secret's value, or a top-level field of a value that is a JSON object.
 type Selector struct{ Name, Field string }
@@ -23,10 +20,9 @@ func ParseSelector(s string) (Selector, error) {
 	if err := secret.CheckName(name); err != nil {
 		return Selector{}, err
 	}
-	if has && (field == "" || len(field) > maxFieldBytes || !utf8.ValidString(field) ||
-		strings.ContainsFunc(field, func(r rune) bool { return !unicode.IsPrint(r) })) {
+	if has && !secrettemplate.IsField(field) {
 		return Selector{}, fmt.Errorf("%w: the field name after %s# must be 1 to %d bytes of printable text. "+
-			"Percent-encode other characters", identity.ErrInvalid, name, maxFieldBytes)
+			"Percent-encode other characters", identity.ErrInvalid, name, secrettemplate.MaxFieldBytes)
 	}
 	return Selector{name, field}, nil
 }

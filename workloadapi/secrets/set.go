@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/api"
-	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secrettemplate"
 )
 
 // Item puts a selected value under a key, such as the name of a file or a variable.
@@ -29,14 +29,20 @@ type Set struct {
 	why      map[string]error    // by name, of those that are not held
 	until    Deadline            // the end of the workload's last SVID
 	edits    int                 // counts the changes of all but why
+
+	templates []*secrettemplate.Template // their placeholders are among the items
 }
 
 // NewSet returns a Set that holds nothing yet.
 func NewSet(items []Item) *Set {
-	return &Set{
-		items: items, values: map[string][]byte{}, expires: map[string]Deadline{}, leases: map[string]string{},
+	s := &Set{
+		values: map[string][]byte{}, expires: map[string]Deadline{}, leases: map[string]string{},
 		receipts: map[string]string{}, why: map[string]error{},
 	}
+	for _, it := range items {
+		s.add(it)
+	}
+	return s
 }
 
 // Names lists the secrets that the items need.
@@ -49,7 +55,15 @@ func (s *Set) Names() (names []string) {
 }
 
 // Values returns the values by key. They must not be modified.
-func (s *Set) Values() map[string][]byte { return maps.Clone(s.values) }
+func (s *Set) Values() map[string][]byte {
+	values := maps.Clone(s.values)
+	for _, t := range s.templates {
+		if text, complete := t.Render(s.values); complete {
+			values[t.Key] = text
+		}
+	}
+	return values
+}
 
 // Leases returns the IDs of the logins that are held, by name, for Request.Have.
 func (s *Set) Leases() map[string]string { return maps.Clone(s.leases) }
@@ -58,7 +72,7 @@ func (s *Set) Leases() map[string]string { return maps.Clone(s.leases) }
 func (s *Set) Request() Request {
 	req := Request{Names: s.Names(), Have: s.Leases(), Receipts: maps.Clone(s.receipts)}
 	for _, it := range s.items {
-		req.Uses = append(req.Uses, &secretv1.Use{Name: it.Name, Field: it.Field})
+		req.Uses = append(req.Uses, s.use(it))
 	}
 	return req
 }
@@ -91,7 +105,7 @@ func (s *Set) Apply(st State) {
 		if it.Name != st.Name {
 			continue
 		}
-		value, err := it.Pick(st.Secret.Value)
+		value, err := s.pick(it, st.Secret.Value)
 		if err != nil {
 			s.withdraw(st.Name, err)
 			return

@@ -1,0 +1,52 @@
+package secrettemplate
+
+import (
+	"encoding/base64"
+	"encoding/json"
+	"net/url"
+	"strings"
+	"testing"
+	"unicode/utf8"
+
+	"go.yaml.in/yaml/v3"
+)
+
+// FuzzValueStaysText gives each encoded value to a real parser, which must find that value and nothing else.
+func FuzzValueStaysText(f *testing.F) {
+	for _, value := range []string{
+		"", "true", "007", `", "admin": "yes`, "a\nadmin: yes\r\n", `\`, " a+b &c=d#e@f:g/h?%41' ", "\x00\t\x7f\u0085",
+		"\u2028\u2029\ufeff\ufffd\ufffe\uffff", "pä\U0001F600\U0010FFFF", "\xff", "*a #b",
+	} {
+		f.Add(value)
+	}
+	f.Fuzz(func(t *testing.T, value string) {
+		for encoding, parse := range map[string]func([]byte, any) error{JSON: json.Unmarshal, YAML: yaml.Unmarshal} {
+			text, err := Encode([]byte(value), encoding, 0)
+			if (err == nil) != utf8.ValidString(value) {
+				t.Fatalf("%s of %q: got the error %v, want one only for invalid UTF-8", encoding, value, err)
+			}
+			if err != nil {
+				continue
+			}
+			var got map[string]any
+			err = parse([]byte(`{"key": `+string(text)+`}`), &got)
+			if err != nil || len(got) != 1 || got["key"] != value {
+				t.Errorf("%s reads %s as %q (%v), want %q", encoding, text, got, err, value)
+			}
+		}
+		encode := func(encoding string) string {
+			text, err := Encode([]byte(value), encoding, 0)
+			if err != nil {
+				t.Fatal(err)
+			}
+			return string(text)
+		}
+		u, err := url.Parse(strings.ReplaceAll("db://V:pw@host/V?q=V", "V", encode(URL)))
+		if err != nil || u.User.Username() != value || u.Path != "/"+value || u.Query().Get("q") != value {
+			t.Errorf("got the URL %v (%v), want %q as its user, path and query", u, err, value)
+		}
+		if got, err := base64.StdEncoding.DecodeString(encode(Base64)); err != nil || string(got) != value {
+			t.Errorf("base64 gives %q (%v), want %q", got, err, value)
+		}
+	})
+}
