@@ -396,7 +396,7 @@ func (d *Driver) serve(v *volume) error {
 		}
 		v.files.start(d.background)
 	}
-	if len(v.Secrets) > 0 {
+	if len(v.Secrets)+len(v.Templates) > 0 {
 		v.secrets, err = d.keepSecrets(v)
 	}
 	return err

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/internal/secrettemplate"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/workloadapi/secrets"
 )
@@ -31,7 +32,7 @@ func TestRecordFile(t *testing.T) {
 	if again, err := json.Marshal(record{recordVersion, *want}); err != nil || !bytes.Equal(again, data) {
 		t.Errorf("it is written as %s, %v", again, err)
 	}
-	if _, err := parseRecord(bytes.Replace(data, []byte(`"version":1`), []byte(`"version":4,"new":1`),
+	if _, err := parseRecord(bytes.Replace(data, []byte(`"version":1`), []byte(`"version":5,"new":1`),
 		1)); err == nil || !strings.Contains(err.Error(), "Use the newer release") {
 		t.Errorf("a newer one: %v", err)
 	}
@@ -46,6 +47,9 @@ func TestLargestRecordIsRead(t *testing.T) {
 			File:   fmt.Sprintf("%0128d", i),
 		})
 	}
+	const placeholder = "${countersign:a|json}"
+	w.Secrets = w.Secrets[1:]
+	w.Templates = []templateFile{{"a", placeholder + strings.Repeat("<", secrettemplate.MaxBytes-len(placeholder))}}
 	d := &folder{t.TempDir()}
 	if err := errors.Join(w.validate(), os.Mkdir(d.records(), 0o700), d.write(w)); err != nil {
 		t.Fatal(err)

@@ -108,7 +108,8 @@ type wanted struct {
 	Group  *int      `json:"group"`          // of the files: the pod's fsGroup
 	Mesh   bool      `json:"mesh,omitempty"` // it also has mesh.CaptureSocket
 
-	Secrets []secretFile `json:"secrets,omitempty"`
+	Secrets   []secretFile   `json:"secrets,omitempty"`
+	Templates []templateFile `json:"templates,omitempty"` // sorted by file
 
 	spire bool // the pod names SPIRE's driver
 }
@@ -125,7 +126,7 @@ func (w *wanted) same(o *wanted) bool {
 	}
 	return w.ID == o.ID && w.Pod == o.Pod && w.Volume == o.Volume && w.Files == o.Files && w.Wait == o.Wait &&
 		w.Mesh == o.Mesh && group(w.Group) == group(o.Group) && slices.Equal(w.JWTs, o.JWTs) &&
-		slices.Equal(w.Secrets, o.Secrets)
+		slices.Equal(w.Secrets, o.Secrets) && slices.Equal(w.Templates, o.Templates)
 }
 
 // validate applies the checks for a request to a volume that was read from a record.
@@ -152,7 +153,7 @@ func (w *wanted) validate() error {
 				identity.ErrInvalid, quote(j.Name), quote(j.Audience))
 		}
 	}
-	_, err := secretItems(w.Secrets)
+	_, err := w.items()
 	return err
 }
 
@@ -296,7 +297,9 @@ func (w *wanted) parseAttributes(values map[string]string) error {
 		case jwtAttribute:
 			w.JWTs, err = parseJWTs(value)
 		default:
-			if !strings.HasPrefix(key, kubeletKeys) {
+			if file, ok := strings.CutPrefix(key, templatePrefix); ok {
+				w.Templates = append(w.Templates, templateFile{File: file, Text: value})
+			} else if !strings.HasPrefix(key, kubeletKeys) {
 				unknown = append(unknown, quote(key))
 			}
 		}
@@ -305,14 +308,15 @@ func (w *wanted) parseAttributes(values map[string]string) error {
 		}
 	}
 	if len(unknown) > 0 {
-		return fmt.Errorf("%w: unknown volume attributes %s. Use %s, %s, %s or %s", identity.ErrInvalid,
-			strings.Join(unknown, ", "), filesAttribute, jwtAttribute, secretsAttribute, waitAttribute)
+		return fmt.Errorf("%w: unknown volume attributes %s. Use %s, %s, %s, %sFILE or %s", identity.ErrInvalid,
+			strings.Join(unknown, ", "), filesAttribute, jwtAttribute, secretsAttribute, templatePrefix, waitAttribute)
 	}
 	if len(w.JWTs) > 0 && !w.Files {
 		return fmt.Errorf("%w: volume attribute %s needs %s: \"true\", because the tokens are delivered as files",
 			identity.ErrInvalid, jwtAttribute, filesAttribute)
 	}
-	return nil
+	_, err = w.items()
+	return err
 }
 
 // parseJWTs reads a comma-separated list of audiences. NAME=AUDIENCE yields the file jwt-NAME. AUDIENCE alone, if it is

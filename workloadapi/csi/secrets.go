@@ -25,6 +25,12 @@ const (
 	secretsDir = "secrets"
 )
 
+const fileNameRule = "FILE may have up to 128 letters, digits, '.', '_' and '-', must begin with a letter or digit, " +
+	"and must not end in .next"
+
+// isSecretFileName checks fileNameRule. The suffix is that of a link that is being replaced.
+func isSecretFileName(name string) bool { return isVolumeID(name) && !strings.HasSuffix(name, ".next") }
+
 // secretFile is a file with a secret.
 type secretFile struct {
 	Secret string `json:"secret"` // NAME or NAME#FIELD
@@ -58,11 +64,9 @@ func secretItems(list []secretFile) (items []secrets.Item, _ error) {
 		if err != nil {
 			return nil, fmt.Errorf("volume attribute %s: %w", secretsAttribute, err)
 		}
-		if !isVolumeID(f.File) || strings.HasSuffix(f.File, ".next") { // the suffix of a link that is being replaced
-			return nil, fmt.Errorf("%w: volume attribute %s has the invalid file name %s. Write NAME=FILE. FILE may "+
-				"have up to 128 letters, digits, '.', '_' and '-', must begin with a letter or digit, and must not "+
-				"end in .next",
-				identity.ErrInvalid, secretsAttribute, quote(f.File))
+		if !isSecretFileName(f.File) {
+			return nil, fmt.Errorf("%w: volume attribute %s has the invalid file name %s. Write NAME=FILE. %s",
+				identity.ErrInvalid, secretsAttribute, quote(f.File), fileNameRule)
 		}
 		if slices.ContainsFunc(items, func(it secrets.Item) bool { return it.Key == f.File }) {
 			return nil, fmt.Errorf("%w: volume attribute %s names the file %s twice. Choose another file name with "+
@@ -90,7 +94,7 @@ type secretKeeper struct {
 
 // keepSecrets takes up the files of an earlier agent, and keeps them until stop.
 func (d *Driver) keepSecrets(v *volume) (*secretKeeper, error) {
-	items, err := secretItems(v.Secrets)
+	items, err := v.items()
 	if err != nil {
 		return nil, err
 	}

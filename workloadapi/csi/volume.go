@@ -103,12 +103,13 @@ func (v *volume) close() error {
 type folder struct{ path string }
 
 const (
-	recordVersion  = 1
-	meshVersion    = 2       // only of volumes for the mesh, so that the first release reads all others
-	secretsVersion = 3       // likewise, only of volumes with secrets
-	maxRecord      = 1 << 20 // exceeds the most secrets with the longest names and fields, escaped for JSON
-	socketName     = "agent.sock"
-	maxDirBytes    = 107 - len("/volumes/") - 2*16 - len("/"+socketName) // of folder.path, so that socket addresses fit
+	recordVersion   = 1
+	meshVersion     = 2       // only of volumes for the mesh, so that the first release reads all others
+	secretsVersion  = 3       // likewise, only of volumes with secrets
+	templateVersion = 4       // likewise, only of volumes with templates
+	maxRecord       = 1 << 20 // exceeds the longest names, fields and templates together, escaped for JSON
+	socketName      = "agent.sock"
+	maxDirBytes     = 107 - len("/volumes/") - 2*16 - len("/"+socketName) // of folder.path, so that socket paths fit
 )
 
 // record preserves a volume across a restart of the agent. It holds no token.
@@ -118,6 +119,9 @@ type record struct {
 }
 
 func (w *wanted) version() int {
+	if len(w.Templates) > 0 {
+		return templateVersion
+	}
 	if len(w.Secrets) > 0 {
 		return secretsVersion
 	}
@@ -198,7 +202,7 @@ func parseRecord(data []byte) (*wanted, error) {
 	d := json.NewDecoder(bytes.NewReader(data))
 	d.DisallowUnknownFields()
 	if err := d.Decode(&r); err != nil {
-		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, secretsVersion), err))
+		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, templateVersion), err))
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
 		return nil, fmt.Errorf("%w: the volume's state file is damaged (it has unexpected data after the JSON value)",
@@ -206,7 +210,7 @@ func parseRecord(data []byte) (*wanted, error) {
 	}
 	if r.Version != r.version() {
 		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid,
-			cmp.Or(durable.Newer(data, secretsVersion), fmt.Errorf("the file has unsupported format version %d",
+			cmp.Or(durable.Newer(data, templateVersion), fmt.Errorf("the file has unsupported format version %d",
 				r.Version)))
 	}
 	if err := r.validate(); err != nil {

@@ -4,6 +4,7 @@ package kube
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -15,8 +16,8 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 )
 
-// TestStageSecrets: a file in a pod's volume and the Secret of the documented SecretSync follow a new version and a
-// withdrawal.
+// TestStageSecrets: a file and a template in a pod's volume, and the Secret of the documented SecretSync, follow a new
+// version and a withdrawal.
 func TestStageSecrets(t *testing.T) {
 	p := onStage(t)
 	w, m := &harness.World{T: t, Ctx: p.Ctx}, p.Terminal()
@@ -41,14 +42,26 @@ func TestStageSecrets(t *testing.T) {
 	p.Start("web", p.PodManifest("web", "web", here(`
   volumes:
   - name: identity
-    csi: {driver: csi.countersign.io, readOnly: true, volumeAttributes: {secrets: shop/db-password=password}}
+    csi:
+      driver: csi.countersign.io
+      readOnly: true
+      volumeAttributes:
+        secrets: shop/db-password=password
+        template.app.yaml: |
+          user: ${countersign:shop/mail#user|yaml}
+          password: ${countersign:shop/db-password|yaml}
+          home: ${HOME}
 `), harness.VolumeMounts, "", "/pod", "pause"))
-	file := func(want string) error {
-		got, _ := p.N.Exec(p.Ctx, p.NS, "web", "main", "/pod", "read", "/run/countersign/secrets/password")
+	read := func(name, want string) error {
+		got, _ := p.N.Exec(p.Ctx, p.NS, "web", "main", "/pod", "read", "/run/countersign/secrets/"+name)
 		if !strings.Contains(got, want) {
 			return fmt.Errorf("the pod reads %q, want %q", got, want)
 		}
 		return nil
+	}
+	file := func(want string) error {
+		rendered := fmt.Sprintf("user: \"me\"\npassword: %q\nhome: ${HOME}", want)
+		return errors.Join(read("password", want), read("app.yaml", rendered))
 	}
 	if err := file("first"); err != nil { // it is there before the program starts
 		t.Fatal(err)
@@ -122,7 +135,9 @@ func TestStageSecrets(t *testing.T) {
 	}
 
 	admin("", "secret policy set shop/db-password --deny"+web)
-	w.Eventually("the file is withdrawn", func() error { return file("no such file") })
+	w.Eventually("the files are withdrawn", func() error {
+		return errors.Join(read("password", "no such file"), read("app.yaml", "no such file"))
+	})
 	synced("db", "db-login", "user:me", "Denied", "password")
 	admin("", "secret policy set shop/mail --can read --guarded"+web)
 	synced("db", "db-login", "", "Denied", "guarded")
