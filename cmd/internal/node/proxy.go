@@ -131,6 +131,10 @@ database login in the environment: the restart then comes while the old login st
 stopped when that login expires or is refused, unless --on-change is none. Each run gets a new login, and keeps it
 when the agent restarts. When exec stops the program, it also stops all processes that the program has started.
 
+--template and --template-file put secrets into a text, such as a URL or a configuration file. They replace each
+${countersign:NAME|ENCODING} or ${countersign:NAME#FIELD|ENCODING}, where ENCODING is json, yaml, url, base64 or raw.
+The result is treated like a secret of --secret or --secret-file. docs/TEMPLATES.md is the guide.
+
 All replicas of a service learn of a new version at the same moment. --spread makes each wait a random part of that
 time before it stops or signals its program. The old value must keep working during that time. If a secret is
 withdrawn, there is no delay.
@@ -147,6 +151,8 @@ it is not found.`,
   countersign-agent exec --secret shop/db-password=DB_PASSWORD --on-change exit --spread 5m -- ./app
   countersign-agent exec --secret 'database/shop#url=DATABASE_URL' --on-change exit -- ./app
   countersign-agent exec --secret-file shop/tls-key=KEY_FILE --on-change signal:HUP -- ./app
+  countersign-agent exec --template-file CONFIG=app.yaml.tmpl -- sh -c 'exec ./app --config "$CONFIG"'
+  countersign-agent exec --template 'CACHE_URL=redis://:${countersign:shop/cache-password|url}@cache' -- ./app
   countersign-agent exec --direct --server ca:8443 --ca-pin sha256:... --platform github --secret ci/key=KEY -- ./deploy
   countersign-agent exec -- ./program-that-uses-the-workload-api`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -179,8 +185,12 @@ it is not found.`,
 		"`NAME=VARIABLE`: put a secret, or NAME#FIELD of it, into the environment (repeatable)")
 	cmd.Flags().StringArrayVar(&wanted.Files, "secret-file", nil,
 		"`NAME=VARIABLE`: keep a secret in a file, and put its path into the environment (repeatable)")
+	cmd.Flags().StringArrayVar(&wanted.Templates, "template", nil,
+		"`VARIABLE=TEXT`: fill secrets into TEXT, and put the result into the environment (repeatable)")
+	cmd.Flags().StringArrayVar(&wanted.TemplateFiles, "template-file", nil,
+		"`VARIABLE=PATH`: fill secrets into a copy of a file, and put its path into the environment (repeatable)")
 	cmd.Flags().StringVar(&wanted.Dir, "secret-dir", "",
-		"a tmpfs directory for --secret-file (default $XDG_RUNTIME_DIR, /dev/shm or $TMPDIR)")
+		"a tmpfs directory for --secret-file and --template-file (default $XDG_RUNTIME_DIR, /dev/shm or $TMPDIR)")
 	cmd.Flags().StringVar(&wanted.OnChange, "on-change", "warn",
 		"when a secret changes or is withdrawn: warn, exit, none, or a signal as in signal:HUP")
 	cmd.Flags().DurationVar(&wanted.Spread, "spread", 0,

@@ -113,6 +113,31 @@ func TestCopiesOutliveARestore(t *testing.T) {
 	}
 }
 
+func TestTemplateOutlivesABadVersion(t *testing.T) {
+	harness.Slow(t)
+	t.Parallel()
+	b := harness.NewBroker(t, harness.Bin, 1, "")
+	b.Allow("shop/", "read")
+	put := func(name, value string) { b.Sh("printf '%s' | countersign secret put shop/%s", value, name) }
+	put("a", "one")
+	put("b", "x y")
+	b.Sh("printf '${countersign:shop/a|json} ${countersign:shop/b|url}' >app.conf")
+	file := filepath.Join(filepath.Dir(fileOf(b, "shop/b", "--template-file APP=app.conf")), "APP.conf")
+	holds(b, file, `"one" x%20y`)
+	put("a", `\377`)
+	checkSays(b, true, "the last good value is still in use.*not UTF-8")
+	b.A.Kill()
+	if err := b.RestartAgent(b.Ctx, b.A); err != nil {
+		t.Fatal(err)
+	}
+	put("b", "z")
+	holds(b, file, `"one" z`)
+	b.Sh("countersign secret destroy shop/a --version 1 --confirm shop/a")
+	holds(b, file, "")
+	put("a", "three")
+	holds(b, file, `"three" z`)
+}
+
 func TestCopiesOutliveABadVersion(t *testing.T) {
 	t.Parallel()
 	b := harness.NewBroker(t, harness.Bin, 3, "")

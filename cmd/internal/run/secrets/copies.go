@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/internal/secrettemplate"
 	"countersign.io/countersign/workloadapi/secrets"
 )
 
@@ -40,7 +41,8 @@ func (r *receipts) current() map[string]string {
 func (s *Supply) uses() []*secretv1.Use {
 	all := s.env.Request().Uses
 	for _, use := range all {
-		use.Variable = true
+		// An agent of 0.5.0 does not know that the other encodings leave no NUL byte.
+		use.Variable = use.Encoding == "" || use.Encoding == secrettemplate.Raw
 	}
 	return append(all, s.folder.Request().Uses...)
 }

@@ -35,13 +35,18 @@ type Flags struct {
 	Dir        string   // empty: the first usual place that is a tmpfs
 	OnChange   string
 	Spread     time.Duration // the longest delay of OnChange for a new version
+
+	Templates     []string // VARIABLE=TEXT
+	TemplateFiles []string // VARIABLE=PATH
 }
 
 // Supply gives a program its secrets.
 type Supply struct {
 	flags          Flags
 	log            *slog.Logger
-	inEnv, inFiles []secrets.Item
+	inEnv, inFiles []secrets.Item // those of flags.Env or flags.Files, and then the placeholders
+	envTemplates   []secrets.Item
+	fileTemplates  []secrets.Item
 	signal         unix.Signal // of --on-change signal:NAME
 	orders         chan os.Signal
 	stopping       chan struct{}
@@ -65,7 +70,7 @@ type Supply struct {
 // New checks the flags, and starts nothing.
 func New(f Flags) (*Supply, error) {
 	s, err := parse(f)
-	if err == nil && len(f.Files) > 0 {
+	if err == nil && len(s.inFiles) > 0 {
 		s.flags.Dir, err = memoryDir(f.Dir)
 	}
 	return s, err
@@ -73,9 +78,7 @@ func New(f Flags) (*Supply, error) {
 
 func parse(f Flags) (*Supply, error) {
 	s := &Supply{flags: f, orders: make(chan os.Signal, 4), leases: map[string]lease{}, cancel: func() {}}
-	if n := len(f.Env) + len(f.Files); n > secrets.MaxNames {
-		return nil, fmt.Errorf("%w: too many secrets (%d, the limit is %d)", identity.ErrInvalid, n, secrets.MaxNames)
-	}
+	taken := map[string]bool{}
 	var all []secrets.Item
 	for _, text := range slices.Concat(f.Env, f.Files) {
 		name, variable, _ := strings.Cut(text, "=")
@@ -89,12 +92,21 @@ func parse(f Flags) (*Supply, error) {
 				"letters, digits and '_' in VARIABLE",
 				identity.ErrInvalid, sel)
 		}
-		if slices.ContainsFunc(all, func(it secrets.Item) bool { return it.Key == variable }) {
+		if taken[variable] {
 			return nil, fmt.Errorf("%w: two secrets are assigned to the variable %s", identity.ErrInvalid, variable)
 		}
+		taken[variable] = true
 		all = append(all, secrets.Item{Selector: sel, Key: variable})
 	}
-	s.inEnv, s.inFiles = all[:len(f.Env)], all[len(f.Env):]
+	inEnv, inFiles := all[:len(f.Env)], all[len(f.Env):]
+	s.inEnv, s.inFiles = slices.Clone(inEnv), slices.Clone(inFiles)
+	if err := s.parseTemplates(taken); err != nil {
+		return nil, err
+	}
+	if n := len(s.inEnv) + len(s.inFiles); n > secrets.MaxNames {
+		return nil, fmt.Errorf("%w: too many secrets (%d, the limit is %d). Each placeholder in a template counts as "+
+			"one", identity.ErrInvalid, n, secrets.MaxNames)
+	}
 	if name, ok := strings.CutPrefix(f.OnChange, "signal:"); ok {
 		s.signal = unix.SignalNum("SIG" + strings.TrimPrefix(strings.ToUpper(name), "SIG"))
 	}
@@ -102,9 +114,9 @@ func parse(f Flags) (*Supply, error) {
 		return nil, fmt.Errorf("%w: --on-change %q must be warn, exit, none, or a signal such as signal:HUP",
 			identity.ErrInvalid, f.OnChange)
 	}
-	if len(all) == 0 && f.OnChange != "warn" || len(f.Files) == 0 && f.Dir != "" {
-		return nil, fmt.Errorf("%w: a flag was given without a secret to apply to. --on-change requires --secret or "+
-			"--secret-file, and --secret-dir requires --secret-file",
+	if (len(taken) == 0 && f.OnChange != "warn") || (len(s.inFiles) == 0 && f.Dir != "") {
+		return nil, fmt.Errorf("%w: a flag was given without a secret to apply to. --on-change requires --secret, "+
+			"--secret-file or a template, and --secret-dir requires --secret-file or --template-file",
 			identity.ErrInvalid)
 	}
 	if f.Spread != 0 && s.signal == 0 && f.OnChange != "exit" {
@@ -112,7 +124,8 @@ func parse(f Flags) (*Supply, error) {
 	}
 	s.stopping = make(chan struct{})
 	s.spread, s.replacedEnded = newSpreader(f), make(chan string)
-	s.env, s.folder = secrets.NewSet(s.inEnv), &secrets.Folder{Set: secrets.NewSet(s.inFiles), Mode: 0o600}
+	s.env = secrets.NewSet(slices.Concat(inEnv, s.envTemplates))
+	s.folder = &secrets.Folder{Set: secrets.NewSet(slices.Concat(inFiles, s.fileTemplates)), Mode: 0o600}
 	return s, nil
 }
 
@@ -125,7 +138,7 @@ func (s *Supply) warnOfFixedLogin(log *slog.Logger) {
 		log.Warn("the program will lose its database login at the database's --max-ttl, by default within an hour, "+
 			"because environment variables cannot be updated. Add --on-change exit, or --on-change none for a short "+
 			"job",
-			"secret", s.inEnv[i].Name, "variable", s.inEnv[i].Key)
+			"secret", s.inEnv[i].Name, "variable", variableOf(s.inEnv[i].Key))
 	}
 }
 
@@ -189,9 +202,13 @@ func (s *Supply) Start(ctx context.Context, endpoint string, log *slog.Logger) (
 	if err != nil {
 		return nil, err
 	}
+	rendered, err := s.templateVariables()
+	if err != nil {
+		return nil, err
+	}
 	s.given = s.values()
 	s.running.Go(func() { s.keep(following, states) })
-	return env, nil
+	return append(env, rendered...), nil
 }
 
 func (s *Supply) await(ctx context.Context, states <-chan secrets.State) error {
@@ -225,7 +242,7 @@ func (s *Supply) await(ctx context.Context, states <-chan secrets.State) error {
 
 func (s *Supply) environment() (env []string, err error) {
 	values := s.env.Values()
-	for _, it := range s.inEnv {
+	for _, it := range s.inEnv[:len(s.flags.Env)] {
 		if bytes.IndexByte(values[it.Key], 0) >= 0 {
 			return nil, fmt.Errorf("%w: secret %s has a NUL byte, so it cannot be put in an environment variable. "+
 				"Use --secret-file",
@@ -244,7 +261,7 @@ func (s *Supply) environment() (env []string, err error) {
 		return nil, err
 	}
 	s.folder.Dir = s.lock.Name()
-	for _, it := range s.inFiles {
+	for _, it := range s.inFiles[:len(s.flags.Files)] {
 		env = append(env, it.Key+"="+filepath.Join(s.folder.Dir, it.Key))
 	}
 	_, err = s.folder.Sync()
@@ -324,13 +341,13 @@ func (s *Supply) react(ctx context.Context) {
 		switch inEnv := i < len(s.inEnv); {
 		case !has && inEnv:
 			s.log.Warn("a secret was withdrawn, but the program's environment still has it",
-				"variable", it.Key, "reason", s.env.Why(it.Name))
+				"variable", variableOf(it.Key), "reason", s.env.Why(it.Name))
 		case !has:
 			s.log.Warn("a secret was withdrawn, and its file removed",
-				"variable", it.Key, "reason", s.folder.Why(it.Name))
+				"variable", variableOf(it.Key), "reason", s.folder.Why(it.Name))
 		case inEnv && s.flags.OnChange != "exit":
 			s.log.Warn("a secret has changed, but the program's environment has the old value. Restart the program, "+
-				"or use --secret-file or --on-change exit", "secret", it.Name, "variable", it.Key)
+				"or use --secret-file or --on-change exit", "secret", it.Name, "variable", variableOf(it.Key))
 		}
 	}
 	if due, ok := s.spread.next(); changed != "" || (ok && !time.Now().Before(due)) {
