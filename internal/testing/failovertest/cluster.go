@@ -47,6 +47,7 @@ type Cluster struct {
 	listeners map[string]*bufconn.Listener
 	health    map[string]*health.Server
 	frozen    atomic.Bool // the first member sends nothing any more
+	restarts  atomic.Bool // the second member refuses connections
 
 	mu        sync.Mutex // guards what follows
 	firstHost string
@@ -131,7 +132,7 @@ func (c *Cluster) lookUp(_ context.Context, host string) ([]string, error) {
 func (c *Cluster) connect(ctx context.Context, _, address string) (net.Conn, error) {
 	name, _, _ := net.SplitHostPort(address)
 	switch {
-	case name == first && c.fault == deadProcess:
+	case name == first && c.fault == deadProcess, name == second && c.restarts.Load():
 		return nil, syscall.ECONNREFUSED
 	case name == first && c.fault == deadHost:
 		<-ctx.Done()

@@ -26,6 +26,14 @@ func RunFollower(t *testing.T, caller Caller) {
 	}
 	healthy, olderRelease := leaderless(), func(*Cluster) {}
 	hangs := func(c *Cluster) { c.frozen.Store(true) }
+	// The search for another member begins two to three seconds after the hang, and the hung member keeps it going.
+	hangsDuringRestart := func(takes time.Duration) func(*Cluster) {
+		return func(c *Cluster) {
+			hangs(c)
+			c.restarts.Store(true)
+			time.AfterFunc(takes, func() { c.restarts.Store(false) })
+		}
+	}
 	caller.streams = true
 	for name, row := range map[string]struct {
 		before, then func(*Cluster)
@@ -35,6 +43,8 @@ func RunFollower(t *testing.T, caller Caller) {
 		"older release":            {olderRelease, olderRelease, []string{first}},
 		"hangs":                    {healthy, hangs, []string{first, second}},
 		"older release hangs":      {olderRelease, hangs, []string{first, second}},
+		"hangs, other restarts":    {healthy, hangsDuringRestart(3500 * time.Millisecond), []string{first, second}},
+		"hangs, other stays down":  {healthy, hangsDuringRestart(time.Hour), []string{first}},
 		"loses the leader":         {healthy, leaderless(first), []string{first, second}},
 		"never had a leader":       {leaderless(first), leaderless(first), []string{second}},
 		"quorum is lost":           {healthy, leaderless(first, second), []string{first}},
