@@ -368,6 +368,9 @@ type Foreign struct {
 	// CrossChains holds the Vouched field of each root of an upstream cluster, as concatenated DER. These certificates
 	// are not part of the bundle. It needs feature level 7.
 	CrossChains [][]byte `json:"cross_chains,omitempty"`
+	// RevokedKeys holds every hash that an upstream cluster has reported in Above.Compromised, even if a restore has
+	// made that cluster forget it since. It needs feature level 7.
+	RevokedKeys [][]byte `json:"revoked_keys,omitempty"`
 }
 
 // Above holds the keys that an upstream publishes. Sequence and Ending are set only if the upstream is a Countersign

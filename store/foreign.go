@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -27,7 +28,7 @@ func (a *applier) putForeign(f *identity.Foreign) (any, error) {
 	if err := checkKey("source", f.Source); err != nil {
 		return nil, err
 	}
-	if err := needLevel(a.level, levelOfForeign(f), upstreamCrossChains); err != nil {
+	if err := needLevel(a.level, levelOfForeign(f), upstreamHistory); err != nil {
 		return nil, err
 	}
 	before, err := a.trust()
@@ -80,10 +81,10 @@ func (a *applier) putForeign(f *identity.Foreign) (any, error) {
 	return f, a.trustChanged(before)
 }
 
-const upstreamCrossChains = "storing the cross-certificates of an upstream cluster"
+const upstreamHistory = "storing the cross-certificates or revoked keys of an upstream cluster"
 
 func levelOfForeign(f *identity.Foreign) uint32 {
-	if len(f.CrossChains) > 0 {
+	if len(f.CrossChains) > 0 || len(f.RevokedKeys) > 0 {
 		return level7
 	}
 	return 1 // the table and the command have a level of their own
@@ -108,7 +109,22 @@ func checkCrossChains(f *identity.Foreign) error {
 	return nil
 }
 
-func empty(f *identity.Foreign) bool { return len(f.X509) == 0 && len(f.JWT) == 0 }
+// checkRevokedKeys checks the source and the form of the hashes. The leader limits their number.
+func checkRevokedKeys(f *identity.Foreign) error {
+	if len(f.RevokedKeys) > 0 && f.Source != identity.SourceUpstream {
+		return errors.New("only the upstream cluster can publish them")
+	}
+	for i, hash := range f.RevokedKeys {
+		if len(hash) != sha256.Size {
+			return fmt.Errorf("hash %d has %d bytes, expected %d", i+1, len(hash), sha256.Size)
+		}
+	}
+	return nil
+}
+
+func empty(f *identity.Foreign) bool {
+	return len(f.X509) == 0 && len(f.JWT) == 0 && len(f.RevokedKeys) == 0
+}
 
 // storeForeign stores the record, or deletes it if it is empty.
 func (a *applier) storeForeign(f *identity.Foreign) error {
@@ -163,6 +179,9 @@ func (w *Writer) checkForeign(f *identity.Foreign) error {
 	if err := checkCrossChains(f); err != nil {
 		bad("cross-certificates: %v", err)
 	}
+	if err := checkRevokedKeys(f); err != nil {
+		bad("revoked keys: %v", err)
+	}
 	f.X509 = slices.SortedFunc(slices.Values(f.X509), bytes.Compare)
 	f.X509 = slices.CompactFunc(f.X509, bytes.Equal)
 	f.JWT = slices.SortedFunc(slices.Values(f.JWT), func(a, b identity.JWTKey) int { return cmp.Compare(a.ID, b.ID) })
@@ -190,7 +209,7 @@ func (w *Writer) PutForeign(ctx context.Context, f identity.Foreign) error {
 	if err := w.checkForeign(&f); err != nil {
 		return err
 	}
-	if err := w.needLevel(levelOfForeign(&f), upstreamCrossChains); err != nil {
+	if err := w.needLevel(levelOfForeign(&f), upstreamHistory); err != nil {
 		return err
 	}
 	return w.doAtLevel(ctx, putForeign, time.Time{}, f)

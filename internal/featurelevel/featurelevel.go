@@ -118,4 +118,6 @@ const (
 	ActAsGroup = 7
 	// UpstreamCrossCertificates adds the cross-certificates of an upstream cluster to the stored copy of its bundle.
 	UpstreamCrossCertificates = 7
+	// UpstreamRevokedKeys adds the keys that an upstream cluster has revoked as compromised to the same record.
+	UpstreamRevokedKeys = 7
 )

@@ -193,6 +193,9 @@ func TestCrossChainsSample(t *testing.T) {
 	if err := state.PutForeign(t.Context(), record); err != nil {
 		t.Fatal(err)
 	}
+	if got := len(state.Foreign()[0].RevokedKeys); got != 1 {
+		t.Errorf("got %d revoked keys, want 1", got)
+	}
 	chains := state.Foreign()[0].CrossChains
 	if len(chains) != 1 {
 		t.Fatalf("got %d chains, want 1", len(chains))

@@ -17,7 +17,6 @@ import (
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
-	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/rollcall"
 )
 
@@ -177,10 +176,7 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 		}
 		r, ok := s.rotation(a.Kind)
 		if a.State == identity.AuthorityTainted && (!ok || r.Ended() || r.Old != a.ID && !r.Compromised) {
-			finding.Add(x, checkup.Warning, where,
-				"this authority is tainted but still trusted, and no rotation will revoke it",
-				"once the authority's SVIDs are replaced, run: `countersign bundle revoke --kind "+string(a.Kind)+
-					" -- "+a.ID+"`")
+			s.examineLeftOverTaint(x, where, &a)
 		}
 		if len(a.SealedKey) == 0 && a.KeyURI == "" {
 			finding.Add(x, checkup.Error, where, "this authority has no stored key and no key URI, so it cannot sign",
@@ -203,6 +199,22 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 	}
 }
 
+// examineLeftOverTaint reports a tainted authority that the current rotation does not revoke.
+func (s *Service) examineLeftOverTaint(x *checkup.Report, where place.Place, a *identity.Authority) {
+	which := "--kind " + string(a.Kind) + " -- " + a.ID
+	sameUpstream := s.cfg.Upstream != nil && a.Upstream == s.cfg.Upstream.String()
+	if sameUpstream && s.hasLostRoot(a) { // see endBelowRetired
+		finding.Add(x, checkup.Notice, where,
+			"this authority's SVIDs are being replaced, because the upstream cluster no longer trusts its root",
+			"wait. The leader revokes the authority automatically once its SVIDs are replaced or have expired. To see "+
+				"who still uses it, run: `countersign bundle revoke --dry-run "+which+"`")
+		return
+	}
+	finding.Add(x, checkup.Warning, where,
+		"this authority is tainted but still trusted, and no rotation will revoke it",
+		"once the authority's SVIDs are replaced, run: `countersign bundle revoke "+which+"`")
+}
+
 // ExamineRotations reports rotations that will not proceed without an operator, and those for which one must install a
 // root.
 func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
@@ -215,7 +227,6 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		s.examineInstalledRoots(x)
 		s.examineTaintsAbove(x)
 		s.examineLostRoot(x)
-		examineReturnedRoot(x, s.cfg.State.Authorities(), holders.HasUpstreamCluster(s.cfg.State.Foreign()))
 		defer s.examineHolders(ctx, x) // last, because they may be many
 		s.examinePins(x)
 	}

@@ -72,11 +72,16 @@ func (u *upstreamLoop) followLoss(ctx context.Context) error {
 	return nil
 }
 
+// hasLostRoot reports whether the stored copy of an upstream cluster's bundle lacks the authority's root.
+func (s *Service) hasLostRoot(a *identity.Authority) bool {
+	return len(a.Roots) > 0 && holders.HasUpstreamCluster(s.cfg.State.Foreign()) &&
+		!contains(s.upstreamBundle().X509, a.Anchor())
+}
+
 // examineLostRoot reports that the upstream cluster rejects what this cluster signs.
 func (s *Service) examineLostRoot(x *checkup.Report) {
 	active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
-	if !ok || len(active.Roots) == 0 || !holders.HasUpstreamCluster(s.cfg.State.Foreign()) ||
-		contains(s.upstreamBundle().X509, active.Anchor()) {
+	if !ok || !s.hasLostRoot(active) {
 		return
 	}
 	todo := "replace the authority and its SVIDs: `countersign bundle rotate --taint`"

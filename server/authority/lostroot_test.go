@@ -1,10 +1,18 @@
 package authority
 
 import (
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/store/storetest"
 )
 
 func TestSiteFollowsASecondLostRoot(t *testing.T) {
@@ -52,5 +60,105 @@ func TestSiteFollowsASecondLostRoot(t *testing.T) {
 				t.Errorf("got %d roots and follows = %t, want only the third root", roots, follows())
 			}
 		})
+	}
+}
+
+func TestCheckSaysWhoRevokesALeftOverAuthority(t *testing.T) {
+	s := newSite(t)
+	agent, first, key := s.connect(s.Node("a")), s.Active(x509Kind), s.up.Key
+	follow := func(want ...string) {
+		t.Helper()
+		s.publish()
+		for range 30 {
+			s.says(agent, used(first.ID, 1, time.Time{}))
+			s.run(time.Second)
+		}
+		x := &checkup.Report{Now: s.Now}
+		s.srv.ExamineAuthorities(t.Context(), x)
+		var got []string
+		for _, f := range x.Findings {
+			if strings.Contains(f.Where, first.ID) {
+				got = append(got, f.Severity)
+			}
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("got the findings %v, want the severities %v for authority %s", x.Findings, want, first.ID)
+		}
+	}
+	s.up.Rotate(t)
+	follow() // its rotation revokes it
+	s.up.Rotate(t)
+	follow(checkup.Notice) // the leader does
+	s.up.Root, s.up.Key = s.root, key
+	follow(checkup.Warning) // its root is back, so an operator must
+}
+
+func TestNewLeaderAcceptsARestoredRootUnlessItWasStolen(t *testing.T) {
+	for _, stolen := range []bool{false, true} {
+		s := newSite(t)
+		agent, key := s.connect(s.Node("a")), s.up.Key
+		follow := func() {
+			s.publish()
+			for range 30 {
+				s.says(agent)
+				s.run(time.Second)
+			}
+		}
+		for range 2 {
+			s.up.Rotate(t)
+			follow()
+		}
+		if stolen {
+			s.tell(nil, [][]byte{distrust.Hash(s.root.RawSubjectPublicKeyInfo)})
+			s.run(time.Second)
+		}
+		s.srv.cfg.Compromised = new(distrust.List)
+		s.loop = s.srv.newUpstreamLoop()
+		s.up.Root, s.up.Key = s.root, key
+		follow()
+		active := s.Active(x509Kind)
+		if got := slices.Equal(active.Anchor(), s.root.Raw); got == stolen {
+			t.Errorf("stolen = %t: signs below the restored root = %t, want %t", stolen, got, !stolen)
+		}
+		if got := len(s.srv.upstreamBundle().RevokedKeys) > 0; got != stolen {
+			t.Errorf("the state has a revoked key = %t, want %t", got, stolen)
+		}
+	}
+}
+
+func TestUpstreamRevokedKeysWaitForTheLevel(t *testing.T) {
+	c := newTwoClusters(t, featurelevel.UpstreamRevokedKeys-1)
+	above := *c.loop.latest
+	above.Compromised = [][]byte{distrust.Hash([]byte("stolen"))}
+	c.loop.receive(&above, nil)
+	for want, level := range []uint32{featurelevel.UpstreamRevokedKeys - 1, featurelevel.UpstreamRevokedKeys} {
+		c.site.State.Must(c.site.State.SetLevel(t.Context(), level))
+		c.loop.storePending(t.Context())
+		got, err := len(c.site.srv.upstreamBundle().RevokedKeys), c.site.srv.upstream.failure()
+		if got != want || err != nil {
+			t.Errorf("level %d: got %d revoked keys and the error %v, want %d and no error", level, got, err, want)
+		}
+	}
+}
+
+func TestStoreChecksRevokedKeys(t *testing.T) {
+	const level = featurelevel.UpstreamRevokedKeys
+	hash := distrust.Hash([]byte("stolen"))
+	for name, row := range map[string]struct {
+		level  uint32
+		source string
+		hash   []byte
+		valid  bool
+	}{
+		"from the upstream":         {level, identity.SourceUpstream, hash, true},
+		"below the level":           {level - 1, identity.SourceUpstream, hash, false},
+		"from a downstream cluster": {level, "spiffe://example.org/site", hash, false},
+		"truncated":                 {level, identity.SourceUpstream, hash[1:], false},
+	} {
+		state := storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), row.level)
+		err := state.PutForeign(t.Context(), identity.Foreign{Source: row.source, RevokedKeys: [][]byte{row.hash}})
+		if (err == nil) != row.valid {
+			t.Errorf("%s: got the error %v, want it accepted: %t", name, err, row.valid)
+		}
 	}
 }

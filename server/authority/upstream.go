@@ -160,6 +160,7 @@ func (u *upstreamLoop) receive(f *identity.Above, err error) {
 	if err != nil || f == nil {
 		return
 	}
+	u.cfg.Compromised.Add(u.upstreamBundle().RevokedKeys...) // an earlier leader may have heard of more
 	u.cfg.Compromised.Add(f.Compromised...)
 	u.upstream.setBundle(f)
 	lost := u.belowLostRoots(f)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
@@ -23,6 +24,7 @@ func (u *upstreamLoop) normalize(reported *identity.Above, known identity.Foreig
 	f := identity.Foreign{Source: identity.SourceUpstream, X509: liveOr(reported.X509, known.X509, now)}
 	f.X509 = u.cfg.Compromised.Roots(f.X509)
 	f.CrossChains = u.crossChains(reported)
+	f.RevokedKeys = u.revokedKeys(reported)
 	own := map[string]bool{}
 	for _, a := range u.cfg.State.Authorities() {
 		own[a.ID] = a.Kind == identity.AuthorityJWT
@@ -50,9 +52,23 @@ func (u *upstreamLoop) crossChains(reported *identity.Above) [][]byte {
 	return reported.CrossChains
 }
 
-// hasCrossChains reports whether the state has exactly these cross-certificates of the upstream.
-func (u *upstreamLoop) hasCrossChains(chains [][]byte) bool {
-	return slices.EqualFunc(u.upstreamBundle().CrossChains, chains, bytes.Equal)
+// revokedKeys returns the keys that the upstream has ever reported as revoked, or none while the feature level is too
+// low to store them. Only the leader hears of them, but every member must tell a stolen root from one that merely left.
+func (u *upstreamLoop) revokedKeys(reported *identity.Above) [][]byte {
+	if u.cfg.State.Level() < featurelevel.UpstreamRevokedKeys {
+		return nil
+	}
+	var all distrust.List
+	all.Add(u.upstreamBundle().RevokedKeys...)
+	all.Add(reported.Compromised...)
+	return all.Hashes()
+}
+
+// hasHistory reports whether the state has exactly these cross-certificates and revoked keys of the upstream.
+func (u *upstreamLoop) hasHistory(chains, revoked [][]byte) bool {
+	stored := u.upstreamBundle()
+	return slices.EqualFunc(stored.CrossChains, chains, bytes.Equal) &&
+		slices.EqualFunc(stored.RevokedKeys, revoked, bytes.Equal)
 }
 
 // liveOr returns the roots that are unexpired or in known. If there are none it returns all, because an expired root is
@@ -90,7 +106,7 @@ func (s *Service) upstreamBundle() identity.Foreign {
 // far off.
 func (u *upstreamLoop) sameForeign(f identity.Foreign) bool {
 	old := u.upstreamBundle()
-	if len(old.X509) != len(f.X509) || len(old.JWT) != len(f.JWT) || !u.hasCrossChains(f.CrossChains) {
+	if len(old.X509) != len(f.X509) || len(old.JWT) != len(f.JWT) || !u.hasHistory(f.CrossChains, f.RevokedKeys) {
 		return false
 	}
 	for _, der := range f.X509 {
@@ -115,7 +131,7 @@ func (u *upstreamLoop) storePending(ctx context.Context) {
 	u.mu.Lock()
 	reported, now := u.pending, u.latest
 	u.mu.Unlock()
-	if reported == nil && now != nil && (u.rootsEnded(now) || !u.hasCrossChains(u.crossChains(now))) {
+	if reported == nil && now != nil && (u.rootsEnded(now) || !u.hasHistory(u.crossChains(now), u.revokedKeys(now))) {
 		reported = now
 	}
 	if reported == nil {

@@ -8,46 +8,48 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/internal/holders"
 )
 
 // revokedForProxies is revokedAuthorities for the current state.
 func (s *Service) revokedForProxies(bundle *identity.Bundle) []string {
-	all, trusted := s.cfg.State.Authorities(), bundle.X509
-	if holders.HasUpstreamCluster(s.cfg.State.Foreign()) {
-		trusted = slices.Concat(trusted, s.cfg.Compromised.Roots(leftInHaste(all, s.cfg.State.Rotations())))
-	}
-	return revokedAuthorities(all, trusted)
+	return revokedAuthorities(s.cfg.State.Authorities(), bundle.X509, s.revokedAbove())
 }
 
-// leftInHaste returns the root of the last rotation's old authority, unless that rotation followed a compromise, as it
-// does after every taint in the upstream cluster. Any other taint only hastened the renewals. Proxies must not take
-// that root for stolen, because they never forget it, and a restore of the upstream cluster may bring it back.
-func leftInHaste(all []identity.Authority, rotations []identity.Rotation) (roots [][]byte) {
-	for _, r := range rotations {
-		for _, a := range all {
-			if a.ID == r.Old && len(a.Roots) > 0 && !r.Compromised {
-				roots = append(roots, a.Roots[0])
-			}
-		}
+// revokedAbove returns the keys that the upstream cluster has revoked, or nil if this member cannot know them.
+func (s *Service) revokedAbove() *distrust.List {
+	foreign := s.cfg.State.Foreign()
+	if !holders.HasUpstreamCluster(foreign) {
+		return nil
 	}
-	return roots
+	// Below the feature level only the leader has the keys. The others see just the emergency rotation that follows.
+	replicated := s.cfg.ClusterLevel != nil && s.cfg.ClusterLevel() >= featurelevel.UpstreamRevokedKeys
+	emergency := func(r identity.Rotation) bool { return r.Kind == identity.AuthorityX509 && r.Compromised }
+	if !replicated && slices.ContainsFunc(s.cfg.State.Rotations(), emergency) {
+		return nil
+	}
+	keys := new(distrust.List)
+	keys.Add(s.cfg.Compromised.Hashes()...)
+	for _, f := range foreign {
+		keys.Add(f.RevokedKeys...)
+	}
+	return keys
 }
 
 // revokedAuthorities returns the IDs of the X.509 authorities whose connections proxies must close. These are the
 // tainted and revoked ones, which the state keeps until their certificates end, and the upstream's roots that fell with
 // them. A revocation without a taint is how an ordinary rotation ends, which must cut no connection. trusted holds the
-// bundle's roots.
-func revokedAuthorities(all []identity.Authority, trusted [][]byte) (ids []string) {
+// bundle's roots, and above is the result of revokedAbove.
+func revokedAuthorities(all []identity.Authority, trusted [][]byte, above *distrust.List) (ids []string) {
 	for _, a := range all {
-		if revokedBeforeCompromise(a, all) {
-			ids = append(ids, a.ID)
-		}
-		if a.Kind != identity.AuthorityX509 || !distrust.Compromised(a) {
+		if a.Kind != identity.AuthorityX509 {
 			continue
 		}
-		ids = append(ids, a.ID)
-		if !tookItsRootAlong(a, all, trusted) {
+		if distrust.Compromised(a) || revokedBeforeCompromise(a, all) {
+			ids = append(ids, a.ID)
+		}
+		if !hasStolenRoot(a, all, trusted, above) {
 			continue
 		}
 		root, err := x509.ParseCertificate(a.Roots[0])
@@ -72,14 +74,25 @@ func revokedBeforeCompromise(a identity.Authority, all []identity.Authority) boo
 	})
 }
 
-// tookItsRootAlong reports whether a compromised authority was the last to sign below an upstream's root that is no
-// longer trusted. That is how the state shows a stolen root of the upstream, whose thief needs none of our authorities.
-// Only the leader hears of the theft itself.
-func tookItsRootAlong(a identity.Authority, all []identity.Authority, trusted [][]byte) bool {
-	if len(a.Roots) == 0 {
+// hasStolenRoot reports whether the upstream's root above an authority has left the bundle because it was stolen. An
+// attacker who has that root needs none of our authorities, so proxies must reject the root itself.
+//
+// Proxies never forget such a root, and a restore of the upstream cluster may bring back one that merely left. So that
+// cluster decides about its own roots, whatever this cluster has tainted. A company's CA reports no theft. Its root
+// counts as stolen if our last authority below it was compromised, and an upstream cluster in between, if there is
+// one, has revoked its own authority too.
+func hasStolenRoot(a identity.Authority, all []identity.Authority, trusted [][]byte, above *distrust.List) bool {
+	isRoot := func(der []byte) bool { return bytes.Equal(der, a.Roots[0]) }
+	if len(a.Roots) == 0 || slices.ContainsFunc(trusted, isRoot) {
 		return false
 	}
-	isRoot := func(der []byte) bool { return bytes.Equal(der, a.Roots[0]) }
+	anyRevoked := func(certs [][]byte) bool { return len(above.Roots(certs)) < len(certs) }
+	if anyRevoked(a.Roots[:1]) {
+		return true
+	}
+	if above != nil && !anyRevoked(a.Chain) {
+		return false
+	}
 	signedLater := func(b identity.Authority) bool { return isRoot(b.Anchor()) && b.RetiredAt.After(a.RetiredAt) }
-	return !slices.ContainsFunc(trusted, isRoot) && !slices.ContainsFunc(all, signedLater)
+	return distrust.Compromised(a) && !slices.ContainsFunc(all, signedLater)
 }

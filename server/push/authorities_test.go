@@ -3,11 +3,14 @@ package push
 import (
 	"crypto/rand"
 	"crypto/x509"
+	"encoding/hex"
 	"slices"
 	"testing"
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -37,7 +40,7 @@ func TestAStolenRootOfTheUpstreamIsStated(t *testing.T) {
 		"the root is rotated":             {[]identity.Authority{earlier}, nil, nil},
 		"the root is rotated after theft": {[]identity.Authority{stolen, later}, nil, []string{"stolen"}},
 	} {
-		if got := revokedAuthorities(c.all, c.trusted); !slices.Equal(got, c.want) {
+		if got := revokedAuthorities(c.all, c.trusted, nil); !slices.Equal(got, c.want) {
 			t.Errorf("%s: got %v, want %v", name, got, c.want)
 		}
 	}
@@ -51,21 +54,69 @@ func TestCompromiseCoversEarlierRevokedAuthorities(t *testing.T) {
 		}
 	}
 	all := []identity.Authority{revoked("earlier", 1), revoked("stolen", 2), revoked("later", 3)}
-	if got := revokedAuthorities(all, roots); len(got) > 0 {
+	if got := revokedAuthorities(all, roots, nil); len(got) > 0 {
 		t.Errorf("after ordinary rotations, proxies reject %v, want none", got)
 	}
 	all[1].TaintedAt = time.Now()
-	if got, want := revokedAuthorities(all, roots), []string{"earlier", "stolen"}; !slices.Equal(got, want) {
+	if got, want := revokedAuthorities(all, roots, nil), []string{"earlier", "stolen"}; !slices.Equal(got, want) {
 		t.Errorf("after a taint, proxies reject %v, want %v", got, want)
 	}
 }
 
-func TestRootLeftInHasteIsNotStolen(t *testing.T) {
-	all := []identity.Authority{{ID: "old", Roots: [][]byte{{1}}}, {ID: "new", Roots: [][]byte{{2}}}}
-	for compromised, want := range map[bool][]byte{false: {1}, true: nil} {
-		got := leftInHaste(all, []identity.Rotation{{Old: "old", New: "new", Taint: true, Compromised: compromised}})
-		if !slices.Equal(slices.Concat(got...), want) {
-			t.Errorf("compromised %t: the spared roots are %v, want %v", compromised, got, want)
+// downstreamState is the state of a downstream cluster that has revoked an authority.
+type downstreamState struct {
+	fullState
+	old      identity.Authority
+	upstream identity.Foreign
+	last     identity.Rotation
+}
+
+func (s downstreamState) Authorities() []identity.Authority { return []identity.Authority{s.old} }
+func (s downstreamState) Foreign() []identity.Foreign       { return []identity.Foreign{s.upstream} }
+func (s downstreamState) Rotations() []identity.Rotation    { return []identity.Rotation{s.last} }
+
+// The member has no list of compromised keys of its own, like one that has never been the leader.
+func TestUpstreamClusterDecidesWhetherItsRootIsStolen(t *testing.T) {
+	const level = featurelevel.UpstreamRevokedKeys
+	newCA := func() *x509.Certificate { return servertest.NewUpstream(t).Root }
+	root, between, other := newCA(), newCA(), newCA()
+	for name, c := range map[string]struct {
+		level                               uint32
+		revoked                             *x509.Certificate // by the upstream
+		untainted, emergency, trusted, want bool
+	}{
+		"the root merely left":                 {level: level},
+		"only our own key was stolen":          {level: level, emergency: true},
+		"another root was stolen":              {level: level, revoked: other, emergency: true},
+		"the root was stolen":                  {level: level, revoked: root, want: true},
+		"the root was stolen after we left":    {level: level, revoked: root, untainted: true, want: true},
+		"the stolen root is still in use":      {level: level, revoked: root, trusted: true},
+		"a company's root left in a taint":     {level: level, revoked: between, want: true},
+		"a company's root left routinely":      {level: level, revoked: between, untainted: true},
+		"the root merely left, at a low level": {level: level - 1},
+		"an emergency at a low level":          {level: level - 1, emergency: true, want: true},
+	} {
+		state := downstreamState{
+			old: identity.Authority{
+				Kind: identity.AuthorityX509, ID: "old", State: identity.AuthorityRevoked,
+				Roots: [][]byte{root.Raw}, Chain: [][]byte{between.Raw},
+			},
+			upstream: identity.Foreign{Source: identity.SourceUpstream, JWT: []identity.JWTKey{{ID: "above"}}},
+			last:     identity.Rotation{Kind: identity.AuthorityX509, Old: "later", Compromised: c.emergency},
+		}
+		if !c.untainted {
+			state.old.TaintedAt = time.Now()
+		}
+		if c.revoked != nil {
+			state.upstream.RevokedKeys = [][]byte{distrust.Hash(c.revoked.RawSubjectPublicKeyInfo)}
+		}
+		bundle := new(identity.Bundle)
+		if c.trusted {
+			bundle.X509 = state.old.Roots
+		}
+		s := &Service{cfg: needs{State: state, Config: Config{ClusterLevel: func() uint32 { return c.level }}}}
+		if got := slices.Contains(s.revokedForProxies(bundle), hex.EncodeToString(root.SubjectKeyId)); got != c.want {
+			t.Errorf("%s: proxies reject the root = %t, want %t", name, got, c.want)
 		}
 	}
 }

@@ -15,10 +15,11 @@ import (
 // our bundle if it has exactly our current JWT keys, and otherwise 0.
 const UpstreamParty = "ca.upstream"
 
-// HasUpstreamCluster reports whether the upstream is a Countersign cluster. No other upstream publishes JWT keys.
+// HasUpstreamCluster reports whether the upstream is a Countersign cluster. No other upstream publishes JWT keys or
+// revoked keys.
 func HasUpstreamCluster(foreign []identity.Foreign) bool {
 	return slices.ContainsFunc(foreign, func(f identity.Foreign) bool {
-		return f.Source == identity.SourceUpstream && len(f.JWT) > 0
+		return f.Source == identity.SourceUpstream && (len(f.JWT) > 0 || len(f.RevokedKeys) > 0)
 	})
 }
 
