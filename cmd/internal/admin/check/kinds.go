@@ -55,8 +55,8 @@ var Kinds = []Kind{
 	{"backups", "countersign status",
 		"backups that are old or missing, lack a key or a revocation, or depend on a key in `data_dir`"},
 	{"agents", "countersign agent list",
-		"changes that the cluster has lost, and agents that lack the current bundle, cannot apply updates, were " +
-			"cloned, or have been disconnected for ten minutes"},
+		"agents that lack the current bundle, cannot apply updates, were cloned, or have been disconnected for ten " +
+			"minutes; changes that were lost when the cluster was restored from a backup or snapshot"},
 	{"attestation", "", "agents that keep failing node attestation, although their credentials are valid"},
 	{"entries", "countersign entry list", "entries that have no effect, and workloads that match too many entries"},
 	{"powers", "countersign entry list -o wide",
