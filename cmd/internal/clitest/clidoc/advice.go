@@ -24,6 +24,7 @@ var notVerbs = []string{"and", "manages", "checkpoint", "fingerprint", "lasting"
 // Package errtext quotes them.
 var frozenRefusals = []string{
 	"store/acme.go", "store/acmeclients.go", "store/scopes.go", "internal/errtext/rewordings.go",
+	"internal/errtext/rewordings_secrets.go",
 }
 
 // CheckAdvice checks each call of the program in the strings of the product. Its command and flags must exist, and the
