@@ -42,6 +42,7 @@ var house = map[string][]string{
 	"internal/parse/input":        {"identity", "internal/parse/certfile"},
 	"internal/keys/fips":          {},
 	"internal/keys/cloudguard":    {},
+	"internal/keys/kmsscheme":     {},
 	"internal/keys/lostkey":       {},
 	"internal/keys/tpm":           {"identity", "api", "attestor", "internal/parse/input"},
 	"internal/prose":              {},
@@ -111,7 +112,7 @@ var house = map[string][]string{
 	"mesh/probe":   {"identity", "mesh"},
 	"mesh/webhook": {"identity", "mesh", "mesh/inject"},
 	"ca":           {"identity", "internal/authn/origin"},
-	"ca/kmskey":    {"identity", "internal/keys/hsm", "internal/keys/cloudguard"},
+	"ca/kmskey":    {"identity", "internal/keys/hsm", "internal/keys/cloudguard", "internal/keys/kmsscheme"},
 	"ca/upstream": {
 		"internal/keys/cloudguard", "internal/durable",
 		"identity", "api", "ca/kmskey", "internal/keys/vault", "internal/parse/certfile", "internal/resolve",
@@ -167,7 +168,7 @@ var house = map[string][]string{
 	"deploy":  {"identity"},
 	"console": {"identity", "api", "internal/auditwords", "internal/authn", "internal/parse/typed", "internal/errtext"},
 	"member": {
-		"internal/secretcopy", "internal/keys/hsm", "internal/checks",
+		"internal/secretcopy", "internal/keys/hsm", "internal/keys/kmsscheme", "internal/checks",
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/parse/certfile",
 		"internal/durable", "internal/telemetry/health", "internal/parse/input", "internal/telemetry/metrics",

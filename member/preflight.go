@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/hsm"
+	"countersign.io/countersign/internal/keys/kmsscheme"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/seal"
 )
@@ -122,12 +123,10 @@ func preflightBackupKey(ctx context.Context, c *config.Server) error {
 
 // preflightKeyScheme refuses a URI whose scheme package kmskey does not know.
 func preflightKeyScheme(uri string) error {
-	scheme, _, _ := strings.Cut(uri, ":")
-	if uri == "" || slices.Contains([]string{"pkcs11", "awskms", "cloudkms", "azurekms"}, scheme) {
-		return nil
+	if _, err := kmsscheme.Of(uri); err != nil && uri != "" {
+		return fmt.Errorf("%w. The member cannot sign with this key", err)
 	}
-	return fmt.Errorf("unknown key URI scheme %q, so the member cannot sign with this key. "+
-		"Use pkcs11, awskms, cloudkms or azurekms", scheme)
+	return nil
 }
 
 // preflightToken finds the module of a PKCS#11 URI, and reads its PIN as a login would.

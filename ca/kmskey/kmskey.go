@@ -15,6 +15,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/hsm"
+	"countersign.io/countersign/internal/keys/kmsscheme"
 )
 
 // Key is a P-256 key that signs.
@@ -117,11 +118,13 @@ func OpenOrCreate(ctx context.Context, uri string) (*Key, error) {
 }
 
 func open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error) {
-	scheme, _, _ := strings.Cut(uri, ":")
+	scheme, err := kmsscheme.Of(uri)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, err)
+	}
 	var s crypto.Signer
-	var err error
 	switch scheme {
-	case "pkcs11":
+	case kmsscheme.PKCS11:
 		u, err := hsm.ParseURI(uri)
 		if err != nil {
 			return nil, sentinel(err)
@@ -129,23 +132,20 @@ func open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 		if s, err = hsm.OpenSigner(u); err != nil {
 			return nil, sentinel(err)
 		}
-	case "awskms":
+	case kmsscheme.AWS:
 		s, err = openAWS(ctx, uri, public)
-	case "cloudkms":
+	case kmsscheme.Google:
 		if !strings.Contains(uri, "/cryptoKeyVersions/") { // Google requires a version
 			return nil, fmt.Errorf("%w: the Google Cloud KMS key URI has no key version. Append /cryptoKeyVersions/N",
 				identity.ErrInvalid)
 		}
 		s, err = openGCP(ctx, uri)
-	case "azurekms":
+	case kmsscheme.Azure:
 		ref, err := parseAzure(uri)
 		if err != nil {
 			return nil, err
 		}
 		return openAzure(ctx, ref, public)
-	default:
-		err = fmt.Errorf("%w: unknown key URI scheme %q. Use pkcs11, awskms, cloudkms or azurekms",
-			identity.ErrInvalid, scheme)
 	}
 	if err != nil {
 		return nil, err
