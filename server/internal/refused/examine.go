@@ -46,7 +46,8 @@ func (t *Tracker) Examine(_ context.Context, x *checkup.Report) {
 			todo)
 	}
 	for _, s := range t.current(t.others) {
-		what := "a process keeps failing node attestation with a valid token of this cloud instance"
+		what := "a process keeps failing node attestation with a valid token of this cloud instance. It may be the " +
+			"instance's agent, but any process there can get such a token"
 		if s.agent.KubeAccount != "" {
 			what = fmt.Sprintf("a pod on node %q keeps failing node attestation. Its token is valid, but its service "+
 				"account %q is not configured for agents", s.agent.KubeNode, s.agent.KubeAccount)

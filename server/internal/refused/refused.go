@@ -199,11 +199,11 @@ func (s *series) reportable() bool { return s.count >= minRefusals }
 
 func (s *series) ended(now time.Duration) bool { return now-s.last > max(minQuiet, 2*s.pause) }
 
-// lacksInstanceKey reports whether the caller claims a cloud instance whose agent has another key. Any pod on the
-// instance can get its token, and cannot be told from an agent that has lost its key.
+// lacksInstanceKey reports whether the caller claims a cloud instance without the key that is on record for its agent.
+// Any pod on the instance can get its token, and cannot be told from an agent that is new or has lost its key.
 func (t *Tracker) lacksInstanceKey(a *identity.Agent) bool {
 	stored, ok := t.cfg.State.Agent(a.ID)
-	return ok && stored.Provider != "" && !bytes.Equal(stored.Key, a.Key)
+	return a.Provider != "" && (!ok || !bytes.Equal(stored.Key, a.Key))
 }
 
 func (t *Tracker) hasAgentAccount(a *identity.Agent) bool {
