@@ -1,6 +1,7 @@
 package authority
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -101,6 +102,18 @@ func (h *upstreamHealth) failure() error {
 
 // troubles describes the errors for operators.
 func (h *upstreamHealth) troubles() []string {
+	return h.describe(func(time.Time) bool { return false })
+}
+
+// upstreamRestartTime is how long the upstream, or the agent through which it is reached, may take to restart.
+const upstreamRestartTime = 30 * time.Second
+
+// lastingTroubles is troubles without an outage of the upstream that may be a restart.
+func (h *upstreamHealth) lastingTroubles(now time.Time) []string {
+	return h.describe(func(began time.Time) bool { return now.Sub(began).Abs() < upstreamRestartTime })
+}
+
+func (h *upstreamHealth) describe(isRecent func(began time.Time) bool) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	var out []string
@@ -108,7 +121,8 @@ func (h *upstreamHealth) troubles() []string {
 		out = append(out, fmt.Sprintf("getting a new authority from the upstream CA has been failing since %s: %v",
 			h.signFailedAt.UTC().Format(time.RFC3339), h.sign))
 	}
-	if h.follow != nil {
+	mayBeRestart := errors.Is(h.follow, identity.ErrUnavailable) && isRecent(h.followFailedAt)
+	if h.follow != nil && !mayBeRestart {
 		out = append(out, fmt.Sprintf("fetching the upstream CA's roots has been failing since %s: %v",
 			h.followFailedAt.UTC().Format(time.RFC3339), h.follow))
 	}
@@ -188,8 +202,9 @@ func (s *Service) noAuthority() error {
 		identity.ErrUnavailable, s.cfg.Upstream)
 }
 
-// UpstreamTroubles returns the part of Degraded that concerns the connection to the upstream.
-func (s *Service) UpstreamTroubles() []string { return s.upstream.troubles() }
+// UpstreamTroubles returns the part of Degraded that concerns the connection to the upstream. It leaves out the first
+// 30 seconds in which the upstream is unavailable, because that may be a restart.
+func (s *Service) UpstreamTroubles() []string { return s.upstream.lastingTroubles(s.cfg.Now()) }
 
 // CheckSigning returns why this member cannot sign, or nil.
 func (s *Service) CheckSigning() error {

@@ -114,6 +114,18 @@ func (s *Service) setLevel(ctx context.Context, level uint32) error {
 	return nil
 }
 
+// raiseTime is how long after the last member's upgrade the leader may take to raise the level.
+const raiseTime = 30 * time.Second
+
+func hasJustStartedMember(x *checkup.Report) bool {
+	for _, info := range x.Infos {
+		if x.Now.Sub(info.StartedAt).Abs() < raiseTime {
+			return true
+		}
+	}
+	return false
+}
+
 // examineLevel says why the cluster is below this version's level.
 func (s *Service) examineLevel(x *checkup.Report) {
 	have := s.cfg.State.Level()
@@ -124,6 +136,11 @@ func (s *Service) examineLevel(x *checkup.Report) {
 		"release supports level %d",
 		have, s.cfg.Level)
 	v := s.surveyLevels(x.Healths)
+	if len(v.holders) == 0 && len(v.older) == 0 && len(v.silent) == 0 && hasJustStartedMember(x) {
+		x.Add(checkup.Notice, "cluster", what,
+			"wait a moment. All members are upgraded, so the leader will raise the level")
+		return
+	}
 	if len(v.holders) == 0 || len(v.older) > 0 {
 		x.Add(checkup.Warning, "cluster", what, "upgrade the members that run an older version")
 		return

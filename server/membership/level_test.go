@@ -94,3 +94,23 @@ func TestCheckRemindsOfAHold(t *testing.T) {
 		t.Errorf("after the upgrade: %v, %v, want no finding", got, err)
 	}
 }
+
+func TestCheckGivesTheLeaderTimeToRaiseTheLevel(t *testing.T) {
+	started := time.Date(2027, 1, 2, 0, 0, 0, 0, time.UTC)
+	for name, c := range map[string]struct {
+		level uint32
+		after time.Duration
+		want  string
+	}{
+		"just upgraded": {store.Level, time.Second, checkup.Notice},
+		"never raised":  {store.Level, raiseTime, checkup.Warning},
+		"not upgraded":  {levelBefore, time.Second, checkup.Warning},
+	} {
+		r, all := upgrading(t, levelBefore, &peers.MemberInfo{Level: c.level, StartedAt: started})
+		x := &checkup.Report{Now: started.Add(c.after), Healths: all, Infos: peers.InfosOf(all)}
+		r.srv.ExamineVersions(t.Context(), x)
+		if len(x.Findings) != 1 || x.Findings[0].Severity != c.want {
+			t.Errorf("%s: got %v, want one %s", name, x.Findings, c.want)
+		}
+	}
+}

@@ -69,9 +69,10 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 	examineOwnBundle(x, s.cfg.State.Bundle())
 	known, err := s.refreshStates(ctx)
 	if err != nil {
-		x.Add(checkup.Warning, "cluster",
+		// This happens at each change of the leader. The check "members" reports a leader that is missing or silent.
+		x.Add(checkup.Notice, "cluster",
 			"cannot get the status of the federated bundle endpoints: "+rpc.ShortText(err.Error()),
-			"make sure that the cluster has a leader, and that this member can reach it")
+			"check again. If this notice stays, make sure that the cluster has a leader that this member can reach")
 	}
 	for _, f := range all {
 		where := place.Federation(f.TrustDomain)

@@ -17,12 +17,21 @@ import (
 // onlyStreams, in place of a log index, has a member name its open streams and ask no site.
 const onlyStreams = 0
 
-// reconnectTime is how long a missing stream from the upstream is only a notice, because a restart in either cluster
-// interrupts it. Nothing is lost meanwhile, since the next stream begins with all revocations.
-const reconnectTime = 10 * time.Second
+const (
+	// reconnectTime is how long a missing stream is only a notice, because a restart in either cluster interrupts it.
+	// Nothing is lost meanwhile, since the next stream begins with all revocations.
+	reconnectTime = 30 * time.Second
+	// stableTime is how long a site's stream must last for its end to begin another reconnectTime. Otherwise a site
+	// that connects and fails again and again would never cause a warning.
+	stableTime = 10 * time.Second
+)
 
-// reconnecting is listed among a member's streams during reconnectTime. Older members ignore it.
-const reconnecting = "reconnecting"
+// A member lists these among its streams during reconnectTime. Older members ignore them.
+const (
+	reconnecting     = "reconnecting"  // to the upstream
+	siteReconnecting = "reconnecting " // followed by the site's ID
+	justStarted      = "started"       // so any site may have followed the member's previous process
+)
 
 // stopFollowing records the end of a stream. A failed attempt does not begin another reconnectTime.
 func (s *Service) stopFollowing() {
@@ -36,7 +45,15 @@ func (s *Service) stopFollowing() {
 func (s *Service) listStreams(send func(*memberv1.SiteAnswer) error) error {
 	s.mu.Lock()
 	ids := slices.Collect(maps.Keys(s.links))
+	for id, at := range s.left {
+		if time.Since(at) < reconnectTime {
+			ids = append(ids, siteReconnecting+id)
+		}
+	}
 	s.mu.Unlock()
+	if time.Since(s.started) < reconnectTime {
+		ids = append(ids, justStarted)
+	}
 	if s.following.Load() {
 		ids = append(ids, identity.SourceUpstream)
 	} else if s.cfg.Connect != nil && time.Since(*s.interrupted.Load()) < reconnectTime {
@@ -65,24 +82,34 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	if len(silent) > 0 {
 		unless = ", unless the connection is on a member that did not answer (" + strings.Join(silent, ", ") + ")"
 	}
-	if _, ok := open[identity.SourceUpstream]; !ok && s.cfg.Connect != nil {
+	listed := func(id string) bool {
+		_, ok := open[id]
+		return ok
+	}
+	// A silent member may have the stream, or may have had it until it stopped. Another check reports that member.
+	if !listed(identity.SourceUpstream) && s.cfg.Connect != nil {
 		severity := checkup.Warning
-		if _, ok := open[reconnecting]; ok {
+		if listed(reconnecting) || len(silent) > 0 {
 			severity = checkup.Notice
 		}
 		x.Add(severity, "upstream cluster", "this cluster does not receive the upstream's revocations"+unless,
 			"finish the upstream's upgrade from 0.4.0, or look for the reason in the log of this cluster's leader. "+
 				"Until then, repeat the upstream's revocations here")
 	}
-	severity := checkup.Notice // a site has nothing to miss
+	hasRevocations := false // without any, a site has nothing to miss
 	for r := range s.cfg.State.Revocations().All() {
 		if !r.Deleted {
-			severity = checkup.Warning
+			hasRevocations = true
 			break
 		}
 	}
 	for _, id := range sites {
-		if _, ok := open[id]; !ok {
+		if !listed(id) {
+			mayReconnect := listed(siteReconnecting+id) || listed(justStarted) || len(silent) > 0
+			severity := checkup.Notice
+			if hasRevocations && !mayReconnect {
+				severity = checkup.Warning
+			}
 			finding.Add(x, severity, place.Downstream(id), "the downstream cluster does not receive this cluster's "+
 				"revocations"+unless,
 				"reconnect the downstream cluster, or finish its upgrade from 0.4.0. If it no longer exists, delete "+

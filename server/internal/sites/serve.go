@@ -25,6 +25,7 @@ const (
 
 // link is one site's stream. Questions are numbered, and an answer also serves for all earlier ones.
 type link struct {
+	opened   time.Time
 	wanted   atomic.Uint64 // the latest question, sent or not
 	asked    retry.Signal
 	answer   atomic.Pointer[downstreamv1.Enforcement]
@@ -33,7 +34,7 @@ type link struct {
 
 // Follow sends a site the revocations, from the moment at which this cluster has a name.
 func (s *Service) Follow(stream downstreamv1.Revocations_FollowServer) error {
-	id, k := rpc.CallOf(stream.Context()).ID.String(), &link{asked: retry.NewSignal()}
+	id, k := rpc.CallOf(stream.Context()).ID.String(), &link{opened: time.Now(), asked: retry.NewSignal()}
 	if err := s.addLink(id, k); err != nil {
 		return err
 	}
@@ -144,6 +145,9 @@ func (s *Service) addLink(id string, k *link) error {
 func (s *Service) removeLink(id string, k *link) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.left[id].IsZero() || time.Since(k.opened) >= stableTime {
+		s.left[id] = time.Now()
+	}
 	s.links[id] = slices.DeleteFunc(s.links[id], func(other *link) bool { return other == k })
 	if len(s.links[id]) == 0 {
 		delete(s.links, id)

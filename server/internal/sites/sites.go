@@ -53,7 +53,8 @@ type State interface {
 type Service struct {
 	downstreamv1.UnsafeRevocationsServer
 	memberv1.UnsafeSitesServer
-	cfg Config
+	cfg     Config
+	started time.Time
 
 	changed retry.Broadcast // the state has changed
 	review  retry.Signal    // the admins or the adopted records may have changed
@@ -65,12 +66,16 @@ type Service struct {
 	interrupted atomic.Pointer[time.Time]
 
 	mu    sync.Mutex
-	links map[string][]*link // by the site's ID
+	links map[string][]*link   // by the site's ID
+	left  map[string]time.Time // when each site's last reconnectTime began
 }
 
 // New starts nothing.
 func New(cfg Config) *Service {
-	s := &Service{cfg: cfg, review: retry.NewSignal(), stopped: make(chan struct{}), links: map[string][]*link{}}
+	s := &Service{
+		cfg: cfg, started: time.Now(), review: retry.NewSignal(), stopped: make(chan struct{}),
+		links: map[string][]*link{}, left: map[string]time.Time{},
+	}
 	s.interrupted.Store(new(time.Now()))
 	return s
 }

@@ -200,6 +200,7 @@ func (c *cluster) finds(want, when string) {
 func TestCheckNamesWhoDoesNotFollow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		upstream, site, _, _ := nested(t, 5)
+		time.Sleep(reconnectTime)
 		upstream.finds(checkup.Notice, "above a site of level 5")
 		upstream.block(web)
 		upstream.finds(checkup.Warning, "with a revocation")
@@ -211,6 +212,39 @@ func TestCheckNamesWhoDoesNotFollow(t *testing.T) {
 		time.Sleep(reconnectTime)
 		site.finds(checkup.Warning, "without the upstream")
 	})
+}
+
+func TestCheckLetsASiteReconnect(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		upstream, _, conn, _ := nested(t, 5)
+		followFor := func(length time.Duration) {
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			_, err := downstreamv1.NewRevocationsClient(conn).Follow(ctx)
+			upstream.Must(err)
+			time.Sleep(length)
+		}
+		upstream.block(web)
+		upstream.finds(checkup.Notice, "after the member's start")
+		for range 2 {
+			followFor(reconnectTime)
+			upstream.finds(checkup.Notice, "while the site restarts")
+			time.Sleep(reconnectTime)
+			upstream.finds(checkup.Warning, "when the site stays away")
+		}
+		followFor(time.Second)
+		upstream.finds(checkup.Warning, "after a failed attempt")
+		upstream.service.cfg.Cluster = oneDown{}
+		upstream.finds(checkup.Notice, "while another member restarts")
+	})
+}
+
+type oneDown struct{ peers.Asked }
+
+func (oneDown) Members() []peers.MemberStatus { return []peers.MemberStatus{{ID: "down"}} }
+
+func (oneDown) Dial(context.Context, identity.Member) (*grpc.ClientConn, error) {
+	return nil, identity.ErrUnavailable
 }
 
 func TestSiteAdoptsAgainWhatItHasDeleted(t *testing.T) {
