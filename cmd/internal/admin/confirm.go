@@ -40,6 +40,7 @@ var confirmations = map[string]string{
 	"kube delete":          "Unregistered Kubernetes cluster NAME",
 	"kube join":            "Joined Kubernetes cluster NAME",
 	"kube leave":           "Unregistered Kubernetes cluster NAME",
+	"kube update":          "Updated Kubernetes cluster NAME",
 	"migrate spire abort":  "Aborted the migration from SPIRE",
 	"migrate spire finish": "Finished the migration from SPIRE",
 	"migrate spire start":  "Started exchanging keys with SPIRE",

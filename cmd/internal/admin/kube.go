@@ -136,7 +136,7 @@ revoked. To see where the revocation is enforced, run:
 		},
 	}
 	dryDelete = dryRun(del)
-	cmd.AddCommand(kubeJoin(a, version), kubeLeave(a), add, list, del, kubeRelay(a))
+	cmd.AddCommand(kubeJoin(a, version), kubeLeave(a), add, kubeUpdate(a), list, del, kubeRelay(a))
 	return cmd
 }
 

@@ -25,7 +25,7 @@ const (
 var strictChanges = map[judge][]string{
 	byMember: {
 		"acme account create", "acme account update", "acme account delete", "acme account rekey", "acme client delete",
-		"idp add", "idp delete", "kube add", "kube delete", "revocation create", "revocation delete",
+		"idp add", "idp delete", "kube add", "kube delete", "kube update", "revocation create", "revocation delete",
 		"role bind", "role unbind", "scope create", "scope update", "scope delete",
 	},
 	byNewMember: {"database add", "database update"},

@@ -10,12 +10,10 @@ import (
 	"slices"
 	"strings"
 
-	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/pages"
-	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/internal/finding"
@@ -81,7 +79,13 @@ func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
 			k.Audience, audienceSetting, s.Audience))
 		effects = append(effects, "After the update, replace the pods that still get tokens for the old audience")
 	}
-	// Package home applies the value "none" by itself.
+	// Package home applies the value "none" by itself, unless the registration is managed.
+	if s.DefaultID == home.NoDefaultID && k.DefaultID != "" && k.ManagedBy != "" {
+		next.DefaultID = ""
+		differences = append(differences, fmt.Sprintf("The ID of pods without an entry is %q, but %s is %q",
+			k.DefaultID, defaultIDSetting, s.DefaultID))
+		effects = append(effects, "Running pods without an entry lose their SPIFFE IDs, so first create their entries")
+	}
 	if s.DefaultID != "" && s.DefaultID != home.NoDefaultID && s.DefaultID != k.DefaultID {
 		next.DefaultID = s.DefaultID
 		differences = append(differences, fmt.Sprintf("The ID of pods without an entry is %q, but %s is %q",
@@ -90,7 +94,7 @@ func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
 			"accept the new IDs")
 	}
 	if len(differences) > 0 {
-		how, command := remedy(&next)
+		how, command := remedy(k, &next)
 		finding.Add(x, checkup.Warning, where,
 			"the cluster's registration differs from the members' settings, which apply "+
 				"only when the cluster is first registered. "+strings.Join(differences, ". "),
@@ -98,19 +102,25 @@ func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
 		x.Command(command)
 	}
 	if len(used) > 0 && len(missing) == 0 {
+		accounts := strings.Join(slices.Concat(s.AgentAccounts, used), ",")
+		how, command := c.setValue("members.agentAccounts", "{"+accounts+"}")
 		finding.Add(x, checkup.Notice, where,
 			fmt.Sprintf("the registration allows agents that run as %s, but %s does not. "+
 				"Some agents still depend on that", quoted(used), accountsSetting),
-			"if you still run agents that way, add the accounts to the value. Otherwise, wait until their nodes have "+
-				"been rebooted or replaced. This check then prints the command that removes the accounts")
+			"if you have moved the agents to another account, wait until their nodes have been rebooted or replaced. "+
+				"This check then prints the command that removes the old accounts. If you still run agents that "+
+				"way, add the accounts to the value"+how)
+		x.Command(command)
 	}
 	// An empty value is no decision, so it does not justify the advice to change the pods' identities.
 	if s.Forms && s.DefaultID == "" && !s.LikeSPIRE && k.DefaultID != identity.DefaultKubeID {
+		how, command := c.setValue("members.defaultID", cmp.Or(k.DefaultID, home.NoDefaultID))
 		finding.Add(x, checkup.Notice, where,
 			fmt.Sprintf("the ID of pods without an entry is %q, but %s is empty, so a new "+
 				"installation would use %q",
 				cmp.Or(k.DefaultID, home.NoDefaultID), defaultIDSetting, identity.DefaultKubeID),
-			"set the value to the ID that you want")
+			"to keep the pods' IDs, set the value to the current ID"+how)
+		x.Command(command)
 	}
 }
 
@@ -132,50 +142,6 @@ func (c Checker) extraAccounts(k *identity.KubeCluster) (used, unused []string) 
 		unused = without(unused, []string{a.KubeAccount})
 	}
 	return without(extra, unused), unused
-}
-
-// remedy returns the command that stores the registration, or else says how to store it.
-func remedy(k *identity.KubeCluster) (how, command string) {
-	switch {
-	case k.ManagedBy != "":
-		return fmt.Sprintf(" in %q, which manages it", k.ManagedBy), ""
-	case k.Joined() || (len(k.JWKS) > 0 && len(k.CAPEM) > 0): // standard input can carry only one file
-		return ` by editing the output of "countersign export" and applying that file`, ""
-	}
-	words := []string{"countersign kube add " + shellword.Quote(k.Name), "--replace"}
-	flag := func(name string, values ...string) {
-		for _, value := range values {
-			if value != "" {
-				words = append(words, name, shellword.Quote(value))
-			}
-		}
-	}
-	flag("--issuer", k.Issuers()...)
-	flag("--audience", k.Audience)
-	flag("--jwks-url", k.JWKSURL)
-	flag("--kubeconfig", k.Kubeconfig)
-	if k.TokenReview {
-		words = append(words, "--token-review")
-	}
-	flag("--agent-account", k.AgentAccounts...)
-	flag("--default-id", k.DefaultID)
-	if k.DefaultID == "" {
-		words = append(words, "--no-default-id")
-	}
-	command = strings.Join(words, " ")
-	public := api.KubeClusterToWire(k) // an earlier release may have stored private keys too
-	if len(k.JWKS) > 0 {
-		command = printCommand(public.Jwks) + " | " + command + " --jwks-file -"
-	} else if len(k.CAPEM) > 0 {
-		command = printCommand(public.CaPem) + " | " + command + " --ca-file -"
-	}
-	return " with the suggested command", command
-}
-
-// printCommand returns a one-line shell command that prints the text.
-func printCommand(text []byte) string {
-	escapes := strings.NewReplacer(`\`, `\\`, "\n", `\n`, "\r", `\r`, "\t", `\t`)
-	return "printf %b " + shellword.Quote(escapes.Replace(string(text)))
 }
 
 func without(all, these []string) []string {

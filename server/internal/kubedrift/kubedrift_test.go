@@ -2,13 +2,6 @@ package kubedrift
 
 import (
 	"context"
-	"crypto/ed25519"
-	"crypto/rand"
-	"crypto/x509"
-	"encoding/base64"
-	"encoding/pem"
-	"fmt"
-	"os/exec"
 	"strings"
 	"testing"
 
@@ -55,6 +48,12 @@ func TestEachDifferenceHasItsCommand(t *testing.T) {
 	const unchanged = "warning countersign kube add main --replace --issuer one --issuer two --audience cs " +
 		"--jwks-url keys --kubeconfig in-cluster --token-review --agent-account a/used --agent-account a/idle " +
 		"--default-id '/{k8s:sa}'"
+	const update = "warning countersign kube update main --audience cs --agent-account a/used --agent-account a/idle " +
+		"--agent-account b/new --default-id '/{k8s:sa}'"
+	const patch = "warning kubectl patch kubeclusters.countersign.io main --type merge -p "
+	const helm = "notice helm upgrade countersign deploy/chart -n ca --reuse-values --set-string "
+	const resource = "kubecluster/main/main"
+	moved := []string{"b/new"}
 	with := func(pairs ...string) string { return strings.NewReplacer(pairs...).Replace(unchanged) }
 	accounts := func(all ...string) func(*world) { return func(w *world) { w.chart.AgentAccounts = all } }
 	for name, c := range map[string]struct {
@@ -65,8 +64,8 @@ func TestEachDifferenceHasItsCommand(t *testing.T) {
 		"no accounts set":   {accounts(), ""},
 		"moved agents":      {accounts("b/new"), with("a/idle", "a/idle --agent-account b/new")},
 		"unused account":    {accounts("a/used"), with(" --agent-account a/idle", "")},
-		"account in use":    {accounts("a/idle"), "notice"},
-		"no default ID set": {func(w *world) { w.chart.DefaultID = "" }, "notice"},
+		"account in use":    {accounts("a/idle"), helm + "members.agentAccounts='{a/idle,a/used}'"},
+		"no default ID set": {func(w *world) { w.chart.DefaultID = "" }, helm + "members.defaultID='/{k8s:sa}'"},
 		"two values": {
 			func(w *world) { w.chart.Audience, w.chart.DefaultID = "new", "/{k8s:ns}" },
 			with(" cs", " new", ":sa", ":ns"),
@@ -75,7 +74,30 @@ func TestEachDifferenceHasItsCommand(t *testing.T) {
 			func(w *world) { w.chart.Audience, w.chart.DefaultID, w.registered.DefaultID = "new", "none", "" },
 			with(" cs", " new", "--default-id '/{k8s:sa}'", "--no-default-id"),
 		},
-		"managed": {func(w *world) { w.chart.Audience, w.registered.ManagedBy = "new", "git" }, "warning"},
+		"managed": {func(w *world) { w.chart.Audience, w.registered.ManagedBy = "new", "git" }, with(" cs", " new")},
+		"joined": {
+			func(w *world) { w.chart.AgentAccounts, w.registered.Kubeconfig = moved, identity.KubeconfigJoined },
+			update,
+		},
+		"keys and a CA": {
+			func(w *world) {
+				w.chart.AgentAccounts, w.registered.JWKS, w.registered.CAPEM = moved, []byte("keys"), []byte("ca")
+			},
+			update,
+		},
+		"resource, moved agents": {
+			func(w *world) { w.chart.AgentAccounts, w.registered.ManagedBy = moved, resource },
+			patch + `'{"spec":{"agentAccounts":["a/used","a/idle","b/new"]}}'`,
+		},
+		"resource, two values": {
+			func(w *world) { w.chart.Audience, w.chart.DefaultID, w.registered.ManagedBy = "new", "/x", resource },
+			patch + `'{"spec":{"audience":"new","defaultID":"/x","noDefaultID":null}}'`,
+		},
+		"resource, default ID off": {
+			func(w *world) { w.chart.DefaultID, w.registered.ManagedBy = "none", resource },
+			patch + `'{"spec":{"defaultID":null,"noDefaultID":true}}'`,
+		},
+		"default ID that the members turn off": {func(w *world) { w.chart.DefaultID = "none" }, ""},
 		"renamed": {
 			func(w *world) { w.chart.Cluster = "b" },
 			"warning helm upgrade countersign deploy/chart -n ca --reuse-values --set-string cluster=main",
@@ -105,34 +127,6 @@ func TestClusterIsNotRegisteredTwice(t *testing.T) {
 		req.Name, req.Issuer = "renamed", issuer
 		if _, err := (Guard{w, w}).AddKubeCluster(t.Context(), req); (err == nil) != want {
 			t.Errorf("issuer %s: got the error %v, want success: %t", issuer, err, want)
-		}
-	}
-}
-
-func TestCommandRepeatsOnlyPublicKeys(t *testing.T) {
-	public, private, err := ed25519.GenerateKey(rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{}, &x509.Certificate{}, public, private)
-	if err != nil {
-		t.Fatal(err)
-	}
-	cert := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
-	key := string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}))
-	jwks := fmt.Sprintf(`{"keys":[{"kty":"OKP","crv":"Ed25519","kid":"it's\n","x":%q}]}`,
-		base64.RawURLEncoding.EncodeToString(public))
-	for flag, c := range map[string]struct {
-		stored identity.KubeCluster
-		want   string
-	}{
-		"--ca-file -":   {identity.KubeCluster{CAPEM: []byte(cert + key)}, cert},
-		"--jwks-file -": {identity.KubeCluster{JWKS: []byte(jwks)}, jwks},
-	} {
-		_, command := remedy(&c.stored)
-		got, err := exec.CommandContext(t.Context(), "sh", "-c", "countersign() { cat; }; "+command).Output()
-		if err != nil || string(got) != c.want || !strings.HasSuffix(command, flag) {
-			t.Errorf("%s passes %q (error: %v), want %q for %s", command, got, err, c.want, flag)
 		}
 	}
 }

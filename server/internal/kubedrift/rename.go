@@ -4,13 +4,11 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/internal/finding"
@@ -45,18 +43,14 @@ func (c Checker) reportRename(x *checkup.Report, old string, both bool) {
 	x.Command(command)
 }
 
-// setBack says how to restore the cluster's name. A member does not know where its chart came from, so the command has
-// the release and the chart of the manual.
+// setBack says how to restore the cluster's name.
 func (c Checker) setBack(old string) (how, command string) {
 	if !c.Settings.Forms {
 		return fmt.Sprintf("set kubernetes.cluster back to %q in each member's configuration, and restart the members "+
 			"one at a time", old), ""
 	}
-	namespace, _, _ := strings.Cut(c.Settings.API.ConfigMapName(), "/")
-	how = fmt.Sprintf("set the value back to %q. Run the suggested command in the checkout that you installed from. "+
-		"If you used another release name, chart or tool, repeat your last upgrade with that value instead", old)
-	return how, fmt.Sprintf("helm upgrade countersign deploy/chart -n %s --reuse-values --set-string cluster=%s",
-		shellword.Quote(namespace), shellword.Quote(old))
+	how, command = c.setValue("cluster", old)
+	return fmt.Sprintf("set the value back to %q", old) + how, command
 }
 
 // Guard keeps the members from registering their cluster under a second name after the setting has changed. Every token
