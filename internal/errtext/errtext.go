@@ -39,7 +39,7 @@ const (
 // replicated command returns it, because every release must give the same result for the same log, or if released
 // programs match it. Call Reword only on text for people, never on an error that goes to another of our programs.
 func Reword(message string) string {
-	for _, r := range rewordings {
+	for _, r := range rewordings() {
 		if hasWordsOf(message, r.frozen) {
 			message = replace(message, r.frozen, r.shown)
 		}

@@ -4,7 +4,7 @@ import "slices"
 
 // rewordings lists the unclear texts that cannot be changed at their source, with what is shown instead. They are
 // applied in order.
-var rewordings = slices.Concat(generalRewordings, secretRewordings)
+func rewordings() []rewording { return slices.Concat(generalRewordings, secretRewordings) }
 
 // rewording replaces one text.
 //

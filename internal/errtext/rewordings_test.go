@@ -40,7 +40,7 @@ func frozenSource(t *testing.T) string {
 
 func TestEveryRewordingHasItsSource(t *testing.T) {
 	source := frozenSource(t)
-	for _, r := range rewordings {
+	for _, r := range rewordings() {
 		if !strings.Contains(source, r.frozen) {
 			t.Errorf("the source has no message with %q: restore that text, or correct its rewording", r.frozen)
 		}
@@ -49,7 +49,7 @@ func TestEveryRewordingHasItsSource(t *testing.T) {
 
 // With -v, this test lists each frozen text with what is shown.
 func TestEveryRewordingIsShown(t *testing.T) {
-	for _, r := range rewordings {
+	for _, r := range rewordings() {
 		t.Logf("%s => %s", r.frozen, r.shown)
 		message, want := r.frozen, r.shown
 		for i := 1; strings.Contains(message, "%v"); i++ {

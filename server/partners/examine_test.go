@@ -7,6 +7,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/store/storetest"
 )
 
 func TestOwnBundleTooLargeForPartners(t *testing.T) {
@@ -22,7 +23,7 @@ func TestOwnBundleTooLargeForPartners(t *testing.T) {
 
 // leaderless has one partner, whose bundle is held.
 type leaderless struct {
-	State
+	*storetest.State
 	Cluster
 	Refresher
 	held *identity.Bundle
