@@ -28,6 +28,7 @@ type conn struct {
 	observed bool     // a copy is parsed for shadow rules
 	plain    *plain   // nil: mutual TLS
 	predial  *predial // nil unless the destination was dialled before the client was accepted
+	intoMesh bool     // of an outbound route with the option mesh
 
 	peer   atomic.Pointer[peer] // nil until the handshake of an outbound connection is done
 	memory int64                // guarded by p.memory
@@ -300,6 +301,10 @@ func (c *conn) newSocket(ctx context.Context, target string, timeout time.Durati
 		if source := c.route.source; source.IsValid() {
 			d.LocalAddr = &net.TCPAddr{IP: source.AsSlice(), Zone: source.Zone()}
 			d.Control = sockopt.BindWithoutPort
+		} else if c.intoMesh {
+			// A permissive pod takes a silent connection for plaintext, so it should not see this one before its
+			// ClientHello is ready.
+			d.Control = sockopt.AckWithFirstData
 		}
 		return d.DialContext(ctx, "tcp", target)
 	}

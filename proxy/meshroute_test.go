@@ -1,8 +1,10 @@
 package proxy
 
 import (
+	"crypto/tls"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
@@ -12,8 +14,12 @@ import (
 
 // machine starts an outbound proxy with the ID own, whose route sends the server name to the world.
 func (w *world) machine(own, expect, serverName string) *running {
+	return w.machineTo(w.address, own, expect, serverName)
+}
+
+func (w *world) machineTo(target, own, expect, serverName string) *running {
 	l := meshroute.Listener{Listener: listen(w.t), ServerName: serverName}
-	out := Outbound{Listener: l, Target: w.address, ID: spiffeid.RequireFromString(expect)}
+	out := Outbound{Listener: l, Target: target, ID: spiffeid.RequireFromString(expect)}
 	r := start(w.t, l, Config{Outbound: []Outbound{out}})
 	r.SetIdentity(w.ca.issue(own), bundles(w.ca))
 	return r
@@ -31,6 +37,55 @@ func TestRouteIntoTheMesh(t *testing.T) {
 
 		w.machine(other, db, mesh.ServerName).wantRefusal(nil)
 		w.machine(web, other, mesh.ServerName).wantRefusal(nil)
+	}
+}
+
+func TestServerFirstPortWaitsForAMachine(t *testing.T) {
+	t.Parallel()
+	w, _ := newPod(t, mesh.ProtocolServerFirst, Limits{})
+	began := time.Now()
+	client, program := w.dial(), w.accepted()
+	if waited := time.Since(began); waited < serverFirstSilence { // a slow machine can only make this pass
+		t.Errorf("the program could greet after %v, want at least %v for a ClientHello", waited, serverFirstSilence)
+	}
+	pass(t, program, client, "a plaintext caller still gets its greeting")
+}
+
+// greetTooEarly answers the next ClientHello at the world's program in plaintext.
+func (w *world) greetTooEarly() {
+	server := w.accepted()
+	wantText(w.t, server, "\x16\x03")
+	must(server.Write([]byte("INFO {}\r\n")))
+}
+
+func TestRouteTriesAgainAfterAGreeting(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	client := w.machineTo(w.program.Addr().String(), web, db, mesh.ServerName).dial()
+	must(client.Write([]byte("early data")))
+	w.greetTooEarly()
+	server := tls.Server(w.accepted(), w.state.Load().creds.serverConfig(ProtocolTCP))
+	wantText(t, server, "early data")
+	pass(t, server, client, "only the verified greeting")
+}
+
+func TestRouteLimitsItsTries(t *testing.T) {
+	t.Parallel()
+	for serverName, want := range map[string]uint64{"": 1, mesh.ServerName: 2} {
+		w := newWorld(t)
+		machine := w.machineTo(w.program.Addr().String(), web, db, serverName)
+		client := machine.dial()
+		for range want {
+			w.greetTooEarly()
+		}
+		wantBroken(t, client)
+		if got := machine.statsOf(db).HandshakeFailures; got != want {
+			t.Errorf("a route with the server name %q tried %d handshakes, want %d", serverName, got, want)
+		}
+		if hinted := machine.logged("answered in plaintext") > 0; hinted != (serverName != "") {
+			t.Errorf("with the server name %q, the hint about plaintext is logged: %t, want %t",
+				serverName, hinted, !hinted)
+		}
 	}
 }
 

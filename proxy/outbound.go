@@ -46,7 +46,7 @@ func (p *Proxy) startOutbound(out *Outbound, dials chan struct{}, s *socket) {
 
 func (p *Proxy) serveOutbound(to destination, dials chan struct{}, s *socket) {
 	c := &conn{
-		p: p, client: s, own: p.state.Load().name,
+		p: p, client: s, own: p.state.Load().name, intoMesh: to.serverName != "",
 		service: Service{Outbound: true, Peer: to.ids[0], Port: portOf(to.target)},
 	}
 	c.row = p.rows.of(c.service)
@@ -57,7 +57,12 @@ func (p *Proxy) serveOutbound(to destination, dials chan struct{}, s *socket) {
 		c.logDenial("refused a connection", d)
 		return
 	}
-	server, _ := c.connect(to, dials)
+	server, reached := c.connect(to, dials)
+	if server == nil && reached && c.intoMesh {
+		// A route into the mesh gets a second try, as a pod's call does. Another pod may take it, or the ClientHello
+		// came after a greeting. None of the program's data has been sent yet.
+		server, _ = c.connect(to, dials)
+	}
 	if server == nil {
 		c.finish(false)
 		return
@@ -116,6 +121,7 @@ func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached 
 
 // handshakeHint says what to check after a failed handshake.
 func (to destination) handshakeHint(err error) string {
+	_, plaintext := errors.AsType[tls.RecordHeaderError](err)
 	switch {
 	case errors.Is(err, errRevokedSVID):
 		return "the real service replaces a revoked SVID at once. If this continues, someone is using a copy of " +
@@ -124,6 +130,10 @@ func (to destination) handshakeHint(err error) string {
 		return "check that this address is the inbound proxy for the expected SPIFFE ID, and that the proxy is " +
 			"ready. To call a pod in the mesh, add the option mesh to the route, or mesh=SERVICE.NAMESPACE:PORT if " +
 			"the address is a gateway"
+	case to.fixed && plaintext:
+		return "the destination answered in plaintext. Check that all pods behind this address are in the mesh, " +
+			"and that any load balancer forwards TCP unchanged. If the server speaks first, as MySQL does, call it " +
+			"through the gateway or make its namespace strict"
 	case to.fixed && to.serverName == mesh.ServerName:
 		return "check that this address leads to a pod in the mesh that has the expected SPIFFE ID. If the address " +
 			"is a gateway, change the route's option mesh to mesh=SERVICE.NAMESPACE:PORT"

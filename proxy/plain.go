@@ -18,6 +18,9 @@ import (
 const (
 	// A silent client has this long to send a ClientHello before the program may speak first.
 	strangerSilence = 100 * time.Millisecond
+	// serverFirstSilence replaces strangerSilence on a server-first port. It cannot be zero, because the address of a
+	// machine does not show that it has a proxy, and a ClientHello arrives a moment after its connection.
+	serverFirstSilence = 20 * time.Millisecond
 	// A pod of the mesh also calls plainly, such as through a Service with pods of both kinds, and its program may wait
 	// only a second or two for a greeting. A proxy that was too slow tries again.
 	meshSilence = 500 * time.Millisecond
@@ -119,7 +122,7 @@ func (p *Proxy) serveCaptured(s *socket) {
 func (p *Proxy) awaitOpening(s *socket, protocol string) (opening, *plain) {
 	start, wait := time.Now(), strangerSilence
 	if protocol == mesh.ProtocolServerFirst {
-		wait = 0
+		wait = serverFirstSilence
 	}
 	if s.speaksWithin(wait) {
 		return readOpening(s), nil

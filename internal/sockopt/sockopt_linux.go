@@ -13,3 +13,11 @@ func BindWithoutPort(_, _ string, c syscall.RawConn) error {
 		_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_IP, unix.IP_BIND_ADDRESS_NO_PORT, 1) // bind works without it
 	})
 }
+
+// AckWithFirstData holds back the last ACK of the TCP handshake until the first write, for at most 200 ms. The server
+// then finds the client's first bytes as soon as it accepts the connection. Use it only if the client speaks first.
+func AckWithFirstData(_, _ string, c syscall.RawConn) error {
+	return c.Control(func(fd uintptr) {
+		_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_QUICKACK, 0) // connect works without it
+	})
+}

@@ -29,6 +29,10 @@ func machinesRecipe(shop *meshPlay) {
 		api.service += ", type: NodePort"
 		ns.deploy(api)
 	}
+	nats := natsApp()
+	nats.annotations = "countersign.io/protocols: 4222=server-first"
+	nats.service += ", type: NodePort"
+	staging.deploy(nats)
 	shop.deploy(clientApp("checkout", ""))
 	vm := newMachine(shop)
 	page := shop.recipe("machines.md", "ca.example.org:8443", node.Address+":30444",
@@ -79,6 +83,15 @@ func (vm machine) callsPods(page *recipe, staging *meshPlay) {
 	shop.rule(report, staging.id("api"), "--allow")
 	shop.prints(user, curl("9004"), curlServed)
 	fails("9005", proxy("9005", permissive), unverified)
+
+	// The greeting of a server that speaks first does not overtake the machine's handshake.
+	const greeting = "head -c 4 < /dev/tcp/127.0.0.1/9006"
+	shop.rule(report, staging.id("nats"), "--allow")
+	proxy("9006", staging.nodePort("nats")+","+staging.id("nats")+",mesh")
+	shop.prints(user, greeting, "^INFO")
+	if got := strings.Count(user.OK("for _ in {1..30}; do "+greeting+" || true; done"), "INFO"); got != 30 {
+		shop.T.Errorf("NATS in a permissive pod greeted %d of 30 connections, want all", got)
+	}
 
 	shop.rule(report, shop.id("api"), "--deny")
 	shop.prints(user, curl("9000"), curlReset)

@@ -80,7 +80,7 @@ func (b Bootstrap) YAML(ctx context.Context) (string, error) {
 				"KEEPALIVE", listenerKeepAlive(r.Listen)))
 			clusters.WriteString(cluster(name, r.Target, targetConnections) +
 				fill(clientTLS, "SVID", svid, "PEER", quote(r.ID.String()),
-					"ROOTS", quote(r.ID.TrustDomain().IDString())) + offer(r.Protocol) + sni(r.ServerName))
+					"ROOTS", quote(r.ID.TrustDomain().IDString())) + offer(r.Protocol) + intoMesh(r.ServerName))
 		default:
 			name := fmt.Sprint("inbound_", i+1)
 			listeners.WriteString(inboundListenerOf(name, svid, r, files[i]))
@@ -169,12 +169,16 @@ func offer(p proxy.Protocol) string {
 	return ""
 }
 
-// sni ends clientTLS with the server name of a route into the mesh.
-func sni(serverName string) string {
+// intoMesh ends clientTLS and its cluster for a route with the option mesh. The socket option is that of
+// sockopt.AckWithFirstData, which keeps a permissive pod's greeting from overtaking the ClientHello.
+func intoMesh(serverName string) string {
 	if serverName == "" {
 		return ""
 	}
-	return "        sni: " + quote(serverName) + "\n"
+	return "        sni: " + quote(serverName) + `
+    upstream_bind_config:
+      socket_options: [{description: TCP_QUICKACK, level: 6, name: 12, int_value: 0, state: STATE_PREBIND}]
+`
 }
 
 // bindTo continues a cluster with the address from which Envoy calls it.

@@ -61,6 +61,9 @@ func TestBootstrapServerName(t *testing.T) {
 		if got := parsed.Resources.Clusters[1].Socket.TLS.SNI; got != want {
 			t.Errorf("the options %q give the server name %q, want %q", options, got, want)
 		}
+		if got := strings.Contains(text, "TCP_QUICKACK"); got != (want != "") {
+			t.Errorf("the options %q set TCP_QUICKACK: %t, want %t", options, got, !got)
+		}
 	}
 }
 
