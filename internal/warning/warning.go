@@ -51,6 +51,7 @@ const (
 	LiteralMatch    Name = "literal-match"
 	GuardAdded      Name = "guard-added"
 	GuardRemoved    Name = "guard-removed"
+	ForeignID       Name = "foreign-id"
 )
 
 // Agents and revocations.
@@ -104,8 +105,8 @@ func Names() []Name {
 		DefaultIdentity, IDChanged, SelectorsWidened, HoldersUnmatched,
 		GivesAuthority, ChosenNames, LastSecurityEntry, ReservedID, NeverMatches, MatchesNobody, BadPlaceholder,
 		TooManyIdentities, AllowWidened, DenyLifted, AllowOverridden, PartlyDenied, DenyOverrides, DeniesEverybody,
-		DeniesNothing, DeniesAllPorts, LiteralMatch, GuardAdded, GuardRemoved, BanSpreads, BanLifted, CannotRejoin,
-		RevocationLifted,
+		DeniesNothing, DeniesAllPorts, LiteralMatch, GuardAdded, GuardRemoved, ForeignID, BanSpreads, BanLifted,
+		CannotRejoin, RevocationLifted,
 		Unreachable, KeysDropped, AnyTenant, LoginSettings, CredentialsEnd, NameInUse, LooseEntries, NoLogin,
 		NamesRefused, NamesACMEPort, ScopeOverlaps, ScopeNoWorkloads, ScopeAllWorkloads, ScopeDefaults, ScopeRolesEnd,
 		ScopeStrands, MassDelete, NothingToDelete, ControllerRecords, BundleKept, PruneCrossesScopes,

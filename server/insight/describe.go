@@ -104,8 +104,9 @@ func (s *Service) describeFromState(ctx context.Context, d *description) error {
 		d.Agents = append(d.Agents, api.AgentToWire(a))
 	}
 	s.addRules(d)
+	local := strings.HasPrefix(d.Id, s.cfg.TrustDomain.IDString()+"/") // no policy applies to a partner's ID
 	for _, p := range s.cfg.State.SecretPolicies() {
-		if p.ID.Matches(d.Id) {
+		if local && p.ID.Matches(d.Id) {
 			out := &adminv1.SecretPolicy{
 				Prefix: p.Prefix, Id: string(p.ID), Deny: p.Deny, Guarded: p.Guarded, Revision: p.Revision,
 			}

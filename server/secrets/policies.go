@@ -146,13 +146,22 @@ func (s *Service) CheckSecretAccess(_ context.Context,
 		return nil, fmt.Errorf("%w: the request has %d SPIFFE IDs, expected 1 to %d",
 			identity.ErrInvalid, len(req.Ids), rpc.MaxIdentities)
 	}
+	// A member never authenticates a workload by an ID of another trust domain, so policies for such IDs do not count.
+	var local []string
 	for _, id := range req.Ids {
-		if _, err := spiffeid.FromString(id); err != nil || len(id) > 2048 {
+		parsed, err := spiffeid.FromString(id)
+		if err != nil || len(id) > 2048 {
 			return nil, fmt.Errorf("%w: %.200q must be the SPIFFE ID of one workload, such as %s/web",
 				identity.ErrInvalid, id, s.cfg.TrustDomain.IDString())
 		}
+		if parsed.MemberOf(s.cfg.TrustDomain) {
+			local = append(local, id)
+		}
 	}
-	d, unblocked := s.decide(req.Ids, req.Name, can[0]), s.askPolicies(req.Ids, req.Name, can[0])
+	if len(local) == 0 {
+		return &adminv1.CheckSecretAccessResponse{Reason: effects.ForeignIDReason(req.Ids[0], s.cfg.TrustDomain)}, nil
+	}
+	d, unblocked := s.decide(local, req.Name, can[0]), s.askPolicies(local, req.Name, can[0])
 	resp := &adminv1.CheckSecretAccessResponse{Allowed: d.Allowed, Reason: "no policy allows it"}
 	switch {
 	case d.Allowed:

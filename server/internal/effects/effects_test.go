@@ -275,6 +275,7 @@ func TestPolicyChanges(t *testing.T) {
 		{shop, "policy shpo/ user/* deny read", "matches no secret"},
 		{shop, "policy shop/ user deny read", "an allow names"},
 		{shop, "policy shop/ spiffe://exmaple.org/* deny read", "no federation"},
+		{shop, "policy shop/ spiffe://other.org/a allow read", "would not give it access"},
 		{shop, "policy shop/pay/ user/* deny decrypt", "only to transit keys"},
 	})
 }

@@ -2,8 +2,11 @@ package effects
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"strings"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/precondition"
@@ -24,7 +27,7 @@ func (p *plan) changePolicy(stored, n *secret.Policy) {
 	if old.ManagedBy != "" && p.detailed {
 		p.warn(Caution, warning.Managed, "%s", ManagedWarning(old.ManagedBy))
 	}
-	if added := without(allowed(n), allowed(old)); len(added) > 0 {
+	if added := without(allowed(n), allowed(old)); len(added) > 0 && p.isLocal(key.ID) {
 		p.gain("%s may %s %s, unless a policy denies it", key.ID, Some(added), key.Prefix)
 		if existed && !old.Deny {
 			p.warn(Widens, warning.AllowWidened, "this replaces the existing policy for this prefix and ID, and also "+
@@ -205,7 +208,7 @@ func (p *plan) examinePolicy(x *secret.Policy) {
 			p.widerAllowances(x, related, x.Can))
 	}
 	p.examinePrefix(x)
-	p.examineName(x.ID, x.Deny, "no workload has such an ID")
+	p.examinePolicyID(x)
 	if x.Deny && !bites {
 		nearby, _ := p.policiesOverlapping(x.Prefix, anybody)
 		var ids []identity.Pattern
@@ -216,6 +219,29 @@ func (p *plan) examinePolicy(x *secret.Policy) {
 		}
 		p.examineSpelling(x.ID, ids)
 	}
+}
+
+func (p *plan) isLocal(id identity.Pattern) bool { return p.everybody().Matches(string(id)) }
+
+// ForeignIDReason explains why no policy applies to an ID or a pattern outside the trust domain td.
+func ForeignIDReason(id string, td spiffeid.TrustDomain) string {
+	return fmt.Sprintf("%s is outside trust domain %s, and federation gives no access to secrets. To share a secret "+
+		"with another trust domain, see docs/PARTNER-SECRETS.md", id, td)
+}
+
+func (p *plan) examinePolicyID(x *secret.Policy) {
+	td, _, _ := strings.Cut(strings.TrimPrefix(string(x.ID), "spiffe://"), "/")
+	if p.isLocal(x.ID) || p.view.Federated(td) == nil {
+		p.examineName(x.ID, x.Deny, "no workload has such an ID. A federation would not give it access to secrets "+
+			"either (see docs/PARTNER-SECRETS.md)")
+		return
+	}
+	kind := Caution
+	if x.Deny {
+		kind = NoEffect
+	}
+	p.warn(kind, warning.ForeignID, "this policy applies to no workload, because %s",
+		ForeignIDReason(string(x.ID), p.cfg.TrustDomain))
 }
 
 func (p *plan) examineGuard(x *secret.Policy) {
