@@ -228,6 +228,7 @@ var house = map[string][]string{
 	"internal/mesh/rulefile": {
 		"identity", "api", "intention", "internal/parse/typed", "internal/warning", "internal/parse/yamlfile",
 	},
+	"cmd/internal/mesh/generate": {"identity", "api", "intention"},
 	"cmd/internal/mesh/simulate": {"identity", "intention", "mesh", "internal/mesh/rulefile"},
 	"cmd/internal/mesh/directory": {
 		"identity", "api", "intention", "mesh", "mesh/lookup", "proxy", "proxy/feed", "internal/mesh/imports",
@@ -295,7 +296,7 @@ var house = map[string][]string{
 		"identity", "api", "config", "internal/checks", "internal/peercred",
 	},
 	"internal/checks": {
-		"identity", "api", "config", "internal/durable", "internal/parse/certfile", "internal/parse/input",
+		"identity", "api", "secret", "config", "internal/durable", "internal/parse/certfile", "internal/parse/input",
 	},
 	"cmd/internal/admin/client": {
 		"identity", "api", "config", "internal/parse/certfile", "internal/durable", "internal/parse/input",

@@ -3,6 +3,7 @@ package member
 import (
 	"net/http"
 	"slices"
+	"time"
 
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/internal/telemetry/metrics"
@@ -24,6 +25,7 @@ func label(name string, values ...string) []metrics.Label {
 // metrics uses only local data: a scrape contacts no other member and no API server.
 func (m *member) metrics() (http.Handler, error) {
 	expiries := newExpiries(m.c)
+	expiring := &expiringSecrets{scan: m.scanSecrets}
 	all, err := metrics.New(m.version, metricsTable(), func(set metrics.Sink) {
 		set("countersign_ready", metrics.Bool(m.ready() == nil))
 		set("countersign_tasks_failing", float64(len(m.tasks.Failing())))
@@ -51,6 +53,7 @@ func (m *member) metrics() (http.Handler, error) {
 		m.collectKube(set)
 		m.collectACME(set)
 		collectSecrets(set, usage, counts.SecretPolicies)
+		expiring.collect(set, usage.Secrets+counts.SecretPolicies, time.Now())
 		collectDatabases(set, m.store.Databases(), m.store.Leases(""))
 	}, m.log, m.timings.all...)
 	if err != nil {

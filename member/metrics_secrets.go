@@ -1,6 +1,10 @@
 package member
 
 import (
+	"context"
+	"time"
+
+	"countersign.io/countersign/internal/checks/secretexpiry"
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/databases"
@@ -12,6 +16,9 @@ func secretMetrics() []metrics.Def {
 		{Name: "countersign_secrets_limit", Help: "How many secrets there may be."},
 		{Name: "countersign_secrets_size_bytes", Help: "Size of the values of all versions."},
 		{Name: "countersign_secrets_limit_bytes", Help: "How large the values of all versions may be together."},
+		{Name: "countersign_secrets_expiring", Labels: label("lifetime", "long", "short"),
+			Help: "Secrets that a policy allows reading, and whose newest version is in the last fifth of its " +
+				"lifetime and expires within 14 days. short: that lifetime is less than a week."},
 		{Name: "countersign_secret_policies", Help: "Policies for secrets."},
 		{Name: "countersign_secret_policies_limit", Help: "How many policies there may be."},
 		{Name: "countersign_databases", Labels: label("state", "ready", "failing", "restored"),
@@ -30,6 +37,34 @@ func collectSecrets(set metrics.Sink, u secret.Usage, policies int) {
 	set("countersign_secrets_limit_bytes", secret.MaxTotalBytes)
 	set("countersign_secret_policies", float64(policies))
 	set("countersign_secret_policies_limit", secret.MaxPolicies)
+}
+
+// scanPausePerRecord spaces out the scans for expiring secrets, which read every secret and policy. A small cluster
+// counts at every scrape, and the largest every two minutes.
+const scanPausePerRecord = time.Millisecond
+
+// expiringSecrets keeps the counts of the last scan. It belongs to the scrape that is running.
+type expiringSecrets struct {
+	scan        func(now time.Time) (secretexpiry.Result, error)
+	next        time.Time
+	long, short int
+}
+
+func (m *member) scanSecrets(now time.Time) (secretexpiry.Result, error) {
+	return secretexpiry.Scan(context.Background(), m.store, m.td, now)
+}
+
+func (e *expiringSecrets) collect(set metrics.Sink, records int, now time.Time) {
+	if !now.Before(e.next) {
+		found, err := e.scan(now)
+		if err != nil {
+			return // the gauge is absent, and countersign check reports the error
+		}
+		e.long, e.short = len(found.LongLived), len(found.ShortLived)
+		e.next = now.Add(time.Duration(records) * scanPausePerRecord)
+	}
+	set("countersign_secrets_expiring", float64(e.long), "long")
+	set("countersign_secrets_expiring", float64(e.short), "short")
 }
 
 // collectDatabases calls a lease stuck when countersign check does.

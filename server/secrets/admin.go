@@ -11,11 +11,9 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/checks/secretexpiry"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/rpc"
 )
@@ -140,10 +138,7 @@ func (s *Service) DestroySecret(ctx context.Context,
 // nearlyFull is the share of a limit from which the check warns.
 const nearlyFull = 0.8
 
-// maxExpired is how many expired secrets the check lists. Beyond checkup.MaxFindings, notices would cause a warning.
-const maxExpired = 7
-
-// Examine warns of copies in trouble, of limits that are near and of expired secrets.
+// Examine warns of copies in trouble, of limits that are near, and of secrets that have expired or will soon.
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	s.cfg.Copies.Examine(ctx, x)
 	u := s.cfg.State.SecretUsage()
@@ -161,33 +156,15 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 					"\"countersign secret policy delete PREFIX\"")
 		}
 	}
+	now := s.cfg.Clock.Latest()
+	found, err := secretexpiry.Scan(ctx, s.cfg.State, s.cfg.TrustDomain, now)
+	if err != nil {
+		x.Add(checkup.Error, "secrets", "this member cannot read the secrets: "+err.Error(),
+			"check the member's log and disk")
+	}
+	// The notices come last, so that a full report omits them and not the warnings.
+	examineLongLived(ctx, x, found.LongLived, now)
 	s.cfg.Planner.ExaminePolicies(ctx, x)
-	expired := 0
-	for after, more := "", u.Secrets > 0; more && ctx.Err() == nil; more = after != "" {
-		page, next, err := s.cfg.State.Secrets(secret.Root, after, listPage)
-		if err != nil {
-			x.Add(checkup.Error, "secrets", "this member cannot read the secrets: "+err.Error(),
-				"check the member's log and disk")
-			return
-		}
-		for _, found := range page {
-			if s.passed(found.Newest().ExpiresAt) {
-				finding.About(ctx, x, finding.Secret(found.Name), func() {
-					expired++
-					if expired <= maxExpired {
-						finding.Add(x, checkup.Notice, place.Secret(found.Name),
-							"the newest version of this secret has expired, so no workload gets it",
-							"put a new version, or destroy the secret")
-					}
-				})
-			}
-		}
-		after = next
-	}
-	if expired > maxExpired {
-		x.Add(checkup.Notice, "secrets",
-			prose.Count(expired-maxExpired, "more secret has", "more secrets have")+" expired",
-			"fix the listed findings, then check again to see the others")
-		finding.ShowToScope(ctx, x)
-	}
+	examineExpired(ctx, x, found.Expired)
+	examineShortLived(ctx, x, found.ShortLived, now)
 }

@@ -110,6 +110,16 @@ groups:
           command: countersign check
           runbook: docs/RUNBOOKS.md#countersignneedscare
 
+      # A version that lives less than a week raises no alert, because a job may replace it shortly before it expires.
+      - alert: CountersignSecretExpires
+        expr: max by (job) (countersign_secrets_expiring{lifetime="long"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A secret expires soon. Workloads will lose it unless somebody stores a new version.
+          command: countersign check
+          runbook: docs/RUNBOOKS.md#countersignsecretexpires
+
   - name: countersign-workloads
     rules:
       # The time of the earliest end vanishes with the last SVID. The second part keeps the alert firing then.

@@ -215,3 +215,15 @@ tests:
       - {eval_time: 16m, expr: *firing, exp_samples: [&agent {labels: '{alertname="CountersignAgentIsDown"}', value: 1}]}
       - {eval_time: 100m, expr: *firing, exp_samples: [*agent, {labels: '{alertname="CountersignProxyIsDown"}', value: 1}]}
       - {eval_time: 115m, expr: *firing, exp_samples: []}
+
+  - name: a secret nears its expiry and is replaced; short-lived secrets raise nothing
+    interval: 1m
+    input_series:
+      - *ready
+      - {series: 'countersign_secrets_expiring{job="m", instance="a", lifetime="short"}', values: 3x120}
+      - {series: 'countersign_secrets_expiring{job="m", instance="a", lifetime="long"}', values: 0x29 2x29 0x60}
+      - {series: 'countersign_secrets_expiring{job="m", instance="b", lifetime="long"}', values: 0x29 2x29 0x60}
+    promql_expr_test:
+      - {eval_time: 32m, expr: *firing, exp_samples: []}
+      - {eval_time: 40m, expr: *firing, exp_samples: [{labels: '{alertname="CountersignSecretExpires"}', value: 1}]}
+      - {eval_time: 65m, expr: *firing, exp_samples: []}

@@ -77,6 +77,8 @@ type alertWorld struct {
 
 func (w *watchedWorld) watchAlerts() *alertWorld {
 	text, rules := shippedRules(w.T)
+	// No test can wait for a secret that lives a week.
+	text = strings.ReplaceAll(text, `lifetime="long"`, `lifetime="short"`)
 	w.watch(inSeconds(w.T, text))
 	a := &alertWorld{w, map[string]string{}}
 	for _, r := range rules {
@@ -132,9 +134,12 @@ func TestAlertsInFaults(t *testing.T) {
 		workload, proxy  = "CountersignWorkloadLosesIdentity", "CountersignProxyLosesRules"
 		diverged         = "CountersignStateDiverged"
 		noAgent, noProxy = "CountersignAgentIsDown", "CountersignProxyIsDown"
+		secretExpires    = "CountersignSecretExpires"
 		shorterLifetimes = "x509_ttl: 1m\n"
 	)
-	made := []string{care, authority, fails, spare, leader, cannot, workload, proxy, diverged, noAgent, noProxy}
+	made := []string{
+		care, authority, fails, spare, leader, cannot, workload, proxy, diverged, noAgent, noProxy, secretExpires,
+	}
 	_, rules := shippedRules(t)
 	for _, r := range rules {
 		if r.Alert != "" && !slices.Contains(made, r.Alert) {
@@ -180,6 +185,24 @@ func TestAlertsInFaults(t *testing.T) {
 		w.firing(diverged)
 		w.runbook(diverged, first, "had diverged")
 		harness.RemoveAll(t, filepath.Join(first.Dir, "data", "diverged"))
+		w.firing()
+	})
+
+	t.Run("a secret nears its expiry", func(t *testing.T) {
+		t.Parallel()
+		w := newWatchedWorld(t, 1, "").watchAlerts()
+		value := filepath.Join(w.Dir, "value")
+		harness.WriteFile(t, value, []byte("s3cret"))
+		w.MustAdmin("secret", "policy", "set", "shop/", "--id", w.IDOf("web"), "--can", "read")
+		lastFifth := time.After(4 * time.Minute)
+		w.MustAdmin("secret", "put", "nobody/reads", "--file", value, "--ttl", "5m")
+		w.MustAdmin("secret", "put", "shop/key", "--file", value, "--ttl", "5m")
+		w.firing()
+		<-lastFifth // the passing of time is the fault
+		w.firing(secretExpires)
+		w.Must(w.has("sum(countersign_secrets_expiring) == 1"))
+		w.runbook(secretExpires, w.Members[0], "shop/key.*expires in")
+		w.MustAdmin("secret", "put", "shop/key", "--file", value, "--ttl", "720h")
 		w.firing()
 	})
 

@@ -66,8 +66,9 @@ var Kinds = []Kind{
 	{"intentions", "countersign intention list",
 		"intentions that have no effect or override others, and limits that are nearly reached"},
 	{"secrets", "countersign secret list",
-		"secret policies that have no effect or override others, limits that are nearly reached, expired " +
-			"secrets, cached values served after an error, and lost versions of Kubernetes encryption keys"},
+		"secret policies that have no effect or override others, limits that are nearly reached, secrets that " +
+			"have expired or will soon, cached values served after an error, and lost versions of Kubernetes " +
+			"encryption keys"},
 	{"databases", "countersign database list",
 		"database logins that cannot be dropped or have no lease, risky set-ups, and databases that are waiting for " +
 			"`database resume`"},

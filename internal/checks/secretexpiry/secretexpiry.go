@@ -1,0 +1,114 @@
+// Package secretexpiry finds the secrets that have expired or will soon. Both countersign check and the member's gauge
+// use it, so that the check names the secrets that the alert counts.
+package secretexpiry
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+)
+
+const (
+	// A version expires soon when at most 1/lifeParts of its lifetime, and at most maxLead, is left.
+	lifeParts = 5
+	maxLead   = 14 * 24 * time.Hour
+	// A job may replace a version that lives less than shortLife every day, shortly before it expires.
+	shortLife = 7 * 24 * time.Hour
+	pageSize  = 1000
+)
+
+// State is the replicated state. Package store documents the methods.
+type State interface {
+	Secrets(prefix, after string, limit int) (page []*secret.Secret, next string, err error)
+	SecretPolicies() []secret.Policy
+	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
+}
+
+// Secret is a secret's name with the expiry of its newest version.
+type Secret struct {
+	Name      string
+	ExpiresAt time.Time
+}
+
+// Result is what Scan has found.
+type Result struct {
+	// LongLived and ShortLived expire soon, and a policy allows reading them. The first to expire comes first.
+	LongLived, ShortLived []Secret
+	// Expired is ordered by name, and does not depend on the policies.
+	Expired []Secret
+}
+
+// Scan reads the records of all secrets, without their values. If ctx ends, it returns what it has found so far.
+func Scan(ctx context.Context, state State, td spiffeid.TrustDomain, now time.Time) (Result, error) {
+	var r Result
+	readers := newReaders(state, td)
+	for after, more := "", true; more && ctx.Err() == nil; more = after != "" {
+		page, next, err := state.Secrets(secret.Root, after, pageSize)
+		if err != nil {
+			return Result{}, err
+		}
+		for _, s := range page {
+			v := s.Newest()
+			found, life := Secret{s.Name, v.ExpiresAt}, v.ExpiresAt.Sub(v.CreatedAt)
+			soon := !v.ExpiresAt.IsZero() && v.ExpiresAt.Sub(now) <= min(life/lifeParts, maxLead)
+			switch {
+			case v.Expired(now):
+				r.Expired = append(r.Expired, found)
+			case !soon || !readers.exist(s.Name):
+			case life < shortLife:
+				r.ShortLived = append(r.ShortLived, found)
+			default:
+				r.LongLived = append(r.LongLived, found)
+			}
+		}
+		after = next
+	}
+	byExpiry := func(a, b Secret) int { return a.ExpiresAt.Compare(b.ExpiresAt) }
+	slices.SortStableFunc(r.LongLived, byExpiry)
+	slices.SortStableFunc(r.ShortLived, byExpiry)
+	return r, nil
+}
+
+// readers holds the ID patterns of the policies that allow workloads to read, by the policies' prefix.
+type readers struct {
+	state    State
+	byPrefix map[string][]string
+}
+
+func newReaders(state State, td spiffeid.TrustDomain) readers {
+	r := readers{state, map[string][]string{}}
+	home := td.IDString() + "/"
+	for _, p := range state.SecretPolicies() {
+		path, local := strings.CutPrefix(string(p.ID), home)
+		ofWorkloads := local && !strings.HasPrefix(path, identity.ReservedPath+"/")
+		if ofWorkloads && !p.Deny && slices.Contains(p.Can, secret.Read) {
+			r.byPrefix[p.Prefix] = append(r.byPrefix[p.Prefix], string(p.ID))
+		}
+	}
+	return r
+}
+
+// exist reports whether some workload may read the secret. It decides for each allow's pattern as if that were an ID,
+// so an allow counts unless a deny or a guard overrides all of it.
+func (r readers) exist(name string) bool {
+	prefixes := []string{name, secret.Root}
+	for i, c := range name {
+		if c == '/' {
+			prefixes = append(prefixes, name[:i+1])
+		}
+	}
+	for _, prefix := range prefixes {
+		for _, pattern := range r.byPrefix[prefix] {
+			if r.state.DecideSecret([]string{pattern}, name, secret.Read).Allowed {
+				return true
+			}
+		}
+	}
+	return false
+}

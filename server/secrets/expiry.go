@@ -1,0 +1,76 @@
+package secrets
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/checks/secretexpiry"
+	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
+)
+
+// How many secrets of each kind the check lists. The notices, their summaries and the eight notices about policies must
+// fit into checkup.MaxFindings, because more findings than that cause a warning.
+const (
+	maxLongLived  = 7
+	maxShortLived = 3
+	maxExpired    = 7
+)
+
+func examineLongLived(ctx context.Context, x *checkup.Report, all []secretexpiry.Secret, now time.Time) {
+	more := listSome(ctx, x, all, maxLongLived, func(s secretexpiry.Secret) {
+		addExpiring(x, checkup.Warning, s, now, "store a new version with \"countersign secret put NAME\", or "+
+			"destroy the secret if it is no longer needed")
+	})
+	addSummary(ctx, x, checkup.Warning, more, "more secret expires soon", "more secrets expire soon")
+}
+
+func examineShortLived(ctx context.Context, x *checkup.Report, all []secretexpiry.Secret, now time.Time) {
+	more := listSome(ctx, x, all, maxShortLived, func(s secretexpiry.Secret) {
+		addExpiring(x, checkup.Notice, s, now, "if a job replaces this secret, check that the job still runs. "+
+			"Otherwise store a new version with \"countersign secret put NAME\"")
+	})
+	addSummary(ctx, x, checkup.Notice, more,
+		"more short-lived secret expires soon", "more short-lived secrets expire soon")
+}
+
+func examineExpired(ctx context.Context, x *checkup.Report, all []secretexpiry.Secret) {
+	more := listSome(ctx, x, all, maxExpired, func(s secretexpiry.Secret) {
+		finding.Add(x, checkup.Notice, place.Secret(s.Name),
+			"the newest version of this secret has expired, so no workload gets it",
+			"put a new version, or destroy the secret")
+	})
+	addSummary(ctx, x, checkup.Notice, more, "more secret has expired", "more secrets have expired")
+}
+
+// listSome calls add for the first secrets that the caller may see, and returns how many more the caller may see.
+func listSome(ctx context.Context, x *checkup.Report, all []secretexpiry.Secret, limit int,
+	add func(secretexpiry.Secret)) (more int) {
+	visible := 0
+	for s := range finding.Each(ctx, x, all, func(s secretexpiry.Secret) any { return finding.Secret(s.Name) }) {
+		visible++
+		if visible <= limit {
+			add(s)
+		}
+	}
+	return max(visible-limit, 0)
+}
+
+func addExpiring(x *checkup.Report, severity string, s secretexpiry.Secret, now time.Time, todo string) {
+	finding.Add(x, severity, place.Secret(s.Name),
+		fmt.Sprintf("the newest version of this secret expires in %s (at %s). Workloads then lose the secret",
+			prose.Duration(s.ExpiresAt.Sub(now)), s.ExpiresAt.UTC().Format(time.RFC3339)), todo)
+	x.Command("countersign secret uses -- " + shellword.Quote(s.Name))
+}
+
+func addSummary(ctx context.Context, x *checkup.Report, severity string, more int, one, many string) {
+	if more > 0 {
+		finding.Add(x, severity, place.General("secrets"), prose.Count(more, one, many),
+			"fix the listed findings, then check again to see the others")
+		finding.ShowToScope(ctx, x)
+	}
+}
