@@ -33,7 +33,7 @@ A source or destination is a SPIFFE ID (spiffe://example.org/web), everything be
 	}
 	a.flags(cmd)
 	cmd.AddCommand(intentionCreate(a), intentionUpdate(a), intentionList(a), intentionShow(a), intentionDelete(a),
-		intentionCheck(a), intentionExplain(a), intentionSimulate(a), intentionTraffic(a))
+		intentionCheck(a), intentionExplain(a), intentionSimulate(a), intentionTraffic(a), intentionGenerate(a))
 	return cmd
 }
 
