@@ -45,18 +45,18 @@ const scanPausePerRecord = time.Millisecond
 
 // expiringSecrets keeps the counts of the last scan. It belongs to the scrape that is running.
 type expiringSecrets struct {
-	scan        func(now time.Time) (secretexpiry.Result, error)
+	scan        func() (secretexpiry.Result, error)
 	next        time.Time
 	long, short int
 }
 
-func (m *member) scanSecrets(now time.Time) (secretexpiry.Result, error) {
-	return secretexpiry.Scan(context.Background(), m.store, m.td, now)
+func (m *member) scanSecrets() (secretexpiry.Result, error) {
+	return secretexpiry.Scan(context.Background(), m.store, m.td, m.hooks.now())
 }
 
 func (e *expiringSecrets) collect(set metrics.Sink, records int, now time.Time) {
 	if !now.Before(e.next) {
-		found, err := e.scan(now)
+		found, err := e.scan()
 		if err != nil {
 			return // the gauge is absent, and countersign check reports the error
 		}

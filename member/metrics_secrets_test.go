@@ -15,7 +15,7 @@ func TestMetricsOfExpiringSecrets(t *testing.T) {
 		Expired: make([]secretexpiry.Secret, 5),
 	}
 	var failure error
-	e := &expiringSecrets{scan: func(time.Time) (secretexpiry.Result, error) { return found, failure }}
+	e := &expiringSecrets{scan: func() (secretexpiry.Result, error) { return found, failure }}
 	at := func(second int64) func(metrics.Sink) {
 		return func(set metrics.Sink) { e.collect(set, 100_000, time.Unix(second, 0)) }
 	}
