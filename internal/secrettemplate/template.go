@@ -14,10 +14,10 @@ import (
 	"countersign.io/countersign/secret"
 )
 
-// The kinds of template. Neither is a valid name of a secret.
+// The limits of a rendered text.
 const (
-	File     = "template:file"
-	Variable = "template:variable"
+	MaxFile     = 1 << 20   // no more of a withdrawn file is overwritten
+	MaxVariable = 120 << 10 // Linux allows 128 KiB, including the name
 )
 
 // The limits of a template's text, and of a field's name.
@@ -27,12 +27,6 @@ const (
 	maxPlaceholders = 64
 )
 
-// maxOutput bounds the rendered text of each kind.
-var maxOutput = map[string]int{
-	File:     1 << 20,   // no more of a withdrawn file is overwritten
-	Variable: 120 << 10, // Linux allows 128 KiB, including the name
-}
-
 const example = "${countersign:shop/db#password|json}"
 
 // opening has the product's name, because shells, Spring and Kafka each give ${secret:...} a meaning of their own.
@@ -41,7 +35,7 @@ var opening = regexp.MustCompile(`\$\{[ \t]*countersign:`)
 // Template is a parsed template.
 type Template struct {
 	Key          string // the name of its file or variable
-	Placeholders []Placeholder
+	Placeholders []*Placeholder
 	tail         string // the text after the last placeholder
 
 	// Share bounds each encoded value. The placeholders share the room equally, so that whether a version fits does not
@@ -51,6 +45,7 @@ type Template struct {
 
 // Placeholder stands for a secret, or for one of its fields.
 type Placeholder struct {
+	Template    *Template
 	Name, Field string
 	Encoding    string
 	Key         string // of its value; it begins with a dot, unlike any key that a user can choose
@@ -58,12 +53,9 @@ type Placeholder struct {
 	before      string // the text since the previous placeholder
 }
 
-// Parse reads the template of the File or Variable that is named key. The error wraps identity.ErrInvalid.
-func Parse(kind, key, text string) (*Template, error) {
-	limit, ok := maxOutput[kind]
-	if !ok {
-		return nil, fmt.Errorf("%w: %q is not a kind of template", identity.ErrInvalid, kind)
-	}
+// Parse reads the template of the file or variable that is named key. The limit is MaxFile or MaxVariable. The error
+// wraps identity.ErrInvalid.
+func Parse(key, text string, limit int) (*Template, error) {
 	if len(text) > MaxBytes {
 		return nil, fmt.Errorf("%w: the template is too large (%d bytes, the limit is %d)",
 			identity.ErrInvalid, len(text), MaxBytes)
@@ -83,8 +75,8 @@ func Parse(kind, key, text string) (*Template, error) {
 		if err != nil {
 			return nil, fmt.Errorf("%w: line %d: %w", identity.ErrInvalid, line, err)
 		}
-		p.Line, p.Key = line, fmt.Sprintf(".%s.%d", key, len(t.Placeholders))
-		t.Placeholders = append(t.Placeholders, p)
+		p.Template, p.Line, p.Key = t, line, fmt.Sprintf(".%s.%d", key, len(t.Placeholders))
+		t.Placeholders = append(t.Placeholders, &p)
 		limit -= len(p.before)
 		text = rest
 	}

@@ -21,7 +21,7 @@ func renderWith(t *Template, value string) (string, bool) {
 
 func mustParse(t *testing.T, text string) *Template {
 	t.Helper()
-	parsed, err := Parse(File, "out", text)
+	parsed, err := Parse("out", text, MaxFile)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -44,9 +44,9 @@ func TestRender(t *testing.T) {
 
 func TestOutputHasALimit(t *testing.T) {
 	parsed := mustParse(t, "ab${countersign:a|raw}${countersign:b|raw}cd")
-	largest := strings.Repeat("x", (maxOutput[File]-4)/2)
-	if got, _ := renderWith(parsed, largest); len(got) != maxOutput[File] {
-		t.Errorf("got %d bytes, want %d", len(got), maxOutput[File])
+	largest := strings.Repeat("x", (MaxFile-4)/2)
+	if got, _ := renderWith(parsed, largest); len(got) != MaxFile {
+		t.Errorf("got %d bytes, want %d", len(got), MaxFile)
 	}
 	if got, complete := renderWith(parsed, largest+"x"); complete || got != "" {
 		t.Errorf("got %d bytes, want no output above the limit", len(got))
@@ -73,7 +73,7 @@ var badTemplates = map[string]string{
 
 func TestBadTemplates(t *testing.T) {
 	for text, want := range badTemplates {
-		_, err := Parse(File, "out", text)
+		_, err := Parse("out", text, MaxFile)
 		got := fmt.Sprint(err)
 		if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(got, want) || strings.Contains(got, "s3cret") {
 			t.Errorf("%.60q: got %v, want %q and no part of the text", text, err, want)
@@ -87,7 +87,7 @@ func FuzzParse(f *testing.F) {
 	}
 	f.Add("a: ${countersign:shop/a#b|yaml}\nb: $${ countersign:c | url } ${HOME}}\n")
 	f.Fuzz(func(t *testing.T, text string) {
-		parsed, err := Parse(Variable, "out", text)
+		parsed, err := Parse("out", text, MaxVariable)
 		if err != nil {
 			if !errors.Is(err, identity.ErrInvalid) {
 				t.Errorf("got %v, want ErrInvalid", err)

@@ -20,7 +20,7 @@ type templateFile struct {
 	Text string `json:"text"`
 }
 
-// items checks the secrets and templates of a request or a record, and returns one item for each file.
+// items checks a request or a record, and returns an item for each single secret and each placeholder.
 func (w *wanted) items() ([]secrets.Item, error) {
 	items, err := secretItems(w.Secrets)
 	if err != nil {
@@ -30,36 +30,40 @@ func (w *wanted) items() ([]secrets.Item, error) {
 		return nil, fmt.Errorf("%w: the volume has too many templates (%d, the limit is %d)",
 			identity.ErrInvalid, len(w.Templates), maxTemplates)
 	}
-	size, count := 0, len(items)
+	size := 0
 	for _, f := range w.Templates {
 		t, err := f.parse(items)
 		if err != nil {
 			return nil, fmt.Errorf("volume attribute %s: %w", quote(templatePrefix+f.File), err)
 		}
-		selector := secrets.Selector{Name: secrettemplate.File, Field: f.Text}
-		items = append(items, secrets.Item{Selector: selector, Key: f.File})
-		count += len(t.Placeholders)
+		for _, p := range t.Placeholders {
+			selector := secrets.Selector{Name: p.Name, Field: p.Field}
+			items = append(items, secrets.Item{Selector: selector, Key: p.Key, Placeholder: p})
+		}
 		size += len(f.Text)
 	}
 	if size > secrettemplate.MaxBytes { // so that the record stays below maxRecord
 		return nil, fmt.Errorf("%w: the volume's templates are too large (%d bytes together, the limit is %d)",
 			identity.ErrInvalid, size, secrettemplate.MaxBytes)
 	}
-	if count > secrets.MaxNames {
+	if len(items) > secrets.MaxNames {
 		return nil, fmt.Errorf("%w: the volume has too many secrets and placeholders (%d together, the limit is %d)",
-			identity.ErrInvalid, count, secrets.MaxNames)
+			identity.ErrInvalid, len(items), secrets.MaxNames)
 	}
 	return items, nil
 }
 
-func (f templateFile) parse(otherFiles []secrets.Item) (*secrettemplate.Template, error) {
+func (f templateFile) parse(others []secrets.Item) (*secrettemplate.Template, error) {
 	if !isSecretFileName(f.File) {
 		return nil, fmt.Errorf("%w: the file name is not allowed. Write %sFILE. %s",
 			identity.ErrInvalid, templatePrefix, fileNameRule)
 	}
-	if slices.ContainsFunc(otherFiles, func(it secrets.Item) bool { return it.Key == f.File }) {
+	sameFile := func(it secrets.Item) bool {
+		return it.Key == f.File || (it.Placeholder != nil && it.Placeholder.Template.Key == f.File)
+	}
+	if slices.ContainsFunc(others, sameFile) {
 		return nil, fmt.Errorf("%w: the attribute %s already has a file of this name. Rename one of the two",
 			identity.ErrInvalid, secretsAttribute)
 	}
-	return secrettemplate.Parse(secrettemplate.File, f.File, f.Text)
+	return secrettemplate.Parse(f.File, f.Text, secrettemplate.MaxFile)
 }

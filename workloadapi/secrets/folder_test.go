@@ -17,7 +17,7 @@ import (
 
 func newFolder(dir string) *Folder {
 	return &Folder{Dir: dir, Mode: 0o600, Set: NewSet([]Item{
-		{Selector{"shop/a", "user"}, "user"}, {Selector{"shop/a", "port"}, "port"},
+		{Selector{"shop/a", "user"}, "user", nil}, {Selector{"shop/a", "port"}, "port", nil},
 	})}
 }
 
@@ -152,7 +152,7 @@ func FuzzSelector(f *testing.F) {
 }
 
 func TestEndsFileWithALease(t *testing.T) {
-	f := &Folder{Dir: t.TempDir(), Mode: 0o600, Set: NewSet([]Item{{Selector{Name: shop}, "user"}})}
+	f := &Folder{Dir: t.TempDir(), Mode: 0o600, Set: NewSet([]Item{{Selector{Name: shop}, "user", nil}})}
 	f.Apply(State{Name: shop, Secret: &secretv1.Secret{Id: "lease", Value: []byte("a")}})
 	wantFiles(t, f, "a", 1)
 	got, sample := must(os.ReadFile(filepath.Join(f.Dir, endsFile))), must(os.ReadFile("testdata/ends-lease.json"))

@@ -83,7 +83,7 @@ func TestFinishedJobsAreBounded(t *testing.T) {
 
 func TestFolderKeepsItsLogin(t *testing.T) {
 	open := func(dir string) *Folder {
-		return &Folder{Dir: dir, Mode: 0o600, Set: NewSet([]Item{{Selector{shop, "user"}, "user"}})}
+		return &Folder{Dir: dir, Mode: 0o600, Set: NewSet([]Item{{Selector{shop, "user"}, "user", nil}})}
 	}
 	f := open(t.TempDir())
 	f.Apply(State{Name: shop, Secret: &secretv1.Secret{Id: "one", Value: []byte(`{"user":"a"}`)}})
@@ -102,7 +102,7 @@ func TestFolderKeepsItsLogin(t *testing.T) {
 
 func TestConfirmationExtendsALogin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := NewSet([]Item{{Selector{Name: shop}, "login"}})
+		s := NewSet([]Item{{Selector{Name: shop}, "login", nil}})
 		for _, value := range []string{"password", ""} {
 			end := api.TimeToWire(time.Now().Add(time.Hour))
 			s.Apply(State{Name: shop, Secret: &secretv1.Secret{Id: "one", Value: []byte(value), ExpiresAt: end}})

@@ -16,6 +16,9 @@ import (
 type Item struct {
 	Selector
 	Key string
+
+	// Placeholder is set if the value goes into a template. The Set must have an item for each of its placeholders.
+	Placeholder *secrettemplate.Placeholder
 }
 
 // Set is a consumer's copy of some secrets. It withdraws them by itself when they expire, also while nobody feeds it.
@@ -29,20 +32,14 @@ type Set struct {
 	why      map[string]error    // by name, of those that are not held
 	until    Deadline            // the end of the workload's last SVID
 	edits    int                 // counts the changes of all but why
-
-	templates []*secrettemplate.Template // their placeholders are among the items
 }
 
 // NewSet returns a Set that holds nothing yet.
 func NewSet(items []Item) *Set {
-	s := &Set{
-		values: map[string][]byte{}, expires: map[string]Deadline{}, leases: map[string]string{},
+	return &Set{
+		items: items, values: map[string][]byte{}, expires: map[string]Deadline{}, leases: map[string]string{},
 		receipts: map[string]string{}, why: map[string]error{},
 	}
-	for _, it := range items {
-		s.add(it)
-	}
-	return s
 }
 
 // Names lists the secrets that the items need.
@@ -57,7 +54,7 @@ func (s *Set) Names() (names []string) {
 // Values returns the values by key. They must not be modified.
 func (s *Set) Values() map[string][]byte {
 	values := maps.Clone(s.values)
-	for _, t := range s.templates {
+	for _, t := range s.templates() {
 		if text, complete := t.Render(s.values); complete {
 			values[t.Key] = text
 		}
@@ -72,7 +69,7 @@ func (s *Set) Leases() map[string]string { return maps.Clone(s.leases) }
 func (s *Set) Request() Request {
 	req := Request{Names: s.Names(), Have: s.Leases(), Receipts: maps.Clone(s.receipts)}
 	for _, it := range s.items {
-		req.Uses = append(req.Uses, s.use(it))
+		req.Uses = append(req.Uses, it.use())
 	}
 	return req
 }
@@ -105,7 +102,7 @@ func (s *Set) Apply(st State) {
 		if it.Name != st.Name {
 			continue
 		}
-		value, err := s.pick(it, st.Secret.Value)
+		value, err := it.pickUsable(st.Secret.Value)
 		if err != nil {
 			s.withdraw(st.Name, err)
 			return

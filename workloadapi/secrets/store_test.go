@@ -266,7 +266,7 @@ func TestRenewalIsTold(t *testing.T) {
 			<-ctx.Done()
 			return ctx.Err()
 		}
-		set := NewSet([]Item{{Selector{Name: "a"}, "a"}})
+		set := NewSet([]Item{{Selector{Name: "a"}, "a", nil}})
 		go r.Follow(r.t.Context(), as("w"), identities, set.Names(), func(changed []State) error {
 			r.with(func() { set.Apply(changed[0]) })
 			return nil

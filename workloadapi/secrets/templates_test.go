@@ -19,9 +19,17 @@ import (
 
 const noOutput = "no file"
 
-func templateFolder(dir string) *Folder {
+func templateFolder(t *testing.T, dir string) *Folder {
 	const text = "${countersign:database/a#username|url}:${countersign:database/a#password|url}\n${countersign:b|json}"
-	return &Folder{Set: NewSet([]Item{{Selector{secrettemplate.File, text}, "out"}}), Dir: dir, Mode: 0o600}
+	parsed, err := secrettemplate.Parse("out", text, secrettemplate.MaxFile)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var items []Item
+	for _, p := range parsed.Placeholders {
+		items = append(items, Item{Selector{p.Name, p.Field}, p.Key, p})
+	}
+	return &Folder{Set: NewSet(items), Dir: dir, Mode: 0o600}
 }
 
 func valueOf(name, value string) State {
@@ -50,7 +58,7 @@ func wantOutput(t *testing.T, s *Folder, want string, after ...State) {
 }
 
 func TestOutputFollowsItsSecrets(t *testing.T) {
-	s := templateFolder(t.TempDir())
+	s := templateFolder(t, t.TempDir())
 	if req := s.Request(); !slices.Equal(req.Names, []string{"b", "database/a"}) || len(req.Uses) != 3 {
 		t.Errorf("it asks for %v, want each secret once and a use for each placeholder", req)
 	}
@@ -81,10 +89,10 @@ func TestOutputFollowsItsSecrets(t *testing.T) {
 
 func TestOutputOutlastsARestartButNotItsSecret(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, first := templateFolder(t.TempDir()), nthLogin(1)
+		s, first := templateFolder(t, t.TempDir()), nthLogin(1)
 		first.Secret.ExpiresAt = api.TimeToWire(time.Now().Add(time.Hour))
 		wantOutput(t, s, "u1:p1\n\"x\"", first, valueOf("b", "x"))
-		s = templateFolder(s.Dir)
+		s = templateFolder(t, s.Dir)
 		s.Restore()
 		wantOutput(t, s, "u1:p1\n\"x\"")
 		// A member confirms a login without its password.
@@ -100,7 +108,7 @@ func TestUnusableValueIsReportedWithItsLine(t *testing.T) {
 		"line 2: the value is not UTF-8":         valueOf("b", "s3cret\xff"),
 		"line 2: the encoded value is too large": valueOf("b", "s3cret"+strings.Repeat("\x00", 60000)),
 	} {
-		s := templateFolder(t.TempDir())
+		s := templateFolder(t, t.TempDir())
 		wantOutput(t, s, noOutput, nthLogin(1), valueOf("b", "x"), st)
 		err := s.Missing()
 		if Passing(err) || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "s3cret") {

@@ -44,9 +44,7 @@ type Flags struct {
 type Supply struct {
 	flags          Flags
 	log            *slog.Logger
-	inEnv, inFiles []secrets.Item // those of flags.Env or flags.Files, and then the placeholders
-	envTemplates   []secrets.Item
-	fileTemplates  []secrets.Item
+	inEnv, inFiles []secrets.Item
 	signal         unix.Signal // of --on-change signal:NAME
 	orders         chan os.Signal
 	stopping       chan struct{}
@@ -98,8 +96,7 @@ func parse(f Flags) (*Supply, error) {
 		taken[variable] = true
 		all = append(all, secrets.Item{Selector: sel, Key: variable})
 	}
-	inEnv, inFiles := all[:len(f.Env)], all[len(f.Env):]
-	s.inEnv, s.inFiles = slices.Clone(inEnv), slices.Clone(inFiles)
+	s.inEnv, s.inFiles = slices.Clone(all[:len(f.Env)]), all[len(f.Env):]
 	if err := s.parseTemplates(taken); err != nil {
 		return nil, err
 	}
@@ -124,8 +121,7 @@ func parse(f Flags) (*Supply, error) {
 	}
 	s.stopping = make(chan struct{})
 	s.spread, s.replacedEnded = newSpreader(f), make(chan string)
-	s.env = secrets.NewSet(slices.Concat(inEnv, s.envTemplates))
-	s.folder = &secrets.Folder{Set: secrets.NewSet(slices.Concat(inFiles, s.fileTemplates)), Mode: 0o600}
+	s.env, s.folder = secrets.NewSet(s.inEnv), &secrets.Folder{Set: secrets.NewSet(s.inFiles), Mode: 0o600}
 	return s, nil
 }
 
@@ -138,7 +134,7 @@ func (s *Supply) warnOfFixedLogin(log *slog.Logger) {
 		log.Warn("the program will lose its database login at the database's --max-ttl, by default within an hour, "+
 			"because environment variables cannot be updated. Add --on-change exit, or --on-change none for a short "+
 			"job",
-			"secret", s.inEnv[i].Name, "variable", variableOf(s.inEnv[i].Key))
+			"secret", s.inEnv[i].Name, "variable", variableOf(s.inEnv[i]))
 	}
 }
 
@@ -202,13 +198,9 @@ func (s *Supply) Start(ctx context.Context, endpoint string, log *slog.Logger) (
 	if err != nil {
 		return nil, err
 	}
-	rendered, err := s.templateVariables()
-	if err != nil {
-		return nil, err
-	}
 	s.given = s.values()
 	s.running.Go(func() { s.keep(following, states) })
-	return append(env, rendered...), nil
+	return env, nil
 }
 
 func (s *Supply) await(ctx context.Context, states <-chan secrets.State) error {
@@ -242,17 +234,22 @@ func (s *Supply) await(ctx context.Context, states <-chan secrets.State) error {
 
 func (s *Supply) environment() (env []string, err error) {
 	values := s.env.Values()
-	for _, it := range s.inEnv[:len(s.flags.Env)] {
-		if bytes.IndexByte(values[it.Key], 0) >= 0 {
+	for _, it := range onePerOutput(s.inEnv) {
+		variable, value := variableOf(it), values[outputOf(it)]
+		if bytes.IndexByte(value, 0) >= 0 {
+			if it.Placeholder != nil {
+				return nil, fmt.Errorf("%w: --template %s: a secret has a NUL byte, so it cannot be put in an "+
+					"environment variable. Use the encoding base64 instead of raw", identity.ErrInvalid, variable)
+			}
 			return nil, fmt.Errorf("%w: secret %s has a NUL byte, so it cannot be put in an environment variable. "+
 				"Use --secret-file",
 				identity.ErrInvalid, it.Selector)
 		}
-		if len(it.Key)+len("=")+len(values[it.Key]) >= 32*os.Getpagesize() { // the kernel's MAX_ARG_STRLEN
+		if len(variable)+len("=")+len(value) >= 32*os.Getpagesize() { // the kernel's MAX_ARG_STRLEN
 			return nil, fmt.Errorf("%w: secret %s is too large for an environment variable (%d bytes). Use "+
-				"--secret-file, or pick a field such as #url", identity.ErrInvalid, it.Selector, len(values[it.Key]))
+				"--secret-file, or pick a field such as #url", identity.ErrInvalid, it.Selector, len(value))
 		}
-		env = append(env, it.Key+"="+string(values[it.Key]))
+		env = append(env, variable+"="+string(value))
 	}
 	if len(s.inFiles) == 0 {
 		return env, nil
@@ -261,8 +258,8 @@ func (s *Supply) environment() (env []string, err error) {
 		return nil, err
 	}
 	s.folder.Dir = s.lock.Name()
-	for _, it := range s.inFiles[:len(s.flags.Files)] {
-		env = append(env, it.Key+"="+filepath.Join(s.folder.Dir, it.Key))
+	for _, it := range onePerOutput(s.inFiles) {
+		env = append(env, variableOf(it)+"="+filepath.Join(s.folder.Dir, outputOf(it)))
 	}
 	_, err = s.folder.Sync()
 	return env, err
@@ -341,13 +338,13 @@ func (s *Supply) react(ctx context.Context) {
 		switch inEnv := i < len(s.inEnv); {
 		case !has && inEnv:
 			s.log.Warn("a secret was withdrawn, but the program's environment still has it",
-				"variable", variableOf(it.Key), "reason", s.env.Why(it.Name))
+				"variable", variableOf(it), "reason", s.env.Why(it.Name))
 		case !has:
 			s.log.Warn("a secret was withdrawn, and its file removed",
-				"variable", variableOf(it.Key), "reason", s.folder.Why(it.Name))
+				"variable", variableOf(it), "reason", s.folder.Why(it.Name))
 		case inEnv && s.flags.OnChange != "exit":
 			s.log.Warn("a secret has changed, but the program's environment has the old value. Restart the program, "+
-				"or use --secret-file or --on-change exit", "secret", it.Name, "variable", variableOf(it.Key))
+				"or use --secret-file or --on-change exit", "secret", it.Name, "variable", variableOf(it))
 		}
 	}
 	if due, ok := s.spread.next(); changed != "" || (ok && !time.Now().Before(due)) {

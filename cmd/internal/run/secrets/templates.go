@@ -1,10 +1,9 @@
 package secrets
 
 import (
-	"bytes"
 	"fmt"
-	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 
 	"countersign.io/countersign/identity"
@@ -35,11 +34,10 @@ func (s *Supply) parseTemplates(taken map[string]bool) error {
 		if err != nil {
 			return err
 		}
-		t, placeholders, err := templateItems(secrettemplate.Variable, variable, text)
+		placeholders, err := templateItems(variable, text, secrettemplate.MaxVariable)
 		if err != nil {
 			return fmt.Errorf("--template %s: %w", variable, err)
 		}
-		s.envTemplates = append(s.envTemplates, t)
 		s.inEnv = append(s.inEnv, placeholders...)
 	}
 	for _, arg := range s.flags.TemplateFiles {
@@ -51,27 +49,26 @@ func (s *Supply) parseTemplates(taken map[string]bool) error {
 		if err != nil {
 			return fmt.Errorf("%w: --template-file: %w", identity.ErrInvalid, err)
 		}
-		t, placeholders, err := templateItems(secrettemplate.File, renderedName(variable, path), string(text))
+		placeholders, err := templateItems(renderedName(variable, path), string(text), secrettemplate.MaxFile)
 		if err != nil {
 			return fmt.Errorf("--template-file %s: %w", path, err)
 		}
-		s.fileTemplates = append(s.fileTemplates, t)
 		s.inFiles = append(s.inFiles, placeholders...)
 	}
 	return nil
 }
 
-// templateItems returns the item that makes a Set render a template, and those that the Set then holds for it.
-func templateItems(kind, key, text string) (whole secrets.Item, placeholders []secrets.Item, _ error) {
-	t, err := secrettemplate.Parse(kind, key, text)
+// templateItems returns an item for each placeholder of a template.
+func templateItems(key, text string, limit int) (items []secrets.Item, _ error) {
+	t, err := secrettemplate.Parse(key, text, limit)
 	if err != nil {
-		return whole, nil, err
+		return nil, err
 	}
 	for _, p := range t.Placeholders {
 		selector := secrets.Selector{Name: p.Name, Field: p.Field}
-		placeholders = append(placeholders, secrets.Item{Selector: selector, Key: p.Key})
+		items = append(items, secrets.Item{Selector: selector, Key: p.Key, Placeholder: p})
 	}
-	return secrets.Item{Selector: secrets.Selector{Name: kind, Field: text}, Key: key}, placeholders, nil
+	return items, nil
 }
 
 // renderedName keeps the template's extension, because many programs choose their parser by it.
@@ -79,25 +76,21 @@ func renderedName(variable, path string) string {
 	return variable + extension.FindStringSubmatch(path)[1]
 }
 
-// variableOf returns the variable to which the key of a secret, a placeholder or a rendered file belongs.
-func variableOf(key string) string {
-	variable, _, _ := strings.Cut(strings.TrimPrefix(key, "."), ".")
+// outputOf returns the key of the file or variable in which the program sees an item's value.
+func outputOf(it secrets.Item) string {
+	if it.Placeholder != nil {
+		return it.Placeholder.Template.Key
+	}
+	return it.Key
+}
+
+// variableOf returns the variable that has an item's output, or the path of that output.
+func variableOf(it secrets.Item) string {
+	variable, _, _ := strings.Cut(outputOf(it), ".")
 	return variable
 }
 
-// templateVariables returns the rendered variables, and those with the paths of the rendered files.
-func (s *Supply) templateVariables() (env []string, _ error) {
-	values := s.env.Values()
-	for _, t := range s.envTemplates {
-		text := values[t.Key]
-		if bytes.IndexByte(text, 0) >= 0 {
-			return nil, fmt.Errorf("%w: --template %s: a secret has a NUL byte, so it cannot be put in an environment "+
-				"variable. Use the encoding base64 instead of raw", identity.ErrInvalid, t.Key)
-		}
-		env = append(env, t.Key+"="+string(text))
-	}
-	for _, t := range s.fileTemplates {
-		env = append(env, variableOf(t.Key)+"="+filepath.Join(s.folder.Dir, t.Key))
-	}
-	return env, nil
+// onePerOutput leaves out all but the first placeholder of each template.
+func onePerOutput(items []secrets.Item) []secrets.Item {
+	return slices.CompactFunc(slices.Clone(items), func(a, b secrets.Item) bool { return outputOf(a) == outputOf(b) })
 }
