@@ -323,12 +323,21 @@ func (s *Supply) react(ctx context.Context) {
 	was, now := s.given, s.values()
 	s.given = now
 	changed := ""
+	seen := map[[2]string]bool{} // by output and secret
 	for i, it := range slices.Concat(s.inEnv, s.inFiles) {
 		old, had := was[it.Key]
 		value, has := now[it.Key]
 		if had == has && bytes.Equal(old, value) || s.flags.OnChange == "none" {
 			continue
 		}
+		// A template can use one secret many times, and can still be incomplete because it lacks another.
+		_, hadOutput := was[outputOf(it)]
+		_, hasOutput := now[outputOf(it)]
+		use := [2]string{outputOf(it), it.Name}
+		if seen[use] || (!hadOutput && !hasOutput) {
+			continue
+		}
+		seen[use] = true
 		// Members spread the replacement of logins.
 		if had && has && !strings.HasPrefix(it.Name, secret.DatabasePrefix) {
 			s.postpone(ctx, it.Name)

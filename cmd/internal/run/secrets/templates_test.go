@@ -2,6 +2,7 @@ package secrets
 
 import (
 	"errors"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -13,6 +14,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/workloadapi/secrets"
 )
 
 // templateFile returns the argument of --template-file for the variable CONFIG.
@@ -46,6 +48,35 @@ func TestTemplatesFollow(t *testing.T) {
 	<-s.Orders()
 	if _, err := os.Lstat(path); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("got %v after a withdrawal, want no file", err)
+	}
+}
+
+func TestProgramIsSignalledOnlyWhenItsFileChanges(t *testing.T) {
+	const text = "${countersign:a|url} ${countersign:b|url} ${countersign:a|base64}"
+	s, err := parse(Flags{TemplateFiles: templateFile(t, text), OnChange: "signal:HUP"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var log strings.Builder
+	s.log = slog.New(slog.NewTextHandler(&log, nil))
+	for i, step := range []struct {
+		state   secrets.State
+		signals int // so far
+	}{
+		{secrets.State{Name: "a", Secret: value("a", "one").Secret}, 0},
+		{secrets.State{Name: "b", Secret: value("b", "one").Secret}, 1},
+		{secrets.State{Name: "a", Err: identity.ErrDenied}, 2},
+		{secrets.State{Name: "b", Secret: value("b", "two").Secret}, 2},
+		{secrets.State{Name: "a", Secret: value("a", "two").Secret}, 3},
+	} {
+		s.folder.Apply(step.state)
+		s.react(t.Context())
+		if got := len(s.Orders()); got != step.signals {
+			t.Fatalf("got %d signals after step %d, want %d", got, i, step.signals)
+		}
+	}
+	if strings.Count(log.String(), "was withdrawn") != 1 {
+		t.Errorf("got the log %q, want one warning for the withdrawal", log.String())
 	}
 }
 
