@@ -65,6 +65,7 @@ func Parse(key, text string, limit int) (*Template, error) {
 			identity.ErrInvalid, 1+strings.Count(before, "\n"))
 	}
 	t, line := &Template{Key: key}, 1
+	left := "" // the line up to the placeholder, with a letter in place of each earlier one
 	for at := opening.FindStringIndex(text); at != nil; at = opening.FindStringIndex(text) {
 		line += strings.Count(text[:at[0]], "\n")
 		if len(t.Placeholders) == maxPlaceholders {
@@ -72,6 +73,12 @@ func Parse(key, text string, limit int) (*Template, error) {
 				identity.ErrInvalid, line, maxPlaceholders)
 		}
 		p, rest, err := parsePlaceholder(text[:at[0]], text[at[1]:])
+		if err == nil {
+			left += p.before
+			left = left[strings.LastIndexAny(left, "\r\n")+1:]
+			err = checkPosition(p.Encoding, left, rest)
+			left += "x"
+		}
 		if err != nil {
 			return nil, fmt.Errorf("%w: line %d: %w", identity.ErrInvalid, line, err)
 		}
@@ -107,14 +114,33 @@ func parsePlaceholder(before, after string) (p Placeholder, rest string, err err
 		return p, "", errors.New("the placeholder has an invalid secret name or field. Write NAME or NAME#FIELD, as " +
 			"in " + example)
 	}
-	// A second pair of quotes would end the string before the value, which the program would then read as syntax.
-	for _, quote := range []string{`"`, `'`} {
-		if addsQuotes(p.Encoding) && (strings.HasSuffix(before, quote) || strings.HasPrefix(rest, quote)) {
-			return p, "", fmt.Errorf("the placeholder is in quotes, but the encoding %s writes a whole string with "+
-				"its own quotes. Remove the quotes from the template", p.Encoding)
-		}
-	}
 	return p, rest, nil
+}
+
+// The patterns of checkPosition. A quote after a letter or digit is an apostrophe, and opens no string.
+var (
+	closedString = regexp.MustCompile(`\B"(\\.|[^"\\])*"|\B'[^']*'`)
+	openString   = regexp.MustCompile(`\B["']|["']$`)
+	beforeScalar = regexp.MustCompile(`(^|[\[{,]|":|[:?-]\s|[&!]\S*\s)\s*$`)
+	afterScalar  = regexp.MustCompile(`^[ \t]*($|[\r\n#,:\]}])`)
+)
+
+// checkPosition rejects a quoted value in the middle of another string. Its quotes would end that string, so that the
+// program reads the value as syntax, or they would become part of a password. The file's format is unknown, so this
+// catches only the mistakes that show on the placeholder's own line.
+func checkPosition(encoding, left, right string) error {
+	if !addsQuotes(encoding) {
+		return nil
+	}
+	if openString.MatchString(closedString.ReplaceAllString(left, " ")) || strings.IndexAny(right, `"'`) == 0 {
+		return fmt.Errorf("the placeholder is in quotes, but the encoding %s writes a whole string with its own "+
+			"quotes. Remove the quotes if the secret is the whole string. Inside a URL, use the encoding url", encoding)
+	}
+	if encoding == YAML && (!beforeScalar.MatchString(left) || !afterScalar.MatchString(right)) {
+		return errors.New("the placeholder is only part of a YAML value, but the encoding yaml writes a whole string " +
+			"with its own quotes. Make the secret the whole value. Inside a URL, use the encoding url")
+	}
+	return nil
 }
 
 // IsField reports whether a text may follow the "#" after a secret's name, in a placeholder or anywhere else.

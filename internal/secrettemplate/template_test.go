@@ -33,11 +33,34 @@ func TestRender(t *testing.T) {
 	for _, c := range []struct{ text, value, want string }{
 		{`{"a":${countersign:a|json}}`, `x"`, `{"a":"x\""}`},
 		{"${ countersign: a/b#c d | url }${countersign:a|base64}\n", "x y", "x%20yeCB5\n"},
-		{others + "${countersign:a|yaml}" + others, "", others + `""` + others},
+		{others + "${countersign:a|json}" + others, "", others + `""` + others},
 		{"${countersign:a|raw}", "${countersign:a|json}", "${countersign:a|json}"},
 	} {
 		if got, _ := renderWith(mustParse(t, c.text), c.value); got != c.want {
 			t.Errorf("%q with %q gives %q, want %q", c.text, c.value, got, c.want)
+		}
+	}
+}
+
+func TestQuotedValueMustStandAlone(t *testing.T) {
+	placeholders := strings.NewReplacer("JSON", "${countersign:a|json}", "YAML", "${countersign:a#it's|yaml}",
+		"URL", "${countersign:a|url}")
+	for text, allowed := range map[string]bool{
+		`{"it's": JSON, "\"": JSON, "c": "URL", "d\\":[JSON,JSON]}`:     true,
+		"# a \" b\nit's: YAML # c\r\nd:\n- YAML\n- &e YAML\nf:\n  YAML": true,
+		`{'it''s': YAML, "b":YAML, YAML: [YAML]}`:                       true,
+		"password=JSON;": true,
+
+		`{"db": "Server=h;Password=JSON;Pooling=true"}`: false,
+		`{"db": "URL:JSON@h"}`:                          false,
+		`{"a": "\" JSON b"}`:                            false,
+		`a: ['b, YAML, c']`:                             false,
+		"url: db://u:YAML@h":                            false,
+		"header: Bearer YAML":                           false,
+		"a: YAML b":                                     false,
+	} {
+		if _, err := Parse("out", placeholders.Replace(text), MaxFile); (err == nil) != allowed {
+			t.Errorf("%q: got the error %v, want allowed = %v", text, err, allowed)
 		}
 	}
 }
