@@ -1,0 +1,99 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"testing"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/authn/scope"
+)
+
+// fixedVerdict gives every caller the same answer.
+type fixedVerdict struct {
+	adapt.Doorkeeper[Caller]
+	verdict authn.Verdict
+	err     error
+}
+
+func (f fixedVerdict) Admit(context.Context, Caller, authn.Door) (authn.Verdict, error) {
+	return f.verdict, f.err
+}
+
+type fixedRole struct {
+	Policy
+	role identity.AdminRole
+}
+
+func (f fixedRole) RoleOf(Caller) identity.AdminRole { return f.role }
+
+// serverAnswering allows strangers one call. Only the method "Scoped" accepts a role in a scope.
+func serverAnswering(t *testing.T, answer fixedVerdict) *Server {
+	t.Helper()
+	oneCall, err := newLimits(Limits{GuestRate: 1e-6, GuestBurst: 1})
+	if err != nil {
+		t.Fatal(err)
+	}
+	cfg := Config{Policy: fixedRole{role: answer.verdict.Role}, Scoped: map[string]scope.Rule{"Scoped": {}}}
+	return &Server{cfg: cfg, limits: oneCall, doorkeeper: answer}
+}
+
+func withRole(role identity.AdminRole) fixedVerdict {
+	return fixedVerdict{verdict: authn.Verdict{Role: role}}
+}
+
+func TestCallNeedsItsKindOfCallerAndItsRole(t *testing.T) {
+	inScope := func(role identity.AdminRole) fixedVerdict {
+		scoped := []authn.ScopedRole{{Role: role, Scope: &identity.Scope{Name: "shop"}}}
+		return fixedVerdict{verdict: authn.Verdict{Scoped: scoped}}
+	}
+	row, expired := &Row{By: Agent | Remote, Role: identity.AdminOperator}, identity.RefusedSVIDExpired
+	for name, c := range map[string]struct {
+		kind   Kind
+		answer fixedVerdict
+		method string
+		want   error
+	}{
+		"an agent":                        {Agent, fixedVerdict{}, "Whole", nil},
+		"a guest":                         {Guest, fixedVerdict{}, "Whole", identity.ErrUnauthenticated},
+		"a member":                        {Member, fixedVerdict{}, "Whole", identity.RefusedWrongCaller},
+		"an operator":                     {Remote, withRole(identity.AdminOperator), "Whole", nil},
+		"a reader":                        {Remote, withRole(identity.AdminReader), "Whole", identity.ErrDenied},
+		"an expired SVID":                 {Remote, fixedVerdict{err: expired}, "Whole", expired},
+		"a team's operator":               {Remote, inScope(identity.AdminOperator), "Scoped", nil},
+		"a team's operator, cluster-wide": {Remote, inScope(identity.AdminOperator), "Whole", identity.ErrDenied},
+		"a team's reader":                 {Remote, inScope(identity.AdminReader), "Scoped", identity.ErrDenied},
+	} {
+		_, err := serverAnswering(t, c.answer).authorize(t.Context(), row, Caller{Kind: c.kind}, c.method)
+		if !errors.Is(err, c.want) {
+			t.Errorf("%s: got the error %v, want %v", name, err, c.want)
+		}
+	}
+}
+
+func TestWhoCountsAsAStranger(t *testing.T) {
+	for name, c := range map[string]struct {
+		kind  Kind
+		class limitClass
+		role  identity.AdminRole
+		want  bool
+	}{
+		"a guest":                   {Guest, byCaller, "", true},
+		"an SVID without a role":    {Remote, byCaller, "", true},
+		"an agent that attests":     {Agent, asStranger, "", true},
+		"an agent":                  {Agent, byCaller, "", false},
+		"an admin":                  {Remote, byCaller, identity.AdminReader, false},
+		"the local admin":           {Local, byCaller, "", false},
+		"a member, for its clients": {Member, forClients, "", false},
+	} {
+		s, row := serverAnswering(t, withRole(c.role)), &Row{By: c.kind, Limit: c.class, Role: identity.AdminReader}
+		for i, want := range []bool{false, c.want} {
+			_, err := s.authorize(t.Context(), row, Caller{Kind: c.kind}, "Whole")
+			if errors.Is(err, identity.RefusedRate) != want {
+				t.Errorf("%s, call %d: got the error %v, want the rate limit: %t", name, i+1, err, want)
+			}
+		}
+	}
+}
