@@ -11,7 +11,7 @@ RELEASE_GOFLAGS := -trimpath -tags=$(BUILDTAGS) -vet=off
 export GOFLAGS := $(RELEASE_GOFLAGS) $(filter-out $(RELEASE_GOFLAGS),$(shell $(GO) env GOFLAGS))
 export CGO_ENABLED ?= 0
 
-.PHONY: help demo test build package image release race fuzz lint compat integration slow kubelatest alerts nodes mesh clusters thirdparty vaultclients kms consumers acmehosts simulate soak drill bench scale pgo generate man clean
+.PHONY: help demo test build package image release race fuzz mutate lint compat integration slow kubelatest alerts nodes mesh clusters thirdparty vaultclients kms consumers acmehosts simulate soak drill bench scale pgo generate man clean
 
 help: ## Show this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -95,6 +95,10 @@ fuzz: ## Every fuzzer for FUZZTIME
 	@set -e; for p in $$($(GO) list ./...); do \
 	  for f in $$($(GO) test -list '^Fuzz' $$p | grep ^Fuzz || true); do \
 	    echo "$$p $$f"; $(GO) test -run '^$$' -fuzz "^$$f$$" -fuzztime $(FUZZTIME) $$p; done; done
+
+MUTATE ?=
+mutate: ## Remove each security condition in turn, and list those that no test notices (MUTATE=internal/authn for one package)
+	GO=$(GO) $(GO) run ./integration/mutate $(MUTATE)
 
 lint: ## Formatting, golangci-lint (with vet and staticcheck), actionlint, tidy module files
 	@GO=$(GO) .ci/lint
