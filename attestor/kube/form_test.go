@@ -1,6 +1,7 @@
 package kube
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -30,5 +31,13 @@ func TestTokenMustNameItsAccountPodAndNode(t *testing.T) {
 		if (err == nil) != (row.rejection == "") || !strings.Contains(fmt.Sprint(err), row.rejection) {
 			t.Errorf("%s: got the error %v, want the rejection %q", name, err, row.rejection)
 		}
+	}
+}
+
+// A cluster without keys leaves the signature to TokenReview. One whose keys could not be read must not pass for that.
+func TestFaultyClusterMatchesNoToken(t *testing.T) {
+	reviewing, faulty := &cluster{}, &cluster{fault: errors.New("no usable key")}
+	if got := new(token).matching([]*cluster{faulty, reviewing}); len(got) != 1 || got[0] != reviewing {
+		t.Errorf("got %d matching clusters, want only the one without a fault", len(got))
 	}
 }
