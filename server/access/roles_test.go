@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store/storetest"
 )
 
 const (
@@ -39,7 +40,7 @@ func withAdmins(t *testing.T) (*servertest.Member, *Service) {
 }
 
 // withOldCluster has only Kubernetes clusters from before feature level 3, which may still match loose entries.
-type withOldCluster struct{ State }
+type withOldCluster struct{ *storetest.State }
 
 func (withOldCluster) KubeCluster(name string) (*identity.KubeCluster, bool) {
 	return &identity.KubeCluster{Name: name}, true
