@@ -100,7 +100,6 @@ var house = map[string][]string{
 	"secret":    {"identity"},
 	"proxy": {
 		"identity", "intention", "mesh", "internal/mesh/imports", "internal/sockopt", "internal/reasontext",
-		"internal/mesh/meshroute",
 	},
 	"proxy/feed":   {"identity", "api", "intention", "internal/revocation/delta"},
 	"sdk":          {"identity", "api", "intention", "proxy", "proxy/feed"},
@@ -264,9 +263,8 @@ var house = map[string][]string{
 		"identity", "api", "intention", "mesh", "mesh/capture", "mesh/gateway", "mesh/probe", "proxy", "proxy/feed",
 		"internal/durable", "cmd/internal/exit", "internal/footprint", "internal/telemetry/health",
 		"internal/telemetry/metrics", "internal/peercred", "cmd/internal/mesh/directory",
-		"internal/telemetry/diagnostics", "internal/mesh/meshroute",
+		"internal/telemetry/diagnostics",
 	},
-	"internal/mesh/meshroute": {"mesh"},
 	"cmd/internal/run/secrets": {
 		"identity", "api", "secret", "workloadapi/secrets", "internal/durable", "internal/parse/input",
 		"internal/secrettemplate",

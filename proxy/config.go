@@ -47,6 +47,8 @@ type Outbound struct {
 	// Protocol is what the program speaks. ProtocolHTTP1 and ProtocolHTTP2 are offered by ALPN, which a gRPC server
 	// with its own TLS demands. With the others nothing is offered.
 	Protocol Protocol
+	// ServerName is the TLS server name that a pod or gateway of the mesh expects. Empty: the host of Target.
+	ServerName string
 }
 
 // Protocol says what the program behind an inbound listener speaks. It selects the answer to a TLS client's ALPN

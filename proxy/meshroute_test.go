@@ -8,7 +8,6 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/internal/mesh/meshroute"
 	"countersign.io/countersign/mesh"
 )
 
@@ -18,8 +17,8 @@ func (w *world) machine(own, expect, serverName string) *running {
 }
 
 func (w *world) machineTo(target, own, expect, serverName string) *running {
-	l := meshroute.Listener{Listener: listen(w.t), ServerName: serverName}
-	out := Outbound{Listener: l, Target: target, ID: spiffeid.RequireFromString(expect)}
+	l := listen(w.t)
+	out := Outbound{Listener: l, Target: target, ID: spiffeid.RequireFromString(expect), ServerName: serverName}
 	r := start(w.t, l, Config{Outbound: []Outbound{out}})
 	r.SetIdentity(w.ca.issue(own), bundles(w.ca))
 	return r

@@ -11,7 +11,6 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/mesh/meshroute"
 	"countersign.io/countersign/mesh"
 )
 
@@ -33,11 +32,10 @@ func (to destination) names() string { return fmt.Sprintf("%.400s", strings.Join
 
 // destinationOf returns the destination of a fixed listener. Function reach derives the others.
 func (out *Outbound) destinationOf(net.Conn) destination {
-	to := destination{target: out.Target, ids: []string{out.ID.String()}, protocol: out.Protocol, fixed: true}
-	if l, ok := out.Listener.(meshroute.Listener); ok {
-		to.serverName = l.ServerName
+	return destination{
+		target: out.Target, ids: []string{out.ID.String()}, serverName: out.ServerName, protocol: out.Protocol,
+		fixed: true,
 	}
-	return to
 }
 
 func (p *Proxy) startOutbound(out *Outbound, dials chan struct{}, s *socket) {

@@ -17,7 +17,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/meshroute"
 	"countersign.io/countersign/proxy"
 )
 
@@ -197,7 +196,7 @@ func (r *route) setOutboundOption(option string) error {
 		if r.serverName != "" {
 			return errors.New("the option mesh is given twice. To call another Service or port, repeat the flag")
 		}
-		name, err := meshroute.ServerName(option)
+		name, err := meshServerName(option)
 		if err != nil {
 			return err
 		}

@@ -20,7 +20,6 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/footprint"
-	"countersign.io/countersign/internal/mesh/meshroute"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/task"
@@ -126,9 +125,9 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 		if c.SameUser {
 			l = onlyUser(l, os.Geteuid(), c.Log)
 		}
-		l = meshroute.Listener{Listener: l, ServerName: r.serverName}
-		conf.Outbound = append(conf.Outbound,
-			proxy.Outbound{Listener: l, Target: r.target.String(), ID: r.id, Protocol: r.protocol})
+		conf.Outbound = append(conf.Outbound, proxy.Outbound{
+			Listener: l, Target: r.target.String(), ID: r.id, Protocol: r.protocol, ServerName: r.serverName,
+		})
 	}
 	if s.pod != nil {
 		if conf.Mesh, err = s.openMesh(); err != nil {
