@@ -100,13 +100,14 @@ var house = map[string][]string{
 	"secret":    {"identity"},
 	"proxy": {
 		"identity", "intention", "mesh", "internal/mesh/imports", "internal/sockopt", "internal/reasontext",
+		"internal/mesh/postquantum",
 	},
 	"proxy/feed":   {"identity", "api", "intention", "internal/revocation/delta"},
 	"sdk":          {"identity", "api", "intention", "proxy", "proxy/feed"},
 	"mesh":         {"identity"},
 	"mesh/capture": {"identity", "attestor", "mesh", "internal/durable", "internal/mesh/kernel", "internal/sockopt"},
 	"mesh/gateway": {"identity", "api", "mesh"},
-	"mesh/inject":  {"identity", "mesh"},
+	"mesh/inject":  {"identity", "mesh", "internal/mesh/postquantum"},
 	"mesh/lookup":  {"identity", "api", "mesh"},
 	"mesh/probe":   {"identity", "mesh"},
 	"mesh/webhook": {"identity", "mesh", "mesh/inject"},
@@ -177,7 +178,7 @@ var house = map[string][]string{
 		"internal/origins", "internal/resolve", "internal/simulated", "dbcreds", "internal/mesh/imports",
 		"internal/failover",
 		"internal/telemetry/diagnostics", "internal/receipt", "internal/adapt", "internal/fence", "internal/pages",
-		"internal/mesh/meshoff",
+		"internal/mesh/meshoff", "internal/mesh/postquantum",
 		"internal/keys/lostkey",
 	},
 	"workloadapi/envoy": {
@@ -205,6 +206,7 @@ var house = map[string][]string{
 	"internal/footprint":         {},
 	"internal/testing/cloudtest": {},
 	"internal/testing/spiretest": {},
+	"internal/mesh/postquantum":  {},
 	"internal/testing/tlstap":    {},
 
 	"internal/overlap":      {"internal/sortedset"},

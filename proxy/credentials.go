@@ -169,7 +169,7 @@ func (c *credentials) stillTrusts(p *peer) error {
 }
 
 // serverConfig returns the configuration of inbound listeners. VerifyConnection runs for resumed sessions too.
-func (c *credentials) serverConfig(protocol Protocol) *tls.Config {
+func (c *credentials) serverConfig(p *Proxy, protocol Protocol) *tls.Config {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if cfg := c.servers[protocol]; cfg != nil {
@@ -178,6 +178,7 @@ func (c *credentials) serverConfig(protocol Protocol) *tls.Config {
 	cfg := &tls.Config{
 		MinVersion: tls.VersionTLS13, Time: c.now, DynamicRecordSizingDisabled: true,
 		Certificates: []tls.Certificate{c.cert}, ClientAuth: tls.RequireAnyClientCert,
+		CurvePreferences: p.keyExchanges,
 		VerifyConnection: func(s tls.ConnectionState) error {
 			_, err := c.verify(s.PeerCertificates)
 			return err
@@ -204,9 +205,6 @@ func (c *credentials) serverConfig(protocol Protocol) *tls.Config {
 
 // clientConfig returns the configuration of one outbound connection. A server with another name gets neither the
 // proxy's certificate nor any data.
-//
-// CurvePreferences stays unset here and in serverConfig. Go's default prefers the post-quantum X25519MLKEM768, and
-// follows GODEBUG=tlsmlkem=0, which is the documented way to turn that off.
 func (c *credentials) clientConfig(own *Proxy, to destination) *tls.Config {
 	host, _, _ := net.SplitHostPort(to.target)
 	// Behind a Service, another pod may answer next time. It cannot read the ticket, and runs a full handshake.
@@ -217,6 +215,7 @@ func (c *credentials) clientConfig(own *Proxy, to destination) *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, Time: c.now, DynamicRecordSizingDisabled: true,
 		ServerName: cmp.Or(to.serverName, host), NextProtos: to.protocol.offer(),
+		CurvePreferences:     own.keyExchanges,
 		ClientSessionCache:   sessionSlot{c.sessions, session},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &c.cert, nil },
 		InsecureSkipVerify:   true, // of the host name: VerifyConnection checks the chain and the SPIFFE ID
@@ -248,7 +247,7 @@ func (p *Proxy) ServerTLS(authorize func(spiffeid.ID) error) *tls.Config {
 		if !s.hasIdentity(p.cfg.Now()) {
 			return nil, errNoIdentity
 		}
-		cfg := s.creds.serverConfig(ProtocolTCP).Clone()
+		cfg := s.creds.serverConfig(p, ProtocolTCP).Clone()
 		cfg.SessionTicketsDisabled = true
 		cfg.VerifyConnection = func(cs tls.ConnectionState) error {
 			client, err := p.verifyUnrevoked(s.creds, cs.PeerCertificates)

@@ -80,7 +80,7 @@ func (a *Accepted) authenticate(protocol Protocol) (*tls.Conn, error) {
 	if c.own = s.name; !s.hasIdentity(c.p.cfg.Now()) {
 		return nil, errNoIdentity
 	}
-	client := tls.Server(a, s.creds.serverConfig(protocol))
+	client := tls.Server(a, s.creds.serverConfig(c.p, protocol))
 	defer time.AfterFunc(c.p.cfg.Limits.HandshakeTimeout, c.client.reset).Stop()
 	if err := client.Handshake(); err != nil {
 		return nil, err
@@ -162,6 +162,7 @@ func (p *Proxy) ClientTLS(ids []string) *tls.Config {
 	}
 	return &tls.Config{
 		MinVersion:         tls.VersionTLS13,
+		CurvePreferences:   p.keyExchanges,
 		InsecureSkipVerify: true, // of the host name: VerifyConnection checks the chain and the SPIFFE ID
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			creds, err := current()

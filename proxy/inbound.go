@@ -106,7 +106,7 @@ func (c *conn) authenticate() (*secure, error) {
 	if !s.hasIdentity(p.cfg.Now()) {
 		return nil, errNoIdentity
 	}
-	client, err := handshake(c.client, tls.Server, s.creds.serverConfig(c.route.protocol),
+	client, err := handshake(c.client, tls.Server, s.creds.serverConfig(c.p, c.route.protocol),
 		cmp.Or(c.route.handshakeTimeout, p.cfg.Limits.HandshakeTimeout))
 	if err == nil {
 		err = c.identify(client)

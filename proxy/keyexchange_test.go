@@ -4,11 +4,14 @@ import (
 	"crypto/tls"
 	"io"
 	"net"
+	"os"
+	"strings"
 	"testing"
 
 	"github.com/spiffe/go-spiffe/v2/spiffetls/tlsconfig"
 
 	"countersign.io/countersign/internal/keys/fips/fipstest"
+	"countersign.io/countersign/internal/mesh/postquantum"
 	"countersign.io/countersign/internal/testing/tlstap"
 	"countersign.io/countersign/mesh"
 )
@@ -87,8 +90,53 @@ func TestKeyExchangeWithAClassicalServer(t *testing.T) {
 	wantFallback(t, tlstap.Handshake{Group: tls.CurveP256, Retried: true})
 }
 
-// The manual and the injection rely on this setting of Go's, so this test must fail if a later Go drops it.
 func TestKeyExchangeWithPostQuantumOff(t *testing.T) {
+	t.Setenv(postquantum.Variable, "false")
+	wantKeyExchange(t, tls.X25519)
+}
+
+func TestKeyExchangeIsClassicalIfEitherEndSaysSo(t *testing.T) {
+	for _, c := range []struct {
+		caller, destination string
+		want                tls.CurveID
+	}{{"false", "true", tls.X25519}, {"true", "false", tls.X25519}, {"true", "true", tls.X25519MLKEM768}} {
+		t.Run(c.caller+" to "+c.destination, func(t *testing.T) {
+			t.Setenv(postquantum.Variable, c.destination)
+			w := newWorld(t)
+			go echoAll(w.program)
+			tap := tlstap.Start(t, w.address)
+			t.Setenv(postquantum.Variable, c.caller)
+			wantHandshakes(t, w.callerOf(tap.Address, db, Limits{}), tap, tlstap.Handshake{Group: c.want})
+		})
+	}
+}
+
+func TestKeyExchangeStaysApprovedWithPostQuantumOff(t *testing.T) {
+	t.Setenv(postquantum.Variable, "false")
+	if fipstest.Strict(t) {
+		wantKeyExchange(t, tls.CurveP256)
+	}
+}
+
+func TestKeyExchangeSettingIsChecked(t *testing.T) {
+	t.Setenv(postquantum.Variable, "off")
+	if _, err := New(Config{}); err == nil || !strings.Contains(err.Error(), postquantum.Variable) {
+		t.Errorf("got the error %v, want one that names %s", err, postquantum.Variable)
+	}
+}
+
+func TestKeyExchangeHint(t *testing.T) {
+	on, off := &Proxy{}, &Proxy{keyExchanges: []tls.CurveID{tls.X25519}}
+	if got := on.largeHelloHint(os.ErrDeadlineExceeded); !strings.Contains(got, "POST-QUANTUM.md") {
+		t.Errorf("after a timeout the hint is %q, want one that names the manual's page", got)
+	}
+	if got := off.largeHelloHint(os.ErrDeadlineExceeded) + on.largeHelloHint(errBadSVID); got != "" {
+		t.Errorf("with a small ClientHello or another error the hint is %q, want none", got)
+	}
+}
+
+// The benchmark and docs/FIPS.md use this setting of Go's. Change them if a later Go drops it.
+func TestKeyExchangeFollowsGODEBUG(t *testing.T) {
 	t.Setenv("GODEBUG", "tlsmlkem=0")
 	wantKeyExchange(t, tls.X25519)
 }

@@ -63,7 +63,7 @@ func TestRouteTriesAgainAfterAGreeting(t *testing.T) {
 	client := w.machineTo(w.program.Addr().String(), web, db, mesh.ServerName).dial()
 	must(client.Write([]byte("early data")))
 	w.greetTooEarly()
-	server := tls.Server(w.accepted(), w.state.Load().creds.serverConfig(ProtocolTCP))
+	server := tls.Server(w.accepted(), w.state.Load().creds.serverConfig(w.Proxy, ProtocolTCP))
 	wantText(t, server, "early data")
 	pass(t, server, client, "only the verified greeting")
 }

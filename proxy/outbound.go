@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"os"
 	"strings"
 
 	"countersign.io/countersign/identity"
@@ -107,7 +108,8 @@ func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached 
 	if err != nil {
 		to.call.handshakeFailed(err)
 		c.row.add(func(s *ServiceStats) { s.HandshakeFailures++ })
-		c.logOutbound("could not verify the destination's identity", to, err, to.handshakeHint(err))
+		c.logOutbound("could not verify the destination's identity", to, err,
+			to.handshakeHint(err)+c.p.largeHelloHint(err))
 		if c.forget(s) {
 			s.reset()
 		}
@@ -144,6 +146,15 @@ func (to destination) handshakeHint(err error) string {
 	}
 	return "check the SPIFFE IDs of the imported Service, and that the other cluster exports this port. See " +
 		"the log of that cluster's gateway"
+}
+
+// largeHelloHint returns sentences to add to handshakeHint if the network may have dropped the ClientHello.
+func (p *Proxy) largeHelloHint(err error) string {
+	if p.keyExchanges != nil || !errors.Is(err, os.ErrDeadlineExceeded) {
+		return ""
+	}
+	return ". If every handshake times out, a firewall may be dropping the large ClientHello of the post-quantum key " +
+		"exchange. To turn that key exchange off, see docs/POST-QUANTUM.md"
 }
 
 func (c *conn) destinationFailed(to destination, err error) {

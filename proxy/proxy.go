@@ -18,14 +18,18 @@ package proxy
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net"
+	"os"
 	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"countersign.io/countersign/internal/mesh/postquantum"
 )
 
 // Proxy serves the listeners of one identity.
@@ -37,6 +41,8 @@ type Proxy struct {
 	traffic traffic
 	rows    rows
 	memory  memoryBudget
+
+	keyExchanges []tls.CurveID // nil: Go's default, which is post-quantum
 
 	// For captured listeners.
 	dials         dials
@@ -64,7 +70,8 @@ type Proxy struct {
 }
 
 // New validates the configuration and starts nothing. The proxy refuses connections until it has an identity, and
-// inbound ones until it has rules too.
+// inbound ones until it has rules too. COUNTERSIGN_POST_QUANTUM=false in the environment turns the post-quantum key
+// exchange off.
 func New(cfg Config) (*Proxy, error) {
 	if err := cfg.check(); err != nil {
 		return nil, err
@@ -78,6 +85,9 @@ func New(cfg Config) (*Proxy, error) {
 	}
 	p := &Proxy{cfg: cfg, conns: map[*conn]struct{}{}, open: map[bool]int{}, bySource: map[string]int{}}
 	var err error
+	if p.keyExchanges, err = postquantum.KeyExchanges(os.Getenv(postquantum.Variable)); err != nil {
+		return nil, err
+	}
 	if p.sockets, err = newSockets(); err != nil {
 		return nil, err
 	}

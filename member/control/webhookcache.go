@@ -15,6 +15,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/mesh/postquantum"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/inject"
@@ -25,12 +26,18 @@ type clusterCache struct {
 	loaded func() // set before the first event
 
 	mu         sync.RWMutex
-	faults     map[string]error    // by resource; missing until its first list has ended or failed
-	namespaces byNamespace[string] // their annotation, under the empty namespace
+	faults     map[string]error         // by resource; missing until its first list has ended or failed
+	namespaces byNamespace[annotations] // under the empty namespace
 	ranges     byNamespace[[]corev1.LimitRangeItem]
 	quotas     byNamespace[[]corev1.ResourceName]
 	services   byNamespace[*inject.Service]
 }
+
+// Package inject looks for this interface at run time.
+var _ postquantum.Namespaces = (*clusterCache)(nil)
+
+// annotations holds the values of those annotations of a namespace that apply to its proxies.
+type annotations struct{ resources, postQuantum string }
 
 // byNamespace holds a value for each object, by its namespace and its name.
 type byNamespace[T any] map[string]map[string]T
@@ -66,7 +73,8 @@ func cachedResources() []string {
 
 func newClusterCache() *clusterCache {
 	return &clusterCache{
-		faults: map[string]error{}, namespaces: byNamespace[string]{}, ranges: byNamespace[[]corev1.LimitRangeItem]{},
+		faults: map[string]error{}, namespaces: byNamespace[annotations]{},
+		ranges: byNamespace[[]corev1.LimitRangeItem]{},
 		quotas: byNamespace[[]corev1.ResourceName]{}, services: byNamespace[*inject.Service]{},
 	}
 }
@@ -129,7 +137,9 @@ func (c *clusterCache) store(o metav1.Object, exists bool) {
 	defer c.mu.Unlock()
 	switch o := o.(type) {
 	case *corev1.Namespace:
-		c.namespaces.set(o, o.Annotations[mesh.AnnotationResources], exists)
+		c.namespaces.set(o, annotations{
+			resources: o.Annotations[mesh.AnnotationResources], postQuantum: o.Annotations[postquantum.Annotation],
+		}, exists)
 	case *corev1.LimitRange:
 		c.ranges.set(o, slices.DeleteFunc(o.Spec.Limits, func(item corev1.LimitRangeItem) bool {
 			return item.Type != corev1.LimitTypeContainer
@@ -159,7 +169,7 @@ func (c *clusterCache) Namespace(name string) (_ *inject.Namespace, current bool
 	if !exists {
 		return nil, current
 	}
-	ns := &inject.Namespace{Resources: annotation}
+	ns := &inject.Namespace{Resources: annotation.resources}
 	for _, key := range slices.Sorted(maps.Keys(c.ranges[name])) { // so that every server gives the same answer
 		ns.Ranges = append(ns.Ranges, c.ranges[name][key]...)
 	}
@@ -167,6 +177,13 @@ func (c *clusterCache) Namespace(name string) (_ *inject.Namespace, current bool
 		ns.Quota = append(ns.Quota, counted...)
 	}
 	return ns, current
+}
+
+// PostQuantum implements postquantum.Namespaces.
+func (c *clusterCache) PostQuantum(namespace string) string {
+	c.mu.RLock()
+	defer c.mu.RUnlock()
+	return c.namespaces[""][namespace].postQuantum
 }
 
 // Service implements inject.Cluster.

@@ -2,6 +2,8 @@ package control
 
 import (
 	"errors"
+	"fmt"
+	"strings"
 	"testing"
 
 	corev1 "k8s.io/api/core/v1"
@@ -9,8 +11,40 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 
 	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/internal/mesh/postquantum"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/inject"
 )
+
+func TestPostQuantumOfANamespace(t *testing.T) {
+	const off, on = postquantum.Variable + " value:false", postquantum.Variable + " value:true"
+	cache := newClusterCache()
+	for _, c := range []struct{ ofShop, podIn, ofPod, want string }{
+		{"false", "shop", "", off},
+		{"false", "bank", "", ""},
+		{"false", "shop", "true", on},
+		{"true", "shop", "false", off},
+		{"off", "shop", "", `of namespace shop is "off", but must be`},
+		{"", "shop", "", ""},
+	} {
+		cache.Put(&corev1.Namespace{ObjectMeta: metav1.ObjectMeta{
+			Name: "shop", Annotations: map[string]string{postquantum.Annotation: c.ofShop},
+		}})
+		annotation := ""
+		if c.ofPod != "" {
+			annotation = fmt.Sprintf("%q: %q", postquantum.Annotation, c.ofPod)
+		}
+		pod := `{"metadata": {"annotations": {` + annotation + `}}, "spec": {"containers": [{"name": "web"}]}}`
+		result, err := inject.Pod([]byte(pod), inject.Settings{Image: "agent:1", Cluster: cache, Namespace: c.podIn})
+		got := fmt.Sprint(result.Spec, err)
+		if !strings.Contains(got, c.want) {
+			t.Errorf("%+v: got %s, want it to contain %q", c, got, c.want)
+		}
+		if c.want == "" && (err != nil || strings.Contains(got, postquantum.Variable)) {
+			t.Errorf("%+v: got %s, want a proxy without the variable", c, got)
+		}
+	}
+}
 
 func TestClusterCache(t *testing.T) {
 	c, loaded := newClusterCache(), false

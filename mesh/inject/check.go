@@ -6,16 +6,14 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/internal/mesh/postquantum"
 	"countersign.io/countersign/mesh"
 )
-
-// annotationPostQuantum is "false" on a pod whose proxy must not use the post-quantum key exchange.
-const annotationPostQuantum = "countersign.io/post-quantum"
 
 var podAnnotations = []string{
 	mesh.AnnotationInject, mesh.AnnotationSkipInbound, mesh.AnnotationSkipOutbound, mesh.AnnotationProtocols,
 	mesh.AnnotationOutside, mesh.AnnotationProxyPort, mesh.AnnotationPermissive, mesh.AnnotationResources,
-	annotationPostQuantum,
+	postquantum.Annotation,
 }
 
 const optOut = "To keep a pod out of the mesh, give it the annotation " + mesh.AnnotationInject + ": \"false\""
@@ -23,7 +21,7 @@ const optOut = "To keep a pod out of the mesh, give it the annotation " + mesh.A
 // readAnnotations returns nil if it cannot tell the pod's settings.
 func (in *injection) readAnnotations() *mesh.Pod {
 	annotations, labels := in.Metadata.Annotations, in.Metadata.Labels
-	for _, name := range []string{mesh.AnnotationInject, annotationPostQuantum} {
+	for _, name := range []string{mesh.AnnotationInject, postquantum.Annotation} {
 		if value, ok := annotations[name]; ok && value != "true" && value != "false" {
 			in.refuse("annotation %s is %.40q, but must be \"true\" or \"false\"", name, value)
 		}
@@ -52,6 +50,21 @@ func (in *injection) readAnnotations() *mesh.Pod {
 		return nil
 	}
 	return settings
+}
+
+// postQuantum returns the pod's postquantum.Annotation, or else that of its namespace. It is empty if neither has one.
+func (in *injection) postQuantum(s Settings) string {
+	value := in.Metadata.Annotations[postquantum.Annotation]
+	namespaces, ok := s.Cluster.(postquantum.Namespaces)
+	if value != "" || !ok {
+		return value
+	}
+	value = namespaces.PostQuantum(s.Namespace)
+	if value != "" && value != "true" && value != "false" {
+		in.refuse("annotation %s of namespace %s is %.40q, but must be \"true\" or \"false\"",
+			postquantum.Annotation, s.Namespace, value)
+	}
+	return value
 }
 
 func isMode(value string) bool { return value == mesh.Permissive || value == mesh.Strict }

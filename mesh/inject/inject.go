@@ -21,6 +21,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	kubejson "k8s.io/apimachinery/pkg/util/json"
 
+	"countersign.io/countersign/internal/mesh/postquantum"
 	"countersign.io/countersign/mesh"
 )
 
@@ -285,8 +286,8 @@ func (in *injection) addProxy(settings *mesh.Pod, s Settings) {
 		"terminationMessagePolicy": "FallbackToLogsOnError",
 		"volumeMounts":             []any{object{"name": mesh.Volume, "mountPath": mesh.VolumePath, "readOnly": true}},
 	}
-	if in.Metadata.Annotations[annotationPostQuantum] == "false" {
-		proxy["env"] = append(items(proxy, "env"), object{"name": "GODEBUG", "value": "tlsmlkem=0"})
+	if value := in.postQuantum(s); value != "" {
+		proxy["env"] = append(items(proxy, "env"), object{"name": postquantum.Variable, "value": value})
 	}
 	if len(settings.MetricsReaders) > 0 {
 		port := func(name string, number uint16) object {

@@ -11,6 +11,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	"sigs.k8s.io/yaml"
 
+	"countersign.io/countersign/internal/mesh/postquantum"
 	"countersign.io/countersign/mesh"
 )
 
@@ -284,16 +285,18 @@ func TestSkipped(t *testing.T) {
 
 func TestPostQuantumAnnotation(t *testing.T) {
 	p, _ := injected(t, fromYAML(t, web), settings)
+	usual := p.Spec.InitContainers[0].Env
 	// Each pass injects the result of the one before, so the variable must also go away again.
 	for _, value := range []string{"false", "true", "false", ""} {
+		want := slices.Clone(usual)
 		if value != "" {
-			p.Annotations = map[string]string{annotationPostQuantum: value}
+			// A GODEBUG here would replace that of the image, which may select FIPS mode.
+			want = append(want, corev1.EnvVar{Name: "COUNTERSIGN_POST_QUANTUM", Value: value})
+			p.Annotations = map[string]string{postquantum.Annotation: value}
 		}
 		p, _ = reinjected(t, p, settings)
-		env := p.Spec.InitContainers[0].Env
-		off := slices.Contains(env, corev1.EnvVar{Name: "GODEBUG", Value: "tlsmlkem=0"})
-		if off != (value == "false") {
-			t.Errorf("with the annotation %q the proxy has the variables %v, want GODEBUG only for false", value, env)
+		if got := p.Spec.InitContainers[0].Env; !reflect.DeepEqual(got, want) {
+			t.Errorf("with the annotation %q the proxy has the variables %v, want %v", value, got, want)
 		}
 		if got := p.Spec.Containers[0].Env; len(got) > 0 {
 			t.Errorf("with the annotation %q the program has the variables %v, want none", value, got)

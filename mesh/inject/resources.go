@@ -225,7 +225,7 @@ func (in *injection) namespace(s Settings) *Namespace {
 	}
 	ns, current := s.Cluster.Namespace(s.Namespace)
 	if !current {
-		in.warn("the proxy's resources may not follow the namespace's annotation, LimitRanges and ResourceQuotas, " +
+		in.warn("the proxy's settings may not follow the namespace's annotations, LimitRanges and ResourceQuotas, " +
 			"because the webhook cannot watch them. See the webhook's log")
 	}
 	if ns == nil {

@@ -16,18 +16,19 @@ import (
 func TestSkewKeyExchange(t *testing.T) {
 	harness.Slow(t)
 	t.Parallel()
-	type end struct{ bin, godebug string }
+	type end struct{ bin, godebug, postQuantum string }
 	released := harness.BuildRelease(t, "6bdd17a5") // 0.5.0, the last release that does not offer the hybrid
-	current, off := end{harness.Bin, ""}, end{harness.Bin, "tlsmlkem=0"}
-	fips, fipsOff := end{harness.Bin, "fips140=only"}, end{harness.Bin, "fips140=only,tlsmlkem=0"}
-	old, oldFIPS := end{released, ""}, end{released, "fips140=only"}
+	current, off := end{harness.Bin, "", ""}, end{harness.Bin, "", "false"}
+	fips, fipsOff := end{harness.Bin, "fips140=only", ""}, end{harness.Bin, "fips140=only", "false"}
+	old, oldFIPS := end{released, "", ""}, end{released, "fips140=only", ""}
 	hybrid, classical := tlstap.Handshake{Group: tls.X25519MLKEM768}, tlstap.Handshake{Group: tls.X25519}
 
 	w := harness.NewAccessWorld(t, 1, "")
 	w.Rule("web", "db", "--allow")
 	start := func(e end, name, direction, target string) *harness.ProxyProcess {
 		p := &harness.ProxyProcess{Address: harness.FreeAddress(t), Health: harness.FreeAddress(t)}
-		p.Process = w.Launch(name, append(w.EnvOf(name), "GODEBUG="+e.godebug),
+		env := append(w.EnvOf(name), "GODEBUG="+e.godebug, "COUNTERSIGN_POST_QUANTUM="+e.postQuantum)
+		p.Process = w.Launch(name, env,
 			filepath.Join(e.bin, "countersign-agent"), "proxy", direction, p.Address+"="+target, "--health", p.Health)
 		w.AwaitReady(p.Process, p.Health)
 		return p
@@ -39,10 +40,11 @@ func TestSkewKeyExchange(t *testing.T) {
 		{current, current, hybrid},
 		{current, old, hybrid},
 		{old, current, classical},
+		{end{released, "", "false"}, current, classical}, // the variable can be set before the upgrade
 		{off, current, classical},
 		{current, off, classical},
 		{fips, fips, hybrid},
-		{end{harness.Bin, "fips140=on"}, current, hybrid},
+		{end{harness.Bin, "fips140=on", ""}, current, hybrid},
 		{current, fips, hybrid},
 		{fips, oldFIPS, hybrid},
 		{oldFIPS, fips, tlstap.Handshake{Group: tls.CurveP256}},
