@@ -117,12 +117,18 @@ func parsePlaceholder(before, after string) (p Placeholder, rest string, err err
 	return p, rest, nil
 }
 
-// The patterns of checkPosition. A quote after a letter or digit is an apostrophe, and opens no string.
+// The patterns of checkPosition. A single quote after a letter or digit is an apostrophe, and opens no string.
 var (
-	closedString = regexp.MustCompile(`\B"(\\.|[^"\\])*"|\B'[^']*'`)
-	openString   = regexp.MustCompile(`\B["']|["']$`)
-	beforeScalar = regexp.MustCompile(`(^|[\[{,]|":|[:?-]\s|[&!]\S*\s)\s*$`)
+	closedString = regexp.MustCompile(`"(\\.|[^"\\])*"|\B'[^']*'`)
+	openString   = regexp.MustCompile(`"|\B'|'$`)
+	beforeScalar = regexp.MustCompile(`(^|[\[{,]|["']:|[:?-]\s|[&!]\S*\s)\s*$`)
 	afterScalar  = regexp.MustCompile(`^[ \t]*($|[\r\n#,:\]}])`)
+	comment      = regexp.MustCompile(`(^|\s)#`)
+
+	// plainScalar matches if an unquoted YAML value has begun, as in "url: db://user:" or "- PASSWORD=".
+	plainScalar = regexp.MustCompile(`(:|^\s*-)\s+[\w/]([^\[\]{}("':]|:[^\s"'\[{])*:?$`)
+	// nextValue matches where a new value begins all the same, as in "{a: b, " or Python's "a: str = ".
+	nextValue = regexp.MustCompile(`([\[{].*,|\s=)\s*$`)
 )
 
 // checkPosition rejects a quoted value in the middle of another string. Its quotes would end that string, so that the
@@ -132,13 +138,20 @@ func checkPosition(encoding, left, right string) error {
 	if !addsQuotes(encoding) {
 		return nil
 	}
-	if openString.MatchString(closedString.ReplaceAllString(left, " ")) || strings.IndexAny(right, `"'`) == 0 {
+	unquoted := closedString.ReplaceAllString(left, " ")
+	if openString.MatchString(unquoted) || strings.IndexAny(right, `"'`) == 0 {
 		return fmt.Errorf("the placeholder is in quotes, but the encoding %s writes a whole string with its own "+
 			"quotes. Remove the quotes if the secret is the whole string. Inside a URL, use the encoding url", encoding)
 	}
-	if encoding == YAML && (!beforeScalar.MatchString(left) || !afterScalar.MatchString(right)) {
-		return errors.New("the placeholder is only part of a YAML value, but the encoding yaml writes a whole string " +
-			"with its own quotes. Make the secret the whole value. Inside a URL, use the encoding url")
+	if comment.MatchString(unquoted) {
+		return nil // the encoded value has no line break, so it stays in the comment
+	}
+	// The encoding json also suits other formats, so it is rejected only on a line that looks like YAML.
+	insideScalar := plainScalar.MatchString(left) && !nextValue.MatchString(left)
+	wholeScalar := beforeScalar.MatchString(left) && afterScalar.MatchString(right)
+	if insideScalar || (encoding == YAML && !wholeScalar) {
+		return fmt.Errorf("the placeholder is only part of a YAML value, but the encoding %s writes a whole string "+
+			"with its own quotes. Make the secret the whole value. Inside a URL, use the encoding url", encoding)
 	}
 	return nil
 }

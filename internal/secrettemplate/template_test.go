@@ -51,6 +51,19 @@ func TestQuotedValueMustStandAlone(t *testing.T) {
 		`{'it''s': YAML, "b":YAML, YAML: [YAML]}`:                       true,
 		"password=JSON;": true,
 
+		`{"a": 1, JSON: JSON, JSON: ["b: c", {"d": 1}, JSON]}`: true,
+		"- a: YAML # was YAML\n#YAML\n- {'b':YAML, c: JSON}":   true,
+		"a = JSON # it's\r\nb = ['c:\\', JSON]":                true,
+		`a = f("${b["c"]}", JSON)`:                             true,
+		"a: str = JSON\nb: f(JSON)\nrequirepass JSON":          true,
+
+		"{url: db://u:JSON@h}":   false,
+		"header: Bearer JSON":    false,
+		"- PASSWORD=JSON":        false,
+		"a: b,YAML":              false,
+		"{a: ' #', b: c - YAML}": false,
+		`a = f"b JSON c"`:        false,
+
 		`{"db": "Server=h;Password=JSON;Pooling=true"}`: false,
 		`{"db": "URL:JSON@h"}`:                          false,
 		`{"a": "\" JSON b"}`:                            false,
