@@ -86,10 +86,12 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		_, ok := open[id]
 		return ok
 	}
-	// A silent member may have the stream, or may have had it until it stopped. Another check reports that member.
+	// A silent voter may have the stream, or may have had it until it stopped. Another check warns of that voter, but
+	// not of a member that is still joining.
+	voterIsSilent := s.includesVoter(silent)
 	if !listed(identity.SourceUpstream) && s.cfg.Connect != nil {
 		severity := checkup.Warning
-		if listed(reconnecting) || len(silent) > 0 {
+		if listed(reconnecting) || voterIsSilent {
 			severity = checkup.Notice
 		}
 		x.Add(severity, "upstream cluster", "this cluster does not receive the upstream's revocations"+unless,
@@ -105,7 +107,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	}
 	for _, id := range sites {
 		if !listed(id) {
-			mayReconnect := listed(siteReconnecting+id) || listed(justStarted) || len(silent) > 0
+			mayReconnect := listed(siteReconnecting+id) || listed(justStarted) || voterIsSilent
 			severity := checkup.Notice
 			if hasRevocations && !mayReconnect {
 				severity = checkup.Warning
@@ -116,4 +118,15 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 					"its entries")
 		}
 	}
+}
+
+// includesVoter takes the silent members of askMembers, each of which is an ID followed by a reason.
+func (s *Service) includesVoter(silent []string) bool {
+	for _, m := range s.cfg.Cluster.Members() {
+		namesMember := func(text string) bool { return strings.HasPrefix(text, m.ID+" ") }
+		if m.Voter && slices.ContainsFunc(silent, namesMember) {
+			return true
+		}
+	}
+	return false
 }

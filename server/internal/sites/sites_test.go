@@ -235,13 +235,20 @@ func TestCheckLetsASiteReconnect(t *testing.T) {
 		followFor(time.Second)
 		upstream.finds(checkup.Warning, "after a failed attempt")
 		upstream.service.cfg.Cluster = oneDown{}
+		upstream.finds(checkup.Warning, "while a new member is stuck in its join")
+		upstream.service.cfg.Cluster = oneDown{voter: true}
 		upstream.finds(checkup.Notice, "while another member restarts")
 	})
 }
 
-type oneDown struct{ peers.Asked }
+type oneDown struct {
+	peers.Asked
+	voter bool
+}
 
-func (oneDown) Members() []peers.MemberStatus { return []peers.MemberStatus{{ID: "down"}} }
+func (o oneDown) Members() []peers.MemberStatus {
+	return []peers.MemberStatus{{ID: "down", Voter: o.voter}}
+}
 
 func (oneDown) Dial(context.Context, identity.Member) (*grpc.ClientConn, error) {
 	return nil, identity.ErrUnavailable
