@@ -27,6 +27,7 @@ var (
 	plansFlag  = flag.Uint64("plans", 0, "only print the plans of this many seeds")
 	ledgerFlag = flag.String("ledger", "", "record the rounds at this absolute path, and plan those that it lacks")
 	timesFlag  = flag.Int("times", 3, "with -ledger: after how many different procedures each one must have passed")
+	idleFlag   = flag.Bool("idle", false, "the host is otherwise idle, so excuse no finding of check as a stall")
 	holdFlag   = flag.Duration("hold", 0, "keep the machines for this long after a failure")
 )
 

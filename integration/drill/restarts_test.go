@@ -91,7 +91,7 @@ var stalls = map[string]*regexp.Regexp{
 // these findings are true, whatever has restarted.
 func (d *drill) withoutStalls(r checkRun, found []finding) []finding {
 	isStall := func(f finding) bool { return stalls[f.Check] != nil && stalls[f.Check].MatchString(f.What) }
-	if !slices.ContainsFunc(found, isStall) {
+	if *idleFlag || !slices.ContainsFunc(found, isStall) {
 		return found
 	}
 	d.note("check at %s reports a stall: %v", r.at.name, found)
