@@ -69,6 +69,7 @@ var house = map[string][]string{
 	"internal/retry":              {},
 	"internal/task":               {},
 	"internal/idle":               {},
+	"internal/ifunchanged":        {},
 	"internal/patience":           {},
 	"internal/featurelevel":       {},
 	"internal/errcode":            {},
@@ -137,7 +138,7 @@ var house = map[string][]string{
 		"internal/overlap", "internal/precondition", "internal/manifest", "internal/txn", "internal/warning",
 		"internal/mesh/kernel",
 		"internal/mesh/imports", "internal/telemetry/diagnostics", "internal/receipt", "internal/adapt",
-		"internal/acmetimer", "internal/stranded", "internal/patience", "internal/pages",
+		"internal/acmetimer", "internal/stranded", "internal/patience", "internal/pages", "internal/ifunchanged",
 		"internal/errtext", "internal/failover",
 	},
 	"server/rpc": {

@@ -13,7 +13,9 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/ifunchanged"
 	"countersign.io/countersign/internal/parse/pubkeys"
+	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/internal/warning"
@@ -153,6 +155,10 @@ func (s *Service) describeKube(r *effects.Report, old, k *identity.KubeCluster) 
 		r.Gain("tokens that %s signs are accepted for the pods of Kubernetes cluster %s",
 			rpc.IssuersOf(api.KubeClusterToWire(k)), k.Name)
 	}
+	if old.Audience != "" && old.Audience != k.Audience {
+		r.Lose("agents and pods can no longer authenticate with service account tokens for the audience %q",
+			old.Audience)
+	}
 	if old.Joined() && !k.Joined() {
 		r.Lose("the members delete their token for the cluster's API server")
 	}
@@ -201,10 +207,15 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	if ok {
 		k.ManagedBy = cmp.Or(k.ManagedBy, old.ManagedBy)
 	}
+	kind := s.alone().KubeClusters(req)
+	if ifunchanged.Required(ctx) && s.cfg.State.Level() >= featurelevel.Apply { // a precondition needs that level
+		asRead := precondition.Record{Kind: kind.Table, Key: k.Name, Revision: req.Revision}
+		ctx = precondition.With(ctx, append(precondition.From(ctx), asRead))
+	}
 	var kept identity.KubeCluster
 	var warnings []string
 	if err == nil {
-		kept, warnings, err = write.Commit(ctx, s.cfg.Writes, s.alone().KubeClusters(req), old, k)
+		kept, warnings, err = write.Commit(ctx, s.cfg.Writes, kind, old, k)
 	}
 	if err != nil {
 		return nil, registrationError(k.Name, err)

@@ -11,6 +11,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/ifunchanged"
 	"countersign.io/countersign/internal/mesh/rulefile"
 )
 
@@ -22,7 +23,10 @@ func kubeUpdate(a *admin) *cobra.Command {
 stays as it is, including its keys and the members' token for a joined cluster.
 
 --agent-account replaces the whole list, so repeat the accounts of the running agents. Use --dry-run to see who would
-lose access.`,
+lose access.
+
+If someone else changes or deletes the registration at the same moment, this command fails and changes nothing.
+Members of release 0.5.0 or earlier do not detect that.`,
 		Example: `  countersign kube update prod --agent-account old/agent --agent-account new/agent
   countersign kube update edge --no-default-id --dry-run`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeKube,
@@ -84,7 +88,7 @@ func (a *admin) replaceKubeCluster(ctx context.Context, cmd *cobra.Command, conn
 		res, err := adminv1.NewPreviewClient(conn).AddKubeCluster(ctx, k)
 		return a.printPreview(cmd, res, err)
 	}
-	res, err := adminv1.NewAdminClient(conn).AddKubeCluster(ctx, k)
+	res, err := adminv1.NewAdminClient(conn).AddKubeCluster(ifunchanged.Require(ctx), k)
 	if err != nil {
 		return err
 	}

@@ -1,0 +1,40 @@
+package server
+
+import (
+	"testing"
+
+	"google.golang.org/grpc/codes"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/ifunchanged"
+	"countersign.io/countersign/server/servertest"
+)
+
+func TestKubeUpdateUndoesNoOtherChange(t *testing.T) {
+	w := newWorld(t).start(t)
+	w.registerCluster(t)
+	c, ctx := w.admin(t), servertest.Context(t)
+	all, err := c.ListKubeClusters(ctx, &adminv1.ListRequest{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	k := all.KubeClusters[0]
+	k.Replace, k.Audience = true, "first"
+	if _, err := c.AddKubeCluster(ifunchanged.Require(ctx), k); err != nil {
+		t.Fatalf("with the current revision: got %v, want success", err)
+	}
+	k.Audience = "second"
+	_, err = c.AddKubeCluster(ifunchanged.Require(ctx), k)
+	servertest.WantCode(t, err, codes.FailedPrecondition)
+
+	k, err = c.AddKubeCluster(ctx, k)
+	if err != nil {
+		t.Fatalf("with an old revision from a released client: got %v, want success", err)
+	}
+	if _, err := c.DeleteKubeCluster(ctx, &adminv1.NameRequest{Name: k.Name}); err != nil {
+		t.Fatal(err)
+	}
+	k.Replace = true
+	_, err = c.AddKubeCluster(ifunchanged.Require(ctx), k)
+	servertest.WantCode(t, err, codes.FailedPrecondition)
+}
