@@ -229,7 +229,9 @@ func New(cfg Config) (*Agent, error) {
 // wire creates the cache, the link and the saved state, and connects them.
 func (a *Agent) wire() {
 	cfg := &a.cfg
-	a.cache = cache.New(cache.Config{Sidecar: cfg.Pod != nil, Persist: a.dir != nil, Clock: &a.clock})
+	a.cache = cache.New(cache.Config{
+		Sidecar: cfg.Pod != nil, Persist: a.dir != nil, Clock: &a.clock, Compromised: &a.compromised,
+	})
 	toMembers := link.Config{
 		Servers: cfg.Servers, Version: cfg.Version, KubeNode: cfg.KubeNode, Log: a.log, Tracer: cfg.Tracer,
 		Dial: cfg.Dial, Anchors: a.sessionAnchors, Own: a.own.Load, UntilFirstLoss: a.cache.UntilFirstLoss,

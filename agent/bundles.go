@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"bytes"
 	"fmt"
 	"slices"
 	"time"
@@ -70,7 +71,7 @@ func (a *Agent) replaceDistrusted(t *trust.Bundles, stretch int) {
 	if o == nil {
 		return
 	}
-	g := t.RecheckAt(now)
+	g := t.RecheckAt(now, &a.compromised)
 	if up, within := g.AnyDistrusted([]identity.X509SVID{
 		{Chain: o.Chain, Authority: o.Authority, NotBefore: o.TLS.Leaf.NotBefore, NotAfter: o.NotAfter},
 	}); up {
@@ -81,6 +82,7 @@ func (a *Agent) replaceDistrusted(t *trust.Bundles, stretch int) {
 // applyBundles applies pushed bundles. It reports whether the push is older than the current bundle, in which case it
 // also ignores the federated bundles.
 func (a *Agent) applyBundles(m *nodev1.State_Bundles) (stale bool, err error) {
+	revokedBefore := a.compromised.Hashes()
 	b, err := a.ownBundle(m.Own)
 	if err != nil {
 		return false, err
@@ -109,6 +111,10 @@ func (a *Agent) applyBundles(m *nodev1.State_Bundles) (stale bool, err error) {
 		return false, err
 	}
 	a.setTrust(t)
+	// An agent that missed a whole rotation below an upstream gets the same bundle again, with one more revoked key.
+	if t == old && !slices.EqualFunc(revokedBefore, a.compromised.Hashes(), bytes.Equal) {
+		a.replaceDistrusted(t, a.taintStretch())
+	}
 	return b.Sequence < t.Own.Sequence, nil
 }
 

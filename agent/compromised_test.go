@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"countersign.io/countersign/agent/internal/agenttest"
 	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
@@ -104,5 +105,39 @@ func TestSavedStateOlderThanTheRevocation(t *testing.T) {
 		if jwt != row.jwt || (s.Workloads > 0) != row.svids || (s.ID != "") != row.svids {
 			t.Errorf("%s: JWT key trusted: %t, %+v", name, jwt, s)
 		}
+	}
+}
+
+// Below an upstream, a revocation without a taint leaves the roots as they are.
+func TestSVIDUnderARevokedIntermediateIsReplaced(t *testing.T) {
+	for name, sequenceStep := range map[string]uint64{"new bundle": 1, "same bundle": 0} {
+		t.Run(name, func(t *testing.T) {
+			c, old := newCluster(t), agenttest.NewCA()
+			c.bundle.X509 = append(c.bundle.X509, old.Root.Raw)
+			c.member("a")
+			c.grant("pod", web())
+			a := run(t, c.config())
+			eventually(t, "the agent acknowledges the bundle", func() (acked bool) {
+				c.locked(func() { acked = len(c.acks) > 0 })
+				return acked
+			})
+			c.locked(func() { c.signs = old })
+			w := watchUpdates(t, a.Agent, caller("pod"))
+			held := w.next().SVIDs
+			c.locked(func() { c.signs = nil })
+
+			a.compromised.Add(distrust.Hash([]byte("another key")))
+			if replace, _ := a.bundles.Load().RecheckAt(time.Now(), &a.compromised).AnyDistrusted(held); replace {
+				t.Error("the SVID is distrusted after another key was revoked, want it kept")
+			}
+			push := c.state()
+			own := push.GetState().Bundles.Own
+			own.Sequence += sequenceStep
+			own.CompromisedKeys = [][]byte{distrust.Hash(old.Issuer.RawSubjectPublicKeyInfo)}
+			c.push(push)
+			if got := w.next().SVIDs[0].Authority; got != c.ca.ID() {
+				t.Errorf("the next SVID is under authority %s, want %s", got, c.ca.ID())
+			}
+		})
 	}
 }

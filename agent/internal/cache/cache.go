@@ -17,6 +17,7 @@ import (
 
 	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/simulated/hostclock"
@@ -28,6 +29,8 @@ type Config struct {
 	Persist bool // track changes for TakeUnsaved
 	// Clock is the node's. It may be nil.
 	Clock *hostclock.Clock
+	// Compromised is the agent's list of revoked keys. It may be nil.
+	Compromised *distrust.List
 }
 
 // Cache holds every workload that the agent knows. It is safe for concurrent use. All timers share one heap.

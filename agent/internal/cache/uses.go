@@ -219,7 +219,7 @@ func (c *Cache) ReplaceDistrusted(t *trust.Bundles, now time.Time, stretch int) 
 	defer c.mu.Unlock()
 	c.uses.ending = t.Ending
 	c.reportUses()
-	g := t.RecheckAt(now)
+	g := t.RecheckAt(now, c.cfg.Compromised)
 	diary := pace.Diary{Seats: identity.MaxBatch}
 	for _, w := range c.byKey {
 		up, within := g.AnyDistrusted(w.svids)

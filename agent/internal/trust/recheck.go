@@ -5,18 +5,21 @@ import (
 
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/distrust"
 )
 
 // Recheck decides which SVIDs a trust no longer accepts. It caches the result for each shared chain.
 type Recheck struct {
-	t     *Bundles
-	now   time.Time
-	known map[*byte]bool
+	t       *Bundles
+	revoked *distrust.List
+	now     time.Time
+	known   map[*byte]bool
 }
 
-// RecheckAt returns a check of SVIDs against t at the given time. It is not safe for concurrent use.
-func (t *Bundles) RecheckAt(now time.Time) *Recheck {
-	return &Recheck{t: t, now: now, known: map[*byte]bool{}}
+// RecheckAt returns a check of SVIDs against t and the revoked keys at the given time. It is not safe for concurrent
+// use.
+func (t *Bundles) RecheckAt(now time.Time, revoked *distrust.List) *Recheck {
+	return &Recheck{t: t, revoked: revoked, now: now, known: map[*byte]bool{}}
 }
 
 // distrusted reports whether an SVID must be replaced, because its authority is tainted or its chain no longer leads to
@@ -32,7 +35,8 @@ func (g *Recheck) distrusted(s *identity.X509SVID) bool {
 	broken, ok := g.known[key]
 	if !ok {
 		_, err := g.t.issuer(s.Chain[1:], clock.VerifyTime(s.NotBefore, g.now))
-		broken = err != nil
+		// A revoked authority below an upstream still leads to the bundle, because the upstream's root stays there.
+		broken = err != nil || len(g.revoked.Roots(s.Chain[1:])) < len(s.Chain[1:])
 		g.known[key] = broken
 	}
 	return broken
