@@ -105,6 +105,9 @@ func endStart(ctx context.Context, ready func() error, started chan<- struct{}) 
 func (s *Server) checkCompromised() {
 	all := s.cfg.State.Authorities()
 	s.cfg.Compromised.Learn(all)
+	for _, f := range s.cfg.State.Foreign() { // a follower must know these before it leads and calls the upstream
+		s.cfg.Compromised.Add(f.RevokedKeys...)
+	}
 	revived := s.cfg.Compromised.Revived(all)
 	if len(revived) == 0 {
 		s.revived.Store(nil)

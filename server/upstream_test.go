@@ -12,6 +12,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -131,4 +132,19 @@ func TestUpstreamIsNoLongerConfigured(t *testing.T) {
 	}
 	w.start(t)
 	servertest.Eventually(t, "what it vouched for is forgotten", func() bool { return len(w.state.Foreign()) == 0 })
+}
+
+// The member's loops do not run here, so it never hears from the upstream, like a follower.
+func TestFollowerLearnsTheUpstreamsRevokedKeys(t *testing.T) {
+	w := newWorld(t)
+	stolen := []byte("stolen")
+	for _, revoked := range [][]byte{[]byte("another key"), stolen} {
+		w.state.Must(w.state.PutForeign(t.Context(), identity.Foreign{
+			Source: identity.SourceUpstream, RevokedKeys: [][]byte{distrust.Hash(revoked)},
+		}))
+		w.srv.loadAuthorities()
+		if got, want := w.srv.cfg.Compromised.Has(stolen), bytes.Equal(revoked, stolen); got != want {
+			t.Errorf("after %q was revoked: the stolen key is listed = %t, want %t", revoked, got, want)
+		}
+	}
 }

@@ -154,14 +154,15 @@ func (u *upstreamLoop) follow(ctx context.Context) {
 }
 
 func (u *upstreamLoop) receive(f *identity.Above, err error) {
+	if err == nil && f != nil {
+		err = u.learnRevoked(f)
+	}
 	if u.upstream.setFollow(err, u.cfg.Now()) {
 		u.cfg.Log.Warn(followFailed, "upstream", u.up.String(), "error", err)
 	}
 	if err != nil || f == nil {
 		return
 	}
-	u.cfg.Compromised.Add(u.upstreamBundle().RevokedKeys...) // an earlier leader may have heard of more
-	u.cfg.Compromised.Add(f.Compromised...)
 	u.upstream.setBundle(f)
 	lost := u.belowLostRoots(f)
 	u.mu.Lock()
@@ -321,6 +322,10 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 		u.made = &a
 	}
 	a := *u.made
+	if u.anyRevoked(append([][]byte{a.Anchor()}, a.Chain...)) { // even a prepared authority adds its root to the bundle
+		u.made = nil
+		return errUpstreamRevoked
+	}
 	// an upstream member's version or configuration adds the constraint, so retrying would not help
 	if free && u.constrained(&a) {
 		u.constrains, u.made = active.ID, nil

@@ -3,6 +3,7 @@ package authority
 import (
 	"bytes"
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -173,8 +174,13 @@ func (u *upstreamLoop) forgetUpstream(ctx context.Context) {
 			func(f identity.Foreign) bool { return f.Source == identity.SourceUpstream }) {
 			return nil
 		}
-		if err := u.cfg.State.PutForeign(ctx, identity.Foreign{Source: identity.SourceUpstream}); err != nil {
+		rest := identity.Foreign{Source: identity.SourceUpstream, X509: u.rootsToKeep()}
+		if err := u.cfg.State.PutForeign(ctx, rest); err != nil {
 			return err
+		}
+		if len(rest.X509) > 0 {
+			return errors.New("this cluster still trusts an authority that the former upstream signed. To see " +
+				"which, run: `countersign authority list`")
 		}
 		u.cfg.Log.Info("removed the former upstream's roots and keys from the trust bundle, because no upstream is " +
 			"configured")
