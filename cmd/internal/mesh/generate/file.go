@@ -62,6 +62,12 @@ func (r *Result) Comments() string {
 	for _, gap := range r.seen.Gaps {
 		lines = append(lines, "  - "+gap)
 	}
+	if len(r.alsoDenied) > 0 {
+		lines = append(lines, "", "These calls were sometimes allowed and sometimes denied. This file allows them:")
+	}
+	for _, c := range r.alsoDenied.sorted() {
+		lines = append(lines, fmt.Sprintf("  - %s, last denied %s", c, timeText(r.alsoDenied[c])))
+	}
 	if len(r.skipped) > 0 {
 		lines = append(lines, "", "No intentions were generated from the following calls.")
 	}

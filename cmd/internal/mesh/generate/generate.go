@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -63,14 +62,15 @@ type Observation struct {
 
 // Result holds the calls that get an intention, and those that do not.
 type Result struct {
-	seen    Observation
-	allowed calls
-	skipped map[string]calls // by the reason
+	seen       Observation
+	allowed    calls
+	alsoDenied calls            // those of allowed that were denied at other times
+	skipped    map[string]calls // by the reason
 }
 
 // Run sorts the observed calls. current must include all intentions that apply to their destinations.
 func Run(seen Observation, current []*identity.Intention) *Result {
-	r := &Result{seen: seen, allowed: calls{}, skipped: map[string]calls{}}
+	r := &Result{seen: seen, allowed: calls{}, alsoDenied: calls{}, skipped: map[string]calls{}}
 	rules, served := newRules(current), map[call]bool{}
 	for _, t := range seen.Traffic {
 		from, to := words.TrafficEnds(&t.Flow)
@@ -86,11 +86,18 @@ func Run(seen Observation, current []*identity.Intention) *Result {
 		}
 		r.skipped[why].add(c, t.Last)
 	}
-	// A connection that is parsed as HTTP is recorded as allowed even if all its requests are denied.
-	for c := range r.skipped[whyDenied] {
-		if !served[c] {
+	for c, last := range r.skipped[whyDenied] {
+		if served[c] {
+			// A reviewer who found the call among those without an intention would think that it stays denied.
+			r.alsoDenied[c] = last
+			delete(r.skipped[whyDenied], c)
+		} else {
+			// A connection that is parsed as HTTP is recorded as allowed even if all its requests are denied.
 			delete(r.allowed, c)
 		}
+	}
+	if len(r.skipped[whyDenied]) == 0 {
+		delete(r.skipped, whyDenied)
 	}
 	return r
 }
@@ -116,48 +123,56 @@ func isExactID(text string) bool {
 	return err == nil && id.Path() != ""
 }
 
-// rules holds the current intentions, and three subsets of their allows.
+// rules holds the current intentions, and their allows in groups.
 type rules struct {
-	all          *intention.Set
-	connections  *intention.Set // not limited to HTTP requests
-	ownLimited   *intention.Set // for one caller, and limited to HTTP requests or in time
-	ownUnlimited *intention.Set // the others for one caller
+	all    *intention.Set
+	allows map[group]*intention.Set
+}
+
+// group names the allows for one source that have a limit, or those that have none.
+type group struct {
+	from    identity.Pattern
+	limited bool
 }
 
 func newRules(current []*identity.Intention) rules {
-	var connections, ownLimited, ownUnlimited []*identity.Intention
+	groups := map[group][]*identity.Intention{}
 	for _, r := range current {
-		if r.Action != identity.Allow {
-			continue
-		}
-		if len(r.HTTP) == 0 {
-			connections = append(connections, r)
-		}
-		switch {
-		case strings.HasSuffix(string(r.From), "*"):
-		case len(r.HTTP) > 0 || !r.ExpiresAt.IsZero():
-			ownLimited = append(ownLimited, r)
-		default:
-			ownUnlimited = append(ownUnlimited, r)
+		if r.Action == identity.Allow {
+			key := group{r.From, isLimited(r)}
+			groups[key] = append(groups[key], r)
 		}
 	}
-	return rules{
-		intention.NewSet(current), intention.NewSet(connections),
-		intention.NewSet(ownLimited), intention.NewSet(ownUnlimited),
+	x := rules{intention.NewSet(current), map[group]*intention.Set{}}
+	for key, allows := range groups {
+		x.allows[key] = intention.NewSet(allows)
 	}
+	return x
+}
+
+// isLimited reports whether an allow is limited to HTTP requests or in time. The expiry of an allow for the
+// destination's whole trust domain does not count, because the generated intentions are meant to replace that allow.
+func isLimited(r *identity.Intention) bool {
+	wholeDomain := identity.PatternsOf(string(r.To))[0]
+	return len(r.HTTP) > 0 || (!r.ExpiresAt.IsZero() && r.From != wholeDomain)
 }
 
 // objection returns why an intention for the call would undo somebody's decision, or "". A generated intention allows
 // every request for ever, so it would give back access that was removed, and make a limit on the caller meaningless.
+// The allows that name the caller most narrowly decide, because they remain when the wide allow is deleted.
 func (x rules) objection(c call, now time.Time) string {
-	admits := func(s *intention.Set) bool {
-		return s.Decide(intention.Query{From: c.from, To: c.to, Port: c.port}, now).Verdict != intention.Denied
-	}
-	switch {
-	case !admits(x.all):
+	query := intention.Query{From: c.from, To: c.to, Port: c.port}
+	admits := func(s *intention.Set) bool { return s != nil && s.Decide(query, now).Verdict != intention.Denied }
+	if !admits(x.all) {
 		return whyWithdrawn
-	case !admits(x.connections), admits(x.ownLimited) && !admits(x.ownUnlimited):
-		return whyLimited
 	}
-	return ""
+	for _, from := range slices.Backward(identity.PatternsOf(c.from)) {
+		if admits(x.allows[group{from: from}]) {
+			return ""
+		}
+		if admits(x.allows[group{from: from, limited: true}]) {
+			break
+		}
+	}
+	return whyLimited
 }

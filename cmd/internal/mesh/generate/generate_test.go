@@ -66,7 +66,7 @@ func TestWhichCallsGetAnIntention(t *testing.T) {
 		"an open stream":       {flows{{Kind: identity.TrafficOpen, From: web, Port: 80, Parsed: true}}, open, 1, ""},
 		"denied":               {flows{denied}, open, 0, whyDenied + ":\n#   - " + web},
 		"all requests denied":  {flows{parsed, denied}, open, 0, whyDenied},
-		"some requests denied": {flows{request, parsed, denied}, open, 1, whyDenied},
+		"some requests denied": {flows{request, parsed, denied}, open, 1, "This file allows them:\n#   - " + web},
 		"plaintext":            {flows{{Peer: "old/cron", Port: 80}}, open, 0, whyPlaintext + ":\n#   - old/cron"},
 		"outside":              {flows{{Kind: identity.TrafficOutside, Peer: "a.b", Port: 25}}, open, 0, whyOutside},
 		"folded caller":        {flows{{From: identity.Folded, Port: 80}}, open, 0, whyFolded},
@@ -86,11 +86,45 @@ func TestWhichCallsGetAnIntention(t *testing.T) {
 		if len(got) != c.want || !strings.Contains(text, c.comment) {
 			t.Errorf("%s: got this file, want %d intentions and %q:\n%s", name, c.want, c.comment, text)
 		}
+		if len(got) > 0 && strings.Contains(text, "No intentions were generated") {
+			t.Errorf("%s: got this file, want no comment that the allowed call has no intention:\n%s", name, text)
+		}
 		for i, r := range got {
 			onePort := len(r.Ports) == 1 && int(r.Ports[0]) == 80+i
 			if r.From != web || r.To != api || r.Action != identity.Allow || !onePort || len(r.HTTP) > 0 {
 				t.Errorf("%s: got %+v, want an allow from web to api on port %d", name, r, 80+i)
 			}
+		}
+	}
+}
+
+func TestLimitsOnGroupsOfCallersStay(t *testing.T) {
+	const guest, guests, partner = home + "/guests/a", home + "/guests/*", "spiffe://partner.org"
+	allow := func(from identity.Pattern, http ...identity.HTTPMatch) *identity.Intention {
+		return &identity.Intention{From: from, To: api, Action: identity.Allow, HTTP: http}
+	}
+	temporary := func(from identity.Pattern) *identity.Intention {
+		return &identity.Intention{From: from, To: api, Action: identity.Allow, ExpiresAt: time.Unix(3e9, 0)}
+	}
+	wide, get := allow(home+"/*"), identity.HTTPMatch{Method: "GET"}
+	for name, c := range map[string]struct {
+		from    string
+		current intentions
+		want    int
+	}{
+		"temporary group":                {guest, intentions{temporary(guests)}, 0},
+		"temporary group and wide allow": {guest, intentions{wide, temporary(guests)}, 0},
+		"HTTP group and wide allow":      {guest, intentions{wide, allow(guests, get)}, 0},
+		"temporary partner":              {partner + "/a", intentions{temporary(partner + "/*")}, 0},
+		"limited caller in a group":      {guest, intentions{allow(guests), temporary(guest)}, 0},
+		"unlimited caller in a group":    {guest, intentions{temporary(guests), allow(guest)}, 1},
+		"unlimited group":                {guest, intentions{allow(guests)}, 1},
+		"caller outside the group":       {web, intentions{wide, temporary(guests)}, 1},
+		"temporary wide allow":           {guest, intentions{temporary(home + "/*")}, 1},
+	} {
+		text := Run(observe(flows{{From: c.from, Port: 80}}), c.current).YAML("")
+		if len(parse(t, text)) != c.want || strings.Contains(text, whyLimited) != (c.want == 0) {
+			t.Errorf("%s: got this file, want %d intentions, and the reason if it has none:\n%s", name, c.want, text)
 		}
 	}
 }
