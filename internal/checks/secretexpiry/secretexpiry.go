@@ -75,21 +75,27 @@ func Scan(ctx context.Context, state State, td spiffeid.TrustDomain, now time.Ti
 	return r, nil
 }
 
-// readers holds the ID patterns of the policies that allow workloads to read, by the policies' prefix.
+// readers answers whether some workload may read a secret.
 type readers struct {
-	state    State
+	state State
+	// byPrefix has a key for every policy's prefix. The values are the ID patterns of the allows for workloads to read.
 	byPrefix map[string][]string
+	// answers is keyed by a secret's longest prefix that has a policy, because the same policies apply to all such
+	// secrets. Without it, a deny or a guard on many secrets would cost one decision for each secret and each allow.
+	answers map[string]bool
 }
 
 func newReaders(state State, td spiffeid.TrustDomain) readers {
-	r := readers{state, map[string][]string{}}
+	r := readers{state, map[string][]string{}, map[string]bool{}}
 	home := td.IDString() + "/"
 	for _, p := range state.SecretPolicies() {
 		path, local := strings.CutPrefix(string(p.ID), home)
 		ofWorkloads := local && !strings.HasPrefix(path, identity.ReservedPath+"/")
+		patterns := r.byPrefix[p.Prefix]
 		if ofWorkloads && !p.Deny && slices.Contains(p.Can, secret.Read) {
-			r.byPrefix[p.Prefix] = append(r.byPrefix[p.Prefix], string(p.ID))
+			patterns = append(patterns, string(p.ID))
 		}
+		r.byPrefix[p.Prefix] = patterns
 	}
 	return r
 }
@@ -97,18 +103,31 @@ func newReaders(state State, td spiffeid.TrustDomain) readers {
 // exist reports whether some workload may read the secret. It decides for each allow's pattern as if that were an ID,
 // so an allow counts unless a deny or a guard overrides all of it.
 func (r readers) exist(name string) bool {
-	prefixes := []string{name, secret.Root}
-	for i, c := range name {
-		if c == '/' {
+	prefixes := r.prefixesWithPolicies(name)
+	if len(prefixes) == 0 {
+		return false
+	}
+	answer, known := r.answers[prefixes[0]]
+	if !known {
+		mayRead := func(id string) bool { return r.state.DecideSecret([]string{id}, name, secret.Read).Allowed }
+		answer = slices.ContainsFunc(prefixes, func(prefix string) bool {
+			return slices.ContainsFunc(r.byPrefix[prefix], mayRead)
+		})
+		r.answers[prefixes[0]] = answer
+	}
+	return answer
+}
+
+// prefixesWithPolicies returns the prefixes of the policies that cover the secret, the longest first.
+func (r readers) prefixesWithPolicies(name string) []string {
+	prefixes := []string{name}
+	for i := len(name) - 1; i > 0; i-- {
+		if name[i] == '/' {
 			prefixes = append(prefixes, name[:i+1])
 		}
 	}
-	for _, prefix := range prefixes {
-		for _, pattern := range r.byPrefix[prefix] {
-			if r.state.DecideSecret([]string{pattern}, name, secret.Read).Allowed {
-				return true
-			}
-		}
-	}
-	return false
+	return slices.DeleteFunc(append(prefixes, secret.Root), func(prefix string) bool {
+		_, hasPolicy := r.byPrefix[prefix]
+		return !hasPolicy
+	})
 }
