@@ -236,11 +236,8 @@ func (p *plan) examinePolicyID(x *secret.Policy) {
 			"either (see docs/PARTNER-SECRETS.md)")
 		return
 	}
-	kind := Caution
-	if x.Deny {
-		kind = NoEffect
-	}
-	p.warn(kind, warning.ForeignID, "this policy applies to no workload, because %s",
+	// Even a deny is only a caution, which does not fail countersign check, because the ID has no access anyway.
+	p.warn(Caution, warning.ForeignID, "this policy applies to no workload, because %s",
 		ForeignIDReason(string(x.ID), p.cfg.TrustDomain))
 }
 
