@@ -181,8 +181,12 @@ func TestTokenReviewHangs(t *testing.T) {
 	r := newRig(t, c.now, func(cfg *Config) { cfg.RequestTimeout = 100 * time.Millisecond })
 	r.set(t, api.cluster(t, jwksOf(t, i)))
 	_, err := r.Verify(t.Context(), i.token(t))
+	// On a busy machine the time can be up before the request is sent. The rate limiter then gives its own error.
+	for tries := 0; tries < 20 && api.reviews.Load() == 0 && !errors.Is(err, context.DeadlineExceeded); tries++ {
+		_, err = r.Verify(t.Context(), i.token(t))
+	}
 	if !errors.Is(err, identity.ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("%v", err)
+		t.Errorf("got the error %v, want the API server unavailable after a timeout", err)
 	}
 }
 
