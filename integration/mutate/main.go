@@ -16,6 +16,7 @@ import (
 	"path/filepath"
 	"runtime"
 	"slices"
+	"strings"
 	"syscall"
 )
 
@@ -55,8 +56,15 @@ func run(ctx context.Context, o options, out io.Writer) (err error) {
 	if err != nil {
 		return err
 	}
+	listed := slices.Sorted(maps.Keys(targets))
+	for _, pkg := range o.packages {
+		if !slices.Contains(listed, path.Clean(pkg)) {
+			return fmt.Errorf("the package %q is not listed in %s. Give any flags first, and then some of these: %s",
+				pkg, functionsFile, strings.Join(listed, " "))
+		}
+	}
 	if len(o.packages) == 0 {
-		o.packages = slices.Sorted(maps.Keys(targets))
+		o.packages = listed
 	}
 	rep := report{out: out, verbose: o.verbose, total: counts{}}
 	var errs []error
@@ -77,9 +85,6 @@ func run(ctx context.Context, o options, out io.Writer) (err error) {
 }
 
 func mutatePackage(ctx context.Context, o options, pkg string, t target, rep *report) error {
-	if len(t.functions) == 0 {
-		return fmt.Errorf("the package is not listed in %s", functionsFile)
-	}
 	dir, work := filepath.Join(o.root, pkg), filepath.Join(o.root, "bin", "mutate", pkg)
 	src, err := readSource(dir, t.functions)
 	if err != nil {

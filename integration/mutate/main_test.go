@@ -186,3 +186,14 @@ func TestHangs(t *testing.T) { for os.Getenv("MUTANT") == "99" {} }`
 		t.Errorf("a test that hangs: got %+v and the error %v, want it unfinished", r, err)
 	}
 }
+
+func TestMistypedPackageIsReportedBeforeAnyWork(t *testing.T) {
+	root := write(t, t.TempDir(), map[string]string{
+		"p/p.go": "package p\nfunc allowed(a bool) bool { return a }", functionsFile: "[p]\nallowed", harmlessFile: "",
+	})
+	var out strings.Builder
+	err := run(t.Context(), options{root: root, list: true, packages: []string{"./p/", "q"}}, &out)
+	if err == nil || !strings.Contains(err.Error(), `"q"`) || !strings.HasSuffix(err.Error(), ": p") || out.Len() > 0 {
+		t.Errorf("got the error %v and the output %q, want only an error that names q and offers p", err, &out)
+	}
+}
