@@ -12,7 +12,10 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 	"github.com/spiffe/go-spiffe/v2/bundle/jwtbundle"
+	"github.com/spiffe/go-spiffe/v2/proto/spiffe/workload"
 	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/bundledoc"
@@ -119,5 +122,26 @@ func TestKeyIDIsRequiredAsByGoSPIFFE(t *testing.T) {
 	_, _, err := validateJWT(token, "test", time.Now(), keysOf(d))
 	if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "issuer to set kid") {
 		t.Errorf("got the error %v, want the advice to set kid", err)
+	}
+}
+
+func TestValidSignatureDoesNotLiftTheLimits(t *testing.T) {
+	f := start(t)
+	client := f.client("web")
+	for name, c := range map[string]struct {
+		audience string
+		padding  int
+		want     codes.Code
+	}{
+		"an ordinary token":  {"test", 0, codes.OK},
+		"an empty audience":  {"", 0, codes.InvalidArgument},
+		"an oversized token": {"test", identity.MaxTokenBytes, codes.InvalidArgument},
+	} {
+		claims := map[string]any{"aud": c.audience, "padding": strings.Repeat("a", c.padding)}
+		token := f.d.token("spiffe://example.org/api", claims, nil)
+		_, err := client.ValidateJWTSVID(f.ctx(), &workload.ValidateJWTSVIDRequest{Audience: c.audience, Svid: token})
+		if status.Code(err) != c.want {
+			t.Errorf("%s: got the error %v, want the code %v", name, err, c.want)
+		}
 	}
 }

@@ -265,3 +265,57 @@ func TestRevokedCallerIsToldWhatToDo(t *testing.T) {
 		}
 	}
 }
+
+// A client keeps what it has while a member is unavailable, so a member must not give that answer when it knows better.
+func TestOnlyAMissingRecordLeavesANewSVIDInDoubt(t *testing.T) {
+	pod := func(r *records) { r.showPodSVID(Vault) }
+	teamAdmin := func(r *records) {
+		r.entry.AdminRole, r.entry.AdminScope = identity.AdminOperator, "shop"
+		r.showPodSVID(AdminChange)
+	}
+	for name, c := range map[string]struct {
+		setUp, change func(*records)
+		want          error
+	}{
+		"its agent is unknown": {pod, func(r *records) { r.agent.ID = "" }, identity.ErrUnavailable},
+		"its agent is banned":  {pod, func(r *records) { r.agent.Banned = true }, identity.ErrDenied},
+		"its role is unknown":  {teamAdmin, func(r *records) { r.entry.PowerGeneration++ }, identity.ErrUnavailable},
+		"its scope is deleted": {teamAdmin, func(r *records) { r.scopes = nil }, identity.ErrDenied},
+	} {
+		r := newRecords(t)
+		c.setUp(r)
+		if _, err := r.Check(r.shown, r.door); err != nil {
+			t.Fatalf("before any change: got %v, want the credential to be accepted", err)
+		}
+		c.change(r)
+		if _, err := r.Check(r.shown, r.door); !errors.Is(err, c.want) {
+			t.Errorf("%s: got the error %v, want %v", name, err, c.want)
+		}
+	}
+}
+
+func TestProvidedWorkloadEndsWithItsProviderOrInstance(t *testing.T) {
+	instance := []identity.Selector{
+		"idp:claim:oid:1",
+		"idp:claim:xms_mirid:/subscriptions/1/resourceGroups/shop/providers/Microsoft.Compute/virtualMachines/web",
+	}
+	cloud, banned := &identity.Provider{Preset: "azure", Since: 1}, &identity.Agent{Banned: true}
+	for name, c := range map[string]struct {
+		provider *identity.Provider
+		agent    *identity.Agent
+		want     error
+	}{
+		"an instance without an agent":  {cloud, nil, nil},
+		"an instance with an agent":     {cloud, &identity.Agent{}, nil},
+		"its agent is banned":           {cloud, banned, identity.RefusedBanned},
+		"a CI job with the same claims": {&identity.Provider{Preset: "github", Since: 1}, banned, nil},
+		"its provider is deleted":       {nil, nil, identity.ErrDenied},
+		"its provider was added again":  {&identity.Provider{Preset: "azure", Since: 2}, nil, identity.ErrDenied},
+	} {
+		agent := func(string) (*identity.Agent, bool) { return c.agent, c.agent != nil }
+		err := CheckProvided(spiffeid.RequireTrustDomainFromString("example.org"), c.provider, 1, instance, agent)
+		if !errors.Is(err, c.want) {
+			t.Errorf("%s: got the error %v, want %v", name, err, c.want)
+		}
+	}
+}
