@@ -33,9 +33,6 @@ type clusterCache struct {
 	services   byNamespace[*inject.Service]
 }
 
-// Package inject looks for this interface at run time.
-var _ postquantum.Namespaces = (*clusterCache)(nil)
-
 // annotations holds the values of those annotations of a namespace that apply to its proxies.
 type annotations struct{ resources, postQuantum string }
 
@@ -169,7 +166,7 @@ func (c *clusterCache) Namespace(name string) (_ *inject.Namespace, current bool
 	if !exists {
 		return nil, current
 	}
-	ns := &inject.Namespace{Resources: annotation.resources}
+	ns := &inject.Namespace{Resources: annotation.resources, PostQuantum: annotation.postQuantum}
 	for _, key := range slices.Sorted(maps.Keys(c.ranges[name])) { // so that every server gives the same answer
 		ns.Ranges = append(ns.Ranges, c.ranges[name][key]...)
 	}
@@ -177,13 +174,6 @@ func (c *clusterCache) Namespace(name string) (_ *inject.Namespace, current bool
 		ns.Quota = append(ns.Quota, counted...)
 	}
 	return ns, current
-}
-
-// PostQuantum implements postquantum.Namespaces.
-func (c *clusterCache) PostQuantum(namespace string) string {
-	c.mu.RLock()
-	defer c.mu.RUnlock()
-	return c.namespaces[""][namespace].postQuantum
 }
 
 // Service implements inject.Cluster.

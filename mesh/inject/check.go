@@ -53,13 +53,12 @@ func (in *injection) readAnnotations() *mesh.Pod {
 }
 
 // postQuantum returns the pod's postquantum.Annotation, or else that of its namespace. It is empty if neither has one.
-func (in *injection) postQuantum(s Settings) string {
+func (in *injection) postQuantum(s Settings, ns *Namespace) string {
 	value := in.Metadata.Annotations[postquantum.Annotation]
-	namespaces, ok := s.Cluster.(postquantum.Namespaces)
-	if value != "" || !ok {
+	if value != "" {
 		return value
 	}
-	value = namespaces.PostQuantum(s.Namespace)
+	value = ns.PostQuantum
 	if value != "" && value != "true" && value != "false" {
 		in.refuse("annotation %s of namespace %s is %.40q, but must be \"true\" or \"false\"",
 			postquantum.Annotation, s.Namespace, value)

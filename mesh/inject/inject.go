@@ -56,11 +56,13 @@ type Cluster interface {
 	Service(mesh.Service) *Service
 }
 
-// Namespace is what decides the resources of a namespace's proxies.
+// Namespace is what decides the settings of a namespace's proxies.
 type Namespace struct {
 	Resources string                  // the value of mesh.AnnotationResources
 	Ranges    []corev1.LimitRangeItem // those for containers
 	Quota     []corev1.ResourceName   // what its ResourceQuotas count
+
+	PostQuantum string // the value of the annotation countersign.io/post-quantum
 }
 
 // Service is what decides whether the annotation mesh.AnnotationOutside can name a Service.
@@ -261,6 +263,7 @@ func (in *injection) addProxy(settings *mesh.Pod, s Settings) {
 		s.PullPolicy = "Always"
 	}
 	s.PullPolicy = cmp.Or(s.PullPolicy, "IfNotPresent")
+	ns := in.namespace(s)
 	proxy := object{
 		"name": mesh.Container, "image": s.Image, "imagePullPolicy": s.PullPolicy, "restartPolicy": "Always",
 		"args": []any{"proxy", mesh.PodFlag + encoded},
@@ -277,7 +280,7 @@ func (in *injection) addProxy(settings *mesh.Pod, s Settings) {
 			"httpGet": proxyGet("/live", settings), "periodSeconds": 5, "timeoutSeconds": 5, "failureThreshold": 3,
 			"terminationGracePeriodSeconds": 1,
 		},
-		"resources": in.resources(s),
+		"resources": in.resources(s, ns),
 		"securityContext": object{
 			"runAsUser": mesh.ProxyUser, "runAsGroup": mesh.ProxyUser, "runAsNonRoot": true,
 			"allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true,
@@ -286,7 +289,7 @@ func (in *injection) addProxy(settings *mesh.Pod, s Settings) {
 		"terminationMessagePolicy": "FallbackToLogsOnError",
 		"volumeMounts":             []any{object{"name": mesh.Volume, "mountPath": mesh.VolumePath, "readOnly": true}},
 	}
-	if value := in.postQuantum(s); value != "" {
+	if value := in.postQuantum(s, ns); value != "" {
 		proxy["env"] = append(items(proxy, "env"), object{"name": postquantum.Variable, "value": value})
 	}
 	if len(settings.MetricsReaders) > 0 {

@@ -168,12 +168,11 @@ func rounded(name string, value float64, round func(float64) float64) amount {
 // namespace's annotation, and the pod's. An earlier proxy counts because the API server adds a LimitRange's defaults
 // between the webhook's two invocations. The settings do not apply to what the pod has as a whole, because the API
 // server refuses a pod whose containers ask for more than that.
-func (in *injection) resources(s Settings) object {
+func (in *injection) resources(s Settings, ns *Namespace) object {
 	if len(s.Requests)+len(s.Limits) == 0 {
 		s.Requests = map[string]string{"cpu": defaultCPURequest, "memory": "32Mi"}
 		s.Limits = map[string]string{"memory": "256Mi"}
 	}
-	ns := in.namespace(s)
 	ofNamespace, err := parseResources(ns.Resources)
 	if err != nil {
 		in.refuse("annotation %s of namespace %s: %v", mesh.AnnotationResources, s.Namespace, err)

@@ -17,12 +17,6 @@ const (
 	Annotation = "countersign.io/post-quantum"
 )
 
-// Namespaces holds the method that the released interface inject.Cluster cannot gain.
-type Namespaces interface {
-	// PostQuantum returns the value of a namespace's Annotation, which is empty if there is none.
-	PostQuantum(namespace string) string
-}
-
 // KeyExchanges returns tls.Config.CurvePreferences for a value of Variable. Nil selects Go's default, which prefers
 // X25519MLKEM768. In FIPS mode, Go leaves out those that are not approved.
 func KeyExchanges(value string) ([]tls.CurveID, error) {
