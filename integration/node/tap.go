@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"encoding/binary"
 	"fmt"
+	"net/netip"
 	"os"
+	"slices"
 	"sync"
 
 	"golang.org/x/sys/unix"
@@ -15,7 +17,7 @@ type Tap struct {
 	file *os.File
 
 	mu   sync.Mutex // guards seen
-	seen []byte
+	seen [][]byte
 }
 
 // Tap begins to listen to the node's own network. The caller closes the tap soon, because it keeps all in memory.
@@ -42,7 +44,7 @@ func (n *Node) Tap() (*Tap, error) {
 				return
 			}
 			t.mu.Lock()
-			t.seen = append(t.seen, buf[:size]...)
+			t.seen = append(t.seen, bytes.Clone(buf[:size]))
 			t.mu.Unlock()
 		}
 	}()
@@ -53,7 +55,22 @@ func (n *Node) Tap() (*Tap, error) {
 func (t *Tap) Saw(text string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return bytes.Contains(t.seen, []byte(text))
+	return slices.ContainsFunc(t.seen, func(packet []byte) bool { return bytes.Contains(packet, []byte(text)) })
+}
+
+// SawTo reports whether a packet to this address held the text.
+func (t *Tap) SawTo(to netip.Addr, text string) bool {
+	const ethernetHeader = 14
+	destination := ethernetHeader + 16
+	if to.Is6() {
+		destination = ethernetHeader + 24
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return slices.ContainsFunc(t.seen, func(packet []byte) bool {
+		return len(packet) > destination && bytes.HasPrefix(packet[destination:], to.AsSlice()) &&
+			bytes.Contains(packet, []byte(text))
+	})
 }
 
 // Close ends listening.
