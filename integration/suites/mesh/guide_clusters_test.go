@@ -67,7 +67,7 @@ func TestGuideOnTwoClusters(t *testing.T) {
 		if joins {
 			before = east.m.OK(member)
 		}
-		if strings.HasPrefix(l.Text, "countersign mesh export") { // as docs/MESH.md says, for want of a load balancer
+		if strings.HasPrefix(l.Text, "countersign mesh export") { // no load balancer: see docs/mesh/clusters.md
 			east.m.OK("kubectl --context east annotate -n countersign service countersign-gateway " +
 				"countersign.io/gateway-address=" + node.Beyond + ":" + farGateway)
 		}

@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
-// TestManualOnTwoClusters calls a database across two clusters, as docs/MESH.md says.
+// TestManualOnTwoClusters calls a database across two clusters, as docs/mesh/clusters.md says.
 func TestManualOnTwoClusters(t *testing.T) {
 	harness.Slow(t)
 	harness.TypesManual(t)
@@ -38,7 +38,7 @@ func TestManualOnTwoClusters(t *testing.T) {
 	east.allowAll()
 	hub.m.OK("kubectl --context east annotate -n countersign service countersign-gateway " +
 		"countersign.io/gateway-address=" + node.Beyond + ":" + farGateway)
-	under("Across clusters")
+	under("Export and import the Service")
 	west.deploy(clientApp("client", ""))
 	east.ready("db", 1)
 	west.ready("client", 1).reaches(bySQL("db.shop"))
