@@ -95,8 +95,8 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 			severity = checkup.Notice
 		}
 		x.Add(severity, "upstream cluster", "this cluster does not receive the upstream's revocations"+unless,
-			"finish the upstream's upgrade from 0.4.0, or look for the reason in the log of this cluster's leader. "+
-				"Until then, repeat the upstream's revocations here")
+			"look for the reason in the log of this cluster's leader. Until the problem is fixed, repeat the "+
+				"upstream's revocations here. If the upstream is still being upgraded from 0.4.0, finish that upgrade")
 	}
 	hasRevocations := false // without any, a site has nothing to miss
 	for r := range s.cfg.State.Revocations().All() {
