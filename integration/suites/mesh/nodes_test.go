@@ -21,7 +21,7 @@ import (
 func TestMeshOnThreeNodes(t *testing.T) {
 	harness.Slow(t, "prometheus", "apt:iptables")
 	p := newMeshNodes(t, harness.KubeDomain, 3)
-	p.installMesh("members.config={x509_ttl: 2m}", "members.antiAffinity=required",
+	p.installMesh("members.config={x509_ttl: 2m}", "members.antiAffinity=required", "resources=true",
 		"mesh.proxy.metricsReaders=[spiffe://"+harness.KubeDomain+"/ns/metrics/sa/prometheus]")
 	p.sideBySide(map[string]func(*meshPlay){
 		"adoption": meshAdoption, "pods": meshPods, "under_load": meshUnderLoad, "metrics": meshMetrics,
@@ -32,6 +32,7 @@ func TestMeshOnThreeNodes(t *testing.T) {
 	})
 	p.sideBySide(map[string]func(*meshPlay){
 		"hung_proxy": meshHungProxy, "probe_reasons": meshProbeReasons, "nested": meshNested,
+		"generated": meshGenerated,
 	})
 	// These would disturb the others.
 	t.Run("known_destinations", func(t *testing.T) { meshKnownDestinations(p.in(t, "")) })
