@@ -127,8 +127,10 @@ var (
 
 	// plainScalar matches if an unquoted YAML value has begun, as in "url: db://user:" or "- PASSWORD=".
 	plainScalar = regexp.MustCompile(`(:|^\s*-)\s+[\w/]([^\[\]{}("':]|:[^\s"'\[{])*:?$`)
-	// nextValue matches where a new value begins all the same, as in "{a: b, " or Python's "a: str = ".
-	nextValue = regexp.MustCompile(`([\[{].*,|\s=)\s*$`)
+	// nextValue matches where a new value begins all the same, as in "{a: b, ".
+	nextValue = regexp.MustCompile(`[\[{].*,\s*$`)
+	// yamlLine matches a line that has a key or is an item of a list.
+	yamlLine = regexp.MustCompile(`:\s|^\s*-`)
 )
 
 // checkPosition rejects a quoted value in the middle of another string. Its quotes would end that string, so that the
@@ -147,9 +149,10 @@ func checkPosition(encoding, left, right string) error {
 		return nil // the encoded value has no line break, so it stays in the comment
 	}
 	// The encoding json also suits other formats, so it is rejected only on a line that looks like YAML.
+	isYAML := encoding == YAML || yamlLine.MatchString(unquoted)
 	insideScalar := plainScalar.MatchString(left) && !nextValue.MatchString(left)
 	wholeScalar := beforeScalar.MatchString(left) && afterScalar.MatchString(right)
-	if insideScalar || (encoding == YAML && !wholeScalar) {
+	if insideScalar || (isYAML && !wholeScalar) {
 		return fmt.Errorf("the placeholder is only part of a YAML value, but the encoding %s writes a whole string "+
 			"with its own quotes. Make the secret the whole value. Inside a URL, use the encoding url", encoding)
 	}
