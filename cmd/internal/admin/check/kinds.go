@@ -39,7 +39,7 @@ var Kinds = []Kind{
 	{"roots", "countersign bundle show", "roots of the upstream CA or of federated trust domains that expire soon"},
 	{"name-constraint", "countersign authority list", "a name constraint that is missing, or that some clients reject"},
 	{"certificates", "",
-		"certificates that a member serves or has in its files, and that are damaged, have expired or expire soon"},
+		"damaged, expired or soon expiring certificates on a member's ports and in its files"},
 	{"rotation", "countersign bundle status",
 		"a rotation that is stuck, has waited for half an hour, or needs you to install a root; clients that " +
 			"may still trust a tainted key; a CA pin that will stop working"},
