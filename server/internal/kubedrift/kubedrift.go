@@ -86,7 +86,10 @@ func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
 			k.DefaultID, defaultIDSetting, s.DefaultID))
 		effects = append(effects, "Running pods without an entry lose their SPIFFE IDs, so first create their entries")
 	}
-	if s.DefaultID != "" && s.DefaultID != home.NoDefaultID && s.DefaultID != k.DefaultID {
+	idDiffers := s.DefaultID != "" && s.DefaultID != home.NoDefaultID && s.DefaultID != k.DefaultID
+	if idDiffers && strings.HasPrefix(k.ManagedBy, resourceOwner) && !resourceAccepts(s.DefaultID) {
+		c.reportRejectedID(x, k)
+	} else if idDiffers {
 		next.DefaultID = s.DefaultID
 		differences = append(differences, fmt.Sprintf("The ID of pods without an entry is %q, but %s is %q",
 			cmp.Or(k.DefaultID, home.NoDefaultID), defaultIDSetting, s.DefaultID))
@@ -122,6 +125,18 @@ func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
 			"to keep the pods' IDs, set the value to the current ID"+how)
 		x.Command(command)
 	}
+}
+
+// reportRejectedID advises changing the setting, because no patch can give its value to the KubeCluster resource.
+func (c Checker) reportRejectedID(x *checkup.Report, k *identity.KubeCluster) {
+	current := cmp.Or(k.DefaultID, home.NoDefaultID)
+	how, command := c.setValue("members.defaultID", current)
+	finding.Add(x, checkup.Warning, place.KubeCluster(k.Name),
+		fmt.Sprintf("the ID of pods without an entry is %q, but %s is %q. The KubeCluster resource that manages "+
+			"the registration does not accept that value", current, defaultIDSetting, c.Settings.DefaultID),
+		"to change the pods' IDs, choose a path that starts with a fixed name and contains {k8s:ns} and {k8s:sa}, "+
+			"such as /prod/{k8s:ns}/{k8s:sa}. To keep their IDs, set the value to the current ID"+how)
+	x.Command(command)
 }
 
 // extraAccounts returns the registered accounts that the settings lack, by whether an agent depends on them. Settings

@@ -53,6 +53,12 @@ func TestEachDifferenceHasItsCommand(t *testing.T) {
 	const patch = "warning kubectl patch kubeclusters.countersign.io main --type merge -p "
 	const helm = "notice helm upgrade countersign deploy/chart -n ca --reuse-values --set-string "
 	const resource = "kubecluster/main/main"
+	const goodID = "/x/{k8s:ns}/{k8s:sa}"
+	const keepID = "warning helm upgrade countersign deploy/chart -n ca --reuse-values --set-string " +
+		"members.defaultID='/{k8s:sa}'"
+	resourceWithID := func(id string) func(*world) {
+		return func(w *world) { w.chart.DefaultID, w.registered.ManagedBy = id, resource }
+	}
 	moved := []string{"b/new"}
 	with := func(pairs ...string) string { return strings.NewReplacer(pairs...).Replace(unchanged) }
 	accounts := func(all ...string) func(*world) { return func(w *world) { w.chart.AgentAccounts = all } }
@@ -87,12 +93,24 @@ func TestEachDifferenceHasItsCommand(t *testing.T) {
 		},
 		"resource, moved agents": {
 			func(w *world) { w.chart.AgentAccounts, w.registered.ManagedBy = moved, resource },
-			patch + `'{"spec":{"agentAccounts":["a/used","a/idle","b/new"]}}'`,
+			patch + `'{"spec":{"agentAccounts":["a/idle","a/used","b/new"]}}'`,
+		},
+		"resource, repeated account": {
+			func(w *world) { w.chart.AgentAccounts, w.registered.ManagedBy = []string{"b/new", "b/new"}, resource },
+			patch + `'{"spec":{"agentAccounts":["a/idle","a/used","b/new"]}}'`,
 		},
 		"resource, two values": {
-			func(w *world) { w.chart.Audience, w.chart.DefaultID, w.registered.ManagedBy = "new", "/x", resource },
-			patch + `'{"spec":{"audience":"new","defaultID":"/x","noDefaultID":null}}'`,
+			func(w *world) { w.chart.Audience, w.chart.DefaultID, w.registered.ManagedBy = "new", goodID, resource },
+			patch + `'{"spec":{"audience":"new","defaultID":"` + goodID + `","noDefaultID":null}}'`,
 		},
+		"resource, rejected ID and another value": {
+			func(w *world) { w.chart.Audience, w.chart.DefaultID, w.registered.ManagedBy = "new", "/x", resource },
+			keepID + patch + `'{"spec":{"audience":"new"}}'`,
+		},
+		"resource, no namespace":      {resourceWithID("/x/{k8s:sa}"), keepID},
+		"resource, no account":        {resourceWithID("/x/{k8s:ns}"), keepID},
+		"resource, placeholder first": {resourceWithID("/{k8s:ns}/{k8s:sa}"), keepID},
+		"resource, other placeholder": {resourceWithID(goodID + "/{k8s:container-name}"), keepID},
 		"resource, default ID off": {
 			func(w *world) { w.chart.DefaultID, w.registered.ManagedBy = "none", resource },
 			patch + `'{"spec":{"defaultID":null,"noDefaultID":true}}'`,

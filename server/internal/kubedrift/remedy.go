@@ -3,6 +3,7 @@ package kubedrift
 import (
 	"encoding/json"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -10,10 +11,21 @@ import (
 	"countersign.io/countersign/internal/shellword"
 )
 
+// resourceOwner starts the owner of a registration that a KubeCluster resource manages.
+const resourceOwner = "kubecluster/"
+
+var resourceID = regexp.MustCompile(`^(/([A-Za-z0-9._-]|[{]k8s:(cluster|ns|sa|pod-name|pod-uid|node-name)[}])+)+$`)
+
+// resourceAccepts repeats the rules for defaultID in deploy/chart/crds/kubeclusters.yaml.
+func resourceAccepts(id string) bool {
+	return resourceID.MatchString(id) && strings.Contains(id, "{k8s:ns}") && strings.Contains(id, "{k8s:sa}") &&
+		!strings.HasPrefix(id, "/{") && !strings.HasPrefix(id, "/countersign/") && len(id) <= 1024
+}
+
 // remedy returns the command that changes the registration from old to next, and the end of a sentence about it.
 func remedy(old, next *identity.KubeCluster) (how, command string) {
 	how = " with the suggested command"
-	if resource, ok := strings.CutPrefix(old.ManagedBy, "kubecluster/"); ok { // its controller undoes other changes
+	if resource, ok := strings.CutPrefix(old.ManagedBy, resourceOwner); ok { // its controller undoes other changes
 		cluster, _, _ := strings.Cut(resource, "/")
 		how += fmt.Sprintf(". A KubeCluster resource manages the registration, so point kubectl at the cluster %q, "+
 			"and make the same change in the resource's manifest", cluster)
@@ -63,7 +75,7 @@ func flag(name string, values ...string) string {
 func patchCommand(old, next *identity.KubeCluster) string {
 	spec := map[string]any{}
 	if !slices.Equal(old.AgentAccounts, next.AgentAccounts) {
-		spec["agentAccounts"] = next.AgentAccounts
+		spec["agentAccounts"] = slices.Compact(slices.Sorted(slices.Values(next.AgentAccounts))) // it must be a set
 	}
 	if old.Audience != next.Audience {
 		spec["audience"] = next.Audience
