@@ -236,6 +236,25 @@ func TestDamagedRecordStops(t *testing.T) {
 	}
 }
 
+// If this member merely rejected the token, its state would differ from that of the members that spend it.
+func TestDamagedJoinTokenStops(t *testing.T) {
+	s, w, _ := newStore(t)
+	hash := make([]byte, 32)
+	if _, err := w.UseJoinToken(t.Context(), now, hash, identity.JoinServer); err == nil || s.Err() != nil {
+		t.Fatalf("an unknown token gave %v, and the store says %v; want only a rejection", err, s.Err())
+	}
+	tx, err := s.db.Begin(true)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(state{tx}.table(kindJoinToken).Put(hash, []byte("{")), tx.Commit()); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := w.UseJoinToken(t.Context(), now, hash, identity.JoinServer); err == nil || s.Err() == nil {
+		t.Errorf("a damaged token gave %v, and the store says %v; want the store to stop", err, s.Err())
+	}
+}
+
 func TestRunEndsWithContext(t *testing.T) {
 	s := openAt(t, stateDir(t))
 	ctx, cancel := context.WithCancel(t.Context())
