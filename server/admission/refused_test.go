@@ -89,9 +89,9 @@ func TestFailingRenewalsReachTheCheck(t *testing.T) {
 		m := newest.Member(t)
 		s := New(Config{Self: m.Self, State: m.State, CA: m.CA, Ready: func() error { return c.unready }})
 		tracker := refused.New(refused.Config{State: m.State, Uptime: m.Uptime})
-		ctx := rpc.WithCall(t.Context(), rpc.Call{Agent: &identity.Agent{
-			ID: "spiffe://example.org/countersign/agent/aws/i", Provider: "aws", AttestedAt: m.Now.Add(-c.age),
-		}})
+		agent := m.Instance("i")
+		agent.AttestedAt = m.Now.Add(-c.age)
+		ctx := rpc.WithCall(t.Context(), rpc.Call{Agent: &agent})
 		_, key := servertest.NewKey(t)
 		observed := tracker.Observe(podCall{service: s})
 		for range 3 {
