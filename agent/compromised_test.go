@@ -135,7 +135,11 @@ func TestSVIDUnderARevokedIntermediateIsReplaced(t *testing.T) {
 			own.Sequence += sequenceStep
 			own.CompromisedKeys = [][]byte{distrust.Hash(old.Issuer.RawSubjectPublicKeyInfo)}
 			c.push(push)
-			if got := w.next().SVIDs[0].Authority; got != c.ca.ID() {
+			got := w.next().SVIDs[0].Authority
+			for got == held[0].Authority { // the new bundle may arrive first; next fails if no update follows
+				got = w.next().SVIDs[0].Authority
+			}
+			if got != c.ca.ID() {
 				t.Errorf("the next SVID is under authority %s, want %s", got, c.ca.ID())
 			}
 		})
