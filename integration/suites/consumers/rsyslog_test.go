@@ -232,7 +232,16 @@ func TestRsyslog(t *testing.T) {
 		}
 		r.start(root)
 	}
-	waitFor(t, "the collector takes records again", func() bool { return len(l.Degraded()) == 0 })
+	// A log that stops does not wait for a collector that is still starting, and leaves its backlog to the next run.
+	// Degraded alone does not show that the collector is back, because the log may not have noticed the outage yet.
+	event.Subjects = []string{"spiffe://example.org/after-the-outages"}
+	if err := l.Record(t.Context(), event); err != nil {
+		t.Fatal(err)
+	}
+	waitFor(t, "the collector has caught up", func() bool {
+		raw, err := os.ReadFile(filepath.Join(r.dir, "records"))
+		return err == nil && bytes.Contains(raw, []byte(event.Subjects[0])) && len(l.Degraded()) == 0
+	})
 	stop()
 	mine, err := audit.VerifyDir(dir, audit.VerifyConfig{})
 	if err != nil {
