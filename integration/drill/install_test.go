@@ -170,7 +170,8 @@ func (d *drill) entries(member *machine, id string) (names []string) {
 }
 
 func allow(member *machine, from, to string) {
-	member.follow("ACCESS: --allow --port 5432", webID, from, "spiffe://example.org/db", to, "5432", "8000")
+	member.follow("ACCESS: --allow --port 8080", webID, from, "spiffe://example.org/api", to,
+		"8080 --http 'GET /orders/*'", "8000")
 }
 
 func (d *drill) putSecret(name string) {
