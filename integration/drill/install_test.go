@@ -170,8 +170,8 @@ func (d *drill) entries(member *machine, id string) (names []string) {
 }
 
 func allow(member *machine, from, to string) {
-	member.follow("ACCESS: --allow --port 8080", webID, from, "spiffe://example.org/api", to,
-		"8080 --http 'GET /orders/*'", "8000")
+	member.follow("ACCESS: --allow --note", "--from spiffe://example.org", "--from "+from,
+		"spiffe://example.org/db", to, "--note 'while we look'", "--port 8000")
 }
 
 func (d *drill) putSecret(name string) {
