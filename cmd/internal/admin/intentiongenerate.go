@@ -3,7 +3,6 @@ package admin
 import (
 	"context"
 	"fmt"
-	"regexp"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -14,9 +13,8 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/mesh/generate"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/mesh"
 )
-
-var namespaceName = regexp.MustCompile(`^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$`)
 
 func intentionGenerate(a *admin) *cobra.Command {
 	var f trafficFlags
@@ -46,7 +44,7 @@ Comments list the other calls, and say what may be missing. With -o json, the co
 		if err != nil {
 			return fmt.Errorf("%w: --to: %w", identity.ErrInvalid, err)
 		}
-		if cmd.Flags().Changed("kubernetes-namespace") && !namespaceName.MatchString(namespace) {
+		if cmd.Flags().Changed("kubernetes-namespace") && !mesh.IsLabel(namespace) {
 			return fmt.Errorf("%w: --kubernetes-namespace: %.80q is not a valid namespace name",
 				identity.ErrInvalid, namespace)
 		}
