@@ -261,8 +261,8 @@ func (w *world) dial(ctx context.Context, from *simnet.Host, address string) (ne
 
 var (
 	warns = regexp.MustCompile(`level=(WARN|ERROR)`)
-	// Every file here is on a tmpfs, and two snapshots can be named after the same virtual millisecond.
-	onlySimulated = regexp.MustCompile(`is on a tmpfs|move snapshot into place.*file exists`)
+	// Every file here is on a tmpfs.
+	onlySimulated = regexp.MustCompile(`is on a tmpfs`)
 )
 
 // logPipe is the standard error of a member or an agent, behind the queue that the programs use.

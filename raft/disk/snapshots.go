@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 	hraft "github.com/hashicorp/raft"
@@ -177,11 +178,24 @@ func (s *Snapshots) List() ([]*hraft.SnapshotMeta, error) {
 func (s *Snapshots) Create(
 	v hraft.SnapshotVersion, index, term uint64, c hraft.Configuration, at uint64, t hraft.Transport,
 ) (hraft.SnapshotSink, error) {
+	s.awaitFreeName(term, index)
 	sink, err := s.FileSnapshotStore.Create(v, index, term, c, at, t)
 	if err != nil {
 		return nil, err
 	}
 	return &snapshotSink{SnapshotSink: sink, s: s}, nil
+}
+
+// awaitFreeName waits until the name that hraft would give a new snapshot is unused. The name ends with the current
+// millisecond, and on a fast disk a spare snapshot can begin in the same millisecond as the one that it repeats.
+func (s *Snapshots) awaitFreeName(term, index uint64) {
+	for {
+		name := fmt.Sprintf("%d-%d-%d", term, index, time.Now().UnixMilli())
+		if !s.has(name+".tmp") && !s.has(name) {
+			return
+		}
+		time.Sleep(time.Millisecond)
+	}
 }
 
 // snapshotSink adds meta.sum once the snapshot is in its place.
