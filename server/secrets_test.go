@@ -291,7 +291,7 @@ func TestSecretWritesAndLists(t *testing.T) {
 	}
 	servertest.WantCode(t, servertest.ErrOf(list("")), codes.PermissionDenied)
 
-	if got := w.policy("/ /* read deny"); !strings.Contains(got, "locks every workload out") {
+	if got := w.policy("/ /* read deny"); !strings.Contains(got, "applies to every workload") {
 		t.Errorf("warnings: %q", got)
 	}
 	w.want(1, "shop/a", "", codes.PermissionDenied)

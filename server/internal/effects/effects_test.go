@@ -265,7 +265,7 @@ func TestPolicyChanges(t *testing.T) {
 		{"policy shop/ a allow read guarded", "-policy shop/ a", "no guarded policy covers"},
 		{"policy shop/ a allow read guarded; policy shop/ b allow read guarded", "-policy shop/ a", ""},
 
-		{shop, "policy / * deny read", "locks every workload out"},
+		{shop, "policy / * deny read", "applies to every workload"},
 		{shop, "policy shop user/* deny read", "write shop/"},
 		{"policy shop/ user/* allow read", "policy shop user/* deny read", "write shop/"},
 		{shop + "; secret shop", "policy shop user/* deny read", ""},

@@ -194,7 +194,7 @@ func (p *plan) examinePolicy(x *secret.Policy) {
 		if x.Prefix == secret.Root {
 			kind = LocksOut
 		}
-		p.warn(kind, warning.DeniesEverybody, "this policy locks every workload out of %s, because a deny overrides "+
+		p.warn(kind, warning.DeniesEverybody, "this deny policy for %s applies to every workload, and a deny overrides "+
 			"every allow. Admins are not subject to policies. To delete the policy, run: `countersign secret policy "+
 			"delete --id %s -- %s`", x.Prefix, shellword.Quote(string(x.ID)), shellword.Quote(x.Prefix))
 	}
