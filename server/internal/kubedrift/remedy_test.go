@@ -16,7 +16,7 @@ func TestResourceAcceptsFollowsTheDefinition(t *testing.T) {
 	}
 	_, field, _ := strings.Cut(string(definition), " defaultID:\n")
 	field, _, _ = strings.Cut(field, " noDefaultID:")
-	got := regexp.MustCompile(`(rule|pattern|m..Length): .*`).FindAllString(field, -1)
+	got := regexp.MustCompile(`(rule|pattern|enum|format|m..Length): .*`).FindAllString(field, -1)
 	want := []string{
 		"maxLength: 1024",
 		"rule: self.matches('" + resourceID.String() + "') && self.contains('{k8s:ns}') && self.contains('{k8s:sa}')",
