@@ -194,9 +194,9 @@ func (p *plan) examinePolicy(x *secret.Policy) {
 		if x.Prefix == secret.Root {
 			kind = LocksOut
 		}
-		p.warn(kind, warning.DeniesEverybody, "this deny policy for %s applies to every workload, and a deny overrides "+
-			"every allow. Admins are not subject to policies. To delete the policy, run: `countersign secret policy "+
-			"delete --id %s -- %s`", x.Prefix, shellword.Quote(string(x.ID)), shellword.Quote(x.Prefix))
+		p.warn(kind, warning.DeniesEverybody, "this deny policy for %s applies to every workload, and a deny "+
+			"overrides every allow. Admins are not subject to policies. To delete the policy, run: `countersign "+
+			"secret policy delete --id %s -- %s`", x.Prefix, shellword.Quote(string(x.ID)), shellword.Quote(x.Prefix))
 	}
 	p.warnOf(Caution, warning.DenyOverrides, "this deny policy completely overrides these allow policies: %s", beats)
 	p.warnOf(Caution, warning.AllowOverridden, "this policy allows nothing, because these deny policies override it: "+
