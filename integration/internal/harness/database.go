@@ -93,8 +93,17 @@ func (w *DBWorld) Warns(text string) {
 
 func (w *DBWorld) check(text string) error {
 	w.T.Helper()
-	out, err := exec.Command(filepath.Join(Bin, "countersign"), "check", "--socket", w.Members[0].Socket).Output()
-	if !strings.Contains(strings.Join(strings.Fields(string(out)), " "), text) {
+	var out []byte
+	var err error
+	says := func(text string) bool { return strings.Contains(strings.Join(strings.Fields(string(out)), " "), text) }
+	w.Eventually("the database answers within the time limit of check", func() error {
+		out, err = exec.Command(filepath.Join(Bin, "countersign"), "check", "--socket", w.Members[0].Socket).Output()
+		if !says(text) && says("could not be checked") {
+			return errors.New(string(out))
+		}
+		return nil
+	})
+	if !says(text) {
 		w.T.Fatalf("want %q: %s %v", text, out, err)
 	}
 	return err

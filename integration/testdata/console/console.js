@@ -24,7 +24,7 @@ async function newContext(browser, link) {
   return context;
 }
 
-const shows = (page, where, text) => page.locator(where).filter({ hasText: text }).first().waitFor();
+const shows = (page, where, text, options) => page.locator(where).filter({ hasText: text }).first().waitFor(options);
 
 async function open(page, url) {
   await page.goto(new URL(url, page.url()).href);
@@ -135,8 +135,9 @@ async function everyPage(page, input) {
 async function overviewSortsDenials(page) {
   await open(page, "overview");
   await shows(page, ".part:first-child .verdict", /Healthy|Needs attention/);
-  await shows(page, "#denied-workloads", "Denied by intention");
-  await shows(page, "#rejected-commands", "admin.get_entry");
+  const nextLoad = { timeout: 100_000 }; // if a member answers too late, the page asks again after a minute
+  await shows(page, "#denied-workloads", "Denied by intention", nextLoad);
+  await shows(page, "#rejected-commands", "admin.get_entry", nextLoad);
   const workloads = await page.locator("#denied-workloads").textContent();
   want(!workloads.includes("admin."), `an admin's command is among the denied workloads: ${workloads}`);
 }

@@ -62,6 +62,7 @@ func RunFollower(t *testing.T, caller Caller) {
 				})
 				go func() { _ = caller.Ask(t, c) }() // it ends with the test
 				time.Sleep(15 * time.Second)         // on the fake clock
+				synctest.Wait()                      // a probe is due at the same instant
 				row.then(c)
 				time.Sleep(5 * time.Second)
 				synctest.Wait()

@@ -114,7 +114,7 @@ func (n *installation) startDev() *grpc.ClientConn {
 }
 
 // overload matches what a member and an agent rightly log if the machine is too busy to answer in time.
-var overload = regexp.MustCompile(`not fit to lead|(?i)deadline ?exceeded`)
+var overload = regexp.MustCompile(`too unhealthy to be the leader|(?i)deadline ?exceeded`)
 
 // The simulation demands the same of three members and their agents, on virtual time.
 func TestHealthyFirstStartLogsNoWarning(t *testing.T) {

@@ -57,7 +57,7 @@ func TestStopReachesOnlyDescendants(t *testing.T) {
 		"the script ignores it": {script: `trap '' TERM; sh server; true`, stop: "kill soon"},
 		"a late orphan":         {script: `trap 'trap - TERM; cat <&3 & exit' TERM; sh server & wait`},
 		"a server cleans up": {
-			script:    `sh server 'trap "sleep 0.3 && echo clean; exit" TERM; cat <&3 & echo $$; wait'; true`,
+			script:    `sh server 'trap "sleep 0.3 && echo clean; exit" TERM; (echo $$; exec cat <&3) & wait'; true`,
 			lastWords: "clean",
 		},
 		"a worker finishes":          {script: master, lastWords: "finished"},
