@@ -26,8 +26,8 @@ type Agent struct {
 	MoreSockets []string `yaml:"more_sockets"`
 	// keeps live SVIDs across a restart; it must be on tmpfs; "none" switches it off
 	StateDir string `yaml:"state_dir"`
-	// with a join token or a cloud: keeps the agent's lasting key across a reboot, so that the agent is admitted again
-	// (docs/TRUST.md); it must be on a disk and not shared with another agent. Default
+	// with a join token or a cloud: keeps the agent's persistent key across a reboot, so that the agent is admitted
+	// again (docs/TRUST.md); it must be on a disk and not shared with another agent. Default
 	// /var/lib/countersign-agent/agent.key, or agent.key in systemd's $STATE_DIRECTORY; "none" switches it off
 	KeyFile  string        `yaml:"key_file"`
 	Health   string        `yaml:"health"`   // host:port of /live, /ready and /metrics, plain HTTP
@@ -167,11 +167,11 @@ func (d *AgentDocker) validate(f *faults) {
 // AgentCSI is the CSI driver for pods' volumes: its presence turns it on. It needs root, CAP_SYS_ADMIN, and both
 // folders of the kubelet under the paths that they have on the host.
 type AgentCSI struct {
-	// the driver's socket, for the kubelet; it needs a folder of its own
+	// the driver's socket, for the kubelet; it needs its own directory
 	Socket          string `yaml:"socket"`
 	RegistrationDir string `yaml:"registration_dir"` // where the kubelet looks for drivers
 	KubeletDir      string `yaml:"kubelet_dir"`      // the kubelet's --root-dir
-	// holds one folder for each volume; it must be on tmpfs, have a path of at most 55 bytes, and hold nothing else
+	// holds one directory for each volume; it must be on tmpfs, have a path of at most 55 bytes, and hold nothing else
 	Dir      string `yaml:"dir"`
 	Node     string `yaml:"node"`     // the node's name; default: the environment variable NODE_NAME
 	Audience string `yaml:"audience"` // the audience of the pods' tokens, as in tokenRequests of the CSIDriver object

@@ -12,7 +12,7 @@ type Audit struct {
 	File     *AuditFile    `yaml:"file"`   // default: in data_dir
 	Stdout   bool          `yaml:"stdout"` // also write each record to standard output
 	Syslog   *AuditSyslog  `yaml:"syslog"`
-	Deadline time.Duration `yaml:"deadline"` // how long a decision waits for its record before it is refused
+	Deadline time.Duration `yaml:"deadline"` // how long a decision waits for its record before it fails
 }
 
 // AuditFile configures the audit files, which need a folder of their own.

@@ -18,8 +18,8 @@ const DefaultJoinTokenPath = "/var/run/secrets/countersign.io/join/token"
 
 // Kubernetes is the kube cluster that the members live in. It must be the same on every member.
 type Kubernetes struct {
-	// the name under which the leader registers this kube cluster, unless it is registered already; setting it enables
-	// this section
+	// the name under which the leader registers this Kubernetes cluster, unless it is registered already; setting it
+	// enables this section
 	Cluster    string `yaml:"cluster"`
 	Kubeconfig string `yaml:"kubeconfig"` // in-cluster, or a path
 	Namespace  string `yaml:"namespace"`  // the members' namespace; default: the pod's own

@@ -129,7 +129,7 @@ const RestoreNewest = "newest"
 
 // Backup configures scheduled snapshots of the cluster's state, made by this member.
 type Backup struct {
-	// a folder, or s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION; empty: none
+	// a directory, or s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION; empty: none
 	Dir   string        `yaml:"dir"`
 	Every time.Duration `yaml:"every"` // how often a backup is made, 1m to 365d
 	Keep  int           `yaml:"keep"`  // how many backups are kept

@@ -54,14 +54,15 @@ func decisionMetrics() []metrics.Def {
 			Help: "Records of proxies' traffic that this member has written with a folded source or path."},
 		{Name: "countersign_connect_records_waiting",
 			Help: "Records of proxies' traffic that wait for their agent's budget or for the audit log."},
-		{Name: "countersign_kube_clusters", Help: "Registered kube clusters."},
+		{Name: "countersign_kube_clusters", Help: "Registered Kubernetes clusters."},
 		{Name: "countersign_kube_cluster_faults",
-			Help: "Registered kube clusters with a fault: tokens (none can be verified), " +
+			Help: "Registered Kubernetes clusters with a fault: tokens (none can be verified), " +
 				"keys (not fetched the last time), api (not asked or watched the last time).",
 			Labels: label("part", "tokens", "keys", "api")},
-		{Name: "countersign_kube_pods", Help: "Pods that are known to exist, of kube clusters whose pods are watched."},
+		{Name: "countersign_kube_pods",
+			Help: "Pods that are known to exist, in Kubernetes clusters whose pods are watched."},
 		{Name: "countersign_kube_home_faults",
-			Help: "What the leader cannot do in the kube cluster that it runs in, such as publishing the bundle."},
+			Help: "What the leader cannot do in its own Kubernetes cluster, such as publishing the bundle."},
 		{Name: "countersign_webhook_faults",
 			Help: "Tasks of the mesh's webhook that fail, so that new pods may be refused. Absent without the mesh."},
 	}

@@ -6,7 +6,7 @@ trustDomain: ""
 # The name by which the members know this Kubernetes cluster. Each cluster that one trust domain serves has another.
 cluster: main
 
-# The audience of pods' and agents' tokens. The members register their kube cluster with it once: a later change also needs
+# The audience of pods' and agents' tokens. The members register their Kubernetes cluster with it once: a later change also needs
 # "countersign kube add --replace --audience".
 audience: countersign
 
@@ -261,7 +261,7 @@ agent:
   hostPID: true
   csi:
     enabled: true
-    # the kubelet's root folder
+    # the kubelet's root directory
     kubeletDir: /var/lib/kubelet
     # how long the tokens last that the kubelet hands over, in seconds, from 600
     tokenSeconds: 3600

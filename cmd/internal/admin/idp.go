@@ -102,7 +102,8 @@ With --client-id, people log in with the provider instead, and workloads cannot 
 	}
 	dry = dryRun(cmd)
 	f := cmd.Flags()
-	f.StringVar(&p.Preset, "preset", "", "github, gitlab, nomad, aws, gcp or azure: sets the issuer and the claims")
+	f.StringVar(&p.Preset, "preset", "",
+		"github, gitlab, nomad, aws, gcp or azure (preview): sets the issuer and the claims")
 	_ = cmd.RegisterFlagCompletionFunc("preset", cobra.FixedCompletions(
 		[]string{"github", "gitlab", "nomad", "aws", "gcp", "azure"}, cobra.ShellCompDirectiveNoFileComp))
 	f.StringVar(&p.Issuer, "issuer", "", "the exact issuer (`iss`) of its tokens")

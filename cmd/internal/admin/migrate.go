@@ -35,11 +35,11 @@ one. docs/MIGRATING.md has the steps.`,
 	}
 	spire.AddCommand(migrateStart(a), migrateStatus(a),
 		migrateEnd(a, "finish", "Stop trusting SPIRE, once nothing uses it",
-			`Drop SPIRE's keys from the bundle. This is refused while SPIRE has agents or downstream entries, until its last SVID has expired,
+			`Drop SPIRE's keys from the bundle. This step fails while SPIRE has agents or downstream entries, until its last SVID has expired,
 and while SPIRE cannot be asked.`,
 			"finish although workloads on SPIRE may fail, or SPIRE is gone", adminv1.MigrationsClient.FinishMigration),
 		migrateEnd(a, "abort", "Stop trusting SPIRE, after all nodes have gone back to it",
-			`Drop SPIRE's keys from the bundle, and stop giving it this cluster's. This is refused while this cluster has agents, and while
+			`Drop SPIRE's keys from the bundle, and stop giving it this cluster's. This step fails while this cluster has agents, and while
 sidecars, ACME clients or others may hold its SVIDs. SPIRE cannot remove the keys that it already has: they stay in its bundle until
 they expire.`,
 			"abort although this cluster's workloads may fail", adminv1.MigrationsClient.AbortMigration))

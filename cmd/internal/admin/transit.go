@@ -175,7 +175,7 @@ func (a *admin) keyRotate() *cobra.Command {
 		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Add a version to a key. The new version is used for all new ciphertexts, signatures and HMACs, and older
 versions still decrypt and verify. A key keeps 256 versions. After that, each rotation drops the oldest for good, and
-is refused unless that version is below the minimum.`,
+is rejected unless that version is below the minimum.`,
 		Example: "  countersign transit rotate cards",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return printKey(a, cmd, &adminv1.TransitKeyRequest{Name: args[0], KubernetesRewritten: rewritten},

@@ -76,7 +76,7 @@ var withdrawals = map[string]withdrawal{
 			}
 		},
 	},
-	"delete the kube cluster": {
+	"delete the Kubernetes cluster": {
 		prepare: func(r *tableRow) {
 			var err error
 			r.issuer, err = issuer.New(r.T.TempDir())

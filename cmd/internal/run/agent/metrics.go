@@ -25,7 +25,7 @@ func metricsTable() []metrics.Def {
 		},
 		{
 			Name: "countersign_agent_lasting_key",
-			Help: "1 if the agent's lasting key is on record: it is let in again after a reboot or a long outage. " +
+			Help: "1 if the agent's persistent key is on record: it is let in again after a reboot or a long outage. " +
 				"Absent for agents that need none.",
 		},
 		{Name: "countersign_agent_bundle_sequence", Help: "Sequence number of the trust bundle that the agent has."},
@@ -58,7 +58,7 @@ func metricsTable() []metrics.Def {
 		{Name: "countersign_agent_denials_total", Help: "Questions for a workload to which a member said no."},
 		{
 			Name: "countersign_agent_unsaved_files",
-			Help: "Files of the state folder that could not be written, as when it is full: " +
+			Help: "Files of the state directory that could not be written, as when it is full: " +
 				"a restart may not find their SVIDs. They are tried again.",
 		},
 		{
