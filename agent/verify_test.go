@@ -1,0 +1,61 @@
+package agent
+
+import (
+	"crypto/x509"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/agent/internal/agenttest"
+	"countersign.io/countersign/agent/internal/fault"
+	"countersign.io/countersign/agent/internal/trust"
+	"countersign.io/countersign/agent/relay"
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/internal/distrust"
+)
+
+func TestWhichJWTsTheAgentPassesOn(t *testing.T) {
+	const id = "spiffe://example.org/web"
+	synctest.Test(t, func(t *testing.T) {
+		ca, audience, now := agenttest.NewCA(), []string{"db"}, time.Now()
+		bundle := must(trust.NewBundles(nil, agenttest.TrustDomain(), ca.Bundle(), nil)).JWT
+		verify := func(svids ...*workloadv1.JWTSVID) (jwtAnswer, error) {
+			return verifyJWTs(bundle, svids, audience, spiffeid.RequireFromString(id), now)
+		}
+		long := &workloadv1.JWTSVID{SpiffeId: id, Token: ca.Token(id, audience, time.Hour)}
+		once := &workloadv1.JWTSVID{SpiffeId: id, Token: ca.TokenWithID("1", id, audience, time.Minute)}
+		got, err := verify(long, once, long)
+		if want := now.Add(time.Minute); err != nil || !got.unique || got.misdated || !got.ends.Equal(want) {
+			t.Errorf("got unique = %t, misdated = %t, the expiry %v and the error %v, want true, false, %v and none",
+				got.unique, got.misdated, got.ends, err, want)
+		}
+		for name, svids := range map[string][]*workloadv1.JWTSVID{
+			"no token":     nil,
+			"a line break": {{SpiffeId: id, Token: long.Token + "\n"}},
+			"another ID":   {{SpiffeId: id + "2", Token: ca.Token(id+"2", audience, time.Hour)}},
+		} {
+			if _, err := verify(svids...); !errors.Is(err, fault.ErrBadResponse) {
+				t.Errorf("%s: got the error %v, want %v", name, err, fault.ErrBadResponse)
+			}
+		}
+	})
+}
+
+func TestPeerNeedsAChainWithoutACompromisedKey(t *testing.T) {
+	a, ca := &Agent{relay: new(relay.Relay)}, agenttest.NewCA()
+	leaf := must(x509.ParseCertificate(ca.Leaf("spiffe://example.org/b", agenttest.NewKey().Public(), time.Hour, nil)))
+	chains := [][]*x509.Certificate{{leaf, ca.Issuer, ca.Root}}
+	if err := a.CheckChains(chains); err != nil {
+		t.Errorf("nothing is revoked: got the error %v, want none", err)
+	}
+	if err := a.CheckChains(nil); err == nil {
+		t.Error("no chain: got no error, want a rejection")
+	}
+	a.compromised.Add(distrust.Hash(ca.Issuer.RawSubjectPublicKeyInfo))
+	if err := a.CheckChains(chains); !errors.Is(err, distrust.ErrRevoked) {
+		t.Errorf("a compromised issuer: got the error %v, want %v", err, distrust.ErrRevoked)
+	}
+}
