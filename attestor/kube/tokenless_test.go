@@ -43,6 +43,20 @@ func newEndingPod(t *testing.T) *endingPod {
 	return p
 }
 
+// moveAgentToWatchedCluster watches the cluster "other" too, puts the agent on its node of the same name, and returns
+// its pods. Both clusters use one API server, so a lookup would find the pod in either.
+func (p *endingPod) moveAgentToWatchedCluster() *podSet {
+	byIssuer := p.clusters.Load().byIssuer
+	prod, other := byIssuer[testIssuer][0].KubeCluster, byIssuer[newIssuerURL][0].KubeCluster
+	other.Kubeconfig = prod.Kubeconfig
+	p.set(p.t, prod, other)
+	p.want(true, nil)
+	p.agent.KubeCluster = "other"
+	pods := p.podsOf("other")
+	pods.fresh.watching = true
+	return pods
+}
+
 func (p *endingPod) showExpiredToken(by *issuer, issuerURL string) {
 	p.name, p.token = "", by.token(p.t, from(issuerURL), func(claims map[string]any) {
 		claims["exp"] = p.clock.now().Add(-time.Hour).Unix()
@@ -86,6 +100,15 @@ func TestWhoMayProveATerminatingPod(t *testing.T) {
 		"a forged token": {
 			func(p *endingPod) { p.showExpiredToken(newIssuer(p.t, "k", p.clock.now), testIssuer) }, false, nil,
 		},
+		"another watched cluster's agent": {func(p *endingPod) { p.moveAgentToWatchedCluster() }, false, nil},
+		"one UID in two clusters, by the token of the agent's": {func(p *endingPod) {
+			p.moveAgentToWatchedCluster().ending = p.pods.ending
+			p.showExpiredToken(p.signer, newIssuerURL)
+		}, true, nil},
+		"one UID in two clusters, by the foreign token": {func(p *endingPod) {
+			p.moveAgentToWatchedCluster().ending = p.pods.ending
+			p.showExpiredToken(p.signer, testIssuer)
+		}, false, nil},
 		"no service account": {func(p *endingPod) {
 			p.editPod(func(pod *corev1.Pod) { pod.Spec.ServiceAccountName = "" })
 		}, false, rejected},

@@ -47,7 +47,12 @@ func (g *guardedState) KubeClusters() []identity.KubeCluster {
 	return []identity.KubeCluster{{Name: "main", DefaultID: g.defaultID}}
 }
 
-func (g *guardedState) Agent(string) (*identity.Agent, bool) { return g.agent, g.agent != nil }
+func (g *guardedState) Agent(id string) (*identity.Agent, bool) {
+	if g.agent == nil || g.agent.ID != id {
+		return nil, false
+	}
+	return g.agent, true
+}
 
 func (g *guardedState) Revocation(key string) (*revocation.Record, bool) {
 	if g.revocation == nil || g.revocation.ID != key {

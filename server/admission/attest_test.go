@@ -7,6 +7,7 @@ import (
 	"crypto/ecdsa"
 	"errors"
 	"io"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -368,6 +369,7 @@ func TestWhichKeyARenewalRegisters(t *testing.T) {
 		withApplicant(t, name, func(t *testing.T, a *applicant) {
 			caller := a.Node("a")
 			c.change(a, &caller)
+			registers := c.want == onRecord && len(caller.Key) == 0
 			svid, err := a.service.Renew(a.as(&caller),
 				&nodev1.RenewRequest{PublicKey: a.begin.PublicKey, LastingKey: a.begin.LastingKey})
 			got := unrecorded
@@ -380,6 +382,9 @@ func TestWhichKeyARenewalRegisters(t *testing.T) {
 				t.Errorf("got the key %s and the error %v, want %s and %v", got, err, c.want, c.err)
 			}
 			stored, _ := a.State.Agent(caller.ID)
+			if registers && !bytes.Equal(stored.Key, a.begin.LastingKey) {
+				t.Errorf("got the stored key %x, want %x", stored.Key, a.begin.LastingKey)
+			}
 			if c.want != onRecord && len(stored.Key) > 0 && bytes.Equal(stored.Key, a.begin.LastingKey) {
 				t.Error("got the key stored, want the record unchanged")
 			}
@@ -388,6 +393,31 @@ func TestWhichKeyARenewalRegisters(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A renewal extends the agent's connection, so it must not succeed without a new SVID.
+func TestRenewalFailsIfNothingIsSigned(t *testing.T) {
+	withApplicant(t, "the authority is tainted meanwhile", func(t *testing.T, a *applicant) {
+		caller := a.Node("a")
+		renew := func(want error, wantFailures int) {
+			t.Helper()
+			svid, err := a.service.Renew(a.as(&caller), &nodev1.RenewRequest{PublicKey: a.begin.PublicKey})
+			if !errors.Is(err, want) || (svid != nil) != (want == nil) {
+				t.Errorf("got the error %v and a response: %t, want the error %v", err, svid != nil, want)
+			}
+			if got := len(a.Audit.Find(audit.RenewAgent, audit.Failed)); got != wantFailures {
+				t.Errorf("got %d audit records of a failure, want %d", got, wantFailures)
+			}
+		}
+		renew(nil, 0)
+		tainted := slices.Clone(a.State.Authorities())
+		for i := range tainted {
+			tainted[i].State = identity.AuthorityTainted
+		}
+		// The renewal is audited after the SVID is prepared, and before it is signed.
+		a.Audit.Before = func(audit.Event) { a.State.Must(a.CA.SetAuthorities(tainted, servertest.FakeOpen)) }
+		renew(identity.ErrUnavailable, 1)
+	})
 }
 
 // If an agent is evicted and attests again, its old SVID must not be renewed into one of the new record.
@@ -405,6 +435,9 @@ func TestSVIDNamesTheRecordThatAdmittedTheAgent(t *testing.T) {
 		a.State.Must(a.State.EvictAgent(a.Context(), evicted.ID))
 		check(audit.AttestNode, evicted)
 		current := a.kubeAgent("ns/agent")
+		if digest := authn.AgentDigests(&current); bytes.Equal(digest, authn.AgentDigests(&evicted)) {
+			t.Fatalf("got the digest %x for both records, want different digests", digest)
+		}
 		check(audit.AttestNode, current)
 		check(audit.RenewAgent, evicted)
 	})

@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
@@ -235,16 +236,22 @@ func TestWhichRecordsATeamSees(t *testing.T) {
 
 func TestJudgingNeedsTheRightToMakeTheChange(t *testing.T) {
 	ctx, w := asOperatorOf(t, "shop")
-	cfg := effects.Config{State: w}
-	cfg.Now = w.path.cfg.Now
+	noWarnings := func(*identity.Entry) []string { return nil }
+	cfg := effects.Config{
+		State: w, Federation: noWarnings, Providers: noWarnings,
+		Count: func(context.Context, gather.Query) gather.Counts { return gather.Counts{} },
+	}
+	cfg.Now, cfg.TrustDomain = w.path.cfg.Now, w.path.cfg.TrustDomain
 	w.path.cfg.Planner = func() *effects.Planner { return effects.New(cfg) }
-	foreign := podEntry("pay", "/ns/pay/a")
+	own, foreign := podEntry("shop", "/ns/shop/a"), podEntry("pay", "/ns/pay/a")
 	for name, c := range map[string]struct {
 		path      *Path
 		old, next *identity.Entry
 		want      error
 	}{
 		"no record":               {w.path, nil, nil, nil},
+		"creating its entry":      {w.path, nil, own, nil},
+		"deleting its entry":      {w.path, own, nil, nil},
 		"creating another team's": {w.path, nil, foreign, identity.ErrDenied},
 		"deleting another team's": {w.path, foreign, nil, identity.ErrDenied},
 		"no path":                 {nil, nil, nil, errNoPath},
