@@ -88,7 +88,7 @@ var groups = []group{
 			{audit.RequestACME, "use ACME account"},
 		},
 		"an [ACME client](ACME.md) joins an account, replaces or gives up its key, revokes a certificate, " +
-			"or is refused; its certificates are `issue.x509`",
+			"or is rejected; its certificates are `issue.x509`",
 		"account; depending on the action, the client's ID, the replaced client, the new key's thumbprint, " +
 			"or the error",
 	},
