@@ -236,7 +236,7 @@ func (m *mux) track(t *trackedConn) (*trackedConn, error) {
 // setKind notes what an accepted connection is for.
 func (m *mux) setKind(t *trackedConn, kind byte) {
 	m.mu.Lock()
-	t.kind, t.since = kind, time.Now()
+	t.kind = kind
 	m.mu.Unlock()
 	m.limitConns(t)
 }
@@ -248,11 +248,12 @@ func (m *mux) limitConns(t *trackedConn) {
 		return
 	}
 	m.mu.Lock()
-	count, oldest := 0, t
+	count := 0
+	var oldest *trackedConn // t is no safe start, because a concurrent call may have closed it
 	for c := range m.conns {
 		if c.accepted && c.peer == t.peer && c.kind == t.kind {
 			count++
-			if c.since.Before(oldest.since) {
+			if oldest == nil || c.since.Before(oldest.since) {
 				oldest = c
 			}
 		}
