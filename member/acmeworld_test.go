@@ -75,10 +75,12 @@ func newACMEWorld(t *testing.T, members int, settings ...string) *acmeWorld {
 	t.Cleanup(func() { plain.Close(); secure.Close() })
 	port := func(s *httptest.Server) int { return s.Listener.Addr().(*net.TCPAddr).Port }
 	var all []int
+	var addresses []string // a dial can outlast its request, so it must not read w.members
 	for i := range members {
+		addresses = append(addresses, freeAddress(t))
 		more := fmt.Sprintf("acme_server:\n  listen: %s\n  url: https://ca.test:9443\n  resolver: %s\n"+
 			"  http_port: %d\n  tls_port: %d\n  redirect_hosts: [allowed.test]\n%s\n",
-			freeAddress(t), w.dns.Address, port(plain), port(secure), strings.Join(settings, "\n"))
+			addresses[i], w.dns.Address, port(plain), port(secure), strings.Join(settings, "\n"))
 		if i > 0 {
 			token, err := w.members[0].adminClient(t).CreateToken(t.Context(),
 				&adminv1.CreateTokenRequest{Purpose: identity.JoinServer})
@@ -112,8 +114,8 @@ func newACMEWorld(t *testing.T, members int, settings ...string) *acmeWorld {
 		DisableKeepAlives: true, TLSClientConfig: &tls.Config{RootCAs: w.roots},
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 			only := *w.only.Load()
-			m := w.members[only[int(w.turn.Add(1))%len(only)]]
-			return new(net.Dialer).DialContext(ctx, "tcp", m.c.ACMEServer.Listen)
+			address := addresses[only[int(w.turn.Add(1))%len(only)]]
+			return new(net.Dialer).DialContext(ctx, "tcp", address)
 		},
 	}}
 	return w

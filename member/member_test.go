@@ -44,11 +44,12 @@ func testConfig(t *testing.T, more ...string) *config.Server {
 
 func (m *member) testDir() string { return filepath.Dir(m.c.DataDir) }
 
-// startMember runs a member in this process until stop is called.
+// startMember runs a member in this process until stop is called. The member gets a copy of c, so that the test can
+// change its settings for another use while the member runs.
 func startMember(t *testing.T, c *config.Server, edits ...func(*member)) (m *member, w *store.Writer, stop func()) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
-	m = newMember(c, slog.New(slog.DiscardHandler))
+	m = newMember(new(*c), slog.New(slog.DiscardHandler))
 	m.version = "dev"
 	for _, edit := range edits {
 		edit(m)
