@@ -83,6 +83,7 @@ func (n *Node) rememberTerms(starts []disk.Position) {
 
 // rememberLogTerms runs before a snapshot lets raft compact the log.
 func (n *Node) rememberLogTerms() {
+	<-n.started // raft's goroutines begin before n.raft is set
 	end := n.raft.CommitIndex()
 	previous, err := n.folder.NewestSnapshot()
 	if err != nil {
