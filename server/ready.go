@@ -134,6 +134,8 @@ func (h healthService) Check(ctx context.Context,
 }
 
 func (s *Server) refreshHealth() {
+	s.healthMu.Lock()
+	defer s.healthMu.Unlock()
 	st := healthv1.HealthCheckResponse_SERVING
 	if s.Ready() != nil {
 		st = healthv1.HealthCheckResponse_NOT_SERVING

@@ -13,6 +13,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -107,6 +108,7 @@ type Server struct {
 
 	keeper   *keeper
 	health   *health.Server
+	healthMu sync.Mutex            // keeps a slow refreshHealth from overwriting a newer status
 	revived  atomic.Pointer[error] // see checkCompromised
 	caughtUp atomic.Bool           // see Ready
 	started  chan struct{}         // see readyAfterStart
