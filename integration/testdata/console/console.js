@@ -147,6 +147,7 @@ async function entryAndItsChange(page, input) {
   await page.locator("main a", { hasText: input.entry }).click();
   await shows(page, "#entry", "Selectors");
   await open(page, query("audit", { action: "admin.create_entry", on: "legacy" }));
+  await page.locator(".events tbody tr").first().waitFor();
   const rows = await page.locator(".events tbody tr").count();
   want(rows === 1, `creating an entry has ${rows} rows in the audit page, want 1`);
   const visible = () => page.locator(".record:visible").count();
