@@ -66,6 +66,15 @@ func (r *rig) awaitKnown(t *testing.T, changed <-chan string, n int, want ...ide
 	}
 }
 
+// awaitChange waits for the event of one pod or namespace. It skips other events, because each watch reports a change
+// only after the cache shows it, so events of earlier changes may still be on their way.
+func awaitChange(t *testing.T, changed <-chan string, want string) {
+	t.Helper()
+	for got := ""; got != want; {
+		got = await(t, changed, "the change of "+want)
+	}
+}
+
 func TestFactsFromTheWatch(t *testing.T) {
 	i := newIssuer(t, "key-1", time.Now)
 	api := newFakeAPI(t)
@@ -94,23 +103,22 @@ func TestFactsFromTheWatch(t *testing.T) {
 	if got, err := r.Facts(t.Context(), claimsOf(0)); err != nil || len(got) != 4 {
 		t.Errorf("facts %v, %v", got, err)
 	}
-	// A label is added, changed and removed. A label that no entry names causes no event.
-	api.changePod(podUID(1), labelled(map[string]string{"app": "web"}))
-	r.awaitKnown(t, changed, 1, "k8s:pod-label:app:web", "k8s:pod-label-key:app")
-	api.changePod(podUID(1), labelled(map[string]string{"app": "db"}))
-	r.awaitKnown(t, changed, 1, "k8s:pod-label:app:db", "k8s:pod-label-key:app")
-	for len(changed) > 0 {
+	for len(changed) > 0 { // the list was reported before the watch began
 		<-changed
 	}
+	relabel := func(n int, labels map[string]string, want ...identity.Selector) {
+		t.Helper()
+		api.changePod(podUID(n), labelled(labels))
+		if got := await(t, changed, "the change"); got != podUID(n) {
+			t.Fatalf("a change of pod %s was reported, want %s", got, podUID(n))
+		}
+		r.awaitKnown(t, changed, n, want...)
+	}
+	// A label is added, changed and removed. A label that no entry names causes no event.
+	relabel(1, map[string]string{"app": "web"}, "k8s:pod-label:app:web", "k8s:pod-label-key:app")
+	relabel(1, map[string]string{"app": "db"}, "k8s:pod-label:app:db", "k8s:pod-label-key:app")
 	api.changePod(podUID(1), labelled(map[string]string{"app": "db", "other": "x"}))
-	api.changePod(podUID(1), labelled(nil))
-	if got := await(t, changed, "the change"); got != podUID(1) {
-		t.Errorf("changed: %s", got)
-	}
-	r.awaitKnown(t, changed, 1)
-	if len(changed) > 0 {
-		t.Error("told of a label that nothing names")
-	}
+	relabel(0, nil)
 	// Entries name another label: the cache cannot answer until the pods are listed again.
 	r.SetInterest(interestIn(identity.Interest{PodLabels: []string{"other"}}))
 	await(t, api.watching, "the watch of the other label")
@@ -169,15 +177,11 @@ func TestFactsOfNamespacesAndOwners(t *testing.T) {
 		<-changed
 	}
 	api.namespaces.set("prod", podUID(100), labelled(map[string]string{"env": "test"}))
-	if got := await(t, changed, "the change"); got != "prod" {
-		t.Errorf("changed: %s", got)
-	}
+	awaitChange(t, changed, "prod")
 	r.awaitKnown(t, changed, 1, "k8s:ns-label:env:test", "k8s:ns-label-key:env", "k8s:pod-owner:StatefulSet:db")
 	// The ReplicaSet is orphaned.
 	api.replicaSets.set("web-abc", podUID(200), func(*metav1.PartialObjectMetadata) {})
-	if got := await(t, changed, "the change"); got != podUID(0) {
-		t.Errorf("changed: %s", got)
-	}
+	awaitChange(t, changed, podUID(0))
 	r.awaitKnown(t, changed, 0, "k8s:ns-label:env:test", "k8s:ns-label-key:env", "k8s:pod-owner:ReplicaSet:web-abc")
 	// A ReplicaSet arrives only after one of its pods was looked up.
 	api.replicaSets.set("web-abd", podUID(201), controlledBy("apps/v1", "Deployment", "web", podUID(300)))
