@@ -32,8 +32,15 @@ type link struct {
 	answered retry.Broadcast
 }
 
+var errStopping = fmt.Errorf("%w: this member is stopping. Use another member", identity.ErrUnavailable)
+
 // Follow sends a site the revocations, from the moment at which this cluster has a name.
 func (s *Service) Follow(stream downstreamv1.Revocations_FollowServer) error {
+	select {
+	case <-s.stopped: // a site that received anything would take the attempt for a working stream
+		return errStopping
+	default:
+	}
 	id, k := rpc.CallOf(stream.Context()).ID.String(), &link{opened: time.Now(), asked: retry.NewSignal()}
 	if err := s.addLink(id, k); err != nil {
 		return err
@@ -48,7 +55,7 @@ func (s *Service) Follow(stream downstreamv1.Revocations_FollowServer) error {
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	case <-s.stopped:
-		return fmt.Errorf("%w: this member is stopping. Use another member", identity.ErrUnavailable)
+		return errStopping
 	}
 }
 
