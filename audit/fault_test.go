@@ -267,7 +267,7 @@ func TestHungForGood(t *testing.T) {
 	if err := l.Record(context.Background(), event(1)); !errors.Is(err, identity.ErrUnavailable) {
 		t.Fatal(err)
 	}
-	f.release()
+	// The write is never released. The abandoned writer would create files while the directory is being removed.
 }
 
 // TestFullDisk: the reserve holds the record of the full disk, and refusals.
