@@ -22,15 +22,18 @@ func TestReadmittedAgent(t *testing.T) {
 	}
 	for name, commit := range commits {
 		t.Run(name, func(t *testing.T) {
+			var release string
+			if commit != "" { // a first build can take longer than the world's time limit
+				release = harness.BuildRelease(t, commit)
+			}
 			ca := newPKI(t, t.TempDir(), "nodes")
 			w := harness.WorldOf(t, 1, "x509pop: {ca_file: "+ca.file+"}\n")
 			a := popAgent(w, ca, "pop", "node-7")
-			if commit != "" {
+			if release != "" {
 				a.Stop()
 				var err error
 				a.Process, err = w.Start(a.Name, a.Env(), harness.NewLines(),
-					filepath.Join(harness.BuildRelease(t, commit), "countersign-agent"),
-					"run", "-c", filepath.Join(a.Dir, "agent.yaml"))
+					filepath.Join(release, "countersign-agent"), "run", "-c", filepath.Join(a.Dir, "agent.yaml"))
 				if err != nil {
 					t.Fatal(err)
 				}
