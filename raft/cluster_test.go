@@ -399,7 +399,10 @@ func (c *cluster) propose(m *member, cmd string) {
 	got, err := m.Propose(within(c.t), []byte(cmd))
 	for errors.Is(err, ErrUnknownOutcome) {
 		// A starved machine changes leaders. Behind a barrier the outcome is known.
-		if m.settled(within(c.t)); m.machine.has(cmd) == 1 {
+		if !m.settled(within(c.t)) {
+			c.t.Fatalf("%s proposing %q: %v, and no barrier succeeded afterwards", m.name, cmd, err)
+		}
+		if m.machine.has(cmd) == 1 {
 			return
 		}
 		got, err = m.Propose(within(c.t), []byte(cmd))
@@ -410,15 +413,19 @@ func (c *cluster) propose(m *member, cmd string) {
 	if want := "done:" + cmd; string(got) != want {
 		c.t.Fatalf("%s proposing %q: answer %q", m.name, cmd, got)
 	}
-	if m.machine.has(cmd) != 1 {
-		c.t.Fatalf("%s does not see its own write %q once", m.name, cmd)
+	if n := m.machine.has(cmd); n != 1 {
+		c.t.Fatalf("%s sees its own write %q %d times, want once", m.name, cmd, n)
 	}
 }
 
-// settled waits for a barrier to succeed.
-func (m *member) settled(ctx context.Context) {
-	for ctx.Err() == nil && m.Barrier(ctx) != nil {
+// settled waits for a barrier to succeed, and reports whether one did.
+func (m *member) settled(ctx context.Context) bool {
+	for ctx.Err() == nil {
+		if m.Barrier(ctx) == nil {
+			return true
+		}
 	}
+	return false
 }
 
 // same waits until every running member has the same state, and checks that it holds each of want once.
