@@ -363,7 +363,9 @@ func TestHostileFloods(t *testing.T) {
 			if sent >= 16<<20 {
 				t.Error("the server takes all that it is sent")
 			}
-			if grown := heapInUse() - heap; grown > 16<<20 {
+			// gRPC queues 10,000 frames before it stops reading. For resets, their streams take 16 MiB. The 4 MiB
+			// response may also have been encoded after the first measurement.
+			if grown := heapInUse() - heap; grown > 32<<20 {
 				t.Errorf("%d MiB of memory are kept", grown>>20)
 			}
 			served()
