@@ -70,13 +70,14 @@ func TestReloadSignal(t *testing.T) {
 	}
 	publish("1")
 	var out, errs lockedBuffer
-	r := &Reloader{Signal: "usr1", PIDFile: pidFile, ErrOut: &errs, Every: time.Millisecond}
+	r := &Reloader{Run: "echo following", Signal: "usr1", PIDFile: pidFile, ErrOut: &errs, Every: time.Millisecond}
 	if err := r.Check(true); err != nil {
 		t.Fatal(err)
 	}
 	ctx, stop := context.WithCancel(t.Context())
 	ended := make(chan error, 1)
 	go func() { ended <- r.Follow(ctx, dir, &out) }()
+	eventually(t, "it has seen the first files", func() bool { return strings.Contains(errs.String(), "following") })
 	pid, reloads := server(t)
 	publish("2") // the server is starting, and may have read the first generation
 	eventually(t, "nobody is there to be told", func() bool { return strings.Contains(errs.String(), "trying again") })
