@@ -456,6 +456,10 @@ func (l *Log) checkpoint() {
 	l.unsigned = 0
 }
 
+// keyWait is how long after the start a checkpoint may fail without a warning. The log opens before the member has its
+// certificate.
+const keyWait = 30 * time.Second
+
 // newCheckpoint returns a checkpoint over the records so far, or nil if no signing key is available.
 func (l *Log) newCheckpoint() *call {
 	l.checked = time.Now()
@@ -477,10 +481,10 @@ func (l *Log) newCheckpoint() *call {
 		err = checkValidAt(chain, now)
 	}
 	if err != nil {
-		if !l.unsignable {
+		if !l.unsignable && time.Since(l.created) >= keyWait {
 			l.cfg.Log.Warn("cannot sign a checkpoint of the audit log; retrying", "error", err)
+			l.unsignable = true
 		}
-		l.unsignable = true
 		l.checked = l.checked.Add(5*time.Second - l.cfg.CheckpointEvery) // retry in 5 s
 		l.unsigned = min(l.unsigned, l.cfg.CheckpointRecords-1)          // at the next tick that is due
 		return nil
