@@ -45,6 +45,10 @@ func TestPod(t *testing.T) {
 	a := run(t, w.cfg)
 	currentErr(t, a.Agent, w.caller, identity.ErrDenied) // and not Unavailable: a member said so
 	w.grant("token-1", web())
+	eventually(t, "the cached denial ends", func() bool {
+		_, err := a.Current(t.Context(), w.caller)
+		return err == nil
+	})
 	s := watchUpdates(t, a.Agent, w.caller)
 	if u := s.next(); u.SVIDs[0].ID.String() != web().id {
 		t.Fatalf("got %+v", u)
