@@ -109,7 +109,7 @@ type Log struct {
 	found        recovery
 	head         head
 	unsigned     uint64 // records since the last checkpoint
-	created      time.Time
+	quietUntil   time.Time // see keyWait
 	checked      time.Time
 	swept        time.Time
 	removed      []string      // files that retention removed while there was no room to record it
@@ -199,7 +199,8 @@ func New(c Config) (*Log, error) {
 	}
 	l := &Log{
 		cfg: c, wake: retry.NewSignal(), complete: make(chan struct{}, 1), timer: time.NewTimer(time.Hour),
-		deleting: make(chan struct{}, 1), counts: map[Count]uint64{}, problem: errNotOpened, created: time.Now(),
+		deleting: make(chan struct{}, 1), counts: map[Count]uint64{}, problem: errNotOpened,
+		quietUntil: time.Now().Add(keyWait),
 	}
 	l.flood.init()
 	if c.Dir != "" {

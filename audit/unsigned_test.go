@@ -18,11 +18,13 @@ func TestMissingKeyIsReportedOnceAfterTheStart(t *testing.T) {
 				c.Sign = func([]byte) ([]byte, [][]byte, error) { return nil, nil, errors.New("no key") }
 			})
 			time.Sleep(missing)
-			if err := l.stop(); err != nil {
-				t.Fatal(err)
-			}
-			if got := strings.Count(logged.String(), "cannot sign a checkpoint"); got != want {
+			synctest.Wait()
+			warnings := func() int { return strings.Count(logged.String(), "cannot sign a checkpoint") }
+			if got := warnings(); got != want {
 				t.Errorf("after %v without a key, there are %d warnings, want %d", missing, got, want)
+			}
+			if err := l.stop(); err != nil || warnings() != 1 {
+				t.Errorf("stopping after %v: %v, with %d warnings, want one", missing, err, warnings())
 			}
 		})
 	}

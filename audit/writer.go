@@ -481,7 +481,7 @@ func (l *Log) newCheckpoint() *call {
 		err = checkValidAt(chain, now)
 	}
 	if err != nil {
-		if !l.unsignable && time.Since(l.created) >= keyWait {
+		if !l.unsignable && time.Now().After(l.quietUntil) {
 			l.cfg.Log.Warn("cannot sign a checkpoint of the audit log; retrying", "error", err)
 			l.unsignable = true
 		}
@@ -537,6 +537,7 @@ func (l *Log) stuck() bool {
 
 // finish records the shutdown and signs it.
 func (l *Log) finish() {
+	l.quietUntil = time.Time{} // no later attempt could report the failure
 	l.summarise(true)
 	l.drain()
 	if !l.stuck() && l.recordOwn(Event{Action: LogClosed, Outcome: OK, Who: Who{Kind: "self"}}) {
