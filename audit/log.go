@@ -108,7 +108,7 @@ type Log struct {
 	// Owned by the writer goroutine.
 	found        recovery
 	head         head
-	unsigned     uint64 // records since the last checkpoint
+	unsigned     uint64    // records since the last checkpoint
 	quietUntil   time.Time // see keyWait
 	checked      time.Time
 	swept        time.Time
