@@ -112,7 +112,7 @@ const (
 	Stamps = 6
 )
 
-// Level 7 is not released yet.
+// Level 7 came with release 0.6.0.
 const (
 	// ActAsGroup makes every member keep and obey the setting by which a database's logins act as their group.
 	ActAsGroup = 7
