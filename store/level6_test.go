@@ -13,20 +13,22 @@ func TestLevel6Stays(t *testing.T) { sameAsBefore(t, "level6", 6) }
 
 // A member of 0.5.0 stops at a command or a kind of record that it does not know, and a replay cannot notice one that
 // was added. The sample has every command of that release.
-func TestLevel6GainsNothing(t *testing.T) {
+func TestLevel6GainsNothing(t *testing.T) { gainsNothing(t, "level6", 6) }
+
+func gainsNothing(t *testing.T, sample string, level uint32) {
 	released := map[string]bool{}
-	log, _ := writtenLog(t, "level6")
+	log, _ := writtenLog(t, sample)
 	for _, e := range log {
 		released[must[command](t)(decodeCommand(e.Data)).Type] = true
 	}
 	for name, h := range handlers {
-		if h.level <= 6 && !released[name] {
-			t.Errorf("the new command %s has level %d, want level 7 or higher", name, h.level)
+		if h.level <= level && !released[name] {
+			t.Errorf("the new command %s has level %d, want level %d or higher", name, h.level, level+1)
 		}
 	}
 	for _, tb := range tables {
-		if info := tb.info(); info.level <= 6 && info.kind > kindStranded {
-			t.Errorf("the new table %s has level %d, want level 7 or higher", info.bucket, info.level)
+		if info := tb.info(); info.level <= level && info.kind > kindStranded {
+			t.Errorf("the new table %s has level %d, want level %d or higher", info.bucket, info.level, level+1)
 		}
 	}
 }
