@@ -55,6 +55,8 @@ var house = map[string][]string{
 	"internal/origins":            {},
 	"internal/resolve":            {},
 	"internal/failover":           {"identity", "internal/resolve"},
+	"internal/rootcert":           {},
+	"internal/testing/roottest":   {},
 	"internal/selfsigned":         {},
 	"internal/testing/simnet":     {},
 	"internal/simulated":          {"dbcreds", "server"},
@@ -103,7 +105,7 @@ var house = map[string][]string{
 		"identity", "intention", "mesh", "internal/mesh/imports", "internal/sockopt", "internal/reasontext",
 		"internal/mesh/postquantum",
 	},
-	"proxy/feed":   {"identity", "api", "intention", "internal/revocation/delta"},
+	"proxy/feed":   {"identity", "api", "intention", "internal/revocation/delta", "internal/rootcert"},
 	"sdk":          {"identity", "api", "intention", "proxy", "proxy/feed"},
 	"mesh":         {"identity"},
 	"mesh/capture": {"identity", "attestor", "mesh", "internal/durable", "internal/mesh/kernel", "internal/sockopt"},
@@ -139,7 +141,7 @@ var house = map[string][]string{
 		"internal/mesh/kernel",
 		"internal/mesh/imports", "internal/telemetry/diagnostics", "internal/receipt", "internal/adapt",
 		"internal/acmetimer", "internal/stranded", "internal/patience", "internal/pages", "internal/ifunchanged",
-		"internal/errtext", "internal/failover",
+		"internal/errtext", "internal/failover", "internal/rootcert",
 	},
 	"server/rpc": {
 		"identity", "api", "audit", "internal/adapt", "internal/authn", "internal/origins", "internal/peercred",
@@ -151,7 +153,7 @@ var house = map[string][]string{
 	"agent": {
 		"identity", "api", "attestor", "internal/authn/origin", "internal/durable", "internal/distrust",
 		"internal/resolve", "internal/failover", "internal/revocation/delta", "internal/simulated/hostclock",
-		"internal/x509pop", "internal/selfsigned",
+		"internal/x509pop", "internal/selfsigned", "internal/rootcert",
 	},
 	"workloadapi": {
 		"identity", "attestor", "internal/durable", "internal/peercred", "mesh", "internal/bundledoc",

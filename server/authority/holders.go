@@ -1,7 +1,6 @@
 package authority
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"fmt"
@@ -13,6 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/rootcert"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/internal/finding"
@@ -40,8 +40,8 @@ func (s *Service) replacement(old, fresh *identity.Authority) *holders.Replaceme
 		r.Sequence = s.cfg.State.Bundle().Sequence
 	}
 	if active, ok := s.findAuthority(old.Kind, "", identity.AuthorityActive); ok && len(old.Roots) > 0 {
-		r.RootStays = contains(s.upstreamBundle().X509, old.Anchor()) ||
-			(active.ID != old.ID && bytes.Equal(active.Anchor(), old.Anchor()))
+		r.RootStays = rootcert.In(old.Anchor(), s.upstreamBundle().X509...) ||
+			(active.ID != old.ID && rootcert.In(old.Anchor(), active.Anchor()))
 		r.NewParent = parentOf(active) != parentOf(old)
 	}
 	return r

@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/rootcert"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/holders"
@@ -25,7 +26,7 @@ func (u *upstreamLoop) belowLostRoots(above *identity.Above) (ids []string) {
 		return nil
 	}
 	for _, a := range u.cfg.State.Authorities() {
-		if a.Upstream == u.up.String() && !contains(above.X509, a.Anchor()) {
+		if a.Upstream == u.up.String() && !rootcert.In(a.Anchor(), above.X509...) {
 			ids = append(ids, a.ID)
 		}
 	}
@@ -75,7 +76,7 @@ func (u *upstreamLoop) followLoss(ctx context.Context) error {
 // hasLostRoot reports whether the stored copy of an upstream cluster's bundle lacks the authority's root.
 func (s *Service) hasLostRoot(a *identity.Authority) bool {
 	return len(a.Roots) > 0 && holders.HasUpstreamCluster(s.cfg.State.Foreign()) &&
-		!contains(s.upstreamBundle().X509, a.Anchor())
+		!rootcert.In(a.Anchor(), s.upstreamBundle().X509...)
 }
 
 // examineLostRoot reports that the upstream cluster rejects what this cluster signs.

@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/store/storetest"
 )
@@ -60,6 +61,36 @@ func TestSiteFollowsASecondLostRoot(t *testing.T) {
 				t.Errorf("got %d roots and follows = %t, want only the third root", roots, follows())
 			}
 		})
+	}
+}
+
+func TestExtendedRootIsRenewedButNotLost(t *testing.T) {
+	for lost, reissue := range map[bool]func(roottest.Root, testing.TB) roottest.Root{
+		false: roottest.Root.Extended, true: roottest.Root.Renamed,
+	} {
+		s := newSite(t)
+		agent, first := s.connect(s.Node("a")), s.Active(x509Kind)
+		s.srv.cfg.RootSettle = time.Second
+		s.up.Root = reissue(roottest.Root{Certificate: s.root, Key: s.up.Key}, t).Certificate
+		s.publish()
+		if !contains(s.State.Bundle().X509, s.up.Root.Raw) {
+			t.Errorf("lost = %t: the bundle lacks the new certificate, want it included", lost)
+		}
+		if got := s.srv.hasLostRoot(&first); got != lost {
+			t.Errorf("hasLostRoot = %t, want %t", got, lost)
+		}
+		for range 30 {
+			s.says(agent, used(first.ID, 1, time.Time{}))
+			s.run(time.Second)
+		}
+		active := s.Active(x509Kind)
+		if !slices.Equal(active.Anchor(), s.up.Root.Raw) {
+			t.Errorf("lost = %t: the active authority is below the old certificate, want it renewed", lost)
+		}
+		old, _ := s.srv.findAuthority(x509Kind, first.ID, "")
+		if r := s.srv.replacement(old, &active); r.Tainted != lost || r.RootStays == lost {
+			t.Errorf("Tainted = %t and RootStays = %t, want %t and %t", r.Tainted, r.RootStays, lost, !lost)
+		}
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/rootcert"
 )
 
 // This file keeps an upstream's stolen root from returning to the bundle.
@@ -35,7 +36,7 @@ func (s *Service) anyRevoked(certs [][]byte) bool {
 // company's CA reports no theft, so any such root may be stolen.
 func (s *Service) rootsToKeep() (roots [][]byte) {
 	trusted := s.cfg.State.Bundle().X509
-	hasLeft := func(root []byte) bool { return !contains(trusted, root) }
+	hasLeft := func(root []byte) bool { return !rootcert.KeyIn(root, trusted...) }
 	for _, a := range s.cfg.State.Authorities() {
 		if a.State.Vouched() && slices.ContainsFunc(a.Roots, hasLeft) {
 			roots = append(roots, a.Anchor())

@@ -9,6 +9,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -91,5 +92,22 @@ func TestLeavingTheUpstreamDoesNotBringBackAStolenRoot(t *testing.T) {
 			t.Errorf("got %d stored roots, and the first root is trusted: %t; want %d and %t",
 				got, s.trustsFirstRoot(), wantRoots, before)
 		}
+	}
+}
+
+func TestExtendedRootDoesNotDelayLeavingTheUpstream(t *testing.T) {
+	s := newSite(t)
+	s.up.Root = roottest.Root{Certificate: s.root, Key: s.up.Key}.Extended(t).Certificate
+	s.loop.up = overlappingUpstream{s.up, s.root.Raw}
+	s.publish()
+	s.begin(x509Kind, func(r *identity.Rotation) {
+		r.Taint, r.AckDeadline, r.UseDeadline = true, time.Second, time.Second
+	})
+	s.run(30 * time.Second)
+	if listed := contains(s.Active(x509Kind).Roots, s.root.Raw); !listed || s.trustsFirstRoot() {
+		t.Fatalf("the old certificate is listed: %t, and trusted: %t; want it only listed", listed, s.trustsFirstRoot())
+	}
+	if got := s.srv.rootsToKeep(); len(got) > 0 {
+		t.Errorf("got %d roots to keep, want none", len(got))
 	}
 }

@@ -286,6 +286,7 @@ func (u *upstreamLoop) due(active *identity.Authority, now time.Time) bool {
 }
 
 // givenUp reports whether an authority belongs to another upstream, or to a root that the upstream has withdrawn.
+// It compares certificates and not keys, so that an extended root causes a renewal.
 func (u *upstreamLoop) givenUp(active *identity.Authority) bool {
 	if active.Upstream != u.up.String() {
 		return true

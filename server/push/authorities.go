@@ -1,7 +1,6 @@
 package push
 
 import (
-	"bytes"
 	"crypto/x509"
 	"encoding/hex"
 	"slices"
@@ -9,6 +8,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/rootcert"
 	"countersign.io/countersign/server/internal/holders"
 )
 
@@ -42,6 +42,7 @@ func (s *Service) revokedAbove() *distrust.List {
 // them. A revocation without a taint is how an ordinary rotation ends, which must cut no connection. trusted holds the
 // bundle's roots, and above is the result of revokedAbove.
 func revokedAuthorities(all []identity.Authority, trusted [][]byte, above *distrust.List) (ids []string) {
+	var stolen [][]byte
 	for _, a := range all {
 		if a.Kind != identity.AuthorityX509 {
 			continue
@@ -49,7 +50,15 @@ func revokedAuthorities(all []identity.Authority, trusted [][]byte, above *distr
 		if distrust.Compromised(a) || revokedBeforeCompromise(a, all) {
 			ids = append(ids, a.ID)
 		}
-		if !hasStolenRoot(a, all, trusted, above) {
+		if hasStolenRoot(a, all, trusted, above) {
+			stolen = append(stolen, a.Roots[0])
+		}
+	}
+	if len(stolen) == 0 {
+		return ids
+	}
+	for _, a := range all { // each certificate for a stolen key may give it another ID
+		if len(a.Roots) == 0 || !rootcert.KeyIn(a.Roots[0], stolen...) {
 			continue
 		}
 		root, err := x509.ParseCertificate(a.Roots[0])
@@ -81,9 +90,11 @@ func revokedBeforeCompromise(a identity.Authority, all []identity.Authority) boo
 // cluster decides about its own roots, whatever this cluster has tainted. A company's CA reports no theft. Its root
 // counts as stolen if our last authority below it was compromised, and an upstream cluster in between, if there is
 // one, has revoked its own authority too.
+//
+// Proxies reject the root's key, so a root has not left while the bundle has any certificate for that key. Otherwise
+// they would reject every SVID after a company has extended its root.
 func hasStolenRoot(a identity.Authority, all []identity.Authority, trusted [][]byte, above *distrust.List) bool {
-	isRoot := func(der []byte) bool { return bytes.Equal(der, a.Roots[0]) }
-	if len(a.Roots) == 0 || slices.ContainsFunc(trusted, isRoot) {
+	if len(a.Roots) == 0 || rootcert.KeyIn(a.Roots[0], trusted...) {
 		return false
 	}
 	anyRevoked := func(certs [][]byte) bool { return len(above.Roots(certs)) < len(certs) }
@@ -93,6 +104,8 @@ func hasStolenRoot(a identity.Authority, all []identity.Authority, trusted [][]b
 	if above != nil && !anyRevoked(a.Chain) {
 		return false
 	}
-	signedLater := func(b identity.Authority) bool { return isRoot(b.Anchor()) && b.RetiredAt.After(a.RetiredAt) }
+	signedLater := func(b identity.Authority) bool {
+		return b.RetiredAt.After(a.RetiredAt) && rootcert.KeyIn(b.Anchor(), a.Roots[0])
+	}
 	return distrust.Compromised(a) && !slices.ContainsFunc(all, signedLater)
 }

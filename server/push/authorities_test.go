@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -42,6 +43,40 @@ func TestAStolenRootOfTheUpstreamIsStated(t *testing.T) {
 	} {
 		if got := revokedAuthorities(c.all, c.trusted, nil); !slices.Equal(got, c.want) {
 			t.Errorf("%s: got %v, want %v", name, got, c.want)
+		}
+	}
+}
+
+func TestExtendedRootIsNotStolen(t *testing.T) {
+	root, other := roottest.New(t), roottest.New(t)
+	extended, renamed := root.Extended(t), root.Renamed(t)
+	idOf := func(r roottest.Root) string { return hex.EncodeToString(r.SubjectKeyId) }
+	below := func(r roottest.Root, retired int64) identity.Authority {
+		return identity.Authority{
+			Kind: identity.AuthorityX509, State: identity.AuthorityRevoked, Roots: [][]byte{r.Raw},
+			RetiredAt: time.Unix(retired, 0),
+		}
+	}
+	tainted := below(root, 2)
+	tainted.ID, tainted.TaintedAt, tainted.Chain = "tainted", time.Now(), [][]byte{other.Raw}
+	revokedBetween := new(distrust.List)
+	revokedBetween.Add(distrust.Hash(other.RawSubjectPublicKeyInfo))
+	for name, c := range map[string]struct {
+		untainted identity.Authority
+		trusted   roottest.Root
+		want      []string
+	}{
+		"the root is extended":           {below(root, 1), extended, nil},
+		"the root is renamed":            {below(root, 1), renamed, nil},
+		"the extended root is rotated":   {below(extended, 3), roottest.New(t), nil},
+		"the root gets a new key":        {below(extended, 1), roottest.New(t), []string{idOf(root)}},
+		"the stolen key has had two IDs": {below(renamed, 1), roottest.New(t), []string{idOf(root), idOf(renamed)}},
+	} {
+		for _, above := range []*distrust.List{nil, revokedBetween} {
+			got := revokedAuthorities([]identity.Authority{tainted, c.untainted}, [][]byte{c.trusted.Raw}, above)
+			if want := append([]string{tainted.ID}, c.want...); !slices.Equal(got, want) {
+				t.Errorf("%s (downstream cluster: %t): proxies reject %v, want %v", name, above != nil, got, want)
+			}
 		}
 	}
 }

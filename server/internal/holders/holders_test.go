@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -136,6 +137,29 @@ func TestAbsentAgentMissesATaintBelowAnUpstream(t *testing.T) {
 	} {
 		if got := r.judgeParty(Holder{Kind: Agent}, party).State; got != want {
 			t.Errorf("%+v: got %q, want %q", party, got, want)
+		}
+	}
+}
+
+func TestHoldersOfAnExtendedRoot(t *testing.T) {
+	root := roottest.New(t)
+	below := func(r roottest.Root) *identity.Authority {
+		return &identity.Authority{Kind: identity.AuthorityX509, Roots: [][]byte{r.Raw}}
+	}
+	for name, c := range map[string]struct {
+		next    roottest.Root
+		tainted bool
+		holder  Kind
+		want    State
+	}{
+		"a pin keeps working":                     {root.Extended(t), false, Pin, HasIt},
+		"a pin does not fit another key":          {roottest.New(t), false, Pin, CannotKnow},
+		"a partner must fetch the certificate":    {root.Extended(t), false, Partner, CannotKnow},
+		"a partner accepts the tainted authority": {root.Extended(t), true, Partner, NotYet},
+	} {
+		r := &Replacement{Old: below(root), New: below(c.next), Tainted: c.tainted}
+		if got := newList(identity.ProfileWeb).judgeSilent(r, Holder{Kind: c.holder}); got.State != c.want {
+			t.Errorf("%s: got %+v, want the state %v", name, got, c.want)
 		}
 	}
 }

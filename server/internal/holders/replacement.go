@@ -9,6 +9,7 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/rootcert"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/server/usage"
 )
@@ -35,7 +36,12 @@ type Replacement struct {
 
 // keepsRoot reports whether both authorities are below the same root of an upstream.
 func (r *Replacement) keepsRoot() bool {
-	return len(r.Old.Roots) > 0 && (r.New == nil || bytes.Equal(r.Old.Anchor(), r.New.Anchor()))
+	return len(r.Old.Roots) > 0 && (r.New == nil || rootcert.In(r.Old.Anchor(), r.New.Anchor()))
+}
+
+// changesCertificate reports whether holders need another root certificate, which may only extend the one they have.
+func (r *Replacement) changesCertificate() bool {
+	return r.New != nil && !bytes.Equal(r.Old.Anchor(), r.New.Anchor())
 }
 
 // Reporting judges the other clusters and the agents, by a census of the old authority.
@@ -179,7 +185,7 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 		s.State, s.Todo = NotYet, "if the key is stolen, replace the upstream's root (docs/UPSTREAM.md)"
 		s.Why = "the root does not change, so the old authority's certificates are accepted there until " +
 			r.Old.NotAfter.UTC().Format(time.RFC3339)
-	case r.keepsRoot():
+	case r.keepsRoot() && (h.Kind == Pin || !r.changesCertificate()): // a CA pin names only the key
 		s.State, s.Why = HasIt, "the root does not change"
 	case h.Kind == Pin:
 		return r.judgePin(h)
