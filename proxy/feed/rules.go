@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/internal/rootcert"
 )
 
 const maxSetBytes = 128 << 20 // of all parts of one set; twice what a cluster stores
@@ -171,7 +172,7 @@ func (k *ruleKeeper) readStream(ctx context.Context) error {
 // because a restarted agent may have lost its state. Once the agent has caught up, its order counts.
 func (k *ruleKeeper) offer(s ruleSet) bool {
 	roots := k.client.state.Load().roots
-	sameCluster := slices.ContainsFunc(k.roots, roots.HasX509Authority)
+	sameCluster := shareRoot(k.roots, roots.X509Authorities())
 	switch older := s.Before(k.held.Position); {
 	case !older:
 		k.inStep = true
@@ -185,6 +186,13 @@ func (k *ruleKeeper) offer(s ruleSet) bool {
 	k.roots = roots.X509Authorities()
 	k.apply(&s)
 	return true
+}
+
+// shareRoot reports whether two bundles have a root in common, even if it was extended since.
+func shareRoot(before, now []*x509.Certificate) bool {
+	return slices.ContainsFunc(before, func(a *x509.Certificate) bool {
+		return slices.ContainsFunc(now, func(b *x509.Certificate) bool { return rootcert.Same(a, b) })
+	})
 }
 
 func (k *ruleKeeper) apply(s *ruleSet) {
@@ -216,7 +224,7 @@ func (k *ruleKeeper) addRevoked(answer api.Revoked) {
 // addRevocations merges too, unless the cluster was made anew: the old one's revisions would cover its SVIDs.
 func (k *ruleKeeper) addRevocations(plane revocation.Enforcer, d *delta.Delta) {
 	roots, set := k.client.state.Load().roots, k.revocations
-	if d.Whole && (d.Anew || !slices.ContainsFunc(k.revocationRoots, roots.HasX509Authority)) {
+	if d.Whole && (d.Anew || !shareRoot(k.revocationRoots, roots.X509Authorities())) {
 		set = nil
 	}
 	k.revocationRoots = roots.X509Authorities()

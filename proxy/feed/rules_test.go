@@ -4,6 +4,7 @@ import (
 	"crypto/x509"
 	"log/slog"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -87,8 +88,11 @@ func newKeeper() (*ruleKeeper, *fakePlane) {
 	return &ruleKeeper{client: c}, p
 }
 
+// rootsOf returns a bundle with one root. The roots "first" and "extended first" have the same key.
 func rootsOf(name string) *x509bundle.Bundle {
-	return x509bundle.FromX509Authorities(spiffeid.TrustDomain{}, []*x509.Certificate{{Raw: []byte(name)}})
+	return x509bundle.FromX509Authorities(spiffeid.TrustDomain{}, []*x509.Certificate{
+		{Raw: []byte(name), RawSubjectPublicKeyInfo: []byte(strings.TrimPrefix(name, "extended "))},
+	})
 }
 
 // setAt returns a set that has run out, which must not make room for an older one.
@@ -131,6 +135,7 @@ func TestRulesNeverStepBack(t *testing.T) {
 	}{
 		{"the first set", "first", setAt(50, 3, 'a'), false, true},
 		{"a member that lags", "first", setAt(40, 3, 'b'), false, false},
+		{"a member that lags, under an extended root", "extended first", setAt(40, 3, 'b'), false, false},
 		{"the same rules, read earlier", "first", setAt(30, 3, 'a'), false, true},
 		{"other rules after those", "first", setAt(40, 3, 'b'), true, false},
 		{"a recovered cluster", "first", setAt(30, 3+identity.RecoveredBy, 'c'), false, true},
@@ -174,6 +179,7 @@ func TestRevocationsOutliveTheAgentsStateButNotTheCluster(t *testing.T) {
 	}{
 		{"the first", "first", &meshv1.Revocations{Whole: true, Records: one}, 1},
 		{"an agent that lost it", "first", &meshv1.Revocations{Whole: true}, 1},
+		{"the same under an extended root", "extended first", &meshv1.Revocations{Whole: true}, 1},
 		{"a delta after a rotation", "second", &meshv1.Revocations{}, 1},
 		{"a new cluster that the agent sees", "second", &meshv1.Revocations{Whole: true, Anew: true}, 0},
 		{"its first", "second", &meshv1.Revocations{Records: one}, 1},

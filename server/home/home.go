@@ -5,7 +5,6 @@
 package home
 
 import (
-	"bytes"
 	"context"
 	"encoding/pem"
 	"errors"
@@ -23,6 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/rootcert"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
@@ -260,7 +260,7 @@ func (s *Service) checkSameCluster(own *identity.Bundle, found *kube.PublishedBu
 		if b, rest = pem.Decode(rest); b == nil {
 			break
 		}
-		if slices.ContainsFunc(own.X509, func(der []byte) bool { return bytes.Equal(der, b.Bytes) }) {
+		if rootcert.In(b.Bytes, own.X509...) {
 			return nil
 		}
 	}

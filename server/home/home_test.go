@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -39,6 +40,21 @@ func TestClaimsOnlyItsOwnConfigMap(t *testing.T) {
 		if err := s.publishBundle(t.Context()); (err == nil) != ours || rival == ours ||
 			(s.CheckClaimed() == nil) != ours {
 			t.Errorf("ours %t: claimed %t, rival %t, %v", ours, claimed, rival, err)
+		}
+	}
+}
+
+func TestConfigMapFromBeforeAnExtendedRootIsOurs(t *testing.T) {
+	root := roottest.New(t)
+	s, api := new(Service), configMap{root: root.Raw}
+	s.cfg.Home.API = api
+	found, err := api.Bundle(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for ours, own := range map[bool]roottest.Root{true: root.Extended(t), false: roottest.New(t)} {
+		if err := s.checkSameCluster(&identity.Bundle{X509: [][]byte{own.Raw}}, found); (err == nil) != ours {
+			t.Errorf("got the error %v, want the ConfigMap accepted: %t", err, ours)
 		}
 	}
 }

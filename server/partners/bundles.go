@@ -15,6 +15,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/rootcert"
 	"countersign.io/countersign/internal/shellword"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/peers"
@@ -131,7 +132,7 @@ func sharedKey(td string, b *identity.FederatedBundle, otherName string, other *
 	const format = "the bundle of %q contains %s that also belongs to %q. The owner of that key could impersonate " +
 		"workloads of both trust domains. Check the endpoint URL"
 	for _, der := range b.X509 {
-		if slices.ContainsFunc(other.X509, func(x []byte) bool { return bytes.Equal(x, der) }) {
+		if rootcert.KeyIn(der, other.X509...) {
 			return fmt.Sprintf(format, td, "an X.509 authority (sha256 "+rpc.Fingerprint(der)+")", otherName)
 		}
 	}

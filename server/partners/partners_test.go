@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -102,6 +103,17 @@ func TestRootMayNameOnlyAnUnrelatedTrustDomain(t *testing.T) {
 	for td, want := range map[string]error{"company.org": identity.ErrPrecondition, "e.org": nil} {
 		if err := s.checkNewPartner(td); !errors.Is(err, want) {
 			t.Errorf("the new partner %s: got the error %v, want %v", td, err, want)
+		}
+	}
+}
+
+func TestExtendedRootIsASharedKey(t *testing.T) {
+	root := roottest.New(t)
+	ours := &identity.Bundle{X509: [][]byte{root.Raw}}
+	for shared, theirs := range map[bool]roottest.Root{true: root.Extended(t), false: roottest.New(t)} {
+		got := sharedKey("partner.org", &identity.FederatedBundle{X509: [][]byte{theirs.Raw}}, "example.org", ours)
+		if (got != "") != shared {
+			t.Errorf("sharedKey = %q, want a shared key: %t", got, shared)
 		}
 	}
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/rootcert"
 )
 
 // Bundles holds the validated bundles that the agent trusts and serves. It is immutable and replaced whole.
@@ -116,16 +117,9 @@ func sameContent(a, b *identity.Bundle) bool {
 	return true
 }
 
-// SharesAuthority reports whether two bundles have an X.509 authority in common.
+// SharesAuthority reports whether two bundles have an X.509 authority in common, even if it was extended since.
 func SharesAuthority(a, b *identity.Bundle) bool {
-	for _, x := range a.X509 {
-		for _, y := range b.X509 {
-			if bytes.Equal(x, y) {
-				return true
-			}
-		}
-	}
-	return false
+	return slices.ContainsFunc(a.X509, func(root []byte) bool { return rootcert.In(root, b.X509...) })
 }
 
 // Federated lists the bundles other than the own one.

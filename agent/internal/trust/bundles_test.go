@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/agent/internal/agenttest"
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/roottest"
 )
 
 // An older agent's push of what ends is no reason to drop the newer one's; a newer number is.
@@ -82,4 +83,17 @@ func must[T any](v T, err error) T {
 		panic(err)
 	}
 	return v
+}
+
+func TestExtendedRootIsNoNewCluster(t *testing.T) {
+	root := roottest.New(t)
+	for want, next := range map[bool]roottest.Root{true: root.Extended(t), false: roottest.New(t)} {
+		a, b := &identity.Bundle{X509: [][]byte{root.Raw}}, &identity.Bundle{X509: [][]byte{next.Raw}}
+		if got := SharesAuthority(a, b); got != want {
+			t.Errorf("SharesAuthority = %t, want %t", got, want)
+		}
+		if sameContent(a, b) {
+			t.Error("the bundles count as equal, want workloads to receive the new certificate")
+		}
+	}
 }

@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/internal/testing/spiretest"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checkup"
@@ -635,5 +636,15 @@ func TestRefusalBySPIREIsLeftToTheCheck(t *testing.T) {
 	w.spire.Edit(func(s *spiretest.State) { s.Entries = nil })
 	if found := w.findings(); !marked() || !strings.Contains(found, "cannot exchange keys") {
 		t.Errorf("marked = %t with the findings %q, want true with a broken link", marked(), found)
+	}
+}
+
+func TestTaintCoversAnExtendedRoot(t *testing.T) {
+	root, other := roottest.New(t), roottest.New(t)
+	got := untainted([]identity.SPIRERoot{
+		{Cert: root.Raw, Tainted: true}, {Cert: root.Extended(t).Raw}, {Cert: other.Raw},
+	})
+	if len(got) != 1 || !got[0].Equal(other.Certificate) {
+		t.Errorf("got %d untainted roots, want only the one with another key", len(got))
 	}
 }

@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/rootcert"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -40,16 +41,22 @@ type spire struct {
 	leaf    atomic.Pointer[x509.Certificate] // the server's, once it is verified
 }
 
+// untainted returns the roots whose key SPIRE has not tainted in any certificate.
+func untainted(roots []identity.SPIRERoot) (certs []*x509.Certificate) {
+	for _, r := range roots {
+		taints := func(o identity.SPIRERoot) bool { return o.Tainted && rootcert.KeyIn(r.Cert, o.Cert) }
+		if cert, err := x509.ParseCertificate(r.Cert); err == nil && !slices.ContainsFunc(roots, taints) {
+			certs = append(certs, cert)
+		}
+	}
+	return certs
+}
+
 // dial connects on the first call, with the SVID or anonymously. It accepts only SPIRE's server ID under one of SPIRE's
 // own untainted roots. Our roots do not count, although SPIRE's bundle has them.
 func (s *Service) dial(m *identity.Migration, svid *tls.Certificate) (*spire, error) {
 	td := s.cfg.TrustDomain
-	roots := x509bundle.New(td)
-	for _, r := range m.Roots {
-		if cert, err := x509.ParseCertificate(r.Cert); err == nil && !r.Tainted {
-			roots.AddX509Authority(cert)
-		}
-	}
+	roots := x509bundle.FromX509Authorities(td, untainted(m.Roots))
 	c := &spire{address: m.Address, admin: s.ownID()}
 	conf := &tls.Config{
 		MinVersion:         tls.VersionTLS12,
