@@ -43,8 +43,8 @@ type rig struct {
 	root    *tls.Certificate
 	bundle  atomic.Pointer[identity.Bundle]
 	revoked distrust.List
-	pod     context.Context // ends with the pod
-	unmount func()
+	pod     context.Context         // ends with the pod
+	end     context.CancelCauseFunc // closes the pod's volume
 	connect func(context.Context, string) (net.Conn, error)
 }
 
@@ -87,8 +87,8 @@ func newRig(t *testing.T) *rig { return newRigOn(t, nil) }
 func newRigOn(t *testing.T, memory *bufconn.Listener) *rig {
 	r := &rig{t: t, root: sign(nil, "", time.Hour)}
 	r.trust(r.root)
-	r.pod, r.unmount = context.WithCancel(t.Context())
-	attest := func(context.Context) (*attestor.Workload, error) { return &attestor.Workload{}, r.pod.Err() }
+	r.pod, r.end = context.WithCancelCause(t.Context())
+	attest := func(context.Context) (*attestor.Workload, error) { return &attestor.Workload{}, context.Cause(r.pod) }
 	dir := must(os.MkdirTemp("", "broker")) // short: sockets live in it
 	api := must(workloadapi.New(workloadapi.Config{Path: filepath.Join(dir, "a"), Source: r, Pod: attest}))
 	own := sign(r.root, "/agent", time.Hour)
@@ -129,7 +129,7 @@ func (r *rig) Updates(ctx context.Context, _ attestor.Func, send func(*identity.
 	case <-ctx.Done():
 		return ctx.Err()
 	case <-r.pod.Done():
-		return identity.ErrDenied
+		return context.Cause(r.pod)
 	}
 }
 
@@ -174,8 +174,15 @@ func TestPodReferences(t *testing.T) {
 	r.subscribe(c, object("pods", &brokerpb.KubernetesObjectKey{Name: "web"}, "1"), codes.InvalidArgument)
 	r.subscribe(c, object("pods", nil, "2"), codes.NotFound)
 	next := r.subscribe(c, object("pods", nil, "1"), codes.OK)
-	r.unmount()
+	r.end(identity.ErrDenied)
 	next(codes.NotFound)
+}
+
+func TestPodOfAStoppingAgentHasNotLeft(t *testing.T) {
+	r := newRig(t)
+	next := r.subscribe(r.dial(time.Hour), object("pods", nil, "1"), codes.OK)
+	r.end(identity.ErrUnavailable)
+	next(codes.Unavailable)
 }
 
 func TestConnectionEndsWithItsSVID(t *testing.T) {

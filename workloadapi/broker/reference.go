@@ -112,8 +112,11 @@ func (s *Server) resolvePod(r reference) (referent, error) {
 	}
 	return referent{attest: attest, present: func() error {
 		w, err := attest(context.Background())
-		if err != nil {
+		if errors.Is(err, identity.ErrDenied) {
 			return fmt.Errorf("%w: %s has left this node", identity.ErrNotFound, r)
+		}
+		if err != nil { // for example, the agent is stopping
+			return err
 		}
 		w.Wipe()
 		return nil

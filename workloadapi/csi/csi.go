@@ -90,6 +90,7 @@ type Driver struct {
 
 	mu              sync.Mutex
 	volumes         map[string]*volume  // by ID
+	incomplete      error               // why volumes lacks mounted volumes: before restore and after Close
 	busy            map[string]struct{} // IDs with a call in progress
 	registrationErr error               // why the kubelet has not registered the driver; nil once it has
 	spireErr        error               // the same for SPIREName
@@ -128,7 +129,7 @@ func newDriver(c Config, h hooks) (*Driver, error) {
 	}
 	d := &Driver{cfg: c, log: c.Log, volumes: map[string]*volume{}, busy: map[string]struct{}{}, mounts: h.mounts,
 		waitLimit: waitLimit, minRetry: retryFirst, clockEvery: checkClockEvery, now: time.Now,
-		step: func(string) error { return nil }, background: context.Background(),
+		step: func(string) error { return nil }, background: context.Background(), incomplete: errNotServed,
 		registrationErr: fmt.Errorf("%w: the kubelet has not registered the CSI driver yet. Check that %s is the "+
 			"kubelet's plugin registration directory",
 			identity.ErrUnavailable, c.RegistrationDir)}
@@ -270,10 +271,10 @@ func (d *Driver) Close() error {
 	}
 	d.mu.Lock()
 	volumes := d.volumes
-	d.volumes = map[string]*volume{}
+	d.volumes, d.incomplete = map[string]*volume{}, errStopping
 	d.mu.Unlock()
 	for _, v := range volumes {
-		if err := v.close(); err != nil && !errors.Is(err, net.ErrClosed) {
+		if err := v.close(errStopping); err != nil && !errors.Is(err, net.ErrClosed) {
 			errs = append(errs, err)
 		}
 	}
@@ -325,13 +326,16 @@ func (d *Driver) restore() error {
 			d.log.Error("could not restore a volume, so its pod has no identity until the kubelet republishes the "+
 				"volume",
 				"volume", w.ID, "error", err)
-			_ = v.close()
+			_ = v.close(errNotServed)
 			continue
 		}
 		d.mu.Lock()
 		d.volumes[w.ID] = v
 		d.mu.Unlock()
 	}
+	d.mu.Lock()
+	d.incomplete = nil
+	d.mu.Unlock()
 	orphans, err := d.dir.orphans()
 	if err != nil {
 		return err

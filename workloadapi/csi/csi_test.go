@@ -433,7 +433,7 @@ func TestTokenWiped(t *testing.T) {
 	if string(first) != "\x00\x00\x00\x00\x00" || string(second) != "second" {
 		t.Errorf("%q, %q", first, second)
 	}
-	if err := v.close(); err != nil {
+	if err := v.close(errUnmounted); err != nil {
 		t.Fatal(err)
 	}
 	v.setToken(third)

@@ -9,10 +9,14 @@ import (
 
 // FindPod returns the attestation that a pod's own calls get through its volume. The pod must match the UID, the name
 // with its namespace, or both; what is empty is not compared. Of several volumes, the first by ID counts. The
-// attestation fails with identity.ErrDenied once that volume is unmounted.
+// attestation fails with identity.ErrDenied once that volume is unmounted. While the agent starts or stops, the errors
+// wrap identity.ErrUnavailable.
 func (d *Driver) FindPod(namespace, name, uid string) (attestor.Func, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	if d.incomplete != nil {
+		return nil, d.incomplete
+	}
 	var found *volume
 	for _, v := range d.volumes {
 		switch {

@@ -88,7 +88,7 @@ func (d *Driver) publish(ctx context.Context, w *wanted, token []byte) error {
 	at, err := d.mounts.mountedAt(d.dir.volume(name), w.place())
 	if err != nil {
 		if isNew {
-			_ = v.close()
+			_ = v.close(errNotServed)
 		}
 		return err
 	}
@@ -107,7 +107,7 @@ func (d *Driver) publish(ctx context.Context, w *wanted, token []byte) error {
 		delete(d.volumes, v.ID)
 		d.mu.Unlock()
 		if at == ours { // its record was unreadable at the start: the pod keeps the folder, and the kubelet retries
-			return errors.Join(err, v.close())
+			return errors.Join(err, v.close(errNotServed))
 		}
 		return errors.Join(err, d.dropVolume(v))
 	}
@@ -211,7 +211,7 @@ func (d *Driver) awaitIdentity(ctx context.Context, v *volume) error {
 
 // dropVolume closes, unmounts and removes a volume. The volume need not be mounted.
 func (d *Driver) dropVolume(v *volume) error {
-	err := v.close()
+	err := v.close(errUnmounted)
 	if errors.Is(err, net.ErrClosed) {
 		err = nil
 	}

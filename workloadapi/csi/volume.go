@@ -19,6 +19,15 @@ import (
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/errcode"
+)
+
+// These are the reasons why a volume is not served. Only an unmount is a denial. In the other cases the pod may still
+// be running, and a denial would make its consumers drop their secrets and SVIDs.
+var (
+	errUnmounted = fmt.Errorf("%w: the volume has been unmounted", identity.ErrDenied)
+	errStopping  = fmt.Errorf("%w: %w: try again", identity.ErrUnavailable, errcode.ErrAgentStopping)
+	errNotServed = fmt.Errorf("%w: the agent is not serving the pod's volume yet. Try again", identity.ErrUnavailable)
 )
 
 // volume is a volume that the driver serves.
@@ -33,7 +42,7 @@ type volume struct {
 	mu           sync.Mutex
 	stopPrefetch func() // stops Driver.prefetchIdentity; nil: not started
 	token        []byte // the newest; nil: none since the agent started
-	closed       bool
+	closed       error  // what attest answers after close
 }
 
 func newVolume(w *wanted) *volume {
@@ -44,8 +53,8 @@ func newVolume(w *wanted) *volume {
 func (v *volume) attest(context.Context) (*attestor.Workload, error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.closed {
-		return nil, fmt.Errorf("%w: the volume has been unmounted", identity.ErrDenied)
+	if v.closed != nil {
+		return nil, v.closed
 	}
 	return &attestor.Workload{
 		Key: v.key, PodUID: v.Pod.UID,
@@ -60,16 +69,18 @@ func (v *volume) setToken(token []byte) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	clear(v.token)
-	if v.token = token; v.closed {
+	v.token = token
+	if v.closed != nil {
 		clear(token)
 		v.token = nil
 	}
 }
 
-// close ends the sockets and the files' renewal, and wipes the token. It may be called again.
-func (v *volume) close() error {
+// close ends the sockets and the files' renewal, and wipes the token. Calls that are still under way get the error why.
+// It may be called again.
+func (v *volume) close(why error) error {
 	v.mu.Lock()
-	v.closed = true
+	v.closed = why
 	clear(v.token)
 	v.token = nil
 	stopPrefetch := v.stopPrefetch

@@ -20,6 +20,7 @@ import (
 	envoyv1 "countersign.io/countersign/api/envoy/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/delta"
@@ -127,7 +128,10 @@ func (a *Authz) check(ctx context.Context, req *envoyv1.CheckRequest) (*envoyv1.
 		c.From, c.Refused = from.String(), proxy.ReasonNotFederated
 	default:
 		c.From = from.String()
-		rules, c.Refused = a.rulesFor(ctx, to, svid, shownBy(from, at.GetSource(), c.Request))
+		rules, c.Refused, err = a.rulesFor(ctx, to, svid, shownBy(from, at.GetSource(), c.Request))
+		if err != nil {
+			return nil, err
+		}
 	}
 	d := to.checker.Decide(rules, &c, time.Now())
 	if d.Verdict != intention.Allowed {
@@ -137,23 +141,27 @@ func (a *Authz) check(ctx context.Context, req *envoyv1.CheckRequest) (*envoyv1.
 	return allow(c.Request, names), nil
 }
 
-// rulesFor returns the rules, or a reason to refuse without them.
+// rulesFor returns the rules, or a reason to refuse without them. It fails only if the agent is stopping. That is no
+// decision about the client, so Envoy must treat it like the agent's absence a moment later.
 func (a *Authz) rulesFor(ctx context.Context, to *destination, svid *identity.X509SVID,
-	client shown) (*intention.Set, string) {
+	client shown) (*intention.Set, string, error) {
 	a.count(to, svid, client.hasCertificate())
 	rules, authorities, err := to.await(ctx, a.source, svid)
 	var svids *revocation.Set
 	if err == nil {
 		svids, err = delta.Await(ctx, a.revoked)
 	}
+	if errors.Is(err, errcode.ErrAgentStopping) {
+		return nil, "", err
+	}
 	if err != nil {
 		a.logLimit.Do(func() {
 			a.log.Warn("ext_authz cannot get a workload's intentions or the list of revocations, so it denies calls",
 				"id", svid.ID.String(), "error", err)
 		})
-		return nil, proxy.ReasonNoRules
+		return nil, proxy.ReasonNoRules, nil
 	}
-	return rules, to.chains.refusal(client, revoked{authorities, svids})
+	return rules, to.chains.refusal(client, revoked{authorities, svids}), nil
 }
 
 // destinationOf returns the caller's longest-lived SVID with the ID that Envoy showed to the client. If there is none,

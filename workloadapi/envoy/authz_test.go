@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"crypto/x509"
 	"encoding/pem"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/url"
@@ -25,6 +26,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/proxy"
 )
 
@@ -33,6 +35,7 @@ const authzFrom, authzTo, authzOther = "spiffe://a.test/client", "spiffe://a.tes
 // authzAgent plays the sockets and the relay for a workload with two identities.
 type authzAgent struct {
 	rules    *api.Rules
+	rulesErr error
 	revoked  *api.Revoked
 	reported []identity.Traffic
 	ended    bool
@@ -56,7 +59,7 @@ func (f *authzAgent) Recognize(context.Context) (*identity.Update, error) {
 }
 
 func (f *authzAgent) Rules(*identity.X509SVID) (*api.Rules, <-chan struct{}, error) {
-	return f.rules, nil, nil
+	return f.rules, nil, f.rulesErr
 }
 
 func (f *authzAgent) Revoked() (*api.Revoked, <-chan struct{}) { return f.revoked, nil }
@@ -210,6 +213,7 @@ func TestAuthzReadsRawHeaders(t *testing.T) {
 func TestAuthzDeniesWithoutRules(t *testing.T) {
 	for name, edit := range map[string]func(*authzAgent){
 		"none yet":   func(f *authzAgent) { f.rules = nil },
+		"no member":  func(f *authzAgent) { f.rulesErr = identity.ErrUnavailable },
 		"no list":    func(f *authzAgent) { f.revoked = nil },
 		"withdrawn":  func(f *authzAgent) { f.rules.ValidUntil = time.Time{} },
 		"unreadable": func(f *authzAgent) { later, _ := newAuthzAgent(&meshv1.Intention{}); f.rules = later.rules },
@@ -222,6 +226,17 @@ func TestAuthzDeniesWithoutRules(t *testing.T) {
 				t.Errorf("%s: got %v", name, got)
 			}
 		})
+	}
+}
+
+func TestAuthzOfAStoppingAgentDecidesNothing(t *testing.T) {
+	f, a := newAuthzAgent()
+	f.rulesErr = fmt.Errorf("%w: %w", identity.ErrUnavailable, errcode.ErrAgentStopping)
+	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(PortKey, "5432"))
+	got, err := a.check(ctx, authzCall{from: authzFrom, to: authzTo}.request())
+	a.report()
+	if !errors.Is(err, identity.ErrUnavailable) || len(f.reported) > 0 {
+		t.Errorf("got %v (%v) and the traffic %v, want unavailable and no traffic", got, err, f.reported)
 	}
 }
 
